@@ -30,6 +30,8 @@ type Config struct {
 	// Databases keeps seats in PostgreSQL and payments in MariaDB. Both are
 	// private servers in temporary directories. It takes Linux.
 	Databases bool
+	// Relays leads all connections through this process, so that CutOff works. It takes Linux.
+	Relays bool
 }
 
 // Cluster is three coordinator nodes and three participants, each a child process.
@@ -65,7 +67,7 @@ func (c *Cluster) start(ctx context.Context, cfg Config) (err error) {
 		}
 	}
 	c.nodes, err = local.Start(ctx, local.Config{Binary: cfg.Binary, Dir: cfg.Dir, Nodes: 3,
-		Participants: participants, Databases: agents})
+		Participants: participants, Databases: agents, Relayed: cfg.Relays})
 	if err != nil {
 		return err
 	}
@@ -114,7 +116,7 @@ func (c *Cluster) Leader(ctx context.Context) (string, error) {
 func (c *Cluster) listProcesses() {
 	add := func(name, address string, p *local.Process) {
 		start := func(context.Context) error { return p.Start() }
-		c.Processes = append(c.Processes, &Process{process: p, Name: name, Address: address, start: start})
+		c.Processes = append(c.Processes, &Process{process: p, Name: name, Address: address, start: start, cluster: c.nodes})
 	}
 	for _, n := range c.nodes.Nodes {
 		add(n.ID, n.RPC, n.Process)
@@ -162,7 +164,8 @@ type Process struct {
 	process
 	Name, Address string
 
-	start func(context.Context) error
+	start   func(context.Context) error
+	cluster *local.Cluster // nil for a database server
 }
 
 type process interface {
@@ -193,3 +196,15 @@ func (p *Process) Restart(ctx context.Context) error {
 	}
 	return poll(ctx, func() bool { return listens(ctx, p.Address) })
 }
+
+// CutOff partitions a node or a participant from all other processes and from
+// the clients, until Reconnect. It needs Config.Relays.
+func (p *Process) CutOff() error {
+	if p.cluster == nil {
+		return errors.New("a database server cannot be cut off, but its participant can")
+	}
+	return p.cluster.Cut(p.Name)
+}
+
+// Reconnect ends the partition that CutOff made.
+func (p *Process) Reconnect() { p.cluster.Heal(p.Name) }

@@ -17,26 +17,44 @@ import (
 )
 
 func TestTimeouts(t *testing.T) {
-	for name, test := range map[string]struct {
-		values []string
-		want   time.Duration // 0: refused
+	tests := map[string]struct {
+		own, grpc []string
+		want      time.Duration
+		field     string
 	}{
-		"none":           {nil, rpc.DefaultDeadline},
-		"a duration":     {[]string{"1m30s"}, 90 * time.Second},
-		"the least":      {[]string{"1ms"}, time.Millisecond},
-		"too long":       {[]string{"61m"}, 0},
-		"nothing at all": {[]string{"0s"}, 0},
-		"negative":       {[]string{"-5s"}, 0},
-		"no unit":        {[]string{"5"}, 0},
-		"empty":          {[]string{""}, 0},
-		"twice":          {[]string{"5s", "5s"}, 0},
-	} {
+		"none":                {nil, nil, rpc.DefaultDeadline, ""},
+		"a duration":          {[]string{"1m30s"}, nil, 90 * time.Second, ""},
+		"the least":           {[]string{"1ms"}, nil, time.Millisecond, ""},
+		"gRPC's":              {nil, []string{"250m"}, 250 * time.Millisecond, ""},
+		"gRPC's hour":         {nil, []string{"1H"}, time.Hour, ""},
+		"too long":            {[]string{"61m"}, nil, 0, timeoutHeader},
+		"nothing at all":      {[]string{"0s"}, nil, 0, timeoutHeader},
+		"negative":            {[]string{"-5s"}, nil, 0, timeoutHeader},
+		"no unit":             {[]string{"5"}, nil, 0, timeoutHeader},
+		"empty":               {[]string{""}, nil, 0, timeoutHeader},
+		"twice":               {[]string{"5s", "5s"}, nil, 0, timeoutHeader},
+		"both":                {[]string{"5s"}, []string{"5S"}, 0, timeoutHeader},
+		"gRPC's without unit": {nil, []string{"5"}, 0, grpcTimeoutHeader},
+		"gRPC's other unit":   {nil, []string{"5s"}, 0, grpcTimeoutHeader},
+		"gRPC's nine digits":  {nil, []string{"000000005S"}, 0, grpcTimeoutHeader},
+		"gRPC's overflow":     {nil, []string{"99999999H"}, 0, grpcTimeoutHeader},
+		"gRPC's negative":     {nil, []string{"-5S"}, 0, grpcTimeoutHeader},
+		"gRPC's nanoseconds":  {nil, []string{"99999999n"}, 99999999, ""},
+	}
+	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			got, err := timeoutOf(http.Header{timeoutHeader: test.values})
-			if test.want > 0 && (err != nil || got != test.want) {
+			h := http.Header{}
+			if test.own != nil {
+				h[timeoutHeader] = test.own
+			}
+			if test.grpc != nil {
+				h[grpcTimeoutHeader] = test.grpc
+			}
+			got, err := timeoutOf(h)
+			if test.field == "" && (err != nil || got != test.want) {
 				t.Errorf("got %v, %v", got, err)
 			}
-			if test.want == 0 && (err == nil || rpc.FromError(err).Field != timeoutHeader || rpc.FromError(err).Limit == "") {
+			if test.field != "" && (err == nil || rpc.FromError(err).Field != test.field || rpc.FromError(err).Limit == "") {
 				t.Errorf("got %v, %v", got, err)
 			}
 		})

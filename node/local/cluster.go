@@ -11,6 +11,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -36,6 +37,9 @@ type Config struct {
 	ServerArgs, ParticipantArgs []string
 	// Env is added to the children's environment.
 	Env []string
+	// Relayed leads every connection between the children, and every client's,
+	// through relays in this process, so that a child can be cut off. It takes Linux.
+	Relayed bool
 	// Place, if set, puts each child, by its name, elsewhere than on loopback.
 	Place func(child string) Place
 }
@@ -64,6 +68,8 @@ type Node struct {
 	*Process
 	// RPC, HTTP and Raft are where it listens.
 	ID, RPC, HTTP, Raft string
+	// Front is the gRPC address that others are told: RPC, or a relay's.
+	Front string
 }
 
 // Participant is one participant.
@@ -80,6 +86,7 @@ type Cluster struct {
 	Nodes        []*Node
 	Participants map[string]*Participant
 	cfg          Config
+	relays       *relays // unused unless Relayed
 	reservations reservations
 }
 
@@ -108,6 +115,9 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 
 // Plan chooses ports and command lines, and starts nothing.
 func Plan(cfg Config) (*Cluster, error) {
+	if cfg.Relayed && runtime.GOOS != "linux" {
+		return nil, errors.New("relays need Linux: elsewhere nothing tells which process a connection comes from")
+	}
 	free, reserved, err := reserveAddresses(3*cfg.Nodes + len(cfg.Participants))
 	if err != nil {
 		return nil, err
@@ -127,20 +137,42 @@ func Plan(cfg Config) (*Cluster, error) {
 	for _, name := range cfg.Participants {
 		c.Participants[name] = &Participant{Endpoint: next(name, "7301"), Data: filepath.Join(cfg.Dir, name)}
 	}
-	c.commandLines()
+	c.relays = newRelays(c.originOf)
+	err = c.commandLines()
+	close(c.relays.planned)
+	if err != nil {
+		reserved.close()
+		return nil, errors.Join(err, c.relays.close())
+	}
 	return c, nil
 }
 
-// commandLines makes the processes.
-func (c *Cluster) commandLines() {
+// commandLines makes the processes, and the relays before their addresses.
+func (c *Cluster) commandLines() error {
+	front := func(child, address string) (string, error) {
+		if !c.cfg.Relayed {
+			return address, nil
+		}
+		return c.relays.listen(child, address)
+	}
 	var peers []string
 	for _, n := range c.Nodes {
-		peers = append(peers, n.ID+"="+n.Raft)
+		raft, err := front(n.ID, n.Raft)
+		if err != nil {
+			return err
+		}
+		peers = append(peers, n.ID+"="+raft)
+		if n.Front, err = front(n.ID, n.RPC); err != nil {
+			return err
+		}
 	}
 	for _, n := range c.Nodes {
 		args := []string{
 			"server", "--id", n.ID, "--data-dir", filepath.Join(c.cfg.Dir, n.ID), "--peers", strings.Join(peers, ","),
 			"--listen", n.RPC, "--raft-listen", n.Raft, "--http-listen", n.HTTP,
+		}
+		if n.Front != n.RPC {
+			args = append(args, "--advertise", n.Front)
 		}
 		n.Process = c.process(n.ID, append(args, c.cfg.ServerArgs...))
 	}
@@ -153,11 +185,19 @@ func (c *Cluster) commandLines() {
 		args := append([]string{
 			"participant", db.Kind, "--name", name, "--listen", p.Endpoint, "--nodes", strings.Join(c.Addresses(), ","),
 		}, db.Args...)
+		address, err := front(name, p.Endpoint)
+		if err != nil {
+			return err
+		}
+		if address != p.Endpoint {
+			args = append(args, "--advertise", address)
+		}
 		p.Process = c.process(name, append(args, c.cfg.ParticipantArgs...))
 		if hasDatabase {
 			p.env = append(slices.Clip(p.env), "CONCORDAT_DSN="+db.DSN) // other users can read arguments
 		}
 	}
+	return nil
 }
 
 // process describes a child in its place.
@@ -169,6 +209,32 @@ func (c *Cluster) process(name string, args []string) *Process {
 	}
 	return p
 }
+
+// originOf names the child that a connection to a relay comes from.
+func (c *Cluster) originOf(conn net.Conn) string {
+	var pids []int
+	names := map[int]string{}
+	for _, p := range c.processes() {
+		if pid := p.PID(); pid != 0 {
+			pids = append(pids, pid)
+			names[pid] = p.Name
+		}
+	}
+	return names[originPID(conn, pids)]
+}
+
+// Cut cuts a child off from all others and from every client that comes by a
+// relay; only its own addresses (RPC, HTTP, Endpoint) still reach it. It needs Relayed.
+func (c *Cluster) Cut(child string) error {
+	if !c.cfg.Relayed {
+		return errors.New("the cluster has no relays: nothing can be cut off")
+	}
+	c.relays.cut(child)
+	return nil
+}
+
+// Heal ends the cut of a child. What was sent to it or by it meanwhile is lost.
+func (c *Cluster) Heal(child string) { c.relays.heal(child) }
 
 // Ports are taken from below the range from which systems choose the ports of
 // outgoing connections: a port of a child that is down must still be free when
@@ -208,11 +274,11 @@ func reserveAddresses(n int) (addresses []string, reserved reservations, err err
 	return addresses, reserved, nil
 }
 
-// Addresses are the nodes' gRPC addresses.
+// Addresses are the nodes' gRPC addresses, as others are told.
 func (c *Cluster) Addresses() []string {
 	list := make([]string, len(c.Nodes))
 	for i, n := range c.Nodes {
-		list[i] = n.RPC
+		list[i] = n.Front
 	}
 	return list
 }
@@ -361,5 +427,5 @@ func (c *Cluster) Close() error {
 	}
 	wg.Wait()
 	c.reservations.close()
-	return errors.Join(errs...)
+	return errors.Join(append(errs, c.relays.close())...)
 }

@@ -73,7 +73,7 @@ var (
 	methods = []string{"GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS", "TRACE", "get", "BREW", "PRI"}
 	headers = []string{
 		"Content-Type: text/plain", "Content-Type: application/json; charset=latin1", "Content-Type: ;", "Content-Type:", "Content-Encoding: gzip", "Content-Encoding: identity",
-		"Request-Timeout: 1ms", "Request-Timeout: 20ms", "Request-Timeout: -1s", "Request-Timeout: 99999h", "Request-Timeout:",
+		"Request-Timeout: 1ms", "Request-Timeout: 20ms", "Request-Timeout: -1s", "Request-Timeout: 99999h", "Request-Timeout:", "Grpc-Timeout: 1S", "Grpc-Timeout: 5", "Grpc-Timeout: 1n",
 		"Last-Event-ID: 1", "Last-Event-ID: 5-1-f-1", "Last-Event-ID: \xff", "Last-Event-ID:", "Accept: text/html", "Accept: */*;q=0", "Accept-Encoding: gzip", "Idempotency-Key: f-1",
 		"Grpc-Metadata-Concordat-Hop: 1", "Grpc-Metadata-X-Bin: \x80", "Concordat-Hop: 1", "X-HTTP-Method-Override: DELETE", "X-Forwarded-Host: attacker.example", "Cookie: a=b",
 		"Authorization: Basic Og==", "Origin: http://attacker.example", "Access-Control-Request-Method: POST", "If-None-Match: *", "Range: bytes=0-0", "X: " + strings.Repeat("y", 3000),

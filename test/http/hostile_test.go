@@ -81,7 +81,7 @@ func TestHostileRequests(t *testing.T) {
 		"a method of somebody":         {"BREW", "/v1/cluster", "", "", 405, ""},
 		"a method over another":        {"POST", "/v1/cluster", asJSON + "X-HTTP-Method-Override: GET\n", "", 405, ""},
 		"two time-outs":                {"GET", "/v1/cluster", "Request-Timeout: 5s\nRequest-Timeout: 5s\n", "", 400, "Request-Timeout"},
-		"a time-out that is none":      {"GET", "/v1/cluster", "Request-Timeout: 5\n", "", 400, "Request-Timeout"},
+		"a time-out that is none":      {"GET", "/v1/cluster", "Grpc-Timeout: 5\n", "", 400, "Grpc-Timeout"},
 		"a token that is none":         {"GET", "/v1/transactions:watch?resume=x", "", "", 400, "resume"},
 		"an event that is none":        {"GET", "/v1/transactions:watch", "Last-Event-ID: \xe9\n", "", 400, "Last-Event-Id"},
 		"two events":                   {"GET", "/v1/transactions:watch", "Last-Event-ID: 1\nLast-Event-ID: 2\n", "", 400, "Last-Event-Id"},

@@ -16,20 +16,23 @@ import (
 
 const put = `payments {"op": "put", "key": "held", "value": 1}`
 
-// A client's timeout ends its wait at any node; the transaction goes on, and the same request learns its outcome.
+// A client's timeout ends its wait, in either form of the header and at any
+// node; the transaction goes on, and the same request learns its outcome.
 func TestTimeoutIsCarriedThrough(t *testing.T) {
 	w := shared(t)
 	release := w.hold("payments")
 	const fields = `"id": "held", "timeout": "60s", `
-	for i := range w.Nodes {
-		started := time.Now()
-		r := w.submitWith(i, http.Header{"Request-Timeout": {"200ms"}}, fields, put)
-		took, e := time.Since(started), failure(t, r)
-		if r.Status != http.StatusGatewayTimeout || e.Code != "DEADLINE_EXCEEDED" || e.Details["txn"] != "held" || !strings.Contains(e.Message, "200ms") {
-			t.Errorf("node %d: %d %s", i, r.Status, r.Body)
-		}
-		if took < 100*time.Millisecond || took > cluster.Patience {
-			t.Errorf("node %d took %s", i, took)
+	for _, header := range []http.Header{{"Request-Timeout": {"200ms"}}, {"Grpc-Timeout": {"200m"}}} {
+		for i := range w.Nodes {
+			started := time.Now()
+			r := w.submitWith(i, header, fields, put)
+			took, e := time.Since(started), failure(t, r)
+			if r.Status != http.StatusGatewayTimeout || e.Code != "DEADLINE_EXCEEDED" || e.Details["txn"] != "held" || !strings.Contains(e.Message, "200ms") {
+				t.Errorf("%v at node %d: %d %s", header, i, r.Status, r.Body)
+			}
+			if took < 100*time.Millisecond || took > cluster.Patience {
+				t.Errorf("%v at node %d took %s", header, i, took)
+			}
 		}
 	}
 	w.get(w.follower(), "/v1/transactions/held").Expect(t, http.StatusOK, `"state":"STATE_PREPARING"`)
