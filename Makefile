@@ -10,7 +10,7 @@ PROTOC_GEN_GO      := google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
 PROTOC_GEN_GO_GRPC := google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 MODULE      := github.com/concordat-tx/concordat
 # The benchmarks have a module of their own, with what only they import.
-MODULES     := . test/bench
+MODULES     := . test/bench test/deploy
 PLATFORMS   := linux/amd64 linux/arm64 darwin/arm64
 
 # A test that fails must fail the target, whatever its output is piped through.
@@ -33,6 +33,7 @@ demo: build ## book flights on three nodes, kill the leader, watch the failover
 test: ## every test
 	$(GO) test -count=1 -p 4 -timeout 25m ./...
 	cd test/bench && $(GO) test -count=1 ./...
+	cd test/deploy && $(GO) test -count=1 ./...
 
 race: ## the race detector, on the packages whose goroutines share memory
 	$(GO) test -race -count=1 -p 3 -timeout 25m ./cluster/... ./fsm ./node/coordinator ./node/api ./participant ./participant/kv ./participant/store ./rpc/... ./test/inprocess

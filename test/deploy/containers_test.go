@@ -28,7 +28,7 @@ var instruction = regexp.MustCompile(`(?m)^(FROM|WORKDIR|COPY|RUN|USER|VOLUME|EX
 // readDockerfile reads the two stages: one builds, the other is the image.
 func readDockerfile(t *testing.T) (build, image stage) {
 	t.Helper()
-	for _, m := range instruction.FindAllStringSubmatch(readFile(t, docs+"/deploy/docker/Dockerfile"), -1) {
+	for _, m := range instruction.FindAllStringSubmatch(readFile(t, "docs/deploy/docker/Dockerfile"), -1) {
 		if m[1] == "FROM" {
 			build, image = image, stage{}
 		}
@@ -55,7 +55,6 @@ func TestImage(t *testing.T) {
 		}
 	}
 	list := exec.CommandContext(t.Context(), "go", "list", "-deps", "-f", "{{with .Module}}{{if .Main}}{{$.ImportPath}}{{end}}{{end}}", ".")
-	list.Dir = root
 	packages, err := list.Output()
 	if err != nil || len(packages) == 0 {
 		t.Fatalf("%v: %s", err, packages)
@@ -66,7 +65,7 @@ func TestImage(t *testing.T) {
 		}
 	}
 	version, _, _ := strings.Cut(strings.TrimPrefix(build["FROM"][0][0], "golang:"), "-")
-	need := regexp.MustCompile(`(?m)^go (\S+)$`).FindStringSubmatch(readFile(t, root+"/go.mod"))[1]
+	need := regexp.MustCompile(`(?m)^go (\S+)$`).FindStringSubmatch(readFile(t, "go.mod"))[1]
 	if !goversion.IsValid("go"+version) || goversion.Compare("go"+version, "go"+need) < 0 {
 		t.Errorf("built with Go %q, and go.mod needs %s", version, need)
 	}
@@ -119,7 +118,7 @@ type service struct {
 	}
 }
 
-const composeDir = docs + "/deploy/docker"
+const composeDir = "docs/deploy/docker"
 
 func readCompose(t *testing.T) *composeFile {
 	t.Helper()
@@ -291,7 +290,7 @@ func TestKubernetes(t *testing.T) {
 	t.Parallel()
 	var sets []manifest
 	services, pods := map[string]manifest{}, []string(nil)
-	for d := yaml.NewDecoder(strings.NewReader(readFile(t, docs+"/deploy/kubernetes/concordat.yaml"))); ; {
+	for d := yaml.NewDecoder(strings.NewReader(readFile(t, "docs/deploy/kubernetes/concordat.yaml"))); ; {
 		var m manifest
 		if err := d.Decode(&m); errors.Is(err, io.EOF) {
 			break

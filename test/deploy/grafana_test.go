@@ -35,7 +35,7 @@ type dashboard struct {
 func readDashboard(t *testing.T) *dashboard {
 	t.Helper()
 	d := &dashboard{}
-	if err := json.Unmarshal([]byte(readFile(t, docs+"/deploy/grafana/concordat.json")), d); err != nil {
+	if err := json.Unmarshal([]byte(readFile(t, "docs/deploy/grafana/concordat.json")), d); err != nil {
 		t.Fatal(err)
 	}
 	return d
@@ -147,8 +147,8 @@ func TestDashboardLayout(t *testing.T) {
 
 // Grafana of compose.yaml finds the dashboard and Prometheus where its provisioning says.
 func TestGrafanaProvisioning(t *testing.T) {
-	source := readFile(t, docs+"/deploy/grafana/provisioning/datasources/prometheus.yml")
-	boards := readFile(t, docs+"/deploy/grafana/provisioning/dashboards/concordat.yml")
+	source := readFile(t, "docs/deploy/grafana/provisioning/datasources/prometheus.yml")
+	boards := readFile(t, "docs/deploy/grafana/provisioning/dashboards/concordat.yml")
 	// $__rate_interval is made for the interval of scrapes.
 	for _, line := range []string{"type: prometheus", "url: http://prometheus:9090", "isDefault: true", "timeInterval: " + readPrometheus(t).Global.ScrapeInterval} {
 		if !strings.Contains(source, line) {

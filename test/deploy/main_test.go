@@ -21,13 +21,13 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// root is the repository, docs what is checked.
-const (
-	root = "../.."
-	docs = root + "/docs"
-)
-
-func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
+// TestMain changes to the repository root, so that the binary is built with the root module's dependencies.
+func TestMain(m *testing.M) {
+	if err := os.Chdir("../.."); err != nil {
+		panic(err)
+	}
+	os.Exit(cluster.Main(m, cluster.Build()))
+}
 
 // set is of names.
 type set map[string]bool

@@ -136,14 +136,14 @@ func checkContract(t *testing.T, c catalog) {
 var update = flag.Bool("update", false, "write docs/metrics.md's table anew")
 
 const (
-	tableBegins = "<!-- the table is made by: go test ./test/deploy -run TestMetrics -update -->\n"
+	tableBegins = "<!-- the table is made by: go test -C test/deploy -run TestMetrics -update -->\n"
 	tableEnds   = "<!-- end of the table -->\n"
 )
 
 // checkTable: the table of docs/metrics.md has every metric, and says the same of
 // them as the program.
 func checkTable(t *testing.T, c catalog) {
-	path := docs + "/metrics.md"
+	path := "docs/metrics.md"
 	table := "\n| metric | type | labels | shown by | meaning |\n|---|---|---|---|---|\n"
 	for _, name := range c.ours() {
 		table += fmt.Sprintf("| `%s` | %s | %s | %s | %s |\n", name, c[name].kind, c[name].own, c[name].by, c[name].help)

@@ -34,7 +34,7 @@ type scrapeConfig struct {
 func readPrometheus(t *testing.T) *scrapeConfig {
 	t.Helper()
 	cfg := &scrapeConfig{}
-	decodeStrictly(t, docs+"/deploy/prometheus/prometheus.yml", cfg)
+	decodeStrictly(t, "docs/deploy/prometheus/prometheus.yml", cfg)
 	return cfg
 }
 
@@ -69,7 +69,7 @@ func checkScrapeConfig(t *testing.T, c catalog) {
 		}
 	}
 	for _, file := range cfg.RuleFiles {
-		if _, err := os.Stat(docs + "/deploy/prometheus/" + file); err != nil {
+		if _, err := os.Stat("docs/deploy/prometheus/" + file); err != nil {
 			t.Error(err)
 		}
 	}
@@ -90,7 +90,7 @@ func readRules(t *testing.T, r *reader) (rules []rule) {
 			Rules []rule
 		}
 	}
-	decodeStrictly(t, docs+"/deploy/prometheus/rules.yml", &file)
+	decodeStrictly(t, "docs/deploy/prometheus/rules.yml", &file)
 	for _, g := range file.Groups {
 		for _, x := range g.Rules {
 			if x.Record != "" {
@@ -170,7 +170,7 @@ func TestRulesFire(t *testing.T) {
 		t.Fatal(err)
 	}
 	cmd := exec.CommandContext(t.Context(), "promtool", "test", "rules", "rules_test.yml")
-	cmd.Dir = docs + "/deploy/prometheus"
+	cmd.Dir = "docs/deploy/prometheus"
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
 	}

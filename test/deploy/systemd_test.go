@@ -26,7 +26,7 @@ var (
 
 func readUnit(t *testing.T, name string) *unitFile {
 	t.Helper()
-	text := readFile(t, docs+"/deploy/systemd/"+name)
+	text := readFile(t, "docs/deploy/systemd/"+name)
 	options, err := unit.DeserializeOptions(strings.NewReader(text))
 	if err != nil {
 		t.Fatal(err)
