@@ -28,7 +28,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/participant/tcc"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // TestScript runs the scripts in two clusters of three nodes and two participants, seats
@@ -36,7 +36,7 @@ import (
 // it matters, participants of its own. Those in testdata/failover run after them, one after
 // the other. Those in testdata/alone look at a whole cluster: they have the other one.
 func TestScript(t *testing.T) {
-	databases := sync.OnceValues(func() (*database.Postgres, *database.MariaDB) { return cluster.Databases(t) })
+	databases := sync.OnceValues(func() (*dbserver.Postgres, *dbserver.MariaDB) { return cluster.Databases(t) })
 	t.Run("shared", func(t *testing.T) {
 		t.Parallel()
 		s := newStage(t, databases)
@@ -52,13 +52,13 @@ func TestScript(t *testing.T) {
 // stage is what scripts act on.
 type stage struct {
 	*cluster.Cluster
-	databases func() (*database.Postgres, *database.MariaDB)
+	databases func() (*dbserver.Postgres, *dbserver.MariaDB)
 
 	mu     sync.Mutex
 	owners map[string]string // the script that uses a participant's name
 }
 
-func newStage(t *testing.T, databases func() (*database.Postgres, *database.MariaDB)) *stage {
+func newStage(t *testing.T, databases func() (*dbserver.Postgres, *dbserver.MariaDB)) *stage {
 	participants := []string{"seats", "payments"}
 	c := cluster.Start(t, local.Config{Participants: participants, ServerArgs: []string{"--log-format", "json", "--alert-after", "1s"}})
 	return &stage{Cluster: c, databases: databases, owners: map[string]string{"seats": "every script", "payments": "every script"}}

@@ -15,13 +15,13 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 // mariaDB is one server for all tests of the package; each has a database of its own. Tests
 // that kill it, or change its settings, are not parallel.
-var mariaDB *database.MariaDB
+var mariaDB *dbserver.MariaDB
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
@@ -30,7 +30,7 @@ func run(m *testing.M) int {
 	_ = flag.Set("test.parallel", "9") // they wait more than they work
 	ramdisk.Use()
 	var err error
-	if mariaDB, err = database.StartMariaDB(context.Background()); err != nil {
+	if mariaDB, err = dbserver.StartMariaDB(context.Background()); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
@@ -43,7 +43,7 @@ func NewDSN() (string, error) { return mariaDB.Create(context.Background()) }
 
 // FreeAddress is where an example may listen.
 func FreeAddress() (string, error) {
-	port, err := database.FreePort()
+	port, err := dbserver.FreePort()
 	return fmt.Sprintf("127.0.0.1:%d", port), err
 }
 

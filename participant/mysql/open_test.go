@@ -13,7 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // Each of these is refused at the start, with what to do about it. Only what may pass by itself, as a
@@ -157,7 +157,7 @@ func TestNewNameWaitsForPreparedBranches(t *testing.T) {
 // until an operator says that the copy is what counts.
 func TestRestoredCopyMustBeAccepted(t *testing.T) {
 	t.Parallel()
-	server, err := database.StartMariaDB(t.Context())
+	server, err := dbserver.StartMariaDB(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

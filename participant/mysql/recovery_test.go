@@ -17,7 +17,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // kill -9 of the database around every durable write: what was promised is
@@ -408,7 +408,7 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 // gone, beside others that block some session or none, of ours and of others.
 func TestCensusTellsWhomABranchBlocks(t *testing.T) {
 	t.Parallel()
-	server, err := database.StartMariaDB(t.Context()) // the list is the whole server's
+	server, err := dbserver.StartMariaDB(t.Context()) // the list is the whole server's
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -464,7 +464,7 @@ func TestCensusTellsWhomABranchBlocks(t *testing.T) {
 }
 
 // waitFor is the session of somebody who waits for a key of counts, until the test ends.
-func waitFor(t *testing.T, server *database.MariaDB, schema, key string) (session string) {
+func waitFor(t *testing.T, server *dbserver.MariaDB, schema, key string) (session string) {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
 	c, err := server.Admin().Conn(ctx)

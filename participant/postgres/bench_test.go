@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // BenchmarkBranch is a branch of one update from Prepare to the proof of its
@@ -24,7 +24,7 @@ func BenchmarkBranch(b *testing.B) {
 	}
 }
 
-func benchmarkBranch(b *testing.B, p *database.Postgres, clients int) {
+func benchmarkBranch(b *testing.B, p *dbserver.Postgres, clients int) {
 	bench := newBench(b, p)
 	s, err := bench.open(within(b, patience), Options{MaxBranches: clients})
 	if err != nil {
@@ -46,7 +46,7 @@ func benchmarkBranch(b *testing.B, p *database.Postgres, clients int) {
 
 // share has clients do b.N pieces of work, and tells what one costs here and in
 // the server.
-func share(b *testing.B, p *database.Postgres, clients int, do func(client int, n uint64) error) {
+func share(b *testing.B, p *dbserver.Postgres, clients int, do func(client int, n uint64) error) {
 	var next atomic.Uint64
 	var wg sync.WaitGroup
 	// Sessions are made, and their plans, before anything counts.

@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/participant/statements"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 var errKilled = errors.New("killed by the test")
@@ -66,7 +66,7 @@ type bench struct {
 	when      conformance.When
 }
 
-func newBench(t testing.TB, p *database.Postgres) *bench {
+func newBench(t testing.TB, p *dbserver.Postgres) *bench {
 	name, dsn := fresh(t, p)
 	do(t, connect(t, p.DSN(name, name)), "CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
 	b := &bench{t: t, dsn: dsn}
@@ -81,7 +81,7 @@ func newBench(t testing.TB, p *database.Postgres) *bench {
 }
 
 // rollBackAll rolls back what is left prepared in a database: the names are the whole server's.
-func rollBackAll(t testing.TB, p *database.Postgres, name string) {
+func rollBackAll(t testing.TB, p *dbserver.Postgres, name string) {
 	conn := connect(t, p.AdminDSN(name))
 	defer conn.Close(context.Background())
 	found, err := conn.Query(within(t, patience), "SELECT gid FROM pg_prepared_xacts WHERE database = $1", name)

@@ -11,13 +11,13 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 // server is shared by the tests; each has a database of its own in it. second is for one test
 // at a time, see own.
-var server, second *database.Postgres
+var server, second *dbserver.Postgres
 
 func TestMain(m *testing.M) {
 	flag.Parse()
@@ -34,7 +34,7 @@ var fast = map[string]string{"fsync": "off", "deadlock_timeout": "'200ms'"}
 func runAll(m *testing.M) int {
 	ramdisk.Use()
 	var err error
-	if server, err = database.StartPostgres(fast); err != nil {
+	if server, err = dbserver.StartPostgres(fast); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
@@ -48,11 +48,11 @@ func runAll(m *testing.M) int {
 }
 
 // own is a server with other settings, or one that the test may kill.
-func own(t testing.TB, settings map[string]string) *database.Postgres {
+func own(t testing.TB, settings map[string]string) *dbserver.Postgres {
 	t.Helper()
 	var err error
 	if second == nil {
-		if second, err = database.StartPostgres(fast); err != nil {
+		if second, err = dbserver.StartPostgres(fast); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -74,7 +74,7 @@ func within(t testing.TB, d time.Duration) context.Context {
 }
 
 // fresh makes an empty database in p and returns an address of it.
-func fresh(t testing.TB, p *database.Postgres) (name, dsn string) {
+func fresh(t testing.TB, p *dbserver.Postgres) (name, dsn string) {
 	t.Helper()
 	name, err := p.NewDatabase(within(t, 20*time.Second))
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
@@ -23,7 +23,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	if err := debian.Need("pgbouncer", "pgbouncer"); err != nil {
 		t.Fatal(err)
 	}
-	port, err := database.FreePort()
+	port, err := dbserver.FreePort()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,7 +32,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	file := filepath.Join(database.OpenTemp(t), "pgbouncer.ini")
+	file := filepath.Join(dbserver.OpenTemp(t), "pgbouncer.ini")
 	text := fmt.Sprintf("[databases]\n%s = host=%s port=%s user=%s password=%s pool_mode=%s pool_size=40\n"+
 		"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %d\nauth_type = any\nunix_socket_dir =\n%s\n",
 		name, u.Hostname(), u.Port(), name, server.Password(), mode, port, strings.Join(settings, "\n"))

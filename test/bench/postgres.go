@@ -12,7 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 const (
@@ -25,7 +25,7 @@ var work = [2]string{"UPDATE acct SET balance = balance - 1 WHERE id = ", "UPDAT
 
 // startPostgres is two databases of one server, which Concordat and a loop by hand use in turn.
 func startPostgres(ctx context.Context, s *site) ([]*system, error) {
-	server, err := database.StartPostgres(map[string]string{
+	server, err := dbserver.StartPostgres(map[string]string{
 		"max_connections": strconv.Itoa(5 * sessions), "max_prepared_transactions": strconv.Itoa(5 * sessions), "shared_buffers": "'256MB'",
 	})
 	if err != nil {

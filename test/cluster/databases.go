@@ -3,13 +3,13 @@ package cluster
 import (
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // Databases starts private PostgreSQL and MariaDB servers, which end with the test.
-func Databases(t testing.TB) (*database.Postgres, *database.MariaDB) {
+func Databases(t testing.TB) (*dbserver.Postgres, *dbserver.MariaDB) {
 	t.Helper()
-	postgres, err := database.StartPostgres(nil)
+	postgres, err := dbserver.StartPostgres(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -18,7 +18,7 @@ func Databases(t testing.TB) (*database.Postgres, *database.MariaDB) {
 			t.Error(err)
 		}
 	})
-	mariaDB, err := database.StartMariaDB(Within(t, Patience))
+	mariaDB, err := dbserver.StartMariaDB(Within(t, Patience))
 	if err != nil {
 		t.Fatal(err)
 	}

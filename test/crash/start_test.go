@@ -9,7 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/failpoint"
 )
 
@@ -109,7 +109,7 @@ func (w *world) newParticipant(c testCase) []*tx {
 	w.T.Helper()
 	w.spares++
 	name, restored := fmt.Sprintf("spare-%d", w.spares), c.at("participant.incarnation.")
-	port, err := database.FreePort()
+	port, err := dbserver.FreePort()
 	if err != nil {
 		w.T.Fatal(err)
 	}

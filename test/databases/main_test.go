@@ -9,15 +9,15 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/failpoint"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 // The servers are one for all tests, which run one after the other: some kill them.
 var (
-	postgres *database.Postgres
-	mariaDB  *database.MariaDB
+	postgres *dbserver.Postgres
+	mariaDB  *dbserver.MariaDB
 )
 
 var rounds = flag.Int("rounds", 1, "how often each process is killed under load")
@@ -38,10 +38,10 @@ func run(m *testing.M) int {
 			return err
 		}
 		ramdisk.Use()
-		if postgres, err = database.StartPostgres(map[string]string{"max_connections": "300", "fsync": "off"}); err != nil {
+		if postgres, err = dbserver.StartPostgres(map[string]string{"max_connections": "300", "fsync": "off"}); err != nil {
 			return err
 		}
-		mariaDB, err = database.StartMariaDB(context.Background())
+		mariaDB, err = dbserver.StartMariaDB(context.Background())
 		return err
 	})
 }

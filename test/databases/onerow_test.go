@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/onerow"
+	"github.com/concordat-tx/concordat/test/cluster"
 )
 
 // TestOneRow: clients over HTTP that want the same row all commit. test/http has the same for the KV alone.
@@ -21,8 +21,8 @@ func TestOneRow(t *testing.T) {
 		"postgres and mariadb": {account[pg], account[maria]},
 	} {
 		t.Run(name, func(t *testing.T) {
-			onerow.Submit(t, w.Nodes, 1, each, branches...)
-			onerow.Submit(t, w.Nodes, 10, each/10, branches...)
+			cluster.SubmitRepeatedly(t, w.Nodes, 1, each, branches...)
+			cluster.SubmitRepeatedly(t, w.Nodes, 10, each/10, branches...)
 		})
 	}
 }

@@ -24,7 +24,6 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/onerow"
 )
 
 // metric is what is known of one family of metrics.
@@ -262,7 +261,7 @@ func live(t *testing.T) catalog {
 	if _, err := w.Client.Abort(cluster.Within(t, cluster.Patience), &pb.AbortRequest{Id: idMark + "-refused"}); err != nil {
 		t.Fatal(err)
 	}
-	onerow.Submit(t, w.Nodes, 4, 10, at(`{"op":"add","key":"hot","delta":1}`, "seats", "payments")...) // some wait for its lock
+	cluster.SubmitRepeatedly(t, w.Nodes, 4, 10, at(`{"op":"add","key":"hot","delta":1}`, "seats", "payments")...) // some wait for its lock
 	w.checkKinds(bankDSN)
 	profiles, leader := w.parties["profiles"], w.MustLead().Process
 	w.Kill(profiles)

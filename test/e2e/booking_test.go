@@ -18,7 +18,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 const (
@@ -127,7 +127,7 @@ func execute(t testing.TB, db *sql.DB, statement string) {
 // service starts one of the example's programs.
 func (b *bookings) service(name string, args []string, env ...string) *local.Process {
 	b.T.Helper()
-	port, err := database.FreePort()
+	port, err := dbserver.FreePort()
 	if err != nil {
 		b.T.Fatal(err)
 	}

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // demoRun is a running 'concordat demo'. Its temporary directory marks all of its processes.
@@ -44,10 +44,10 @@ func (r *demoRun) output() string {
 func startDemo(t *testing.T, args ...string) *demoRun {
 	t.Helper()
 	t.Parallel()
-	if err := database.Installed(); err != nil {
+	if err := dbserver.Installed(); err != nil {
 		t.Fatal(err)
 	}
-	r := &demoRun{t: t, cmd: exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...), temp: database.OpenTemp(t), done: make(chan error, 1)}
+	r := &demoRun{t: t, cmd: exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...), temp: dbserver.OpenTemp(t), done: make(chan error, 1)}
 	r.cmd.Stdout, r.cmd.Stderr = r, r
 	r.cmd.Env = append(os.Environ(), "TMPDIR="+r.temp)
 	if err := r.cmd.Start(); err != nil {

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/onerow"
 )
 
 // A transaction's life, at the leader and at a follower, which forwards.
@@ -120,7 +119,7 @@ func TestSameContentWrittenOtherwise(t *testing.T) {
 func TestOneCallerOnOneKey(t *testing.T) {
 	t.Parallel()
 	w := fresh(t)
-	onerow.Submit(t, w.Nodes, 1, 200, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
+	cluster.SubmitRepeatedly(t, w.Nodes, 1, 200, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
 }
 
 // Callers that want the same keys all commit, and Get, List, Watch and another Submit of the id show that.

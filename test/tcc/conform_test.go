@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // leastPassed is how many checks pass; the others cannot see effects of a payload that is not the suite's.
@@ -26,7 +26,7 @@ func TestConforms(t *testing.T) {
 	if err := os.WriteFile(payload, []byte(`{"flight": "{key}", "seats": 1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	port, err := database.FreePort()
+	port, err := dbserver.FreePort()
 	if err != nil {
 		t.Fatal(err)
 	}

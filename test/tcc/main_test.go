@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/database"
+	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
@@ -42,7 +42,7 @@ func startService(t *testing.T) service {
 	dir := t.TempDir()
 	s := service{secretFile: filepath.Join(dir, "secret")}
 	script, err1 := filepath.Abs(example)
-	port, err2 := database.FreePort()
+	port, err2 := dbserver.FreePort()
 	err3 := os.WriteFile(s.secretFile, []byte("only agent and service know it\n"), 0o600)
 	if err := errors.Join(err1, err2, err3); err != nil {
 		t.Fatal(err)

@@ -10,7 +10,6 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/onerow"
 )
 
 const low = -1000000
@@ -25,7 +24,7 @@ func TestTransactions(t *testing.T) {
 		for _, clients := range []int{1, 10} {
 			name := fmt.Sprintf("for-%d", clients)
 			account := cluster.Branch("payments", fmt.Sprintf(`{"op":"add","key":%q,"delta":-10}`, name))
-			onerow.Submit(t, w.Nodes, clients, 50/clients, seats(name, 1), account)
+			cluster.SubmitRepeatedly(t, w.Nodes, clients, 50/clients, seats(name, 1), account)
 			w.in(t).ends(name, name, 50)
 		}
 	})

@@ -1,7 +1,7 @@
-// Package database starts private database servers for tests, as node/local/database
+// Package dbserver starts private database servers for tests, as node/local/database
 // does. If programs are missing, it installs them, or returns an error that names
 // the package to install; tests fail with it and never skip.
-package database
+package dbserver
 
 import (
 	"context"
