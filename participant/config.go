@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Cluster is how a participant asks the coordinator's nodes. An rpc.Client is one.
+// Cluster is how a participant asks the coordinator's nodes. A client.Client is one.
 type Cluster interface {
 	// Nodes are the addresses to ask, at least one for inquiries to work. The
 	// list may change between calls.
@@ -79,7 +79,7 @@ func (c Config) Validate() error {
 		refuse("ResourceManager", "must be set", nil)
 	}
 	if c.Cluster == nil {
-		refuse("Cluster", "must be set (see rpc.NewClient)", nil)
+		refuse("Cluster", "must be set (see client.New)", nil)
 	}
 	within := func(field string, d, low, high time.Duration) {
 		if d < low || d > high {

@@ -19,7 +19,7 @@
 //
 // A process that has a gRPC server already registers a Server there:
 //
-//	cluster, err := rpc.NewClient(nodes)
+//	cluster, err := client.New(nodes)
 //	server, err := participant.Open(ctx, participant.Config{Name: "seats", ResourceManager: rm, Cluster: cluster, …})
 //	pb.RegisterParticipantServer(grpcServer, server)
 //	defer server.Close()

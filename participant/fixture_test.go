@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -96,13 +97,13 @@ func serve(t *testing.T, register func(*rpc.Server)) (addr string) {
 }
 
 // dialNodes serves the ledgers and dials them.
-func dialNodes(t *testing.T, ledgers ...*ledger) *rpc.Client {
+func dialNodes(t *testing.T, ledgers ...*ledger) *client.Client {
 	t.Helper()
 	var addrs []string
 	for _, l := range ledgers {
 		addrs = append(addrs, serve(t, func(g *rpc.Server) { pb.RegisterCoordinatorServer(g, l) }))
 	}
-	nodes, err := rpc.NewClient(addrs)
+	nodes, err := client.New(addrs)
 	if err != nil {
 		t.Fatal(err)
 	}

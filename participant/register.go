@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -25,13 +26,13 @@ const (
 // it may be done. A refusal is logged once and tried again as well: an operator may
 // mend what it names (other data, a name in removal), while this process has to
 // stay up to be asked who it is.
-func register(ctx context.Context, client *rpc.Client, name, endpoint string, join bool, log hclog.Logger) bool {
+func register(ctx context.Context, c *client.Client, name, endpoint string, join bool, log hclog.Logger) bool {
 	req := &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, Join: join}
 	var said rpc.ErrorReason
 	sent := false // a try may have registered it without an answer
 	for pause := registerPauseMin; ; pause = min(2*pause, registerPauseMax) {
 		try, cancel := context.WithTimeout(ctx, registerTry)
-		info, err := client.AddParticipant(try, req)
+		info, err := c.AddParticipant(try, req)
 		cancel()
 		if err == nil {
 			log.Info("registered", "participant", name, "endpoint", endpoint, "state", info.GetState())
@@ -51,10 +52,10 @@ func register(ctx context.Context, client *rpc.Client, name, endpoint string, jo
 // unregister removes the endpoint of a process that stops, so that the leader asks the
 // others. The last endpoint stays: the participant is known, and its branches are
 // delivered when it returns.
-func unregister(client *rpc.Client, name, endpoint string, log hclog.Logger) {
+func unregister(c *client.Client, name, endpoint string, log hclog.Logger) {
 	ctx, cancel := context.WithTimeout(context.Background(), unregisterWithin)
 	defer cancel()
-	if _, err := client.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: name, Endpoints: []string{endpoint}}); err != nil {
+	if _, err := c.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: name, Endpoints: []string{endpoint}}); err != nil {
 		log.Warn("the endpoint stays registered: the cluster did not answer in time", "participant", name, "endpoint", endpoint, "error", err)
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/meter"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -55,12 +56,12 @@ type Service struct {
 //
 // Errors name the fields by the flags that they mostly come from, as rpc.ListenAs does.
 func Serve(ctx context.Context, s Service) (err error) {
-	client, err := rpc.NewClient(s.Nodes)
+	c, err := client.New(s.Nodes)
 	if err != nil {
 		return fmt.Errorf("--nodes: %w", err)
 	}
-	defer func() { err = errors.Join(err, client.Close()) }()
-	s.complete(client)
+	defer func() { err = errors.Join(err, c.Close()) }()
+	s.complete(c)
 	registry, calls := prometheus.NewRegistry(), meter.NewCalls()
 	if s.Metrics == nil {
 		s.Metrics = registry
@@ -83,11 +84,11 @@ func Serve(ctx context.Context, s Service) (err error) {
 	if kv, ok := s.ResourceManager.(pb.KVServer); ok {
 		pb.RegisterKVServer(g, kv)
 	}
-	return s.serve(ctx, g, client, registry)
+	return s.serve(ctx, g, c, registry)
 }
 
 // complete fills in what was left to us.
-func (s *Service) complete(client *rpc.Client) {
+func (s *Service) complete(cl *client.Client) {
 	usual := DefaultConfig()
 	c := &s.Config
 	c.InquiryDelay = cmp.Or(c.InquiryDelay, usual.InquiryDelay)
@@ -95,7 +96,7 @@ func (s *Service) complete(client *rpc.Client) {
 	c.AlertRepeat = cmp.Or(c.AlertRepeat, usual.AlertRepeat)
 	c.ForgetEvery = cmp.Or(c.ForgetEvery, usual.ForgetEvery)
 	if c.Cluster == nil {
-		c.Cluster = client
+		c.Cluster = cl
 	}
 	if c.Logger == nil {
 		c.Logger = hclog.NewNullLogger()
@@ -122,7 +123,7 @@ func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) 
 }
 
 // serve serves until ctx ends or a listener fails, and joins what it started.
-func (s *Service) serve(ctx context.Context, g *rpc.Server, client *rpc.Client, registry *prometheus.Registry) error {
+func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, registry *prometheus.Registry) error {
 	listener, err := rpc.ListenAs("--listen", s.Listen, s.Insecure)
 	if err != nil {
 		return err
@@ -154,7 +155,7 @@ func (s *Service) serve(ctx context.Context, g *rpc.Server, client *rpc.Client, 
 	if s.NoRegister {
 		registered <- false
 	} else {
-		wg.Go(func() { registered <- register(ctx, client, s.Name, endpoint, shared, s.Logger) })
+		wg.Go(func() { registered <- register(ctx, c, s.Name, endpoint, shared, s.Logger) })
 	}
 	s.Logger.Info("serving", "participant", s.Name, "listen", listener.Addr())
 	select {
@@ -162,7 +163,7 @@ func (s *Service) serve(ctx context.Context, g *rpc.Server, client *rpc.Client, 
 		s.Logger.Info("shutting down", "participant", s.Name)
 		err = nil
 		if <-registered && shared {
-			unregister(client, s.Name, endpoint, s.Logger)
+			unregister(c, s.Name, endpoint, s.Logger)
 		}
 	case err = <-failed:
 	}

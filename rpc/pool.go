@@ -16,10 +16,10 @@ import (
 // slow one: those take milliseconds.
 const connectTimeout = 500 * time.Millisecond
 
-// pool keeps one connection an address. A call is sent only over a connection
+// Pool keeps one connection an address. A call is sent only over a connection
 // that stands, so that "nothing was sent" and "the answer was lost" are told
 // apart: gRPC's UNAVAILABLE means either.
-type pool struct {
+type Pool struct {
 	opts []DialOption
 
 	mu     sync.Mutex // guards what follows
@@ -32,14 +32,14 @@ type pooled struct {
 	made time.Time
 }
 
-func newPool(opts []DialOption) *pool {
-	return &pool{opts: opts, conns: make(map[string]*pooled)}
+func NewPool(opts ...DialOption) *Pool {
+	return &Pool{opts: opts, conns: make(map[string]*pooled)}
 }
 
-// get is the connection to addr. One whose last dial failed is replaced: a
+// Get is the connection to addr. One whose last dial failed is replaced: a
 // fresh one dials at once and tells how that went, where a failed one waits
 // out its back-off and keeps its state.
-func (p *pool) get(addr string) (*Conn, error) {
+func (p *Pool) Get(addr string) (*Conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
@@ -63,9 +63,9 @@ func (p *pool) get(addr string) (*Conn, error) {
 	return conn, nil
 }
 
-// ready is a connection to addr that stands, or UNREACHABLE: then nothing was sent.
-func (p *pool) ready(ctx context.Context, addr string) (*Conn, error) {
-	conn, err := p.get(addr)
+// Ready is a connection to addr that stands, or UNREACHABLE: then nothing was sent.
+func (p *Pool) Ready(ctx context.Context, addr string) (*Conn, error) {
+	conn, err := p.Get(addr)
 	if err != nil {
 		return nil, err
 	}
@@ -102,7 +102,7 @@ func dialFailure(ctx context.Context, conn *Conn) error {
 	return errors.New("the connection failed and came back")
 }
 
-func (p *pool) close() error {
+func (p *Pool) Close() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.closed = true

@@ -110,7 +110,7 @@ func TestServerTurnsPanicsAndPlainErrorsIntoErrors(t *testing.T) {
 	s := NewServer(ServerOptions{Logger: hclog.New(&hclog.LoggerOptions{Output: &log})})
 	pb.RegisterClusterServer(s, panicking{})
 	conn := dialConn(t, serve(t, s))
-	ctx := within(t, 10*time.Second)
+	ctx := t.Context()
 	_, panicked := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
 	_, plain := pb.NewClusterClient(conn).StateHash(ctx, &pb.StateHashRequest{})
 	_, missing := pb.NewClusterClient(conn).ListParticipants(ctx, &pb.ListParticipantsRequest{})

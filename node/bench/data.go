@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -71,21 +72,21 @@ func (d *data) payload(k int) []byte {
 }
 
 // load makes every key in every participant.
-func (d *data) load(ctx context.Context, client *rpc.Client) error {
-	return d.each(ctx, client, func(k int) []kvop.Op {
+func (d *data) load(ctx context.Context, c *client.Client) error {
+	return d.each(ctx, c, func(k int) []kvop.Op {
 		return d.withValue(k, kvop.Put, kvop.Op{Kind: kvop.Put, Key: d.counter(k), Value: kvop.Number(0)})
 	})
 }
 
 // remove deletes every key in every participant.
-func (d *data) remove(ctx context.Context, client *rpc.Client) error {
-	return d.each(ctx, client, func(k int) []kvop.Op {
+func (d *data) remove(ctx context.Context, c *client.Client) error {
+	return d.each(ctx, c, func(k int) []kvop.Op {
 		return d.withValue(k, kvop.Delete, kvop.Op{Kind: kvop.Delete, Key: d.counter(k)})
 	})
 }
 
 // each executes the operations of every key in every participant, many in one transaction.
-func (d *data) each(ctx context.Context, client *rpc.Client, opsOf func(k int) []kvop.Op) error {
+func (d *data) each(ctx context.Context, c *client.Client, opsOf func(k int) []kvop.Op) error {
 	step := min(chunkKeys, max(1, chunkBytes/(d.cfg.Payload+200)))
 	group, working := errgroup.WithContext(ctx)
 	group.SetLimit(chunksAtOnce)
@@ -96,17 +97,17 @@ func (d *data) each(ctx context.Context, client *rpc.Client, opsOf func(k int) [
 		}
 		payload := kvop.Encode(ops)
 		for _, name := range d.names {
-			group.Go(func() error { return commit(working, client, name, payload) })
+			group.Go(func() error { return commit(working, c, name, payload) })
 		}
 	}
 	return cmp.Or(group.Wait(), context.Cause(ctx))
 }
 
 // commit executes a transaction of one branch.
-func commit(ctx context.Context, client *rpc.Client, participant string, payload []byte) error {
+func commit(ctx context.Context, c *client.Client, participant string, payload []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, chunkTimeout*3/2)
 	defer cancel()
-	resp, err := client.Submit(ctx, &pb.SubmitRequest{
+	resp, err := c.Submit(ctx, &pb.SubmitRequest{
 		Branches: []*pb.Branch{{Participant: participant, Payload: payload}},
 		Wait:     pb.Wait_COMPLETED, Timeout: durationpb.New(chunkTimeout),
 	})
@@ -121,14 +122,14 @@ func commit(ctx context.Context, client *rpc.Client, participant string, payload
 }
 
 // sum adds up the counters of one participant.
-func (d *data) sum(ctx context.Context, client *rpc.Client, name string) (total int64, err error) {
+func (d *data) sum(ctx context.Context, c *client.Client, name string) (total int64, err error) {
 	for from := 0; from < d.cfg.Keys; from += countersAtOnce {
 		var keys []string
 		for k := from; k < min(from+countersAtOnce, d.cfg.Keys); k++ {
 			keys = append(keys, d.counter(k))
 		}
 		reading, cancel := context.WithTimeout(ctx, readTimeout)
-		items, err := client.ReadKV(reading, name, keys...)
+		items, err := c.ReadKV(reading, name, keys...)
 		cancel()
 		if err != nil {
 			return 0, err

@@ -31,6 +31,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -54,7 +55,7 @@ const (
 // run is one run under way.
 type run struct {
 	cfg      Config
-	clients  []*rpc.Client
+	clients  []*client.Client
 	data     *data
 	workload *workload
 	load     Load
@@ -105,11 +106,11 @@ func (r *run) close() {
 func (r *run) prepare(ctx context.Context) error {
 	for i := range (r.cfg.Concurrency + callersAClient - 1) / callersAClient {
 		k := i % max(len(r.cfg.Nodes), 1) // each client begins with another node
-		client, err := rpc.NewClient(slices.Concat(r.cfg.Nodes[k:], r.cfg.Nodes[:k]))
+		c, err := client.New(slices.Concat(r.cfg.Nodes[k:], r.cfg.Nodes[:k]))
 		if err != nil {
 			return err
 		}
-		r.clients = append(r.clients, client)
+		r.clients = append(r.clients, c)
 	}
 	names, err := r.participants(ctx)
 	if err != nil {
@@ -259,12 +260,12 @@ func (r *run) perform(op Operation) (pause time.Duration) {
 	defer r.underWay.Add(-1)
 	ctx, cancel := context.WithTimeout(r.calls, r.cfg.Deadline)
 	defer cancel()
-	c, client := r.workload.choose(op.Number), r.clients[op.Caller%len(r.clients)]
+	c, cl := r.workload.choose(op.Number), r.clients[op.Caller%len(r.clients)]
 	call := r.submit
 	if c.read {
 		call = r.read
 	}
-	res, err := call(ctx, client, c)
+	res, err := call(ctx, cl, c)
 	unknown, isUnknown := errors.AsType[*rpc.UnknownOutcome](err)
 	if err != nil {
 		refused := rpc.FromError(err)
@@ -275,13 +276,13 @@ func (r *run) perform(op Operation) (pause time.Duration) {
 	res.read, res.latency, res.due, res.ended = c.read, now.Sub(op.Due), r.measured(op.Due), r.measured(now)
 	r.stats.add(res)
 	if isUnknown {
-		r.resolve(client, unknown, c)
+		r.resolve(cl, unknown, c)
 	}
 	return pause
 }
 
-func (r *run) read(ctx context.Context, client *rpc.Client, c choice) (result, error) {
-	items, err := client.ReadKV(ctx, r.data.names[c.participants[0]], r.data.readKey(c.keys[0]))
+func (r *run) read(ctx context.Context, cl *client.Client, c choice) (result, error) {
+	items, err := cl.ReadKV(ctx, r.data.names[c.participants[0]], r.data.readKey(c.keys[0]))
 	if err == nil && (len(items) != 1 || !items[0].GetExists()) {
 		r.missing.Add(1)
 		return result{outcome: failed, reason: missingName}, nil
@@ -289,12 +290,12 @@ func (r *run) read(ctx context.Context, client *rpc.Client, c choice) (result, e
 	return result{outcome: wasRead}, err
 }
 
-func (r *run) submit(ctx context.Context, client *rpc.Client, c choice) (result, error) {
+func (r *run) submit(ctx context.Context, cl *client.Client, c choice) (result, error) {
 	req := &pb.SubmitRequest{Wait: r.cfg.Wait, Timeout: durationpb.New(r.cfg.Timeout)}
 	for i, p := range c.participants {
 		req.Branches = append(req.Branches, &pb.Branch{Participant: r.data.names[p], Payload: r.data.payload(c.keys[i])})
 	}
-	resp, err := client.Submit(ctx, req, rpc.WithOverloadRetry(false))
+	resp, err := cl.Submit(ctx, req, client.WithOverloadRetry(false))
 	if err == nil && resp.GetOutcome() != pb.Outcome_COMMIT {
 		return result{outcome: aborted, reason: abortName(resp.GetReason().GetCode())}, nil
 	}
@@ -314,11 +315,11 @@ func add(counters []atomic.Int64, c choice) {
 // resolve learns the outcome of a transaction whose caller had no answer. It aborts the
 // transaction by its id, which returns the decision if there is one (P10). The caller
 // sends nothing else meanwhile.
-func (r *run) resolve(client *rpc.Client, u *rpc.UnknownOutcome, c choice) {
+func (r *run) resolve(cl *client.Client, u *rpc.UnknownOutcome, c choice) {
 	resp, err := &pb.TransactionResponse{}, error(nil)
 	for r.resolving.Err() == nil {
 		ctx, cancel := context.WithTimeout(r.resolving, 5*time.Second)
-		resp, err = client.Abort(ctx, &pb.AbortRequest{Id: u.ID, Since: &u.Since, Message: "concordat bench learns an unknown outcome"})
+		resp, err = cl.Abort(ctx, &pb.AbortRequest{Id: u.ID, Since: &u.Since, Message: "concordat bench learns an unknown outcome"})
 		cancel()
 		if err == nil && resp.GetOutcome() != pb.Outcome_OUTCOME_UNSPECIFIED || err != nil && !rpc.FromError(err).Retryable() {
 			break

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -31,8 +31,8 @@ participants that do not answer within a second.`,
 		Example: `  concordat alerts list
   concordat alerts list -o json`,
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, _ []string) error {
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		resp, err := c.ListAlerts(ctx)
 		if err != nil {
 			return err

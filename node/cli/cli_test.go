@@ -16,6 +16,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/bench"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -128,9 +129,9 @@ func TestStatusShowsMembersWithoutAddress(t *testing.T) {
 func TestParticipantServesMetrics(t *testing.T) {
 	addr := freeAddress(t)
 	start(t, "participant", "kv", "--name", "seats", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0", "--metrics-listen", addr)
-	client := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true}}
+	c := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true}}
 	cluster.Eventually(t, cluster.Patience, "metrics are served", func() bool {
-		resp, err := client.Get("http://" + addr + "/metrics")
+		resp, err := c.Get("http://" + addr + "/metrics")
 		if err != nil {
 			return false
 		}
@@ -143,10 +144,10 @@ func TestParticipantServesMetrics(t *testing.T) {
 
 // TestLeaderOutOfReach: a leader that only the other nodes reach is one all the same.
 func TestLeaderOutOfReach(t *testing.T) {
-	follower := rpc.NodeStatus{Address: "127.0.0.1:7001", Status: &pb.StatusResponse{
+	follower := client.NodeStatus{Address: "127.0.0.1:7001", Status: &pb.StatusResponse{
 		Node: "n1", Leader: "n2", Nodes: []*pb.NodeInfo{{Id: "n2", RpcAddress: "n2:7001"}},
 	}}
-	leader := rpc.NodeStatus{Address: "n2:7001", Err: rpc.Errorf(rpc.ReasonUnreachable, "n2:7001 cannot be reached: no such host")}
+	leader := client.NodeStatus{Address: "n2:7001", Err: rpc.Errorf(rpc.ReasonUnreachable, "n2:7001 cannot be reached: no such host")}
 	for _, test := range []struct {
 		known string // who leads, by the follower
 		want  string
@@ -155,7 +156,7 @@ func TestLeaderOutOfReach(t *testing.T) {
 		{"", "NO LEADER"},
 	} {
 		follower.Status.Leader = test.known
-		all := []rpc.NodeStatus{follower, leader}
+		all := []client.NodeStatus{follower, leader}
 		var text strings.Builder
 		statusTable(&text, all, summaryOf(all))
 		if !strings.Contains(text.String(), test.want) || !strings.HasSuffix(text.String(), "\nn2:7001 cannot be reached: no such host\n") {

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -36,8 +37,8 @@ but not yet applied by every participant. Exit status 4 if no node answers.`,
 		Example: `  concordat cluster status
   concordat cluster status --nodes 127.0.0.1:7002 -o json`,
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, _ []string) error {
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		all := c.StatusAll(ctx)
 		sum := summaryOf(all)
 		nodes := nodeObjects(all, sum.furthest)
@@ -60,7 +61,7 @@ type summary struct {
 	alerts   int
 }
 
-func summaryOf(all []rpc.NodeStatus) summary {
+func summaryOf(all []client.NodeStatus) summary {
 	s := summary{furthest: furthestIndex(all)}
 	answered := make(map[string]bool)
 	for _, n := range all {
@@ -116,7 +117,7 @@ func (s summary) lines() []string {
 }
 
 // noAnswer is the error of a cluster of which no node answered.
-func noAnswer(all []rpc.NodeStatus) error {
+func noAnswer(all []client.NodeStatus) error {
 	var errs []error
 	for _, n := range all {
 		if n.Err == nil {
@@ -127,7 +128,7 @@ func noAnswer(all []rpc.NodeStatus) error {
 	return rpc.Errorf(rpc.ReasonUnreachable, "no node answers; start one, or name others with --nodes: %w", errors.Join(errs...))
 }
 
-func nodeObjects(all []rpc.NodeStatus, furthest uint64) []object {
+func nodeObjects(all []client.NodeStatus, furthest uint64) []object {
 	nodes := make([]object, 0, len(all))
 	for _, n := range all {
 		o := object{"address": n.Address}
@@ -141,7 +142,7 @@ func nodeObjects(all []rpc.NodeStatus, furthest uint64) []object {
 	return nodes
 }
 
-func statusTable(w io.Writer, all []rpc.NodeStatus, sum summary) {
+func statusTable(w io.Writer, all []client.NodeStatus, sum summary) {
 	members := membersOf(all)
 	g := newGrid(w, "NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "PREPARING", "DECIDED", "FINISHED", "NEEDS OPERATOR", "ALERTS")
 	for _, n := range all {
@@ -196,8 +197,8 @@ over, new ones wait for a moment.`,
   concordat cluster transfer n2`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		to := ""
 		if len(args) == 1 {
 			to = args[0]
@@ -252,8 +253,8 @@ how long ago it heard of the leader. Exit status 4 if no node answers.`,
 		Example: `  concordat cluster members
   concordat cluster members -o jsonl`,
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, _ []string) error {
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		all := c.StatusAll(ctx)
 		if err := noAnswer(all); err != nil {
 			return err
@@ -264,7 +265,7 @@ how long ago it heard of the leader. Exit status 4 if no node answers.`,
 }
 
 // membersOf puts together what the nodes say of each other and of themselves.
-func membersOf(all []rpc.NodeStatus) []*member {
+func membersOf(all []client.NodeStatus) []*member {
 	byID := map[string]*member{}
 	of := func(id string) *member {
 		if byID[id] == nil {
@@ -298,7 +299,7 @@ func membersOf(all []rpc.NodeStatus) []*member {
 }
 
 // answered takes over what a node says of itself.
-func (m *member) answered(n rpc.NodeStatus, furthest uint64) {
+func (m *member) answered(n client.NodeStatus, furthest uint64) {
 	st := n.Status
 	m.Reachable, m.Role, m.Ready, m.Term = true, st.GetRole(), st.GetReady(), st.GetTerm()
 	m.Applied, m.Lag = st.GetAppliedIndex(), lagOf(st, furthest)
@@ -307,7 +308,7 @@ func (m *member) answered(n rpc.NodeStatus, furthest uint64) {
 }
 
 // furthestIndex is the highest index that any node knows to be committed.
-func furthestIndex(all []rpc.NodeStatus) (index uint64) {
+func furthestIndex(all []client.NodeStatus) (index uint64) {
 	for _, n := range all {
 		index = max(index, n.Status.GetCommitIndex(), n.Status.GetAppliedIndex())
 	}

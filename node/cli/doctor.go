@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -44,9 +45,9 @@ under load, BROKEN does not work, or not safely. Exit status: 0 nothing is BROKE
 		Example: `  concordat doctor
   concordat doctor --all -o json`,
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	all := cmd.Flags().Bool("all", false, "show what is fine, too")
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, _ []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		nodes := c.StatusAll(ctx)
 		if err := noAnswer(nodes); err != nil {
 			return err
@@ -66,7 +67,7 @@ under load, BROKEN does not work, or not safely. Exit status: 0 nothing is BROKE
 const maxLag = 1000
 
 // examineNodes looks at the nodes beside each other.
-func examineNodes(all []rpc.NodeStatus) (list []finding) {
+func examineNodes(all []client.NodeStatus) (list []finding) {
 	sum := summaryOf(all)
 	if sum.leader == "" {
 		list = append(list, finding{"cluster", levelBroken, "leader", "no node leads and is ready", "see that a majority of the nodes runs and reaches each other: concordat cluster status"})
@@ -98,7 +99,7 @@ func examineNodes(all []rpc.NodeStatus) (list []finding) {
 }
 
 // examineParticipants looks at the registry, and asks each participant about itself.
-func examineParticipants(ctx context.Context, c *rpc.Client) []finding {
+func examineParticipants(ctx context.Context, c *client.Client) []finding {
 	registry, err := c.ListParticipants(ctx)
 	if err != nil {
 		return []finding{finding{"cluster", levelBroken, "registry", err.Error(), "the registry is the leader's: see to that first"}}
@@ -113,7 +114,7 @@ func examineParticipants(ctx context.Context, c *rpc.Client) []finding {
 	return slices.Concat(each...)
 }
 
-func examineParticipant(ctx context.Context, c *rpc.Client, p *pb.ParticipantInfo) (list []finding) {
+func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (list []finding) {
 	about := "participant/" + p.GetName()
 	ctx, cancel := context.WithTimeout(ctx, askEach)
 	defer cancel()

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -28,8 +29,8 @@ Exit status 1 if nothing is known of the id; what that means is told then too.`,
   concordat tx explain booking-42 -o json`,
 		Args: cobra.ExactArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		t, err := c.Get(ctx, &pb.GetRequest{Id: args[0]})
 		if rpc.ReasonOf(err) == rpc.ReasonNotFound {
 			if err := out.explanation(explainUnknown(args[0])); err != nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 )
 
 const (
@@ -56,33 +57,33 @@ func (a *app) nodesOr(nodes []string) []string {
 }
 
 // dial makes the client for a list of nodes; a bad address is bad usage.
-func (a *app) dial(nodes []string) (*rpc.Client, error) {
-	client, err := rpc.NewClient(a.nodesOr(nodes))
+func (a *app) dial(nodes []string) (*client.Client, error) {
+	c, err := client.New(a.nodesOr(nodes))
 	if err != nil {
 		return nil, usageErrorf("--nodes (or %s): %w", nodesVariable, err)
 	}
-	return client, nil
+	return c, nil
 }
 
 // with runs f with a client and a context that ends at the deadline.
-func (f *clientFlags) with(ctx context.Context, run func(ctx context.Context, client *rpc.Client) error) error {
+func (f *clientFlags) with(ctx context.Context, run func(ctx context.Context, c *client.Client) error) error {
 	if f.deadline <= 0 {
 		return usageErrorf("--deadline: must be more than 0, got %s", f.deadline)
 	}
-	client, err := f.app.dial(f.nodes)
+	c, err := f.app.dial(f.nodes)
 	if err != nil {
 		return err
 	}
-	defer func() { _ = client.Close() }() // nothing is under way any more
+	defer func() { _ = c.Close() }() // nothing is under way any more
 	ctx, cancel := context.WithTimeout(ctx, f.deadline)
 	defer cancel()
-	return run(ctx, client)
+	return run(ctx, c)
 }
 
 // runs makes cmd call run with a client, a context that ends at the deadline, and the arguments.
-func (f *clientFlags) runs(cmd *cobra.Command, run func(ctx context.Context, client *rpc.Client, args []string) error) *cobra.Command {
+func (f *clientFlags) runs(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, args []string) error) *cobra.Command {
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return f.with(cmd.Context(), func(ctx context.Context, client *rpc.Client) error { return run(ctx, client, args) })
+		return f.with(cmd.Context(), func(ctx context.Context, c *client.Client) error { return run(ctx, c, args) })
 	}
 	return cmd
 }

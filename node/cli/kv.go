@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -31,9 +31,9 @@ participant, a node passes the read on.`,
   concordat kv get seats flight/LH1 --stale`,
 		Args: cobra.MinimumNArgs(2),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	stale := cmd.Flags().Bool("stale", false, "do not wait for prepared transactions")
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		read := c.ReadKV
 		if *stale {
 			read = c.ReadKVStale

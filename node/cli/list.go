@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -44,7 +44,7 @@ A state with a ! needs an operator: see 'concordat tx explain ID'.`,
   concordat tx list --needs-operator -o json
   concordat tx list --all --order newest -o jsonl`,
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	var states []string
 	var order string
 	var olderThan time.Duration
@@ -60,7 +60,7 @@ A state with a ! needs an operator: see 'concordat tx explain ID'.`,
 	flags.Uint32Var(&req.Limit, "limit", 100, "how many at most, 1 to 1000")
 	flags.StringVar(&req.After, "after", "", "go on behind this place; in order of id it may be any id")
 	flags.BoolVar(&all, "all", false, "every page, not one")
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, _ []string) (err error) {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) (err error) {
 		named := slices.DeleteFunc(slices.Clone(states), func(name string) bool { return strings.EqualFold(name, "heuristic") })
 		req.Heuristic = len(named) < len(states)
 		if req.States, err = parseStates(named); err != nil {
@@ -107,7 +107,7 @@ func parseStates(names []string) ([]pb.State, error) {
 }
 
 // everyPage prints all that there is. Lines are printed page by page.
-func (o *output) everyPage(ctx context.Context, c *rpc.Client, req *pb.ListRequest) error {
+func (o *output) everyPage(ctx context.Context, c *client.Client, req *pb.ListRequest) error {
 	req.Limit = maxPage
 	all := &pb.ListResponse{}
 	for {

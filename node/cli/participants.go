@@ -17,6 +17,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -43,8 +44,8 @@ whose last call to the participant failed.`,
 		Example: `  concordat participants list
   concordat participants list -o json`,
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, _ []string) error {
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		all, err := c.ListParticipants(ctx)
 		if err != nil {
 			return err
@@ -70,11 +71,11 @@ without --endpoint its registered endpoints stay.`,
   concordat participants add seats --accept-incarnation`,
 		Args: cobra.ExactArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	endpoints := cmd.Flags().StringSlice("endpoint", nil, "host:port where it serves (may be repeated)")
 	accept := cmd.Flags().Bool("accept-incarnation", false, "accept data of another incarnation than the registered one")
 	join := cmd.Flags().Bool("join", false, "add the endpoints to the registered ones, not in their place")
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if len(*endpoints) == 0 && !*accept {
 			return usageErrorf("--endpoint: say where participant %s serves, host:port", args[0])
 		}
@@ -95,7 +96,7 @@ without --endpoint its registered endpoints stay.`,
 }
 
 // registered looks one participant up.
-func registered(ctx context.Context, c *rpc.Client, name string) (*pb.ParticipantInfo, error) {
+func registered(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, error) {
 	all, err := c.ListParticipants(ctx)
 	if err != nil {
 		return nil, err
@@ -180,10 +181,10 @@ accepted; without it the present one is.`,
   concordat participants accept-instance payments --instance 7301934-2 --operator ann`,
 		Args: cobra.ExactArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	instance := cmd.Flags().String("instance", "", "the instance that is accepted (default: the present one)")
 	operator := a.operatorFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if *operator == "" {
 			return usageErrorf("--operator: say who decides this")
 		}
@@ -248,7 +249,7 @@ The participant stays registered, and so does its last endpoint.`,
   concordat participants remove payments --endpoint 127.0.0.1:7312`,
 		Args: cobra.ExactArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	r := &removal{req: &pb.RemoveParticipantRequest{}}
 	cmd.Flags().BoolVar(&r.req.GiveUp, "give-up", false, "no longer wait for its unacknowledged branches")
 	cmd.Flags().BoolVar(&r.yes, "yes", false, "with --give-up: do not ask")
@@ -261,14 +262,14 @@ The participant stays registered, and so does its last endpoint.`,
 			return err
 		}
 		var p *pb.ParticipantInfo
-		err := client.with(cmd.Context(), func(ctx context.Context, c *rpc.Client) (err error) {
+		err := remote.with(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
 			p, err = c.RemoveParticipant(ctx, r.req)
 			return err
 		})
 		if err != nil {
 			return err
 		}
-		return r.drain(cmd.Context(), client, out, p)
+		return r.drain(cmd.Context(), remote, out, p)
 	}
 	return cmd
 }
@@ -309,12 +310,12 @@ func (r *removal) confirm(a *app) error {
 }
 
 // drain shows what is left, and waits for it if that was asked for.
-func (r *removal) drain(ctx context.Context, client *clientFlags, out *output, p *pb.ParticipantInfo) error {
+func (r *removal) drain(ctx context.Context, remote *clientFlags, out *output, p *pb.ParticipantInfo) error {
 	deadline := time.Now().Add(r.wait)
 	said := ""
 	for p.GetState() == stateDraining {
 		var text string
-		err := client.with(ctx, func(ctx context.Context, c *rpc.Client) (err error) {
+		err := remote.with(ctx, func(ctx context.Context, c *client.Client) (err error) {
 			if p, err = registered(ctx, c, r.req.GetName()); err == nil {
 				text, err = leftText(ctx, c, p)
 			}
@@ -348,7 +349,7 @@ func (r *removal) drain(ctx context.Context, client *clientFlags, out *output, p
 }
 
 // leftText names the first of the transactions that a drain waits for.
-func leftText(ctx context.Context, c *rpc.Client, p *pb.ParticipantInfo) (string, error) {
+func leftText(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (string, error) {
 	resp, err := c.List(ctx, &pb.ListRequest{Participant: p.GetName(), Unfinished: true, Order: pb.Order_OLDEST_FIRST, Limit: drainShown})
 	left := resp.GetTransactions()
 	var b strings.Builder
@@ -390,8 +391,8 @@ Without NAME every participant whose data are in a database is asked. Exit statu
   concordat participants census payments -o json`,
 		Args: cobra.ArbitraryArgs,
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		list, err := takeCensus(ctx, c, args)
 		if err != nil {
 			return err
@@ -408,7 +409,7 @@ Without NAME every participant whose data are in a database is asked. Exit statu
 }
 
 // takeCensus asks the participants that are named, or all with a database.
-func takeCensus(ctx context.Context, c *rpc.Client, names []string) ([]census, error) {
+func takeCensus(ctx context.Context, c *client.Client, names []string) ([]census, error) {
 	all := len(names) == 0
 	if all {
 		registry, err := c.ListParticipants(ctx)

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -55,7 +56,7 @@ FILE has the form of the HTTP interface:
   concordat tx submit -f - -o json < booking.json`,
 	}
 	var f submitFlags
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	flags := cmd.Flags()
 	flags.StringArrayVar(&f.branches, "branch", nil, "a participant and its payload, NAME=JSON (may be repeated)")
 	flags.StringVarP(&f.file, "file", "f", "", "read the transaction from a file, or - for standard input")
@@ -68,7 +69,7 @@ FILE has the form of the HTTP interface:
 		if err != nil {
 			return err
 		}
-		return client.with(cmd.Context(), func(ctx context.Context, c *rpc.Client) error {
+		return remote.with(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 			if err := checkOperations(ctx, c, req); err != nil {
 				return err
 			}
@@ -84,7 +85,7 @@ FILE has the form of the HTTP interface:
 
 // checkOperations refuses operations that a KV participant does not know. Other kinds of
 // participants may have operations of their own, so the registry is asked for the kind.
-func checkOperations(ctx context.Context, c *rpc.Client, req *pb.SubmitRequest) error {
+func checkOperations(ctx context.Context, c *client.Client, req *pb.SubmitRequest) error {
 	for _, b := range req.GetBranches() {
 		_, invalid := kvop.Parse(b.GetPayload())
 		if invalid == nil || !bytes.Contains(b.GetPayload(), []byte(`"ops"`)) {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -35,9 +36,9 @@ is delayed; 'concordat tx abort ID' prevents that.`,
   concordat tx get booking-42 --stale -o json`,
 		Args: cobra.ExactArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	stale := cmd.Flags().Bool("stale", false, "take one node's own copy, which may lag, without asking the leader")
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		return out.transaction(c.Get(ctx, &pb.GetRequest{Id: args[0], Stale: *stale}))
 	})
 }
@@ -54,10 +55,10 @@ To settle a submit whose outcome was not known, repeat the --since that it print
   concordat tx abort booking-42 --since 1201`,
 		Args: cobra.ExactArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	message := cmd.Flags().String("message", "", "why; it becomes the reason of the abort")
 	since := cmd.Flags().Uint64("since", 0, "the log index that the unanswered submit named")
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		req := &pb.AbortRequest{Id: args[0], Message: *message}
 		if cmd.Flags().Changed("since") {
 			req.Since = proto.Uint64(*since)
@@ -86,11 +87,11 @@ were looked at, so that it may be forgotten.`,
   concordat tx resolve booking-42 --acknowledge`,
 		Args: cobra.ExactArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	giveUp := cmd.Flags().StringSlice("give-up", nil, "participants whose acknowledgement is no longer waited for")
 	acknowledge := cmd.Flags().Bool("acknowledge", false, "the data were checked, so that this transaction may be forgotten")
 	operator := a.operatorFlag(cmd)
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if *acknowledge == (len(*giveUp) > 0) {
 			return usageErrorf("say either --give-up NAME or --acknowledge")
 		}
@@ -111,10 +112,10 @@ any time; without it they are called within 2 s anyway.`,
   concordat tx retry --participant seats -o json`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	req := &pb.RetryRequest{}
 	cmd.Flags().StringVar(&req.Participant, "participant", "", "every branch of this participant")
-	return client.runs(cmd, func(ctx context.Context, c *rpc.Client, args []string) error {
+	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if (len(args) == 1) == (req.GetParticipant() != "") {
 			return usageErrorf("say either ID or --participant NAME")
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -34,7 +35,7 @@ With -o json or jsonl every event is an object of its own.`,
   concordat tx watch --existing -o jsonl`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	client, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	w := &watch{out: out}
 	var states []string
 	req := &pb.WatchRequest{}
@@ -61,13 +62,13 @@ With -o json or jsonl every event is an object of its own.`,
 		case w.untilFinished: // the end must be seen, whatever is shown
 			w.shown, req.States, req.Existing = req.States, nil, true
 		}
-		if err := client.with(cmd.Context(), func(ctx context.Context, c *rpc.Client) error {
+		if err := remote.with(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 			_, err := c.Status(ctx, "") // does any node answer?
 			return err
 		}); err != nil {
 			return err
 		}
-		c, err := a.dial(client.nodes)
+		c, err := a.dial(remote.nodes)
 		if err != nil {
 			return err
 		}
@@ -92,7 +93,7 @@ type watch struct {
 var errFinished = errors.New("the transaction is finished")
 
 // run watches until there is a reason to end, and says where to go on from.
-func (w *watch) run(parent context.Context, c *rpc.Client, req *pb.WatchRequest) error {
+func (w *watch) run(parent context.Context, c *client.Client, req *pb.WatchRequest) error {
 	ctx := parent
 	if w.timeout > 0 {
 		var cancel context.CancelFunc

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 )
 
 // The participants of every booking.
@@ -40,7 +40,7 @@ type Cluster struct {
 	Processes []*Process
 
 	nodes     *local.Cluster
-	client    *rpc.Client
+	client    *client.Client
 	stores    map[string]store // by participant
 	databases []*sqlStore
 	bookings  atomic.Int64 // the number of the last one

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -30,7 +30,7 @@ type contents struct {
 // kvStore is the embedded key-value store.
 type kvStore struct {
 	participant string
-	client      *rpc.Client
+	client      *client.Client
 }
 
 // bookingPrefix is that of the keys with details of bookings.

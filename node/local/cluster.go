@@ -17,7 +17,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -284,17 +284,17 @@ func (c *Cluster) Addresses() []string {
 }
 
 // Client makes a client of the nodes that wants to be closed.
-func (c *Cluster) Client() (*rpc.Client, error) { return rpc.NewClient(c.Addresses()) }
+func (c *Cluster) Client() (*client.Client, error) { return client.New(c.Addresses()) }
 
 // Ready waits for a leader that serves and for every participant to be registered.
 func (c *Cluster) Ready(ctx context.Context) error {
-	client, err := c.Client()
+	cl, err := c.Client()
 	if err != nil {
 		return err
 	}
-	defer client.Close()
+	defer cl.Close()
 	return c.until(ctx, "the cluster and its participants are ready", func(ctx context.Context) bool {
-		list, err := client.ListParticipants(ctx)
+		list, err := cl.ListParticipants(ctx)
 		active := 0
 		for _, p := range list {
 			if _, ours := c.Participants[p.GetName()]; ours && p.GetState() == "active" {
@@ -354,18 +354,18 @@ const leaderTimeout = 500 * time.Millisecond
 
 // Leader finds the node that leads and is ready, by its own word; nil if none does.
 func (c *Cluster) Leader(ctx context.Context) *Node {
-	client, err := c.Client()
+	cl, err := c.Client()
 	if err != nil {
 		return nil
 	}
-	defer client.Close()
+	defer cl.Close()
 	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
 	defer cancel()
 	answers := make([]*pb.StatusResponse, len(c.Nodes))
 	var wg sync.WaitGroup
 	for i, n := range c.Nodes {
 		if n.Running() {
-			wg.Go(func() { answers[i], _ = client.Status(ctx, n.RPC) }) // no answer: it does not lead
+			wg.Go(func() { answers[i], _ = cl.Status(ctx, n.RPC) }) // no answer: it does not lead
 		}
 	}
 	wg.Wait()
@@ -392,11 +392,11 @@ func (c *Cluster) AwaitLeader(ctx context.Context) (*Node, error) {
 // StateHashes asks every running node for the hash of its state, until all
 // answer with the same index, which needs a quiet cluster.
 func (c *Cluster) StateHashes(ctx context.Context) (map[string]*pb.StateHashResponse, error) {
-	client, err := c.Client()
+	cl, err := c.Client()
 	if err != nil {
 		return nil, err
 	}
-	defer client.Close()
+	defer cl.Close()
 	var hashes map[string]*pb.StateHashResponse
 	err = c.until(ctx, "all nodes have applied the same index", func(ctx context.Context) bool {
 		hashes = map[string]*pb.StateHashResponse{}
@@ -405,7 +405,7 @@ func (c *Cluster) StateHashes(ctx context.Context) (map[string]*pb.StateHashResp
 			if !n.Running() {
 				continue
 			}
-			h, err := client.StateHash(ctx, n.RPC)
+			h, err := cl.StateHash(ctx, n.RPC)
 			if err != nil || (len(hashes) > 0 && h.GetIndex() != index) {
 				return false
 			}

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
@@ -47,17 +48,17 @@ func setUp(t *testing.T) (*localProcess, Config) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	client, err := rpc.NewClient([]string{l.Addr().String()})
+	c, err := client.New([]string{l.Addr().String()})
 	if err != nil {
 		t.Fatal(err)
 	}
 	path := filepath.Join(t.TempDir(), "kv.db")
-	p, err := newLocalProcess("seats", kvHarness(func() string { return path }), client)
+	p, err := newLocalProcess("seats", kvHarness(func() string { return path }), c)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		if err := errors.Join(p.Kill(), p.close(), client.Close()); err != nil {
+		if err := errors.Join(p.Kill(), p.close(), c.Close()); err != nil {
 			t.Error(err)
 		}
 	})

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/bench/noop"
@@ -25,8 +26,8 @@ const (
 // cluster is three nodes with clients of each.
 type cluster struct {
 	*local.Cluster
-	clients [][]*rpc.Client // by node
-	leader  int             // index of the node that leads
+	clients [][]*client.Client // by node
+	leader  int                // index of the node that leads
 	others  []*local.Process
 }
 
@@ -56,7 +57,7 @@ func (s *site) startCluster(ctx context.Context, participants []string, serverAr
 }
 
 // connect makes clients of some nodes. If only is set, they call no other node.
-func (s *site) connect(addresses []string, only string) (list []*rpc.Client, err error) {
+func (s *site) connect(addresses []string, only string) (list []*client.Client, err error) {
 	var options []rpc.DialOption
 	if only != "" {
 		options = append(options, rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {
@@ -64,12 +65,12 @@ func (s *site) connect(addresses []string, only string) (list []*rpc.Client, err
 		}))
 	}
 	for range connections {
-		client, err := rpc.NewClient(addresses, options...)
+		c, err := client.New(addresses, options...)
 		if err != nil {
 			return nil, err
 		}
-		s.atEnd(client.Close)
-		list = append(list, client)
+		s.atEnd(c.Close)
+		list = append(list, c)
 	}
 	return list, nil
 }
@@ -80,8 +81,8 @@ func (c *cluster) findLeader(ctx context.Context) error {
 	return err
 }
 
-func (c *cluster) atLeader() []*rpc.Client   { return c.clients[c.leader] }
-func (c *cluster) atFollower() []*rpc.Client { return c.clients[(c.leader+1)%nodes] }
+func (c *cluster) atLeader() []*client.Client   { return c.clients[c.leader] }
+func (c *cluster) atFollower() []*client.Client { return c.clients[(c.leader+1)%nodes] }
 
 // startNoops starts a process with participants that do nothing, and waits until the
 // cluster reaches them.
@@ -118,7 +119,7 @@ func (c *cluster) unfinished(ctx context.Context) (int, error) {
 }
 
 // system submits transactions whose branches depend on the caller and the number.
-func (c *cluster) system(name string, clients func() []*rpc.Client, others func() []int, branches func(caller int, number uint64) []*pb.Branch) *system {
+func (c *cluster) system(name string, clients func() []*client.Client, others func() []int, branches func(caller int, number uint64) []*pb.Branch) *system {
 	var processes []*local.Process
 	for _, n := range c.Nodes {
 		processes = append(processes, n.Process)

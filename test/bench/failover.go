@@ -14,7 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -129,7 +129,7 @@ func concordatVictim(ctx context.Context, s *site) (v victim, err error) {
 	if err != nil {
 		return v, err
 	}
-	v.system = c.system("concordat", func() []*rpc.Client { return clients }, none, nothing(noopPair, payloadBytes))
+	v.system = c.system("concordat", func() []*client.Client { return clients }, none, nothing(noopPair, payloadBytes))
 	v.leader = func() *local.Process { return c.Nodes[c.leader].Process }
 	v.restarted = func(ctx context.Context, _ *local.Process) error { return c.caughtUp(ctx) }
 	return v, nil

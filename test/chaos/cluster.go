@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/place"
 )
@@ -46,7 +46,7 @@ type cluster struct {
 	start   int64
 	network *place.Network
 	disks   map[string]*place.Disk
-	admin   *rpc.Client
+	admin   *client.Client
 	own     *load.Client // fills the accounts, learns outcomes and reads all data in the end
 	clients []clientProcess
 	made    int // clients so far
@@ -173,9 +173,9 @@ func (c *cluster) startClients() error {
 }
 
 func (c *cluster) killClients() (err error) {
-	for _, client := range c.clients {
-		if client.process.Running() {
-			err = errors.Join(err, client.process.Kill())
+	for _, cl := range c.clients {
+		if cl.process.Running() {
+			err = errors.Join(err, cl.process.Kill())
 		}
 	}
 	return err

@@ -37,7 +37,7 @@ const (
 	follower    role = "follower"
 	node        role = "node"
 	participant role = "participant"
-	client      role = "client"
+	anyClient   role = "client"
 	all         role = "all nodes and participants"
 )
 
@@ -48,7 +48,7 @@ func (r role) side() role {
 		return node
 	case participant:
 		return participant
-	case client, all:
+	case anyClient, all:
 	}
 	return ""
 }
@@ -58,7 +58,7 @@ var kinds = []kind{
 	{"kill-leader", leader, 300, 1500, true, kill},
 	{"kill-follower", follower, 300, 1500, false, kill},
 	{"kill-participant", participant, 100, 1200, true, kill},
-	{"kill-client", client, 50, 200, true, killClient},
+	{"kill-client", anyClient, 50, 200, true, killClient},
 	{"kill-all", all, 50, 300, true, kill},
 	// SIGSTOP for longer than an election takes, then SIGCONT.
 	{"pause-leader", leader, 1200, 3000, true, pause},
@@ -105,7 +105,7 @@ func (c *cluster) choose(ctx context.Context, who role, r *rand.Rand) ([]string,
 		return []string{participants[r.IntN(len(participants))]}, nil
 	case node:
 		return []string{c.Nodes[r.IntN(nodes)].ID}, nil
-	case client:
+	case anyClient:
 		return nil, nil // killClient chooses
 	case leader, follower:
 	}

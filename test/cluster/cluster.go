@@ -28,7 +28,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
@@ -88,7 +88,7 @@ type Cluster struct {
 	*local.Cluster
 	T      testing.TB // what fails if the cluster does
 	Dir    string     // of all data and logs
-	Client *rpc.Client
+	Client *client.Client
 }
 
 // Start runs a cluster until the test ends: three nodes, if cfg does not say otherwise.
@@ -115,13 +115,13 @@ func Plan(t testing.TB, cfg local.Config) *Cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	client, err := plan.Client()
+	cl, err := plan.Client()
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &Cluster{Cluster: plan, T: t, Dir: cfg.Dir, Client: client}
+	c := &Cluster{Cluster: plan, T: t, Dir: cfg.Dir, Client: cl}
 	t.Cleanup(func() {
-		_ = client.Close()
+		_ = cl.Close()
 		if err := c.Close(); err != nil {
 			t.Errorf("end of the processes: %v", err)
 		}

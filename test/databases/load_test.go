@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -58,7 +59,7 @@ func newLoad(w *world) *load {
 // run keeps all of them busy until ctx ends.
 func (l *load) run(ctx context.Context, clients int) {
 	var wg sync.WaitGroup
-	loop := func(do func(*rpc.Client)) {
+	loop := func(do func(*client.Client)) {
 		wg.Go(func() {
 			c, err := l.w.Cluster.Cluster.Client()
 			if err != nil {
@@ -80,16 +81,16 @@ func (l *load) run(ctx context.Context, clients int) {
 	// A sum locks all accounts, and a read is cheap: neither is repeated without a pause.
 	loop(every(ctx, time.Second, l.sum))
 	for _, v := range vaults {
-		loop(every(ctx, 10*time.Millisecond, func(*rpc.Client) { l.peek(ctx, v) }))
+		loop(every(ctx, 10*time.Millisecond, func(*client.Client) { l.peek(ctx, v) }))
 	}
 	wg.Wait()
 }
 
 // every paces what is done in a loop.
-func every(ctx context.Context, pace time.Duration, do func(*rpc.Client)) func(*rpc.Client) {
+func every(ctx context.Context, pace time.Duration, do func(*client.Client)) func(*client.Client) {
 	tick := time.NewTicker(pace)
 	context.AfterFunc(ctx, tick.Stop)
-	return func(c *rpc.Client) {
+	return func(c *client.Client) {
 		select {
 		case <-tick.C:
 			do(c)
@@ -100,7 +101,7 @@ func every(ctx context.Context, pace time.Duration, do func(*rpc.Client)) func(*
 
 // transfer moves money between two or three participants. Every eighth writes
 // poison, and aborts by one participant's vote.
-func (l *load) transfer(c *rpc.Client) {
+func (l *load) transfer(c *client.Client) {
 	n := l.next.Add(1)
 	mark := fmt.Sprintf("t-%d", n)
 	kinds := []string{pg, maria, kv}
@@ -143,7 +144,7 @@ const budget = 2 * time.Second
 const sumBudget = 4 * budget
 
 // submit gives a transaction a few budgets, in which the cluster tries again after conflicts.
-func submit(c *rpc.Client, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+func submit(c *client.Client, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 	if req.Timeout == nil {
 		req.Timeout = durationpb.New(budget)
 	}
@@ -174,7 +175,7 @@ func (l *load) note(mark string, postings []posting, r *pb.TransactionResponse, 
 
 // bump reads the counters of both databases past the agents, and sets each to
 // one more on the condition that it has not changed.
-func (l *load) bump(c *rpc.Client) {
+func (l *load) bump(c *client.Client) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	var branches []*pb.Branch
@@ -200,7 +201,7 @@ func (l *load) bump(c *rpc.Client) {
 
 // sum reads all accounts of all participants in one transaction, with locks:
 // money in transit would show.
-func (l *load) sum(c *rpc.Client) {
+func (l *load) sum(c *client.Client) {
 	all := statement{SQL: "SELECT balance FROM acct ORDER BY id FOR UPDATE"}
 	var gets []operation
 	for a := range accounts {

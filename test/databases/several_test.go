@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -20,12 +20,12 @@ type submission struct {
 	done chan struct{}
 }
 
-func (w *world) submit(client *rpc.Client, id string, branches ...*pb.Branch) *submission {
+func (w *world) submit(c *client.Client, id string, branches ...*pb.Branch) *submission {
 	s := &submission{done: make(chan struct{})}
 	ctx := cluster.Within(w.T, cluster.Patience)
 	go func() {
 		defer close(s.done)
-		s.r, s.err = client.Submit(ctx, &pb.SubmitRequest{
+		s.r, s.err = c.Submit(ctx, &pb.SubmitRequest{
 			Id: &id, Timeout: durationpb.New(cluster.Patience / 2), Wait: pb.Wait_COMPLETED, Branches: branches,
 		})
 	}()

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -114,7 +115,7 @@ func TestWindows(t *testing.T) {
 		for _, victims := range []string{"server", "agent", "leader"} {
 			t.Run(win.name+", kill of the "+victims, func(t *testing.T) {
 				l.w = &world{w.For(t)}
-				settled[victims] = append(settled[victims], l.cross(win, victims, []*rpc.Client{w.Client, other}))
+				settled[victims] = append(settled[victims], l.cross(win, victims, []*client.Client{w.Client, other}))
 			})
 			if t.Failed() {
 				return
@@ -130,7 +131,7 @@ func TestWindows(t *testing.T) {
 
 // cross kills the victims in the window, and demands that all is well soon
 // after their return. It returns when that was.
-func (l *load) cross(win window, kind string, clients []*rpc.Client) time.Duration {
+func (l *load) cross(win window, kind string, clients []*client.Client) time.Duration {
 	w := l.w
 	w.T.Helper()
 	ids := []string{fmt.Sprintf("first-%03d", len(l.postings)), fmt.Sprintf("second-%03d", len(l.postings))}

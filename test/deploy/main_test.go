@@ -16,7 +16,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -132,7 +132,7 @@ func run(t *testing.T, name string, args, env []string) {
 // commits waits until a transaction over the participants has committed.
 func commits(t *testing.T, node string, participants ...string) {
 	t.Helper()
-	c, err := rpc.NewClient([]string{node})
+	c, err := client.New([]string{node})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -34,7 +35,7 @@ type load struct {
 // adder is one client.
 type adder struct {
 	*load
-	client *rpc.Client
+	client *client.Client
 	name   string
 	added  [keys]int
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -110,7 +111,7 @@ func TestReadFromOutside(t *testing.T) {
 	w := newWorld(t, options{nodes: 3, participants: []string{"seats"}})
 	w.commits(request("t", pb.Wait_COMPLETED, branch("seats", put("k", "v"))))
 	nodes := w.addresses()
-	outside, err := rpc.NewClient(nodes, rpc.WithDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+	outside, err := client.New(nodes, rpc.WithDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 		if !slices.Contains(nodes, addr) {
 			return nil, errors.New("no such host")
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -31,7 +32,7 @@ type party struct {
 	heard  []message  // from the cluster, in order
 	store  *kv.Store  // nil while stopped
 	server *participant.Server
-	nodes  *rpc.Client
+	nodes  *client.Client
 	grpc   *rpc.Server
 	done   chan struct{}
 }
@@ -183,7 +184,7 @@ func (p *party) start() {
 	for i, way := range p.ways {
 		addresses[i] = way.address()
 	}
-	nodes, err := rpc.NewClient(addresses)
+	nodes, err := client.New(addresses)
 	if err != nil {
 		t.Fatal(err)
 	}

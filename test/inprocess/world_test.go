@@ -16,7 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 )
 
 // patience is how long a condition or a call may take; generous, since machines are busy.
@@ -41,7 +41,7 @@ type world struct {
 	links   map[[2]int]*proxy // from a node to the Raft address of another
 	members []*member
 	parties map[string]*party
-	client  *rpc.Client
+	client  *client.Client
 }
 
 // member is one node of the cluster, running or not.
@@ -198,9 +198,9 @@ func (w *world) addresses() []string {
 	return list
 }
 
-func (w *world) newClient(nodes ...string) *rpc.Client {
+func (w *world) newClient(nodes ...string) *client.Client {
 	w.t.Helper()
-	c, err := rpc.NewClient(nodes)
+	c, err := client.New(nodes)
 	if err != nil {
 		w.t.Fatal(err)
 	}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -102,7 +103,7 @@ func (l *load) client(ctx context.Context, host string, random *rand.Rand) {
 }
 
 // look is a plain read of some lists of one participant, at one point in time (P13).
-func (l *load) look(c *rpc.Client, random *rand.Rand) {
+func (l *load) look(c *client.Client, random *rand.Rand) {
 	host := l.world.partHosts[random.IntN(len(l.world.partHosts))]
 	t := &told{n: -1, id: "read", read: map[cell][]int{}, began: time.Now()}
 	_, begun := l.now()
@@ -148,7 +149,7 @@ func (l *load) noneBegan(host string, closed time.Time) {
 }
 
 // one makes, submits and books one transaction.
-func (l *load) one(c *rpc.Client, random *rand.Rand) {
+func (l *load) one(c *client.Client, random *rand.Rand) {
 	l.mu.Lock()
 	l.next++
 	t := &told{n: l.next, id: fmt.Sprintf("t-%d", l.next), read: map[cell][]int{}, began: time.Now()}

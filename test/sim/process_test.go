@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -49,7 +50,7 @@ func (p *process) wall() time.Time {
 type store struct {
 	kv     *kv.Store
 	server *participant.Server
-	nodes  *rpc.Client
+	nodes  *client.Client
 	grpc   *rpc.Server
 	served sync.WaitGroup
 }
@@ -168,7 +169,7 @@ func (p *process) startParty(d *disk) (_ *store, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if y.nodes, err = rpc.NewClient(w.addresses(), p.dialOptions()...); err != nil {
+	if y.nodes, err = client.New(w.addresses(), p.dialOptions()...); err != nil {
 		return nil, err
 	}
 	cfg := participant.DefaultConfig()

@@ -16,7 +16,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -73,7 +73,7 @@ type world struct {
 	processes map[string]*process
 	net       *network
 	messages  *messages
-	client    *rpc.Client // of the harness, on a host without faults
+	client    *client.Client // of the harness, on a host without faults
 	endAll    context.CancelFunc
 
 	mu     sync.Mutex // guards what follows
@@ -191,12 +191,12 @@ func (w *world) addresses() (list []string) {
 }
 
 // newClient is a client on a host of its own. The harness's own (h) meets no mischief.
-func (w *world) newClient(host string) *rpc.Client {
+func (w *world) newClient(host string) *client.Client {
 	options := (&process{world: w, host: host}).dialOptions()
 	if host == "h" {
 		options = options[:1]
 	}
-	c, err := rpc.NewClient(w.addresses(), options...)
+	c, err := client.New(w.addresses(), options...)
 	if err != nil {
 		panic(err) // the addresses are ours
 	}

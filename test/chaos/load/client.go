@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -20,7 +21,7 @@ import (
 // Client calls the cluster and keeps the journal of it.
 type Client struct {
 	name    string
-	rpc     *rpc.Client
+	rpc     *client.Client
 	journal *Journal
 	budget  time.Duration
 	ids     atomic.Int64
@@ -29,7 +30,7 @@ type Client struct {
 // NewClient makes a client whose ids begin with its name, which nobody else
 // uses. The budget is the time that its transactions may take to be prepared.
 func NewClient(ctx context.Context, name string, nodes []string, journal *Journal, budget time.Duration) (*Client, error) {
-	c, err := rpc.NewClient(nodes)
+	c, err := client.New(nodes)
 	if err != nil {
 		return nil, err
 	}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -30,8 +31,8 @@ func branch(participant string, payload map[string]any) *pb.Branch {
 // book asks all three services; either each of them does its part or none does.
 // The answer comes when each has applied what was decided, so that a reader who looks
 // then finds it; one that is down is not waited for longer than ctx lasts.
-func book(ctx context.Context, client *rpc.Client, id, flight, seat, passenger string, price int64) (*pb.TransactionResponse, error) {
-	return client.Submit(ctx, &pb.SubmitRequest{Id: &id, Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{
+func book(ctx context.Context, c *client.Client, id, flight, seat, passenger string, price int64) (*pb.TransactionResponse, error) {
+	return c.Submit(ctx, &pb.SubmitRequest{Id: &id, Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{
 		branch("seats", map[string]any{"booking": id, "flight": flight, "seat": seat, "passenger": passenger}),
 		branch("payments", map[string]any{"booking": id, "payer": passenger, "amount": price}),
 		branch("profiles", map[string]any{"booking": id, "flight": flight, "passenger": passenger}),
@@ -47,19 +48,19 @@ func main() {
 	price := flag.Int64("price", 120, "what it costs")
 	patience := flag.Duration("patience", 10*time.Second, "how long to wait for the answer")
 	flag.Parse()
-	client, err := rpc.NewClient(strings.Split(*nodes, ","))
+	c, err := client.New(strings.Split(*nodes, ","))
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "book:", err)
 		os.Exit(2)
 	}
 	if *id == "" {
-		*id, err = rpc.NewID()
+		*id, err = client.NewID()
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), *patience)
 	defer cancel()
 	var answer *pb.TransactionResponse
 	if err == nil {
-		answer, err = book(ctx, client, *id, *flight, *seat, *passenger, *price)
+		answer, err = book(ctx, c, *id, *flight, *seat, *passenger, *price)
 	}
 	os.Exit(report(*id, answer, err))
 }

@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"go.uber.org/goleak"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -22,7 +23,7 @@ type scripted struct {
 
 	t      *testing.T
 	addr   string
-	server *Server
+	server *rpc.Server
 	done   chan struct{}
 	freeze sync.RWMutex
 
@@ -50,11 +51,11 @@ func (n *scripted) start(addr string) {
 		n.t.Fatal(err)
 	}
 	n.addr = l.Addr().String()
-	n.server = NewServer(ServerOptions{Logger: hclog.NewNullLogger()})
+	n.server = rpc.NewServer(rpc.ServerOptions{Logger: hclog.NewNullLogger()})
 	pb.RegisterCoordinatorServer(n.server, n)
 	pb.RegisterClusterServer(n.server, n)
 	n.done = make(chan struct{})
-	go func(s *Server, done chan struct{}) {
+	go func(s *rpc.Server, done chan struct{}) {
 		defer close(done)
 		_ = s.Serve(&frozenListener{l, &n.freeze})
 	}(n.server, n.done)
@@ -131,7 +132,7 @@ func answer(o pb.Outcome) func(context.Context, *pb.SubmitRequest, int) (*pb.Tra
 }
 
 // refuse is a script that always refuses.
-func refuse(e *Error) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
+func refuse(e *rpc.Error) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
 	return func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) { return nil, e }
 }
 
@@ -171,7 +172,7 @@ func newTestClient(t *testing.T, nodes ...*scripted) *Client {
 
 func clientOf(t *testing.T, addresses ...string) *Client {
 	t.Helper()
-	c, err := NewClient(addresses)
+	c, err := New(addresses)
 	if err != nil {
 		t.Fatal(err)
 	}

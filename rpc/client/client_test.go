@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -12,12 +12,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-func TestNewClientChecksAddresses(t *testing.T) {
+func TestNewChecksAddresses(t *testing.T) {
 	for _, nodes := range [][]string{nil, {""}, {"127.0.0.1"}, {"127.0.0.1:7001", "x"}} {
-		if _, err := NewClient(nodes); ReasonOf(err) != ReasonInvalidArgument {
+		if _, err := New(nodes); rpc.ReasonOf(err) != rpc.ReasonInvalidArgument {
 			t.Errorf("%q: got %v", nodes, err)
 		}
 	}
@@ -35,7 +36,7 @@ func TestCallsGoToALivingNode(t *testing.T) {
 	if c.Index() != 300 {
 		t.Errorf("the highest index seen is %d, want 300", c.Index())
 	}
-	if _, err := c.Abort(ctx, &pb.AbortRequest{Id: "a"}); ReasonOf(err) != ReasonUnimplemented {
+	if _, err := c.Abort(ctx, &pb.AbortRequest{Id: "a"}); rpc.ReasonOf(err) != rpc.ReasonUnimplemented {
 		t.Errorf("a refusal came as %v", err)
 	}
 }
@@ -136,7 +137,7 @@ func TestOutcomesAsksTheNodeNamed(t *testing.T) {
 	if err != nil || resp.GetTerm() != 2 {
 		t.Fatalf("got %v, %v", resp, err)
 	}
-	if _, err := c.Outcomes(within(t, 10*time.Second), deadAddress(t), req); ReasonOf(err) != ReasonUnreachable {
+	if _, err := c.Outcomes(within(t, 10*time.Second), deadAddress(t), req); rpc.ReasonOf(err) != rpc.ReasonUnreachable {
 		t.Errorf("a dead node: %v", err)
 	}
 }
@@ -144,7 +145,7 @@ func TestOutcomesAsksTheNodeNamed(t *testing.T) {
 // keyValue answers every read of a key with that key.
 type keyValue struct {
 	pb.UnimplementedKVServer
-	refuse *Error
+	refuse *rpc.Error
 }
 
 func (k keyValue) Read(_ context.Context, req *pb.ReadRequest) (*pb.ReadResponse, error) {
@@ -160,7 +161,7 @@ func (k keyValue) Read(_ context.Context, req *pb.ReadRequest) (*pb.ReadResponse
 
 func startKV(t *testing.T, k keyValue) string {
 	t.Helper()
-	s := NewServer(ServerOptions{Logger: hclog.NewNullLogger()})
+	s := rpc.NewServer(rpc.ServerOptions{Logger: hclog.NewNullLogger()})
 	pb.RegisterKVServer(s, k)
 	return serve(t, s)
 }
@@ -169,7 +170,7 @@ func TestReadKVTriesEveryEndpoint(t *testing.T) {
 	n := startNode(t)
 	n.participants = []*pb.ParticipantInfo{
 		{Name: "seats", Endpoints: []string{deadAddress(t), startKV(t, keyValue{})}},
-		{Name: "locked", Endpoints: []string{startKV(t, keyValue{refuse: &Error{Reason: ReasonLocked, Txn: "booking-42"}})}},
+		{Name: "locked", Endpoints: []string{startKV(t, keyValue{refuse: &rpc.Error{Reason: rpc.ReasonLocked, Txn: "booking-42"}})}},
 		{Name: "gone", Endpoints: []string{deadAddress(t)}},
 	}
 	c := newTestClient(t, n)
@@ -178,22 +179,22 @@ func TestReadKVTriesEveryEndpoint(t *testing.T) {
 		t.Fatalf("got %v, %v", items, err)
 	}
 	_, err = c.ReadKV(within(t, time.Second), "locked", "a")
-	if e := FromError(err); e.Reason != ReasonLocked || e.Txn != "booking-42" || e.Participant != "locked" {
+	if e := rpc.FromError(err); e.Reason != rpc.ReasonLocked || e.Txn != "booking-42" || e.Participant != "locked" {
 		t.Errorf("locked: %+v", e)
 	}
 	_, err = c.ReadKV(within(t, time.Second), "gone", "a")
-	if e := FromError(err); e.Reason != ReasonUnreachable || e.Participant != "gone" {
+	if e := rpc.FromError(err); e.Reason != rpc.ReasonUnreachable || e.Participant != "gone" {
 		t.Errorf("gone: %+v", e)
 	}
 	_, err = c.ReadKV(within(t, 10*time.Second), "nobody", "a")
-	if e := FromError(err); e.Reason != ReasonParticipantUnknown || e.Participant != "nobody" {
+	if e := rpc.FromError(err); e.Reason != rpc.ReasonParticipantUnknown || e.Participant != "nobody" {
 		t.Errorf("nobody: %+v", e)
 	}
 }
 
 func TestClosedClient(t *testing.T) {
 	n := startNode(t)
-	c, err := NewClient([]string{n.addr})
+	c, err := New([]string{n.addr})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -201,28 +202,28 @@ func TestClosedClient(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = c.Get(within(t, 50*time.Millisecond), &pb.GetRequest{Id: "a"})
-	if ReasonOf(err) != ReasonUnreachable || !strings.Contains(err.Error(), "closed") {
+	if rpc.ReasonOf(err) != rpc.ReasonUnreachable || !strings.Contains(err.Error(), "closed") {
 		t.Errorf("got %v", err)
 	}
 }
 
 func TestRouteKnowsTheLeaderFirst(t *testing.T) {
 	r := newRoute([]string{"a:1", "b:1", "c:1"})
-	r.failed("a:1", &Error{Reason: ReasonNotLeader, LeaderAddress: "c:1"})
+	r.failed("a:1", &rpc.Error{Reason: rpc.ReasonNotLeader, LeaderAddress: "c:1"})
 	if got := r.known(); !slices.Equal(got, []string{"c:1", "a:1", "b:1"}) {
 		t.Errorf("got %v", got)
 	}
 	// The leader falls silent: the nodes are asked in turn, and no address is lost.
-	r.failed("c:1", &Error{Reason: ReasonConnectionLost})
+	r.failed("c:1", &rpc.Error{Reason: rpc.ReasonConnectionLost})
 	if got := r.pick(); got != "b:1" {
 		t.Errorf("next is %s, want b:1", got)
 	}
-	r.failed("b:1", &Error{Reason: ReasonOverloaded})
+	r.failed("b:1", &rpc.Error{Reason: rpc.ReasonOverloaded})
 	if got := r.pick(); got != "b:1" {
 		t.Errorf("an overloaded node was left for %s", got)
 	}
 	// Addresses in answers are checked.
-	if r.failed("b:1", &Error{Reason: ReasonNotLeader, LeaderAddress: "unix:/x"}) {
+	if r.failed("b:1", &rpc.Error{Reason: rpc.ReasonNotLeader, LeaderAddress: "unix:/x"}) {
 		t.Error("followed a hint that is no address")
 	}
 }

@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -120,10 +121,10 @@ func (c *Client) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResp
 // is furthest if the name is empty. Transactions under way go on there.
 func (c *Client) TransferLeadership(ctx context.Context, node string) (*pb.TransferLeadershipResponse, error) {
 	req := &pb.TransferLeadershipRequest{Node: node}
-	err := c.onAnyNode(ctx, func(ctx context.Context, conn *Conn) error {
+	err := c.onAnyNode(ctx, func(ctx context.Context, conn *rpc.Conn) error {
 		st, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
 		if err == nil && st.GetLeader() == "" {
-			return Errorf(ReasonNoLeader, "node %s knows no leader now", st.GetNode())
+			return rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now", st.GetNode())
 		}
 		req.From = st.GetLeader()
 		return err

@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -7,17 +7,14 @@ import (
 	"strings"
 
 	"google.golang.org/grpc/metadata"
-)
 
-// ClusterKey is the metadata by which a Client names its cluster with each call: a node of
-// another cluster refuses the call. It also tells that the caller knows several nodes
-// and repeats a call at another one by itself.
-const ClusterKey = "concordat-cluster"
+	"github.com/concordat-tx/concordat/rpc"
+)
 
 // named adds the client's cluster, once it is known, to a call's metadata.
 func (c *Client) named(ctx context.Context) context.Context {
 	if id := c.cluster.Load(); id != nil {
-		return metadata.AppendToOutgoingContext(ctx, ClusterKey, *id)
+		return metadata.AppendToOutgoingContext(ctx, rpc.ClusterKey, *id)
 	}
 	return ctx
 }
@@ -29,7 +26,7 @@ func (c *Client) identify(ctx context.Context) error {
 	if c.cluster.Load() != nil {
 		return nil
 	}
-	return repeat(ctx, 0, func(ctx context.Context) (*Error, bool) {
+	return repeat(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) {
 		answers := c.statusOf(ctx, []string{c.route.pick()})
 		id, e := clusterOf(c.listed, answers, len(c.listed)/2+1)
 		if e != nil { // usually one node names all others
@@ -64,7 +61,7 @@ func (c *Client) keepTo(id string, answers []NodeStatus) {
 
 // clusterOf returns the cluster to which most of the listed addresses belong: they said
 // so, or a node that answered names them. It fails if fewer than atLeast of them do.
-func clusterOf(listed []string, answers []NodeStatus, atLeast int) (string, *Error) {
+func clusterOf(listed []string, answers []NodeStatus, atLeast int) (string, *rpc.Error) {
 	members := map[string][]string{}
 	var failure error
 	for _, a := range answers {
@@ -74,7 +71,7 @@ func clusterOf(listed []string, answers []NodeStatus, atLeast int) (string, *Err
 			continue
 		}
 		if id == "" {
-			failure = Errorf(ReasonNotReady, "%s has not joined its cluster yet", a.Address)
+			failure = rpc.Errorf(rpc.ReasonNotReady, "%s has not joined its cluster yet", a.Address)
 			continue
 		}
 		named := append(members[id], a.Address)
@@ -85,7 +82,7 @@ func clusterOf(listed []string, answers []NodeStatus, atLeast int) (string, *Err
 		members[id] = slices.DeleteFunc(distinct(named), func(address string) bool { return !slices.Contains(listed, address) })
 	}
 	if len(members) == 0 {
-		return "", FromError(failure)
+		return "", rpc.FromError(failure)
 	}
 	var ids, found []string
 	for id := range members {
@@ -97,9 +94,9 @@ func clusterOf(listed []string, answers []NodeStatus, atLeast int) (string, *Err
 	}
 	switch all := strings.Join(found, "; "); {
 	case len(ids) > 1 && len(members[ids[0]]) == len(members[ids[1]]):
-		return "", Errorf(ReasonWrongCluster, "the nodes in the list belong to different clusters, and nothing was sent: %s; remove those of the wrong one", all)
+		return "", rpc.Errorf(rpc.ReasonWrongCluster, "the nodes in the list belong to different clusters, and nothing was sent: %s; remove those of the wrong one", all)
 	case len(members[ids[0]]) < atLeast:
-		return "", Errorf(ReasonUnreachable, "too few of the %d nodes in the list answer to tell which cluster is meant, and nothing was sent: %s; leave out addresses that cannot be reached from here", len(listed), all)
+		return "", rpc.Errorf(rpc.ReasonUnreachable, "too few of the %d nodes in the list answer to tell which cluster is meant, and nothing was sent: %s; leave out addresses that cannot be reached from here", len(listed), all)
 	}
 	return ids[0], nil
 }

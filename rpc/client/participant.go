@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -61,19 +62,19 @@ func (c *Client) ScanKV(ctx context.Context, participant string, req *pb.ScanReq
 // onParticipant repeats a call over a participant's endpoints.
 func (c *Client) onParticipant(name string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
-		return repeat(ctx, 0, func(ctx context.Context) (*Error, bool) { return c.tryParticipant(ctx, name, call), false })
+		return repeat(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) { return c.tryParticipant(ctx, name, call), false })
 	}
 }
 
 // tryParticipant tries each endpoint once; the error is the last one's. If none can be
 // reached from here, a node is asked, which passes on what changes nothing.
-func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc) (e *Error) {
+func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc) (e *rpc.Error) {
 	endpoints, err := c.endpoints(ctx, name)
 	if err != nil {
-		return FromError(err)
+		return rpc.FromError(err)
 	}
 	for _, addr := range endpoints {
-		e = FromError(c.try(ctx, addr, probeParticipant, call))
+		e = rpc.FromError(c.try(ctx, addr, probeParticipant, call))
 		if e == nil {
 			return nil
 		}
@@ -82,7 +83,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 			return e
 		}
 	}
-	if e.Reason != ReasonUnreachable {
+	if e.Reason != rpc.ReasonUnreachable {
 		return e
 	}
 	relayed, _ := c.tryNext(ctx, call)
@@ -90,7 +91,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 		return nil
 	}
 	switch relayed.Reason {
-	case ReasonUnimplemented, ReasonParticipantUnavailable, ReasonUnreachable, ReasonConnectionLost:
+	case rpc.ReasonUnimplemented, rpc.ReasonParticipantUnavailable, rpc.ReasonUnreachable, rpc.ReasonConnectionLost:
 		return e // this says more about the participant
 	}
 	relayed.Participant = name
@@ -106,7 +107,7 @@ func (c *Client) endpoints(ctx context.Context, name string) ([]string, error) {
 	}
 	i := slices.IndexFunc(all, func(p *pb.ParticipantInfo) bool { return p.GetName() == name })
 	if i < 0 || len(all[i].GetEndpoints()) == 0 {
-		e := Errorf(ReasonParticipantUnknown, "the registry has no participant %q; register it first", name)
+		e := rpc.Errorf(rpc.ReasonParticipantUnknown, "the registry has no participant %q; register it first", name)
 		e.Participant = name
 		return nil, e
 	}

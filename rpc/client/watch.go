@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -16,7 +17,7 @@ const (
 	watchSilence = 4 * time.Second
 	// watchPatience is how long a watch goes on without one event before it
 	// tells why; a failover takes far less.
-	watchPatience = DefaultDeadline
+	watchPatience = rpc.DefaultDeadline
 )
 
 // Watch calls f for each event until ctx ends, f returns an error, or the
@@ -37,15 +38,15 @@ func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.Wat
 			return w.failed
 		}
 		if ctx.Err() != nil {
-			return FromError(ctx.Err())
+			return rpc.FromError(ctx.Err())
 		}
-		e := FromError(err)
+		e := rpc.FromError(err)
 		if w.fresh {
 			w.fresh, r = false, retries{}
 		}
 		redirected := c.route.failed(addr, e)
 		// A stream that fell silent was cancelled by run: ctx has been looked at before.
-		if !e.Retryable() && e.Reason != ReasonCancelled || time.Since(w.heard) > watchPatience {
+		if !e.Retryable() && e.Reason != rpc.ReasonCancelled || time.Since(w.heard) > watchPatience {
 			return e
 		}
 		// A node may rightly refuse what others serve: the next one is asked.
@@ -70,7 +71,7 @@ type watch struct {
 
 // run follows one stream to its end.
 func (w *watch) run(ctx context.Context, addr string) error {
-	conn, err := w.client.pool.ready(ctx, addr)
+	conn, err := w.client.pool.Ready(ctx, addr)
 	if err != nil {
 		return err
 	}
@@ -88,7 +89,7 @@ func (w *watch) run(ctx context.Context, addr string) error {
 		}
 	}
 	if err == io.EOF {
-		return Errorf(ReasonConnectionLost, "the node ended the watch")
+		return rpc.Errorf(rpc.ReasonConnectionLost, "the node ended the watch")
 	}
 	return err
 }

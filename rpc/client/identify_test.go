@@ -1,9 +1,10 @@
-package rpc
+package client
 
 import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -45,7 +46,7 @@ func TestOneOfManyNodesIsNoCluster(t *testing.T) {
 	foreign := startForeign(t)
 	c := clientOf(t, deadAddress(t), deadAddress(t), foreign.addr)
 	_, err := c.Submit(within(t, time.Second), booking())
-	if ReasonOf(err) != ReasonUnreachable || len(foreign.requests()) != 0 {
+	if rpc.ReasonOf(err) != rpc.ReasonUnreachable || len(foreign.requests()) != 0 {
 		t.Errorf("got %v after %v", err, foreign.requests())
 	}
 }
@@ -54,7 +55,7 @@ func TestNodesOfTwoClusters(t *testing.T) {
 	ours, foreign := startNode(t), startForeign(t)
 	for _, nodes := range [][]*scripted{{ours, foreign}, {foreign, ours}} {
 		_, err := newTestClient(t, nodes...).Submit(within(t, 10*time.Second), booking())
-		if ReasonOf(err) != ReasonWrongCluster || !FromError(err).Definite() || len(ours.requests())+len(foreign.requests()) != 0 {
+		if rpc.ReasonOf(err) != rpc.ReasonWrongCluster || !rpc.FromError(err).Definite() || len(ours.requests())+len(foreign.requests()) != 0 {
 			t.Errorf("got %v after %v, %v", err, ours.requests(), foreign.requests())
 		}
 	}

@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -25,7 +26,7 @@ func WithOverloadRetry(on bool) SubmitOption {
 func NewID() (string, error) {
 	id, err := uuid.NewV7()
 	if err != nil {
-		return "", Errorf(ReasonInternal, "the system gives no random numbers: %w", err)
+		return "", rpc.Errorf(rpc.ReasonInternal, "the system gives no random numbers: %w", err)
 	}
 	return hex.EncodeToString(id[:]), nil
 }
@@ -77,10 +78,10 @@ func (s *submission) prepare(ctx context.Context) error {
 		s.req.Id = &id
 	}
 	if err := fsm.CheckID("id", s.req.GetId()); err != nil {
-		return FromError(err)
+		return rpc.FromError(err)
 	}
-	if size := proto.Size(s.req); size > MaxRequestBytes {
-		return FieldErrorf("branches", fmt.Sprintf("at most %d bytes of request", MaxRequestBytes), "%d", size)
+	if size := proto.Size(s.req); size > rpc.MaxRequestBytes {
+		return rpc.FieldErrorf("branches", fmt.Sprintf("at most %d bytes of request", rpc.MaxRequestBytes), "%d", size)
 	}
 	if err := s.client.identify(ctx); err != nil {
 		return err
@@ -98,14 +99,14 @@ func (s *submission) run(ctx context.Context) (*pb.TransactionResponse, error) {
 	case e == nil:
 		return resp, nil
 	case sent:
-		return nil, &UnknownOutcome{ID: s.req.GetId(), Since: s.req.GetSince(), Err: e}
+		return nil, &rpc.UnknownOutcome{ID: s.req.GetId(), Since: s.req.GetSince(), Err: e}
 	}
 	return nil, e
 }
 
 // repeat sends the request again and again until it is answered, refused
 // for good, or ctx ends. sent: some try may have begun.
-func (s *submission) repeat(ctx context.Context) (resp *pb.TransactionResponse, sent bool, e *Error) {
+func (s *submission) repeat(ctx context.Context) (resp *pb.TransactionResponse, sent bool, e *rpc.Error) {
 	r := retries{nodes: len(s.client.route.known())}
 	for {
 		var redirected bool
@@ -113,10 +114,10 @@ func (s *submission) repeat(ctx context.Context) (resp *pb.TransactionResponse, 
 			return resp, true, nil
 		}
 		sent = sent || !e.Definite()
-		if e.Reason == ReasonExpired && !sent && s.refreshSince(ctx) {
+		if e.Reason == rpc.ReasonExpired && !sent && s.refreshSince(ctx) {
 			continue
 		}
-		if e.Reason == ReasonOverloaded && !sent && !s.overloadRetry {
+		if e.Reason == rpc.ReasonOverloaded && !sent && !s.overloadRetry {
 			return nil, false, e
 		}
 		if told := r.next(ctx, e, redirected); told != nil {
@@ -125,12 +126,12 @@ func (s *submission) repeat(ctx context.Context) (resp *pb.TransactionResponse, 
 	}
 }
 
-func (s *submission) try(ctx context.Context) (*pb.TransactionResponse, *Error, bool) {
+func (s *submission) try(ctx context.Context) (*pb.TransactionResponse, *rpc.Error, bool) {
 	var resp *pb.TransactionResponse
-	e, redirected := s.client.tryNext(ctx, func(ctx context.Context, conn *Conn) (err error) {
+	e, redirected := s.client.tryNext(ctx, func(ctx context.Context, conn *rpc.Conn) (err error) {
 		resp, err = pb.NewCoordinatorClient(conn).Submit(ctx, s.req)
 		if err == nil && resp.GetOutcome() == pb.Outcome_OUTCOME_UNSPECIFIED {
-			return Errorf(ReasonOutcomeUnknown, "%s answered before the decision", conn.Target())
+			return rpc.Errorf(rpc.ReasonOutcomeUnknown, "%s answered before the decision", conn.Target())
 		}
 		return err
 	})

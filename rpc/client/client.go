@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -17,7 +18,7 @@ import (
 // DefaultDeadline. A Client is safe for concurrent use; it runs no goroutine
 // of its own between calls.
 type Client struct {
-	pool  *pool
+	pool  *rpc.Pool
 	route *route
 	// listed are the addresses that the client was given, and cluster is the id of their
 	// cluster, once it is known.
@@ -29,21 +30,21 @@ type Client struct {
 	patience time.Duration
 }
 
-// NewClient makes a client from the addresses, host:port, of some nodes of a
+// New makes a client from the addresses, host:port, of some nodes of a
 // cluster. It does not connect yet. If one of them is of another cluster than most, it
 // is not used; if the clusters have equally many, calls that change something fail. The
 // caller closes the client.
-func NewClient(nodes []string, opts ...DialOption) (*Client, error) {
+func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 	nodes = distinct(nodes)
 	if len(nodes) == 0 || len(nodes) > maxKnownNodes {
-		return nil, FieldErrorf("nodes", "1 to 32 addresses", "%d", len(nodes))
+		return nil, rpc.FieldErrorf("nodes", "1 to 32 addresses", "%d", len(nodes))
 	}
 	for _, n := range nodes {
-		if err := CheckAddress("nodes", n); err != nil {
+		if err := rpc.CheckAddress("nodes", n); err != nil {
 			return nil, err
 		}
 	}
-	return &Client{pool: newPool(opts), route: newRoute(nodes), listed: nodes, patience: patience}, nil
+	return &Client{pool: rpc.NewPool(opts...), route: newRoute(nodes), listed: nodes, patience: patience}, nil
 }
 
 // distinct is nodes without repetitions, in the order given.
@@ -58,7 +59,7 @@ func distinct(nodes []string) []string {
 }
 
 // Close closes every connection; calls in progress fail.
-func (c *Client) Close() error { return c.pool.close() }
+func (c *Client) Close() error { return c.pool.Close() }
 
 // Nodes lists the addresses of every known node, the leader first if it is known.
 func (c *Client) Nodes() []string { return c.route.known() }
@@ -131,7 +132,7 @@ func invoke[Service, Req, Resp any](
 	ctx context.Context, run func(context.Context, callFunc) error, service func(grpc.ClientConnInterface) Service,
 	method func(Service, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
 ) (resp Resp, err error) {
-	err = run(ctx, func(ctx context.Context, conn *Conn) (err error) {
+	err = run(ctx, func(ctx context.Context, conn *rpc.Conn) (err error) {
 		resp, err = method(service(conn), ctx, req)
 		return err
 	})

@@ -1,10 +1,11 @@
-package rpc
+package client
 
 import (
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -66,21 +67,21 @@ func (r *route) known() []string {
 
 // failed learns from an error of the node at addr. It reports whether the
 // error named another node as the leader, which may then be asked at once.
-func (r *route) failed(addr string, e *Error) (redirected bool) {
+func (r *route) failed(addr string, e *rpc.Error) (redirected bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if hint := e.LeaderAddress; hint != "" && hint != addr && CheckAddress("leader", hint) == nil {
+	if hint := e.LeaderAddress; hint != "" && hint != addr && rpc.CheckAddress("leader", hint) == nil {
 		r.leave(addr) // should the hint be out of date, another node is asked next
 		r.add(hint)
 		r.leader = hint
 		return true
 	}
 	switch e.Reason {
-	case ReasonUnreachable:
+	case rpc.ReasonUnreachable:
 		r.unreachable[addr] = time.Now()
 		r.leave(addr)
-	case ReasonConnectionLost, ReasonNotLeader, ReasonNoLeader, ReasonNotReady, ReasonShuttingDown,
-		ReasonOutcomeUnknown, ReasonCancelled, ReasonInternal, ReasonUnimplemented:
+	case rpc.ReasonConnectionLost, rpc.ReasonNotLeader, rpc.ReasonNoLeader, rpc.ReasonNotReady, rpc.ReasonShuttingDown,
+		rpc.ReasonOutcomeUnknown, rpc.ReasonCancelled, rpc.ReasonInternal, rpc.ReasonUnimplemented:
 		r.leave(addr)
 	}
 	return false
@@ -129,12 +130,12 @@ func (r *route) learn(st *pb.StatusResponse) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, n := range st.GetNodes() {
-		if CheckAddress("node", n.GetRpcAddress()) == nil && len(r.addresses) < maxKnownNodes {
+		if rpc.CheckAddress("node", n.GetRpcAddress()) == nil && len(r.addresses) < maxKnownNodes {
 			r.addresses[n.GetId()] = n.GetRpcAddress()
 			r.add(n.GetRpcAddress())
 		}
 	}
-	if CheckAddress("leader", st.GetLeaderRpcAddress()) == nil {
+	if rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil {
 		r.prefer(st.GetLeaderRpcAddress())
 	}
 }

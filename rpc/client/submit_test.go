@@ -1,4 +1,4 @@
-package rpc
+package client
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -65,7 +66,7 @@ func TestSubmitReturnsBothAnswers(t *testing.T) {
 
 func TestSubmitFollowsTheLeader(t *testing.T) {
 	follower, leader := startNode(t), startNode(t)
-	follower.script(refuse(&Error{Reason: ReasonNotLeader, Message: "ask n2", LeaderAddress: leader.addr}))
+	follower.script(refuse(&rpc.Error{Reason: rpc.ReasonNotLeader, Message: "ask n2", LeaderAddress: leader.addr}))
 	c := newTestClient(t, follower) // the leader's address is learned
 	for range 3 {
 		mustSubmit(t, c)
@@ -174,7 +175,7 @@ func TestSubmitFindsANodeThatCameBack(t *testing.T) {
 
 // interrupted is a script that leaves the caller without an answer.
 func interrupted(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
-	return nil, Errorf(ReasonOutcomeUnknown, "leadership was lost")
+	return nil, rpc.Errorf(rpc.ReasonOutcomeUnknown, "leadership was lost")
 }
 
 func TestSubmitUnknownOutcome(t *testing.T) {
@@ -182,7 +183,7 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	thenRefuse := func(e *Error) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
+	thenRefuse := func(e *rpc.Error) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
 		return func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
 			if n == 1 {
 				return interrupted(ctx, req, n)
@@ -195,22 +196,22 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 	}
 	for name, tc := range map[string]struct {
 		script func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error)
-		cause  ErrorReason
+		cause  rpc.ErrorReason
 	}{
-		"no answer until the deadline": {hang, ReasonDeadline},
-		"unknown until the deadline":   {interrupted, ReasonOutcomeUnknown},
-		"an answer without a decision": {undecided, ReasonOutcomeUnknown},
-		"refused after a try":          {thenRefuse(Errorf(ReasonParticipantUnknown, "x")), ReasonParticipantUnknown},
-		"expired after a try":          {thenRefuse(Errorf(ReasonExpired, "x")), ReasonExpired},
-		"overloaded after a try":       {thenRefuse(Errorf(ReasonOverloaded, "x")), ReasonOverloaded},
-		"a defect":                     {refuse(Errorf(ReasonInternal, "x")), ReasonInternal},
+		"no answer until the deadline": {hang, rpc.ReasonDeadline},
+		"unknown until the deadline":   {interrupted, rpc.ReasonOutcomeUnknown},
+		"an answer without a decision": {undecided, rpc.ReasonOutcomeUnknown},
+		"refused after a try":          {thenRefuse(rpc.Errorf(rpc.ReasonParticipantUnknown, "x")), rpc.ReasonParticipantUnknown},
+		"expired after a try":          {thenRefuse(rpc.Errorf(rpc.ReasonExpired, "x")), rpc.ReasonExpired},
+		"overloaded after a try":       {thenRefuse(rpc.Errorf(rpc.ReasonOverloaded, "x")), rpc.ReasonOverloaded},
+		"a defect":                     {refuse(rpc.Errorf(rpc.ReasonInternal, "x")), rpc.ReasonInternal},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel() // most of them last as long as their deadline
 			n := startNode(t)
 			n.script(tc.script)
 			_, err := newTestClient(t, n).Submit(within(t, 2*time.Second), booking(), WithOverloadRetry(false))
-			u, ok := errors.AsType[*UnknownOutcome](err)
+			u, ok := errors.AsType[*rpc.UnknownOutcome](err)
 			if !ok {
 				t.Fatalf("got %v, want an unknown outcome", err)
 			}
@@ -219,8 +220,8 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 			if u.ID != sent[0].GetId() || u.Since != sent[0].GetSince() {
 				t.Errorf("names %s since %d, sent %v", u.ID, u.Since, sent[0])
 			}
-			if ReasonOf(err) != ReasonOutcomeUnknown || ReasonOf(u.Err) != tc.cause {
-				t.Errorf("reason %s because of %s, want OUTCOME_UNKNOWN because of %s", ReasonOf(err), ReasonOf(u.Err), tc.cause)
+			if rpc.ReasonOf(err) != rpc.ReasonOutcomeUnknown || rpc.ReasonOf(u.Err) != tc.cause {
+				t.Errorf("reason %s because of %s, want OUTCOME_UNKNOWN because of %s", rpc.ReasonOf(err), rpc.ReasonOf(u.Err), tc.cause)
 			}
 		})
 	}
@@ -232,8 +233,8 @@ func TestSubmitIsDefiniteWhenNothingWasSent(t *testing.T) {
 	for _, since := range []*uint64{nil, proto.Uint64(7)} {
 		req.Since = since
 		_, err := c.Submit(within(t, 200*time.Millisecond), req)
-		e, ok := errors.AsType[*Error](err)
-		if !ok || !e.Definite() || e.Reason != ReasonUnreachable {
+		e, ok := errors.AsType[*rpc.Error](err)
+		if !ok || !e.Definite() || e.Reason != rpc.ReasonUnreachable {
 			t.Fatalf("got %v", err)
 		}
 		if !strings.Contains(e.Message, "connection refused") {
@@ -243,14 +244,14 @@ func TestSubmitIsDefiniteWhenNothingWasSent(t *testing.T) {
 }
 
 func TestSubmitDefiniteRefusals(t *testing.T) {
-	for _, reason := range []ErrorReason{
-		ReasonInvalidArgument, ReasonIDReused, ReasonParticipantUnknown, ReasonParticipantUnavailable,
-		ReasonParticipantDraining, ReasonDiskReserve,
+	for _, reason := range []rpc.ErrorReason{
+		rpc.ReasonInvalidArgument, rpc.ReasonIDReused, rpc.ReasonParticipantUnknown, rpc.ReasonParticipantUnavailable,
+		rpc.ReasonParticipantDraining, rpc.ReasonDiskReserve,
 	} {
 		n := startNode(t)
-		n.script(refuse(Errorf(reason, "no")))
+		n.script(refuse(rpc.Errorf(reason, "no")))
 		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking())
-		if e, ok := errors.AsType[*Error](err); !ok || e.Reason != reason || len(n.requests()) != 1 {
+		if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Reason != reason || len(n.requests()) != 1 {
 			t.Errorf("%s: got %v after %d tries", reason, err, len(n.requests()))
 		}
 	}
@@ -262,10 +263,10 @@ func TestSubmitRefusesBadRequestsBeforeSending(t *testing.T) {
 	long := booking()
 	long.Id = proto.String(strings.Repeat("x", 49))
 	huge := booking()
-	huge.Branches[0].Payload = make([]byte, MaxRequestBytes)
+	huge.Branches[0].Payload = make([]byte, rpc.MaxRequestBytes)
 	for _, req := range []*pb.SubmitRequest{long, huge} {
 		_, err := c.Submit(within(t, 10*time.Second), req)
-		if e, ok := errors.AsType[*Error](err); !ok || e.Field == "" || e.Limit == "" {
+		if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Field == "" || e.Limit == "" {
 			t.Errorf("got %v", err)
 		}
 	}
@@ -278,7 +279,7 @@ func TestSubmitExpired(t *testing.T) {
 	expireBelow := func(floor uint64) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
 		return func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
 			if req.GetSince() < floor {
-				return nil, Errorf(ReasonExpired, "since %d is below %d", req.GetSince(), floor)
+				return nil, rpc.Errorf(rpc.ReasonExpired, "since %d is below %d", req.GetSince(), floor)
 			}
 			return answer(pb.Outcome_COMMIT)(ctx, req, n)
 		}
@@ -299,7 +300,7 @@ func TestSubmitExpired(t *testing.T) {
 		n := startNode(t)
 		n.script(expireBelow(4000))
 		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking())
-		if ReasonOf(err) != ReasonExpired || len(n.requests()) != 1 {
+		if rpc.ReasonOf(err) != rpc.ReasonExpired || len(n.requests()) != 1 {
 			t.Errorf("got %v after %d tries", err, len(n.requests()))
 		}
 	})
@@ -310,7 +311,7 @@ func TestSubmitExpired(t *testing.T) {
 		req := booking()
 		req.Since = proto.Uint64(0)
 		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), req)
-		if ReasonOf(err) != ReasonExpired || len(n.requests()) != 1 || n.requests()[0].Since == nil {
+		if rpc.ReasonOf(err) != rpc.ReasonExpired || len(n.requests()) != 1 || n.requests()[0].Since == nil {
 			t.Errorf("got %v after %v", err, n.requests())
 		}
 	})
@@ -319,7 +320,7 @@ func TestSubmitExpired(t *testing.T) {
 func TestSubmitOverloaded(t *testing.T) {
 	busyOnce := func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
 		if n == 1 {
-			return nil, &Error{Reason: ReasonOverloaded, Message: "queue full", RetryAfter: 150 * time.Millisecond}
+			return nil, &rpc.Error{Reason: rpc.ReasonOverloaded, Message: "queue full", RetryAfter: 150 * time.Millisecond}
 		}
 		return answer(pb.Outcome_COMMIT)(ctx, req, n)
 	}
@@ -335,7 +336,7 @@ func TestSubmitOverloaded(t *testing.T) {
 	n = startNode(t)
 	n.script(busyOnce)
 	_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking(), WithOverloadRetry(false))
-	if e, ok := errors.AsType[*Error](err); !ok || e.Reason != ReasonOverloaded || e.RetryAfter != 150*time.Millisecond {
+	if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Reason != rpc.ReasonOverloaded || e.RetryAfter != 150*time.Millisecond {
 		t.Errorf("got %v", err)
 	}
 }
@@ -356,7 +357,7 @@ func TestSubmitEndsWithItsContext(t *testing.T) {
 		cancel()
 	}()
 	_, err := newTestClient(t, n).Submit(ctx, booking())
-	if u, ok := errors.AsType[*UnknownOutcome](err); !ok || !errors.Is(u, context.Canceled) {
+	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); !ok || !errors.Is(u, context.Canceled) {
 		t.Errorf("got %v", err)
 	}
 }

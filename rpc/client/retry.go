@@ -1,17 +1,15 @@
-package rpc
+package client
 
 import (
 	"context"
 	"math/rand/v2"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 const (
-	// DefaultDeadline bounds a client's call whose context has no deadline.
-	DefaultDeadline = 30 * time.Second
-
 	retryBase = 10 * time.Millisecond
 	retryMax  = 100 * time.Millisecond
 	// overloadMax is the longest pause after OVERLOADED: callers that keep
@@ -30,7 +28,7 @@ const (
 // less.
 type retries struct {
 	nodes  int // how many may be asked; 0: those that are silent count at once
-	best   *Error
+	best   *rpc.Error
 	silent int // tries since best that reached no node
 
 	backoff    time.Duration
@@ -40,7 +38,7 @@ type retries struct {
 
 // next waits before the next try, after e. If there must be no other try, it returns the
 // error of the call.
-func (r *retries) next(ctx context.Context, e *Error, redirected bool) *Error {
+func (r *retries) next(ctx context.Context, e *rpc.Error, redirected bool) *rpc.Error {
 	told := r.observe(ctx, e)
 	if !e.Retryable() || r.pause(ctx, e, redirected) != nil {
 		return told
@@ -50,13 +48,13 @@ func (r *retries) next(ctx context.Context, e *Error, redirected bool) *Error {
 
 // observe takes the error of a try and returns the error to report if no other try follows.
 // A node may end a try by the call's deadline a moment before the client does.
-func (r *retries) observe(ctx context.Context, e *Error) *Error {
-	switch cut := ctx.Err() != nil || e.Reason == ReasonDeadline || e.Reason == ReasonCancelled; {
+func (r *retries) observe(ctx context.Context, e *rpc.Error) *rpc.Error {
+	switch cut := ctx.Err() != nil || e.Reason == rpc.ReasonDeadline || e.Reason == rpc.ReasonCancelled; {
 	case !e.Retryable():
 		return e
 	case cut && r.best != nil:
 		return r.best
-	case e.Reason == ReasonUnreachable:
+	case e.Reason == rpc.ReasonUnreachable:
 		if r.silent++; r.best != nil && r.silent < r.nodes {
 			return r.best
 		}
@@ -70,13 +68,13 @@ func (r *retries) observe(ctx context.Context, e *Error) *Error {
 // pause waits 10 ms, doubling to 100 ms; where the node is overloaded, from its hint doubling
 // to 4 s. A node that named another leader is followed at once, but not twice in a row: two
 // nodes may name each other.
-func (r *retries) pause(ctx context.Context, e *Error, redirected bool) error {
+func (r *retries) pause(ctx context.Context, e *rpc.Error, redirected bool) error {
 	if redirected && !r.redirected {
 		r.redirected = true
 		return ctx.Err()
 	}
 	r.redirected = false
-	if e.Reason == ReasonOverloaded {
+	if e.Reason == rpc.ReasonOverloaded {
 		r.overloaded = min(max(2*r.overloaded, e.RetryAfter, retryMax), overloadMax)
 		// Never sooner than the hint, and spread: the callers were refused together.
 		return sleep(ctx, max(e.RetryAfter, jitter(r.overloaded)))
@@ -106,15 +104,15 @@ func bounded(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, DefaultDeadline)
+	return context.WithTimeout(ctx, rpc.DefaultDeadline)
 }
 
 // callFunc is one try of a call over one connection.
-type callFunc func(ctx context.Context, conn *Conn) error
+type callFunc func(ctx context.Context, conn *rpc.Conn) error
 
 // repeat repeats a try until it succeeds, is refused for good, or ctx ends. redirected tells
 // that the error named the leader.
-func repeat(ctx context.Context, nodes int, try func(context.Context) (e *Error, redirected bool)) error {
+func repeat(ctx context.Context, nodes int, try func(context.Context) (e *rpc.Error, redirected bool)) error {
 	ctx, cancel := bounded(ctx)
 	defer cancel()
 	r := retries{nodes: nodes}
@@ -131,7 +129,7 @@ func repeat(ctx context.Context, nodes int, try func(context.Context) (e *Error,
 
 // onAnyNode repeats an idempotent call over the nodes.
 func (c *Client) onAnyNode(ctx context.Context, call callFunc) error {
-	return repeat(ctx, len(c.route.known()), func(ctx context.Context) (*Error, bool) { return c.tryNext(ctx, call) })
+	return repeat(ctx, len(c.route.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, call) })
 }
 
 // onNode makes one try at one node.
@@ -139,14 +137,17 @@ func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
 		ctx, cancel := bounded(ctx)
 		defer cancel()
-		return wireError(c.try(ctx, node, probeNode, call))
+		if err := c.try(ctx, node, probeNode, call); err != nil {
+			return rpc.FromError(err)
+		}
+		return nil
 	}
 }
 
 // tryNext makes one try at the node whose turn it is and learns from an error.
-func (c *Client) tryNext(ctx context.Context, call callFunc) (e *Error, redirected bool) {
+func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redirected bool) {
 	addr := c.route.pick()
-	if e = FromError(c.try(c.named(ctx), addr, probeNode, call)); e == nil {
+	if e = rpc.FromError(c.try(c.named(ctx), addr, probeNode, call)); e == nil {
 		return nil, false
 	}
 	return e, c.route.failed(addr, e)
@@ -156,7 +157,7 @@ func (c *Client) tryNext(ctx context.Context, call callFunc) (e *Error, redirect
 // is probed, and if it does not answer that either (it is stopped, or cut
 // off), the try is abandoned as CONNECTION_LOST. UNREACHABLE: nothing was sent.
 func (c *Client) try(ctx context.Context, addr string, probe, call callFunc) error {
-	conn, err := c.pool.ready(ctx, addr)
+	conn, err := c.pool.Ready(ctx, addr)
 	if err != nil {
 		return err
 	}
@@ -178,21 +179,21 @@ func (c *Client) try(ctx context.Context, addr string, probe, call callFunc) err
 		if err != nil && ctx.Err() == nil {
 			cancel()
 			// The answer may have come in this moment; it counts.
-			if err := <-done; err == nil || ReasonOf(err) != ReasonCancelled {
+			if err := <-done; err == nil || rpc.ReasonOf(err) != rpc.ReasonCancelled {
 				return err
 			}
-			return Errorf(ReasonConnectionLost, "%s gave no answer for %s and does not answer a probe: %w", addr, c.patience, err)
+			return rpc.Errorf(rpc.ReasonConnectionLost, "%s gave no answer for %s and does not answer a probe: %w", addr, c.patience, err)
 		}
 		timer.Reset(c.patience)
 	}
 }
 
-func probeNode(ctx context.Context, conn *Conn) error {
+func probeNode(ctx context.Context, conn *rpc.Conn) error {
 	_, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
 	return err
 }
 
-func probeParticipant(ctx context.Context, conn *Conn) error {
+func probeParticipant(ctx context.Context, conn *rpc.Conn) error {
 	_, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
 	return err
 }

@@ -1,0 +1,31 @@
+package rpc
+
+import (
+	"time"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// DefaultDeadline is the timeout of a call whose context has no deadline.
+const DefaultDeadline = 30 * time.Second
+
+// ClusterKey is the metadata key under which a client sends its cluster's id. A node of another cluster rejects
+// the call. The key also signals that the caller knows several nodes and retries at another one by itself.
+const ClusterKey = "concordat-cluster"
+
+// Attempt is one try to run a transaction (P3).
+type Attempt = fsm.Attempt
+
+// Digest identifies a payload.
+type Digest = fsm.Digest
+
+// AttemptFrom reads an attempt off the wire; nil is the zero attempt.
+func AttemptFrom(p *pb.Attempt) Attempt {
+	return Attempt{Generation: p.GetGeneration(), Term: p.GetTerm(), Sequence: p.GetSequence()}
+}
+
+// AttemptProto is the attempt on the wire.
+func AttemptProto(a Attempt) *pb.Attempt {
+	return &pb.Attempt{Generation: a.Generation, Term: a.Term, Sequence: a.Sequence}
+}
