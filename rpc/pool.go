@@ -20,7 +20,7 @@ const connectTimeout = 500 * time.Millisecond
 // that stands, so that "nothing was sent" and "the answer was lost" are told
 // apart: gRPC's UNAVAILABLE means either.
 type Pool struct {
-	opts []DialOption
+	dial func(addr string) (*Conn, error)
 
 	mu     sync.Mutex // guards what follows
 	conns  map[string]*pooled
@@ -32,14 +32,17 @@ type pooled struct {
 	made time.Time
 }
 
-func NewPool(opts ...DialOption) *Pool {
-	return &Pool{opts: opts, conns: make(map[string]*pooled)}
+// NewPool returns an empty pool that creates its connections with dial.
+func NewPool(dial func(addr string) (*Conn, error)) *Pool {
+	return &Pool{dial: dial, conns: make(map[string]*pooled)}
 }
 
-// Get is the connection to addr. One whose last dial failed is replaced: a
-// fresh one dials at once and tells how that went, where a failed one waits
-// out its back-off and keeps its state.
-func (p *Pool) Get(addr string) (*Conn, error) {
+// Get returns the connection to addr, whatever its state. It does not block.
+func (p *Pool) Get(addr string) (*Conn, error) { return p.get(addr, false) }
+
+// get returns the connection to addr. With redial, it replaces a connection whose last dial failed: a new
+// connection dials immediately, whereas a failed one waits for its backoff.
+func (p *Pool) get(addr string, redial bool) (*Conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
@@ -47,14 +50,14 @@ func (p *Pool) Get(addr string) (*Conn, error) {
 	}
 	old := p.conns[addr]
 	if old != nil {
-		failed := old.conn.GetState() == connectivity.TransientFailure
+		failed := redial && old.conn.GetState() == connectivity.TransientFailure
 		// Many callers share the pool: a dead node is dialled once in dialBackoffBase, not once a call.
 		if !failed || time.Since(old.made) < dialBackoffBase {
 			return old.conn, nil
 		}
 		_ = old.conn.Close() // it has no connection; nothing can fail
 	}
-	conn, err := Dial(addr, p.opts...)
+	conn, err := p.dial(addr)
 	if err != nil {
 		delete(p.conns, addr)
 		return nil, err
@@ -65,7 +68,7 @@ func (p *Pool) Get(addr string) (*Conn, error) {
 
 // Ready is a connection to addr that stands, or UNREACHABLE: then nothing was sent.
 func (p *Pool) Ready(ctx context.Context, addr string) (*Conn, error) {
-	conn, err := p.Get(addr)
+	conn, err := p.get(addr, true)
 	if err != nil {
 		return nil, err
 	}
@@ -102,6 +105,7 @@ func dialFailure(ctx context.Context, conn *Conn) error {
 	return errors.New("the connection failed and came back")
 }
 
+// Close closes all connections. Get and Ready fail afterwards.
 func (p *Pool) Close() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -48,16 +48,14 @@ type Server struct {
 	watchers  atomic.Int64
 	stopping  atomic.Bool // watches end
 	draining  atomic.Bool // forwarded calls are not repeated
-
-	mu    sync.Mutex // guards peers
-	peers map[string]*rpc.Conn
+	peers     *rpc.Pool   // connections to the other nodes
 }
 
 // New makes a server.
 func New(d Deps) *Server {
 	auto := promauto.With(d.Metrics)
 	s := &Server{
-		Deps: d, peers: map[string]*rpc.Conn{},
+		Deps: d, peers: rpc.NewPool(d.Dial),
 		forwarded: auto.NewCounter(prometheus.CounterOpts{Name: "concordat_forwarded_total", Help: "Calls forwarded to the leader."}),
 		inquiries: auto.NewCounterVec(prometheus.CounterOpts{Name: "concordat_inquiries_total", Help: "Branches that participants asked about."}, []string{"answer"}),
 	}
@@ -95,27 +93,7 @@ func (s *Server) EndForwarded() {
 }
 
 // Close closes the connections to other nodes.
-func (s *Server) Close() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, c := range s.peers {
-		_ = c.Close()
-	}
-}
-
-// peer is the connection to another node, made on first use.
-func (s *Server) peer(address string) (*rpc.Conn, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if c := s.peers[address]; c != nil {
-		return c, nil
-	}
-	c, err := s.Dial(address)
-	if err == nil {
-		s.peers[address] = c
-	}
-	return c, err
-}
+func (s *Server) Close() { _ = s.peers.Close() }
 
 // node is the connection to the node of an id.
 func (s *Server) node(id string) (*rpc.Conn, error) {
@@ -123,7 +101,7 @@ func (s *Server) node(id string) (*rpc.Conn, error) {
 	if address == "" {
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has not announced its address yet; try again", id)
 	}
-	return s.peer(address)
+	return s.peers.Get(address)
 }
 
 // CheckCluster refuses the call of a client that means another cluster: one of its addresses

@@ -44,7 +44,8 @@ func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 			return nil, err
 		}
 	}
-	return &Client{pool: rpc.NewPool(opts...), route: newRoute(nodes), listed: nodes, patience: patience}, nil
+	pool := rpc.NewPool(func(addr string) (*rpc.Conn, error) { return rpc.Dial(addr, opts...) })
+	return &Client{pool: pool, route: newRoute(nodes), listed: nodes, patience: patience}, nil
 }
 
 // distinct is nodes without repetitions, in the order given.
