@@ -25,13 +25,14 @@ const (
 	failoverRate = 500
 )
 
-// tree is one of the two versions of the source that are compared. Only its own programs
-// talk to its cluster, because the versions may have different protocols.
+// tree is one of the two versions of the source that are compared. Nodes and participants are
+// built from the same tree, because the protocol between them may differ between versions.
 type tree struct {
 	name, dir    string
 	binary, noop string // its programs
 	cluster      *local.Cluster
-	noops        []int // process ids
+	noops        []int   // process ids
+	postgres     *system // a second cluster, with two PostgreSQL participants
 }
 
 // compareTrees measures a commit and this tree in turn and prints a table.
@@ -50,34 +51,42 @@ func (b *bench) compareTrees(ctx context.Context) (err error) {
 	}()
 	trees := []*tree{{name: "base", dir: base}, {name: "here", dir: root}}
 	for _, t := range trees {
-		s, err := b.newSite("run-" + t.name)
+		s, err := b.newTestbed("run-" + t.name)
 		if err != nil {
 			return err
 		}
-		defer b.closeSite(s)
-		if err := errors.Join(t.build(ctx, s), t.start(ctx, s)); err != nil {
+		defer b.closeTestbed(s)
+		if err := t.start(ctx, s); err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
 	}
 	for round := range b.rounds {
 		b.logf("round %d of %d", round+1, b.rounds)
-		for _, participants := range []string{"noop-1,noop-2", "kv-1,kv-2"} {
-			for _, callers := range []int{1, 2, 16, 64, 256} {
-				for _, t := range trees {
-					if err := b.measureTree(ctx, t, participants, callers); err != nil {
-						return fmt.Errorf("%s: %w", t.name, err)
-					}
+		for _, measure := range b.comparisons(ctx) {
+			for _, t := range trees {
+				if err := measure(t); err != nil {
+					return fmt.Errorf("%s: %w", t.name, err)
 				}
 			}
 		}
-		for _, t := range trees {
-			if err := b.failoverOfTree(ctx, t); err != nil {
-				return fmt.Errorf("%s: failover: %w", t.name, err)
-			}
-		}
+		slices.Reverse(trees) // the second tree runs while the first one still compacts its files
 	}
 	fmt.Print(b.results.comparison())
 	return nil
+}
+
+// comparisons returns the measurements of one round.
+func (b *bench) comparisons(ctx context.Context) (list []func(*tree) error) {
+	for _, kind := range []string{"noop", "kv"} {
+		for _, n := range []int{1, 2, 16, 64, 256} {
+			list = append(list, func(t *tree) error { return b.measureTree(ctx, t, kind, n, 10_000) })
+		}
+	}
+	list = append(list, func(t *tree) error { return b.measureTree(ctx, t, "kv", 64, hotKeys) })
+	for _, n := range []int{1, 16, 64} {
+		list = append(list, func(t *tree) error { return b.measure(ctx, t.postgres, "postgres, "+clients(n), n, 0) })
+	}
+	return append(list, func(t *tree) error { return b.failoverOfTree(ctx, t) })
 }
 
 // output runs a command and returns what it prints.
@@ -93,9 +102,9 @@ func output(ctx context.Context, dir, name string, args ...string) (string, erro
 	return strings.TrimSpace(string(out)), err
 }
 
-// build builds the tree's programs. Its own benchmark serves the participants that do
-// nothing. An overlay lets them say that they are of kind kv, which concordat bench needs.
-func (t *tree) build(ctx context.Context, s *site) error {
+// build builds the tree's programs. Its benchmark program serves the no-op participants.
+// An overlay makes them report the kind kv, which concordat bench requires.
+func (t *tree) build(ctx context.Context, s *testbed) error {
 	t.binary, t.noop = filepath.Join(s.dir, "concordat"), filepath.Join(s.dir, "noop")
 	source := filepath.Join(t.dir, "test", "bench", "noop", "noop.go")
 	text, err := os.ReadFile(source)
@@ -103,7 +112,7 @@ func (t *tree) build(ctx context.Context, s *site) error {
 		return err
 	}
 	kv, overlay := filepath.Join(s.dir, "kv.go"), filepath.Join(s.dir, "overlay.json")
-	replace, _ := json.Marshal(map[string]any{"Replace": map[string]string{source: kv}}) // text: it does not fail
+	replace, _ := json.Marshal(map[string]any{"Replace": map[string]string{source: kv}}) // cannot fail
 	err = errors.Join(
 		os.WriteFile(kv, bytes.Replace(text, []byte(`Kind: "noop"`), []byte(`Kind: "kv"`), 1), 0o600),
 		os.WriteFile(overlay, replace, 0o600))
@@ -115,8 +124,23 @@ func (t *tree) build(ctx context.Context, s *site) error {
 	return errors.Join(err1, err2)
 }
 
-// start starts three nodes, two KV participants and two that do nothing.
-func (t *tree) start(ctx context.Context, s *site) (err error) {
+// start builds the tree and starts both of its clusters. The first has two KV and two no-op participants.
+func (t *tree) start(ctx context.Context, s *testbed) error {
+	if err := t.build(ctx, s); err != nil {
+		return err
+	}
+	second, err := s.newTestbed("postgres-" + t.name)
+	if err != nil {
+		return err
+	}
+	s.atEnd(second.close)
+	second.binary = t.binary
+	systems, err := startPostgres(ctx, second)
+	if err != nil {
+		return err
+	}
+	t.postgres = systems[1]
+	t.postgres.name = t.name
 	t.cluster, err = local.Plan(local.Config{Binary: t.binary, Dir: s.dir, Nodes: nodes, Participants: []string{"kv-1", "kv-2"}})
 	if err != nil {
 		return err
@@ -133,9 +157,11 @@ func (t *tree) start(ctx context.Context, s *site) (err error) {
 		return err
 	}
 	for i, name := range noopPair {
-		if _, err := s.start(name, t.noop, []string{noop.Role, "-name", name, "-listen", free[i], "-nodes", strings.Join(t.cluster.Addresses(), ",")}, nil); err != nil {
+		p, err := s.start(name, t.noop, []string{noop.Role, "-name", name, "-listen", free[i], "-nodes", strings.Join(t.cluster.Addresses(), ",")}, nil)
+		if err != nil {
 			return err
 		}
+		t.noops = append(t.noops, p.PID())
 	}
 	for _, participants := range []string{"noop-1,noop-2", "kv-1,kv-2"} {
 		if err := t.awaitReady(ctx, participants); err != nil {
@@ -163,7 +189,7 @@ func (t *tree) load(ctx context.Context, participants string, args ...string) (r
 	args = append([]string{
 		"bench", "--quiet", "--keep", "-o", "json", "--nodes", strings.Join(t.cluster.Addresses(), ","), "--participants", participants,
 	}, args...)
-	// The exit status is not 0 for participants that do nothing: their keys cannot be checked.
+	// The exit status is not 0 for no-op participants: their keys cannot be checked.
 	out, err := output(ctx, ".", t.binary, args...)
 	if parseErr := json.Unmarshal([]byte(out), &r); parseErr != nil {
 		return r, errors.Join(err, parseErr)
@@ -186,15 +212,18 @@ func (t *tree) usage(ctx context.Context) (cpu time.Duration, decided float64, e
 	return u.cpu, decided, err
 }
 
-func (b *bench) measureTree(ctx context.Context, t *tree, participants string, callers int) error {
+func (b *bench) measureTree(ctx context.Context, t *tree, kind string, callers, keys int) error {
 	cpuBefore, decidedBefore, err1 := t.usage(ctx)
-	r, err := t.load(ctx, participants, "--concurrency", fmt.Sprint(callers), "--warmup", b.warmup.String(), "--duration", b.duration.String())
+	r, err := t.load(ctx, kind+"-1,"+kind+"-2", "--concurrency", fmt.Sprint(callers), "--keys", fmt.Sprint(keys),
+		"--warmup", b.warmup.String(), "--duration", b.duration.String())
 	cpu, decided, err2 := t.usage(ctx)
 	if err := errors.Join(err, err1, err2); err != nil {
 		return err
 	}
-	kind, _, _ := strings.Cut(participants, "-")
-	condition := fmt.Sprintf("%s, %s", kind, clients(callers))
+	condition := kind + ", " + clients(callers)
+	if keys == hotKeys {
+		condition += ", hot keys"
+	}
 	b.results.add(t.name, condition, perSecond, r.Throughput.CommitsPerSecond)
 	b.results.add(t.name, condition, quantileName(50), float64(r.Latency["commit"].P50US)/1000)
 	b.results.add(t.name, condition, serverCPU, float64((cpu-cpuBefore).Microseconds())/(decided-decidedBefore))
@@ -235,7 +264,7 @@ func (t *tree) leader(ctx context.Context) (leader *local.Node, err error) {
 	return leader, err
 }
 
-// comparison is a table of the medians of both trees and their ratio. A ratio is marked if
+// comparison returns a table of the medians of both trees and their ratio. A ratio is marked if
 // this tree is worse by more than 5 % and, in at least three rounds, its values and those of
 // the base do not overlap.
 func (r *results) comparison() string {

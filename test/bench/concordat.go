@@ -32,7 +32,7 @@ type cluster struct {
 }
 
 // startCluster starts nodes and KV participants.
-func (s *site) startCluster(ctx context.Context, participants []string, serverArgs ...string) (*cluster, error) {
+func (s *testbed) startCluster(ctx context.Context, participants []string, serverArgs ...string) (*cluster, error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	started, err := local.Start(ctx, local.Config{
@@ -57,7 +57,7 @@ func (s *site) startCluster(ctx context.Context, participants []string, serverAr
 }
 
 // connect makes clients of some nodes. If only is set, they call no other node.
-func (s *site) connect(addresses []string, only string) (list []*client.Client, err error) {
+func (s *testbed) connect(addresses []string, only string) (list []*client.Client, err error) {
 	var options []rpc.DialOption
 	if only != "" {
 		options = append(options, rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {
@@ -84,9 +84,9 @@ func (c *cluster) findLeader(ctx context.Context) error {
 func (c *cluster) atLeader() []*client.Client   { return c.clients[c.leader] }
 func (c *cluster) atFollower() []*client.Client { return c.clients[(c.leader+1)%nodes] }
 
-// startNoops starts a process with participants that do nothing, and waits until the
+// startNoops starts a process with no-op participants, and waits until the
 // cluster reaches them.
-func (s *site) startNoops(ctx context.Context, c *cluster, names ...string) (*local.Process, error) {
+func (s *testbed) startNoops(ctx context.Context, c *cluster, names ...string) (*local.Process, error) {
 	free, err := freeAddresses(len(names))
 	if err != nil {
 		return nil, err
@@ -112,7 +112,7 @@ func (c *cluster) awaitReachable(ctx context.Context, names ...string) error {
 	})
 }
 
-// unfinished is how many transactions the leader has not finished.
+// unfinished returns how many transactions the leader has not finished.
 func (c *cluster) unfinished(ctx context.Context) (int, error) {
 	st, err := c.atLeader()[0].Status(ctx, c.Nodes[c.leader].RPC)
 	return int(st.GetPreparing() + st.GetDeciding()), err
@@ -137,8 +137,8 @@ func (c *cluster) system(name string, clients func() []*client.Client, others fu
 	}
 }
 
-// nothing returns the branches of a transaction over participants that do nothing.
-func nothing(names []string, size int) func(int, uint64) []*pb.Branch {
+// noopBranches returns the branches of a transaction over no-op participants.
+func noopBranches(names []string, size int) func(int, uint64) []*pb.Branch {
 	var branches []*pb.Branch
 	for _, name := range names {
 		branches = append(branches, &pb.Branch{Participant: name, Payload: bytes.Repeat([]byte{'x'}, size)})
@@ -148,8 +148,8 @@ func nothing(names []string, size int) func(int, uint64) []*pb.Branch {
 
 var noopPair = []string{"noop-1", "noop-2"}
 
-// startConcordat is one cluster with participants that do nothing and KV participants.
-func startConcordat(ctx context.Context, s *site) ([]*system, error) {
+// startConcordat starts one cluster with no-op participants and KV participants.
+func startConcordat(ctx context.Context, s *testbed) ([]*system, error) {
 	kv := [2]string{"accounts", "payments"}
 	c, err := s.startCluster(ctx, kv[:])
 	if err != nil {
@@ -173,19 +173,19 @@ func startConcordat(ctx context.Context, s *site) ([]*system, error) {
 		return transfer(fmt.Sprintf("account/%06d", number%distinctKeys))
 	}
 	hot := func(caller int, _ uint64) []*pb.Branch { return transfer(fmt.Sprintf("hot/%d", caller%hotKeys)) }
-	own, crowd := c.system("concordat-kv-own", c.atLeader, pids(c.others...), hot), c.system("concordat-kv-hot", c.atLeader, pids(c.others...), hot)
-	own.only, crowd.only = hotKeys, 64
+	own, contended := c.system("concordat-kv-own", c.atLeader, pids(c.others...), hot), c.system("concordat-kv-hot", c.atLeader, pids(c.others...), hot)
+	own.fixedClients, contended.fixedClients = hotKeys, 64
 	return []*system{
-		c.system("concordat", c.atLeader, pids(noops...), nothing(noopPair, payloadBytes)),
-		c.system("concordat-follower", c.atFollower, pids(noops...), nothing(noopPair, payloadBytes)),
+		c.system("concordat", c.atLeader, pids(noops...), noopBranches(noopPair, payloadBytes)),
+		c.system("concordat-follower", c.atFollower, pids(noops...), noopBranches(noopPair, payloadBytes)),
 		c.system("concordat-kv", c.atLeader, pids(c.others...), distinct),
-		own, crowd,
+		own, contended,
 	}, nil
 }
 
-// startScale is one cluster with 64 participants that do nothing. Its systems are
+// startScale starts one cluster with 64 no-op participants. Its systems are
 // transactions with more branches, and with larger payloads.
-func startScale(ctx context.Context, s *site) (systems []*system, err error) {
+func startScale(ctx context.Context, s *testbed) (systems []*system, err error) {
 	c, err := s.startCluster(ctx, nil)
 	if err != nil {
 		return nil, err
@@ -199,10 +199,10 @@ func startScale(ctx context.Context, s *site) (systems []*system, err error) {
 		return nil, err
 	}
 	for branches := 2; branches <= fsm.MaxBranches; branches *= 2 {
-		systems = append(systems, c.system(fmt.Sprintf("%d branches of 64 B", branches), c.atLeader, pids(p), nothing(names[:branches], payloadBytes)))
+		systems = append(systems, c.system(fmt.Sprintf("%d branches of 64 B", branches), c.atLeader, pids(p), noopBranches(names[:branches], payloadBytes)))
 	}
 	for size := 256; size <= fsm.MaxPayloadBytes; size *= 4 {
-		systems = append(systems, c.system(fmt.Sprintf("2 branches of %d B", size), c.atLeader, pids(p), nothing(names[:2], size)))
+		systems = append(systems, c.system(fmt.Sprintf("2 branches of %d B", size), c.atLeader, pids(p), noopBranches(names[:2], size)))
 	}
 	return systems, nil
 }

@@ -25,7 +25,7 @@ const (
 	redialAfter = 100 * time.Millisecond // a member that was killed
 )
 
-// etcd is three members and a client of their gRPC interface, of as much as is needed:
+// etcd is three members and a client for the few gRPC calls that are needed:
 // etcd's own client would bring many dependencies for one message of two fields.
 type etcd struct {
 	members []*local.Process
@@ -34,8 +34,8 @@ type etcd struct {
 	value   []byte
 }
 
-// startEtcd is Debian's etcd in its default settings.
-func startEtcd(ctx context.Context, s *site) ([]*system, error) {
+// startEtcd starts Debian's etcd with its default settings.
+func startEtcd(ctx context.Context, s *testbed) ([]*system, error) {
 	e, err := s.startMembers(ctx)
 	if err != nil {
 		return nil, err
@@ -46,7 +46,7 @@ func startEtcd(ctx context.Context, s *site) ([]*system, error) {
 		}}}, nil
 }
 
-func (s *site) startMembers(ctx context.Context) (*etcd, error) {
+func (s *testbed) startMembers(ctx context.Context) (*etcd, error) {
 	if err := debian.Need("etcd", "etcd-server"); err != nil {
 		return nil, err
 	}

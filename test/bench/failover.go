@@ -36,12 +36,12 @@ type victim struct {
 // failover kills the leaders of Concordat and etcd in turn, under load.
 func failover(ctx context.Context, b *bench) error {
 	var victims []victim
-	for i, start := range []func(context.Context, *site) (victim, error){concordatVictim, etcdVictim} {
-		s, err := b.newSite(fmt.Sprintf("failover-%d", i+1))
+	for i, start := range []func(context.Context, *testbed) (victim, error){concordatVictim, etcdVictim} {
+		s, err := b.newTestbed(fmt.Sprintf("failover-%d", i+1))
 		if err != nil {
 			return err
 		}
-		defer b.closeSite(s)
+		defer b.closeTestbed(s)
 		v, err := start(ctx, s)
 		if err != nil {
 			return err
@@ -61,7 +61,7 @@ func failover(ctx context.Context, b *bench) error {
 	return nil
 }
 
-// kill kills the leader, waits with after, and starts it again.
+// kill kills the leader, calls after, and restarts the killed node.
 func (v victim) kill(ctx context.Context, after func(killed time.Time) error) error {
 	leader := v.leader()
 	killed := time.Now()
@@ -71,8 +71,8 @@ func (v victim) kill(ctx context.Context, after func(killed time.Time) error) er
 	return errors.Join(after(killed), leader.Start(), v.restarted(ctx, leader))
 }
 
-// killUnderLoad measures the time from the kill until something is answered that was due
-// after it.
+// killUnderLoad measures the time from the kill to the first response to a request that was due
+// after the kill.
 func (b *bench) killUnderLoad(ctx context.Context, v victim) error {
 	if err := v.findLeader(ctx); err != nil {
 		return err
@@ -111,13 +111,13 @@ func (b *bench) killInFlight(ctx context.Context, v victim) error {
 	sleep(ctx, 500*time.Millisecond)
 	return v.kill(ctx, func(killed time.Time) error {
 		l.stop()
-		err := errors.Join(l.err, v.findLeader(ctx), v.settle(ctx))
+		err := errors.Join(l.err, v.findLeader(ctx), v.drain(ctx))
 		b.results.add(v.name, fmt.Sprintf("%d callers wait at the kill", inFlight), untilSettled, milliseconds(time.Since(killed)))
 		return err
 	})
 }
 
-func concordatVictim(ctx context.Context, s *site) (v victim, err error) {
+func concordatVictim(ctx context.Context, s *testbed) (v victim, err error) {
 	c, err := s.startCluster(ctx, nil)
 	if err != nil {
 		return v, err
@@ -129,13 +129,13 @@ func concordatVictim(ctx context.Context, s *site) (v victim, err error) {
 	if err != nil {
 		return v, err
 	}
-	v.system = c.system("concordat", func() []*client.Client { return clients }, none, nothing(noopPair, payloadBytes))
+	v.system = c.system("concordat", func() []*client.Client { return clients }, none, noopBranches(noopPair, payloadBytes))
 	v.leader = func() *local.Process { return c.Nodes[c.leader].Process }
 	v.restarted = func(ctx context.Context, _ *local.Process) error { return c.caughtUp(ctx) }
 	return v, nil
 }
 
-// caughtUp waits until all nodes have applied nearly the same.
+// caughtUp waits until all nodes are within caughtUpLag entries of each other.
 func (c *cluster) caughtUp(ctx context.Context) error {
 	return until(ctx, "all nodes have caught up", func(ctx context.Context) (bool, error) {
 		low, high := ^uint64(0), uint64(0)
@@ -150,7 +150,7 @@ func (c *cluster) caughtUp(ctx context.Context) error {
 	})
 }
 
-func etcdVictim(ctx context.Context, s *site) (v victim, err error) {
+func etcdVictim(ctx context.Context, s *testbed) (v victim, err error) {
 	e, err := s.startMembers(ctx)
 	if err != nil {
 		return v, err
@@ -167,15 +167,15 @@ func etcdVictim(ctx context.Context, s *site) (v victim, err error) {
 }
 
 // inDoubt stops a participant until many transactions wait for it, and then kills the
-// leader while the participant goes on.
+// leader and resumes the participant.
 func inDoubt(ctx context.Context, b *bench) error {
-	s, err := b.newSite("in-doubt")
+	s, err := b.newTestbed("in-doubt")
 	if err != nil {
 		return err
 	}
-	defer b.closeSite(s)
-	room := fmt.Sprint(b.inDoubt + 10_000)
-	c, err := s.startCluster(ctx, nil, "--max-in-flight", room, "--max-undelivered", room, "--max-in-flight-bytes", fmt.Sprint(1<<30))
+	defer b.closeTestbed(s)
+	limit := fmt.Sprint(b.inDoubt + 10_000)
+	c, err := s.startCluster(ctx, nil, "--max-in-flight", limit, "--max-undelivered", limit, "--max-in-flight-bytes", fmt.Sprint(1<<30))
 	if err != nil {
 		return err
 	}
@@ -194,7 +194,7 @@ func inDoubt(ctx context.Context, b *bench) error {
 		err = c.abortMany(ctx, b.inDoubt)
 	}
 	if err == nil {
-		err = c.findLeader(ctx) // so many transactions may have cost a leader its place
+		err = c.findLeader(ctx) // so many transactions may have caused an election
 	}
 	if err != nil {
 		return err
@@ -210,7 +210,7 @@ func inDoubt(ctx context.Context, b *bench) error {
 	if err := errors.Join(c.Nodes[c.leader].Kill(), stopped.Resume(), c.findLeader(ctx)); err != nil {
 		return err
 	}
-	if err := c.system("concordat", nil, none, nil).settle(ctx); err != nil {
+	if err := c.system("concordat", nil, none, nil).drain(ctx); err != nil {
 		return err
 	}
 	b.results.add("concordat", condition, untilSettled, milliseconds(time.Since(killed)))
@@ -219,7 +219,7 @@ func inDoubt(ctx context.Context, b *bench) error {
 
 // abortMany submits transactions that abort because one participant does not vote.
 func (c *cluster) abortMany(ctx context.Context, n int) error {
-	branches := nothing(noopPair, payloadBytes)(0, 0)
+	branches := noopBranches(noopPair, payloadBytes)(0, 0)
 	return repeat(ctx, n, func(caller, _ int) error {
 		r, err := c.atLeader()[caller%connections].Submit(ctx, &pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(fsm.MinTimeout)})
 		if err == nil && r.GetOutcome() != pb.Outcome_ABORT {
@@ -270,13 +270,13 @@ func request(ctx context.Context, method, url, body string) ([]byte, error) {
 }
 
 // retention measures memory, latency and the restart of nodes that keep as many finished
-// transactions and outcomes as they may.
+// transactions and outcomes as their limits allow.
 func retention(ctx context.Context, b *bench) error {
-	s, err := b.newSite("retention")
+	s, err := b.newTestbed("retention")
 	if err != nil {
 		return err
 	}
-	defer b.closeSite(s)
+	defer b.closeTestbed(s)
 	c, err := s.startCluster(ctx, nil, "--retention-outcomes", fmt.Sprint(b.outcomes))
 	if err != nil {
 		return err
@@ -284,7 +284,7 @@ func retention(ctx context.Context, b *bench) error {
 	if _, err := s.startNoops(ctx, c, noopPair...); err != nil {
 		return err
 	}
-	submits := c.system("concordat", c.atLeader, none, nothing(noopPair, payloadBytes))
+	submits := c.system("concordat", c.atLeader, none, noopBranches(noopPair, payloadBytes))
 	if err := b.measure(ctx, submits, "nothing kept", 64, 0); err != nil {
 		return err
 	}

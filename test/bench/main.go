@@ -25,7 +25,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/test/bench/floor"
+	"github.com/concordat-tx/concordat/test/bench/baseline"
 	"github.com/concordat-tx/concordat/test/bench/noop"
 )
 
@@ -58,12 +58,12 @@ func main() {
 }
 
 func run(ctx context.Context, args []string) error {
-	if len(args) > 0 && (args[0] == floor.Role || args[0] == noop.Role) { // this program is also some of the servers
+	if len(args) > 0 && (args[0] == baseline.Role || args[0] == noop.Role) { // this program also runs the baseline and no-op servers
 		local.ExitWithParent()
 		if args[0] == noop.Role {
 			return noop.Run(ctx, args[1:])
 		}
-		return floor.Run(ctx, args[1:])
+		return baseline.Run(ctx, args[1:])
 	}
 	b, err := parse(args)
 	if err != nil {
@@ -136,14 +136,14 @@ func parse(args []string) (*bench, error) {
 	for _, n := range strings.Split(*callers, ",") {
 		count, err := strconv.Atoi(n)
 		if err != nil || count < 1 {
-			return nil, fmt.Errorf("-clients: %q is no number of clients", n)
+			return nil, fmt.Errorf("-clients: %q is not a number of clients", n)
 		}
 		b.callers = append(b.callers, count)
 	}
 	b.only = strings.Split(*only, ",")
 	for _, name := range b.only {
 		if !slices.Contains(names, name) {
-			return nil, fmt.Errorf("-only: %q is none of %s", name, strings.Join(names, ", "))
+			return nil, fmt.Errorf("-only: %q is not one of %s", name, strings.Join(names, ", "))
 		}
 	}
 	if flags.NArg() > 0 || b.binary == "" && b.base == "" {
@@ -158,7 +158,7 @@ func (b *bench) logf(format string, args ...any) {
 	fmt.Fprintf(os.Stderr, time.Now().Format("15:04:05 ")+format+"\n", args...)
 }
 
-func (b *bench) closeSite(s *site) {
+func (b *bench) closeTestbed(s *testbed) {
 	if err := s.close(); err != nil {
 		b.logf("%s: %v", s.dir, err)
 	}
@@ -170,12 +170,12 @@ func openCondition(share float64) string { return fmt.Sprintf("%.0f %% of its pe
 // requests at a steady rate.
 func throughput(ctx context.Context, b *bench) error {
 	var systems []*system
-	for i, start := range []func(context.Context, *site) ([]*system, error){startFloor, startConcordat, startEtcd, startPostgres} {
-		s, err := b.newSite(fmt.Sprintf("throughput-%d", i+1))
+	for i, start := range []func(context.Context, *testbed) ([]*system, error){startBaseline, startConcordat, startEtcd, startPostgres} {
+		s, err := b.newTestbed(fmt.Sprintf("throughput-%d", i+1))
 		if err != nil {
 			return err
 		}
-		defer b.closeSite(s)
+		defer b.closeTestbed(s)
 		started, err := start(ctx, s)
 		if err != nil {
 			return err
@@ -186,7 +186,7 @@ func throughput(ctx context.Context, b *bench) error {
 		peaks := map[*system]float64{}
 		for _, callers := range b.callers {
 			for _, s := range systems {
-				n := s.clientsBeside(callers)
+				n := s.clientCount(callers)
 				if n == 0 {
 					continue
 				}
@@ -199,7 +199,7 @@ func throughput(ctx context.Context, b *bench) error {
 		}
 		for _, share := range []float64{0.5, 0.8} {
 			for _, s := range systems {
-				if peaks[s] == 0 || s.only > 0 {
+				if peaks[s] == 0 || s.fixedClients > 0 {
 					continue
 				}
 				if err := b.measure(ctx, s, openCondition(share), connections*callersPerConnection, share*peaks[s]); err != nil {
@@ -213,11 +213,11 @@ func throughput(ctx context.Context, b *bench) error {
 
 // scale measures transactions with more branches and with larger payloads.
 func scale(ctx context.Context, b *bench) error {
-	s, err := b.newSite("scale")
+	s, err := b.newTestbed("scale")
 	if err != nil {
 		return err
 	}
-	defer b.closeSite(s)
+	defer b.closeTestbed(s)
 	systems, err := startScale(ctx, s)
 	if err != nil {
 		return err

@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/bench/floor"
+	"github.com/concordat-tx/concordat/test/bench/baseline"
 	"github.com/concordat-tx/concordat/test/bench/noop"
 )
 
@@ -23,7 +23,7 @@ import (
 var binary string
 
 func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && (os.Args[1] == floor.Role || os.Args[1] == noop.Role) { // this program is also some of the servers
+	if len(os.Args) > 1 && (os.Args[1] == baseline.Role || os.Args[1] == noop.Role) { // this program also runs the baseline and no-op servers
 		ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 		defer stop()
 		if err := run(ctx, os.Args[1:]); err != nil {
@@ -69,7 +69,7 @@ func TestQuickRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, system := range []string{
-		"grpc", "raft", "floor", "concordat", "concordat-follower", "concordat-kv", "concordat-kv-own", "concordat-kv-hot",
+		"grpc", "raft", "baseline", "concordat", "concordat-follower", "concordat-kv", "concordat-kv-own", "concordat-kv-hot",
 		"concordat-postgres", "postgres-by-hand", "etcd", "64 branches of 64 B", "2 branches of 65536 B",
 	} {
 		if !strings.Contains(string(text), "\n| "+system+" | ") {
@@ -103,10 +103,10 @@ func checkXML(t *testing.T, path string) {
 	}
 }
 
-// TestFloorIsReplicatedAndSynced: every transaction has three commands on all nodes, and
+// TestBaselineIsReplicatedAndSynced: every transaction has three commands on all nodes, and
 // they are there after all nodes were killed.
-func TestFloorIsReplicatedAndSynced(t *testing.T) {
-	s, err := (&bench{dir: t.TempDir()}).newSite("floor")
+func TestBaselineIsReplicatedAndSynced(t *testing.T) {
+	s, err := (&bench{dir: t.TempDir()}).newTestbed("baseline")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -115,7 +115,7 @@ func TestFloorIsReplicatedAndSynced(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	f, err := s.startFloorNodes(t.Context())
+	f, err := s.startBaselineNodes(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -162,12 +162,12 @@ func TestFloorIsReplicatedAndSynced(t *testing.T) {
 // Ratios are made within a round: a machine that is slow for a round slows both systems.
 func TestGoalsCompareFiguresOfOneRound(t *testing.T) {
 	r := &results{}
-	for round, floor := range []float64{50, 200, 10} {
-		r.add("floor", clients(64), perSecond, floor)
+	for round, baseline := range []float64{50, 200, 10} {
+		r.add("baseline", clients(64), perSecond, baseline)
 		r.add("concordat", clients(64), perSecond, []float64{100, 300, 20}[round])
 	}
 	table := r.goalTable()
-	for _, want := range []string{"| concordat to floor, 64 clients | ≥ 1.50 | 2 (1.50–2) | met |", "| concordat to floor, 256 clients | ≥ 1.50 |  | not measured |"} {
+	for _, want := range []string{"| concordat to baseline, 64 clients | ≥ 1.50 | 2 (1.50–2) | met |", "| concordat to baseline, 256 clients | ≥ 1.50 |  | not measured |"} {
 		if !strings.Contains(table, want) {
 			t.Errorf("the table lacks %q:\n%s", want, table)
 		}

@@ -27,15 +27,15 @@ type answer struct{ due, ended time.Duration }
 type load struct {
 	system *system
 	began  time.Time
-	stop   func() // ends the load and waits for the calls that are under way
+	stop   func() // ends the load and waits for the calls that are in flight
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	answers []answer
 	failed  int
 	err     error // the first one
 }
 
-// startLoad starts a closed loop of so many callers, or an open loop if rate is not 0.
+// startLoad starts a closed loop with the given number of callers, or an open loop if rate is not 0.
 func startLoad(ctx context.Context, s *system, callers int, rate float64) *load {
 	l := &load{system: s, began: time.Now()}
 	ctx, cancel := context.WithCancel(ctx)
@@ -56,7 +56,7 @@ func startLoad(ctx context.Context, s *system, callers int, rate float64) *load 
 	return l
 }
 
-// answered is how many operations have ended since a moment.
+// answered returns the number of operations that ended at or after since.
 func (l *load) answered(since time.Duration) (n int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -115,7 +115,7 @@ func (b *bench) measureOnce(ctx context.Context, s *system, condition string, ca
 	to := time.Since(l.began)
 	after, err2 := usageOf(s)
 	l.stop()
-	if err := errors.Join(err1, err2, l.err, ctx.Err(), s.settle(ctx)); err != nil {
+	if err := errors.Join(err1, err2, l.err, ctx.Err(), s.drain(ctx)); err != nil {
 		return err
 	}
 	var latencies []time.Duration
@@ -153,11 +153,11 @@ func milliseconds(d time.Duration) float64 { return float64(d) / float64(time.Mi
 
 const mebibyte = 1 << 20
 
-// usage is what some processes have used so far.
+// usage is the resource usage of a group of processes.
 type usage struct {
 	cpu     time.Duration // user and system mode
 	written float64       // bytes written to disk
-	memory  float64       // bytes of the largest process, without pages of files
+	memory  float64       // bytes of the largest process, without file-backed pages
 }
 
 // usageOf returns the usage of a system's nodes and of its other processes.
@@ -168,7 +168,7 @@ func usageOf(s *system) (u struct{ nodes, others usage }, err error) {
 	return u, errors.Join(err1, err2)
 }
 
-// processUsage reads /proc. A process that has ended counts for nothing.
+// processUsage reads /proc. It skips processes that have exited.
 func processUsage(pids []int) (u usage, err error) {
 	for _, pid := range pids {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))

@@ -23,8 +23,8 @@ const (
 // work is the statement of a transfer in each of the two databases.
 var work = [2]string{"UPDATE acct SET balance = balance - 1 WHERE id = ", "UPDATE acct SET balance = balance + 1 WHERE id = "}
 
-// startPostgres is two databases of one server, which Concordat and a loop by hand use in turn.
-func startPostgres(ctx context.Context, s *site) ([]*system, error) {
+// startPostgres starts two databases of one server, which Concordat and a loop by hand use in turn.
+func startPostgres(ctx context.Context, s *testbed) ([]*system, error) {
 	server, err := dbserver.StartPostgres(map[string]string{
 		"max_connections": strconv.Itoa(5 * sessions), "max_prepared_transactions": strconv.Itoa(5 * sessions), "shared_buffers": "'256MB'",
 	})
@@ -68,7 +68,7 @@ func startPostgres(ctx context.Context, s *site) ([]*system, error) {
 		return nil, err
 	}
 	branch := func(i int, number uint64) *pb.Branch {
-		payload, _ := json.Marshal(map[string]any{"statements": []any{ // text and numbers: it does not fail
+		payload, _ := json.Marshal(map[string]any{"statements": []any{ // cannot fail
 			map[string]any{"sql": work[i] + "$1", "args": []any{number % accounts}, "rows": 1},
 		}})
 		return &pb.Branch{Participant: names[i], Payload: payload}
@@ -76,7 +76,7 @@ func startPostgres(ctx context.Context, s *site) ([]*system, error) {
 	concordat := c.system("concordat-postgres", c.atLeader, func() []int { return append(server.Processes(), pids(agents...)()...) },
 		func(_ int, number uint64) []*pb.Branch { return []*pb.Branch{branch(0, number), branch(1, number)} })
 	byHand := &system{name: "postgres-by-hand", nodes: none, others: server.Processes, do: pairs.transfer}
-	concordat.most, byHand.most = sessions, sessions
+	concordat.maxClients, byHand.maxClients = sessions, sessions
 	return []*system{byHand, concordat}, nil
 }
 
@@ -93,7 +93,7 @@ func createAccounts(ctx context.Context, dsn string) error {
 // sessionPairs are free sessions in both databases.
 type sessionPairs chan [2]*pgx.Conn
 
-func (s *site) connectByHand(ctx context.Context, dsns [2]string) (sessionPairs, error) {
+func (s *testbed) connectByHand(ctx context.Context, dsns [2]string) (sessionPairs, error) {
 	pairs := make(sessionPairs, sessions)
 	for range sessions {
 		var pair [2]*pgx.Conn
@@ -110,8 +110,8 @@ func (s *site) connectByHand(ctx context.Context, dsns [2]string) (sessionPairs,
 	return pairs, nil
 }
 
-// transfer prepares in both databases at once and then commits in both, each in one round
-// trip. What a crash leaves prepared stays so.
+// transfer prepares in both databases concurrently and then commits in both, each in one round
+// trip. It has no crash recovery.
 func (p sessionPairs) transfer(ctx context.Context, _ int, number uint64) error {
 	pair := <-p
 	defer func() { p <- pair }()

@@ -88,7 +88,7 @@ func (r *results) write(path string) error {
 	return cmp.Or(err, os.WriteFile(path, append(text, '\n'), 0o644))
 }
 
-// describe fills in where and how it is measured.
+// describe fills in the machine and the method.
 func (r *results) describe(b *bench) {
 	cpu, kernel := "an unknown processor", ""
 	info, _ := os.ReadFile("/proc/cpuinfo") // only shown
@@ -159,7 +159,7 @@ func ratio(a, b []float64) []float64 {
 	return each(func(a, b float64) float64 { return a / b }, a, b)
 }
 
-// number has about three digits.
+// number formats a value with about three significant digits.
 func number(v float64) string {
 	switch size := math.Abs(v); {
 	case size >= 100 || v == math.Trunc(v):

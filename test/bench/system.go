@@ -13,70 +13,71 @@ import (
 )
 
 const (
-	nodes = 3 // of everything that is replicated
-	// connections and callersPerConnection are those of every client.
+	nodes = 3 // in every replicated system
+	// Every system is called over the same number of connections.
 	connections, callersPerConnection = 4, 64
 
 	startTimeout = 60 * time.Second
 	callTimeout  = 30 * time.Second
-	askTimeout   = 2 * time.Second
+	pollTimeout  = 2 * time.Second
 )
 
-// system is something that is measured.
+// system is a system under test.
 type system struct {
 	name string
-	// most is the largest number of clients that it is measured with; 0: any.
-	most int
-	// only, if not 0, is the number of clients while others have 64. It has no other figures.
-	only int
-	// do runs one operation. Its number is used once.
+	// maxClients is the largest number of clients to measure it with, or 0 for no limit.
+	maxClients int
+	// fixedClients, if not 0, is the only number of clients to measure it with. It runs when the others have 64.
+	fixedClients int
+	// do runs one operation. Each operation has a unique number.
 	do func(ctx context.Context, caller int, number uint64) error
 	// nodes are the replicas; others are the processes that they need: participants, databases.
 	nodes, others func() []int
 	// findLeader is called before each measurement, since calls go to the leader; may be nil.
 	findLeader func(context.Context) error
-	// unfinished is how many answered transactions go on; may be nil.
+	// unfinished returns the number of transactions that are still in phase 2; may be nil.
 	unfinished func(context.Context) (int, error)
 }
 
-// clientsBeside is the number of clients while others have so many; 0: it is not measured.
-func (s *system) clientsBeside(others int) int {
+// clientCount returns the number of clients to use when the other systems have others, or 0 to skip s.
+func (s *system) clientCount(others int) int {
 	switch {
-	case s.only > 0 && others == 64:
-		return s.only
-	case s.only > 0 || s.most > 0 && others > s.most:
+	case s.fixedClients > 0 && others == 64:
+		return s.fixedClients
+	case s.fixedClients > 0 || s.maxClients > 0 && others > s.maxClients:
 		return 0
 	}
 	return others
 }
 
-// settle waits until nothing of the system is unfinished.
-func (s *system) settle(ctx context.Context) error {
+// drain waits until the system has finished all transactions.
+func (s *system) drain(ctx context.Context) error {
 	if s.unfinished == nil {
 		return nil
 	}
-	return until(ctx, "nothing of "+s.name+" is unfinished", func(ctx context.Context) (bool, error) {
+	return until(ctx, s.name+" has finished all transactions", func(ctx context.Context) (bool, error) {
 		n, err := s.unfinished(ctx)
 		return n == 0, err
 	})
 }
 
-// site starts the processes of an experiment and ends them.
-type site struct {
+// testbed owns the processes and the directory of one experiment.
+type testbed struct {
 	*bench
+	binary  string // the concordat program
 	dir     string
 	cleanup []func() error // in reverse order
 }
 
-func (b *bench) newSite(name string) (*site, error) {
-	s := &site{bench: b, dir: filepath.Join(b.dir, name)}
+func (b *bench) newTestbed(name string) (*testbed, error) {
+	s := &testbed{bench: b, binary: b.binary, dir: filepath.Join(b.dir, name)}
 	return s, os.Mkdir(s.dir, 0o700)
 }
 
-func (s *site) atEnd(f func() error) { s.cleanup = append(s.cleanup, f) }
+func (s *testbed) atEnd(f func() error) { s.cleanup = append(s.cleanup, f) }
 
-// close ends everything and frees the disk.
-func (s *site) close() error {
+// close stops the processes and deletes the directory.
+func (s *testbed) close() error {
 	var errs []error
 	for i := len(s.cleanup) - 1; i >= 0; i-- {
 		errs = append(errs, s.cleanup[i]())
@@ -87,7 +88,7 @@ func (s *site) close() error {
 	return os.RemoveAll(s.dir)
 }
 
-func (s *site) start(name, program string, args, env []string) (*local.Process, error) {
+func (s *testbed) start(name, program string, args, env []string) (*local.Process, error) {
 	p := local.NewProcess(name, program, s.dir, args, env)
 	if err := p.Start(); err != nil {
 		return nil, err
@@ -100,7 +101,7 @@ func (s *site) start(name, program string, args, env []string) (*local.Process, 
 }
 
 // startSelf starts this program in a role.
-func (s *site) startSelf(name, role string, args ...string) (*local.Process, error) {
+func (s *testbed) startSelf(name, role string, args ...string) (*local.Process, error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, err
@@ -121,12 +122,12 @@ func freeAddresses(n int) (found []string, err error) {
 	return found, nil
 }
 
-// until polls a condition that other processes bring about.
+// until polls ok until it returns true or startTimeout expires.
 func until(ctx context.Context, what string, ok func(context.Context) (bool, error)) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
-		try, cancelTry := context.WithTimeout(ctx, askTimeout)
+		try, cancelTry := context.WithTimeout(ctx, pollTimeout)
 		done, err := ok(try)
 		cancelTry()
 		if done && err == nil {

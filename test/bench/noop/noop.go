@@ -1,6 +1,6 @@
 // Package noop is a participant without data, so that benchmarks measure the coordinator. It
-// votes PREPARED at once and remembers what the protocol requires in memory only. Its vote is
-// no promise (P5): do not use it for anything else.
+// votes PREPARED immediately and remembers what the protocol requires in memory only. Its vote is
+// not durable (P5): do not use it for anything else.
 package noop
 
 import (
@@ -54,7 +54,7 @@ func Run(ctx context.Context, args []string) error {
 
 // manager is the resource manager.
 type manager struct {
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	identity participant.Identity
 	entries  map[string]participant.JournalEntry // by id
 }
@@ -103,14 +103,14 @@ func (m *manager) store(id string, e participant.JournalEntry) {
 }
 
 func (m *manager) Commit(_ context.Context, ref participant.Ref) (participant.Settlement, error) {
-	return m.settle(ref, participant.JournalEntry.OnCommit), nil
+	return m.drain(ref, participant.JournalEntry.OnCommit), nil
 }
 
 func (m *manager) Rollback(_ context.Context, ref participant.Ref) (participant.Settlement, error) {
-	return m.settle(ref, participant.JournalEntry.OnRollback), nil
+	return m.drain(ref, participant.JournalEntry.OnRollback), nil
 }
 
-func (m *manager) settle(ref participant.Ref, judge func(participant.JournalEntry, participant.Ref) participant.SettleVerdict) participant.Settlement {
+func (m *manager) drain(ref participant.Ref, judge func(participant.JournalEntry, participant.Ref) participant.SettleVerdict) participant.Settlement {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	v := judge(m.entries[ref.ID], ref)

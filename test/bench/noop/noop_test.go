@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// It keeps to the protocol for as long as it runs, and forgets what it may.
+// The no-op participant follows the protocol while it runs, and forgets finished branches.
 func TestBranchIsHeldSettledAndForgotten(t *testing.T) {
 	m, ctx := newManager(), context.Background()
 	attempt := func(n uint64) rpc.Attempt { return rpc.Attempt{Generation: 1, Term: 1, Sequence: n} }

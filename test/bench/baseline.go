@@ -7,23 +7,23 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/test/bench/floor"
+	"github.com/concordat-tx/concordat/test/bench/baseline"
 )
 
 func none() []int { return nil }
 
-// dialFloor makes a client of a process of the floor.
-func (s *site) dialFloor(address string) (floor.Client, error) {
-	client, err := floor.Dial(address, connections)
+// dialBaseline makes a client of a process of the baseline.
+func (s *testbed) dialBaseline(address string) (baseline.Client, error) {
+	client, err := baseline.Dial(address, connections)
 	if err == nil {
 		s.atEnd(client.Close)
 	}
 	return client, err
 }
 
-// startFloor is two-phase commit without features, a Raft command and a gRPC call.
-func startFloor(ctx context.Context, s *site) ([]*system, error) {
-	f, err := s.startFloorNodes(ctx)
+// startBaseline starts three reference systems: minimal two-phase commit, a Raft command and a gRPC call.
+func startBaseline(ctx context.Context, s *testbed) ([]*system, error) {
+	f, err := s.startBaselineNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -32,7 +32,7 @@ func startFloor(ctx context.Context, s *site) ([]*system, error) {
 			return f.clients[f.leader].Call(ctx, method, caller/callersPerConnection, number)
 		}
 	}
-	echo, err := s.dialFloor(f.participants[0])
+	echo, err := s.dialBaseline(f.participants[0])
 	if err != nil {
 		return nil, err
 	}
@@ -41,7 +41,7 @@ func startFloor(ctx context.Context, s *site) ([]*system, error) {
 			return echo.Call(ctx, "Echo", caller/callersPerConnection, number)
 		}},
 		{name: "raft", nodes: pids(f.nodes...), others: none, findLeader: f.findLeader, do: call("Put")},
-		{name: "floor", nodes: pids(f.nodes...), others: pids(f.others...), findLeader: f.findLeader, do: call("Submit"),
+		{name: "baseline", nodes: pids(f.nodes...), others: pids(f.others...), findLeader: f.findLeader, do: call("Submit"),
 			unfinished: func(ctx context.Context) (int, error) {
 				state, err := f.clients[f.leader].State(ctx)
 				return state.Unfinished, err
@@ -49,22 +49,22 @@ func startFloor(ctx context.Context, s *site) ([]*system, error) {
 	}, nil
 }
 
-// floorNodes are three nodes and two participants of the floor.
-type floorNodes struct {
+// baselineNodes are three nodes and two participants of the baseline.
+type baselineNodes struct {
 	nodes, others []*local.Process
 	participants  []string // addresses
-	clients       []floor.Client
+	clients       []baseline.Client
 	leader        int
 }
 
-func (s *site) startFloorNodes(ctx context.Context) (*floorNodes, error) {
+func (s *testbed) startBaselineNodes(ctx context.Context) (*baselineNodes, error) {
 	free, err := freeAddresses(2*nodes + 2)
 	if err != nil {
 		return nil, err
 	}
-	f := &floorNodes{participants: free[2*nodes:]}
+	f := &baselineNodes{participants: free[2*nodes:]}
 	for i, address := range f.participants {
-		p, err := s.startSelf(fmt.Sprintf("p%d", i+1), floor.Role, "-listen", address)
+		p, err := s.startSelf(fmt.Sprintf("p%d", i+1), baseline.Role, "-listen", address)
 		if err != nil {
 			return nil, err
 		}
@@ -76,12 +76,12 @@ func (s *site) startFloorNodes(ctx context.Context) (*floorNodes, error) {
 	}
 	for i := range nodes {
 		name, listen := fmt.Sprintf("n%d", i+1), free[nodes+i]
-		p, err := s.startSelf(name, floor.Role, "-name", name, "-dir", s.dir+"/"+name, "-listen", listen,
+		p, err := s.startSelf(name, baseline.Role, "-name", name, "-dir", s.dir+"/"+name, "-listen", listen,
 			"-peers", strings.Join(peers, ","), "-participants", strings.Join(f.participants, ","))
 		if err != nil {
 			return nil, err
 		}
-		client, err := s.dialFloor(listen)
+		client, err := s.dialBaseline(listen)
 		if err != nil {
 			return nil, err
 		}
@@ -90,8 +90,8 @@ func (s *site) startFloorNodes(ctx context.Context) (*floorNodes, error) {
 	return f, f.findLeader(ctx)
 }
 
-func (f *floorNodes) findLeader(ctx context.Context) error {
-	return until(ctx, "a node of the floor leads", func(ctx context.Context) (bool, error) {
+func (f *baselineNodes) findLeader(ctx context.Context) error {
+	return until(ctx, "a node of the baseline leads", func(ctx context.Context) (bool, error) {
 		var errs []error
 		for i, c := range f.clients {
 			state, err := c.State(ctx)

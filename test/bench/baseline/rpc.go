@@ -1,4 +1,4 @@
-package floor
+package baseline
 
 import (
 	"context"
@@ -15,10 +15,10 @@ import (
 )
 
 // Role is the first argument of a program that is to call Run.
-const Role = "floor"
+const Role = "baseline"
 
-// Run is one process until ctx ends: a node if it has a name, otherwise a participant,
-// which answers at once and stores nothing.
+// Run serves until ctx ends: a node if it has a name, otherwise a participant,
+// which answers immediately and stores nothing.
 func Run(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet(Role, flag.ContinueOnError)
 	name := flags.String("name", "", "of the node")
@@ -51,7 +51,7 @@ func Run(ctx context.Context, args []string) error {
 // method answers one unary call. Requests and answers are bytes in protobuf's message for them.
 type method func(ctx context.Context, in []byte) ([]byte, error)
 
-const service = "bench.Floor"
+const service = "bench.Baseline"
 
 func describe(methods map[string]method) *grpc.ServiceDesc {
 	d := &grpc.ServiceDesc{ServiceName: service, HandlerType: (*any)(nil)}
@@ -84,7 +84,7 @@ func dial(address string) (*grpc.ClientConn, error) {
 // Client calls one process over a few connections.
 type Client []*grpc.ClientConn
 
-// Dial makes a client with so many connections.
+// Dial makes a client with the given number of connections.
 func Dial(address string, connections int) (Client, error) {
 	var c Client
 	for range connections {
@@ -106,7 +106,7 @@ func (c Client) Close() error {
 	return errors.Join(errs...)
 }
 
-// Call calls Echo, Put or Submit with a number that is used once.
+// Call calls Echo, Put or Submit with a unique number.
 func (c Client) Call(ctx context.Context, method string, caller int, number uint64) error {
 	_, err := call(ctx, c[caller%len(c)], method, binary.BigEndian.AppendUint64(make([]byte, 8, beginBytes), number)[:beginBytes])
 	return err

@@ -1,4 +1,4 @@
-// Package floor is the least that two-phase commit over Raft needs: hashicorp/raft with
+// Package baseline is a minimal two-phase commit over Raft: hashicorp/raft with
 // its default store, which syncs every entry, gRPC, and nothing else. It has no locks,
 // timeouts, retries or recovery. It shows what the coordinator's features cost.
 //
@@ -6,7 +6,7 @@
 // Commands that are proposed while an entry commits become the next entry. Two
 // participants are called to prepare before the decision and to commit after it.
 // The client is answered at the decision.
-package floor
+package baseline
 
 import (
 	"context"
@@ -56,7 +56,7 @@ type proposal struct {
 	done    chan<- error
 }
 
-// State is what a node tells about itself.
+// State is the status of a node.
 type State struct {
 	Leader     bool  `json:"leader"`
 	Commands   int64 `json:"commands"` // applied
@@ -110,7 +110,7 @@ func newNode(name, dir, peers string, participants []string) (*node, error) {
 	return n, err
 }
 
-// propose writes waiting commands as one entry. One entry is under way at a time.
+// propose writes waiting commands as one entry. One entry is in flight at a time.
 func (n *node) propose() {
 	for first := range n.proposals {
 		batch := []proposal{first}
