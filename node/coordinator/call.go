@@ -114,7 +114,7 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 		return twophase.PrepareResult{Vote: fsm.VoteAborted, Reason: reason}, nil
 	}
 	if err != nil {
-		reason := twophase.Refusal(err)
+		reason := twophase.AbortReason(err)
 		if reason == nil || wrongEndpoint(err) && !errors.Is(err, twophase.ErrDown) {
 			return twophase.PrepareResult{}, err
 		}

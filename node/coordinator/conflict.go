@@ -61,7 +61,7 @@ func (t *transaction) restart() {
 		t.d.PauseAfterRestart(jitter(maxBlocked))
 	}
 	if t.nextAttempt.IsZero() {
-		t.nextAttempt = t.l.attempts.Make()
+		t.nextAttempt = t.l.attempts.Allocate()
 	}
 	t.proposing = true
 	t.l.Replica.ProposeThen(twophase.RestartCommand(t.d, t.nextAttempt), 0, t.applied)

@@ -40,7 +40,7 @@ func (l *Leadership) answering(name string) *participantClient {
 }
 
 func (l *Leadership) add(id string, state fsm.State, participants ...string) *transaction {
-	rec := &fsm.Txn{ID: id, Attempt: l.attempts.Make(), State: state, TimeoutMS: 1000}
+	rec := &fsm.Txn{ID: id, Attempt: l.attempts.Allocate(), State: state, TimeoutMS: 1000}
 	for _, name := range participants {
 		rec.Branches = append(rec.Branches, fsm.Branch{Participant: name, Vote: fsm.VotePrepared})
 	}

@@ -215,7 +215,7 @@ func plusOrMinusOne(up bool) int64 {
 // begin proposes the Begin. The Prepares are sent while it is being logged, for the
 // record that it will make (P2).
 func (t *transaction) begin(req *pb.SubmitRequest, digests []fsm.Digest) {
-	attempt := t.l.attempts.Make()
+	attempt := t.l.attempts.Allocate()
 	begin := &fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: twophase.BeginCommand(req, attempt, t.digest, digests)}}
 	decision := time.Duration(t.l.lastVoteDuration.Load()) // one entry may do for both
 	t.l.Replica.ProposeThen(begin, decision, func(r fsm.Result, err error) {
@@ -246,14 +246,14 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 		// If it may yet be applied, the attempt stays open as long as this leadership.
 		if cluster.ProposalStatusOf(err) == cluster.NotApplied {
 			if t.d != nil { // a participant that got a Prepare asks, so the attempt must never be another's
-				t.l.attempts.Never(attempt)
+				t.l.attempts.Abandon(attempt)
 			} else {
-				t.l.attempts.GiveBack(attempt)
+				t.l.attempts.Reclaim(attempt)
 			}
 		}
 		t.fail(proposeError(err, t.id))
 	case r.Rejection != nil:
-		t.l.attempts.Never(attempt)
+		t.l.attempts.Abandon(attempt)
 		if r.Txn == nil || !r.Txn.State.Finished() {
 			t.fail(rejectionError(r.Rejection, t.id))
 			break
@@ -345,7 +345,7 @@ func (t *transaction) applied(r fsm.Result, err error) {
 		}
 		if old := t.d.Record().Attempt; r.Txn.Attempt != old { // restarted: nothing is owed of the old attempt
 			t.l.metrics.restarts.Inc()
-			t.l.attempts.Never(old)
+			t.l.attempts.Abandon(old)
 			t.nextAttempt = fsm.Attempt{}
 		}
 		t.rec = r.Txn
@@ -387,7 +387,7 @@ func (t *transaction) leave() {
 	if t.d != nil && t.d.Finished() {
 		t.l.attempts.Finished(t.d.Record().Attempt)
 		if !t.nextAttempt.IsZero() { // decided before its Restart was applied
-			t.l.attempts.Never(t.nextAttempt)
+			t.l.attempts.Abandon(t.nextAttempt)
 		}
 	}
 	if t.timer != nil {

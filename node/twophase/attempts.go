@@ -40,7 +40,7 @@ func NewAttempts(last fsm.Attempt, live []*fsm.Txn) *Attempts {
 }
 
 // Make makes the next attempt and opens it.
-func (a *Attempts) Make() fsm.Attempt {
+func (a *Attempts) Allocate() fsm.Attempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.last.Sequence++
@@ -73,16 +73,16 @@ func (a *Attempts) Finished(done fsm.Attempt) {
 }
 
 // Never ends an attempt that is known never to begin.
-func (a *Attempts) Never(never fsm.Attempt) {
+func (a *Attempts) Abandon(never fsm.Attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.open.remove(never)
 	a.owed.remove(never)
 }
 
-// GiveBack ends an attempt that no log holds and never will. The newest is
+// Reclaim ends an attempt that no log holds and never will. The newest is
 // taken back, so that refused proposals leave no gaps in what began (P3: dense).
-func (a *Attempts) GiveBack(never fsm.Attempt) {
+func (a *Attempts) Reclaim(never fsm.Attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.open.remove(never)

@@ -13,13 +13,13 @@ func at(sequence uint64) fsm.Attempt { return fsm.Attempt{Generation: 1, Term: 5
 
 func TestAttemptsGiveTheNewestBack(t *testing.T) {
 	a := NewAttempts(at(0), nil)
-	first, second := a.Make(), a.Make()
-	a.GiveBack(first) // not the newest: a gap
+	first, second := a.Allocate(), a.Allocate()
+	a.Reclaim(first) // not the newest: a gap
 	if _, open := a.Status(first); open {
 		t.Errorf("%s is open although it was given back", first)
 	}
-	a.GiveBack(second)
-	if next := a.Make(); next != second {
+	a.Reclaim(second)
+	if next := a.Allocate(); next != second {
 		t.Errorf("made %s after %s was given back", next, second)
 	}
 }
@@ -64,7 +64,7 @@ func TestAttempts(t *testing.T) {
 		for range rapid.IntRange(0, 60).Draw(t, "steps") {
 			switch decided := slices.DeleteFunc(slices.Clone(owed), func(x fsm.Attempt) bool { return slices.Contains(open, x) }); {
 			case rapid.IntRange(0, 3).Draw(t, "step") < 2:
-				made := a.Make()
+				made := a.Allocate()
 				open, owed = append(open, made), append(owed, made)
 			case len(decided) > 0 && rapid.Bool().Draw(t, "finishes"):
 				done := rapid.SampledFrom(decided).Draw(t, "which")
@@ -80,10 +80,10 @@ func TestAttempts(t *testing.T) {
 						begun = done
 					}
 				case end == "never":
-					a.Never(done)
+					a.Abandon(done)
 					owed = without(owed, done)
 				default:
-					a.GiveBack(done)
+					a.Reclaim(done)
 					owed = without(owed, done)
 				}
 				if _, isOpen := a.Status(done); isOpen {

@@ -8,7 +8,7 @@ import (
 
 // Refusal turns an error that no repetition can mend into the leader's own
 // reason to abort. It is no vote: the leader may abort at will before it decides.
-func Refusal(err error) *fsm.Reason {
+func AbortReason(err error) *fsm.Reason {
 	e := rpc.FromError(err)
 	switch e.Reason {
 	case rpc.ReasonWrongIncarnation:

@@ -109,7 +109,7 @@ func (c *call) end(a answer) {
 		l.doubt(c.party)
 	}
 	if a.err != nil && c.op == twophase.Prepare {
-		if r := twophase.Refusal(a.err); r != nil {
+		if r := twophase.AbortReason(a.err); r != nil {
 			a = answer{vote: fsm.VoteAborted, reason: r}
 		}
 	}

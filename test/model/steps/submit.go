@@ -85,7 +85,7 @@ func (l *lead) submit(r *request) {
 		l.node.reply(r, nil, errOverloaded)
 		return
 	}
-	attempt := l.attempts.Make()
+	attempt := l.attempts.Allocate()
 	f := l.newTransaction(id, r.content)
 	f.waiters = append(f.waiters, waiter{r: r})
 	c := twophase.BeginCommand(r.submit, attempt, r.content, r.digests)

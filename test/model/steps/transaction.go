@@ -48,7 +48,7 @@ func (l *lead) newTransaction(id string, digest fsm.Digest) *transaction {
 func (f *transaction) leave() {
 	f.gone = true
 	if !f.next.IsZero() {
-		f.l.attempts.Never(f.next)
+		f.l.attempts.Abandon(f.next)
 	}
 	if f.l.transactions[f.id] == f {
 		delete(f.l.transactions, f.id)
@@ -65,9 +65,9 @@ func (f *transaction) begin(attempt fsm.Attempt, c *fsmpb.Begin, pending *fsm.Tx
 		case f.gone:
 		case fate == notApplied:
 			if pending == nil || l.w.has(AttemptTwice) {
-				l.attempts.GiveBack(attempt)
+				l.attempts.Reclaim(attempt)
 			} else { // a participant may hold it
-				l.attempts.Never(attempt)
+				l.attempts.Abandon(attempt)
 			}
 			f.fail(errNotLeader)
 			f.leave()
@@ -75,13 +75,13 @@ func (f *transaction) begin(attempt fsm.Attempt, c *fsmpb.Begin, pending *fsm.Tx
 			f.fail(errLost) // it may yet be applied: the attempt stays open
 			f.leave()
 		case r.Rejection != nil && r.Txn != nil && r.Txn.State.Finished():
-			l.attempts.Never(attempt) // a Refuse was quicker
+			l.attempts.Abandon(attempt) // a Refuse was quicker
 			f.rec = r.Txn
 			f.markDecided()
 			f.markCompleted()
 			f.leave()
 		case r.Rejection != nil:
-			l.attempts.Never(attempt)
+			l.attempts.Abandon(attempt)
 			f.fail(rejected(r.Rejection))
 			f.leave()
 		case pending == nil:
@@ -179,7 +179,7 @@ func (f *transaction) do(e twophase.Effect) {
 	case twophase.Restart:
 		clear(f.calls) // no vote of this attempt counts any more
 		if f.next.IsZero() {
-			f.next = l.attempts.Make()
+			f.next = l.attempts.Allocate()
 		}
 		f.busy = true
 		l.propose(twophase.RestartCommand(f.driver, f.next), f.proposed)
@@ -227,7 +227,7 @@ func (f *transaction) proposed(r fsm.Result, fate fate) {
 	f.rec = rec
 	if old := f.driver.Record().Attempt; rec.Attempt != old {
 		f.l.w.seen["restarted"]++
-		f.l.attempts.Never(old)
+		f.l.attempts.Abandon(old)
 		f.next = fsm.Attempt{}
 	}
 	f.take(f.driver.OnApplied(f.l.now(), rec))
