@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/grpc"
+
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
@@ -59,6 +61,9 @@ func (s *testbed) startCluster(ctx context.Context, participants []string, serve
 // connect makes clients of some nodes. If only is set, they call no other node.
 func (s *testbed) connect(addresses []string, only string) (list []*client.Client, err error) {
 	var options []rpc.DialOption
+	if s.base != "" {
+		options = append(options, rpc.WithInterceptor(unaryOnly))
+	}
 	if only != "" {
 		options = append(options, rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			return (&net.Dialer{}).DialContext(ctx, "tcp", only)
@@ -73,6 +78,11 @@ func (s *testbed) connect(addresses []string, only string) (list []*client.Clien
 		list = append(list, c)
 	}
 	return list, nil
+}
+
+// unaryOnly disables multiplexing, whose protocol may differ in another tree. A call with an option is never multiplexed.
+func unaryOnly(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	return invoke(ctx, method, req, reply, cc, append(opts, grpc.EmptyCallOption{})...)
 }
 
 func (c *cluster) findLeader(ctx context.Context) error {
