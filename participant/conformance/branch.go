@@ -17,58 +17,56 @@ import (
 // branch is one participant's part of one attempt of a transaction.
 type branch struct {
 	participant.Work
-	key string // what the payload adds one to
+	key string // the key that the payload increments
 }
 
-// String names the branch in a failure.
 func (b branch) String() string {
 	return fmt.Sprintf("%s attempt %s digest %x (key %s)", b.ID, b.Attempt, b.Digest[:4], b.key)
 }
 
-// with is the branch with another payload.
-func (b branch) with(key string, payload []byte) branch {
+func (b branch) withPayload(key string, payload []byte) branch {
 	b.key, b.Payload, b.Digest = key, payload, fsm.DigestOf(payload)
 	return b
 }
 
-// at is the branch in another attempt, which is the transaction's first.
+// at returns a copy of b with attempt and priority a.
 func (b branch) at(a rpc.Attempt) branch {
 	b.Attempt, b.Priority = a, a
 	return b
 }
 
-// fresh is a branch that adds one to a key of its own.
-func (s *session) fresh() branch { return s.on(s.unique("k")) }
+// newBranch returns a branch of a new transaction that increments a new key.
+func (s *session) newBranch() branch { return s.branchOn(s.unique("k")) }
 
-// on is a new transaction's branch that adds one to key.
-func (s *session) on(key string) branch { return s.withID(s.unique("t"), key) }
+// branchOn returns a branch of a new transaction that increments key.
+func (s *session) branchOn(key string) branch { return s.withID(s.unique("t"), key) }
 
 func (s *session) withID(id, key string) branch {
 	b := branch{Work: participant.Work{Ref: participant.Ref{ID: id}}}
-	return b.at(s.nextAttempt()).with(key, s.add(key))
+	return b.at(s.nextAttempt()).withPayload(key, s.increment(key))
 }
 
-// add is a payload that adds one to key. The suite's own also reads it.
-func (s *session) add(key string) []byte {
+// increment returns a payload that adds one to key. The default payload also reads the key.
+func (s *session) increment(key string) []byte {
 	switch {
 	case s.cfg.Harness != nil:
 		return s.cfg.Harness.Work(key)
 	case s.cfg.Payload != "":
-		return []byte(strings.ReplaceAll(s.cfg.Payload, keyMark, key))
+		return []byte(strings.ReplaceAll(s.cfg.Payload, keyPlaceholder, key))
 	}
 	return kvop.Encode([]kvop.Op{{Kind: kvop.Add, Key: key, Delta: 1}, {Kind: kvop.Get, Key: key}})
 }
 
-// refused is a payload that adds one to key and then fails with the code.
-func (s *session) refused(key string) ([]byte, pb.Reason_Code) {
+// failingPayload returns a payload that increments key and then aborts with the returned code.
+func (s *session) failingPayload(key string) ([]byte, pb.Reason_Code) {
 	if h := s.cfg.Harness; h != nil {
 		return h.Refused(key), cmp.Or(h.RefusedCode, pb.Reason_CONDITION)
 	}
 	return fmt.Appendf(nil, `{"ops":[{"op":"add","key":%q,"delta":1},{"op":"add","key":%q,"delta":-1,"min":1}]}`, key, key), pb.Reason_CONDITION
 }
 
-// effects demands of every key that each committed branch has added one to it, and no other.
-func (t *checkRun) effects() {
+// checkEffects checks that the value of each key equals the number of branches committed on it.
+func (t *checkRun) checkEffects() {
 	if t.cfg.Payload != "" {
 		return
 	}
@@ -79,19 +77,17 @@ func (t *checkRun) effects() {
 				want++
 			}
 		}
-		t.effect(key, want)
+		t.checkEffect(key, want)
 	}
 }
 
-// effect demands the committed count of key.
-func (t *checkRun) effect(key string, want int64) {
+func (t *checkRun) checkEffect(key string, want int64) {
 	if got := t.count(key); got != want {
-		t.fail(fmt.Sprintf("get of %s, in a branch of its own", key), fmt.Sprintf("the value %d", want), "%d", got)
+		t.fail(fmt.Sprintf("a read of %s in a separate branch", key), fmt.Sprintf("the value %d", want), "%d", got)
 	}
 }
 
-// count reads key, without a Harness as a transaction does: by a branch that
-// gets the key and is rolled back.
+// count returns the committed value of key. Without a Harness, it prepares a read and rolls it back.
 func (t *checkRun) count(key string) int64 {
 	if t.local != nil {
 		n, err := t.cfg.Harness.Effect(t.ctx, key)
@@ -100,8 +96,8 @@ func (t *checkRun) count(key string) int64 {
 		}
 		return n
 	}
-	b := t.on(key).with(key, kvop.Encode([]kvop.Op{{Kind: kvop.Get, Key: key}}))
-	v := t.unlocked(b)
+	b := t.branchOn(key).withPayload(key, kvop.Encode([]kvop.Op{{Kind: kvop.Get, Key: key}}))
+	v := t.retryVote(b)
 	results, err := kvop.ParseResults(v.result)
 	if v.err != nil || v.kind == pb.Vote_VOTE_ABORTED || err != nil || len(results) != 1 {
 		t.fail("Prepare of a branch that gets "+key, `VOTE_PREPARED or VOTE_READ_ONLY with the result {"results":[{"key":…,"exists":…,"value":…}]}`, "%s", v)

@@ -9,25 +9,25 @@ import (
 )
 
 var concurrencyChecks = []Check{
-	{"concurrent/side by side", "P6", 0,
-		"the leader drives many transactions at once, and repeats what it got no answer to", func(t *checkRun) {
+	{"concurrent/many transactions", "P6", 0,
+		"the leader runs many transactions concurrently and retries requests that got no response", func(t *checkRun) {
 			t.concurrently(24, func(i int) {
-				b := t.fresh()
+				b := t.newBranch()
 				t.concurrently(2, func(int) { t.prepare(b) })
 				t.concurrently(2, func(int) { t.settle(b, i%4 != 0) })
 			})
 		}},
 	{"concurrent/one key", "P5", effects | locks,
-		"two branches that both read before either wrote lose an update", oneKey},
+		"an update is lost if two branches both read a key before either writes it", oneKey},
 	{"concurrent/messages of one branch", "P6", 0,
-		"a Rollback may arrive while the Prepare is at work: after its acknowledgement nothing may be prepared", func(t *checkRun) {
+		"a Rollback can arrive during a Prepare; once it is acknowledged, the branch must not be prepared", func(t *checkRun) {
 			for range 8 {
-				b := t.fresh()
+				b := t.newBranch()
 				t.concurrently(4, func(i int) {
 					if i == 3 {
 						t.rollback(b)
 					} else {
-						_ = t.vote(b) // any answer will do
+						_ = t.vote(b) // any response is acceptable
 					}
 				})
 				t.prepare(b)
@@ -36,7 +36,7 @@ var concurrencyChecks = []Check{
 		}},
 }
 
-// concurrently runs f n times at once and fails with the first failure.
+// concurrently runs f in n goroutines and propagates the first failure.
 func (t *checkRun) concurrently(n int, f func(i int)) {
 	var first atomic.Pointer[failure]
 	var wg sync.WaitGroup
@@ -61,17 +61,17 @@ func oneKey(t *checkRun) {
 	key := t.unique("k")
 	var prepared atomic.Bool
 	t.concurrently(n, func(int) {
-		b := t.on(key)
+		b := t.branchOn(key)
 		switch v := t.vote(b); {
 		case v.prepared():
 			prepared.Store(true)
 			t.prepare(b) // the same vote again
 			t.commit(b)
 		case !v.aborted(pb.Reason_CONFLICT):
-			t.fail("Prepare of "+b.String()+" beside others on that key", "VOTE_PREPARED or VOTE_ABORTED(CONFLICT)", "%s", v)
+			t.fail("Prepare of "+b.String()+" concurrently with others on that key", "VOTE_PREPARED or VOTE_ABORTED(CONFLICT)", "%s", v)
 		}
 	})
 	if !prepared.Load() {
-		t.fail(fmt.Sprintf("Prepare of %d branches on one key at once", n), "at least one VOTE_PREPARED", "only aborts")
+		t.fail(fmt.Sprintf("%d concurrent Prepares on one key", n), "at least one VOTE_PREPARED", "only aborts")
 	}
 }

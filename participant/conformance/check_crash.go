@@ -11,32 +11,32 @@ import (
 
 var crashChecks = []Check{
 	{"crash/vote is durable", "P5", crash,
-		"PREPARED was a promise: the others commit, and this branch is gone",
+		"if a prepared branch is lost, the other participants commit without it",
 		messages("prepare a1, prepare b1, crash, commit b1, commit b1, prepare b1, prepare a1, rollback a1")},
 	{"crash/commit is durable", "P5", crash,
-		"the cluster forgets a transaction that every participant has acknowledged: what is lost after that is lost for good",
+		"the cluster does not resend an acknowledged Commit, so a lost commit cannot be recovered",
 		messages("prepare a1, commit a1, crash, prepare a1, commit a1, rollback a1")},
 	{"crash/rollback is durable", "P5", crash,
-		"a branch that comes back after its Rollback was acknowledged holds locks for ever",
+		"a branch that reappears after an acknowledged Rollback holds locks for a finished transaction",
 		messages("prepare a1, rollback a1, crash, prepare a1, rollback a1, commit a1")},
 	{"crash/tombstone is durable", "P6", crash,
-		"the late Prepare comes after the restart and takes locks for ever",
+		"a delayed Prepare that arrives after the restart would acquire locks for an aborted transaction",
 		messages("prepare b1, prepare b2', rollback a1, crash, prepare a1, rollback a1, commit a1, commit b1, prepare b2'")},
 	{"crash/takeover is durable", "P6", crash,
-		"the decision about the newer attempt would find the older one, and wait for ever",
+		"the decision for the newer attempt would be blocked by the older attempt",
 		messages("prepare a1, prepare a2, crash, commit a1, rollback a1, prepare a2, commit a2")},
-	{"crash/locks are back before it serves", "P5", crash | effects | locks,
-		"between the restart and the decision others would change what the prepared branch has promised", func(t *checkRun) {
+	{"crash/locks are restored", "P5", crash | effects | locks,
+		"other transactions could change the data of a prepared branch before its decision arrives", func(t *checkRun) {
 			b := t.newPrepared()
 			t.crash()
-			t.conflicts(t.on(b.key))
+			t.expectConflict(t.branchOn(b.key))
 			t.commit(b)
 		}},
-	{"crash/fence outlives", "P14", crash,
-		"after a restart a deposed leader, or another cluster, would be listened to", fenceOutlives},
-	{"crash/floor outlives what was forgotten", "P8", crash | ask,
-		"what was forgotten below the floor would be run a second time by a late Prepare", func(t *checkRun) {
-			b, never, held := t.newPrepared(), t.fresh(), t.newPrepared()
+	{"crash/fence is durable", "P14", crash,
+		"after a restart, requests from a deposed leader or another cluster would be accepted", fenceIsDurable},
+	{"crash/floor is durable", "P8", crash | inquiries,
+		"a delayed Prepare would run a forgotten branch a second time", func(t *checkRun) {
+			b, never, held := t.newPrepared(), t.newBranch(), t.newPrepared()
 			t.commit(b)
 			t.finishBelow(t.nextAttempt(), b.Ref)
 			t.awaitForgetting(b)
@@ -45,22 +45,22 @@ var crashChecks = []Check{
 			t.prepare(never)
 			t.commit(held)
 		}},
-	{"crash/asks after a restart", "P7", crash | ask,
-		"the decision may have come while the participant was down: it is not sent again for ever", func(t *checkRun) {
+	{"crash/asks after a restart", "P7", crash | inquiries,
+		"the participant may have missed the decision while it was down", func(t *checkRun) {
 			kept, undone := t.newPrepared(), t.newPrepared()
 			t.crash()
-			before := t.cluster.times(kept)
-			t.cluster.answer(kept, answerYes)
-			t.cluster.answer(undone, answerNo)
+			before := t.cluster.inquiries(kept)
+			t.cluster.setAnswer(kept, answerCommit)
+			t.cluster.setAnswer(undone, answerAbort)
 			t.awaitInquiry(kept, before+1)
-			t.awaitSettled(kept, answerYes)
-			t.awaitSettled(undone, answerNo)
+			t.awaitSettled(kept, answerCommit)
+			t.awaitSettled(undone, answerAbort)
 		}},
-	{"crash/in the midst of work", "P5", crash,
-		"whatever was acknowledged must be there once, and whatever was not must come to one end", crashUnderLoad},
+	{"crash/under load", "P5", crash,
+		"every branch must take effect exactly once, whether or not it was acknowledged before the crash", crashUnderLoad},
 }
 
-func fenceOutlives(t *checkRun) {
+func fenceIsDurable(t *checkRun) {
 	old := t.fence()
 	t.newLeader(false)
 	t.newPrepared()
@@ -70,18 +70,17 @@ func fenceOutlives(t *checkRun) {
 		t.fail("Describe after a restart", fmt.Sprintf("incarnation %q and cluster %q as before", t.incarnation, t.clusterID),
 			"incarnation %q, cluster %q, %v", d.GetIncarnation(), d.GetClusterId(), err)
 	}
-	late := t.fresh()
+	late := t.newBranch()
 	late.Attempt.Term = old.Term // a fence of that term cannot name a newer attempt
 	late.Attempt.Sequence += 1 << 30
 	late = late.at(late.Attempt)
-	t.refusedWith("Prepare of the older term, after a restart", t.vote(late, under(old)).err, rpc.ReasonStaleTerm)
+	t.expectError("Prepare of the older term, after a restart", t.vote(late, withFence(old)).err, rpc.ReasonStaleTerm)
 	other := t.fence()
 	other.ClusterId = "another"
-	t.refusedWith("Prepare of another cluster, after a restart", t.vote(late, under(other)).err, rpc.ReasonWrongCluster)
+	t.expectError("Prepare of another cluster, after a restart", t.vote(late, withFence(other)).err, rpc.ReasonWrongCluster)
 }
 
-// crashUnderLoad kills the participant while transactions run, and then sends
-// again what had no answer, as the next leader would.
+// crashUnderLoad kills the participant while transactions run, then retries them as a leader would.
 func crashUnderLoad(t *checkRun) {
 	const before, workers = 30, 6 // transactions that begin before the crash
 	branches, voted := make([]branch, 2*before), make([]bool, 2*before)
@@ -89,17 +88,17 @@ func crashUnderLoad(t *checkRun) {
 	t.concurrently(workers+1, func(worker int) {
 		if worker == workers {
 			for end := time.Now().Add(t.cfg.Patience); next.Load() < before && time.Now().Before(end); {
-				t.pause(time.Millisecond)
+				t.sleep(time.Millisecond)
 			}
 			t.crash()
 			return
 		}
 		for i := next.Add(1) - 1; i < int64(len(branches)); i = next.Add(1) - 1 {
-			b := t.fresh()
+			b := t.newBranch()
 			branches[i] = b
 			v := t.vote(b)
 			if voted[i] = v.prepared(); v.err != nil {
-				return // dead
+				return // the participant was killed
 			}
 			if !voted[i] {
 				t.fail("Prepare of "+b.String(), "VOTE_PREPARED", "%s", v)
@@ -114,7 +113,7 @@ func crashUnderLoad(t *checkRun) {
 	for i, b := range branches[:min(next.Load(), int64(len(branches)))] {
 		if voted[i] { // and perhaps committed
 			if kind, _ := t.model(b.ID).Prepare(b.Ref); kind != pb.Vote_VOTE_PREPARED {
-				panic("the model refuses a new branch")
+				panic("the model rejected a new branch")
 			}
 		} else {
 			t.prepare(b)

@@ -1,7 +1,6 @@
 package conformance
 
 import (
-	"context"
 	"fmt"
 	"time"
 
@@ -12,57 +11,56 @@ import (
 
 var fenceChecks = []Check{
 	{"fence/other cluster", "P14", 0,
-		"two clusters that share a participant decide about each other's branches", func(t *checkRun) {
-			t.refusesAll("of another cluster", rpc.ReasonWrongCluster, func(f *pb.Fence) { f.ClusterId = "another" })
+		"two clusters that share a participant would settle each other's branches", func(t *checkRun) {
+			t.rejectsAll("of another cluster", rpc.ReasonWrongCluster, func(f *pb.Fence) { f.ClusterId = "another" })
 		}},
 	{"fence/other participant", "P14", 0,
 		"a wrong endpoint in the registry would run one service's work on another's data", func(t *checkRun) {
-			t.refusesAll("whose fence names another participant", rpc.ReasonWrongParticipant, func(f *pb.Fence) { f.Participant += "-2" })
-			v := t.vote(t.fresh(), func(r *pb.PrepareRequest) { r.Branch.Participant += "-2" })
-			t.refusedWith("Prepare of a branch of another participant", v.err, rpc.ReasonWrongParticipant)
+			t.rejectsAll("whose fence names another participant", rpc.ReasonWrongParticipant, func(f *pb.Fence) { f.Participant += "-2" })
+			v := t.vote(t.newBranch(), func(r *pb.PrepareRequest) { r.Branch.Participant += "-2" })
+			t.expectError("Prepare of a branch of another participant", v.err, rpc.ReasonWrongParticipant)
 		}},
 	{"fence/other incarnation", "P14", 0,
-		"restored data have forgotten what they promised: they vote only when an operator has accepted them", func(t *checkRun) {
-			t.refusesAll("for data of another incarnation", rpc.ReasonWrongIncarnation, func(f *pb.Fence) { f.Incarnation = "restored" })
-			t.prepare(t.fresh(), func(r *pb.PrepareRequest) { r.Fence.Incarnation = "" }) // none is accepted yet: no reason to refuse
+		"a restored store may have lost prepared branches, so it must not vote until an operator accepts it", func(t *checkRun) {
+			t.rejectsAll("for data of another incarnation", rpc.ReasonWrongIncarnation, func(f *pb.Fence) { f.Incarnation = "restored" })
+			t.prepare(t.newBranch(), func(r *pb.PrepareRequest) { r.Fence.Incarnation = "" }) // empty matches any incarnation
 		}},
 	{"fence/stale term", "P14", 0,
 		"a deposed leader would collect votes for a transaction that its successor has aborted", func(t *checkRun) {
-			before, late, old := t.newPrepared(), t.fresh(), t.fence()
+			before, late, old := t.newPrepared(), t.newBranch(), t.fence()
 			t.newLeader(false)
-			t.prepare(before) // a new leader asks again (P9)
-			t.refusedWith("Prepare of a term that is over", t.vote(late, under(old)).err, rpc.ReasonStaleTerm)
+			t.prepare(before) // a new leader resends Prepare (P9)
+			t.expectError("Prepare with a stale term", t.vote(late, withFence(old)).err, rpc.ReasonStaleTerm)
 			t.commit(before)
 		}},
 	{"fence/decisions of any term", "P14", 0,
-		"a decision is a fact, also from an old leader: to refuse it leaves the branch in doubt", func(t *checkRun) {
+		"a decision is final even if an old leader sends it; rejecting it leaves the branch in doubt", func(t *checkRun) {
 			old, kept, undone := t.fence(), t.newPrepared(), t.newPrepared()
 			t.newLeader(false)
 			t.newPrepared()
-			t.settleUnder(old, kept, true)
-			t.settleUnder(old, undone, false)
+			t.settleWithFence(old, kept, true)
+			t.settleWithFence(old, undone, false)
 		}},
 
 	{"floor/prepare below it is refused", "P8", 0,
-		"below the floor finished branches are forgotten: a late Prepare there would run the work a second time", func(t *checkRun) {
-			late, next := t.fresh(), t.fresh()
-			t.prepare(next, withFloor(next.Attempt)) // it is not below
-			t.prepare(late)                          // its own fence says no floor: the highest one heard counts
+		"finished branches below the floor are forgotten, so a delayed Prepare would run them again", func(t *checkRun) {
+			late, next := t.newBranch(), t.newBranch()
+			t.prepare(next, withFloor(next.Attempt)) // at the floor, so accepted
+			t.prepare(late)                          // carries no floor; the highest floor received applies
 			t.commit(next)
 		}},
 	{"floor/held branches stay", "P8", 0,
-		"the floor passes branches that are decided and not delivered yet: they wait for their decision", func(t *checkRun) {
-			held, undone, next := t.newPrepared(), t.newPrepared(), t.fresh()
+		"the floor can pass a prepared branch whose decision has not been delivered yet", func(t *checkRun) {
+			held, undone, next := t.newPrepared(), t.newPrepared(), t.newBranch()
 			t.prepare(next, withFloor(next.Attempt))
 			t.commit(held)
 			t.rollback(undone)
 		}},
-	{"forget/only what the cluster has finished", "P8", ask,
-		"a branch that is forgotten while its messages may still come is run a second time", forgetOnly},
+	{"forget/only finished branches", "P8", inquiries,
+		"a branch that is forgotten while its requests can still arrive may run twice", forgetOnly},
 }
 
-// under changes the fence of a Prepare.
-func under(fence *pb.Fence) func(*pb.PrepareRequest) {
+func withFence(fence *pb.Fence) func(*pb.PrepareRequest) {
 	return func(r *pb.PrepareRequest) { r.Fence = fence }
 }
 
@@ -70,23 +68,22 @@ func withFloor(floor rpc.Attempt) func(*pb.PrepareRequest) {
 	return func(r *pb.PrepareRequest) { r.Fence.Floor = rpc.AttemptProto(floor) }
 }
 
-// refusesAll demands that Prepare, Commit and Rollback under a changed fence
-// are refused, and change nothing.
-func (t *checkRun) refusesAll(what string, reason rpc.ErrorReason, change func(f *pb.Fence)) {
-	held, fresh, fence := t.newPrepared(), t.fresh(), t.fence()
+// rejectsAll checks that Prepare, Commit and Rollback with a modified fence fail and change nothing.
+func (t *checkRun) rejectsAll(what string, reason rpc.ErrorReason, change func(f *pb.Fence)) {
+	held, fresh, fence := t.newPrepared(), t.newBranch(), t.fence()
 	change(fence)
-	t.refusedWith("Prepare "+what, t.vote(fresh, under(fence)).err, reason)
+	t.expectError("Prepare "+what, t.vote(fresh, withFence(fence)).err, reason)
 	for _, commit := range []bool{true, false} {
-		t.refusedWith(verb(commit)+" "+what, t.ack(fence, held, commit).err, reason)
+		t.expectError(verb(commit)+" "+what, t.ack(fence, held, commit).err, reason)
 	}
 	t.prepare(held)
 	t.commit(held)
 	t.commit(fresh) // nothing was prepared
 }
 
-// forgetOnly finishes some branches and checks those that must stay.
+// forgetOnly checks that a branch is forgotten only if it is both finished and below the floor.
 func forgetOnly(t *checkRun) {
-	gone, unfinished, above, undone := t.newPrepared(), t.newPrepared(), t.newPrepared(), t.fresh()
+	gone, unfinished, above, undone := t.newPrepared(), t.newPrepared(), t.newPrepared(), t.newBranch()
 	for _, b := range []branch{gone, unfinished, above} {
 		t.commit(b)
 	}
@@ -94,7 +91,7 @@ func forgetOnly(t *checkRun) {
 	t.finishBelow(above.Attempt, gone.Ref, above.Ref, undone.Ref) // above and undone are not below it
 	t.awaitForgetting(gone)
 	for _, b := range []branch{unfinished, above, undone} {
-		t.remembers(b)
+		t.expectFinished(b)
 		t.prepare(b)
 		t.commit(b)
 		t.rollback(b)
@@ -105,25 +102,20 @@ func forgetOnly(t *checkRun) {
 	}
 }
 
-// finishBelow makes the branches finished and raises the floor. The participant
-// gets the floor in a fence as well: it need not ask about branches above the
-// floor that it knows.
+// finishBelow marks branches as finished and raises the floor. It also sends the floor in a fence, because a
+// participant need not ask about branches above the floor it knows.
 func (t *checkRun) finishBelow(floor rpc.Attempt, finished ...participant.Ref) {
 	t.cluster.finish(floor, finished...)
-	t.prepare(t.fresh(), withFloor(floor))
+	t.prepare(t.newBranch(), withFloor(floor))
 }
 
-// awaitForgetting waits until the participant was told that b is finished, and
-// has acted on it.
+// awaitForgetting waits until the participant has learned that b is finished and had time to forget it.
 func (t *checkRun) awaitForgetting(b branch) {
-	ctx, cancel := context.WithTimeout(t.ctx, t.cfg.Patience)
-	defer cancel()
-	if !t.cluster.await(ctx, func() bool { return t.cluster.asked[inquiry{b.Ref, true}] > 0 }) {
-		panic(skip(fmt.Sprintf("it did not ask within %s which finished branches it may forget; that is safe, but its memory of them only grows", t.cfg.Patience)))
+	if !t.cluster.await(t.ctx, func() bool { return t.cluster.asked[inquiry{b.Ref, true}] > 0 }) {
+		panic(skip(fmt.Sprintf("the participant did not ask within %s which branches it may forget; this is safe, but its journal grows without bound", t.cfg.Patience)))
 	}
-	// What it does with the answer has no message. A branch that is forgotten cannot
-	// prove any more that it was committed; one that is kept, which is allowed, can.
-	for end := time.Now().Add(time.Second); time.Now().Before(end) && t.ctx.Err() == nil; t.pause(pollEvery) {
+	// A Commit of a forgotten branch returns HEURISTIC_HAZARD. Keeping the branch is also allowed.
+	for end := time.Now().Add(time.Second); time.Now().Before(end) && t.ctx.Err() == nil; t.sleep(pollEvery) {
 		if a := t.ack(t.fence(), b, true); a.settled == pb.Settled_HEURISTIC_HAZARD {
 			return
 		}
@@ -132,31 +124,30 @@ func (t *checkRun) awaitForgetting(b branch) {
 
 var generationChecks = []Check{
 	{"generation/older branches are kept", "P14", 0,
-		"a new generation may have lost the history of the older one: its word on older branches is worth nothing", olderGeneration},
+		"a new generation may have lost history, so its answers about older branches are unreliable", olderGeneration},
 	{"generation/older messages are refused", "P14", 0,
-		"what is left of a cluster that was restored from a backup must not go on beside the restored one", func(t *checkRun) {
+		"after a restore from backup, surviving nodes of the old generation must be fenced off", func(t *checkRun) {
 			t.newPrepared()
-			old, b := t.fence(), t.fresh()
+			old, b := t.fence(), t.newBranch()
 			old.Generation--
 			b.Attempt.Generation--
 			b.Priority = b.Attempt
-			t.refusedWith("Prepare of an older generation", t.vote(b, under(old)).err, rpc.ReasonWrongGeneration)
-			t.refusedWith("Commit of an older generation", t.ack(old, b, true).err, rpc.ReasonWrongGeneration)
+			t.expectError("Prepare of an older generation", t.vote(b, withFence(old)).err, rpc.ReasonWrongGeneration)
+			t.expectError("Commit of an older generation", t.ack(old, b, true).err, rpc.ReasonWrongGeneration)
 		}},
 }
 
-// olderGeneration begins a new generation while a branch is prepared. If the
-// participant has no cluster to ask, it shows only that the branch is kept.
+// olderGeneration starts a new generation and checks that a prepared branch is kept without inquiries.
 func olderGeneration(t *checkRun) {
 	b := t.newPrepared()
 	t.newLeader(true)
 	t.newPrepared()
-	asked := t.cluster.times(b)
-	t.cluster.answer(b, pb.BranchOutcome_ABORT)
-	t.pause(t.cfg.Silence)
-	if now := t.cluster.times(b); now > asked+1 { // one may have been on its way
-		t.fail(fmt.Sprintf("nothing to %s, prepared before generation %d", b, t.fence().GetGeneration()),
-			"that it is kept for an operator and not asked about", "%d inquiries", now-asked)
+	asked := t.cluster.inquiries(b)
+	t.cluster.setAnswer(b, pb.BranchOutcome_ABORT)
+	t.sleep(t.cfg.Silence)
+	if now := t.cluster.inquiries(b); now > asked+1 { // one may have been in flight
+		t.fail(fmt.Sprintf("no decision for %s, prepared before generation %d", b, t.fence().GetGeneration()),
+			"no inquiries: the branch waits for an operator", "%d inquiries", now-asked)
 	}
-	t.commit(b) // an operator's decision comes as a message
+	t.commit(b) // an operator's decision arrives as a regular Commit
 }

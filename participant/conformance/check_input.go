@@ -11,38 +11,38 @@ import (
 
 var inputChecks = []Check{
 	{"input/digest of the payload", "P3", 0,
-		"the digest is the name of the content: a payload that is not what it says must not be run under it", func(t *checkRun) {
-			b := t.fresh()
-			b.Digest = t.fresh().Digest
-			t.refusedWith("Prepare of "+b.String()+" with the payload of another digest", t.vote(b).err, rpc.ReasonInvalidArgument)
+		"the digest identifies the content, so a payload that does not match it must not run", func(t *checkRun) {
+			b := t.newBranch()
+			b.Digest = t.newBranch().Digest
+			t.expectError("Prepare of "+b.String()+" with the payload of another digest", t.vote(b).err, rpc.ReasonInvalidArgument)
 			t.commit(b) // nothing was prepared
 		}},
-	{"input/refused with its field", "P16", 0,
-		"what is malformed must be refused whole, with INVALID_ARGUMENT, or the leader repeats it until the budget is over", malformedInput},
+	{"input/malformed request", "P16", 0,
+		"unless a malformed request fails with INVALID_ARGUMENT, the leader retries it until the budget expires", malformedInput},
 	{"input/unknown payload", "P5", effects | operations,
-		"a payload that makes no sense never will: an error would be retried until the budget is over", func(t *checkRun) {
+		"an invalid payload can never succeed, but an error would be retried until the budget expires", func(t *checkRun) {
 			for _, payload := range []string{"", "no json", `{"ops":[{"op":"frob","key":"a"}]}`, `{"ops":[{"op":"add","key":"a","delta":1.5}]}`} {
-				v := t.vote(t.fresh().with("a", []byte(payload)))
+				v := t.vote(t.newBranch().withPayload("a", []byte(payload)))
 				if rpc.ReasonOf(v.err) != rpc.ReasonInvalidArgument && !v.aborted(pb.Reason_INVALID) {
 					t.fail("Prepare of the payload "+payload, "VOTE_ABORTED(INVALID)", "%s", v)
 				}
 			}
 		}},
 	{"input/large payload", "P16", effects | operations,
-		"64 KiB a branch are promised to clients", func(t *checkRun) {
-			b := t.fresh()
+		"clients may send up to 64 KiB per branch", func(t *checkRun) {
+			b := t.newBranch()
 			b.ID = strings.Repeat("i", fsm.MaxIDBytes-len(b.ID)) + b.ID
-			// White space before JSON means nothing, but has to travel and be hashed.
-			b = b.with(b.key, append(bytes.Repeat([]byte(" "), fsm.MaxPayloadBytes-len(b.Payload)), b.Payload...))
+			// Leading whitespace does not change the JSON, but must be transmitted and hashed.
+			b = b.withPayload(b.key, append(bytes.Repeat([]byte(" "), fsm.MaxPayloadBytes-len(b.Payload)), b.Payload...))
 			t.prepare(b)
 			t.commit(b)
 		}},
 	{"ids/hostile", "P16", 0,
-		"keys built from ids must not run into each other: one id being a prefix of another has cost a second phase", hostileIDs},
+		"storage keys derived from ids must not collide, even if one id is a prefix of another", hostileIDs},
 }
 
 func malformedInput(t *checkRun) {
-	for name, spoil := range map[string]func(r *pb.PrepareRequest){
+	for name, corrupt := range map[string]func(r *pb.PrepareRequest){
 		"an empty id":          func(r *pb.PrepareRequest) { r.Branch.Id = "" },
 		"an id of 49 bytes":    func(r *pb.PrepareRequest) { r.Branch.Id = strings.Repeat("x", fsm.MaxIDBytes+1) },
 		"an id with a slash":   func(r *pb.PrepareRequest) { r.Branch.Id = "a/b" },
@@ -50,31 +50,28 @@ func malformedInput(t *checkRun) {
 		"an id with a newline": func(r *pb.PrepareRequest) { r.Branch.Id = "a\n" },
 		"no attempt":           func(r *pb.PrepareRequest) { r.Branch.Attempt = nil },
 		"sequence 0":           func(r *pb.PrepareRequest) { r.Branch.Attempt.Sequence = 0 },
-		"an attempt of a term that is to come": func(r *pb.PrepareRequest) {
-			r.Branch.Attempt.Term = r.Fence.Term + 1
-		},
+		"a future term":        func(r *pb.PrepareRequest) { r.Branch.Attempt.Term = r.Fence.Term + 1 },
 		"a digest of 15 bytes": func(r *pb.PrepareRequest) { r.Branch.Digest = r.Branch.Digest[:15] },
 		"no branch":            func(r *pb.PrepareRequest) { r.Branch = nil },
 		"no fence":             func(r *pb.PrepareRequest) { r.Fence = nil },
 		"term 0":               func(r *pb.PrepareRequest) { r.Fence.Term = 0 },
-		"a payload of 64 KiB and a byte": func(r *pb.PrepareRequest) {
+		"a payload of 64 KiB + 1": func(r *pb.PrepareRequest) {
 			r.Payload = bytes.Repeat([]byte(" "), fsm.MaxPayloadBytes+1)
 			d := fsm.DigestOf(r.Payload)
 			r.Branch.Digest = d[:]
 		},
 	} {
-		err := t.vote(t.fresh(), spoil).err
-		// A message without a fence or branch may also be refused because it names another participant or cluster.
+		err := t.vote(t.newBranch(), corrupt).err
+		// A missing fence or branch may also be reported as the wrong participant or cluster.
 		r := rpc.ReasonOf(err)
 		if name == "no fence" && r == rpc.ReasonWrongCluster || (name == "no fence" || name == "no branch") && r == rpc.ReasonWrongParticipant {
 			continue
 		}
-		t.refusedWith("Prepare with "+name, err, rpc.ReasonInvalidArgument)
+		t.expectError("Prepare with "+name, err, rpc.ReasonInvalidArgument)
 	}
 }
 
-// hostileIDs commits every second id and rolls back the others. Of each pair
-// where one id begins with the other, both orders are there.
+// hostileIDs alternately commits and rolls back ids that are prefixes of one another.
 func hostileIDs(t *checkRun) {
 	x := strings.Repeat("x", fsm.MaxIDBytes-1)
 	var branches []branch
@@ -86,7 +83,7 @@ func hostileIDs(t *checkRun) {
 		branches = append(branches, b)
 	}
 	for i, b := range branches {
-		// Not prepared once more before: that would make anew what another id took away.
+		// Do not repeat the Prepare here: it would recreate a branch that a colliding id deleted.
 		t.settle(b, i%2 == 0)
 	}
 	if t.cfg.Process != nil {

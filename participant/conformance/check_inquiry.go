@@ -1,7 +1,6 @@
 package conformance
 
 import (
-	"context"
 	"fmt"
 	"time"
 
@@ -9,63 +8,60 @@ import (
 )
 
 const (
-	noAnswer  = pb.BranchOutcome_ANSWER_UNSPECIFIED
-	answerYes = pb.BranchOutcome_COMMIT
-	answerNo  = pb.BranchOutcome_ABORT
-	wait      = pb.BranchOutcome_WAIT
+	answerCommit = pb.BranchOutcome_COMMIT
+	answerAbort  = pb.BranchOutcome_ABORT
 )
 
 var inquiryChecks = []Check{
-	{"inquiry/COMMIT settles", "P7", ask,
-		"the leader that would have told died: without an inquiry the branch keeps its locks for ever", settledByAnswer(answerYes)},
-	{"inquiry/ABORT settles", "P7", ask,
-		"the attempt never began, so no Rollback will ever be sent", settledByAnswer(answerNo)},
-	{"inquiry/WAIT asks again", "P7", ask,
-		"WAIT is not a decision: to act on it is to decide alone, and not to ask again is to wait for ever", asksAgain(wait, 2)},
-	{"inquiry/FORGOTTEN keeps the branch", "P7", ask,
-		"the attempt did begin and may have committed elsewhere: only an operator can tell", keeps(pb.BranchOutcome_FORGOTTEN)},
-	{"inquiry/MISMATCH keeps the branch", "P7", ask,
-		"the cluster knows other content under this name: nothing is settled by that", keeps(pb.BranchOutcome_MISMATCH)},
+	{"inquiry/COMMIT settles", "P7", inquiries,
+		"if the Commit is not delivered, only an inquiry releases the branch's locks", settledByAnswer(answerCommit)},
+	{"inquiry/ABORT settles", "P7", inquiries,
+		"if the attempt never began, no Rollback will be sent", settledByAnswer(answerAbort)},
+	{"inquiry/WAIT asks again", "P7", inquiries,
+		"WAIT is not a decision: the branch must stay prepared and the inquiry must be repeated", asksAgain(pb.BranchOutcome_WAIT)},
+	{"inquiry/FORGOTTEN keeps the branch", "P7", inquiries,
+		"the attempt may have committed at other participants, so only an operator can settle it", keepsBranch(pb.BranchOutcome_FORGOTTEN)},
+	{"inquiry/MISMATCH keeps the branch", "P7", inquiries,
+		"the cluster has different content for this attempt, so its decision does not apply to the branch", keepsBranch(pb.BranchOutcome_MISMATCH)},
 	{"inquiry/silence decides nothing", "P5", 0,
-		"after its vote a participant never decides alone: the others may have committed", silence},
-	{"inquiry/an answer is for its attempt only", "P7", ask,
-		"an ABORT of an attempt that never began would undo the newer attempt, which may commit", answerForAttempt},
-	{"inquiry/in batches", "P7", ask,
-		"after a failover thousands of branches are in doubt at once: one question each would be a storm", batches},
-	{"inquiry/no answer asks again", "P7", ask,
-		"nodes are down for a while now and then: who asks once, or stops at an error, is in doubt for ever", asksAgain(noAnswer, 2)},
-	{"inquiry/names its branches", "P3", ask,
-		"a node does not answer a question that names cluster, participant, attempt or digest wrongly", wellFormed},
+		"after voting PREPARED, a participant must not decide alone: the others may have committed", silence},
+	{"inquiry/an answer is for its attempt only", "P7", inquiries,
+		"an ABORT for an older attempt would roll back the newer one, which may commit", answerForAttempt},
+	{"inquiry/in batches", "P7", inquiries,
+		"thousands of branches can be in doubt after a failover; one request for each would flood the cluster", batches},
+	{"inquiry/no answer asks again", "P7", inquiries,
+		"nodes can be unavailable; a participant that gives up after an error stays in doubt", asksAgain(pb.BranchOutcome_ANSWER_UNSPECIFIED)},
+	{"inquiry/names its branches", "P3", inquiries,
+		"a node cannot answer an inquiry with the wrong cluster, participant, attempt or digest", wellFormed},
 }
 
 func settledByAnswer(decision pb.BranchOutcome_Answer) func(t *checkRun) {
 	return func(t *checkRun) {
-		b := t.fresh()
-		t.prepare(b) // without an answer yet, since it checks that the branch is prepared
-		t.cluster.answer(b, decision)
+		b := t.newPrepared()
+		t.cluster.setAnswer(b, decision)
 		t.awaitSettled(b, decision)
-		t.settle(b, decision == answerYes)
+		t.settle(b, decision == answerCommit)
 	}
 }
 
-// asksAgain answers several inquiries in a way that decides nothing, and then with COMMIT.
-func asksAgain(answer pb.BranchOutcome_Answer, times int) func(t *checkRun) {
+// asksAgain returns a check that gives an inconclusive answer twice, then COMMIT.
+func asksAgain(answer pb.BranchOutcome_Answer) func(t *checkRun) {
 	return func(t *checkRun) {
-		b := t.fresh()
-		t.cluster.answer(b, answer)
+		b := t.newBranch()
+		t.cluster.setAnswer(b, answer)
 		t.prepare(b)
-		t.awaitInquiry(b, times)
+		t.awaitInquiry(b, 2)
 		t.prepare(b)
-		t.cluster.answer(b, answerYes)
-		t.awaitSettled(b, answerYes)
+		t.cluster.setAnswer(b, answerCommit)
+		t.awaitSettled(b, answerCommit)
 	}
 }
 
-// keeps demands that after such an answer the branch waits for a message.
-func keeps(answer pb.BranchOutcome_Answer) func(t *checkRun) {
+// keepsBranch returns a check that the given answer leaves the branch prepared.
+func keepsBranch(answer pb.BranchOutcome_Answer) func(t *checkRun) {
 	return func(t *checkRun) {
-		b := t.fresh()
-		t.cluster.answer(b, answer)
+		b := t.newBranch()
+		t.cluster.setAnswer(b, answer)
 		t.prepare(b)
 		t.awaitInquiry(b, 1)
 		t.awaitNextInquiries()
@@ -74,41 +70,38 @@ func keeps(answer pb.BranchOutcome_Answer) func(t *checkRun) {
 	}
 }
 
-// awaitInquiry waits until the cluster was asked about b n times.
+// awaitInquiry waits until the cluster has received n inquiries about b.
 func (t *checkRun) awaitInquiry(b branch, n int) {
-	ctx, cancel := context.WithTimeout(t.ctx, t.cfg.Patience)
-	defer cancel()
-	if !t.cluster.await(ctx, func() bool { return t.cluster.asked[inquiry{b.Ref, false}] >= n }) {
+	if !t.cluster.await(t.ctx, func() bool { return t.cluster.asked[inquiry{b.Ref, false}] >= n }) {
 		t.fail("nothing after the vote PREPARED for "+b.String(),
-			fmt.Sprintf("within %s %d inquiries about it (by default the first comes 500 ms after the vote)", t.cfg.Patience, n),
-			"%d inquiries", t.cluster.times(b))
+			fmt.Sprintf("%d inquiries within %s (by default the first is sent 500 ms after the vote)", n, t.cfg.Patience),
+			"%d inquiries", t.cluster.inquiries(b))
 	}
 }
 
-// awaitSettled waits until b is not prepared any more: a Prepare of it is refused.
+// awaitSettled waits until b is settled, which shows as a SUPERSEDED vote on a repeated Prepare.
 func (t *checkRun) awaitSettled(b branch, decision pb.BranchOutcome_Answer) {
 	deadline := time.Now().Add(t.cfg.Patience)
 	for v := t.vote(b); !v.aborted(pb.Reason_SUPERSEDED); v = t.vote(b) {
 		if time.Now().After(deadline) || t.ctx.Err() != nil {
-			t.fail(fmt.Sprintf("the answer %s about %s", decision, b), "that the branch is settled, so that a Prepare votes VOTE_ABORTED(SUPERSEDED)", "%s", v)
+			t.fail(fmt.Sprintf("the answer %s about %s", decision, b), "a settled branch, for which Prepare returns VOTE_ABORTED(SUPERSEDED)", "%s", v)
 		}
-		t.pause(5 * pollEvery)
+		t.sleep(5 * pollEvery)
 	}
-	t.settled(b, decision == answerYes)
+	t.settleModel(b, decision == answerCommit)
 }
 
-// awaitNextInquiries waits until the cluster was asked twice about a branch that
-// is prepared only now. A participant that sends one inquiry after the other has
-// then acted on the answers before, however slow the machine is.
+// awaitNextInquiries prepares a new branch and waits for two inquiries about it. By then, a participant that
+// sends inquiries sequentially has processed all earlier answers, however slow the machine is.
 func (t *checkRun) awaitNextInquiries() {
 	b := t.newPrepared()
 	t.awaitInquiry(b, 2)
 	t.rollback(b)
 }
 
-// staysPrepared demands that b stays prepared for that time.
+// staysPrepared checks that b stays prepared for d.
 func (t *checkRun) staysPrepared(b branch, d time.Duration) {
-	for end := time.Now().Add(d); time.Now().Before(end) && t.ctx.Err() == nil; t.pause(d / 4) {
+	for end := time.Now().Add(d); time.Now().Before(end) && t.ctx.Err() == nil; t.sleep(d / 4) {
 		t.prepare(b)
 	}
 	t.prepare(b)
@@ -117,7 +110,7 @@ func (t *checkRun) staysPrepared(b branch, d time.Duration) {
 func silence(t *checkRun) {
 	kept, undone := t.newPrepared(), t.newPrepared()
 	t.staysPrepared(kept, t.cfg.Silence)
-	if t.cfg.missing(ask) == "" { // a slow participant shows by its inquiries that it was not idle
+	if t.cfg.skipReason(inquiries) == "" { // inquiries prove that a slow participant had time to act
 		t.awaitNextInquiries()
 		t.prepare(kept)
 	}
@@ -125,11 +118,11 @@ func silence(t *checkRun) {
 	t.commit(kept)
 }
 
-// answerForAttempt answers about an attempt when a newer one has taken over.
+// answerForAttempt delivers an ABORT for an attempt after a newer attempt has taken over the branch.
 func answerForAttempt(t *checkRun) {
-	older := t.fresh()
+	older := t.newBranch()
 	newer := older.at(t.nextAttempt())
-	t.cluster.answer(older, answerNo)
+	t.cluster.setAnswer(older, answerAbort)
 	release := t.cluster.delayAnswers()
 	defer release()
 	t.prepare(older)
@@ -159,15 +152,13 @@ func batches(t *checkRun) {
 
 func wellFormed(t *checkRun) {
 	b := t.newPrepared()
-	ctx, cancel := context.WithTimeout(t.ctx, t.cfg.Patience)
-	defer cancel()
 	var malformed string
-	t.cluster.await(ctx, func() bool {
+	t.cluster.await(t.ctx, func() bool {
 		malformed = t.cluster.malformed
 		return malformed != "" || t.cluster.asked[inquiry{b.Ref, false}] > 0
 	})
 	if malformed != "" {
-		t.fail("nothing: the participant asked", "cluster_id, participant, and of each branch id, attempt, participant and digest, as they were in Prepare", "%s", malformed)
+		t.fail("nothing: the participant sent an inquiry", "the cluster_id, participant and branch reference of the Prepare", "%s", malformed)
 	}
 	t.awaitInquiry(b, 1)
 }

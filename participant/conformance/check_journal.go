@@ -9,10 +9,10 @@ import (
 )
 
 var describeChecks = []Check{
-	{"describe/says who it is", "P14", 0,
-		"the registry takes kind and incarnation from Describe, and tells by them whether these are the registered data", describe},
+	{"describe/identity", "P14", 0,
+		"the registry uses the kind and incarnation from Describe to recognize the participant's data", describe},
 	{"describe/counts prepared branches", "P7", 0,
-		"operators see by it what is in doubt", func(t *checkRun) {
+		"operators use this count to find in-doubt branches", func(t *checkRun) {
 			t.newPrepared()
 			if d, err := t.describe(t.ctx); err != nil || d.GetPrepared() == 0 {
 				t.fail("Describe while a branch is prepared", "prepared of 1 or more", "%d, %v", d.GetPrepared(), err)
@@ -22,12 +22,12 @@ var describeChecks = []Check{
 
 func describe(t *checkRun) {
 	if _, err := t.client.Describe(t.ctx, &pb.DescribeRequest{}); err != nil {
-		t.fail("Describe without a fence", "an answer: a node asks so before it registers a participant", "%v", err)
+		t.fail("Describe without a fence", "a response: a node sends this before it registers a participant", "%v", err)
 	}
 	t.newPrepared() // binds the data to the cluster
 	d, err := t.describe(t.ctx)
 	if err != nil {
-		t.fail("Describe", "an answer", "%v", err)
+		t.fail("Describe", "a response", "%v", err)
 	}
 	f := t.fence()
 	const format = "name %q, cluster %q, generation %d, term %d"
@@ -39,33 +39,32 @@ func describe(t *checkRun) {
 	}
 }
 
-// journalChecks are about what a participant remembers of a transaction id. Most are
-// scripts: the Model says what each message must find.
+// journalChecks test the state kept per transaction id. The Model supplies the expected responses.
 var journalChecks = []Check{
 	{"prepare/no effect before commit", "P5", effects,
-		"others see what may still be rolled back", messages("prepare a1, rollback a1, prepare b1, commit b1")},
+		"other transactions would see changes that may still be rolled back", messages("prepare a1, rollback a1, prepare b1, commit b1")},
 	{"prepare/twice", "P6", 0,
-		"a Prepare whose answer was lost comes again: the work must not run twice, and the vote must be the same",
+		"a retried Prepare must return the same vote without running the work again",
 		messages("prepare a1, prepare a1, prepare a1, commit a1")},
-	{"prepare/keeps others off", "P5", effects | locks,
-		"a prepared branch must be able to commit; who changes its data meanwhile loses an update", func(t *checkRun) {
+	{"prepare/holds locks", "P5", effects | locks,
+		"an update is lost if another transaction changes the data of a prepared branch", func(t *checkRun) {
 			first := t.newPrepared()
-			t.conflicts(t.on(first.key))
+			t.expectConflict(t.branchOn(first.key))
 			t.commit(first)
-			next := t.on(first.key)
+			next := t.branchOn(first.key)
 			t.prepare(next)
 			t.commit(next)
 		}},
 	{"prepare/abort leaves nothing", "P5", effects,
-		"a branch that votes ABORTED owes nothing and must hold nothing", abortLeavesNothing},
+		"a branch that votes ABORTED may never get a Rollback, so it must leave no changes or locks", abortLeavesNothing},
 	{"prepare/within its budget", "P11", effects | locks,
-		"the leader's other branches hold their locks while this one waits", withinBudget},
+		"the transaction's other branches hold their locks while this one waits", withinBudget},
 
 	{"commit/twice", "P6", 0,
-		"an acknowledgement that was lost is asked for again: the effect must come once",
+		"a Commit is retried if its acknowledgement is lost, and must take effect only once",
 		messages("prepare a1, commit a1, commit a1, commit a1")},
 	{"commit/unknown branch", "P6", 0,
-		"a participant that lost a branch and says DONE hides that half of a transaction is missing", messages("commit a1, commit a1")},
+		"DONE for a lost branch would hide that part of the transaction is missing", messages("commit a1, commit a1")},
 	{"commit/of a rolled back branch", "P6", 0,
 		"DONE would hide that the branch is not committed", messages("prepare a1, rollback a1, commit a1, rollback b1, commit b1")},
 	{"commit/late prepare runs nothing", "P6", 0,
@@ -73,17 +72,17 @@ var journalChecks = []Check{
 		messages("prepare a1, commit a1, prepare a1, commit a1")},
 
 	{"rollback/twice", "P6", 0,
-		"an acknowledgement that was lost is asked for again", messages("prepare a1, rollback a1, rollback a1, rollback a1")},
+		"a Rollback is retried if its acknowledgement is lost", messages("prepare a1, rollback a1, rollback a1, rollback a1")},
 	{"rollback/before prepare leaves a tombstone", "P6", 0,
-		"the Rollback overtook its Prepare: without a tombstone the late Prepare takes locks for ever", func(t *checkRun) {
-			b := t.fresh()
+		"a Rollback can overtake its Prepare, which would then acquire locks for an aborted transaction", func(t *checkRun) {
+			b := t.newBranch()
 			t.rollback(b)
-			t.remembers(b)
+			t.expectFinished(b)
 			t.prepare(b)
 			t.rollback(b)
 		}},
 	{"rollback/late prepare runs nothing", "P6", 0,
-		"the branch was rolled back: prepared again it holds locks for a transaction that is over",
+		"a rolled-back branch that is prepared again holds locks for a finished transaction",
 		messages("prepare a1, rollback a1, prepare a1")},
 	{"rollback/of a committed branch", "P6", 0,
 		"DONE would hide that the branch is committed", messages("prepare a1, commit a1, rollback a1, commit a1")},
@@ -92,38 +91,38 @@ var journalChecks = []Check{
 		"a late Prepare of an older attempt must not displace the newer one",
 		messages("prepare a2, prepare a1, commit a1, rollback a1, prepare a2, commit a2, prepare a1, rollback a1")},
 	{"attempt/newer takes over", "P6", 0,
-		"after a failover or a retry the same work comes under a newer attempt: it must not wait for itself",
+		"after a failover or retry, the same work arrives with a newer attempt and must not block on its own locks",
 		messages("prepare a1, prepare a2, prepare a1, commit a2, rollback a1")},
 	{"attempt/commit of another attempt", "P6", 0,
-		"the decision of one attempt would be applied to another, which may be decided otherwise",
+		"the decision for one attempt would be applied to another, whose decision may differ",
 		messages("prepare a1, commit a2, rollback a2, prepare a2, commit a1, rollback a1, prepare a2, rollback a2")},
 	{"attempt/newer with other content", "P6", 0,
-		"the prepared work would be replaced by other work",
+		"the prepared work would be replaced by different work",
 		messages("prepare a1, prepare a2', commit a2', rollback a2', commit a1, rollback a2', prepare a2'")},
 	{"attempt/other content", "P3", 0,
-		"a message about other content under the same name is about no branch of this attempt",
+		"a request with the same id and attempt but a different digest must not affect the branch",
 		messages("prepare a1, prepare a1', commit a1', rollback a1', prepare a1, commit a1, rollback a1', commit a1'")},
-	{"attempt/second life", "P6", 0,
-		"an id is used again after it is finished, while messages of its first life still arrive",
+	{"attempt/reused id", "P6", 0,
+		"a finished id can be reused while delayed requests from its first use still arrive",
 		messages("prepare a2, commit a2, prepare a1, prepare a3, commit a2, rollback a2, prepare a2, commit a3, rollback a3, " +
 			"prepare a5, commit a5, prepare a4', prepare a6', commit a5, rollback a5, prepare a5, commit a6', rollback a6'")},
 }
 
-// conflicts demands that other is not prepared while its key is locked.
-func (t *checkRun) conflicts(other branch) {
+// expectConflict checks that other cannot be prepared, because its key is locked.
+func (t *checkRun) expectConflict(other branch) {
 	v := t.vote(other, func(r *pb.PrepareRequest) { r.BudgetMs = 150 })
 	if rpc.ReasonOf(v.err) != rpc.ReasonDeadline && !v.aborted(pb.Reason_CONFLICT, pb.Reason_TIMEOUT) {
 		t.fail("Prepare of "+other.String()+" while another branch is prepared on that key",
-			"VOTE_ABORTED(CONFLICT), which the cluster tries again, or no vote within the budget of 150 ms", "%s", v)
+			"VOTE_ABORTED(CONFLICT), which the cluster retries, or no vote within the budget of 150 ms", "%s", v)
 	}
 	t.compareHeld(other.ID)
 }
 
 func abortLeavesNothing(t *checkRun) {
-	b := t.fresh()
-	payload, code := t.refused(b.key)
-	b = b.with(b.key, payload)
-	for range 2 { // another vote than PREPARED may be cast anew (P9); here it is the same
+	b := t.newBranch()
+	payload, code := t.failingPayload(b.key)
+	b = b.withPayload(b.key, payload)
+	for range 2 { // an ABORTED branch may run again (P9); this payload always fails
 		if v := t.vote(b); !v.aborted(code) {
 			t.fail("Prepare of "+string(payload), fmt.Sprintf("VOTE_ABORTED(%s): 0 is below min", code), "%s", v)
 		}
@@ -131,20 +130,19 @@ func abortLeavesNothing(t *checkRun) {
 	}
 	t.rollback(b)
 	t.prepare(b)
-	next := t.on(b.key)
+	next := t.branchOn(b.key)
 	t.prepare(next)
 	t.commit(next)
 }
 
-// withinBudget: an older transaction may wait for a lock, but not for longer
-// than its budget. The limit leaves time for a slow machine.
+// withinBudget checks that a lock wait ends with the budget. The limit allows for a slow machine.
 func withinBudget(t *checkRun) {
-	older, holder := t.fresh(), t.newPrepared()
-	older = older.with(holder.key, t.add(holder.key))
+	older, holder := t.newBranch(), t.newPrepared()
+	older = older.withPayload(holder.key, t.increment(holder.key))
 	start := time.Now()
-	t.conflicts(older)
+	t.expectConflict(older)
 	if took := time.Since(start); took > callTimeout/2 {
-		t.fail("Prepare with a budget of 150 ms, on a key that is locked", "an answer when that is over", "one after %s", took)
+		t.fail("Prepare with a budget of 150 ms, on a key that is locked", "a response when the budget expires", "a response after %s", took)
 	}
 	t.rollback(older)
 	t.commit(holder)

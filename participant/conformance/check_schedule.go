@@ -11,25 +11,24 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// insideChecks need a Harness.
-var insideChecks = []Check{
+var harnessChecks = []Check{
 	{"crash/around every write", "P5", crash,
-		"what was not answered may or may not have happened, but never by half", crashAroundWrites},
+		"a request interrupted by a crash must take effect completely or not at all", crashAroundWrites},
 	{"schedule/random", "P6", crash,
-		"messages come late, twice and in any order, with crashes between them", randomSchedules},
+		"requests can be delayed, duplicated, reordered and interleaved with crashes", randomSchedules},
 }
 
-// crashAroundWrites crashes the resource manager before and after each durable
-// write of a message. The same message again must then come to the same end.
+// crashAroundWrites crashes the resource manager before and after each durable write of a request, then checks
+// that a retry gives the correct result.
 func crashAroundWrites(t *checkRun) {
 	if t.cfg.Harness.CrashAtWrite == nil {
 		panic(skip("the harness has no CrashAtWrite"))
 	}
-	const maxWrites = 4 // of one message; more than any sensible resource manager makes
+	const maxWrites = 4 // per request; more than a resource manager should need
 	for _, c := range []struct{ before, verb, branch, after string }{
 		{"", "prepare", "a2", "commit a2"},
 		{"prepare a1", "prepare", "a2", "commit a2"},                 // takes over
-		{"prepare a1'", "prepare", "a2", "rollback a1', prepare a2"}, // is refused for its content
+		{"prepare a1'", "prepare", "a2", "rollback a1', prepare a2"}, // digest mismatch
 		{"prepare a1", "commit", "a1", ""},
 		{"prepare a1", "rollback", "a1", ""},
 		{"", "rollback", "a1", "prepare a1"}, // leaves a tombstone
@@ -41,12 +40,12 @@ func crashAroundWrites(t *checkRun) {
 				run.play(c.before)
 				b := run.byName(c.branch)
 				if crashed = run.crashIn(c.verb, b, n, when); crashed {
-					run.neverByHalf(c.verb, b, n == 1 && when == Before)
+					run.checkAtomic(c.verb, b, n == 1 && when == Before)
 				} else if n == 1 {
-					run.fail(c.verb+" of "+b.String(), "no answer", "an answer")
+					run.fail(c.verb+" of "+b.String(), "a crash", "a response")
 				}
 				run.send(c.verb, b)
-				run.crash() // what was answered is durable
+				run.crash() // the acknowledged state must be durable
 				run.play(c.after)
 				run.finish()
 			}
@@ -54,8 +53,8 @@ func crashAroundWrites(t *checkRun) {
 	}
 }
 
-// crashIn sends a message during which the resource manager crashes at its n-th write,
-// and starts it again. It reports whether there were so many writes.
+// crashIn sends a request, crashes the resource manager at the nth write and restarts it. It returns false if
+// the request made fewer than n writes.
 func (t *checkRun) crashIn(verb string, b branch, n int, when When) bool {
 	t.messages = append(t.messages, fmt.Sprintf("%s %s, with a crash %s durable write %d", verb, b, when, n))
 	t.mayBePrepared(b)
@@ -73,9 +72,8 @@ func (t *checkRun) crashIn(verb string, b branch, n int, when When) bool {
 	return err != nil
 }
 
-// neverByHalf checks the state after a crash during a message. unwritten says that
-// nothing of it was durable.
-func (t *checkRun) neverByHalf(verb string, b branch, unwritten bool) {
+// checkAtomic checks the state after an interrupted request. If unwritten is set, no write completed.
+func (t *checkRun) checkAtomic(verb string, b branch, unwritten bool) {
 	if unwritten {
 		t.compareHeld(b.ID)
 	}
@@ -87,19 +85,18 @@ func (t *checkRun) neverByHalf(verb string, b branch, unwritten bool) {
 		t.fail("Held", "a list", "%v", err)
 	}
 	if !slices.ContainsFunc(held, func(h participant.PreparedBranch) bool { return h.Ref == b.Ref }) {
-		t.effect(b.key, 1)
+		t.checkEffect(b.key, 1)
 	} else if !t.cfg.Harness.Outside {
-		t.effect(b.key, 0)
+		t.checkEffect(b.key, 0)
 	}
 }
 
-// schedule is one random run: messages about a few attempts of two ids, with
-// two contents, come in any order, more than once, with crashes between them.
+// schedule is a random sequence of requests and crashes over two ids, two payloads and a few attempts.
 type schedule struct {
 	*checkRun
 	attempts []rpc.Attempt
 	ids      [2]string
-	sent     []branch // those that some message was about
+	sent     []branch // branches used so far
 }
 
 const (
@@ -118,7 +115,7 @@ func randomSchedules(t *checkRun) {
 		}
 		for range 1 + i*i*scheduleSteps/(n*n) {
 			r.step()
-			r.effects()
+			r.checkEffects()
 		}
 		r.finish()
 	}
@@ -131,7 +128,7 @@ func (r *schedule) step() {
 	case "forget":
 		r.forget()
 	default:
-		b := r.draw()
+		b := r.pickBranch()
 		if r.cfg.Harness.CrashAtWrite != nil && rand.IntN(3) == 0 {
 			r.crashIn(verb, b, 1, pick(Before, After))
 		}
@@ -141,9 +138,8 @@ func (r *schedule) step() {
 
 func pick[T any](list ...T) T { return list[rand.IntN(len(list))] }
 
-// draw picks a branch: mostly one that a message was about before, the latest
-// first, since messages about the same branch are what can go wrong.
-func (r *schedule) draw() branch {
+// pickBranch prefers recently used branches, because most bugs need several requests for one branch.
+func (r *schedule) pickBranch() branch {
 	if n := len(r.sent); n > 0 && rand.IntN(4) > 0 {
 		return r.sent[n-1-min(n-1, pick(0, 0, 1, 2, 3, 5, 8))]
 	}
@@ -153,7 +149,7 @@ func (r *schedule) draw() branch {
 	return b
 }
 
-// forget has all that is finished forgotten, under a floor that covers some of it.
+// forget raises the floor and waits until the participant has forgotten the finished branches below it.
 func (r *schedule) forget() {
 	floor := pick(r.attempts...)
 	var refs []participant.Ref
@@ -165,11 +161,11 @@ func (r *schedule) forget() {
 	if floor.Less(r.highestFloor()) || !slices.ContainsFunc(refs, below) {
 		return
 	}
-	r.messages = append(r.messages, "forget what is finished below "+floor.String())
+	r.messages = append(r.messages, "forget finished branches below "+floor.String())
 	r.cluster.finish(floor, refs...)
-	for end := time.Now().Add(r.cfg.Patience); slices.ContainsFunc(r.finished(), below); r.pause(2 * time.Millisecond) {
+	for end := time.Now().Add(r.cfg.Patience); slices.ContainsFunc(r.finished(), below); r.sleep(2 * time.Millisecond) {
 		if time.Now().After(end) {
-			r.fail("finished branches below the floor "+floor.String(), "that they are forgotten", "%v", r.finished())
+			r.fail("finished branches below the floor "+floor.String(), "none of them in the journal", "%v", r.finished())
 		}
 	}
 	r.cluster.finish(floor) // a late Rollback leaves a new tombstone, which stays

@@ -1,6 +1,8 @@
 package conformance
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"net"
 	"regexp"
@@ -8,64 +10,58 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Process is the participant as a child of the suite.
+// Process is a participant process that the suite controls.
 type Process interface {
-	// Start runs it; it is called first and after every Kill.
+	// Start starts the process. It is called first and after every Kill.
 	Start() error
-	// Kill ends it as kill -9 does, with all that it started, and returns when it is gone.
+	// Kill sends SIGKILL to the process and its children, and waits for it to exit.
 	Kill() error
-	// Ended says how it ended by itself, with the last of what it said; nil while it runs.
+	// Ended returns the status and last output of a process that exited unexpectedly, or nil while it runs.
 	Ended() error
 }
 
-// Config says what to test and how.
+// Config configures Run.
 type Config struct {
-	// Harness is a resource manager that Run serves and crashes in this process.
-	// Leave Endpoint, Name, Incarnation, Listener, Process and Payload empty then.
+	// Harness, if set, is a resource manager that Run serves and crashes in this process. Endpoint, Name,
+	// Incarnation, Listener, Process and Payload must then be empty.
 	Harness *Harness
-	// Endpoint is where the participant serves, host:port.
+	// Endpoint is the participant's gRPC address, as host:port.
 	Endpoint string
-	// Name is the participant's name; empty: what Describe says.
-	Name string
-	// Incarnation is what its data must say; empty: what Describe says.
-	Incarnation string
-	// Listener is where the participant asks the cluster; Run closes it. nil:
-	// checks of inquiries and forgetting are skipped.
+	// Name and Incarnation, if set, must match the response to Describe.
+	Name, Incarnation string
+	// Listener receives the participant's inquiries. Run closes it. If nil, checks that need it are skipped.
 	Listener net.Listener
-	// Process is the participant; nil: it runs already, and checks that need a
-	// crash are skipped.
+	// Process controls the participant. If nil, it must already be running, and crash checks are skipped.
 	Process Process
-	// Payload is a payload with {key} in it, which adds something to that key,
-	// for a participant that does not know the suite's own operations. Empty:
-	// it does. With it, effects are not checked.
+	// Payload is a template for a participant that does not accept the default payloads. {key} is replaced by
+	// the key to update. If set, effects are not checked.
 	Payload string
-	// Only picks checks by name; nil: all.
+	// Only selects checks by name. If nil, all checks run.
 	Only *regexp.Regexp
-	// Patience is how long to wait for what the participant does by itself: to
-	// serve, to ask, to settle what it was answered. A Process has longer to
-	// start. Default 10 s.
+	// Patience is how long to wait for the participant to serve, send an inquiry or act on an answer. The
+	// default is 10 s. A Process gets at least 30 s to start.
 	Patience time.Duration
-	// Silence is how long the cluster gives no answer to a branch in doubt,
-	// which must stay prepared. Default 3 s, with a Harness 200 ms.
+	// Silence is how long an in-doubt branch is left unanswered. The default is 3 s, or 200 ms with a Harness.
 	Silence time.Duration
-	// Progress, if set, gets every result as it comes, one at a time.
+	// Progress, if set, is called after each check.
 	Progress func(Result)
 }
 
 const (
-	keyMark = "{key}" // stands for a key in Config.Payload
-	// maxTemplateBytes leaves room for the longest key of the suite.
-	maxTemplateBytes = fsm.MaxPayloadBytes - 1024
+	keyPlaceholder   = "{key}"
+	maxTemplateBytes = fsm.MaxPayloadBytes - 1024 // leaves space for the longest key
 
 	defaultPatience = 10 * time.Second
 	defaultSilence  = 3 * time.Second
 	callTimeout     = 10 * time.Second
 )
 
-// validate fills in defaults and names what is wrong.
+// validate fills in defaults and returns an error for the first invalid field.
 func (c *Config) validate() error {
 	if err := rpc.CheckAddress("endpoint", c.Endpoint); err != nil {
 		return err
@@ -76,24 +72,65 @@ func (c *Config) validate() error {
 		}
 	}
 	switch n := len(c.Payload); {
-	case n > 0 && !strings.Contains(c.Payload, keyMark):
-		return rpc.FieldErrorf("payload", "a payload with "+keyMark+" in it, where each branch's own key goes", "one without")
+	case n > 0 && !strings.Contains(c.Payload, keyPlaceholder):
+		return rpc.FieldErrorf("payload", "a payload that contains "+keyPlaceholder, "no placeholder")
 	case n > maxTemplateBytes:
 		return rpc.FieldErrorf("payload", fmt.Sprintf("at most %d bytes", maxTemplateBytes), "%d bytes", n)
 	}
-	if c.Patience == 0 {
-		c.Patience = defaultPatience
-	}
-	if c.Silence == 0 {
-		c.Silence = defaultSilence
-	}
+	c.Patience = cmp.Or(c.Patience, defaultPatience)
+	c.Silence = cmp.Or(c.Silence, defaultSilence)
 	for field, d := range map[string]time.Duration{"patience": c.Patience, "silence": c.Silence} {
 		if d < 100*time.Millisecond || d > 10*time.Minute {
 			return rpc.FieldErrorf(field, "100 ms to 10 min", "%s", d)
 		}
 	}
-	if c.Only != nil && len(c.chosen()) == 0 {
-		return rpc.FieldErrorf("run", "an expression that fits the name of a check", "%q, which fits none", c.Only)
+	if c.Only != nil && len(c.selected()) == 0 {
+		return rpc.FieldErrorf("run", "an expression that matches the name of a check", "%q, which matches none", c.Only)
 	}
 	return nil
+}
+
+// Harness gives the suite access to a resource manager with an initially empty store. The suite ends with a call
+// to Crash; the caller removes the store.
+type Harness struct {
+	// Open opens the store and recovers its durable state. It is called first and after every Crash.
+	Open func(ctx context.Context) (participant.ResourceManager, error)
+	// Crash abandons the resource manager as SIGKILL would: nothing is flushed and calls in flight fail. It must
+	// be idempotent, and Open must work afterwards.
+	Crash func() error
+	// Work returns a payload that increments key.
+	Work func(key string) []byte
+	// Refused returns a payload on key that votes ABORTED(RefusedCode).
+	Refused func(key string) []byte
+	// RefusedCode defaults to CONDITION.
+	RefusedCode pb.Reason_Code
+	// Effect returns the committed value of key, or 0 if it is missing. It must not wait for locks.
+	Effect func(ctx context.Context, key string) (int64, error)
+	// CrashAtWrite schedules a crash just before or after the nth durable write from now; 1 is the next write
+	// and 0 cancels the crash. The interrupted call and all later calls must fail until the next Open. If nil,
+	// the checks that need it are skipped.
+	CrashAtWrite func(n int, when When)
+	// Exclusive means that a prepared branch locks its key: other branches wait or vote ABORTED(CONFLICT).
+	Exclusive bool
+	// Outside means that effects are applied in an external service. A crash during Commit may then leave a
+	// prepared branch whose effect is already visible. The retried Commit must not apply it twice.
+	Outside bool
+	// Schedules is the number of random schedules. The default is 100.
+	Schedules int
+}
+
+// When places a crash before or after a durable write.
+type When int
+
+// Values of When.
+const (
+	Before When = iota + 1
+	After
+)
+
+func (w When) String() string {
+	if w == Before {
+		return "before"
+	}
+	return "after"
 }

@@ -28,7 +28,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// kvHarness has what a localProcess needs.
+// kvHarness returns the minimal Harness for a localProcess.
 func kvHarness(path func() string) *Harness {
 	var store *kv.Store
 	return &Harness{
@@ -36,12 +36,11 @@ func kvHarness(path func() string) *Harness {
 			store, err = kv.Open(path(), kv.Options{})
 			return store, err
 		},
-		Crash: func() error { return store.Close() }, // what was answered was durable before
+		Crash: func() error { return store.Close() }, // acknowledged writes are already durable
 	}
 }
 
-// setUp is a KV participant, and the configuration that tests it as a process
-// that was started for the suite.
+// setUp returns a KV participant and a Config that tests it like an external process.
 func setUp(t *testing.T) (*localProcess, Config) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -72,24 +71,24 @@ func run(t *testing.T, cfg Config) *Report {
 		t.Fatal(err)
 	}
 	if report.Passed+report.Failed+report.Skipped != len(report.Checks) {
-		t.Errorf("%d checks, but %d, %d and %d of them", len(report.Checks), report.Passed, report.Failed, report.Skipped)
+		t.Errorf("%d checks, but %d passed, %d failed and %d skipped", len(report.Checks), report.Passed, report.Failed, report.Skipped)
 	}
 	return report
 }
 
-// TestGoodParticipant passes every check, also a second time with the same data.
+// A correct participant passes every check, and its data can be reused for a second run.
 func TestGoodParticipant(t *testing.T) {
 	p, cfg := setUp(t)
-	told := 0
-	cfg.Progress = func(Result) { told++ }
+	reported := 0
+	cfg.Progress = func(Result) { reported++ }
 	r := run(t, cfg)
 	for _, c := range r.Checks {
 		if c.Status != Pass {
 			t.Errorf("%+v", c)
 		}
 	}
-	if len(r.Checks) != len(Checks()) || told != len(r.Checks) || r.Name != "seats" || r.Kind != "kv" || r.Incarnation == "" {
-		t.Errorf("%d results, %d told, %+v", len(r.Checks), told, r)
+	if len(r.Checks) != len(Checks()) || reported != len(r.Checks) || r.Name != "seats" || r.Kind != "kv" || r.Incarnation == "" {
+		t.Errorf("%d results, %d reported, %+v", len(r.Checks), reported, r)
 	}
 	_, again := setUp(t)
 	_ = again.Listener.Close()
@@ -100,7 +99,7 @@ func TestGoodParticipant(t *testing.T) {
 	}
 }
 
-// TestSkips: what could not be looked at is not passed, and says why.
+// A check that cannot run is skipped with a reason.
 func TestSkips(t *testing.T) {
 	p, cfg := setUp(t)
 	_ = cfg.Listener.Close()
@@ -118,7 +117,7 @@ func TestSkips(t *testing.T) {
 		case (crash || asks) && c.Status != Skip:
 			t.Errorf("%s is %s without a process and a listener", c.Check, c.Status)
 		case c.Note == "":
-			t.Errorf("%s is %s and does not say what was not looked at", c.Check, c.Status)
+			t.Errorf("%s is %s and has no note", c.Check, c.Status)
 		}
 	}
 	if r.Passed == 0 || r.Skipped == 0 {
@@ -126,19 +125,19 @@ func TestSkips(t *testing.T) {
 	}
 }
 
-// unreachable is a cluster that answers nothing.
+// unreachable is a cluster without nodes.
 type unreachable struct{ participant.Cluster }
 
 func (unreachable) Nodes() []string { return nil }
 
-// altered changes what a participant answers.
-type altered struct {
+// responseFilter modifies a participant's responses.
+type responseFilter struct {
 	pb.ParticipantServer
 	vote   func(*pb.PrepareResponse, error) (*pb.PrepareResponse, error)
 	settle func(*pb.SettleResponse, error) (*pb.SettleResponse, error)
 }
 
-func (a *altered) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
+func (a *responseFilter) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
 	r, err := a.ParticipantServer.Prepare(ctx, req)
 	if a.vote != nil {
 		return a.vote(r, err)
@@ -146,7 +145,7 @@ func (a *altered) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prep
 	return r, err
 }
 
-func (a *altered) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.SettleResponse, error) {
+func (a *responseFilter) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.SettleResponse, error) {
 	r, err := a.ParticipantServer.Commit(ctx, req)
 	if a.settle != nil {
 		return a.settle(r, err)
@@ -154,9 +153,9 @@ func (a *altered) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Settle
 	return r, err
 }
 
-func votes(change func(*pb.PrepareResponse)) func(pb.ParticipantServer) pb.ParticipantServer {
+func alterVotes(change func(*pb.PrepareResponse)) func(pb.ParticipantServer) pb.ParticipantServer {
 	return func(s pb.ParticipantServer) pb.ParticipantServer {
-		return &altered{ParticipantServer: s, vote: func(r *pb.PrepareResponse, err error) (*pb.PrepareResponse, error) {
+		return &responseFilter{ParticipantServer: s, vote: func(r *pb.PrepareResponse, err error) (*pb.PrepareResponse, error) {
 			if err == nil {
 				change(r)
 			}
@@ -165,52 +164,52 @@ func votes(change func(*pb.PrepareResponse)) func(pb.ParticipantServer) pb.Parti
 	}
 }
 
-// mortal is a process that can end by itself.
-type mortal struct {
+// exitingProcess simulates an unexpected exit.
+type exitingProcess struct {
 	*localProcess
 	ended atomic.Bool
 }
 
-func (m *mortal) Start() error {
+func (m *exitingProcess) Start() error {
 	m.ended.Store(false)
 	return errors.Join(m.Kill(), m.localProcess.Start())
 }
 
-func (m *mortal) Ended() error {
+func (m *exitingProcess) Ended() error {
 	if m.ended.Load() {
 		return errors.New("out of memory")
 	}
 	return nil
 }
 
-// TestSuiteFindsFaults of the wire; test/python seeds those of a journal.
+// TestSuiteFindsFaults seeds faults in responses and in the process. test/python seeds journal faults.
 func TestSuiteFindsFaults(t *testing.T) {
 	tests := map[string]struct {
 		check string
 		seed  func(p *localProcess, c *Config)
 	}{
 		"votes for another branch": {"prepare/twice", func(p *localProcess, _ *Config) {
-			p.wrap = votes(func(r *pb.PrepareResponse) { r.Branch.Attempt.Sequence++ })
+			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Branch.Attempt.Sequence++ })
 		}},
 		"votes without its incarnation": {"prepare/twice", func(p *localProcess, _ *Config) {
-			p.wrap = votes(func(r *pb.PrepareResponse) { r.Incarnation = "" })
+			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Incarnation = "" })
 		}},
-		"votes without the result": {"prepare/keeps others off", func(p *localProcess, _ *Config) {
-			p.wrap = votes(func(r *pb.PrepareResponse) { r.Result = nil })
+		"votes without the result": {"prepare/holds locks", func(p *localProcess, _ *Config) {
+			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Result = nil })
 		}},
-		"calls a conflict a failure": {"prepare/keeps others off", func(p *localProcess, _ *Config) {
-			p.wrap = votes(func(r *pb.PrepareResponse) {
+		"reports a conflict as FAILED": {"prepare/holds locks", func(p *localProcess, _ *Config) {
+			p.wrap = alterVotes(func(r *pb.PrepareResponse) {
 				if r.GetReason().GetCode() == pb.Reason_CONFLICT {
 					r.Reason.Code = pb.Reason_FAILED
 				}
 			})
 		}},
 		"votes READ_ONLY though it wrote": {"commit/twice", func(p *localProcess, _ *Config) {
-			p.wrap = votes(func(r *pb.PrepareResponse) { r.Vote = pb.Vote_VOTE_READ_ONLY })
+			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Vote = pb.Vote_VOTE_READ_ONLY })
 		}},
-		"takes an unknown commit for done": {"commit/unknown branch", func(p *localProcess, _ *Config) {
+		"acknowledges an unknown commit": {"commit/unknown branch", func(p *localProcess, _ *Config) {
 			p.wrap = func(s pb.ParticipantServer) pb.ParticipantServer {
-				return &altered{ParticipantServer: s, settle: func(r *pb.SettleResponse, err error) (*pb.SettleResponse, error) {
+				return &responseFilter{ParticipantServer: s, settle: func(r *pb.SettleResponse, err error) (*pb.SettleResponse, error) {
 					if err == nil {
 						r.Settled = pb.Settled_SETTLED_DONE
 					}
@@ -220,7 +219,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 		}},
 		"hides the reason of an error": {"fence/stale term", func(p *localProcess, _ *Config) {
 			p.wrap = func(s pb.ParticipantServer) pb.ParticipantServer {
-				return &altered{ParticipantServer: s, vote: func(r *pb.PrepareResponse, err error) (*pb.PrepareResponse, error) {
+				return &responseFilter{ParticipantServer: s, vote: func(r *pb.PrepareResponse, err error) (*pb.PrepareResponse, error) {
 					if err != nil {
 						err = rpc.Errorf(rpc.ReasonInternal, "something went wrong")
 					}
@@ -228,22 +227,22 @@ func TestSuiteFindsFaults(t *testing.T) {
 				}}
 			}
 		}},
-		"does not ask": {"inquiry/COMMIT settles", func(p *localProcess, _ *Config) { p.cluster = unreachable{} }},
+		"sends no inquiries": {"inquiry/COMMIT settles", func(p *localProcess, _ *Config) { p.cluster = unreachable{} }},
 		"loses its data at a restart": {"crash/vote is durable", func(p *localProcess, _ *Config) {
 			dir := t.TempDir()
 			p.harness = kvHarness(func() string { return filepath.Join(dir, rand.Text()) })
 		}},
-		"ends by itself": {"commit/twice", func(p *localProcess, c *Config) {
-			m := &mortal{localProcess: p}
+		"exits unexpectedly": {"commit/twice", func(p *localProcess, c *Config) {
+			m := &exitingProcess{localProcess: p}
 			c.Process = m
-			p.wrap = votes(func(*pb.PrepareResponse) { m.ended.Store(true) })
+			p.wrap = alterVotes(func(*pb.PrepareResponse) { m.ended.Store(true) })
 		}},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			p, cfg := setUp(t)
 			test.seed(p, &cfg)
-			cfg.Only = regexp.MustCompile("^" + regexp.QuoteMeta(test.check) + "$|^describe/says")
+			cfg.Only = regexp.MustCompile("^" + regexp.QuoteMeta(test.check) + "$|^describe/identity")
 			cfg.Patience = time.Second
 			r := run(t, cfg)
 			i := slices.IndexFunc(r.Checks, func(c Result) bool { return c.Check == test.check })
@@ -255,7 +254,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 	}
 }
 
-// TestCannotRun: what is no verdict on the participant is an error.
+// A setup problem is an error, not a failed check.
 func TestCannotRun(t *testing.T) {
 	p, cfg := setUp(t)
 	_ = cfg.Listener.Close()
@@ -271,7 +270,7 @@ func TestCannotRun(t *testing.T) {
 		"no endpoint":           func(c *Config) { c.Endpoint = "" },
 		"a payload with no key": func(c *Config) { c.Payload = "{}" },
 		"no such check":         func(c *Config) { c.Only = regexp.MustCompile("nonesuch") },
-		"no patience":           func(c *Config) { c.Patience = time.Millisecond },
+		"patience too short":    func(c *Config) { c.Patience = time.Millisecond },
 	} {
 		bad := cfg
 		change(&bad)
@@ -280,9 +279,9 @@ func TestCannotRun(t *testing.T) {
 		}
 	}
 	for name, change := range map[string]func(c *Config){
-		"another participant":        func(c *Config) { c.Name = "payments" },
-		"another incarnation":        func(c *Config) { c.Incarnation = "restored" },
-		"another one serves already": func(c *Config) { c.Process = &localProcess{} },
+		"another participant":     func(c *Config) { c.Name = "payments" },
+		"another incarnation":     func(c *Config) { c.Incarnation = "restored" },
+		"endpoint already in use": func(c *Config) { c.Process = &localProcess{} },
 	} {
 		bad := cfg
 		change(&bad)
@@ -295,7 +294,7 @@ func TestCannotRun(t *testing.T) {
 	if _, err := p.server.Rollback(t.Context(), &pb.RollbackRequest{Fence: fence, Branch: ref}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "belong to cluster production") {
+	if _, err := Run(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "belongs to cluster production") {
 		t.Errorf("data of a cluster in production: %v", err)
 	}
 }

@@ -1,20 +1,24 @@
-// Package conformance is the test suite of participants. It acts as the
-// cluster towards one participant and checks what the participant answers
-// against the rules of docs/protocol.md (P3, P5 to P8, P11, P14, P16).
+// Package conformance tests whether a participant follows the rules of docs/protocol.md. It acts as the cluster.
 //
-// An implementer of participant.ResourceManager calls Test with a Harness:
+// [Test] checks a participant.ResourceManager in process. In addition to [Checks], it crashes the resource manager
+// around each durable write and compares random message schedules with a [Model]. [Run] checks a participant in
+// any language over gRPC and implements `concordat participants conform`. It can kill the process, but cannot
+// simulate a power failure. Use a scratch data store: the suite binds it to a fake cluster.
 //
-//	func TestConformance(t *testing.T) {
-//		conformance.Test(t, conformance.Harness{Open: …, Crash: …, Work: …, Refused: …, Effect: …})
-//	}
-//
-// Test serves the resource manager over gRPC and makes every check of Checks,
-// and two that need access from inside: a crash around each durable write, and
-// random schedules that are compared with a Model.
-//
-// A participant in another language, or one that runs already, is tested by Run,
-// which is behind `concordat participants conform`. Run can kill a Process and
-// start it again. That shows what survives the end of the process, not what
-// survives a power failure. Use a participant with data of its own: they are
-// bound to a cluster that exists only in the suite.
+//	branch.go             test branches, their payloads and effects
+//	check.go              Check, and the selection of checks
+//	check_concurrency.go  concurrent requests
+//	check_crash.go        durability across restarts
+//	check_fence.go        fences, floors and generations
+//	check_input.go        malformed and extreme input
+//	check_inquiry.go      inquiries about in-doubt branches
+//	check_journal.go      Describe; duplicate, late and reordered requests
+//	check_schedule.go     crashes around writes, random schedules
+//	config.go             Config, Process and Harness
+//	fakecluster.go        the cluster that answers inquiries
+//	localprocess.go       an in-process participant that can be killed
+//	messages.go           sends requests and compares the responses with the Model
+//	model.go              the reference model of the journal
+//	run.go                Run, Test and their results
+//	session.go            the connection to the participant, and the fake leader's state
 package conformance

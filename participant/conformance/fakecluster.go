@@ -13,11 +13,10 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// maxInquiry is how many branches one inquiry may name (P7).
+// maxInquiry is the maximum number of branches in an inquiry (P7).
 const maxInquiry = 1000
 
-// fakeCluster is the cluster that a participant asks: a leader that knows of each
-// branch what a check has told it, and nothing of the others.
+// fakeCluster acts as a leader and responds to inquiries with the answers that the checks have set.
 type fakeCluster struct {
 	session *session
 	delay   sync.RWMutex // held for writing while answers are delayed
@@ -28,8 +27,8 @@ type fakeCluster struct {
 	finished  []participant.Ref
 	floor     rpc.Attempt
 	asked     map[inquiry]int
-	largest   int    // the most branches in doubt in one inquiry
-	malformed string // what is wrong with the first malformed inquiry
+	largest   int    // size of the largest inquiry about outcomes
+	malformed string // describes the first malformed inquiry
 }
 
 // inquiry is a question about a branch: its outcome, or whether it is finished.
@@ -44,8 +43,7 @@ func newFakeCluster(s *session) *fakeCluster {
 	}
 }
 
-// answer sets the answer about b from now on.
-func (c *fakeCluster) answer(b branch, a pb.BranchOutcome_Answer) {
+func (c *fakeCluster) setAnswer(b branch, a pb.BranchOutcome_Answer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.answers[b.Ref] = a
@@ -67,8 +65,10 @@ func (c *fakeCluster) finish(floor rpc.Attempt, list ...participant.Ref) {
 	c.finished = list
 }
 
-// await waits until ok, which is called under the lock after every inquiry, or ctx ends.
+// await reports whether ok became true within Patience. It calls ok with c.mu held, after every inquiry.
 func (c *fakeCluster) await(ctx context.Context, ok func() bool) bool {
+	ctx, cancel := context.WithTimeout(ctx, c.session.cfg.Patience)
+	defer cancel()
 	for {
 		c.mu.Lock()
 		done, changed := ok(), c.changed
@@ -84,19 +84,19 @@ func (c *fakeCluster) await(ctx context.Context, ok func() bool) bool {
 	}
 }
 
-// times is how often b was asked about.
-func (c *fakeCluster) times(b branch) int {
+// inquiries returns the number of inquiries about the outcome of b.
+func (c *fakeCluster) inquiries(b branch) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.asked[inquiry{b.Ref, false}]
 }
 
-// Nodes and Outcomes make it the cluster of a participant in this process.
+// Nodes implements participant.Cluster.
 func (c *fakeCluster) Nodes() []string { return []string{"leader"} }
 
-// Outcomes answers a participant.
+// Outcomes responds to an inquiry.
 func (c *fakeCluster) Outcomes(_ context.Context, _ string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
-	if err := c.count(req); err != nil {
+	if err := c.record(req); err != nil {
 		return nil, err
 	}
 	c.delay.RLock()
@@ -118,8 +118,8 @@ func (c *fakeCluster) Outcomes(_ context.Context, _ string, req *pb.OutcomesRequ
 	return resp, nil
 }
 
-// count counts an inquiry, or says what is wrong with it.
-func (c *fakeCluster) count(req *pb.OutcomesRequest) error {
+// record counts an inquiry, or returns an error if it is malformed.
+func (c *fakeCluster) record(req *pb.OutcomesRequest) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if why := c.session.malformed(req); why != "" {
@@ -137,15 +137,15 @@ func (c *fakeCluster) count(req *pb.OutcomesRequest) error {
 	return nil
 }
 
-// malformed says what is wrong with an inquiry that no node would answer.
+// malformed returns why a node would reject the inquiry, or "" if it is valid.
 func (s *session) malformed(req *pb.OutcomesRequest) string {
 	switch n := len(req.GetBranches()); {
 	case req.GetClusterId() != "" && req.GetClusterId() != s.clusterID:
-		return fmt.Sprintf("cluster_id %q, this is %q", req.GetClusterId(), s.clusterID)
+		return fmt.Sprintf("cluster_id %q, want %q", req.GetClusterId(), s.clusterID)
 	case req.GetParticipant() != s.name:
-		return fmt.Sprintf("participant %q, the branches are of %q", req.GetParticipant(), s.name)
+		return fmt.Sprintf("participant %q, want %q", req.GetParticipant(), s.name)
 	case n > maxInquiry:
-		return fmt.Sprintf("%d branches in one question, at most %d", n, maxInquiry)
+		return fmt.Sprintf("%d branches in one inquiry, want at most %d", n, maxInquiry)
 	}
 	for i, b := range req.GetBranches() {
 		_, digest := fsm.DigestFrom(b.GetDigest())
@@ -153,7 +153,7 @@ func (s *session) malformed(req *pb.OutcomesRequest) string {
 		case b.GetParticipant() != s.name:
 			return fmt.Sprintf("branches[%d].participant is %q, want %q", i, b.GetParticipant(), s.name)
 		case !digest || b.GetId() == "" || b.GetAttempt().GetSequence() == 0:
-			return fmt.Sprintf("branches[%d] does not name id, attempt and digest: %v", i, b)
+			return fmt.Sprintf("branches[%d] lacks an id, attempt or digest: %v", i, b)
 		}
 	}
 	return ""
@@ -166,7 +166,7 @@ type clusterServer struct {
 	*fakeCluster
 }
 
-// Outcomes answers a participant.
+// Outcomes responds to an inquiry.
 func (c clusterServer) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
 	return c.fakeCluster.Outcomes(ctx, "", req)
 }
@@ -174,7 +174,7 @@ func (c clusterServer) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*
 // AddParticipant accepts a participant that registers itself.
 func (c clusterServer) AddParticipant(_ context.Context, req *pb.AddParticipantRequest) (*pb.ParticipantInfo, error) {
 	if s := c.session; req.GetName() != s.name {
-		return nil, rpc.Errorf(rpc.ReasonWrongParticipant, "participant %q registers, %q is tested", req.GetName(), s.name)
+		return nil, rpc.Errorf(rpc.ReasonWrongParticipant, "participant %q tried to register, but %q is under test", req.GetName(), s.name)
 	}
 	return &pb.ParticipantInfo{Name: req.GetName(), Endpoints: req.GetEndpoints(), State: "active", Reachable: true}, nil
 }

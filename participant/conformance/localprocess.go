@@ -14,8 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// localProcess is a participant.Server in this process that can be killed and
-// started again like a child process. Its endpoint stays open meanwhile.
+// localProcess implements Process with an in-process participant.Server. Its listener survives Kill.
 type localProcess struct {
 	name     string
 	harness  *Harness
@@ -26,11 +25,11 @@ type localProcess struct {
 
 	rm     participant.ResourceManager
 	server *participant.Server
-	kill   context.CancelFunc // ends the calls in flight
+	kill   context.CancelFunc // cancels the calls in flight
 
 	mu                   sync.RWMutex // held for reading during a call; guards all below
-	life                 context.Context
-	pb.ParticipantServer // takes the calls; nil after Kill
+	ctx                  context.Context
+	pb.ParticipantServer // nil after Kill
 }
 
 func newLocalProcess(name string, h *Harness, cluster participant.Cluster) (*localProcess, error) {
@@ -45,9 +44,9 @@ func newLocalProcess(name string, h *Harness, cluster participant.Cluster) (*loc
 	return p, nil
 }
 
-// Start opens the data and serves them.
+// Start opens the resource manager and serves it.
 func (p *localProcess) Start() (err error) {
-	ctx, cancel := context.WithTimeout(context.Background(), startPatience)
+	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 	if p.rm, err = p.harness.Open(ctx); err != nil {
 		return fmt.Errorf("open the resource manager: %w", err)
@@ -60,7 +59,7 @@ func (p *localProcess) Start() (err error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.life, p.kill = context.WithCancel(context.Background())
+	p.ctx, p.kill = context.WithCancel(context.Background())
 	p.ParticipantServer = p.server
 	if p.wrap != nil {
 		p.ParticipantServer = p.wrap(p.server)
@@ -82,12 +81,12 @@ func (p *localProcess) Kill() error {
 	return p.harness.Crash()
 }
 
-// Ended is nil: a crash that the harness causes is the suite's own.
+// Ended returns nil: a localProcess never exits unexpectedly.
 func (p *localProcess) Ended() error { return nil }
 
 var errKilled = rpc.Errorf(rpc.ReasonUnreachable, "the participant was killed")
 
-// intercept lets a call through while the participant lives. A dead process answers nothing.
+// intercept fails calls that start or finish after Kill.
 func (p *localProcess) intercept(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
@@ -96,9 +95,9 @@ func (p *localProcess) intercept(ctx context.Context, req any, _ *grpc.UnaryServ
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(p.life, cancel)()
+	defer context.AfterFunc(p.ctx, cancel)()
 	resp, err := next(ctx, req)
-	if p.life.Err() != nil {
+	if p.ctx.Err() != nil {
 		return nil, errKilled
 	}
 	return resp, err

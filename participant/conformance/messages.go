@@ -17,21 +17,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// checkRun is one check that runs. prepare, commit and rollback send a message and
-// demand the answer that the Model gives; another one ends the check with a failure.
-// When the check is over, finish compares the effects. Goroutines of a check are
-// started by concurrently.
+// checkRun is the state of a running check. Its methods prepare, commit and rollback send a request and fail the
+// check if the response differs from the Model. Use concurrently to start goroutines.
 type checkRun struct {
 	*session
 	ctx      context.Context
-	messages []string // what play has sent, for a failure
+	messages []string // history for failure reports
 
 	mu        sync.Mutex // guards all below
 	models    map[string]*Model
-	named     map[string]branch          // the branches of play
-	open      map[participant.Ref]branch // those that may be prepared
+	named     map[string]branch          // by their letter in a script
+	open      map[participant.Ref]branch // branches that may be prepared
 	results   map[string][]byte          // of prepared branches, by id
-	committed map[participant.Ref]string // the keys that committed branches have added one to
+	committed map[participant.Ref]string // the key of each committed branch
 	keys      map[string]bool            // all keys
 }
 
@@ -42,10 +40,10 @@ func (s *session) newRun(ctx context.Context) *checkRun {
 	}
 }
 
-// failure is a wrong answer. It ends the check.
+// failure is the panic value that fails a check.
 type failure struct{ sent, expected, got string }
 
-// skip ends a check that turns out not to apply.
+// skip is the panic value that skips a check.
 type skip string
 
 func (t *checkRun) fail(sent, expected, format string, args ...any) {
@@ -60,9 +58,8 @@ func messages(script string) func(t *checkRun) {
 	return func(t *checkRun) { t.play(script) }
 }
 
-// play sends the messages of a script, such as "prepare a1, crash, commit a1". a1 and
-// a2 are two attempts of one transaction with the same content, a2' has another
-// content, b1 is of another transaction.
+// play runs a script such as "prepare a1, crash, commit a1". The letter names a transaction and the digit an
+// attempt. A prime, as in a2', selects a different payload.
 func (t *checkRun) play(script string) {
 	for message := range strings.SplitSeq(script, ", ") {
 		switch verb, name, _ := strings.Cut(message, " "); verb {
@@ -73,7 +70,7 @@ func (t *checkRun) play(script string) {
 			t.send(verb, t.byName(name))
 		}
 		if t.local != nil {
-			t.effects() // they can be read while a branch is prepared
+			t.checkEffects() // a Harness can read locked keys
 		}
 	}
 }
@@ -81,19 +78,18 @@ func (t *checkRun) play(script string) {
 func (t *checkRun) byName(name string) branch {
 	first, ok := t.named[name[:1]]
 	if !ok {
-		first = t.fresh()
+		first = t.newBranch()
 		t.named[name[:1]] = first
 	}
 	a := first.Attempt
-	a.Sequence += uint64(name[1] - '1') // nextAttempt leaves room
+	a.Sequence += uint64(name[1] - '1') // nextAttempt leaves a gap
 	b := first.at(a)
 	if strings.HasSuffix(name, "'") {
-		b = b.with(b.key+"-other", t.add(b.key+"-other"))
+		b = b.withPayload(b.key+"-other", t.increment(b.key+"-other"))
 	}
 	return b
 }
 
-// send sends the message that verb names.
 func (t *checkRun) send(verb string, b branch) {
 	t.messages = append(t.messages, verb+" "+b.String())
 	if verb == "prepare" {
@@ -103,7 +99,7 @@ func (t *checkRun) send(verb string, b branch) {
 	}
 }
 
-// model is what the participant must remember of an id.
+// model returns the Model of a transaction id, with the current floor.
 func (t *checkRun) model(id string) *Model {
 	if t.models[id] == nil {
 		t.models[id] = &Model{}
@@ -112,8 +108,7 @@ func (t *checkRun) model(id string) *Model {
 	return t.models[id]
 }
 
-// vote is the answer to a Prepare. The refusal BELOW_FLOOR counts as
-// ABORTED(SUPERSEDED), which says the same.
+// vote is the response to a Prepare. The error BELOW_FLOOR is mapped to the equivalent ABORTED(SUPERSEDED).
 type vote struct {
 	kind   pb.Vote
 	code   pb.Reason_Code
@@ -137,7 +132,7 @@ func (v vote) aborted(codes ...pb.Reason_Code) bool {
 	return v.err == nil && v.kind == pb.Vote_VOTE_ABORTED && slices.Contains(codes, v.code)
 }
 
-// vote sends a Prepare of b, changed as a check wants it, and demands nothing.
+// vote sends a Prepare for b, modified by changes, without consulting the Model.
 func (t *checkRun) vote(b branch, changes ...func(*pb.PrepareRequest)) vote {
 	req := &pb.PrepareRequest{
 		Fence: t.fence(), Branch: b.Proto(t.name), Priority: rpc.AttemptProto(b.Priority), Payload: b.Payload,
@@ -157,9 +152,9 @@ func (t *checkRun) vote(b branch, changes ...func(*pb.PrepareRequest)) vote {
 	case err != nil:
 		v.err = rpc.FromError(err)
 	case !proto.Equal(req.GetBranch(), resp.GetBranch()):
-		v.err = fmt.Errorf("an answer about another branch: %v", resp.GetBranch())
+		v.err = fmt.Errorf("a response for another branch: %v", resp.GetBranch())
 	case resp.GetIncarnation() != t.incarnation:
-		v.err = fmt.Errorf("an answer of incarnation %q, where Describe says %q", resp.GetIncarnation(), t.incarnation)
+		v.err = fmt.Errorf("a response with incarnation %q, but Describe returned %q", resp.GetIncarnation(), t.incarnation)
 	default:
 		v = vote{kind: resp.GetVote(), code: resp.GetReason().GetCode(), result: resp.GetResult()}
 	}
@@ -175,25 +170,24 @@ func (t *checkRun) mayBePrepared(b branch) {
 	t.open[b.Ref] = b
 }
 
-// unlocked sends a Prepare again while its key is locked: the participant may
-// release the locks of a settled branch a moment after its answer.
-func (t *checkRun) unlocked(b branch, changes ...func(*pb.PrepareRequest)) vote {
+// retryVote retries a Prepare on CONFLICT: a participant may release locks just after it acknowledges.
+func (t *checkRun) retryVote(b branch, changes ...func(*pb.PrepareRequest)) vote {
 	deadline := time.Now().Add(t.cfg.Patience)
 	for {
 		v := t.vote(b, changes...)
 		if !v.aborted(pb.Reason_CONFLICT) || time.Now().After(deadline) {
 			return v
 		}
-		t.pause(pollEvery)
+		t.sleep(pollEvery)
 	}
 }
 
-// prepare sends a Prepare. Its vote must be the Model's, with the result of the first vote.
+// prepare sends a Prepare and compares the vote with the Model. A retry must return the original result.
 func (t *checkRun) prepare(b branch, changes ...func(*pb.PrepareRequest)) {
 	t.mu.Lock()
 	_, repeated := t.open[b.Ref]
 	t.mu.Unlock()
-	got := t.unlocked(b, changes...)
+	got := t.retryVote(b, changes...)
 	t.mu.Lock()
 	want := vote{}
 	want.kind, want.code = t.model(b.ID).Prepare(b.Ref)
@@ -205,27 +199,26 @@ func (t *checkRun) prepare(b branch, changes ...func(*pb.PrepareRequest)) {
 	t.mu.Unlock()
 	switch {
 	case got.err == nil && got.kind == want.kind && got.code == want.code:
-	case got.aborted(pb.Reason_SUPERSEDED) && b.Attempt.Less(t.highestFloor()): // though it is held, which is allowed
+	case got.aborted(pb.Reason_SUPERSEDED) && b.Attempt.Less(t.highestFloor()): // allowed even if b is held
 	case got.aborted(pb.Reason_SUPERSEDED) && want.code == pb.Reason_MISMATCH && repeated: // it was refused before a crash
 	default:
 		t.fail("Prepare of "+b.String(), want.String(), "%s", got)
 	}
 	if got.prepared() && known && !bytes.Equal(got.result, first) {
-		t.fail("Prepare again of "+b.String(), fmt.Sprintf("the result of the first vote, %.200q", first), "%.200q", got.result)
+		t.fail("a repeated Prepare of "+b.String(), fmt.Sprintf("the result of the first vote, %.200q", first), "%.200q", got.result)
 	}
 	t.compareHeld(b.ID)
 }
 
-// newPrepared is a fresh branch that is prepared.
 func (t *checkRun) newPrepared() branch {
-	b := t.fresh()
+	b := t.newBranch()
 	t.prepare(b)
 	return b
 }
 
 const done = pb.Settled_SETTLED_DONE
 
-// ack is the answer to a Commit or Rollback.
+// ack is the response to a Commit or Rollback.
 type ack struct {
 	settled pb.Settled
 	err     error
@@ -238,7 +231,7 @@ func (a ack) String() string {
 	return a.settled.String()
 }
 
-// ack sends a Commit or Rollback, and demands nothing.
+// ack sends a Commit or Rollback without consulting the Model.
 func (t *checkRun) ack(fence *pb.Fence, b branch, commit bool) ack {
 	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
 	defer cancel()
@@ -254,7 +247,7 @@ func (t *checkRun) ack(fence *pb.Fence, b branch, commit bool) ack {
 	case err != nil:
 		return ack{err: rpc.FromError(err)}
 	case !proto.Equal(ref, resp.GetBranch()):
-		return ack{err: fmt.Errorf("an answer about another branch: %v", resp.GetBranch())}
+		return ack{err: fmt.Errorf("a response for another branch: %v", resp.GetBranch())}
 	}
 	return ack{settled: resp.GetSettled()}
 }
@@ -262,12 +255,12 @@ func (t *checkRun) ack(fence *pb.Fence, b branch, commit bool) ack {
 func (t *checkRun) commit(b branch)   { t.settle(b, true) }
 func (t *checkRun) rollback(b branch) { t.settle(b, false) }
 
-// settle sends a Commit or Rollback. It must find what the Model says.
-func (t *checkRun) settle(b branch, commit bool) { t.settleUnder(t.fence(), b, commit) }
+// settle sends a Commit or Rollback and compares the response with the Model.
+func (t *checkRun) settle(b branch, commit bool) { t.settleWithFence(t.fence(), b, commit) }
 
-func (t *checkRun) settleUnder(fence *pb.Fence, b branch, commit bool) {
+func (t *checkRun) settleWithFence(fence *pb.Fence, b branch, commit bool) {
 	got := t.ack(fence, b, commit)
-	want := t.settled(b, commit)
+	want := t.settleModel(b, commit)
 	t.mu.Lock()
 	_, committed := t.committed[b.Ref]
 	t.mu.Unlock()
@@ -275,7 +268,7 @@ func (t *checkRun) settleUnder(fence *pb.Fence, b branch, commit bool) {
 	case got.err == nil && got.settled == want && want != pb.Settled_SETTLED_UNSPECIFIED:
 	case want == pb.Settled_SETTLED_UNSPECIFIED && rpc.ReasonOf(got.err) == rpc.ReasonOtherHeld:
 	case want == pb.Settled_HEURISTIC_HAZARD && got.settled == pb.Settled_HEURISTIC_ROLLBACK && !committed && b.Attempt.Less(t.highestFloor()):
-		// It is forgotten, and there may be a proof all the same that it was rolled back.
+		// The branch is forgotten, but the participant may still be able to prove the rollback.
 	default:
 		expected := want.String()
 		if want == pb.Settled_SETTLED_UNSPECIFIED {
@@ -286,17 +279,17 @@ func (t *checkRun) settleUnder(fence *pb.Fence, b branch, commit bool) {
 	t.compareHeld(b.ID)
 }
 
-// settled tells the Model of a decision, and returns what a message with it must find.
-func (t *checkRun) settled(b branch, commit bool) pb.Settled {
+// settleModel applies a decision to the Model and returns the expected response.
+func (t *checkRun) settleModel(b branch, commit bool) pb.Settled {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	m := t.model(b.ID)
 	t.keys[b.key] = true
-	found := m.Rollback
+	apply := m.Rollback
 	if commit {
-		found = m.Commit
+		apply = m.Commit
 	}
-	settled := found(b.Ref)
+	settled := apply(b.Ref)
 	if settled == done {
 		delete(t.open, b.Ref)
 		if commit {
@@ -316,27 +309,25 @@ func verb(commit bool) string {
 	return "Rollback"
 }
 
-// finish rolls back what the check has left prepared, and compares the effects.
+// finish rolls back the branches that are still prepared and checks the effects.
 func (t *checkRun) finish() {
 	for _, b := range maps.Clone(t.open) {
 		t.rollback(b)
 	}
-	t.effects()
+	t.checkEffects()
 }
 
-// abandon lets the participant roll back what a check has left prepared that did not
-// come to its end.
+// abandon tries to roll back the branches of a failed or skipped check.
 func (t *checkRun) abandon() {
 	for _, b := range t.open {
-		t.cluster.answer(b, pb.BranchOutcome_ABORT)
+		t.cluster.setAnswer(b, pb.BranchOutcome_ABORT)
 		if t.ack(t.fence(), b, false).err != nil {
-			return // the participant may be gone; it will ask
+			return // it may be down; it will send an inquiry later
 		}
 	}
 }
 
-// compareHeld demands that the resource manager lists the prepared branch of an id that
-// the Model has, and no other. Only a Harness can see that.
+// compareHeld compares the prepared branch of id with the Model. Without a Harness it does nothing.
 func (t *checkRun) compareHeld(id string) {
 	if t.local == nil {
 		return
@@ -361,7 +352,7 @@ func (t *checkRun) compareHeld(id string) {
 	}
 }
 
-// finished lists what the resource manager could forget. Only a Harness can see that.
+// finished returns the finished branches in the journal. It requires a Harness.
 func (t *checkRun) finished() []participant.Ref {
 	refs, err := t.local.rm.Finished(t.ctx, 1<<20)
 	if err != nil {
@@ -370,31 +361,30 @@ func (t *checkRun) finished() []participant.Ref {
 	return refs
 }
 
-// remembers demands that the resource manager lists b as finished.
-func (t *checkRun) remembers(b branch) {
+// expectFinished checks that the journal lists b as finished.
+func (t *checkRun) expectFinished(b branch) {
 	if t.local != nil && !slices.Contains(t.finished(), b.Ref) {
-		t.fail("Finished", "that "+b.String()+" is in the list", "a list without it")
+		t.fail("Finished", "a list with "+b.String(), "a list without it")
 	}
 }
 
-// refusedWith demands an error of that reason, with its code.
-func (t *checkRun) refusedWith(sent string, err error, reason rpc.ErrorReason) {
+// expectError checks that err has the given reason.
+func (t *checkRun) expectError(sent string, err error, reason rpc.ErrorReason) {
 	if rpc.ReasonOf(err) == reason {
 		return
 	}
-	got := "an answer instead of an error"
+	got := "no error"
 	if err != nil {
 		got = "the error " + rpc.FromError(err).Error()
 	}
 	t.fail(sent, fmt.Sprintf("the error %s (%s)", reason, reason.Code()), "%s", got)
 }
 
-// pause waits a little, or for the end of the run.
-func (t *checkRun) pause(d time.Duration) { _ = participant.Sleep(t.ctx, d) }
+func (t *checkRun) sleep(d time.Duration) { _ = participant.Sleep(t.ctx, d) }
 
 // crash kills the participant and waits until it serves again.
 func (t *checkRun) crash() {
 	if err := t.restart(t.ctx); err != nil {
-		t.fail("kill -9 and a new start", "that the participant serves again", "%v", err)
+		t.fail("kill -9 and a restart", "a running participant", "%v", err)
 	}
 }

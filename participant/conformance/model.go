@@ -8,18 +8,17 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Model is what one participant must do with the messages of one id, written
-// down from the rules P6 and P8 and the checked model of attempts without a
-// look at participant.JournalEntry. It has no tombstones beyond what the answers need.
+// Model specifies how a participant handles the requests for one transaction id. It is derived from rules P6 and
+// P8 and the model of attempts, independently of participant.JournalEntry.
 type Model struct {
 	Held      *participant.Ref
-	Newest    rpc.Attempt // finished or refused
+	Newest    rpc.Attempt // newest finished or refused attempt
 	Committed []participant.Ref
 	Refused   []participant.Ref // rolled back, or never to be prepared
 	Floor     rpc.Attempt
 }
 
-// Prepare returns the vote for work that succeeds; the code is of an ABORTED one.
+// Prepare returns the expected vote, assuming that the work succeeds, and the reason if it is ABORTED.
 func (m *Model) Prepare(w participant.Ref) (pb.Vote, pb.Reason_Code) {
 	const no, yes = pb.Vote_VOTE_ABORTED, pb.Vote_VOTE_PREPARED
 	if h := m.Held; h != nil && h.Attempt == w.Attempt {
@@ -40,7 +39,7 @@ func (m *Model) Prepare(w participant.Ref) (pb.Vote, pb.Reason_Code) {
 	return yes, 0
 }
 
-// Commit returns what a Commit must find; UNSPECIFIED is no acknowledgement.
+// Commit returns the expected response. SETTLED_UNSPECIFIED stands for the error OTHER_HELD.
 func (m *Model) Commit(r participant.Ref) pb.Settled {
 	switch {
 	case slices.Contains(m.Committed, r):
@@ -58,7 +57,7 @@ func (m *Model) Commit(r participant.Ref) pb.Settled {
 	return pb.Settled_HEURISTIC_HAZARD
 }
 
-// Rollback returns what a Rollback must find; UNSPECIFIED is no acknowledgement.
+// Rollback returns the expected response. SETTLED_UNSPECIFIED stands for the error OTHER_HELD.
 func (m *Model) Rollback(r participant.Ref) pb.Settled {
 	sameAttempt := func(o participant.Ref) bool { return o.Attempt == r.Attempt && o != r }
 	switch {
@@ -73,7 +72,7 @@ func (m *Model) Rollback(r participant.Ref) pb.Settled {
 	return pb.Settled_SETTLED_DONE
 }
 
-// Forget drops what is finished below floor.
+// Forget raises the floor and drops the refs below it.
 func (m *Model) Forget(floor rpc.Attempt, refs []participant.Ref) {
 	drop := func(r participant.Ref) bool { return r.Attempt.Less(floor) && slices.Contains(refs, r) }
 	m.Committed = slices.DeleteFunc(m.Committed, drop)

@@ -5,18 +5,17 @@ import (
 	"testing"
 )
 
-// Status is how a check came out.
+// Status is the verdict of a check.
 type Status string
 
 // The statuses of a check.
 const (
 	Pass Status = "PASS"
 	Fail Status = "FAIL"
-	// Skip: it could not run; Note says why. It is not passed.
-	Skip Status = "SKIP"
+	Skip Status = "SKIP" // the check could not run; see Result.Note
 )
 
-// Result is one check as it came out. Sent, Expected, Got and Why are set if it failed.
+// Result is the result of one check. Sent, Expected, Got and Why are set if it failed.
 type Result struct {
 	Check    string `json:"check"`
 	Rule     string `json:"rule"`
@@ -25,11 +24,11 @@ type Result struct {
 	Expected string `json:"expected,omitempty"`
 	Got      string `json:"got,omitempty"`
 	Why      string `json:"why,omitempty"`
-	// Note says why a check was skipped, or what of it was not checked.
+	// Note explains why the check was skipped or incomplete.
 	Note string `json:"note,omitempty"`
 }
 
-// Report is a whole run.
+// Report holds the results of a run.
 type Report struct {
 	Endpoint    string   `json:"endpoint"`
 	Name        string   `json:"name"`
@@ -41,10 +40,9 @@ type Report struct {
 	Checks      []Result `json:"checks"`
 }
 
-// Run makes every chosen check and reports how each came out. An error says
-// that it could not be done: a bad configuration (INVALID_ARGUMENT), nothing
-// serves the endpoint (UNREACHABLE), the data belong to a cluster, or ctx
-// ended. Run ends the Process and closes the Listener.
+// Run runs the selected checks, then kills the Process and closes the Listener. A failed check is not an error.
+// Run returns an error if cfg is invalid (INVALID_ARGUMENT), the participant does not respond (UNREACHABLE), its
+// data belongs to a real cluster, or ctx is done.
 func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	s, err := start(ctx, cfg)
 	if err != nil {
@@ -53,7 +51,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	defer func() { err = s.close(err) }()
 	report = &Report{Endpoint: s.cfg.Endpoint, Name: s.name, Kind: s.kind, Incarnation: s.incarnation}
 	counts := map[Status]*int{Pass: &report.Passed, Fail: &report.Failed, Skip: &report.Skipped}
-	for _, c := range s.cfg.chosen() {
+	for _, c := range s.cfg.selected() {
 		result := s.runCheck(ctx, c)
 		if ctx.Err() != nil {
 			return report, context.Cause(ctx)
@@ -67,8 +65,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 	return report, nil
 }
 
-// Test runs the suite against a resource manager, each check as a subtest. The
-// checks share one set of data.
+// Test runs each check as a subtest against a resource manager. The checks share one store.
 func Test(t *testing.T, h Harness) {
 	t.Helper()
 	s, err := start(t.Context(), Config{Harness: &h})
@@ -80,7 +77,7 @@ func Test(t *testing.T, h Harness) {
 			t.Error(err)
 		}
 	}()
-	for _, c := range s.cfg.chosen() {
+	for _, c := range s.cfg.selected() {
 		t.Run(c.Name, func(t *testing.T) {
 			switch r := s.runCheck(t.Context(), c); r.Status {
 			case Fail:
@@ -92,20 +89,20 @@ func Test(t *testing.T, h Harness) {
 	}
 }
 
-// runCheck makes one check and leaves none of its branches prepared.
+// runCheck runs one check and rolls back the branches that it leaves prepared.
 func (s *session) runCheck(ctx context.Context, c Check) Result {
 	result := Result{Check: c.Name, Rule: c.Rule, Status: Pass}
-	if why := s.cfg.missing(c.needs); why != "" {
+	if why := s.cfg.skipReason(c.needs); why != "" {
 		result.Status, result.Note = Skip, why
 		return result
 	}
 	t := s.newRun(ctx)
-	f, skipped := end(func() {
+	f, skipped := catch(func() {
 		c.run(t)
 		t.finish()
 	})
-	if ended := s.revive(ctx); ended != nil {
-		f = &failure{"the messages of this check", "that the participant goes on", "its end: " + ended.Error()}
+	if ended := s.restartIfExited(ctx); ended != nil {
+		f = &failure{"the messages of this check", "a running participant", "it exited: " + ended.Error()}
 	}
 	switch {
 	case f != nil:
@@ -115,22 +112,22 @@ func (s *session) runCheck(ctx context.Context, c Check) Result {
 		result.Status, result.Note = Skip, skipped
 		t.abandon()
 	case s.cfg.Payload != "":
-		result.Note = "answers only: the effects of the participant's own payload were not looked at"
+		result.Note = "responses only: effects are not checked with a custom payload"
 	}
 	return result
 }
 
-// end runs f. A failure or a skip ends it early, by a panic.
-func end(f func()) (failed *failure, skipped string) {
+// catch runs f and recovers a failure or skip panic.
+func catch(f func()) (failed *failure, skipped string) {
 	defer func() {
-		switch end := recover().(type) {
+		switch r := recover().(type) {
 		case nil:
 		case *failure:
-			failed = end
+			failed = r
 		case skip:
-			skipped = string(end)
+			skipped = string(r)
 		default:
-			panic(end)
+			panic(r)
 		}
 	}()
 	f()

@@ -17,18 +17,16 @@ import (
 )
 
 const (
-	// clusterPrefix marks data that belong to the suite, so that they may be used again.
+	// clusterPrefix marks the cluster ids of the suite, so that a later run can reuse the data.
 	clusterPrefix = "conform-"
-	// firstGeneration leaves an older one to test with.
+	// firstGeneration is 2 so that checks can send an older generation.
 	firstGeneration = 2
-	// pollEvery is the time between two looks at a condition that the participant brings about.
-	pollEvery = 20 * time.Millisecond
-	// startPatience is for a child process: its end is seen at once, so a slow
-	// machine may take its time.
-	startPatience = 30 * time.Second
+	pollEvery       = 20 * time.Millisecond
+	// startTimeout can be generous, because the exit of a child process is detected immediately.
+	startTimeout = 30 * time.Second
 )
 
-// session is one run: the connection, and the state of the fake cluster's leader.
+// session holds the connection to the participant and the fake leader's state during one run.
 type session struct {
 	cfg     Config
 	client  pb.ParticipantClient
@@ -37,17 +35,17 @@ type session struct {
 	closers []func() error
 
 	name, kind, clusterID, incarnation string
-	run                                string // makes ids and keys of this run its own
+	run                                string // random; makes ids and keys unique across runs
 
 	mu         sync.Mutex // guards all below
 	generation uint32
 	term       uint64
 	sequence   uint64
-	floor      rpc.Attempt // the highest that the participant has heard
-	made       int         // ids and keys made
+	floor      rpc.Attempt // highest floor sent to the participant
+	serial     int         // counter for unique
 }
 
-// newLeader begins a new term, and a new generation after a restore from a backup.
+// newLeader starts a new term and, if restored is set, a new generation.
 func (s *session) newLeader(restored bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -58,7 +56,7 @@ func (s *session) newLeader(restored bool) {
 	}
 }
 
-// nextAttempt is newer than every one before. It leaves room for further ones of its transaction.
+// nextAttempt returns a new highest attempt. It leaves a gap for later attempts of the same transaction.
 func (s *session) nextAttempt() rpc.Attempt {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -66,7 +64,7 @@ func (s *session) nextAttempt() rpc.Attempt {
 	return rpc.Attempt{Generation: s.generation, Term: s.term, Sequence: s.sequence}
 }
 
-// fence heads the messages, without a floor.
+// fence returns the current fence, without a floor.
 func (s *session) fence() *pb.Fence {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -87,16 +85,16 @@ func (s *session) highestFloor() rpc.Attempt {
 	return s.floor
 }
 
-// unique is a name that nothing else of this or an earlier run has.
-func (s *session) unique(what string) string {
+// unique returns a name that is unique across runs.
+func (s *session) unique(prefix string) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.made++
-	return fmt.Sprintf("%s-%s-%d", what, s.run, s.made)
+	s.serial++
+	return fmt.Sprintf("%s-%s-%d", prefix, s.run, s.serial)
 }
 
-// start starts the participant, if there is a Process or Harness, connects to
-// it and then serves the cluster. A participant must also start without a cluster.
+// start starts the Process or Harness, if any, and connects to the participant. It serves the fake cluster last,
+// because a participant must be able to start without a cluster.
 func start(ctx context.Context, cfg Config) (_ *session, err error) {
 	s := &session{cfg: cfg, run: strings.ToLower(rand.Text()[:8])}
 	s.cluster = newFakeCluster(s)
@@ -127,7 +125,7 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 	s.client, s.name = pb.NewParticipantClient(conn), s.cfg.Name
 	if p := s.cfg.Process; p != nil {
 		if d, err := s.describe(ctx); err == nil {
-			return nil, fmt.Errorf("participant %q serves %s already: stop it, or leave the command away", d.GetName(), cfg.Endpoint)
+			return nil, fmt.Errorf("participant %q is already listening on %s: stop it or omit the command", d.GetName(), cfg.Endpoint)
 		}
 		if err := p.Start(); err != nil {
 			return nil, fmt.Errorf("start the participant: %w", err)
@@ -149,7 +147,7 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 // serve serves l until stop is called.
 func serve(server *rpc.Server, l net.Listener) (stop func() error) {
 	var serving sync.WaitGroup
-	serving.Go(func() { _ = server.Serve(l) }) // ends with Stop
+	serving.Go(func() { _ = server.Serve(l) }) // returns after Stop
 	return func() error {
 		server.Stop()
 		serving.Wait()
@@ -157,7 +155,7 @@ func serve(server *rpc.Server, l net.Listener) (stop func() error) {
 	}
 }
 
-// close undoes start and returns err with what went wrong.
+// close releases the session's resources and joins any errors to err.
 func (s *session) close(err error) error {
 	for i := len(s.closers) - 1; i >= 0; i-- {
 		if failed := s.closers[i](); failed != nil {
@@ -167,7 +165,7 @@ func (s *session) close(err error) error {
 	return err
 }
 
-// identify waits for the participant and takes over the cluster that its data belong to.
+// identify waits for the participant, checks its identity and adopts the cluster id of an earlier run.
 func (s *session) identify(ctx context.Context) error {
 	d, err := s.awaitServing(ctx)
 	if err != nil {
@@ -179,28 +177,28 @@ func (s *session) identify(ctx context.Context) error {
 	case d.GetName() != s.cfg.Name:
 		return fmt.Errorf("%s is participant %q, want %q", s.cfg.Endpoint, d.GetName(), s.cfg.Name)
 	}
-	if err := fsm.CheckParticipant("name that Describe says", s.name); err != nil {
+	if err := fsm.CheckParticipant("name returned by Describe", s.name); err != nil {
 		return err
 	}
 	s.kind, s.incarnation = d.GetKind(), d.GetIncarnation()
 	if s.cfg.Incarnation != "" && s.incarnation != s.cfg.Incarnation {
-		return fmt.Errorf("the data of %s have incarnation %q, want %q", s.name, s.incarnation, s.cfg.Incarnation)
+		return fmt.Errorf("the data of %s has incarnation %q, want %q", s.name, s.incarnation, s.cfg.Incarnation)
 	}
 	s.clusterID, s.generation, s.term = clusterPrefix+s.run, firstGeneration, 1
 	if bound := d.GetClusterId(); bound != "" {
 		if !strings.HasPrefix(bound, clusterPrefix) {
-			return fmt.Errorf("the data of %s belong to cluster %s: the suite needs a participant of its own, with new data", s.name, bound)
+			return fmt.Errorf("the data of %s belongs to cluster %s: run the suite against a participant with an empty store", s.name, bound)
 		}
 		s.clusterID, s.generation, s.term = bound, max(firstGeneration, d.GetGeneration()), d.GetTerm()+1
 	}
 	return nil
 }
 
-// awaitServing waits until Describe is answered.
+// awaitServing waits until Describe succeeds.
 func (s *session) awaitServing(ctx context.Context) (*pb.DescribeResponse, error) {
 	patience := s.cfg.Patience
 	if s.cfg.Process != nil {
-		patience = max(patience, startPatience)
+		patience = max(patience, startTimeout)
 	}
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -213,12 +211,12 @@ func (s *session) awaitServing(ctx context.Context) (*pb.DescribeResponse, error
 		}
 		if s.cfg.Process != nil {
 			if ended := s.cfg.Process.Ended(); ended != nil {
-				return nil, rpc.Errorf(rpc.ReasonUnreachable, "the participant ended: %w", ended)
+				return nil, rpc.Errorf(rpc.ReasonUnreachable, "the participant exited: %w", ended)
 			}
 		}
 		select {
 		case <-ctx.Done():
-			return nil, rpc.Errorf(rpc.ReasonUnreachable, "Describe is not answered at %s within %s: %w", s.cfg.Endpoint, patience, err)
+			return nil, rpc.Errorf(rpc.ReasonUnreachable, "no response to Describe from %s within %s: %w", s.cfg.Endpoint, patience, err)
 		case <-tick.C:
 		}
 	}
@@ -236,15 +234,14 @@ func (s *session) restart(ctx context.Context) error {
 		return fmt.Errorf("kill the participant: %w", err)
 	}
 	if err := s.cfg.Process.Start(); err != nil {
-		return fmt.Errorf("start the participant again: %w", err)
+		return fmt.Errorf("restart the participant: %w", err)
 	}
 	_, err := s.awaitServing(ctx)
 	return err
 }
 
-// revive starts the participant again if it has ended by itself, for the checks
-// that follow, and says how it ended.
-func (s *session) revive(ctx context.Context) (ended error) {
+// restartIfExited restarts a participant that exited unexpectedly and returns its exit error.
+func (s *session) restartIfExited(ctx context.Context) (ended error) {
 	if s.cfg.Process == nil {
 		return nil
 	}

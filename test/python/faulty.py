@@ -124,14 +124,14 @@ class shows_the_effect_when_it_is_prepared(Good):
         return result
 
 
-@fault("crash/fence outlives")
+@fault("crash/fence is durable")
 class forgets_its_fence_when_it_restarts(Good):
     def __init__(self, *args):
         super().__init__(*args)
         self.db.execute("UPDATE meta SET cluster = '', term = x''")
 
 
-@fault("crash/locks are back before it serves")
+@fault("crash/locks are restored")
 class drops_its_locks_when_it_restarts(Good):
     def __init__(self, *args):
         self.unlocked = set()
@@ -143,7 +143,7 @@ class drops_its_locks_when_it_restarts(Good):
         return [r for r in found if r[0] not in self.unlocked] if sql == "SELECT effects FROM held" else found
 
 
-@fault("forget/only what the cluster has finished")
+@fault("forget/only finished branches")
 class forgets_above_the_floor(Good):
     def forget(self):
         refs = self.rows("SELECT id, attempt, digest FROM ended")
@@ -152,7 +152,7 @@ class forgets_above_the_floor(Good):
             self.db.executemany("DELETE FROM ended WHERE (id, attempt, digest) = (?, ?, ?)", over)
 
 
-@fault("crash/floor outlives what was forgotten")
+@fault("crash/floor is durable")
 class keeps_the_floor_in_memory(Good):
     def __init__(self, *args):
         super().__init__(*args)
