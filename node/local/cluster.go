@@ -1,7 +1,3 @@
-// Package local runs a cluster and its participants as child processes on
-// loopback: real processes, sockets and disks, no root. The demo and the
-// whole-system tests and benchmarks share it. It can kill, stop and restart
-// each process; it only ever signals processes that it started.
 package local
 
 import (
@@ -21,15 +17,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// stopGrace is how long a child may take to end by itself.
+// stopGrace is how long Close waits for a child to exit after SIGTERM.
 const stopGrace = 10 * time.Second
 
-// Config describes what to run.
+// Config configures a Cluster.
 type Config struct {
 	// Binary is the concordat program, Dir an existing folder for all data and logs.
 	Binary, Dir string
-	// Nodes is how many coordinator nodes to run; Participants the names of
-	// participants: KV ones, but for those over a database.
+	// Nodes is the number of coordinator nodes. Participants lists the participants by name; each is a KV store
+	// unless it has an entry in Databases.
 	Nodes        int
 	Participants []string
 	Databases    map[string]Database
@@ -37,27 +33,26 @@ type Config struct {
 	ServerArgs, ParticipantArgs []string
 	// Env is added to the children's environment.
 	Env []string
-	// Relayed leads every connection between the children, and every client's,
-	// through relays in this process, so that a child can be cut off. It takes Linux.
+	// Relayed routes all connections to the children through relays in this process, so that Cut works. It
+	// requires Linux.
 	Relayed bool
-	// Place, if set, puts each child, by its name, elsewhere than on loopback.
+	// Place, if set, returns where the named child runs. By default all children listen on loopback.
 	Place func(child string) Place
 }
 
-// Database is what a participant that is a ready-made agent works on.
+// Database configures a participant that is an agent for an external database or service.
 type Database struct {
-	// Kind is the command below 'concordat participant', as postgres or mysql.
+	// Kind is the subcommand of 'concordat participant', such as postgres or mysql.
 	Kind, DSN string
 	// Args are added to the agent's command line.
 	Args []string
 }
 
-// Place is where one child runs.
+// Place describes the network location of a child.
 type Place struct {
-	// Host is the IP address that it has to itself and listens on.
+	// Host is the IP address to listen on. No other child may use it.
 	Host string
-	// Prefix goes before its command line, as "nsenter --net=…"; what it runs
-	// must become the child without forking.
+	// Prefix is prepended to the command line, as in "nsenter --net=…". It must exec the child without forking.
 	Prefix []string
 	// Args are added to its command line.
 	Args []string
@@ -66,22 +61,20 @@ type Place struct {
 // Node is one coordinator node.
 type Node struct {
 	*Process
-	// RPC, HTTP and Raft are where it listens.
+	// RPC, HTTP and Raft are the listen addresses.
 	ID, RPC, HTTP, Raft string
-	// Front is the gRPC address that others are told: RPC, or a relay's.
+	// Front is the advertised gRPC address: RPC, or the address of its relay.
 	Front string
 }
 
-// Participant is one participant.
+// Participant is a participant process.
 type Participant struct {
 	*Process
-	// Endpoint is where it listens.
-	Endpoint string
-	// Data is where those of a KV participant are.
-	Data string
+	Endpoint string // listen address
+	Data     string // data directory of a KV participant
 }
 
-// Cluster is the running whole.
+// Cluster is a set of node and participant processes.
 type Cluster struct {
 	Nodes        []*Node
 	Participants map[string]*Participant
@@ -90,18 +83,15 @@ type Cluster struct {
 	reservations reservations
 }
 
-// Start runs the nodes, then the participants, which register themselves, and
-// waits until all are ready or ctx ends. On an error everything is ended.
+// Start starts the nodes and participants and waits until they are ready or ctx is done. On error it stops all
+// of them.
 func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	c, err := Plan(cfg)
 	if err != nil {
 		return nil, err
 	}
-	for _, n := range c.Nodes {
-		err = errors.Join(err, n.Start())
-	}
-	for _, name := range cfg.Participants {
-		err = errors.Join(err, c.Participants[name].Start())
+	for _, p := range c.Processes() {
+		err = errors.Join(err, p.Start())
 	}
 	if err == nil {
 		err = c.Ready(ctx)
@@ -113,10 +103,10 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// Plan chooses ports and command lines, and starts nothing.
+// Plan chooses ports and command lines without starting any process.
 func Plan(cfg Config) (*Cluster, error) {
 	if cfg.Relayed && runtime.GOOS != "linux" {
-		return nil, errors.New("relays need Linux: elsewhere nothing tells which process a connection comes from")
+		return nil, errors.New("relays require Linux to find the process that opened a connection")
 	}
 	free, reserved, err := reserveAddresses(3*cfg.Nodes + len(cfg.Participants))
 	if err != nil {
@@ -147,7 +137,7 @@ func Plan(cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// commandLines makes the processes, and the relays before their addresses.
+// commandLines creates the Process of each child and, if Relayed, a relay for each advertised address.
 func (c *Cluster) commandLines() error {
 	front := func(child, address string) (string, error) {
 		if !c.cfg.Relayed {
@@ -194,13 +184,13 @@ func (c *Cluster) commandLines() error {
 		}
 		p.Process = c.process(name, append(args, c.cfg.ParticipantArgs...))
 		if hasDatabase {
-			p.env = append(slices.Clip(p.env), "CONCORDAT_DSN="+db.DSN) // other users can read arguments
+			p.env = append(slices.Clip(p.env), "CONCORDAT_DSN="+db.DSN) // not a flag: other users can read the command line
 		}
 	}
 	return nil
 }
 
-// process describes a child in its place.
+// process returns the Process of a child, with Config.Place applied.
 func (c *Cluster) process(name string, args []string) *Process {
 	p := NewProcess(name, c.cfg.Binary, c.cfg.Dir, args, c.cfg.Env)
 	if c.cfg.Place != nil {
@@ -210,11 +200,11 @@ func (c *Cluster) process(name string, args []string) *Process {
 	return p
 }
 
-// originOf names the child that a connection to a relay comes from.
+// originOf returns the name of the child that opened conn, or "" if no child did.
 func (c *Cluster) originOf(conn net.Conn) string {
 	var pids []int
 	names := map[int]string{}
-	for _, p := range c.processes() {
+	for _, p := range c.Processes() {
 		if pid := p.PID(); pid != 0 {
 			pids = append(pids, pid)
 			names[pid] = p.Name
@@ -223,25 +213,23 @@ func (c *Cluster) originOf(conn net.Conn) string {
 	return names[originPID(conn, pids)]
 }
 
-// Cut cuts a child off from all others and from every client that comes by a
-// relay; only its own addresses (RPC, HTTP, Endpoint) still reach it. It needs Relayed.
+// Cut partitions a child from the other children and from all clients that use a relay. Its listen addresses
+// (RPC, HTTP, Endpoint) remain reachable. Cut returns an error unless Config.Relayed is set.
 func (c *Cluster) Cut(child string) error {
 	if !c.cfg.Relayed {
-		return errors.New("the cluster has no relays: nothing can be cut off")
+		return errors.New("cannot cut off a process in a cluster without relays")
 	}
 	c.relays.cut(child)
 	return nil
 }
 
-// Heal ends the cut of a child. What was sent to it or by it meanwhile is lost.
+// Heal undoes Cut. Data sent to or by the child during the partition is lost.
 func (c *Cluster) Heal(child string) { c.relays.heal(child) }
 
-// Ports are taken from below the range from which systems choose the ports of
-// outgoing connections: a port of a child that is down must still be free when
-// it starts again.
+// Ports lie below the ephemeral range, so that no outgoing connection uses the port of a child that is down.
 const lowestPort, highestPort = 10_000, 32_000
 
-// reservations keep other clusters from the ports of this one.
+// reservations are UDP sockets that stop other clusters from choosing the same port numbers.
 type reservations []net.PacketConn
 
 func (r reservations) close() {
@@ -250,9 +238,9 @@ func (r reservations) close() {
 	}
 }
 
-// reserveAddresses finds loopback addresses that no process listens on. They must be known
-// before the children start, because each gets all of them. Until a child listens, and while
-// it is down, the UDP port of the same number tells other clusters that the address is taken.
+// reserveAddresses returns n free loopback addresses. The children cannot choose their own, because each needs
+// all addresses at startup. Holding the UDP port of the same number reserves an address while its child is not
+// listening.
 func reserveAddresses(n int) (addresses []string, reserved reservations, err error) {
 	for tries := 0; len(addresses) < n; tries++ {
 		address := fmt.Sprintf("127.0.0.1:%d", lowestPort+rand.N(highestPort-lowestPort))
@@ -274,7 +262,7 @@ func reserveAddresses(n int) (addresses []string, reserved reservations, err err
 	return addresses, reserved, nil
 }
 
-// Addresses are the nodes' gRPC addresses, as others are told.
+// Addresses returns the advertised gRPC addresses of the nodes.
 func (c *Cluster) Addresses() []string {
 	list := make([]string, len(c.Nodes))
 	for i, n := range c.Nodes {
@@ -283,17 +271,17 @@ func (c *Cluster) Addresses() []string {
 	return list
 }
 
-// Client makes a client of the nodes that wants to be closed.
+// Client returns a new client for the cluster. The caller must close it.
 func (c *Cluster) Client() (*client.Client, error) { return client.New(c.Addresses()) }
 
-// Ready waits for a leader that serves and for every participant to be registered.
+// Ready waits until a leader is serving and every participant is registered.
 func (c *Cluster) Ready(ctx context.Context) error {
 	cl, err := c.Client()
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
-	return c.until(ctx, "the cluster and its participants are ready", func(ctx context.Context) bool {
+	return c.waitUntil(ctx, "the cluster and its participants are ready", func(ctx context.Context) bool {
 		list, err := cl.ListParticipants(ctx)
 		active := 0
 		for _, p := range list {
@@ -305,9 +293,8 @@ func (c *Cluster) Ready(ctx context.Context) error {
 	})
 }
 
-// until polls a condition that other processes bring about; it fails at once
-// if a child has ended that should run.
-func (c *Cluster) until(ctx context.Context, what string, ok func(context.Context) bool) error {
+// waitUntil polls until ok returns true or ctx is done. It fails immediately if a child has crashed.
+func (c *Cluster) waitUntil(ctx context.Context, what string, ok func(context.Context) bool) error {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -317,8 +304,10 @@ func (c *Cluster) until(ctx context.Context, what string, ok func(context.Contex
 		if done {
 			return nil
 		}
-		if err := c.ended(); err != nil {
-			return err
+		for _, p := range c.Processes() {
+			if err := p.Crashed(); err != nil {
+				return err
+			}
 		}
 		select {
 		case <-ctx.Done():
@@ -328,17 +317,8 @@ func (c *Cluster) until(ctx context.Context, what string, ok func(context.Contex
 	}
 }
 
-// ended names a child that ended by itself, with the last of what it said.
-func (c *Cluster) ended() error {
-	for _, p := range c.processes() {
-		if err := p.Crashed(); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (c *Cluster) processes() []*Process {
+// Processes returns the nodes, followed by the participants.
+func (c *Cluster) Processes() []*Process {
 	var list []*Process
 	for _, n := range c.Nodes {
 		list = append(list, n.Process)
@@ -349,10 +329,10 @@ func (c *Cluster) processes() []*Process {
 	return list
 }
 
-// leaderTimeout bounds one node's answer to who leads: one that was paused has none.
+// leaderTimeout bounds the status requests of Leader, because a paused node never responds.
 const leaderTimeout = 500 * time.Millisecond
 
-// Leader finds the node that leads and is ready, by its own word; nil if none does.
+// Leader returns the node that reports being the ready leader in the highest term, or nil.
 func (c *Cluster) Leader(ctx context.Context) *Node {
 	cl, err := c.Client()
 	if err != nil {
@@ -361,17 +341,17 @@ func (c *Cluster) Leader(ctx context.Context) *Node {
 	defer cl.Close()
 	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
 	defer cancel()
-	answers := make([]*pb.StatusResponse, len(c.Nodes))
+	statuses := make([]*pb.StatusResponse, len(c.Nodes))
 	var wg sync.WaitGroup
 	for i, n := range c.Nodes {
 		if n.Running() {
-			wg.Go(func() { answers[i], _ = cl.Status(ctx, n.RPC) }) // no answer: it does not lead
+			wg.Go(func() { statuses[i], _ = cl.Status(ctx, n.RPC) }) // on error, it is not the leader
 		}
 	}
 	wg.Wait()
 	var leader *Node
 	var term uint64
-	for i, st := range answers {
+	for i, st := range statuses {
 		if st.GetReady() && st.GetTerm() >= term {
 			leader, term = c.Nodes[i], st.GetTerm()
 		}
@@ -379,18 +359,18 @@ func (c *Cluster) Leader(ctx context.Context) *Node {
 	return leader
 }
 
-// AwaitLeader waits for one.
+// AwaitLeader waits until a leader is ready and returns it.
 func (c *Cluster) AwaitLeader(ctx context.Context) (*Node, error) {
 	var leader *Node
-	err := c.until(ctx, "a leader is ready", func(ctx context.Context) bool {
+	err := c.waitUntil(ctx, "a leader is ready", func(ctx context.Context) bool {
 		leader = c.Leader(ctx)
 		return leader != nil
 	})
 	return leader, err
 }
 
-// StateHashes asks every running node for the hash of its state, until all
-// answer with the same index, which needs a quiet cluster.
+// StateHashes returns the state hash of every running node. It retries until all report the same index, so the
+// cluster must be idle.
 func (c *Cluster) StateHashes(ctx context.Context) (map[string]*pb.StateHashResponse, error) {
 	cl, err := c.Client()
 	if err != nil {
@@ -398,10 +378,10 @@ func (c *Cluster) StateHashes(ctx context.Context) (map[string]*pb.StateHashResp
 	}
 	defer cl.Close()
 	var hashes map[string]*pb.StateHashResponse
-	err = c.until(ctx, "all nodes have applied the same index", func(ctx context.Context) bool {
+	err = c.waitUntil(ctx, "all nodes have applied the same index", func(ctx context.Context) bool {
 		hashes = map[string]*pb.StateHashResponse{}
 		index := uint64(0)
-		for _, n := range c.Nodes { // one that has just started answers with index 0
+		for _, n := range c.Nodes { // a node that has just started reports index 0
 			if !n.Running() {
 				continue
 			}
@@ -417,9 +397,9 @@ func (c *Cluster) StateHashes(ctx context.Context) (map[string]*pb.StateHashResp
 	return hashes, err
 }
 
-// Close ends every child that still runs and reports those that ended badly.
+// Close stops all running children. It returns an error if any of them does not exit cleanly.
 func (c *Cluster) Close() error {
-	list := c.processes()
+	list := c.Processes()
 	errs := make([]error, len(list))
 	var wg sync.WaitGroup
 	for i, p := range list {

@@ -6,8 +6,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 )
 
-// TestClustersShareNoAddress: a port is free until a process listens on it, and while that
-// process is down. Another cluster must not choose it meanwhile.
+// A cluster must not choose the port of another cluster, even while no process listens on it.
 func TestClustersShareNoAddress(t *testing.T) {
 	taken := map[string]bool{}
 	for range 80 {
@@ -19,7 +18,7 @@ func TestClustersShareNoAddress(t *testing.T) {
 		for _, n := range c.Nodes {
 			for _, address := range []string{n.RPC, n.HTTP, n.Raft} {
 				if taken[address] {
-					t.Errorf("two clusters have %s", address)
+					t.Errorf("two clusters use %s", address)
 				}
 				taken[address] = true
 			}

@@ -15,65 +15,63 @@ import (
 	"time"
 )
 
-// ExitWithEnv names a file descriptor in the environment of a child: when
-// reading it ends, the parent is gone and the child exits (see ExitWithParent).
+// ExitWithEnv is the environment variable that holds the descriptor of the pipe read by ExitWithParent.
 const ExitWithEnv = "CONCORDAT_EXIT_WITH_FD"
 
-// quitWithin is how long a child that did not stop may take to tell where it is.
-const quitWithin = 5 * time.Second
+// quitTimeout is how long a child has to dump its goroutines after SIGQUIT.
+const quitTimeout = 5 * time.Second
 
-// Process is one child that can be ended and started again with the same
-// arguments. Its output goes to a file that outlives it.
+// Process is a child process that can be stopped and restarted with the same arguments.
 type Process struct {
 	Name string
-	// Log is the file that takes standard output and error of every run.
+	// Log is the path of the file that collects stdout and stderr of all runs.
 	Log string
 
 	binary string
 	args   []string
 	env    []string
-	prefix []string // of the command line; see Place
+	prefix []string // see Place.Prefix
 
-	mu     sync.Mutex // guards what follows
-	latest *run
-	wanted bool // the latest run was ended by a method of Process
+	mu           sync.Mutex // guards what follows
+	latest       *run
+	exitExpected bool // Kill or Stop ended the latest run
 }
 
-// run is one run of a child.
+// run is one execution of a Process.
 type run struct {
-	cmd   *exec.Cmd // nil before the first run
-	ended chan struct{}
-	err   error // how it ended
+	cmd    *exec.Cmd // nil before the first run
+	exited chan struct{}
+	err    error // result of cmd.Wait
 }
 
 func (r *run) running() bool {
 	select {
-	case <-r.ended:
+	case <-r.exited:
 		return false
 	default:
 		return true
 	}
 }
 
-// NewProcess describes a child; Start runs it.
+// NewProcess returns a Process that logs to a file in dir. It does not start the process.
 func NewProcess(name, binary, dir string, args, env []string) *Process {
-	none := &run{ended: make(chan struct{})}
-	close(none.ended)
-	return &Process{Name: name, Log: filepath.Join(dir, name+".log"), binary: binary, args: args, env: env, latest: none, wanted: true}
+	none := &run{exited: make(chan struct{})}
+	close(none.exited)
+	return &Process{Name: name, Log: filepath.Join(dir, name+".log"), binary: binary, args: args, env: env, latest: none, exitExpected: true}
 }
 
-// Args are the arguments of the child.
+// Args returns the command-line arguments.
 func (p *Process) Args() []string { return p.args }
 
-// Start runs the child.
+// Start starts the child. It returns an error if the child is already running.
 func (p *Process) Start() error { return p.StartWith() }
 
-// StartWith runs the child with more in its environment, for this run.
+// StartWith is like Start, with additional environment variables for this run.
 func (p *Process) StartWith(env ...string) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.latest.running() {
-		return fmt.Errorf("%s runs already", p.Name)
+		return fmt.Errorf("%s is already running", p.Name)
 	}
 	out, err := os.OpenFile(p.Log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -90,15 +88,15 @@ func (p *Process) StartWith(env ...string) error {
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.ExtraFiles = []*os.File{theirs} // descriptor 3
 	cmd.Env = slices.Concat(os.Environ(), p.env, env, []string{ExitWithEnv + "=3"})
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is the parent's to handle
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // only the parent receives Ctrl-C
 	if err := cmd.Start(); err != nil {
 		_ = ours.Close()
 		return fmt.Errorf("start %s: %w", p.Name, err)
 	}
-	r := &run{cmd: cmd, ended: make(chan struct{})}
-	p.latest, p.wanted = r, false
+	r := &run{cmd: cmd, exited: make(chan struct{})}
+	p.latest, p.exitExpected = r, false
 	go func() {
-		defer close(r.ended)
+		defer close(r.exited)
 		r.err = cmd.Wait()
 		_ = ours.Close()
 	}()
@@ -111,24 +109,24 @@ func (p *Process) run() *run {
 	return p.latest
 }
 
-// Crashed says how the child ended by itself, with the last of its output; nil if it did not.
+// Crashed returns an error with the exit status and the end of the log if the child exited unexpectedly.
 func (p *Process) Crashed() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.latest.running() || p.wanted {
+	if p.latest.running() || p.exitExpected {
 		return nil
 	}
 	out, err := os.ReadFile(p.Log)
 	if err != nil {
 		return errors.Join(p.latest.err, err)
 	}
-	return fmt.Errorf("%s ended: %s\n%s", p.Name, p.latest.cmd.ProcessState, out[max(0, len(out)-2000):])
+	return fmt.Errorf("%s exited: %s\n%s", p.Name, p.latest.cmd.ProcessState, out[max(0, len(out)-2000):])
 }
 
-// Running reports whether the child runs (or is stopped).
+// Running reports whether the child is running or paused.
 func (p *Process) Running() bool { return p.run().running() }
 
-// PID is the process id of the present or last run, 0 before the first.
+// PID returns the process id of the latest run, or 0 before the first.
 func (p *Process) PID() int {
 	if cmd := p.run().cmd; cmd != nil {
 		return cmd.Process.Pid
@@ -136,25 +134,25 @@ func (p *Process) PID() int {
 	return 0
 }
 
-// Signal sends a signal to the child if it runs.
+// Signal sends sig to the child. It returns an error if the child is not running.
 func (p *Process) Signal(sig syscall.Signal) error { return p.signal(sig, false) }
 
-func (p *Process) signal(sig syscall.Signal, ends bool) error {
+func (p *Process) signal(sig syscall.Signal, terminates bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !p.latest.running() {
-		return fmt.Errorf("%s does not run", p.Name)
+		return fmt.Errorf("%s is not running", p.Name)
 	}
-	p.wanted = p.wanted || ends
+	p.exitExpected = p.exitExpected || terminates
 	return p.latest.cmd.Process.Signal(sig)
 }
 
-// Kill is kill -9, and waits for the end.
+// Kill sends SIGKILL and waits for the child to exit.
 func (p *Process) Kill() error {
 	if err := p.signal(syscall.SIGKILL, true); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
 	}
-	<-p.run().ended
+	<-p.run().exited
 	return nil
 }
 
@@ -169,7 +167,7 @@ func (p *Process) Pause() error {
 	return nil
 }
 
-// Stopped reports whether no thread of a process runs, as far as /proc tells.
+// Stopped reports whether /proc shows no running thread of a process.
 func Stopped(pid int) bool {
 	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", pid))
 	return !slices.ContainsFunc(threads, func(path string) bool {
@@ -179,58 +177,57 @@ func Stopped(pid int) bool {
 	})
 }
 
-// Resume lets a paused child go on.
+// Resume continues a paused child (SIGCONT).
 func (p *Process) Resume() error { return p.Signal(syscall.SIGCONT) }
 
-// Stop asks the child to end and kills it if it has not within grace. The
-// error is how it ended, nil for exit status 0.
+// Stop sends SIGTERM and kills the child if it has not exited after grace. It returns nil if the child exits
+// cleanly or was not running.
 func (p *Process) Stop(grace time.Duration) error {
 	r := p.run()
 	if !r.running() {
 		return nil
 	}
-	_ = p.Resume() // a stopped process cannot end by itself
+	_ = p.Resume() // a paused process cannot handle SIGTERM
 	if err := p.signal(syscall.SIGTERM, true); err != nil {
-		return nil // it has just ended
+		return nil // it has just exited
 	}
 	select {
-	case <-r.ended:
+	case <-r.exited:
 	case <-time.After(grace):
-		_ = p.Signal(syscall.SIGQUIT) // a program of Go writes where each goroutine is, and ends
+		_ = p.Signal(syscall.SIGQUIT) // a Go program dumps its goroutines and exits
 		select {
-		case <-r.ended:
-		case <-time.After(quitWithin):
+		case <-r.exited:
+		case <-time.After(quitTimeout):
 			_ = p.Kill()
 		}
-		return fmt.Errorf("%s did not end within %s and was killed; its log may tell what it waited for", p.Name, grace)
+		return fmt.Errorf("%s did not exit within %s and was killed; see its log for a goroutine dump", p.Name, grace)
 	}
 	if exit, ok := errors.AsType[*exec.ExitError](r.err); ok {
 		if st, ok := exit.Sys().(syscall.WaitStatus); ok && st.Signaled() && st.Signal() == syscall.SIGTERM {
-			return nil // it was asked before it handled signals
+			return nil // it had not installed its signal handler yet
 		}
 	}
 	return r.err
 }
 
-// Wait waits for the end of the present run and returns how it ended.
+// Wait waits for the latest run to exit and returns the result of exec.Cmd.Wait.
 func (p *Process) Wait() error {
 	r := p.run()
-	<-r.ended
+	<-r.exited
 	return r.err
 }
 
-// ExitWithParent, called early by a child, ends it when the parent that
-// started it through this package is gone, however that ended. Without such a
-// parent it does nothing.
+// ExitWithParent makes this process exit when its parent exits or is killed. Call it early in main. It does
+// nothing unless the process was started by this package.
 func ExitWithParent() {
 	fd, err := strconv.Atoi(os.Getenv(ExitWithEnv))
 	if err != nil {
 		return
 	}
-	_ = os.Unsetenv(ExitWithEnv) // it is ours, not our children's
+	_ = os.Unsetenv(ExitWithEnv) // our own children must not inherit it
 	pipe := os.NewFile(uintptr(fd), "parent")
 	go func() {
-		_, _ = pipe.Read(make([]byte, 1)) // it ends with the parent
+		_, _ = pipe.Read(make([]byte, 1)) // returns when the parent's end is closed
 		os.Exit(1)
 	}()
 }

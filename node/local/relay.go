@@ -11,13 +11,12 @@ import (
 	"time"
 )
 
-// relays forward connections to the children's addresses and can cut a child off. Then
-// data from it and to it are held; nothing is refused or closed, as if a cable was pulled.
-// When the cut is healed, connections with held data end and the peers connect again.
+// relays are TCP proxies in front of the children. While a child is cut off, its traffic stalls and no
+// connection is refused or closed, as if a cable were unplugged. Healing closes the stalled connections.
 type relays struct {
-	// origin names the child at the other end of an accepted connection, "" if it is none.
+	// origin returns the name of the child that opened an accepted connection, or "".
 	origin func(net.Conn) string
-	// planned is closed when all children are known, which origin reads.
+	// planned is closed once all children are known and origin is safe to call.
 	planned chan struct{}
 	running sync.WaitGroup
 
@@ -32,7 +31,7 @@ func newRelays(origin func(net.Conn) string) *relays {
 	return &relays{origin: origin, planned: make(chan struct{}), conns: map[net.Conn]bool{}, cuts: map[string]chan struct{}{}}
 }
 
-// listen forwards connections to one address of a child, and returns where it listens.
+// listen starts a relay to target, an address of child, and returns the relay's address.
 func (r *relays) listen(child, target string) (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -44,39 +43,39 @@ func (r *relays) listen(child, target string) (string, error) {
 	r.running.Go(func() {
 		<-r.planned
 		for {
-			near, err := l.Accept()
+			inbound, err := l.Accept()
 			if errors.Is(err, net.ErrClosed) {
 				return
 			}
-			if err != nil { // no file descriptor is free, perhaps
+			if err != nil { // for example, out of file descriptors
 				time.Sleep(10 * time.Millisecond)
 				continue
 			}
-			r.running.Go(func() { r.forward(near, child, target) })
+			r.running.Go(func() { r.forward(inbound, child, target) })
 		}
 	})
 	return l.Addr().String(), nil
 }
 
-// forward copies both directions of a connection until one ends.
-func (r *relays) forward(near net.Conn, child, target string) {
-	defer near.Close()
-	from := r.origin(near)
+// forward copies data in both directions until either side closes.
+func (r *relays) forward(inbound net.Conn, child, target string) {
+	defer inbound.Close()
+	from := r.origin(inbound)
 	if r.waitHealed(from, child) {
 		return
 	}
-	far, err := net.Dial("tcp", target)
+	outbound, err := net.Dial("tcp", target)
 	if err != nil {
 		return
 	}
-	defer far.Close()
-	if !r.add(near, far) {
+	defer outbound.Close()
+	if !r.add(inbound, outbound) {
 		return
 	}
-	defer r.remove(near, far)
+	defer r.remove(inbound, outbound)
 	copyTo := func(to, source net.Conn) {
-		defer near.Close()
-		defer far.Close()
+		defer inbound.Close()
+		defer outbound.Close()
 		buffer := make([]byte, 32<<10)
 		for {
 			n, err := source.Read(buffer)
@@ -89,12 +88,12 @@ func (r *relays) forward(near net.Conn, child, target string) {
 		}
 	}
 	var both sync.WaitGroup
-	both.Go(func() { copyTo(far, near) })
-	both.Go(func() { copyTo(near, far) })
+	both.Go(func() { copyTo(outbound, inbound) })
+	both.Go(func() { copyTo(inbound, outbound) })
 	both.Wait()
 }
 
-// add remembers connections for close. It reports false after close.
+// add registers connections for close. It returns false if the relays are already closed.
 func (r *relays) add(conns ...net.Conn) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -112,18 +111,18 @@ func (r *relays) remove(conns ...net.Conn) {
 	}
 }
 
-// waitHealed waits while one of the children is cut off, and reports whether one was.
-func (r *relays) waitHealed(children ...string) (was bool) {
+// waitHealed blocks while any of the children is cut off, and reports whether it blocked.
+func (r *relays) waitHealed(children ...string) (blocked bool) {
 	for _, child := range children {
 		r.mu.Lock()
 		healed := r.cuts[child]
 		r.mu.Unlock()
 		if healed != nil {
 			<-healed
-			was = true
+			blocked = true
 		}
 	}
-	return was
+	return blocked
 }
 
 func (r *relays) cut(child string) {
@@ -143,7 +142,7 @@ func (r *relays) heal(child string) {
 	}
 }
 
-// close ends every connection and waits for the goroutines.
+// close closes all listeners and connections and waits for their goroutines.
 func (r *relays) close() error {
 	r.mu.Lock()
 	r.closed = true
@@ -152,7 +151,7 @@ func (r *relays) close() error {
 		errs = append(errs, l.Close())
 	}
 	for c := range r.conns {
-		_ = c.Close() // it may have ended
+		_ = c.Close() // it may be closed already
 	}
 	for _, healed := range r.cuts {
 		close(healed)
@@ -163,9 +162,8 @@ func (r *relays) close() error {
 	return errors.Join(errs...)
 }
 
-// originPID finds the process among pids that has the other end of an accepted
-// IPv4 connection on this machine, 0 if none has: the kernel's table of sockets
-// gives the inode, the processes' descriptors its owner. Only Linux has them.
+// originPID returns the process among pids that opened the accepted local IPv4 connection c, or 0. It searches
+// their file descriptors in /proc for the socket's inode, so it works only on Linux.
 func originPID(c net.Conn, pids []int) int {
 	inode := socketInode(c)
 	if inode == "" {
@@ -174,10 +172,7 @@ func originPID(c net.Conn, pids []int) int {
 	socket := "socket:[" + inode + "]"
 	for _, pid := range pids {
 		dir := fmt.Sprintf("/proc/%d/fd", pid)
-		entries, err := os.ReadDir(dir)
-		if err != nil {
-			continue // it has ended
-		}
+		entries, _ := os.ReadDir(dir) // empty if the process has exited
 		for _, e := range entries {
 			if link, err := os.Readlink(dir + "/" + e.Name()); err == nil && link == socket {
 				return pid
@@ -187,8 +182,8 @@ func originPID(c net.Conn, pids []int) int {
 	return 0
 }
 
-// socketInode looks up the socket at the other end of an accepted connection,
-// by both addresses: one alone may belong to other connections as well.
+// socketInode returns the inode of the peer socket of an accepted connection, or "". It matches both addresses,
+// because several connections can share either one.
 func socketInode(c net.Conn) string {
 	local, remote := kernelAddress(c.RemoteAddr()), kernelAddress(c.LocalAddr())
 	if local == "" || remote == "" {
@@ -208,8 +203,7 @@ func socketInode(c net.Conn) string {
 	return ""
 }
 
-// kernelAddress is an IPv4 address as the kernel prints it, as one number in
-// the machine's byte order; empty if it is none.
+// kernelAddress formats a as in /proc/net/tcp on a little-endian machine. It returns "" unless a is IPv4.
 func kernelAddress(a net.Addr) string {
 	tcp, ok := a.(*net.TCPAddr)
 	if !ok || tcp.IP.To4() == nil {

@@ -10,9 +10,7 @@ import (
 	"testing"
 )
 
-// TestOriginOfASharedPort: one local port may have connections to several
-// addresses, of several processes; the kernel hands ports out again by the
-// pair. Each connection must be told from the others.
+// The kernel reuses a local port for connections to different addresses. They must not be confused.
 func TestOriginOfASharedPort(t *testing.T) {
 	shared := net.Dialer{
 		LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)},
@@ -42,19 +40,19 @@ func TestOriginOfASharedPort(t *testing.T) {
 		accepts[inodeOf(t, dialed)] = accepted
 	}
 	if len(accepts) != 2 {
-		t.Fatalf("%d sockets", len(accepts))
+		t.Fatalf("got %d sockets, want 2", len(accepts))
 	}
 	for want, accepted := range accepts {
 		if got := socketInode(accepted); got != want {
 			t.Errorf("the other end of %s is socket %s, want %s", accepted.LocalAddr(), got, want)
 		}
 		if pid := originPID(accepted, []int{os.Getpid()}); pid != os.Getpid() {
-			t.Errorf("the other end is of process %d, want %d", pid, os.Getpid())
+			t.Errorf("the peer is process %d, want %d", pid, os.Getpid())
 		}
 	}
 }
 
-// inodeOf is the inode of a connection of this process.
+// inodeOf returns the inode of c's socket.
 func inodeOf(t *testing.T, c net.Conn) (inode string) {
 	t.Helper()
 	raw, err := c.(*net.TCPConn).SyscallConn()

@@ -1,6 +1,5 @@
-// Package cluster runs clusters of real processes for tests, on loopback. The
-// program is built once for each test binary. A process that does not end in order
-// fails its test, and a test that fails shows the logs of the processes.
+// Package cluster runs clusters of real processes on loopback for tests. The program is built once per test
+// binary. A test fails if a process does not exit cleanly, and a failed test prints the logs of all processes.
 //
 //	func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 //
@@ -34,21 +33,21 @@ import (
 )
 
 const (
-	// Patience is ample for what other processes bring about on a busy machine.
+	// Patience is a timeout for waiting on other processes that is long enough for a busy machine.
 	Patience = 60 * time.Second
-	// stopTime is how long a process may take to end when it is asked to.
-	stopTime = 15 * time.Second
-	// shownLog is how much of each log a failure shows.
-	shownLog = 8000
+	// stopTimeout is how long a process has to exit after SIGTERM.
+	stopTimeout = 15 * time.Second
+	// logTailBytes is how much of each log a failed test prints.
+	logTailBytes = 8000
 )
 
-// programs is the folder that Main builds into.
+// programs is the directory that Main builds into.
 var programs string
 
-// Program is the path of a program that Main has built.
+// Program returns the path of a program that Main has built.
 func Program(name string) string { return filepath.Join(programs, name) }
 
-// Main builds programs into a folder, runs the tests and returns their exit status.
+// Main builds programs into a temporary directory, runs the tests and returns their exit status.
 func Main(m *testing.M, build func(dir string) error) (status int) {
 	dir, err := os.MkdirTemp("", "concordat-test-")
 	if err == nil {
@@ -59,7 +58,7 @@ func Main(m *testing.M, build func(dir string) error) (status int) {
 	flag.Parse()
 	ramdisk.Use()
 	if parallel := flag.Lookup("test.parallel"); err == nil {
-		_ = parallel.Value.Set(strconv.Itoa(max(runtime.GOMAXPROCS(0), 4))) // they wait more than they compute
+		_ = parallel.Value.Set(strconv.Itoa(max(runtime.GOMAXPROCS(0), 4))) // the tests mostly wait
 		status = m.Run()
 	}
 	if shared.Cluster != nil {
@@ -72,7 +71,7 @@ func Main(m *testing.M, build func(dir string) error) (status int) {
 	return status
 }
 
-// Build builds concordat and the programs of more packages.
+// Build returns a function for Main that builds concordat and the given main packages.
 func Build(packages ...string) func(dir string) error {
 	return func(dir string) error {
 		args := append([]string{"build", "-ldflags=-w", "-o", dir + "/", "github.com/concordat-tx/concordat"}, packages...)
@@ -86,21 +85,19 @@ func Build(packages ...string) func(dir string) error {
 // Cluster is a running cluster with a client.
 type Cluster struct {
 	*local.Cluster
-	T      testing.TB // what fails if the cluster does
-	Dir    string     // of all data and logs
+	T      testing.TB // the test that the methods fail
+	Dir    string     // holds all data and logs
 	Client *client.Client
 }
 
-// Start runs a cluster until the test ends: three nodes, if cfg does not say otherwise.
+// Start runs a cluster until the test ends. cfg.Nodes defaults to 3.
 func Start(t testing.TB, cfg local.Config) *Cluster {
 	t.Helper()
 	c := Plan(t, cfg)
 	for _, p := range c.Processes() {
 		c.Restart(p)
 	}
-	if err := c.Ready(Within(t, Patience)); err != nil {
-		t.Fatal(err)
-	}
+	must(t, c.Ready(Within(t, Patience)))
 	return c
 }
 
@@ -112,41 +109,32 @@ func Plan(t testing.TB, cfg local.Config) *Cluster {
 		cfg.Nodes = 3
 	}
 	plan, err := local.Plan(cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	cl, err := plan.Client()
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	c := &Cluster{Cluster: plan, T: t, Dir: cfg.Dir, Client: cl}
 	t.Cleanup(func() {
 		_ = cl.Close()
 		if err := c.Close(); err != nil {
-			t.Errorf("end of the processes: %v", err)
+			t.Errorf("stop the cluster: %v", err)
 		}
 		c.showLogs()
 	})
 	return c
 }
 
-// shared is the cluster of all tests of a package.
 var shared Cluster
 
-// Shared is one cluster for all tests of a package that run one after the other and
-// leave it as it was. The first one starts it, Main ends it.
+// Shared returns the package's shared cluster. The first call starts it and Main stops it. Tests that use it
+// must run sequentially and leave it as they found it.
 func Shared(t testing.TB, cfg local.Config) *Cluster {
 	t.Helper()
 	if shared.Cluster == nil {
 		dir, err := os.MkdirTemp("", "concordat-shared-")
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		cfg.Binary, cfg.Dir, cfg.Nodes = Program("concordat"), dir, 3
 		c, err := local.Start(Within(t, Patience), cfg)
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		shared.Cluster, shared.Dir = c, dir
 		if shared.Client, err = c.Client(); err != nil {
 			t.Fatal(err)
@@ -155,7 +143,7 @@ func Shared(t testing.TB, cfg local.Config) *Cluster {
 	return shared.For(t)
 }
 
-// For is the cluster for a part of the test, which shows the logs if it fails.
+// For returns a copy of c that reports failures and logs to t, usually a subtest.
 func (c *Cluster) For(t testing.TB) *Cluster {
 	part := *c
 	part.T = t
@@ -173,54 +161,37 @@ func (c *Cluster) showLogs() {
 
 func showLog(t testing.TB, p *local.Process) {
 	text, err := os.ReadFile(p.Log)
-	t.Logf("---- %s %q ----\n%s%v", p.Name, p.Args(), text[max(0, len(text)-shownLog):], err)
+	t.Logf("---- %s %q ----\n%s%v", p.Name, p.Args(), text[max(0, len(text)-logTailBytes):], err)
 }
 
-// Processes are the nodes, then the participants.
-func (c *Cluster) Processes() (list []*local.Process) {
-	for _, n := range c.Nodes {
-		list = append(list, n.Process)
-	}
-	for _, p := range c.Participants {
-		list = append(list, p.Process)
-	}
-	return list
-}
-
-// Kill is kill -9.
+// Kill sends SIGKILL to p and waits for it to exit.
 func (c *Cluster) Kill(p *local.Process) {
 	c.T.Helper()
-	if err := p.Kill(); err != nil {
-		c.T.Fatal(err)
-	}
+	must(c.T, p.Kill())
 }
 
-// Restart starts a process that does not run, with more in its environment.
+// Restart starts p, which must not be running, with additional environment variables.
 func (c *Cluster) Restart(p *local.Process, env ...string) {
 	c.T.Helper()
-	if err := p.StartWith(env...); err != nil {
-		c.T.Fatal(err)
-	}
+	must(c.T, p.StartWith(env...))
 }
 
-// MustLead waits for a leader.
+// MustLead waits for a leader and returns it.
 func (c *Cluster) MustLead() *local.Node {
 	c.T.Helper()
 	leader, err := c.AwaitLeader(Within(c.T, Patience))
-	if err != nil {
-		c.T.Fatal(err)
-	}
+	must(c.T, err)
 	return leader
 }
 
-// Follower is a node that does not lead.
+// Follower returns a node other than the leader.
 func (c *Cluster) Follower() *local.Node {
 	c.T.Helper()
 	leader := c.MustLead()
 	return c.Nodes[slices.IndexFunc(c.Nodes, func(n *local.Node) bool { return n != leader })]
 }
 
-// Reachable waits until the leader reaches so many participants.
+// Reachable waits until the leader can reach exactly the given number of participants.
 func (c *Cluster) Reachable(participants int) {
 	c.T.Helper()
 	Eventually(c.T, Patience, fmt.Sprintf("%d participants are reachable", participants), func() bool {
@@ -230,15 +201,13 @@ func (c *Cluster) Reachable(participants int) {
 	})
 }
 
-// Scan reads the keys of a KV participant that begin with a prefix.
+// Scan returns the JSON values of all keys with the prefix at a KV participant.
 func (c *Cluster) Scan(participant, prefix string) map[string]string {
 	c.T.Helper()
 	found, after := map[string]string{}, ""
 	for {
 		r, err := c.Client.ScanKV(Within(c.T, Patience), participant, &pb.ScanRequest{Prefix: prefix, After: after})
-		if err != nil {
-			c.T.Fatal(err)
-		}
+		must(c.T, err)
 		for _, kv := range r.GetItems() {
 			after = kv.GetKey()
 			found[after] = string(kv.GetValueJson())
@@ -249,7 +218,7 @@ func (c *Cluster) Scan(participant, prefix string) map[string]string {
 	}
 }
 
-// Settled waits until no KV participant holds a lock, and compares the nodes' states.
+// Settled waits until no KV participant holds a lock, then checks that all nodes have the same state.
 func (c *Cluster) Settled(limit time.Duration) {
 	c.T.Helper()
 	for name := range c.Participants {
@@ -259,9 +228,7 @@ func (c *Cluster) Settled(limit time.Duration) {
 		})
 	}
 	hashes, err := c.StateHashes(Within(c.T, Patience))
-	if err != nil {
-		c.T.Fatal(err)
-	}
+	must(c.T, err)
 	seen := map[string]string{}
 	for id, h := range hashes {
 		seen[h.GetHash()] = fmt.Sprintf("%s at index %d", id, h.GetIndex())
@@ -271,19 +238,17 @@ func (c *Cluster) Settled(limit time.Duration) {
 	}
 }
 
-// Run runs a program until the test ends. It must not end by itself before.
+// Run runs a program until the test ends. The test fails if the program exits earlier.
 func Run(t testing.TB, name, program string, args []string, env ...string) *local.Process {
 	t.Helper()
 	p := local.NewProcess(name, program, t.TempDir(), args, env)
-	if err := p.Start(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, p.Start())
 	t.Cleanup(func() {
 		if !p.Running() {
-			t.Errorf("%s does not run any more", name)
+			t.Errorf("%s exited before the end of the test", name)
 		}
-		if err := p.Stop(stopTime); err != nil {
-			t.Errorf("end of %s: %v", name, err)
+		if err := p.Stop(stopTimeout); err != nil {
+			t.Errorf("stop %s: %v", name, err)
 		}
 		if t.Failed() {
 			showLog(t, p)
@@ -292,8 +257,8 @@ func Run(t testing.TB, name, program string, args []string, env ...string) *loca
 	return p
 }
 
-// Network is 254 addresses of the loopback network that no other test uses, without
-// the last byte. Where the system has one address only the test is skipped.
+// Network returns the prefix "127.x.y." of a random loopback subnet, in which a test can use fixed ports. It
+// skips the test if the system has only one loopback address.
 func Network(t testing.TB) string {
 	t.Helper()
 	network := fmt.Sprintf("127.%d.%d.", 1+rand.IntN(254), rand.IntN(256))
@@ -305,24 +270,31 @@ func Network(t testing.TB) string {
 	return network
 }
 
-// Branch is a branch at a KV participant; ops are its operations as JSON.
+// Branch returns a branch for a KV participant. ops is a comma-separated list of JSON operations.
 func Branch(participant, ops string) *pb.Branch {
 	return &pb.Branch{Participant: participant, Payload: []byte(`{"ops":[` + ops + `]}`)}
 }
 
-// Within is a context that ends after d, or with the test.
+// Within returns a context that is canceled after d or at the end of the test.
 func Within(t testing.TB, d time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// Eventually waits for a condition that other processes bring about.
+// Eventually polls until ok returns true, and fails the test after limit.
 func Eventually(t testing.TB, limit time.Duration, what string, ok func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(limit); !ok(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("not within %s: %s", limit, what)
+			t.Fatalf("timed out after %s waiting until: %s", limit, what)
 		}
+	}
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
 }

@@ -6,22 +6,18 @@ import (
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// Databases starts private PostgreSQL and MariaDB servers, which end with the test.
+// Databases runs private PostgreSQL and MariaDB servers until the test ends.
 func Databases(t testing.TB) (*dbserver.Postgres, *dbserver.MariaDB) {
 	t.Helper()
 	postgres, err := dbserver.StartPostgres(nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() {
 		if err := postgres.Close(); err != nil {
 			t.Error(err)
 		}
 	})
 	mariaDB, err := dbserver.StartMariaDB(Within(t, Patience))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() {
 		if err := mariaDB.Close(); err != nil {
 			t.Error(err)

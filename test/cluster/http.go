@@ -11,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Response is an HTTP response, or why there is none.
+// Response is an HTTP response or a transport error.
 type Response struct {
 	Status int
 	Header http.Header
@@ -19,10 +19,10 @@ type Response struct {
 	Err    error
 }
 
-// httpClient leaves bodies as they are sent.
+// httpClient does not decompress responses.
 var httpClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64, DisableCompression: true}}
 
-// Request makes an HTTP request. The body of a POST is JSON, unless the header says otherwise.
+// Request sends an HTTP request. The Content-Type of a POST defaults to JSON.
 func Request(ctx context.Context, method, url string, header http.Header, body string) Response {
 	ctx, cancel := context.WithTimeout(ctx, Patience)
 	defer cancel()
@@ -45,7 +45,7 @@ func Request(ctx context.Context, method, url string, header http.Header, body s
 	return Response{resp.StatusCode, resp.Header, string(text), err}
 }
 
-// Expect checks the status, and that the body has each part.
+// Expect checks the status, and that the body contains each part.
 func (r Response) Expect(t testing.TB, status int, parts ...string) {
 	t.Helper()
 	if r.Err != nil || r.Status != status {
@@ -53,12 +53,12 @@ func (r Response) Expect(t testing.TB, status int, parts ...string) {
 	}
 	for _, part := range parts {
 		if !strings.Contains(r.Body, part) {
-			t.Errorf("got %s, which does not have %s", r.Body, part)
+			t.Errorf("got %s, want it to contain %s", r.Body, part)
 		}
 	}
 }
 
-// Body is the body of a Submit over HTTP.
+// Body returns the JSON body of a Submit request.
 func Body(id string, branches ...*pb.Branch) string {
 	type branch struct {
 		Participant string          `json:"participant"`

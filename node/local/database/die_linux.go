@@ -2,5 +2,5 @@ package database
 
 import "syscall"
 
-// dieWithUs has the kernel kill a child when this process ends, however it does.
-func dieWithUs(attr *syscall.SysProcAttr) { attr.Pdeathsig = syscall.SIGKILL }
+// killWithParent makes the kernel kill the child when this process exits.
+func killWithParent(attr *syscall.SysProcAttr) { attr.Pdeathsig = syscall.SIGKILL }

@@ -4,4 +4,4 @@ package database
 
 import "syscall"
 
-func dieWithUs(*syscall.SysProcAttr) {}
+func killWithParent(*syscall.SysProcAttr) {}

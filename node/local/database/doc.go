@@ -1,6 +1,12 @@
-// Package database starts private database servers from the system's binaries:
-// in a directory of their own, on a free port of the loopback, as an unprivileged
-// user, with random passwords. They can be killed, paused and
-// started again on the same data, and end with this process. The demo and the tests
-// use it. A server whose programs are missing is a *Missing, which names Debian's packages. It takes Linux.
+// Package database runs private PostgreSQL and MariaDB servers for the demo and the tests. Each server uses the
+// system's binaries, a temporary directory, a free loopback port, an unprivileged user and a random password.
+// It can be killed, paused and restarted, and exits with this process. The package requires Linux.
+//
+//	server.go     starting, signaling and stopping a server of either kind
+//	postgres.go   PostgreSQL setup
+//	mariadb.go    MariaDB setup
+//	programs.go   finding the binaries
+//	account.go    running commands as an unprivileged user
+//	die_linux.go  killing a server when this process exits
+//	die_other.go  stub for other systems
 package database

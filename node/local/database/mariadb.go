@@ -18,24 +18,24 @@ import (
 
 const mariaDBAdmin = "root"
 
-// MariaDB is a private server on a directory of its own, which may be killed.
+// MariaDB is a private MariaDB server.
 type MariaDB struct {
 	server
-	program  string
-	password string
-	admin    *sql.DB
-	made     atomic.Int64 // databases
+	program   string
+	password  string
+	admin     *sql.DB
+	databases atomic.Int64 // number of databases created
 }
 
-// StartMariaDB makes a server and starts it.
+// StartMariaDB initializes and starts a server. It returns a *Missing if MariaDB is not installed.
 func StartMariaDB(ctx context.Context) (*MariaDB, error) {
 	program, install, err := findMariaDB()
 	if err != nil {
 		return nil, err
 	}
 	m := &MariaDB{program: program, password: rand.Text()}
-	m.server.name, m.stop, m.command, m.answers = "MariaDB", syscall.SIGTERM, m.line, m.ping
-	err = m.place("mysql")
+	m.server.name, m.stop, m.command, m.probe = "MariaDB", syscall.SIGTERM, m.commandLine, m.ping
+	err = m.createDir("mysql")
 	if err == nil {
 		err = m.initialize(ctx, install)
 	}
@@ -50,21 +50,20 @@ func (m *MariaDB) initialize(ctx context.Context, install string) error {
 		"--datadir="+m.Dir(), "--tmpdir="+m.dir, "--innodb-log-file-size=16M"); err != nil {
 		return err
 	}
-	if err := m.user.write(m.accounts(), m.onlyAdmin()); err != nil {
+	if err := m.user.write(m.accountsFile(), m.accountsSQL()); err != nil {
 		return err
 	}
 	if err := m.Restart(ctx); err != nil {
 		return err
 	}
-	return os.Remove(m.accounts())
+	return os.Remove(m.accountsFile())
 }
 
-func (m *MariaDB) accounts() string { return filepath.Join(m.dir, "accounts.sql") }
+func (m *MariaDB) accountsFile() string { return filepath.Join(m.dir, "accounts.sql") }
 
-// onlyAdmin leaves one administrator, with a password: those that a new server
-// has need none, and anybody on the machine can reach its port. The server
-// executes this before it listens.
-func (m *MariaDB) onlyAdmin() string {
+// accountsSQL returns statements that replace the default accounts, which any local user could use without a
+// password, by one administrator with a password. The server executes them before it listens.
+func (m *MariaDB) accountsSQL() string {
 	admin := mariaDBAdmin + "@'127.0.0.1'"
 	return strings.Join([]string{
 		"DELETE FROM mysql.global_priv WHERE User IN ('', 'root');",
@@ -75,22 +74,22 @@ func (m *MariaDB) onlyAdmin() string {
 	}, "\n") + "\n"
 }
 
-func (m *MariaDB) line(first bool) []string {
-	line := []string{
-		// A server that starts removes what others have in a shared directory for temporary files.
+func (m *MariaDB) commandLine(first bool) []string {
+	commandLine := []string{
+		// Use a private tmpdir: on startup a server deletes the temporary files of other servers.
 		m.program, "--no-defaults", "--datadir=" + m.Dir(), "--tmpdir=" + m.dir,
-		// The path of a socket must be short, and this one is in the data directory.
+		// Socket paths must be short, so this one is relative to the data directory.
 		"--socket=socket", "--pid-file=" + filepath.Join(m.dir, "pid"), "--bind-address=127.0.0.1", "--port=" + strconv.Itoa(m.port),
 		"--skip-name-resolve", "--innodb-log-file-size=16M", "--innodb-buffer-pool-size=64M", "--max-connections=300",
 		"--performance-schema=off",
 	}
 	if first {
-		line = append(line, "--init-file="+m.accounts())
+		commandLine = append(commandLine, "--init-file="+m.accountsFile())
 	}
-	return line
+	return commandLine
 }
 
-// ping asks through the administrator's pool, which is made once the port is known.
+// ping checks the server through the admin pool. It reopens the pool until the port is final.
 func (m *MariaDB) ping(ctx context.Context) error {
 	if m.admin == nil || !m.started {
 		if err := m.openAdmin(); err != nil {
@@ -101,12 +100,12 @@ func (m *MariaDB) ping(ctx context.Context) error {
 }
 
 func (m *MariaDB) openAdmin() error {
-	if m.admin != nil { // of a port that was somebody else's
+	if m.admin != nil { // the port may have changed
 		_ = m.admin.Close()
 	}
 	cfg := mysql.NewConfig()
 	cfg.User, cfg.Passwd, cfg.Net, cfg.Addr, cfg.InterpolateParams = mariaDBAdmin, m.password, "tcp", m.Address(), true
-	cfg.Logger = &mysql.NopLogger{} // it speaks of every connection that a kill ends
+	cfg.Logger = &mysql.NopLogger{} // the driver would log every connection broken by Kill
 	c, err := mysql.NewConnector(cfg)
 	if err != nil {
 		return err
@@ -115,10 +114,9 @@ func (m *MariaDB) openAdmin() error {
 	return nil
 }
 
-// Create makes an empty database with a user of its own, who may do what a
-// participant needs, and returns the user's DSN.
+// Create creates an empty database and a user with the privileges of a participant, and returns the DSN.
 func (m *MariaDB) Create(ctx context.Context) (string, error) {
-	name := fmt.Sprintf("t%d", m.made.Add(1))
+	name := fmt.Sprintf("t%d", m.databases.Add(1))
 	for _, statement := range []string{
 		"CREATE DATABASE " + name + " CHARACTER SET utf8mb4",
 		"CREATE USER " + name + "@'127.0.0.1' IDENTIFIED BY '" + m.password + "'",
@@ -132,22 +130,22 @@ func (m *MariaDB) Create(ctx context.Context) (string, error) {
 	return m.DSN(name, m.password, name), nil
 }
 
-// Password is that of every user that is made here: no log may show it.
+// Password returns the password of all users. It must not appear in any log.
 func (m *MariaDB) Password() string { return m.password }
 
-// DSN is the address of a database for a user, over TCP.
+// DSN returns the connection string for a user and a database.
 func (m *MariaDB) DSN(user, password, name string) string {
 	return fmt.Sprintf("%s:%s@tcp(%s)/%s", user, password, m.Address(), name)
 }
 
-// Admin is a pool of the server's administrator.
+// Admin returns a connection pool with administrator privileges.
 func (m *MariaDB) Admin() *sql.DB { return m.admin }
 
 // Close kills the server and removes its data.
 func (m *MariaDB) Close() error {
 	err := m.server.Close()
 	if m.admin != nil {
-		_ = m.admin.Close() // it complains of connections that the kill has ended
+		_ = m.admin.Close() // fails for connections broken by the kill
 	}
 	return err
 }

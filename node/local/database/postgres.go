@@ -19,13 +19,13 @@ const postgresAdmin = "admin"
 // Postgres is a private PostgreSQL server.
 type Postgres struct {
 	server
-	bin      string
-	password string
-	made     atomic.Int64 // databases
+	bin       string
+	password  string
+	databases atomic.Int64 // number of databases created
 }
 
-// StartPostgres makes a server and starts it. settings are lines of
-// postgresql.conf; max_prepared_transactions is 200 unless they say otherwise.
+// StartPostgres initializes and starts a server. settings override its configuration, in which
+// max_prepared_transactions is 200. It returns a *Missing if PostgreSQL is not installed.
 func StartPostgres(ctx context.Context, settings map[string]string) (*Postgres, error) {
 	bin, err := findPostgres()
 	if err != nil {
@@ -34,11 +34,11 @@ func StartPostgres(ctx context.Context, settings map[string]string) (*Postgres, 
 	return newPostgres(ctx, bin, rand.Text(), func(p *Postgres) error { return p.initialize(ctx, settings) })
 }
 
-// newPostgres starts a server on the data that initialize makes.
+// newPostgres calls initialize to create the data directory, then starts the server.
 func newPostgres(ctx context.Context, bin, password string, initialize func(p *Postgres) error) (*Postgres, error) {
 	p := &Postgres{bin: bin, password: password}
-	p.server.name, p.stop, p.command, p.answers = "PostgreSQL", syscall.SIGINT, p.line, p.ping
-	err := p.place("postgres")
+	p.server.name, p.stop, p.command, p.probe = "PostgreSQL", syscall.SIGINT, p.commandLine, p.ping
+	err := p.createDir("postgres")
 	if err == nil {
 		err = initialize(p)
 	}
@@ -61,13 +61,13 @@ func (p *Postgres) initialize(ctx context.Context, settings map[string]string) e
 		return err
 	}
 	text := "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nmax_prepared_transactions = 200\nmax_connections = 150\nshared_buffers = '32MB'\n"
-	for name, value := range settings { // the last line of a setting counts
+	for name, value := range settings { // later lines override earlier ones
 		text += name + " = " + value + "\n"
 	}
 	return p.user.write(filepath.Join(p.Dir(), "concordat.conf"), text)
 }
 
-func (p *Postgres) line(bool) []string {
+func (p *Postgres) commandLine(bool) []string {
 	return []string{filepath.Join(p.bin, "postgres"), "-D", p.Dir(), "-p", strconv.Itoa(p.port),
 		"-c", "config_file=" + filepath.Join(p.Dir(), "concordat.conf")}
 }
@@ -80,27 +80,26 @@ func (p *Postgres) ping(ctx context.Context) error {
 	return conn.Close(ctx)
 }
 
-// DSN is for a role with the password of the server.
+// DSN returns the connection string for a role and a database.
 func (p *Postgres) DSN(role, database string) string {
 	u := url.URL{Scheme: "postgres", User: url.UserPassword(role, p.password), Host: p.Address(), Path: "/" + database}
 	return u.String()
 }
 
-// AdminDSN is for the superuser.
+// AdminDSN returns the superuser's connection string.
 func (p *Postgres) AdminDSN(database string) string { return p.DSN(postgresAdmin, database) }
 
-// Password is that of every role that is made here: no log may show it.
+// Password returns the password of all roles. It must not appear in any log.
 func (p *Postgres) Password() string { return p.password }
 
-// NewDatabase makes an empty database with an owner, a role of the same name
-// that may do nothing else, and returns that name.
+// NewDatabase creates an empty database owned by an unprivileged role of the same name, and returns the name.
 func (p *Postgres) NewDatabase(ctx context.Context) (name string, err error) {
 	conn, err := pgx.Connect(ctx, p.AdminDSN("postgres"))
 	if err != nil {
 		return "", err
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
-	name = fmt.Sprintf("db%d", p.made.Add(1))
+	name = fmt.Sprintf("db%d", p.databases.Add(1))
 	for _, sql := range []string{
 		fmt.Sprintf("CREATE ROLE %s LOGIN PASSWORD '%s'", name, p.password),
 		fmt.Sprintf("CREATE DATABASE %s OWNER %s", name, name),
@@ -112,7 +111,7 @@ func (p *Postgres) NewDatabase(ctx context.Context) (name string, err error) {
 	return name, nil
 }
 
-// Standby starts a server that follows this one, as a copy of all its databases.
+// Standby starts a streaming replica of p.
 func (p *Postgres) Standby(ctx context.Context) (*Postgres, error) {
 	return newPostgres(ctx, p.bin, p.password, func(s *Postgres) error {
 		return s.user.run(ctx, filepath.Join(p.bin, "pg_basebackup"), "--pgdata", s.Dir(), "--write-recovery-conf", "--checkpoint", "fast",

@@ -11,21 +11,18 @@ import (
 	"strings"
 )
 
-// Missing says which servers' programs are not there.
+// Missing is the error for database servers that are not installed.
 type Missing struct {
-	// Servers are their names, and where they were looked for.
-	Servers []string
-	// Packages are Debian's that have them.
-	Packages []string
+	Servers  []string // names, with the directories that were searched
+	Packages []string // Debian packages to install
 }
 
 func (m *Missing) Error() string {
-	return fmt.Sprintf("missing: %s. To install what is needed, run as root: apt-get install --no-install-recommends %s",
+	return fmt.Sprintf("missing: %s. To install the packages, run as root: apt-get install --no-install-recommends %s",
 		strings.Join(m.Servers, " and "), strings.Join(m.Packages, " "))
 }
 
-// Find looks for the programs of both servers. The error is a *Missing of all
-// that is missing.
+// Find returns a *Missing unless both PostgreSQL and MariaDB are installed.
 func Find() error {
 	var all Missing
 	_, errPostgres := findPostgres()
@@ -45,7 +42,7 @@ func Find() error {
 	return &all
 }
 
-// Where systems have servers, which are not in every user's $PATH.
+// Directories to search in addition to $PATH.
 var (
 	postgresDirs = "/usr/lib/postgresql/*/bin"
 	serverDirs   = []string{"/usr/sbin", "/usr/local/sbin"}
@@ -65,7 +62,7 @@ func findPostgres() (best string, err error) {
 		}
 	}
 	if best == "" {
-		return "", &Missing{[]string{"PostgreSQL (postgres and initdb, sought in " + postgresDirs + " and $PATH)"}, []string{"postgresql"}}
+		return "", &Missing{[]string{"PostgreSQL (postgres and initdb, searched in " + postgresDirs + " and $PATH)"}, []string{"postgresql"}}
 	}
 	return best, nil
 }
@@ -75,7 +72,7 @@ func isProgram(dir, name string) bool {
 	return err == nil
 }
 
-// findMariaDB returns the paths of the server and of the program that makes its data.
+// findMariaDB returns the paths of mariadbd and mariadb-install-db.
 func findMariaDB() (server, install string, err error) {
 	if err := supported(); err != nil {
 		return "", "", err
@@ -89,17 +86,16 @@ func findMariaDB() (server, install string, err error) {
 		}
 	}
 	if server == "" || install == "" {
-		return "", "", &Missing{[]string{"MariaDB (mariadbd and mariadb-install-db, sought in $PATH and " + strings.Join(serverDirs, ", ") + ")"},
+		return "", "", &Missing{[]string{"MariaDB (mariadbd and mariadb-install-db, searched in $PATH and " + strings.Join(serverDirs, ", ") + ")"},
 			[]string{"mariadb-server-core", "mariadb-client-core"}}
 	}
 	return server, install, nil
 }
 
-// supported: elsewhere servers would outlive a process that is killed, and
-// their own processes could not be found.
+// supported returns an error except on Linux: the package relies on /proc and the parent-death signal.
 func supported() error {
 	if runtime.GOOS != "linux" {
-		return errors.New("private database servers take Linux")
+		return errors.New("private database servers require Linux")
 	}
 	return nil
 }

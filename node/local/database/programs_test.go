@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// programs makes a directory with such programs, which do nothing.
+// programs returns a new directory with empty executables of the given names.
 func programs(t *testing.T, names ...string) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -21,19 +21,19 @@ func programs(t *testing.T, names ...string) string {
 	return dir
 }
 
-// What is missing is named with its packages, whichever server's program it is.
+// Find names each missing server and its packages.
 func TestFind(t *testing.T) {
 	defer func(postgres string, servers []string) { postgresDirs, serverDirs = postgres, servers }(postgresDirs, serverDirs)
 	postgresDirs, serverDirs = filepath.Join(t.TempDir(), "*"), nil
 	for name, tc := range map[string]struct {
 		programs, packages []string
-		says               string
+		message            string
 	}{
-		"both are there": {[]string{"postgres", "initdb", "mariadbd", "mariadb-install-db"}, nil, ""},
-		"no PostgreSQL":  {[]string{"mariadbd", "mariadb-install-db"}, []string{"postgresql"}, "PostgreSQL (postgres and initdb, sought in "},
-		"no MariaDB":     {[]string{"postgres", "initdb"}, []string{"mariadb-server-core", "mariadb-client-core"}, "MariaDB (mariadbd and mariadb-install-db, sought in "},
+		"both installed": {[]string{"postgres", "initdb", "mariadbd", "mariadb-install-db"}, nil, ""},
+		"no PostgreSQL":  {[]string{"mariadbd", "mariadb-install-db"}, []string{"postgresql"}, "PostgreSQL (postgres and initdb, searched in "},
+		"no MariaDB":     {[]string{"postgres", "initdb"}, []string{"mariadb-server-core", "mariadb-client-core"}, "MariaDB (mariadbd and mariadb-install-db, searched in "},
 		"half of each": {[]string{"postgres", "mariadbd"}, []string{"postgresql", "mariadb-server-core", "mariadb-client-core"},
-			"). To install what is needed, run as root: apt-get install --no-install-recommends postgresql mariadb-server-core mariadb-client-core"},
+			"). To install the packages, run as root: apt-get install --no-install-recommends postgresql mariadb-server-core mariadb-client-core"},
 	} {
 		t.Setenv("PATH", programs(t, tc.programs...))
 		err := Find()
@@ -41,7 +41,7 @@ func TestFind(t *testing.T) {
 		switch {
 		case tc.packages == nil && err != nil:
 			t.Errorf("%s: %v", name, err)
-		case tc.packages != nil && (missing == nil || !slices.Equal(missing.Packages, tc.packages) || !strings.Contains(err.Error(), tc.says)):
+		case tc.packages != nil && (missing == nil || !slices.Equal(missing.Packages, tc.packages) || !strings.Contains(err.Error(), tc.message)):
 			t.Errorf("%s: got %v", name, err)
 		}
 	}

@@ -1,8 +1,6 @@
 package database
 
 import (
-	"github.com/concordat-tx/concordat/node/local"
-
 	"context"
 	"errors"
 	"fmt"
@@ -17,35 +15,34 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/concordat-tx/concordat/node/local"
 )
 
-// patience bounds every wait for a server: recovery after a kill on a busy
-// machine included.
-const patience = 60 * time.Second
+// waitTimeout bounds every wait for a server. It allows for crash recovery on a busy machine.
+const waitTimeout = 60 * time.Second
 
 const lowestPort, highestPort = 10_000, 32_000
 
-// server is the process of a server of either kind. Its methods are safe for
-// concurrent use, but one caller at a time starts and ends it.
+// server is a PostgreSQL or MariaDB process. Its methods are safe for concurrent use, except that only one
+// goroutine at a time may start or stop it.
 type server struct {
-	name string
-	user account
-	dir  string
-	port int
-	// command is its command line, without what only its first start takes;
-	// answers reports whether it takes a query.
-	command func(first bool) []string
-	answers func(context.Context) error
-	stop    syscall.Signal
-	started bool // it has answered once
+	name    string
+	user    account
+	dir     string
+	port    int
+	command func(first bool) []string   // returns the command line for the first or a later start
+	probe   func(context.Context) error // returns nil once the server accepts queries
+	stop    syscall.Signal              // requests a clean shutdown
+	started bool                        // a start has succeeded
 
-	mu    sync.Mutex // guards what follows
-	cmd   *exec.Cmd
-	ended chan struct{} // closed when cmd has ended and is no zombie any more
+	mu     sync.Mutex // guards what follows
+	cmd    *exec.Cmd
+	exited chan struct{} // closed when cmd has exited and been reaped
 }
 
-// place finds the user that the server runs as, and makes its directory.
-func (s *server) place(users ...string) (err error) {
+// createDir chooses the user that the server runs as and creates its directory.
+func (s *server) createDir(users ...string) (err error) {
 	if s.user, err = unprivileged(users...); err != nil {
 		return err
 	}
@@ -53,19 +50,19 @@ func (s *server) place(users ...string) (err error) {
 	return err
 }
 
-// Log is the file with the output of every run.
+// Log returns the path of the file that collects the output of all runs.
 func (s *server) Log() string { return filepath.Join(s.dir, "log") }
 
-// Dir is where its data are; a copy of it, made while the server is down, is a backup.
+// Dir returns the data directory. It can be copied as a backup while the server is down.
 func (s *server) Dir() string { return filepath.Join(s.dir, "data") }
 
-// Address is where it listens.
+// Address returns the listen address as host:port.
 func (s *server) Address() string { return fmt.Sprintf("127.0.0.1:%d", s.port) }
 
-// Port is where it listens.
+// Port returns the listen port.
 func (s *server) Port() int { return s.port }
 
-// PID is the process id of the present or last run.
+// PID returns the process id of the latest run, or 0 before the first.
 func (s *server) PID() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -75,22 +72,22 @@ func (s *server) PID() int {
 	return s.cmd.Process.Pid
 }
 
-// Processes are those of the present or last run, which come and go with its sessions.
-func (s *server) Processes() []int { return family(s.PID()) }
+// Processes returns the ids of the server process and its current children.
+func (s *server) Processes() []int { return withChildren(s.PID()) }
 
-// Running reports whether it runs, or is paused.
+// Running reports whether the server is running or paused.
 func (s *server) Running() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	select {
-	case <-s.ended:
+	case <-s.exited:
 		return false
 	default:
-		return s.ended != nil
+		return s.exited != nil
 	}
 }
 
-// Restart starts it on its data, where it listened before, and returns when it answers.
+// Restart starts the server on its existing data and port, and waits until it accepts queries.
 func (s *server) Restart(ctx context.Context) (err error) {
 	for try := 1; ; try++ {
 		if s.port == 0 {
@@ -101,7 +98,7 @@ func (s *server) Restart(ctx context.Context) (err error) {
 		if err = s.start(ctx); err == nil {
 			s.started = true
 		}
-		// Another process may have taken the port meanwhile; after the first start it has to be the same.
+		// Another process may have bound the port. Only the first start can retry with a different one.
 		if s.started || try == 3 || ctx.Err() != nil {
 			return err
 		}
@@ -115,41 +112,41 @@ func (s *server) start(ctx context.Context) error {
 		return err
 	}
 	defer log.Close()
-	line := s.command(!s.started)
-	cmd := s.user.command(context.Background(), line[0], line[1:]...)
+	commandLine := s.command(!s.started)
+	cmd := s.user.command(context.Background(), commandLine[0], commandLine[1:]...)
 	cmd.Stdout, cmd.Stderr = log, log
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	ended := make(chan struct{})
+	exited := make(chan struct{})
 	go func() {
-		defer close(ended)
-		_ = cmd.Wait() // how it ended is in its log
+		defer close(exited)
+		_ = cmd.Wait() // failures are in the log
 	}()
 	s.mu.Lock()
-	s.cmd, s.ended = cmd, ended
+	s.cmd, s.exited = cmd, exited
 	s.mu.Unlock()
-	if err := s.await(ctx, ended); err != nil {
+	if err := s.await(ctx, exited); err != nil {
 		return errors.Join(err, s.Kill())
 	}
 	return nil
 }
 
-// await waits until it answers.
-func (s *server) await(ctx context.Context, ended <-chan struct{}) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, patience, fmt.Errorf("%s does not answer within %s", s.name, patience))
+// await waits until the server accepts queries.
+func (s *server) await(ctx context.Context, exited <-chan struct{}) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, waitTimeout, fmt.Errorf("%s did not respond within %s", s.name, waitTimeout))
 	defer cancel()
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		err := s.answers(ctx)
+		err := s.probe(ctx)
 		if err == nil {
 			return nil
 		}
 		select {
 		case <-tick.C:
-		case <-ended:
-			return fmt.Errorf("%s ended at its start: %s", s.name, s.tail())
+		case <-exited:
+			return fmt.Errorf("%s exited during startup: %s", s.name, s.tail())
 		case <-ctx.Done():
 			return fmt.Errorf("%w: %w: %s", context.Cause(ctx), err, s.tail())
 		}
@@ -164,21 +161,21 @@ func (s *server) tail() string {
 	return string(text[max(0, len(text)-3000):])
 }
 
-// Kill ends it and all its processes with kill -9, at once, as a failure of the machine would.
+// Kill sends SIGKILL to the server and all its children, like a machine crash, and waits for them to exit.
 func (s *server) Kill() error {
 	if !s.Running() {
 		return nil
 	}
 	pid := s.PID()
-	_ = syscall.Kill(pid, syscall.SIGSTOP) // so that it starts no more of them
+	_ = syscall.Kill(pid, syscall.SIGSTOP) // prevent further forks
 	if err := s.wait("stop", func() bool { return alive(pid) && state(pid) != 'T' }); err != nil {
 		return err
 	}
-	all := family(pid)
-	return s.end(all, syscall.SIGKILL, all...)
+	all := withChildren(pid)
+	return s.terminate(all, syscall.SIGKILL, all...)
 }
 
-// Stop shuts it down; connections are ended.
+// Stop shuts the server down cleanly, closing open connections.
 func (s *server) Stop() error {
 	if !s.Running() {
 		return nil
@@ -186,28 +183,28 @@ func (s *server) Stop() error {
 	if err := s.Resume(); err != nil {
 		return err
 	}
-	return s.end(s.Processes(), s.stop, s.PID())
+	return s.terminate(s.Processes(), s.stop, s.PID())
 }
 
-// end signals some processes and waits until all are gone.
-func (s *server) end(all []int, how syscall.Signal, signaled ...int) error {
+// terminate sends sig to the processes in signaled and waits until the processes in all have exited.
+func (s *server) terminate(all []int, sig syscall.Signal, signaled ...int) error {
 	for _, pid := range signaled {
-		_ = syscall.Kill(pid, how)
+		_ = syscall.Kill(pid, sig)
 	}
-	return s.wait("end", func() bool { return s.Running() || slices.ContainsFunc(all, alive) })
+	return s.wait("exit", func() bool { return s.Running() || slices.ContainsFunc(all, alive) })
 }
 
-// wait waits while a condition holds.
+// wait blocks while the condition holds, for at most waitTimeout.
 func (s *server) wait(what string, while func() bool) error {
-	for deadline := time.Now().Add(patience); while(); time.Sleep(time.Millisecond) {
+	for deadline := time.Now().Add(waitTimeout); while(); time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
-			return fmt.Errorf("%s does not %s: %s", s.name, what, s.tail())
+			return fmt.Errorf("%s did not %s: %s", s.name, what, s.tail())
 		}
 	}
 	return nil
 }
 
-// Pause stops it and all its processes (SIGSTOP), and returns when all of their threads have stopped.
+// Pause sends SIGSTOP to the server and its children, and waits until all their threads have stopped.
 func (s *server) Pause() error {
 	if err := s.signal(syscall.SIGSTOP); err != nil {
 		return err
@@ -217,12 +214,12 @@ func (s *server) Pause() error {
 	})
 }
 
-// Resume lets a paused server go on.
+// Resume continues a paused server (SIGCONT).
 func (s *server) Resume() error { return s.signal(syscall.SIGCONT) }
 
 func (s *server) signal(sig syscall.Signal) error {
 	if !s.Running() {
-		return fmt.Errorf("%s does not run", s.name)
+		return fmt.Errorf("%s is not running", s.name)
 	}
 	for _, pid := range s.Processes() {
 		_ = syscall.Kill(pid, sig)
@@ -230,11 +227,11 @@ func (s *server) signal(sig syscall.Signal) error {
 	return nil
 }
 
-// Close kills it and removes its data.
+// Close kills the server and removes its data.
 func (s *server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.dir)) }
 
-// family is a process and its children.
-func family(pid int) []int {
+// withChildren returns pid and the ids of its children.
+func withChildren(pid int) []int {
 	all := []int{pid}
 	files, _ := filepath.Glob("/proc/[0-9]*/stat")
 	for _, file := range files {
@@ -246,10 +243,10 @@ func family(pid int) []int {
 	return all
 }
 
-// alive reports whether a process exists and is no zombie.
+// alive reports whether a process exists and is not a zombie.
 func alive(pid int) bool { return state(pid) != 0 && state(pid) != 'Z' }
 
-// state is that of a process, as the kernel writes it; 0 if there is none.
+// state returns the state letter in /proc/PID/stat, or 0 if the process does not exist.
 func state(pid int) byte {
 	s, _ := stat(pid)
 	return s
@@ -267,9 +264,8 @@ func stat(pid int) (state byte, parent string) {
 	return 0, ""
 }
 
-// FreePort is one of the loopback where nothing listens now, below the ports
-// that systems give to outgoing connections: while a server is down, one of
-// those could take its port.
+// FreePort returns an unused loopback port. It lies below the ephemeral range, so that no outgoing connection
+// uses it while the server is down.
 func FreePort() (int, error) {
 	for range 1000 {
 		port := lowestPort + rand.IntN(highestPort-lowestPort)
