@@ -15,10 +15,10 @@ type Invariant struct {
 	Violations []string
 }
 
-// Audit checks the invariants. results are those of all loads so far, and no
-// load may be running. It waits until the participants have applied every outcome.
+// Audit waits until all transactions have finished, then checks the invariants. results must hold the results
+// of all loads so far, and no load may be running.
 func (c *Cluster) Audit(ctx context.Context, results []Result) ([]Invariant, error) {
-	if err := c.settle(ctx); err != nil {
+	if err := c.awaitIdle(ctx); err != nil {
 		return nil, err
 	}
 	data := map[string]*contents{}
@@ -33,11 +33,11 @@ func (c *Cluster) Audit(ctx context.Context, results []Result) ([]Invariant, err
 	if err != nil {
 		return nil, err
 	}
-	return []Invariant{wholeBookings(data), balances(data), answers(data, results), sameState(hashes)}, nil
+	return []Invariant{checkAtomicity(data), checkBalances(data), checkOutcomes(data, results), checkReplicas(hashes)}, nil
 }
 
-// settle waits until no transaction is in doubt.
-func (c *Cluster) settle(ctx context.Context) error {
+// awaitIdle waits until all transactions have finished.
+func (c *Cluster) awaitIdle(ctx context.Context) error {
 	leader, err := c.nodes.AwaitLeader(ctx)
 	if err != nil {
 		return err
@@ -54,8 +54,8 @@ func (c *Cluster) settle(ctx context.Context) error {
 	return nil
 }
 
-// wholeBookings: no booking is half done.
-func wholeBookings(data map[string]*contents) Invariant {
+// checkAtomicity checks that each booking is at all participants.
+func checkAtomicity(data map[string]*contents) Invariant {
 	all := map[string]string{}
 	for _, name := range participants {
 		maps.Copy(all, data[name].bookings)
@@ -71,9 +71,9 @@ func wholeBookings(data map[string]*contents) Invariant {
 	return v
 }
 
-// balances: each is the initial one and the changes of all bookings.
-func balances(data map[string]*contents) Invariant {
-	v := Invariant{Rule: "Seats, money and trips add up: every balance is what the bookings make it."}
+// checkBalances checks that each balance equals its initial value plus the changes of all bookings.
+func checkBalances(data map[string]*contents) Invariant {
+	v := Invariant{Rule: "Seats, money and trips add up: every balance matches the bookings."}
 	for _, name := range participants {
 		want := initialBalances(name)
 		for id, details := range data[name].bookings {
@@ -87,7 +87,7 @@ func balances(data map[string]*contents) Invariant {
 		}
 		got := data[name].balances
 		for balance := range got {
-			want[balance] += 0 // also what no booking makes
+			want[balance] += 0 // also check balances that should not exist
 		}
 		for _, balance := range slices.Sorted(maps.Keys(want)) {
 			if got[balance] != want[balance] {
@@ -98,16 +98,16 @@ func balances(data map[string]*contents) Invariant {
 	return v
 }
 
-// answers: what clients were told is true.
-func answers(data map[string]*contents, results []Result) Invariant {
-	v := Invariant{Rule: "What clients were told is true: every committed booking is there, no aborted one is."}
+// checkOutcomes checks the outcomes that clients received against the data.
+func checkOutcomes(data map[string]*contents, results []Result) Invariant {
+	v := Invariant{Rule: "Clients got the right outcomes: every committed booking is stored, and no aborted one."}
 	for _, r := range results {
-		details, there := data[seats].bookings[r.ID]
+		details, stored := data[seats].bookings[r.ID]
 		switch {
 		case r.Outcome == pb.Outcome_COMMIT && details != r.details():
-			v.Violations = append(v.Violations, r.ID+" was committed and is lost")
-		case r.Outcome == pb.Outcome_ABORT && there:
-			v.Violations = append(v.Violations, r.ID+" was aborted and is there")
+			v.Violations = append(v.Violations, r.ID+" was committed but is missing")
+		case r.Outcome == pb.Outcome_ABORT && stored:
+			v.Violations = append(v.Violations, r.ID+" was aborted but is stored")
 		case r.Err != nil:
 			v.Violations = append(v.Violations, fmt.Sprintf("%s has no outcome: %v", r.ID, r.Err))
 		}
@@ -115,8 +115,8 @@ func answers(data map[string]*contents, results []Result) Invariant {
 	return v
 }
 
-// sameState: the nodes agree on every transaction.
-func sameState(hashes map[string]*pb.StateHashResponse) Invariant {
+// checkReplicas checks that all nodes have the same state.
+func checkReplicas(hashes map[string]*pb.StateHashResponse) Invariant {
 	v := Invariant{Rule: fmt.Sprintf("The replicated state of all %d nodes is the same.", len(hashes))}
 	nodes := map[string]string{} // by hash
 	for name, h := range hashes {

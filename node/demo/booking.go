@@ -8,9 +8,9 @@ import (
 const (
 	flights   = 50
 	customers = 200
-	// Every flight has enough seats but the first, which sells out.
+	// Only the first flight has few seats and sells out.
 	manySeats, fewSeats = 100_000, 10
-	money               = 1_000_000 // of each customer
+	money               = 1_000_000 // initial balance of each customer
 )
 
 // Booking is one seat for one customer: one transaction over all participants.
@@ -19,7 +19,7 @@ type Booking struct {
 	Price                int64
 }
 
-// newBooking draws customer and flight.
+// newBooking returns a booking for a random customer and flight.
 func newBooking(number int64) Booking {
 	flight := 1 + rand.IntN(flights)
 	return Booking{
@@ -31,10 +31,10 @@ func newBooking(number int64) Booking {
 func flightName(n int) string   { return fmt.Sprintf("LH%03d", n) }
 func customerName(n int) string { return fmt.Sprintf("c%03d", n) }
 
-// details is what every participant records of a booking, under its id.
+// details returns the value that every participant stores under the booking's id.
 func (b Booking) details() string { return fmt.Sprintf("%s %s %d", b.Customer, b.Flight, b.Price) }
 
-// parseBooking reads what details wrote.
+// parseBooking is the inverse of details.
 func parseBooking(id, details string) (Booking, error) {
 	b := Booking{ID: id}
 	if _, err := fmt.Sscanf(details, "%s %s %d", &b.Customer, &b.Flight, &b.Price); err != nil {
@@ -43,7 +43,7 @@ func parseBooking(id, details string) (Booking, error) {
 	return b, nil
 }
 
-// change is what a booking adds to a balance of a participant. No balance may become negative.
+// change returns the balance that b changes at a participant, and the amount to add to it.
 func (b Booking) change(participant string) (balance string, amount int64) {
 	switch participant {
 	case seats:
@@ -55,7 +55,7 @@ func (b Booking) change(participant string) (balance string, amount int64) {
 	}
 }
 
-// initialBalances are those of a participant before the first booking.
+// initialBalances returns a participant's balances before the first booking.
 func initialBalances(participant string) map[string]int64 {
 	balances := map[string]int64{}
 	switch participant {

@@ -21,16 +21,13 @@ const (
 
 var participants = []string{seats, payments, profiles}
 
-// Config says what Start runs.
+// Config configures a Cluster.
 type Config struct {
-	// Binary is the concordat program.
-	Binary string
-	// Dir is an existing directory for data and logs.
-	Dir string
-	// Databases keeps seats in PostgreSQL and payments in MariaDB. Both are
-	// private servers in temporary directories. It takes Linux.
+	Binary string // path of the concordat program
+	Dir    string // existing directory for data and logs
+	// Databases stores seats in a private PostgreSQL server and payments in MariaDB. It requires Linux.
 	Databases bool
-	// Relays leads all connections through this process, so that CutOff works. It takes Linux.
+	// Relays routes all connections through this process, so that CutOff works. It requires Linux.
 	Relays bool
 }
 
@@ -43,11 +40,11 @@ type Cluster struct {
 	client    *client.Client
 	stores    map[string]store // by participant
 	databases []*sqlStore
-	bookings  atomic.Int64 // the number of the last one
+	bookings  atomic.Int64 // number of the latest booking
 }
 
-// Start runs all processes, waits until a leader serves, and loads seats and
-// accounts. The caller calls Close; after an error everything is ended already.
+// Start starts all processes, waits for a leader and stores the initial balances. On success the caller must
+// call Close.
 func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	c := &Cluster{stores: map[string]store{}}
 	if err := c.start(ctx, cfg); err != nil {
@@ -86,7 +83,7 @@ func (c *Cluster) start(ctx context.Context, cfg Config) (err error) {
 	return nil
 }
 
-// Close ends all processes.
+// Close stops all processes.
 func (c *Cluster) Close() error {
 	var errs []error
 	if c.client != nil {
@@ -101,16 +98,16 @@ func (c *Cluster) Close() error {
 	return errors.Join(errs...)
 }
 
-// Addresses are where the coordinator nodes take transactions.
+// Addresses returns the gRPC addresses of the nodes.
 func (c *Cluster) Addresses() []string { return c.nodes.Addresses() }
 
-// Leader waits until a node leads and returns its name.
-func (c *Cluster) Leader(ctx context.Context) (string, error) {
+// Leader waits until a leader is ready and returns it.
+func (c *Cluster) Leader(ctx context.Context) (*Process, error) {
 	n, err := c.nodes.AwaitLeader(ctx)
 	if err != nil {
-		return "", err
+		return nil, err
 	}
-	return n.ID, nil
+	return c.Process(n.ID)
 }
 
 func (c *Cluster) listProcesses() {
@@ -129,7 +126,7 @@ func (c *Cluster) listProcesses() {
 	}
 }
 
-// sleep waits, or returns why ctx ended.
+// sleep waits for d. It returns an error if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-time.After(d):
@@ -139,7 +136,7 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// poll waits until done returns true, or returns why ctx ended.
+// poll waits until done returns true. It returns an error if ctx is done first.
 func poll(ctx context.Context, done func() bool) error {
 	for !done() {
 		if err := sleep(ctx, 2*time.Millisecond); err != nil {
@@ -149,17 +146,7 @@ func poll(ctx context.Context, done func() bool) error {
 	return nil
 }
 
-// listens reports whether a process accepts connections.
-func listens(ctx context.Context, address string) bool {
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
-	if err != nil {
-		return false
-	}
-	_ = conn.Close() // it was only a test
-	return true
-}
-
-// Process is a node, a participant or a database server. Its functions inject faults.
+// Process is a node, a participant or a database server. Its methods inject faults.
 type Process struct {
 	process
 	Name, Address string
@@ -171,15 +158,15 @@ type Process struct {
 type process interface {
 	PID() int
 	Running() bool
-	// Kill sends SIGKILL and returns when the process has ended.
+	// Kill sends SIGKILL and returns when the process has exited.
 	Kill() error
-	// Pause sends SIGSTOP: connections stay open, but nothing is answered.
+	// Pause sends SIGSTOP: connections stay open, but the process does not respond.
 	Pause() error
 	// Resume sends SIGCONT.
 	Resume() error
 }
 
-// Process finds a process by its name.
+// Process returns the process with the given name.
 func (c *Cluster) Process(name string) (*Process, error) {
 	for _, p := range c.Processes {
 		if p.Name == name {
@@ -194,7 +181,10 @@ func (p *Process) Restart(ctx context.Context) error {
 	if err := p.start(ctx); err != nil {
 		return err
 	}
-	return poll(ctx, func() bool { return listens(ctx, p.Address) })
+	return poll(ctx, func() bool {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", p.Address)
+		return err == nil && conn.Close() == nil
+	})
 }
 
 // CutOff partitions a node or a participant from all other processes and from
@@ -206,5 +196,5 @@ func (p *Process) CutOff() error {
 	return p.cluster.Cut(p.Name)
 }
 
-// Reconnect ends the partition that CutOff made.
+// Reconnect undoes a successful CutOff.
 func (p *Process) Reconnect() { p.cluster.Heal(p.Name) }

@@ -12,7 +12,7 @@ import (
 	"strings"
 
 	"github.com/go-sql-driver/mysql"
-	_ "github.com/jackc/pgx/v5/stdlib" // the driver pgx
+	_ "github.com/jackc/pgx/v5/stdlib" // registers the driver "pgx"
 
 	"github.com/concordat-tx/concordat/node/local/database"
 )
@@ -28,7 +28,7 @@ type sqlStore struct {
 		Close() error
 	}
 	db *sql.DB
-	// kind is the command below 'concordat participant', dsn the address of the database for it.
+	// kind is the subcommand of 'concordat participant'; dsn is its connection string.
 	kind, dsn string
 	shell     string // a command that shows some bookings
 	// change and record are the statements of a booking.
@@ -38,7 +38,7 @@ type sqlStore struct {
 // startDatabases starts PostgreSQL for seats and MariaDB for payments.
 func (c *Cluster) startDatabases(ctx context.Context) error {
 	if err := database.Find(); err != nil {
-		return err // it says which packages to install
+		return err // names the packages to install
 	}
 	postgres, err := database.StartPostgres(ctx, nil)
 	if err != nil {
@@ -108,14 +108,14 @@ func (s *sqlStore) load(ctx context.Context, balances map[string]int64) error {
 	return nil
 }
 
-// branch aborts the booking unless each statement affects one row.
+// branch returns statements that abort the booking unless each affects exactly one row.
 func (s *sqlStore) branch(b Booking) []byte {
 	name, amount := b.change(s.participant)
-	payload, _ := json.Marshal(map[string]any{"statements": []any{ // strings and numbers: it does not fail
+	payload, _ := json.Marshal(map[string]any{"statements": []any{ // cannot fail
 		map[string]any{"sql": s.change, "args": []any{amount, name, -amount}, "rows": 1},
 		map[string]any{"sql": s.record, "args": []any{b.ID, b.details()}, "rows": 1},
 	}})
-	return bytes.ReplaceAll(payload, []byte(`\u003e`), []byte(">")) // people read it, too
+	return bytes.ReplaceAll(payload, []byte(`\u003e`), []byte(">")) // --keep prints the payload
 }
 
 func (s *sqlStore) read(ctx context.Context) (*contents, error) {
@@ -127,7 +127,7 @@ func (s *sqlStore) read(ctx context.Context) (*contents, error) {
 	return &contents{balances, bookings}, err
 }
 
-// readTable reads rows of a name and a value.
+// readTable returns the rows of a two-column query as a map.
 func readTable[V any](ctx context.Context, db *sql.DB, query string) (map[string]V, error) {
 	rows, err := db.QueryContext(ctx, query)
 	if err != nil {

@@ -1,7 +1,3 @@
-// Package demo shows that a failover loses nothing. Run tells the whole story:
-// clients book flights, the leader is killed, and every booking is checked. Its
-// parts can be used alone: Start runs a Cluster, StartLoad books, a Process can be
-// killed, paused and cut off, KillLeader returns a timeline, Audit checks the invariants.
 package demo
 
 import (
@@ -18,7 +14,7 @@ import (
 
 const (
 	clients = 8
-	// bookFor is how long they book before the leader is killed, and again after it was restarted.
+	// bookFor is how long the clients book before the leader is killed, and again after it was restarted.
 	bookFor = 3 * time.Second
 	// stepTimeout bounds the start, the failover and the audit.
 	stepTimeout = time.Minute
@@ -26,50 +22,49 @@ const (
 	downtime = 10 * time.Second
 )
 
-// Options are those of 'concordat demo'.
+// Options holds the flags of 'concordat demo'.
 type Options struct {
 	Binary    string // the concordat program
 	Databases bool
 	Keep      bool // leave everything running until ctx ends
 }
 
-// story is a demo that writes what happens.
-type story struct {
+// scenario runs the steps of the demo and prints each one.
+type scenario struct {
 	*Cluster
 	Options
-	out io.Writer
-	// end ends the demo when out fails: its reader is gone.
-	end context.CancelFunc
+	out    io.Writer
+	cancel context.CancelFunc // called when a write to out fails, for example on a closed pipe
 }
 
-func (s *story) say(format string, args ...any) {
+func (s *scenario) printf(format string, args ...any) {
 	if _, err := fmt.Fprintf(s.out, format+"\n", args...); err != nil {
-		s.end()
+		s.cancel()
 	}
 }
 
-// Run runs the demo and writes what happens to out. The error says what went
-// wrong, or that an invariant does not hold.
+// Run books flights, kills the leader and audits the bookings, printing each step to out. It returns an error
+// if a step fails or an invariant is violated.
 func Run(ctx context.Context, out io.Writer, o Options) error {
 	dir, err := os.MkdirTemp("", "concordat-demo-")
 	if err != nil {
 		return err
 	}
-	ctx, end := context.WithCancel(ctx)
-	defer end()
-	s := &story{Options: o, out: out, end: end}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	s := &scenario{Options: o, out: out, cancel: cancel}
 	err = s.run(ctx, dir)
 	if err != nil && ctx.Err() != nil {
 		err = errors.New("interrupted")
 	} else if err != nil && s.Cluster != nil {
-		s.say("\nData and logs stay in %s", dir)
+		s.printf("\nData and logs are kept in %s", dir)
 		return err
 	}
 	return errors.Join(err, os.RemoveAll(dir))
 }
 
-func (s *story) run(ctx context.Context, dir string) (err error) {
-	s.say("Starting three coordinator nodes and three participants, each a process of its own.")
+func (s *scenario) run(ctx context.Context, dir string) (err error) {
+	s.printf("Starting three coordinator nodes and three participants, each in its own process.")
 	start, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 	s.Cluster, err = Start(start, Config{Binary: s.Binary, Dir: dir, Databases: s.Databases})
@@ -77,7 +72,7 @@ func (s *story) run(ctx context.Context, dir string) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, s.Close()) }()
-	if err := s.introduce(ctx); err != nil {
+	if err := s.printProcesses(ctx); err != nil {
 		return err
 	}
 	results, err := s.failover(ctx)
@@ -87,64 +82,64 @@ func (s *story) run(ctx context.Context, dir string) (err error) {
 	if err := s.audit(ctx, results); err != nil || !s.Keep {
 		return err
 	}
-	if err := s.suggest(ctx); err != nil {
+	if err := s.printCommands(ctx); err != nil {
 		return err
 	}
-	return s.keep(ctx)
+	return s.supervise(ctx)
 }
 
-func (s *story) introduce(ctx context.Context) error {
+func (s *scenario) printProcesses(ctx context.Context) error {
 	leader, err := s.Leader(ctx)
 	if err != nil {
 		return err
 	}
 	about := map[string]string{
 		"n1": "follower", "n2": "follower", "n3": "follower",
-		seats: "free seats of each flight", payments: "accounts of the customers", profiles: "trips of the customers",
-		"postgres": "the data of seats", "mariadb": "the data of payments",
+		seats: "free seats per flight", payments: "customer accounts", profiles: "customer trips",
+		"postgres": "database of seats", "mariadb": "database of payments",
 	}
-	about[leader] = "leader"
+	about[leader.Name] = "leader"
 	for _, p := range s.Processes {
-		s.say("  %-8s  pid %-7d  %-15s  %s", p.Name, p.PID(), p.Address, about[p.Name])
+		s.printf("  %-8s  pid %-7d  %-15s  %s", p.Name, p.PID(), p.Address, about[p.Name])
 	}
 	return nil
 }
 
-// failover books flights and kills the leader meanwhile.
-func (s *story) failover(ctx context.Context) ([]Result, error) {
-	s.say("\n%d clients book flights. A booking is one transaction: a seat, a payment and a trip, or nothing.", clients)
+// failover kills and restarts the leader while clients book flights.
+func (s *scenario) failover(ctx context.Context) ([]Result, error) {
+	s.printf("\n%d clients book flights. A booking is one transaction: a seat, a payment and a trip, or nothing.", clients)
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 	load := s.StartLoad(ctx, clients)
 	if err := sleep(ctx, bookFor); err != nil {
 		return nil, err
 	}
-	s.say("After %s: %s.", bookFor, count(load.Results()))
+	s.printf("After %s: %s.", bookFor, summarize(load.Results()))
 
 	f, err := s.KillLeader(ctx, load)
 	if err != nil {
 		return nil, err
 	}
-	s.say("\nThe leader, %s, is killed with kill -9 while %d bookings are under way:", f.Killed.Name, len(f.UnderWay))
+	s.printf("\nThe leader, %s, is killed with kill -9 while %d bookings are in progress:", f.Killed.Name, len(f.InFlight))
 	for _, e := range f.Events {
-		s.say("  %6d ms  %s", e.After.Milliseconds(), e.Text)
+		s.printf("  %6d ms  %s", e.After.Milliseconds(), e.Text)
 	}
-	s.say("For %d ms no booking could commit. Those that were under way: %s.", f.Outage.Milliseconds(), count(f.UnderWay))
+	s.printf("For %d ms no booking could commit. Bookings in progress at the kill: %s.", f.Outage.Milliseconds(), summarize(f.InFlight))
 
 	if err := f.Killed.Restart(ctx); err != nil {
 		return nil, err
 	}
-	s.say("\n%s is started again. The clients book for another %s.", f.Killed.Name, bookFor)
+	s.printf("\n%s has been restarted. The clients book for another %s.", f.Killed.Name, bookFor)
 	if err := sleep(ctx, bookFor); err != nil {
 		return nil, err
 	}
 	results := load.Stop()
-	s.say("In total: %s.", count(results))
+	s.printf("In total: %s.", summarize(results))
 	return results, nil
 }
 
-// count says how bookings ended.
-func count(results []Result) string {
+// summarize formats the number of bookings with each outcome.
+func summarize(results []Result) string {
 	committed, soldOut, failed := 0, 0, 0
 	for _, r := range results {
 		switch {
@@ -167,47 +162,43 @@ func count(results []Result) string {
 }
 
 // audit prints the invariants and returns an error if one does not hold.
-func (s *story) audit(ctx context.Context, results []Result) error {
+func (s *scenario) audit(ctx context.Context, results []Result) error {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 	invariants, err := s.Audit(ctx, results)
 	if err != nil {
 		return err
 	}
-	unharmed := Invariant{Rule: "No booking was aborted because of the failover."}
+	noAborts := Invariant{Rule: "No booking was aborted because of the failover."}
 	for _, r := range results {
 		if r.Outcome == pb.Outcome_ABORT && !r.SoldOut() {
-			unharmed.Violations = append(unharmed.Violations, fmt.Sprintf("%s: %s", r.ID, r.Reason))
+			noAborts.Violations = append(noAborts.Violations, fmt.Sprintf("%s: %s", r.ID, r.Reason))
 		}
 	}
-	invariants = append(invariants, unharmed)
-	s.say("\nAudit of all participants and nodes:")
+	invariants = append(invariants, noAborts)
+	s.printf("\nAudit of all participants and nodes:")
 	violations := 0
 	for _, v := range invariants {
 		if len(v.Violations) == 0 {
-			s.say("  ok     %s", v.Rule)
+			s.printf("  ok     %s", v.Rule)
 			continue
 		}
 		violations += len(v.Violations)
-		s.say("  WRONG  %s", v.Rule)
+		s.printf("  WRONG  %s", v.Rule)
 		for _, text := range v.Violations[:min(len(v.Violations), 10)] {
-			s.say("           %s", text)
+			s.printf("           %s", text)
 		}
 	}
 	if violations > 0 {
 		return fmt.Errorf("the audit found violations: %d", violations)
 	}
-	s.say("\nEvery booking is whole. The failover lost nothing.")
+	s.printf("\nNo booking is half done. The failover lost nothing.")
 	return nil
 }
 
-// suggest prints commands that work with the running cluster.
-func (s *story) suggest(ctx context.Context) error {
+// printCommands prints commands that the user can try on the running cluster.
+func (s *scenario) printCommands(ctx context.Context) error {
 	leader, err := s.Leader(ctx)
-	if err != nil {
-		return err
-	}
-	killed, err := s.Process(leader)
 	if err != nil {
 		return err
 	}
@@ -216,34 +207,34 @@ func (s *story) suggest(ctx context.Context) error {
 	for _, name := range participants {
 		submit += fmt.Sprintf(" \\\n    --branch '%s=%s'", name, s.stores[name].branch(mine))
 	}
-	s.say("\nEverything stays up until you press Ctrl-C. Try in another terminal:\n")
-	s.say("  export CONCORDAT_NODES=%s", strings.Join(s.Addresses(), ","))
-	s.say("  %s cluster status", s.Binary)
-	s.say("  %s", submit)
-	s.say("  %s tx explain %s", s.Binary, mine.ID)
-	s.say("  %s kv get profiles booking/%s trips/%s", s.Binary, mine.ID, mine.Customer)
+	s.printf("\nEverything stays up until you press Ctrl-C. Try in another terminal:\n")
+	s.printf("  export CONCORDAT_NODES=%s", strings.Join(s.Addresses(), ","))
+	s.printf("  %s cluster status", s.Binary)
+	s.printf("  %s", submit)
+	s.printf("  %s tx explain %s", s.Binary, mine.ID)
+	s.printf("  %s kv get profiles booking/%s trips/%s", s.Binary, mine.ID, mine.Customer)
 	for _, db := range s.databases {
-		s.say("  %s", db.shell)
+		s.printf("  %s", db.shell)
 	}
-	s.say("  kill -9 %d  # %s, the leader; it is started again after %s\n", killed.PID(), leader, downtime)
+	s.printf("  kill -9 %d  # %s, the leader; it is restarted after %s\n", leader.PID(), leader.Name, downtime)
 	return nil
 }
 
-// keep restarts what the user kills, until ctx ends.
-func (s *story) keep(ctx context.Context) error {
+// supervise restarts processes that exit, until ctx is done.
+func (s *scenario) supervise(ctx context.Context) error {
 	for {
 		for _, p := range s.Processes {
 			if p.Running() {
 				continue
 			}
-			s.say("%s has ended. It is started again in %s.", p.Name, downtime)
+			s.printf("%s has exited. Restarting it in %s.", p.Name, downtime)
 			if sleep(ctx, downtime) != nil {
 				return nil
 			}
 			if err := p.Restart(ctx); err != nil {
 				return err
 			}
-			s.say("%s runs again, as pid %d.", p.Name, p.PID())
+			s.printf("%s has been restarted as pid %d.", p.Name, p.PID())
 		}
 		if sleep(ctx, time.Second) != nil {
 			return nil

@@ -4,16 +4,17 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Result is what a client was told about a booking.
+// Result is a booking and the response that its client received.
 type Result struct {
 	Booking
 	Began, Ended time.Time
-	// Outcome is COMMIT or ABORT, for Reason. If it is neither, no node told the outcome before the deadline: Err.
+	// Outcome is COMMIT, or ABORT with a Reason. If it is neither, the request failed with Err.
 	Outcome pb.Outcome
 	Reason  *pb.Reason
 	Err     error
@@ -22,41 +23,36 @@ type Result struct {
 // SoldOut reports whether the booking aborted because the flight has no seat left.
 func (r *Result) SoldOut() bool { return r.Reason.GetCode() == pb.Reason_CONDITION }
 
-// Load is a number of clients, each of which makes one booking after the other.
+// Load is a set of concurrent clients that book in a loop.
 type Load struct {
-	stop    chan struct{}
+	stopped atomic.Bool
 	clients sync.WaitGroup
 
 	mu      sync.Mutex // guards results
 	results []Result
 }
 
-// StartLoad starts the clients. They end with Stop or ctx.
+// StartLoad starts clients that book until Stop is called or ctx is done.
 func (c *Cluster) StartLoad(ctx context.Context, clients int) *Load {
-	l := &Load{stop: make(chan struct{})}
+	l := &Load{}
 	for range clients {
 		l.clients.Go(func() {
-			for ctx.Err() == nil {
-				select {
-				case <-l.stop:
-					return
-				default:
-					l.add(c.book(ctx))
-				}
+			for ctx.Err() == nil && !l.stopped.Load() {
+				l.add(c.book(ctx))
 			}
 		})
 	}
 	return l
 }
 
-// Stop waits for the bookings that are under way and returns all results.
+// Stop waits for the bookings in flight and returns all results.
 func (l *Load) Stop() []Result {
-	close(l.stop)
+	l.stopped.Store(true)
 	l.clients.Wait()
 	return l.Results()
 }
 
-// Results are those so far, in the order in which they ended.
+// Results returns the results so far, in order of completion.
 func (l *Load) Results() []Result {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -69,8 +65,7 @@ func (l *Load) add(r Result) {
 	l.results = append(l.results, r)
 }
 
-// book makes one booking. The client repeats the request at another node, under
-// the same id, when a node does not answer.
+// book makes one booking. If a node fails, the client retries at another node with the same id.
 func (c *Cluster) book(ctx context.Context) Result {
 	b := newBooking(c.bookings.Add(1))
 	req := &pb.SubmitRequest{Id: &b.ID}

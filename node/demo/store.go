@@ -11,11 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// store is where a participant keeps its data.
+// store accesses the data of one participant.
 type store interface {
 	// load sets the balances before the first booking.
 	load(ctx context.Context, balances map[string]int64) error
-	// branch is the participant's part of a booking, as the payload of a branch.
+	// branch returns the payload for the participant's part of a booking.
 	branch(b Booking) []byte
 	// read returns all data. No transaction may be running.
 	read(ctx context.Context) (*contents, error)
@@ -33,7 +33,7 @@ type kvStore struct {
 	client      *client.Client
 }
 
-// bookingPrefix is that of the keys with details of bookings.
+// bookingPrefix starts the key of every booking.
 const bookingPrefix = "booking/"
 
 func (s *kvStore) load(ctx context.Context, balances map[string]int64) error {

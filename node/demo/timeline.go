@@ -9,16 +9,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Failover is what followed the kill of a leader.
+// Failover records the events around the kill of a leader.
 type Failover struct {
 	Killed *Process
 	At     time.Time
-	Leader string // the new one
+	Leader string // the new leader
 	Events []Event
 	// Outage is the longest time between two commits.
 	Outage time.Duration
-	// UnderWay are the results of the bookings that had begun and not ended at the kill.
-	UnderWay []Result
+	// InFlight holds the results of the bookings that were in flight at the kill.
+	InFlight []Result
 }
 
 // Event is a step of a failover. After counts from the kill and may be negative.
@@ -27,24 +27,20 @@ type Event struct {
 	Text  string
 }
 
-// KillLeader kills the leader under load. It returns when another node leads
-// and has committed a booking that was made after the kill.
+// KillLeader kills the leader under load. It returns once a new leader has committed a booking that was
+// submitted after the kill.
 func (c *Cluster) KillLeader(ctx context.Context, l *Load) (*Failover, error) {
 	leader, err := c.Leader(ctx)
 	if err != nil {
 		return nil, err
 	}
-	killed, err := c.Process(leader)
-	if err != nil {
-		return nil, err
-	}
-	f := &Failover{Killed: killed, At: time.Now()}
-	f.add(f.At, "%s is killed", leader)
-	if err := killed.Kill(); err != nil {
+	f := &Failover{Killed: leader, At: time.Now()}
+	f.add(f.At, "%s is killed", leader.Name)
+	if err := leader.Kill(); err != nil {
 		return nil, err
 	}
 	if err := poll(ctx, func() bool { return c.observe(ctx, f) }); err != nil {
-		return nil, fmt.Errorf("no node took over from %s: %w", leader, err)
+		return nil, fmt.Errorf("no node took over from %s: %w", leader.Name, err)
 	}
 	committed := func(r Result) bool { return r.Outcome == pb.Outcome_COMMIT && r.Began.After(f.At) }
 	if err := poll(ctx, func() bool { return slices.ContainsFunc(l.Results(), committed) }); err != nil {
@@ -58,7 +54,7 @@ func (f *Failover) add(at time.Time, format string, args ...any) {
 	f.Events = append(f.Events, Event{at.Sub(f.At), fmt.Sprintf(format, args...)})
 }
 
-// observe asks the surviving nodes for their state and returns whether one of them leads.
+// observe polls the surviving nodes, adds events to f and reports whether there is a new leader.
 func (c *Cluster) observe(ctx context.Context, f *Failover) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -82,13 +78,13 @@ func (c *Cluster) observe(ctx context.Context, f *Failover) bool {
 	return false
 }
 
-// measure finds the longest time without a commit and what became of the bookings under way.
+// measure sets Outage and InFlight, and adds the commits around the outage to Events.
 func (f *Failover) measure(results []Result) {
 	last := f.At
 	var from, to time.Time
 	for _, r := range results {
 		if r.Began.Before(f.At) && r.Ended.After(f.At) {
-			f.UnderWay = append(f.UnderWay, r)
+			f.InFlight = append(f.InFlight, r)
 		}
 		if r.Outcome != pb.Outcome_COMMIT {
 			continue
@@ -100,7 +96,7 @@ func (f *Failover) measure(results []Result) {
 	}
 	f.add(from, "last commit")
 	f.add(to, "next commit")
-	for i := range f.Events { // the new leader was seen at the latest when it committed
+	for i := range f.Events { // polling may observe the election only after the next commit
 		f.Events[i].After = min(f.Events[i].After, to.Sub(f.At))
 	}
 	slices.SortStableFunc(f.Events, func(a, b Event) int { return int(a.After - b.After) })

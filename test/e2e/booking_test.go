@@ -23,11 +23,11 @@ import (
 
 const (
 	clients, price = 6, 120
-	// A rich passenger never runs out of money, the poor one can pay for a few flights.
+	// Initial balances: a rich passenger never runs out of money, the poor one can pay for three flights.
 	rich, poor = 1_000_000, 3 * price
 )
 
-// bookings are the services of docs/examples/booking and clients that book by its command.
+// bookings runs the services of docs/examples/booking and records the results of its book command.
 type bookings struct {
 	*cluster.Cluster
 	seats, payments *sql.DB
@@ -38,22 +38,17 @@ type bookings struct {
 	refusals map[string]int // by the command's first line, without the id
 }
 
-// TestBookings: clients book while each service, a database and the leader are killed.
-// Every booking is in all three stores or in none, as its client was told, and refusals
-// come back in the services' words.
+// Clients book while each service, a database and the leader are killed. Every booking must be in all three
+// stores or in none, matching the outcome its client got. Rejections must carry the service's message.
 func TestBookings(t *testing.T) {
 	t.Parallel()
 	postgres, mariaDB := cluster.Databases(t)
 	b := &bookings{Cluster: cluster.Start(t, local.Config{}), refusals: map[string]int{}}
 	ctx := cluster.Within(t, cluster.Patience)
 	seats, err := postgres.NewDatabase(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	payments, err := mariaDB.Create(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	b.seats = openStore(t, "seats", "pgx", postgres.DSN(seats, seats))
 	b.payments = openStore(t, "payments", "mysql", payments+"?multiStatements=true")
 	services := []*local.Process{
@@ -75,27 +70,25 @@ func TestBookings(t *testing.T) {
 	}
 	defer all.Wait()
 	defer stop()
-	met := 0
+	killsWhilePrepared := 0
 	for _, p := range append(services, b.MustLead().Process) {
-		b.goesOn("before the kill of " + p.Name)
+		b.awaitProgress("before the kill of " + p.Name)
 		b.Kill(p)
-		prepared := ask(t, b.seats, "SELECT count(*) FROM pg_prepared_xacts")
+		prepared := queryValue(t, b.seats, "SELECT count(*) FROM pg_prepared_xacts")
 		b.Restart(p)
 		t.Logf("%s killed; %s branches are prepared in PostgreSQL", p.Name, prepared)
 		if prepared != "0" {
-			met++
+			killsWhilePrepared++
 		}
 	}
-	b.goesOn("before the kill of PostgreSQL")
-	if err := errors.Join(postgres.Kill(), postgres.Restart(t.Context())); err != nil {
-		t.Fatal(err)
-	}
-	b.goesOn("at the end")
+	b.awaitProgress("before the kill of PostgreSQL")
+	must(t, errors.Join(postgres.Kill(), postgres.Restart(t.Context())))
+	b.awaitProgress("at the end")
 	stop()
 	all.Wait()
 	b.audit()
-	if met == 0 {
-		t.Error("no kill met a branch that was prepared: none was in the midst of a booking")
+	if killsWhilePrepared == 0 {
+		t.Error("no kill happened while a branch was prepared")
 	}
 	for _, reason := range []string{"not booked: flight LH2 is full (APPLICATION)", "not booked: poor has 0, and 120 are due (APPLICATION)"} {
 		if b.refusals[reason] == 0 {
@@ -105,13 +98,11 @@ func TestBookings(t *testing.T) {
 	t.Logf("%d booked; refused: %v", len(b.booked), b.refusals)
 }
 
-// openStore connects to a service's database and makes the tables that the example's README has.
+// openStore connects to a service's database and applies its schema.sql.
 func openStore(t *testing.T, service, driver, dsn string) *sql.DB {
 	t.Helper()
 	db, err := sql.Open(driver, dsn)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() { _ = db.Close() })
 	execute(t, db, string(readFile(t, filepath.Join(root, "docs/examples/booking", service, "schema.sql"))))
 	return db
@@ -128,10 +119,8 @@ func execute(t testing.TB, db *sql.DB, statement string) {
 func (b *bookings) service(name string, args []string, env ...string) *local.Process {
 	b.T.Helper()
 	port, err := dbserver.FreePort()
-	if err != nil {
-		b.T.Fatal(err)
-	}
-	// Unlike ours, a service of somebody's own does not end with the process that started it.
+	must(b.T, err)
+	// The example services do not call local.ExitWithParent, so setpriv kills them when the test exits.
 	args = append([]string{
 		"--pdeathsig", "KILL", cluster.Program(name),
 		"-listen", fmt.Sprintf("127.0.0.1:%d", port), "-nodes", strings.Join(b.Addresses(), ","),
@@ -139,7 +128,7 @@ func (b *bookings) service(name string, args []string, env ...string) *local.Pro
 	return cluster.Run(b.T, name, "setpriv", args, env...)
 }
 
-// fill makes seats for everybody on LH1 and for few on LH2, and passengers with their money.
+// fill creates many seats on LH1, five on LH2, and the passengers' accounts.
 func (b *bookings) fill() {
 	b.T.Helper()
 	execute(b.T, b.seats, "INSERT INTO seat SELECT 'LH1', n::text FROM generate_series(1, 4000) n")
@@ -150,8 +139,7 @@ func (b *bookings) fill() {
 	}
 }
 
-// book makes one booking. While the command says that the outcome is not known, it is
-// run again, as it says.
+// book makes one booking, retrying while the outcome is unknown (exit status 4).
 func (b *bookings) book(n int64) {
 	id, passenger, flight := fmt.Sprintf("b-%d", n), fmt.Sprintf("rich-%d", n%clients), "LH1"
 	switch n % 5 {
@@ -182,15 +170,15 @@ func (b *bookings) book(n int64) {
 	}
 }
 
-// goesOn waits for more bookings.
-func (b *bookings) goesOn(when string) {
+// awaitProgress waits for ten more bookings.
+func (b *bookings) awaitProgress(when string) {
 	b.T.Helper()
 	before := b.count.Load()
 	cluster.Eventually(b.T, cluster.Patience, "flights are booked, "+when, func() bool { return b.count.Load() >= before+10 })
 }
 
-// ask reads the one value of a query.
-func ask(t testing.TB, db *sql.DB, query string) (value string) {
+// queryValue returns the single value that a query selects.
+func queryValue(t testing.TB, db *sql.DB, query string) (value string) {
 	t.Helper()
 	if err := db.QueryRowContext(cluster.Within(t, cluster.Patience), query).Scan(&value); err != nil {
 		t.Fatalf("%s: %v", query, err)
@@ -198,12 +186,12 @@ func ask(t testing.TB, db *sql.DB, query string) (value string) {
 	return value
 }
 
-// audit waits until nothing is prepared, then compares the three stores with what the
-// clients were told. Money is neither made nor lost.
+// audit waits until no branch is prepared, then checks the three stores against the clients' outcomes, and that
+// the total of all accounts is unchanged.
 func (b *bookings) audit() {
 	b.T.Helper()
 	for _, name := range []string{"seats", "payments", "profiles"} {
-		cluster.Eventually(b.T, 10*time.Second, "nothing is prepared at "+name, func() bool {
+		cluster.Eventually(b.T, cluster.Patience, "nothing is prepared at "+name, func() bool {
 			d, err := b.Client.DescribeParticipant(cluster.Within(b.T, 5*time.Second), name)
 			return err == nil && d.GetPrepared() == 0
 		})
@@ -223,16 +211,16 @@ func (b *bookings) audit() {
 	slices.Sort(b.booked)
 	want := strings.Join(b.booked, ",")
 	for store, found := range map[string]string{
-		"seats":    ask(b.T, b.seats, `SELECT string_agg(booking, ',' ORDER BY booking COLLATE "C") FROM seat WHERE passenger IS NOT NULL`),
-		"payments": ask(b.T, b.payments, "SELECT GROUP_CONCAT(booking ORDER BY booking) FROM payment"),
+		"seats":    queryValue(b.T, b.seats, `SELECT string_agg(booking, ',' ORDER BY booking COLLATE "C") FROM seat WHERE passenger IS NOT NULL`),
+		"payments": queryValue(b.T, b.payments, "SELECT GROUP_CONCAT(booking ORDER BY booking) FROM payment"),
 		"profiles": strings.Join(profiles, ","),
 	} {
 		if found != want {
-			b.T.Errorf("%s has the bookings %s, and the clients were told of %s", store, found, want)
+			b.T.Errorf("%s has bookings %s, want %s", store, found, want)
 		}
 	}
-	money := ask(b.T, b.payments, "SELECT CONCAT(SUM(balance), ' ', SUM(IF(name = 'airline', balance, 0))) FROM account")
+	money := queryValue(b.T, b.payments, "SELECT CONCAT(SUM(balance), ' ', SUM(IF(name = 'airline', balance, 0))) FROM account")
 	if want := fmt.Sprint(clients*rich+poor, price*len(b.booked)); money != want {
-		b.T.Errorf("all money and the airline's are %s, want %s", money, want)
+		b.T.Errorf("total and airline balance = %s, want %s", money, want)
 	}
 }

@@ -12,27 +12,22 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-var busyFor = flag.Duration("busy", 0, "how long TestBusyMachine runs; 0: it is skipped")
+var busyFor = flag.Duration("busy", 0, "duration of TestBusyMachine; 0 skips it")
 
-// TestBusyMachine: a cluster under light load keeps its leader although 16
-// processes use the processors and 12 write and sync to the same disk.
+// A lightly loaded cluster keeps its leader while 16 processes spin and 12 write and sync to the same disk.
 func TestBusyMachine(t *testing.T) {
 	if *busyFor == 0 {
-		t.Skip("it disturbs the tests beside it: make busy")
+		t.Skip("would disturb other tests; run 'make busy'")
 	}
 	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
 	ctx := cluster.Within(t, *busyFor+5*time.Minute)
 	before := c.MustLead()
 	status, err := c.Client.Status(ctx, "")
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	load := exec.Command("sh", "-c", `for i in $(seq 16); do while :; do :; done & done
 		for i in $(seq 12); do while :; do dd if=/dev/zero of=$i bs=256k count=100 conv=fsync 2>/dev/null; done & done; wait`)
-	load.Dir, load.SysProcAttr = t.TempDir(), &syscall.SysProcAttr{Setpgid: true} // to end what the shell has started, too
-	if err := load.Start(); err != nil {
-		t.Fatal(err)
-	}
+	load.Dir, load.SysProcAttr = t.TempDir(), &syscall.SysProcAttr{Setpgid: true} // so that cleanup can kill the shell's children
+	must(t, load.Start())
 	t.Cleanup(func() {
 		if err := syscall.Kill(-load.Process.Pid, syscall.SIGKILL); err != nil {
 			t.Error(err)
@@ -53,9 +48,7 @@ func TestBusyMachine(t *testing.T) {
 	}
 	t.Logf("%d commits, the slowest took %v", commits, slowest)
 	after, err := c.Client.Status(ctx, "")
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	if commits == 0 || after.GetTerm() != status.GetTerm() {
 		t.Errorf("%d commits; the leader was %s in term %d and is %s in term %d", commits, before.Name, status.GetTerm(), after.GetLeader(), after.GetTerm())
 	}

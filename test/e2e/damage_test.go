@@ -15,8 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// TestDamagedFilesStopTheirProcess: a process with a damaged file ends at its start and
-// names the file and what is wrong. With the undamaged file it starts again.
+// A process with a damaged file exits at startup and names the file and the damage. It starts again once the
+// file is restored.
 func TestDamagedFilesStopTheirProcess(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
@@ -30,21 +30,21 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 	for _, test := range []struct {
 		name    string
 		process string
-		file    string // how its path ends
+		file    string // path suffix
 		damage  func([]byte) []byte
 		words   []string
 	}{
-		{"a bit of a command", "n1", "raft.db", flip, []string{"raft.db", "CRC-32C", "log entry"}},
-		{"half a log", "n2", "raft.db", cut(1 << 40), []string{"raft.db"}},
-		{"a page of a log", "n2", "raft.db", cut(5000), []string{"raft.db"}},
-		{"the head of a log", "n2", "raft.db", cut(100), []string{"raft.db"}},
-		{"an empty log", "n2", "raft.db", cut(0), []string{"raft.db"}},
-		// A start brings what the participant's log has to a table.
-		{"a bit of a participant's log", "seats", ".log", flip, []string{".log", "checksum"}},
-		{"a bit of a participant's data", "seats", ".sst", flip, []string{".sst", "checksum"}},
-		{"a part of a participant's data", "seats", ".sst", cut(1 << 40), []string{".sst"}},
-		{"a part of a participant's log", "seats", ".log", cut(200), []string{".log", "truncated"}},
-		{"an empty log of a participant", "seats", ".log", cut(0), []string{".log", "truncated"}},
+		{"bit flip in the Raft log", "n1", "raft.db", flip, []string{"raft.db", "CRC-32C", "log entry"}},
+		{"Raft log cut in half", "n2", "raft.db", cut(1 << 40), []string{"raft.db"}},
+		{"Raft log cut to one page", "n2", "raft.db", cut(5000), []string{"raft.db"}},
+		{"Raft log cut to its header", "n2", "raft.db", cut(100), []string{"raft.db"}},
+		{"empty Raft log", "n2", "raft.db", cut(0), []string{"raft.db"}},
+		// The order matters: a restart flushes the participant's log to a table.
+		{"bit flip in a participant's log", "seats", ".log", flip, []string{".log", "checksum"}},
+		{"bit flip in a participant's table", "seats", ".sst", flip, []string{".sst", "checksum"}},
+		{"truncated participant table", "seats", ".sst", cut(1 << 40), []string{".sst"}},
+		{"truncated participant log", "seats", ".log", cut(200), []string{".log", "truncated"}},
+		{"empty participant log", "seats", ".log", cut(0), []string{".log", "truncated"}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := c.For(t)
@@ -59,37 +59,37 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 			p := processes[slices.IndexFunc(processes, func(p *local.Process) bool { return p.Name == test.process })]
 			c.Kill(p)
 			path := findFile(t, filepath.Join(c.Dir, p.Name), test.file)
-			whole := readFile(t, path)
-			damaged := test.damage(whole)
-			if bytes.Equal(damaged, whole) {
-				t.Fatalf("%s is as it was", path)
+			intact := readFile(t, path)
+			damaged := test.damage(intact)
+			if bytes.Equal(damaged, intact) {
+				t.Fatalf("the damage did not change %s", path)
 			}
 			writeFile(t, path, damaged)
 			before := len(readFile(t, p.Log))
 			c.Restart(p)
-			cluster.Eventually(t, 20*time.Second, p.Name+" stops", func() bool { return !p.Running() })
+			cluster.Eventually(t, cluster.Patience, p.Name+" stops", func() bool { return !p.Running() })
 			if err := p.Wait(); err == nil || err.Error() != "exit status 1" {
-				t.Errorf("%s ended with %v, want exit status 1", p.Name, err)
+				t.Errorf("%s exited with %v, want exit status 1", p.Name, err)
 			}
 			expectAll(t, string(readFile(t, p.Log)[before:]), test.words...)
-			writeFile(t, path, whole)
+			writeFile(t, path, intact)
 			c.Restart(p)
 			c.Settled(cluster.Patience)
 		})
 	}
 }
 
-// findFile is the one file below a folder whose path ends so.
-func findFile(t *testing.T, dir, ending string) (found string) {
+// findFile returns the last path under dir with the given suffix.
+func findFile(t *testing.T, dir, suffix string) (found string) {
 	t.Helper()
 	err := filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
-		if strings.HasSuffix(path, ending) {
+		if strings.HasSuffix(path, suffix) {
 			found = path
 		}
 		return err
 	})
 	if err != nil || found == "" {
-		t.Fatalf("no %s below %s: %v", ending, dir, err)
+		t.Fatalf("no %s below %s: %v", suffix, dir, err)
 	}
 	return found
 }
@@ -97,15 +97,11 @@ func findFile(t *testing.T, dir, ending string) (found string) {
 func readFile(t *testing.T, path string) []byte {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return b
 }
 
 func writeFile(t *testing.T, path string, b []byte) {
 	t.Helper()
-	if err := os.WriteFile(path, b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	must(t, os.WriteFile(path, b, 0o600))
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// demoRun is a running 'concordat demo'. Its temporary directory marks all of its processes.
+// demoRun is a running 'concordat demo'. Its temporary directory identifies all of its processes.
 type demoRun struct {
 	t    *testing.T
 	cmd  *exec.Cmd
@@ -44,18 +44,14 @@ func (r *demoRun) output() string {
 func startDemo(t *testing.T, args ...string) *demoRun {
 	t.Helper()
 	t.Parallel()
-	if err := dbserver.Installed(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, dbserver.Installed())
 	r := &demoRun{t: t, cmd: exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...), temp: dbserver.OpenTemp(t), done: make(chan error, 1)}
 	r.cmd.Stdout, r.cmd.Stderr = r, r
 	r.cmd.Env = append(os.Environ(), "TMPDIR="+r.temp)
-	if err := r.cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, r.cmd.Start())
 	go func() { r.done <- r.cmd.Wait() }()
 	t.Cleanup(func() {
-		_ = r.cmd.Process.Kill() // it has ended unless the test failed
+		_ = r.cmd.Process.Kill() // already exited unless the test failed
 		if t.Failed() {
 			t.Logf("output:\n%s", r.output())
 		}
@@ -63,14 +59,15 @@ func startDemo(t *testing.T, args ...string) *demoRun {
 	return r
 }
 
-// sees waits until the demo has written a text.
-func (r *demoRun) sees(text string) {
+// awaitOutput waits until the demo has printed text.
+func (r *demoRun) awaitOutput(text string) {
 	r.t.Helper()
 	cluster.Eventually(r.t, 2*cluster.Patience, "the demo writes "+text, func() bool { return strings.Contains(r.output(), text) })
 }
 
-// exits waits for the end and checks the exit status, that no process is left, and how many files are.
-func (r *demoRun) exits(status, files int) {
+// expectExit waits for the demo to exit. It checks the status, that no child survives, and the number of files
+// left in the temporary directory.
+func (r *demoRun) expectExit(status, files int) {
 	r.t.Helper()
 	select {
 	case err := <-r.done:
@@ -78,15 +75,15 @@ func (r *demoRun) exits(status, files int) {
 			r.t.Errorf("%v, want exit status %d", err, status)
 		}
 	case <-time.After(3 * cluster.Patience):
-		r.t.Fatal("the demo does not end")
+		r.t.Fatal("the demo did not exit")
 	}
-	cluster.Eventually(r.t, cluster.Patience, "all processes have ended", func() bool { return r.processes() == 0 })
+	cluster.Eventually(r.t, cluster.Patience, "all processes have exited", func() bool { return r.processes() == 0 })
 	if left, _ := os.ReadDir(r.temp); len(left) != files && status >= 0 {
-		r.t.Errorf("left %v", left)
+		r.t.Errorf("unexpected files left: %v", left)
 	}
 }
 
-// processes counts those that the demo has started.
+// processes returns the number of live processes that the demo started.
 func (r *demoRun) processes() (n int) {
 	all, _ := filepath.Glob("/proc/[0-9]*")
 	for _, dir := range all {
@@ -101,14 +98,14 @@ func (r *demoRun) processes() (n int) {
 
 func TestDemo(t *testing.T) {
 	r := startDemo(t)
-	r.sees("clients book flights")
+	r.awaitOutput("clients book flights")
 	if n := r.processes(); n != 6 {
 		t.Errorf("%d processes, want three nodes and three participants", n)
 	}
-	r.exits(0, 0)
+	r.expectExit(0, 0)
 	for _, pattern := range []string{
 		`(?m)^ +0 ms  n\d is killed$`, `n\d is elected leader in term \d+`, `For [1-9]\d* ms no booking could commit`,
-		`Each of the [1-9]\d+ bookings is in seats, payments and profiles`, `\nEvery booking is whole\. The failover lost nothing\.\n$`,
+		`Each of the [1-9]\d+ bookings is in seats, payments and profiles`, `\nNo booking is half done\. The failover lost nothing\.\n$`,
 	} {
 		if !regexp.MustCompile(pattern).MatchString(r.output()) {
 			t.Errorf("the output lacks %s", pattern)
@@ -119,44 +116,44 @@ func TestDemo(t *testing.T) {
 	}
 }
 
-// A balance that no booking explains makes the audit fail, and the data stay.
+// A balance changed outside of a booking fails the audit, and the demo keeps its data.
 func TestDemoCorruptedBalance(t *testing.T) {
 	r := startDemo(t)
-	r.sees("clients book flights")
+	r.awaitOutput("clients book flights")
 	var nodes []string
 	for _, m := range regexp.MustCompile(`(?m)^  n\d .* (127\.0\.0\.1:\d+) `).FindAllStringSubmatch(r.output(), -1) {
 		nodes = append(nodes, m[1])
 	}
-	status, _, said := command(t, "concordat", "tx", "submit", "--nodes", strings.Join(nodes, ","), "--branch", `payments={"ops":[{"op":"add","key":"account/c001","delta":1}]}`)
+	status, _, stderr := command(t, "concordat", "tx", "submit", "--nodes", strings.Join(nodes, ","), "--branch", `payments={"ops":[{"op":"add","key":"account/c001","delta":1}]}`)
 	if status != 0 {
-		t.Fatal(said)
+		t.Fatal(stderr)
 	}
-	r.exits(1, 1)
+	r.expectExit(1, 1)
 	expectAll(t, r.output(), "  WRONG  Seats, money and trips add up", "payments: account/c001 is ", "the audit found violations: 1")
 }
 
-// The commands that --keep prints work as they are printed, and Ctrl-C ends everything.
+// The commands that --keep prints work verbatim, and Ctrl-C stops all processes.
 func TestDemoKeep(t *testing.T) {
 	t.Parallel()
 	wants := []string{"Leader, ready", "COMMIT", "my-booking", "c007 LH007 107"}
 	for args, wants := range map[string][]string{"--keep": wants, "--keep --databases": append(wants, "booking-000001", "details")} {
 		t.Run(args, func(t *testing.T) {
 			r := startDemo(t, strings.Fields(args)...)
-			r.sees("it is started again after")
+			r.awaitOutput("it is restarted after")
 			_, commands, _ := strings.Cut(r.output(), "Try in another terminal:")
 			out, err := exec.Command("sh", "-ec", commands).CombinedOutput()
 			if err != nil {
 				t.Fatalf("%v: %s\n%s", err, commands, out)
 			}
 			expectAll(t, string(out), wants...)
-			r.sees(" runs again, as pid ")
+			r.awaitOutput(" has been restarted as pid ")
 			_ = r.cmd.Process.Signal(syscall.SIGINT)
-			r.exits(0, 0)
+			r.expectExit(0, 0)
 		})
 	}
 }
 
-// However a demo is ended, it ends its processes; unless it is killed, it removes its data.
+// No child survives an interrupted demo. Except after SIGKILL, the demo also removes its data.
 func TestDemoInterrupted(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -172,14 +169,14 @@ func TestDemoInterrupted(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := startDemo(t, tc.args...)
-			r.sees(tc.moment)
+			r.awaitOutput(tc.moment)
 			_ = r.cmd.Process.Signal(tc.signal)
-			r.exits(tc.status, 0)
+			r.expectExit(tc.status, 0)
 		})
 	}
 }
 
-// The reader of the output ends: so does the demo, and it leaves nothing.
+// The demo exits and cleans up when its output pipe is closed.
 func TestDemoReaderGone(t *testing.T) {
 	t.Parallel()
 	temp := t.TempDir()
@@ -188,6 +185,6 @@ func TestDemoReaderGone(t *testing.T) {
 		t.Errorf("%v, want exit status 1", err)
 	}
 	if left, _ := os.ReadDir(temp); len(left) > 0 {
-		t.Errorf("left %v", left)
+		t.Errorf("unexpected files left: %v", left)
 	}
 }

@@ -19,7 +19,7 @@ func TestMain(m *testing.M) {
 	os.Exit(cluster.Main(m, cluster.Build(root+"/docs/examples/booking/...")))
 }
 
-// command runs a program to its end.
+// command runs a program and waits for it to exit.
 func command(t *testing.T, program string, args ...string) (status int, stdout, stderr string) {
 	t.Helper()
 	cmd := exec.CommandContext(cluster.Within(t, cluster.Patience), cluster.Program(program), args...)
@@ -32,12 +32,19 @@ func command(t *testing.T, program string, args ...string) (status int, stdout, 
 	return cmd.ProcessState.ExitCode(), out.String(), errs.String()
 }
 
-// refused runs a command that must fail with the status and say each word.
-func refused(t *testing.T, status int, args []string, words ...string) {
+// expectFailure runs concordat and checks its exit status and that stderr contains each of words.
+func expectFailure(t *testing.T, status int, args []string, words ...string) {
 	t.Helper()
-	got, _, said := command(t, "concordat", args...)
+	got, _, stderr := command(t, "concordat", args...)
 	if got != status {
-		t.Errorf("%v: exit status %d, want %d\n%s", args, got, status, said)
+		t.Errorf("%v: exit status %d, want %d\n%s", args, got, status, stderr)
 	}
-	expectAll(t, said, words...)
+	expectAll(t, stderr, words...)
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
 }

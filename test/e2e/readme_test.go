@@ -15,12 +15,11 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// block is a piece of a document that is to be run, how it ends, and what it prints.
+// block matches a runnable block in a document: expected exit status, commands and expected output.
 var block = regexp.MustCompile("(?s)<!-- quickstart(?:: exit ([0-9]+))? -->\n```sh\n(.*?)```\n(?:\n```\n(.*?)```\n)?")
 
-// runDocuments runs the marked commands of documents in one shell at the top of the
-// repository, and returns what they print. replace is pairs of what the reader has and
-// what the test has instead.
+// runDocuments runs the marked blocks of documents in one shell in the repository root and returns the output.
+// replace lists old, new pairs to substitute in the commands.
 func runDocuments(t *testing.T, replace []string, documents ...string) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -41,18 +40,16 @@ func runDocuments(t *testing.T, replace []string, documents ...string) string {
 	}
 	for i := 0; i < len(replace); i += 2 {
 		if !strings.Contains(script, replace[i]) {
-			t.Errorf("the commands do not have %q", replace[i])
+			t.Errorf("the commands do not contain %q", replace[i])
 		}
 		script = strings.ReplaceAll(script, replace[i], replace[i+1])
 	}
 	out, err := os.Create(filepath.Join(dir, "out"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer out.Close()
 	cmd := exec.CommandContext(cluster.Within(t, 2*cluster.Patience), "bash", "-c", script)
 	cmd.Dir, cmd.Stdout, cmd.Stderr = root, out, out
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // with the servers that it leaves in the background
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // so that cleanup can kill background servers
 	t.Cleanup(func() { _ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) })
 	err = cmd.Run()
 	output := string(readFile(t, out.Name()))
@@ -67,7 +64,7 @@ func expectAll(t *testing.T, output string, parts ...string) {
 	t.Helper()
 	for _, part := range parts {
 		if !strings.Contains(output, part) {
-			t.Errorf("the output does not show %q:\n%s", part, output)
+			t.Errorf("the output does not contain %q:\n%s", part, output)
 		}
 	}
 }
@@ -75,19 +72,19 @@ func expectAll(t *testing.T, output string, parts ...string) {
 // TestREADMEQuickStart runs the commands of the README and of docs/http.md, which continues it.
 func TestREADMEQuickStart(t *testing.T) {
 	t.Parallel()
-	// curl ends with 0 whatever the server answers, so it has to show the status.
-	// On a busy machine there may be no leader for a moment: 503 is tried again.
+	// curl exits with 0 for any HTTP status, so make it print the status.
+	// Retry on 503: a busy machine may briefly have no leader.
 	curl := "curl() { command curl --retry 9 -w '%{stderr}== HTTP %{http_code} %{url_effective}\\n' \"$@\"; }\n"
 	output := runDocuments(t, []string{"JSON='Content-Type", curl + "JSON='Content-Type"}, "README.md", "docs/http.md")
 	if failed := regexp.MustCompile(`(?m)^== HTTP [45].*/v1/.*$`).FindAllString(output, -1); len(failed) != 1 {
-		t.Errorf("the document shows one request that is refused, and these are: %q", failed)
+		t.Errorf("rejected requests: %q, want exactly one", failed)
 	}
 	expectAll(t, output, "COMMITTED", "booking-43", "CONDITION", "acct/ann  260", "flight/LH1  0",
 		`"id":"deposit-1"`, `{"key":"acct/bob","exists":true,"value":300}`, `"transactions":[{`, `"id":"booking-44"`, `"message":"changed my mind"`,
 		`"field":"timeout","limit":"50ms to 1m0s"`, "event: changed", `"id":"watched-1","index"`, `"code":"DEADLINE_EXCEEDED"`)
 }
 
-// TestBookingREADME runs the commands of the booking example's README on servers of its own.
+// TestBookingREADME runs the commands of the booking example's README against private database servers.
 func TestBookingREADME(t *testing.T) {
 	t.Parallel()
 	postgres, mariaDB := cluster.Databases(t)
@@ -103,6 +100,6 @@ func TestBookingREADME(t *testing.T) {
 		"LH1    | 12A  | ann       | b-1", "LH1    | 12B  | ann       | b-3",
 		"| airline |     240 |", "| ann     |     260 |", "| bob     |     100 |", `["b-1","b-3"]`, "ann/trips", `"LH1"`)
 	if strings.Count(output, last) != 2 {
-		t.Errorf("the same booking has two answers:\n%s", output)
+		t.Errorf("repeating a booking did not return the same response:\n%s", output)
 	}
 }

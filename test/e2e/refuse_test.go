@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// with is a command line with other values for some of its flags (flag, value, …).
+// with returns a copy of args with new flag values, given as flag, value pairs.
 func with(args []string, changes ...string) []string {
 	args = slices.Clone(args)
 	for i := 0; i < len(changes); i += 2 {
@@ -21,36 +21,28 @@ func with(args []string, changes ...string) []string {
 	return args
 }
 
-// TestServerRefusesToStart: what would do harm or make no sense is refused
-// with words that name the flag, the file and the way out.
+// The server rejects an unsafe or invalid configuration with an error that names the cause.
 func TestServerRefusesToStart(t *testing.T) {
 	t.Parallel()
 	c, other := cluster.Start(t, local.Config{}), cluster.Start(t, local.Config{})
 	n1, n2 := c.Nodes[0], c.Nodes[1]
 	otherPorts := []string{"--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--raft-listen", "127.0.0.1:0"}
-	refused(t, 2, []string{"server", "--no-such-flag"}, "--no-such-flag")
-	refused(t, 1, with(n1.Args(), otherPorts...), "in use", "n1")
-	refused(t, 1, with(n1.Args(), "--data-dir", t.TempDir()), "-listen", "port is in use")
+	expectFailure(t, 2, []string{"server", "--no-such-flag"}, "--no-such-flag")
+	expectFailure(t, 1, with(n1.Args(), otherPorts...), "in use", "n1")
+	expectFailure(t, 1, with(n1.Args(), "--data-dir", t.TempDir()), "-listen", "port is in use")
 	c.Kill(n1.Process)
-	refused(t, 1, with(n1.Args(), "--listen", "0.0.0.0:0"), "--insecure")
-	refused(t, 1, with(n2.Args(), append(otherPorts, "--data-dir", filepath.Join(c.Dir, "n1"))...), "n1")
+	expectFailure(t, 1, with(n1.Args(), "--listen", "0.0.0.0:0"), "--insecure")
+	expectFailure(t, 1, with(n2.Args(), append(otherPorts, "--data-dir", filepath.Join(c.Dir, "n1"))...), "n1")
 	other.Kill(other.Nodes[0].Process)
-	refused(t, 1, with(n1.Args(), "--data-dir", filepath.Join(other.Dir, "n1")), "cluster")
+	expectFailure(t, 1, with(n1.Args(), "--data-dir", filepath.Join(other.Dir, "n1")), "cluster")
 }
 
-// TestOlderCopyOfADataDirectory: a node is started with a copy of its data directory
-// from before its last start. Then its operator does what the error says: first with
-// the directory that it used last, and then without any data.
+// A node refuses to start on an outdated copy of its data directory. Both remedies in the error message work:
+// restoring the latest directory, and rejoining without data.
 func TestOlderCopyOfADataDirectory(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
 	n1, n2, n3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	add := func() {
 		t.Helper()
 		r, err := c.Client.Submit(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
@@ -60,42 +52,42 @@ func TestOlderCopyOfADataDirectory(t *testing.T) {
 			t.Fatalf("%v, %v", r, err)
 		}
 	}
-	equal := func() { // all that run have applied the same
+	converge := func() { // waits until all running nodes have applied the same index
 		t.Helper()
 		_, err := c.StateHashes(cluster.Within(t, cluster.Patience))
-		must(err)
+		must(t, err)
 		c.MustLead()
 	}
 	data, older, current := filepath.Join(c.Dir, "n3"), filepath.Join(c.Dir, "older"), filepath.Join(c.Dir, "current")
 	add()
 	c.Kill(n3.Process)
-	must(os.CopyFS(older, os.DirFS(data)))
+	must(t, os.CopyFS(older, os.DirFS(data)))
 	c.Restart(n3.Process)
-	equal()
+	converge()
 	add()
 	c.Kill(n3.Process)
-	must(os.Rename(data, current))
-	must(os.Rename(older, data))
-	refused(t, 1, n3.Args(), "older copy", "the data directory that it used last", "delete peers.json")
+	must(t, os.Rename(data, current))
+	must(t, os.Rename(older, data))
+	expectFailure(t, 1, n3.Args(), "older copy", "the data directory that it used last", "delete peers.json")
 
-	must(os.RemoveAll(data))
-	must(os.Rename(current, data))
+	must(t, os.RemoveAll(data))
+	must(t, os.Rename(current, data))
 	c.Restart(n3.Process)
-	equal()
+	converge()
 
 	c.Kill(n3.Process)
-	must(os.RemoveAll(data))
-	refused(t, 1, n3.Args(), "incarnation", "delete everything in this node's data directory", "delete peers.json")
+	must(t, os.RemoveAll(data))
+	expectFailure(t, 1, n3.Args(), "incarnation", "delete everything in this node's data directory", "delete peers.json")
 	for _, n := range []*local.Node{n1, n2} {
-		equal()
-		must(n.Stop(30 * time.Second))
-		must(os.Remove(filepath.Join(c.Dir, n.ID, "peers.json")))
+		converge()
+		must(t, n.Stop(30*time.Second))
+		must(t, os.Remove(filepath.Join(c.Dir, n.ID, "peers.json")))
 		c.Restart(n.Process)
 	}
-	equal()
-	must(os.RemoveAll(data)) // the refused start has made one
+	converge()
+	must(t, os.RemoveAll(data)) // the failed start created it
 	c.Restart(n3.Process)
-	equal()
+	converge()
 	c.Kill(n1.Process) // n3 is needed for a majority now
 	add()
 	if k := c.Scan("seats", "k"); k["k"] != "3" {
