@@ -28,7 +28,7 @@ func (t tests) Run() int { return cluster.Main(t.M, cluster.Build()) }
 // testCluster is one node with three participants.
 type testCluster struct{ *cluster.Cluster }
 
-// measure generates a load while disturb runs, and checks what must hold of every report.
+// measure runs a load concurrently with disturb and checks the invariants of every report.
 func (c *testCluster) measure(t *testing.T, ctx context.Context, cfg Config, disturb func(*run)) *Report {
 	t.Helper()
 	r := &run{cfg: cfg, stats: newStats()}
@@ -57,7 +57,7 @@ func (c *testCluster) measure(t *testing.T, ctx context.Context, cfg Config, dis
 	return report
 }
 
-// compareWithData sums up the counters independently of the load's own check.
+// compareWithData sums the counters independently of the run's own check.
 func (c *testCluster) compareWithData(t *testing.T, r *Report) {
 	t.Helper()
 	branches := int64(0)
@@ -98,7 +98,7 @@ func await(t *testing.T, holds func() bool) {
 	cluster.Eventually(t, cluster.Patience, "the condition holds", holds)
 }
 
-// One cluster is used by the loads, one after the other.
+// The subtests run sequentially on one cluster.
 func TestLoads(t *testing.T) {
 	c := &testCluster{cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"a", "b", "c"}})}
 	for name, tc := range map[string]struct {
@@ -107,7 +107,7 @@ func TestLoads(t *testing.T) {
 	}{
 		"closed loop": {
 			func(c *Config) { c.Warmup, c.Branches, c.Wait = 300*time.Millisecond, 3, pb.Wait_COMPLETED },
-			func(r *Report) bool { // each transaction has a branch at each participant; those of the warm-up do not count
+			func(r *Report) bool { // every transaction uses all participants; warm-up commits are not measured
 				p := r.Check.Participants
 				return r.Counts.Commits > 0 && r.Counts.Reads == 0 && r.OpenLoop == nil && r.MeasuredSeconds == 1 &&
 					p[0].Commits > r.Counts.Commits && p[0].Commits == p[1].Commits && len(c.scan(t, "a", r.KeyPrefix+"v/")) == 100
@@ -161,14 +161,14 @@ func TestLoads(t *testing.T) {
 		})
 	}
 	t.Run("interruption", func(t *testing.T) { checkInterruption(t, c) })
-	t.Run("participants that cannot be used", func(t *testing.T) { checkParticipants(t, c) })
-	t.Run("a pause is not omitted", func(t *testing.T) { checkPause(t, c) })
+	t.Run("unusable participants", func(t *testing.T) { checkParticipants(t, c) })
+	t.Run("no coordinated omission", func(t *testing.T) { checkPause(t, c) })
 	t.Run("unknown outcomes", func(t *testing.T) { checkUnknown(t, c) })
 }
 
-// config is a short load on the cluster.
+// config returns a short load on the cluster.
 func (c *testCluster) config() Config {
-	cfg := good()
+	cfg := validConfig()
 	cfg.Nodes, cfg.Seed, cfg.Keep, cfg.Timeout, cfg.Deadline = c.Addresses(), 42, true, fsm.MaxTimeout, 2*fsm.MaxTimeout
 	return cfg
 }
@@ -192,7 +192,7 @@ func checkInterruption(t *testing.T, c *testCluster) {
 func checkParticipants(t *testing.T, c *testCluster) {
 	for want, change := range map[string]func(*Config){
 		"there are 3; got 4":       func(c *Config) { c.Branches = 4 },
-		"nobody is not registered": func(c *Config) { c.Participants = []string{"a", "nobody"} },
+		"absent is not registered": func(c *Config) { c.Participants = []string{"a", "absent"} },
 	} {
 		cfg := c.config()
 		change(&cfg)
@@ -202,10 +202,8 @@ func checkParticipants(t *testing.T, c *testCluster) {
 	}
 }
 
-// One of two participants is stopped until more than 1 in 100 of all operations are due,
-// and for a pause after that. Few operations can be under way, so most of those that
-// are due meanwhile are not even sent. All must be counted with the time that they
-// waited, so the 99th percentile is at least the pause.
+// checkPause pauses a participant until 5% of all operations have become due, and then for pause. Concurrency
+// is low, so most of them wait in the backlog. Their latency must include that wait, so p99 is at least pause.
 func checkPause(t *testing.T, c *testCluster) {
 	const (
 		pause  = 700 * time.Millisecond
@@ -216,12 +214,12 @@ func checkPause(t *testing.T, c *testCluster) {
 	cfg.Participants = []string{"a", "b"}
 	cfg.Rate, cfg.Arrivals, cfg.Concurrency, cfg.Duration = 100, Even, 4, all*time.Second/100
 	r := c.measure(t, t.Context(), cfg, func(r *run) {
-		await(t, func() bool { return r.load.begun.Load() >= 10 })
+		await(t, func() bool { return r.load.started.Load() >= 10 })
 		if err := c.Participants["a"].Pause(); err != nil {
 			t.Error(err)
 		}
-		before := r.load.begun.Load()
-		await(t, func() bool { return r.load.begun.Load() >= before+enough })
+		before := r.load.started.Load()
+		await(t, func() bool { return r.load.started.Load() >= before+enough })
 		sleep(t.Context(), pause)
 		if err := c.Participants["a"].Resume(); err != nil {
 			t.Error(err)
@@ -232,8 +230,7 @@ func checkPause(t *testing.T, c *testCluster) {
 	}
 }
 
-// Callers that give up before the prepare budget ends leave outcomes unknown. These are
-// learned by id, and the data agree.
+// checkUnknown lets requests time out before the prepare timeout. The run must resolve their outcomes by id.
 func checkUnknown(t *testing.T, c *testCluster) {
 	ctx, endLoad := context.WithCancel(t.Context())
 	defer endLoad()
@@ -241,7 +238,7 @@ func checkUnknown(t *testing.T, c *testCluster) {
 	cfg.Participants, cfg.Deadline, cfg.Duration = []string{"a", "b"}, 500*time.Millisecond, time.Hour
 	r := c.measure(t, ctx, cfg, func(r *run) {
 		defer endLoad()
-		await(t, func() bool { return r.load.begun.Load() >= 10 })
+		await(t, func() bool { return r.load.started.Load() >= 10 })
 		if err := c.Participants["b"].Pause(); err != nil {
 			t.Error(err)
 		}
@@ -260,7 +257,7 @@ func checkUnknown(t *testing.T, c *testCluster) {
 }
 
 func TestNoNodeAnswers(t *testing.T) {
-	cfg := good()
+	cfg := validConfig()
 	cfg.Nodes, cfg.Deadline = []string{"127.0.0.1:1"}, 100*time.Millisecond
 	if _, err := Run(t.Context(), cfg); rpc.ReasonOf(err) != rpc.ReasonUnreachable {
 		t.Errorf("got %v", err)

@@ -13,8 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Limits of a Config. They keep the load within what one process can generate,
-// and its memory within some hundred MiB.
+// Limits of a Config. They keep the load feasible for one process with a few hundred MiB of memory.
 const (
 	MaxConcurrency = 4096
 	MaxRate        = 100_000.0
@@ -31,44 +30,41 @@ const (
 type Config struct {
 	// Nodes are the addresses, host:port, of some or all nodes.
 	Nodes []string
-	// Participants to use, all of kind kv; empty: every one that is active.
+	// Participants names the KV participants to use. If empty, all active KV participants are used.
 	Participants []string
-	// Branches of a transaction, each at another participant.
+	// Branches is the number of participants per transaction.
 	Branches int
-	// Concurrency, Rate, Arrivals, Backlog and Seed are those of Load. Seed also
-	// determines the operations.
+	// See Load for these five fields. Seed also determines what each operation does.
 	Concurrency int
 	Rate        float64
 	Arrivals    string
 	Backlog     int
 	Seed        uint64
-	// Warmup comes first and is not measured; Duration is what is measured.
+	// The load runs unmeasured for Warmup, then measured for Duration.
 	Warmup, Duration time.Duration
 	// Payload is the size of the value that each branch puts, in bytes; 0 puts none.
 	Payload int
-	// ReadShare of the operations are plain reads, 0 to 1.
+	// ReadShare is the fraction of operations that are single-key reads, 0 to 1.
 	ReadShare float64
-	// Keys is how many keys there are in each participant.
+	// Keys is the number of keys per participant.
 	Keys int
-	// Skew is the s of a Zipf distribution over the keys; 0 is uniform.
+	// Skew is the exponent of a Zipf distribution over the keys; 0 is uniform.
 	Skew float64
-	// Wait is what a transaction's answer waits for.
+	// Wait selects whether Submit returns at the decision or at completion.
 	Wait pb.Wait
-	// Timeout is the prepare budget of a transaction; Deadline how long its
-	// caller waits for the answer.
+	// Timeout is a transaction's prepare timeout. Deadline is how long a caller waits for a response.
 	Timeout, Deadline time.Duration
 	// Keep leaves the keys in the participants.
 	Keep bool
-	// Stage, if set, is called with what begins now, and once a second with the
-	// progress of the load, from one goroutine at a time.
+	// Stage, if set, receives a message at the start of each stage and a progress line every second. It is
+	// never called concurrently.
 	Stage func(string)
 }
 
 // Open reports whether the load is an open loop.
 func (c Config) Open() bool { return c.Rate > 0 }
 
-// Validate checks every field; nothing is sent. An error is a *fsm.FieldError
-// whose Field is the name of the command's flag.
+// Validate returns a *fsm.FieldError for the first invalid field, named after its command-line flag.
 func (c Config) Validate() error {
 	if err := cmp.Or(
 		between("branches", c.Branches, 1, fsm.MaxBranches),
@@ -97,12 +93,12 @@ func (c Config) Validate() error {
 		}
 	}
 	n := len(c.Participants)
-	size := len(newData(strings.Repeat("x", 2*markBytes), c, nil).payload(c.Keys - 1))
+	size := len(newData(strings.Repeat("x", 2*runIDBytes), c, nil).payload(c.Keys - 1))
 	return cmp.Or(
-		allowed("branches", n == 0 || n >= c.Branches, fmt.Sprintf("at most the %d of --participants", n), c.Branches),
+		allowed("branches", n == 0 || n >= c.Branches, fmt.Sprintf("at most %d, the number of --participants", n), c.Branches),
 		allowed("payload", size <= fsm.MaxPayloadBytes && size*c.Branches <= fsm.MaxTransactionBytes,
-			fmt.Sprintf("%d branches of at most %d bytes of payload, %d together, all counted", c.Branches, fsm.MaxPayloadBytes, fsm.MaxTransactionBytes),
-			fmt.Sprintf("%d bytes a branch", size)),
+			fmt.Sprintf("%d branches of at most %d bytes each and %d bytes in total, including encoding", c.Branches, fsm.MaxPayloadBytes, fsm.MaxTransactionBytes),
+			fmt.Sprintf("%d bytes per branch", size)),
 	)
 }
 
@@ -117,13 +113,12 @@ func allowed(field string, ok bool, limit string, got any) error {
 	return &fsm.FieldError{Field: field, Limit: limit, Got: fmt.Sprint(got)}
 }
 
-// ParseSkew reads "uniform" (0) or the s of a Zipf distribution. An error is a
-// *fsm.FieldError.
+// ParseSkew parses "uniform" (0) or a Zipf exponent. An error is a *fsm.FieldError.
 func ParseSkew(text string) (float64, error) {
 	if text == "uniform" {
 		return 0, nil
 	}
 	s, err := strconv.ParseFloat(text, 64)
 	return s, allowed("skew", err == nil && s >= 0.01 && s <= MaxSkew,
-		"uniform, or the s of a Zipf distribution from 0.01 to 5", strconv.Quote(text))
+		"uniform, or a Zipf exponent from 0.01 to 5", strconv.Quote(text))
 }

@@ -17,21 +17,20 @@ import (
 )
 
 const (
-	// markBytes identify the keys of one run, as hexadecimal digits in their names.
-	markBytes = 6
-	// chunkKeys and chunkBytes bound one transaction that loads or deletes keys, well
-	// below the nodes' limits. chunksAtOnce run at the same time.
-	chunkKeys    = 64
-	chunkBytes   = 24 << 10
-	chunksAtOnce = 4
-	chunkTimeout = 30 * time.Second
-	// countersAtOnce are read by one call, which waits for prepared writers.
-	countersAtOnce = 500
-	readTimeout    = 30 * time.Second
+	// runIDBytes is the size of the random id in the key prefix of a run.
+	runIDBytes = 6
+	// Keys are created and deleted in chunks, one transaction each, well below the nodes' size limits.
+	chunkKeys        = 64
+	chunkBytes       = 24 << 10
+	chunkConcurrency = 4
+	chunkTimeout     = 30 * time.Second
+	// countersPerRead is the batch size of sum. A read waits for prepared writers.
+	countersPerRead = 500
+	readTimeout     = 30 * time.Second
 )
 
-// data are the keys of one run in each of its participants: a counter for each
-// key k and, if the payload is not 0, a value.
+// data describes the keys of a run. For each key number, every participant stores a counter and, unless
+// Config.Payload is 0, a value.
 type data struct {
 	prefix string
 	cfg    Config
@@ -39,14 +38,14 @@ type data struct {
 	filler kvop.Value
 }
 
-func newData(mark string, cfg Config, names []string) *data {
-	return &data{prefix: "bench/" + mark + "/", cfg: cfg, names: names, filler: kvop.Text(strings.Repeat("x", cfg.Payload))}
+func newData(runID string, cfg Config, names []string) *data {
+	return &data{prefix: "bench/" + runID + "/", cfg: cfg, names: names, filler: kvop.Text(strings.Repeat("x", cfg.Payload))}
 }
 
 func (d *data) counter(k int) string { return fmt.Sprintf("%sn/%06d", d.prefix, k) }
 func (d *data) value(k int) string   { return fmt.Sprintf("%sv/%06d", d.prefix, k) }
 
-// readKey is the key that a read of k asks for.
+// readKey returns the key to read for key number k.
 func (d *data) readKey(k int) string {
 	if d.cfg.Payload == 0 {
 		return d.counter(k)
@@ -66,12 +65,12 @@ func (d *data) withValue(k int, kind kvop.Kind, ops ...kvop.Op) []kvop.Op {
 	return append(ops, op)
 }
 
-// payload is that of a branch that counts at key k.
+// payload returns the payload of a branch that increments counter k.
 func (d *data) payload(k int) []byte {
 	return kvop.Encode(d.withValue(k, kvop.Put, kvop.Op{Kind: kvop.Add, Key: d.counter(k), Delta: 1}))
 }
 
-// load makes every key in every participant.
+// load creates every key in every participant.
 func (d *data) load(ctx context.Context, c *client.Client) error {
 	return d.each(ctx, c, func(k int) []kvop.Op {
 		return d.withValue(k, kvop.Put, kvop.Op{Kind: kvop.Put, Key: d.counter(k), Value: kvop.Number(0)})
@@ -85,11 +84,11 @@ func (d *data) remove(ctx context.Context, c *client.Client) error {
 	})
 }
 
-// each executes the operations of every key in every participant, many in one transaction.
+// each executes opsOf(k) for every key number at every participant, in chunks.
 func (d *data) each(ctx context.Context, c *client.Client, opsOf func(k int) []kvop.Op) error {
 	step := min(chunkKeys, max(1, chunkBytes/(d.cfg.Payload+200)))
 	group, working := errgroup.WithContext(ctx)
-	group.SetLimit(chunksAtOnce)
+	group.SetLimit(chunkConcurrency)
 	for from := 0; from < d.cfg.Keys && working.Err() == nil; from += step {
 		var ops []kvop.Op
 		for k := from; k < min(from+step, d.cfg.Keys); k++ {
@@ -112,7 +111,7 @@ func commit(ctx context.Context, c *client.Client, participant string, payload [
 		Wait:     pb.Wait_COMPLETED, Timeout: durationpb.New(chunkTimeout),
 	})
 	if err != nil {
-		return rpc.FromError(err) // not an UnknownOutcome, whose advice is for who made the id
+		return rpc.FromError(err) // drop the advice of an UnknownOutcome: the user cannot retry this id
 	}
 	if resp.GetOutcome() != pb.Outcome_COMMIT {
 		return fmt.Errorf("a transaction aborted: %s at %s: %s",
@@ -123,9 +122,9 @@ func commit(ctx context.Context, c *client.Client, participant string, payload [
 
 // sum adds up the counters of one participant.
 func (d *data) sum(ctx context.Context, c *client.Client, name string) (total int64, err error) {
-	for from := 0; from < d.cfg.Keys; from += countersAtOnce {
+	for from := 0; from < d.cfg.Keys; from += countersPerRead {
 		var keys []string
-		for k := from; k < min(from+countersAtOnce, d.cfg.Keys); k++ {
+		for k := from; k < min(from+countersPerRead, d.cfg.Keys); k++ {
 			keys = append(keys, d.counter(k))
 		}
 		reading, cancel := context.WithTimeout(ctx, readTimeout)
@@ -135,13 +134,13 @@ func (d *data) sum(ctx context.Context, c *client.Client, name string) (total in
 			return 0, err
 		}
 		if len(items) != len(keys) {
-			return 0, fmt.Errorf("%s answers %d of %d keys", name, len(items), len(keys))
+			return 0, fmt.Errorf("%s returned %d of %d keys", name, len(items), len(keys))
 		}
 		for i, item := range items {
 			v, err := kvop.ParseValue(item.GetValueJson(), kvop.MaxValueBytes)
 			n, isNumber := v.Number()
 			if err != nil || !isNumber {
-				return 0, fmt.Errorf("%s holds no number under %s: %w", name, keys[i], err)
+				return 0, fmt.Errorf("%s: the value of %s is not a number: %q", name, keys[i], item.GetValueJson())
 			}
 			total += n
 		}

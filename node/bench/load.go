@@ -8,40 +8,39 @@ import (
 	"time"
 )
 
-// How the operations of an open loop are spaced.
+// Arrival processes of an open loop.
 const (
-	Poisson = "poisson" // independent of each other, as many users are
-	Even    = "even"    // all the same distance apart
+	Poisson = "poisson" // exponentially distributed gaps, as from many independent users
+	Even    = "even"    // constant gaps
 )
 
 // Operation is one request of a load.
 type Operation struct {
 	Number uint64 // from 0
-	Caller int    // 0 to Concurrency-1; each has one operation under way
-	// Due is when it should begin. In an open loop it may be sent later, and its
-	// latency counts from Due.
+	Caller int    // 0 to Concurrency-1; each has one operation in flight
+	// Due is the scheduled start. An open loop may send the operation later; latency counts from Due.
 	Due time.Time
 }
 
-// Load generates operations: in a closed loop each caller begins the next one when
-// the last one has ended, in an open loop operations are due at a rate.
+// Load generates operations. In a closed loop, each caller starts an operation when its previous one returns.
+// In an open loop, operations become due at a given rate.
 type Load struct {
 	Concurrency int
-	Rate        float64 // operations a second of an open loop; 0 is a closed loop
+	Rate        float64 // operations per second; 0 selects a closed loop
 	Arrivals    string  // Poisson or Even
 	Seed        uint64  // of Poisson arrivals
-	Backlog     int     // how many operations of an open loop may be due and not sent
-	// Do runs an operation. A closed loop's caller pauses for as long as it returns.
+	Backlog     int     // capacity of an open loop's queue of due operations
+	// Do runs an operation. In a closed loop, the caller then sleeps for the returned duration.
 	Do func(Operation) (pause time.Duration)
 	// Overflow is called instead of Do for an operation that finds the backlog full.
 	Overflow func(Operation)
 
-	begun   atomic.Uint64
+	started atomic.Uint64
 	waiting atomic.Int64 // operations in the backlog
-	deepest int64        // the most that waited; to be read after Run
+	deepest int64        // maximum of waiting; read it only after Run
 }
 
-// Run returns when ctx has ended and every operation that was due until then is done.
+// Run generates operations until ctx is done, then waits for all due operations to complete.
 func (l *Load) Run(ctx context.Context) {
 	var callers sync.WaitGroup
 	defer callers.Wait()
@@ -49,7 +48,7 @@ func (l *Load) Run(ctx context.Context) {
 		for caller := range l.Concurrency {
 			callers.Go(func() {
 				for ctx.Err() == nil {
-					sleep(ctx, l.Do(Operation{Number: l.begun.Add(1) - 1, Caller: caller, Due: time.Now()}))
+					sleep(ctx, l.Do(Operation{Number: l.started.Add(1) - 1, Caller: caller, Due: time.Now()}))
 				}
 			})
 		}
@@ -72,13 +71,13 @@ func (l *Load) Run(ctx context.Context) {
 // arrive puts operations into the backlog as they become due.
 func (l *Load) arrive(ctx context.Context, backlog chan<- Operation) {
 	end, ends := ctx.Deadline()
-	due, random := time.Now(), rand.New(rand.NewPCG(l.Seed, 1<<63)) // another sequence than that of the operations
+	due, random := time.Now(), rand.New(rand.NewPCG(l.Seed, 1<<63)) // a stream that workload does not use
 	for !ends || due.Before(end) {
 		sleep(ctx, time.Until(due))
 		if ctx.Err() != nil && time.Now().Before(due) {
 			return
 		}
-		op := Operation{Number: l.begun.Add(1) - 1, Due: due}
+		op := Operation{Number: l.started.Add(1) - 1, Due: due}
 		select {
 		case backlog <- op:
 			l.deepest = max(l.deepest, l.waiting.Add(1))

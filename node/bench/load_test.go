@@ -13,7 +13,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// due runs an open loop for a while of virtual time and returns when operations were due.
+// due runs an open loop for 20 s of virtual time and returns the due times of its operations.
 func due(t *testing.T, arrivals string, seed uint64) (times []time.Duration) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -22,7 +22,7 @@ func due(t *testing.T, arrivals string, seed uint64) (times []time.Duration) {
 		l := Load{Concurrency: 1, Rate: 1000, Arrivals: arrivals, Seed: seed, Backlog: 100}
 		l.Do = func(op Operation) time.Duration {
 			if late := time.Since(op.Due); late > time.Microsecond {
-				t.Errorf("operation %d is begun %s late", op.Number, late)
+				t.Errorf("operation %d started %s late", op.Number, late)
 			}
 			times = append(times, op.Due.Sub(start))
 			return 0
@@ -38,7 +38,7 @@ func TestArrivals(t *testing.T) {
 	for arrivals, square := range map[string]float64{Even: 1, Poisson: 2} {
 		times := due(t, arrivals, 1)
 		if !reflect.DeepEqual(times, due(t, arrivals, 1)) {
-			t.Errorf("%s: the same seed has other times", arrivals)
+			t.Errorf("%s: the same seed produced different times", arrivals)
 		}
 		squares := 0.0
 		for i := 1; i < len(times); i++ {
@@ -50,7 +50,7 @@ func TestArrivals(t *testing.T) {
 	}
 }
 
-// One caller executes one operation a second, and ten are due: nine of ten overflow.
+// Ten operations per second are due but only one completes, so most overflow.
 func TestBacklogIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
@@ -65,7 +65,7 @@ func TestBacklogIsBounded(t *testing.T) {
 		l.Overflow = func(Operation) { overflow++ }
 		l.Run(ctx)
 		if done+overflow != 100 || done < 15 || done > 17 || l.deepest != 5 || l.waiting.Load() != 0 {
-			t.Errorf("%d done, %d overflowed, %d waited at most, %d wait", done, overflow, l.deepest, l.waiting.Load())
+			t.Errorf("%d done, %d overflowed, maximum backlog %d, final backlog %d", done, overflow, l.deepest, l.waiting.Load())
 		}
 	})
 }
@@ -81,7 +81,7 @@ func TestClosedLoopPauses(t *testing.T) {
 		}}
 		l.Run(ctx)
 		if got := done.Load(); got != 33 {
-			t.Errorf("3 callers that pause for 1 s make %d operations in 10.5 s", got)
+			t.Errorf("3 callers with 1 s pauses ran %d operations in 10.5 s, want 33", got)
 		}
 	})
 }
@@ -118,7 +118,7 @@ func TestWorkloadDependsOnSeedAndNumber(t *testing.T) {
 		number := rapid.Uint64().Draw(t, "number")
 		got, want := w.choose(number), w.cfg.Branches
 		if !reflect.DeepEqual(got, w.choose(number)) {
-			t.Fatal("the same operation is another one the second time")
+			t.Fatal("choose is not deterministic")
 		}
 		if got.read {
 			want = 1

@@ -28,7 +28,7 @@ func (r *run) reportProgress() (stop func()) {
 	}
 }
 
-// progress describes what ended since the last line.
+// progress returns a line about the operations that completed since the previous line.
 func (r *run) progress(sinceLast time.Duration) string {
 	elapsed, phase := time.Since(r.start), ""
 	switch {
@@ -37,7 +37,7 @@ func (r *run) progress(sinceLast time.Duration) string {
 	case elapsed < r.cfg.Warmup:
 		phase = " (warm-up)"
 	}
-	recent := r.stats.takeRecent()
+	recent := r.stats.resetRecent()
 	text := fmt.Sprintf("%s of %s%s: %.0f commits/s", elapsed.Round(time.Second), (r.cfg.Warmup + r.cfg.Duration).Round(time.Second), phase,
 		float64(recent.ended[committed])/sinceLast.Seconds())
 	if n := recent.ended[wasRead]; n > 0 {
@@ -46,7 +46,7 @@ func (r *run) progress(sinceLast time.Duration) string {
 	if recent.latency.TotalCount() > 0 {
 		text += fmt.Sprintf(", p50 %s, p99 %s", micros(recent.latency.ValueAtQuantile(50)), micros(recent.latency.ValueAtQuantile(99)))
 	}
-	text += fmt.Sprintf(", %d under way", r.underWay.Load())
+	text += fmt.Sprintf(", %d in flight", r.inFlight.Load())
 	for _, count := range []struct {
 		n    int64
 		what string

@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,26 +14,24 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// Format names the form of a Report as JSON; another number means that the
-// meaning of a field has changed.
+// Format identifies the JSON format of a Report. The version changes when the meaning of a field does.
 const Format = "concordat-bench/1"
 
-// maxReportBytes bounds a report that is read.
+// maxReportBytes limits the input of ReadReport.
 const maxReportBytes = 4 << 20
 
-// Report is what a run has found. Its JSON is an interface: names do not
-// change, and durations have their unit in the name.
+// Report is the result of a run. Its JSON field names are stable, and include the unit for durations.
 type Report struct {
 	Format    string    `json:"format"`
 	StartedAt time.Time `json:"started_at"`
-	// Client is the machine that made the load.
+	// Client describes the machine that generated the load.
 	Client   string   `json:"client"`
 	Seed     uint64   `json:"seed"`
 	Settings Settings `json:"settings"`
-	// KeyPrefix begins every key of the run; KeysLeft says that they are still there.
+	// KeyPrefix is the prefix of all keys of the run. KeysLeft is true if they were not removed.
 	KeyPrefix string `json:"key_prefix"`
 	KeysLeft  bool   `json:"keys_left"`
-	// Interrupted: the run was ended early; what was measured until then counts.
+	// Interrupted is true if the run was canceled. The report then covers the time until the cancellation.
 	Interrupted     bool       `json:"interrupted"`
 	MeasuredSeconds float64    `json:"measured_seconds"`
 	Throughput      Throughput `json:"throughput"`
@@ -43,18 +42,17 @@ type Report struct {
 	FailedReadsByReason map[string]int64 `json:"failed_reads_by_reason"`
 	// OpenLoop is nil for a closed loop.
 	OpenLoop *OpenLoop `json:"open_loop,omitempty"`
-	// Latency is by what came of an operation: commit, abort, read, failed. In an
-	// open loop it counts from when the operation was due.
+	// Latency is keyed by outcome: commit, abort, read or failed. It counts from when an operation was due.
 	Latency map[string]Latency `json:"latency"`
-	// UnknownOutcomes are those of the whole run, the warm-up included.
+	// UnknownOutcomes covers the whole run, including the warm-up.
 	UnknownOutcomes UnknownOutcomes `json:"unknown_outcomes"`
 	Check           Check           `json:"check"`
-	// Notes are what a reader of the figures should know.
+	// Notes are caveats about the results.
 	Notes      []string    `json:"notes,omitempty"`
 	Comparison *Comparison `json:"comparison,omitempty"`
 }
 
-// Settings are what the figures depend on.
+// Settings holds the parts of the Config that affect the results.
 type Settings struct {
 	Participants    []string `json:"participants"`
 	Branches        int      `json:"branches"`
@@ -86,14 +84,14 @@ func settingsOf(cfg Config, names []string) Settings {
 	return s
 }
 
-// Throughput is of what ended in the measured time, whenever it began.
+// Throughput counts the operations that completed in the measured interval, regardless of when they started.
 type Throughput struct {
 	CommitsPerSecond float64 `json:"commits_per_second"`
 	ReadsPerSecond   float64 `json:"reads_per_second"`
 }
 
-// Counts are of the operations that were due in the measured time, also where
-// they ended after it. Operations is the sum of what follows it.
+// Counts covers the operations that were due in the measured interval, even if they completed after it.
+// Operations is the sum of the other fields.
 type Counts struct {
 	Operations  int64 `json:"operations"`
 	Commits     int64 `json:"commits"`
@@ -102,20 +100,20 @@ type Counts struct {
 	Unknown     int64 `json:"unknown"`
 	Reads       int64 `json:"reads"`
 	FailedReads int64 `json:"failed_reads"`
-	// Overflow found the backlog full; Unsent were in it at the end. Neither was sent.
+	// Operations never sent: Overflow because the backlog was full, Unsent because the run ended.
 	Overflow int64 `json:"overflow"`
 	Unsent   int64 `json:"unsent"`
 }
 
-// OpenLoop is what only an open loop has.
+// OpenLoop holds the results specific to an open loop.
 type OpenLoop struct {
-	// OfferedPerSecond is how many operations were due, on average.
+	// OfferedPerSecond is the average rate at which operations became due.
 	OfferedPerSecond float64 `json:"offered_per_second"`
-	// BacklogDeepest is the most that were due and not sent at one moment of the run.
+	// BacklogDeepest is the maximum length of the backlog.
 	BacklogDeepest int64 `json:"backlog_deepest"`
 }
 
-// Latency is a distribution in microseconds, with three digits.
+// Latency is a distribution in microseconds, with three significant digits.
 type Latency struct {
 	Count     int64    `json:"count"`
 	MinUS     int64    `json:"min_us"`
@@ -128,42 +126,41 @@ type Latency struct {
 	Histogram []Bucket `json:"histogram"`
 }
 
-// Bucket counts latencies above those of the bucket before it and at most UpToUS.
+// Bucket counts the latencies above the previous bucket's bound and at most UpToUS.
 type Bucket struct {
 	UpToUS int64 `json:"up_to_us"`
 	Count  int64 `json:"count"`
 }
 
-// UnknownOutcomes is what came of transactions whose callers had no answer.
+// UnknownOutcomes counts the transactions whose Submit returned no outcome, by their eventual outcome.
 type UnknownOutcomes struct {
 	Total     int64 `json:"total"`
 	Committed int64 `json:"committed"`
 	Aborted   int64 `json:"aborted"`
-	// Unresolved stay unknown; some of them are named.
+	// Unresolved outcomes are still unknown. UnresolvedIDs lists at most 20 of them.
 	Unresolved    int64        `json:"unresolved"`
 	UnresolvedIDs []Unresolved `json:"unresolved_ids,omitempty"`
 }
 
-// Unresolved is an outcome that stays unknown.
+// Unresolved identifies a transaction whose outcome is still unknown.
 type Unresolved struct {
 	ID    string `json:"id"`
 	Since uint64 `json:"since"`
 	Why   string `json:"why"`
 }
 
-// Check compares the commits of the whole run, the warm-up included, with the
-// counters in the data.
+// Check compares the commits of the whole run, including the warm-up, with the stored counters.
 type Check struct {
 	OK           bool         `json:"ok"`
 	Participants []CheckCount `json:"participants"`
-	// MissingReads are reads that did not find what was there.
+	// MissingReads is the number of reads that did not find their key.
 	MissingReads int64 `json:"missing_reads"`
-	// Error is why the data could not be read, so that nothing was checked.
+	// Error is set if the counters could not be read. Nothing was checked then.
 	Error string `json:"error,omitempty"`
 }
 
-// CheckCount is of one participant. Found is between Commits and Commits plus
-// Unresolved if nothing was lost or done twice.
+// CheckCount is the check of one participant. Found, the sum of its counters, lies between Commits and
+// Commits+Unresolved unless a commit was lost or applied twice.
 type CheckCount struct {
 	Participant string `json:"participant"`
 	Commits     int64  `json:"commits"`
@@ -171,7 +168,7 @@ type CheckCount struct {
 	Found       int64  `json:"found"`
 }
 
-// Answered reports whether at least one operation was answered.
+// Answered reports whether at least one operation committed, aborted or read its key.
 func (r *Report) Answered() bool { return r.Counts.Commits+r.Counts.Aborts+r.Counts.Reads > 0 }
 
 func (r *Report) fill(s *stats) {
@@ -203,15 +200,14 @@ func (r *Report) addOpenLoop(deepest int64) {
 	}
 	if n := r.Counts.Overflow; n > 0 {
 		r.Notes = append(r.Notes, fmt.Sprintf(
-			"%d operations found the backlog of %d full and were not sent: the latencies are those of the others", n, r.Settings.Backlog))
+			"%d operations found the backlog of %d full and were not sent; the latencies exclude them", n, r.Settings.Backlog))
 	}
 	if n := r.Counts.Unsent; n > 0 {
 		r.Notes = append(r.Notes, fmt.Sprintf("%d operations were still in the backlog at the end and were not sent", n))
 	}
 }
 
-// buckets are those up to 1, 2, 5, 10, 20, 50 us and so on, from the first to the last
-// that is not empty.
+// buckets groups h by the bounds 1, 2, 5, 10, 20, 50 µs and so on, without empty buckets at either end.
 func buckets(h *hdrhistogram.Histogram) (out []Bucket) {
 	bars, steps := h.Distribution(), [...]int64{1, 2, 5}
 	for i, decade := 0, int64(1); len(bars) > 0; i++ {
@@ -241,14 +237,14 @@ func ReadReport(from io.Reader) (*Report, error) {
 		return nil, err
 	}
 	if len(text) > maxReportBytes {
-		return nil, fmt.Errorf("a report of at most %d bytes", maxReportBytes)
+		return nil, fmt.Errorf("the report is larger than %d bytes", maxReportBytes)
 	}
 	var r Report
 	if err := json.Unmarshal(text, &r); err != nil {
 		return nil, fmt.Errorf("not a report of concordat bench: %w", err)
 	}
 	if r.Format != Format {
-		return nil, errors.New("not a report of concordat bench in the form " + Format)
+		return nil, errors.New("not a report of concordat bench in the format " + Format)
 	}
 	return &r, nil
 }
@@ -257,13 +253,11 @@ func ReadReport(from io.Reader) (*Report, error) {
 type Comparison struct {
 	EarlierStartedAt string  `json:"earlier_started_at"`
 	Ratios           []Ratio `json:"ratios"`
-	// Differences are settings that are not the same in both, so that the ratios
-	// say less.
+	// Differences lists the settings that differ between the runs.
 	Differences []string `json:"differences,omitempty"`
 }
 
-// Ratio is one figure of both runs. Ratio is Now divided by Earlier; nil if
-// Earlier is 0, or so small that the ratio is no number.
+// Ratio compares one metric of two runs. Its field Ratio is Now/Earlier, or nil if that is infinite.
 type Ratio struct {
 	Name    string   `json:"name"`
 	Earlier float64  `json:"earlier"`
@@ -271,7 +265,7 @@ type Ratio struct {
 	Ratio   *float64 `json:"ratio,omitempty"`
 }
 
-// Compare compares now with earlier. Figures that only one of them has are left out.
+// Compare compares now with earlier. It omits latencies that only one of them has.
 func Compare(earlier, now *Report) *Comparison {
 	c := &Comparison{EarlierStartedAt: earlier.StartedAt.Format("2006-01-02 15:04:05 MST"), Differences: differences(earlier, now)}
 	c.add("commits_per_second", earlier.Throughput.CommitsPerSecond, now.Throughput.CommitsPerSecond)
@@ -297,7 +291,7 @@ func (c *Comparison) add(name string, earlier, now float64) {
 		return
 	}
 	r := Ratio{Name: name, Earlier: earlier, Now: now}
-	// JSON has no infinity: one would make the whole report impossible to write.
+	// JSON cannot encode infinity.
 	if ratio := now / earlier; !math.IsInf(ratio, 0) {
 		r.Ratio = &ratio
 	}
@@ -311,27 +305,20 @@ func differences(earlier, now *Report) (out []string) {
 	maps.Copy(names, after)
 	for _, name := range slices.Sorted(maps.Keys(names)) {
 		if before[name] != after[name] {
-			out = append(out, fmt.Sprintf("%s: %s then, %s now", name, orNone(before[name]), orNone(after[name])))
+			out = append(out, fmt.Sprintf("%s: %s then, %s now", name, cmp.Or(before[name], "none"), cmp.Or(after[name], "none")))
 		}
 	}
 	return out
 }
 
-// fieldsOf returns the settings as JSON by their names.
+// fieldsOf returns the JSON value of each setting by name.
 func fieldsOf(r *Report) map[string]string {
 	raw := map[string]json.RawMessage{}
-	text, _ := json.Marshal(r.Settings) // plain fields: it does not fail
+	text, _ := json.Marshal(r.Settings) // cannot fail
 	_ = json.Unmarshal(text, &raw)
 	out := map[string]string{"client": r.Client, "interrupted": fmt.Sprint(r.Interrupted)}
 	for name, value := range raw {
 		out[name] = string(value)
 	}
 	return out
-}
-
-func orNone(s string) string {
-	if s == "" {
-		return "none"
-	}
-	return s
 }

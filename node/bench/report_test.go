@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// results draws how an operation may end.
+// results generates random results.
 var results = rapid.Custom(func(t *rapid.T) result {
 	r := result{
 		outcome: outcome(rapid.IntRange(0, int(outcomes)-1).Draw(t, "outcome")),
@@ -65,24 +65,24 @@ func TestCountsAddUp(t *testing.T) {
 	})
 }
 
-func TestProgressIsOfTheLastSecond(t *testing.T) {
+func TestProgressCoversLastSecond(t *testing.T) {
 	r := &run{cfg: Config{Warmup: time.Hour, Duration: 10 * time.Second}, stats: newStats(), start: time.Now()}
 	r.end.Store(int64(2 * time.Hour))
-	r.underWay.Store(3)
+	r.inFlight.Store(3)
 	for range 20 {
 		r.stats.add(result{outcome: committed, latency: time.Millisecond})
 	}
 	r.stats.add(result{outcome: failed, unknown: true})
-	if got, want := r.progress(2*time.Second), "s of 1h0m10s (warm-up): 10 commits/s, p50 1ms, p99 1ms, 3 under way, 1 unknown"; !strings.HasSuffix(got, want) {
+	if got, want := r.progress(2*time.Second), "s of 1h0m10s (warm-up): 10 commits/s, p50 1ms, p99 1ms, 3 in flight, 1 unknown"; !strings.HasSuffix(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	r.stats.add(result{outcome: wasRead, latency: time.Second})
-	if got, want := r.progress(time.Second), ": 0 commits/s, 1 reads/s, p50 1s, p99 1s, 3 under way"; !strings.HasSuffix(got, want) {
+	if got, want := r.progress(time.Second), ": 0 commits/s, 1 reads/s, p50 1s, p99 1s, 3 in flight"; !strings.HasSuffix(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
-// reportOf is a report with the given throughput and p99.
+// reportOf returns a report with the given throughput and p99.
 func reportOf(commits float64, p99 int64) *Report {
 	return &Report{
 		Format: Format, Client: "here", Settings: Settings{Concurrency: 16, Participants: []string{"a", "b"}},
@@ -123,8 +123,7 @@ func TestCompare(t *testing.T) {
 	}
 }
 
-// FuzzReadReport: a report is refused with an error that says so, or it is read whole,
-// is the same after it was saved again, and a run can be compared with it.
+// ReadReport either rejects its input or returns a report that survives a round trip and can be compared.
 func FuzzReadReport(f *testing.F) {
 	r, busy := reportOf(5, 7), newStats()
 	busy.add(result{outcome: committed, latency: time.Millisecond, due: true, ended: true})
@@ -135,9 +134,9 @@ func FuzzReadReport(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	whole, format := string(text), `{"format":"`+Format+`"`
+	valid, format := string(text), `{"format":"`+Format+`"`
 	for _, text := range []string{
-		whole, ``, `null`, `{}`, `[]`, `hello`, `{"format":"concordat-bench/2"}`, format + `}`, whole[:len(whole)/2], whole + whole, whole + "x",
+		valid, ``, `null`, `{}`, `[]`, `hello`, `{"format":"concordat-bench/2"}`, format + `}`, valid[:len(valid)/2], valid + valid, valid + "x",
 		format + `,"counts":{"commits":"1"}}`, format + `,"client":"` + strings.Repeat("x", maxReportBytes) + `"}`,
 		format + `,"throughput":{"commits_per_second":1e308},"latency":{"commit":{"count":1,"mean_us":1e-320,"histogram":[{"count":-9}]}}}`,
 		format + `,"check":{"participants":[{"participant":"\u001b[2J"}]},"notes":["\n"],"comparison":{"ratios":[{}]}}`,
@@ -153,7 +152,7 @@ func FuzzReadReport(f *testing.F) {
 			return
 		}
 		if !json.Valid(text) || got.Format != Format || len(text) > maxReportBytes {
-			t.Errorf("this is no report: %q", text)
+			t.Errorf("accepted an invalid report: %q", text)
 		}
 		again, err := json.Marshal(got)
 		if err != nil {
@@ -180,7 +179,7 @@ func FuzzReadReport(f *testing.F) {
 	})
 }
 
-func TestReasonsAreKnownWords(t *testing.T) {
+func TestUnknownReasonsAreNormalized(t *testing.T) {
 	for reason, want := range map[rpc.ErrorReason]string{
 		rpc.ReasonOverloaded: "OVERLOADED", rpc.ReasonInternal: "INTERNAL", "": "INTERNAL", "\x1b[2Jhostile": "INTERNAL",
 	} {
@@ -195,8 +194,7 @@ func TestReasonsAreKnownWords(t *testing.T) {
 	}
 }
 
-// good is a valid configuration.
-func good() Config {
+func validConfig() Config {
 	return Config{
 		Branches: 2, Concurrency: 8, Arrivals: Poisson, Backlog: 1000, Duration: time.Second, Payload: 100, Keys: 100,
 		Timeout: 5 * time.Second, Deadline: 30 * time.Second,
@@ -205,19 +203,19 @@ func good() Config {
 
 // The limits of most fields are tested with the command's flags.
 func TestValidate(t *testing.T) {
-	if err := good().Validate(); err != nil {
+	if err := validConfig().Validate(); err != nil {
 		t.Error(err)
 	}
 	for field, change := range map[string]func(*Config){
-		"rate":                    func(c *Config) { c.Rate = -1 },
-		"skew":                    func(c *Config) { c.Skew = -1 },
-		"wait":                    func(c *Config) { c.Wait = 9 },
-		"branches: too few names": func(c *Config) { c.Participants = []string{"a"} },
-		"payload: of all":         func(c *Config) { c.Payload, c.Branches = 16384, 17 },
-		"participants: twice":     func(c *Config) { c.Participants = []string{"a", "a"} },
-		"participants: odd":       func(c *Config) { c.Participants = []string{"A b", "c"} },
+		"rate":                       func(c *Config) { c.Rate = -1 },
+		"skew":                       func(c *Config) { c.Skew = -1 },
+		"wait":                       func(c *Config) { c.Wait = 9 },
+		"branches: too few names":    func(c *Config) { c.Participants = []string{"a"} },
+		"payload: total too large":   func(c *Config) { c.Payload, c.Branches = 16384, 17 },
+		"participants: twice":        func(c *Config) { c.Participants = []string{"a", "a"} },
+		"participants: invalid name": func(c *Config) { c.Participants = []string{"A b", "c"} },
 	} {
-		c := good()
+		c := validConfig()
 		change(&c)
 		want, _, _ := strings.Cut(field, ":")
 		_, err := Run(t.Context(), c)
@@ -252,8 +250,8 @@ func TestTable(t *testing.T) {
 	}
 	for _, want := range []string{
 		"open loop, 10/s", "0.5 commits/s", "1 TIMEOUT", "1 OVERLOADED", "never sent    4", "deepest backlog 7",
-		"<= 5ms", "<= 500us", "90s", "1 committed, 1 aborted, 1 stay unknown", "unknown: u1 since 9: why  [2J\n",
-		"CHECK FAILED", "a: 5 commits (and 0 unknown), but the counters sum up to 4", "Note: 4 operations found", "WARNING: not the same in both: ",
+		"<= 5ms", "<= 500us", "90s", "1 committed, 1 aborted, 1 still unknown", "unknown: u1 since 9: why  [2J\n",
+		"CHECK FAILED", "a: 5 commits (and 0 unknown), but the counters sum up to 4", "Note: 4 operations found", "WARNING: the runs differ: ",
 	} {
 		if !strings.Contains(text.String(), want) {
 			t.Errorf("the table lacks %q:\n%s", want, text.String())

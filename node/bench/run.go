@@ -1,19 +1,3 @@
-// Package bench puts a load on a running cluster and says what came of it:
-// throughput, latency, aborts and refusals by reason, outcomes that were not
-// learned, and whether every commit is found in the participants' data.
-//
-// In a closed loop each of n callers has one operation under way. In an open
-// loop operations are due at times that do not depend on the answers, and the
-// latency of each counts from when it was due, whether or not it could be sent
-// then: a stall is seen by everything that it delays. What is due and cannot
-// be sent waits in a bounded backlog; what the backlog cannot hold is counted
-// as its overflow.
-//
-// A transaction adds 1 to a counter in each of its participants (and puts a
-// value beside it), so the counters must sum up to the commits. Reads are plain
-// reads of one key. Which operation is made n-th follows from the seed and n
-// alone. Memory does not grow with the number of operations: there are
-// histograms and counters, and a bounded queue of outcomes yet to be learned.
 package bench
 
 import (
@@ -36,23 +20,21 @@ import (
 )
 
 const (
-	// callersAClient share one client, so one connection to each node.
-	callersAClient = 256
-	// interruptGrace is how long calls may go on after an interruption, resolveGrace
-	// how long after the last call unknown outcomes are asked for.
-	interruptGrace = 5 * time.Second
-	resolveGrace   = 20 * time.Second
-	removeTimeout  = 30 * time.Second
-	checkTimeout   = 5 * time.Minute
+	// callersPerClient is the number of callers that share a client, and thus a connection to each node.
+	callersPerClient = 256
+	interruptGrace   = 5 * time.Second  // for requests in flight at an interruption
+	resolveGrace     = 20 * time.Second // for resolving unknown outcomes after the last request
+	removeTimeout    = 30 * time.Second
+	checkTimeout     = 5 * time.Minute
 	// refusedPause is the shortest pause of a closed loop's caller after a refusal.
 	refusedPause = 20 * time.Millisecond
-	// missingName is the reason of a read that did not find its key.
-	missingName = "KEY_MISSING"
-	// maxUnresolvedIDs are listed in a report.
+	// reasonKeyMissing is the failure reason of a read that did not find its key.
+	reasonKeyMissing = "KEY_MISSING"
+	// maxUnresolvedIDs limits the ids listed in a report.
 	maxUnresolvedIDs = 20
 )
 
-// run is one run under way.
+// run holds the state of one call to Run.
 type run struct {
 	cfg      Config
 	clients  []*client.Client
@@ -61,29 +43,25 @@ type run struct {
 	load     Load
 	stats    *stats
 
-	underWay atomic.Int64
-	missing  atomic.Int64 // reads that did not find their key
-	// overflow and unsent were due in the measured time and not sent: the backlog was
-	// full, or they were in it at the end.
-	overflow, unsent atomic.Int64
+	inFlight         atomic.Int64
+	missing          atomic.Int64 // reads that did not find their key
+	overflow, unsent atomic.Int64 // see Counts
 	// commits and unresolved are counted for each participant over the whole run.
 	commits, unresolved []atomic.Int64
 
-	// start is when the load begins; the measured time is from then + Warmup to then + end.
+	// The load starts at start. The measured interval is from start+Warmup to start+end.
 	start time.Time
-	end   atomic.Int64 // nanoseconds; less after an interruption
-	// The contexts of the whole run, of calls, and of questions for unknown outcomes.
-	whole, calls, resolving context.Context
+	end   atomic.Int64 // nanoseconds; an interruption lowers it
+	// Contexts for the whole run, for requests, and for resolving unknown outcomes.
+	runCtx, callCtx, resolveCtx context.Context
 
 	mu      sync.Mutex // guards unknown
 	unknown UnknownOutcomes
 }
 
-// Run checks cfg, loads the keys, generates the load, learns unknown outcomes, compares
-// the counters with the commits and removes the keys. If ctx ends, it returns early with a
-// report of what was measured until then. An error means that there is nothing to
-// report: a *fsm.FieldError for a bad Config, a *rpc.Error if the cluster refuses or
-// does not answer.
+// Run creates the keys, generates the load, checks the counters against the commits and removes the keys. If
+// ctx is done during the load, it returns a partial report. It returns an error only if the load never started:
+// a *fsm.FieldError for an invalid cfg, or a *rpc.Error if a request failed.
 func Run(ctx context.Context, cfg Config) (*Report, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -98,14 +76,14 @@ func Run(ctx context.Context, cfg Config) (*Report, error) {
 
 func (r *run) close() {
 	for _, c := range r.clients {
-		_ = c.Close() // no call is under way any more
+		_ = c.Close()
 	}
 }
 
 // prepare connects, finds the participants and loads the keys.
 func (r *run) prepare(ctx context.Context) error {
-	for i := range (r.cfg.Concurrency + callersAClient - 1) / callersAClient {
-		k := i % max(len(r.cfg.Nodes), 1) // each client begins with another node
+	for i := range (r.cfg.Concurrency + callersPerClient - 1) / callersPerClient {
+		k := i % max(len(r.cfg.Nodes), 1) // spread the clients over the nodes
 		c, err := client.New(slices.Concat(r.cfg.Nodes[k:], r.cfg.Nodes[:k]))
 		if err != nil {
 			return err
@@ -116,9 +94,9 @@ func (r *run) prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	mark := make([]byte, markBytes)
-	_, _ = rand.Read(mark) // it never fails
-	r.data = newData(hex.EncodeToString(mark), r.cfg, names)
+	runID := make([]byte, runIDBytes)
+	_, _ = rand.Read(runID) // cannot fail
+	r.data = newData(hex.EncodeToString(runID), r.cfg, names)
 	r.commits, r.unresolved = make([]atomic.Int64, len(names)), make([]atomic.Int64, len(names))
 	r.workload = newWorkload(r.cfg, len(names))
 	r.load = Load{
@@ -156,13 +134,13 @@ func (r *run) participants(ctx context.Context) ([]string, error) {
 		}
 		for _, p := range all {
 			if p.GetName() == name {
-				return nil, fmt.Errorf("participants: %s is of kind %s and %s; the load needs active ones of kind kv", name, p.GetKind(), p.GetState())
+				return nil, fmt.Errorf("participants: %s has kind %s and is %s; bench needs active participants of kind kv", name, p.GetKind(), p.GetState())
 			}
 		}
 		return nil, fmt.Errorf("participants: %s is not registered (see 'concordat participants list')", name)
 	}
 	if len(usable) < r.cfg.Branches {
-		return nil, fmt.Errorf("branches: at most one at each active participant of kind kv, and there are %d; got %d", len(usable), r.cfg.Branches)
+		return nil, fmt.Errorf("branches: at most the number of active kv participants, and there are %d; got %d", len(usable), r.cfg.Branches)
 	}
 	if len(r.cfg.Participants) > 0 {
 		return slices.Clone(r.cfg.Participants), nil
@@ -177,7 +155,7 @@ func (r *run) stage(text string) {
 	}
 }
 
-// measure runs the load and makes the report.
+// measure runs the load and returns the report.
 func (r *run) measure(ctx context.Context) *Report {
 	r.generate(ctx)
 	report := &Report{
@@ -196,7 +174,7 @@ func (r *run) measure(ctx context.Context) *Report {
 		report.KeysLeft = true
 		return report
 	}
-	note := "the keys under " + r.data.prefix + " were left for you to look at"
+	note := "the keys under " + r.data.prefix + " were kept for inspection"
 	if report.Check.OK && report.UnknownOutcomes.Unresolved == 0 {
 		r.stage("removing the keys")
 		note = r.removeKeys(ctx)
@@ -208,17 +186,17 @@ func (r *run) measure(ctx context.Context) *Report {
 	return report
 }
 
-// generate runs the load until its end, or that of ctx, and until all calls have ended.
+// generate runs the load for its duration or until ctx is done, then waits for the requests in flight.
 func (r *run) generate(ctx context.Context) {
-	r.whole = ctx
+	r.runCtx = ctx
 	background := context.WithoutCancel(ctx)
 	duration := r.cfg.Warmup + r.cfg.Duration
 	loop, stop := context.WithTimeout(ctx, duration)
 	defer stop()
 	var cancelCalls, cancelResolving context.CancelFunc
-	r.calls, cancelCalls = context.WithCancel(background)
+	r.callCtx, cancelCalls = context.WithCancel(background)
 	defer cancelCalls()
-	r.resolving, cancelResolving = context.WithTimeout(background, duration+2*r.cfg.Deadline+resolveGrace)
+	r.resolveCtx, cancelResolving = context.WithTimeout(background, duration+2*r.cfg.Deadline+resolveGrace)
 	defer cancelResolving()
 	r.start = time.Now()
 	r.end.Store(int64(duration))
@@ -231,24 +209,24 @@ func (r *run) generate(ctx context.Context) {
 	r.load.Run(loop)
 }
 
-// do runs an operation. What is in the backlog at the end of an open loop is sent for at
-// most a deadline, and not after an interruption.
+// do runs an operation. An open loop drops its backlog after an interruption, or Config.Deadline after the end
+// of the load.
 func (r *run) do(op Operation) (pause time.Duration) {
-	if r.cfg.Open() && (r.whole.Err() != nil || time.Since(r.start) > r.cfg.Warmup+r.cfg.Duration+r.cfg.Deadline) {
+	if r.cfg.Open() && (r.runCtx.Err() != nil || time.Since(r.start) > r.cfg.Warmup+r.cfg.Duration+r.cfg.Deadline) {
 		r.count(&r.unsent, op)
 		return 0
 	}
 	return r.perform(op)
 }
 
-// count counts an operation that is not sent.
+// count increments counter if op was due in the measured interval.
 func (r *run) count(counter *atomic.Int64, op Operation) {
 	if r.measured(op.Due) {
 		counter.Add(1)
 	}
 }
 
-// measured reports whether a moment is in the measured time.
+// measured reports whether at lies in the measured interval.
 func (r *run) measured(at time.Time) bool {
 	since := at.Sub(r.start)
 	return since >= r.cfg.Warmup && int64(since) < r.end.Load()
@@ -256,9 +234,9 @@ func (r *run) measured(at time.Time) bool {
 
 // perform runs one operation and returns how long its caller should pause.
 func (r *run) perform(op Operation) (pause time.Duration) {
-	r.underWay.Add(1)
-	defer r.underWay.Add(-1)
-	ctx, cancel := context.WithTimeout(r.calls, r.cfg.Deadline)
+	r.inFlight.Add(1)
+	defer r.inFlight.Add(-1)
+	ctx, cancel := context.WithTimeout(r.callCtx, r.cfg.Deadline)
 	defer cancel()
 	c, cl := r.workload.choose(op.Number), r.clients[op.Caller%len(r.clients)]
 	call := r.submit
@@ -285,7 +263,7 @@ func (r *run) read(ctx context.Context, cl *client.Client, c choice) (result, er
 	items, err := cl.ReadKV(ctx, r.data.names[c.participants[0]], r.data.readKey(c.keys[0]))
 	if err == nil && (len(items) != 1 || !items[0].GetExists()) {
 		r.missing.Add(1)
-		return result{outcome: failed, reason: missingName}, nil
+		return result{outcome: failed, reason: reasonKeyMissing}, nil
 	}
 	return result{outcome: wasRead}, err
 }
@@ -312,19 +290,18 @@ func add(counters []atomic.Int64, c choice) {
 	}
 }
 
-// resolve learns the outcome of a transaction whose caller had no answer. It aborts the
-// transaction by its id, which returns the decision if there is one (P10). The caller
-// sends nothing else meanwhile.
+// resolve blocks until it finds the outcome of a transaction whose Submit returned none. It calls Abort, which
+// returns the existing decision if there is one (P10).
 func (r *run) resolve(cl *client.Client, u *rpc.UnknownOutcome, c choice) {
 	resp, err := &pb.TransactionResponse{}, error(nil)
-	for r.resolving.Err() == nil {
-		ctx, cancel := context.WithTimeout(r.resolving, 5*time.Second)
-		resp, err = cl.Abort(ctx, &pb.AbortRequest{Id: u.ID, Since: &u.Since, Message: "concordat bench learns an unknown outcome"})
+	for r.resolveCtx.Err() == nil {
+		ctx, cancel := context.WithTimeout(r.resolveCtx, 5*time.Second)
+		resp, err = cl.Abort(ctx, &pb.AbortRequest{Id: u.ID, Since: &u.Since, Message: "aborted by concordat bench to resolve an unknown outcome"})
 		cancel()
 		if err == nil && resp.GetOutcome() != pb.Outcome_OUTCOME_UNSPECIFIED || err != nil && !rpc.FromError(err).Retryable() {
 			break
 		}
-		sleep(r.resolving, 200*time.Millisecond)
+		sleep(r.resolveCtx, 200*time.Millisecond)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -365,7 +342,7 @@ func (r *run) check(ctx context.Context) Check {
 	return c
 }
 
-// removeKeys removes the keys. If that fails, it returns a note that says so.
+// removeKeys removes the keys. It returns a note for the report on failure, and "" on success.
 func (r *run) removeKeys(ctx context.Context) string {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), removeTimeout)
 	defer cancel()

@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// longestLatency is the highest that histograms distinguish, with three digits.
+// longestLatency is the upper bound of the histograms.
 const longestLatency = time.Hour
 
 // outcome is how an operation ended.
@@ -20,37 +20,37 @@ const (
 	committed outcome = iota
 	aborted
 	wasRead
-	failed // refused, not read, or with an outcome that its caller did not learn
+	failed // rejected request, failed read or unknown outcome
 	outcomes
 )
 
 // outcomeNames are the names in reports.
 var outcomeNames = [outcomes]string{"commit", "abort", "read", "failed"}
 
-// result is how one operation ended.
+// result describes a completed operation.
 type result struct {
 	outcome outcome
 	latency time.Duration
 	reason  string // of an abort or a failure
-	read    bool   // it was to be a read
-	unknown bool   // the caller did not learn the outcome
-	// due and ended: whether it was due, and whether it ended, in the measured time.
+	read    bool   // the operation was a read
+	unknown bool   // Submit returned no outcome
+	// due and ended report whether the operation was due, and completed, in the measured interval.
 	due, ended bool
 }
 
-// stats count results.
+// stats aggregates results.
 type stats struct {
 	mu      sync.Mutex // guards what follows
 	latency [outcomes]*hdrhistogram.Histogram
 	// aborts, refusals and failedReads are by reason.
 	aborts, refusals, failedReads map[string]int64
 	unknown                       int64
-	// ended are the results whose operation ended in the measured time.
+	// ended counts the operations that completed in the measured interval.
 	ended  [outcomes]int64
 	recent recent
 }
 
-// recent counts what ended since the last progress report, measured or not.
+// recent counts the operations that completed since the last progress line, including the warm-up.
 type recent struct {
 	latency *hdrhistogram.Histogram // of commits and reads
 	ended   [outcomes]int64
@@ -76,7 +76,7 @@ func (s *stats) add(r result) {
 	defer s.mu.Unlock()
 	s.recent.ended[r.outcome]++
 	if r.outcome == committed || r.outcome == wasRead {
-		_ = s.recent.latency.RecordValue(us) // it fails only out of range
+		_ = s.recent.latency.RecordValue(us) // us is within range
 	}
 	if r.unknown {
 		s.recent.unknown++
@@ -101,8 +101,8 @@ func (s *stats) add(r result) {
 	}
 }
 
-// takeRecent returns what ended since the last call.
-func (s *stats) takeRecent() recent {
+// resetRecent returns s.recent and resets it.
+func (s *stats) resetRecent() recent {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r := s.recent
@@ -117,8 +117,8 @@ func sum(counts map[string]int64) (total int64) {
 	return total
 }
 
-// refusalName is the reason of an error as it is counted. A reason that this version does
-// not know comes from the network and could be any text: it counts as INTERNAL.
+// refusalName returns the report key for an error reason. An unknown reason is arbitrary text from the network
+// and counts as INTERNAL.
 func refusalName(reason rpc.ErrorReason) string {
 	if reason.Code() == rpc.ReasonInternal.Code() {
 		return string(rpc.ReasonInternal)
@@ -126,7 +126,7 @@ func refusalName(reason rpc.ErrorReason) string {
 	return string(reason)
 }
 
-// abortName is the reason of an abort as it is counted.
+// abortName returns the report key for an abort reason.
 func abortName(code pb.Reason_Code) string {
 	if _, known := pb.Reason_Code_name[int32(code)]; !known {
 		code = pb.Reason_CODE_UNSPECIFIED

@@ -11,8 +11,7 @@ import (
 	"unicode"
 )
 
-// WriteTable writes the report for people. Text that came from the network or
-// a file cannot steer a terminal.
+// WriteTable writes the report as text. It removes control characters from untrusted messages.
 func (r *Report) WriteTable(w io.Writer) error {
 	var b strings.Builder
 	r.writeSettings(&b)
@@ -37,13 +36,13 @@ func (r *Report) writeSettings(b *strings.Builder) {
 	s := r.Settings
 	loop := fmt.Sprintf("closed loop of %d", s.Concurrency)
 	if s.RatePerSecond > 0 {
-		loop = fmt.Sprintf("open loop, %v/s %s, at most %d at once", s.RatePerSecond, s.Arrivals, s.Concurrency)
+		loop = fmt.Sprintf("open loop, %v/s %s, at most %d in flight", s.RatePerSecond, s.Arrivals, s.Concurrency)
 	}
 	skew := "uniform"
 	if s.Skew > 0 {
 		skew = fmt.Sprintf("Zipf s=%v", s.Skew)
 	}
-	fmt.Fprintf(b, "%s; %d of %d participants a transaction; %s reads; %d keys, %s; %d bytes; wait %s; seed %d\n",
+	fmt.Fprintf(b, "%s; %d of %d participants per transaction; %s reads; %d keys, %s; %d bytes; wait %s; seed %d\n",
 		loop, s.Branches, len(s.Participants), percent(s.ReadShare), s.Keys, skew, s.PayloadBytes, strings.ToLower(s.Wait), r.Seed)
 	if r.Interrupted {
 		fmt.Fprintf(b, "INTERRUPTED: measured for %.1f s of %v s\n", r.MeasuredSeconds, s.DurationSeconds)
@@ -52,7 +51,7 @@ func (r *Report) writeSettings(b *strings.Builder) {
 
 func (r *Report) writeCounts(b *strings.Builder) {
 	table := tabwriter.NewWriter(b, 0, 0, 2, ' ', 0)
-	defer func() { _ = table.Flush() }() // a Builder accepts everything
+	defer func() { _ = table.Flush() }() // writing to a Builder cannot fail
 	row := func(format string, args ...any) { fmt.Fprintf(table, format+"\n", args...) }
 	c := r.Counts
 	row("\nmeasured\t%.1f s", r.MeasuredSeconds)
@@ -69,7 +68,7 @@ func (r *Report) writeCounts(b *strings.Builder) {
 		row("failed reads\t%d\t%s", c.FailedReads, byReason(r.FailedReadsByReason))
 	}
 	if r.OpenLoop != nil {
-		row("never sent\t%d\t%d backlog full, %d in it at the end", c.Overflow+c.Unsent, c.Overflow, c.Unsent)
+		row("never sent\t%d\t%d backlog full, %d still queued at the end", c.Overflow+c.Unsent, c.Overflow, c.Unsent)
 	}
 }
 
@@ -103,11 +102,11 @@ func (r *Report) writeLatency(b *strings.Builder) {
 	}
 }
 
-// writeCheck tells what is known of unknown outcomes and of the data.
+// writeCheck writes the unknown outcomes and the result of the data check.
 func (r *Report) writeCheck(b *strings.Builder) {
 	b.WriteByte('\n')
 	if u := r.UnknownOutcomes; u.Total > 0 {
-		fmt.Fprintf(b, "outcomes that callers did not learn: %d; asked for by id: %d committed, %d aborted, %d stay unknown\n",
+		fmt.Fprintf(b, "requests without an outcome: %d; resolved by id: %d committed, %d aborted, %d still unknown\n",
 			u.Total, u.Committed, u.Aborted, u.Unresolved)
 		for _, id := range u.UnresolvedIDs {
 			fmt.Fprintf(b, "  unknown: %s since %d: %s\n", id.ID, id.Since, oneLine(id.Why))
@@ -121,7 +120,7 @@ func (r *Report) writeCheck(b *strings.Builder) {
 		for _, p := range c.Participants {
 			counts = append(counts, fmt.Sprintf("%s %d", p.Participant, p.Found))
 		}
-		fmt.Fprintf(b, "check: every commit of the run is in the data, once: %s\n", strings.Join(counts, ", "))
+		fmt.Fprintf(b, "check: every commit was applied exactly once: %s\n", strings.Join(counts, ", "))
 	default:
 		fmt.Fprintf(b, "CHECK FAILED: %d reads missed their key\n", c.MissingReads)
 		for _, p := range c.Participants {
@@ -136,7 +135,7 @@ func (r *Report) writeCheck(b *strings.Builder) {
 func (c *Comparison) write(b *strings.Builder) {
 	fmt.Fprintf(b, "\ncompared with the run of %s\n", oneLine(c.EarlierStartedAt))
 	table := tabwriter.NewWriter(b, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprintln(table, "figure\tthen\tnow\tratio\t")
+	fmt.Fprintln(table, "metric\tthen\tnow\tratio\t")
 	for _, r := range c.Ratios {
 		earlier, now, ratio := fmt.Sprintf("%.1f", r.Earlier), fmt.Sprintf("%.1f", r.Now), "-"
 		name, isTime := strings.CutSuffix(r.Name, "_us")
@@ -150,11 +149,11 @@ func (c *Comparison) write(b *strings.Builder) {
 	}
 	_ = table.Flush()
 	for _, d := range c.Differences {
-		fmt.Fprintf(b, "WARNING: not the same in both: %s\n", oneLine(d))
+		fmt.Fprintf(b, "WARNING: the runs differ: %s\n", oneLine(d))
 	}
 }
 
-// oneLine replaces control characters, the ends of lines among them, by spaces.
+// oneLine replaces control characters, including newlines, with spaces.
 func oneLine(s string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) {
@@ -174,7 +173,7 @@ func byReason(counts map[string]int64) string {
 
 func percent(share float64) string { return fmt.Sprintf("%.3g%%", 100*share) }
 
-// micros is a latency with three digits.
+// micros formats a latency with three significant digits.
 func micros(us int64) string {
 	switch d := time.Duration(us) * time.Microsecond; {
 	case d < time.Millisecond:

@@ -6,21 +6,20 @@ import (
 	"sort"
 )
 
-// choice is what one operation does.
+// choice holds the random parameters of one operation.
 type choice struct {
 	read         bool
 	participants []int // a read has one
 	keys         []int // one for each participant
 }
 
-// workload chooses what the n-th operation does, from the seed and n alone. So a run can
-// be repeated, and an operation can be reconstructed from its number.
+// workload derives each operation from only the seed and the operation's number, so runs are reproducible.
 type workload struct {
 	cfg          Config
 	participants int
-	// upTo[k] is the probability of a key of at most k; nil: all keys are equally likely.
+	// cdf[k] is the probability of choosing a key <= k. If nil, keys are uniformly distributed.
 	// rand.Zipf cannot be used: it needs an exponent above 1, and 0.99 is the usual one.
-	upTo []float64
+	cdf []float64
 }
 
 func newWorkload(cfg Config, participants int) *workload {
@@ -31,10 +30,10 @@ func newWorkload(cfg Config, participants int) *workload {
 	sum := 0.0
 	for k := range cfg.Keys {
 		sum += math.Pow(float64(k+1), -cfg.Skew)
-		w.upTo = append(w.upTo, sum)
+		w.cdf = append(w.cdf, sum)
 	}
-	for k := range w.upTo {
-		w.upTo[k] /= sum
+	for k := range w.cdf {
+		w.cdf[k] /= sum
 	}
 	return w
 }
@@ -54,10 +53,10 @@ func (w *workload) choose(number uint64) choice {
 }
 
 func (w *workload) key(r *rand.Rand) int {
-	if w.upTo == nil {
+	if w.cdf == nil {
 		return r.IntN(w.cfg.Keys)
 	}
 	x := r.Float64()
-	// The last entry is 1 but for rounding.
-	return min(sort.Search(len(w.upTo), func(k int) bool { return w.upTo[k] > x }), w.cfg.Keys-1)
+	// Rounding can leave the last entry below 1.
+	return min(sort.Search(len(w.cdf), func(k int) bool { return w.cdf[k] > x }), w.cfg.Keys-1)
 }
