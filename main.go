@@ -1,4 +1,4 @@
-// Command concordat is the coordinator, its participants and its tools.
+// Command concordat runs coordinator nodes and participants, and is the client for both.
 package main
 
 import (
@@ -14,7 +14,7 @@ import (
 func main() {
 	local.ExitWithParent()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	// A second signal ends the process at once.
+// A second signal kills the process immediately.
 	context.AfterFunc(ctx, stop)
 	os.Exit(cli.Main(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }

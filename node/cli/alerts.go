@@ -25,19 +25,19 @@ func newAlertsListCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
 		Short: "List the alerts of the cluster, its nodes and its participants",
-		Long: `List the problems that exist now: those of the cluster, which the leader finds, and those
-that each node and each participant finds itself. The command names the nodes and
-participants that do not answer within a second.`,
+		Long: `List the active alerts. The leader reports those of the cluster; each node and each
+participant reports its own. Nodes and participants that do not respond within a
+second are named in the output.`,
 		Example: `  concordat alerts list
   concordat alerts list -o json`,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		resp, err := c.ListAlerts(ctx)
 		if err != nil {
 			return err
 		}
-		if out.format == formatLines { // each line is an alert
+		if out.format == formatLines { // stdout must contain only alerts
 			fmt.Fprint(a.stderr, silentLine(resp))
 		}
 		return printList(out, message{resp}, messages(resp.GetAlerts()), func(w io.Writer) { alertsTable(w, resp) })
@@ -68,7 +68,7 @@ func alertsTable(w io.Writer, resp *pb.ListAlertsResponse) {
 	fmt.Fprint(w, silentLine(resp))
 }
 
-// silentLine names the sources that did not answer; empty if all did.
+// silentLine returns a line that names the sources that did not respond, or "" if all did.
 func silentLine(resp *pb.ListAlertsResponse) string {
 	if len(resp.GetSilent()) == 0 {
 		return ""

@@ -21,11 +21,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// openConcurrency is how many operations of an open loop may be under way, if
-// nothing else is said: it should be the rate that limits, not this.
+// openConcurrency is the default of --concurrency in an open loop: high, so that --rate is the limit.
 const openConcurrency = 1024
 
-// benchFlags are the flags of bench that are not in its Config as they are.
 type benchFlags struct {
 	cfg           bench.Config
 	nodes         []string
@@ -37,21 +35,22 @@ type benchFlags struct {
 func newBenchCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench",
-		Short: "Put a load on a cluster and measure throughput and latency",
-		Long: `Put a load on a running cluster, in a closed loop of --concurrency callers, or with
---rate in an open loop, where the latency of an operation counts from when it was
-due, sent or not. Progress goes to stderr once a second, the report to stdout.
+		Short: "Generate load on a cluster and measure throughput and latency",
+		Long: `Generate load on a running cluster. By default, --concurrency clients each send one
+operation after another (a closed loop). With --rate, operations are scheduled at that
+rate (an open loop), and latency counts from the scheduled time. Progress goes to
+stderr once a second, the report to stdout.
 
-Each transaction adds 1 to a counter and puts a value at --branches participants;
-reads are plain reads of one key. The keys are the run's own, under bench/; they
-are loaded first and removed at the end. Before that the counters are compared
-with the commits. Outcomes that a caller did not learn are asked for by id.
+A transaction increments a counter and writes a value at each of --branches KV
+participants; a read gets one key. The run creates its own keys under bench/. At the
+end it checks the counters against the commits and deletes the keys. If a request
+returns no outcome, the run resolves the outcome by the transaction's id.
 
-Ctrl-C ends the run early, with the report of what was measured; a second one ends
-it at once and leaves the keys.
+Ctrl-C stops the run and prints a partial report. A second Ctrl-C exits immediately
+without deleting the keys.
 
-Exit status 0: done; 1: error, or a commit is lost or doubled; 2: bad usage;
-4: the cluster is unavailable, or some outcome stays unknown.`,
+Exit status: 0 success; 1 error, or a commit was lost or applied twice; 2 bad usage;
+4 the cluster is unavailable, or an outcome is still unknown.`,
 		Example: `  concordat bench
   concordat bench --concurrency 64 --duration 30s --save before.json
   concordat bench --concurrency 64 --duration 30s --compare before.json
@@ -71,41 +70,41 @@ Exit status 0: done; 1: error, or a commit is lost or doubled; 2: bad usage;
 }
 
 func (f *benchFlags) addTo(flags *pflag.FlagSet) {
-	flags.StringSliceVar(&f.cfg.Participants, "participants", nil, "participants of kind kv to use (default: all that are active)")
-	flags.IntVar(&f.cfg.Branches, "branches", 2, "participants in one transaction, 1 to 64")
+	flags.StringSliceVar(&f.cfg.Participants, "participants", nil, "names of the KV participants to use (default: all active ones)")
+	flags.IntVar(&f.cfg.Branches, "branches", 2, "number of participants per transaction, 1 to 64")
 	flags.IntVar(&f.cfg.Concurrency, "concurrency", 16,
-		fmt.Sprintf("operations under way, 1 to %d; with --rate at most that many (default then %d)", bench.MaxConcurrency, openConcurrency))
-	flags.Float64Var(&f.cfg.Rate, "rate", 0, "operations a second in an open loop (default: a closed loop)")
-	flags.StringVar(&f.cfg.Arrivals, "arrivals", bench.Poisson, "with --rate: poisson, or even")
-	flags.IntVar(&f.cfg.Backlog, "backlog", 10_000, "with --rate: operations that may be due and not sent")
+		fmt.Sprintf("maximum number of operations in flight, 1 to %d; with --rate the default is %d", bench.MaxConcurrency, openConcurrency))
+	flags.Float64Var(&f.cfg.Rate, "rate", 0, "operations to start per second (default: as fast as --concurrency allows)")
+	flags.StringVar(&f.cfg.Arrivals, "arrivals", bench.Poisson, "spacing of operations with --rate: poisson or even")
+	flags.IntVar(&f.cfg.Backlog, "backlog", 10_000, "maximum number of operations queued for sending with --rate; further ones are dropped")
 	flags.DurationVar(&f.cfg.Duration, "duration", 10*time.Second, "how long to measure, 100ms to 24h")
-	flags.DurationVar(&f.cfg.Warmup, "warmup", 2*time.Second, "load before that, not measured, up to 1h")
-	flags.IntVar(&f.cfg.Payload, "payload", 100, "bytes of value that each branch puts, 0 to 16384")
-	flags.Float64Var(&f.cfg.ReadShare, "read-share", 0, "share of plain reads among the operations, 0 to 1")
-	flags.IntVar(&f.cfg.Keys, "keys", 10_000, "keys in each participant, 1 to 1000000")
-	flags.StringVar(&f.skew, "skew", "uniform", "how keys are picked: uniform, or the s of a Zipf distribution, such as 0.99")
-	flags.StringVar(&f.wait, "wait", "decided", "answer when a transaction is decided, or when it is completed")
-	flags.DurationVar(&f.cfg.Timeout, "timeout", fsm.DefaultTimeout, "the prepare budget of a transaction, 50ms to 60s")
-	flags.DurationVar(&f.cfg.Deadline, "deadline", rpc.DefaultDeadline, "how long to wait for one answer, 50ms to 10m")
-	flags.Uint64Var(&f.cfg.Seed, "seed", 0, "makes the same operations as the run that printed it (default: a random one)")
-	flags.BoolVar(&f.cfg.Keep, "keep", false, "leave the keys in the participants")
-	flags.BoolVar(&f.quiet, "quiet", false, "no progress")
-	flags.StringVar(&f.save, "save", "", "write the report as JSON to a file as well, over what is there")
-	flags.StringVar(&f.compare, "compare", "", "compare with the report of an earlier run that was saved")
+	flags.DurationVar(&f.cfg.Warmup, "warmup", 2*time.Second, "how long to run the load before measuring, at most 1h")
+	flags.IntVar(&f.cfg.Payload, "payload", 100, "size in bytes of the value that each branch writes, 0 to 16384")
+	flags.Float64Var(&f.cfg.ReadShare, "read-share", 0, "fraction of operations that are single-key reads, 0 to 1")
+	flags.IntVar(&f.cfg.Keys, "keys", 10_000, "number of keys per participant, 1 to 1000000")
+	flags.StringVar(&f.skew, "skew", "uniform", "key distribution: uniform, or a Zipf exponent such as 0.99")
+	flags.StringVar(&f.wait, "wait", "decided", waitUsage)
+	flags.DurationVar(&f.cfg.Timeout, "timeout", fsm.DefaultTimeout, "time that participants have to vote on a transaction, 50ms to 60s")
+	flags.DurationVar(&f.cfg.Deadline, "deadline", rpc.DefaultDeadline, "how long to wait for each response, 50ms to 10m")
+	flags.Uint64Var(&f.cfg.Seed, "seed", 0, "random seed; the same seed repeats the same operations (default: random)")
+	flags.BoolVar(&f.cfg.Keep, "keep", false, "do not delete the benchmark's keys at the end")
+	flags.BoolVar(&f.quiet, "quiet", false, "do not print progress")
+	flags.StringVar(&f.save, "save", "", "also write the report as JSON to this file, overwriting it")
+	flags.StringVar(&f.compare, "compare", "", "compare the results with this file, written earlier by --save")
 }
 
-// complete turns the flags into a configuration and refuses bad ones.
+// complete validates the flags and fills in f.cfg.
 func (f *benchFlags) complete(cmd *cobra.Command, a *app) (err error) {
 	changed := cmd.Flags().Changed
 	if f.cfg.Open() && !changed("concurrency") {
 		f.cfg.Concurrency = openConcurrency
 	}
 	if changed("rate") && !(f.cfg.Rate > 0) {
-		return usageErrorf("--rate: more than 0 to %d, got %v", int(bench.MaxRate), f.cfg.Rate)
+		return usageErrorf("--rate: more than 0 and at most %d, got %v", int(bench.MaxRate), f.cfg.Rate)
 	}
 	for _, name := range []string{"arrivals", "backlog"} {
 		if changed(name) && !f.cfg.Open() {
-			return usageErrorf("--%s: only with --rate, since a closed loop has none", name)
+			return usageErrorf("--%s: only with --rate", name)
 		}
 	}
 	if !changed("seed") {
@@ -121,14 +120,13 @@ func (f *benchFlags) complete(cmd *cobra.Command, a *app) (err error) {
 		return usageErrorf("--%w", err)
 	}
 	f.cfg.Nodes = a.nodesOr(f.nodes)
-	client, err := a.dial(f.nodes) // it only checks the addresses
+	client, err := a.dial(f.nodes) // only to validate the addresses
 	if err != nil {
 		return err
 	}
 	return client.Close()
 }
 
-// run makes the load and reports.
 func (f *benchFlags) run(ctx context.Context, out *output) error {
 	var earlier *bench.Report
 	if f.compare != "" {
@@ -143,16 +141,15 @@ func (f *benchFlags) run(ctx context.Context, out *output) error {
 	if err := checkSave(f.save); f.save != "" && err != nil {
 		return usageErrorf("--save %s: %w", f.save, err)
 	}
-	say := func(text string) {
+	f.cfg.Stage = func(text string) {
 		if !f.quiet {
 			fmt.Fprintln(out.app.stderr, printable(text))
 		}
 	}
-	f.cfg.Stage = say
-	say(fmt.Sprintf("seed %d", f.cfg.Seed))
+	f.cfg.Stage(fmt.Sprintf("seed %d", f.cfg.Seed))
 	report, err := bench.Run(ctx, f.cfg)
 	if ctx.Err() != nil && err != nil {
-		return errors.New("bench: interrupted before the load began")
+		return errors.New("bench: interrupted before the load started")
 	}
 	if err != nil {
 		return fmt.Errorf("bench: %w", err)
@@ -163,13 +160,13 @@ func (f *benchFlags) run(ctx context.Context, out *output) error {
 	return errors.Join(saveBenchReport(f.save, report), f.show(out, report))
 }
 
-// show prints the report and turns it into an exit status.
+// show prints the report and returns the error that determines the exit status.
 func (f *benchFlags) show(out *output, r *bench.Report) error {
 	if err := out.print(r, func(w io.Writer) { _ = r.WriteTable(w) }); err != nil {
 		return err
 	}
-	if out.format == "json" && r.Comparison != nil && len(r.Comparison.Differences) > 0 {
-		fmt.Fprintf(out.app.stderr, "concordat: the run is compared with one of other settings: %s\n",
+	if out.format == formatJSON && r.Comparison != nil && len(r.Comparison.Differences) > 0 {
+		fmt.Fprintf(out.app.stderr, "concordat: the compared runs have different settings: %s\n",
 			printable(strings.Join(r.Comparison.Differences, "; ")))
 	}
 	return benchStatus(out, r)
@@ -179,14 +176,14 @@ func benchStatus(out *output, r *bench.Report) error {
 	problem := ""
 	switch {
 	case r.Check.Error == "" && !r.Check.OK:
-		return errors.New("bench: the counters in the data are not the commits: a commit is lost, or was applied twice; " +
+		return errors.New("bench: the counters do not match the commits: a commit is lost or was applied twice; " +
 			"please keep the data and the logs of the nodes and participants")
 	case r.UnknownOutcomes.Unresolved > 0:
-		problem = fmt.Sprintf("%d outcomes stay unknown", r.UnknownOutcomes.Unresolved)
+		problem = fmt.Sprintf("%d outcomes are still unknown", r.UnknownOutcomes.Unresolved)
 	case r.Check.Error != "":
 		problem = "the counters could not be read: " + r.Check.Error
 	case !r.Answered() && !r.Interrupted:
-		problem = "no operation was answered"
+		problem = "all operations failed"
 	default:
 		return nil
 	}
@@ -194,7 +191,7 @@ func benchStatus(out *output, r *bench.Report) error {
 	return &statusError{exitUnavailable}
 }
 
-// checkSave returns an error if a report could not be written to that name after the run.
+// checkSave rejects an unusable --save path before the run starts.
 func checkSave(name string) error {
 	if info, err := os.Stat(name); err == nil && !info.Mode().IsRegular() {
 		return errors.New("is not a regular file")

@@ -1,9 +1,3 @@
-// Package cli is the command line, one file a noun (tx has several): flags in, calls of the
-// packages that do the work, answers out. Nothing imports it but main.
-//
-// What people script against: the exit status (cli.go), the JSON of -o json
-// (output.go), CONCORDAT_NODES, and that answers go to stdout and
-// everything else to stderr.
 package cli
 
 import (
@@ -23,17 +17,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// app is what every command shares.
+// app holds the standard streams and the environment of all commands.
 type app struct {
 	stdin  io.Reader
 	stdout io.Writer
 	stderr io.Writer
-	// env looks up an environment variable.
-	env func(string) string
+	env    func(string) string // os.Getenv, except in tests
 }
 
-// Main runs one command line, without the program's name, and returns its exit
-// status. It ends early, and orderly, with ctx.
+// Main runs the command in args, which excludes the program name, and returns its exit status. Canceling ctx
+// stops the command gracefully.
 func Main(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	a := &app{stdin: stdin, stdout: stdout, stderr: stderr, env: os.Getenv}
 	root := newRootCommand(a)
@@ -41,10 +34,10 @@ func Main(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io
 	root.SetIn(stdin)
 	root.SetOut(stdout)
 	root.SetErr(stderr)
-	begun := false
-	root.PersistentPreRun = func(*cobra.Command, []string) { begun = true }
+	parsed := false
+	root.PersistentPreRun = func(*cobra.Command, []string) { parsed = true }
 	cmd, err := root.ExecuteContextC(ctx)
-	if err != nil && !begun { // wrong flags or a wrong number of arguments
+	if err != nil && !parsed { // wrong flags or a wrong number of arguments
 		err = &usageError{err}
 	}
 	return a.report(cmd, err)
@@ -53,12 +46,12 @@ func Main(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io
 func newRootCommand(a *app) *cobra.Command {
 	root := group(&cobra.Command{
 		Use:   "concordat",
-		Short: "A transaction coordinator that does not go down",
-		Long: `Concordat commits a transaction in every participant or in none, by two-phase
-commit, and three nodes keep it going when one of them dies.
+		Short: "A highly available transaction coordinator",
+		Long: `Concordat uses two-phase commit to commit a transaction at all of its participants
+or at none. A cluster of three nodes keeps working when one of them fails.
 
-Exit status: 0 done or committed, 1 error, 2 bad usage, 3 the submitted
-transaction aborted, 4 unavailable or outcome not known (its id is printed).`,
+Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction aborted;
+4 the cluster is unavailable, or the outcome is unknown (the transaction id is printed).`,
 		Example: `  concordat demo
   concordat server --id n1 --data-dir data/n1 --peers n1=127.0.0.1:7101
   concordat participant kv --name seats --data-dir data/seats --listen 127.0.0.1:7301
@@ -81,13 +74,13 @@ transaction aborted, 4 unavailable or outcome not known (its id is printed).`,
 	return root
 }
 
-// group makes cmd a noun with the given verbs: alone it prints its help, and a
-// verb that it does not have is bad usage. A verb takes no arguments, unless it says so.
-func group(cmd *cobra.Command, verbs ...*cobra.Command) *cobra.Command {
-	cmd.AddCommand(verbs...)
-	for _, verb := range verbs {
-		if verb.Args == nil {
-			verb.Args = cobra.NoArgs
+// group adds subcommands to cmd. Without arguments cmd prints its help, and an unknown subcommand is a usage
+// error. Subcommands that do not set Args accept no arguments.
+func group(cmd *cobra.Command, subcommands ...*cobra.Command) *cobra.Command {
+	cmd.AddCommand(subcommands...)
+	for _, sub := range subcommands {
+		if sub.Args == nil {
+			sub.Args = cobra.NoArgs
 		}
 	}
 	cmd.Args = cobra.ArbitraryArgs
@@ -104,16 +97,16 @@ func group(cmd *cobra.Command, verbs ...*cobra.Command) *cobra.Command {
 	return cmd
 }
 
-// Exit statuses, part of the interface.
+// Exit statuses. Scripts depend on these values.
 const (
 	exitDone        = 0 // done, or the submitted transaction committed
 	exitError       = 1
 	exitUsage       = 2
 	exitAborted     = 3 // the submitted transaction aborted
-	exitUnavailable = 4 // no node could answer, or the outcome is not known
+	exitUnavailable = 4 // the cluster is unavailable, or the outcome is unknown
 )
 
-// usageError is a command line that makes no sense.
+// usageError reports an invalid command line.
 type usageError struct{ err error }
 
 func (e *usageError) Error() string { return e.err.Error() }
@@ -123,12 +116,12 @@ func usageErrorf(format string, args ...any) error {
 	return &usageError{fmt.Errorf(format, args...)}
 }
 
-// statusError ends the program with a status; what there is to say was said.
+// statusError sets the exit status without printing a message.
 type statusError struct{ status int }
 
 func (e *statusError) Error() string { return fmt.Sprintf("exit status %d", e.status) }
 
-// report prints err on stderr and returns the exit status that it stands for.
+// report prints err on stderr and returns the corresponding exit status.
 func (a *app) report(cmd *cobra.Command, err error) int {
 	if err == nil {
 		return exitDone
@@ -138,7 +131,7 @@ func (a *app) report(cmd *cobra.Command, err error) int {
 	}
 	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
 		fmt.Fprintf(a.stderr, "concordat: the outcome of transaction %s is not known: %v\n"+
-			"It may still commit. To learn it, run the same command with --id %s --since %d; to stop it, 'concordat tx abort %s --since %d'.\n",
+			"It may still commit. To get the outcome, rerun the command with --id %s --since %d. To abort it, run 'concordat tx abort %s --since %d'.\n",
 			u.ID, u.Err, u.ID, u.Since, u.ID, u.Since)
 		return exitUnavailable
 	}
@@ -153,7 +146,7 @@ func (a *app) report(cmd *cobra.Command, err error) int {
 	return exitError
 }
 
-// unavailable reports whether the same command may well succeed a little later.
+// unavailable reports whether e is temporary, so that a retry may succeed.
 func unavailable(e *rpc.Error) bool {
 	switch e.Reason.Code() {
 	case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled, codes.Unknown:
@@ -177,7 +170,7 @@ func newVersionCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-// commit is the revision that the build recorded; empty if it did not.
+// commit returns the VCS revision of the build, or "".
 func commit() string {
 	info, ok := debug.ReadBuildInfo()
 	if !ok {

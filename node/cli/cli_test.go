@@ -35,27 +35,26 @@ func TestExitStatusOfErrors(t *testing.T) {
 		}
 	}
 	if got := a.report(nil, errors.New("x")); got != exitError {
-		t.Errorf("a plain error: %d", got)
+		t.Errorf("untyped error: exit status %d, want 1", got)
 	}
 }
 
-// lonely is a node that answers what it is told to, to show what the command
-// line makes of answers that a healthy cluster gives rarely.
-type lonely struct {
+// fakeNode returns canned responses that are hard to provoke in a real cluster.
+type fakeNode struct {
 	pb.UnimplementedCoordinatorServer
 	pb.UnimplementedClusterServer
 	submit func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error)
 }
 
-func (l *lonely) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+func (l *fakeNode) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
 	return &pb.StatusResponse{ClusterId: "c", AppliedIndex: 7, Node: "n1", Nodes: []*pb.NodeInfo{{Id: "n1"}, {Id: "n2"}}}, nil
 }
 
-func (l *lonely) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+func (l *fakeNode) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 	return l.submit(ctx, req)
 }
 
-func startLonely(t *testing.T, l *lonely) {
+func startFakeNode(t *testing.T, l *fakeNode) {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -78,19 +77,19 @@ func startLonely(t *testing.T, l *lonely) {
 
 func TestUnknownOutcomePrintsTheID(t *testing.T) {
 	var id atomic.Value
-	startLonely(t, &lonely{submit: func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+	startFakeNode(t, &fakeNode{submit: func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 		id.Store(req.GetId())
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}})
-	cluster.Eventually(t, cluster.Patience, "the request arrives before the deadline, and the output says how to settle it", func() bool {
+	cluster.Eventually(t, cluster.Patience, "the request arrives before the deadline, and the output shows the id and --since", func() bool {
 		r := run(t, "tx", "submit", "--branch", "seats={}", "--deadline", "300ms").want(t, exitUnavailable)
 		return strings.Contains(r.stderr, fmt.Sprintf("--id %s --since 7", id.Load())) && strings.Contains(r.stderr, fmt.Sprintf("tx abort %s --since 7", id.Load()))
 	})
 }
 
-func TestCompletedThatEndsEarlyIsDone(t *testing.T) {
-	startLonely(t, &lonely{submit: func(_ context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+func TestWaitCompletedSucceedsWithPendingBranches(t *testing.T) {
+	startFakeNode(t, &fakeNode{submit: func(_ context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 		return &pb.TransactionResponse{
 			Id: req.GetId(), Outcome: pb.Outcome_COMMIT, State: pb.State_STATE_COMMITTING, Pending: []string{"seats", "payments"},
 		}, nil
@@ -102,7 +101,7 @@ func TestCompletedThatEndsEarlyIsDone(t *testing.T) {
 }
 
 func TestResultsThatAreNotJSONAreMarked(t *testing.T) {
-	startLonely(t, &lonely{submit: func(_ context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+	startFakeNode(t, &fakeNode{submit: func(_ context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 		return &pb.TransactionResponse{Id: req.GetId(), Outcome: pb.Outcome_COMMIT, Branches: []*pb.BranchStatus{
 			{Participant: "json", Result: []byte(`{"a":12345678901234567890}`)},
 			{Participant: "bytes", Result: []byte("\x1b[2Jhi")},
@@ -120,7 +119,7 @@ func TestResultsThatAreNotJSONAreMarked(t *testing.T) {
 }
 
 func TestStatusShowsMembersWithoutAddress(t *testing.T) {
-	startLonely(t, &lonely{})
+	startFakeNode(t, &fakeNode{})
 	if r := run(t, "cluster", "status").want(t, exitDone); !strings.Contains(r.stdout, "n2") {
 		t.Errorf("got %s", r.stdout)
 	}
@@ -142,17 +141,17 @@ func TestParticipantServesMetrics(t *testing.T) {
 	})
 }
 
-// TestLeaderOutOfReach: a leader that only the other nodes reach is one all the same.
+// A leader that only the other nodes can reach is still reported as the leader.
 func TestLeaderOutOfReach(t *testing.T) {
 	follower := client.NodeStatus{Address: "127.0.0.1:7001", Status: &pb.StatusResponse{
 		Node: "n1", Leader: "n2", Nodes: []*pb.NodeInfo{{Id: "n2", RpcAddress: "n2:7001"}},
 	}}
 	leader := client.NodeStatus{Address: "n2:7001", Err: rpc.Errorf(rpc.ReasonUnreachable, "n2:7001 cannot be reached: no such host")}
 	for _, test := range []struct {
-		known string // who leads, by the follower
+		known string // the leader that the follower reports
 		want  string
 	}{
-		{"n2", "n2 leads, but does not answer here"},
+		{"n2", "n2 is the leader but cannot be reached"},
 		{"", "NO LEADER"},
 	} {
 		follower.Status.Leader = test.known
@@ -168,7 +167,7 @@ func TestLeaderOutOfReach(t *testing.T) {
 func TestBenchWithoutNodes(t *testing.T) {
 	t.Setenv(nodesVariable, freeAddress(t))
 	save := filepath.Join(t.TempDir(), "report.json")
-	cluster.Eventually(t, cluster.Patience, "the output says why no node answers", func() bool {
+	cluster.Eventually(t, cluster.Patience, "the output shows the connection error", func() bool {
 		r := run(t, "bench", "--deadline", "200ms", "--save", save).want(t, exitUnavailable)
 		return strings.Contains(r.stderr, "connection refused")
 	})
@@ -189,10 +188,10 @@ func TestBenchStatus(t *testing.T) {
 		"interrupted":      {bench.Report{Interrupted: true, Check: ok}, exitDone, ""},
 		"lost commit":      {bench.Report{Counts: fine}, exitError, "a commit is lost"},
 		"not checked":      {bench.Report{Counts: fine, Check: bench.Check{Error: "a\x1b: UNREACHABLE"}}, exitUnavailable, "a : UNREACHABLE"},
-		"nothing answered": {bench.Report{Check: ok}, exitUnavailable, "no operation was answered"},
+		"nothing answered": {bench.Report{Check: ok}, exitUnavailable, "all operations failed"},
 		"stays unknown": {
 			bench.Report{Counts: fine, Check: ok, UnknownOutcomes: bench.UnknownOutcomes{Total: 3, Unresolved: 2}},
-			exitUnavailable, "2 outcomes stay unknown",
+			exitUnavailable, "2 outcomes are still unknown",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

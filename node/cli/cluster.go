@@ -20,7 +20,7 @@ import (
 func newClusterCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:     "cluster",
-		Short:   "Show the cluster of nodes and change its leader",
+		Short:   "Inspect the cluster and transfer its leadership",
 		Example: "  concordat cluster status\n  concordat cluster members",
 	}, newClusterStatusCommand(a), newClusterMembersCommand(a), newClusterTransferCommand(a))
 }
@@ -29,40 +29,39 @@ func newClusterStatusCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show every node, the leader and the unfinished transactions",
-		Long: `Ask every node for its own view. One address is enough: the others are learned
-from the answers. LAG is how many log entries a node is behind the furthest.
+		Long: `Show the status that each node reports. One address is enough; the command discovers
+the others. LAG is the number of committed log entries that a node has not applied.
 
-PREPARING counts transactions that are not decided, DECIDED those that are decided
-but not yet applied by every participant. Exit status 4 if no node answers.`,
+PREPARING counts undecided transactions. DECIDED counts decided transactions that some
+participant has not applied yet. Exit status: 4 if no node responds.`,
 		Example: `  concordat cluster status
   concordat cluster status --nodes 127.0.0.1:7002 -o json`,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		all := c.StatusAll(ctx)
 		sum := summaryOf(all)
-		nodes := nodeObjects(all, sum.furthest)
+		nodes := nodeObjects(all, sum.commitIndex)
 		value := sum.object()
 		value["nodes"] = nodes
 		if err := printList(out, value, nodes, func(w io.Writer) { statusTable(w, all, sum) }); err != nil {
 			return err
 		}
-		return noAnswer(all)
+		return checkAnyReachable(all)
 	})
 }
 
-// summary is the cluster as a whole, as the best of the nodes sees it: the
-// leader, or the one that is furthest.
+// summary is the status of the whole cluster.
 type summary struct {
-	best     *pb.StatusResponse // nil if no node answers
-	leader   string             // of the newest term; empty if no node leads
-	hidden   bool               // the leader did not answer; another node says that it leads
-	furthest uint64
-	alerts   int
+	best              *pb.StatusResponse // from the leader, else the most up-to-date node; nil if no node responded
+	leader            string             // of the highest term; empty if there is none
+	leaderUnreachable bool               // the leader did not respond, but another node named it
+	commitIndex       uint64
+	alerts            int
 }
 
 func summaryOf(all []client.NodeStatus) summary {
-	s := summary{furthest: furthestIndex(all)}
+	s := summary{commitIndex: maxCommitIndex(all)}
 	answered := make(map[string]bool)
 	for _, n := range all {
 		if n.Err != nil {
@@ -85,7 +84,7 @@ func summaryOf(all []client.NodeStatus) summary {
 	}
 	for _, n := range all { // the leader may not be reachable from here
 		if leader := n.Status.GetLeader(); leader != "" && !answered[leader] {
-			s.leader, s.hidden = leader, true
+			s.leader, s.leaderUnreachable = leader, true
 		}
 	}
 	return s
@@ -100,7 +99,7 @@ func (s summary) object() object {
 	}
 }
 
-// lines are what stands below the table.
+// lines returns the footer of the status table.
 func (s summary) lines() []string {
 	if s.best == nil {
 		return nil
@@ -109,15 +108,15 @@ func (s summary) lines() []string {
 		s.inDoubt(), s.best.GetPreparing(), s.best.GetDeciding(), s.best.GetNeedsOperator(), s.alerts)}
 	switch {
 	case s.leader == "":
-		lines = append(lines, "NO LEADER: nothing is decided until a majority of the nodes reach each other")
-	case s.hidden:
-		lines = append(lines, s.leader+" leads, but does not answer here; the nodes that answer pass on to it what it must do")
+		lines = append(lines, "NO LEADER: no transaction can be decided until a majority of the nodes can reach each other")
+	case s.leaderUnreachable:
+		lines = append(lines, s.leader+" is the leader but cannot be reached from here; the other nodes forward requests to it")
 	}
 	return lines
 }
 
-// noAnswer is the error of a cluster of which no node answered.
-func noAnswer(all []client.NodeStatus) error {
+// checkAnyReachable returns an error if no node responded.
+func checkAnyReachable(all []client.NodeStatus) error {
 	var errs []error
 	for _, n := range all {
 		if n.Err == nil {
@@ -125,17 +124,17 @@ func noAnswer(all []client.NodeStatus) error {
 		}
 		errs = append(errs, n.Err)
 	}
-	return rpc.Errorf(rpc.ReasonUnreachable, "no node answers; start one, or name others with --nodes: %w", errors.Join(errs...))
+	return rpc.Errorf(rpc.ReasonUnreachable, "no node responds; start one, or pass other addresses with --nodes: %w", errors.Join(errs...))
 }
 
-func nodeObjects(all []client.NodeStatus, furthest uint64) []object {
+func nodeObjects(all []client.NodeStatus, commitIndex uint64) []object {
 	nodes := make([]object, 0, len(all))
 	for _, n := range all {
 		o := object{"address": n.Address}
 		if n.Err != nil {
-			o["error"] = faultOf(n.Err)
+			o["error"] = errorInfoOf(n.Err)
 		} else {
-			o["status"], o["lag"] = message{n.Status}, count(lagOf(n.Status, furthest))
+			o["status"], o["lag"] = message{n.Status}, count(lagOf(n.Status, commitIndex))
 		}
 		nodes = append(nodes, o)
 	}
@@ -159,7 +158,7 @@ func statusTable(w io.Writer, all []client.NodeStatus, sum summary) {
 		if st.GetReady() {
 			role += ", ready"
 		}
-		g.row(st.GetNode(), n.Address, role, count(st.GetTerm()), count(st.GetAppliedIndex()), count(lagOf(st, sum.furthest)),
+		g.row(st.GetNode(), n.Address, role, count(st.GetTerm()), count(st.GetAppliedIndex()), count(lagOf(st, sum.commitIndex)),
 			count(st.GetPreparing()), count(st.GetDeciding()), count(st.GetFinished()), count(st.GetNeedsOperator()),
 			strconv.Itoa(len(st.GetAlerts())))
 	}
@@ -173,7 +172,7 @@ func statusTable(w io.Writer, all []client.NodeStatus, sum summary) {
 		fmt.Fprintln(w, line)
 	}
 	for _, n := range all {
-		if n.Err != nil && sum.best != nil { // else noAnswer says why
+		if n.Err != nil && sum.best != nil { // otherwise checkAnyReachable reports the errors
 			fmt.Fprintln(w, printable(rpc.FromError(n.Err).Message))
 		}
 	}
@@ -189,16 +188,16 @@ func count(n uint64) string { return strconv.FormatUint(n, 10) }
 func newClusterTransferCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "transfer [NODE]",
-		Short: "Hand the leadership to another node",
-		Long: `Hand the leadership to another node, which is brought up to date first; without
-NODE, to the one that is furthest. Transactions go on: those under way are taken
-over, new ones wait for a moment.`,
+		Short: "Transfer the leadership to another node",
+		Long: `Transfer the leadership to NODE, or by default to the most up-to-date node. That node
+catches up first, then continues the transactions in flight. New transactions wait
+briefly.`,
 		Example: `  concordat cluster transfer
   concordat cluster transfer n2`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		to := ""
 		if len(args) == 1 {
 			to = args[0]
@@ -208,55 +207,55 @@ over, new ones wait for a moment.`,
 			return err
 		}
 		if resp.GetLeader() == resp.GetFormer() {
-			return out.print(message{resp}, line("%s leads already.", resp.GetLeader()))
+			return out.print(message{resp}, line("%s is already the leader.", resp.GetLeader()))
 		}
-		return out.print(message{resp}, line("%s leads now; before, %s did.", resp.GetLeader(), resp.GetFormer()))
+		return out.print(message{resp}, line("%s is now the leader (was %s).", resp.GetLeader(), resp.GetFormer()))
 	})
 }
 
-// member is one node as cluster members shows it.
+// member is a row of 'cluster members'. The field comments appear in docs/cli.md.
 type member struct {
-	ID          string  `json:"id"`
-	Role        string  `json:"role"`  // By its own word; empty if it does not answer.
-	Ready       bool    `json:"ready"` // It leads and takes transactions.
-	Voter       bool    `json:"voter"`
-	Reachable   bool    `json:"reachable"` // It answered now.
-	RPCAddress  string  `json:"rpc_address"`
-	RaftAddress string  `json:"raft_address"`
-	HTTPAddress string  `json:"http_address"`
-	Term        uint64  `json:"term,string"`
-	Applied     uint64  `json:"applied_index,string"`
-	Lag         uint64  `json:"lag,string"` // Log entries that it is behind the furthest node.
-	Version     string  `json:"version"`
-	Contact     float64 `json:"contact_seconds"` // Since it last heard of the leader.
-	Error       *fault  `json:"error,omitempty"` // Why it did not answer.
+	ID          string     `json:"id"`
+	Role        string     `json:"role"`  // The role that the node reports; empty if it did not respond.
+	Ready       bool       `json:"ready"` // Whether the node is the leader and accepts transactions.
+	Voter       bool       `json:"voter"`
+	Reachable   bool       `json:"reachable"` // Whether the node responded to this command.
+	RPCAddress  string     `json:"rpc_address"`
+	RaftAddress string     `json:"raft_address"`
+	HTTPAddress string     `json:"http_address"`
+	Term        uint64     `json:"term,string"`
+	Applied     uint64     `json:"applied_index,string"`
+	Lag         uint64     `json:"lag,string"` // Committed log entries that the node has not applied.
+	Version     string     `json:"version"`
+	Contact     float64    `json:"contact_seconds"` // Time since the node's last contact with the leader.
+	Error       *errorInfo `json:"error,omitempty"` // Why the node did not respond.
 }
 
-// fault is an error as JSON.
-type fault struct {
+// errorInfo is the JSON form of an error.
+type errorInfo struct {
 	Reason  rpc.ErrorReason `json:"reason"` // The typed reason, such as UNREACHABLE.
 	Message string          `json:"message"`
 }
 
-func faultOf(err error) *fault {
+func errorInfoOf(err error) *errorInfo {
 	e := rpc.FromError(err)
-	return &fault{e.Reason, e.Message}
+	return &errorInfo{e.Reason, e.Message}
 }
 
 func newClusterMembersCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "members",
-		Short: "List the nodes: role, addresses, how far each is",
-		Long: `List every node that the cluster knows of: its role by its own word, its addresses
-as the others know them, how many log entries it is behind the furthest node, and
-how long ago it heard of the leader. Exit status 4 if no node answers.`,
+		Short: "List the nodes with their roles, addresses and replication lag",
+		Long: `List every node of the cluster with its role and advertised addresses. LAG is the
+number of committed log entries that the node has not applied, CONTACT the time since
+it last heard from the leader. Exit status: 4 if no node responds.`,
 		Example: `  concordat cluster members
   concordat cluster members -o jsonl`,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		all := c.StatusAll(ctx)
-		if err := noAnswer(all); err != nil {
+		if err := checkAnyReachable(all); err != nil {
 			return err
 		}
 		members := membersOf(all)
@@ -264,7 +263,7 @@ how long ago it heard of the leader. Exit status 4 if no node answers.`,
 	})
 }
 
-// membersOf puts together what the nodes say of each other and of themselves.
+// membersOf merges the status responses into a list of members, sorted by id.
 func membersOf(all []client.NodeStatus) []*member {
 	byID := map[string]*member{}
 	of := func(id string) *member {
@@ -282,41 +281,41 @@ func membersOf(all []client.NodeStatus) []*member {
 			m.HTTPAddress = cmp.Or(m.HTTPAddress, info.GetHttpAddress())
 		}
 	}
-	furthest := furthestIndex(all)
+	commitIndex := maxCommitIndex(all)
 	for _, n := range all {
 		if n.Err == nil {
-			of(n.Status.GetNode()).answered(n, furthest)
+			of(n.Status.GetNode()).setStatus(n, commitIndex)
 		}
 	}
 	for _, n := range all {
 		for _, m := range byID {
 			if n.Err != nil && m.RPCAddress == n.Address && !m.Reachable {
-				m.Error = faultOf(n.Err)
+				m.Error = errorInfoOf(n.Err)
 			}
 		}
 	}
 	return slices.SortedFunc(maps.Values(byID), func(a, b *member) int { return cmp.Compare(a.ID, b.ID) })
 }
 
-// answered takes over what a node says of itself.
-func (m *member) answered(n client.NodeStatus, furthest uint64) {
+// setStatus fills in the fields that the node reports about itself.
+func (m *member) setStatus(n client.NodeStatus, commitIndex uint64) {
 	st := n.Status
 	m.Reachable, m.Role, m.Ready, m.Term = true, st.GetRole(), st.GetReady(), st.GetTerm()
-	m.Applied, m.Lag = st.GetAppliedIndex(), lagOf(st, furthest)
+	m.Applied, m.Lag = st.GetAppliedIndex(), lagOf(st, commitIndex)
 	m.Version, m.Contact = st.GetVersion(), st.GetContactSeconds()
 	m.RPCAddress = cmp.Or(m.RPCAddress, n.Address)
 }
 
-// furthestIndex is the highest index that any node knows to be committed.
-func furthestIndex(all []client.NodeStatus) (index uint64) {
+// maxCommitIndex returns the highest index that any node knows to be committed.
+func maxCommitIndex(all []client.NodeStatus) (index uint64) {
 	for _, n := range all {
 		index = max(index, n.Status.GetCommitIndex(), n.Status.GetAppliedIndex())
 	}
 	return index
 }
 
-func lagOf(st *pb.StatusResponse, furthest uint64) uint64 {
-	return furthest - min(furthest, st.GetAppliedIndex())
+func lagOf(st *pb.StatusResponse, commitIndex uint64) uint64 {
+	return commitIndex - min(commitIndex, st.GetAppliedIndex())
 }
 
 func membersTable(w io.Writer, members []*member) {

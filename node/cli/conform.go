@@ -18,10 +18,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// serveOff is the value of --serve that leaves the checks of inquiries out.
+// serveOff is the value of --serve that skips the inquiry checks.
 const serveOff = "off"
 
-// conformFlags are the flags of participants conform that are not in its Config as they are.
 type conformFlags struct {
 	cfg     conformance.Config
 	serve   string
@@ -32,26 +31,25 @@ type conformFlags struct {
 func newParticipantsConformCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "conform --endpoint host:port [-- COMMAND ARG…]",
-		Short: "Test whether a participant, in any language, keeps the rules",
-		Long: `Test whether a participant, in any language, keeps the rules of the protocol in
-docs/participants.md. The command acts as the cluster: it sends Prepare,
-Commit and Rollback to the endpoint and answers at --serve what a participant in
-doubt asks. Tell the participant that address as its cluster's; a COMMAND finds it
-in CONCORDAT_NODES.
+		Short: "Test whether a participant, written in any language, follows the protocol",
+		Long: `Test whether a participant follows the protocol in docs/participants.md. The command
+acts as the cluster: it sends Prepare, Commit and Rollback to --endpoint, and answers
+inquiries about in-doubt branches at --serve. Configure the participant to use that
+address as its cluster; a COMMAND receives it in CONCORDAT_NODES.
 
-With a COMMAND the participant is started from here, killed (kill -9) and started
-again, always with the same arguments, to see whether what it answered was durable.
-Without one these checks are skipped.
+With a COMMAND, the test starts the participant, kills it (kill -9) and restarts it
+with the same arguments, to check that its responses were durable. Without a COMMAND
+these checks are skipped.
 
-Give the suite a participant of its own, with new data: they are bound to a cluster
-that exists nowhere else. Data of an earlier run may be used again.
+Use a dedicated participant with empty data, or with data from an earlier test: the
+test binds the data to a fake cluster.
 
-The participant is expected to understand {"ops":[{"op":"add","key":K,"delta":1},
-{"op":"get","key":K}]}. For one with another payload, name with --payload a file
-that holds one, with {key} where a key goes; its effects are then not looked at.
+By default the participant must understand {"ops":[{"op":"add","key":K,"delta":1},
+{"op":"get","key":K}]}. For another format, pass --payload with a file that has {key}
+in place of a key. The effects of such a payload are not checked.
 
-Exit status: 0 every check that was made passed, 1 some failed, 2 bad usage, 4
-no participant answers at the endpoint.`,
+Exit status: 0 no check failed; 1 a check failed; 2 bad usage; 4 the participant does
+not respond.`,
 		Example: `  concordat participants conform --endpoint 127.0.0.1:7301 --serve 127.0.0.1:7001
   concordat participants conform --endpoint 127.0.0.1:7301 -- ./my-participant --listen 127.0.0.1:7301 --data /tmp/new`,
 		Args: cobra.ArbitraryArgs,
@@ -59,14 +57,14 @@ no participant answers at the endpoint.`,
 	var f conformFlags
 	out := a.outputFlag(cmd)
 	flags := cmd.Flags()
-	flags.StringVar(&f.cfg.Endpoint, "endpoint", "", "where the participant serves, host:port")
-	flags.StringVar(&f.cfg.Name, "name", "", "its name (default: what it says)")
-	flags.StringVar(&f.cfg.Incarnation, "incarnation", "", "the incarnation that its data must have (default: what it says)")
-	flags.StringVar(&f.serve, "serve", defaultNode, `where the participant asks its cluster, host:port (port 0: any), or "`+serveOff+`" to leave those checks out`)
-	flags.StringVar(&f.payload, "payload", "", "file with a payload of the participant's own, with {key} in it")
-	flags.StringVar(&f.only, "run", "", "make only the checks whose names fit this regular expression")
-	flags.DurationVar(&f.cfg.Patience, "patience", 10*time.Second, "how long to wait for what the participant does by itself")
-	flags.DurationVar(&f.cfg.Silence, "silence", 3*time.Second, "how long a branch in doubt gets no answer and must stay prepared")
+	flags.StringVar(&f.cfg.Endpoint, "endpoint", "", "address of the participant to test, host:port")
+	flags.StringVar(&f.cfg.Name, "name", "", "expected name of the participant (default: the name it reports)")
+	flags.StringVar(&f.cfg.Incarnation, "incarnation", "", "expected incarnation of the participant's data (default: the one it reports)")
+	flags.StringVar(&f.serve, "serve", defaultNode, `address at which to answer the participant's inquiries, host:port (port 0 picks a free one), or "off" to skip those checks`)
+	flags.StringVar(&f.payload, "payload", "", "file with a custom payload, in which {key} is replaced by a key")
+	flags.StringVar(&f.only, "run", "", "run only the checks whose names match this regular expression")
+	flags.DurationVar(&f.cfg.Patience, "patience", 10*time.Second, "how long to wait for the participant to act, for example to start or to send an inquiry")
+	flags.DurationVar(&f.cfg.Silence, "silence", 3*time.Second, "how long to withhold the outcome of an in-doubt branch, to check that it stays prepared")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if dash := cmd.ArgsLenAtDash(); dash > 0 || dash < 0 && len(args) > 0 {
 			return usageErrorf("%q: the participant's command goes after --", args[0])
@@ -76,7 +74,7 @@ no participant answers at the endpoint.`,
 	return cmd
 }
 
-// run makes the checks and says how they came out.
+// run runs the checks and prints their results.
 func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []string) (err error) {
 	cfg := &f.cfg
 	if err := f.complete(); err != nil {
@@ -97,9 +95,9 @@ func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []s
 		if cfg.Listener != nil {
 			env = append(env, nodesVariable+"="+cfg.Listener.Addr().String())
 		}
-		cfg.Process = &subject{local.NewProcess("participant", command[0], dir, command[1:], env)}
+		cfg.Process = &childProcess{local.NewProcess("participant", command[0], dir, command[1:], env)}
 	}
-	if out.format == "table" {
+	if out.format == formatTable {
 		cfg.Progress = func(r conformance.Result) { showResult(a.stdout, r) }
 	}
 	report, err := conformance.Run(ctx, *cfg)
@@ -121,10 +119,10 @@ func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []s
 	return nil
 }
 
-// complete checks the flags and puts them into the configuration.
+// complete validates the flags and fills in f.cfg.
 func (f *conformFlags) complete() (err error) {
 	if f.cfg.Endpoint == "" {
-		return usageErrorf("--endpoint: name the address of the participant, host:port")
+		return usageErrorf("--endpoint: specify the address of the participant, host:port")
 	}
 	if f.payload != "" {
 		b, err := os.ReadFile(f.payload)
@@ -143,8 +141,7 @@ func (f *conformFlags) complete() (err error) {
 	return nil
 }
 
-// showResult writes the result of one check. Text of the participant is in it, which
-// must not control the terminal.
+// showResult writes the result of one check, sanitizing text that came from the participant.
 func showResult(w io.Writer, r conformance.Result) {
 	fmt.Fprintf(w, "%-4s  %-3s  %s\n", r.Status, r.Rule, r.Check)
 	for _, line := range []struct{ head, text string }{
@@ -156,19 +153,19 @@ func showResult(w io.Writer, r conformance.Result) {
 	}
 }
 
-// subject is the participant as a child process.
-type subject struct{ *local.Process }
+// childProcess is the participant under test.
+type childProcess struct{ *local.Process }
 
-// Kill ends the child's whole process group: the command may be a script that started the participant.
-func (s *subject) Kill() error {
+// Kill kills the child's whole process group: the command may be a script that started the participant.
+func (s *childProcess) Kill() error {
 	if !s.Running() {
 		return nil
 	}
 	if err := syscall.Kill(-s.PID(), syscall.SIGKILL); err != nil && !errors.Is(err, syscall.ESRCH) {
 		return err
 	}
-	_ = s.Wait() // that it was killed is no news
+	_ = s.Wait() // always reports the kill
 	return nil
 }
 
-func (s *subject) Ended() error { return s.Crashed() }
+func (s *childProcess) Ended() error { return s.Crashed() }

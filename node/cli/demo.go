@@ -16,28 +16,28 @@ func newDemoCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "demo",
 		Short: "Book flights on three nodes, kill the leader, check every booking",
-		Long: `Start three coordinator nodes and three participants on this machine, book
-flights, kill the leader with kill -9, and print what happened at which
-millisecond. Then check in all participants that every booking is whole. It takes
-about 10 seconds. All processes end with this one.
+		Long: `Start three coordinator nodes and three participants on this machine, book flights,
+kill the leader with kill -9, and print a timeline of the failover. Then check that
+every booking is stored at all participants or at none. The demo takes about 10
+seconds, and stops all its processes when it exits.
 
-With --databases, seats are in PostgreSQL and payments in MariaDB, on private
-servers. Their programs must be installed. It takes Linux.
+With --databases, seats are stored in PostgreSQL and payments in MariaDB, on temporary
+servers. This requires Linux, and both databases must be installed.
 
-Exit status 0 if every booking is whole, 1 if not or if something else failed.`,
+Exit status: 0 all checks passed; 1 a check or another step failed.`,
 		Example: `  concordat demo
   concordat demo --keep
   concordat demo --databases`,
 	}
-	cmd.Flags().BoolVar(&o.Databases, "databases", false, "keep seats in PostgreSQL and payments in MariaDB")
-	cmd.Flags().BoolVar(&o.Keep, "keep", false, "leave everything running until Ctrl-C, and print commands to try")
+	cmd.Flags().BoolVar(&o.Databases, "databases", false, "store seats in PostgreSQL and payments in MariaDB")
+	cmd.Flags().BoolVar(&o.Keep, "keep", false, "leave the cluster running until Ctrl-C, and print commands to try")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if o.Binary, err = os.Executable(); err != nil {
 			return fmt.Errorf("demo: %w", err)
 		}
 		ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // the terminal is closed
 		defer stop()
-		// A write to a pipe that no process reads is an error, and not the end of this process.
+		// Handle SIGPIPE, so that the demo can clean up when its output pipe is closed.
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 		if err := demo.Run(ctx, a.stdout, o); err != nil {
 			return fmt.Errorf("demo: %w", err)

@@ -16,13 +16,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// finding is what doctor says of one thing that it looked at.
+// finding is the result of one check. The field comments appear in docs/cli.md.
 type finding struct {
 	About   string `json:"about"`   // cluster, node/ID or participant/NAME.
 	Level   string `json:"level"`   // FINE, ADVICE or BROKEN.
 	Subject string `json:"subject"` // What was checked.
 	Message string `json:"message"` // What was found.
-	Mend    string `json:"mend"`    // What to do about it; empty if FINE.
+	Fix     string `json:"mend"`    // How to fix the problem; empty if FINE.
 }
 
 // The levels of a finding.
@@ -35,21 +35,22 @@ var (
 func newDoctorCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
-		Short: "Check nodes, participants and their databases, and say what to correct",
-		Long: `Look at every node, every participant and the database under it, and say what is
-wrong and what to do about it. Nothing is changed.
+		Short: "Check nodes, participants and their databases, and suggest fixes",
+		Long: `Check every node, every participant and its database, and print each problem with a
+suggested fix. The command changes nothing.
 
-FINE is as it should be (shown with --all), ADVICE works and may not for long or
-under load, BROKEN does not work, or not safely. Exit status: 0 nothing is BROKEN,
-1 something is, 4 no node answers.`,
+FINE means that a check passed (shown only with --all). ADVICE marks something that
+works but may fail later or under load. BROKEN marks something that fails or is unsafe.
+
+Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 		Example: `  concordat doctor
   concordat doctor --all -o json`,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	all := cmd.Flags().Bool("all", false, "show what is fine, too")
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	all := cmd.Flags().Bool("all", false, "also show the checks that passed")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		nodes := c.StatusAll(ctx)
-		if err := noAnswer(nodes); err != nil {
+		if err := checkAnyReachable(nodes); err != nil {
 			return err
 		}
 		list := append(examineNodes(nodes), examineParticipants(ctx, c)...)
@@ -63,30 +64,30 @@ under load, BROKEN does not work, or not safely. Exit status: 0 nothing is BROKE
 	})
 }
 
-// maxLag is how many entries a node may be behind before that is worth a word.
+// maxLag is the replication lag, in log entries, above which doctor warns.
 const maxLag = 1000
 
-// examineNodes looks at the nodes beside each other.
+// examineNodes checks that there is a leader and that the nodes are reachable and agree with each other.
 func examineNodes(all []client.NodeStatus) (list []finding) {
 	sum := summaryOf(all)
 	if sum.leader == "" {
-		list = append(list, finding{"cluster", levelBroken, "leader", "no node leads and is ready", "see that a majority of the nodes runs and reaches each other: concordat cluster status"})
+		list = append(list, finding{"cluster", levelBroken, "leader", "no leader is ready", "check that a majority of the nodes are running and can reach each other: concordat cluster status"})
 	} else {
-		list = append(list, finding{"cluster", levelFine, "leader", sum.leader + " leads", ""})
+		list = append(list, finding{"cluster", levelFine, "leader", sum.leader + " is the leader", ""})
 	}
 	for _, n := range all {
 		if n.Err != nil {
-			list = append(list, finding{"node at " + n.Address, levelBroken, "reachable", n.Err.Error(), "start it or mend its network"})
+			list = append(list, finding{"node at " + n.Address, levelBroken, "reachable", n.Err.Error(), "start the node or fix its network"})
 			continue
 		}
 		st := n.Status
 		about := "node/" + st.GetNode()
 		list = append(list, finding{about, levelFine, "reachable", "answers at " + n.Address, ""})
 		if st.GetClusterId() != sum.best.GetClusterId() && st.GetClusterId() != "" {
-			list = append(list, finding{about, levelBroken, "cluster", "belongs to cluster " + st.GetClusterId() + ", the others to " + sum.best.GetClusterId(), "remove its address from --nodes. If it should be a member here, it was started on the data of the other cluster: give it its own --data-dir"})
+			list = append(list, finding{about, levelBroken, "cluster", "belongs to cluster " + st.GetClusterId() + ", the others to " + sum.best.GetClusterId(), "remove its address from --nodes, or, if it should be in this cluster, restart it with its own --data-dir"})
 		}
-		if lag := lagOf(st, sum.furthest); lag > maxLag {
-			list = append(list, finding{about, levelAdvice, "lag", fmt.Sprintf("is %d entries behind the furthest node", lag), "see to its disk and its network; if it does not catch up, look at its log"})
+		if lag := lagOf(st, sum.commitIndex); lag > maxLag {
+			list = append(list, finding{about, levelAdvice, "lag", fmt.Sprintf("is %d log entries behind", lag), "check its disk and network; if it does not catch up, read its log"})
 		}
 		if st.GetVersion() != sum.best.GetVersion() {
 			list = append(list, finding{about, levelAdvice, "version", "runs " + st.GetVersion() + ", " + sum.best.GetNode() + " runs " + sum.best.GetVersion(), "finish the upgrade"})
@@ -98,51 +99,47 @@ func examineNodes(all []client.NodeStatus) (list []finding) {
 	return list
 }
 
-// examineParticipants looks at the registry, and asks each participant about itself.
+// examineParticipants checks all registered participants concurrently.
 func examineParticipants(ctx context.Context, c *client.Client) []finding {
 	registry, err := c.ListParticipants(ctx)
 	if err != nil {
-		return []finding{finding{"cluster", levelBroken, "registry", err.Error(), "the registry is the leader's: see to that first"}}
+		return []finding{{"cluster", levelBroken, "registry", err.Error(), "reading the registry requires a leader; restore one first"}}
 	}
 	registry = slices.DeleteFunc(registry, func(p *pb.ParticipantInfo) bool { return p.GetState() == stateRemoved })
-	names := make([]string, len(registry))
-	for i, p := range registry {
-		names[i] = p.GetName()
-	}
 	each := make([][]finding, len(registry))
-	eachOf(names, func(i int, _ string) { each[i] = examineParticipant(ctx, c, registry[i]) })
+	concurrently(registry, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p) })
 	return slices.Concat(each...)
 }
 
 func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (list []finding) {
 	about := "participant/" + p.GetName()
-	ctx, cancel := context.WithTimeout(ctx, askEach)
+	ctx, cancel := context.WithTimeout(ctx, participantTimeout)
 	defer cancel()
 	if p.GetPendingIncarnation() != "" {
-		list = append(list, finding{about, levelBroken, "incarnation", "came back with other data (" + p.GetPendingIncarnation() + ") and takes no part",
-			"check that nothing is missing in them, then: concordat participants add " + p.GetName() + " --accept-incarnation"})
+		list = append(list, finding{about, levelBroken, "incarnation", "restarted with different data (" + p.GetPendingIncarnation() + ") and is excluded from transactions",
+			"check that its data is complete, then run: concordat participants add " + p.GetName() + " --accept-incarnation"})
 	}
 	if p.GetUndelivered() > 0 {
-		list = append(list, finding{about, levelAdvice, "undelivered", fmt.Sprintf("%d decided branches wait for it", p.GetUndelivered()), "concordat tx list --participant " + p.GetName() + " --unfinished"})
+		list = append(list, finding{about, levelAdvice, "undelivered", fmt.Sprintf("has not acknowledged %d decisions", p.GetUndelivered()), "concordat tx list --participant " + p.GetName() + " --unfinished"})
 	}
 	d, err := c.DescribeParticipant(ctx, p.GetName())
 	if err == nil && !p.GetReachable() {
 		err = errors.New("does not answer at " + endpointsText(p))
 	}
 	if err != nil {
-		return append(list, finding{about, levelBroken, "reachable", err.Error(), "start it, or say where it is: concordat participants add " + p.GetName() + " --endpoint HOST:PORT"})
+		return append(list, finding{about, levelBroken, "reachable", err.Error(), "start it, or register its new address: concordat participants add " + p.GetName() + " --endpoint HOST:PORT"})
 	}
 	for _, e := range p.GetEndpointStates() {
 		if e.GetProblem() == "" {
 			list = append(list, finding{about, levelFine, "reachable", "answers at " + e.GetAddress(), ""})
 		} else {
-			list = append(list, finding{about, levelAdvice, "endpoint", e.GetAddress() + " " + problemText(e) + "; the participant answers elsewhere",
-				"if nothing will serve it there again: concordat participants remove " + p.GetName() + " --endpoint " + e.GetAddress()})
+			list = append(list, finding{about, levelAdvice, "endpoint", e.GetAddress() + " " + problemText(e) + "; another endpoint is reachable",
+				"if this endpoint is no longer used: concordat participants remove " + p.GetName() + " --endpoint " + e.GetAddress()})
 		}
 	}
 	if d.GetInstance() != d.GetBoundInstance() {
-		list = append(list, finding{about, levelBroken, "instance", "its database is instance " + d.GetInstance() + ", its data are bound to " + d.GetBoundInstance(),
-			"see that it has everything that was promised, then: concordat participants accept-instance " + p.GetName()})
+		list = append(list, finding{about, levelBroken, "instance", "its database is instance " + d.GetInstance() + ", but the participant is bound to " + d.GetBoundInstance(),
+			"check that it has all prepared and committed transactions, then run: concordat participants accept-instance " + p.GetName()})
 	}
 	if age := time.Duration(d.GetOldestPreparedSeconds() * float64(time.Second)); age > time.Minute {
 		list = append(list, finding{about, levelAdvice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), durationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
@@ -150,13 +147,13 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	findings, err := c.Diagnose(ctx, p.GetName())
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonUnimplemented: // no database
-	case rpc.ReasonOf(err) == rpc.ReasonUnreachable: // a node has described it
+	case rpc.ReasonOf(err) == rpc.ReasonUnreachable: // DescribeParticipant was relayed by a node
 		if d.GetInstance() != "" {
-			list = append(list, finding{about, levelAdvice, "database", "was not examined, since only the nodes reach the participant: " + rpc.FromError(err).Message,
+			list = append(list, finding{about, levelAdvice, "database", "was not checked, because the participant cannot be reached from here: " + rpc.FromError(err).Message,
 				"run 'concordat doctor' where " + strings.Join(p.GetEndpoints(), ", ") + " can be reached"})
 		}
 	case err != nil:
-		list = append(list, finding{about, levelBroken, "database", err.Error(), "see to the database; the participant's log says more"})
+		list = append(list, finding{about, levelBroken, "database", err.Error(), "check the database and the participant's log"})
 	}
 	for _, f := range findings {
 		list = append(list, finding{about, f.GetLevel().String(), f.GetSubject(), f.GetMessage(), f.GetMend()})
@@ -164,7 +161,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	return list
 }
 
-// findings prints what was found, the worst first.
+// findings prints list, most severe first. It omits FINE findings unless all is set.
 func (o *output) findings(list []finding, all bool) error {
 	shown := []finding{}
 	for _, level := range []string{levelBroken, levelAdvice, levelFine} {
@@ -177,12 +174,12 @@ func (o *output) findings(list []finding, all bool) error {
 	return printList(o, object{"findings": shown, "looked_at": len(list)}, shown, func(w io.Writer) {
 		for _, f := range shown {
 			fmt.Fprintf(w, "%-6s  %s, %s: %s\n", f.Level, printable(f.About), printable(f.Subject), printable(f.Message))
-			if f.Mend != "" {
-				fmt.Fprintf(w, "        %s\n", printable(f.Mend))
+			if f.Fix != "" {
+				fmt.Fprintf(w, "        %s\n", printable(f.Fix))
 			}
 		}
 		if len(shown) == 0 {
-			fmt.Fprintf(w, "Nothing to mend; %d things were looked at.\n", len(list))
+			fmt.Fprintf(w, "No problems found in %d checks.\n", len(list))
 		}
 	})
 }

@@ -19,18 +19,18 @@ import (
 func newTxExplainCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "explain ID",
-		Short: "Tell what happened to a transaction, what it waits for and what can be done",
-		Long: `Tell in words when a transaction began, who voted what, what it waits for, how
-often that was tried and failed and why, when it is tried next, and what an
-operator can do about it, as commands.
+		Short: "Explain a transaction's history, what it is waiting for and what to do",
+		Long: `Explain a transaction in plain words: when it began, how each participant voted, which
+participants it is waiting for, and why calls to them failed. The output ends with
+commands that an operator can run.
 
-Exit status 1 if nothing is known of the id; what that means is told then too.`,
+Exit status: 1 if the id is unknown; the output then lists the possible causes.`,
 		Example: `  concordat tx explain booking-42
   concordat tx explain booking-42 -o json`,
 		Args: cobra.ExactArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		t, err := c.Get(ctx, &pb.GetRequest{Id: args[0]})
 		if rpc.ReasonOf(err) == rpc.ReasonNotFound {
 			if err := out.explanation(explainUnknown(args[0])); err != nil {
@@ -43,7 +43,7 @@ Exit status 1 if nothing is known of the id; what that means is told then too.`,
 		}
 		registry := map[string]*pb.ParticipantInfo{}
 		if !finished(t) {
-			// Without the registry the story is the same but for who is reachable.
+			// Ignore errors: the registry only adds details about the participants.
 			all, _ := c.ListParticipants(ctx)
 			for _, p := range all {
 				registry[p.GetName()] = p
@@ -53,36 +53,34 @@ Exit status 1 if nothing is known of the id; what that means is told then too.`,
 	})
 }
 
-// explanation is what happened to a transaction, and what can be done.
+// explanation is the output of 'tx explain'. The field comments here and below appear in docs/cli.md.
 type explanation struct {
-	ID       string    `json:"id"`
-	State    string    `json:"state"`   // Its state, or UNKNOWN.
-	Summary  string    `json:"summary"` // The present state in a sentence.
-	Timeline []moment  `json:"timeline"`
-	Waiting  []waiting `json:"waiting"` // The branches that have yet to vote or to acknowledge.
-	Advice   []advice  `json:"advice"`  // What can be done.
+	ID       string          `json:"id"`
+	State    string          `json:"state"`   // The state of the transaction, or UNKNOWN.
+	Summary  string          `json:"summary"` // The current state in one sentence.
+	Timeline []moment        `json:"timeline"`
+	Waiting  []pendingBranch `json:"waiting"` // The branches that have yet to vote or to acknowledge.
+	Advice   []advice        `json:"advice"`  // Suggested actions.
 }
 
-// moment is something that happened.
 type moment struct {
-	Time *time.Time `json:"time,omitempty"` // Absent where it is not known by itself.
+	Time *time.Time `json:"time,omitempty"` // Absent if the time was not recorded.
 	Text string     `json:"text"`
 }
 
-// waiting is a branch that has yet to vote or to acknowledge.
-type waiting struct {
+// pendingBranch is a branch that has yet to vote or to acknowledge.
+type pendingBranch struct {
 	Participant string   `json:"participant"`
 	For         string   `json:"for"`                        // vote or acknowledgement.
-	Reachable   *bool    `json:"reachable,omitempty"`        // Whether the leader reaches it; absent if not known.
-	Tries       uint32   `json:"tries"`                      // Calls made by this leader in the present phase.
-	LastError   string   `json:"last_error"`                 // Why the newest of them failed; empty if none has.
-	NextTry     *float64 `json:"next_try_seconds,omitempty"` // In how long it is called again; absent if that is not planned.
+	Reachable   *bool    `json:"reachable,omitempty"`        // Whether the leader can reach the participant; absent if unknown.
+	Tries       uint32   `json:"tries"`                      // Calls made by this leader in the current phase.
+	LastError   string   `json:"last_error"`                 // The error of the latest failed call, if any.
+	NextTry     *float64 `json:"next_try_seconds,omitempty"` // Time until the next retry; absent if none is scheduled.
 }
 
-// advice is something that can be done.
 type advice struct {
 	Text    string `json:"text"`
-	Command string `json:"command"` // What does it; empty if no command does.
+	Command string `json:"command"` // The command to run, if any.
 }
 
 func (o *output) explanation(e *explanation) error { return o.print(e, e.write) }
@@ -126,7 +124,7 @@ func (e *explanation) write(w io.Writer) {
 	}
 }
 
-func (m waiting) text() string {
+func (m pendingBranch) text() string {
 	text := fmt.Sprintf("the %s of %s", m.For, m.Participant)
 	switch {
 	case m.Tries == 1:
@@ -139,9 +137,9 @@ func (m waiting) text() string {
 	}
 	switch {
 	case m.NextTry != nil && *m.NextTry > 0:
-		text += fmt.Sprintf("; called again in %s", secondsText(*m.NextTry))
+		text += fmt.Sprintf("; next retry in %s", secondsText(*m.NextTry))
 	case m.NextTry != nil:
-		text += "; called again now"
+		text += "; retrying now"
 	}
 	if m.Reachable != nil && !*m.Reachable {
 		text += "; the leader cannot reach it"
@@ -149,31 +147,30 @@ func (m waiting) text() string {
 	return text
 }
 
-// explainUnknown is what can be said of an id that the cluster does not know.
+// explainUnknown explains an id that the cluster does not know.
 func explainUnknown(id string) *explanation {
 	return &explanation{
 		ID: id, State: "UNKNOWN",
-		Summary: "nothing is known of it. Either it never began, and a delayed submit may still begin it, " +
+		Summary: "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
 			"or it finished so long ago that it was forgotten.",
-		Timeline: []moment{}, Waiting: []waiting{},
+		Timeline: []moment{}, Waiting: []pendingBranch{},
 		Advice: []advice{
-			{"To be sure that it never begins, refuse the id for good:", "concordat tx abort " + id},
-			{"If it is yet to be submitted: wait for it.", "concordat tx watch " + id + " --timeout 1m"},
+			{"To make sure that it never begins, abort it:", "concordat tx abort " + id},
+			{"To wait until it is submitted:", "concordat tx watch " + id + " --timeout 1m"},
 			{"If you submitted it and kept its --since: submit it again with the same id, content and --since; it runs at most once.", ""},
 		},
 	}
 }
 
-// explain describes a transaction: what happened, what it waits for, and what an operator can
-// do. The registry may lack participants.
+// explain builds the explanation of t. registry may be incomplete.
 func explain(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo, now time.Time) *explanation {
-	e := &explanation{ID: t.GetId(), State: t.GetState().String(), Timeline: []moment{}, Waiting: []waiting{}, Advice: []advice{}}
+	e := &explanation{ID: t.GetId(), State: t.GetState().String(), Timeline: []moment{}, Waiting: []pendingBranch{}, Advice: []advice{}}
 	switch {
 	case t.GetOutcomeOnly():
-		e.Summary = stateName(t.GetState()) + ". It finished so long ago that nothing more is kept than its outcome: " + outcomeName(t.GetOutcome()) + "."
+		e.Summary = stateName(t.GetState()) + ". It finished so long ago that only its outcome is retained: " + outcomeName(t.GetOutcome()) + "."
 	case t.GetState() == pb.State_STATE_ABORTED && t.GetAttempt() == nil:
-		e.Summary = "ABORTED: the id was refused before a transaction began, for good."
-		e.happened(t.GetDecidedAt(), "refused before it began: %s", reasonText(t.GetReason()))
+		e.Summary = "ABORTED: the id was aborted before a transaction began, and cannot be used."
+		e.addEvent(t.GetDecidedAt(), "aborted before it began: %s", reasonText(t.GetReason()))
 		e.adviseFinished(t)
 	default:
 		e.describePast(t)
@@ -189,7 +186,7 @@ func explain(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo,
 	return e
 }
 
-func (e *explanation) happened(at *timestamppb.Timestamp, format string, args ...any) {
+func (e *explanation) addEvent(at *timestamppb.Timestamp, format string, args ...any) {
 	m := moment{Text: fmt.Sprintf(format, args...)}
 	if at != nil {
 		m.Time = new(at.AsTime())
@@ -201,7 +198,7 @@ func (e *explanation) advise(command, text string, args ...any) {
 	e.Advice = append(e.Advice, advice{fmt.Sprintf(text, args...), command})
 }
 
-// settledTexts say how a branch ended.
+// settledTexts holds the timeline text for each way in which a branch can be settled.
 var settledTexts = map[pb.Settled]string{
 	pb.Settled_SETTLED_DONE:       "%s has applied the decision",
 	pb.Settled_HEURISTIC_COMMIT:   "%s was COMMITTED by hand, against or before the decision",
@@ -218,41 +215,41 @@ func (e *explanation) describePast(t *pb.TransactionResponse) {
 	}
 	attempt, retried := rpc.AttemptFrom(t.GetAttempt()), ""
 	if priority := rpc.AttemptFrom(t.GetPriority()); t.GetPriority() != nil && priority != attempt {
-		retried = fmt.Sprintf("; a new try that keeps the priority of %s", priority)
+		retried = fmt.Sprintf("; a retry that keeps the priority of %s", priority)
 	}
-	e.happened(t.GetBegunAt(), "began as attempt %s, with branches at %s%s", attempt, strings.Join(names, ", "), retried)
+	e.addEvent(t.GetBegunAt(), "began as attempt %s, with branches at %s%s", attempt, strings.Join(names, ", "), retried)
 	for _, b := range t.GetBranches() {
 		switch name := b.GetParticipant(); {
 		case b.GetVote() == pb.Vote_VOTE_PREPARED:
-			e.happened(nil, "%s voted PREPARED", name)
+			e.addEvent(nil, "%s voted PREPARED", name)
 		case b.GetVote() == pb.Vote_VOTE_READ_ONLY:
-			e.happened(nil, "%s voted READ_ONLY: it has nothing to commit", name)
+			e.addEvent(nil, "%s voted READ_ONLY: it has nothing to commit", name)
 		case b.GetVote() == pb.Vote_VOTE_ABORTED:
-			e.happened(nil, "%s voted ABORTED: %s", name, dash(reasonText(b.GetReason())))
+			e.addEvent(nil, "%s voted ABORTED: %s", name, dash(reasonText(b.GetReason())))
 		case t.GetOutcome() != pb.Outcome_OUTCOME_UNSPECIFIED:
-			e.happened(nil, "%s had not voted when it was decided", name)
+			e.addEvent(nil, "%s had not voted when it was decided", name)
 		}
 	}
 	switch t.GetOutcome() {
 	case pb.Outcome_COMMIT:
-		e.happened(t.GetDecidedAt(), "decided: COMMIT")
+		e.addEvent(t.GetDecidedAt(), "decided: COMMIT")
 	case pb.Outcome_ABORT:
-		e.happened(t.GetDecidedAt(), "decided: ABORT, because of %s", dash(reasonText(t.GetReason())))
+		e.addEvent(t.GetDecidedAt(), "decided: ABORT, because of %s", dash(reasonText(t.GetReason())))
 	}
 	for _, b := range t.GetBranches() {
 		if text, ok := settledTexts[b.GetSettled()]; ok {
-			e.happened(nil, text, b.GetParticipant())
+			e.addEvent(nil, text, b.GetParticipant())
 		}
 	}
 	if finished(t) {
-		e.happened(t.GetFinishedAt(), "finished: %s", stateName(t.GetState()))
+		e.addEvent(t.GetFinishedAt(), "finished: %s", stateName(t.GetState()))
 	}
 }
 
 // describeWaiting lists the branches that have yet to vote or to acknowledge.
 func (e *explanation) describeWaiting(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo) {
 	for _, b := range t.GetBranches() {
-		m := waiting{Participant: b.GetParticipant(), For: "acknowledgement", Tries: b.GetTries(), LastError: b.GetLastError()}
+		m := pendingBranch{Participant: b.GetParticipant(), For: "acknowledgement", Tries: b.GetTries(), LastError: b.GetLastError()}
 		if t.GetState() == pb.State_STATE_PREPARING {
 			m.For = "vote"
 			if b.GetVote() != pb.Vote_VOTE_UNSPECIFIED {
@@ -282,26 +279,26 @@ func (e *explanation) unfinishedSummary(t *pb.TransactionResponse, now time.Time
 	}
 	state := stateName(t.GetState())
 	if t.GetBegunAt() != nil {
-		state += " since " + durationText(now.Sub(entered(t)))
+		state += " for " + durationText(now.Sub(stateSince(t)))
 	}
 	switch {
 	case t.GetState() == pb.State_STATE_COMMITTING:
-		return state + ". COMMIT is decided and stands; " + who + " yet to apply it."
+		return state + ". The decision to COMMIT is final; " + who + " yet to apply it."
 	case t.GetState() == pb.State_STATE_ABORTING:
-		return state + ". ABORT is decided and stands; " + who + " yet to roll back."
+		return state + ". The decision to ABORT is final; " + who + " yet to roll back."
 	case len(names) == 0:
 		return state + ". Every vote is in; the decision is being logged."
 	}
-	return state + ". It is not decided: " + who + " yet to vote. Without all votes it aborts when its prepare budget ends."
+	return state + ". It is not decided: " + who + " yet to vote. It aborts if a vote is still missing at its timeout."
 }
 
 func finishedSummary(t *pb.TransactionResponse) string {
 	state := stateName(t.GetState())
 	switch {
 	case t.GetNeedsOperator():
-		return state + ", but not as decided everywhere: an operator has to look at it. It is kept until then."
+		return state + ", but not as decided everywhere. It is retained until an operator has checked the data."
 	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE:
-		return state + ", but not as decided everywhere (" + heuristicName(t.GetHeuristic()) + "); an operator has seen to it."
+		return state + ", but not as decided everywhere (" + heuristicName(t.GetHeuristic()) + "); an operator has acknowledged this."
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		return "COMMITTED everywhere."
 	}
@@ -314,41 +311,41 @@ func (e *explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 		case p == nil:
 		case p.GetPendingIncarnation() != "":
 			e.advise("concordat participants add "+m.Participant+" --accept-incarnation",
-				"%s came back with other data (%s) and takes no part until they are accepted. Check that nothing is missing in them, then:", m.Participant, p.GetPendingIncarnation())
+				"%s restarted with different data (%s) and is excluded from transactions. Check that its data is complete, then run:", m.Participant, p.GetPendingIncarnation())
 		case !p.GetReachable():
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
-				"%s does not answer at %s. See that it runs and that the nodes reach it; if it moved:", m.Participant, strings.Join(p.GetEndpoints(), ", "))
+				"%s does not respond at %s. Check that it is running and that the nodes can reach it. If it has moved:", m.Participant, strings.Join(p.GetEndpoints(), ", "))
 		}
 	}
 	switch {
 	case t.GetState() == pb.State_STATE_PREPARING:
-		e.advise("concordat tx watch "+e.ID, "Nothing needs to be done: it is decided at the latest when its prepare budget ends. To see it happen:")
+		e.advise("concordat tx watch "+e.ID, "Nothing needs to be done: it will be decided by its timeout at the latest. To watch it:")
 		e.advise("concordat tx abort "+e.ID, "To abort it now:")
 	case len(e.Waiting) == 0:
 		e.advise("", "Nothing needs to be done: every branch has answered.")
 	default:
-		e.advise("concordat tx retry "+e.ID, "Nothing needs to be done where a participant comes back: it is called within 2 s. To call it now:")
+		e.advise("concordat tx retry "+e.ID, "The leader retries within 2 s after a participant recovers. To retry now:")
 		for _, m := range e.Waiting {
 			e.advise("concordat tx resolve "+e.ID+" --give-up "+m.Participant+" --operator NAME",
-				"Only if %s is gone for good: no longer wait for it. Its data may then disagree with the decision.", m.Participant)
+				"Only if %s is permanently lost, stop waiting for it. Its data may then disagree with the decision.", m.Participant)
 		}
 	}
 }
 
-// abortAdvice says what may help after an abort, by its reason.
+// abortAdvice holds the advice for each abort reason.
 var abortAdvice = map[pb.Reason_Code]string{
 	pb.Reason_CONDITION:   "A condition of its payload did not hold. Nothing was changed; another transaction may be submitted.",
 	pb.Reason_CONFLICT:    "Other transactions held a lock that it needs until its deadline. Submit it again under a new id, with a longer deadline.",
-	pb.Reason_TIMEOUT:     "Not every vote came in time. See whether the participant is up or slow, then submit again under a new id; a longer --timeout gives it more time.",
-	pb.Reason_FAILED:      "The participant could not do its work; its log says why. Then submit again under a new id.",
-	pb.Reason_INVALID:     "The participant does not understand the payload. Mend it, then submit it under a new id.",
-	pb.Reason_REQUESTED:   "It was asked for. The same work may be submitted under a new id.",
-	pb.Reason_MISMATCH:    "The participant holds other content under this id. Submit under a new id.",
+	pb.Reason_TIMEOUT:     "A participant did not vote in time. Check whether it is down or slow, then submit again under a new id, possibly with a longer --timeout.",
+	pb.Reason_FAILED:      "The participant failed; see its log. Fix the cause, then submit again under a new id.",
+	pb.Reason_INVALID:     "The participant does not understand the payload. Correct it, then submit it under a new id.",
+	pb.Reason_REQUESTED:   "A client or operator requested the abort. The same work may be submitted under a new id.",
+	pb.Reason_MISMATCH:    "The participant has a different payload for this id. Submit under a new id.",
 	pb.Reason_SUPERSEDED:  "The participant had rolled the attempt back. Submit again under a new id.",
-	pb.Reason_INCARNATION: "The participant's data are not those that are registered. Check that nothing is missing in them and accept them, then submit again.",
-	pb.Reason_EXHAUSTED:   "The participant had no room for it. Submit again later under a new id.",
-	pb.Reason_CONSTRAINT:  "A constraint of the participant's data does not allow it. Nothing was changed; mend the payload, then submit it under a new id.",
-	pb.Reason_UNSUPPORTED: "The payload asks for what cannot be part of a branch. Mend it, then submit it under a new id.",
+	pb.Reason_INCARNATION: "The participant's data is not the registered incarnation. Check that the data is complete, accept it, then submit again.",
+	pb.Reason_EXHAUSTED:   "The participant was at capacity. Submit again later under a new id.",
+	pb.Reason_CONSTRAINT:  "The payload violates a constraint of the participant's data. Nothing was changed; correct it, then submit it under a new id.",
+	pb.Reason_UNSUPPORTED: "The payload uses an operation that is not allowed in a branch. Correct it, then submit it under a new id.",
 	pb.Reason_APPLICATION: "The participant's application refused. Nothing was changed; the message says why.",
 }
 
@@ -357,13 +354,13 @@ func (e *explanation) adviseFinished(t *pb.TransactionResponse) {
 	case t.GetNeedsOperator():
 		for _, b := range t.GetBranches() {
 			if s := b.GetSettled(); s != pb.Settled_SETTLED_DONE && s != pb.Settled_SETTLED_UNSPECIFIED {
-				e.advise("", "Look at the data of %s: what the transaction wrote there must be as if it had been decided %s. Mend it by hand.",
+				e.advise("", "Check the data of %s, and repair it manually so that it matches the decision %s.",
 					b.GetParticipant(), outcomeName(t.GetOutcome()))
 			}
 		}
-		e.advise("concordat tx resolve "+e.ID+" --acknowledge --operator NAME", "When the data are right: acknowledge it, so that it may be forgotten.")
+		e.advise("concordat tx resolve "+e.ID+" --acknowledge --operator NAME", "Once the data is correct, acknowledge the transaction so that its record can expire:")
 	case t.GetState() == pb.State_STATE_COMMITTED:
-		e.advise("", "Nothing needs to be done. It is kept for a while, so that the same id gives the same answer.")
+		e.advise("", "Nothing needs to be done. During the retention period, submitting the same id returns the same outcome.")
 	default:
 		command := ""
 		if t.GetReason().GetCode() == pb.Reason_INCARNATION {
@@ -375,7 +372,7 @@ func (e *explanation) adviseFinished(t *pb.TransactionResponse) {
 	}
 }
 
-// heuristicName is XA's word for how a transaction ended whose branches were settled by hand.
+// heuristicName returns the XA name of a heuristic outcome.
 func heuristicName(h pb.Heuristic) string {
 	switch h {
 	case pb.Heuristic_HEURISTIC_ALL_COMMITTED:

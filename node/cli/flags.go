@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"strings"
@@ -15,9 +16,9 @@ import (
 )
 
 const (
-	// nodesVariable names the nodes for every client command.
+	// nodesVariable is the environment variable with the default of --nodes.
 	nodesVariable = "CONCORDAT_NODES"
-	// defaultNode is where a server listens if it is told nothing else.
+	// defaultNode is the default listen address of a node.
 	defaultNode = "127.0.0.1:7001"
 )
 
@@ -31,7 +32,7 @@ type clientFlags struct {
 func (a *app) clientFlags(cmd *cobra.Command) *clientFlags {
 	f := &clientFlags{app: a}
 	a.nodesFlag(cmd, &f.nodes)
-	cmd.Flags().DurationVar(&f.deadline, "deadline", rpc.DefaultDeadline, "how long to wait for an answer")
+	cmd.Flags().DurationVar(&f.deadline, "deadline", rpc.DefaultDeadline, "how long to wait for the cluster's response")
 	return f
 }
 
@@ -40,14 +41,10 @@ func (a *app) nodesFlag(cmd *cobra.Command, nodes *[]string) {
 		"addresses of some or all nodes, host:port,… (default: $"+nodesVariable+", or "+defaultNode+")")
 }
 
-// nodesOr are the nodes given, those of the environment, or the default.
+// nodesOr returns nodes or, if it is empty, the addresses in nodesVariable, or else defaultNode.
 func (a *app) nodesOr(nodes []string) []string {
 	if len(nodes) == 0 {
-		if v := a.env(nodesVariable); v != "" {
-			nodes = strings.Split(v, ",")
-		} else {
-			nodes = []string{defaultNode}
-		}
+		nodes = strings.Split(cmp.Or(a.env(nodesVariable), defaultNode), ",")
 	}
 	out := make([]string, 0, len(nodes))
 	for _, n := range nodes {
@@ -56,7 +53,7 @@ func (a *app) nodesOr(nodes []string) []string {
 	return out
 }
 
-// dial makes the client for a list of nodes; a bad address is bad usage.
+// dial returns a client for nodes. An invalid address is a usage error.
 func (a *app) dial(nodes []string) (*client.Client, error) {
 	c, err := client.New(a.nodesOr(nodes))
 	if err != nil {
@@ -65,8 +62,8 @@ func (a *app) dial(nodes []string) (*client.Client, error) {
 	return c, nil
 }
 
-// with runs f with a client and a context that ends at the deadline.
-func (f *clientFlags) with(ctx context.Context, run func(ctx context.Context, c *client.Client) error) error {
+// withClient calls run with a new client and a context that expires after --deadline.
+func (f *clientFlags) withClient(ctx context.Context, run func(ctx context.Context, c *client.Client) error) error {
 	if f.deadline <= 0 {
 		return usageErrorf("--deadline: must be more than 0, got %s", f.deadline)
 	}
@@ -74,31 +71,30 @@ func (f *clientFlags) with(ctx context.Context, run func(ctx context.Context, c 
 	if err != nil {
 		return err
 	}
-	defer func() { _ = c.Close() }() // nothing is under way any more
+	defer func() { _ = c.Close() }()
 	ctx, cancel := context.WithTimeout(ctx, f.deadline)
 	defer cancel()
 	return run(ctx, c)
 }
 
-// runs makes cmd call run with a client, a context that ends at the deadline, and the arguments.
-func (f *clientFlags) runs(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, args []string) error) *cobra.Command {
+// bind makes cmd call run through withClient, and returns cmd.
+func (f *clientFlags) bind(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, args []string) error) *cobra.Command {
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return f.with(cmd.Context(), func(ctx context.Context, c *client.Client) error { return run(ctx, c, args) })
+		return f.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error { return run(ctx, c, args) })
 	}
 	return cmd
 }
 
-// logFlags are --log-level and --log-format.
 type logFlags struct{ level, format string }
 
 func newLogFlags(cmd *cobra.Command) *logFlags {
 	f := &logFlags{}
-	cmd.Flags().StringVar(&f.level, "log-level", "info", "trace, debug, info, warn or error")
-	cmd.Flags().StringVar(&f.format, "log-format", "text", "text, or json: one object a line")
+	cmd.Flags().StringVar(&f.level, "log-level", "info", "minimum level to log: trace, debug, info, warn or error")
+	cmd.Flags().StringVar(&f.format, "log-format", "text", "log format: text, or json for one object per line")
 	return f
 }
 
-// logger logs to w.
+// logger validates the flags and returns a logger that writes to w.
 func (f *logFlags) logger(w io.Writer) (hclog.Logger, error) {
 	level := hclog.LevelFromString(f.level)
 	if level == hclog.NoLevel || level == hclog.Off {
@@ -110,7 +106,7 @@ func (f *logFlags) logger(w io.Writer) (hclog.Logger, error) {
 	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: w, JSONFormat: f.format == "json"}), nil
 }
 
-// hide leaves flags out of the help.
+// hide omits flags from the help.
 func hide(flags *pflag.FlagSet, names ...string) {
 	for _, name := range names {
 		flags.Lookup(name).Hidden = true

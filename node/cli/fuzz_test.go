@@ -15,9 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// FuzzSubmitFile: what tx submit reads from a file or from standard input is
-// the request in it, whole, with the flags over it; or an error of usage that
-// names the file and the field, and nothing.
+// 'tx submit' parses a file and standard input alike, and flags override their fields. Invalid input is a usage
+// error that names the file and the field.
 func FuzzSubmitFile(f *testing.F) {
 	const whole = `{"id":"a","wait":"COMPLETED","timeout":"5s","since":3,"branches":[{"participant":"p","payload":{"ops":[]}}]}`
 	for _, text := range []string{

@@ -13,14 +13,13 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// quietApp makes commands that print nothing.
+// quietApp returns an app with no input, output or environment.
 func quietApp() *app {
 	return &app{stdin: strings.NewReader(""), stdout: io.Discard, stderr: io.Discard, env: func(string) string { return "" }}
 }
 
-// Every command says what it is for, checks its arguments, and shows examples
-// that parse, flags, values and arguments.
-func TestEveryCommandIsFinished(t *testing.T) {
+// Every command has a summary, checks its arguments and has valid examples.
+func TestEveryCommandHasHelp(t *testing.T) {
 	all := everyCommand(newRootCommand(quietApp()))
 	if len(all) < 25 {
 		t.Errorf("only %d commands", len(all))
@@ -46,8 +45,7 @@ func TestEveryCommandIsFinished(t *testing.T) {
 	}
 }
 
-// checkExample parses one line with commands made anew, since flags keep what
-// they were told.
+// checkExample parses one example. It builds a new command tree, because flags keep their values.
 func checkExample(of *cobra.Command, line string) error {
 	words, err := shellWords(line)
 	if err != nil {
@@ -64,19 +62,19 @@ func checkExample(of *cobra.Command, line string) error {
 		return errors.New("it names no command")
 	}
 	if of.HasParent() && !strings.HasPrefix(cmd.CommandPath(), of.CommandPath()) {
-		return errors.New("it is of another command")
+		return errors.New("it belongs to another command")
 	}
 	return cmd.Args(cmd, cmd.Flags().Args())
 }
 
-// shellWords are the arguments that a shell gives to concordat.
+// shellWords returns the arguments that a shell would pass to concordat.
 func shellWords(line string) ([]string, error) {
 	line, _, _ = strings.Cut(line, " < ")
 	out, err := exec.Command("sh", "-c", `concordat() { printf '%s\n' "$@"; }; `+line).Output()
 	return strings.Split(strings.TrimSuffix(string(out), "\n"), "\n"), err
 }
 
-func TestExampleCheckerFindsBadOnes(t *testing.T) {
+func TestExampleCheckerRejectsInvalidExamples(t *testing.T) {
 	root := newRootCommand(quietApp())
 	for line, good := range map[string]bool{
 		"concordat tx get a":                                   true,
@@ -105,7 +103,7 @@ func TestHelpShowsExamples(t *testing.T) {
 	}
 }
 
-// Each command succeeds in a script, and fails in a script or for bad usage.
+// Every command has a test case in which it succeeds and one in which it fails.
 func TestEveryCommandHasAScript(t *testing.T) {
 	files, err := filepath.Glob("testdata/*/*.txtar")
 	if err != nil || len(files) == 0 {
@@ -138,12 +136,11 @@ func TestEveryCommandHasAScript(t *testing.T) {
 	}
 }
 
-// badUsage are command lines that are refused before anything is sent, each with what its
-// error says.
+// badUsage maps invalid command lines to a pattern that their error must match.
 var badUsage = map[string]string{
 	"frobnicate":                             `no command "frobnicate"`,
 	"version x":                              "unknown command",
-	"version -o xml":                         "table or json",
+	"version -o xml":                         "table, json or jsonl",
 	"alerts show":                            `no command "show"`,
 	"alerts list now":                        "unknown command",
 	"cluster destroy":                        `no command "destroy"`,
@@ -173,16 +170,16 @@ var badUsage = map[string]string{
 	"tx submit -f none.json":               "--file",
 	"tx submit -f odd.json":                "brunches: one of id, branches, .*got an unknown field",
 
-	"tx list --limit many":      "--limit",
-	"tx list --limit 0":         "--limit: 1 to 1000",
-	"tx list --all --limit 5":   "--all and --limit",
-	"tx list --state limbo":     `--state: must be one of aborted.*"limbo"`,
-	"tx list --order random":    "--order: id, oldest or newest",
-	"tx list --older-than -1s":  "--older-than",
-	"tx watch --nodes x":        "--nodes",
-	"tx watch --state limbo":    "--state",
-	"tx watch --until-finished": "--until-finished",
-	"tx watch a --timeout -1s":  "--timeout",
+	"tx list --limit many":       "--limit",
+	"tx list --limit 0":          "--limit: 1 to 1000",
+	"tx list --all --limit 5":    "--all and --limit",
+	"tx list --state limbo":      `--state: must be one of aborted.*"limbo"`,
+	"tx list --order random":     "--order: id, oldest or newest",
+	"tx list --older-than -1s":   "--older-than",
+	"tx watch --nodes x":         "--nodes",
+	"tx watch --state heuristic": `--state: must be one of .*committing, preparing, unfinished, got "heuristic"`,
+	"tx watch --until-finished":  "--until-finished",
+	"tx watch a --timeout -1s":   "--timeout",
 
 	"participants add a":                                  "--endpoint",
 	"participants remove a --wait -1s":                    "--wait",
@@ -219,10 +216,10 @@ var badUsage = map[string]string{
 	"participant mysql --name a":                                                                "CONCORDAT_DSN",
 	"participant mysql --name a --max-branches 0":                                               "--max-branches",
 	"participant http":                                                                          "--name",
-	"participant http --name a --data-dir d":                                                    `--secret-file \(or CONCORDAT_HTTP_SECRET\): say which`,
+	"participant http --name a --data-dir d":                                                    `--secret-file \(or CONCORDAT_HTTP_SECRET\): specify the secret`,
 	"participant http --name a --data-dir d --secret-file none":                                 "--secret-file: .*none",
 	"participant http --name a --data-dir d --secret-file short":                                "--secret-file: short: the secret must have 16 to 4096 bytes",
-	"participant http --name a --data-dir d --secret-file good":                                 "--url: say where the service is",
+	"participant http --name a --data-dir d --secret-file good":                                 "--url: specify the base URL",
 	"participant http --name a --data-dir d --secret-file good --url http://ann:pass@127.0.0.1": "--url: .*no user or password",
 	"participant http --name a --data-dir d --secret-file good --url http://booking.example":    "--url: booking.example may be another machine.*use https, or --insecure",
 
@@ -230,7 +227,7 @@ var badUsage = map[string]string{
 	"bench --nodes nowhere":               "--nodes",
 	"bench --branches 65":                 "--branches: 1 to 64, got 65",
 	"bench --concurrency 0":               "--concurrency: 1 to 4096, got 0",
-	"bench --rate 0":                      "--rate: more than 0 to 100000, got 0",
+	"bench --rate 0":                      "--rate: more than 0 and at most 100000, got 0",
 	"bench --rate 200000":                 `--rate: 0 \(a closed loop\) to 100000`,
 	"bench --rate 5 --arrivals bursts":    "--arrivals: poisson or even",
 	"bench --arrivals even":               "--arrivals: only with --rate",
@@ -242,11 +239,11 @@ var badUsage = map[string]string{
 	"bench --payload 16384 --branches 17": "--payload: 17 branches of at most 65536 bytes",
 	"bench --read-share 1.5":              "--read-share: 0 to 1, got 1.5",
 	"bench --keys 0":                      "--keys: 1 to 1000000, got 0",
-	"bench --skew steep":                  "--skew: uniform, or the s of a Zipf distribution",
+	"bench --skew steep":                  "--skew: uniform, or a Zipf exponent",
 	"bench --wait forever":                "--wait: decided or completed",
 	"bench --timeout 1h":                  "--timeout: 50ms to 1m0s, got 1h0m0s",
 	"bench --deadline 0s":                 "--deadline: 50ms to 10m0s, got 0s",
-	"bench --participants a":              "--branches: at most the 1 of --participants, got 2",
+	"bench --participants a":              "--branches: at most 1, the number of --participants, got 2",
 	"bench --participants A!,b":           "--participants",
 	"bench --compare /no/such/file":       "--compare /no/such/file",
 	"bench --compare odd.json":            "not a report of concordat bench",

@@ -22,18 +22,18 @@ func newKVGetCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "get NAME KEY…",
 		Short: "Read keys of a KV participant at one point in time",
-		Long: `Read keys of the KV participant NAME at one point in time. A key that a prepared
-transaction is about to change is waited for, until the deadline; --stale reads
-what was committed last and does not wait. If this machine cannot reach the
-participant, a node passes the read on.`,
+		Long: `Read keys of the KV participant NAME at one point in time. If a prepared transaction
+writes one of the keys, the read waits for it until --deadline; --stale returns the last
+committed values instead. If this machine cannot reach the participant, a node relays
+the read.`,
 		Example: `  concordat kv get seats flight/LH1
   concordat kv get payments acct/ann acct/bob -o json
   concordat kv get seats flight/LH1 --stale`,
 		Args: cobra.MinimumNArgs(2),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	stale := cmd.Flags().Bool("stale", false, "do not wait for prepared transactions")
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	stale := cmd.Flags().Bool("stale", false, "read the last committed values without waiting for prepared transactions")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		read := c.ReadKV
 		if *stale {
 			read = c.ReadKVStale

@@ -18,26 +18,26 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// maxPage is the longest page of a list.
+// maxPage is the largest page size.
 const maxPage = 1000
 
-// stateNames are the words of --state.
-var stateNames = strings.Join(append(slices.Sorted(maps.Keys(jsonform.States)), "heuristic"), ", ")
+// stateNames lists the values of --state. 'tx list' also accepts "heuristic".
+var stateNames = strings.Join(slices.Sorted(maps.Keys(jsonform.States)), ", ")
 
 func newTxListCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
-		Short: "List transactions, from one node's own copy",
-		Long: `List transactions, from one node's own copy. Every filter must hold; of several
-states, one. The state "unfinished" stands for preparing, committing and aborting;
-"heuristic" for any with a branch that was settled by hand, against or before the
-decision, whether an operator has acknowledged it or not.
+		Short: "List transactions",
+		Long: `List transactions from one node's replica, which may lag behind the leader. A
+transaction must match all filters, and any one of the given states. The state
+"unfinished" means preparing, committing or aborting. "heuristic" selects transactions
+with a branch that was settled manually, whether acknowledged by an operator or not.
 
-A page ends at --limit; if there is more, the place to go on from is printed on
-stderr (in JSON: "next") and given to --after, with the same filters and order.
---all asks for page after page; what changes meanwhile may be seen or not.
+If more than --limit transactions match, a cursor is printed on stderr ("next" in JSON).
+Pass it to --after, with the same filters and order, to get the next page. --all fetches
+all pages; it may miss changes that happen in the meantime.
 
-A state with a ! needs an operator: see 'concordat tx explain ID'.`,
+A ! after the state marks a transaction that needs an operator: see 'concordat tx explain ID'.`,
 		Example: `  concordat tx list --state preparing,committing
   concordat tx list --unfinished --older-than 30s --order oldest
   concordat tx list --participant seats --limit 20 --after booking-41
@@ -51,19 +51,19 @@ A state with a ! needs an operator: see 'concordat tx explain ID'.`,
 	var all bool
 	req := &pb.ListRequest{}
 	flags := cmd.Flags()
-	flags.StringSliceVar(&states, "state", nil, "only these states: "+stateNames)
-	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch of this participant")
-	flags.BoolVar(&req.Unfinished, "unfinished", false, "only those that are not finished")
-	flags.BoolVar(&req.NeedsOperator, "needs-operator", false, "only those with a heuristic that no operator has acknowledged")
-	flags.DurationVar(&olderThan, "older-than", 0, "only those that began at least so long ago, by the node's clock")
-	flags.StringVar(&order, "order", "id", "id, oldest (first) or newest (first)")
-	flags.Uint32Var(&req.Limit, "limit", 100, "how many at most, 1 to 1000")
-	flags.StringVar(&req.After, "after", "", "go on behind this place; in order of id it may be any id")
-	flags.BoolVar(&all, "all", false, "every page, not one")
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) (err error) {
+	flags.StringSliceVar(&states, "state", nil, "only transactions in these states: "+stateNames+", heuristic")
+	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch at this participant")
+	flags.BoolVar(&req.Unfinished, "unfinished", false, "only unfinished transactions")
+	flags.BoolVar(&req.NeedsOperator, "needs-operator", false, "only transactions with a heuristic outcome that no operator has acknowledged")
+	flags.DurationVar(&olderThan, "older-than", 0, "only transactions that began at least this long ago, by the node's clock")
+	flags.StringVar(&order, "order", "id", "sort order: id, oldest (first) or newest (first)")
+	flags.Uint32Var(&req.Limit, "limit", 100, "maximum number of transactions to list, 1 to 1000")
+	flags.StringVar(&req.After, "after", "", "continue after this cursor from the previous page; with --order id, any transaction id works")
+	flags.BoolVar(&all, "all", false, "list all matching transactions instead of one page")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) (err error) {
 		named := slices.DeleteFunc(slices.Clone(states), func(name string) bool { return strings.EqualFold(name, "heuristic") })
 		req.Heuristic = len(named) < len(states)
-		if req.States, err = parseStates(named); err != nil {
+		if req.States, err = parseStates(named, stateNames+", heuristic"); err != nil {
 			return err
 		}
 		var known bool
@@ -74,7 +74,7 @@ A state with a ! needs an operator: see 'concordat tx explain ID'.`,
 		case olderThan < 0:
 			return usageErrorf("--older-than: must be at least 0, got %s", olderThan)
 		case all && flags.Changed("limit"):
-			return usageErrorf("--all and --limit: say one of them, not both")
+			return usageErrorf("--all and --limit cannot be used together")
 		case req.GetLimit() < 1 || req.GetLimit() > maxPage:
 			return usageErrorf("--limit: 1 to %d, got %d", maxPage, req.GetLimit())
 		}
@@ -82,7 +82,7 @@ A state with a ! needs an operator: see 'concordat tx explain ID'.`,
 			req.MinAge = durationpb.New(olderThan)
 		}
 		if all {
-			return out.everyPage(ctx, c, req)
+			return out.allPages(ctx, c, req)
 		}
 		resp, err := c.List(ctx, req)
 		if err != nil {
@@ -92,13 +92,13 @@ A state with a ! needs an operator: see 'concordat tx explain ID'.`,
 	})
 }
 
-// parseStates reads the words of --state.
-func parseStates(names []string) ([]pb.State, error) {
+// parseStates parses the values of --state. allowed lists the valid ones for the error message.
+func parseStates(names []string, allowed string) ([]pb.State, error) {
 	var states []pb.State
 	for _, name := range names {
 		some, ok := jsonform.States[strings.ToLower(name)]
 		if !ok {
-			return nil, usageErrorf("--state: must be one of %s, got %q", stateNames, name)
+			return nil, usageErrorf("--state: must be one of %s, got %q", allowed, name)
 		}
 		states = append(states, some...)
 	}
@@ -106,8 +106,8 @@ func parseStates(names []string) ([]pb.State, error) {
 	return slices.Compact(states), nil
 }
 
-// everyPage prints all that there is. Lines are printed page by page.
-func (o *output) everyPage(ctx context.Context, c *client.Client, req *pb.ListRequest) error {
+// allPages prints all matching transactions. With jsonl it prints each page as it arrives.
+func (o *output) allPages(ctx context.Context, c *client.Client, req *pb.ListRequest) error {
 	req.Limit = maxPage
 	all := &pb.ListResponse{}
 	for {
@@ -141,12 +141,11 @@ func (o *output) transactions(resp *pb.ListResponse) error {
 	}
 	err := printList(o, value, items, func(w io.Writer) { transactionsTable(w, resp.GetTransactions(), time.Now()) })
 	if err == nil && resp.GetMore() && o.format != formatJSON {
-		fmt.Fprintf(o.app.stderr, "There are more: --after %s\n", printable(resp.GetNext()))
+		fmt.Fprintf(o.app.stderr, "Next page: --after %s\n", printable(resp.GetNext()))
 	}
 	return err
 }
 
-// transactionsTable prints one line a transaction.
 func transactionsTable(w io.Writer, list []*pb.TransactionResponse, now time.Time) {
 	g := newGrid(w, "ID", "STATE", "AGE", "PARTICIPANTS", "PENDING", "TRIES", "REASON")
 	for _, t := range list {
@@ -169,7 +168,7 @@ func transactionsTable(w io.Writer, list []*pb.TransactionResponse, now time.Tim
 	g.flush()
 }
 
-// ageText is how long ago a transaction began.
+// ageText formats the time since t began.
 func ageText(t *pb.TransactionResponse, now time.Time) string {
 	if t.GetBegunAt() == nil {
 		return "-"
@@ -177,7 +176,7 @@ func ageText(t *pb.TransactionResponse, now time.Time) string {
 	return durationText(now.Sub(t.GetBegunAt().AsTime()))
 }
 
-// durationText rounds to what a person reads: two digits or so.
+// durationText formats d with a precision that suits its size.
 func durationText(d time.Duration) string {
 	switch d = max(d, 0); {
 	case d < 10*time.Second:

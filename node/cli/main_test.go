@@ -19,7 +19,7 @@ type tests struct{ *testing.M }
 
 func (t tests) Run() int { return cluster.Main(t.M, cluster.Build()) }
 
-// buffer is what a program writes while a test reads it.
+// buffer is a bytes.Buffer that is safe for concurrent use.
 type buffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -37,13 +37,12 @@ func (b *buffer) String() string {
 	return b.buf.String()
 }
 
-// result is how one command line ended.
 type result struct {
 	status         int
 	stdout, stderr string
 }
 
-// run runs one command line, in this process, to its end.
+// run runs a command in this process and waits for it.
 func run(t *testing.T, args ...string) result {
 	t.Helper()
 	var stdout, stderr buffer
@@ -51,7 +50,7 @@ func run(t *testing.T, args ...string) result {
 	return result{status, stdout.String(), stderr.String()}
 }
 
-// want checks the exit status and that stderr holds the text.
+// want checks the exit status and that stderr contains each text.
 func (r result) want(t *testing.T, status int, stderr ...string) result {
 	t.Helper()
 	if r.status != status {
@@ -87,10 +86,10 @@ func start(t *testing.T, args ...string) (stop func() int) {
 	return stop
 }
 
-// freeAddress is an address where no process listens.
+// freeAddress returns an unused loopback address.
 func freeAddress(t testing.TB) string { return cluster.Network(t) + "1:7001" }
 
-func TestServicesStopInOrder(t *testing.T) {
+func TestServicesStopGracefully(t *testing.T) {
 	dir, rpcAddr := t.TempDir(), freeAddress(t)
 	t.Setenv(nodesVariable, rpcAddr)
 	stopServer := start(t, "server", "--id", "n1", "--data-dir", filepath.Join(dir, "n1"), "--peers", "n1="+freeAddress(t),
@@ -99,18 +98,18 @@ func TestServicesStopInOrder(t *testing.T) {
 	cluster.Eventually(t, cluster.Patience, "seats is registered", func() bool {
 		return strings.Contains(run(t, "participants", "list", "--deadline", "5s").stdout, "seats")
 	})
-	// A flag reaches the node: three branches are one too many.
+	// --max-branches is in effect.
 	run(t, "tx", "submit", "--branch", "a={}", "--branch", "b={}", "--branch", "c={}").want(t, exitError, "branches: 1 to 2, got 3")
-	// The data directory is taken.
+	// The data directory is in use.
 	run(t, "participant", "kv", "--name", "seats", "--data-dir", filepath.Join(dir, "seats"), "--listen", "127.0.0.1:0").
 		want(t, exitError, "in use")
-	// And so is the port.
+		// The port is in use.
 	run(t, "server", "--id", "n2", "--data-dir", filepath.Join(dir, "n2"), "--peers", "n2="+freeAddress(t),
 		"--listen", rpcAddr, "--http-listen", "127.0.0.1:0").want(t, exitError, "--listen", "the port is in use")
 	if status := stopSeats(); status != exitDone {
-		t.Errorf("the participant ended with %d", status)
+		t.Errorf("the participant exited with %d", status)
 	}
 	if status := stopServer(); status != exitDone {
-		t.Errorf("the server ended with %d", status)
+		t.Errorf("the server exited with %d", status)
 	}
 }

@@ -20,16 +20,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The forms of -o.
+// Values of -o.
 const (
 	formatTable = "table" // for people: not stable
 	formatJSON  = "json"  // one document, indented
-	formatLines = "jsonl" // one object a line
+	formatLines = "jsonl" // one object per line
 )
 
 var formats = []string{formatTable, formatJSON, formatLines}
 
-// output is the flag -o.
+// output prints results in the selected format. It is the pflag.Value of -o.
 type output struct {
 	app    *app
 	format string
@@ -37,31 +37,28 @@ type output struct {
 
 func (a *app) outputFlag(cmd *cobra.Command) *output {
 	o := &output{app: a, format: formatTable}
-	cmd.Flags().VarP(o, "output", "o", "table, json (one document) or jsonl (one object a line)")
+	cmd.Flags().VarP(o, "output", "o", "output format: table, json (one document) or jsonl (one object per line)")
 	return o
 }
 
-// String, Set and Type make output a flag value.
 func (o *output) String() string { return o.format }
 
-// Set checks and takes the format.
 func (o *output) Set(format string) error {
 	if !slices.Contains(formats, format) {
-		return fmt.Errorf("must be table or json or jsonl")
+		return fmt.Errorf("must be table, json or jsonl")
 	}
 	o.format = format
 	return nil
 }
 
-// Type is the word for the value in the help.
 func (o *output) Type() string { return "format" }
 
-// machine reports whether a program reads the answer.
-func (o *output) machine() bool { return o.format != formatTable }
+// isJSON reports whether the format is json or jsonl.
+func (o *output) isJSON() bool { return o.format != formatTable }
 
 // print writes value as JSON, or calls table, which need not check for write errors.
 func (o *output) print(value any, table func(io.Writer)) error {
-	if o.machine() {
+	if o.isJSON() {
 		return o.encode(value)
 	}
 	w := bufio.NewWriter(o.app.stdout)
@@ -69,7 +66,7 @@ func (o *output) print(value any, table func(io.Writer)) error {
 	return w.Flush() // the first error of any write
 }
 
-// message prints as the HTTP interface shows it.
+// message marshals to the same JSON as in the HTTP API.
 type message struct{ proto.Message }
 
 func (m message) MarshalJSON() ([]byte, error) {
@@ -88,12 +85,12 @@ func messages[M proto.Message](list []M) []message {
 	return out
 }
 
-// line is a table of one line of text.
+// line returns a table function for print that writes one line of text.
 func line(format string, args ...any) func(io.Writer) {
 	return func(w io.Writer) { fmt.Fprintln(w, printable(fmt.Sprintf(format, args...))) }
 }
 
-// printList is print for an answer of several: jsonl has a line for each of items.
+// printList is like print, except that jsonl writes one line per item instead of value.
 func printList[T any](o *output, value any, items []T, table func(io.Writer)) error {
 	if o.format != formatLines {
 		return o.print(value, table)
@@ -106,7 +103,7 @@ func printList[T any](o *output, value any, items []T, table func(io.Writer)) er
 	return nil
 }
 
-// encode writes one object: with jsonl on one line.
+// encode writes value as JSON, indented unless the format is jsonl.
 func (o *output) encode(value any) error {
 	enc := json.NewEncoder(o.app.stdout)
 	enc.SetEscapeHTML(false)
@@ -132,14 +129,14 @@ func (g *grid) row(cells ...string) {
 	for i, c := range cells {
 		line[i] = printable(c)
 	}
-	_, _ = io.WriteString(g.w, strings.Join(line, "\t")+"\n") // as flush
+	_, _ = io.WriteString(g.w, strings.Join(line, "\t")+"\n") // see flush
 }
 
 // flush writes the rows. An error of the writer is returned by output.print.
 func (g *grid) flush() { _ = g.w.Flush() }
 
-// printable replaces by spaces what could steer a terminal, since text comes from the
-// network: control characters, line separators, and marks that turn the direction of text.
+// printable makes untrusted text safe for a terminal. It replaces control characters, line separators and
+// bidirectional marks with spaces.
 func printable(s string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
@@ -152,16 +149,14 @@ func printable(s string) string {
 type object = jsonform.Object
 
 func resultText(b *pb.BranchStatus) string {
+	var compact bytes.Buffer
 	switch {
 	case b.GetResultUnavailable():
 		return "(unavailable)"
 	case len(b.GetResult()) == 0:
 		return "-"
-	case json.Valid(b.GetResult()):
-		var compact bytes.Buffer
-		if json.Compact(&compact, b.GetResult()) == nil {
-			return compact.String()
-		}
+	case json.Compact(&compact, b.GetResult()) == nil:
+		return compact.String()
 	}
 	return strconv.Quote(string(b.GetResult()))
 }
@@ -191,7 +186,7 @@ func outcomeName(o pb.Outcome) string {
 
 func settledName(s pb.Settled) string { return dash(strip(s.String(), "SETTLED_")) }
 
-// strip drops an enum's prefix; its zero value is nothing.
+// strip removes the prefix from an enum name. It returns "" for UNSPECIFIED.
 func strip(name, prefix string) string {
 	name = strings.TrimPrefix(name, prefix)
 	if name == "UNSPECIFIED" {

@@ -15,7 +15,7 @@ func TestGrid(t *testing.T) {
 			[][]string{{"A", "B"}, {"long one", "x"}, {"", "y"}},
 			"A         B\nlong one  x\n          y\n",
 		},
-		"nothing steers the terminal": {
+		"control characters are replaced": {
 			[][]string{{"\x1b[2J", "\u009b31m", "a\nb", "x\u202ey", "\u2028", "\xff"}},
 			" [2J   31m  a b  x y     \ufffd\n",
 		},

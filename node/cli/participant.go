@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,12 +30,21 @@ import (
 // kvStore is the store's directory within the data directory.
 const kvStore = "kv"
 
+// Help texts that several commands share.
+const (
+	backupHelp  = "To make a backup, stop the participant and copy the whole --data-dir.\n"
+	restoreHelp = `After restoring a backup, start the participant once with --new-incarnation, then run
+'concordat participants add NAME --accept-incarnation'. Until then it does not vote.`
+	webhookUsage = "URL to post alerts to in Alertmanager's format, such as http://host:9093/api/v2/alerts"
+	repeatUsage  = "how often to resend an active alert to --alert-webhook; it expires after four missed intervals"
+)
+
 // participantFlags are the flags that every kind of participant has.
 type participantFlags struct {
 	participant.Service
 	log            *logFlags
 	dataDir        string
-	keepsFile      bool // in dataDir
+	hasDataDir     bool // whether the command has --data-dir
 	newIncarnation bool
 }
 
@@ -51,64 +61,59 @@ func newParticipantKVCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "kv --name NAME --data-dir DIR --listen host:port",
 		Short: "Run a participant with an embedded key-value store",
-		Long: `Run a participant whose data are an embedded key-value store. It adds itself to
-the registry of the cluster at --nodes, and keeps trying until a leader has taken it.
+		Long: `Run a participant that stores its data in an embedded key-value store. It registers
+with the cluster at --nodes, retrying until that succeeds.
 
-Back its data up by copying the whole --data-dir while it is stopped. Data
-restored from a backup must be given a --new-incarnation once, and vote again when an
-operator has accepted it with 'concordat participants add --accept-incarnation'.`,
+` + backupHelp + restoreHelp,
 		Example: `  concordat participant kv --name seats --data-dir data/seats --listen 127.0.0.1:7301 \
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
 	f := newParticipantFlags(a, cmd)
 	f.dataDirFlag(cmd)
-	cmd.RunE = f.runs(a, f.check, func(_ context.Context, log hclog.Logger) (resource, error) {
+	cmd.RunE = f.runE(a, f.check, func(_ context.Context, log hclog.Logger) (resource, error) {
 		return kv.Open(filepath.Join(f.dataDir, kvStore), kv.Options{Name: f.Name, NewIncarnation: f.newIncarnation, Logger: log.Named("kv")})
 	})
 	return cmd
 }
 
-// newParticipantFlags are the flags that every kind has.
 func newParticipantFlags(a *app, cmd *cobra.Command) *participantFlags {
 	f := &participantFlags{log: newLogFlags(cmd), Service: participant.Service{Config: participant.DefaultConfig()}}
 	flags := cmd.Flags()
 	a.nodesFlag(cmd, &f.Nodes)
 	flags.StringVar(&f.Name, "name", "", "the participant's name in the registry")
-	flags.StringVar(&f.Listen, "listen", "127.0.0.1:7301", "where nodes and readers are served (gRPC)")
-	flags.StringVar(&f.Advertise, "advertise", "", "the address to register, host:port (default: where it listens)")
-	flags.StringVar(&f.MetricsListen, "metrics-listen", "", "where metrics and health are served over HTTP (default: nowhere)")
-	flags.BoolVar(&f.NoRegister, "no-register", false, "do not add itself to the cluster's registry")
+	flags.StringVar(&f.Listen, "listen", "127.0.0.1:7301", "address to serve gRPC on, for nodes and readers")
+	flags.StringVar(&f.Advertise, "advertise", "", "address that nodes use to reach this participant, host:port (default: --listen)")
+	flags.StringVar(&f.MetricsListen, "metrics-listen", "", "address to serve metrics and health checks on over HTTP (default: disabled)")
+	flags.BoolVar(&f.NoRegister, "no-register", false, "do not register this participant with the cluster")
 	flags.BoolVar(&f.Insecure, "insecure", false, "allow addresses that other machines can reach, without TLS")
-	flags.DurationVar(&f.AlertAfter, "alert-after", f.AlertAfter, "how long a branch may be prepared, or fail to settle, before it alerts")
-	flags.StringVar(&f.AlertWebhook, "alert-webhook", "", "the URL that alerts are posted to, as Alertmanager's http://host:9093/api/v2/alerts (default: nowhere)")
-	flags.DurationVar(&f.AlertRepeat, "alert-repeat", f.AlertRepeat, "how often an active alert is sent again; the receiver drops it after four intervals without a message")
-	flags.BoolVar(&f.newIncarnation, "new-incarnation", false, "use once after the data were restored from a backup")
-	flags.StringSliceVar(&f.HeuristicCommit, "heuristic-commit", nil, "prepared branches that the cluster has lost, to be committed at the start: ID@ATTEMPT, as the alert names them")
-	flags.StringSliceVar(&f.HeuristicRollback, "heuristic-rollback", nil, "prepared branches that the cluster has lost, to be rolled back at the start: ID@ATTEMPT, as the alert names them")
-	flags.Bool("register", true, "") // of earlier versions, which did not register by themselves
-	// For tests, which cannot wait as long.
-	flags.DurationVar(&f.ForgetEvery, "forget-every", f.ForgetEvery, "how often the cluster is asked what may be forgotten")
+	flags.DurationVar(&f.AlertAfter, "alert-after", f.AlertAfter, "raise an alert when a branch stays prepared, or fails to settle, for this long")
+	flags.StringVar(&f.AlertWebhook, "alert-webhook", "", webhookUsage)
+	flags.DurationVar(&f.AlertRepeat, "alert-repeat", f.AlertRepeat, repeatUsage)
+	flags.BoolVar(&f.newIncarnation, "new-incarnation", false, "give the data a new incarnation; use once after restoring a backup")
+	flags.StringSliceVar(&f.HeuristicCommit, "heuristic-commit", nil, "at startup, commit these prepared branches that the cluster has lost: ID@ATTEMPT, as shown in the alert")
+	flags.StringSliceVar(&f.HeuristicRollback, "heuristic-rollback", nil, "at startup, roll back these prepared branches that the cluster has lost: ID@ATTEMPT, as shown in the alert")
+	flags.Bool("register", true, "") // accepted and ignored: registering is the default
+	flags.DurationVar(&f.ForgetEvery, "forget-every", f.ForgetEvery, "how often to ask the cluster which journal entries can be deleted (for tests)")
 	hide(flags, "register", "forget-every")
 	return f
 }
 
-// dataDirFlag is for kinds that keep a file.
+// dataDirFlag adds the required flag --data-dir.
 func (f *participantFlags) dataDirFlag(cmd *cobra.Command) {
-	f.keepsFile = true
-	cmd.Flags().StringVar(&f.dataDir, "data-dir", "", "where its data are kept")
+	f.hasDataDir = true
+	cmd.Flags().StringVar(&f.dataDir, "data-dir", "", "directory for the participant's data")
 }
 
-// resource is what a participant keeps its data in.
+// resource is the data store of a participant.
 type resource interface {
 	participant.ResourceManager
 	io.Closer
 }
 
-// openFunc opens the data of a participant.
 type openFunc func(context.Context, hclog.Logger) (resource, error)
 
-// runs returns a command that checks the flags, opens the resource and serves it.
-func (f *participantFlags) runs(a *app, check func() error, open openFunc) func(*cobra.Command, []string) error {
+// runE returns a RunE function that checks the flags, opens the resource and serves it.
+func (f *participantFlags) runE(a *app, check func() error, open openFunc) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, _ []string) error {
 		log, err := f.log.logger(a.stderr)
 		if err != nil {
@@ -126,7 +131,7 @@ func (f *participantFlags) runs(a *app, check func() error, open openFunc) func(
 }
 
 func (f *participantFlags) run(ctx context.Context, log hclog.Logger, open openFunc) (err error) {
-	if f.keepsFile {
+	if f.hasDataDir {
 		if err := os.MkdirAll(f.dataDir, 0o700); err != nil {
 			return fmt.Errorf("--data-dir: %w", err)
 		}
@@ -136,7 +141,7 @@ func (f *participantFlags) run(ctx context.Context, log hclog.Logger, open openF
 		return err
 	}
 	defer func() { err = errors.Join(err, rm.Close()) }()
-	collectLess()
+	tuneGC()
 	f.ResourceManager, f.Logger, f.Version = rm, log, node.Version()
 	err = participant.Serve(ctx, f.Service)
 	if rpc.ReasonOf(err) == rpc.ReasonInvalidArgument {
@@ -152,8 +157,8 @@ func (f *participantFlags) check() error {
 		checkDuration("--alert-after", f.AlertAfter),
 		checkDuration("--forget-every", f.ForgetEvery),
 	}
-	if f.keepsFile && f.dataDir == "" {
-		errs = append(errs, errors.New("--data-dir: say where the data are kept"))
+	if f.hasDataDir && f.dataDir == "" {
+		errs = append(errs, errors.New("--data-dir: specify the participant's data directory"))
 	}
 	if f.AlertWebhook != "" {
 		errs = append(errs, alerting.CheckWebhook("--alert-webhook", f.AlertWebhook))
@@ -174,38 +179,34 @@ func checkDuration(flag string, d time.Duration) error {
 	return nil
 }
 
-// openPatience is between tries to open a database that is not there yet.
-const openPatience = time.Second
-
-// openResource opens it, and goes on trying while it cannot be reached: an
-// agent that is started with its database need not be started after it.
+// openResource calls open and retries transient errors every second, so that a participant can be started
+// before its database.
 func openResource(ctx context.Context, log hclog.Logger, open openFunc) (resource, error) {
-	said := ""
+	previous := ""
 	for {
 		store, err := open(ctx, log)
 		if err == nil || !participant.IsTransient(err) || ctx.Err() != nil {
 			return store, err
 		}
-		if text := err.Error(); text != said {
-			said = text
-			log.Warn("the database cannot be used yet; it is tried again", "error", err)
+		if text := err.Error(); text != previous {
+			previous = text
+			log.Warn("the database is not available yet; retrying", "error", err)
 		}
 		select {
-		case <-time.After(openPatience):
+		case <-time.After(time.Second):
 		case <-ctx.Done():
 			return nil, err
 		}
 	}
 }
 
-// dsnVariable is where the address of a database is looked for, so that its
-// password need not be on the command line, which others on the machine can read.
+// dsnVariable holds the default of --dsn. Unlike the command line, it is hidden from other users.
 const dsnVariable = "CONCORDAT_DSN"
 
-// passwordFileVariable names the file with the password, as --password-file does.
+// passwordFileVariable holds the default of --password-file.
 const passwordFileVariable = "CONCORDAT_PASSWORD_FILE"
 
-// sqlFlags are what participants over an SQL database are told as well.
+// sqlFlags are the flags of the PostgreSQL and MySQL participants.
 type sqlFlags struct {
 	*participantFlags
 	dsn          string
@@ -217,16 +218,16 @@ type sqlFlags struct {
 func newSQLFlags(a *app, cmd *cobra.Command, example string) *sqlFlags {
 	f := &sqlFlags{participantFlags: newParticipantFlags(a, cmd)}
 	flags := cmd.Flags()
-	flags.StringVar(&f.dsn, "dsn", "", "the database, as "+example+" (default: $"+dsnVariable+", which is safer: other users can see the arguments of a command)")
-	flags.StringVar(&f.passwordFile, "password-file", "", "a file with the password, which is read for every new connection, so that the password can change (default: $"+passwordFileVariable+", else the password in the DSN)")
-	flags.IntVar(&f.maxBranches, "max-branches", 16, "how many branches are worked on at the same time, each on a connection")
-	flags.BoolVar(&f.printSchema, "print-schema", false, "print the statements that make the tables, for roles that may not make them, and exit")
+	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+" (default: $"+dsnVariable+", which is safer: other users can see command-line arguments)")
+	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $"+passwordFileVariable+", else the password in the DSN)")
+	flags.IntVar(&f.maxBranches, "max-branches", 16, "maximum number of branches to execute concurrently, each on its own database connection")
+	flags.BoolVar(&f.printSchema, "print-schema", false, "print the SQL that creates the participant's tables, for an administrator to run, and exit")
 	return f
 }
 
-// runs returns a command that prints the schema, or checks the flags, opens the database and serves it.
-func (f *sqlFlags) runs(a *app, schema []string, open openFunc) func(*cobra.Command, []string) error {
-	serve := f.participantFlags.runs(a, func() error { return f.check(a) }, open)
+// runE is like participantFlags.runE, but only prints the schema if --print-schema is set.
+func (f *sqlFlags) runE(a *app, schema []string, open openFunc) func(*cobra.Command, []string) error {
+	serve := f.participantFlags.runE(a, func() error { return f.check(a) }, open)
 	return func(cmd *cobra.Command, args []string) error {
 		if f.printSchema {
 			_, err := fmt.Fprintln(a.stdout, strings.Join(schema, ";\n")+";")
@@ -236,7 +237,7 @@ func (f *sqlFlags) runs(a *app, schema []string, open openFunc) func(*cobra.Comm
 	}
 }
 
-// check also takes the address of the database from the environment.
+// check applies the defaults from the environment and validates the flags.
 func (f *sqlFlags) check(a *app) error {
 	if err := f.participantFlags.check(); err != nil {
 		return err
@@ -244,15 +245,11 @@ func (f *sqlFlags) check(a *app) error {
 	if f.maxBranches < 1 || f.maxBranches > 10_000 {
 		return usageErrorf("--max-branches: 1 to 10000, got %d", f.maxBranches)
 	}
+	f.dsn = cmp.Or(f.dsn, a.env(dsnVariable))
 	if f.dsn == "" {
-		f.dsn = a.env(dsnVariable)
+		return usageErrorf("--dsn (or %s): specify the database", dsnVariable)
 	}
-	if f.dsn == "" {
-		return usageErrorf("--dsn (or %s): say which database", dsnVariable)
-	}
-	if f.passwordFile == "" {
-		f.passwordFile = a.env(passwordFileVariable)
-	}
+	f.passwordFile = cmp.Or(f.passwordFile, a.env(passwordFileVariable))
 	if f.passwordFile != "" {
 		if _, err := readPassword(f.passwordFile); err != nil {
 			return &usageError{fmt.Errorf("--password-file (or %s): %w", passwordFileVariable, err)}
@@ -261,8 +258,7 @@ func (f *sqlFlags) check(a *app) error {
 	return nil
 }
 
-// password returns the function that gives each new connection its password; nil
-// without a password file.
+// password returns a function that reads the password file, or nil if there is none.
 func (f *sqlFlags) password() func(context.Context) (string, error) {
 	if f.passwordFile == "" {
 		return nil
@@ -270,7 +266,7 @@ func (f *sqlFlags) password() func(context.Context) (string, error) {
 	return func(context.Context) (string, error) { return readPassword(f.passwordFile) }
 }
 
-// readPassword returns the content of a file without the line end that editors add.
+// readPassword returns the content of a file without trailing newlines.
 func readPassword(file string) (string, error) {
 	content, err := os.ReadFile(file)
 	if err != nil {
@@ -278,7 +274,7 @@ func readPassword(file string) (string, error) {
 	}
 	password := strings.TrimRight(string(content), "\r\n")
 	if password == "" {
-		return "", fmt.Errorf("%s is empty: write the password there", file)
+		return "", fmt.Errorf("%s is empty; it must contain the password", file)
 	}
 	return password, nil
 }
@@ -286,26 +282,23 @@ func readPassword(file string) (string, error) {
 func newParticipantPostgresCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "postgres --name NAME --dsn URL --listen host:port",
-		Short: "Run a participant over a PostgreSQL database",
-		Long: `Run a participant whose data are a PostgreSQL database (14 or newer, with
-max_prepared_transactions above 0). The payload of a branch lists SQL
-statements, with their arguments and, as rows, the number of rows that each must affect
-or return. Rows that are returned are the result of the branch:
+		Short: "Run a participant for a PostgreSQL database",
+		Long: `Run a participant for a PostgreSQL database (14 or newer, with max_prepared_transactions
+above 0). The payload of a branch lists SQL statements. "rows" is the number of rows that
+a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - $1 WHERE id = $2", "args": [30, "ann"], "rows": 1}]}
 
-It creates a few tables in the schema concordat, in which it records committed
-branches. All instances of a participant must use the same role. Connect to PostgreSQL
-itself, or through a pooler in session mode.
+The participant records committed branches in tables that it creates in the schema
+concordat. All endpoints of a participant must use the same role. Connect to PostgreSQL
+directly, or through a pooler in session mode.
 
-After the database was restored from a backup, start the participant once with
---new-incarnation, then run 'concordat participants add NAME --accept-incarnation'.
-Before that it takes part in no transaction.`,
+` + restoreHelp,
 		Example: `  CONCORDAT_DSN=postgres://bank:secret@127.0.0.1:5432/bank concordat participant postgres --name payments \
       --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   concordat participant postgres --print-schema`,
 	}
 	f := newSQLFlags(a, cmd, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
-	cmd.RunE = f.runs(a, postgres.Schema, func(ctx context.Context, log hclog.Logger) (resource, error) {
+	cmd.RunE = f.runE(a, postgres.Schema, func(ctx context.Context, log hclog.Logger) (resource, error) {
 		store, err := postgres.Open(ctx, postgres.Options{
 			Name: f.Name, DSN: f.dsn, Password: f.password(), NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: log.Named("postgres"),
 		})
@@ -314,7 +307,7 @@ Before that it takes part in no transaction.`,
 	return cmd
 }
 
-// postgresResource is a postgres.Store, whose Close returns no error.
+// postgresResource adapts postgres.Store to io.Closer.
 type postgresResource struct{ *postgres.Store }
 
 func (r postgresResource) Close() error {
@@ -325,26 +318,24 @@ func (r postgresResource) Close() error {
 func newParticipantMySQLCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mysql --name NAME --dsn DSN --listen host:port",
-		Short: "Run a participant over a MariaDB or MySQL database",
-		Long: `Run a participant whose data are a MariaDB database (10.5 or newer, without Galera)
-or a MySQL one (5.7.7 or newer). A branch's payload are the statements that it
-executes: {"statements": [{"sql", "args", "rows"}]}, where rows is how many rows
-must be affected or returned. Rows that are returned come back as its result.
+		Short: "Run a participant for a MariaDB or MySQL database",
+		Long: `Run a participant for a MariaDB (10.5 or newer, without Galera) or MySQL (5.7.7 or newer)
+database. The payload of a branch lists SQL statements. "rows" is the number of rows that
+a statement must affect or return. Returned rows are the result of the branch.
+  {"statements": [{"sql": "UPDATE acct SET balance = balance - ? WHERE id = ?", "args": [30, "ann"], "rows": 1}]}
 
-It makes three tables, concordat_…, in that database: the proof of what was
-committed. The user must be allowed to make and write them, have PROCESS, and be the
-same for all endpoints of a participant. On MariaDB a prepared branch keeps its
-connection until it is settled, so connect to the server itself, not through a pooler.
-Tables of engines without transactions, as MyISAM, cannot be part of a branch.
+The participant records committed branches in three tables named concordat_…. Its user
+needs the privileges to create and write them, and PROCESS. All endpoints of a participant
+must use the same user. Do not connect through a pooler: on MariaDB a prepared branch keeps
+its connection until it is settled. Branches cannot use non-transactional engines like MyISAM.
 
-A database restored from a backup must be given a --new-incarnation once, and votes
-again when an operator has accepted it with 'concordat participants add --accept-incarnation'.`,
+` + restoreHelp,
 		Example: `  CONCORDAT_DSN='bank:secret@tcp(127.0.0.1:3306)/bank' concordat participant mysql --name payments \
       --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   concordat participant mysql --print-schema`,
 	}
 	f := newSQLFlags(a, cmd, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
-	cmd.RunE = f.runs(a, mysql.Schema, func(ctx context.Context, log hclog.Logger) (resource, error) {
+	cmd.RunE = f.runE(a, mysql.Schema, func(ctx context.Context, log hclog.Logger) (resource, error) {
 		return mysql.Open(ctx, mysql.Options{
 			Name: f.Name, DSN: f.dsn, Password: f.password(), NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: log.Named("mysql"),
 		})
@@ -355,32 +346,30 @@ again when an operator has accepted it with 'concordat participants add --accept
 const (
 	// httpStore is the journal's directory within the data directory.
 	httpStore = "http"
-	// secretVariable holds the secret, if no file does.
+	// secretVariable holds the secret if --secret-file is not set.
 	secretVariable = "CONCORDAT_HTTP_SECRET"
 )
 
 func newParticipantHTTPCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "http --name NAME --url URL --data-dir DIR --secret-file FILE --listen host:port",
-		Short: "Run a participant for a service that serves try, confirm and cancel over HTTP",
-		Long: `Run a participant for a service in any language that reserves in try, and makes
-the reservation final in confirm or gives it back in cancel. Each is a POST to a
-path below --url, signed with the secret. The agent keeps a journal, so that the
-service is told the end of every reservation, whatever crashes: run one agent for
-a name, and keep its --data-dir.
+		Short: "Run a participant for an HTTP service that implements try, confirm and cancel",
+		Long: `Run a participant for an HTTP service written in any language. The service makes a
+reservation in try, finalizes it in confirm and releases it in cancel. Each call is a
+POST to a path under --url, signed with the secret. The participant's journal ensures
+that every reservation is confirmed or canceled, even after crashes. Run only one
+process per name, and keep its --data-dir.
 
-Back its data up by copying the whole --data-dir while it is stopped. Data
-restored from a backup must be given a --new-incarnation once, and vote again when an
-operator has accepted it with 'concordat participants add --accept-incarnation'.`,
+` + backupHelp + restoreHelp,
 		Example: `  concordat participant http --name seats --url http://127.0.0.1:8080 --data-dir data/seats-agent \
       --secret-file seats.secret --listen 127.0.0.1:7301 \
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
 	f := newParticipantFlags(a, cmd)
 	f.dataDirFlag(cmd)
-	serviceURL := cmd.Flags().String("url", "", "the service's base URL: try, confirm and cancel are paths below it")
-	secretFile := cmd.Flags().String("secret-file", "", "the file with the secret that signs every call, 16 bytes or more (default: $"+secretVariable+")")
-	cmd.RunE = f.runs(a, f.check, func(_ context.Context, log hclog.Logger) (resource, error) {
+	serviceURL := cmd.Flags().String("url", "", "base URL of the service, to which /try, /confirm and /cancel are appended")
+	secretFile := cmd.Flags().String("secret-file", "", "file with the secret that signs calls to the service, at least 16 bytes (default: $"+secretVariable+")")
+	cmd.RunE = f.runE(a, f.check, func(_ context.Context, log hclog.Logger) (resource, error) {
 		secret, err := readSecret(a, *secretFile)
 		if err != nil {
 			return nil, err
@@ -388,7 +377,7 @@ operator has accepted it with 'concordat participants add --accept-incarnation'.
 		o := tcc.Options{
 			Name: f.Name, URL: *serviceURL, Secret: secret, NewIncarnation: f.newIncarnation, Logger: log.Named("http"),
 		}
-		if err := checkService(*serviceURL, f.Insecure, o); err != nil {
+		if err := checkService(o, f.Insecure); err != nil {
 			return nil, usageErrorf("--url: %w", err)
 		}
 		return tcc.Open(filepath.Join(f.dataDir, httpStore), o)
@@ -406,7 +395,7 @@ func readSecret(a *app, file string) (tcc.Secret, error) {
 	}
 	text := a.env(secretVariable)
 	if text == "" {
-		return tcc.Secret{}, usageErrorf("--secret-file (or %s): say which secret signs the calls", secretVariable)
+		return tcc.Secret{}, usageErrorf("--secret-file (or %s): specify the secret that signs the calls", secretVariable)
 	}
 	secret, err := tcc.NewSecret([]byte(text))
 	if err != nil {
@@ -415,16 +404,16 @@ func readSecret(a *app, file string) (tcc.Secret, error) {
 	return secret, nil
 }
 
-// checkService refuses what Open would, and a service on another machine
-// without TLS: calls are signed, but anybody on the way could read them.
-func checkService(text string, insecure bool, o tcc.Options) error {
-	if text == "" {
-		return errors.New("say where the service is")
+// checkService validates o. Unless insecure is set, it rejects plain HTTP to another machine: calls are signed
+// but not encrypted.
+func checkService(o tcc.Options, insecure bool) error {
+	if o.URL == "" {
+		return errors.New("specify the base URL of the service")
 	}
 	if err := o.Validate(); err != nil {
 		return err
 	}
-	u, err := url.Parse(text)
+	u, err := url.Parse(o.URL)
 	if err != nil {
 		return err
 	}

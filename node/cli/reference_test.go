@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -11,12 +12,11 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// update rewrites what is generated: the reference, and files within scripts.
 var update = flag.Bool("update", false, "rewrite docs/cli.md and the expectations of the scripts")
 
 const referenceFile = "../../docs/cli.md"
 
-// The reference is what the commands say of themselves.
+// docs/cli.md matches the help of the commands.
 func TestReference(t *testing.T) {
 	want := reference(t)
 	if *update {
@@ -29,26 +29,26 @@ func TestReference(t *testing.T) {
 		t.Fatal(err)
 	}
 	if string(got) != want {
-		t.Errorf("docs/cli.md is not what the commands say: go test ./node/cli -run TestReference -update")
+		t.Errorf("docs/cli.md is out of date; run go test ./node/cli -run TestReference -update")
 	}
 }
 
 const referenceHead = `# The command line
 
-Generated from the commands; do not edit. ` + "`concordat COMMAND --help`" + ` says the same.
+Generated from the commands; do not edit. ` + "`concordat COMMAND --help`" + ` prints the same text.
 
-Every command that talks to a cluster takes the addresses of some of its nodes from ` + "`--nodes`" + `, or from the
-environment variable ` + "`CONCORDAT_NODES`" + `, or tries 127.0.0.1:7001. Answers go to stdout, everything else to stderr.
+Every command that talks to a cluster reads node addresses from ` + "`--nodes`" + `, or from the
+environment variable ` + "`CONCORDAT_NODES`" + `, and defaults to 127.0.0.1:7001. Results go to stdout, everything else to stderr.
 The table of ` + "`-o table`" + ` is for people and may change; the fields of ` + "`-o json`" + ` and ` + "`-o jsonl`" + ` are
-[kept](#fields).
+[stable](#fields).
 
 | exit status | meaning |
 |---|---|
-| 0 | done, or the transaction committed |
+| 0 | success, or the transaction committed |
 | 1 | error |
 | 2 | bad usage: nothing was changed |
 | 3 | the transaction aborted |
-| 4 | unavailable, late, or the outcome is not known (then the id is printed) |
+| 4 | the cluster is unavailable, a wait timed out, or the outcome is unknown (the transaction id is printed) |
 
 `
 
@@ -68,13 +68,13 @@ func reference(t *testing.T) string {
 			writeCommand(t, &b, cmd)
 		}
 	}
-	b.WriteString("\n## Fields\n\nA field that is not always there says so. Whole numbers that may need more than 53 bits are strings of decimal digits.\n")
+	b.WriteString("\n## Fields\n\nFields that can be absent are marked optional. Integers that may need more than 53 bits are decimal strings.\n")
 	for _, s := range shapes() {
-		fmt.Fprintf(&b, "\n### %s\n\n%s\n\n| field | is | |\n|---|---|---|\n", s.name, s.about)
+		fmt.Fprintf(&b, "\n### %s\n\n%s\n\n| field | type | |\n|---|---|---|\n", s.name, s.about)
 		for _, f := range s.fields {
 			about := f.about
 			if f.optional {
-				about = strings.TrimSpace(about + " *Not always there.*")
+				about = strings.TrimSpace(about + " *Optional.*")
 			}
 			fmt.Fprintf(&b, "| `%s` | %s | %s |\n", f.name, f.kind, about)
 		}
@@ -82,7 +82,7 @@ func reference(t *testing.T) string {
 	return b.String()
 }
 
-// everyCommand walks the commands, cmd itself first.
+// everyCommand returns cmd and all its descendants.
 func everyCommand(cmd *cobra.Command) []*cobra.Command {
 	all := []*cobra.Command{cmd}
 	for _, sub := range cmd.Commands() {
@@ -93,10 +93,7 @@ func everyCommand(cmd *cobra.Command) []*cobra.Command {
 
 func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 	fmt.Fprintf(b, "\n## %s\n\n", cmd.CommandPath())
-	about := cmd.Long
-	if about == "" {
-		about = cmd.Short + "."
-	}
+	about := cmp.Or(cmd.Long, cmd.Short+".")
 	fmt.Fprintf(b, "    %s\n\n```text\n%s\n```\n\n```sh\n%s\n```\n\n", cmd.UseLine(), about, unindent(cmd.Example))
 	b.WriteString("| flag | default | |\n|---|---|---|\n")
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
@@ -108,18 +105,15 @@ func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 			name = "-" + f.Shorthand + ", " + name
 		}
 		kind, usage := pflag.UnquoteUsage(f)
-		value := f.DefValue
-		if value == "[]" {
-			value = ""
-		}
+		value := strings.TrimPrefix(f.DefValue, "[]")
 		fmt.Fprintf(b, "| `%s` | %s | %s |\n", strings.TrimSpace(name+" "+kind), value, strings.ReplaceAll(usage, "|", "\\|"))
 	})
 	if cmd.Flags().Lookup("output") == nil {
 		return
 	}
-	p, ok := prints[strings.TrimPrefix(cmd.CommandPath(), "concordat ")]
+	p, ok := outputs[strings.TrimPrefix(cmd.CommandPath(), "concordat ")]
 	if !ok {
-		t.Errorf("%s prints JSON that is not documented: add it to prints and shapes", cmd.CommandPath())
+		t.Errorf("%s prints JSON that is not documented: add it to outputs and shapes", cmd.CommandPath())
 		return
 	}
 	fmt.Fprintf(b, "\n`-o json`: %s. ", link(p.shape))
@@ -132,10 +126,4 @@ func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 
 func link(name string) string { return "[" + name + "](#" + strings.ToLower(name) + ")" }
 
-func unindent(s string) string {
-	var lines []string
-	for line := range strings.Lines(s) {
-		lines = append(lines, strings.TrimPrefix(strings.TrimRight(line, "\n"), "  "))
-	}
-	return strings.Join(lines, "\n")
-}
+func unindent(s string) string { return strings.ReplaceAll(strings.TrimPrefix(s, "  "), "\n  ", "\n") }

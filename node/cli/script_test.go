@@ -31,26 +31,26 @@ import (
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// TestScript runs the scripts in two clusters of three nodes and two participants, seats
-// and payments. Those in testdata/script run beside each other, so each has ids and, where
-// it matters, participants of its own. Those in testdata/failover run after them, one after
-// the other. Those in testdata/alone look at a whole cluster: they have the other one.
+// TestScript runs the scripts against two clusters, each with three nodes and the participants seats and
+// payments. testdata/script runs concurrently on the first cluster, so each script needs its own ids and
+// participant names; testdata/failover follows sequentially. testdata/alone inspects the whole cluster and runs
+// sequentially on the second.
 func TestScript(t *testing.T) {
 	databases := sync.OnceValues(func() (*dbserver.Postgres, *dbserver.MariaDB) { return cluster.Databases(t) })
 	t.Run("shared", func(t *testing.T) {
 		t.Parallel()
-		s := newStage(t, databases)
+		s := newFixture(t, databases)
 		t.Run("steady", func(t *testing.T) { testscript.Run(t, s.params("testdata/script")) })
-		s.oneByOne(t, "testdata/failover/*.txtar")
+		s.runSequentially(t, "testdata/failover/*.txtar")
 	})
 	t.Run("alone", func(t *testing.T) {
 		t.Parallel()
-		newStage(t, databases).oneByOne(t, "testdata/alone/*.txtar")
+		newFixture(t, databases).runSequentially(t, "testdata/alone/*.txtar")
 	})
 }
 
-// stage is what scripts act on.
-type stage struct {
+// fixture holds the cluster and databases that scripts use.
+type fixture struct {
 	*cluster.Cluster
 	databases func() (*dbserver.Postgres, *dbserver.MariaDB)
 
@@ -58,14 +58,14 @@ type stage struct {
 	owners map[string]string // the script that uses a participant's name
 }
 
-func newStage(t *testing.T, databases func() (*dbserver.Postgres, *dbserver.MariaDB)) *stage {
+func newFixture(t *testing.T, databases func() (*dbserver.Postgres, *dbserver.MariaDB)) *fixture {
 	participants := []string{"seats", "payments"}
 	c := cluster.Start(t, local.Config{Participants: participants, ServerArgs: []string{"--log-format", "json", "--alert-after", "1s"}})
-	return &stage{Cluster: c, databases: databases, owners: map[string]string{"seats": "every script", "payments": "every script"}}
+	return &fixture{Cluster: c, databases: databases, owners: map[string]string{"seats": "every script", "payments": "every script"}}
 }
 
-// oneByOne runs scripts in the order of their names.
-func (s *stage) oneByOne(t *testing.T, pattern string) {
+// runSequentially runs scripts in the order of their names.
+func (s *fixture) runSequentially(t *testing.T, pattern string) {
 	files, err := filepath.Glob(pattern)
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
@@ -79,13 +79,13 @@ func (s *stage) oneByOne(t *testing.T, pattern string) {
 	}
 }
 
-// command is a command of the scripts.
+// command is a custom testscript command.
 type command struct {
 	usage string // its arguments; the last one may be repeated if it ends with …
 	run   func(ts *testscript.TestScript, args []string)
 }
 
-func (s *stage) params(dir string) testscript.Params {
+func (s *fixture) params(dir string) testscript.Params {
 	commands := map[string]func(*testscript.TestScript, bool, []string){}
 	for name, c := range map[string]command{
 		"exits":       {"STATUS PROGRAM…", exits},
@@ -93,7 +93,7 @@ func (s *stage) params(dir string) testscript.Params {
 		"freeaddress": {"VARIABLE", func(ts *testscript.TestScript, args []string) { ts.Setenv(args[0], freeAddress(s.T)) }},
 		"participant": {"start|kill NAME", s.participant},
 		"service":     {"start|show NAME", s.service},
-		"stubborn":    {"start|relent NAME", s.stubborn},
+		"failing":     {"start|recover NAME", s.failing},
 		"node":        {"start|kill ID", s.node},
 		"leader":      {"VARIABLE VARIABLE", s.leader},
 		"postgres":    {"NAME", s.postgres},
@@ -121,29 +121,30 @@ func (s *stage) params(dir string) testscript.Params {
 			env.Setenv(nodesVariable, strings.Join(s.Addresses(), ","))
 			env.Setenv("USER", "ann")
 			env.Setenv("PATH", filepath.Dir(cluster.Program("concordat"))+string(os.PathListSeparator)+env.Getenv("PATH"))
-			env.Values["things"] = map[string]any{}
+			env.Values["resources"] = map[string]any{}
 			return nil
 		},
 	}
 }
 
-// things are what a script's commands have made, by name.
-func things(ts *testscript.TestScript) map[string]any { return ts.Value("things").(map[string]any) }
+// resources returns the participants and services that a script has started, by name.
+func resources(ts *testscript.TestScript) map[string]any {
+	return ts.Value("resources").(map[string]any)
+}
 
-// claim takes a participant's name for a script. Two scripts that use one name
-// disturb each other only when they happen to run at once; this fails always.
-func (s *stage) claim(ts *testscript.TestScript, name string) {
+// claim reserves a participant name for a script, so that a name clash fails every time instead of flaking.
+func (s *fixture) claim(ts *testscript.TestScript, name string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch owner, taken := s.owners[name]; {
 	case !taken:
 		s.owners[name] = ts.Name()
 	case owner != ts.Name():
-		ts.Fatalf("%s: script %s uses this name, too; scripts run beside each other in one cluster", name, owner)
+		ts.Fatalf("%s: script %s also uses this name in the same cluster", name, owner)
 	}
 }
 
-// exits runs a program that must end with a status. The JSON of concordat is checked.
+// exits runs a program and checks its exit status, and the fields of any JSON that concordat prints.
 func exits(ts *testscript.TestScript, args []string) {
 	want, err := strconv.Atoi(args[0])
 	ts.Check(err)
@@ -165,7 +166,7 @@ func statusOf(ts *testscript.TestScript, args []string) int {
 	return exit.ExitCode()
 }
 
-// until repeats a program until its output holds a pattern.
+// until repeats a program until its output matches a pattern.
 func until(ts *testscript.TestScript, args []string) {
 	pattern, err := regexp.Compile("(?m)" + args[0])
 	ts.Check(err)
@@ -175,15 +176,15 @@ func until(ts *testscript.TestScript, args []string) {
 			return
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("not within %s: %q", cluster.Patience, args[0])
+			ts.Fatalf("timed out after %s waiting for %q", cluster.Patience, args[0])
 		}
 	}
 }
 
 // participant starts or kills a KV participant, as a child process. Its address is in $NAME.
-func (s *stage) participant(ts *testscript.TestScript, args []string) {
+func (s *fixture) participant(ts *testscript.TestScript, args []string) {
 	name := args[1]
-	p, _ := things(ts)[name].(*local.Process)
+	p, _ := resources(ts)[name].(*local.Process)
 	if args[0] == "kill" {
 		ts.Check(p.Kill())
 		return
@@ -195,7 +196,7 @@ func (s *stage) participant(ts *testscript.TestScript, args []string) {
 			"participant", "kv", "--name", name, "--listen", address, "--data-dir", filepath.Join(ts.Getenv("WORK"), name),
 			"--nodes", strings.Join(s.Addresses(), ","),
 		}, nil)
-		things(ts)[name] = p
+		resources(ts)[name] = p
 		ts.Defer(func() { _ = p.Stop(cluster.Patience) })
 	}
 	ts.Check(p.Start())
@@ -206,34 +207,34 @@ func awaitReachable(ts *testscript.TestScript, name string) {
 	until(ts, []string{"^" + name + " +kv +active +yes", "concordat", "participants", "list"})
 }
 
-// stubborn votes and does not take the decision until it relents.
-type stubborn struct {
+// failing is a participant that votes, but fails every Commit until recovered is set.
+type failing struct {
 	*kv.Store
-	relents atomic.Bool
+	recovered atomic.Bool
 }
 
-func (s *stubborn) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-	if !s.relents.Load() {
+func (s *failing) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+	if !s.recovered.Load() {
 		return participant.Settlement{}, errors.New("not now")
 	}
 	return s.Store.Commit(ctx, ref)
 }
 
-// stubborn starts a stubborn participant in this process, or makes it relent.
-func (s *stage) stubborn(ts *testscript.TestScript, args []string) {
+// failing starts a failing participant in this process, or lets it recover.
+func (s *fixture) failing(ts *testscript.TestScript, args []string) {
 	name := args[1]
-	if args[0] == "relent" {
-		things(ts)[name].(*stubborn).relents.Store(true)
+	if args[0] == "recover" {
+		resources(ts)[name].(*failing).recovered.Store(true)
 		return
 	}
 	store, err := kv.Open(filepath.Join(ts.Getenv("WORK"), name), kv.Options{Name: name, Logger: hclog.NewNullLogger()})
 	ts.Check(err)
-	p := &stubborn{Store: store}
-	things(ts)[name] = p
+	p := &failing{Store: store}
+	resources(ts)[name] = p
 	ctx, cancel := context.WithCancel(context.Background())
 	var serving sync.WaitGroup
 	serving.Go(func() {
-		_ = participant.Serve(ctx, participant.Service{ // an error shows below: it is not registered
+		_ = participant.Serve(ctx, participant.Service{ // on error, awaitReachable fails
 			Config: participant.Config{Name: name, ResourceManager: p}, Nodes: s.Addresses(), Listen: "127.0.0.1:0",
 		})
 	})
@@ -245,7 +246,7 @@ func (s *stage) stubborn(ts *testscript.TestScript, args []string) {
 	awaitReachable(ts, name)
 }
 
-// tccService is a service over HTTP. It reserves everything, unless the payload says no.
+// tccService is an HTTP service that accepts every try whose payload does not contain "no".
 type tccService struct {
 	secret tcc.Secret
 
@@ -271,10 +272,10 @@ func (s *tccService) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // service starts a service with the secret of the file "secret", at the address $NAME, or
 // prints the calls that it has accepted.
-func (s *stage) service(ts *testscript.TestScript, args []string) {
+func (s *fixture) service(ts *testscript.TestScript, args []string) {
 	name := args[1]
 	if args[0] == "show" {
-		service := things(ts)[name].(*tccService)
+		service := resources(ts)[name].(*tccService)
 		service.mu.Lock()
 		defer service.mu.Unlock()
 		fmt.Fprintln(ts.Stdout(), strings.Join(slices.Compact(service.calls), "\n"))
@@ -284,7 +285,7 @@ func (s *stage) service(ts *testscript.TestScript, args []string) {
 	ts.Check(err)
 	service := &tccService{secret: secret}
 	server := httptest.NewServer(service)
-	things(ts)[name] = service
+	resources(ts)[name] = service
 	ts.Setenv(name, server.URL)
 	ts.Defer(server.Close)
 }
@@ -296,7 +297,7 @@ func within(ts *testscript.TestScript) context.Context {
 }
 
 // node kills or starts a node.
-func (s *stage) node(ts *testscript.TestScript, args []string) {
+func (s *fixture) node(ts *testscript.TestScript, args []string) {
 	i := slices.IndexFunc(s.Nodes, func(n *local.Node) bool { return n.ID == args[1] })
 	if args[0] == "start" {
 		ts.Check(s.Nodes[i].Start())
@@ -305,8 +306,8 @@ func (s *stage) node(ts *testscript.TestScript, args []string) {
 	}
 }
 
-// leader sets variables to the node that leads and one that does not.
-func (s *stage) leader(ts *testscript.TestScript, args []string) {
+// leader sets two variables to the ids of the leader and of a running follower.
+func (s *fixture) leader(ts *testscript.TestScript, args []string) {
 	leader, err := s.AwaitLeader(within(ts))
 	ts.Check(err)
 	ts.Setenv(args[0], leader.ID)
@@ -321,8 +322,8 @@ var createAccounts = []string{
 	"CREATE TABLE acct (id VARCHAR(20) PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))", "INSERT INTO acct VALUES ('ann', 100), ('bob', 0)",
 }
 
-// postgres makes a database with a table of accounts. Its address is in $NAME.
-func (s *stage) postgres(ts *testscript.TestScript, args []string) {
+// postgres creates a database with a table of accounts. Its address is in $NAME.
+func (s *fixture) postgres(ts *testscript.TestScript, args []string) {
 	server, _ := s.databases()
 	name, err := server.NewDatabase(within(ts))
 	ts.Check(err)
@@ -331,8 +332,8 @@ func (s *stage) postgres(ts *testscript.TestScript, args []string) {
 	execute(ts, "pgx", server.DSN(name, name), createAccounts...)
 }
 
-// mariaDB does the same with MariaDB, and adds a table without transactions.
-func (s *stage) mariaDB(ts *testscript.TestScript, args []string) {
+// mariaDB is like postgres, and also creates a non-transactional table.
+func (s *fixture) mariaDB(ts *testscript.TestScript, args []string) {
 	_, server := s.databases()
 	dsn, err := server.Create(within(ts))
 	ts.Check(err)
@@ -341,7 +342,6 @@ func (s *stage) mariaDB(ts *testscript.TestScript, args []string) {
 	execute(ts, "mysql", dsn, append(slices.Clip(createAccounts), "CREATE TABLE oldlog (line TEXT) ENGINE=MyISAM")...)
 }
 
-// execute executes statements in a database.
 func execute(ts *testscript.TestScript, driver, dsn string, statements ...string) {
 	db, err := sql.Open(driver, dsn)
 	ts.Check(err)

@@ -14,11 +14,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// serverFlags are what the flags of a server do not write into its Config directly.
+// serverFlags holds the flags that do not map directly to a field of node.Config.
 type serverFlags struct {
 	peers []string
-	raft  string // where the other nodes are served
-	wide  bool
+	raft  string // --raft-listen
+	wan   bool
 	log   *logFlags
 }
 
@@ -26,9 +26,9 @@ func newServerCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "server --id ID --data-dir DIR --peers ID=host:port,…",
 		Short: "Run one coordinator node",
-		Long: `Run one coordinator node. Every node of the cluster is started with the same
---peers, its own --id among them, also at every restart; three nodes survive the
-loss of one. Ctrl-C and SIGTERM stop it in order: calls end, leadership is handed over.
+		Long: `Run one coordinator node. Start every node with the same --peers, including on restarts;
+--id selects this node's entry. A cluster of three nodes tolerates the loss of one. On
+Ctrl-C or SIGTERM the node transfers its leadership and shuts down gracefully.
 
 Connections are not secured: an address that other machines can reach needs --insecure.`,
 		Example: `  concordat server --id n1 --data-dir data/n1 --listen 127.0.0.1:7001 --http-listen 127.0.0.1:7201 \
@@ -38,16 +38,16 @@ Connections are not secured: an address that other machines can reach needs --in
 	f := serverFlags{log: newLogFlags(cmd)}
 	flags := cmd.Flags()
 	flags.StringVar(&cfg.Cluster.NodeID, "id", "", "this node's id, one of --peers")
-	flags.StringVar(&cfg.Cluster.DataDir, "data-dir", "", "where this node keeps its log and snapshots")
-	flags.StringSliceVar(&f.peers, "peers", nil, "every node's id and raft address, ID=host:port,…, the same on each; a host's name is better than its address, which may change")
-	flags.StringVar(&cfg.Listen, "listen", defaultNode, "where clients and participants are served (gRPC)")
-	flags.StringVar(&f.raft, "raft-listen", "", "where the other nodes are served (default: this node's address in --peers)")
-	flags.StringVar(&cfg.HTTPListen, "http-listen", "127.0.0.1:7201", "where metrics and health are served (HTTP)")
-	flags.StringVar(&cfg.Advertise, "advertise", "", "the gRPC address that others are told (default: where it listens)")
-	flags.StringVar(&cfg.HTTPAdvertise, "http-advertise", "", "the HTTP address that others are told (default: where it listens)")
+	flags.StringVar(&cfg.Cluster.DataDir, "data-dir", "", "directory for this node's Raft log and snapshots")
+	flags.StringSliceVar(&f.peers, "peers", nil, "id and Raft address of every node, ID=host:port,…, identical on all nodes; prefer host names to IP addresses")
+	flags.StringVar(&cfg.Listen, "listen", defaultNode, "address to serve gRPC on, for clients and participants")
+	flags.StringVar(&f.raft, "raft-listen", "", "address to serve Raft on, for the other nodes (default: this node's address in --peers)")
+	flags.StringVar(&cfg.HTTPListen, "http-listen", "127.0.0.1:7201", "address to serve the HTTP API, metrics and health checks on")
+	flags.StringVar(&cfg.Advertise, "advertise", "", "gRPC address that clients and other nodes use to reach this node (default: --listen)")
+	flags.StringVar(&cfg.HTTPAdvertise, "http-advertise", "", "HTTP address that clients use to reach this node (default: --http-listen)")
 	flags.BoolVar(&cfg.Insecure, "insecure", false, "allow addresses that other machines can reach, without TLS")
 	flags.BoolVar(&cfg.Profiling, "pprof", false, "serve Go's profiles under /debug/pprof on --http-listen")
-	flags.BoolVar(&f.wide, "wan", false, "longer timeouts, for nodes that are far apart")
+	flags.BoolVar(&f.wan, "wan", false, "use longer Raft timeouts, for nodes connected by a wide-area network")
 	limitFlags(cmd, &cfg)
 	snapshotFlags(cmd, &cfg.Cluster)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -62,9 +62,9 @@ Connections are not secured: an address that other machines can reach needs --in
 		if cfg.Cluster.Listener, err = rpc.ListenAs("--raft-listen", f.raft, cfg.Insecure); err != nil {
 			return err
 		}
-		collectLess()
+		tuneGC()
 		err = node.Run(cmd.Context(), cfg)
-		_ = cfg.Cluster.Listener.Close() // for a node that failed before it took the listener over
+		_ = cfg.Cluster.Listener.Close() // in case node.Run failed before it owned the listener
 		return serverError(err)
 	}
 	return cmd
@@ -74,39 +74,39 @@ func limitFlags(cmd *cobra.Command, cfg *node.Config) {
 	flags, l := cmd.Flags(), &cfg.Limits
 	flags.IntVar(&l.InFlight, "max-in-flight", l.InFlight, "maximum number of unfinished transactions")
 	flags.IntVar(&l.InFlightBytes, "max-in-flight-bytes", l.InFlightBytes, "maximum payload of all unfinished transactions, in bytes")
-	flags.IntVar(&l.Active, "max-active", l.Active, "maximum number of unfinished transactions that wait for no unreachable participant")
-	flags.IntVar(&l.ActiveAtOne, "max-active-at-one", l.ActiveAtOne, "the same limit for each participant")
-	flags.IntVar(&l.Undelivered, "max-undelivered", l.Undelivered, "undelivered branches of one participant before it is refused")
-	flags.IntVar(&l.Branches, "max-branches", l.Branches, "branches a transaction")
-	flags.IntVar(&l.PayloadBytes, "max-payload-bytes", l.PayloadBytes, "bytes of payload a branch")
-	flags.IntVar(&l.TransactionBytes, "max-transaction-bytes", l.TransactionBytes, "bytes of payload a transaction")
+	flags.IntVar(&l.Active, "max-active", l.Active, "maximum number of unfinished transactions, excluding those that wait for an unreachable participant")
+	flags.IntVar(&l.ActiveAtOne, "max-active-at-one", l.ActiveAtOne, "maximum number of unfinished transactions per participant, excluding those that wait for an unreachable participant")
+	flags.IntVar(&l.Undelivered, "max-undelivered", l.Undelivered, "number of undelivered decisions for a participant at which its new transactions are rejected")
+	flags.IntVar(&l.Branches, "max-branches", l.Branches, "maximum number of branches per transaction")
+	flags.IntVar(&l.PayloadBytes, "max-payload-bytes", l.PayloadBytes, "maximum payload of a branch, in bytes")
+	flags.IntVar(&l.TransactionBytes, "max-transaction-bytes", l.TransactionBytes, "maximum total payload of a transaction, in bytes")
 	flags.DurationVar(&cfg.Retention.Age, "retention", cfg.Retention.Age, "how long the id of a finished transaction is recognized, so that a repeated submit does not run again")
-	flags.IntVar(&cfg.Retention.Count, "retention-count", cfg.Retention.Count, "how many finished transactions are kept with their details")
-	flags.IntVar(&cfg.Retention.Outcomes, "retention-outcomes", cfg.Retention.Outcomes, "how many older transactions are kept with their id and outcome only, 38 bytes each")
-	flags.DurationVar(&cfg.AlertAfter, "alert-after", cfg.AlertAfter, "how long anything may be unsettled before it alerts")
-	flags.StringVar(&cfg.AlertWebhook, "alert-webhook", "", "the URL that alerts are posted to, as Alertmanager's http://host:9093/api/v2/alerts (default: nowhere)")
-	flags.DurationVar(&cfg.AlertRepeat, "alert-repeat", cfg.AlertRepeat, "how often an active alert is sent again; the receiver drops it after four intervals without a message")
-	flags.Float64Var(&cfg.DiskReserve, "disk-reserve", cfg.DiskReserve, "share of the disk kept free: below it no new transactions")
+	flags.IntVar(&cfg.Retention.Count, "retention-count", cfg.Retention.Count, "maximum number of finished transactions to retain with full details")
+	flags.IntVar(&cfg.Retention.Outcomes, "retention-outcomes", cfg.Retention.Outcomes, "maximum number of finished transactions to retain beyond --retention-count, as id and outcome only (38 bytes each)")
+	flags.DurationVar(&cfg.AlertAfter, "alert-after", cfg.AlertAfter, "how long a problem, such as an undelivered decision, must last to raise an alert")
+	flags.StringVar(&cfg.AlertWebhook, "alert-webhook", "", webhookUsage)
+	flags.DurationVar(&cfg.AlertRepeat, "alert-repeat", cfg.AlertRepeat, repeatUsage)
+	flags.Float64Var(&cfg.DiskReserve, "disk-reserve", cfg.DiskReserve, "reject new transactions when less than this fraction of the disk is free")
 }
 
-// snapshotFlags are for tests, which cannot wait for a log of the usual size.
+// snapshotFlags adds hidden flags with which tests trigger snapshots early.
 func snapshotFlags(cmd *cobra.Command, cfg *cluster.Config) {
 	flags := cmd.Flags()
-	flags.Uint64Var(&cfg.SnapshotThreshold, "snapshot-threshold", cfg.SnapshotThreshold, "log entries since the last snapshot that call for another")
-	flags.DurationVar(&cfg.SnapshotInterval, "snapshot-interval", cfg.SnapshotInterval, "how often that is looked at")
-	flags.Uint64Var(&cfg.TrailingLogs, "trailing-logs", cfg.TrailingLogs, "log entries that are kept behind a snapshot")
+	flags.Uint64Var(&cfg.SnapshotThreshold, "snapshot-threshold", cfg.SnapshotThreshold, "number of new log entries that triggers a snapshot")
+	flags.DurationVar(&cfg.SnapshotInterval, "snapshot-interval", cfg.SnapshotInterval, "how often to check whether a snapshot is due")
+	flags.Uint64Var(&cfg.TrailingLogs, "trailing-logs", cfg.TrailingLogs, "number of log entries to keep when compacting the log after a snapshot")
 	hide(flags, "snapshot-threshold", "snapshot-interval", "trailing-logs")
 }
 
-// complete checks what must be given and fills in what follows from it.
+// complete checks the required flags and fills in cfg.
 func (f *serverFlags) complete(cfg *node.Config) error {
 	switch {
 	case cfg.Cluster.NodeID == "":
-		return usageErrorf("--id: say which of --peers this node is")
+		return usageErrorf("--id: specify this node's id, one of --peers")
 	case cfg.Cluster.DataDir == "":
-		return usageErrorf("--data-dir: say where this node keeps its data")
+		return usageErrorf("--data-dir: specify this node's data directory")
 	case len(f.peers) == 0:
-		return usageErrorf("--peers: name every node of the cluster, ID=host:port,…")
+		return usageErrorf("--peers: list every node of the cluster, ID=host:port,…")
 	}
 	peers, err := parsePeers(f.peers)
 	if err != nil {
@@ -120,13 +120,13 @@ func (f *serverFlags) complete(cfg *node.Config) error {
 	if f.raft == "" {
 		f.raft = peers[own].Address
 	}
-	if f.wide {
+	if f.wan {
 		cfg.Cluster.WideArea()
 	}
 	return nil
 }
 
-// parsePeers reads ID=host:port, …
+// parsePeers parses entries of the form ID=host:port.
 func parsePeers(list []string) ([]cluster.Peer, error) {
 	var peers []cluster.Peer
 	for _, text := range list {
@@ -142,7 +142,7 @@ func parsePeers(list []string) ([]cluster.Peer, error) {
 	return peers, nil
 }
 
-// serverError tells flags out of bounds from everything else that can go wrong.
+// serverError wraps an error of node.Run. An invalid Config field becomes a usage error.
 func serverError(err error) error {
 	if fe, ok := errors.AsType[*fsm.FieldError](err); ok {
 		return usageErrorf("server: %w", fe)

@@ -27,12 +27,10 @@ import (
 
 // field is one field of an object that is printed as JSON.
 type field struct {
-	name  string
-	kind  string // what stands there, for people
-	about string
-	// shape is the name of the objects that stand there or are listed there.
-	shape string
-	// optional fields are not there where there is nothing to say.
+	name     string
+	kind     string // JSON type, as shown in the reference
+	about    string
+	shape    string // name of the nested object or list element
 	optional bool
 }
 
@@ -42,12 +40,11 @@ type shape struct {
 	fields      []field
 }
 
-// printed says what a command prints: with json an object of the shape, with
-// jsonl one line of the shape lines, or of shape where that is empty.
-type printed struct{ shape, lines string }
+// outputShape names the shape that a command prints with json and, if different, with jsonl.
+type outputShape struct{ shape, lines string }
 
-// prints are the commands with -o.
-var prints = map[string]printed{
+// outputs lists every command that has -o.
+var outputs = map[string]outputShape{
 	"tx submit":           {"Transaction", ""},
 	"tx get":              {"Transaction", ""},
 	"tx abort":            {"Transaction", ""},
@@ -79,18 +76,17 @@ const (
 	timeKind = "string, RFC 3339"
 )
 
-// shapes are all kinds of objects, in the order of the reference. They are made
-// once, from the source of the packages whose structs are printed.
+// shapes returns all object types in the order of the reference. Descriptions come from source comments.
 var shapes = sync.OnceValue(func() []shape {
 	d := &describer{names: map[reflect.Type]string{}, comments: map[string]map[string]string{}}
 	all := []struct {
 		shape
 		value any // a pointer to the struct that is printed; nil: the fields are given
 	}{
-		{shape{"Transaction", "What is known of a transaction.", nil}, &pb.TransactionResponse{}},
+		{shape{"Transaction", "The state of a transaction.", nil}, &pb.TransactionResponse{}},
 		{shape{"Branch", "One participant's part of a transaction.", nil}, &pb.BranchStatus{}},
 		{shape{"Reason", "Why a transaction or a branch aborted.", nil}, &pb.Reason{}},
-		{shape{"Attempt", "One try to run a transaction; ordered by these three, in this order.", nil}, &pb.Attempt{}},
+		{shape{"Attempt", "One execution of a transaction. Attempts are ordered by these fields, in this order.", nil}, &pb.Attempt{}},
 		{shape{"Transactions", "A page of a list.", []field{
 			{"transactions", "list of Transaction", "", "Transaction", false},
 			{"more", "boolean", "Whether there is another page.", "", false},
@@ -99,52 +95,52 @@ var shapes = sync.OnceValue(func() []shape {
 		}}, nil},
 		{shape{"Event", "A transaction entered a state, or was in it when the watch began.", []field{
 			{"kind", "string", "CHANGED or EXISTING.", "", false},
-			{"token", "string", "Where to --resume behind this event; empty if EXISTING.", "", false},
+			{"token", "string", "The value for --resume to continue after this event; empty if EXISTING.", "", false},
 			{"transaction", "Transaction", "As of the event, without results.", "Transaction", false},
 		}}, nil},
-		{shape{"Explanation", "What happened to a transaction, and what can be done.", nil}, &explanation{}},
-		{shape{"Moment", "Something that happened.", nil}, &moment{}},
-		{shape{"Waiting", "A branch that has yet to vote or to acknowledge.", nil}, &waiting{}},
-		{shape{"Advice", "Something that can be done.", nil}, &advice{}},
-		{shape{"Retried", "What a retry has started.", nil}, &pb.RetryResponse{}},
-		{shape{"Cluster", "The cluster as its leader sees it, or the node that is furthest.", []field{
+		{shape{"Explanation", "The history of a transaction, with suggested actions.", nil}, &explanation{}},
+		{shape{"Moment", "An entry of the timeline.", nil}, &moment{}},
+		{shape{"Waiting", "A branch that has yet to vote or to acknowledge.", nil}, &pendingBranch{}},
+		{shape{"Advice", "A suggested action.", nil}, &advice{}},
+		{shape{"Retried", "The result of a retry.", nil}, &pb.RetryResponse{}},
+		{shape{"Cluster", "The status of the cluster according to the leader, or else the most up-to-date node.", []field{
 			{"cluster_id", "string", "", "", false}, {"generation", "number", "", "", false},
-			{"leader", "string", "The node that leads and is ready; empty if none does.", "", false},
+			{"leader", "string", "The id of the leader; empty if no leader is ready.", "", false},
 			{"term", decimal, "", "", false},
 			{"in_doubt", decimal, "Transactions that are not finished.", "", false},
 			{"needs_operator", decimal, "Transactions that need an operator.", "", false},
 			{"alerts", "number", "Alerts of all nodes that answered.", "", false},
 			{"nodes", "list of Node", "", "Node", false},
 		}}, nil},
-		{shape{"Node", "One node's answer.", []field{
-			{"address", "string", "Where it was asked.", "", false},
-			{"status", "Status", "Absent if it did not answer.", "Status", true},
-			{"lag", decimal, "Log entries that it is behind the furthest node.", "", true},
-			{"error", "Error", "Why it did not answer.", "Error", true},
+		{shape{"Node", "The response of one node.", []field{
+			{"address", "string", "The address that was queried.", "", false},
+			{"status", "Status", "Absent if the node did not respond.", "Status", true},
+			{"lag", decimal, "Committed log entries that the node has not applied.", "", true},
+			{"error", "Error", "Why the node did not respond.", "Error", true},
 		}}, nil},
-		{shape{"Status", "A node's own view.", nil}, &pb.StatusResponse{}},
-		{shape{"NodeInfo", "A node as another one knows it.", nil}, &pb.NodeInfo{}},
-		{shape{"Error", "Why something was not answered.", nil}, &fault{}},
+		{shape{"Status", "The status that a node reports.", nil}, &pb.StatusResponse{}},
+		{shape{"NodeInfo", "A member of the cluster, as known to the reporting node.", nil}, &pb.NodeInfo{}},
+		{shape{"Error", "The error of a failed request.", nil}, &errorInfo{}},
 		{shape{"Members", "Every node that the cluster knows of.", []field{{"members", "list of Member", "", "Member", false}}}, nil},
 		{shape{"Member", "One node.", nil}, &member{}},
-		{shape{"Transferred", "Who leads after a transfer.", nil}, &pb.TransferLeadershipResponse{}},
+		{shape{"Transferred", "The result of a leadership transfer.", nil}, &pb.TransferLeadershipResponse{}},
 		{shape{"Participants", "The registry.", []field{{"participants", "list of Participant", "", "Participant", false}}}, nil},
 		{shape{"Participant", "One participant.", nil}, &pb.ParticipantInfo{}},
-		{shape{"EndpointState", "What the leader found when it last asked an endpoint who it is.", nil}, &pb.EndpointState{}},
-		{shape{"Censuses", "What the databases under the participants hold prepared.", []field{{"censuses", "list of Census", "", "Census", false}}}, nil},
-		{shape{"Census", "What the database under one participant holds prepared.", []field{
+		{shape{"EndpointState", "The result of the leader's last check of an endpoint.", nil}, &pb.EndpointState{}},
+		{shape{"Censuses", "The prepared transactions in the participants' databases.", []field{{"censuses", "list of Census", "", "Census", false}}}, nil},
+		{shape{"Census", "The prepared transactions in one participant's database.", []field{
 			{"participant", "string", "", "", false},
-			{"capacity", "number", "How many prepared transactions the database can hold; 0: it sets no limit.", "", false},
-			{"horizon", "string", "What the oldest one keeps from being cleaned up; empty: nothing.", "", false},
+			{"capacity", "number", "How many prepared transactions the database can hold; 0 if unlimited.", "", false},
+			{"horizon", "string", "The cleanup that the oldest prepared transaction holds back; empty if none.", "", false},
 			{"prepared", "list of PreparedTransaction", "The oldest first.", "PreparedTransaction", false},
 			{"error", "Error", "Why the participant did not answer.", "Error", true},
 		}}, nil},
-		{shape{"PreparedTransaction", "A transaction that a database holds prepared.", nil}, &pb.PreparedTransaction{}},
-		{shape{"Findings", "What was checked.", []field{
-			{"findings", "list of Finding", "The worst first; what is FINE only with --all.", "Finding", false},
-			{"looked_at", "number", "How many things were checked.", "", false},
+		{shape{"PreparedTransaction", "A prepared transaction in a database.", nil}, &pb.PreparedTransaction{}},
+		{shape{"Findings", "The results of all checks.", []field{
+			{"findings", "list of Finding", "Most severe first. FINE findings appear only with --all.", "Finding", false},
+			{"looked_at", "number", "The number of checks.", "", false},
 		}}, nil},
-		{shape{"Finding", "One thing that was checked.", nil}, &finding{}},
+		{shape{"Finding", "The result of one check.", nil}, &finding{}},
 		{shape{"Accepted", "An instance of a database that was accepted.", nil}, &pb.AcceptInstanceResponse{}},
 		{shape{"Items", "Keys of a KV participant.", []field{{"items", "list of Item", "", "Item", false}}}, nil},
 		{shape{"Item", "One key.", []field{
@@ -154,10 +150,10 @@ var shapes = sync.OnceValue(func() []shape {
 		{shape{"Version", "This program.", []field{
 			{"version", "string", "", "", false}, {"commit", "string", "", "", false}, {"go", "string", "", "", false},
 		}}, nil},
-		{shape{"Alerts", "The problems that exist now.", nil}, &pb.ListAlertsResponse{}},
+		{shape{"Alerts", "The active alerts.", nil}, &pb.ListAlertsResponse{}},
 		{shape{"Alert", "A problem that needs attention.", nil}, &pb.Alert{}},
-		{shape{"BenchReport", "What a load has measured.", nil}, &bench.Report{}},
-		{shape{"ConformReport", "Which rules of the protocol a participant keeps.", nil}, &conformance.Report{}},
+		{shape{"BenchReport", "The results of a benchmark run.", nil}, &bench.Report{}},
+		{shape{"ConformReport", "The results of a conformance test.", nil}, &conformance.Report{}},
 	}
 	for _, s := range all {
 		if s.value != nil {
@@ -174,7 +170,7 @@ var shapes = sync.OnceValue(func() []shape {
 	return d.shapes
 })
 
-// describer makes shapes of structs, with the comments of their source.
+// describer derives shapes from structs and their source comments.
 type describer struct {
 	shapes   []shape
 	names    map[reflect.Type]string
@@ -194,7 +190,7 @@ func (d *describer) add(t reflect.Type, about string) {
 	for i := range t.NumField() {
 		f := t.Field(i)
 		name, options, _ := strings.Cut(f.Tag.Get("json"), ",")
-		_, isMessage := f.Tag.Lookup("protobuf") // which is printed by protobuf's rules
+		_, isMessage := f.Tag.Lookup("protobuf") // protobuf has its own JSON rules
 		switch {
 		case name == "" || name == "-":
 			continue
@@ -218,7 +214,7 @@ func (d *describer) add(t reflect.Type, about string) {
 	d.shapes[at] = s
 }
 
-// kind says what stands in a field of type t; a map's values stand for it.
+// kind returns the JSON type of t for the reference, and the name of its nested shape, if any.
 func (d *describer) kind(t reflect.Type) (kind, nested string) {
 	if enum, ok := reflect.Zero(t).Interface().(protoreflect.Enum); ok {
 		var names []string
@@ -259,19 +255,15 @@ func (d *describer) kind(t reflect.Type) (kind, nested string) {
 	return "number", ""
 }
 
-// structComments are the comments on the exported structs of a package and
-// their fields, in one line each.
+// structComments returns the comments of a package's types and fields, each joined into one line.
 func structComments(dir string) map[string]string {
 	comments := map[string]string{}
-	files, err := filepath.Glob(filepath.Join(dir, "*.go"))
-	if err != nil {
-		return comments
-	}
+	files, _ := filepath.Glob(filepath.Join(dir, "*.go")) // the pattern is valid
 	oneLine := func(text string) string { return strings.Join(strings.Fields(text), " ") }
 	for _, name := range files {
 		file, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ParseComments)
 		if err != nil {
-			continue // the reference then differs, and the test says so
+			continue // TestReference reports the missing comments
 		}
 		ast.Inspect(file, func(n ast.Node) bool {
 			decl, ok := n.(*ast.GenDecl)
@@ -297,16 +289,15 @@ func structComments(dir string) map[string]string {
 	return comments
 }
 
-// checkJSON checks that what a command has printed with -o json or jsonl has the
-// documented fields and no others.
+// checkJSON checks that the output of -o json or jsonl has exactly the documented fields.
 func checkJSON(ts *testscript.TestScript, status int, args []string) {
 	i := slices.Index(args, "-o")
 	if i < 0 || args[0] != "concordat" {
 		return
 	}
-	p, ok := prints[strings.Join(args[1:min(3, i)], " ")]
+	p, ok := outputs[strings.Join(args[1:min(3, i)], " ")]
 	if !ok {
-		p, ok = prints[args[1]]
+		p, ok = outputs[args[1]]
 	}
 	if !ok {
 		ts.Fatalf("%q prints JSON that is not documented", args)
@@ -331,7 +322,7 @@ func checkJSON(ts *testscript.TestScript, status int, args []string) {
 	}
 }
 
-// checkShape holds a value against the documented shape.
+// checkShape checks a value against the documented shape.
 func checkShape(name string, value any) error {
 	list := shapes()
 	i := slices.IndexFunc(list, func(s shape) bool { return s.name == name })
@@ -353,11 +344,11 @@ func checkShape(name string, value any) error {
 	known := map[string]bool{}
 	for _, f := range list[i].fields {
 		known[f.name] = true
-		v, there := got[f.name]
+		v, present := got[f.name]
 		switch {
-		case !there && !f.optional:
+		case !present && !f.optional:
 			return fmt.Errorf("%s has no %s: %v", name, f.name, got)
-		case there && f.shape != "" && v != nil:
+		case present && f.shape != "" && v != nil:
 			if err := checkShape(f.shape, v); err != nil {
 				return fmt.Errorf("%s.%s: %w", name, f.name, err)
 			}

@@ -21,10 +21,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
-// maxFileBytes bounds a request read from a file: payloads and ample room.
+// maxFileBytes limits the size of --file.
 const maxFileBytes = rpc.MaxRequestBytes
 
-// submitFlags are what tx submit is told.
+const waitUsage = "when a submit returns: decided (the outcome is final) or completed (all participants have applied it)"
+
 type submitFlags struct {
 	branches []string
 	file     string
@@ -37,17 +38,17 @@ type submitFlags struct {
 func newTxSubmitCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "submit --branch NAME=JSON … | -f FILE",
-		Short: "Run a transaction over some participants",
-		Long: `Run a transaction: its branches commit everywhere or nowhere. The answer comes at
-the decision, or with --wait completed when every branch has applied it; if the
-deadline ends that wait, the status is 0 and the branches still to apply are named.
+		Short: "Run a transaction across one or more participants",
+		Long: `Run a transaction whose branches either all commit or all roll back. The command returns
+at the decision or, with --wait completed, when every participant has applied it. If
+--deadline expires after a decision to commit, it lists the pending participants and succeeds.
 
-When another transaction holds a lock, the cluster tries again until the deadline.
+If another transaction holds a lock, the cluster retries until the deadline.
 
-Exit status 0: committed; 3: aborted; 4: nothing is known of the outcome (the id
-and how to settle it are printed), or the cluster is unavailable and nothing happened.
+Exit status: 0 committed; 3 aborted; 4 the cluster is unavailable and nothing happened,
+or the outcome is unknown (the command prints the id and how to get the outcome).
 
-FILE has the form of the HTTP interface:
+FILE has the same format as a request to the HTTP API:
   {"id": "booking-42", "wait": "DECIDED", "timeout": "5s",
    "branches": [{"participant": "seats", "payload": {"ops": […]}}]}`,
 		Example: `  concordat tx submit --branch 'seats={"ops":[{"op":"add","key":"flight/LH1","delta":-1,"min":0}]}' \
@@ -61,15 +62,15 @@ FILE has the form of the HTTP interface:
 	flags.StringArrayVar(&f.branches, "branch", nil, "a participant and its payload, NAME=JSON (may be repeated)")
 	flags.StringVarP(&f.file, "file", "f", "", "read the transaction from a file, or - for standard input")
 	flags.StringVar(&f.id, "id", "", "the transaction's id (default: a random one)")
-	flags.DurationVar(&f.timeout, "timeout", 0, "the prepare budget, 50ms to 60s (default 5s)")
-	flags.StringVar(&f.wait, "wait", "decided", "answer when it is decided, or when it is completed")
-	flags.Uint64Var(&f.since, "since", 0, "the log index that an earlier, unanswered submit of this id named")
+	flags.DurationVar(&f.timeout, "timeout", 0, "time that participants have to vote, 50ms to 60s (default 5s)")
+	flags.StringVar(&f.wait, "wait", "decided", waitUsage)
+	flags.Uint64Var(&f.since, "since", 0, "log index printed by an earlier submit of this id whose outcome was unknown")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		req, err := a.submitRequest(cmd, f)
 		if err != nil {
 			return err
 		}
-		return remote.with(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+		return remote.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 			if err := checkOperations(ctx, c, req); err != nil {
 				return err
 			}
@@ -77,21 +78,21 @@ FILE has the form of the HTTP interface:
 			if err := out.transaction(t, err); err != nil {
 				return err
 			}
-			return a.submitted(req, t)
+			return a.submitStatus(req, t)
 		})
 	}
 	return cmd
 }
 
-// checkOperations refuses operations that a KV participant does not know. Other kinds of
-// participants may have operations of their own, so the registry is asked for the kind.
+// checkOperations rejects invalid operations for KV participants. It looks up the kind in the registry, because
+// other participants may define their own "ops".
 func checkOperations(ctx context.Context, c *client.Client, req *pb.SubmitRequest) error {
 	for _, b := range req.GetBranches() {
 		_, invalid := kvop.Parse(b.GetPayload())
 		if invalid == nil || !bytes.Contains(b.GetPayload(), []byte(`"ops"`)) {
 			continue
 		}
-		p, err := registered(ctx, c, b.GetParticipant())
+		p, err := findParticipant(ctx, c, b.GetParticipant())
 		if err == nil && p.GetKind() == "kv" {
 			return usageErrorf("participant %s: %w", p.GetName(), invalid)
 		}
@@ -99,35 +100,34 @@ func checkOperations(ctx context.Context, c *client.Client, req *pb.SubmitReques
 	return nil
 }
 
-// submitted turns the answer into an exit status.
-func (a *app) submitted(req *pb.SubmitRequest, t *pb.TransactionResponse) error {
+// submitStatus returns the error that determines the exit status of 'tx submit'.
+func (a *app) submitStatus(req *pb.SubmitRequest, t *pb.TransactionResponse) error {
 	switch {
 	case t.GetOutcome() == pb.Outcome_ABORT:
-		return a.aborted(t)
-	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE: // COMMIT is what was decided, and not what came to be
-		fmt.Fprintf(a.stderr, "concordat: transaction %s was decided COMMIT and did not end so everywhere (%s): see 'concordat tx explain %s'\n",
+		return a.reportAbort(t)
+	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE: // a branch did not follow the decision
+		fmt.Fprintf(a.stderr, "concordat: transaction %s was decided COMMIT, but some branches may not have committed (%s): see 'concordat tx explain %s'\n",
 			t.GetId(), heuristicName(t.GetHeuristic()), t.GetId())
 		return &statusError{exitError}
 	case req.GetWait() == pb.Wait_COMPLETED && len(t.GetPending()) > 0:
-		fmt.Fprintf(a.stderr, "Transaction %s is committed; still to apply it: %s. They will: nothing needs to be done.\n",
+		fmt.Fprintf(a.stderr, "Transaction %s is committed; pending at: %s. The cluster will finish it automatically.\n",
 			t.GetId(), printable(strings.Join(t.GetPending(), ", ")))
 	}
 	return nil
 }
 
-// aborted says why a transaction aborted and returns the exit status for it.
-func (a *app) aborted(t *pb.TransactionResponse) error {
+// reportAbort prints the reason of an abort and returns an error with status exitAborted.
+func (a *app) reportAbort(t *pb.TransactionResponse) error {
 	fmt.Fprintf(a.stderr, "concordat: transaction %s aborted: %s\n", printable(t.GetId()), printable(reasonText(t.GetReason())))
 	return &statusError{exitAborted}
 }
 
-// submitRequest is the request of the flags: those of the file, and over them
-// what was said on the command line.
+// submitRequest builds the request from the flags, which override the fields of --file.
 func (a *app) submitRequest(cmd *cobra.Command, f submitFlags) (*pb.SubmitRequest, error) {
 	req := &pb.SubmitRequest{}
 	switch {
 	case f.file != "" && len(f.branches) > 0:
-		return nil, usageErrorf("--branch and --file: say one of them, not both")
+		return nil, usageErrorf("--branch and --file cannot be used together")
 	case f.file != "":
 		text, err := a.readFile(f.file)
 		if err != nil {
@@ -137,7 +137,7 @@ func (a *app) submitRequest(cmd *cobra.Command, f submitFlags) (*pb.SubmitReques
 			return nil, usageErrorf("--file %s: %w", f.file, err)
 		}
 	case len(f.branches) == 0:
-		return nil, usageErrorf("--branch or --file: say what to submit")
+		return nil, usageErrorf("--branch or --file is required")
 	}
 	for _, text := range f.branches {
 		b, err := parseBranch(text)
@@ -166,7 +166,6 @@ func (a *app) submitRequest(cmd *cobra.Command, f submitFlags) (*pb.SubmitReques
 	return req, nil
 }
 
-// parseWait reads --wait.
 func parseWait(text string) (pb.Wait, error) {
 	wait, ok := pb.Wait_value[strings.ToUpper(text)]
 	if !ok {
@@ -175,7 +174,7 @@ func parseWait(text string) (pb.Wait, error) {
 	return pb.Wait(wait), nil
 }
 
-// parseBranch reads NAME=JSON. The bytes of the JSON are the payload, as they stand.
+// parseBranch parses NAME=JSON. The JSON becomes the payload byte for byte.
 func parseBranch(text string) (*pb.Branch, error) {
 	name, payload, found := strings.Cut(text, "=")
 	if !found || name == "" {
@@ -187,7 +186,7 @@ func parseBranch(text string) (*pb.Branch, error) {
 	return &pb.Branch{Participant: name, Payload: []byte(payload)}, nil
 }
 
-// shorten keeps a message readable.
+// shorten truncates text for an error message.
 func shorten(text string) string {
 	if len(text) > 60 {
 		return text[:60] + "…"
@@ -202,7 +201,7 @@ func (a *app) readFile(name string) ([]byte, error) {
 		if err != nil {
 			return nil, usageErrorf("--file: %w", err)
 		}
-		defer func() { _ = file.Close() }() // it was only read
+		defer func() { _ = file.Close() }()
 		r = file
 	}
 	text, err := io.ReadAll(io.LimitReader(r, maxFileBytes+1))

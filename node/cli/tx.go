@@ -19,7 +19,7 @@ import (
 func newTxCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "tx",
-		Short: "Submit, look up and settle transactions",
+		Short: "Submit, inspect and resolve transactions",
 		Example: `  concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'
   concordat tx get booking-42`,
 	}, newTxSubmitCommand(a), newTxGetCommand(a), newTxListCommand(a), newTxWatchCommand(a), newTxExplainCommand(a),
@@ -29,16 +29,16 @@ func newTxCommand(a *app) *cobra.Command {
 func newTxGetCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "get ID",
-		Short: "Show what is known of a transaction",
-		Long: `Show what is known of a transaction. An unknown id may still begin, if its submit
-is delayed; 'concordat tx abort ID' prevents that.`,
+		Short: "Show the state of a transaction",
+		Long: `Show the state of a transaction. If the id is unknown, a delayed submit may still begin
+the transaction; 'concordat tx abort ID' prevents that.`,
 		Example: `  concordat tx get booking-42
   concordat tx get booking-42 --stale -o json`,
 		Args: cobra.ExactArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	stale := cmd.Flags().Bool("stale", false, "take one node's own copy, which may lag, without asking the leader")
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	stale := cmd.Flags().Bool("stale", false, "read from one node's replica, which may lag, instead of from the leader")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		return out.transaction(c.Get(ctx, &pb.GetRequest{Id: args[0], Stale: *stale}))
 	})
 }
@@ -46,19 +46,19 @@ is delayed; 'concordat tx abort ID' prevents that.`,
 func newTxAbortCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "abort ID",
-		Short: "Abort a transaction that is not decided, or refuse an unknown id for good",
-		Long: `Abort a transaction that is not decided, or refuse an unknown id for good.
-One that is committed stays so: then the exit status is 1.
+		Short: "Abort a transaction that is undecided or has not begun yet",
+		Long: `Abort an undecided transaction. If the id is unknown, record it as aborted so that a
+delayed submit cannot run. A committed transaction stays committed; the exit status is 1.
 
-To settle a submit whose outcome was not known, repeat the --since that it printed.`,
+After a submit with an unknown outcome, pass the --since value that it printed.`,
 		Example: `  concordat tx abort booking-42 --message 'customer left'
   concordat tx abort booking-42 --since 1201`,
 		Args: cobra.ExactArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	message := cmd.Flags().String("message", "", "why; it becomes the reason of the abort")
-	since := cmd.Flags().Uint64("since", 0, "the log index that the unanswered submit named")
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	message := cmd.Flags().String("message", "", "text to record as the reason for the abort")
+	since := cmd.Flags().Uint64("since", 0, "log index printed by an earlier submit of this id whose outcome was unknown")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		req := &pb.AbortRequest{Id: args[0], Message: *message}
 		if cmd.Flags().Changed("since") {
 			req.Since = proto.Uint64(*since)
@@ -78,22 +78,23 @@ To settle a submit whose outcome was not known, repeat the --since that it print
 func newTxResolveCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "resolve ID",
-		Short: "Give up branches of a decided transaction, or acknowledge its heuristics",
-		Long: `Either stop waiting for branches of a decided transaction, by the participant's
-name: the participant's data may then disagree with the decision. Or acknowledge
-a finished transaction that has heuristic or given-up branches, after the data
-were looked at, so that it may be forgotten.`,
+		Short: "Give up branches of a decided transaction, or acknowledge a heuristic outcome",
+		Long: `With --give-up, stop waiting for the named participants to acknowledge the decision.
+Their data may then disagree with it.
+
+With --acknowledge, confirm that you have checked the data of a finished transaction with
+heuristic or given-up branches. The cluster retains its record until then.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --operator ann
   concordat tx resolve booking-42 --acknowledge`,
 		Args: cobra.ExactArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	giveUp := cmd.Flags().StringSlice("give-up", nil, "participants whose acknowledgement is no longer waited for")
-	acknowledge := cmd.Flags().Bool("acknowledge", false, "the data were checked, so that this transaction may be forgotten")
+	giveUp := cmd.Flags().StringSlice("give-up", nil, "stop waiting for these participants to acknowledge the decision")
+	acknowledge := cmd.Flags().Bool("acknowledge", false, "confirm that the participants' data was checked, so that the transaction's record can expire")
 	operator := a.operatorFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if *acknowledge == (len(*giveUp) > 0) {
-			return usageErrorf("say either --give-up NAME or --acknowledge")
+			return usageErrorf("specify either --give-up NAME or --acknowledge")
 		}
 		return out.transaction(c.Resolve(ctx, &pb.ResolveRequest{
 			Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge, Operator: *operator,
@@ -104,20 +105,19 @@ were looked at, so that it may be forgotten.`,
 func newTxRetryCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "retry ID | --participant NAME",
-		Short: "Call participants now that would be called later",
-		Long: `Make the leader call at once the branches of a transaction, or all branches of a
-participant, that it would call again later. It changes no state and is safe at
-any time; without it they are called within 2 s anyway.`,
+		Short: "Retry failed calls to participants immediately",
+		Long: `Make the leader immediately retry the failed calls of one transaction, or all failed
+calls to one participant. This is always safe: the leader would retry within 2 s anyway.`,
 		Example: `  concordat tx retry booking-42
   concordat tx retry --participant seats -o json`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	req := &pb.RetryRequest{}
-	cmd.Flags().StringVar(&req.Participant, "participant", "", "every branch of this participant")
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	cmd.Flags().StringVar(&req.Participant, "participant", "", "retry all branches at this participant")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if (len(args) == 1) == (req.GetParticipant() != "") {
-			return usageErrorf("say either ID or --participant NAME")
+			return usageErrorf("specify either ID or --participant NAME")
 		}
 		if len(args) == 1 {
 			req.Id = args[0]
@@ -126,11 +126,11 @@ any time; without it they are called within 2 s anyway.`,
 		if err != nil {
 			return err
 		}
-		return out.print(message{resp}, line("Transactions that are called again now: %d", resp.GetTransactions()))
+		return out.print(message{resp}, line("Transactions retried: %d", resp.GetTransactions()))
 	})
 }
 
-// transaction prints the answer of a call, unless that failed.
+// transaction prints t, or returns err if it is not nil.
 func (o *output) transaction(t *pb.TransactionResponse, err error) error {
 	if err != nil {
 		return err
@@ -176,7 +176,7 @@ func transactionTable(w io.Writer, t *pb.TransactionResponse) {
 	}
 }
 
-// branchesTable prints a line a branch; with its calls, while there are any.
+// branchesTable prints one row per branch, with retry details if t is unfinished.
 func branchesTable(w io.Writer, t *pb.TransactionResponse) {
 	var calls []string
 	if !finished(t) {
@@ -195,7 +195,7 @@ func branchesTable(w io.Writer, t *pb.TransactionResponse) {
 	g.flush()
 }
 
-// nextText is when a branch is called again.
+// nextText formats the time until the next retry of a branch.
 func nextText(b *pb.BranchStatus) string {
 	if b.GetNextTry() == nil {
 		return "-"

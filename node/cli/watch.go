@@ -18,17 +18,16 @@ import (
 func newTxWatchCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "watch [ID]",
-		Short: "Show each change of state of transactions, as it happens",
-		Long: `Show every state that a transaction enters, as it happens, from now on. When the
-connected node dies, another one continues: no change is missing or shown twice.
+		Short: "Show state changes of transactions as they happen",
+		Long: `Show state changes of transactions as they happen. If the connected node fails, the
+command continues at another node without missing or repeating a change.
 
-With an ID it begins with what is known of it and ends when it is finished, with
-exit status 0 if it committed and 3 if it aborted. The command waits for
-an unknown id until --timeout. Then the exit status is 4, as it is for a transaction
-that did not finish in time.
+With an ID, it shows that transaction's current state, waiting for it to begin if needed,
+and exits when it has finished. Exit status: 0 committed; 3 aborted; 4 not finished
+within --timeout.
 
-Ctrl-C ends it with exit status 0 and prints on stderr the token to --resume from.
-With -o json or jsonl every event is an object of its own.`,
+Ctrl-C exits with status 0 and prints a token for --resume on stderr. With -o json or
+jsonl, each event is a separate object.`,
 		Example: `  concordat tx watch
   concordat tx watch booking-42 --timeout 30s
   concordat tx watch --state aborting,aborted --participant seats
@@ -40,30 +39,30 @@ With -o json or jsonl every event is an object of its own.`,
 	var states []string
 	req := &pb.WatchRequest{}
 	flags := cmd.Flags()
-	flags.StringSliceVar(&states, "state", nil, "only these states: "+stateNames)
-	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch of this participant")
-	flags.BoolVar(&req.Existing, "existing", false, "begin with the transactions that are not finished (with an ID: always so)")
-	flags.StringVar(&req.Resume, "resume", "", "go on behind the event with this token, at any node")
-	flags.BoolVar(&w.untilFinished, "until-finished", false, "end when the transaction ID is finished (default with an ID)")
+	flags.StringSliceVar(&states, "state", nil, "only changes to these states: "+stateNames)
+	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch at this participant")
+	flags.BoolVar(&req.Existing, "existing", false, "first show the transactions that are currently unfinished (implied by --until-finished)")
+	flags.StringVar(&req.Resume, "resume", "", "continue after the event with this token, printed by an earlier watch at any node")
+	flags.BoolVar(&w.untilFinished, "until-finished", false, "exit when transaction ID has finished (default true with an ID)")
 	flags.DurationVar(&w.timeout, "timeout", 0, "how long to watch (default: no limit)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		if len(args) == 1 {
 			req.Id = args[0]
 			w.untilFinished = w.untilFinished || !flags.Changed("until-finished")
 		}
-		req.States, err = parseStates(states)
+		req.States, err = parseStates(states, stateNames)
 		switch {
 		case err != nil:
 			return err
 		case w.untilFinished && req.GetId() == "":
-			return usageErrorf("--until-finished: say which transaction, by its ID")
+			return usageErrorf("--until-finished: requires a transaction ID")
 		case w.timeout < 0:
 			return usageErrorf("--timeout: must be at least 0, got %s", w.timeout)
-		case w.untilFinished: // the end must be seen, whatever is shown
+		case w.untilFinished: // filter locally, so that the final state always arrives
 			w.shown, req.States, req.Existing = req.States, nil, true
 		}
-		if err := remote.with(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-			_, err := c.Status(ctx, "") // does any node answer?
+		if err := remote.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			_, err := c.Status(ctx, "") // fail within --deadline if no node is reachable
 			return err
 		}); err != nil {
 			return err
@@ -72,27 +71,27 @@ With -o json or jsonl every event is an object of its own.`,
 		if err != nil {
 			return err
 		}
-		defer func() { _ = c.Close() }() // the stream has ended
+		defer func() { _ = c.Close() }()
 		return w.run(cmd.Context(), c, req)
 	}
 	return cmd
 }
 
-// watch is one tx watch.
+// watch holds the state of 'tx watch'.
 type watch struct {
 	out           *output
 	untilFinished bool
 	timeout       time.Duration
 	shown         []pb.State // empty: all
-	headed        bool
+	headerPrinted bool
 	token         string
 	last          *pb.TransactionResponse
 }
 
-// errFinished ends a stream whose transaction is finished.
+// errFinished stops the stream when the watched transaction has finished.
 var errFinished = errors.New("the transaction is finished")
 
-// run watches until there is a reason to end, and says where to go on from.
+// run prints events until the transaction finishes, the timeout expires or parent is canceled.
 func (w *watch) run(parent context.Context, c *client.Client, req *pb.WatchRequest) error {
 	ctx := parent
 	if w.timeout > 0 {
@@ -100,37 +99,36 @@ func (w *watch) run(parent context.Context, c *client.Client, req *pb.WatchReque
 		ctx, cancel = context.WithTimeout(parent, w.timeout)
 		defer cancel()
 	}
-	err := c.Watch(ctx, req, w.event)
-	// A transaction that is waited for can be looked up again by its id, so a
-	// stream that was away for too long begins anew.
+	err := c.Watch(ctx, req, w.handleEvent)
+	// If the token expires while waiting for one transaction, start over: a new stream sends its current state.
 	for w.untilFinished && req.GetResume() == "" && w.token != "" && rpc.ReasonOf(err) == rpc.ReasonExpired {
 		w.token = ""
-		err = c.Watch(ctx, req, w.event)
+		err = c.Watch(ctx, req, w.handleEvent)
 	}
 	if finished(w.last) && w.untilFinished {
 		if w.last.GetOutcome() == pb.Outcome_COMMIT {
 			return nil
 		}
-		return w.out.app.aborted(w.last)
+		return w.out.app.reportAbort(w.last)
 	}
 	if w.token != "" {
-		fmt.Fprintf(w.out.app.stderr, "To go on from here: --resume %s\n", printable(w.token))
+		fmt.Fprintf(w.out.app.stderr, "To continue from here: --resume %s\n", printable(w.token))
 	}
 	switch {
 	case parent.Err() != nil, ctx.Err() != nil && !w.untilFinished:
-		return nil // Ctrl-C and --timeout are how a watch is ended
+		return nil // Ctrl-C and --timeout are normal exits
 	case ctx.Err() != nil:
-		return w.late(req.GetId())
+		return w.timeoutError(req.GetId())
 	}
 	return err
 }
 
-// late is the error of a transaction that is not finished in time.
-func (w *watch) late(id string) error {
+// timeoutError returns the error for a transaction that did not finish within --timeout.
+func (w *watch) timeoutError(id string) error {
 	if w.last == nil {
-		return rpc.Errorf(rpc.ReasonDeadline, "nothing has been heard of transaction %s within %s; 'concordat tx explain %s' says what can be done", id, w.timeout, id)
+		return rpc.Errorf(rpc.ReasonDeadline, "transaction %s is still unknown after %s; see 'concordat tx explain %s'", id, w.timeout, id)
 	}
-	return rpc.Errorf(rpc.ReasonDeadline, "transaction %s is %s and not finished within %s; 'concordat tx explain %s' says what it waits for",
+	return rpc.Errorf(rpc.ReasonDeadline, "transaction %s is still %s after %s; see 'concordat tx explain %s'",
 		id, stateName(w.last.GetState()), w.timeout, id)
 }
 
@@ -138,9 +136,8 @@ func finished(t *pb.TransactionResponse) bool {
 	return t.GetState() == pb.State_STATE_COMMITTED || t.GetState() == pb.State_STATE_ABORTED
 }
 
-// event takes one event of the stream.
-func (w *watch) event(e *pb.WatchEvent) error {
-	if e.GetToken() != "" { // events of what was there have none
+func (w *watch) handleEvent(e *pb.WatchEvent) error {
+	if e.GetToken() != "" { // EXISTING events have no token
 		w.token = e.GetToken()
 	}
 	t := e.GetTransaction()
@@ -160,21 +157,21 @@ func (w *watch) event(e *pb.WatchEvent) error {
 }
 
 func (w *watch) show(e *pb.WatchEvent) error {
-	if w.out.machine() {
+	if w.out.isJSON() {
 		return w.out.encode(object{"kind": e.GetKind().String(), "token": e.GetToken(), "transaction": message{e.GetTransaction()}})
 	}
-	if !w.headed {
-		w.headed = true
+	if !w.headerPrinted {
+		w.headerPrinted = true
 		if err := w.line("TIME", "STATE", "ID", "PENDING", "REASON"); err != nil {
 			return err
 		}
 	}
 	t := e.GetTransaction()
-	return w.line(entered(t).Local().Format("15:04:05.000"), stateName(t.GetState()), t.GetId(),
+	return w.line(stateSince(t).Local().Format("15:04:05.000"), stateName(t.GetState()), t.GetId(),
 		dash(strings.Join(t.GetPending(), ",")), dash(reasonText(t.GetReason())))
 }
 
-// line writes a row at once, so its columns are as wide as most cells need.
+// line writes one row. Column widths are fixed because rows are not buffered.
 func (w *watch) line(cells ...any) error {
 	for i := range cells {
 		cells[i] = printable(cells[i].(string))
@@ -183,8 +180,8 @@ func (w *watch) line(cells ...any) error {
 	return err
 }
 
-// entered is when a transaction entered its state, as far as that is known.
-func entered(t *pb.TransactionResponse) time.Time {
+// stateSince returns when t entered its current state, or the best available estimate.
+func stateSince(t *pb.TransactionResponse) time.Time {
 	switch {
 	case finished(t) && t.GetFinishedAt() != nil:
 		return t.GetFinishedAt().AsTime()

@@ -32,18 +32,18 @@ func TestGCPercent(t *testing.T) {
 	}
 }
 
-// TestCollectLess: what a collection leaves decides when the next one begins.
-func TestCollectLess(t *testing.T) {
+// The GC percentage adapts to the live heap after each collection.
+func TestTuneGC(t *testing.T) {
 	t.Setenv("GOGC", "")
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
-	collectLess()
+	tuneGC()
 	for _, tc := range []struct {
 		what      string
 		hold      func() any
 		low, high int
 	}{
-		{"much to look through", func() any { return make([]*byte, 40<<20/8) }, 80, 110},
-		{"much, and nothing to look through", func() any { return make([]byte, 320<<20) }, 0, 20},
+		{"many pointers", func() any { return make([]*byte, 40<<20/8) }, 80, 110},
+		{"many bytes without pointers", func() any { return make([]byte, 320<<20) }, 0, 20},
 		{"little", func() any { return nil }, 100, maxGCPercent},
 	} {
 		held := tc.hold()

@@ -35,17 +35,16 @@ func newParticipantsCommand(a *app) *cobra.Command {
 func newParticipantsListCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
-		Short: "List the participants and whether the leader reaches them",
-		Long: `List the registry, as the leader has it. REACHABLE says whether the participant
-answered the leader's last check, which may be a few seconds old. An endpoint that does
-not answer is followed by the problem and how long it has lasted. UNFINISHED counts the
-unfinished transactions with a branch there; UNDELIVERED the ones that are decided and
-whose last call to the participant failed.`,
+		Short: "List the participants and whether the leader can reach them",
+		Long: `List the registered participants. REACHABLE is the result of the leader's last check,
+which may be a few seconds old. A failing endpoint is shown with its problem and how
+long that has lasted. UNFINISHED counts the unfinished transactions with a branch at the
+participant; UNDELIVERED counts the decided ones whose last call to it failed.`,
 		Example: `  concordat participants list
   concordat participants list -o json`,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
 		all, err := c.ListParticipants(ctx)
 		if err != nil {
 			return err
@@ -59,29 +58,29 @@ func newParticipantsAddCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add NAME --endpoint host:port",
 		Short: "Register a participant, or change its endpoints",
-		Long: `Register a participant, or change its endpoints. Every endpoint is asked who it is
-first, so it must be running; all endpoints of one name serve the same data. They
-take the place of those that were registered; with --join they are added to them.
+		Long: `Register a participant, or change its endpoints. The cluster verifies the identity of
+each endpoint, so all must be running and serve the same data. The endpoints replace
+the registered ones, unless --join is set.
 
-A participant that comes back with other data than the registered ones (restored,
-wiped) votes only after an operator has accepted them with --accept-incarnation;
-without --endpoint its registered endpoints stay.`,
+A participant that restarts with different data (restored or wiped) does not vote until
+an operator accepts the data with --accept-incarnation. In that case, omit --endpoint to
+keep the registered endpoints.`,
 		Example: `  concordat participants add seats --endpoint 127.0.0.1:7301
   concordat participants add payments --endpoint 127.0.0.1:7312 --join
   concordat participants add seats --accept-incarnation`,
 		Args: cobra.ExactArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	endpoints := cmd.Flags().StringSlice("endpoint", nil, "host:port where it serves (may be repeated)")
-	accept := cmd.Flags().Bool("accept-incarnation", false, "accept data of another incarnation than the registered one")
-	join := cmd.Flags().Bool("join", false, "add the endpoints to the registered ones, not in their place")
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant, host:port (may be repeated)")
+	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data although it was restored or wiped since it registered")
+	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if len(*endpoints) == 0 && !*accept {
-			return usageErrorf("--endpoint: say where participant %s serves, host:port", args[0])
+			return usageErrorf("--endpoint: specify the address of participant %s, host:port", args[0])
 		}
 		req := &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, AcceptIncarnation: *accept, Join: *join}
 		if len(req.GetEndpoints()) == 0 {
-			p, err := registered(ctx, c, args[0])
+			p, err := findParticipant(ctx, c, args[0])
 			if err != nil {
 				return err
 			}
@@ -95,8 +94,8 @@ without --endpoint its registered endpoints stay.`,
 	})
 }
 
-// registered looks one participant up.
-func registered(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, error) {
+// findParticipant returns the registry entry with the given name.
+func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, error) {
 	all, err := c.ListParticipants(ctx)
 	if err != nil {
 		return nil, err
@@ -109,15 +108,13 @@ func registered(ctx context.Context, c *client.Client, name string) (*pb.Partici
 	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
 }
 
-// operatorFlag names the person whose word is logged.
+// operatorFlag adds --operator, which defaults to $USER or else the numeric user id.
 func (a *app) operatorFlag(cmd *cobra.Command) *string {
-	operator := cmd.Flags().String("operator", a.account(), "who decides this; it is logged (default: the account that runs the command)")
-	cmd.Flags().Lookup("operator").DefValue = "" // the help is the same for every account
+	user := cmp.Or(a.env("USER"), fmt.Sprintf("uid %d", os.Getuid()))
+	operator := cmd.Flags().String("operator", user, "name of the responsible operator, for the log (default: the current user)")
+	cmd.Flags().Lookup("operator").DefValue = "" // keep the help independent of the user
 	return operator
 }
-
-// account is the name of the account that runs the command, or its number where $USER is not set.
-func (a *app) account() string { return cmp.Or(a.env("USER"), fmt.Sprintf("uid %d", os.Getuid())) }
 
 func (o *output) participant(p *pb.ParticipantInfo) error {
 	return o.print(message{p}, func(w io.Writer) { participantsTable(w, p) })
@@ -128,7 +125,7 @@ func participantsTable(w io.Writer, list ...*pb.ParticipantInfo) {
 	for _, p := range list {
 		incarnation := p.GetIncarnation()
 		if p.GetPendingIncarnation() != "" {
-			incarnation += " (came back with " + p.GetPendingIncarnation() + ")"
+			incarnation += " (restarted with " + p.GetPendingIncarnation() + ")"
 		}
 		reachable := yesNo(p.GetReachable())
 		if p.GetState() == stateRemoved {
@@ -165,28 +162,27 @@ func yesNo(b bool) string {
 func newParticipantsAcceptInstanceCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "accept-instance NAME",
-		Short: "Accept that a participant's database is another instance than before",
-		Long: `Accept that the database under a participant is another instance than before: it
-was restored from a backup, or a standby was promoted. Until then known decisions are
-delivered and proven there, but nothing is rolled back and nothing that is absent is
-believed, since what is missing may have been promised.
+		Short: "Accept a participant's new database instance after a restore or failover",
+		Long: `Accept that a participant's database is a different instance, because a backup was
+restored or a standby was promoted. The new instance may lack prepared or committed
+transactions. Until it is accepted, the participant commits the branches that it finds,
+but rolls nothing back and draws no conclusion from a missing branch.
 
-See first that the database has everything that was committed and prepared ('concordat
-participants census NAME'). A database restored to an earlier moment has not: give
-its data a new incarnation instead.
+First check that the database has all prepared and committed transactions ('concordat
+participants census NAME'). If it was restored to an earlier point in time, it does not:
+restart the participant with --new-incarnation instead.
 
---instance says which instance is meant, so that one that changes meanwhile is not
-accepted; without it the present one is.`,
+With --instance, the command fails if the instance has changed again since your check.`,
 		Example: `  concordat participants accept-instance payments --operator ann
   concordat participants accept-instance payments --instance 7301934-2 --operator ann`,
 		Args: cobra.ExactArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	instance := cmd.Flags().String("instance", "", "the instance that is accepted (default: the present one)")
+	instance := cmd.Flags().String("instance", "", "id of the database instance to accept (default: the current one)")
 	operator := a.operatorFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if *operator == "" {
-			return usageErrorf("--operator: say who decides this")
+			return usageErrorf("--operator: must not be empty")
 		}
 		if *instance == "" {
 			d, err := c.DescribeParticipant(ctx, args[0])
@@ -207,20 +203,18 @@ accepted; without it the present one is.`,
 	})
 }
 
-// States of a participant, as the registry names them.
+// Participant states in the registry.
 const (
 	stateDraining = "draining"
 	stateRemoved  = "removed"
 )
 
 const (
-	// drainLook is how often a drain is looked at.
-	drainLook = 300 * time.Millisecond
-	// drainShown is how many of the transactions in the way are named.
-	drainShown = 5
+	drainPollInterval = 300 * time.Millisecond
+	drainShown        = 5 // unfinished transactions to list during a drain
 )
 
-// removal is one participants remove.
+// removal holds the state of 'participants remove'.
 type removal struct {
 	req  *pb.RemoveParticipantRequest
 	yes  bool
@@ -231,18 +225,16 @@ func newParticipantsRemoveCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "remove NAME",
 		Short: "Drain and remove a participant",
-		Long: `Close a participant to new transactions. It is removed when its last branch is
-settled; until then its state is draining, and what is left is named. --wait stays
-until it is removed and shows what is left meanwhile; if that takes longer, the
-exit status is 4 and the drain goes on.
+		Long: `Stop sending new transactions to a participant, and remove it once its last branch is
+settled. Until then its state is draining, and the command lists its unfinished
+transactions. If --wait expires first, the exit status is 4 and the drain continues.
 
---give-up stops waiting for the decided branches that it has not acknowledged:
-its data may then disagree with the others', and each transaction needs an
-operator. So the name must be typed once more, or --yes given where there is no
-terminal, and --operator says who decides it.
+--give-up stops waiting for the participant to acknowledge decisions. Its data may then
+disagree with that of other participants, and an operator must acknowledge each affected
+transaction. Confirm by typing the participant's name, or with --yes.
 
---endpoint removes only an address at which nothing serves the participant any more.
-The participant stays registered, and so does its last endpoint.`,
+--endpoint removes only an address that is no longer used. The participant stays
+registered, and its last endpoint cannot be removed.`,
 		Example: `  concordat participants remove seats
   concordat participants remove seats --wait 1m
   concordat participants remove seats --give-up --operator ann --yes
@@ -251,9 +243,9 @@ The participant stays registered, and so does its last endpoint.`,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	r := &removal{req: &pb.RemoveParticipantRequest{}}
-	cmd.Flags().BoolVar(&r.req.GiveUp, "give-up", false, "no longer wait for its unacknowledged branches")
-	cmd.Flags().BoolVar(&r.yes, "yes", false, "with --give-up: do not ask")
-	cmd.Flags().DurationVar(&r.wait, "wait", 0, "how long to wait until it is removed (default: do not wait)")
+	cmd.Flags().BoolVar(&r.req.GiveUp, "give-up", false, "stop waiting for the participant to acknowledge decisions; its data may become inconsistent")
+	cmd.Flags().BoolVar(&r.yes, "yes", false, "skip the confirmation prompt of --give-up")
+	cmd.Flags().DurationVar(&r.wait, "wait", 0, "how long to wait for the participant to drain (default: do not wait)")
 	cmd.Flags().StringSliceVar(&r.req.Endpoints, "endpoint", nil, "remove only this endpoint, host:port (may be repeated)")
 	operator := a.operatorFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -262,7 +254,7 @@ The participant stays registered, and so does its last endpoint.`,
 			return err
 		}
 		var p *pb.ParticipantInfo
-		err := remote.with(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
+		err := remote.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
 			p, err = c.RemoveParticipant(ctx, r.req)
 			return err
 		})
@@ -274,31 +266,31 @@ The participant stays registered, and so does its last endpoint.`,
 	return cmd
 }
 
-// check refuses what makes no sense and asks where an answer is needed.
+// check validates the flags and asks for confirmation if needed.
 func (r *removal) check(a *app) error {
 	switch {
 	case r.wait < 0:
 		return usageErrorf("--wait: must be at least 0, got %s", r.wait)
 	case len(r.req.GetEndpoints()) > 0 && r.req.GetGiveUp():
-		return usageErrorf("--endpoint: branches are given up for the whole participant, not for an endpoint")
+		return usageErrorf("--endpoint and --give-up cannot be used together")
 	case r.yes && !r.req.GetGiveUp():
-		return usageErrorf("--yes: nothing is asked without --give-up")
+		return usageErrorf("--yes: only with --give-up")
 	case r.req.GetGiveUp() && r.req.GetOperator() == "":
-		return usageErrorf("--operator: say who gives up the branches of %s; it is logged", r.req.GetName())
+		return usageErrorf("--operator: required to give up the branches of %s", r.req.GetName())
 	case r.req.GetGiveUp() && !r.yes:
 		return r.confirm(a)
 	}
 	return nil
 }
 
-// confirm asks for the name to be typed.
+// confirm prompts the user to type the participant's name.
 func (r *removal) confirm(a *app) error {
 	file, ok := a.stdin.(*os.File)
 	if !ok || !term.IsTerminal(int(file.Fd())) {
-		return usageErrorf("--yes: confirm that the branches of %s are given up; its data may then disagree with the others'", r.req.GetName())
+		return usageErrorf("--yes: required without a terminal to give up the branches of %s; its data may become inconsistent", r.req.GetName())
 	}
-	fmt.Fprintf(a.stderr, "Branches of %s that are decided and not acknowledged will be given up: its data may then\n"+
-		"disagree with the others'. Type the name of the participant to go on: ", r.req.GetName())
+	fmt.Fprintf(a.stderr, "The cluster will stop waiting for %s to acknowledge decisions. Its data may become\n"+
+		"inconsistent. Type the name of the participant to continue: ", r.req.GetName())
 	typed, err := bufio.NewReader(file).ReadString('\n')
 	if strings.TrimSpace(typed) == r.req.GetName() {
 		return nil
@@ -309,30 +301,30 @@ func (r *removal) confirm(a *app) error {
 	return fmt.Errorf("not confirmed: %q is not %q; nothing was changed", printable(strings.TrimSpace(typed)), r.req.GetName())
 }
 
-// drain shows what is left, and waits for it if that was asked for.
+// drain prints the participant's unfinished transactions until it is removed or --wait expires.
 func (r *removal) drain(ctx context.Context, remote *clientFlags, out *output, p *pb.ParticipantInfo) error {
 	deadline := time.Now().Add(r.wait)
-	said := ""
+	previous := ""
 	for p.GetState() == stateDraining {
 		var text string
-		err := remote.with(ctx, func(ctx context.Context, c *client.Client) (err error) {
-			if p, err = registered(ctx, c, r.req.GetName()); err == nil {
-				text, err = leftText(ctx, c, p)
+		err := remote.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+			if p, err = findParticipant(ctx, c, r.req.GetName()); err == nil {
+				text, err = drainStatus(ctx, c, p)
 			}
 			return err
 		})
 		if err != nil {
 			return err
 		}
-		if p.GetState() == stateDraining && text != said {
-			said = text
+		if p.GetState() == stateDraining && text != previous {
+			previous = text
 			fmt.Fprint(out.app.stderr, text)
 		}
 		if !time.Now().Before(deadline) {
 			break
 		}
 		select {
-		case <-time.After(drainLook):
+		case <-time.After(drainPollInterval):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -340,16 +332,16 @@ func (r *removal) drain(ctx context.Context, remote *clientFlags, out *output, p
 	if err := out.participant(p); err != nil || p.GetState() != stateDraining {
 		return err
 	}
-	fmt.Fprintf(out.app.stderr, "%s takes no new transactions and is removed when these are settled. 'concordat tx explain ID' says what each\n"+
-		"waits for; 'concordat tx retry --participant %s' calls it now; if it is gone for good, --give-up stops waiting for them.\n", r.req.GetName(), r.req.GetName())
+	fmt.Fprintf(out.app.stderr, "%s gets no new transactions and will be removed when these are settled. Use 'concordat tx explain ID' for details,\n"+
+		"'concordat tx retry --participant %s' to retry now, or --give-up if it is permanently lost.\n", r.req.GetName(), r.req.GetName())
 	if r.wait > 0 {
-		return rpc.Errorf(rpc.ReasonDeadline, "participant %s is not drained within %s", r.req.GetName(), r.wait)
+		return rpc.Errorf(rpc.ReasonDeadline, "participant %s did not drain within %s", r.req.GetName(), r.wait)
 	}
 	return nil
 }
 
-// leftText names the first of the transactions that a drain waits for.
-func leftText(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (string, error) {
+// drainStatus lists the oldest transactions that block a drain.
+func drainStatus(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (string, error) {
 	resp, err := c.List(ctx, &pb.ListRequest{Participant: p.GetName(), Unfinished: true, Order: pb.Order_OLDEST_FIRST, Limit: drainShown})
 	left := resp.GetTransactions()
 	var b strings.Builder
@@ -367,7 +359,7 @@ func leftText(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (str
 	return b.String(), err
 }
 
-// census is what the database under one participant holds prepared.
+// census lists the prepared transactions in one participant's database.
 type census struct {
 	Participant string
 	Found       *pb.CensusResponse
@@ -378,22 +370,23 @@ func newParticipantsCensusCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "census [NAME…]",
 		Short: "List every prepared transaction in the databases of the participants",
-		Long: `List every prepared transaction that the databases under the participants hold,
-those of other programs too, the oldest first. Each holds locks, counts towards the
-database's limit and keeps the database from cleaning up. OURS is a branch of that
-participant, which the cluster settles by itself; OTHER_PARTICIPANT one of another
-participant of this cluster; OTHER_CLUSTER one of another Concordat cluster; FOREIGN one
-of another program, and Concordat never touches it. BLOCKS names the sessions that wait for its locks.
+		Long: `List all prepared transactions in the participants' databases, oldest first, including
+those of other programs. A prepared transaction holds locks, counts towards the database's
+limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks. OWNER is:
 
-Without NAME every participant whose data are in a database is asked. Exit status:
-0 all answered, 1 some did not.`,
+  OURS               this participant; the cluster will settle the branch
+  OTHER_PARTICIPANT  another participant of this cluster
+  OTHER_CLUSTER      another Concordat cluster
+  FOREIGN            another program; Concordat never touches the transaction
+
+Without NAME, all participants with a database are queried. Exit status: 1 if a query fails.`,
 		Example: `  concordat participants census
   concordat participants census payments -o json`,
 		Args: cobra.ArbitraryArgs,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.runs(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		list, err := takeCensus(ctx, c, args)
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+		list, err := collectCensus(ctx, c, args)
 		if err != nil {
 			return err
 		}
@@ -408,8 +401,8 @@ Without NAME every participant whose data are in a database is asked. Exit statu
 	})
 }
 
-// takeCensus asks the participants that are named, or all with a database.
-func takeCensus(ctx context.Context, c *client.Client, names []string) ([]census, error) {
+// collectCensus queries the named participants or, if names is empty, all that have a database.
+func collectCensus(ctx context.Context, c *client.Client, names []string) ([]census, error) {
 	all := len(names) == 0
 	if all {
 		registry, err := c.ListParticipants(ctx)
@@ -423,8 +416,8 @@ func takeCensus(ctx context.Context, c *client.Client, names []string) ([]census
 		}
 	}
 	list := make([]census, len(names))
-	eachOf(names, func(i int, name string) {
-		try, cancel := context.WithTimeout(ctx, askEach)
+	concurrently(names, func(i int, name string) {
+		try, cancel := context.WithTimeout(ctx, participantTimeout)
 		defer cancel()
 		list[i].Participant = name
 		list[i].Found, list[i].Err = c.Census(try, name)
@@ -432,15 +425,14 @@ func takeCensus(ctx context.Context, c *client.Client, names []string) ([]census
 	return slices.DeleteFunc(list, func(one census) bool { return all && rpc.ReasonOf(one.Err) == rpc.ReasonUnimplemented }), nil
 }
 
-// askEach bounds one participant's answer, so that one that is down does not
-// keep the others' from being shown.
-const askEach = 3 * time.Second
+// participantTimeout bounds the queries to one participant, so that it cannot hold up the others' results.
+const participantTimeout = 3 * time.Second
 
-// eachOf calls f with every name at the same time.
-func eachOf(names []string, f func(i int, name string)) {
+// concurrently calls f for each item in its own goroutine and waits for all calls.
+func concurrently[T any](items []T, f func(int, T)) {
 	var calls sync.WaitGroup
-	for i, name := range names {
-		calls.Go(func() { f(i, name) })
+	for i, item := range items {
+		calls.Go(func() { f(i, item) })
 	}
 	calls.Wait()
 }
@@ -454,7 +446,7 @@ func (o *output) censuses(list []census) error {
 		}
 		item["participant"] = one.Participant
 		if one.Err != nil {
-			item["error"] = faultOf(one.Err)
+			item["error"] = errorInfoOf(one.Err)
 		}
 		items = append(items, item)
 	}
@@ -483,7 +475,7 @@ func censusTable(w io.Writer, list []census) {
 	for _, one := range list {
 		line := strconv.Itoa(len(one.Found.GetPrepared())) + " prepared"
 		if n := one.Found.GetCapacity(); n > 0 {
-			line += fmt.Sprintf(" of %d places", n)
+			line += fmt.Sprintf(" of %d slots", n)
 		}
 		if h := one.Found.GetHorizon(); h != "" {
 			line += "; " + h
