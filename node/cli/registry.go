@@ -166,7 +166,7 @@ func newParticipantsAcceptInstanceCommand(a *app) *cobra.Command {
 		Long: `Accept that a participant's database is a different instance, because a backup was
 restored or a standby was promoted. The new instance may lack prepared or committed
 transactions. Until it is accepted, the participant commits the branches that it finds,
-but rolls nothing back and draws no conclusion from a missing branch.
+but prepares nothing, rolls nothing back and draws no conclusion from a missing branch.
 
 First check that the database has all prepared and committed transactions ('concordat
 participants census NAME'). If it was restored to an earlier point in time, it does not:
