@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -10,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/cluster/transport"
 )
 
 // bootstrap gives an empty store its first configuration. Every node of a new
@@ -20,9 +21,9 @@ func (r *Replica) bootstrap() error {
 	if err != nil {
 		return fmt.Errorf("look for existing state: %w", err)
 	}
-	switch self := r.dir.self(); {
+	switch self := r.dir.Identity(); {
 	case exists:
-		return r.dir.setBootstrapped()
+		return r.dir.SetBootstrapped()
 	case self.Bootstrapped || self.ClusterID != "":
 		return r.lostLog()
 	}
@@ -39,27 +40,25 @@ func (r *Replica) bootstrap() error {
 		return fmt.Errorf("bootstrap: %w", err)
 	}
 	r.cfg.Logger.Info("bootstrapped", "node", r.cfg.NodeID, "peers", peerList(r.cfg.Peers))
-	return r.dir.setBootstrapped()
+	return r.dir.SetBootstrapped()
 }
 
 // checkPeers makes a handshake with every peer that can be reached, before this
 // empty node can vote. A peer that knows another incarnation of this node refuses it.
 func (r *Replica) checkPeers() error {
-	ctx, cancel := context.WithTimeout(context.Background(), r.cfg.TransportTimeout)
-	defer cancel()
 	errs := make([]error, len(r.cfg.Peers))
 	var probes sync.WaitGroup
 	for i, p := range r.cfg.Peers {
 		if p.ID != r.cfg.NodeID {
-			probes.Go(func() { errs[i] = r.layer.probe(ctx, p.Address) })
+			probes.Go(func() { errs[i] = r.trans.Probe(p.Address, r.cfg.TransportTimeout) })
 		}
 	}
 	probes.Wait()
 	for i, err := range errs {
-		var refused *handshakeError
-		if errors.As(err, &refused) && refused.Code != refusedBroken {
+		var refused *transport.RefusedError
+		if errors.As(err, &refused) && refused.Code != transport.NotReady {
 			return fmt.Errorf("node %q with the empty data directory %s must not start: %w%s",
-				r.cfg.NodeID, r.cfg.DataDir, refused, refused.advice(r.cfg.address()))
+				r.cfg.NodeID, r.cfg.DataDir, refused, refused.Advice(r.cfg.address()))
 		}
 		if err != nil {
 			r.cfg.Logger.Info("a peer cannot be reached yet", "peer", r.cfg.Peers[i].ID, "error", err)
@@ -82,7 +81,7 @@ func (r *Replica) meetPeers() {
 			return
 		}
 	}
-	if err := r.dir.forgetStarts(); err != nil {
+	if err := r.dir.PruneStarts(); err != nil {
 		r.fail.report(err)
 		return
 	}
@@ -110,9 +109,7 @@ func (r *Replica) meetAll(again bool) bool {
 }
 
 func (r *Replica) meetPeer(p Peer) {
-	ctx, cancel := context.WithTimeout(r.layer.life, r.cfg.TransportTimeout)
-	defer cancel()
-	if err := r.layer.probe(ctx, p.Address); err != nil {
+	if err := r.trans.Probe(p.Address, r.cfg.TransportTimeout); err != nil {
 		r.cfg.Logger.Debug("no handshake with a peer yet", "peer", p.ID, "error", err)
 	}
 }
@@ -163,14 +160,14 @@ func (r *Replica) isAccepted() (yes bool) {
 }
 
 // wasRefused stops a node that learns from another that it must not run.
-func (r *Replica) wasRefused(e *handshakeError) {
+func (r *Replica) wasRefused(e *transport.RefusedError) {
 	switch {
-	case e.Code == refusedIncarnation, e.Code == refusedOlderCopy, e.Code == refusedSecond:
-	case e.Code == refusedCluster && !r.isAccepted():
+	case e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy, e.Code == transport.AlreadyRunning:
+	case e.Code == transport.OtherCluster && !r.isAccepted():
 		// If another peer accepts this node, the refusing peer is probably of another
 		// cluster. It must not stop this node.
 	default:
 		return
 	}
-	r.fail.report(fmt.Errorf("node %q must not run: %w%s", r.cfg.NodeID, e, e.advice(r.cfg.address())))
+	r.fail.report(fmt.Errorf("node %q must not run: %w%s", r.cfg.NodeID, e, e.Advice(r.cfg.address())))
 }

@@ -76,9 +76,6 @@ const (
 	// maxAppendEntries bounds one AppendEntries RPC: with entries at their
 	// largest 16 MiB, which must fit into TransportTimeout.
 	maxAppendEntries = 64
-	// maxPool is how many idle connections a peer may have: replication,
-	// heartbeat, votes.
-	maxPool = 3
 	// logCacheEntries are kept in memory for followers and the state machine, which
 	// read them when they were just written.
 	logCacheEntries = 128
@@ -106,6 +103,10 @@ func DefaultConfig() Config {
 		Logger:            hclog.Default().Named("cluster"),
 		Fatal:             func(error) { os.Exit(1) },
 	}
+}
+
+func dialTCP(ctx context.Context, address string) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "tcp", address)
 }
 
 // WideArea sets the timeouts for nodes that are far apart.

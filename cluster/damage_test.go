@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
@@ -54,16 +55,16 @@ func TestDamagedDirectory(t *testing.T) {
 		change     func([]byte) []byte // nil: the file is lost
 		want       []string
 	}{
-		{"empty log", raftFile, cut(0), []string{"/" + raftFile}},
-		{"log cut inside the header", raftFile, cut(100), []string{"/" + raftFile}},
-		{"log cut to its headers", raftFile, cut(8192), []string{"/" + raftFile}},
-		{"log cut to four pages", raftFile, cut(4 * 4096), []string{"/" + raftFile}},
-		{"half a log", raftFile, cut(1 << 30), []string{"/" + raftFile}},
-		{"a flipped bit in a command", raftFile, flip("flip-this-one"), []string{"/" + raftFile, "log entry #", "CRC-32C"}},
+		{"empty log", datadir.LogFile, cut(0), []string{"/" + datadir.LogFile}},
+		{"log cut inside the header", datadir.LogFile, cut(100), []string{"/" + datadir.LogFile}},
+		{"log cut to its headers", datadir.LogFile, cut(8192), []string{"/" + datadir.LogFile}},
+		{"log cut to four pages", datadir.LogFile, cut(4 * 4096), []string{"/" + datadir.LogFile}},
+		{"half a log", datadir.LogFile, cut(1 << 30), []string{"/" + datadir.LogFile}},
+		{"a flipped bit in a command", datadir.LogFile, flip("flip-this-one"), []string{"/" + datadir.LogFile, "log entry #", "CRC-32C"}},
 		// Raft's frame of an entry names its fields, and skips those it does not know.
-		{"a flipped bit in a frame", raftFile, flip("Index"), []string{"/" + raftFile, "log entry 1", "it says that it is entry 0"}},
-		{"no log", raftFile, nil, []string{"has lost the log and the votes", advice}},
-		{"no identity", nodeFile, nil, []string{"has " + raftFile + " but no node.json", advice}},
+		{"a flipped bit in a frame", datadir.LogFile, flip("Index"), []string{"/" + datadir.LogFile, "log entry 1", "it says that it is entry 0"}},
+		{"no log", datadir.LogFile, nil, []string{"has lost the log and the votes", advice}},
+		{"no identity", datadir.NodeFile, nil, []string{"has " + datadir.LogFile + " but no node.json", advice}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			c := startedCluster(t, 1)
@@ -102,7 +103,7 @@ func TestEntryThatCannotBeApplied(t *testing.T) {
 		t.Errorf("the damaged entry: %v", err)
 	}
 	err = <-node.fatal
-	wantError(t, err, filepath.Join(node.dir, raftFile), "log entry "+itoa(at), "CRC-32C")
+	wantError(t, err, filepath.Join(node.dir, datadir.LogFile), "log entry "+itoa(at), "CRC-32C")
 	if index, _ := node.replica.machine.applied(); index >= at {
 		t.Errorf("applied up to %d, beyond the damaged entry %d", index, at)
 	}
@@ -139,7 +140,7 @@ func TestDamagedSnapshot(t *testing.T) {
 			} else if err := os.Remove(file); err != nil {
 				t.Fatal(err)
 			}
-			wantError(t, c.tryStart(node), filepath.Join(node.dir, snapshotsDir), tc.want)
+			wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), tc.want)
 		})
 	}
 }
@@ -170,7 +171,7 @@ func TestDamageInsideAValidSnapshotFile(t *testing.T) {
 	if err := sink.Close(); err != nil {
 		t.Fatal(err)
 	}
-	wantError(t, c.tryStart(node), filepath.Join(node.dir, snapshotsDir), "cannot be restored")
+	wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), "cannot be restored")
 }
 
 // A crash can leave a snapshot that is half written, or half removed.
@@ -183,13 +184,13 @@ func TestUnfinishedSnapshotsAreRemoved(t *testing.T) {
 	}
 	c.kill(node)
 	for _, name := range []string{"1-2-3.tmp", "1-2-3"} {
-		left := filepath.Join(node.dir, snapshotsDir, name)
+		left := filepath.Join(node.dir, datadir.SnapshotsDir, name)
 		if err := errors.Join(os.MkdirAll(left, 0o700), os.WriteFile(filepath.Join(left, "state.bin"), nil, 0o600)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	c.start(node)
-	if left, err := os.ReadDir(filepath.Join(node.dir, snapshotsDir)); err != nil || len(left) != retainSnapshots {
+	if left, err := os.ReadDir(filepath.Join(node.dir, datadir.SnapshotsDir)); err != nil || len(left) != retainSnapshots {
 		t.Errorf("%v, %v", left, err)
 	}
 }
@@ -198,9 +199,9 @@ func TestUnfinishedSnapshotsAreRemoved(t *testing.T) {
 func TestUnfinishedLogIsMadeAnew(t *testing.T) {
 	c := newTestCluster(t, 1)
 	node := c.nodes[0]
-	dir, err := openDataDir(node.dir, node.id)
+	dir, err := datadir.Open(node.dir, node.id)
 	if err == nil {
-		err = errors.Join(dir.close(), os.WriteFile(dir.file(raftFile), make([]byte, 100), 0o600))
+		err = errors.Join(dir.Close(), os.WriteFile(dir.File(datadir.LogFile), make([]byte, 100), 0o600))
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -218,7 +219,7 @@ func snapshot(t *testing.T, node *testNode) {
 
 func newestSnapshotDir(t *testing.T, node *testNode) string {
 	t.Helper()
-	dir := filepath.Join(node.dir, snapshotsDir)
+	dir := filepath.Join(node.dir, datadir.SnapshotsDir)
 	entries, err := os.ReadDir(dir)
 	if err != nil || len(entries) == 0 {
 		t.Fatal("no snapshots", err)

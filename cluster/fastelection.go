@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"errors"
 	"io"
 	"slices"
@@ -84,7 +83,8 @@ func (r *Replica) replaceLeader(id string) bool {
 	others := slices.DeleteFunc(r.members(), func(p Peer) bool { return p.ID == id })
 	rank := slices.IndexFunc(others, func(p Peer) bool { return p.ID == r.cfg.NodeID })
 	r.cfg.Logger.Info("the leader is gone: no connection from it is left, and its address refuses them", "node", r.cfg.NodeID, "leader", id, "term", term)
-	if !r.forgetLeader(s) {
+	if err := r.trans.ForgetLeader(term); err != nil {
+		r.cfg.Logger.Debug("cannot make Raft forget the lost leader", "leader", id, "error", err)
 		return true
 	}
 	// Two candidates at the same time would each vote for themselves. So the nodes ask one after the other.
@@ -104,22 +104,8 @@ func (r *Replica) replaceLeader(id string) bool {
 // isGone reports whether the leader's address refuses connections. A machine that does not
 // answer at all may only be cut off from this one.
 func (r *Replica) isGone(s lostLeader) bool {
-	ctx, cancel := context.WithTimeout(r.layer.life, r.cfg.Heartbeat)
-	defer cancel()
-	err := r.layer.probe(ctx, s.address)
+	err := r.trans.Probe(s.address, r.cfg.Heartbeat)
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF)
-}
-
-// forgetLeader sends this node's Raft a heartbeat without a leader's name, after which it
-// follows no leader in this term. That is safe: only the lost leader led the term.
-func (r *Replica) forgetLeader(s lostLeader) bool {
-	var resp raft.AppendEntriesResponse
-	err := r.trans.NetworkTransport.AppendEntries(raft.ServerID(r.cfg.NodeID), r.trans.LocalAddr(),
-		&raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}, Term: s.term}, &resp)
-	if err != nil {
-		r.cfg.Logger.Debug("the lost leader is not forgotten", "leader", s.leader, "error", err)
-	}
-	return err == nil
 }
 
 // wouldElect asks the other nodes for their pre-votes and reports whether a majority grants them.
@@ -171,14 +157,11 @@ func (r *Replica) wouldElect(s lostLeader) bool {
 // In a transfer, voters leave the leader that they follow; RequestVote clears that flag
 // for this election.
 func (r *Replica) beginElection(s lostLeader) {
-	r.trans.fastElectionTerm.Store(s.term + 1)
 	if !r.isCurrent(s) {
 		return
 	}
 	r.cfg.Logger.Info("the others would vote for this node: it begins an election", "node", r.cfg.NodeID, "term", s.term+1)
-	err := r.trans.NetworkTransport.TimeoutNow(raft.ServerID(r.cfg.NodeID), r.trans.LocalAddr(),
-		&raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}, &raft.TimeoutNowResponse{})
-	if err != nil {
+	if err := r.trans.Campaign(s.term + 1); err != nil {
 		r.cfg.Logger.Debug("no election was begun", "term", s.term+1, "error", err)
 	}
 }

@@ -8,8 +8,6 @@ import (
 	"syscall"
 	"testing"
 	"time"
-
-	"github.com/hashicorp/raft"
 )
 
 // longTimeout is longer than what a test waits for, unless several nodes stood for
@@ -161,7 +159,7 @@ func TestPreVotes(t *testing.T) {
 		t.Error("b votes while it has a leader")
 	}
 	for _, node := range []*testNode{a, b} {
-		if !node.replica.forgetLeader(s) || node.replica.LeaderID() != "" {
+		if node.replica.trans.ForgetLeader(s.term) != nil || node.replica.LeaderID() != "" {
 			t.Fatalf("%s follows %q", node.id, node.replica.LeaderID())
 		}
 	}
@@ -170,30 +168,6 @@ func TestPreVotes(t *testing.T) {
 	}
 	if term := a.replica.raft.Load().CurrentTerm(); term != s.term {
 		t.Errorf("term %d has become %d: to ask is not to elect", s.term, term)
-	}
-}
-
-// TestOwnElectionIsOrdinary: it does not ask voters to turn from their leader.
-func TestOwnElectionIsOrdinary(t *testing.T) {
-	ends := newEndpoints(t, 2)
-	ends[0].trans.fastElectionTerm.Store(7)
-	for _, tc := range []struct {
-		term uint64
-		want bool
-	}{{7, false}, {8, true}} {
-		seen := make(chan bool, 1)
-		go func() {
-			rpc := <-ends[1].trans.Consumer()
-			seen <- rpc.Command.(*raft.RequestVoteRequest).LeadershipTransfer
-			rpc.Respond(&raft.RequestVoteResponse{}, nil)
-		}()
-		req := &raft.RequestVoteRequest{Term: tc.term, LeadershipTransfer: true}
-		if err := ends[0].trans.RequestVote("n2", raft.ServerAddress(ends[1].address()), req, &raft.RequestVoteResponse{}); err != nil {
-			t.Fatal(err)
-		}
-		if got := <-seen; got != tc.want || !req.LeadershipTransfer {
-			t.Errorf("term %d: asked as a hand-over %v, want %v; Raft's own message says %v", tc.term, got, tc.want, req.LeadershipTransfer)
-		}
 	}
 }
 
@@ -207,4 +181,29 @@ func (c *testCluster) reset(l link) {
 			delete(c.links, conn)
 		}
 	}
+}
+
+// TestIsolatedFollowerKeepsItsTerm: with pre-vote a node that cannot win does not
+// raise its term, so the leader stays when it returns.
+func TestIsolatedFollowerKeepsItsTerm(t *testing.T) {
+	c := startedCluster(t, 3)
+	c.announce("x")
+	c.allMet()
+	alone := c.follower()
+	var tries atomic.Int64
+	c.onDial = func(from string) {
+		if from == alone.id {
+			tries.Add(1)
+		}
+	}
+	c.isolate(alone, true)
+	eventually(t, "first campaign", func() bool { return tries.Load() > 0 })
+	term := alone.replica.Status().Term
+	eventually(t, "several campaigns", func() bool { return tries.Load() >= 10 })
+	if got := alone.replica.Status().Term; got != term {
+		t.Errorf("term %d, was %d", got, term)
+	}
+	c.isolate(alone, false)
+	c.announce("y")
+	c.converged()
 }

@@ -48,7 +48,7 @@ func TestHeartbeatsWhileFollowersSync(t *testing.T) {
 			t.Fatalf("the leader stepped down after %v", time.Since(began))
 		}
 		for _, node := range c.others(leader) {
-			if !leader.replica.trans.followed.lastAsked(raft.ServerID(node.id), term).After(began.Add(2 * lease)) {
+			if !leader.replica.trans.LastAck(raft.ServerID(node.id), term).After(began.Add(2 * lease)) {
 				return false
 			}
 		}
@@ -57,34 +57,6 @@ func TestHeartbeatsWhileFollowersSync(t *testing.T) {
 	end()
 	if after := c.announce("after").Term; after != term {
 		t.Errorf("term %d after term %d", after, term)
-	}
-}
-
-// TestHeartbeatOfAnotherTermWaitsForRaft: only the leader that a node follows is answered without Raft,
-// and never by Raft's own handler beside its main loop (raft#695).
-func TestHeartbeatOfAnotherTermWaitsForRaft(t *testing.T) {
-	ends := newEndpoints(t, 2)
-	ends[1].trans.SetHeartbeatHandler(func(raft.RPC) { t.Error("the handler is called") })
-	follows := func(leader raft.ServerID, term uint64) bool { return leader == "n1" && term == 5 }
-	ends[1].trans.follows.Store(&follows)
-	send := func(term uint64) (resp raft.AppendEntriesResponse) {
-		beat := &raft.AppendEntriesRequest{
-			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte("n1"), Addr: []byte(ends[0].address())}, Term: term,
-		}
-		if err := ends[0].trans.AppendEntries("n2", raft.ServerAddress(ends[1].address()), beat, &resp); err != nil {
-			t.Error(err)
-		}
-		return resp
-	}
-	if resp := send(5); !resp.Success || resp.Term != 5 { // the test consumes no RPCs: Raft is busy
-		t.Errorf("the heartbeat of the leader: %+v", resp)
-	}
-	answered := make(chan raft.AppendEntriesResponse, 1)
-	go func() { answered <- send(6) }()
-	rpc := <-ends[1].trans.Consumer()
-	rpc.Respond(&raft.AppendEntriesResponse{Term: 7}, nil)
-	if resp := <-answered; resp.Success || resp.Term != 7 {
-		t.Errorf("the heartbeat of another term: %+v", resp)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
 )
 
@@ -28,8 +29,8 @@ func TestWipedNodeIsRefusedAtStart(t *testing.T) {
 	node := c.nodes[1]
 	c.kill(node)
 	wipe(t, node)
-	wantError(t, c.tryStart(node), "wiped or exchanged", "must not", "delete everything in this node's data directory")
-	if path := filepath.Join(node.dir, raftFile); exists(path) {
+	wantError(t, c.tryStart(node), "wiped or replaced", "must not", "delete everything in this node's data directory")
+	if path := filepath.Join(node.dir, datadir.LogFile); exists(path) {
 		store, err := logstore.Open(path, 0, &logstore.Watchdog{Deadline: time.Minute}, newMetrics().sync)
 		if err != nil {
 			t.Fatal(err)
@@ -56,7 +57,7 @@ func TestWipedNodeThatStartsAlone(t *testing.T) {
 	c.start(wiped)
 	c.start(c.nodes[1])
 	err := <-wiped.fatal
-	wantError(t, err, `node "n1" must not run`, "wiped or exchanged", "delete everything in this node's data directory")
+	wantError(t, err, `node "n1" must not run`, "wiped or replaced", "delete everything in this node's data directory")
 	c.kill(wiped)
 	c.start(c.nodes[2])
 	c.announce("y")
@@ -83,7 +84,7 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 	c.announce("second cluster")
 	c.converged()
 	for _, node := range c.nodes {
-		eventually(t, "cluster id on disk", func() bool { return node.replica.dir.self().ClusterID != "" })
+		eventually(t, "cluster id on disk", func() bool { return node.replica.dir.Identity().ClusterID != "" })
 	}
 	stray := c.nodes[0]
 	c.kill(stray)
@@ -113,7 +114,7 @@ func (c *testCluster) allMet() {
 	eventually(c.t, "meeting of all nodes", func() bool {
 		for _, node := range c.nodes {
 			for _, p := range c.peers {
-				if p.ID != node.id && node.replica.dir.peer(p.ID).Incarnation == "" {
+				if p.ID != node.id && node.replica.dir.Peer(p.ID).Incarnation == "" {
 					return false
 				}
 			}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
@@ -142,7 +143,7 @@ func (r *Replica) establish(ctx context.Context) (Leadership, error) {
 	node := &fsmpb.NodeAddress{Id: r.cfg.NodeID, RpcAddress: r.cfg.RPCAddress, HttpAddress: r.cfg.HTTPAddress}
 	entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{{Kind: &fsmpb.Command_Establish{
 		// Only the first Establish ever makes its candidate the cluster's id.
-		Establish: &fsmpb.Establish{ClusterId: randomID(), Node: node},
+		Establish: &fsmpb.Establish{ClusterId: datadir.RandomID(), Node: node},
 	}}})
 	if err != nil {
 		return Leadership{}, fmt.Errorf("establish leadership: %w", err)

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/concordat-tx/concordat/cluster/logstore"
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 )
 
@@ -22,7 +22,7 @@ type machine struct {
 	// belongs is called with the cluster id when an applied entry or a snapshot has told it.
 	belongs func(clusterID string)
 	// space is the room for snapshots.
-	space func() (DiskSpace, error)
+	space func() (datadir.Space, error)
 	log   hclog.Logger
 
 	mu       sync.RWMutex // guards what follows
@@ -37,7 +37,7 @@ var _ raft.FSM = (*machine)(nil)
 func newMachine(file, dir string, fail *failure, belongs func(string), log hclog.Logger) *machine {
 	return &machine{
 		file: file, dir: dir, fail: fail, belongs: belongs, log: log, state: fsm.New(),
-		space: func() (DiskSpace, error) { return diskSpace(dir) },
+		space: func() (datadir.Space, error) { return datadir.DiskSpace(dir) },
 	}
 }
 
@@ -46,7 +46,7 @@ func newMachine(file, dir string, fail *failure, belongs func(string), log hclog
 func (m *machine) Apply(log *raft.Log) any {
 	results, err := m.apply(log)
 	if err != nil {
-		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w; %s", m.file, log.Index, log.Term, err, logstore.ReplaceProcedure)
+		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w; %s", m.file, log.Index, log.Term, err, datadir.ReplaceProcedure)
 		m.fail.stop(err)
 		return err
 	}
@@ -94,7 +94,7 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 func (m *machine) Restore(r io.ReadCloser) error {
 	state, err := fsm.Restore(r)
 	if err != nil {
-		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w; %s", m.dir, err, logstore.ReplaceProcedure)
+		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w; %s", m.dir, err, datadir.ReplaceProcedure)
 		m.fail.stop(err)
 		return err
 	}
@@ -147,7 +147,7 @@ func (m *machine) wait(ctx context.Context, index uint64) error {
 // machineSnapshot is the state at one index, to be written.
 type machineSnapshot struct {
 	snapshot *fsm.Snapshot
-	space    func() (DiskSpace, error)
+	space    func() (datadir.Space, error)
 	log      hclog.Logger
 }
 

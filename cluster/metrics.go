@@ -7,6 +7,8 @@ import (
 
 	"github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
 // metrics are what a replica measures while it runs. What can be asked for at
@@ -70,7 +72,7 @@ func (m *metrics) watchLeader(running *raft.Raft) {
 // LogBytes is the size of the log's file. It does not shrink: what the log drops is
 // room for what comes.
 func (r *Replica) LogBytes() (int64, error) {
-	info, err := os.Stat(r.dir.file(raftFile))
+	info, err := os.Stat(r.dir.File(datadir.LogFile))
 	if err != nil {
 		return 0, fmt.Errorf("size of the log: %w", err)
 	}
@@ -88,7 +90,7 @@ func (r *Replica) PeerContacts() map[string]time.Duration {
 	contacts := map[string]time.Duration{}
 	for _, p := range r.members() {
 		if p.ID != r.cfg.NodeID {
-			asked := r.trans.followed.lastAsked(raft.ServerID(p.ID), l.Term)
+			asked := r.trans.LastAck(raft.ServerID(p.ID), l.Term)
 			if asked.IsZero() {
 				asked = l.began
 			}

@@ -12,7 +12,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
+	"github.com/concordat-tx/concordat/cluster/transport"
 )
 
 // closeGrace bounds the clean-up of an Open that failed.
@@ -35,7 +37,7 @@ func openReplica(cfg Config) (*Replica, error) {
 		return nil, err
 	}
 	cfg.logEffective()
-	dir, err := openDataDir(cfg.DataDir, cfg.NodeID)
+	dir, err := datadir.Open(cfg.DataDir, cfg.NodeID)
 	if err != nil {
 		return nil, err
 	}
@@ -54,7 +56,7 @@ func openReplica(cfg Config) (*Replica, error) {
 
 func (r *Replica) open() error {
 	for _, step := range []func() error{
-		r.openFiles, r.dir.addStart, r.openNetwork, r.bootstrap, r.startRaft, r.checkMembers, r.fail.serve,
+		r.openFiles, r.dir.AddStart, r.openNetwork, r.bootstrap, r.startRaft, r.checkMembers, r.fail.serve,
 	} {
 		// A failure that another goroutine has reported ends the start as well.
 		if err := cmp.Or(step(), r.fail.error()); err != nil {
@@ -77,8 +79,8 @@ func (r *Replica) open() error {
 
 func (r *Replica) openFiles() error {
 	watchdog := &logstore.Watchdog{Deadline: r.cfg.DiskDeadline, Hook: r.cfg.Disk, Fail: r.fail.stop}
-	path := r.dir.file(raftFile)
-	if self := r.dir.self(); !self.Bootstrapped && self.ClusterID == "" {
+	path := r.dir.File(datadir.LogFile)
+	if self := r.dir.Identity(); !self.Bootstrapped && self.ClusterID == "" {
 		// What is there was left by a process that died while it made the file. Raft has not run on it.
 		if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("make the log anew: %w", err)
@@ -113,7 +115,7 @@ func (r *Replica) checkLog(snapshotIndex uint64) error {
 		return fmt.Errorf("last index: %w", err)
 	}
 	r.openedAt = max(last, snapshotIndex)
-	if r.openedAt == 0 && r.dir.self().Bootstrapped {
+	if r.openedAt == 0 && r.dir.Identity().Bootstrapped {
 		return r.lostLog()
 	}
 	return nil
@@ -128,17 +130,29 @@ func (r *Replica) logEnd() (committed, last uint64) {
 	return running.CommitIndex(), running.LastIndex()
 }
 
+func (r *Replica) leads(term uint64) bool {
+	running := r.raft.Load()
+	return running != nil && running.State() == raft.Leader && running.CurrentTerm() == term
+}
+
+func (r *Replica) follows(leader raft.ServerID, term uint64) bool {
+	running := r.raft.Load()
+	return running != nil && r.LeaderID() == string(leader) && running.State() == raft.Follower && running.CurrentTerm() == term
+}
+
 func (r *Replica) lostLog() error {
-	return fmt.Errorf("%s has lost the log and the votes of node %q; %s", r.cfg.DataDir, r.cfg.NodeID, logstore.ReplaceProcedure)
+	return fmt.Errorf("%s has lost the log and the votes of node %q; %s", r.cfg.DataDir, r.cfg.NodeID, datadir.ReplaceProcedure)
 }
 
 // openNetwork also connects to this node's own address. If another process answers there as this
 // node, on a copy of the data directory, this one stops before any other node has met it.
 func (r *Replica) openNetwork() error {
-	d := &handshaker{
-		dir: r.dir, member: r.isMember, idAt: r.memberAt, log: r.logEnd, refused: r.wasRefused, accepted: r.accept, lost: r.lostPeer,
-	}
-	r.layer = newStreamLayer(r.cfg.Listener, r.cfg.Dial, d, r.cfg.TransportTimeout, r.cfg.address(), r.cfg.Logger.Named("stream"))
+	r.trans = transport.New(transport.Config{
+		Dir: r.dir, Address: r.cfg.address(), Listener: r.cfg.Listener, Dial: r.cfg.Dial,
+		Timeout: r.cfg.TransportTimeout, Logger: r.cfg.Logger.Named("transport"),
+		IsMember: r.isMember, MemberAt: r.memberAt, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
+		OnRefused: r.wasRefused, OnAccepted: r.accept, OnLost: r.lostPeer,
+	})
 	r.meetPeer(Peer{ID: r.cfg.NodeID, Address: r.cfg.address()})
 	return r.fail.error() // see wasRefused
 }
@@ -146,7 +160,6 @@ func (r *Replica) openNetwork() error {
 // startRaft runs Raft over everything opened so far. Raft panics on a log
 // entry that it cannot read.
 func (r *Replica) startRaft() error {
-	r.trans = newTransport(r.layer, r.cfg.TransportTimeout, r.cfg.Logger.Named("transport"))
 	var running *raft.Raft
 	err := logstore.Catch(func() (err error) {
 		running, err = raft.NewRaft(r.cfg.raftConfig(), r.machine, r.logs, r.store, r.snaps, r.trans)
@@ -159,13 +172,6 @@ func (r *Replica) startRaft() error {
 		r.raft.Store(running)
 		r.changes = running.LeaderCh()
 		r.metrics.watchLeader(running)
-		leads := func(term uint64) bool { return running.State() == raft.Leader && running.CurrentTerm() == term }
-		r.trans.leads.Store(&leads)
-		follows := func(leader raft.ServerID, term uint64) bool {
-			_, id := running.LeaderWithID()
-			return id == leader && running.State() == raft.Follower && running.CurrentTerm() == term
-		}
-		r.trans.follows.Store(&follows)
 	}
 	if err != nil {
 		return fmt.Errorf("start raft: %w", err)
@@ -198,7 +204,7 @@ func (r *Replica) checkMembers() error {
 
 // learnCluster writes the cluster's id into node.json, once.
 func (r *Replica) learnCluster(id string) {
-	if err := r.dir.setClusterID(id); err != nil {
+	if err := r.dir.SetClusterID(id); err != nil {
 		r.fail.stop(err)
 	}
 }

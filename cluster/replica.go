@@ -10,7 +10,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
+	"github.com/concordat-tx/concordat/cluster/transport"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
@@ -20,12 +22,11 @@ import (
 type Replica struct {
 	cfg     Config
 	fail    *failure
-	dir     *dataDir
+	dir     *datadir.Dir
 	store   *logstore.Store
 	logs    *raft.LogCache
 	snaps   *snapshotStore
-	layer   *streamLayer
-	trans   *transport
+	trans   *transport.Transport
 	machine *machine
 	// raft is nil until Raft runs; the handshake asks it for the members.
 	raft      atomic.Pointer[raft.Raft]
@@ -186,8 +187,6 @@ func (r *Replica) closeResources(ctx context.Context) error {
 		errs = append(errs, r.shutdown(ctx, running))
 	case r.trans != nil:
 		errs = append(errs, r.trans.Close())
-	case r.layer != nil:
-		errs = append(errs, r.layer.Close())
 	}
 	close(r.gone)
 	if r.proposer != nil {
@@ -200,7 +199,7 @@ func (r *Replica) closeResources(ctx context.Context) error {
 	if r.store != nil {
 		errs = append(errs, r.store.Close())
 	}
-	errs = append(errs, r.dir.close())
+	errs = append(errs, r.dir.Close())
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("close replica: %w", err)
 	}

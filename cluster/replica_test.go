@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 )
 
@@ -89,9 +90,9 @@ func TestNoSnapshotWithoutRoom(t *testing.T) {
 	for i := range 20 {
 		c.announce(fmt.Sprintf("node-%d", i))
 	}
-	disk := DiskSpace{Free: 2200, Total: 100_000} // the log keeps 2,000, and the snapshot has more than 200
+	disk := datadir.Space{Free: 2200, Total: 100_000} // the log keeps 2,000, and the snapshot has more than 200
 	var mu sync.Mutex
-	node.replica.machine.space = func() (DiskSpace, error) {
+	node.replica.machine.space = func() (datadir.Space, error) {
 		mu.Lock()
 		defer mu.Unlock()
 		return disk, nil
@@ -270,12 +271,12 @@ func TestDirectoryIsFreeSoon(t *testing.T) {
 	c := startedCluster(t, 1)
 	n := c.nodes[0]
 	c.kill(n)
-	d, err := lockDataDir(n.dir)
+	d, err := datadir.Open(n.dir, n.id)
 	if err != nil {
 		t.Fatal(err)
 	}
 	freed := make(chan error, 1)
-	time.AfterFunc(50*time.Millisecond, func() { freed <- d.lock.Unlock() })
+	time.AfterFunc(50*time.Millisecond, func() { freed <- d.Close() })
 	c.start(n)
 	if err := <-freed; err != nil {
 		t.Error(err)
@@ -297,7 +298,7 @@ func TestModesOfFiles(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("x")
 	c.converged()
-	for _, name := range []string{nodeFile, peersFile, raftFile, lockFile} {
+	for _, name := range []string{datadir.NodeFile, datadir.PeersFile, datadir.LogFile, datadir.LockFile} {
 		eventually(t, name, func() bool { _, err := os.Stat(filepath.Join(c.nodes[0].dir, name)); return err == nil })
 		info, err := os.Stat(filepath.Join(c.nodes[0].dir, name))
 		if err != nil {

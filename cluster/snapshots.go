@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
 )
 
@@ -34,7 +35,7 @@ func openSnapshots(dataDir string, watchdog *logstore.Watchdog, metrics *metrics
 	if err != nil {
 		return nil, fmt.Errorf("snapshots: %w", err)
 	}
-	s := &snapshotStore{store: store, dir: filepath.Join(dataDir, snapshotsDir), watchdog: watchdog, metrics: metrics}
+	s := &snapshotStore{store: store, dir: filepath.Join(dataDir, datadir.SnapshotsDir), watchdog: watchdog, metrics: metrics}
 	return s, s.check()
 }
 
@@ -62,7 +63,7 @@ func (s *snapshotStore) check() error {
 				return fmt.Errorf("snapshots: %w", err)
 			}
 		} else if err != nil || json.Unmarshal(meta, new(raft.SnapshotMeta)) != nil {
-			return fmt.Errorf("%s is damaged: its meta.json cannot be read; %s", path, logstore.ReplaceProcedure)
+			return fmt.Errorf("%s is damaged: its meta.json cannot be read; %s", path, datadir.ReplaceProcedure)
 		}
 	}
 	return nil
@@ -152,7 +153,7 @@ func (s *snapshotSink) Write(p []byte) (n int, err error) {
 		n, err = s.SnapshotSink.Write(p)
 		if s.written += n; err == nil && s.written-s.synced >= snapshotSyncBytes {
 			s.synced = s.written
-			err = syncPath(filepath.Join(s.file+".tmp", "state.bin"))
+			err = datadir.Sync(filepath.Join(s.file+".tmp", "state.bin"))
 		}
 		return err
 	})

@@ -1,11 +1,13 @@
 package cluster
 
 import (
-	"fmt"
+	"encoding/json"
 	"os"
 	"path/filepath"
 	"slices"
 	"testing"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
 // copyOf copies the data directory of a node that does not run.
@@ -23,7 +25,7 @@ func (c *testCluster) recorded(node *testNode) {
 	c.t.Helper()
 	eventually(c.t, "record of the start of "+node.id, func() bool {
 		return !slices.ContainsFunc(c.nodes, func(other *testNode) bool {
-			return other != node && other.replica.dir.peer(node.id).Start != node.replica.dir.self().Starts.Count
+			return other != node && other.replica.dir.Peer(node.id).Start != node.replica.dir.Identity().Starts.Count
 		})
 	})
 }
@@ -83,7 +85,10 @@ func TestCopyOfARunningNodeIsRefused(t *testing.T) {
 		copied := copyOf(t, older)
 		c.start(older)
 		c.converged()
-		running := older.replica.dir.self()
+		running, err := json.Marshal(older.replica.dir.Identity())
+		if err != nil {
+			t.Fatal(err)
+		}
 		c.announce("after the copy")
 		c.converged()
 		older.replica.meetAll(true) // it does so every minute
@@ -92,7 +97,7 @@ func TestCopyOfARunningNodeIsRefused(t *testing.T) {
 		current := older.dir
 		older.dir = copied
 		// As if the copy had been made while the node ran.
-		if err := writeJSON(filepath.Join(copied, nodeFile), running); err != nil {
+		if err := os.WriteFile(filepath.Join(copied, datadir.NodeFile), running, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		c.mustNotRun(older, "older copy: its log ends with entry")
@@ -100,22 +105,6 @@ func TestCopyOfARunningNodeIsRefused(t *testing.T) {
 		c.start(older)
 		c.announce("later")
 		c.converged()
-	}
-}
-
-// TestLogThatIsSetBack: a node runs on, but its log is shorter than another node knows.
-func TestLogThatIsSetBack(t *testing.T) {
-	ends := newEndpoints(t, 2)
-	n1, n2 := ends[0], ends[1]
-	self := n1.dir.self()
-	if refused, err := n2.dir.meet(hello{Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, Committed: 5, Last: 5, Probe: true}); refused != nil || err != nil {
-		t.Fatal(refused, err)
-	}
-	if err := n1.layer.probe(t.Context(), n2.address()); err == nil {
-		t.Error("they go on")
-	}
-	if r := <-n1.refused; r.Code != refusedOlderCopy {
-		t.Errorf("refused: %v", r)
 	}
 }
 
@@ -143,7 +132,7 @@ func TestAllNodesFromCopies(t *testing.T) {
 	c.mustNotRun(n1, "older copy", "if no majority of the nodes has newer data")
 	c.kill(newest)
 
-	if err := os.Remove(filepath.Join(newest.dir, peersFile)); err != nil {
+	if err := os.Remove(filepath.Join(newest.dir, datadir.PeersFile)); err != nil {
 		t.Fatal(err)
 	}
 	c.start(newest)
@@ -174,62 +163,4 @@ func TestCloneIsRefused(t *testing.T) {
 	c.start(n3)
 	c.announce("z")
 	c.converged()
-}
-
-// TestStartsThatAPeerMissed: a node may be started, and die at any moment of it, as
-// often as it likes while a peer is away. Neither that peer nor the other refuses it.
-func TestStartsThatAPeerMissed(t *testing.T) {
-	ends := newEndpoints(t, 3)
-	n1, n2, n3 := ends[0], ends[1], ends[2]
-	greet := func(to *endpoint) {
-		t.Helper()
-		if refused, err := to.dir.meet(hello{Node: "n1", Incarnation: n1.dir.self().Incarnation, Starts: n1.dir.self().Starts}); refused != nil || err != nil {
-			t.Fatal(refused, err)
-		}
-	}
-	greet(n2)
-	greet(n3)
-	for i := range 2 * maxStarts {
-		if err := n1.dir.addStart(); err != nil {
-			t.Fatal(err)
-		}
-		if i%3 > 0 {
-			greet(n2)
-		}
-	}
-	older := n1.dir.self()
-	greet(n3)
-	greet(n2)
-	if err := n1.dir.forgetStarts(); err != nil {
-		t.Fatal(err)
-	}
-	for range 2 {
-		if err := n1.dir.addStart(); err != nil {
-			t.Fatal(err)
-		}
-		greet(n2)
-	}
-	refused, err := n2.dir.meet(hello{Node: "n1", Incarnation: older.Incarnation, Starts: older.Starts.next()})
-	if err != nil || refused == nil || refused.Code != refusedOlderCopy {
-		t.Errorf("an older copy: %v, %v", refused, err)
-	}
-	greet(n3)
-}
-
-func TestStartsInclude(t *testing.T) {
-	s := starts{Count: 7, IDs: []string{"e", "f", "g"}} // starts 5, 6 and 7
-	for _, tc := range []struct {
-		number uint64
-		id     string
-		want   bool
-	}{
-		{7, "g", true}, {7, "x", false}, {6, "f", true}, {5, "x", false}, {8, "h", false},
-		{4, "anything", true}, {1, "anything", true}, // all others know a later one: this is from an older copy of theirs
-	} {
-		t.Run(fmt.Sprint(tc.number, tc.id), func(t *testing.T) {
-			if got := s.include(tc.number, tc.id); got != tc.want {
-				t.Errorf("%v", got)
-			}
-		})
-	}
 }

@@ -1,13 +1,12 @@
 package cluster
 
 import (
-	"fmt"
 	"strconv"
 	"time"
 
 	"github.com/hashicorp/raft"
-	"golang.org/x/sys/unix"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 )
 
@@ -42,7 +41,7 @@ type Status struct {
 func (r *Replica) Status() Status {
 	running := r.raft.Load()
 	address, id := running.LeaderWithID()
-	self := r.dir.self()
+	self := r.dir.Identity()
 	applied, restores := r.machine.applied()
 	s := Status{
 		NodeID: self.ID, Incarnation: self.Incarnation,
@@ -77,25 +76,8 @@ func (r *Replica) LeaderID() string {
 // Failed is closed when the replica has failed for good, just before Config.Fatal.
 func (r *Replica) Failed() <-chan struct{} { return r.fail.dead }
 
-// DiskSpace is the room on the file system of the data directory, in bytes.
-type DiskSpace struct{ Free, Total uint64 }
-
-// FreePercent is the share of the file system that this process may still use.
-func (d DiskSpace) FreePercent() float64 {
-	return 100 * float64(d.Free) / float64(d.Total)
-}
-
 // DiskSpace asks the file system.
-func (r *Replica) DiskSpace() (DiskSpace, error) { return diskSpace(r.cfg.DataDir) }
-
-func diskSpace(dir string) (DiskSpace, error) {
-	var st unix.Statfs_t
-	if err := unix.Statfs(dir, &st); err != nil {
-		return DiskSpace{}, fmt.Errorf("free space of %s: %w", dir, err)
-	}
-	block := uint64(st.Bsize)
-	return DiskSpace{Free: st.Bavail * block, Total: st.Blocks * block}, nil
-}
+func (r *Replica) DiskSpace() (datadir.Space, error) { return datadir.DiskSpace(r.cfg.DataDir) }
 
 // snapshotIndex is the index of the newest snapshot, as Raft has it in memory; 0 if there is none.
 func snapshotIndex(running *raft.Raft) uint64 {

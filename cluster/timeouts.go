@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -73,9 +72,7 @@ func (r *Replica) isReachable(leader raft.LeaderObservation) bool {
 	if leader.LeaderID == "" || string(leader.LeaderID) == r.cfg.NodeID {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(r.layer.life, r.cfg.Heartbeat)
-	defer cancel()
-	return r.layer.probe(ctx, string(leader.LeaderAddr)) == nil
+	return r.trans.Probe(string(leader.LeaderAddr), r.cfg.Heartbeat) == nil
 }
 
 func (r *Replica) scaleTimeouts(running *raft.Raft, factor int) bool {

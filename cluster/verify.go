@@ -60,7 +60,7 @@ func (r *Replica) verify(ctx context.Context, term uint64, began time.Time) erro
 func (r *Replica) followedSince(term uint64, t time.Time) bool {
 	members, yes := r.members(), 0
 	for _, p := range members {
-		if p.ID == r.cfg.NodeID || r.trans.followed.lastAsked(raft.ServerID(p.ID), term).After(t) {
+		if p.ID == r.cfg.NodeID || r.trans.LastAck(raft.ServerID(p.ID), term).After(t) {
 			yes++
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
 )
 
@@ -51,7 +52,7 @@ func TestTornVote(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			for writes, granted := range tc.granted {
 				synctest.Test(t, func(t *testing.T) {
-					path := filepath.Join(t.TempDir(), raftFile)
+					path := filepath.Join(t.TempDir(), datadir.LogFile)
 					crashes, left := false, writes // of a vote that still reach the disk
 					hook := func(_, operation string, call func() error) error {
 						if crashes && strings.HasPrefix(operation, "write LastVote") {

@@ -14,14 +14,9 @@ import (
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 )
-
-// ReplaceProcedure is what can be done for a node whose data are lost, damaged or too
-// old. It may have voted, and acknowledged entries, that its data do not know of.
-const ReplaceProcedure = "start it with the data directory that it used last, if that is sound; if it is refused too, or lost, keep the node stopped and replace its data: " +
-	"when 'concordat cluster status' shows every other node with LAG 0, stop one of them, delete peers.json in its data directory and start it; " +
-	"when all have LAG 0 again, do the same with the next one; then delete everything in this node's data directory and start it"
 
 const (
 	// lockTimeout is short: the data directory is locked for this process, so a locked
@@ -100,7 +95,7 @@ func check(path string) error {
 	}
 	err = Catch(func() error { return checkEntries(store) })
 	if err != nil {
-		err = fmt.Errorf("%s: %w; %s", path, err, ReplaceProcedure)
+		err = fmt.Errorf("%s: %w; %s", path, err, datadir.ReplaceProcedure)
 	}
 	return errors.Join(err, Catch(store.Close))
 }
@@ -123,7 +118,7 @@ func checkSize(path string) error {
 		return fmt.Errorf("open the log: %w", err)
 	}
 	if info.Size() == 0 {
-		return fmt.Errorf("%s is empty: it was cut short; %s", path, ReplaceProcedure)
+		return fmt.Errorf("%s is empty: it was cut short; %s", path, datadir.ReplaceProcedure)
 	}
 	var want int64
 	err = Catch(func() error {
@@ -137,7 +132,7 @@ func checkSize(path string) error {
 		return openError(path, err)
 	}
 	if info.Size() < want {
-		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was cut short; %s", path, info.Size(), want, ReplaceProcedure)
+		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was cut short; %s", path, info.Size(), want, datadir.ReplaceProcedure)
 	}
 	return nil
 }

@@ -1,0 +1,249 @@
+package datadir
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gofrs/flock"
+)
+
+// File names in a data directory.
+const (
+	LockFile     = "LOCK"
+	NodeFile     = "node.json"
+	PeersFile    = "peers.json"
+	LogFile      = "raft.db"
+	SnapshotsDir = "snapshots"
+)
+
+// dataFormat is the format version of the whole data directory.
+const dataFormat = 1
+
+// Identity is the content of node.json.
+type Identity struct {
+	Format int    `json:"format"`
+	ID     string `json:"id"`
+	// Incarnation is chosen at random when the directory is created. A wiped directory, which has lost its
+	// votes, therefore has a different one.
+	Incarnation string `json:"incarnation"`
+	// ClusterID is empty until this node has applied the first Establish.
+	ClusterID string `json:"cluster_id,omitempty"`
+	// Bootstrapped is set once the log contains the initial Raft configuration.
+	Bootstrapped bool   `json:"bootstrapped"`
+	Starts       Starts `json:"starts"`
+}
+
+type peersRecord struct {
+	Format int             `json:"format"`
+	Peers  map[string]Peer `json:"peers"` // by id
+}
+
+// Peer is this node's record of another node, stored in peers.json.
+type Peer struct {
+	Incarnation string `json:"incarnation"`
+	// Start and StartID are the number and token of the peer's latest accepted start.
+	Start   uint64 `json:"start"`
+	StartID string `json:"start_id"`
+	// Committed is the highest commit index that the peer has reported.
+	Committed uint64 `json:"committed"`
+}
+
+// Dir is a locked data directory. It is safe for concurrent use. Changes are durable when a method returns.
+type Dir struct {
+	path string
+	lock *flock.Flock
+
+	mu       sync.Mutex // guards the fields below and their files
+	identity Identity
+	peers    map[string]Peer
+}
+
+// lockTimeout is how long Open waits for the lock. A killed process holds it until its pending I/O completes,
+// and a supervisor may restart the node sooner.
+const lockTimeout = 3 * time.Second
+
+// Open locks and loads the directory, creating it if necessary. It fails if the directory is in use, is damaged
+// or belongs to another node.
+func Open(path, nodeID string) (*Dir, error) {
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return nil, fmt.Errorf("data directory: %w", err)
+	}
+	d := &Dir{path: path, lock: flock.New(filepath.Join(path, LockFile), flock.SetPermissions(0o600))}
+	ctx, cancel := context.WithTimeout(context.Background(), lockTimeout)
+	defer cancel()
+	locked, err := d.lock.TryLockContext(ctx, 20*time.Millisecond)
+	if err != nil && ctx.Err() == nil {
+		return nil, fmt.Errorf("lock data directory %s: %w", path, err)
+	}
+	if !locked {
+		return nil, fmt.Errorf("data directory %s is in use by another process: stop that process, or use another --data-dir", path)
+	}
+	if err := d.load(nodeID); err != nil {
+		return nil, errors.Join(err, d.Close())
+	}
+	return d, nil
+}
+
+func (d *Dir) load(nodeID string) error {
+	found, err := readJSON(d.File(NodeFile), &d.identity)
+	if err == nil && !found {
+		err = d.create(nodeID)
+	}
+	switch id := d.identity; {
+	case err != nil:
+		return err
+	case id.Format != dataFormat:
+		return fmt.Errorf("%s has format %d, this version supports %d: run the version that wrote it", d.File(NodeFile), id.Format, dataFormat)
+	case id.ID != nodeID:
+		return fmt.Errorf("data directory %s belongs to node %q, not to %q: start it with --id %s, or give %s its own directory",
+			d.path, id.ID, nodeID, id.ID, nodeID)
+	case id.Incarnation == "":
+		return fmt.Errorf("%s is damaged: it has no incarnation; %s", d.File(NodeFile), ReplaceProcedure)
+	case !id.Starts.Valid():
+		return fmt.Errorf("%s is damaged: its start history is invalid; %s", d.File(NodeFile), ReplaceProcedure)
+	}
+	return d.loadPeers()
+}
+
+// loadPeers reads peers.json. The first handshake creates the file, so a file without peers is damaged.
+func (d *Dir) loadPeers() error {
+	d.peers = map[string]Peer{}
+	var record peersRecord
+	found, err := readJSON(d.File(PeersFile), &record)
+	switch {
+	case err != nil || !found:
+		return err
+	case record.Format != dataFormat:
+		return fmt.Errorf("%s has format %d, this version supports %d: run the version that wrote it", d.File(PeersFile), record.Format, dataFormat)
+	case len(record.Peers) == 0:
+		return fmt.Errorf("%s is damaged: it has no peers; %s", d.File(PeersFile), ReplaceProcedure)
+	}
+	for id, p := range record.Peers {
+		if p.Incarnation == "" {
+			return fmt.Errorf("%s is damaged: it has no incarnation for peer %q; %s", d.File(PeersFile), id, ReplaceProcedure)
+		}
+	}
+	d.peers = record.Peers
+	return nil
+}
+
+// create writes the identity of a new directory. It rejects a directory that has other data but no identity.
+func (d *Dir) create(nodeID string) error {
+	for _, name := range []string{LogFile, SnapshotsDir, PeersFile} {
+		if _, err := os.Lstat(d.File(name)); err == nil {
+			return fmt.Errorf("data directory %s is damaged: it has %s but no %s; %s", d.path, name, NodeFile, ReplaceProcedure)
+		} else if !errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("data directory: %w", err)
+		}
+	}
+	d.identity = Identity{Format: dataFormat, ID: nodeID, Incarnation: RandomID(), Starts: Starts{}.Next()}
+	return writeJSON(d.File(NodeFile), d.identity)
+}
+
+// File returns the path of the named file in the directory.
+func (d *Dir) File(name string) string { return filepath.Join(d.path, name) }
+
+// Close releases the lock.
+func (d *Dir) Close() error { return d.lock.Unlock() }
+
+// Identity returns the node's current identity.
+func (d *Dir) Identity() Identity {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.identity
+}
+
+// SetClusterID records the directory's cluster. It fails if a different cluster is already recorded.
+func (d *Dir) SetClusterID(id string) error {
+	return d.update(func(i *Identity) error {
+		if i.ClusterID != "" && i.ClusterID != id {
+			return fmt.Errorf("data directory %s belongs to cluster %s, but its log belongs to %s: its files were mixed up; %s",
+				d.path, i.ClusterID, id, ReplaceProcedure)
+		}
+		i.ClusterID = id
+		return nil
+	})
+}
+
+// SetBootstrapped sets Identity.Bootstrapped.
+func (d *Dir) SetBootstrapped() error {
+	return d.update(func(i *Identity) error { i.Bootstrapped = true; return nil })
+}
+
+// AddStart records a process start. Call it before the first handshake.
+func (d *Dir) AddStart() error {
+	return d.update(func(i *Identity) error { i.Starts = i.Starts.Next(); return nil })
+}
+
+// PruneStarts drops the tokens of earlier starts. Call it once all peers have recorded the latest start.
+func (d *Dir) PruneStarts() error {
+	return d.update(func(i *Identity) error {
+		i.Starts.IDs = slices.Clone(i.Starts.IDs[len(i.Starts.IDs)-1:])
+		return nil
+	})
+}
+
+func (d *Dir) update(change func(*Identity) error) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	next := d.identity
+	if err := change(&next); err != nil || reflect.DeepEqual(next, d.identity) {
+		return err
+	}
+	err := writeJSON(d.File(NodeFile), next)
+	if err != nil {
+		return err
+	}
+	d.identity = next
+	return nil
+}
+
+// Peer returns the record of a peer, or the zero value if there is none.
+func (d *Dir) Peer(id string) Peer {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.peers[id]
+}
+
+// UpdatePeer atomically replaces a peer's record with the result of change, which must not call d. It writes
+// nothing if the record is unchanged.
+func (d *Dir) UpdatePeer(id string, change func(old Peer) Peer) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	next := change(d.peers[id])
+	if next == d.peers[id] {
+		return nil
+	}
+	peers := maps.Clone(d.peers)
+	peers[id] = next
+	err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers})
+	if err != nil {
+		return err
+	}
+	d.peers = peers
+	return nil
+}
+
+// RandomID returns 16 random bytes in hex.
+func RandomID() string {
+	var b [16]byte
+	rand.Read(b[:]) //nolint:errcheck // never returns an error
+	return hex.EncodeToString(b[:])
+}
+
+// ReplaceProcedure tells the operator how to recover a node whose data is lost, damaged or outdated. Such a node
+// cannot simply rejoin: it may have cast votes and acknowledged entries that its data no longer contains.
+const ReplaceProcedure = "start it with the data directory that it used last, if that is intact; if that directory is lost or also refused, keep the node stopped and replace its data: " +
+	"when 'concordat cluster status' shows every other node with LAG 0, stop one of them, delete peers.json in its data directory and start it; " +
+	"when all have LAG 0 again, do the same with the next one; then delete everything in this node's data directory and start it"

@@ -1,0 +1,106 @@
+package datadir
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"testing"
+)
+
+// FuzzDataDir opens a directory with arbitrary node.json and peers.json. Open must either fail with an error
+// that names the path, or read both files completely and be able to write them back.
+func FuzzDataDir(f *testing.F) {
+	const (
+		node  = `{"format":1,"id":"n1","incarnation":"i1","cluster_id":"c1","bootstrapped":true,"starts":{"count":3,"ids":["a","b"]}}`
+		peers = `{"format":1,"peers":{"n2":{"incarnation":"i2","start":3,"start_id":"x"},"n3":{"incarnation":"i3","start":1,"start_id":"y"}}}`
+	)
+	f.Add([]byte(node), []byte(peers))
+	f.Add([]byte(node), []byte(nil))
+	for _, invalid := range []string{
+		``, `null`, `{}`, `[]`, `{"format":1}`, `{"format":2}`, `{"format":1,"id":"n1"}`, node[:40], strings.Replace(node, `"count":3`, `"count":1`, 1),
+		node + node, node + `}`, node + "\x00", strings.Replace(node, "bootstrapped", "bootstrapped2", 1),
+	} {
+		f.Add([]byte(invalid), []byte(peers))
+	}
+	for _, invalid := range []string{
+		`null`, `{}`, `[]`, `{"format":1}`, `{"format":2,"peers":{}}`, `{"peers":{"n2":{"incarnation":"i2"}}}`, `{"format":1,"peers":null}`,
+		`{"format":1,"peers":{"n2":{"incarnation":""}}}`, `{"format":1,"peers":{"n2":null}}`, peers[:20], peers + peers, peers + "x",
+	} {
+		f.Add([]byte(node), []byte(invalid))
+	}
+	f.Fuzz(func(t *testing.T, node, peers []byte) {
+		dir := t.TempDir()
+		files := map[string][]byte{NodeFile: node, PeersFile: peers}
+		for name, content := range files {
+			if name == PeersFile && len(content) == 0 {
+				continue // no handshake yet
+			}
+			if err := os.WriteFile(filepath.Join(dir, name), content, 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		d, err := Open(dir, "n1")
+		if err != nil {
+			if !strings.Contains(err.Error(), dir) {
+				t.Errorf("the error does not name the path: %v", err)
+			}
+			for name, content := range files {
+				if got, _ := os.ReadFile(filepath.Join(dir, name)); string(got) != string(content) {
+					t.Errorf("a failed Open changed %s: %q", name, got)
+				}
+			}
+			return
+		}
+		t.Cleanup(func() { _ = d.Close() })
+		for name, content := range files {
+			if len(content) > 0 && !json.Valid(content) {
+				t.Errorf("invalid JSON in %s was accepted: %q", name, content)
+			}
+		}
+		var decoded map[string]any
+		if len(peers) > 0 && (json.Unmarshal(peers, &decoded) != nil || len(d.peers) == 0) {
+			t.Errorf("%q was accepted although it has no peers", peers)
+		}
+		for id := range d.peers {
+			if d.Peer(id).Incarnation == "" {
+				t.Errorf("%q: peer %q has no incarnation", peers, id)
+			}
+		}
+		checkRoundTrip(t, d)
+	})
+}
+
+// checkRoundTrip writes d's records and checks that they load unchanged.
+func checkRoundTrip(t *testing.T, d *Dir) {
+	t.Helper()
+	if err := writeJSON(d.File(NodeFile), d.identity); err != nil {
+		t.Fatal(err)
+	}
+	if len(d.peers) > 0 {
+		if err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: d.peers}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	reloaded := &Dir{path: d.path}
+	if err := reloaded.load("n1"); err != nil || !reflect.DeepEqual(reloaded.identity, d.identity) || !reflect.DeepEqual(reloaded.peers, d.peers) {
+		t.Errorf("%+v %v was reloaded as %+v %v, %v", d.identity, d.peers, reloaded.identity, reloaded.peers, err)
+	}
+}
+
+func TestStartsContains(t *testing.T) {
+	s := Starts{Count: 7, IDs: []string{"e", "f", "g"}} // starts 5, 6 and 7
+	for _, tc := range []struct {
+		number uint64
+		id     string
+		want   bool
+	}{
+		{7, "g", true}, {7, "x", false}, {6, "f", true}, {5, "x", false}, {8, "h", false},
+		{4, "anything", true}, {1, "anything", true}, // pruned
+	} {
+		if got := s.Contains(tc.number, tc.id); got != tc.want {
+			t.Errorf("Contains(%d, %q) = %v, want %v", tc.number, tc.id, got, tc.want)
+		}
+	}
+}

@@ -1,0 +1,291 @@
+package transport
+
+import (
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"time"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+)
+
+// Every connection between nodes starts with a handshake of three frames: the dialer's hello, the listener's
+// hello, and the dialer's verdict. A wiped node, a node of another cluster or a wrong address is thus refused
+// before Raft sends a vote or an entry.
+//
+// A frame consists of a 4-byte magic, a 1-byte version, a 2-byte length and a JSON body.
+
+const (
+	helloMagic   = "CCDR"
+	helloVersion = 1
+	maxHello     = 4 << 10
+)
+
+// hello describes the sending node. In a verdict, only Refusal is set.
+type hello struct {
+	Node        string         `json:"node"`
+	Incarnation string         `json:"incarnation"`
+	Starts      datadir.Starts `json:"starts"`
+	// ClusterID is empty while the node has not learned it.
+	ClusterID string `json:"cluster_id,omitempty"`
+	// Committed and Last are the sender's commit index and last log index.
+	Committed uint64 `json:"committed,omitempty"`
+	Last      uint64 `json:"last,omitempty"`
+	// Known is the sender's record of the receiver.
+	Known datadir.Peer `json:"known"`
+	// Probe means that the connection closes after the verdict.
+	Probe   bool     `json:"probe,omitempty"`
+	Refusal *refusal `json:"refusal,omitempty"`
+}
+
+// RefusalCode is the reason why a node refuses a peer.
+type RefusalCode string
+
+// Refusal codes.
+const (
+	OtherIncarnation RefusalCode = "OTHER_INCARNATION"
+	OlderCopy        RefusalCode = "OLDER_COPY"
+	AlreadyRunning   RefusalCode = "RUNS_ALREADY"
+	OtherCluster     RefusalCode = "OTHER_CLUSTER"
+	UnknownNode      RefusalCode = "UNKNOWN_NODE"
+	WrongNode        RefusalCode = "WRONG_NODE"
+	OtherVersion     RefusalCode = "OTHER_VERSION"
+	NotReady         RefusalCode = "NOT_READY"
+)
+
+type refusal struct {
+	Code    RefusalCode `json:"code"`
+	Message string      `json:"message"`
+}
+
+// RefusedError is the error of a handshake in which either node refused the other.
+type RefusedError struct {
+	refusal
+	peer  string // id, or address if the peer sent no id
+	local bool   // this node refused the peer
+}
+
+func (e *RefusedError) Error() string {
+	if e.local {
+		return fmt.Sprintf("refused node %s: %s", e.peer, e.Message)
+	}
+	return fmt.Sprintf("refused by node %s: %s", e.peer, e.Message)
+}
+
+// Advice returns operator instructions to append to the error text, or "". address is that of the refused node.
+func (e *RefusedError) Advice(address string) string {
+	switch e.Code {
+	case OtherIncarnation:
+		return "; " + datadir.ReplaceProcedure
+	case OlderCopy:
+		return "; " + datadir.ReplaceProcedure + "; if no majority of the nodes has newer data, stop all, delete peers.json in the data directory of the one with the newest data and start it; " +
+			"start others with empty data directories until there is a majority, and the rest when all have LAG 0"
+	case AlreadyRunning:
+		return fmt.Sprintf("; it answers at %s: run only one of the two, and give every node its own --id", address)
+	}
+	return ""
+}
+
+func writeHello(w io.Writer, h hello) error {
+	body, err := json.Marshal(h)
+	if err != nil {
+		return fmt.Errorf("encode hello: %w", err)
+	}
+	if len(body) > maxHello {
+		return fmt.Errorf("encode hello: %d bytes, at most %d", len(body), maxHello)
+	}
+	frame := append([]byte(helloMagic), helloVersion, 0, 0)
+	binary.BigEndian.PutUint16(frame[len(helloMagic)+1:], uint16(len(body)))
+	if _, err := w.Write(append(frame, body...)); err != nil {
+		return fmt.Errorf("send hello: %w", err)
+	}
+	return nil
+}
+
+var errHelloVersion = errors.New("unsupported version of the node protocol")
+
+func readHello(r io.Reader) (hello, error) {
+	var head [len(helloMagic) + 3]byte
+	if _, err := io.ReadFull(r, head[:]); err != nil {
+		return hello{}, fmt.Errorf("receive hello: %w", err)
+	}
+	if string(head[:len(helloMagic)]) != helloMagic {
+		return hello{}, errors.New("receive hello: the peer is not a Concordat node")
+	}
+	size := binary.BigEndian.Uint16(head[len(helloMagic)+1:])
+	if size > maxHello {
+		return hello{}, fmt.Errorf("receive hello: %d bytes, at most %d", size, maxHello)
+	}
+	body := make([]byte, size)
+	if _, err := io.ReadFull(r, body); err != nil {
+		return hello{}, fmt.Errorf("receive hello: %w", err)
+	}
+	if v := head[len(helloMagic)]; v != helloVersion {
+		return hello{}, fmt.Errorf("%w: %d, this program speaks %d", errHelloVersion, v, helloVersion)
+	}
+	var h hello
+	if err := json.Unmarshal(body, &h); err != nil {
+		return hello{}, fmt.Errorf("receive hello: %w", err)
+	}
+	return h, nil
+}
+
+// handshaker performs both sides of the handshake for one node.
+type handshaker struct{ Config }
+
+func (hs *handshaker) hello(to string, probe bool) hello {
+	self := hs.Dir.Identity()
+	committed, last := hs.LogEnd()
+	return hello{
+		Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, ClusterID: self.ClusterID,
+		Committed: committed, Last: last, Known: hs.Dir.Peer(to), Probe: probe,
+	}
+}
+
+// check returns the reason to refuse a peer, or durably records the peer and returns nil. expected is the id of
+// the dialed node, or "" on the listening side.
+func (hs *handshaker) check(h hello, expected string) *refusal {
+	self := hs.Dir.Identity()
+	switch {
+	case h.Node == "" || len(h.Node) > 64 || h.Incarnation == "" || len(h.Incarnation) > 64 || !h.Starts.Valid():
+		return &refusal{NotReady, "its hello has no valid identity"}
+	case expected != "" && h.Node != expected:
+		return &refusal{WrongNode, fmt.Sprintf("node %q answers at the address of %q: correct the addresses in --peers", h.Node, expected)}
+	case h.Node == self.ID && h.Starts.Last() == self.Starts.Last():
+		return nil // this process probes its own address at startup
+	case h.Node == self.ID:
+		return &refusal{AlreadyRunning, fmt.Sprintf("another process runs as node %q", h.Node)}
+	case self.ClusterID != "" && h.ClusterID != "" && h.ClusterID != self.ClusterID:
+		return &refusal{OtherCluster, fmt.Sprintf("node %q belongs to cluster %s, node %q to cluster %s: correct --peers or --data-dir",
+			h.Node, h.ClusterID, self.ID, self.ClusterID)}
+	case !hs.IsMember(h.Node):
+		return &refusal{UnknownNode, fmt.Sprintf("node %q is not a member of the cluster of node %q: this version cannot add members; "+
+			"all members must be listed in --peers when a cluster is started for the first time", h.Node, self.ID)}
+	case hs.lostEntries(h):
+		return &refusal{NotReady, fmt.Sprintf("the data directory of node %q is an older copy", self.ID)}
+	}
+	return hs.recordPeer(h)
+}
+
+// recordPeer stores a peer's identity, or refuses the peer if its data directory was replaced or is an older
+// copy. Only probes record the commit index, so that the connections that an election needs cause no write.
+func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
+	self := hs.Dir.Identity().ID
+	err := hs.Dir.UpdatePeer(h.Node, func(p datadir.Peer) datadir.Peer {
+		switch known := p.Incarnation != ""; {
+		case known && h.Incarnation != p.Incarnation:
+			refused = &refusal{OtherIncarnation, fmt.Sprintf("node %q knows %q by incarnation %s, not %s: the data directory of %q was wiped or replaced",
+				self, h.Node, p.Incarnation, h.Incarnation, h.Node)}
+		case known && !h.Starts.Contains(p.Start, p.StartID):
+			refused = &refusal{OlderCopy, fmt.Sprintf("the data directory of %q is an older copy, or two processes run on copies of it: "+
+				"node %q has recorded start %d (%s) of %q, and the directory has no such start", h.Node, self, p.Start, p.StartID, h.Node)}
+		case h.Starts.Last() != p.StartID && h.Last < p.Committed:
+			refused = shortLog(h.Node, h.Last, self, p.Committed)
+		default:
+			p.Incarnation, p.Start, p.StartID = h.Incarnation, h.Starts.Count, h.Starts.Last()
+			if h.Probe {
+				p.Committed = max(p.Committed, h.Committed)
+			}
+		}
+		return p
+	})
+	if err != nil {
+		return &refusal{NotReady, fmt.Sprintf("node %q cannot record its peer: %v", self, err)}
+	}
+	return refused
+}
+
+// lostEntries reports whether this node's log ends before the commit index that the peer has recorded for it,
+// and if so calls OnRefused. After a restart, the peer detects this in recordPeer. But a virtual machine can be
+// rolled back with its memory. Then only this node can check, because its log may have grown since it sent its
+// hello.
+func (hs *handshaker) lostEntries(h hello) bool {
+	self := hs.Dir.Identity()
+	_, last := hs.LogEnd()
+	if h.Known.Incarnation != self.Incarnation || last >= h.Known.Committed {
+		return false
+	}
+	hs.OnRefused(&RefusedError{refusal: *shortLog(self.ID, last, h.Node, h.Known.Committed), peer: h.Node})
+	return true
+}
+
+func shortLog(node string, last uint64, by string, committed uint64) *refusal {
+	return &refusal{OlderCopy, fmt.Sprintf("the data directory of %q is an older copy: its log ends with entry %d, "+
+		"and node %q has recorded that it had entry %d", node, last, by, committed)}
+}
+
+// dialHandshake performs the dialer's side of the handshake.
+func (hs *handshaker) dialHandshake(conn net.Conn, address string, probe bool, deadline time.Time) error {
+	if err := conn.SetDeadline(deadline); err != nil {
+		return fmt.Errorf("handshake with %s: %w", address, err)
+	}
+	expected := hs.MemberAt(address)
+	if expected == "" {
+		return fmt.Errorf("handshake with %s: no member has this address", address)
+	}
+	if err := writeHello(conn, hs.hello(expected, probe)); err != nil {
+		return fmt.Errorf("handshake with %s: %w", address, err)
+	}
+	theirs, err := readHello(conn)
+	if err != nil {
+		return fmt.Errorf("handshake with %s: %w", address, err)
+	}
+	if theirs.Refusal != nil {
+		return hs.reportRefusal(theirs, address)
+	}
+	theirs.Probe = probe
+	verdict := hello{Refusal: hs.check(theirs, expected)}
+	if err := writeHello(conn, verdict); err != nil {
+		return fmt.Errorf("handshake with %s: %w", address, err)
+	}
+	if verdict.Refusal != nil {
+		return &RefusedError{refusal: *verdict.Refusal, peer: theirs.Node, local: true}
+	}
+	hs.OnAccepted(theirs.Node)
+	return conn.SetDeadline(time.Time{}) //nolint:wrapcheck // needs no context
+}
+
+// acceptHandshake performs the listener's side of the handshake and returns the peer's hello.
+func (hs *handshaker) acceptHandshake(conn net.Conn, deadline time.Time) (hello, error) {
+	if err := conn.SetDeadline(deadline); err != nil {
+		return hello{}, fmt.Errorf("receive: %w", err)
+	}
+	theirs, err := readHello(conn)
+	ours := hs.hello(theirs.Node, false)
+	switch {
+	case errors.Is(err, errHelloVersion):
+		ours.Refusal = &refusal{OtherVersion, err.Error() + ": run the same version on every node"}
+	case err != nil:
+		return hello{}, err
+	default:
+		ours.Refusal = hs.check(theirs, "")
+	}
+	if err := writeHello(conn, ours); err != nil {
+		return hello{}, err
+	}
+	if ours.Refusal != nil {
+		return hello{}, &RefusedError{refusal: *ours.Refusal, peer: theirs.Node, local: true}
+	}
+	verdict, err := readHello(conn)
+	if err != nil {
+		return hello{}, err
+	}
+	if verdict.Refusal != nil {
+		verdict.Node = theirs.Node
+		return hello{}, hs.reportRefusal(verdict, conn.RemoteAddr().String())
+	}
+	hs.OnAccepted(theirs.Node)
+	return theirs, conn.SetDeadline(time.Time{}) //nolint:wrapcheck // needs no context
+}
+
+func (hs *handshaker) reportRefusal(by hello, address string) error {
+	e := &RefusedError{refusal: *by.Refusal, peer: by.Node}
+	if e.peer == "" {
+		e.peer = address
+	}
+	hs.OnRefused(e)
+	return e
+}

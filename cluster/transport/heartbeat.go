@@ -1,0 +1,59 @@
+package transport
+
+import (
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+// Raft handles one RPC at a time. On a busy disk, a follower can spend seconds in one log sync and answer no
+// heartbeats meanwhile, which would make a healthy leader step down.
+//
+// The transport therefore answers a heartbeat itself if Raft does not receive it within heartbeatTimeout and it
+// comes from this node's leader in the current term. Unlike Raft's own fast path (ADR 0002), this only reads
+// Raft's state. The response is correct because a node adopts a higher term before voting in it, so this node
+// cannot have voted for a newer leader.
+
+// heartbeatTimeout is how long a heartbeat waits for Raft's main loop.
+const heartbeatTimeout = 50 * time.Millisecond
+
+// Consumer returns the channel from which Raft receives RPCs.
+func (t *Transport) Consumer() <-chan raft.RPC { return t.rpcs }
+
+// deliverRPCs forwards all RPCs except heartbeats to Raft until the transport closes.
+func (t *Transport) deliverRPCs() {
+	for {
+		select {
+		case rpc := <-t.NetworkTransport.Consumer():
+			t.deliver(rpc)
+		case <-t.layer.ctx.Done():
+			return
+		}
+	}
+}
+
+func (t *Transport) deliver(rpc raft.RPC) {
+	select {
+	case t.rpcs <- rpc:
+	case <-t.layer.ctx.Done():
+		rpc.Respond(nil, raft.ErrTransportShutdown)
+	}
+}
+
+// handleHeartbeat runs on the goroutine of the leader's connection.
+func (t *Transport) handleHeartbeat(rpc raft.RPC) {
+	timer := time.NewTimer(heartbeatTimeout)
+	defer timer.Stop()
+	select {
+	case t.rpcs <- rpc:
+		return
+	case <-timer.C:
+	case <-t.layer.ctx.Done():
+	}
+	req, ok := rpc.Command.(*raft.AppendEntriesRequest)
+	if ok && t.layer.Follows(raft.ServerID(req.ID), req.Term) {
+		rpc.Respond(&raft.AppendEntriesResponse{RPCHeader: anonymous, Term: req.Term, Success: true}, nil)
+		return
+	}
+	t.deliver(rpc)
+}

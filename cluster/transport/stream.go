@@ -1,0 +1,260 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+// keepAlive detects dead peers on incoming connections. Raft sets deadlines only on outgoing ones.
+var keepAlive = net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 2}
+
+// maxHandshakes limits the incoming connections that are in their handshake or waiting for Accept.
+const maxHandshakes = 64
+
+// streamLayer provides Raft with connections that have passed the handshake. It tracks all of them, so that
+// Close unblocks every RPC.
+type streamLayer struct {
+	handshaker
+
+	accepted chan net.Conn
+	// Close cancels ctx. This aborts dials that hang in a partition and would block Raft's shutdown.
+	ctx    context.Context
+	cancel context.CancelFunc
+	tasks  sync.WaitGroup
+	slots  chan struct{}
+
+	mu       sync.Mutex // guards the fields below
+	conns    map[net.Conn]struct{}
+	incoming map[string]int // number of incoming connections, by peer
+	closed   bool
+}
+
+var _ raft.StreamLayer = (*streamLayer)(nil)
+
+// streamAddr is the advertised address, which may differ from the listener's.
+type streamAddr string
+
+func (a streamAddr) Network() string { return "tcp" }
+func (a streamAddr) String() string  { return string(a) }
+
+func newStreamLayer(cfg Config) *streamLayer {
+	ctx, cancel := context.WithCancel(context.Background())
+	l := &streamLayer{
+		handshaker: handshaker{cfg}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
+		slots: make(chan struct{}, maxHandshakes), conns: map[net.Conn]struct{}{}, incoming: map[string]int{},
+	}
+	l.tasks.Go(l.listen)
+	return l
+}
+
+// listen accepts connections and performs their handshakes concurrently.
+func (l *streamLayer) listen() {
+	for {
+		select {
+		case l.slots <- struct{}{}:
+		case <-l.ctx.Done():
+			return
+		}
+		conn, err := l.Listener.Accept()
+		if err == nil {
+			l.tasks.Go(func() {
+				defer func() { <-l.slots }()
+				l.handleIncoming(conn)
+			})
+			continue
+		}
+		<-l.slots
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
+		l.Logger.Warn("cannot accept a connection", "error", err)
+		select { // possibly temporary, such as running out of file descriptors
+		case <-time.After(50 * time.Millisecond):
+		case <-l.ctx.Done():
+			return
+		}
+	}
+}
+
+func (l *streamLayer) handleIncoming(raw net.Conn) {
+	conn, err := l.track(raw)
+	if err != nil {
+		return
+	}
+	peer, err := l.acceptHandshake(conn, time.Now().Add(l.Timeout))
+	if err != nil || peer.Probe {
+		l.logRefusal(err, raw.RemoteAddr().String())
+		conn.Close() //nolint:errcheck // carried no RPC
+		return
+	}
+	l.addIncoming(conn, peer.Node)
+	l.deliver(conn)
+}
+
+// deliver passes a connection to Accept.
+func (l *streamLayer) deliver(conn net.Conn) {
+	select {
+	case l.accepted <- conn:
+	case <-l.ctx.Done():
+		conn.Close() //nolint:errcheck // carried no RPC
+	}
+}
+
+// addIncoming counts conn as an incoming connection from peer.
+func (l *streamLayer) addIncoming(conn *trackedConn, peer string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if _, open := l.conns[conn]; open {
+		conn.peer = peer
+		l.incoming[peer]++
+	}
+}
+
+// untrack removes conn and reports whether it was open. If it was the last incoming connection from a peer,
+// untrack also returns the peer's id.
+func (l *streamLayer) untrack(conn *trackedConn) (open bool, lost string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if _, open = l.conns[conn]; !open {
+		return false, ""
+	}
+	delete(l.conns, conn)
+	if conn.peer == "" {
+		return true, ""
+	}
+	if l.incoming[conn.peer]--; l.incoming[conn.peer] > 0 || l.closed {
+		return true, ""
+	}
+	return true, conn.peer
+}
+
+// loopback returns an in-memory connection to this node, for sending RPCs to the local Raft.
+func (l *streamLayer) loopback() (net.Conn, error) {
+	client, server := net.Pipe()
+	conn, err := l.track(client)
+	if err != nil {
+		return nil, errors.Join(err, server.Close())
+	}
+	served, err := l.track(server)
+	if err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.closed { // Close has closed both ends and may be past tasks.Wait
+		return nil, net.ErrClosed
+	}
+	l.tasks.Go(func() { l.deliver(served) })
+	return conn, nil
+}
+
+// logRefusal logs a refusal as an error, because it needs an operator, and other failures at debug level.
+func (l *streamLayer) logRefusal(err error, address string) {
+	var refused *RefusedError
+	switch {
+	case errors.As(err, &refused):
+		l.Logger.Error("connection between nodes refused", "peer", refused.peer, "address", address, "code", refused.Code, "error", err)
+	case err != nil:
+		l.Logger.Debug("handshake failed", "address", address, "error", err)
+	}
+}
+
+// Accept implements net.Listener.
+func (l *streamLayer) Accept() (net.Conn, error) {
+	select {
+	case conn := <-l.accepted:
+		return conn, nil
+	case <-l.ctx.Done():
+		return nil, net.ErrClosed
+	}
+}
+
+// Addr returns the advertised address.
+func (l *streamLayer) Addr() net.Addr { return streamAddr(l.Address) }
+
+// Dial implements raft.StreamLayer.
+func (l *streamLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	if string(address) == l.Address {
+		return l.loopback()
+	}
+	return l.dial(string(address), timeout, false)
+}
+
+func (l *streamLayer) dial(address string, timeout time.Duration, probe bool) (net.Conn, error) {
+	deadline := time.Now().Add(timeout)
+	ctx, cancel := context.WithDeadline(l.ctx, deadline)
+	defer cancel()
+	raw, err := l.Config.Dial(ctx, address)
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", address, err)
+	}
+	conn, err := l.track(raw)
+	if err != nil {
+		return nil, err
+	}
+	if err := l.dialHandshake(conn, address, probe, deadline); err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	return conn, nil
+}
+
+// track registers a connection so that Close closes it.
+func (l *streamLayer) track(raw net.Conn) (*trackedConn, error) {
+	if tcp, ok := raw.(*net.TCPConn); ok {
+		if err := tcp.SetKeepAliveConfig(keepAlive); err != nil {
+			return nil, errors.Join(err, raw.Close())
+		}
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.closed {
+		return nil, errors.Join(net.ErrClosed, raw.Close())
+	}
+	conn := &trackedConn{Conn: raw, layer: l}
+	l.conns[conn] = struct{}{}
+	return conn, nil
+}
+
+type trackedConn struct {
+	net.Conn
+	layer *streamLayer
+	peer  string // the dialing node, for an incoming connection; guarded by layer.mu
+}
+
+func (c *trackedConn) Close() error {
+	open, lost := c.layer.untrack(c)
+	if !open {
+		return nil // Raft's transport closes some connections twice
+	}
+	if lost != "" {
+		c.layer.OnLost(lost)
+	}
+	return c.Conn.Close() //nolint:wrapcheck // a transparent wrapper
+}
+
+// Close stops listening, closes every connection and waits for the handshakes.
+func (l *streamLayer) Close() error {
+	l.mu.Lock()
+	if l.closed {
+		l.mu.Unlock()
+		return nil
+	}
+	l.closed = true
+	open := slices.Collect(maps.Keys(l.conns))
+	l.mu.Unlock()
+	l.cancel()
+	errs := []error{l.Listener.Close()}
+	for _, conn := range open {
+		errs = append(errs, conn.Close())
+	}
+	l.tasks.Wait()
+	return errors.Join(errs...)
+}

@@ -1,0 +1,169 @@
+package transport
+
+import (
+	"context"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+)
+
+// Config configures a Transport. All fields are required. The functions are called concurrently.
+type Config struct {
+	Dir      *datadir.Dir
+	Address  string       // advertised address of this node
+	Listener net.Listener // closed by Transport.Close
+	Dial     func(ctx context.Context, address string) (net.Conn, error)
+	Timeout  time.Duration // of one RPC or handshake
+	Logger   hclog.Logger
+
+	IsMember func(id string) bool
+	MemberAt func(address string) (id string)             // "" if no member has the address
+	LogEnd   func() (committed, last uint64)              // this node's commit index and last log index
+	Leads    func(term uint64) bool                       // whether this node leads in term
+	Follows  func(leader raft.ServerID, term uint64) bool // whether this node follows leader in term
+
+	OnRefused  func(*RefusedError) // a peer refused this node
+	OnAccepted func(id string)     // a handshake with the peer succeeded
+	OnLost     func(id string)     // the last incoming connection from the peer closed
+}
+
+// Transport is a raft.NetworkTransport with a handshake, and without pipelining and the heartbeat fast path.
+type Transport struct {
+	*raft.NetworkTransport
+	layer        *streamLayer
+	self         raft.ServerID
+	rpcs         chan raft.RPC // consumed by Raft
+	campaignTerm atomic.Uint64 // term of the latest Campaign
+
+	mu   sync.Mutex // guards acks
+	acks map[raft.ServerID]ack
+}
+
+// ack identifies the latest request that a follower acknowledged.
+type ack struct {
+	term uint64
+	sent time.Time
+}
+
+// maxRetryDelay is the longest delay between two tries to reach a follower.
+const maxRetryDelay = 100 * time.Millisecond
+
+// anonymous is an RPC header without a sender.
+var anonymous = raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
+
+// Raft detects these interfaces at run time. Without WithPreVote it would disable pre-vote with only a warning.
+var (
+	_ raft.Transport   = (*Transport)(nil)
+	_ raft.WithPreVote = (*Transport)(nil)
+	_ raft.WithClose   = (*Transport)(nil)
+)
+
+// New returns a Transport that accepts connections immediately.
+func New(cfg Config) *Transport {
+	layer := newStreamLayer(cfg)
+	t := &Transport{
+		layer: layer, self: raft.ServerID(cfg.Dir.Identity().ID), rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
+		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+			Stream:                  layer,
+			MaxPool:                 3, // idle connections per peer: replication, heartbeats, votes
+			MaxRPCsInFlight:         1, // disables pipelining, which can stall a follower permanently
+			Timeout:                 cfg.Timeout,
+			Logger:                  cfg.Logger,
+			MsgpackUseNewTimeFormat: true,
+		}),
+	}
+	t.NetworkTransport.SetHeartbeatHandler(t.handleHeartbeat)
+	go t.deliverRPCs()
+	return t
+}
+
+// SetHeartbeatHandler ignores Raft's handler. That handler changes term and state concurrently with Raft's main
+// loop, which lets a deposed leader write an entry in another leader's term (raft#695). See handleHeartbeat.
+func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {}
+
+// AppendEntries sends entries and retries for as long as this node leads. Raft's own backoff grows to ten
+// seconds and is not reset when heartbeats succeed again, so a restarted follower would lag long after its
+// return.
+func (t *Transport) AppendEntries(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	for delay := 5 * time.Millisecond; ; delay = min(2*delay, maxRetryDelay) {
+		err := t.appendOnce(id, address, req, resp)
+		if err == nil || isHeartbeat(req) || !t.layer.Leads(req.Term) {
+			return err
+		}
+		select {
+		case <-time.After(delay):
+		case <-t.layer.ctx.Done():
+			return err
+		}
+	}
+}
+
+// RequestVote requests a vote. In an election started by Campaign it clears the LeadershipTransfer flag, so that
+// a voter that still has a leader refuses, as in an ordinary election.
+func (t *Transport) RequestVote(id raft.ServerID, address raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+	if req.LeadershipTransfer && req.Term == t.campaignTerm.Load() {
+		clone := *req // Raft shares req between all voters
+		clone.LeadershipTransfer = false
+		req = &clone
+	}
+	return t.NetworkTransport.RequestVote(id, address, req, resp) //nolint:wrapcheck // passed through to Raft
+}
+
+// isHeartbeat reports whether req is a heartbeat. Raft retries heartbeats itself, with a short backoff.
+func isHeartbeat(req *raft.AppendEntriesRequest) bool {
+	return req.PrevLogEntry == 0 && req.PrevLogTerm == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
+}
+
+// appendOnce sends one request and records the acknowledgement for LastAck.
+func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	sent := time.Now()
+	err := t.NetworkTransport.AppendEntries(id, address, req, resp)
+	if err == nil && resp.Success && resp.Term == req.Term {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if old := t.acks[id]; req.Term > old.term || req.Term == old.term && sent.After(old.sent) {
+			t.acks[id] = ack{req.Term, sent}
+		}
+	}
+	return err //nolint:wrapcheck // passed through to Raft
+}
+
+// LastAck returns the send time of the latest request that the follower acknowledged in term, or the zero time.
+// The time of the response would prove nothing: it can be delayed arbitrarily, for example by a process pause.
+func (t *Transport) LastAck(id raft.ServerID, term uint64) time.Time {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if a := t.acks[id]; a.term == term {
+		return a.sent
+	}
+	return time.Time{}
+}
+
+// Probe performs a handshake with the node at address and closes the connection. It returns a *RefusedError if
+// either node refuses the other.
+func (t *Transport) Probe(address string, timeout time.Duration) error {
+	conn, err := t.layer.dial(address, timeout, true)
+	if err != nil {
+		return err
+	}
+	return conn.Close()
+}
+
+// ForgetLeader makes the local Raft forget the leader of term, by sending it a heartbeat without a sender. This
+// is safe because the term cannot have another leader.
+func (t *Transport) ForgetLeader(term uint64) error {
+	req := &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: term}
+	return t.NetworkTransport.AppendEntries(t.self, t.LocalAddr(), req, &raft.AppendEntriesResponse{})
+}
+
+// Campaign makes the local Raft a candidate for term, which must be the next term, by sending it TimeoutNow.
+func (t *Transport) Campaign(term uint64) error {
+	t.campaignTerm.Store(term)
+	return t.TimeoutNow(t.self, t.LocalAddr(), &raft.TimeoutNowRequest{RPCHeader: anonymous}, &raft.TimeoutNowResponse{})
+}
