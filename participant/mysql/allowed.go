@@ -10,19 +10,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// checkStatement refuses what cannot be part of a branch.
+// checkStatement rejects a statement that cannot be part of a branch.
 func (m *Manager) checkStatement(query string) error {
 	if err := statements.Check("the statement", query); err != nil {
 		return Abort(pb.Reason_UNSUPPORTED, err.Error())
 	}
 	if mentions(query, userLocks) != "" {
-		return Abort(pb.Reason_UNSUPPORTED, "user-level locks outlive the branch: lock rows, with SELECT … FOR UPDATE")
+		return Abort(pb.Reason_UNSUPPORTED, "user-level locks outlive the branch: lock rows with SELECT … FOR UPDATE")
 	}
 	m.unsafeTables.mu.Lock()
 	unsafe := m.unsafeTables.names
 	m.unsafeTables.mu.Unlock()
 	if table := mentions(query, unsafe); table != "" {
-		return Abort(pb.Reason_UNSUPPORTED, table+", which has no transactions: what a branch writes there could not be rolled back; "+
+		return Abort(pb.Reason_UNSUPPORTED, table+", which is not transactional, so writes to it cannot be rolled back; "+
 			"ALTER TABLE … ENGINE=InnoDB")
 	}
 	return nil
@@ -30,8 +30,7 @@ func (m *Manager) checkStatement(query string) error {
 
 var userLocks = map[string]string{"get_lock": "1", "release_lock": "1", "release_all_locks": "1"}
 
-// mentions returns the value of the first name that is a word of a statement, also in strings
-// and comments.
+// mentions returns the value for the first word of statement (including strings and comments) that is in names.
 func mentions(statement string, names map[string]string) string {
 	if len(names) == 0 {
 		return ""
@@ -47,20 +46,18 @@ func mentions(statement string, names map[string]string) string {
 	return ""
 }
 
-// unsafeTablesAge is how old the list of tables without transactions may be.
+// unsafeTablesAge is how long unsafeTables is cached.
 const unsafeTablesAge = 10 * time.Second
 
-// unsafeTables are the tables whose engine has no transactions, above all MyISAM, with the views,
-// triggers and routines that lead to them. What a branch writes there stays when it
-// is rolled back, and the database gives no error.
+// unsafeTables caches the non-transactional tables (such as MyISAM) and the views, triggers and routines that
+// use them. Writes to them silently survive a rollback.
 type unsafeTables struct {
 	mu    sync.Mutex        // guards what follows
-	names map[string]string // in lower case, with the table and its engine; never changed, only replaced
+	names map[string]string // lower-case name to table and engine; replaced, never modified
 	read  time.Time
 }
 
-// refreshUnsafeTables reads the list again if it is old, and returns it. Other branches use the old one
-// meanwhile: it takes time on a server with many tables.
+// refreshUnsafeTables returns the list, reloading it if it expired. Other branches use the old list meanwhile.
 func (m *Manager) refreshUnsafeTables(ctx context.Context) (map[string]string, error) {
 	t := &m.unsafeTables
 	t.mu.Lock()
@@ -94,7 +91,7 @@ func (m *Manager) readUnsafeTables(ctx context.Context) (map[string]string, erro
 	if err != nil || len(names) == 0 {
 		return names, err
 	}
-	bodies := map[string]string{} // of what may write to a table that the statement does not name
+	bodies := map[string]string{} // definitions of views, triggers and routines
 	err = m.eachPair(ctx, "SELECT table_name, view_definition FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')"+
 		" UNION ALL SELECT event_object_table, action_statement FROM information_schema.triggers"+
 		" UNION ALL SELECT routine_name, COALESCE(routine_definition, '') FROM information_schema.routines WHERE routine_schema NOT IN ('mysql', 'sys')",

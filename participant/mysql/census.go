@@ -18,14 +18,12 @@ import (
 
 const (
 	maxCensus = 10_000 // branches
-	// maxProbes is how many sessions ask for the locks of branches at the same time.
-	maxProbes = 4
+	maxProbes = 4      // concurrent sessions of probe
 )
 
-// Census lists every prepared branch of the server, with the sessions that wait for it. Its age is
-// since this process first saw it.
+// Census lists the server's prepared branches and the sessions they block. Ages count from the first listing.
 func (m *Manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
-	list, err := m.recover(ctx, m.owner.Load())
+	list, err := m.xaRecover(ctx, m.owner.Load())
 	if err != nil {
 		return nil, wrap("census", err)
 	}
@@ -48,17 +46,18 @@ func (m *Manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
 	return census, nil
 }
 
-// lockWait is a session that waits for a transaction, which is that of the session owner; 0: of none.
+// lockWait records that session waits for the transaction blocker. owner is the blocker's session, 0 if
+// detached.
 type lockWait struct {
 	session uint64
 	blocker string
 	owner   uint64
 }
 
-// lockWaits is the query for them.
+// lockWaits returns the query that lists lock waits.
 func (s server) lockWaits() string {
 	waits := "(SELECT requesting_trx_id AS waiter, blocking_trx_id AS blocker FROM information_schema.innodb_lock_waits)"
-	if !s.mariaDB && s.atLeast(8) { // by its documentation
+	if !s.mariaDB && s.atLeast(8) { // according to MySQL's documentation
 		waits = "(SELECT requesting_engine_transaction_id AS waiter, blocking_engine_transaction_id AS blocker FROM performance_schema.data_lock_waits)"
 	}
 	return "SELECT DISTINCT w.trx_mysql_thread_id, b.trx_id, b.trx_mysql_thread_id FROM " + waits + " x" +
@@ -80,21 +79,21 @@ func (m *Manager) readLockWaits(ctx context.Context) (waits []lockWait, err erro
 		waits = append(waits, w)
 		return err
 	}, m.server.lockWaits())
-	if number(err) != 0 {
-		return nil, nil // Diagnose tells that the user may not read them
+	if errorNumber(err) != 0 {
+		return nil, nil // Diagnose reports the missing privilege
 	}
 	return waits, err
 }
 
-// blocks returns which sessions wait for each branch of the list. The database shows which
-// transaction waits for which, by numbers of its own, and which branches are prepared, by their names.
-func (m *Manager) blocks(ctx context.Context, list []prepared) ([][]uint64, error) {
+// blocks returns the sessions that wait for each branch in list. The server reports lock waits by InnoDB
+// transaction id and branches by XID, so the two are matched by the owning session or by a probe.
+func (m *Manager) blocks(ctx context.Context, list []xaBranch) ([][]uint64, error) {
 	blocks := make([][]uint64, len(list))
 	waits, err := m.readLockWaits(ctx)
 	if err != nil || len(waits) == 0 {
 		return blocks, err
 	}
-	branch := map[string]int{} // the place in the list, by the number of the transaction
+	branch := map[string]int{} // InnoDB transaction id to index in list
 	var detached, foreign []int
 	for i, p := range list {
 		if p.owner != sqlbranch.Ours {
@@ -122,14 +121,14 @@ func (m *Manager) blocks(ctx context.Context, list []prepared) ([][]uint64, erro
 		}
 		return blockers
 	}
-	for some := range slices.Chunk(detached, maxProbes) {
+	for indexes := range slices.Chunk(detached, maxProbes) {
 		if len(unknown()) > 0 {
-			if err := m.probe(ctx, list, some, branch); err != nil {
+			if err := m.probe(ctx, list, indexes, branch); err != nil {
 				return nil, err
 			}
 		}
 	}
-	// With several foreign branches it is not known which session belongs to which.
+	// A foreign branch can only be matched by elimination.
 	if left := unknown(); len(left) == 1 && len(foreign) == 1 {
 		branch[left[0]] = foreign[0]
 	}
@@ -141,26 +140,26 @@ func (m *Manager) blocks(ctx context.Context, list []prepared) ([][]uint64, erro
 	return blocks, nil
 }
 
-// probe finds the transactions of some branches that have no session: for each it asks for the lock
-// of the branch's entry, and looks which transaction is in the way.
-func (m *Manager) probe(ctx context.Context, list []prepared, some []int, branch map[string]int) error {
+// probe finds the InnoDB transactions of detached branches by requesting their entry locks and reading the
+// blockers.
+func (m *Manager) probe(ctx context.Context, list []xaBranch, indexes []int, branch map[string]int) error {
 	ctx, cancel := context.WithCancel(ctx)
-	var asking sync.WaitGroup
-	defer asking.Wait()
+	var wg sync.WaitGroup
+	defer wg.Wait()
 	defer cancel()
 	probes := map[uint64]int{}
-	for _, i := range some {
+	for _, i := range indexes {
 		c, err := m.control.Conn(ctx)
 		if err != nil {
 			return err
 		}
 		probes[rawConn(c).session] = i
-		asking.Go(func() {
-			_, _ = c.ExecContext(ctx, "SELECT 1 FROM concordat_entry WHERE "+m.isRow(list[i].ref.ID)+" FOR UPDATE")
+		wg.Go(func() {
+			_, _ = c.ExecContext(ctx, "SELECT 1 FROM concordat_entry WHERE "+m.whereID(list[i].ref.ID)+" FOR UPDATE")
 			_ = c.Close()
 		})
 	}
-	waits, err := m.readLockWaits(ctx) // which takes long enough for the probes to wait
+	waits, err := m.readLockWaits(ctx) // its initial sleep gives the probes time to block
 	for _, w := range waits {
 		if i, probing := probes[w.session]; probing && w.owner == 0 {
 			branch[w.blocker] = i
@@ -169,8 +168,7 @@ func (m *Manager) probe(ctx context.Context, list []prepared, some []int, branch
 	return err
 }
 
-// Collectors are the manager's metrics. They do not name the participant:
-// register them with a label (prometheus.WrapRegistererWith).
+// Collectors returns the Manager's metrics. The caller adds the participant label.
 func (m *Manager) Collectors() []prometheus.Collector {
 	counter := func(name, help string, value func() int64) prometheus.Collector {
 		return prometheus.NewCounterFunc(prometheus.CounterOpts{Namespace: "concordat", Subsystem: "mysql", Name: name, Help: help},
@@ -181,11 +179,11 @@ func (m *Manager) Collectors() []prometheus.Collector {
 			func() float64 { return float64(value()) })
 	}
 	return []prometheus.Collector{
-		counter("detached_total", "Prepared branches finished by another session than their own, after that was gone.", m.detached.Load),
-		counter("stranded_total", "Looks that found a branch neither listed nor committed, with its locks: more than a few of one branch mean "+
-			"that the database has lost it until its restart.", m.stranded.Load),
-		gauge("pinned_sessions", "Connections that prepared branches keep until they are settled.", func() int { return len(m.sessions.branches()) }),
-		gauge("connections", "Connections of branches, at work or prepared.", func() int { return m.branches.Stats().OpenConnections }),
+		counter("detached_total", "Prepared branches settled from another session after their own session ended.", m.detached.Load),
+		counter("stranded_total", "Commit retries that found a branch neither prepared nor committed but still holding locks. "+
+			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
+		gauge("pinned_sessions", "Connections held by prepared branches until they are settled.", func() int { return len(m.sessions.branches()) }),
+		gauge("connections", "Connections of running or prepared branches.", func() int { return m.branches.Stats().OpenConnections }),
 		participant.CensusCollector(m),
 	}
 }

@@ -10,13 +10,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Commit makes the prepared branch final. It answers DONE only if the entry, read
-// by another session, proves it.
+// Commit commits a prepared branch. It returns DONE only if the entry, read by another session, proves the
+// commit.
 func (m *Manager) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 	return m.settle(ctx, "commit", ref, m.tryCommit)
 }
 
-// Rollback undoes the prepared branch, or leaves a tombstone.
+// Rollback rolls back a prepared branch, or writes a tombstone.
 func (m *Manager) Rollback(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 	return m.settle(ctx, "rollback", ref, m.tryRollback)
 }
@@ -24,11 +24,10 @@ func (m *Manager) Rollback(ctx context.Context, ref participant.Ref) (participan
 func (m *Manager) settle(ctx context.Context, verb string, ref participant.Ref,
 	try func(context.Context, participant.Ref) (participant.Settlement, error),
 ) (st participant.Settlement, err error) {
-	_, known := m.sessions.knows(ref.ID)
-	if known {
-		defer m.limiter.Settle()()
+	if _, known := m.sessions.lookup(ref.ID); known {
+		defer m.limiter.TrackSettlement()()
 	}
-	err = patiently(ctx, func() (err error) {
+	err = withRetry(ctx, func() (err error) {
 		st, err = try(ctx, ref)
 		return err
 	})
@@ -39,7 +38,7 @@ func (m *Manager) settle(ctx context.Context, verb string, ref participant.Ref,
 }
 
 func (m *Manager) tryCommit(ctx context.Context, ref participant.Ref) (st participant.Settlement, err error) {
-	s, err := m.look(ctx, ref)
+	s, err := m.loadState(ctx, ref)
 	if err != nil {
 		return st, err
 	}
@@ -53,8 +52,7 @@ func (m *Manager) tryCommit(ctx context.Context, ref participant.Ref) (st partic
 	return participant.Settlement{Settled: v.Settled, Message: v.Message}, nil
 }
 
-// maxResultKept is how large a result may be to stay in its row after the commit:
-// another write costs more than those bytes.
+// maxResultKept is the largest result, in bytes, that is not worth another write to clear after the commit.
 const maxResultKept = 1 << 10
 
 // commitPrepared commits a branch in the database and verifies it.
@@ -66,17 +64,17 @@ func (m *Manager) commitPrepared(ctx context.Context, branch participant.Ref) (s
 	if err != nil {
 		return st, err
 	}
-	if !sqlbranch.Proven(s.found.Entry, branch) {
+	if !sqlbranch.ProvesCommit(s.found.Entry, branch) {
 		return st, errAgain
 	}
-	if s.merged.Left || s.result > maxResultKept {
+	if s.merged.NeedsFold || s.result > maxResultKept {
 		err = m.update(ctx, branch.ID, func(s snapshot) (participant.JournalEntry, bool) { return s.merged.Entry, true })
 	}
 	return participant.Done, err
 }
 
-// commitMissing answers a commit of a branch that is neither prepared nor committed, as far as can be
-// seen. That is only certain with the entry's lock: no transaction has its own version of the entry then.
+// commitMissing handles a branch that appears neither prepared nor committed. It locks the entry to be certain
+// (I3).
 func (m *Manager) commitMissing(ctx context.Context, ref participant.Ref) (st participant.Settlement, err error) {
 	if err := m.checkInstance(ctx); err != nil {
 		return st, err
@@ -86,19 +84,18 @@ func (m *Manager) commitMissing(ctx context.Context, ref participant.Ref) (st pa
 		v = s.merged.Entry.OnCommit(ref)
 		return participant.JournalEntry{}, false
 	})
-	if number(err) == errLockTimeout {
-		// A commit is on its way, or the database has said OK to XA COMMIT and done nothing. It lists
-		// the branch again when it is restarted, and the next Commit finds it.
+	if errorNumber(err) == errLockTimeout {
+		// Either a commit is in flight, or MariaDB lost the branch (I2) and will list it again after a restart.
 		m.stranded.Add(1)
 		return st, errors.Join(errAgain, fmt.Errorf("the database neither lists branch %s attempt %s nor shows its commit, and keeps its locks: "+
-			"if that does not pass, it has lost the branch while it was detached (a defect of MariaDB): restart the database server, "+
-			"and the branch is committed then", ref.ID, ref.Attempt))
+			"if this persists, a MariaDB bug has lost the detached branch: restart the database server, "+
+			"and the branch will be committed", ref.ID, ref.Attempt))
 	}
 	if err != nil {
 		return st, err
 	}
 	st = participant.Settlement{Settled: v.Settled, Message: v.Message}
-	if known, _ := m.sessions.knows(ref.ID); v.Settled != pb.Settled_HEURISTIC_HAZARD || known != ref {
+	if known, _ := m.sessions.lookup(ref.ID); v.Settled != pb.Settled_HEURISTIC_HAZARD || known != ref {
 		return st, nil
 	}
 	// Below the floor another process may have committed the branch and forgotten it.
@@ -107,12 +104,12 @@ func (m *Manager) commitMissing(ctx context.Context, ref participant.Ref) (st pa
 	}
 	return participant.Settlement{
 		Settled: pb.Settled_HEURISTIC_ROLLBACK,
-		Message: "the branch was prepared here and there is no commit of it: somebody has rolled it back by hand",
+		Message: "the branch was prepared here and then rolled back manually",
 	}, nil
 }
 
 func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st participant.Settlement, err error) {
-	s, err := m.look(ctx, ref)
+	s, err := m.loadState(ctx, ref)
 	if err != nil {
 		return st, err
 	}
@@ -124,7 +121,7 @@ func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st part
 	}
 	switch v.Step {
 	case participant.Apply:
-		// The intent is durable first: if the branch is gone then, we have rolled it back.
+		// Store the intent first, to distinguish this rollback from a manual one after a crash.
 		if err := m.changeOverlay(ctx, s, s.merged.Branch, sqlbranch.Overlay.Undo); err != nil {
 			return st, err
 		}
@@ -134,7 +131,7 @@ func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st part
 			v = s.merged.Entry.OnRollback(ref)
 			return v.Entry, v.Step == participant.Tombstone
 		})
-		if number(err) == errLockTimeout { // the branch may be at work
+		if errorNumber(err) == errLockTimeout { // the branch may still be running
 			return st, m.unblock(ctx, ref)
 		}
 		if err != nil {
@@ -144,8 +141,7 @@ func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st part
 	return participant.Settlement{Settled: v.Settled, Message: v.Message}, nil
 }
 
-// undo rolls back a branch whose overlay says that it is to be, and folds. To get
-// the entry's lock for that is the proof that the branch is gone.
+// undo rolls back a branch marked Undone and folds its overlay. Getting the entry lock proves that it is gone.
 func (m *Manager) undo(ctx context.Context, branch participant.Ref) error {
 	if err := m.checkInstance(ctx); err != nil {
 		return err
@@ -156,21 +152,19 @@ func (m *Manager) undo(ctx context.Context, branch participant.Ref) error {
 	return m.fold(ctx, branch.ID)
 }
 
-// finish executes XA COMMIT or XA ROLLBACK of a prepared branch: on its own session if this
-// process has it, and on another one otherwise. No error proves nothing.
+// finish runs XA COMMIT or XA ROLLBACK, on the branch's own session if possible. The caller must verify it (I1).
 func (m *Manager) finish(ctx context.Context, branch participant.Ref, verb string) error {
 	return m.options.around(func() error { return m.finishNow(ctx, branch, verb) })
 }
 
 func (m *Manager) finishNow(ctx context.Context, branch participant.Ref, verb string) error {
-	if s := m.sessions.take(branch); s != nil {
+	if s := m.sessions.remove(branch); s != nil {
 		err := s.finish(ctx, verb)
 		if err == nil {
 			s.destroy()
 			return nil
 		}
-		m.log.Debug("the session of a branch could not finish it, another one will", "txn", branch.ID, "attempt", branch.Attempt,
-			"error", err)
+		m.log.Debug("settling failed on the branch's session, using another", "txn", branch.ID, "attempt", branch.Attempt, "error", err)
 		s.kill()
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
@@ -180,7 +174,7 @@ func (m *Manager) finishNow(ctx context.Context, branch participant.Ref, verb st
 	}
 	m.detached.Add(1)
 	_, err := m.control.ExecContext(ctx, verb+" "+m.xid(branch))
-	if n := number(err); n == errUnknownXID || n == errXARolledBack { // it is gone, or has a session: the caller looks
+	if n := errorNumber(err); n == errUnknownXID || n == errXARolledBack { // gone or still attached; the caller checks
 		return nil
 	}
 	return err

@@ -12,8 +12,7 @@ import (
 
 var errKilled = errors.New("killed by the test")
 
-// conformanceHarness crashes the process's part: its connections are gone, and
-// what was prepared is the database's alone.
+// conformanceHarness simulates a crash of the agent by closing all its connections.
 func conformanceHarness(t testing.TB) conformance.Harness {
 	dsn, db := newDatabase(t)
 	var m *Manager

@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// connector makes connections that know their session and watch the work of a branch.
+// connector wraps the driver's connections in conn.
 type connector struct {
 	driver.Connector
 	instance *instance
@@ -26,7 +26,7 @@ func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
 	}
 	full, ok := plain.(driverConn)
 	if !ok {
-		return nil, errors.Join(fmt.Errorf("the driver's connection %T cannot do what is needed", plain), plain.Close())
+		return nil, errors.Join(fmt.Errorf("the driver's connection %T lacks a required interface", plain), plain.Close())
 	}
 	c := &conn{driverConn: full, oneUse: k.oneUse}
 	if !k.oneUse {
@@ -41,7 +41,7 @@ func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
 	return c, nil
 }
 
-// driverConn is what the driver's connections can do.
+// driverConn lists the interfaces that the driver's connections implement.
 type driverConn interface {
 	driver.Conn
 	driver.ConnBeginTx
@@ -54,39 +54,37 @@ type driverConn interface {
 	driver.NamedValueChecker
 }
 
-// conn is a connection to the database. While a branch works on it, it checks
-// every statement, and remembers the first error even if the work ignores it.
+// conn checks every statement of a Work and records the first error, even if the Work ignores it (I4).
 type conn struct {
 	driverConn
 	oneUse  bool
 	session uint64 // CONNECTION_ID()
 
 	mu       sync.Mutex               // guards what follows
-	check    func(query string) error // nil: no branch is at work
+	check    func(query string) error // nil unless a Work is running
 	failed   error
 	openRows int
 }
 
-// beginWork begins the work of a branch, whose statements must pass check.
-func (c *conn) beginWork(check func(query string) error) {
+// startWork applies check to all statements until endWork.
+func (c *conn) startWork(check func(query string) error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.check = check
 }
 
-// endWork returns the first error of the work's statements. Statements that come later
-// are the participant's.
+// endWork stops checking statements and returns the first error since startWork.
 func (c *conn) endWork() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.check = nil
 	if c.failed == nil && c.openRows > 0 {
-		return Abort(pb.Reason_APPLICATION, "the work has left rows open: close them")
+		return Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows")
 	}
 	return c.failed
 }
 
-// statement calls f, which executes query on c.
+// statement checks query, calls f to execute it, and records the error.
 func statement[T any](c *conn, query string, f func() (T, error)) (result T, err error) {
 	c.mu.Lock()
 	check := c.check
@@ -97,25 +95,24 @@ func statement[T any](c *conn, query string, f func() (T, error)) (result T, err
 	if err == nil {
 		result, err = f()
 	}
-	c.remember(err)
+	c.recordError(err)
 	return result, err
 }
 
-func (c *conn) remember(err error) {
+func (c *conn) recordError(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// With ErrSkip the driver only asks for another call.
+	// ErrSkip only makes database/sql fall back to a prepared statement.
 	if c.check != nil && err != nil && c.failed == nil && !errors.Is(err, driver.ErrSkip) {
 		c.failed = err
 	}
 }
 
-// IsValid is asked by the pool when the connection is returned to it.
+// IsValid reports whether the pool may reuse the connection.
 func (c *conn) IsValid() bool { return !c.oneUse && c.driverConn.IsValid() }
 
-// canInterpolate reports whether the driver may write the arguments into the statement. It
-// puts them wherever there is a question mark, so the statement must have no string, quoted
-// name, comment or operator that may contain one. Other statements are prepared.
+// canInterpolate reports whether the driver may inline the arguments. It replaces every question mark, so query
+// must have no string, quoted name or comment that could contain one.
 func canInterpolate(query string, args []driver.NamedValue) bool {
 	return len(args) == 0 || !strings.ContainsAny(query, "'\"`#/\\") && !strings.Contains(query, "--")
 }
@@ -142,7 +139,7 @@ func (c *conn) PrepareContext(ctx context.Context, query string) (driver.Stmt, e
 	return &stmt{s, c, query}, nil
 }
 
-// stmt is a prepared statement on such a connection.
+// stmt is a prepared statement of a conn.
 type stmt struct {
 	driver.Stmt
 	c     *conn
@@ -161,7 +158,7 @@ func (s *stmt) CheckNamedValue(v *driver.NamedValue) error {
 	return s.Stmt.(driver.NamedValueChecker).CheckNamedValue(v)
 }
 
-// driverRows is what the driver's rows can do.
+// driverRows lists the interfaces that the driver's rows implement.
 type driverRows interface {
 	driver.Rows
 	driver.RowsNextResultSet
@@ -171,11 +168,11 @@ type driverRows interface {
 	driver.RowsColumnTypeScanType
 }
 
-// rows may fail late: a lock may time out between two of them.
+// rows records errors during iteration, such as a lock timeout between two rows.
 type rows struct {
 	driverRows
 	c     *conn
-	close func() // counts them as closed, once
+	close func() // decrements openRows once
 }
 
 func (c *conn) rows(r driver.Rows, err error) (driver.Rows, error) {
@@ -200,7 +197,7 @@ func (r *rows) Close() error {
 func (r *rows) Next(dest []driver.Value) error {
 	err := r.driverRows.Next(dest)
 	if !errors.Is(err, io.EOF) {
-		r.c.remember(err)
+		r.c.recordError(err)
 	}
 	return err
 }

@@ -1,39 +1,34 @@
-// Package mysql is a participant.ResourceManager over a MariaDB or MySQL
-// database: branches are XA transactions, and the journal is kept in the same
-// database, so that it is written together with the data.
+// Package mysql makes a MariaDB or MySQL database a participant, using XA transactions.
 //
-//	payments, err := mysql.Open(ctx, mysql.Options{Name: "payments", DSN: dsn, Work: charge})
+// The journal lives in the same database and follows package sqlbranch. A branch also writes its name, session
+// and result to its entry row. Other sessions read them with READ UNCOMMITTED, so most branches need no overlay.
+// Several processes may serve one participant and settle each other's branches. The invariants are:
 //
-// A branch has a connection of its own from XA START to its end. Package
-// sqlbranch says how the journal is read; what follows is how these databases
-// are made to keep it.
+//   - I1: a branch counts as committed only when another session reads its entry. MariaDB may acknowledge XA
+//     COMMIT and commit nothing if the branch's session has just ended.
+//   - I2: a branch is therefore settled on its own session if possible, and otherwise only after detach. If
+//     MariaDB loses it anyway, it keeps its locks, and Commit fails until a server restart lists it again.
+//   - I3: absence from XA RECOVER proves nothing. Only holding the entry lock proves that no branch of the id is
+//     running or prepared.
+//   - I4: any failed statement aborts the branch, even if the Work ignores the error. After a lock timeout
+//     MariaDB would prepare the branch without that statement.
+//   - I5: a connection serves one branch, so no session state leaks and no later statement joins a branch.
+//   - I6: only a branch's own session is ever killed. It holds a user-level lock named after the branch.
 //
-//   - I1: the database's OK proves nothing. A branch is committed when its journal
-//     entry, read by another session, says so. MariaDB may answer OK to XA COMMIT and
-//     commit nothing, if the branch's own session has just ended.
-//   - I2: so a branch is finished on its own session if possible. Otherwise that
-//     session is ended, has left the list of sessions and InnoDB's list of
-//     transactions, and 20 ms have passed, before another session finishes the branch.
-//     If MariaDB still stops listing a branch, the branch keeps its locks and is listed again after a
-//     restart of the server: until then its commit is an error that is tried again
-//     and alerts.
-//   - I3: that a branch is not listed proves nothing either. Only a session that holds
-//     the entry's lock knows that no branch of the id is at work or prepared.
-//   - I4: an error of any statement ends the branch, also if the work ignores it:
-//     MariaDB prepares a branch after a lock timeout, without the statement that failed.
-//   - I5: a connection serves one branch and is closed after it. So no branch sees
-//     the session state of another, and no later statement joins a branch.
-//   - I6: only a branch's own session is ever ended: the one that holds
-//     the user-level lock that is named after the branch.
+// Files:
 //
-// A session that reads uncommitted data sees what a branch has written to its entry:
-// which attempt it is, on which session, with which result. So nothing is written
-// beside the branch in the usual case.
-//
-// A Manager may be used concurrently. Several processes may serve one participant
-// over one database; what one has prepared another can finish.
-//
-// Where to start: prepare.go and commit.go have the protocol, journal.go the tables,
-// session.go the connection of a branch, recovery.go what happens to branches whose
-// session has gone.
+//	allowed.go       rejects unsupported statements and non-transactional tables
+//	census.go        the server's prepared branches; metrics
+//	commit.go        Commit and Rollback
+//	conn.go          driver wrapper that checks statements and records errors
+//	errors.go        maps errors to votes
+//	identity.go      incarnation, binding and server instance
+//	journal.go       schema; reads and writes entries and overlays
+//	open.go          Options, Manager, Open and the DSN
+//	prepare.go       Prepare (start here)
+//	recovery.go      XA RECOVER, Held, Finished and Forget
+//	server.go        checks of version and settings
+//	session.go       the connection of a branch
+//	statements.go    executes a payload
+//	transactions.go  kills sessions, detaches branches, limits lock waits
 package mysql

@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Numbers of errors of MariaDB and MySQL that the code handles by themselves.
+// Error numbers of MariaDB and MySQL.
 const (
 	errTooManyConnections = 1040
 	errDatabaseDenied     = 1044
@@ -36,41 +36,39 @@ const (
 const (
 	retry   = "a retry can help"
 	noRetry = "a retry does not help"
-	grant   = "GRANT the participant's user what the statement needs"
+	grant   = "GRANT the missing privilege to the participant's user"
 )
 
-// class is what an error of the database means for a branch. The advice says
-// whether a retry can help, or what to do.
+// class is the reason code and advice for a database error.
 type class struct {
 	code   pb.Reason_Code
 	advice string
 }
 
-// unavailable is the class of errors that say nothing about the work: the server or the
-// session is ending, or the server is read-only, as during a failover.
+// unavailable is the class of errors that cause a retry instead of a vote: shutdown, killed session, read-only.
 var unavailable = class{}
 
-// classes are those of the errors whose SQLSTATE says too little.
+// classes lists the errors whose SQLSTATE is not specific enough.
 var classes = []struct {
 	class
 	numbers []uint16
 }{
 	{unavailable, []uint16{1053, 1077, 1079, 1152, 1158, 1159, 1160, 1161, 1290, 1836, 1927, 3169}},
-	{class{pb.Reason_CONFLICT, "a lock was not free in time; " + retry}, []uint16{errLockTimeout, 3572}},
+	{class{pb.Reason_CONFLICT, "a lock wait timed out; " + retry}, []uint16{errLockTimeout, 3572}},
 	{class{pb.Reason_CONFLICT, "a deadlock; " + retry}, []uint16{errDeadlock}},
 	{class{pb.Reason_CONFLICT, "a row has changed since it was read; " + retry}, []uint16{1020}},
 	{class{pb.Reason_CONFLICT, "the database has rolled the branch back; " + retry}, []uint16{1401, errXARolledBack, 1614}},
 	{class{pb.Reason_CONSTRAINT, noRetry}, []uint16{1364, 3819}}, // no value for a column that is NOT NULL; MySQL: CHECK
-	{class{pb.Reason_EXHAUSTED, "the disk or the table is full; free room, then retry"}, []uint16{1021, 1114}},
+	{class{pb.Reason_EXHAUSTED, "the disk or the table is full; free up space, then retry"}, []uint16{1021, 1114}},
 	{class{pb.Reason_EXHAUSTED, "out of memory; " + retry}, []uint16{1037, 1041}},
 	{class{pb.Reason_EXHAUSTED, "out of sort memory; raise sort_buffer_size"}, []uint16{1038}},
-	{class{pb.Reason_EXHAUSTED, "too many connections; raise max_connections or lower the participant's; " + retry}, []uint16{errTooManyConnections, 1203}},
+	{class{pb.Reason_EXHAUSTED, "too many connections; raise max_connections or lower the participant's MaxBranches; " + retry}, []uint16{errTooManyConnections, 1203}},
 	{class{pb.Reason_EXHAUSTED, "the lock table is full; raise innodb_buffer_pool_size"}, []uint16{1206}},
 	{class{pb.Reason_EXHAUSTED, "the user's resources are used up; " + retry}, []uint16{1226}},
 	{class{pb.Reason_TIMEOUT, "the statement was interrupted; " + retry}, []uint16{1317}},
-	{class{pb.Reason_TIMEOUT, "the server's limit for a statement's time was exceeded; " + retry}, []uint16{1969, 3024}},
-	{class{pb.Reason_UNSUPPORTED, "not as a statement with arguments; " + noRetry}, []uint16{1295}},
-	{class{pb.Reason_UNSUPPORTED, "not within a branch: DDL, COMMIT, ROLLBACK, BEGIN and LOCK TABLES end a transaction, which Concordat does; " + noRetry},
+	{class{pb.Reason_TIMEOUT, "the server's statement timeout was exceeded; " + retry}, []uint16{1969, 3024}},
+	{class{pb.Reason_UNSUPPORTED, "this statement does not support arguments; " + noRetry}, []uint16{1295}},
+	{class{pb.Reason_UNSUPPORTED, "DDL, COMMIT, ROLLBACK, BEGIN and LOCK TABLES would end the branch's transaction; " + noRetry},
 		[]uint16{1399, 1400, 1422}},
 	{class{pb.Reason_FAILED, grant}, []uint16{errDatabaseDenied, errTableDenied, 1143, 1227, 1370}},
 	{class{pb.Reason_INVALID, noRetry}, []uint16{1052, 1265, 1366, 1411}}, // an ambiguous column; not a value of the type
@@ -95,16 +93,15 @@ func classOf(e *mysql.MySQLError) class {
 	return class{pb.Reason_FAILED, noRetry}
 }
 
-// number is the number of an error of the database; 0 if err is none.
-func number(err error) uint16 {
+// errorNumber returns the number of a database error, or 0 for any other err.
+func errorNumber(err error) uint16 {
 	if e, ok := errors.AsType[*mysql.MySQLError](err); ok {
 		return e.Number
 	}
 	return 0
 }
 
-// Abort is the error of a Work that refuses: the vote is ABORTED with that
-// reason, and the work is not tried again.
+// Abort returns an error with which a Work votes ABORTED with the given reason.
 func Abort(code pb.Reason_Code, message string) error { return &abortError{code, message} }
 
 type abortError struct {
@@ -114,8 +111,7 @@ type abortError struct {
 
 func (e *abortError) Error() string { return e.message }
 
-// voteFor is the vote for an error that ended a branch before it was prepared. Other errors
-// than those of the database and of Abort say nothing about the work: they are returned as Transient.
+// voteFor returns the ABORTED vote for a failed, unprepared branch, or an error if the branch should be retried.
 func voteFor(ctx context.Context, err error) (participant.Vote, error) {
 	abort, aborted := errors.AsType[*abortError](err)
 	e, known := errors.AsType[*mysql.MySQLError](err)
@@ -128,13 +124,12 @@ func voteFor(ctx context.Context, err error) (participant.Vote, error) {
 		c := classOf(e)
 		return participant.Aborted(c.code, fmt.Sprintf("%v: %s", err, c.advice)), nil
 	case ctx.Err() != nil:
-		return participant.Aborted(pb.Reason_TIMEOUT, fmt.Sprintf("the budget ended before the work of the branch did: %v; %s", err, retry)), nil
+		return participant.Aborted(pb.Reason_TIMEOUT, fmt.Sprintf("the branch exceeded its time budget: %v; %s", err, retry)), nil
 	}
 	return participant.Vote{}, participant.Transient(err)
 }
 
-// isTransient reports whether an error is of the connection, or of what others do at
-// the same time, and may not come again.
+// isTransient reports whether err is a connection or concurrency error, so that a retry may succeed.
 func isTransient(err error) bool {
 	if e, ok := errors.AsType[*mysql.MySQLError](err); ok {
 		return classOf(e) == unavailable || slices.Contains([]uint16{errLockTimeout, errDeadlock, errTooManyConnections}, e.Number)
@@ -152,7 +147,7 @@ func isTransient(err error) bool {
 	return err != nil && err.Error() == "bad connection" // the driver exports no value for this one
 }
 
-// wrap says what has failed, and marks the error as Transient if it is.
+// wrap prefixes err with the operation and marks it as transient if isTransient.
 func wrap(what string, err error) error {
 	if err == nil {
 		return nil

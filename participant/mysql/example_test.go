@@ -40,7 +40,7 @@ func charge(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, er
 	return fmt.Appendf(nil, "%d left", balance-c.Amount), nil
 }
 
-// servePayments is a whole participant: its data in a database, its work in charge.
+// servePayments runs a complete participant service.
 func servePayments(ctx context.Context, listen, dsn string, nodes []string) error {
 	payments, err := mysql.Open(ctx, mysql.Options{Name: "payments", DSN: dsn, Work: charge})
 	if err != nil {
@@ -53,8 +53,7 @@ func servePayments(ctx context.Context, listen, dsn string, nodes []string) erro
 	})
 }
 
-// A service of one's own over MariaDB: servePayments and charge are all of it.
-// The rest plays the coordinator, which a service never does.
+// A service needs only servePayments and charge. The rest of this example stands in for the coordinator.
 func Example() {
 	dsn, err := mysql.NewDSN() // a private server of the tests
 	if err != nil {

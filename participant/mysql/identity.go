@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/sqlbranch"
 )
 
-// enroll finds or makes the participant's row.
+// enroll creates the participant's row if it is missing, and applies Options.NewIncarnation.
 func (m *Manager) enroll(ctx context.Context) error {
 	id, err := m.Identity(ctx)
 	missing := errors.Is(err, sql.ErrNoRows)
@@ -30,15 +30,15 @@ func (m *Manager) enroll(ctx context.Context) error {
 			return err
 		})
 	}
-	m.adopt(id.Binding.ClusterID)
+	m.setOwner(id.Binding.ClusterID)
 	return err
 }
 
-// branchesOfOthers are the prepared branches of the database's other participants, each with its participant.
+// branchesOfOthers maps the prepared branches of the database's other participants to their participant's name.
 func (m *Manager) branchesOfOthers(ctx context.Context) (map[string]string, error) {
 	branches := map[string]string{}
 	err := m.eachPair(ctx, "SELECT name, cluster_id FROM concordat_participant", func(name, cluster string) error {
-		all, err := m.recover(ctx, m.ownerOf(name, cluster))
+		all, err := m.xaRecover(ctx, m.ownerOf(name, cluster))
 		for _, p := range all {
 			if p.owner == sqlbranch.Ours {
 				branches[p.name] = name
@@ -68,7 +68,7 @@ func readIdentity(row *sql.Row, id *participant.Identity) error {
 func (m *Manager) Bind(ctx context.Context, b participant.Binding) error {
 	err := m.write(ctx, func(tx *sql.Tx) error { return m.bind(ctx, tx, b) })
 	if err == nil {
-		m.adopt(b.ClusterID)
+		m.setOwner(b.ClusterID)
 	}
 	return wrap("bind", err)
 }
@@ -89,26 +89,21 @@ func (m *Manager) bind(ctx context.Context, tx *sql.Tx, b participant.Binding) e
 	return err
 }
 
-// instance is the database server that the newest connection led to, and the one that the data
-// are bound to. A restored or promoted server may have lost prepared branches and commits. So until
-// an operator accepts it, known decisions are delivered, but nothing is rolled back, nothing that is
-// missing is believed, and no branch is begun.
+// instance holds the server that the newest connection reached and the one that the data is bound to. A restored
+// or promoted server may have lost writes, so until an operator accepts it, it only commits prepared branches.
 type instance struct {
 	mu         sync.Mutex // guards what follows
 	now, bound string
 }
 
-// sqlIdentify returns the session's number and what distinguishes the data on
-// this server from a copy of them. MySQL has @@server_uuid, which backups leave
-// out. MariaDB's @@server_uid depends only on the machine and the port, so the
-// creation time of the participant's table in the file system is added, which a
-// restored copy does not share. MariaDB executes /*M! … */ and ignores /*!50700 … */;
-// MySQL does the opposite. The time must not depend on the session's time zone.
+// sqlIdentify returns the session id and a value that distinguishes this server's data from a copy. MySQL has
+// @@server_uuid, which backups omit. MariaDB's @@server_uid depends only on machine and port, so the query adds
+// the creation time of a table file, in UTC. Only MariaDB executes /*M! … */, and only MySQL /*!50700 … */.
 const sqlIdentify = "/*M! SET STATEMENT time_zone = '+00:00' FOR */ SELECT CONCAT_WS(' ', CONNECTION_ID() /*M!101101 , @@server_uid */" +
 	" /*M! , @@datadir, (SELECT create_time FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'concordat_participant') */" +
 	" /*!50700 , @@server_uuid */)"
 
-// identify returns the number of the connection's session, and remembers the server.
+// identify returns the session id of c and records which server it reached.
 func (i *instance) identify(ctx context.Context, c *conn) (session uint64, err error) {
 	rows, err := c.QueryContext(ctx, sqlIdentify, nil)
 	if err != nil {
@@ -119,21 +114,21 @@ func (i *instance) identify(ctx context.Context, c *conn) (session uint64, err e
 	if err := rows.Next(text); err != nil {
 		return 0, fmt.Errorf("identify the server: %w", err)
 	}
-	number, server, _ := strings.Cut(fmt.Sprintf("%s", text[0]), " ")
+	id, server, _ := strings.Cut(fmt.Sprintf("%s", text[0]), " ")
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	i.now = server
-	return strconv.ParseUint(number, 10, 64)
+	return strconv.ParseUint(id, 10, 64)
 }
 
-// bindInstance reads which server the data are bound to, and binds new data.
+// bindInstance loads the bound instance. New data is bound to the current server.
 func (m *Manager) bindInstance(ctx context.Context) error {
 	c, err := m.control.Conn(ctx)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	// Again: when the connection was made the participant's table may have been missing.
+	// Identify again: the table may not have existed when the connection was opened.
 	if _, err := m.instance.identify(ctx, rawConn(c)); err != nil {
 		return err
 	}
@@ -170,13 +165,12 @@ func (m *Manager) checkInstance(ctx context.Context) error {
 	if now == bound {
 		return nil
 	}
-	return participant.Transient(fmt.Errorf("the data are on another database server than before (restored, or failed over?): "+
-		"what is missing there proves nothing. See that the data are whole, then an operator must accept it with "+
+	return participant.Transient(fmt.Errorf("the database instance changed (restore or failover) and may have lost writes. "+
+		"Check that its data is complete; then an operator must accept it with "+
 		"'concordat participants accept-instance %s --operator NAME' (before: %s; now: %s)", m.options.Name, bound, now))
 }
 
-// Instance is the server that the newest connection led to, and the one that the
-// data are bound to.
+// Instance returns the server that the newest connection reached and the one that the data is bound to.
 func (m *Manager) Instance() (now, bound string) {
 	i := &m.instance
 	i.mu.Lock()
@@ -184,7 +178,7 @@ func (m *Manager) Instance() (now, bound string) {
 	return i.now, i.bound
 }
 
-// AcceptInstance binds the data to the present server, which must be instance.
+// AcceptInstance binds the data to instance. It returns participant.ErrInstance unless that is the current one.
 func (m *Manager) AcceptInstance(ctx context.Context, instance string) error {
 	if now, _ := m.Instance(); instance != now {
 		return participant.ErrInstance

@@ -14,8 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Schema is what Open makes in the database of the DSN if it is missing, so
-// that an administrator can make it beforehand and withhold CREATE.
+// Schema lists the statements that create the journal's tables. Open executes them for missing tables.
 var Schema = []string{
 	`CREATE TABLE concordat_participant (
   name VARBINARY(64) NOT NULL PRIMARY KEY,
@@ -46,17 +45,16 @@ var Schema = []string{
 ) ENGINE=InnoDB`,
 }
 
-// createTables makes those tables that are missing.
 func (m *Manager) createTables(ctx context.Context) error {
 	for _, statement := range Schema {
 		table := strings.Fields(statement)[2]
 		_, err := m.control.ExecContext(ctx, "SELECT 1 FROM "+table+" LIMIT 0")
-		if number(err) == errNoSuchTable {
+		if errorNumber(err) == errNoSuchTable {
 			_, err = m.control.ExecContext(ctx, statement)
-			switch number(err) {
+			switch errorNumber(err) {
 			case errTableDenied, errDatabaseDenied:
-				return fmt.Errorf("table %s is missing and the user may not make it: GRANT CREATE on the database, "+
-					"or make the tables that Schema has (concordat participant mysql --print-schema): %w", table, err)
+				return fmt.Errorf("table %s is missing and the user may not create it: GRANT CREATE on the database, "+
+					"or create the tables manually (concordat participant mysql --print-schema): %w", table, err)
 			case errTableExists: // another process was faster
 				err = nil
 			}
@@ -99,7 +97,7 @@ func (m *Manager) eachPair(ctx context.Context, query string, f func(name, value
 	}, query)
 }
 
-// write is a transaction on the journal.
+// write runs f in a transaction on a control connection.
 func (m *Manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
 	return m.options.around(func() error {
 		tx, err := m.control.BeginTx(ctx, nil)
@@ -114,20 +112,19 @@ func (m *Manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
 	})
 }
 
-// snapshot is what the database has of one id, and what that comes to.
+// snapshot is the stored and the merged state of one id.
 type snapshot struct {
-	found  sqlbranch.Found
-	merged sqlbranch.Merged
+	found  sqlbranch.State
+	merged sqlbranch.View
 	floor  rpc.Attempt
 	result int // the size of the result in the row
 }
 
-// look returns the snapshot of an id. First it finishes what was left unfinished: a
-// rollback, or the overlay of a branch that is gone.
-func (m *Manager) look(ctx context.Context, ref participant.Ref) (s snapshot, err error) {
+// loadState returns the snapshot of ref.ID, after completing any interrupted rollback or fold.
+func (m *Manager) loadState(ctx context.Context, ref participant.Ref) (s snapshot, err error) {
 	for {
-		// A branch on a session of ours need not be looked up in the list. If another process
-		// has settled it, the next statement on the session fails, and the session is not kept.
+		// Skip XA RECOVER if we hold the branch's session. If another process has settled the branch, the next
+		// statement on that session fails and the session is dropped.
 		held := []participant.Ref{ref}
 		if !m.sessions.has(ref) {
 			// The list comes first: the entry proves a commit that happens in between.
@@ -141,7 +138,7 @@ func (m *Manager) look(ctx context.Context, ref participant.Ref) (s snapshot, er
 		switch {
 		case s.merged.Undone:
 			err = m.undo(ctx, s.merged.Branch)
-		case s.merged.Left:
+		case s.merged.NeedsFold:
 			err = m.fold(ctx, ref.ID)
 		default:
 			return s, nil
@@ -152,7 +149,7 @@ func (m *Manager) look(ctx context.Context, ref participant.Ref) (s snapshot, er
 	}
 }
 
-// read reads the rows of an id, of which held are listed as prepared.
+// read returns the snapshot of id, given its prepared branches.
 func (m *Manager) read(ctx context.Context, id string, held []participant.Ref) (s snapshot, err error) {
 	var entry, overlay []byte
 	err = m.control.QueryRowContext(ctx, "SELECT p.floor_generation, p.floor_term, p.floor_sequence, e.body, COALESCE(LENGTH(e.result), 0), o.body"+
@@ -167,26 +164,23 @@ func (m *Manager) read(ctx context.Context, id string, held []participant.Ref) (
 	return s, s.decode(id, entry, overlay, held)
 }
 
-func (s *snapshot) decode(id string, entry, overlay []byte, held []participant.Ref) (err error) {
+func (s *snapshot) decode(id string, entry, overlay []byte, held []participant.Ref) error {
 	s.found.Held = held
-	if s.found.Entry, err = sqlbranch.DecodeEntry(id, entry); err != nil {
-		return fmt.Errorf("concordat_entry of %s: %w", id, err)
-	}
-	if s.found.Overlay, err = sqlbranch.DecodeOverlay(id, overlay); err != nil {
-		return fmt.Errorf("concordat_overlay of %s: %w", id, err)
+	if err := s.found.Decode(id, entry, overlay); err != nil {
+		return err
 	}
 	s.merged = sqlbranch.Merge(s.found)
 	return nil
 }
 
-// update changes the entry of an id while it holds the entry's lock: no branch of the id
-// is at work or prepared then. The overlay is deleted. If change returns false, nothing is changed.
+// update locks the entry of id and calls change. If that returns true, it stores the entry and deletes the
+// overlay.
 func (m *Manager) update(ctx context.Context, id string, change func(s snapshot) (participant.JournalEntry, bool)) error {
 	return m.write(ctx, func(tx *sql.Tx) error { return m.updateIn(ctx, tx, id, change) })
 }
 
 func (m *Manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change func(s snapshot) (participant.JournalEntry, bool)) error {
-	// FOR UPDATE locks no row that is missing.
+	// Insert first, because FOR UPDATE does not lock a missing row.
 	_, err := tx.ExecContext(ctx, "INSERT INTO concordat_entry (participant, id, body) VALUES (?, ?, '') ON DUPLICATE KEY UPDATE id = VALUES(id)",
 		m.options.Name, id)
 	if err != nil {
@@ -219,26 +213,23 @@ func (m *Manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change fu
 	return err
 }
 
-// fold writes what the entry and its overlay come to. The branch is gone, or
-// its lock would not be free.
+// fold merges the overlay into the entry. It gets the entry lock only if the branch is gone.
 func (m *Manager) fold(ctx context.Context, id string) error {
-	return m.update(ctx, id, func(s snapshot) (participant.JournalEntry, bool) { return s.merged.Entry, s.merged.Left })
+	return m.update(ctx, id, func(s snapshot) (participant.JournalEntry, bool) { return s.merged.Entry, s.merged.NeedsFold })
 }
 
-// errChanged: another process of the participant was faster; look again.
-var errChanged = participant.Transient(errors.New("another instance has changed the branch meanwhile"))
+var errChanged = participant.Transient(errors.New("another process changed the branch concurrently"))
 
-// changeOverlay changes the overlay of a prepared branch, unless another process has changed
-// it since s was read.
+// changeOverlay updates the overlay of a prepared branch. It returns errChanged if s is out of date.
 func (m *Manager) changeOverlay(ctx context.Context, s snapshot, branch participant.Ref, change func(sqlbranch.Overlay) sqlbranch.Overlay) error {
 	return m.write(ctx, func(tx *sql.Tx) error { return m.changeOverlayIn(ctx, tx, s, branch, change) })
 }
 
 func (m *Manager) changeOverlayIn(ctx context.Context, tx *sql.Tx, s snapshot, branch participant.Ref, change func(sqlbranch.Overlay) sqlbranch.Overlay) error {
-	next := change(sqlbranch.For(s.found.Overlay, branch)).Encode()
+	next := change(sqlbranch.OverlayFor(s.found.Overlay, branch)).Encode()
 	if s.found.Overlay == nil {
 		_, err := tx.ExecContext(ctx, "INSERT INTO concordat_overlay (participant, id, body) VALUES (?, ?, ?)", m.options.Name, branch.ID, next)
-		if number(err) == errDuplicateKey {
+		if errorNumber(err) == errDuplicateKey {
 			return errChanged
 		}
 		return err
@@ -254,17 +245,15 @@ func (m *Manager) changeOverlayIn(ctx context.Context, tx *sql.Tx, s snapshot, b
 	return nil
 }
 
-// uncommitted is what a branch has written to its entry's row, which no other session sees before
-// it is committed: which branch it is, on which session, with which result.
-type uncommitted struct {
+// dirtyRow holds the columns that a running or prepared branch has written to its entry row.
+type dirtyRow struct {
 	branch  participant.Ref
 	session uint64
 	result  []byte
 }
 
-// readUncommitted reads what was last written to the row, committed or not. The branch
-// that holds the row's lock wrote it.
-func (m *Manager) readUncommitted(ctx context.Context, id string) (row uncommitted, err error) {
+// readUncommitted returns the latest version of the entry row, committed or not.
+func (m *Manager) readUncommitted(ctx context.Context, id string) (row dirtyRow, err error) {
 	tx, err := m.control.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted})
 	if err != nil {
 		return row, err
@@ -280,14 +269,13 @@ func (m *Manager) readUncommitted(ctx context.Context, id string) (row uncommitt
 	return row, err
 }
 
-// branchName is the name of a branch in the list of prepared ones: the branch part, then the global part.
+// branchName returns the value of the branch column: bqual followed by gtrid.
 func (m *Manager) branchName(ref participant.Ref) []byte {
 	global, branch := m.owner.Load().XID(ref)
 	return slices.Concat(branch, global)
 }
 
-// parseBranch reads the branch column of the row of id. It is the zero reference if no
-// branch has written the row.
+// parseBranch reverses branchName. It returns the zero Ref if no branch has written the row.
 func (m *Manager) parseBranch(id string, name []byte) participant.Ref {
 	at := max(0, len(name)-len(id)-fsm.DigestBytes)
 	ref, _ := m.owner.Load().ParseXID(name[at:], name[:at])

@@ -19,15 +19,14 @@ import (
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
-// mariaDB is one server for all tests of the package; each has a database of its own. Tests
-// that kill it, or change its settings, are not parallel.
+// mariaDB is shared, with one database per test. Tests that kill or reconfigure it are not parallel.
 var mariaDB *dbserver.MariaDB
 
 func TestMain(m *testing.M) { os.Exit(run(m)) }
 
 func run(m *testing.M) int {
 	flag.Parse()
-	_ = flag.Set("test.parallel", "9") // they wait more than they work
+	_ = flag.Set("test.parallel", "9") // the tests mostly wait
 	ramdisk.Use()
 	var err error
 	if mariaDB, err = dbserver.StartMariaDB(context.Background()); err != nil {
@@ -38,16 +37,16 @@ func run(m *testing.M) int {
 	return m.Run()
 }
 
-// NewDSN is an empty database for the examples.
+// NewDSN creates an empty database for the examples.
 func NewDSN() (string, error) { return mariaDB.Create(context.Background()) }
 
-// FreeAddress is where an example may listen.
+// FreeAddress returns an address on which an example may listen.
 func FreeAddress() (string, error) {
 	port, err := dbserver.FreePort()
 	return fmt.Sprintf("127.0.0.1:%d", port), err
 }
 
-// newDatabase is an empty database with a table of counts.
+// newDatabase creates a database with an empty counts table.
 func newDatabase(t testing.TB) (dsn string, db *sql.DB) {
 	t.Helper()
 	dsn, err := mariaDB.Create(context.Background())
@@ -63,6 +62,20 @@ func newDatabase(t testing.TB) (dsn string, db *sql.DB) {
 	return dsn, db
 }
 
+// privateServer starts a server for one test and creates a database in it.
+func privateServer(t *testing.T) (server *dbserver.MariaDB, dsn string) {
+	t.Helper()
+	server, err := dbserver.StartMariaDB(t.Context())
+	if err == nil {
+		t.Cleanup(func() { _ = server.Close() })
+		dsn, err = server.Create(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return server, dsn
+}
+
 func mustExec(t testing.TB, db *sql.DB, queries ...string) {
 	t.Helper()
 	for _, query := range queries {
@@ -72,8 +85,7 @@ func mustExec(t testing.TB, db *sql.DB, queries ...string) {
 	}
 }
 
-// count adds one to the key that is the payload, and answers with the sum; a
-// key after "refuse:" is refused when that is done.
+// count increments the key in the payload and returns the new value. With the prefix "refuse:" it then aborts.
 func count(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, error) {
 	key, refused := strings.CutPrefix(string(w.Payload), "refuse:")
 	if _, err := conn.ExecContext(ctx, "INSERT INTO counts VALUES (?, 1) ON DUPLICATE KEY UPDATE n = n + 1", key); err != nil {
@@ -103,7 +115,7 @@ func mustCount(t testing.TB, db *sql.DB, key string, want int64) {
 
 const testCluster = "c1u5t3r"
 
-// open is a manager on a database, bound to the tests' cluster.
+// open opens a Manager and binds it to testCluster.
 func open(t testing.TB, options Options) *Manager {
 	t.Helper()
 	m, err := Open(t.Context(), options)
@@ -117,13 +129,13 @@ func open(t testing.TB, options Options) *Manager {
 	return m
 }
 
-// work is a branch of attempt n.
+// work returns a branch with attempt 1.1.n.
 func work(id string, n uint64, payload string) participant.Work {
 	a := rpc.Attempt{Generation: 1, Term: 1, Sequence: n}
 	return participant.Work{Ref: participant.Ref{ID: id, Attempt: a, Digest: fsm.DigestOf([]byte(payload))}, Priority: a, Payload: []byte(payload)}
 }
 
-// sqlWork is a branch of the ready-made agent.
+// sqlWork returns a branch with the given JSON statements as its payload.
 func sqlWork(id string, n uint64, statements ...string) participant.Work {
 	return work(id, n, `{"statements":[`+strings.Join(statements, ",")+`]}`)
 }
@@ -149,21 +161,21 @@ func mustPrepare(t testing.TB, m *Manager, w participant.Work) participant.Vote 
 	return v
 }
 
-func mustAbort(t *testing.T, m *Manager, w participant.Work, code pb.Reason_Code, says string) {
+func mustAbort(t *testing.T, m *Manager, w participant.Work, code pb.Reason_Code, wantText string) {
 	t.Helper()
 	v, err := m.Prepare(context.Background(), w)
-	if err != nil || v.Kind != pb.Vote_VOTE_ABORTED || v.Code != code || !strings.Contains(v.Message, says) {
-		t.Errorf("voted %v %v %q, %v; want ABORTED %v and %q", v.Kind, v.Code, v.Message, err, code, says)
+	if err != nil || v.Kind != pb.Vote_VOTE_ABORTED || v.Code != code || !strings.Contains(v.Message, wantText) {
+		t.Errorf("voted %v %v %q, %v; want ABORTED %v and %q", v.Kind, v.Code, v.Message, err, code, wantText)
 	}
 }
 
 const done = pb.Settled_SETTLED_DONE
 
-// mustSettle calls Commit or Rollback. An error that may pass is tried again, as the runtime does.
+// mustSettle calls Commit or Rollback, retrying transient errors as the runtime does.
 func mustSettle(t testing.TB, settle func(context.Context, participant.Ref) (participant.Settlement, error), w participant.Work, want pb.Settled) {
 	t.Helper()
 	var st participant.Settlement
-	err := again(t, func() (err error) {
+	err := retryTransient(t, func() (err error) {
 		st, err = settle(context.Background(), w.Ref)
 		return err
 	})
@@ -172,7 +184,7 @@ func mustSettle(t testing.TB, settle func(context.Context, participant.Ref) (par
 	}
 }
 
-func again(t testing.TB, call func() error) error {
+func retryTransient(t testing.TB, call func() error) error {
 	t.Helper()
 	for try := 1; ; try++ {
 		err := call()

@@ -18,55 +18,49 @@ import (
 )
 
 const (
-	// controlConnections read and write the journal, and finish branches whose own session has ended.
-	controlConnections = 16
-	// reserve of max_connections is for operators.
-	reserve = 8
-	// keptPerBranch is how many sessions of prepared branches are kept for each that may be at work.
-	keptPerBranch = 2
-	openTimeout   = 30 * time.Second
-	dialTimeout   = 5 * time.Second // if the DSN has none
+	controlConnections = 16 // for the journal and for settling detached branches
+	reserve            = 8  // connections left for operators
+	keptPerBranch      = 2  // sessions of prepared branches, as a multiple of MaxBranches
+	openTimeout        = 30 * time.Second
+	dialTimeout        = 5 * time.Second // if the DSN has none
 )
 
-// Work is what a branch does on its connection. Everything it does there
-// belongs to the branch. An error ends the branch, also one of a statement that the
-// work ignores. With an error of Abort the work chooses the reason.
+// Work executes one branch on conn and returns its result. A returned error or any failed statement, even an
+// ignored one, aborts the branch. Use Abort to choose the reason.
 type Work func(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte, err error)
 
-// Options are for Open.
+// Options configures a Manager. Name and DSN are required.
 type Options struct {
-	// Name is the participant's registered name. Its journal is kept under it,
-	// so several participants may share a database.
+	// Name is the participant's name. Several participants may share a database.
 	Name string
 	// DSN is the address: user:password@tcp(host:port)/database.
 	DSN string
-	// Password returns the password for every new connection, so that it can change;
-	// nil: the one in the DSN.
+	// Password is called for each new connection. If nil, the password in the DSN is used.
 	Password func(context.Context) (string, error)
-	// Work is the work of a branch; nil: Statements.
+	// Work executes a branch. If nil, Statements is used.
 	Work Work
-	// MaxBranches is how many branches are worked on at the same time, each on a
-	// connection; 0 is 16. On MariaDB up to twice as many prepared branches keep theirs.
+	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16. On
+	// MariaDB up to twice as many prepared branches also keep their connections.
 	MaxBranches int
-	// NewIncarnation: these data were restored from a backup.
+	// NewIncarnation marks the data as restored from a backup (P14). An operator must then accept it.
 	NewIncarnation bool
-	// Logger; nil logs nothing.
+	// Logger may be nil.
 	Logger hclog.Logger
-	// around is called with every durable write; tests end the process there.
+	// around wraps every durable write, so that tests can inject crashes.
 	around func(write func() error) error
 }
 
-// Manager is a participant.ResourceManager over a MariaDB or MySQL database.
+// Manager is a participant.ResourceManager over a MariaDB or MySQL database. It is safe for concurrent use.
 type Manager struct {
 	options Options
 	log     hclog.Logger
 	server  server
 	owner   atomic.Pointer[sqlbranch.Owner]
 
-	// branches do the work, each on a connection of its own; control is for everything else.
+	// branches supplies a new connection for each branch; control is for everything else.
 	branches, control *sql.DB
 
-	limiter      *sqlbranch.Limiter // of the branches at work
+	limiter      *sqlbranch.Limiter
 	sessions     *sessions
 	transactions transactionList
 	unsafeTables unsafeTables
@@ -74,13 +68,12 @@ type Manager struct {
 	firstSeen    firstSeen
 
 	stranded, detached atomic.Int64 // see Collectors
-	finishedAfter      atomic.Value // string: the id after which the next Finished begins
+	finishedAfter      atomic.Value // string: the id after which the next Finished starts
 }
 
 var _ participant.ResourceManager = (*Manager)(nil)
 
-// Open connects to the database, refuses it if a vote could be lost
-// there, and makes the journal's tables if they are missing.
+// Open connects, rejects a server that could lose a vote, and creates missing tables.
 func Open(ctx context.Context, options Options) (_ *Manager, err error) {
 	if options.MaxBranches, err = sqlbranch.CheckMaxBranches(options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
@@ -98,10 +91,10 @@ func Open(ctx context.Context, options Options) (_ *Manager, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
-	options.DSN = "" // it must not be shown
+	options.DSN = "" // do not retain the password
 	if options.Work == nil {
 		options.Work = Statements
-		cfg.ParseTime = false // times in results are as the database writes them
+		cfg.ParseTime = false // results keep the database's time format
 	}
 	if options.Password != nil {
 		err := cfg.Apply(mysql.BeforeConnect(func(ctx context.Context, c *mysql.Config) (err error) {
@@ -150,33 +143,33 @@ func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 	return m.bindInstance(ctx)
 }
 
-// branchConnections is how many connections branches may have.
+// branchConnections returns the size of the branches pool.
 func (m *Manager) branchConnections() int { return (1 + keptPerBranch) * m.options.MaxBranches }
 
-// adopt makes the branches of that cluster ours. The list of prepared branches
-// is the whole server's, so the database is part of the name.
-func (m *Manager) adopt(cluster string) { m.owner.Store(m.ownerOf(m.options.Name, cluster)) }
+// setOwner sets the cluster in our XIDs. They also name the database, because XA RECOVER covers the whole
+// server.
+func (m *Manager) setOwner(cluster string) { m.owner.Store(m.ownerOf(m.options.Name, cluster)) }
 
 func (m *Manager) ownerOf(participant, cluster string) *sqlbranch.Owner {
 	return &sqlbranch.Owner{Cluster: cluster, Participant: participant + "@" + m.server.schema}
 }
 
-// Close ends every connection. Prepared branches stay prepared.
+// Close closes every connection. Prepared branches stay prepared.
 func (m *Manager) Close() error {
 	m.sessions.close()
 	for _, db := range []*sql.DB{m.branches, m.control} {
 		if db != nil {
-			_ = db.Close() // it complains of connections that are gone already
+			_ = db.Close() // fails for connections that are already closed
 		}
 	}
 	return nil
 }
 
-// ErrDSN is the error of an address that cannot be read. It never quotes it.
+// ErrDSN is returned for an invalid DSN. It never quotes the DSN.
 var ErrDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options")
 
-// parseDSN reads the address of the database. Errors of the driver may quote
-// what they could not read, so they are not passed on.
+// parseDSN validates dsn and applies the required settings. It hides driver errors, which may quote the
+// password.
 func parseDSN(dsn string) (*mysql.Config, error) {
 	cfg, err := mysql.ParseDSN(dsn)
 	switch {
@@ -196,7 +189,7 @@ func parseDSN(dsn string) (*mysql.Config, error) {
 			_, err = net.LookupPort(cfg.Net, port)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("%w: its port is not one from 1 to 65535", ErrDSN)
+			return nil, fmt.Errorf("%w: the port must be from 1 to 65535", ErrDSN)
 		}
 	}
 	if cfg.Timeout == 0 {
@@ -206,16 +199,15 @@ func parseDSN(dsn string) (*mysql.Config, error) {
 		cfg.Params = map[string]string{}
 	}
 	cfg.Params["autocommit"], cfg.Params["innodb_lock_wait_timeout"] = "1", "1"
-	// As PostgreSQL counts: what a statement finds, whether or not it changes it.
+	// Count matched rather than changed rows, as PostgreSQL does.
 	cfg.ClientFoundRows = true
 	cfg.InterpolateParams = true    // half the round trips; see canInterpolate
-	cfg.Logger = &mysql.NopLogger{} // what it says is in the errors as well
+	cfg.Logger = &mysql.NopLogger{} // its messages duplicate the returned errors
 	return cfg, nil
 }
 
-// dial connects by TCP so that Close frees the local port at once. Normally the
-// port stays in TIME_WAIT for a minute, and a connection for each branch would
-// use up the 28,000 ports of Linux at 470 branches a second.
+// dial connects with SO_LINGER 0, so that Close frees the local port immediately. With a minute of TIME_WAIT,
+// one connection per branch would exhaust Linux's 28,000 ports at 470 branches per second.
 func dial(ctx context.Context, network, address string) (net.Conn, error) {
 	c, err := new(net.Dialer).DialContext(ctx, network, address)
 	if tcp, ok := c.(*net.TCPConn); ok {

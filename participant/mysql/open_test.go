@@ -13,11 +13,9 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// Each of these is refused at the start, with what to do about it. Only what may pass by itself, as a
-// server that is starting, is tried again. No password is shown.
+// Open explains each misconfiguration and never reveals the password. Only an unreachable server is transient.
 func TestOpenRefuses(t *testing.T) {
 	dsn, _ := newDatabase(t)
 	db, secret := mariaDB.Admin(), mariaDB.Password()
@@ -31,8 +29,8 @@ func TestOpenRefuses(t *testing.T) {
 		return mariaDB.DSN(n, secret, name)
 	}
 	for what, test := range map[string]struct {
-		dsn, says string
-		transient bool
+		dsn, wantText string
+		transient     bool
 	}{
 		"no DSN":           {"", "user:password@tcp(host:port)/database", false},
 		"no database":      {mariaDB.DSN("x", secret, ""), "names no database", false},
@@ -57,17 +55,17 @@ func TestOpenRefuses(t *testing.T) {
 		if err == nil {
 			t.Errorf("%s: opened", what)
 			_ = m.Close()
-		} else if !strings.Contains(err.Error(), test.says) || strings.Contains(err.Error()+log.String(), secret) || participant.IsTransient(err) != test.transient {
+		} else if !strings.Contains(err.Error(), test.wantText) || strings.Contains(err.Error()+log.String(), secret) || participant.IsTransient(err) != test.transient {
 			t.Errorf("%s: transient %v, %v\n%s", what, participant.IsTransient(err), err, log.String())
 		}
 	}
-	for variable, test := range map[string]struct{ bad, good, says string }{
+	for variable, test := range map[string]struct{ bad, good, wantText string }{
 		"innodb_flush_log_at_trx_commit": {"2", "1", "SET GLOBAL innodb_flush_log_at_trx_commit = 1"},
 		"read_only":                      {"ON", "OFF", "the DSN of the primary"},
 		"max_connections":                {"40", "300", "SET GLOBAL max_connections"},
 	} {
 		mustExec(t, db, "SET GLOBAL "+variable+" = "+test.bad)
-		if _, err := Open(t.Context(), Options{Name: "p", DSN: dsn}); err == nil || !strings.Contains(err.Error(), test.says) {
+		if _, err := Open(t.Context(), Options{Name: "p", DSN: dsn}); err == nil || !strings.Contains(err.Error(), test.wantText) {
 			t.Errorf("%s = %s: %v", variable, test.bad, err)
 		}
 		mustExec(t, db, "SET GLOBAL "+variable+" = "+test.good)
@@ -84,12 +82,11 @@ func TestSupportedVersions(t *testing.T) {
 		}
 	}
 	if _, err := readVersion("ten"); err == nil {
-		t.Error("an unreadable version was read")
+		t.Error("an invalid version was accepted")
 	}
 }
 
-// A password with characters that mean something in a DSN is read as it was meant, or
-// refused without a word of it. It never makes a host of a part of the password.
+// A password with special characters is parsed correctly or rejected. It never leaks into an error or host name.
 func TestPasswordWithSpecialCharacters(t *testing.T) {
 	const special = "@/:#?%&=+ '\\,()"
 	for _, a := range special {
@@ -129,8 +126,7 @@ func TestPasswordChanges(t *testing.T) {
 	}
 }
 
-// A name that is new to the database waits while a branch of another name stays prepared:
-// only an agent with that name can settle it.
+// Open rejects a new name while a branch of another name stays prepared.
 func TestNewNameWaitsForPreparedBranches(t *testing.T) {
 	t.Parallel()
 	dsn, _ := newDatabase(t)
@@ -153,20 +149,11 @@ func TestNewNameWaitsForPreparedBranches(t *testing.T) {
 	}
 }
 
-// On a copy of the data nothing is rolled back and nothing missing is believed,
-// until an operator says that the copy is what counts.
+// A restored copy only commits prepared branches until an operator accepts it.
 func TestRestoredCopyMustBeAccepted(t *testing.T) {
 	t.Parallel()
-	server, err := dbserver.StartMariaDB(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = server.Close() })
-	dsn, err := server.Create(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	options := Options{Name: "p", DSN: dsn + "?time_zone=%27%2B05%3A30%27"} // of the branches' sessions
+	server, dsn := privateServer(t)
+	options := Options{Name: "p", DSN: dsn + "?time_zone=%27%2B05%3A30%27"} // must not affect the instance
 	m := open(t, options)
 	made := time.Now().Unix()
 	committed, doomed, missing := sqlWork("a", 1, plain("SELECT 1")), sqlWork("b", 2, plain("SELECT 1")), sqlWork("c", 3)
@@ -185,10 +172,10 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 	}
 	restart(func() {})
 	if now, bound := m.Instance(); now != bound {
-		t.Fatalf("a restart is taken for another instance: %q, %q", bound, now)
+		t.Fatalf("a restart changed the instance from %q to %q", bound, now)
 	}
 	restart(func() {
-		for time.Now().Unix() == made { // files are as old as the second
+		for time.Now().Unix() == made { // creation times have a resolution of one second
 			if err := participant.Sleep(t.Context(), pollEvery); err != nil {
 				t.Fatal(err)
 			}
@@ -198,9 +185,9 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 		}
 	})
 	if now, bound := m.Instance(); now == bound {
-		t.Fatal("a copy of the data is taken for the original")
+		t.Fatal("a copy of the data has the same instance as the original")
 	}
-	mustSettle(t, m.Commit, committed, done) // a known decision is delivered and proven
+	mustSettle(t, m.Commit, committed, done)
 	for what, call := range map[string]func() (participant.Settlement, error){
 		"rollback of a held one":    func() (participant.Settlement, error) { return m.Rollback(t.Context(), doomed.Ref) },
 		"rollback of a missing one": func() (participant.Settlement, error) { return m.Rollback(t.Context(), missing.Ref) },
@@ -212,12 +199,12 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 	}
 	mustAbort(t, m, sqlWork("d", 4, plain("SELECT 1")), pb.Reason_INCARNATION, "an operator must accept it")
 	mustHold(t, m, 1)
-	beside := open(t, options)
-	now, bound := beside.Instance()
-	if err := beside.AcceptInstance(t.Context(), bound); !errors.Is(err, participant.ErrInstance) {
-		t.Errorf("the server that is gone was accepted: %v", err)
+	second := open(t, options)
+	now, bound := second.Instance()
+	if err := second.AcceptInstance(t.Context(), bound); !errors.Is(err, participant.ErrInstance) {
+		t.Errorf("AcceptInstance of the old instance: %v, want ErrInstance", err)
 	}
-	if err := beside.AcceptInstance(t.Context(), now); err != nil { // as a command would, beside it
+	if err := second.AcceptInstance(t.Context(), now); err != nil { // in another process
 		t.Fatal(err)
 	}
 	mustSettle(t, m.Rollback, doomed, done)

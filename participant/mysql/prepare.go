@@ -13,35 +13,34 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// patience is how long a call waits by itself for what passes soon: a session
-// that is ending, another process that works on the same id.
-const patience = 3 * time.Second
+// retryTimeout is how long a call waits for an exiting session or for another process working on the same id.
+const retryTimeout = 3 * time.Second
 
-// errAgain: what was read has changed, look again.
-var errAgain = errors.New("look again")
+// errAgain makes withRetry read the state again.
+var errAgain = errors.New("the state of the branch changed concurrently")
 
-// patiently repeats f while it returns errAgain, or a lock of the journal was not free.
-func patiently(ctx context.Context, f func() error) error {
-	began := time.Now()
+// withRetry repeats f with backoff while it returns errAgain or a lock timeout.
+func withRetry(ctx context.Context, f func() error) error {
+	start := time.Now()
 	for delay := 5 * time.Millisecond; ; delay = min(2*delay, 100*time.Millisecond) {
 		err := f()
-		if !errors.Is(err, errAgain) && number(err) != errLockTimeout {
+		if !errors.Is(err, errAgain) && errorNumber(err) != errLockTimeout {
 			return err
 		}
-		if time.Since(began) > patience || participant.Sleep(ctx, delay) != nil {
+		if time.Since(start) > retryTimeout || participant.Sleep(ctx, delay) != nil {
 			return participant.Transient(err)
 		}
 	}
 }
 
-// Prepare does the work of a branch and makes it durable before it votes (P5).
+// Prepare executes a branch and makes it durable before it votes (P5).
 func (m *Manager) Prepare(ctx context.Context, w participant.Work) (vote participant.Vote, err error) {
 	if err := fsm.CheckID("id", w.ID); err != nil {
 		return vote, err
 	}
-	// Most ids are new. Whether this one is shows when its entry is locked.
-	_, known := m.sessions.knows(w.ID)
-	err = patiently(ctx, func() (err error) {
+	// Most ids are new, so the first try skips reading the journal. lockEntry detects an id that is not.
+	_, known := m.sessions.lookup(w.ID)
+	err = withRetry(ctx, func() (err error) {
 		if known {
 			vote, err = m.tryPrepare(ctx, w)
 			return err
@@ -54,7 +53,7 @@ func (m *Manager) Prepare(ctx context.Context, w participant.Work) (vote partici
 }
 
 func (m *Manager) tryPrepare(ctx context.Context, w participant.Work) (vote participant.Vote, err error) {
-	s, err := m.look(ctx, w.Ref)
+	s, err := m.loadState(ctx, w.Ref)
 	if err != nil {
 		return vote, err
 	}
@@ -69,7 +68,7 @@ func (m *Manager) tryPrepare(ctx context.Context, w participant.Work) (vote part
 		if err != nil {
 			return vote, err
 		}
-		m.sessions.learn(w.Ref)
+		m.sessions.record(w.Ref)
 		return m.repeatVote(ctx, s.merged.Branch)
 	case v.Store:
 		err = m.changeOverlay(ctx, s, s.merged.Branch, func(o sqlbranch.Overlay) sqlbranch.Overlay { return o.Refuse(w.Ref) })
@@ -77,35 +76,33 @@ func (m *Manager) tryPrepare(ctx context.Context, w participant.Work) (vote part
 	return participant.Aborted(v.Code, v.Reason), err
 }
 
-// repeatVote is the vote of a prepared branch, with the result that it has in its row.
+// repeatVote returns the vote of a prepared branch, with the result from its entry row.
 func (m *Manager) repeatVote(ctx context.Context, branch participant.Ref) (participant.Vote, error) {
 	row, err := m.readUncommitted(ctx, branch.ID)
 	if err != nil {
 		return participant.Vote{}, err
 	}
 	if row.branch != branch { // another process has settled it
-		if s := m.sessions.take(branch); s != nil {
-			s.destroy()
-		}
+		m.sessions.drop(branch)
 		return participant.Vote{}, errAgain
 	}
 	return participant.Prepared(row.result), nil
 }
 
-// execute does the work when it is its turn, and votes.
+// execute waits for a slot, runs the branch and returns its vote.
 func (m *Manager) execute(ctx context.Context, w participant.Work) (vote participant.Vote, err error) {
 	if err := m.checkInstance(ctx); err != nil {
 		return participant.Aborted(pb.Reason_INCARNATION, err.Error()), nil
 	}
-	switch err := m.limiter.Enter(ctx, w); {
-	case errors.Is(err, sqlbranch.ErrCrowded):
+	switch err := m.limiter.Acquire(ctx, w); {
+	case errors.Is(err, sqlbranch.ErrCapacity):
 		return participant.Aborted(pb.Reason_EXHAUSTED, err.Error()+"; "+retry), nil
 	case errors.Is(err, sqlbranch.ErrContended):
 		return participant.Aborted(pb.Reason_CONFLICT, err.Error()), nil
 	case err != nil:
-		return participant.Aborted(pb.Reason_TIMEOUT, "the budget ended before it was this branch's turn; "+retry), nil
+		return participant.Aborted(pb.Reason_TIMEOUT, "the branch exceeded its time budget while waiting for a slot; "+retry), nil
 	}
-	defer func() { m.limiter.Leave(vote.Code == pb.Reason_CONFLICT) }()
+	defer func() { m.limiter.Release(vote.Code == pb.Reason_CONFLICT) }()
 	result, err := m.executeBranch(ctx, w)
 	if err != nil {
 		return voteFor(ctx, err)
@@ -113,13 +110,13 @@ func (m *Manager) execute(ctx context.Context, w participant.Work) (vote partici
 	return participant.Prepared(result), nil
 }
 
-// executeBranch does the work on a new session and prepares it.
+// executeBranch runs the branch on a new session and prepares it.
 func (m *Manager) executeBranch(ctx context.Context, w participant.Work) (result []byte, err error) {
 	if _, err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
 		return nil, err
 	}
 	s, err := m.start(ctx, w.Ref)
-	if number(err) == errDuplicateXID {
+	if errorNumber(err) == errDuplicateXID {
 		return nil, m.unblock(ctx, w.Ref)
 	}
 	if err != nil {
@@ -139,14 +136,14 @@ func (m *Manager) executeBranch(ctx context.Context, w participant.Work) (result
 		return err
 	})
 	if err != nil && sent {
-		// The database may prepare it still. The session must be over before anything is concluded.
+		// XA PREPARE may still complete. Kill the session so that the retry sees the final state.
 		s.kill()
-		return nil, participant.Transient(fmt.Errorf("whether %s is prepared is not known: %w", w.ID, err))
+		return nil, participant.Transient(fmt.Errorf("the result of XA PREPARE for %s is unknown: %w", w.ID, err))
 	}
 	if err != nil {
 		return nil, err
 	}
-	m.sessions.learn(w.Ref)
+	m.sessions.record(w.Ref)
 	if m.server.detaches {
 		s.destroy()
 	} else {
@@ -155,31 +152,31 @@ func (m *Manager) executeBranch(ctx context.Context, w participant.Work) (result
 	return result, nil
 }
 
-// workOn locks the entry of the id, does the work, and writes to the entry what it will be after the commit.
+// workOn locks the entry, calls the Work, and writes the post-commit version of the entry.
 func (m *Manager) workOn(ctx context.Context, s *session, w participant.Work) ([]byte, error) {
 	before, err := m.lockEntry(ctx, s, w)
 	if err != nil {
 		return nil, err
 	}
 	result, err := m.callWork(ctx, s, w)
-	if err != nil || before.IsZero() && len(result) == 0 { // then the entry is as lockEntry has written it
+	if err != nil || before.IsZero() && len(result) == 0 { // lockEntry already wrote the right entry
 		return nil, err
 	}
-	// A procedure may have changed the default database, where this would prove nothing.
+	// Qualify the table: a procedure may have changed the default database.
 	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("UPDATE `%s`.concordat_entry SET body = X'%x', result = X'%x' WHERE %s",
-		strings.ReplaceAll(m.server.schema, "`", "``"), sqlbranch.EncodeEntry(sqlbranch.AfterCommit(before, w.Ref)), result, m.isRow(w.ID)))
+		strings.ReplaceAll(m.server.schema, "`", "``"), sqlbranch.EncodeEntry(sqlbranch.AfterCommit(before, w.Ref)), result, m.whereID(w.ID)))
 	return result, err
 }
 
-// callWork calls Options.Work. It returns an error also if the work ignores one.
+// callWork calls Options.Work. It also returns statement errors that the Work ignored (I4).
 func (m *Manager) callWork(ctx context.Context, s *session, w participant.Work) ([]byte, error) {
-	ctx, cancel := context.WithCancel(ctx) // closes what the work has left open
+	ctx, cancel := context.WithCancel(ctx) // closes rows that the Work left open
 	defer cancel()
 	stop := m.limitLockWaits(ctx, s.raw.session)
-	s.raw.beginWork(m.checkStatement)
+	s.raw.startWork(m.checkStatement)
 	result, err := m.options.Work(ctx, s.conn, w)
 	failed := s.raw.endWork()
-	if _, aborted := errors.AsType[*abortError](err); !aborted && number(err) == 0 {
+	if _, aborted := errors.AsType[*abortError](err); !aborted && errorNumber(err) == 0 {
 		err = errors.Join(err, failed)
 	}
 	if conflict := stop(); conflict != nil && err != nil {
@@ -189,34 +186,34 @@ func (m *Manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	switch {
 	case err == nil && len(result) > fsm.MaxResultBytes:
 		return nil, Abort(pb.Reason_INVALID, fmt.Sprintf("the result has %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes))
-	case err != nil && !aborted && number(err) == 0 && !isTransient(err) && ctx.Err() == nil:
+	case err != nil && !aborted && errorNumber(err) == 0 && !isTransient(err) && ctx.Err() == nil:
 		return nil, Abort(pb.Reason_FAILED, err.Error())
 	}
 	return result, err
 }
 
-// lockEntry locks the entry's row of an id, and returns the entry if the work may be done. The row
-// is written as for a new id, which most are. With it the session takes the user-level lock of the branch;
-// if another session has that, session is NULL, which is not allowed, so the statement fails.
+// lockEntry locks the entry row, writing it as for a new id, and returns the previous entry if the branch may
+// run. The same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds
+// it.
 func (m *Manager) lockEntry(ctx context.Context, s *session, w participant.Work) (e participant.JournalEntry, err error) {
 	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("INSERT INTO concordat_entry (participant, id, body, branch, session) VALUES ("+
 		"'%s', '%s', X'%x', X'%x', IF(GET_LOCK('%s', 0) = 1, CONNECTION_ID(), NULL))"+
 		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), session = VALUES(session), result = NULL",
 		m.options.Name, w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(e, w.Ref)), m.branchName(w.Ref), m.lockName(w.Ref)))
-	if n := number(err); n == errNotNull || n == errLockTimeout { // another session has the branch, or the row
+	if n := errorNumber(err); n == errNotNull || n == errLockTimeout { // another session has the branch, or the row
 		s.abandon()
 		return e, m.unblock(ctx, w.Ref)
 	}
 	if err != nil {
 		return e, err
 	}
-	// No other session can change it any more. They see the row as it was before.
+	// The row is locked now, and the control connection still sees its previous version.
 	seen, err := m.read(ctx, w.ID, nil)
 	if err != nil {
 		return e, err
 	}
 	if seen.found.Overlay != nil {
-		return e, errAgain // it is left over, and folded by the next look
+		return e, errAgain // loadState folds the leftover overlay on the retry
 	}
 	e = seen.merged.Entry
 	if v := e.OnPrepare(w.Ref, seen.floor); v.Step != participant.Execute {
@@ -225,15 +222,13 @@ func (m *Manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	return e, nil
 }
 
-// isRow is the condition that finds an id's row. Neither name nor id can have
-// a character that means something in SQL: both are checked.
-func (m *Manager) isRow(id string) string {
+// whereID returns the condition for the row of id. Name and id are validated and need no escaping.
+func (m *Manager) whereID(id string) string {
 	return fmt.Sprintf("participant = '%s' AND id = '%s'", m.options.Name, id)
 }
 
-// unblock is called when another session has locked the row of an id. If that session works on
-// the branch, or on an older attempt of it, which the cluster has given up, it is ended. The
-// error is errAgain, with what went wrong.
+// unblock kills the session that holds the entry lock if it is still executing ref or an older attempt. It
+// always returns errAgain, joined with any failure.
 func (m *Manager) unblock(ctx context.Context, ref participant.Ref) error {
 	row, err := m.readUncommitted(ctx, ref.ID)
 	if err != nil || row.branch == (participant.Ref{}) || ref.Attempt.Less(row.branch.Attempt) {

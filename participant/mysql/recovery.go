@@ -15,16 +15,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// prepared is a prepared branch of the database server.
-type prepared struct {
-	name  string // in SQL, as XA COMMIT takes it
+// xaBranch is a row of XA RECOVER.
+type xaBranch struct {
+	name  string // the XID as an SQL literal
 	owner pb.PreparedTransaction_Owner
 	ref   participant.Ref // if it is ours
-	since time.Time       // when this process first saw it: the server does not tell its age
+	since time.Time       // when this process first saw it; the server reports no age
 }
 
-// recover is XA RECOVER: every prepared branch of the server, and whose it is.
-func (m *Manager) recover(ctx context.Context, owner *sqlbranch.Owner) (list []prepared, err error) {
+// xaRecover lists all prepared branches of the server, classified relative to owner.
+func (m *Manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list []xaBranch, err error) {
 	err = each(ctx, m.control, func(rows *sql.Rows) error {
 		var format int64
 		var global, branch int
@@ -33,9 +33,9 @@ func (m *Manager) recover(ctx context.Context, owner *sqlbranch.Owner) (list []p
 			return err
 		}
 		if global < 0 || branch < 0 || global+branch != len(data) {
-			return fmt.Errorf("XA RECOVER shows %d bytes, divided as %d and %d", len(data), global, branch)
+			return fmt.Errorf("XA RECOVER returned an XID of %d bytes with part lengths %d and %d", len(data), global, branch)
 		}
-		p := prepared{name: xidLiteral(data[:global], data[global:], format)}
+		p := xaBranch{name: xidLiteral(data[:global], data[global:], format)}
 		p.ref, p.owner = owner.ParseXID(data[:global], data[global:])
 		list = append(list, p)
 		return nil
@@ -52,7 +52,7 @@ type firstSeen struct {
 	at map[string]time.Time
 }
 
-func (f *firstSeen) fill(list []prepared) {
+func (f *firstSeen) fill(list []xaBranch) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	next, now := make(map[string]time.Time, len(list)), time.Now()
@@ -68,7 +68,7 @@ func (f *firstSeen) fill(list []prepared) {
 
 // list returns the prepared branches of the participant with this id.
 func (m *Manager) list(ctx context.Context, id string) ([]participant.Ref, error) {
-	all, err := m.recover(ctx, m.owner.Load())
+	all, err := m.xaRecover(ctx, m.owner.Load())
 	var refs []participant.Ref
 	for _, p := range all {
 		if p.owner == sqlbranch.Ours && p.ref.ID == id {
@@ -78,18 +78,12 @@ func (m *Manager) list(ctx context.Context, id string) ([]participant.Ref, error
 	return refs, err
 }
 
-// Held lists the prepared branches as the attempts that they stand for, the
-// oldest attempt first.
+// Held lists the prepared branches under their current attempts, oldest attempt first.
 func (m *Manager) Held(ctx context.Context) ([]participant.PreparedBranch, error) {
-	held, err := m.held(ctx)
-	return held, wrap("held", err)
-}
-
-func (m *Manager) held(ctx context.Context) ([]participant.PreparedBranch, error) {
 	kept := m.sessions.branches()
-	all, err := m.recover(ctx, m.owner.Load())
+	all, err := m.xaRecover(ctx, m.owner.Load())
 	if err != nil {
-		return nil, err
+		return nil, wrap("held", err)
 	}
 	overlays := map[string]*sqlbranch.Overlay{} // there are few
 	err = m.eachPair(ctx, "SELECT id, body FROM concordat_overlay WHERE participant = '"+m.options.Name+"'", func(id, body string) (err error) {
@@ -97,7 +91,7 @@ func (m *Manager) held(ctx context.Context) ([]participant.PreparedBranch, error
 		return err
 	})
 	if err != nil {
-		return nil, err
+		return nil, wrap("held", err)
 	}
 	held := []participant.PreparedBranch{}
 	for _, p := range all {
@@ -106,23 +100,20 @@ func (m *Manager) held(ctx context.Context) ([]participant.PreparedBranch, error
 		}
 		kept = slices.DeleteFunc(kept, func(ref participant.Ref) bool { return ref == p.ref })
 		ref := p.ref
-		if o := overlays[ref.ID]; o != nil && o.Of == ref {
-			ref = o.Stands()
+		if o := overlays[ref.ID]; o != nil && o.Branch == ref {
+			ref = o.Current()
 		}
 		held = append(held, participant.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: p.since})
-		m.sessions.learn(ref)
+		m.sessions.record(ref)
 	}
 	for _, ref := range kept { // settled by other processes
-		if s := m.sessions.take(ref); s != nil {
-			s.destroy()
-		}
+		m.sessions.drop(ref)
 	}
 	slices.SortFunc(held, func(a, b participant.PreparedBranch) int { return a.Attempt.Compare(b.Attempt) })
 	return held, nil
 }
 
-// Finished lists up to limit finished references. It goes round the journal, so
-// that references that the cluster still needs do not keep the others from being listed.
+// Finished lists up to limit finished references. Successive calls cycle through the journal.
 func (m *Manager) Finished(ctx context.Context, limit int) (refs []participant.Ref, err error) {
 	after, _ := m.finishedAfter.Load().(string)
 	n, last := 0, after
@@ -136,9 +127,9 @@ func (m *Manager) Finished(ctx context.Context, limit int) (refs []participant.R
 		if err := s.decode(last, entry, overlay, nil); err != nil {
 			return err
 		}
-		if o := s.found.Overlay; o != nil && !sqlbranch.Proven(s.found.Entry, o.Of) {
-			// Its branch may be prepared, which is not looked up here.
-			s.found.Held = []participant.Ref{o.Of}
+		if o := s.found.Overlay; o != nil && !sqlbranch.ProvesCommit(s.found.Entry, o.Branch) {
+			// Assume that the branch is still prepared, to avoid an XA RECOVER.
+			s.found.Held = []participant.Ref{o.Branch}
 			s.merged = sqlbranch.Merge(s.found)
 		}
 		refs = append(refs, s.merged.Entry.Finished()...)
@@ -149,7 +140,7 @@ func (m *Manager) Finished(ctx context.Context, limit int) (refs []participant.R
 		return nil, wrap("finished", err)
 	}
 	if n < limit {
-		last = "" // the next one begins again
+		last = "" // wrap around
 	}
 	m.finishedAfter.Store(last)
 	if n == 0 && after != "" {
@@ -164,7 +155,7 @@ func (m *Manager) Forget(ctx context.Context, floor rpc.Attempt, refs []particip
 	for _, r := range refs {
 		byID[r.ID] = append(byID[r.ID], r)
 	}
-	branches, err := m.recover(ctx, m.owner.Load())
+	branches, err := m.xaRecover(ctx, m.owner.Load())
 	if err != nil {
 		return wrap("forget", err)
 	}
@@ -174,7 +165,7 @@ func (m *Manager) Forget(ctx context.Context, floor rpc.Attempt, refs []particip
 				return err
 			}
 		}
-		// Last, so that Prepares do not wait for the participant's row meanwhile.
+		// Raise the floor last, to hold the lock on the participant's row only briefly.
 		var id participant.Identity
 		if err := readIdentity(tx.QueryRowContext(ctx, selectIdentity, m.options.Name), &id); err != nil {
 			return err
@@ -185,8 +176,8 @@ func (m *Manager) Forget(ctx context.Context, floor rpc.Attempt, refs []particip
 	return wrap("forget", err)
 }
 
-// forgetID drops references of one id: in its overlay while a branch of the id is prepared, and else in its entry.
-func (m *Manager) forgetID(ctx context.Context, tx *sql.Tx, id string, branches []prepared, floor rpc.Attempt, refs []participant.Ref) error {
+// forgetID drops references of one id: in its overlay if it has a prepared branch, otherwise in its entry.
+func (m *Manager) forgetID(ctx context.Context, tx *sql.Tx, id string, branches []xaBranch, floor rpc.Attempt, refs []participant.Ref) error {
 	for _, b := range branches {
 		if b.owner == sqlbranch.Ours && b.ref.ID == id {
 			s, err := m.read(ctx, id, []participant.Ref{b.ref})

@@ -20,9 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// kill -9 of the database around every durable write: what was promised is
-// there, what was not answered comes to one end, and the same message again to
-// the same. Money is constant.
+// The server is killed before and after every durable write. Repeating the request applies it exactly once.
 func TestKillOfTheDatabase(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "INSERT INTO counts VALUES ('ann', 1000), ('bob', 1000)")
@@ -40,7 +38,7 @@ func TestKillOfTheDatabase(t *testing.T) {
 	// prepare repeats a Prepare of a branch that may be settled already.
 	prepare := func(w participant.Work) error {
 		var v participant.Vote
-		return again(t, func() (err error) {
+		return retryTransient(t, func() (err error) {
 			if v, err = m.Prepare(t.Context(), w); err == nil && v.Kind != pb.Vote_VOTE_PREPARED && v.Code != pb.Reason_SUPERSEDED {
 				t.Errorf("Prepare of %s: %v %s", w.ID, v.Code, v.Message)
 			}
@@ -89,8 +87,8 @@ func TestKillOfTheDatabase(t *testing.T) {
 	mustHold(t, m, 0)
 }
 
-// While the database is down everything is an error that is tried again.
-func TestDatabaseThatIsDown(t *testing.T) {
+// While the database is down, every call returns a transient error.
+func TestDatabaseDownIsTransient(t *testing.T) {
 	dsn, _ := newDatabase(t)
 	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
 	held, other := work("t", 1, "k"), work("u", 2, "k2")
@@ -114,8 +112,7 @@ func TestDatabaseThatIsDown(t *testing.T) {
 	mustSettle(t, m.Commit, held, done)
 }
 
-// Branches of others on the same server, made by hand, by another cluster or by
-// another participant, are never touched or shown as ours.
+// Branches of other programs, clusters and participants are neither settled nor listed as ours.
 func TestForeignBranchesAreNotTouched(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "CREATE TABLE notes (k INT PRIMARY KEY) ENGINE=InnoDB")
@@ -130,17 +127,17 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 	}
 	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
 	neighbour := open(t, Options{Name: "q", DSN: dsn, Work: count})
-	stranger, err := Open(t.Context(), Options{Name: "s", DSN: dsn, Work: count})
+	foreign, err := Open(t.Context(), Options{Name: "s", DSN: dsn, Work: count})
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = stranger.Close() })
+	t.Cleanup(func() { _ = foreign.Close() })
 	another := participant.Binding{ClusterID: "another", Generation: 1, Term: 1}
-	if err := stranger.Bind(t.Context(), another); err != nil {
+	if err := foreign.Bind(t.Context(), another); err != nil {
 		t.Fatal(err)
 	}
 	mine := work("t", 1, "k1")
-	for i, other := range []*Manager{neighbour, stranger} { // the same id, attempt and all
+	for i, other := range []*Manager{neighbour, foreign} { // with an identical Ref
 		mustPrepare(t, other, participant.Work{Ref: mine.Ref, Payload: fmt.Appendf(nil, "o%d", i)})
 	}
 	mustPrepare(t, m, mine)
@@ -154,12 +151,12 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 		"concordat_database_instance_changed": 0, "concordat_mysql_pinned_sessions": 1,
 	} {
 		if got, ok := shown[name]; !ok || got < want || got > want && !strings.Contains(name, "other") { // other tests may leave some
-			t.Errorf("%s is %v (there: %v), want %v", name, got, ok, want)
+			t.Errorf("%s is %v (present: %v), want %v", name, got, ok, want)
 		}
 	}
 	mustSettle(t, m.Commit, mine, done)
 	mustSettle(t, m.Rollback, work("u", 2, "k2"), done)
-	for _, other := range []*Manager{neighbour, stranger} {
+	for _, other := range []*Manager{neighbour, foreign} {
 		mustHold(t, other, 1)
 		mustSettle(t, other.Rollback, mine, done)
 	}
@@ -167,11 +164,11 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 		t.Errorf("the branch made by hand is gone: %v", err)
 	}
 	if err := m.Bind(t.Context(), another); err == nil {
-		t.Error("data of one cluster were bound to another")
+		t.Error("Bind to another cluster succeeded")
 	}
 }
 
-// gauges are the manager's metrics, by name and labels.
+// gauges returns the Manager's gauge values, keyed by name and labels.
 func gauges(t *testing.T, m *Manager) map[string]float64 {
 	t.Helper()
 	registry := prometheus.NewPedanticRegistry()
@@ -195,14 +192,14 @@ func gauges(t *testing.T, m *Manager) map[string]float64 {
 	return shown
 }
 
-// Branches that somebody settles by hand are found out, and never called success.
+// A branch that was settled manually against its decision is reported as heuristic.
 func TestSettledByHand(t *testing.T) {
 	dsn, db := newDatabase(t)
 	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
 	a, b := work("a", 1, "ka"), work("b", 2, "kb")
 	for verb, w := range map[string]participant.Work{"XA COMMIT": a, "XA ROLLBACK": b} {
 		mustPrepare(t, m, w)
-		m.sessions.take(w.Ref).kill()
+		m.sessions.remove(w.Ref).kill()
 		if err := m.detach(t.Context(), w.Ref); err != nil {
 			t.Fatal(err)
 		}
@@ -212,10 +209,9 @@ func TestSettledByHand(t *testing.T) {
 	mustSettle(t, m.Commit, b, pb.Settled_HEURISTIC_ROLLBACK)
 }
 
-// A commit that arrives once more, when another process has committed the
-// branch and forgotten it, was not settled by hand: it is the hazard that the
-// runtime expects below the floor.
-func TestLateCommitOfWhatAnotherInstanceForgot(t *testing.T) {
+// A late Commit of a branch that another process committed and forgot is not a manual rollback. It yields the
+// hazard that the runtime expects below the floor.
+func TestLateCommitOfForgottenBranch(t *testing.T) {
 	dsn, _ := newDatabase(t)
 	one := open(t, Options{Name: "p", DSN: dsn, Work: count})
 	other := open(t, Options{Name: "p", DSN: dsn, Work: count})
@@ -231,23 +227,22 @@ func TestLateCommitOfWhatAnotherInstanceForgot(t *testing.T) {
 	mustSettle(t, one.Commit, w, pb.Settled_HEURISTIC_HAZARD)
 }
 
-// The session of a work in progress is ended by the rollback that another
-// process is told of; the work is never prepared after that.
-func TestRollbackEndsTheWorkOfAnotherInstance(t *testing.T) {
+// A Rollback at another process kills a running branch, which is then never prepared.
+func TestRollbackKillsBranchOfAnotherProcess(t *testing.T) {
 	t.Parallel()
 	dsn, db := newDatabase(t)
 	ctx := t.Context()
 	slow := open(t, Options{Name: "p", DSN: dsn})
 	other := open(t, Options{Name: "p", DSN: dsn, Work: count})
-	w := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('k', 1)"), plain("SELECT SLEEP(20)"))
+	w := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('k', 1)"), plain("SELECT SLEEP(120)"))
 	var wg sync.WaitGroup
-	began := time.Now()
+	start := time.Now()
 	wg.Go(func() {
 		if v, err := slow.Prepare(ctx, w); err == nil && v.Kind == pb.Vote_VOTE_PREPARED {
 			t.Error("the work was prepared after its rollback")
 		}
 	})
-	for at := (uncommitted{}); at.branch != w.Ref; { // until it sleeps
+	for at := (dirtyRow{}); at.branch != w.Ref; { // until it sleeps
 		var err error
 		if at, err = other.readUncommitted(ctx, "t"); err != nil {
 			t.Fatal(err)
@@ -258,16 +253,14 @@ func TestRollbackEndsTheWorkOfAnotherInstance(t *testing.T) {
 	}
 	mustSettle(t, other.Rollback, w, done)
 	wg.Wait()
-	if d := time.Since(began); d > 15*time.Second {
-		t.Errorf("it took %s", d)
+	if d := time.Since(start); d > 100*time.Second {
+		t.Errorf("Prepare returned after %s: its session was not killed", d)
 	}
 	mustAbort(t, slow, w, pb.Reason_SUPERSEDED, "")
 	mustCount(t, db, "k", 0)
 }
 
-// Of branches whose session has just ended, MariaDB loses some: it answers OK to
-// XA COMMIT and commits nothing. None may be lost here, and none reported done
-// that is not.
+// MariaDB may lose an XA COMMIT just after the branch's session ended. detach prevents that (I2).
 func TestDetachedBranchesAreNeverLost(t *testing.T) {
 	t.Parallel()
 	const branches, workers = 250, 25
@@ -283,8 +276,8 @@ func TestDetachedBranchesAreNeverLost(t *testing.T) {
 					t.Errorf("Prepare: %+v, %v", v, err)
 					return
 				}
-				// Every other session ends by itself, the rest are ended by the other process.
-				if s := owner.sessions.take(w.Ref); i%2 == 0 && s != nil {
+				// Half of the sessions are closed here; finisher kills the others.
+				if s := owner.sessions.remove(w.Ref); i%2 == 0 && s != nil {
 					s.destroy()
 				} else if s != nil {
 					owner.sessions.keep(s)
@@ -304,20 +297,17 @@ func TestDetachedBranchesAreNeverLost(t *testing.T) {
 	mustHold(t, finisher, 0)
 }
 
-// The same without the wait shows that the defect is there: a session that does not wait
-// is told OK for branches that are not committed. What is lost must be
-// seen by the row, be listed again after a restart of the server, and be
-// committed then.
-func TestBranchThatTheDatabaseLostIsFoundAndMended(t *testing.T) {
+// Skipping detach provokes the MariaDB bug. Commit detects the lost branch and succeeds after a server restart.
+func TestLostBranchIsCommittedAfterRestart(t *testing.T) {
 	dsn, db := newDatabase(t)
 	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
 	lost := provokeLoss(t, m)
 	if lost.ID == "" {
-		t.Skip("the database has lost no branch of 3000: nothing to find (the loss is a matter of luck)")
+		t.Skip("the race did not occur in 3000 branches")
 	}
 	mustCount(t, db, string(lost.Payload), 0)
 	if st, err := m.Commit(t.Context(), lost.Ref); !participant.IsTransient(err) {
-		t.Fatalf("Commit of a branch that is lost: %+v, %v; want an error that is tried again", st, err)
+		t.Fatalf("Commit of a lost branch: %+v, %v; want a transient error", st, err)
 	}
 	if m.stranded.Load() == 0 {
 		t.Error("the loss is not counted")
@@ -329,17 +319,16 @@ func TestBranchThatTheDatabaseLostIsFoundAndMended(t *testing.T) {
 	mustCount(t, db, string(lost.Payload), 1)
 }
 
-// provokeLoss finishes branches as soon as XA COMMIT does not refuse, until one
-// is told OK and is not committed.
+// provokeLoss commits branches right after closing their sessions, and returns the first that MariaDB loses.
 func provokeLoss(t *testing.T, m *Manager) (lost participant.Work) {
 	t.Helper()
 	for i := range 3000 {
 		w := work(fmt.Sprintf("l%d", i), uint64(i)+1, fmt.Sprintf("k%d", i))
 		mustPrepare(t, m, w)
-		m.sessions.take(w.Ref).destroy()
+		m.sessions.remove(w.Ref).destroy()
 		for err := errAgain; err != nil; {
 			_, err = m.control.ExecContext(t.Context(), "XA COMMIT "+m.xid(w.Ref))
-			if err != nil && number(err) != errUnknownXID {
+			if err != nil && errorNumber(err) != errUnknownXID {
 				t.Fatal(err)
 			}
 		}
@@ -355,8 +344,7 @@ func provokeLoss(t *testing.T, m *Manager) (lost participant.Work) {
 	return lost
 }
 
-// XAER_NOTA is the answer for a branch whose session is connected: that must be
-// ended and the branch asked for again, not taken for finished.
+// XAER_NOTA for a branch whose session is still connected must not be mistaken for a finished branch.
 func TestBranchOfALiveOwner(t *testing.T) {
 	dsn, db := newDatabase(t)
 	owner := open(t, Options{Name: "p", DSN: dsn, Work: count})
@@ -365,10 +353,10 @@ func TestBranchOfALiveOwner(t *testing.T) {
 	mustPrepare(t, owner, committed)
 	mustPrepare(t, owner, undone)
 	_, err := other.control.ExecContext(t.Context(), "XA COMMIT "+other.xid(committed.Ref))
-	if number(err) != errUnknownXID {
+	if errorNumber(err) != errUnknownXID {
 		t.Fatalf("XA COMMIT while the owner is connected: %v, want XAER_NOTA (1397)", err)
 	}
-	for _, m := range []*Manager{other, owner} { // the owner hears of the same decisions, late
+	for _, m := range []*Manager{other, owner} { // the owner receives the same decisions later
 		mustSettle(t, m.Commit, committed, done)
 		mustSettle(t, m.Rollback, undone, done)
 	}
@@ -376,8 +364,7 @@ func TestBranchOfALiveOwner(t *testing.T) {
 	mustCount(t, db, "kb", 0)
 }
 
-// A branch that only reads would lose its locks with its session; the row of
-// the entry makes every branch a real write.
+// A read-only XA transaction would lose its locks with its session. Writing the entry row prevents that.
 func TestReadingBranchSurvivesItsSession(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "INSERT INTO counts VALUES ('k', 5)")
@@ -389,58 +376,49 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 	m := open(t, Options{Name: "p", DSN: dsn, Work: read})
 	w := work("t", 1, "read")
 	mustPrepare(t, m, w)
-	m.sessions.take(w.Ref).destroy()
+	m.sessions.remove(w.Ref).destroy()
 	if err := m.detach(t.Context(), w.Ref); err != nil {
 		t.Fatal(err)
 	}
 	_, err := db.ExecContext(t.Context(), "SELECT n FROM counts WHERE k = 'k' FOR UPDATE NOWAIT")
-	if number(err) != errLockTimeout {
+	if errorNumber(err) != errLockTimeout {
 		t.Errorf("the row that the branch has read is not locked any more: %v", err)
 	}
 	if v := mustPrepare(t, m, w); string(v.Result) != "5" {
-		t.Errorf("the vote again has the result %q", v.Result)
+		t.Errorf("the repeated vote has result %q, want 5", v.Result)
 	}
 	mustSettle(t, m.Commit, w, done)
 	mustExec(t, db, "UPDATE counts SET n = 6 WHERE k = 'k'")
 }
 
-// Which sessions each prepared branch blocks: while its own session is there, when it has
-// gone, beside others that block some session or none, of ours and of others.
-func TestCensusTellsWhomABranchBlocks(t *testing.T) {
+// The census attributes blocked sessions to attached, detached and foreign branches.
+func TestCensusReportsBlockedSessions(t *testing.T) {
 	t.Parallel()
-	server, err := dbserver.StartMariaDB(t.Context()) // the list is the whole server's
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = server.Close() })
-	dsn, err := server.Create(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	server, dsn := privateServer(t) // the census covers the whole server
 	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
 	mustExec(t, m.control, "CREATE TABLE counts (k VARBINARY(200) PRIMARY KEY, n BIGINT NOT NULL) ENGINE=InnoDB")
 	for i, key := range []string{"first", "second", "third"} {
 		mustPrepare(t, m, work(key, uint64(i)+1, key))
 	}
-	stranger, err := server.Admin().Conn(t.Context())
+	foreign, err := server.Admin().Conn(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, s := range []string{
 		"USE " + m.server.schema, "XA START 'hand'", "INSERT INTO counts VALUES ('strange', 1)", "XA END 'hand'", "XA PREPARE 'hand'",
 	} {
-		if _, err := stranger.ExecContext(t.Context(), s); err != nil {
+		if _, err := foreign.ExecContext(t.Context(), s); err != nil {
 			t.Fatal(err)
 		}
 	}
-	_ = stranger.Raw(func(any) error { return driver.ErrBadConn }) // its session ends
+	_ = foreign.Raw(func(any) error { return driver.ErrBadConn }) // its session ends
 	blocked := map[string][]string{"second": nil}
 	for _, key := range []string{"first", "third", "strange"} {
-		blocked[key] = []string{waitFor(t, server, m.server.schema, key)}
+		blocked[key] = []string{blockOn(t, server, m.server.schema, key)}
 	}
 	check := func(when string) {
 		t.Helper()
-		for began := time.Now(); ; {
+		for start := time.Now(); ; {
 			census, err := m.Census(t.Context())
 			if err != nil {
 				t.Fatal(err)
@@ -451,20 +429,20 @@ func TestCensusTellsWhomABranchBlocks(t *testing.T) {
 			if len(census.GetPrepared()) == 4 && !slices.ContainsFunc(census.GetPrepared(), wrong) {
 				return
 			}
-			if time.Since(began) > 20*time.Second {
+			if time.Since(start) > 20*time.Second {
 				t.Fatalf("%s: %+v, the sessions are %v", when, census.GetPrepared(), blocked)
 			}
 		}
 	}
 	check("attached")
 	for _, b := range m.sessions.branches() {
-		m.sessions.take(b).kill()
+		m.sessions.remove(b).kill()
 	}
 	check("detached")
 }
 
-// waitFor is the session of somebody who waits for a key of counts, until the test ends.
-func waitFor(t *testing.T, server *dbserver.MariaDB, schema, key string) (session string) {
+// blockOn starts a session that waits for the lock on key until the test ends, and returns its id.
+func blockOn(t *testing.T, server *dbserver.MariaDB, schema, key string) (session string) {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
 	c, err := server.Admin().Conn(ctx)

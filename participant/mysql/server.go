@@ -16,32 +16,30 @@ import (
 
 var _ participant.Database = (*Manager)(nil)
 
-// server is what must be known of the database server.
+// server describes the database server.
 type server struct {
-	version string
-	schema  string // the database, as the server names it
-	mariaDB bool
-	numbers [3]int
-	// detaches: a branch has no session any more when it is prepared (MySQL 8.0.29
-	// and later), so any session may finish it.
-	detaches bool
+	version  string
+	schema   string // the database, as the server names it
+	mariaDB  bool
+	numbers  [3]int
+	detaches bool // XA PREPARE detaches a branch from its session (MySQL 8.0.29 and later)
 }
 
-// readVersion reads VERSION(): 10.11.19-MariaDB-…, 5.5.5-10.11.19-MariaDB, 8.0.36.
+// readVersion parses VERSION(), such as 10.11.19-MariaDB-…, 5.5.5-10.11.19-MariaDB or 8.0.36.
 func readVersion(version string) (server, error) {
 	s := server{version: version, mariaDB: strings.Contains(strings.ToLower(version), "mariadb")}
 	if s.mariaDB {
 		version = strings.TrimPrefix(version, "5.5.5-") // for old clients
 	}
 	if _, err := fmt.Sscanf(version, "%d.%d.%d", &s.numbers[0], &s.numbers[1], &s.numbers[2]); err != nil {
-		return s, fmt.Errorf("the server's version %q cannot be read", s.version)
+		return s, fmt.Errorf("cannot parse the server version %q", s.version)
 	}
 	return s, nil
 }
 
 func (s server) atLeast(numbers ...int) bool { return slices.Compare(s.numbers[:], numbers) >= 0 }
 
-// supported: older servers roll a prepared branch back when its session ends.
+// supported reports whether prepared branches survive the end of their session.
 func (s server) supported() bool {
 	return s.mariaDB && s.atLeast(10, 5, 0) || !s.mariaDB && s.atLeast(5, 7, 7)
 }
@@ -53,7 +51,7 @@ func (s server) kind() string {
 	return "mysql"
 }
 
-// checkServer refuses a server on which a vote could be lost (P5), and warns of what else Diagnose finds.
+// checkServer rejects a server that could lose a vote (P5), and logs the other findings of Diagnose.
 func (m *Manager) checkServer(ctx context.Context) error {
 	var version, schema string
 	if err := m.control.QueryRowContext(ctx, "SELECT VERSION(), DATABASE()").Scan(&version, &schema); err != nil {
@@ -81,7 +79,7 @@ func (m *Manager) checkServer(ctx context.Context) error {
 	return err
 }
 
-// Diagnose looks at the server's version, its settings, its tables and the user.
+// Diagnose checks the server's version, settings and table engines, and the user's privileges.
 func (m *Manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	findings, err := m.diagnose(ctx)
 	return findings, wrap("diagnose", err)
@@ -102,7 +100,7 @@ func (m *Manager) diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits(), "SELECT ON performance_schema.*"}, // for the census
 	} {
 		_, err := m.control.ExecContext(ctx, p.query)
-		if err != nil && number(err) == 0 {
+		if err != nil && errorNumber(err) == 0 {
 			return nil, err
 		}
 		findings = append(findings, sqlbranch.Finding(err == nil, p.level, p.subject, "readable",
@@ -112,39 +110,39 @@ func (m *Manager) diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	if err != nil {
 		return nil, err
 	}
-	return append(findings, sqlbranch.Finding(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "every table has transactions",
+	return append(findings, sqlbranch.Finding(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "all tables are transactional",
 		strings.Join(slices.Compact(slices.Sorted(maps.Values(unsafe))), ", ")+": branches that touch them are refused", "ALTER TABLE … ENGINE=InnoDB")), nil
 }
 
-// longestDecision is how long a branch may have to wait for its decision, with its session.
+// longestDecision is how long the session of a prepared branch should be able to stay idle.
 const longestDecision = 10 * time.Minute
 
 func (m *Manager) diagnoseSettings(v map[string]string) []*pb.Finding {
 	const broken, advice = pb.Finding_BROKEN, pb.Finding_ADVICE
 	s, flush := m.server, v["innodb_flush_log_at_trx_commit"]
-	connections, _ := strconv.Atoi(v["max_connections"]) // what the server does not tell is 0, and shown so
+	connections, _ := strconv.Atoi(v["max_connections"]) // 0 if missing
 	need := m.branchConnections() + controlConnections + reserve
 	wait, _ := strconv.Atoi(v["wait_timeout"])
 	return []*pb.Finding{
 		sqlbranch.Finding(s.supported(), broken, "version", s.version, s.version+" loses prepared branches with their sessions", "upgrade the server"),
 		sqlbranch.Finding(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera"),
 		sqlbranch.Finding(!isOn(v["read_only"]) && !isOn(v["super_read_only"]), broken, "read_only", "writable",
-			"the server is read-only (a replica?)", "give the DSN of the primary"),
+			"the server is read-only (a replica?)", "use the DSN of the primary"),
 		sqlbranch.Finding(flush == "1", broken, "innodb_flush_log_at_trx_commit", "1",
-			flush+": a prepared branch could be lost with the machine", "SET GLOBAL innodb_flush_log_at_trx_commit = 1"),
+			flush+": a machine crash may lose prepared branches", "SET GLOBAL innodb_flush_log_at_trx_commit = 1"),
 		sqlbranch.Finding(!isOn(v["log_bin"]) || v["sync_binlog"] == "1", advice, "sync_binlog", "1, or no binary log",
-			v["sync_binlog"]+": after a crash of the machine replicas and recovery may miss branches", "SET GLOBAL sync_binlog = 1"),
-		sqlbranch.Finding(connections >= need, broken, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, and %d are needed", connections, need),
+			v["sync_binlog"]+": after a machine crash, replicas and recovery may miss branches", "SET GLOBAL sync_binlog = 1"),
+		sqlbranch.Finding(connections >= need, broken, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
 			fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the participant's MaxBranches", need)),
 		sqlbranch.Finding(s.detaches || time.Duration(wait)*time.Second >= longestDecision, advice, "wait_timeout", fmt.Sprintf("%d s", wait),
-			fmt.Sprintf("%d s: a branch that waits longer for its decision loses its session, and another one has to finish it", wait),
+			fmt.Sprintf("%d s: a branch that waits longer for its decision loses its session and must be settled from another", wait),
 			"SET GLOBAL wait_timeout = 28800"),
 	}
 }
 
 func isOn(value string) bool { return value == "ON" || value == "1" }
 
-// variables are the server's global variables, by name.
+// variables returns the server's global variables, by name.
 func (m *Manager) variables(ctx context.Context) (map[string]string, error) {
 	found := map[string]string{}
 	err := m.eachPair(ctx, "SHOW GLOBAL VARIABLES", func(name, value string) error {

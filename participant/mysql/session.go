@@ -13,14 +13,13 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 )
 
-// finishTimeout bounds a statement that goes on when its caller has left: if it was
-// interrupted, its outcome would not be known.
+// finishTimeout bounds XA statements. They ignore cancellation, which would leave their result unknown.
 const finishTimeout = 10 * time.Second
 
 // xidFormat is the format id of our branches, "CNCD". XA RECOVER shows it; the database ignores it.
 const xidFormat = 0x434E4344
 
-// xid is a branch's name in SQL, where parameters are not allowed.
+// xid returns the branch's XID as an SQL literal; XA statements take no parameters.
 func (m *Manager) xid(branch participant.Ref) string {
 	gtrid, bqual := m.owner.Load().XID(branch)
 	return xidLiteral(gtrid, bqual, xidFormat)
@@ -30,17 +29,14 @@ func xidLiteral(gtrid, bqual []byte, format int64) string {
 	return fmt.Sprintf("X'%x',X'%x',%d", gtrid, bqual, format)
 }
 
-// lockName is the name of the user-level lock that the session of a branch holds as long
-// as it lives. It proves whose session that is: no other is ever ended.
+// lockName returns the name of the user-level lock that identifies the branch's session (I6).
 func (m *Manager) lockName(branch participant.Ref) string {
 	sum := sha256.Sum256(m.branchName(branch))
 	return "concordat:" + hex.EncodeToString(sum[:16])
 }
 
-// session is the connection of one branch, from XA START to its end. It is closed
-// then: user variables, temporary tables, a role or anything else that the work
-// left in it must not reach another branch. COM_RESET_CONNECTION would be cheaper,
-// but keeps the role and the default database, and the driver cannot send it.
+// session is the connection of one branch. It is never reused (I5). COM_RESET_CONNECTION would be cheaper (see
+// docs/mysql.md), but it keeps the role and the default database, and the driver cannot send it.
 type session struct {
 	m         *Manager
 	branch    participant.Ref
@@ -49,7 +45,7 @@ type session struct {
 	destroyed bool
 }
 
-// start takes a connection and begins the branch on it.
+// start opens a connection and runs XA START.
 func (m *Manager) start(ctx context.Context, branch participant.Ref) (*session, error) {
 	c, err := m.branches.Conn(ctx)
 	if err != nil {
@@ -63,7 +59,7 @@ func (m *Manager) start(ctx context.Context, branch participant.Ref) (*session, 
 	return s, nil
 }
 
-// rawConn is the driver's connection behind c, which is new.
+// rawConn returns the conn underlying c, which must be open.
 func rawConn(c *sql.Conn) (raw *conn) {
 	_ = c.Raw(func(r any) error {
 		raw = r.(*conn)
@@ -72,8 +68,7 @@ func rawConn(c *sql.Conn) (raw *conn) {
 	return raw
 }
 
-// prepare is XA END and XA PREPARE. If it returns an error and sent is true, the
-// branch may be prepared now or later.
+// prepare runs XA END and XA PREPARE. After an error with sent set, the branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
 	x := s.m.xid(s.branch)
 	if _, err := s.conn.ExecContext(ctx, "XA END "+x); err != nil {
@@ -85,7 +80,7 @@ func (s *session) prepare(ctx context.Context) (sent bool, err error) {
 	return true, s.finish(ctx, "XA PREPARE")
 }
 
-// finish executes XA PREPARE, XA COMMIT or XA ROLLBACK, also if ctx ends.
+// finish runs XA PREPARE, XA COMMIT or XA ROLLBACK, even if ctx is done.
 func (s *session) finish(ctx context.Context, verb string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 	defer cancel()
@@ -98,7 +93,7 @@ func (s *session) abandon() {
 	if s.destroyed {
 		return
 	}
-	_ = s.raw.endWork() // it may have panicked
+	_ = s.raw.endWork() // the Work may have panicked
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	x := s.m.xid(s.branch)
@@ -111,12 +106,11 @@ func (s *session) abandon() {
 	s.destroy()
 }
 
-// kill makes the database end the session and closes the connection. When only the
-// connection is closed, the database finishes the running statement first.
+// kill terminates the session on the server and closes the connection. Closing alone would not stop a statement.
 func (s *session) kill() {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
-	_ = s.m.endSession(ctx, s.raw.session) // if it fails, the next call about the branch does this again
+	_ = s.m.endSession(ctx, s.raw.session) // on failure, the next call for the branch retries
 	s.destroy()
 }
 
@@ -124,49 +118,55 @@ func (s *session) kill() {
 func (s *session) destroy() {
 	s.destroyed = true
 	_ = s.raw.driverConn.Close()
-	// The pool takes it back when the work has closed its rows, which may be never.
+	// Close blocks until the Work has closed its rows, which may never happen.
 	go func() { _ = s.conn.Close() }()
 }
 
-// maxKnown is far above what may be undelivered at a participant.
+// maxKnown is far above the number of undelivered decisions that a participant can have.
 const maxKnown = 1 << 16
 
-// sessions are the prepared branches of which this process knows, and the sessions of
-// those that it has prepared itself.
+// sessions tracks the prepared branches known to this process, and the open sessions of the ones it prepared.
 type sessions struct {
 	mu    sync.Mutex                 // guards what follows
-	limit int                        // of open
+	limit int                        // maximum len(open)
 	open  []*session                 // the oldest first
-	known map[string]participant.Ref // by id: the attempt that the branch stands for
+	known map[string]participant.Ref // the current attempt, by id
 }
 
 func newSessions(limit int) *sessions {
 	return &sessions{limit: limit, known: map[string]participant.Ref{}}
 }
 
-// keep keeps the session of a prepared branch. If there are too many, it closes the
-// oldest, whose branch another session finishes: branches in doubt must not take every connection.
-func (s *sessions) keep(of *session) {
+// keep stores the session of a prepared branch. Above the limit it closes the oldest session, so that in-doubt
+// branches cannot use up all connections.
+func (s *sessions) keep(added *session) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.open = append(s.open, of)
+	s.open = append(s.open, added)
 	for len(s.open) > s.limit {
 		s.open[0].destroy()
 		s.open = s.open[1:]
 	}
 }
 
-// take returns the session of a branch, which is not kept any more; nil if there is none.
-func (s *sessions) take(branch participant.Ref) *session {
+// remove removes and returns the session of branch, or nil if there is none.
+func (s *sessions) remove(branch participant.Ref) *session {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i := s.index(branch)
 	if i < 0 {
 		return nil
 	}
-	taken := s.open[i]
+	removed := s.open[i]
 	s.open = slices.Delete(s.open, i, i+1)
-	return taken
+	return removed
+}
+
+// drop closes the session of branch, if there is one.
+func (s *sessions) drop(branch participant.Ref) {
+	if removed := s.remove(branch); removed != nil {
+		removed.destroy()
+	}
 }
 
 func (s *sessions) has(branch participant.Ref) bool {
@@ -179,7 +179,7 @@ func (s *sessions) index(branch participant.Ref) int {
 	return slices.IndexFunc(s.open, func(o *session) bool { return o.branch == branch })
 }
 
-// branches are those that have a session here.
+// branches returns the branches that have an open session.
 func (s *sessions) branches() []participant.Ref {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -190,13 +190,11 @@ func (s *sessions) branches() []participant.Ref {
 	return refs
 }
 
-// learn remembers prepared branches.
-func (s *sessions) learn(refs ...participant.Ref) {
+// record notes that ref is prepared.
+func (s *sessions) record(ref participant.Ref) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, ref := range refs {
-		s.known[ref.ID] = ref
-	}
+	s.known[ref.ID] = ref
 	for id := range s.known {
 		if len(s.known) <= maxKnown {
 			break
@@ -212,8 +210,8 @@ func (s *sessions) forget(id string) {
 	delete(s.known, id)
 }
 
-// knows returns the attempt that the prepared branch of an id stands for.
-func (s *sessions) knows(id string) (ref participant.Ref, known bool) {
+// lookup returns the current attempt of the prepared branch of id.
+func (s *sessions) lookup(id string) (ref participant.Ref, known bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	ref, known = s.known[id]

@@ -14,42 +14,41 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Statements is the Work of the ready-made agent: it executes the statements of
-// the payload, and answers with the rows that they return.
+// Statements is the default Work: it executes the payload's statements in order and returns their rows.
 func Statements(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, error) {
 	list, err := statements.Parse(w.Payload)
 	if err != nil {
-		return nil, voted(err)
+		return nil, payloadError(err)
 	}
 	var results statements.Results
 	for i, s := range list {
 		n, err := execute(ctx, conn, i, s, &results)
 		if err != nil {
-			return nil, voted(fmt.Errorf("statements[%d]: %w", i, err))
+			return nil, payloadError(fmt.Errorf("statements[%d]: %w", i, err))
 		}
 		if s.Rows != nil && n != *s.Rows {
 			return nil, Abort(pb.Reason_CONDITION, fmt.Sprintf("statements[%d].rows: %d expected, %d found", i, *s.Rows, n))
 		}
 	}
 	result, err := results.Encode()
-	return result, voted(err)
+	return result, payloadError(err)
 }
 
-// voted gives errors of the payload their reasons; errors of the database have theirs.
-func voted(err error) error {
-	if err == nil || number(err) != 0 {
+// payloadError converts an error about the payload to an Abort error, and returns other errors unchanged.
+func payloadError(err error) error {
+	if err == nil || errorNumber(err) != 0 {
 		return err
 	}
 	if _, ok := errors.AsType[*statements.UnsupportedError](err); ok {
 		return Abort(pb.Reason_UNSUPPORTED, err.Error())
 	}
-	if _, ok := errors.AsType[*fsm.FieldError](err); ok || strings.Contains(err.Error(), "sql: expected ") { // another number of arguments
+	if _, ok := errors.AsType[*fsm.FieldError](err); ok || strings.Contains(err.Error(), "sql: expected ") { // wrong argument count
 		return Abort(pb.Reason_INVALID, err.Error())
 	}
 	return err
 }
 
-// execute is one statement; it returns how many rows were affected or returned.
+// execute runs one statement and returns the number of rows affected or returned.
 func execute(ctx context.Context, conn *sql.Conn, i int, s statements.Statement, results *statements.Results) (n int64, err error) {
 	word, _ := statements.FirstWord(s.SQL)
 	returnsRows := slices.Contains([]string{"SELECT", "VALUES", "TABLE", "WITH", "CALL"}, word) ||
@@ -110,8 +109,7 @@ func read(i int, rows *sql.Rows, columns []*sql.ColumnType, results *statements.
 	return rows.Err()
 }
 
-// valueOf is one value: integers as they are, a BIT as an integer, bytes as bytes,
-// all else as text.
+// valueOf encodes integer and BIT columns as numbers, binary columns as bytes, and all others as text.
 func valueOf(kind string, raw sql.RawBytes) statements.Value {
 	if raw == nil {
 		return statements.Null()

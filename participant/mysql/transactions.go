@@ -14,57 +14,53 @@ import (
 )
 
 const (
-	// pollEvery is how often the list of sessions is read while one is to leave.
+	// pollEvery is the interval at which awaitEnd reads the process list.
 	pollEvery = 2 * time.Millisecond
-	// listAge: the database answers queries of information_schema.innodb_trx from a copy,
-	// which it renews only if it was not read for 100 ms.
+	// listAge spaces reads of innodb_trx. The server refreshes that table only after 100 ms without a read.
 	listAge = 105 * time.Millisecond
-	// detachGrace is waited after the owner of a branch has left all lists: the database
-	// offers a branch to other sessions a moment before it has detached it. An XA COMMIT
-	// in that moment says OK and commits nothing.
+	// detachGrace is an extra wait after a session has disappeared. MariaDB offers its branch to other sessions
+	// just before detaching it, and an XA COMMIT in that window succeeds without committing.
 	detachGrace = 20 * time.Millisecond
-	// endedWait bounds the wait for the session that a branch's row names. After a restart
-	// of the server its number may be that of another session, which stays.
+	// endedWait bounds the wait for the session named in an entry; a restarted server may have reused its id.
 	endedWait = time.Second
-	// maxLockWait is innodb_lock_wait_timeout, the longest wait for a lock (P12), which counts in whole seconds.
+	// maxLockWait equals innodb_lock_wait_timeout, which has a resolution of one second (P12).
 	maxLockWait = time.Second
 )
 
-// transactionList is which sessions have a transaction in InnoDB.
+// transactionList caches which sessions have an InnoDB transaction.
 type transactionList struct {
-	mu      sync.Mutex      // guards what follows; one caller reads the list for all that wait
-	asked   time.Time       // waiting is as it was then or later
-	read    time.Time       // the list was last read then
+	mu      sync.Mutex      // guards the fields below; concurrent callers share one read
+	started time.Time       // start of the read that produced waiting
+	read    time.Time       // end of the last read
 	waiting map[uint64]bool // by session, whether it waits for a lock
 }
 
-// runningSessions are the sessions that have a transaction in InnoDB now, each with whether it
-// waits for a lock.
+// runningSessions maps each session that now has an InnoDB transaction to whether it is waiting for a lock.
 func (m *Manager) runningSessions(ctx context.Context) (map[uint64]bool, error) {
 	l, now := &m.transactions, time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.asked.After(now) {
+	if l.started.After(now) {
 		return l.waiting, nil
 	}
-	for wait := listAge; ; wait = listAge + rand.N(2*listAge) { // two processes in step would never let the copy be renewed
+	for wait := listAge; ; wait = listAge + rand.N(2*listAge) { // jitter: two processes in lockstep would prevent the refresh
 		if err := participant.Sleep(ctx, wait-time.Since(l.read)); err != nil {
 			return nil, participant.Transient(err)
 		}
-		asked := time.Now()
+		started := time.Now()
 		sessions, fresh, err := m.readTransactions(ctx)
 		l.read = time.Now()
 		if err != nil {
 			return nil, err
 		}
 		if fresh {
-			l.asked, l.waiting = asked, sessions
+			l.started, l.waiting = started, sessions
 			return sessions, nil
 		}
 	}
 }
 
-// readTransactions reads the list. It is fresh if this very query is in it.
+// readTransactions reads innodb_trx. The result is fresh if it contains this query itself.
 func (m *Manager) readTransactions(ctx context.Context) (waiting map[uint64]bool, fresh bool, err error) {
 	tx, err := m.control.BeginTx(ctx, nil)
 	if err != nil {
@@ -88,14 +84,14 @@ func (m *Manager) readTransactions(ctx context.Context) (waiting map[uint64]bool
 	return waiting, fresh, err
 }
 
-// endSession ends a session of the database and waits until nothing is left of it.
+// endSession kills a session and waits until it is gone.
 func (m *Manager) endSession(ctx context.Context, session uint64) error {
 	_, err := m.control.ExecContext(ctx, fmt.Sprintf("KILL CONNECTION %d", session))
-	switch number(err) {
+	switch errorNumber(err) {
 	case errNoSuchThread:
 		return nil
 	case errKillDenied:
-		return fmt.Errorf("session %d belongs to another user and may not be ended: give every instance of the participant "+
+		return fmt.Errorf("session %d belongs to another user and cannot be killed: give every process of the participant "+
 			"the same user, or GRANT CONNECTION ADMIN: %w", session, err)
 	}
 	if err != nil {
@@ -130,7 +126,7 @@ func (m *Manager) awaitEnd(ctx context.Context, session uint64) error {
 	}
 }
 
-// endOwner ends the session that has the branch, if one has.
+// endOwner kills the session that owns branch, if any.
 func (m *Manager) endOwner(ctx context.Context, branch participant.Ref) error {
 	var owner sql.Null[uint64]
 	err := m.control.QueryRowContext(ctx, "SELECT IS_USED_LOCK(?)", m.lockName(branch)).Scan(&owner)
@@ -140,8 +136,7 @@ func (m *Manager) endOwner(ctx context.Context, branch participant.Ref) error {
 	return m.endSession(ctx, owner.V)
 }
 
-// detach makes sure that no session has the prepared branch, so that another may
-// finish it. What has come of it must be verified then all the same.
+// detach ensures that no session owns the prepared branch, so that another session can settle it (I2).
 func (m *Manager) detach(ctx context.Context, branch participant.Ref) error {
 	if m.server.detaches {
 		return nil
@@ -163,9 +158,8 @@ func (m *Manager) detach(ctx context.Context, branch participant.Ref) error {
 	return participant.Sleep(ctx, detachGrace)
 }
 
-// limitLockWaits ends a statement of the session that waits for a lock longer than a quarter of the
-// budget (P12), until stop is called, which returns an error if it has. The database
-// itself ends waits of 1 s.
+// limitLockWaits kills a statement of the session that waits for a lock for more than a quarter of the budget
+// (P12). stop ends the monitoring and returns a CONFLICT error if a statement was killed.
 func (m *Manager) limitLockWaits(ctx context.Context, session uint64) (stop func() error) {
 	deadline, bounded := ctx.Deadline()
 	limit := time.Until(deadline) / 4
@@ -181,7 +175,7 @@ func (m *Manager) limitLockWaits(ctx context.Context, session uint64) (stop func
 	}
 }
 
-// endLockWait ends the session's statement if the session waits for a lock at two looks in a row.
+// endLockWait kills the session's statement if two consecutive polls find it waiting for a lock.
 func (m *Manager) endLockWait(ctx context.Context, session uint64, limit time.Duration) error {
 	for waited := false; participant.Sleep(ctx, limit/2) == nil; {
 		running, err := m.runningSessions(ctx)
@@ -195,7 +189,7 @@ func (m *Manager) endLockWait(ctx context.Context, session uint64, limit time.Du
 			if _, err := m.control.ExecContext(within, fmt.Sprintf("KILL QUERY %d", session)); err != nil {
 				return nil
 			}
-			return Abort(pb.Reason_CONFLICT, fmt.Sprintf("a lock was not free within %s, a quarter of the budget; %s", limit.Round(time.Millisecond), retry))
+			return Abort(pb.Reason_CONFLICT, fmt.Sprintf("a lock wait exceeded %s, a quarter of the budget; %s", limit.Round(time.Millisecond), retry))
 		}
 		waited = running[session]
 	}

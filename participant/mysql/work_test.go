@@ -17,9 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// What cannot be part of a branch, or fails in it, is a vote with its class, the
-// database's own code, and whether a retry can help. Nothing of it stays. test/databases
-// has more mistakes, which PostgreSQL answers in the same way.
+// A rejected or failed statement becomes an ABORTED vote and has no effect. test/databases has more cases.
 func TestErrorsAreVotes(t *testing.T) {
 	t.Parallel()
 	dsn, db := newDatabase(t)
@@ -33,12 +31,12 @@ func TestErrorsAreVotes(t *testing.T) {
 		"CREATE TRIGGER trace AFTER INSERT ON traced FOR EACH ROW INSERT INTO oldlog VALUES ('x')",
 		"CREATE PROCEDURE sneaky() BEGIN INSERT INTO acct VALUES ('eve', 1); COMMIT; END")
 	m := open(t, Options{Name: "p", DSN: dsn})
-	take := plain("UPDATE acct SET balance = balance - 1 WHERE id = 'ann'")
+	debit := plain("UPDATE acct SET balance = balance - 1 WHERE id = 'ann'")
 	n := uint64(0)
 	for name, test := range map[string]struct {
 		statement string
 		code      pb.Reason_Code
-		says      string
+		wantText  string
 	}{
 		"check":              {plain("UPDATE acct SET balance = balance - 500 WHERE id = 'bob'"), pb.Reason_CONSTRAINT, "4025"},
 		"unique":             {plain("INSERT INTO acct VALUES ('bob', 1)"), pb.Reason_CONSTRAINT, "1062"},
@@ -64,9 +62,9 @@ func TestErrorsAreVotes(t *testing.T) {
 	} {
 		n++
 		t.Run(name, func(t *testing.T) {
-			w := sqlWork(fmt.Sprintf("t%d", n), n, take, test.statement)
-			mustAbort(t, m, w, test.code, test.says)
-			mustAbort(t, m, w, test.code, test.says) // it is the same again, and no lock is left
+			w := sqlWork(fmt.Sprintf("t%d", n), n, debit, test.statement)
+			mustAbort(t, m, w, test.code, test.wantText)
+			mustAbort(t, m, w, test.code, test.wantText) // same vote again, so no lock is left
 		})
 	}
 	var ann, rows int
@@ -76,9 +74,8 @@ func TestErrorsAreVotes(t *testing.T) {
 	mustHold(t, m, 0)
 }
 
-// A read-only server, as during a failover, says nothing about the work: the branch is
-// tried again, as with PostgreSQL.
-func TestReadOnlyServerIsTriedAgain(t *testing.T) {
+// A read-only server, as during a failover, causes a transient error instead of a vote.
+func TestReadOnlyServerIsTransient(t *testing.T) {
 	dsn, _ := newDatabase(t)
 	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
 	mustExec(t, mariaDB.Admin(), "SET GLOBAL read_only = ON")
@@ -114,8 +111,7 @@ func TestResultRows(t *testing.T) {
 	}
 }
 
-// MariaDB prepares a branch whose statement has timed out, without that
-// statement. The work may ignore the error; the branch may not.
+// A lock timeout aborts the branch even if the Work ignores it (I4).
 func TestFailedStatementDoomsTheBranch(t *testing.T) {
 	t.Parallel()
 	dsn, db := newDatabase(t)
@@ -158,8 +154,7 @@ func TestFailedStatementDoomsTheBranch(t *testing.T) {
 	mustSettle(t, m.Commit, again, done)
 }
 
-// After an error no pool lends the connection again: what comes next would join
-// that branch and vanish with it.
+// A connection is never reused, however its branch fails (I5).
 func TestConnectionOfAFailedBranchIsDestroyed(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "INSERT INTO counts VALUES ('a', 0)")
@@ -173,17 +168,17 @@ func TestConnectionOfAFailedBranchIsDestroyed(t *testing.T) {
 		}
 		switch string(w.Payload) {
 		case "error":
-			return nil, errors.New("the work is not to its liking")
+			return nil, errors.New("the work failed")
 		case "statement":
 			_, err := c.ExecContext(ctx, "INSERT INTO counts VALUES ('a', 0)")
 			return nil, err
 		case "close":
 			return nil, c.Close()
-		case "rows": // left open: the connection is busy when the branch is to end
+		case "rows": // open rows keep the connection busy
 			_, err := c.QueryContext(ctx, "SELECT k FROM counts a JOIN (SELECT 1 UNION SELECT 2) b")
 			return nil, err
 		case "panic":
-			panic("the work has a defect")
+			panic("the work panicked")
 		}
 		return nil, nil
 	}
@@ -203,17 +198,16 @@ func TestConnectionOfAFailedBranchIsDestroyed(t *testing.T) {
 			}()
 		}
 		if seen[thread] {
-			t.Errorf("%s: connection %d is lent again", how, thread)
+			t.Errorf("%s: connection %d was reused", how, thread)
 		}
 		seen[thread] = true
 	}
-	// Nothing of them is locked, and only the good one counts.
+	// No lock is left, and only the good branch was committed.
 	mustExec(t, db, "UPDATE counts SET n = n + 10 WHERE k = 'a'")
 	mustCount(t, db, "a", 11)
 }
 
-// leaveState changes everything in its session that MariaDB and MySQL document as
-// session state and allow in a branch.
+// leaveState changes every documented kind of session state that a branch can change.
 const leaveState = `CREATE PROCEDURE leave_state() SQL SECURITY INVOKER BEGIN
 	SET foreign_key_checks = 0, unique_checks = 0, sql_mode = '', time_zone = '+05:00', group_concat_max_len = 4, sql_select_limit = 1,
 		lc_time_names = 'de_DE', auto_increment_increment = 7, tx_isolation = 'READ-UNCOMMITTED', innodb_lock_wait_timeout = 50, timestamp = 1;
@@ -235,8 +229,7 @@ var sessionState = []string{
 	plain("SELECT @customer, LAST_INSERT_ID(), IS_USED_LOCK('left'), CURRENT_ROLE(), DATABASE(), NOW() > '2020-01-01', (SELECT COUNT(*) FROM item)"),
 }
 
-// No session state of a branch reaches a later one, whether the statements of the
-// payload or a function over *sql.Conn set it. The settings of the DSN remain.
+// No session state leaks to a later branch, from a payload or a Work function. The DSN's settings still apply.
 func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 	dsn, db := newDatabase(t)
 	name := dsn[strings.LastIndex(dsn, "/")+1:]
@@ -311,7 +304,7 @@ func TestClosedConnectionsFreeTheirPorts(t *testing.T) {
 	inTimeWait := func() int {
 		table, err := os.ReadFile("/proc/self/net/tcp")
 		if err != nil {
-			t.Skip("only Linux tells: ", err)
+			t.Skip("needs Linux: ", err)
 		}
 		return strings.Count(string(table), fmt.Sprintf(":%04X 06 ", address.Port()))
 	}
@@ -328,8 +321,7 @@ func TestClosedConnectionsFreeTheirPorts(t *testing.T) {
 	}
 }
 
-// A branch waits for a lock at most a quarter of its budget (P12), and for
-// nothing else is it cut short.
+// A lock wait is limited to a quarter of the budget (P12); a statement that is merely slow is not.
 func TestLockWaitIsAQuarterOfTheBudget(t *testing.T) {
 	t.Parallel()
 	const budget = 2 * time.Second
@@ -337,19 +329,19 @@ func TestLockWaitIsAQuarterOfTheBudget(t *testing.T) {
 	mustExec(t, db, "INSERT INTO counts VALUES ('k', 0)")
 	m := open(t, Options{Name: "p", DSN: dsn})
 	mustPrepare(t, m, sqlWork("t", 1, plain("UPDATE counts SET n = n + 1 WHERE k = 'k'")))
-	// On a busy machine the database's own limit of 1 s, or the whole budget, may pass first.
+	// Retry if a loaded machine lets the server's 1 s limit or the whole budget expire first.
 	n := uint64(1)
 	prepare := func(statement string, passedFirst func(participant.Vote) bool) (v participant.Vote, took time.Duration) {
 		t.Helper()
 		for again := true; again; again = passedFirst(v) && n < 40 {
 			n++
 			ctx, cancel := context.WithTimeout(t.Context(), budget)
-			began := time.Now()
+			start := time.Now()
 			var err error
 			if v, err = m.Prepare(ctx, sqlWork(fmt.Sprint("u", n), n, plain(statement))); err != nil {
 				t.Fatal(err)
 			}
-			took = time.Since(began)
+			took = time.Since(start)
 			cancel()
 		}
 		return v, took
@@ -366,15 +358,14 @@ func TestLockWaitIsAQuarterOfTheBudget(t *testing.T) {
 	}
 }
 
-// What a branch has read stays locked until the decision if it was read FOR
-// UPDATE; MariaDB drops shared locks when it prepares, as docs/mysql.md says.
+// XA PREPARE keeps FOR UPDATE locks but releases shared locks, as docs/mysql.md says.
 func TestLocksOfAPreparedBranch(t *testing.T) {
 	for lock, kept := range map[string]bool{"LOCK IN SHARE MODE": false, "FOR UPDATE": true} {
 		dsn, db := newDatabase(t)
 		mustExec(t, db, "INSERT INTO counts VALUES ('a', 1), ('b', 1)")
 		free := func() bool {
 			_, err := db.Exec("SELECT n FROM counts WHERE k = 'a' FOR UPDATE NOWAIT")
-			if err != nil && number(err) != errLockTimeout {
+			if err != nil && errorNumber(err) != errLockTimeout {
 				t.Fatal(err)
 			}
 			return err == nil
@@ -388,12 +379,12 @@ func TestLocksOfAPreparedBranch(t *testing.T) {
 		}})
 		mustPrepare(t, m, work("t", 1, "k"))
 		if free() == kept {
-			t.Errorf("%s: kept when it is prepared: %v, want %v", lock, !kept, kept)
+			t.Errorf("%s: lock kept after Prepare: %v, want %v", lock, !kept, kept)
 		}
 	}
 }
 
-// BenchmarkBranch is one branch from Prepare to Commit.
+// BenchmarkBranch measures Prepare and Commit of one branch.
 func BenchmarkBranch(b *testing.B) {
 	dsn, _ := newDatabase(b)
 	m := open(b, Options{Name: "p", DSN: dsn, Work: count})

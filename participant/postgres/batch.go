@@ -15,20 +15,17 @@ import (
 )
 
 const (
-	// controlConnections is how many settlements and looks go on at the same time. Half
-	// of them may be batches of commits, so that the rest never waits for these.
+	// controlConnections is the size of the control pool. Commit batches may use at most half of it.
 	controlConnections = 8
 	commitBatches      = controlConnections / 2
 	maxCommits         = 16
 	maxRollbacks       = 32
 	maxTombstones      = 256
-	// finalConnections is how many COMMIT PREPARED and ROLLBACK PREPARED are made at the same time, and share
-	// the syncs of the log.
-	finalConnections = 8
-	// batchTimeout bounds a batch, which belongs to no call: who makes it may leave.
+	// settleConnections is the number of concurrent COMMIT PREPARED and ROLLBACK PREPARED statements.
+	settleConnections = 8
+	// batchTimeout bounds a batch, which does not use any caller's context.
 	batchTimeout = 10 * time.Second
-	// tombstoneWait is how long a batch waits for entries that somebody has locked. It
-	// serves no branch of which this is to be expected.
+	// tombstoneWait is a batch's lock timeout. It is short because its entries are rarely locked.
 	tombstoneWait = 10 * time.Millisecond
 )
 
@@ -39,27 +36,24 @@ type settleCall struct {
 	confirmed bool
 }
 
-// batcher settles branches in batches, each of what has come while the ones before were made.
-// Measured with 64 clients, against one by one: a third more commits a second; a Rollback costs 0.4 of the CPU, a
-// tombstone a tenth.
+// batcher groups the calls that arrive while earlier batches run. ADR 0022 has measurements.
 type batcher struct {
-	// run settles branches with different ids, and returns those of which that is proven.
+	// run settles branches, keyed by id, and returns the ones it confirmed.
 	run      func(refs map[string]participant.Ref) (confirmed map[participant.Ref]bool)
-	most     int // calls in a batch
-	parallel int // batches at the same time; one beside others is made only if half of one waits
+	maxSize  int // calls per batch
+	parallel int // concurrent batches; an additional batch starts only if it is half full
 
 	mu      sync.Mutex // guards what follows
 	waiting []*settleCall
 	running int
 }
 
-// do has ref settled by the batch that it gets into, and reports whether that is
-// proven. If not, nothing is known of the branch.
+// do adds ref to a batch and reports whether the batch confirmed it. If not, the branch's state is unknown.
 func (b *batcher) do(ctx context.Context, ref participant.Ref) (confirmed bool) {
 	call := &settleCall{ref: ref, done: make(chan struct{})}
 	b.mu.Lock()
 	b.waiting = append(b.waiting, call)
-	if b.running == 0 || b.running < b.parallel && len(b.waiting) >= b.most/2 {
+	if b.running == 0 || b.running < b.parallel && len(b.waiting) >= b.maxSize/2 {
 		b.running++
 		go b.work()
 	}
@@ -68,17 +62,16 @@ func (b *batcher) do(ctx context.Context, ref participant.Ref) (confirmed bool) 
 	case <-call.done:
 		return call.confirmed
 	case <-ctx.Done():
-		// It may be settled all the same, as by any message whose caller has left.
-		return false
+		return false // the batch may still settle the branch
 	}
 }
 
-// work makes batches until no call waits.
+// work runs batches until too few calls are waiting.
 func (b *batcher) work() {
 	for {
 		b.mu.Lock()
-		n := min(len(b.waiting), b.most)
-		if n == 0 || b.running > 1 && n < b.most/2 {
+		n := min(len(b.waiting), b.maxSize)
+		if n == 0 || b.running > 1 && n < b.maxSize/2 {
 			b.running--
 			b.mu.Unlock()
 			return
@@ -98,8 +91,7 @@ func (b *batcher) work() {
 	}
 }
 
-// settleBatch commits or rolls back branches that this process has prepared. It does what settle does, for all at
-// once, and leaves alone an id that another endpoint works on, or has written about.
+// settleBatch commits or rolls back prepared branches. It skips ids that another endpoint has locked or changed.
 func (s *Store) settleBatch(d decision, refs map[string]participant.Ref) (confirmed map[participant.Ref]bool) {
 	return s.runBatch(d, func(ctx context.Context, conn *pgx.Conn) (map[participant.Ref]bool, error) {
 		results, err := s.lockAll(ctx, conn, refs)
@@ -117,17 +109,16 @@ func (s *Store) settleBatch(d decision, refs map[string]participant.Ref) (confir
 	})
 }
 
-// refuseBatch leaves tombstones of branches of which this process knows nothing.
+// refuseBatch writes tombstones for branches that are unknown to this process.
 func (s *Store) refuseBatch(refs map[string]participant.Ref) (confirmed map[participant.Ref]bool) {
 	return s.runBatch(rollBack, func(ctx context.Context, conn *pgx.Conn) (map[participant.Ref]bool, error) {
 		return s.writeTombstones(ctx, conn, refs, nil)
 	})
 }
 
-// runBatch runs do on a session. It may break off anywhere: each branch is prepared or settled then, as one that
-// is settled by itself may be, and none is confirmed.
+// runBatch runs do on a control session. If do fails, nothing is confirmed and settle retries each branch.
 func (s *Store) runBatch(d decision, do func(context.Context, *pgx.Conn) (map[participant.Ref]bool, error)) (confirmed map[participant.Ref]bool) {
-	if d == rollBack && s.trusted() != nil {
+	if d == rollBack && s.checkInstance() != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), batchTimeout)
@@ -139,18 +130,18 @@ func (s *Store) runBatch(d decision, do func(context.Context, *pgx.Conn) (map[pa
 		return err
 	})
 	if err != nil {
-		s.log.Debug("a batch broke off, each branch is settled by itself", "participant", s.options.Name, "decision", d, "error", err)
+		s.log.Debug("batch failed, settling its branches individually", "participant", s.options.Name, "decision", d, "error", err)
 		return nil
 	}
 	for ref := range confirmed {
-		s.prepared.settled(ref)
+		s.prepared.remove(ref)
 	}
 	return confirmed
 }
 
-// lockAll takes the locks of the ids that are free, then looks for overlays in a statement of its own, which sees
-// what was committed before the locks were had. It leaves only those in refs of which an overlay knows no more than
-// a result, and returns these overlays.
+// lockAll try-locks the ids and then reads their overlays; a separate statement sees all writes from before the
+// lock. It removes from refs the ids that are busy or whose overlay holds more than a result, and returns the
+// overlays of the others.
 func (s *Store) lockAll(ctx context.Context, conn *pgx.Conn, refs map[string]participant.Ref) (results map[string][]byte, err error) {
 	var ids, locked []string
 	var keys []int64
@@ -161,14 +152,14 @@ func (s *Store) lockAll(ctx context.Context, conn *pgx.Conn, refs map[string]par
 	batch.Queue("SELECT id FROM unnest($1::text[], $2::bigint[]) AS u(id, key) WHERE pg_try_advisory_lock(key)", ids, keys).Query(collect(&locked))
 	results = s.queueBodies(batch, sqlOverlays, ids)
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
-		return nil, fmt.Errorf("lock what is to be settled: %w", err)
+		return nil, fmt.Errorf("lock the ids of a batch: %w", err)
 	}
 	for id, ref := range refs {
 		o, err := sqlbranch.DecodeOverlay(id, results[id])
 		if err != nil {
 			return nil, fmt.Errorf("concordat.overlay of %s: %w", id, err)
 		}
-		if !slices.Contains(locked, id) || o != nil && (o.Of != ref || !o.IsPlain()) {
+		if !slices.Contains(locked, id) || o != nil && (o.Branch != ref || !o.IsPlain()) {
 			delete(refs, id)
 			delete(results, id)
 		}
@@ -176,19 +167,19 @@ func (s *Store) lockAll(ctx context.Context, conn *pgx.Conn, refs map[string]par
 	return results, nil
 }
 
-// finishAll has the database end each branch on a session of its own, so that they share the syncs of the log, which
-// cost more than all else about them. Whether it did the entries tell.
+// finishAll commits or rolls back each branch on a separate session, so that they share WAL syncs. It ignores
+// errors because the caller checks the entries afterwards.
 func (s *Store) finishAll(ctx context.Context, refs map[string]participant.Ref, d decision) error {
 	var all sync.WaitGroup
 	for _, ref := range refs {
 		all.Go(func() {
-			conn, err := s.acquire(ctx, s.finals)
+			conn, err := s.acquire(ctx, s.settlers)
 			if err != nil {
 				return
 			}
 			defer conn.Release()
-			if err := conn.Conn().PgConn().Exec(ctx, string(d)+" PREPARED "+quoteGID(s.owner(), ref)).Close(); lost(err) {
-				s.finals.Reset() // the others are no better
+			if err := conn.Conn().PgConn().Exec(ctx, string(d)+" PREPARED "+quoteGID(s.owner(), ref)).Close(); isConnLost(err) {
+				s.settlers.Reset() // the other connections are probably broken too
 			}
 		})
 	}
@@ -196,7 +187,7 @@ func (s *Store) finishAll(ctx context.Context, refs map[string]participant.Ref, 
 	return nil
 }
 
-// confirmCommits looks for each branch in its entry, and deletes the results of those that are committed.
+// confirmCommits returns the branches whose entries prove their commit, and deletes their results.
 func (s *Store) confirmCommits(
 	ctx context.Context, conn *pgx.Conn, refs map[string]participant.Ref, results map[string][]byte,
 ) (confirmed map[participant.Ref]bool, err error) {
@@ -204,7 +195,7 @@ func (s *Store) confirmCommits(
 	entries := s.queueBodies(batch, sqlEntries, slices.Collect(maps.Keys(refs)))
 	batch.Queue(sqlUnlock)
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
-		return nil, fmt.Errorf("look for the proof of commits: %w", err)
+		return nil, fmt.Errorf("confirm commits: %w", err)
 	}
 	confirmed = map[participant.Ref]bool{}
 	for id, ref := range refs {
@@ -212,7 +203,7 @@ func (s *Store) confirmCommits(
 		if err != nil {
 			return nil, fmt.Errorf("concordat.entry of %s: %w", id, err)
 		}
-		if sqlbranch.Proven(e, ref) {
+		if sqlbranch.ProvesCommit(e, ref) {
 			confirmed[ref] = true
 		} else {
 			delete(results, id)
@@ -227,13 +218,13 @@ func (s *Store) confirmCommits(
 	return confirmed, s.options.around(func() error { return conn.SendBatch(ctx, drop).Close() })
 }
 
-// writeTombstones refuses branches that are not prepared, so that they never are, and deletes their results. An entry that
-// could be inserted is locked by that: there was none, so no branch of its id is prepared or can be. What else there may be of them
-// is then looked for in a statement of its own, which sees what was written before the lock was had.
+// writeTombstones inserts tombstones, deletes the results, and confirms the ids whose insert succeeded. A
+// successful insert locks the entry and proves that no branch of the id is prepared. The batch fails if any
+// overlay remains; a separate statement checks that, so that it sees all writes from before the lock.
 func (s *Store) writeTombstones(
 	ctx context.Context, conn *pgx.Conn, refs map[string]participant.Ref, results map[string][]byte,
 ) (confirmed map[participant.Ref]bool, err error) {
-	ids := slices.Sorted(maps.Keys(refs)) // endpoints wait for each other in one order
+	ids := slices.Sorted(maps.Keys(refs)) // a fixed lock order prevents deadlocks between endpoints
 	var bodies [][]byte
 	for _, id := range ids {
 		bodies = append(bodies, sqlbranch.EncodeEntry(participant.JournalEntry{}.OnRollback(refs[id]).Entry))
@@ -247,7 +238,7 @@ func (s *Store) writeTombstones(
 	batch.Queue(sqlUnlock)
 	err = s.options.around(func() error { return conn.SendBatch(ctx, batch).Close() })
 	if err != nil {
-		return nil, fmt.Errorf("leave tombstones: %w", err)
+		return nil, fmt.Errorf("write tombstones: %w", err)
 	}
 	confirmed = map[participant.Ref]bool{}
 	for _, id := range inserted {
@@ -265,7 +256,7 @@ func (s *Store) queueDropResults(batch *pgx.Batch, results map[string][]byte) {
 	batch.Queue(sqlDropResults, s.options.Name, ids, bodies)
 }
 
-// queueBodies asks for the bodies of some ids. The map is filled when the batch is closed.
+// queueBodies queues a query for the row bodies of ids. The map is filled when the batch is closed.
 func (s *Store) queueBodies(batch *pgx.Batch, sql string, ids []string) map[string][]byte {
 	bodies := map[string][]byte{}
 	batch.Queue(sql, s.options.Name, ids).Query(func(rows pgx.Rows) error {

@@ -15,41 +15,33 @@ import (
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// BenchmarkBranch is a branch of one update from Prepare to the proof of its
-// commit.
+// BenchmarkBranch measures Prepare and Commit of a branch with one update.
 func BenchmarkBranch(b *testing.B) {
-	p := own(b, map[string]string{"max_connections": "200", "fsync": "on"}) // this one syncs
+	p := exclusiveServer(b, map[string]string{"max_connections": "200", "fsync": "on"})
 	for _, clients := range []int{1, 16, 64} {
 		b.Run(fmt.Sprint(clients), func(b *testing.B) { benchmarkBranch(b, p, clients) })
 	}
 }
 
 func benchmarkBranch(b *testing.B, p *dbserver.Postgres, clients int) {
-	bench := newBench(b, p)
-	s, err := bench.open(within(b, patience), Options{MaxBranches: clients})
-	if err != nil {
-		b.Fatal(err)
-	}
-	bind(b, s, "c1")
-	one := int64(1)
-	share(b, p, clients, func(client int, n uint64) error {
+	f, s := openStoreOn(b, p, Options{MaxBranches: clients})
+	runClients(b, p, clients, func(client int, n uint64) error {
 		st := sql("INSERT INTO counts VALUES ($1, 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1", fmt.Sprintf("k%d", client))
-		st.Rows = &one
-		w := bench.work(fmt.Sprintf("t%d", n), n, st)
+		st.Rows = one()
+		w := f.work(fmt.Sprintf("t%d", n), n, st)
 		v, err := s.Prepare(context.Background(), w)
 		if err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
 			return fmt.Errorf("%v, %w", v, err)
 		}
-		return bench.settled(s.Commit(context.Background(), w.Ref))
+		return f.checkDone(s.Commit(context.Background(), w.Ref))
 	})
 }
 
-// share has clients do b.N pieces of work, and tells what one costs here and in
-// the server.
-func share(b *testing.B, p *dbserver.Postgres, clients int, do func(client int, n uint64) error) {
+// runClients divides b.N calls of do among the clients and reports the CPU time of this process and the server.
+func runClients(b *testing.B, p *dbserver.Postgres, clients int, do func(client int, n uint64) error) {
 	var next atomic.Uint64
 	var wg sync.WaitGroup
-	// Sessions are made, and their plans, before anything counts.
+	// Warm up sessions and plans.
 	warm := uint64(20 * clients)
 	run := func(until uint64) {
 		for client := range clients {
@@ -67,13 +59,13 @@ func share(b *testing.B, p *dbserver.Postgres, clients int, do func(client int, 
 	run(warm)
 	next.Store(warm)
 	processes := p.Processes()
-	here, there, began := ownCPU(b), cpu(b, processes...), time.Now()
+	agentCPU, serverCPU, start := ownCPU(b), cpu(b, processes...), time.Now()
 	b.ResetTimer()
 	run(warm + uint64(b.N))
-	b.ReportMetric(float64(b.N)/time.Since(began).Seconds(), "branches/s")
+	b.ReportMetric(float64(b.N)/time.Since(start).Seconds(), "branches/s")
 	each := func(d time.Duration) float64 { return float64(d.Microseconds()) / float64(b.N) }
-	b.ReportMetric(each(ownCPU(b)-here), "cpu-us/op")
-	b.ReportMetric(each(cpu(b, processes...)-there), "server-cpu-us/op")
+	b.ReportMetric(each(ownCPU(b)-agentCPU), "cpu-us/op")
+	b.ReportMetric(each(cpu(b, processes...)-serverCPU), "server-cpu-us/op")
 }
 
 func ownCPU(b *testing.B) time.Duration {
@@ -85,13 +77,13 @@ func ownCPU(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// cpu is what some processes of one thread have used so far.
+// cpu returns the total CPU time of the given single-threaded processes.
 func cpu(b *testing.B, ids ...int) (sum time.Duration) {
 	b.Helper()
 	for _, id := range ids {
 		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/schedstat", id))
 		if os.IsNotExist(err) {
-			continue // it has ended
+			continue // exited
 		}
 		var ran, waited, slices int64
 		if _, scan := fmt.Sscan(string(text), &ran, &waited, &slices); errors.Join(err, scan) != nil {

@@ -20,20 +20,17 @@ const sqlCensus = `SELECT p.gid, p.database, p.owner, extract(epoch FROM clock_t
 		WHERE w.locktype = 'transactionid' AND w.transactionid = p.transaction AND NOT w.granted), '{}')
 FROM pg_catalog.pg_prepared_xacts p ORDER BY p.prepared, p.gid LIMIT 10000`
 
-// Census tells of every prepared transaction of the server, oldest first. Branches of other databases of the server
-// are counted as another participant's, since this one cannot settle them.
+// Census lists the server's prepared transactions, oldest first. Branches in other databases count as another
+// participant's, because this Store cannot settle them.
 func (s *Store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 	out := &pb.CensusResponse{Capacity: uint32(s.Capacity())}
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
-		rows, err := conn.Query(ctx, sqlCensus)
-		if err != nil {
-			return fmt.Errorf("list the prepared transactions: %w", err)
-		}
+		rows, _ := conn.Query(ctx, sqlCensus) // ForEachRow returns the error
 		var gid, database, user string
 		var age float64
-		var transactions, behind int64
+		var transactions, xidAge int64
 		var blocks []string
-		_, err = pgx.ForEachRow(rows, []any{&gid, &database, &user, &age, &transactions, &blocks}, func() error {
+		_, err := pgx.ForEachRow(rows, []any{&gid, &database, &user, &age, &transactions, &blocks}, func() error {
 			ref, owner := s.owner().ParseGID(gid)
 			if owner == sqlbranch.Ours && database != conn.Config().Database {
 				owner = sqlbranch.OtherParticipant
@@ -43,22 +40,21 @@ func (s *Store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 				p.Id, p.Attempt = ref.ID, rpc.AttemptProto(ref.Attempt)
 			}
 			out.Prepared = append(out.Prepared, p)
-			behind, blocks = max(behind, transactions), nil
+			xidAge, blocks = max(xidAge, transactions), nil
 			return nil
 		})
 		if err != nil {
 			return fmt.Errorf("list the prepared transactions: %w", err)
 		}
-		if behind > 0 {
-			out.Horizon = fmt.Sprintf("what was deleted in the last %d transactions cannot be vacuumed", behind)
+		if xidAge > 0 {
+			out.Horizon = fmt.Sprintf("rows deleted in the last %d transactions cannot be vacuumed", xidAge)
 		}
 		return nil
 	})
 	return out, err
 }
 
-// Collectors are the Store's metrics: a census at every scrape. Register them
-// with the participant's name as a label (prometheus.WrapRegistererWith).
+// Collectors returns metrics that take a census at every scrape. The caller adds the participant label.
 func (s *Store) Collectors() []prometheus.Collector {
 	return []prometheus.Collector{participant.CensusCollector(s)}
 }

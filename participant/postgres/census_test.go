@@ -13,23 +13,17 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Who is prepared, whose it is, and whom it blocks. The vacuum horizon is the
-// age in transactions.
+// The census and its metrics report the owner of each prepared transaction and the sessions it blocks.
 func TestCensus(t *testing.T) {
-	p := own(t, fast) // the list is the whole server's
-	b := newBench(t, p)
-	s, err := b.open(within(t, patience), Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	bind(t, s, "c1")
+	p := exclusiveServer(t, fast) // the census covers the whole server
+	b, s := openStoreOn(t, p, Options{})
 	w := b.work("t", 1, addOne("k"))
-	b.prepared(s, w)
-	hand := connect(t, b.dsn)
-	do(t, hand, "CREATE TABLE strange (n int)")
+	b.mustPrepare(s, w)
+	direct := connect(t, b.dsn)
+	do(t, direct, "CREATE TABLE strange (n int)")
 	other := sqlbranch.Owner{Cluster: "c2", Participant: "suite"}.GID(w.Ref)
 	for _, gid := range []string{"by hand", other} {
-		do(t, hand, "BEGIN", "INSERT INTO strange VALUES (1)", "PREPARE TRANSACTION '"+gid+"'")
+		do(t, direct, "BEGIN", "INSERT INTO strange VALUES (1)", "PREPARE TRANSACTION '"+gid+"'")
 	}
 	waiting := connect(t, b.dsn)
 	ctx, stop := context.WithCancel(context.Background())
@@ -40,8 +34,8 @@ func TestCensus(t *testing.T) {
 		waited <- err
 	}()
 	var c *pb.CensusResponse
-	b.eventually(func() error {
-		if c, err = s.Census(within(t, patience)); err != nil {
+	b.eventually(func() (err error) {
+		if c, err = s.Census(within(t, testTimeout)); err != nil {
 			return err
 		}
 		if len(c.GetPrepared()) != 3 || !slices.Equal(c.GetPrepared()[0].GetBlocks(), []string{pid}) {
@@ -85,7 +79,7 @@ concordat_database_up 1
 		t.Fatal(err)
 	}
 	if n := testutil.CollectAndCount(s.Collectors()[0], "concordat_database_prepared"); n != 0 {
-		t.Error("what is not known is shown")
+		t.Error("prepared transactions are reported while the server is down")
 	}
 	if err := p.Restart(context.Background()); err != nil { // for the clean-up
 		t.Fatal(err)

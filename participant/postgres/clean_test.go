@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// sessionState shows everything that a session can hold beyond a transaction.
+// sessionState defines session_state(), which returns all session state that can outlive a transaction.
 const sessionState = `
 CREATE SEQUENCE numbers;
 CREATE TABLE notes (note text);
@@ -30,8 +30,7 @@ CREATE FUNCTION session_state() RETURNS text LANGUAGE sql AS $$ SELECT concat_ws
 	(SELECT string_agg('cursor ' || name, E'\n') FROM pg_cursors WHERE is_holdable),
 	(SELECT string_agg('prepared ' || name, E'\n') FROM pg_prepared_statements WHERE name !~ '^stmt(cache)?_[0-9a-f]{48}$')) $$`
 
-// leftovers are statements after which a session is not as it was. Those that PREPARE
-// refuses are marked.
+// leftovers maps statements that change session state to whether PREPARE TRANSACTION rejects them.
 var leftovers = map[string]bool{
 	"SET app.tenant = 'ann'": false, "SET search_path = pg_catalog, public": false, "SET TimeZone = 'Asia/Tokyo'": false, "SET work_mem = '1MB'": false,
 	"SET bytea_output = escape": false, "SET default_transaction_read_only = on": false, "SET session_replication_role = replica": false,
@@ -40,10 +39,9 @@ var leftovers = map[string]bool{
 	"CREATE TEMPORARY TABLE mine ()": true, "LISTEN mine": true, "DECLARE mine CURSOR WITH HOLD FOR SELECT 1": true,
 }
 
-// Nothing that a branch, or a function that it calls, does to its session is left for
-// the next branch on the same connection, on each way in which branches are executed.
+// No session state leaks to the next branch on the same connection, on any execution path.
 func TestNextBranchHasANewSession(t *testing.T) {
-	for way, test := range map[string]struct {
+	for path, test := range map[string]struct {
 		o      Options
 		branch string // with the statement in place of %
 	}{
@@ -52,46 +50,46 @@ func TestNextBranchHasANewSession(t *testing.T) {
 		"a function over pgx.Tx":   {Options{Work: execute}, "%"},
 		"transaction ended inside": {Options{Work: execute}, "COMMIT; %; BEGIN"},
 	} {
-		t.Run(way, func(t *testing.T) {
-			b, s := openedAsAdmin(t, test.o)
+		t.Run(path, func(t *testing.T) {
+			b, s := openStoreAsAdmin(t, test.o)
 			before := b.sessionState(s, 0)
 			n := uint64(0)
-			for leave, refused := range leftovers {
+			for stmt, refused := range leftovers {
 				n += 2
 				if test.o.Work == nil {
-					leave = strings.ReplaceAll(leave, "'", "''")
+					stmt = strings.ReplaceAll(stmt, "'", "''")
 				}
-				w := b.raw(s, strings.Replace(test.branch, "%", leave, 1), n)
+				w := b.raw(s, strings.Replace(test.branch, "%", stmt, 1), n)
 				v := b.vote(s, w)
-				if prepared := v.Kind == pb.Vote_VOTE_PREPARED; prepared == (refused || way == "transaction ended inside") {
-					t.Errorf("%s: voted %v (%s)", leave, v.Kind, v.Message)
+				if prepared := v.Kind == pb.Vote_VOTE_PREPARED; prepared == (refused || path == "transaction ended inside") {
+					t.Errorf("%s: voted %v (%s)", stmt, v.Kind, v.Message)
 				} else if prepared {
-					b.done(s.Commit(within(t, patience), w.Ref))
+					b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
 				}
 				if after := b.sessionState(s, n+1); after != before {
-					t.Errorf("%s: a new session has\n%s\nthe next branch has\n%s", leave, before, after)
+					t.Errorf("%s: a new session has\n%s\nthe next branch has\n%s", stmt, before, after)
 				}
 			}
 		})
 	}
 }
 
-// openedAsAdmin is a Store with one session for branches, whose role may do everything.
-func openedAsAdmin(t *testing.T, o Options) (*bench, *Store) {
-	name, _ := fresh(t, server)
+// openStoreAsAdmin opens a Store as superuser, with a single session for branches.
+func openStoreAsAdmin(t *testing.T, o Options) (*fixture, *Store) {
+	name, _ := newDatabase(t, server)
 	do(t, connect(t, server.AdminDSN(name)), sessionState)
 	o.Name, o.DSN, o.MaxBranches = "a", server.AdminDSN(name), 1
-	s, err := Open(within(t, patience), o)
+	s, err := Open(within(t, testTimeout), o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(s.Close)
 	bind(t, s, "c1")
-	return &bench{t: t}, s
+	return &fixture{t: t}, s
 }
 
-// raw is a branch of one statement: in a payload, or as it stands for execute.
-func (b *bench) raw(s *Store, text string, n uint64) participant.Work {
+// raw returns a one-statement branch: a JSON payload, or plain SQL if the Store has a Work.
+func (b *fixture) raw(s *Store, text string, n uint64) participant.Work {
 	w := b.work(fmt.Sprintf("t%d", n), n+1, sql(text))
 	if s.options.Work != nil {
 		w.Payload, w.Digest = []byte(text), fsm.DigestOf([]byte(text))
@@ -108,25 +106,24 @@ func execute(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error)
 	return results[0].Rows[0][0], nil
 }
 
-func (b *bench) sessionState(s *Store, n uint64) string {
+func (b *fixture) sessionState(s *Store, n uint64) string {
 	b.t.Helper()
 	w := b.raw(s, "SELECT session_state()", n)
-	v := b.prepared(s, w)
-	b.done(s.Commit(within(b.t, patience), w.Ref))
+	v := b.mustPrepare(s, w)
+	b.mustSettle(s.Commit(within(b.t, testTimeout), w.Ref))
 	return strings.ReplaceAll(string(v.Result), `\n`, "\n")
 }
 
-// Credentials with changing names (as Vault makes them) share a role, which ALTER ROLE …
-// SET role makes current at login. All that is prepared belongs to it, so that the next
-// name can commit it, and end the sessions of the last one.
-func TestLoginNamesThatChange(t *testing.T) {
-	name, _ := fresh(t, server)
+// Rotating login users (as Vault creates them) share a role through ALTER ROLE … SET role. A new user can commit
+// the branches of the previous one and terminate its sessions.
+func TestRotatingLoginUsers(t *testing.T) {
+	name, _ := newDatabase(t, server)
 	admin := connect(t, server.AdminDSN(name))
 	login := func(n string) *Store {
 		t.Helper()
 		do(t, admin, fmt.Sprintf("CREATE ROLE %s%s LOGIN PASSWORD '%s' IN ROLE %s", name, n, server.Password(), name),
 			fmt.Sprintf("ALTER ROLE %s%s SET role = %s", name, n, name))
-		s, err := Open(within(t, patience), Options{Name: "a", DSN: server.DSN(name+n, name), MaxBranches: 1})
+		s, err := Open(within(t, testTimeout), Options{Name: "a", DSN: server.DSN(name+n, name), MaxBranches: 1})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -135,37 +132,37 @@ func TestLoginNamesThatChange(t *testing.T) {
 		return s
 	}
 	do(t, admin, "GRANT pg_signal_backend TO "+name)
-	b := &bench{t: t}
+	b := &fixture{t: t}
 	first := login("first")
 	one, two := b.work("one", 1, sql("SELECT 1")), b.work("two", 2, sql("SELECT 1"))
-	b.prepared(first, one)
-	b.prepared(first, two) // on the same session, after it was cleaned
+	b.mustPrepare(first, one)
+	b.mustPrepare(first, two) // on the same session, after it was cleaned
 	second := login("second")
-	b.done(second.Commit(within(t, patience), one.Ref))
-	b.done(second.Commit(within(t, patience), two.Ref))
+	b.mustSettle(second.Commit(within(t, testTimeout), one.Ref))
+	b.mustSettle(second.Commit(within(t, testTimeout), two.Ref))
 
 	late := b.work("late", 3, sql("SELECT pg_sleep(60)"))
 	ended := make(chan participant.Vote, 1)
 	go func() {
-		v, _ := first.Prepare(within(t, patience), late)
+		v, _ := first.Prepare(within(t, testTimeout), late)
 		ended <- v
 	}()
 	b.eventually(func() error {
 		var n int
-		if err := admin.QueryRow(within(t, patience), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND usename = $1", name+"first").Scan(&n); err != nil || n != 1 {
+		if err := admin.QueryRow(within(t, testTimeout), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND usename = $1", name+"first").Scan(&n); err != nil || n != 1 {
 			return fmt.Errorf("%d sessions sleep, %w", n, err)
 		}
 		return nil
 	})
-	b.done(second.Rollback(within(t, patience), late.Ref))
+	b.mustSettle(second.Rollback(within(t, testTimeout), late.Ref))
 	if v := <-ended; v.Kind == pb.Vote_VOTE_PREPARED {
 		t.Error("a branch was prepared after its rollback")
 	}
 }
 
-// A Work may prepare statements under names of its own, as in a new session each time.
+// Successive branches on one session may reuse the name of a prepared statement.
 func TestWorkPreparesByName(t *testing.T) {
-	b, s := opened(t, Options{MaxBranches: 1, Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
+	b, s := openStore(t, Options{MaxBranches: 1, Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 		if _, err := tx.Prepare(ctx, "mine", "SELECT '"+w.ID+"'"); err != nil {
 			return nil, err
 		}
@@ -174,7 +171,7 @@ func TestWorkPreparesByName(t *testing.T) {
 		return []byte(id), err
 	}})
 	for n, id := range []string{"one", "two", "three"} {
-		if v := b.prepared(s, b.work(id, uint64(n+1), sql("SELECT 1"))); string(v.Result) != id {
+		if v := b.mustPrepare(s, b.work(id, uint64(n+1), sql("SELECT 1"))); string(v.Result) != id {
 			t.Errorf("%s: %s", id, v.Result)
 		}
 	}

@@ -23,15 +23,14 @@ import (
 
 var errKilled = errors.New("killed by the test")
 
-// mortal is the life of one process that has a Store: a kill cuts all its
-// connections, without a word, and lets it make no more.
-type mortal struct {
+// process simulates the process of a Store: kill closes its connections and prevents new ones.
+type process struct {
 	mu    sync.Mutex // guards all below
 	dead  bool
 	conns []net.Conn
 }
 
-func (m *mortal) dial(ctx context.Context, network, address string) (net.Conn, error) {
+func (m *process) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	conn, err := (&net.Dialer{}).DialContext(ctx, network, address)
 	if err != nil {
 		return nil, err
@@ -45,7 +44,7 @@ func (m *mortal) dial(ctx context.Context, network, address string) (net.Conn, e
 	return conn, nil
 }
 
-func (m *mortal) kill() {
+func (m *process) kill() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.dead = true
@@ -54,25 +53,25 @@ func (m *mortal) kill() {
 	}
 }
 
-// bench is a database with a table of counts, and the process over it.
-type bench struct {
+// fixture is a database with a counts table, and a Store on it.
+type fixture struct {
 	t     testing.TB
 	dsn   string
-	conn  *pgx.Conn // beside the Store
-	life  *mortal
+	conn  *pgx.Conn // independent of the Store
+	proc  *process
 	store *Store
 
 	countdown atomic.Int64
 	when      conformance.When
 }
 
-func newBench(t testing.TB, p *dbserver.Postgres) *bench {
-	name, dsn := fresh(t, p)
+func newFixture(t testing.TB, p *dbserver.Postgres) *fixture {
+	name, dsn := newDatabase(t, p)
 	do(t, connect(t, p.DSN(name, name)), "CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
-	b := &bench{t: t, dsn: dsn}
+	b := &fixture{t: t, dsn: dsn}
 	t.Cleanup(func() {
 		if b.store != nil {
-			b.life.kill()
+			b.proc.kill()
 			b.store.Close()
 		}
 		rollBackAll(t, p, name)
@@ -80,11 +79,11 @@ func newBench(t testing.TB, p *dbserver.Postgres) *bench {
 	return b
 }
 
-// rollBackAll rolls back what is left prepared in a database: the names are the whole server's.
+// rollBackAll rolls back a database's prepared transactions, whose GIDs would collide with later tests.
 func rollBackAll(t testing.TB, p *dbserver.Postgres, name string) {
 	conn := connect(t, p.AdminDSN(name))
 	defer conn.Close(context.Background())
-	found, err := conn.Query(within(t, patience), "SELECT gid FROM pg_prepared_xacts WHERE database = $1", name)
+	found, err := conn.Query(within(t, testTimeout), "SELECT gid FROM pg_prepared_xacts WHERE database = $1", name)
 	if err != nil {
 		t.Error(err)
 		return
@@ -94,15 +93,15 @@ func rollBackAll(t testing.TB, p *dbserver.Postgres, name string) {
 		t.Error(err)
 	}
 	for _, gid := range gids {
-		if _, err := conn.Exec(within(t, patience), "ROLLBACK PREPARED '"+gid+"'"); err != nil && !isCode(err, "42704") {
+		if _, err := conn.Exec(within(t, testTimeout), "ROLLBACK PREPARED '"+gid+"'"); err != nil && !isCode(err, "42704") {
 			t.Error(err)
 		}
 	}
 }
 
-func (b *bench) open(ctx context.Context, o Options) (*Store, error) {
-	b.life = &mortal{}
-	store, err := b.openIn(ctx, b.life, o)
+func (b *fixture) open(ctx context.Context, o Options) (*Store, error) {
+	b.proc = &process{}
+	store, err := b.openIn(ctx, b.proc, o)
 	if err == nil {
 		b.store = store
 	}
@@ -110,8 +109,8 @@ func (b *bench) open(ctx context.Context, o Options) (*Store, error) {
 }
 
 // openIn opens a Store in a process.
-func (b *bench) openIn(ctx context.Context, life *mortal, o Options) (*Store, error) {
-	o.Name, o.DSN, o.dial = "suite", b.dsn, life.dial
+func (b *fixture) openIn(ctx context.Context, proc *process, o Options) (*Store, error) {
+	o.Name, o.DSN, o.dial = "suite", b.dsn, proc.dial
 	o.around = func(write func() error) error {
 		if b.countdown.Add(-1) != 0 {
 			return write()
@@ -122,21 +121,20 @@ func (b *bench) openIn(ctx context.Context, life *mortal, o Options) (*Store, er
 				return err
 			}
 		}
-		life.kill()
+		proc.kill()
 		return errKilled
 	}
 	return Open(ctx, o)
 }
 
-func (b *bench) crash() error {
-	b.life.kill()
+func (b *fixture) crash() error {
+	b.proc.kill()
 	b.store.Close()
 	return nil
 }
 
-// effect reads a committed count with a connection of its own. The server may
-// have been killed since it was used.
-func (b *bench) effect(ctx context.Context, key string) (n int64, err error) {
+// effect reads a committed count. It reconnects once, because the server may have been killed.
+func (b *fixture) effect(ctx context.Context, key string) (n int64, err error) {
 	for range 2 {
 		if b.conn == nil {
 			if b.conn, err = pgx.Connect(ctx, b.dsn); err != nil {
@@ -182,7 +180,7 @@ func payload(t testing.TB, list ...statements.Statement) []byte {
 	return text
 }
 
-func (b *bench) harness() conformance.Harness {
+func (b *fixture) harness() conformance.Harness {
 	return conformance.Harness{
 		Open:  func(ctx context.Context) (participant.ResourceManager, error) { return b.open(ctx, Options{}) },
 		Crash: b.crash,
@@ -202,12 +200,11 @@ func (b *bench) harness() conformance.Harness {
 
 func TestConformance(t *testing.T) {
 	t.Parallel()
-	conformance.Test(t, newBench(t, server).harness())
+	conformance.Test(t, newFixture(t, server).harness())
 }
 
-// conforms runs only the checks of the journal and of crashes, for another way to the same
-// data. The others are about the runtime, and TestConformance runs them.
-func conforms(t *testing.T, h conformance.Harness) {
+// checkJournalConformance runs the journal and crash checks. The rest do not depend on the execution path.
+func checkJournalConformance(t *testing.T, h conformance.Harness) {
 	t.Helper()
 	only := regexp.MustCompile(`^(prepare|commit|rollback|attempt|concurrent|crash|schedule|floor|forget)/`)
 	r, err := conformance.Run(t.Context(), conformance.Config{Harness: &h, Only: only})
@@ -221,37 +218,36 @@ func conforms(t *testing.T, h conformance.Harness) {
 	}
 }
 
-// addOneMore is addOne without a result: the server can judge it.
-func addOneMore(key string) statements.Statement {
+// addOneNoResult is addOne without RETURNING, so that it can be prepared in one round trip.
+func addOneNoResult(key string) statements.Statement {
 	st := addOne(key)
 	st.SQL = strings.TrimSuffix(st.SQL, " RETURNING key")
 	return st
 }
 
-// whole has branches that go out whole, PREPARE included, from the first on.
-func (b *bench) whole() conformance.Harness {
+// oneTripHarness returns a harness whose branches are prepared in one round trip.
+func (b *fixture) oneTripHarness() conformance.Harness {
 	h := b.harness()
-	h.Schedules = 3 // TestConformance makes more of them
+	h.Schedules = 3 // TestConformance runs more
 	h.Open = func(ctx context.Context) (participant.ResourceManager, error) {
 		return b.open(ctx, Options{prepareAtOnce: true})
 	}
-	h.Work = func(key string) []byte { return payload(b.t, addOneMore(key)) }
+	h.Work = func(key string) []byte { return payload(b.t, addOneNoResult(key)) }
 	h.Refused = func(key string) []byte {
-		return payload(b.t, addOneMore(key), statements.Statement{SQL: "UPDATE counts SET n = 0 WHERE key = 'never'", Rows: one()})
+		return payload(b.t, addOneNoResult(key), statements.Statement{SQL: "UPDATE counts SET n = 0 WHERE key = 'never'", Rows: one()})
 	}
 	return h
 }
 
-// Branches in one round trip.
-func TestConformanceOfWholeBranches(t *testing.T) {
+func TestConformanceInOneRoundTrip(t *testing.T) {
 	t.Parallel()
-	conforms(t, newBench(t, server).whole())
+	checkJournalConformance(t, newFixture(t, server).oneTripHarness())
 }
 
-// quiet is work without rows, so without a result and its overlay.
-func (b *bench) quiet() conformance.Harness {
+// funcHarness returns a harness with a Work function that has no result, and thus no overlay.
+func (b *fixture) funcHarness() conformance.Harness {
 	h := b.harness()
-	h.CrashAtWrite, h.Schedules = nil, 3 // TestConformance makes more of them
+	h.CrashAtWrite, h.Schedules = nil, 3 // TestConformance runs more
 	h.Open = func(ctx context.Context) (participant.ResourceManager, error) {
 		return b.open(ctx, Options{Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 			var key string
@@ -270,61 +266,59 @@ func (b *bench) quiet() conformance.Harness {
 	return h
 }
 
-// Work in Go, which votes without a result.
 func TestConformanceOfAFunction(t *testing.T) {
 	t.Parallel()
-	conforms(t, newBench(t, server).quiet())
+	checkJournalConformance(t, newFixture(t, server).funcHarness())
 }
 
-// either is a participant of two endpoints: any of them is asked anything.
-type either [2]*Store
+// endpointPair sends each call to one of two Stores at random.
+type endpointPair [2]*Store
 
-func (e either) one() *Store { return e[rand.IntN(2)] }
+func (e endpointPair) one() *Store { return e[rand.IntN(2)] }
 
-func (e either) Identity(ctx context.Context) (participant.Identity, error) {
+func (e endpointPair) Identity(ctx context.Context) (participant.Identity, error) {
 	id, err := e[0].Identity(ctx)
 	if err == nil {
-		// The runtime of each endpoint asks when it begins.
+		// Each endpoint's runtime calls Identity at startup.
 		_, err = e[1].Identity(ctx)
 	}
 	return id, err
 }
 
-// Bind comes to both, with the first message that each gets.
-func (e either) Bind(ctx context.Context, b participant.Binding) error {
+// Bind binds both, as their first requests would.
+func (e endpointPair) Bind(ctx context.Context, b participant.Binding) error {
 	return errors.Join(e[0].Bind(ctx, b), e[1].Bind(ctx, b))
 }
 
-func (e either) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
+func (e endpointPair) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
 	return e.one().Prepare(ctx, w)
 }
 
-func (e either) Commit(ctx context.Context, r participant.Ref) (participant.Settlement, error) {
+func (e endpointPair) Commit(ctx context.Context, r participant.Ref) (participant.Settlement, error) {
 	return e.one().Commit(ctx, r)
 }
 
-func (e either) Rollback(ctx context.Context, r participant.Ref) (participant.Settlement, error) {
+func (e endpointPair) Rollback(ctx context.Context, r participant.Ref) (participant.Settlement, error) {
 	return e.one().Rollback(ctx, r)
 }
 
-func (e either) Held(ctx context.Context) ([]participant.PreparedBranch, error) {
+func (e endpointPair) Held(ctx context.Context) ([]participant.PreparedBranch, error) {
 	return e.one().Held(ctx)
 }
 
-func (e either) Finished(ctx context.Context, limit int) ([]participant.Ref, error) {
+func (e endpointPair) Finished(ctx context.Context, limit int) ([]participant.Ref, error) {
 	return e.one().Finished(ctx, limit)
 }
 
-func (e either) Forget(ctx context.Context, floor rpc.Attempt, refs []participant.Ref) error {
+func (e endpointPair) Forget(ctx context.Context, floor rpc.Attempt, refs []participant.Ref) error {
 	return e.one().Forget(ctx, floor, refs)
 }
 
-// Two endpoints, asked by turns at random, are one participant. One of them sends
-// branches whole, the other does not.
+// Two endpoints behave as one participant. Only the first prepares statements on first use.
 func TestConformanceOfTwoEndpoints(t *testing.T) {
 	t.Parallel()
-	b := newBench(t, server)
-	h := b.whole()
+	b := newFixture(t, server)
+	h := b.oneTripHarness()
 	h.CrashAtWrite = nil // the writes are the same
 	var second *Store
 	h.Open = func(ctx context.Context) (participant.ResourceManager, error) {
@@ -332,32 +326,31 @@ func TestConformanceOfTwoEndpoints(t *testing.T) {
 		if err != nil {
 			return nil, err
 		}
-		second, err = b.openIn(ctx, b.life, Options{})
-		return either{first, second}, err
+		second, err = b.openIn(ctx, b.proc, Options{})
+		return endpointPair{first, second}, err
 	}
 	h.Crash = func() error {
-		b.life.kill()
+		b.proc.kill()
 		second.Close()
 		return b.crash()
 	}
-	conforms(t, h)
+	checkJournalConformance(t, h)
 }
 
-// Every crash of the suite is one of the whole machine: the process over the
-// database and the server are killed, and the server recovers from its log.
+// Every crash kills the server as well as the Store, and the server recovers from its WAL.
 func TestConformanceWhenTheServerIsKilled(t *testing.T) {
 	t.Parallel()
-	p := own(t, fast)
-	b := newBench(t, p)
-	h := b.whole()
+	p := exclusiveServer(t, fast)
+	b := newFixture(t, p)
+	h := b.oneTripHarness()
 	h.CrashAtWrite = nil
 	h.Crash = func() error {
-		b.life.kill()
+		b.proc.kill()
 		if err := p.Kill(); err != nil {
 			return err
 		}
 		b.store.Close()
 		return p.Restart(context.Background())
 	}
-	conforms(t, h)
+	checkJournalConformance(t, h)
 }

@@ -8,19 +8,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Where a synchronous standby is missing every PREPARE waits for it, and the doctor says so.
+// Diagnose reports a missing synchronous standby, which blocks every PREPARE.
 func TestMissingStandbyIsFound(t *testing.T) {
-	p := own(t, fast)
-	b := newBench(t, p)
-	s, err := b.open(within(t, patience), Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	p := exclusiveServer(t, fast)
+	b, s := openStoreOn(t, p, Options{})
 	admin := connect(t, p.AdminDSN("postgres"))
 	for names, missing := range map[string]string{"": "", "nobody": "0 of 1", "ANY 2 (a, b, c)": "0 of 2"} {
 		do(t, admin, fmt.Sprintf("ALTER SYSTEM SET synchronous_standby_names = '%s'", names), "SELECT pg_reload_conf()")
 		b.eventually(func() error {
-			list, err := s.Diagnose(within(t, patience))
+			list, err := s.Diagnose(within(t, testTimeout))
 			if err != nil {
 				return err
 			}

@@ -10,9 +10,9 @@ import (
 	"testing"
 )
 
-// A DSN whose password is not percent-encoded is read as it was meant, or refused
-// without a word of it. It never makes a host of a part of the password.
-func TestPasswordThatIsNotEncoded(t *testing.T) {
+// A password that is not percent-encoded is parsed correctly or rejected. It never leaks into an error or host
+// name.
+func TestUnencodedPassword(t *testing.T) {
 	const special = "@/:#?%&=+ '\\,[]"
 	for _, a := range special {
 		for _, b := range special {
@@ -31,10 +31,9 @@ func TestPasswordThatIsNotEncoded(t *testing.T) {
 	}
 }
 
-// A password that changes while the participant runs is used for the next connection,
-// whether it comes from Options.Password or from a file that the DSN names.
+// New connections use a rotated password, from Options.Password or from a passfile.
 func TestPasswordChanges(t *testing.T) {
-	name, dsn := fresh(t, server)
+	name, dsn := newDatabase(t, server)
 	admin := connect(t, server.AdminDSN("postgres"))
 	var password atomic.Value
 	passfile := filepath.Join(t.TempDir(), "pgpass")
@@ -55,15 +54,15 @@ func TestPasswordChanges(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			o.Name = "a"
 			change("first")
-			s, err := Open(within(t, patience), o)
+			s, err := Open(within(t, testTimeout), o)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer s.Close()
 			change("second")
 			do(t, admin, fmt.Sprintf("SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = '%s'", name))
-			(&bench{t: t}).eventually(func() error { // sessions that were ended are found out one by one
-				_, err := s.Identity(within(t, patience))
+			(&fixture{t: t}).eventually(func() error { // each terminated session fails once
+				_, err := s.Identity(within(t, testTimeout))
 				return err
 			})
 		})

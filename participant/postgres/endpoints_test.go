@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// hang is the statements' work, which says that it is done and then waits.
+// hang returns a Work that executes the payload, signals reached, and blocks until on is closed.
 func hang(reached chan<- struct{}, on <-chan struct{}) Work {
 	return func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 		result, err := Statements(ctx, tx, w)
@@ -22,10 +22,10 @@ func hang(reached chan<- struct{}, on <-chan struct{}) Work {
 	}
 }
 
-// second is another process over the same data.
-func (b *bench) second() *Store {
+// second opens another endpoint of the same participant.
+func (b *fixture) second() *Store {
 	b.t.Helper()
-	s, err := Open(within(b.t, patience), Options{Name: "suite", DSN: b.dsn})
+	s, err := Open(within(b.t, testTimeout), Options{Name: "suite", DSN: b.dsn})
 	if err != nil {
 		b.t.Fatal(err)
 	}
@@ -33,42 +33,41 @@ func (b *bench) second() *Store {
 	return s
 }
 
-// While one endpoint is at work on an id, another does not work on it too.
-func TestOneWorksAtATime(t *testing.T) {
+// Two endpoints never execute the same id concurrently.
+func TestEndpointsDoNotExecuteSameID(t *testing.T) {
 	reached, on := make(chan struct{}), make(chan struct{})
-	b, one := opened(t, Options{Work: hang(reached, on)})
+	b, one := openStore(t, Options{Work: hang(reached, on)})
 	two := b.second()
 	w := b.work("t", 1, addOne("k"))
 	ended := make(chan participant.Vote)
 	go func() { ended <- b.vote(one, w) }()
 	<-reached
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	if v, err := two.Prepare(ctx, w); !participant.IsTransient(err) {
-		t.Errorf("the other endpoint: %v, %v", v, err)
+		t.Errorf("second endpoint: %v, %v; want a transient error", v, err)
 	}
 	close(on)
 	if v := <-ended; v.Kind != pb.Vote_VOTE_PREPARED {
-		t.Errorf("the one: %v %s", v.Kind, v.Message)
+		t.Errorf("first endpoint: %v %s, want PREPARED", v.Kind, v.Message)
 	}
-	b.prepared(two, w)
-	b.done(two.Commit(ctx, w.Ref))
-	b.counts("k", 1)
+	b.mustPrepare(two, w)
+	b.mustSettle(two.Commit(ctx, w.Ref))
+	b.mustCount("k", 1)
 }
 
-// A rollback and a prepare of the same branch arrive at two endpoints at the
-// same time: what is acknowledged as rolled back is never prepared.
+// When Rollback and Prepare race at two endpoints, the branch is never prepared after the acknowledged Rollback.
 func TestRollbackAgainstPrepare(t *testing.T) {
-	b, one := opened(t, Options{})
+	b, one := openStore(t, Options{})
 	two := b.second()
 	race(t, func(i int) error {
 		key := fmt.Sprintf("k%d", i)
 		w := b.work(key, uint64(i)+1, addOne(key))
-		ctx, cancel := context.WithTimeout(context.Background(), 2*patience)
+		ctx, cancel := context.WithTimeout(context.Background(), 2*testTimeout)
 		defer cancel()
 		var wg sync.WaitGroup
 		wg.Go(func() { _, _ = one.Prepare(ctx, w) }) // any vote, or an error, will do
-		err := b.settled(two.Rollback(ctx, w.Ref))
+		err := b.checkDone(two.Rollback(ctx, w.Ref))
 		if err != nil {
 			err = fmt.Errorf("rollback of %s: %w", key, err)
 		}
@@ -78,21 +77,20 @@ func TestRollbackAgainstPrepare(t *testing.T) {
 		}
 		return err
 	})
-	b.held(one)
+	b.mustHold(one)
 	for i := range races {
-		b.counts(fmt.Sprintf("k%d", i), 0)
+		b.mustCount(fmt.Sprintf("k%d", i), 0)
 	}
 }
 
-// A rollback of an attempt races a newer attempt that takes its branch over: the
-// newer one's vote is kept, whichever comes first.
+// When a Rollback races with a takeover by a newer attempt, the newer attempt can commit in either order.
 func TestRollbackAgainstTakeOver(t *testing.T) {
-	b, one := opened(t, Options{})
+	b, one := openStore(t, Options{})
 	two := b.second()
 	race(t, func(i int) error {
 		key := fmt.Sprintf("k%d", i)
 		w, newer := b.work(key, uint64(i)+1, addOne(key)), b.work(key, uint64(i)+1000, addOne(key))
-		ctx, cancel := context.WithTimeout(context.Background(), 2*patience)
+		ctx, cancel := context.WithTimeout(context.Background(), 2*testTimeout)
 		defer cancel()
 		if v, err := one.Prepare(ctx, w); err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
 			return fmt.Errorf("%s: %v, %v", key, v.Kind, err)
@@ -102,16 +100,16 @@ func TestRollbackAgainstTakeOver(t *testing.T) {
 		v, err := one.Prepare(ctx, newer)
 		wg.Wait()
 		if err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
-			return fmt.Errorf("%s, the newer: %v (%s), %v", key, v.Kind, v.Message, err)
+			return fmt.Errorf("%s, the newer attempt: %v (%s), %v", key, v.Kind, v.Message, err)
 		}
-		if err := b.settled(two.Commit(ctx, newer.Ref)); err != nil {
-			return fmt.Errorf("%s: commit of the newer: %w", key, err)
+		if err := b.checkDone(two.Commit(ctx, newer.Ref)); err != nil {
+			return fmt.Errorf("%s: commit of the newer attempt: %w", key, err)
 		}
 		return nil
 	})
-	b.held(one)
+	b.mustHold(one)
 	for i := range races {
-		b.counts(fmt.Sprintf("k%d", i), 1)
+		b.mustCount(fmt.Sprintf("k%d", i), 1)
 	}
 }
 
@@ -120,11 +118,11 @@ const races = 40
 // race runs try for several i at a time.
 func race(t *testing.T, try func(i int) error) {
 	var wg sync.WaitGroup
-	turns := make(chan struct{}, 4)
+	slots := make(chan struct{}, 4)
 	for i := range races {
 		wg.Go(func() {
-			turns <- struct{}{}
-			defer func() { <-turns }()
+			slots <- struct{}{}
+			defer func() { <-slots }()
 			if err := try(i); err != nil {
 				t.Error(err)
 			}

@@ -14,24 +14,22 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// retryHint tells people that the same work may well succeed a little later.
-const retryHint = "; a new try can help"
+const retryHint = "; a retry can help"
 
-// class is what an SQLSTATE means for a branch.
+// class describes how an SQLSTATE affects a branch.
 type class struct {
 	code   pb.Reason_Code // of the vote
 	retry  bool           // the same work may succeed a little later
-	server bool           // it is about the server, not about the work: there is no vote
+	server bool           // the server is unavailable: return an error instead of a vote
 }
 
-// classes has an SQLSTATE, or its first two characters where all that begin with them
-// mean the same. What is not here is FAILED. participant/mysql gives the same reasons.
+// classes is keyed by SQLSTATE or its two-character class. participant/mysql reports the same reasons.
 var classes = map[string]class{
 	"40001": {code: pb.Reason_CONFLICT, retry: true},  // serialization_failure
 	"40P01": {code: pb.Reason_CONFLICT, retry: true},  // deadlock_detected
 	"55P03": {code: pb.Reason_CONFLICT, retry: true},  // lock_not_available: lock_timeout
 	"23":    {code: pb.Reason_CONSTRAINT},             // unique, foreign key, check, not null
-	"42710": {code: pb.Reason_FAILED},                 // duplicate_object: see execution.findOut
+	"42710": {code: pb.Reason_FAILED},                 // duplicate_object: see execution.recoverVote
 	"44":    {code: pb.Reason_CONSTRAINT},             // with_check_option_violation
 	"53":    {code: pb.Reason_EXHAUSTED, retry: true}, // connections, memory, disk, max_prepared_transactions
 	"57014": {code: pb.Reason_TIMEOUT, retry: true},   // query_canceled: statement_timeout
@@ -56,7 +54,6 @@ var classes = map[string]class{
 	"25006": {server: true},                // a standby
 }
 
-// classOf is the class of the database's error.
 func classOf(e *pgconn.PgError) class {
 	if c, ok := classes[e.Code]; ok {
 		return c
@@ -64,13 +61,13 @@ func classOf(e *pgconn.PgError) class {
 	if c, ok := classes[e.Code[:min(len(e.Code), 2)]]; ok {
 		return c
 	}
-	if e.Code >= "I" { // the application's own, by the SQL standard
+	if e.Code >= "I" { // the SQL standard leaves these classes to applications
 		return class{code: pb.Reason_APPLICATION}
 	}
 	return class{code: pb.Reason_FAILED}
 }
 
-// describe is the database's own code and words.
+// describe formats the code, message, detail and hint of e.
 func describe(e *pgconn.PgError) string {
 	text := e.Code + " " + e.Message
 	for _, more := range []string{e.Detail, e.Hint} {
@@ -81,9 +78,8 @@ func describe(e *pgconn.PgError) string {
 	return text
 }
 
-// passing marks as transient what may pass by itself: a lost connection, a
-// server that is starting, an id that is busy.
-func (s *Store) passing(err error) error {
+// markTransient marks err as transient if a retry may succeed: a lost connection, a starting server, a busy id.
+func (s *Store) markTransient(err error) error {
 	if err == nil || participant.IsTransient(err) {
 		return err
 	}
@@ -97,9 +93,9 @@ func (s *Store) passing(err error) error {
 	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
 		return participant.Transient(err)
 	}
-	if lost(err) {
+	if isConnLost(err) {
 		if s.control != nil {
-			s.control.Reset() // the others are no better
+			s.control.Reset() // the other connections are probably broken too
 		}
 		return participant.Transient(err)
 	}
@@ -111,8 +107,8 @@ func fatal(e *pgconn.PgError) bool {
 	return e.SeverityUnlocalized == "FATAL" || e.SeverityUnlocalized == "PANIC"
 }
 
-// lost reports whether err means that the connection is of no use any more.
-func lost(err error) bool {
+// isConnLost reports whether err means that the connection is broken.
+func isConnLost(err error) bool {
 	if _, ok := errors.AsType[net.Error](err); ok {
 		return true
 	}
@@ -126,7 +122,7 @@ func lost(err error) bool {
 		errors.Is(err, pgconn.ErrConnClosed)
 }
 
-// voteOnWork is the vote for an error of the work itself.
+// voteOnWork is like voteOn, but votes FAILED for an unknown error.
 func (s *Store) voteOnWork(ctx context.Context, err error) (participant.Vote, error) {
 	vote, err := s.voteOn(ctx, err)
 	if err != nil && !participant.IsTransient(err) {
@@ -135,8 +131,7 @@ func (s *Store) voteOnWork(ctx context.Context, err error) (participant.Vote, er
 	return vote, err
 }
 
-// voteOn is the vote for an error of a branch that has left no effect. An error
-// that is returned is no vote.
+// voteOn returns the ABORTED vote for a failed, unprepared branch. Transient and unknown errors are returned.
 func (s *Store) voteOn(ctx context.Context, err error) (participant.Vote, error) {
 	if abort, ok := errors.AsType[*AbortError](err); ok {
 		return participant.Aborted(abort.Code, abort.Message), nil
@@ -161,9 +156,9 @@ func (s *Store) voteOn(ctx context.Context, err error) (participant.Vote, error)
 		return participant.Aborted(c.code, text), nil
 	}
 	if ctx.Err() != nil {
-		return participant.Aborted(pb.Reason_TIMEOUT, "the budget ended before the work did"+retryHint), nil
+		return participant.Aborted(pb.Reason_TIMEOUT, "the branch exceeded its time budget"+retryHint), nil
 	}
-	if lost(err) {
+	if isConnLost(err) {
 		s.work.Reset()
 		return participant.Vote{}, participant.Transient(err)
 	}

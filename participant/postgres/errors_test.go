@@ -15,10 +15,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// What the database refuses comes back as a vote with its class, its own code
-// and words, and whether a new try can help.
+// A database error becomes a vote with a reason code, the SQLSTATE and message, and a retry hint if applicable.
 func TestErrorsAreVotes(t *testing.T) {
-	b, s := opened(t, Options{})
+	b, s := openStore(t, Options{})
 	do(t, connect(t, b.dsn),
 		"CREATE TABLE a (id int PRIMARY KEY, n int CHECK (n > 0), later int UNIQUE DEFERRABLE INITIALLY DEFERRED)",
 		"INSERT INTO a VALUES (1, 1, 1)", "CREATE SEQUENCE numbers", "CREATE VIEW sums AS SELECT sum(n) FROM a",
@@ -43,7 +42,7 @@ func TestErrorsAreVotes(t *testing.T) {
 		"two statements":      {[]statements.Statement{sql("SELECT 1; SELECT 2")}, pb.Reason_INVALID, "42601"},
 		"too many arguments":  {[]statements.Statement{many}, pb.Reason_INVALID, "08P01"},
 		"too few arguments":   {[]statements.Statement{sql("SELECT $1::int")}, pb.Reason_INVALID, "08P01"},
-		"the number of rows":  {[]statements.Statement{wrong}, pb.Reason_CONDITION, "1 rows, and there must be 2"},
+		"the number of rows":  {[]statements.Statement{wrong}, pb.Reason_CONDITION, "2 expected, 1 found"},
 		"the function raises": {[]statements.Statement{sql("SELECT refuse()")}, pb.Reason_APPLICATION, "P0001 no more than three"},
 		"with its own code":   {[]statements.Statement{sql("SELECT own()")}, pb.Reason_APPLICATION, "MY001 own code"},
 		"COMMIT":              {[]statements.Statement{sql("COMMIT")}, pb.Reason_UNSUPPORTED, "leave it out"},
@@ -63,7 +62,7 @@ func TestErrorsAreVotes(t *testing.T) {
 		n++
 		w := b.work(fmt.Sprintf("t%d", n), n, test.list...)
 		t.Run(name, func(t *testing.T) {
-			ctx, cancel := context.WithTimeout(context.Background(), patience)
+			ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 			if name == "too slow" {
 				ctx, cancel = context.WithTimeout(context.Background(), time.Second)
 			}
@@ -73,104 +72,93 @@ func TestErrorsAreVotes(t *testing.T) {
 				t.Errorf("%v (%v: %s), %v", v.Kind, v.Code, v.Message, err)
 			}
 			if retry := strings.Contains(v.Message, retryHint); retry != (test.code == pb.Reason_TIMEOUT) {
-				t.Errorf("whether to try again: %s", v.Message)
+				t.Errorf("wrong retry hint: %s", v.Message)
 			}
 			if strings.Contains(v.Message, server.Password()) {
 				t.Errorf("the password is in %s", v.Message)
 			}
 		})
 	}
-	b.held(s)
-	b.counts("k", 0)
+	b.mustHold(s)
+	b.mustCount("k", 0)
 	var n2 int
-	if err := connect(t, b.dsn).QueryRow(within(t, patience), "SELECT count(*) FROM a").Scan(&n2); err != nil || n2 != 1 {
+	if err := connect(t, b.dsn).QueryRow(within(t, testTimeout), "SELECT count(*) FROM a").Scan(&n2); err != nil || n2 != 1 {
 		t.Errorf("%d rows, %v", n2, err)
 	}
 }
 
-// The work of a service may do what the agent refuses before it is sent; then the
-// database refuses to prepare it, and nothing is left.
+// A Work function bypasses the payload checks, so PREPARE TRANSACTION rejects its held cursor.
 func TestHeldCursorIsAVote(t *testing.T) {
-	b, s := opened(t, Options{Work: func(ctx context.Context, tx pgx.Tx, _ participant.Work) ([]byte, error) {
+	b, s := openStore(t, Options{Work: func(ctx context.Context, tx pgx.Tx, _ participant.Work) ([]byte, error) {
 		_, err := tx.Exec(ctx, "DECLARE c CURSOR WITH HOLD FOR SELECT 1")
 		return nil, err
 	}})
-	if v := b.aborted(s, b.work("t", 1), pb.Reason_UNSUPPORTED); !strings.Contains(v.Message, "0A000") {
+	if v := b.mustAbort(s, b.work("t", 1), pb.Reason_UNSUPPORTED); !strings.Contains(v.Message, "0A000") {
 		t.Error(v.Message)
 	}
-	b.held(s)
+	b.mustHold(s)
 }
 
 func TestConflictsAreVotes(t *testing.T) {
-	b, s := opened(t, Options{})
-	b.prepared(s, b.work("a", 1, addOne("k")))
-	began := time.Now()
-	v := b.aborted(s, b.work("b", 2, addOne("k")), pb.Reason_CONFLICT)
+	b, s := openStore(t, Options{})
+	b.mustPrepare(s, b.work("a", 1, addOne("k")))
+	start := time.Now()
+	v := b.mustAbort(s, b.work("b", 2, addOne("k")), pb.Reason_CONFLICT)
 	if !strings.Contains(v.Message, "55P03") || !strings.Contains(v.Message, retryHint) {
 		t.Error(v.Message)
 	}
-	if waited := time.Since(began); waited < maxLockWait/2 {
+	if waited := time.Since(start); waited < maxLockWait/2 {
 		t.Errorf("it waited only %s for the lock", waited)
 	}
 }
 
-// max_prepared_transactions is reached: it waits for room for half of its budget, and it is no defect.
+// At max_prepared_transactions, a branch waits for half of its budget and then votes EXHAUSTED.
 func TestCapacityIsAVote(t *testing.T) {
-	p := own(t, map[string]string{"max_prepared_transactions": "2", "fsync": "off"})
-	b := newBench(t, p)
-	s, err := b.open(within(t, patience), Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	bind(t, s, "c1")
-	b.prepared(s, b.work("a", 1, addOne("a")))
-	b.prepared(s, b.work("b", 2, addOne("b")))
+	p := exclusiveServer(t, map[string]string{"max_prepared_transactions": "2", "fsync": "off"})
+	b, s := openStoreOn(t, p, Options{})
+	b.mustPrepare(s, b.work("a", 1, addOne("a")))
+	b.mustPrepare(s, b.work("b", 2, addOne("b")))
 	c := b.work("c", 3, addOne("c"))
-	ctx, cancel := context.WithTimeout(t.Context(), 400*time.Millisecond)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
 	v, err := s.Prepare(ctx, c)
 	if err != nil || v.Code != pb.Reason_EXHAUSTED {
-		t.Fatalf("it came to %v, %v", v, err)
+		t.Fatalf("Prepare = %v, %v; want EXHAUSTED", v, err)
 	}
 	if !strings.Contains(v.Message, "max_prepared_transactions") || !strings.Contains(v.Message, retryHint) {
 		t.Error(v.Message)
 	}
-	b.done(s.Commit(within(t, patience), b.work("a", 1, addOne("a")).Ref))
-	b.prepared(s, c)
+	b.mustSettle(s.Commit(within(t, testTimeout), b.work("a", 1, addOne("a")).Ref))
+	b.mustPrepare(s, c)
 	if s.Capacity() != 2 {
 		t.Errorf("capacity %d", s.Capacity())
 	}
 }
 
-// Somebody else is at the very end of the branch: that is no answer, and passes.
-func TestABusyBranchIsTriedAgain(t *testing.T) {
-	// Only who asks for it waits, and for ever: there is no such standby.
-	p := own(t, map[string]string{"fsync": "off", "synchronous_standby_names": "'nobody'", "synchronous_commit": "local"})
-	b := newBench(t, p)
-	s, err := b.open(within(t, patience), Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	bind(t, s, "c1")
+// Commit returns a transient error while another session is committing the branch.
+func TestBusyBranchIsTransient(t *testing.T) {
+	// The standby does not exist, so a session with synchronous_commit = on blocks in COMMIT PREPARED.
+	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_standby_names": "'nobody'", "synchronous_commit": "local"})
+	b, s := openStoreOn(t, p, Options{})
 	w := b.work("t", 1, addOne("k"))
-	b.prepared(s, w)
-	hand := connect(t, b.dsn)
-	do(t, hand, "SET synchronous_commit = on")
+	b.mustPrepare(s, w)
+	direct := connect(t, b.dsn)
+	do(t, direct, "SET synchronous_commit = on")
 	ended := make(chan error, 1)
 	go func() {
-		_, err := hand.Exec(within(t, patience), "COMMIT PREPARED '"+s.owner().GID(w.Ref)+"'", pgx.QueryExecModeSimpleProtocol)
+		_, err := direct.Exec(within(t, testTimeout), "COMMIT PREPARED '"+s.owner().GID(w.Ref)+"'", pgx.QueryExecModeSimpleProtocol)
 		ended <- err
 	}()
-	other, pid := connect(t, b.dsn), hand.PgConn().PID()
+	other, pid := connect(t, b.dsn), direct.PgConn().PID()
 	b.eventually(func() error {
 		var waits int
-		err := other.QueryRow(within(t, patience), "SELECT count(*) FROM pg_stat_activity WHERE pid = $1 AND wait_event = 'SyncRep'", pid).Scan(&waits)
+		err := other.QueryRow(within(t, testTimeout), "SELECT count(*) FROM pg_stat_activity WHERE pid = $1 AND wait_event = 'SyncRep'", pid).Scan(&waits)
 		if err == nil && waits == 0 {
 			err = errors.New("no session waits for the standby")
 		}
 		return err
 	})
-	st, err := s.Commit(within(t, patience), w.Ref)
+	st, err := s.Commit(within(t, testTimeout), w.Ref)
 	if !participant.IsTransient(err) || !isCode(err, "55000") {
 		t.Errorf("%v (%s), %v", st.Settled, st.Message, err)
 	}
@@ -178,28 +166,28 @@ func TestABusyBranchIsTriedAgain(t *testing.T) {
 	if err := <-ended; err != nil {
 		t.Error(err)
 	}
-	b.done(s.Commit(within(t, patience), w.Ref))
-	b.counts("k", 1)
+	b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
+	b.mustCount("k", 1)
 }
 
-// A role that may not end the branch says so, and what to do; the branch waits.
+// Settling as another role fails with a hint, and the branch stays prepared.
 func TestAnotherRoleMayNotEndABranch(t *testing.T) {
-	b, s := opened(t, Options{})
+	b, s := openStore(t, Options{})
 	name := connect(t, b.dsn).Config().Database
 	admin := connect(t, server.AdminDSN(name))
 	do(t, admin, fmt.Sprintf("CREATE ROLE %s_other LOGIN PASSWORD '%s'", name, server.Password()),
 		fmt.Sprintf("GRANT USAGE ON SCHEMA concordat TO %s_other", name), fmt.Sprintf("GRANT ALL ON ALL TABLES IN SCHEMA concordat TO %s_other", name))
 	w := b.work("t", 1, addOne("k"))
-	b.prepared(s, w)
-	other, err := Open(within(t, patience), Options{Name: "suite", DSN: server.DSN(name+"_other", name)})
+	b.mustPrepare(s, w)
+	other, err := Open(within(t, testTimeout), Options{Name: "suite", DSN: server.DSN(name+"_other", name)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer other.Close()
 	for _, settle := range []func(context.Context, participant.Ref) (participant.Settlement, error){other.Commit, other.Rollback} {
-		if st, err := settle(within(t, patience), w.Ref); err == nil || !isCode(err, "42501") || !strings.Contains(err.Error(), "the same role") {
+		if st, err := settle(within(t, testTimeout), w.Ref); err == nil || !isCode(err, "42501") || !strings.Contains(err.Error(), "the same role") {
 			t.Errorf("%v (%s), %v", st.Settled, st.Message, err)
 		}
 	}
-	b.held(s, w)
+	b.mustHold(s, w)
 }

@@ -13,8 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// book is the work of one branch: take the first free seat of a flight. It uses
-// the transaction as any other; Concordat prepares and ends it.
+// book reserves the first free seat of a flight. Concordat prepares and ends the transaction.
 func book(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 	var b struct{ Flight, Passenger string }
 	if err := json.Unmarshal(w.Payload, &b); err != nil {
@@ -30,7 +29,7 @@ func book(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 	return []byte(seat), err
 }
 
-// A whole service: its data in PostgreSQL, its work in book. docs/examples/booking has one that is tested.
+// This is a complete participant service. docs/examples/booking has a runnable version.
 func Example() {
 	ctx := context.Background()
 	store, err := postgres.Open(ctx, postgres.Options{Name: "seats", DSN: "postgres://seats@db.example/seats", Work: book})

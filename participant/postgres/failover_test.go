@@ -11,18 +11,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The primary dies and its standby takes over, with the branches prepared.
-// What is decided is delivered there; what is not known to be whole is not
-// believed until an operator says so.
-func TestAStandbyTakesOver(t *testing.T) {
-	primary := own(t, fast)
-	b := newBench(t, primary)
+// A promoted standby commits prepared branches, but rejects rollbacks and new branches until it is accepted.
+func TestStandbyPromotion(t *testing.T) {
+	primary := exclusiveServer(t, fast)
+	b, s := openStoreOn(t, primary, Options{})
 	ctx := within(t, 2*time.Minute)
-	s, err := b.open(ctx, Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	bind(t, s, "c1")
 	standby, err := primary.Standby(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -33,8 +26,8 @@ func TestAStandbyTakesOver(t *testing.T) {
 		}
 	})
 	committed, doomed := b.work("a", 1, addOne("a")), b.work("b", 2, addOne("b"))
-	b.prepared(s, committed)
-	b.prepared(s, doomed)
+	b.mustPrepare(s, committed)
+	b.mustPrepare(s, doomed)
 	admin := connect(t, primary.AdminDSN("postgres"))
 	b.eventually(func() error {
 		var caught bool
@@ -61,21 +54,21 @@ func TestAStandbyTakesOver(t *testing.T) {
 		t.Fatal(err)
 	}
 	if found, known := s.Instance(); found == known || known[:strings.IndexByte(known, '/')] != found[:strings.IndexByte(found, '/')] {
-		t.Errorf("the instance is %s, known is %s", found, known)
+		t.Errorf("instance %s, bound to %s; want another timeline of the same system", found, known)
 	}
-	b.held(s, committed, doomed)
-	b.done(s.Commit(ctx, committed.Ref))
-	b.counts("a", 1)
+	b.mustHold(s, committed, doomed)
+	b.mustSettle(s.Commit(ctx, committed.Ref))
+	b.mustCount("a", 1)
 	if st, err := s.Rollback(ctx, doomed.Ref); !participant.IsTransient(err) {
-		t.Errorf("rolled back before an operator's word: %v, %v", st, err)
+		t.Errorf("Rollback before the instance was accepted: %v, %v", st, err)
 	}
-	b.aborted(s, b.work("c", 3, addOne("b")), pb.Reason_FAILED)
-	if err := acceptPresent(ctx, s); err != nil {
+	b.mustAbort(s, b.work("c", 3, addOne("b")), pb.Reason_FAILED)
+	if err := acceptCurrent(ctx, s); err != nil {
 		t.Fatal(err)
 	}
-	b.done(s.Rollback(ctx, doomed.Ref))
-	b.prepared(s, b.work("c", 3, addOne("b")))
-	b.done(s.Rollback(context.WithoutCancel(ctx), b.work("c", 3, addOne("b")).Ref))
+	b.mustSettle(s.Rollback(ctx, doomed.Ref))
+	b.mustPrepare(s, b.work("c", 3, addOne("b")))
+	b.mustSettle(s.Rollback(context.WithoutCancel(ctx), b.work("c", 3, addOne("b")).Ref))
 	if err := primary.Restart(context.Background()); err != nil { // for the clean-up
 		t.Fatal(err)
 	}

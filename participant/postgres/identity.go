@@ -14,10 +14,10 @@ import (
 
 const sqlIdentity = `SELECT incarnation, cluster_id, generation, term::text, floor FROM concordat.participant WHERE name = $1`
 
-// instances are the one that the data are bound to, and the one that the newest connection led to.
+// instances holds the server instance that the data is bound to and the one that the newest connection reached.
 type instances struct{ known, found string }
 
-// Identity is what the data know of themselves.
+// Identity returns the stored incarnation and binding.
 func (s *Store) Identity(ctx context.Context) (participant.Identity, error) {
 	id := participant.Identity{Kind: "postgres"}
 	err := s.withControl(ctx, func(conn *pgx.Conn) (err error) {
@@ -40,7 +40,7 @@ func (s *Store) binding(ctx context.Context, q querier, lock string) (incarnatio
 	var floor []byte
 	err = q.QueryRow(ctx, sqlIdentity+" "+lock, s.options.Name).Scan(&incarnation, &b.ClusterID, &generation, &term, &floor)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return "", b, fmt.Errorf("the row of participant %s is missing in concordat.participant: it was deleted by somebody", s.options.Name)
+		return "", b, fmt.Errorf("the row of participant %s was deleted from concordat.participant", s.options.Name)
 	}
 	if err != nil {
 		return "", b, fmt.Errorf("read the participant's row: %w", err)
@@ -78,12 +78,12 @@ func (s *Store) Bind(ctx context.Context, b participant.Binding) error {
 	})
 }
 
-// recognise looks whether a new connection leads to the instance that is known.
-func (s *Store) recognise(ctx context.Context, conn *pgx.Conn) error {
+// readInstance records which instance conn reached, and logs an error if it is not the bound one.
+func (s *Store) readInstance(ctx context.Context, conn *pgx.Conn) error {
 	var known, found string
 	err := conn.QueryRow(ctx, `SELECT instance, `+sqlInstance+` FROM concordat.participant WHERE name = $1`, s.options.Name).Scan(&known, &found)
 	if err != nil {
-		return fmt.Errorf("which instance the database is: %w", err)
+		return fmt.Errorf("identify the database instance: %w", err)
 	}
 	was := s.instances.Swap(&instances{known, found})
 	if known == found {
@@ -91,15 +91,14 @@ func (s *Store) recognise(ctx context.Context, conn *pgx.Conn) error {
 	}
 	s.prepared.clear()
 	if was == nil || *was != (instances{known, found}) {
-		s.log.Error("the database is another instance than the one known (restored, or another server took over): known decisions are "+
-			"delivered, but nothing is prepared, rolled back or believed to be absent until an operator accepts it",
+		s.log.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
+			"but new branches and rollbacks are rejected until an operator accepts the instance",
 			"participant", s.options.Name, "known", known, "found", found)
 	}
 	return nil
 }
 
-// Instance is the instance that the newest connection led to, and the one that
-// the data are bound to.
+// Instance returns the instance that the newest connection reached and the one that the data is bound to.
 func (s *Store) Instance() (now, bound string) {
 	if i := s.instances.Load(); i != nil {
 		return i.found, i.known
@@ -107,8 +106,7 @@ func (s *Store) Instance() (now, bound string) {
 	return "", "" // no connection yet
 }
 
-// AcceptInstance is an operator's word that the data of the present instance are
-// whole: nothing that was answered is missing in them.
+// AcceptInstance binds the data to instance. It returns participant.ErrInstance unless that is the current one.
 func (s *Store) AcceptInstance(ctx context.Context, instance string) error {
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
 		return s.options.around(func() error {
@@ -125,21 +123,21 @@ func (s *Store) AcceptInstance(ctx context.Context, instance string) error {
 	})
 }
 
-// trusted is an error while the instance has changed.
-func (s *Store) trusted() error {
+// checkInstance returns a transient error if the instance changed and has not been accepted.
+func (s *Store) checkInstance() error {
 	if found, known := s.Instance(); found == known {
 		return nil
 	}
-	// The word may have been given to another endpoint.
+	// The operator may have accepted it at another endpoint.
 	ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
 	defer cancel()
-	if err := s.withControl(ctx, func(conn *pgx.Conn) error { return s.recognise(ctx, conn) }); err != nil {
+	if err := s.withControl(ctx, func(conn *pgx.Conn) error { return s.readInstance(ctx, conn) }); err != nil {
 		return participant.Transient(err)
 	}
 	found, known := s.Instance()
 	if found == known {
 		return nil
 	}
-	return participant.Transient(fmt.Errorf("the database is instance %s, and %s is known: it was restored, or another server took over. "+
-		"See that its data are whole, then accept it with 'concordat participants accept-instance %s'", found, known, s.options.Name))
+	return participant.Transient(fmt.Errorf("the database is instance %s instead of %s: it was restored, or another server took over. "+
+		"Check that its data is complete, then accept it with 'concordat participants accept-instance %s'", found, known, s.options.Name))
 }

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -15,21 +16,18 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// listed is a branch in the database's list. age is by the database's clock.
-type listed struct {
+// preparedXact is a branch in pg_prepared_xacts. age is measured by the database's clock.
+type preparedXact struct {
 	branch participant.Ref
 	age    time.Duration
 }
 
-// list are the branches of this participant that are prepared.
-func (s *Store) list(ctx context.Context, conn *pgx.Conn) (list []listed, err error) {
+// list returns this participant's prepared branches and updates s.prepared.
+func (s *Store) list(ctx context.Context, conn *pgx.Conn) (list []preparedXact, err error) {
 	owner, missing := s.owner(), s.prepared.ids()
-	rows, err := conn.Query(ctx, `SELECT gid, extract(epoch FROM clock_timestamp() - prepared)::float8, transaction::text::bigint,
+	rows, _ := conn.Query(ctx, `SELECT gid, extract(epoch FROM clock_timestamp() - prepared)::float8, transaction::text::bigint,
 	pg_snapshot_xmax(pg_current_snapshot())::text::bigint FROM pg_catalog.pg_prepared_xact()
 WHERE starts_with(gid, $1) AND dbid = `+sqlThisDatabase, owner.GIDPrefix())
-	if err != nil {
-		return nil, fmt.Errorf("list the prepared transactions: %w", err)
-	}
 	var gid string
 	var seconds float64
 	var xid, next uint64
@@ -38,14 +36,14 @@ WHERE starts_with(gid, $1) AND dbid = `+sqlThisDatabase, owner.GIDPrefix())
 		if ref, whose := owner.ParseGID(gid); whose == sqlbranch.Ours {
 			s.prepared.add(ref, widen(uint32(xid), next))
 			found[ref.ID] = true
-			list = append(list, listed{ref, max(0, time.Duration(seconds*float64(time.Second)))})
+			list = append(list, preparedXact{ref, max(0, time.Duration(seconds*float64(time.Second)))})
 		}
 		return nil
 	})
 	if err != nil {
 		return nil, fmt.Errorf("list the prepared transactions: %w", err)
 	}
-	s.prepared.missing(slices.DeleteFunc(missing, func(id string) bool { return found[id] }))
+	s.prepared.markGone(slices.DeleteFunc(missing, func(id string) bool { return found[id] }))
 	return list, nil
 }
 
@@ -67,8 +65,8 @@ func (s *Store) Held(ctx context.Context) (held []participant.PreparedBranch, er
 		}
 		now := time.Now()
 		for _, p := range list {
-			f := sqlbranch.Found{Held: []participant.Ref{p.branch}}
-			if err := decode(&f, p.branch.ID, nil, overlays[p.branch.ID]); err != nil {
+			f := sqlbranch.State{Held: []participant.Ref{p.branch}}
+			if err := f.Decode(p.branch.ID, nil, overlays[p.branch.ID]); err != nil {
 				return err
 			}
 			ref := p.branch
@@ -76,24 +74,20 @@ func (s *Store) Held(ctx context.Context) (held []participant.PreparedBranch, er
 			held = append(held, participant.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: now.Add(-p.age)})
 		}
 		slices.SortFunc(held, func(a, b participant.PreparedBranch) int {
-			if c := a.Attempt.Compare(b.Attempt); c != 0 {
-				return c
-			}
-			return strings.Compare(a.ID, b.ID)
+			return cmp.Or(a.Attempt.Compare(b.Attempt), strings.Compare(a.ID, b.ID))
 		})
 		return nil
 	})
 	return held, err
 }
 
-// sqlPage is a page of both tables in the order of the ids.
+// sqlPage reads a page of entries and overlays, ordered by id.
 const sqlPage = `SELECT id, e.body AS entry, o.body AS overlay
 FROM (SELECT id, body FROM concordat.entry WHERE participant = $1 AND id > $2 ORDER BY id LIMIT $3) e
 FULL JOIN (SELECT id, body FROM concordat.overlay WHERE participant = $1 AND id > $2 ORDER BY id LIMIT $3) o USING (id)
 ORDER BY id LIMIT $3`
 
-// Finished lists up to limit finished references. It goes round the journal, so
-// that what the cluster still needs does not keep the rest from being listed.
+// Finished lists up to limit finished references. Successive calls cycle through the journal.
 func (s *Store) Finished(ctx context.Context, limit int) (refs []participant.Ref, err error) {
 	s.finishedMu.Lock()
 	defer s.finishedMu.Unlock()
@@ -116,15 +110,15 @@ func (s *Store) Finished(ctx context.Context, limit int) (refs []participant.Ref
 				return fmt.Errorf("read the journal: %w", err)
 			}
 			for _, r := range page {
-				f := sqlbranch.Found{Held: held[r.ID]}
-				if err := decode(&f, r.ID, r.Entry, r.Overlay); err != nil {
+				f := sqlbranch.State{Held: held[r.ID]}
+				if err := f.Decode(r.ID, r.Entry, r.Overlay); err != nil {
 					return err
 				}
 				refs = append(refs, sqlbranch.Merge(f).Entry.Finished()...)
 				s.finishedAfter = r.ID
 			}
 			if len(page) < limit {
-				s.finishedAfter = "" // the next page is the first
+				s.finishedAfter = "" // wrap around
 			}
 			if len(page) > 0 || !again {
 				return nil
@@ -134,15 +128,14 @@ func (s *Store) Finished(ctx context.Context, limit int) (refs []participant.Ref
 	return refs[:min(len(refs), limit)], err
 }
 
-// Forget drops finished references below floor and raises the floor, in one
-// write. What is finished of an id that is held is in a row that its branch has
-// locked: that is remembered as forgotten beside it, after the floor.
+// Forget drops finished references below floor and raises the floor, in one transaction. If a prepared branch
+// has the entry locked, the references are recorded in its overlay afterwards.
 func (s *Store) Forget(ctx context.Context, floor rpc.Attempt, refs []participant.Ref) error {
 	byID := map[string][]participant.Ref{}
 	for _, r := range refs {
 		byID[r.ID] = append(byID[r.ID], r)
 	}
-	var held []listed
+	var held []preparedXact
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
 		err := s.options.around(func() error {
 			return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error { return s.forgetFree(ctx, tx, floor, byID) })
@@ -160,7 +153,7 @@ func (s *Store) Forget(ctx context.Context, floor rpc.Attempt, refs []participan
 	return err
 }
 
-// forgetFree drops what is in rows that are not locked, and takes their ids off byID.
+// forgetFree raises the floor, drops references from unlocked entries, and removes their ids from byID.
 func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, byID map[string][]participant.Ref) error {
 	name, ids := s.options.Name, slices.Sorted(maps.Keys(byID))
 	lock := &pgx.Batch{}
@@ -168,13 +161,13 @@ func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 	entries := s.queueBodies(lock, sqlEntries+" ORDER BY id FOR UPDATE SKIP LOCKED", ids)
 	overlays := s.queueBodies(lock, sqlOverlays, ids) // in a statement after the lock
 	if err := tx.SendBatch(ctx, lock).Close(); err != nil {
-		return fmt.Errorf("raise the floor, and lock what is to be forgotten: %w", err)
+		return fmt.Errorf("raise the floor and lock the entries: %w", err)
 	}
 	batch := &pgx.Batch{}
 	var gone, folded []string
 	for id, entry := range entries {
-		var f sqlbranch.Found
-		if err := decode(&f, id, entry, overlays[id]); err != nil {
+		var f sqlbranch.State
+		if err := f.Decode(id, entry, overlays[id]); err != nil {
 			return err
 		}
 		if e := sqlbranch.Merge(f).Entry.Forget(floor, byID[id]); e.IsZero() {
@@ -185,7 +178,7 @@ func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 		folded = append(folded, id)
 		delete(byID, id)
 	}
-	// Mostly it is all of them, and one statement for each costs more than what it does.
+	// Most entries are deleted, so one statement deletes them all.
 	batch.Queue(sqlDeleteEntries, name, gone)
 	batch.Queue(sqlDeleteOverlays, name, folded)
 	if err := tx.SendBatch(ctx, batch).Close(); err != nil {
@@ -194,13 +187,13 @@ func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 	return nil
 }
 
-// forgetHeld remembers what is forgotten of an id while a branch of it is held.
+// forgetHeld records forgotten references in the overlay of a prepared branch.
 func (s *Store) forgetHeld(ctx context.Context, floor rpc.Attempt, id string, refs []participant.Ref) error {
-	return s.withID(ctx, id, func(conn *pgx.Conn, f sqlbranch.Found) error {
+	return s.withID(ctx, id, func(conn *pgx.Conn, f sqlbranch.State) error {
 		m := sqlbranch.Merge(f)
 		if m.Entry.Held == nil {
-			return nil // settled meanwhile; it will be asked for again
+			return nil // settled concurrently; Finished will list the references again
 		}
-		return s.putOverlay(ctx, conn, sqlbranch.For(f.Overlay, m.Branch).Forget(floor, refs))
+		return s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).Forget(floor, refs))
 	})
 }

@@ -2,7 +2,6 @@ package postgres
 
 import (
 	"context"
-	"fmt"
 	"testing"
 	"time"
 
@@ -10,78 +9,71 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The process dies while its PREPARE is at work, and the server does not notice.
-// Another one that is told to roll the branch back must not say DONE while the branch can
-// still become prepared.
-func TestALatePrepareLeavesNoOrphan(t *testing.T) {
+// A process dies while the server executes its PREPARE. A Rollback at another endpoint must not return DONE
+// while the branch can still become prepared.
+func TestLatePrepareLeavesNoOrphan(t *testing.T) {
 	const preparing = "state = 'active' AND query LIKE 'PREPARE TRANSACTION%'"
-	for name, whole := range map[string]bool{"by itself": false, "behind the branch": true} {
+	for name, oneTrip := range map[string]bool{"separate PREPARE": false, "pipelined PREPARE": true} {
 		t.Run(name, func(t *testing.T) {
-			b, s := opened(t, Options{})
+			b, s := openStore(t, Options{})
 			do(t, connect(t, b.dsn),
 				"CREATE TABLE slow (n int)",
 				"CREATE FUNCTION sleep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(10); RETURN NULL; END $$",
 				"CREATE CONSTRAINT TRIGGER sleeps AFTER INSERT ON slow DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION sleep()")
-			life := &mortal{}
-			dies, err := b.openIn(within(t, patience), life, Options{prepareAtOnce: whole})
+			proc := &process{}
+			dies, err := b.openIn(within(t, testTimeout), proc, Options{prepareAtOnce: oneTrip})
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer dies.Close()
-			w := b.work("late", 1, sql("INSERT INTO slow VALUES (1)"), addOneMore("k"))
+			w := b.work("late", 1, sql("INSERT INTO slow VALUES (1)"), addOneNoResult("k"))
 			ended := make(chan participant.Vote, 1)
 			go func() {
 				v, _ := dies.Prepare(context.Background(), w)
 				ended <- v
 			}()
 			b.waitFor(1, preparing)
-			life.kill()
+			proc.kill()
 			if v := <-ended; v.Kind != 0 {
 				t.Errorf("the dead process voted %v", v)
 			}
-			b.held(s) // not yet: to say now that it is absent would be wrong
-			b.done(s.Rollback(within(t, time.Minute), w.Ref))
+			b.mustHold(s) // not listed yet, although PREPARE is running
+			b.mustSettle(s.Rollback(within(t, time.Minute), w.Ref))
 			b.waitFor(0, preparing)
-			b.held(s)
-			b.aborted(s, w, pb.Reason_SUPERSEDED)
-			// Its work is in no other branch's way.
-			b.prepared(s, b.work("next", 2, addOne("k")))
-			b.counts("k", 0)
+			b.mustHold(s)
+			b.mustAbort(s, w, pb.Reason_SUPERSEDED)
+			// Its locks are released.
+			b.mustPrepare(s, b.work("next", 2, addOne("k")))
+			b.mustCount("k", 0)
 		})
 	}
 }
 
-// The process vanishes in the middle of its work: its session holds the locks
-// until the branch is rolled back.
-func TestAVanishedBranchIsFenced(t *testing.T) {
-	reached, goOn := make(chan struct{}), make(chan struct{})
-	b, s := opened(t, Options{Work: Statements})
-	stuck, err := Open(within(t, patience), Options{Name: "suite", DSN: b.dsn, Work: hang(reached, goOn)})
+// A Rollback terminates the session of a process that hangs in the middle of a branch.
+func TestRollbackTerminatesHungBranch(t *testing.T) {
+	reached, resume := make(chan struct{}), make(chan struct{})
+	b, s := openStore(t, Options{Work: Statements})
+	stuck, err := Open(within(t, testTimeout), Options{Name: "suite", DSN: b.dsn, Work: hang(reached, resume)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer stuck.Close()
-	if _, err := stuck.Identity(within(t, patience)); err != nil {
+	if _, err := stuck.Identity(within(t, testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	w := b.work("t", 1, addOne("k"))
-	ended := make(chan error, 1)
+	ended := make(chan participant.Vote, 1)
 	go func() {
-		v, err := stuck.Prepare(context.Background(), w)
-		if err == nil && v.Kind == pb.Vote_VOTE_PREPARED {
-			err = fmt.Errorf("voted PREPARED")
-		} else {
-			err = nil
-		}
-		ended <- err
+		v, _ := stuck.Prepare(context.Background(), w)
+		ended <- v
 	}()
 	<-reached
-	b.done(s.Rollback(within(t, patience), w.Ref))
-	close(goOn)
-	if err := <-ended; err != nil {
-		t.Errorf("after the rollback: %v", err)
+	b.mustSettle(s.Rollback(within(t, testTimeout), w.Ref))
+	close(resume)
+	if v := <-ended; v.Kind == pb.Vote_VOTE_PREPARED {
+		t.Error("the branch was prepared after its rollback")
 	}
-	b.held(s)
-	b.aborted(s, w, pb.Reason_SUPERSEDED)
-	b.counts("k", 0)
+	b.mustHold(s)
+	b.mustAbort(s, w, pb.Reason_SUPERSEDED)
+	b.mustCount("k", 0)
 }

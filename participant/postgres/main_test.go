@@ -15,20 +15,18 @@ import (
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
-// server is shared by the tests; each has a database of its own in it. second is for one test
-// at a time, see own.
+// server is shared, with one database per test. second is used by exclusiveServer.
 var server, second *dbserver.Postgres
 
 func TestMain(m *testing.M) {
 	flag.Parse()
-	if err := flag.Set("test.parallel", "5"); err != nil { // they wait more than they work
+	if err := flag.Set("test.parallel", "5"); err != nil { // the tests mostly wait
 		panic(err)
 	}
 	os.Exit(runAll(m))
 }
 
-// fast are settings for servers that are killed, but whose machine never is:
-// what they have written is there after that, synced or not.
+// fast turns fsync off, which is safe because tests kill the server but not the machine.
 var fast = map[string]string{"fsync": "off", "deadlock_timeout": "'200ms'"}
 
 func runAll(m *testing.M) int {
@@ -47,8 +45,8 @@ func runAll(m *testing.M) int {
 	return m.Run()
 }
 
-// own is a server with other settings, or one that the test may kill.
-func own(t testing.TB, settings map[string]string) *dbserver.Postgres {
+// exclusiveServer restarts the second server with the given settings. The test may kill it.
+func exclusiveServer(t testing.TB, settings map[string]string) *dbserver.Postgres {
 	t.Helper()
 	var err error
 	if second == nil {
@@ -73,8 +71,8 @@ func within(t testing.TB, d time.Duration) context.Context {
 	return ctx
 }
 
-// fresh makes an empty database in p and returns an address of it.
-func fresh(t testing.TB, p *dbserver.Postgres) (name, dsn string) {
+// newDatabase creates an empty database in p.
+func newDatabase(t testing.TB, p *dbserver.Postgres) (name, dsn string) {
 	t.Helper()
 	name, err := p.NewDatabase(within(t, 20*time.Second))
 	if err != nil {
@@ -83,7 +81,7 @@ func fresh(t testing.TB, p *dbserver.Postgres) (name, dsn string) {
 	return name, p.DSN(name, name)
 }
 
-// connect is a session beside the Store's.
+// connect opens a connection that is closed when the test ends.
 func connect(t testing.TB, dsn string) *pgx.Conn {
 	t.Helper()
 	conn, err := pgx.Connect(within(t, 20*time.Second), dsn)
@@ -94,7 +92,7 @@ func connect(t testing.TB, dsn string) *pgx.Conn {
 	return conn
 }
 
-// do executes statements, each by itself.
+// do executes the statements one by one.
 func do(t testing.TB, conn *pgx.Conn, statements ...string) {
 	t.Helper()
 	for _, sql := range statements {

@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -17,43 +17,34 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Work does the work of one branch in tx and returns its result. The
-// transaction is the coordinator's to end: Commit and Rollback of tx are
-// refused. An error undoes everything and votes ABORTED: one made by Abort with
-// its code, one of the database by its SQLSTATE, any other one FAILED. One that
-// may pass by itself (participant.Transient) makes the runtime try again.
+// Work executes one branch in tx and returns its result. It must not end tx. An error rolls the branch back and
+// votes ABORTED, with the code given to Abort, the code for the SQLSTATE, or FAILED. A participant.Transient
+// error causes a retry instead.
 //
-// The branch runs in READ COMMITTED. It waits for a lock at most a second or a
-// quarter of its budget, and its statements end with the budget.
+// tx is READ COMMITTED. A lock wait is limited to one second or a quarter of the budget, whichever is less.
 type Work func(ctx context.Context, tx pgx.Tx, w participant.Work) (result []byte, err error)
 
-// Options of a Store. Name and DSN are required.
+// Options configures a Store. Name and DSN are required.
 type Options struct {
-	// Name is the participant's. Several may share a database.
+	// Name is the participant's name. Several participants may share a database.
 	Name string
-	// DSN is the database's address, postgres://… or key=value. It may hold a
-	// password: it is in no error and no log.
+	// DSN is the database's address, as postgres://… or key=value. It never appears in errors or logs.
 	DSN string
-	// Password returns the password for every new connection, so that it can change;
-	// nil: the one in the DSN, or in the password file that PostgreSQL's own clients read.
+	// Password is called for each new connection. If nil, the DSN or the libpq password file supplies it.
 	Password func(context.Context) (string, error)
-	// Work is the work of a branch; nil executes the statements of its payload.
+	// Work executes a branch. If nil, the statements in the payload are executed.
 	Work Work
-	// NewIncarnation gives the data a new incarnation, once: they were restored
-	// from a backup (P14). An operator must then accept it.
+	// NewIncarnation marks the data as restored from a backup (P14). An operator must then accept it.
 	NewIncarnation bool
-	// MaxBranches is how many branches are worked on at the same time, each on a
-	// connection; 0 is 16. How many may be prepared is the server's max_prepared_transactions.
+	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
 	MaxBranches int
-	// Logger; nil logs nothing.
+	// Logger may be nil.
 	Logger hclog.Logger
 
-	// around lets tests stop before and after every durable write.
-	around func(write func() error) error
-	// prepareAtOnce lets tests have a session prepare a text when it comes for the first time.
-	prepareAtOnce bool
-	// dial lets tests cut the connections off.
-	dial func(ctx context.Context, network, address string) (net.Conn, error)
+	// Test hooks.
+	around        func(write func() error) error // wraps every durable write
+	prepareAtOnce bool                           // prepares a statement on its first use
+	dial          pgconn.DialFunc
 }
 
 func (o Options) withDefaults() (_ Options, err error) {
@@ -64,7 +55,7 @@ func (o Options) withDefaults() (_ Options, err error) {
 		return o, err
 	}
 	if o.DSN == "" {
-		return o, errors.New("DSN: say which database, as postgres://USER:PASSWORD@HOST:PORT/DATABASE")
+		return o, errors.New("DSN: required, in the form postgres://USER:PASSWORD@HOST:PORT/DATABASE")
 	}
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()
@@ -83,26 +74,24 @@ type AbortError struct {
 
 func (e *AbortError) Error() string { return e.Code.String() + ": " + e.Message }
 
-// Abort is the error that votes ABORTED with a code: CONDITION for what does
-// not hold, APPLICATION for a reason of one's own.
+// Abort returns an error with which a Work votes ABORTED, typically with code CONDITION or APPLICATION.
 func Abort(code pb.Reason_Code, format string, args ...any) error {
 	return &AbortError{Code: code, Message: fmt.Sprintf(format, args...)}
 }
 
 // These errors never quote the DSN: any part of it may be a part of the password.
 var (
-	errDSN = errors.New("the DSN cannot be read (it is not shown, since it may hold a password): " +
+	errDSN = errors.New("cannot parse the DSN (not shown because it may contain a password): " +
 		"write postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded, or host=… user=… dbname=…")
 	errAt = errors.New("the DSN contains more than one @: write %40 for @ and %2F for / in the user name and the password, " +
 		"or keep the password in a file (--password-file)")
 )
 
-// parseDSN reads the address of the database.
 func parseDSN(dsn string) (*pgxpool.Config, error) {
 	if _, rest, _ := strings.Cut(dsn, "://"); strings.HasPrefix(dsn, "postgres") {
-		// As PostgreSQL's own clients do: the first @ ends the password, unless a / comes before it.
+		// As in libpq, the first @ ends the password unless a / precedes it.
 		if i := strings.IndexAny(rest, "@/"); i >= 0 && strings.Contains(rest[i+1:], "@") {
-			return nil, errAt // else a part of the password would be looked up as a host
+			return nil, errAt // otherwise part of the password would be resolved as a host name
 		}
 	}
 	config, err := pgxpool.ParseConfig(dsn)
@@ -112,12 +101,11 @@ func parseDSN(dsn string) (*pgxpool.Config, error) {
 	return config, nil
 }
 
-// refresh gives a new connection the credentials of now. The DSN is read again because
-// it may name files that change: a password file, a service file, certificates.
+// refresh loads the current credentials into c. It reparses the DSN because the files it names may have changed.
 func (s *Store) refresh(ctx context.Context, c *pgx.ConnConfig) error {
 	now, err := pgx.ParseConfig(s.options.DSN)
 	if err != nil {
-		return participant.Transient(errors.New("a file that the DSN names cannot be read any more (service file or certificate)"))
+		return participant.Transient(errors.New("cannot read a service file or certificate named in the DSN"))
 	}
 	c.User, c.Password = now.User, now.Password
 	c.Host, c.Port, c.TLSConfig, c.Fallbacks = now.Host, now.Port, now.TLSConfig, now.Fallbacks
@@ -125,7 +113,7 @@ func (s *Store) refresh(ctx context.Context, c *pgx.ConnConfig) error {
 		return nil
 	}
 	if c.Password, err = s.options.Password(ctx); err != nil {
-		return participant.Transient(fmt.Errorf("no password for a new connection: %w", err))
+		return participant.Transient(fmt.Errorf("get the password: %w", err))
 	}
 	return nil
 }

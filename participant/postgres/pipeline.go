@@ -15,24 +15,21 @@ import (
 	"github.com/concordat-tx/concordat/participant/statements"
 )
 
-// openingStatements is how many statements of a pipeline are before the branch's own.
+// openingStatements is the number of statements that queueOpening adds.
 const openingStatements = 3
 
 const divisionByZero = "22012"
 
-// runPipelined executes a branch whose statements are all known beforehand. They are sent in one round trip behind
-// those that lock its entry and ask the rules: one of these fails unless the id is new, and then the server executes
-// nothing behind it. PREPARE TRANSACTION is sent along with them if the server can judge what they come to, else in
-// a second round trip. What a pipeline cannot decide is left to runStepwise (errStepwise).
-//
-// Measured with 16 and 64 clients: about twice as many branches a second as stepwise.
+// runPipelined sends all statements of a payload in one round trip (ADR 0022). The opening statements lock the
+// entry and fail unless the id is new; the server then skips the rest. PREPARE TRANSACTION is included if the
+// server can check the row counts, and sent separately otherwise. In unusual cases it returns errStepwise.
 func (x *execution) runPipelined(ctx context.Context) (participant.Vote, error) {
 	list, err := statements.Parse(x.w.Payload)
 	if err != nil {
-		return participant.Vote{}, errStepwise // a vote that was given is repeated, whatever is thought of its payload now
+		return participant.Vote{}, errStepwise // the journal is consulted first: an earlier vote must be repeated
 	}
 	defer rollback(ctx, x.conn.Conn())
-	cached, judged := x.prepareStatements(ctx, list)
+	cached, selfChecking := x.prepareStatements(ctx, list)
 	batch := &pgconn.Batch{}
 	err = x.queueOpening(ctx, batch)
 	for i, st := range list {
@@ -45,7 +42,7 @@ func (x *execution) runPipelined(ctx context.Context) (participant.Vote, error) 
 	for _, reset := range roleResets {
 		err = errors.Join(err, x.queue(ctx, batch, reset))
 	}
-	if judged {
+	if selfChecking {
 		err = errors.Join(err, x.queuePrepare(ctx, batch))
 	}
 	if err != nil {
@@ -59,17 +56,17 @@ func (x *execution) runPipelined(ctx context.Context) (participant.Vote, error) 
 			case at >= end:
 				return x.readPrepare(at-end, result)
 			case i >= len(list):
-			case i >= 0 && !judged:
-				return conclude(result, i, list[i], &results)
+			case i >= 0 && !selfChecking:
+				return readResult(result, i, list[i], &results)
 			}
 			_, err := result.Close()
 			return err
 		})
 		return x.prepareError(at-end, err)
 	}
-	if judged {
+	if selfChecking {
 		err = x.s.options.around(send)
-		if e, answered := errors.AsType[*pgconn.PgError](err); !answered || fatal(e) || at >= end {
+		if e, isPgError := errors.AsType[*pgconn.PgError](err); !isPgError || fatal(e) || at >= end {
 			return x.voteOnPrepare(ctx, nil, err)
 		}
 	} else {
@@ -92,20 +89,20 @@ func (x *execution) runPipelined(ctx context.Context) (participant.Vote, error) 
 	return x.prepare(ctx, last, result)
 }
 
-// pipelineFailed decides how a branch goes on whose pipeline has failed at a statement.
+// pipelineFailed returns the vote, or the way to continue, after the statement with index at failed.
 func (x *execution) pipelineFailed(ctx context.Context, at int, cached []*pgconn.StatementDescription, err error) (vote participant.Vote, _ error) {
-	e, answered := errors.AsType[*pgconn.PgError](err)
+	e, isPgError := errors.AsType[*pgconn.PgError](err)
 	i := at - openingStatements
 	own := i >= 0 && i < len(cached)
 	switch {
-	case !answered:
-	case at == 1 && e.Code == "55P03": // a session works on the id, or has prepared it
+	case !isPgError:
+	case at == 1 && e.Code == "55P03": // another session is executing the id or has prepared it
 		return vote, errInUse
 	case at == 1 && e.Code == "23505", at == 2 && e.Code == "22P02": // the id is not new
 		return vote, errStepwise
 	case e.Code == "26000", own && cached[i] != nil && mayBeStale(e):
 		rollback(ctx, x.conn.Conn())
-		if e.Code != divisionByZero { // which is what counting does
+		if e.Code != divisionByZero { // raised by withRowCheck, so the cache is not stale
 			dropStatements(ctx, x.conn.Conn())
 		}
 		return vote, errStepwise
@@ -115,7 +112,7 @@ func (x *execution) pipelineFailed(ctx context.Context, at int, cached []*pgconn
 	return x.s.voteOnWork(ctx, err)
 }
 
-// queue adds one of our own statements to a batch, prepared on the session.
+// queue prepares an internal statement on the session and adds it to batch.
 func (x *execution) queue(ctx context.Context, batch *pgconn.Batch, sql string, args ...[]byte) error {
 	st, err := x.conn.Conn().Prepare(ctx, sql, sql)
 	if err == nil {
@@ -130,13 +127,13 @@ func (x *execution) queueOpening(ctx context.Context, batch *pgconn.Batch) error
 	return errors.Join(
 		x.queue(ctx, batch, "BEGIN"),
 		x.queue(ctx, batch, sqlClaim, name, id, hexBytes(entry), []byte(milliseconds(min(entryWait, left))), []byte(milliseconds(left)),
-			[]byte(milliseconds(left+endedSessionGap)), []byte(x.owner.SessionName(x.w.Ref))),
+			[]byte(milliseconds(left+idleGrace)), []byte(x.owner.SessionName(x.w.Ref))),
 		x.queue(ctx, batch, sqlAllow, name, id, []byte(x.owner.Cluster), hexBytes(sqlbranch.EncodeAttempt(x.w.Attempt)),
-			[]byte(milliseconds(min(maxLockWait, left/lockWaitPart))), []byte(x.seed)),
+			[]byte(milliseconds(min(maxLockWait, left/lockWaitDivisor))), []byte(x.seed)),
 	)
 }
 
-// queuePrepare adds what readPrepare reads: the last checks, PREPARE TRANSACTION, and what cleans the session.
+// queuePrepare adds the seal check, PREPARE TRANSACTION and the session reset. readPrepare reads their results.
 func (x *execution) queuePrepare(ctx context.Context, batch *pgconn.Batch) (err error) {
 	err = x.queue(ctx, batch, sqlCheckSeal, []byte(x.seed))
 	batch.ExecParams(x.sqlPrepare(), nil, nil, nil, nil)
@@ -146,27 +143,27 @@ func (x *execution) queuePrepare(ctx context.Context, batch *pgconn.Batch) (err 
 	return err
 }
 
-// prepareStatements returns the statements of a branch that are prepared on the session, and nil for others. judged:
-// each is a write without a result, and fails if it affects another number of rows than it must.
-func (x *execution) prepareStatements(ctx context.Context, list []statements.Statement) (cached []*pgconn.StatementDescription, judged bool) {
+// prepareStatements returns the prepared form of each statement, or nil where there is none. selfChecking
+// reports that all are writes without a result that fail on the server if their row count is wrong.
+func (x *execution) prepareStatements(ctx context.Context, list []statements.Statement) (cached []*pgconn.StatementDescription, selfChecking bool) {
 	seen := x.conn.Conn().PgConn().CustomData()
 	if len(seen) >= maxStatements {
 		dropStatements(ctx, x.conn.Conn())
 	}
-	judged = true
+	selfChecking = true
 	for _, st := range list {
 		p := x.s.statement(ctx, x.conn.Conn(), st.SQL)
 		cached = append(cached, p)
-		// That it can be prepared shows that it is one statement without a mistake.
-		judged = judged && p != nil && len(p.Fields) == 0 && seen[st.SQL] == true
+		// A successful prepare shows that the text is a single valid statement.
+		selfChecking = selfChecking && p != nil && len(p.Fields) == 0 && seen[st.SQL] == true
 	}
-	if !judged {
+	if !selfChecking {
 		return cached, false
 	}
 	counted := slices.Clone(cached)
 	for i, st := range list {
 		if st.Rows != nil {
-			if counted[i] = x.s.statement(ctx, x.conn.Conn(), counting(st)); counted[i] == nil {
+			if counted[i] = x.s.statement(ctx, x.conn.Conn(), withRowCheck(st)); counted[i] == nil {
 				return cached, false
 			}
 		}
@@ -174,19 +171,19 @@ func (x *execution) prepareStatements(ctx context.Context, list []statements.Sta
 	return counted, true
 }
 
-// isWrite reports whether a statement is an INSERT, UPDATE or DELETE without RETURNING to which RETURNING can be
-// appended: nothing in it may hide what is behind it. Of the dollars only those of parameters are no quotes.
-func isWrite(sql string) bool { return write.MatchString(sql) && !hiding.MatchString(sql) }
+// isWrite reports whether sql is an INSERT, UPDATE or DELETE to which RETURNING can safely be appended: it has
+// no RETURNING, semicolon, comment or dollar quote.
+func isWrite(sql string) bool { return write.MatchString(sql) && !unsafeToWrap.MatchString(sql) }
 
 var (
-	write  = regexp.MustCompile(`(?i)^\s*(INSERT|UPDATE|DELETE)\s`)
-	hiding = regexp.MustCompile(`(?i);|--|/\*|\$[^0-9]|RETURNING`)
+	write        = regexp.MustCompile(`(?i)^\s*(INSERT|UPDATE|DELETE)\s`)
+	unsafeToWrap = regexp.MustCompile(`(?i);|--|/\*|\$[^0-9]|RETURNING`)
 )
 
-// counting is a write that divides by zero if it affects another number of rows.
-func counting(st statements.Statement) string {
+// withRowCheck wraps a write so that it divides by zero unless it affects st.Rows rows.
+func withRowCheck(st statements.Statement) string {
 	return "WITH concordat_affected AS (" + st.SQL + " RETURNING 1) SELECT 1 / (count(*) = " + strconv.FormatInt(*st.Rows, 10) + ")::int FROM concordat_affected"
 }
 
-// hexBytes is a bytea as text.
+// hexBytes returns b in the text format of bytea.
 func hexBytes(b []byte) []byte { return []byte(`\x` + hex.EncodeToString(b)) }

@@ -15,21 +15,21 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// trippingConn counts how often a client turns from reading to writing.
-type trippingConn struct {
+// countingConn counts round trips: switches from reading to writing.
+type countingConn struct {
 	net.Conn
 	trips *atomic.Int64
 	wrote atomic.Bool
 }
 
-func (c *trippingConn) Write(b []byte) (int, error) {
+func (c *countingConn) Write(b []byte) (int, error) {
 	if !c.wrote.Swap(true) {
 		c.trips.Add(1)
 	}
 	return c.Conn.Write(b)
 }
 
-func (c *trippingConn) Read(b []byte) (int, error) {
+func (c *countingConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	if n > 0 {
 		c.wrote.Store(false)
@@ -37,15 +37,14 @@ func (c *trippingConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// A branch of statements that come again, and that the server can judge, takes one
-// round trip to its vote, one of other known statements two, and one with a result
-// three; each three to the proof of its commit. It leaves a clean session without one more.
+// Prepare takes one round trip for cached writes, two for other statements, and three with a result, including
+// the session reset. Commit takes three, or four with a result.
 func TestRoundTrips(t *testing.T) {
-	b := newBench(t, server)
+	b := newFixture(t, server)
 	var trips atomic.Int64
-	s, err := Open(within(t, patience), Options{Name: "suite", DSN: b.dsn, MaxBranches: 1, dial: func(ctx context.Context, network, address string) (net.Conn, error) {
+	s, err := Open(within(t, testTimeout), Options{Name: "suite", DSN: b.dsn, MaxBranches: 1, dial: func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := (&net.Dialer{}).DialContext(ctx, network, address)
-		return &trippingConn{Conn: conn, trips: &trips}, err
+		return &countingConn{Conn: conn, trips: &trips}, err
 	}})
 	if err != nil {
 		t.Fatal(err)
@@ -58,20 +57,20 @@ func TestRoundTrips(t *testing.T) {
 		n++
 		w := b.work(fmt.Sprint("t", n), n, list...)
 		trips.Store(0)
-		b.prepared(s, w)
-		conn, err := s.work.Acquire(within(t, patience)) // it was given back, clean
+		b.mustPrepare(s, w)
+		conn, err := s.work.Acquire(within(t, testTimeout)) // waits for the session reset
 		if err != nil {
 			t.Fatal(err)
 		}
 		conn.Release()
 		prepare = trips.Swap(0)
-		b.done(s.Commit(within(t, patience), w.Ref))
+		b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
 		return prepare, trips.Load()
 	}
 	again := sql("INSERT INTO counts VALUES ('k', 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1")
 	counted := again
 	counted.Rows = one()
-	const warm = 20 // sessions have their statements prepared then
+	const warm = 20 // fills the statement caches
 	for range warm {
 		branch(again, counted)
 		branch(sql("SELECT 1"))
@@ -85,35 +84,34 @@ func TestRoundTrips(t *testing.T) {
 		{[]statements.Statement{sql("SELECT 1")}, 3, 4},
 	} {
 		if prepare, commit := branch(c.list...); prepare != c.prepare || commit != c.commit {
-			t.Errorf("%d round trips to the vote and %d to the proof, want %d and %d", prepare, commit, c.prepare, c.commit)
+			t.Errorf("Prepare took %d round trips and Commit %d, want %d and %d", prepare, commit, c.prepare, c.commit)
 		}
 	}
-	b.counts("k", 2*warm+3)
+	b.mustCount("k", 2*warm+3)
 }
 
-// Nothing of a branch is executed of whose id there is more to know: a sequence
-// would not come back.
-func TestNothingIsExecutedWhereTheRulesSayNo(t *testing.T) {
-	b, s := opened(t, Options{})
-	hand := connect(t, b.dsn)
-	do(t, hand, "CREATE SEQUENCE seq")
+// The pipeline executes no statement of a refused branch. A sequence shows this, since it is not rolled back.
+func TestRefusedBranchIsNotExecuted(t *testing.T) {
+	b, s := openStore(t, Options{})
+	direct := connect(t, b.dsn)
+	do(t, direct, "CREATE SEQUENCE seq")
 	next := sql("SELECT nextval('seq')")
-	ctx := within(t, patience)
+	ctx := within(t, testTimeout)
 	refused := b.work("refused", 5, next)
-	b.done(s.Rollback(ctx, refused.Ref))
-	b.aborted(s, refused, pb.Reason_SUPERSEDED)
-	do(t, hand, `UPDATE concordat.participant SET floor = '\x00000001000000000000000100000000000000ff'`)
-	b.aborted(s, b.work("low", 6, next), pb.Reason_SUPERSEDED)
-	do(t, hand, "UPDATE concordat.participant SET floor = '', cluster_id = 'c2'")
+	b.mustSettle(s.Rollback(ctx, refused.Ref))
+	b.mustAbort(s, refused, pb.Reason_SUPERSEDED)
+	do(t, direct, `UPDATE concordat.participant SET floor = '\x00000001000000000000000100000000000000ff'`)
+	b.mustAbort(s, b.work("low", 6, next), pb.Reason_SUPERSEDED)
+	do(t, direct, "UPDATE concordat.participant SET floor = '', cluster_id = 'c2'")
 	if v, err := s.Prepare(ctx, b.work("foreign", 7, next)); err == nil {
 		t.Errorf("a branch of another cluster's data voted %v", v)
 	}
-	do(t, hand, "UPDATE concordat.participant SET cluster_id = 'c1'")
+	do(t, direct, "UPDATE concordat.participant SET cluster_id = 'c1'")
 	var called bool
-	if err := hand.QueryRow(ctx, "SELECT is_called FROM seq").Scan(&called); err != nil || called {
+	if err := direct.QueryRow(ctx, "SELECT is_called FROM seq").Scan(&called); err != nil || called {
 		t.Errorf("the work was executed: %v, %v", called, err)
 	}
-	b.held(s)
+	b.mustHold(s)
 }
 
 // Only a write to which RETURNING can be appended is wrapped.
@@ -142,16 +140,15 @@ func TestIsWrite(t *testing.T) {
 	}
 }
 
-// A branch votes the same, word for word, in one round trip and in several, and
-// leaves as little. The first statement that fails is the vote.
-func TestAllWaysVoteAlike(t *testing.T) {
-	b, several := opened(t, Options{})
-	whole, err := b.openIn(within(t, patience), b.life, Options{prepareAtOnce: true})
+// A branch gets an identical vote in one round trip and in several. The first failing statement determines it.
+func TestExecutionPathsVoteIdentically(t *testing.T) {
+	b, multiTrip := openStore(t, Options{})
+	oneTrip, err := b.openIn(within(t, testTimeout), b.proc, Options{prepareAtOnce: true})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer whole.Close()
-	if _, err := whole.Identity(within(t, patience)); err != nil {
+	defer oneTrip.Close()
+	if _, err := oneTrip.Identity(within(t, testTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	do(t, connect(t, b.dsn),
@@ -169,15 +166,15 @@ func TestAllWaysVoteAlike(t *testing.T) {
 	bump := rows(1, "UPDATE a SET n = n + 1 WHERE id = $1", "1")
 	n := uint64(1)
 	old := b.work("old", n, addOne("k"))
-	b.prepared(several, old)
-	b.done(several.Commit(within(t, patience), old.Ref))
+	b.mustPrepare(multiTrip, old)
+	b.mustSettle(multiTrip.Commit(within(t, testTimeout), old.Ref))
 	for name, c := range map[string]struct {
-		list []statements.Statement
-		code pb.Reason_Code // 0: PREPARED
-		says string
+		list     []statements.Statement
+		code     pb.Reason_Code // 0: PREPARED
+		wantText string
 	}{
-		"as many":             {[]statements.Statement{bump, rows(2, "UPDATE a SET n = n + 1")}, 0, ""},
-		"none, as must be":    {[]statements.Statement{rows(0, "UPDATE a SET n = 7 WHERE id = 99")}, 0, ""},
+		"matching counts":     {[]statements.Statement{bump, rows(2, "UPDATE a SET n = n + 1")}, 0, ""},
+		"zero rows expected":  {[]statements.Statement{rows(0, "UPDATE a SET n = 7 WHERE id = 99")}, 0, ""},
 		"too few":             {[]statements.Statement{bump, rows(1, "UPDATE a SET n = 7 WHERE id = 99"), sql("SELECT 1/0")}, pb.Reason_CONDITION, "statements[1]"},
 		"too many":            {[]statements.Statement{rows(1, "UPDATE a SET n = n + 1"), bump}, pb.Reason_CONDITION, "statements[0]"},
 		"kept by a trigger":   {[]statements.Statement{rows(1, "DELETE FROM a WHERE id = 1")}, pb.Reason_CONDITION, ""},
@@ -188,38 +185,37 @@ func TestAllWaysVoteAlike(t *testing.T) {
 		"a write divides":     {[]statements.Statement{rows(1, "UPDATE a SET n = n / (id - 1) WHERE id = 1")}, pb.Reason_INVALID, "division"},
 		"no number":           {[]statements.Statement{rows(1, "UPDATE a SET n = $1 WHERE id = 1", "many")}, pb.Reason_INVALID, ""},
 		"no such table":       {[]statements.Statement{bump, rows(1, "UPDATE nothing SET n = 1")}, pb.Reason_INVALID, ""},
-		"nothing but a wrap":  {[]statements.Statement{rows(1, "UPDATE a SET n = 3 WHERE id IN (1)), b AS (DELETE FROM a")}, pb.Reason_INVALID, ""},
+		"valid only wrapped":  {[]statements.Statement{rows(1, "UPDATE a SET n = 3 WHERE id IN (1)), b AS (DELETE FROM a")}, pb.Reason_INVALID, ""},
 		"writes to the entry": {[]statements.Statement{rows(1, "INSERT INTO counts VALUES ('bad', 1)")}, pb.Reason_UNSUPPORTED, "journal"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var said [2]string
-			for i, s := range []*Store{several, whole} {
+			var messages [2]string
+			for i, s := range []*Store{multiTrip, oneTrip} {
 				n++
 				w := b.work("t"+strings.Repeat("x", int(n)), n, c.list...)
 				v := b.vote(s, w)
-				if said[i] = v.Message; v.Code != c.code || (c.code == 0) != (v.Kind == pb.Vote_VOTE_PREPARED) || !strings.Contains(v.Message, c.says) {
+				if messages[i] = v.Message; v.Code != c.code || (c.code == 0) != (v.Kind == pb.Vote_VOTE_PREPARED) || !strings.Contains(v.Message, c.wantText) {
 					t.Fatalf("store %d voted %v (%v: %s), want %v", i, v.Kind, v.Code, v.Message, c.code)
 				}
 				if v.Kind == pb.Vote_VOTE_PREPARED {
-					b.done(s.Rollback(within(t, patience), w.Ref))
+					b.mustSettle(s.Rollback(within(t, testTimeout), w.Ref))
 				}
-				b.held(s)
+				b.mustHold(s)
 			}
-			if said[0] != said[1] {
-				t.Errorf("%q, and whole %q", said[0], said[1])
+			if messages[0] != messages[1] {
+				t.Errorf("%q in several round trips, but %q in one", messages[0], messages[1])
 			}
 		})
 	}
-	b.aborted(several, old, pb.Reason_SUPERSEDED)
+	b.mustAbort(multiTrip, old, pb.Reason_SUPERSEDED)
 }
 
-// The budget ends, or a Rollback comes, while a statement waits for a lock and
-// PREPARE is in the server already: it comes to nothing.
-func TestAWholeBranchThatIsGivenUp(t *testing.T) {
-	b, s := opened(t, Options{prepareAtOnce: true})
-	hand := connect(t, b.dsn)
-	do(t, hand, "INSERT INTO counts VALUES ('k', 0)", "BEGIN", "UPDATE counts SET n = 1")
-	w := b.work("t", 1, addOneMore("k"))
+// A branch has no effect if it is canceled during a lock wait, after its PREPARE was already sent.
+func TestCanceledPipeline(t *testing.T) {
+	b, s := openStore(t, Options{prepareAtOnce: true})
+	direct := connect(t, b.dsn)
+	do(t, direct, "INSERT INTO counts VALUES ('k', 0)", "BEGIN", "UPDATE counts SET n = 1")
+	w := b.work("t", 1, addOneNoResult("k"))
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() {
@@ -229,45 +225,45 @@ func TestAWholeBranchThatIsGivenUp(t *testing.T) {
 	b.waitFor(1, "wait_event_type = 'Lock'")
 	cancel()
 	<-ended
-	do(t, hand, "COMMIT")
-	b.done(s.Rollback(within(t, patience), w.Ref))
-	b.held(s)
-	b.counts("k", 1)
-	b.prepared(s, b.work("u", 2, addOneMore("k")))
+	do(t, direct, "COMMIT")
+	b.mustSettle(s.Rollback(within(t, testTimeout), w.Ref))
+	b.mustHold(s)
+	b.mustCount("k", 1)
+	b.mustPrepare(s, b.work("u", 2, addOneNoResult("k")))
 }
 
-// A statement whose text comes again is parsed once, one that is written anew for
-// each branch is not kept. A session remembers so many texts.
-func TestStatementsThatComeAgainArePrepared(t *testing.T) {
-	b, s := opened(t, Options{MaxBranches: 1})
+// Only repeated statements are prepared, also after the cache has overflowed.
+func TestRepeatedStatementsArePrepared(t *testing.T) {
+	b, s := openStore(t, Options{MaxBranches: 1})
 	prepared := func() (n int) {
 		t.Helper()
-		conn, err := s.work.Acquire(within(t, patience))
+		conn, err := s.work.Acquire(within(t, testTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer conn.Release()
-		// All others are ours.
-		err = conn.QueryRow(within(t, patience), "SELECT count(*) FROM pg_prepared_statements WHERE statement ~ ' (counts|FROM a)\\M'").Scan(&n)
+		// Exclude the Store's internal statements.
+		err = conn.QueryRow(within(t, testTimeout), "SELECT count(*) FROM pg_prepared_statements WHERE statement ~ ' (counts|FROM a)\\M'").Scan(&n)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return n
 	}
 	for i := range maxStatements + 10 {
-		b.prepared(s, b.work(fmt.Sprint("t", i), uint64(i)+1, sql(fmt.Sprintf("UPDATE counts SET n = %d", i)), sql("UPDATE counts SET n = $1", "1")))
-		b.done(s.Commit(within(t, patience), b.work(fmt.Sprint("t", i), uint64(i)+1, sql(fmt.Sprintf("UPDATE counts SET n = %d", i)), sql("UPDATE counts SET n = $1", "1")).Ref))
+		w := b.work(fmt.Sprint("t", i), uint64(i)+1, sql(fmt.Sprintf("UPDATE counts SET n = %d", i)), sql("UPDATE counts SET n = $1", "1"))
+		b.mustPrepare(s, w)
+		b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
 	}
 	if n := prepared(); n != 1 {
-		t.Errorf("%d statements are prepared, want the one that came again", n)
+		t.Errorf("%d statements are prepared, want only the repeated one", n)
 	}
 }
 
-// What was prepared when the tables were others, or was dropped, is no reason to abort.
-func TestPreparedStatementsThatDoNotFitAnyMore(t *testing.T) {
-	b, s := opened(t, Options{MaxBranches: 1})
-	hand := connect(t, b.dsn)
-	do(t, hand, "CREATE TABLE a (id int PRIMARY KEY, n int)", "INSERT INTO a VALUES (1, 1)",
+// A cached statement that was deallocated, or whose table changed, does not abort the branch.
+func TestStalePreparedStatements(t *testing.T) {
+	b, s := openStore(t, Options{MaxBranches: 1})
+	direct := connect(t, b.dsn)
+	do(t, direct, "CREATE TABLE a (id int PRIMARY KEY, n int)", "INSERT INTO a VALUES (1, 1)",
 		"CREATE FUNCTION dropall() RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'DEALLOCATE ALL'; END $$")
 	all, by := sql("SELECT * FROM a"), sql("SELECT n FROM a WHERE id = $1", "1")
 	n := uint64(0)
@@ -275,8 +271,8 @@ func TestPreparedStatementsThatDoNotFitAnyMore(t *testing.T) {
 		t.Helper()
 		n++
 		w := b.work(fmt.Sprint("t", n), n, list...)
-		b.prepared(s, w)
-		b.done(s.Rollback(within(t, patience), w.Ref))
+		b.mustPrepare(s, w)
+		b.mustSettle(s.Rollback(within(t, testTimeout), w.Ref))
 	}
 	warm := func() {
 		t.Helper()
@@ -285,23 +281,22 @@ func TestPreparedStatementsThatDoNotFitAnyMore(t *testing.T) {
 		}
 	}
 	warm()
-	do(t, hand, "ALTER TABLE a ADD m int") // the result has another type
+	do(t, direct, "ALTER TABLE a ADD m int") // the result has another type
 	warm()
-	do(t, hand, "ALTER TABLE a DROP CONSTRAINT a_pkey", "ALTER TABLE a ALTER id TYPE text") // the argument has another type
+	do(t, direct, "ALTER TABLE a DROP CONSTRAINT a_pkey", "ALTER TABLE a ALTER id TYPE text") // the argument has another type
 	by.Args = []any{"one"}
 	prepared(all, by)
 	by.Args = []any{"1"}
 	warm()
 	prepared(sql("SELECT dropall()"), all, by)
 	warm()
-	do(t, hand, "DROP TABLE a")
-	b.aborted(s, b.work("none", n+1, all), pb.Reason_INVALID)
+	do(t, direct, "DROP TABLE a")
+	b.mustAbort(s, b.work("none", n+1, all), pb.Reason_INVALID)
 }
 
-// What docs/postgres.md says about arguments and row-level security works, on each way in which branches are executed. A
-// branch makes the setting that a policy reads, and the next branch does not have it.
+// The examples in docs/postgres.md work on every execution path, and the tenant setting does not leak.
 func TestDocumentedStatements(t *testing.T) {
-	b, s := opened(t, Options{MaxBranches: 1})
+	b, s := openStore(t, Options{MaxBranches: 1})
 	do(t, connect(t, b.dsn), "CREATE TABLE item (id int, price numeric(10,2), about jsonb, tags text[], at timestamptz)",
 		"CREATE TABLE doc (tenant text, title text)", "INSERT INTO doc VALUES ('t1', 'a'), ('t2', 'b')",
 		"ALTER TABLE doc ENABLE ROW LEVEL SECURITY", "ALTER TABLE doc FORCE ROW LEVEL SECURITY",
@@ -316,8 +311,8 @@ func TestDocumentedStatements(t *testing.T) {
 		t.Helper()
 		n++
 		w := b.work(fmt.Sprint("t", n), n, list...)
-		v := b.prepared(s, w)
-		b.done(s.Commit(within(t, patience), w.Ref))
+		v := b.mustPrepare(s, w)
+		b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
 		return string(v.Result)
 	}
 	for range 4 {
@@ -327,11 +322,11 @@ func TestDocumentedStatements(t *testing.T) {
 		}
 		branch(sql("SELECT set_config('app.tenant', $1, true)", "t1"), update)
 		n++
-		b.aborted(s, b.work(fmt.Sprint("t", n), n, update), pb.Reason_CONDITION)
+		b.mustAbort(s, b.work(fmt.Sprint("t", n), n, update), pb.Reason_CONDITION)
 	}
 }
 
-// A server that refuses is tried by one caller at a time, and not at once again; when it takes one it takes all.
+// After a failed connect, one attempt per dialPause is allowed until one succeeds.
 func TestDialLimit(t *testing.T) {
 	var d dialLimit
 	now := time.Now()
@@ -347,7 +342,7 @@ func TestDialLimit(t *testing.T) {
 	may(dialPause/2, false)
 	may(dialPause, true)
 	may(dialPause, false)
-	d.report(context.Canceled) // says nothing of the server
+	d.report(context.Canceled) // ignored
 	may(dialPause, false)
 	may(2*dialPause, true)
 	d.report(nil)

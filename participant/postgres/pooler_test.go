@@ -16,8 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
-// pgbouncer starts one with the settings of docs/postgres.md before a database, and
-// returns the address of the database through it.
+// pgbouncer starts pgbouncer, configured as in docs/postgres.md, for a new database and returns its DSN.
 func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	t.Helper()
 	if err := debian.Need("pgbouncer", "pgbouncer"); err != nil {
@@ -27,7 +26,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	name, dsn := fresh(t, server)
+	name, dsn := newDatabase(t, server)
 	u, err := url.Parse(dsn)
 	if err != nil {
 		t.Fatal(err)
@@ -40,7 +39,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 		t.Fatal(err)
 	}
 	cmd := exec.Command("pgbouncer", file)
-	if os.Geteuid() == 0 { // as which it refuses to run
+	if os.Geteuid() == 0 { // pgbouncer refuses to run as root
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 	}
 	if err := cmd.Start(); err != nil {
@@ -48,7 +47,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	}
 	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	address := fmt.Sprintf("127.0.0.1:%d", port)
-	(&bench{t: t}).eventually(func() error {
+	(&fixture{t: t}).eventually(func() error {
 		c, err := net.Dial("tcp", address)
 		if err == nil {
 			_ = c.Close()
@@ -58,33 +57,32 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	return fmt.Sprintf("postgres://%s@%s/%s?sslmode=disable", name, address, name)
 }
 
-// In session mode pgbouncer needs no setting of its own, and branches have clean sessions.
+// Session mode needs no further pgbouncer settings.
 func TestPgbouncerInSessionMode(t *testing.T) {
 	dsn := pgbouncer(t, "session")
-	s, err := Open(within(t, patience), Options{Name: "a", DSN: dsn})
+	s, err := Open(within(t, testTimeout), Options{Name: "a", DSN: dsn})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	if _, err := Open(within(t, patience), Options{Name: "a", DSN: strings.Replace(dsn, "?", "none?", 1)}); err == nil || participant.IsTransient(err) {
+	if _, err := Open(within(t, testTimeout), Options{Name: "a", DSN: strings.Replace(dsn, "?", "none?", 1)}); err == nil || participant.IsTransient(err) {
 		t.Errorf("a database that pgbouncer does not know: %v", err)
 	}
 	bind(t, s, "c1")
-	b := &bench{t: t}
+	b := &fixture{t: t}
 	for n := range uint64(5) {
 		w := b.work(fmt.Sprintf("t%d", n), n+1, sql("SELECT $1::bytea", `\x00ff`))
-		if v := b.prepared(s, w); !strings.Contains(string(v.Result), `"AP8="`) {
+		if v := b.mustPrepare(s, w); !strings.Contains(string(v.Result), `"AP8="`) {
 			t.Errorf("%s", v.Result)
 		}
-		b.done(s.Commit(within(t, patience), w.Ref))
+		b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
 	}
 }
 
-// In transaction mode nothing works reliably, so it is refused with the setting to change,
-// whichever session the pooler gives next.
+// Open rejects transaction mode and names the setting, in whichever order the pooler reuses sessions.
 func TestPgbouncerInTransactionMode(t *testing.T) {
 	for _, order := range []string{"server_round_robin = 0", "server_round_robin = 1"} {
-		s, err := Open(within(t, patience), Options{Name: "a", DSN: pgbouncer(t, "transaction", order)})
+		s, err := Open(within(t, testTimeout), Options{Name: "a", DSN: pgbouncer(t, "transaction", order)})
 		if err == nil {
 			s.Close()
 		}

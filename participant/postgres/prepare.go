@@ -20,30 +20,29 @@ import (
 )
 
 const (
-	// maxLockWait and the part of the budget are how long a branch waits for a
-	// lock: others' clocks run, and no priority holds in a foreign database (P12).
-	maxLockWait  = time.Second
-	lockWaitPart = 4
-	// entryWait is how long a branch waits for its own entry before it looks who
-	// has it: mostly the branch itself, prepared before.
-	entryWait       = 50 * time.Millisecond
-	settleUnknown   = 5 * time.Second // what is done about a PREPARE whose answer was lost
-	endedSessionGap = 5 * time.Second // beyond the budget, before the server ends an idle branch by itself
+	// A lock wait ends after min(maxLockWait, budget/lockWaitDivisor): PostgreSQL ignores our priorities (P12).
+	maxLockWait     = time.Second
+	lockWaitDivisor = 4
+	// entryWait is the lock timeout for the branch's entry. The holder is usually the same branch, already
+	// prepared.
+	entryWait      = 50 * time.Millisecond
+	recoverTimeout = 5 * time.Second // bounds recoverVote
+	idleGrace      = 5 * time.Second // the server terminates an idle branch this long after its budget
 )
 
-// How the execution of a branch goes on where it has no vote.
+// Internal errors that select how Prepare continues.
 var (
 	errRetry    = errors.New("execute the branch again")
-	errInUse    = errors.New("the id has a prepared branch, an overlay, or a session that works on it")
+	errInUse    = errors.New("the id has a prepared branch, an overlay, or an active session")
 	errStepwise = errors.New("execute the branch statement by statement")
 )
 
-// Prepare does the work of one branch in a transaction of its own and prepares it.
+// Prepare executes a branch in a new transaction, prepares it and returns the vote.
 func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
 	if err := fsm.CheckID("id", w.ID); err != nil {
 		return participant.Aborted(pb.Reason_INVALID, err.Error()), nil
 	}
-	for range maxTurns {
+	for range maxRounds {
 		vote, err := s.execute(ctx, w)
 		if err == errInUse {
 			vote, err = s.prepareHeld(ctx, w)
@@ -52,15 +51,15 @@ func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vo
 			return vote, err
 		}
 	}
-	return participant.Vote{}, errTurns
+	return participant.Vote{}, errBusy
 }
 
-// prepareHeld answers a Prepare whose id is in use.
+// prepareHeld handles a Prepare whose id is in use. It returns errRetry if the branch should be executed.
 func (s *Store) prepareHeld(ctx context.Context, w participant.Work) (vote participant.Vote, err error) {
 	next := error(nil)
-	err = s.withID(ctx, w.ID, func(conn *pgx.Conn, f sqlbranch.Found) error {
+	err = s.withID(ctx, w.ID, func(conn *pgx.Conn, f sqlbranch.State) error {
 		m := sqlbranch.Merge(f)
-		if m.Left {
+		if m.NeedsFold {
 			next = errRetry
 			return s.fold(ctx, conn, w.ID)
 		}
@@ -71,19 +70,18 @@ func (s *Store) prepareHeld(ctx context.Context, w participant.Work) (vote parti
 		v := m.Entry.OnPrepare(w.Ref, bound.Floor)
 		switch v.Step {
 		case participant.Execute:
-			// A vote that was given is repeated on any instance, but no new one is given. Nothing
-			// is prepared now. If a session works on the id, the next turn waits for it again.
+			// Nothing is prepared. An unaccepted instance repeats earlier votes but executes no new branch.
 			next = errRetry
-			if err := s.trusted(); err != nil {
+			if err := s.checkInstance(); err != nil {
 				next, vote = nil, participant.Aborted(pb.Reason_FAILED, err.Error())
 			}
 			return nil
 		case participant.TakeOver:
-			err = s.putOverlay(ctx, conn, sqlbranch.For(f.Overlay, m.Branch).TakeOver(w.Attempt))
+			err = s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).TakeOver(w.Attempt))
 		case participant.Refuse:
 			vote = participant.Aborted(v.Code, v.Reason)
 			if v.Store {
-				err = s.putOverlay(ctx, conn, sqlbranch.For(f.Overlay, m.Branch).Refuse(w.Ref))
+				err = s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).Refuse(w.Ref))
 			}
 			return err
 		}
@@ -96,36 +94,36 @@ func (s *Store) prepareHeld(ctx context.Context, w participant.Work) (vote parti
 	return vote, err
 }
 
-// execution is one branch at work.
+// execution is the state of a running branch.
 type execution struct {
 	s     *Store
 	w     participant.Work
 	owner sqlbranch.Owner
 	conn  *pgxpool.Conn
-	seed  string // of the seal, see sqlSeal
-	xid   uint64 // of the transaction, to know it again
-	// prepared: PREPARE TRANSACTION has succeeded. clean: so has what cleans the session.
+	seed  string // see sqlSeal
+	xid   uint64 // PostgreSQL's transaction id
+	// Whether PREPARE TRANSACTION and the session reset after it succeeded.
 	prepared, clean bool
 }
 
-// execute runs the branch when it is its turn.
+// execute waits for a slot and a connection, and runs the branch.
 func (s *Store) execute(ctx context.Context, w participant.Work) (vote participant.Vote, err error) {
-	switch err := s.limiter.Enter(ctx, w); {
-	case errors.Is(err, sqlbranch.ErrCrowded):
+	switch err := s.limiter.Acquire(ctx, w); {
+	case errors.Is(err, sqlbranch.ErrCapacity):
 		return participant.Aborted(pb.Reason_EXHAUSTED, fmt.Sprintf("%v (max_prepared_transactions is %d)", err, s.Capacity())+retryHint), nil
 	case errors.Is(err, sqlbranch.ErrContended):
 		return participant.Aborted(pb.Reason_CONFLICT, err.Error()), nil
 	case err != nil:
-		return participant.Aborted(pb.Reason_TIMEOUT, "the budget ended before it was this branch's turn"), nil
+		return participant.Aborted(pb.Reason_TIMEOUT, "the branch exceeded its time budget while waiting for a slot"), nil
 	}
-	defer func() { s.limiter.Leave(vote.Code == pb.Reason_CONFLICT) }()
+	defer func() { s.limiter.Release(vote.Code == pb.Reason_CONFLICT) }()
 	conn, err := s.acquire(ctx, s.work)
 	if err != nil {
 		return s.voteOn(ctx, connectError(err))
 	}
 	x := &execution{s: s, w: w, owner: s.owner(), conn: conn, seed: strconv.FormatInt(rand.Int64(), 10)}
 	defer func() { release(conn, x.clean) }()
-	if s.trusted() != nil { // the connection may just have told
+	if s.checkInstance() != nil { // after acquire: a new connection may reach another instance
 		return participant.Vote{}, errInUse
 	}
 	if s.options.Work == nil {
@@ -136,23 +134,22 @@ func (s *Store) execute(ctx context.Context, w participant.Work) (vote participa
 	return x.runStepwise(ctx)
 }
 
-// branchTx is the transaction of a branch in the hands of its work, which may
-// do anything with it but end it.
+// branchTx is the pgx.Tx passed to a Work. It rejects Commit and Rollback.
 type branchTx struct{ pgx.Tx }
 
-var errNotYours = errors.New("a branch is ended by the coordinator: leave Commit and Rollback out, and return an error to undo everything")
+var errTxControl = errors.New("only the coordinator ends a branch: do not call Commit or Rollback; return an error to abort")
 
-func (branchTx) Commit(context.Context) error   { return errNotYours }
-func (branchTx) Rollback(context.Context) error { return errNotYours }
+func (branchTx) Commit(context.Context) error   { return errTxControl }
+func (branchTx) Rollback(context.Context) error { return errTxControl }
 
-// runStepwise executes the branch with a look at each answer.
+// runStepwise executes the branch and checks each response before it continues.
 func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 	tx, err := x.conn.BeginTx(ctx, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite})
 	if err != nil {
 		return x.s.voteOn(ctx, err)
 	}
 	defer rollback(ctx, x.conn.Conn()) // after PREPARE there is nothing to undo
-	if vote, err := x.begin(ctx, tx); err != nil || vote.Kind != 0 {
+	if vote, err := x.lockEntry(ctx, tx); err != nil || vote.Kind != 0 {
 		return vote, err
 	}
 	work := x.s.options.Work
@@ -175,9 +172,8 @@ func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 	return x.prepare(ctx, batch, result)
 }
 
-// begin locks the branch's entry and writes there what will prove its commit. If the rules refuse the
-// branch it returns their vote.
-func (x *execution) begin(ctx context.Context, tx pgx.Tx) (vote participant.Vote, err error) {
+// lockEntry locks the entry and writes its post-commit version. It returns a vote only if the branch must abort.
+func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.Vote, err error) {
 	name, left := x.s.options.Name, budget(ctx)
 	var inserted int64
 	var cluster string
@@ -185,18 +181,18 @@ func (x *execution) begin(ctx context.Context, tx pgx.Tx) (vote participant.Vote
 	batch := &pgx.Batch{}
 	batch.Queue(`SELECT set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true),
 		set_config('idle_in_transaction_session_timeout', $3, true), set_config('application_name', $4, true)`,
-		milliseconds(min(entryWait, left)), milliseconds(left), milliseconds(left+endedSessionGap), x.owner.SessionName(x.w.Ref))
+		milliseconds(min(entryWait, left)), milliseconds(left), milliseconds(left+idleGrace), x.owner.SessionName(x.w.Ref))
 	batch.Queue(sqlInsertEntry, name, x.w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref))).
 		Exec(func(tag pgconn.CommandTag) error { inserted = tag.RowsAffected(); return nil })
 	batch.Queue(sqlLockEntry, name, x.w.ID).QueryRow(func(row pgx.Row) error { return row.Scan(&entry) })
-	// Read under the lock: what was forgotten was forgotten together with a higher floor (P8).
+	// Read the floor under the lock: Forget deletes entries and raises the floor atomically (P8).
 	batch.Queue(`SELECT p.cluster_id, p.floor, (SELECT body FROM concordat.overlay WHERE participant = p.name AND id = $2)
 		FROM concordat.participant p WHERE p.name = $1`, name, x.w.ID).
 		QueryRow(func(row pgx.Row) error { return row.Scan(&cluster, &floor, &overlay) })
 	switch err := tx.SendBatch(ctx, batch).Close(); {
 	case isCode(err, "55P03"):
 		return vote, errInUse
-	case isCode(err, "26000"): // a function has dropped what this session had prepared
+	case isCode(err, "26000"): // a function deallocated the session's prepared statements
 		rollback(ctx, x.conn.Conn())
 		dropStatements(ctx, x.conn.Conn())
 		return vote, errRetry
@@ -228,7 +224,7 @@ func (x *execution) begin(ctx context.Context, tx pgx.Tx) (vote participant.Vote
 	if inserted == 0 {
 		batch.Queue(sqlUpdateEntry, name, x.w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(v.Entry, x.w.Ref)))
 	}
-	batch.Queue(sqlSetSeal, milliseconds(min(maxLockWait, left/lockWaitPart)), x.seed)
+	batch.Queue(sqlSetSeal, milliseconds(min(maxLockWait, left/lockWaitDivisor)), x.seed)
 	if err := tx.SendBatch(ctx, batch).Close(); err != nil {
 		return x.s.voteOn(ctx, err)
 	}
@@ -236,17 +232,16 @@ func (x *execution) begin(ctx context.Context, tx pgx.Tx) (vote participant.Vote
 }
 
 var (
-	errEnded   = Abort(pb.Reason_FAILED, "the work ended the transaction of its branch: it must leave that to the coordinator")
-	errJournal = Abort(pb.Reason_UNSUPPORTED, "the work of the branch has written to the journal, the tables of the schema concordat, which are not for branches")
+	errEnded   = Abort(pb.Reason_FAILED, "the branch ended the transaction, which only the coordinator may do")
+	errJournal = Abort(pb.Reason_UNSUPPORTED, "the branch wrote to the journal (the tables in the schema concordat)")
 	errUndone  = Abort(pb.Reason_FAILED, "the database rolled the branch back instead of preparing it")
 )
 
-// check looks at what the work left behind: PREPARE would say nothing
-// about a transaction that has failed.
+// check returns an error if the work left the transaction failed or ended, or if its result is too large.
 func (x *execution) check(result []byte) error {
 	switch x.conn.Conn().PgConn().TxStatus() {
 	case 'E':
-		return Abort(pb.Reason_FAILED, "a statement of the branch failed, and its work took no notice")
+		return Abort(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
 	case 'I':
 		return errEnded
 	}
@@ -272,14 +267,13 @@ func (x *execution) prepare(ctx context.Context, batch *pgconn.Batch, result []b
 	return x.voteOnPrepare(ctx, result, err)
 }
 
-// storeResult puts the result where it can be read while the branch is
-// prepared. It is durable when the branch is, in the order of the log.
+// storeResult writes the result to the overlay without a sync. The following PREPARE makes it durable.
 func (x *execution) storeResult(ctx context.Context, result []byte) error {
 	batch := &pgx.Batch{}
 	batch.Queue(sqlNoWait)
 	batch.Queue(sqlNewOverlay, x.s.options.Name, x.w.ID, sqlbranch.NewOverlay(x.w.Ref, result).Encode(), result).Exec(func(tag pgconn.CommandTag) error {
 		if tag.RowsAffected() == 0 {
-			return errTurns // another endpoint has written about the id meanwhile
+			return errBusy // another endpoint wrote an overlay concurrently
 		}
 		return nil
 	})
@@ -288,7 +282,7 @@ func (x *execution) storeResult(ctx context.Context, result []byte) error {
 	})
 }
 
-// run sends a batch and reads the result of each statement in its order. It returns which one failed.
+// run sends batch and calls read for each result. On error, i is the index of the failed statement.
 func (x *execution) run(ctx context.Context, batch *pgconn.Batch, read func(i int, result *pgconn.ResultReader) error) (i int, err error) {
 	results := x.conn.Conn().PgConn().ExecBatch(ctx, batch)
 	for results.NextResult() {
@@ -303,8 +297,8 @@ func (x *execution) run(ctx context.Context, batch *pgconn.Batch, read func(i in
 	return i, err
 }
 
-// readPrepare reads the results of the check, of PREPARE TRANSACTION and of what cleans the session. The command
-// tag says whether the branch is prepared, not the absence of an error.
+// readPrepare reads result i of: the seal check (0), PREPARE TRANSACTION (1), the session reset. Only the
+// command tag shows that the branch is prepared, and thus that the vote is durable.
 func (x *execution) readPrepare(i int, result *pgconn.ResultReader) (err error) {
 	if i == 0 && result.NextRow() {
 		x.xid, err = strconv.ParseUint(string(result.Values()[0]), 10, 64)
@@ -319,14 +313,14 @@ func (x *execution) readPrepare(i int, result *pgconn.ResultReader) (err error) 
 	return err
 }
 
-// prepareError is what an error of statement i of those that readPrepare reads means for the branch.
+// prepareError translates the error of statement i, numbered as in readPrepare.
 func (x *execution) prepareError(i int, err error) error {
 	switch {
-	case x.prepared: // only the session is not clean
+	case x.prepared: // only the session reset failed
 		return nil
 	case i == 0 && isCode(err, divisionByZero):
 		return errEnded
-	case i == 0 && isCode(err, "2201F"): // the root of a negative number
+	case i == 0 && isCode(err, "2201F"): // square root of a negative number, see sqlCheckSeal
 		return errJournal
 	}
 	return err
@@ -334,49 +328,49 @@ func (x *execution) prepareError(i int, err error) error {
 
 // voteOnPrepare votes after PREPARE TRANSACTION was sent.
 func (x *execution) voteOnPrepare(ctx context.Context, result []byte, err error) (participant.Vote, error) {
-	e, answered := errors.AsType[*pgconn.PgError](err)
+	e, isPgError := errors.AsType[*pgconn.PgError](err)
 	_, refused := errors.AsType[*AbortError](err)
 	switch {
 	case err == nil:
 		x.s.prepared.add(x.w.Ref, x.xid)
 		return participant.Prepared(result), nil
-	case refused, answered && !fatal(e) && !x.conn.Conn().IsClosed() && e.Code != "42710":
+	case refused, isPgError && !fatal(e) && !x.conn.Conn().IsClosed() && e.Code != "42710":
 		return x.s.voteOn(ctx, err) // the database has rolled it back
 	}
-	return x.findOut(ctx, result, err)
+	return x.recoverVote(ctx, result, err)
 }
 
-// findOut looks whether a branch is prepared after the answer to PREPARE TRANSACTION was lost. The session may
-// still be at it: it is ended, and then the list tells.
-func (x *execution) findOut(ctx context.Context, result []byte, cause error) (participant.Vote, error) {
-	look, cancel := context.WithTimeout(context.WithoutCancel(ctx), settleUnknown)
+// recoverVote determines the vote after the response to PREPARE TRANSACTION was lost. It terminates the session,
+// which may still be preparing, and then checks the list of prepared transactions.
+func (x *execution) recoverVote(ctx context.Context, result []byte, cause error) (participant.Vote, error) {
+	lookup, cancel := context.WithTimeout(context.WithoutCancel(ctx), recoverTimeout)
 	defer cancel()
 	held := false
-	err := x.s.withID(look, x.w.ID, func(conn *pgx.Conn, _ sqlbranch.Found) error {
-		if err := x.s.endSessions(look, conn, x.w.Ref); err != nil {
+	err := x.s.withID(lookup, x.w.ID, func(conn *pgx.Conn, _ sqlbranch.State) error {
+		if err := x.s.endSessions(lookup, conn, x.w.Ref); err != nil {
 			return err
 		}
-		list, err := x.s.list(look, conn)
-		held = slices.ContainsFunc(list, func(p listed) bool { return p.branch == x.w.Ref })
+		list, err := x.s.list(lookup, conn)
+		held = slices.ContainsFunc(list, func(p preparedXact) bool { return p.branch == x.w.Ref })
 		return err
 	})
 	switch {
 	case err != nil:
-		return participant.Vote{}, participant.Transient(fmt.Errorf("whether the branch is prepared is not known (%w), nor can it be found out: %w", cause, err))
+		return participant.Vote{}, participant.Transient(fmt.Errorf("the result of PREPARE TRANSACTION is unknown (%w), and checking it failed: %w", cause, err))
 	case held && ctx.Err() == nil:
 		return participant.Prepared(result), nil
 	case held:
-		return participant.Vote{}, fmt.Errorf("the branch is prepared, and its budget ended: %w", cause)
+		return participant.Vote{}, fmt.Errorf("the branch is prepared but exceeded its time budget: %w", cause)
 	}
 	if isCode(cause, "42710") {
-		// Names are unique in the server, not in the database.
+		// GIDs are unique per server, not per database.
 		cause = Abort(pb.Reason_FAILED, "%v: another database of this server has a prepared branch of the same participant, "+
-			"cluster, attempt and id. Is one the copy of the other? Give one participant another name", cause)
+			"cluster, attempt and id; if one database is a copy of the other, rename one participant", cause)
 	}
 	return x.s.voteOn(ctx, cause)
 }
 
-// budget is what is left of a Prepare's time.
+// budget returns the time remaining for a Prepare, at least 1 ms.
 func budget(ctx context.Context) time.Duration {
 	if end, ok := ctx.Deadline(); ok {
 		return max(time.Until(end), time.Millisecond)

@@ -8,13 +8,11 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 )
 
-// preparedSet remembers in which transaction of the database each branch is that
-// this process has prepared, or seen in the list: a branch that somebody rolls
-// back by hand leaves no trace but how that transaction ended.
+// preparedSet records the xid of each branch that this process has prepared or listed. The status of the xid is
+// the only evidence of a manual rollback.
 type preparedSet struct {
 	mu sync.Mutex // guards what follows
-	// branches are prepared, as far as is known here, by transaction id. gone are not in the list any
-	// more: another endpoint has settled them, or somebody by hand.
+	// Both are keyed by id. gone holds branches that were settled by another endpoint or manually.
 	branches, gone map[string]preparedBranch
 }
 
@@ -23,7 +21,7 @@ type preparedBranch struct {
 	xid uint64
 }
 
-// maxGone is far above what may be undelivered at a participant.
+// maxGone is far above the number of undelivered decisions that a participant can have.
 const maxGone = 1 << 16
 
 func (p *preparedSet) add(ref participant.Ref, xid uint64) {
@@ -45,15 +43,14 @@ func (p *preparedSet) get(id string) (b preparedBranch, known bool) {
 	return b, known
 }
 
-// count is how many branches are prepared, as far as is known here.
 func (p *preparedSet) count() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return len(p.branches)
 }
 
-// settled drops a branch that is settled, under its own attempt or under a newer one that took it over.
-func (p *preparedSet) settled(ref participant.Ref) {
+// remove drops the branch of ref.ID unless it is newer than ref.
+func (p *preparedSet) remove(ref participant.Ref) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, m := range []map[string]preparedBranch{p.branches, p.gone} {
@@ -63,22 +60,21 @@ func (p *preparedSet) settled(ref participant.Ref) {
 	}
 }
 
-// clear is for another instance of the database, where the numbers may be others'.
+// clear is called when the instance changes, which invalidates the xids.
 func (p *preparedSet) clear() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.branches, p.gone = nil, nil
 }
 
-// ids are those of the branches that count as prepared.
 func (p *preparedSet) ids() []string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.Collect(maps.Keys(p.branches))
 }
 
-// missing says that branches with some ids are not in the database's list.
-func (p *preparedSet) missing(ids []string) {
+// markGone records that the database no longer lists the branches of ids.
+func (p *preparedSet) markGone(ids []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, id := range ids {
@@ -97,9 +93,7 @@ func (p *preparedSet) missing(ids []string) {
 	}
 }
 
-// widen finds the transaction of which the list shows the lower half of the
-// number, given one of about the same age: they are less than half the lower
-// half's range apart.
+// widen extends a 32-bit xid to 64 bits, given a full xid less than 2^31 away.
 func widen(low uint32, near uint64) uint64 {
 	return near + uint64(int64(int32(low-uint32(near))))
 }

@@ -10,47 +10,42 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// A session serves one branch after the other. Between two of them it is put back to
-// the state of a new session: everything that DISCARD ALL resets, except the prepared
-// statements that this package and pgx keep.
+// Between two branches a session is reset as by DISCARD ALL, except that cached prepared statements are kept.
 const (
-	// sqlResetRole makes the agent's role the current one again. A prepared transaction
-	// belongs to the role that is current at PREPARE, and only that role may commit it.
-	// RESET ROLE comes last: it returns to the role that ALTER ROLE … SET role gives.
+	// sqlResetRole restores the agent's role before PREPARE, because only the preparing role may commit. RESET
+	// ROLE comes last: it returns to the role set by ALTER ROLE … SET role.
 	sqlResetRole = "RESET SESSION AUTHORIZATION; RESET ROLE"
 
-	// sqlReset ends with a division by zero if the branch has left a statement that it made
-	// with the SQL command PREPARE (from_sql).
+	// sqlReset, completed below, divides by zero if the branch left a statement created by SQL PREPARE.
 	sqlReset = "RESET ALL; DISCARD SEQUENCES; " + sqlSessionSettings + `, pg_advisory_unlock_all(),
 	1 / (NOT EXISTS (SELECT FROM pg_prepared_statement() WHERE from_sql`
 
-	// sqlCleanPrepared is for a session of the agent whose branch was just prepared. PREPARE
-	// refuses a transaction with temporary tables, cursors WITH HOLD or LISTEN.
+	// sqlCleanPrepared suffices after PREPARE TRANSACTION, which rejects temporary tables, held cursors and
+	// LISTEN.
 	sqlCleanPrepared = sqlReset + "))::int"
 
-	// sqlClean also finds what a Work has prepared by pgx, which names its own by a hash.
+	// sqlClean is the full reset. It also detects named statements of a Work; cached ones are named by a hash.
 	sqlClean = "CLOSE ALL; UNLISTEN *; DISCARD TEMP; " + sqlResetRole + "; " + sqlReset + " OR name !~ '^stmt(cache)?_[0-9a-f]{48}$'))::int"
 )
 
-// roleResets and cleans are the single statements of sqlResetRole and sqlCleanPrepared.
+// The individual statements of sqlResetRole and sqlCleanPrepared, for pipelines.
 var (
 	roleResets = strings.Split(sqlResetRole, "; ")
 	cleans     = strings.Split(sqlCleanPrepared, "; ")
 )
 
 const (
-	// maxStatements and maxStatementBytes bound what a session remembers of the texts of branches' statements.
+	// Limits of a session's statement cache: the number of texts and the size of each.
 	maxStatements     = 256
 	maxStatementBytes = 4 << 10
 )
 
-// release returns the session of a branch to the pool, clean.
+// release returns a branch's session to the pool. Unless isClean, it first resets it in the background.
 func release(conn *pgxpool.Conn, isClean bool) {
 	if isClean {
 		conn.Release()
 		return
 	}
-	// The vote does not wait for it.
 	go func() {
 		defer conn.Release()
 		ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
@@ -69,9 +64,8 @@ func release(conn *pgxpool.Conn, isClean bool) {
 	}()
 }
 
-// statement returns a statement of a branch prepared on the session, or nil. A text is prepared when it comes
-// for the second time: one with values written into it never does. One with a mistake is left to the branch.
-// Measured with 16 and 64 clients: 12 to 18 % more branches a second.
+// statement returns sql prepared on the session, or nil if it is new, too long or invalid. Preparing only on the
+// second use skips one-off texts with inline values.
 func (s *Store) statement(ctx context.Context, conn *pgx.Conn, sql string) *pgconn.StatementDescription {
 	seen := conn.PgConn().CustomData()
 	if len(sql) > maxStatementBytes {
@@ -90,20 +84,18 @@ func (s *Store) statement(ctx context.Context, conn *pgx.Conn, sql string) *pgco
 	return st
 }
 
-// dropStatements drops all prepared statements of a session. If that fails the session is
-// of no more use, and its next statement says so.
+// dropStatements deallocates the session's prepared statements. A failure shows at the next statement.
 func dropStatements(ctx context.Context, conn *pgx.Conn) {
 	clear(conn.PgConn().CustomData())
 	_ = conn.DeallocateAll(ctx)
 }
 
-// mayBeStale reports whether err may be about a prepared statement and not about its text: it was prepared
-// when tables had other types, or a function has dropped it.
+// mayBeStale reports whether e may be caused by a cached statement that was deallocated or whose tables changed.
 func mayBeStale(e *pgconn.PgError) bool {
 	return len(e.Code) == 5 && slices.Contains([]string{"0A", "22", "26", "42"}, e.Code[:2])
 }
 
-// rollback ends a transaction that is not to be prepared, also when ctx is over.
+// rollback rolls back the open transaction, if any, even if ctx is done.
 func rollback(ctx context.Context, conn *pgx.Conn) {
 	if conn.IsClosed() || conn.PgConn().TxStatus() == 'I' {
 		return

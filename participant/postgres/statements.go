@@ -15,9 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Statements is the Work of the ready-made agent: it executes the statements of
-// the payload in their order. Arguments travel as text, and PostgreSQL reads
-// each by the type that it expects there.
+// Statements is the default Work: it executes the payload's statements in order, sending arguments as text.
 func Statements(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 	list, err := statements.Parse(w.Payload)
 	if err != nil {
@@ -25,9 +23,9 @@ func Statements(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, err
 	}
 	var results statements.Results
 	for i, st := range list {
-		// By the protocol that takes no more than one statement.
+		// The extended protocol rejects multiple statements in one string.
 		reader := tx.Conn().PgConn().ExecParams(ctx, st.SQL, arguments(st), nil, nil, nil)
-		if err := conclude(reader, i, st, &results); err != nil {
+		if err := readResult(reader, i, st, &results); err != nil {
 			return nil, &statementError{i, err}
 		}
 	}
@@ -43,7 +41,7 @@ type statementError struct {
 func (e *statementError) Error() string { return fmt.Sprintf("statements[%d]: %v", e.index, e.err) }
 func (e *statementError) Unwrap() error { return e.err }
 
-// arguments are those of a statement as text.
+// arguments returns st.Args in text format.
 func arguments(st statements.Statement) [][]byte {
 	args := make([][]byte, len(st.Args))
 	for j, arg := range st.Args {
@@ -63,17 +61,17 @@ func arguments(st statements.Statement) [][]byte {
 	return args
 }
 
-// conclude reads what a statement came to.
-func conclude(reader *pgconn.ResultReader, i int, st statements.Statement, results *statements.Results) error {
+// readResult adds the rows of statement i to results and checks its row count.
+func readResult(reader *pgconn.ResultReader, i int, st statements.Statement, results *statements.Results) error {
 	err := read(reader, i, results)
 	tag, end := reader.Close()
 	switch {
-	case end != nil: // the database's word, before what was made of its rows
+	case end != nil: // the database's error takes precedence
 		return end
 	case err != nil:
 		return err
 	case st.Rows != nil && tag.RowsAffected() != *st.Rows:
-		return Abort(pb.Reason_CONDITION, "statements[%d]: %d rows, and there must be %d", i, tag.RowsAffected(), *st.Rows)
+		return Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *st.Rows, tag.RowsAffected())
 	}
 	return nil
 }
@@ -104,7 +102,7 @@ func read(reader *pgconn.ResultReader, i int, results *statements.Results) error
 	return nil
 }
 
-// value is a value in a result, given in the database's own notation.
+// value converts a column value from PostgreSQL's text format.
 func value(oid uint32, text []byte) (statements.Value, error) {
 	if text == nil {
 		return statements.Null(), nil

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -23,57 +22,52 @@ import (
 type Store struct {
 	options Options
 	log     hclog.Logger
-	// work has the sessions of branches, finals those of COMMIT PREPARED and ROLLBACK PREPARED,
-	// control all others: a branch that needs both never waits for a branch.
-	work, control, finals *pgxpool.Pool
-	dials                 dialLimit
-	capacity              atomic.Int64 // max_prepared_transactions
-	limiter               *sqlbranch.Limiter
-	prepared              preparedSet
+	// work executes branches, settlers runs batched COMMIT PREPARED and ROLLBACK PREPARED, and control everything
+	// else. Separate pools keep a branch that needs a second session from waiting for another branch.
+	work, control, settlers *pgxpool.Pool
+	dials                   dialLimit
+	capacity                atomic.Int64 // max_prepared_transactions
+	limiter                 *sqlbranch.Limiter
+	prepared                preparedSet
 
 	// Commits and Rollbacks of branches that this process has prepared, and Rollbacks of unknown ones.
 	commits, rollbacks, tombstones batcher
 
-	// cluster is the one that the data are bound to; nil: none that we know of.
-	cluster atomic.Pointer[string]
-	// instances are the one that the newest connection led to and the one that the
-	// data are bound to; nil before the first.
-	instances atomic.Pointer[instances]
+	cluster   atomic.Pointer[string]    // id of the bound cluster; nil if unknown
+	instances atomic.Pointer[instances] // nil before the first connection
 
-	// finishedMu guards where the next Finished begins.
-	finishedMu    sync.Mutex
-	finishedAfter string
+	finishedMu    sync.Mutex // guards finishedAfter
+	finishedAfter string     // the next Finished starts after this id
 }
 
 var _ participant.ResourceManager = (*Store)(nil)
 
-// cleanTimeout bounds what is done for a session that is given back.
+// cleanTimeout bounds cleanup and other queries that run without a caller's deadline.
 const cleanTimeout = 2 * time.Second
 
-// Close ends all connections. Prepared branches stay prepared.
+// Close closes all connections. Prepared branches stay prepared.
 func (s *Store) Close() {
-	for _, pool := range []*pgxpool.Pool{s.work, s.control, s.finals} {
+	for _, pool := range []*pgxpool.Pool{s.work, s.control, s.settlers} {
 		if pool != nil {
 			pool.Close()
 		}
 	}
 }
 
-// Capacity is how many transactions the server lets be prepared at the same time.
+// Capacity returns the server's max_prepared_transactions.
 func (s *Store) Capacity() int { return int(s.capacity.Load()) }
 
-// maxPrepared is how many branches this process lets be prepared at the same time. The
-// other half is for another database of the server, which mostly has the transactions'
-// other branches: it must not be this one's that leave them no room.
+// maxPrepared returns this process's limit on prepared branches. It leaves half of the capacity to another
+// database on the server, which may hold the other branches of the same transactions.
 func (s *Store) maxPrepared() int {
 	return max(s.Capacity()/2, min(s.Capacity(), s.options.MaxBranches))
 }
 
-// recount looks how many branches are prepared: other endpoints settle some.
+// recount refreshes s.prepared, because other endpoints settle branches too.
 func (s *Store) recount() {
 	ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
 	defer cancel()
-	// If it fails, those that wait for room have it looked at again.
+	// On failure the limiter schedules another recount.
 	_ = s.withControl(ctx, func(conn *pgx.Conn) error {
 		_, err := s.list(ctx, conn)
 		return err
@@ -88,12 +82,12 @@ func (s *Store) owner() sqlbranch.Owner {
 	return o
 }
 
-// dialLimit lets one caller in 50 ms try a server that has refused the last connection. A server that
-// recovers starts a process for each attempt, and hundreds of branches that wait for it would keep the machine busy.
+// dialLimit allows one connection attempt per dialPause after a failed one. A recovering server forks for each
+// attempt, so hundreds of waiting branches would slow it down.
 type dialLimit struct {
 	mu    sync.Mutex // guards what follows
 	err   error      // of the last attempt
-	again time.Time  // when the next may be made
+	again time.Time  // earliest next attempt
 }
 
 const dialPause = 50 * time.Millisecond
@@ -102,7 +96,7 @@ func (d *dialLimit) check(now time.Time) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.err != nil && now.Before(d.again) {
-		return fmt.Errorf("as a moment ago: %w", d.err)
+		return fmt.Errorf("the last connection attempt failed: %w", d.err)
 	}
 	d.again = now.Add(dialPause)
 	return nil
@@ -116,7 +110,7 @@ func (d *dialLimit) report(err error) {
 	}
 }
 
-// acquire takes a session of a pool.
+// acquire gets a connection from pool, subject to the dialLimit.
 func (s *Store) acquire(ctx context.Context, pool *pgxpool.Pool) (*pgxpool.Conn, error) {
 	if err := s.dials.check(time.Now()); err != nil {
 		return nil, err
@@ -126,30 +120,28 @@ func (s *Store) acquire(ctx context.Context, pool *pgxpool.Pool) (*pgxpool.Conn,
 	return conn, err
 }
 
-// withControl runs do on a session for control.
+// withControl runs do on a control connection and marks transient errors.
 func (s *Store) withControl(ctx context.Context, do func(conn *pgx.Conn) error) error {
 	conn, err := s.acquire(ctx, s.control)
 	if err != nil {
-		return s.passing(err)
+		return s.markTransient(err)
 	}
 	defer conn.Release()
-	return s.passing(do(conn.Conn()))
+	return s.markTransient(do(conn.Conn()))
 }
 
-// sqlUnlock gives back all advisory locks of a session.
 const sqlUnlock = `SELECT pg_advisory_unlock_all()`
 
-// withID runs do under the lock of id, with what there is of it then: endpoints
-// of the participant take turns with what they do about a prepared branch. It
-// does not keep a branch from being prepared; the lock on the entry's row does.
-func (s *Store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, f sqlbranch.Found) error) error {
+// withID runs do with the state of id, under the advisory lock that serializes the participant's endpoints. This
+// lock does not keep a branch from being prepared; the entry's row lock does.
+func (s *Store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, f sqlbranch.State) error) error {
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
 		batch := &pgx.Batch{}
 		batch.Queue("SELECT pg_advisory_lock($1)", s.owner().LockKey(id))
-		// Later statements see what was committed before the lock was had.
-		f, err := s.look(ctx, conn, batch, id)
+		// The following statements see everything committed before the lock was acquired.
+		f, err := s.readState(ctx, conn, batch, id)
 		if isCode(err, "55P03") {
-			return fmt.Errorf("another endpoint is at work on transaction %s: %w", id, err)
+			return fmt.Errorf("another endpoint is working on transaction %s: %w", id, err)
 		}
 		if err == nil {
 			err = do(conn, f)
@@ -169,9 +161,9 @@ type querier interface {
 	SendBatch(ctx context.Context, b *pgx.Batch) pgx.BatchResults
 }
 
-// look finds what there is of one id, after the statements that are in the batch. The list of prepared
-// transactions is read before the rows, in an earlier statement: see sqlbranch.Merge.
-func (s *Store) look(ctx context.Context, q querier, batch *pgx.Batch, id string) (f sqlbranch.Found, err error) {
+// readState appends queries for the state of id to batch and sends it. It reads the list of prepared
+// transactions before the rows, as sqlbranch.Merge requires.
+func (s *Store) readState(ctx context.Context, q querier, batch *pgx.Batch, id string) (f sqlbranch.State, err error) {
 	owner := s.owner()
 	var entry, overlay, result []byte
 	batch.Queue(`SELECT gid FROM pg_catalog.pg_prepared_xact()
@@ -186,47 +178,34 @@ WHERE starts_with(gid, $1) AND right(gid, $2) = $3 AND dbid = `+sqlThisDatabase,
 	})
 	batch.Queue(sqlRows, s.options.Name, id).QueryRow(func(row pgx.Row) error { return row.Scan(&entry, &overlay, &result) })
 	if err := q.SendBatch(ctx, batch).Close(); err != nil {
-		return f, fmt.Errorf("look for branches of transaction %s: %w", id, err)
+		return f, fmt.Errorf("read the state of transaction %s: %w", id, err)
 	}
-	if err := decode(&f, id, entry, overlay); err != nil {
+	if err := f.Decode(id, entry, overlay); err != nil {
 		return f, err
 	}
 	if f.Overlay != nil {
 		f.Overlay.Result = result
 	}
 	if len(f.Held) > 1 {
-		return f, fmt.Errorf("the database has %d prepared branches of transaction %s where one is possible: somebody has changed its entry", len(f.Held), id)
+		return f, fmt.Errorf("the database has %d prepared branches of transaction %s instead of at most one: its entry was changed externally", len(f.Held), id)
 	}
 	return f, nil
 }
 
-// decode reads the rows of an id into f.
-func decode(f *sqlbranch.Found, id string, entry, overlay []byte) (err error) {
-	if f.Entry, err = sqlbranch.DecodeEntry(id, entry); err != nil {
-		return fmt.Errorf("concordat.entry of %s: %w", id, err)
-	}
-	if f.Overlay, err = sqlbranch.DecodeOverlay(id, overlay); err != nil {
-		return fmt.Errorf("concordat.overlay of %s: %w", id, err)
-	}
-	return nil
-}
-
-// putOverlay stores what is remembered about a branch that is prepared.
 func (s *Store) putOverlay(ctx context.Context, conn *pgx.Conn, o sqlbranch.Overlay) error {
 	return s.options.around(func() error {
-		_, err := conn.Exec(ctx, sqlPutOverlay, s.options.Name, o.Of.ID, o.Encode(), o.Result)
+		_, err := conn.Exec(ctx, sqlPutOverlay, s.options.Name, o.Branch.ID, o.Encode(), o.Result)
 		return err
 	})
 }
 
-// isCode reports whether err is the database's, with one of the codes.
-func isCode(err error, codes ...string) bool {
+// isCode reports whether err is a PostgreSQL error with the given SQLSTATE.
+func isCode(err error, code string) bool {
 	e, ok := errors.AsType[*pgconn.PgError](err)
-	return ok && slices.Contains(codes, e.Code)
+	return ok && e.Code == code
 }
 
-// quoteGID is a literal: these statements take no parameters. Nothing that a
-// gid is made of needs an escape; what does is not ours.
+// quoteGID returns the GID as an SQL literal, for statements that take no parameters. A GID needs no escaping.
 func quoteGID(owner sqlbranch.Owner, ref participant.Ref) string { return "'" + owner.GID(ref) + "'" }
 
 func milliseconds(d time.Duration) string {

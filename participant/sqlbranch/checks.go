@@ -11,25 +11,22 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// renameChecks is how often the branches of other names are looked at before a new name is
-// held back, renamePause the time between two looks: a participant that shares the database
-// and is at work settles its branches meanwhile.
+// CheckNewName polls this often, so that a running participant in the same database can settle its branches.
 const (
 	renameChecks = 10
 	renamePause  = 100 * time.Millisecond
 )
 
-// CheckNewName is called before name is used in a database for the first time. list returns
-// the prepared branches of the other names, with the name of each. Branches that stay are
-// those of a participant that has stopped, perhaps under its former name: only an agent with
-// that name can settle them, and until then their rows are locked. The error is Transient.
+// CheckNewName is called before name is first used in a database. list maps the prepared branches of other
+// participants to their participant's name. If a branch stays prepared for about a second, CheckNewName returns
+// a transient error: the participant may have been renamed, and only its old name can settle the branch.
 func CheckNewName(ctx context.Context, name string, list func() (branches map[string]string, err error)) error {
 	first, err := list()
-	for look := 1; err == nil && len(first) > 0; look++ {
-		if look == renameChecks {
+	for poll := 1; err == nil && len(first) > 0; poll++ {
+		if poll == renameChecks {
 			names := slices.Sorted(maps.Values(first))
 			return participant.Transient(fmt.Errorf("the database has %d prepared branches of participant %q and was never used as %q: "+
-				"start an agent with the name %s as well, which settles them; this one waits until it has", len(first), names[0], name, names[0]))
+				"start an agent with the name %s as well to settle them; this agent waits until then", len(first), names[0], name, names[0]))
 		}
 		select {
 		case <-ctx.Done():
@@ -38,19 +35,15 @@ func CheckNewName(ctx context.Context, name string, list func() (branches map[st
 		}
 		var now map[string]string
 		now, err = list()
-		for branch := range first {
-			if _, still := now[branch]; !still {
-				delete(first, branch)
-			}
-		}
+		maps.DeleteFunc(first, func(branch, _ string) bool { return now[branch] == "" })
 	}
 	return err
 }
 
-// Finding is what a diagnosis says of one subject: fine if it is ok, and else what is wrong and how to mend it.
-func Finding(ok bool, level pb.Finding_Level, subject, fine, wrong, mend string) *pb.Finding {
+// Finding returns a FINE finding with okText if ok, and otherwise one of the given level with problem and hint.
+func Finding(ok bool, level pb.Finding_Level, subject, okText, problem, hint string) *pb.Finding {
 	if ok {
-		level, wrong, mend = pb.Finding_FINE, fine, ""
+		level, problem, hint = pb.Finding_FINE, okText, ""
 	}
-	return &pb.Finding{Level: level, Subject: subject, Message: wrong, Mend: mend}
+	return &pb.Finding{Level: level, Subject: subject, Message: problem, Mend: hint}
 }

@@ -8,13 +8,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// formatVersion is the first byte of everything that is written, so that a
-// later format can be read row by row.
+// formatVersion is the first byte of every encoded row.
 const formatVersion = 1
 
-// ErrFormat: a row that cannot be read is of a newer version, or was changed by
-// somebody else. Nothing may be concluded from it.
-var ErrFormat = errors.New("the journal row cannot be read (written by a newer version, or by somebody else?)")
+// ErrFormat is returned for a journal row that cannot be decoded.
+var ErrFormat = errors.New("cannot decode the journal row (written by a newer version or edited manually?)")
 
 const refBytes = 20 + len(rpc.Digest{})
 
@@ -36,8 +34,7 @@ func appendRef(b []byte, r participant.Ref) []byte {
 	return append(appendAttempt(b, r.Attempt), r.Digest[:]...)
 }
 
-// reader reads a row about one id. The first thing that does not fit makes it
-// bad, and everything after that zero.
+// reader decodes one row. After the first error, bad is set and all reads return zero values.
 type reader struct {
 	id  string
 	b   []byte
@@ -46,13 +43,13 @@ type reader struct {
 
 func newReader(id string, b []byte) *reader {
 	r := &reader{id: id, b: b}
-	if v := r.take(1); len(v) != 1 || v[0] != formatVersion {
+	if v := r.next(1); len(v) != 1 || v[0] != formatVersion {
 		r.bad = true
 	}
 	return r
 }
 
-func (r *reader) take(n int) []byte {
+func (r *reader) next(n int) []byte {
 	if r.bad || n > len(r.b) {
 		r.bad, r.b = true, nil
 		return nil
@@ -63,7 +60,7 @@ func (r *reader) take(n int) []byte {
 }
 
 func (r *reader) attempt() rpc.Attempt {
-	v := r.take(20)
+	v := r.next(20)
 	if v == nil {
 		return rpc.Attempt{}
 	}
@@ -72,10 +69,10 @@ func (r *reader) attempt() rpc.Attempt {
 	}
 }
 
-// EncodeAttempt keeps the order of attempts.
+// EncodeAttempt returns 20 bytes that sort in attempt order.
 func EncodeAttempt(a rpc.Attempt) []byte { return appendAttempt(nil, a) }
 
-// DecodeAttempt reads an attempt; an empty one is the zero attempt.
+// DecodeAttempt reverses EncodeAttempt. Empty input yields the zero attempt.
 func DecodeAttempt(b []byte) (rpc.Attempt, error) {
 	if len(b) == 0 {
 		return rpc.Attempt{}, nil
@@ -86,7 +83,7 @@ func DecodeAttempt(b []byte) (rpc.Attempt, error) {
 
 func (r *reader) ref() participant.Ref {
 	ref := participant.Ref{ID: r.id, Attempt: r.attempt()}
-	copy(ref.Digest[:], r.take(len(ref.Digest)))
+	copy(ref.Digest[:], r.next(len(ref.Digest)))
 	return ref
 }
 
@@ -96,7 +93,7 @@ func (r *reader) refs() []participant.Ref {
 		r.bad, r.b = true, nil
 		return nil
 	}
-	r.take(size)
+	r.next(size)
 	var refs []participant.Ref
 	for range n {
 		refs = append(refs, r.ref())
@@ -105,14 +102,14 @@ func (r *reader) refs() []participant.Ref {
 }
 
 func (r *reader) flag() bool {
-	v := r.take(1)
+	v := r.next(1)
 	if len(v) == 1 && v[0] > 1 {
 		r.bad = true
 	}
 	return len(v) == 1 && v[0] == 1
 }
 
-// end is the verdict; what is left over is bad too.
+// end returns ErrFormat if a read failed or input remains.
 func (r *reader) end() error {
 	if r.bad || len(r.b) != 0 {
 		return ErrFormat
@@ -120,13 +117,13 @@ func (r *reader) end() error {
 	return nil
 }
 
-// EncodeEntry is the body of an entry's row. The held branch is not in it.
+// EncodeEntry returns the body of an entry row. It omits e.Held.
 func EncodeEntry(e participant.JournalEntry) []byte {
 	b := appendAttempt([]byte{formatVersion}, e.Max)
 	return appendRefs(appendRefs(b, e.Committed), e.Refused)
 }
 
-// DecodeEntry reads the body of the entry's row of id; an empty one is the zero entry.
+// DecodeEntry reverses EncodeEntry. An empty body yields the zero entry.
 func DecodeEntry(id string, body []byte) (participant.JournalEntry, error) {
 	if len(body) == 0 {
 		return participant.JournalEntry{}, nil

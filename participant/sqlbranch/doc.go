@@ -1,27 +1,24 @@
-// Package sqlbranch is what the resource managers of SQL databases have in
-// common and no database in it: how a branch is named in the database's list
-// of prepared transactions, how the journal is written down, and how what is
-// found in the database's three places becomes the one participant.JournalEntry that
-// the rules of P5 and P6 judge.
+// Package sqlbranch holds the logic that the PostgreSQL and MySQL participants share. It does no I/O.
 //
-// The places, for one transaction id of one participant:
+// A database stores the state of a transaction id in three places. Merge combines them into the
+// participant.JournalEntry to which rules P5 and P6 apply (ADR 0013).
 //
-//   - The entry: a row with everything but the held branch. A branch locks it
-//     before it does anything else, and writes into it, in its own transaction,
-//     the entry as it will be after its commit (AfterCommit). The new version is
-//     invisible until the branch commits: to see it is the proof of the commit.
-//     A rollback brings the old version back. The lock that a prepared branch
-//     holds is the fence: no other attempt of the id is prepared behind its back.
-//   - The list: the database's own list of prepared transactions (Name).
-//   - The overlay: a row in no branch's transaction, with what must be remembered
-//     while the entry is locked: that a newer attempt took the branch over, what
-//     was refused or forgotten meanwhile, the result to repeat, and that the
-//     branch is to be rolled back. Merge puts it over the entry; when the branch
-//     is settled, the merged entry is written and the overlay deleted (the fold).
-//     A crash between the two changes nothing that Merge sees.
+//   - The entry row holds everything except the prepared branch. A branch locks this row first and, in its own
+//     transaction, writes the entry as it will be after the commit (AfterCommit). Seeing that version therefore
+//     proves the commit, and the row lock keeps other attempts of the id from being prepared.
+//   - The database's list of prepared transactions names the prepared branch (Owner.GID, Owner.XID).
+//   - The overlay row records changes while a branch has the entry locked. After the branch is settled, the
+//     overlay is folded: the merged entry is written and the overlay deleted. Folding does not change the merged
+//     entry, so a crash before it is harmless.
 //
-// I1: a branch begins its work only when its id has no overlay; one that is left
-// is folded before. I2: the order of the writes of a rollback is overlay (Undone),
-// database, fold, so that a branch that is gone and shows no commit was rolled
-// back by us if the overlay says so, and by a stranger if not.
+// Invariant I1: a branch executes only if its id has no overlay; a leftover overlay is folded first.
+//
+// Files:
+//
+//	checks.go   the check for a renamed participant; findings of Diagnose
+//	codec.go    binary encoding of rows
+//	limiter.go  adaptive limit on concurrent branches
+//	merge.go    Merge and the proof of a commit
+//	name.go     names of prepared transactions, locks and sessions
+//	overlay.go  the overlay row
 package sqlbranch

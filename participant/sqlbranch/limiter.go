@@ -14,26 +14,22 @@ import (
 )
 
 const (
-	// calmAfter is how many branches, for each one that may be at work, must find
-	// their locks free before one more may be. Where all want the same rows that is
-	// long enough to get most of the work done by few.
-	calmAfter = 8
-	// tooLong is the part of its budget that the first may have waited before one branch is
-	// refused for each one that comes, and atLeast what is left to one that is let in.
-	tooLong, atLeast = 8, 2
-	// recountAfter is how long the branches that are prepared may be as many as there
-	// may be, with others waiting, before it is looked whether they still are.
+	// The limit grows by one after growAfter*limit consecutive branches without a conflict.
+	growAfter = 8
+	// Load shedding starts when the head of the queue has waited 1/shedDivisor of its budget. A waiting branch is
+	// rejected when only 1/reserveDivisor of its budget remains.
+	shedDivisor, reserveDivisor = 8, 2
+	// recountAfter is how long branches wait at the PreparedLimit before Recount is called.
 	recountAfter = 100 * time.Millisecond
 )
 
-// ErrCrowded: as many branches are prepared as the database allows. Nothing was done.
-var ErrCrowded = errors.New("the database has more branches to do than it can")
+// ErrCapacity means that a branch was not executed because too many branches are prepared.
+var ErrCapacity = errors.New("too many branches are prepared in the database")
 
-// ErrContended: other branches, most of them waiting for locks, were at work until
-// it was too late for this one. Nothing was done.
-var ErrContended = errors.New("other transactions hold the locks or connections, and this one's turn did not come in time")
+// ErrContended means that a branch was not executed because other branches held all slots for too long.
+var ErrContended = errors.New("timed out waiting for other transactions to release their locks or connections")
 
-// CheckMaxBranches returns how many branches a participant works on at the same time; 0 means 16.
+// CheckMaxBranches validates the MaxBranches option (1 to 10000) and returns it, or 16 if it is 0.
 func CheckMaxBranches(n int) (int, error) {
 	if n < 0 || n > 10_000 {
 		return 0, &fsm.FieldError{Field: "MaxBranches", Limit: "1 to 10000", Got: fmt.Sprint(n)}
@@ -41,56 +37,51 @@ func CheckMaxBranches(n int) (int, error) {
 	return cmp.Or(n, 16), nil
 }
 
-// Limiter limits how many branches are at work in a database. Branches that want
-// the same rows in two databases wait for each other in circles that neither
-// database sees, until the bounded wait for a lock ends them (P12): the more of
-// them are at work the fewer come through. So a conflict halves the limit, and a series
-// without one raises it again by one. Branches that wait come in by
-// priority, so that agents of different databases let the same ones in first.
+// Limiter limits how many branches execute concurrently. Branches can deadlock across databases, and only the
+// lock timeout resolves that (P12), so high concurrency lowers throughput on hot rows. A conflict therefore
+// halves the limit, and a run without conflicts raises it by one. Waiting branches are admitted by priority, so
+// that the agents of different databases admit the same transactions first.
 //
-// No branch comes in while more settlements than there are sessions for wait to be
-// made: clients that go on at the decision would otherwise bring branches faster
-// than they are committed, until the database can prepare no more. Nor while as many
-// are prepared as may be. Settlements of prepared branches wait for no branch, so
-// this makes no circle.
+// Admission also pauses at the PreparedLimit and while settlements back up: clients that wait only for the
+// decision could otherwise submit faster than the database commits. Settlements never wait for the Limiter.
 type Limiter struct {
-	most, settlers int
-	prepared       Prepared
+	maxActive, settlers int
+	prepared            PreparedLimit
 
-	mu        sync.Mutex // guards all below
-	limit     int
-	inside    int
-	calm      int // branches in a row that met no conflict, at this limit
-	waiting   []*turn
-	settling  int  // settlements that wait or are made
-	recounted bool // a recount is planned
+	mu         sync.Mutex // guards all below
+	limit      int
+	active     int
+	streak     int // consecutive branches without a conflict at this limit
+	waiting    []*waiter
+	settling   int  // queued or in flight
+	recounting bool // a recount is scheduled
 }
 
-// Prepared are the branches of this process that are prepared and not settled.
-type Prepared struct {
-	Most    int        // may be
-	Count   func() int // are, as far as is known
-	Recount func()     // looks for those that others have settled
+// PreparedLimit bounds the number of prepared, unsettled branches of this process.
+type PreparedLimit struct {
+	Max     int        // 0 means no limit
+	Count   func() int // returns the last known number
+	Recount func()     // refreshes Count, because other processes settle branches too
 }
 
-// turn is a branch that waits.
-type turn struct {
+// waiter is a queued branch.
+type waiter struct {
 	participant.Work
-	overdue time.Time  // the line is too long if it is still first then
-	in      chan error // gets nil when the branch may work, or why it must not
+	overdue  time.Time  // load shedding starts if it heads the queue after this time
+	admitted chan error // receives nil on admission, or the reason for rejection
 }
 
-// NewLimiter lets up to most branches be at work, and settlers settlements wait behind
-// as many that are made.
-func NewLimiter(most, settlers int) *Limiter {
-	return &Limiter{most: most, settlers: settlers, limit: most}
+// NewLimiter returns a Limiter with up to maxActive slots. settlers is the number of settlements that can run
+// concurrently; admission pauses while more than twice as many are pending.
+func NewLimiter(maxActive, settlers int) *Limiter {
+	return &Limiter{maxActive: maxActive, settlers: settlers, limit: maxActive}
 }
 
-// Bound has branches wait while too many are prepared. Call it before all others.
-func (l *Limiter) Bound(p Prepared) { l.prepared = p }
+// LimitPrepared sets the PreparedLimit. It must be called before any other method.
+func (l *Limiter) LimitPrepared(p PreparedLimit) { l.prepared = p }
 
-// Settle counts a settlement of a prepared branch until done is called.
-func (l *Limiter) Settle() (done func()) {
+// TrackSettlement counts a pending Commit or Rollback of a prepared branch until done is called.
+func (l *Limiter) TrackSettlement() (done func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.settling++
@@ -102,20 +93,19 @@ func (l *Limiter) Settle() (done func()) {
 	}
 }
 
-// Enter waits for a turn until ctx ends, or it cannot be had in time: then the error
-// is ErrCrowded or ErrContended.
-func (l *Limiter) Enter(ctx context.Context, w participant.Work) error {
+// Acquire waits for a slot. If it gets none in time, it returns ErrCapacity, ErrContended or the cause of ctx.
+func (l *Limiter) Acquire(ctx context.Context, w participant.Work) error {
 	left := fsm.MaxTimeout
 	if end, ok := ctx.Deadline(); ok {
 		left = time.Until(end)
 	}
-	t := &turn{Work: w, in: make(chan error, 1), overdue: time.Now().Add(left / tooLong)}
-	l.join(t)
-	late := time.NewTimer(left - left/atLeast)
+	t := &waiter{Work: w, admitted: make(chan error, 1), overdue: time.Now().Add(left / shedDivisor)}
+	l.enqueue(t)
+	late := time.NewTimer(left - left/reserveDivisor)
 	defer late.Stop()
 	var cause error
 	select {
-	case err := <-t.in:
+	case err := <-t.admitted:
 		return err
 	case <-late.C:
 	case <-ctx.Done():
@@ -125,86 +115,86 @@ func (l *Limiter) Enter(ctx context.Context, w participant.Work) error {
 	defer l.mu.Unlock()
 	if at := slices.Index(l.waiting, t); at >= 0 {
 		if cause == nil {
-			cause = l.refusal()
+			cause = l.rejection()
 		}
 		l.remove(at, cause)
 	}
-	return <-t.in // it may have come at the same moment
+	return <-t.admitted // nil if it was admitted concurrently
 }
 
-// refusal is why there is no turn for a branch; with mu held.
-func (l *Limiter) refusal() error {
-	if l.hasRoom() {
+// rejection returns the error for a branch that gets no slot. l.mu must be held.
+func (l *Limiter) rejection() error {
+	if l.hasCapacity() {
 		return ErrContended
 	}
-	return ErrCrowded
+	return ErrCapacity
 }
 
-// remove takes a branch out of the line: with nil it may work.
-func (l *Limiter) remove(at int, why error) {
-	l.waiting[at].in <- why
+// remove dequeues a waiter and sends it its result.
+func (l *Limiter) remove(at int, err error) {
+	l.waiting[at].admitted <- err
 	l.waiting = slices.Delete(l.waiting, at, at+1)
 }
 
-// join puts a branch into the line, the oldest first, as everywhere (P12). If the line is too long one is refused.
-func (l *Limiter) join(t *turn) {
+// enqueue inserts t by priority (P12). If the head of the queue is overdue, it rejects one waiter.
+func (l *Limiter) enqueue(t *waiter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	at, _ := slices.BinarySearchFunc(l.waiting, t, func(a, b *turn) int {
+	at, _ := slices.BinarySearchFunc(l.waiting, t, func(a, b *waiter) int {
 		return cmp.Or(a.Priority.Compare(b.Priority), a.Attempt.Compare(b.Attempt))
 	})
 	l.waiting = slices.Insert(l.waiting, at, t)
 	l.admit()
 	if len(l.waiting) > 0 && time.Now().After(l.waiting[0].overdue) {
-		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), l.refusal())
+		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), l.rejection())
 	}
 }
 
-// compareVictims orders branches of which not all can be done; the first is refused. The order is a hash of the
-// attempt, so that agents of different databases refuse the same transactions. By age, or as budgets end, each agent would
-// refuse others, and of twice of what two agents can do a quarter would be done, not a half. One that was tried before is kept.
-func compareVictims(a, b *turn) int {
-	hash := func(t *turn) uint64 { return t.Attempt.Sequence * 0x9E3779B97F4A7C15 }
-	if again := a.Priority != a.Attempt; again != (b.Priority != b.Attempt) {
-		return map[bool]int{true: 1, false: -1}[again]
+// compareVictims orders waiters for load shedding: the smallest is rejected, and restarted transactions come
+// last. It hashes the attempt so that all agents reject the same transactions. If two agents at twice their
+// capacity chose independently, a quarter of the transactions would commit instead of half.
+func compareVictims(a, b *waiter) int {
+	hash := func(t *waiter) uint64 { return t.Attempt.Sequence * 0x9E3779B97F4A7C15 }
+	if restarted := a.Priority != a.Attempt; restarted != (b.Priority != b.Attempt) {
+		return map[bool]int{true: 1, false: -1}[restarted]
 	}
 	return cmp.Compare(hash(a), hash(b))
 }
 
-// Leave ends a turn. conflict: the branch did not get its locks.
-func (l *Limiter) Leave(conflict bool) {
+// Release frees a slot. conflict reports whether the branch failed to get its locks.
+func (l *Limiter) Release(conflict bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.inside--
+	l.active--
 	if conflict {
-		l.limit, l.calm = max(1, l.limit/2), 0
-	} else if l.calm++; l.limit < l.most && l.calm >= calmAfter*l.limit {
-		l.limit, l.calm = l.limit+1, 0
+		l.limit, l.streak = max(1, l.limit/2), 0
+	} else if l.streak++; l.limit < l.maxActive && l.streak >= growAfter*l.limit {
+		l.limit, l.streak = l.limit+1, 0
 	}
 	l.admit()
 }
 
-// admit lets in whose turn it is.
+// admit gives free slots to the first waiters. l.mu must be held.
 func (l *Limiter) admit() {
-	for l.inside < l.limit && l.settling <= 2*l.settlers && len(l.waiting) > 0 && l.hasRoom() {
+	for l.active < l.limit && l.settling <= 2*l.settlers && len(l.waiting) > 0 && l.hasCapacity() {
 		l.remove(0, nil)
-		l.inside++
+		l.active++
 	}
 }
 
-// hasRoom is whether one more may be prepared.
-func (l *Limiter) hasRoom() bool {
+// hasCapacity reports whether another branch may be prepared. If not, it schedules a recount.
+func (l *Limiter) hasCapacity() bool {
 	p := &l.prepared
-	if p.Most == 0 || l.inside+p.Count() < p.Most {
+	if p.Max == 0 || l.active+p.Count() < p.Max {
 		return true
 	}
-	if !l.recounted {
-		l.recounted = true
+	if !l.recounting {
+		l.recounting = true
 		time.AfterFunc(recountAfter, func() {
 			p.Recount()
 			l.mu.Lock()
 			defer l.mu.Unlock()
-			l.recounted = false
+			l.recounting = false
 			l.admit()
 		})
 	}

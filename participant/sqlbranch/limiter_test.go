@@ -26,145 +26,142 @@ func (c *Limiter) queue() int {
 	return len(c.waiting)
 }
 
-// enters has a branch wait for its turn, and returns when it does or has it.
-func (c *Limiter) enters(ctx context.Context, w participant.Work) (in chan error) {
-	in = make(chan error, 1)
-	go func() { in <- c.Enter(ctx, w) }()
+// acquireAsync starts Acquire and returns when it has blocked or finished.
+func (c *Limiter) acquireAsync(ctx context.Context, w participant.Work) (admitted chan error) {
+	admitted = make(chan error, 1)
+	go func() { admitted <- c.Acquire(ctx, w) }()
 	synctest.Wait()
-	return in
+	return admitted
 }
 
-func TestLimiterShrinksByConflictAndGrowsInCalm(t *testing.T) {
+func TestLimiterAdaptsToConflicts(t *testing.T) {
 	c := NewLimiter(16, 8)
 	work := func(conflict bool, want int) {
 		t.Helper()
-		if err := c.Enter(t.Context(), priority(1)); err != nil {
+		if err := c.Acquire(t.Context(), priority(1)); err != nil {
 			t.Fatal(err)
 		}
-		if c.Leave(conflict); c.limit != want {
-			t.Fatalf("room for %d, want %d", c.limit, want)
+		if c.Release(conflict); c.limit != want {
+			t.Fatalf("limit %d, want %d", c.limit, want)
 		}
 	}
 	for _, want := range []int{8, 4, 2, 1, 1} {
 		work(true, want)
 	}
-	for room := 1; room < 16; room++ {
-		for range calmAfter*room - 1 {
-			work(false, room)
+	for limit := 1; limit < 16; limit++ {
+		for range growAfter*limit - 1 {
+			work(false, limit)
 		}
-		work(false, room+1)
+		work(false, limit+1)
 	}
-	for range 10 * calmAfter * 16 {
+	for range 10 * growAfter * 16 {
 		work(false, 16)
 	}
 }
 
-func TestLimiterLetsTheOldestInFirst(t *testing.T) {
+func TestLimiterAdmitsByPriority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := NewLimiter(1, 8)
-		c.enters(t.Context(), priority(100))
-		came := make(chan uint64, 4)
+		c.acquireAsync(t.Context(), priority(100))
+		results := make(chan uint64, 4)
 		for _, n := range []uint64{5, 3, 9, 1} {
 			go func() {
-				if err := c.Enter(t.Context(), priority(n)); err != nil {
+				if err := c.Acquire(t.Context(), priority(n)); err != nil {
 					t.Error(err)
 				}
-				came <- n
+				results <- n
 			}()
 		}
 		ctx, cancel := context.WithCancelCause(t.Context())
 		gone := errors.New("gone")
-		left := c.enters(ctx, priority(2))
+		left := c.acquireAsync(ctx, priority(2))
 		cancel(gone)
 		if err := <-left; !errors.Is(err, gone) {
-			t.Errorf("who stops waiting is told %v", err)
+			t.Errorf("canceled Acquire = %v, want the context's cause", err)
 		}
 		var order []uint64
 		for range 4 {
-			c.Leave(false)
-			order = append(order, <-came)
+			c.Release(false)
+			order = append(order, <-results)
 		}
 		if !slices.IsSorted(order) {
-			t.Errorf("they came in as %v", order)
+			t.Errorf("admitted in order %v, want ascending", order)
 		}
-		c.Leave(false)
-		if err := c.Enter(t.Context(), priority(7)); err != nil || c.queue() != 0 {
-			t.Errorf("a turn is lost: %v, %d wait", err, c.queue())
+		c.Release(false)
+		if err := c.Acquire(t.Context(), priority(7)); err != nil || c.queue() != 0 {
+			t.Errorf("a slot leaked: %v, %d waiting", err, c.queue())
 		}
 	})
 }
 
-// TestLimiterWaitsForSettlements: while more of them wait than are made at a time,
-// no branch comes in; those that are in are not held up.
+// No branch is admitted while settlements are backed up.
 func TestLimiterWaitsForSettlements(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := NewLimiter(4, 2)
 		var done []func()
 		for range 5 {
-			done = append(done, c.Settle())
+			done = append(done, c.TrackSettlement())
 		}
-		in := c.enters(t.Context(), priority(1))
+		admitted := c.acquireAsync(t.Context(), priority(1))
 		if c.queue() != 1 {
-			t.Fatal("the branch is let in")
+			t.Fatal("the branch was admitted")
 		}
 		for _, d := range done {
 			d()
 		}
-		if err := <-in; err != nil || c.settling != 0 {
-			t.Errorf("%v, and %d settle", err, c.settling)
+		if err := <-admitted; err != nil || c.settling != 0 {
+			t.Errorf("Acquire = %v with %d pending settlements, want nil and 0", err, c.settling)
 		}
 	})
 }
 
-// TestBranchWaitsForRoomAmongThePrepared: it comes in when one of them is settled, also
-// by somebody else, and is refused while it could still have been done.
-func TestBranchWaitsForRoomAmongThePrepared(t *testing.T) {
+// At the PreparedLimit a branch waits until any process settles one, for at most half of its budget.
+func TestPreparedLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := NewLimiter(4, 4)
-		var known, there atomic.Int64
+		var known, actual atomic.Int64
 		known.Store(2)
-		there.Store(2)
-		c.Bound(Prepared{Most: 2, Count: func() int { return int(known.Load()) }, Recount: func() { known.Store(there.Load()) }})
+		actual.Store(2)
+		c.LimitPrepared(PreparedLimit{Max: 2, Count: func() int { return int(known.Load()) }, Recount: func() { known.Store(actual.Load()) }})
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
-		began := time.Now()
-		if err := c.Enter(ctx, priority(1)); !errors.Is(err, ErrCrowded) || time.Since(began) != timeout/2 {
-			t.Fatalf("with too many prepared it came to %v after %s of %s", err, time.Since(began), timeout)
+		start := time.Now()
+		if err := c.Acquire(ctx, priority(1)); !errors.Is(err, ErrCapacity) || time.Since(start) != timeout/2 {
+			t.Fatalf("Acquire = %v after %s, want ErrCapacity after half of %s", err, time.Since(start), timeout)
 		}
-		in := c.enters(t.Context(), priority(2))
-		there.Store(1) // another process has settled one
-		if err := <-in; err != nil {
+		admitted := c.acquireAsync(t.Context(), priority(2))
+		actual.Store(1) // another process has settled one
+		if err := <-admitted; err != nil {
 			t.Fatal(err)
 		}
-		in = c.enters(t.Context(), priority(3))
+		admitted = c.acquireAsync(t.Context(), priority(3))
 		if c.queue() != 1 {
-			t.Fatal("it does not wait")
+			t.Fatal("the branch was admitted")
 		}
-		c.Leave(false)
-		if err := <-in; err != nil {
+		c.Release(false)
+		if err := <-admitted; err != nil {
 			t.Fatal(err)
 		}
 	})
 }
 
-// TestOneThatWasTriedBeforeIsKept: a branch that comes again is the last to be refused.
-func TestOneThatWasTriedBeforeIsKept(t *testing.T) {
+func TestRestartedBranchIsShedLast(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := NewLimiter(1, 1)
-		c.enters(t.Context(), priority(1))
+		c.acquireAsync(t.Context(), priority(1))
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
-		again := priority(100)
-		again.Priority = priority(2).Priority
-		came := c.enters(ctx, again)
-		time.Sleep(timeout/tooLong + 1)
+		restarted := priority(100)
+		restarted.Priority = priority(2).Priority
+		results := c.acquireAsync(ctx, restarted)
+		time.Sleep(timeout/shedDivisor + 1)
 		for n := uint64(200); n < 300; n++ {
-			if err := c.Enter(ctx, priority(n)); !errors.Is(err, ErrContended) {
-				t.Fatalf("one more came to %v", err)
+			if err := c.Acquire(ctx, priority(n)); !errors.Is(err, ErrContended) {
+				t.Fatalf("Acquire = %v, want ErrContended", err)
 			}
 		}
-		c.Leave(false)
-		if err := <-came; err != nil {
+		c.Release(false)
+		if err := <-results; err != nil {
 			t.Error(err)
 		}
 	})

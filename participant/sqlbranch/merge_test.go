@@ -15,13 +15,12 @@ import (
 
 var errStopped = errors.New("the process has stopped")
 
-// database is one id in a database that keeps its rows as bytes: the visible
-// version of the entry, the version of a prepared branch, and the overlay.
+// database models the encoded rows and the prepared branch of one id.
 type database struct {
 	entry, overlay []byte
 	branch         *participant.Ref
 	prepared       []byte // the entry's row if branch is committed
-	writes         int    // that may still be made before the process stops; below 0: any
+	writes         int    // remaining before the process stops; negative means unlimited
 }
 
 // write makes one durable change, or stops before it.
@@ -34,7 +33,7 @@ func (d *database) write(change func()) error {
 	return nil
 }
 
-func (d *database) found(t *rapid.T) Found {
+func (d *database) found(t *rapid.T) State {
 	e, err := DecodeEntry("t", d.entry)
 	if err != nil {
 		t.Fatalf("entry: %v", err)
@@ -43,15 +42,15 @@ func (d *database) found(t *rapid.T) Found {
 	if err != nil {
 		t.Fatalf("overlay: %v", err)
 	}
-	f := Found{Entry: e, Overlay: o}
+	f := State{Entry: e, Overlay: o}
 	if d.branch != nil {
 		f.Held = []participant.Ref{*d.branch}
 	}
 	return f
 }
 
-// ready finishes what a stopped process began, and folds.
-func (d *database) ready(t *rapid.T) (Found, Merged, error) {
+// ready completes an interrupted rollback or fold and returns the state.
+func (d *database) ready(t *rapid.T) (State, View, error) {
 	f := d.found(t)
 	m := Merge(f)
 	if m.Undone {
@@ -60,7 +59,7 @@ func (d *database) ready(t *rapid.T) (Found, Merged, error) {
 		}
 		return d.ready(t)
 	}
-	if m.Left {
+	if m.NeedsFold {
 		if err := d.write(func() { d.entry, d.overlay = EncodeEntry(m.Entry), nil }); err != nil {
 			return f, m, err
 		}
@@ -85,10 +84,10 @@ func (d *database) prepare(t *rapid.T, ref participant.Ref, floor rpc.Attempt, r
 		after := EncodeEntry(AfterCommit(m.Entry, ref))
 		err = d.write(func() { d.branch, d.prepared = &ref, after })
 	case participant.TakeOver:
-		err = d.write(func() { d.overlay = For(f.Overlay, m.Branch).TakeOver(ref.Attempt).Encode() })
+		err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).TakeOver(ref.Attempt).Encode() })
 	case participant.Refuse:
 		if v.Store {
-			err = d.write(func() { d.overlay = For(f.Overlay, m.Branch).Refuse(ref).Encode() })
+			err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).Refuse(ref).Encode() })
 		}
 		return pb.Vote_VOTE_ABORTED, v.Code, err
 	}
@@ -104,7 +103,7 @@ func (d *database) settle(t *rapid.T, ref participant.Ref, commit bool) (pb.Sett
 		v := m.Entry.OnCommit(ref)
 		if v.Step == participant.Apply {
 			err = d.write(func() { d.entry, d.branch = d.prepared, nil })
-			if err == nil && !Proven(d.found(t).Entry, m.Branch) {
+			if err == nil && !ProvesCommit(d.found(t).Entry, m.Branch) {
 				t.Fatalf("a commit of %s shows no proof", m.Branch.Attempt)
 			}
 		}
@@ -113,7 +112,7 @@ func (d *database) settle(t *rapid.T, ref participant.Ref, commit bool) (pb.Sett
 	v := m.Entry.OnRollback(ref)
 	switch v.Step {
 	case participant.Apply:
-		if err = d.write(func() { d.overlay = For(f.Overlay, m.Branch).Undo().Encode() }); err == nil {
+		if err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).Undo().Encode() }); err == nil {
 			err = d.write(func() { d.branch = nil })
 		}
 	case participant.Tombstone:
@@ -129,20 +128,20 @@ func (d *database) forget(t *rapid.T, floor rpc.Attempt, refs []participant.Ref)
 	}
 	return d.write(func() {
 		if m.Entry.Held != nil {
-			d.overlay = For(f.Overlay, m.Branch).Forget(floor, refs).Encode()
+			d.overlay = OverlayFor(f.Overlay, m.Branch).Forget(floor, refs).Encode()
 			return
 		}
 		d.entry = EncodeEntry(m.Entry.Forget(floor, refs))
 	})
 }
 
-// twin is the same id kept as one participant.JournalEntry, as the embedded store keeps it.
-type twin struct {
+// oracle keeps the same id as a single participant.JournalEntry, as the embedded store does.
+type oracle struct {
 	e     participant.JournalEntry
 	floor rpc.Attempt
 }
 
-func (w *twin) prepare(ref participant.Ref) (pb.Vote, pb.Reason_Code) {
+func (w *oracle) prepare(ref participant.Ref) (pb.Vote, pb.Reason_Code) {
 	v := w.e.OnPrepare(ref, w.floor)
 	switch v.Step {
 	case participant.Execute:
@@ -158,7 +157,7 @@ func (w *twin) prepare(ref participant.Ref) (pb.Vote, pb.Reason_Code) {
 	return pb.Vote_VOTE_PREPARED, 0
 }
 
-func (w *twin) settle(ref participant.Ref, commit bool) pb.Settled {
+func (w *oracle) settle(ref participant.Ref, commit bool) pb.Settled {
 	v := w.e.OnRollback(ref)
 	if commit {
 		v = w.e.OnCommit(ref)
@@ -169,7 +168,7 @@ func (w *twin) settle(ref participant.Ref, commit bool) pb.Settled {
 	return v.Settled
 }
 
-// probes are answers that tell two entries apart, for every reference there is.
+// probes returns the verdicts of e for every possible reference, to compare entries by behavior.
 func probes(e participant.JournalEntry, floor rpc.Attempt) string {
 	s := ""
 	for n := range uint64(attempts) {
@@ -188,11 +187,10 @@ func refOf(n uint64, content byte) participant.Ref {
 	return participant.Ref{ID: "t", Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: n}, Digest: rpc.Digest{content}}
 }
 
-// What the three places come to is what one entry would have been, whatever
-// comes, and wherever the process stops between two writes.
-func TestMergeIsTheEntry(t *testing.T) {
+// The merged state behaves like a single entry for any sequence of calls and any crash between writes.
+func TestMergeMatchesSingleEntry(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		d, w := &database{}, &twin{}
+		d, w := &database{}, &oracle{}
 		for range rapid.IntRange(1, 25).Draw(t, "steps") {
 			ref := refOf(rapid.Uint64Range(1, attempts).Draw(t, "attempt"), rapid.SampledFrom([]byte{1, 1, 2}).Draw(t, "content"))
 			stop := rapid.SampledFrom([]int{-1, -1, 0, 1, 2, 3}).Draw(t, "stops after")
@@ -230,9 +228,9 @@ func TestMergeIsTheEntry(t *testing.T) {
 				want = w.settle(ref, kind == "commit").String()
 			}
 			if err != nil {
-				// A forgetting raises the floor in its own write, so only its end is compared.
+				// Forget also raises the floor, so only its final state is compared.
 				if after := probes(w.e, w.floor); kind != "forget" && stopped != before && stopped != after {
-					t.Fatalf("%s of %v stopped by half:\nbefore\n%safter\n%sfound\n%s", kind, ref.Attempt, before, after, stopped)
+					t.Fatalf("%s of %v was not atomic:\nbefore\n%safter\n%sfound\n%s", kind, ref.Attempt, before, after, stopped)
 				}
 				if answer, err = call(); err != nil {
 					t.Fatal(err)
@@ -246,22 +244,22 @@ func TestMergeIsTheEntry(t *testing.T) {
 	})
 }
 
-func compare(t *rapid.T, d *database, w *twin) {
+func compare(t *rapid.T, d *database, w *oracle) {
 	f := d.found(t)
 	m := Merge(f)
 	if got, want := probes(m.Entry, w.floor), probes(w.e, w.floor); got != want {
 		t.Fatalf("the merged entry answers\n%swant\n%s", got, want)
 	}
-	if m.Left != (f.Overlay != nil && len(f.Held) == 0) {
-		t.Fatalf("Left is %v", m.Left)
+	if m.NeedsFold != (f.Overlay != nil && len(f.Held) == 0) {
+		t.Fatalf("NeedsFold is %v", m.NeedsFold)
 	}
-	// Folded and found with its overlay all the same: the same.
-	if m.Left && f.Overlay.IsPlain() {
+	// Neither dropping a plain overlay nor folding twice changes the entry.
+	if m.NeedsFold && f.Overlay.IsPlain() {
 		if got, want := probes(f.Entry, w.floor), probes(w.e, w.floor); got != want {
 			t.Fatalf("without its plain overlay it answers\n%swant\n%s", got, want)
 		}
 	}
-	if m.Left {
+	if m.NeedsFold {
 		f.Entry = m.Entry
 		if got, want := probes(Merge(f).Entry, w.floor), probes(w.e, w.floor); got != want {
 			t.Fatalf("folded twice it answers\n%swant\n%s", got, want)
@@ -269,12 +267,12 @@ func compare(t *rapid.T, d *database, w *twin) {
 	}
 }
 
-func TestMergeOfAHandMadeEnd(t *testing.T) {
+func TestMergeAfterManualSettlement(t *testing.T) {
 	a, b := refOf(1, 1), refOf(2, 1)
 	taken := NewOverlay(a, nil).TakeOver(b.Attempt)
 	committed := AfterCommit(participant.JournalEntry{}, a)
 
-	byHand := Merge(Found{Entry: committed, Overlay: &taken}).Entry
+	byHand := Merge(State{Entry: committed, Overlay: &taken}).Entry
 	if v := byHand.OnRollback(b); v.Settled != pb.Settled_HEURISTIC_COMMIT {
 		t.Errorf("committed by hand, decided ABORT: %v", v.Settled)
 	}
@@ -282,15 +280,15 @@ func TestMergeOfAHandMadeEnd(t *testing.T) {
 		t.Errorf("committed by hand, decided COMMIT: %v", v.Step)
 	}
 	undone := taken.Undo()
-	if v := Merge(Found{Entry: committed, Overlay: &undone}).Entry.OnRollback(b); v.Settled != pb.Settled_HEURISTIC_COMMIT {
+	if v := Merge(State{Entry: committed, Overlay: &undone}).Entry.OnRollback(b); v.Settled != pb.Settled_HEURISTIC_COMMIT {
 		t.Errorf("committed by hand while we rolled back: %v", v.Settled)
 	}
-	gone := Merge(Found{Overlay: &taken}).Entry
+	gone := Merge(State{Overlay: &taken}).Entry
 	if v := gone.OnCommit(b); v.Settled != pb.Settled_HEURISTIC_HAZARD {
 		t.Errorf("rolled back by hand, decided COMMIT: %v", v.Settled)
 	}
 	// The list was read before the row.
-	if m := Merge(Found{Entry: committed, Held: []participant.Ref{a}}); m.Entry.Held != nil || !slices.Contains(m.Entry.Committed, a) {
+	if m := Merge(State{Entry: committed, Held: []participant.Ref{a}}); m.Entry.Held != nil || !slices.Contains(m.Entry.Committed, a) {
 		t.Errorf("a branch that is listed and proven is %+v", m)
 	}
 }

@@ -14,19 +14,18 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Owner is whose branches these are. Only branches of the very owner are ever
-// touched; all others are counted and shown.
+// Owner identifies a participant of a cluster. A participant settles only its own branches.
 type Owner struct {
 	Cluster     string
 	Participant string
 }
 
-// Whose a prepared transaction of a database is.
+// The owners of a prepared transaction, as returned by ParseGID and ParseXID.
 const (
 	Ours             = pb.PreparedTransaction_OURS
-	OtherParticipant = pb.PreparedTransaction_OTHER_PARTICIPANT // a branch of this cluster, of another participant
+	OtherParticipant = pb.PreparedTransaction_OTHER_PARTICIPANT // of this cluster
 	OtherCluster     = pb.PreparedTransaction_OTHER_CLUSTER
-	Foreign          = pb.PreparedTransaction_FOREIGN // not made by Concordat, or not readable as if it were
+	Foreign          = pb.PreparedTransaction_FOREIGN // not a valid Concordat name
 )
 
 const (
@@ -43,7 +42,7 @@ const (
 
 var text64 = base64.RawURLEncoding.Strict()
 
-// clusterHash: a cluster's id may be longer than there is room for.
+// clusterHash stands in for the cluster id, which may be too long for a name.
 func (o Owner) clusterHash() [sha256.Size]byte {
 	return sha256.Sum256([]byte("cluster\x00" + o.Cluster))
 }
@@ -57,19 +56,17 @@ func (o Owner) tag() string {
 	return text64.EncodeToString(h[:tagBytes])
 }
 
-// GID is the branch's name in PostgreSQL's list: at most 195 of the 199 bytes
-// that are allowed, all of [A-Za-z0-9._:-]. Colons separate the fields; no field contains one.
+// GID returns the branch's name in PostgreSQL: at most 195 bytes (199 are allowed) of [A-Za-z0-9._:-].
 //
 //	concordat:CLUSTER:PARTICIPANT:GENERATION.TERM.SEQUENCE:DIGEST:ID
 func (o Owner) GID(ref participant.Ref) string {
 	return o.GIDPrefix() + formatAttempt(ref.Attempt) + ":" + text64.EncodeToString(ref.Digest[:]) + ":" + ref.ID
 }
 
-// GIDPrefix is what the names of all of the owner's branches begin with, and no other names.
+// GIDPrefix returns the prefix that identifies the owner's GIDs.
 func (o Owner) GIDPrefix() string { return gidMagic + ":" + o.tag() + ":" + o.Participant + ":" }
 
-// ParseGID reads a name of PostgreSQL's list. The reference is only set if the
-// branch is ours: what does not read back to the same name is foreign.
+// ParseGID returns the owner of gid and, if that is Ours, the branch. A non-canonical name is Foreign.
 func (o Owner) ParseGID(gid string) (participant.Ref, pb.PreparedTransaction_Owner) {
 	fields := strings.Split(gid, ":")
 	if len(fields) != gidFields || fields[0] != gidMagic || fsm.CheckParticipant("", fields[2]) != nil || fsm.CheckID("", fields[5]) != nil {
@@ -92,23 +89,20 @@ func (o Owner) ParseGID(gid string) (participant.Ref, pb.PreparedTransaction_Own
 	return ref, Ours
 }
 
-// XID is the branch's name in the list of MariaDB and MySQL, raw bytes: the
-// global part is id and digest (at most 64 bytes), the branch part is ours
-// (52 of 64), and unique within the global part.
+// XID returns the branch's XA name: gtrid holds id and digest (at most 64 bytes), bqual owner and attempt (52).
 func (o Owner) XID(ref participant.Ref) (gtrid, bqual []byte) {
 	gtrid = append([]byte(ref.ID), ref.Digest[:]...)
 	return gtrid, appendAttempt(o.BqualPrefix(), ref.Attempt)
 }
 
-// BqualPrefix is what the branch parts of all of the owner's branches begin
-// with, and no others.
+// BqualPrefix returns the prefix that identifies the owner's branch qualifiers.
 func (o Owner) BqualPrefix() []byte {
 	cluster, name := o.clusterHash(), o.nameHash()
 	b := make([]byte, 0, bqualBytes)
 	return append(append(append(b, xidMagic...), cluster[:xidCluster]...), name[:xidName]...)
 }
 
-// ParseXID reads a name of the list of MariaDB and MySQL.
+// ParseXID returns the owner of an XA name and, if that is Ours, the branch.
 func (o Owner) ParseXID(gtrid, bqual []byte) (participant.Ref, pb.PreparedTransaction_Owner) {
 	at := len(gtrid) - fsm.DigestBytes
 	if len(bqual) != bqualBytes || !bytes.HasPrefix(bqual, []byte(xidMagic)) || at < 1 || fsm.CheckID("", string(gtrid[:at])) != nil {
@@ -121,18 +115,17 @@ func (o Owner) ParseXID(gtrid, bqual []byte) (participant.Ref, pb.PreparedTransa
 	case !bytes.Equal(owner, mine):
 		return participant.Ref{}, OtherParticipant
 	}
-	attempt, _ := DecodeAttempt(bqual[bqualBytes-xidAttempt:]) // the length is right
+	attempt, _ := DecodeAttempt(bqual[bqualBytes-xidAttempt:]) // the length was checked
 	return participant.Ref{ID: string(gtrid[:at]), Digest: rpc.Digest(gtrid[at:]), Attempt: attempt}, Ours
 }
 
-// LockKey is a number for an advisory lock on one id of the owner's participant.
+// LockKey returns the participant's advisory lock key for a transaction id.
 func (o Owner) LockKey(id string) int64 {
 	sum := sha256.Sum256([]byte(gidMagic + "\x00" + o.Participant + "\x00" + id))
 	return int64(binary.BigEndian.Uint64(sum[:]))
 }
 
-// SessionName is what the session that works on a branch calls itself, in at
-// most 63 bytes, so that another endpoint of the participant finds it.
+// SessionName returns the name (at most 63 bytes) by which other endpoints find the session executing ref.
 func (o Owner) SessionName(ref participant.Ref) string {
 	sum := sha256.Sum256([]byte(o.GIDPrefix() + ref.ID))
 	return gidMagic + ":" + formatAttempt(ref.Attempt) + ":" + text64.EncodeToString(sum[:tagBytes])

@@ -42,15 +42,15 @@ func TestNamesReadBack(t *testing.T) {
 			want = OtherParticipant
 		}
 		gid := other.GID(ref)
-		if got, kin := mine.ParseGID(gid); kin != want || kin == Ours && got != ref {
-			t.Fatalf("%s reads back as %+v, %d; want %d", gid, got, kin, want)
+		if got, owner := mine.ParseGID(gid); owner != want || owner == Ours && got != ref {
+			t.Fatalf("%s reads back as %+v, %d; want %d", gid, got, owner, want)
 		}
 		if ours := strings.HasPrefix(gid, mine.GIDPrefix()); ours != (want == Ours) {
 			t.Fatalf("%s begins with %s: %v", gid, mine.GIDPrefix(), ours)
 		}
 		gtrid, bqual := other.XID(ref)
-		if got, kin := mine.ParseXID(gtrid, bqual); kin != want || kin == Ours && got != ref {
-			t.Fatalf("%x %x reads back as %+v, %d; want %d", gtrid, bqual, got, kin, want)
+		if got, owner := mine.ParseXID(gtrid, bqual); owner != want || owner == Ours && got != ref {
+			t.Fatalf("%x %x reads back as %+v, %d; want %d", gtrid, bqual, got, owner, want)
 		}
 		if ours := bytes.HasPrefix(bqual, mine.BqualPrefix()); ours != (want == Ours) {
 			t.Fatalf("%x begins with %x: %v", bqual, mine.BqualPrefix(), ours)
@@ -58,7 +58,7 @@ func TestNamesReadBack(t *testing.T) {
 	})
 }
 
-// Two branches never have one name, nor one that a cut at another place would give (P16).
+// Different branches have different names, even if one id is a prefix of the other (P16).
 func TestNamesAreUnambiguous(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		o, a, b := drawOwner(t, "my"), drawRef(t, "a"), drawRef(t, "b")
@@ -90,8 +90,8 @@ func TestNamesFit(t *testing.T) {
 	if len(gid) > 199 || !regexp.MustCompile(`^[A-Za-z0-9._:-]+$`).MatchString(gid) {
 		t.Errorf("%d bytes: %s", len(gid), gid)
 	}
-	if got, kin := o.ParseGID(gid); kin != Ours || got != ref {
-		t.Errorf("%s reads back as %+v, %d", gid, got, kin)
+	if got, owner := o.ParseGID(gid); owner != Ours || got != ref {
+		t.Errorf("%s reads back as %+v, %d", gid, got, owner)
 	}
 	gtrid, bqual := o.XID(ref)
 	if len(gtrid) > 64 || len(bqual) > 64 {
@@ -110,8 +110,8 @@ func TestForeignNames(t *testing.T) {
 		strings.Replace(good, "1.1.1", "1.1", 1), strings.Replace(good, ":seats:", ":Seats:", 1), strings.Replace(good, "AQAA", "AQA", 1),
 		strings.ToUpper(good),
 	} {
-		if ref, kin := o.ParseGID(gid); kin != Foreign {
-			t.Errorf("%q is %d, %+v", gid, kin, ref)
+		if ref, owner := o.ParseGID(gid); owner != Foreign {
+			t.Errorf("%q is %d, %+v", gid, owner, ref)
 		}
 	}
 	gtrid, bqual := o.XID(refOf(1, 1))
@@ -119,8 +119,8 @@ func TestForeignNames(t *testing.T) {
 		{nil, nil}, {gtrid, nil}, {gtrid, bqual[1:]}, {gtrid, append(bytes.Clone(bqual), 0)}, {gtrid[1:], bqual},
 		{append([]byte("å"), gtrid...), bqual}, {gtrid, append([]byte("CNCD"), bqual[4:]...)},
 	} {
-		if ref, kin := o.ParseXID(x[0], x[1]); kin != Foreign {
-			t.Errorf("%x %x is %d, %+v", x[0], x[1], kin, ref)
+		if ref, owner := o.ParseXID(x[0], x[1]); owner != Foreign {
+			t.Errorf("%x %x is %d, %+v", x[0], x[1], owner, ref)
 		}
 	}
 }

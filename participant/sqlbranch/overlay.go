@@ -7,39 +7,29 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Overlay is what is remembered of an id while its entry is locked by a
-// branch. Methods return the overlay to store; they never change o.
+// Overlay records changes to an id while a branch has its entry locked. Its methods return modified copies.
 type Overlay struct {
-	// Of is the branch as the database's list names it.
-	Of participant.Ref
-	// Attempt is the one that Of stands for now: its own, or the newest that took it over.
-	Attempt rpc.Attempt
-	// Undone: the branch is to be rolled back, or has been. Nothing else may
-	// become of it any more.
-	Undone bool
-	// Refused are attempts that were refused meanwhile.
-	Refused []participant.Ref
-	// Forgotten are references that were forgotten meanwhile, all below Floor.
-	Forgotten []participant.Ref
+	Branch    participant.Ref   // the name under which the branch was prepared
+	Attempt   rpc.Attempt       // Branch.Attempt, or the newest attempt that took the branch over
+	Undone    bool              // a rollback has started; the branch must not be committed
+	Refused   []participant.Ref // attempts refused while the entry was locked
+	Forgotten []participant.Ref // attempts forgotten while the entry was locked, all below Floor
 	Floor     rpc.Attempt
-	// Result is what the branch voted with. It is no part of the body: it has a
-	// column of its own, which is only read where it is needed.
-	Result []byte
+	Result    []byte // the result of the vote; stored in its own column, not by Encode
 }
 
-// NewOverlay is the overlay of a branch that is about to be prepared, or was.
-func NewOverlay(of participant.Ref, result []byte) Overlay {
-	return Overlay{Of: of, Attempt: of.Attempt, Result: result}
+// NewOverlay returns an overlay that holds only the branch's result.
+func NewOverlay(branch participant.Ref, result []byte) Overlay {
+	return Overlay{Branch: branch, Attempt: branch.Attempt, Result: result}
 }
 
-// For is the overlay about the branch held, given the one found (nil: none).
-// What is found about another branch, which is gone, keeps its refusals and
-// what was forgotten.
-func For(found *Overlay, held participant.Ref) Overlay {
+// OverlayFor returns the overlay for the branch held, given the stored overlay (nil if none). From the overlay
+// of an earlier branch it keeps only the refused and forgotten attempts.
+func OverlayFor(found *Overlay, held participant.Ref) Overlay {
 	if found == nil {
 		return NewOverlay(held, nil)
 	}
-	if found.Of == held {
+	if found.Branch == held {
 		return *found
 	}
 	o := NewOverlay(held, nil)
@@ -47,15 +37,14 @@ func For(found *Overlay, held participant.Ref) Overlay {
 	return o
 }
 
-// Stands is the reference that the branch stands for.
-func (o Overlay) Stands() participant.Ref {
-	return participant.Ref{ID: o.Of.ID, Attempt: o.Attempt, Digest: o.Of.Digest}
+// Current returns the branch's reference under the attempt that now owns it.
+func (o Overlay) Current() participant.Ref {
+	return participant.Ref{ID: o.Branch.ID, Attempt: o.Attempt, Digest: o.Branch.Digest}
 }
 
-// IsPlain reports whether there is nothing in the overlay but, maybe, a result:
-// when its branch is gone it can be deleted, and the entry stays as it is.
+// IsPlain reports whether o holds at most a result, so that folding it would not change the entry.
 func (o Overlay) IsPlain() bool {
-	return o.Attempt == o.Of.Attempt && !o.Undone && len(o.Refused) == 0 && len(o.Forgotten) == 0
+	return o.Attempt == o.Branch.Attempt && !o.Undone && len(o.Refused) == 0 && len(o.Forgotten) == 0
 }
 
 // TakeOver gives the branch to a newer attempt.
@@ -64,7 +53,7 @@ func (o Overlay) TakeOver(a rpc.Attempt) Overlay {
 	return o
 }
 
-// Refuse remembers an attempt as refused.
+// Refuse records ref as refused.
 func (o Overlay) Refuse(ref participant.Ref) Overlay {
 	if !slices.Contains(o.Refused, ref) {
 		o.Refused = append(slices.Clip(o.Refused), ref)
@@ -72,7 +61,7 @@ func (o Overlay) Refuse(ref participant.Ref) Overlay {
 	return o
 }
 
-// Undo says that the branch is rolled back: to be stored before it is.
+// Undo records the intent to roll back. Stored first, it distinguishes our rollback from a manual one.
 func (o Overlay) Undo() Overlay {
 	o.Undone = true
 	return o
@@ -82,7 +71,7 @@ func (o Overlay) Undo() Overlay {
 func (o Overlay) Forget(floor rpc.Attempt, refs []participant.Ref) Overlay {
 	o.Forgotten = slices.Clone(o.Forgotten)
 	for _, r := range refs {
-		if r.ID == o.Of.ID && r.Attempt.Less(floor) && !slices.Contains(o.Forgotten, r) {
+		if r.ID == o.Branch.ID && r.Attempt.Less(floor) && !slices.Contains(o.Forgotten, r) {
 			o.Forgotten = append(o.Forgotten, r)
 		}
 	}
@@ -94,9 +83,9 @@ func (o Overlay) Forget(floor rpc.Attempt, refs []participant.Ref) Overlay {
 	return o
 }
 
-// Encode is the body of the overlay's row.
+// Encode returns the body of the overlay row.
 func (o Overlay) Encode() []byte {
-	b := appendAttempt(appendRef([]byte{formatVersion}, o.Of), o.Attempt)
+	b := appendAttempt(appendRef([]byte{formatVersion}, o.Branch), o.Attempt)
 	flag := byte(0)
 	if o.Undone {
 		flag = 1
@@ -105,13 +94,13 @@ func (o Overlay) Encode() []byte {
 	return appendAttempt(appendRefs(b, o.Forgotten), o.Floor)
 }
 
-// DecodeOverlay reads the body of the overlay's row of id; an empty one is none.
+// DecodeOverlay reverses Encode. An empty body yields nil.
 func DecodeOverlay(id string, body []byte) (*Overlay, error) {
 	if len(body) == 0 {
 		return nil, nil
 	}
 	r := newReader(id, body)
-	o := &Overlay{Of: r.ref(), Attempt: r.attempt(), Undone: r.flag(), Refused: r.refs(), Forgotten: r.refs(), Floor: r.attempt()}
+	o := &Overlay{Branch: r.ref(), Attempt: r.attempt(), Undone: r.flag(), Refused: r.refs(), Forgotten: r.refs(), Floor: r.attempt()}
 	if err := r.end(); err != nil {
 		return nil, err
 	}

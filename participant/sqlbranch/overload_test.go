@@ -11,8 +11,8 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 )
 
-// crowded is a database that does so many branches at a time, as long as each takes it.
-type crowded struct {
+// fakeDB simulates a database with limited concurrency.
+type fakeDB struct {
 	*Limiter
 	random   *rand.Rand
 	mu       sync.Mutex // guards what follows
@@ -21,14 +21,14 @@ type crowded struct {
 }
 
 const (
-	atWork      = 8
-	takes       = 20 * time.Millisecond // so 400 branches a second
+	slots       = 8
+	branchTime  = 20 * time.Millisecond // 400 branches per second
 	maxPrepared = 48
 )
 
-func newCrowded(seed uint64) *crowded {
-	d := &crowded{Limiter: NewLimiter(atWork, atWork), random: rand.New(rand.NewPCG(seed, seed))}
-	d.Bound(Prepared{Most: maxPrepared, Recount: func() {}, Count: func() int {
+func newFakeDB(seed uint64) *fakeDB {
+	d := &fakeDB{Limiter: NewLimiter(slots, slots), random: rand.New(rand.NewPCG(seed, seed))}
+	d.LimitPrepared(PreparedLimit{Max: maxPrepared, Recount: func() {}, Count: func() int {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		return d.prepared
@@ -36,49 +36,46 @@ func newCrowded(seed uint64) *crowded {
 	return d
 }
 
-// pause is about how long something takes.
-func (d *crowded) pause(usually time.Duration) {
+// pause sleeps for a random time with the given mean.
+func (d *fakeDB) pause(usually time.Duration) {
 	d.mu.Lock()
 	took := usually/2 + time.Duration(d.random.Int64N(int64(usually)))
 	d.mu.Unlock()
 	time.Sleep(took)
 }
 
-func (d *crowded) count(n int) {
+func (d *fakeDB) count(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.prepared += n
 	d.highest = max(d.highest, d.prepared)
 }
 
-// prepare does a branch, which is prepared if there is no error.
-func (d *crowded) prepare(ctx context.Context, w participant.Work) error {
-	if err := d.Enter(ctx, w); err != nil {
+func (d *fakeDB) prepare(ctx context.Context, w participant.Work) error {
+	if err := d.Acquire(ctx, w); err != nil {
 		return err
 	}
-	defer d.Leave(false)
-	d.pause(takes)
+	defer d.Release(false)
+	d.pause(branchTime)
 	d.count(1)
 	return nil
 }
 
-// settle ends one, at the cost of a quarter of one.
-func (d *crowded) settle() {
-	done := d.Settle()
+func (d *fakeDB) settle() {
+	done := d.TrackSettlement()
 	defer done()
-	d.pause(takes / 4)
+	d.pause(branchTime / 4)
 	d.count(-1)
 }
 
-// transact is a transaction over the databases, as its leader drives it: the first
-// no, or the end of the budget, ends all of it.
-func transact(dbs []*crowded, w participant.Work, settling *sync.WaitGroup) (committed bool) {
+// transact simulates a leader: the first ABORTED vote or the timeout aborts the transaction.
+func transact(dbs []*fakeDB, w participant.Work, settling *sync.WaitGroup) (committed bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	votes, decided := make(chan error, len(dbs)), make(chan struct{})
 	for _, d := range dbs {
 		settling.Go(func() {
-			d.pause(4 * time.Millisecond) // on its way
+			d.pause(4 * time.Millisecond) // network delay
 			err := d.prepare(ctx, w)
 			if votes <- err; err == nil {
 				<-decided
@@ -97,12 +94,11 @@ func transact(dbs []*crowded, w participant.Work, settling *sync.WaitGroup) (com
 	return committed && ctx.Err() == nil
 }
 
-// TestOverloadIsRefusedInAllDatabasesAlike: of more transactions than two databases can
-// do, those are done that can be, and when there are fewer all are done at once.
-func TestOverloadIsRefusedInAllDatabasesAlike(t *testing.T) {
-	const capacity = float64(time.Second) / float64(takes) * atWork
+// Two overloaded databases commit at least 0.8 of their capacity, and recover as soon as the load drops.
+func TestLimitersShedTheSameTransactions(t *testing.T) {
+	const capacity = float64(time.Second) / float64(branchTime) * slots
 	synctest.Test(t, func(t *testing.T) {
-		dbs := []*crowded{newCrowded(1), newCrowded(2)}
+		dbs := []*fakeDB{newFakeDB(1), newFakeDB(2)}
 		var sequence uint64
 		var settling sync.WaitGroup
 		load := func(share float64, during time.Duration) (done float64) {
@@ -125,23 +121,23 @@ func TestOverloadIsRefusedInAllDatabasesAlike(t *testing.T) {
 			return float64(committed) / during.Seconds() / capacity
 		}
 		if done := load(0.6, 5*time.Second); done < 0.599 {
-			t.Errorf("of a load of 0.6 only %.2f are done", done)
+			t.Errorf("throughput %.2f at load 0.6", done)
 		}
 		for _, share := range []float64{1.1, 2, 4} {
 			if done := load(share, 20*time.Second); done < 0.8 {
-				t.Errorf("of a load of %.1f times what can be done only %.2f are done", share, done)
+				t.Errorf("load %.1f: throughput %.2f, want at least 0.8", share, done)
 			}
 			if done := load(0.6, 5*time.Second); done < 0.599 {
-				t.Errorf("after it, of a load of 0.6 only %.2f are done", done)
+				t.Errorf("throughput %.2f at load 0.6 after the overload", done)
 			}
 		}
 		settling.Wait()
 		for _, d := range dbs {
 			if d.highest > maxPrepared {
-				t.Errorf("%d were prepared, and %d may be", d.highest, maxPrepared)
+				t.Errorf("%d branches were prepared, want at most %d", d.highest, maxPrepared)
 			}
-			if d.queue() != 0 || d.inside != 0 || d.settling != 0 {
-				t.Errorf("%d wait, %d are at work and %d settle at the end", d.queue(), d.inside, d.settling)
+			if d.queue() != 0 || d.active != 0 || d.settling != 0 {
+				t.Errorf("%d waiting, %d active and %d settling at the end, want 0", d.queue(), d.active, d.settling)
 			}
 		}
 	})

@@ -12,20 +12,18 @@ import (
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
-// Limits of a payload. As a whole it is limited by fsm.MaxPayloadBytes.
+// Limits of a payload. Its total size is limited by fsm.MaxPayloadBytes.
 const (
-	MaxStatements = 64       // statements a payload
-	MaxSQLBytes   = 16 << 10 // the text of a statement
-	MaxArgs       = 256      // arguments a statement
+	MaxStatements = 64       // per payload
+	MaxSQLBytes   = 16 << 10 // per statement
+	MaxArgs       = 256      // per statement
 )
 
 // Statement is one statement of a branch.
 type Statement struct {
-	SQL string
-	// Args are string, int64, uint64 (above the range of int64), bool, []byte or nil.
-	Args []any
-	// Rows is how many rows must be affected or returned; nil: any number.
-	Rows *int64
+	SQL  string
+	Args []any  // string, int64, uint64 (above the range of int64), bool, []byte or nil
+	Rows *int64 // the number of rows it must affect or return; nil means any
 }
 
 type payload struct {
@@ -39,8 +37,7 @@ type statement struct {
 	Rows *int64 `json:"rows"`
 }
 
-// Parse reads and checks a payload. An error is a *fsm.FieldError that names
-// the field by its path, or an *UnsupportedError.
+// Parse decodes and validates a payload. An error is a *fsm.FieldError or an *UnsupportedError.
 func Parse(text []byte) ([]Statement, error) {
 	var p payload
 	if err := strictjson.Unmarshal("payload", text, fsm.MaxPayloadBytes, &p); err != nil {
@@ -54,7 +51,7 @@ func Parse(text []byte) ([]Statement, error) {
 		path := fmt.Sprintf("statements[%d].", i)
 		switch {
 		case len(s.Args) > MaxArgs:
-			return nil, &fsm.FieldError{Field: path + "args", Limit: fmt.Sprintf("at most %d arguments a statement", MaxArgs), Got: fmt.Sprint(len(s.Args))}
+			return nil, &fsm.FieldError{Field: path + "args", Limit: fmt.Sprintf("at most %d arguments per statement", MaxArgs), Got: fmt.Sprint(len(s.Args))}
 		case s.Rows != nil && *s.Rows < 0:
 			return nil, &fsm.FieldError{Field: path + "rows", Limit: "0 or more", Got: fmt.Sprint(*s.Rows)}
 		}
@@ -82,7 +79,7 @@ func checkSQL(field, sql string) error {
 // arg is an argument as JSON.
 type arg struct{ value any }
 
-// JSONLimit is what an argument may be, for errors.
+// JSONLimit describes the valid arguments in error messages.
 func (arg) JSONLimit() string {
 	return `a string, a 64-bit integer (write a decimal as a string), true, false, null or {"base64": "…"}`
 }

@@ -16,20 +16,19 @@ import (
 // Value is one value of a result, as JSON.
 type Value = jsontext.Value
 
-// Null is SQL's NULL.
+// Null encodes NULL.
 func Null() Value { return Value("null") }
 
-// Int is an integer.
+// Int encodes a signed integer.
 func Int(n int64) Value { return strconv.AppendInt(nil, n, 10) }
 
-// Uint is an integer that may be above those of Int.
+// Uint encodes an unsigned integer.
 func Uint(n uint64) Value { return strconv.AppendUint(nil, n, 10) }
 
-// Bool is a truth value.
+// Bool encodes a boolean.
 func Bool(b bool) Value { return strconv.AppendBool(nil, b) }
 
-// Text is a string, or anything in the database's own notation. Text that is not
-// UTF-8, which JSON cannot contain, is returned as bytes.
+// Text encodes s as a string, or like Bytes if it is not valid UTF-8.
 func Text(s string) Value {
 	if !utf8.ValidString(s) {
 		return Bytes([]byte(s))
@@ -38,7 +37,7 @@ func Text(s string) Value {
 	return quoted
 }
 
-// Bytes are {"base64": "…"}, which is also how they are written as an argument.
+// Bytes encodes b as {"base64": "…"}.
 func Bytes(b []byte) Value { return Value(`{"base64":"` + base64.StdEncoding.EncodeToString(b) + `"}`) }
 
 // Results builds the result of a branch. The zero value is ready.
@@ -47,7 +46,7 @@ type Results struct {
 	bytes int // of all values
 }
 
-// result is what one statement returned.
+// result holds the rows of one statement.
 type result struct {
 	Statement int       `json:"statement"`
 	Columns   []string  `json:"columns"`
@@ -58,12 +57,12 @@ var errTooLarge = &fsm.FieldError{
 	Field: "result", Limit: fmt.Sprintf("at most %d bytes, select fewer rows or columns", fsm.MaxResultBytes), Got: "more",
 }
 
-// Open begins the rows of a statement that returns some. Row follows.
+// Open starts the result set of the statement with the given index.
 func (r *Results) Open(statement int, columns []string) {
 	r.list = append(r.list, result{Statement: statement, Columns: columns})
 }
 
-// Row adds a row. It fails as soon as the result is too large, so that no more rows are read.
+// Row appends a row to the current result set. It fails once the values exceed fsm.MaxResultBytes.
 func (r *Results) Row(values []Value) error {
 	last := &r.list[len(r.list)-1]
 	last.Rows = append(last.Rows, slices.Clone(values))
@@ -76,7 +75,7 @@ func (r *Results) Row(values []Value) error {
 	return nil
 }
 
-// Encode is the result; nil if no statement returned rows.
+// Encode returns the result as JSON, or nil if there is no result set. It fails above fsm.MaxResultBytes.
 func (r *Results) Encode() ([]byte, error) {
 	if r.list == nil {
 		return nil, nil

@@ -67,21 +67,21 @@ func TestParseRefuses(t *testing.T) {
 }
 
 func TestFirstWord(t *testing.T) {
-	for sql, mend := range map[string]string{
+	for sql, hint := range map[string]string{
 		"SELECT 1": "", " \n\tselect 1": "", "((SELECT 1))": "", "-- note\nUPDATE a SET b=1": "", "/* a */ /**/ DELETE FROM a": "",
 		"With x AS (SELECT 1) SELECT 1": "", "# note\nREPLACE INTO a VALUES (1)": "", "values(1)": "", "CALL f()": "", "TABLE a": "",
-		"COMMIT": mendControl, "commit;": mendControl, "/**/COMMIT": mendControl, "--\nCOMMIT": mendControl, "BEGIN": mendControl,
-		"PREPARE TRANSACTION 'a'": mendControl, "XA START 'a'": mendControl, "(COMMIT)": mendControl, "SAVEPOINT a": mendControl,
-		"START TRANSACTION": mendControl, "create temp table a (b int)": mendSchema, "TRUNCATE a": mendSchema, "DROP TABLE a": mendSchema,
-		"LOCK TABLES a WRITE": mendLock, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE": mendSession, "NOTIFY a": mendSession,
-		"DO $$BEGIN COMMIT; END$$": mendOther, "COPY a FROM STDIN": mendOther, "LOAD DATA INFILE 'a'": mendOther, "SELECTED": mendOther,
-		"": mendOther, "-- only a note": mendOther, "/* open SELECT 1": mendOther, ";SELECT 1": mendOther, "1": mendOther, "ＣOMMIT": mendOther,
-		"/*!50000 COMMIT */": mendHidden, "/* /* */ SET a= -- */\nVALUES(1)": mendHidden, "/* a /* b */ */ DELETE FROM a": mendHidden, "/* a */ /*M!100 COMMIT */ SELECT 1": mendHidden,
+		"COMMIT": hintControl, "commit;": hintControl, "/**/COMMIT": hintControl, "--\nCOMMIT": hintControl, "BEGIN": hintControl,
+		"PREPARE TRANSACTION 'a'": hintControl, "XA START 'a'": hintControl, "(COMMIT)": hintControl, "SAVEPOINT a": hintControl,
+		"START TRANSACTION": hintControl, "create temp table a (b int)": hintSchema, "TRUNCATE a": hintSchema, "DROP TABLE a": hintSchema,
+		"LOCK TABLES a WRITE": hintLock, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE": hintSession, "NOTIFY a": hintSession,
+		"DO $$BEGIN COMMIT; END$$": hintOther, "COPY a FROM STDIN": hintOther, "LOAD DATA INFILE 'a'": hintOther, "SELECTED": hintOther,
+		"": hintOther, "-- only a note": hintOther, "/* open SELECT 1": hintOther, ";SELECT 1": hintOther, "1": hintOther, "ＣOMMIT": hintOther,
+		"/*!50000 COMMIT */": hintComment, "/* /* */ SET a= -- */\nVALUES(1)": hintComment, "/* a /* b */ */ DELETE FROM a": hintComment, "/* a */ /*M!100 COMMIT */ SELECT 1": hintComment,
 	} {
 		err := Check("f", sql)
 		u, _ := errors.AsType[*UnsupportedError](err)
-		if (err == nil) != (mend == "") || mend != "" && (u == nil || u.Mend != mend || !strings.Contains(err.Error(), mend)) {
-			t.Errorf("%q: %v, want %q", sql, err, mend)
+		if (err == nil) != (hint == "") || hint != "" && (u == nil || u.Hint != hint || !strings.Contains(err.Error(), hint)) {
+			t.Errorf("%q: %v, want %q", sql, err, hint)
 		}
 	}
 }
@@ -132,7 +132,7 @@ func TestResultsAreLimited(t *testing.T) {
 		t.Error(err)
 	}
 	if _, err := last.Encode(); err == nil {
-		t.Error("a result that is too large by what is around its values")
+		t.Error("Encode accepted a result that exceeds the limit once its JSON framing is added")
 	}
 }
 
@@ -146,8 +146,7 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-// The tables of the journal are nothing that a branch may name.
-func TestJournalIsLeftAlone(t *testing.T) {
+func TestJournalTablesAreRejected(t *testing.T) {
 	for _, sql := range []string{
 		"DELETE FROM concordat.entry", `SELECT * FROM "concordat" . "participant"`, "update Concordat.Overlay set body = null",
 		"DELETE FROM concordat_entry", "SELECT * FROM bank.`concordat_overlay`", "WITH x AS (SELECT 1) DELETE FROM concordat.entry",

@@ -9,44 +9,43 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// settles is how long a branch may stay prepared after everything is back.
-const settles = 10 * time.Second
+// settleTimeout is how long a branch may stay prepared once all processes are running again.
+const settleTimeout = 10 * time.Second
 
-// audit waits until nothing is prepared, then compares what the participants have with
-// every answer.
+// audit waits until nothing is prepared, then compares the participants' data with the reported outcomes.
 func (l *load) audit() {
 	t := l.w.T
 	t.Helper()
-	l.w.nothingPrepared(settles)
+	l.w.nothingPrepared(settleTimeout)
 	for mark, u := range l.unknown {
-		r, err := l.learn(u)
+		r, err := l.resolveUnknown(u)
 		if err != nil {
-			t.Fatalf("the outcome of %s cannot be learned: %v", u.ID, err)
+			t.Fatalf("get the outcome of %s: %v", u.ID, err)
 		}
 		l.outcomes[mark] = r.GetOutcome()
 	}
-	l.w.nothingPrepared(settles)
-	cluster.Eventually(t, settles, "no lock is left in the KV", func() bool {
+	l.w.nothingPrepared(settleTimeout)
+	cluster.Eventually(t, settleTimeout, "no lock is left in the KV", func() bool {
 		r, err := l.w.Client.ScanKV(cluster.Within(t, 5*time.Second), kv, &pb.ScanRequest{Limit: 1})
 		return err == nil && r.GetLocks() == 0
 	})
-	t.Logf("%d transfers: %d committed, %d not known at once, aborted by reason %v; %d sums read in transactions, %d plain reads, %d counted",
+	t.Logf("%d transfers: %d committed, %d initially unknown, aborted by reason %v; %d sums read in transactions, %d plain reads, %d increments",
 		len(l.postings), l.commits.Load(), len(l.unknown), l.aborts, l.audits.Load(), l.reads.Load(), l.bumps.Load())
 	l.compare()
 	for _, kind := range databases {
-		if n, err := vaults[kind].number(cluster.Within(t, cluster.Patience), "SELECT n FROM counter"); err != nil || n != l.bumps.Load() {
-			t.Errorf("%s: the counter is %d, %v, and was counted %d times", kind, n, err, l.bumps.Load())
+		if n, err := dbs[kind].number(cluster.Within(t, cluster.Patience), "SELECT n FROM counter"); err != nil || n != l.bumps.Load() {
+			t.Errorf("%s: the counter is %d, %v; want %d", kind, n, err, l.bumps.Load())
 		}
 	}
 }
 
-// contents is what a participant has committed.
+// contents is the committed data of a participant.
 type contents struct {
 	balances map[int]int
 	marks    map[string]bool
 }
 
-// compare compares what each participant has committed since the load began with the answers.
+// compare checks each participant's changes since the start of the load against the reported outcomes.
 func (l *load) compare() {
 	for kind, before := range l.before {
 		t, found, want := l.w.T, l.w.contents(kind), contents{map[int]int{}, map[string]bool{}}
@@ -60,24 +59,24 @@ func (l *load) compare() {
 		}
 		for mark := range want.marks {
 			if !found.marks[mark] {
-				t.Errorf("%s: %s was committed and is not there", kind, mark)
+				t.Errorf("%s: committed transaction %s is missing", kind, mark)
 			}
 		}
 		for mark := range found.marks {
 			if !want.marks[mark] && !before.marks[mark] {
-				t.Errorf("%s: %s is there and its outcome is %v", kind, mark, l.outcomes[mark])
+				t.Errorf("%s: %s was applied, but its outcome is %v", kind, mark, l.outcomes[mark])
 			}
 		}
 		for a := range accounts {
 			if changed := found.balances[a] - before.balances[a]; changed != want.balances[a] {
-				t.Errorf("%s: account %d has changed by %d, the answers make %d", kind, a, changed, want.balances[a])
+				t.Errorf("%s: account %d changed by %d, want %d", kind, a, changed, want.balances[a])
 			}
 		}
 	}
 }
 
 // contents reads accounts and marks of a participant.
-func (w *world) contents(kind string) contents {
+func (w *fixture) contents(kind string) contents {
 	w.T.Helper()
 	c := contents{map[int]int{}, map[string]bool{}}
 	var marks, balances []string
@@ -92,8 +91,8 @@ func (w *world) contents(kind string) contents {
 	} else {
 		ctx := cluster.Within(w.T, cluster.Patience)
 		var err1, err2 error
-		marks, err1 = vaults[kind].text(ctx, "SELECT id FROM mark")
-		balances, err2 = vaults[kind].text(ctx, "SELECT CONCAT(id, ' ', balance) FROM acct")
+		marks, err1 = dbs[kind].text(ctx, "SELECT id FROM mark")
+		balances, err2 = dbs[kind].text(ctx, "SELECT CONCAT(id, ' ', balance) FROM acct")
 		if err1 != nil || err2 != nil {
 			w.T.Fatal(err1, err2)
 		}

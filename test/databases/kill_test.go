@@ -14,24 +14,21 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// victim is something that is killed and comes back.
+// victim is a process that a test kills and restarts.
 type victim struct {
-	name string
-	// databases are where its branches wait meanwhile.
-	databases []string
+	name      string
+	databases []string // where its branches stay prepared while it is down
 	kill      func() error
-	// back starts it, and returns when it can be reached again.
-	back func() error
+	restart   func() error // returns when it is reachable again
 
-	settled []time.Duration // from then on, until the branches that waited are settled
-	waited  int             // how many branches did
+	settled []time.Duration // from each restart until those branches were settled
+	waited  int             // total number of those branches
 }
 
-// victims are all of them.
-func (w *world) victims() []*victim {
+func (w *fixture) victims() []*victim {
 	agent := func(kind string) *victim {
 		a := w.Participants[kind]
-		return &victim{name: "agent of " + kind, databases: []string{kind}, kill: a.Kill, back: func() error {
+		return &victim{name: "agent of " + kind, databases: []string{kind}, kill: a.Kill, restart: func() error {
 			err := a.Start()
 			cluster.Eventually(w.T, cluster.Patience, a.Name+" listens", func() bool {
 				conn, err := net.Dial("tcp", a.Endpoint)
@@ -41,28 +38,27 @@ func (w *world) victims() []*victim {
 		}}
 	}
 	ctx := context.Background()
-	var led *local.Node
+	var leader *local.Node
 	return []*victim{
-		{name: "server of " + pg, databases: []string{pg}, kill: postgres.Kill, back: func() error { return postgres.Restart(ctx) }},
-		{name: "server of " + maria, databases: []string{maria}, kill: mariaDB.Kill, back: func() error { return mariaDB.Restart(ctx) }},
+		{name: "server of " + pg, databases: []string{pg}, kill: postgres.Kill, restart: func() error { return postgres.Restart(ctx) }},
+		{name: "server of " + maria, databases: []string{maria}, kill: mariaDB.Kill, restart: func() error { return mariaDB.Restart(ctx) }},
 		agent(pg), agent(maria),
 		{name: "leader", databases: databases, kill: func() (err error) {
-			if led, err = w.AwaitLeader(cluster.Within(w.T, cluster.Patience)); err != nil {
+			if leader, err = w.AwaitLeader(cluster.Within(w.T, cluster.Patience)); err != nil {
 				return err
 			}
-			return led.Kill()
-		}, back: func() error {
+			return leader.Kill()
+		}, restart: func() error {
 			_, err := w.AwaitLeader(cluster.Within(w.T, cluster.Patience))
-			return errors.Join(err, led.Start())
+			return errors.Join(err, leader.Start())
 		}},
 	}
 }
 
-// TestKilled: transfers over PostgreSQL, MariaDB and KV under one decision, by clients that want the same accounts, while
-// servers, agents and the leader are killed with kill -9, each several times. What was answered has happened, no update is
-// lost, nothing is read that was not committed, the sums are exact at any moment, and no branch stays prepared.
+// Servers, agents and the leader are killed during contended transfers. Every reported outcome holds, no update
+// is lost, no uncommitted data is read, sums are always exact, and no branch stays prepared.
 func TestKilled(t *testing.T) {
-	w := newWorld(t)
+	w := newFixture(t)
 	l := newLoad(w)
 	ctx, stop := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
@@ -76,11 +72,11 @@ func TestKilled(t *testing.T) {
 		for _, v := range victims {
 			before := l.commits.Load()
 			cluster.Eventually(t, cluster.Patience, "the load commits, before the kill of the "+v.name, func() bool { return l.commits.Load() >= before+8 })
-			w.strike(v)
+			w.killAndRestart(v)
 		}
 	}
 	before := l.commits.Load()
-	cluster.Eventually(t, cluster.Patience, "the load commits at the end, and there is enough to look at", func() bool {
+	cluster.Eventually(t, cluster.Patience, "the load has done enough work for the audit", func() bool {
 		return l.commits.Load() >= max(before+8, 100) && l.bumps.Load() >= 10 && l.audits.Load() >= 3 && l.reads.Load() >= 50 || t.Failed()
 	})
 	stop()
@@ -93,16 +89,15 @@ func TestKilled(t *testing.T) {
 	}
 }
 
-// strike kills the victim and demands that the branches that it leaves prepared
-// are settled in time.
-func (w *world) strike(v *victim) {
+// killAndRestart restarts v and checks that the branches it left prepared are settled in time.
+func (w *fixture) killAndRestart(v *victim) {
 	w.T.Helper()
 	if err := v.kill(); err != nil {
 		w.T.Fatal(err)
 	}
 	left, err := w.held(v.databases)
-	down := err != nil // the databases themselves are
-	if err := v.back(); err != nil {
+	down := err != nil // the victim is a database server
+	if err := v.restart(); err != nil {
 		w.T.Fatal(err)
 	}
 	returned := time.Now()
@@ -111,7 +106,7 @@ func (w *world) strike(v *victim) {
 			w.T.Fatal(err)
 		}
 	}
-	cluster.Eventually(w.T, settles, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
+	cluster.Eventually(w.T, settleTimeout, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
 		now, err := w.held(v.databases)
 		return err == nil && !slices.ContainsFunc(left, func(name string) bool { return slices.Contains(now, name) })
 	})
@@ -119,12 +114,12 @@ func (w *world) strike(v *victim) {
 	v.settled = append(v.settled, time.Since(returned).Round(time.Millisecond))
 }
 
-// held are the branches that are prepared in some of the databases.
-func (w *world) held(databases []string) ([]string, error) {
+// held returns the prepared branches in the given databases.
+func (w *fixture) held(databases []string) ([]string, error) {
 	var list []string
 	for _, kind := range databases {
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-		names, err := vaults[kind].prepared(ctx)
+		names, err := dbs[kind].prepared(ctx)
 		cancel()
 		if err != nil {
 			return nil, err

@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	accounts = 16 // of each participant, all with 0 at first
-	// poison is what only transactions that abort write: a balance near it was never committed.
+	accounts = 16 // per participant, initially 0
+	// poison is an amount that only aborting transactions write. Reading a balance near it is a dirty read.
 	poison = 1_000_000_000_000
 )
 
@@ -30,15 +30,14 @@ type posting struct {
 	account, delta int
 }
 
-// load are clients that move money between the three participants, and remember
-// every answer, so that audit can hold the data against them.
+// load transfers money between the three participants and records every outcome for audit.
 type load struct {
-	w       *world
+	w       *fixture
 	before  map[string]contents // of each participant
 	next    atomic.Int64
 	commits atomic.Int64
 	audits  atomic.Int64 // sums read by transactions
-	reads   atomic.Int64 // plain reads beside them
+	reads   atomic.Int64 // direct reads of the databases
 	bumps   atomic.Int64 // of the counter
 
 	mu       sync.Mutex // guards all below
@@ -48,7 +47,7 @@ type load struct {
 	aborts   map[pb.Reason_Code]int
 }
 
-func newLoad(w *world) *load {
+func newLoad(w *fixture) *load {
 	return &load{
 		w: w, before: map[string]contents{pg: w.contents(pg), maria: w.contents(maria), kv: w.contents(kv)},
 		postings: map[string][]posting{}, outcomes: map[string]pb.Outcome{},
@@ -56,7 +55,7 @@ func newLoad(w *world) *load {
 	}
 }
 
-// run keeps all of them busy until ctx ends.
+// run generates load until ctx is done.
 func (l *load) run(ctx context.Context, clients int) {
 	var wg sync.WaitGroup
 	loop := func(do func(*client.Client)) {
@@ -78,17 +77,17 @@ func (l *load) run(ctx context.Context, clients int) {
 	for range 2 {
 		loop(every(ctx, 20*time.Millisecond, l.bump))
 	}
-	// A sum locks all accounts, and a read is cheap: neither is repeated without a pause.
+	// Rate-limit sums, which lock all accounts, and reads, which would spin.
 	loop(every(ctx, time.Second, l.sum))
-	for _, v := range vaults {
-		loop(every(ctx, 10*time.Millisecond, func(*client.Client) { l.peek(ctx, v) }))
+	for _, v := range dbs {
+		loop(every(ctx, 10*time.Millisecond, func(*client.Client) { l.checkNoDirtyRead(ctx, v) }))
 	}
 	wg.Wait()
 }
 
-// every paces what is done in a loop.
-func every(ctx context.Context, pace time.Duration, do func(*client.Client)) func(*client.Client) {
-	tick := time.NewTicker(pace)
+// every limits do to one call per interval.
+func every(ctx context.Context, interval time.Duration, do func(*client.Client)) func(*client.Client) {
+	tick := time.NewTicker(interval)
 	context.AfterFunc(ctx, tick.Stop)
 	return func(c *client.Client) {
 		select {
@@ -99,8 +98,7 @@ func every(ctx context.Context, pace time.Duration, do func(*client.Client)) fun
 	}
 }
 
-// transfer moves money between two or three participants. Every eighth writes
-// poison, and aborts by one participant's vote.
+// transfer moves money between two or three participants. Every eighth transfer writes poison and must abort.
 func (l *load) transfer(c *client.Client) {
 	n := l.next.Add(1)
 	mark := fmt.Sprintf("t-%d", n)
@@ -130,20 +128,18 @@ func (l *load) transfer(c *client.Client) {
 	}
 	r, err := submit(c, &pb.SubmitRequest{Id: &mark, Branches: branches})
 	if err == nil && poisoned && r.GetOutcome() != pb.Outcome_ABORT {
-		l.w.T.Errorf("%s: one participant has refused it, and it came to %v", mark, r)
+		l.w.T.Errorf("%s: got %v, want ABORT", mark, r)
 	}
-	l.note(mark, postings, r, err)
+	l.record(mark, postings, r, err)
 }
 
-// budget bounds how long the databases wait for a lock: a quarter of it. Neither sees a
-// deadlock that goes through the other.
+// budget limits lock waits to a quarter of its value, which resolves deadlocks across the databases.
 const budget = 2 * time.Second
 
-// sumBudget is for a transaction that locks every account, which is in a deadlock nearly
-// always. It waits longer than all others, so that they abort.
+// sumBudget is longer, so that a sum, which locks every account, outlasts the transfers it deadlocks with.
 const sumBudget = 4 * budget
 
-// submit gives a transaction a few budgets, in which the cluster tries again after conflicts.
+// submit waits for five budgets, so that the cluster can retry after conflicts.
 func submit(c *client.Client, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 	if req.Timeout == nil {
 		req.Timeout = durationpb.New(budget)
@@ -153,7 +149,7 @@ func submit(c *client.Client, req *pb.SubmitRequest) (*pb.TransactionResponse, e
 	return c.Submit(ctx, req)
 }
 
-func (l *load) note(mark string, postings []posting, r *pb.TransactionResponse, err error) {
+func (l *load) record(mark string, postings []posting, r *pb.TransactionResponse, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.postings[mark] = postings
@@ -162,7 +158,7 @@ func (l *load) note(mark string, postings []posting, r *pb.TransactionResponse, 
 	case errors.As(err, &unknown):
 		l.unknown[mark] = unknown
 	case err != nil:
-		l.outcomes[mark] = pb.Outcome_ABORT // refused: nothing has begun
+		l.outcomes[mark] = pb.Outcome_ABORT // rejected before it began
 	default:
 		l.outcomes[mark] = r.GetOutcome()
 		if r.GetOutcome() == pb.Outcome_COMMIT {
@@ -173,13 +169,12 @@ func (l *load) note(mark string, postings []posting, r *pb.TransactionResponse, 
 	}
 }
 
-// bump reads the counters of both databases past the agents, and sets each to
-// one more on the condition that it has not changed.
+// bump reads the counters of both databases directly and increments them by compare-and-swap.
 func (l *load) bump(c *client.Client) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	var branches []*pb.Branch
-	for kind, v := range vaults {
+	for kind, v := range dbs {
 		n, err := v.number(ctx, "SELECT n FROM counter")
 		if err != nil {
 			return // the server is down
@@ -189,7 +184,7 @@ func (l *load) bump(c *client.Client) {
 	r, err := submit(c, &pb.SubmitRequest{Branches: branches})
 	var unknown *rpc.UnknownOutcome
 	if errors.As(err, &unknown) {
-		r, err = l.learn(unknown)
+		r, err = l.resolveUnknown(unknown)
 		if err != nil {
 			l.w.T.Error(err)
 		}
@@ -199,8 +194,7 @@ func (l *load) bump(c *client.Client) {
 	}
 }
 
-// sum reads all accounts of all participants in one transaction, with locks:
-// money in transit would show.
+// sum reads all accounts with locks in one transaction and checks that they add up to 0.
 func (l *load) sum(c *client.Client) {
 	all := statement{SQL: "SELECT balance FROM acct ORDER BY id FOR UPDATE"}
 	var gets []operation
@@ -222,12 +216,12 @@ func (l *load) sum(c *client.Client) {
 		total += n
 	}
 	if total != 0 {
-		l.w.T.Errorf("a transaction that reads all accounts finds %d more than there is: %v", total, r)
+		l.w.T.Errorf("the accounts add up to %d, want 0: %v", total, r)
 	}
 	l.audits.Add(1)
 }
 
-// addUp is the sum of all numbers that a branch has read.
+// addUp returns the sum of all numbers in a branch's result.
 func addUp(result []byte) (sum int, err error) {
 	var found struct {
 		Results []json.RawMessage `json:"results"`
@@ -261,8 +255,8 @@ func addUp(result []byte) (sum int, err error) {
 	return sum, nil
 }
 
-// peek reads past the agents, as any other program may.
-func (l *load) peek(ctx context.Context, v *vault) {
+// checkNoDirtyRead reads the database directly and fails if it sees poison.
+func (l *load) checkNoDirtyRead(ctx context.Context, v *directDB) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	most, err := v.number(ctx, "SELECT MAX(ABS(balance)) FROM acct")
@@ -275,8 +269,8 @@ func (l *load) peek(ctx context.Context, v *vault) {
 	l.reads.Add(1)
 }
 
-// learn settles an unknown outcome by its id.
-func (l *load) learn(u *rpc.UnknownOutcome) (*pb.TransactionResponse, error) {
+// resolveUnknown aborts the transaction if it is undecided, and returns its outcome.
+func (l *load) resolveUnknown(u *rpc.UnknownOutcome) (*pb.TransactionResponse, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	return l.w.Client.Abort(ctx, &pb.AbortRequest{Id: u.ID, Since: &u.Since})

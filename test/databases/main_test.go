@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
-// The servers are one for all tests, which run one after the other: some kill them.
+// The servers are shared. Tests run sequentially because some kill them.
 var (
 	postgres *dbserver.Postgres
 	mariaDB  *dbserver.MariaDB
@@ -46,39 +46,39 @@ func run(m *testing.M) int {
 	})
 }
 
-// The participants, by what is under them.
+// The participants' names.
 const (
 	pg    = "postgres"
 	maria = "mariadb"
 	kv    = "kv"
 )
 
-// databases are the participants with a database; vaults are these databases.
+// databases names the SQL participants; dbs has a direct connection to each one's database.
 var (
 	databases = []string{pg, maria}
-	vaults    map[string]*vault
+	dbs       map[string]*directDB
 )
 
-// world is the cluster of all tests, with the KV participant and an agent over each database.
-type world struct{ *cluster.Cluster }
+// fixture is the shared cluster, with the KV participant and an agent for each database.
+type fixture struct{ *cluster.Cluster }
 
-func newWorld(t *testing.T) *world {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	if vaults == nil {
-		vaults = map[string]*vault{pg: newVault(t, pg, accounts), maria: newVault(t, maria, accounts)}
+	if dbs == nil {
+		dbs = map[string]*directDB{pg: newDirectDB(t, pg, accounts), maria: newDirectDB(t, maria, accounts)}
 	}
-	w := &world{cluster.Shared(t, local.Config{
+	w := &fixture{cluster.Shared(t, local.Config{
 		Participants: []string{kv, pg, maria},
-		Databases:    map[string]local.Database{pg: {Kind: "postgres", DSN: vaults[pg].dsn}, maria: {Kind: "mysql", DSN: vaults[maria].dsn}},
+		Databases:    map[string]local.Database{pg: {Kind: "postgres", DSN: dbs[pg].dsn}, maria: {Kind: "mysql", DSN: dbs[maria].dsn}},
 		Env:          []string{failpoint.DirVariable + "=" + cluster.Program("")},
 	})}
 	w.Reachable(3)
 	return w
 }
 
-// changeLeader is for tests whose branches must be prepared at the same time. A leader that has
-// seen a conflict prepares branches one after the other for a while; a new one has seen none.
-func (w *world) changeLeader() {
+// changeLeader ensures that branches are prepared concurrently. A leader that has recently seen a conflict
+// prepares them sequentially.
+func (w *fixture) changeLeader() {
 	w.T.Helper()
 	leader := w.MustLead().Process
 	w.Kill(leader)

@@ -7,10 +7,10 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// TestOneRow: clients over HTTP that want the same row all commit. test/http has the same for the KV alone.
+// HTTP clients that update the same row all commit. test/http covers the KV store alone.
 func TestOneRow(t *testing.T) {
 	const each = 50 // transactions
-	w := newWorld(t)
+	w := newFixture(t)
 	account := map[string]*pb.Branch{
 		kv: ops(operation{"op": "add", "key": "acct/0", "delta": 1}),
 		pg: sqlBranch(pg, change(pg, 0, 1)), maria: sqlBranch(maria, change(maria, 0, 1)),

@@ -18,13 +18,13 @@ import (
 // server is one of the databases with its participant, without a cluster.
 type server struct {
 	participant.ResourceManager
-	*vault
+	*directDB
 	t        testing.TB
 	branches uint64
 }
 
 func newServers(t testing.TB) map[string]*server {
-	pgv, mv := newVault(t, pg, 1), newVault(t, maria, 1)
+	pgv, mv := newDirectDB(t, pg, 1), newDirectDB(t, maria, 1)
 	store, err := pgagent.Open(cluster.Within(t, cluster.Patience), pgagent.Options{Name: "p", DSN: pgv.dsn})
 	if err != nil {
 		t.Fatal(err)
@@ -35,7 +35,7 @@ func newServers(t testing.TB) map[string]*server {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = manager.Close() }) // it only closes connections
-	servers := map[string]*server{pg: {ResourceManager: store, vault: pgv, t: t}, maria: {ResourceManager: manager, vault: mv, t: t}}
+	servers := map[string]*server{pg: {ResourceManager: store, directDB: pgv, t: t}, maria: {ResourceManager: manager, directDB: mv, t: t}}
 	for _, s := range servers {
 		if err := s.Bind(cluster.Within(t, cluster.Patience), participant.Binding{ClusterID: "c1", Generation: 1, Term: 1}); err != nil {
 			t.Fatal(err)
@@ -44,7 +44,7 @@ func newServers(t testing.TB) map[string]*server {
 	return servers
 }
 
-// work is a new branch of the ready-made agent.
+// work returns a new branch with the given statements.
 func (s *server) work(list ...statement) participant.Work {
 	s.branches++
 	payload := marshal(map[string]any{"statements": list})
@@ -85,7 +85,7 @@ func (s *server) commit(list ...statement) json.RawMessage {
 	return result.Results[0].Rows[0][0]
 }
 
-// Each value that a branch returns can be an argument as it is, and is the same value then.
+// Every value in a result can be passed back unchanged as an argument.
 func TestValuesReturnAsArguments(t *testing.T) {
 	servers := newServers(t)
 	for kind, values := range map[string]map[string][]string{
@@ -119,8 +119,7 @@ func TestValuesReturnAsArguments(t *testing.T) {
 	}
 }
 
-// The same mistake has the same reason in both databases, and MariaDB's message names
-// the statement at fault.
+// A mistake has the same reason code in both databases, and MariaDB's message names the statement.
 func TestSameMistakeSameReason(t *testing.T) {
 	servers := newServers(t)
 	for _, s := range servers {
@@ -172,8 +171,7 @@ func TestSameMistakeSameReason(t *testing.T) {
 	}
 }
 
-// Of two branches that lock the same rows in opposite order, one gets CONFLICT in each
-// database, by a deadlock or because it waited too long.
+// In both databases, a deadlock between two branches yields CONFLICT.
 func TestSameConflictSameReason(t *testing.T) {
 	pause := map[string]statement{pg: {SQL: "SELECT pg_sleep(0.2)"}, maria: {SQL: "SELECT SLEEP(0.2)"}}
 	for kind, s := range newServers(t) {

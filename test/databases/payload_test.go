@@ -7,20 +7,20 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// statement is one of a branch of the ready-made agents.
+// statement is a statement in an SQL agent's payload.
 type statement struct {
 	SQL  string `json:"sql"`
 	Args []any  `json:"args,omitempty"`
 	Rows *int   `json:"rows,omitempty"`
 }
 
-// one demands that the statement affects one row.
+// one returns a statement that must affect exactly one row.
 func one(sql string, args ...any) statement {
 	n := 1
 	return statement{sql, args, &n}
 }
 
-// dialect writes the two parameters as the database does.
+// dialect fills format with the database's first two placeholders.
 func dialect(kind, format string) string {
 	if kind == maria {
 		return fmt.Sprintf(format, "?", "?")
@@ -46,7 +46,7 @@ func marshal(v any) []byte {
 	return b
 }
 
-// entry changes an account of a participant, and leaves the transaction's mark there.
+// entry returns a branch that changes an account and stores the transaction's mark.
 func entry(kind, mark string, account, delta int) *pb.Branch {
 	if kind == kv {
 		return ops(operation{"op": "add", "key": fmt.Sprintf("acct/%d", account), "delta": delta}, operation{"op": "put", "key": "mark/" + mark, "value": 1})
@@ -54,7 +54,7 @@ func entry(kind, mark string, account, delta int) *pb.Branch {
 	return sqlBranch(kind, change(kind, account, delta), one(marking(kind), mark))
 }
 
-// refused is an entry whose last condition never holds.
+// refused is like entry, but its last condition always fails.
 func refused(kind, mark string, account, delta int) *pb.Branch {
 	if kind == kv {
 		return ops(operation{"op": "add", "key": fmt.Sprintf("acct/%d", account), "delta": delta}, operation{"op": "check", "key": "never", "exists": true})

@@ -1,6 +1,5 @@
-// Package dbserver starts private database servers for tests, as node/local/database
-// does. If programs are missing, it installs them, or returns an error that names
-// the package to install; tests fail with it and never skip.
+// Package dbserver starts private PostgreSQL and MariaDB servers for tests, using node/local/database. It
+// installs missing programs or returns an error that names the package; tests fail rather than skip.
 package dbserver
 
 import (
@@ -21,7 +20,7 @@ type Postgres = database.Postgres
 // MariaDB is a private MariaDB server.
 type MariaDB = database.MariaDB
 
-// Installed installs the programs of both if they are missing.
+// Installed installs both servers if they are missing.
 func Installed() error {
 	err := database.Find()
 	missing, ok := errors.AsType[*database.Missing](err)
@@ -32,26 +31,22 @@ func Installed() error {
 	return err
 }
 
-// StartPostgres makes a server and starts it. settings are lines of
-// postgresql.conf; max_prepared_transactions is 200 unless they say otherwise.
+// StartPostgres starts a new server. settings go into postgresql.conf; max_prepared_transactions defaults to
+// 200.
 func StartPostgres(settings map[string]string) (*Postgres, error) {
 	if err := Installed(); err != nil {
 		return nil, err
 	}
-	// It has no TLS. Without this every client asks for that first, on a connection of its own.
+	// The server has no TLS. Without this, every client would first try TLS on an extra connection.
 	if err := os.Setenv("PGSSLMODE", "disable"); err != nil {
 		return nil, err
 	}
-	// The hash of a password costs more than all else about a new connection, except by MD5.
-	settings = maps.Clone(settings)
-	if settings == nil {
-		settings = map[string]string{}
-	}
-	settings["password_encryption"] = "md5"
-	return database.StartPostgres(context.Background(), settings)
+	all := map[string]string{"password_encryption": "md5"} // SCRAM would dominate the cost of connecting
+	maps.Copy(all, settings)
+	return database.StartPostgres(context.Background(), all)
 }
 
-// StartMariaDB makes a server and starts it.
+// StartMariaDB starts a new server.
 func StartMariaDB(ctx context.Context) (*MariaDB, error) {
 	if err := Installed(); err != nil {
 		return nil, err
@@ -59,11 +54,10 @@ func StartMariaDB(ctx context.Context) (*MariaDB, error) {
 	return database.StartMariaDB(ctx)
 }
 
-// FreePort is one of the loopback where nothing listens now.
+// FreePort returns an unused loopback port.
 func FreePort() (int, error) { return database.FreePort() }
 
-// OpenTemp is a temporary directory that every user may enter, also the one that
-// database servers run as.
+// OpenTemp returns a world-readable temporary directory, because servers may run as another user.
 func OpenTemp(t testing.TB) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "concordat-open-")

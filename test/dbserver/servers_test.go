@@ -14,9 +14,8 @@ import (
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 )
 
-// What was committed is there after a kill, a stop and a stop while it was paused. A
-// paused server does not answer; one that goes on does.
-func TestServersKeepWhatWasCommitted(t *testing.T) {
+// Committed data survives a kill, a stop, and a stop while paused. A paused server responds only after Resume.
+func TestCommittedDataSurvivesRestart(t *testing.T) {
 	type server interface {
 		Kill() error
 		Stop() error
@@ -59,44 +58,43 @@ func TestServersKeepWhatWasCommitted(t *testing.T) {
 				t.Fatal(err)
 			}
 			if err := test.Pause(); err != nil || answers(300*time.Millisecond) {
-				t.Errorf("it answers while it is paused, %v", err)
+				t.Errorf("the paused server responds, or Pause failed: %v", err)
 			}
 			if err := test.Resume(); err != nil || !answers(time.Minute) {
-				t.Errorf("it does not go on: %v", err)
+				t.Errorf("no response after Resume: %v", err)
 			}
 			for how, end := range map[string]func() error{
 				"kill": test.Kill, "stop": test.Stop, "paused": func() error { return errors.Join(test.Pause(), test.Stop()) },
 			} {
 				if err := end(); err != nil || test.Running() || answers(time.Second) {
-					t.Fatalf("%s: it still runs, %v", how, err)
+					t.Fatalf("%s: the server is still running, %v", how, err)
 				}
 				if err := test.Restart(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 				var n int
 				if err := test.db.QueryRowContext(t.Context(), "SELECT n FROM "+test.schema+".a").Scan(&n); err != nil || n != 7 {
-					t.Errorf("%s: what was committed is %d, %v after the restart", how, n, err)
+					t.Errorf("%s: read %d, %v after the restart, want 7", how, n, err)
 				}
 			}
 		})
 	}
 }
 
-// A server whose start is given up leaves nothing behind.
-func TestStartGivenUp(t *testing.T) {
+func TestCanceledStartLeavesNoFiles(t *testing.T) {
 	t.Setenv("TMPDIR", OpenTemp(t))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if m, err := StartMariaDB(ctx); err == nil {
-		t.Error("it started")
+		t.Error("the server started despite a canceled context")
 		_ = m.Close()
 	}
 	if left, err := os.ReadDir(os.TempDir()); err != nil || len(left) > 0 {
-		t.Errorf("left %v, %v", left, err)
+		t.Errorf("leftover files: %v, %v", left, err)
 	}
 }
 
-// MariaDB's port and socket are open to every user of the machine: each needs a password.
+// Any local user can reach MariaDB's port and socket, so every account needs a password.
 func TestMariaDBAsksForAPassword(t *testing.T) {
 	m, err := StartMariaDB(t.Context())
 	if err != nil {
@@ -110,7 +108,7 @@ func TestMariaDBAsksForAPassword(t *testing.T) {
 				t.Fatal(err)
 			}
 			err = db.PingContext(t.Context())
-			// Denied, from a host that no account is for, or locked.
+			// Access denied, host not allowed, or account locked.
 			if refused, _ := errors.AsType[*mysql.MySQLError](err); refused == nil || !slices.Contains([]uint16{1045, 1130, 1698, 4151}, refused.Number) {
 				t.Errorf("%q at %s: %v", user, address, err)
 			}

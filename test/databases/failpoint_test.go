@@ -8,9 +8,8 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// hold makes the next branch that comes to a failpoint in an agent wait there; an
-// empty point lets it go on. The agent listens already.
-func (w *world) hold(kind, point string) {
+// hold makes a running agent block the next branch that reaches the failpoint. An empty point releases it.
+func (w *fixture) hold(kind, point string) {
 	w.T.Helper()
 	_ = os.Remove(w.failpointFile(kind, "held"))
 	if point != "" {
@@ -26,12 +25,12 @@ func (w *world) hold(kind, point string) {
 	cluster.Eventually(w.T, cluster.Patience, "the agent has read its failpoint", func() bool { return !w.has(kind, "arm") })
 }
 
-// has reports whether an agent's file is there: held says that a branch waits.
-func (w *world) has(kind, what string) bool {
+// has reports whether an agent's failpoint file exists. The file "held" means that a branch is blocked.
+func (w *fixture) has(kind, what string) bool {
 	_, err := os.Stat(w.failpointFile(kind, what))
 	return err == nil
 }
 
-func (w *world) failpointFile(kind, what string) string {
+func (w *fixture) failpointFile(kind, what string) string {
 	return cluster.Program(fmt.Sprintf("%d.%s", w.Participants[kind].PID(), what))
 }

@@ -13,14 +13,14 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// submission is a Submit under way.
+// submission is a Submit in flight.
 type submission struct {
 	r    *pb.TransactionResponse
 	err  error
 	done chan struct{}
 }
 
-func (w *world) submit(c *client.Client, id string, branches ...*pb.Branch) *submission {
+func (w *fixture) submit(c *client.Client, id string, branches ...*pb.Branch) *submission {
 	s := &submission{done: make(chan struct{})}
 	ctx := cluster.Within(w.T, cluster.Patience)
 	go func() {
@@ -32,7 +32,7 @@ func (w *world) submit(c *client.Client, id string, branches ...*pb.Branch) *sub
 	return s
 }
 
-func (s *submission) answer(t testing.TB) *pb.TransactionResponse {
+func (s *submission) wait(t testing.TB) *pb.TransactionResponse {
 	t.Helper()
 	<-s.done
 	if s.err != nil {
@@ -41,9 +41,8 @@ func (s *submission) answer(t testing.TB) *pb.TransactionResponse {
 	return s.r
 }
 
-// undecided submits a transaction and returns when both databases have prepared it and only
-// the KV, which is stopped, has not voted yet.
-func (w *world) undecided(id string, branches ...*pb.Branch) *submission {
+// undecided pauses the KV store, submits a transaction, and returns once both databases have prepared it.
+func (w *fixture) undecided(id string, branches ...*pb.Branch) *submission {
 	w.T.Helper()
 	if err := w.Participants[kv].Pause(); err != nil {
 		w.T.Fatal(err)
@@ -64,14 +63,14 @@ func (w *world) undecided(id string, branches ...*pb.Branch) *submission {
 }
 
 // decide lets the KV vote.
-func (w *world) decide() {
+func (w *fixture) decide() {
 	w.T.Helper()
 	if err := w.Participants[kv].Resume(); err != nil {
 		w.T.Fatal(err)
 	}
 }
 
-// lastVote is the KV's branch of a transaction that comes to an outcome by it.
+// lastVote returns a KV branch whose vote causes the given outcome.
 func lastVote(outcome pb.Outcome, id string) *pb.Branch {
 	if outcome == pb.Outcome_ABORT {
 		return refused(kv, id, 0, -2)
@@ -80,22 +79,21 @@ func lastVote(outcome pb.Outcome, id string) *pb.Branch {
 }
 
 // secondAgent runs one more agent over a database.
-func (w *world) secondAgent(kind string) *local.Process {
+func (w *fixture) secondAgent(kind string) *local.Process {
 	w.T.Helper()
 	args := slices.Clone(w.Participants[kind].Args())
 	args[slices.Index(args, "--listen")+1] = "127.0.0.1:0"
-	p := local.NewProcess("second-"+kind, cluster.Program("concordat"), w.Dir, args, []string{"CONCORDAT_DSN=" + vaults[kind].dsn})
+	p := local.NewProcess("second-"+kind, cluster.Program("concordat"), w.Dir, args, []string{"CONCORDAT_DSN=" + dbs[kind].dsn})
 	w.Restart(p)
 	return p
 }
 
-// TestSeveralAgents: of two agents over each database, the one that has prepared
-// a transaction is killed before it is decided. The other one finishes it.
+// The agent that prepared a branch is killed before the decision. A second agent settles the branch.
 func TestSeveralAgents(t *testing.T) {
-	w := newWorld(t)
+	w := newFixture(t)
 	w.changeLeader()
 	endpoints := func(want int) {
-		cluster.Eventually(t, cluster.Patience, "every database has so many agents", func() bool {
+		cluster.Eventually(t, cluster.Patience, "every database has the expected number of agents", func() bool {
 			list, err := w.Client.ListParticipants(cluster.Within(t, 5*time.Second))
 			for _, p := range list {
 				if p.GetName() != kv && len(p.GetEndpoints()) != want {
@@ -105,8 +103,8 @@ func TestSeveralAgents(t *testing.T) {
 			return err == nil
 		})
 	}
-	for id, outcome := range map[string]pb.Outcome{"goes-on": pb.Outcome_COMMIT, "gives-up": pb.Outcome_ABORT} {
-		s := w.undecided(id, entry(pg, id, 0, 1), entry(maria, id, 0, 1), lastVote(outcome, id)) // there is only one agent that can have prepared it
+	for id, outcome := range map[string]pb.Outcome{"second-agent-commits": pb.Outcome_COMMIT, "second-agent-aborts": pb.Outcome_ABORT} {
+		s := w.undecided(id, entry(pg, id, 0, 1), entry(maria, id, 0, 1), lastVote(outcome, id)) // prepared by the first agents
 		var others []*local.Process
 		for _, kind := range databases {
 			others = append(others, w.secondAgent(kind))
@@ -117,17 +115,17 @@ func TestSeveralAgents(t *testing.T) {
 		}
 		w.decide()
 		killed := time.Now()
-		if r := s.answer(t); r.GetOutcome() != outcome || len(r.GetPending()) > 0 {
-			t.Errorf("%s came to %v", id, r)
+		if r := s.wait(t); r.GetOutcome() != outcome || len(r.GetPending()) > 0 {
+			t.Errorf("%s: unexpected result %v", id, r)
 		}
 		t.Logf("%v, settled by the other agents %v after the kill", outcome, time.Since(killed).Round(time.Millisecond))
-		w.nothingPrepared(settles)
+		w.nothingPrepared(settleTimeout)
 		for i, kind := range databases {
 			if found := w.contents(kind); found.marks[id] != (outcome == pb.Outcome_COMMIT) {
 				t.Errorf("%s: the mark of %s: %v", kind, id, found.marks)
 			}
 			w.Restart(w.Participants[kind].Process)
-			if err := others[i].Stop(settles); err != nil { // it leaves the registry
+			if err := others[i].Stop(settleTimeout); err != nil { // deregisters its endpoint
 				t.Error(err)
 			}
 		}

@@ -12,25 +12,24 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// TestOppositeOrder: clients lock the same two rows of both databases in opposite
-// order. Neither database sees the deadlocks that go through the other: the bounded wait
-// for a lock ends them, so every transaction ends, and some commit.
+// Clients lock two rows of both databases in opposite order. Neither database detects these deadlocks, but the
+// lock timeout resolves them: every transaction finishes and some commit.
 func TestOppositeOrder(t *testing.T) {
 	const clients, enough, limit = 32, 20, 30 * time.Second
-	w := newWorld(t)
+	w := newFixture(t)
 	l := newLoad(w)
-	began := time.Now()
+	start := time.Now()
 	var wg sync.WaitGroup
 	for client := range clients {
 		wg.Go(func() {
-			for n := 0; l.commits.Load() < enough && time.Since(began) < cluster.Patience; n++ {
+			for n := 0; l.commits.Load() < enough && time.Since(start) < cluster.Patience; n++ {
 				id := fmt.Sprintf("opposite-%d-%d", client, n)
 				var postings []posting
 				var branches []*pb.Branch
 				for i, kind := range databases {
 					postings = append(postings, posting{kind, 0, 1}, posting{kind, 1, -1})
 					first, second := change(kind, 0, 1), change(kind, 1, -1)
-					if (client>>i)%2 == 1 { // the same order in both, or another in each
+					if (client>>i)%2 == 1 { // covers all four combinations of orders
 						first, second = second, first
 					}
 					branches = append(branches, sqlBranch(kind, first, second, one(marking(kind), id)))
@@ -41,16 +40,16 @@ func TestOppositeOrder(t *testing.T) {
 				if err != nil {
 					t.Errorf("%s has not ended: %v", id, err)
 				}
-				l.note(id, postings, r, err)
+				l.record(id, postings, r, err)
 			}
 		})
 	}
 	wg.Wait()
-	w.nothingPrepared(settles)
-	t.Logf("%d clients for %v: %d commits, aborted by reason %v", clients, time.Since(began).Round(time.Millisecond), l.commits.Load(), l.aborts)
+	w.nothingPrepared(settleTimeout)
+	t.Logf("%d clients for %v: %d commits, aborted by reason %v", clients, time.Since(start).Round(time.Millisecond), l.commits.Load(), l.aborts)
 	l.compare()
 	if n := l.aborts[pb.Reason_EXHAUSTED]; n > 0 {
-		t.Errorf("%d transactions that waited for a row were told that a resource is exhausted", n)
+		t.Errorf("%d lock conflicts were reported as EXHAUSTED", n)
 	}
 	if l.commits.Load() < enough {
 		t.Errorf("%d commits, want %d", l.commits.Load(), enough)

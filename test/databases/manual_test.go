@@ -12,27 +12,26 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// TestSettledByHand: an operator settles prepared branches in the databases
-// themselves, against what is then decided. That is found out, shown, alerted
-// until somebody has seen to it, and never reported as plain success.
+// A branch that an operator settles in the database against the decision is recorded as heuristic, shown by the
+// CLI, and alerted until it is acknowledged.
 func TestSettledByHand(t *testing.T) {
-	w := newWorld(t)
+	w := newFixture(t)
 	w.changeLeader()
 	for _, tc := range []struct {
 		kind    string
 		decided pb.Outcome
-		settled pb.Settled // what is recorded of the branch
+		settled pb.Settled // expected for the branch
 	}{
 		{pg, pb.Outcome_COMMIT, pb.Settled_HEURISTIC_ROLLBACK}, {maria, pb.Outcome_COMMIT, pb.Settled_HEURISTIC_ROLLBACK},
 		{pg, pb.Outcome_ABORT, pb.Settled_HEURISTIC_COMMIT}, {maria, pb.Outcome_ABORT, pb.Settled_HEURISTIC_COMMIT},
 	} {
 		id := tc.kind + "-" + tc.decided.String()
 		t.Run(id, func(t *testing.T) {
-			w := &world{w.For(t)}
-			w.byHand(id, tc.decided, tc.kind)
-			t.Parallel() // it waits for alerts from here on
+			w := &fixture{w.For(t)}
+			w.contradictDecision(id, tc.decided, tc.kind)
+			t.Parallel() // the rest mostly waits for alerts
 			var r *pb.TransactionResponse
-			cluster.Eventually(t, settles, "what was done by hand is recorded", func() bool {
+			cluster.Eventually(t, settleTimeout, "the heuristic outcome is recorded", func() bool {
 				var err error
 				r, err = w.Client.Get(cluster.Within(t, 5*time.Second), &pb.GetRequest{Id: id})
 				return err == nil && len(r.GetPending()) == 0 && r.GetState() >= pb.State_STATE_COMMITTED
@@ -45,64 +44,63 @@ func TestSettledByHand(t *testing.T) {
 					t.Errorf("the branch of %s is recorded as %v", b.GetParticipant(), b.GetSettled())
 				}
 			}
-			w.shownAndAcknowledged(id)
-			w.nothingPrepared(settles)
+			w.checkAndAcknowledge(id)
+			w.nothingPrepared(settleTimeout)
 		})
 	}
 }
 
-// byHand settles one branch against what is decided then.
-func (w *world) byHand(id string, decided pb.Outcome, kind string) {
+// contradictDecision runs a transaction and manually settles one branch against the coming decision.
+func (w *fixture) contradictDecision(id string, decided pb.Outcome, kind string) {
 	w.T.Helper()
 	verb := "ROLLBACK"
 	if decided == pb.Outcome_ABORT {
 		verb = "COMMIT"
 	}
 	s := w.undecided(id, entry(pg, id, 0, 1), entry(maria, id, 0, 1), lastVote(decided, id))
-	w.hand(kind, id, verb)
+	w.settleManually(kind, id, verb)
 	w.decide()
-	if r := s.answer(w.T); r.GetOutcome() != decided {
-		w.T.Fatalf("came to %v", r)
+	if r := s.wait(w.T); r.GetOutcome() != decided {
+		w.T.Fatalf("unexpected outcome: %v", r)
 	}
 	if found := w.contents(kind); found.marks[id] != (verb == "COMMIT") {
-		w.T.Errorf("%s: after %s by hand the mark of %s is there: %v", kind, verb, id, found.marks[id])
+		w.T.Errorf("%s: after a manual %s, the mark of %s exists: %v", kind, verb, id, found.marks[id])
 	}
 }
 
-// hand settles a branch as an operator of the database would.
-func (w *world) hand(kind, id, verb string) {
+// settleManually settles a branch with SQL, as a database administrator would.
+func (w *fixture) settleManually(kind, id, verb string) {
 	w.T.Helper()
 	list := w.preparedOf(kind, id)
 	if len(list) != 1 {
 		w.T.Fatalf("%s has prepared %v", kind, list)
 	}
 	if kind == pg {
-		vaults[pg].execute(w.T, verb+" PREPARED '"+list[0]+"'")
+		dbs[pg].execute(w.T, verb+" PREPARED '"+list[0]+"'")
 		return
 	}
 	detach(w.T, id)
-	// Where the session has only just gone, MariaDB knows no such branch, or says OK and does nothing.
+	// Just after the session ends, MariaDB may return XAER_NOTA, or succeed without effect.
 	cluster.Eventually(w.T, cluster.Patience, "the branch is settled by hand", func() bool {
-		if _, err := vaults[maria].ExecContext(cluster.Within(w.T, cluster.Patience), "XA "+verb+" "+list[0]); err != nil && !strings.Contains(err.Error(), "XAER_NOTA") {
+		if _, err := dbs[maria].ExecContext(cluster.Within(w.T, cluster.Patience), "XA "+verb+" "+list[0]); err != nil && !strings.Contains(err.Error(), "XAER_NOTA") {
 			w.T.Fatal(err)
 		}
 		return len(w.preparedOf(kind, id)) == 0
 	})
 }
 
-// detach ends the session that has prepared a branch: as long as it is there, no other
-// session can settle the branch, and when it has only just gone, MariaDB may say OK and do nothing.
+// detach kills the session of a prepared branch and waits until another session can safely settle the branch.
 func detach(t testing.TB, id string) {
 	t.Helper()
 	ctx := cluster.Within(t, cluster.Patience)
 	var session int64
-	dsn := vaults[maria].dsn
+	dsn := dbs[maria].dsn
 	conn, err := mariaDB.Admin().Conn(ctx)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	// What the branch has written is not committed yet.
+	// The branch's entry row is not committed yet.
 	_, err = conn.ExecContext(ctx, "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
 	if err == nil {
 		err = conn.QueryRowContext(ctx, "SELECT session FROM "+dsn[strings.LastIndex(dsn, "/")+1:]+".concordat_entry WHERE id = ?", id).Scan(&session)
@@ -120,13 +118,13 @@ func detach(t testing.TB, id string) {
 	}
 	cluster.Eventually(t, cluster.Patience, "the session has ended", gone("PROCESSLIST WHERE ID = ?"))
 	for left := gone("INNODB_TRX WHERE trx_mysql_thread_id = ?"); !left() && ctx.Err() == nil; {
-		time.Sleep(200 * time.Millisecond) // paces the looks at a copy that is renewed only if it was not read for 100 ms
+		time.Sleep(200 * time.Millisecond) // paces the polls: the table is refreshed only after 100 ms without a read
 	}
-	time.Sleep(200 * time.Millisecond) // paces the operator: nothing shows the very end
+	time.Sleep(200 * time.Millisecond) // paces the operator: the end of the detach is not observable
 }
 
-// shownAndAcknowledged looks for a heuristic where operators look, and acknowledges it.
-func (w *world) shownAndAcknowledged(id string) {
+// checkAndAcknowledge checks that alerts and the CLI show a heuristic outcome, and acknowledges it.
+func (w *fixture) checkAndAcknowledge(id string) {
 	t := w.T
 	t.Helper()
 	tx := func(args ...string) (out string, ok bool) {
@@ -154,7 +152,7 @@ func (w *world) shownAndAcknowledged(id string) {
 	if out, ok := tx("resolve", id, "--acknowledge", "--operator", "ann"); !ok {
 		t.Errorf("acknowledge: %s", out)
 	}
-	cluster.Eventually(t, cluster.Patience, "the alert is over", func() bool { return !alerted() })
+	cluster.Eventually(t, cluster.Patience, "the alert is resolved", func() bool { return !alerted() })
 	r, err := w.Client.Get(cluster.Within(t, 5*time.Second), &pb.GetRequest{Id: id})
 	if err != nil || r.GetNeedsOperator() || r.GetHeuristic() == pb.Heuristic_HEURISTIC_NONE || !listed() {
 		t.Errorf("after the acknowledgement: %v, %v", r, err)

@@ -9,22 +9,17 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// block keeps the statements that prepare, or commit what is prepared, from
-// coming to their end in a database server.
-type block interface {
-	// close begins: what comes now has to wait.
-	close(t testing.TB)
-	// waits reports whether such a statement does.
-	waits(t testing.TB) bool
-	// open ends it, also if the server has been killed and started again meanwhile.
-	open(t testing.TB)
+// gate blocks prepare or commit statements inside a database server.
+type gate interface {
+	close(t testing.TB)      // starts blocking
+	waits(t testing.TB) bool // reports whether a statement is blocked
+	open(t testing.TB)       // stops blocking, even after a server restart
 }
 
-// slowTrigger makes PREPARE run a deferred trigger that does not end as long as
-// the mark is in the table gate: nothing is prepared yet, and may be later.
+// slowTrigger blocks PREPARE TRANSACTION in a deferred trigger while mark is in the table gate.
 type slowTrigger struct{ mark string }
 
-var gates = []string{
+var gateSchema = []string{
 	"CREATE TABLE gate (id VARCHAR(64) PRIMARY KEY)",
 	`CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 		WHILE EXISTS (SELECT FROM gate WHERE id = NEW.id) LOOP PERFORM pg_sleep(0.005); END LOOP;
@@ -34,24 +29,23 @@ var gates = []string{
 }
 
 func (b slowTrigger) close(t testing.TB) {
-	vaults[pg].execute(t, "INSERT INTO gate VALUES ('"+b.mark+"')")
+	dbs[pg].execute(t, "INSERT INTO gate VALUES ('"+b.mark+"')")
 }
-func (b slowTrigger) open(t testing.TB) { vaults[pg].execute(t, "DELETE FROM gate") }
+func (b slowTrigger) open(t testing.TB) { dbs[pg].execute(t, "DELETE FROM gate") }
 
 func (b slowTrigger) waits(t testing.TB) bool {
-	n, err := vaults[pg].number(cluster.Within(t, cluster.Patience), `SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND wait_event = 'PgSleep'
+	n, err := dbs[pg].number(cluster.Within(t, cluster.Patience), `SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND wait_event = 'PgSleep'
 		AND query LIKE 'PREPARE TRANSACTION%'`)
 	return err == nil && n == 1
 }
 
-// missingStandby makes COMMIT PREPARED wait, when it is durable and before
-// other sessions see it, for a standby that does not exist.
-type missingStandby struct{ admin *vault }
+// missingStandby blocks COMMIT PREPARED after it is durable but before it is visible.
+type missingStandby struct{ admin *directDB }
 
 func (b missingStandby) close(t testing.TB) {
 	t.Helper()
 	b.admin.execute(t, "ALTER SYSTEM SET synchronous_standby_names = 'missing'", "SELECT pg_reload_conf()")
-	// The server has read it when a commit waits.
+	// The setting is active once a commit blocks.
 	cluster.Eventually(t, cluster.Patience, "PostgreSQL waits for its standby", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
@@ -98,7 +92,7 @@ func (b *backupLock) waits(t testing.TB) bool {
 }
 
 func (b *backupLock) open(t testing.TB) {
-	// A server that was killed has forgotten it.
+	// This fails harmlessly if the server was killed.
 	_, _ = b.conn.ExecContext(cluster.Within(t, cluster.Patience), "BACKUP STAGE END")
 	_ = b.conn.Close()
 }

@@ -15,17 +15,15 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// vault is a database as its owner sees it, past every agent. It connects
-// anew each time: the server may have been killed.
-type vault struct {
+// directDB accesses a database without an agent. It keeps no idle connections, because tests kill the server.
+type directDB struct {
 	*sql.DB
 	dsn string
-	// prepared names the prepared transactions of the whole server, as SQL takes them.
+	// prepared lists the names of the server's prepared transactions.
 	prepared func(context.Context) ([]string, error)
 }
 
-// schema is the same in both: accounts, what was written by which transaction,
-// and a counter.
+// schema creates accounts, one mark per committed transaction, and a counter.
 var schema = []string{
 	"CREATE TABLE acct (id INT PRIMARY KEY, balance BIGINT NOT NULL)",
 	"CREATE TABLE mark (id VARCHAR(64) PRIMARY KEY)",
@@ -33,8 +31,8 @@ var schema = []string{
 	"INSERT INTO counter VALUES (0, 0)",
 }
 
-// newVault makes a database with so many accounts of 0.
-func newVault(t testing.TB, kind string, accounts int) (v *vault) {
+// newDirectDB creates a database with the given number of empty accounts.
+func newDirectDB(t testing.TB, kind string, accounts int) (v *directDB) {
 	t.Helper()
 	ctx := cluster.Within(t, cluster.Patience)
 	if kind == pg {
@@ -62,9 +60,9 @@ func newVault(t testing.TB, kind string, accounts int) (v *vault) {
 	return v
 }
 
-func connect(t testing.TB, kind, dsn string) *vault {
+func connect(t testing.TB, kind, dsn string) *directDB {
 	t.Helper()
-	driver, address := "pgx", dsn+"?default_query_exec_mode=simple_protocol" // takes every statement
+	driver, address := "pgx", dsn+"?default_query_exec_mode=simple_protocol" // supports every statement
 	if kind == maria {
 		driver, address = "mysql", dsn
 		_ = mysql.SetLogger(&mysql.NopLogger{}) // it logs every connection that a kill ends
@@ -74,10 +72,10 @@ func connect(t testing.TB, kind, dsn string) *vault {
 		t.Fatal(err)
 	}
 	db.SetMaxIdleConns(0)
-	return &vault{DB: db, dsn: dsn}
+	return &directDB{DB: db, dsn: dsn}
 }
 
-// xaRecover is asked by root.
+// xaRecover lists MariaDB's prepared branches as SQL literals.
 func xaRecover(ctx context.Context) ([]string, error) {
 	rows, err := mariaDB.Admin().QueryContext(ctx, "XA RECOVER")
 	if err != nil {
@@ -96,8 +94,8 @@ func xaRecover(ctx context.Context) ([]string, error) {
 	return list, rows.Err()
 }
 
-// execute executes statements, each by itself.
-func (v *vault) execute(t testing.TB, statements ...string) {
+// execute executes the statements one by one.
+func (v *directDB) execute(t testing.TB, statements ...string) {
 	t.Helper()
 	for _, s := range statements {
 		if _, err := v.ExecContext(cluster.Within(t, cluster.Patience), s); err != nil {
@@ -106,14 +104,14 @@ func (v *vault) execute(t testing.TB, statements ...string) {
 	}
 }
 
-// number reads one.
-func (v *vault) number(ctx context.Context, query string) (n int64, err error) {
+// number returns the single integer that query selects.
+func (v *directDB) number(ctx context.Context, query string) (n int64, err error) {
 	err = v.QueryRowContext(ctx, query).Scan(&n)
 	return n, err
 }
 
 // text reads one column.
-func (v *vault) text(ctx context.Context, query string) (list []string, err error) {
+func (v *directDB) text(ctx context.Context, query string) (list []string, err error) {
 	rows, err := v.QueryContext(ctx, query)
 	if err != nil {
 		return nil, err
@@ -129,10 +127,10 @@ func (v *vault) text(ctx context.Context, query string) (list []string, err erro
 	return list, rows.Err()
 }
 
-// preparedOf are the branches of a transaction that a database lists.
-func (w *world) preparedOf(kind, id string) (found []string) {
+// preparedOf returns the prepared branches of a transaction in one database.
+func (w *fixture) preparedOf(kind, id string) (found []string) {
 	w.T.Helper()
-	list, err := vaults[kind].prepared(cluster.Within(w.T, cluster.Patience))
+	list, err := dbs[kind].prepared(cluster.Within(w.T, cluster.Patience))
 	if err != nil {
 		w.T.Fatal(err)
 	}
@@ -144,12 +142,12 @@ func (w *world) preparedOf(kind, id string) (found []string) {
 	return found
 }
 
-// nothingPrepared waits until no branch is, in either server.
-func (w *world) nothingPrepared(limit time.Duration) {
+// nothingPrepared waits until neither server has a prepared branch.
+func (w *fixture) nothingPrepared(limit time.Duration) {
 	w.T.Helper()
 	for _, kind := range databases {
 		cluster.Eventually(w.T, limit, "nothing is prepared in "+kind, func() bool {
-			list, err := vaults[kind].prepared(cluster.Within(w.T, 5*time.Second))
+			list, err := dbs[kind].prepared(cluster.Within(w.T, 5*time.Second))
 			return err == nil && len(list) == 0
 		})
 	}
