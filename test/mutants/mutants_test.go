@@ -29,7 +29,7 @@ type suite struct {
 
 // Many short worlds: the search ends with the first of them that shows the bug.
 var (
-	simulated    = regexp.MustCompile(`seed \d+: \d+ wrong, the first: .*|panic: (fsm: invariant broken: .*|runtime error: .*)`)
+	simulated    = regexp.MustCompile(`seed \d+: \d+ violations, first: .*|panic: (fsm: invariant broken: .*|runtime error: .*)`)
 	sim          = suite{"./test/sim", "TestSim$", []string{"-seeds", "160", "-minutes", "1"}, simulated}
 	coordinators = suite{"./test/sim", "TestSimCoordinators$", sim.args, simulated}
 	steps        = suite{"./test/model/steps", "TestSeeds$", []string{"-runs", "16"}, regexp.MustCompile(`seed \d+, profile \w+: (step .*)`)}
@@ -47,7 +47,7 @@ var finders = map[string]suite{
 	"commit-at-deadline": steps, "stands-by-id": steps, "last-decision-wins": steps, "finished-not-remembered": steps, "undecided-is-abort": steps,
 	"follower-says-never": steps, "floor-too-high": steps, "told-unfinished": steps, "snapshot-forgets-attempts": steps,
 	"abort-at-takeover": coordinators, "no-wait-die": coordinators,
-	"any-name": with("wires crossed"), "locks-not-restored": with("participant killed"), "closed-is-open": with("participant removed"), "remove-at-once": with("participant removed"),
+	"any-name": with("traffic misrouted"), "locks-not-restored": with("participant killed"), "closed-is-open": with("participant removed"), "remove-at-once": with("participant removed"),
 }
 
 // Every rule of the protocol is broken by a bug, and every bug can be switched on.
@@ -126,7 +126,7 @@ func TestBugs(t *testing.T) {
 
 // gist is the lines of a suite's output that say what is wrong, or how to see it again, and its end.
 func gist(out string) string {
-	verdicts := regexp.MustCompile(`(?m)^.*(wrong, the first|again: |panic: |not within|DATA RACE).*$`).FindAllString(out, 10)
+	verdicts := regexp.MustCompile(`(?m)^.*(violations, first|again: |panic: |not within|DATA RACE).*$`).FindAllString(out, 10)
 	return strings.Join(verdicts, "\n") + "\n...\n" + out[max(0, len(out)-4000):]
 }
 

@@ -14,18 +14,18 @@ import (
 	"github.com/concordat-tx/concordat/test/history"
 )
 
-// data is everything that the participants hold, as they hold it in the end.
+// data is the final content of all participants.
 type data map[cell]string
 
-func (w *world) readAll() data {
+func (sim *simulation) readAll() data {
 	all := data{}
-	for _, host := range w.partHosts {
+	for _, host := range sim.participantHosts {
 		for after, more := "", true; more; {
 			ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-			r, err := w.client.ScanKV(ctx, host, &pb.ScanRequest{After: after, Limit: 5000})
+			r, err := sim.client.ScanKV(ctx, host, &pb.ScanRequest{After: after, Limit: 5000})
 			cancel()
 			if err != nil {
-				w.fail("scan %s: %v", host, err)
+				sim.fail("scan %s: %v", host, err)
 				return nil
 			}
 			for _, item := range r.GetItems() {
@@ -38,47 +38,47 @@ func (w *world) readAll() data {
 	return all
 }
 
-// resolveRest learns the outcome of what is still unknown, when all is whole again.
-func (l *load) resolveRest() {
-	for _, t := range l.told {
-		if t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED || t.refused {
+// resolveUnknown determines the outcomes that clients did not receive. It runs after all faults have ended.
+func (l *load) resolveUnknown() {
+	for _, t := range l.txn {
+		if t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED || t.rejected {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-		r, err := l.world.client.Abort(ctx, &pb.AbortRequest{Id: t.id, Since: &t.since})
+		r, err := l.sim.client.Abort(ctx, &pb.AbortRequest{Id: t.id, Since: &t.since})
 		cancel()
 		switch {
-		case rpc.ReasonOf(err) == rpc.ReasonExpired: // forgotten since: the data say what became of it
+		case rpc.ReasonOf(err) == rpc.ReasonExpired: // the cluster has forgotten it; audit infers the outcome from the data
 		case err != nil:
-			l.world.fail("%s: its outcome cannot be learned: %v", t.id, err)
+			l.sim.fail("%s: cannot determine the outcome: %v", t.id, err)
 		default:
 			t.outcome, t.reason = r.GetOutcome(), r.GetReason()
 		}
 	}
 }
 
-// audit compares what clients were told with what the participants hold.
+// audit compares the outcomes that clients received with the participants' data.
 func (l *load) audit(all data) {
-	w := l.world
-	for _, t := range l.told {
+	sim := l.sim
+	for _, t := range l.txn {
 		var has []string
 		for _, host := range t.participants {
 			switch v, ok := all[cell{host, t.mark()}]; {
 			case v == "1":
 				has = append(has, host)
 			case ok:
-				w.fail("%s was executed %s times at %s", t.id, v, host)
+				sim.fail("%s was executed %s times at %s", t.id, v, host)
 			}
 		}
 		switch {
 		case len(has) != 0 && len(has) != len(t.participants):
-			w.fail("%s is half done: in %v of %v, told %v", t.id, has, t.participants, t.outcome)
+			sim.fail("%s is partially committed: at %v of %v; the client received %v", t.id, has, t.participants, t.outcome)
 		case t.outcome == pb.Outcome_COMMIT && len(has) == 0:
-			w.fail("%s was acknowledged as COMMIT and is lost", t.id)
-		case (t.outcome == pb.Outcome_ABORT || t.refused) && len(has) != 0:
-			w.fail("%s was told %v (refused: %v) and is committed: begun %s, %v", t.id, t.outcome, t.refused, t.began.Sub(w.began), t.err)
+			sim.fail("%s was acknowledged as COMMIT and is lost", t.id)
+		case (t.outcome == pb.Outcome_ABORT || t.rejected) && len(has) != 0:
+			sim.fail("%s is committed, but the client received %v (rejected: %v); began at %s, error: %v", t.id, t.outcome, t.rejected, t.began.Sub(sim.began), t.err)
 		case len(has) > 0:
-			t.outcome = pb.Outcome_COMMIT // the data say so
+			t.outcome = pb.Outcome_COMMIT // inferred from the data
 		}
 	}
 	sum, final := 0, map[cell][]int{}
@@ -96,39 +96,36 @@ func (l *load) audit(all data) {
 			final[c] = list
 		}
 		if err != nil {
-			w.fail("%v is %s: %v", c, v, err)
+			sim.fail("%v is %s: %v", c, v, err)
 		}
 	}
-	if want := len(w.partHosts) * accounts * opening; sum != want {
-		w.fail("there is %d money, and there was %d", sum, want)
+	if want := len(sim.participantHosts) * accounts * initialBalance; sum != want {
+		sim.fail("total balance is %d, want %d", sum, want)
 	}
 	l.auditLists(final)
 }
 
-// auditLists: there is an order of all transactions and plain reads, each
-// between its call and its answer, that explains every list that was read, and
-// what the lists are in the end (strict serializability).
+// auditLists checks that all transactions, plain reads and the final lists are strictly serializable.
 func (l *load) auditLists(final map[cell][]int) {
-	began := l.world.began
+	began := l.sim.began
 	var txns []*history.Txn
-	for _, t := range slices.Concat(l.told, l.looks) {
+	for _, t := range slices.Concat(l.txn, l.plainReads) {
 		txns = append(txns, t.history(began))
 	}
-	end := &history.Txn{ID: "the end", Outcome: history.Committed, Call: int64(time.Since(began)), Return: int64(time.Since(began)) + 1, Ops: reads(final)}
+	end := &history.Txn{ID: "final read", Outcome: history.Committed, Call: int64(time.Since(began)), Return: int64(time.Since(began)) + 1, Ops: reads(final)}
 	found := history.CheckLists(append(txns, end))
 	for _, a := range found.Anomalies {
-		l.world.fail("%s", a)
+		l.sim.fail("%s", a)
 	}
 }
 
-// history is the transaction as the checker wants it: at each participant it
-// appends first, if it does, and reads then.
-func (t *told) history(began time.Time) *history.Txn {
+// history converts t for the checker. In each branch the append, if any, precedes the read.
+func (t *txn) history(began time.Time) *history.Txn {
 	h := &history.Txn{ID: t.id, Outcome: history.Unknown, Call: int64(t.began.Sub(began)), Return: int64(time.Since(began))}
 	switch {
 	case t.outcome == pb.Outcome_COMMIT:
 		h.Outcome = history.Committed
-	case t.outcome == pb.Outcome_ABORT || t.refused:
+	case t.outcome == pb.Outcome_ABORT || t.rejected:
 		h.Outcome = history.Aborted
 	}
 	if !t.ended.IsZero() {
@@ -141,7 +138,7 @@ func (t *told) history(began time.Time) *history.Txn {
 	return h
 }
 
-// reads are lists as they were read, in the order of their keys.
+// reads converts lists to read operations, sorted by key.
 func reads(lists map[cell][]int) (ops []history.Op) {
 	for _, c := range slices.SortedFunc(maps.Keys(lists), func(a, b cell) int { return strings.Compare(a.String(), b.String()) }) {
 		list := make([]int64, len(lists[c]))
@@ -153,14 +150,14 @@ func reads(lists map[cell][]int) (ops []history.Op) {
 	return ops
 }
 
-// auditAborts finds those that a fault of the coordinators alone must not cause.
+// auditAborts fails for each abort that was not caused by a condition, a conflict or a client's request (P9).
 func (l *load) auditAborts() {
-	for _, t := range l.told {
+	for _, t := range l.txn {
 		switch t.reason.GetCode() {
 		case pb.Reason_CONDITION, pb.Reason_CONFLICT, pb.Reason_REQUESTED:
 		default:
 			if t.outcome == pb.Outcome_ABORT {
-				l.world.fail("%s aborted: %v", t.id, t.reason)
+				l.sim.fail("%s aborted: %v", t.id, t.reason)
 			}
 		}
 	}

@@ -13,9 +13,8 @@ import (
 
 var bubble = regexp.MustCompile(`synctest bubble \d+`)
 
-// inBubble runs f in virtual time. When f has ended, no goroutine may be left
-// but one that waits for a future of Raft: those that are queued when Raft ends
-// are never answered (raft#498). In a process that ends that is nothing.
+// inBubble runs f in virtual time and panics if f leaks a goroutine. Goroutines that wait for a Raft future are
+// exempt, because Raft never resolves futures that are still queued at shutdown (raft#498).
 func inBubble(t *testing.T, f func()) {
 	t.Helper()
 	id := ""
@@ -31,22 +30,21 @@ func inBubble(t *testing.T, f func()) {
 	})
 }
 
-// onlyFutures reports whether every goroutine that is left in a bubble waits for
-// Raft. Other bubbles run beside it, and are at any stage of theirs.
+// onlyFutures reports whether all remaining goroutines of bubble id wait for a Raft future.
 func onlyFutures(id string) bool {
 	buffer := make([]byte, 64<<20)
 	for _, g := range bytes.Split(buffer[:runtime.Stack(buffer, true)], []byte("\n\n")) {
 		if string(bubble.Find(g)) == id && !bytes.Contains(g, []byte("raft.(*deferError).Error")) {
-			fmt.Printf("left in %s: %s\n", id, g)
+			fmt.Printf("goroutine leaked in %s: %s\n", id, g)
 			return false
 		}
 	}
 	return true
 }
 
-// openFiles are the files below a folder that this process has open.
+// openFiles returns the files under dir that this process has open.
 func openFiles(dir string) (list []string) {
-	all, _ := os.ReadDir("/proc/self/fd") // elsewhere there is none
+	all, _ := os.ReadDir("/proc/self/fd") // Linux only
 	for _, f := range all {
 		if path, err := os.Readlink("/proc/self/fd/" + f.Name()); err == nil && strings.HasPrefix(path, dir+"/") {
 			list = append(list, path)

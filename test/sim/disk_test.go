@@ -9,33 +9,31 @@ import (
 	"time"
 )
 
-// errCrashed is what every call of the disk ends with once its process is dead.
-var errCrashed = errors.New("the process is dead")
+// errCrashed is returned by every disk operation of a crashed process.
+var errCrashed = errors.New("process has crashed")
 
-// disk is what one process writes to. The file below is real, and a write
-// that returned is there after a crash; one that was under way when the
-// process died is there whole or not at all, by chance, which is what bbolt
-// promises of one that lost power.
+// disk injects latency and errors into one process's writes to real files. A completed write survives a crash. A
+// write in flight at the crash is randomly applied or dropped as a whole, as bbolt guarantees for a power loss.
 type disk struct {
 	dead chan struct{} // closed at the crash
-	kill func()        // the crash
+	kill func()        // closes dead
 
-	mu     sync.Mutex // guards what follows
-	random *rand.Rand
-	usual  time.Duration // what a write takes at most
-	slow   time.Duration // what it takes more, while the disk is slow
-	fail   error         // what the next write fails with
-	frozen chan struct{} // closed when the pause is over; nil: none
-	slowed int
-	failed int
+	mu      sync.Mutex // guards the fields below
+	random  *rand.Rand
+	latency time.Duration // maximum latency of a write
+	slow    time.Duration // additional latency during a slow-disk fault
+	fail    error         // if set, the next write returns this error
+	frozen  chan struct{} // closed when the pause ends; nil if not paused
+	slowed  int
+	failed  int
 }
 
-func newDisk(random *rand.Rand, usual time.Duration) *disk {
+func newDisk(random *rand.Rand, latency time.Duration) *disk {
 	dead := make(chan struct{})
-	return &disk{random: random, usual: usual, dead: dead, kill: sync.OnceFunc(func() { close(dead) })}
+	return &disk{random: random, latency: latency, dead: dead, kill: sync.OnceFunc(func() { close(dead) })}
 }
 
-// around is cluster.Config.Disk.
+// around implements cluster.Config.Disk.
 func (d *disk) around(_, operation string, call func() error) error {
 	if !strings.HasPrefix(operation, "read") {
 		return d.write(call)
@@ -48,11 +46,11 @@ func (d *disk) around(_, operation string, call func() error) error {
 	}
 }
 
-// write makes one write, with what may happen to it.
+// write runs call subject to the current faults.
 func (d *disk) write(call func() error) error {
 	d.mu.Lock()
 	frozen, done, err := d.frozen, d.random.IntN(2) == 0, d.fail
-	wait := time.Duration(d.random.Int64N(int64(d.usual + d.slow + 1)))
+	wait := time.Duration(d.random.Int64N(int64(d.latency + d.slow + 1)))
 	if d.slow > 0 {
 		d.slowed++
 	}
@@ -72,7 +70,7 @@ func (d *disk) write(call func() error) error {
 	defer t.Stop()
 	select {
 	case <-t.C:
-	case <-d.dead: // in the middle of it: all or nothing
+	case <-d.dead: // crashed during the write
 		if done {
 			_ = call()
 		}
@@ -84,7 +82,7 @@ func (d *disk) write(call func() error) error {
 	default:
 	}
 	if err != nil {
-		if done && !errors.Is(err, syscall.ENOSPC) { // it may have reached the disk all the same
+		if done && !errors.Is(err, syscall.ENOSPC) { // a failed write may still reach the disk
 			_ = call()
 		}
 		return err
@@ -92,17 +90,16 @@ func (d *disk) write(call func() error) error {
 	return call()
 }
 
-// change changes the disk under its lock.
-func (d *disk) change(f func()) {
+func (d *disk) withLock(f func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	f()
 }
 
-func (d *disk) freeze() { d.change(func() { d.frozen = make(chan struct{}) }) }
+func (d *disk) freeze() { d.withLock(func() { d.frozen = make(chan struct{}) }) }
 
 func (d *disk) thaw() {
-	d.change(func() {
+	d.withLock(func() {
 		close(d.frozen)
 		d.frozen = nil
 	})

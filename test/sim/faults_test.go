@@ -21,23 +21,23 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// fault is one kind of harm.
+// fault is one kind of fault that the nemesis can inject.
 type fault struct {
 	name string
-	// nodesOnly: participants and their links stay whole.
+	// nodesOnly is true if the fault does not affect participants or their links.
 	nodesOnly bool
-	// who is the host that is harmed; empty if there is none now.
-	who func(n *nemesis) string
-	// harm harms a host, for a while or at once, and reports whether its effect was seen.
-	harm func(n *nemesis, host string) bool
+	// target returns the host to affect, or "" if there is currently none.
+	target func(n *nemesis) string
+	// inject applies the fault, waits until it ends and reports whether it had an observable effect.
+	inject func(n *nemesis, host string) bool
 }
 
-// nemesis harms the world, one fault after the other.
+// nemesis injects faults, one at a time.
 type nemesis struct {
-	*world
+	*simulation
 	load   *load
 	random *rand.Rand
-	done   counts // faults whose effect was seen while a transaction was open
+	done   counts // faults that had an effect while a transaction was open
 	tried  int
 }
 
@@ -46,11 +46,11 @@ var faults = []fault{
 	{"leader loses power", true, leader, losesPower},
 	{"follower killed", true, follower, killed},
 	{"follower loses power", true, follower, losesPower},
-	{"leader stopped in order", true, leader, stopped},
+	{"leader stopped gracefully", true, leader, stopped},
 	{"leadership transferred", true, follower, transferred},
 	{"leader cut off", true, leader, isolated(true, true)},
-	{"leader deaf", true, leader, isolated(true, false)},
-	{"leader mute", true, leader, isolated(false, true)},
+	{"leader cannot receive", true, leader, isolated(true, false)},
+	{"leader cannot send", true, leader, isolated(false, true)},
 	{"follower cut off", true, follower, isolated(true, true)},
 	{"leader paused", true, leader, paused},
 	{"follower paused", true, follower, paused},
@@ -63,35 +63,35 @@ var faults = []fault{
 	{"node cloned", true, anyNode, cloned},
 	{"slow network", true, anyNode, slowNetwork},
 	{"connections reset", true, anyNode, resets},
-	{"participant killed", false, anyParty, killed},
-	{"participant loses power", false, anyParty, losesPower},
-	{"participant cut off from all", false, anyParty, isolated(true, true)},
-	{"participant deaf", false, anyParty, isolated(true, false)},
-	{"participant mute", false, anyParty, isolated(false, true)},
-	{"participant cut off from the leader", false, anyParty, func(n *nemesis, host string) bool { return n.isolate(host, []string{n.leader()}, true, true) }},
-	{"participant's network slow", false, anyParty, slowNetwork},
-	{"participant paused", false, anyParty, paused},
-	{"participant's disk slow", false, anyParty, slowDisk},
-	{"participant's disk fails", false, anyParty, failingDisk(syscall.EIO)},
-	{"wires crossed", false, anyParty, crossed},
-	{"participant removed and added", false, anyParty, removed},
-	{"messages lost, late, twice", false, anyParty, loseMessages},
+	{"participant killed", false, anyParticipant, killed},
+	{"participant loses power", false, anyParticipant, losesPower},
+	{"participant cut off from all", false, anyParticipant, isolated(true, true)},
+	{"participant cannot receive", false, anyParticipant, isolated(true, false)},
+	{"participant cannot send", false, anyParticipant, isolated(false, true)},
+	{"participant cut off from the leader", false, anyParticipant, func(n *nemesis, host string) bool { return n.isolate(host, []string{n.leader()}, true, true) }},
+	{"participant's network slow", false, anyParticipant, slowNetwork},
+	{"participant paused", false, anyParticipant, paused},
+	{"participant's disk slow", false, anyParticipant, slowDisk},
+	{"participant's disk fails", false, anyParticipant, failingDisk(syscall.EIO)},
+	{"traffic misrouted", false, anyParticipant, misrouted},
+	{"participant removed and added", false, anyParticipant, removed},
+	{"calls lost, delayed, duplicated", false, anyParticipant, loseMessages},
 }
 
 func (n *nemesis) pick(list []string) string { return list[n.random.IntN(len(list))] }
 
-func leader(n *nemesis) string   { return n.leader() }
-func anyNode(n *nemesis) string  { return n.pick(n.nodeHosts) }
-func anyParty(n *nemesis) string { return n.pick(n.partHosts) }
+func leader(n *nemesis) string         { return n.leader() }
+func anyNode(n *nemesis) string        { return n.pick(n.nodeHosts) }
+func anyParticipant(n *nemesis) string { return n.pick(n.participantHosts) }
 
 func follower(n *nemesis) string {
 	leader := n.leader()
 	return n.pick(slices.DeleteFunc(slices.Clone(n.nodeHosts), func(host string) bool { return host == leader }))
 }
 
-// some are half of the kinds, or all of them: what always happens together hides
-// what happens without the rest.
-func some(kinds []fault, seed uint64) []fault {
+// randomSubset returns all kinds or a random half of them, because one kind of fault can mask the effect of
+// another.
+func randomSubset(kinds []fault, seed uint64) []fault {
 	random := rand.New(rand.NewPCG(seed, 7))
 	if random.IntN(2) == 0 {
 		return kinds
@@ -103,7 +103,7 @@ func some(kinds []fault, seed uint64) []fault {
 	return list
 }
 
-// wait lets a fault last: mostly short, sometimes long.
+// wait sleeps for the random duration of a fault.
 func (n *nemesis) wait() {
 	limit := 2 * time.Second
 	if n.random.IntN(4) == 0 {
@@ -112,27 +112,27 @@ func (n *nemesis) wait() {
 	time.Sleep(50*time.Millisecond + time.Duration(n.random.Int64N(int64(limit)))) // paces the faults, in virtual time
 }
 
-// run harms until ctx ends; then everything is whole again.
+// run injects faults until ctx is done. No fault is active when it returns.
 func (n *nemesis) run(ctx context.Context, kinds []fault) {
-	for !n.failed() && sleep(ctx, time.Duration(n.random.Int64N(int64(n.profile.calm)))) == nil {
+	for !n.failed() && sleep(ctx, time.Duration(n.random.Int64N(int64(n.profile.faultInterval)))) == nil {
 		f := kinds[n.random.IntN(len(kinds))]
 		open, before := n.load.now()
 		n.tried++
-		host := f.who(n)
+		host := f.target(n)
 		n.trace("##", "%s (%s), with %d transactions open", f.name, host, open)
-		seen := host != "" && f.harm(n, host)
+		seen := host != "" && f.inject(n, host)
 		if _, after := n.load.now(); seen && open+after-before > 0 {
 			n.done[f.name]++
 		}
-		n.revive()
-		n.trace("##", "%s is over, seen=%v", f.name, seen)
+		n.restartExited()
+		n.trace("##", "%s ended, seen=%v", f.name, seen)
 	}
 }
 
-// revive starts again what died by its own decision, or by ours.
-func (n *nemesis) revive() {
+// restartExited restarts every process that crashed or asked to exit.
+func (n *nemesis) restartExited() {
 	for _, p := range n.processes {
-		if p.wish.Load() {
+		if p.exitRequested.Load() {
 			p.crash(true)
 		}
 		if !p.running() {
@@ -174,34 +174,34 @@ func transferred(n *nemesis, to string) bool {
 	return err == nil
 }
 
-// isolated cuts a host off from the nodes: deaf, it hears nothing; mute, it is not heard.
-func isolated(deaf, mute bool) func(n *nemesis, host string) bool {
-	return func(n *nemesis, host string) bool { return n.isolate(host, n.nodeHosts, deaf, mute) }
+// isolated returns a fault that drops a host's inbound or outbound traffic with all nodes.
+func isolated(inbound, outbound bool) func(n *nemesis, host string) bool {
+	return func(n *nemesis, host string) bool { return n.isolate(host, n.nodeHosts, inbound, outbound) }
 }
 
-func (n *nemesis) isolate(host string, others []string, deaf, mute bool) bool {
-	before := n.swallowed()
+func (n *nemesis) isolate(host string, others []string, inbound, outbound bool) bool {
+	before := n.dropped()
 	for _, other := range others {
-		if deaf && other != host {
+		if inbound && other != host {
 			n.net.cut(other, host)
 		}
-		if mute && other != host {
+		if outbound && other != host {
 			n.net.cut(host, other)
 		}
 	}
 	n.wait()
 	for _, other := range others {
-		n.net.mend(other, host)
+		n.net.heal(other, host)
 	}
-	return n.swallowed() > before
+	return n.dropped() > before
 }
 
-func (n *nemesis) swallowed() (count int) {
-	n.net.change(func() { count = n.net.swallowed })
+func (n *nemesis) dropped() (count int) {
+	n.net.withLock(func() { count = n.net.dropped })
 	return count
 }
 
-// paused stops what a process can see and do; its clocks go on.
+// paused blocks a process's network and disk. Its clocks and goroutines keep running.
 func paused(n *nemesis, host string) bool {
 	_, _, d := n.processes[host].current()
 	n.net.freeze(host)
@@ -215,42 +215,41 @@ func paused(n *nemesis, host string) bool {
 func slowDisk(n *nemesis, host string) (seen bool) {
 	_, _, d := n.processes[host].current()
 	by := []time.Duration{20 * time.Millisecond, 150 * time.Millisecond, time.Second}[n.random.IntN(3)]
-	d.change(func() { d.slow = by })
+	d.withLock(func() { d.slow = by })
 	n.wait()
-	d.change(func() { d.slow, seen = 0, d.slowed > 0 })
+	d.withLock(func() { d.slow, seen = 0, d.slowed > 0 })
 	return seen
 }
 
-// failingDisk makes the next write fail: the process must end itself (P15).
+// failingDisk returns a fault that fails the next write. The process must exit (P15).
 func failingDisk(err error) func(n *nemesis, host string) bool {
 	return func(n *nemesis, host string) (failed bool) {
 		p := n.processes[host]
 		_, _, d := p.current()
-		d.change(func() { d.fail = err })
-		ended := n.poll(5*time.Second, p.wish.Load)
-		d.change(func() { d.fail, failed = nil, d.failed > 0 })
+		d.withLock(func() { d.fail = err })
+		ended := n.poll(5*time.Second, p.exitRequested.Load)
+		d.withLock(func() { d.fail, failed = nil, d.failed > 0 })
 		if !failed {
 			return false
 		}
-		if !ended && !n.poll(time.Second, p.wish.Load) { // the write has begun and may take its time
-			n.fail("a write of %s failed (%v) and it goes on", host, err)
+		if !ended && !n.poll(time.Second, p.exitRequested.Load) { // the write may still be in flight
+			n.fail("%s keeps running after a failed write: %v", host, err)
 		}
 		return killed(n, host)
 	}
 }
 
-// clockJumps moves what a node takes for the time of day, by up to a day, for
-// good. Time-outs are measured by another clock, which cannot be moved here: see
+// clockJumps permanently skews a node's wall clock by up to a day. Jumps of the monotonic clock are covered by
 // test/model/steps.
 func clockJumps(n *nemesis, host string) bool {
 	p := n.processes[host]
 	p.skew.Store(n.random.Int64N(int64(48*time.Hour)) - int64(24*time.Hour))
-	asked := p.asked.Load()
+	clockReads := p.clockReads.Load()
 	n.wait()
-	return p.asked.Load() > asked
+	return p.clockReads.Load() > clockReads
 }
 
-// slowNetwork delays all that goes between a host and a node, there and back.
+// slowNetwork delays traffic between host and a random node in both directions.
 func slowNetwork(n *nemesis, host string) bool {
 	by := []time.Duration{5 * time.Millisecond, 60 * time.Millisecond, 400 * time.Millisecond}[n.random.IntN(3)]
 	other := anyNode(n)
@@ -267,25 +266,25 @@ func resets(n *nemesis, host string) bool {
 func loseMessages(n *nemesis, _ string) bool {
 	n.messages.set(0.05 + 0.25*n.random.Float64())
 	n.wait()
-	n.messages.set(n.profile.mischief)
+	n.messages.set(n.profile.callFaultRate)
 	n.messages.mu.Lock()
 	defer n.messages.mu.Unlock()
 	return n.messages.seen > 0
 }
 
-// crossed sends what is meant for one participant to another one.
-func crossed(n *nemesis, host string) bool {
-	other := anyParty(n)
+// misrouted routes one participant's traffic to another participant.
+func misrouted(n *nemesis, host string) bool {
+	other := anyParticipant(n)
 	if host == other {
 		return false
 	}
 	var before, after int
-	n.net.change(func() { n.net.alias[host], before = other, n.net.crossed })
+	n.net.withLock(func() { n.net.alias[host], before = other, n.net.misrouted })
 	n.net.reset(func(c *conn) bool { return c.to == host })
 	n.wait()
-	n.net.change(func() {
+	n.net.withLock(func() {
 		delete(n.net.alias, host)
-		after = n.net.crossed
+		after = n.net.misrouted
 	})
 	n.net.reset(func(c *conn) bool { return c.to == other })
 	return after > before
@@ -301,12 +300,12 @@ func removed(n *nemesis, host string) bool {
 			break
 		}
 		closed := time.Now()
-		n.unbegun(host)
+		n.checkNoOpenBranch(host)
 		if p.GetState() != "removed" && sleep(ctx, 100*time.Millisecond) == nil {
 			continue
 		}
 		n.wait()
-		n.load.noneBegan(host, closed)
+		n.load.checkNoneBegan(host, closed)
 		break
 	}
 	for {
@@ -315,12 +314,12 @@ func removed(n *nemesis, host string) bool {
 			return true
 		}
 		n.trace("##", "add %s again: %v", host, err)
-		n.revive()
+		n.restartExited()
 	}
 }
 
-// unbegun: a participant that is removed has no branch that is open.
-func (n *nemesis) unbegun(host string) {
+// checkNoOpenBranch fails if host has been removed while it has an open branch.
+func (n *nemesis) checkNoOpenBranch(host string) {
 	leader := n.leader()
 	if leader == "" {
 		return
@@ -348,8 +347,8 @@ func (n *nemesis) copyData(host string) (dir, copied string) {
 	return dir, copied
 }
 
-// metByAll reports whether every other node has recorded the last start of a node.
-func (n *nemesis) metByAll(host string) bool {
+// startRecordedByPeers reports whether all other nodes have recorded the latest start of host.
+func (n *nemesis) startRecordedByPeers(host string) bool {
 	read := func(of, file string, into any) {
 		text, err := os.ReadFile(filepath.Join(n.dir, of, file))
 		n.check(errors.Join(err, json.Unmarshal(text, into)))
@@ -367,15 +366,14 @@ func (n *nemesis) metByAll(host string) bool {
 	return true
 }
 
-// olderCopy starts a node with a copy of its data from before its last start. The
-// others must refuse it. Then it gets its data back.
+// olderCopy starts a node on a copy of its data from before its latest start, checks that its peers reject it,
+// and then restores the current data.
 func olderCopy(n *nemesis, host string) bool {
 	p := n.processes[host]
 	dir, copied := n.copyData(host)
 	n.wait()
-	// One that has not met the node since would accept the copy, and refuse the node for good. Then an
-	// operator has to replace the data.
-	if !n.poll(10*time.Second, func() bool { return n.metByAll(host) }) {
+	// A peer that missed the latest start would accept the copy and from then on reject the real data.
+	if !n.poll(10*time.Second, func() bool { return n.startRecordedByPeers(host) }) {
 		n.check(os.RemoveAll(copied))
 		return false
 	}
@@ -384,8 +382,8 @@ func olderCopy(n *nemesis, host string) bool {
 	n.check(os.Rename(dir, current))
 	n.check(os.Rename(copied, dir))
 	err := p.start()
-	if err == nil && !n.poll(10*time.Second, p.wish.Load) || err != nil && !strings.Contains(err.Error(), "older copy") {
-		n.fail("%s runs on an older copy of its data, or says something else: %v", host, err)
+	if err == nil && !n.poll(10*time.Second, p.exitRequested.Load) || err != nil && !strings.Contains(err.Error(), "older copy") {
+		n.fail("%s started on an older copy of its data: got error %v, want a rejection", host, err)
 	}
 	p.crash(true)
 	n.check(os.RemoveAll(dir))

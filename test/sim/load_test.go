@@ -20,52 +20,50 @@ import (
 )
 
 const (
-	accounts = 4   // of each participant
-	opening  = 100 // of each account
-	lists    = 4   // of each participant
-	// epoch is how many transactions share one generation of lists, so that none grows long.
-	epoch = 40
-	// patience is how long a client stays with one transaction.
-	patience = 20 * time.Second
+	accounts       = 4   // per participant
+	initialBalance = 100 // per account
+	lists          = 4   // per participant
+	// epoch is the number of transactions that share a set of lists. It keeps the lists short.
+	epoch         = 40
+	clientTimeout = 20 * time.Second
 )
 
-// told is one transaction as its client knows it.
-type told struct {
+// txn is a client's view of one transaction.
+type txn struct {
 	n            int
 	participants []string
-	id           string // of the try that counts
+	id           string // of the last retry
 	since        uint64
-	outcome      pb.Outcome // OUTCOME_UNSPECIFIED: not known
+	outcome      pb.Outcome // OUTCOME_UNSPECIFIED if unknown
 	reason       *pb.Reason
-	refused      bool // definitely never begun
+	rejected     bool // definitely never begun
 	err          error
 	began, ended time.Time
-	appended     []cell         // list elements, of this transaction's number
-	read         map[cell][]int // lists as seen
+	appended     []cell         // the lists to which it appends n
+	read         map[cell][]int // the lists it read
 }
 
-// mark is the key that the transaction counts its executions in.
-func (t *told) mark() string { return fmt.Sprintf("done/%06d", t.n) }
+// mark returns the key that counts the executions of t.
+func (t *txn) mark() string { return fmt.Sprintf("done/%06d", t.n) }
 
 // cell is a key of a participant.
 type cell struct{ participant, key string }
 
 func (c cell) String() string { return c.participant + "/" + c.key }
 
-// load is what the clients do, and what they were told.
+// load runs the clients and records their results.
 type load struct {
-	world *world
-	all   sync.WaitGroup
+	sim *simulation
+	all sync.WaitGroup
 
-	mu   sync.Mutex // guards what follows
-	next int
-	told []*told
-	// looks are plain reads, which are transactions of their own.
-	looks []*told
-	open  int // transactions under way
+	mu         sync.Mutex // guards the fields below
+	next       int
+	txn        []*txn
+	plainReads []*txn
+	open       int // transactions in flight
 }
 
-// now is how many transactions are under way, and how many were begun so far.
+// now returns the number of transactions in flight and the number begun so far.
 func (l *load) now() (open, begun int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -75,106 +73,106 @@ func (l *load) now() (open, begun int) {
 // prepare opens the accounts.
 func (l *load) prepare(ctx context.Context) error {
 	req := &pb.SubmitRequest{Id: proto.String("opening"), Wait: pb.Wait_COMPLETED}
-	for _, host := range l.world.partHosts {
+	for _, host := range l.sim.participantHosts {
 		var ops []string
 		for k := range accounts {
-			ops = append(ops, fmt.Sprintf(`{"op":"put","key":"acct/%d","value":%d}`, k, opening))
+			ops = append(ops, fmt.Sprintf(`{"op":"put","key":"acct/%d","value":%d}`, k, initialBalance))
 		}
 		req.Branches = append(req.Branches, cluster.Branch(host, strings.Join(ops, ",")))
 	}
-	r, err := l.world.client.Submit(ctx, req)
+	r, err := l.sim.client.Submit(ctx, req)
 	if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
-		err = fmt.Errorf("opening aborted: %v", r.GetReason())
+		err = fmt.Errorf("creating the accounts aborted: %v", r.GetReason())
 	}
 	return err
 }
 
-// client submits until ctx ends. Now and then it dies in the middle.
+// client runs transactions and plain reads until ctx is done.
 func (l *load) client(ctx context.Context, host string, random *rand.Rand) {
-	c := l.world.newClient(host)
+	c := l.sim.newClient(host)
 	defer func() { _ = c.Close() }()
-	for sleep(ctx, time.Duration(random.Int64N(int64(l.world.profile.pause)))) == nil {
+	for sleep(ctx, time.Duration(random.Int64N(int64(l.sim.profile.pause)))) == nil {
 		if random.IntN(5) == 0 {
-			l.look(c, random)
+			l.plainRead(c, random)
 		} else {
-			l.one(c, random)
+			l.runTxn(c, random)
 		}
 	}
 }
 
-// look is a plain read of some lists of one participant, at one point in time (P13).
-func (l *load) look(c *client.Client, random *rand.Rand) {
-	host := l.world.partHosts[random.IntN(len(l.world.partHosts))]
-	t := &told{n: -1, id: "read", read: map[cell][]int{}, began: time.Now()}
+// plainRead atomically reads the current lists of one participant outside a transaction (P13).
+func (l *load) plainRead(c *client.Client, random *rand.Rand) {
+	host := l.sim.participantHosts[random.IntN(len(l.sim.participantHosts))]
+	t := &txn{n: -1, id: "read", read: map[cell][]int{}, began: time.Now()}
 	_, begun := l.now()
 	var keys []string
 	for k := range lists {
 		keys = append(keys, fmt.Sprintf("list/%d/%d", begun/epoch, k))
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 	defer cancel()
 	items, err := c.ReadKV(ctx, host, keys...)
 	if err != nil {
-		return // a read may be refused, never wrong
+		return // a read may fail; only wrong results are violations
 	}
 	t.ended, t.outcome = time.Now(), pb.Outcome_COMMIT
 	for _, item := range items {
-		l.noteRead(t, host, item.GetKey(), item.GetValueJson())
+		l.recordRead(t, host, item.GetKey(), item.GetValueJson())
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.looks = append(l.looks, t)
+	l.plainReads = append(l.plainReads, t)
 }
 
-// noteRead notes a list as it was read; one that is not there is empty.
-func (l *load) noteRead(t *told, host, key string, value []byte) {
+// recordRead records a list that t read. A missing key is an empty list.
+func (l *load) recordRead(t *txn, host, key string, value []byte) {
 	list := []int{}
 	if len(value) > 0 {
 		if err := json.Unmarshal(value, &list); err != nil {
-			l.world.fail("%s: %s of %s is %s: %v", t.id, key, host, value, err)
+			l.sim.fail("%s: %s of %s is %s: %v", t.id, key, host, value, err)
 		}
 	}
 	t.read[cell{host, key}] = list
 }
 
-// noneBegan: no transaction began at a participant after it was closed.
-func (l *load) noneBegan(host string, closed time.Time) {
+// checkNoneBegan fails if a transaction began at host after its removal started.
+func (l *load) checkNoneBegan(host string, closed time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, t := range l.told {
+	for _, t := range l.txn {
 		if t.began.After(closed) && t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED && slices.Contains(t.participants, host) && t.reason.GetCode() != pb.Reason_REQUESTED {
-			l.world.fail("%s began at %s, which was closed", t.id, host)
+			l.sim.fail("%s began at %s, which was closed", t.id, host)
 		}
 	}
 }
 
-// one makes, submits and books one transaction.
-func (l *load) one(c *client.Client, random *rand.Rand) {
+// runTxn submits one random transaction and records the result.
+func (l *load) runTxn(c *client.Client, random *rand.Rand) {
 	l.mu.Lock()
 	l.next++
-	t := &told{n: l.next, id: fmt.Sprintf("t-%d", l.next), read: map[cell][]int{}, began: time.Now()}
-	l.told = append(l.told, t)
+	t := &txn{n: l.next, id: fmt.Sprintf("t-%d", l.next), read: map[cell][]int{}, began: time.Now()}
+	l.txn = append(l.txn, t)
 	l.open++
 	l.mu.Unlock()
 	req := l.request(t, random)
-	limit := patience
+	limit := clientTimeout
 	if random.IntN(20) == 0 {
-		limit = time.Duration(1 + random.Int64N(int64(50*time.Millisecond))) // it dies
+		limit = time.Duration(1 + random.Int64N(int64(50*time.Millisecond))) // simulates a client crash
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	if random.IntN(25) == 0 { // another client aborts it, at the moment of the decision or so
+	if random.IntN(25) == 0 { // race an Abort against the decision
 		after := time.Duration(random.Int64N(int64(300 * time.Millisecond)))
 		l.all.Go(func() {
 			if sleep(ctx, after) == nil {
-				_, _ = c.Abort(ctx, &pb.AbortRequest{Id: *req.Id}) // whatever it is told, the audit looks at
+				_, _ = c.Abort(ctx, &pb.AbortRequest{Id: *req.Id}) // the audit checks the outcome
 			}
 		})
 	}
 	r, err := c.Submit(ctx, req)
-	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok { // its id settles it, as the protocol says (P10)
+	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok { // resolve it by id (P10)
 		t.id, t.since = unknown.ID, unknown.Since
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 		defer cancel()
 		if r, err = c.Abort(ctx, &pb.AbortRequest{Id: t.id, Since: &t.since}); err != nil {
 			err = &rpc.UnknownOutcome{ID: t.id, Since: t.since, Err: err}
@@ -183,14 +181,15 @@ func (l *load) one(c *client.Client, random *rand.Rand) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.open--
-	if l.book(t, r, err); t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
-		t.ended = time.Now() // it is over for good; what is unknown may yet commit
+	if l.recordResponse(t, r, err); t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
+		t.ended = time.Now() // left zero for an unknown outcome, which may still commit
 	}
 }
 
-// request is a transfer between two participants, or appends and reads at one to three.
-func (l *load) request(t *told, random *rand.Rand) *pb.SubmitRequest {
-	hosts := slices.Clone(l.world.partHosts)
+// request returns a transaction that appends to and reads lists at one to three participants, and transfers
+// money between the first two.
+func (l *load) request(t *txn, random *rand.Rand) *pb.SubmitRequest {
+	hosts := slices.Clone(l.sim.participantHosts)
 	random.Shuffle(len(hosts), func(i, j int) { hosts[i], hosts[j] = hosts[j], hosts[i] })
 	t.participants = hosts[:1+random.IntN(len(hosts))]
 	req := &pb.SubmitRequest{Id: proto.String(t.id), Wait: pb.Wait(random.IntN(2))}
@@ -210,14 +209,17 @@ func (l *load) request(t *told, random *rand.Rand) *pb.SubmitRequest {
 	return req
 }
 
-// book notes what a client was told; the caller holds the lock.
-func (l *load) book(t *told, r *pb.TransactionResponse, err error) {
+// recordResponse stores the result of a call in t. The caller must hold l.mu.
+func (l *load) recordResponse(t *txn, r *pb.TransactionResponse, err error) {
 	if err != nil {
 		t.err = err
-		t.refused = !errors.As(err, new(*rpc.UnknownOutcome)) && rpc.ReasonOf(err) != rpc.ReasonExpired
+		t.rejected = !errors.As(err, new(*rpc.UnknownOutcome)) && rpc.ReasonOf(err) != rpc.ReasonExpired
 		return
 	}
 	t.id, t.outcome, t.reason = r.GetId(), r.GetOutcome(), r.GetReason()
+	if t.outcome != pb.Outcome_COMMIT {
+		return
+	}
 	for _, b := range r.GetBranches() {
 		var result struct {
 			Results []struct {
@@ -225,15 +227,12 @@ func (l *load) book(t *told, r *pb.TransactionResponse, err error) {
 				Value json.RawMessage
 			}
 		}
-		if t.outcome != pb.Outcome_COMMIT {
-			break
-		}
 		if err := json.Unmarshal(b.GetResult(), &result); err != nil {
-			l.world.fail("%s: result of %s: %v", t.id, b.GetParticipant(), err)
+			l.sim.fail("%s: result of %s: %v", t.id, b.GetParticipant(), err)
 		}
-		for _, one := range result.Results {
-			if strings.HasPrefix(one.Key, "list/") {
-				l.noteRead(t, b.GetParticipant(), one.Key, one.Value)
+		for _, op := range result.Results {
+			if strings.HasPrefix(op.Key, "list/") {
+				l.recordRead(t, b.GetParticipant(), op.Key, op.Value)
 			}
 		}
 	}

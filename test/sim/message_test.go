@@ -12,14 +12,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// messages loses, delays, repeats and reorders calls: what a network cannot do
-// to the bytes of a TCP connection happens to calls by way of retries,
-// proxies and lost connections.
+// messages drops, delays, duplicates and reorders calls. TCP rules this out within a connection, but retries,
+// proxies and reconnects cause it.
 type messages struct {
 	mu     sync.Mutex // guards random, share and seen
 	random *rand.Rand
-	share  float64 // of the calls that something happens to
-	seen   int     // calls to which something happened
+	share  float64 // fraction of calls to affect
+	seen   int     // calls affected so far
 	late   sync.WaitGroup
 	ended  context.Context
 }
@@ -30,13 +29,13 @@ func (m *messages) set(share float64) {
 	m.share = share
 }
 
-// mischief is what happens to one call.
-type mischief struct {
-	before, repeat   time.Duration
-	loseIt, loseBack bool
+// callFault is the fault injected into one call.
+type callFault struct {
+	delay, duplicateAfter     time.Duration
+	dropRequest, dropResponse bool
 }
 
-func (m *messages) draw() (x mischief) {
+func (m *messages) draw() (x callFault) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.random.Float64() >= m.share {
@@ -45,44 +44,42 @@ func (m *messages) draw() (x mischief) {
 	m.seen++
 	switch m.random.IntN(4) {
 	case 0:
-		x.loseIt = true
+		x.dropRequest = true
 	case 1:
-		x.loseBack = true
+		x.dropResponse = true
 	case 2:
-		x.before = time.Duration(m.random.Int64N(int64(300 * time.Millisecond)))
+		x.delay = time.Duration(m.random.Int64N(int64(300 * time.Millisecond)))
 	case 3:
-		x.repeat = 1 + time.Duration(m.random.Int64N(int64(3*time.Second)))
+		x.duplicateAfter = 1 + time.Duration(m.random.Int64N(int64(3*time.Second)))
 	}
 	return x
 }
 
-// intercept is the client's side of every unary call.
+// intercept is a grpc.UnaryClientInterceptor.
 func (m *messages) intercept(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	x := m.draw()
-	if err := sleep(ctx, x.before); err != nil {
+	if err := sleep(ctx, x.delay); err != nil {
 		return status.FromContextError(err).Err()
 	}
-	if x.loseIt {
+	if x.dropRequest {
 		return status.Error(codes.Unavailable, "the request was lost")
 	}
-	// What is delivered once more is what was sent: a client makes its next call,
-	// under another id, of the same message.
+	// Clone the request for the duplicate: the client reuses the message with another id.
 	sent, fresh := proto.Clone(req.(proto.Message)), reply.(proto.Message).ProtoReflect().New().Interface()
 	err := call(ctx, method, req, reply, conn, opts...)
-	// Not a call that was refused: a proxy that repeats calls for a client does so
-	// where no answer came. A Submit that is refused because a participant is
-	// being removed, and comes again when it is back, may rightly begin (P10).
-	if x.repeat > 0 && err == nil && m.ended.Err() == nil {
+	// Do not duplicate a rejected call; a proxy would not either. A Submit rejected during a participant's
+	// removal may legitimately begin if it arrives again later (P10).
+	if x.duplicateAfter > 0 && err == nil && m.ended.Err() == nil {
 		m.late.Go(func() {
-			if sleep(m.ended, x.repeat) == nil {
+			if sleep(m.ended, x.duplicateAfter) == nil {
 				ctx, cancel := context.WithTimeout(m.ended, 5*time.Second)
 				defer cancel()
 				_ = call(ctx, method, sent, fresh, conn)
 			}
 		})
 	}
-	if x.loseBack && err == nil {
-		return status.Error(codes.Unavailable, "the answer was lost")
+	if x.dropResponse && err == nil {
+		return status.Error(codes.Unavailable, "the response was lost")
 	}
 	return err
 }

@@ -12,28 +12,26 @@ import (
 	"time"
 )
 
-// userTimeout is how long bytes may go unacknowledged before a connection
-// ends, as the product asks of TCP.
+// userTimeout simulates TCP_USER_TIMEOUT: a connection fails when data stays unacknowledged this long.
 const userTimeout = 2 * time.Second
 
 // link is one direction between two hosts.
 type link struct{ from, to string }
 
-// network connects hosts. An address is host:port. A link that is cut
-// swallows what is sent that way, as TCP does to a sender that looks: bytes
-// are not acknowledged, and after userTimeout its connection ends.
+// network is a simulated TCP network with host:port addresses. A cut link silently drops data, and the sender's
+// connection fails after userTimeout.
 type network struct {
-	mu        sync.Mutex // guards all that follows, and the connections
+	mu        sync.Mutex // guards the fields below and the connections
 	random    *rand.Rand
-	latency   time.Duration // at least; twice as much at most
+	latency   time.Duration // a delay is between latency and 2*latency
 	slow      map[link]time.Duration
 	cuts      map[link]bool
 	frozen    map[string]bool
-	alias     map[string]string // where what is sent to a host goes instead
+	alias     map[string]string // redirects connections from one host to another
 	listeners map[string]*listener
 	conns     map[*conn]struct{}
-	// Faults whose effect was seen.
-	swallowed, crossed int
+	// These count the observed effects of faults.
+	dropped, misrouted int
 }
 
 func newNetwork(random *rand.Rand, latency time.Duration) *network {
@@ -43,64 +41,63 @@ func newNetwork(random *rand.Rand, latency time.Duration) *network {
 	}
 }
 
-// change changes the network under its lock.
-func (n *network) change(f func()) {
+func (n *network) withLock(f func()) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	f()
 }
 
-// whole reports whether two hosts hear each other; the caller holds the lock.
-func (n *network) whole(a, b string) bool {
+// connected reports whether traffic flows both ways between a and b. The caller must hold n.mu.
+func (n *network) connected(a, b string) bool {
 	return !n.cuts[link{a, b}] && !n.cuts[link{b, a}] && !n.frozen[a] && !n.frozen[b]
 }
 
-// cut swallows what is sent from one host to another.
-func (n *network) cut(from, to string) { n.change(func() { n.cuts[link{from, to}] = true }) }
+// cut drops all traffic in one direction.
+func (n *network) cut(from, to string) { n.withLock(func() { n.cuts[link{from, to}] = true }) }
 
-// mend ends the cuts between two hosts. Connections that have lost bytes are reset.
-func (n *network) mend(a, b string) {
-	n.change(func() {
+// heal removes the cuts between a and b and resets the connections that lost data.
+func (n *network) heal(a, b string) {
+	n.withLock(func() {
 		delete(n.cuts, link{a, b})
 		delete(n.cuts, link{b, a})
 	})
 	n.reset(func(c *conn) bool { return c.lost && (c.from == a && c.to == b || c.from == b && c.to == a) })
 }
 
-// slowDown adds to the delay between two hosts; 0 ends it.
+// slowDown sets the additional delay between a and b.
 func (n *network) slowDown(a, b string, by time.Duration) {
-	n.change(func() { n.slow[link{a, b}], n.slow[link{b, a}] = by, by })
+	n.withLock(func() { n.slow[link{a, b}], n.slow[link{b, a}] = by, by })
 }
 
-// freeze stops all traffic of a host, as if it were paused; thaw lets it flow again.
-func (n *network) freeze(host string) { n.change(func() { n.frozen[host] = true }) }
+// freeze suspends all traffic of host until thaw is called.
+func (n *network) freeze(host string) { n.withLock(func() { n.frozen[host] = true }) }
 
 func (n *network) thaw(host string) {
-	n.change(func() {
+	n.withLock(func() {
 		delete(n.frozen, host)
 		for c := range n.conns {
-			c.rouse()
+			c.notify()
 		}
 	})
 }
 
-// reset ends some connections at both ends, and reports whether there were any.
-func (n *network) reset(which func(*conn) bool) (any bool) {
-	n.change(func() {
+// reset resets both ends of the matching connections and reports whether there were any.
+func (n *network) reset(match func(*conn) bool) (found bool) {
+	n.withLock(func() {
 		for c := range n.conns {
-			if which(c) {
-				any = true
+			if match(c) {
+				found = true
 				c.end(syscall.ECONNRESET)
 				c.peer.end(syscall.ECONNRESET)
 			}
 		}
 	})
-	return any
+	return found
 }
 
-// crash ends what a host listens to and its connections; its peers hear of it if they are told.
-func (n *network) crash(host string, told bool) {
-	n.change(func() {
+// crash closes the listeners and connections of host. Its peers see a reset only if sendReset is true.
+func (n *network) crash(host string, sendReset bool) {
+	n.withLock(func() {
 		for addr, l := range n.listeners {
 			if l.host == host {
 				delete(n.listeners, addr)
@@ -108,18 +105,17 @@ func (n *network) crash(host string, told bool) {
 			}
 		}
 		for c := range n.conns {
-			if c.from == host && !told {
+			if c.from == host && !sendReset {
 				c.end(syscall.ECONNRESET)
 				c.lost, c.peer.lost = true, true
 			}
 		}
 	})
-	if told {
+	if sendReset {
 		n.reset(func(c *conn) bool { return c.from == host || c.to == host })
 	}
 }
 
-// listen serves an address on a host.
 func (n *network) listen(host, address string) (net.Listener, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -132,7 +128,7 @@ func (n *network) listen(host, address string) (net.Listener, error) {
 	return l, nil
 }
 
-// dial connects from a host to an address: a round trip, when the links are whole.
+// dial waits until the hosts are connected, then takes one round trip to connect.
 func (n *network) dial(ctx context.Context, from, address string) (net.Conn, error) {
 	to, port, err := net.SplitHostPort(address)
 	if err != nil {
@@ -141,21 +137,21 @@ func (n *network) dial(ctx context.Context, from, address string) (net.Conn, err
 	for tries := 0; ; tries++ {
 		n.mu.Lock()
 		if other := n.alias[to]; other != "" && other != from {
-			n.crossed++
+			n.misrouted++
 			to, address = other, net.JoinHostPort(other, port)
 		}
-		whole, wait := n.whole(from, to), n.delay(from, to)+n.delay(to, from)
-		if !whole {
-			wait = 50 * time.Millisecond // until it is tried again
+		connected, wait := n.connected(from, to), n.delay(from, to)+n.delay(to, from)
+		if !connected {
+			wait = 50 * time.Millisecond // retry interval
 			if tries == 0 {
-				n.swallowed++
+				n.dropped++
 			}
 		}
 		n.mu.Unlock()
 		if err := sleep(ctx, wait); err != nil {
 			return nil, fmt.Errorf("dial %s: %w", address, err)
 		}
-		if whole {
+		if connected {
 			return n.connect(from, to, address)
 		}
 	}
@@ -176,7 +172,7 @@ func (n *network) connect(from, to, address string) (net.Conn, error) {
 	return near, nil
 }
 
-// delay is how long something takes; the caller holds the lock.
+// delay returns a random one-way delay. The caller must hold n.mu.
 func (n *network) delay(from, to string) time.Duration {
 	d := n.latency + time.Duration(n.random.Int64N(int64(n.latency)))
 	if by := n.slow[link{from, to}]; by > 0 {
@@ -185,7 +181,7 @@ func (n *network) delay(from, to string) time.Duration {
 	return d
 }
 
-// sleep waits for d or the end of ctx.
+// sleep waits for d or until ctx is done.
 func sleep(ctx context.Context, d time.Duration) error {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -215,7 +211,7 @@ func (l *listener) Accept() (net.Conn, error) {
 }
 
 func (l *listener) Close() error {
-	l.net.change(func() {
+	l.net.withLock(func() {
 		if l.net.listeners[l.address] == l {
 			delete(l.net.listeners, l.address)
 		}
@@ -237,15 +233,15 @@ type conn struct {
 	net      *network
 	from, to string
 	peer     *conn
-	wake     chan struct{} // room for one
+	wake     chan struct{} // capacity 1
 
-	// The lock of the network guards what follows.
-	lost     bool    // bytes vanished
-	queue    []chunk // what this end receives
-	finished bool    // the peer has closed: EOF behind the queue
+	// net.mu guards the fields below.
+	lost     bool    // data was dropped
+	queue    []chunk // inbound data
+	finished bool    // the peer has closed: EOF follows the queue
 	err      error   // this end is closed or was reset
 	deadline time.Time
-	doom     *time.Timer // ends a connection whose bytes go unacknowledged
+	ackTimer *time.Timer // fires after userTimeout
 }
 
 type chunk struct {
@@ -253,26 +249,26 @@ type chunk struct {
 	data []byte
 }
 
-func (c *conn) rouse() {
+func (c *conn) notify() {
 	select {
 	case c.wake <- struct{}{}:
 	default:
 	}
 }
 
-// end ends this end; the caller holds the lock.
+// end closes this end with err. The caller must hold net.mu.
 func (c *conn) end(err error) {
 	if c.err == nil {
 		c.err = err
 	}
-	if c.doom != nil {
-		c.doom.Stop()
+	if c.ackTimer != nil {
+		c.ackTimer.Stop()
 	}
 	delete(c.net.conns, c)
-	c.rouse()
+	c.notify()
 }
 
-// Read has one caller at a time.
+// Read must not be called concurrently.
 func (c *conn) Read(b []byte) (int, error) {
 	for {
 		n, wait, err := c.receive(b)
@@ -288,7 +284,7 @@ func (c *conn) Read(b []byte) (int, error) {
 	}
 }
 
-// receive reads what has arrived, or says how long to wait unless it is woken.
+// receive reads data that has arrived, or returns the maximum time to wait before retrying.
 func (c *conn) receive(b []byte) (n int, wait time.Duration, err error) {
 	c.net.mu.Lock()
 	defer c.net.mu.Unlock()
@@ -317,7 +313,7 @@ func (c *conn) receive(b []byte) (n int, wait time.Duration, err error) {
 	return n, wait, nil
 }
 
-// Write never blocks: what TCP would hold back is held in the queue.
+// Write never blocks: the peer's queue is unbounded.
 func (c *conn) Write(b []byte) (int, error) {
 	n := c.net
 	n.mu.Lock()
@@ -327,10 +323,10 @@ func (c *conn) Write(b []byte) (int, error) {
 	}
 	if n.cuts[link{c.from, c.to}] && !n.frozen[c.from] {
 		c.lost, c.peer.lost = true, true
-		n.swallowed++
+		n.dropped++
 	}
-	if (c.lost || !n.whole(c.from, c.to)) && c.doom == nil { // no acknowledgement comes
-		c.doom = time.AfterFunc(userTimeout, c.giveUp)
+	if (c.lost || !n.connected(c.from, c.to)) && c.ackTimer == nil { // the data will not be acknowledged
+		c.ackTimer = time.AfterFunc(userTimeout, c.onAckTimeout)
 	}
 	if c.lost {
 		return len(b), nil
@@ -340,22 +336,22 @@ func (c *conn) Write(b []byte) (int, error) {
 		at = p.queue[last].at
 	}
 	p.queue = append(p.queue, chunk{at, append([]byte(nil), b...)})
-	p.rouse()
+	p.notify()
 	return len(b), nil
 }
 
-// giveUp ends this end if the link is not whole again.
-func (c *conn) giveUp() {
-	c.net.change(func() {
-		if c.doom = nil; c.lost || !c.net.whole(c.from, c.to) {
+// onAckTimeout closes this end if data was lost or the link is still down.
+func (c *conn) onAckTimeout() {
+	c.net.withLock(func() {
+		if c.ackTimer = nil; c.lost || !c.net.connected(c.from, c.to) {
 			c.end(syscall.ETIMEDOUT)
 		}
 	})
 }
 
-// Close tells the peer, unless the link is cut.
+// Close sends EOF to the peer unless the link is down.
 func (c *conn) Close() error {
-	c.net.change(func() {
+	c.net.withLock(func() {
 		switch {
 		case c.err != nil:
 			return
@@ -363,7 +359,7 @@ func (c *conn) Close() error {
 			c.lost, c.peer.lost = true, true
 		default:
 			c.peer.finished = true
-			c.peer.rouse()
+			c.peer.notify()
 		}
 		c.end(net.ErrClosed)
 	})
@@ -376,8 +372,8 @@ func (c *conn) RemoteAddr() net.Addr { return address(c.to) }
 func (c *conn) SetDeadline(t time.Time) error { return c.SetReadDeadline(t) }
 
 func (c *conn) SetReadDeadline(t time.Time) error {
-	c.net.change(func() { c.deadline = t })
-	c.rouse()
+	c.net.withLock(func() { c.deadline = t })
+	c.notify()
 	return nil
 }
 

@@ -21,32 +21,30 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// process is one node or participant: it starts, crashes and starts again on
-// the same directory.
+// process is a node or participant. It keeps its directory across restarts.
 type process struct {
-	world *world
-	host  string
+	sim  *simulation
+	host string
 
-	mu    sync.Mutex // guards what follows
-	disk  *disk
-	node  *node.Node
-	party *store
-	wish  atomic.Bool // its own Fatal asks for a crash
+	mu            sync.Mutex // guards the fields below
+	disk          *disk
+	node          *node.Node
+	store         *store
+	exitRequested atomic.Bool // set by fatal
 
-	// skew is how wrong its wall clock is, in nanoseconds; asked counts who asked it.
-	skew, asked atomic.Int64
+	// skew is the offset of the wall clock in nanoseconds; clockReads counts the calls of wall.
+	skew, clockReads atomic.Int64
 }
 
-// memTableBytes has a participant's store write a table every fifty branches or so.
+// memTableBytes makes a participant's store flush about every fifty branches.
 const memTableBytes = 16 << 10
 
-// wall is the process's wall clock.
 func (p *process) wall() time.Time {
-	p.asked.Add(1)
+	p.clockReads.Add(1)
 	return time.Now().Add(time.Duration(p.skew.Load()))
 }
 
-// store is a participant that runs.
+// store is a running KV participant.
 type store struct {
 	kv     *kv.Store
 	server *participant.Server
@@ -55,38 +53,40 @@ type store struct {
 	served sync.WaitGroup
 }
 
-// current is what runs: a node or a participant, on a disk. Neither is nil unless it is down.
+// current returns the running node or participant and its disk. The first two are nil if p is down.
 func (p *process) current() (*node.Node, *store, *disk) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.node, p.party, p.disk
+	return p.node, p.store, p.disk
 }
 
 func (p *process) running() bool {
-	n, y, _ := p.current()
-	return n != nil || y != nil
+	n, s, _ := p.current()
+	return n != nil || s != nil
 }
 
-// fatal is the end that a process decides on for itself (P15).
+// fatal records that the process wants to exit (P15).
 func (p *process) fatal(err error) {
 	if errors.Is(err, errCrashed) {
 		return
 	}
-	p.world.trace(p.host, "stops: %v", err)
-	p.wish.Store(true)
+	p.sim.trace(p.host, "stops: %v", err)
+	p.exitRequested.Store(true)
 }
 
 func (p *process) dialOptions() []rpc.DialOption {
 	options := []rpc.DialOption{
-		rpc.WithDialer(func(ctx context.Context, addr string) (net.Conn, error) { return p.world.net.dial(ctx, p.host, addr) }),
+		rpc.WithDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			return p.sim.net.dial(ctx, p.host, addr)
+		}),
 	}
-	if p.world.profile.carried {
+	if p.sim.profile.multiplexed {
 		options = append(options, rpc.CarryEverything())
 	}
-	if !p.world.profile.carried || !p.world.isNode(p.host) {
-		// Calls that pass an interceptor have a goroutine each: a leader whose calls
-		// share streams has none, and loses messages with its connections alone.
-		options = append(options, rpc.WithInterceptor(p.world.messages.intercept))
+	if !p.sim.profile.multiplexed || !p.sim.isNode(p.host) {
+		// An interceptor forces one goroutine per call. Multiplexing nodes run without it to cover the
+		// asynchronous path, so they lose calls only when a connection fails.
+		options = append(options, rpc.WithInterceptor(p.sim.messages.intercept))
 	}
 	return options
 }
@@ -95,102 +95,99 @@ func rpcAddress(host string) string  { return host + ":7001" }
 func raftAddress(host string) string { return host + ":7101" }
 func httpAddress(host string) string { return host + ":7201" }
 
-// start, crash and stop have one caller at a time, and do not hold the lock
-// while they wait.
+// start starts the process. Calls of start, crash and stop must not be concurrent.
 func (p *process) start() error {
-	usual := p.world.profile.participantDisk
-	if p.world.isNode(p.host) {
-		usual = p.world.profile.nodeDisk
+	latency := p.sim.profile.participantDisk
+	if p.sim.isNode(p.host) {
+		latency = p.sim.profile.nodeDisk
 	}
-	d := newDisk(rand.New(rand.NewPCG(p.world.draw(), 1)), usual)
-	p.wish.Store(false)
+	d := newDisk(rand.New(rand.NewPCG(p.sim.draw(), 1)), latency)
+	p.exitRequested.Store(false)
 	var n *node.Node
-	var y *store
+	var s *store
 	var err error
-	if p.world.isNode(p.host) {
+	if p.sim.isNode(p.host) {
 		n, err = p.startNode(d)
 	} else {
-		y, err = p.startParty(d)
+		s, err = p.startParticipant(d)
 	}
 	if err != nil {
 		return fmt.Errorf("start %s: %w", p.host, err)
 	}
 	p.mu.Lock()
-	p.disk, p.node, p.party = d, n, y
+	p.disk, p.node, p.store = d, n, s
 	p.mu.Unlock()
-	p.world.trace(p.host, "started")
+	p.sim.trace(p.host, "started")
 	return nil
 }
 
-// clusterConfig is that of a node on its own host and directory.
 func (p *process) clusterConfig(d *disk) cluster.Config {
-	w := p.world
+	sim := p.sim
 	cfg := cluster.DefaultConfig()
-	cfg.Logger = w.logger(p.host)
-	cfg.NodeID, cfg.DataDir = p.host, filepath.Join(w.dir, p.host)
-	for _, host := range w.nodeHosts {
+	cfg.Logger = sim.logger(p.host)
+	cfg.NodeID, cfg.DataDir = p.host, filepath.Join(sim.dir, p.host)
+	for _, host := range sim.nodeHosts {
 		cfg.Peers = append(cfg.Peers, cluster.Peer{ID: host, Address: raftAddress(host)})
 	}
-	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return w.net.dial(ctx, p.host, addr) }
+	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return sim.net.dial(ctx, p.host, addr) }
 	cfg.Disk, cfg.Fatal = d.around, p.fatal
 	cfg.Wall = p.wall
-	cfg.SnapshotThreshold, cfg.SnapshotInterval = w.profile.snapshotEvery, 5*time.Second
-	cfg.TrailingLogs = w.profile.snapshotEvery / 2
+	cfg.SnapshotThreshold, cfg.SnapshotInterval = sim.profile.snapshotEvery, 5*time.Second
+	cfg.TrailingLogs = sim.profile.snapshotEvery / 2
 	return cfg
 }
 
 func (p *process) startNode(d *disk) (*node.Node, error) {
-	w := p.world
+	sim := p.sim
 	cfg := node.DefaultConfig()
-	cfg.Logger = w.logger(p.host)
+	cfg.Logger = sim.logger(p.host)
 	cfg.Cluster = p.clusterConfig(d)
 	cfg.Dial = p.dialOptions()
-	cfg.Retention = node.Retention{Age: w.profile.retention, Count: 50, Outcomes: 200_000}
+	cfg.Retention = node.Retention{Age: sim.profile.retention, Count: 50, Outcomes: 200_000}
 	cfg.DiskReserve = 0
 	var err error
-	if cfg.RPCListener, err = w.net.listen(p.host, rpcAddress(p.host)); err != nil {
+	if cfg.RPCListener, err = sim.net.listen(p.host, rpcAddress(p.host)); err != nil {
 		return nil, err
 	}
-	if cfg.HTTPListener, err = w.net.listen(p.host, httpAddress(p.host)); err != nil {
+	if cfg.HTTPListener, err = sim.net.listen(p.host, httpAddress(p.host)); err != nil {
 		return nil, err
 	}
-	if cfg.Cluster.Listener, err = w.net.listen(p.host, raftAddress(p.host)); err != nil {
+	if cfg.Cluster.Listener, err = sim.net.listen(p.host, raftAddress(p.host)); err != nil {
 		return nil, err
 	}
 	cfg.Advertise, cfg.HTTPAdvertise = rpcAddress(p.host), httpAddress(p.host)
 	return node.Start(cfg)
 }
 
-func (p *process) startParty(d *disk) (_ *store, err error) {
-	w := p.world
-	log := w.logger(p.host)
-	y := &store{}
-	y.kv, err = kv.Open(filepath.Join(w.dir, p.host+".store"), kv.Options{Name: p.host, Logger: log, Fatal: p.fatal, Sync: d.write, MemTableBytes: memTableBytes})
+func (p *process) startParticipant(d *disk) (_ *store, err error) {
+	sim := p.sim
+	log := sim.logger(p.host)
+	s := &store{}
+	s.kv, err = kv.Open(filepath.Join(sim.dir, p.host+".store"), kv.Options{Name: p.host, Logger: log, Fatal: p.fatal, Sync: d.write, MemTableBytes: memTableBytes})
 	if err != nil {
 		return nil, err
 	}
-	if y.nodes, err = client.New(w.addresses(), p.dialOptions()...); err != nil {
+	if s.nodes, err = client.New(sim.addresses(), p.dialOptions()...); err != nil {
 		return nil, err
 	}
 	cfg := participant.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.host, y.kv, y.nodes, log
-	if y.server, err = participant.Open(context.Background(), cfg); err != nil {
+	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.host, s.kv, s.nodes, log
+	if s.server, err = participant.Open(context.Background(), cfg); err != nil {
 		return nil, err
 	}
-	l, err := w.net.listen(p.host, rpcAddress(p.host))
+	l, err := sim.net.listen(p.host, rpcAddress(p.host))
 	if err != nil {
 		return nil, err
 	}
-	y.grpc = rpc.NewServer(rpc.ServerOptions{Logger: log})
-	pb.RegisterParticipantServer(y.grpc, y.server)
-	pb.RegisterKVServer(y.grpc, y.kv)
-	y.served.Go(func() { _ = y.grpc.Serve(l) })
-	return y, nil
+	s.grpc = rpc.NewServer(rpc.ServerOptions{Logger: log})
+	pb.RegisterParticipantServer(s.grpc, s.server)
+	pb.RegisterKVServer(s.grpc, s.kv)
+	s.served.Go(func() { _ = s.grpc.Serve(l) })
+	return s, nil
 }
 
-// crash ends a process as kill -9 does (told: its connections are reset) or
-// as the loss of power does (its peers hear nothing).
-func (p *process) crash(told bool) {
+// crash simulates kill -9 if sendReset is true, and otherwise a power loss, which peers do not notice.
+func (p *process) crash(sendReset bool) {
 	n, _, d := p.current()
 	if !p.running() {
 		return
@@ -199,43 +196,43 @@ func (p *process) crash(told bool) {
 	if n != nil {
 		n.Replica().Kill(errCrashed)
 	}
-	p.world.net.crash(p.host, told)
-	p.world.trace(p.host, "crashed, told=%v", told)
+	p.sim.net.crash(p.host, sendReset)
+	p.sim.trace(p.host, "crashed, sendReset=%v", sendReset)
 	p.close()
 }
 
-// stop ends a process in order.
+// stop shuts the process down gracefully.
 func (p *process) stop() {
 	if p.running() {
-		p.world.trace(p.host, "stops in order")
+		p.sim.trace(p.host, "stops gracefully")
 		p.close()
-		p.world.net.crash(p.host, true)
+		p.sim.net.crash(p.host, true)
 	}
 }
 
-// close ends and joins what runs.
+// close stops the node or participant and waits for its goroutines.
 func (p *process) close() {
 	p.mu.Lock()
-	n, y := p.node, p.party
-	p.node, p.party = nil, nil
+	n, s := p.node, p.store
+	p.node, p.store = nil, nil
 	p.mu.Unlock()
 	var err error
 	if n != nil {
 		err = n.Close()
 	}
-	if y != nil {
-		y.grpc.Stop()
-		y.served.Wait()
-		y.server.Close()
-		err = y.kv.Close()
-		_ = y.nodes.Close()
+	if s != nil {
+		s.grpc.Stop()
+		s.served.Wait()
+		s.server.Close()
+		err = s.kv.Close()
+		_ = s.nodes.Close()
 	}
 	if err != nil {
-		p.world.trace(p.host, "close: %v", err)
+		p.sim.trace(p.host, "close: %v", err)
 	}
 }
 
-// view looks at a node's own state, if it runs.
+// view calls f with the node's state machine if the node is running.
 func (p *process) view(f func(*fsm.Machine)) {
 	if n, _, _ := p.current(); n != nil {
 		n.Replica().View(f)

@@ -13,49 +13,48 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// TestNodesRestored restores all nodes from older copies of their disks under load, and the
-// participants not. What one participant has committed no other may have rolled back: it
-// has committed it too, or still holds it prepared.
+// TestNodesRestored restores all nodes, but no participant, from older backups under load. If one participant
+// has committed a transaction, every other one must have committed it or still hold it prepared.
 func TestNodesRestored(t *testing.T) {
 	for _, seed := range listSeeds() {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			runWorld(t, seed, standard(), (*world).restoreUnderLoad)
+			simulate(t, seed, defaultProfile(), (*simulation).restoreUnderLoad)
 		})
 	}
 }
 
-func (w *world) restoreUnderLoad() error {
-	l, stopLoad, err := w.startLoad()
+func (sim *simulation) restoreUnderLoad() error {
+	l, stopLoad, err := sim.startLoad()
 	defer stopLoad()
 	if err != nil {
 		return err
 	}
-	random := rand.New(rand.NewPCG(w.draw(), 8))
-	passes := func(least, more time.Duration) {
-		time.Sleep(least + time.Duration(random.Int64N(int64(more)))) // paces the faults, in virtual time
+	random := rand.New(rand.NewPCG(sim.draw(), 8))
+	sleepRandom := func(least, spread time.Duration) {
+		time.Sleep(least + time.Duration(random.Int64N(int64(spread)))) // paces the faults, in virtual time
 	}
-	copies := filepath.Join(w.dir, "copies")
-	passes(10*time.Second, 20*time.Second)
-	w.copyNodes(w.dir, copies)
-	passes(10*time.Second, 20*time.Second)
-	down := w.processes[w.partHosts[random.IntN(len(w.partHosts))]]
-	down.crash(true) // it is left with prepared branches
-	passes(0, 3*time.Second)
-	w.copyNodes(copies, w.dir)
-	w.check(down.start())
-	passes(10*time.Second, 20*time.Second)
+	copies := filepath.Join(sim.dir, "copies")
+	sleepRandom(10*time.Second, 20*time.Second)
+	sim.copyNodes(sim.dir, copies)
+	sleepRandom(10*time.Second, 20*time.Second)
+	down := sim.processes[sim.participantHosts[random.IntN(len(sim.participantHosts))]]
+	down.crash(true) // leaves prepared branches
+	sleepRandom(0, 3*time.Second)
+	sim.copyNodes(copies, sim.dir)
+	sim.check(down.start())
+	sleepRandom(10*time.Second, 20*time.Second)
 	stopLoad()
-	w.within(time.Minute, "a new generation", func() bool {
+	sim.mustPoll(time.Minute, "a new generation", func() bool {
 		g := uint32(0)
-		if host := w.leader(); host != "" {
-			w.processes[host].view(func(m *fsm.Machine) { g = m.Generation() })
+		if host := sim.leader(); host != "" {
+			sim.processes[host].view(func(m *fsm.Machine) { g = m.Generation() })
 		}
 		return g == 2
 	})
-	w.within(time.Minute, "only branches of the older generation are held", func() bool {
-		for _, host := range w.partHosts {
-			for _, a := range w.processes[host].heldAttempts() {
+	sim.mustPoll(time.Minute, "only branches of the older generation are held", func() bool {
+		for _, host := range sim.participantHosts {
+			for _, a := range sim.processes[host].heldAttempts() {
 				if a.Generation != 1 {
 					return false
 				}
@@ -67,23 +66,23 @@ func (w *world) restoreUnderLoad() error {
 }
 
 // copyNodes stops all nodes, copies their data directories, and starts them again.
-func (w *world) copyNodes(from, to string) {
-	for _, host := range w.nodeHosts {
-		w.processes[host].crash(false)
+func (sim *simulation) copyNodes(from, to string) {
+	for _, host := range sim.nodeHosts {
+		sim.processes[host].crash(false)
 	}
-	for _, host := range w.nodeHosts {
-		w.check(os.RemoveAll(filepath.Join(to, host)))
-		w.check(os.CopyFS(filepath.Join(to, host), os.DirFS(filepath.Join(from, host))))
+	for _, host := range sim.nodeHosts {
+		sim.check(os.RemoveAll(filepath.Join(to, host)))
+		sim.check(os.CopyFS(filepath.Join(to, host), os.DirFS(filepath.Join(from, host))))
 	}
-	for _, host := range w.nodeHosts {
-		w.check(w.processes[host].start())
+	for _, host := range sim.nodeHosts {
+		sim.check(sim.processes[host].start())
 	}
 }
 
-// heldAttempts are the prepared branches of a participant, by transaction.
+// heldAttempts returns the attempts of a participant's prepared branches by transaction id.
 func (p *process) heldAttempts() map[string]fsm.Attempt {
-	held, err := p.party.kv.Held(context.Background())
-	p.world.check(err)
+	held, err := p.store.kv.Held(context.Background())
+	p.sim.check(err)
 	attempts := map[string]fsm.Attempt{}
 	for _, h := range held {
 		attempts[h.ID] = h.Attempt
@@ -93,11 +92,11 @@ func (p *process) heldAttempts() map[string]fsm.Attempt {
 
 func (l *load) auditRestored() error {
 	kept := 0
-	for _, t := range l.told {
+	for _, t := range l.txn {
 		var committed, missing []string
 		for _, host := range t.participants {
-			p := l.world.processes[host]
-			r, err := p.party.kv.Read(context.Background(), &pb.ReadRequest{Keys: []string{t.mark()}, Stale: true})
+			p := l.sim.processes[host]
+			r, err := p.store.kv.Read(context.Background(), &pb.ReadRequest{Keys: []string{t.mark()}, Stale: true})
 			if err != nil {
 				return err
 			}
@@ -106,7 +105,7 @@ func (l *load) auditRestored() error {
 			case value == "1":
 				committed = append(committed, host)
 			case value != "":
-				l.world.fail("%s was executed %s times at %s", t.id, value, host)
+				l.sim.fail("%s was executed %s times at %s", t.id, value, host)
 			case held[t.id] != none || held[fmt.Sprintf("t-%d", t.n)] != none:
 				kept++
 			default:
@@ -114,9 +113,9 @@ func (l *load) auditRestored() error {
 			}
 		}
 		if len(committed) > 0 && len(missing) > 0 {
-			l.world.fail("%s is committed at %v and rolled back at %v", t.id, committed, missing)
+			l.sim.fail("%s is committed at %v and rolled back at %v", t.id, committed, missing)
 		}
 	}
-	l.world.trace("##", "%d transactions, %d branches are kept", len(l.told), kept)
+	l.sim.trace("##", "%d transactions, %d branches are kept", len(l.txn), kept)
 	return nil
 }

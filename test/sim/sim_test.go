@@ -16,37 +16,35 @@ import (
 )
 
 var (
-	seeds   = flag.Int("seeds", 1, "how many fresh seeds to run")
-	first   = flag.Uint64("first", 0, "run the seeds from here on instead of fresh ones")
-	oneSeed = flag.Uint64("seed", 0, "run this seed alone")
-	minutes = flag.Int("minutes", 2, "virtual minutes of faults, a seed")
-	swarm   = flag.Bool("swarm", false, "draw each seed's world and kinds of fault by chance, instead of the standard one with all of them")
-	only    = flag.String("faults", "", "only the faults whose names have this in them")
-	verbose = flag.Bool("sim.log", false, "keep the processes' whole logs in the trace")
+	seeds   = flag.Int("seeds", 1, "number of seeds to run")
+	first   = flag.Uint64("first", 0, "first seed (0: random)")
+	oneSeed = flag.Uint64("seed", 0, "run only this seed")
+	minutes = flag.Int("minutes", 2, "virtual minutes of faults per seed")
+	swarm   = flag.Bool("swarm", false, "randomize the profile and the kinds of fault for each seed")
+	only    = flag.String("faults", "", "inject only faults whose name contains this string")
+	verbose = flag.Bool("sim.log", false, "include debug logs in the trace")
 )
 
-// settleWithin is how long after the last fault everything must be settled.
-const settleWithin = 5 * time.Second
+// quiescenceTimeout is the time after the last fault by which all transactions must have finished.
+const quiescenceTimeout = 5 * time.Second
 
-// counts are transactions by outcome, faults whose effect was seen, failovers and virtual minutes.
+// counts holds a run's statistics: transactions by outcome, observed faults, failovers and virtual minutes.
 type counts map[string]int
 
-// TestSim has every kind of fault.
+// TestSim injects every kind of fault.
 func TestSim(t *testing.T) { runSeeds(t, time.Minute, faults) }
 
-// TestSimCoordinators runs faults of the coordinators alone: nothing may abort
-// because of them (P9).
+// TestSimCoordinators checks that faults of the coordinators abort no transaction (P9).
 func TestSimCoordinators(t *testing.T) {
 	runSeeds(t, time.Minute, slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !f.nodesOnly }))
 }
 
-// TestSimCopies runs the faults of copied data alone: among all of them each comes rarely.
-// As there are two kinds, a quarter of the time is enough.
+// TestSimCopies injects only the two faults that copy a data directory, which are rare in TestSim.
 func TestSimCopies(t *testing.T) {
 	runSeeds(t, time.Minute/4, slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return f.name != "node gets an older copy of its data" && f.name != "node cloned" }))
 }
 
-// listSeeds are the seeds to run, by the flags.
+// listSeeds returns the seeds that the flags select.
 func listSeeds() (list []uint64) {
 	if *oneSeed != 0 {
 		return []uint64{*oneSeed}
@@ -58,9 +56,9 @@ func listSeeds() (list []uint64) {
 	return list
 }
 
-// runSeeds runs each seed for as many minutes as the flag says.
+// runSeeds injects faults into each seed's simulation for -minutes times minute.
 func runSeeds(t *testing.T, minute time.Duration, kinds []fault) {
-	// Most of what is made lives for moments, and memory is at hand.
+	// Trade memory for speed: most allocations are short-lived.
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	kinds = slices.DeleteFunc(slices.Clone(kinds), func(f fault) bool { return !strings.Contains(f.name, *only) })
 	var mu sync.Mutex // guards failed and total
@@ -76,13 +74,13 @@ func runSeeds(t *testing.T, minute time.Duration, kinds []fault) {
 				if over {
 					t.Skip("another seed has failed")
 				}
-				p, kinds := standard(), kinds
+				p, kinds := defaultProfile(), kinds
 				if *swarm {
-					p, kinds = drawn(seed), some(kinds, seed)
+					p, kinds = randomProfile(seed), randomSubset(kinds, seed)
 				}
 				p.faults = time.Duration(*minutes) * minute
 				seen := counts{}
-				runWorld(t, seed, p, func(w *world) error { return w.play(kinds, seen) })
+				simulate(t, seed, p, func(sim *simulation) error { return sim.run(kinds, seen) })
 				mu.Lock()
 				defer mu.Unlock()
 				failed = failed || t.Failed()
@@ -94,108 +92,104 @@ func runSeeds(t *testing.T, minute time.Duration, kinds []fault) {
 	})
 	t.Logf("seen in %s: %v", time.Since(began).Round(time.Second), total)
 	if total["COMMIT"]*10 < total["transactions"]*7 && !t.Failed() {
-		t.Errorf("fewer than 70 %% committed: faults prove nothing to transactions that do not run")
+		t.Errorf("fewer than 70 %% of the transactions committed, too few for a meaningful run")
 	}
 }
 
-// directories of the worlds begin so.
-const directories = "concordat-sim-"
-
-// runWorld runs f in a world in virtual time. It must leave no goroutine and no open file.
-func runWorld(t *testing.T, seed uint64, p profile, f func(w *world) error) {
-	parent := "/dev/shm" // where files cost no disk, if there is such a place
+// simulate runs f in a new simulation in virtual time and checks for leaked goroutines and files.
+func simulate(t *testing.T, seed uint64, p profile, f func(sim *simulation) error) {
+	parent := "/dev/shm" // prefer a RAM disk
 	if _, err := os.Stat(parent); err != nil {
 		parent = t.TempDir()
 	}
-	dir, err := os.MkdirTemp(parent, directories)
+	dir, err := os.MkdirTemp(parent, "concordat-sim-")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer os.RemoveAll(dir)
-	var w *world
+	var sim *simulation
 	inBubble(t, func() {
-		w = newWorld(dir, seed, p)
-		defer w.close()
-		w.check(f(w))
+		sim = newSimulation(dir, seed, p)
+		defer sim.close()
+		sim.check(f(sim))
 	})
-	w.show(t)
+	sim.report(t)
 	if left := openFiles(dir); len(left) > 0 {
-		t.Errorf("left open: %v", left)
+		t.Errorf("leaked files: %v", left)
 	}
 }
 
-// startLoad starts the clients, which go on until stop is called.
-func (w *world) startLoad() (l *load, stop func(), err error) {
-	l = &load{world: w}
+// startLoad starts the cluster and the clients. The clients run until stop is called.
+func (sim *simulation) startLoad() (l *load, stop func(), err error) {
+	l = &load{sim: sim}
 	ctx, cancel := context.WithCancel(context.Background())
 	stop = func() {
 		cancel()
 		l.all.Wait()
 	}
-	if err = w.start(); err == nil {
+	if err = sim.start(); err == nil {
 		err = l.prepare(ctx)
 	}
-	for i := range w.profile.clients {
-		if random := rand.New(rand.NewPCG(w.draw(), 5)); err == nil {
+	for i := range sim.profile.clients {
+		if random := rand.New(rand.NewPCG(sim.draw(), 5)); err == nil {
 			l.all.Go(func() { l.client(ctx, fmt.Sprintf("c%d", i+1), random) })
 		}
 	}
 	return l, stop, err
 }
 
-// play runs load and faults, heals, and audits.
-func (w *world) play(kinds []fault, seen counts) error {
+// run injects faults under load, waits for recovery and audits the result.
+func (sim *simulation) run(kinds []fault, seen counts) error {
 	began := time.Now()
-	l, stopLoad, err := w.startLoad()
+	l, stopLoad, err := sim.startLoad()
 	defer stopLoad()
 	if err != nil {
 		return err
 	}
 	coordinatorsOnly := !slices.ContainsFunc(kinds, func(f fault) bool { return !f.nodesOnly })
-	if !coordinatorsOnly { // a call that is lost may cost a vote its budget
-		w.messages.set(w.profile.mischief)
+	if !coordinatorsOnly { // a lost call may cause a vote timeout
+		sim.messages.set(sim.profile.callFaultRate)
 	}
-	n := &nemesis{world: w, load: l, random: rand.New(rand.NewPCG(w.draw(), 4)), done: seen}
-	harming, cancel := context.WithTimeout(context.Background(), w.profile.faults)
+	n := &nemesis{simulation: sim, load: l, random: rand.New(rand.NewPCG(sim.draw(), 4)), done: seen}
+	faultCtx, cancel := context.WithTimeout(context.Background(), sim.profile.faults)
 	terms := map[uint64]bool{}
 	var watching sync.WaitGroup
-	watching.Go(func() { w.watchTerms(harming, terms) })
-	n.run(harming, kinds)
+	watching.Go(func() { sim.watchTerms(faultCtx, terms) })
+	n.run(faultCtx, kinds)
 	cancel()
 	watching.Wait()
-	w.messages.set(0)
+	sim.messages.set(0)
 	stopLoad()
-	w.settled()
-	if w.failed() {
-		return nil // nothing can be told from what is not settled
+	sim.awaitQuiescence()
+	if sim.failed() {
+		return nil // the audit needs a quiescent cluster
 	}
-	l.resolveRest()
-	w.settled() // what was refused or aborted now
-	if all := w.readAll(); all != nil {
+	l.resolveUnknown()
+	sim.awaitQuiescence() // resolveUnknown may have aborted transactions
+	if all := sim.readAll(); all != nil {
 		l.audit(all)
 	}
 	if coordinatorsOnly {
 		l.auditAborts()
 	}
 	seen["virtual minutes"], seen["faults tried"] = int(time.Since(began).Minutes()), n.tried
-	seen["failovers"], seen["transactions"] = max(len(terms)-1, 0), len(l.told)
-	for _, t := range l.told {
-		seen[t.outcome.String()]++ // a refused one has none
+	seen["failovers"], seen["transactions"] = max(len(terms)-1, 0), len(l.txn)
+	for _, t := range l.txn {
+		seen[t.outcome.String()]++ // unspecified if rejected
 	}
 	return nil
 }
 
-// watchTerms notes leaderships, and looks all the time that no two nodes hold
-// different states at one index.
-func (w *world) watchTerms(ctx context.Context, terms map[uint64]bool) {
+// watchTerms records the terms that had a leader and periodically compares the nodes' states.
+func (sim *simulation) watchTerms(ctx context.Context, terms map[uint64]bool) {
 	for round := 0; sleep(ctx, 100*time.Millisecond) == nil; round++ {
-		for _, host := range w.nodeHosts {
-			if n, _, _ := w.processes[host].current(); n != nil && n.Leads() {
+		for _, host := range sim.nodeHosts {
+			if n, _, _ := sim.processes[host].current(); n != nil && n.Leads() {
 				terms[n.Replica().Status().Term] = true
 			}
 		}
 		if round%300 == 0 {
-			w.sameStates()
+			sim.compareStates()
 		}
 	}
 }

@@ -1,0 +1,303 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// profile holds the parameters of a run. All durations are in virtual time.
+type profile struct {
+	faults    time.Duration // how long to inject faults
+	clients   int
+	pause     time.Duration // maximum pause between a client's transactions
+	retention time.Duration
+	// nodeDisk and participantDisk are maximum write latencies; latency is the minimum network delay. They are
+	// high enough for transactions to overlap with each other and with faults.
+	nodeDisk, participantDisk, latency time.Duration
+	// callFaultRate is the baseline fraction of calls that are dropped, delayed or duplicated.
+	callFaultRate float64
+	// faultInterval is the maximum time between two faults.
+	faultInterval time.Duration
+	// snapshotEvery is the snapshot threshold in log entries. Half as many are kept as trailing logs.
+	snapshotEvery uint64
+	// multiplexed forces multiplexing of all calls; by default only concurrent calls are multiplexed.
+	multiplexed bool
+}
+
+func defaultProfile() profile {
+	return profile{
+		clients: 5, pause: 3 * time.Second, retention: time.Minute,
+		nodeDisk: 12 * time.Millisecond, participantDisk: 80 * time.Millisecond, latency: time.Millisecond, callFaultRate: 0.02,
+		faultInterval: 8 * time.Second, snapshotEvery: 256,
+	}
+}
+
+// randomProfile derives a profile from seed (swarm testing, Groce et al. 2012).
+func randomProfile(seed uint64) profile {
+	random := rand.New(rand.NewPCG(seed, 6))
+	between := func(low, high time.Duration) time.Duration {
+		return low + time.Duration(random.Int64N(int64(high-low)))
+	}
+	return profile{
+		clients: 1 + random.IntN(4), pause: between(time.Second, 8*time.Second), retention: between(10*time.Second, 5*time.Minute),
+		nodeDisk: between(time.Millisecond, 20*time.Millisecond), participantDisk: between(5*time.Millisecond, 100*time.Millisecond),
+		latency: between(200*time.Microsecond, 3*time.Millisecond), callFaultRate: 0.04 * random.Float64(),
+		faultInterval: between(3*time.Second, 15*time.Second), snapshotEvery: 64 << random.IntN(5), multiplexed: random.IntN(2) == 0,
+	}
+}
+
+// simulation is one cluster in virtual time.
+type simulation struct {
+	profile          profile
+	dir              string
+	seed             uint64
+	nodeHosts        []string
+	participantHosts []string
+	processes        map[string]*process
+	net              *network
+	messages         *messages
+	client           *client.Client // of the harness, on a host without faults
+	cancel           context.CancelFunc
+
+	mu         sync.Mutex // guards the fields below
+	random     *rand.Rand
+	lines      []string
+	violations []string
+	began      time.Time
+}
+
+// traceLines is the minimum number of recent trace lines kept for a failure report.
+const traceLines = 4000
+
+func newSimulation(dir string, seed uint64, p profile) *simulation {
+	sim := &simulation{
+		profile: p, dir: dir, seed: seed, nodeHosts: []string{"n1", "n2", "n3"}, participantHosts: []string{"p1", "p2", "p3"},
+		processes: map[string]*process{}, random: rand.New(rand.NewPCG(seed, 0)), began: time.Now(),
+	}
+	sim.net = newNetwork(rand.New(rand.NewPCG(seed, 2)), p.latency)
+	ctx, cancel := context.WithCancel(context.Background())
+	sim.messages, sim.cancel = &messages{random: rand.New(rand.NewPCG(seed, 3)), ended: ctx}, cancel
+	for _, host := range slices.Concat(sim.nodeHosts, sim.participantHosts) {
+		sim.processes[host] = &process{sim: sim, host: host}
+	}
+	return sim
+}
+
+func (sim *simulation) isNode(host string) bool { return slices.Contains(sim.nodeHosts, host) }
+
+// draw returns the next number from the seeded random source.
+func (sim *simulation) draw() uint64 {
+	sim.mu.Lock()
+	defer sim.mu.Unlock()
+	return sim.random.Uint64()
+}
+
+func (sim *simulation) trace(host, format string, args ...any) {
+	sim.mu.Lock()
+	defer sim.mu.Unlock()
+	sim.lines = append(sim.lines, fmt.Sprintf("%12s %-3s %s", time.Since(sim.began).Round(time.Microsecond), host, fmt.Sprintf(format, args...)))
+	if len(sim.lines) > 2*traceLines {
+		sim.lines = slices.Clone(sim.lines[len(sim.lines)-traceLines:])
+	}
+}
+
+// fail records a violation.
+func (sim *simulation) fail(format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	sim.trace("!!", "%s", text)
+	sim.mu.Lock()
+	defer sim.mu.Unlock()
+	sim.violations = append(sim.violations, text)
+}
+
+// check records a violation if err is not nil.
+func (sim *simulation) check(err error) {
+	if err != nil {
+		sim.fail("%v", err)
+	}
+}
+
+func (sim *simulation) failed() bool {
+	sim.mu.Lock()
+	defer sim.mu.Unlock()
+	return len(sim.violations) > 0
+}
+
+type traceWriter struct {
+	sim  *simulation
+	host string
+}
+
+func (t traceWriter) Write(b []byte) (int, error) {
+	t.sim.trace(t.host, "| %s", strings.TrimSpace(string(b)))
+	return len(b), nil
+}
+
+func (sim *simulation) logger(host string) hclog.Logger {
+	level := hclog.Warn
+	if *verbose {
+		level = hclog.Debug
+	}
+	return hclog.New(&hclog.LoggerOptions{Name: host, Level: level, Output: traceWriter{sim, host}, DisableTime: true})
+}
+
+// start brings the cluster and its participants up.
+func (sim *simulation) start() error {
+	var all sync.WaitGroup
+	errs := make([]error, len(sim.nodeHosts))
+	for i, host := range sim.nodeHosts {
+		all.Go(func() { errs[i] = sim.processes[host].start() })
+	}
+	all.Wait()
+	sim.client = sim.newClient("h")
+	for _, host := range sim.participantHosts {
+		if errs = append(errs, sim.processes[host].start()); errors.Join(errs...) == nil {
+			errs = append(errs, sim.register(host))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+func (sim *simulation) register(host string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	_, err := sim.client.AddParticipant(ctx, &pb.AddParticipantRequest{Name: host, Endpoints: []string{rpcAddress(host)}})
+	return err
+}
+
+// addresses returns the nodes' gRPC addresses.
+func (sim *simulation) addresses() (list []string) {
+	for _, host := range sim.nodeHosts {
+		list = append(list, rpcAddress(host))
+	}
+	return list
+}
+
+// newClient returns a client on host. Calls from the harness's host "h" are not subject to faults.
+func (sim *simulation) newClient(host string) *client.Client {
+	options := (&process{sim: sim, host: host}).dialOptions()
+	if host == "h" {
+		options = options[:1]
+	}
+	c, err := client.New(sim.addresses(), options...)
+	if err != nil {
+		panic(err) // the addresses are always valid
+	}
+	return c
+}
+
+func (sim *simulation) close() {
+	sim.cancel()
+	var all sync.WaitGroup
+	for _, p := range sim.processes {
+		all.Go(p.stop)
+	}
+	all.Wait()
+	if sim.client != nil {
+		_ = sim.client.Close()
+	}
+	sim.messages.late.Wait()
+}
+
+// poll waits for a condition in virtual time, and reports whether it holds.
+func (sim *simulation) poll(limit time.Duration, ok func() bool) bool {
+	for deadline := time.Now().Add(limit); !ok(); time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			return false
+		}
+	}
+	return true
+}
+
+// mustPoll is like poll but records a violation on timeout.
+func (sim *simulation) mustPoll(limit time.Duration, what string, ok func() bool) {
+	if !sim.poll(limit, ok) {
+		sim.fail("not within %s: %s", limit, what)
+	}
+}
+
+// leader returns the leader's host, or "" if there is no leader.
+func (sim *simulation) leader() string {
+	for _, host := range sim.nodeHosts {
+		if n, _, _ := sim.processes[host].current(); n != nil && n.Leads() {
+			return host
+		}
+	}
+	return ""
+}
+
+// report fails t if there were violations, and prints the trace and the command that reruns the seed.
+func (sim *simulation) report(t testing.TB) {
+	sim.mu.Lock()
+	defer sim.mu.Unlock()
+	if len(sim.violations) == 0 {
+		return
+	}
+	path := filepath.Join(t.ArtifactDir(), fmt.Sprintf("sim-%d.trace", sim.seed))
+	if err := os.WriteFile(path, []byte(strings.Join(sim.lines, "\n")), 0o600); err != nil {
+		t.Log(err)
+	}
+	test, _, _ := strings.Cut(t.Name(), "/")
+	t.Errorf("seed %d: %d violations, first: %s\nrun again: go test ./test/sim -run '%s$' -seed %d -minutes %d -swarm=%v -v\nend of the trace:\n%s",
+		sim.seed, len(sim.violations), sim.violations[0], test, sim.seed, *minutes, *swarm, strings.Join(sim.lines[max(0, len(sim.lines)-60):], "\n"))
+}
+
+// awaitQuiescence waits until all transactions have finished, all locks are released and the nodes' states are
+// equal.
+func (sim *simulation) awaitQuiescence() {
+	began := time.Now()
+	left := func() time.Duration { return quiescenceTimeout - time.Since(began) }
+	sim.mustPoll(left(), "there is a leader and every transaction has finished", func() bool {
+		live := -1
+		if host := sim.leader(); host != "" {
+			sim.processes[host].view(func(m *fsm.Machine) {
+				live = m.UnfinishedCount()
+				if g := m.Generation(); g != 1 {
+					sim.fail("generation %d began although no node lost anything", g)
+				}
+			})
+		}
+		return live == 0
+	})
+	sim.mustPoll(left(), "no branch is held and no lock is left", func() bool {
+		return !slices.ContainsFunc(sim.participantHosts, func(host string) bool {
+			_, y, _ := sim.processes[host].current()
+			return y != nil && y.kv.Locks()+y.kv.Stats().Held > 0
+		})
+	})
+	sim.mustPoll(left(), "all nodes have the same applied index", func() bool { return sim.compareStates() == 1 })
+}
+
+// compareStates fails if two nodes have different states at the same index. It returns the number of distinct
+// applied indexes; a stopped node has index 0.
+func (sim *simulation) compareStates() int {
+	hashes := map[uint64]string{}
+	for _, host := range sim.nodeHosts {
+		n, _, _ := sim.processes[host].current()
+		if n == nil {
+			hashes[0] = ""
+			continue
+		}
+		index, hash := n.Replica().StateHash()
+		if old, ok := hashes[index]; ok && old != hash {
+			sim.fail("the state of %s diverges at index %d", host, index)
+		}
+		hashes[index] = hash
+	}
+	return len(hashes)
+}
