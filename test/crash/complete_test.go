@@ -13,58 +13,57 @@ import (
 	"github.com/concordat-tx/concordat/test/failpoint"
 )
 
-// TestPointsAreComplete traces the system calls of every process while one
-// transaction runs, and then until a snapshot was made. Each write, sync,
-// rename, link and removal of a file, and each message at either end, must lie
-// between two points that the same thread passed.
+// TestPointsAreComplete checks that no crash point is missing. It traces the system calls of all processes
+// through a transaction and a snapshot. Every file modification and every message sent or received must lie
+// between two crash points on the same thread.
 func TestPointsAreComplete(t *testing.T) {
 	tr := newTracer(t)
 	log := filepath.Join(t.TempDir(), "passed")
-	// Messages that share a frame would have each other's points beside them.
-	w := startWorld(t, failpoint.LogVariable+"="+log, "CONCORDAT_CARRY=never")
-	for _, p := range w.Processes() {
+	// Disable multiplexing: messages in one frame would be covered by each other's points.
+	h := startHarness(t, failpoint.LogVariable+"="+log, "CONCORDAT_CARRY=never")
+	for _, p := range h.Processes() {
 		tr.attach(p.Name, p.PID())
 	}
-	w.round++
-	args := append(submitArgs(w.transaction("commit", "", "")), "--nodes", strings.Join(w.Addresses(), ","), "--wait", "completed")
+	h.round++
+	args := append(submitArgs(h.transaction("commit", "", "")), "--nodes", strings.Join(h.Addresses(), ","), "--wait", "completed")
 	if out, err := tr.run("client", []string{failpoint.LogVariable + "=" + log}, args...); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	before := w.newestSnapshot("n1")
-	for deadline := time.Now().Add(time.Minute); w.newestSnapshot("n1") == before && time.Now().Before(deadline); {
-		w.workload()
+	before := h.newestSnapshot("n1")
+	for deadline := time.Now().Add(time.Minute); h.newestSnapshot("n1") == before && time.Now().Before(deadline); {
+		h.workload()
 	}
-	// One by one: some messages of each kind go out with no other, and what follows
-	// a snapshot comes into the trace as well.
+	// Run a few transactions sequentially, so that the trace has unbatched messages of each kind and the steps
+	// that follow a snapshot.
 	for range 3 {
-		w.round++
-		w.run(w.transaction("abort", "", `,{"op":"check","key":"never","exists":true}`))
+		h.round++
+		h.run(h.transaction("abort", "", `,{"op":"check","key":"never","exists":true}`))
 	}
-	c := newChecker(w, log, tr.stop())
-	for _, odd := range c.check() {
-		t.Error(odd)
+	c := newChecker(h, log, tr.stop())
+	for _, problems := range c.check() {
+		t.Error(problems)
 	}
-	c.bites(t)
+	c.checkSensitivity(t)
 }
 
-// checker compares traces with points.
+// checker matches system calls against crash points.
 type checker struct {
-	w       *world
+	h       *harness
 	log     string
-	stages  map[string]failpoint.Stage // of each point of a message; durable steps have none
+	stages  map[string]failpoint.Stage // by point, for messages only
 	grpc    map[string]bool            // ports
 	raft    map[string]bool
 	threads map[string][]event
-	seen    map[string]int // how often the point before each step or message was passed
+	seen    map[string]int // hits of each step's "before" point
 }
 
-func newChecker(w *world, log string, traces map[string][]systemCall) *checker {
-	c := &checker{w: w, log: log, stages: map[string]failpoint.Stage{}, grpc: map[string]bool{}, raft: map[string]bool{}, threads: map[string][]event{}, seen: map[string]int{}}
+func newChecker(h *harness, log string, traces map[string][]systemCall) *checker {
+	c := &checker{h: h, log: log, stages: map[string]failpoint.Stage{}, grpc: map[string]bool{}, raft: map[string]bool{}, threads: map[string][]event{}, seen: map[string]int{}}
 	port := func(address string) string { _, p, _ := net.SplitHostPort(address); return p }
-	for _, n := range w.Nodes {
+	for _, n := range h.Nodes {
 		c.grpc[port(n.RPC)], c.raft[port(n.Raft)] = true, true
 	}
-	for _, p := range w.Participants {
+	for _, p := range h.Participants {
 		c.grpc[port(p.Endpoint)] = true
 	}
 	calls := append([]*failpoint.Call{failpoint.Hello, failpoint.Verdict}, failpoint.Calls...)
@@ -89,24 +88,23 @@ func newChecker(w *world, log string, traces map[string][]systemCall) *checker {
 	return c
 }
 
-// processOf is the process of a thread, whose name has the thread's number behind it.
+// processOf strips the thread id from a name of the form process.tid.
 func processOf(thread string) string { return strings.TrimSuffix(thread, filepath.Ext(thread)) }
 
-// event is what a system call is to the check: a point that was passed, a
-// durable step, or a part of a message at one of its ends.
+// event is a classified system call: a crash point hit, a durable step, or part of a message.
 type event struct {
 	call    *systemCall
 	point   string
 	durable bool
 
-	leaves       bool // else it arrives
-	begins, ends bool // it has a part of a message, and a message's end
-	hello        bool // the body of a handshake's frame, arriving
+	outbound     bool
+	begins, ends bool // contains part of a message; contains the end of a message
+	hello        bool // the body of an inbound handshake frame
 }
 
 var connection = regexp.MustCompile(`^TCP(?:v6)?:\[.*:(\d+)->.*:(\d+)\]$`)
 
-// event is none if a call is nothing to the check.
+// event classifies call. It returns false if the call is irrelevant.
 func (c *checker) event(call *systemCall) (event, bool) {
 	e := event{call: call}
 	if call.file == c.log {
@@ -121,39 +119,39 @@ func (c *checker) event(call *systemCall) (event, bool) {
 	case "write", "writev", "pwrite64", "pwritev", "fsync", "fdatasync", "msync", "ftruncate", "fallocate":
 	case "read", "readv", "recvfrom", "recvmsg", "sendto", "sendmsg":
 		return e, false
-	default: // openat, rename, link, unlink and their kin
+	default: // openat and the variants of rename, link and unlink
 		if call.result < 0 || len(call.texts) == 0 || call.name == "openat" && !strings.Contains(call.args, "O_CREAT") {
 			return e, false
 		}
 		path = call.texts[len(call.texts)-1]
 	}
-	pebble := strings.Contains(path, "/kv/")                                                        // the store of a participant, whose package has its own tests of crashes
-	e.durable = strings.HasPrefix(path, c.w.Dir+"/") && !pebble && !strings.HasSuffix(path, ".log") // data of a process
+	pebble := strings.Contains(path, "/kv/") // participant/store has its own crash tests
+	e.durable = strings.HasPrefix(path, c.h.Dir+"/") && !pebble && !strings.HasSuffix(path, ".log")
 	return e, e.durable
 }
 
-// message is a call on a connection between these ports.
+// message classifies a call on a TCP connection between ports.
 func (c *checker) message(e event, ports []string) (event, bool) {
 	grpc, raft := c.grpc[ports[0]] || c.grpc[ports[1]], c.raft[ports[0]] || c.raft[ports[1]]
 	if !grpc && !raft || e.call.result <= 0 {
 		return e, false
 	}
 	data := strings.Join(e.call.texts, "")
-	e.leaves = slices.Contains([]string{"write", "writev", "sendto", "sendmsg"}, e.call.name)
+	e.outbound = slices.Contains([]string{"write", "writev", "sendto", "sendmsg"}, e.call.name)
 	e.begins, e.ends = true, true
 	switch {
 	case grpc:
 		e.begins, e.ends = parts([]byte(strings.TrimPrefix(data, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")))
-	case strings.HasPrefix(data, "CCDR"): // the head of a handshake's frame
+	case strings.HasPrefix(data, "CCDR"): // header of a handshake frame
 		e.ends = false
-	case strings.HasPrefix(data, `{"node":`) && !e.leaves:
-		// Its body. Between reading and judging it the goroutine may change threads.
+	case strings.HasPrefix(data, `{"node":`) && !e.outbound:
+		// Body of a handshake frame. The goroutine may switch threads before it reaches the point.
 		e.hello, e.ends = true, false
 	}
 	return e, true
 }
 
-// parts reports whether HTTP/2 frames have a part of a message, and the end of one.
+// parts reports whether the HTTP/2 frames in p contain part of a message, and whether they end one.
 func parts(p []byte) (part, end bool) {
 	for len(p) >= 9 {
 		size := int(p[0])<<16 | int(p[1])<<8 | int(p[2])
@@ -167,13 +165,13 @@ func parts(p []byte) (part, end bool) {
 	return part, end
 }
 
-// check returns what does not lie between two points. It passes over the points of the
-// steps and messages without, as if no process came to them.
-func (c *checker) check(without ...string) (odd []string) {
-	hellos := map[string]int{} // by process: frames of handshakes that arrived and passed no point
+// check describes each event that is not covered by crash points. It ignores the points of the steps listed in
+// without.
+func (c *checker) check(without ...string) (problems []string) {
+	hellos := map[string]int{} // uncovered inbound handshake frames, by process
 	for thread, list := range c.threads {
-		var durable, writes []string // of which the before was passed and not the after
-		var arrived *event           // which no point has seen yet
+		var durable, writes []string // steps between their "before" and "after" points
+		var arrived *event           // an inbound message that has not hit a point yet
 		for i := range list {
 			e := &list[i]
 			why := ""
@@ -181,13 +179,13 @@ func (c *checker) check(without ...string) (odd []string) {
 			case e.point != "":
 				c.pass(e.point, without, &durable, &writes, &arrived, hellos, processOf(thread))
 			case e.durable && len(durable) == 0:
-				why = "a durable step lies between no two points"
+				why = "durable step without crash points"
 			case e.durable:
-			case e.leaves && e.begins && len(writes) == 0:
-				why = "a message leaves between no two points"
-			case !e.leaves:
+			case e.outbound && e.begins && len(writes) == 0:
+				why = "message sent without crash points"
+			case !e.outbound:
 				if arrived != nil {
-					why = "a message arrived and no point was passed: " + arrived.call.String() + "; then"
+					why = "message received without crash points: " + arrived.call.String() + "; then"
 				}
 				if arrived = nil; e.ends {
 					arrived = e
@@ -197,19 +195,19 @@ func (c *checker) check(without ...string) (odd []string) {
 				}
 			}
 			if why != "" {
-				odd = append(odd, fmt.Sprintf("%s: %s: %s", thread, why, e.call))
+				problems = append(problems, fmt.Sprintf("%s: %s: %s", thread, why, e.call))
 			}
 		}
 	}
 	for process, n := range hellos {
 		if n > 0 {
-			odd = append(odd, fmt.Sprintf("%s: %d frames of handshakes arrived and no point was passed", process, n))
+			problems = append(problems, fmt.Sprintf("%s: %d handshake frames received without crash points", process, n))
 		}
 	}
-	return odd
+	return problems
 }
 
-// pass notes that a thread passed a point.
+// pass records that a thread hit a point.
 func (c *checker) pass(point string, without []string, durable, writes *[]string, arrived **event, hellos map[string]int, process string) {
 	step, before := strings.CutSuffix(point, ".before")
 	step = strings.TrimSuffix(step, ".after")
@@ -236,15 +234,14 @@ func (c *checker) pass(point string, without []string, durable, writes *[]string
 	}
 }
 
-// bites proves the check: without any one of the points that stand beside a
-// system call it must find something.
-func (c *checker) bites(t *testing.T) {
+// checkSensitivity verifies that check fails if the points of any one step are ignored.
+func (c *checker) checkSensitivity(t *testing.T) {
 	t.Helper()
 	for _, step := range strings.Fields("client.submit.send node.submit.receive node.log.store leader.append.send follower.append.receive " +
 		"leader.prepare.send participant.prepare.receive participant.prepared.write participant.store.commit participant.prepare.answer " +
 		"participant.commit.receive participant.settled.write participant.commit.answer node.submit.answer node.snapshot.finish node.log.delete") {
 		if c.seen[step] == 0 {
-			t.Errorf("the trace has not the whole of a transaction: %s is missing", step)
+			t.Errorf("incomplete trace: %s is missing", step)
 		}
 	}
 	tried := 0
@@ -252,12 +249,12 @@ func (c *checker) bites(t *testing.T) {
 		_, message := c.stages[step+".before"]
 		switch {
 		case strings.HasPrefix(step, "participant.") && strings.HasSuffix(step, ".write"), strings.HasPrefix(step, "participant.store."):
-			continue // Pebble, on a thread of its own, writes for these
+			continue // Pebble writes on its own thread
 		case message && times < 4, strings.HasPrefix(step, "exempt"):
-			continue // too rare: each may have gone out together with another message
+			continue // too rare: every occurrence may have been batched with another message
 		}
 		if found := c.check(step); len(found) == 0 {
-			t.Errorf("without %s nothing was missed: the check does not see it", step)
+			t.Errorf("the check does not detect that the points of %s are missing", step)
 		}
 		tried++
 	}

@@ -13,168 +13,166 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// election kills the leader while every other node is to die at the point: one
-// of them stands for election and another is asked.
-func (w *world) election(point string) []*tx {
-	w.T.Helper()
-	txs := w.workload()
-	leader := w.MustLead()
+// election arms both followers and kills the leader, so that one follower campaigns and the other votes.
+func (h *harness) election(point string) []*tx {
+	h.T.Helper()
+	txs := h.workload()
+	leader := h.MustLead()
 	var others []*local.Process
-	for _, n := range w.others(leader) {
-		w.arm(n.Process, point)
+	for _, n := range h.others(leader) {
+		h.arm(n.Process, point)
 		others = append(others, n.Process)
 	}
-	w.Kill(leader.Process)
-	w.awaitDeath(point, others...)
-	w.disarm(others)
+	h.Kill(leader.Process)
+	h.awaitCrash(point, others...)
+	h.disarm(others)
 	for _, p := range others {
-		if at := w.diedAt(p); at != "" && at != point {
-			w.T.Errorf("%s died at %s, not at %s", p.Name, at, point)
+		if at := h.crashedAt(p); at != "" && at != point {
+			h.T.Errorf("%s died at %s, not at %s", p.Name, at, point)
 		}
 	}
-	w.revive()
-	return append(txs, w.workload()...)
+	h.restartExited()
+	return append(txs, h.workload()...)
 }
 
-// doubtedLeader lets a follower sleep until it takes the leader for dead when it wakes.
-func (w *world) doubtedLeader(point string) []*tx {
-	w.T.Helper()
-	leader := w.MustLead()
-	sleeper := w.others(leader)[0]
-	asleep := time.Second // the election timeout, which grows with every wrong suspicion
-	return w.provoke(leader.Process, point, func() []*tx {
+// suspectLeader pauses a follower past its election timeout, so that it sends the leader a pre-vote request.
+func (h *harness) suspectLeader(point string) []*tx {
+	h.T.Helper()
+	leader := h.MustLead()
+	sleeper := h.others(leader)[0]
+	asleep := time.Second // the election timeout, which grows with every false suspicion
+	return h.crashAt(leader.Process, point, func() []*tx {
 		asleep = min(2*asleep, 8*time.Second)
 		_ = sleeper.Pause()
-		time.Sleep(asleep + 100*time.Millisecond) // paces: longer than the timeout and its spread
+		time.Sleep(asleep + 100*time.Millisecond) // paces: exceeds the timeout plus jitter
 		_ = sleeper.Resume()
-		return w.workload()
+		return h.workload()
 	})
 }
 
-// handOver transfers the leadership to and fro. The victim gives it away or takes it over
-// if it takes part, and otherwise only votes.
-func (w *world) handOver(c testCase, takesPart bool) []*tx {
-	w.T.Helper()
-	victim := w.MustLead()
+// transferLeadership moves the leadership back and forth. If takesPart is true, the victim is the old or the new
+// leader; otherwise it only votes.
+func (h *harness) transferLeadership(c testCase, takesPart bool) []*tx {
+	h.T.Helper()
+	victim := h.MustLead()
 	if c.role != "leader" {
-		victim = w.others(victim)[0]
+		victim = h.others(victim)[0]
 	}
 	takesPart = takesPart || c.role == "leader"
-	return w.provoke(victim.Process, c.point, func() []*tx {
-		leader := w.leaderNow()
-		for _, n := range w.others(leader) {
+	return h.crashAt(victim.Process, c.point, func() []*tx {
+		leader := h.leaderNow()
+		for _, n := range h.others(leader) {
 			if leader == victim || (n == victim) == takesPart {
-				w.transfer(n.ID)
+				h.transfer(n.ID)
 				break
 			}
 		}
-		return w.workload()
+		return h.workload()
 	})
 }
 
-// handshake makes a node meet another anew, which has just been restarted.
-func (w *world) handshake(c testCase) []*tx {
-	w.T.Helper()
-	leader, dials := w.MustLead(), c.at("dialer.")
-	other := w.others(leader)[0]
-	w.Kill(other.Process)
+// handshake restarts a node to force new handshakes.
+func (h *harness) handshake(c testCase) []*tx {
+	h.T.Helper()
+	leader, dials := h.MustLead(), c.at("dialer.")
+	other := h.others(leader)[0]
+	h.Kill(other.Process)
 	switch {
 	case c.role == "leader" && dials:
-		w.arm(leader.Process, c.point)
-		w.Restart(other.Process)
-		return w.untilDead(leader.Process, c.point, w.workload)
+		h.arm(leader.Process, c.point)
+		h.Restart(other.Process)
+		return h.untilCrash(leader.Process, c.point, h.workload)
 	case c.role == "follower" && !dials:
-		w.Restart(other.Process, armedAt(c.point))
-		return w.untilDead(other.Process, c.point, w.workload)
+		h.Restart(other.Process, armedAt(c.point))
+		return h.untilCrash(other.Process, c.point, h.workload)
 	}
-	// A node that is to lead dials the others for their votes.
-	w.Restart(other.Process)
+	// A candidate dials its peers to request their votes.
+	h.Restart(other.Process)
 	victim := other
 	if c.role == "leader" {
 		victim = leader
 	}
-	return w.provoke(victim.Process, c.point, func() []*tx { w.transfer(other.ID); return w.workload() })
+	return h.crashAt(victim.Process, c.point, func() []*tx { h.transfer(other.ID); return h.workload() })
 }
 
-// TestCrashWhileAStartIsRecorded: a node records each of its starts, and so do the
-// others. Whichever of them dies in the middle of that, none is refused later.
+// A node and its peers record each of its starts. A crash of either side at that moment must not get the node
+// rejected later.
 func TestCrashWhileAStartIsRecorded(t *testing.T) {
 	t.Parallel()
-	w := startWorld(t)
+	h := startHarness(t)
 	for _, step := range []string{"node.identity.write", "node.peers.write", "node.file.rename"} {
 		for _, point := range []string{step + ".before", step + ".after"} {
-			leader := w.MustLead().Process
-			n := w.Follower().Process
-			w.Kill(n)
+			leader := h.MustLead().Process
+			n := h.Follower().Process
+			h.Kill(n)
 			if step == "node.peers.write" {
-				w.arm(leader, point)
-				w.Restart(n)
-				w.awaitDeath(point, leader)
+				h.arm(leader, point)
+				h.Restart(n)
+				h.awaitCrash(point, leader)
 			} else {
-				for range 3 { // it may die there as often as it likes
-					w.Restart(n, armedAt(point))
-					w.awaitDeath(point, n)
+				for range 3 { // repeated crashes must be harmless too
+					h.Restart(n, armedAt(point))
+					h.awaitCrash(point, n)
 				}
 			}
-			w.revive()
-			w.audit(w.workload(), true)
+			h.restartExited()
+			h.audit(h.workload(), true)
 		}
 	}
 }
 
-// TestVoteIsNeverTorn kills a voter before and after each write of a vote. What is on
-// its disk then must not say that it voted in the new term for the candidate of its
-// last vote: Raft would grant that vote without comparing the logs.
+// TestVoteIsNeverTorn kills a voter before and after each write of a vote. Its disk must never pair the new term
+// with the candidate of the previous vote, because Raft would grant that vote without comparing logs.
 func TestVoteIsNeverTorn(t *testing.T) {
 	t.Parallel()
-	w := startWorld(t)
+	h := startHarness(t)
 	for _, point := range []string{
 		"node.candidate.write.before", "node.candidate.write.after", "node.voteterm.write.before", "node.voteterm.write.after",
 	} {
-		voter := w.Follower()
-		w.Kill(voter.Process)
-		_, _, last := w.vote(voter)
-		w.Restart(voter.Process)
-		others := w.others(voter)
+		voter := h.Follower()
+		h.Kill(voter.Process)
+		_, _, last := h.vote(voter)
+		h.Restart(voter.Process)
+		others := h.others(voter)
 		if others[1].Raft == last {
 			slices.Reverse(others)
 		}
 		leader, candidate := others[0], others[1] // the voter's last vote was not for this candidate
-		for deadline := time.Now().Add(provokeTime); voter.Running() && time.Now().Before(deadline); {
-			_ = w.tryArm(voter.Process, "") // not for a vote for the other one
-			cluster.Eventually(t, provokeTime, leader.ID+" leads", func() bool {
-				now := w.MustLead()
+		for deadline := time.Now().Add(crashTimeout); voter.Running() && time.Now().Before(deadline); {
+			_ = h.tryArm(voter.Process, "") // do not crash while voting for leader
+			cluster.Eventually(t, crashTimeout, leader.ID+" leads", func() bool {
+				now := h.MustLead()
 				if now != leader {
-					w.transfer(leader.ID)
+					h.transfer(leader.ID)
 				}
 				return now == leader
 			})
-			_ = w.tryArm(voter.Process, point) // an error: it has just died
-			w.transfer(candidate.ID)
+			_ = h.tryArm(voter.Process, point) // fails if the voter has just crashed
+			h.transfer(candidate.ID)
 		}
-		w.awaitDeath(point, voter.Process)
+		h.awaitCrash(point, voter.Process)
 
-		current, term, voted := w.vote(voter)
+		current, term, voted := h.vote(voter)
 		t.Logf("%s: current term %d, vote of term %d for %s; %s stood for election", point, current, term, voted, candidate.Raft)
 		if term == current && voted != candidate.Raft {
 			t.Errorf("%s: %s has a vote of term %d for %s, which did not stand for election", point, voter.ID, term, voted)
 		}
-		w.Restart(voter.Process)
-		w.audit(w.workload(), true)
+		h.Restart(voter.Process)
+		h.audit(h.workload(), true)
 	}
 }
 
-// vote reads Raft's current term and last vote from the log store of a node that does not run.
-func (w *world) vote(n *local.Node) (current, term uint64, candidate string) {
-	w.T.Helper()
-	store, err := raftboltdb.New(raftboltdb.Options{Path: filepath.Join(w.Dir, n.ID, "raft.db"), BoltOptions: &bbolt.Options{ReadOnly: true}})
+// vote reads Raft's current term and last vote from the log store of a stopped node.
+func (h *harness) vote(n *local.Node) (current, term uint64, candidate string) {
+	h.T.Helper()
+	store, err := raftboltdb.New(raftboltdb.Options{Path: filepath.Join(h.Dir, n.ID, "raft.db"), BoltOptions: &bbolt.Options{ReadOnly: true}})
 	if err != nil {
-		w.T.Fatal(err)
+		h.T.Fatal(err)
 	}
 	defer store.Close()
 	current, err = store.GetUint64([]byte("CurrentTerm"))
 	if err != nil {
-		w.T.Fatal(err)
+		h.T.Fatal(err)
 	}
 	term, _ = store.GetUint64([]byte("LastVoteTerm")) // missing before the first vote
 	b, _ := store.Get([]byte("LastVoteCand"))

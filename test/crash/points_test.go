@@ -20,26 +20,26 @@ import (
 )
 
 var (
-	only    = flag.String("point", "", "only the points whose role/name contains this")
-	all     = flag.Bool("all", false, "every point; otherwise each sixteenth, in a random order")
-	workers = flag.Int("clusters", 2, "clusters side by side")
+	only    = flag.String("point", "", "test only the crash points whose role/name contains this string")
+	all     = flag.Bool("all", false, "test every crash point instead of a random sixteenth")
+	workers = flag.Int("clusters", 2, "number of clusters to run in parallel")
 )
 
-// eachOf of the points is crashed at without -all.
-const eachOf = 16
+// Without -all, one in sampleRate cases runs.
+const sampleRate = 16
 
-// testCase is one process that dies at one point.
+// testCase crashes the process with the given role at one point.
 type testCase struct{ role, point string }
 
 func (c testCase) String() string { return c.role + "/" + c.point }
 
-// at reports whether the point's name begins so.
+// at reports whether the point's name has one of the prefixes.
 func (c testCase) at(prefixes ...string) bool {
 	return slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(c.point, p) })
 }
 
-// every is each point with each role that passes it, in a random order.
-func every() (list []testCase) {
+// allCases returns each point with each role that reaches it, in random order.
+func allCases() (list []testCase) {
 	for _, p := range failpoint.Points() {
 		for _, role := range p.Roles {
 			list = append(list, testCase{role, p.Name})
@@ -49,107 +49,106 @@ func every() (list []testCase) {
 	return list
 }
 
-// TestEveryPoint crashes each role at each point that it passes, before and
-// after, one at a time. What follows must be as if the process had only been slow.
+// TestEveryPoint crashes each role at each of its points, one at a time. The result must be the same as if the
+// process had only been slow.
 func TestEveryPoint(t *testing.T) {
-	cases := slices.DeleteFunc(every(), func(c testCase) bool { return !strings.Contains(c.String(), *only) })
+	cases := slices.DeleteFunc(allCases(), func(c testCase) bool { return !strings.Contains(c.String(), *only) })
 	if !*all && *only == "" {
-		cases = cases[:len(cases)/eachOf]
+		cases = cases[:len(cases)/sampleRate]
 	}
 	t.Logf("%d crashes", len(cases))
 	for k := range *workers {
 		t.Run(fmt.Sprintf("cluster%d", k+1), func(t *testing.T) {
 			t.Parallel()
-			var w *world
+			var h *harness
 			for i := k; i < len(cases); i += *workers {
 				c := cases[i]
-				if w == nil || w.T.Failed() { // a case failed: its processes are in an unknown state
-					w = startWorld(t)
+				if h == nil || h.T.Failed() { // a case failed: its processes are in an unknown state
+					h = startHarness(t)
 				}
 				t.Run(c.String(), func(t *testing.T) {
 					if c.firstStart() {
-						newWorld(t).firstStart(c)
+						newHarness(t).firstStart(c)
 						return
 					}
-					w.Cluster = w.For(t)
-					w.audit(w.carryOut(c), c.role != "participant")
+					h.Cluster = h.For(t)
+					h.audit(h.runCase(c), c.role != "participant")
 				})
 			}
 		})
 	}
 }
 
-// carryOut finds what makes a process pass a point, lets it die there, and returns the
-// transactions that ran meanwhile.
-func (w *world) carryOut(c testCase) []*tx {
-	w.T.Helper()
+// runCase runs the scenario that drives a process to its crash point, and returns the transactions that ran
+// meanwhile.
+func (h *harness) runCase(c testCase) []*tx {
+	h.T.Helper()
 	switch {
 	case c.role == "client":
-		return w.clientDies(c)
+		return h.crashClient(c)
 	case c.at("node.snapshot.clear."):
-		return w.clears(c.point)
+		return h.clearSnapshot(c.point)
 	case c.at("candidate.prevote."), c.at("voter.prevote.") && c.role == "follower":
-		return w.election(c.point)
+		return h.election(c.point)
 	case c.at("voter.prevote."):
-		return w.doubtedLeader(c.point)
+		return h.suspectLeader(c.point)
 	case c.at("candidate.vote.", "leader.succeed.", "follower.succeed."):
-		return w.handOver(c, true)
+		return h.transferLeadership(c, true)
 	case c.at("voter.vote.", "node.term.", "node.voteterm.", "node.candidate."):
-		return w.handOver(c, false)
+		return h.transferLeadership(c, false)
 	case c.at("leader.install.", "follower.install."):
-		return w.install(c)
+		return h.install(c)
 	case c.at("dialer.", "listener."):
-		return w.handshake(c)
+		return h.handshake(c)
 	case c.at("participant.register.", "participant.store.open", "participant.incarnation."):
-		return w.newParticipant(c)
+		return h.newParticipant(c)
 	}
-	victim := w.victim(c.role)
-	through := victim.Name // the node that is asked
+	victim := h.victim(c.role)
+	via := victim.Name // the node to call
 	if !c.at("node.") {
-		through = w.Follower().ID
+		via = h.Follower().ID
 	}
-	step := w.workload
+	step := h.workload
 	switch {
 	case c.at("participant.fence."):
-		step = func() []*tx { w.transfer(w.followerNow()); return w.workload() }
+		step = func() []*tx { h.transfer(h.followerNow()); return h.workload() }
 	case c.at("node.inquiry.") && c.role == "follower":
-		step = func() []*tx { w.inquireAt(through); return nil }
+		step = func() []*tx { h.inquireAt(via); return nil }
 	case c.at("node.register.", "follower.forward.register.", "leader.forward.register.", "leader.describe.", "participant.describe."):
-		step = func() []*tx { w.registerAt(through); return nil }
+		step = func() []*tx { h.registerAt(via); return nil }
 	}
-	return w.provoke(victim, c.point, step)
+	return h.crashAt(victim, c.point, step)
 }
 
-// victim is the process of a role.
-func (w *world) victim(role string) *local.Process {
+// victim returns a process that has the role.
+func (h *harness) victim(role string) *local.Process {
 	switch role {
 	case "leader":
-		return w.MustLead().Process
+		return h.MustLead().Process
 	case "follower":
-		return w.Follower().Process
+		return h.Follower().Process
 	}
-	return w.Participants[seats].Process
+	return h.Participants[seats].Process
 }
 
-// provoke lets a process die at a point while step is repeated, starts it
-// again and returns the transactions that ran meanwhile.
-func (w *world) provoke(victim *local.Process, point string, step func() []*tx) []*tx {
-	w.T.Helper()
-	w.arm(victim, point)
-	return w.untilDead(victim, point, step)
+// crashAt arms victim and calls untilCrash.
+func (h *harness) crashAt(victim *local.Process, point string, step func() []*tx) []*tx {
+	h.T.Helper()
+	h.arm(victim, point)
+	return h.untilCrash(victim, point, step)
 }
 
-// untilDead repeats step until an armed process has died, and starts it again.
-func (w *world) untilDead(victim *local.Process, point string, step func() []*tx) []*tx {
-	w.T.Helper()
-	return w.during(step, func() {
-		w.awaitDeath(point, victim)
-		w.revive()
+// untilCrash repeats step until the armed victim crashes, restarts it, and returns the transactions that ran.
+func (h *harness) untilCrash(victim *local.Process, point string, step func() []*tx) []*tx {
+	h.T.Helper()
+	return h.during(step, func() {
+		h.awaitCrash(point, victim)
+		h.restartExited()
 	})
 }
 
-// during repeats step while f runs, at least once, and returns the transactions of it.
-func (w *world) during(step func() []*tx, f func()) (txs []*tx) {
+// during repeats step, at least once, while f runs. It returns the transactions of all steps.
+func (h *harness) during(step func() []*tx, f func()) (txs []*tx) {
 	var over atomic.Bool
 	done := make(chan struct{})
 	go func() {
@@ -158,38 +157,38 @@ func (w *world) during(step func() []*tx, f func()) (txs []*tx) {
 			txs = append(txs, step()...)
 		}
 	}()
-	defer func() { // also if f fails the test
+	defer func() { // runs even if f calls Fatal
 		over.Store(true)
 		<-done
 	}()
 	f()
-	return // what is there when the last step has ended
+	return // txs is complete after the deferred wait
 }
 
-// clientDies runs the command that passes a point, as a process that dies there.
-func (w *world) clientDies(c testCase) []*tx {
-	w.T.Helper()
-	w.round++
-	x := w.transaction("commit", "", "")
+// crashClient runs a CLI command that crashes at the point.
+func (h *harness) crashClient(c testCase) []*tx {
+	h.T.Helper()
+	h.round++
+	x := h.transaction("commit", "", "")
 	args := submitArgs(x)
 	switch {
 	case c.at("client.get."):
-		w.run(x)
+		h.run(x)
 		args = []string{"tx", "get", x.req.GetId()}
 	case c.at("client.abort."):
 		x.kind = "refuse"
 		args = []string{"tx", "abort", x.req.GetId()}
 	}
-	cmd := exec.CommandContext(cluster.Within(w.T, callTime), cluster.Program("concordat"), append(args, "--nodes", strings.Join(w.Addresses(), ","))...)
-	cmd.Env = append(os.Environ(), failpoint.DirVariable+"="+w.points, armedAt(c.point))
+	cmd := exec.CommandContext(cluster.Within(h.T, callTimeout), cluster.Program("concordat"), append(args, "--nodes", strings.Join(h.Addresses(), ","))...)
+	cmd.Env = append(os.Environ(), failpoint.DirVariable+"="+h.points, armedAt(c.point))
 	out, err := cmd.CombinedOutput()
-	if at, _ := os.ReadFile(w.file(cmd.Process.Pid, "died")); err == nil || string(at) != c.point {
-		w.T.Errorf("the client did not die at %s but at %q: %v\n%s", c.point, at, err, out)
+	if at, _ := os.ReadFile(h.file(cmd.Process.Pid, "died")); err == nil || string(at) != c.point {
+		h.T.Errorf("the client did not die at %s but at %q: %v\n%s", c.point, at, err, out)
 	}
-	return append([]*tx{x}, w.workload()...)
+	return append([]*tx{x}, h.workload()...)
 }
 
-// submitArgs is the command that submits a transaction.
+// submitArgs returns the CLI arguments that submit x.
 func submitArgs(x *tx) []string {
 	args := []string{"tx", "submit", "--id", x.req.GetId()}
 	for _, b := range x.req.GetBranches() {
@@ -198,67 +197,66 @@ func submitArgs(x *tx) []string {
 	return args
 }
 
-// transfer makes a node the leader, if it can be.
-func (w *world) transfer(to string) {
+// transfer tries to make a node the leader.
+func (h *harness) transfer(to string) {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
-	_, _ = w.Client.TransferLeadership(ctx, to) // the process that dies may be the one that answers
+	_, _ = h.Client.TransferLeadership(ctx, to) // the node that serves the call may crash
 }
 
-// leaderNow is the leader, or nil; of the test's goroutine or not.
-func (w *world) leaderNow() *local.Node {
+// leaderNow returns the leader or nil. Unlike MustLead, it may be called from any goroutine.
+func (h *harness) leaderNow() *local.Node {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
-	return w.Leader(ctx)
+	return h.Leader(ctx)
 }
 
-// followerNow is a node that did not lead when it was asked.
-func (w *world) followerNow() string {
-	list := slices.DeleteFunc(w.others(w.leaderNow()), func(n *local.Node) bool { return !n.Running() })
+// followerNow returns the id of a running follower, or "" if there is none.
+func (h *harness) followerNow() string {
+	list := slices.DeleteFunc(h.others(h.leaderNow()), func(n *local.Node) bool { return !n.Running() })
 	if len(list) == 0 {
 		return ""
 	}
 	return list[0].ID
 }
 
-// inquireAt asks one node, as a participant does that is in doubt.
-func (w *world) inquireAt(node string) {
+// inquireAt sends a participant's inquiry to node.
+func (h *harness) inquireAt(node string) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	_, _ = pb.NewCoordinatorClient(w.direct[node]).Outcomes(ctx, &pb.OutcomesRequest{Participant: seats, Branches: []*pb.BranchRef{{
+	_, _ = pb.NewCoordinatorClient(h.direct[node]).Outcomes(ctx, &pb.OutcomesRequest{Participant: seats, Branches: []*pb.BranchRef{{
 		Id: "never-begun", Attempt: &pb.Attempt{Term: 1, Sequence: 1 << 40}, Participant: seats, Digest: make([]byte, 16),
 	}}})
 }
 
-// registerAt registers a participant once more through one node, as it does itself when it starts.
-func (w *world) registerAt(node string) {
+// registerAt repeats a participant's registration at node.
+func (h *harness) registerAt(node string) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	_, _ = pb.NewClusterClient(w.direct[node]).AddParticipant(ctx, &pb.AddParticipantRequest{Name: seats, Endpoints: []string{w.Participants[seats].Endpoint}})
+	_, _ = pb.NewClusterClient(h.direct[node]).AddParticipant(ctx, &pb.AddParticipantRequest{Name: seats, Endpoints: []string{h.Participants[seats].Endpoint}})
 }
 
-// TestWholeClusterKilledUnderLoad: every node and participant dies at once and comes back.
 func TestWholeClusterKilledUnderLoad(t *testing.T) {
 	t.Parallel()
-	w := startWorld(t)
+	h := startHarness(t)
 	var rounds atomic.Int64
 	step := func() []*tx {
 		defer rounds.Add(1)
-		return w.workload()
+		return h.workload()
 	}
-	goesOn := func() {
+	awaitProgress := func() {
 		t.Helper()
 		before := rounds.Load()
-		cluster.Eventually(t, cluster.Patience, "the load goes on", func() bool { return rounds.Load() > before+5 })
+		cluster.Eventually(t, cluster.Patience, "the workload makes progress", func() bool { return rounds.Load() > before+5 })
 	}
-	w.audit(w.during(step, func() {
+	h.audit(h.during(step, func() {
 		for range 2 {
-			goesOn()
-			for _, p := range w.Processes() {
-				w.Kill(p)
+			awaitProgress()
+			for _, p := range h.Processes() {
+				h.Kill(p)
 			}
-			w.revive()
+			h.restartExited()
 		}
-		goesOn()
+		awaitProgress()
 	}), false)
 }

@@ -13,87 +13,87 @@ import (
 	"github.com/concordat-tx/concordat/test/failpoint"
 )
 
-// firstStart says that a point is passed when a process starts for the first time.
+// firstStart reports whether the point is reached during the first start of a process.
 func (c testCase) firstStart() bool {
 	return c.at("node.store.", "node.identity.", "node.peers.", "node.file.", "follower.announce.", "leader.announce.", "participant.name.")
 }
 
 // firstStart starts a new cluster in which a process dies at the point.
-func (w *world) firstStart(c testCase) {
-	w.T.Helper()
-	armed := []*local.Process{w.Nodes[0].Process}
+func (h *harness) firstStart(c testCase) {
+	h.T.Helper()
+	armed := []*local.Process{h.Nodes[0].Process}
 	switch {
 	case strings.Contains(c.point, ".announce."): // which node leads is not known yet
-		armed = append(armed, w.Nodes[1].Process, w.Nodes[2].Process)
+		armed = append(armed, h.Nodes[1].Process, h.Nodes[2].Process)
 	case c.at("participant."):
-		armed = []*local.Process{w.Participants[seats].Process}
+		armed = []*local.Process{h.Participants[seats].Process}
 	}
 	first := c.point
-	if c.at("node.store.drop.") { // there must be something unfinished
+	if c.at("node.store.drop.") { // needs a half-created store
 		first = "node.store.open.after"
 	}
 	for _, p := range armed {
-		w.Restart(p, armedAt(first))
+		h.Restart(p, armedAt(first))
 	}
-	for _, p := range w.Processes() { // not one that has died by now
+	for _, p := range h.Processes() { // start the rest, but do not restart a crashed process
 		if p.PID() == 0 {
-			w.Restart(p)
+			h.Restart(p)
 		}
 	}
-	dead := w.awaitDeath(first, armed...)
+	dead := h.awaitCrash(first, armed...)
 	if first != c.point {
-		w.Restart(dead, armedAt(c.point))
-		w.awaitDeath(c.point, dead)
+		h.Restart(dead, armedAt(c.point))
+		h.awaitCrash(c.point, dead)
 	}
-	w.disarm(armed)
-	w.revive()
-	w.ready()
-	w.audit(w.workload(), true)
+	h.disarm(armed)
+	h.restartExited()
+	h.ready()
+	h.audit(h.workload(), true)
 }
 
-// clears restarts a node that has left half a snapshot behind.
-func (w *world) clears(point string) []*tx {
-	w.T.Helper()
-	p := w.Follower().Process
+// clearSnapshot crashes a node while it removes an incomplete snapshot at startup.
+func (h *harness) clearSnapshot(point string) []*tx {
+	h.T.Helper()
+	p := h.Follower().Process
 	const half = "node.snapshot.write.after"
-	w.arm(p, half)
+	h.arm(p, half)
 	var txs []*tx
-	for deadline := time.Now().Add(provokeTime); p.Running() && time.Now().Before(deadline); {
-		txs = append(txs, w.workload()...)
+	for deadline := time.Now().Add(crashTimeout); p.Running() && time.Now().Before(deadline); {
+		txs = append(txs, h.workload()...)
 	}
-	w.awaitDeath(half, p)
-	w.Restart(p, armedAt(point))
-	w.awaitDeath(point, p)
-	w.Restart(p)
-	return append(txs, w.workload()...)
+	h.awaitCrash(half, p)
+	h.Restart(p, armedAt(point))
+	h.awaitCrash(point, p)
+	h.Restart(p)
+	return append(txs, h.workload()...)
 }
 
-// install brings a follower up whose next entry is in no log any more.
-func (w *world) install(c testCase) (txs []*tx) {
-	w.T.Helper()
-	leader, behind := w.MustLead(), w.Follower()
-	w.Kill(behind.Process)
-	st, err := w.Client.Status(cluster.Within(w.T, 5*time.Second), leader.RPC)
+// install restarts a follower that is so far behind that it needs a snapshot.
+func (h *harness) install(c testCase) (txs []*tx) {
+	h.T.Helper()
+	leader, behind := h.MustLead(), h.Follower()
+	h.Kill(behind.Process)
+	st, err := h.Client.Status(cluster.Within(h.T, 5*time.Second), leader.RPC)
 	if err != nil {
-		w.T.Fatal(err)
+		h.T.Fatal(err)
 	}
-	for need := st.GetLastIndex() + 30; w.newestSnapshot(leader.ID) < need; {
-		txs = append(txs, w.workload()...)
+	for need := st.GetLastIndex() + 30; h.newestSnapshot(leader.ID) < need; {
+		txs = append(txs, h.workload()...)
 	}
 	victim := behind.Process
 	if c.role == "leader" {
 		victim = leader.Process
-		w.arm(victim, c.point)
-		w.Restart(behind.Process)
+		h.arm(victim, c.point)
+		h.Restart(behind.Process)
 	} else {
-		w.Restart(behind.Process, armedAt(c.point))
+		h.Restart(behind.Process, armedAt(c.point))
 	}
-	return append(txs, w.untilDead(victim, c.point, w.workload)...)
+	return append(txs, h.untilCrash(victim, c.point, h.workload)...)
 }
 
-// newestSnapshot is the index of a node's newest snapshot, 0 if it has none.
-func (w *world) newestSnapshot(node string) (newest uint64) {
-	names, _ := filepath.Glob(filepath.Join(w.Dir, node, "snapshots", "*-*-*"))
+// newestSnapshot returns the index of a node's newest snapshot, or 0 if it has none.
+func (h *harness) newestSnapshot(node string) (newest uint64) {
+	names, _ := filepath.Glob(filepath.Join(h.Dir, node, "snapshots", "*-*-*"))
 	for _, name := range names {
 		var term, index uint64
 		if n, _ := fmt.Sscanf(filepath.Base(name), "%d-%d-", &term, &index); n == 2 && !strings.HasSuffix(name, ".tmp") {
@@ -103,47 +103,46 @@ func (w *world) newestSnapshot(node string) (newest uint64) {
 	return newest
 }
 
-// newParticipant starts a participant with an empty directory, or gives one
-// that has data a new incarnation, and lets it die at the point.
-func (w *world) newParticipant(c testCase) []*tx {
-	w.T.Helper()
-	w.spares++
-	name, restored := fmt.Sprintf("spare-%d", w.spares), c.at("participant.incarnation.")
+// newParticipant crashes a participant that starts with an empty directory or with --new-incarnation.
+func (h *harness) newParticipant(c testCase) []*tx {
+	h.T.Helper()
+	h.spares++
+	name, restored := fmt.Sprintf("spare-%d", h.spares), c.at("participant.incarnation.")
 	port, err := dbserver.FreePort()
 	if err != nil {
-		w.T.Fatal(err)
+		h.T.Fatal(err)
 	}
 	endpoint := fmt.Sprintf("127.0.0.1:%d", port)
 	args := []string{
-		"participant", "kv", "--name", name, "--listen", endpoint, "--data-dir", filepath.Join(w.Dir, name),
-		"--nodes", strings.Join(w.Addresses(), ","),
+		"participant", "kv", "--name", name, "--listen", endpoint, "--data-dir", filepath.Join(h.Dir, name),
+		"--nodes", strings.Join(h.Addresses(), ","),
 	}
-	env := []string{failpoint.DirVariable + "=" + w.points}
-	p := local.NewProcess(name, cluster.Program("concordat"), w.Dir, args, env)
+	env := []string{failpoint.DirVariable + "=" + h.points}
+	p := local.NewProcess(name, cluster.Program("concordat"), h.Dir, args, env)
 	if restored {
-		w.Restart(p)
-		cluster.Eventually(w.T, settleTime, name+" is registered", func() bool {
-			list, err := w.Client.ListParticipants(cluster.Within(w.T, 2*time.Second))
+		h.Restart(p)
+		cluster.Eventually(h.T, recoveryTimeout, name+" is registered", func() bool {
+			list, err := h.Client.ListParticipants(cluster.Within(h.T, 2*time.Second))
 			return err == nil && strings.Contains(fmt.Sprint(list), name)
 		})
-		w.Kill(p)
-		p = local.NewProcess(name, cluster.Program("concordat"), w.Dir, append(args, "--new-incarnation"), env)
+		h.Kill(p)
+		p = local.NewProcess(name, cluster.Program("concordat"), h.Dir, append(args, "--new-incarnation"), env)
 	}
 	defer func() { _ = p.Kill() }()
-	w.Restart(p, armedAt(c.point))
-	w.awaitDeath(c.point, p)
-	w.Restart(p)
-	cluster.Eventually(w.T, settleTime, name+" is registered", func() bool {
-		_, err := w.Client.AddParticipant(cluster.Within(w.T, 2*time.Second), &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, AcceptIncarnation: restored})
+	h.Restart(p, armedAt(c.point))
+	h.awaitCrash(c.point, p)
+	h.Restart(p)
+	cluster.Eventually(h.T, recoveryTimeout, name+" is registered", func() bool {
+		_, err := h.Client.AddParticipant(cluster.Within(h.T, 2*time.Second), &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, AcceptIncarnation: restored})
 		return err == nil
 	})
-	w.round++
-	x := w.transaction("commit", "", "")
+	h.round++
+	x := h.transaction("commit", "", "")
 	x.req.Wait = pb.Wait_COMPLETED
 	x.req.Branches = append(x.req.Branches, cluster.Branch(name, `{"op":"put","key":"k","value":1}`))
-	w.run(x)
-	if k := w.Scan(name, "k"); x.outcome != pb.Outcome_COMMIT || len(k) != 1 {
-		w.T.Errorf("a transaction with %s: %v, %v, %v; it has %v", name, x.outcome, x.reason, x.err, k)
+	h.run(x)
+	if k := h.Scan(name, "k"); x.outcome != pb.Outcome_COMMIT || len(k) != 1 {
+		h.T.Errorf("a transaction with %s: %v, %v, %v; it has %v", name, x.outcome, x.reason, x.err, k)
 	}
 	return []*tx{x}
 }

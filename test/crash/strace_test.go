@@ -21,8 +21,8 @@ import (
 // systemCall is one call of a trace.
 type systemCall struct {
 	name, args string
-	file       string   // of the descriptor that it is about
-	texts      []string // paths, or what was read or written
+	file       string   // the file or socket of the descriptor argument
+	texts      []string // string arguments: paths or data
 	result     int64
 }
 
@@ -30,14 +30,14 @@ func (c *systemCall) String() string {
 	return c.name + "(" + c.file + c.args[:min(len(c.args), 200)] + ")"
 }
 
-// tracer follows processes by strace.
+// tracer runs strace.
 type tracer struct {
 	t    *testing.T
 	dir  string
 	runs []*exec.Cmd
 }
 
-// Each thread has a file of its own, and every string is written in hexadecimal.
+// straceFlags select one output file per thread and hexadecimal strings.
 var straceFlags = []string{"-ff", "-yy", "-xx", "-s", "1048576", "-e", "signal=none", "-e", "trace=" +
 	"write,writev,pwrite64,pwritev,sendto,sendmsg,read,readv,recvfrom,recvmsg,fsync,fdatasync,msync,ftruncate,fallocate," +
 	"rename,renameat,renameat2,link,linkat,unlink,unlinkat,openat"}
@@ -45,7 +45,7 @@ var straceFlags = []string{"-ff", "-yy", "-xx", "-s", "1048576", "-e", "signal=n
 func newTracer(t *testing.T) *tracer {
 	t.Helper()
 	if runtime.GOOS != "linux" {
-		t.Skip("SKIPPED: whether the points are complete is looked at on Linux only")
+		t.Skip("SKIPPED: the completeness check needs Linux")
 	}
 	if err := debian.Need("strace", "strace"); err != nil {
 		t.Fatal(err)
@@ -53,31 +53,31 @@ func newTracer(t *testing.T) *tracer {
 	return &tracer{t: t, dir: t.TempDir()}
 }
 
-// attach follows a running process from now on.
+// attach starts tracing a running process.
 func (tr *tracer) attach(process string, pid int) {
 	tr.t.Helper()
 	cmd := exec.Command("strace", append(slices.Clone(straceFlags), "-o", filepath.Join(tr.dir, process), "-p", strconv.Itoa(pid))...)
-	said, err := cmd.StderrPipe()
+	stderr, err := cmd.StderrPipe()
 	if err == nil {
 		err = cmd.Start()
 	}
 	if err != nil {
 		tr.t.Fatal(err)
 	}
-	lines := bufio.NewScanner(said)
+	lines := bufio.NewScanner(stderr)
 	if !lines.Scan() || !strings.Contains(lines.Text(), "attached") {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
-		tr.t.Skipf("SKIPPED: strace may not attach here (%s): whether the points are complete is not known", lines.Text())
+		tr.t.Skipf("SKIPPED: the completeness check needs strace, which cannot attach: %s", lines.Text())
 	}
 	go func() {
-		for lines.Scan() { // so that it never waits for a reader
+		for lines.Scan() { // drain the pipe so that strace does not block
 		}
 	}()
 	tr.runs = append(tr.runs, cmd)
 }
 
-// run follows a command from its beginning to its end.
+// run runs concordat under strace and returns its output.
 func (tr *tracer) run(process string, env []string, args ...string) ([]byte, error) {
 	full := append(append(slices.Clone(straceFlags), "-o", filepath.Join(tr.dir, process), cluster.Program("concordat")), args...)
 	cmd := exec.CommandContext(cluster.Within(tr.t, time.Minute), "strace", full...)
@@ -85,14 +85,14 @@ func (tr *tracer) run(process string, env []string, args ...string) ([]byte, err
 	return cmd.CombinedOutput()
 }
 
-// stop lets the processes go and reads what their threads did, by process and thread.
+// stop detaches and returns the system calls of each thread, keyed by process.tid.
 func (tr *tracer) stop() map[string][]systemCall {
 	tr.t.Helper()
 	for _, cmd := range tr.runs {
 		_ = cmd.Process.Signal(syscall.SIGINT)
 	}
 	for _, cmd := range tr.runs {
-		_ = cmd.Wait() // by the signal
+		_ = cmd.Wait() // reports the signal
 	}
 	files, _ := filepath.Glob(filepath.Join(tr.dir, "*"))
 	threads := map[string][]systemCall{}
@@ -116,7 +116,7 @@ var (
 	quoted     = regexp.MustCompile(`"([^"]*)"(\.\.\.)?`)
 )
 
-// parse reads a line; the end of a call that was begun before the trace is none.
+// parse parses a line of strace output. It returns false unless the line is a complete call.
 func (tr *tracer) parse(line string) (c systemCall, ok bool) {
 	m := callLine.FindStringSubmatch(line)
 	if m == nil {
@@ -125,7 +125,7 @@ func (tr *tracer) parse(line string) (c systemCall, ok bool) {
 	plain := func(hexadecimal string) string {
 		text, err := strconv.Unquote(`"` + hexadecimal + `"`)
 		if err != nil {
-			tr.t.Fatalf("a line of a trace that is not understood: %v: %.200s", err, line)
+			tr.t.Fatalf("cannot parse strace output: %v: %.200s", err, line)
 		}
 		return text
 	}
@@ -136,7 +136,7 @@ func (tr *tracer) parse(line string) (c systemCall, ok bool) {
 	}
 	for _, s := range quoted.FindAllStringSubmatch(c.args, -1) {
 		if s[2] != "" {
-			tr.t.Fatalf("strace cut the data of a call short: %.200s", line)
+			tr.t.Fatalf("strace truncated the data of a call: %.200s", line)
 		}
 		c.texts = append(c.texts, plain(s[1]))
 	}

@@ -15,89 +15,90 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// tx is one transaction of the workload, and what its client was told.
+// tx is one transaction of the workload and the result that its client received.
 type tx struct {
-	kind    string
-	through *rpc.Conn // the one node that it goes through, if it does
-	req     *pb.SubmitRequest
-	outcome pb.Outcome // UNSPECIFIED: not known
-	reason  *pb.Reason
-	refused bool // nothing happened
-	err     error
+	kind     string
+	via      *rpc.Conn // if set, the only node that the client calls
+	req      *pb.SubmitRequest
+	outcome  pb.Outcome // UNSPECIFIED if unknown
+	reason   *pb.Reason
+	rejected bool // definitely never begun
+	err      error
 }
 
-// callTime is how long a client of the workload waits: longer than a failover.
-const callTime = 10 * time.Second
+// callTimeout is longer than a failover.
+const callTimeout = 10 * time.Second
 
-// transaction puts a mark of its own at both participants, and does more.
-func (w *world) transaction(kind, more, moreAtPayments string) *tx {
-	id := fmt.Sprintf("r%d-%s", w.round, kind)
+// transaction returns a transaction that writes a unique marker key and runs ops at both participants, and also
+// runs paymentOps at payments.
+func (h *harness) transaction(kind, ops, paymentOps string) *tx {
+	id := fmt.Sprintf("r%d-%s", h.round, kind)
 	mark := `{"op":"put","key":"t/` + id + `","value":1}`
 	return &tx{kind: kind, req: &pb.SubmitRequest{
-		Id: &id, Branches: []*pb.Branch{cluster.Branch(seats, mark+more), cluster.Branch(payments, mark+more+moreAtPayments)},
+		Id: &id, Branches: []*pb.Branch{cluster.Branch(seats, mark+ops), cluster.Branch(payments, mark+ops+paymentOps)},
 	}}
 }
 
-// workload runs one of each kind at the same time: a commit, an abort, a read,
-// two in conflict, one through each node, one over HTTP, and an id that its client refuses.
-func (w *world) workload() []*tx {
-	w.round++
+// workload concurrently runs a commit, an abort, a read, two conflicting transactions, one transaction via each
+// node, one over HTTP, and an Abort of an unused id.
+func (h *harness) workload() []*tx {
+	h.round++
 	const count = `,{"op":"add","key":"total","delta":1}`
-	read := w.transaction("read", "", "")
+	read := h.transaction("read", "", "")
 	for _, b := range read.req.GetBranches() {
 		b.Payload = []byte(`{"ops":[{"op":"get","key":"never-written"}]}`)
 	}
 	txs := []*tx{
-		read, w.transaction("commit", "", ""), w.transaction("abort", "", `,{"op":"check","key":"never","exists":true}`),
-		w.transaction("one", count, ""), w.transaction("other", count, ""), w.transaction("refuse", "", ""), w.transaction("http", "", ""),
+		read, h.transaction("commit", "", ""), h.transaction("abort", "", `,{"op":"check","key":"never","exists":true}`),
+		h.transaction("one", count, ""), h.transaction("other", count, ""), h.transaction("refuse", "", ""), h.transaction("http", "", ""),
 	}
-	for id, conn := range w.direct {
-		x := w.transaction("by-"+id, "", "")
-		x.through = conn
+	for id, conn := range h.direct {
+		x := h.transaction("by-"+id, "", "")
+		x.via = conn
 		txs = append(txs, x)
 	}
 	var clients sync.WaitGroup
 	for _, x := range txs {
-		clients.Go(func() { w.run(x) })
+		clients.Go(func() { h.run(x) })
 	}
 	clients.Wait()
 	return txs
 }
 
-// run is one client.
-func (w *world) run(x *tx) {
-	ctx, cancel := context.WithTimeout(context.Background(), callTime)
+// run sends x and records the result.
+func (h *harness) run(x *tx) {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
 	var r *pb.TransactionResponse
 	switch {
 	case x.kind == "refuse":
-		r, x.err = w.Client.Abort(ctx, &pb.AbortRequest{Id: x.req.GetId()})
+		r, x.err = h.Client.Abort(ctx, &pb.AbortRequest{Id: x.req.GetId()})
 	case x.kind == "http":
-		r, x.err = w.post(ctx, x)
-	case x.through != nil:
-		node := pb.NewCoordinatorClient(x.through)
+		r, x.err = h.post(ctx, x)
+	case x.via != nil:
+		node := pb.NewCoordinatorClient(x.via)
 		if r, x.err = node.Submit(ctx, x.req); x.err != nil {
 			return
 		}
-		// What was answered is asked for again there, and cannot be aborted.
+		// Get and Abort must return the same outcome.
 		if again, err := node.Get(ctx, &pb.GetRequest{Id: x.req.GetId()}); err == nil {
-			w.learn(x, again)
+			h.recordOutcome(x, again)
 		}
 		if again, err := node.Abort(ctx, &pb.AbortRequest{Id: x.req.GetId()}); err == nil {
-			w.learn(x, again)
+			h.recordOutcome(x, again)
 		}
 	default:
-		r, x.err = w.Client.Submit(ctx, x.req)
-		x.refused = x.err != nil && !errors.As(x.err, new(*rpc.UnknownOutcome))
+		r, x.err = h.Client.Submit(ctx, x.req)
+		x.rejected = x.err != nil && !errors.As(x.err, new(*rpc.UnknownOutcome))
 	}
 	if x.err == nil {
-		w.learn(x, r)
+		h.recordOutcome(x, r)
 	}
 }
 
-// post is a client that knows nothing but HTTP and one node.
-func (w *world) post(ctx context.Context, x *tx) (*pb.TransactionResponse, error) {
-	url := "http://" + w.Nodes[len(x.req.GetId())%len(w.Nodes)].HTTP + "/v1/transactions"
+// post submits x to one node over HTTP, without retries.
+func (h *harness) post(ctx context.Context, x *tx) (*pb.TransactionResponse, error) {
+	url := "http://" + h.Nodes[len(x.req.GetId())%len(h.Nodes)].HTTP + "/v1/transactions"
 	r := cluster.Request(ctx, http.MethodPost, url, nil, cluster.Body(x.req.GetId(), x.req.GetBranches()...))
 	var answer struct {
 		Outcome string
@@ -111,76 +112,75 @@ func (w *world) post(ctx context.Context, x *tx) (*pb.TransactionResponse, error
 	}, nil
 }
 
-// learn notes an outcome, which must never change.
-func (w *world) learn(x *tx, r *pb.TransactionResponse) {
+// recordOutcome stores the outcome of x and fails if it has changed.
+func (h *harness) recordOutcome(x *tx, r *pb.TransactionResponse) {
 	if x.outcome != pb.Outcome_OUTCOME_UNSPECIFIED && x.outcome != r.GetOutcome() {
-		w.T.Errorf("%s was %v and is %v now", x.req.GetId(), x.outcome, r.GetOutcome())
+		h.T.Errorf("the outcome of %s changed from %v to %v", x.req.GetId(), x.outcome, r.GetOutcome())
 	}
 	x.outcome, x.reason = r.GetOutcome(), r.GetReason()
 }
 
-// audit checks, with every process running, that each transaction came to what
-// its client was told, at every participant, and that nothing is left over.
-// nodesOnly says that no participant has died: then nothing may have aborted
-// for a reason that its client did not ask for (P9).
-func (w *world) audit(txs []*tx, nodesOnly bool) {
-	w.T.Helper()
-	cluster.Eventually(w.T, settleTime, "a later transaction commits", func() bool { // a participant may just be coming back
-		w.round++
-		later := w.transaction("later", "", "")
-		w.run(later)
+// audit checks that the participants' data match the outcomes that clients received, and that no branch or lock
+// is left. All processes must be running. If nodesOnly is true, no participant has crashed, so unexpected aborts
+// are failures too (P9).
+func (h *harness) audit(txs []*tx, nodesOnly bool) {
+	h.T.Helper()
+	cluster.Eventually(h.T, recoveryTimeout, "a later transaction commits", func() bool { // a participant may still be starting
+		h.round++
+		later := h.transaction("later", "", "")
+		h.run(later)
 		txs = append(txs, later)
 		return later.outcome == pb.Outcome_COMMIT
 	})
 	for _, x := range txs {
-		w.settle(x)
+		h.confirmOutcome(x)
 		aborts := x.kind == "abort" || x.kind == "refuse"
 		excused := !nodesOnly || x.kind == "later" || (x.kind == "one" || x.kind == "other") && x.reason.GetCode() == pb.Reason_CONFLICT
 		if committed := x.outcome == pb.Outcome_COMMIT; committed && aborts || !committed && !aborts && !excused {
-			w.T.Errorf("%s came to %v: %v, %v", x.req.GetId(), x.outcome, x.reason, x.err)
+			h.T.Errorf("%s: unexpected outcome %v: %v, %v", x.req.GetId(), x.outcome, x.reason, x.err)
 		}
 	}
 	for _, name := range []string{seats, payments} {
-		cluster.Eventually(w.T, settleTime, "no branch is in doubt at "+name, func() bool {
-			d, err := w.Client.DescribeParticipant(cluster.Within(w.T, 2*time.Second), name)
+		cluster.Eventually(h.T, recoveryTimeout, "no branch is in doubt at "+name, func() bool {
+			d, err := h.Client.DescribeParticipant(cluster.Within(h.T, 2*time.Second), name)
 			return err == nil && d.GetPrepared() == 0
 		})
 	}
-	w.Settled(settleTime)
+	h.Settled(recoveryTimeout)
 	for _, name := range []string{seats, payments} {
-		marks, counted := w.Scan(name, "t/"), 0
+		marks, counted := h.Scan(name, "t/"), 0
 		for key := range marks {
 			if strings.HasSuffix(key, "-one") || strings.HasSuffix(key, "-other") {
 				counted++
 			}
 		}
-		if total := w.Scan(name, "total")["total"]; total != fmt.Sprint(counted) && total+fmt.Sprint(counted) != "0" {
-			w.T.Errorf("%s: %d transactions counted and the counter says %q: one ran twice or by half", name, counted, total)
+		if total := h.Scan(name, "total")["total"]; total != fmt.Sprint(counted) && total+fmt.Sprint(counted) != "0" {
+			h.T.Errorf("%s: %d transactions incremented the counter, but it is %q", name, counted, total)
 		}
 		for _, x := range txs {
-			_, there := marks["t/"+x.req.GetId()]
-			if want := x.outcome == pb.Outcome_COMMIT && x.kind != "read"; there != want {
-				w.T.Errorf("%s: the mark of %s is there: %v; it came to %v", name, x.req.GetId(), there, x.outcome)
+			_, exists := marks["t/"+x.req.GetId()]
+			if want := x.outcome == pb.Outcome_COMMIT && x.kind != "read"; exists != want {
+				h.T.Errorf("%s: marker of %s exists: %v, but the outcome is %v", name, x.req.GetId(), exists, x.outcome)
 			}
 		}
 	}
 }
 
-// settle learns an outcome that its client did not, by id, and asks again for one that it did.
-func (w *world) settle(x *tx) {
-	w.T.Helper()
-	if x.refused { // it is not known
+// confirmOutcome fetches the outcome of x by id and compares it with the recorded one, if any.
+func (h *harness) confirmOutcome(x *tx) {
+	h.T.Helper()
+	if x.rejected { // the cluster has no record of it
 		return
 	}
 	var r *pb.TransactionResponse
 	var err error
-	if ctx := cluster.Within(w.T, settleTime); x.kind == "refuse" && x.outcome == pb.Outcome_OUTCOME_UNSPECIFIED {
-		r, err = w.Client.Abort(ctx, &pb.AbortRequest{Id: x.req.GetId()})
-	} else { // the same id and content is the same transaction, whatever became of it
-		r, err = w.Client.Submit(ctx, x.req)
+	if ctx := cluster.Within(h.T, recoveryTimeout); x.kind == "refuse" && x.outcome == pb.Outcome_OUTCOME_UNSPECIFIED {
+		r, err = h.Client.Abort(ctx, &pb.AbortRequest{Id: x.req.GetId()})
+	} else { // Submit is idempotent
+		r, err = h.Client.Submit(ctx, x.req)
 	}
 	if err != nil {
-		w.T.Fatalf("the outcome of %s cannot be learned: %v", x.req.GetId(), err)
+		h.T.Fatalf("cannot determine the outcome of %s: %v", x.req.GetId(), err)
 	}
-	w.learn(x, r)
+	h.recordOutcome(x, r)
 }
