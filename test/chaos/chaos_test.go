@@ -13,14 +13,14 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/chaos/load"
-	"github.com/concordat-tx/concordat/test/chaos/place"
+	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/history"
 )
 
-// shortSeed is the schedule of the short run.
+// shortSeed is the default seed of the short run.
 const shortSeed = 1
 
-// TestChaos has one fault of each cheap kind, or, with -duration, every kind again and again.
+// TestChaos injects each cheap kind of fault once. With -duration it injects all kinds repeatedly.
 func TestChaos(t *testing.T) {
 	cfg := Config{Binary: binary, Dir: t.TempDir(), Seed: *seed, Duration: *duration, Log: t.Logf}
 	for _, k := range kinds {
@@ -29,7 +29,7 @@ func TestChaos(t *testing.T) {
 		}
 	}
 	if len(cfg.Kinds) == 0 {
-		t.Fatalf("-kinds: there is no kind %q", *only)
+		t.Fatalf("-kinds: unknown kind %q", *only)
 	}
 	if cfg.Seed == 0 {
 		cfg.Seed = shortSeed
@@ -37,7 +37,7 @@ func TestChaos(t *testing.T) {
 			cfg.Seed = uint64(time.Now().UnixNano()) % 1_000_000
 		}
 	}
-	t.Logf("the same schedule: go test ./test/chaos -count=1 -v -run TestChaos -seed %d -duration %s -kinds=%s", cfg.Seed, *duration, *only)
+	t.Logf("to repeat this schedule: go test ./test/chaos -count=1 -v -run TestChaos -seed %d -duration %s -kinds=%s", cfg.Seed, *duration, *only)
 	r, err := run(t.Context(), cfg)
 	if err != nil {
 		t.Error(err)
@@ -55,33 +55,32 @@ func TestChaos(t *testing.T) {
 	}
 }
 
-// TestLyingDisksAreNoticed proves that a power failure of these tests loses data, and that
-// the checks see it. The syncs of some processes are skipped although they are told that
-// each was done. Then their power fails, and acknowledged transactions are lost.
+// TestLyingDisksAreNoticed is a negative control. It turns the syncs of some processes into no-ops and then cuts
+// their power, which loses acknowledged transactions. The checks must detect the loss.
 func TestLyingDisksAreNoticed(t *testing.T) {
 	for _, test := range []struct {
 		name    string
 		targets []string
 	}{{"a participant", participants[:1]}, {"all nodes", []string{"n1", "n2", "n3"}}} {
 		t.Run(test.name, func(t *testing.T) {
-			r, skipped, lostHistory := lie(t, test.targets)
+			r, skipped, lostHistory := runWithSkippedSyncs(t, test.targets)
 			t.Logf("%d syncs were skipped; %d problems were found", skipped, len(r.Problems))
 			if skipped == 0 {
 				t.Fatal("no sync was skipped: the run proves nothing")
 			}
 			noticed := r.Anomalies[history.LostAppend]+r.Anomalies[history.IncompatibleOrder]+r.Anomalies[history.RealTime] > 0
-			if len(test.targets) > 1 { // the participants know more than the nodes, which notice that themselves (P14)
+			if len(test.targets) > 1 { // the nodes detect that the participants are ahead of them (P14)
 				noticed = r.lostDecisions > 0 || lostHistory
 			}
 			if !noticed {
-				t.Errorf("data must have been lost, and the checks do not say so:\n%s", r)
+				t.Errorf("the checks did not detect the data loss:\n%s", r)
 			}
 		})
 	}
 }
 
-// lie runs a load while the targets' syncs are skipped, cuts their power and checks the rest.
-func lie(t *testing.T, targets []string) (r *Report, skipped int, lostHistory bool) {
+// runWithSkippedSyncs runs a load while the targets' syncs are skipped, cuts their power and runs the checks.
+func runWithSkippedSyncs(t *testing.T, targets []string) (r *Report, skipped int, lostHistory bool) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
@@ -93,14 +92,14 @@ func lie(t *testing.T, targets []string) (r *Report, skipped int, lostHistory bo
 	}
 	cfg := Config{Binary: binary, Dir: t.TempDir(), Seed: shortSeed, Log: t.Logf}
 	r = newReport(cfg)
-	c, err := startCluster(ctx, cfg)
+	c, err := startTestbed(ctx, cfg)
 	must(err)
 	defer func() {
 		if err := c.close(); err != nil {
 			t.Error(err)
 		}
 	}()
-	before, err := c.allHoldings(ctx)
+	before, err := c.measureResources(ctx)
 	must(err)
 	must(c.startClients())
 	commits := func(n int) {
@@ -111,15 +110,15 @@ func lie(t *testing.T, targets []string) (r *Report, skipped int, lostHistory bo
 		}
 	}
 	commits(3)
-	var traces []*place.Trace
+	var traces []*sandbox.Trace
 	for _, target := range targets {
-		trace, err := place.TraceSyncs(c.process(target).PID(), place.SkipSyncs, filepath.Join(c.dir, target+".strace"))
+		trace, err := sandbox.TraceSyncs(c.process(target).PID(), sandbox.SkipSyncs, filepath.Join(c.dir, target+".strace"))
 		must(err)
 		defer trace.Detach()
 		traces = append(traces, trace)
 	}
 	commits(5)
-	f := &Fault{Kind: "lying syncs, then no power", Target: targets[0], targets: targets, at: load.Now()}
+	f := &Fault{Kind: "skipped syncs and power loss", Target: targets[0], targets: targets, at: load.Now()}
 	r.Faults = append(r.Faults, f)
 	must(cutPower(ctx, c, f))
 	for _, trace := range traces {
@@ -129,7 +128,7 @@ func lie(t *testing.T, targets []string) (r *Report, skipped int, lostHistory bo
 	}
 	must(f.heal(ctx))
 	f.Effect, r.lastHeal = "unsynced files are lost", time.Now()
-	r.awaitCommits(ctx, c) // whether transactions commit is not what this test is about
+	r.awaitCommits(ctx, c) // only to let the cluster recover; it may fail to
 	if len(targets) > 1 {  // nodes evaluate their alerts about once a second
 		_ = poll(ctx, 10*time.Second, func(ctx context.Context) error {
 			alerts, err := c.admin.ListAlerts(ctx)

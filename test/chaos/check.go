@@ -19,33 +19,32 @@ import (
 )
 
 const (
-	minCommitted = 0.7 // of all transactions; otherwise the run proves little
-	// settleWithin the end of the last fault nothing may be locked or in doubt. After
-	// giveUpAfter the check does not wait any more.
-	settleWithin  = 5 * time.Second
-	giveUpAfter   = 15 * time.Second
-	learnWithin   = 60 * time.Second // the outcomes, in the end
-	searchWithin  = 20 * time.Second // for one linear order
-	releaseWithin = 15 * time.Second
-	readKeys      = 50 // at once
-	// What a process may hold more than at first. A follower that becomes leader has up to
-	// 3 connections of Raft's pool each way to either node, one each way to their gRPC, one
-	// each way to every participant, and those of the clients. A leak grows with every fault.
-	moreDescriptors = 26
-	moreGoroutines  = 80
+	minCommitted = 0.7 // fraction of transactions that must commit for a meaningful run
+	// quiescenceLimit is the time after the last fault by which nothing may be locked or in doubt.
+	quiescenceLimit = 5 * time.Second
+	checkTimeout    = 15 * time.Second
+	readTimeout     = 60 * time.Second // for the final reads
+	searchTimeout   = 20 * time.Second // per linearizability search
+	releaseTimeout  = 15 * time.Second
+	readKeys        = 50 // per request
+	// Growth that does not count as a leak. A follower that becomes leader gains up to 3 Raft connections and
+	// one gRPC connection per peer and direction, one per participant and direction, and the clients'
+	// connections. A real leak grows with every fault.
+	descriptorSlack = 26
+	goroutineSlack  = 80
 )
 
-// check ends the load and checks everything.
-func (r *Report) check(ctx context.Context, c *cluster, before map[string]holdings) {
+// check stops the load and runs all checks.
+func (r *Report) check(ctx context.Context, c *testbed, before map[string]resources) {
 	for _, client := range c.clients {
 		if err := client.process.Stop(stopGrace); err != nil {
-			r.problem("client %s did not end in order: %v", client.process.Name, err)
+			r.problem("client %s did not exit cleanly: %v", client.process.Name, err)
 		}
 	}
-	r.checkSettled(ctx, c)
-	record, err := c.learn(ctx)
+	r.checkQuiescent(ctx, c)
+	record, err := c.completeRecord(ctx)
 	if err != nil {
-		r.problem("the record of the run: %v", err)
+		r.problem("complete the record: %v", err)
 		return
 	}
 	r.checkStates(ctx, c)
@@ -68,28 +67,28 @@ func (r *Report) check(ctx context.Context, c *cluster, before map[string]holdin
 	r.Seconds = time.Since(r.began).Seconds()
 }
 
-// checkSettled waits until nothing is unfinished, in doubt or locked.
-func (r *Report) checkSettled(ctx context.Context, c *cluster) {
-	var left error // that was seen last
-	err := poll(ctx, giveUpAfter, func(ctx context.Context) error {
-		err := c.unsettled(ctx)
+// checkQuiescent waits until nothing is unfinished, in doubt or locked.
+func (r *Report) checkQuiescent(ctx context.Context, c *testbed) {
+	var left error // the last pending work seen
+	err := poll(ctx, checkTimeout, func(ctx context.Context) error {
+		err := c.pendingWork(ctx)
 		left = cmp.Or(err, left)
 		return err
 	})
-	r.Settled = time.Since(r.lastHeal).Seconds()
-	if err != nil || r.Settled > settleWithin.Seconds() {
-		r.problem("unsettled for %.1f s after %s, where %s are allowed: %v", r.Settled, r.last(), settleWithin, left)
+	r.Quiescence = time.Since(r.lastHeal).Seconds()
+	if err != nil || r.Quiescence > quiescenceLimit.Seconds() {
+		r.problem("work was pending for %.1f s after %s, want at most %s: %v", r.Quiescence, r.last(), quiescenceLimit, left)
 		return
 	}
-	r.Checks["settled"]++
+	r.Checks["quiescence"]++
 }
 
-// unsettled returns what is not settled; nil if everything is.
-func (c *cluster) unsettled(ctx context.Context) error {
+// pendingWork returns an error that lists the unfinished transactions, locks and prepared branches, if any.
+func (c *testbed) pendingWork(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	if c.Leader(ctx) == nil {
-		return errors.New("no node leads")
+		return errors.New("no leader")
 	}
 	var left []error
 	for _, n := range c.Nodes {
@@ -109,16 +108,16 @@ func (c *cluster) unsettled(ctx context.Context) error {
 	return errors.Join(left...)
 }
 
-// learn learns every unknown outcome by its id, and reads every list.
-func (c *cluster) learn(ctx context.Context) (*load.Record, error) {
+// completeRecord resolves all unknown outcomes, reads all lists and returns the record of the run.
+func (c *testbed) completeRecord(ctx context.Context) (*load.Record, error) {
 	record, err := c.replay()
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, learnWithin)
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	for _, t := range record.Unknown() {
-		c.own.Learn(ctx, t.Call)
+		c.runner.Resolve(ctx, t.Call)
 	}
 	lists := map[string]map[string]bool{} // by participant
 	for _, p := range participants {
@@ -126,15 +125,15 @@ func (c *cluster) learn(ctx context.Context) (*load.Record, error) {
 	}
 	for _, t := range record.Txns {
 		for _, op := range t.Ops {
-			if t.Kind == load.Lists || t.Kind == load.Look {
+			if t.Kind == load.Lists || t.Kind == load.ReadLists {
 				lists[op.Participant][op.Key] = true
 			}
 		}
 	}
 	for p, keys := range lists {
-		for some := range slices.Chunk(slices.Sorted(maps.Keys(keys)), readKeys) {
-			if a := c.own.Read(ctx, load.Look, p, some...); a.Outcome != load.Commit {
-				return nil, fmt.Errorf("reading the lists of %s: %s", p, a.Why)
+		for batch := range slices.Chunk(slices.Sorted(maps.Keys(keys)), readKeys) {
+			if a := c.runner.Read(ctx, load.ReadLists, p, batch...); a.Outcome != load.Commit {
+				return nil, fmt.Errorf("reading the lists of %s: %s", p, a.Reason)
 			}
 		}
 	}
@@ -142,8 +141,8 @@ func (c *cluster) learn(ctx context.Context) (*load.Record, error) {
 }
 
 // checkStates compares the nodes' states at one index.
-func (r *Report) checkStates(ctx context.Context, c *cluster) {
-	ctx, cancel := context.WithTimeout(ctx, giveUpAfter)
+func (r *Report) checkStates(ctx context.Context, c *testbed) {
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	hashes, err := c.StateHashes(ctx)
 	different := map[string]bool{}
@@ -156,33 +155,33 @@ func (r *Report) checkStates(ctx context.Context, c *cluster) {
 	r.Checks["state hashes"] += len(hashes)
 }
 
-// holdings is what a process may leak.
-type holdings struct {
+// resources counts the resources that a process could leak.
+type resources struct {
 	Descriptors, Goroutines int
 }
 
-func (c *cluster) allHoldings(ctx context.Context) (map[string]holdings, error) {
-	found := map[string]holdings{}
+func (c *testbed) measureResources(ctx context.Context) (map[string]resources, error) {
+	found := map[string]resources{}
 	for _, child := range c.children() {
 		goroutines, err1 := c.metric(ctx, child, "go_goroutines", "")
 		files, err2 := os.ReadDir(fmt.Sprintf("/proc/%d/fd", c.process(child).PID()))
 		if err := errors.Join(err1, err2); err != nil {
 			return nil, err
 		}
-		found[child] = holdings{len(files), int(goroutines)}
+		found[child] = resources{len(files), int(goroutines)}
 	}
 	return found, nil
 }
 
-// checkLeaks waits until every process holds no more than at first.
-func (r *Report) checkLeaks(ctx context.Context, c *cluster, before map[string]holdings) {
-	err := poll(ctx, releaseWithin, func(ctx context.Context) (err error) {
-		if r.Holdings, err = c.allHoldings(ctx); err != nil {
+// checkLeaks waits until each process's resource usage is close to its initial value.
+func (r *Report) checkLeaks(ctx context.Context, c *testbed, before map[string]resources) {
+	err := poll(ctx, releaseTimeout, func(ctx context.Context) (err error) {
+		if r.Resources, err = c.measureResources(ctx); err != nil {
 			return err
 		}
-		for child, now := range r.Holdings {
-			if b := before[child]; now.Descriptors > b.Descriptors+moreDescriptors || now.Goroutines > b.Goroutines+moreGoroutines {
-				err = errors.Join(err, fmt.Errorf("%s holds %+v, and held %+v at first", child, now, b))
+		for child, now := range r.Resources {
+			if b := before[child]; now.Descriptors > b.Descriptors+descriptorSlack || now.Goroutines > b.Goroutines+goroutineSlack {
+				err = errors.Join(err, fmt.Errorf("%s holds %+v, initially %+v", child, now, b))
 			}
 		}
 		return err
@@ -190,16 +189,16 @@ func (r *Report) checkLeaks(ctx context.Context, c *cluster, before map[string]h
 	if err != nil {
 		r.problem("leaked: %v", err)
 	}
-	r.Checks["processes without a leak"] += len(r.Holdings)
+	r.Checks["processes without a leak"] += len(r.Resources)
 }
 
-// checkHistories checks that what the clients saw is possible in one order.
+// checkHistories checks that the clients' histories are strictly serializable.
 func (r *Report) checkHistories(record *load.Record) {
 	for _, contradiction := range record.Contradictions() {
 		r.problem("%s", contradiction)
 	}
 	for _, t := range record.Unknown() {
-		r.problem("the outcome of %s (%s) cannot be learned", t.ID, t.Kind)
+		r.problem("cannot determine the outcome of %s (%s)", t.ID, t.Kind)
 	}
 	lists := record.Lists()
 	found := history.CheckLists(lists)
@@ -208,26 +207,26 @@ func (r *Report) checkHistories(record *load.Record) {
 		r.problem("%s", a)
 	}
 	r.Checks["transactions over lists"] += len(lists)
-	for what, s := range map[string]*history.Searched{
-		"register operations":  history.CheckRegisters(record.Registers(), searchWithin),
-		"answers about states": history.CheckStates(record.StateOps(), searchWithin),
+	for what, s := range map[string]*history.SearchResult{
+		"register operations": history.CheckRegisters(record.Registers(), searchTimeout),
+		"state reads":         history.CheckStates(record.StateOps(), searchTimeout),
 	} {
-		for _, problem := range slices.Concat(s.Illegal, s.Undecided) {
+		for _, problem := range slices.Concat(s.Illegal, s.TimedOut) {
 			r.problem("%s", problem)
 		}
 		r.Checks[what] += s.Ops
 	}
 }
 
-// checkDecisions compares what the clients were told with what the nodes say.
-func (r *Report) checkDecisions(ctx context.Context, c *cluster, record *load.Record) {
-	ctx, cancel := context.WithTimeout(ctx, learnWithin)
+// checkDecisions compares the outcomes that clients received with the nodes' records.
+func (r *Report) checkDecisions(ctx context.Context, c *testbed, record *load.Record) {
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	states := map[string]pb.State{}
 	for after, more := "", true; more; {
 		page, err := c.admin.List(ctx, &pb.ListRequest{Limit: 1000, After: after})
 		if err != nil {
-			r.problem("the list of transactions: %v", err)
+			r.problem("list transactions: %v", err)
 			return
 		}
 		for _, t := range page.GetTransactions() {
@@ -242,25 +241,25 @@ func (r *Report) checkDecisions(ctx context.Context, c *cluster, record *load.Re
 			continue
 		}
 		want := map[load.Outcome]pb.State{load.Commit: pb.State_STATE_COMMITTED, load.Abort: pb.State_STATE_ABORTED}[t.Outcome()]
-		if states[id] != want && t.Outcome() != load.Unknown { // of a refused transaction there is no state
-			wrong = append(wrong, fmt.Sprintf("%s was answered %s, and the nodes say %s", id, t.Outcome(), states[id]))
+		if states[id] != want && t.Outcome() != load.Unknown { // a rejected transaction has no state
+			wrong = append(wrong, fmt.Sprintf("%s: the client received %s, the nodes have %s", id, t.Outcome(), states[id]))
 		}
 		r.Checks["decisions"]++
 	}
 	if r.lostDecisions = len(wrong); len(wrong) > 0 {
 		slices.Sort(wrong)
-		r.problem("%d decisions are not what was answered: %s", len(wrong), strings.Join(wrong[:min(len(wrong), 10)], "; "))
+		r.problem("%d decisions differ from the responses: %s", len(wrong), strings.Join(wrong[:min(len(wrong), 10)], "; "))
 	}
 }
 
-// checkMoney adds up all accounts, as audits found them during the load and as they are now.
-func (r *Report) checkMoney(ctx context.Context, c *cluster, record *load.Record) {
-	total := int64(len(participants)) * load.Accounts * load.Opening
+// checkMoney checks the total balance in every audit transaction and in the final data.
+func (r *Report) checkMoney(ctx context.Context, c *testbed, record *load.Record) {
+	total := int64(len(participants)) * load.Accounts * load.InitialBalance
 	audits, wrong := record.WrongSums(total)
 	if len(wrong) > 0 {
 		r.problem("%d of %d audits are wrong: %s", len(wrong), audits, strings.Join(wrong[:min(len(wrong), 10)], "; "))
 	}
-	ctx, cancel := context.WithTimeout(ctx, learnWithin)
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	var keys []string
 	for n := range load.Accounts {
@@ -268,19 +267,19 @@ func (r *Report) checkMoney(ctx context.Context, c *cluster, record *load.Record
 	}
 	sum := int64(0)
 	for _, p := range participants {
-		for _, balance := range c.own.Read(ctx, load.Peek, p, keys...).Reads {
+		for _, balance := range c.runner.Read(ctx, load.ReadRegister, p, keys...).Reads {
 			for _, n := range balance {
 				sum += n
 			}
 		}
 	}
 	if sum != total {
-		r.problem("money: %d is left of %d", sum, total)
+		r.problem("total balance is %d, want %d", sum, total)
 	}
-	r.Checks["sums of all money"] += audits + 1
+	r.Checks["total balances"] += audits + 1
 }
 
-// count counts how the transactions ended, and which faults count.
+// count tallies outcomes and effective faults, and reports a problem if there are too few of either.
 func (r *Report) count(record *load.Record) {
 	for _, t := range record.Txns {
 		if t.Kind.Plain() {
@@ -292,34 +291,34 @@ func (r *Report) count(record *load.Record) {
 			}
 		}
 		r.Transactions++
-		reason, _, _ := strings.Cut(t.Why(), " ")
+		reason, _, _ := strings.Cut(t.Reason(), " ")
 		switch t.Outcome() {
 		case load.Commit:
 			r.Committed++
 		case load.Abort:
 			r.Aborted++
 			r.AbortReasons[reason]++
-		case load.Refused:
-			r.Refused++
-			r.RefusalReasons[reason]++
+		case load.Rejected:
+			r.Rejected++
+			r.RejectReasons[reason]++
 		case load.Unknown:
 			r.Unknown++
 		}
 	}
 	for _, f := range r.Faults {
 		tally := r.Kinds[f.Kind]
-		tally.Made++
+		tally.Injected++
 		if f.Effect != "" && f.Open > 0 {
-			tally.Count++
+			tally.Effective++
 		}
 		r.Kinds[f.Kind] = tally
 	}
 	for kind, t := range r.Kinds {
-		if t.Count == 0 {
-			r.problem("%s: no effect was seen, or no transaction was open, in %d tries", kind, t.Made)
+		if t.Effective == 0 {
+			r.problem("%s: no effect was seen, or no transaction was open, in %d tries", kind, t.Injected)
 		}
 	}
 	if share := float64(r.Committed) / float64(max(1, r.Transactions)); share < minCommitted {
-		r.problem("only %.0f %% of the transactions committed: that proves little", 100*share)
+		r.problem("only %.0f %% of the transactions committed, too few for a meaningful run", 100*share)
 	}
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/test/chaos/load"
-	"github.com/concordat-tx/concordat/test/chaos/place"
+	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 )
 
 const (
@@ -27,34 +27,34 @@ const (
 	clients       = 2
 	workersEach   = 8
 	diskMegabytes = 640 // for an hour of transactions, their log and three snapshots
-	// budget of the clients' transactions: less than settleWithin, so that what is
-	// undecided when the last fault ends is decided by then.
+	// budget is the clients' transaction timeout. It is below quiescenceLimit, so that transactions in flight at
+	// the end of the last fault are decided in time.
 	budget       = 3 * time.Second
-	readyWithin  = 60 * time.Second
+	readyTimeout = 60 * time.Second
 	stopGrace    = 10 * time.Second
 	pollInterval = 20 * time.Millisecond
 )
 
 var participants = []string{"p1", "p2", "p3"}
 
-// cluster is three nodes and three participants, each with a network and a disk of its own,
-// and the clients' processes.
-type cluster struct {
+// testbed is a test cluster whose processes each have their own network namespace and disk, plus the client
+// processes.
+type testbed struct {
 	*local.Cluster
 	Config
-	dir     string
-	start   int64
-	network *place.Network
-	disks   map[string]*place.Disk
-	admin   *client.Client
-	own     *load.Client // fills the accounts, learns outcomes and reads all data in the end
-	clients []clientProcess
-	made    int // clients so far
-	closers []func() error
+	dir            string
+	start          int64
+	network        *sandbox.Network
+	disks          map[string]*sandbox.Disk
+	admin          *client.Client
+	runner         *load.Client // funds the accounts and does the final reads
+	clients        []clientProcess
+	clientsStarted int
+	closers        []func() error
 
-	mu       sync.Mutex
-	allowed  map[string]time.Time // processes that may end, until then
-	problems []string             // that the watcher has found
+	mu           sync.Mutex
+	mayExitUntil map[string]time.Time // by process
+	problems     []string             // found by watch
 }
 
 // clientProcess generates load and writes a journal of it.
@@ -63,25 +63,25 @@ type clientProcess struct {
 	journal string
 }
 
-// startCluster starts everything but the clients.
-func startCluster(ctx context.Context, cfg Config) (c *cluster, err error) {
-	c = &cluster{Config: cfg, dir: cfg.Dir, start: load.Now(), disks: map[string]*place.Disk{}, allowed: map[string]time.Time{}}
+// startTestbed starts everything but the clients. It is torn down when the test ends.
+func startTestbed(ctx context.Context, cfg Config) (c *testbed, err error) {
+	c = &testbed{Config: cfg, dir: cfg.Dir, start: load.Now(), disks: map[string]*sandbox.Disk{}, mayExitUntil: map[string]time.Time{}}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, c.close())
 		}
 	}()
-	if c.network, err = place.NewNetwork(c.children()); err != nil {
+	if c.network, err = sandbox.NewNetwork(c.children()); err != nil {
 		return c, err
 	}
 	c.onClose(c.network.Close)
 	for _, child := range c.children() {
-		if c.disks[child], err = place.NewDisk(filepath.Join(c.dir, child), diskMegabytes); err != nil {
+		if c.disks[child], err = sandbox.NewDisk(filepath.Join(c.dir, child), diskMegabytes); err != nil {
 			return c, err
 		}
 		c.onClose(c.disks[child].Close)
 	}
-	ready, cancel := context.WithTimeout(ctx, readyWithin)
+	ready, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	c.Cluster, err = local.Start(ready, local.Config{
 		Binary: cfg.Binary, Dir: c.dir, Nodes: nodes, Participants: participants,
@@ -107,10 +107,10 @@ func startCluster(ctx context.Context, cfg Config) (c *cluster, err error) {
 		return c, err
 	}
 	c.onClose(journal.Close)
-	if c.own, err = load.NewClient(ready, "runner", c.Addresses(), journal, budget); err != nil {
+	if c.runner, err = load.NewClient(ready, "runner", c.Addresses(), journal, budget); err != nil {
 		return c, err
 	}
-	c.onClose(c.own.Close)
+	c.onClose(c.runner.Close)
 	c.onClose(c.killClients)
 	watching, stop := context.WithCancel(context.Background())
 	var watcher sync.WaitGroup
@@ -123,37 +123,37 @@ func startCluster(ctx context.Context, cfg Config) (c *cluster, err error) {
 	var ops []load.Op
 	for _, p := range participants {
 		for n := range load.Accounts {
-			ops = append(ops, load.Op{Participant: p, Do: "put", Key: load.Account(n), Value: load.Opening})
+			ops = append(ops, load.Op{Participant: p, Do: "put", Key: load.Account(n), Value: load.InitialBalance})
 		}
 	}
-	if _, a := c.own.Transact(ready, load.Stock, ops); a.Outcome != load.Commit {
-		return c, fmt.Errorf("filling the accounts: %s %s", a.Outcome, a.Why)
+	if _, a := c.runner.Transact(ready, load.Fund, ops); a.Outcome != load.Commit {
+		return c, fmt.Errorf("filling the accounts: %s %s", a.Outcome, a.Reason)
 	}
 	return c, nil
 }
 
 // onClose adds what close does; the last is done first.
-func (c *cluster) onClose(f func() error) { c.closers = append(c.closers, f) }
+func (c *testbed) onClose(f func() error) { c.closers = append(c.closers, f) }
 
 // close ends everything.
-func (c *cluster) close() (err error) {
+func (c *testbed) close() (err error) {
 	for _, f := range slices.Backward(c.closers) {
 		err = errors.Join(err, f())
 	}
 	return err
 }
 
-func (c *cluster) nodeNames() (names []string) {
+func (c *testbed) nodeNames() (names []string) {
 	for i := range nodes {
 		names = append(names, fmt.Sprintf("n%d", i+1))
 	}
 	return names
 }
 
-// children are the nodes and the participants.
-func (c *cluster) children() []string { return append(c.nodeNames(), participants...) }
+// children returns the names of the nodes and participants.
+func (c *testbed) children() []string { return append(c.nodeNames(), participants...) }
 
-func (c *cluster) process(child string) *local.Process {
+func (c *testbed) process(child string) *local.Process {
 	for _, n := range c.Nodes {
 		if n.ID == child {
 			return n.Process
@@ -162,8 +162,7 @@ func (c *cluster) process(child string) *local.Process {
 	return c.Participants[child].Process
 }
 
-// startClients starts the load.
-func (c *cluster) startClients() error {
+func (c *testbed) startClients() error {
 	c.clients = make([]clientProcess, clients)
 	var errs []error
 	for i := range c.clients {
@@ -172,7 +171,7 @@ func (c *cluster) startClients() error {
 	return errors.Join(errs...)
 }
 
-func (c *cluster) killClients() (err error) {
+func (c *testbed) killClients() (err error) {
 	for _, cl := range c.clients {
 		if cl.process.Running() {
 			err = errors.Join(err, cl.process.Kill())
@@ -182,9 +181,9 @@ func (c *cluster) killClients() (err error) {
 }
 
 // startClient starts a client with a new name and a new journal.
-func (c *cluster) startClient(i int) error {
-	c.made++
-	name := fmt.Sprintf("c%d", c.made)
+func (c *testbed) startClient(i int) error {
+	c.clientsStarted++
+	name := fmt.Sprintf("c%d", c.clientsStarted)
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -192,7 +191,7 @@ func (c *cluster) startClient(i int) error {
 	journal := filepath.Join(c.dir, name+".journal")
 	env, err := load.Environment(load.Config{
 		Name: name, Nodes: c.Addresses(), Participants: participants, Journal: journal, Workers: workersEach, Budget: budget,
-		Seed: c.Seed + uint64(c.made), Number: int64(c.made), Start: c.start,
+		Seed: c.Seed + uint64(c.clientsStarted), Number: int64(c.clientsStarted), Start: c.start,
 	})
 	if err != nil {
 		return err
@@ -202,7 +201,7 @@ func (c *cluster) startClient(i int) error {
 }
 
 // replay reads the journals of all clients.
-func (c *cluster) replay() (*load.Record, error) {
+func (c *testbed) replay() (*load.Record, error) {
 	paths, err := filepath.Glob(filepath.Join(c.dir, "*.journal"))
 	if err != nil {
 		return nil, err
@@ -210,8 +209,8 @@ func (c *cluster) replay() (*load.Record, error) {
 	return load.Replay(paths...)
 }
 
-// commits counts the commits in the journals. read has how far each was read before.
-func (c *cluster) commits(read map[string]int64) (n int, err error) {
+// commits counts the new commits in the journals, and advances each journal's offset in read.
+func (c *testbed) commits(read map[string]int64) (n int, err error) {
 	paths, err := filepath.Glob(filepath.Join(c.dir, "*.journal"))
 	for _, path := range paths {
 		f, openErr := os.Open(path)
@@ -219,7 +218,7 @@ func (c *cluster) commits(read map[string]int64) (n int, err error) {
 			return n, openErr
 		}
 		text, readErr := io.ReadAll(io.NewSectionReader(f, read[path], 1<<40))
-		_ = f.Close() // it was only read
+		_ = f.Close() // read-only
 		err = errors.Join(err, readErr)
 		text = text[:bytes.LastIndexByte(text, '\n')+1]
 		read[path] += int64(len(text))
@@ -228,34 +227,34 @@ func (c *cluster) commits(read map[string]int64) (n int, err error) {
 	return n, err
 }
 
-// lateEnd is how long a process that survived a fault may still end because of it.
-const lateEnd = 2 * time.Second
+// exitGrace is how long after a fault a process may still exit because of it.
+const exitGrace = 2 * time.Second
 
-// mayEnd allows that a process ends, until it is started again.
-func (c *cluster) mayEnd(child string) { c.allow(child, 24*time.Hour) }
+// expectExit allows a process to exit until the next restartExited.
+func (c *testbed) expectExit(child string) { c.allowExit(child, 24*time.Hour) }
 
-func (c *cluster) allow(child string, d time.Duration) {
+func (c *testbed) allowExit(child string, d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.allowed[child] = time.Now().Add(d)
+	c.mayExitUntil[child] = time.Now().Add(d)
 }
 
-// startAgain starts processes that have ended. From now on they must not end.
-func (c *cluster) startAgain(targets []string) error {
+// restartExited restarts the targets that have exited. Any later exit is a problem.
+func (c *testbed) restartExited(targets []string) error {
 	var errs []error
 	for _, target := range targets {
 		if c.process(target).Running() {
-			c.allow(target, lateEnd)
+			c.allowExit(target, exitGrace)
 			continue
 		}
 		errs = append(errs, c.process(target).Start())
-		c.allow(target, 0)
+		c.allowExit(target, 0)
 	}
 	return errors.Join(errs...)
 }
 
-// watch notices processes that end without a fault, and starts them again.
-func (c *cluster) watch(ctx context.Context) {
+// watch reports and restarts processes that exit unexpectedly.
+func (c *testbed) watch(ctx context.Context) {
 	for sleep(ctx, 50*time.Millisecond) == nil {
 		for _, child := range c.children() {
 			p := c.process(child)
@@ -263,31 +262,31 @@ func (c *cluster) watch(ctx context.Context) {
 				continue
 			}
 			c.mu.Lock()
-			left := time.Until(c.allowed[child])
+			left := time.Until(c.mayExitUntil[child])
 			c.mu.Unlock()
-			if left > lateEnd || p.Running() { // a fault's end may just have started it
+			if left > exitGrace || p.Running() { // healing a fault may have just restarted it
 				continue
 			}
 			if left <= 0 {
 				log := c.logOf(child)
-				c.problem("%s ended by itself (%v): %s", child, p.Wait(), log[max(0, len(log)-1500):])
+				c.problem("%s exited unexpectedly (%v): %s", child, p.Wait(), log[max(0, len(log)-1500):])
 			}
 			if err := p.Start(); err != nil {
-				c.problem("%s cannot be started again: %v", child, err)
-				c.mayEnd(child)
+				c.problem("restart %s: %v", child, err)
+				c.expectExit(child)
 			}
 		}
 	}
 }
 
-func (c *cluster) problem(format string, args ...any) {
+func (c *testbed) problem(format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.problems = append(c.problems, fmt.Sprintf(format, args...))
 }
 
-// logOf is what a process has written so far.
-func (c *cluster) logOf(child string) string {
+// logOf returns the log of a process.
+func (c *testbed) logOf(child string) string {
 	text, err := os.ReadFile(c.process(child).Log)
 	if err != nil {
 		return err.Error()
@@ -295,10 +294,10 @@ func (c *cluster) logOf(child string) string {
 	return string(text)
 }
 
-func (c *cluster) metricsAddress(child string) string { return c.network.Host(child) + ":7201" }
+func (c *testbed) metricsAddress(child string) string { return c.network.Host(child) + ":7201" }
 
-// metric adds up a metric of a process over the label sets that contain labels.
-func (c *cluster) metric(ctx context.Context, child, name, labels string) (sum float64, err error) {
+// metric sums the samples of a process's metric whose label set contains labels.
+func (c *testbed) metric(ctx context.Context, child, name, labels string) (sum float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.metricsAddress(child)+"/metrics", nil)
@@ -330,7 +329,7 @@ func (c *cluster) metric(ctx context.Context, child, name, labels string) (sum f
 	return sum, err
 }
 
-// sleep waits for d, or returns why ctx ended.
+// sleep waits for d or until ctx is done.
 func sleep(ctx context.Context, d time.Duration) error {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -342,9 +341,9 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// poll calls ok until it returns nil. After a while it returns the last error.
-func poll(ctx context.Context, within time.Duration, ok func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, within)
+// poll calls ok until it returns nil. On timeout it returns the last error.
+func poll(ctx context.Context, timeout time.Duration, ok func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
 		err := ok(ctx)

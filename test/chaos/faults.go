@@ -16,20 +16,20 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/chaos/load"
-	"github.com/concordat-tx/concordat/test/chaos/place"
+	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 )
 
 // kind is one kind of fault.
 type kind struct {
 	name string
 	on   role
-	// from and to are the limits of how long it lasts, in milliseconds.
+	// from and to bound its duration, in milliseconds.
 	from, to int
 	short    bool // it is part of the short run
-	strike   func(context.Context, *cluster, *Fault) error
+	inject   func(context.Context, *testbed, *Fault) error
 }
 
-// role chooses the processes that a fault strikes.
+// role selects the targets of a fault.
 type role string
 
 const (
@@ -41,7 +41,7 @@ const (
 	all         role = "all nodes and participants"
 )
 
-// side is node or participant; empty if a role is neither, or both.
+// side returns node or participant, or "" if r is neither or both.
 func (r role) side() role {
 	switch r {
 	case leader, follower, node:
@@ -54,7 +54,7 @@ func (r role) side() role {
 }
 
 var kinds = []kind{
-	// SIGKILL: what is in memory is lost, what was written stays.
+	// SIGKILL: memory is lost; written data survives, synced or not.
 	{"kill-leader", leader, 300, 1500, true, kill},
 	{"kill-follower", follower, 300, 1500, false, kill},
 	{"kill-participant", participant, 100, 1200, true, kill},
@@ -64,19 +64,19 @@ var kinds = []kind{
 	{"pause-leader", leader, 1200, 3000, true, pause},
 	{"pause-follower", follower, 800, 2500, false, pause},
 	{"pause-participant", participant, 500, 2500, true, pause},
-	// What an operator does.
+	// Operator actions.
 	{"restart-leader", leader, 50, 500, true, restart},
 	{"restart-participant", participant, 50, 500, true, restart},
 	{"transfer", leader, 50, 500, true, transfer},
 	// Packets are lost.
-	{"cut-leader", leader, 1200, 3000, true, cut(node, place.In, place.Out)},
-	{"cut-leader-in", leader, 1200, 3000, false, cut(node, place.In)},
-	{"cut-leader-out", leader, 1200, 3000, true, cut(node, place.Out)},
-	{"cut-follower", follower, 800, 2500, false, cut(all, place.In, place.Out)},
-	{"cut-participant", participant, 500, 2000, true, cut(all, place.In, place.Out)},
-	{"cut-participant-in", participant, 500, 2000, false, cut(all, place.In)},
-	{"cut-participant-out", participant, 500, 2000, false, cut(all, place.Out)},
-	{"cut-participant-from-leader", participant, 500, 2000, false, cut(leader, place.In, place.Out)},
+	{"cut-leader", leader, 1200, 3000, true, cut(node, sandbox.In, sandbox.Out)},
+	{"cut-leader-in", leader, 1200, 3000, false, cut(node, sandbox.In)},
+	{"cut-leader-out", leader, 1200, 3000, true, cut(node, sandbox.Out)},
+	{"cut-follower", follower, 800, 2500, false, cut(all, sandbox.In, sandbox.Out)},
+	{"cut-participant", participant, 500, 2000, true, cut(all, sandbox.In, sandbox.Out)},
+	{"cut-participant-in", participant, 500, 2000, false, cut(all, sandbox.In)},
+	{"cut-participant-out", participant, 500, 2000, false, cut(all, sandbox.Out)},
+	{"cut-participant-from-leader", participant, 500, 2000, false, cut(leader, sandbox.In, sandbox.Out)},
 	// Connections are reset; the network is slow and drops what exceeds its queue.
 	{"reset-node", node, 50, 400, true, reset},
 	{"reset-participant", participant, 50, 400, false, reset},
@@ -85,20 +85,20 @@ var kinds = []kind{
 	// No space is left on the disk.
 	{"full-node", node, 500, 2000, false, fill},
 	{"full-participant", participant, 500, 2000, true, fill},
-	// Power fails: what was not synced is lost.
+	// Power loss: unsynced data is lost.
 	{"power-node", node, 50, 1000, true, cutPower},
 	{"power-participant", participant, 50, 1000, true, cutPower},
 	{"power-all", all, 50, 300, false, cutPower},
-	// A sync fails, which is final (P15), or the process is killed in it.
-	{"sync-error-node", node, 50, 500, true, breakSync(place.FailNthSync)},
-	{"sync-error-participant", participant, 50, 500, false, breakSync(place.FailNthSync)},
-	{"sync-kill-node", node, 50, 500, false, breakSync(place.KillNthSync)},
-	{"sync-kill-participant", participant, 50, 500, true, breakSync(place.KillNthSync)},
+	// A sync fails, which is fatal (P15), or the process is killed during a sync.
+	{"sync-error-node", node, 50, 500, true, breakSync(sandbox.FailNthSync)},
+	{"sync-error-participant", participant, 50, 500, false, breakSync(sandbox.FailNthSync)},
+	{"sync-kill-node", node, 50, 500, false, breakSync(sandbox.KillNthSync)},
+	{"sync-kill-participant", participant, 50, 500, true, breakSync(sandbox.KillNthSync)},
 }
 
-// choose returns the processes that a role stands for now. A leader is waited for.
-func (c *cluster) choose(ctx context.Context, who role, r *rand.Rand) ([]string, error) {
-	switch who {
+// choose returns the targets for a role, waiting for a leader if necessary.
+func (c *testbed) choose(ctx context.Context, on role, r *rand.Rand) ([]string, error) {
+	switch on {
 	case all:
 		return c.children(), nil
 	case participant:
@@ -110,63 +110,62 @@ func (c *cluster) choose(ctx context.Context, who role, r *rand.Rand) ([]string,
 	case leader, follower:
 	}
 	var leads *local.Node
-	err := poll(ctx, recoverWithin, func(ctx context.Context) error { // AwaitLeader fails if a fault has ended some process
+	err := poll(ctx, recoveryTimeout, func(ctx context.Context) error { // AwaitLeader fails if any process has exited
 		if leads = c.Leader(ctx); leads == nil {
-			return errors.New("no node leads")
+			return errors.New("no leader")
 		}
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	if who == leader {
+	if on == leader {
 		return []string{leads.ID}, nil
 	}
 	others := slices.DeleteFunc(c.nodeNames(), func(n string) bool { return n == leads.ID })
 	return []string{others[r.IntN(len(others))]}, nil
 }
 
-func kill(_ context.Context, c *cluster, f *Fault) error {
+func kill(_ context.Context, c *testbed, f *Fault) error {
 	for _, target := range f.targets {
-		c.mayEnd(target)
+		c.expectExit(target)
 		if err := c.process(target).Kill(); err != nil {
 			return err
 		}
 	}
-	f.sees("killed")
-	f.heal = func(context.Context) error { return c.startAgain(f.targets) }
+	f.setEffect("killed")
+	f.heal = func(context.Context) error { return c.restartExited(f.targets) }
 	return nil
 }
 
-// killClient kills a client during its calls. Another one takes its place, and the outcomes
-// that it did not learn are learned in the end.
-func killClient(_ context.Context, c *cluster, f *Fault) error {
+// killClient kills a client with calls in flight and replaces it. completeRecord resolves their outcomes.
+func killClient(_ context.Context, c *testbed, f *Fault) error {
 	i := f.random.IntN(len(c.clients))
 	killed := c.clients[i]
 	f.Target = killed.process.Name
-	f.seen = func(context.Context) (string, error) {
+	f.observe = func(context.Context) (string, error) {
 		record, err := load.Replay(killed.journal)
 		if err != nil || len(record.Unanswered()) == 0 {
 			return "", err
 		}
-		return fmt.Sprintf("%d calls are left without an answer", len(record.Unanswered())), nil
+		return fmt.Sprintf("%d calls have no response", len(record.Unanswered())), nil
 	}
 	f.heal = func(context.Context) error { return c.startClient(i) }
 	return killed.process.Kill()
 }
 
-func pause(_ context.Context, c *cluster, f *Fault) error {
+func pause(_ context.Context, c *testbed, f *Fault) error {
 	p := c.process(f.Target)
-	f.sees("the process is stopped")
+	f.setEffect("the process is stopped")
 	if f.kind.on == leader {
-		f.seen = c.replaced(f.Target)
+		f.observe = c.replaced(f.Target)
 	}
 	f.heal = func(context.Context) error { return p.Resume() }
 	return p.Pause()
 }
 
-// replaced sees that another node leads.
-func (c *cluster) replaced(old string) func(context.Context) (string, error) {
+// replaced returns an observer that detects a leader other than old.
+func (c *testbed) replaced(old string) func(context.Context) (string, error) {
 	return func(ctx context.Context) (string, error) {
 		if l := c.Leader(ctx); l != nil && l.ID != old {
 			return l.ID + " leads instead", nil
@@ -175,31 +174,31 @@ func (c *cluster) replaced(old string) func(context.Context) (string, error) {
 	}
 }
 
-func restart(_ context.Context, c *cluster, f *Fault) error {
-	c.mayEnd(f.Target)
-	f.sees("it ended with status 0")
-	f.heal = func(context.Context) error { return c.startAgain(f.targets) }
+func restart(_ context.Context, c *testbed, f *Fault) error {
+	c.expectExit(f.Target)
+	f.setEffect("exited with status 0")
+	f.heal = func(context.Context) error { return c.restartExited(f.targets) }
 	return c.process(f.Target).Stop(stopGrace)
 }
 
-func transfer(ctx context.Context, c *cluster, f *Fault) error {
-	f.seen = c.replaced(f.Target)
+func transfer(ctx context.Context, c *testbed, f *Fault) error {
+	f.observe = c.replaced(f.Target)
 	f.heal = func(context.Context) error { return nil }
-	return poll(ctx, recoverWithin, func(ctx context.Context) error { // no other node may be up to date at once
+	return poll(ctx, recoveryTimeout, func(ctx context.Context) error { // retry until a follower has caught up
 		_, err := c.admin.TransferLeadership(ctx, "")
 		return err
 	})
 }
 
-// cut drops packets between a process and others, in some directions.
-func cut(from role, directions ...place.Direction) func(context.Context, *cluster, *Fault) error {
-	return func(ctx context.Context, c *cluster, f *Fault) error {
-		c.seesPackets(f)
-		others := []string{""} // everything
+// cut returns a fault that drops packets between the target and the processes of role from.
+func cut(from role, directions ...sandbox.Direction) func(context.Context, *testbed, *Fault) error {
+	return func(ctx context.Context, c *testbed, f *Fault) error {
+		c.trackPackets(f)
+		others := []string{""} // all hosts
 		switch from {
-		case node: // then another one must lead
+		case node: // isolates the leader, so expect an election
 			others = slices.DeleteFunc(c.nodeNames(), func(n string) bool { return n == f.Target })
-			f.seen = c.replaced(f.Target)
+			f.observe = c.replaced(f.Target)
 		case leader:
 			var err error
 			if others, err = c.choose(ctx, leader, nil); err != nil {
@@ -217,80 +216,79 @@ func cut(from role, directions ...place.Direction) func(context.Context, *cluste
 	}
 }
 
-func reset(_ context.Context, c *cluster, f *Fault) error {
-	c.seesPackets(f)
+func reset(_ context.Context, c *testbed, f *Fault) error {
+	c.trackPackets(f)
 	return c.network.Reset(f.Target)
 }
 
-func slow(_ context.Context, c *cluster, f *Fault) error {
-	c.seesPackets(f)
+func slow(_ context.Context, c *testbed, f *Fault) error {
+	c.trackPackets(f)
 	return c.network.Slow(f.Target, "400kbit", "300ms")
 }
 
-// seesPackets is for faults of the network.
-func (c *cluster) seesPackets(f *Fault) {
-	f.seen = func(context.Context) (string, error) {
+// trackPackets sets the observe and heal functions of a network fault.
+func (c *testbed) trackPackets(f *Fault) {
+	f.observe = func(context.Context) (string, error) {
 		hits, err := c.network.Hits(f.Target)
 		if err != nil || hits == 0 {
 			return "", err
 		}
-		return fmt.Sprintf("%d packets were dropped, refused or held up", hits), nil
+		return fmt.Sprintf("%d packets dropped, rejected or delayed", hits), nil
 	}
 	f.heal = func(context.Context) error { return c.network.Heal(f.Target) }
 }
 
-// fill leaves no space on the disk. A node refuses new transactions, or stops if it cannot
-// write what it must; a participant stops. No write is repeated on a file whose state is
-// not known (P15).
-func fill(ctx context.Context, c *cluster, f *Fault) error {
-	refusals := func(ctx context.Context) (float64, error) {
+// fill fills the target's disk. A node rejects new transactions, or exits if a required write fails; a
+// participant exits. Neither retries a failed write (P15).
+func fill(ctx context.Context, c *testbed, f *Fault) error {
+	rejections := func(ctx context.Context) (float64, error) {
 		return c.metric(ctx, f.Target, "concordat_admission_rejected_total", `reason="disk"`)
 	}
 	isNode := f.kind.on == node
 	before, err := 0.0, error(nil)
 	if isNode {
-		before, err = refusals(ctx)
+		before, err = rejections(ctx)
 	}
 	logged := c.logOf(f.Target)
 	if err != nil {
 		return err
 	}
-	f.seen = func(ctx context.Context) (string, error) {
+	f.observe = func(ctx context.Context) (string, error) {
 		if !c.process(f.Target).Running() {
 			if text := c.logOf(f.Target)[len(logged):]; !strings.Contains(text, syscall.ENOSPC.Error()) {
-				return "", fmt.Errorf("%s ended on a full disk and does not say so: %s", f.Target, text)
+				return "", fmt.Errorf("%s exited on a full disk without logging the cause: %s", f.Target, text)
 			}
-			return "it ended because of the full disk", nil
+			return "exited because of the full disk", nil
 		}
-		if !isNode { // a store that does not grow may write where it has written before
+		if !isNode { // force the store to grow; it might otherwise reuse space
 			ctx, cancel := context.WithTimeout(ctx, 500*time.Millisecond)
 			defer cancel()
-			c.own.Transact(ctx, load.Bulk, load.BulkOps(f.Target, load.Now()))
+			c.runner.Transact(ctx, load.Bulk, load.BulkOps(f.Target, load.Now()))
 			return "", nil
 		}
-		now, err := refusals(ctx)
+		now, err := rejections(ctx)
 		if err != nil || now <= before {
-			return "", nil // it may be ending
+			return "", nil // it may be exiting
 		}
-		return fmt.Sprintf("it refused %.0f transactions", now-before), nil
+		return fmt.Sprintf("rejected %.0f transactions", now-before), nil
 	}
 	f.heal = func(context.Context) error {
-		return errors.Join(c.disks[f.Target].Free(), c.startAgain(f.targets))
+		return errors.Join(c.disks[f.Target].Free(), c.restartExited(f.targets))
 	}
-	c.mayEnd(f.Target)
+	c.expectExit(f.Target)
 	return c.disks[f.Target].Fill()
 }
 
-// cutPower loses what was not synced. Restore proves it.
-func cutPower(_ context.Context, c *cluster, f *Fault) error {
+// cutPower kills the targets and discards their unsynced data.
+func cutPower(_ context.Context, c *testbed, f *Fault) error {
 	for _, target := range f.targets {
-		c.mayEnd(target)
+		c.expectExit(target)
 		if err := c.disks[target].CutPower(); err != nil {
 			return err
 		}
 	}
 	for _, target := range f.targets {
-		if p := c.process(target); p.Running() { // its last write may have failed
+		if p := c.process(target); p.Running() { // it may already have exited on a write error
 			if err := p.Kill(); err != nil && p.Running() {
 				return err
 			}
@@ -299,27 +297,27 @@ func cutPower(_ context.Context, c *cluster, f *Fault) error {
 			return err
 		}
 	}
-	f.sees("a file that was not synced is lost")
-	f.heal = func(context.Context) error { return c.startAgain(f.targets) }
+	f.setEffect("a file that was not synced is lost")
+	f.heal = func(context.Context) error { return c.restartExited(f.targets) }
 	return nil
 }
 
-// maxNthSync of a thread is the last that a fault waits for: there are a few a second.
+// maxNthSync bounds n when a thread's nth sync is broken. A thread syncs a few times per second.
 const maxNthSync = 6
 
-func breakSync(how string) func(context.Context, *cluster, *Fault) error {
-	return func(_ context.Context, c *cluster, f *Fault) error {
-		c.mayEnd(f.Target)
+func breakSync(how string) func(context.Context, *testbed, *Fault) error {
+	return func(_ context.Context, c *testbed, f *Fault) error {
+		c.expectExit(f.Target)
 		p, nth := c.process(f.Target), 1+f.random.IntN(maxNthSync)
-		trace, err := place.TraceSyncs(p.PID(), fmt.Sprintf(how, nth), filepath.Join(c.dir, fmt.Sprintf("%s.%d.strace", f.Target, p.PID())))
+		trace, err := sandbox.TraceSyncs(p.PID(), fmt.Sprintf(how, nth), filepath.Join(c.dir, fmt.Sprintf("%s.%d.strace", f.Target, p.PID())))
 		if err != nil {
 			return err
 		}
-		f.seen = func(context.Context) (string, error) {
+		f.observe = func(context.Context) (string, error) {
 			if p.Running() {
 				return "", nil
 			}
-			if how == place.KillNthSync {
+			if how == sandbox.KillNthSync {
 				exit, is := errors.AsType[*exec.ExitError](p.Wait())
 				if !is || exit.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
 					return "", fmt.Errorf("%s was not killed in its sync: %w", f.Target, p.Wait())
@@ -328,13 +326,13 @@ func breakSync(how string) func(context.Context, *cluster, *Fault) error {
 			}
 			injected, err := trace.Injected()
 			if err != nil || injected == 0 {
-				return "", errors.Join(err, fmt.Errorf("%s ended although no sync failed: %w", f.Target, p.Wait()))
+				return "", errors.Join(err, fmt.Errorf("%s exited although no sync failed: %w", f.Target, p.Wait()))
 			}
-			return fmt.Sprintf("it ended after %d failed syncs: %v", injected, p.Wait()), nil
+			return fmt.Sprintf("exited after %d failed syncs: %v", injected, p.Wait()), nil
 		}
 		f.heal = func(context.Context) error {
 			trace.Detach()
-			return c.startAgain(f.targets)
+			return c.restartExited(f.targets)
 		}
 		return nil
 	}

@@ -11,15 +11,15 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/chaos/load"
-	"github.com/concordat-tx/concordat/test/chaos/place"
+	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
 var (
-	duration = flag.Duration("duration", 0, "how long faults of every kind go on; 0: the cheap kinds once each")
-	seed     = flag.Uint64("seed", 0, "seed of the schedule; 0: the time, or a fixed one for the short run")
-	only     = flag.String("kinds", "", "the kinds of faults, separated by commas; empty: all")
-	program  = flag.String("binary", "", "the program under test; empty: it is built")
+	duration = flag.Duration("duration", 0, "how long to inject faults of all kinds (0: each cheap kind once)")
+	seed     = flag.Uint64("seed", 0, "seed of the schedule (0: random with -duration, otherwise fixed)")
+	only     = flag.String("kinds", "", "comma-separated kinds of fault to inject (empty: all)")
+	program  = flag.String("binary", "", "path of the concordat binary (empty: build it)")
 )
 
 // binary is the program under test.
@@ -36,10 +36,10 @@ func TestMain(m *testing.M) {
 	os.Exit(status)
 }
 
-// runTests builds the program and installs the tools, which needs the machine's network, and
-// then runs the tests in namespaces of their own.
+// runTests builds the binary and installs the tools while the host's network is reachable, then runs the tests
+// in new namespaces.
 func runTests(m *testing.M) (status int, err error) {
-	if binary = *program; place.Inside() {
+	if binary = *program; sandbox.Inside() {
 		return m.Run(), nil
 	}
 	dir, err := os.MkdirTemp("", "concordat-chaos-")
@@ -54,13 +54,13 @@ func runTests(m *testing.M) (status int, err error) {
 			return 1, fmt.Errorf("build: %w\n%s", err, out)
 		}
 	}
-	for tool, packageOfDebian := range map[string]string{
+	for tool, pkg := range map[string]string{
 		"ip": "iproute2", "tc": "iproute2", "iptables": "iptables", "nsenter": "util-linux",
 		"mount": "mount", "mkfs.ext4": "e2fsprogs", "strace": "strace",
 	} {
-		if err := debian.Need(tool, packageOfDebian); err != nil {
+		if err := debian.Need(tool, pkg); err != nil {
 			return 1, err
 		}
 	}
-	return place.Enter("-binary", binary)
+	return sandbox.Reexec("-binary", binary)
 }

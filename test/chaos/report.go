@@ -11,10 +11,9 @@ import (
 	"github.com/concordat-tx/concordat/test/history"
 )
 
-// Tally is how often a kind of fault was made, and how often it counts: its effect was seen
-// and a transaction was open.
+// Tally counts the faults of one kind. A fault is effective if it had an effect and a transaction was open.
 type Tally struct {
-	Made, Count int
+	Injected, Effective int
 }
 
 // Report is the result of a run.
@@ -23,27 +22,27 @@ type Report struct {
 	Seconds float64
 	Kinds   map[string]Tally
 	Faults  []*Fault
-	// Transactions by what their clients learned in the end.
-	Transactions, Committed, Aborted, Refused, Unknown int
+	// Transaction counts by final outcome.
+	Transactions, Committed, Aborted, Rejected, Unknown int
 
-	AbortReasons, RefusalReasons map[string]int
-	// Recovery is the longest time from the end of a fault until transactions committed,
-	// Settled from the end of the last one until nothing was unfinished.
-	Recovery, Settled float64
+	AbortReasons, RejectReasons map[string]int
+	// Recovery is the longest time from the end of a fault until transactions committed again. Quiescence is the
+	// time from the end of the last fault until no work was pending. Both are in seconds.
+	Recovery, Quiescence float64
 
 	Checks    map[string]int
-	Holdings  map[string]holdings
+	Resources map[string]resources
 	Problems  []string
 	Anomalies map[history.Kind]int
 
 	began, lastHeal time.Time
 	journalsRead    map[string]int64
-	lostDecisions   int // answers that the nodes contradict
+	lostDecisions   int // responses that contradict the nodes' records
 }
 
 func newReport(cfg Config) *Report {
 	return &Report{
-		Seed: cfg.Seed, Kinds: map[string]Tally{}, AbortReasons: map[string]int{}, RefusalReasons: map[string]int{},
+		Seed: cfg.Seed, Kinds: map[string]Tally{}, AbortReasons: map[string]int{}, RejectReasons: map[string]int{},
 		Checks: map[string]int{}, Problems: []string{}, began: time.Now(), journalsRead: map[string]int64{},
 	}
 }
@@ -62,20 +61,19 @@ func (r *Report) last() string {
 	return f.Kind + " of " + f.Target
 }
 
-// seen reports whether an effect of a kind was seen.
+// seen reports whether any fault of the kind had an effect.
 func (r *Report) seen(kind string) bool {
 	return slices.ContainsFunc(r.Faults, func(f *Fault) bool { return f.Kind == kind && f.Effect != "" })
 }
 
-// String is the report for people.
 func (r *Report) String() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "%.0f s, %d faults; how many of each kind count: %v\n", r.Seconds, len(r.Faults), r.Kinds)
+	fmt.Fprintf(&b, "%.0f s, %d faults; {injected effective} by kind: %v\n", r.Seconds, len(r.Faults), r.Kinds)
 	share := func(n int) float64 { return 100 * float64(n) / float64(max(1, r.Transactions)) }
-	fmt.Fprintf(&b, "%d transactions: %.1f %% committed, %.1f %% aborted %v, %.1f %% refused %v, %.1f %% unknown\n",
-		r.Transactions, share(r.Committed), share(r.Aborted), r.AbortReasons, share(r.Refused), r.RefusalReasons, share(r.Unknown))
-	fmt.Fprintf(&b, "transactions committed within %.1f s after every fault, and nothing was unfinished %.1f s after the last\n", r.Recovery, r.Settled)
-	fmt.Fprintf(&b, "checks: %v\nholdings: %v\nproblems: %d", r.Checks, r.Holdings, len(r.Problems))
+	fmt.Fprintf(&b, "%d transactions: %.1f %% committed, %.1f %% aborted %v, %.1f %% rejected %v, %.1f %% unknown\n",
+		r.Transactions, share(r.Committed), share(r.Aborted), r.AbortReasons, share(r.Rejected), r.RejectReasons, share(r.Unknown))
+	fmt.Fprintf(&b, "transactions committed within %.1f s after every fault, and nothing was unfinished %.1f s after the last\n", r.Recovery, r.Quiescence)
+	fmt.Fprintf(&b, "checks: %v\nresources: %v\nproblems: %d", r.Checks, r.Resources, len(r.Problems))
 	for _, p := range r.Problems {
 		fmt.Fprintf(&b, "\n- %s", p)
 	}

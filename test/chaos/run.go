@@ -20,56 +20,56 @@ type Config struct {
 	Binary, Dir string
 	Seed        uint64
 	Kinds       []kind
-	// Duration is how long faults go on; 0: until there was one of each kind.
+	// Duration is how long to inject faults. If zero, each kind is injected once.
 	Duration time.Duration
 	Log      func(format string, args ...any)
 }
 
 const (
-	// recoverWithin is how long it may take from a fault's end until transactions commit.
-	recoverWithin = 10 * time.Second
-	freshCommits  = 20 // show that they do
-	// effectWithin is how much longer than planned a fault lasts until its effect is seen.
-	effectWithin = 10 * time.Second
+	// recoveryTimeout bounds the time from the end of a fault until transactions commit.
+	recoveryTimeout = 10 * time.Second
+	freshCommits    = 20 // commits that show recovery
+	// effectTimeout is how long a fault may be extended while it has had no effect.
+	effectTimeout = 10 * time.Second
 )
 
-// Fault is one that was made.
+// Fault is one injected fault.
 type Fault struct {
 	Kind   string
 	Target string
-	// Effect that was seen; empty if none was.
+	// Effect describes the observed effect, or is empty if there was none.
 	Effect  string
-	Open    int // at its beginning
+	Open    int // transactions open when it started
 	Seconds float64
 
 	kind    kind
 	targets []string
-	random  *rand.Rand // for choices of its own
-	at      int64      // by load.Now
+	random  *rand.Rand
+	at      int64 // start time, from load.Now
 	healed  time.Time
-	// seen returns the effect, or nothing while there is none; heal ends the fault.
-	seen func(context.Context) (string, error)
-	heal func(context.Context) error
+	// observe returns the effect, or "" if there is none yet. heal ends the fault.
+	observe func(context.Context) (string, error)
+	heal    func(context.Context) error
 }
 
-// sees is for an effect that is certain as soon as the fault is made.
-func (f *Fault) sees(effect string) {
-	f.seen = func(context.Context) (string, error) { return effect, nil }
+// setEffect is for faults whose effect is certain.
+func (f *Fault) setEffect(effect string) {
+	f.observe = func(context.Context) (string, error) { return effect, nil }
 }
 
 // run makes faults, heals them and checks the cluster. An error means that the run was not
 // possible; what is wrong with the cluster is in the report.
 func run(ctx context.Context, cfg Config) (*Report, error) {
 	r := newReport(cfg)
-	c, err := startCluster(ctx, cfg)
+	c, err := startTestbed(ctx, cfg)
 	if err != nil {
 		return r, err
 	}
 	return r, errors.Join(r.run(ctx, c), c.close())
 }
 
-func (r *Report) run(ctx context.Context, c *cluster) error {
-	before, err := c.allHoldings(ctx)
+func (r *Report) run(ctx context.Context, c *testbed) error {
+	before, err := c.measureResources(ctx)
 	if err != nil {
 		return err
 	}
@@ -85,7 +85,7 @@ func (r *Report) run(ctx context.Context, c *cluster) error {
 		if !plan.more(enough, r.seen) {
 			break
 		}
-		if err := r.strike(ctx, c, plan.next()); err != nil {
+		if err := r.inject(ctx, c, plan.next()); err != nil {
 			return err
 		}
 	}
@@ -97,14 +97,14 @@ func (r *Report) run(ctx context.Context, c *cluster) error {
 	return ctx.Err()
 }
 
-// awaitCommits waits until transactions commit. It is a problem if they do not.
-func (r *Report) awaitCommits(ctx context.Context, c *cluster) bool {
+// awaitCommits waits for new commits. On timeout it records a problem and returns false.
+func (r *Report) awaitCommits(ctx context.Context, c *testbed) bool {
 	began, fresh := time.Now(), 0
-	_, _ = c.commits(r.journalsRead) // those of before
-	err := poll(ctx, recoverWithin, func(context.Context) error {
+	_, _ = c.commits(r.journalsRead) // skip earlier commits
+	err := poll(ctx, recoveryTimeout, func(context.Context) error {
 		n, err := c.commits(r.journalsRead)
 		if fresh += n; err == nil && fresh < freshCommits {
-			err = fmt.Errorf("%d commits within %s", fresh, recoverWithin)
+			err = fmt.Errorf("%d commits within %s", fresh, recoveryTimeout)
 		}
 		return err
 	})
@@ -116,32 +116,32 @@ func (r *Report) awaitCommits(ctx context.Context, c *cluster) bool {
 	return true
 }
 
-// strike makes the faults of a step, waits for their effects and heals them.
-func (r *Report) strike(ctx context.Context, c *cluster, st step) (err error) {
+// inject injects the faults of a step, waits for their effects and heals them.
+func (r *Report) inject(ctx context.Context, c *testbed, st step) (err error) {
 	if sleep(ctx, st.pause) != nil {
 		return nil // the run is over
 	}
 	began := time.Now()
-	var made []*Fault
+	var active []*Fault
 	for _, k := range st.kinds {
 		f := &Fault{Kind: k.name, kind: k, random: st.random, at: load.Now()}
 		r.Faults = append(r.Faults, f)
 		if f.targets, err = c.choose(ctx, k.on, st.random); err == nil {
 			f.Target = strings.Join(f.targets, " ")
-			err = k.strike(ctx, c, f)
+			err = k.inject(ctx, c, f)
 		}
 		if err != nil {
 			err = fmt.Errorf("%s of %s: %w", k.name, f.Target, err)
 			break
 		}
-		made = append(made, f)
+		active = append(active, f)
 	}
 	if err == nil {
-		r.awaitEffects(ctx, made, began, st.hold)
+		r.awaitEffects(ctx, active, began, st.hold)
 	}
-	for _, f := range slices.Backward(made) {
+	for _, f := range slices.Backward(active) {
 		if healErr := f.heal(ctx); healErr != nil {
-			err = errors.Join(err, fmt.Errorf("end of %s of %s: %w", f.Kind, f.Target, healErr))
+			err = errors.Join(err, fmt.Errorf("heal %s of %s: %w", f.Kind, f.Target, healErr))
 		}
 		f.healed, f.Seconds = time.Now(), time.Since(began).Seconds()
 		c.Log("%6.1fs %-28s %-12s %.1fs  %s", time.Since(r.began).Seconds(), f.Kind, f.Target, f.Seconds, f.Effect)
@@ -149,7 +149,7 @@ func (r *Report) strike(ctx context.Context, c *cluster, st step) (err error) {
 	return err
 }
 
-// awaitEffects waits for as long as the faults are to last, and longer until each has an effect.
+// awaitEffects waits for hold, and then up to effectTimeout until every fault has had an effect.
 func (r *Report) awaitEffects(ctx context.Context, faults []*Fault, began time.Time, hold time.Duration) {
 	for {
 		unseen := false
@@ -157,7 +157,7 @@ func (r *Report) awaitEffects(ctx context.Context, faults []*Fault, began time.T
 			if f.Effect != "" {
 				continue
 			}
-			effect, err := f.seen(ctx)
+			effect, err := f.observe(ctx)
 			if err != nil {
 				r.problem("%s of %s: %v", f.Kind, f.Target, err)
 				return
@@ -165,7 +165,7 @@ func (r *Report) awaitEffects(ctx context.Context, faults []*Fault, began time.T
 			f.Effect, unseen = effect, unseen || effect == ""
 		}
 		took := time.Since(began)
-		if took > hold && !unseen || took > hold+effectWithin || sleep(ctx, pollInterval) != nil {
+		if took > hold && !unseen || took > hold+effectTimeout || sleep(ctx, pollInterval) != nil {
 			return
 		}
 	}

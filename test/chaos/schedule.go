@@ -7,20 +7,20 @@ import (
 	"time"
 )
 
-// step of a schedule: one kind of fault, or two at the same time.
+// step is one fault or two concurrent faults.
 type step struct {
 	kinds  []kind
 	hold   time.Duration // how long the faults last
-	pause  time.Duration // before them
-	random *rand.Rand    // for their choices
+	pause  time.Duration // delay before the faults
+	random *rand.Rand    // for the faults' random choices
 }
 
-// schedule is a sequence of steps that depends on the seed alone: every kind once, in some
-// order, then again in another. Kinds whose effect was not seen are repeated in the end.
+// schedule is a sequence of steps determined by the seed. Each round has every kind once, in random order. Kinds
+// that had no effect are repeated at the end.
 type schedule struct {
 	random *rand.Rand
 	kinds  []kind
-	deck   []int // of kinds, in this round
+	deck   []int // indexes of the kinds left in this round
 	extra  int   // rounds for kinds whose effect was not seen
 }
 
@@ -32,7 +32,7 @@ func newSchedule(seed uint64, kinds []kind) *schedule {
 	return s
 }
 
-// more reports whether there is a next step. If it is enough, this round is the last one.
+// more reports whether there is a next step. If enough is true, no further full round starts.
 func (s *schedule) more(enough bool, seen func(kind string) bool) bool {
 	switch {
 	case len(s.deck) > 0:
@@ -61,8 +61,7 @@ func (s *schedule) next() step {
 		pause:  time.Duration(s.random.IntN(600)) * time.Millisecond,
 		random: rand.New(rand.NewPCG(s.random.Uint64(), 4)),
 	}
-	// Half of the time another kind joins, if one strikes a node and the other a participant.
-	// With faults at two nodes no transaction could commit.
+	// Half of the time, pair a node fault with a participant fault. Faults at two nodes would stop all commits.
 	other := s.kinds[s.random.IntN(len(s.kinds))]
 	if a, b := k.on.side(), other.on.side(); s.random.IntN(2) == 0 && a != b && a != "" && b != "" {
 		st.kinds = append(st.kinds, other)

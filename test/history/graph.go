@@ -6,27 +6,26 @@ import (
 	"slices"
 )
 
-// edge is why one transaction comes before another.
+// edge is a dependency: its source must be ordered before its target.
 type edge struct {
 	to    int32
 	class class
-	list  int32 // in which it shows, for the report
+	list  int32 // index of the list that implies it, or -1
 }
 
-// class of an edge; the bits make sets.
+// class is a bit set of dependency types.
 type class uint8
 
 const (
-	ww class = 1 << iota // the other one appended next
-	wr                   // the other one read its append
-	rw                   // the other one appended what it did not see
-	rt                   // it had ended before the other one began
+	ww class = 1 << iota // the target appended directly after the source
+	wr                   // the target read the source's append
+	rw                   // the source's read missed the target's append
+	rt                   // the source returned before the target was called
 )
 
-// graph of what must come before what. Behind the transactions stand barriers,
-// one a moment at which transactions ended: "ended before it began" for every
-// pair would be a square of edges, but through a chain of barriers it is three
-// a transaction.
+// graph is the dependency graph. The first txns nodes are transactions; the rest are a chain of barriers at the
+// times when transactions returned. The barriers encode real-time order with three edges per transaction instead
+// of one per pair.
 type graph struct {
 	txns  int
 	edges [][]edge
@@ -38,7 +37,7 @@ func (g *graph) add(from, to int, class class, list int) {
 	}
 }
 
-// dependencies are those that the lists show.
+// dependencies adds the ww, wr and rw edges.
 func (c *checker) dependencies() {
 	c.graph = graph{txns: len(c.txns), edges: make([][]edge, len(c.txns), 2*len(c.txns)+1)}
 	for i, l := range c.lists {
@@ -46,7 +45,7 @@ func (c *checker) dependencies() {
 		for at, v := range l.longest {
 			order[at] = l.writers[v].number
 		}
-		// What no read saw comes last, in any order: lists only grow.
+		// Lists only grow, so appends that no read observed come last, in any order.
 		next := func(from, at int, class class) {
 			if at < len(order) {
 				c.graph.add(from, order[at], class, i)
@@ -73,7 +72,7 @@ func (c *checker) dependencies() {
 func (c *checker) realTime() {
 	type event struct {
 		at     int64
-		ends   int // 0 or 1: at one moment they overlap, so calls go first
+		ends   int // 0 for a call, 1 for a return; equal times count as overlapping
 		number int
 	}
 	events := make([]event, 0, 2*len(c.txns))
@@ -85,7 +84,7 @@ func (c *checker) realTime() {
 	}
 	slices.SortFunc(events, func(a, b event) int { return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.ends, b.ends)) })
 	g := &c.graph
-	barrier, open := -1, false // open: nothing began since the barrier was made
+	barrier, open := -1, false // open: no call since the latest barrier
 	for _, e := range events {
 		if e.ends == 1 {
 			if !open {
@@ -105,16 +104,15 @@ func (c *checker) realTime() {
 	}
 }
 
-// cycles reports cycles that have no transaction in common: of the lists'
-// dependencies, or, where these have none, with those of real time.
+// cycles reports disjoint cycles of data dependencies. If there are none, it includes the real-time edges.
 func (c *checker) cycles() {
-	gone, kind := make([]bool, len(c.graph.edges)), Cycle
+	removed, kind := make([]bool, len(c.graph.edges)), Cycle
 	for _, classes := range []class{ww | wr | rw, ww | wr | rw | rt} {
-		for node := c.graph.onCycle(gone, classes); node >= 0 && c.report.Found[kind] < maxAnomalies; node = c.graph.onCycle(gone, classes) {
-			cycle := c.graph.shortest(node, gone, classes)
+		for node := c.graph.onCycle(removed, classes); node >= 0 && c.report.Found[kind] < maxAnomalies; node = c.graph.onCycle(removed, classes) {
+			cycle := c.graph.shortest(node, removed, classes)
 			c.reportCycle(kind, cycle)
 			for _, s := range cycle {
-				gone[s.from] = true
+				removed[s.from] = true
 			}
 		}
 		if c.report.Found[kind] > 0 {
@@ -124,19 +122,19 @@ func (c *checker) cycles() {
 	}
 }
 
-// onCycle is a node that lies on a cycle, found by a search in depth; -1 if there is none.
-func (g *graph) onCycle(gone []bool, classes class) int32 {
+// onCycle returns a node on a cycle, or -1. It uses depth-first search.
+func (g *graph) onCycle(removed []bool, classes class) int32 {
 	const onPath, done = 1, 2
 	state := make([]uint8, len(g.edges))
-	type place struct {
+	type frame struct {
 		node int32
-		next int // of its edges
+		next int // index of the next edge to follow
 	}
 	for root := range int32(len(g.edges)) {
-		path := []place{{node: root}}
+		path := []frame{{node: root}}
 		for len(path) > 0 {
 			at := &path[len(path)-1]
-			if state[at.node] == done || gone[at.node] || at.next == len(g.edges[at.node]) {
+			if state[at.node] == done || removed[at.node] || at.next == len(g.edges[at.node]) {
 				state[at.node] = done
 				path = path[:len(path)-1]
 				continue
@@ -144,43 +142,43 @@ func (g *graph) onCycle(gone []bool, classes class) int32 {
 			state[at.node] = onPath
 			e := g.edges[at.node][at.next]
 			at.next++
-			if e.class&classes == 0 || gone[e.to] {
+			if e.class&classes == 0 || removed[e.to] {
 				continue
 			}
 			if state[e.to] == onPath {
 				return e.to
 			}
-			path = append(path, place{node: e.to})
+			path = append(path, frame{node: e.to})
 		}
 	}
 	return -1
 }
 
-// step is one edge with where it begins.
+// step is an edge with its source.
 type step struct {
 	from int32
 	edge
 }
 
-// shortest is the shortest cycle through a node that lies on one: a search in breadth.
-func (g *graph) shortest(start int32, gone []bool, classes class) (cycle []step) {
-	came, queue := map[int32]step{}, []int32{start}
-	for ; came[start].class == 0; queue = queue[1:] {
+// shortest returns the shortest cycle through start, which must be on one. It uses breadth-first search.
+func (g *graph) shortest(start int32, removed []bool, classes class) (cycle []step) {
+	parent, queue := map[int32]step{}, []int32{start}
+	for ; parent[start].class == 0; queue = queue[1:] {
 		for _, e := range g.edges[queue[0]] {
-			if _, been := came[e.to]; !been && e.class&classes != 0 && !gone[e.to] {
-				came[e.to] = step{queue[0], e}
+			if _, visited := parent[e.to]; !visited && e.class&classes != 0 && !removed[e.to] {
+				parent[e.to] = step{queue[0], e}
 				queue = append(queue, e.to)
 			}
 		}
 	}
-	for at := start; at != start || cycle == nil; at = came[at].from {
-		cycle = append(cycle, came[at])
+	for at := start; at != start || cycle == nil; at = parent[at].from {
+		cycle = append(cycle, parent[at])
 	}
 	slices.Reverse(cycle)
 	return cycle
 }
 
-// reportCycle turns steps into words; barriers vanish.
+// reportCycle records a cycle as an anomaly, omitting barriers.
 func (c *checker) reportCycle(kind Kind, cycle []step) {
 	a := &Anomaly{Kind: kind}
 	for _, s := range cycle {
@@ -197,6 +195,6 @@ func (c *checker) reportCycle(kind Kind, cycle []step) {
 			rw: "it read " + key + " without the other's append", rt: "it had ended before the other one began",
 		}[s.class])
 	}
-	a.What = fmt.Sprintf("no order explains these %d transactions", len(a.Txns))
+	a.Description = fmt.Sprintf("these %d transactions have no valid serial order", len(a.Txns))
 	c.add(a)
 }

@@ -1,20 +1,13 @@
-// Package history judges what clients saw of a system: whether there is one
-// order of all committed transactions, each at one moment between its call and
-// its return, that explains every read (strict serializability).
+// Package history checks client histories for strict serializability: there must be a serial order of the
+// committed transactions that respects real time and is consistent with every read.
 //
-// CheckLists does it for lists that are only appended to. A list shows its own
-// past: a read tells which transactions wrote it, in which order. So
-// the dependencies between transactions can be read off, and a cycle among them
-// proves that no order exists; it names the anomaly and shows the cycle. It is
-// sound: what it reports is wrong. It does not search, so a million
-// transactions take seconds.
+// CheckLists checks transactions over append-only lists. A read of such a list reveals the order of its writers,
+// so the dependency graph can be built directly, and a cycle in it proves a violation. It reports no false
+// positives and checks a million transactions in seconds.
 //
-// CheckRegisters and CheckStates search (porcupine), so they are for short
-// histories: single keys that are set and read, and the state of one
-// transaction as the coordinator told it over time.
+// CheckRegisters and CheckStates search for a linearization with porcupine and suit only short histories.
 //
-// A transaction whose outcome is unknown may have happened or not, and makes every answer
-// weaker: learn it by its id first. A search that did not come to its end is a failure.
+// Unknown outcomes weaken every check, so resolve them first.
 package history
 
 import (
@@ -22,12 +15,12 @@ import (
 	"strings"
 )
 
-// Outcome is what is known of a transaction's end.
+// Outcome is a transaction's outcome as known to its client.
 type Outcome uint8
 
 // The outcomes.
 const (
-	// Unknown: it may have happened, or may yet.
+	// Unknown: the transaction may have committed or may still commit.
 	Unknown Outcome = iota
 	Committed
 	Aborted
@@ -38,13 +31,12 @@ const (
 type Op struct {
 	Key    string
 	Append bool
-	// Value is what is appended.
+	// Value is the appended value.
 	Value int64
-	// List is what a read found.
+	// List is the result of a read.
 	List []int64
 }
 
-// String is the operation as it is shown in a report.
 func (o Op) String() string {
 	if o.Append {
 		return fmt.Sprintf("append(%s, %d)", o.Key, o.Value)
@@ -59,15 +51,13 @@ func (o Op) String() string {
 type Txn struct {
 	ID      string
 	Outcome Outcome
-	// Call and Return are when it was sent and answered, by one clock for all.
-	// The Return of an unknown one means nothing.
+	// Call and Return are the times of request and response, in nanoseconds on a clock that all clients share.
+	// Return is ignored if the outcome is unknown.
 	Call, Return int64
-	// Ops are in the order in which they were done. Reads of a transaction
-	// whose answer was lost are left out.
+	// Ops are in execution order. Reads are omitted if the response was lost.
 	Ops []Op
 }
 
-// String is the transaction as it is shown in a report.
 func (t *Txn) String() string {
 	end := "unknown"
 	if t.Outcome != Unknown {
@@ -78,50 +68,47 @@ func (t *Txn) String() string {
 
 func seconds(nanos int64) string { return fmt.Sprintf("%.6fs", float64(nanos)/1e9) }
 
-// Kind names what is wrong; G0 to G2 are the names of Adya's and the Jepsen reports.
+// Kind classifies an anomaly. G0 to G2 are Adya's names, as used by Jepsen.
 type Kind string
 
-// The kinds, from what single reads show to what takes a cycle.
+// The kinds of anomaly.
 const (
-	// Malformed: the history itself is not one that this checker can judge.
+	// Malformed: the history violates the checker's preconditions.
 	Malformed Kind = "malformed history"
 	// Garbage: a read saw a value that was never appended.
 	Garbage Kind = "garbage read"
 	// Duplicate: a list holds a value twice, so an append ran twice.
 	Duplicate Kind = "append ran twice"
-	// Internal: a transaction did not see its own work, or saw a list change under it.
+	// Internal: a transaction missed its own append, or a read was not repeatable.
 	Internal Kind = "internal inconsistency"
 	// AbortedRead is G1a: a read saw the append of an aborted transaction.
 	AbortedRead Kind = "G1a (aborted read)"
 	// IntermediateRead is G1b: a read saw some of a transaction's appends to a list and not the rest.
 	IntermediateRead Kind = "G1b (intermediate read)"
-	// IncompatibleOrder: two reads of a list, neither of which is a beginning of the other.
+	// IncompatibleOrder: neither of two reads of a list is a prefix of the other.
 	IncompatibleOrder Kind = "incompatible orders"
 	// LostAppend: an append was acknowledged, and no read that began later ever saw it.
 	LostAppend Kind = "lost append"
-	// Cycle: each of some transactions must come before the next (G0, G1c, G-single or G2,
-	// which its steps show).
+	// Cycle: the data dependencies form a cycle (G0, G1c, G-single or G2).
 	Cycle Kind = "dependency cycle"
-	// RealTime: an order exists, but not one in which what had ended comes before what then began.
+	// RealTime: serial orders exist, but none respects real time.
 	RealTime Kind = "real-time violation"
 )
 
-// Anomaly is one proof that the history is wrong.
+// Anomaly is one violation with its evidence.
 type Anomaly struct {
-	Kind Kind
-	// What says it in words.
-	What string
-	// Txns are the transactions that show it, each once: a cycle in its order.
+	Kind        Kind
+	Description string
+	// Txns are the transactions involved, in cycle order if there is a cycle.
 	Txns []*Txn
-	// Steps say how each of a cycle's transactions comes before the next one,
-	// the last before the first. Empty if no cycle is needed.
+	// Steps[i] explains why Txns[i] precedes its successor in the cycle. It is empty if there is no cycle.
 	Steps []string
 }
 
 // String shows the anomaly with its transactions.
 func (a *Anomaly) String() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s: %s", a.Kind, a.What)
+	fmt.Fprintf(&b, "%s: %s", a.Kind, a.Description)
 	for i, t := range a.Txns {
 		fmt.Fprintf(&b, "\n  T%d = %s", i+1, t)
 	}
@@ -131,13 +118,12 @@ func (a *Anomaly) String() string {
 	return b.String()
 }
 
-// Report is what a check found.
+// Report is the result of CheckLists.
 type Report struct {
-	// Anomalies are what is wrong, the first maxAnomalies of each kind.
+	// Anomalies holds the first maxAnomalies of each kind.
 	Anomalies []*Anomaly
 	// Found counts all of them.
 	Found map[Kind]int
 }
 
-// maxAnomalies of one kind are shown.
 const maxAnomalies = 5

@@ -5,16 +5,15 @@ import (
 	"slices"
 )
 
-// CheckLists checks a whole history of transactions over lists. The order of
-// txns does not matter. It reads the history and changes nothing.
+// CheckLists checks a complete history of list transactions, given in any order. It does not modify txns.
 func CheckLists(txns []*Txn) *Report {
 	c := &checker{report: &Report{Found: map[Kind]int{}}, keys: map[string]int{}}
 	c.collect(txns)
 	c.readLists()
 	for i := range c.lists {
-		c.judge(&c.lists[i])
+		c.checkList(&c.lists[i])
 	}
-	if !c.broken { // else an order of the appends is not known, so neither are dependencies
+	if !c.broken { // dependencies need a consistent order of appends
 		c.dependencies()
 		c.realTime()
 		c.cycles()
@@ -25,21 +24,21 @@ func CheckLists(txns []*Txn) *Report {
 // checker is one run of CheckLists. Transactions and lists are numbered.
 type checker struct {
 	report *Report
-	txns   []*Txn // without those that are aborted, and unknown ones that no read saw
+	txns   []*Txn // committed transactions, and unknown ones whose append was read
 	keys   map[string]int
 	lists  []list
 	broken bool
 	graph  graph
 }
 
-// list is what is known of one key.
+// list holds the observations of one key.
 type list struct {
 	key     string
 	writers map[int64]writer // by value
-	// longest read so far: the order of the appends.
+	// longest is the longest read, which defines the order of the appends.
 	longest []int64
 	reader  *Txn
-	// reads by committed transactions that had not appended to the list before.
+	// reads has each transaction's first read of the list, without its own appends.
 	reads []read
 	// unseen are transactions whose appends are in no read.
 	unseen []int
@@ -47,8 +46,8 @@ type list struct {
 
 type writer struct {
 	txn    *Txn
-	number int  // among the checker's txns, -1 for one that is aborted or left out
-	last   bool // of its transaction's appends to this list
+	number int  // index in checker.txns, or -1
+	last   bool // this is the transaction's last append to the list
 }
 
 type read struct {
@@ -66,9 +65,9 @@ func (c *checker) list(key string) *list {
 	return &c.lists[i]
 }
 
-// found reports an anomaly. breaks says that the order of the appends is not known after it.
-func (c *checker) found(kind Kind, breaks bool, what string, txns ...*Txn) {
-	a := &Anomaly{Kind: kind, What: what}
+// addAnomaly records an anomaly. breaks means that it leaves the order of the appends undefined.
+func (c *checker) addAnomaly(kind Kind, breaks bool, description string, txns ...*Txn) {
+	a := &Anomaly{Kind: kind, Description: description}
 	for _, t := range txns {
 		if t != nil && !slices.Contains(a.Txns, t) {
 			a.Txns = append(a.Txns, t)
@@ -84,12 +83,12 @@ func (c *checker) add(a *Anomaly) {
 	}
 }
 
-// collect notes which transaction appends what, and numbers those that happened: an
-// unknown one did if a committed one has read its append.
+// collect records the writer of each value and numbers the committed transactions. An unknown transaction counts
+// as committed if a committed one read its append.
 func (c *checker) collect(txns []*Txn) {
 	for _, t := range txns {
 		if t.Outcome == Committed && t.Return < t.Call {
-			c.found(Malformed, true, "it returned before it was called", t)
+			c.addAnomaly(Malformed, true, "it returned before it was called", t)
 		}
 		for i, op := range t.Ops {
 			if !op.Append {
@@ -97,7 +96,7 @@ func (c *checker) collect(txns []*Txn) {
 			}
 			l := c.list(op.Key)
 			if other, twice := l.writers[op.Value]; twice {
-				c.found(Malformed, true, fmt.Sprintf("both append %d to %s", op.Value, op.Key), other.txn, t)
+				c.addAnomaly(Malformed, true, fmt.Sprintf("both append %d to %s", op.Value, op.Key), other.txn, t)
 			}
 			last := !slices.ContainsFunc(t.Ops[i+1:], func(o Op) bool { return o.Append && o.Key == op.Key })
 			l.writers[op.Value] = writer{txn: t, number: -1, last: last}
@@ -131,14 +130,14 @@ func (c *checker) collect(txns []*Txn) {
 	}
 }
 
-// readLists finds the longest read of each list, and the reads of what others did.
+// readLists collects the reads of each list and checks each transaction's internal consistency.
 func (c *checker) readLists() {
 	for number, t := range c.txns {
 		for i, op := range t.Ops {
 			if op.Append {
 				continue
 			}
-			// What it appended itself before, since its last read of the list if there is one.
+			// The transaction's own appends since its previous read of the list.
 			var own []int64
 			last := -1
 			for j, before := range t.Ops[:i] {
@@ -150,7 +149,7 @@ func (c *checker) readLists() {
 			}
 			others := op.List[:max(0, len(op.List)-len(own))]
 			if !slices.Equal(op.List[len(others):], own) || last >= 0 && !slices.Equal(t.Ops[last].List, others) {
-				c.found(Internal, true, fmt.Sprintf("%s after its own work on the list", op), t)
+				c.addAnomaly(Internal, true, fmt.Sprintf("%s contradicts the transaction's earlier operations", op), t)
 				continue
 			}
 			l := c.list(op.Key)
@@ -164,21 +163,21 @@ func (c *checker) readLists() {
 	}
 }
 
-// judge finds what the reads of one list show to be wrong.
-func (c *checker) judge(l *list) {
-	place := make(map[int64]int, len(l.longest))
+// checkList finds the anomalies that involve only one list.
+func (c *checker) checkList(l *list) {
+	position := make(map[int64]int, len(l.longest))
 	for at, v := range l.longest {
 		w, known := l.writers[v]
-		if first, twice := place[v]; twice {
-			c.found(Duplicate, true, fmt.Sprintf("%s holds %d at %d and at %d", l.key, v, first, at), l.reader, w.txn)
+		if first, twice := position[v]; twice {
+			c.addAnomaly(Duplicate, true, fmt.Sprintf("%s holds %d at %d and at %d", l.key, v, first, at), l.reader, w.txn)
 		} else if !known {
-			c.found(Garbage, true, fmt.Sprintf("%s holds %d, which was never appended", l.key, v), l.reader)
+			c.addAnomaly(Garbage, true, fmt.Sprintf("%s holds %d, which was never appended", l.key, v), l.reader)
 		} else if w.txn.Outcome == Aborted {
-			c.found(AbortedRead, true, fmt.Sprintf("%s holds %d of an aborted transaction", l.key, v), l.reader, w.txn)
+			c.addAnomaly(AbortedRead, true, fmt.Sprintf("%s holds %d of an aborted transaction", l.key, v), l.reader, w.txn)
 		}
-		place[v] = at
+		position[v] = at
 	}
-	var last *Txn // of the reads, the one that began last
+	var last *Txn // the reader that was called last
 	for _, r := range l.reads {
 		t, n := c.txns[r.number], len(r.list)
 		if last == nil || t.Call > last.Call {
@@ -188,19 +187,19 @@ func (c *checker) judge(l *list) {
 			continue
 		}
 		if !slices.Equal(r.list, l.longest[:n]) {
-			c.found(IncompatibleOrder, true, "of "+l.key, t, l.reader)
+			c.addAnomaly(IncompatibleOrder, true, "of "+l.key, t, l.reader)
 		}
 		if w := l.writers[r.list[n-1]]; w.txn != nil && w.txn.Outcome != Aborted && !w.last && w.number != r.number {
-			c.found(IntermediateRead, true, fmt.Sprintf("the read of %s ends at %d, after which its transaction appended more", l.key, r.list[n-1]), t, w.txn)
+			c.addAnomaly(IntermediateRead, true, fmt.Sprintf("the read of %s ends at %d, after which its transaction appended more", l.key, r.list[n-1]), t, w.txn)
 		}
 	}
 	for v, w := range l.writers {
-		if _, seen := place[v]; seen || w.number < 0 {
+		if _, seen := position[v]; seen || w.number < 0 {
 			continue
 		}
 		l.unseen = append(l.unseen, w.number)
 		if last != nil && w.txn.Outcome == Committed && w.txn.Return < last.Call {
-			c.found(LostAppend, false, fmt.Sprintf("%d is not in %s", v, l.key), w.txn, last)
+			c.addAnomaly(LostAppend, false, fmt.Sprintf("%d is not in %s", v, l.key), w.txn, last)
 		}
 	}
 	slices.Sort(l.unseen)

@@ -8,9 +8,8 @@ import (
 	"testing"
 )
 
-// generate makes a correct history: every committed transaction happens at one moment
-// between its call and its return. A twentieth is aborted; a share is unknown, half of
-// which happens. A list is left for a fresh one after some appends.
+// generate returns a strictly serializable history. 5 % of the transactions abort. The fraction unknown has an
+// unknown outcome, and half of those commit. A list is replaced when it gets long.
 func generate(seed uint64, txns int, unknown float64) (history []*Txn) {
 	const clients, keys, listLength = 12, 20, 60
 	random := rand.New(rand.NewPCG(seed, 1))
@@ -64,21 +63,20 @@ func TestCorrectHistoriesPass(t *testing.T) {
 		if r := CheckLists(generate(seed, 2000, 0)); len(r.Found) != 0 {
 			t.Fatalf("seed %d: %v", seed, r.Anomalies)
 		}
-		// What stays unknown is no anomaly, happened or not.
+		// Unknown outcomes are not anomalies.
 		if r := CheckLists(generate(seed, 2000, 0.2)); len(r.Found) != 0 {
 			t.Fatalf("seed %d: %v", seed, r.Anomalies)
 		}
 	}
 }
 
-// One stale read among many transactions is found.
 func TestOneStaleReadAmongMany(t *testing.T) {
 	h := generate(7, 30_000, 0.02)
 	if r := CheckLists(h); len(r.Found) != 0 {
 		t.Fatal(r.Anomalies[0])
 	}
 	if !staleRead(h[len(h)/2:]) {
-		t.Fatal("no read to spoil")
+		t.Fatal("no suitable read to corrupt")
 	}
 	if r := CheckLists(h); r.Found[RealTime] == 0 {
 		t.Fatalf("the stale read was not found: %v", r.Found)
@@ -88,7 +86,7 @@ func TestOneStaleReadAmongMany(t *testing.T) {
 func put(key string, value int64) Op      { return Op{Key: key, Append: true, Value: value} }
 func seen(key string, values ...int64) Op { return Op{Key: key, List: values} }
 
-// staleRead takes the last values from a read whose writers had long returned.
+// staleRead truncates one read so that it misses an append that returned before the read was called.
 func staleRead(h []*Txn) bool {
 	writers := map[int64]*Txn{}
 	for _, t := range h {
@@ -116,9 +114,9 @@ func onlyRead(t *Txn) bool {
 	return t.Outcome == Committed && len(t.Ops) == 1 && len(t.Ops[0].List) >= 3
 }
 
-// spoil changes the first transaction that is one read. The writer of one of the values
-// that it read is changed with it, if it does nothing else.
-func spoil(f func(reader, writer *Txn)) func(h []*Txn) bool {
+// corrupt returns a function that applies f to a single-read transaction and to the single-append transaction
+// that wrote the last value read. That function reports whether it found such a pair.
+func corrupt(f func(reader, writer *Txn)) func(h []*Txn) bool {
 	return func(h []*Txn) bool {
 		return slices.ContainsFunc(h[len(h)/3:], func(t *Txn) bool {
 			if !onlyRead(t) {
@@ -137,8 +135,7 @@ func spoil(f func(reader, writer *Txn)) func(h []*Txn) bool {
 	}
 }
 
-// TestSeededAnomaliesAreFound seeds each anomaly into many correct histories: by a change
-// of transactions, or by new ones that overlap.
+// TestSeededAnomaliesAreFound seeds each anomaly into valid histories by changing or adding transactions.
 func TestSeededAnomaliesAreFound(t *testing.T) {
 	for name, test := range map[string]struct {
 		want   Kind
@@ -156,23 +153,23 @@ func TestSeededAnomaliesAreFound(t *testing.T) {
 		"ran twice":            {Duplicate, nil, [][]Op{{put("x", -1)}, {put("x", -2)}, {seen("x", -1, -2, -1)}}},
 		"value used twice":     {Malformed, nil, [][]Op{{put("x", -1)}, {put("x", -1)}}},
 		"stale read":           {RealTime, staleRead, nil},
-		"aborted read":         {AbortedRead, spoil(func(_, w *Txn) { w.Outcome = Aborted }), nil},
-		"read from the future": {RealTime, spoil(func(r, w *Txn) { w.Call, w.Return = r.Return+1, r.Return+2 }), nil},
-		"incompatible orders": {IncompatibleOrder, spoil(func(r, _ *Txn) {
+		"aborted read":         {AbortedRead, corrupt(func(_, w *Txn) { w.Outcome = Aborted }), nil},
+		"read from the future": {RealTime, corrupt(func(r, w *Txn) { w.Call, w.Return = r.Return+1, r.Return+2 }), nil},
+		"incompatible orders": {IncompatibleOrder, corrupt(func(r, _ *Txn) {
 			r.Ops[0].List = slices.Clone(r.Ops[0].List)
 			slices.Reverse(r.Ops[0].List[:2])
 		}), nil},
-		"own work not seen": {Internal, spoil(func(r, _ *Txn) { r.Ops = append([]Op{put(r.Ops[0].Key, -1)}, r.Ops...) }), nil},
-		"list changes within": {Internal, spoil(func(r, _ *Txn) {
+		"own append missed": {Internal, corrupt(func(r, _ *Txn) { r.Ops = append([]Op{put(r.Ops[0].Key, -1)}, r.Ops...) }), nil},
+		"non-repeatable read": {Internal, corrupt(func(r, _ *Txn) {
 			r.Ops = append([]Op{seen(r.Ops[0].Key, r.Ops[0].List[:2]...)}, r.Ops...)
 		}), nil},
-		"returned before its call": {Malformed, spoil(func(r, _ *Txn) { r.Return = r.Call - 1 }), nil},
+		"returned before its call": {Malformed, corrupt(func(r, _ *Txn) { r.Return = r.Call - 1 }), nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(4) {
 				h := generate(seed, 2000, 0)
 				if test.change != nil && !test.change(h) {
-					t.Fatalf("seed %d: no place for it", seed)
+					t.Fatalf("seed %d: no suitable transaction to change", seed)
 				}
 				at := h[len(h)/2].Call
 				for i, ops := range test.more {
@@ -193,20 +190,19 @@ func TestSeededAnomaliesAreFound(t *testing.T) {
 	}
 }
 
-// An unknown transaction whose append was read happened.
-func TestUnknownThatWasReadHappened(t *testing.T) {
+func TestObservedUnknownCountsAsCommitted(t *testing.T) {
 	r := CheckLists([]*Txn{
 		{ID: "u", Outcome: Unknown, Call: 1, Ops: []Op{put("x", 1), put("y", 2)}},
 		{ID: "r", Outcome: Committed, Call: 2, Return: 3, Ops: []Op{seen("x", 1)}},
 		{ID: "s", Outcome: Committed, Call: 4, Return: 5, Ops: []Op{seen("y")}},
 	})
 	if r.Found[RealTime] == 0 {
-		t.Fatalf("r saw half of it, and s after r not the other half: %v", r.Found)
+		t.Fatalf("r saw u and the later s did not: found %v, want a real-time violation", r.Found)
 	}
 	text := r.Anomalies[0].String()
 	for _, part := range []string{"real-time violation", "T1 = ", "T1 before T2: ", "append(x, 1)", "unknown"} {
 		if !strings.Contains(text, part) {
-			t.Errorf("the report does not say %q:\n%s", part, text)
+			t.Errorf("the report does not contain %q:\n%s", part, text)
 		}
 	}
 }

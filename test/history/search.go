@@ -10,25 +10,25 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// Searched is what searches for an order found.
-type Searched struct {
-	Ops int // that were searched to the end
-	// Illegal names every history that no order explains; Undecided every one
-	// whose search was ended by the clock, which counts as a failure as well.
-	Illegal, Undecided []string
+// SearchResult is the result of a linearizability check.
+type SearchResult struct {
+	Ops int // operations in completed searches
+	// Illegal describes each non-linearizable history, TimedOut each search that hit its time limit. Both are
+	// failures.
+	Illegal, TimedOut []string
 }
 
-// OK reports whether every history was found to be right.
-func (s *Searched) OK() bool { return len(s.Illegal) == 0 && len(s.Undecided) == 0 }
+// OK reports whether all histories are linearizable.
+func (s *SearchResult) OK() bool { return len(s.Illegal) == 0 && len(s.TimedOut) == 0 }
 
-// search looks for an order of each history, for at most limit each.
-func search(model porcupine.Model, histories map[string][]porcupine.Operation, limit time.Duration) *Searched {
-	s := &Searched{}
+// search checks each history, spending at most limit on each.
+func search(model porcupine.Model, histories map[string][]porcupine.Operation, limit time.Duration) *SearchResult {
+	s := &SearchResult{}
 	for _, name := range slices.Sorted(maps.Keys(histories)) {
 		ops := histories[name]
 		result := porcupine.CheckOperationsTimeout(model, ops, limit)
 		if result == porcupine.Unknown {
-			s.Undecided = append(s.Undecided, fmt.Sprintf("%s: no answer for %d operations in %s", name, len(ops), limit))
+			s.TimedOut = append(s.TimedOut, fmt.Sprintf("%s: search over %d operations timed out after %s", name, len(ops), limit))
 			continue
 		}
 		s.Ops += len(ops)
@@ -38,7 +38,7 @@ func search(model porcupine.Model, histories map[string][]porcupine.Operation, l
 			for _, op := range ops[:min(len(ops), 200)] {
 				fmt.Fprintf(&b, "\n  [%s, %s] %s", seconds(op.Call), seconds(op.Return), model.DescribeOperation(op.Input, op.Output))
 			}
-			s.Illegal = append(s.Illegal, fmt.Sprintf("%s: no order explains these %d operations:%s", name, len(ops), b.String()))
+			s.Illegal = append(s.Illegal, fmt.Sprintf("%s: these %d operations are not linearizable:%s", name, len(ops), b.String()))
 		}
 	}
 	return s
@@ -53,9 +53,8 @@ type RegisterOp struct {
 	Call, Return int64
 }
 
-// CheckRegisters looks, key by key, for an order in which every read gives what
-// was set last. It spends at most limit on a key.
-func CheckRegisters(ops []RegisterOp, limit time.Duration) *Searched {
+// CheckRegisters checks that each key is a linearizable register. It spends at most limit per key.
+func CheckRegisters(ops []RegisterOp, limit time.Duration) *SearchResult {
 	histories := map[string][]porcupine.Operation{}
 	for _, op := range ops {
 		o := porcupine.Operation{Input: op.Set, Output: op.Value, Call: op.Call, Return: op.Return}
@@ -64,18 +63,17 @@ func CheckRegisters(ops []RegisterOp, limit time.Duration) *Searched {
 	return search(registerModel, histories, limit)
 }
 
-// registerModel has the value as its state. The input is whether it is set.
+// registerModel's state is the register's value. The input is true for a write.
 var registerModel = porcupine.Model{
 	Init:              func() any { return "" },
 	Step:              func(state, set, value any) (bool, any) { return set.(bool) || state == value, value },
 	DescribeOperation: func(set, value any) string { return fmt.Sprintf("set=%v %q", set, value) },
 }
 
-// State is what the coordinator tells of an id.
+// State is a transaction's state as reported by the coordinator.
 type State string
 
-// The states, as a transaction goes through them. A reader may miss some, and never
-// sees one again.
+// The states. A reader may miss a state but must never see a transaction return to an earlier one.
 const (
 	StateNotFound   State = "NOT_FOUND"
 	StatePreparing  State = "PREPARING"
@@ -85,8 +83,7 @@ const (
 	StateAborted    State = "ABORTED"
 )
 
-// StateOp is one answer about an id: the state, or, with AtLeast, a decision
-// that was told and that it may since have carried out.
+// StateOp is one observation of a transaction's state. With AtLeast, the actual state may be a later one.
 type StateOp struct {
 	ID           string
 	State        State
@@ -94,9 +91,9 @@ type StateOp struct {
 	Call, Return int64
 }
 
-// CheckStates looks, id by id, for an order of the answers in which the state
-// never goes back and a decision never changes.
-func CheckStates(ops []StateOp, limit time.Duration) *Searched {
+// CheckStates checks that no transaction's state regresses and no decision changes. It spends at most limit per
+// id.
+func CheckStates(ops []StateOp, limit time.Duration) *SearchResult {
 	histories := map[string][]porcupine.Operation{}
 	for _, op := range ops {
 		o := porcupine.Operation{Input: op.AtLeast, Output: op.State, Call: op.Call, Return: op.Return}
@@ -105,7 +102,7 @@ func CheckStates(ops []StateOp, limit time.Duration) *Searched {
 	return search(stateModel, histories, limit)
 }
 
-// later are the states that may follow each.
+// later maps each state to the states that can follow it.
 var later = map[State][]State{
 	StateNotFound:   {StatePreparing, StateCommitting, StateCommitted, StateAborting, StateAborted},
 	StatePreparing:  {StateCommitting, StateCommitted, StateAborting, StateAborted},
@@ -115,16 +112,15 @@ var later = map[State][]State{
 
 func reaches(from, to State) bool { return from == to || slices.Contains(later[from], to) }
 
-// stateModel has as its state the last one that was told: the transaction may
-// have moved on, and is never behind it.
+// stateModel's state is the latest observed state, a lower bound on the actual one.
 var stateModel = porcupine.Model{
 	Init: func() any { return StateNotFound },
 	Step: func(state, atLeast, output any) (bool, any) {
-		had, told := state.(State), output.(State)
-		if reaches(had, told) {
-			return true, told
+		previous, observed := state.(State), output.(State)
+		if reaches(previous, observed) {
+			return true, observed
 		}
-		return atLeast.(bool) && reaches(told, had), had
+		return atLeast.(bool) && reaches(observed, previous), previous
 	},
 	DescribeOperation: func(atLeast, state any) string { return fmt.Sprintf("%v, or later: %v", state, atLeast) },
 }

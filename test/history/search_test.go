@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-const patience = time.Minute
+const searchTimeout = time.Minute
 
-// registers is a correct history of overlapping sets and reads of some keys.
+// registers returns a linearizable history of overlapping writes and reads.
 func registers(seed uint64, n int) (ops []RegisterOp) {
 	r := rand.New(rand.NewPCG(seed, 2))
 	values := make([]string, 4)
@@ -31,34 +31,33 @@ func registers(seed uint64, n int) (ops []RegisterOp) {
 func TestRegisters(t *testing.T) {
 	for seed := range uint64(20) {
 		ops := registers(seed, 600)
-		if s := CheckRegisters(ops, patience); !s.OK() || s.Ops != 600 {
+		if s := CheckRegisters(ops, searchTimeout); !s.OK() || s.Ops != 600 {
 			t.Fatalf("seed %d: %+v", seed, s)
 		}
-		// A read long after a set that misses it.
+		// Add a stale read.
 		old := ops[300+slices.IndexFunc(ops[300:], func(o RegisterOp) bool { return o.Set })]
 		end := ops[599].Return + 100
 		s := CheckRegisters(append(ops, RegisterOp{Key: old.Key, Set: true, Value: "last", Call: end, Return: end + 1},
-			RegisterOp{Key: old.Key, Value: old.Value, Call: end + 2, Return: end + 3}), patience)
+			RegisterOp{Key: old.Key, Value: old.Value, Call: end + 2, Return: end + 3}), searchTimeout)
 		if len(s.Illegal) != 1 || !strings.Contains(s.Illegal[0], `"last"`) {
 			t.Fatalf("seed %d: the stale read was not found: %+v", seed, s)
 		}
 	}
 }
 
-// A search that the clock ended is no success.
-func TestUndecidedIsNoSuccess(t *testing.T) {
+func TestSearchTimeoutIsFailure(t *testing.T) {
 	var ops []RegisterOp
-	for i := range 2000 { // all at once, and one read that nothing explains
+	for i := range 2000 { // concurrent writes and an impossible read force an exhaustive search
 		ops = append(ops, RegisterOp{Key: "k", Set: true, Value: strconv.Itoa(i), Call: 1, Return: 10_000})
 	}
 	ops = append(ops, RegisterOp{Key: "k", Value: "never set", Call: 5, Return: 10_000})
-	if s := CheckRegisters(ops, 20*time.Millisecond); s.OK() || len(s.Undecided) != 1 {
+	if s := CheckRegisters(ops, 20*time.Millisecond); s.OK() || len(s.TimedOut) != 1 {
 		t.Fatalf("%+v", s)
 	}
 }
 
 func TestStates(t *testing.T) {
-	for states, right := range map[string]bool{
+	for states, valid := range map[string]bool{
 		"NOT_FOUND PREPARING PREPARING COMMITTING COMMITTED COMMITTED": true,
 		"NOT_FOUND PREPARING ABORTING ABORTED":                         true,
 		"NOT_FOUND ABORTED":                                            true,
@@ -76,12 +75,12 @@ func TestStates(t *testing.T) {
 			state, atLeast := strings.CutPrefix(s, ">=")
 			ops = append(ops, StateOp{ID: "x", State: State(state), AtLeast: atLeast, Call: int64(10 * i), Return: int64(10*i + 5)})
 		}
-		if s := CheckStates(ops, patience); s.OK() != right || len(s.Undecided) > 0 {
+		if s := CheckStates(ops, searchTimeout); s.OK() != valid || len(s.TimedOut) > 0 {
 			t.Errorf("%s: %+v", states, s)
 		}
 	}
 	overlapping := []StateOp{{ID: "x", State: StateCommitted, Call: 1, Return: 9}, {ID: "x", State: StatePreparing, Call: 2, Return: 8}}
-	if s := CheckStates(overlapping, patience); !s.OK() {
-		t.Errorf("answers at the same time: %+v", s)
+	if s := CheckStates(overlapping, searchTimeout); !s.OK() {
+		t.Errorf("concurrent observations: %+v", s)
 	}
 }

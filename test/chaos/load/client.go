@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Client calls the cluster and keeps the journal of it.
+// Client calls the cluster and records each call and response in a journal.
 type Client struct {
 	name    string
 	rpc     *client.Client
@@ -27,14 +27,14 @@ type Client struct {
 	ids     atomic.Int64
 }
 
-// NewClient makes a client whose ids begin with its name, which nobody else
-// uses. The budget is the time that its transactions may take to be prepared.
+// NewClient returns a client. name prefixes its transaction ids and must be unique; budget is the timeout of its
+// transactions.
 func NewClient(ctx context.Context, name string, nodes []string, journal *Journal, budget time.Duration) (*Client, error) {
 	c, err := client.New(nodes)
 	if err != nil {
 		return nil, err
 	}
-	for c.Index() == 0 { // every call has a since of its own making
+	for c.Index() == 0 { // every call needs an index for Since
 		if _, err := c.Status(ctx, ""); err != nil && ctx.Err() != nil {
 			return nil, errors.Join(err, c.Close())
 		}
@@ -45,55 +45,53 @@ func NewClient(ctx context.Context, name string, nodes []string, journal *Journa
 // Close closes the connections, not the journal.
 func (c *Client) Close() error { return c.rpc.Close() }
 
-// newID makes an id.
 func (c *Client) newID() string { return fmt.Sprintf("%s-%d", c.name, c.ids.Add(1)) }
 
-// Transact submits one transaction, once, and notes how it ended.
-func (c *Client) Transact(ctx context.Context, kind Kind, ops []Op) (Call, Answer) {
+// Transact submits one transaction and records the response.
+func (c *Client) Transact(ctx context.Context, kind Kind, ops []Op) (Call, Response) {
 	call := Call{ID: c.newID(), Kind: kind, Ops: ops, Since: c.rpc.Index()}
 	return c.send(ctx, call)
 }
 
-func (c *Client) send(ctx context.Context, call Call) (Call, Answer) {
+func (c *Client) send(ctx context.Context, call Call) (Call, Response) {
 	call.At = Now()
 	c.journal.write(line{Call: &call})
 	a := c.submit(ctx, call)
-	c.journal.write(line{Answer: &a})
+	c.journal.write(line{Response: &a})
 	return call, a
 }
 
-func (c *Client) submit(ctx context.Context, call Call) Answer {
+func (c *Client) submit(ctx context.Context, call Call) Response {
 	req := request(call)
 	req.Timeout = durationpb.New(c.budget)
 	if rand.IntN(4) == 0 {
 		req.Wait = pb.Wait_COMPLETED
 	}
 	resp, err := c.rpc.Submit(ctx, req)
-	return answer(call, resp, err)
+	return newResponse(call, resp, err)
 }
 
-// answer reads what a call came to.
-func answer(call Call, resp *pb.TransactionResponse, err error) Answer {
-	a := Answer{ID: call.ID, At: Now()}
+// newResponse classifies the result of a call.
+func newResponse(call Call, resp *pb.TransactionResponse, err error) Response {
+	a := Response{ID: call.ID, At: Now()}
 	var unknown *rpc.UnknownOutcome
 	switch {
 	case errors.As(err, &unknown):
-		a.Outcome, a.Why = Unknown, err.Error()
+		a.Outcome, a.Reason = Unknown, err.Error()
 	case err != nil:
-		a.Outcome, a.Why = Refused, err.Error()
+		a.Outcome, a.Reason = Rejected, err.Error()
 	case resp.GetOutcome() == pb.Outcome_COMMIT:
 		a.Outcome = Commit
 		if a.Reads, err = readsOf(call, resp); err != nil {
-			a.Why = err.Error()
+			a.Reason = err.Error()
 		}
 	default:
 		a.Outcome = Abort
-		a.Why = fmt.Sprintf("%s %s %s", resp.GetReason().GetCode(), resp.GetReason().GetParticipant(), resp.GetReason().GetMessage())
+		a.Reason = fmt.Sprintf("%s %s %s", resp.GetReason().GetCode(), resp.GetReason().GetParticipant(), resp.GetReason().GetMessage())
 	}
 	return a
 }
 
-// request is the transaction of a call.
 func request(call Call) *pb.SubmitRequest {
 	req := &pb.SubmitRequest{Id: &call.ID, Since: proto.Uint64(call.Since)}
 	for _, name := range participantsOf(call.Ops) {
@@ -108,7 +106,7 @@ func request(call Call) *pb.SubmitRequest {
 	return req
 }
 
-// participantsOf are those of the operations, in order.
+// participantsOf returns the distinct participants of ops, in order.
 func participantsOf(ops []Op) []string {
 	var names []string
 	for _, op := range ops {
@@ -132,8 +130,7 @@ func (op Op) kvop() kvop.Op {
 	return kvop.Op{Kind: kvop.Get, Key: op.Key}
 }
 
-// readsOf are the results of a commit in the order of the call's gets, nil if
-// the cluster does not have them any more.
+// readsOf returns the results of the call's gets in order, or nil if the cluster no longer has them.
 func readsOf(call Call, resp *pb.TransactionResponse) ([][]int64, error) {
 	found := map[string][]kvop.Result{}
 	for _, b := range resp.GetBranches() {
@@ -153,7 +150,7 @@ func readsOf(call Call, resp *pb.TransactionResponse) ([][]int64, error) {
 		}
 		results := found[op.Participant]
 		if len(results) == 0 || results[0].Key != op.Key {
-			return nil, fmt.Errorf("%s gave no result for %s", op.Participant, op.Key)
+			return nil, fmt.Errorf("%s returned no result for %s", op.Participant, op.Key)
 		}
 		reads = append(reads, numbers(results[0].Value))
 		found[op.Participant] = results[1:]
@@ -161,7 +158,7 @@ func readsOf(call Call, resp *pb.TransactionResponse) ([][]int64, error) {
 	return reads, nil
 }
 
-// numbers are a value as a list; nothing is an empty one.
+// numbers converts a value to a list. A missing value is an empty list.
 func numbers(v kvop.Value) []int64 {
 	list := []int64{}
 	if n, ok := v.Number(); ok {
@@ -169,24 +166,24 @@ func numbers(v kvop.Value) []int64 {
 	}
 	elements, _ := v.Elements()
 	for _, e := range elements {
-		n, _ := e.Number() // strings are not written here
+		n, _ := e.Number() // the load writes only numbers
 		list = append(list, n)
 	}
 	return list
 }
 
-// maxValueBytes of a value that is read: more than any list gets.
+// maxValueBytes is larger than any list of the load.
 const maxValueBytes = 1 << 20
 
-// Read makes a plain read of keys of one participant.
-func (c *Client) Read(ctx context.Context, kind Kind, participant string, keys ...string) Answer {
+// Read reads keys of one participant outside a transaction and records the response.
+func (c *Client) Read(ctx context.Context, kind Kind, participant string, keys ...string) Response {
 	call := Call{ID: c.newID(), Kind: kind, At: Now()}
 	for _, key := range keys {
 		call.Ops = append(call.Ops, Op{Participant: participant, Do: "get", Key: key})
 	}
 	c.journal.write(line{Call: &call})
 	items, err := c.rpc.ReadKV(ctx, participant, keys...)
-	a := Answer{ID: call.ID, At: Now(), Outcome: Commit, Reads: [][]int64{}}
+	a := Response{ID: call.ID, At: Now(), Outcome: Commit, Reads: [][]int64{}}
 	for _, item := range items {
 		var v kvop.Value
 		if item.GetExists() {
@@ -197,13 +194,13 @@ func (c *Client) Read(ctx context.Context, kind Kind, participant string, keys .
 		a.Reads = append(a.Reads, numbers(v))
 	}
 	if err != nil {
-		a.Outcome, a.Why, a.Reads = Refused, err.Error(), nil
+		a.Outcome, a.Reason, a.Reads = Rejected, err.Error(), nil
 	}
-	c.journal.write(line{Answer: &a})
+	c.journal.write(line{Response: &a})
 	return a
 }
 
-// watch looks at the state of a transaction until it is finished or ctx ends.
+// watch polls and records the state of a transaction until it has finished or ctx is done.
 func (c *Client) watch(ctx context.Context, id string) {
 	for ctx.Err() == nil {
 		s := State{ID: id, Call: Now()}
@@ -215,49 +212,48 @@ func (c *Client) watch(ctx context.Context, id string) {
 		case rpc.ReasonOf(err) == rpc.ReasonNotFound:
 			s.State = notFound
 		default:
-			return // it says nothing of the state
+			return // other errors reveal nothing about the state
 		}
 		c.journal.write(line{State: &s})
 		if resp.GetState() == pb.State_STATE_COMMITTED || resp.GetState() == pb.State_STATE_ABORTED {
 			return
 		}
-		time.Sleep(lookPause)
+		time.Sleep(pollInterval)
 	}
 }
 
 const (
-	notFound = "NOT_FOUND"
-	// lookPause is between two looks at one state.
-	lookPause = 5 * time.Millisecond
+	notFound     = "NOT_FOUND"
+	pollInterval = 5 * time.Millisecond
 )
 
-// learnTimeout is how long one try to learn an outcome may take.
-const learnTimeout = 10 * time.Second
+// resolveTimeout bounds one try of Resolve.
+const resolveTimeout = 10 * time.Second
 
-// Learn learns an unknown outcome by the id: one time by submitting it again,
-// the other by aborting it, until there is an answer or ctx ends.
-func (c *Client) Learn(ctx context.Context, call Call) Answer {
+// Resolve determines an unknown outcome. It alternates between resubmitting and aborting the id until it gets a
+// definite response or ctx is done.
+func (c *Client) Resolve(ctx context.Context, call Call) Response {
 	for try := rand.IntN(2); ; try++ {
-		a := c.learn(ctx, call, try%2 == 0)
+		a := c.tryResolve(ctx, call, try%2 == 0)
 		if a.Outcome != Unknown || ctx.Err() != nil {
-			c.journal.write(line{Answer: &a})
+			c.journal.write(line{Response: &a})
 			return a
 		}
 	}
 }
 
-func (c *Client) learn(ctx context.Context, call Call, again bool) Answer {
-	ctx, cancel := context.WithTimeout(ctx, learnTimeout)
+func (c *Client) tryResolve(ctx context.Context, call Call, resubmit bool) Response {
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	var a Answer
-	if again {
+	var a Response
+	if resubmit {
 		a = c.submit(ctx, call)
 	} else {
 		resp, err := c.rpc.Abort(ctx, &pb.AbortRequest{Id: call.ID, Since: proto.Uint64(call.Since)})
-		a = answer(call, resp, err)
-		a.Reads = nil // the answer to an Abort is about the decision
+		a = newResponse(call, resp, err)
+		a.Reads = nil // Abort returns only the decision
 	}
-	if a.Outcome == Refused { // of this call; the first one may have begun
+	if a.Outcome == Rejected { // the original call may still have begun the transaction
 		a.Outcome = Unknown
 	}
 	return a

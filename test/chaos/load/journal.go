@@ -9,23 +9,23 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Kind is what a call is.
+// Kind is the type of a call.
 type Kind string
 
 // The kinds.
 const (
-	Lists    Kind = "lists"    // a transaction over lists
-	Look     Kind = "look"     // a plain read of lists at one participant
-	Transfer Kind = "transfer" // a transaction between two accounts
-	Audit    Kind = "audit"    // a transaction that reads every account
-	Set      Kind = "set"      // a transaction that sets one key
-	Peek     Kind = "peek"     // a plain read of one key
-	Stock    Kind = "stock"    // the transaction that fills the accounts at first
-	Bulk     Kind = "bulk"     // a transaction that needs room on a participant's disk
+	Lists        Kind = "lists"    // a transaction over lists
+	ReadLists    Kind = "look"     // a plain read of lists at one participant
+	Transfer     Kind = "transfer" // a transaction between two accounts
+	Audit        Kind = "audit"    // a transaction that reads every account
+	Set          Kind = "set"      // a transaction that sets one key
+	ReadRegister Kind = "peek"     // a plain read of one key
+	Fund         Kind = "stock"    // the transaction that creates the accounts
+	Bulk         Kind = "bulk"     // a transaction that consumes disk space
 )
 
-// Plain reports whether it is a plain read, which has no outcome to learn.
-func (k Kind) Plain() bool { return k == Look || k == Peek }
+// Plain reports whether k is a read outside a transaction.
+func (k Kind) Plain() bool { return k == ReadLists || k == ReadRegister }
 
 // Op is one operation at one participant.
 type Op struct {
@@ -33,44 +33,44 @@ type Op struct {
 	// Do is append, get, add or put.
 	Do  string `json:"do"`
 	Key string `json:"k"`
-	// Value is what is appended, added or put.
+	// Value is the operand of append, add or put.
 	Value int64 `json:"v,omitempty"`
 }
 
-// Call is a call before it is sent.
+// Call is a request, recorded before it is sent.
 type Call struct {
 	ID   string `json:"id"`
 	Kind Kind   `json:"kind"`
 	At   int64  `json:"at"`
 	Ops  []Op   `json:"ops"`
-	// Since is what the call carries, to be repeated by whoever learns its outcome.
+	// Since is the request's since field, which Resolve must repeat.
 	Since uint64 `json:"since,omitempty"`
 }
 
 // Outcome of a call as its client saw it.
 type Outcome string
 
-// The outcomes. A refusal is definite: nothing has begun.
+// The outcomes. Rejected means that the transaction definitely never began.
 const (
-	Commit  Outcome = "COMMIT"
-	Abort   Outcome = "ABORT"
-	Refused Outcome = "REFUSED"
-	Unknown Outcome = "UNKNOWN"
+	Commit   Outcome = "COMMIT"
+	Abort    Outcome = "ABORT"
+	Rejected Outcome = "REFUSED"
+	Unknown  Outcome = "UNKNOWN"
 )
 
-// Answer is how a call ended.
-type Answer struct {
+// Response is the result of a call.
+type Response struct {
 	ID      string  `json:"id"`
 	At      int64   `json:"at"`
 	Outcome Outcome `json:"outcome"`
-	// Why it is not a commit.
-	Why string `json:"why,omitempty"`
-	// Reads are the values found, in the order of the gets; not set if the
-	// answer did not have them. A number is a list of one, nothing an empty one.
+	// Reason explains an outcome other than Commit, or why a commit's results are malformed.
+	Reason string `json:"why,omitempty"`
+	// Reads holds the result of each get, or is nil if the results are unavailable. A number is a list of one
+	// element, and a missing value is an empty list.
 	Reads [][]int64 `json:"reads"`
 }
 
-// State is one look at the state of a transaction.
+// State is one observation of a transaction's state.
 type State struct {
 	ID     string `json:"id"`
 	Call   int64  `json:"call"`
@@ -78,22 +78,22 @@ type State struct {
 	State  string `json:"state"`
 }
 
-// line of a journal; one of them is set.
+// line is one journal entry. Exactly one field is set.
 type line struct {
-	Call   *Call   `json:"call,omitempty"`
-	Answer *Answer `json:"answer,omitempty"`
-	State  *State  `json:"state,omitempty"`
+	Call     *Call     `json:"call,omitempty"`
+	Response *Response `json:"answer,omitempty"`
+	State    *State    `json:"state,omitempty"`
 }
 
-// Journal is an append-only file of lines. Each is one write, so that it is
-// there when the process is killed: the file is on no disk that meets faults.
+// Journal is an append-only file of JSON lines. Writes are unbuffered, so they survive a kill. They need no sync
+// because the file is not on a disk with faults.
 type Journal struct {
 	mu   sync.Mutex
 	file *os.File
 	err  error
 }
 
-// OpenJournal opens or makes one.
+// OpenJournal opens or creates a journal.
 func OpenJournal(path string) (*Journal, error) {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -114,7 +114,7 @@ func (j *Journal) write(l line) {
 	}
 }
 
-// Close closes the file and returns the first error that there was.
+// Close closes the file and returns the first write or close error.
 func (j *Journal) Close() error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -124,11 +124,11 @@ func (j *Journal) Close() error {
 	return j.err
 }
 
-// Now is the machine's monotonic clock, in nanoseconds.
+// Now returns the machine's monotonic clock in nanoseconds.
 func Now() int64 {
 	var t unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &t); err != nil {
-		return time.Now().UnixNano() // the clock is always there on the systems that run this
+		return time.Now().UnixNano() // unreachable on supported systems
 	}
 	return t.Nano()
 }

@@ -14,14 +14,14 @@ import (
 // processVariable holds the Config of a client process.
 const processVariable = "CONCORDAT_CHAOS_CLIENT"
 
-// Environment makes a program that calls Main a client process.
+// Environment returns the environment entry that makes Main run a client with cfg.
 func Environment(cfg Config) (string, error) {
 	b, err := json.Marshal(cfg)
 	return processVariable + "=" + string(b), err
 }
 
-// Main runs a client process until SIGTERM, and does not return, if this is
-// one. It is the first thing that a test's main does.
+// Main runs a client until SIGTERM and exits if the process was started with Environment. Otherwise it returns
+// immediately. Call it first in TestMain.
 func Main() {
 	text := os.Getenv(processVariable)
 	if text == "" {

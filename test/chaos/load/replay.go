@@ -13,24 +13,24 @@ import (
 	"github.com/concordat-tx/concordat/test/history"
 )
 
-// Txn is a call with everything that was said of it.
+// Txn is a call and all responses to it.
 type Txn struct {
 	Call
-	Answers []Answer
+	Responses []Response
 }
 
-// definite is the first answer that says how it ended; nil if none does.
-func (t *Txn) definite() *Answer {
-	var first *Answer
-	for i := range t.Answers {
-		if a := &t.Answers[i]; a.Outcome != Unknown && (first == nil || a.At < first.At) {
+// definite returns the earliest response with a known outcome, or nil.
+func (t *Txn) definite() *Response {
+	var first *Response
+	for i := range t.Responses {
+		if a := &t.Responses[i]; a.Outcome != Unknown && (first == nil || a.At < first.At) {
 			first = a
 		}
 	}
 	return first
 }
 
-// Outcome is how it ended, as far as its clients know.
+// Outcome returns the outcome as known to the clients.
 func (t *Txn) Outcome() Outcome {
 	if a := t.definite(); a != nil {
 		return a.Outcome
@@ -38,23 +38,23 @@ func (t *Txn) Outcome() Outcome {
 	return Unknown
 }
 
-// Open reports whether it was under way at a moment.
+// Open reports whether t was in flight at the given time.
 func (t *Txn) Open(at int64) bool {
 	a := t.definite()
 	return t.Call.At <= at && (a == nil || a.At >= at)
 }
 
-// Record is all that the clients of a run saw.
+// Record is the merged content of all journals.
 type Record struct {
-	// Txns by id, plain reads among them.
+	// Txns holds transactions and plain reads by id.
 	Txns   map[string]*Txn
 	States []State
 }
 
-// Replay reads journals. The last line of one may be cut short: its client was killed.
+// Replay reads journals. It ignores a truncated last line, which a killed client may leave.
 func Replay(paths ...string) (*Record, error) {
 	r := &Record{Txns: map[string]*Txn{}}
-	var answers []Answer
+	var responses []Response
 	for _, path := range paths {
 		f, err := os.Open(path)
 		if err != nil {
@@ -80,24 +80,24 @@ func Replay(paths ...string) (*Record, error) {
 					return nil, fmt.Errorf("%s:%d: id %s was used before", path, n, l.Call.ID)
 				}
 				r.Txns[l.Call.ID] = &Txn{Call: *l.Call}
-			case l.Answer != nil:
-				answers = append(answers, *l.Answer)
+			case l.Response != nil:
+				responses = append(responses, *l.Response)
 			case l.State != nil:
 				r.States = append(r.States, *l.State)
 			}
 		}
 	}
-	for _, a := range answers {
+	for _, a := range responses {
 		t := r.Txns[a.ID]
 		if t == nil {
-			return nil, fmt.Errorf("an answer to %s, which nobody called", a.ID)
+			return nil, fmt.Errorf("response to unknown call %s", a.ID)
 		}
-		t.Answers = append(t.Answers, a)
+		t.Responses = append(t.Responses, a)
 	}
 	return r, nil
 }
 
-// Unknown are the transactions whose outcome no client has learned, by id.
+// Unknown returns the transactions with an unknown outcome, sorted by id.
 func (r *Record) Unknown() []*Txn {
 	var list []*Txn
 	for _, t := range r.Txns {
@@ -109,34 +109,33 @@ func (r *Record) Unknown() []*Txn {
 	return list
 }
 
-// Unanswered are the calls that ended without any answer.
+// Unanswered returns the calls that have no response.
 func (r *Record) Unanswered() (list []*Txn) {
 	for _, t := range r.Txns {
-		if len(t.Answers) == 0 {
+		if len(t.Responses) == 0 {
 			list = append(list, t)
 		}
 	}
 	return list
 }
 
-// Contradictions are answers about one transaction that cannot all be true, or
-// that make no sense by themselves.
+// Contradictions describes the responses that are malformed or contradict another response to the same call.
 func (r *Record) Contradictions() []string {
 	var list []string
 	for _, t := range r.Txns {
-		var first, reads *Answer
-		for i := range t.Answers {
-			a := &t.Answers[i]
+		var first, reads *Response
+		for i := range t.Responses {
+			a := &t.Responses[i]
 			switch {
 			case a.Outcome == Unknown:
 				continue
 			case first == nil:
 				first = a
 			case first.Outcome != a.Outcome:
-				list = append(list, fmt.Sprintf("%s was answered %s and %s", t.ID, first.Outcome, a.Outcome))
+				list = append(list, fmt.Sprintf("%s has outcomes %s and %s", t.ID, first.Outcome, a.Outcome))
 			}
-			if a.Outcome == Commit && a.Why != "" {
-				list = append(list, fmt.Sprintf("the commit of %s has no proper results: %s", t.ID, a.Why))
+			if a.Outcome == Commit && a.Reason != "" {
+				list = append(list, fmt.Sprintf("the commit of %s has malformed results: %s", t.ID, a.Reason))
 			}
 			if a.Reads == nil {
 				continue
@@ -151,16 +150,16 @@ func (r *Record) Contradictions() []string {
 	return list
 }
 
-// Lists is the history of transactions over lists, plain reads included.
+// Lists returns the history of list transactions and plain reads of lists.
 func (r *Record) Lists() []*history.Txn {
 	var txns []*history.Txn
 	for _, t := range r.Txns {
-		if t.Kind != Lists && t.Kind != Look {
+		if t.Kind != Lists && t.Kind != ReadLists {
 			continue
 		}
 		h := &history.Txn{ID: t.ID, Call: t.At, Outcome: outcomes[t.Outcome()]}
-		if t.Kind == Look && h.Outcome != history.Committed {
-			continue // nothing was read, nothing was done
+		if t.Kind == ReadLists && h.Outcome != history.Committed {
+			continue // a failed read has no effect
 		}
 		if a := t.definite(); a != nil {
 			h.Return = a.At
@@ -181,11 +180,11 @@ func (r *Record) Lists() []*history.Txn {
 	return txns
 }
 
-var outcomes = map[Outcome]history.Outcome{Commit: history.Committed, Abort: history.Aborted, Refused: history.Aborted, Unknown: history.Unknown}
+var outcomes = map[Outcome]history.Outcome{Commit: history.Committed, Abort: history.Aborted, Rejected: history.Aborted, Unknown: history.Unknown}
 
-// reads are what a commit read, nil if no answer had it.
+// reads returns the values that t read, or nil if no response has them.
 func (t *Txn) reads() [][]int64 {
-	for _, a := range t.Answers {
+	for _, a := range t.Responses {
 		if a.Outcome == Commit && a.Reads != nil {
 			return a.Reads
 		}
@@ -193,12 +192,12 @@ func (t *Txn) reads() [][]int64 {
 	return nil
 }
 
-// Registers are the sets and reads of single keys.
+// Registers returns the successful writes and reads of single keys.
 func (r *Record) Registers() []history.RegisterOp {
 	var ops []history.RegisterOp
 	for _, t := range r.Txns {
 		a := t.definite()
-		if t.Kind != Set && t.Kind != Peek || a == nil || a.Outcome != Commit {
+		if t.Kind != Set && t.Kind != ReadRegister || a == nil || a.Outcome != Commit {
 			continue
 		}
 		op := history.RegisterOp{Key: t.Ops[0].Participant + "/" + t.Ops[0].Key, Set: t.Kind == Set, Call: t.At, Return: a.At}
@@ -212,34 +211,33 @@ func (r *Record) Registers() []history.RegisterOp {
 	return ops
 }
 
-// StateOps are the looks at the states of transactions, and what the clients
-// of those were told.
+// StateOps returns the observed states of the watched transactions and the outcomes that their clients received.
 func (r *Record) StateOps() []history.StateOp {
 	var ops []history.StateOp
-	looked := map[string]bool{}
+	polled := map[string]bool{}
 	for _, s := range r.States {
-		looked[s.ID] = true
+		polled[s.ID] = true
 		ops = append(ops, history.StateOp{ID: s.ID, State: history.State(strings.TrimPrefix(s.State, "STATE_")), Call: s.Call, Return: s.Return})
 	}
-	for id := range looked {
+	for id := range polled {
 		t := r.Txns[id]
 		if t == nil {
 			continue
 		}
-		for _, a := range t.Answers {
+		for _, a := range t.Responses {
 			switch a.Outcome {
 			case Commit:
 				ops = append(ops, history.StateOp{ID: id, State: history.StateCommitting, AtLeast: true, Call: t.At, Return: a.At})
 			case Abort:
 				ops = append(ops, history.StateOp{ID: id, State: history.StateAborting, AtLeast: true, Call: t.At, Return: a.At})
-			case Refused, Unknown:
+			case Rejected, Unknown:
 			}
 		}
 	}
 	return ops
 }
 
-// WrongSums are audits that did not find all the money.
+// WrongSums returns the number of committed audits and describes each one whose sum is not total.
 func (r *Record) WrongSums(total int64) (audits int, wrong []string) {
 	for _, t := range r.Txns {
 		reads := t.reads()
@@ -254,17 +252,17 @@ func (r *Record) WrongSums(total int64) (audits int, wrong []string) {
 			}
 		}
 		if sum != total {
-			wrong = append(wrong, fmt.Sprintf("%s found %d, and there is %d", t.ID, sum, total))
+			wrong = append(wrong, fmt.Sprintf("%s read a total of %d, want %d", t.ID, sum, total))
 		}
 	}
 	slices.Sort(wrong)
 	return audits, wrong
 }
 
-// Why it was not a commit.
-func (t *Txn) Why() string {
+// Reason returns the reason in the first definite response.
+func (t *Txn) Reason() string {
 	if a := t.definite(); a != nil {
-		return a.Why
+		return a.Reason
 	}
 	return ""
 }

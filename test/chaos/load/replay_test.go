@@ -28,7 +28,7 @@ const killed = `{"call":{"id":"t1","kind":"lists","at":10,"ops":[{"p":"p1","do":
 {"answer":{"id":"t2","at":12,"outcome":"COMMIT","reads":[]}}
 {"call":{"id":"t3","kind":"lis`
 
-// A killed client leaves an unknown outcome; whoever learns it closes the history.
+// A killed client leaves an unknown outcome, which a response in another journal resolves.
 func TestReplayOfAKilledClient(t *testing.T) {
 	r, err := journals(t, killed)
 	if err != nil {
@@ -61,19 +61,19 @@ func TestReplayOfAKilledClient(t *testing.T) {
 
 func TestContradictions(t *testing.T) {
 	call := `{"call":{"id":"t","kind":"lists","at":1,"ops":[{"p":"p1","do":"get","k":"x"}]}}` + "\n"
-	answer := func(outcome, rest string) string {
+	newResponse := func(outcome, rest string) string {
 		return `{"answer":{"id":"t","at":2,"outcome":"` + outcome + `",` + rest + `}}` + "\n"
 	}
 	for name, test := range map[string]struct {
 		text string
 		want int
 	}{
-		"told twice":            {answer("COMMIT", `"reads":[[1]]`) + answer("COMMIT", `"reads":[[1]]`), 0},
-		"told later":            {answer("UNKNOWN", `"reads":null`) + answer("ABORT", `"reads":null`), 0},
-		"without the results":   {answer("COMMIT", `"reads":[[1]]`) + answer("COMMIT", `"reads":null`), 0},
-		"decision changes":      {answer("COMMIT", `"reads":[[1]]`) + answer("ABORT", `"reads":null`), 1},
-		"results change":        {answer("COMMIT", `"reads":[[1]]`) + answer("COMMIT", `"reads":[[1,2]]`), 1},
-		"results make no sense": {answer("COMMIT", `"why":"p1 gave no result","reads":null`), 1},
+		"repeated response":   {newResponse("COMMIT", `"reads":[[1]]`) + newResponse("COMMIT", `"reads":[[1]]`), 0},
+		"resolved later":      {newResponse("UNKNOWN", `"reads":null`) + newResponse("ABORT", `"reads":null`), 0},
+		"without the results": {newResponse("COMMIT", `"reads":[[1]]`) + newResponse("COMMIT", `"reads":null`), 0},
+		"decision changes":    {newResponse("COMMIT", `"reads":[[1]]`) + newResponse("ABORT", `"reads":null`), 1},
+		"results change":      {newResponse("COMMIT", `"reads":[[1]]`) + newResponse("COMMIT", `"reads":[[1,2]]`), 1},
+		"malformed results":   {newResponse("COMMIT", `"why":"p1 gave no result","reads":null`), 1},
 	} {
 		r, err := journals(t, call+test.text)
 		if err != nil {

@@ -12,25 +12,23 @@ import (
 	"github.com/concordat-tx/concordat/node/bench"
 )
 
-// What the load is made of.
+// Parameters of the load.
 const (
-	// Accounts at each participant, and what is in each at first.
-	Accounts = 20
-	Opening  = 1000
+	// Accounts is the number of accounts per participant.
+	Accounts       = 20
+	InitialBalance = 1000
 
-	// listSlots and registerSlots of a participant are in use at one moment;
-	// each is left for a fresh key after an epoch, so that lists stay short and
-	// histories of registers small.
+	// listSlots and registerSlots are the numbers of active keys per participant. The keys change every epoch to
+	// keep lists and register histories short.
 	listSlots     = 24
 	registerSlots = 2
 	epoch         = 3 * time.Second
 
-	// pace is a worker's pause between two calls: the load must not fill the machine.
+	// pace is a worker's pause between calls, so that the load does not saturate the machine.
 	pace = 8 * time.Millisecond
-	// maxValues are written by one call at most.
-	maxValues = 16
-	// watchFor is how long a transaction's state is looked at.
-	watchFor = 3 * time.Second
+	// maxValues bounds the number of values that one call writes.
+	maxValues    = 16
+	watchTimeout = 3 * time.Second
 )
 
 // Config describes one client process.
@@ -42,9 +40,9 @@ type Config struct {
 	Workers      int
 	Budget       time.Duration
 	Seed         uint64
-	// Number is what this client's values begin with; nobody else has it.
+	// Number must be unique among clients. It selects the range of values that this client writes.
 	Number int64
-	// Start is when the run began, by Now.
+	// Start is the value of Now at the start of the run.
 	Start int64
 }
 
@@ -77,19 +75,19 @@ func Run(ctx context.Context, cfg Config) error {
 type worker struct {
 	Config
 	client  *Client
-	value   int64 // the last one that this worker has written; no other worker writes it
+	value   int64 // last value written; values are globally unique
 	random  *rand.Rand
 	waiting sync.WaitGroup
 }
 
-// call makes one call. Values from next on are its own.
+// call makes one random call, which may use the maxValues values after next.
 func (w *worker) call(ctx context.Context, next int64) {
 	w.value = next
 	switch n := w.random.IntN(100); {
 	case n < 52:
 		w.transact(ctx, Lists, w.listOps())
 	case n < 62:
-		w.look(ctx)
+		w.readLists(ctx)
 	case n < 76:
 		w.transact(ctx, Transfer, w.transferOps())
 	case n < 77:
@@ -97,9 +95,9 @@ func (w *worker) call(ctx context.Context, next int64) {
 	case n < 86:
 		w.transact(ctx, Set, w.setOps())
 	case n < 94:
-		w.read(ctx, Peek, w.key("register", registerSlots))
+		w.read(ctx, ReadRegister, w.key("register", registerSlots))
 	default:
-		w.watched(ctx)
+		w.transactWatched(ctx)
 	}
 }
 
@@ -108,50 +106,49 @@ func (w *worker) nextValue() int64 {
 	return w.value
 }
 
-// deadline of a call: some callers are patient, some are not.
+// deadline returns a random timeout for a call.
 func (w *worker) deadline() time.Duration {
 	return time.Duration(1500+w.random.IntN(6000)) * time.Millisecond
 }
 
-// transact submits one transaction. An unknown outcome is learned beside the
-// worker's next calls.
+// transact submits one transaction and resolves an unknown outcome in the background.
 func (w *worker) transact(ctx context.Context, kind Kind, ops []Op) {
 	c, cancel := context.WithTimeout(ctx, w.deadline())
 	defer cancel()
 	if call, a := w.client.Transact(c, kind, ops); a.Outcome == Unknown {
-		w.waiting.Go(func() { w.client.Learn(ctx, call) })
+		w.waiting.Go(func() { w.client.Resolve(ctx, call) })
 	}
 }
 
-// watched submits a transaction while its state is looked at.
-func (w *worker) watched(ctx context.Context) {
+// transactWatched submits a transaction while two goroutines poll its state.
+func (w *worker) transactWatched(ctx context.Context) {
 	call := Call{ID: w.client.newID(), Kind: Lists, Ops: w.listOps(), Since: w.client.rpc.Index()}
-	looks, stop := context.WithTimeout(ctx, watchFor)
+	watchCtx, stop := context.WithTimeout(ctx, watchTimeout)
 	defer stop()
-	var looking sync.WaitGroup
+	var watchers sync.WaitGroup
 	for range 2 {
-		looking.Go(func() { w.client.watch(looks, call.ID) })
+		watchers.Go(func() { w.client.watch(watchCtx, call.ID) })
 	}
 	c, cancel := context.WithTimeout(ctx, w.deadline())
 	defer cancel()
 	sent, a := w.client.send(c, call)
 	if a.Outcome == Unknown {
-		w.waiting.Go(func() { w.client.Learn(ctx, sent) })
+		w.waiting.Go(func() { w.client.Resolve(ctx, sent) })
 	}
-	if a.Outcome == Refused {
-		stop() // it will never be there
+	if a.Outcome == Rejected {
+		stop() // the transaction will never exist
 	}
-	looking.Wait()
+	watchers.Wait()
 }
 
 func (w *worker) participant() string { return w.Participants[w.random.IntN(len(w.Participants))] }
 
-// key is one of the slots in the present epoch.
+// key returns a random key of the current epoch.
 func (w *worker) key(what string, slots int) string {
 	return fmt.Sprintf("%s/%d/%d", what, w.random.IntN(slots), (Now()-w.Start)/int64(epoch))
 }
 
-// listOps are appends to and reads of one to four lists at one to three participants.
+// listOps returns appends and reads on one to four lists at one to three participants.
 func (w *worker) listOps() []Op {
 	var ops []Op
 	keys := 1 + w.random.IntN(4)
@@ -178,13 +175,13 @@ func (w *worker) listOps() []Op {
 	return ops
 }
 
-// look is a plain read of some lists at one participant.
-func (w *worker) look(ctx context.Context) {
+// readLists reads random lists at one participant outside a transaction.
+func (w *worker) readLists(ctx context.Context) {
 	var keys []string
 	for range 1 + w.random.IntN(4) {
 		keys = append(keys, w.key("list", listSlots))
 	}
-	w.read(ctx, Look, keys...)
+	w.read(ctx, ReadLists, keys...)
 }
 
 func (w *worker) read(ctx context.Context, kind Kind, keys ...string) {
@@ -193,10 +190,10 @@ func (w *worker) read(ctx context.Context, kind Kind, keys ...string) {
 	w.client.Read(ctx, kind, w.participant(), keys...)
 }
 
-// Account is the key of an account.
+// Account returns the key of account n.
 func Account(n int) string { return fmt.Sprintf("account/%d", n) }
 
-// transferOps move money from one account to another, of one participant or two.
+// transferOps returns a transfer between two distinct random accounts.
 func (w *worker) transferOps() []Op {
 	amount := int64(1 + w.random.IntN(20))
 	from := Op{Participant: w.participant(), Do: "add", Key: Account(w.random.IntN(Accounts)), Value: -amount}
@@ -208,7 +205,7 @@ func (w *worker) transferOps() []Op {
 	}
 }
 
-// auditOps read every account.
+// auditOps returns a read of every account.
 func (w *worker) auditOps() []Op {
 	var ops []Op
 	for _, p := range w.Participants {
@@ -223,13 +220,13 @@ func (w *worker) setOps() []Op {
 	return []Op{{Participant: w.participant(), Do: "put", Key: w.key("register", registerSlots), Value: w.nextValue()}}
 }
 
-// What a bulk transaction writes: as many long keys as a payload holds.
+// A bulk transaction fills its payload with long keys.
 const (
 	bulkKeys     = 55
 	bulkKeyBytes = 1000
 )
 
-// BulkOps take room on a participant's disk. n is another one each time.
+// BulkOps returns writes that consume disk space at a participant. n must be unique per call.
 func BulkOps(participant string, n int64) []Op {
 	var ops []Op
 	for i := range bulkKeys {

@@ -1,6 +1,6 @@
 //go:build linux
 
-package place
+package sandbox
 
 import (
 	"errors"
@@ -12,8 +12,8 @@ import (
 	"syscall"
 )
 
-// Network gives each child a network namespace, all of them on one bridge with
-// us, so that packets can be dropped, refused and slowed down for one child.
+// Network gives each child a network namespace on a shared bridge, so that packets can be dropped, rejected or
+// delayed per child.
 type Network struct {
 	hosts map[string]string
 }
@@ -25,10 +25,10 @@ const (
 	subnet     = "10.77.0."
 )
 
-// NewNetwork makes the namespaces; we are host 1. It needs Inside.
+// NewNetwork creates the namespaces. The calling process gets host address 1.
 func NewNetwork(children []string) (*Network, error) {
 	if !Inside() {
-		return nil, errors.New("the machine's own network is left alone: Enter first")
+		return nil, errors.New("refusing to change the host's network: call Reexec first")
 	}
 	if err := os.MkdirAll(namespaces, 0o755); err != nil {
 		return nil, err
@@ -62,10 +62,10 @@ func NewNetwork(children []string) (*Network, error) {
 	return n, nil
 }
 
-// Close takes the namespaces and the bridge away. What runs in them must have ended.
+// Close removes the namespaces and the bridge. All children must have exited.
 func (n *Network) Close() error {
 	errs := []error{ip("link del " + bridge)}
-	for child := range n.hosts { // the link itself: the kernel takes its time with what is in a namespace
+	for child := range n.hosts { // delete the link explicitly: the kernel destroys a namespace asynchronously
 		errs = append(errs, ip("link del veth-"+child), ip("netns del "+child))
 	}
 	return errors.Join(append(errs, syscall.Unmount(namespaces, 0))...)
@@ -76,15 +76,15 @@ func ip(line string) error {
 	return err
 }
 
-// Host is a child's address.
+// Host returns a child's IP address.
 func (n *Network) Host(child string) string { return n.hosts[child] }
 
-// Prefix of a command line makes it run in the child's namespace, without a process more.
+// Prefix returns the command prefix that execs a program in the child's namespace.
 func (n *Network) Prefix(child string) []string {
 	return []string{"nsenter", "--net=" + namespaces + "/" + child, "--"}
 }
 
-func (n *Network) in(child string, line string) (string, error) {
+func (n *Network) runIn(child string, line string) (string, error) {
 	words := append(n.Prefix(child), strings.Fields(line)...)
 	return run(words[0], words[1:]...)
 }
@@ -98,8 +98,7 @@ const (
 	Out Direction = "OUTPUT"
 )
 
-// Drop loses the child's packets of a direction, from or to the other, or from
-// or to everyone if other is empty. What it says to itself stays.
+// Drop drops the child's packets from or to other, or all hosts if other is empty. Loopback is not affected.
 func (n *Network) Drop(child string, d Direction, other string) error {
 	line := "iptables -w -A INPUT ! -i lo"
 	match := " -s "
@@ -109,29 +108,27 @@ func (n *Network) Drop(child string, d Direction, other string) error {
 	if other != "" {
 		line += match + n.hosts[other]
 	}
-	_, err := n.in(child, line+" -j DROP")
+	_, err := n.runIn(child, line+" -j DROP")
 	return err
 }
 
-// Reset answers every TCP packet that comes to the child with a reset, so that
-// connections end.
+// Reset responds to each of the child's inbound TCP packets with a reset.
 func (n *Network) Reset(child string) error {
-	_, err := n.in(child, "iptables -w -A INPUT ! -i lo -p tcp -j REJECT --reject-with tcp-reset")
+	_, err := n.runIn(child, "iptables -w -A INPUT ! -i lo -p tcp -j REJECT --reject-with tcp-reset")
 	return err
 }
 
-// Slow lets the child send only so much; what exceeds it queues for up to
-// latency and is then dropped.
+// Slow limits the child's outbound rate. Excess packets are queued for up to latency, then dropped.
 func (n *Network) Slow(child, rate, latency string) error {
-	_, err := n.in(child, "tc qdisc add dev eth0 root tbf rate "+rate+" burst 1600 latency "+latency)
+	_, err := n.runIn(child, "tc qdisc add dev eth0 root tbf rate "+rate+" burst 1600 latency "+latency)
 	return err
 }
 
 var overlimits = regexp.MustCompile(`overlimits (\d+)`)
 
-// Hits is how many packets met the rules that are in force for a child.
+// Hits returns the number of packets affected by the child's active faults.
 func (n *Network) Hits(child string) (hits int64, err error) {
-	rules, err := n.in(child, "iptables -w -nvxL")
+	rules, err := n.runIn(child, "iptables -w -nvxL")
 	if err != nil {
 		return 0, err
 	}
@@ -140,12 +137,12 @@ func (n *Network) Hits(child string) (hits int64, err error) {
 		if len(fields) > 3 && (fields[2] == "DROP" || fields[2] == "REJECT") {
 			count, err := strconv.ParseInt(fields[0], 10, 64)
 			if err != nil {
-				return 0, fmt.Errorf("iptables says %q: %w", line, err)
+				return 0, fmt.Errorf("parse iptables output %q: %w", line, err)
 			}
 			hits += count
 		}
 	}
-	queue, err := n.in(child, "tc -s qdisc show dev eth0")
+	queue, err := n.runIn(child, "tc -s qdisc show dev eth0")
 	if err != nil {
 		return 0, err
 	}
@@ -161,10 +158,10 @@ func (n *Network) Hits(child string) (hits int64, err error) {
 
 // Heal ends every fault of a child's network.
 func (n *Network) Heal(child string) error {
-	_, err := n.in(child, "iptables -w -F")
-	queue, e := n.in(child, "tc qdisc show dev eth0")
+	_, err := n.runIn(child, "iptables -w -F")
+	queue, e := n.runIn(child, "tc qdisc show dev eth0")
 	if err = errors.Join(err, e); err == nil && strings.Contains(queue, "tbf") {
-		_, err = n.in(child, "tc qdisc del dev eth0 root")
+		_, err = n.runIn(child, "tc qdisc del dev eth0 root")
 	}
 	return err
 }

@@ -1,6 +1,6 @@
 //go:build linux
 
-package place
+package sandbox
 
 import (
 	"errors"
@@ -13,53 +13,53 @@ import (
 	"time"
 )
 
-// Trace has a tracer on a child, which changes some of its system calls.
+// Trace is an strace process that injects faults into a child's system calls.
 type Trace struct {
 	cmd  *exec.Cmd
 	done chan struct{}
 	out  string
 }
 
-// What a tracer does to syncs. It counts them for each thread of the child.
+// Injections for TraceSyncs. strace counts syncs per thread.
 const (
 	FailNthSync = "error=EIO:when=%d"
 	KillNthSync = "signal=SIGKILL:when=%d"
-	// SkipSyncs says that each sync was done, and does none.
+	// SkipSyncs makes every sync succeed without doing anything.
 	SkipSyncs = "retval=0"
 )
 
 const attachWait = 5 * time.Second
 
-// TraceSyncs attaches to a running process. The tracer's record goes to out.
-func TraceSyncs(pid int, what, out string) (*Trace, error) {
+// TraceSyncs attaches strace to a running process and writes the trace to the file out.
+func TraceSyncs(pid int, injection, out string) (*Trace, error) {
 	t := &Trace{done: make(chan struct{}), out: out}
 	t.cmd = exec.Command("strace", "-f", "-q", "-p", strconv.Itoa(pid), "-o", out,
-		"-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:"+what)
+		"-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:"+injection)
 	t.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if err := t.cmd.Start(); err != nil {
 		return nil, err
 	}
 	go func() {
 		defer close(t.done)
-		_ = t.cmd.Wait() // it ends with the child, or by our signal
+		_ = t.cmd.Wait() // strace exits with the child or on Detach
 	}()
 	deadline := time.Now().Add(attachWait)
 	for !t.attached(pid) {
 		select {
 		case <-t.done:
-			return nil, fmt.Errorf("strace does not attach to process %d: %s", pid, t.cmd.ProcessState)
+			return nil, fmt.Errorf("strace cannot attach to process %d: %s", pid, t.cmd.ProcessState)
 		default:
 		}
 		if time.Now().After(deadline) {
 			t.Detach()
-			return nil, fmt.Errorf("strace does not attach to process %d", pid)
+			return nil, fmt.Errorf("strace cannot attach to process %d", pid)
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
 	return t, nil
 }
 
-// attached reports whether every thread is traced, or the child has ended, by it perhaps.
+// attached reports whether all threads are traced or the child has exited, possibly due to the injection.
 func (t *Trace) attached(pid int) bool {
 	threads, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", pid))
 	if err != nil {
@@ -74,13 +74,13 @@ func (t *Trace) attached(pid int) bool {
 	return true
 }
 
-// Detach lets go of the child, if it still runs.
+// Detach stops tracing.
 func (t *Trace) Detach() {
-	_ = t.cmd.Process.Signal(syscall.SIGTERM) // it may have ended with the child
+	_ = t.cmd.Process.Signal(syscall.SIGTERM) // strace may have exited already
 	<-t.done
 }
 
-// Injected counts the calls that were changed.
+// Injected returns the number of calls into which a fault was injected.
 func (t *Trace) Injected() (int, error) {
 	text, err := os.ReadFile(t.out)
 	return strings.Count(string(text), "(INJECTED)"), err

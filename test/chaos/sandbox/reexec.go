@@ -1,6 +1,6 @@
 //go:build linux
 
-package place
+package sandbox
 
 import (
 	"bytes"
@@ -13,39 +13,38 @@ import (
 	"syscall"
 )
 
-// insideVariable tells the program that it runs within.
+// insideVariable is set in the process that Reexec starts.
 const insideVariable = "CONCORDAT_CHAOS_INSIDE"
 
-// Inside reports whether this process runs in namespaces of its own.
+// Inside reports whether this process was started by Reexec.
 func Inside() bool { return os.Getenv(insideVariable) != "" }
 
-// Enter runs this program again, with more arguments, in a network and a mount
-// namespace of its own, and returns how it ended. An error says that there can
-// be no such namespaces here.
-func Enter(more ...string) (status int, err error) {
+// Reexec reruns this program with additional args in new network and mount namespaces, and returns its exit
+// status. It returns an error if the namespaces cannot be created.
+func Reexec(args ...string) (status int, err error) {
 	if os.Geteuid() != 0 {
-		return 0, errors.New("namespaces take root")
+		return 0, errors.New("creating namespaces requires root")
 	}
-	runtime.LockOSThread() // Pdeathsig means this thread's death
+	runtime.LockOSThread() // Pdeathsig fires when the parent thread exits
 	defer runtime.UnlockOSThread()
-	cmd := exec.Command("/proc/self/exe", append(os.Args[1:len(os.Args):len(os.Args)], more...)...)
+	cmd := exec.Command("/proc/self/exe", append(os.Args[1:len(os.Args):len(os.Args)], args...)...)
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
 	cmd.Env = append(os.Environ(), insideVariable+"=1")
 	cmd.SysProcAttr = &syscall.SysProcAttr{
 		Unshareflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL,
 	}
 	if err := cmd.Run(); err != nil && !errors.As(err, new(*exec.ExitError)) {
-		return 0, fmt.Errorf("namespaces of our own: %w", err)
+		return 0, fmt.Errorf("create namespaces: %w", err)
 	}
 	return cmd.ProcessState.ExitCode(), nil // -1 if it was killed
 }
 
-// run makes one command to its end.
+// run runs a command and returns its standard output.
 func run(name string, args ...string) (string, error) {
 	var stdout, stderr bytes.Buffer
 	cmd := exec.Command(name, args...)
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is the caller's to handle
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // keep Ctrl-C from reaching the command
 	if err := cmd.Run(); err != nil {
 		return "", fmt.Errorf("%s %s: %w: %s", name, strings.Join(args, " "), err, strings.TrimSpace(stderr.String()))
 	}

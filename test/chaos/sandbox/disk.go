@@ -1,6 +1,6 @@
 //go:build linux
 
-package place
+package sandbox
 
 import (
 	"errors"
@@ -18,20 +18,18 @@ type Disk struct {
 }
 
 const (
-	// ext4Shutdown is EXT4_IOC_SHUTDOWN; with the flag nothing more is flushed,
-	// not even the journal: what was not synced is gone.
+	// ext4Shutdown is EXT4_IOC_SHUTDOWN. With noLogFlush it flushes neither data nor the ext4 journal.
 	ext4Shutdown = 0x8004587d
 	noLogFlush   = 2
-	// commitSeconds is how often ext4 would write by itself: later than any
-	// test, so that only what was synced can be relied on.
+	// commitSeconds delays ext4's periodic commit, so that only synced data is durable.
 	commitSeconds = 300
 	mountWait     = 10 * time.Second
 )
 
-// NewDisk makes an empty one and mounts it at dir.
+// NewDisk creates an empty disk and mounts it at dir.
 func NewDisk(dir string, megabytes int64) (*Disk, error) {
 	if !Inside() {
-		return nil, errors.New("the machine's own mounts are left alone: Enter first")
+		return nil, errors.New("refusing to change the host's mounts: call Reexec first")
 	}
 	d := &Disk{image: dir + ".img", dir: dir}
 	if err := errors.Join(os.WriteFile(d.image, nil, 0o600), os.Truncate(d.image, megabytes<<20), os.MkdirAll(dir, 0o700)); err != nil {
@@ -69,19 +67,18 @@ func (d *Disk) unmount() error {
 // Close unmounts the disk and removes it.
 func (d *Disk) Close() error { return errors.Join(d.unmount(), os.Remove(d.image)) }
 
-// Names of the files that show what a loss of power did.
+// Marker files by which Restore verifies a power loss.
 const (
 	keptFile = ".power-kept"
 	lostFile = ".power-lost"
 )
 
-// CutPower loses everything that was not synced, and every access fails from
-// here on. Restore brings the disk back when its child has ended.
+// CutPower discards all unsynced data and makes every access fail. Call Restore after the child has exited.
 func (d *Disk) CutPower() error {
-	if err := d.leave(keptFile, true); err != nil {
+	if err := d.writeMarker(keptFile, true); err != nil {
 		return err
 	}
-	if err := d.leave(lostFile, false); err != nil {
+	if err := d.writeMarker(lostFile, false); err != nil {
 		return err
 	}
 	f, err := os.Open(d.dir)
@@ -96,8 +93,7 @@ func (d *Disk) CutPower() error {
 	return nil
 }
 
-// leave makes a file.
-func (d *Disk) leave(name string, synced bool) error {
+func (d *Disk) writeMarker(name string, synced bool) error {
 	f, err := os.Create(filepath.Join(d.dir, name))
 	if err != nil {
 		return err
@@ -109,8 +105,7 @@ func (d *Disk) leave(name string, synced bool) error {
 	return errors.Join(err, f.Close())
 }
 
-// Restore mounts the disk again after CutPower. It is an error if the power
-// loss did not lose what it should, or lost what it should not.
+// Restore remounts the disk after CutPower. It fails if synced data was lost or unsynced data survived.
 func (d *Disk) Restore() error {
 	if err := d.unmount(); err != nil {
 		return err
@@ -120,10 +115,9 @@ func (d *Disk) Restore() error {
 	}
 	kept, lost := filepath.Join(d.dir, keptFile), filepath.Join(d.dir, lostFile)
 	if _, err := os.Stat(kept); err != nil {
-		return fmt.Errorf("what was synced is gone: %w", err)
+		return fmt.Errorf("synced file was lost: %w", err)
 	}
-	// The file may exist, but empty, if the child synced a file of its own in between: that
-	// writes down what the directories are, and not what is in other files.
+	// The file may exist but be empty: a concurrent sync by the child also persists directory entries.
 	switch text, err := os.ReadFile(lost); {
 	case errors.Is(err, os.ErrNotExist):
 		return os.Remove(kept)
@@ -137,7 +131,7 @@ func (d *Disk) Restore() error {
 
 const fillFile = ".fill"
 
-// Fill leaves no room on the disk.
+// Fill allocates all free space on the disk.
 func (d *Disk) Fill() error {
 	f, err := os.Create(filepath.Join(d.dir, fillFile))
 	if err != nil {

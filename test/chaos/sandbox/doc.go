@@ -1,0 +1,6 @@
+// Package sandbox gives child processes networks that can be partitioned, disks that fill up or lose power, and
+// system calls that fail. It needs Linux and root.
+//
+// Reexec reruns the program in new network and mount namespaces, so no bridge, firewall rule, mount or loop
+// device outlives the test.
+package sandbox
