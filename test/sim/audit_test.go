@@ -40,7 +40,7 @@ func (sim *simulation) readAll() data {
 
 // resolveUnknown determines the outcomes that clients did not receive. It runs after all faults have ended.
 func (l *load) resolveUnknown() {
-	for _, t := range l.txn {
+	for _, t := range l.txns {
 		if t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED || t.rejected {
 			continue
 		}
@@ -60,7 +60,7 @@ func (l *load) resolveUnknown() {
 // audit compares the outcomes that clients received with the participants' data.
 func (l *load) audit(all data) {
 	sim := l.sim
-	for _, t := range l.txn {
+	for _, t := range l.txns {
 		var has []string
 		for _, host := range t.participants {
 			switch v, ok := all[cell{host, t.mark()}]; {
@@ -109,7 +109,7 @@ func (l *load) audit(all data) {
 func (l *load) auditLists(final map[cell][]int) {
 	began := l.sim.began
 	var txns []*history.Txn
-	for _, t := range slices.Concat(l.txn, l.plainReads) {
+	for _, t := range slices.Concat(l.txns, l.plainReads) {
 		txns = append(txns, t.history(began))
 	}
 	end := &history.Txn{ID: "final read", Outcome: history.Committed, Call: int64(time.Since(began)), Return: int64(time.Since(began)) + 1, Ops: reads(final)}
@@ -152,7 +152,7 @@ func reads(lists map[cell][]int) (ops []history.Op) {
 
 // auditAborts fails for each abort that was not caused by a condition, a conflict or a client's request (P9).
 func (l *load) auditAborts() {
-	for _, t := range l.txn {
+	for _, t := range l.txns {
 		switch t.reason.GetCode() {
 		case pb.Reason_CONDITION, pb.Reason_CONFLICT, pb.Reason_REQUESTED:
 		default:

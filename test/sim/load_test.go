@@ -58,7 +58,7 @@ type load struct {
 
 	mu         sync.Mutex // guards the fields below
 	next       int
-	txn        []*txn
+	txns       []*txn
 	plainReads []*txn
 	open       int // transactions in flight
 }
@@ -139,7 +139,7 @@ func (l *load) recordRead(t *txn, host, key string, value []byte) {
 func (l *load) checkNoneBegan(host string, closed time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, t := range l.txn {
+	for _, t := range l.txns {
 		if t.began.After(closed) && t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED && slices.Contains(t.participants, host) && t.reason.GetCode() != pb.Reason_REQUESTED {
 			l.sim.fail("%s began at %s, which was closed", t.id, host)
 		}
@@ -151,7 +151,7 @@ func (l *load) runTxn(c *client.Client, random *rand.Rand) {
 	l.mu.Lock()
 	l.next++
 	t := &txn{n: l.next, id: fmt.Sprintf("t-%d", l.next), read: map[cell][]int{}, began: time.Now()}
-	l.txn = append(l.txn, t)
+	l.txns = append(l.txns, t)
 	l.open++
 	l.mu.Unlock()
 	req := l.request(t, random)

@@ -92,7 +92,7 @@ func (p *process) heldAttempts() map[string]fsm.Attempt {
 
 func (l *load) auditRestored() error {
 	kept := 0
-	for _, t := range l.txn {
+	for _, t := range l.txns {
 		var committed, missing []string
 		for _, host := range t.participants {
 			p := l.sim.processes[host]
@@ -116,6 +116,6 @@ func (l *load) auditRestored() error {
 			l.sim.fail("%s is committed at %v and rolled back at %v", t.id, committed, missing)
 		}
 	}
-	l.sim.trace("##", "%d transactions, %d branches are kept", len(l.txn), kept)
+	l.sim.trace("##", "%d transactions, %d branches are kept", len(l.txns), kept)
 	return nil
 }

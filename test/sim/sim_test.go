@@ -173,8 +173,8 @@ func (sim *simulation) run(kinds []fault, seen counts) error {
 		l.auditAborts()
 	}
 	seen["virtual minutes"], seen["faults tried"] = int(time.Since(began).Minutes()), n.tried
-	seen["failovers"], seen["transactions"] = max(len(terms)-1, 0), len(l.txn)
-	for _, t := range l.txn {
+	seen["failovers"], seen["transactions"] = max(len(terms)-1, 0), len(l.txns)
+	for _, t := range l.txns {
 		seen[t.outcome.String()]++ // unspecified if rejected
 	}
 	return nil
