@@ -38,20 +38,22 @@ func TestChaos(t *testing.T) {
 		}
 	}
 	t.Logf("to repeat this schedule: go test ./test/chaos -count=1 -v -run TestChaos -seed %d -duration %s -kinds=%s", cfg.Seed, *duration, *only)
-	r, err := run(t.Context(), cfg)
-	if err != nil {
+	t.Cleanup(func() { // runs after the testbed has unmounted its disks
+		if t.Failed() {
+			to, err := os.MkdirTemp("", "concordat-chaos-failed-")
+			if err == nil {
+				err = os.CopyFS(to, os.DirFS(cfg.Dir))
+			}
+			t.Logf("logs and journals are in %s (%v)", to, err)
+		}
+	})
+	r := newReport(cfg)
+	if err := r.run(t.Context(), startTestbed(t, cfg)); err != nil {
 		t.Error(err)
 	}
 	t.Log(r)
 	if len(r.Problems) > 0 {
 		t.Errorf("%d problems with seed %d", len(r.Problems), r.Seed)
-	}
-	if t.Failed() {
-		to, err := os.MkdirTemp("", "concordat-chaos-failed-")
-		if err == nil {
-			err = os.CopyFS(to, os.DirFS(cfg.Dir))
-		}
-		t.Logf("logs and journals are in %s (%v)", to, err)
 	}
 }
 
@@ -84,24 +86,12 @@ func runWithSkippedSyncs(t *testing.T, targets []string) (r *Report, skipped int
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	cfg := Config{Binary: binary, Dir: t.TempDir(), Seed: shortSeed, Log: t.Logf}
 	r = newReport(cfg)
-	c, err := startTestbed(ctx, cfg)
-	must(err)
-	defer func() {
-		if err := c.close(); err != nil {
-			t.Error(err)
-		}
-	}()
+	c := startTestbed(t, cfg)
 	before, err := c.measureResources(ctx)
-	must(err)
-	must(c.startClients())
+	must(t, err)
+	must(t, c.startClients())
 	commits := func(n int) {
 		for range n {
 			if !r.awaitCommits(ctx, c) {
@@ -113,25 +103,25 @@ func runWithSkippedSyncs(t *testing.T, targets []string) (r *Report, skipped int
 	var traces []*sandbox.Trace
 	for _, target := range targets {
 		trace, err := sandbox.TraceSyncs(c.process(target).PID(), sandbox.SkipSyncs, filepath.Join(c.dir, target+".strace"))
-		must(err)
+		must(t, err)
 		defer trace.Detach()
 		traces = append(traces, trace)
 	}
 	commits(5)
 	f := &Fault{Kind: "skipped syncs and power loss", Target: targets[0], targets: targets, at: load.Now()}
 	r.Faults = append(r.Faults, f)
-	must(cutPower(ctx, c, f))
+	must(t, cutPower(ctx, c, f))
 	for _, trace := range traces {
 		n, err := trace.Injected()
-		must(err)
+		must(t, err)
 		skipped += n
 	}
-	must(f.heal(ctx))
+	must(t, f.heal(ctx))
 	f.Effect, r.lastHeal = "unsynced files are lost", time.Now()
 	r.awaitCommits(ctx, c) // only to let the cluster recover; it may fail to
 	if len(targets) > 1 {  // nodes evaluate their alerts about once a second
 		_ = poll(ctx, 10*time.Second, func(ctx context.Context) error {
-			alerts, err := c.admin.ListAlerts(ctx)
+			alerts, err := c.Client.ListAlerts(ctx)
 			lostHistory = slices.ContainsFunc(alerts.GetAlerts(), func(a *pb.Alert) bool { return a.GetName() == "history_lost" })
 			if err == nil && !lostHistory {
 				err = context.DeadlineExceeded

@@ -92,14 +92,14 @@ func (c *testbed) pendingWork(ctx context.Context) error {
 	}
 	var left []error
 	for _, n := range c.Nodes {
-		st, err := c.admin.Status(ctx, n.RPC)
+		st, err := c.Client.Status(ctx, n.RPC)
 		if err != nil || st.GetPreparing()+st.GetDeciding()+st.GetNeedsOperator() > 0 {
 			left = append(left, fmt.Errorf("%s has %d transactions undecided, %d decided and not finished, %d that need an operator: %v",
 				n.ID, st.GetPreparing(), st.GetDeciding(), st.GetNeedsOperator(), err))
 		}
 	}
 	for _, p := range participants {
-		scan, err1 := c.admin.ScanKV(ctx, p, &pb.ScanRequest{Limit: 1})
+		scan, err1 := c.Client.ScanKV(ctx, p, &pb.ScanRequest{Limit: 1})
 		prepared, err2 := c.metric(ctx, p, "concordat_participant_prepared", "")
 		if err := errors.Join(err1, err2); err != nil || scan.GetLocks() > 0 || prepared > 0 {
 			left = append(left, fmt.Errorf("%s holds %d locks and %.0f prepared branches: %v", p, scan.GetLocks(), prepared, err))
@@ -224,7 +224,7 @@ func (r *Report) checkDecisions(ctx context.Context, c *testbed, record *load.Re
 	defer cancel()
 	states := map[string]pb.State{}
 	for after, more := "", true; more; {
-		page, err := c.admin.List(ctx, &pb.ListRequest{Limit: 1000, After: after})
+		page, err := c.Client.List(ctx, &pb.ListRequest{Limit: 1000, After: after})
 		if err != nil {
 			r.problem("list transactions: %v", err)
 			return

@@ -185,7 +185,7 @@ func transfer(ctx context.Context, c *testbed, f *Fault) error {
 	f.observe = c.replaced(f.Target)
 	f.heal = func(context.Context) error { return nil }
 	return poll(ctx, recoveryTimeout, func(ctx context.Context) error { // retry until a follower has caught up
-		_, err := c.admin.TransferLeadership(ctx, "")
+		_, err := c.Client.TransferLeadership(ctx, "")
 		return err
 	})
 }

@@ -6,12 +6,12 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
+	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
@@ -49,9 +49,8 @@ func runTests(m *testing.M) (status int, err error) {
 	defer os.RemoveAll(dir)
 	if binary == "" {
 		binary = filepath.Join(dir, "concordat")
-		build := exec.Command("go", "build", "-o", binary, "github.com/concordat-tx/concordat")
-		if out, err := build.CombinedOutput(); err != nil {
-			return 1, fmt.Errorf("build: %w\n%s", err, out)
+		if err := cluster.Build()(dir); err != nil {
+			return 1, err
 		}
 	}
 	for tool, pkg := range map[string]string{

@@ -57,17 +57,8 @@ func (f *Fault) setEffect(effect string) {
 	f.observe = func(context.Context) (string, error) { return effect, nil }
 }
 
-// run makes faults, heals them and checks the cluster. An error means that the run was not
-// possible; what is wrong with the cluster is in the report.
-func run(ctx context.Context, cfg Config) (*Report, error) {
-	r := newReport(cfg)
-	c, err := startTestbed(ctx, cfg)
-	if err != nil {
-		return r, err
-	}
-	return r, errors.Join(r.run(ctx, c), c.close())
-}
-
+// run injects and heals faults, then checks the cluster. It returns an error only if the run itself failed;
+// problems of the cluster go into r.
 func (r *Report) run(ctx context.Context, c *testbed) error {
 	before, err := c.measureResources(ctx)
 	if err != nil {

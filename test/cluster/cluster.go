@@ -11,6 +11,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -104,10 +105,9 @@ func Start(t testing.TB, cfg local.Config) *Cluster {
 // Plan is Start without starting the processes.
 func Plan(t testing.TB, cfg local.Config) *Cluster {
 	t.Helper()
-	cfg.Binary, cfg.Dir = Program("concordat"), t.TempDir()
-	if cfg.Nodes == 0 {
-		cfg.Nodes = 3
-	}
+	cfg.Binary = cmp.Or(cfg.Binary, Program("concordat"))
+	cfg.Dir = cmp.Or(cfg.Dir, t.TempDir())
+	cfg.Nodes = cmp.Or(cfg.Nodes, 3)
 	plan, err := local.Plan(cfg)
 	must(t, err)
 	cl, err := plan.Client()

@@ -11,15 +11,15 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
+	"testing"
 	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
+	"github.com/concordat-tx/concordat/test/cluster"
 )
 
 const (
@@ -40,17 +40,15 @@ var participants = []string{"p1", "p2", "p3"}
 // testbed is a test cluster whose processes each have their own network namespace and disk, plus the client
 // processes.
 type testbed struct {
-	*local.Cluster
+	*cluster.Cluster
 	Config
 	dir            string
 	start          int64
 	network        *sandbox.Network
 	disks          map[string]*sandbox.Disk
-	admin          *client.Client
 	runner         *load.Client // funds the accounts and does the final reads
 	clients        []clientProcess
 	clientsStarted int
-	closers        []func() error
 
 	mu           sync.Mutex
 	mayExitUntil map[string]time.Time // by process
@@ -64,26 +62,19 @@ type clientProcess struct {
 }
 
 // startTestbed starts everything but the clients. It is torn down when the test ends.
-func startTestbed(ctx context.Context, cfg Config) (c *testbed, err error) {
-	c = &testbed{Config: cfg, dir: cfg.Dir, start: load.Now(), disks: map[string]*sandbox.Disk{}, mayExitUntil: map[string]time.Time{}}
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, c.close())
-		}
-	}()
-	if c.network, err = sandbox.NewNetwork(c.children()); err != nil {
-		return c, err
-	}
-	c.onClose(c.network.Close)
+func startTestbed(t *testing.T, cfg Config) *testbed {
+	t.Helper()
+	c := &testbed{Config: cfg, dir: cfg.Dir, start: load.Now(), disks: map[string]*sandbox.Disk{}, mayExitUntil: map[string]time.Time{}}
+	var err error
+	c.network, err = sandbox.NewNetwork(c.children())
+	must(t, err)
+	cleanup(t, c.network.Close)
 	for _, child := range c.children() {
-		if c.disks[child], err = sandbox.NewDisk(filepath.Join(c.dir, child), diskMegabytes); err != nil {
-			return c, err
-		}
-		c.onClose(c.disks[child].Close)
+		c.disks[child], err = sandbox.NewDisk(filepath.Join(c.dir, child), diskMegabytes)
+		must(t, err)
+		cleanup(t, c.disks[child].Close)
 	}
-	ready, cancel := context.WithTimeout(ctx, readyTimeout)
-	defer cancel()
-	c.Cluster, err = local.Start(ready, local.Config{
+	c.Cluster = cluster.Start(t, local.Config{
 		Binary: cfg.Binary, Dir: c.dir, Nodes: nodes, Participants: participants,
 		ServerArgs: []string{"--insecure"}, ParticipantArgs: []string{"--insecure"},
 		Place: func(child string) local.Place {
@@ -94,53 +85,44 @@ func startTestbed(ctx context.Context, cfg Config) (c *testbed, err error) {
 			return p
 		},
 	})
-	if err != nil {
-		return c, err
-	}
-	c.onClose(c.Cluster.Close)
-	if c.admin, err = c.Client(); err != nil {
-		return c, err
-	}
-	c.onClose(c.admin.Close)
 	journal, err := load.OpenJournal(filepath.Join(c.dir, "runner.journal"))
-	if err != nil {
-		return c, err
-	}
-	c.onClose(journal.Close)
-	if c.runner, err = load.NewClient(ready, "runner", c.Addresses(), journal, budget); err != nil {
-		return c, err
-	}
-	c.onClose(c.runner.Close)
-	c.onClose(c.killClients)
-	watching, stop := context.WithCancel(context.Background())
+	must(t, err)
+	cleanup(t, journal.Close)
+	ctx, cancel := context.WithTimeout(t.Context(), readyTimeout)
+	defer cancel()
+	c.runner, err = load.NewClient(ctx, "runner", c.Addresses(), journal, budget)
+	must(t, err)
+	cleanup(t, c.runner.Close)
+	cleanup(t, c.killClients)
 	var watcher sync.WaitGroup
-	watcher.Go(func() { c.watch(watching) })
-	c.onClose(func() error {
-		stop()
-		watcher.Wait()
-		return nil
-	})
+	watcher.Go(func() { c.watch(t.Context()) })
+	t.Cleanup(watcher.Wait)
 	var ops []load.Op
 	for _, p := range participants {
 		for n := range load.Accounts {
 			ops = append(ops, load.Op{Participant: p, Do: "put", Key: load.Account(n), Value: load.InitialBalance})
 		}
 	}
-	if _, a := c.runner.Transact(ready, load.Fund, ops); a.Outcome != load.Commit {
-		return c, fmt.Errorf("filling the accounts: %s %s", a.Outcome, a.Reason)
+	if _, a := c.runner.Transact(ctx, load.Fund, ops); a.Outcome != load.Commit {
+		t.Fatalf("fund the accounts: %s %s", a.Outcome, a.Reason)
 	}
-	return c, nil
+	return c
 }
 
-// onClose adds what close does; the last is done first.
-func (c *testbed) onClose(f func() error) { c.closers = append(c.closers, f) }
-
-// close ends everything.
-func (c *testbed) close() (err error) {
-	for _, f := range slices.Backward(c.closers) {
-		err = errors.Join(err, f())
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
-	return err
+}
+
+// cleanup is like t.Cleanup but fails the test if f returns an error.
+func cleanup(t *testing.T, f func() error) {
+	t.Cleanup(func() {
+		if err := f(); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 func (c *testbed) nodeNames() (names []string) {
