@@ -7,160 +7,160 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// What truth sees of branches, and of those who are told something.
+// This file has the oracle's checks of branches and responses.
 
-// sent watches a Commit or Rollback that leaves a node: its Decide must be applied there (P1).
-func (t *truth) sent(n *node, c *call) {
+// onSend checks that a node sends Commit or Rollback only after it has applied the decision (P1).
+func (t *oracle) onSend(n *node, c *call) {
 	rec := n.machine.Txn(c.work.ID)
 	switch {
 	case rec == nil || rec.Attempt != c.work.Attempt:
-		// A leader that is deposed may have learned more than it knows to act on.
-		if l := t.lives[c.work.Attempt]; l == nil || l.decision == undecided || (l.decision == committed) != (c.op == twophase.Commit) {
-			t.w.fail("P1 log first", "%s of %s left %s, where there is no such record", opNames[c.op], c.work.Attempt, n.name)
+		// A deposed leader's state may have moved past the record.
+		if h := t.attempts[c.work.Attempt]; h == nil || h.decision == undecided || (h.decision == committed) != (c.op == twophase.Commit) {
+			t.sim.fail("P1 log first", "%s of %s sent by %s, which has no such record", opNames[c.op], c.work.Attempt, n.name)
 		}
 	case !rec.State.Decided() || rec.State.Commit() != (c.op == twophase.Commit):
-		t.w.fail("P1 log first", "%s of %s left %s, where it is %s", opNames[c.op], c.work.Attempt, n.name, rec.State)
+		t.sim.fail("P1 log first", "%s of %s sent by %s in state %s", opNames[c.op], c.work.Attempt, n.name, rec.State)
 	}
 }
 
-// prepared watches a vote PREPARED. Its Begin may be under way, or lost (P2).
-func (t *truth) prepared(p *party, ref participant.Ref) {
+// onPrepare checks a PREPARED vote. The attempt's Begin may be in flight or lost (P2).
+func (t *oracle) onPrepare(p *simParticipant, ref participant.Ref) {
 	id, known := t.ids[ref.Attempt]
 	t.ids[ref.Attempt] = ref.ID
 	b := t.branch(ref.Attempt, p)
 	switch {
 	case known && id != ref.ID:
-		t.w.fail("P3 an attempt is of one transaction", "%s is prepared at %s for %s, and was for %s", ref.Attempt, p.name, ref.ID, id)
-	case b == nil && t.ended[ended{ref.Attempt, p}]:
-		t.w.fail("P6 a branch runs once", "%s of %s is prepared at %s, where it was rolled back since it never began", ref.Attempt, ref.ID, p.name)
+		t.sim.fail("P3 an attempt belongs to one transaction", "%s is prepared at %s for %s, and was for %s", ref.Attempt, p.name, ref.ID, id)
+	case b == nil && t.ended[branchKey{ref.Attempt, p}]:
+		t.sim.fail("P6 a branch runs once", "%s of %s is prepared at %s, where it was rolled back since it never began", ref.Attempt, ref.ID, p.name)
 	case b == nil:
-		t.w.seen["prepared ahead of its begin"]++
-	case b.excused():
+		t.sim.counts["prepared ahead of its begin"]++
+	case b.exempt():
 	case b.committed > 0 || b.rolledBack:
-		t.w.fail("P6 a branch runs once", "%s of %s is prepared at %s after its end", ref.Attempt, ref.ID, p.name)
+		t.sim.fail("P6 a branch runs once", "%s of %s is prepared at %s after it was settled", ref.Attempt, ref.ID, p.name)
 	}
 }
 
-// settling watches a held branch come to its end.
-func (t *truth) settling(p *party, ref participant.Ref, commit bool) {
-	l, b := t.lives[ref.Attempt], t.branch(ref.Attempt, p)
+// onSettle checks the commit or rollback of a prepared branch.
+func (t *oracle) onSettle(p *simParticipant, ref participant.Ref, commit bool) {
+	h, b := t.attempts[ref.Attempt], t.branch(ref.Attempt, p)
 	switch {
 	case b == nil && commit:
-		t.w.fail("P1 log first", "%s of %s commits at %s and never began", ref.Attempt, ref.ID, p.name)
+		t.sim.fail("P1 log first", "%s of %s commits at %s and never began", ref.Attempt, ref.ID, p.name)
 	case b == nil:
-		t.never[ref.Attempt], t.ended[ended{ref.Attempt, p}] = true, true
+		t.never[ref.Attempt], t.ended[branchKey{ref.Attempt, p}] = true, true
 	case commit:
 		if b.committed++; b.committed > 1 {
-			t.w.fail("P6 a branch commits once", "%s of %s at %s", ref.Attempt, ref.ID, p.name)
+			t.sim.fail("P6 a branch commits once", "%s of %s at %s", ref.Attempt, ref.ID, p.name)
 		}
-		if l.decision != committed {
-			t.w.fail("atomicity", "%s of %s commits at %s, decided is %s", ref.Attempt, ref.ID, p.name, l.decision)
+		if h.decision != committed {
+			t.sim.fail("atomicity", "%s of %s commits at %s, but the decision is %s", ref.Attempt, ref.ID, p.name, h.decision)
 		}
 	default:
 		b.rolledBack = true
-		if l.decision != aborted && b.vote != fsm.VoteReadOnly {
-			t.w.fail("atomicity", "%s of %s rolls back at %s, decided is %s", ref.Attempt, ref.ID, p.name, l.decision)
+		if h.decision != aborted && b.vote != fsm.VoteReadOnly {
+			t.sim.fail("atomicity", "%s of %s rolls back at %s, but the decision is %s", ref.Attempt, ref.ID, p.name, h.decision)
 		}
 	}
 }
 
-func (t *truth) tombstone(p *party, ref participant.Ref) {
-	l, b := t.lives[ref.Attempt], t.branch(ref.Attempt, p)
+func (t *oracle) onTombstone(p *simParticipant, ref participant.Ref) {
+	h, b := t.attempts[ref.Attempt], t.branch(ref.Attempt, p)
 	switch {
 	case b == nil:
-		t.never[ref.Attempt], t.ended[ended{ref.Attempt, p}] = true, true
-	case l.decision != aborted && b.vote != fsm.VoteReadOnly:
-		t.w.fail("atomicity", "%s of %s is refused at %s, decided is %s", ref.Attempt, ref.ID, p.name, l.decision)
+		t.never[ref.Attempt], t.ended[branchKey{ref.Attempt, p}] = true, true
+	case h.decision != aborted && b.vote != fsm.VoteReadOnly:
+		t.sim.fail("atomicity", "%s of %s is refused at %s, but the decision is %s", ref.Attempt, ref.ID, p.name, h.decision)
 	default:
 		b.rolledBack = true
 	}
 }
 
-// acknowledged watches the answer to a Commit or Rollback.
-func (t *truth) acknowledged(p *party, c *call, a answer) {
+// onAck checks that an acknowledged Commit is durable.
+func (t *oracle) onAck(p *simParticipant, c *call, a response) {
 	b := t.branch(c.work.Attempt, p)
-	if b == nil || b.excused() || a.settled != fsm.SettledDone || c.op != twophase.Commit {
+	if b == nil || b.exempt() || a.settled != fsm.SettledDone || c.op != twophase.Commit {
 		return
 	}
 	if b.committed == 0 {
-		t.w.fail("P5 acknowledged means durable", "%s of %s at %s", c.work.Attempt, c.work.ID, p.name)
+		t.sim.fail("P5 acknowledged means durable", "%s of %s at %s", c.work.Attempt, c.work.ID, p.name)
 	}
 }
 
-// told watches the answer to an inquiry.
-func (t *truth) told(n *node, req *pb.OutcomesRequest, o *pb.BranchOutcome) {
+// onOutcome checks the response to an inquiry.
+func (t *oracle) onOutcome(n *node, req *pb.OutcomesRequest, o *pb.BranchOutcome) {
 	ref := participant.RefFrom(o.GetBranch())
-	p := t.w.party(req.GetParticipant())
-	l, b := t.lives[ref.Attempt], t.branch(ref.Attempt, p)
-	if o.GetFinished() && l != nil && !l.finished {
-		t.w.fail("P8 finished means acknowledged", "%s says so of %s, which owes", n.name, ref.Attempt)
+	p := t.sim.participant(req.GetParticipant())
+	h, b := t.attempts[ref.Attempt], t.branch(ref.Attempt, p)
+	if o.GetFinished() && h != nil && !h.finished {
+		t.sim.fail("P8 finished means acknowledged", "%s reports the unfinished %s as finished", n.name, ref.Attempt)
 	}
 	switch o.GetAnswer() {
 	case pb.BranchOutcome_COMMIT:
-		if b == nil || l.decision != committed {
-			t.w.fail("P7 inquiry", "%s says COMMIT of %s, which is none", n.name, ref.Attempt)
+		if b == nil || h.decision != committed {
+			t.sim.fail("P7 inquiry", "%s returns COMMIT for %s, which has no committed branch here", n.name, ref.Attempt)
 		}
 	case pb.BranchOutcome_ABORT:
 		switch {
-		case l == nil:
+		case h == nil:
 			t.never[ref.Attempt] = true
-		case l.decision != aborted && b.vote != fsm.VoteReadOnly:
-			t.w.fail("P7 inquiry", "%s says ABORT of %s, decided is %s", n.name, ref.Attempt, l.decision)
+		case h.decision != aborted && b.vote != fsm.VoteReadOnly:
+			t.sim.fail("P7 inquiry", "%s returns ABORT for %s, but the decision is %s", n.name, ref.Attempt, h.decision)
 		}
 	case pb.BranchOutcome_FORGOTTEN:
-		if p.disk.holds(ref) && !b.excused() {
-			t.w.fail("P7 no prepared branch is forgotten", "%s of %s at %s", ref.Attempt, ref.ID, p.name)
+		if p.disk.holds(ref) && !b.exempt() {
+			t.sim.fail("P7 no prepared branch is forgotten", "%s of %s at %s", ref.Attempt, ref.ID, p.name)
 		}
 	case pb.BranchOutcome_MISMATCH:
 		if b != nil && b.digest == ref.Digest {
-			t.w.fail("P7 inquiry", "%s says MISMATCH of %s", n.name, ref.Attempt)
+			t.sim.fail("P7 inquiry", "%s returns MISMATCH for %s", n.name, ref.Attempt)
 		}
 	case pb.BranchOutcome_WAIT, pb.BranchOutcome_ANSWER_UNSPECIFIED:
 	}
 }
 
-// answers watches what a node answers to a client, whether or not it arrives.
-func (t *truth) answers(n *node, r *request, rec *fsm.Txn) {
+// onReply checks a response that a node sends to a client.
+func (t *oracle) onReply(n *node, r *request, rec *fsm.Txn) {
 	if rec.Refused {
 		return
 	}
-	l := t.lives[rec.Attempt]
+	h := t.attempts[rec.Attempt]
 	if rec.OutcomeOnly {
-		l = t.lifeOf(rec)
+		h = t.attemptOf(rec)
 	}
 	d := aborted
 	if rec.State.Commit() {
 		d = committed
 	}
 	switch {
-	case l == nil || !rec.State.Decided() || l.decision != d:
-		t.w.fail("P10 the client is told the truth", "%s says %s of %s of %s", n.name, rec.State, rec.Attempt, rec.ID)
-	case !r.abort && l.digest != r.content:
-		t.w.fail("P10 the client is told the truth", "%s of other content", rec.Attempt)
-	case l.forgotten && r.job == r.client.job && l.gone <= r.client.began:
-		t.w.fail("P10 an earlier life", "%s of %s was forgotten before the client asked", rec.Attempt, rec.ID)
+	case h == nil || !rec.State.Decided() || h.decision != d:
+		t.sim.fail("P10 responses are correct", "%s returns %s for %s of %s", n.name, rec.State, rec.Attempt, rec.ID)
+	case !r.abort && h.digest != r.content:
+		t.sim.fail("P10 responses are correct", "%s has different content", rec.Attempt)
+	case h.forgotten && r.job == r.client.job && h.forgetIndex <= r.client.began:
+		t.sim.fail("P10 no stale outcome", "%s of %s was forgotten before the client asked", rec.Attempt, rec.ID)
 	case rec.State.Finished() && d == committed:
-		for i := range l.branches {
-			if b := &l.branches[i]; b.vote == fsm.VotePrepared && b.committed == 0 && !b.excused() {
-				t.w.fail("P8 completed means applied", "%s of %s at %s", rec.Attempt, rec.ID, b.party.name)
+		for i := range h.branches {
+			if b := &h.branches[i]; b.vote == fsm.VotePrepared && b.committed == 0 && !b.exempt() {
+				t.sim.fail("P8 completed means applied", "%s of %s at %s", rec.Attempt, rec.ID, b.participant.name)
 			}
 		}
 	}
 }
 
-// heard is a client that was told.
-func (t *truth) heard(c *client, rec *fsm.Txn) {
+// onClientResult checks an outcome that a client has received.
+func (t *oracle) onClientResult(c *client, rec *fsm.Txn) {
 	commit := rec.State.Commit()
 	o := t.fresh[rec.ID]
 	if o == nil {
 		return
 	}
 	if commit {
-		o.heardCommit = true
+		o.gotCommit = true
 	} else {
-		o.heardAbort = true
+		o.gotAbort = true
 	}
-	if o.heardCommit && o.heardAbort || commit && o.commits == 0 || !commit && o.commits > 0 {
-		t.w.fail("P10 the client is told the truth", "%s heard %s of %s, which committed %d times", c.name, rec.State, rec.ID, o.commits)
+	if o.gotCommit && o.gotAbort || commit && o.commits == 0 || !commit && o.commits > 0 {
+		t.sim.fail("P10 responses are correct", "%s received %s for %s, which committed %d times", c.name, rec.State, rec.ID, o.commits)
 	}
 }

@@ -7,48 +7,48 @@ import (
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
-// Bug breaks one rule in the modelled shell around the real code, to show that
-// the checks find it. Empty is none. test/mutants breaks the real code.
+// Bug breaks one rule in the modelled code, to show that the checks detect it. The empty Bug breaks nothing.
+// Package test/mutants does the same for the real code.
 type Bug string
 
 // The bugs.
 const (
-	CommitBeforeDecide  Bug = "commit before decide"   // Commit leaves with the proposal, not after it is applied (P1).
-	VoteBeforeSync      Bug = "vote before sync"       // PREPARED is said before it is durable (P5).
+	CommitBeforeDecide  Bug = "commit before decide"   // Commit is sent when the decision is proposed, not applied (P1).
+	VoteBeforeSync      Bug = "vote before sync"       // PREPARED is sent before it is durable (P5).
 	AckBeforeSync       Bug = "ack before sync"        // a Commit is acknowledged before it is durable (P5).
 	NoBarrier           Bug = "no barrier"             // a leader resumes and answers before its Establish is applied (P9).
-	OwnDecisionTold     Bug = "own decision told"      // without the barrier, a leader acts on what it proposed, not on the record (P4).
+	OwnDecisionUsed     Bug = "own decision used"      // without the barrier, a leader acts on its proposal instead of the record (P4).
 	HigherTermAnswered  Bug = "higher term answered"   // a deposed leader answers for attempts of later terms, unverified (P7).
-	ResumeAborts        Bug = "resume aborts"          // a new leader aborts what it finds PREPARING (P9).
+	ResumeAborts        Bug = "resume aborts"          // a new leader aborts PREPARING transactions (P9).
 	FinishAfterFirstAck Bug = "finish after first ack" // Finish is logged when one branch has acknowledged (P8).
 	TakeOverVolatile    Bug = "take-over volatile"     // a branch is taken over in memory only (P6).
 	VoteOfOther         Bug = "vote of other"          // a vote counts for another branch as well (P3).
-	ReadOnlyOwes        Bug = "read-only owes"         // a READ_ONLY branch is logged as PREPARED (P9).
+	ReadOnlyAsPrepared  Bug = "read-only as prepared"  // a READ_ONLY branch is logged as PREPARED (P9).
 	UnknownIsSuccess    Bug = "unknown is success"     // Commit of an unknown branch is acknowledged as done (P6).
-	LostIsAbort         Bug = "lost is abort"          // a deposed leader answers ABORT for what it does not know (P10).
-	DecidesAlone        Bug = "decides alone"          // a participant rolls a branch back that is in doubt for long (P5).
-	LocksForgotten      Bug = "locks forgotten"        // locks of prepared branches do not come back after a crash (P13).
+	LostIsAbort         Bug = "lost is abort"          // a deposed leader reports an unknown outcome as ABORT (P10).
+	DecidesAlone        Bug = "decides alone"          // a participant rolls back a branch when its inquiry gets no response (P5).
+	LocksForgotten      Bug = "locks forgotten"        // locks of prepared branches are not restored after a crash (P13).
 	StaleAnswer         Bug = "stale answer"           // Submit is answered from the state without verified leadership (P7).
-	SinceIgnored        Bug = "since ignored"          // Submit of a forgotten id begins anew, whatever since says (P10).
+	SinceIgnored        Bug = "since ignored"          // Submit ignores since and reruns a forgotten id (P10).
 	RollbackOfOther     Bug = "rollback of other"      // a Rollback settles whichever attempt is held (P3, P6).
-	AttemptTwice        Bug = "attempt twice"          // an attempt whose Prepares have left is given to another transaction, since no log holds its Begin (P2, P3).
+	AttemptTwice        Bug = "attempt twice"          // an attempt whose Begin failed is reused although its Prepares were sent (P2, P3).
 )
 
-// bugCommitEarly tells the branches COMMIT before the log has it.
-func (f *transaction) bugCommitEarly() {
-	if !f.l.w.has(CommitBeforeDecide) {
+// bugCommitEarly sends Commit before the decision is logged.
+func (tx *transaction) bugCommitEarly() {
+	if !tx.l.sim.hasBug(CommitBeforeDecide) {
 		return
 	}
-	for i := range f.calls {
-		if f.driver.Branch(i).Answer.Vote == fsm.VotePrepared {
-			f.call(twophase.Effect{Op: twophase.Commit, Branch: i}, f.driver.Record())
+	for i := range tx.calls {
+		if tx.driver.Branch(i).Answer.Vote == fsm.VotePrepared {
+			tx.call(twophase.Effect{Op: twophase.Commit, Branch: i}, tx.driver.Record())
 		}
 	}
 }
 
-// bugOwnDecision makes the record what this leader had proposed.
-func (f *transaction) bugOwnDecision(rec *fsm.Txn) *fsm.Txn {
-	d := f.driver.Decision()
+// bugOwnDecision overwrites the record's decision with the one that this leader proposed.
+func (tx *transaction) bugOwnDecision(rec *fsm.Txn) *fsm.Txn {
+	d := tx.driver.Decision()
 	if d == nil || !rec.State.Decided() || rec.State.Finished() || rec.State.Commit() == d.Commit {
 		return rec
 	}
@@ -60,24 +60,24 @@ func (f *transaction) bugOwnDecision(rec *fsm.Txn) *fsm.Txn {
 }
 
 // bugVoteOfOther counts a vote PREPARED for the next branch as well.
-func (f *transaction) bugVoteOfOther(now time.Duration, i int, a twophase.PrepareResult) []twophase.Effect {
-	next := (i + 1) % len(f.calls)
-	if !f.l.w.has(VoteOfOther) || a.Vote != fsm.VotePrepared || f.driver.Branch(next).Answer.Vote != fsm.VoteNone {
+func (tx *transaction) bugVoteOfOther(now time.Duration, i int, a twophase.PrepareResult) []twophase.Effect {
+	next := (i + 1) % len(tx.calls)
+	if !tx.l.sim.hasBug(VoteOfOther) || a.Vote != fsm.VotePrepared || tx.driver.Branch(next).Answer.Vote != fsm.VoteNone {
 		return nil
 	}
-	return f.driver.OnVote(now, next, a)
+	return tx.driver.OnVote(now, next, a)
 }
 
-// bugAckAll takes one acknowledgement for all.
-func (f *transaction) bugAckAll(now time.Duration) []twophase.Effect {
+// bugAckAll counts one acknowledgement for all branches.
+func (tx *transaction) bugAckAll(now time.Duration) []twophase.Effect {
 	var effects []twophase.Effect
-	for i := range f.calls {
-		effects = append(effects, f.driver.OnAck(now, i, fsm.SettledDone)...)
+	for i := range tx.calls {
+		effects = append(effects, tx.driver.OnAck(now, i, fsm.SettledDone)...)
 	}
 	return effects
 }
 
-// bugAborted is the answer of a leader that takes lost for aborted.
-func bugAborted(f *transaction) *fsm.Txn {
-	return &fsm.Txn{ID: f.id, State: fsm.Aborted, Refused: true}
+// bugAborted returns the fake record that LostIsAbort reports.
+func bugAborted(tx *transaction) *fsm.Txn {
+	return &fsm.Txn{ID: tx.id, State: fsm.Aborted, Refused: true}
 }

@@ -2,8 +2,8 @@ package steps
 
 import "testing"
 
-// found says in which profile a bug shows soonest, and within how many seeds it must.
-var found = map[Bug]struct {
+// bugBudgets gives the profile that exposes each bug soonest and the maximum number of seeds it may take.
+var bugBudgets = map[Bug]struct {
 	profile Profile
 	within  uint64
 }{
@@ -11,12 +11,12 @@ var found = map[Bug]struct {
 	VoteBeforeSync:      {Calm, 20},
 	AckBeforeSync:       {Calm, 3},
 	NoBarrier:           {Standard, 6},
-	OwnDecisionTold:     {Rough, 6},
+	OwnDecisionUsed:     {Rough, 6},
 	HigherTermAnswered:  {Calm, 20},
 	ResumeAborts:        {Calm, 3},
 	FinishAfterFirstAck: {Standard, 3},
 	VoteOfOther:         {Standard, 3},
-	ReadOnlyOwes:        {Standard, 3},
+	ReadOnlyAsPrepared:  {Standard, 3},
 	UnknownIsSuccess:    {Rough, 20},
 	LostIsAbort:         {Standard, 3},
 	DecidesAlone:        {Calm, 3},
@@ -28,10 +28,9 @@ var found = map[Bug]struct {
 
 const bugSteps = 20_000
 
-// TestBugsAreFound: every bug breaks an invariant within its seeds, and the
-// same seed holds without it.
+// Each bug must violate an invariant within its budget, on a seed that passes without the bug.
 func TestBugsAreFound(t *testing.T) {
-	for b, f := range found {
+	for b, f := range bugBudgets {
 		t.Run(string(b), func(t *testing.T) {
 			for seed := uint64(1); seed <= f.within; seed++ {
 				cfg := Config{Seed: seed, Steps: bugSteps, Profile: f.profile, Bug: b}

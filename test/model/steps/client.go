@@ -12,18 +12,17 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// client runs one transaction after the other, as the SDK does: it makes the
-// id, asks for an index (since) and repeats the call by that id, at any node,
-// until it is told.
+// client runs transactions sequentially like the Go client: it picks an id and a since index, and retries with
+// the same id at any node until it gets an outcome.
 type client struct {
-	w    *World
+	sim  *simulator
 	name string
 
-	job     int    // the transaction under way, counted
-	began   uint64 // the index that leaders had applied when it began
+	job     int    // sequence number of the current transaction
+	began   uint64 // oracle.leaderIndex when the transaction began
 	working bool
-	gone    bool // it died, or gave up: no caller waits for this one
-	fresh   bool // its id is its own
+	crashed bool // crashed, so it does not retry
+	fresh   bool // no other transaction uses the id
 	aborts  bool // it wants to abort
 	abortAt time.Duration
 	tries   int
@@ -33,8 +32,7 @@ type client struct {
 	node    *node
 }
 
-// idSource makes ids: fresh ones, and those of a pool that are used again,
-// often with the same content.
+// idSource generates fresh ids and keeps a pool of reused ids, which usually repeat their content.
 type idSource struct {
 	fresh int
 	pool  [poolIDs]pooled
@@ -45,152 +43,152 @@ type pooled struct {
 	last []*pb.Branch
 }
 
-func (w *World) newClients() {
-	for i := range w.ids.pool {
-		w.ids.pool[i].id = "pool-" + strconv.Itoa(i)
+func (sim *simulator) newClients() {
+	for i := range sim.ids.pool {
+		sim.ids.pool[i].id = "pool-" + strconv.Itoa(i)
 	}
 	for i := range clientCount {
-		c := &client{w: w, name: "c" + strconv.Itoa(i+1)}
-		w.clients = append(w.clients, c)
+		c := &client{sim: sim, name: "c" + strconv.Itoa(i+1)}
+		sim.clients = append(sim.clients, c)
 		c.rest()
 	}
 }
 
-// rest is the pause before the next transaction.
+// rest schedules the next transaction after a random pause.
 func (c *client) rest() {
 	c.working = false
-	c.w.after(c.w.between(0, c.w.odds.rest), "client", c.name, "", func() {
-		if !c.w.healing {
+	c.sim.after(c.sim.between(0, c.sim.odds.rest), "client", c.name, "", func() {
+		if !c.sim.healing {
 			c.begin()
 		}
 	})
 }
 
-// begin makes a transaction.
+// begin submits a new random transaction.
 func (c *client) begin() {
-	w := c.w
+	sim := c.sim
 	c.job++
-	c.began, c.working, c.gone, c.aborts, c.tries, c.node = w.truth.led, true, false, false, 0, nil
-	req := &pb.SubmitRequest{Timeout: durationpb.New(w.odds.timeout)}
-	if w.odds.hurry && w.rng.IntN(2) == 0 {
+	c.began, c.working, c.crashed, c.aborts, c.tries, c.node = sim.oracle.leaderIndex, true, false, false, 0, nil
+	req := &pb.SubmitRequest{Timeout: durationpb.New(sim.odds.timeout)}
+	if sim.odds.shortTimeouts && sim.rng.IntN(2) == 0 {
 		req.Timeout = durationpb.New(300 * time.Millisecond)
 	}
-	c.fresh = w.rng.IntN(10_000) >= w.odds.reuse
+	c.fresh = sim.rng.IntN(10_000) >= sim.odds.reuse
 	switch {
 	case c.fresh:
-		req.Branches, req.Id = w.branches(), proto.String(w.freshID())
+		req.Branches, req.Id = sim.branches(), proto.String(sim.newFreshID())
 	default:
-		slot := &w.ids.pool[w.rng.IntN(poolIDs)]
-		if slot.last == nil || w.rng.IntN(8) == 0 {
-			slot.last = w.branches()
+		slot := &sim.ids.pool[sim.rng.IntN(poolIDs)]
+		if slot.last == nil || sim.rng.IntN(8) == 0 {
+			slot.last = sim.branches()
 		}
 		req.Id, req.Branches = &slot.id, slot.last
-		w.seen["ids reused"]++
+		sim.counts["ids reused"]++
 	}
-	if c.fresh || w.rng.IntN(10_000) >= w.odds.withoutSince {
-		since := w.anyIndex()
+	if c.fresh || sim.rng.IntN(10_000) >= sim.odds.withoutSince {
+		since := sim.anyIndex()
 		req.Since = &since
 	}
 	c.submit = req
 	if c.fresh {
-		w.truth.fresh[req.GetId()] = &own{}
+		sim.oracle.fresh[req.GetId()] = &freshID{}
 	}
 	c.content, c.digests = twophase.ContentDigest(req.GetBranches())
-	if w.chance(w.odds.abort) {
-		w.seen["client aborts"]++
-		c.abortAt = w.now + w.between(0, 50*time.Millisecond)
+	if sim.chance(sim.odds.abort) {
+		sim.counts["client aborts"]++
+		c.abortAt = sim.now + sim.between(0, 50*time.Millisecond)
 		c.aborts = true
 	}
 	c.call()
 }
 
-func (w *World) freshID() string {
-	w.ids.fresh++
-	return "t" + strconv.Itoa(w.ids.fresh)
+func (sim *simulator) newFreshID() string {
+	sim.ids.fresh++
+	return "t" + strconv.Itoa(sim.ids.fresh)
 }
 
-// anyIndex is the index that any node hands out.
-func (w *World) anyIndex() uint64 {
-	if n := w.nodes[w.rng.IntN(nodeCount)]; n.up {
+// anyIndex returns the applied index of a random node, or 0 if that node is down.
+func (sim *simulator) anyIndex() uint64 {
+	if n := sim.nodes[sim.rng.IntN(nodeCount)]; n.up {
 		return n.machine.Index()
 	}
 	return 0
 }
 
-// branches is the work of a transaction: a few keys at one to three participants.
-func (w *World) branches() []*pb.Branch {
-	first, count := w.rng.IntN(partyCount), 1+w.rng.IntN(partyCount)
+// branches returns random work on a few keys at one to three participants.
+func (sim *simulator) branches() []*pb.Branch {
+	first, count := sim.rng.IntN(participantCount), 1+sim.rng.IntN(participantCount)
 	var list []*pb.Branch
 	for i := range count {
 		payload := []byte{0}
 		switch {
-		case w.rng.IntN(10_000) < w.odds.no:
+		case sim.rng.IntN(10_000) < sim.odds.no:
 			payload[0] = votesNo
-		case w.rng.IntN(10_000) < w.odds.readOnly:
+		case sim.rng.IntN(10_000) < sim.odds.readOnly:
 			payload[0] = readOnly
 		}
-		key := w.rng.IntN(w.odds.keys)
-		for range 1 + w.rng.IntN(2) {
-			if w.cfg.Profile == Calm { // a key for each transaction: none waits for another
-				w.ids.fresh++
-				key = w.ids.fresh % len(keyNames)
+		key := sim.rng.IntN(sim.odds.keys)
+		for range 1 + sim.rng.IntN(2) {
+			if sim.cfg.Profile == Calm { // distinct keys avoid conflicts
+				sim.ids.fresh++
+				key = sim.ids.fresh % len(keyNames)
 			}
-			payload = append(payload, byte(key>>8), byte(key), byte(min(w.rng.IntN(4), 1)))
-			key = min(key+1+w.rng.IntN(3), len(keyNames)-1) // ascending, as the KV locks them
+			payload = append(payload, byte(key>>8), byte(key), byte(min(sim.rng.IntN(4), 1)))
+			key = min(key+1+sim.rng.IntN(3), len(keyNames)-1) // ascending, as the KV locks them
 		}
-		list = append(list, &pb.Branch{Participant: w.parties[(first+i)%partyCount].name, Payload: payload})
+		list = append(list, &pb.Branch{Participant: sim.participants[(first+i)%participantCount].name, Payload: payload})
 	}
 	return list
 }
 
-// call makes the next try.
+// call sends the request once.
 func (c *client) call() {
-	w := c.w
-	if c.node == nil || !c.node.up || w.rng.IntN(4) == 0 {
-		c.node = w.nodes[w.rng.IntN(nodeCount)]
+	sim := c.sim
+	if c.node == nil || !c.node.up || sim.rng.IntN(4) == 0 {
+		c.node = sim.nodes[sim.rng.IntN(nodeCount)]
 	}
 	c.tries++
 	r := &request{
 		client: c, job: c.job, submit: c.submit, content: c.content, digests: c.digests, open: true,
-		completed: w.rng.IntN(4) == 0, abort: c.aborts && w.now >= c.abortAt,
+		completed: sim.rng.IntN(4) == 0, abort: c.aborts && sim.now >= c.abortAt,
 	}
 	n, id := c.node, c.submit.GetId()
-	wait := w.between(300*time.Millisecond, 2*time.Second)
-	if n.up && !w.chance(w.odds.lose) {
-		w.after(w.wire.delay(), "client call", n.name, id, func() {
+	wait := sim.between(300*time.Millisecond, 2*time.Second)
+	if n.up && !sim.chance(sim.odds.lose) {
+		sim.after(sim.network.delay(), "client call", n.name, id, func() {
 			if n.up {
 				n.serve(r)
 			}
 		})
 	}
 	if c.aborts && !r.abort {
-		wait = min(wait, c.abortAt-w.now+time.Microsecond)
+		wait = min(wait, c.abortAt-sim.now+time.Microsecond)
 	}
-	if w.chance(w.odds.die) {
-		w.seen["clients died"]++
-		c.gone = true
+	if sim.chance(sim.odds.die) {
+		sim.counts["clients died"]++
+		c.crashed = true
 		wait = 0
 	}
-	w.after(wait, "client ends", c.name, id, func() {
+	sim.after(wait, "client ends", c.name, id, func() {
 		if r.open {
 			r.open = false
-			c.again(r)
+			c.retry(r)
 		}
 	})
 }
 
-// again goes on after a call that told nothing.
-func (c *client) again(r *request) {
-	w := c.w
+// retry repeats a call that returned no outcome, or gives up.
+func (c *client) retry(r *request) {
+	sim := c.sim
 	if r.job != c.job || !c.working {
 		return
 	}
-	if c.gone || c.tries > 30 && !w.healing {
-		w.say("gives up")
+	if c.crashed || c.tries > 30 && !sim.healing {
+		sim.tracef("gives up")
 		c.rest()
 		return
 	}
-	w.after(w.between(time.Millisecond, 30*time.Millisecond), "client", c.name, c.submit.GetId(), func() {
+	sim.after(sim.between(time.Millisecond, 30*time.Millisecond), "client", c.name, c.submit.GetId(), func() {
 		if r.job == c.job && c.working {
 			c.node = nil
 			c.call()
@@ -198,27 +196,27 @@ func (c *client) again(r *request) {
 	})
 }
 
-// answered takes an answer, if the client still waits for it.
-func (c *client) answered(r *request, rec *fsm.Txn, err failure, index uint64) {
-	if r.heard != nil && r.open && rec != nil {
-		r.heard(rec)
+// onResponse handles a response if the client is still waiting for it.
+func (c *client) onResponse(r *request, rec *fsm.Txn, err failure, index uint64) {
+	if r.onResult != nil && r.open && rec != nil {
+		r.onResult(rec)
 	}
 	if !r.open || r.job != c.job || !c.working {
 		return
 	}
 	r.open = false
-	w := c.w
+	sim := c.sim
 	switch {
 	case err == errExpired, err == errReused, err == errRefused:
-		w.seen[string(err)]++
-		w.say("%s", err)
+		sim.counts[string(err)]++
+		sim.tracef("%s", err)
 		c.rest()
 	case err != "":
-		w.say("%s", err)
-		c.again(r)
+		sim.tracef("%s", err)
+		c.retry(r)
 	default:
-		w.say("told %s of %s at index %d", rec.State, rec.Attempt, index)
-		w.truth.heard(c, rec)
+		sim.tracef("received %s for %s at index %d", rec.State, rec.Attempt, index)
+		sim.oracle.onClientResult(c, rec)
 		c.rest()
 	}
 }

@@ -11,24 +11,23 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// disk is what is durable at a participant, as in the file of a kv.Store:
-// journal, data and binding, changed together by one write.
+// disk is a participant's durable state. As in kv.Store, one write changes journal, data and binding atomically.
 type disk struct {
 	journal map[string]*record
-	order   []*record // the same, in an order that depends on the run alone
+	order   []*record // the journal's records in a deterministic order
 	binding participant.Binding
 	// data are lists: every transaction that writes a key appends itself.
 	data map[uint16][]fsm.Attempt
 }
 
-// record is what the journal keeps of one id.
+// record is the journal entry of one id.
 type record struct {
 	id    string
 	entry participant.JournalEntry
 	keys  []keyUse // of the held branch
 }
 
-// keyUse is a key that a branch locked, and how long its list was then.
+// keyUse is a key that a branch locked and the length of its list at that time.
 type keyUse struct {
 	key   uint16
 	write bool
@@ -55,7 +54,7 @@ func (r *record) ref() participant.Ref {
 	return participant.Ref{ID: r.id, Attempt: r.entry.Held.Attempt, Digest: r.entry.Held.Digest}
 }
 
-// get is what is remembered of an id.
+// get returns the record of id, or the zero record.
 func (d *disk) get(id string) record {
 	if r := d.journal[id]; r != nil {
 		return *r
@@ -63,7 +62,7 @@ func (d *disk) get(id string) record {
 	return record{}
 }
 
-// put stores an entry, or drops the id if there is nothing left to remember.
+// put stores an entry, or deletes the record if the entry is zero.
 func (d *disk) put(id string, e participant.JournalEntry, keys []keyUse) {
 	r := d.journal[id]
 	switch {
@@ -84,7 +83,7 @@ func (d *disk) put(id string, e participant.JournalEntry, keys []keyUse) {
 	}
 }
 
-// bind stores a binding; a floor that Forget has raised meanwhile stays.
+// bind stores a binding but never lowers the floor.
 func (d *disk) bind(b participant.Binding) {
 	if b.Floor.Less(d.binding.Floor) {
 		b.Floor = d.binding.Floor
@@ -92,7 +91,7 @@ func (d *disk) bind(b participant.Binding) {
 	d.binding = b
 }
 
-// heldRecords are the prepared branches, the oldest attempt first.
+// heldRecords returns the prepared branches, oldest attempt first.
 func (d *disk) heldRecords() []*record {
 	var held []*record
 	for _, r := range d.order {
@@ -104,7 +103,7 @@ func (d *disk) heldRecords() []*record {
 	return held
 }
 
-// holds reports whether this very branch is held.
+// holds reports whether exactly this branch is prepared.
 func (d *disk) holds(ref participant.Ref) bool {
 	r := d.journal[ref.ID]
 	return r != nil && r.entry.Held != nil && r.ref() == ref
@@ -133,30 +132,29 @@ func (d *disk) forget(floor rpc.Attempt, refs []participant.Ref) {
 	}
 }
 
-// write is one change of the disk: apply is judged and made in the batch's
-// transaction, synced runs when it is durable.
+// write is one change of the disk. apply runs as part of an atomic batch, synced after the batch is durable.
 type write struct {
 	apply, synced func()
 }
 
-// write queues a change. What is queued together is durable together.
-func (p *party) write(x write) {
+// write adds a change to the next batch.
+func (p *simParticipant) write(x write) {
 	p.batch = append(p.batch, x)
-	p.planSync()
+	p.scheduleSync()
 }
 
-func (p *party) planSync() {
+func (p *simParticipant) scheduleSync() {
 	if p.syncing {
 		return
 	}
 	p.syncing = true
-	d := p.w.between(100*time.Microsecond, time.Millisecond)
-	if p.w.chance(100) {
-		d = p.w.between(time.Millisecond, 100*time.Millisecond)
+	d := p.sim.between(100*time.Microsecond, time.Millisecond)
+	if p.sim.chance(100) {
+		d = p.sim.between(time.Millisecond, 100*time.Millisecond)
 	}
 	p.after(d, "synced", "", func() {
 		p.syncing = false
-		if p.w.chance(100) {
+		if p.sim.chance(100) {
 			p.crashAndRestart("before a sync")
 			return
 		}
@@ -165,7 +163,7 @@ func (p *party) planSync() {
 		for _, x := range batch {
 			x.apply()
 		}
-		if p.w.chance(100) { // durable, and the process ends before it tells
+		if p.sim.chance(100) { // crash between the sync and the responses
 			p.crashAndRestart("after a sync")
 			return
 		}
@@ -173,18 +171,18 @@ func (p *party) planSync() {
 			x.synced()
 		}
 		if len(p.batch) > 0 {
-			p.planSync()
+			p.scheduleSync()
 		}
 	})
 }
 
-func (p *party) crashAndRestart(when string) {
-	p.w.seen["participant crashes"]++
-	p.w.say("%s crashes %s", p.name, when)
+func (p *simParticipant) crashAndRestart(when string) {
+	p.sim.counts["participant crashes"]++
+	p.sim.tracef("%s crashes %s", p.name, when)
 	p.crash()
-	p.after(p.w.between(time.Millisecond, 400*time.Millisecond), "mends", "", func() {
+	p.after(p.sim.between(time.Millisecond, 400*time.Millisecond), "recover", "", func() {
 		if !p.up {
-			p.w.say("starts again")
+			p.sim.tracef("starts again")
 			p.start()
 		}
 	})

@@ -1,29 +1,23 @@
-// Package steps runs the protocol's real code as pure steppers under a seeded,
-// single-threaded scheduler: fsm.Machine, twophase.Driver with the rest of what a
-// leader does that is pure, participant.Entry with the rules around it, and
-// the lock table of the embedded KV. One seed is one run, to the bit: there is
-// no goroutine, no clock and no map order in the loop, and all chance comes
-// from one generator.
+// Package steps runs the pure parts of the product under a seeded, single-threaded scheduler: fsm.Machine,
+// package twophase, the participant's journal rules and the KV lock table. A run is fully deterministic: it
+// depends on no goroutine, real clock or map order.
 //
-// What is not the product's own code here is modelled, since it is made of
-// goroutines, files or sockets:
+// Everything that needs goroutines, files or sockets is modelled:
 //
-//	raft.go     a log by its promise: one order, a change of leader keeps any
-//	            prefix of what is not committed, deposed leaders live on
-//	lead.go, transaction.go, submit.go, outcomes.go   what node does around the driver
-//	party.go, disk.go, prepare.go, settle.go     what participant.Server and kv.Store do around the rules
-//	inquire.go  the inquiry and forget loops of participant.Server
-//	wire.go     a network that loses, doubles, delays and reorders, and is cut
-//	client.go, operator.go, fault.go             those who use it, and what goes wrong
+//	raft.go, node.go                      the Raft log and the nodes that apply it
+//	leadership.go, transaction.go,
+//	call.go, submit.go, outcomes.go       node/coordinator
+//	participant.go, disk.go,
+//	prepare.go, settle.go, inquire.go     participant.Server and kv.Store
+//	network.go                            message loss, duplication, delay and partitions
+//	client.go, operator.go, fault.go      load, operator actions and faults
 //
-// truth (truth.go, branches.go) watches all of it and knows what really happened: it
-// checks every step, and check.go what is there at the end. A run has a phase with faults
-// and one without, in which everything must settle.
+// An oracle (oracle.go, branches.go) observes every event and checks the invariants; check.go checks the final
+// state. A run (run.go) has a phase with faults, and then one without in which all work must finish.
 //
-// A Bug (bug.go) breaks one rule in the modelled shell, to show that the checks find it.
-// In Replay (replay.go, moves.go) a schedule says what happens, instead of chance: the tests
-// of test/model/promela replay those of the models.
+// A Bug (bug.go) breaks one rule of the model to test the checks. Replay (replay.go, moves.go) follows a
+// schedule instead of a seed; test/model/promela uses it to replay the traces of its models.
 //
-//	go test ./test/model/steps -v -run TestSeeds            fresh seeds, and what they saw
+//	go test ./test/model/steps -v -run TestSeeds     random seeds, with event counts
 //	go test ./test/model/steps -v -run TestSeeds -seed=7 -profile=2 -steps=60000 [-trace]
 package steps

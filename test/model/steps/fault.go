@@ -2,167 +2,166 @@ package steps
 
 import "time"
 
-// breakThings plans the next fault, as long as there are any.
-func (w *World) breakThings() {
-	w.after(w.between(0, 2*w.odds.fault), "fault", "-", "", func() {
-		if !w.healing {
-			w.breakThings()
-			w.breakOne()
+// scheduleFault injects faults at random intervals until the fault phase ends.
+func (sim *simulator) scheduleFault() {
+	sim.after(sim.between(0, 2*sim.odds.fault), "fault", "-", "", func() {
+		if !sim.healing {
+			sim.scheduleFault()
+			sim.injectFault()
 		}
 	})
 }
 
-func (w *World) breakOne() {
-	n, p := w.nodes[w.rng.IntN(nodeCount)], w.parties[w.rng.IntN(partyCount)]
-	switch w.rng.IntN(12) {
+func (sim *simulator) injectFault() {
+	n, p := sim.nodes[sim.rng.IntN(nodeCount)], sim.participants[sim.rng.IntN(participantCount)]
+	switch sim.rng.IntN(12) {
 	case 0:
-		w.crashNode(n)
+		sim.crashNode(n)
 	case 1:
-		w.depose()
+		sim.depose()
 	case 2:
-		w.blip()
+		sim.reestablish()
 	case 3, 4:
 		if p.up {
 			p.crashAndRestart("")
 		}
 	case 5, 6:
-		w.cutLink(n.place(), w.rng.IntN(nodeCount+partyCount), w.rng.IntN(2) == 0)
+		sim.cutLink(n.addr(), sim.rng.IntN(nodeCount+participantCount), sim.rng.IntN(2) == 0)
 	case 7:
-		w.isolate(n.place(), w.between(50*time.Millisecond, 2*time.Second))
+		sim.isolate(n.addr(), sim.between(50*time.Millisecond, 2*time.Second))
 	case 8:
-		w.jump(n, p)
+		sim.jumpClock(n, p)
 	case 9, 10:
 		if n.up {
-			w.say("%s takes a snapshot", n.name)
+			sim.tracef("%s takes a snapshot", n.name)
 			n.takeSnapshot()
 		}
 	default:
 		if n.up {
-			n.install(w.nodes[w.rng.IntN(nodeCount)])
+			n.install(sim.nodes[sim.rng.IntN(nodeCount)])
 		}
 	}
 }
 
-func (w *World) crashNode(n *node) {
+func (sim *simulator) crashNode(n *node) {
 	if !n.up {
 		return
 	}
-	w.seen["node crashes"]++
-	w.say("%s crashes", n.name)
+	sim.counts["node crashes"]++
+	sim.tracef("%s crashes", n.name)
 	n.crash()
-	w.after(w.between(10*time.Millisecond, 1500*time.Millisecond), "mends", n.name, "", func() {
+	sim.after(sim.between(10*time.Millisecond, 1500*time.Millisecond), "recover", n.name, "", func() {
 		if !n.up {
-			w.say("starts again at index %d", n.snapIndex)
+			sim.tracef("starts again at index %d", n.snapIndex)
 			n.start()
 		}
 	})
 }
 
-// depose makes another node the leader; the old one lives on for a while.
-func (w *World) depose() {
-	if old := w.raft.leader; old != nil && w.raft.electOne(old) {
-		w.seen["leaders deposed"]++
+// depose elects another node. The old leader does not notice immediately.
+func (sim *simulator) depose() {
+	if old := sim.raft.leader; old != nil && sim.raft.electOne(old) {
+		sim.counts["leaders deposed"]++
 	}
 }
 
-// blip is a leadership that is lost and won again in the same term.
-func (w *World) blip() {
-	n := w.raft.leader
-	if n == nil || n.lead == nil || !n.majority() {
+// reestablish ends the leadership and starts a new one in the same term.
+func (sim *simulator) reestablish() {
+	n := sim.raft.leader
+	if n == nil || n.leadership == nil || !n.majority() {
 		return
 	}
-	w.seen["leader blips"]++
-	w.say("%s leads term %d again", n.name, w.raft.term)
-	n.lead.end()
-	n.establish(w.raft.term)
+	sim.counts["leaderships reestablished"]++
+	sim.tracef("%s leads term %d again", n.name, sim.raft.term)
+	n.leadership.end()
+	n.establish(sim.raft.term)
 }
 
-func (w *World) cutLink(a, b int, oneWay bool) {
-	if a == b || !w.wire.both(a, b) {
+func (sim *simulator) cutLink(a, b int, oneWay bool) {
+	if a == b || !sim.network.connected(a, b) {
 		return
 	}
-	w.wire.cut[a][b] = true
+	sim.network.cut[a][b] = true
 	if oneWay {
-		w.seen["one-way cuts"]++
+		sim.counts["one-way cuts"]++
 	} else {
-		w.wire.cut[b][a] = true
-		w.seen["links cut"]++
+		sim.network.cut[b][a] = true
+		sim.counts["links cut"]++
 	}
-	w.say("no way from %d to %d, one way: %t", a, b, oneWay)
-	w.after(w.between(20*time.Millisecond, 3*time.Second), "mends", "-", "", func() {
-		w.wire.cut[a][b], w.wire.cut[b][a] = false, false
+	sim.tracef("link from %d to %d is cut, one-way: %t", a, b, oneWay)
+	sim.after(sim.between(20*time.Millisecond, 3*time.Second), "recover", "-", "", func() {
+		sim.network.cut[a][b], sim.network.cut[b][a] = false, false
 	})
 }
 
 // isolate cuts a node or a participant off from everything.
-func (w *World) isolate(place int, d time.Duration) {
-	w.seen["links cut"]++
-	w.say("%d is cut off", place)
+func (sim *simulator) isolate(addr int, d time.Duration) {
+	sim.counts["links cut"]++
+	sim.tracef("%d is cut off", addr)
 	set := func(cut bool) {
-		for i := range nodeCount + partyCount {
-			if i != place {
-				w.wire.cut[i][place], w.wire.cut[place][i] = cut, cut
+		for i := range nodeCount + participantCount {
+			if i != addr {
+				sim.network.cut[i][addr], sim.network.cut[addr][i] = cut, cut
 			}
 		}
 	}
 	set(true)
-	w.after(d, "mends", "-", "", func() { set(false) })
+	sim.after(d, "recover", "-", "", func() { set(false) })
 }
 
-// jump moves clocks: a monotonic one forward, as after a process was stopped; a
-// wall clock anywhere.
-func (w *World) jump(n *node, p *party) {
-	switch w.rng.IntN(3) {
+// jumpClock moves a monotonic clock forward, as after a pause, or a wall clock in either direction.
+func (sim *simulator) jumpClock(n *node, p *simParticipant) {
+	switch sim.rng.IntN(3) {
 	case 0:
-		w.seen["wall clock jumps"]++
-		n.wall = w.between(-time.Hour, time.Hour)
+		sim.counts["wall clock jumps"]++
+		n.wall = sim.between(-time.Hour, time.Hour)
 	case 1:
-		w.seen["clock jumps"]++
-		n.skew += w.between(0, 2*time.Second)
-		if n.lead != nil && !n.lead.ended {
-			for _, f := range n.lead.order {
-				if f.driver != nil && !f.busy {
-					f.planTimer()
+		sim.counts["clock jumps"]++
+		n.skew += sim.between(0, 2*time.Second)
+		if n.leadership != nil && !n.leadership.ended {
+			for _, tx := range n.leadership.order {
+				if tx.driver != nil && !tx.busy {
+					tx.scheduleTimer()
 				}
 			}
 		}
 	default:
-		w.seen["clock jumps"]++
-		p.skew += w.between(0, 2*time.Second)
+		sim.counts["clock jumps"]++
+		p.skew += sim.between(0, 2*time.Second)
 	}
 }
 
 // heal ends all faults.
-func (w *World) heal() {
-	w.healing = true
-	w.wire.cut = [nodeCount + partyCount][nodeCount + partyCount]bool{}
-	for _, n := range w.nodes {
+func (sim *simulator) heal() {
+	sim.healing = true
+	sim.network.cut = [nodeCount + participantCount][nodeCount + participantCount]bool{}
+	for _, n := range sim.nodes {
 		if !n.up {
 			n.start()
 		}
 	}
-	for _, p := range w.parties {
+	for _, p := range sim.participants {
 		if !p.up {
 			p.start()
 		}
 	}
-	w.raft.planElection(100 * time.Millisecond)
-	for _, c := range w.clients {
-		c.gone = false
+	sim.raft.scheduleElection(100 * time.Millisecond)
+	for _, c := range sim.clients {
+		c.crashed = false
 	}
-	w.mind()
+	sim.settleAbandoned()
 }
 
-// mind is the operator who settles, once the cluster has forgotten them, the
-// branches that were given up, by the decision that the log had.
-func (w *World) mind() {
-	w.after(time.Second, "operator", "op", "", func() {
-		w.mind()
-		for _, p := range w.parties {
+// settleAbandoned plays an operator who applies the logged decision to given-up branches once the cluster has
+// forgotten them.
+func (sim *simulator) settleAbandoned() {
+	sim.after(time.Second, "operator", "op", "", func() {
+		sim.settleAbandoned()
+		for _, p := range sim.participants {
 			for _, r := range p.disk.heldRecords() {
 				ref := r.ref()
-				if b := w.truth.branch(ref.Attempt, p); b != nil && b.gaveUp && w.truth.lives[ref.Attempt].forgotten {
-					p.settleByHand(ref, w.truth.lives[ref.Attempt].decision == committed, true)
+				if b := sim.oracle.branch(ref.Attempt, p); b != nil && b.gaveUp && sim.oracle.attempts[ref.Attempt].forgotten {
+					p.settleByHand(ref, sim.oracle.attempts[ref.Attempt].decision == committed, true)
 				}
 			}
 		}

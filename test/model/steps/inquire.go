@@ -12,83 +12,83 @@ import (
 )
 
 const (
-	inquireEvery = 100 * time.Millisecond
-	askTimeout   = 500 * time.Millisecond
+	inquireEvery   = 100 * time.Millisecond
+	inquiryTimeout = 500 * time.Millisecond
 )
 
-// planInquiry has the loop look at the branches in doubt.
-func (p *party) planInquiry() {
+// scheduleInquiry runs inquire periodically.
+func (p *simParticipant) scheduleInquiry() {
 	p.after(inquireEvery, "inquire", "", func() {
-		p.planInquiry()
+		p.scheduleInquiry()
 		p.inquire()
 	})
 }
 
 // inquire asks about every branch that is due (P7).
-func (p *party) inquire() {
-	if p.asking {
+func (p *simParticipant) inquire() {
+	if p.inquiring {
 		return
 	}
 	now := p.now()
-	if p.doubts.RescanRequested() || p.w.rng.IntN(50) == 0 {
+	if p.inDoubt.RescanRequested() || p.sim.rng.IntN(50) == 0 {
 		var held []participant.PreparedBranch
 		for _, r := range p.disk.heldRecords() {
 			held = append(held, participant.PreparedBranch{Ref: r.ref(), Priority: r.entry.Held.Priority})
 		}
-		p.doubts.BeginRescan()
-		p.doubts.FinishRescan(held, now, now)
+		p.inDoubt.BeginRescan()
+		p.inDoubt.FinishRescan(held, now, now)
 	}
-	refs := p.doubts.Due(now)
-	slices.SortFunc(refs, func(a, b participant.Ref) int { // a run depends on the seed alone
+	refs := p.inDoubt.Due(now)
+	slices.SortFunc(refs, func(a, b participant.Ref) int { // keeps the run deterministic
 		return cmp.Or(a.Attempt.Compare(b.Attempt), cmp.Compare(a.ID, b.ID))
 	})
 	if len(refs) > 0 {
-		p.asking = true
-		p.askOutcomes(p.w.nodes, refs, func() { p.asking = false })
+		p.inquiring = true
+		p.inquireOutcomes(p.sim.nodes, refs, func() { p.inquiring = false })
 	}
 }
 
-// act does what the cluster answered about one branch.
-func (p *party) act(ref participant.Ref, answer pb.BranchOutcome_Answer) {
-	p.w.seen["told "+answer.String()]++
-	p.w.say("%s is told %s of %s", ref.ID, answer, ref.Attempt)
+// applyOutcome acts on the cluster's response about one branch.
+func (p *simParticipant) applyOutcome(ref participant.Ref, answer pb.BranchOutcome_Answer) {
+	p.sim.counts["inquiry "+answer.String()]++
+	p.sim.tracef("inquiry about %s returns %s for %s", ref.ID, answer, ref.Attempt)
 	r := participant.NextStep(answer)
-	p.doubts.Postpone(ref, p.now(), r, 0.75+p.w.rng.Float64()/4)
+	p.inDoubt.Postpone(ref, p.now(), r, 0.75+p.sim.rng.Float64()/4)
 	op := twophase.Op(0)
 	switch {
 	case r.Commit:
 		op = twophase.Commit
-	case r.Rollback, answer == 0 && p.w.has(DecidesAlone):
+	case r.Rollback, answer == 0 && p.sim.hasBug(DecidesAlone):
 		op = twophase.Rollback
 	default:
 		return
 	}
-	p.w.say("%s of %s by inquiry", opNames[op], ref.Attempt)
+	p.sim.tracef("%s of %s by inquiry", opNames[op], ref.Attempt)
 	p.settle(&job{p: p, op: op, work: participant.Work{Ref: ref}})
 }
 
-// planForget has the loop ask what may be forgotten (P8).
-func (p *party) planForget() {
-	p.after(p.w.between(forgetEvery/2, forgetEvery), "forget", "", func() {
-		p.planForget()
+// scheduleForget periodically removes finished branches from the journal (P8).
+func (p *simParticipant) scheduleForget() {
+	p.after(p.sim.between(forgetEvery/2, forgetEvery), "forget", "", func() {
+		p.scheduleForget()
 		refs := p.disk.finished(64)
 		if len(refs) == 0 {
 			return
 		}
-		if p.rounds++; p.rounds%2 == 0 { // else it would seldom ask
-			told := slices.DeleteFunc(slices.Clone(refs), func(r participant.Ref) bool { return !r.Attempt.Less(p.told) })
-			if len(told) > 0 {
-				p.w.seen["told in passing that it is finished"] += len(told)
-				p.forget(p.told, told)
+		if p.rounds++; p.rounds%2 == 0 { // only every other round, so that inquiries are exercised too
+			finished := slices.DeleteFunc(slices.Clone(refs), func(r participant.Ref) bool { return !r.Attempt.Less(p.finishedBelow) })
+			if len(finished) > 0 {
+				p.sim.counts["finished according to a fence"] += len(finished)
+				p.forget(p.finishedBelow, finished)
 				return
 			}
 		}
-		p.askFinished(p.w.nodes, refs)
+		p.inquireFinished(p.sim.nodes, refs)
 	})
 }
 
-// forget drops what a leader calls finished below its floor.
-func (p *party) forget(floor rpc.Attempt, drop []participant.Ref) {
+// forget raises the floor and removes finished branches below it.
+func (p *simParticipant) forget(floor rpc.Attempt, drop []participant.Ref) {
 	if len(drop) == 0 {
 		return
 	}
@@ -96,42 +96,42 @@ func (p *party) forget(floor rpc.Attempt, drop []participant.Ref) {
 	p.write(write{apply: func() { p.disk.forget(p.floor, drop) }, synced: func() {}})
 }
 
-// ask sends a question to nodes at once, as participant.Server does. take gets each answer
-// until it has enough. Then, or when no node can answer any more, done is called.
-func (p *party) ask(nodes []*node, refs []participant.Ref, finished bool, take func(*pb.OutcomesResponse) (enough bool), done func()) {
+// sendInquiry queries nodes concurrently, like participant.Server. It passes each response to handle, and calls
+// done when handle returns true or all nodes have responded or timed out.
+func (p *simParticipant) sendInquiry(nodes []*node, refs []participant.Ref, finished bool, handle func(*pb.OutcomesResponse) (enough bool), done func()) {
 	req := &pb.OutcomesRequest{ClusterId: clusterID, Participant: p.name, Finished: finished}
 	for _, r := range refs {
 		req.Branches = append(req.Branches, r.Proto(p.name))
 	}
-	w, life, waiting, ended := p.w, p.life, len(nodes), false
+	sim, epoch, waiting, ended := p.sim, p.epoch, len(nodes), false
 	for _, n := range nodes {
-		heard := false
-		hear := func(resp *pb.OutcomesResponse) { // nil: it is late
-			if heard || ended || p.life != life {
+		received := false
+		receive := func(resp *pb.OutcomesResponse) { // nil on timeout
+			if received || ended || p.epoch != epoch {
 				return
 			}
-			heard = true
+			received = true
 			waiting--
-			if ended = resp != nil && take(resp) || waiting == 0; ended {
+			if ended = resp != nil && handle(resp) || waiting == 0; ended {
 				done()
 			}
 		}
-		w.wire.send(p.place(), n.place(), event{kind: "ask", who: n.name, do: func() {
+		sim.network.send(p.addr(), n.addr(), event{kind: "inquiry", actor: n.name, do: func() {
 			if !n.up {
 				return
 			}
 			n.outcomes(req, func(resp *pb.OutcomesResponse) {
-				w.wire.send(n.place(), p.place(), event{kind: "ask reply", who: p.name, do: func() { hear(resp) }})
+				sim.network.send(n.addr(), p.addr(), event{kind: "inquiry reply", actor: p.name, do: func() { receive(resp) }})
 			})
 		}})
-		w.after(askTimeout, "ask ends", p.name, "", func() { hear(nil) })
+		sim.after(inquiryTimeout, "inquiry ends", p.name, "", func() { receive(nil) })
 	}
 }
 
-// askOutcomes asks for the decisions on refs and does what the answers say.
-func (p *party) askOutcomes(nodes []*node, refs []participant.Ref, done func()) {
+// inquireOutcomes requests the decisions on refs and applies them.
+func (p *simParticipant) inquireOutcomes(nodes []*node, refs []participant.Ref, done func()) {
 	answers := map[participant.Ref]pb.BranchOutcome_Answer{}
-	p.ask(nodes, refs, false, func(resp *pb.OutcomesResponse) bool {
+	p.sendInquiry(nodes, refs, false, func(resp *pb.OutcomesResponse) bool {
 		for _, o := range resp.GetOutcomes() {
 			ref := participant.RefFrom(o.GetBranch())
 			if a := answers[ref]; a != pb.BranchOutcome_COMMIT && a != pb.BranchOutcome_ABORT && o.GetAnswer() != 0 {
@@ -141,15 +141,15 @@ func (p *party) askOutcomes(nodes []*node, refs []participant.Ref, done func()) 
 		return len(answers) == len(refs)
 	}, func() {
 		for _, ref := range refs {
-			p.act(ref, answers[ref])
+			p.applyOutcome(ref, answers[ref])
 		}
 		done()
 	})
 }
 
-// askFinished asks a leader what may be forgotten, and forgets it.
-func (p *party) askFinished(nodes []*node, refs []participant.Ref) {
-	p.ask(nodes, refs, true, func(resp *pb.OutcomesResponse) bool {
+// inquireFinished asks a leader which of refs are finished, and forgets those.
+func (p *simParticipant) inquireFinished(nodes []*node, refs []participant.Ref) {
+	p.sendInquiry(nodes, refs, true, func(resp *pb.OutcomesResponse) bool {
 		if !resp.GetLeader() {
 			return false
 		}

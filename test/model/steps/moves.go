@@ -16,33 +16,33 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// do makes one move of a schedule and reports whether it was possible. Attempts (A) are
-// numbered by their Submits, participants (P) and ids from 0.
+// do performs one move of a schedule and reports whether it was possible. Attempts (A) are numbered in the order
+// of their Submits; participants (P) and ids are numbered from 0.
 //
-//	submit A ID CONTENT     a client calls the leader; A is the number of the attempt, if this makes one
-//	deposed A ID CONTENT    the same at the leader of before, which does not know that it is deposed
-//	abort ID                a client aborts an id
-//	elect KEEP              another node leads and keeps so many of the entries that are not committed
-//	notice                  the deposed leader learns that it is
-//	apply [WHAT]            entries are committed and applied, up to one that is WHAT
-//	prepare A P             that message arrives: the one under way, or a copy of an older one
+//	submit A ID CONTENT   a client calls the leader; a resulting attempt gets number A
+//	deposed A ID CONTENT  the same at the previous leader, which has not noticed that it is deposed
+//	abort ID              a client aborts an id
+//	elect KEEP            another node becomes leader and keeps KEEP uncommitted entries
+//	notice                the deposed leader steps down
+//	apply [COMMAND]       entries are committed and applied, up to the first with COMMAND
+//	prepare A P           the request in flight arrives, or else a duplicate of an earlier one
 //	commit A P, rollback A P
-//	vote A P, ack A P       the leader gets that answer
-//	lose A P                what is under way about a branch is lost
-//	no P                    the next work at a participant votes ABORTED
-//	inquire P               a participant asks the leader about all that it holds
-//	drop P                  a participant forgets what the leader calls finished
-//	crash P                 a participant's process ends and starts again
-//	deadline                the prepare budget ends
-//	waive P                 an operator gives up a participant's branch
-//	forget                  the leader forgets what is finished
+//	vote A P, ack A P     the response arrives at the leader
+//	lose A P              the branch's messages in flight are lost
+//	no P                  the participant's next vote is ABORTED
+//	inquire P             the participant asks the leader about its prepared branches
+//	drop P                the participant forgets the branches that the leader reports as finished
+//	crash P               the participant crashes and restarts
+//	deadline              the prepare budget expires
+//	waive P               an operator gives up the participant's branch
+//	forget                the leader forgets finished transactions
 func (x *replay) do(move string) bool {
 	word, rest, _ := strings.Cut(move, " ")
 	var n [3]int
 	for i, s := range strings.Fields(rest) {
-		n[i], _ = strconv.Atoi(s) // WHAT is a word
+		n[i], _ = strconv.Atoi(s) // COMMAND is not a number
 	}
-	l := x.w.leading()
+	l := x.sim.leading()
 	switch word {
 	case "submit":
 		return x.submit(l, n[0], n[1], n[2])
@@ -73,47 +73,47 @@ func (x *replay) do(move string) bool {
 		x.no[n[0]] = true
 		return true
 	case "inquire", "drop":
-		return x.ask(l, x.w.parties[n[0]], word == "drop")
+		return x.sendInquiry(l, x.sim.participants[n[0]], word == "drop")
 	case "crash":
-		x.w.parties[n[0]].crash()
-		x.w.parties[n[0]].start()
+		x.sim.participants[n[0]].crash()
+		x.sim.participants[n[0]].start()
 		return true
 	case "deadline":
 		return x.deadline(l)
 	case "waive":
-		return x.w.giveUp(x.w.parties[n[0]])
+		return x.sim.giveUp(x.sim.participants[n[0]])
 	case "forget":
 		return x.forget(l)
 	}
-	panic(fmt.Sprintf("there is no move %q", move))
+	panic(fmt.Sprintf("unknown move %q", move))
 }
 
-func (x *replay) submit(l *lead, attempt, id, content int) bool {
-	made := len(x.w.made)
+func (x *replay) submit(l *leadership, attempt, id, content int) bool {
+	made := len(x.sim.made)
 	if !x.request(l, id, content, false) {
 		return false
 	}
 	number := max(x.next, attempt)
-	if x.next = number + 1; len(x.w.made) > made {
-		x.named[number] = x.w.made[made]
+	if x.next = number + 1; len(x.sim.made) > made {
+		x.named[number] = x.sim.made[made]
 	}
 	return true
 }
 
-func (x *replay) request(l *lead, id, content int, abort bool) bool {
+func (x *replay) request(l *leadership, id, content int, abort bool) bool {
 	if l == nil {
 		return false
 	}
 	c := x.client
 	c.job++
-	c.working = false // it does not try again by itself
-	c.began = x.w.truth.led
+	c.working = false // disables retries
+	c.began = x.sim.oracle.leaderIndex
 	req := &pb.SubmitRequest{Id: &ids[id&1], Branches: x.branches[id&1][content&1], Timeout: durationpb.New(time.Minute)}
 	r := &request{client: c, job: c.job, submit: req, open: true, abort: abort}
 	r.content, r.digests = twophase.ContentDigest(req.GetBranches())
-	r.heard = func(rec *fsm.Txn) {
-		if r.heard = nil; rec.State.Decided() {
-			x.told = append(x.told, rec.State.String())
+	r.onResult = func(rec *fsm.Txn) {
+		if r.onResult = nil; rec.State.Decided() {
+			x.results = append(x.results, rec.State.String())
 		}
 	}
 	l.node.serve(r)
@@ -121,11 +121,11 @@ func (x *replay) request(l *lead, id, content int, abort bool) bool {
 }
 
 func (x *replay) elect(keep int) bool {
-	r := &x.w.raft
+	r := &x.sim.raft
 	old := r.leader
 	for i := range nodeCount {
-		if n := x.w.nodes[(old.i+1+i)%nodeCount]; n != old && n.lead == nil {
-			x.deposed = old.lead
+		if n := x.sim.nodes[(old.i+1+i)%nodeCount]; n != old && n.leadership == nil {
+			x.deposed = old.leadership
 			r.elect(n, min(uint64(max(keep, 0)), r.last()-r.committed))
 			return true
 		}
@@ -139,14 +139,14 @@ func (x *replay) notice() bool {
 		return false
 	}
 	l.end()
-	l.node.lead, l.node.hint = nil, x.w.raft.leader
+	l.node.leadership, l.node.hint = nil, x.sim.raft.leader
 	return true
 }
 
-func (x *replay) apply(what string) bool {
-	r := &x.w.raft
+func (x *replay) apply(name string) bool {
+	r := &x.sim.raft
 	for index := r.leader.machine.Index() + 1; index <= r.last(); index++ {
-		if slices.ContainsFunc(r.at(index).proposals, func(p *proposal) bool { return what == "" || p.what == what }) {
+		if slices.ContainsFunc(r.at(index).proposals, func(p *proposal) bool { return name == "" || p.name == name }) {
 			for r.leader.machine.Index() < index {
 				x.applyOne()
 			}
@@ -158,11 +158,11 @@ func (x *replay) apply(what string) bool {
 
 // applyOne commits the next entry and lets the leader and its followers apply it.
 func (x *replay) applyOne() {
-	r := &x.w.raft
+	r := &x.sim.raft
 	index := r.leader.machine.Index() + 1
 	r.committed = max(r.committed, index, r.termStart)
-	for _, n := range slices.Concat([]*node{r.leader}, x.w.nodes) {
-		if n == r.leader || n.lead == nil {
+	for _, n := range slices.Concat([]*node{r.leader}, x.sim.nodes) {
+		if n == r.leader || n.leadership == nil {
 			for n.known = r.committed; n.machine.Index() < index; {
 				n.apply()
 			}
@@ -170,31 +170,31 @@ func (x *replay) applyOne() {
 	}
 }
 
-func (x *replay) deliver(op twophase.Op, attempt, party int) bool {
-	is := x.calls(attempt, party, func(c *call) bool { return c.op == op })
-	if x.no[party] && op == twophase.Prepare { // its work votes ABORTED, before anything is held
+func (x *replay) deliver(op twophase.Op, attempt, participant int) bool {
+	is := x.calls(attempt, participant, func(c *call) bool { return c.op == op })
+	if x.no[participant] && op == twophase.Prepare { // vote ABORTED without preparing
 		c := x.sent(func(c *call) bool { return is(c) && !c.ended })
 		if c == nil {
 			return false
 		}
-		x.no[party] = false
-		c.reply(answer{vote: fsm.VoteAborted, reason: &fsm.Reason{Participant: c.party.name}})
+		x.no[participant] = false
+		c.reply(response{vote: fsm.VoteAborted, reason: &fsm.Reason{Participant: c.participant.name}})
 		return true
 	}
 	return x.pick(func(e event) bool { return e.kind == "request" && is(e.call) }) || x.deliverAgain(is)
 }
 
-// calls returns what finds the calls of an attempt to a participant.
-func (x *replay) calls(attempt, party int, also func(*call) bool) func(*call) bool {
+// calls returns a predicate for the calls of an attempt to a participant that satisfy also.
+func (x *replay) calls(attempt, participant int, also func(*call) bool) func(*call) bool {
 	a, known := x.named[attempt]
 	return func(c *call) bool {
-		return c != nil && known && c.party.i == party && c.work.Attempt == a && also(c)
+		return c != nil && known && c.participant.i == participant && c.work.Attempt == a && also(c)
 	}
 }
 
-// sent is the last call that matches, or nil.
+// sent returns the last matching call, or nil.
 func (x *replay) sent(matches func(*call) bool) *call {
-	for _, c := range slices.Backward(x.w.archive) {
+	for _, c := range slices.Backward(x.sim.archive) {
 		if matches(c) {
 			return c
 		}
@@ -206,15 +206,14 @@ func (x *replay) sent(matches func(*call) bool) *call {
 func (x *replay) deliverAgain(matches func(*call) bool) bool {
 	c := x.sent(matches)
 	if c != nil {
-		x.w.run(event{kind: "request", who: c.party.name, txn: c.work.ID, call: c, do: func() { c.party.receive(c) }})
+		x.sim.run(event{kind: "request", actor: c.participant.name, txn: c.work.ID, call: c, do: func() { c.participant.receive(c) }})
 	}
 	return c != nil
 }
 
-// respond gives the leader an answer. If none is under way for a call that is open, the call
-// is delivered first.
-func (x *replay) respond(l *lead, attempt, party int, vote bool) bool {
-	is := x.calls(attempt, party, func(c *call) bool { return !c.ended && c.l == l && (c.op == twophase.Prepare) == vote })
+// respond delivers a response to the leader. If none is in flight, it first delivers the pending request.
+func (x *replay) respond(l *leadership, attempt, participant int, vote bool) bool {
+	is := x.calls(attempt, participant, func(c *call) bool { return !c.ended && c.l == l && (c.op == twophase.Prepare) == vote })
 	reply := func(e event) bool { return e.kind == "reply" && is(e.call) }
 	if x.pick(reply) {
 		return true
@@ -226,21 +225,21 @@ func (x *replay) respond(l *lead, attempt, party int, vote bool) bool {
 	return x.pick(reply)
 }
 
-func (x *replay) lose(attempt, party int) (lost bool) {
-	is := x.calls(attempt, party, func(*call) bool { return true })
+func (x *replay) lose(attempt, participant int) (lost bool) {
+	is := x.calls(attempt, participant, func(*call) bool { return true })
 	for {
-		e, found := x.w.queue.take(func(e event) bool { return (e.kind == "request" || e.kind == "reply") && is(e.call) })
+		e, found := x.sim.queue.remove(func(e event) bool { return (e.kind == "request" || e.kind == "reply") && is(e.call) })
 		if !found {
 			return lost
 		}
 		c := e.call
-		x.w.after(0, "call ends", c.l.node.name, c.work.ID, func() { c.end(answer{err: errBroken}) })
+		x.sim.after(0, "call ends", c.l.node.name, c.work.ID, func() { c.end(response{err: errBroken}) })
 		lost = true
 	}
 }
 
-// ask has a participant ask the leader about what it holds, or about what is finished, and act on the answer.
-func (x *replay) ask(l *lead, p *party, finished bool) bool {
+// sendInquiry runs one inquiry of p at the leader, about its prepared or its finished branches.
+func (x *replay) sendInquiry(l *leadership, p *simParticipant, finished bool) bool {
 	var refs []participant.Ref
 	for _, r := range p.disk.heldRecords() {
 		refs = append(refs, r.ref())
@@ -252,29 +251,29 @@ func (x *replay) ask(l *lead, p *party, finished bool) bool {
 		return false
 	}
 	if nodes := []*node{l.node}; finished {
-		p.askFinished(nodes, refs)
+		p.inquireFinished(nodes, refs)
 	} else {
-		p.askOutcomes(nodes, refs, func() {})
+		p.inquireOutcomes(nodes, refs, func() {})
 	}
-	for _, kind := range []string{"ask", "verified", "ask reply"} {
+	for _, kind := range []string{"inquiry", "verified", "inquiry reply"} {
 		x.pick(func(e event) bool { return e.kind == kind })
 	}
 	return true
 }
 
-func (x *replay) deadline(l *lead) bool {
+func (x *replay) deadline(l *leadership) bool {
 	if l == nil || len(l.order) == 0 {
 		return false
 	}
 	l.node.skew += 2 * time.Minute
-	for _, f := range slices.Clone(l.order) {
-		f.post(func() []twophase.Effect { return f.driver.OnTime(l.now()) })
+	for _, tx := range slices.Clone(l.order) {
+		tx.post(func() []twophase.Effect { return tx.driver.OnTime(l.now()) })
 	}
 	return true
 }
 
-// forget acknowledges first what waits for an operator, which takes an entry of its own.
-func (x *replay) forget(l *lead) bool {
+// forget proposes a Forget. If a transaction needs an operator, it acknowledges that one instead.
+func (x *replay) forget(l *leadership) bool {
 	if l == nil || l.machine().FinishedCount() == 0 {
 		return false
 	}
@@ -282,9 +281,9 @@ func (x *replay) forget(l *lead) bool {
 		l.resolve(l.machine().Txn(waiting[0]), &fsmpb.Resolve{Id: waiting[0], Acknowledge: true, Operator: "op"})
 		return true
 	}
-	keep := x.w.odds.keep
-	x.w.odds.keep = 0
+	keep := x.sim.odds.keep
+	x.sim.odds.keep = 0
 	l.forget()
-	x.w.odds.keep = keep
+	x.sim.odds.keep = keep
 	return true
 }

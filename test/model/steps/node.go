@@ -10,76 +10,76 @@ import (
 
 // node is one coordinator process and its disk.
 type node struct {
-	w    *World
+	sim  *simulator
 	i    int
 	name string
 
-	up   bool
-	life int // of the process
-	// Of the process: the state, what it knows to be committed, who leads.
-	machine  *fsm.Machine
-	known    uint64
-	applying bool
-	hint     *node
-	lead     *lead
-	newest   fsm.Attempt
+	up    bool
+	epoch int // incremented by each crash
+	// Volatile state: the state machine, the known commit index and the presumed leader.
+	machine    *fsm.Machine
+	known      uint64
+	applying   bool
+	hint       *node
+	leadership *leadership
+	newest     fsm.Attempt
 
-	// On its disk. The log itself is in raft.
+	// Durable state. The log is shared by all nodes, see raft.
 	snapshot  []byte
 	snapIndex uint64
 
-	skew time.Duration // of the monotonic clock: the process was stopped for so long
-	wall time.Duration // of the wall clock
+	skew time.Duration // offset of the monotonic clock
+	wall time.Duration // offset of the wall clock
 }
 
-func newNode(w *World, i int) *node {
-	return &node{w: w, i: i, name: name("n", i), up: true, machine: fsm.New()}
+func newNode(sim *simulator, i int) *node {
+	return &node{sim: sim, i: i, name: name("n", i), up: true, machine: fsm.New()}
 }
 
-// after plans an event of this process. It does not happen when that has ended.
+// after schedules an event that is dropped if the process crashes first.
 func (n *node) after(d time.Duration, kind string, do func()) {
-	life := n.life
-	n.w.after(d, kind, n.name, "", func() {
-		if n.life == life {
+	epoch := n.epoch
+	n.sim.after(d, kind, n.name, "", func() {
+		if n.epoch == epoch {
 			do()
 		}
 	})
 }
 
-func (n *node) clock() time.Duration { return n.w.now + n.skew }
+func (n *node) clock() time.Duration { return n.sim.now + n.skew }
 
-// wallClock is for people only (P11), and may show anything.
-func (n *node) wallClock() int64 { return base.Add(n.w.now + n.wall).UnixMilli() }
+// wallClock returns the skewed wall time, on which correctness must not depend (P11).
+func (n *node) wallClock() int64 { return base.Add(n.sim.now + n.wall).UnixMilli() }
 
-// majority reports whether n reaches one, both ways.
+// majority reports whether n is connected to a majority.
 func (n *node) majority() bool {
 	reached := 0
-	for _, o := range n.w.nodes {
-		if o.up && (o == n || n.w.wire.both(n.place(), o.place())) {
+	for _, o := range n.sim.nodes {
+		if o.up && (o == n || n.sim.network.connected(n.addr(), o.addr())) {
 			reached++
 		}
 	}
 	return 2*reached > nodeCount
 }
 
-// learn tells n that index is committed.
+// learn advances n's commit index after delay d.
 func (n *node) learn(index uint64, d time.Duration) {
 	n.after(d, "heartbeat", func() {
 		if index > n.known {
 			n.known = index
-			n.planApply()
+			n.scheduleApply()
 		}
 	})
 }
 
-func (n *node) planApply() {
+func (n *node) scheduleApply() {
 	if n.applying || n.machine.Index() >= n.known {
 		return
 	}
 	n.applying = true
-	d := n.w.between(20*time.Microsecond, 300*time.Microsecond)
-	if n.w.chance(20) { // a slow one
-		d = n.w.between(time.Millisecond, 400*time.Millisecond)
+	d := n.sim.between(20*time.Microsecond, 300*time.Microsecond)
+	if n.sim.chance(20) { // an occasional stall
+		d = n.sim.between(time.Millisecond, 400*time.Millisecond)
 	}
 	n.after(d, "apply", func() {
 		n.applying = false
@@ -87,24 +87,24 @@ func (n *node) planApply() {
 			return
 		}
 		n.apply()
-		n.planApply()
+		n.scheduleApply()
 	})
 }
 
-// apply applies one entry, and tells those here who wait for it.
+// apply applies the next entry and notifies its local proposers.
 func (n *node) apply() {
 	index := n.machine.Index() + 1
-	e := n.w.raft.at(index)
+	e := n.sim.raft.at(index)
 	results, err := n.machine.Apply(index, e.term, e.data)
 	if err != nil {
-		n.w.fail("the log can be applied", "%s, index %d: %v", n.name, index, err)
+		n.sim.fail("the log can be applied", "%s, index %d: %v", n.name, index, err)
 		return
 	}
-	n.w.say("index %d", index)
-	n.w.truth.applied(n, index, e, results)
-	if e.lead.node == n && e.lead == n.lead && !e.lead.ended {
+	n.sim.tracef("index %d", index)
+	n.sim.oracle.onApply(n, index, e, results)
+	if e.leadership.node == n && e.leadership == n.leadership && !e.leadership.ended {
 		for i, p := range e.proposals {
-			if e.lead.deposed && index > e.lead.reach { // Raft has told so before
+			if e.leadership.deposed && index > e.leadership.commitAtDeposal { // Raft has already failed the future
 				p.done(fsm.Result{}, unknown)
 			} else {
 				p.done(results[i], applied)
@@ -113,136 +113,134 @@ func (n *node) apply() {
 	}
 }
 
-// takeSnapshot writes the state to disk. Now and then it is read back at once:
-// a restored machine must be the same.
+// takeSnapshot writes the state to disk and trims the log.
 func (n *node) takeSnapshot() {
 	if n.machine.Index() == n.snapIndex {
 		return
 	}
-	n.snapshot, n.snapIndex = n.w.snapshotOf(n.machine), n.machine.Index()
-	n.w.raft.trim()
+	n.snapshot, n.snapIndex = n.sim.snapshotOf(n.machine), n.machine.Index()
+	n.sim.raft.trim()
 }
 
-func (w *World) snapshotOf(m *fsm.Machine) []byte {
+func (sim *simulator) snapshotOf(m *fsm.Machine) []byte {
 	var b bytes.Buffer
 	if _, err := m.Snapshot().WriteTo(&b); err != nil {
-		w.fail("a snapshot can be written", "%v", err)
+		sim.fail("a snapshot can be written", "%v", err)
 	}
 	return b.Bytes()
 }
 
-// restored is the state that a snapshot holds.
-func (w *World) restored(snapshot []byte) *fsm.Machine {
+// restored returns the state machine in a snapshot.
+func (sim *simulator) restored(snapshot []byte) *fsm.Machine {
 	if snapshot == nil {
 		return fsm.New()
 	}
 	m, err := fsm.Restore(bytes.NewReader(snapshot))
 	if err != nil {
-		w.fail("a snapshot can be restored", "%v", err)
+		sim.fail("a snapshot can be restored", "%v", err)
 		return fsm.New()
 	}
 	return m
 }
 
-// install gives n another node's snapshot, as to a follower that is far behind.
+// install installs another node's snapshot on a lagging follower.
 func (n *node) install(from *node) {
-	if !n.up || n.lead != nil || from.snapIndex <= n.machine.Index() {
+	if !n.up || n.leadership != nil || from.snapIndex <= n.machine.Index() {
 		return
 	}
-	n.machine = n.w.restored(from.snapshot)
+	n.machine = n.sim.restored(from.snapshot)
 	n.snapshot, n.snapIndex = from.snapshot, from.snapIndex
 	n.known = max(n.known, n.snapIndex)
-	n.w.seen["snapshots installed"]++
-	n.w.say("installs a snapshot of index %d", n.snapIndex)
+	n.sim.counts["snapshots installed"]++
+	n.sim.tracef("installs a snapshot of index %d", n.snapIndex)
 }
 
-// crash ends the process; start begins another on the same disk.
+// crash discards the volatile state.
 func (n *node) crash() {
 	n.up = false
-	n.life++
-	if n.lead != nil {
-		n.lead.die()
+	n.epoch++
+	if n.leadership != nil {
+		n.leadership.crash()
 	}
-	n.lead, n.hint, n.machine, n.applying, n.newest = nil, nil, nil, false, fsm.Attempt{}
-	if n.w.raft.leader == n {
-		n.w.raft.leader = nil
-		n.w.raft.planElection(n.w.between(100*time.Millisecond, 400*time.Millisecond))
+	n.leadership, n.hint, n.machine, n.applying, n.newest = nil, nil, nil, false, fsm.Attempt{}
+	if n.sim.raft.leader == n {
+		n.sim.raft.leader = nil
+		n.sim.raft.scheduleElection(n.sim.between(100*time.Millisecond, 400*time.Millisecond))
 	}
 }
 
 func (n *node) start() {
 	n.up = true
-	n.machine = n.w.restored(n.snapshot)
+	n.machine = n.sim.restored(n.snapshot)
 	n.known = n.snapIndex
 }
 
-// establishAgain is when a barrier that was refused is proposed again.
-const establishAgain = 50 * time.Millisecond
+// establishRetry is the delay before a rejected barrier is proposed again.
+const establishRetry = 50 * time.Millisecond
 
-// establish begins a leadership: its Establish is its barrier.
+// establish starts a leadership and proposes its barrier.
 func (n *node) establish(term uint64) {
-	l := newLead(n, term)
-	n.lead = l
+	l := newLeadership(n, term)
+	n.leadership = l
 	data, err := fsm.EncodeCommand(&fsmpb.Command{Kind: &fsmpb.Command_Establish{Establish: &fsmpb.Establish{
 		ClusterId: clusterID, Node: &fsmpb.NodeAddress{Id: n.name, RpcAddress: n.name + ":1"},
 	}}})
 	if err != nil {
-		panic(err) // it is ASCII
+		panic(err) // only invalid UTF-8 fails
 	}
-	barrier := &proposal{command: data, what: "barrier"}
-	barrier.done = func(_ fsm.Result, f fate) {
+	barrier := &proposal{command: data, name: "barrier"}
+	barrier.done = func(_ fsm.Result, f proposalResult) {
 		switch {
 		case f == applied && !l.ready:
 			l.resume()
-		case f == notApplied && !l.ended: // as the replica does, which leads on without one
-			l.after(establishAgain, "flush", "", func() { n.w.raft.append(l, []*proposal{barrier}) })
+		case f == notApplied && !l.ended: // retry, like cluster.Replica
+			l.after(establishRetry, "flush", "", func() { n.sim.raft.append(l, []*proposal{barrier}) })
 		}
 	}
-	n.w.raft.append(l, []*proposal{barrier})
+	n.sim.raft.append(l, []*proposal{barrier})
 	n.heartbeat(l)
-	if early := n.w.has(NoBarrier) || n.w.has(OwnDecisionTold); early && n.machine.Generation() > 0 {
+	if early := n.sim.hasBug(NoBarrier) || n.sim.hasBug(OwnDecisionUsed); early && n.machine.Generation() > 0 {
 		l.resume()
 	}
 }
 
 const clusterID = "steps"
 
-// heartbeat is what a leader tells the others regularly, and how one that is
-// deposed learns of it.
-func (n *node) heartbeat(l *lead) {
+// heartbeat periodically sends the commit index to the followers and detects the loss of leadership.
+func (n *node) heartbeat(l *leadership) {
 	lost := 0
 	var beat func()
 	beat = func() {
-		r := &n.w.raft
+		r := &n.sim.raft
 		leads := r.leader == n && r.term == l.term
 		if lost++; leads && n.majority() {
 			lost = 0
 		}
 		switch {
-		case l.ended || n.lead != l:
+		case l.ended || n.leadership != l:
 			return
-		case !leads && (r.leader != nil && n.w.wire.both(n.place(), r.leader.place()) && n.w.rng.IntN(3) == 0 || lost > 8):
-			// It learns of the new term from a node that answers, or its lease ends.
-			n.w.say("learns that it is deposed")
+		case !leads && (r.leader != nil && n.sim.network.connected(n.addr(), r.leader.addr()) && n.sim.rng.IntN(3) == 0 || lost > 8):
+			// It has seen the new term, or its lease has expired.
+			n.sim.tracef("learns that it is deposed")
 			l.end()
-			n.lead, n.hint = nil, r.leader
+			n.leadership, n.hint = nil, r.leader
 			return
 		case leads && lost > 5:
-			n.w.say("lease ends")
+			n.sim.tracef("lease ends")
 			l.end()
-			n.lead, n.hint, r.leader = nil, nil, nil
-			r.planElection(n.w.between(50*time.Millisecond, 300*time.Millisecond))
+			n.leadership, n.hint, r.leader = nil, nil, nil
+			r.scheduleElection(n.sim.between(50*time.Millisecond, 300*time.Millisecond))
 			return
 		}
-		for _, o := range n.w.nodes {
-			if leads && o != n && o.up && n.w.wire.both(n.place(), o.place()) {
+		for _, o := range n.sim.nodes {
+			if leads && o != n && o.up && n.sim.network.connected(n.addr(), o.addr()) {
 				o.hint = n
-				if o.lead == nil && o.known < r.committed {
-					o.learn(r.committed, n.w.wire.delay())
+				if o.leadership == nil && o.known < r.committed {
+					o.learn(r.committed, n.sim.network.delay())
 				}
 			}
 		}
-		n.w.after(50*time.Millisecond, "heartbeat", n.name, "", beat)
+		n.sim.after(50*time.Millisecond, "heartbeat", n.name, "", beat)
 	}
-	n.w.after(50*time.Millisecond, "heartbeat", n.name, "", beat)
+	n.sim.after(50*time.Millisecond, "heartbeat", n.name, "", beat)
 }

@@ -9,26 +9,26 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 )
 
-// leading is a leadership past its barrier that may be asked to log something, or nil.
-func (w *World) leading() *lead {
-	for _, n := range w.nodes {
-		if n.up && n.lead != nil && n.lead.ready && !n.lead.ended && w.raft.leader == n {
-			return n.lead
+// leading returns the current leadership if it is past its barrier, or nil.
+func (sim *simulator) leading() *leadership {
+	for _, n := range sim.nodes {
+		if n.up && n.leadership != nil && n.leadership.ready && !n.leadership.ended && sim.raft.leader == n {
+			return n.leadership
 		}
 	}
 	return nil
 }
 
-// register sees to it that every participant is registered, now and when an
-// operator has removed it.
-func (w *World) register() {
-	w.after(20*time.Millisecond, "operator", "op", "", func() {
-		w.register()
-		l := w.leading()
+// register periodically registers missing or removed participants and acknowledges finished transactions that
+// need an operator.
+func (sim *simulator) register() {
+	sim.after(20*time.Millisecond, "operator", "op", "", func() {
+		sim.register()
+		l := sim.leading()
 		if l == nil {
 			return
 		}
-		for _, p := range w.parties {
+		for _, p := range sim.participants {
 			if known := l.machine().Participant(p.name); known == nil || known.State == fsm.ParticipantRemoved {
 				c := &fsmpb.RegisterParticipant{Name: p.name, Endpoints: []string{p.name + ":1"}, Kind: "kv", Incarnation: p.incarnation}
 				l.propose(&fsmpb.Command{Kind: &fsmpb.Command_RegisterParticipant{RegisterParticipant: c}}, ignore)
@@ -42,56 +42,56 @@ func (w *World) register() {
 	})
 }
 
-func ignore(fsm.Result, fate) {}
+func ignore(fsm.Result, proposalResult) {}
 
-func (l *lead) resolve(t *fsm.Txn, c *fsmpb.Resolve) {
-	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Resolve{Resolve: c}}, func(fsm.Result, fate) {
-		if f := l.transactions[t.ID]; f != nil && f.driver != nil {
-			f.reread()
+func (l *leadership) resolve(t *fsm.Txn, c *fsmpb.Resolve) {
+	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Resolve{Resolve: c}}, func(fsm.Result, proposalResult) {
+		if tx := l.transactions[t.ID]; tx != nil && tx.driver != nil {
+			tx.reread()
 		}
 	})
 }
 
-// operate is an operator who does what is only right in an emergency.
-func (w *World) operate() {
-	if w.odds.operator == 0 {
+// operate performs random emergency actions of an operator.
+func (sim *simulator) operate() {
+	if sim.odds.operator == 0 {
 		return
 	}
-	w.after(w.between(0, 2*w.odds.operator), "operator", "op", "", func() {
-		if w.healing {
+	sim.after(sim.between(0, 2*sim.odds.operator), "operator", "op", "", func() {
+		if sim.healing {
 			return
 		}
-		w.operate()
-		p := w.parties[w.rng.IntN(partyCount)]
-		switch w.rng.IntN(16) {
+		sim.operate()
+		p := sim.participants[sim.rng.IntN(participantCount)]
+		switch sim.rng.IntN(16) {
 		case 0, 1, 2, 3:
 			p.byHand()
 		case 4:
-			if l := w.leading(); l != nil {
-				w.seen["participants removed"]++
-				w.say("removes %s", p.name)
+			if l := sim.leading(); l != nil {
+				sim.counts["participants removed"]++
+				sim.tracef("removes %s", p.name)
 				c := &fsmpb.RemoveParticipant{Name: p.name}
 				l.propose(&fsmpb.Command{Kind: &fsmpb.Command_RemoveParticipant{RemoveParticipant: c}}, ignore)
 			}
 		default:
-			w.giveUp(p)
+			sim.giveUp(p)
 		}
 	})
 }
 
 // giveUp waives a branch of p that is decided and not delivered.
-func (w *World) giveUp(p *party) bool {
-	l := w.leading()
+func (sim *simulator) giveUp(p *simParticipant) bool {
+	l := sim.leading()
 	if l == nil {
 		return false
 	}
 	for _, t := range l.machine().Unfinished() {
 		if i := t.BranchOf(p.name); i >= 0 && t.Owes(i) {
-			w.seen["given up"]++
-			w.say("gives %s of %s up", p.name, t.ID)
-			for _, tried := range w.truth.order { // a branch may still be that of an earlier attempt
+			sim.counts["given up"]++
+			sim.tracef("gives up %s of %s", p.name, t.ID)
+			for _, tried := range sim.oracle.order { // the branch may still belong to an earlier attempt
 				if tried.id == t.ID && !tried.forgotten {
-					w.truth.branch(tried.attempt, p).gaveUp = true
+					sim.oracle.branch(tried.attempt, p).gaveUp = true
 				}
 			}
 			l.resolve(t, &fsmpb.Resolve{Id: t.ID, GiveUp: []string{p.name}, Operator: "op"})
@@ -101,22 +101,22 @@ func (w *World) giveUp(p *party) bool {
 	return false
 }
 
-// byHand settles a prepared branch in the database by hand: committed or
-// rolled back, and where rolled back perhaps without a trace.
-func (p *party) byHand() {
+// byHand commits or rolls back a random prepared branch, bypassing the protocol. A rollback may leave no journal
+// record.
+func (p *simParticipant) byHand() {
 	if held := p.disk.heldRecords(); p.up && len(held) > 0 {
-		p.settleByHand(held[p.w.rng.IntN(len(held))].ref(), p.w.rng.IntN(2) == 0, p.w.rng.IntN(2) == 0)
+		p.settleByHand(held[p.sim.rng.IntN(len(held))].ref(), p.sim.rng.IntN(2) == 0, p.sim.rng.IntN(2) == 0)
 	}
 }
 
-func (p *party) settleByHand(ref participant.Ref, commits, trace bool) {
-	b := p.w.truth.branch(ref.Attempt, p)
+func (p *simParticipant) settleByHand(ref participant.Ref, commits, trace bool) {
+	b := p.sim.oracle.branch(ref.Attempt, p)
 	if b == nil || p.busy[ref.ID] != nil {
 		return
 	}
-	p.w.seen["settled by hand"]++
+	p.sim.counts["settled by hand"]++
 	b.byHand = true
-	p.w.truth.byHand++
+	p.sim.oracle.byHand++
 	keys, e := p.disk.get(ref.ID).keys, p.disk.get(ref.ID).entry
 	op := twophase.Rollback
 	if commits {
@@ -130,9 +130,9 @@ func (p *party) settleByHand(ref participant.Ref, commits, trace bool) {
 		e.Held = nil
 		p.disk.put(ref.ID, e, nil)
 	}
-	p.w.say("%s: %s of %s by hand", p.name, opNames[op], ref.Attempt)
+	p.sim.tracef("%s: %s of %s by hand", p.name, opNames[op], ref.Attempt)
 	p.locks.Release(p.held[ref.ID])
 	delete(p.held, ref.ID)
-	p.doubts.RequestRescan()
+	p.inDoubt.RequestRescan()
 	p.poll()
 }

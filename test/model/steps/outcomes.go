@@ -9,22 +9,21 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// outcomes answers participants in doubt, as node does; then takes the answer,
-// nil if this node may say nothing.
+// outcomes serves an inquiry and passes the response to then, or nil if this node cannot answer.
 func (n *node) outcomes(req *pb.OutcomesRequest, then func(*pb.OutcomesResponse)) {
-	l := n.lead
+	l := n.leadership
 	if l == nil || !l.ready || l.ended {
 		then(n.outcomesBy(nil, req))
 		return
 	}
-	if n.w.has(HigherTermAnswered) {
+	if n.sim.hasBug(HigherTermAnswered) {
 		then(n.outcomesBy(l, req))
 		return
 	}
-	life := n.life
+	epoch := n.epoch
 	l.verify(func(ok bool) {
 		switch {
-		case n.life != life || !n.up:
+		case n.epoch != epoch || !n.up:
 		case ok:
 			then(n.outcomesBy(l, req))
 		default:
@@ -33,7 +32,7 @@ func (n *node) outcomes(req *pb.OutcomesRequest, then func(*pb.OutcomesResponse)
 	})
 }
 
-func (n *node) outcomesBy(l *lead, req *pb.OutcomesRequest) *pb.OutcomesResponse {
+func (n *node) outcomesBy(l *leadership, req *pb.OutcomesRequest) *pb.OutcomesResponse {
 	out := &pb.OutcomesResponse{}
 	if l != nil {
 		out.Leader, out.Term = true, l.term
@@ -45,19 +44,19 @@ func (n *node) outcomesBy(l *lead, req *pb.OutcomesRequest) *pb.OutcomesResponse
 			v = l.view(rpc.AttemptFrom(b.GetAttempt()))
 		}
 		o := twophase.Outcome(n.machine, b, req.GetParticipant(), l != nil, v)
-		n.w.truth.told(n, req, o)
+		n.sim.oracle.onOutcome(n, req, o)
 		out.Outcomes = append(out.Outcomes, o)
 	}
-	says := func(o *pb.BranchOutcome) bool { return o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED }
-	if l == nil && len(out.GetOutcomes()) > 0 && !slices.ContainsFunc(out.GetOutcomes(), says) {
+	known := func(o *pb.BranchOutcome) bool { return o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED }
+	if l == nil && len(out.GetOutcomes()) > 0 && !slices.ContainsFunc(out.GetOutcomes(), known) {
 		return nil
 	}
 	return out
 }
 
-// view is how the leader sees an attempt.
-func (l *lead) view(a fsm.Attempt) twophase.LeaderView {
-	if l.w.has(HigherTermAnswered) && a.Term > l.term {
+// view returns the leader's view of an attempt.
+func (l *leadership) view(a fsm.Attempt) twophase.LeaderView {
+	if l.sim.hasBug(HigherTermAnswered) && a.Term > l.term {
 		never := twophase.NewAttempts(fsm.Attempt{Generation: a.Generation, Term: a.Term + 1}, nil)
 		return never.View(a)
 	}

@@ -7,43 +7,42 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The work of a branch, in a payload: a byte of flags, then three a key.
+// A payload is one byte with these flags, followed by three bytes per key.
 const (
 	votesNo  = 1 << 0
 	readOnly = 1 << 1
 )
 
-func (p *party) vote(j *job, v fsm.Vote, code pb.Reason_Code, message string) {
-	a := answer{vote: v}
+func (p *simParticipant) vote(j *job, v fsm.Vote, code pb.Reason_Code, message string) {
+	a := response{vote: v}
 	if v == fsm.VoteAborted {
 		a.reason = &fsm.Reason{Code: fsm.ReasonCode(code), Participant: p.name, Message: message}
 	}
 	j.c.reply(a)
-	p.leave(j)
+	p.finish(j)
 }
 
-// prepare does the work of one branch and votes; its turn has come.
-func (p *party) prepare(j *job) {
+// prepare executes a branch and votes.
+func (p *simParticipant) prepare(j *job) {
 	t := p.busy[j.work.ID]
 	if t.stopped == j.work.Ref {
-		p.leave(j)
+		p.finish(j)
 		return
 	}
 	if err := j.work.BelowFloor(p.floor); err != nil {
-		p.w.seen["below the floor"]++
-		j.c.reply(answer{err: err})
-		p.leave(j)
+		p.sim.counts["below the floor"]++
+		j.c.reply(response{err: err})
+		p.finish(j)
 		return
 	}
-	if p.w.chance(p.w.odds.diskError) {
-		p.w.seen["disk errors"]++
-		p.doubts.RequestRescan()
-		j.c.reply(answer{err: errBusy})
-		p.leave(j)
+	if p.sim.chance(p.sim.odds.diskError) {
+		p.sim.counts["disk errors"]++
+		p.inDoubt.RequestRescan()
+		j.c.reply(response{err: errBusy})
+		p.finish(j)
 		return
 	}
-	// The quick look before any lock is taken. What comes of it is judged again
-	// by the write.
+	// Check the journal before taking locks. hold repeats the check within its write.
 	if p.disk.get(j.work.ID).entry.OnPrepare(j.work.Ref, p.disk.binding.Floor).Step != participant.Execute {
 		p.hold(j)
 		return
@@ -51,7 +50,7 @@ func (p *party) prepare(j *job) {
 	flags := j.work.Payload[0]
 	switch {
 	case flags&votesNo != 0:
-		p.vote(j, fsm.VoteAborted, pb.Reason_CONDITION, "the work does not hold")
+		p.vote(j, fsm.VoteAborted, pb.Reason_CONDITION, "condition failed")
 	case flags&readOnly != 0:
 		p.vote(j, fsm.VoteReadOnly, 0, "")
 	default:
@@ -60,8 +59,8 @@ func (p *party) prepare(j *job) {
 	}
 }
 
-// lockNext asks for the next key, or goes on with all of them.
-func (p *party) lockNext(j *job) {
+// lockNext acquires the remaining locks until one blocks, and calls hold once it has them all.
+func (p *simParticipant) lockNext(j *job) {
 	for rest := j.work.Payload[1+3*len(j.keys):]; len(rest) >= 3; rest = rest[3:] {
 		k := keyUse{key: uint16(rest[0])<<8 | uint16(rest[1]), write: rest[2] != 0}
 		j.keys = append(j.keys, k)
@@ -69,12 +68,12 @@ func (p *party) lockNext(j *job) {
 		done, err := j.want.Outcome()
 		if !done {
 			j.waits = true
-			p.w.seen["waits for a lock"]++
+			p.sim.counts["waits for a lock"]++
 			p.waiting = append(p.waiting, j)
 			return
 		}
 		if err != nil {
-			p.refused(j, err)
+			p.voteConflict(j, err)
 			return
 		}
 	}
@@ -85,45 +84,44 @@ func (p *party) lockNext(j *job) {
 	p.hold(j)
 }
 
-func (p *party) refused(j *job, err error) {
-	p.w.seen["conflicts"]++
+func (p *simParticipant) voteConflict(j *job, err error) {
+	p.sim.counts["conflicts"]++
 	p.locks.Release(j.branch)
 	p.vote(j, fsm.VoteAborted, pb.Reason_CONFLICT, err.Error())
 	p.poll()
 }
 
-// hold makes the vote durable: what OnPrepare allows is checked in the very
-// write that makes the branch prepared (P6). It is kv.Store.hold.
-func (p *party) hold(j *job) {
+// hold makes the vote durable. Like kv.Store, it checks OnPrepare in the write that prepares the branch (P6).
+func (p *simParticipant) hold(j *job) {
 	var synced func()
-	id, w := j.work.ID, j.work
+	id, work := j.work.ID, j.work
 	apply := func() {
-		v := p.disk.get(id).entry.OnPrepare(w.Ref, p.disk.binding.Floor)
+		v := p.disk.get(id).entry.OnPrepare(work.Ref, p.disk.binding.Floor)
 		prepared := func() {
-			p.doubts.Add(w.Ref, p.now(), p.now().Add(inquiryDelay))
-			p.w.truth.prepared(p, w.Ref)
+			p.inDoubt.Add(work.Ref, p.now(), p.now().Add(inquiryDelay))
+			p.sim.oracle.onPrepare(p, work.Ref)
 			p.vote(j, fsm.VotePrepared, 0, "")
 		}
 		switch v.Step {
 		case participant.Execute:
 			if !j.executed {
-				synced = func() { p.prepare(j) } // what was held has been settled since
+				synced = func() { p.prepare(j) } // the earlier branch has been settled meanwhile
 				return
 			}
-			p.disk.put(id, v.Entry.Hold(w, nil), j.keys)
+			p.disk.put(id, v.Entry.Hold(work, nil), j.keys)
 			synced = func() {
 				p.held[id] = j.branch
 				prepared()
 			}
 			return
 		case participant.Repeat:
-			p.w.seen["prepared again"]++
+			p.sim.counts["prepared again"]++
 			synced = prepared
 		case participant.TakeOver:
-			next := v.Entry.Inherit(w.Priority)
-			p.w.seen["taken over"]++
-			p.w.say("%s takes over", w.Attempt)
-			if !p.w.has(TakeOverVolatile) {
+			next := v.Entry.Inherit(work.Priority)
+			p.sim.counts["taken over"]++
+			p.sim.tracef("%s takes over", work.Attempt)
+			if !p.sim.hasBug(TakeOverVolatile) {
 				p.disk.put(id, next, p.disk.get(id).keys)
 			}
 			synced = func() {
@@ -132,21 +130,21 @@ func (p *party) hold(j *job) {
 				p.poll()
 			}
 		case participant.Refuse:
-			p.w.seen["late prepares refused"]++
+			p.sim.counts["late prepares refused"]++
 			if v.Store {
-				p.w.seen["other content"]++
+				p.sim.counts["other content"]++
 				p.disk.put(id, v.Entry, p.disk.get(id).keys)
 			}
 			synced = func() { p.vote(j, fsm.VoteAborted, v.Code, v.Reason) }
 		}
-		if j.executed { // its locks are of no use any more
-			told := synced
-			synced = func() { p.locks.Release(j.branch); told(); p.poll() }
+		if j.executed { // the execution is discarded, so release its locks
+			respond := synced
+			synced = func() { p.locks.Release(j.branch); respond(); p.poll() }
 		}
 	}
-	if p.w.has(VoteBeforeSync) && j.executed {
+	if p.sim.hasBug(VoteBeforeSync) && j.executed {
 		p.held[id] = j.branch
-		j.c.reply(answer{vote: fsm.VotePrepared})
+		j.c.reply(response{vote: fsm.VotePrepared})
 	}
 	p.write(write{apply, func() { synced() }})
 }

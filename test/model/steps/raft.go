@@ -7,10 +7,10 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// raft is the log by its promise: what is committed stays, in one order; a
-// change of leader keeps any prefix of the rest.
+// raft models the guarantees of a Raft log: committed entries keep their order forever, and a new leader keeps
+// an arbitrary prefix of the uncommitted ones.
 type raft struct {
-	w         *World
+	sim       *simulator
 	base      uint64 // index before entries[0]
 	entries   []entry
 	committed uint64
@@ -18,29 +18,29 @@ type raft struct {
 	termStart uint64 // index of the term's first entry
 	leader    *node  // nil: none
 	electing  bool
-	busy      bool // a Commit is planned
+	busy      bool // a commit event is scheduled
 }
 
 type entry struct {
-	term      uint64
-	data      []byte
-	lead      *lead
-	proposals []*proposal
+	term       uint64
+	data       []byte
+	leadership *leadership
+	proposals  []*proposal
 }
 
 // proposal is one command with its proposer's callback.
 type proposal struct {
 	command []byte
-	what    string        // for Replay
-	forget  *fsmpb.Forget // for truth
-	done    func(r fsm.Result, fate fate)
+	name    string        // for Replay
+	forget  *fsmpb.Forget // for the oracle
+	done    func(r fsm.Result, result proposalResult)
 }
 
-// fate is what the log says of a proposal.
-type fate uint8
+// proposalResult says whether a proposal was applied.
+type proposalResult uint8
 
 const (
-	applied fate = iota
+	applied proposalResult = iota
 	notApplied
 	unknown
 )
@@ -49,41 +49,39 @@ func (r *raft) last() uint64 { return r.base + uint64(len(r.entries)) }
 
 func (r *raft) at(index uint64) *entry { return &r.entries[index-r.base-1] }
 
-// append adds an entry at the leader of l. One that is deposed and does not
-// know it writes into a log of its own, which is lost.
-func (r *raft) append(l *lead, proposals []*proposal) {
+// append adds an entry for l. The entry is lost if l has been deposed.
+func (r *raft) append(l *leadership, proposals []*proposal) {
 	commands := make([][]byte, len(proposals))
 	for i, p := range proposals {
 		commands[i] = p.command
 	}
 	if r.leader != l.node || r.term != l.term {
-		if r.w.rng.IntN(2) == 0 { // Raft knows already
-			r.w.after(r.w.between(0, time.Millisecond), "flush", l.node.name, "", func() { l.refuse(proposals) })
+		if r.sim.rng.IntN(2) == 0 { // Raft has already noticed
+			r.sim.after(r.sim.between(0, time.Millisecond), "flush", l.node.name, "", func() { l.refuse(proposals) })
 		}
-		r.w.say("into the log of a deposed leader")
+		r.sim.tracef("into the log of a deposed leader")
 		return
 	}
-	if r.w.chance(r.w.odds.refuse) { // as while it hands over, and then leads on
-		r.w.seen["entries refused"]++
-		r.w.after(r.w.between(0, time.Millisecond), "flush", l.node.name, "", func() { l.refuse(proposals) })
+	if r.sim.chance(r.sim.odds.refuse) { // as during a leadership transfer that fails
+		r.sim.counts["entries refused"]++
+		r.sim.after(r.sim.between(0, time.Millisecond), "flush", l.node.name, "", func() { l.refuse(proposals) })
 		return
 	}
 	r.entries = append(r.entries, entry{
-		term: l.term, data: fsm.EncodeEntry(l.term, l.node.wallClock(), commands), lead: l, proposals: proposals,
+		term: l.term, data: fsm.EncodeEntry(l.term, l.node.wallClock(), commands), leadership: l, proposals: proposals,
 	})
-	r.w.say("entry %d of term %d, %d commands", r.last(), l.term, len(proposals))
-	r.planCommit(r.w.between(200*time.Microsecond, 2*time.Millisecond))
+	r.sim.tracef("entry %d of term %d, %d commands", r.last(), l.term, len(proposals))
+	r.scheduleCommit(r.sim.between(200*time.Microsecond, 2*time.Millisecond))
 }
 
-func (r *raft) planCommit(d time.Duration) {
+func (r *raft) scheduleCommit(d time.Duration) {
 	if !r.busy {
 		r.busy = true
-		r.w.after(d, "commit", "log", "", r.commit)
+		r.sim.after(d, "commit", "log", "", r.commit)
 	}
 }
 
-// commit moves the commit index on, if the leader reaches a majority: never to
-// an entry of an earlier term by itself.
+// commit advances the commit index if the leader has a majority, but only to an entry of the current term.
 func (r *raft) commit() {
 	r.busy = false
 	first := max(r.committed+1, r.termStart)
@@ -91,70 +89,70 @@ func (r *raft) commit() {
 		return
 	}
 	if !r.leader.majority() {
-		r.planCommit(r.w.between(10*time.Millisecond, 50*time.Millisecond))
+		r.scheduleCommit(r.sim.between(10*time.Millisecond, 50*time.Millisecond))
 		return
 	}
-	if r.w.chance(30) { // it is lost with entries under way
-		r.w.depose()
+	if r.sim.chance(30) { // lose the leader with entries in flight
+		r.sim.depose()
 		return
 	}
-	r.committed = first + r.w.rng.Uint64N(r.last()-first+1)
-	r.w.say("up to %d", r.committed)
+	r.committed = first + r.sim.rng.Uint64N(r.last()-first+1)
+	r.sim.tracef("up to %d", r.committed)
 	r.leader.learn(r.committed, 0)
-	for _, n := range r.w.nodes {
-		if n != r.leader && n.up && r.w.wire.both(n.place(), r.leader.place()) {
-			n.learn(r.committed, r.w.wire.delay())
+	for _, n := range r.sim.nodes {
+		if n != r.leader && n.up && r.sim.network.connected(n.addr(), r.leader.addr()) {
+			n.learn(r.committed, r.sim.network.delay())
 		}
 	}
 	if r.committed < r.last() {
-		r.planCommit(r.w.between(100*time.Microsecond, time.Millisecond))
+		r.scheduleCommit(r.sim.between(100*time.Microsecond, time.Millisecond))
 	}
 }
 
-// elect makes n the leader of a new term, with kept of the entries that are
-// not committed. Whoever led does not know it yet.
+// elect makes n the leader of a new term and keeps the first kept uncommitted entries. The old leader is not
+// notified.
 func (r *raft) elect(n *node, kept uint64) {
 	if dropped := r.last() - r.committed - kept; dropped > 0 {
-		r.w.seen["entries dropped"] += int(dropped)
+		r.sim.counts["entries dropped"] += int(dropped)
 	}
 	r.entries = r.entries[:r.committed+kept-r.base]
-	if r.leader != nil && r.leader.lead != nil {
-		r.leader.lead.deposed, r.leader.lead.reach = true, r.leader.known
+	if r.leader != nil && r.leader.leadership != nil {
+		r.leader.leadership.deposed, r.leader.leadership.commitAtDeposal = true, r.leader.known
 	}
-	r.term += 1 + r.w.rng.Uint64N(2)
+	r.term += 1 + r.sim.rng.Uint64N(2)
 	r.leader, r.termStart = n, r.last()+1
-	r.w.say("leads term %d, keeps %d entries", r.term, kept)
-	if n.lead != nil {
-		n.lead.end()
+	r.sim.tracef("leads term %d, keeps %d entries", r.term, kept)
+	if n.leadership != nil {
+		n.leadership.end()
 	}
 	n.hint = n
 	n.establish(r.term)
 }
 
-// planElection elects a node that can lead, if none does.
-func (r *raft) planElection(d time.Duration) {
+// scheduleElection elects a leader after d unless there is a working one by then.
+func (r *raft) scheduleElection(d time.Duration) {
 	if r.electing {
 		return
 	}
 	r.electing = true
-	r.w.after(d, "election", "log", "", func() {
+	r.sim.after(d, "election", "log", "", func() {
 		r.electing = false
 		if r.leader != nil && r.leader.up && r.leader.majority() {
 			return
 		}
 		if !r.electOne(nil) {
-			r.planElection(r.w.between(50*time.Millisecond, 300*time.Millisecond))
+			r.scheduleElection(r.sim.between(50*time.Millisecond, 300*time.Millisecond))
 		}
 	})
 }
 
-// electOne elects any node but one that can reach a majority.
-func (r *raft) electOne(but *node) bool {
-	first := r.w.rng.IntN(nodeCount)
+// electOne elects a random node, other than except, that has a majority. It reports whether there was one.
+func (r *raft) electOne(except *node) bool {
+	first := r.sim.rng.IntN(nodeCount)
 	for i := range nodeCount {
-		n := r.w.nodes[(first+i)%nodeCount]
-		if n != but && n.up && n.majority() {
-			kept := r.w.rng.Uint64N(r.last() - r.committed + 1)
+		n := r.sim.nodes[(first+i)%nodeCount]
+		if n != except && n.up && n.majority() {
+			kept := r.sim.rng.Uint64N(r.last() - r.committed + 1)
 			r.elect(n, kept)
 			return true
 		}
@@ -162,10 +160,10 @@ func (r *raft) electOne(but *node) bool {
 	return false
 }
 
-// trim drops what every node has in a snapshot.
+// trim drops the entries that all nodes' snapshots cover.
 func (r *raft) trim() {
 	low := r.committed
-	for _, n := range r.w.nodes {
+	for _, n := range r.sim.nodes {
 		low = min(low, n.snapIndex)
 	}
 	if low > r.base+256 {

@@ -10,77 +10,75 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// replay drives a world by a schedule instead of by chance.
+// replay drives a simulator by a schedule.
 type replay struct {
-	w        *World
+	sim      *simulator
 	client   *client
-	deposed  *lead
+	deposed  *leadership
 	next     int                 // the number of the next Submit
 	named    map[int]fsm.Attempt // attempts by their numbers
 	branches [2][2][]*pb.Branch  // by id and content
-	no       [partyCount]bool
+	no       [participantCount]bool
 
 	impossible []string // moves that could not be made
-	// before and after say how each attempt stood when the schedule ended, and when
-	// everything had settled: its decision, and its branch at each participant.
+	// before and after hold attemptStates at the end of the schedule and at quiescence.
 	before, after []string
-	told          []string // decisions that the client heard, in order
+	results       []string // outcomes that the client received, in order
 	violation     *Violation
 }
 
-// Replay makes the moves of a schedule (see do) with a transaction that has a branch at each
-// of so many participants. It returns the decision on each attempt and the invariant that broke.
-func Replay(parties int, schedule []string) (decisions []string, broken *Violation) {
-	x := replayMoves(Config{Seed: 1}, parties, schedule)
-	for _, standing := range x.after {
-		decisions = append(decisions, strings.Fields(standing)[0])
+// Replay runs a schedule (see replay.do) in which each transaction has the given number of participants. It
+// returns the decision on each attempt and the first violation, if any.
+func Replay(participants int, schedule []string) (decisions []string, violation *Violation) {
+	x := replayMoves(Config{Seed: 1}, participants, schedule)
+	for _, state := range x.after {
+		decisions = append(decisions, strings.Fields(state)[0])
 	}
 	return decisions, x.violation
 }
 
-// ids are those that schedules name.
+// ids are the transaction ids that schedules use.
 var ids = [2]string{"t", "u"}
 
-// replayMoves makes the moves of a schedule, and passes over those that are not possible.
-// What the schedule does not order happens by itself and at once: writes are synced,
-// proposals go into the log, clients' calls arrive. No timer runs, and no message arrives
-// but for its move. At the end everything may settle, with every check of a run.
-func replayMoves(cfg Config, parties int, schedule []string) *replay {
-	w := newWorld(cfg)
-	x := &replay{w: w, client: &client{w: w, name: "c1"}, named: map[int]fsm.Attempt{}}
-	x.violation = w.play(func() {
-		w.odds = odds{keep: 1 << 20, keys: 1, timeout: time.Minute}
-		w.healing = true // no chance
-		w.begin()
-		behind := func(n *node) bool { return n.machine.Index() < w.raft.last() }
-		for w.leading() == nil || len(w.leading().machine().Participants()) < partyCount || slices.ContainsFunc(w.nodes, behind) {
-			w.step()
+// replayMoves runs a schedule and skips impossible moves. Syncs, log appends and client calls happen
+// immediately; timers fire and messages arrive only through moves. Afterwards it runs to quiescence with all
+// checks.
+func replayMoves(cfg Config, participants int, schedule []string) *replay {
+	sim := newSimulator(cfg)
+	x := &replay{sim: sim, client: &client{sim: sim, name: "c1"}, named: map[int]fsm.Attempt{}}
+	x.violation = sim.runAndReport(func() {
+		sim.odds = odds{keep: 1 << 20, keys: 1, timeout: time.Minute}
+		sim.healing = true // no faults during setup
+		sim.start()
+		behind := func(n *node) bool { return n.machine.Index() < sim.raft.last() }
+		for sim.leading() == nil || len(sim.leading().machine().Participants()) < participantCount || slices.ContainsFunc(sim.nodes, behind) {
+			sim.step()
 		}
-		w.healing, w.manual = false, true
-		x.contents(parties)
+		sim.healing, sim.manual = false, true
+		x.contents(participants)
 		for _, move := range schedule {
-			if w.err != nil || !x.do(move) {
+			if sim.err != nil || !x.do(move) {
 				x.impossible = append(x.impossible, move)
 			}
 			x.drain()
 		}
-		x.before = x.standings()
-		if w.err == nil {
+		x.before = x.attemptStates()
+		if sim.err == nil {
 			x.catchUp()
-			w.manual = false
-			w.settle()
+			sim.manual = false
+			sim.quiesce()
 		}
-		x.after = x.standings()
+		x.after = x.attemptStates()
 	}).Violation
 	return x
 }
 
-// contents makes the two contents of each id, of its own keys.
-func (x *replay) contents(parties int) {
+// contents creates two contents per id. Different ids use different keys.
+func (x *replay) contents(participants int) {
 	for id := range x.branches {
 		key := byte(2 * id)
 		for i := range x.branches[id] {
-			for _, p := range x.w.parties[:parties] {
+			for _, p := range x.sim.participants[:participants] {
 				payload := []byte{0, 0, key, 1}
 				if i == 1 {
 					payload = append(payload, 0, key+1, 1)
@@ -89,44 +87,44 @@ func (x *replay) contents(parties int) {
 			}
 		}
 	}
-	x.w.clients = append(x.w.clients, x.client)
+	x.sim.clients = append(x.sim.clients, x.client)
 }
 
-// drain runs what happens by itself.
+// drain runs the events that need no move.
 func (x *replay) drain() {
-	byItself := []string{"flush", "lazy", "synced", "verified", "client call", "client reply"}
-	for x.w.err == nil && x.pick(func(e event) bool { return slices.Contains(byItself, e.kind) }) {
+	automatic := []string{"flush", "lazy", "synced", "verified", "client call", "client reply"}
+	for x.sim.err == nil && x.pick(func(e event) bool { return slices.Contains(automatic, e.kind) }) {
 	}
 }
 
 // pick runs the earliest event that matches.
 func (x *replay) pick(matches func(event) bool) bool {
-	e, ok := x.w.queue.take(matches)
+	e, ok := x.sim.queue.remove(matches)
 	if ok {
-		x.w.run(e)
+		x.sim.run(e)
 	}
 	return ok
 }
 
-// catchUp lets the deposed leader notice, and every node apply what is
-// committed: the schedule ordered nothing of it, and no entry may follow that would.
+// catchUp makes the deposed leader step down and all nodes apply the committed entries, because there may be no
+// later entry to trigger that.
 func (x *replay) catchUp() {
 	x.notice()
-	for _, n := range x.w.nodes {
-		for n.known = x.w.raft.committed; n.machine.Index() < n.known; {
+	for _, n := range x.sim.nodes {
+		for n.known = x.sim.raft.committed; n.machine.Index() < n.known; {
 			n.apply()
 		}
 	}
 }
 
-// standings are the attempts as they stand, in the order they were made.
-func (x *replay) standings() (list []string) {
-	for _, a := range x.w.made {
+// attemptStates describes each attempt's decision and branches, in creation order.
+func (x *replay) attemptStates() (list []string) {
+	for _, a := range x.sim.made {
 		s := "unknown"
-		if l := x.w.truth.lives[a]; l != nil {
+		if l := x.sim.oracle.attempts[a]; l != nil {
 			s = l.decision.String()
 		}
-		for _, p := range x.w.parties[:len(x.branches[0][0])] {
+		for _, p := range x.sim.participants[:len(x.branches[0][0])] {
 			s += " " + x.branchOf(a, p)
 		}
 		list = append(list, s)
@@ -134,9 +132,9 @@ func (x *replay) standings() (list []string) {
 	return list
 }
 
-// branchOf is how an attempt's branch stands at a participant.
-func (x *replay) branchOf(a fsm.Attempt, p *party) string {
-	b := x.w.truth.branch(a, p)
+// branchOf returns the state of an attempt's branch at p.
+func (x *replay) branchOf(a fsm.Attempt, p *simParticipant) string {
+	b := x.sim.oracle.branch(a, p)
 	var held, refused bool
 	for _, id := range ids {
 		e := p.disk.get(id).entry

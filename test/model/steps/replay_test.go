@@ -26,10 +26,10 @@ func TestSchedules(t *testing.T) {
 	for name, test := range map[string]struct {
 		schedule string
 		attempts []string // before healing
-		told     string
+		results  string
 	}{
-		"a straight line": {whole, []string{committed}, "COMMITTING"},
-		"a vote no": {
+		"commit without faults": {whole, []string{committed}, "COMMITTING"},
+		"one branch votes ABORTED": {
 			begin + "no 1; prepare 0 0; prepare 0 1; vote 0 0; vote 0 1; apply; rollback 0 0; rollback 0 1", []string{refused}, "ABORTING",
 		},
 		"the deadline": {begin + "prepare 0 0; deadline; apply; rollback 0 0; rollback 0 1", []string{refused}, "ABORTING"},
@@ -40,8 +40,8 @@ func TestSchedules(t *testing.T) {
 		"a Begin is dropped, and its attempt never begins": {
 			"submit; elect 0; apply; " + begin + "prepare 1 0; prepare 1 1", []string{"unknown none none", "undecided prepared prepared"}, "COMMITTING",
 		},
-		"a deposed leader makes an attempt that no other node hears of": {"elect 0; apply; deposed; notice", []string{"unknown none none"}, ""},
-		"in doubt asks": {begin + votes0 + "apply; lose 0 0; crash 0; inquire 0; inquire 1", []string{committed}, "COMMITTING"},
+		"a deposed leader makes an attempt that is never replicated": {"elect 0; apply; deposed; notice", []string{"unknown none none"}, ""},
+		"a participant in doubt inquires":                            {begin + votes0 + "apply; lose 0 0; crash 0; inquire 0; inquire 1", []string{committed}, "COMMITTING"},
 		"a late Prepare after the end": {
 			whole + "forget; apply; prepare 0 0; crash 0; prepare 0 0", []string{committed}, "COMMITTING",
 		},
@@ -54,7 +54,7 @@ func TestSchedules(t *testing.T) {
 		"an orphan is taken over": {
 			orphaned + begin + votes1 + "apply; commit 1 0; commit 1 1", []string{"COMMIT committed none", committed}, "COMMITTING COMMITTING",
 		},
-		"an orphan is of other content": {
+		"an orphan has different content": {
 			orphaned + "submit 0 0 1; apply; prepare 1 0; prepare 1 1; vote 1 1; apply; rollback 1 0",
 			[]string{"COMMIT committed prepared", refused}, "COMMITTING ABORTING",
 		},
@@ -62,15 +62,15 @@ func TestSchedules(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var trace bytes.Buffer
 			x := replayMoves(Config{Seed: 1, Trace: &trace}, 2, moves(test.schedule))
-			if told := strings.Join(x.told, " "); x.violation != nil || x.impossible != nil || !slices.Equal(x.before, test.attempts) || told != test.told {
-				t.Errorf("%v; not possible: %q; attempts %q, want %q; told %q, want %q\n%s",
-					x.violation, x.impossible, x.before, test.attempts, told, test.told, trace.String())
+			if results := strings.Join(x.results, " "); x.violation != nil || x.impossible != nil || !slices.Equal(x.before, test.attempts) || results != test.results {
+				t.Errorf("%v; impossible moves: %q; attempts %q, want %q; results %q, want %q\n%s",
+					x.violation, x.impossible, x.before, test.attempts, results, test.results, trace.String())
 			}
 		})
 	}
 }
 
-// Schedules find the bugs that chance finds too seldom.
+// These bugs are too rare for random runs to find.
 func TestSchedulesFindRareBugs(t *testing.T) {
 	for bug, schedule := range map[Bug]string{
 		TakeOverVolatile: orphaned + begin + votes1 + "apply; " + commit1,

@@ -6,117 +6,114 @@ import (
 	"time"
 )
 
-// Report is what a run came to.
+// Report is the result of a run.
 type Report struct {
 	Steps     int
 	Virtual   time.Duration
 	Seen      map[string]int // transactions, faults and rare events, by name
-	Violation *Violation     // nil: all held
+	Violation *Violation     // nil if all invariants held
 }
 
-// Run runs one world to its end.
+// Run runs one simulation.
 func Run(cfg Config) Report {
-	w := newWorld(cfg)
-	return w.play(func() {
-		w.begin()
-		w.newClients()
-		w.breakThings()
-		w.operate()
-		for w.steps < cfg.Steps && w.err == nil {
-			w.step()
+	sim := newSimulator(cfg)
+	return sim.runAndReport(func() {
+		sim.start()
+		sim.newClients()
+		sim.scheduleFault()
+		sim.operate()
+		for sim.steps < cfg.Steps && sim.err == nil {
+			sim.step()
 		}
-		if w.err == nil {
-			w.settle()
+		if sim.err == nil {
+			sim.quiesce()
 		}
 	})
 }
 
-// play reports what f has made of the world. A panic is a violation: of an invariant of fsm,
-// or a defect of the driver.
-func (w *World) play(f func()) (r Report) {
+// runAndReport calls f and returns the report. A panic counts as a violation.
+func (sim *simulator) runAndReport(f func()) (r Report) {
 	defer func() {
 		if p := recover(); p != nil {
-			w.fail("nothing panics", "%v", p)
-			if w.cfg.Trace != nil { // the event did not come to its end
-				fmt.Fprintf(w.cfg.Trace, "%7d %12s %v\n", w.steps+1, w.now, w.err)
+			sim.fail("nothing panics", "%v", p)
+			if sim.cfg.Trace != nil { // the interrupted event has no trace line yet
+				fmt.Fprintf(sim.cfg.Trace, "%7d %12s %v\n", sim.steps+1, sim.now, sim.err)
 			}
 		}
-		r = Report{Steps: w.steps, Virtual: w.now, Seen: w.seen, Violation: w.err}
+		r = Report{Steps: sim.steps, Virtual: sim.now, Seen: sim.counts, Violation: sim.err}
 	}()
 	f()
 	return r
 }
 
-func (w *World) begin() {
-	for _, p := range w.parties {
+func (sim *simulator) start() {
+	for _, p := range sim.participants {
 		p.start()
 	}
-	w.raft.elect(w.nodes[w.rng.IntN(nodeCount)], 0)
-	w.register()
+	sim.raft.elect(sim.nodes[sim.rng.IntN(nodeCount)], 0)
+	sim.register()
 }
 
-// settle ends the faults and waits, boundedly, until nothing is left to do.
-func (w *World) settle() {
-	w.heal()
-	began := w.steps
-	for why := w.unsettled(); why != "" && w.err == nil; why = w.unsettled() {
-		if w.steps-began > maxHealing {
-			w.fail("everything settles", "not within %d steps after the faults ended: %s", maxHealing, why)
+// quiesce ends the faults, runs until no work is pending and checks the final state.
+func (sim *simulator) quiesce() {
+	sim.heal()
+	began := sim.steps
+	for why := sim.pendingWork(); why != "" && sim.err == nil; why = sim.pendingWork() {
+		if sim.steps-began > maxHealing {
+			sim.fail("liveness", "work is pending %d steps after the faults ended: %s", maxHealing, why)
 		}
 		for range 200 {
-			w.step()
+			sim.step()
 		}
 	}
-	if w.err == nil {
-		w.checkEnd()
+	if sim.err == nil {
+		sim.checkEnd()
 	}
 }
 
-// unsettled says what is left to do, empty if nothing is.
-func (w *World) unsettled() string {
-	for _, c := range w.clients {
+// pendingWork describes some unfinished work, or returns "" if there is none.
+func (sim *simulator) pendingWork() string {
+	for _, c := range sim.clients {
 		if c.working {
 			return c.name + " waits for an answer about " + c.submit.GetId()
 		}
 	}
-	for _, n := range w.nodes {
+	for _, n := range sim.nodes {
 		switch {
-		case n.machine.Index() != w.raft.last():
+		case n.machine.Index() != sim.raft.last():
 			return n.name + " is behind"
 		case n.machine.UnfinishedCount() > 0:
 			return "unfinished: " + n.machine.Unfinished()[0].ID
 		case len(n.machine.NeedsOperator()) > 0:
-			return "an operator must see to " + n.machine.NeedsOperator()[0]
+			return "needs an operator: " + n.machine.NeedsOperator()[0]
 		}
 	}
-	for _, p := range w.parties {
+	for _, p := range sim.participants {
 		switch held := p.disk.heldRecords(); {
 		case len(held) > 0:
 			return fmt.Sprintf("%s holds %s of %s", p.name, held[0].entry.Held.Attempt, held[0].id)
 		case p.locks.Held() > 0:
 			return p.name + " has locks"
 		case len(p.batch) > 0 || len(p.busy) > 0:
-			return p.name + " is at work"
+			return p.name + " has requests in progress"
 		}
 	}
 	return ""
 }
 
-// Profile is what a run's world is like.
+// Profile selects the probabilities of faults and the workload.
 type Profile uint8
 
 // The profiles.
 const (
-	// Standard: every fault of machines and network, few votes no.
+	// Standard has all machine and network faults and few ABORTED votes.
 	Standard Profile = iota
-	// Calm: the same faults, but nothing that may abort a transaction: no vote
-	// no, no conflict, no deadline, no client that gives up. Nothing may abort.
+	// Calm has the same faults but no ABORTED votes, conflicts, expired deadlines or client aborts. No
+	// transaction may abort.
 	Calm
-	// Rough: votes no, conflicts, heuristics, give-ups, removed participants,
-	// ids used again.
+	// Rough has many ABORTED votes, conflicts, operator actions and reused ids.
 	Rough
-	// Quiet: Standard at a tenth of the pace, so that an hour takes moments: what
-	// is kept, forgotten and asked for grows old.
+	// Quiet is Standard with long pauses, so that a run covers hours of virtual time and records age.
 	Quiet
 	profiles
 )
@@ -125,41 +122,41 @@ var profileNames = [...]string{"standard", "calm", "rough", "quiet"}
 
 func (p Profile) String() string { return profileNames[p] }
 
-// Config is one run.
+// Config configures a run.
 type Config struct {
 	Seed    uint64
 	Steps   int // of the phase with faults
 	Profile Profile
 	Bug     Bug
-	// Trace takes a line for each event; nil: none is written.
+	// Trace, if not nil, receives a line for each notable event.
 	Trace io.Writer
 }
 
-// The world's size.
+// The size of a simulation.
 const (
-	nodeCount   = 3
-	partyCount  = 3
-	clientCount = 12
-	poolIDs     = 6 // ids that are used again and again
-	maxHealing  = 300_000
+	nodeCount        = 3
+	participantCount = 3
+	clientCount      = 12
+	poolIDs          = 6 // number of reused ids
+	maxHealing       = 300_000
 )
 
-// odds are a profile's chances, in 1/10,000.
+// odds holds a profile's parameters. Probabilities are in units of 1/10,000.
 type odds struct {
-	lose, double, delay int // a message
-	diskError           int // a write
-	refuse              int // an entry, by the log itself
-	no, readOnly        int // a branch
-	reuse               int // a transaction takes an id of the pool
-	withoutSince        int // a transaction of a pool's id is submitted without since
-	abort, die          int // a client's transaction
-	keep                int // finished transactions in the state, at most
-	keys                int // keys a participant has, fewer conflict more
+	lose, double, delay int // per message
+	diskError           int // per write
+	refuse              int // the log rejects an entry
+	no, readOnly        int // a branch votes ABORTED, READ_ONLY
+	reuse               int // a transaction reuses an id
+	withoutSince        int // a reused id is submitted without since
+	abort, die          int // a client aborts, crashes
+	keep                int // maximum number of finished transactions to retain
+	keys                int // keys per participant
 	timeout             time.Duration
-	rest                time.Duration // of a client between two transactions, at most
-	hurry               bool          // half of the transactions have 300 ms only
+	rest                time.Duration // maximum pause between a client's transactions
+	shortTimeouts       bool          // half of the transactions time out after 300 ms
 	fault               time.Duration // mean time between faults
-	operator            time.Duration // mean time between an operator's acts; 0: none
+	operator            time.Duration // mean time between operator actions; 0 disables them
 }
 
 func (p Profile) odds() odds {
@@ -173,7 +170,7 @@ func (p Profile) odds() odds {
 		o.no, o.abort, o.reuse, o.keys, o.timeout, o.operator = 0, 0, 0, 1, time.Minute, 0
 	case Rough:
 		o.no, o.reuse, o.abort, o.die, o.keys, o.keep = 500, 6000, 600, 600, 40, 15
-		o.hurry, o.fault, o.operator = true, 150*time.Millisecond, 300*time.Millisecond
+		o.shortTimeouts, o.fault, o.operator = true, 150*time.Millisecond, 300*time.Millisecond
 	case Quiet:
 		o.rest, o.fault, o.operator = 20*time.Second, 3*time.Second, 40*time.Second
 	}

@@ -9,38 +9,38 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// settle applies a decision to one branch, for a message or an answered inquiry.
-func (p *party) settle(j *job) {
+// settle applies a decision, from a request or an inquiry, to one branch.
+func (p *simParticipant) settle(j *job) {
 	if j.op == twophase.Rollback {
 		p.stop(j.work.Ref)
 	}
 	j.run = func() { p.settleNow(j) }
-	p.enter(j)
+	p.enqueue(j)
 }
 
-func (p *party) settleNow(j *job) {
-	if p.w.chance(p.w.odds.diskError) {
-		p.w.seen["disk errors"]++
-		p.settled(j, answer{err: errBusy})
-		p.again(j)
+func (p *simParticipant) settleNow(j *job) {
+	if p.sim.chance(p.sim.odds.diskError) {
+		p.sim.counts["disk errors"]++
+		p.settled(j, response{err: errBusy})
+		p.retry(j)
 		return
 	}
 	var v participant.SettleVerdict
 	ref := j.work.Ref
 	apply := func() {
-		v = p.judge(j.op, ref)
+		v = p.verdict(j.op, ref)
 		if v.Step != participant.Apply && v.Step != participant.Tombstone {
 			return
 		}
 		keys := p.disk.get(ref.ID).keys
 		if v.Step == participant.Apply {
-			p.w.truth.settling(p, ref, j.op == twophase.Commit)
+			p.sim.oracle.onSettle(p, ref, j.op == twophase.Commit)
 			if j.op == twophase.Commit {
 				p.append(ref, keys)
 			}
 		} else {
-			p.w.seen["tombstones"]++
-			p.w.truth.tombstone(p, ref)
+			p.sim.counts["tombstones"]++
+			p.sim.oracle.onTombstone(p, ref)
 		}
 		p.disk.put(ref.ID, v.Entry, keys)
 	}
@@ -50,68 +50,68 @@ func (p *party) settleNow(j *job) {
 			delete(p.held, ref.ID)
 		}
 		if v.Step == participant.HeuristicFound {
-			p.w.seen["heuristics"]++
+			p.sim.counts["heuristics"]++
 		}
 		if v.Settled == pb.Settled_SETTLED_UNSPECIFIED {
-			p.doubts.AttemptConflict(ref, p.now())
-			p.settled(j, answer{err: errOther})
+			p.inDoubt.AttemptConflict(ref, p.now())
+			p.settled(j, response{err: errOther})
 		} else {
-			p.doubts.Remove(ref)
-			p.settled(j, answer{settled: fsm.Settled(v.Settled)})
+			p.inDoubt.Remove(ref)
+			p.settled(j, response{settled: fsm.Settled(v.Settled)})
 		}
 		p.poll()
 	}
-	if p.w.has(AckBeforeSync) && j.c != nil && p.judge(j.op, ref).Step == participant.Apply {
-		j.c.reply(answer{settled: fsm.SettledDone})
+	if p.sim.hasBug(AckBeforeSync) && j.c != nil && p.verdict(j.op, ref).Step == participant.Apply {
+		j.c.reply(response{settled: fsm.SettledDone})
 		j.c = nil
 	}
 	p.write(write{apply, synced})
 }
 
-// judge asks the rules.
-func (p *party) judge(op twophase.Op, ref participant.Ref) participant.SettleVerdict {
+// verdict evaluates the journal's rules for a Commit or Rollback.
+func (p *simParticipant) verdict(op twophase.Op, ref participant.Ref) participant.SettleVerdict {
 	e := p.disk.get(ref.ID).entry
 	if op == twophase.Commit {
 		v := e.OnCommit(ref)
-		if p.w.has(UnknownIsSuccess) && v.Settled == pb.Settled_HEURISTIC_HAZARD {
+		if p.sim.hasBug(UnknownIsSuccess) && v.Settled == pb.Settled_HEURISTIC_HAZARD {
 			v.Settled = pb.Settled_SETTLED_DONE
 		}
 		return v
 	}
-	if p.w.has(RollbackOfOther) && e.Held != nil {
+	if p.sim.hasBug(RollbackOfOther) && e.Held != nil {
 		ref = participant.Ref{ID: ref.ID, Attempt: e.Held.Attempt, Digest: e.Held.Digest}
 	}
 	return e.OnRollback(ref)
 }
 
-// settled answers who sent the message and ends its turn.
-func (p *party) settled(j *job, a answer) {
+// settled responds to the caller, if any, and finishes the job.
+func (p *simParticipant) settled(j *job, a response) {
 	if j.c != nil {
-		p.w.truth.acknowledged(p, j.c, a)
+		p.sim.oracle.onAck(p, j.c, a)
 		j.c.reply(a)
 	}
-	p.leave(j)
+	p.finish(j)
 }
 
-// again tries a decision that could not be made durable until it is.
-func (p *party) again(j *job) {
-	p.after(p.w.between(15*time.Millisecond, 100*time.Millisecond), "settle again", j.work.ID, func() {
+// retry schedules another try after a failed write.
+func (p *simParticipant) retry(j *job) {
+	p.after(p.sim.between(15*time.Millisecond, 100*time.Millisecond), "settle again", j.work.ID, func() {
 		p.settle(&job{p: p, op: j.op, work: j.work})
 	})
 }
 
 // append makes the effects of a branch final.
-func (p *party) append(ref participant.Ref, keys []keyUse) {
+func (p *simParticipant) append(ref participant.Ref, keys []keyUse) {
 	for _, k := range keys {
 		list := p.disk.data[k.key]
 		if len(list) != k.seen {
-			p.w.fail("P13 isolation", "%s: %s of %s saw %d entries of %s, there are %d at its commit",
+			p.sim.fail("P13 isolation", "%s: %s of %s saw %d entries of %s, there are %d at its commit",
 				p.name, ref.Attempt, ref.ID, k.seen, k.name(), len(list))
 		}
 		if k.write {
 			p.disk.data[k.key] = append(list, ref.Attempt)
 		} else {
-			p.w.truth.reads = append(p.w.truth.reads, readOf{party: p, attempt: ref.Attempt, key: k.key, seen: k.seen})
+			p.sim.oracle.reads = append(p.sim.oracle.reads, listRead{participant: p, attempt: ref.Attempt, key: k.key, seen: k.seen})
 		}
 	}
 }

@@ -16,20 +16,20 @@ import (
 
 var (
 	seedFlag    = flag.Uint64("seed", 0, "run this seed only")
-	firstFlag   = flag.Uint64("first", 0, "run the seeds from here on instead of fresh ones")
+	firstFlag   = flag.Uint64("first", 0, "first seed (0: random)")
 	profileFlag = flag.Int("profile", -1, "run this profile only: 0 standard, 1 calm, 2 rough, 3 quiet")
-	stepsFlag   = flag.Int("steps", 60_000, "steps of a run's phase with faults")
-	runsFlag    = flag.Int("runs", 8, "runs with fresh seeds")
+	stepsFlag   = flag.Int("steps", 60_000, "number of steps with faults per run")
+	runsFlag    = flag.Int("runs", 8, "number of runs")
 	traceFlag   = flag.Bool("trace", false, "write the whole trace of -seed")
 )
 
-// TestMain lets the heap grow: a world is small, and all that a run makes of it is garbage soon.
+// TestMain reduces GC work: the live heap is small and most allocations are short-lived.
 func TestMain(m *testing.M) {
 	debug.SetGCPercent(800)
 	os.Exit(m.Run())
 }
 
-// check runs one world, and shows how an invariant came to be broken.
+// check runs a simulation and fails t with a trace if it violates an invariant.
 func check(t *testing.T, cfg Config) Report {
 	t.Helper()
 	r := Run(cfg)
@@ -39,7 +39,7 @@ func check(t *testing.T, cfg Config) Report {
 	return r
 }
 
-// explain runs a world again, which is the same run to the bit, with its trace.
+// explain repeats a run with tracing and returns a failure message.
 func explain(cfg Config) string {
 	var trace bytes.Buffer
 	cfg.Trace = &trace
@@ -53,7 +53,7 @@ func explain(cfg Config) string {
 		cfg.Seed, cfg.Profile, r.Violation, len(lines), path, strings.Join(lines[max(0, len(lines)-120):], "\n"), cfg.Seed, cfg.Profile, cfg.Steps)
 }
 
-// TestSeeds runs fresh seeds of every profile, or the one seed that is given.
+// TestSeeds runs random seeds with every profile, or the seeds that the flags select.
 func TestSeeds(t *testing.T) {
 	var seen [profiles]map[string]int
 	first := cmp.Or(*seedFlag, *firstFlag, rand.Uint64())
@@ -75,11 +75,11 @@ func TestSeeds(t *testing.T) {
 		t.Logf("%s: %v", Profile(p), s)
 	}
 	if s := seen[Standard]; s["begun"] > 2000 && s["committed"]*100 < s["begun"]*70 {
-		t.Errorf("%d of %d transactions committed with the standard profile, should be 70 %%", s["committed"], s["begun"])
+		t.Errorf("%d of %d transactions committed with the standard profile, want at least 70 %%", s["committed"], s["begun"])
 	}
 }
 
-// add adds up what runs have seen.
+// add adds event counts to total and returns it.
 func add(total, seen map[string]int) map[string]int {
 	if total == nil {
 		total = map[string]int{}
@@ -90,8 +90,8 @@ func add(total, seen map[string]int) map[string]int {
 	return total
 }
 
-// TestOneSeedIsOneRun: to the bit, in every profile, traced or not.
-func TestOneSeedIsOneRun(t *testing.T) {
+// A seed must always produce the same run, with or without tracing.
+func TestDeterministic(t *testing.T) {
 	for p := range profiles {
 		cfg := Config{Seed: rand.Uint64(), Steps: 15_000, Profile: p}
 		untraced := Run(cfg)
@@ -109,24 +109,24 @@ func TestOneSeedIsOneRun(t *testing.T) {
 	}
 }
 
-// mustHappen are faults and events that a dozen runs come to see. The rarest
-// ("taken over", "other content", "told FORGOTTEN") are left to schedules in replay_test.go.
-var mustHappen = []string{
-	"node crashes", "leaders deposed", "leader blips", "entries dropped", "entries refused", "participant crashes", "writes lost",
+// requiredEvents must each occur within twelve runs. Rarer events ("taken over", "other content", "inquiry
+// FORGOTTEN") are covered by replay_test.go.
+var requiredEvents = []string{
+	"node crashes", "leaders deposed", "leaderships reestablished", "entries dropped", "entries refused", "participant crashes", "writes lost",
 	"links cut", "one-way cuts", "messages lost", "doubled", "delayed", "clock jumps", "wall clock jumps", "disk errors",
 	"clients died", "client aborts", "settled by hand", "given up", "participants removed", "ids reused", "resumed",
-	"fates unknown", "prepared again", "late prepares refused", "conflicts", "restarted", "tombstones", "below the floor",
-	"stale terms", "told COMMIT", "told ABORT", "told WAIT", "told in passing that it is finished", "heuristics", "forgotten",
+	"outcomes unknown", "prepared again", "late prepares refused", "conflicts", "restarted", "tombstones", "below the floor",
+	"stale terms", "inquiry COMMIT", "inquiry ABORT", "inquiry WAIT", "finished according to a fence", "heuristics", "forgotten",
 	"waits for a lock", "expired", "id reused", "prepared ahead of its begin",
 }
 
-// TestRunsSeeEverything: a check of what never happens is worth nothing.
-func TestRunsSeeEverything(t *testing.T) {
+// TestEventCoverage checks that the runs exercise the situations that the invariants are about.
+func TestEventCoverage(t *testing.T) {
 	var total map[string]int
 	for seed := range uint64(12) {
 		total = add(total, check(t, Config{Seed: seed + 1, Steps: 30_000, Profile: Profile(seed % uint64(profiles))}).Seen)
 	}
-	for _, name := range mustHappen {
+	for _, name := range requiredEvents {
 		if total[name] == 0 {
 			t.Errorf("none in 12 runs: %s", name)
 		}

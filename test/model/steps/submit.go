@@ -9,7 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// failure is an answer that tells no outcome; empty is none.
+// failure is an error response to a client. The empty failure means success.
 type failure string
 
 const (
@@ -17,7 +17,7 @@ const (
 	errLost       failure = "outcome unknown" // (P10)
 	errNotReady   failure = "not ready"
 	errOverloaded failure = "overloaded"
-	// The client does not try again after these.
+	// The client does not retry these.
 	errExpired failure = "expired"
 	errReused  failure = "id reused"
 	errRefused failure = "refused"
@@ -34,22 +34,22 @@ type request struct {
 	digests   []fsm.Digest
 	forwarded bool
 	open      bool           // the client waits for the answer
-	heard     func(*fsm.Txn) // tells Replay
+	onResult  func(*fsm.Txn) // set by Replay
 }
 
-// serve takes a request at a node: here, or one hop away (route).
+// serve handles a request or forwards it, at most once, to the presumed leader.
 func (n *node) serve(r *request) {
 	switch {
-	case n.lead != nil && n.lead.ready && r.abort:
-		n.lead.abort(r)
-	case n.lead != nil && n.lead.ready:
-		n.lead.submit(r)
-	case n.hint == nil || n.hint == n || r.forwarded || !n.hint.up || !n.w.wire.both(n.place(), n.hint.place()):
+	case n.leadership != nil && n.leadership.ready && r.abort:
+		n.leadership.abort(r)
+	case n.leadership != nil && n.leadership.ready:
+		n.leadership.submit(r)
+	case n.hint == nil || n.hint == n || r.forwarded || !n.hint.up || !n.sim.network.connected(n.addr(), n.hint.addr()):
 		n.reply(r, nil, errNotLeader)
 	default:
 		hop, to := *r, n.hint
 		hop.forwarded = true
-		n.w.after(n.w.wire.delay(), "client call", to.name, r.submit.GetId(), func() {
+		n.sim.after(n.sim.network.delay(), "client call", to.name, r.submit.GetId(), func() {
 			if !to.up || !r.open {
 				return
 			}
@@ -60,22 +60,22 @@ func (n *node) serve(r *request) {
 
 // submit begins the transaction, or attaches to the one of that id. The id is
 // looked up before any limit (P10).
-func (l *lead) submit(r *request) {
+func (l *leadership) submit(r *request) {
 	id, m := r.submit.GetId(), l.machine()
-	if f := l.transactions[id]; f != nil {
-		if f.digest != r.content {
+	if tx := l.transactions[id]; tx != nil {
+		if tx.digest != r.content {
 			l.node.reply(r, nil, errReused)
 			return
 		}
-		l.await(f, waiter{r: r, attached: true})
+		l.await(tx, waiter{r: r, attached: true})
 		return
 	}
 	if rec := m.TxnOrOutcome(id); rec != nil {
-		l.answerFinished(r, rec)
+		l.replyFinished(r, rec)
 		return
 	}
 	switch {
-	case r.submit.Since != nil && r.submit.GetSince() < m.ForgottenFinish() && !l.w.has(SinceIgnored):
+	case r.submit.Since != nil && r.submit.GetSince() < m.ForgottenFinish() && !l.sim.hasBug(SinceIgnored):
 		l.node.reply(r, nil, errExpired)
 		return
 	case !l.admits(r.submit.GetBranches()):
@@ -86,20 +86,20 @@ func (l *lead) submit(r *request) {
 		return
 	}
 	attempt := l.attempts.Allocate()
-	f := l.newTransaction(id, r.content)
-	f.waiters = append(f.waiters, waiter{r: r})
+	tx := l.newTransaction(id, r.content)
+	tx.waiters = append(tx.waiters, waiter{r: r})
 	c := twophase.BeginCommand(r.submit, attempt, r.content, r.digests)
-	if l.w.has(SinceIgnored) {
+	if l.sim.hasBug(SinceIgnored) {
 		c.HasSince = false
 	}
-	if l.w.manual && !slices.Contains(l.w.made, attempt) {
-		l.w.made = append(l.w.made, attempt)
+	if l.sim.manual && !slices.Contains(l.sim.made, attempt) {
+		l.sim.made = append(l.sim.made, attempt)
 	}
-	l.w.say("attempt %s", attempt)
-	f.begin(attempt, c, twophase.Pending(r.submit, attempt, r.content, r.digests))
+	l.sim.tracef("attempt %s", attempt)
+	tx.begin(attempt, c, twophase.Pending(r.submit, attempt, r.content, r.digests))
 }
 
-func (l *lead) admits(branches []*pb.Branch) bool {
+func (l *leadership) admits(branches []*pb.Branch) bool {
 	for _, b := range branches {
 		if p := l.machine().Participant(b.GetParticipant()); p == nil || !p.Open() {
 			return false
@@ -108,9 +108,9 @@ func (l *lead) admits(branches []*pb.Branch) bool {
 	return true
 }
 
-// answerFinished answers from the state: only with verified leadership.
-func (l *lead) answerFinished(r *request, rec *fsm.Txn) {
-	answer := func(ok bool) {
+// replyFinished responds from the state machine after verifying the leadership.
+func (l *leadership) replyFinished(r *request, rec *fsm.Txn) {
+	respond := func(ok bool) {
 		switch {
 		case !ok:
 			l.node.reply(r, nil, errNotLeader)
@@ -120,28 +120,28 @@ func (l *lead) answerFinished(r *request, rec *fsm.Txn) {
 			l.node.reply(r, rec, "")
 		}
 	}
-	if l.w.has(StaleAnswer) {
-		answer(true)
+	if l.sim.hasBug(StaleAnswer) {
+		respond(true)
 		return
 	}
-	l.verify(answer)
+	l.verify(respond)
 }
 
-func (l *lead) await(f *transaction, x waiter) {
-	f.waiters = append(f.waiters, x)
-	if f.decided {
-		f.answer()
+func (l *leadership) await(tx *transaction, x waiter) {
+	tx.waiters = append(tx.waiters, x)
+	if tx.decided {
+		tx.notifyWaiters()
 	}
 }
 
-// answerWaiter tells one who waited. One who came later than the transaction is
-// told only by a verified leader: it may be the transaction of an earlier life.
-func (l *lead) answerWaiter(f *transaction, x waiter) {
-	err, rec := f.err, f.rec
-	if err == errLost && l.w.has(LostIsAbort) && !x.r.abort {
-		rec, err = bugAborted(f), ""
+// replyToWaiter responds to a waiting call. An attached call needs verified leadership, because a deposed
+// leader's transaction may be an earlier use of the id.
+func (l *leadership) replyToWaiter(tx *transaction, x waiter) {
+	err, rec := tx.err, tx.rec
+	if err == errLost && l.sim.hasBug(LostIsAbort) && !x.r.abort {
+		rec, err = bugAborted(tx), ""
 	}
-	if err != "" || !x.attached || l.w.has(StaleAnswer) {
+	if err != "" || !x.attached || l.sim.hasBug(StaleAnswer) {
 		l.node.reply(x.r, rec, err)
 		return
 	}
@@ -154,14 +154,14 @@ func (l *lead) answerWaiter(f *transaction, x waiter) {
 	})
 }
 
-// abort aborts what is not decided and refuses what is not known (P10).
-func (l *lead) abort(r *request) {
+// abort aborts an undecided transaction, or logs a Refuse for an unknown id (P10).
+func (l *leadership) abort(r *request) {
 	id, m := r.submit.GetId(), l.machine()
-	if f := l.transactions[id]; f != nil {
-		f.post(func() []twophase.Effect {
-			return f.driver.OnAbort(l.now(), &fsm.Reason{Code: fsm.ReasonRequested, Message: "a client asked for it"})
+	if tx := l.transactions[id]; tx != nil {
+		tx.post(func() []twophase.Effect {
+			return tx.driver.OnAbort(l.now(), &fsm.Reason{Code: fsm.ReasonRequested, Message: "a client asked for it"})
 		})
-		l.await(f, waiter{r: r, attached: true})
+		l.await(tx, waiter{r: r, attached: true})
 		return
 	}
 	if r.submit.Since != nil && r.submit.GetSince() < m.ForgottenFinish() && m.TxnOrOutcome(id) == nil {
@@ -169,11 +169,11 @@ func (l *lead) abort(r *request) {
 		return
 	}
 	c := &fsmpb.Refuse{Id: id, Since: r.submit.GetSince(), HasSince: r.submit.Since != nil}
-	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: c}}, func(res fsm.Result, fate fate) {
+	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: c}}, func(res fsm.Result, result proposalResult) {
 		switch {
-		case fate == notApplied:
+		case result == notApplied:
 			l.node.reply(r, nil, errNotLeader)
-		case fate == unknown:
+		case result == unknown:
 			l.node.reply(r, nil, errLost)
 		case res.Txn != nil && res.Txn.State.Decided():
 			l.node.reply(r, res.Txn, "")
@@ -185,7 +185,7 @@ func (l *lead) abort(r *request) {
 	})
 }
 
-// rejected is the word for what the state machine refused.
+// rejected converts a rejection by the state machine to a failure.
 func rejected(r *fsm.Rejection) failure {
 	switch r.Kind {
 	case fsm.KindExpired:
@@ -196,23 +196,23 @@ func rejected(r *fsm.Rejection) failure {
 	return errNotReady
 }
 
-// reply sends the answer to the client.
+// reply sends a response to the client.
 func (n *node) reply(r *request, rec *fsm.Txn, err failure) {
-	w := n.w
+	sim := n.sim
 	if rec == nil && err == "" {
-		w.fail("an answer is an outcome or an error", "%s to %s", n.name, r.submit.GetId())
+		sim.fail("an answer is an outcome or an error", "%s to %s", n.name, r.submit.GetId())
 		return
 	}
 	if err == "" {
-		w.truth.answers(n, r, rec)
+		sim.oracle.onReply(n, r, rec)
 	}
-	if w.chance(w.odds.lose) {
-		w.seen["messages lost"]++
+	if sim.chance(sim.odds.lose) {
+		sim.counts["messages lost"]++
 		return
 	}
 	var index uint64
 	if n.machine != nil {
 		index = n.machine.Index()
 	}
-	w.after(w.wire.delay(), "client reply", r.client.name, r.submit.GetId(), func() { r.client.answered(r, rec, err, index) })
+	sim.after(sim.network.delay(), "client reply", r.client.name, r.submit.GetId(), func() { r.client.onResponse(r, rec, err, index) })
 }

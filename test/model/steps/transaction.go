@@ -9,21 +9,21 @@ import (
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
-// transaction is one unfinished transaction at its leader, as node.transaction is: the
-// shell around its driver. While a proposal of it is out it takes no event.
+// transaction models the coordinator's transaction, which executes the effects of a driver. It defers all events
+// while one of its proposals is in flight.
 type transaction struct {
-	l      *lead
+	l      *leadership
 	id     string
 	digest fsm.Digest
-	rec    *fsm.Txn // as last applied; nil until Begin is
+	rec    *fsm.Txn // last applied record; nil before Begin is applied
 	driver *twophase.Driver
 
-	next      fsm.Attempt // of the Restart that is proposed; zero: none is
+	next      fsm.Attempt // attempt of the proposed Restart, or zero
 	effects   []twophase.Effect
-	busy      bool                       // a proposal is out
-	inbox     []func() []twophase.Effect // what came meanwhile
-	calls     []*call                    // that are out, by branch
-	wakeAt    time.Duration              // of the timer that is planned, on the world's clock
+	busy      bool                       // a proposal is in flight
+	inbox     []func() []twophase.Effect // deferred events
+	calls     []*call                    // in flight, by branch
+	wakeAt    time.Duration              // simulator time of the scheduled timer
 	waiters   []waiter
 	err       failure
 	decided   bool
@@ -31,251 +31,245 @@ type transaction struct {
 	gone      bool
 }
 
-// waiter is a client's call that waits here.
+// waiter is a client call that waits for the outcome.
 type waiter struct {
 	r        *request
 	attached bool
 }
 
-func (l *lead) newTransaction(id string, digest fsm.Digest) *transaction {
-	f := &transaction{l: l, id: id, digest: digest}
-	l.transactions[id] = f
-	l.order = append(l.order, f)
-	return f
+func (l *leadership) newTransaction(id string, digest fsm.Digest) *transaction {
+	tx := &transaction{l: l, id: id, digest: digest}
+	l.transactions[id] = tx
+	l.order = append(l.order, tx)
+	return tx
 }
 
-// leave takes the transaction out; its record stands in the state by then.
-func (f *transaction) leave() {
-	f.gone = true
-	if !f.next.IsZero() {
-		f.l.attempts.Abandon(f.next)
+// remove removes the transaction from the leadership.
+func (tx *transaction) remove() {
+	tx.gone = true
+	if !tx.next.IsZero() {
+		tx.l.attempts.Abandon(tx.next)
 	}
-	if f.l.transactions[f.id] == f {
-		delete(f.l.transactions, f.id)
+	if tx.l.transactions[tx.id] == tx {
+		delete(tx.l.transactions, tx.id)
 	}
-	f.l.order = slices.DeleteFunc(f.l.order, func(o *transaction) bool { return o == f })
+	tx.l.order = slices.DeleteFunc(tx.l.order, func(o *transaction) bool { return o == tx })
 }
 
-// begin proposes the Begin and drives the transaction: at once, with the record
-// that the Begin will make (the overlapped order of P2), or once it is applied.
-func (f *transaction) begin(attempt fsm.Attempt, c *fsmpb.Begin, pending *fsm.Txn) {
-	l := f.l
-	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: c}}, func(r fsm.Result, fate fate) {
+// begin proposes the Begin and immediately starts the driver on the pending record (P2).
+func (tx *transaction) begin(attempt fsm.Attempt, c *fsmpb.Begin, pending *fsm.Txn) {
+	l := tx.l
+	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: c}}, func(r fsm.Result, result proposalResult) {
 		switch {
-		case f.gone:
-		case fate == notApplied:
-			if pending == nil || l.w.has(AttemptTwice) {
+		case tx.gone:
+		case result == notApplied:
+			if l.sim.hasBug(AttemptTwice) {
 				l.attempts.Reclaim(attempt)
 			} else { // a participant may hold it
 				l.attempts.Abandon(attempt)
 			}
-			f.fail(errNotLeader)
-			f.leave()
-		case fate == unknown:
-			f.fail(errLost) // it may yet be applied: the attempt stays open
-			f.leave()
+			tx.fail(errNotLeader)
+			tx.remove()
+		case result == unknown:
+			tx.fail(errLost) // it may yet be applied: the attempt stays open
+			tx.remove()
 		case r.Rejection != nil && r.Txn != nil && r.Txn.State.Finished():
-			l.attempts.Abandon(attempt) // a Refuse was quicker
-			f.rec = r.Txn
-			f.markDecided()
-			f.markCompleted()
-			f.leave()
+			l.attempts.Abandon(attempt) // a Refuse was logged first
+			tx.rec = r.Txn
+			tx.markDecided()
+			tx.markCompleted()
+			tx.remove()
 		case r.Rejection != nil:
 			l.attempts.Abandon(attempt)
-			f.fail(rejected(r.Rejection))
-			f.leave()
-		case pending == nil:
-			f.rec = r.Txn
-			f.run(r.Txn)
+			tx.fail(rejected(r.Rejection))
+			tx.remove()
 		default:
-			f.rec = r.Txn
-			f.post(func() []twophase.Effect {
-				if f.driver.Record().State != fsm.Preparing {
-					return nil // its Decide stood behind it
+			tx.rec = r.Txn
+			tx.post(func() []twophase.Effect {
+				if tx.driver.Record().State != fsm.Preparing {
+					return nil // its Decide has been applied too
 				}
-				return f.driver.OnApplied(l.now(), r.Txn)
+				return tx.driver.OnApplied(l.now(), r.Txn)
 			})
 		}
 	})
-	if pending != nil {
-		f.run(pending)
-	}
+	tx.run(pending)
 }
 
-func (f *transaction) run(rec *fsm.Txn) {
-	f.calls = make([]*call, len(rec.Branches))
+func (tx *transaction) run(rec *fsm.Txn) {
+	tx.calls = make([]*call, len(rec.Branches))
 	var effects []twophase.Effect
-	f.driver, effects = twophase.New(&f.l.config, rec, f.l.now())
-	f.take(effects)
+	tx.driver, effects = twophase.New(&tx.l.config, rec, tx.l.now())
+	tx.execute(effects)
 }
 
-// post hands the transaction an event.
-func (f *transaction) post(ev func() []twophase.Effect) {
+// post delivers an event, or defers it while the transaction is busy.
+func (tx *transaction) post(ev func() []twophase.Effect) {
 	switch {
-	case f.gone || f.l.ended:
-	case f.busy || f.driver == nil:
-		f.inbox = append(f.inbox, ev)
+	case tx.gone || tx.l.ended:
+	case tx.busy || tx.driver == nil:
+		tx.inbox = append(tx.inbox, ev)
 	default:
-		f.take(ev())
+		tx.execute(ev())
 	}
 }
 
-// take carries effects out until a proposal is out or nothing is left.
-func (f *transaction) take(effects []twophase.Effect) {
-	f.effects = append(f.effects, effects...)
-	for !f.busy && !f.gone {
+// execute runs effects and deferred events until a proposal is in flight or none is left.
+func (tx *transaction) execute(effects []twophase.Effect) {
+	tx.effects = append(tx.effects, effects...)
+	for !tx.busy && !tx.gone {
 		switch {
-		case len(f.effects) > 0:
-			e := f.effects[0]
-			f.effects = f.effects[1:]
-			f.do(e)
-		case f.driver.Finished():
-			f.leave()
-		case len(f.inbox) > 0:
-			ev := f.inbox[0]
-			f.inbox = f.inbox[1:]
-			f.effects = append(f.effects, ev()...)
+		case len(tx.effects) > 0:
+			e := tx.effects[0]
+			tx.effects = tx.effects[1:]
+			tx.do(e)
+		case tx.driver.Finished():
+			tx.remove()
+		case len(tx.inbox) > 0:
+			ev := tx.inbox[0]
+			tx.inbox = tx.inbox[1:]
+			tx.effects = append(tx.effects, ev()...)
 		default:
-			f.planTimer()
+			tx.scheduleTimer()
 			return
 		}
 	}
 }
 
-func (f *transaction) planTimer() {
-	next := f.driver.Next()
+func (tx *transaction) scheduleTimer() {
+	next := tx.driver.Next()
 	if next == 0 {
 		return
 	}
-	d := max(next-f.l.now(), 0)
-	at := f.l.w.now + d
-	if f.wakeAt > f.l.w.now && f.wakeAt <= at {
-		return // wakes early enough, and looks again
+	d := max(next-tx.l.now(), 0)
+	at := tx.l.sim.now + d
+	if tx.wakeAt > tx.l.sim.now && tx.wakeAt <= at {
+		return // the earlier timer will reschedule
 	}
-	f.wakeAt = at
-	f.l.after(d, "timer", f.id, func() {
-		if f.gone || f.wakeAt != at {
+	tx.wakeAt = at
+	tx.l.after(d, "timer", tx.id, func() {
+		if tx.gone || tx.wakeAt != at {
 			return
 		}
-		f.wakeAt = 0
-		if f.busy {
-			return // take plans it again
+		tx.wakeAt = 0
+		if tx.busy {
+			return // execute reschedules it
 		}
-		if n := f.driver.Next(); n == 0 || n > f.l.now() {
-			f.planTimer()
+		if n := tx.driver.Next(); n == 0 || n > tx.l.now() {
+			tx.scheduleTimer()
 			return
 		}
-		f.take(f.driver.OnTime(f.l.now()))
+		tx.execute(tx.driver.OnTime(tx.l.now()))
 	})
 }
 
-func (f *transaction) do(e twophase.Effect) {
-	l := f.l
+func (tx *transaction) do(e twophase.Effect) {
+	l := tx.l
 	switch e.Op {
 	case twophase.Prepare, twophase.Commit, twophase.Rollback:
-		f.call(e, f.driver.Record())
+		tx.call(e, tx.driver.Record())
 	case twophase.Release:
-		f.call(e, e.Record)
+		tx.call(e, e.Record)
 	case twophase.Restart:
-		clear(f.calls) // no vote of this attempt counts any more
-		if f.next.IsZero() {
-			f.next = l.attempts.Allocate()
+		clear(tx.calls) // no vote of this attempt counts any more
+		if tx.next.IsZero() {
+			tx.next = l.attempts.Allocate()
 		}
-		f.busy = true
-		l.propose(twophase.RestartCommand(f.driver, f.next), f.proposed)
+		tx.busy = true
+		l.propose(twophase.RestartCommand(tx.driver, tx.next), tx.proposed)
 	case twophase.Decide:
-		clear(f.calls) // no vote counts any more
-		if f.driver.Decision().Commit {
-			f.bugCommitEarly()
+		clear(tx.calls) // no vote counts any more
+		if tx.driver.Decision().Commit {
+			tx.bugCommitEarly()
 		}
-		c := twophase.DecideCommand(f.driver)
-		if l.w.has(ReadOnlyOwes) {
+		c := twophase.DecideCommand(tx.driver)
+		if l.sim.hasBug(ReadOnlyAsPrepared) {
 			for _, v := range c.GetDecide().GetVotes() {
 				if v.GetVote() == uint32(fsm.VoteReadOnly) {
 					v.Vote = uint32(fsm.VotePrepared)
 				}
 			}
 		}
-		f.busy = true
-		l.propose(c, f.proposed)
+		tx.busy = true
+		l.propose(c, tx.proposed)
 	case twophase.Finish:
-		f.busy = true
-		l.proposeLazily(twophase.FinishCommand(f.driver), f.proposed)
+		tx.busy = true
+		l.proposeLazily(twophase.FinishCommand(tx.driver), tx.proposed)
 	case twophase.Decided:
-		l.attempts.Decided(f.driver.Record().Attempt)
-		f.markDecided()
+		l.attempts.Decided(tx.driver.Record().Attempt)
+		tx.markDecided()
 	case twophase.Completed:
-		f.rec = twophase.Acknowledged(f.driver.Record(), f.driver.Settled)
-		f.markCompleted()
+		tx.rec = twophase.Acknowledged(tx.driver.Record(), tx.driver.Settled)
+		tx.markCompleted()
 	}
 }
 
-// proposed takes the fate of a Decide or Finish.
-func (f *transaction) proposed(r fsm.Result, fate fate) {
-	f.busy = false
-	if f.gone {
+// proposed handles the result of a Restart, Decide or Finish.
+func (tx *transaction) proposed(r fsm.Result, result proposalResult) {
+	tx.busy = false
+	if tx.gone {
 		return
 	}
-	if fate != applied || r.Txn == nil {
-		f.take(f.driver.OnNotApplied(f.l.now()))
+	if result != applied || r.Txn == nil {
+		tx.execute(tx.driver.OnNotApplied(tx.l.now()))
 		return
 	}
 	rec := r.Txn
-	if f.l.w.has(OwnDecisionTold) {
-		rec = f.bugOwnDecision(rec)
+	if tx.l.sim.hasBug(OwnDecisionUsed) {
+		rec = tx.bugOwnDecision(rec)
 	}
-	f.rec = rec
-	if old := f.driver.Record().Attempt; rec.Attempt != old {
-		f.l.w.seen["restarted"]++
-		f.l.attempts.Abandon(old)
-		f.next = fsm.Attempt{}
+	tx.rec = rec
+	if old := tx.driver.Record().Attempt; rec.Attempt != old {
+		tx.l.sim.counts["restarted"]++
+		tx.l.attempts.Abandon(old)
+		tx.next = fsm.Attempt{}
 	}
-	f.take(f.driver.OnApplied(f.l.now(), rec))
+	tx.execute(tx.driver.OnApplied(tx.l.now(), rec))
 }
 
-// reread looks at the record again, after an operator's command.
-func (f *transaction) reread() {
-	f.post(func() []twophase.Effect {
-		rec := f.l.machine().Txn(f.id)
-		if rec == nil || rec.Attempt != f.driver.Record().Attempt {
+// reread reloads the record after an operator's command.
+func (tx *transaction) reread() {
+	tx.post(func() []twophase.Effect {
+		rec := tx.l.machine().Txn(tx.id)
+		if rec == nil || rec.Attempt != tx.driver.Record().Attempt {
 			return nil
 		}
-		f.rec = twophase.Acknowledged(rec, f.driver.Settled)
-		return f.driver.OnApplied(f.l.now(), rec)
+		tx.rec = twophase.Acknowledged(rec, tx.driver.Settled)
+		return tx.driver.OnApplied(tx.l.now(), rec)
 	})
 }
 
-func (f *transaction) markDecided() {
-	if f.decided {
+func (tx *transaction) markDecided() {
+	if tx.decided {
 		return
 	}
-	f.decided = true
-	f.answer()
+	tx.decided = true
+	tx.notifyWaiters()
 }
 
-func (f *transaction) markCompleted() {
-	f.completed = true
-	f.answer()
+func (tx *transaction) markCompleted() {
+	tx.completed = true
+	tx.notifyWaiters()
 }
 
-// fail ends the wait of every caller; after a decision there is nothing to fail.
-func (f *transaction) fail(err failure) {
-	if f.decided {
+// fail returns err to all waiters unless the transaction is already decided.
+func (tx *transaction) fail(err failure) {
+	if tx.decided {
 		return
 	}
-	f.decided, f.err = true, err
-	f.answer()
+	tx.decided, tx.err = true, err
+	tx.notifyWaiters()
 }
 
-// answer lets the waiters go who have what they wait for.
-func (f *transaction) answer() {
-	waiting := f.waiters
-	f.waiters = nil
+// notifyWaiters responds to each waiter whose condition is met.
+func (tx *transaction) notifyWaiters() {
+	waiting := tx.waiters
+	tx.waiters = nil
 	for _, x := range waiting {
-		if f.err == "" && x.r.completed && !f.completed {
-			f.waiters = append(f.waiters, x)
+		if tx.err == "" && x.r.completed && !tx.completed {
+			tx.waiters = append(tx.waiters, x)
 			continue
 		}
-		f.l.answerWaiter(f, x)
+		tx.l.replyToWaiter(tx, x)
 	}
 }
