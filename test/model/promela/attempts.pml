@@ -1,36 +1,30 @@
-/*
- * Attempts: two-phase commit in which an id may be begun many times.
+/* Attempts: two-phase commit in which an id may begin many times.
  *
- * Shows P2 (overlapped order, pipelined Decide), P3, P6, P7, P9 for one client
- * id, submitted again by a retry and, once forgotten, by a second life with the
- * same or another digest. Each Begin has an attempt, made by the leader of its
- * term: unique, ordered by (term, order of making). There are no tombstones in
- * the log: what is never forgotten is the set of begun attempts.
+ * Verifies P2 (overlapped order, pipelined Decide), P3, P6, P7 and P9 for one id. The client retries the
+ * id and, once it is forgotten, uses it again with the same or another digest; each use is a "life". Each
+ * Begin has a unique attempt, ordered by term and then by creation. The log has no tombstones; only the
+ * set of begun attempts is kept forever.
  *
- * Raft is shown by its promise only, as in twophase.pml. The network is a set
- * of true statements that only grows, so anything sent may arrive never, once,
- * often, late, in any order, at either participant. What the cluster once said
- * of an attempt is saidC or saidA, decision and messages in one.
+ * Raft is modelled by its guarantees, as in twophase.pml. The network is a growing set of messages, so a
+ * message may be lost, duplicated, delayed or reordered. saidC and saidA are the attempts for which the
+ * cluster has ever sent COMMIT or ABORT.
  *
- * Every step changes the state for good, so no run is endless: "eventually"
- * is checked in the states where a run stops (-DLIVE, see Final).
+ * Every step is irreversible, so all runs are finite and liveness is checked in their final states
+ * (-DLIVE, see Final).
  *
- * Left out: read-only votes, the floor, locks, more ids than one (models of
- * their own); votes are kept across terms; Finish and Forget are one step; one
- * deposed leader at a time.
+ * Not modelled: read-only votes, the floor, locks and multiple ids (see the other models). Votes are kept
+ * across terms, Finish and Forget are one step, and there is at most one deposed leader.
  *
- * Bounds: -DMAXATT=n attempts, -DMAXELEC=n leader changes, -DMAXCRASH=n crashes,
- * -DMAXLATE=n proposals made late by a forgotten worker, in whatever term.
- * Switches: -DCALM nobody votes no, no deadline, client lives: it is never told
- * abort; -DLIVE; -DREACH_... must fail; -DBUG_P<rule>_... must fail;
- * -DTRACE prints events, one a line (README.md); -DWALK is for random walks.
- */
+ * Bounds: -DMAXATT=n attempts, -DMAXELEC=n leader changes, -DMAXCRASH=n crashes, -DMAXLATE=n late
+ * proposals by a stale worker, in any term.
+ * Switches: -DCALM has no ABORTED votes, deadlines or client crashes, and forbids an abort; -DREACH_...
+ * and -DBUG_P<rule>_... must fail; -DTRACE prints events (README.md); -DWALK is for random walks. */
 #ifdef TRACE
 #define EV(...) printf(__VA_ARGS__);
 #else
 #define EV(...)
 #endif
-#ifdef WALK   /* a random walk shall not lose its client and its leaders at once */
+#ifdef WALK   /* keeps a random walk from losing its client and leaders right at the start */
 #define OFTEN (natt > elec + gone)
 #else
 #define OFTEN true
@@ -82,9 +76,9 @@ byte elec = 0;                          /* the term */
 
 /* the leader's memory */
 bool ready = true, pC = false, pA = false, pF = false;
-byte pend = 0;                          /* its Begin of unknown fate, + 1 */
+byte pend = 0;                          /* attempt of its pending Begin, + 1 */
 
-/* a deposed leader that does not know it yet: its copy, its term */
+/* a deposed leader that has not noticed: its term and its copy of the state */
 bool st = false;
 byte sterm, sbegun, srst, sratt, spend;
 
@@ -96,7 +90,7 @@ byte life = 0, told[2];
 bool gone = false, forgot = false;
 #define ASKS (told[life] == NONE && !gone)
 
-/* participants, durable but for WORK */
+/* participants; all states but WORK are durable */
 byte pst[2], patt[2], pmax[2], cm[2], cml[2], yes[2], ack[2];
 byte crashes = 0, late = 0;
 #ifdef BUG_P6_TAKEOVER_VOLATILE
@@ -159,7 +153,7 @@ inline apply(e) {
   a = 0
 }
 
-/* make an attempt for the client's request, of term t */
+/* creates an attempt of term t for the client's request */
 inline make(t) {
   EV("EV submit a=%d term=%d current=%d life=%d digest=%d\n", natt, t, (t == elec), life, ldig)
   aterm[natt] = t;
@@ -177,7 +171,7 @@ inline tell(x) {
   told[life] = x
 }
 
-/* a leader of term t with that copy may say that attempt a is aborted */
+/* a leader of term t, with begun set bg and pending Begin pd, knows that attempt a can never begin */
 #ifdef BUG_P7_PENDING_IS_ABORT
 #define NEVER(a,t,bg,pd) (!HAS(bg,a) && aterm[a] <= (t))
 #else
@@ -217,12 +211,12 @@ inline tell(x) {
 #define LEADER(a) \
   :: atomic { ready && natt > a && CUR(a) && !pC && ALLYES(a) -> EV("EV propose what=commit a=%d\n", a) pC = true; rlog!ENTRY(E_COMMIT,a) } \
   :: atomic { ready && natt > a && CUR(a) && !pA && MAYABORT(a) -> EV("EV propose what=abort a=%d\n", a) pA = true; rlog!ENTRY(E_ABORT,a) } \
-  /* inquiries: never begun, never will be */ \
+  /* inquiries about an attempt that can never begin */ \
   INQUIRY(a) \
   :: atomic { !quiet && st && natt > a && !HAS(saidA,a) && NEVER(a,sterm,sbegun,spend) -> \
        EV("EV answer a=%d deposed=1 outcome=abort\n", a) sayA(a) } \
   ANSWER_BY_ID(a) \
-  /* a worker of some earlier moment proposes now what it meant to then */ \
+  /* a stale worker makes its proposal late */ \
   :: atomic { !quiet && late < MAXLATE && natt > a -> EV("EV late what=begin a=%d\n", a) late++; rlog!ENTRY(E_BEGIN,a) } \
   :: atomic { !quiet && late < MAXLATE && natt > a && ALLYES(a) -> EV("EV late what=commit a=%d\n", a) late++; rlog!ENTRY(E_COMMIT,a) } \
   LATEABORT(a)
@@ -347,7 +341,7 @@ byte rolled = 0;
 #define SAMEWORK(a) (DIG(a) == DIG(patt[p]))
 #endif
 #ifdef CALM
-/* a Prepare that comes too late gets a vote against it (which matters while it is current) */
+/* a late Prepare gets an ABORTED vote, which matters only for the current attempt */
 #define TOOLATE(a) \
   :: atomic { natt > a && CUR(a) && HAS(mPrep,a) && !HAS(mNo,a) && !HAS(cm[p],a) && !(pst[p] != IDLE && patt[p] == a) && \
        (!NEWER(a,pmax[p]) || (pst[p] == PREP && !NEWER(a,patt[p]+1))) -> EV("EV toolate p=%d a=%d\n", p, a) mNo = mNo | BIT(a) }
@@ -358,10 +352,10 @@ byte rolled = 0;
 #define PART(a) \
   TOOLATE(a) \
   :: atomic { pst[p] == IDLE && HAS(mPrep,a) && !HAS(cm[p],a) && OLDER_OK(a) -> EV("EV execute p=%d a=%d\n", p, a) pst[p] = WORK; patt[p] = a } \
-  /* an older branch meets a newer attempt */ \
+  /* a newer attempt finds the branch of an older one */ \
   :: atomic { pst[p] == PREP && HAS(mPrep,a) && NEWER(a,patt[p]+1) && NEWER(a,pmax[p]) -> \
        if :: SAMEWORK(a) -> EV("EV takeover p=%d a=%d from=%d\n", p, a, patt[p]) patt[p] = a :: else -> refuse(a) fi } \
-  /* a rollback or an answer for what is not here */ \
+  /* a Rollback or an ABORT response for a branch that is not prepared */ \
   :: atomic { pst[p] == IDLE && HAS(saidA,a) && NEWER(a,pmax[p]) -> EV("EV tombstone p=%d a=%d\n", p, a) remember(a) } \
   :: atomic { HAS(saidC,a) && !HAS(cm[p],a) && !(pst[p] == PREP && patt[p] == a) -> \
        EV("EV lost p=%d a=%d\n", p, a) assert(false) } \
@@ -417,7 +411,7 @@ end:
     assert(rst == NONE && pend == 0);                    /* every record forgotten */
     assert(told[0] != CMT || (HAS(cml[0],0) && HAS(cml[1],0)));
     assert(told[1] != CMT || (HAS(cml[0],1) && HAS(cml[1],1)));
-    assert(natt == MAXATT || !ASKS)                      /* and the client knows */
+    assert(natt == MAXATT || !ASKS)                      /* the client has its outcome */
   }
 }
 #endif

@@ -5,28 +5,28 @@ import (
 	"strings"
 )
 
-// check is one search and what must come of it.
+// check is a search and its expected result.
 type check struct {
 	search
 	want want
-	// full: only with -full, for it takes long.
+	// full marks a long search that runs only with -full.
 	full bool
-	// story is what breaks without the rule that is switched off; the trail shows it.
-	story string
+	// scenario describes the counter-example of a disabled rule.
+	scenario string
 }
 
-// want is what a search must come to.
+// want is the expected result of a search.
 type want string
 
 const (
 	holds    want = "holds"
 	breaks   want = "breaks"   // an assertion fails
-	deadlock want = "deadlock" // a state without a way out that is no end
-	cycle    want = "cycle"    // a claim fails: a run without end
-	reaches  want = "reaches"  // a situation that shall be possible is
+	deadlock want = "deadlock" // an invalid end state
+	cycle    want = "cycle"    // a liveness claim fails
+	reaches  want = "reaches"  // a required state is reachable
 )
 
-// name is that of the subtest.
+// name returns the name of the subtest.
 func (c check) name() string {
 	if bug := c.bug(); bug != "" && c.want != holds {
 		if c.claim != "" {
@@ -44,7 +44,7 @@ func (c check) name() string {
 	return c.model + "/" + strings.Join(parts, ",")
 }
 
-// bug is the rule switch of the check, or "".
+// bug returns the check's BUG_ switch without the prefix, or "".
 func (c check) bug() string {
 	for _, flag := range c.flags {
 		if bug, ok := strings.CutPrefix(flag, "-DBUG_"); ok {
@@ -74,9 +74,9 @@ func reach(model, flags string) check {
 	return check{search: search{model: model, flags: defines(flags), shortest: true}, want: reaches}
 }
 
-// without is a rule switched off: the first flag is its switch.
-func without(model, flags, story string) check {
-	return check{search: search{model: model, flags: defines("BUG_" + flags), shortest: true}, want: breaks, story: story}
+// without returns a check that disables a rule. The first flag names its BUG_ switch.
+func without(model, flags, scenario string) check {
+	return check{search: search{model: model, flags: defines("BUG_" + flags), shortest: true}, want: breaks, scenario: scenario}
 }
 
 func (c check) claims(claim string) check { c.claim, c.want = claim, cycle; return c }
@@ -92,11 +92,11 @@ func long(list ...check) []check {
 	return list
 }
 
-// checks is everything, the quick ones first.
+// checks lists all checks, the quick ones first.
 var checks = slices.Concat(correct, broken, long(
 	must("twophase", ""), must("twophase", "OVERLAP"), must("twophase", "NOBEGIN"),
 	reach("twophase", "REACH"), reach("twophase", "REACH OVERLAP"), reach("twophase", "REACH NOBEGIN"),
-	must("twophase", "BUG_P2_GUESSED_ABORT"), // the plain order does not need what the overlapped one does
+	must("twophase", "BUG_P2_GUESSED_ABORT"), // only the overlapped order needs this rule
 	claim("twophase", "doubt", "MAXELEC=1 MAXCRASH=1"), claim("twophase", "answer", "MAXELEC=1 MAXCRASH=1"),
 	claim("twophase", "acked", "MAXELEC=1 MAXCRASH=1"),
 	claim("twophase", "doubt", "OVERLAP MAXELEC=1 MAXCRASH=1"), claim("twophase", "answer", "OVERLAP MAXELEC=1 MAXCRASH=1"),
@@ -107,10 +107,10 @@ var checks = slices.Concat(correct, broken, long(
 	must("attempts", "LIVE MAXATT=2 MAXLATE=0"), must("attempts", "LIVE MAXATT=2 MAXELEC=1"), must("attempts", "LIVE CALM MAXATT=3 MAXLATE=0"),
 	must("floor", "MAXATT=2"), must("floor", "MAXATT=3"), must("floor", "TOLD MAXATT=2"), must("floor", "TOLD LATE MAXATT=2"), must("floor", "TOLD MAXATT=3"),
 	must("readonly", ""), claim("readonly", "finishes", "LIVE"),
-	must("locks", "TAKEOVER"), claim("locks", "through", "LIVE"),
+	must("locks", "TAKEOVER"), claim("locks", "commits", "LIVE"),
 ))
 
-// correct are the models as the rules stand.
+// correct has the checks with all rules enabled.
 var correct = []check{
 	must("twophase", "MAXELEC=1 MAXCRASH=1 MAXLOSS=0"),
 	must("twophase", "OVERLAP MAXELEC=1 MAXCRASH=1 MAXLOSS=0"),
@@ -131,18 +131,18 @@ var correct = []check{
 	claim("floor", "forgets", "LIVE MAXATT=2 MAXCRASH=0").slow(),
 	must("readonly", "MAXELEC=1 MAXREP=1"),
 	reach("readonly", "REACH MAXELEC=1 MAXREP=1"),
-	reach("readonly", "LATE MAXELEC=1 MAXREP=1"), // the limit that the header names
+	reach("readonly", "LATE MAXELEC=1 MAXREP=1"), // the limitation described in readonly.pml
 	claim("readonly", "finishes", "LIVE MAXELEC=1 MAXREP=1"),
 	must("locks", ""),
 	must("locks", "TAKEOVER MAXCRASH=0"),
 	reach("locks", "REACH"),
-	claim("locks", "through", "LIVE MAXCRASH=0").slow(),
+	claim("locks", "commits", "LIVE MAXCRASH=0").slow(),
 	must("generations", ""),
 	must("generations", "OLDSTOPS"),
 	reach("generations", "REACH"),
 	must("incarnation", ""),
 	reach("incarnation", "REACH"),
-	claim("incarnation", "goeson", "NOOPERATOR"),
+	claim("incarnation", "available", "NOOPERATOR"),
 }
 
 const (
@@ -151,18 +151,17 @@ const (
 	calm     = " MAXATT=2 MAXELEC=1 MAXCRASH=0 MAXLATE=0"
 )
 
-// broken are the rules, each switched off; the first of a rule is the one that
-// docs/protocol.md tells.
+// broken has the checks that disable one rule each. docs/protocol.md describes the first one of each rule.
 var broken = []check{
 	without("twophase", "P1_EARLY_SEND"+alone,
-		"The leader sends Commit when it proposes COMMIT. An ABORT (the budget ended) lies before it in the log and is applied first: "+
-			"the client is told ABORT, and a participant commits."),
+		"The leader sends Commit when it proposes COMMIT. An ABORT (the budget ended) precedes it in the log and is applied first: "+
+			"the client receives ABORT, and a participant commits."),
 	without("twophase", "P1_EARLY_REPLY"+alone,
-		"The leader tells the client COMMIT when it proposes it. An ABORT lies before it in the log: the participants roll back."),
+		"The leader tells the client COMMIT when it proposes it. An ABORT precedes it in the log: the participants roll back."),
 
 	without("attempts", "P2_DECIDE_OTHER MAXATT=2 MAXELEC=1 MAXCRASH=0",
-		"A late Decide of a worker that was overtaken is taken for the record that is PREPARING now, which is of another attempt: "+
-			"COMMIT is said of an attempt that its participants have not prepared."),
+		"A late Decide from a stale worker is applied to the PREPARING record of another attempt: "+
+			"an attempt commits that its participants have not prepared."),
 	without("twophase", "P2_GUESSED_ABORT OVERLAP"+failover,
 		"In the overlapped order, without attempts: a participant prepared before Begin was in the log asks a new leader, which knows nothing "+
 			"and says ABORT. The client tries again, the same prepared branch votes yes, and COMMIT is decided."),
@@ -170,24 +169,24 @@ var broken = []check{
 	without("attempts", "P3_ANSWER_BY_ID"+calm,
 		"An inquiry about an attempt that never began is answered with the COMMIT of another attempt of the id: a participant is told to commit what it does not hold."),
 	without("attempts", "P3_SETTLE_BY_ID"+calm,
-		"A participant takes the ABORT of another attempt, which never began, for the branch that it holds: the Commit of that one finds nothing."),
+		"A participant applies the ABORT of another attempt, which never began, to its prepared branch: the later Commit finds no branch."),
 	without("attempts", "P3_LATE_BEGIN MAXATT=2 MAXELEC=1 MAXCRASH=0",
 		"A Begin of an earlier term is applied in a later one, after the new leader said that the attempt can never begin."),
 	without("attempts", "P3_BEGIN_TWICE MAXATT=2 MAXELEC=0 MAXCRASH=0",
-		"A repeated Begin of an attempt that was finished and forgotten applies again: the id's second life is answered with the attempt of the first."),
+		"A repeated Begin of a forgotten attempt is applied again: the second use of the id gets the outcome of the first."),
 	without("floor", "P3_TWO_PENDING MAXATT=2 IDS=1",
 		"A leader that was deposed makes a second attempt of an id it has already begun. It takes over the prepared branch of the first, "+
 			"never begins and is aborted; the first is committed and finds no branch."),
 
 	without("twophase", "P4_LAST_WINS"+alone,
-		"COMMIT is applied after ABORT and changes the outcome: the client is told COMMIT, participants that heard the first roll back."),
+		"COMMIT is applied after ABORT and changes the outcome: the client receives COMMIT, participants that received the ABORT roll back."),
 	without("twophase", "P4_ABORT_UNLOGGED"+failover,
 		"A new leader aborts what it finds PREPARING without logging it: one participant is sent Rollback, then all vote yes and COMMIT is decided."),
 
 	without("twophase", "P5_VOTE_BEFORE_SYNC MAXELEC=0 MAXCRASH=1 MAXREP=0 MAXLOSS=0",
 		"A participant votes before its branch is durable and crashes: the commit finds nothing there."),
 	without("twophase", "P5_DECIDES_ALONE"+alone,
-		"A participant that is tired of waiting rolls its prepared branch back, while COMMIT is decided with its vote."),
+		"A participant times out and rolls back its prepared branch, while COMMIT is decided with its vote."),
 	without("attempts", "P5_ACK_BEFORE_SYNC"+calm,
 		"A participant acknowledges a Commit before it is durable: the transaction is forgotten while a branch is still prepared."),
 
@@ -196,42 +195,42 @@ var broken = []check{
 	without("twophase", "P6_VOTE_COUNTED_TWICE"+alone,
 		"The same vote, received twice, is counted as two: COMMIT is decided with a participant that has prepared nothing."),
 	without("twophase", "P6_TOMBSTONE_DROPPED"+alone,
-		"The trace of an abort is dropped while messages of it are under way: a late Rollback hits the next life of the id, which commits elsewhere."),
+		"A tombstone is dropped while messages are in flight: a late Rollback hits the next use of the id, which commits elsewhere."),
 	without("attempts", "P6_OLD_PREPARE"+calm,
-		"A late Prepare of an attempt that is over here is done again: its branch is prepared after the record was forgotten."),
+		"A late Prepare of a settled attempt is executed again: its branch is prepared after the record was forgotten."),
 	without("attempts", "P6_ROLLBACK_NOT_REMEMBERED"+calm,
-		"A Rollback leaves no trace: a late Prepare of that attempt is done again, and nobody knows it any more."),
+		"A Rollback leaves no tombstone: a late Prepare of that attempt is executed after the cluster has forgotten it."),
 	without("attempts", "P6_TAKEOVER_VOLATILE MAXATT=2 MAXELEC=1 MAXLATE=0",
 		"A participant votes for the attempt that took over, crashes, and holds the branch for the older attempt again: the Commit of the newer finds nothing."),
 	without("attempts", "P6_NO_TAKEOVER CALM"+calm,
-		"After a failover the branch of an attempt that never began is in the way of the new one, which is aborted."),
+		"After a failover the branch of an attempt that never began blocks the new one, which is aborted."),
 	without("floor", "P6_CHECKED_ON_ARRIVAL MAXATT=2 IDS=1 MAXELEC=0 MAXCRASH=0",
-		"What is remembered is looked up when a Prepare arrives and not in the write: the copy that was slow is prepared after the other was committed."),
+		"The journal is checked when a Prepare arrives and not in its write: a slow duplicate is prepared after the original has committed."),
 
 	without("attempts", "P7_PENDING_IS_ABORT"+calm,
-		"A leader answers ABORT about an attempt whose Begin is under way in its own term. Then that Begin is applied, and COMMIT decided."),
+		"A leader answers ABORT about an attempt whose Begin is in flight in its own term. Then that Begin is applied, and COMMIT decided."),
 	without("attempts", "P7_BEFORE_BARRIER"+calm,
-		"A new leader answers before its barrier: the Begin lies in its log unapplied, so it says ABORT of an attempt that is committed later."),
+		"A new leader answers before its barrier: the Begin is in its log but not applied, so it returns ABORT for an attempt that is committed later."),
 	without("attempts", "P7_HIGHER_TERM"+calm,
 		"A deposed leader answers ABORT about an attempt of a term above its own, which the new leader commits."),
 	without("attempts", "P7_STALE_CLIENT"+calm,
-		"A deposed leader answers a Submit from its copy: the client of the second life is told the outcome of the first."),
+		"A deposed leader answers a Submit from its stale state: the second use of an id gets the outcome of the first."),
 	without("twophase", "P7_STALE_READ"+failover,
 		"A deposed leader answers an inquiry from its copy, which has no decision: ABORT, while COMMIT is decided elsewhere."),
 	without("twophase", "P7_INQUIRY_IS_LOGGED"+alone,
 		"An inquiry about an unknown id writes an abort. One that comes after Forget makes a committed transaction an aborted one."),
 	without("attempts", "P7_NO_INQUIRY LIVE MAXATT=1 MAXELEC=1 MAXCRASH=0 MAXLATE=0",
-		"Nobody asks: the Begin of a prepared branch was lost with its leader, no message about it is ever sent, it stays prepared."),
+		"Without inquiries, a prepared branch whose Begin was lost with its leader stays prepared forever."),
 	without("twophase", "P7_NO_INQUIRY OVERLAP"+failover, "The same, as a claim: a branch stays in doubt.").claims("doubt"),
 
 	without("floor", "P8_DROP_WITHOUT_FLOOR MAXATT=2 IDS=1 MAXELEC=0 MAXCRASH=0",
-		"A participant forgets a finished branch without a floor: a late Prepare of it is done again, and its work committed twice."),
+		"A participant forgets a finished branch without a floor: a late Prepare of it is executed again, and its work committed twice."),
 	without("floor", "P8_FLOOR_VOLATILE MAXATT=2 IDS=1 MAXELEC=0",
-		"The floor is not durable in the write that drops: after a crash a late Prepare of a forgotten branch is done again."),
+		"The floor is not durable in the write that drops: after a crash a late Prepare of a forgotten branch is executed again."),
 	without("floor", "P8_DROP_UNFINISHED MAXATT=2 IDS=1 MAXELEC=0 MAXCRASH=0",
-		"What is below the floor is dropped although the cluster has not called it finished: the Commit that is still owed finds nothing."),
+		"A branch below the floor is dropped although it is not finished: the pending Commit finds no branch."),
 	without("floor", "P8_TOLD_UNFINISHED TOLD MAXATT=2 IDS=1 MAXELEC=0 MAXCRASH=0",
-		"What the leader says in passing to be finished is decided only: its participant drops it, and the Commit that is still owed finds nothing."),
+		"The leader's finished-below mark covers a transaction that is only decided: the participant drops it, and the pending Commit finds no branch."),
 	without("floor", "P8_FINISH_EARLY MAXATT=2 IDS=1 MAXELEC=0 MAXCRASH=0",
 		"Finish is logged before every branch has acknowledged, and the record is forgotten: a prepared branch can never learn its outcome."),
 	without("floor", "P8_FLOOR_OVER_PREPARING MAXATT=2 IDS=1 MAXCRASH=0",
@@ -239,11 +238,11 @@ var broken = []check{
 	without("floor", "P8_FLOOR_BEFORE_BARRIER MAXATT=2 IDS=1 MAXCRASH=0",
 		"A new leader states a floor before its barrier: the Begin of an attempt below it is applied afterwards."),
 	without("floor", "P8_FLOOR_STUCK LIVE MAXATT=2 MAXCRASH=0",
-		"A Begin that was lost holds the floor down for ever: nothing is forgotten any more.").claims("forgets"),
+		"A Begin that was lost holds the floor down forever: nothing is forgotten any more.").claims("forgets"),
 	without("twophase", "P8_FORGET_EARLY BUG_P7_INQUIRY_IS_LOGGED"+alone,
-		"Forgotten after the first acknowledgement: the inquiry of the other participant makes the outcome another."),
+		"A transaction is forgotten after the first acknowledgement: the other participant's inquiry changes the outcome."),
 	without("twophase", "P8_FORGET_EARLY MAXELEC=0 MAXCRASH=0 MAXREP=0 MAXLOSS=1",
-		"Forgotten after the first acknowledgement, with a message lost: the other participant never hears the outcome.").claims("acked"),
+		"A transaction is forgotten after the first acknowledgement and a message is lost: the other participant never gets the outcome.").claims("acked"),
 
 	without("readonly", "P9_VOTE_OF_OLD_TERM MAXELEC=1 MAXREP=0",
 		"A Prepare broke when its leader was lost and its vote ABORTED comes late: the new leader counts it and aborts a transaction that all would vote for."),
@@ -252,38 +251,38 @@ var broken = []check{
 	without("readonly", "P9_READ_ONLY_TOLD_COMMIT MAXELEC=0 MAXREP=1",
 		"A late Prepare leaves a branch at a participant whose counted vote was READ_ONLY; its inquiry is answered COMMIT, and work that the transaction does not have is done."),
 	without("readonly", "P9_READ_ONLY_OWES LIVE MAXELEC=0 MAXREP=0",
-		"A READ_ONLY branch owes an acknowledgement that it will never send: the transaction is never finished.").claims("finishes"),
+		"The leader waits for the acknowledgement of a READ_ONLY branch, which is never sent: the transaction never finishes.").claims("finishes"),
 	without("readonly", "P9_NO_RESUME LIVE MAXELEC=1 MAXREP=0",
-		"A new leader does not take up what it finds PREPARING: it stays so.").claims("finishes"),
+		"A new leader does not resume a PREPARING transaction, which stays undecided.").claims("finishes"),
 	without("twophase", "P9_NO_RESUME"+failover,
 		"The same, seen by the client: it never gets an answer.").claims("answer"),
 
 	without("twophase", "P10_ERROR_IS_ABORT"+failover,
-		"A deposed leader takes the error of its proposal for an abort and tells the client so, while the entry is committed."),
+		"A deposed leader reports the error of its proposal as ABORT, although the entry is committed."),
 	without("attempts", "P10_LATE_SUBMIT"+calm,
 		"A Submit that was delayed until its id was forgotten begins it again: the client was told ABORT, and then its work is committed."),
 
 	without("locks", "P12_WAITS_FOR_ANY MAXCRASH=0",
-		"Everybody waits, the younger for the older too: two transactions hold a key each and wait for the other's.").stuck(),
+		"Younger transactions also wait for older ones: two transactions each hold a key and wait for the other's.").stuck(),
 	without("locks", "P12_NOT_CHECKED_AGAIN MAXCRASH=0",
-		"Whether a transaction may wait is looked at on arrival only. The holder ends, the older of two waiters is served, and the younger goes on waiting for it.").stuck(),
+		"Wait-die is checked only on arrival. The holder finishes, the older of two waiters gets the lock, and the younger keeps waiting for it.").stuck(),
 	without("locks", "P12_WOUNDS MAXCRASH=0",
 		"An older transaction takes the lock from a prepared branch: a transaction that is told to commit does not hold its key any more."),
 	without("locks", "P12_OLD_PREPARE_WAITS_ON TAKEOVER MAXCRASH=0",
-		"After a failover a transaction has two ages: the Prepare of its older attempt still waits for a lock, its newer attempt holds another. It waits for what waits for it.").stuck(),
+		"After a failover a transaction has two ages: the Prepare of its older attempt still waits for a lock, its newer attempt holds another. That allows a cycle of waits.").stuck(),
 	without("locks", "P12_AGE_NOT_INHERITED NT=2 LIVE MAXCRASH=0",
-		"A retry is as young as if it were new: others that begin after it pass it for ever.").claims("through"),
+		"A retry loses its age, so newer transactions can starve it.").claims("commits"),
 
 	without("generations", "P14_JUDGES_OLDER_GENERATION OLDSTOPS",
 		"A cluster restored from a backup answers about an attempt that it does not have: never begun, ABORT. The other participant had committed it before the restore."),
 	without("generations", "P14_RESUMES_OLDER_GENERATION OLDSTOPS",
-		"It drives a transaction that was PREPARING in the backup on to ABORT; in the log that was lost it was committed."),
+		"A restored cluster aborts a transaction that was PREPARING in the backup but committed in the lost log."),
 	without("generations", "P14_ATTEMPT_WITHOUT_GENERATION OLDSTOPS",
 		"Attempts carry no generation: the rollback of the client's second try hits the prepared branch of the first, which the other participant committed."),
 	without("generations", "P14_TAKES_OVER_OLDER_GENERATION OLDSTOPS",
 		"The client's second try takes over the branch of the older generation and is aborted; the other participant had committed the first."),
 	without("generations", "P14_DONE_AGAIN OLDSTOPS",
-		"What a participant committed in an older generation it does again when the id is submitted to the restored cluster."),
+		"A participant repeats work that it committed in an older generation when the id is submitted to the restored cluster."),
 	without("incarnation", "P14_NO_INCARNATION NOOPERATOR",
 		"A copy of older data under the same name votes: a transaction commits on data in which an acknowledged one is missing."),
 	without("incarnation", "P14_RESTORED_UNDER_OLD_NAME NOOPERATOR",
@@ -291,5 +290,5 @@ var broken = []check{
 	without("incarnation", "P14_ANNOUNCE_REPLACES NOOPERATOR",
 		"Data that announce themselves replace the registered ones without an operator: the same."),
 	without("incarnation", "P14_PENDING_STOPS NOOPERATOR",
-		"Data that turn up close the name until an operator comes: healthy data are out of service.").claims("goeson"),
+		"A new incarnation blocks the name until an operator acts, which takes the healthy participant out of service.").claims("available"),
 }

@@ -7,8 +7,7 @@ import (
 	"testing"
 )
 
-// docs/protocol.md says what breaks without each rule: it names each switch of the models
-// that breaks one, and only tests that exist.
+// docs/protocol.md must name every BUG_ switch, and every subtest that it names must exist.
 func TestRulesInDocs(t *testing.T) {
 	raw, err := os.ReadFile("../../../docs/protocol.md")
 	if err != nil {
@@ -18,7 +17,7 @@ func TestRulesInDocs(t *testing.T) {
 	for _, c := range broken {
 		tests[c.name()] = true
 		if !strings.Contains(text, "`"+c.bug()+"`") {
-			t.Errorf("docs/protocol.md does not name %s: %s", c.bug(), c.story)
+			t.Errorf("docs/protocol.md does not name %s: %s", c.bug(), c.scenario)
 		}
 	}
 	for _, named := range regexp.MustCompile(`TestModels/([^$]*)\$`).FindAllStringSubmatch(text, -1) {

@@ -1,29 +1,25 @@
-/*
- * Floor: what lets a participant forget.
+/* Floor: when a participant may forget a branch.
  *
- * Shows P8, with the parts of P3, P6 and P7 that it leans on: a participant
- * drops a finished reference once the cluster has called it finished, in one
- * write with a floor above it; a Prepare below the floor is refused in the very
- * write that would make the branch prepared. The leader calls it finished when it is
- * asked, or says in passing below which attempt everything is finished or can never
- * begin. One participant, IDS ids, an id may be begun again once it is forgotten. The participant's entry is that of
- * participant/journal.go (held, max, committed, refused), message by message.
+ * Verifies P8 and the parts of P3, P6 and P7 that it relies on. A participant drops a branch once the
+ * cluster reports it as finished, and raises its floor above it in the same write. A Prepare is checked
+ * against the floor in the write that would prepare the branch. There is one participant and IDS ids; a
+ * forgotten id may begin again. The journal entry (held, max, committed, refused) follows
+ * participant/journal.go.
  *
- * Safety: a forgotten branch is never done again; a Prepare that somebody still
- * waits for is never refused by the floor; a Commit never finds nothing while it
- * is owed; no prepared branch can be answered FORGOTTEN.
- * Liveness (weak fairness): `forgets`, everything finished is dropped in time.
+ * Safety: a forgotten branch is never executed again; the floor never rejects the Prepare of an undecided
+ * transaction; a pending Commit always finds its branch; no prepared branch gets the response FORGOTTEN.
+ * Liveness (weak fairness): `forgets`, every finished branch is eventually dropped.
  *
- * Left out: the other participants (whether they voted yes is a free choice),
- * digests, clients that are answered, late proposals (attempts.pml).
+ * Not modelled: other participants (their votes are a free choice), digests, responses to clients and late
+ * proposals (see attempts.pml).
  *
- * The slow worker is a Prepare that was looked at before its work and is written
- * after: another endpoint of the same data, or a slow statement.
- * -DTOLD: the leader says in passing what is finished as well; -DLATE: that is heard later, perhaps under another leader.
- * -DLIVE: for `forgets`; a late Rollback leaves its tombstone once.
- * Bounds: -DMAXATT=n attempts over all ids, -DIDS=n, -DMAXELEC=n leader changes,
- * -DMAXCRASH=n. The network is a set: anything may come never, late, often.
- */
+ * The slow worker is a Prepare that is checked on arrival and written later, as with a slow statement or a
+ * second endpoint for the same data. Messages may be lost, delayed or duplicated.
+ *
+ * Switches: -DTOLD: the leader also piggybacks a mark below which all attempts are finished; -DLATE: the
+ * mark is delayed, possibly past an election; -DLIVE: for `forgets`, a late Rollback leaves its tombstone
+ * only once.
+ * Bounds: -DMAXATT=n attempts over all ids, -DIDS=n, -DMAXELEC=n leader changes, -DMAXCRASH=n. */
 #ifdef TRACE
 #define EV(...) printf(__VA_ARGS__);
 #else
@@ -67,14 +63,14 @@ mtype = { begin, commit, abort, finish, forget, barrier };   /* for printing */
 
 byte natt = 0, aterm[MAXATT + 1], aid = 0;
 
-/* replicated state: a record each id, the begun set */
+/* replicated state: one record per id, and the begun set */
 byte rst[IDS], ratt[IDS], begun = 0;
 chan rlog = [6] of { byte };
 byte elec = 0;
 
 /* the leader's memory */
 bool ready = true, prop[IDS];
-byte pend[IDS];                    /* its Begin of unknown fate, + 1 */
+byte pend[IDS];                    /* attempt of its pending Begin, + 1 */
 /* a deposed leader that does not know it yet: its term, the ids it may begin */
 byte sterm = 0, sfree = 0;
 #ifdef BUG_P3_TWO_PENDING
@@ -90,15 +86,15 @@ byte mPrep = 0, yes = 0, saidC = 0, saidA = 0, ack = 0;
 /* the participant, durable */
 byte held[IDS], mx[IDS];           /* attempt + 1 */
 byte com = 0, ref = 0;
-byte fterm = 0, fseq = 0;          /* the floor: below it is what has an older term, or this term and a lower number */
+byte fterm = 0, fseq = 0;          /* the floor: term and attempt number */
 #ifdef LATE
-byte wterm = 0, wseq = 0;          /* what was said last, and not heard yet: 0 0, nothing */
+byte wterm = 0, wseq = 0;          /* the finished-below mark in flight; 0 0 if none */
 #endif
 /* ... and in memory */
-byte slow = 0;                     /* a Prepare that is at work, + 1 */
+byte slow = 0;                     /* attempt of the Prepare in progress, + 1 */
 byte crashes = 0;
 
-/* ghosts: what was committed here, called finished, forgotten here */
+/* ghost variables: attempts committed here, finished, and dropped here */
 byte done = 0, fin = 0, dropped = 0;
 
 inline sayC(x) { assert(!HAS(saidA,x)); saidC = saidC | BIT(x) }
@@ -106,7 +102,7 @@ inline sayA(x) { assert(!HAS(saidC,x)); saidA = saidA | BIT(x) }
 
 #define OPEN(i) (pend[i] != 0 || rst[i] == BEGUN)
 #ifdef BUG_P8_FLOOR_OVER_PREPARING
-/* counts only what is on its way to the log */
+/* counts only pending Begins */
 #define OPENATT(i) (pend[i] - 1)
 #define COUNTS(i) (pend[i] != 0)
 #else
@@ -119,7 +115,7 @@ inline sayA(x) { assert(!HAS(saidC,x)); saidA = saidA | BIT(x) }
 #define FLOORKNOWN ready
 #endif
 
-/* the leader's floor, now, in t and s */
+/* computes the leader's floor into t and s */
 inline floor(t,s) {
   t = elec; s = natt; i = 0;
   do
@@ -132,7 +128,7 @@ inline floor(t,s) {
   od; i = 0
 }
 
-inline owed() {                    /* what is undecided is not below the floor */
+inline owed() {                    /* no undecided attempt is below the floor */
   assert(!(rst[0] == BEGUN && BELOW(ratt[0],fterm,fseq)));
 #if IDS > 1
   assert(!(rst[1] == BEGUN && BELOW(ratt[1],fterm,fseq)))
@@ -186,7 +182,7 @@ inline apply(e) {
        EV("EV submit a=%d term=%d id=%d\n", natt, elec, i) \
        aterm[natt] = elec; aid = aid | (i << natt); mPrep = mPrep | BIT(natt); pend[i] = natt + 1; \
        rlog!ENTRY(E_BEGIN,natt); natt++ } \
-  /* a deposed leader: it never begins */ \
+  /* the attempt of a deposed leader never begins */ \
   :: atomic { SFREE(i) && natt < MAXATT -> \
        EV("EV submit a=%d term=%d id=%d\n", natt, sterm, i) \
        sfree = WITHOUT(sfree,i); aterm[natt] = sterm; aid = aid | (i << natt); mPrep = mPrep | BIT(natt); natt++ }
@@ -263,13 +259,13 @@ inline hold(a) {
 #define WRITABLE(a) EXECUTABLE(a)
 #endif
 
-#ifdef LIVE   /* a late Rollback is not repeated for ever */
+#ifdef LIVE   /* a late Rollback is not repeated forever */
 #define AGAIN(a) !HAS(dropped,a)
 #else
 #define AGAIN(a) true
 #endif
 #define PART(a) \
-  /* Prepare: at once, or by the slow worker; a newer one takes over */ \
+  /* Prepare, immediately or by the slow worker; a newer attempt takes over */ \
   :: atomic { HAS(mPrep,a) && EXECUTABLE(a) -> hold(a) } \
   :: atomic { HAS(mPrep,a) && EXECUTABLE(a) && slow == 0 -> EV("EV arrives a=%d\n", a) slow = a + 1 } \
   :: atomic { HAS(mPrep,a) && !BELOW(a,fterm,fseq) && !FINISHEDHERE(a) && held[ID(a)] != 0 && LESS(held[ID(a)]-1,a) -> \
@@ -279,7 +275,7 @@ inline hold(a) {
   :: atomic { HAS(saidC,a) && held[ID(a)] == a + 1 -> \
        EV("EV commit a=%d\n", a) held[ID(a)] = 0; com = com | BIT(a); done = done | BIT(a); remember(a) } \
   :: atomic { HAS(saidC,a) && held[ID(a)] == 0 && !HAS(com,a) && !HAS(fin,a) -> EV("EV hazard a=%d\n", a) assert(false) } \
-  /* Rollback, here or not */ \
+  /* Rollback, with or without a prepared branch */ \
   :: atomic { HAS(saidA,a) && held[ID(a)] == a + 1 -> \
        EV("EV rollback a=%d\n", a) held[ID(a)] = 0; ref = ref | BIT(a); remember(a) } \
   :: atomic { HAS(saidA,a) && held[ID(a)] == 0 && !HAS(ref,a) && AGAIN(a) -> \
@@ -323,7 +319,7 @@ end:
 #define DROP(a) \
   if :: HAS(com | ref,a) && MAYDROP(a) -> \
      EV("EV drop a=%d\n", a) com = WITHOUT(com,a); ref = WITHOUT(ref,a); dropped = dropped | BIT(a) :: else fi
-/* max guards only what the floor does not guard already */
+/* max can be dropped once the floor covers it */
 #ifdef BUG_P8_DROP_WITHOUT_FLOOR
 #define UNGUARDED(i) true
 #else
@@ -332,7 +328,7 @@ end:
 #define UNMAX(i) \
   if :: mx[i] != 0 && UNGUARDED(i) && ((com | ref) & (i == 0 -> 255 - aid : aid)) == 0 -> mx[i] = 0 :: else fi
 
-/* asks about what is finished; the answer has the floor with it */
+/* asks the leader which branches are finished; the response includes the floor */
 active proctype Forget() {
   byte t, s, i;
 end:
@@ -378,7 +374,7 @@ end:
   fi
 #define OWEDATT(i) (pend[i] != 0 -> pend[i] - 1 : ratt[i])
 
-/* below which all is finished, now, in t and s */
+/* computes the finished-below mark into t and s */
 inline finishedbelow(t,s) {
   t = elec; s = natt;
   LOWER(0);
@@ -410,7 +406,7 @@ inline finishedbelow(t,s) {
   :: else \
   fi
 #ifdef REACH_TOLD
-/* of a commit, under another leader than that of its attempt */
+/* a committed branch is dropped in a later term */
 #define TOLDREACHED assert(!(HAS(dropped & done,0) && elec > aterm[0]))
 #else
 #define TOLDREACHED skip
@@ -431,7 +427,7 @@ inline finishedbelow(t,s) {
 #define UNMAX1 skip
 #endif
 
-/* hears in passing what is finished, and drops it without a question */
+/* receives the finished-below mark and drops branches without an inquiry */
 active proctype Told() {
   byte t, s;
 end:
@@ -447,5 +443,5 @@ end:
 
 #endif
 
-/* the last attempt is forgotten in time */
+/* the last attempt is eventually forgotten */
 ltl forgets { [] (HAS(com | ref,MAXATT-1) -> <> !HAS(com | ref,MAXATT-1)) }

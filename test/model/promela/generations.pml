@@ -1,25 +1,20 @@
-/*
- * Generations: the cluster's state is restored from a backup, or a lost quorum
- * is recovered with what one node has: the log loses its end.
+/* Generations: the cluster is restored from a backup or recovered from one node, and loses the end of its
+ * log.
  *
- * Shows P14. One id, two participants. The cluster of generation 0 runs
- * transaction 1; a backup of its state is taken at some time; at some later time
- * a cluster of generation 1 is made from it, while the old one may go on as long
- * as anybody listens. The client, whose id the new cluster may not know, submits
- * it again with the same content: transaction 2.
+ * Verifies P14 with one id and two participants. Generation 0 runs transaction 1 and is backed up at any
+ * time. Later, generation 1 starts from the backup, while the old cluster may keep running. If the new
+ * cluster does not know the id, the client submits it again with the same content: transaction 2.
  *
- * What the new cluster may say of an attempt of an older generation is only what
- * was decided in the backup. A branch of an older generation is kept for an
- * operator, neither rolled back nor taken over; what was committed in an older
- * generation is not done again.
+ * For an attempt of an older generation, the new cluster reports only a decision that is in the backup.
+ * Otherwise the branch is kept for an operator, neither rolled back nor taken over. Work committed in an
+ * older generation is not repeated.
  *
- * Safety: nobody's prepared work is undone while the other committed it, and an
- * id's work is committed once a participant.
+ * Safety: no participant rolls back work that the other committed, and each participant commits the id's
+ * work at most once.
  *
- * -DOLDSTOPS: the old cluster is gone once it is restored; its messages are not.
- * Left out: terms and leader changes within a generation, loss of the backup
- * itself, what the operator does then, ids that a participant has forgotten.
- */
+ * -DOLDSTOPS: the old cluster stops at the restore, but its messages may still arrive.
+ * Not modelled: leader changes within a generation, loss of the backup, the operator's actions, and ids
+ * that a participant has forgotten. */
 #ifdef TRACE
 #define EV(...) printf(__VA_ARGS__);
 #else
@@ -41,8 +36,8 @@ bool  oldC = false, oldA = false, newC = false, newA = false, newC2 = false, new
 
 /* participants */
 byte  held[2], gen[2], com[2], ref[2];      /* 0, or 1 or 2: the transaction; com and ref are sets */
-byte  work[2];                              /* ghost: whose work the held branch is */
-byte  did = 0, undid = 0;                   /* ghosts: who committed and who undid the work of transaction 1 */
+byte  work[2];                              /* ghost: the transaction that executed the held branch */
+byte  did = 0, undid = 0;                   /* ghosts: the participants that committed or rolled back transaction 1 */
 
 #ifdef BUG_P14_ATTEMPT_WITHOUT_GENERATION
 /* the new cluster counts its attempts from where the backup ended, as the old one did */
@@ -70,15 +65,15 @@ active proctype New() {
 end:
   do
   :: atomic { taken && !restored -> EV("EV restore t=1 state=%e\n", backup) restored = true; rec = backup }
-  /* what was decided before the backup is a fact */
+  /* decisions in the backup are final */
   :: atomic { restored && rec == committed && !newC -> newC = true }
   :: atomic { restored && rec == aborted && !newA -> newA = true }
 #ifdef BUG_P14_JUDGES_OLDER_GENERATION
-  /* it does not know the attempt, so it never began: as with attempts of its own generation (P7) */
+  /* treats an unknown attempt as never begun, as in its own generation (P7) */
   :: atomic { restored && rec == unknown && asks != 0 && !newA -> EV("EV answer t=1 outcome=aborted\n") newA = true }
 #endif
 #ifdef BUG_P14_RESUMES_OLDER_GENERATION
-  /* it drives what it finds undecided, and the budget ends */
+  /* resumes an undecided transaction, which times out */
   :: atomic { restored && rec == preparing -> EV("EV decide generation=1 t=1 outcome=aborted\n") rec = aborted }
 #endif
   :: atomic { restored && rec == unknown && rst2 == unknown -> EV("EV submit t=2\n") rst2 = preparing; mPrep2 = true }
@@ -115,13 +110,13 @@ inline settleRollback(t) {
 proctype Part(byte p) {
 end:
   do
-  /* of generation 0: refused once generation 1 was heard of */
+  /* messages of generation 0 are rejected after one of generation 1 */
   :: atomic { gen[p] == 0 && mPrep1 && held[p] == 0 && com[p] == 0 && ref[p] == 0 -> EV("EV prepared p=%d t=1\n", p) held[p] = 1; work[p] = 1 }
   :: atomic { held[p] == 1 && work[p] == 1 && !HAS(yes1,p) -> yes1 = yes1 | BIT(p) }
   :: atomic { gen[p] == 0 && oldC && held[p] == 1 -> settleCommit(1) }
   :: atomic { gen[p] == 0 && oldA && held[p] == 1 -> settleRollback(1) }
   :: atomic { held[p] == 1 && !HAS(asks,p) -> asks = asks | BIT(p) }
-  /* of generation 1 */
+  /* messages of generation 1 */
   :: atomic { restored && gen[p] == 0 -> EV("EV hears p=%d generation=1\n", p) gen[p] = 1 }
   :: atomic { gen[p] == 1 && newC && held[p] == 1 -> settleCommit(1) }
   :: atomic { gen[p] == 1 && newA && held[p] == 1 -> settleRollback(1) }
@@ -136,7 +131,7 @@ end:
   :: atomic { gen[p] == 1 && newC2 && held[p] == SECOND -> settleCommit(SECOND) }
   :: atomic { gen[p] == 1 && newA2 && held[p] == SECOND -> settleRollback(SECOND) }
 #ifdef REACH
-  /* the first was committed before the backup and the news came from the new cluster */
+  /* transaction 1 committed before the backup, and the new cluster delivered the decision */
   :: atomic { gen[0] == 1 && rec == committed && com[0] == 2 && com[1] == 2 && gen[1] == 1 && !oldC -> assert(false) }
   :: atomic { rst2 == committed && com[0] == 4 && com[1] == 4 && rst == aborted -> assert(false) }
 #endif

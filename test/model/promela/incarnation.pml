@@ -1,19 +1,15 @@
-/*
- * Incarnations: other data turn up under a participant's name, restored from a
- * backup or made anew, while the registered data may be as healthy as ever.
+/* Incarnations: a restored or new data set appears under a participant's name, while the registered one
+ * may still be healthy.
  *
- * Shows P14. One name with two bodies of data: 0 is registered, 1 is a copy of it
- * of an earlier time. Messages to the name may reach either. Two transactions
- * follow each other; every other participant votes yes. The registry has the
- * incarnation that messages carry; data refuse what is meant for another one.
+ * Verifies P14. One name has two data sets: 0 is registered, and 1 is an earlier copy of it. A message may
+ * reach either. Two transactions run in sequence; all other participants vote yes. Messages carry the
+ * registered incarnation, and a data set rejects those for another one.
  *
- * Safety: data vote for a transaction only if they hold everything that was
- * acknowledged as committed under their name before, or an operator has accepted
- * them. Liveness (weak fairness): `goeson`, data that turn up do not stop the
- * registered data.
+ * Safety: a data set votes only if it has every commit acknowledged under its name, or an operator has
+ * accepted it.
+ * Liveness (weak fairness): `available`, a new data set does not block the registered one.
  *
- * Left out: what the operator looks at, endpoints, the log.
- */
+ * Not modelled: the operator's checks, endpoints and the log. */
 #ifdef TRACE
 #define EV(...) printf(__VA_ARGS__);
 #else
@@ -66,7 +62,7 @@ end:
   od
 }
 
-/* somebody starts the copy; it announces itself */
+/* the copy is started and announces itself */
 active proctype Registry() {
 end:
   do
@@ -91,7 +87,7 @@ end:
   :: atomic { up[d] && rst[t] == committed && MINE(d) && HAS(held[d],t) -> \
        EV("EV commit data=%d t=%d\n", d, t) held[d] = held[d] & (3 - BIT(t)); done[d] = done[d] | BIT(t) } \
   :: atomic { up[d] && rst[t] == committed && MINE(d) && HAS(done[d],t) && !HAS(acked,t) -> EV("EV ack data=%d t=%d\n", d, t) acked = acked | BIT(t) } \
-  /* no trace: a hazard, recorded and alarmed (P6) */ \
+  /* unknown branch: a heuristic hazard (P6) */ \
   :: atomic { up[d] && rst[t] == committed && MINE(d) && !HAS(held[d] | done[d],t) && !HAS(acked,t) -> \
        EV("EV hazard data=%d t=%d\n", d, t) hazard = hazard | BIT(t); rst[t] = finished }
 
@@ -108,4 +104,4 @@ end:
 
 init { atomic { up[0] = true; run Data(0); run Data(1) } }
 
-ltl goeson { [] (rst[1] != finished -> <> (rst[1] == finished)) }
+ltl available { [] (rst[1] != finished -> <> (rst[1] == finished)) }

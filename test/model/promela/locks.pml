@@ -1,24 +1,19 @@
-/*
- * Locks: several transactions that want the same keys at several participants.
+/* Locks: several transactions contend for the same keys at several participants.
  *
- * Shows P12 as participant/kv has it (rule L1 of lock.go): whoever waits for a
- * key is older than its holder, and whoever finds that it is not, dies; this is
- * restored at every change of holders or queue. A prepared branch is never the
- * victim. A retry keeps the age of the first try.
+ * Verifies P12 as implemented in participant/kv (rule L1 in lock.go). Wait-die: a transaction waits only
+ * for a younger holder and aborts otherwise. This is rechecked whenever the holder or the queue changes. A
+ * prepared branch is never the victim, and a retry keeps its original age.
  *
- * NT transactions want the keys of both participants, in any order, and try
- * again for as long as they die. A vote once given is remembered by the leader.
- * A crash of a participant loses who waits and keeps who is prepared. -DTAKEOVER:
- * after a failover a newer attempt, which is younger, takes a transaction over;
- * its prepared branch stays as old as it was (inherit of prepare.go).
+ * NT transactions lock one key at each of two participants, in any order, and retry until they commit. The
+ * leader remembers votes. A participant's crash drops its waiters and keeps its prepared branches.
+ * -DTAKEOVER: after a failover a younger attempt takes over a transaction, whose prepared branch keeps its
+ * age.
  *
- * Safety: no deadlock (no invalid end state), L1, and whoever is told to commit
- * still holds its locks. Liveness (weak fairness, -DLIVE: everybody begins a new
- * transaction for ever): `through`, every transaction gets through.
+ * Safety: no deadlock (invalid end state), L1, and a committing branch still holds its lock.
+ * Liveness (weak fairness; with -DLIVE new transactions begin forever): `commits`, no transaction starves.
  *
- * Left out: shared locks and upgrades, plain reads (tests of participant/kv), the
- * log, lost messages, deadlines: nothing here needs a lock time-out.
- */
+ * Not modelled: shared locks, upgrades and plain reads (see the tests of participant/kv), the log, lost
+ * messages and deadlines. The model needs no lock timeout. */
 #ifdef TRACE
 #define EV(...) printf(__VA_ARGS__);
 #else
@@ -34,7 +29,7 @@
 #define MAXTAKE 1
 #endif
 
-#define OUT   0       /* not here: not asked yet, or asked again after a crash */
+#define OUT   0       /* not requested yet, or lost in a crash */
 #define WAITS 1
 #define HELD  2       /* locked and prepared */
 #define DIED  3
@@ -44,7 +39,7 @@ byte b[2*NT];
 byte age[NT];                      /* of the transaction: 0 is the oldest */
 byte votes[NT];                    /* bit p: the leader has p's yes */
 byte crashes = 0;
-bool wants = true;                 /* transaction 0 is not through yet */
+bool wants = true;                 /* transaction 0 has not committed yet */
 
 #ifdef TAKEOVER
 byte bage[2*NT], newest = NT - 1, takes = 0;
@@ -53,8 +48,8 @@ byte bage[2*NT], newest = NT - 1, takes = 0;
 #define AGE(p,t) age[t]
 #endif
 
-/* grants p's key to the oldest that waits, and lets die who may not wait */
-inline settle(p) {
+/* grants p's key to the oldest waiter and aborts waiters younger than the holder */
+inline grant(p) {
   d_step {
     h = NT; o = NT; i = 0;
     do
@@ -93,7 +88,7 @@ inline ask(p,t) {
   i = 0;
 #endif
 #ifdef BUG_P12_NOT_CHECKED_AGAIN
-  /* whether it may wait is looked at on arrival only */
+  /* wait-die is checked only on arrival */
   i = 0;
   do
   :: i < NT -> if :: B(p,i) == HELD && AGE(p,i) < AGE(p,t) -> EV("EV dies t=%d p=%d\n", t, p) B(p,t) = DIED :: else fi; i++
@@ -101,7 +96,7 @@ inline ask(p,t) {
   od;
   i = 0;
 #endif
-  settle(p)
+  grant(p)
 }
 
 /* t becomes the youngest */
@@ -114,8 +109,8 @@ inline renew(t) {
   i = 0; age[t] = NT - 1
 }
 
-/* the Prepare of a newer attempt ends one of an older attempt that waits, or
-   the transaction is of two ages and may wait for what waits for it */
+/* A newer attempt's Prepare cancels a waiting one of an older attempt. Otherwise the transaction has two
+ * ages and can deadlock. */
 #if defined(TAKEOVER) && !defined(BUG_P12_OLD_PREPARE_WAITS_ON)
 #define OLDWAITS(p,t) (B(p,t) == WAITS && AGE(p,t) != age[t])
 #else
@@ -126,7 +121,7 @@ inline renew(t) {
   :: atomic { !leaving && B(p,t) == HELD && !(votes[t] & (1 << p)) -> votes[t] = votes[t] | (1 << p) } \
   :: atomic { leaving && B(p,t) != OUT -> \
        if :: votes[t] == 3 -> EV("EV commit t=%d p=%d\n", t, p) assert(B(p,t) == HELD) :: else -> EV("EV rollback t=%d p=%d\n", t, p) fi; \
-       B(p,t) = OUT; settle(p) }
+       B(p,t) = OUT; grant(p) }
 
 proctype Txn(byte t) {
   byte h, o, i; bool leaving = false;
@@ -151,7 +146,7 @@ proctype Txn(byte t) {
 #else
           break
 #endif
-       :: else -> votes[t] = 0;                     /* once more, as old as before */
+       :: else -> votes[t] = 0;                     /* retry with the same age */
 #ifdef BUG_P12_AGE_NOT_INHERITED
           renew(t)
 #endif
@@ -194,4 +189,4 @@ init { byte t; atomic {
   :: else -> break
   od } }
 
-ltl through { [] (wants -> <> !wants) }
+ltl commits { [] (wants -> <> !wants) }

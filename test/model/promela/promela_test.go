@@ -11,11 +11,11 @@ import (
 )
 
 var (
-	all  = flag.Bool("all", false, "every small search; otherwise each eighth, from a random one on")
-	full = flag.Bool("full", false, "every search, also the large ones: about an hour on 2 cores")
+	all  = flag.Bool("all", false, "run all small searches instead of a random eighth")
+	full = flag.Bool("full", false, "run all searches, including the large ones (about an hour on 2 cores)")
 )
 
-// The models hold, what they shall reach is reached, and each rule that is switched off
+// TestModels checks that the models hold, that the REACH states are reachable, and that each disabled rule
 // yields a counter-example.
 func TestModels(t *testing.T) {
 	sample := !*all && !*full && !strings.Contains(flag.Lookup("test.run").Value.String(), "/")
@@ -35,7 +35,7 @@ func (c check) test(t *testing.T) {
 	r := c.run(t)
 	if c.want == holds {
 		if !r.holds() {
-			t.Fatalf("does not hold, or was not searched to the end (%s):\n%s", r.incomplete, r.output)
+			t.Fatalf("the model does not hold, or the search is incomplete (%s):\n%s", r.incomplete, r.output)
 		}
 		return
 	}
@@ -48,17 +48,17 @@ func (c check) test(t *testing.T) {
 	if c.want == reaches {
 		return
 	}
-	t.Log(c.story)
+	t.Log(c.scenario)
 	for _, e := range r.trail {
 		t.Log(e)
 	}
-	if c.want == breaks && (c.model == "attempts" || c.model == "floor") { // correct code leaves it before the end
+	if c.want == breaks && (c.model == "attempts" || c.model == "floor") { // the real code must survive the trail
 		replayOnCode(t, c.model, r.trail)
 	}
 }
 
-// TestJudge: only a search that came to its end without an error holds.
-func TestJudge(t *testing.T) {
+// Only a complete search without errors counts as "holds".
+func TestParsePanOutput(t *testing.T) {
 	const end = "State-vector 92 byte, depth reached 112, errors: 0\n   405075 states, stored\n"
 	for out, want := range map[string]string{
 		end: "holds", "": "fails", "Depth=  112 States= 1e+06 Transitions= 1e+06\n": "fails", "errors: 0\n": "fails",
@@ -66,7 +66,7 @@ func TestJudge(t *testing.T) {
 		"Warning: Search not completed\n" + end: "does not hold", "pan: reached -DMEMLIM bound\n" + end: "does not hold",
 		"pan:1: assertion violated 0 (at depth 3)\n" + strings.Replace(end, "errors: 0", "errors: 1", 1): "does not hold",
 	} {
-		r, err := judge(out)
+		r, err := parsePanOutput(out)
 		got := "does not hold"
 		if err != nil {
 			got = "fails"
@@ -79,7 +79,7 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-// Each switch of each model that turns a rule off, or looks for a situation, has a check.
+// Every BUG_ and REACH switch must have a check.
 func TestEverySwitchIsUsed(t *testing.T) {
 	used := map[string]bool{}
 	for _, c := range checks {
@@ -87,7 +87,7 @@ func TestEverySwitchIsUsed(t *testing.T) {
 			used[c.model+".pml "+strings.TrimPrefix(flag, "-D")] = true
 		}
 	}
-	files, _ := filepath.Glob("*.pml") // the pattern is right
+	files, _ := filepath.Glob("*.pml") // the pattern is valid
 	for _, file := range files {
 		text, err := os.ReadFile(file)
 		if err != nil {

@@ -1,26 +1,22 @@
-/*
- * Read-only votes, and votes over leader changes.
+/* Read-only votes, and votes across leader changes.
  *
- * Shows P9: a vote counts only in the term that asked, Decide carries the votes,
- * READ_ONLY branches get no phase 2 and owe no acknowledgement; and the row of
- * P7 for them: a late Prepare may leave something behind at a participant whose
- * counted vote was READ_ONLY, and an inquiry about it is answered ABORT. One
- * transaction that began, two participants. A Prepare that is run again may end
- * otherwise than before, as long as nothing is held: PREPARED or READ_ONLY. The
- * only vote ABORTED is that of a call that broke because its leader was lost.
+ * Verifies P9: a vote counts only in the term that requested it, Decide carries the votes, and READ_ONLY
+ * branches skip phase 2. It also verifies P7 for them: if a late Prepare leaves a branch at a participant
+ * whose counted vote was READ_ONLY, an inquiry returns ABORT.
  *
- * Safety: what was voted READ_ONLY never commits; what was counted as PREPARED is
- * never rolled back when the others commit; a Commit finds its branch; no leader
- * change makes an abort. Liveness (weak fairness): `finishes`.
+ * There is one begun transaction with two participants. While nothing is prepared, a repeated Prepare may
+ * vote PREPARED or READ_ONLY. Only a call interrupted by the loss of its leader votes ABORTED.
  *
- * Left out: Begin and attempts (attempts.pml), crashes (a branch is durable or
- * was never there), Forget. -DLATE has it, and a Prepare that comes after it at a
- * participant that has not heard of the floor: such a branch is FORGOTTEN. So a
- * READ_ONLY voter leans on the retention being longer than a Prepare lives.
+ * Safety: a branch counted as READ_ONLY never commits; a branch counted as PREPARED is never rolled back
+ * if the others commit; a Commit finds its branch; no leader change causes an abort.
+ * Liveness (weak fairness): `finishes`.
  *
- * -DLIVE: for `finishes`; a vote READ_ONLY that was overtaken is not counted.
- * Bounds: -DMAXELEC=n leader changes, -DMAXREP=n Prepares run again a participant.
- */
+ * Not modelled: Begin and attempts (see attempts.pml), crashes and Forget. -DLATE adds Forget and shows a
+ * limitation: a later Prepare at a participant that has not received the floor leaves a FORGOTTEN branch.
+ * READ_ONLY votes therefore rely on the retention exceeding the lifetime of a Prepare.
+ *
+ * -DLIVE: for `finishes`, a READ_ONLY vote does not replace a counted vote.
+ * Bounds: -DMAXELEC=n leader changes, -DMAXREP=n repeated Prepares per participant. */
 #ifdef TRACE
 #define EV(...) printf(__VA_ARGS__);
 #else
@@ -46,7 +42,7 @@ mtype = { none, prepared, readonly, aborted, commit, abort };
 #define BIT(a)   (1 << (a))
 #define HAS(m,a) (((m) >> (a)) & 1)
 
-byte rst = BEGUN, ro = 0;                       /* the record; who voted READ_ONLY, as Decide carried it */
+byte rst = BEGUN, ro = 0;                       /* the record, and its set of READ_ONLY voters */
 bool committed = false;                         /* ghosts: it was a commit, with these READ_ONLY votes */
 byte counted = 0;
 chan rlog = [4] of { byte };                    /* 0..3 commit with those READ_ONLY, 4 abort, 5 finish, 8 + term barrier */
@@ -91,7 +87,7 @@ inline apply(e) {
   if :: e < 8 -> prop = false :: else fi
 }
 
-#ifdef LIVE   /* votes do not overtake each other for ever */
+#ifdef LIVE   /* votes do not replace each other forever */
 #define MAYCOUNT(p) (got[p] == none)
 #else
 #define MAYCOUNT(p) (got[p] != readonly)
@@ -163,16 +159,16 @@ end:
 #if MAXELEC > 1
   PREPARE(2)
 #endif
-  /* every try before this one got no vote through: the work is done once more */
+  /* the repeats are used up without a vote in this term: execute once more */
   :: atomic { HAS(asked,elec) && rst == BEGUN && execs[p] == 1 + MAXREP && pst[p] == IDLE && !HAS(vY[p] | vR[p],elec) -> \
        EV("EV readonly p=%d term=%d\n", p, elec) vR[p] = vR[p] | BIT(elec) }
   :: atomic { pst[p] == PREP && HAS(mCmt,p) ->
        EV("EV commit p=%d\n", p)
-       assert(committed && !HAS(counted,p));         /* not what was voted READ_ONLY */
+       assert(committed && !HAS(counted,p));         /* a READ_ONLY branch does not commit */
        pst[p] = DONE }
   :: atomic { pst[p] == PREP && HAS(mAbt,p) ->
        EV("EV rollback p=%d\n", p)
-       assert(!(committed && !HAS(counted,p)));      /* not what the others commit with */
+       assert(!(committed && !HAS(counted,p)));      /* a branch that is part of the commit does not roll back */
        pst[p] = BACK }
   :: atomic { (pst[p] == IDLE || pst[p] == BACK) && HAS(mCmt,p) -> EV("EV hazard p=%d\n", p) assert(false) }
   :: atomic { pst[p] == IDLE && HAS(mAbt,p) -> EV("EV tombstone p=%d\n", p) pst[p] = BACK }

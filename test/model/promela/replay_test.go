@@ -9,8 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/test/model/steps"
 )
 
-// event is one step of a model that matters outside of it, as the model prints it:
-// "apply what=begin a=1 ok=0". README.md lists the kinds and what they carry.
+// event is a line printed by a model, such as "apply what=begin a=1 ok=0". README.md lists the kinds.
 type event string
 
 func (e event) kind() string {
@@ -18,23 +17,22 @@ func (e event) kind() string {
 	return kind
 }
 
-// text is an argument, empty if there is none.
+// text returns an argument, or "" if it is missing.
 func (e event) text(key string) string {
 	_, rest, _ := strings.Cut(string(e), " "+key+"=")
 	value, _, _ := strings.Cut(rest, " ")
 	return value
 }
 
-// number is an argument that is a number, 0 if there is none.
+// number returns a numeric argument, or 0 if it is missing.
 func (e event) number(key string) int {
 	n, _ := strconv.Atoi(e.text(key))
 	return n
 }
 
-// decisions are what a run of a model came to, by attempt, as long as there was one leader.
-// The model counts a vote for good, and the code asks every branch anew in each term (P9), so
-// later they may decide differently; so they may where the model makes a proposal late, which
-// the code cannot, or aborts though it has both votes.
+// decisions returns, by attempt, the model's decisions that the code must match. It stops at the first election,
+// because the model keeps votes across terms and the code does not (P9), and at the first late proposal, which
+// the code cannot make. It skips aborts of attempts that have both votes.
 func decisions(run []event) map[int]string {
 	decided, votes := map[int]string{}, map[int]int{}
 	for _, e := range run {
@@ -52,10 +50,9 @@ func decisions(run []event) map[int]string {
 	return decided
 }
 
-// moves are those of the steppers for a run of a model. What the product does by itself
-// (propose, tell, answer) is no move; what it cannot do at all (a proposal made late, in a
-// later term) is none either. The model of the floor aborts when it likes and does not say
-// when that is proposed: here it is at the Submit.
+// moves translates a model's events to a schedule for steps.Replay. It omits steps that the code takes
+// automatically or cannot take. The floor model does not print when it proposes an abort, so that move directly
+// follows the Submit.
 func moves(model string, run []event) (list []string) {
 	add := func(format string, args ...any) { list = append(list, fmt.Sprintf(format, args...)) }
 	aborted := map[int]bool{}
@@ -112,19 +109,17 @@ func moves(model string, run []event) (list []string) {
 	return list
 }
 
-// replayOnCode has a run of the model of attempts, or of the floor, drive the product's own
-// code: no rule breaks, and everything settles.
+// replayOnCode replays a run of the attempts or floor model on the product's code and fails on a violation.
 func replayOnCode(t *testing.T, model string, run []event) (decided []string) {
 	t.Helper()
-	decided, broken := steps.Replay(map[string]int{"attempts": 2, "floor": 1}[model], moves(model, run))
-	if broken != nil {
-		t.Errorf("%s on the product's code: %v\n%q", model, broken, run)
+	decided, violation := steps.Replay(map[string]int{"attempts": 2, "floor": 1}[model], moves(model, run))
+	if violation != nil {
+		t.Errorf("%s on the product's code: %v\n%q", model, violation, run)
 	}
 	return decided
 }
 
-// Random walks through the models drive the product's code, which decides what the model
-// does, as long as there is one leader.
+// Until the first election, the product's code must make the same decisions as a random walk of a model.
 func TestWalksOnCode(t *testing.T) {
 	seeds := 40
 	if *all {
@@ -135,7 +130,7 @@ func TestWalksOnCode(t *testing.T) {
 		{model: "attempts", flags: defines("WALK MAXATT=3 MAXLATE=0")}, {model: "attempts", flags: defines("WALK CALM MAXATT=3 MAXLATE=0")},
 		{model: "attempts", flags: defines("WALK MAXATT=3 MAXLATE=1")}, {model: "floor", flags: defines("LIVE MAXATT=3")},
 	} {
-		w := open(t, s.model, append(s.flags, "-DTRACE")...)
+		w := newWorkspace(t, s.model, append(s.flags, "-DTRACE")...)
 		for seed := 1; seed <= seeds; seed++ {
 			run := w.simulate(fmt.Sprintf("-n%d", seed), "-T", "-u4000")
 			for _, e := range run {
@@ -158,7 +153,7 @@ func TestWalksOnCode(t *testing.T) {
 		"attempts rollback", "attempts ack", "attempts again", "attempts late", "floor drop", "floor floor", "floor commit", "floor arrives",
 	} {
 		if seen[want] == 0 || compared < 40 {
-			t.Errorf("too few to mean anything: %d times %s, %d decisions", seen[want], want, compared)
+			t.Errorf("too little coverage: %d times %s, %d decisions", seen[want], want, compared)
 		}
 	}
 }

@@ -15,29 +15,27 @@ import (
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
-// tools makes sure that spin and gcc are here; there is no way to check a model
-// without them.
+// tools installs spin and gcc if they are missing.
 var tools = sync.OnceValue(func() error {
 	return errors.Join(debian.Need("spin", "spin"), debian.Need("gcc", "gcc", "libc6-dev"))
 })
 
-// workshop is a directory with one model in it.
-type workshop struct {
+// workspace is a temporary directory with a copy of one model.
+type workspace struct {
 	t     *testing.T
 	dir   string
 	model string // the file
 	flags []string
 }
 
-// open copies a model into a directory of its own.
-func open(t *testing.T, model string, flags ...string) *workshop {
+func newWorkspace(t *testing.T, model string, flags ...string) *workspace {
 	t.Helper()
-	w := &workshop{t, t.TempDir(), model + ".pml", flags}
+	w := &workspace{t, t.TempDir(), model + ".pml", flags}
 	text, err := os.ReadFile(w.model)
 	if err = errors.Join(tools(), err, os.WriteFile(w.dir+"/"+w.model, text, 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	// A flag that the model does not know would change nothing and say nothing.
+	// spin silently ignores a misspelled flag.
 	for _, flag := range flags {
 		if name, _, _ := strings.Cut(strings.TrimPrefix(flag, "-D"), "="); !strings.Contains(string(text), name) {
 			t.Fatalf("%s has no %s", w.model, name)
@@ -46,9 +44,9 @@ func open(t *testing.T, model string, flags ...string) *workshop {
 	return w
 }
 
-// run runs a program in the workshop and returns what it prints. Spin and pan
-// say by their output, not by their exit status, what they found.
-func (w *workshop) run(name string, args ...string) string {
+// run returns the output of a program. It ignores the exit status, because spin and pan report results only in
+// their output.
+func (w *workspace) run(name string, args ...string) string {
 	w.t.Helper()
 	cmd := exec.CommandContext(w.t.Context(), name, args...)
 	cmd.Dir = w.dir
@@ -59,15 +57,15 @@ func (w *workshop) run(name string, args ...string) string {
 	return string(out)
 }
 
-// simulate runs the model by spin and returns its events.
-func (w *workshop) simulate(args ...string) (list []event) {
+// simulate runs a simulation with spin and returns its events.
+func (w *workspace) simulate(args ...string) (list []event) {
 	w.t.Helper()
 	for line := range strings.Lines(w.run("spin", append(slices.Concat(args, w.flags), w.model)...)) {
 		line = strings.TrimSpace(line)
 		if text, ok := strings.CutPrefix(line, "EV "); ok {
 			list = append(list, event(text))
 		} else if strings.Contains(line, "START OF CYCLE") {
-			list = append(list, "forever") // what follows, maybe nothing, is repeated for ever
+			list = append(list, "forever") // the following events, if any, repeat forever
 		}
 	}
 	return list
@@ -80,21 +78,20 @@ type search struct {
 	// claim is a liveness claim, checked under weak fairness; empty: assertions
 	// and end states.
 	claim string
-	// shortest looks for a shortest counter-example, which takes more memory;
-	// of a claim, for a short one.
+	// shortest requests a shortest counter-example (for a claim, a short one), which takes more memory.
 	shortest bool
-	// large: worth the time that the compiler takes to make it fast.
+	// large compiles the verifier with optimization.
 	large bool
 }
 
-// result is what a search came to.
+// result is the result of a search.
 type result struct {
 	output string
-	// errors is how many were found; a search ends at the first.
+	// errors is the number of errors; a search stops at the first.
 	errors int
-	// incomplete is why the search says nothing about what it did not find.
+	// incomplete is the reason why the search was not exhaustive, or empty.
 	incomplete string
-	// found is what was violated: an assertion, an end state, a cycle.
+	// found is the kind of violation.
 	found string
 	trail []event
 }
@@ -108,9 +105,9 @@ func (s search) run(t *testing.T) (r result) {
 	if s.shortest {
 		flags = append([]string{"-DTRACE"}, flags...)
 	}
-	w := open(t, s.model, flags...)
-	// A run that is deeper than this is cut, which makes a search incomplete. A short
-	// counter-example of a claim, which is searched for depth first, is tried for in turn.
+	w := newWorkspace(t, s.model, flags...)
+	// Exceeding the depth limit makes a search incomplete. Claims are searched depth first, so increasing limits
+	// are used to get a short counter-example.
 	build, depths := []string{"-w", "-o", "pan", "pan.c", "-DCOLLAPSE", "-DMEMLIM=8192", "-O0"}, []string{"2000000"}
 	options := []string{"-w20"}
 	if s.large {
@@ -133,7 +130,7 @@ func (s search) run(t *testing.T) (r result) {
 	}
 	for _, depth := range depths {
 		var err error
-		if r, err = judge(w.run("./pan", append([]string{"-m" + depth}, options...)...)); err != nil {
+		if r, err = parsePanOutput(w.run("./pan", append([]string{"-m" + depth}, options...)...)); err != nil {
 			t.Fatal(err)
 		}
 		if r.errors > 0 {
@@ -141,7 +138,7 @@ func (s search) run(t *testing.T) (r result) {
 		}
 	}
 	if r.errors > 0 && s.shortest {
-		r.trail = w.simulate("-t", "-T") // of the trail that pan has left
+		r.trail = w.simulate("-t", "-T") // replays pan's trail file
 	}
 	return r
 }
@@ -149,15 +146,15 @@ func (s search) run(t *testing.T) (r result) {
 var (
 	endLines  = regexp.MustCompile(`(?s)errors: (\d+)\n.*\d+ states, stored`)
 	foundLine = regexp.MustCompile(`pan:1: (assertion violated|invalid end state|acceptance cycle|non-progress cycle)`)
-	// What pan says when it has not looked at everything.
+	// pan's messages for an incomplete search.
 	incompleteLine = regexp.MustCompile(`(?i)max search depth too small|search not completed|out of memory|reached -DMEMLIM|hash table full|too small|aborting`)
 )
 
-// judge reads what pan printed, strictly: without its last lines nothing is known.
-func judge(out string) (r result, err error) {
+// parsePanOutput parses the verifier's output. It returns an error if the summary is missing.
+func parsePanOutput(out string) (r result, err error) {
 	end := endLines.FindStringSubmatch(out)
 	if end == nil {
-		return r, fmt.Errorf("pan did not come to its end: %s", out)
+		return r, fmt.Errorf("pan's output has no summary: %s", out)
 	}
 	r = result{output: out, incomplete: incompleteLine.FindString(out)}
 	if m := foundLine.FindStringSubmatch(out); m != nil {

@@ -1,33 +1,26 @@
-/*
- * Two-phase commit with a replicated coordinator log.
+/* Two-phase commit with a replicated coordinator log.
  *
- * Shows P1, P4, P5, P9, and P2 to P8 in part: one transaction, NP participants,
- * one client, a Raft group that is assumed correct and shown only by what it
- * promises: a log of entries that are first appended by the leader of the day and
- * later applied, in order, by a deterministic state machine (fsm). A change of
- * leader keeps an arbitrary prefix of the entries not yet applied, drops the
- * rest, forgets everything the old leader held in memory and appends a barrier.
+ * Verifies P1, P4, P5, P9, and parts of P2 to P8, with one transaction, NP participants and one client.
+ * Raft is modelled by its guarantees: the leader appends entries, and a deterministic state machine (fsm)
+ * later applies them in order. A leader change keeps an arbitrary prefix of the unapplied entries,
+ * discards the old leader's memory and appends a barrier.
  *
- * The network is the weakest there is: a message once sent may arrive never,
- * once or often, late, and in any order. It is kept as a set; a message stays in
- * it and can be received again until the network loses it (MAXLOSS times).
+ * Messages may be lost, duplicated, delayed and reordered. The network is a set, from which a message can
+ * be received repeatedly until it is lost.
  *
- * Safety: nobody commits while another's prepared work was undone; a participant
- * commits once, and only what it prepared; the first decision applied stays; the
- * client is never told the opposite of what a participant did.
- * Liveness (weak fairness): doubt, answer, acked, at the end.
+ * Safety: no participant commits if another has rolled back; a participant commits at most once, and only
+ * prepared work; the first applied decision is final; the client's outcome matches the participants'.
+ * Liveness (weak fairness): the claims doubt, answer and acked at the end of this file.
  *
- * Left out: attempts (attempts.pml): an inquiry about an id that the log does not
- * know is answered by a logged abort, a tombstone, which attempts make unneeded.
+ * Not modelled: attempts (see attempts.pml). Instead, an inquiry about an unknown id logs an abort as a
+ * tombstone.
  *
- * Variants (choose one, default is the plain order of writes):
- *   -DOVERLAP   prepares leave before the begin record is committed
- *   -DNOBEGIN   no begin record at all: the decision is the only write
- * Bounds: -DMAXELEC=n leader changes, -DMAXCRASH=n participant crashes,
- *   -DMAXREP=n late prepares executed again by a participant,
- *   -DMAXLOSS=n messages lost for good (a lost one can be sent again).
- * Switches: -DREACH must fail; -DBUG_P<rule>_... must fail; -DTRACE prints events.
- */
+ * Variants (by default Begin is committed before the Prepares are sent):
+ *   -DOVERLAP   Prepares are sent before Begin is committed
+ *   -DNOBEGIN   there is no Begin; the decision is the only write
+ * Bounds: -DMAXELEC=n leader changes, -DMAXCRASH=n participant crashes, -DMAXREP=n repeated Prepares per
+ * participant, -DMAXLOSS=n lost messages (they can be resent).
+ * Switches: -DREACH and -DBUG_P<rule>_... must fail; -DTRACE prints events. */
 #ifdef TRACE
 #define EV(...) printf(__VA_ARGS__);
 #else
@@ -81,7 +74,7 @@ bool forgot = false;          /* the outcome is known to all and no longer kept 
 /* participants */
 mtype pst[NP] = IDLE;
 byte  ncm[NP], execs[NP];
-byte  cm, rb;                 /* who committed, whose prepared work was undone */
+byte  cm, rb;                 /* the participants that committed, and that rolled back */
 byte  crashes = 0;
 mtype dec = NONE;             /* ghost: the first decision ever applied */
 #ifdef BUG_P6_TOMBSTONE_DROPPED
@@ -157,7 +150,7 @@ end:
        stale = true; staleview = fsm;
 #endif
 #ifdef BUG_P10_ERROR_IS_ABORT
-       /* the old leader takes the failed write of its commit for an abort */
+       /* the old leader reports its failed COMMIT proposal as an abort */
        if :: pC && told == NONE -> EV("EV tell outcome=abort\n") told = ABT; req = false :: else fi;
 #endif
        started = false; pC = false; pA = false; pF = false;
@@ -182,7 +175,7 @@ end:
        mPrep = FULL
 #endif
      }
-  /* begun: send the prepares, again if lost; a new leader does so and resumes */
+  /* send or resend the Prepares; this is also how a new leader resumes */
 #ifdef BUG_P9_NO_RESUME
   :: atomic { ready && fsm == BEGUN && started && mPrep != FULL -> mPrep = FULL }
 #else
@@ -191,7 +184,7 @@ end:
 #ifdef EARLYPREPARE
   :: atomic { ready && started && fsm == NONE && !forgot && mPrep != FULL -> mPrep = FULL }
 #endif
-  /* all voted yes: ask the log for commit */
+  /* all voted yes: propose COMMIT */
   :: atomic { ready && started && UNDECIDED && !pC && ALLYES ->
        EV("EV propose what=commit\n")
        pC = true; rlog!E_COMMIT;
@@ -202,7 +195,7 @@ end:
        EV("EV tell outcome=commit\n") told = CMT; req = false;
 #endif
      }
-  /* a no, a timeout or an operator: ask the log for abort, even beside a commit */
+  /* a no vote, a timeout or an operator: propose ABORT, even while COMMIT is pending */
   :: atomic { ready && started && UNDECIDED && !pA -> EV("EV propose what=abort\n") pA = true; rlog!E_ABORT }
 #ifdef BUG_P4_ABORT_UNLOGGED
   /* a new leader aborts an in-doubt transaction without writing it down */
@@ -224,7 +217,7 @@ end:
   :: atomic { stale && mInq && staleview != CMT && staleview != ABT &&
        (mAbt & mInq) != mInq -> EV("EV answer outcome=abort deposed=1\n") mAbt = mAbt | mInq }
 #endif
-  /* what the log decided is told to all, by whoever has applied it */
+  /* any node that has applied the decision may send it */
   :: atomic { fsm == CMT && mCmt != FULL -> mCmt = FULL }
   :: atomic { fsm == ABT && mAbt != FULL -> mAbt = FULL }
   :: atomic { fsm == CMT && told == NONE -> EV("EV tell outcome=commit\n") told = CMT; req = false }
@@ -233,7 +226,7 @@ end:
   :: atomic { ready && fsm == CMT && ACKED && told != NONE && !pF ->
        pF = true; rlog!E_FORGET }
 #ifdef BUG_P6_TOMBSTONE_DROPPED
-  /* a tombstone is dropped while an old prepare may still be under way */
+  /* a tombstone is dropped while an old Prepare may be in flight */
   :: atomic { fsm == ABT && regrown == 0 -> EV("EV drops what=tombstone\n") regrown = 1; fsm = NONE; dec = NONE;
        started = false; pA = false; pC = false; mYes = 0;
        mOldPrep = mOldPrep | mPrep; mPrep = 0; told = NONE; req = true }
@@ -241,7 +234,7 @@ end:
   od
 }
 
-/* loses any one message that is under way */
+/* loses any one message in flight */
 #define LOSE(m,b) :: atomic { lost < MAXLOSS && (m & b) -> EV("EV lose\n") m = m - b; lost++ }
 #define LOSEANY(b) LOSE(mPrep,b) LOSE(mYes,b) LOSE(mCmt,b) LOSE(mAbt,b) LOSE(mAck,b) LOSE(mInq,b)
 byte lost = 0;
@@ -256,7 +249,7 @@ end:
   od
 }
 
-/* asks once, and may die before it is answered */
+/* submits once, and may crash before the response */
 bool gone = false;
 active proctype Client() {
   atomic { req = true };
@@ -271,15 +264,15 @@ inline commitHere(p) {
   assert(!(cm == FULL - BIT(p) && elec == MAXELEC && crashes == MAXCRASH));
 #endif
   pst[p] = DONE; ncm[p]++; cm = cm | BIT(p);
-  assert(rb == 0);                     /* nobody's prepared work was undone */
+  assert(rb == 0);                     /* no participant has rolled back */
   assert(ncm[p] == 1);                 /* it is done once */
-  assert(told != ABT)                  /* and the client was not told otherwise */
+  assert(told != ABT)                  /* the client did not receive ABORT */
 }
 inline rollbackHere(p) {
   EV("EV rollback p=%d\n", p)
   pst[p] = IDLE; rb = rb | BIT(p);
-  assert(cm == 0);                     /* nobody committed */
-  assert(told != CMT)                  /* and the client was not told so */
+  assert(cm == 0);                     /* no participant has committed */
+  assert(told != CMT)                  /* the client did not receive COMMIT */
 }
 
 proctype Part(byte p) {
@@ -307,11 +300,11 @@ end:
   :: atomic { pst[p] == PREP && HAS(mCmt,p) -> commitHere(p) }
   :: atomic { pst[p] == PREP && HAS(mAbt,p) -> rollbackHere(p) }
 #ifdef BUG_P5_DECIDES_ALONE
-  /* tired of waiting, it decides alone */
+  /* the participant times out and decides unilaterally */
   :: atomic { pst[p] == PREP -> rollbackHere(p) }
 #endif
   :: atomic { pst[p] == DONE && !HAS(mAck,p) -> EV("EV ack p=%d\n", p) mAck = mAck | BIT(p) }
-  /* told to commit what it never prepared or no longer has: lost work */
+  /* a Commit without a prepared branch: lost work */
   :: atomic { pst[p] == IDLE && HAS(mCmt,p) -> EV("EV lost p=%d\n", p) assert(false) }
   od
 }
@@ -322,11 +315,11 @@ init { atomic { run Part(0); run Part(1);
 #endif
 } }
 
-/* a participant in doubt does not stay so */
+/* a branch does not stay in doubt forever */
 ltl doubt  { [] ((pst[0] == PREP) -> <> (pst[0] != PREP)) }
 /* a client that waits gets an answer */
 ltl answer { <> (told != NONE || gone) }
-/* a client that was told commit will see it everywhere */
+/* an acknowledged commit eventually reaches every participant */
 #if NP == 3
 ltl acked  { [] ((told == CMT) -> <> (pst[0] == DONE && pst[1] == DONE && pst[2] == DONE)) }
 #else
