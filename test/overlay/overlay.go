@@ -1,5 +1,4 @@
-// Package overlay changes source files for one build and leaves the tree as it is
-// (go build -overlay).
+// Package overlay patches source files for one build without modifying the tree (go build -overlay).
 package overlay
 
 import (
@@ -14,24 +13,23 @@ import (
 	"strings"
 )
 
-// Edit replaces text in a file of the repository. The text must occur there exactly once.
+// Edit replaces Old with New in File. Old must occur exactly once.
 type Edit struct {
 	File, Old, New string
-	// End, if it is not empty, is put behind the statement that begins with Old, and New
-	// before it.
+	// If End is set, the statement that starts with Old is kept, with New inserted before it and End after it.
 	End string
 }
 
-// Replace puts other text in the place of old.
+// Replace replaces old with text.
 func Replace(file, old, text string) Edit { return Edit{File: file, Old: old, New: text} }
 
-// Before puts code in front of old.
+// Before inserts code before old.
 func Before(file, old, code string) Edit {
 	return Edit{File: file, Old: old, New: code + "; " + old}
 }
 
-// After puts code behind the statement that begins with old. Behind a return it is
-// deferred, and must be a call.
+// After inserts code after the statement that starts with old. For a return statement, code is deferred and must
+// be a call.
 func After(file, old, code string) Edit {
 	if strings.HasPrefix(old, "return ") {
 		return Before(file, old, "defer "+code)
@@ -39,17 +37,17 @@ func After(file, old, code string) Edit {
 	return Edit{File: file, Old: old, End: code}
 }
 
-// Around puts code before and after the statement that begins with old, as After does.
+// Around combines Before and After.
 func Around(file, old, before, after string) Edit {
 	e := After(file, old, after)
-	e.New = before + "; " + e.New // which is empty, or the return
+	e.New = before + "; " + e.New // e.New is empty or has the return statement
 	return e
 }
 
-// apply changes the text of a file.
+// apply returns text with the edit applied.
 func (e Edit) apply(text string) (string, error) {
 	if n := strings.Count(text, e.Old); n != 1 {
-		return "", fmt.Errorf("%s has this text %d times and not once: %s", e.File, n, e.Old)
+		return "", fmt.Errorf("%s contains this text %d times, want once: %s", e.File, n, e.Old)
 	}
 	if e.End == "" {
 		return strings.Replace(text, e.Old, e.New, 1), nil
@@ -58,9 +56,9 @@ func (e Edit) apply(text string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	begin, end := strings.Index(text, e.Old), 0
+	start, end := strings.Index(text, e.Old), 0
 	ast.Inspect(f, func(n ast.Node) bool {
-		if s, ok := n.(ast.Stmt); ok && end == 0 && int(s.Pos()-f.FileStart) == begin {
+		if s, ok := n.(ast.Stmt); ok && end == 0 && int(s.Pos()-f.FileStart) == start {
 			end = int(s.End() - f.FileStart)
 		}
 		return true
@@ -68,37 +66,37 @@ func (e Edit) apply(text string) (string, error) {
 	if end == 0 {
 		return "", fmt.Errorf("%s: no statement begins with this text: %s", e.File, e.Old)
 	}
-	return text[:begin] + e.New + text[begin:end] + "; " + e.End + text[end:], nil
+	return text[:start] + e.New + text[start:end] + "; " + e.End + text[end:], nil
 }
 
-// Write applies edits to copies of the files under root, imports a package into each
-// copy, and returns the file for -overlay. All that it writes is in dir.
+// Write creates patched copies in dir of the files under root, adds the import to each, and returns the path to
+// pass to -overlay.
 func Write(root, dir, imports string, edits []Edit) (string, error) {
 	root, err := filepath.Abs(root)
 	if err != nil {
 		return "", err
 	}
 	changed := map[string]string{}
-	var wrong []error
+	var errs []error
 	for _, e := range edits {
 		text, ok := changed[e.File]
 		if !ok {
 			b, err := os.ReadFile(filepath.Join(root, e.File))
 			if err != nil {
-				wrong = append(wrong, err)
+				errs = append(errs, err)
 				continue
 			}
-			// On the line of the package clause, so that all lines keep their numbers.
+			// Add the import to the line of the package clause to preserve line numbers.
 			text = strings.Replace(string(b), "\n\nimport ", fmt.Sprintf("; import %q\n\nimport ", imports), 1)
 		}
 		if text, err = e.apply(text); err != nil {
-			wrong = append(wrong, err)
+			errs = append(errs, err)
 			continue
 		}
 		changed[e.File] = text
 	}
-	if wrong != nil {
-		return "", errors.Join(wrong...)
+	if errs != nil {
+		return "", errors.Join(errs...)
 	}
 	var o struct{ Replace map[string]string }
 	o.Replace = map[string]string{}

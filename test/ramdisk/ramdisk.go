@@ -1,5 +1,5 @@
-// Package ramdisk keeps the temporary files of tests in memory, where a sync costs nothing.
-// Tests kill processes, never the machine: what a process has written is there after that.
+// Package ramdisk keeps the temporary files of tests in memory, where syncs are free. This is safe for crash
+// tests, because written data survives the kill of a process.
 package ramdisk
 
 import (
@@ -8,15 +8,15 @@ import (
 )
 
 const (
-	dir    = "/dev/shm"
-	enough = 4 << 30 // bytes; containers often have 64 MiB
+	dir     = "/dev/shm"
+	minFree = 4 << 30 // bytes; containers often have 64 MiB
 )
 
-// Use has all temporary directories made there from now on, if there is room. Programs
-// belong elsewhere: they may not be executable there.
+// Use points TMPDIR to the RAM disk if it is unset and there is enough space. Build programs elsewhere: the RAM
+// disk may be mounted noexec.
 func Use() {
 	var fs syscall.Statfs_t
-	if os.Getenv("TMPDIR") == "" && syscall.Statfs(dir, &fs) == nil && uint64(fs.Bavail)*uint64(fs.Bsize) >= enough {
-		_ = os.Setenv("TMPDIR", dir) // without it the tests are slower
+	if os.Getenv("TMPDIR") == "" && syscall.Statfs(dir, &fs) == nil && uint64(fs.Bavail)*uint64(fs.Bsize) >= minFree {
+		_ = os.Setenv("TMPDIR", dir) // only an optimization
 	}
 }
