@@ -1,5 +1,5 @@
 # docker build -f docs/deploy/docker/Dockerfile -t concordat .
-# The context is the repository.
+# Run this from the repository root.
 FROM golang:1.26.8-bookworm AS build
 WORKDIR /src
 COPY go.mod go.sum ./
@@ -14,7 +14,7 @@ RUN CGO_ENABLED=0 go build -trimpath -ldflags="-s -w" -o /out/concordat . && mkd
 
 FROM scratch
 COPY --from=build /out/concordat /usr/bin/concordat
-# A new volume takes its owner from here.
+# A new volume inherits the owner of this directory.
 COPY --from=build --chown=65532:65532 /out/data /data
 USER 65532:65532
 VOLUME /data

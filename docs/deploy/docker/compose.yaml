@@ -2,8 +2,8 @@
 #
 #   docker compose -f docs/deploy/docker/compose.yaml up --build
 #
-# Ports are published on 127.0.0.1 only. Within the network of the containers
-# connections are not secured, hence --insecure: for trying out, not for more.
+# Ports are published on 127.0.0.1 only. Connections between the containers are not secured (--insecure), so use
+# this setup for evaluation only.
 name: concordat
 
 x-node: &node

@@ -18,7 +18,7 @@ metadata: {name: concordat}
 spec:
   serviceName: concordat
   replicas: 3
-  podManagementPolicy: Parallel # a node is ready when two of them run
+  podManagementPolicy: Parallel # no node is ready until a majority is running
   selector: {matchLabels: {app: concordat}}
   template:
     metadata: {labels: {app: concordat}}
@@ -63,7 +63,7 @@ kind: StatefulSet
 metadata: {name: seats}
 spec:
   serviceName: seats
-  replicas: 1 # one process has the data
+  replicas: 1 # the embedded store is not replicated
   selector: {matchLabels: {app: seats}}
   template:
     metadata: {labels: {app: seats}}

@@ -1,6 +1,5 @@
-# Scrapes three nodes and three participants as docs/deploy/docker/compose.yaml
-# runs them; put your own addresses in their place. The rules and the dashboard
-# need the labels cluster and node, and the two names of the jobs.
+# Scrapes the nodes and participants of docs/deploy/docker/compose.yaml. Replace the addresses with your own,
+# but keep the job names and the cluster and node labels: the rules and the dashboard depend on them.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -19,8 +18,8 @@ scrape_configs:
         labels: {cluster: demo, node: n3}
 
   - job_name: concordat-participant
-    # A participant names itself in its metrics; the label here is for those of
-    # its process, and for up.
+    # Concordat's metrics already have a participant label. The target label adds it to up and to the process
+    # metrics.
     honor_labels: true
     static_configs:
       - targets: ["seats:7401"]

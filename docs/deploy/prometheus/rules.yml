@@ -1,16 +1,14 @@
-# Recording and alerting rules for Concordat. They need the labels and job
-# names of prometheus.yml beside this file. severity: critical wakes somebody,
-# warning waits for the morning.
+# Recording and alerting rules for Concordat. They depend on the labels and job names in prometheus.yml.
+# Critical alerts should page an operator; warnings can wait for working hours.
 groups:
   - name: concordat-records
     rules:
       - record: concordat:decisions:rate5m
         expr: sum by (cluster, outcome, reason) (rate(concordat_transactions_total[5m]))
-      # Aborts that the application did not cause: a condition that did not hold,
-      # a conflict, a bad payload and an abort asked for are its own.
+      # The share of transactions aborted by faults. Aborts caused by the application are excluded.
       - record: concordat:fault_aborts:ratio_rate5m
         expr: |
-          sum by (cluster) (rate(concordat_transactions_total{outcome="ABORT", reason!~"CONDITION|CONFLICT|INVALID|REQUESTED"}[5m]))
+          sum by (cluster) (rate(concordat_transactions_total{outcome="ABORT", reason!~"APPLICATION|CONDITION|CONFLICT|CONSTRAINT|INVALID|REQUESTED"}[5m]))
             / sum by (cluster) (rate(concordat_transactions_total[5m]))
       - record: concordat:decision_seconds:p99_5m
         expr: histogram_quantile(0.99, sum by (cluster, le) (rate(concordat_transaction_duration_seconds_bucket[5m])))
@@ -25,64 +23,64 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ $labels.cluster }} has no leader.
-          description: For 15 s no node has led. No transaction begins or is decided; prepared branches hold their locks.
-          action: Run 'concordat cluster status'. Start the nodes that are down; if all run, look for a network between them that is cut, and in their logs for a disk that hangs.
+          description: There has been no leader for 15 s. Transactions cannot begin or be decided, and prepared branches hold their locks.
+          action: Run 'concordat cluster status' and start any nodes that are down. If all are running, check for a network partition and check their logs for a stalled disk.
       - alert: ConcordatQuorumLost
         expr: avg by (cluster) (up{job="concordat-node"}) <= 0.5
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ $labels.cluster }} has lost its quorum.
-          description: '{{ $value | humanizePercentage }} of its nodes can be scraped, which is no majority. Nothing new is decided; nothing that is decided is lost.'
-          action: Start the nodes that are down, with the data directories that are theirs. Do not make new directories for a majority of them.
+          description: Only {{ $value | humanizePercentage }} of the nodes can be scraped. No new decisions can be made, but existing decisions are safe.
+          action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
       - alert: ConcordatNodeDown
         expr: up{job="concordat-node"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down.
-          description: Its metrics at {{ $labels.instance }} could not be read for a minute. The cluster serves on; with three nodes, the next one that fails stops it.
-          action: Look at its log. It stops by itself when its disk fails, and says which file; start it again, or replace it if its disk is lost.
+          description: Scrapes of {{ $labels.instance }} have failed for one minute. A three-node cluster cannot tolerate another failure.
+          action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
       - alert: ConcordatLeaderChanges
         expr: max by (cluster) (increase(concordat_leader_changes_total[15m])) > 4
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The leader of cluster {{ $labels.cluster }} changes often.
-          description: '{{ $value | printf "%.0f" }} changes in 15 minutes. Each one makes the clients wait for about a second.'
-          action: Compare log sync times and CPU of the nodes. For nodes that are far apart use --wan; give the log a disk of its own.
+          description: The leader changed {{ $value | printf "%.0f" }} times in 15 minutes. Clients wait during each election.
+          action: Check log sync latency and CPU on each node. Put the Raft log on a dedicated disk, and use --wan if the nodes are far apart.
       - alert: ConcordatNodeBehind
         expr: max by (cluster) (concordat_raft_commit_index) - on (cluster) group_right () concordat_raft_applied_index > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is behind.
-          description: It has {{ $value | printf "%.0f" }} entries still to apply and does not catch up. If the leader fails now, fewer nodes can take over.
-          action: Look at its log sync time, its CPU and the contact with it. A node that was down for long receives a snapshot first.
+          description: The node is {{ $value | printf "%.0f" }} entries behind, which leaves fewer nodes ready to replace the leader.
+          action: Check its log sync latency, CPU and connection to the leader. A node that was down for a long time must receive a snapshot first.
       - alert: ConcordatSlowLog
         expr: concordat:log_sync_seconds:p99_5m > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The log of node {{ $labels.node }} of cluster {{ $labels.cluster }} is slow.
-          description: 1 % of its syncs last {{ $value | humanizeDuration }} or more. Above 250 ms the node may lose its leadership by it.
-          action: See who else writes to this disk. The log wants one that syncs within milliseconds.
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} syncs its log slowly.
+          description: The p99 sync latency is {{ $value | humanizeDuration }}. Slow syncs delay transactions.
+          action: Check for other processes that write to this disk. The Raft log needs syncs that take a few milliseconds.
       - alert: ConcordatDiskNearReserve
         expr: concordat_disk_free_ratio < 2 * concordat_disk_reserve_ratio
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The disk of node {{ $labels.node }} of cluster {{ $labels.cluster }} fills up.
-          description: '{{ $value | humanizePercentage }} are free, less than twice the reserve.'
-          action: Make room or enlarge the disk before the reserve is reached.
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is low on disk space.
+          description: Only {{ $value | humanizePercentage }} of the disk is free, less than twice the reserve.
+          action: Free up space or enlarge the disk before it reaches the reserve.
       - alert: ConcordatDiskReserve
         expr: concordat_disk_free_ratio < concordat_disk_reserve_ratio
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The disk of node {{ $labels.node }} of cluster {{ $labels.cluster }} is in its reserve.
-          description: '{{ $value | humanizePercentage }} are free. While such a node leads, no new transactions are taken; what runs is brought to its end.'
-          action: Make room, or enlarge the disk. The node notices within a second.
+          summary: Free disk space on node {{ $labels.node }} of cluster {{ $labels.cluster }} is below the reserve.
+          description: Only {{ $value | humanizePercentage }} of the disk is free. As leader, this node finishes running transactions but rejects new ones.
+          action: Free up space or enlarge the disk. The node detects this within a second.
 
   - name: concordat-transactions
     rules:
@@ -92,63 +90,63 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.cluster }} cannot deliver a decision.
-          description: The oldest transaction in doubt is {{ $value | humanizeDuration }} old. Its branch holds its locks until the decision comes through.
-          action: Run 'concordat tx list' and start the participants that it waits for. Nothing needs to be done by hand once they answer.
+          description: The oldest in-doubt transaction is {{ $value | humanizeDuration }} old. Its branches hold their locks until they receive the decision.
+          action: Run 'concordat tx list' and start the participants that the transaction is waiting for. Delivery resumes automatically.
       - alert: ConcordatUndecided
         expr: max by (cluster) (concordat_alerts{kind="preparing"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Cluster {{ $labels.cluster }} has a transaction that is not decided.
-          description: The leader could not decide it within --alert-after, so the log does not take entries as it should.
-          action: Look at the leader's log and at the log sync times. 'concordat tx abort ID' ends one that waits for votes.
+          summary: Cluster {{ $labels.cluster }} has a stuck undecided transaction.
+          description: The leader did not decide it within --alert-after. The Raft log may not be accepting entries.
+          action: Check the leader's log and the log sync latency. Use 'concordat tx abort ID' to abort a transaction that is waiting for votes.
       - alert: ConcordatNeedsOperator
         expr: max by (cluster) (concordat_state_needs_operator) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Cluster {{ $labels.cluster }} needs an operator's judgement.
-          description: '{{ $value }} transactions have branches that were settled heuristically or given up: the data of their participants may disagree.'
-          action: Find them with 'concordat tx list --needs-operator', compare the data, mend them, then run 'concordat tx resolve ID --acknowledge'.
+          summary: Cluster {{ $labels.cluster }} has transactions that need manual resolution.
+          description: '{{ $value }} transactions have branches that were settled heuristically or given up. Their participants may be inconsistent.'
+          action: List them with 'concordat tx list --needs-operator', check and repair the data, then run 'concordat tx resolve ID --acknowledge'.
       - alert: ConcordatHeuristic
         expr: sum by (cluster, participant) (increase(concordat_heuristic_total[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: Participant {{ $labels.participant }} had a branch settled by somebody else.
-          description: Cluster {{ $labels.cluster }} found a branch that was committed or rolled back against its decision, or of which no trace is left.
-          action: Look at the leader's log for the word heuristic, which names the transaction. Find out who settled it; mend the data.
+          summary: Participant {{ $labels.participant }} reported a heuristic outcome.
+          description: Cluster {{ $labels.cluster }} found a branch that is missing or was settled contrary to the decision.
+          action: Find the transaction with 'concordat tx list --needs-operator'. Determine how the branch was settled and repair the data.
       - alert: ConcordatFaultAborts
         expr: concordat:fault_aborts:ratio_rate5m > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.cluster }} aborts transactions that no client asked to abort.
-          description: '{{ $value | humanizePercentage }} of what is decided was aborted for a time-out, a failure or the like.'
-          action: See which participants vote ABORTED and why, on the dashboard; those that are slow or down cause TIMEOUT.
+          summary: Faults are aborting transactions in cluster {{ $labels.cluster }}.
+          description: '{{ $value | humanizePercentage }} of the decided transactions were aborted by timeouts or other faults.'
+          action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
       - alert: ConcordatSlowDecisions
         expr: concordat:decision_seconds:p99_5m > 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: Decisions of cluster {{ $labels.cluster }} are slow.
-          description: 1 % of the transactions take {{ $value | humanizeDuration }} or longer from Submit to the decision.
-          action: 'Compare the phases on the dashboard: begin and decide are the log, prepare is the slowest participant or its locks.'
+          description: The p99 latency from Submit to the decision is {{ $value | humanizeDuration }}.
+          action: Compare the phases on the dashboard. Slow begin and decide phases point to the Raft log; a slow prepare phase points to a participant or its locks.
       - alert: ConcordatRejecting
         expr: sum by (cluster, reason) (rate(concordat_admission_rejected_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.cluster }} refuses transactions ({{ $labels.reason }}).
-          description: '{{ $value | printf "%.1f" }} Submits a second are refused at admission.'
-          action: 'load: the clients send more than is served, see the phases; participant: start the one that is down; disk: make room on the leader.'
+          summary: Cluster {{ $labels.cluster }} is rejecting transactions ({{ $labels.reason }}).
+          description: Admission control rejects {{ $value | printf "%.1f" }} Submits per second.
+          action: If the reason is load, reduce the request rate or find the slow phase. If it is participant, start the participant that is down. If it is disk, free up space on the leader.
       - alert: ConcordatIDProtectionShort
         expr: max by (cluster) (concordat_id_protection_shortened_seconds) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.cluster }} forgets ids of transactions before --retention ends.
-          description: 'It forgets them {{ $value | humanizeDuration }} early, since there are too many. A request that is repeated after that runs again.'
-          action: Raise --retention-outcomes on every node; each one takes 38 bytes of memory.
+          summary: Cluster {{ $labels.cluster }} forgets transaction ids before --retention expires.
+          description: Ids are forgotten {{ $value | humanizeDuration }} early because there are too many. A retry with a forgotten id runs the transaction again.
+          action: Raise --retention-outcomes on every node. Each id takes 38 bytes of memory.
 
   - name: concordat-participants
     rules:
@@ -157,49 +155,49 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Participant {{ $labels.participant }} does not answer cluster {{ $labels.cluster }}.
-          description: The leader cannot reach it for 30 s. Transactions that name it abort at the end of their budget; decided branches wait.
-          action: Start it, or mend the network to it. Its branches are delivered as soon as it answers.
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is unreachable.
+          description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
+          action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
       - alert: ConcordatParticipantDown
         expr: up{job="concordat-participant"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is down.
-          description: Its metrics at {{ $labels.instance }} could not be read for a minute.
-          action: Look at its log and start it again with the same data; it asks about its prepared branches before anything else.
+          description: Scrapes of {{ $labels.instance }} have failed for one minute.
+          action: Check its log and restart it with the same data. It recovers its prepared branches automatically.
       - alert: ConcordatUndelivered
         expr: max by (cluster, participant) (concordat_participant_undelivered) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has branches waiting.
-          description: '{{ $value }} branches wait for it. At --max-undelivered, by default 2,000, new transactions for it are refused.'
-          action: Start it. If it never comes back, give its branches up by name and mend the data by hand.
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has undelivered branches.
+          description: '{{ $value }} branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
+          action: Start the participant. If it is permanently lost, run 'concordat tx resolve ID --give-up NAME' and repair the data manually.
       - alert: ConcordatUndeliveredMany
         expr: max by (cluster, participant) (concordat_participant_undelivered) > 1000
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} will soon be refused.
-          description: '{{ $value }} branches wait for it. At --max-undelivered, by default 2,000, new transactions for it are refused.'
-          action: Start it now.
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is nearing the limit of undelivered branches.
+          description: '{{ $value }} branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
+          action: Start the participant now.
       - alert: ConcordatPreparedTooLong
         expr: max by (cluster, participant) (concordat_participant_oldest_prepared_seconds) > 60
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} holds an old branch.
-          description: A branch has been prepared for {{ $value | humanizeDuration }} and holds its locks. It asks the cluster, and no answer settles it.
-          action: Check that the participant reaches the nodes in --nodes; look at its log for the alert, which names the transaction.
+          description: A branch has been prepared for {{ $value | humanizeDuration }} and still holds its locks. Inquiries have not settled it.
+          action: Check that the participant can reach the nodes in --nodes. The alert in its log names the transaction.
       - alert: ConcordatParticipantAlert
         expr: sum by (cluster, participant, kind) (concordat_participant_alerts) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} asks for help ({{ $labels.kind }}).
-          description: '{{ $value }} branches cannot be settled by the participant alone.'
-          action: Its log has a line for each, with what to do.
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} raised an alert ({{ $labels.kind }}).
+          description: The participant cannot settle {{ $value }} branches without an operator.
+          action: Run 'concordat alerts list' or check the participant's log for the recommended action.
 
   - name: concordat-databases
     rules:
@@ -208,40 +206,39 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The database under participant {{ $labels.participant }} of cluster {{ $labels.cluster }} does not answer.
-          description: For 30 s the participant could not ask it. Transactions that name it abort at the end of their budget; what is prepared there waits, with its locks.
-          action: Start it. Its prepared branches are settled within seconds, without help.
+          summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is unreachable.
+          description: The participant has been unable to query it for 30 s. New transactions abort, and prepared branches keep their locks.
+          action: Start the database. Its prepared branches are then settled automatically.
       - alert: ConcordatDatabaseInstanceChanged
         expr: max by (cluster, participant) (concordat_database_instance_changed) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} stands over another database than before.
-          description: The database was restored, copied or failed over. Decisions are still delivered and proven; nothing is rolled back and nothing absent is believed.
-          action: See what is missing with 'concordat participants census'. If this database is the right one, run 'concordat participants accept-instance NAME'.
-      # A prepared transaction keeps its locks, and in PostgreSQL it keeps vacuum
-      # from removing anything younger than itself.
+          summary: The database instance of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} has changed.
+          description: The database was restored, copied or failed over. Decisions are still delivered and verified, but nothing is rolled back and a missing record is not treated as proof.
+          action: Check for missing branches with 'concordat participants census'. If this is the correct database, run 'concordat participants accept-instance NAME'.
+      # A prepared transaction holds its locks and, in PostgreSQL, stops vacuum from removing newer dead rows.
       - alert: ConcordatStrayPrepared
         expr: max by (cluster, participant, whose) (concordat_database_prepared_oldest_seconds{whose!="ours"}) > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The database under participant {{ $labels.participant }} has a prepared transaction that is not settled.
-          description: It is not this participant's ({{ $labels.whose }}), {{ $value | humanizeDuration }} old, holds its locks, and holds back PostgreSQL's vacuum for every table.
-          action: Run 'concordat participants census' to see it and whom it blocks. Ask its owner; Concordat never touches it.
+          summary: The database of participant {{ $labels.participant }} has an old prepared transaction.
+          description: The transaction has another owner ({{ $labels.whose }}) and is {{ $value | humanizeDuration }} old. It holds locks and, in PostgreSQL, holds back vacuum on every table.
+          action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
       - alert: ConcordatPreparedCapacity
         expr: sum by (cluster, participant) (concordat_database_prepared) > on (cluster, participant) 0.8 * max by (cluster, participant) (concordat_database_prepared_capacity)
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The database under participant {{ $labels.participant }} of cluster {{ $labels.cluster }} can soon prepare no more.
+          summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is nearing its limit of prepared transactions.
           description: '{{ $value }} transactions are prepared, over 80 % of max_prepared_transactions. At the limit branches vote ABORTED(EXHAUSTED).'
-          action: See with 'concordat participants census' whose they are. Raise max_prepared_transactions, which takes a restart of the database.
+          action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
       - alert: ConcordatBranchStranded
         expr: sum by (cluster, participant) (increase(concordat_mysql_stranded_total[10m])) > 10
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The database under participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has lost a prepared branch until its restart.
-          description: The branch is neither listed nor committed, and its locks are held. MariaDB does so in rare cases; it lists the branch again after a restart.
-          action: Restart the database. The branch is settled then, and proven by its row.
+          summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} has a stranded branch.
+          description: The branch holds locks but is neither listed as prepared nor committed. This is a rare MariaDB problem; the branch reappears after a restart.
+          action: Restart the database. The branch is then settled automatically.

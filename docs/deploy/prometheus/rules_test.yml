@@ -1,12 +1,11 @@
 # promtool test rules docs/deploy/prometheus/rules_test.yml
 #
-# Each alert that is about something people lose sleep over: when it comes, and
-# that it does not come before.
+# Checks that the most important alerts fire when they should, and no earlier.
 rule_files: [rules.yml]
 evaluation_interval: 15s
 
 tests:
-  - name: no node leads
+  - name: no leader
     interval: 15s
     input_series:
       - {series: 'concordat_leader{cluster="c", node="n1"}', values: '1x4 0x8'}
@@ -19,10 +18,10 @@ tests:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
               summary: Cluster c has no leader.
-              description: For 15 s no node has led. No transaction begins or is decided; prepared branches hold their locks.
-              action: Run 'concordat cluster status'. Start the nodes that are down; if all run, look for a network between them that is cut, and in their logs for a disk that hangs.
+              description: There has been no leader for 15 s. Transactions cannot begin or be decided, and prepared branches hold their locks.
+              action: Run 'concordat cluster status' and start any nodes that are down. If all are running, check for a network partition and check their logs for a stalled disk.
 
-  - name: a failover of one second is no reason to wake anybody
+  - name: a brief failover does not alert
     interval: 1s
     input_series:
       - {series: 'concordat_leader{cluster="c", node="n1"}', values: '1x60 0x120'}
@@ -45,22 +44,24 @@ tests:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
               summary: Cluster c has lost its quorum.
-              description: 33.33% of its nodes can be scraped, which is no majority. Nothing new is decided; nothing that is decided is lost.
-              action: Start the nodes that are down, with the data directories that are theirs. Do not make new directories for a majority of them.
+              description: Only 33.33% of the nodes can be scraped. No new decisions can be made, but existing decisions are safe.
+              action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
       - eval_time: 2m30s
         alertname: ConcordatNodeDown
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node: n2, job: concordat-node, instance: b}
             exp_annotations:
               summary: Node n2 of cluster c is down.
-              description: Its metrics at b could not be read for a minute. The cluster serves on; with three nodes, the next one that fails stops it.
-              action: Look at its log. It stops by itself when its disk fails, and says which file; start it again, or replace it if its disk is lost.
+              description: Scrapes of b have failed for one minute. A three-node cluster cannot tolerate another failure.
+              action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
 
   - name: aborts that the application did not cause
     interval: 15s
     input_series:
       - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="COMMIT", reason=""}', values: '0+90x120'}
-      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="CONDITION"}', values: '0+900x120'}
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="CONDITION"}', values: '0+300x120'}
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="APPLICATION"}', values: '0+300x120'}
+      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="CONSTRAINT"}', values: '0+300x120'}
       - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="TIMEOUT"}', values: '0x40 10+110x80'}
     promql_expr_test:
       - expr: concordat:fault_aborts:ratio_rate5m
@@ -76,9 +77,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
-              summary: Cluster c aborts transactions that no client asked to abort.
-              description: 10% of what is decided was aborted for a time-out, a failure or the like.
-              action: See which participants vote ABORTED and why, on the dashboard; those that are slow or down cause TIMEOUT.
+              summary: Faults are aborting transactions in cluster c.
+              description: 10% of the decided transactions were aborted by timeouts or other faults.
+              action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
 
   - name: one node is behind
     interval: 1m
@@ -94,10 +95,10 @@ tests:
           - exp_labels: {severity: warning, cluster: c, node: n2}
             exp_annotations:
               summary: Node n2 of cluster c is behind.
-              description: It has 20000 entries still to apply and does not catch up. If the leader fails now, fewer nodes can take over.
-              action: Look at its log sync time, its CPU and the contact with it. A node that was down for long receives a snapshot first.
+              description: The node is 20000 entries behind, which leaves fewer nodes ready to replace the leader.
+              action: Check its log sync latency, CPU and connection to the leader. A node that was down for a long time must receive a snapshot first.
 
-  - name: a heuristic, and a participant that does not answer
+  - name: a heuristic, and an unreachable participant
     interval: 15s
     input_series:
       - {series: 'concordat_heuristic_total{cluster="c", node="n1", participant="seats", settled="COMMITTED"}', values: '0x8 1x40'}
@@ -109,21 +110,20 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: seats}
             exp_annotations:
-              summary: Participant seats had a branch settled by somebody else.
-              description: Cluster c found a branch that was committed or rolled back against its decision, or of which no trace is left.
-              action: Look at the leader's log for the word heuristic, which names the transaction. Find out who settled it; mend the data.
+              summary: Participant seats reported a heuristic outcome.
+              description: Cluster c found a branch that is missing or was settled contrary to the decision.
+              action: Find the transaction with 'concordat tx list --needs-operator'. Determine how the branch was settled and repair the data.
       - {eval_time: 2m, alertname: ConcordatParticipantUnreachable}
       - eval_time: 4m
         alertname: ConcordatParticipantUnreachable
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: seats}
             exp_annotations:
-              summary: Participant seats does not answer cluster c.
-              description: The leader cannot reach it for 30 s. Transactions that name it abort at the end of their budget; decided branches wait.
-              action: Start it, or mend the network to it. Its branches are delivered as soon as it answers.
+              summary: Participant seats of cluster c is unreachable.
+              description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
+              action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
 
-
-  - name: a database is another one, has lost a branch, and holds a stranger's
+  - name: changed database instance, stranded branch and foreign prepared transaction
     interval: 1m
     input_series:
       - {series: 'concordat_database_instance_changed{cluster="c", participant="bank"}', values: '0x3 1x100'}
@@ -142,32 +142,32 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: bank}
             exp_annotations:
-              summary: Participant bank of cluster c stands over another database than before.
-              description: The database was restored, copied or failed over. Decisions are still delivered and proven; nothing is rolled back and nothing absent is believed.
-              action: See what is missing with 'concordat participants census'. If this database is the right one, run 'concordat participants accept-instance NAME'.
+              summary: The database instance of participant bank in cluster c has changed.
+              description: The database was restored, copied or failed over. Decisions are still delivered and verified, but nothing is rolled back and a missing record is not treated as proof.
+              action: Check for missing branches with 'concordat participants census'. If this is the correct database, run 'concordat participants accept-instance NAME'.
       - {eval_time: 60m, alertname: ConcordatStrayPrepared}
       - eval_time: 70m
         alertname: ConcordatStrayPrepared
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, participant: bank, whose: foreign}
             exp_annotations:
-              summary: The database under participant bank has a prepared transaction that is not settled.
-              description: It is not this participant's (foreign), 1h 10m 0s old, holds its locks, and holds back PostgreSQL's vacuum for every table.
-              action: Run 'concordat participants census' to see it and whom it blocks. Ask its owner; Concordat never touches it.
+              summary: The database of participant bank has an old prepared transaction.
+              description: The transaction has another owner (foreign) and is 1h 10m 0s old. It holds locks and, in PostgreSQL, holds back vacuum on every table.
+              action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
       - eval_time: 5m
         alertname: ConcordatPreparedCapacity
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, participant: bank}
             exp_annotations:
-              summary: The database under participant bank of cluster c can soon prepare no more.
+              summary: The database of participant bank in cluster c is nearing its limit of prepared transactions.
               description: 81 transactions are prepared, over 80 % of max_prepared_transactions. At the limit branches vote ABORTED(EXHAUSTED).
-              action: See with 'concordat participants census' whose they are. Raise max_prepared_transactions, which takes a restart of the database.
+              action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
       - {eval_time: 19m, alertname: ConcordatBranchStranded}
       - eval_time: 40m
         alertname: ConcordatBranchStranded
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: ledger}
             exp_annotations:
-              summary: The database under participant ledger of cluster c has lost a prepared branch until its restart.
-              description: The branch is neither listed nor committed, and its locks are held. MariaDB does so in rare cases; it lists the branch again after a restart.
-              action: Restart the database. The branch is settled then, and proven by its row.
+              summary: The database of participant ledger in cluster c has a stranded branch.
+              description: The branch holds locks but is neither listed as prepared nor committed. This is a rare MariaDB problem; the branch reappears after a restart.
+              action: Restart the database. The branch is then settled automatically.
