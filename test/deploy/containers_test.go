@@ -20,12 +20,11 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// stage is the instructions of one stage of a Dockerfile, by name, each as its words.
+// stage maps the instructions of a Dockerfile stage to their arguments.
 type stage map[string][][]string
 
 var instruction = regexp.MustCompile(`(?m)^(FROM|WORKDIR|COPY|RUN|USER|VOLUME|EXPOSE|STOPSIGNAL|ENTRYPOINT|CMD) (.+)$`)
 
-// readDockerfile reads the two stages: one builds, the other is the image.
 func readDockerfile(t *testing.T) (build, image stage) {
 	t.Helper()
 	for _, m := range instruction.FindAllStringSubmatch(readFile(t, "docs/deploy/docker/Dockerfile"), -1) {
@@ -39,13 +38,12 @@ func readDockerfile(t *testing.T) (build, image stage) {
 		image[m[1]] = append(image[m[1]], words)
 	}
 	if build == nil {
-		t.Fatal("the Dockerfile has not two stages")
+		t.Fatal("the Dockerfile must have two stages")
 	}
 	return build, image
 }
 
-// The image has the program, which a Go that is new enough builds without a libc from what
-// the build stage copies, and runs it as a user of its own.
+// The image contains a static binary, built with a supported Go version, and runs it as a non-root user.
 func TestImage(t *testing.T) {
 	build, image := readDockerfile(t)
 	copied := set{}
@@ -61,42 +59,42 @@ func TestImage(t *testing.T) {
 	}
 	for _, path := range strings.Fields(string(packages)) {
 		if source := append(strings.Split(path, "/"), "main.go")[3]; !copied[source] {
-			t.Errorf("the build lacks %s", path)
+			t.Errorf("the build stage does not copy %s", path)
 		}
 	}
 	version, _, _ := strings.Cut(strings.TrimPrefix(build["FROM"][0][0], "golang:"), "-")
 	need := regexp.MustCompile(`(?m)^go (\S+)$`).FindStringSubmatch(readFile(t, "go.mod"))[1]
 	if !goversion.IsValid("go"+version) || goversion.Compare("go"+version, "go"+need) < 0 {
-		t.Errorf("built with Go %q, and go.mod needs %s", version, need)
+		t.Errorf("built with Go %q, but go.mod needs %s", version, need)
 	}
 	made, program, entry := fmt.Sprint(build["RUN"]), "", image["ENTRYPOINT"][0]
 	for _, words := range image["COPY"] {
 		source, to := words[len(words)-2], words[len(words)-1]
 		if words[0] != "--from=build" || !strings.Contains(made, source) {
-			t.Errorf("COPY %v: the build stage does not make it", words)
+			t.Errorf("COPY %v: the build stage does not create it", words)
 		}
 		if slices.Equal(entry, []string{to}) {
 			program = source
 		}
 	}
 	if program == "" || !strings.Contains(made, "-o "+program+" .") || !strings.Contains(made, "CGO_ENABLED=0 go build ") || image["FROM"][0][0] != "scratch" {
-		t.Errorf("it runs %q, which is not a static program that was built", entry)
+		t.Errorf("entrypoint %q is not the static binary from the build stage", entry)
 	}
-	if err := understood(t, image["CMD"][0]); err != nil {
+	if err := checkCommand(t, image["CMD"][0]); err != nil {
 		t.Error(err)
 	}
 	if user := image["USER"][0][0]; strings.HasPrefix(user, "0") || strings.Trim(user, "0123456789:") != "" {
-		t.Errorf("user %s: neither root, nor a name that the image lacks", user)
+		t.Errorf("USER is %s, want a numeric non-root id", user)
 	}
 }
 
-// composeFile is what we use of compose.yaml.
+// composeFile is the subset of compose.yaml that the tests use.
 type composeFile struct {
-	Name     string
-	XNode    service `yaml:"x-node"`
-	XParty   service `yaml:"x-participant"`
-	Services map[string]service
-	Volumes  map[string]struct{}
+	Name         string
+	XNode        service `yaml:"x-node"`
+	XParticipant service `yaml:"x-participant"`
+	Services     map[string]service
+	Volumes      map[string]struct{}
 }
 
 type service struct {
@@ -127,10 +125,9 @@ func readCompose(t *testing.T) *composeFile {
 	return f
 }
 
-// ours reports whether a service runs our program.
-func (s *service) ours() bool { return s.Image == "concordat:local" }
+func (s *service) isConcordat() bool { return s.Image == "concordat:local" }
 
-// Every command of ours is understood, and every name in the file means something.
+// All commands in compose.yaml are valid, and all services, ports and volumes that it refers to exist.
 func TestCompose(t *testing.T) {
 	f := readCompose(t)
 	_, image := readDockerfile(t)
@@ -146,16 +143,16 @@ func TestCompose(t *testing.T) {
 	for name, s := range f.Services {
 		for _, other := range s.DependsOn {
 			if _, ok := f.Services[other]; !ok {
-				t.Errorf("%s depends on %s, which is not there", name, other)
+				t.Errorf("%s depends on unknown service %s", name, other)
 			}
 		}
 		for _, port := range s.Ports {
 			parts := strings.Split(port, ":")
 			if len(parts) != 3 || parts[0] != "127.0.0.1" || published[parts[1]] {
-				t.Errorf("%s: port %s is published twice, or open to everybody", name, port)
+				t.Errorf("%s: port %s is published twice or not bound to loopback", name, port)
 			}
 			published[parts[1]] = true
-			if s.ours() && !slices.Contains(s.Command, "0.0.0.0:"+parts[2]) {
+			if s.isConcordat() && !slices.Contains(s.Command, "0.0.0.0:"+parts[2]) {
 				t.Errorf("%s: nothing listens on %s", name, port)
 			}
 		}
@@ -168,17 +165,17 @@ func TestCompose(t *testing.T) {
 				continue
 			}
 			if _, ok := f.Volumes[source]; !ok || mounted[source] {
-				t.Errorf("%s: volume %s is not there, or another's", name, source)
+				t.Errorf("%s: volume %s is undeclared or shared", name, source)
 			}
 			mounted[source] = true
 		}
-		if !s.ours() {
+		if !s.isConcordat() {
 			if _, tag, ok := strings.Cut(s.Image, ":"); !ok || tag == "latest" || s.Build.Context != "" {
 				t.Errorf("%s: image %q has no version", name, s.Image)
 			}
 			continue
 		}
-		if err := understood(t, s.Command); err != nil {
+		if err := checkCommand(t, s.Command); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 		if s.User != image["USER"][0][0] || !s.ReadOnly || s.Restart != "always" || s.StopGracePeriod != "15s" {
@@ -201,33 +198,33 @@ func TestCompose(t *testing.T) {
 	}
 }
 
-// The commands of the services run a cluster that commits, whose health checks
-// pass, and which Prometheus finds where prometheus.yml says.
+// The Compose commands start a cluster that commits, passes its health checks and serves metrics at the targets
+// in prometheus.yml.
 func TestComposeRunsACluster(t *testing.T) {
 	t.Parallel()
 	f, h, data := readCompose(t), newHosts(t), t.TempDir()
 	names := slices.Sorted(maps.Keys(f.Services))
-	here := func(name string, words ...string) []string { return h.here(name, data, names, words) }
-	var nodes, parties []string
+	localize := func(name string, words ...string) []string { return h.localize(name, data, names, words) }
+	var nodes, participants []string
 	for _, name := range names {
 		s := f.Services[name]
-		if !s.ours() {
+		if !s.isConcordat() {
 			continue
 		}
 		var env []string
 		for variable, value := range s.Environment {
-			env = append(env, variable+"="+here(name, value)[0])
+			env = append(env, variable+"="+localize(name, value)[0])
 		}
 		if s.Command[0] == "server" {
 			nodes = append(nodes, name)
 		} else {
-			parties = append(parties, name)
+			participants = append(participants, name)
 		}
-		run(t, name, here(name, s.Command...), env)
+		run(t, name, localize(name, s.Command...), env)
 	}
-	commits(t, h.of(nodes[0])+":7001", parties...)
+	expectCommit(t, h.ip(nodes[0])+":7001", participants...)
 	for _, name := range nodes {
-		check := here(name, f.Services[name].Healthcheck.Test[2:]...)
+		check := localize(name, f.Services[name].Healthcheck.Test[2:]...)
 		cluster.Eventually(t, cluster.Patience, name+" is healthy", func() bool {
 			return exec.CommandContext(t.Context(), cluster.Program("concordat"), check...).Run() == nil
 		})
@@ -237,20 +234,20 @@ func TestComposeRunsACluster(t *testing.T) {
 		for _, static := range job.Static {
 			for _, address := range static.Targets {
 				targets++
-				found, err := scrape(t, here("prometheus", address)[0])
+				found, err := scrape(t, localize("prometheus", address)[0])
 				want := map[string]string{"concordat-node": "concordat_leader", "concordat-participant": "concordat_participant_prepared"}[job.Job]
 				if err != nil || found[want] == nil {
-					t.Errorf("%s of job %s does not show %q: %v", address, job.Job, want, err)
+					t.Errorf("%s of job %s does not export %q: %v", address, job.Job, want, err)
 				}
 			}
 		}
 	}
-	if targets != len(nodes)+len(parties) {
-		t.Errorf("%d targets for %v and %v", targets, nodes, parties)
+	if targets != len(nodes)+len(participants) {
+		t.Errorf("%d targets for %v and %v", targets, nodes, participants)
 	}
 }
 
-// manifest is what we use of an object of Kubernetes.
+// manifest is the subset of a Kubernetes object that the tests use.
 type manifest struct {
 	Kind     string
 	Metadata struct{ Name string }
@@ -283,9 +280,8 @@ type probe struct {
 	} `yaml:"httpGet"`
 }
 
-// The pods of the manifests run a cluster that commits. Their names are published before
-// they are ready, their data outlive them, and their probes are answered. Kubernetes adds
-// variables for a Service named concordat, which change nothing.
+// The pods' commands start a cluster that commits and passes its probes, even with the environment variables
+// that Kubernetes adds for a Service named concordat.
 func TestKubernetes(t *testing.T) {
 	t.Parallel()
 	var sets []manifest
@@ -308,41 +304,43 @@ func TestKubernetes(t *testing.T) {
 		}
 	}
 	h, data := newHosts(t), t.TempDir()
-	var probes, nodes, parties []string
+	var probes, nodes, participants []string
 	for _, m := range sets {
 		name, c, s := m.Metadata.Name, m.Spec.Template.Spec.Containers[0], services[m.Spec.ServiceName].Spec
 		if s.ClusterIP != "None" || !s.PublishNotReadyAddresses || m.Spec.Template.Spec.TerminationGracePeriodSeconds < 15 {
 			t.Errorf("%s: %+v at %+v", name, m.Spec, s)
 		}
 		if m.Spec.Replicas > 1 && m.Spec.PodManagementPolicy != "Parallel" {
-			t.Errorf("%s: its second pod would wait for the first one to be ready, which needs the second", name)
+			t.Errorf("%s: podManagementPolicy must be Parallel, because one node alone never becomes ready", name)
 		}
 		if i := slices.Index(c.Args, "--data-dir"); len(c.VolumeMounts) != 1 || len(m.Spec.VolumeClaimTemplates) != 1 ||
 			c.VolumeMounts[0].Name != m.Spec.VolumeClaimTemplates[0].Metadata.Name || i < 0 || !strings.HasPrefix(c.Args[i+1], c.VolumeMounts[0].MountPath+"/") {
-			t.Errorf("%s: its data are not on a volume", name)
+			t.Errorf("%s: --data-dir is not on a volume", name)
 		}
 		for i := range m.Spec.Replicas {
 			pod := fmt.Sprintf("%s-%d", name, i)
-			host := h.of(pod + "." + m.Spec.ServiceName)
+			host := h.ip(pod + "." + m.Spec.ServiceName)
 			env := []string{"CONCORDAT_PORT=tcp://10.0.0.1:7001", "CONCORDAT_SERVICE_HOST=10.0.0.1", "CONCORDAT_SERVICE_PORT_GRPC=7001"}
 			for _, e := range c.Env {
 				env = append(env, e.Name+"="+e.Value)
 			}
 			words := strings.Split(strings.ReplaceAll(strings.Join(append(env, c.Args...), "\n"), "$(POD_NAME)", pod), "\n")
-			words = h.here(pod+"."+m.Spec.ServiceName, filepath.Join(data, pod), pods, words)
+			words = h.localize(pod+"."+m.Spec.ServiceName, filepath.Join(data, pod), pods, words)
 			run(t, pod, words[len(env):], words[:len(env)])
 			if c.Args[0] == "server" {
 				nodes = append(nodes, host+":7001")
 			} else {
-				parties = append(parties, name)
+				participants = append(participants, name)
 			}
 			for _, p := range []probe{c.ReadinessProbe, c.LivenessProbe} {
 				probes = append(probes, fmt.Sprintf("http://%s:%d%s", host, p.HTTPGet.Port, p.HTTPGet.Path))
 			}
 		}
 	}
-	commits(t, nodes[0], parties...)
+	expectCommit(t, nodes[0], participants...)
 	for _, url := range probes {
-		answers(t, url)
+		cluster.Eventually(t, cluster.Patience, url+" returns 200", func() bool {
+			return cluster.Request(t.Context(), "GET", url, nil, "").Status == 200
+		})
 	}
 }

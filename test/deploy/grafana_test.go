@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// dashboard is what we use of Grafana's format.
+// dashboard is the subset of Grafana's format that the tests use.
 type dashboard struct {
 	Panels []struct {
 		ID                       int
@@ -46,50 +46,49 @@ var (
 	labelValues = regexp.MustCompile(`^label_values\((.+), (\w+)\)$`)
 )
 
-// read reads an expression with values for the dashboard's variables, and a legend made
-// of the labels that it gives.
-func (d *dashboard) read(r *reader, expr, legend string) set {
+// lint substitutes the dashboard's variables, checks expr and its legend, and returns the result's labels.
+func (d *dashboard) lint(l *linter, expr, legend string) set {
 	expr = strings.ReplaceAll(expr, "$__rate_interval", "1m")
 	for _, v := range d.Templating.List {
 		expr = strings.ReplaceAll(expr, "$"+v.Name, ".*")
 	}
-	given := r.read(expr)
+	labels := l.lint(expr)
 	for _, m := range placeholder.FindAllStringSubmatch(legend, -1) {
-		if !given[m[1]] {
-			r.flaw("the legend names %s, and the labels are %s", m[1], given)
+		if !labels[m[1]] {
+			l.errorf("the legend uses %s, but the labels are %s", m[1], labels)
 		}
 	}
-	return given
+	return labels
 }
 
-// Every panel, annotation and variable is about metrics that exist, used as what they are.
+// checkDashboard checks that panels, annotations and variables use existing metrics according to their types.
 func checkDashboard(t *testing.T, c catalog) {
-	d, r := readDashboard(t), newReader(c)
-	readRules(t, r)
-	r.take() // checkRules reports them
+	d, l := readDashboard(t), newLinter(c)
+	readRules(t, l)
+	l.drain() // checkRules reports them
 	expressions := 0
 	for _, p := range d.Panels {
 		refs := set{}
 		for _, q := range p.Targets {
 			expressions++
-			d.read(r, q.Expr, q.LegendFormat)
-			if want := unitOf(q.Expr, r.names); p.FieldConfig.Defaults.Unit != want {
-				r.flaw("the unit is %s, and %s gives %s", p.FieldConfig.Defaults.Unit, q.Expr, want)
+			d.lint(l, q.Expr, q.LegendFormat)
+			if want := unitOf(q.Expr, l.names); p.FieldConfig.Defaults.Unit != want {
+				l.errorf("the unit is %s, but %s has unit %s", p.FieldConfig.Defaults.Unit, q.Expr, want)
 			}
 			if refs[q.RefID] || q.RefID == "" || q.Datasource.UID != "${datasource}" {
-				r.flaw("query %q is there twice or asks another data source", q.RefID)
+				l.errorf("query %q is a duplicate or uses another data source", q.RefID)
 			}
 			refs[q.RefID] = true
 		}
 		if row := p.Type == "row"; row != (len(p.Targets) == 0) || !row && p.Description == "" {
-			r.flaw("it shows nothing, or does not say what")
+			l.errorf("no query or no description")
 		}
-		for _, what := range r.take() {
-			t.Errorf("panel %q: %s", p.Title, what)
+		for _, item := range l.drain() {
+			t.Errorf("panel %q: %s", p.Title, item)
 		}
 	}
 	for _, a := range d.Annotations.List {
-		d.read(r, a.Expr, a.TitleFormat)
+		d.lint(l, a.Expr, a.TitleFormat)
 	}
 	for _, v := range d.Templating.List {
 		if v.Type == "datasource" {
@@ -97,19 +96,19 @@ func checkDashboard(t *testing.T, c catalog) {
 		}
 		query, _ := v.Query.(map[string]any)
 		m := labelValues.FindStringSubmatch(fmt.Sprint(query["query"]))
-		if m == nil || m[2] != v.Name || !d.read(r, m[1], "")[v.Name] {
-			r.flaw("variable %s is filled from %v", v.Name, v.Query)
+		if m == nil || m[2] != v.Name || !d.lint(l, m[1], "")[v.Name] {
+			l.errorf("variable %s has an invalid query: %v", v.Name, v.Query)
 		}
 	}
-	for _, what := range r.take() {
-		t.Error(what)
+	for _, item := range l.drain() {
+		t.Error(item)
 	}
 	if expressions < 60 || len(d.Annotations.List) == 0 {
 		t.Errorf("only %d expressions", expressions)
 	}
 }
 
-// unitOf is what an expression over these metrics must be shown in.
+// unitOf returns the Grafana unit of an expression over the named metrics.
 func unitOf(expr string, names []string) string {
 	switch first := names[0]; {
 	case first == "process_cpu_seconds_total":
@@ -126,13 +125,13 @@ func unitOf(expr string, names []string) string {
 	return "short"
 }
 
-// Panels lie side by side within 24 columns, each with an id of its own.
+// Panels have unique ids, fit in 24 columns and do not overlap.
 func TestDashboardLayout(t *testing.T) {
 	ids, taken := map[int]bool{}, map[[2]int]string{}
 	for _, p := range readDashboard(t).Panels {
 		g := p.GridPos
 		if ids[p.ID] || p.Title == "" || g.X < 0 || g.W < 1 || g.H < 1 || g.X+g.W > 24 {
-			t.Errorf("panel %q: its id %d is there twice, it has no title, or it is not within 24 columns: %+v", p.Title, p.ID, g)
+			t.Errorf("panel %q: duplicate id %d, no title, or outside the 24 columns: %+v", p.Title, p.ID, g)
 		}
 		ids[p.ID] = true
 		for cell := range g.W * g.H {
@@ -145,11 +144,11 @@ func TestDashboardLayout(t *testing.T) {
 	}
 }
 
-// Grafana of compose.yaml finds the dashboard and Prometheus where its provisioning says.
+// The provisioning files match the dashboard path and the Prometheus address in compose.yaml.
 func TestGrafanaProvisioning(t *testing.T) {
 	source := readFile(t, "docs/deploy/grafana/provisioning/datasources/prometheus.yml")
 	boards := readFile(t, "docs/deploy/grafana/provisioning/dashboards/concordat.yml")
-	// $__rate_interval is made for the interval of scrapes.
+	// $__rate_interval depends on timeInterval, which must equal the scrape interval.
 	for _, line := range []string{"type: prometheus", "url: http://prometheus:9090", "isDefault: true", "timeInterval: " + readPrometheus(t).Global.ScrapeInterval} {
 		if !strings.Contains(source, line) {
 			t.Errorf("the source lacks %q:\n%s", line, source)
@@ -159,6 +158,6 @@ func TestGrafanaProvisioning(t *testing.T) {
 	grafana, path := f.Services["grafana"], regexp.MustCompile(`path: (\S+)`).FindStringSubmatch(boards)
 	if path == nil || !slices.Contains(grafana.Volumes, "../grafana/concordat.json:"+path[1]+"/concordat.json:ro") ||
 		grafana.Environment["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"] != path[1]+"/concordat.json" || !strings.HasSuffix(fmt.Sprint(f.Services["prometheus"].Ports), ":9090]") {
-		t.Errorf("the dashboard is not at %v in %v, or Prometheus not at its port", path, grafana.Volumes)
+		t.Errorf("the dashboard is not at %v in %v, or Prometheus is not on port 9090", path, grafana.Volumes)
 	}
 }

@@ -1,10 +1,8 @@
-// Package deploy checks what operators are given in docs: the table of metrics,
-// the dashboard, the rules, the unit files and the container files, against
-// the program as it is. Metrics are those that a real cluster showed.
+// Package deploy checks the files in docs/deploy and the table in docs/metrics.md against the real binary and
+// the metrics of a running cluster.
 package deploy
 
 import (
-	"bytes"
 	"fmt"
 	"maps"
 	"os"
@@ -29,7 +27,6 @@ func TestMain(m *testing.M) {
 	os.Exit(cluster.Main(m, cluster.Build()))
 }
 
-// set is of names.
 type set map[string]bool
 
 func setOf(names ...string) set {
@@ -51,19 +48,18 @@ func readFile(t *testing.T, path string) string {
 	return string(b)
 }
 
-// decodeStrictly reads a YAML file; a key that into does not have is an error.
+// decodeStrictly decodes a YAML file and rejects unknown keys.
 func decodeStrictly(t *testing.T, path string, into any) {
 	t.Helper()
-	d := yaml.NewDecoder(bytes.NewReader([]byte(readFile(t, path))))
+	d := yaml.NewDecoder(strings.NewReader(readFile(t, path)))
 	d.KnownFields(true)
 	if err := d.Decode(into); err != nil {
 		t.Fatalf("%s: %v", path, err)
 	}
 }
 
-// understood asks the program itself whether it knows a command line: its
-// commands, and flags with values of their kind.
-func understood(t *testing.T, words []string) error {
+// checkCommand returns an error unless the binary accepts the subcommand, flags and flag values in words.
+func checkCommand(t *testing.T, words []string) error {
 	t.Helper()
 	path := "concordat"
 	for _, w := range words {
@@ -76,25 +72,25 @@ func understood(t *testing.T, words []string) error {
 	if err != nil {
 		return fmt.Errorf("%q: %w: %s", words, err, out)
 	}
-	// A command that has others below it gives its own help for any of them.
+	// For an unknown subcommand, the binary prints the parent's help.
 	if !strings.Contains(string(out), "\n  "+path+" ") {
 		return fmt.Errorf("%q: there is no such command", words)
 	}
 	return nil
 }
 
-func TestUnderstood(t *testing.T) {
+func TestCheckCommand(t *testing.T) {
 	for line, ok := range map[string]bool{
 		"tx list --state PREPARING": true, "tx resolve ID --acknowledge": true,
 		"tx enumerate": false, "orders list": false, "server --identity n1": false, "server --max-undelivered many": false,
 	} {
-		if err := understood(t, strings.Fields(line)); (err == nil) != ok {
+		if err := checkCommand(t, strings.Fields(line)); (err == nil) != ok {
 			t.Errorf("%s: %v", line, err)
 		}
 	}
 }
 
-// hosts are addresses of the loopback network that stand for the hosts of a file.
+// hosts maps the host names in a deployment file to loopback addresses.
 type hosts struct {
 	network string
 	names   []string
@@ -102,20 +98,18 @@ type hosts struct {
 
 func newHosts(t *testing.T) *hosts { return &hosts{network: cluster.Network(t)} }
 
-// of is the address that stands for a host.
-func (h *hosts) of(name string) string {
+func (h *hosts) ip(name string) string {
 	if !slices.Contains(h.names, name) {
 		h.names = append(h.names, name)
 	}
 	return fmt.Sprint(h.network, slices.Index(h.names, name)+1)
 }
 
-// here returns words of a file, for one of its hosts, as they are on this machine: what listens
-// everywhere listens at the host's address, hosts are addresses, and the data are in a folder.
-func (h *hosts) here(host, data string, hosts, words []string) (list []string) {
-	replace := []string{"0.0.0.0:", h.of(host) + ":", "127.0.0.1:", h.of(host) + ":", "/data/", data + "/"}
+// localize rewrites the arguments of a process on host to use loopback addresses and the directory data.
+func (h *hosts) localize(host, data string, hosts, words []string) (list []string) {
+	replace := []string{"0.0.0.0:", h.ip(host) + ":", "127.0.0.1:", h.ip(host) + ":", "/data/", data + "/"}
 	for _, other := range hosts {
-		replace = append(replace, other+":", h.of(other)+":")
+		replace = append(replace, other+":", h.ip(other)+":")
 	}
 	for _, word := range words {
 		list = append(list, strings.NewReplacer(replace...).Replace(word))
@@ -123,14 +117,14 @@ func (h *hosts) here(host, data string, hosts, words []string) (list []string) {
 	return list
 }
 
-// run runs a command line of a file until the end of the test.
+// run runs the binary until the test ends.
 func run(t *testing.T, name string, args, env []string) {
 	t.Helper()
 	cluster.Run(t, name, cluster.Program("concordat"), args, env...)
 }
 
-// commits waits until a transaction over the participants has committed.
-func commits(t *testing.T, node string, participants ...string) {
+// expectCommit waits for the participants to register and commits a transaction across them.
+func expectCommit(t *testing.T, node string, participants ...string) {
 	t.Helper()
 	c, err := client.New([]string{node})
 	if err != nil {
@@ -147,14 +141,6 @@ func commits(t *testing.T, node string, participants ...string) {
 	})
 	resp, err := c.Submit(cluster.Within(t, cluster.Patience), req)
 	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
-		t.Errorf("%v, %v", resp, err)
+		t.Errorf("Submit = %v, %v; want COMMIT", resp, err)
 	}
-}
-
-// answers waits until a URL answers with 200.
-func answers(t *testing.T, url string) {
-	t.Helper()
-	cluster.Eventually(t, cluster.Patience, url+" answers", func() bool {
-		return cluster.Request(t.Context(), "GET", url, nil, "").Status == 200
-	})
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
-// scrapeConfig is what we use of prometheus.yml.
+// scrapeConfig is the subset of prometheus.yml that the tests use.
 type scrapeConfig struct {
 	Global struct {
 		ScrapeInterval     string `yaml:"scrape_interval"`
@@ -38,8 +38,7 @@ func readPrometheus(t *testing.T) *scrapeConfig {
 	return cfg
 }
 
-// target is the job of a node or participant, and the labels that Prometheus
-// gives to what it scrapes there.
+// target returns the job and the target labels of a node or participant.
 func (c *scrapeConfig) target(name string) (job string, labels map[string]string) {
 	for _, s := range c.Scrape {
 		for _, static := range s.Static {
@@ -53,16 +52,15 @@ func (c *scrapeConfig) target(name string) (job string, labels map[string]string
 	return "", nil
 }
 
-// A participant's metrics name it already: without honor_labels Prometheus
-// would rename that label.
+// checkScrapeConfig requires honor_labels where a target label collides with a metric's own label.
 func checkScrapeConfig(t *testing.T, c catalog) {
 	cfg := readPrometheus(t)
 	for _, s := range cfg.Scrape {
 		for _, static := range s.Static {
 			for name, m := range c {
 				for label := range static.Labels {
-					if m.own[label] && m.by[strings.TrimPrefix(s.Job, "concordat-")] && !s.HonorLabels {
-						t.Errorf("job %s gives label %s, which %s has already", s.Job, label, name)
+					if m.own[label] && m.roles[strings.TrimPrefix(s.Job, "concordat-")] && !s.HonorLabels {
+						t.Errorf("job %s adds label %s, which %s has already", s.Job, label, name)
 					}
 				}
 			}
@@ -81,8 +79,8 @@ type rule struct {
 	Labels, Annotations      map[string]string
 }
 
-// readRules reads the rules. Their recorded metrics may be used in what r reads next.
-func readRules(t *testing.T, r *reader) (rules []rule) {
+// readRules returns the rules and registers their recorded metrics with l.
+func readRules(t *testing.T, l *linter) (rules []rule) {
 	t.Helper()
 	var file struct {
 		Groups []struct {
@@ -94,7 +92,7 @@ func readRules(t *testing.T, r *reader) (rules []rule) {
 	for _, g := range file.Groups {
 		for _, x := range g.Rules {
 			if x.Record != "" {
-				r.recorded[x.Record] = r.read(x.Expr)
+				l.recorded[x.Record] = l.lint(x.Expr)
 			}
 			rules = append(rules, x)
 		}
@@ -107,51 +105,51 @@ var (
 	quotedCommand = regexp.MustCompile(`'concordat ([^']+)'`)
 )
 
-// Every expression of the rules is one about metrics that exist, and every alert says
-// how bad it is, what it is about, and what to do, by commands that exist.
+// checkRules checks that the rules use existing metrics, and that every alert has a severity and complete
+// annotations that mention only valid commands.
 func checkRules(t *testing.T, c catalog) {
-	r := newReader(c)
+	l := newLinter(c)
 	seen, alerts, commands := set{}, 0, 0
-	for _, x := range readRules(t, r) {
+	for _, x := range readRules(t, l) {
 		name := x.Record + x.Alert
 		if seen[name] || (x.Record == "") == (x.Alert == "") {
-			t.Errorf("%q is there twice, or is not one of record and alert", name)
+			t.Errorf("%q is a duplicate, or does not set exactly one of record and alert", name)
 		}
 		seen[name] = true
 		if x.Alert == "" {
 			continue
 		}
 		alerts++
-		given := r.read(x.Expr)
+		labels := l.lint(x.Expr)
 		severity := x.Labels["severity"]
-		if !alertName.MatchString(x.Alert) || severity != "critical" && severity != "warning" || !given["cluster"] || len(x.Annotations) != 3 {
-			t.Errorf("%s must have a name that says Concordat, a severity, the label cluster, and three annotations: %+v", name, x)
+		if !alertName.MatchString(x.Alert) || severity != "critical" && severity != "warning" || !labels["cluster"] || len(x.Annotations) != 3 {
+			t.Errorf("%s must have the prefix Concordat, a severity, the label cluster, and three annotations: %+v", name, x)
 		}
 		if _, err := model.ParseDuration(x.For); x.For != "" && err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
-		for _, what := range []string{"summary", "description", "action"} {
-			if text, err := expand(x.Annotations[what], given); err != nil || !strings.HasSuffix(text, ".") || len(text) < 10 {
-				t.Errorf("%s: %s is no sentence: %q, %v", name, what, text, err)
+		for _, item := range []string{"summary", "description", "action"} {
+			if text, err := expand(x.Annotations[item], labels); err != nil || !strings.HasSuffix(text, ".") || len(text) < 10 {
+				t.Errorf("%s: %s is not a sentence: %q, %v", name, item, text, err)
 			}
 		}
 		for _, m := range quotedCommand.FindAllStringSubmatch(x.Annotations["action"], -1) {
 			commands++
-			if err := understood(t, strings.Fields(m[1])); err != nil {
+			if err := checkCommand(t, strings.Fields(m[1])); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
 	}
-	for _, what := range r.take() {
-		t.Error(what)
+	for _, item := range l.drain() {
+		t.Error(item)
 	}
 	if alerts < 15 || commands < 4 {
 		t.Errorf("only %d alerts and %d commands", alerts, commands)
 	}
 }
 
-// expand is a text as Prometheus would make it, of an alert with these labels.
-func expand(text string, given set) (string, error) {
+// expand expands an annotation template as Prometheus would. It fails on an unknown label.
+func expand(text string, labels set) (string, error) {
 	number := func(float64) string { return "1" }
 	t, err := template.New("").Option("missingkey=error").Funcs(template.FuncMap{
 		"humanize": number, "humanizeDuration": number, "humanizePercentage": number,
@@ -160,11 +158,10 @@ func expand(text string, given set) (string, error) {
 		return "", err
 	}
 	var b strings.Builder
-	err = t.Execute(&b, map[string]any{"Labels": map[string]bool(given), "Value": 1.0})
+	err = t.Execute(&b, map[string]any{"Labels": map[string]bool(labels), "Value": 1.0})
 	return b.String(), err
 }
 
-// The alerts come when they should, by Prometheus' own test of rules.
 func TestRulesFire(t *testing.T) {
 	if err := debian.Need("promtool", "prometheus"); err != nil {
 		t.Fatal(err)

@@ -10,8 +10,7 @@ import (
 	"github.com/coreos/go-systemd/v22/unit"
 )
 
-// unitFile is one of the templates: its options by section and name, and the example of
-// its environment file that its comments give.
+// unitFile holds a systemd template's options and the example environment from its comments.
 type unitFile struct {
 	options map[string][]string
 	env     map[string]string
@@ -42,8 +41,7 @@ func readUnit(t *testing.T, name string) *unitFile {
 	return u
 }
 
-// command is what systemd would run for an instance with that environment and
-// state directory: $X alone is split into words, ${X} is part of one.
+// command expands ExecStart as systemd does: a lone $X is split into words, and ${X} is not.
 func (u *unitFile) command(instance, state string, env map[string]string) []string {
 	var words []string
 	for _, w := range strings.Fields(u.options["Service ExecStart"][0]) {
@@ -57,9 +55,8 @@ func (u *unitFile) command(instance, state string, env map[string]string) []stri
 	return words
 }
 
-// A unit starts its process again, except after a command line that is refused, gives it
-// time to hand over, and nothing that is not its own. The example in the comments has
-// every variable of the command line, and no other.
+// The units have the expected restart, shutdown and sandbox settings. Their example environment defines exactly
+// the variables that ExecStart uses.
 func TestUnits(t *testing.T) {
 	for _, name := range unitNames {
 		u := readUnit(t, name)
@@ -87,32 +84,31 @@ func TestUnits(t *testing.T) {
 		if len(used) != len(u.env) || words[0] != "/usr/local/bin/concordat" || strings.ContainsAny(strings.Join(words, ""), "%$") {
 			t.Errorf("%s: runs %q with the example's %v", name, words, u.env)
 		}
-		if err := understood(t, words[1:]); err != nil {
+		if err := checkCommand(t, words[1:]); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 		if dir := "--data-dir=/var/lib/" + strings.ReplaceAll(u.options["Service StateDirectory"][0], "%i", "n1"); !slices.Contains(words, dir) {
-			t.Errorf("%s: the data are not in the state directory: %q", name, words)
+			t.Errorf("%s: --data-dir is not in the state directory: %q", name, words)
 		}
 	}
 }
 
-// The command lines of the units run a cluster: three nodes and a participant,
-// with the environment of the examples, on addresses of the loopback network.
+// The units' commands, with the example environments, start three nodes and a participant that commit.
 func TestUnitsRunACluster(t *testing.T) {
 	t.Parallel()
 	hosts, state := newHosts(t), t.TempDir()
 	for i, instance := range []string{"n1", "n2", "n3", "seats"} {
 		u := readUnit(t, unitNames[i/3])
 		for variable, value := range u.env {
-			u.env[variable] = exampleHost.ReplaceAllStringFunc(value, hosts.of)
+			u.env[variable] = exampleHost.ReplaceAllStringFunc(value, hosts.ip)
 		}
 		if u.env["ADDRESS"] != "" {
-			u.env["ADDRESS"] = hosts.of("10.0.0." + string(rune('1'+i)))
+			u.env["ADDRESS"] = hosts.ip("10.0.0." + string(rune('1'+i)))
 		}
 		if err := os.MkdirAll(state+"/"+strings.ReplaceAll(u.options["Service StateDirectory"][0], "%i", instance), 0o700); err != nil {
 			t.Fatal(err)
 		}
 		run(t, instance, u.command(instance, state, u.env)[1:], nil)
 	}
-	commits(t, hosts.of("10.0.0.1")+":7001", "seats")
+	expectCommit(t, hosts.ip("10.0.0.1")+":7001", "seats")
 }
