@@ -90,7 +90,7 @@ func TestBookings(t *testing.T) {
 	if killsWhilePrepared == 0 {
 		t.Error("no kill happened while a branch was prepared")
 	}
-	for _, reason := range []string{"not booked: flight LH2 is full (APPLICATION)", "not booked: poor has 0, and 120 are due (APPLICATION)"} {
+	for _, reason := range []string{"not booked: flight LH2 is full (APPLICATION)", "not booked: poor has 0 but needs 120 (APPLICATION)"} {
 		if b.refusals[reason] == 0 {
 			t.Errorf("no booking was refused with %q", reason)
 		}

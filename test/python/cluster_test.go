@@ -15,37 +15,37 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// world is a cluster with a KV participant "seats" and the Python one, "python".
-type world struct {
+// fixture is a cluster with a KV participant, "seats", and the Python participant, "python".
+type fixture struct {
 	*cluster.Cluster
 	python *local.Process
 }
 
-func newWorld(t *testing.T) *world {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	w, endpoint := &world{Cluster: cluster.Start(t, local.Config{Participants: []string{"seats"}})}, freeAddress(t)
-	w.python = local.NewProcess("python", python, w.Dir, []string{
-		filepath.Join(example, "participant.py"), "--listen", endpoint, "--data", filepath.Join(w.Dir, "python.db"), "--nodes", strings.Join(w.Addresses(), ","),
+	f, endpoint := &fixture{Cluster: cluster.Start(t, local.Config{Participants: []string{"seats"}})}, freeAddress(t)
+	f.python = local.NewProcess("python", python, f.Dir, []string{
+		filepath.Join(example, "participant.py"), "--listen", endpoint, "--data", filepath.Join(f.Dir, "python.db"), "--nodes", strings.Join(f.Addresses(), ","),
 	}, environment(t))
-	w.Restart(w.python)
-	t.Cleanup(func() { _ = w.python.Kill() }) // it may be dead already
-	w.eventually("python registers", func() bool {
-		_, err := w.Client.AddParticipant(cluster.Within(t, 5*time.Second), &pb.AddParticipantRequest{Name: "python", Endpoints: []string{endpoint}})
+	f.Restart(f.python)
+	t.Cleanup(func() { _ = f.python.Kill() }) // it may be dead already
+	f.eventually("python registers", func() bool {
+		_, err := f.Client.AddParticipant(cluster.Within(t, 5*time.Second), &pb.AddParticipantRequest{Name: "python", Endpoints: []string{endpoint}})
 		return err == nil
 	})
-	return w
+	return f
 }
 
-func (w *world) eventually(what string, ok func() bool) {
-	w.T.Helper()
-	cluster.Eventually(w.T, cluster.Patience, what, ok)
+func (f *fixture) eventually(what string, ok func() bool) {
+	f.T.Helper()
+	cluster.Eventually(f.T, cluster.Patience, what, ok)
 }
 
 // submit adds delta to the same key in both participants; seats must stay at 0 or more.
-func (w *world) submit(id, key string, delta string) (*pb.TransactionResponse, error) {
-	w.T.Helper()
+func (f *fixture) submit(id, key string, delta string) (*pb.TransactionResponse, error) {
+	f.T.Helper()
 	op := `{"ops":[{"op":"add","key":"` + key + `","delta":` + delta
-	return w.Client.Submit(cluster.Within(w.T, cluster.Patience), &pb.SubmitRequest{
+	return f.Client.Submit(cluster.Within(f.T, cluster.Patience), &pb.SubmitRequest{
 		Id: &id, Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(60 * time.Second), Branches: []*pb.Branch{
 			{Participant: "python", Payload: []byte(op + `},{"op":"get","key":"` + key + `"}]}`)},
 			{Participant: "seats", Payload: []byte(op + `,"min":0}]}`)},
@@ -53,14 +53,14 @@ func (w *world) submit(id, key string, delta string) (*pb.TransactionResponse, e
 	})
 }
 
-// want checks what both participants have committed for a key.
-func (w *world) want(key string, want int64) {
-	w.T.Helper()
+// expectValue checks the committed value of key in both participants.
+func (f *fixture) expectValue(key string, want int64) {
+	f.T.Helper()
 	get := []byte(`{"ops":[{"op":"get","key":"` + key + `"}]}`)
 	var r *pb.TransactionResponse
-	w.eventually("both can be read", func() bool { // python votes CONFLICT while a branch is prepared
+	f.eventually("both can be read", func() bool { // python votes CONFLICT while a branch is prepared
 		var err error
-		r, err = w.Client.Submit(cluster.Within(w.T, cluster.Patience), &pb.SubmitRequest{
+		r, err = f.Client.Submit(cluster.Within(f.T, cluster.Patience), &pb.SubmitRequest{
 			Branches: []*pb.Branch{{Participant: "python", Payload: get}, {Participant: "seats", Payload: get}},
 		})
 		return err == nil && r.GetOutcome() == pb.Outcome_COMMIT
@@ -68,41 +68,41 @@ func (w *world) want(key string, want int64) {
 	for _, b := range r.GetBranches() {
 		results, err := kvop.ParseResults(b.GetResult())
 		if err != nil || len(results) != 1 {
-			w.T.Fatalf("result %q: %v", b.GetResult(), err)
+			f.T.Fatalf("result %q: %v", b.GetResult(), err)
 		}
 		if got, _ := results[0].Value.Number(); got != want {
-			w.T.Errorf("%s is %d in %s, want %d", key, got, b.GetParticipant(), want)
+			f.T.Errorf("%s is %d in %s, want %d", key, got, b.GetParticipant(), want)
 		}
 	}
 }
 
-// TestInACluster: commits, aborts, and two branches that are in doubt when
-// kill -9 ends the participant: one that is committed meanwhile, one that is aborted.
+// TestInACluster commits and aborts transactions, including while the participant is down with a prepared
+// branch.
 func TestInACluster(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	if r, err := w.submit("commit", "a", "2"); err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
-		t.Fatalf("%v, %v", r, err)
+	f := newFixture(t)
+	if r, err := f.submit("commit", "a", "2"); err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
+		t.Fatalf("Submit = %v, %v", r, err)
 	}
-	w.want("a", 2)
-	r, err := w.submit("abort", "a", "-3")
+	f.expectValue("a", 2)
+	r, err := f.submit("abort", "a", "-3")
 	if err != nil || r.GetOutcome() != pb.Outcome_ABORT || r.GetReason().GetCode() != pb.Reason_CONDITION || r.GetReason().GetParticipant() != "seats" {
-		t.Fatalf("%v, %v", r, err)
+		t.Fatalf("Submit = %v, %v", r, err)
 	}
-	w.want("a", 2)
-	w.inDoubt("kept", "b", "5", pb.Outcome_COMMIT)
-	w.want("b", 5)
-	w.inDoubt("undone", "b", "-6", pb.Outcome_ABORT)
-	w.want("b", 5)
+	f.expectValue("a", 2)
+	f.killInDoubt("kept", "b", "5", pb.Outcome_COMMIT)
+	f.expectValue("b", 5)
+	f.killInDoubt("undone", "b", "-6", pb.Outcome_ABORT)
+	f.expectValue("b", 5)
 }
 
-// inDoubt has python killed after its vote and before the decision, which
-// falls while it is down, and waits until it has settled the branch.
-func (w *world) inDoubt(id, key, delta string, want pb.Outcome) {
-	w.T.Helper()
-	seats := w.Participants["seats"]
-	if err := seats.Pause(); err != nil { // it cannot vote
-		w.T.Fatal(err)
+// killInDoubt kills the participant after its vote, restarts it after the decision, and waits until it has
+// settled the branch.
+func (f *fixture) killInDoubt(id, key, delta string, want pb.Outcome) {
+	f.T.Helper()
+	seats := f.Participants["seats"]
+	if err := seats.Pause(); err != nil { // delays the decision
+		f.T.Fatal(err)
 	}
 	type answer struct {
 		response *pb.TransactionResponse
@@ -110,28 +110,28 @@ func (w *world) inDoubt(id, key, delta string, want pb.Outcome) {
 	}
 	answers := make(chan answer, 1)
 	go func() {
-		r, err := w.submit(id, key, delta)
+		r, err := f.submit(id, key, delta)
 		answers <- answer{r, err}
 	}()
-	w.eventually("the leader has python's vote", func() bool {
-		r, err := w.Client.Get(cluster.Within(w.T, 5*time.Second), &pb.GetRequest{Id: id})
+	f.eventually("the leader has python's vote", func() bool {
+		r, err := f.Client.Get(cluster.Within(f.T, 5*time.Second), &pb.GetRequest{Id: id})
 		return err == nil && slices.ContainsFunc(r.GetBranches(), func(b *pb.BranchStatus) bool { return b.GetVote() == pb.Vote_VOTE_PREPARED })
 	})
-	w.Kill(w.python)
+	f.Kill(f.python)
 	if err := seats.Resume(); err != nil {
-		w.T.Fatal(err)
+		f.T.Fatal(err)
 	}
-	w.eventually(id+" is decided while python is down", func() bool {
-		r, err := w.Client.Get(cluster.Within(w.T, 5*time.Second), &pb.GetRequest{Id: id})
+	f.eventually(id+" is decided while python is down", func() bool {
+		r, err := f.Client.Get(cluster.Within(f.T, 5*time.Second), &pb.GetRequest{Id: id})
 		return err == nil && r.GetOutcome() == want
 	})
-	w.Restart(w.python)
+	f.Restart(f.python)
 	a := <-answers
 	if a.err != nil || a.response.GetOutcome() != want || len(a.response.GetPending()) != 0 {
-		w.T.Fatalf("%v, %v", a.response, a.err)
+		f.T.Fatalf("Submit = %v, %v; want %v", a.response, a.err, want)
 	}
-	w.eventually("python holds nothing", func() bool {
-		d, err := w.Client.DescribeParticipant(cluster.Within(w.T, 5*time.Second), "python")
+	f.eventually("python has no prepared branches", func() bool {
+		d, err := f.Client.DescribeParticipant(cluster.Within(f.T, 5*time.Second), "python")
 		return err == nil && d.GetPrepared() == 0
 	})
 }

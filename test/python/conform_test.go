@@ -18,15 +18,14 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// conformed is what a run of the suite came to.
-type conformed struct {
+type suiteResult struct {
 	status int
 	report conformance.Report
 	stderr string
 }
 
-// failures are the names of the checks that failed.
-func (c conformed) failures() (names []string) {
+// failures returns the names of the failed checks.
+func (c suiteResult) failures() (names []string) {
 	for _, r := range c.report.Checks {
 		if r.Status == conformance.Fail {
 			names = append(names, r.Check)
@@ -35,7 +34,7 @@ func (c conformed) failures() (names []string) {
 	return names
 }
 
-// participant is the command of one that serves an endpoint and keeps its data under dir.
+// participant returns the command line of a participant that serves endpoint and stores its data in dir.
 type participant func(endpoint, dir string) []string
 
 func script(file string) participant {
@@ -44,18 +43,13 @@ func script(file string) participant {
 	}
 }
 
-// conformCommand is a participant under the checks whose names match only, as a user would run them.
-func conformCommand(t *testing.T, subject participant, patience, only string, env ...string) *exec.Cmd {
+// runSuite runs `concordat participants conform` with the checks that match only.
+func runSuite(t *testing.T, subject participant, patience, only string, env ...string) (c suiteResult, err error) {
 	t.Helper()
 	endpoint := freeAddress(t)
 	args := []string{"participants", "conform", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json", "--"}
 	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat"), append(args, subject(endpoint, t.TempDir())...)...)
 	cmd.Env = append(os.Environ(), environment(t, env...)...)
-	return cmd
-}
-
-// put runs a command that conformCommand made.
-func put(cmd *exec.Cmd) (c conformed, err error) {
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Run(); err != nil && !cmd.ProcessState.Exited() {
@@ -68,8 +62,7 @@ func put(cmd *exec.Cmd) (c conformed, err error) {
 	return c, nil
 }
 
-// TestConforms: the example and the program's own participant pass every check
-// of the suite; none is left out. Each group of checks has a participant of its own.
+// The example and the KV participant pass every check, with no skips. Each group of checks gets a new process.
 func TestConforms(t *testing.T) {
 	t.Parallel()
 	groups := map[string]int{}
@@ -86,7 +79,7 @@ func TestConforms(t *testing.T) {
 		for group, n := range groups {
 			t.Run(name+"/"+group, func(t *testing.T) {
 				t.Parallel()
-				c, err := put(conformCommand(t, subject, "1m", "^"+group+"/"))
+				c, err := runSuite(t, subject, "1m", "^"+group+"/")
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -98,32 +91,31 @@ func TestConforms(t *testing.T) {
 	}
 }
 
-// TestSuiteFindsFaults: each seeded fault fails the check that is about it, and a participant
-// with one fault still says who it is.
+// Each seeded fault fails its designated check, while unrelated checks still pass.
 func TestSuiteFindsFaults(t *testing.T) {
 	t.Parallel()
 	source, err := os.ReadFile("faulty.py")
 	if err != nil {
 		t.Fatal(err)
 	}
-	faults := regexp.MustCompile(`(?m)^@fault\("(.+)"\)\nclass (\w+)`).FindAllStringSubmatch(string(source), -1)
+	faults := regexp.MustCompile(`(?m)^@fault\("(.+)"\)\nclass (\f+)`).FindAllStringSubmatch(string(source), -1)
 	if n := bytes.Count(source, []byte("\n@fault")); len(faults) != n || n < 10 {
 		t.Fatalf("found %d of %d faults", len(faults), n)
 	}
-	// They wait more than they work: more of them side by side than there are cores.
-	turns := make(chan struct{}, 6)
+	// The runs mostly wait, so use more slots than cores.
+	slots := make(chan struct{}, 6)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	for _, m := range faults {
 		check, fault := m[1], m[2]
 		wg.Go(func() {
-			turns <- struct{}{}
-			defer func() { <-turns }()
-			run := func() (conformed, error) {
-				return put(conformCommand(t, script("faulty.py"), "10s", "^("+regexp.QuoteMeta(check)+"|(describe|input)/.*)$", "FAULT="+fault))
+			slots <- struct{}{}
+			defer func() { <-slots }()
+			run := func() (suiteResult, error) {
+				return runSuite(t, script("faulty.py"), "10s", "^("+regexp.QuoteMeta(check)+"|(describe|input)/.*)$", "FAULT="+fault)
 			}
 			c, err := run()
-			for range 20 { // some faults show only if two calls meet
+			for range 20 { // some faults depend on a race
 				if err != nil || len(c.failures()) > 0 {
 					break
 				}
@@ -135,7 +127,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 			case c.status != 1 || !slices.Contains(c.failures(), check):
 				t.Errorf("%s: status %d; %q is not among the checks that failed: %q; %s", fault, c.status, check, c.failures(), c.stderr)
 			case c.report.Passed == 0:
-				t.Errorf("%s: no check passed: that is no participant with one fault", fault)
+				t.Errorf("%s: no check passed, so more than the seeded fault is broken", fault)
 			}
 		})
 	}

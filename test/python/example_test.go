@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// maxLines is what docs promise: a participant is that short.
+// maxLines is the length that the documentation promises.
 const maxLines = 200
 
 func TestExampleIsShort(t *testing.T) {
@@ -23,13 +23,12 @@ func TestExampleIsShort(t *testing.T) {
 	}
 	for i, line := range lines {
 		if len(line) > 120 {
-			t.Errorf("participant.py:%d has %d columns: short must not mean dense", i+1, len(line))
+			t.Errorf("participant.py:%d has %d columns, want at most 120", i+1, len(line))
 		}
 	}
 }
 
-// TestGeneratedCodeIsThatOfTheProtos generates it once more with the pinned generator.
-func TestGeneratedCodeIsThatOfTheProtos(t *testing.T) {
+func TestGeneratedCodeIsUpToDate(t *testing.T) {
 	fresh := t.TempDir()
 	cmd := exec.Command(filepath.Join(example, "generate.sh"), fresh)
 	cmd.Env = append(os.Environ(), environment(t)...)
@@ -55,7 +54,7 @@ func TestGeneratedCodeIsThatOfTheProtos(t *testing.T) {
 			return err
 		}
 		if !bytes.Equal(got, want) {
-			t.Errorf("%s is not what the protos say: run docs/examples/python/generate.sh", relative)
+			t.Errorf("%s is out of date: run docs/examples/python/generate.sh", relative)
 		}
 		return nil
 	})

@@ -1,6 +1,6 @@
-"""The participant of docs/examples/python with one defect of those that participants have had.
+"""Variants of the participant in docs/examples/python, each with one seeded fault.
 
-FAULT names it. The test runs each through the conformance suite, which must name the defect's check."""
+The environment variable FAULT selects the variant."""
 import contextlib
 import os
 import time
@@ -13,7 +13,7 @@ FAULTS = {}
 
 
 def fault(check):
-    """The check of the suite that must fail."""
+    """Registers a variant and names the conformance check that must detect it."""
     def seed(kind):
         FAULTS[kind.__name__] = kind
         return kind
@@ -76,7 +76,7 @@ class keeps_tombstones_in_memory(Good):
 
 
 @fault("commit/unknown branch")
-class takes_an_unknown_commit_for_done(Good):
+class acknowledges_an_unknown_commit(Good):
     def settle(self, *branch):
         found = super().settle(*branch)
         return types_pb2.SETTLED_DONE if found == types_pb2.HEURISTIC_HAZARD else found
@@ -147,9 +147,9 @@ class drops_its_locks_when_it_restarts(Good):
 class forgets_above_the_floor(Good):
     def forget(self):
         refs = self.rows("SELECT id, attempt, digest FROM ended")
-        over = [participant.ref(o.branch) for o in self.ask(refs, finished=True) if o.finished]
+        finished = [participant.ref(o.branch) for o in self.outcomes(refs, finished=True) if o.finished]
         with self.write():
-            self.db.executemany("DELETE FROM ended WHERE (id, attempt, digest) = (?, ?, ?)", over)
+            self.db.executemany("DELETE FROM ended WHERE (id, attempt, digest) = (?, ?, ?)", finished)
 
 
 @fault("crash/floor is durable")
@@ -174,10 +174,10 @@ class decides_alone_after_a_while(Good):
 @fault("inquiry/no answer asks again")
 class stops_asking_at_an_error(Good):
     def inquire(self):
-        self.doubtful = set()
+        self.in_doubt = set()
         held = self.rows("SELECT id, attempt, digest FROM held")
         if held and not getattr(self, "stopped", False):
-            answered = list(self.ask(held, finished=False))
+            answered = list(self.outcomes(held, finished=False))
             self.stopped = not answered
             for o in answered:
                 if o.answer in (o.COMMIT, o.ABORT):
@@ -186,24 +186,24 @@ class stops_asking_at_an_error(Good):
 
 
 class misread(Good):
-    """Takes one answer for another."""
-    said = taken_for = None
+    """Replaces one inquiry answer with another."""
+    original = replacement = None
 
-    def ask(self, refs, finished):
-        for o in super().ask(refs, finished):
-            if not finished and o.answer == self.said:
-                o.answer = self.taken_for
+    def outcomes(self, refs, finished):
+        for o in super().outcomes(refs, finished):
+            if not finished and o.answer == self.original:
+                o.answer = self.replacement
             yield o
 
 
 @fault("inquiry/WAIT asks again")
-class takes_wait_for_abort(misread):
-    said, taken_for = coordinator_pb2.BranchOutcome.WAIT, coordinator_pb2.BranchOutcome.ABORT
+class treats_wait_as_abort(misread):
+    original, replacement = coordinator_pb2.BranchOutcome.WAIT, coordinator_pb2.BranchOutcome.ABORT
 
 
 @fault("inquiry/FORGOTTEN keeps the branch")
-class takes_forgotten_for_commit(misread):
-    said, taken_for = coordinator_pb2.BranchOutcome.FORGOTTEN, coordinator_pb2.BranchOutcome.COMMIT
+class treats_forgotten_as_commit(misread):
+    original, replacement = coordinator_pb2.BranchOutcome.FORGOTTEN, coordinator_pb2.BranchOutcome.COMMIT
 
 
 @fault("concurrent/messages of one branch")
@@ -223,7 +223,7 @@ class checks_on_arrival_and_not_in_the_write(Good):
 
 
 @fault("ids/hostile")
-class takes_an_id_for_one_that_begins_like_it(Good):
+class matches_ids_by_prefix(Good):
     def settle(self, id, attempt, digest, commit):
         found = super().settle(id, attempt, digest, commit)
         self.db.execute("DELETE FROM held WHERE substr(id, 1, ?) = ?", [len(id), id])

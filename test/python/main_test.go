@@ -1,6 +1,5 @@
-// Package python runs the participant of docs/examples/python, as a process of
-// its own, with the real program: through the conformance suite, with defects
-// that the suite must find, and in a cluster.
+// Package python tests the participant in docs/examples/python against the conformance suite and in a cluster.
+// It also checks that the suite detects seeded faults.
 package python
 
 import (
@@ -18,10 +17,9 @@ import (
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
-// example is where the participant is, and what it needs.
 const example = "../../docs/examples/python"
 
-// python is the interpreter, libraries what the example's requirements name.
+// Paths of the interpreter and of the installed requirements.
 var python, libraries string
 
 func TestMain(m *testing.M) {
@@ -33,7 +31,7 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// environment is what a child needs to find the example and its libraries.
+// environment returns the variables that let Python import the example and its libraries.
 func environment(t *testing.T, more ...string) []string {
 	t.Helper()
 	dir, err := filepath.Abs(example)
@@ -42,14 +40,13 @@ func environment(t *testing.T, more ...string) []string {
 	}
 	return append([]string{
 		"PYTHONPATH=" + libraries + string(os.PathListSeparator) + dir,
-		"PYTHONDONTWRITEBYTECODE=1", // nothing appears in the tree
+		"PYTHONDONTWRITEBYTECODE=1", // keeps __pycache__ out of the source tree
 	}, more...)
 }
 
-// freeAddress is an address where no process listens.
 func freeAddress(t *testing.T) string { return cluster.Network(t) + "1:7301" }
 
-// interpreter is python3 with pip.
+// interpreter returns the path of a python3 that has pip.
 func interpreter() (string, error) {
 	return debian.Program("python3 with pip", func() (string, error) {
 		if err := exec.Command("python3", "-m", "pip", "--version").Run(); err != nil {
@@ -59,8 +56,8 @@ func interpreter() (string, error) {
 	}, "python3", "python3-pip")
 }
 
-// install puts what the requirements pin into a directory in the user's cache,
-// which later runs find again, and never into the system. Without a cache it is in dir.
+// install installs the pinned requirements in the user's cache directory, or in dir if there is none, and
+// returns their path. Later runs reuse the installation.
 func install(dir string) (string, error) {
 	pins := []string{filepath.Join(example, "requirements.txt"), filepath.Join(example, "requirements-generate.txt")}
 	version, err := exec.Command(python, "-VV").Output()
@@ -92,7 +89,7 @@ func install(dir string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer os.RemoveAll(fresh) // is gone if it became the target
+	defer os.RemoveAll(fresh) // no-op after a successful rename
 	pip := exec.Command(python, append([]string{"-m", "pip", "install", "-q", "--disable-pip-version-check", "--target", fresh}, args...)...)
 	if out, err := pip.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("%s: %w\n%s", strings.Join(pip.Args, " "), err, out)

@@ -65,7 +65,7 @@ func (w *world) outcomes() {
 	r, err := w.Client.Submit(cluster.Within(w.T, cluster.Patience), &pb.SubmitRequest{
 		Id: proto.String("odd"), Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{{Participant: "seats", Payload: []byte(`{"flight": "LH1"}`)}},
 	})
-	if err != nil || r.GetOutcome() != pb.Outcome_ABORT || r.GetReason().GetMessage() != "the payload makes no sense: KeyError('seats')" {
+	if err != nil || r.GetOutcome() != pb.Outcome_ABORT || r.GetReason().GetMessage() != "invalid payload: KeyError('seats')" {
 		w.T.Fatalf("%v, %v", r, err)
 	}
 	if seats, err := w.service.flight("LH1"); err != nil || seats["confirmed"] != 2 || seats["reserved"] != 0 {

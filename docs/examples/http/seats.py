@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A service that books seats, as a participant over HTTP: try, confirm, cancel. GET /flights/NAME shows a flight.
+"""A seat booking service with try, confirm and cancel endpoints. GET /flights/NAME shows a flight.
 
     python3 seats.py --port 8080 --db seats.db --secret-file seats.secret
 """
@@ -15,13 +15,13 @@ secret = open(args.secret_file, "rb").read().removesuffix(b"\n").removesuffix(b"
 
 def database():
     db = sqlite3.connect(args.db, timeout=30, isolation_level=None)
-    db.execute("PRAGMA synchronous=FULL")  # what is answered outlives the loss of power
+    db.execute("PRAGMA synchronous=FULL")  # commits survive a power failure
     db.execute("CREATE TABLE IF NOT EXISTS seats(branch TEXT PRIMARY KEY, flight TEXT, seats INT, state TEXT)")
     return db
 
 
-def act(db, call, branch, body):
-    """One call is one transaction; the branch's row says what was done before."""
+def handle(db, call, branch, body):
+    """Handles one request. The branch's row records earlier requests, which makes retries idempotent."""
     seats, state = db.execute("SELECT seats, state FROM seats WHERE branch = ?", [branch]).fetchone() or (0, None)
     if call == "try" and state is None:
         want = json.loads(body)
@@ -32,11 +32,11 @@ def act(db, call, branch, body):
         db.execute("INSERT INTO seats VALUES (?, ?, ?, 'reserved')", [branch, want["flight"], want["seats"]])
         return 200, json.dumps({"seats": want["seats"]})
     if call == "try" and state != "cancelled":
-        return 200, json.dumps({"seats": seats})  # the same try again: its answer was lost
+        return 200, json.dumps({"seats": seats})  # a retry after a lost response
     if call == "confirm" and state in ("reserved", "confirmed"):
         db.execute("UPDATE seats SET state = 'confirmed' WHERE branch = ?", [branch])
         return 200, ""
-    if call == "cancel" and state != "confirmed":  # also before the try, which must not come after it
+    if call == "cancel" and state != "confirmed":  # if it overtakes the try, the row blocks that try
         db.execute("INSERT INTO seats VALUES (?, '', 0, 'cancelled')"
                    " ON CONFLICT(branch) DO UPDATE SET state = 'cancelled'", [branch])
         return 200, ""
@@ -56,21 +56,21 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if not self.signed(body):
-            return self.answer(401, "the signature is missing, wrong or too old")
+            return self.respond(401, "the signature is missing, wrong or too old")
         db = database()
-        db.execute("BEGIN IMMEDIATE")  # an exception leaves here, and nothing is answered or done
+        db.execute("BEGIN IMMEDIATE")  # an unexpected exception commits nothing and sends no response
         try:
-            status, text = act(db, self.path.rsplit("/", 1)[1], self.headers["Concordat-Branch"], body)
+            status, text = handle(db, self.path.rsplit("/", 1)[1], self.headers["Concordat-Branch"], body)
         except (KeyError, TypeError, ValueError) as e:
-            status, text = 409, f"the payload makes no sense: {e!r}"
+            status, text = 409, f"invalid payload: {e!r}"
         db.execute("COMMIT")
-        self.answer(status, text)
+        self.respond(status, text)
 
     def do_GET(self):
         states = "SELECT state, sum(seats) FROM seats WHERE flight = ? GROUP BY state"
-        self.answer(200, json.dumps(dict(database().execute(states, [self.path.rsplit("/", 1)[1]]))))
+        self.respond(200, json.dumps(dict(database().execute(states, [self.path.rsplit("/", 1)[1]]))))
 
-    def answer(self, status, text):
+    def respond(self, status, text):
         self.send_response(status)
         self.send_header("Content-Length", str(len(text.encode())))
         self.end_headers()

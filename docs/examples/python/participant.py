@@ -1,10 +1,10 @@
-"""A Concordat participant in Python: integers under keys, all 0 at first, in one SQLite file."""
+"""A Concordat participant that stores integer counters in a SQLite file."""
 import argparse, concurrent.futures, contextlib, hashlib, json, logging, os, re, sqlite3, struct, threading, time
 import grpc, grpc_status.rpc_status
 from google.rpc import error_details_pb2, status_pb2
 from concordat.v1 import coordinator_pb2, coordinator_pb2_grpc, participant_pb2, participant_pb2_grpc, types_pb2
 
-SCHEMA = """PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;  -- COMMIT returns when it is on the disk
+SCHEMA = """PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;  -- COMMIT waits for fsync
 CREATE TABLE IF NOT EXISTS meta (one INTEGER PRIMARY KEY, incarnation TEXT, cluster TEXT, term BLOB, floor BLOB);
 CREATE TABLE IF NOT EXISTS data (key TEXT PRIMARY KEY, value INTEGER);
 CREATE TABLE IF NOT EXISTS held (id TEXT PRIMARY KEY, attempt BLOB, digest BLOB, result BLOB, effects TEXT);
@@ -13,17 +13,17 @@ INSERT OR IGNORE INTO meta VALUES (1, lower(hex(randomblob(16))), '', x'', x'');
 END = "INSERT OR IGNORE INTO ended VALUES (?, ?, ?, ?)"
 CODES = {"INVALID_ARGUMENT": grpc.StatusCode.INVALID_ARGUMENT, "OTHER_HELD": grpc.StatusCode.UNAVAILABLE}
 
-class Refused(Exception): """No answer, but an error: its reason and a message."""
-class Abort(Exception): """The vote ABORTED: the code of its reason and a message."""
+class Refused(Exception): """A gRPC error. Arguments: reason, message."""
+class Abort(Exception): """An ABORTED vote. Arguments: reason code, message."""
 
-def order(a):  # an attempt as bytes that sort as attempts do: 4 of generation, 8 of term, 8 of sequence
+def order(a):  # encodes an attempt as sortable bytes: generation (4), term (8), sequence (8)
     return struct.pack(">IQQ", a.generation, a.term, a.sequence)
-def ref(branch):  # what a branch is known by
+def ref(branch):  # the key of a branch
     return branch.id, order(branch.attempt), branch.digest
 
 class Participant(participant_pb2_grpc.ParticipantServicer):
     def __init__(self, name, file, nodes):
-        self.name, self.lock, self.doubtful, self.kept = name, threading.RLock(), set(), set()
+        self.name, self.lock, self.in_doubt, self.kept = name, threading.RLock(), set(), set()
         self.nodes = [coordinator_pb2_grpc.CoordinatorStub(grpc.insecure_channel(node)) for node in nodes]
         self.db = sqlite3.connect(file, isolation_level=None, check_same_thread=False, timeout=30)
         self.db.executescript(SCHEMA)
@@ -34,7 +34,7 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
             return self.db.execute(sql, args).fetchall()
 
     @contextlib.contextmanager
-    def write(self, context=None):  # one atomic, durable write, or none; nothing is answered before it has ended
+    def write(self, context=None):  # an atomic write that is durable before the response is sent
         try:
             with self.lock, self.db:
                 self.db.execute("BEGIN IMMEDIATE")
@@ -45,8 +45,8 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
                 status = status_pb2.Status(code=code.value[0], message=e.args[1])
                 status.details.add().Pack(error_details_pb2.ErrorInfo(reason=e.args[0], domain="concordat"))
                 context.abort_with_status(grpc_status.rpc_status.to_status(status))
-        except sqlite3.DatabaseError:  # what the file holds is not known any more (P15)
-            logging.critical("cannot write the data, ending", exc_info=True)
+        except sqlite3.DatabaseError:  # the state of the file is now unknown (P15)
+            logging.critical("cannot write the data, exiting", exc_info=True)
             os._exit(1)
 
     def Describe(self, request, context):
@@ -56,15 +56,15 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
                                                 cluster_id=cluster, generation=generation, term=term, prepared=held)
 
     def Prepare(self, request, context):
-        answer = participant_pb2.PrepareResponse(branch=request.branch, incarnation=self.incarnation)
+        response = participant_pb2.PrepareResponse(branch=request.branch, incarnation=self.incarnation)
         with self.write(context):
             self.check(request.fence, request.branch, request.payload)
             try:
-                answer.result = self.prepare(*ref(request.branch), request.payload)
-                answer.vote = types_pb2.VOTE_PREPARED
+                response.result = self.prepare(*ref(request.branch), request.payload)
+                response.vote = types_pb2.VOTE_PREPARED
             except Abort as e:
-                answer.vote, (answer.reason.code, answer.reason.message) = types_pb2.VOTE_ABORTED, e.args
-            return answer
+                response.vote, (response.reason.code, response.reason.message) = types_pb2.VOTE_ABORTED, e.args
+            return response
 
     def Commit(self, request, context, commit=True):
         with self.write(context):
@@ -74,20 +74,20 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
     def Rollback(self, request, context):
         return self.Commit(request, context, commit=False)
 
-    def check(self, fence, branch, payload=None):  # form and fence (P14); only a Prepare has a payload
+    def check(self, fence, branch, payload=None):  # validates a request (P14); only Prepare has a payload
         (cluster, known), = self.rows("SELECT cluster, term FROM meta")
         term, bad = struct.pack(">IQ", fence.generation, fence.term), "INVALID_ARGUMENT"
         (id, attempt, digest), tried = ref(branch), branch.attempt
         for ok, reason, message in (
             (fence.cluster_id and fence.term, bad, "fence: cluster_id is empty, or term is 0"),
             (re.fullmatch("(?![.]*$)[A-Za-z0-9._-]{1,48}", id), bad, "branch.id: 1 to 48 of A-Za-z0-9._-"),
-            (tried.term and tried.sequence and attempt[:12] <= term, bad, "branch.attempt: from 1, of no later term"),
+            (tried.term and tried.sequence and attempt[:12] <= term, bad, "branch.attempt: zero, or after fence.term"),
             (len(digest) == 16 and len(payload or b"") <= 65536, bad, "digest: 16 bytes; payload: at most 65536"),
-            (payload is None or digest == hashlib.sha256(payload).digest()[:16], bad, "digest: not the payload's"),
+            (payload is None or digest == hashlib.sha256(payload).digest()[:16], bad, "digest: wrong for payload"),
             (fence.participant == branch.participant == self.name, "WRONG_PARTICIPANT", f"this is {self.name}"),
             (fence.incarnation in ("", self.incarnation), "WRONG_INCARNATION", f"this is {self.incarnation}"),
-            (cluster in ("", fence.cluster_id), "WRONG_CLUSTER", f"these data belong to cluster {cluster}"),
-            (term[:4] >= known[:4], "WRONG_GENERATION", "the cluster has begun a newer generation"),
+            (cluster in ("", fence.cluster_id), "WRONG_CLUSTER", f"this store belongs to cluster {cluster}"),
+            (term[:4] >= known[:4], "WRONG_GENERATION", "the cluster has a newer generation"),
             (payload is None or term >= known, "STALE_TERM", "the cluster has a newer leader"),
         ):
             if not ok:
@@ -95,7 +95,7 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
         self.db.execute("UPDATE meta SET cluster = ?, term = max(term, ?), floor = max(floor, ?)",
                         [fence.cluster_id, term, order(fence.floor)])
 
-    def prepare(self, id, attempt, digest, payload):  # the table of Prepare, row by row; returns the result
+    def prepare(self, id, attempt, digest, payload):  # implements the Prepare table; returns the result
         held = self.rows("SELECT attempt, digest, result, effects FROM held WHERE id = ?", id)
         (floor, newest), = self.rows("SELECT floor, (SELECT max(attempt) FROM ended WHERE id = ?) FROM meta", id)
         older, content, result, effects = held[0] if held else (b"", digest, b"", "")
@@ -113,9 +113,9 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
         if not held:
             effects, result = self.work(payload)
         self.db.execute("REPLACE INTO held VALUES (?, ?, ?, ?, ?)", [id, attempt, digest, result, effects])
-        return result  # of work done just now, or under an older attempt
+        return result  # new, or taken over from an older attempt
 
-    def settle(self, id, attempt, digest, commit):  # the tables of Commit and Rollback, row by row
+    def settle(self, id, attempt, digest, commit):  # implements the Commit and Rollback table
         held = self.rows("SELECT attempt, digest, effects FROM held WHERE id = ?", id)
         ends = dict(self.rows("SELECT digest, committed FROM ended WHERE id = ? AND attempt = ?", id, attempt))
         if ends.get(digest):
@@ -128,10 +128,10 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
             raise Refused("OTHER_HELD", "another attempt is held, or this one has ended with other content")
         elif commit:
             return types_pb2.HEURISTIC_ROLLBACK if digest in ends else types_pb2.HEURISTIC_HAZARD
-        self.db.execute(END, [id, attempt, digest, commit])  # a tombstone, where there was nothing
+        self.db.execute(END, [id, attempt, digest, commit])  # a tombstone if the branch is unknown
         return types_pb2.SETTLED_DONE
 
-    def work(self, payload):  # changes nothing: returns the values to come of the keys it locks, and the result
+    def work(self, payload):  # business logic; returns the new values and the result without writing them
         locked = {key for effects, in self.rows("SELECT effects FROM held") for key in json.loads(effects)}
         effects, results = {}, []
         try:
@@ -146,39 +146,39 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
                 if op["op"] == "get":
                     results.append({"key": key, "exists": True, "value": value})
         except (ValueError, TypeError, KeyError, RecursionError) as e:
-            raise Abort(types_pb2.Reason.INVALID, f"the payload is not understood: {e!r:.200}")
+            raise Abort(types_pb2.Reason.INVALID, f"invalid payload: {e!r:.200}")
         return json.dumps(effects), json.dumps({"results": results}).encode()
 
-    def ask(self, refs, finished):  # P7: in batches, one node after the other until a leader has answered
+    def outcomes(self, refs, finished):  # sends batched inquiries to each node in turn until a leader responds (P7)
         ((cluster,),), names = self.rows("SELECT cluster FROM meta"), ("generation", "term", "sequence")
         for start in range(0, len(refs), 1000):
-            question = coordinator_pb2.OutcomesRequest(cluster_id=cluster, participant=self.name, finished=finished)
+            request = coordinator_pb2.OutcomesRequest(cluster_id=cluster, participant=self.name, finished=finished)
             for id, attempt, digest in refs[start:start + 1000]:
                 attempt = dict(zip(names, struct.unpack(">IQQ", attempt)))
-                question.branches.add(id=id, attempt=attempt, participant=self.name, digest=digest)
+                request.branches.add(id=id, attempt=attempt, participant=self.name, digest=digest)
             for node in self.nodes:
                 with contextlib.suppress(grpc.RpcError):
-                    answer = node.Outcomes(question, timeout=0.5)
-                    yield from answer.outcomes
-                    if answer.leader:
+                    response = node.Outcomes(request, timeout=0.5)
+                    yield from response.outcomes
+                    if response.leader:
                         break
 
-    def inquire(self):  # about what was in doubt at the last look, too; of older generations nobody knows (P14)
-        before, now = self.doubtful, "SELECT id, attempt, digest FROM held, meta WHERE attempt >= substr(term, 1, 4)"
-        self.doubtful = set(self.rows(now)) - self.kept
-        for o in self.ask(list(before & self.doubtful), finished=False):
+    def inquire(self):  # asks about branches in doubt since the previous call, except older generations (P14)
+        before, now = self.in_doubt, "SELECT id, attempt, digest FROM held, meta WHERE attempt >= substr(term, 1, 4)"
+        self.in_doubt = set(self.rows(now)) - self.kept
+        for o in self.outcomes(list(before & self.in_doubt), finished=False):
             if o.answer in (o.COMMIT, o.ABORT):
                 with self.write():
                     self.settle(*ref(o.branch), o.answer == o.COMMIT)
-            elif o.answer in (o.FORGOTTEN, o.MISMATCH):  # that settles nothing
+            elif o.answer in (o.FORGOTTEN, o.MISMATCH):  # not a decision
                 self.kept.add(ref(o.branch))
-                logging.error("the cluster cannot settle the prepared transaction %s: see to it", o.branch.id)
+                logging.error("prepared transaction %s must be settled by an operator", o.branch.id)
 
-    def forget(self):  # P8: what is below the floor that is stored here, once the cluster calls it finished
+    def forget(self):  # deletes finished branches below the stored floor (P8)
         below = self.rows("SELECT id, attempt, digest FROM ended, meta WHERE attempt < floor")
-        over = [ref(o.branch) for o in self.ask(below, finished=True) if o.finished]
+        finished = [ref(o.branch) for o in self.outcomes(below, finished=True) if o.finished]
         with self.write():
-            self.db.executemany("DELETE FROM ended WHERE (id, attempt, digest) = (?, ?, ?)", over)
+            self.db.executemany("DELETE FROM ended WHERE (id, attempt, digest) = (?, ?, ?)", finished)
 
 def main(kind=Participant):
     flags = argparse.ArgumentParser(description=__doc__.splitlines()[0])

@@ -1,7 +1,6 @@
-// Command book books a flight: one transaction over the services seats, payments
-// and profiles. Exit status 0: booked; 3: not booked, and nothing has happened; 4:
-// the cluster could not be asked, or did not answer in time: the same command again,
-// with the same -id, tells, and books at most once; 1: it makes no sense to ask that.
+// Command book books a flight in one transaction across the services seats, payments and profiles. It exits with
+// 0 if the flight is booked, 1 if the request is invalid, 2 on a usage error, 3 if the transaction aborted, and
+// 4 if the cluster is unavailable or the outcome is unknown. After 4, it is safe to retry with the same -id.
 package main
 
 import (
@@ -19,18 +18,17 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// branch is one service's part, in the form that the service reads.
+// branch returns a branch with a JSON payload.
 func branch(participant string, payload map[string]any) *pb.Branch {
 	b, err := json.Marshal(payload)
 	if err != nil {
-		panic(err) // strings and numbers
+		panic(err) // cannot happen with strings and numbers
 	}
 	return &pb.Branch{Participant: participant, Payload: b}
 }
 
-// book asks all three services; either each of them does its part or none does.
-// The answer comes when each has applied what was decided, so that a reader who looks
-// then finds it; one that is down is not waited for longer than ctx lasts.
+// book submits the transaction. It waits until every service has applied the decision or ctx expires, so that
+// later reads see the booking.
 func book(ctx context.Context, c *client.Client, id, flight, seat, passenger string, price int64) (*pb.TransactionResponse, error) {
 	return c.Submit(ctx, &pb.SubmitRequest{Id: &id, Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{
 		branch("seats", map[string]any{"booking": id, "flight": flight, "seat": seat, "passenger": passenger}),
@@ -40,13 +38,13 @@ func book(ctx context.Context, c *client.Client, id, flight, seat, passenger str
 }
 
 func main() {
-	nodes := flag.String("nodes", "127.0.0.1:7001", "some or all nodes of the cluster, host:port,…")
-	id := flag.String("id", "", "the booking's id: a second booking with it is the first one (default: a new one)")
-	flight := flag.String("flight", "", "the flight")
-	seat := flag.String("seat", "", "the seat (default: any)")
-	passenger := flag.String("passenger", "", "who flies, and pays")
-	price := flag.Int64("price", 120, "what it costs")
-	patience := flag.Duration("patience", 10*time.Second, "how long to wait for the answer")
+	nodes := flag.String("nodes", "127.0.0.1:7001", "comma-separated host:port addresses of one or more nodes")
+	id := flag.String("id", "", "booking id; retries with the same id book only once (default: generated)")
+	flight := flag.String("flight", "", "flight number")
+	seat := flag.String("seat", "", "seat (default: any)")
+	passenger := flag.String("passenger", "", "passenger to book and charge")
+	price := flag.Int64("price", 120, "ticket price")
+	patience := flag.Duration("patience", 10*time.Second, "how long to wait for the outcome")
 	flag.Parse()
 	c, err := client.New(strings.Split(*nodes, ","))
 	if err != nil {
@@ -58,20 +56,20 @@ func main() {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), *patience)
 	defer cancel()
-	var answer *pb.TransactionResponse
+	var resp *pb.TransactionResponse
 	if err == nil {
-		answer, err = book(ctx, c, *id, *flight, *seat, *passenger, *price)
+		resp, err = book(ctx, c, *id, *flight, *seat, *passenger, *price)
 	}
-	os.Exit(report(*id, answer, err))
+	os.Exit(report(*id, resp, err))
 }
 
-// report prints the outcome and what each service said, and returns the exit status.
-func report(id string, answer *pb.TransactionResponse, err error) int {
+// report prints the outcome and each service's result, and returns the exit status.
+func report(id string, resp *pb.TransactionResponse, err error) int {
 	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
-		fmt.Fprintf(os.Stderr, "booking %s: the outcome is not known yet: ask again with -id %s (%v)\n", id, id, unknown.Err)
+		fmt.Fprintf(os.Stderr, "booking %s: the outcome is not known yet: retry with -id %s (%v)\n", id, id, unknown.Err)
 		return 4
 	}
-	if err != nil { // a refusal: this call has begun nothing
+	if err != nil { // rejected: no transaction was started
 		fmt.Fprintf(os.Stderr, "booking %s: %v\n", id, err)
 		if rpc.FromError(err).Retryable() {
 			return 4
@@ -79,21 +77,21 @@ func report(id string, answer *pb.TransactionResponse, err error) int {
 		return 1
 	}
 	status, outcome := 0, "booked"
-	if answer.GetOutcome() != pb.Outcome_COMMIT {
-		status, outcome = 3, fmt.Sprintf("not booked: %s (%v)", answer.GetReason().GetMessage(), answer.GetReason().GetCode())
+	if resp.GetOutcome() != pb.Outcome_COMMIT {
+		status, outcome = 3, fmt.Sprintf("not booked: %s (%v)", resp.GetReason().GetMessage(), resp.GetReason().GetCode())
 	}
 	fmt.Printf("booking %s: %s\n", id, outcome)
-	for _, b := range answer.GetBranches() {
-		said := string(b.GetResult())
+	for _, b := range resp.GetBranches() {
+		result := string(b.GetResult())
 		switch {
 		case b.GetReason() != nil:
-			said = "refused: " + b.GetReason().GetMessage()
+			result = "refused: " + b.GetReason().GetMessage()
 		case status != 0:
-			said = "did nothing"
+			result = "did nothing"
 		case b.GetResultUnavailable():
-			said = "did its part; what it said about it is not kept"
+			result = "committed; the result is no longer available"
 		}
-		fmt.Printf("  %-8s  %s\n", b.GetParticipant(), said)
+		fmt.Printf("  %-8s  %s\n", b.GetParticipant(), result)
 	}
 	return status
 }

@@ -1,5 +1,4 @@
-// Command payments is a participant over MariaDB or MySQL: pay is the service's
-// own work, everything else is Concordat's.
+// Command payments is a participant backed by MariaDB or MySQL. Its business logic is in pay.
 package main
 
 import (
@@ -25,19 +24,18 @@ import (
 // airline is the account that all payments go to.
 const airline = "airline"
 
-// payment is what this service is asked for.
+// payment is this service's payload.
 type payment struct {
 	Booking, Payer string
 	Amount         int64
 }
 
-// pay is the work of one branch, on a connection as any other: it takes the
-// amount from the payer and gives it to the airline. Everything on conn belongs to the
-// branch; an error, also one of a statement that is passed over, ends it.
+// pay transfers the amount from the payer to the airline. Every statement on conn is part of the branch. A
+// failed statement aborts the branch even if its error is ignored.
 func pay(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte, err error) {
 	var p payment
 	if err := json.Unmarshal(w.Payload, &p); err != nil || p.Booking == "" || p.Payer == "" || p.Amount <= 0 {
-		return nil, mysql.Abort(pb.Reason_INVALID, fmt.Sprintf("not a payment: %s", w.Payload))
+		return nil, mysql.Abort(pb.Reason_INVALID, fmt.Sprintf("invalid payment: %s", w.Payload))
 	}
 	var balance int64
 	err = conn.QueryRowContext(ctx, "SELECT balance FROM account WHERE name = ? FOR UPDATE", p.Payer).Scan(&balance)
@@ -45,10 +43,10 @@ func pay(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte
 	case errors.Is(err, sql.ErrNoRows):
 		return nil, mysql.Abort(pb.Reason_APPLICATION, p.Payer+" has no account")
 	case err != nil:
-		return nil, err // the vote is ABORTED, with the database's own words
+		return nil, err // votes ABORTED with the database's error message
 	case balance < p.Amount:
-		// A reason of the service's own: it comes back to the client as it stands.
-		return nil, mysql.Abort(pb.Reason_APPLICATION, fmt.Sprintf("%s has %d, and %d are due", p.Payer, balance, p.Amount))
+		// The client receives this message unchanged.
+		return nil, mysql.Abort(pb.Reason_APPLICATION, fmt.Sprintf("%s has %d but needs %d", p.Payer, balance, p.Amount))
 	}
 	for _, step := range []struct {
 		statement string
@@ -56,7 +54,7 @@ func pay(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte
 	}{
 		{"INSERT INTO payment VALUES (?, ?, ?)", []any{p.Booking, p.Payer, p.Amount}},
 		{"UPDATE account SET balance = balance - ? WHERE name = ?", []any{p.Amount, p.Payer}},
-		// Last, since every payment needs this row: it stays locked until the transaction is decided.
+		// Every payment needs this row, and it stays locked until the decision, so update it last.
 		{"UPDATE account SET balance = balance + ? WHERE name = ?", []any{p.Amount, airline}},
 	} {
 		if _, err := conn.ExecContext(ctx, step.statement, step.args...); err != nil {
@@ -67,8 +65,8 @@ func pay(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte
 }
 
 func main() {
-	listen := flag.String("listen", "127.0.0.1:7302", "where the nodes reach this service")
-	nodes := flag.String("nodes", "127.0.0.1:7001", "some or all nodes of the cluster, host:port,…")
+	listen := flag.String("listen", "127.0.0.1:7302", "gRPC listen address")
+	nodes := flag.String("nodes", "127.0.0.1:7001", "comma-separated host:port addresses of one or more nodes")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -77,8 +75,7 @@ func main() {
 	}
 }
 
-// serve is a whole participant. From the environment comes the address of the
-// database, which holds a password.
+// serve runs the participant. The DSN comes from the environment because it contains a password.
 func serve(ctx context.Context, listen string, nodes []string) (err error) {
 	store, err := mysql.Open(ctx, mysql.Options{Name: "payments", DSN: os.Getenv("PAYMENTS_DSN"), Work: pay})
 	if err != nil {

@@ -1,5 +1,4 @@
-// Command profiles is a participant that keeps its data itself, in the embedded
-// key-value store: note is the service's own work, everything else is Concordat's.
+// Command profiles is a participant backed by the embedded key-value store. Its business logic is in recordTrip.
 package main
 
 import (
@@ -22,16 +21,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// trip is what this service is asked for.
+// trip is this service's payload.
 type trip struct{ Booking, Flight, Passenger string }
 
-// note is the work of one branch: it adds the booking to the passenger's profile.
-// A key that tx has touched stays locked until the transaction is decided, over
-// restarts too, so a reader never sees what may still be undone.
-func note(tx *kv.Tx, payload []byte) (result []byte, err error) {
+// recordTrip adds the booking to the passenger's profile. Every key that tx accesses stays locked until the
+// decision, even across restarts, so readers never see uncommitted changes.
+func recordTrip(tx *kv.Tx, payload []byte) (result []byte, err error) {
 	var t trip
 	if err := json.Unmarshal(payload, &t); err != nil || t.Booking == "" || t.Flight == "" || t.Passenger == "" {
-		return nil, &kv.AbortError{Code: pb.Reason_INVALID, Message: fmt.Sprintf("not a trip: %s", payload)}
+		return nil, &kv.AbortError{Code: pb.Reason_INVALID, Message: fmt.Sprintf("invalid trip: %s", payload)}
 	}
 	if err := tx.Append(t.Passenger+"/bookings", kvop.Text(t.Booking)); err != nil {
 		return nil, err
@@ -44,9 +42,9 @@ func note(tx *kv.Tx, payload []byte) (result []byte, err error) {
 }
 
 func main() {
-	listen := flag.String("listen", "127.0.0.1:7303", "where the nodes reach this service")
-	nodes := flag.String("nodes", "127.0.0.1:7001", "some or all nodes of the cluster, host:port,…")
-	data := flag.String("data", "profiles.db", "the file with the data")
+	listen := flag.String("listen", "127.0.0.1:7303", "gRPC listen address")
+	nodes := flag.String("nodes", "127.0.0.1:7001", "comma-separated host:port addresses of one or more nodes")
+	data := flag.String("data", "profiles.db", "data directory")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -55,9 +53,9 @@ func main() {
 	}
 }
 
-// serve is a whole participant.
+// serve runs the participant.
 func serve(ctx context.Context, listen string, nodes []string, data string) (err error) {
-	store, err := kv.Open(data, kv.Options{Name: "profiles", Handler: note})
+	store, err := kv.Open(data, kv.Options{Name: "profiles", Handler: recordTrip})
 	if err != nil {
 		return err
 	}
