@@ -7,14 +7,14 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// Attempts makes one leadership's attempts and knows which are open: made or
-// resumed, and neither decided nor known never to begin; and which are owed: open, or
-// decided and not finished (P8). It may be used concurrently.
+// Attempts allocates the attempts of one leadership and tracks them, to compute the floor (P8). It is safe for
+// concurrent use.
 type Attempts struct {
 	mu         sync.Mutex
-	last       fsm.Attempt // the newest made
-	begun      fsm.Attempt // the newest of this term known to have begun; sequence 0: none
-	open, owed attemptList
+	last       fsm.Attempt // newest allocated attempt
+	begun      fsm.Attempt // newest attempt of this term whose Begin is applied; sequence 0 if none
+	open       attemptList // allocated or resumed, and neither decided nor abandoned
+	unfinished attemptList // open, or decided and not yet finished
 }
 
 // attemptList is in ascending order.
@@ -26,12 +26,12 @@ func (l *attemptList) remove(a fsm.Attempt) {
 	}
 }
 
-// NewAttempts starts with last as the newest attempt ever made in this term,
-// and with the unfinished records that it resumes, oldest first.
+// NewAttempts returns an Attempts that allocates after last, the newest attempt of this term. live holds the
+// unfinished records that the leader resumes, oldest first.
 func NewAttempts(last fsm.Attempt, live []*fsm.Txn) *Attempts {
 	a := &Attempts{last: last, begun: fsm.Attempt{Generation: last.Generation, Term: last.Term}}
 	for _, t := range live {
-		a.owed = append(a.owed, t.Attempt)
+		a.unfinished = append(a.unfinished, t.Attempt)
 		if t.State == fsm.Preparing {
 			a.open = append(a.open, t.Attempt)
 		}
@@ -39,16 +39,16 @@ func NewAttempts(last fsm.Attempt, live []*fsm.Txn) *Attempts {
 	return a
 }
 
-// Make makes the next attempt and opens it.
+// Allocate returns the next attempt and marks it open.
 func (a *Attempts) Allocate() fsm.Attempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.last.Sequence++
-	a.open, a.owed = append(a.open, a.last), append(a.owed, a.last)
+	a.open, a.unfinished = append(a.open, a.last), append(a.unfinished, a.last)
 	return a.last
 }
 
-// Begun notes an attempt whose Begin is applied. Decided does so by itself.
+// Begun records that an attempt's Begin is applied.
 func (a *Attempts) Begun(begun fsm.Attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -57,7 +57,7 @@ func (a *Attempts) Begun(begun fsm.Attempt) {
 	}
 }
 
-// Decided closes an attempt whose decision is applied.
+// Decided records that an attempt's decision is applied. It implies Begun.
 func (a *Attempts) Decided(done fsm.Attempt) {
 	a.Begun(done)
 	a.mu.Lock()
@@ -65,43 +65,42 @@ func (a *Attempts) Decided(done fsm.Attempt) {
 	a.open.remove(done)
 }
 
-// Finished ends an attempt that is decided and whose Finish is applied.
+// Finished records that a decided attempt's Finish is applied.
 func (a *Attempts) Finished(done fsm.Attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.owed.remove(done)
+	a.unfinished.remove(done)
 }
 
-// Never ends an attempt that is known never to begin.
-func (a *Attempts) Abandon(never fsm.Attempt) {
+// Abandon drops an attempt that can never begin, or that a restart has replaced.
+func (a *Attempts) Abandon(attempt fsm.Attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.open.remove(never)
-	a.owed.remove(never)
+	a.open.remove(attempt)
+	a.unfinished.remove(attempt)
 }
 
-// Reclaim ends an attempt that no log holds and never will. The newest is
-// taken back, so that refused proposals leave no gaps in what began (P3: dense).
-func (a *Attempts) Reclaim(never fsm.Attempt) {
+// Reclaim drops an attempt that reached neither a log nor a participant. If it is the newest, its number is
+// reused, so that rejected proposals leave no gaps in the sequence (P3).
+func (a *Attempts) Reclaim(attempt fsm.Attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.open.remove(never)
-	a.owed.remove(never)
-	if a.last == never {
+	a.open.remove(attempt)
+	a.unfinished.remove(attempt)
+	if a.last == attempt {
 		a.last.Sequence--
 	}
 }
 
-// Floor is the lowest attempt that is open or not made yet, and never more than one
-// above the newest begun. So a floor proves to later leaders that the log had the
-// Begin of the attempt before it, or of a newer one (P14).
+// Floor returns the lowest attempt that is open or not yet allocated, but at most one above the newest begun
+// attempt. A floor therefore proves to later leaders that the log held the Begin of the preceding attempt or of a
+// newer one (P14).
 func (a *Attempts) Floor() fsm.Attempt { return a.lowest(&a.open) }
 
-// FinishedBelow is the lowest attempt that is owed or not made yet. Whatever of its
-// generation is below it is finished or can never begin, and stays so under every
-// leader: a participant may forget what of it has ended there. What began in an older
-// generation after the backup that the cluster was restored from is not known.
-func (a *Attempts) FinishedBelow() fsm.Attempt { return a.lowest(&a.owed) }
+// FinishedBelow is like Floor, but for unfinished attempts. Every lower attempt of the same generation is
+// finished or can never begin, under any future leader, so participants may forget its settled branches. This
+// does not hold for older generations, whose history may be partly lost.
+func (a *Attempts) FinishedBelow() fsm.Attempt { return a.lowest(&a.unfinished) }
 
 func (a *Attempts) lowest(list *attemptList) fsm.Attempt {
 	a.mu.Lock()
@@ -118,15 +117,15 @@ func (a *Attempts) lowest(list *attemptList) fsm.Attempt {
 	return lowest
 }
 
-// Status reports whether an attempt of this term was made, and whether it is open.
-func (a *Attempts) Status(q fsm.Attempt) (made, open bool) {
+// Status reports whether an attempt of this term was allocated, and whether it is open.
+func (a *Attempts) Status(q fsm.Attempt) (allocated, open bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	_, open = slices.BinarySearchFunc(a.open, q, fsm.Attempt.Compare)
 	return q.Compare(a.last) <= 0, open
 }
 
-// Last is the newest attempt made.
+// Last returns the newest allocated attempt.
 func (a *Attempts) Last() fsm.Attempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()

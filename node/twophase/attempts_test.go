@@ -11,24 +11,21 @@ import (
 
 func at(sequence uint64) fsm.Attempt { return fsm.Attempt{Generation: 1, Term: 5, Sequence: sequence} }
 
-func TestAttemptsGiveTheNewestBack(t *testing.T) {
+func TestReclaim(t *testing.T) {
 	a := NewAttempts(at(0), nil)
 	first, second := a.Allocate(), a.Allocate()
-	a.Reclaim(first) // not the newest: a gap
+	a.Reclaim(first) // not the newest, so it leaves a gap
 	if _, open := a.Status(first); open {
-		t.Errorf("%s is open although it was given back", first)
+		t.Errorf("%s is open after Reclaim", first)
 	}
 	a.Reclaim(second)
 	if next := a.Allocate(); next != second {
-		t.Errorf("made %s after %s was given back", next, second)
+		t.Errorf("allocated %s, want the reclaimed %s", next, second)
 	}
 }
 
-// TestAttempts holds attempts against plain lists: the floor is the lowest
-// that is open or not made yet, and what is finished below is the same of those
-// that are owed; neither ever falls, and the second is never above the first.
-// Both are at most one above the newest that is known to have begun.
-// Sequences are dense but for what was given back out of order.
+// TestAttempts checks Floor and FinishedBelow against a model of plain lists. Neither may decrease, and
+// FinishedBelow may not exceed Floor.
 func TestAttempts(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		live := []*fsm.Txn{
@@ -38,9 +35,9 @@ func TestAttempts(t *testing.T) {
 		}
 		live = live[:rapid.IntRange(0, 3).Draw(t, "resumed")]
 		a := NewAttempts(at(0), live)
-		var open, owed []fsm.Attempt
+		var open, unfinished []fsm.Attempt
 		for _, r := range live {
-			if owed = append(owed, r.Attempt); r.State == fsm.Preparing {
+			if unfinished = append(unfinished, r.Attempt); r.State == fsm.Preparing {
 				open = append(open, r.Attempt)
 			}
 		}
@@ -62,14 +59,14 @@ func TestAttempts(t *testing.T) {
 		}
 		floor, below := a.Floor(), a.FinishedBelow()
 		for range rapid.IntRange(0, 60).Draw(t, "steps") {
-			switch decided := slices.DeleteFunc(slices.Clone(owed), func(x fsm.Attempt) bool { return slices.Contains(open, x) }); {
+			switch decided := slices.DeleteFunc(slices.Clone(unfinished), func(x fsm.Attempt) bool { return slices.Contains(open, x) }); {
 			case rapid.IntRange(0, 3).Draw(t, "step") < 2:
-				made := a.Allocate()
-				open, owed = append(open, made), append(owed, made)
+				allocated := a.Allocate()
+				open, unfinished = append(open, allocated), append(unfinished, allocated)
 			case len(decided) > 0 && rapid.Bool().Draw(t, "finishes"):
 				done := rapid.SampledFrom(decided).Draw(t, "which")
 				a.Finished(done)
-				owed = without(owed, done)
+				unfinished = without(unfinished, done)
 			case len(open) > 0:
 				done := rapid.SampledFrom(open).Draw(t, "which")
 				open = without(open, done)
@@ -81,24 +78,24 @@ func TestAttempts(t *testing.T) {
 					}
 				case end == "never":
 					a.Abandon(done)
-					owed = without(owed, done)
+					unfinished = without(unfinished, done)
 				default:
 					a.Reclaim(done)
-					owed = without(owed, done)
+					unfinished = without(unfinished, done)
 				}
 				if _, isOpen := a.Status(done); isOpen {
-					t.Fatalf("%s is open after its end", done)
+					t.Fatalf("%s is still open", done)
 				}
 			}
 			for _, o := range open {
-				if made, isOpen := a.Status(o); !made || !isOpen {
-					t.Fatalf("%s: made %v, open %v", o, made, isOpen)
+				if allocated, isOpen := a.Status(o); !allocated || !isOpen {
+					t.Fatalf("%s: allocated %v, open %v", o, allocated, isOpen)
 				}
 			}
 			if got, want := a.Floor(), lowest(open); got != want || got.Less(floor) {
 				t.Fatalf("floor %s, want %s; it was %s", got, want, floor)
 			}
-			if got, want := a.FinishedBelow(), lowest(owed); got != want || got.Less(below) || a.Floor().Less(got) {
+			if got, want := a.FinishedBelow(), lowest(unfinished); got != want || got.Less(below) || a.Floor().Less(got) {
 				t.Fatalf("finished below %s, want %s; it was %s, the floor is %s", got, want, below, a.Floor())
 			}
 			floor, below = a.Floor(), a.FinishedBelow()

@@ -8,7 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Contents that differ in where one name or payload ends have other digests (P16).
+// Moving the boundary between a name and a payload changes the digest (P16).
 func TestContentDigestIsUnambiguous(t *testing.T) {
 	digest := func(parts ...string) fsm.Digest {
 		var branches []*pb.Branch
@@ -24,7 +24,7 @@ func TestContentDigestIsUnambiguous(t *testing.T) {
 		digest("a", "bc", "d", ""), digest("a", "b", "cd", ""), digest(),
 	} {
 		if j, twice := seen[d]; twice {
-			t.Errorf("contents %d and %d have one digest", i, j)
+			t.Errorf("contents %d and %d have the same digest", i, j)
 		}
 		seen[d] = i
 	}
@@ -37,10 +37,10 @@ func TestCanonicalPayload(t *testing.T) {
 		{`{"n":1.0}`, `{"n": 1.0}`},
 		{`{"n":1e0}`, `{"n": 1e0 }`},
 		{`{"":"\"\\\n/<"}`, `{"":"\u0022\u005c\n\/\u003c"}`},
-		{`{"k": "\ud800"}`, `{"k": "\ud800"}`},       // half a character stays as it is
-		{`{"k":1, "k":2}`, `{"k":1, "k":2}`},         // so does a field that stands twice
-		{`[]|{}`, `[ ]|{ }`},                         //
-		{` 1 | "a" |{"a":1,}`, ` 1 | "a" |{"a":1,}`}, // neither an object nor a list
+		{`{"k": "\ud800"}`, `{"k": "\ud800"}`}, // unchanged: unpaired surrogate
+		{`{"k":1, "k":2}`, `{"k":1, "k":2}`},   // unchanged: duplicate field
+		{`[]|{}`, `[ ]|{ }`},
+		{` 1 | "a" |{"a":1,}`, ` 1 | "a" |{"a":1,}`}, // unchanged: not a valid object or array
 	} {
 		wants, payloads := strings.Split(test.want, "|"), strings.Split(test.payloads, "|")
 		for i, payload := range payloads {

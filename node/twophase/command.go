@@ -10,15 +10,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The commands of one transaction, in the words of the log.
+// minDigestBytes is the payload size from which Begin includes the payload's digest, so that replicas need not
+// compute it. For smaller payloads the digest would add too much to the log.
+const minDigestBytes = 1 << 10
 
-// loggedDigest is the size of a payload from which on its digest is logged:
-// every replica would have to hash it, and the digest is little beside it.
-const loggedDigest = 1 << 10
-
-// BeginCommand begins what req asks for as attempt a. content and digests are
-// those of ContentDigest; the log has content only if it does not follow from the
-// digests.
+// BeginCommand returns the command that begins req as attempt a. content and digests come from ContentDigest.
+// content is omitted if replicas can derive it from the payloads' digests.
 func BeginCommand(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, digests []fsm.Digest) *fsmpb.Begin {
 	c := &fsmpb.Begin{
 		Id: req.GetId(), Attempt: AttemptLog(a),
@@ -27,7 +24,7 @@ func BeginCommand(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, dige
 	}
 	for i, b := range req.GetBranches() {
 		c.Branches[i] = &fsmpb.BeginBranch{Participant: b.GetParticipant(), Payload: b.GetPayload()}
-		if len(b.GetPayload()) >= loggedDigest {
+		if len(b.GetPayload()) >= minDigestBytes {
 			c.Branches[i].Digest = digests[i][:]
 		}
 	}
@@ -37,9 +34,8 @@ func BeginCommand(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, dige
 	return c
 }
 
-// Pending is the record that the Begin of req as attempt a makes if it is applied:
-// what the overlapped order (P2) drives until then. It lacks what only the log
-// knows, the index and the time.
+// Pending returns the record that the BeginCommand with the same arguments will create, except for its log index
+// and time. The leader drives this record while the Begin is being logged (P2).
 func Pending(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, digests []fsm.Digest) *fsm.Txn {
 	t := &fsm.Txn{
 		ID: req.GetId(), Attempt: a, State: fsm.Preparing, TimeoutMS: timeoutMS(req),
@@ -59,20 +55,21 @@ func timeoutMS(req *pb.SubmitRequest) uint32 {
 	return uint32(req.GetTimeout().AsDuration().Milliseconds())
 }
 
-// DecideCommand is the command of an effect Decide.
+// DecideCommand returns the command for a Decide effect. It omits results that would take the total above
+// fsm.MaxLoggedResultBytes.
 func DecideCommand(d *Driver) *fsmpb.Command {
 	rec, decision := d.Record(), d.Decision()
 	c := &fsmpb.Decide{
 		Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Commit: decision.Commit, Reason: reasonLog(decision.Reason),
 		Votes: make([]*fsmpb.BranchVote, len(rec.Branches)),
 	}
-	room := fsm.MaxLoggedResultBytes
+	remaining := fsm.MaxLoggedResultBytes
 	for i := range c.Votes {
 		a := &d.branches[i].Answer
 		v := &fsmpb.BranchVote{Vote: uint32(a.Vote), Reason: reasonLog(a.Reason)}
-		if len(a.Result) <= room {
+		if len(a.Result) <= remaining {
 			v.Result = a.Result
-			room -= len(a.Result)
+			remaining -= len(a.Result)
 		} else {
 			v.Truncated = true
 		}
@@ -81,7 +78,13 @@ func DecideCommand(d *Driver) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Decide{Decide: c}}
 }
 
-// FinishCommand is the command of an effect Finish.
+// RestartCommand returns the command for a Restart effect.
+func RestartCommand(d *Driver, next fsm.Attempt) *fsmpb.Command {
+	c := &fsmpb.Restart{Id: d.rec.ID, Attempt: AttemptLog(d.rec.Attempt), Next: AttemptLog(next)}
+	return &fsmpb.Command{Kind: &fsmpb.Command_Restart{Restart: c}}
+}
+
+// FinishCommand returns the command for a Finish effect.
 func FinishCommand(d *Driver) *fsmpb.Command {
 	rec := d.Record()
 	c := &fsmpb.Finish{Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Settled: make([]uint32, len(rec.Branches))}
@@ -91,9 +94,9 @@ func FinishCommand(d *Driver) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Finish{Finish: c}}
 }
 
-// ContentDigest identifies what a Submit asks for: its branches, with the canonical
-// forms of their payloads. each are the digests of the payloads as they are, which
-// participants check.
+// ContentDigest hashes the branches of a Submit. content covers the participants and the canonical payloads, and
+// identifies a retry of the same request. each holds the digests of the original payloads, which participants
+// verify.
 func ContentDigest(branches []*pb.Branch) (content fsm.Digest, each []fsm.Digest) {
 	each = make([]fsm.Digest, len(branches))
 	canonicals := make([]fsm.Digest, len(branches))
@@ -107,9 +110,9 @@ func ContentDigest(branches []*pb.Branch) (content fsm.Digest, each []fsm.Digest
 	return digestOf(branches, canonicals), each
 }
 
-// canonical is a JSON object or list without whitespace and needless escapes, its fields in
-// order. Numbers stay as they are written. Any other payload stays as it is, and so does
-// one that has a field twice or invalid Unicode: readers differ in what they make of it.
+// canonical returns a JSON object or array with sorted fields and without whitespace or needless escapes. Numbers
+// keep their spelling. Any other payload is returned unchanged, as is JSON with duplicate fields or invalid
+// Unicode, which parsers interpret differently.
 func canonical(payload []byte) []byte {
 	v := jsontext.Value(payload)
 	if kind := v.Kind(); kind != '{' && kind != '[' {
@@ -128,8 +131,8 @@ func digestOf(branches []*pb.Branch, payloads []fsm.Digest) fsm.Digest {
 	return fsm.DigestOfContent(len(branches), func(i int) (string, fsm.Digest) { return branches[i].GetParticipant(), payloads[i] })
 }
 
-// reasonLog truncates the message: Decide carries one of every branch, and a
-// command that is too large for the log could never be applied.
+// reasonLog converts a reason to its log form. It truncates the message, because a Decide carries one per branch
+// and must fit into a log entry.
 func reasonLog(r *fsm.Reason) *fsmpb.Reason {
 	if r == nil {
 		return nil
@@ -137,7 +140,7 @@ func reasonLog(r *fsm.Reason) *fsmpb.Reason {
 	return &fsmpb.Reason{Code: uint32(r.Code), Participant: r.Participant, Message: fsm.Truncate(r.Message, fsm.MaxReasonBytes)}
 }
 
-// AttemptLog is an attempt as the log has it.
+// AttemptLog converts an attempt to its log form.
 func AttemptLog(a fsm.Attempt) *fsmpb.Attempt {
 	return &fsmpb.Attempt{Generation: a.Generation, Term: a.Term, Sequence: a.Sequence}
 }

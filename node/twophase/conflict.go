@@ -5,11 +5,10 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// ReasonConflict is the wire's code for a lock that another transaction holds.
+// ReasonConflict is the abort reason for a lock that another transaction holds.
 const ReasonConflict = fsm.ReasonCode(pb.Reason_CONFLICT)
 
 const (
@@ -19,28 +18,25 @@ const (
 	conflictPauseMax = 320 * time.Millisecond
 )
 
-// conflicts is what a driver remembers of the conflicts of its transaction (P12).
+// conflicts tracks the lock conflicts of one transaction (P12).
 type conflicts struct {
-	count int
-	last  *fsm.Reason
-	until time.Duration // after it a conflict aborts the transaction
-	pause time.Duration // before the next Prepare; 0: the driver's own back-off
-	// restarting: the next step proposes a Restart, or one is proposed.
-	restarting bool
+	count      int
+	last       *fsm.Reason
+	until      time.Duration // after this time a conflict aborts the transaction
+	pause      time.Duration // delay before the next Prepare; if 0, exponential backoff
+	restarting bool          // a Restart is due or in flight
 }
 
-// RetryConflicts sets until when a conflict restarts the transaction. Without it conflicts
-// are retried until the first prepare budget ends.
+// RetryConflicts makes conflicts restart the transaction until the given time, and resets PauseAfterRestart. By
+// default conflicts are retried until the first prepare budget ends.
 func (d *Driver) RetryConflicts(until time.Duration) {
 	d.conflicts.until, d.conflicts.pause = until, 0
 }
 
-// PauseAfterRestart sets how long the transaction waits after the restart that is
-// proposed, unless OnUnblocked ends that. Without it that is a back-off.
+// PauseAfterRestart replaces the backoff after the pending restart. OnUnblocked ends the pause early.
 func (d *Driver) PauseAfterRestart(pause time.Duration) { d.conflicts.pause = pause }
 
-// onConflict takes a vote ABORTED(CONFLICT): the transaction is restarted, or
-// aborted if there is no time left.
+// onConflict handles an ABORTED(CONFLICT) vote: it restarts the transaction, or aborts it if time is up.
 func (d *Driver) onConflict(now time.Duration, reason *fsm.Reason) {
 	d.conflicts.count++
 	d.conflicts.last = reason
@@ -51,18 +47,16 @@ func (d *Driver) onConflict(now time.Duration, reason *fsm.Reason) {
 	d.decision = &Decision{Reason: d.conflictReason()}
 }
 
-// conflictReason is why a transaction is aborted whose time ended while
-// another one was in its way.
+// conflictReason returns the abort reason of a transaction that timed out after conflicts.
 func (d *Driver) conflictReason() *fsm.Reason {
 	r := *d.conflicts.last
-	r.Message = fmt.Sprintf("no time is left to try again after %d conflicts; the last: %s", d.conflicts.count, r.Message)
+	r.Message = fmt.Sprintf("timed out after %d conflicts; the last: %s", d.conflicts.count, r.Message)
 	return &r
 }
 
-// onRestarted goes on with the next attempt. Branches that may hold the last one
-// are told to roll back, so that their locks are free while this one waits. One
-// that is not reached loses nothing: the next Prepare takes its branch over, or
-// the participant asks and is told ABORT.
+// onRestarted resets the driver for the new attempt. It rolls the old attempt back at branches that may have
+// prepared it, to release their locks during the pause. A lost Rollback is harmless: the next Prepare supersedes
+// the branch, or the participant's inquiry returns ABORT.
 func (d *Driver) onRestarted(now time.Duration, old *fsm.Txn) (effects []Effect) {
 	pause := d.conflicts.pause
 	if pause == 0 {
@@ -81,8 +75,8 @@ func (d *Driver) onRestarted(now time.Duration, old *fsm.Txn) (effects []Effect)
 	return effects
 }
 
-// waitsForAnother reports whether branch i is not prepared before another one has
-// voted: in order, that is one whose participant's name comes first.
+// waitsForAnother reports whether the Prepare of branch i must wait for another branch's vote. With
+// Config.InOrder, branches are prepared in the order of their participants' names.
 func (d *Driver) waitsForAnother(i int) bool {
 	if !d.inOrder {
 		return false
@@ -101,11 +95,4 @@ func (d *Driver) OnUnblocked(now time.Duration) []Effect {
 		d.branches[i].RetryAt = min(d.branches[i].RetryAt, now)
 	}
 	return d.step(now)
-}
-
-// RestartCommand is the command of an effect Restart.
-func RestartCommand(d *Driver, next fsm.Attempt) *fsmpb.Command {
-	return &fsmpb.Command{Kind: &fsmpb.Command_Restart{Restart: &fsmpb.Restart{
-		Id: d.rec.ID, Attempt: AttemptLog(d.rec.Attempt), Next: AttemptLog(next),
-	}}}
 }

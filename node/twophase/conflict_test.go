@@ -12,7 +12,7 @@ func conflict() PrepareResult {
 	return PrepareResult{Vote: fsm.VoteAborted, Reason: &fsm.Reason{Code: ReasonConflict, Message: `key "ann" is locked by transaction x`}}
 }
 
-// restarted is what the state machine makes of the driver's Restart.
+// restarted returns the record after the driver's Restart is applied.
 func restarted(d *Driver) *fsm.Txn {
 	t := *d.Record()
 	first := t.Priority()
@@ -25,14 +25,14 @@ func TestConflictRestarts(t *testing.T) {
 	d, _ := New(config(), preparing("a", "b", "c"), 1)
 	old := d.Record()
 	expect(t, "a is prepared", d.OnVote(2, 0, PrepareResult{Vote: fsm.VotePrepared}))
-	expect(t, "b meets a conflict", d.OnVote(3, 1, conflict()), Restart)
+	expect(t, "b conflicts", d.OnVote(3, 1, conflict()), Restart)
 	effects := d.OnApplied(4, restarted(d))
-	expect(t, "restarted", effects, Release, Release) // a holds its branch, c may
+	expect(t, "restarted", effects, Release, Release) // a is prepared, and c may be
 	if effects[0].Branch != 0 || effects[1].Branch != 2 || effects[0].Record != old {
 		t.Errorf("released %+v", effects)
 	}
 	if d.Next() != 4+conflictPauseMin {
-		t.Errorf("goes on at %s", d.Next())
+		t.Errorf("wakes at %s", d.Next())
 	}
 	expect(t, "the lock is free", d.OnUnblocked(5), Prepare, Prepare, Prepare)
 	for i := range 2 {
@@ -44,7 +44,7 @@ func TestConflictRestarts(t *testing.T) {
 	}
 }
 
-// When the callers' time is over the answer is the conflict, and what blocked.
+// A transaction that times out after a conflict reports the conflict and the lock holder.
 func TestConflictAtTheDeadline(t *testing.T) {
 	check := func(d *Driver) {
 		t.Helper()
@@ -70,8 +70,7 @@ func TestConflictAtTheDeadline(t *testing.T) {
 	check(d)
 }
 
-// A transaction that waits for a lock for longer than its prepare budget has the whole
-// budget when the lock is free.
+// Waiting for a lock does not use up the prepare budget.
 func TestBudgetAfterTheWait(t *testing.T) {
 	d, _ := New(config(), preparing("a"), 1)
 	budget := d.Record().Timeout()
@@ -83,8 +82,7 @@ func TestBudgetAfterTheWait(t *testing.T) {
 	expect(t, "the wait ends", d.OnTime(1+2*budget), Prepare)
 }
 
-// A Restart of unknown fate is proposed again; an abort that comes meanwhile holds
-// for the attempt that it led to.
+// A Restart with an unknown result is proposed again. A concurrent abort also applies to the new attempt.
 func TestAbortWhileRestarting(t *testing.T) {
 	d, _ := New(config(), preparing("a"), 1)
 	expect(t, "conflict", d.OnVote(2, 0, conflict()), Restart)
@@ -97,8 +95,7 @@ func TestAbortWhileRestarting(t *testing.T) {
 	expect(t, "aborted", d.OnApplied(2*time.Second, decided(d)), Decided, Rollback)
 }
 
-// In order, a branch is prepared when those of participants whose names come
-// first have voted. Who was not asked is not blamed.
+// With InOrder, branches are prepared by participant name. A timeout blames only a participant that was called.
 func TestPreparedInOrder(t *testing.T) {
 	cfg := config()
 	cfg.InOrder = func(*fsm.Txn) bool { return true }

@@ -1,13 +1,22 @@
-// Package twophase is the protocol of one transaction as its leader runs it: a
-// pure stepper. Events go in (a vote, an acknowledgement, a failed call, a
-// command applied, the clock), effects come out (send this, propose that).
-// It has no goroutine, clock, randomness or I/O; package coordinator carries its effects out.
+// Package twophase is the leader's two-phase commit state machine for one transaction. A Driver consumes events
+// (a vote, an acknowledgement, a failed call, an applied command, a timer) and returns effects (call a branch,
+// propose a command). It has no goroutines, clock, randomness or I/O; package coordinator executes the effects.
 //
-// Fresh and resumed transactions take the same way (P9): New looks at the
-// replicated record and goes on from there, whatever came before.
+// The next step depends on the state of the replicated record, so new and resumed transactions run the same code
+// (P9):
 //
-//	PREPARING   every branch is asked; one ABORTED, the deadline or a request to
-//	            abort proposes Decide(ABORT), the last yes proposes Decide(COMMIT)
-//	COMMITTING, ABORTING   every branch that owes is told, until it acknowledges (P8)
-//	all acknowledged       Finish is proposed, lazily
+//   - PREPARING: send Prepare to every branch. Propose Decide(COMMIT) after the last yes vote, or
+//     Decide(ABORT) after a no vote, an abort request or the deadline.
+//   - COMMITTING, ABORTING: send Commit or Rollback until every branch acknowledges (P8), then propose Finish.
+//   - COMMITTED, ABORTED: done.
+//
+// Files:
+//
+//	step.go       the protocol; start reading here
+//	driver.go     Driver, its events and its effects
+//	conflict.go   restarts after a lock conflict
+//	command.go    log commands and the content digest
+//	attempts.go   attempt allocation and the floor
+//	outcome.go    outcomes as reported to participants and clients
+//	retention.go  when finished transactions are forgotten
 package twophase

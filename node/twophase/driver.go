@@ -7,39 +7,29 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// Op is what an effect asks for.
+// Op is the kind of an Effect.
 type Op uint8
 
-// The effects.
+// The kinds of effects. The caller reports the result of a call with OnVote, OnAck or OnFailed, and the result of
+// a proposal with OnApplied or OnNotApplied.
 const (
-	// Prepare, Commit and Rollback are calls to branch Branch. Each is answered
-	// by exactly one of the driver's On… methods.
-	Prepare Op = iota + 1
-	Commit
-	Rollback
-	// Decide proposes the decision in Decision.
-	Decide
-	// Restart proposes a new attempt after a conflict (P12).
-	Restart
-	// Release is a Rollback of the attempt in Record, which a restart has ended.
-	// Its answer is not waited for.
-	Release
-	// Finish proposes that no branch owes anything more; it may ride along lazily.
-	Finish
-	// Decided tells the callers that the record is decided. Once.
-	Decided
-	// Completed tells that every branch has applied the decision. Once.
-	Completed
+	Prepare   Op = iota + 1 // call Prepare on the branch
+	Commit                  // call Commit on the branch
+	Rollback                // call Rollback on the branch
+	Decide                  // propose DecideCommand
+	Restart                 // propose RestartCommand after a conflict (P12)
+	Release                 // roll back the branch's attempt before the restart; report no result
+	Finish                  // propose FinishCommand; it may wait for another command's log entry
+	Decided                 // notify clients that the decision is logged; at most once
+	Completed               // notify clients that every branch has applied the decision; once
 )
 
-// Effect is one thing for the shell to do.
+// Effect is an action that the driver's caller must execute.
 type Effect struct {
 	Op     Op
-	Branch int
-	// Budget is what is left for a Prepare.
-	Budget time.Duration
-	// Record is the record that a Release is about.
-	Record *fsm.Txn
+	Branch int           // for calls: index into the record's branches
+	Budget time.Duration // for Prepare: time left until the deadline
+	Record *fsm.Txn      // for Release: the record before the restart
 }
 
 // PrepareResult is the response of a branch to a Prepare.
@@ -49,59 +39,55 @@ type PrepareResult struct {
 	Result []byte
 }
 
-// Config are the driver's times. Jitter spreads a delay; it is given so that
-// a seeded run can be repeated.
+// Config configures a Driver.
 type Config struct {
-	RetryMin, RetryMax time.Duration // back-off between calls to one branch
-	Jitter             func(time.Duration) time.Duration
+	RetryMin, RetryMax time.Duration // bounds of the backoff between calls to one branch
+	// Jitter randomizes a delay. It is injected so that seeded tests are deterministic.
+	Jitter func(time.Duration) time.Duration
 	// InOrder reports whether the branches of a record are prepared one after the
 	// other (P12); nil: never.
 	InOrder func(*fsm.Txn) bool
 }
 
-// ErrDown is the error of a call that was not made, because the participant is known
-// not to answer.
+// ErrDown is the error of a call that was not sent because the participant is known to be down.
 var ErrDown = errors.New("the participant does not answer")
 
-// Branch is what a leader knows of a branch besides its record: how far the calls of the
-// present phase have come.
+// Branch is the progress of a branch in the current phase. It exists only in the leader's memory.
 type Branch struct {
-	Answer  PrepareResult // to the Prepare
-	Settled fsm.Settled   // the answer to the Commit or Rollback
-	Calls   uint32        // made, or not made because of ErrDown
-	Failed  uint32        // how many calls failed
-	Err     error         // why the last one failed; nil if it did not
-	RetryAt time.Duration // when the next call is planned; 0: none is
-	calling bool          // a call is out
+	Answer   PrepareResult // response to the Prepare
+	Settled  fsm.Settled   // response to the Commit or Rollback
+	Calls    uint32        // number of calls, including those skipped with ErrDown
+	Failed   uint32        // number of failed calls
+	Err      error         // error of the last call, or nil
+	RetryAt  time.Duration // time of the next call; 0 if none is scheduled
+	inFlight bool          // a call is in flight
 }
 
-// ended notes the answer to a call.
-func (b *Branch) ended() { b.calling, b.Err, b.RetryAt = false, nil, 0 }
+func (b *Branch) callSucceeded() { b.inFlight, b.Err, b.RetryAt = false, nil, 0 }
 
-// Driver runs one transaction of one leadership. Its methods take the time on
-// the leader's monotonic clock, as an offset from any fixed point.
+// Driver runs one transaction during one leadership. All times are offsets from an arbitrary fixed point on the
+// leader's monotonic clock. A Driver is not safe for concurrent use.
 type Driver struct {
-	cfg      *Config
-	rec      *fsm.Txn
-	branches []Branch
-	deadline time.Duration
-	// decision is what was proposed, until the record says what was applied.
-	decision  *Decision
-	retryAt   time.Duration
+	cfg       *Config
+	rec       *fsm.Txn
+	branches  []Branch
+	deadline  time.Duration // end of the prepare budget
+	decision  *Decision     // made but not yet applied
+	retryAt   time.Duration // when to retry a failed proposal
 	conflicts conflicts
-	inOrder   bool // branches are prepared one after the other
-	proposed  bool // a Decide, Restart or Finish is out
-	done      bool // Completed was told
+	inOrder   bool // branches are prepared sequentially
+	proposed  bool // a Decide, Restart or Finish is in flight
+	done      bool // Completed was emitted
 }
 
-// Decision is the Decide to propose.
+// Decision is a decision to propose. It is final only once the log has applied it.
 type Decision struct {
 	Commit bool
 	Reason *fsm.Reason
 }
 
-// New starts driving rec at now. A PREPARING record gets its whole prepare
-// budget, also after another leader (P11).
+// New returns a driver for rec and its first effects. A PREPARING record gets its full prepare budget, even if it
+// is resumed after a failover (P11).
 func New(cfg *Config, rec *fsm.Txn, now time.Duration) (*Driver, []Effect) {
 	d := &Driver{cfg: cfg, rec: rec, deadline: now + rec.Timeout(), branches: make([]Branch, len(rec.Branches))}
 	d.conflicts.until = d.deadline
@@ -109,29 +95,29 @@ func New(cfg *Config, rec *fsm.Txn, now time.Duration) (*Driver, []Effect) {
 	return d, d.step(now)
 }
 
-// Record is the replicated record as the driver last saw it.
+// Record returns the driver's current version of the replicated record.
 func (d *Driver) Record() *fsm.Txn { return d.rec }
 
-// Decision is what Decide proposes; nil before it, and once it is applied.
+// Decision returns the pending decision. It is nil before the driver decides and after a decision is applied.
 func (d *Driver) Decision() *Decision { return d.decision }
 
-// Branch is how far branch i has come.
+// Branch returns the progress of branch i.
 func (d *Driver) Branch(i int) Branch { return d.branches[i] }
 
-// Settled is the acknowledgement heard of branch i.
+// Settled returns the acknowledgement of branch i, or fsm.Unsettled.
 func (d *Driver) Settled(i int) fsm.Settled { return d.branches[i].Settled }
 
 // Finished reports whether nothing is left to do.
 func (d *Driver) Finished() bool { return d.rec.State.Finished() }
 
-// OnVote takes the answer to a Prepare. It counts only if it was asked in this
-// term (the shell drops others) and before the decision.
+// OnVote handles the response to a Prepare. Votes after the decision are ignored. The caller must drop responses
+// to Prepares of other terms or attempts.
 func (d *Driver) OnVote(now time.Duration, i int, a PrepareResult) []Effect {
 	if d.rec.State != fsm.Preparing {
 		return nil
 	}
 	b := &d.branches[i]
-	b.ended()
+	b.callSucceeded()
 	if d.decision == nil && !d.conflicts.restarting {
 		b.Answer = a
 		if a.Vote == fsm.VoteAborted {
@@ -149,25 +135,24 @@ func (d *Driver) OnVote(now time.Duration, i int, a PrepareResult) []Effect {
 	return d.step(now)
 }
 
-// OnAck takes the answer to a Commit or Rollback.
+// OnAck handles the response to a Commit or Rollback.
 func (d *Driver) OnAck(now time.Duration, i int, s fsm.Settled) []Effect {
 	b := &d.branches[i]
-	b.ended()
+	b.callSucceeded()
 	if b.Settled == fsm.Unsettled {
 		b.Settled = s
 	}
 	return d.step(now)
 }
 
-// OnFailed takes a call that brought no answer: it is made again after a back-off. If the
-// participant is down, OnReachable tells when, and the back-off is the longest. A call that
-// was made for a phase that is over changes nothing.
+// OnFailed schedules a retry of a failed call. After ErrDown it uses the maximum backoff, because OnReachable
+// signals the participant's return. Failures from an earlier phase are ignored.
 func (d *Driver) OnFailed(now time.Duration, i int, op Op, err error) []Effect {
-	if op != d.call(i) {
+	if op != d.nextCall(i) {
 		return nil
 	}
 	b := &d.branches[i]
-	b.calling, b.Err = false, err
+	b.inFlight, b.Err = false, err
 	b.Failed++
 	if b.RetryAt = now + d.backoff(b.Failed); errors.Is(err, ErrDown) {
 		b.RetryAt = now + d.cfg.Jitter(d.cfg.RetryMax)
@@ -175,7 +160,7 @@ func (d *Driver) OnFailed(now time.Duration, i int, op Op, err error) []Effect {
 	return d.step(now)
 }
 
-// OnReachable makes planned calls to a branch's participant at once.
+// OnReachable ends the backoff of branch i, so that its call is retried immediately.
 func (d *Driver) OnReachable(now time.Duration, i int) []Effect {
 	if b := &d.branches[i]; b.RetryAt > now {
 		b.RetryAt = now
@@ -183,7 +168,7 @@ func (d *Driver) OnReachable(now time.Duration, i int) []Effect {
 	return d.step(now)
 }
 
-// OnAbort takes a request to abort; after the decision it changes nothing (P4).
+// OnAbort handles an abort request. It has no effect after the decision (P4).
 func (d *Driver) OnAbort(now time.Duration, reason *fsm.Reason) []Effect {
 	if d.rec.State == fsm.Preparing && d.decision == nil {
 		d.decision = &Decision{Reason: reason}
@@ -191,16 +176,16 @@ func (d *Driver) OnAbort(now time.Duration, reason *fsm.Reason) []Effect {
 	return d.step(now)
 }
 
-// OnApplied takes the record as it stands after a command was applied, or
-// was answered with the first outcome.
+// OnApplied handles the record that results from a command. If another decision was logged first, rec holds that
+// decision and the driver follows it.
 func (d *Driver) OnApplied(now time.Duration, rec *fsm.Txn) []Effect {
-	if rec.Attempt.Less(d.rec.Attempt) { // a Begin that is heard of after its Restart
+	if rec.Attempt.Less(d.rec.Attempt) { // the Begin's result arrived after the Restart's
 		return nil
 	}
 	var effects []Effect
 	if d.rec.State == fsm.Preparing && rec.State.Decided() {
 		effects = append(effects, Effect{Op: Decided})
-		clear(d.branches) // calls of phase 1 that are out do not hold phase 2 back
+		clear(d.branches) // phase 2 does not wait for Prepares in flight
 		d.decision = nil
 	}
 	old := d.rec
@@ -211,17 +196,17 @@ func (d *Driver) OnApplied(now time.Duration, rec *fsm.Txn) []Effect {
 	return append(effects, d.step(now)...)
 }
 
-// OnNotApplied takes a command that did not reach the log, or whose fate is
-// not known; repeating it is safe, since the record answers (P4, P10).
+// OnNotApplied schedules a retry of a proposal that failed or whose result is unknown. The retry is safe, because
+// a duplicate command only returns the current record (P4, P10).
 func (d *Driver) OnNotApplied(now time.Duration) []Effect {
 	d.proposed, d.retryAt = false, now+d.backoff(1)
 	return d.step(now)
 }
 
-// OnTime is called when Next has come.
+// OnTime handles the timer that Next requested. Calling it early is harmless.
 func (d *Driver) OnTime(now time.Duration) []Effect { return d.step(now) }
 
-// Next is when the driver wants to be called, 0 if only an event can move it.
+// Next returns the time at which to call OnTime, or 0 if the driver needs no timer.
 func (d *Driver) Next() time.Duration {
 	var next time.Duration
 	earliest := func(t time.Duration) {
@@ -236,7 +221,7 @@ func (d *Driver) Next() time.Duration {
 		earliest(d.retryAt)
 	}
 	for i := range d.branches {
-		if b := &d.branches[i]; !b.calling && d.call(i) != 0 {
+		if b := &d.branches[i]; !b.inFlight && d.nextCall(i) != 0 {
 			earliest(b.RetryAt)
 		}
 	}

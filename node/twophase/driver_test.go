@@ -2,6 +2,7 @@ package twophase
 
 import (
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -26,26 +27,26 @@ func preparing(participants ...string) *fsm.Txn {
 	return t
 }
 
-// decided is what the state machine makes of the driver's Decide.
+// decided returns the record after the driver's Decide is applied.
 func decided(d *Driver) *fsm.Txn {
 	t := *d.Record()
-	t.Branches = append([]fsm.Branch(nil), t.Branches...)
+	t.Branches = slices.Clone(t.Branches)
 	t.State = fsm.Aborting
 	if d.Decision().Commit {
 		t.State = fsm.Committing
 	} else {
 		t.Reason = d.Decision().Reason
 	}
-	owes := false
+	awaitsAck := false
 	for i := range t.Branches {
 		t.Branches[i].Vote = d.Branch(i).Answer.Vote
 		if t.Branches[i].Vote == fsm.VoteReadOnly {
 			t.Branches[i].Settled = fsm.SettledDone
 		} else {
-			owes = true
+			awaitsAck = true
 		}
 	}
-	if !owes {
+	if !awaitsAck {
 		t.State += 2
 	}
 	return &t
@@ -57,23 +58,14 @@ func finished(d *Driver) *fsm.Txn {
 	return &t
 }
 
-func ops(effects []Effect) (list []Op) {
-	for _, e := range effects {
-		list = append(list, e.Op)
-	}
-	return list
-}
-
 func expect(t *testing.T, what string, effects []Effect, want ...Op) {
 	t.Helper()
-	got := ops(effects)
-	if len(got) != len(want) {
-		t.Fatalf("%s: effects %v, want %v", what, got, want)
+	var got []Op
+	for _, e := range effects {
+		got = append(got, e.Op)
 	}
-	for i := range got {
-		if got[i] != want[i] {
-			t.Fatalf("%s: effects %v, want %v", what, got, want)
-		}
+	if !slices.Equal(got, want) {
+		t.Fatalf("%s: effects %v, want %v", what, got, want)
 	}
 }
 
@@ -81,7 +73,7 @@ const yes, no = fsm.VotePrepared, fsm.VoteAborted
 
 var errLost = errors.New("lost")
 
-func TestCommitsInAStraightLine(t *testing.T) {
+func TestCommit(t *testing.T) {
 	d, e := New(config(), preparing("a", "b"), 1)
 	expect(t, "start", e, Prepare, Prepare)
 	expect(t, "first vote", d.OnVote(2, 0, PrepareResult{Vote: yes}))
@@ -107,11 +99,11 @@ func TestFirstNoAbortsWithItsReasonAndName(t *testing.T) {
 		t.Fatalf("decision %+v %+v", got, got.Reason)
 	}
 	expect(t, "a late yes changes nothing", d.OnVote(3, 0, PrepareResult{Vote: yes}))
-	// Both are told: who voted no may still get a late Prepare that a tombstone must meet.
+	// The branch that voted no also gets a Rollback: its tombstone rejects a delayed Prepare.
 	expect(t, "decided", d.OnApplied(4, decided(d)), Decided, Rollback, Rollback)
 }
 
-func TestDeadlineAbortsNamingWhoIsMissing(t *testing.T) {
+func TestTimeoutNamesTheMissingVote(t *testing.T) {
 	d, _ := New(config(), preparing("a", "b"), 0)
 	d.OnVote(1, 0, PrepareResult{Vote: yes})
 	if d.Next() != time.Second {
@@ -129,9 +121,8 @@ func TestDeadlineAbortsNamingWhoIsMissing(t *testing.T) {
 	}
 }
 
-// A reason that is longer than a log entry may be is cut: a Decide that cannot
-// be logged would leave the transaction PREPARING for good.
-func TestLongReasonIsCut(t *testing.T) {
+// A Decide that is too large for a log entry would leave the transaction PREPARING forever.
+func TestLongReasonIsTruncated(t *testing.T) {
 	d, _ := New(config(), preparing("a"), 0)
 	d.OnVote(1, 0, PrepareResult{Vote: no, Reason: &fsm.Reason{Message: strings.Repeat("x", 300<<10)}})
 	if size := proto.Size(DecideCommand(d)); size > 3*fsm.MaxReasonBytes {
@@ -155,7 +146,7 @@ func TestFailedPrepareIsRetriedWithinTheBudget(t *testing.T) {
 	}
 }
 
-func TestReachableParticipantIsToldAtOnce(t *testing.T) {
+func TestReachableEndsBackoff(t *testing.T) {
 	rec := preparing("a")
 	rec.State = fsm.Committing
 	d, e := New(config(), rec, 1)
@@ -181,18 +172,18 @@ func TestParticipantThatIsDownIsNotCalledUntilItAnswers(t *testing.T) {
 	if d.Next() != 2+2*time.Second || d.Branch(0).Failed != 1 {
 		t.Fatalf("next call at %v, failing %d", d.Next(), d.Branch(0).Failed)
 	}
-	expect(t, "a late word of phase 1 changes nothing", d.OnFailed(3, 0, Prepare, ErrDown))
+	expect(t, "a late Prepare failure is ignored", d.OnFailed(3, 0, Prepare, ErrDown))
 	expect(t, "reachable", d.OnReachable(4, 0), Rollback)
 }
 
-func TestLateAnswersOfPhaseOneDoNotDoublePhaseTwo(t *testing.T) {
+func TestLatePrepareResponsesAreIgnored(t *testing.T) {
 	d, _ := New(config(), preparing("a", "b"), 1)
 	d.OnVote(2, 0, PrepareResult{Vote: no})
 	d.OnApplied(3, decided(d))
 	expect(t, "late vote", d.OnVote(4, 1, PrepareResult{Vote: yes}))
 	expect(t, "late failure", d.OnFailed(5, 1, Prepare, errLost))
 	if d.Next() != 0 {
-		t.Fatalf("plans a call at %v although both are out", d.Next())
+		t.Fatalf("a retry is scheduled at %v although both Rollbacks are in flight", d.Next())
 	}
 }
 
@@ -209,7 +200,7 @@ func TestReadOnlyBranchesGetNoPhaseTwo(t *testing.T) {
 	}
 }
 
-func TestRefusedProposalIsRepeated(t *testing.T) {
+func TestFailedProposalIsRetried(t *testing.T) {
 	d, _ := New(config(), preparing("a"), 0)
 	d.OnVote(1, 0, PrepareResult{Vote: yes})
 	expect(t, "not applied", d.OnNotApplied(2))

@@ -12,9 +12,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// TestPendingIsWhatBeginMakes: but for what only the log knows, the record that
-// the overlapped order drives is the one that the state machine makes.
-func TestPendingIsWhatBeginMakes(t *testing.T) {
+// Pending returns the record that the state machine creates, except for the log index and time.
+func TestPendingMatchesBegin(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := fsm.New()
 		apply := func(index uint64, c ...*fsmpb.Command) []fsm.Result {
@@ -61,7 +60,7 @@ func TestPendingIsWhatBeginMakes(t *testing.T) {
 			t.Errorf("pending %+v, made %+v", pending, made)
 		}
 		if made.Digest() != content {
-			t.Error("the record is of another content")
+			t.Error("the record has a different content digest")
 		}
 	})
 }

@@ -6,13 +6,14 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// ReasonTimeout is the wire's code for a prepare budget that ended.
-const ReasonTimeout fsm.ReasonCode = 3
+// ReasonTimeout is the abort reason for an exhausted prepare budget.
+const ReasonTimeout = fsm.ReasonCode(pb.Reason_TIMEOUT)
 
-// step makes whatever the state now asks for. It is the whole protocol, and
-// it looks at the replicated record first: restart it anywhere.
+// step returns the effects that are due. It runs after every event and dispatches on the replicated record, so a
+// new leader can resume from any state.
 func (d *Driver) step(now time.Duration) []Effect {
 	switch d.rec.State {
 	case fsm.Preparing:
@@ -20,12 +21,12 @@ func (d *Driver) step(now time.Duration) []Effect {
 	case fsm.Committing, fsm.Aborting:
 		return d.complete(now)
 	case fsm.Committed, fsm.Aborted:
-		return d.tellCompleted()
+		return d.notifyCompleted()
 	}
 	return nil
 }
 
-// prepare asks every branch that has not voted, and decides.
+// prepare is phase 1: it collects the votes, then proposes the decision or a restart.
 func (d *Driver) prepare(now time.Duration) []Effect {
 	if d.decision == nil {
 		d.decision = d.decide(now)
@@ -36,10 +37,10 @@ func (d *Driver) prepare(now time.Duration) []Effect {
 	if d.conflicts.restarting {
 		return d.propose(now, Restart)
 	}
-	return d.calls(now)
+	return d.dueCalls(now)
 }
 
-// decide returns COMMIT when every branch has voted yes, ABORT at the deadline, and nil before.
+// decide returns COMMIT when every branch has voted yes, ABORT at the deadline, and nil otherwise.
 func (d *Driver) decide(now time.Duration) *Decision {
 	missing := -1
 	for i := range d.branches {
@@ -63,19 +64,19 @@ func (d *Driver) decide(now time.Duration) *Decision {
 	return nil
 }
 
-// complete tells every branch that owes, then finishes.
+// complete is phase 2: it delivers the decision and proposes Finish after the last acknowledgement.
 func (d *Driver) complete(now time.Duration) []Effect {
-	effects := d.calls(now)
+	effects := d.dueCalls(now)
 	for i := range d.branches {
-		if d.owes(i) {
+		if d.awaitsAck(i) {
 			return effects
 		}
 	}
-	effects = append(effects, d.tellCompleted()...)
+	effects = append(effects, d.notifyCompleted()...)
 	return append(effects, d.propose(now, Finish)...)
 }
 
-func (d *Driver) tellCompleted() []Effect {
+func (d *Driver) notifyCompleted() []Effect {
 	if d.done {
 		return nil
 	}
@@ -83,7 +84,7 @@ func (d *Driver) tellCompleted() []Effect {
 	return []Effect{{Op: Completed}}
 }
 
-// propose asks for a command unless one is out or it waits for its back-off.
+// propose emits a proposal, unless one is in flight or its backoff has not ended.
 func (d *Driver) propose(now time.Duration, op Op) []Effect {
 	if d.proposed || now < d.retryAt {
 		return nil
@@ -92,31 +93,31 @@ func (d *Driver) propose(now time.Duration, op Op) []Effect {
 	return []Effect{{Op: op}}
 }
 
-// calls makes the calls that are due.
-func (d *Driver) calls(now time.Duration) []Effect {
+// dueCalls emits the calls that are needed and are neither in flight nor backing off.
+func (d *Driver) dueCalls(now time.Duration) []Effect {
 	var effects []Effect
 	for i := range d.branches {
 		b := &d.branches[i]
-		op := d.call(i)
-		if op == 0 || b.calling || now < b.RetryAt {
+		op := d.nextCall(i)
+		if op == 0 || b.inFlight || now < b.RetryAt {
 			continue
 		}
-		b.calling, b.RetryAt = true, 0
+		b.inFlight, b.RetryAt = true, 0
 		b.Calls++
 		effects = append(effects, Effect{Op: op, Branch: i, Budget: d.deadline - now})
 	}
 	return effects
 }
 
-// call is what branch i has to be told now; 0 is nothing.
-func (d *Driver) call(i int) Op {
+// nextCall returns the call that branch i needs, or 0 if it needs none.
+func (d *Driver) nextCall(i int) Op {
 	switch {
 	case d.rec.State == fsm.Preparing && d.decision == nil && !d.conflicts.restarting && d.branches[i].Answer.Vote == fsm.VoteNone:
 		if d.waitsForAnother(i) {
 			return 0
 		}
 		return Prepare
-	case !d.owes(i):
+	case !d.awaitsAck(i):
 		return 0
 	case d.rec.State == fsm.Committing:
 		return Commit
@@ -124,16 +125,29 @@ func (d *Driver) call(i int) Op {
 	return Rollback
 }
 
-// owes reports whether branch i has still to acknowledge.
-func (d *Driver) owes(i int) bool {
+// awaitsAck reports whether branch i has yet to acknowledge the decision.
+func (d *Driver) awaitsAck(i int) bool {
 	return d.rec.Owes(i) && d.branches[i].Settled == fsm.Unsettled && !d.rec.State.Finished()
 }
 
-// backoff doubles from RetryMin to RetryMax.
+// backoff returns the delay after the given number of failures. It doubles from RetryMin to RetryMax.
 func (d *Driver) backoff(failed uint32) time.Duration {
 	delay := d.cfg.RetryMin
 	for n := uint32(1); n < failed && delay < d.cfg.RetryMax; n++ {
 		delay *= 2
 	}
 	return d.cfg.Jitter(min(delay, d.cfg.RetryMax))
+}
+
+// AbortReason returns the reason to abort after a Prepare failed with a permanent error, or nil if a retry may
+// succeed. No vote is needed: the leader may always abort an undecided transaction.
+func AbortReason(err error) *fsm.Reason {
+	e := rpc.FromError(err)
+	switch e.Reason {
+	case rpc.ReasonWrongIncarnation:
+		return &fsm.Reason{Code: fsm.ReasonCode(pb.Reason_INCARNATION), Message: e.Message}
+	case rpc.ReasonWrongGeneration, rpc.ReasonInvalidArgument, rpc.ReasonBelowFloor:
+		return &fsm.Reason{Code: fsm.ReasonCode(pb.Reason_FAILED), Message: e.Message}
+	}
+	return nil
 }

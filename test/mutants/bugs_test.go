@@ -54,7 +54,7 @@ var bugs = []bug{
 		overlay.Before("node/twophase/attempts.go", `return a.lowest(&a.open)`, `if mutants.On("floor-too-high") { next := a.Last(); next.Sequence++; return next }`),
 	}},
 	{"told-unfinished", "P8", "the leader says that decided transactions are finished, and they are not", []overlay.Edit{
-		overlay.Before("node/twophase/attempts.go", `return a.lowest(&a.owed)`,
+		overlay.Before("node/twophase/attempts.go", `return a.lowest(&a.unfinished)`,
 			`if mutants.On("told-unfinished") { return a.lowest(&a.open) }`),
 	}},
 	{"no-resume", "P9", "a new leader does not resume unfinished transactions", []overlay.Edit{
