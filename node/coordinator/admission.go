@@ -9,7 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// admit applies the limits to a new transaction. The caller holds mu, so admit must not call out.
+// admit checks a new transaction against the limits and returns the size of its payloads. The caller holds l.mu,
+// so admit must not block.
 func (l *Leadership) admit(req *pb.SubmitRequest, participants []*fsm.Participant) (bytes int, err error) {
 	reject := func(reason string, e *rpc.Error) (int, error) {
 		l.metrics.rejected.WithLabelValues(reason).Inc()
@@ -18,7 +19,7 @@ func (l *Leadership) admit(req *pb.SubmitRequest, participants []*fsm.Participan
 	lim := l.Config.Limits
 	for i, b := range req.GetBranches() {
 		name := b.GetParticipant()
-		if err := openFor(participants[i], name, fmt.Sprintf("branches[%d]", i)); err != nil {
+		if err := checkOpen(participants[i], name, fmt.Sprintf("branches[%d]", i)); err != nil {
 			return 0, err
 		}
 		bytes += len(b.GetPayload())
@@ -29,12 +30,12 @@ func (l *Leadership) admit(req *pb.SubmitRequest, participants []*fsm.Participan
 		// These limits apply only to transactions with a branch at this participant.
 		if n := p.undelivered.Load(); n >= int64(lim.Undelivered) {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable,
-				"participant %s does not answer and %d of its branches wait for it already; start it again or give them up", name, n)
+				"participant %s does not answer and already has %d undelivered branches; restart it or give them up", name, n)
 			e.Participant, e.RetryAfter = name, time.Second
 			return reject("participant", e)
 		}
 		if n := p.active.Load(); n >= int64(lim.ActiveAtOne) {
-			e := overloaded("participant %s has %d branches to work on (limit %d)", name, n, lim.ActiveAtOne)
+			e := overloaded("participant %s has %d active branches (limit %d)", name, n, lim.ActiveAtOne)
 			e.Participant = name
 			return reject("load", e)
 		}
@@ -43,16 +44,16 @@ func (l *Leadership) admit(req *pb.SubmitRequest, participants []*fsm.Participan
 		return reject("load", overloaded("%d transactions with %d bytes are in flight (limits %d and %d)", len(l.transactions), l.bytes, lim.InFlight, lim.InFlightBytes))
 	}
 	if active := len(l.transactions) - int(l.inactive.Load()); active >= lim.Active {
-		return reject("load", overloaded("%d transactions are being worked on (limit %d)", active, lim.Active))
+		return reject("load", overloaded("%d transactions are active (limit %d)", active, lim.Active))
 	}
 	if l.DiskLow() {
-		return reject("disk", rpc.Errorf(rpc.ReasonDiskReserve, "the disk of this node is nearly full: no new transactions until there is room; running ones go on"))
+		return reject("disk", rpc.Errorf(rpc.ReasonDiskReserve, "the disk of this node is nearly full: new transactions are rejected until space is freed; running ones continue"))
 	}
 	return bytes, nil
 }
 
-// openFor returns an error unless the registry lets a participant take new transactions.
-func openFor(p *fsm.Participant, name, field string) error {
+// checkOpen returns an error unless p is registered and accepts new transactions.
+func checkOpen(p *fsm.Participant, name, field string) error {
 	var e *rpc.Error
 	switch {
 	case p == nil:
@@ -60,14 +61,14 @@ func openFor(p *fsm.Participant, name, field string) error {
 	case p.Open():
 		return nil
 	default:
-		e = rpc.Errorf(rpc.ReasonParticipantDraining, "%s: participant %s is %s and takes no new transactions", field, name, p.State)
+		e = rpc.Errorf(rpc.ReasonParticipantDraining, "%s: participant %s is %s and accepts no new transactions", field, name, p.State)
 	}
 	e.Participant, e.Field = name, field
 	return e
 }
 
-// grow counts the result of a vote among the bytes in flight.
-func (l *Leadership) grow(t *transaction, bytes int) {
+// addBytes adds the size of a vote's result to the bytes in flight.
+func (l *Leadership) addBytes(t *transaction, bytes int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	t.bytes += bytes

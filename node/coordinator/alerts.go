@@ -20,7 +20,7 @@ import (
 // The names of the alerts that a leader evaluates.
 const (
 	alertUndelivered = "undelivered"    // a participant has not applied decisions for longer than AlertAfter
-	alertPreparing   = "preparing"      // a transaction is not decided for longer than AlertAfter
+	alertPreparing   = "preparing"      // a transaction is undecided for longer than AlertAfter
 	alertOperator    = "needs_operator" // heuristic or given-up branches are not acknowledged
 )
 
@@ -34,11 +34,11 @@ type alertKey struct{ name, participant string }
 type AlertSet struct {
 	Log hclog.Logger
 
-	mu      sync.Mutex // guards present
-	present map[alertKey]*pb.Alert
+	mu     sync.Mutex // guards firing
+	firing map[alertKey]*pb.Alert
 }
 
-// Replace takes the alerts whose conditions hold now, and logs which begin and which end.
+// Replace sets the firing alerts, and logs each alert that starts or resolves.
 func (s *AlertSet) Replace(alerts []*pb.Alert) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -46,7 +46,7 @@ func (s *AlertSet) Replace(alerts []*pb.Alert) {
 	for _, a := range alerts {
 		key := alertKey{a.GetName(), a.GetParticipant()}
 		now[key] = a
-		if old := s.present[key]; old != nil {
+		if old := s.firing[key]; old != nil {
 			a.StartsAt = old.GetStartsAt()
 			continue
 		}
@@ -54,30 +54,30 @@ func (s *AlertSet) Replace(alerts []*pb.Alert) {
 		s.Log.Error("ALERT "+a.GetSummary()+": "+a.GetAction(), "alert", key.name, "subject", key.participant,
 			"transactions", strings.Join(a.GetTransactions(), " "))
 	}
-	for key, old := range s.present {
+	for key, old := range s.firing {
 		if now[key] == nil {
 			s.Log.Info("RESOLVED", "alert", key.name, "subject", key.participant, "since", old.GetStartsAt().AsTime())
 		}
 	}
-	s.present = now
+	s.firing = now
 }
 
-// List returns the alerts whose conditions hold.
+// List returns the firing alerts.
 func (s *AlertSet) List() []*pb.Alert {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.Collect(maps.Values(s.present))
+	return slices.Collect(maps.Values(s.firing))
 }
 
-// condition is what is wrong with one participant, and with which transactions.
+// condition collects the transactions that cause one alert.
 type condition struct {
 	transactions []*fsm.Txn
-	failed       uint64 // calls
+	failed       uint64 // number of failed calls
 	lastError    error
 }
 
-// evaluateAlerts returns an alert for every participant that keeps transactions
-// unsettled for longer than AlertAfter (P11), or has branches that an operator must see to.
+// evaluateAlerts returns an alert for each participant that blocks transactions for longer than AlertAfter (P11),
+// or whose branches need an operator.
 func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	found := map[alertKey]*condition{}
 	add := func(name, participant string, rec *fsm.Txn, b twophase.Branch) {
@@ -108,7 +108,7 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 				add(alertPreparing, rec.Branches[i].Participant, rec, b)
 			}
 		}
-		if rec.State == fsm.Preparing && !missing { // every vote is in, and the log does not take the decision
+		if rec.State == fsm.Preparing && !missing { // all votes are in, but the decision is not logged
 			add(alertPreparing, "", rec, twophase.Branch{})
 		}
 	}
@@ -140,22 +140,22 @@ func (c *condition) alert(key alertKey, after string) *pb.Alert {
 	switch {
 	case key.name == alertUndelivered:
 		a.Summary = "participant " + key.participant + " has not applied decisions for over " + after
-		a.Action = "start it, or see to the error that it answers with: the decisions are delivered until it has applied them; " +
+		a.Action = "start it, or fix the error that it returns: delivery is retried until it applies the decisions; " +
 			"or give them up with 'concordat participants remove " + key.participant + " --give-up'"
 	case key.name == alertOperator:
 		a.Severity = pb.Alert_CRITICAL
 		a.Summary = "participant " + key.participant + " has branches that were settled heuristically or given up"
-		a.Action = "compare its data with those of the other participants, mend them, then run 'concordat tx resolve " +
+		a.Action = "compare its data with the other participants' data, repair any difference, then run 'concordat tx resolve " +
 			a.Transactions[0] + " --acknowledge'"
 	case key.participant == "":
 		a.Summary = "transactions could not be decided for over " + after + " although every vote is in"
-		a.Action = "see whether the nodes reach each other and have room on their disks"
+		a.Action = "check that the nodes can reach each other and have free disk space"
 	default:
 		a.Summary = "participant " + key.participant + " has not voted for over " + after
-		a.Action = "see what keeps it from answering; what is not decided can be aborted with 'concordat tx abort'"
+		a.Action = "check why it does not respond; abort undecided transactions with 'concordat tx abort'"
 	}
 	if c.lastError != nil {
-		a.Summary += fmt.Sprintf("; its newest call failed: %s", fsm.Truncate(rpc.FromError(c.lastError).Message, 200))
+		a.Summary += fmt.Sprintf("; the last call failed: %s", fsm.Truncate(rpc.FromError(c.lastError).Message, 200))
 	}
 	return a
 }

@@ -14,10 +14,10 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// errBranchMismatch: the answer names another branch than was asked (P3).
+// errBranchMismatch means that a response names a different branch than the request (P3).
 var errBranchMismatch = errors.New("the participant answered for another branch")
 
-// fence heads a message to a participant (P14).
+// fence returns the header by which a participant rejects requests of deposed leaders (P14).
 func (l *Leadership) fence(participant string) *pb.Fence {
 	f := &pb.Fence{
 		ClusterId: l.ClusterID, Generation: l.generation, Term: l.Term, Participant: participant,
@@ -34,58 +34,58 @@ func branchRef(t *fsm.Txn, i int) *pb.BranchRef {
 	return &pb.BranchRef{Id: t.ID, Attempt: rpc.AttemptProto(t.Attempt), Participant: b.Participant, Digest: b.Digest[:]}
 }
 
-// matches reports whether an answer is for the branch that was asked.
-func matches(asked, got *pb.BranchRef) bool {
-	return asked.GetId() == got.GetId() && asked.GetParticipant() == got.GetParticipant() &&
-		rpc.AttemptFrom(asked.GetAttempt()) == rpc.AttemptFrom(got.GetAttempt()) &&
-		bytes.Equal(asked.GetDigest(), got.GetDigest())
+func sameBranch(want, got *pb.BranchRef) bool {
+	return want.GetId() == got.GetId() && want.GetParticipant() == got.GetParticipant() &&
+		rpc.AttemptFrom(want.GetAttempt()) == rpc.AttemptFrom(got.GetAttempt()) &&
+		bytes.Equal(want.GetDigest(), got.GetDigest())
 }
 
-// send makes a call to branch i, in place of the one that is under way.
+// send starts a call to branch i and cancels any previous call to it.
 func (t *transaction) send(i int, c *call) {
 	b := &t.branches[i]
-	b.cancel(b.out)
-	b.out = c
+	b.cancel(b.inFlight)
+	b.inFlight = c
 	b.start(c)
 }
 
 func (t *transaction) cancelCalls() {
 	for i := range t.branches {
-		t.branches[i].cancel(t.branches[i].out)
-		t.branches[i].out = nil
+		t.branches[i].cancel(t.branches[i].inFlight)
+		t.branches[i].inFlight = nil
 	}
 }
 
-// answered handles the end of a call to branch i. It ignores a call that was cancelled or replaced.
-func (t *transaction) answered(i int, c *call, err error, handle func(now time.Duration) []twophase.Effect) {
+// onResponse posts the result of a call to branch i. On success it runs handle; on failure the driver schedules a
+// retry. Results of cancelled or replaced calls are ignored.
+func (t *transaction) onResponse(i int, c *call, err error, handle func(now time.Duration) []twophase.Effect) {
 	t.post(func(now time.Duration) []twophase.Effect {
 		b := &t.branches[i]
-		if b.out != c {
+		if b.inFlight != c {
 			return nil
 		}
-		b.out = nil
+		b.inFlight = nil
 		if err == nil {
 			return handle(now)
 		}
 		t.l.metrics.retries.WithLabelValues(b.name, opNames[c.op]).Inc()
-		if t.d.Branch(i).Failed == 0 { // the rest is in the metric and the alert
-			t.l.Log.Debug("a call failed; it is repeated", "txn", t.id, "participant", b.name, "op", opNames[c.op],
+		if t.d.Branch(i).Failed == 0 { // later failures show only in the metric and the alert
+			t.l.Log.Debug("call failed; retrying", "txn", t.id, "participant", b.name, "op", opNames[c.op],
 				"reason", string(rpc.ReasonOf(err)), "error", err)
 		}
 		effects := t.d.OnFailed(now, i, c.op, err)
 		if errors.Is(err, twophase.ErrDown) && b.down() == nil {
-			// It answers again since, and its wake may have come before this event.
+			// The participant is back, and its wake-up may have been handled before this failure.
 			effects = append(effects, t.d.OnReachable(now, i)...)
 		}
 		return effects
 	})
 }
 
-// prepare asks branch i for its vote.
+// prepare sends a Prepare to branch i and passes the vote to the driver.
 func (t *transaction) prepare(i int, budget time.Duration) {
-	rec, answer := t.d.Record(), &pb.PrepareResponse{}
+	rec, response := t.d.Record(), &pb.PrepareResponse{}
 	participant, ref := rec.Branches[i].Participant, branchRef(rec, i)
-	c := &call{op: twophase.Prepare, timeout: budget, answer: answer, method: pb.Participant_Prepare_FullMethodName}
+	c := &call{op: twophase.Prepare, timeout: budget, response: response, method: pb.Participant_Prepare_FullMethodName}
 	c.request = func() proto.Message {
 		return &pb.PrepareRequest{
 			Fence: t.l.fence(participant), Branch: ref, Priority: rpc.AttemptProto(rec.Priority()),
@@ -93,12 +93,12 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 		}
 	}
 	c.done = func(err error) {
-		vote, err := readVote(ref, answer, err)
-		t.answered(i, c, err, func(now time.Duration) []twophase.Effect {
+		vote, err := readVote(ref, response, err)
+		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect {
 			t.l.metrics.votes.WithLabelValues(participant, pb.Vote(vote.Vote).String()).Inc()
-			t.l.grow(t, len(vote.Result))
+			t.l.addBytes(t, len(vote.Result))
 			if vote.Reason != nil && vote.Reason.Code == twophase.ReasonConflict {
-				t.blockedBy = answer.GetBlockedBy()
+				t.blockedBy = response.GetBlockedBy()
 				t.d.RetryConflicts(t.conflictsUntil())
 			}
 			return t.d.OnVote(now, i, vote)
@@ -107,8 +107,8 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 	t.send(i, c)
 }
 
-// readVote reads the answer to a Prepare. An error that no repetition can mend is a vote to
-// abort. An endpoint that is not the participant is no such error while others may answer.
+// readVote converts the result of a Prepare to a vote, or to an error if the call should be retried. A permanent
+// error counts as a no vote. A wrong endpoint is not permanent while another endpoint may work.
 func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.PrepareResult, error) {
 	abort := func(reason *fsm.Reason) (twophase.PrepareResult, error) {
 		return twophase.PrepareResult{Vote: fsm.VoteAborted, Reason: reason}, nil
@@ -120,7 +120,7 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 		}
 		return abort(reason)
 	}
-	if !matches(ref, r.GetBranch()) {
+	if !sameBranch(ref, r.GetBranch()) {
 		return twophase.PrepareResult{}, errBranchMismatch
 	}
 	switch r.GetVote() {
@@ -141,35 +141,35 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 			Message: r.GetReason().GetMessage(),
 		})
 	}
-	return twophase.PrepareResult{}, fmt.Errorf("the participant answered with vote %d", r.GetVote())
+	return twophase.PrepareResult{}, fmt.Errorf("the participant returned unknown vote %d", r.GetVote())
 }
 
-// settle tells branch i the decision.
+// settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.
 func (t *transaction) settle(i int, op twophase.Op) {
 	c, settled := t.settleCall(t.d.Record(), i, op)
 	c.done = func(err error) {
-		how, err := settled(err)
-		t.answered(i, c, err, func(now time.Duration) []twophase.Effect { return t.d.OnAck(now, i, how) })
+		ack, err := settled(err)
+		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect { return t.d.OnAck(now, i, ack) })
 	}
 	t.send(i, c)
 }
 
-// rollbackOldAttempt tells branch i to roll back the attempt of a record that a restart has ended.
-func (t *transaction) rollbackOldAttempt(i int, ended *fsm.Txn) {
-	c, settled := t.settleCall(ended, i, twophase.Rollback)
-	c.done = func(err error) { _, _ = settled(err) } // reports a branch that was committed by hand
+// rollbackOldAttempt sends branch i one Rollback for the attempt before a restart. It is not retried.
+func (t *transaction) rollbackOldAttempt(i int, old *fsm.Txn) {
+	c, settled := t.settleCall(old, i, twophase.Rollback)
+	c.done = func(err error) { _, _ = settled(err) } // only to report a heuristic outcome
 	t.branches[i].start(c)
 }
 
-// settleCall makes a Commit or Rollback, and the function that reads its answer.
+// settleCall returns a Commit or Rollback call, and a function that validates its response.
 func (t *transaction) settleCall(rec *fsm.Txn, i int, op twophase.Op) (c *call, settled func(error) (fsm.Settled, error)) {
-	ref, answer := branchRef(rec, i), &pb.SettleResponse{}
-	c = &call{op: op, timeout: t.l.Config.CallTimeout, answer: answer, method: pb.Participant_Rollback_FullMethodName}
+	ref, response := branchRef(rec, i), &pb.SettleResponse{}
+	c = &call{op: op, timeout: t.l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
 	if op == twophase.Commit {
 		c.method = pb.Participant_Commit_FullMethodName
 	}
 	c.request = func() proto.Message {
-		below := t.l.attempts.FinishedBelow() // read before the floor: both only increase, so it cannot exceed it
+		below := t.l.attempts.FinishedBelow() // read before the floor, so that it cannot exceed the floor
 		fence := t.l.fence(ref.GetParticipant())
 		fence.FinishedBelow = rpc.AttemptProto(below)
 		if op == twophase.Commit {
@@ -178,25 +178,25 @@ func (t *transaction) settleCall(rec *fsm.Txn, i int, op twophase.Op) (c *call, 
 		return &pb.RollbackRequest{Fence: fence, Branch: ref}
 	}
 	return c, func(err error) (fsm.Settled, error) {
-		how := fsm.Settled(answer.GetSettled())
+		ack := fsm.Settled(response.GetSettled())
 		switch {
 		case err != nil:
 			return 0, err
-		case !matches(ref, answer.GetBranch()):
+		case !sameBranch(ref, response.GetBranch()):
 			return 0, errBranchMismatch
-		case how == fsm.Unsettled || how > fsm.GivenUp:
-			return 0, fmt.Errorf("the participant acknowledged with %d", answer.GetSettled())
-		case how.NeedsOperator():
-			go t.l.reportHeuristic(ref, answer)
+		case ack == fsm.Unsettled || ack > fsm.GivenUp:
+			return 0, fmt.Errorf("the participant returned unknown acknowledgement %d", response.GetSettled())
+		case ack.NeedsOperator():
+			go t.l.reportHeuristic(ref, response)
 		}
-		return how, nil
+		return ack, nil
 	}
 }
 
-// reportHeuristic tells the operator, if this node still leads. Otherwise the
-// next leader may have delivered the decision long ago, and the participant may
-// have forgotten the branch since.
-func (l *Leadership) reportHeuristic(ref *pb.BranchRef, answer *pb.SettleResponse) {
+// reportHeuristic logs and counts a heuristic outcome if this node still leads. On a deposed leader it could be a
+// false alarm: the next leader may have delivered the decision, and the participant may have forgotten the branch
+// since.
+func (l *Leadership) reportHeuristic(ref *pb.BranchRef, response *pb.SettleResponse) {
 	if !l.handlers.TryRLock() {
 		return
 	}
@@ -204,7 +204,7 @@ func (l *Leadership) reportHeuristic(ref *pb.BranchRef, answer *pb.SettleRespons
 	if l.Verify(l.ctx) != nil {
 		return
 	}
-	l.Log.Error("heuristic: a branch was committed or rolled back by hand; look at it, mend the data, then acknowledge it with 'concordat tx resolve'",
-		"txn", ref.GetId(), "participant", ref.GetParticipant(), "found", answer.GetSettled().String(), "detail", answer.GetMessage())
-	l.metrics.heuristics.WithLabelValues(ref.GetParticipant(), answer.GetSettled().String()).Inc()
+	l.Log.Error("heuristic: a branch was committed or rolled back by hand; inspect it, repair the data, then acknowledge it with 'concordat tx resolve'",
+		"txn", ref.GetId(), "participant", ref.GetParticipant(), "found", response.GetSettled().String(), "detail", response.GetMessage())
+	l.metrics.heuristics.WithLabelValues(ref.GetParticipant(), response.GetSettled().String()).Inc()
 }

@@ -12,38 +12,37 @@ import (
 )
 
 const (
-	// maxSettling bounds the Commits and Rollbacks that are under way at one participant:
-	// one that comes back after hours has thousands waiting. Prepares are not bounded
-	// here, since they may wait for a lock that only such a Commit releases.
+	// maxSettling limits the Commits and Rollbacks in flight to one participant, which may have thousands pending
+	// after an outage. Prepares bypass the limit: they may wait for a lock that only a queued Commit releases.
 	maxSettling = 256
 	// slowCall is how long a Prepare may stay unanswered before the participant is probed.
 	slowCall = time.Second
 )
 
-// call is one call to a participant. done is called exactly once, also if it is cancelled.
+// call is one RPC to a participant.
 type call struct {
-	op      twophase.Op
-	method  string
-	request func() proto.Message // made when the call is sent
-	answer  proto.Message
-	timeout time.Duration // the participant's; of a Commit or Rollback also ours
-	done    func(error)
+	op       twophase.Op
+	method   string
+	request  func() proto.Message // builds the request at send time, so that its fence is current
+	response proto.Message
+	timeout  time.Duration // sent to the participant; also enforced locally for Commit and Rollback
+	done     func(error)   // called exactly once, even if the call is cancelled
 
-	// What follows is guarded by callQueue.mu.
-	cancelRPC func() // cancels it at the participant; nil before it is sent
+	// Guarded by callQueue.mu.
+	cancelRPC func() // nil until the call is sent
 	cancelled bool
-	late      bool
+	timedOut  bool
 }
 
-// callQueue has the Commits and Rollbacks to one participant that wait to be sent.
+// callQueue holds the Commits and Rollbacks to one participant that wait for a slot.
 type callQueue struct {
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the fields below
 	waiting     []*call
-	settling    int  // how many were sent and are not answered
-	dispatching bool // a goroutine sends what waits
+	settling    int  // number in flight, at most maxSettling
+	dispatching bool // a goroutine is running dispatch
 }
 
-// start makes a call. If the participant is down, it fails at once.
+// start sends a Prepare, or queues a Commit or Rollback. If the participant is down, the call fails unsent.
 func (p *participantClient) start(c *call) {
 	if c.op == twophase.Prepare {
 		p.send(c)
@@ -55,7 +54,7 @@ func (p *participantClient) start(c *call) {
 	p.dispatch()
 }
 
-// dispatch sends waiting calls as long as there is room. One goroutine at a time does it.
+// dispatch sends queued calls while slots are free. Only one goroutine dispatches at a time.
 func (p *participantClient) dispatch() {
 	q := &p.calls
 	q.mu.Lock()
@@ -66,7 +65,7 @@ func (p *participantClient) dispatch() {
 	q.dispatching = true
 	for len(q.waiting) > 0 && q.settling < maxSettling {
 		c := q.waiting[0]
-		q.waiting[0] = nil // the array may stay for long, and would keep the transaction
+		q.waiting[0] = nil // do not let the backing array keep the transaction alive
 		q.waiting = q.waiting[1:]
 		q.settling++
 		q.mu.Unlock()
@@ -84,7 +83,7 @@ func (p *participantClient) send(c *call) {
 	}
 	p.calls.mu.Unlock()
 	if err != nil {
-		p.ended(c, err)
+		p.finishCall(c, err)
 		return
 	}
 	p.sent.Store(true)
@@ -93,34 +92,34 @@ func (p *participantClient) send(c *call) {
 		limit = slowCall
 	}
 	timer := time.AfterFunc(limit, func() { p.onSlow(c) })
-	forget := conn.Begin(c.method, c.request(), c.answer, c.timeout, func(err error) {
+	cancelRPC := conn.Begin(c.method, c.request(), c.response, c.timeout, func(err error) {
 		timer.Stop()
-		p.ended(c, err)
+		p.finishCall(c, err)
 	})
 	p.calls.mu.Lock()
-	c.cancelRPC = forget
+	c.cancelRPC = cancelRPC
 	cancelled := c.cancelled
 	p.calls.mu.Unlock()
 	if cancelled {
-		forget()
+		cancelRPC()
 	}
 }
 
-// onSlow probes the participant, and ends a Commit or Rollback. The driver ends Prepares.
+// onSlow probes the participant and times out a Commit or Rollback. The driver times out Prepares.
 func (p *participantClient) onSlow(c *call) {
 	p.requestProbe()
 	if c.op != twophase.Prepare {
 		p.calls.mu.Lock()
-		c.late = true
+		c.timedOut = true
 		p.calls.mu.Unlock()
 		p.cancel(c)
 	}
 }
 
-// ended handles the answer or the error of a call.
-func (p *participantClient) ended(c *call, err error) {
+// finishCall frees the call's slot and reports its result.
+func (p *participantClient) finishCall(c *call, err error) {
 	p.calls.mu.Lock()
-	if c.late && err != nil {
+	if c.timedOut && err != nil {
 		err = rpc.Errorf(rpc.ReasonDeadline, "no answer within %s", c.timeout)
 	}
 	if c.op != twophase.Prepare {
@@ -128,7 +127,7 @@ func (p *participantClient) ended(c *call, err error) {
 	}
 	p.calls.mu.Unlock()
 	if err == nil {
-		p.answered.Store(int64(p.l.now()))
+		p.lastResponse.Store(int64(p.l.now()))
 	} else if IsUnreachable(err) {
 		p.requestProbe()
 	}
@@ -136,16 +135,16 @@ func (p *participantClient) ended(c *call, err error) {
 	p.dispatch()
 }
 
-// cancel ends a call; nil is none.
+// cancel cancels c, which may be nil.
 func (p *participantClient) cancel(c *call) {
 	if c == nil {
 		return
 	}
 	p.calls.mu.Lock()
 	c.cancelled = true
-	forget := c.cancelRPC
+	cancelRPC := c.cancelRPC
 	p.calls.mu.Unlock()
-	if forget != nil {
-		forget()
+	if cancelRPC != nil {
+		cancelRPC()
 	}
 }

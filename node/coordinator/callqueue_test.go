@@ -8,7 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
-// What waited for a participant must not stay in memory once it was sent.
+// The queue must not keep a call in memory after sending it.
 func TestQueueKeepsNoSentCalls(t *testing.T) {
 	p := &participantClient{problem: errNotProbed}
 	p.calls.dispatching = true

@@ -8,18 +8,15 @@ import (
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
-// A transaction that meets a conflict is restarted with a new attempt (P12).
-
-// maxBlocked is how long a transaction waits at most for the one in its way.
+// maxBlocked is the longest that a restarted transaction waits for the lock holder.
 const maxBlocked = 5 * time.Second
 
-// inOrderFor is how long the participants of a transaction prepare in order after a
-// conflict in a database. Two transactions that each hold a row which the other
-// needs, in two databases, wait until a lock times out: neither database sees
-// both. If all lock the databases in the same order this cannot happen.
+// inOrderFor is how long participants are prepared sequentially after a conflict in a database. Neither of two
+// databases can detect a deadlock that spans both, so it lasts until a lock times out. Preparing the databases in
+// a fixed order prevents such deadlocks.
 const inOrderFor = 10 * time.Second
 
-// inOrder reports whether two participants of rec prepare in order.
+// inOrder reports whether at least two participants of rec are marked for sequential Prepares.
 func (l *Leadership) inOrder(rec *fsm.Txn) bool {
 	l.queueMu.Lock()
 	defer l.queueMu.Unlock()
@@ -32,8 +29,8 @@ func (l *Leadership) inOrder(rec *fsm.Txn) bool {
 	return found > 1
 }
 
-// orderFrom has the participants of rec prepare in order from now on.
-func (l *Leadership) orderFrom(now time.Duration, rec *fsm.Txn) {
+// markInOrder marks the participants of rec for sequential Prepares.
+func (l *Leadership) markInOrder(now time.Duration, rec *fsm.Txn) {
 	l.queueMu.Lock()
 	defer l.queueMu.Unlock()
 	for i := range rec.Branches {
@@ -41,8 +38,8 @@ func (l *Leadership) orderFrom(now time.Duration, rec *fsm.Txn) {
 	}
 }
 
-// conflictsUntil is until when a conflict restarts the transaction: as long as a caller
-// waits, and without one within the first prepare budget. The caller holds mu.
+// conflictsUntil returns the deadline for retrying conflicts: the latest caller's deadline or, without callers,
+// the end of the first prepare budget. t.mu must be held.
 func (t *transaction) conflictsUntil() time.Duration {
 	if t.callers == 0 {
 		return t.begun + t.d.Record().Timeout()
@@ -50,13 +47,13 @@ func (t *transaction) conflictsUntil() time.Duration {
 	return t.callersUntil
 }
 
-// restart proposes the next attempt. If the transaction that holds the lock is known, this
-// one waits for it then. A Restart that was not applied is repeated with the same attempt.
+// restart proposes a new attempt after a conflict (P12). If the lock holder is known, the new attempt waits for
+// it. A retried Restart reuses its attempt.
 func (t *transaction) restart() {
-	t.cancelCalls() // no vote of this attempt counts any more
+	t.cancelCalls() // votes for the old attempt no longer count
 	t.releaseWaiters()
 	if t.blockedBy == "" {
-		t.l.orderFrom(t.l.now(), t.d.Record())
+		t.l.markInOrder(t.l.now(), t.d.Record())
 	} else if t.waitFor(t.l.transaction(t.blockedBy)) {
 		t.d.PauseAfterRestart(jitter(maxBlocked))
 	}
@@ -67,8 +64,8 @@ func (t *transaction) restart() {
 	t.l.Replica.ProposeThen(twophase.RestartCommand(t.d, t.nextAttempt), 0, t.applied)
 }
 
-// waitFor has t wait until the transaction that holds a lock is decided, or the one that runs
-// after it. False: t needs not wait.
+// waitFor adds t to the lock queue of blocker or, if blocker is decided, of its first undecided successor. It
+// reports whether t has to wait.
 func (t *transaction) waitFor(blocker *transaction) bool {
 	t.l.queueMu.Lock()
 	defer t.l.queueMu.Unlock()
@@ -83,7 +80,7 @@ func (t *transaction) waitFor(blocker *transaction) bool {
 	return true
 }
 
-// releaseWaiters lets the oldest transaction run that waits for t. The others wait for that one.
+// releaseWaiters wakes the oldest transaction in t's lock queue and hands it the rest of the queue.
 func (t *transaction) releaseWaiters() {
 	t.l.queueMu.Lock()
 	defer t.l.queueMu.Unlock()

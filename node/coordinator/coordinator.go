@@ -14,28 +14,26 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Config are the settings of a leader.
+// Config configures a Coordinator.
 type Config struct {
 	Limits    Limits
 	Retention Retention
-	// AlertAfter is how long anything may be unsettled before it alerts (P11).
+	// AlertAfter is how long a transaction may stay unfinished before an alert fires (P11).
 	AlertAfter time.Duration
-	// RetryMin and RetryMax bound the back-off between calls to one branch.
+	// RetryMin and RetryMax bound the backoff between calls to one branch.
 	RetryMin, RetryMax time.Duration
 	// CallTimeout bounds one Commit or Rollback call.
 	CallTimeout time.Duration
 }
 
-// Limits bound what one leader takes on.
+// Limits bounds the load that a leader admits.
 type Limits struct {
-	// InFlight and InFlightBytes bound transactions that are not finished, and their payloads.
+	// InFlight limits the number of unfinished transactions, InFlightBytes their payloads and results.
 	InFlight      int
 	InFlightBytes int
-	// Active bounds the unfinished transactions whose participants answer. With more
-	// of them the leader would be no faster, and its heartbeats would be late.
-	// ActiveAtOne bounds the active transactions with a branch at one participant, so
-	// that a slow participant leaves room for the others. It is lower than the number
-	// of streams of one connection (rpc.DefaultMaxStreams).
+	// Active limits the unfinished transactions whose participants respond; more would only delay the leader's
+	// heartbeats. ActiveAtOne is the same limit per participant, so that a slow participant cannot use all
+	// capacity. It must be below rpc.DefaultMaxStreams.
 	Active, ActiveAtOne int
 	// Undelivered bounds the branches of one participant whose last call failed.
 	Undelivered int
@@ -43,15 +41,15 @@ type Limits struct {
 	Branches, PayloadBytes, TransactionBytes int
 }
 
-// Retention says how long the ids of finished transactions are recognized (P8): for Age,
-// or until Count + Outcomes later ones have finished.
+// Retention sets how long the id of a finished transaction is recognized (P8): for Age, or until Count + Outcomes
+// later transactions have finished, whichever comes first.
 type Retention struct {
 	Age time.Duration
-	// Count transactions are kept with their details, Outcomes older ones without.
+	// The newest Count transactions keep their full record; the next Outcomes keep only their outcome.
 	Count, Outcomes int
 }
 
-// Deps are what a coordinator gets from its node.
+// Deps holds the dependencies of a Coordinator. All are required.
 type Deps struct {
 	Config  Config
 	Replica *cluster.Replica
@@ -59,36 +57,36 @@ type Deps struct {
 	Dial    func(address string) (*rpc.Conn, error)
 	Metrics prometheus.Registerer
 	Log     hclog.Logger
-	// DiskLow reports whether there is too little room for new transactions.
+	// DiskLow reports whether free disk space is below the reserve.
 	DiskLow func() bool
-	// Leading is called when the node begins and when it ends to serve as the leader.
+	// Leading is called with true when the node starts serving as leader, and with false when it stops.
 	Leading func(bool)
 	// Notify posts the alerts to the webhook until ctx ends.
 	Notify func(ctx context.Context, alerts func() []*pb.Alert)
 }
 
-// Coordinator leads whenever its node is elected.
+// Coordinator runs a Leadership each time its node is elected.
 type Coordinator struct {
 	Deps
 	metrics *metrics
 	current atomic.Pointer[Leadership]
-	// newest is the newest attempt that this process ever made: a leadership
-	// that is established twice in one term goes on counting (P3). Only Lead uses it.
+	// newest is the last attempt that this process allocated. A second leadership in the same term continues from
+	// it (P3). Only Lead uses it.
 	newest      fsm.Attempt
 	lostHistory atomic.Pointer[string]
 }
 
-// New makes a coordinator. Its Lead is for cluster.Replica.RunLeadership.
+// New returns a Coordinator. Pass its Lead method to cluster.Replica.RunLeadership.
 func New(d Deps) *Coordinator {
 	c := &Coordinator{Deps: d, metrics: newMetrics(d.Metrics)}
 	d.Metrics.MustRegister(collector{c})
 	return c
 }
 
-// Leadership is the leadership of this node, past its barrier and ready; nil if it does not lead.
+// Leadership returns the current leadership, or nil if this node is not ready to serve as leader.
 func (c *Coordinator) Leadership() *Leadership { return c.current.Load() }
 
-// LostHistory says what showed that the log was older than a participant's records; empty if nothing did.
+// LostHistory describes the evidence that the log was older than a participant's records, or returns "".
 func (c *Coordinator) LostHistory() string {
 	if lost := c.lostHistory.Load(); lost != nil {
 		return *lost
@@ -96,7 +94,7 @@ func (c *Coordinator) LostHistory() string {
 	return ""
 }
 
-// Alerts are those of the cluster, if this node leads.
+// Alerts returns the cluster's alerts, or nil if this node does not lead.
 func (c *Coordinator) Alerts() []*pb.Alert {
 	if l := c.Leadership(); l != nil {
 		return l.alerts.List()
@@ -104,14 +102,14 @@ func (c *Coordinator) Alerts() []*pb.Alert {
 	return nil
 }
 
-// Lead leads until ctx ends. The caller waits for it before the next leadership may start.
+// Lead serves as leader until ctx is done. Calls must not overlap.
 func (c *Coordinator) Lead(ctx context.Context, won cluster.Leadership) {
 	for ctx.Err() == nil {
 		c.leadGeneration(ctx, won)
 	}
 }
 
-// leadGeneration leads until the leadership is over or a new generation has begun.
+// leadGeneration runs one Leadership, until ctx is done or a new generation starts.
 func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership) {
 	l := c.newLeadership(ctx, won)
 	defer l.end()

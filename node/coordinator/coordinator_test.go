@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// newTestLeadership is a leadership without a replica, whose participants are not probed.
+// newTestLeadership returns a leadership that has no replica and does not probe participants.
 func newTestLeadership(ctx context.Context, dial func(string) (*rpc.Conn, error)) *Leadership {
 	c := &Coordinator{Deps: Deps{Log: hclog.NewNullLogger(), Dial: dial, Config: Config{CallTimeout: time.Hour}}, metrics: newMetrics(prometheus.NewRegistry())}
 	l := &Leadership{
@@ -32,8 +32,8 @@ func newTestLeadership(ctx context.Context, dial func(string) (*rpc.Conn, error)
 	return l
 }
 
-// answering is a client that takes its participant to answer.
-func (l *Leadership) answering(name string) *participantClient {
+// reachableClient returns a client that considers its participant reachable.
+func (l *Leadership) reachableClient(name string) *participantClient {
 	p := l.client(name)
 	p.problem, p.inUse = nil, "127.0.0.1:1"
 	return p
@@ -56,18 +56,18 @@ func (p *participantClient) setSettling(n int) {
 	p.calls.settling = n
 }
 
-// owed counts the Commits and Rollbacks that are not answered.
-func (q *callQueue) owed() int {
+// pending returns the number of Commits and Rollbacks that are queued or in flight.
+func (q *callQueue) pending() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.settling + len(q.waiting)
 }
 
-func noWay(string) (*rpc.Conn, error) { return nil, errors.New("no way") }
+func failDial(string) (*rpc.Conn, error) { return nil, errors.New("dial failed") }
 
-// A call that ends makes room for one of another transaction, which fails at once: the
-// other transaction is run on the same stack, while the leadership waits to end. It ends.
-func TestTransactionsRunEachOtherAsTheLeadershipEnds(t *testing.T) {
+// Freeing a slot sends another transaction's call. If that call fails immediately, its transaction runs on the
+// same stack. This must not deadlock with a closing leadership.
+func TestNestedHandlersDoNotDeadlockWithClose(t *testing.T) {
 	var l *Leadership
 	closed := make(chan struct{})
 	l = newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) {
@@ -75,12 +75,12 @@ func TestTransactionsRunEachOtherAsTheLeadershipEnds(t *testing.T) {
 			defer close(closed)
 			l.handlers.Lock()
 		}()
-		for l.handlers.TryRLock() { // until it waits for those inside
+		for l.handlers.TryRLock() { // spin until Lock is waiting
 			l.handlers.RUnlock()
 		}
-		return nil, errors.New("no way")
+		return nil, errors.New("dial failed")
 	})
-	p := l.answering("p")
+	p := l.reachableClient("p")
 	p.setSettling(maxSettling)
 	waits := l.add("waits", fsm.Committing, "p")
 	waits.start(waits.rec)
@@ -89,14 +89,14 @@ func TestTransactionsRunEachOtherAsTheLeadershipEnds(t *testing.T) {
 	p.dispatch()
 	l.handlers.RUnlock()
 	<-closed
-	if owed := p.calls.owed(); owed != maxSettling-1 {
-		t.Errorf("%d are owed", owed)
+	if pending := p.calls.pending(); pending != maxSettling-1 {
+		t.Errorf("%d are pending", pending)
 	}
 }
 
-// However a call ends, its place is free for the next: cancelled while it waits, is sent or has failed.
-func TestPlacesAreGivenBack(t *testing.T) {
-	p := newTestLeadership(t.Context(), noWay).answering("p")
+// A call frees its slot whether it is cancelled while queued, while being sent, or after it failed.
+func TestCancelledCallFreesItsSlot(t *testing.T) {
+	p := newTestLeadership(t.Context(), failDial).reachableClient("p")
 	for range 2000 {
 		c := &call{op: twophase.Commit, done: func(error) {}}
 		var all sync.WaitGroup
@@ -104,35 +104,33 @@ func TestPlacesAreGivenBack(t *testing.T) {
 		all.Go(func() { p.cancel(c) })
 		all.Wait()
 		p.dispatch()
-		if owed := p.calls.owed(); owed != 0 {
-			t.Fatalf("%d places are taken", owed)
+		if pending := p.calls.pending(); pending != 0 {
+			t.Fatalf("%d slots leaked", pending)
 		}
 	}
 }
 
-// Calls for a decision are owed until they have ended, also those that wait. A participant
-// that is down is not called, and what waits for it fails.
+// Calls to a participant that is down fail without dialing, including queued calls.
 func TestNothingIsSentToAParticipantThatIsDown(t *testing.T) {
 	dials := 0
-	p := newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) { dials++; return nil, errors.New("no way") }).client("p")
+	p := newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) { dials++; return nil, errors.New("dial failed") }).client("p")
 	var errs []error
 	start := func(op twophase.Op) { p.start(&call{op: op, done: func(err error) { errs = append(errs, err) }}) }
 	p.setSettling(maxSettling)
 	start(twophase.Commit)
 	start(twophase.Prepare)
-	if owed := p.calls.owed(); owed != maxSettling+1 || len(errs) != 1 {
-		t.Errorf("%d are owed, %d ended", owed, len(errs))
+	if pending := p.calls.pending(); pending != maxSettling+1 || len(errs) != 1 {
+		t.Errorf("%d are pending, %d ended", pending, len(errs))
 	}
 	p.setSettling(0)
 	p.dispatch()
-	if owed := p.calls.owed(); owed != 0 || len(errs) != 2 || dials != 0 || !errors.Is(errors.Join(errs...), twophase.ErrDown) {
-		t.Errorf("%d are owed after %d dials; calls came to %v", owed, dials, errs)
+	if pending := p.calls.pending(); pending != 0 || len(errs) != 2 || dials != 0 || !errors.Is(errors.Join(errs...), twophase.ErrDown) {
+		t.Errorf("%d are pending after %d dials; errors: %v", pending, dials, errs)
 	}
 }
 
-// A Commit that is cancelled while it waits for room is not sent.
 func TestCancelledCallIsNotSent(t *testing.T) {
-	p := newTestLeadership(t.Context(), noWay).answering("p")
+	p := newTestLeadership(t.Context(), failDial).reachableClient("p")
 	p.setSettling(maxSettling)
 	var ended error
 	c := &call{op: twophase.Commit, done: func(err error) { ended = err }}
@@ -140,13 +138,13 @@ func TestCancelledCallIsNotSent(t *testing.T) {
 	p.cancel(c)
 	p.setSettling(0)
 	p.dispatch()
-	if rpc.ReasonOf(ended) != rpc.ReasonCancelled || p.calls.owed() != 0 {
-		t.Errorf("the call ended with %v, %d are owed", ended, p.calls.owed())
+	if rpc.ReasonOf(ended) != rpc.ReasonCancelled || p.calls.pending() != 0 {
+		t.Errorf("the call ended with %v, %d are pending", ended, p.calls.pending())
 	}
 }
 
-// An undecided transaction of an older generation waits for an operator. Its abort asks no
-// participant to prepare, since that one may have committed.
+// Aborting an undecided transaction of an older generation must not send Prepares: the participant may already
+// have committed.
 func TestAbortOfAnOlderGenerationPreparesNothing(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -161,22 +159,22 @@ func TestAbortOfAnOlderGenerationPreparesNothing(t *testing.T) {
 	}
 	defer replica.Close(context.Background())
 	var calls atomic.Int64
-	l := newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) { calls.Add(1); return nil, errors.New("no way") })
+	l := newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) { calls.Add(1); return nil, errors.New("dial failed") })
 	l.Replica = replica
-	l.answering("p")
-	f := l.add("t", fsm.Preparing, "p")
+	l.reachableClient("p")
+	txn := l.add("t", fsm.Preparing, "p")
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	_, _ = l.abort(ctx, f, "")
-	if decision := f.d.Decision(); decision == nil || decision.Commit || calls.Load() > 0 {
+	_, _ = l.abort(ctx, txn, "")
+	if decision := txn.d.Decision(); decision == nil || decision.Commit || calls.Load() > 0 {
 		t.Errorf("decision %+v after %d calls", decision, calls.Load())
 	}
 }
 
-// A new leader that started 77,000 transactions at once kept Raft from the processor and lost the leadership.
+// Regression test: a new leader that started 77,000 transactions together starved Raft and lost its leadership.
 func TestResumedTransactionsStartInChunks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newTestLeadership(t.Context(), noWay)
+		l := newTestLeadership(t.Context(), failDial)
 		var resumed []*transaction
 		for i := range 2 * resumeChunk {
 			resumed = append(resumed, l.add(fmt.Sprint(i), fsm.Committing, "p"))
@@ -192,7 +190,7 @@ func TestResumedTransactionsStartInChunks(t *testing.T) {
 				r.mu.Unlock()
 			}
 			if started != n {
-				t.Errorf("%d were started, should be %d", started, n)
+				t.Errorf("%d were started, want %d", started, n)
 			}
 		}
 		done := make(chan struct{})
@@ -207,34 +205,32 @@ func TestResumedTransactionsStartInChunks(t *testing.T) {
 	})
 }
 
-// The answer to a call that was replaced changes nothing.
+// The result of a replaced call is ignored.
 func TestLateVoteLeavesTheCommitAlone(t *testing.T) {
-	l := newTestLeadership(t.Context(), noWay)
-	f := l.add("t", fsm.Committing, "p")
-	f.d, _ = twophase.New(&l.driver, f.rec, 1)
+	l := newTestLeadership(t.Context(), failDial)
+	txn := l.add("t", fsm.Committing, "p")
+	txn.d, _ = twophase.New(&l.driver, txn.rec, 1)
 	commit := &call{op: twophase.Commit}
-	f.branches[0].out = commit
-	f.answered(0, &call{op: twophase.Prepare}, errors.New("late"), nil)
-	if f.branches[0].out != commit || f.branches[0].undelivered.Load() != 0 || l.inactive.Load() != 0 {
-		t.Errorf("the commit is out: %v, %d wait", f.branches[0].out == commit, l.inactive.Load())
+	txn.branches[0].inFlight = commit
+	txn.onResponse(0, &call{op: twophase.Prepare}, errors.New("late"), nil)
+	if txn.branches[0].inFlight != commit || txn.branches[0].undelivered.Load() != 0 || l.inactive.Load() != 0 {
+		t.Errorf("Commit in flight: %v; %d inactive transactions", txn.branches[0].inFlight == commit, l.inactive.Load())
 	}
 }
 
-// The answer of Decide is in the transaction's hands when the leadership ends and
-// fails every waiting caller: they are told "unknown", and the transaction goes on.
-func TestDecideIsAnsweredAsTheLeadershipEnds(t *testing.T) {
-	l := newTestLeadership(t.Context(), noWay)
-	f := l.add("t", fsm.Committing, "p")
-	f.d, _ = twophase.New(&l.driver, f.rec, 1)
+// If the decision is applied just after close has failed the callers, they still get OUTCOME_UNKNOWN.
+func TestDecisionAfterClose(t *testing.T) {
+	l := newTestLeadership(t.Context(), failDial)
+	txn := l.add("t", fsm.Committing, "p")
+	txn.d, _ = twophase.New(&l.driver, txn.rec, 1)
 	l.close()
-	f.do(twophase.Effect{Op: twophase.Decided})
-	if _, _, err := f.state(); rpc.ReasonOf(err) != rpc.ReasonOutcomeUnknown {
-		t.Errorf("callers are told %v", err)
+	txn.execute(twophase.Effect{Op: twophase.Decided})
+	if _, _, err := txn.state(); rpc.ReasonOf(err) != rpc.ReasonOutcomeUnknown {
+		t.Errorf("callers got %v, want OUTCOME_UNKNOWN", err)
 	}
 }
 
-// Participants of a transaction that met a conflict in a database prepare in
-// order with each other, for a while.
+// After a conflict in a database, the transaction's participants are prepared sequentially for inOrderFor.
 func TestInOrderAfterAConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &Leadership{start: time.Now(), prepareInOrderUntil: map[string]time.Duration{}}
@@ -252,7 +248,7 @@ func TestInOrderAfterAConflict(t *testing.T) {
 			}
 		}
 		check(false, "a", "b")
-		l.orderFrom(l.now(), over("a", "b"))
+		l.markInOrder(l.now(), over("a", "b"))
 		check(true, "c", "b", "a")
 		check(false, "a", "c")
 		check(false, "a")
@@ -261,31 +257,30 @@ func TestInOrderAfterAConflict(t *testing.T) {
 	})
 }
 
-// What only the leader has heard is not told as the state: a new leader would
-// tell COMMITTING after this one told COMMITTED.
-func TestStateIsToldWhenItIsLogged(t *testing.T) {
+// Get reports COMMITTED only after Finish is logged. Otherwise a new leader could report COMMITTING again.
+func TestGetWaitsForFinish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newTestLeadership(t.Context(), noWay)
-		f := l.add("t", fsm.Committing, "p")
-		f.d, _ = twophase.New(&l.driver, f.rec, 1)
+		l := newTestLeadership(t.Context(), failDial)
+		txn := l.add("t", fsm.Committing, "p")
+		txn.d, _ = twophase.New(&l.driver, txn.rec, 1)
 		get := func() (TransactionView, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			return l.Get(ctx, "t")
 		}
-		if a, err := get(); err != nil || a.Record != f.rec && a.Record.State != fsm.Committing {
+		if a, err := get(); err != nil || a.Record != txn.rec && a.Record.State != fsm.Committing {
 			t.Errorf("committing: %v, %v", a.Record, err)
 		}
-		f.d.OnAck(2, 0, fsm.SettledDone)
+		txn.d.OnAck(2, 0, fsm.SettledDone)
 		if a, err := get(); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("heard and not logged: %v, %v", a.Record, err)
+			t.Errorf("acknowledged but not logged: %v, %v", a.Record, err)
 		}
-		logged := *f.rec
+		logged := *txn.rec
 		logged.State, logged.FinishIndex = fsm.Committed, 9
 		time.AfterFunc(time.Millisecond, func() {
-			f.mu.Lock()
-			defer f.mu.Unlock()
-			f.rec = &logged
+			txn.mu.Lock()
+			defer txn.mu.Unlock()
+			txn.rec = &logged
 		})
 		if a, err := get(); err != nil || a.Record != &logged {
 			t.Errorf("logged: %v, %v", a.Record, err)
@@ -305,20 +300,20 @@ func TestAgeOfAResumedTransaction(t *testing.T) {
 	}
 }
 
-// What an earlier leader has decided takes no place of new transactions, however much it is.
+// Transactions that an earlier leader decided do not count against the limits on active transactions.
 func TestBacklogIsNotActive(t *testing.T) {
-	l := newTestLeadership(t.Context(), noWay)
-	f := l.add("t", fsm.Committing, "p")
-	f.backlog = true
-	f.setInactive(true)
-	f.d, _ = twophase.New(&l.driver, f.rec, 1)
-	f.countWaiting()
-	if active := f.branches[0].active.Load(); active != 0 || l.inactive.Load() != 1 {
-		t.Errorf("%d are active, %d wait", active, l.inactive.Load())
+	l := newTestLeadership(t.Context(), failDial)
+	txn := l.add("t", fsm.Committing, "p")
+	txn.backlog = true
+	txn.setInactive(true)
+	txn.d, _ = twophase.New(&l.driver, txn.rec, 1)
+	txn.updateCounters()
+	if active := txn.branches[0].active.Load(); active != 0 || l.inactive.Load() != 1 {
+		t.Errorf("%d are active, %d inactive", active, l.inactive.Load())
 	}
-	f.gone = true
-	f.countWaiting()
+	txn.retired = true
+	txn.updateCounters()
 	if n := l.inactive.Load(); n != 0 {
-		t.Errorf("%d wait after its end", n)
+		t.Errorf("%d are inactive after removal", n)
 	}
 }

@@ -1,22 +1,26 @@
-// Package coordinator is what a node does while it leads: it takes transactions in, calls
-// their participants, and resumes what an earlier leader has left.
+// Package coordinator does the work of the leader: it admits transactions, calls their participants, and resumes
+// the transactions of earlier leaders. Package twophase decides each step; this package does the I/O.
 //
-//	coordinator.go    New and Lead: a coordinator leads once for each term that its node wins
-//	leadership.go     what belongs to one leadership, and its end
-//	submit.go         a Submit: look the id up, begin the transaction, wait for its outcome
-//	admission.go      limits on what a leader takes on
-//	transaction.go    one transaction: events come in, and what twophase asks for is done
-//	call.go           Prepare, Commit and Rollback of a branch
-//	callqueue.go      the calls to one participant
-//	participant.go    the connection to one participant: which endpoint answers
-//	conflict.go       restarts after a conflict, and the queues for locks
-//	resume.go         what a new leader takes over
-//	history.go        whether the log is older than what participants know
-//	inquiry.go        what a leader says to participants in doubt
-//	operator.go       abort, retry and resolve
-//	registry.go       the registry of participants
-//	housekeeping.go   forgets finished transactions
-//	alerts.go         alerts of the cluster
-//	metrics.go        metrics of a leader
-//	errors.go         errors for callers
+// A Coordinator lives as long as its node. Each time the node is elected, it creates a Leadership, which holds
+// one transaction per unfinished record and one participantClient per participant. All of these are in memory
+// only: the next leader rebuilds them from the replicated state. Start reading at Leadership.Submit.
+//
+//	coordinator.go   Coordinator, its configuration, and Lead
+//	leadership.go    state and shutdown of one leadership
+//	submit.go        Submit and Get
+//	admission.go     limits on new transactions
+//	transaction.go   the event loop of one transaction, and its proposals
+//	call.go          Prepare, Commit and Rollback calls
+//	callqueue.go     queuing, timeouts and cancellation of calls
+//	participant.go   probes and endpoint selection for one participant
+//	conflict.go      restarts after a conflict, and lock queues
+//	resume.go        resumption after a failover
+//	history.go       detection of a log restored from an older copy
+//	inquiry.go       the leader's part in answering participants in doubt
+//	operator.go      Abort, Retry and Resolve
+//	registry.go      registration of participants and node addresses
+//	housekeeping.go  periodic alert evaluation and retention
+//	alerts.go        cluster alerts
+//	metrics.go       leader metrics
+//	errors.go        errors returned to clients
 package coordinator

@@ -10,14 +10,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// about is an error about a transaction.
-func about(id string, reason rpc.ErrorReason, format string, args ...any) *rpc.Error {
+func txnErrorf(id string, reason rpc.ErrorReason, format string, args ...any) *rpc.Error {
 	e := rpc.Errorf(reason, format, args...)
 	e.Txn = id
 	return e
 }
 
-// NotLeader names the leader as far as this node knows it.
+// NotLeader returns a NOT_LEADER error that names the current leader, if known.
 func NotLeader(r *cluster.Replica) error {
 	st := r.Status()
 	e := rpc.Errorf(rpc.ReasonNotLeader, "node %s does not lead", st.NodeID)
@@ -28,7 +27,7 @@ func NotLeader(r *cluster.Replica) error {
 	return e
 }
 
-// AddressOf is a node's announced gRPC address, empty if there is none yet.
+// AddressOf returns a node's gRPC address, or "" if the node has not announced one.
 func AddressOf(r *cluster.Replica, node string) (address string) {
 	r.View(func(m *fsm.Machine) {
 		for _, a := range m.Nodes() {
@@ -40,21 +39,21 @@ func AddressOf(r *cluster.Replica, node string) (address string) {
 	return address
 }
 
-// idReused says what became of the first transaction with the id: rec is its record,
-// or nil before its Begin is applied. The message does not suggest a new id: if both requests
-// mean the same order, a new id would run it twice.
+// idReused returns an error with the state of the transaction that owns the id. rec is its record, or nil before
+// its Begin is applied. The message does not suggest a new id: if both requests are the same order, a new id
+// would run it twice.
 func idReused(id string, rec *fsm.Txn) error {
 	state := fsm.Preparing
 	if rec != nil {
 		state = rec.State
 	}
-	e := about(id, rpc.ReasonIDReused, "id %s was already used by a transaction with different content, which is %s; this request was not run. "+
+	e := txnErrorf(id, rpc.ReasonIDReused, "id %s was already used by a transaction with different content, which is %s; this request was not run. "+
 		"Get the id to compare: if both are the same order, use the outcome of the first", id, state)
 	e.Details = map[string]string{"state": pb.State(state).String(), "outcome": OutcomeOf(state).String()}
 	return e
 }
 
-// OutcomeOf is the outcome that a state stands for.
+// OutcomeOf returns COMMIT or ABORT for a decided state, and OUTCOME_UNSPECIFIED otherwise.
 func OutcomeOf(s fsm.State) pb.Outcome {
 	switch {
 	case !s.Decided():
@@ -65,15 +64,15 @@ func OutcomeOf(s fsm.State) pb.Outcome {
 	return pb.Outcome_ABORT
 }
 
-func expired(id string) error {
-	return about(id, rpc.ReasonExpired,
-		"nothing is known of id %s any more, and it may have run since its first try: look at the data before you submit it under a new id", id)
+func expired(id string) *rpc.Error {
+	return txnErrorf(id, rpc.ReasonExpired,
+		"transaction %s may have run and been forgotten since its first try: check the data before you submit it under a new id", id)
 }
 
-// lostLeadership is the answer to callers of a deposed leader: unknown, never abort (P10).
+// lostLeadership returns the error for callers of a deposed leader. The outcome is unknown, not ABORT (P10).
 func lostLeadership(id string) error {
-	return about(id, rpc.ReasonOutcomeUnknown,
-		"this node lost the leadership while transaction %s was under way; submit the same id and content again, or abort the id, to learn its outcome", id)
+	return txnErrorf(id, rpc.ReasonOutcomeUnknown,
+		"this node lost the leadership while transaction %s was in progress; submit the same id and content again, or abort the id, to learn its outcome", id)
 }
 
 func overloaded(format string, args ...any) *rpc.Error {
@@ -82,22 +81,21 @@ func overloaded(format string, args ...any) *rpc.Error {
 	return e
 }
 
-// proposeError is the answer to a request that begins or refuses a transaction, and whose
-// command was not applied, or may not have been.
+// proposeError converts the error of a proposal to an error for the client.
 func proposeError(err error, id string) error {
 	switch {
 	case cluster.ProposalStatusOf(err) != cluster.NotApplied:
-		return about(id, rpc.ReasonOutcomeUnknown,
-			"the log did not say whether transaction %s began; submit the same id and content again, or abort the id: %w", id, err)
+		return txnErrorf(id, rpc.ReasonOutcomeUnknown,
+			"it is unknown whether transaction %s began; submit the same id and content again, or abort the id: %w", id, err)
 	case errors.Is(err, cluster.ErrQueueFull):
 		return overloaded("the log's queue is full")
 	case errors.Is(err, cluster.ErrTooLarge), errors.Is(err, cluster.ErrUnencodable):
-		return rpc.Errorf(rpc.ReasonInvalidArgument, "the log cannot take this request: %w", err)
+		return rpc.Errorf(rpc.ReasonInvalidArgument, "this request cannot be logged: %w", err)
 	}
 	return rpc.Errorf(rpc.ReasonNotLeader, "this node does not lead: %w", err)
 }
 
-// rejections are the wire's words for what the state machine rejects; CONFLICTING_STATE is the rest.
+// rejections maps state machine rejections to error reasons. The default is CONFLICTING_STATE.
 var rejections = map[fsm.RejectionKind]rpc.ErrorReason{
 	fsm.KindNotFound:           rpc.ReasonNotFound,
 	fsm.KindNotDecided:         rpc.ReasonNotDecided,
@@ -105,17 +103,17 @@ var rejections = map[fsm.RejectionKind]rpc.ErrorReason{
 	fsm.KindParticipantClosed:  rpc.ReasonParticipantDraining,
 	fsm.KindIncarnation:        rpc.ReasonWrongIncarnation,
 	fsm.KindMalformed:          rpc.ReasonInvalidArgument,
-	// The leadership changed meanwhile: try again.
+	// The leadership changed concurrently, so the client should retry.
 	fsm.KindWrongTerm: rpc.ReasonNotReady, fsm.KindAttemptBegun: rpc.ReasonNotReady, fsm.KindExists: rpc.ReasonNotReady,
 }
 
 func rejectionError(r *fsm.Rejection, id string) *rpc.Error {
 	if r.Kind == fsm.KindExpired {
-		return rpc.FromError(expired(id))
+		return expired(id)
 	}
 	reason, ok := rejections[r.Kind]
 	if !ok {
 		reason = rpc.ReasonConflictingState
 	}
-	return about(id, reason, "%w", r)
+	return txnErrorf(id, reason, "%w", r)
 }

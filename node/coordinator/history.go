@@ -11,24 +11,23 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// compareTimeout is how long a new leader waits for the participants' first answers.
+// compareTimeout is how long a new leader waits for the first probe of each participant.
 const compareTimeout = 250 * time.Millisecond
 
-// compareWithParticipants asks every participant what it was told, before this leadership
-// decides or answers anything: the nodes may have been restored from older copies of
-// their disks, and only participants can tell (P14). A participant that does not answer
-// is sent nothing until it does.
+// compareWithParticipants probes every participant before this leadership serves requests. If all nodes were
+// restored from older copies, only the participants' fences reveal it (P14). A participant receives no calls
+// until it has answered a probe.
 func (l *Leadership) compareWithParticipants() {
 	l.awaitProbes(l.ctx, compareTimeout, l.registered())
 }
 
-// awaitProbes waits until participants were probed, at most for a time.
+// awaitProbes waits up to timeout for the first probe of each participant.
 func (l *Leadership) awaitProbes(ctx context.Context, timeout time.Duration, participants []*fsm.Participant) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var clients []*participantClient
 	for _, p := range participants {
-		clients = append(clients, l.client(p.Name)) // all are probed at the same time
+		clients = append(clients, l.client(p.Name)) // starts the probes, which run concurrently
 	}
 	for _, p := range clients {
 		select {
@@ -38,14 +37,13 @@ func (l *Leadership) awaitProbes(ctx context.Context, timeout time.Duration, par
 	}
 }
 
-// compareHistory returns an error if the log is older than the participant's data. Then it
-// also begins a new generation, which ends this leadership.
+// compareHistory checks the log against the fence that a participant has stored. If the log is older, it starts a
+// new generation, which ends this leadership, and returns an error.
 func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) error {
 	l.mu.Lock()
 	p := l.clients[participant]
 	l.mu.Unlock()
-	// first: this leadership has sent nothing to this participant. It is false for a name that
-	// was registered later: its data may have received this term under an earlier name.
+	// A participant registered during this leadership may have seen this term under an earlier name.
 	first := p != nil && p.createdBeforeReady && !p.sent.Load()
 	if !l.logIsOlderThan(d, first) {
 		if p != nil {
@@ -53,18 +51,18 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 		}
 		return nil
 	}
-	// A newer leader may have told the participant: then this one is deposed.
+	// The fence may come from a newer leader. In that case this node is deposed, and no history is lost.
 	if err := l.Verify(l.ctx); err != nil {
 		return err
 	}
 	if l.ending.CompareAndSwap(false, true) {
-		l.beginGeneration(participant, d)
+		l.startGeneration(participant, d)
 	}
 	return NotLeader(l.Replica)
 }
 
-// logIsOlderThan reports whether the log of a verified leader lacks what a participant was told.
-// first: this leadership has not sent the participant anything yet.
+// logIsOlderThan reports whether a participant has seen history that this leader's log lacks. first is true if
+// this leadership has not sent the participant any call yet.
 func (l *Leadership) logIsOlderThan(d *pb.DescribeResponse, first bool) bool {
 	floor := rpc.AttemptFrom(d.GetFloor())
 	switch {
@@ -73,21 +71,20 @@ func (l *Leadership) logIsOlderThan(d *pb.DescribeResponse, first bool) bool {
 	case d.GetGeneration() != l.generation:
 		return d.GetGeneration() > l.generation
 	case d.GetTerm() > l.Term, d.GetTerm() == l.Term && first && !l.continued:
-		return true // a term has one leader, and this is not the one that the participant knows
+		return true // the participant has seen another leader in this term or a later one
 	case floor.Generation != l.generation:
 		return false
 	}
 	var newest fsm.Attempt
 	l.Replica.View(func(m *fsm.Machine) { newest = m.NewestBegun(floor.Generation, floor.Term) })
-	// The leader that sent this floor had decided every attempt below it, and knew the attempt
-	// before the floor, or a newer one, to have begun. If this log lacks it, this log is older.
+	// The leader that sent this floor had decided every attempt below it, and had applied the Begin of the
+	// preceding attempt or a newer one. A log that lacks either is older.
 	return floor.Sequence > newest.Sequence+1 || l.attempts.Floor().Less(floor)
 }
 
-// beginGeneration logs a new generation and ends this leadership; the next one begins in
-// it at once. Its attempts are above all that participants know, and branches of older
-// generations are kept for an operator.
-func (l *Leadership) beginGeneration(participant string, d *pb.DescribeResponse) {
+// startGeneration logs a new generation and ends this leadership; Lead immediately starts the next. New attempts
+// then sort above all that participants have seen. Branches of older generations are left to an operator.
+func (l *Leadership) startGeneration(participant string, d *pb.DescribeResponse) {
 	generation := max(l.generation, d.GetGeneration()) + 1
 	lost := fmt.Sprintf("the nodes' logs are older than what participant %s has recorded (term %d, attempts below %s): the nodes were restored from older copies; generation %d begins",
 		participant, d.GetTerm(), rpc.AttemptFrom(d.GetFloor()), generation)
@@ -99,7 +96,7 @@ func (l *Leadership) beginGeneration(participant string, d *pb.DescribeResponse)
 		Node:       &fsmpb.NodeAddress{Id: self.ID, RpcAddress: self.RPCAddress, HttpAddress: self.HTTPAddress},
 	}}})
 	if err != nil {
-		l.Log.Warn("the new generation was not logged; it is tried again", "generation", generation, "error", err)
+		l.Log.Warn("could not log the new generation; retrying", "generation", generation, "error", err)
 		Pause(l.ctx, probePause)
 	}
 	l.end()

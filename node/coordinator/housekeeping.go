@@ -11,7 +11,7 @@ import (
 // housekeepEvery is how often the leader evaluates its alerts and forgets finished transactions.
 const housekeepEvery = time.Second
 
-// housekeep does the regular work of a leadership until it ends.
+// housekeep runs the periodic tasks until the leadership ends.
 func (l *Leadership) housekeep() {
 	l.wg.Go(func() { l.Notify(l.ctx, l.alerts.List) })
 	tick := time.NewTicker(housekeepEvery)
@@ -28,8 +28,8 @@ func (l *Leadership) housekeep() {
 	}
 }
 
-// forget drops finished transactions by logged commands (P8). It warns once if ids are
-// forgotten before the retention ends.
+// forget proposes commands that drop finished transactions (P8). It warns once if ids are dropped before
+// Retention.Age.
 func (l *Leadership) forget(r *twophase.Retention, warned *bool) {
 	keep := l.Config.Retention
 	for more := true; more && l.ctx.Err() == nil; {
@@ -43,14 +43,14 @@ func (l *Leadership) forget(r *twophase.Retention, warned *bool) {
 		l.metrics.idsShort.Set(short.Seconds())
 		if short > 0 && !*warned {
 			*warned = true
-			l.Log.Warn("ids of finished transactions are recognized for a shorter time than --retention, since there are too many: after that time a repeated Submit runs again; raise --retention-outcomes",
+			l.Log.Warn("too many finished transactions: ids are recognized for a shorter time than --retention, and a Submit retried after that time runs again; raise --retention-outcomes",
 				"retention", keep.Age, "recognized_for", age, "retention_outcomes", keep.Outcomes)
 		}
 		if c == nil {
 			return
 		}
 		if _, err := l.Replica.Propose(l.ctx, &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: c}}); err != nil {
-			return // not applied or not known: what is left is looked up again
+			return // the next tick retries
 		}
 	}
 }

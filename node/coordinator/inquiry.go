@@ -9,8 +9,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Inquire returns how the leader sees the attempts of branches that a participant asks about,
-// and the floor; false if it may not say anything, since the log may lack what the participant was told.
+// Inquire returns the leader's view of each branch's attempt, and the floor. ok is false if this node may not
+// answer as leader: it could not verify its leadership, or has not yet checked its log against the participant's
+// fence.
 func (l *Leadership) Inquire(ctx context.Context, participant string, branches []*pb.BranchRef) (views []twophase.LeaderView, floor fsm.Attempt, ok bool) {
 	// A removed participant is not probed.
 	if p := l.participant(participant); p == nil || p.State != fsm.ParticipantRemoved && !l.client(participant).compared.Load() {

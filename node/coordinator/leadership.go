@@ -2,7 +2,9 @@ package coordinator
 
 import (
 	"context"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,41 +16,39 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Leadership is everything that ends when this node no longer leads.
+// Leadership holds the leader's in-memory state for one term and generation. It is safe for concurrent use.
 type Leadership struct {
 	Deps
 	coordinator *Coordinator
 	metrics     *metrics
 	ctx         context.Context
-	end         context.CancelFunc // of ctx
-	ending      atomic.Bool        // a new generation begins
+	end         context.CancelFunc // cancels ctx
+	ending      atomic.Bool        // a new generation is being logged
 	Term        uint64
-	continued   bool // cluster.Leadership.Continued
+	continued   bool // this process has led in the same term before
 	ClusterID   string
 	generation  uint32
 	start       time.Time
 	attempts    *twophase.Attempts
 	driver      twophase.Config
 
-	// wg has the goroutines that run as long as the leadership.
-	wg sync.WaitGroup
-	// handlers is held for reading by the goroutines that handle events of transactions.
-	// At the end it is locked for good, so that no more are handled.
+	wg sync.WaitGroup // background goroutines
+	// handlers is read-locked while a transaction handles events. close locks it permanently, which waits for
+	// running handlers and prevents new ones.
 	handlers sync.RWMutex
 
-	// inactive counts the transactions that wait for a participant that does not answer, and those
-	// that an earlier leader has decided.
+	// inactive counts the transactions that are exempt from Limits.Active; see transaction.setInactive.
 	inactive atomic.Int64
-	// lastVoteDuration is how long the participants took to vote for the last commit.
+	// lastVoteDuration is the duration of phase 1 of the last commit, in nanoseconds.
 	lastVoteDuration atomic.Int64
 
 	alerts AlertSet // of the cluster
 
 	queueMu sync.Mutex // guards the lock queues, and prepareInOrderUntil
-	// prepareInOrderUntil has the participants that get Prepares one after the other, and until when.
+	// prepareInOrderUntil maps a participant to the end of its sequential Prepares; see inOrderFor.
 	prepareInOrderUntil map[string]time.Duration
 
-	mu           sync.Mutex // guards what follows
+	mu           sync.Mutex // guards the fields below
 	transactions map[string]*transaction
 	bytes        int // of payloads and results in flight
 	clients      map[string]*participantClient
@@ -67,12 +67,12 @@ func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership)
 	return l
 }
 
-// jitter spreads a delay over its upper half.
+// jitter returns a random duration between d/2 and d.
 func jitter(d time.Duration) time.Duration {
 	return d/2 + rand.N(d/2+1)
 }
 
-// Pause waits for d or the end of ctx.
+// Pause sleeps for d or until ctx is done.
 func Pause(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():
@@ -80,16 +80,16 @@ func Pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// now is the leadership's monotonic clock; never 0, which means "not planned".
+// now returns the monotonic time since the leadership started. It is never 0, which means "not scheduled".
 func (l *Leadership) now() time.Duration { return time.Since(l.start) + 1 }
 
-// participant is the registry's record, or nil.
+// participant returns a participant's registry record, or nil.
 func (l *Leadership) participant(name string) (p *fsm.Participant) {
 	l.Replica.View(func(m *fsm.Machine) { p = m.Participant(name) })
 	return p
 }
 
-// registered are the participants that are not removed.
+// registered returns the participants that are not removed.
 func (l *Leadership) registered() (list []*fsm.Participant) {
 	l.Replica.View(func(m *fsm.Machine) {
 		for _, p := range m.Participants() {
@@ -101,8 +101,8 @@ func (l *Leadership) registered() (list []*fsm.Participant) {
 	return list
 }
 
-// addLocked adds a transaction with branches at the named participants; the
-// caller holds the lock and has checked that the id is free.
+// addLocked adds a transaction with branches at the named participants. The caller holds l.mu and has checked
+// that the id is unused.
 func (l *Leadership) addLocked(t *transaction, participants []string) {
 	l.transactions[t.id] = t
 	l.bytes += t.bytes
@@ -112,7 +112,7 @@ func (l *Leadership) addLocked(t *transaction, participants []string) {
 	}
 }
 
-// remove removes a transaction that has ended.
+// remove undoes addLocked.
 func (l *Leadership) remove(t *transaction) {
 	l.mu.Lock()
 	delete(l.transactions, t.id)
@@ -133,18 +133,14 @@ func (l *Leadership) transaction(id string) *transaction {
 	return l.transactions[id]
 }
 
-// all lists the transactions as they stand.
+// all returns a snapshot of the unfinished transactions.
 func (l *Leadership) all() []*transaction {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	list := make([]*transaction, 0, len(l.transactions))
-	for _, t := range l.transactions {
-		list = append(list, t)
-	}
-	return list
+	return slices.Collect(maps.Values(l.transactions))
 }
 
-// client returns the client for a participant, made on first use.
+// client returns the client for a participant, creating it on first use.
 func (l *Leadership) client(name string) *participantClient {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -156,14 +152,14 @@ func (l *Leadership) clientLocked(name string) *participantClient {
 	if p == nil {
 		p = newParticipantClient(l, name)
 		l.clients[name] = p
-		if !l.closed { // otherwise it is not called any more
+		if !l.closed {
 			l.wg.Go(func() { p.run(l.ctx) })
 		}
 	}
 	return p
 }
 
-// wake has the transactions with a branch at a participant make their calls to it now.
+// wake ends the backoff of all branches at a participant and returns their number.
 func (l *Leadership) wake(participant string) (woken uint32) {
 	for _, t := range l.all() {
 		if t.wake(participant) {
@@ -173,12 +169,12 @@ func (l *Leadership) wake(participant string) (woken uint32) {
 	return woken
 }
 
-// propose logs a command and returns an error for the caller if it was not applied, or rejected.
+// propose logs a command and waits for its result. It converts a failure or rejection to a client error.
 func (l *Leadership) propose(ctx context.Context, id string, c *fsmpb.Command) (fsm.Result, error) {
 	r, err := l.Replica.Propose(ctx, c)
 	switch {
 	case err != nil && cluster.ProposalStatusOf(err) != cluster.NotApplied:
-		return r, about(id, rpc.ReasonOutcomeUnknown, "it is not known whether the command was applied; run it again: %w", err)
+		return r, txnErrorf(id, rpc.ReasonOutcomeUnknown, "it is not known whether the command was applied; run it again: %w", err)
 	case err != nil:
 		return r, proposeError(err, id)
 	case r.Rejection != nil:
@@ -187,8 +183,8 @@ func (l *Leadership) propose(ctx context.Context, id string, c *fsmpb.Command) (
 	return r, nil
 }
 
-// Verify confirms that this leadership still stands, for answers that rest on
-// what is not in the state (P7).
+// Verify confirms with a quorum that this node still leads, and otherwise returns NOT_LEADER. It must precede any
+// response that would be wrong if a newer leader existed (P7).
 func (l *Leadership) Verify(ctx context.Context) error {
 	if err := l.Replica.VerifyLeader(ctx); err != nil || l.ctx.Err() != nil {
 		return NotLeader(l.Replica)
@@ -196,10 +192,10 @@ func (l *Leadership) Verify(ctx context.Context) error {
 	return nil
 }
 
-// close joins everything. The leadership's context has ended.
+// close fails the waiting callers and waits for all handlers and goroutines. l.ctx must be done.
 func (l *Leadership) close() {
 	l.mu.Lock()
-	l.closed = true // no transaction is added any more
+	l.closed = true
 	l.mu.Unlock()
 	for _, t := range l.all() {
 		t.mu.Lock()

@@ -11,8 +11,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// metrics are what a leader counts. Ids never become labels. Known label values are
-// there from the start, so that a first event shows as an increase.
+// metrics holds the leader's metrics. Transaction ids are never labels. Series with known label values start at
+// zero, so that the first event shows as an increase.
 type metrics struct {
 	transactions       *prometheus.CounterVec   // outcome, reason
 	decided, completed *prometheus.HistogramVec // outcome
@@ -47,25 +47,25 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 		}, []string{label})
 	}
 	m := &metrics{
-		transactions: counters("transactions_total", "Transactions decided by this node as leader; a reason only with ABORT.", "outcome", "reason"),
-		decided:      seconds("transaction_duration_seconds", "From Submit at the leader to the applied decision.", "outcome"),
-		completed:    seconds("transaction_completed_seconds", "From Submit at the leader until every branch applied the decision.", "outcome"),
-		phases: seconds("phase_duration_seconds", "Phases of a transaction at its leader: begin until its Begin is applied, "+
+		transactions: counters("transactions_total", "Transactions decided by this node as leader. The reason is set only for ABORT.", "outcome", "reason"),
+		decided:      seconds("transaction_duration_seconds", "Time from Submit at the leader until the decision is applied.", "outcome"),
+		completed:    seconds("transaction_completed_seconds", "Time from Submit at the leader until every branch has applied the decision.", "outcome"),
+		phases: seconds("phase_duration_seconds", "Duration of each transaction phase at the leader: begin until its Begin is applied, "+
 			"prepare until the votes suffice, decide until the decision is applied, complete until every branch acknowledged.", "phase"),
-		votes:      counters("votes_total", "Votes heard.", "participant", "vote"),
-		retries:    counters("branch_retries_total", "Calls to branches that failed and are repeated.", "participant", "op"),
+		votes:      counters("votes_total", "Votes received from participants.", "participant", "vote"),
+		retries:    counters("branch_retries_total", "Failed calls to branches. Each is retried.", "participant", "op"),
 		heuristics: counters("heuristic_total", "Branches found committed or rolled back by hand.", "participant", "settled"),
 		rejected: counters("admission_rejected_total",
-			"Submits refused: load is a limit of this leader, participant one that is down with too much undelivered, disk the reserve.", "reason"),
-		restarts:       counter("restarts_total", "Times that a transaction was restarted because another one held a lock."),
-		leaderships:    counter("leaderships_total", "Leaderships of this node since its start."),
-		leading:        gauge("leader", "1 while this node leads, past its barrier."),
-		establishedAt:  gauge("leader_established_timestamp_seconds", "When this node's last leadership was ready to serve."),
-		resumed:        gauge("resumed_transactions", "Unfinished transactions that this node's last leadership took over."),
-		resumedOpen:    gauge("resumed_transactions_open", "Transactions that this node's last leadership took over and that are still unfinished."),
+			"Rejected Submits. Reasons: load (a limit of the leader), participant (too many undelivered branches), disk (free space below the reserve).", "reason"),
+		restarts:       counter("restarts_total", "Transaction restarts caused by lock conflicts."),
+		leaderships:    counter("leaderships_total", "Times this node has become leader since it started."),
+		leading:        gauge("leader", "1 if this node is the leader and ready to serve, otherwise 0."),
+		establishedAt:  gauge("leader_established_timestamp_seconds", "Unix time at which this node last became ready to serve as leader."),
+		resumed:        gauge("resumed_transactions", "Unfinished transactions that this node resumed when it last became leader."),
+		resumedOpen:    gauge("resumed_transactions_open", "Resumed transactions that are still unfinished."),
 		resumedSettled: gauge("resumed_settled_seconds", "Time from the start of the last leadership until all transactions that it took over were finished."),
 		idsShort: gauge("id_protection_shortened_seconds",
-			"At the leader: by how much less than --retention the ids of finished transactions are recognized, since there are more than --retention-outcomes."),
+			"At the leader: how much earlier than --retention transaction ids are forgotten because --retention-outcomes is exceeded."),
 	}
 	for _, outcome := range []string{pb.Outcome_COMMIT.String(), pb.Outcome_ABORT.String()} {
 		m.decided.WithLabelValues(outcome)
@@ -84,7 +84,7 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 	return m
 }
 
-// reasonLabel is the value of the label "reason".
+// reasonLabel returns the value of the label "reason".
 func reasonLabel(code fsm.ReasonCode) string {
 	if _, known := pb.Reason_Code_name[int32(code)]; !known || code == 0 {
 		return ""
@@ -119,14 +119,14 @@ func (m *metrics) observeCompleted(t *transaction, rec *fsm.Txn) {
 	m.phaseEnded(t, "complete")
 }
 
-// phaseEnded records how long the present phase took and begins the next.
+// phaseEnded records the duration of the current phase and starts the next.
 func (m *metrics) phaseEnded(t *transaction, phase string) {
 	after := t.age()
 	m.phases.WithLabelValues(phase).Observe((after - t.phaseStart).Seconds())
 	t.phaseStart = after
 }
 
-// collector reads what a leader knows when it is asked.
+// collector computes the leader's gauges at scrape time.
 type collector struct{ c *Coordinator }
 
 // Describe implements prometheus.Collector.
@@ -160,12 +160,12 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 			if p.down() != nil {
 				reachable = 0
 			}
-			at(r.Name, "reachable", "At the leader: 0 for a participant found not to answer, 1 for any other.", reachable)
-			at(r.Name, "undelivered", "At the leader: branches that wait because the participant did not answer.", float64(p.undelivered.Load()))
-			at(r.Name, "active", "At the leader: transactions under way with a branch there that wait for no participant.", float64(p.active.Load()))
+			at(r.Name, "reachable", "At the leader: 1 if the participant is reachable, otherwise 0.", reachable)
+			at(r.Name, "undelivered", "At the leader: branches of the participant whose last call failed.", float64(p.undelivered.Load()))
+			at(r.Name, "active", "At the leader: transactions with a branch at the participant that count against --max-active-at-one.", float64(p.active.Load()))
 		}
 	}
-	gauge("preparing", "Transactions that are not decided, at the leader.", float64(undecided))
-	gauge("in_doubt", "Transactions that are decided but not applied by every branch, at the leader.", float64(inDoubt))
-	gauge("in_doubt_oldest_seconds", "Age of the oldest transaction that is decided but not applied by every branch, at the leader.", oldest.Seconds())
+	gauge("preparing", "At the leader: undecided transactions.", float64(undecided))
+	gauge("in_doubt", "At the leader: transactions that are decided but not yet applied by every branch.", float64(inDoubt))
+	gauge("in_doubt_oldest_seconds", "At the leader: age of the oldest transaction that is decided but not yet applied by every branch.", oldest.Seconds())
 }

@@ -11,20 +11,21 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Abort aborts what is not decided and refuses an id that is not known (P10).
+// Abort aborts an undecided transaction, or returns the outcome of a decided one. For an unknown id it logs a
+// Refuse, so that a delayed Submit cannot begin it (P10).
 func (l *Leadership) Abort(ctx context.Context, req *pb.AbortRequest) (TransactionView, error) {
 	id := req.GetId()
 	for ctx.Err() == nil && l.ctx.Err() == nil {
 		if t := l.transaction(id); t != nil {
-			a, err := l.abort(ctx, t, req.GetMessage())
+			view, err := l.abort(ctx, t, req.GetMessage())
 			if rec, _, _ := t.state(); err == nil || rec != nil || !rpc.FromError(err).Definite() {
-				return a, err
+				return view, err
 			}
-			Pause(ctx, time.Millisecond) // its Begin was refused: the transaction is about to go
+			Pause(ctx, time.Millisecond) // its Begin was rejected; wait for its removal
 			continue
 		}
-		// The outcome of an unknown id may have been forgotten. Then the request is refused without
-		// a log entry. That needs no verified leadership: a forgotten outcome never comes back.
+		// If the id may have been forgotten, reject the request without a log entry. This needs no Verify,
+		// because no leader can recover a forgotten outcome.
 		var forgotten bool
 		l.Replica.View(func(m *fsm.Machine) {
 			forgotten = req.Since != nil && req.GetSince() < m.ForgottenFinish() && m.TxnOrOutcome(id) == nil
@@ -38,12 +39,12 @@ func (l *Leadership) Abort(ctx context.Context, req *pb.AbortRequest) (Transacti
 		switch {
 		case err != nil:
 			return TransactionView{}, proposeError(err, id)
-		case r.Txn != nil && r.Txn.State.Decided(): // refused now, or the first outcome; the log has verified who leads
+		case r.Txn != nil && r.Txn.State.Decided(): // refused now or decided earlier; the log entry proves leadership
 			return TransactionView{Record: r.Txn}, nil
 		case r.Rejection != nil && r.Rejection.Kind != fsm.KindExists:
 			return TransactionView{}, rejectionError(r.Rejection, id)
 		}
-		// It began between the look and the proposal: now there is a transaction.
+		// The transaction began between the lookup and the proposal. Retry.
 	}
 	if ctx.Err() != nil {
 		return TransactionView{}, ctx.Err()
@@ -59,11 +60,11 @@ func (l *Leadership) abort(ctx context.Context, t *transaction, message string) 
 		return t.d.OnAbort(now, &fsm.Reason{Code: fsm.ReasonRequested, Message: message})
 	})
 	if rec, _, _ := t.state(); rec != nil && rec.State == fsm.Preparing {
-		// One of an older generation was left to an operator and has no driver. The abort is
-		// its first event, so the calls that the driver wants before it are not made.
-		t.postResult(func(now time.Duration) []twophase.Effect {
+		// An undecided transaction of an older generation has no driver yet. Create one and discard its initial
+		// Prepares; the abort is its first event.
+		t.postUrgent(func(now time.Duration) []twophase.Effect {
 			if t.d == nil {
-				t.drive(now, rec)
+				t.newDriver(now, rec)
 			}
 			return nil
 		})
@@ -71,8 +72,8 @@ func (l *Leadership) abort(ctx context.Context, t *transaction, message string) 
 	return l.awaitVerified(ctx, t, pb.Wait_DECIDED)
 }
 
-// Retry makes the calls that a back-off holds back, of one transaction or of every one with
-// a branch at one participant, and returns how many transactions those are.
+// Retry ends the backoff of transaction id or, if participant is set, of all branches at that participant. It
+// returns the number of affected transactions.
 func (l *Leadership) Retry(id, participant string) (uint32, error) {
 	if participant != "" {
 		if l.participant(participant) == nil {
@@ -80,7 +81,7 @@ func (l *Leadership) Retry(id, participant string) (uint32, error) {
 			e.Participant = participant
 			return 0, e
 		}
-		l.client(participant).requestProbe() // one that is taken to be down is looked at now
+		l.client(participant).requestProbe() // in case it is marked down
 		return l.wake(participant), nil
 	}
 	t := l.transaction(id)
@@ -94,7 +95,7 @@ func (l *Leadership) Retry(id, participant string) (uint32, error) {
 	return 1, nil
 }
 
-// Resolve logs an operator's command for one transaction: branches that are given up, or an acknowledgement.
+// Resolve records an operator's manual resolution: it gives up branches or acknowledges a heuristic outcome.
 func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (TransactionView, error) {
 	var rec *fsm.Txn
 	l.Replica.View(func(m *fsm.Machine) { rec = m.Txn(req.GetId()) })
@@ -109,20 +110,20 @@ func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (Trans
 	return l.resolve(ctx, req, rec)
 }
 
-// resolve logs an operator's command for the attempt in rec: if the id has been used again
-// meanwhile, the new attempt has branches of its own (P3). rec may be nil.
+// resolve logs a Resolve for the attempt in rec, so that it cannot affect a later transaction that reuses the id
+// (P3). rec may be nil.
 func (l *Leadership) resolve(ctx context.Context, req *pb.ResolveRequest, rec *fsm.Txn) (TransactionView, error) {
 	c := &fsmpb.Resolve{Id: req.GetId(), GiveUp: req.GetGiveUp(), Acknowledge: req.GetAcknowledge(), Operator: req.GetOperator()}
 	if rec != nil && !rec.Refused {
 		c.Attempt = twophase.AttemptLog(rec.Attempt)
 	}
-	var refused *fsm.Result // what would change nothing is not logged
-	l.Replica.View(func(m *fsm.Machine) { _, _, refused = m.CheckResolve(c) })
-	if refused != nil {
-		return TransactionView{}, rejectionError(refused.Rejection, req.GetId())
+	var rejected *fsm.Result // do not log a command that would be rejected
+	l.Replica.View(func(m *fsm.Machine) { _, _, rejected = m.CheckResolve(c) })
+	if rejected != nil {
+		return TransactionView{}, rejectionError(rejected.Rejection, req.GetId())
 	}
 	r, err := l.propose(ctx, req.GetId(), &fsmpb.Command{Kind: &fsmpb.Command_Resolve{Resolve: c}})
-	l.reread(req.GetId()) // also if the result is not known: it may have been applied
+	l.reread(req.GetId()) // even after an error, the command may have been applied
 	if err != nil {
 		return TransactionView{}, err
 	}

@@ -14,48 +14,45 @@ import (
 )
 
 const (
-	// probeTimeout bounds one probe, probePause the time between two of a participant
-	// that is down: so a participant that listens again is found within 150 ms,
-	// and one whose partition heals within a second.
+	// probeTimeout bounds one probe, and probePause separates the probes of a participant that is down. A restart
+	// is thus detected within 150 ms, and a healed partition within a second.
 	probeTimeout = 500 * time.Millisecond
 	probePause   = 100 * time.Millisecond
-	// checkEvery is how often a participant that answers is probed.
+	// checkEvery is the probe interval for a reachable participant.
 	checkEvery = 5 * time.Second
 )
 
-// participantClient is a leader's connection to one participant. All endpoints of a
-// participant serve the same data; one of them is in use. Nothing is sent before the
-// participant has said who it is and what it was told (P14).
+// participantClient is the leader's connection to one participant. All endpoints of a participant serve the same
+// data, and the client uses one at a time. It sends no call until a probe has checked the participant's identity
+// and fence (P14).
 type participantClient struct {
 	l                  *Leadership
 	name               string
-	createdBeforeReady bool        // it was registered when this leadership began
-	sent               atomic.Bool // a Prepare, Commit or Rollback has gone out in this leadership
-	compared           atomic.Bool // the log is known to have what the participant was told
+	createdBeforeReady bool        // the participant was already registered when this leadership started
+	sent               atomic.Bool // this leadership has sent it a Prepare, Commit or Rollback
+	compared           atomic.Bool // compareHistory has succeeded
 
-	mu        sync.Mutex // guards what follows
-	endpoints []endpoint // as last looked up
-	inUse     string     // the address of one where the participant answers; empty: it answers nowhere
-	conn      *rpc.Conn  // to it; nil: none yet
-	problem   error      // why none is in use
+	mu        sync.Mutex // guards the fields below
+	endpoints []endpoint // from the registry, as of the last refresh
+	inUse     string     // address of a healthy endpoint; empty if there is none
+	conn      *rpc.Conn  // connection to inUse; nil until first needed
+	problem   error      // why inUse is empty
 
-	probeNow chan struct{} // has room for one request
-	// probed is closed when the participant answers, or every endpoint was probed once.
-	probed chan struct{}
+	probeNow chan struct{} // holds at most one probe request
+	probed   chan struct{} // closed once a probe has succeeded or every endpoint has failed one
 
-	// active counts the transactions with a branch here that do not wait for a participant
-	// (limit ActiveAtOne), undelivered the branches here whose last call failed (limit Undelivered).
-	active, undelivered atomic.Int64
-	answered            atomic.Int64 // when the last call was answered, on the leadership's clock; 0: none was
-	calls               callQueue
+	active       atomic.Int64 // active transactions with a branch here; see Limits.ActiveAtOne
+	undelivered  atomic.Int64 // branches whose last call failed; see Limits.Undelivered
+	lastResponse atomic.Int64 // Leadership.now at the last successful call, or 0
+	calls        callQueue
 }
 
-// endpoint is one registered address of a participant, and what was found there last.
+// endpoint is a registered address of a participant and the result of its last probe.
 type endpoint struct {
-	address string
-	problem error     // why the participant does not answer there; nil: it does
-	since   time.Time // when the problem was first found
-	silent  bool      // the last probe got no answer in time
+	address  string
+	problem  error     // nil if the endpoint is healthy
+	since    time.Time // when the problem was first found
+	timedOut bool      // the last probe timed out
 }
 
 var errNotProbed error = rpc.Errorf(rpc.ReasonUnreachable, "%w yet", twophase.ErrDown)
@@ -63,11 +60,12 @@ var errNotProbed error = rpc.Errorf(rpc.ReasonUnreachable, "%w yet", twophase.Er
 func newParticipantClient(l *Leadership, name string) *participantClient {
 	l.metrics.addParticipant(name)
 	return &participantClient{
-		l: l, name: name, createdBeforeReady: l.coordinator.Leadership() != l, problem: errNotProbed, probeNow: make(chan struct{}, 1), probed: make(chan struct{}),
+		l: l, name: name, createdBeforeReady: l.coordinator.Leadership() != l, problem: errNotProbed,
+		probeNow: make(chan struct{}, 1), probed: make(chan struct{}),
 	}
 }
 
-// down returns why nothing is sent to the participant now, or nil.
+// down returns why the participant is unreachable, or nil if it is reachable.
 func (p *participantClient) down() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -83,9 +81,8 @@ func IsUnreachable(err error) bool {
 	return wrongEndpoint(err)
 }
 
-// wrongEndpoint reports whether err says that an address belongs to another
-// participant, another cluster or other data than the registered ones: since a
-// process has stopped, its address may have been given to another one.
+// wrongEndpoint reports whether err means that an address serves a different participant, cluster or incarnation
+// than registered. This happens when the address of a stopped process is reused.
 func wrongEndpoint(err error) bool {
 	switch rpc.ReasonOf(err) {
 	case rpc.ReasonWrongParticipant, rpc.ReasonWrongCluster, rpc.ReasonWrongIncarnation:
@@ -101,7 +98,7 @@ func (p *participantClient) requestProbe() {
 	}
 }
 
-// connection is the one for calls, made on first use.
+// connection returns the connection to the endpoint in use, dialing it if necessary.
 func (p *participantClient) connection() (*rpc.Conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -116,10 +113,10 @@ func (p *participantClient) connection() (*rpc.Conn, error) {
 	return conn, nil
 }
 
-// run probes the participant now and then, and whenever a call made it suspect.
+// run probes the participant periodically and on request, until ctx is done.
 func (p *participantClient) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		p.check(ctx)
+		p.probeAll(ctx)
 		wait := checkEvery
 		if p.down() != nil {
 			wait = time.Duration(max(1, len(p.snapshot()))) * probePause
@@ -133,14 +130,14 @@ func (p *participantClient) run(ctx context.Context) {
 	p.update(func() { p.endpoints = nil })
 }
 
-// check probes every endpoint, all at the same time.
-func (p *participantClient) check(ctx context.Context) {
+// probeAll probes all registered endpoints concurrently.
+func (p *participantClient) probeAll(ctx context.Context) {
 	p.refresh()
 	var probes sync.WaitGroup
 	for _, e := range p.snapshot() {
 		probes.Go(func() {
 			if err := p.probe(ctx, e.address); ctx.Err() == nil {
-				p.record(e.address, err)
+				p.recordProbe(e.address, err)
 			}
 		})
 	}
@@ -168,13 +165,13 @@ func (p *participantClient) probe(ctx context.Context, address string) error {
 	switch {
 	case IsUnreachable(err):
 		return err
-	case err != nil: // it answers, and does not say who it is
+	case err != nil: // reachable, although it does not identify itself
 		return nil
 	}
 	return p.identify(d)
 }
 
-// identify returns why a process that described itself is not the registered participant, or nil.
+// identify checks the name, cluster, incarnation and fence in a probe's response.
 func (p *participantClient) identify(d *pb.DescribeResponse) error {
 	switch {
 	case d.GetName() != p.name:
@@ -189,31 +186,31 @@ func (p *participantClient) identify(d *pb.DescribeResponse) error {
 	return p.l.compareHistory(p.name, d)
 }
 
-// record notes the result of a probe.
-func (p *participantClient) record(address string, err error) {
-	silent := rpc.ReasonOf(err) == rpc.ReasonDeadline
+// recordProbe stores the result of a probe.
+func (p *participantClient) recordProbe(address string, err error) {
+	timedOut := rpc.ReasonOf(err) == rpc.ReasonDeadline
 	p.update(func() {
 		i := slices.IndexFunc(p.endpoints, func(e endpoint) bool { return e.address == address })
 		if i < 0 {
-			return // it was removed meanwhile
+			return // removed during the probe
 		}
 		e := &p.endpoints[i]
-		// A probe without an answer is noise on a busy machine, and to renew the
-		// connection costs every call that is under way.
-		last := time.Duration(p.answered.Load())
-		if silent && (!e.silent || last > 0 && p.l.now()-last < slowCall) {
-			e.silent = true
+		// Tolerate a first timeout, and any timeout while calls still succeed. Timeouts are common on a busy
+		// machine, and reconnecting fails every call in flight.
+		last := time.Duration(p.lastResponse.Load())
+		if timedOut && (!e.timedOut || last > 0 && p.l.now()-last < slowCall) {
+			e.timedOut = true
 			p.requestProbe()
 			return
 		}
 		if err != nil && e.problem == nil {
 			e.since = time.Now()
 		}
-		e.problem, e.silent = err, silent
+		e.problem, e.timedOut = err, timedOut
 	})
 }
 
-// refresh reads the registry.
+// refresh reloads the endpoints from the registry, keeping their probe results.
 func (p *participantClient) refresh() {
 	registered := p.l.participant(p.name)
 	p.update(func() {
@@ -232,15 +229,16 @@ func (p *participantClient) refresh() {
 	})
 }
 
-// update changes the endpoints, then sees to it that one is in use where the participant answers.
+// update runs change with p.mu held, then switches to a healthy endpoint if the one in use is not. If the
+// participant has become reachable, it wakes the waiting transactions.
 func (p *participantClient) update(change func()) {
 	p.mu.Lock()
 	change()
-	answers := func(e endpoint) bool { return e.problem == nil }
+	healthy := func(e endpoint) bool { return e.problem == nil }
 	var old *rpc.Conn
-	if !slices.ContainsFunc(p.endpoints, func(e endpoint) bool { return e.address == p.inUse && answers(e) }) {
+	if !slices.ContainsFunc(p.endpoints, func(e endpoint) bool { return e.address == p.inUse && healthy(e) }) {
 		old, p.conn, p.inUse = p.conn, nil, ""
-		if i := slices.IndexFunc(p.endpoints, answers); i >= 0 {
+		if i := slices.IndexFunc(p.endpoints, healthy); i >= 0 {
 			p.inUse = p.endpoints[i].address
 		}
 	}
@@ -252,7 +250,7 @@ func (p *participantClient) update(change func()) {
 		closeOnce(p.probed)
 	}
 	p.mu.Unlock()
-	closeConn(old) // outside the lock: the calls that are under way end with an error
+	closeConn(old) // without p.mu, because this fails the calls in flight
 	switch {
 	case p.l.ctx.Err() != nil:
 	case now == nil && before != nil:
@@ -265,7 +263,7 @@ func (p *participantClient) update(change func()) {
 	}
 }
 
-// snapshot is a copy of the endpoints.
+// snapshot returns a copy of the endpoints.
 func (p *participantClient) snapshot() []endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -274,11 +272,11 @@ func (p *participantClient) snapshot() []endpoint {
 
 func closeConn(conn *rpc.Conn) {
 	if conn != nil {
-		_ = conn.Close() // what was under way fails, and that is wanted
+		_ = conn.Close()
 	}
 }
 
-// describeProblem says in a few words what was found at the endpoint.
+// describeProblem returns a short description of the endpoint's problem, or "".
 func (e *endpoint) describeProblem() string {
 	switch {
 	case e.problem == nil:
@@ -287,15 +285,14 @@ func (e *endpoint) describeProblem() string {
 		return rpc.FromError(e.problem).Message
 	case rpc.ReasonOf(e.problem) == rpc.ReasonUnimplemented:
 		return "is not a participant"
-	case e.silent:
+	case e.timedOut:
 		return "does not answer"
 	}
 	return "cannot be reached"
 }
 
-// describeDown is ErrDown with what was found at each endpoint. Its reason is
-// WRONG_INCARNATION if other data are all that was found: that lasts until an
-// operator accepts them.
+// describeDown wraps ErrDown with the problem of each endpoint. If all endpoints serve a different incarnation,
+// the reason is WRONG_INCARNATION, which is permanent until an operator accepts the new data.
 func describeDown(endpoints []endpoint) error {
 	reason := rpc.ReasonWrongIncarnation
 	var found []string

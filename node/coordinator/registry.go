@@ -13,10 +13,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// describeTimeout bounds the question who serves an endpoint.
 const describeTimeout = 2 * time.Second
 
-// Participants shows the registry. A new leadership has a second to probe them first.
+// Participants returns the registry with each participant's health. It waits up to a second for first probes.
 func (l *Leadership) Participants(ctx context.Context) (out []*pb.ParticipantInfo) {
 	l.awaitProbes(ctx, 2*probeTimeout, l.registered())
 	var list []*fsm.Participant
@@ -48,7 +47,7 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 	return info
 }
 
-// Describe asks the process at an endpoint who it is.
+// Describe calls Describe at an endpoint over a temporary connection. It waits at most describeTimeout.
 func Describe(ctx context.Context, dial func(string) (*rpc.Conn, error), endpoint string) (*pb.DescribeResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, describeTimeout)
 	defer cancel()
@@ -60,7 +59,7 @@ func Describe(ctx context.Context, dial func(string) (*rpc.Conn, error), endpoin
 	return pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
 }
 
-// AddParticipant asks every endpoint who it is, then logs the registration.
+// AddParticipant checks that all endpoints serve the same participant and data, then logs the registration.
 func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantRequest) (*pb.ParticipantInfo, error) {
 	name := req.GetName()
 	c := &fsmpb.RegisterParticipant{Name: name, Endpoints: req.GetEndpoints(), Accept: req.GetAcceptIncarnation(), Join: req.GetJoin()}
@@ -86,7 +85,7 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 		c.Kind, c.Incarnation = d.GetKind(), d.GetIncarnation()
 	}
 	if old := l.participant(name); old != nil && old.State != fsm.ParticipantRemoved && c.GetJoin() {
-		if err := l.makeRoom(ctx, old, req.GetEndpoints()); err != nil {
+		if err := l.pruneEndpoints(ctx, old, req.GetEndpoints()); err != nil {
 			return nil, err
 		}
 	}
@@ -94,45 +93,45 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 	if err != nil {
 		e := rpc.FromError(err)
 		if e.Reason == rpc.ReasonWrongIncarnation {
-			e.Message += "; check that nothing is missing in them, then run 'concordat participants add " + name + " --accept-incarnation'"
+			e.Message += "; check that its data is complete, then run 'concordat participants add " + name + " --accept-incarnation'"
 		}
 		e.Participant = name
 		return nil, e
 	}
-	l.client(name).check(ctx)
+	l.client(name).probeAll(ctx)
 	l.Log.Info("participant registered", "participant", r.Participant.Name, "endpoints", r.Participant.Endpoints, "kind", r.Participant.Kind)
 	return l.participantInfo(r.Participant), nil
 }
 
-// makeRoom removes endpoints that belong to another participant by now, before others
-// join. If the list would be too long, it also removes those that do not answer.
-func (l *Leadership) makeRoom(ctx context.Context, r *fsm.Participant, joining []string) error {
+// pruneEndpoints removes endpoints that now serve another participant or cluster. If the joining endpoints would
+// exceed fsm.MaxEndpoints, it removes all unhealthy ones.
+func (l *Leadership) pruneEndpoints(ctx context.Context, r *fsm.Participant, joining []string) error {
 	l.awaitProbes(ctx, 2*probeTimeout, []*fsm.Participant{r})
 	list := slices.DeleteFunc(l.client(r.Name).snapshot(), func(e endpoint) bool { return slices.Contains(joining, e.address) })
 	full := len(list)+len(joining) > fsm.MaxEndpoints
-	var gone []string
+	var stale []string
 	for _, e := range list {
-		// Other data under the same name may be accepted yet.
+		// A wrong incarnation is kept, because an operator may still accept it.
 		reason := rpc.ReasonOf(e.problem)
 		if full && e.problem != nil || reason == rpc.ReasonWrongParticipant || reason == rpc.ReasonWrongCluster {
-			gone = append(gone, e.address)
+			stale = append(stale, e.address)
 		}
 	}
-	if len(gone) == 0 {
+	if len(stale) == 0 {
 		return nil
 	}
-	_, err := l.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: r.Name, Endpoints: gone})
+	_, err := l.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: r.Name, Endpoints: stale})
 	return err
 }
 
-// RemoveParticipant closes a participant to new transactions; it is removed
-// when its last branch is settled, or given up by name. With endpoints it removes only those.
+// RemoveParticipant closes a participant to new transactions. It is removed once its last branch is settled or
+// given up. If the request lists endpoints, only those are removed.
 func (l *Leadership) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipantRequest) (*pb.ParticipantInfo, error) {
 	if err := l.Verify(ctx); err != nil {
 		return nil, err
 	}
 	name, only := req.GetName(), req.GetEndpoints()
-	if p := l.participant(name); p == nil || len(only) > 0 && p.State == fsm.ParticipantRemoved { // nothing is logged for it
+	if p := l.participant(name); p == nil || len(only) > 0 && p.State == fsm.ParticipantRemoved {
 		return nil, rejectionError(&fsm.Rejection{Kind: fsm.KindParticipantUnknown, Detail: name}, "")
 	}
 	r, err := l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_RemoveParticipant{
@@ -155,8 +154,8 @@ func (l *Leadership) RemoveParticipant(ctx context.Context, req *pb.RemovePartic
 	return l.participantInfo(l.participant(name)), nil
 }
 
-// giveUp waives every decided branch of a participant. Those that are not decided
-// yet end by their own deadline; then it can be called again.
+// giveUp gives up all unacknowledged branches of a participant in decided transactions. Undecided transactions
+// abort at their deadline; the operator can then repeat the command.
 func (l *Leadership) giveUp(ctx context.Context, name, operator string) error {
 	var live []*fsm.Txn
 	l.Replica.View(func(m *fsm.Machine) { live = m.Unfinished() })
@@ -166,11 +165,11 @@ func (l *Leadership) giveUp(ctx context.Context, name, operator string) error {
 			continue
 		}
 		if !rec.Owes(i) {
-			l.reread(rec.ID) // given up before, by a call whose answer was lost
+			l.reread(rec.ID) // an earlier call may have given it up and lost the result
 			continue
 		}
 		_, err := l.resolve(ctx, &pb.ResolveRequest{Id: rec.ID, GiveUp: []string{name}, Operator: operator}, rec)
-		if err != nil && rpc.ReasonOf(err) != rpc.ReasonConflictingState { // it was settled meanwhile
+		if err != nil && rpc.ReasonOf(err) != rpc.ReasonConflictingState { // CONFLICTING_STATE: settled concurrently
 			return err
 		}
 	}

@@ -8,15 +8,15 @@ import (
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
-// A new leader starts resumeChunk transactions at a time and then pauses: all at once they would
-// keep the processor from Raft for so long that this leadership ended, and the next one after it.
+// A new leader pauses after starting each chunk of transactions. Starting a large backlog in one go would starve
+// Raft of CPU and cost each successive leader its leadership.
 const (
 	resumeChunk = 256
 	resumePause = time.Millisecond
 )
 
-// resume makes a transaction of every unfinished record (P9), so that callers find it.
-// startResumed starts them.
+// resume creates a transaction for every unfinished record (P9), so that requests can attach to it. startResumed
+// starts them.
 func (l *Leadership) resume() []*transaction {
 	var live []*fsm.Txn
 	var newest fsm.Attempt
@@ -25,7 +25,7 @@ func (l *Leadership) resume() []*transaction {
 	if last.Generation != l.generation || last.Term != l.Term {
 		last = fsm.Attempt{Generation: l.generation, Term: l.Term}
 	}
-	current := slices.DeleteFunc(slices.Clone(live), l.older) // what is older keeps no floor down
+	current := slices.DeleteFunc(slices.Clone(live), l.older) // older generations do not hold back the floor
 	l.attempts = twophase.NewAttempts(last, current)
 	l.attempts.Begun(newest)
 	l.metrics.resumed.Set(float64(len(live)))
@@ -34,7 +34,7 @@ func (l *Leadership) resume() []*transaction {
 	resumed, now := make([]*transaction, len(live)), time.Now()
 	for i, rec := range live {
 		t := newTransaction(l, rec.ID, rec.Digest(), len(rec.Branches))
-		t.resumed, t.rec, t.earlier = true, rec, ageOf(rec, now)
+		t.resumed, t.rec, t.priorAge = true, rec, ageOf(rec, now)
 		names := make([]string, len(rec.Branches))
 		for k := range rec.Branches {
 			t.bytes += len(rec.Payload(k))
@@ -56,11 +56,11 @@ func (l *Leadership) resume() []*transaction {
 	return resumed
 }
 
-// maxAge is the longest AlertAfter. A clock that is wrong makes no transaction older.
+// maxAge caps the age of a resumed transaction, in case a clock is wrong. It is the largest valid AlertAfter.
 const maxAge = 24 * time.Hour
 
-// ageOf is how old a record is, by the clock of the leader that began it and by this node's.
-// They may differ, and jump (P11).
+// ageOf estimates a record's age from the wall clocks of its first leader and of this node, which may disagree or
+// jump (P11).
 func ageOf(rec *fsm.Txn, now time.Time) time.Duration {
 	if rec.BegunMS == 0 { // not known
 		return 0
@@ -71,7 +71,8 @@ func ageOf(rec *fsm.Txn, now time.Time) time.Duration {
 // older reports whether t is of an older generation than this leadership.
 func (l *Leadership) older(t *fsm.Txn) bool { return t.Attempt.Generation < l.generation }
 
-// startResumed gives what was resumed to its drivers.
+// startResumed starts the drivers of resumed transactions. Undecided transactions of an older generation are left
+// to an operator (ADR 0028).
 func (l *Leadership) startResumed(resumed []*transaction) {
 	for chunk := range slices.Chunk(resumed, resumeChunk) {
 		for _, t := range chunk {

@@ -10,24 +10,26 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// AnswerMargin is how long before a call's deadline a wait ends, so that the answer still arrives.
-const AnswerMargin = 250 * time.Millisecond
+// responseMargin is how long before a request's deadline the leader stops waiting, to leave time to respond.
+const responseMargin = 250 * time.Millisecond
 
-// TransactionView is what is known of a transaction.
+// TransactionView is the leader's view of a transaction.
 type TransactionView struct {
 	Record *fsm.Txn
-	// Results are those of the branches, which the record may have cut; nil: only the record has them.
+	// Results holds the branches' complete results, which the record may omit. If nil, use the record's.
 	Results [][]byte
 }
 
-// Submit begins a transaction, or attaches to the one of that id.
+// Submit begins a transaction, or attaches to an existing one with the same id, and waits as req.Wait specifies.
+// An abort is a result, not an error. Submit returns ID_REUSED if the id has different content, and
+// OUTCOME_UNKNOWN if ctx or the leadership ends before the decision. The caller must have validated req.
 func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (TransactionView, error) {
 	content, digests := twophase.ContentDigest(req.GetBranches())
 	t, finished, attached, err := l.lookUp(req, content)
 	switch {
 	case err != nil:
 		return TransactionView{}, err
-	case finished != nil: // the answer rests on the state, so leadership is verified
+	case finished != nil: // read from local state, which is stale on a deposed leader
 		if err := l.Verify(ctx); err != nil {
 			return TransactionView{}, err
 		}
@@ -48,15 +50,15 @@ func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (Transac
 // awaitVerified waits like await and then verifies the leadership. A leader that was paused
 // may hold an old transaction while a newer leader has begun another with the same id (P10).
 func (l *Leadership) awaitVerified(ctx context.Context, t *transaction, wait pb.Wait) (TransactionView, error) {
-	a, err := l.await(ctx, t, wait)
+	view, err := l.await(ctx, t, wait)
 	if err == nil {
 		err = l.Verify(ctx)
 	}
-	return a, err
+	return view, err
 }
 
-// lookUp finds the transaction of the id, or the record of one that is finished, or makes a new
-// transaction, to be begun. The id is looked up before any limit (P10).
+// lookUp returns the running transaction with the request's id (attached), or its finished record, or else a new
+// transaction that the caller must begin. Limits apply only to new ids, so they never reject a retry (P10).
 func (l *Leadership) lookUp(req *pb.SubmitRequest, content fsm.Digest) (t *transaction, finished *fsm.Txn, attached bool, err error) {
 	id := req.GetId()
 	l.mu.Lock()
@@ -70,7 +72,8 @@ func (l *Leadership) lookUp(req *pb.SubmitRequest, content fsm.Digest) (t *trans
 	names := make([]string, len(req.GetBranches()))
 	participants := make([]*fsm.Participant, len(names))
 	var forgotten uint64
-	// Under the lock: a transaction leaves the map only after its record is finished.
+	// A transaction is removed from the map only after its record is finished, so with l.mu held it cannot be
+	// missed in both places.
 	l.Replica.View(func(m *fsm.Machine) {
 		finished, forgotten = m.TxnOrOutcome(id), m.ForgottenFinish()
 		for i, b := range req.GetBranches() {
@@ -94,15 +97,15 @@ func (l *Leadership) lookUp(req *pb.SubmitRequest, content fsm.Digest) (t *trans
 	return t, nil, false, nil
 }
 
-// await waits for the decision or, if asked, for every branch. A caller that
-// goes away changes nothing: the transaction goes on without it (P11).
+// await waits for the decision and, with Wait_COMPLETED, for all acknowledgements. The transaction continues if
+// ctx ends first (P11).
 func (l *Leadership) await(ctx context.Context, t *transaction, wait pb.Wait) (TransactionView, error) {
 	defer t.addCaller(ctx)()
 	select {
 	case <-t.decided:
 	case <-ctx.Done():
-		return TransactionView{}, about(t.id, rpc.ReasonOutcomeUnknown,
-			"the call ended before transaction %s was decided; it goes on: submit it again with the same id, or get it, to learn its outcome", t.id)
+		return TransactionView{}, txnErrorf(t.id, rpc.ReasonOutcomeUnknown,
+			"the call ended before transaction %s was decided; it continues: submit it again with the same id, or get it, to learn its outcome", t.id)
 	}
 	rec, results, err := t.state()
 	if err == nil && wait == pb.Wait_COMPLETED {
@@ -110,7 +113,7 @@ func (l *Leadership) await(ctx context.Context, t *transaction, wait pb.Wait) (T
 		defer cancel()
 		select {
 		case <-t.completed:
-		case <-early.Done(): // with the decision in hand
+		case <-early.Done(): // return at least the decision
 		case <-l.ctx.Done():
 		}
 		rec, results, err = t.state()
@@ -118,7 +121,7 @@ func (l *Leadership) await(ctx context.Context, t *transaction, wait pb.Wait) (T
 	return TransactionView{rec, results}, err
 }
 
-// addCaller notes how long a caller waits for the decision: until then conflicts are retried.
+// addCaller registers a waiting caller. Conflicts are retried until shortly before its deadline.
 func (t *transaction) addCaller(ctx context.Context) (remove func()) {
 	left := rpc.DefaultDeadline
 	if deadline, ok := ctx.Deadline(); ok {
@@ -127,7 +130,7 @@ func (t *transaction) addCaller(ctx context.Context) (remove func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.callers++
-	t.callersUntil = max(t.callersUntil, t.l.now()+left-min(AnswerMargin, left/4))
+	t.callersUntil = max(t.callersUntil, t.l.now()+left-min(responseMargin, left/4))
 	return func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
@@ -135,22 +138,21 @@ func (t *transaction) addCaller(ctx context.Context) (remove func()) {
 	}
 }
 
-// BeforeDeadline ends shortly before the deadline of ctx, so that an answer still
-// reaches the caller.
+// BeforeDeadline returns a context that expires shortly before ctx, leaving time to send a response.
 func BeforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithDeadline(ctx, deadline.Add(-min(AnswerMargin, time.Until(deadline)/4)))
+	return context.WithDeadline(ctx, deadline.Add(-min(responseMargin, time.Until(deadline)/4)))
 }
 
-// finishPause is the time between two looks for a Finish that is on its way.
+// finishPause is the interval at which Get polls for a pending Finish.
 const finishPause = 2 * time.Millisecond
 
-// Get returns an unfinished transaction; its Record is nil if there is none. What is finished
-// only as this leader has heard is told when the log says so too: a new leader has to hear
-// it all again, and would tell COMMITTING after this one told COMMITTED.
+// Get returns the running transaction with the id; Record is nil if there is none. If all branches have
+// acknowledged, Get waits until Finish is logged. Otherwise a client could see COMMITTED here and then COMMITTING
+// at the next leader.
 func (l *Leadership) Get(ctx context.Context, id string) (TransactionView, error) {
 	t := l.transaction(id)
 	if t == nil {
@@ -168,8 +170,7 @@ func (l *Leadership) Get(ctx context.Context, id string) (TransactionView, error
 	return TransactionView{}, NotLeader(l.Replica)
 }
 
-// Progress is how far the calls to the branches of a transaction have come; nil if it is
-// finished. RetryAt counts from now.
+// Progress returns the progress of each branch, or nil if the id is not running. RetryAt is relative to now.
 func (l *Leadership) Progress(id string) []twophase.Branch {
 	t := l.transaction(id)
 	if t == nil {

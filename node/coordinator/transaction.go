@@ -12,47 +12,47 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// transaction is one unfinished transaction at its leader: the I/O around its
-// driver, and where callers wait for the outcome. It has no goroutine of its own. The
-// goroutine that posts an event (a call ended, a proposal was applied, a timer
-// fired, a client asked) also handles it. Handling never blocks, and one goroutine at a
-// time does it.
+// transaction is an unfinished transaction at the leader. It feeds events to its twophase.Driver, executes the
+// resulting effects, and lets callers wait for the outcome.
+//
+// It has no goroutine of its own (ADR 0019). The goroutine that posts an event (a response, an applied command, a
+// timer, a client request) handles it too, unless another one is already handling events. Handlers never block.
 type transaction struct {
-	l       *Leadership
-	id      string
-	digest  fsm.Digest
-	begun   time.Duration // since the start of the leadership
-	resumed bool          // an earlier leader began it
-	earlier time.Duration // its age when this leader resumed it
-	backlog bool          // also decided there: it does not count against Limits.Active
-	bytes   int           // of payloads and results; guarded by Leadership.mu
+	l        *Leadership
+	id       string
+	digest   fsm.Digest
+	begun    time.Duration // Leadership.now when it was created
+	resumed  bool          // an earlier leader began it
+	priorAge time.Duration // its age when this leader resumed it
+	backlog  bool          // an earlier leader decided it, so it is never active
+	bytes    int           // of payloads and results; guarded by Leadership.mu
 
 	// Guarded by Leadership.queueMu.
 	priority  fsm.Attempt    // the lower one runs first
-	waiters   []*transaction // that wait until this one is decided
-	successor *transaction   // the one of them that ran then
+	waiters   []*transaction // lock queue: transactions that wait for this one
+	successor *transaction   // the waiter that inherited the queue after the decision
 
 	// Only the goroutine that handles events uses these.
 	branches    []branchState // in the order of the record
-	proposing   bool          // a Decide, Restart or Finish is proposed: other events wait for its result
+	proposing   bool          // a Decide, Restart or Finish is in flight; other events wait for its result
 	deciding    bool          // its first Decide was proposed
-	over        bool          // its Begin was refused
-	inactive    bool          // it does not count as active
-	nextAttempt fsm.Attempt   // of the Restart that is proposed; zero: none is
-	blockedBy   string        // the transaction that holds the lock of the last conflict
-	phaseStart  time.Duration // of the present phase, since begun
+	beginFailed bool          // its Begin failed or was rejected
+	inactive    bool          // see setInactive
+	nextAttempt fsm.Attempt   // attempt of the pending Restart, or zero
+	blockedBy   string        // id of the lock holder in the last conflict, if known
+	phaseStart  time.Duration // age at which the current phase started
 	timer       *time.Timer
-	wakeAt      time.Duration // when timer fires; 0: it does not
+	wakeAt      time.Duration // when timer fires; 0 if it is not armed
 
-	mu       sync.Mutex // guards what follows, and the state of d
+	mu       sync.Mutex // guards the fields below, and the state of d
 	inbox    []event
-	handling bool             // a goroutine handles events, and will look into inbox before it ends
-	gone     bool             // it has left the leadership
+	handling bool             // a goroutine is in run and will check inbox before it returns
+	retired  bool             // retire was called
 	d        *twophase.Driver // nil until there is a record to drive
 	rec      *fsm.Txn         // as last applied; nil until Begin is applied
-	results  [][]byte         // of the branches, which the log may have cut; nil if it was decided earlier
-	err      error            // what callers get if there is no record, or this node lost the leadership before the decision
-	callers  int              // that wait for the decision
+	results  [][]byte         // complete branch results; nil if an earlier leader decided
+	err      error            // returned to callers if Begin failed or the leadership ended before the decision
+	callers  int              // number of waiting callers
 	// callersUntil is when the last caller stops waiting.
 	callersUntil time.Duration
 	// decided is closed when the record is decided or err is set, completed when
@@ -60,17 +60,17 @@ type transaction struct {
 	decided, completed chan struct{}
 }
 
-// branchState is what the leader knows of a branch besides its record and its driver.
+// branchState is the I/O state of a branch.
 type branchState struct {
-	*participantClient       // counts this transaction as active
-	out                *call // that is under way
-	failing            bool  // the last call failed: participantClient.undelivered counts it
+	*participantClient
+	inFlight *call // nil if no call is in flight
+	failing  bool  // the last call failed; counted in participantClient.undelivered
 }
 
-// event is something that happened to a transaction. handle runs with mu held.
+// event is an input to a transaction.
 type event struct {
-	handle func(now time.Duration) []twophase.Effect
-	result bool // of a proposal; all other events wait until it is there
+	handle func(now time.Duration) []twophase.Effect // runs with transaction.mu held
+	urgent bool                                      // see postUrgent
 }
 
 func newTransaction(l *Leadership, id string, digest fsm.Digest, branches int) *transaction {
@@ -80,25 +80,25 @@ func newTransaction(l *Leadership, id string, digest fsm.Digest, branches int) *
 	}
 }
 
-// age is the time since this leader began or resumed it.
+// age returns the time since this leader began or resumed it.
 func (t *transaction) age() time.Duration { return t.l.now() - t.begun }
 
-// totalAge is the time since its first leader began it, for alerts and metrics only (P11).
-func (t *transaction) totalAge() time.Duration { return t.earlier + t.age() }
+// totalAge returns the time since its first leader began it, for alerts and metrics only (P11).
+func (t *transaction) totalAge() time.Duration { return t.priorAge + t.age() }
 
-// post adds an event. It also handles it, unless another goroutine is at it, which will
-// then handle this one too.
+// post delivers an event. It is deferred until the driver exists and no proposal is in flight.
 func (t *transaction) post(handle func(now time.Duration) []twophase.Effect) {
-	t.add(event{handle: handle})
+	t.enqueue(event{handle: handle})
 }
 
-func (t *transaction) postResult(handle func(now time.Duration) []twophase.Effect) {
-	t.add(event{handle: handle, result: true})
+// postUrgent delivers an event that is never deferred: a proposal's result, or the start of the driver.
+func (t *transaction) postUrgent(handle func(now time.Duration) []twophase.Effect) {
+	t.enqueue(event{handle: handle, urgent: true})
 }
 
-func (t *transaction) add(ev event) {
+func (t *transaction) enqueue(ev event) {
 	t.mu.Lock()
-	if t.gone {
+	if t.retired {
 		t.mu.Unlock()
 		return
 	}
@@ -110,53 +110,53 @@ func (t *transaction) add(ev event) {
 	}
 }
 
-// run handles events and carries out their effects, until none is left that can be
-// handled now. After the end of the leadership it does nothing.
+// run handles events and executes their effects until no event is ready. It does nothing once the leadership is
+// closed.
 func (t *transaction) run() {
 	if !t.l.handlers.TryRLock() {
 		return
 	}
 	defer t.l.handlers.RUnlock()
 	for {
-		effects, ok := t.next()
+		effects, ok := t.handleNext()
 		if !ok {
 			return
 		}
 		decided := false
 		for _, e := range effects {
-			t.do(e)
+			t.execute(e)
 			decided = decided || e.Op == twophase.Decided
 		}
 		if decided { // its locks are being released
 			t.releaseWaiters()
 		}
-		if t.over || t.d != nil && t.d.Finished() {
-			t.leave()
+		if t.beginFailed || t.d != nil && t.d.Finished() {
+			t.retire()
 			return
 		}
 	}
 }
 
-// next handles an event. Without one that can be handled now, running ends.
-func (t *transaction) next() (effects []twophase.Effect, ok bool) {
+// handleNext handles the first ready event. If there is none, it clears t.handling and returns false.
+func (t *transaction) handleNext() (effects []twophase.Effect, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	i := slices.IndexFunc(t.inbox, func(ev event) bool { return ev.result || t.d != nil && !t.proposing })
+	i := slices.IndexFunc(t.inbox, func(ev event) bool { return ev.urgent || t.d != nil && !t.proposing })
 	if i >= 0 {
 		ev := t.inbox[i]
 		t.inbox = slices.Delete(t.inbox, i, i+1)
 		return ev.handle(t.l.now()), true
 	}
 	if t.d != nil {
-		t.countWaiting()
-		t.planTimer()
+		t.updateCounters()
+		t.armTimer()
 	}
 	t.handling = false
 	return nil, false
 }
 
-// planTimer has the driver called when it asks for it. To be called too early does no harm.
-func (t *transaction) planTimer() {
+// armTimer makes the timer fire no later than the driver requests. Firing early is harmless.
+func (t *transaction) armTimer() {
 	next := t.d.Next()
 	if next == 0 || t.wakeAt != 0 && t.wakeAt <= next {
 		return
@@ -174,37 +174,35 @@ func (t *transaction) planTimer() {
 	}
 }
 
-// countWaiting counts the branches whose last call failed, and this transaction as waiting if it has one.
-func (t *transaction) countWaiting() {
-	waiting := t.backlog && !t.gone
+// updateCounters updates the counts of undelivered branches and active transactions that admit checks.
+func (t *transaction) updateCounters() {
+	inactive := t.backlog && !t.retired
 	for i := range t.branches {
 		b := &t.branches[i]
-		failing := !t.gone && t.d.Branch(i).Err != nil
+		failing := !t.retired && t.d.Branch(i).Err != nil
 		if failing != b.failing {
 			b.failing = failing
 			b.undelivered.Add(plusOrMinusOne(failing))
 		}
-		waiting = waiting || failing
+		inactive = inactive || failing
 	}
-	t.setInactive(waiting)
+	t.setInactive(inactive)
 }
 
-// setInactive says whether a participant does not answer. An inactive transaction does not
-// count against the limits of active ones.
+// setInactive sets whether t is exempt from Limits.Active and Limits.ActiveAtOne. A transaction is inactive if an
+// earlier leader decided it, or while the last call to one of its branches has failed.
 func (t *transaction) setInactive(inactive bool) {
 	if inactive == t.inactive {
 		return
 	}
 	t.inactive = inactive
 	t.l.inactive.Add(plusOrMinusOne(inactive))
-	// It is not active at its other participants either: one that is down must not
-	// use up their limits.
+	// Update all branches, so that a participant that is down does not use up the capacity of the others.
 	for i := range t.branches {
 		t.branches[i].active.Add(plusOrMinusOne(!inactive))
 	}
 }
 
-// plusOrMinusOne changes a counter.
 func plusOrMinusOne(up bool) int64 {
 	if up {
 		return 1
@@ -212,29 +210,28 @@ func plusOrMinusOne(up bool) int64 {
 	return -1
 }
 
-// begin proposes the Begin. The Prepares are sent while it is being logged, for the
-// record that it will make (P2).
+// begin proposes the Begin and sends the Prepares without waiting for it to be logged (P2).
 func (t *transaction) begin(req *pb.SubmitRequest, digests []fsm.Digest) {
 	attempt := t.l.attempts.Allocate()
 	begin := &fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: twophase.BeginCommand(req, attempt, t.digest, digests)}}
-	decision := time.Duration(t.l.lastVoteDuration.Load()) // one entry may do for both
-	t.l.Replica.ProposeThen(begin, decision, func(r fsm.Result, err error) {
-		t.postResult(func(now time.Duration) []twophase.Effect { return t.onBegin(now, attempt, r, err) })
+	untilDecide := time.Duration(t.l.lastVoteDuration.Load()) // with fast votes, Begin and Decide share a log entry
+	t.l.Replica.ProposeThen(begin, untilDecide, func(r fsm.Result, err error) {
+		t.postUrgent(func(now time.Duration) []twophase.Effect { return t.onBegin(now, attempt, r, err) })
 	})
 	t.start(twophase.Pending(req, attempt, t.digest, digests))
 }
 
-// start makes the driver, if there is none yet.
+// start creates the driver unless it exists.
 func (t *transaction) start(rec *fsm.Txn) {
-	t.postResult(func(now time.Duration) []twophase.Effect {
+	t.postUrgent(func(now time.Duration) []twophase.Effect {
 		if t.d != nil {
 			return nil
 		}
-		return t.drive(now, rec)
+		return t.newDriver(now, rec)
 	})
 }
 
-func (t *transaction) drive(now time.Duration, rec *fsm.Txn) (effects []twophase.Effect) {
+func (t *transaction) newDriver(now time.Duration, rec *fsm.Txn) (effects []twophase.Effect) {
 	t.d, effects = twophase.New(&t.l.driver, rec, now)
 	return effects
 }
@@ -243,9 +240,9 @@ func (t *transaction) drive(now time.Duration, rec *fsm.Txn) (effects []twophase
 func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Result, err error) []twophase.Effect {
 	switch {
 	case err != nil:
-		// If it may yet be applied, the attempt stays open as long as this leadership.
+		// If the Begin may still be applied, the attempt stays open until the leadership ends.
 		if cluster.ProposalStatusOf(err) == cluster.NotApplied {
-			if t.d != nil { // a participant that got a Prepare asks, so the attempt must never be another's
+			if t.d != nil { // Prepares were sent, so the attempt's number must not be reused
 				t.l.attempts.Abandon(attempt)
 			} else {
 				t.l.attempts.Reclaim(attempt)
@@ -258,7 +255,7 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 			t.fail(rejectionError(r.Rejection, t.id))
 			break
 		}
-		// A Refuse was quicker: the only other command that makes a record (P10).
+		// An Abort's Refuse was logged first. No other command creates a record (P10).
 		t.rec = r.Txn
 		closeOnce(t.decided)
 		closeOnce(t.completed)
@@ -268,18 +265,17 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 		switch {
 		case t.d == nil:
 			t.phaseStart = t.age()
-			return t.drive(now, r.Txn)
-		case t.proposing: // its Decide stands behind it, and brings the record
+			return t.newDriver(now, r.Txn)
+		case t.proposing: // a later proposal is in flight and will deliver a newer record
 			return nil
 		}
 		return t.d.OnApplied(now, r.Txn)
 	}
-	t.over = true
+	t.beginFailed = true
 	return nil
 }
 
-// do carries one effect out.
-func (t *transaction) do(e twophase.Effect) {
+func (t *transaction) execute(e twophase.Effect) {
 	switch e.Op {
 	case twophase.Prepare:
 		t.prepare(e.Branch, e.Budget)
@@ -310,7 +306,7 @@ func (t *transaction) do(e twophase.Effect) {
 
 // decide proposes the decision.
 func (t *transaction) decide() {
-	t.cancelCalls() // no vote counts any more
+	t.cancelCalls() // outstanding votes no longer count
 	rec := t.d.Record()
 	if !t.deciding {
 		t.deciding = true
@@ -332,18 +328,18 @@ func (t *transaction) decide() {
 
 // applied is called with the result of a Decide, Restart or Finish.
 func (t *transaction) applied(r fsm.Result, err error) {
-	t.postResult(func(now time.Duration) []twophase.Effect {
+	t.postUrgent(func(now time.Duration) []twophase.Effect {
 		t.proposing = false
 		if err == nil && r.Txn == nil {
 			err = r.Rejection
 		}
 		if err != nil {
 			if t.l.ctx.Err() == nil {
-				t.l.Log.Warn("a command was not applied; it is proposed again", "txn", t.id, "error", err)
+				t.l.Log.Warn("command was not applied; retrying", "txn", t.id, "error", err)
 			}
 			return t.d.OnNotApplied(now)
 		}
-		if old := t.d.Record().Attempt; r.Txn.Attempt != old { // restarted: nothing is owed of the old attempt
+		if old := t.d.Record().Attempt; r.Txn.Attempt != old { // restarted; the old attempt needs no acknowledgements
 			t.l.metrics.restarts.Inc()
 			t.l.attempts.Abandon(old)
 			t.nextAttempt = fsm.Attempt{}
@@ -353,10 +349,10 @@ func (t *transaction) applied(r fsm.Result, err error) {
 	})
 }
 
-// reread has the driver look at the record again, which an operator's command has changed.
+// reread reloads the record after an operator's command has changed it.
 func (t *transaction) reread() {
 	t.post(func(now time.Duration) []twophase.Effect {
-		var rec *fsm.Txn // as it is now: events may come in another order than the commands
+		var rec *fsm.Txn // read in the handler, because events may arrive out of log order
 		t.l.Replica.View(func(m *fsm.Machine) { rec = m.Txn(t.id) })
 		if rec == nil || rec.Attempt != t.d.Record().Attempt {
 			return nil
@@ -366,7 +362,7 @@ func (t *transaction) reread() {
 	})
 }
 
-// wake makes the planned calls to a participant at once; false if there is no branch there.
+// wake ends the backoff of t's branch at a participant. It reports whether t has such a branch.
 func (t *transaction) wake(participant string) bool {
 	for i := range t.branches {
 		if t.branches[i].name == participant {
@@ -377,12 +373,12 @@ func (t *transaction) wake(participant string) bool {
 	return false
 }
 
-// leave removes the transaction from the leader. Its record is in the replicated state by
-// then, so a request finds one or the other.
-func (t *transaction) leave() {
+// retire removes a transaction that has finished, or failed to begin, from the leader's memory. Later requests
+// find a finished one in the replicated state.
+func (t *transaction) retire() {
 	t.mu.Lock()
-	t.gone, t.inbox = true, nil
-	t.countWaiting()
+	t.retired, t.inbox = true, nil
+	t.updateCounters()
 	t.mu.Unlock()
 	if t.d != nil && t.d.Finished() {
 		t.l.attempts.Finished(t.d.Record().Attempt)
@@ -398,7 +394,7 @@ func (t *transaction) leave() {
 	t.l.remove(t)
 }
 
-// closeOnce closes a channel that may be closed already.
+// closeOnce closes c unless it is closed. Calls for the same channel must not be concurrent.
 func closeOnce(c chan struct{}) {
 	if !isClosed(c) {
 		close(c)
@@ -414,8 +410,7 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// fail ends the wait of every caller; after a decision there is nothing to fail. The
-// caller holds mu.
+// fail returns err to all waiting callers, unless the transaction is decided. t.mu must be held.
 func (t *transaction) fail(err error) {
 	if !isClosed(t.decided) {
 		t.err = err
@@ -423,7 +418,7 @@ func (t *transaction) fail(err error) {
 	}
 }
 
-// state is the record, with the acknowledgements heard so far, and the results.
+// state returns the record with the acknowledgements received so far, the results, and the error set by fail.
 func (t *transaction) state() (rec *fsm.Txn, results [][]byte, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -433,7 +428,7 @@ func (t *transaction) state() (rec *fsm.Txn, results [][]byte, err error) {
 	return rec, t.results, t.err
 }
 
-// progress is how far the calls to each branch have come.
+// progress returns the driver's state of each branch.
 func (t *transaction) progress() []twophase.Branch {
 	t.mu.Lock()
 	defer t.mu.Unlock()
