@@ -17,8 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The wire's numbers are the state's: convert.go casts between them.
-func TestNumbersOfWireAndStateAreTheSame(t *testing.T) {
+// convert.go casts between the enums of pb and fsm, so their values must match.
+func TestEnumValuesMatch(t *testing.T) {
 	for i, pair := range [][2]int{
 		{int(fsm.Preparing), int(pb.State_STATE_PREPARING)}, {int(fsm.Committing), int(pb.State_STATE_COMMITTING)},
 		{int(fsm.Aborting), int(pb.State_STATE_ABORTING)}, {int(fsm.Committed), int(pb.State_STATE_COMMITTED)}, {int(fsm.Aborted), int(pb.State_STATE_ABORTED)},
@@ -33,36 +33,34 @@ func TestNumbersOfWireAndStateAreTheSame(t *testing.T) {
 	}
 }
 
-// A page of large transactions is cut to what a response may be, and goes on at
-// the next; a transaction that is large alone is shown alone.
+// A page is truncated to fit into a response, but always holds at least one transaction.
 func TestPagesFitAResponse(t *testing.T) {
 	for name, test := range map[string]struct {
 		sizes []int
 		want  int
 	}{
-		"none":                {nil, 0},
-		"all":                 {[]int{100, 100, 100}, 3},
-		"the third too much":  {[]int{400, 400, 400}, 2},
-		"the first too much":  {[]int{4000, 1}, 1},
-		"the second too much": {[]int{1, 4000, 1}, 1},
+		"none":                 {nil, 0},
+		"all":                  {[]int{100, 100, 100}, 3},
+		"the third too large":  {[]int{400, 400, 400}, 2},
+		"the first too large":  {[]int{4000, 1}, 1},
+		"the second too large": {[]int{1, 4000, 1}, 1},
 	} {
 		var list []*pb.TransactionResponse
 		for _, size := range test.sizes {
 			list = append(list, &pb.TransactionResponse{Id: strings.Repeat("x", size)})
 		}
-		if got := fits(list, 1000); got != test.want {
+		if got := fitCount(list, 1000); got != test.want {
 			t.Errorf("%s: %d, want %d", name, got, test.want)
 		}
 	}
-	// The largest transaction beside a full page.
+	// A full page plus the largest possible transaction must fit.
 	if largest := 64 * (64<<10 + 1<<10); maxListBytes+largest > rpc.MaxResponseBytes {
 		t.Error("a page may be larger than a response")
 	}
 }
 
-// A transfer that ends with the former leader's election must be told, not
-// waited on until the caller's deadline: no other node is going to lead.
-func TestTransferThatCameBack(t *testing.T) {
+// If the former leader is re-elected, the transfer fails instead of waiting until the caller's deadline.
+func TestAwaitSuccessor(t *testing.T) {
 	old, again := &cluster.Leadership{Term: 4}, &cluster.Leadership{Term: 6}
 	for name, test := range map[string]struct {
 		seen   []cluster.Status
@@ -73,10 +71,10 @@ func TestTransferThatCameBack(t *testing.T) {
 		"elected again": {[]cluster.Status{{LeaderID: "n1", Leading: old}, {}, {LeaderID: "n1", Leading: again}}, "", rpc.ReasonNotReady},
 	} {
 		t.Run(name, func(t *testing.T) {
-			looks := 0
+			polls := 0
 			status := func() cluster.Status {
-				st := test.seen[min(looks, len(test.seen)-1)]
-				looks++
+				st := test.seen[min(polls, len(test.seen)-1)]
+				polls++
 				st.NodeID = "n1"
 				return st
 			}
@@ -88,9 +86,8 @@ func TestTransferThatCameBack(t *testing.T) {
 	}
 }
 
-// A reader whose own time ends while the node catches up is told that, not
-// that the node is behind: another node would do no better.
-func TestReaderOfAWatchRunsOutOfTime(t *testing.T) {
+// If the client's context ends while the node catches up, Watch returns the context's error, not NOT_READY.
+func TestWatchReturnsContextError(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -106,11 +103,11 @@ func TestReaderOfAWatchRunsOutOfTime(t *testing.T) {
 	defer r.Close(context.Background())
 	short, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
-	gone, leave := context.WithCancel(t.Context())
-	leave()
-	for want, ctx := range map[error]context.Context{context.DeadlineExceeded: short, context.Canceled: gone} {
+	cancelled, cancel := context.WithCancel(t.Context())
+	cancel()
+	for want, ctx := range map[error]context.Context{context.DeadlineExceeded: short, context.Canceled: cancelled} {
 		w := &watcher{s: &Server{Deps: Deps{Replica: r}}, req: &pb.WatchRequest{Resume: "1000000"}}
-		if err := w.begin(ctx); !errors.Is(err, want) {
+		if err := w.start(ctx); !errors.Is(err, want) {
 			t.Errorf("got %v, want %v", err, want)
 		}
 	}

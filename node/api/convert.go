@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The numbers of the wire and of the state are the same by design, and a test holds them to it.
+// This file casts between the enums of fsm and pb. TestEnumValuesMatch checks that their values are equal.
 
 func reasonProto(r *fsm.Reason) *pb.Reason {
 	if r == nil {
@@ -21,8 +21,8 @@ func reasonProto(r *fsm.Reason) *pb.Reason {
 	return &pb.Reason{Code: pb.Reason_Code(r.Code), Participant: r.Participant, Message: r.Message}
 }
 
-// answer is the response to a call that the coordinator has answered.
-func (s *Server) answer(a coordinator.TransactionView, err error) (*pb.TransactionResponse, error) {
+// leaderResponse converts the leader's view of a transaction, with its complete results, to a response.
+func (s *Server) leaderResponse(a coordinator.TransactionView, err error) (*pb.TransactionResponse, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -37,7 +37,7 @@ func (s *Server) answer(a coordinator.TransactionView, err error) (*pb.Transacti
 	return r, nil
 }
 
-// response shows a record. The log may have cut results.
+// response converts a record to a response. Results that were too large for the log are marked unavailable.
 func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 	r := &pb.TransactionResponse{
 		Id: t.ID, State: pb.State(t.State), Outcome: coordinator.OutcomeOf(t.State), Index: index, Node: s.Cluster.NodeID,
@@ -70,7 +70,7 @@ func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 	return r
 }
 
-// addTimes tells people when a transaction moved on, as far as the log says.
+// addTimes sets the timestamps that the record has.
 func addTimes(r *pb.TransactionResponse, t *fsm.Txn) {
 	if t.BegunMS == 0 {
 		return
@@ -82,14 +82,13 @@ func addTimes(r *pb.TransactionResponse, t *fsm.Txn) {
 	if t.State.Decided() {
 		r.DecidedAt = at(t.DecidedAfterMS)
 	}
-	if t.FinishIndex > 0 { // not yet logged where the leader alone has heard the last acknowledgement
+	if t.FinishIndex > 0 { // 0 between the last acknowledgement and the logged Finish
 		r.FinishedAt = at(t.FinishedAfterMS)
 	}
 }
 
-// addProgress adds what only the leader knows of an unfinished transaction: how
-// often each branch was called, the last error, when it is called next, and the
-// votes that are in before the decision logs them.
+// addProgress adds the leader's in-memory state of each branch: the number of calls, the last error, the next
+// retry, and any vote that is not yet logged. It does nothing on a follower.
 func (s *Server) addProgress(r *pb.TransactionResponse) {
 	l := s.Coordinator.Leadership()
 	if l == nil {
@@ -97,7 +96,7 @@ func (s *Server) addProgress(r *pb.TransactionResponse) {
 	}
 	progress := l.Progress(r.GetId())
 	if len(progress) != len(r.GetBranches()) {
-		return // it is finished, or another transaction under the id is not in the record yet
+		return // finished, or the id now belongs to another transaction
 	}
 	for i, p := range progress {
 		b := r.GetBranches()[i]

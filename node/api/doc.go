@@ -1,14 +1,15 @@
-// Package api is what a node serves over gRPC. Calls that need the leader are forwarded to it.
+// Package api implements a node's gRPC services. It validates requests and, where necessary, forwards them to the
+// leader.
 //
-//	server.go        Server and what it gets from its node
-//	forward.go       runs a call at the leader, here or at another node
+//	server.go        Server, its dependencies and its lifecycle
+//	forward.go       forwarding to the leader, with retries across failovers
 //	submit.go        Submit
 //	transactions.go  Get, List, Abort, Retry, Resolve
 //	watch.go         Watch
-//	outcomes.go      answers participants in doubt
-//	registry.go      participants, and the addresses of the nodes
+//	outcomes.go      Outcomes: inquiries of participants in doubt
+//	registry.go      registration of participants and node addresses
 //	status.go        Status, StateHash, ListAlerts
-//	transfer.go      hands the leadership to another node
-//	relay.go         passes reads on to participants
-//	convert.go       transactions as the wire has them
+//	transfer.go      TransferLeadership
+//	proxy.go         Read, Scan and Describe, proxied to participants
+//	convert.go       conversion of records to responses
 package api

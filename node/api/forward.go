@@ -18,13 +18,13 @@ import (
 const (
 	// hopKey marks a call that a node has forwarded: it is not forwarded again.
 	hopKey = "concordat-hop"
-	// leaderWatchEvery is how often a node looks whether the leader has changed.
+	// leaderWatchEvery is how often a node checks whether the leader has changed.
 	leaderWatchEvery = 50 * time.Millisecond
-	// repeatMin and repeatMax bound the pauses between the tries of a call.
-	repeatMin = 5 * time.Millisecond
-	repeatMax = 100 * time.Millisecond
-	// electionRounds is how many elections, each as long as it may take, a call waits
-	// for: on a busy machine the first ones find no majority.
+	// retryMin and retryMax bound the backoff between retries.
+	retryMin = 5 * time.Millisecond
+	retryMax = 100 * time.Millisecond
+	// electionRounds is how many election timeouts a call waits for a leader. On a busy machine the first
+	// elections may fail.
 	electionRounds = 6
 )
 
@@ -34,34 +34,33 @@ type message[T any] interface {
 	proto.Message
 }
 
-// atLeader runs a call at the leader, and again at the next leader if that one is lost:
-// the call must be safe to repeat. It ends with ctx, or with an error once this node
-// has known no leader for longer than elections take, since it may be cut off and
-// the caller can ask another node.
-func atLeader[T any, P message[T]](ctx context.Context, s *Server, method string, req proto.Message, here func(*coordinator.Leadership) (P, error)) (P, error) {
-	return atLeaderFor(ctx, s, true, method, req, here)
+// atLeader runs local if this node leads, and otherwise forwards the request to the leader. It retries when the
+// leader changes, so the call must be idempotent. It gives up when ctx is done or after electionRounds without a
+// leader: this node may be partitioned, and the client can try another.
+func atLeader[T any, P message[T]](ctx context.Context, s *Server, method string, req proto.Message, local func(*coordinator.Leadership) (P, error)) (P, error) {
+	return retryAtLeader(ctx, s, true, method, req, local)
 }
 
-// atLeaderFor is atLeader. If the caller does not repeat the call at other nodes by itself, one
-// that may have begun is repeated until ctx ends.
-func atLeaderFor[T any, P message[T]](ctx context.Context, s *Server, callerRepeats bool, method string, req proto.Message, here func(*coordinator.Leadership) (P, error)) (P, error) {
-	begun := false // some try may have begun
+// retryAtLeader implements atLeader. If the client cannot retry at other nodes, a call that may have taken effect
+// is retried until ctx is done.
+func retryAtLeader[T any, P message[T]](ctx context.Context, s *Server, clientRetries bool, method string, req proto.Message, local func(*coordinator.Leadership) (P, error)) (P, error) {
+	maybeApplied := false // an earlier try may have taken effect
 	electionEnds := time.Now().Add(s.Cluster.Heartbeat + s.Cluster.Election)
-	for wait := repeatMin; ; wait = min(2*wait, repeatMax) {
-		r, err := atLeaderOnce(ctx, s, method, req, here)
-		if err == nil || isForwarded(ctx) { // the node that forwarded it repeats it
+	for wait := retryMin; ; wait = min(2*wait, retryMax) {
+		r, err := atLeaderOnce(ctx, s, method, req, local)
+		if err == nil || isForwarded(ctx) { // the forwarding node retries
 			return r, err
 		}
 		e := rpc.FromError(err)
-		begun = begun || !e.Definite()
-		if e.Reason == rpc.ReasonUnreachable && !begun && time.Now().After(electionEnds) {
-			return r, err // the leader lives, and only this node cannot reach it: others may
+		maybeApplied = maybeApplied || !e.Definite()
+		if e.Reason == rpc.ReasonUnreachable && !maybeApplied && time.Now().After(electionEnds) {
+			return r, err // no election took place, so other nodes may still reach the leader
 		}
-		if isLeaderLost(e.Reason) && ctx.Err() == nil && s.repeats(begun && !callerRepeats) {
+		if isLeaderLost(e.Reason) && ctx.Err() == nil && s.shouldRetry(maybeApplied && !clientRetries) {
 			coordinator.Pause(ctx, wait/2+rand.N(wait/2))
 			continue
 		}
-		if begun && (e.Definite() || e.Reason == rpc.ReasonOutcomeUnknown && ctx.Err() == nil) {
+		if maybeApplied && (e.Definite() || e.Reason == rpc.ReasonOutcomeUnknown && ctx.Err() == nil) {
 			lost := rpc.Errorf(rpc.ReasonConnectionLost, "the leader was lost before it answered: repeat the call, with the same id: %w", err)
 			lost.Txn = e.Txn
 			return r, lost
@@ -70,13 +69,13 @@ func atLeaderFor[T any, P message[T]](ctx context.Context, s *Server, callerRepe
 	}
 }
 
-// repeats reports whether a call whose leader was lost is to be repeated: while a
-// leader is known or can be expected soon, or always, until the node stops.
-func (s *Server) repeats(always bool) bool {
+// shouldRetry reports whether to retry a call that lost its leader. It is false after EndForwarded and, unless
+// always is set, after electionRounds without a leader.
+func (s *Server) shouldRetry(always bool) bool {
 	return !s.draining.Load() && (always || s.leader.unknownFor() < electionRounds*(s.Cluster.Heartbeat+s.Cluster.Election))
 }
 
-// isLeaderLost reports whether a call failed because the leadership changes.
+// isLeaderLost reports whether a call failed because of a leader change.
 func isLeaderLost(reason rpc.ErrorReason) bool {
 	switch reason {
 	case rpc.ReasonNotLeader, rpc.ReasonNoLeader, rpc.ReasonNotReady, rpc.ReasonUnreachable,
@@ -86,22 +85,21 @@ func isLeaderLost(reason rpc.ErrorReason) bool {
 	return false
 }
 
-// atLeaderOnce runs a call where the leader is: here, or one hop away at the address
-// that the leader announced by a logged command.
-func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method string, req proto.Message, here func(*coordinator.Leadership) (P, error)) (P, error) {
+// atLeaderOnce is atLeader without retries. A request is forwarded at most one hop.
+func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method string, req proto.Message, local func(*coordinator.Leadership) (P, error)) (P, error) {
 	if l := s.Coordinator.Leadership(); l != nil {
-		return here(l)
+		return local(l)
 	}
-	id, led := s.leader.follow(s.Replica)
+	id, leaderCtx := s.leader.follow(s.Replica)
 	switch {
 	case id == "":
-		return nil, rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is under way, or no quorum answers", s.Cluster.NodeID)
+		return nil, rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is in progress, or no quorum answers", s.Cluster.NodeID)
 	case id == s.Cluster.NodeID:
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s was just elected and is resuming; try again", id)
 	case isForwarded(ctx):
 		return nil, coordinator.NotLeader(s.Replica)
 	}
-	conn, err := s.node(id)
+	conn, err := s.peer(id)
 	if err != nil {
 		return nil, err
 	}
@@ -111,10 +109,10 @@ func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method st
 	s.forwarded.Inc()
 	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(ctx, hopKey, "1"))
 	defer cancel()
-	defer context.AfterFunc(led, cancel)()
+	defer context.AfterFunc(leaderCtx, cancel)()
 	r := P(new(T))
 	if err := conn.Invoke(ctx, method, req, r); err != nil {
-		if led.Err() != nil { // it is not known what the call has begun (P10)
+		if leaderCtx.Err() != nil { // the call may have taken effect (P10)
 			err = rpc.Errorf(rpc.ReasonConnectionLost, "node %s no longer leads and gave no answer: repeat the call, with the same id: %w", id, err)
 		}
 		return nil, err
@@ -126,15 +124,14 @@ func isForwarded(ctx context.Context) bool {
 	return len(metadata.ValueFromIncomingContext(ctx, hopKey)) > 0
 }
 
-// leaderSession is the time in which this node knows one leader. A leader whose machine
-// hangs answers nothing and closes no connection: the calls that were forwarded to it
-// end when another node leads.
+// leaderSession tracks the current leader, to cancel forwarded calls when it changes. Otherwise calls to a frozen
+// leader, which neither responds nor closes its connections, would hang.
 type leaderSession struct {
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	leader string
 	ctx    context.Context // ends when another node leads
 	cancel context.CancelFunc
-	seen   time.Time // when this node last knew who leads
+	seen   time.Time // when a leader was last known
 }
 
 // follow returns the leader, if one is known, and a context that ends when another node leads.
@@ -155,7 +152,7 @@ func (s *leaderSession) follow(r *cluster.Replica) (leader string, ctx context.C
 	return leader, s.ctx
 }
 
-// end ends the calls that were forwarded.
+// end cancels the forwarded calls.
 func (s *leaderSession) end() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -164,7 +161,7 @@ func (s *leaderSession) end() {
 	}
 }
 
-// unknownFor is how long this node has not known who leads.
+// unknownFor returns the time since a leader was last known.
 func (s *leaderSession) unknownFor() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -11,12 +11,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// maxInquiry bounds one batch of inquiries.
+// maxInquiry is the maximum number of branches in one Outcomes request.
 const maxInquiry = 1000
 
-// Outcomes answers participants in doubt (P7). What is decided is a fact that any
-// replica may tell, even without a quorum. The rest is said by a leader past its barrier,
-// whose leadership was verified for this very call. Nothing is written.
+// Outcomes answers participants in doubt (P7). Decisions are final, so any replica may report them, even without
+// a quorum. WAIT, FORGOTTEN, and ABORT for an attempt that never began require a leader that has verified its
+// leadership for this call. Outcomes writes nothing to the log.
 func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
 	if k := len(req.GetBranches()); k > maxInquiry {
 		return nil, rpc.FieldErrorf("branches", "at most 1000", "%d", k)
@@ -24,8 +24,8 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	if err := fsm.CheckParticipant("participant", req.GetParticipant()); err != nil {
 		return nil, err
 	}
-	// The open attempts are looked at before the state: one that is not open
-	// any more by then has left its trace in the state that is read after.
+	// Read the open attempts before the state. If an attempt is no longer open, any record of it is then certain
+	// to be in the state.
 	out, views := &pb.OutcomesResponse{}, make([]twophase.LeaderView, len(req.GetBranches()))
 	if l := s.Coordinator.Leadership(); l != nil {
 		if seen, floor, ok := l.Inquire(ctx, req.GetParticipant(), req.GetBranches()); ok {
@@ -44,12 +44,12 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	}
 	known := func(o *pb.BranchOutcome) bool { return o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED }
 	if !out.GetLeader() && len(out.GetOutcomes()) > 0 && !slices.ContainsFunc(out.GetOutcomes(), known) {
-		return nil, coordinator.NotLeader(s.Replica) // UNAVAILABLE: nothing that this node may tell
+		return nil, coordinator.NotLeader(s.Replica) // only the leader can answer
 	}
 	for _, o := range out.GetOutcomes() {
 		s.inquiries.WithLabelValues(o.GetAnswer().String()).Inc()
 		if a := o.GetAnswer(); a == pb.BranchOutcome_FORGOTTEN && !req.GetFinished() || a == pb.BranchOutcome_MISMATCH {
-			s.Log.Error("a participant holds a branch that cannot be settled by the log; look at its data",
+			s.Log.Error("a participant holds a branch that cannot be settled by the log; inspect its data",
 				"txn", o.GetBranch().GetId(), "participant", req.GetParticipant(), "attempt",
 				rpc.AttemptFrom(o.GetBranch().GetAttempt()).String(), "answer", a.String())
 		}

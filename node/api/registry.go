@@ -12,14 +12,14 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// ListParticipants shows the registry.
+// ListParticipants returns the registry.
 func (s *Server) ListParticipants(ctx context.Context, req *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
 	return atLeader(ctx, s, pb.Cluster_ListParticipants_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListParticipantsResponse, error) {
 		return &pb.ListParticipantsResponse{Participants: l.Participants(ctx)}, nil
 	})
 }
 
-// AddParticipant registers a participant, or changes where it serves.
+// AddParticipant registers a participant, or changes its endpoints.
 func (s *Server) AddParticipant(ctx context.Context, req *pb.AddParticipantRequest) (*pb.ParticipantInfo, error) {
 	if err := fsm.CheckParticipant("name", req.GetName()); err != nil {
 		return nil, err
@@ -52,7 +52,7 @@ func (s *Server) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipan
 		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.RemoveParticipant(ctx, req) })
 }
 
-// Announce logs the addresses of another node, so that clients can be shown them.
+// Announce logs the addresses of another node, so that clients can discover them.
 func (s *Server) Announce(ctx context.Context, req *pb.AnnounceRequest) (*pb.AnnounceResponse, error) {
 	l := s.Coordinator.Leadership()
 	if l == nil {
@@ -61,10 +61,10 @@ func (s *Server) Announce(ctx context.Context, req *pb.AnnounceRequest) (*pb.Ann
 	return &pb.AnnounceResponse{}, l.Announce(ctx, req)
 }
 
-// announceEvery is how often a node looks whether its addresses are known.
+// announceEvery is how often a node checks whether its addresses are known.
 const announceEvery = time.Second
 
-// announce tells the leader this node's addresses until the state has them.
+// announce sends this node's addresses to the leader whenever the replicated state lacks them.
 func (s *Server) announce(ctx context.Context) {
 	self := fsm.NodeAddress{ID: s.Cluster.NodeID, RPCAddress: s.Cluster.RPCAddress, HTTPAddress: s.Cluster.HTTPAddress}
 	req := &pb.AnnounceRequest{Node: &pb.NodeInfo{Id: self.ID, RpcAddress: self.RPCAddress, HttpAddress: self.HTTPAddress}}
@@ -78,14 +78,14 @@ func (s *Server) announce(ctx context.Context) {
 		if known || leader == "" || leader == self.ID {
 			continue
 		}
-		conn, err := s.node(leader)
+		conn, err := s.peer(leader)
 		if err == nil {
 			call, cancel := context.WithTimeout(ctx, announceEvery)
 			_, err = pb.NewClusterClient(conn).Announce(call, req)
 			cancel()
 		}
 		if err != nil {
-			s.Log.Debug("the leader did not take the announcement; it is repeated", "error", err)
+			s.Log.Debug("could not announce this node's addresses; retrying", "error", err)
 		}
 	}
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Deps are what a server gets from its node.
+// Deps holds the dependencies of a Server.
 type Deps struct {
 	Replica     *cluster.Replica
 	Coordinator *coordinator.Coordinator
@@ -29,13 +29,13 @@ type Deps struct {
 	Metrics prometheus.Registerer
 	Log     hclog.Logger
 	Version string
-	// DiskLow reports whether this node has too little room for new transactions.
+	// DiskLow reports whether free disk space is below the reserve.
 	DiskLow func() bool
-	// Alerts are those of this node alone.
+	// Alerts returns this node's own alerts.
 	Alerts func() []*pb.Alert
 }
 
-// Server serves pb.Coordinator and pb.Cluster, and relays reads of pb.KV and pb.Participant.
+// Server serves pb.Coordinator and pb.Cluster, and proxies reads of pb.KV and pb.Participant.
 type Server struct {
 	pb.UnimplementedCoordinatorServer
 	pb.UnimplementedClusterServer
@@ -46,12 +46,12 @@ type Server struct {
 	inquiries *prometheus.CounterVec // answer
 	leader    leaderSession
 	watchers  atomic.Int64
-	stopping  atomic.Bool // watches end
-	draining  atomic.Bool // forwarded calls are not repeated
+	stopping  atomic.Bool // Stop was called
+	draining  atomic.Bool // EndForwarded was called
 	peers     *rpc.Pool   // connections to the other nodes
 }
 
-// New makes a server.
+// New returns a Server. The caller must call Register and Run.
 func New(d Deps) *Server {
 	auto := promauto.With(d.Metrics)
 	s := &Server{
@@ -83,10 +83,10 @@ func (s *Server) Run(ctx context.Context) {
 	announcing.Wait()
 }
 
-// Stop ends the watches. Forwarded calls go on, if they are lost at the next leader, until EndForwarded.
+// Stop ends the watches. Forwarded calls continue, with retries, until EndForwarded.
 func (s *Server) Stop() { s.stopping.Store(true) }
 
-// EndForwarded ends the calls that wait for an answer of the leader with an error.
+// EndForwarded fails the forwarded calls in flight and stops further retries.
 func (s *Server) EndForwarded() {
 	s.draining.Store(true)
 	s.leader.end()
@@ -95,8 +95,8 @@ func (s *Server) EndForwarded() {
 // Close closes the connections to other nodes.
 func (s *Server) Close() { _ = s.peers.Close() }
 
-// node is the connection to the node of an id.
-func (s *Server) node(id string) (*rpc.Conn, error) {
+// peer returns the connection to another node.
+func (s *Server) peer(id string) (*rpc.Conn, error) {
 	address := coordinator.AddressOf(s.Replica, id)
 	if address == "" {
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has not announced its address yet; try again", id)
@@ -104,8 +104,7 @@ func (s *Server) node(id string) (*rpc.Conn, error) {
 	return s.peers.Get(address)
 }
 
-// CheckCluster refuses the call of a client that means another cluster: one of its addresses
-// leads here by mistake.
+// CheckCluster is an interceptor that rejects calls whose metadata names a different cluster.
 func (s *Server) CheckCluster(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	if err := s.checkCluster(ctx); err != nil {
 		return nil, err
@@ -114,24 +113,24 @@ func (s *Server) CheckCluster(ctx context.Context, req any, _ *grpc.UnaryServerI
 }
 
 func (s *Server) checkCluster(ctx context.Context) error {
-	meant := metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey)
-	if len(meant) == 0 {
+	want := metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey)
+	if len(want) == 0 {
 		return nil
 	}
 	id := s.ClusterID()
-	if id == "" || id == meant[0] {
+	if id == "" || id == want[0] {
 		return nil
 	}
-	return rpc.Errorf(rpc.ReasonNotLeader, "node %s belongs to cluster %s, not to %s as the client's other nodes: remove its address from the client's list", s.Cluster.NodeID, id, meant[0])
+	return rpc.Errorf(rpc.ReasonNotLeader, "node %s belongs to cluster %s, not to %s as the client's other nodes: remove its address from the client's list", s.Cluster.NodeID, id, want[0])
 }
 
-// ClusterID is the cluster's id; empty while this node does not know it.
+// ClusterID returns the cluster's id, or "" if this node does not know it yet.
 func (s *Server) ClusterID() (id string) {
 	s.Replica.View(func(m *fsm.Machine) { id = m.ClusterID() })
 	return id
 }
 
-// AppliedIndex is the log index of this node's state: the since of ids that it makes.
+// AppliedIndex returns the last log index that this node has applied.
 func (s *Server) AppliedIndex() (index uint64) {
 	s.Replica.View(func(m *fsm.Machine) { index = m.Index() })
 	return index

@@ -20,12 +20,12 @@ import (
 const (
 	// gatherTimeout is how long nodes and participants have to answer with their alerts.
 	gatherTimeout = time.Second
-	// maxForeignAlerts is how many alerts of a participant are listed, maxAlertText bounds their texts in bytes.
-	maxForeignAlerts = 32
-	maxAlertText     = 1024
+	// Limits on the alerts of one participant: their number, and the bytes of each text.
+	maxParticipantAlerts = 32
+	maxAlertText         = 1024
 )
 
-// Status is this node's own view of the cluster.
+// Status returns this node's own view of the cluster.
 func (s *Server) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
 	st := s.Replica.Status()
 	out := &pb.StatusResponse{
@@ -58,16 +58,17 @@ func (s *Server) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse,
 	return out, nil
 }
 
-// StateHash hashes this node's replicated state as it stands.
+// StateHash returns a hash of this node's replicated state and its log index.
 func (s *Server) StateHash(context.Context, *pb.StateHashRequest) (*pb.StateHashResponse, error) {
 	index, hash := s.Replica.StateHash()
 	return &pb.StateHashResponse{Index: index, Hash: hash}, nil
 }
 
-// allAlerts are the alerts of this node and, while it leads, of the cluster.
+// allAlerts returns the alerts of this node and, while it leads, of the cluster.
 func (s *Server) allAlerts() []*pb.Alert { return append(s.Alerts(), s.Coordinator.Alerts()...) }
 
-// ListAlerts lists what an operator must know of now.
+// ListAlerts returns the firing alerts of the cluster, its nodes and its participants, or with req.Local only
+// this node's.
 func (s *Server) ListAlerts(ctx context.Context, req *pb.ListAlertsRequest) (*pb.ListAlertsResponse, error) {
 	if req.GetLocal() {
 		return &pb.ListAlertsResponse{Alerts: s.Alerts()}, nil
@@ -76,11 +77,11 @@ func (s *Server) ListAlerts(ctx context.Context, req *pb.ListAlertsRequest) (*pb
 		func(*coordinator.Leadership) (*pb.ListAlertsResponse, error) { return s.gatherAlerts(ctx), nil })
 }
 
-// gatherAlerts asks the other nodes and the participants for their alerts, all at the same time.
+// gatherAlerts queries the other nodes and the participants concurrently, and merges their alerts with its own.
 func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
-	var mu sync.Mutex                // guards what follows
+	var mu sync.Mutex                // guards alerts and answered
 	alerts := map[string]*pb.Alert{} // by source, name and participant
 	answered := map[string]bool{}    // by source
 	add := func(source string, list []*pb.Alert, err error) {
@@ -89,17 +90,17 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 		answered[source] = answered[source] || err == nil
 		for _, a := range list {
 			key := a.GetSource() + " " + a.GetName() + " " + a.GetParticipant()
-			// The processes of one participant alert about the same data.
+			// Several endpoints of a participant may report the same alert. Keep the highest count.
 			if alerts[key].GetCount() <= a.GetCount() {
 				alerts[key] = a
 			}
 		}
 	}
 	add("cluster", s.allAlerts(), nil)
-	var asked sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, p := range s.Replica.Status().Members {
 		if p.ID != s.Cluster.NodeID {
-			asked.Go(func() {
+			wg.Go(func() {
 				list, err := s.alertsOfNode(ctx, p.ID)
 				add("node/"+p.ID, list, err)
 			})
@@ -112,13 +113,13 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 			continue
 		}
 		for _, endpoint := range p.Endpoints {
-			asked.Go(func() {
+			wg.Go(func() {
 				d, err := coordinator.Describe(ctx, s.Dial, endpoint)
-				add("participant/"+p.Name, foreignAlerts(d.GetAlerts(), p.Name), err)
+				add("participant/"+p.Name, sanitizeAlerts(d.GetAlerts(), p.Name), err)
 			})
 		}
 	}
-	asked.Wait()
+	wg.Wait()
 	out := &pb.ListAlertsResponse{}
 	for _, key := range slices.Sorted(maps.Keys(alerts)) {
 		out.Alerts = append(out.Alerts, alerts[key])
@@ -132,7 +133,7 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 }
 
 func (s *Server) alertsOfNode(ctx context.Context, id string) ([]*pb.Alert, error) {
-	conn, err := s.node(id)
+	conn, err := s.peer(id)
 	if err != nil {
 		return nil, err
 	}
@@ -140,9 +141,9 @@ func (s *Server) alertsOfNode(ctx context.Context, id string) ([]*pb.Alert, erro
 	return resp.GetAlerts(), err
 }
 
-// foreignAlerts bounds the alerts of a participant, which may be any program, and names it as their source.
-func foreignAlerts(alerts []*pb.Alert, name string) []*pb.Alert {
-	alerts = alerts[:min(len(alerts), maxForeignAlerts)]
+// sanitizeAlerts truncates a participant's alerts, which are untrusted input, and sets their source.
+func sanitizeAlerts(alerts []*pb.Alert, name string) []*pb.Alert {
+	alerts = alerts[:min(len(alerts), maxParticipantAlerts)]
 	for _, a := range alerts {
 		a.Source, a.Participant = "participant/"+name, name
 		for _, text := range []*string{&a.Name, &a.Summary, &a.Action} {

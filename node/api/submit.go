@@ -15,16 +15,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Submit runs a transaction, here or at the leader. Its id is set before anything is
-// sent, so that every repetition attaches to the first try. A caller that gave no id
-// cannot repeat the call: if it stays unanswered, the error has a status that clients
-// do not repeat by themselves, and the id.
+// Submit runs a transaction at the leader. It generates a missing id before forwarding, so that its own retries
+// attach to the first try. A client that sent no id cannot retry safely: if the outcome is unknown, it gets the
+// id in an error whose status clients do not retry automatically.
 func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 	if err := s.checkSubmit(req); err != nil {
 		return nil, err
 	}
-	named := req.Id != nil
-	if !named {
+	hasID := req.Id != nil
+	if !hasID {
 		var cancel context.CancelFunc
 		ctx, cancel = coordinator.BeforeDeadline(ctx)
 		defer cancel()
@@ -33,14 +32,16 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 			req.Since = proto.Uint64(s.AppliedIndex())
 		}
 	}
-	// A client that names the cluster knows other nodes, and asks them if this one is cut off.
-	elsewhere := len(metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey)) > 0
-	resp, err := atLeaderFor(ctx, s, named && elsewhere, pb.Coordinator_Submit_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) { return s.answer(l.Submit(ctx, req)) })
+	// A client that sends the cluster id knows the other nodes and can retry there.
+	knowsPeers := len(metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey)) > 0
+	resp, err := retryAtLeader(ctx, s, hasID && knowsPeers, pb.Coordinator_Submit_FullMethodName, req,
+		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
+			return s.leaderResponse(l.Submit(ctx, req))
+		})
 	if err == nil || rpc.FromError(err).Definite() {
 		return resp, err
 	}
-	if !named {
+	if !hasID {
 		if ctx.Err() != nil {
 			err = errors.New("no answer came before the call's deadline")
 		}
@@ -51,7 +52,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	return nil, &e
 }
 
-// checkSubmit refuses what is out of bounds before anything is done.
+// checkSubmit returns an error for the first invalid field.
 func (s *Server) checkSubmit(req *pb.SubmitRequest) error {
 	if req.Id != nil {
 		if err := fsm.CheckID("id", req.GetId()); err != nil {

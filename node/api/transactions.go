@@ -14,20 +14,20 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// One page of List is bounded by number and by size, with room in
-// rpc.MaxResponseBytes for one transaction of the largest and for the framing.
+// Limits of one List page. maxListBytes leaves space in rpc.MaxResponseBytes for the largest possible transaction
+// and for framing.
 const (
 	maxList      = 1000
 	maxListBytes = rpc.MaxResponseBytes / 4
 )
 
-// Get tells what is known of an id: the leader, verified, or this node if the request allows stale data.
+// Get returns a transaction from the verified leader or, if req.Stale is set, from this node's state.
 func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionResponse, error) {
 	if err := fsm.CheckID("id", req.GetId()); err != nil {
 		return nil, err
 	}
 	if req.GetStale() {
-		return s.local(req.GetId())
+		return s.getLocal(req.GetId())
 	}
 	return atLeader(ctx, s, pb.Coordinator_Get_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
 		if err := l.Verify(ctx); err != nil {
@@ -35,9 +35,9 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 		}
 		a, err := l.Get(ctx, req.GetId())
 		if err == nil && a.Record == nil {
-			return s.local(req.GetId())
+			return s.getLocal(req.GetId())
 		}
-		r, err := s.answer(a, err)
+		r, err := s.leaderResponse(a, err)
 		if err == nil {
 			s.addProgress(r)
 		}
@@ -45,8 +45,8 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 	})
 }
 
-// local is what this node knows of an id.
-func (s *Server) local(id string) (*pb.TransactionResponse, error) {
+// getLocal returns a transaction from this node's state, which may be stale.
+func (s *Server) getLocal(id string) (*pb.TransactionResponse, error) {
 	var rec *fsm.Txn
 	s.Replica.View(func(m *fsm.Machine) { rec = m.TxnOrOutcome(id) })
 	if rec == nil {
@@ -57,25 +57,25 @@ func (s *Server) local(id string) (*pb.TransactionResponse, error) {
 	return s.response(rec, s.AppliedIndex()), nil
 }
 
-// List shows this node's own copy, page by page.
+// List returns one page of transactions from this node's state, which may be stale.
 func (s *Server) List(_ context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
 	query, err := listQuery(req, s.Cluster.Wall())
 	if err != nil {
 		return nil, err
 	}
-	var copied *fsm.Snapshot
-	s.Replica.View(func(m *fsm.Machine) { copied = m.Snapshot() })
-	list, more, err := copied.List(query)
+	var snapshot *fsm.Snapshot
+	s.Replica.View(func(m *fsm.Machine) { snapshot = m.Snapshot() })
+	list, more, err := snapshot.List(query)
 	if err != nil {
 		return nil, err
 	}
-	out := &pb.ListResponse{More: more, Index: copied.Index()}
+	out := &pb.ListResponse{More: more, Index: snapshot.Index()}
 	for _, t := range list {
 		r := s.response(t, out.GetIndex())
 		s.addProgress(r)
 		out.Transactions = append(out.Transactions, r)
 	}
-	if n := fits(out.GetTransactions(), maxListBytes); n < len(list) {
+	if n := fitCount(out.GetTransactions(), maxListBytes); n < len(list) {
 		list, out.Transactions, out.More = list[:n], out.GetTransactions()[:n], true
 	}
 	if out.GetMore() {
@@ -84,9 +84,8 @@ func (s *Server) List(_ context.Context, req *pb.ListRequest) (*pb.ListResponse,
 	return out, nil
 }
 
-// fits is how many of a page's transactions go into one response: the results and
-// reasons of 1000 large ones would be more than a client takes. One always does.
-func fits(list []*pb.TransactionResponse, limit int) int {
+// fitCount returns how many leading transactions fit into limit bytes. The first one always counts.
+func fitCount(list []*pb.TransactionResponse, limit int) int {
 	for i, t := range list {
 		if limit -= proto.Size(t); limit < 0 {
 			return max(i, 1)
@@ -95,7 +94,7 @@ func fits(list []*pb.TransactionResponse, limit int) int {
 	return len(list)
 }
 
-// listQuery checks a request; ages are counted back from now.
+// listQuery validates req and converts it to a query. Ages are relative to now.
 func listQuery(req *pb.ListRequest, now time.Time) (fsm.ListQuery, error) {
 	q := fsm.ListQuery{Order: fsm.Order(req.GetOrder()), After: req.GetAfter(), Limit: int(req.GetLimit())}
 	switch {
@@ -110,7 +109,7 @@ func listQuery(req *pb.ListRequest, now time.Time) (fsm.ListQuery, error) {
 	if err := checkFilter(req); err != nil {
 		return q, err
 	}
-	youngest := int64(math.MaxInt64) // the last moment that a match may have begun at
+	youngest := int64(math.MaxInt64) // latest begin time that matches
 	if req.GetMinAge() != nil {
 		age := req.GetMinAge().AsDuration()
 		if err := req.GetMinAge().CheckValid(); err != nil || age < 0 {
@@ -127,7 +126,7 @@ func listQuery(req *pb.ListRequest, now time.Time) (fsm.ListQuery, error) {
 	return q, nil
 }
 
-// filter is what List and Watch are narrowed by.
+// filter is the part that ListRequest and WatchRequest have in common.
 type filter interface {
 	GetStates() []pb.State
 	GetParticipant() string
@@ -145,13 +144,13 @@ func checkFilter(f filter) error {
 	return fsm.CheckParticipant("participant", f.GetParticipant())
 }
 
-// matches reports whether a filter lets a transaction pass that is in a state.
+// matches reports whether t, in the given state, passes the filter.
 func matches(f filter, t *fsm.Txn, state fsm.State) bool {
 	return (len(f.GetStates()) == 0 || slices.Contains(f.GetStates(), pb.State(state))) &&
 		(f.GetParticipant() == "" || t.BranchOf(f.GetParticipant()) >= 0)
 }
 
-// Abort aborts what is not decided and refuses an id that is not known (P10).
+// Abort aborts an undecided transaction, or prevents an unknown id from ever beginning (P10).
 func (s *Server) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.TransactionResponse, error) {
 	if err := fsm.CheckID("id", req.GetId()); err != nil {
 		return nil, err
@@ -160,11 +159,12 @@ func (s *Server) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.Transacti
 		return nil, rpc.FieldErrorf("message", "at most 512 bytes", "%d bytes", k)
 	}
 	return atLeader(ctx, s, pb.Coordinator_Abort_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) { return s.answer(l.Abort(ctx, req)) })
+		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
+			return s.leaderResponse(l.Abort(ctx, req))
+		})
 }
 
-// Retry makes the calls that a back-off holds back, of one transaction or of
-// every one with a branch at one participant. It changes no state.
+// Retry ends the backoff of one transaction, or of all branches at one participant.
 func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResponse, error) {
 	id, participant := req.GetId(), req.GetParticipant()
 	if (id == "") == (participant == "") {
@@ -180,13 +180,13 @@ func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResp
 	return atLeader(ctx, s, pb.Coordinator_Retry_FullMethodName, req, func(l *coordinator.Leadership) (*pb.RetryResponse, error) {
 		n, err := l.Retry(id, participant)
 		if err == nil && n == 0 && id != "" { // finished, or not known
-			_, err = s.local(id)
+			_, err = s.getLocal(id)
 		}
 		return &pb.RetryResponse{Transactions: n}, err
 	})
 }
 
-// Resolve logs an operator's word on one transaction.
+// Resolve records an operator's manual resolution of a decided transaction.
 func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.TransactionResponse, error) {
 	if err := fsm.CheckID("id", req.GetId()); err != nil {
 		return nil, err
@@ -198,5 +198,7 @@ func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Trans
 		return nil, rpc.FieldErrorf("operator", "at most 64 bytes", "%d bytes", k)
 	}
 	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) { return s.answer(l.Resolve(ctx, req)) })
+		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
+			return s.leaderResponse(l.Resolve(ctx, req))
+		})
 }

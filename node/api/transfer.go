@@ -12,15 +12,13 @@ import (
 )
 
 const (
-	// transferProbe bounds the question whether the next leader is well.
+	// transferProbe is the timeout for checking a candidate's status.
 	transferProbe = time.Second
-	// transferLag is how many entries it may be behind: more take longer than
-	// the election timeout that a transfer has.
+	// transferLag is how many entries a candidate may lag. It must catch up within one election timeout.
 	transferLag = 2000
 )
 
-// TransferLeadership hands the leadership to another node. Transactions under
-// way go on there, as after a failover, without the wait for an election timeout.
+// TransferLeadership transfers the leadership to another node, which resumes the unfinished transactions.
 func (s *Server) TransferLeadership(ctx context.Context, req *pb.TransferLeadershipRequest) (*pb.TransferLeadershipResponse, error) {
 	return atLeaderOnce(ctx, s, pb.Cluster_TransferLeadership_FullMethodName, req,
 		func(*coordinator.Leadership) (*pb.TransferLeadershipResponse, error) {
@@ -31,8 +29,8 @@ func (s *Server) TransferLeadership(ctx context.Context, req *pb.TransferLeaders
 		})
 }
 
-// HandOver hands the leadership of this node to another one. With no name it is the
-// healthy node that has applied the most.
+// HandOver transfers this node's leadership to node to or, if that is empty, to the healthy node with the longest
+// log.
 func (s *Server) HandOver(ctx context.Context, to string) (*pb.TransferLeadershipResponse, error) {
 	self := s.Cluster.NodeID
 	if to == self {
@@ -56,25 +54,24 @@ func (s *Server) HandOver(ctx context.Context, to string) (*pb.TransferLeadershi
 	return awaitSuccessor(ctx, s.Replica.Status, to, term)
 }
 
-// awaitSuccessor waits until another node is known to lead, after this one gave
-// up the leadership of a term. The next leader is elected freely, so it may be
-// this node again: then it is for the caller to ask again.
+// awaitSuccessor waits until another node leads, after this node stepped down in term. If this node is re-elected
+// instead, it returns NOT_READY and the client may retry.
 func awaitSuccessor(ctx context.Context, status func() cluster.Status, to string, term uint64) (*pb.TransferLeadershipResponse, error) {
 	for ; ctx.Err() == nil; coordinator.Pause(ctx, leaderWatchEvery) {
 		st := status()
 		if st.LeaderID != "" && st.LeaderID != st.NodeID {
 			return &pb.TransferLeadershipResponse{Leader: st.LeaderID, Former: st.NodeID}, nil
 		}
-		// The id of the former leader, this node, may be seen for a moment longer.
+		// Compare terms, because the status may briefly show the old leadership.
 		if st.Leading != nil && st.Leading.Term > term {
-			return nil, rpc.Errorf(rpc.ReasonNotReady, "the leadership was given up for %s, and this node was elected again", to)
+			return nil, rpc.Errorf(rpc.ReasonNotReady, "this node stepped down for %s but was elected again", to)
 		}
 	}
-	return nil, rpc.Errorf(rpc.ReasonNoLeader, "the leadership was given up for %s, and who leads is not known yet: %w", to, ctx.Err())
+	return nil, rpc.Errorf(rpc.ReasonNoLeader, "this node stepped down for %s, and the new leader is not known yet: %w", to, ctx.Err())
 }
 
-// successor checks that a node can take over: while a transfer lasts, nothing
-// is decided, so one to a node that hangs is not begun.
+// successor checks that the named node can take over or, if name is empty, picks one. A transfer blocks all
+// decisions, so it must not target an unresponsive node.
 func (s *Server) successor(ctx context.Context, name string) (string, error) {
 	own := s.Replica.Status()
 	best, furthest := "", uint64(0)
@@ -88,7 +85,7 @@ func (s *Server) successor(ctx context.Context, name string) (string, error) {
 		case failed != nil:
 			err = rpc.Errorf(rpc.ReasonNotReady, "node %s does not answer, so it cannot lead: %w", p.ID, failed)
 		case st.GetDiskLow():
-			err = rpc.Errorf(rpc.ReasonDiskReserve, "the disk of node %s is nearly full, so it should not lead: make room there", p.ID)
+			err = rpc.Errorf(rpc.ReasonDiskReserve, "the disk of node %s is nearly full, so it should not lead: free disk space there", p.ID)
 		case st.GetLastIndex()+transferLag < own.LastIndex:
 			err = rpc.Errorf(rpc.ReasonNotReady, "node %s is %d entries behind: wait until it has caught up", p.ID, own.LastIndex-st.GetLastIndex())
 		case best == "" || st.GetLastIndex() > furthest:
@@ -102,7 +99,7 @@ func (s *Server) successor(ctx context.Context, name string) (string, error) {
 }
 
 func (s *Server) statusOf(ctx context.Context, id string) (*pb.StatusResponse, error) {
-	conn, err := s.node(id)
+	conn, err := s.peer(id)
 	if err != nil {
 		return nil, err
 	}

@@ -15,35 +15,33 @@ import (
 )
 
 const (
-	// maxWatchers bounds the watches of one node: each looks at the state by itself.
+	// maxWatchers limits the watches per node, because each one polls the state.
 	maxWatchers = 64
-	// watchPause is the time between two looks of a watch, so how late an event may be.
+	// watchPause is the poll interval, and thus the maximum delay of an event.
 	watchPause = 50 * time.Millisecond
-	// bookmarkEvery is the longest silence of a watch that has nothing to tell.
+	// bookmarkEvery is the interval between bookmarks on an idle watch.
 	bookmarkEvery = time.Second
-	// watchPage is how many changes one look takes, catchUpPause the time between
-	// looks of a watch that is behind. A look holds the state, and costs as much
-	// for few changes as for many.
+	// watchPage is the maximum number of changes per poll, and catchUpPause the poll interval of a lagging watch.
+	// Pages are large because a poll locks the state and costs about the same for any size.
 	watchPage    = 10_000
 	catchUpPause = 5 * time.Millisecond
-	// leaderless is how long a node without a leader keeps a watch: others may know more.
-	leaderless = 2 * time.Second
+	// maxLeaderless is how long a node keeps serving watches without a leader.
+	maxLeaderless = 2 * time.Second
 	// catchUpWithin is how long a watch waits for this node to reach its token.
 	catchUpWithin = 5 * time.Second
 )
 
-// watcher is one Watch under way. It keeps a position and nothing else, so a
-// reader that is slow costs nothing, and one that comes back at another node
-// goes on where it was.
+// watcher serves one Watch. It stores only a position, so a slow client needs no buffer and a client can resume
+// at any node.
 type watcher struct {
-	s    *Server
-	req  *pb.WatchRequest
-	out  grpc.ServerStreamingServer[pb.WatchEvent]
-	at   fsm.Position
-	told time.Time // when the reader was last sent anything
+	s        *Server
+	req      *pb.WatchRequest
+	out      grpc.ServerStreamingServer[pb.WatchEvent]
+	at       fsm.Position
+	lastSent time.Time
 }
 
-// Watch streams what becomes of transactions as this node applies it.
+// Watch streams the state changes of transactions as this node applies them.
 func (s *Server) Watch(req *pb.WatchRequest, out grpc.ServerStreamingServer[pb.WatchEvent]) error {
 	if err := s.checkCluster(out.Context()); err != nil {
 		return err
@@ -59,20 +57,19 @@ func (s *Server) Watch(req *pb.WatchRequest, out grpc.ServerStreamingServer[pb.W
 	if req.GetResume() != "" && req.GetExisting() {
 		return rpc.FieldErrorf("existing", "not together with resume", "both")
 	}
+	defer s.watchers.Add(-1)
 	if s.watchers.Add(1) > maxWatchers {
-		s.watchers.Add(-1)
 		return rpc.Errorf(rpc.ReasonOverloaded, "this node has %d watches, the limit; watch another node", maxWatchers)
 	}
-	defer s.watchers.Add(-1)
 	w := &watcher{s: s, req: req, out: out}
-	if err := w.begin(out.Context()); err != nil {
+	if err := w.start(out.Context()); err != nil {
 		return err
 	}
 	return w.follow(out.Context())
 }
 
-// begin finds the first position and tells what is there already, if asked to.
-func (w *watcher) begin(ctx context.Context) error {
+// start sets the initial position and, if requested, sends the existing transactions.
+func (w *watcher) start(ctx context.Context) error {
 	if token := w.req.GetResume(); token != "" {
 		at, err := fsm.ParsePosition(token)
 		if err != nil {
@@ -83,12 +80,12 @@ func (w *watcher) begin(ctx context.Context) error {
 		defer cancel()
 		if err := w.s.Replica.WaitApplied(wait, at.Index); err != nil {
 			if ctx.Err() != nil {
-				return ctx.Err() // the reader's own time ended, or it left: nothing is said of this node
+				return ctx.Err() // the client timed out or disconnected; this node is not at fault
 			}
 			return rpc.Errorf(rpc.ReasonNotReady, "node %s has not applied entry %d of the token within %s: try another node",
 				w.s.Cluster.NodeID, at.Index, catchUpWithin)
 		}
-		if _, err = w.look(); err == nil {
+		if _, err = w.poll(); err == nil {
 			err = w.bookmark()
 		}
 		return err
@@ -108,19 +105,19 @@ func (w *watcher) begin(ctx context.Context) error {
 		if !w.wants(t, t.State) {
 			continue
 		}
-		// No token: a stream that breaks among these starts over.
-		if err := w.send(&pb.WatchEvent{Kind: pb.WatchEvent_EXISTING, Transaction: w.show(t, t.State, w.at.Index)}); err != nil {
+		// These events have no token: if the stream breaks here, the client starts over.
+		if err := w.send(&pb.WatchEvent{Kind: pb.WatchEvent_EXISTING, Transaction: w.render(t, t.State, w.at.Index)}); err != nil {
 			return err
 		}
 	}
 	return w.bookmark()
 }
 
-// follow tells the changes until the reader leaves or this node cannot go on.
+// follow sends changes until the client disconnects or checkNode fails.
 func (w *watcher) follow(ctx context.Context) error {
 	for ctx.Err() == nil {
-		more, err := w.look()
-		if err == nil && time.Since(w.told) >= bookmarkEvery {
+		more, err := w.poll()
+		if err == nil && time.Since(w.lastSent) >= bookmarkEvery {
 			err = w.bookmark()
 		}
 		if err == nil {
@@ -130,7 +127,7 @@ func (w *watcher) follow(ctx context.Context) error {
 			return err
 		}
 		if more {
-			coordinator.Pause(ctx, catchUpPause) // entries that wait to be applied go first
+			coordinator.Pause(ctx, catchUpPause) // let pending log entries be applied
 		} else {
 			coordinator.Pause(ctx, watchPause)
 		}
@@ -138,21 +135,21 @@ func (w *watcher) follow(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// look sends one page of changes.
-func (w *watcher) look() (more bool, err error) {
+// poll sends one page of changes.
+func (w *watcher) poll() (more bool, err error) {
 	var changes []fsm.Change
-	behind := w.at
+	end := w.at
 	w.s.Replica.View(func(m *fsm.Machine) {
 		if m.Index() == w.at.Index && w.at.ID == "" {
 			return
 		}
 		changes, more, err = m.Changes(w.at, watchPage)
 		if !more {
-			behind = fsm.Position{Index: m.Index()}
+			end = fsm.Position{Index: m.Index()}
 		}
 	})
 	if errors.Is(err, fsm.ErrChangesForgotten) {
-		return false, rpc.Errorf(rpc.ReasonExpired, "what happened since token %q has in part been forgotten: list the transactions, then watch anew", w.at)
+		return false, rpc.Errorf(rpc.ReasonExpired, "some changes since token %q have been forgotten: list the transactions, then start a new watch", w.at)
 	}
 	if err != nil {
 		return false, err
@@ -163,25 +160,25 @@ func (w *watcher) look() (more bool, err error) {
 			continue
 		}
 		event := &pb.WatchEvent{
-			Kind: pb.WatchEvent_CHANGED, Token: c.Position.String(), Transaction: w.show(c.Txn, c.Position.State, c.Position.Index),
+			Kind: pb.WatchEvent_CHANGED, Token: c.Position.String(), Transaction: w.render(c.Txn, c.Position.State, c.Position.Index),
 		}
 		if err := w.send(event); err != nil {
 			return false, err
 		}
 	}
 	if !more {
-		w.at = behind
+		w.at = end
 	}
 	return more, nil
 }
 
-// checkNode ends a watch that another node serves better.
+// checkNode returns an error if the client should resume at another node.
 func (w *watcher) checkNode() error {
 	if w.s.stopping.Load() {
-		return rpc.Errorf(rpc.ReasonShuttingDown, "node %s is shutting down: go on at another node", w.s.Cluster.NodeID)
+		return rpc.Errorf(rpc.ReasonShuttingDown, "node %s is shutting down: resume at another node", w.s.Cluster.NodeID)
 	}
-	if w.s.leader.unknownFor() > leaderless {
-		return rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader, so it may be cut off: go on at another node", w.s.Cluster.NodeID)
+	if w.s.leader.unknownFor() > maxLeaderless {
+		return rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader, so it may be partitioned: resume at another node", w.s.Cluster.NodeID)
 	}
 	return nil
 }
@@ -195,12 +192,12 @@ func (w *watcher) bookmark() error {
 }
 
 func (w *watcher) send(event *pb.WatchEvent) error {
-	w.told = time.Now()
+	w.lastSent = time.Now()
 	return w.out.Send(event)
 }
 
-// show is the transaction as it entered the state, without results.
-func (w *watcher) show(t *fsm.Txn, state fsm.State, index uint64) *pb.TransactionResponse {
+// render returns t as it was when it entered state, without results.
+func (w *watcher) render(t *fsm.Txn, state fsm.State, index uint64) *pb.TransactionResponse {
 	r := w.s.response(asOf(t, state), index)
 	r.Results = pb.Results_RESULTS_UNSPECIFIED
 	for _, b := range r.GetBranches() {
@@ -209,7 +206,7 @@ func (w *watcher) show(t *fsm.Txn, state fsm.State, index uint64) *pb.Transactio
 	return r
 }
 
-// asOf takes back what a record learned after it entered a state.
+// asOf reconstructs the record as it was when it entered state.
 func asOf(t *fsm.Txn, state fsm.State) *fsm.Txn {
 	if t.State == state {
 		return t

@@ -11,33 +11,33 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Calls that change nothing are passed on to participants, for clients that reach
-// the nodes only, as through forwarded ports.
+// The node proxies read-only calls to participants, for clients that can reach only the nodes.
 
 // Read reads keys of a participant.
 func (s *Server) Read(ctx context.Context, req *pb.ReadRequest) (*pb.ReadResponse, error) {
 	r := &pb.ReadResponse{}
-	return r, s.relay(ctx, req.GetParticipant(), pb.KV_Read_FullMethodName, req, r)
+	return r, s.proxy(ctx, req.GetParticipant(), pb.KV_Read_FullMethodName, req, r)
 }
 
 // Scan reads the keys of a participant that have a prefix.
 func (s *Server) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResponse, error) {
 	r := &pb.ScanResponse{}
-	return r, s.relay(ctx, req.GetParticipant(), pb.KV_Scan_FullMethodName, req, r)
+	return r, s.proxy(ctx, req.GetParticipant(), pb.KV_Scan_FullMethodName, req, r)
 }
 
-// Describe without a participant's name is meant for this process. It is a node, so the answer is an error.
+// Describe describes the participant named in the request's fence. Without a name, the caller has mistaken this
+// node for a participant and gets UNIMPLEMENTED.
 func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.DescribeResponse, error) {
 	name := req.GetFence().GetParticipant()
 	if name == "" {
 		return nil, rpc.Errorf(rpc.ReasonUnimplemented, "this is node %s, not a participant", s.Cluster.NodeID)
 	}
 	r := &pb.DescribeResponse{}
-	return r, s.relay(ctx, name, pb.Participant_Describe_FullMethodName, req, r)
+	return r, s.proxy(ctx, name, pb.Participant_Describe_FullMethodName, req, r)
 }
 
-// relay makes the call at the first endpoint of the participant that can be reached.
-func (s *Server) relay(ctx context.Context, participant, method string, req, r proto.Message) error {
+// proxy sends the call to the participant's first reachable endpoint.
+func (s *Server) proxy(ctx context.Context, participant, method string, req, r proto.Message) error {
 	var p *fsm.Participant
 	s.Replica.View(func(m *fsm.Machine) { p = m.Participant(participant) })
 	if p == nil {
@@ -55,5 +55,5 @@ func (s *Server) relay(ctx context.Context, participant, method string, req, r p
 			return err
 		}
 	}
-	return rpc.Errorf(rpc.ReasonParticipantUnavailable, "node %s does not reach participant %s: %w", s.Cluster.NodeID, participant, err)
+	return rpc.Errorf(rpc.ReasonParticipantUnavailable, "node %s cannot reach participant %s: %w", s.Cluster.NodeID, participant, err)
 }
