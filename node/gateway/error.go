@@ -19,46 +19,45 @@ import (
 )
 
 const (
-	// statusClientLeft is shown in logs: the client has left and does not read it.
-	statusClientLeft = 499
-	// retryAfter is the hint where the error has none of its own.
+	// statusClientClosed is nginx's status for a client that has disconnected.
+	statusClientClosed = 499
+	// retryAfter is the default Retry-After.
 	retryAfter = time.Second
-	// deadlineSlack: the node's clock for a call may end a little before the gateway's.
+	// deadlineSlack allows for the gRPC server's deadline expiring slightly before the gateway's.
 	deadlineSlack = 100 * time.Millisecond
 )
 
-// statuses are the HTTP statuses of codes. UNKNOWN is the unknown outcome of a
-// transaction whose id the client did not give: no client must repeat that by
-// itself, as many do after 408, 429 and most of 5xx.
+// statuses maps gRPC codes to HTTP statuses. UNKNOWN means an unknown outcome of a transaction that the client
+// sent without an id. It maps to 409 because a retry would be unsafe, and many clients automatically retry 408,
+// 429 and 5xx.
 var statuses = map[codes.Code]int{
 	codes.InvalidArgument:    http.StatusBadRequest,
 	codes.NotFound:           http.StatusNotFound,
 	codes.AlreadyExists:      http.StatusConflict,
 	codes.FailedPrecondition: http.StatusConflict,
 	codes.ResourceExhausted:  http.StatusTooManyRequests,
-	codes.Canceled:           statusClientLeft,
+	codes.Canceled:           statusClientClosed,
 	codes.DeadlineExceeded:   http.StatusGatewayTimeout,
 	codes.Unavailable:        http.StatusServiceUnavailable,
 	codes.Unknown:            http.StatusConflict,
 	codes.Unimplemented:      http.StatusNotImplemented,
 }
 
-// refusal is an error of HTTP itself, with a status of its own.
-type refusal struct {
+// httpError is an error with an explicit HTTP status.
+type httpError struct {
 	cause  *rpc.Error
 	status int
 }
 
-func (r *refusal) Error() string { return r.cause.Error() }
-func (r *refusal) Unwrap() error { return r.cause }
+func (r *httpError) Error() string { return r.cause.Error() }
+func (r *httpError) Unwrap() error { return r.cause }
 
-func refuse(status int, field, limit, got string, args ...any) error {
-	return &refusal{rpc.FieldErrorf(field, limit, got, args...), status}
+func httpErrorf(status int, field, limit, got string, args ...any) error {
+	return &httpError{rpc.FieldErrorf(field, limit, got, args...), status}
 }
 
-// statusOf is the HTTP status of an error.
 func statusOf(err error) int {
-	if r, ok := errors.AsType[*refusal](err); ok {
+	if r, ok := errors.AsType[*httpError](err); ok {
 		return r.status
 	}
 	if status, ok := statuses[rpc.FromError(err).Reason.Code()]; ok {
@@ -67,7 +66,7 @@ func statusOf(err error) int {
 	return http.StatusInternalServerError
 }
 
-// wireError is an error as it is sent.
+// wireError is the JSON form of an error.
 type wireError struct {
 	Code    string            `json:"code"`
 	Message string            `json:"message"`
@@ -85,19 +84,19 @@ func newWireError(e *rpc.Error) wireError {
 			details[name] = value
 		}
 	}
-	// A message may repeat what came from elsewhere; a reader gets UTF-8.
+	// The message may quote input that is not valid UTF-8.
 	return wireError{code.Code(e.Reason.Code()).String(), strings.ToValidUTF8(e.Message, "\uFFFD"), details}
 }
 
-// fail answers with an error. c is nil if the request was not read.
+// fail writes an error response. c is nil if the request was not parsed.
 func (g *Gateway) fail(w http.ResponseWriter, r *http.Request, c *call, err error) {
 	e := *rpc.FromError(err)
-	if c != nil && c.explain(r.Context(), &e) {
+	if c != nil && c.annotate(r.Context(), &e) {
 		err = &e
 	}
 	status := statusOf(err)
 	if e.Reason == rpc.ReasonInternal {
-		g.log.Error("a request failed by a defect: please report it", "method", r.Method, "path", r.URL.Path, "error", err)
+		g.log.Error("internal error; please report it", "method", r.Method, "path", r.URL.Path, "error", err)
 	}
 	h := w.Header()
 	h.Set("Content-Type", contentJSON)
@@ -120,25 +119,24 @@ func (g *Gateway) wrongMethod(w http.ResponseWriter, r *http.Request, methods []
 	allowed := strings.Join(methods, ", ")
 	w.Header().Set("Allow", allowed)
 	e := rpc.Errorf(rpc.ReasonUnimplemented, "%s takes %s, got %s", printable(r.URL.Path), allowed, printable(r.Method))
-	g.fail(w, r, nil, &refusal{e, http.StatusMethodNotAllowed})
+	g.fail(w, r, nil, &httpError{e, http.StatusMethodNotAllowed})
 }
 
-// printable is a request's text as a message repeats it.
+// printable escapes and truncates client input for use in an error message.
 func printable(text string) string {
-	const most = 80
+	const maxLen = 80
 	quoted := strconv.QuoteToASCII(text)
 	quoted = quoted[1 : len(quoted)-1]
-	if len(quoted) > most {
-		return quoted[:most] + "…"
+	if len(quoted) > maxLen {
+		return quoted[:maxLen] + "…"
 	}
 	return quoted
 }
 
-// explain adds to an error what the client needs to settle it: the id, which
-// the gateway may have made, and since. A call that its deadline ended says so,
-// wherever it was noticed. It reports whether the reason is another one.
-func (c *call) explain(ctx context.Context, e *rpc.Error) (changed bool) {
-	if c.madeID && !e.Definite() && !errors.Is(ctx.Err(), context.Canceled) { // canceled: the client has left
+// annotate adds to e the id and since that the client needs to learn the outcome, and turns errors caused by the
+// request's timeout into DEADLINE. It reports whether it replaced e.Reason.
+func (c *call) annotate(ctx context.Context, e *rpc.Error) (changed bool) {
+	if c.generatedID && !e.Definite() && !errors.Is(ctx.Err(), context.Canceled) { // Canceled: the client disconnected
 		*e = *rpc.FromError(&rpc.UnknownOutcome{ID: c.id, Since: *c.since, Err: errors.New(e.Message)})
 		return true
 	}
@@ -146,8 +144,8 @@ func (c *call) explain(ctx context.Context, e *rpc.Error) (changed bool) {
 	if ok && time.Until(deadline) < deadlineSlack && (e.Reason == rpc.ReasonOutcomeUnknown || e.Reason == rpc.ReasonCancelled || e.Reason == rpc.ReasonDeadline) {
 		changed, e.Reason = true, rpc.ReasonDeadline
 		e.Message = fmt.Sprintf("no answer within %s (%s)", c.timeout, timeoutHeader)
-		if c.changes && c.id != "" {
-			e.Message += fmt.Sprintf("; transaction %s goes on: get it, or repeat the request with the same id, to learn its outcome", c.id)
+		if c.mutates && c.id != "" {
+			e.Message += fmt.Sprintf("; transaction %s continues: get it, or repeat the request with the same id, to learn its outcome", c.id)
 		}
 	}
 	if e.Txn == "" && !e.Definite() {

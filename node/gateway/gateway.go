@@ -1,18 +1,3 @@
-// Package gateway serves a node's gRPC services as HTTP and JSON, at the paths of route.go.
-// The form of requests and responses is that of rpc/jsonform; openapi.json describes it.
-//
-// Each request becomes a gRPC call over a connection in memory, so it passes the same checks,
-// limits and interceptors as every other call.
-//
-// An error is {"code", "message", "details"}: a canonical gRPC code, what happened and what to
-// do, and in the details the reason of the rpc package with the field, the limit and the
-// transaction where there are some. An abort is an answer, and so HTTP 200.
-//
-//	gateway.go   Gateway: what a request passes through
-//	route.go     the paths, and the page that lists them
-//	request.go   headers, query and body, read strictly
-//	error.go     errors and their HTTP statuses
-//	watch.go     server-sent events
 package gateway
 
 import (
@@ -37,45 +22,40 @@ import (
 )
 
 const (
-	// maxCalls bounds the calls in progress. They share one connection,
-	// whose streams are bounded too, and each may hold a body of MaxBodyBytes.
+	// maxCalls limits concurrent calls. Each uses a stream of the shared connection and up to MaxBodyBytes.
 	maxCalls = 1024
 	// maxWatches bounds the event streams in progress.
 	maxWatches = 128
-	// heartbeatEvery is how often a stream without events says that it lives.
+	// heartbeatEvery is the interval between keep-alive comments on an event stream.
 	heartbeatEvery = 15 * time.Second
 
-	// pipeBytes is the buffer of the connection in memory, each way.
+	// pipeBytes is the buffer size of the in-memory connection, per direction.
 	pipeBytes = 1 << 20
-	// writeGrace is how long a client may take to read an answer.
+	// writeGrace is how long a client may take to read a response.
 	writeGrace = 30 * time.Second
 
 	contentJSON = "application/json"
 )
 
-// spec describes the interface. It is written by hand: a new field of a response must be added
-// there, and tests compare it with the routes, the messages and real answers.
+// spec is the hand-written OpenAPI description. Tests compare it with the routes, the messages and real
+// responses, so every new response field must be added to it.
 //
 //go:embed openapi.json
 var spec []byte
 
-// Config says how a gateway serves. Logger and Index must be given.
+// Config configures a Gateway. Logger and Index are required.
 type Config struct {
 	Logger hclog.Logger
-	// Pages are other handlers for GET, by their exact path, or by a prefix that ends
-	// with a slash: metrics, health.
+	// Pages holds extra GET handlers, such as metrics, keyed by exact path or by a prefix that ends in a slash.
 	Pages map[string]http.Handler
-	// Hosts are names that requests may be addressed to, beside IP addresses and
-	// localhost; nil admits any. This stops DNS rebinding: a browser that an attacker's
-	// page sends to this machine names the attacker's host.
+	// Hosts lists the accepted Host headers, in addition to IP addresses and localhost. If nil, all are accepted.
+	// This prevents DNS rebinding, in which a browser sends the attacker's host name.
 	Hosts []string
-	// Index is a log index that this node has applied: the `since` of ids that
-	// the gateway makes.
+	// Index returns the node's applied log index, which is the `since` of ids that the gateway generates.
 	Index func() uint64
 }
 
-// Gateway is an http.Handler. Make one with New, have the gRPC server serve
-// its Listener, end it with Close.
+// Gateway is an http.Handler that translates requests to gRPC calls.
 type Gateway struct {
 	cfg      Config
 	log      hclog.Logger
@@ -84,12 +64,11 @@ type Gateway struct {
 	calls    chan struct{}
 	watches  chan struct{}
 
-	// ending ends the event streams.
-	ending context.Context
+	ending context.Context // done after EndStreams
 	end    context.CancelFunc
 }
 
-// New makes a gateway. It answers once a gRPC server serves its Listener.
+// New returns a Gateway. The caller must serve gRPC on its Listener, and Close it.
 func New(cfg Config) (*Gateway, error) {
 	g := &Gateway{
 		cfg: cfg, log: cfg.Logger, listener: bufconn.Listen(pipeBytes),
@@ -106,11 +85,10 @@ func New(cfg Config) (*Gateway, error) {
 	return g, nil
 }
 
-// Listener is where the node's gRPC server takes the gateway's calls.
+// Listener returns the in-memory listener that the node's gRPC server must serve.
 func (g *Gateway) Listener() net.Listener { return g.listener }
 
-// EndStreams ends the event streams, for a node that is about to stop: their
-// readers resume at another one.
+// EndStreams ends the event streams at shutdown, so that their clients resume at another node.
 func (g *Gateway) EndStreams() { g.end() }
 
 // Close ends the calls and streams in progress.
@@ -122,10 +100,10 @@ func (g *Gateway) Close() error {
 	return nil
 }
 
-// ServeHTTP answers one request.
+// ServeHTTP implements http.Handler.
 func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if !g.admits(r.Host) {
-		g.fail(w, r, nil, refuse(http.StatusMisdirectedRequest, "Host", "an address, localhost or a name that the node advertises", "%s", printable(r.Host)))
+	if !g.allowsHost(r.Host) {
+		g.fail(w, r, nil, httpErrorf(http.StatusMisdirectedRequest, "Host", "an address, localhost or a name that the node advertises", "%s", printable(r.Host)))
 		return
 	}
 	if page := g.page(r.URL.Path); page != nil {
@@ -145,13 +123,13 @@ func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case others != nil:
 		g.wrongMethod(w, r, others)
 	case !strings.HasPrefix(r.URL.Path, "/"):
-		g.fail(w, r, nil, refuse(http.StatusBadRequest, "path", "a path that begins with a slash", "%q", r.URL.Path))
+		g.fail(w, r, nil, httpErrorf(http.StatusBadRequest, "path", "a path that begins with a slash", "%q", r.URL.Path))
 	default:
-		g.fail(w, r, nil, rpc.Errorf(rpc.ReasonNotFound, "there is no %s; GET / lists what there is", printable(r.URL.Path)))
+		g.fail(w, r, nil, rpc.Errorf(rpc.ReasonNotFound, "there is no %s; GET / lists the paths", printable(r.URL.Path)))
 	}
 }
 
-// page returns the handler of a path that is not a method of the services; nil if it is.
+// page returns the handler for a path outside the API, or nil.
 func (g *Gateway) page(path string) http.HandlerFunc {
 	switch path {
 	case "/":
@@ -159,7 +137,7 @@ func (g *Gateway) page(path string) http.HandlerFunc {
 	case specPath:
 		return func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Content-Type", contentJSON)
-			_, _ = w.Write(spec) // the client may have left
+			_, _ = w.Write(spec) // fails only if the client has gone
 		}
 	}
 	if h := g.cfg.Pages[path]; h != nil {
@@ -173,9 +151,8 @@ func (g *Gateway) page(path string) http.HandlerFunc {
 	return nil
 }
 
-// admits reports whether a request is addressed to this node under a name that
-// is its own. Every browser sends the name.
-func (g *Gateway) admits(host string) bool {
+// allowsHost reports whether a Host header is acceptable. An empty one is, because browsers always send it.
+func (g *Gateway) allowsHost(host string) bool {
 	if g.cfg.Hosts == nil || host == "" {
 		return true
 	}
@@ -206,13 +183,13 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 		ctx, cancel = context.WithTimeout(ctx, c.timeout)
 		defer cancel()
 		r = r.WithContext(ctx)
-		_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(c.timeout + writeGrace)) // a test's recorder has none
+		_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(c.timeout + writeGrace)) // unsupported by httptest's recorder
 	}
 	select {
 	case slots <- struct{}{}:
 		defer func() { <-slots }()
 	default:
-		e := rpc.Errorf(rpc.ReasonOverloaded, "%d requests of this kind are in progress at this node, the most that it takes; try again later, or at another node", cap(slots))
+		e := rpc.Errorf(rpc.ReasonOverloaded, "this node has reached its limit of %d concurrent requests of this kind; try again later, or at another node", cap(slots))
 		e.RetryAfter = retryAfter
 		g.fail(w, r, c, e)
 		return
@@ -231,17 +208,22 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 	}
 }
 
-func respond(w http.ResponseWriter, response proto.Message) error {
-	o, err := jsonform.Of(response)
+// jsonLine encodes m as one line of JSON.
+func jsonLine(m proto.Message) ([]byte, error) {
+	o, err := jsonform.Of(m)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	line, err := o.Line()
+	return o.Line()
+}
+
+func respond(w http.ResponseWriter, response proto.Message) error {
+	line, err := jsonLine(response)
 	if err != nil {
 		return err
 	}
 	w.Header().Set("Content-Type", contentJSON)
 	w.Header().Set("Content-Length", strconv.Itoa(len(line)))
-	_, _ = w.Write(line) // the client may have left
+	_, _ = w.Write(line) // fails only if the client has gone
 	return nil
 }

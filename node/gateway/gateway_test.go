@@ -24,11 +24,11 @@ func TestTimeouts(t *testing.T) {
 	}{
 		"none":                {nil, nil, rpc.DefaultDeadline, ""},
 		"a duration":          {[]string{"1m30s"}, nil, 90 * time.Second, ""},
-		"the least":           {[]string{"1ms"}, nil, time.Millisecond, ""},
+		"minimum":             {[]string{"1ms"}, nil, time.Millisecond, ""},
 		"gRPC's":              {nil, []string{"250m"}, 250 * time.Millisecond, ""},
 		"gRPC's hour":         {nil, []string{"1H"}, time.Hour, ""},
 		"too long":            {[]string{"61m"}, nil, 0, timeoutHeader},
-		"nothing at all":      {[]string{"0s"}, nil, 0, timeoutHeader},
+		"zero":                {[]string{"0s"}, nil, 0, timeoutHeader},
 		"negative":            {[]string{"-5s"}, nil, 0, timeoutHeader},
 		"no unit":             {[]string{"5"}, nil, 0, timeoutHeader},
 		"empty":               {[]string{""}, nil, 0, timeoutHeader},
@@ -43,14 +43,7 @@ func TestTimeouts(t *testing.T) {
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			h := http.Header{}
-			if test.own != nil {
-				h[timeoutHeader] = test.own
-			}
-			if test.grpc != nil {
-				h[grpcTimeoutHeader] = test.grpc
-			}
-			got, err := timeoutOf(h)
+			got, err := timeoutOf(http.Header{timeoutHeader: test.own, grpcTimeoutHeader: test.grpc})
 			if test.field == "" && (err != nil || got != test.want) {
 				t.Errorf("got %v, %v", got, err)
 			}
@@ -68,21 +61,21 @@ func TestHosts(t *testing.T) {
 		"node-1.example:7201": true, "Node-1.Example.": true,
 		"attacker.example": false, "attacker.example:7201": false, "127.0.0.1.attacker.example": false, "localhost.attacker.example:80": false, "x:y:z": false,
 	} {
-		if got := g.admits(host); got != want {
+		if got := g.allowsHost(host); got != want {
 			t.Errorf("%q: %v", host, got)
 		}
 	}
-	if !(&Gateway{}).admits("anything.example") {
-		t.Error("a gateway without names refuses one")
+	if !(&Gateway{}).allowsHost("anything.example") {
+		t.Error("a gateway without Hosts rejected a host")
 	}
 }
 
-// TestPages: the handler of a path goes before that of a folder that it is in.
+// An exact path takes precedence over a prefix.
 func TestPages(t *testing.T) {
 	answer := func(text string) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("By", text) })
 	}
-	for range 20 { // a map has no order
+	for range 20 { // map iteration order is random
 		g := &Gateway{cfg: Config{Pages: map[string]http.Handler{"/debug/": answer("folder"), "/debug/profile": answer("path")}}}
 		for path, want := range map[string]string{"/debug/": "folder", "/debug/heap": "folder", "/debug/profile": "path"} {
 			w := httptest.NewRecorder()
@@ -119,7 +112,7 @@ func loadSpec(t *testing.T) *openapi3.T {
 	return doc
 }
 
-// What is described is what is served.
+// openapi.json describes exactly the routes that are served.
 func TestSpecAndRoutes(t *testing.T) {
 	doc, ids := loadSpec(t), map[string]bool{}
 	for path, item := range doc.Paths.Map() {
@@ -136,12 +129,12 @@ func TestSpecAndRoutes(t *testing.T) {
 			}
 			for _, p := range op.Parameters {
 				if p.Value.In == "path" && !slices.Contains(r.fromPath, p.Value.Name) {
-					t.Errorf("%s %s: %s is of the path", method, path, p.Value.Name)
+					t.Errorf("%s %s: the route has no path parameter %s", method, path, p.Value.Name)
 				}
 				if p.Value.In != "query" {
 					continue
 				}
-				// A value that suits no type: the error tells known names from others.
+				// The value is invalid for every type; the error shows whether the name is known.
 				err := jsonform.ParseQuery(p.Value.Name+"=%01", r.request.New().Interface(), r.fromPath...)
 				if err != nil && strings.Contains(err.Error(), "unknown parameter") {
 					t.Errorf("%s %s: %s is described, and not read", method, path, p.Value.Name)
@@ -150,11 +143,11 @@ func TestSpecAndRoutes(t *testing.T) {
 		}
 	}
 	if len(ids) != len(routes) {
-		t.Errorf("%d routes are described by ids of their own, %d served", len(ids), len(routes))
+		t.Errorf("%d distinct operation ids, want %d", len(ids), len(routes))
 	}
 }
 
-// Every field of the messages that responses consist of is described.
+// openapi.json describes every field of every response.
 func TestSpecHasEveryField(t *testing.T) {
 	doc, seen := loadSpec(t), map[protoreflect.FullName]bool{}
 	var check func(m protoreflect.MessageDescriptor)

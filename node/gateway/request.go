@@ -22,23 +22,17 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// MaxBodyBytes bounds a body: the largest legal transaction, and room for the
-// names, the punctuation and the line breaks around its payloads.
+// MaxBodyBytes is the size limit of a request body: the largest valid transaction plus JSON overhead.
 const MaxBodyBytes = fsm.MaxTransactionBytes + 32<<10
 
 // call is one request in progress.
 type call struct {
-	message proto.Message
-	// id is the transaction that the request is about, if it is about one.
-	id string
-	// madeID: the gateway made the id, so the client can repeat the request only
-	// once it has learned that.
-	madeID bool
-	// since goes with an id that the gateway made or the client gave.
-	since *uint64
-	// changes: the work goes on when the client does not wait for it.
-	changes bool
-	timeout time.Duration
+	message     proto.Message
+	timeout     time.Duration
+	id          string  // transaction id, if the request has one
+	generatedID bool    // the gateway generated id, so the client cannot retry until it learns it
+	since       *uint64 // the request's since, if any
+	mutates     bool    // the request may take effect even if the client stops waiting
 }
 
 // read checks a request and reads its query or body.
@@ -49,7 +43,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 	}
 	fromPath := route.fromPath
 	if route.rpc == pb.Coordinator_Retry_FullMethodName {
-		fromPath = []string{"id", "participant"} // a retry is about one of them
+		fromPath = []string{"id", "participant"} // the path sets one; the body may set neither
 	}
 	switch {
 	case route.method != http.MethodPost && r.ContentLength != 0:
@@ -57,7 +51,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 	case route.method != http.MethodPost:
 		err = jsonform.ParseQuery(r.URL.RawQuery, c.message, fromPath...)
 	case r.URL.RawQuery != "":
-		err = rpc.FieldErrorf("query", "no parameters beside a body", "%s", printable(r.URL.RawQuery))
+		err = rpc.FieldErrorf("query", "no parameters in a POST", "%s", printable(r.URL.RawQuery))
 	default:
 		var text []byte
 		if text, err = readBody(w, r); err == nil && !(len(text) == 0 && route.bodyless) {
@@ -74,8 +68,8 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 		m := c.message.ProtoReflect()
 		m.Set(m.Descriptor().Fields().ByName(protoreflect.Name(name)), protoreflect.ValueOfString(value))
 	}
-	// The body is read: the connection's deadline for that would end the call.
-	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // a test's recorder has none
+	// Clear the read deadline, which would otherwise cancel a long call.
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // unsupported by httptest's recorder
 	return c, g.identify(c, path, r.Header)
 }
 
@@ -86,42 +80,41 @@ func readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
 	limit := "at most " + strconv.Itoa(MaxBodyBytes) + " bytes"
 	if r.ContentLength > MaxBodyBytes {
 		w.Header().Set("Connection", "close")
-		return nil, refuse(http.StatusRequestEntityTooLarge, "request", limit, "%d bytes", r.ContentLength)
+		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "%d bytes", r.ContentLength)
 	}
 	text, err := io.ReadAll(http.MaxBytesReader(w, r.Body, MaxBodyBytes))
 	if _, tooLong := errors.AsType[*http.MaxBytesError](err); tooLong {
-		return nil, refuse(http.StatusRequestEntityTooLarge, "request", limit, "more")
+		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "more")
 	}
 	if err != nil {
-		return nil, refuse(http.StatusBadRequest, "request", "a whole body", "one that ended early: %v", err)
+		return nil, httpErrorf(http.StatusBadRequest, "request", "a whole body", "one that ended early: %v", err)
 	}
 	return text, nil
 }
 
-// checkContent admits JSON only. A form on some other site can send no such
-// type without asking first, so nothing is done on behalf of a stranger's page.
+// checkContent accepts only JSON. This prevents cross-site request forgery: a browser cannot send that content
+// type to another origin without a CORS preflight.
 func checkContent(h http.Header) error {
 	const limit = "application/json, in UTF-8 and not compressed"
 	for _, coding := range h.Values("Content-Encoding") {
 		if coding != "" && coding != "identity" {
-			return refuse(http.StatusUnsupportedMediaType, "Content-Encoding", limit, "%s", printable(coding))
+			return httpErrorf(http.StatusUnsupportedMediaType, "Content-Encoding", limit, "%s", printable(coding))
 		}
 	}
 	kinds := h.Values("Content-Type")
 	if len(kinds) == 0 {
-		return refuse(http.StatusUnsupportedMediaType, "Content-Type", limit, "nothing")
+		return httpErrorf(http.StatusUnsupportedMediaType, "Content-Type", limit, "nothing")
 	}
 	kind, parameters, err := mime.ParseMediaType(kinds[0])
 	charset := parameters["charset"]
 	if err != nil || len(kinds) > 1 || kind != contentJSON || charset != "" && !strings.EqualFold(charset, "utf-8") {
-		return refuse(http.StatusUnsupportedMediaType, "Content-Type", limit, "%s", printable(strings.Join(kinds, ", ")))
+		return httpErrorf(http.StatusUnsupportedMediaType, "Content-Type", limit, "%s", printable(strings.Join(kinds, ", ")))
 	}
 	return nil
 }
 
-// identify notes which transaction a call is about. The id of a new one is the
-// body's or that of the idempotency key; without either it is made here, so that
-// the client learns it even if the answer is lost.
+// identify sets c.id and the related fields. A Submit takes its id from the body or the idempotency key. If it
+// has neither, the gateway generates one, so that an error response can include it.
 func (g *Gateway) identify(c *call, path map[string]string, h http.Header) error {
 	c.id = path["id"]
 	switch m := c.message.(type) {
@@ -137,27 +130,26 @@ func (g *Gateway) identify(c *call, path map[string]string, h http.Header) error
 			m.Id = id
 		}
 		if m.Id == nil {
-			c.madeID, m.Id = true, proto.String(uuid.Must(uuid.NewV7()).String())
+			c.generatedID, m.Id = true, proto.String(uuid.Must(uuid.NewV7()).String())
 			if m.Since == nil {
 				m.Since = proto.Uint64(g.cfg.Index())
 			}
 		}
-		c.id, c.since, c.changes = m.GetId(), m.Since, true
+		c.id, c.since, c.mutates = m.GetId(), m.Since, true
 	case *pb.AbortRequest:
-		c.since, c.changes = m.Since, true
+		c.since, c.mutates = m.Since, true
 	case *pb.ResolveRequest:
-		c.changes = true
+		c.mutates = true
 	}
 	return nil
 }
 
-// keyHeader carries the client's idempotency key, as in the IETF draft "The
-// Idempotency-Key HTTP Header Field": a quoted string; one without quotes is taken too.
+// keyHeader is defined by the IETF draft "The Idempotency-Key HTTP Header Field". The draft requires a quoted
+// string; the gateway also accepts an unquoted one.
 const keyHeader = "Idempotency-Key"
 
-// idOfKey is the transaction id that a request's idempotency key stands for, or nil
-// without a key. A key that is a valid id is the id itself; any other is hashed, in
-// the same way at every node.
+// idOfKey returns the transaction id for the idempotency key, or nil if there is no key. A key that is a valid id
+// is used as is; any other key is hashed.
 func idOfKey(h http.Header) (*string, error) {
 	values := h.Values(keyHeader)
 	if len(values) == 0 {
@@ -195,14 +187,12 @@ var grpcUnits = map[byte]time.Duration{
 	'H': time.Hour, 'M': time.Minute, 'S': time.Second, 'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond,
 }
 
-// hasTimeout reports whether the client says how long it waits: of a stream
-// that has an end only then.
+// hasTimeout reports whether the request has a timeout header. Streams have no timeout otherwise.
 func hasTimeout(h http.Header) bool {
 	return len(h.Values(timeoutHeader))+len(h.Values(grpcTimeoutHeader)) > 0
 }
 
-// timeoutOf is how long a call may take. The transaction itself goes on
-// without the client; its own budget is the field timeout.
+// timeoutOf returns how long the client waits. This does not limit the transaction, which has its own timeout.
 func timeoutOf(h http.Header) (time.Duration, error) {
 	own, grpc := h.Values(timeoutHeader), h.Values(grpcTimeoutHeader)
 	switch {

@@ -14,19 +14,17 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// specPath is where the description of the interface is.
 const specPath = "/openapi.json"
 
-// route is a method of the gRPC services at an HTTP method and path. The fields of its request
-// come from the path, from the body of a POST, and from the query otherwise.
+// route maps an HTTP method and path to a gRPC method. Request fields come from the path and from the body of a
+// POST, or otherwise from the query.
 type route struct {
 	method, path string
 	rpc          string // /service/method
 	summary      string
-	// bodyless: the body of the POST may be empty.
-	bodyless bool
+	bodyless     bool // the body of the POST may be empty
 
-	// Derived from these by newRoute:
+	// Set by newRoute.
 	stream            bool
 	request, response protoreflect.MessageType
 	fromPath          []string
@@ -36,24 +34,24 @@ type route struct {
 var routes = []*route{
 	newRoute(route{method: "POST", path: "/v1/transactions", rpc: pb.Coordinator_Submit_FullMethodName, summary: "run a transaction"}),
 	newRoute(route{method: "GET", path: "/v1/transactions", rpc: pb.Coordinator_List_FullMethodName, summary: "list transactions, page by page"}),
-	newRoute(route{method: "GET", path: "/v1/transactions/{id}", rpc: pb.Coordinator_Get_FullMethodName, summary: "what is known of a transaction"}),
-	newRoute(route{method: "POST", path: "/v1/transactions/{id}:abort", rpc: pb.Coordinator_Abort_FullMethodName, summary: "abort it if it is not decided", bodyless: true}),
-	newRoute(route{method: "POST", path: "/v1/transactions/{id}:resolve", rpc: pb.Coordinator_Resolve_FullMethodName, summary: "an operator's word on it"}),
-	newRoute(route{method: "POST", path: "/v1/transactions/{id}:retry", rpc: pb.Coordinator_Retry_FullMethodName, summary: "call its branches again at once", bodyless: true}),
-	newRoute(route{method: "GET", path: "/v1/transactions:watch", rpc: pb.Coordinator_Watch_FullMethodName, summary: "what becomes of transactions, as server-sent events"}),
+	newRoute(route{method: "GET", path: "/v1/transactions/{id}", rpc: pb.Coordinator_Get_FullMethodName, summary: "get a transaction"}),
+	newRoute(route{method: "POST", path: "/v1/transactions/{id}:abort", rpc: pb.Coordinator_Abort_FullMethodName, summary: "abort an undecided transaction", bodyless: true}),
+	newRoute(route{method: "POST", path: "/v1/transactions/{id}:resolve", rpc: pb.Coordinator_Resolve_FullMethodName, summary: "resolve a transaction manually"}),
+	newRoute(route{method: "POST", path: "/v1/transactions/{id}:retry", rpc: pb.Coordinator_Retry_FullMethodName, summary: "retry a transaction's calls now", bodyless: true}),
+	newRoute(route{method: "GET", path: "/v1/transactions:watch", rpc: pb.Coordinator_Watch_FullMethodName, summary: "stream state changes as server-sent events"}),
 	newRoute(route{method: "GET", path: "/v1/participants", rpc: pb.Cluster_ListParticipants_FullMethodName, summary: "list the participants"}),
 	newRoute(route{method: "POST", path: "/v1/participants", rpc: pb.Cluster_AddParticipant_FullMethodName, summary: "register a participant, or change its endpoints"}),
 	newRoute(route{method: "DELETE", path: "/v1/participants/{name}", rpc: pb.Cluster_RemoveParticipant_FullMethodName, summary: "drain and remove a participant"}),
-	newRoute(route{method: "POST", path: "/v1/participants/{participant}:retry", rpc: pb.Coordinator_Retry_FullMethodName, summary: "call its branches again at once", bodyless: true}),
-	newRoute(route{method: "GET", path: "/v1/cluster", rpc: pb.Cluster_Status_FullMethodName, summary: "this node's view of the cluster"}),
-	newRoute(route{method: "POST", path: "/v1/cluster:transfer", rpc: pb.Cluster_TransferLeadership_FullMethodName, summary: "hand the leadership to another node", bodyless: true}),
-	newRoute(route{method: "GET", path: "/v1/alerts", rpc: pb.Cluster_ListAlerts_FullMethodName, summary: "the problems that an operator must know of now"}),
+	newRoute(route{method: "POST", path: "/v1/participants/{participant}:retry", rpc: pb.Coordinator_Retry_FullMethodName, summary: "retry the calls to a participant now", bodyless: true}),
+	newRoute(route{method: "GET", path: "/v1/cluster", rpc: pb.Cluster_Status_FullMethodName, summary: "get this node's view of the cluster"}),
+	newRoute(route{method: "POST", path: "/v1/cluster:transfer", rpc: pb.Cluster_TransferLeadership_FullMethodName, summary: "transfer the leadership to another node", bodyless: true}),
+	newRoute(route{method: "GET", path: "/v1/alerts", rpc: pb.Cluster_ListAlerts_FullMethodName, summary: "list the firing alerts"}),
 }
 
-// variable is a part of a path that stands for a field of the request.
+// variable matches a path parameter such as {id}.
 var variable = regexp.MustCompile(`\{([a-z]+)\}`)
 
-// newRoute looks the messages of the method up. It panics if there is no such method.
+// newRoute fills in the derived fields of r. It panics if the gRPC method does not exist.
 func newRoute(r route) *route {
 	name := protoreflect.FullName(strings.ReplaceAll(r.rpc[1:], "/", "."))
 	found, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
@@ -69,8 +67,8 @@ func newRoute(r route) *route {
 	return &r
 }
 
-// findRoute returns the route of a request and the variables of its path; if there is none,
-// the other HTTP methods that the path has.
+// findRoute returns the matching route and its path parameters or, if there is none, the HTTP methods that the
+// path supports.
 func findRoute(method, path string) (_ *route, variables map[string]string, others []string) {
 	for _, r := range routes {
 		values := r.pattern.FindStringSubmatch(path)
@@ -90,14 +88,14 @@ func findRoute(method, path string) (_ *route, variables map[string]string, othe
 	return nil, nil, others
 }
 
-// index is the plain page at /.
+// index serves the list of paths at /.
 func (g *Gateway) index(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	fmt.Fprint(w, "Concordat: this node's HTTP interface\n\n")
 	for _, r := range routes {
 		fmt.Fprintf(w, "%-7s%-38s%s\n", r.method, r.path, r.summary)
 	}
-	fmt.Fprintf(w, "%-7s%-38s%s\n", http.MethodGet, specPath, "all of this as OpenAPI")
+	fmt.Fprintf(w, "%-7s%-38s%s\n", http.MethodGet, specPath, "get the OpenAPI description")
 	for _, path := range slices.Sorted(maps.Keys(g.cfg.Pages)) {
 		fmt.Fprintf(w, "%-7s%s\n", http.MethodGet, path)
 	}

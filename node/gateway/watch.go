@@ -19,19 +19,18 @@ import (
 )
 
 const (
-	// lastEventHeader is where a browser that connects again says what it saw last.
+	// lastEventHeader carries the id of the last event that a reconnecting client received.
 	lastEventHeader = "Last-Event-Id"
-	// eventWriteTimeout is how long a reader may take to read what was sent
-	// before it is cut off. It resumes where it stood.
+	// eventWriteTimeout is how long a write may block before the client is disconnected. It can resume.
 	eventWriteTimeout = 10 * time.Second
-	// acceptWait is how long a refusal may take to come before the stream counts as begun.
+	// acceptWait is how long the gateway waits for an early error before it sends status 200.
 	acceptWait = 500 * time.Millisecond
-	// reconnectAfter is when a browser connects again, in milliseconds.
+	// reconnectAfter is the browser's reconnection delay, in milliseconds.
 	reconnectAfter = 500
 )
 
-// received is one answer of the stream behind.
-type received struct {
+// recvResult is the result of one Recv on the gRPC stream.
+type recvResult struct {
 	event *pb.WatchEvent
 	err   error
 }
@@ -52,10 +51,10 @@ func (g *Gateway) watch(w http.ResponseWriter, r *http.Request, c *call) {
 	}
 	s := &sse{w: w, control: http.NewResponseController(w)}
 	if err := g.stream(ctx, s, req); err != nil && !errors.Is(r.Context().Err(), context.Canceled) {
-		if g.ending.Err() != nil { // whichever way that was noticed
-			err = rpc.Errorf(rpc.ReasonShuttingDown, "this node shuts down; go on at another one with the id of the last event")
+		if g.ending.Err() != nil {
+			err = rpc.Errorf(rpc.ReasonShuttingDown, "this node is shutting down; resume at another node with the id of the last event")
 		}
-		if s.begun {
+		if s.started {
 			s.end(err)
 			return
 		}
@@ -63,17 +62,17 @@ func (g *Gateway) watch(w http.ResponseWriter, r *http.Request, c *call) {
 	}
 }
 
-// stream hands events on until the stream behind ends, or the client has left.
+// stream copies events to the client until the gRPC stream ends or the client disconnects.
 func (g *Gateway) stream(ctx context.Context, s *sse, req *pb.WatchRequest) error {
 	ctx, cancel := context.WithCancel(ctx)
-	behind, err := pb.NewCoordinatorClient(g.conn).Watch(ctx, req)
+	upstream, err := pb.NewCoordinatorClient(g.conn).Watch(ctx, req)
 	if err != nil {
 		cancel()
 		return err
 	}
-	events := make(chan received)
+	events := make(chan recvResult)
 	var pumping sync.WaitGroup
-	pumping.Go(func() { pump(ctx, behind, events) })
+	pumping.Go(func() { pump(ctx, upstream, events) })
 	defer pumping.Wait()
 	defer cancel()
 	heartbeat := time.NewTicker(heartbeatEvery)
@@ -87,7 +86,7 @@ func (g *Gateway) stream(ctx context.Context, s *sse, req *pb.WatchRequest) erro
 				err = s.event(got.event)
 			}
 		case <-accept.C:
-			err = s.begin()
+			err = s.start()
 		case <-heartbeat.C:
 			err = s.comment("alive")
 		case <-ctx.Done():
@@ -97,15 +96,15 @@ func (g *Gateway) stream(ctx context.Context, s *sse, req *pb.WatchRequest) erro
 	return err
 }
 
-// pump hands on what the stream receives, its end included.
-func pump(ctx context.Context, stream grpc.ServerStreamingClient[pb.WatchEvent], events chan<- received) {
+// pump sends the stream's events and its final error to the channel.
+func pump(ctx context.Context, stream grpc.ServerStreamingClient[pb.WatchEvent], events chan<- recvResult) {
 	for {
 		event, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			err = rpc.Errorf(rpc.ReasonConnectionLost, "the node ended the watch")
 		}
 		select {
-		case events <- received{event, err}:
+		case events <- recvResult{event, err}:
 		case <-ctx.Done():
 			return
 		}
@@ -119,17 +118,17 @@ func pump(ctx context.Context, stream grpc.ServerStreamingClient[pb.WatchEvent],
 type sse struct {
 	w       http.ResponseWriter
 	control *http.ResponseController
-	begun   bool
+	started bool
 }
 
-// begin sends the head, once.
-func (s *sse) begin() error {
-	if s.begun {
+// start sends the response header, unless it was already sent.
+func (s *sse) start() error {
+	if s.started {
 		return nil
 	}
-	s.begun = true
+	s.started = true
 	s.w.Header().Set("Content-Type", "text/event-stream")
-	s.w.Header().Set("X-Accel-Buffering", "no") // for proxies that would hold events back
+	s.w.Header().Set("X-Accel-Buffering", "no") // disable buffering in proxies
 	s.w.WriteHeader(http.StatusOK)
 	return s.send(fmt.Sprintf("retry: %d\n\n", reconnectAfter))
 }
@@ -145,15 +144,11 @@ func (s *sse) send(text string) error {
 }
 
 func (s *sse) event(e *pb.WatchEvent) error {
-	o, err := jsonform.Of(e)
+	line, err := jsonLine(e)
 	if err != nil {
 		return err
 	}
-	line, err := o.Line()
-	if err != nil {
-		return err
-	}
-	if err := s.begin(); err != nil {
+	if err := s.start(); err != nil {
 		return err
 	}
 	id := ""
@@ -164,17 +159,14 @@ func (s *sse) event(e *pb.WatchEvent) error {
 }
 
 func (s *sse) comment(text string) error {
-	if err := s.begin(); err != nil {
+	if err := s.start(); err != nil {
 		return err
 	}
 	return s.send(": " + text + "\n\n")
 }
 
-// end says why there is no more.
+// end sends a final error event on a started stream.
 func (s *sse) end(err error) {
-	if s.begin() != nil {
-		return
-	}
 	line, encodeErr := jsonform.Object{"error": newWireError(rpc.FromError(err))}.Line()
 	if encodeErr == nil {
 		_ = s.send(fmt.Sprintf("event: error\ndata: %s\n", line))
