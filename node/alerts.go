@@ -11,12 +11,12 @@ import (
 
 // The names of the alerts of a node.
 const (
-	alertDisk    = "disk_reserve" // the node takes no new transactions
+	alertDisk    = "disk_reserve" // free disk space is below the reserve
 	alertHistory = "history_lost" // the log was older than what a participant has recorded
 )
 
-// watchEvery is how often a node looks at its disk.
-const watchEvery = time.Second
+// monitorEvery is how often a node evaluates its own alerts.
+const monitorEvery = time.Second
 
 // notify posts alerts to the webhook until ctx ends.
 func (n *Node) notify(ctx context.Context, alerts func() []*pb.Alert) {
@@ -27,10 +27,10 @@ func (n *Node) notify(ctx context.Context, alerts func() []*pb.Alert) {
 	notifier.Run(ctx)
 }
 
-// watch evaluates the node's own alerts. While the disk is nearly full it stops
-// new transactions, and hands the leadership to a node that has room.
-func (n *Node) watch(ctx context.Context) {
-	tick := time.NewTicker(watchEvery)
+// monitor evaluates the node's own alerts until ctx is done. While the disk is nearly full, it blocks new
+// transactions and tries to transfer the leadership.
+func (n *Node) monitor(ctx context.Context) {
+	tick := time.NewTicker(monitorEvery)
 	defer tick.Stop()
 	for ctx.Err() == nil {
 		var alerts []*pb.Alert
@@ -44,7 +44,7 @@ func (n *Node) watch(ctx context.Context) {
 		n.diskLow.Store(low)
 		if low {
 			add(alertDisk, fmt.Sprintf("the disk of %s has %.1f %% left, the reserve is %.1f %%: no new transactions",
-				n.cfg.Cluster.DataDir, disk.FreePercent(), n.cfg.DiskReserve*100), "make room")
+				n.cfg.Cluster.DataDir, disk.FreePercent(), n.cfg.DiskReserve*100), "free disk space")
 		}
 		if lost := n.coordinator.LostHistory(); lost != "" {
 			add(alertHistory, lost, "compare the participants' data for transactions since the copies were made; "+
@@ -52,9 +52,9 @@ func (n *Node) watch(ctx context.Context) {
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {
-			n.log.Warn("this node leads and its disk is nearly full: it looks for another leader")
+			n.log.Warn("this node leads and its disk is nearly full; transferring the leadership")
 			if _, err := n.api.HandOver(ctx, ""); err != nil {
-				n.log.Warn("this node goes on leading without room for new transactions", "error", err)
+				n.log.Warn("leadership transfer failed; this node rejects new transactions until disk space is freed", "error", err)
 			}
 		}
 		select {

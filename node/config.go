@@ -15,31 +15,29 @@ import (
 	"github.com/concordat-tx/concordat/rpc/alerting"
 )
 
-// Config is everything a Node is told. DefaultConfig fills in all but
-// Cluster's identity and the listeners.
+// Config configures a Node. DefaultConfig sets everything except the listeners and the node's identity.
 type Config struct {
-	// Cluster is the replica's part; its RPCAddress and HTTPAddress are filled in by New.
+	// Cluster configures the replica. Start sets its RPCAddress and HTTPAddress.
 	Cluster cluster.Config
-	// Listen and HTTPListen are host:port for gRPC and for metrics and health.
+	// Listen and HTTPListen are the host:port addresses of the gRPC and HTTP servers.
 	Listen, HTTPListen string
-	// Advertise and HTTPAdvertise are the addresses that others are told; empty:
-	// what was listened on, which does not do for an unspecified address.
+	// Advertise and HTTPAdvertise are the addresses announced to other nodes and clients. If empty, the
+	// listener's address is used, which then must not be a wildcard such as 0.0.0.0.
 	Advertise, HTTPAdvertise string
-	// Insecure allows listening where other machines can reach.
+	// Insecure allows listening on addresses other than loopback.
 	Insecure bool
-	// RPCListener and HTTPListener, if set, are used instead; the Node closes them.
+	// RPCListener and HTTPListener, if set, replace Listen and HTTPListen. The Node closes them.
 	RPCListener, HTTPListener net.Listener
 	// Dial changes how the node connects to participants and to other nodes.
 	Dial []rpc.DialOption
 
-	// What it does as the leader.
+	// Config applies while the node leads.
 	coordinator.Config
-	// AlertWebhook is the URL that alerts are posted to, in the form of
-	// Alertmanager's /api/v2/alerts; empty: nowhere. AlertRepeat is how often one
-	// is posted while it lasts.
+	// AlertWebhook, if set, is the URL that receives alerts in the format of Alertmanager's /api/v2/alerts. A
+	// firing alert is posted again every AlertRepeat.
 	AlertWebhook string
 	AlertRepeat  time.Duration
-	// DiskReserve is the share of the disk that is kept free for draining, 0 to 1.
+	// DiskReserve is the fraction of free disk space, 0 to 1, below which new transactions are rejected.
 	DiskReserve float64
 	// Profiling serves Go's profiles under /debug/pprof on the HTTP listener.
 	Profiling bool
@@ -48,15 +46,15 @@ type Config struct {
 	Logger       hclog.Logger
 }
 
-// Retention says how long the ids of finished transactions are recognized.
+// Retention sets how long the ids of finished transactions are recognized.
 type Retention = coordinator.Retention
 
-// DefaultConfig has design limits throughout.
+// DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	c := cluster.DefaultConfig()
-	// Half a minute of full load is some 100 MB of log, which bolt never gives back.
+	// Thirty seconds at full load write about 100 MB of log, and the log file never shrinks.
 	c.SnapshotInterval = 30 * time.Second
-	// At full load entries carry hundreds of commands: these are 8 s and 60 MB of them.
+	// At full load an entry holds hundreds of commands, so 4096 entries are about 8 s or 60 MB.
 	c.TrailingLogs, c.SnapshotThreshold = 4096, 4096
 	return Config{
 		Cluster: c,

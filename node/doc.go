@@ -1,11 +1,9 @@
-// Package node is one coordinator process: its configuration, listeners, health and
-// metrics. It puts the parts together: cluster replicates the state, coordinator works
-// while this node leads, api serves gRPC, gateway serves HTTP.
+// Package node assembles and runs one coordinator process. Package cluster replicates its state, coordinator does
+// the leader's work, api serves gRPC, and gateway serves HTTP.
 //
-//	node.go      Start, Run and Close
-//	config.go    the configuration
-//	http.go      health, metrics and profiles over HTTP
-//	alerts.go    alerts of this node: its disk, a lost history
-//	metrics.go   metrics of the replica and its state
-//	version.go   the version of this program
+//	node.go     Start, Run, Close and Version
+//	config.go   Config, its defaults and validation
+//	http.go     the HTTP server: health, metrics and profiles
+//	alerts.go   node alerts: low disk space and lost history
+//	metrics.go  metrics of Raft and the replicated state
 package node

@@ -17,24 +17,23 @@ import (
 	"github.com/concordat-tx/concordat/node/gateway"
 )
 
-// leaderService is the health service name that serves on the leader only.
+// leaderService is the gRPC health service that reports SERVING only on the leader.
 const leaderService = "concordat.leader"
 
-// leading tells load balancers whether this node leads.
-func (n *Node) leading(yes bool) {
+// setLeading updates leaderService, which load balancers check.
+func (n *Node) setLeading(leading bool) {
 	status := healthpb.HealthCheckResponse_NOT_SERVING
-	if yes {
+	if leading {
 		status = healthpb.HealthCheckResponse_SERVING
 	}
 	n.health.SetServingStatus(leaderService, status)
 }
 
-// stopTimeout is how long answers that are being written may take at the end.
+// stopTimeout is how long shutdown waits for pending HTTP responses.
 const stopTimeout = 500 * time.Millisecond
 
-// openGateway makes the handler of everything that is served over HTTP. A node that
-// listens on loopback only has no name but localhost and what it advertises;
-// others may be reached by names that they do not know.
+// openGateway creates the HTTP handler. It restricts the Host header only on a loopback listener; otherwise
+// clients may legitimately use names that the node does not know.
 func (n *Node) openGateway() (err error) {
 	var hosts []string
 	if tcp, ok := n.httpListener.Addr().(*net.TCPAddr); ok && tcp.IP.IsLoopback() {
@@ -51,7 +50,7 @@ func (n *Node) openGateway() (err error) {
 	return nil
 }
 
-// pages are metrics, health and, if asked for, Go's profiles.
+// pages returns the handlers for metrics, health and, if enabled, profiles.
 func (n *Node) pages() map[string]http.Handler {
 	pages := map[string]http.Handler{
 		"/metrics": promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{}),
@@ -66,8 +65,7 @@ func (n *Node) pages() map[string]http.Handler {
 	return pages
 }
 
-// readyz tells whether a client may be sent here: this node leads, or knows a
-// leader to forward to. With ?leader=1 only the leader is ready.
+// readyz reports ready if this node leads or can forward to a leader. With ?leader=1 only the leader is ready.
 func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 	leads, leader := n.Leads(), n.replica.LeaderID()
 	switch {
@@ -84,7 +82,7 @@ func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// newHTTPServer bounds what a client may send and how slowly.
+// newHTTPServer returns a server with limits on header size and read time.
 func newHTTPServer(h http.Handler, log hclog.Logger) *http.Server {
 	return &http.Server{
 		Handler: h, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 30 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10,
@@ -92,7 +90,7 @@ func newHTTPServer(h http.Handler, log hclog.Logger) *http.Server {
 	}
 }
 
-// stopHTTP lets answers that are there be written, and ends everything else.
+// stopHTTP waits up to stopTimeout for pending responses, then closes all connections.
 func stopHTTP(s *http.Server) error {
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()

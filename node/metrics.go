@@ -7,7 +7,7 @@ import (
 	"github.com/concordat-tx/concordat/node/coordinator"
 )
 
-// collector reads the replica and its state when it is asked. A node counts nothing itself.
+// collector reads the metrics of the replica and its state at scrape time.
 type collector struct{ n *Node }
 
 // Describe implements prometheus.Collector.
@@ -15,7 +15,7 @@ func (collector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
-	metric := func(kind prometheus.ValueType, name, help string, v float64, labels ...string) { // names and values
+	metric := func(kind prometheus.ValueType, name, help string, v float64, labels ...string) { // name, value, ...
 		var names, values []string
 		for i := 0; i < len(labels); i += 2 {
 			names, values = append(names, labels[i]), append(values, labels[i+1])
@@ -37,13 +37,13 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		alerts[a.GetName()]++
 	}
 	for name, count := range alerts {
-		gauge("alerts", "Alerts of this node and, at the leader, of the cluster, while their conditions last.", float64(count), "kind", name)
+		gauge("alerts", "Firing alerts of this node and, at the leader, of the cluster.", float64(count), "kind", name)
 	}
 }
 
 type gaugeFunc func(name, help string, v float64, labels ...string)
 
-// replica shows Raft and the disk.
+// replica collects the Raft and disk gauges.
 func (c collector) replica(gauge gaugeFunc) {
 	r := c.n.replica
 	st := r.Status()
@@ -57,25 +57,25 @@ func (c collector) replica(gauge gaugeFunc) {
 	gauge("raft_commit_index", "Index of the last entry known to be committed.", float64(st.CommitIndex))
 	gauge("raft_applied_index", "Index of the last command applied.", float64(st.AppliedIndex))
 	gauge("raft_snapshot_index", "Index of the last snapshot.", float64(st.SnapshotIndex))
-	gauge("raft_last_contact_seconds", "Since this follower heard of a leader; 0 at the leader, -1 before the first.", contact)
+	gauge("raft_last_contact_seconds", "Time since this follower last heard from a leader; 0 at the leader, -1 before the first contact.", contact)
 	gauge("raft_queue_commands", "Commands that wait for a log entry.", float64(st.QueuedCommands))
-	gauge("raft_voters", "Voting members of the cluster, as this node's log has them.", float64(len(st.Members)))
-	gauge("cluster_info", "Always 1; the labels tell the node's id and the cluster that it belongs to.", 1, "cluster_id", st.ClusterID, "node_id", st.NodeID)
+	gauge("raft_voters", "Voting members of the cluster, according to this node's log.", float64(len(st.Members)))
+	gauge("cluster_info", "Always 1. The labels identify the node and its cluster.", 1, "cluster_id", st.ClusterID, "node_id", st.NodeID)
 	if c.n.Leads() {
 		for peer, age := range r.PeerContacts() {
-			gauge("raft_peer_contact_seconds", "At the leader: since another node last accepted it.", age.Seconds(), "peer", peer)
+			gauge("raft_peer_contact_seconds", "At the leader: time since the peer last accepted a request from it.", age.Seconds(), "peer", peer)
 		}
 	}
 	if bytes, err := r.LogBytes(); err == nil {
 		gauge("raft_log_bytes", "Size of the file that holds the log; it does not shrink.", float64(bytes))
 	}
 	if disk, err := r.DiskSpace(); err == nil {
-		gauge("disk_free_ratio", "Free share of the file system that holds the data directory, 0 to 1.", disk.FreePercent()/100)
+		gauge("disk_free_ratio", "Free fraction of the file system that holds the data directory, 0 to 1.", disk.FreePercent()/100)
 	}
-	gauge("disk_reserve_ratio", "Below this free share no new transactions are taken.", c.n.cfg.DiskReserve)
+	gauge("disk_reserve_ratio", "Fraction of free disk space below which new transactions are rejected.", c.n.cfg.DiskReserve)
 }
 
-// state shows what the replicated state holds.
+// state collects the gauges of the replicated state.
 func (c collector) state(gauge gaugeFunc) {
 	registered := map[fsm.ParticipantState]int{fsm.ParticipantActive: 0, fsm.ParticipantDraining: 0, fsm.ParticipantRemoved: 0}
 	unfinished := map[string]int{}
@@ -84,20 +84,20 @@ func (c collector) state(gauge gaugeFunc) {
 		live, finished, outcomes, manual = m.UnfinishedCount(), m.FinishedCount(), m.OutcomeCount(), len(m.NeedsOperator())
 		for _, p := range m.Participants() {
 			registered[p.State]++
-			// The registry keeps removed names for good; the metrics need not.
+			// The registry keeps removed names forever. Omit them here.
 			if n := m.UnsettledBranches(p.Name); p.State != fsm.ParticipantRemoved || n > 0 {
 				unfinished[p.Name] = n
 			}
 		}
 	})
-	gauge("state_unfinished", "Unfinished transactions in the state.", float64(live))
-	gauge("state_finished", "Finished transactions in retention.", float64(finished))
-	gauge("state_outcomes", "Older finished transactions, of which id and outcome are kept.", float64(outcomes))
-	gauge("state_needs_operator", "Transactions in the state that wait for an operator.", float64(manual))
+	gauge("state_unfinished", "Unfinished transactions in the replicated state.", float64(live))
+	gauge("state_finished", "Finished transactions whose full record is retained.", float64(finished))
+	gauge("state_outcomes", "Older finished transactions of which only the id and outcome are retained.", float64(outcomes))
+	gauge("state_needs_operator", "Transactions that wait for an operator.", float64(manual))
 	for state, n := range registered {
 		gauge("registry_participants", "Participants in the registry, by state.", float64(n), "state", state.String())
 	}
 	for name, n := range unfinished {
-		gauge("participant_unfinished", "Branches that owe something, in the state.", float64(n), "participant", name)
+		gauge("participant_unfinished", "Unsettled branches of the participant, according to the replicated state.", float64(n), "participant", name)
 	}
 }

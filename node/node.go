@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -26,7 +27,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/meter"
 )
 
-// Node is one coordinator process. Make one with Start, end it with Close.
+// Node is one coordinator process. Create it with Start and stop it with Close.
 type Node struct {
 	cfg     Config
 	log     hclog.Logger
@@ -40,7 +41,7 @@ type Node struct {
 
 	draining atomic.Bool
 	diskLow  atomic.Bool
-	alerts   coordinator.AlertSet // of this node; those of the cluster are the leader's
+	alerts   coordinator.AlertSet // node alerts; the coordinator holds the cluster alerts
 
 	rpcListener, httpListener net.Listener
 	rpcServer                 *rpc.Server
@@ -51,12 +52,10 @@ type Node struct {
 	wg        sync.WaitGroup
 	closeOnce sync.Once
 	closeErr  error
-	// failed gets the error of a server that ended by itself.
-	failed chan error
+	failed    chan error // receives the error of a component that stopped unexpectedly
 }
 
-// Run starts a node and keeps it until ctx ends or it fails; then it shuts
-// down gracefully, handing the leadership over.
+// Run runs a node until ctx is done or a component fails, then closes it.
 func Run(ctx context.Context, cfg Config) error {
 	n, err := Start(cfg)
 	if err != nil {
@@ -69,14 +68,13 @@ func Run(ctx context.Context, cfg Config) error {
 	return errors.Join(err, n.Close())
 }
 
-// Start opens the replica and serves. Listeners are opened first, so that
-// what is announced is what was got.
+// Start starts a node. It opens the listeners first, so that it can announce their actual ports.
 func Start(cfg Config) (*Node, error) {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, metrics: prometheus.NewRegistry(), health: health.NewServer(),
 		failed: make(chan error, 2), alerts: coordinator.AlertSet{Log: cfg.Logger},
 	}
-	n.leading(false)
+	n.setLeading(false)
 	if err := n.listen(); err != nil {
 		return nil, err
 	}
@@ -126,7 +124,7 @@ func (n *Node) open() (err error) {
 	}
 	n.coordinator = coordinator.New(coordinator.Deps{
 		Config: n.cfg.Config, Replica: n.replica, Dial: n.dial, Metrics: n.metrics, Log: n.log,
-		DiskLow: n.diskLow.Load, Leading: n.leading, Notify: n.notify,
+		DiskLow: n.diskLow.Load, Leading: n.setLeading, Notify: n.notify,
 	})
 	n.api = api.New(api.Deps{
 		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: n.dial, Metrics: n.metrics, Log: n.log,
@@ -138,13 +136,13 @@ func (n *Node) open() (err error) {
 	return nil
 }
 
-// advertised is the address that others are told.
+// advertised returns the given address or, if that is empty, the listener's.
 func advertised(field, given string, listener net.Listener) (string, error) {
 	if given != "" {
 		return given, rpc.CheckAddress(field, given)
 	}
 	if tcp, ok := listener.Addr().(*net.TCPAddr); ok && tcp.IP.IsUnspecified() {
-		return "", &fsm.FieldError{Field: field, Limit: "required where the node listens on every address", Got: "nothing"}
+		return "", &fsm.FieldError{Field: field, Limit: "required if the node listens on every address", Got: "nothing"}
 	}
 	return listener.Addr().String(), nil
 }
@@ -166,12 +164,12 @@ func (n *Node) serve() {
 	n.wg.Go(func() { n.fail("HTTP", n.httpServer.Serve(n.httpListener)) })
 	n.wg.Go(func() { n.fail("leadership", n.replica.RunLeadership(ctx, n.coordinator.Lead)) })
 	n.wg.Go(func() { n.api.Run(ctx) })
-	n.wg.Go(func() { n.watch(ctx) })
+	n.wg.Go(func() { n.monitor(ctx) })
 	n.wg.Go(func() { n.notify(ctx, n.alerts.List) })
 	n.log.Info("serving", "node", n.cfg.Cluster.NodeID, "listen", n.RPCAddress(), "http", n.HTTPAddress(), "version", Version())
 }
 
-// fail reports the end of a part that was not asked to end.
+// fail reports a component's error to Run, unless the error results from shutdown.
 func (n *Node) fail(part string, err error) {
 	if n.draining.Load() || err == nil || errors.Is(err, context.Canceled) || errors.Is(err, http.ErrServerClosed) || errors.Is(err, grpc.ErrServerStopped) {
 		return
@@ -187,20 +185,20 @@ func (n *Node) dial(address string) (*rpc.Conn, error) {
 	return rpc.Dial(address, n.cfg.Dial...)
 }
 
-// RPCAddress is where the node serves gRPC.
+// RPCAddress returns the address of the gRPC listener.
 func (n *Node) RPCAddress() string { return n.rpcListener.Addr().String() }
 
-// HTTPAddress is where the node serves HTTP: its services, metrics and health.
+// HTTPAddress returns the address of the HTTP listener.
 func (n *Node) HTTPAddress() string { return n.httpListener.Addr().String() }
 
-// Replica is the node's replica, for tests and tools.
+// Replica returns the node's replica, for tests and tools.
 func (n *Node) Replica() *cluster.Replica { return n.replica }
 
 // Leads reports whether this node leads and is ready.
 func (n *Node) Leads() bool { return n.coordinator.Leadership() != nil }
 
-// Close shuts down: no new calls, leadership handed over, everything joined.
-// Safety does not depend on it; kill -9 is as good.
+// Close transfers the leadership, drains requests and waits for all goroutines. Correctness does not depend on
+// it: killing the process is equally safe.
 func (n *Node) Close() error {
 	n.closeOnce.Do(func() { n.closeErr = n.close() })
 	return n.closeErr
@@ -215,18 +213,26 @@ func (n *Node) close() error {
 	defer cancel()
 	if n.Leads() {
 		if err := n.replica.TransferLeadership(ctx); err != nil {
-			n.log.Warn("the leadership was not handed over; the others elect", "error", err)
+			n.log.Warn("leadership transfer failed; the other nodes will hold an election", "error", err)
 		}
 	}
 	n.cancel()
 	n.gateway.EndStreams()
-	// Calls go on at the next leader; those that it does not answer in time get an error.
-	answer := time.AfterFunc(n.cfg.DrainTimeout/4, n.api.EndForwarded)
+	// Requests in flight are forwarded to the next leader. They fail if it does not respond in time.
+	timer := time.AfterFunc(n.cfg.DrainTimeout/4, n.api.EndForwarded)
 	rpc.Stop(n.rpcServer, n.cfg.DrainTimeout/2)
-	answer.Stop()
+	timer.Stop()
 	n.api.EndForwarded()
 	err := errors.Join(stopHTTP(n.httpServer), n.gateway.Close(), n.replica.Close(ctx))
 	n.api.Close()
 	n.wg.Wait()
 	return err
+}
+
+// Version returns the module version recorded by the build, or "devel".
+func Version() string {
+	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
+		return info.Main.Version
+	}
+	return "devel"
 }

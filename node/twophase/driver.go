@@ -44,8 +44,7 @@ type Config struct {
 	RetryMin, RetryMax time.Duration // bounds of the backoff between calls to one branch
 	// Jitter randomizes a delay. It is injected so that seeded tests are deterministic.
 	Jitter func(time.Duration) time.Duration
-	// InOrder reports whether the branches of a record are prepared one after the
-	// other (P12); nil: never.
+	// InOrder reports whether to prepare a record's branches sequentially (P12). It may be nil.
 	InOrder func(*fsm.Txn) bool
 }
 

@@ -152,7 +152,7 @@ func TestReachableEndsBackoff(t *testing.T) {
 	d, e := New(config(), rec, 1)
 	expect(t, "resumed", e, Commit)
 	now := time.Duration(1)
-	for range 10 { // far up the back-off
+	for range 10 { // enough to reach RetryMax
 		d.OnFailed(now, 0, Commit, errLost)
 		now = d.Next()
 		expect(t, "retry", d.OnTime(now), Commit)
