@@ -26,9 +26,9 @@ type description struct {
 
 var pathParameter = regexp.MustCompile(`\{([a-z_]+)\}`)
 
-// describe reads a cluster's document. A response may have nothing that is not in it,
-// which the document itself leaves open for later versions.
-func describe(t *testing.T, c *cluster.Cluster) *world {
+// newEnv loads a cluster's OpenAPI document. It makes the schemas strict, so that undocumented response fields
+// fail the test.
+func newEnv(t *testing.T, c *cluster.Cluster) *testEnv {
 	t.Helper()
 	r := cluster.Request(context.Background(), http.MethodGet, "http://"+c.Nodes[0].HTTP+"/openapi.json", nil, "")
 	doc, err := openapi3.NewLoader().LoadFromData([]byte(r.Body))
@@ -47,10 +47,10 @@ func describe(t *testing.T, c *cluster.Cluster) *world {
 	for path := range doc.Paths.Map() {
 		d.paths[path] = regexp.MustCompile("^" + pathParameter.ReplaceAllString(path, "(?P<$1>[^/:]+)") + "$")
 	}
-	return &world{Cluster: c, t: t, doc: d}
+	return &testEnv{Cluster: c, t: t, doc: d}
 }
 
-// input is a request with the operation that the document has for it.
+// input pairs a request with its OpenAPI operation.
 func (d *description) input(req *http.Request, body string) (*openapi3filter.RequestValidationInput, error) {
 	for path, pattern := range d.paths {
 		m, item := pattern.FindStringSubmatch(req.URL.Path), d.Paths.Value(path)
@@ -80,7 +80,7 @@ func (d *description) check(req *http.Request, body string, r cluster.Response) 
 		return err
 	}
 	if err := openapi3filter.ValidateRequest(context.Background(), in); err != nil {
-		return fmt.Errorf("a request that is not as described was accepted: %w", err)
+		return fmt.Errorf("accepted a request that violates openapi.json: %w", err)
 	}
 	return checkResponse(in, r)
 }
@@ -89,7 +89,7 @@ func checkResponse(in *openapi3filter.RequestValidationInput, r cluster.Response
 	out := &openapi3filter.ResponseValidationInput{RequestValidationInput: in, Status: r.Status, Header: r.Header}
 	out.SetBodyBytes([]byte(r.Body))
 	if err := openapi3filter.ValidateResponse(context.Background(), out); err != nil {
-		return fmt.Errorf("a response is not as described: %w", err)
+		return fmt.Errorf("response violates openapi.json: %w", err)
 	}
 	return nil
 }
@@ -107,19 +107,18 @@ type apiError struct {
 	Details       map[string]string
 }
 
-// checkError compares an error with the document, and with the promises that no schema
-// can state: a code of the table, and the field with its limit.
+// checkError checks an error response against the schema, and checks the rules that the schema cannot express.
 func (d *description) checkError(r cluster.Response) error {
 	var value any
 	var e apiError
 	if kind := r.Header.Get("Content-Type"); kind != "application/json" {
-		return fmt.Errorf("%d comes as %q: %.200q", r.Status, kind, r.Body)
+		return fmt.Errorf("%d has content type %q: %.200q", r.Status, kind, r.Body)
 	}
 	if err := json.Unmarshal([]byte(r.Body), &value); err != nil {
 		return fmt.Errorf("%d is not JSON: %.200q: %w", r.Status, r.Body, err)
 	}
 	if err := d.Components.Schemas["Error"].Value.VisitJSON(value); err != nil {
-		return fmt.Errorf("an error is not as described: %.300q: %w", r.Body, err)
+		return fmt.Errorf("error violates openapi.json: %.300q: %w", r.Body, err)
 	}
 	if err := json.Unmarshal([]byte(r.Body), &e); err != nil {
 		return err
@@ -137,8 +136,7 @@ func (d *description) checkError(r cluster.Response) error {
 	return nil
 }
 
-// failure reads an error.
-func failure(t testing.TB, r cluster.Response) (e apiError) {
+func parseError(t testing.TB, r cluster.Response) (e apiError) {
 	t.Helper()
 	if err := json.Unmarshal([]byte(r.Body), &e); err != nil || r.Err != nil {
 		t.Fatalf("status %d, no error: %q: %v, %v", r.Status, r.Body, err, r.Err)
@@ -146,10 +144,10 @@ func failure(t testing.TB, r cluster.Response) (e apiError) {
 	return e
 }
 
-// expectRefused checks the status of a refusal and the field that it names.
-func expectRefused(t testing.TB, r cluster.Response, status int, field string) {
+// expectRejected checks an error's status and the field that it names.
+func expectRejected(t testing.TB, r cluster.Response, status int, field string) {
 	t.Helper()
-	if e := failure(t, r); r.Status != status || e.Details["field"] != field {
+	if e := parseError(t, r); r.Status != status || e.Details["field"] != field {
 		t.Errorf("got %d, want %d that names the field %q: %s", r.Status, status, field, r.Body)
 	}
 }

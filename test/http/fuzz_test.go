@@ -18,16 +18,16 @@ import (
 
 var (
 	fuzzTime = flag.Duration("fuzz-time", 5*time.Second, "how long TestFuzz runs")
-	seed     = flag.Uint64("seed", 0, "seed of TestFuzz; 0 draws one")
+	seed     = flag.Uint64("seed", 0, "seed of TestFuzz; 0 picks a random seed")
 )
 
 const (
-	// fuzzRound is how many requests are sent before it is checked what they left.
+	// fuzzRound is the number of requests between checks for side effects.
 	fuzzRound   = 1000
 	fuzzClients = 16
 )
 
-// example is a right request: NUMBER, ADDRESS and the values of a query are filled in.
+// example is a valid request. generate replaces NUMBER and ADDRESS.
 type example struct{ method, target, body string }
 
 var examples = []example{
@@ -55,7 +55,7 @@ var examples = []example{
 	{"GET", "/", ""}, {"GET", "/metrics", ""}, {"GET", "/healthz", ""}, {"GET", "/readyz?leader=1", ""}, {"GET", "/openapi.json", ""},
 }
 
-// What takes the place of a part of a request.
+// Patterns that split a request into parts, and replacements for those parts.
 var (
 	targetPart  = regexp.MustCompile(`[^/?&=:,]+|[/?&=:,]`)
 	targetParts = []string{
@@ -86,22 +86,20 @@ var (
 	brokenParts = []string{"\r\n", "\n", " ", "\x00", "\r\n\r\n", "HTTP/2.0", "\xff", ""}
 )
 
-// generated is a request, as bytes.
-type generated struct {
+// fuzzRequest is a raw HTTP request.
+type fuzzRequest struct {
 	number       uint64
 	node         int
 	method, text string
-	// broken: HTTP itself may be wrong, so that there may be no answer, or one of the server's own.
-	broken bool
+	broken       bool // may be malformed HTTP, which net/http drops or answers itself
 }
 
-func (g generated) String() string {
+func (g fuzzRequest) String() string {
 	return fmt.Sprintf("request %d to node %d: %.1500q", g.number, g.node, g.text)
 }
 
-// generate makes a request from a right one, in which most parts stay as they are: what
-// is wrong everywhere is refused at once.
-func (w *world) generate(seed, number uint64) generated {
+// generate mutates a few parts of a valid request. With more mutations most requests would fail the first check.
+func (env *testEnv) generate(seed, number uint64) fuzzRequest {
 	random := rand.New(rand.NewPCG(seed, number))
 	rarely := func(n int) bool { return random.IntN(n) == 0 }
 	pick := func(list []string) string { return list[random.IntN(len(list))] }
@@ -114,7 +112,7 @@ func (w *world) generate(seed, number uint64) generated {
 		return text[:at[0]] + pick(parts) + text[at[random.IntN(2)]:] // instead of the part, or before it
 	}
 	x := examples[random.IntN(len(examples))]
-	addresses := []string{w.Nodes[0].RPC, w.Nodes[1].HTTP, w.Participants["spare"].Endpoint, w.Participants["seats"].Endpoint}
+	addresses := []string{env.Nodes[0].RPC, env.Nodes[1].HTTP, env.Participants["spare"].Endpoint, env.Participants["seats"].Endpoint}
 	fill := strings.NewReplacer("NUMBER", fmt.Sprint(random.IntN(200)), "ADDRESS", pick(addresses))
 	method, target, body := x.method, fill.Replace(x.target), fill.Replace(x.body)
 	for rarely(3) {
@@ -138,7 +136,7 @@ func (w *world) generate(seed, number uint64) generated {
 	for rarely(4) {
 		header += pick(headers) + "\n"
 	}
-	g := generated{number: number, node: random.IntN(len(w.Nodes)), method: method, broken: rarely(12)}
+	g := fuzzRequest{number: number, node: random.IntN(len(env.Nodes)), method: method, broken: rarely(12)}
 	for g.broken && rarely(2) {
 		header += pick(brokenHeaders) + "\n"
 	}
@@ -154,62 +152,60 @@ func (w *world) generate(seed, number uint64) generated {
 	return g
 }
 
-func (w *world) sendGenerated(g generated) cluster.Response {
+func (env *testEnv) sendGenerated(g fuzzRequest) cluster.Response {
 	limit := cluster.Patience
 	if g.broken {
 		limit = 300 * time.Millisecond // it may have no answer
 	}
-	return w.exchange(g.node, g.method, g.text, g.broken, limit)
+	return env.exchange(g.node, g.method, g.text, g.broken, limit)
 }
 
-// TestFuzz sends requests made of chance to a real cluster: routes, queries,
-// headers, bodies and HTTP itself. Nothing panics; every answer is right or a
-// refusal that names what is wrong; of the 5xx there are those of UNAVAILABLE and
-// DEADLINE_EXCEEDED alone; a refused request leaves nothing in Raft's log and
-// nothing in the processes' logs.
+// TestFuzz sends randomly mutated requests to a real cluster. Nothing may panic, every response must match the
+// OpenAPI document, and the gateway's only 5xx statuses are 503 and 504. Rejected requests must add nothing to
+// the Raft log or the process logs.
 func TestFuzz(t *testing.T) {
 	if *seed == 0 {
 		*seed = rand.Uint64()
 	}
 	t.Logf("repeat with: go test ./test/http -run '^TestFuzz$' -seed %d -fuzz-time %s", *seed, *fuzzTime)
-	w := fresh(t)
+	env := fresh(t)
 	answers := map[int]int{}
 	end := time.Now().Add(*fuzzTime)
 	for first := uint64(0); time.Now().Before(end) && !t.Failed(); first += fuzzRound {
-		var refused []refusal
+		var rejected []rejection
 		var mu sync.Mutex // guards refused and answers
 		var all sync.WaitGroup
 		for c := range uint64(fuzzClients) {
 			all.Go(func() {
 				for number := first + c; number < first+fuzzRound; number += fuzzClients {
-					g := w.generate(*seed, number)
-					r := w.sendGenerated(g)
-					if err := w.judge(g, r); err != nil {
+					g := env.generate(*seed, number)
+					r := env.sendGenerated(g)
+					if err := env.checkFuzzResponse(g, r); err != nil {
 						t.Errorf("%v: %s", err, g)
 					}
 					mu.Lock()
 					answers[r.Status]++
-					if r.Status >= 400 && r.Status < 500 && !g.broken && !strings.Contains(r.Body, "OUTCOME_UNKNOWN") { // which may have run
-						refused = append(refused, refusal{g.String(), func() cluster.Response { return w.sendGenerated(g) }})
+					if r.Status >= 400 && r.Status < 500 && !g.broken && !strings.Contains(r.Body, "OUTCOME_UNKNOWN") { // may have run
+						rejected = append(rejected, rejection{g.String(), func() cluster.Response { return env.sendGenerated(g) }})
 					}
 					mu.Unlock()
 				}
 			})
 		}
 		all.Wait()
-		w.leaveNoTrace(refused)
-		for _, line := range w.defects() {
-			t.Errorf("no request may cause this: %s", line)
+		env.checkNotLogged(rejected)
+		for _, line := range env.defects() {
+			t.Errorf("unexpected log line: %s", line)
 		}
 	}
 	t.Logf("statuses: %v", answers)
 	if answers[http.StatusOK] == 0 || answers[http.StatusBadRequest] == 0 {
-		t.Errorf("the requests are all alike: %v", answers)
+		t.Errorf("want both accepted and rejected requests, got %v", answers)
 	}
 }
 
-// judge says what is wrong with an answer.
-func (w *world) judge(g generated, r cluster.Response) error {
+// checkFuzzResponse returns an error if r is not an acceptable response to g.
+func (env *testEnv) checkFuzzResponse(g fuzzRequest, r cluster.Response) error {
 	if g.broken && r.Status == 0 {
 		return nil
 	}
@@ -221,7 +217,7 @@ func (w *world) judge(g generated, r cluster.Response) error {
 		return fmt.Errorf("no answer: %w", r.Err)
 	}
 	kind := r.Header.Get("Content-Type")
-	own := strings.HasPrefix(kind, "text/plain") || r.Status == http.StatusExpectationFailed // of net/http, or a page that is no JSON
+	own := strings.HasPrefix(kind, "text/plain") || r.Status == http.StatusExpectationFailed // from net/http or a plain-text page
 	allowed := r.Status >= 100 && r.Status < 500 || r.Status == http.StatusServiceUnavailable || r.Status == http.StatusGatewayTimeout
 	if !allowed && !(g.broken && own && (r.Status == http.StatusNotImplemented || r.Status == http.StatusHTTPVersionNotSupported)) {
 		return fmt.Errorf("status %d: %.500q", r.Status, r.Body)
@@ -231,15 +227,15 @@ func (w *world) judge(g generated, r cluster.Response) error {
 		return nil
 	case err != nil:
 		if r.Status != http.StatusBadRequest {
-			return fmt.Errorf("status %d to what is no request: %w", r.Status, err)
+			return fmt.Errorf("status %d for malformed HTTP: %w", r.Status, err)
 		}
 		return nil
 	case r.Status >= 400 && !(own && r.Status == http.StatusServiceUnavailable && req.URL.Path == "/readyz"):
-		return w.doc.checkError(r)
+		return env.doc.checkError(r)
 	case kind == "application/json" && !json.Valid([]byte(r.Body)):
 		return fmt.Errorf("status %d is not JSON: %.500q", r.Status, r.Body)
 	case strings.HasPrefix(req.URL.Path, "/v1/") && kind == "application/json":
-		in, err := w.doc.input(req, "")
+		in, err := env.doc.input(req, "")
 		if err != nil {
 			return err
 		}

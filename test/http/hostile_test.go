@@ -17,10 +17,9 @@ const get = `{"id": "x", "branches": [{"participant": "seats", "payload": {"ops"
 
 const asJSON = "Content-Type: application/json\n"
 
-// What is refused, with which status and which field, at every node; a
-// refused request leaves nothing in the log and nothing in the processes' logs.
+// Every node rejects these requests with the right status and field, and logs nothing.
 func TestHostileRequests(t *testing.T) {
-	w := shared(t)
+	env := shared(t)
 	nested := func(n int) string {
 		return `{"branches": [{"participant": "seats", "payload": ` + strings.Repeat("[", n) + strings.Repeat("]", n) + `}]}`
 	}
@@ -38,9 +37,9 @@ func TestHostileRequests(t *testing.T) {
 		"a list":                       {"POST", "/v1/transactions", asJSON, "[" + get + "]", 400, "request"},
 		"null":                         {"POST", "/v1/transactions", asJSON, "null", 400, "request"},
 		"no body":                      {"POST", "/v1/transactions", asJSON, "", 400, "request"},
-		"no UTF-8":                     {"POST", "/v1/transactions", asJSON, "{\"id\": \"\xff\"}", 400, "id"},
+		"invalid UTF-8":                {"POST", "/v1/transactions", asJSON, "{\"id\": \"\xff\"}", 400, "id"},
 		"UTF-16":                       {"POST", "/v1/transactions", asJSON, "\xfe\xff\x00{\x00}", 400, "request"},
-		"nested deeper":                {"POST", "/v1/transactions", asJSON, nested(100_000), 400, "branches[0].payload" + strings.Repeat("[0]", 61) + "…"},
+		"nested too deeply":            {"POST", "/v1/transactions", asJSON, nested(100_000), 400, "branches[0].payload" + strings.Repeat("[0]", 61) + "…"},
 		"a payload too large":          {"POST", "/v1/transactions", asJSON, payload(`"` + strings.Repeat("x", 64<<10) + `"`), 400, "branches[0].payload"},
 		"a body too large":             {"POST", "/v1/transactions", asJSON, strings.Repeat(" ", 289<<10), 413, "request"},
 		"no branches":                  {"POST", "/v1/transactions", asJSON, `{"id": "x"}`, 400, "branches"},
@@ -56,13 +55,13 @@ func TestHostileRequests(t *testing.T) {
 		"another charset":              {"POST", "/v1/transactions", "Content-Type: application/json; charset=utf-16\n", get, 415, "Content-Type"},
 		"compressed":                   {"POST", "/v1/transactions", asJSON + "Content-Encoding: gzip\n", get, 415, "Content-Encoding"},
 		"compressed twice":             {"POST", "/v1/transactions", asJSON + "Content-Encoding: identity\nContent-Encoding: gzip\n", get, 415, "Content-Encoding"},
-		"a query beside a body":        {"POST", "/v1/transactions?id=y", asJSON, get, 400, "query"},
+		"a query in a POST":            {"POST", "/v1/transactions?id=y", asJSON, get, 400, "query"},
 		"a body of a GET":              {"GET", "/v1/cluster", asJSON, "{}", 400, "request"},
 		"an unknown parameter":         {"GET", "/v1/cluster?x=1", "", "", 400, "x"},
-		"an id in the body of a path":  {"POST", "/v1/transactions/x:abort", asJSON, `{"id": "y"}`, 400, "id"},
+		"an id in both path and body":  {"POST", "/v1/transactions/x:abort", asJSON, `{"id": "y"}`, 400, "id"},
 		"no id":                        {"GET", "/v1/transactions/", "", "", 404, ""},
 		"an unknown verb":              {"GET", "/v1/transactions/x:commit", "", "", 404, ""},
-		"a verb of POST":               {"GET", "/v1/transactions/x:abort", "", "", 405, ""},
+		"GET of a POST route":          {"GET", "/v1/transactions/x:abort", "", "", 405, ""},
 		"two verbs":                    {"POST", "/v1/transactions/x:abort:abort", asJSON, "{}", 404, ""},
 		"only a verb":                  {"POST", "/v1/transactions/:abort", asJSON, "{}", 404, ""},
 		"an escaped verb":              {"POST", "/v1/transactions/x%2Fy%3Aabort", asJSON, "{}", 404, ""},
@@ -70,86 +69,85 @@ func TestHostileRequests(t *testing.T) {
 		"dots":                         {"GET", "/v1/transactions/../cluster", "", "", 404, ""},
 		"escaped dots":                 {"GET", "/v1/transactions/%2e%2e", "", "", 400, "id"},
 		"a zero byte":                  {"GET", "/v1/transactions/%00", "", "", 400, "id"},
-		"bytes that are no UTF-8":      {"GET", "/v1/transactions/%ff", "", "", 400, "id"},
+		"invalid UTF-8 in the path":    {"GET", "/v1/transactions/%ff", "", "", 400, "id"},
 		"two slashes":                  {"GET", "//v1/cluster", "", "", 404, ""},
-		"a slash behind":               {"GET", "/v1/cluster/", "", "", 404, ""},
+		"a trailing slash":             {"GET", "/v1/cluster/", "", "", 404, ""},
 		"another version":              {"GET", "/v2/cluster", "", "", 404, ""},
 		"a path of gRPC":               {"POST", "/concordat.v1.Coordinator/Submit", "Content-Type: application/grpc\n", "", 404, ""},
 		"PUT":                          {"PUT", "/v1/transactions/x", asJSON, "{}", 405, ""},
-		"PUT of nothing":               {"PUT", "/v1/transactions/", asJSON, "{}", 404, ""},
+		"PUT without an id":            {"PUT", "/v1/transactions/", asJSON, "{}", 404, ""},
 		"OPTIONS":                      {"OPTIONS", "/v1/transactions", "", "", 405, ""},
-		"a method of somebody":         {"BREW", "/v1/cluster", "", "", 405, ""},
-		"a method over another":        {"POST", "/v1/cluster", asJSON + "X-HTTP-Method-Override: GET\n", "", 405, ""},
+		"an unknown method":            {"BREW", "/v1/cluster", "", "", 405, ""},
+		"a method override":            {"POST", "/v1/cluster", asJSON + "X-HTTP-Method-Override: GET\n", "", 405, ""},
 		"two time-outs":                {"GET", "/v1/cluster", "Request-Timeout: 5s\nRequest-Timeout: 5s\n", "", 400, "Request-Timeout"},
-		"a time-out that is none":      {"GET", "/v1/cluster", "Grpc-Timeout: 5\n", "", 400, "Grpc-Timeout"},
-		"a token that is none":         {"GET", "/v1/transactions:watch?resume=x", "", "", 400, "resume"},
-		"an event that is none":        {"GET", "/v1/transactions:watch", "Last-Event-ID: \xe9\n", "", 400, "Last-Event-Id"},
+		"an invalid timeout":           {"GET", "/v1/cluster", "Grpc-Timeout: 5\n", "", 400, "Grpc-Timeout"},
+		"an invalid token":             {"GET", "/v1/transactions:watch?resume=x", "", "", 400, "resume"},
+		"an invalid event id":          {"GET", "/v1/transactions:watch", "Last-Event-ID: \xe9\n", "", 400, "Last-Event-Id"},
 		"two events":                   {"GET", "/v1/transactions:watch", "Last-Event-ID: 1\nLast-Event-ID: 2\n", "", 400, "Last-Event-Id"},
 		"another host":                 {"GET", "http://attacker.example/v1/cluster", "", "", 421, "Host"},
 		"another host of the metrics":  {"GET", "http://attacker.example/metrics", "", "", 421, "Host"},
 		"a proxy's request":            {"CONNECT", "127.0.0.1:1", "", "", 400, "path"},
 		"a limit over the limit":       {"GET", "/v1/transactions?limit=4294967296", "", "", 400, "limit"},
-		"an operator's word and more":  {"POST", "/v1/transactions/x:resolve", asJSON, `{"acknowledge": true, "give_up": ["a"]}`, 400, "give_up"},
-		"a resolve of nothing":         {"POST", "/v1/transactions/x9:resolve", asJSON, `{"acknowledge": true}`, 404, ""},
-		"a removal of an unknown one":  {"DELETE", "/v1/participants/unknown", "", "", 409, ""},
+		"acknowledge with give_up":     {"POST", "/v1/transactions/x:resolve", asJSON, `{"acknowledge": true, "give_up": ["a"]}`, 400, "give_up"},
+		"resolve an unknown id":        {"POST", "/v1/transactions/x9:resolve", asJSON, `{"acknowledge": true}`, 404, ""},
+		"remove an unknown name":       {"DELETE", "/v1/participants/unknown", "", "", 409, ""},
 		"a type without a name":        {"POST", "/v1/nothing", "Content-Type: ;\n", "{}", 404, ""},
-		"an address that is none":      {"POST", "/v1/participants", asJSON, `{"name": "a", "endpoints": ["nowhere"]}`, 400, "endpoints[0]"},
+		"an invalid address":           {"POST", "/v1/participants", asJSON, `{"name": "a", "endpoints": ["nowhere"]}`, 400, "endpoints[0]"},
 		"a participant without a name": {"POST", "/v1/participants", asJSON, `{"name": "", "endpoints": ["127.0.0.1:1"]}`, 400, "name"},
 	}
-	var refused []refusal
+	var rejected []rejection
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			for i := range w.Nodes {
+			for i := range env.Nodes {
 				send := func() cluster.Response {
-					return w.exchange(i, test.method, request(test.method, test.target, test.header, test.body), false, cluster.Patience)
+					return env.exchange(i, test.method, request(test.method, test.target, test.header, test.body), false, cluster.Patience)
 				}
 				r := send()
 				if r.Err != nil || r.Status != test.status {
 					t.Fatalf("node %d: %d, want %d: %s, %v", i, r.Status, test.status, r.Body, r.Err)
 				}
-				if err := w.doc.checkError(r); err != nil {
+				if err := env.doc.checkError(r); err != nil {
 					t.Error(err)
 				}
-				expectRefused(t, r, test.status, test.field)
+				expectRejected(t, r, test.status, test.field)
 				if r.Status == http.StatusMethodNotAllowed && r.Header.Get("Allow") == "" {
-					t.Errorf("allowed are %q: %s", r.Header.Get("Allow"), r.Body)
+					t.Errorf("Allow is %q: %s", r.Header.Get("Allow"), r.Body)
 				}
-				refused = append(refused, refusal{name, send})
+				rejected = append(rejected, rejection{name, send})
 			}
 		})
 	}
-	w.leaveNoTrace(refused)
+	env.checkNotLogged(rejected)
 }
 
-// Bytes that are no HTTP, or HTTP that two readers may read as two things. The
-// server's own refusals are no JSON.
+// Malformed and ambiguous HTTP is rejected, and unusual but valid HTTP is accepted.
 func TestHostileBytes(t *testing.T) {
-	w := shared(t)
+	env := shared(t)
 	const post = "POST /v1/transactions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
 	for name, test := range map[string]struct {
 		text     string
-		statuses string // those that are right; 0 is none at all, 499 that the end was taken for the client's
+		statuses string // acceptable statuses; 0 is no response, 499 means the half-close counted as a disconnect
 	}{
-		"two lengths":              {post + "Content-Length: 2\r\nContent-Length: 3\r\n\r\n{}", "400"},
-		"a length and chunks":      {post + "Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n", "400 499"},
-		"chunks by another name":   {post + "Transfer-Encoding: xchunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n", "501"},
-		"a negative length":        {post + "Content-Length: -1\r\n\r\n", "400"},
-		"a header with a space":    {post + "Content-Length : 2\r\n\r\n{}", "400"},
-		"a folded header":          {post + "X: a\r\n b\r\nContent-Length: 2\r\n\r\n{}", "400 499"},
-		"no host":                  {"GET /v1/cluster HTTP/1.1\r\n\r\n", "400"},
-		"two hosts":                {"GET /v1/cluster HTTP/1.1\r\nHost: localhost\r\nHost: other\r\n\r\n", "400"},
-		"a bad escape":             {"GET /v1/transactions/%zz HTTP/1.1\r\nHost: localhost\r\n\r\n", "400"},
-		"HTTP/2 without an offer":  {"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "0 400 505"},
-		"TLS":                      {"\x16\x03\x01\x00\xa5\x01\x00\x00\xa1\x03\x03", "0 400"},
-		"headers without an end":   {"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 80<<10) + "\r\n\r\n", "431"},
-		"a body that ends early":   {post + "Content-Length: 100\r\n\r\n{", "400"},
-		"chunks that end early":    {post + "Transfer-Encoding: chunked\r\n\r\n100\r\n{", "400"},
-		"chunks that are too many": {post + "Transfer-Encoding: chunked\r\n\r\n" + strings.Repeat("8000\r\n"+strings.Repeat(" ", 0x8000)+"\r\n", 10) + "0\r\n\r\n", "413"},
-		"a chunk of a bad length":  {post + "Transfer-Encoding: chunked\r\n\r\nzz\r\n{}\r\n", "400"},
-		"chunks of a GET":          {"GET /v1/cluster HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", "400"},
+		"two lengths":             {post + "Content-Length: 2\r\nContent-Length: 3\r\n\r\n{}", "400"},
+		"a length and chunks":     {post + "Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n", "400 499"},
+		"an unknown encoding":     {post + "Transfer-Encoding: xchunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n", "501"},
+		"a negative length":       {post + "Content-Length: -1\r\n\r\n", "400"},
+		"a header with a space":   {post + "Content-Length : 2\r\n\r\n{}", "400"},
+		"a folded header":         {post + "X: a\r\n b\r\nContent-Length: 2\r\n\r\n{}", "400 499"},
+		"no host":                 {"GET /v1/cluster HTTP/1.1\r\n\r\n", "400"},
+		"two hosts":               {"GET /v1/cluster HTTP/1.1\r\nHost: localhost\r\nHost: other\r\n\r\n", "400"},
+		"a bad escape":            {"GET /v1/transactions/%zz HTTP/1.1\r\nHost: localhost\r\n\r\n", "400"},
+		"an HTTP/2 preface":       {"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "0 400 505"},
+		"TLS":                     {"\x16\x03\x01\x00\xa5\x01\x00\x00\xa1\x03\x03", "0 400"},
+		"headers too large":       {"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + strings.Repeat("x", 80<<10) + "\r\n\r\n", "431"},
+		"a body that ends early":  {post + "Content-Length: 100\r\n\r\n{", "400"},
+		"chunks that end early":   {post + "Transfer-Encoding: chunked\r\n\r\n100\r\n{", "400"},
+		"too many chunks":         {post + "Transfer-Encoding: chunked\r\n\r\n" + strings.Repeat("8000\r\n"+strings.Repeat(" ", 0x8000)+"\r\n", 10) + "0\r\n\r\n", "413"},
+		"a chunk of a bad length": {post + "Transfer-Encoding: chunked\r\n\r\nzz\r\n{}\r\n", "400"},
+		"chunks of a GET":         {"GET /v1/cluster HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", "400"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := w.exchange(0, http.MethodPost, test.text, true, cluster.Patience)
+			r := env.exchange(0, http.MethodPost, test.text, true, cluster.Patience)
 			if !strings.Contains(test.statuses, fmt.Sprint(r.Status)) {
 				t.Errorf("got %d %s %v, want %s", r.Status, r.Body, r.Err, test.statuses)
 			}
@@ -166,24 +164,23 @@ func TestHostileBytes(t *testing.T) {
 		"a binary header of gRPC": request("GET", "/v1/cluster", "Grpc-Metadata-X-Bin: !!\n", ""),
 	} {
 		t.Run(name, func(t *testing.T) {
-			for i := range w.Nodes { // metadata that came through would keep a follower from forwarding
-				w.exchange(i, http.MethodPost, text, false, cluster.Patience).Expect(t, http.StatusOK, "{")
+			for i := range env.Nodes { // if the hop header became metadata, followers would not forward
+				env.exchange(i, http.MethodPost, text, false, cluster.Patience).Expect(t, http.StatusOK, "{")
 			}
 		})
 	}
 }
 
-// A body that comes slowly holds no place of others, and what holds places is
-// bounded and refused with a hint.
+// Clients that send their bodies slowly do not block other requests.
 func TestSlowBodies(t *testing.T) {
-	w := shared(t)
+	env := shared(t)
 	done := make(chan cluster.Response, 200)
 	for range cap(done) {
 		go func() {
-			done <- w.exchange(0, http.MethodPost, "POST /v1/transactions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{", false, 2*time.Second)
+			done <- env.exchange(0, http.MethodPost, "POST /v1/transactions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{", false, 2*time.Second)
 		}()
 	}
-	w.post(0, "/v1/transactions", get).Expect(t, http.StatusOK, `"outcome":"COMMIT"`)
+	env.post(0, "/v1/transactions", get).Expect(t, http.StatusOK, `"outcome":"COMMIT"`)
 	for range cap(done) {
 		if r := <-done; r.Err == nil {
 			t.Errorf("half a body was answered: %d %s", r.Status, r.Body)
@@ -191,92 +188,91 @@ func TestSlowBodies(t *testing.T) {
 	}
 }
 
-// marks are what a refused request must not move: the length of Raft's log, and of what
-// the processes have logged.
-type marks struct{ entries, logged uint64 }
+// logSizes holds the total length of the Raft logs, in entries, and of the process logs, in bytes.
+type logSizes struct{ entries, logged uint64 }
 
-// quiet waits until the cluster has nothing to do, and returns its marks.
-func (w *world) quiet() (m marks) {
-	w.t.Helper()
-	w.eventually("the cluster is quiet", func() bool {
-		before, idle := w.marks()
-		time.Sleep(30 * time.Millisecond) // paces two looks: quiet is that nothing came between them
-		m, _ = w.marks()
+// awaitIdle waits until the cluster is idle and returns its log sizes.
+func (env *testEnv) awaitIdle() (m logSizes) {
+	env.t.Helper()
+	env.eventually("the cluster is quiet", func() bool {
+		before, idle := env.logSizes()
+		time.Sleep(30 * time.Millisecond) // idle means no change between two samples
+		m, _ = env.logSizes()
 		return idle && m == before
 	})
 	return m
 }
 
-func (w *world) marks() (m marks, idle bool) {
-	w.t.Helper()
+func (env *testEnv) logSizes() (m logSizes, idle bool) {
+	env.t.Helper()
 	idle = true
-	for _, n := range w.Nodes {
-		s, err := w.Client.Status(cluster.Within(w.t, cluster.Patience), n.RPC)
+	for _, n := range env.Nodes {
+		s, err := env.Client.Status(cluster.Within(env.t, cluster.Patience), n.RPC)
 		if err != nil {
-			w.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 		m.entries += s.GetLastIndex()
 		idle = idle && s.GetPreparing()+s.GetDeciding() == 0
 	}
-	for _, p := range w.Processes() {
+	for _, p := range env.Processes() {
 		info, err := os.Stat(p.Log)
 		if err != nil {
-			w.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 		m.logged += uint64(info.Size())
 	}
 	return m, idle
 }
 
-// refusal is a request that was refused.
-type refusal struct {
+// rejection is a rejected request that can be resent.
+type rejection struct {
 	name string
 	send func() cluster.Response
 }
 
-// leaveNoTrace repeats refused requests while nothing else happens. If that moved the
-// marks, each half of them is tried, down to one, which is an error if it moves them thrice.
-func (w *world) leaveNoTrace(refused []refusal) {
-	w.t.Helper()
-	for try := 1; len(refused) > 0; try++ {
-		before := w.quiet()
-		refused = slices.DeleteFunc(slices.Clone(refused), func(x refusal) bool {
+// checkNotLogged resends rejected requests to an idle cluster. If the logs grow, it bisects the list, and reports
+// a request that makes them grow three times in a row.
+func (env *testEnv) checkNotLogged(rejected []rejection) {
+	env.t.Helper()
+	for try := 1; len(rejected) > 0; try++ {
+		before := env.awaitIdle()
+		rejected = slices.DeleteFunc(slices.Clone(rejected), func(x rejection) bool {
 			r := x.send()
-			return r.Err != nil || r.Status < 400 || r.Status >= 500 // not refused this time: it may leave something
+			return r.Err != nil || r.Status < 400 || r.Status >= 500 // not rejected this time, so it may be logged
 		})
-		if half := len(refused) / 2; w.quiet() == before {
+		if half := len(rejected) / 2; env.awaitIdle() == before {
 			return
 		} else if half > 0 {
-			w.leaveNoTrace(refused[:half])
-			w.leaveNoTrace(refused[half:])
+			env.checkNotLogged(rejected[:half])
+			env.checkNotLogged(rejected[half:])
 			return
 		}
 		if try == 3 {
-			w.t.Errorf("a refused request left entries in Raft's log or lines in the processes' logs: %s", refused[0].name)
+			env.t.Errorf("a refused request left entries in Raft's log or lines in the processes' logs: %s", rejected[0].name)
 			return
 		}
 	}
 }
 
-// record is the head of a log line: its level, who logs it, and the rest.
+// record matches a log line and captures its level, logger and message.
 var record = regexp.MustCompile(`^\S+Z \[([A-Z]+)\] +(\S+): (.*)`)
 
-// isDefect tells whether a line of the processes' logs is one that no request may cause.
-// The level counts where it stands: an operator may write "[ERROR]" as a name.
+// isDefect reports whether a log line indicates a bug. It parses the level, because client input in the message
+// may contain "[ERROR]".
 func isDefect(line string) bool {
-	if strings.HasPrefix(line, "  | ") { // what a client wrote, of an operator's word that was accepted
+	if strings.HasPrefix(line, "  | ") { // continuation of a multi-line value from a client
 		return false
 	}
 	parts := record.FindStringSubmatch(line)
 	if parts == nil || strings.Contains(line, "panic") || strings.Contains(line, "defect") {
-		return true // also what gRPC, its gateway or net/http log themselves
+		return true // includes lines that gRPC or net/http print directly
 	}
-	connection := strings.HasSuffix(parts[2], ".raft") || strings.HasSuffix(parts[2], ".transport") // they end with a leadership
+	connection := strings.HasSuffix(parts[2], ".raft") || strings.HasSuffix(parts[2], ".transport") // normal during a leader change
 	givenUp := strings.HasPrefix(parts[3], "ALERT ") && strings.Contains(parts[3], "alert=needs_operator")
-	return parts[1] == "ERROR" && !connection && !givenUp // a request that gives a branch up is answered, and asks for an alert
+	return parts[1] == "ERROR" && !connection && !givenUp // giving up a branch is supposed to raise an alert
 }
 
-// TestIsDefect has the lines that TestFuzz took for defects by mistake, and those that it must find.
+// TestIsDefect covers real defects and earlier false positives of TestFuzz.
 func TestIsDefect(t *testing.T) {
 	const at = "2026-11-26T03:51:57.966Z "
 	for line, want := range map[string]bool{
@@ -299,13 +295,13 @@ func TestIsDefect(t *testing.T) {
 	}
 }
 
-// defects are the lines of the processes' logs that no request may cause.
-func (w *world) defects() (found []string) {
-	w.t.Helper()
-	for _, p := range w.Processes() {
+// defects returns the process log lines that indicate a bug.
+func (env *testEnv) defects() (found []string) {
+	env.t.Helper()
+	for _, p := range env.Processes() {
 		text, err := os.ReadFile(p.Log)
 		if err != nil {
-			w.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 		for line := range strings.Lines(string(text)) {
 			if isDefect(line) {

@@ -27,60 +27,59 @@ type event struct {
 	}
 }
 
-// reader reads server-sent events as a browser does: when a stream ends, it
-// asks the next node with the id of the last event that had one. A browser
-// would ask the same address; a balancer in front makes that another node.
+// reader reads server-sent events like a browser behind a load balancer: when a stream ends, it reconnects to the
+// next node with the last event id.
 type reader struct {
-	nodes []string // addresses, asked in turn
+	nodes []string // addresses, used round-robin
 	query string
 
-	mu      sync.Mutex
-	events  []event
-	last    string
-	streams int
-	refused error // which no other node mends
+	mu       sync.Mutex
+	events   []event
+	last     string
+	streams  int
+	rejected error // a permanent error
 }
 
 // follow reads until the test ends.
-func (w *world) follow(r *reader) *reader {
+func (env *testEnv) follow(r *reader) *reader {
 	ctx, cancel := context.WithCancel(context.Background())
 	var reading sync.WaitGroup
 	reading.Go(func() {
-		for ctx.Err() == nil && r.refused == nil {
+		for ctx.Err() == nil && r.rejected == nil {
 			r.mu.Lock()
 			r.streams++
 			r.mu.Unlock()
 			if err := r.read(ctx); err != nil {
 				r.mu.Lock()
-				r.refused = err
+				r.rejected = err
 				r.mu.Unlock()
 			}
-			time.Sleep(5 * time.Millisecond) // paces a reader that no node serves
+			time.Sleep(5 * time.Millisecond) // reconnection delay
 		}
 	})
-	w.t.Cleanup(func() {
+	env.t.Cleanup(func() {
 		cancel()
 		reading.Wait()
-		if r.refused != nil {
-			w.t.Errorf("the events ended: %v", r.refused)
+		if r.rejected != nil {
+			env.t.Errorf("the events ended: %v", r.rejected)
 		}
 	})
 	return r
 }
 
-// watch follows the events of one node, and returns once they have begun.
-func (w *world) watch(node int, query string) *reader {
-	w.t.Helper()
-	r := w.follow(&reader{nodes: []string{w.Nodes[node].HTTP}, query: query})
-	w.eventually("the events have begun", func() bool {
+// watch follows the events of one node, and returns after the first event.
+func (env *testEnv) watch(node int, query string) *reader {
+	env.t.Helper()
+	r := env.follow(&reader{nodes: []string{env.Nodes[node].HTTP}, query: query})
+	env.eventually("the events have begun", func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		return len(r.events) > 0 || r.refused != nil
+		return len(r.events) > 0 || r.rejected != nil
 	})
 	return r
 }
 
-// node is which of the nodes is read now.
+// node returns the index of the node being read.
 func (r *reader) node() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -109,7 +108,7 @@ func (r *reader) read(ctx context.Context) error {
 		text, err := io.ReadAll(resp.Body)
 		return fmt.Errorf("%d %v %s %w", resp.StatusCode, resp.Header, text, err)
 	}
-	var one event // it counts when the empty line behind it has come
+	var one event // complete at the next empty line
 	lines := bufio.NewScanner(resp.Body)
 	lines.Buffer(nil, 1<<20)
 	for lines.Scan() {
@@ -141,15 +140,15 @@ func (r *reader) add(one event) {
 	}
 }
 
-// of is the events of a name so far.
-func (r *reader) of(name string) []event {
+// named returns the events received so far that have the given name.
+func (r *reader) named(name string) []event {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(r.events), func(e event) bool { return e.Name != name })
 }
 
-// changes are the ids that changed, each with its new state.
-func (r *reader) changes() []string { return states(r.of("changed")) }
+// changes returns "id STATE" for each change received.
+func (r *reader) changes() []string { return states(r.named("changed")) }
 
 func states(events []event) (list []string) {
 	for _, e := range events {
@@ -158,21 +157,20 @@ func states(events []event) (list []string) {
 	return list
 }
 
-// The events of all, of one, and by state and participant; what was there
-// before; and where a reader goes on that was away.
+// TestWatch covers filters, existing transactions and resumption.
 func TestWatch(t *testing.T) {
 	t.Parallel()
-	w := fresh(t)
-	i := w.follower()
-	release := w.hold("payments")
-	w.leaveHeld(i, `payments {"op": "get", "key": "n"}`)
-	all, one := w.watch(i, ""), w.watch(w.leader(), "?id=b")
-	there := w.watch(i, "?existing=true")
-	ends := w.watch(i, "?state=committed&state=aborted&participant=seats")
+	env := fresh(t)
+	i := env.follower()
+	release := env.hold("payments")
+	env.beginHeld(i, `payments {"op": "get", "key": "n"}`)
+	all, one := env.watch(i, ""), env.watch(env.leader(), "?id=b")
+	there := env.watch(i, "?existing=true")
+	ends := env.watch(i, "?state=committed&state=aborted&participant=seats")
 	for _, id := range []string{"a", "b"} {
-		w.submit(i, `"id": "`+id+`", "wait": "COMPLETED", `, `seats {"op": "add", "key": "n", "delta": 1}`).Expect(t, http.StatusOK, `"outcome":"COMMIT"`)
+		env.submit(i, `"id": "`+id+`", "wait": "COMPLETED", `, `seats {"op": "add", "key": "n", "delta": 1}`).Expect(t, http.StatusOK, `"outcome":"COMMIT"`)
 	}
-	w.post(i, "/v1/transactions/c:abort", "").Expect(t, http.StatusOK)
+	env.post(i, "/v1/transactions/c:abort", "").Expect(t, http.StatusOK)
 	release()
 	changes := func(id string) []string { return []string{id + " PREPARING", id + " COMMITTING", id + " COMMITTED"} }
 	everything := slices.Concat(changes("a"), changes("b"), []string{"c ABORTED", "held COMMITTED", "held COMMITTING"})
@@ -180,51 +178,51 @@ func TestWatch(t *testing.T) {
 		r              *reader
 		want, existing []string
 	}{
-		"all": {all, everything, nil}, "one": {one, changes("b"), nil}, "what is there": {there, everything, []string{"held PREPARING"}},
+		"all": {all, everything, nil}, "one": {one, changes("b"), nil}, "existing": {there, everything, []string{"held PREPARING"}},
 		"ends": {ends, []string{"a COMMITTED", "b COMMITTED"}, nil},
 	} {
-		w.eventually(name+": the events are there", func() bool { return len(x.r.changes()) >= len(x.want) })
-		// A Finish goes along with the next entry, so "b COMMITTED" and "c ABORTED" may change places.
+		env.eventually(name+": the events are there", func() bool { return len(x.r.changes()) >= len(x.want) })
+		// Finish is logged lazily, so "b COMMITTED" and "c ABORTED" may arrive in either order.
 		got, want := slices.Sorted(slices.Values(x.r.changes())), slices.Sorted(slices.Values(x.want))
-		if existing := states(x.r.of("existing")); !slices.Equal(got, want) || !slices.Equal(existing, x.existing) {
+		if existing := states(x.r.named("existing")); !slices.Equal(got, want) || !slices.Equal(existing, x.existing) {
 			t.Errorf("%s: %v and %v, want %v and %v", name, got, existing, want, x.existing)
 		}
-		for _, e := range x.r.of("changed") {
+		for _, e := range x.r.named("changed") {
 			if e.ID == "" || e.ID != e.Data.Token || !strings.EqualFold(e.Name, e.Data.Kind) {
 				t.Errorf("%s: %+v", name, e)
 			}
 		}
 	}
-	w.eventually("bookmarks come while nothing happens", func() bool { return len(one.of("bookmark")) > 2 })
-	// From any event on, at any node, by the header and by the parameter, the rest comes, and the header goes first.
-	seen, readers := all.of("changed"), map[*reader]int{}
+	env.eventually("bookmarks come while nothing happens", func() bool { return len(one.named("bookmark")) > 2 })
+	// A stream resumes after any event, at any node, by header or parameter. The header takes precedence.
+	seen, readers := all.named("changed"), map[*reader]int{}
 	for k, e := range seen {
-		nodes := []string{w.Nodes[k%3].HTTP}
+		nodes := []string{env.Nodes[k%3].HTTP}
 		for _, r := range []*reader{{last: e.ID}, {query: "?resume=" + e.ID}, {last: e.ID, query: "?resume=" + seen[0].ID}} {
 			r.nodes = nodes
-			readers[w.follow(r)] = k
+			readers[env.follow(r)] = k
 		}
 	}
 	for r, k := range readers {
 		want := states(seen[k+1:])
-		w.eventually("the rest has come", func() bool { return len(r.changes()) >= len(want) && len(r.of("bookmark")) > 0 })
+		env.eventually("the rest has come", func() bool { return len(r.changes()) >= len(want) && len(r.named("bookmark")) > 0 })
 		if got := r.changes(); !slices.Equal(got, want) {
-			t.Errorf("behind %s, query %q: %v, want %v", seen[k].ID, r.query, got, want)
+			t.Errorf("after %s, query %q: %v, want %v", seen[k].ID, r.query, got, want)
 		}
 	}
 }
 
-// A stream that was refused is an error like any other, and a node serves a bounded number.
+// Invalid watches, and watches above the limit, get ordinary error responses.
 func TestWatchRefuses(t *testing.T) {
-	w := shared(t)
+	env := shared(t)
 	for query, field := range map[string]string{
 		"?id=a/b": "id", "?state=x": "state", "?participant=A": "participant", "?resume=1-": "resume", "?resume=1&existing=true": "existing", "?existing=1": "existing",
 	} {
-		expectRefused(t, w.get(0, "/v1/transactions:watch"+query), http.StatusBadRequest, field)
+		expectRejected(t, env.get(0, "/v1/transactions:watch"+query), http.StatusBadRequest, field)
 	}
 	var open []*http.Response
 	status := func() int {
-		resp, err := http.Get("http://" + w.Nodes[0].HTTP + "/v1/transactions:watch")
+		resp, err := http.Get("http://" + env.Nodes[0].HTTP + "/v1/transactions:watch")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -243,33 +241,32 @@ func TestWatchRefuses(t *testing.T) {
 		t.Fatalf("stream %d: %d", len(open), last.StatusCode)
 	}
 	closeAll()
-	w.eventually("there is room again", func() bool { return status() == http.StatusOK })
+	env.eventually("a slot is free again", func() bool { return status() == http.StatusOK })
 }
 
-// A reader of server-sent events whose node is killed, or shut down, again and again, the
-// leader included, goes on at another one: every transaction's changes come once, in
-// order, and none is missing.
+// A client whose node is repeatedly killed or shut down resumes at another node. It receives every change exactly
+// once and in order.
 func TestWatchSurvivesItsNode(t *testing.T) {
 	t.Parallel()
-	w := fresh(t)
+	env := fresh(t)
 	r := &reader{}
-	for _, n := range w.Nodes {
+	for _, n := range env.Nodes {
 		r.nodes = append(r.nodes, n.HTTP)
 	}
-	w.follow(r)
-	w.eventually("the events have begun", func() bool { return len(r.of("bookmark")) > 0 })
+	env.follow(r)
+	env.eventually("the events have begun", func() bool { return len(r.named("bookmark")) > 0 })
 	var want []string
 	for round := range 6 {
-		n, told := w.Nodes[r.node()], len(r.of("error"))
+		n, errorsBefore := env.Nodes[r.node()], len(r.named("error"))
 		if round%2 == 0 {
-			w.eventually(n.ID+" leads", func() bool {
-				_, err := w.Client.TransferLeadership(cluster.Within(t, 5*time.Second), n.ID)
+			env.eventually(n.ID+" leads", func() bool {
+				_, err := env.Client.TransferLeadership(cluster.Within(t, 5*time.Second), n.ID)
 				return err == nil
 			})
 		}
 		for k := range 40 {
 			id := fmt.Sprintf("r%d-%02d", round, k)
-			resp, err := w.Client.Submit(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{Id: &id, Branches: []*pb.Branch{
+			resp, err := env.Client.Submit(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{Id: &id, Branches: []*pb.Branch{
 				cluster.Branch("seats", `{"op":"put","key":"`+id+`","value":1}`),
 				cluster.Branch("payments", fmt.Sprintf(`{"op":"check","key":"none","exists":%t}`, k%3 == 0)),
 			}})
@@ -282,26 +279,26 @@ func TestWatchSurvivesItsNode(t *testing.T) {
 			switch {
 			case k != 20:
 			case round%2 == 0:
-				w.Kill(n.Process)
+				env.Kill(n.Process)
 			default:
 				if err := n.Stop(10 * time.Second); err != nil {
 					t.Error(err)
 				}
 			}
 		}
-		w.eventually("every change is told", func() bool { return len(r.changes()) >= len(want) })
+		env.eventually("every change is delivered", func() bool { return len(r.changes()) >= len(want) })
 		if round%2 == 1 { // a node that shuts down says so to its readers
-			if e := r.of("error"); len(e) == told || e[told].Data.Error.Details["reason"] != "SHUTTING_DOWN" || e[told].ID != "" {
+			if e := r.named("error"); len(e) == errorsBefore || e[errorsBefore].Data.Error.Details["reason"] != "SHUTTING_DOWN" || e[errorsBefore].ID != "" {
 				t.Errorf("got %+v", e)
 			}
 		}
-		w.Restart(n.Process)
-		w.eventually(n.ID+" is back", func() bool { return w.get(slices.Index(w.Nodes, n), "/readyz").Status == http.StatusOK })
+		env.Restart(n.Process)
+		env.eventually(n.ID+" is back", func() bool { return env.get(slices.Index(env.Nodes, n), "/readyz").Status == http.StatusOK })
 	}
-	// Those of different transactions may change places; of one they come in the order of its states.
+	// Order is checked only within each transaction.
 	got := r.changes()
 	slices.SortStableFunc(got, func(a, b string) int { return strings.Compare(a[:5], b[:5]) })
 	if !slices.Equal(got, want) {
-		t.Errorf("told %v, want %v", got, want)
+		t.Errorf("got %v, want %v", got, want)
 	}
 }
