@@ -17,8 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// posted is one alert as a POST told it.
-type posted struct {
+// postedAlert is an alert in Alertmanager's format.
+type postedAlert struct {
 	Labels       map[string]string `json:"labels"`
 	Annotations  map[string]string `json:"annotations"`
 	StartsAt     time.Time         `json:"startsAt"`
@@ -26,15 +26,15 @@ type posted struct {
 	GeneratorURL string            `json:"generatorURL"`
 }
 
-// receiver takes alerts as Alertmanager does and keeps them in order.
+// receiver is a fake Alertmanager that records alerts in order.
 type receiver struct {
 	t      testing.TB
 	server *httptest.Server
 	down   atomic.Bool
 
-	mu     sync.Mutex // guards what follows
-	alerts []posted
-	story  []string // firing or resolved
+	mu       sync.Mutex // guards the fields below
+	alerts   []postedAlert
+	statuses []string // firing or resolved
 }
 
 func newReceiver(t testing.TB) *receiver {
@@ -46,56 +46,56 @@ func newReceiver(t testing.TB) *receiver {
 
 func (r *receiver) url() string { return r.server.URL + "/api/v2/alerts" }
 
-func (r *receiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+func (r *receiver) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.down.Load() {
-		http.Error(w, "down", http.StatusServiceUnavailable)
+		http.Error(rw, "down", http.StatusServiceUnavailable)
 		return
 	}
-	var list []posted
+	var list []postedAlert
 	dec := json.NewDecoder(req.Body)
 	dec.DisallowUnknownFields()
 	if err := dec.Decode(&list); err != nil || req.Method != http.MethodPost || req.URL.Path != "/api/v2/alerts" {
-		r.t.Errorf("%s %s is not what Alertmanager takes: %v", req.Method, req.URL, err)
+		r.t.Errorf("%s %s is not a valid Alertmanager request: %v", req.Method, req.URL, err)
 	}
 	for _, a := range list {
 		r.alerts = append(r.alerts, a)
-		r.story = append(r.story, map[bool]string{true: "firing", false: "resolved"}[a.EndsAt.After(time.Now())])
+		r.statuses = append(r.statuses, map[bool]string{true: "firing", false: "resolved"}[a.EndsAt.After(time.Now())])
 		if a.EndsAt.Before(a.StartsAt) || fmt.Sprint(a.Labels) != fmt.Sprint(r.alerts[0].Labels) {
-			r.t.Errorf("posted %v, which Alertmanager refuses or takes for another alert than %v", a, r.alerts[0])
+			r.t.Errorf("posted %v, which ends before it starts or has different labels than %v", a, r.alerts[0])
 		}
 	}
 }
 
-// hears waits until the receiver was told that the alert fires, so many times at least, and whether it is resolved. It
-// returns the first alert. Each leader tells once, and a busy machine may have more of them than the test wants.
-func (w *world) hears(r *receiver, firing, resolved int) (first posted) {
-	w.t.Helper()
-	w.eventually(fmt.Sprintf("the receiver is told %d times that the alert fires, and %d times that it is resolved", firing, resolved), func() bool {
+// awaitPosts waits for at least firing and exactly resolved notifications, and returns the first alert. Each
+// leader posts once, and a busy machine may elect extra leaders.
+func (env *testEnv) awaitPosts(r *receiver, firing, resolved int) (first postedAlert) {
+	env.t.Helper()
+	env.eventually(fmt.Sprintf("%d firing and %d resolved notifications arrive", firing, resolved), func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		told := map[string]int{}
-		for _, what := range r.story {
-			told[what]++
+		counts := map[string]int{}
+		for _, what := range r.statuses {
+			counts[what]++
 		}
-		if leaders := w.logs.count("info", `"leading"`, `"generation"`); told["firing"] > max(firing, leaders) || told["resolved"] > resolved {
-			w.t.Fatalf("the receiver was told %v", r.story)
+		if leaders := env.logs.count("info", `"leading"`, `"generation"`); counts["firing"] > max(firing, leaders) || counts["resolved"] > resolved {
+			env.t.Fatalf("unexpected notifications: %v", r.statuses)
 		}
 		if len(r.alerts) > 0 {
 			first = r.alerts[0]
 		}
-		return told["firing"] >= firing && told["resolved"] == resolved
+		return counts["firing"] >= firing && counts["resolved"] == resolved
 	})
 	return first
 }
 
-// alert is one of the cluster as concordat alerts list shows it; nil if it does not.
-func (w *world) alert(kind, participant string) *pb.Alert {
-	w.t.Helper()
-	list, err := w.client.ListAlerts(w.ctx())
+// alert returns a firing cluster alert, or nil.
+func (env *testEnv) alert(kind, participant string) *pb.Alert {
+	env.t.Helper()
+	list, err := env.client.ListAlerts(env.ctx())
 	if err != nil {
-		w.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	for _, a := range list.GetAlerts() {
 		if a.GetName() == kind && a.GetParticipant() == participant && a.GetSource() == "cluster" {
@@ -105,34 +105,33 @@ func (w *world) alert(kind, participant string) *pb.Alert {
 	return nil
 }
 
-// A participant is down after its vote: the others finish, and there is one alert for all that
-// waits for it. The leader is lost meanwhile: the next one finds the same, and posts it with the
-// same labels. The participant gets the decisions when it is back.
+// A participant goes down after its vote. The others finish, and one alert covers all its transactions. After a
+// failover the new leader posts the alert with the same labels. The participant gets the decisions on restart.
 func TestDownAfterItsVote(t *testing.T) {
 	t.Parallel()
 	r := newReceiver(t)
 	r.down.Store(true) // until all three are overdue
-	w := newWorld(t, options{nodes: 3, participants: []string{"seats", "payments"}, node: func(c *node.Config) {
-		// Repeated after an hour: what comes twice is posted by two nodes.
+	env := newEnv(t, options{nodes: 3, participants: []string{"seats", "payments"}, node: func(c *node.Config) {
+		// With AlertRepeat at one hour, a second post must come from another leader.
 		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 400*time.Millisecond, r.url(), time.Hour
 	}})
-	seats, payments := w.parties["seats"], w.parties["payments"]
+	seats, payments := env.participants["seats"], env.participants["payments"]
 	seats.hold(commit, nil)
 	ids := []string{"b0", "b1", "b2"}
 	for _, id := range ids {
-		w.commits(request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1))))
+		env.mustCommit(request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1))))
 	}
-	w.eventually("payments has applied them", func() bool { return payments.held() == 0 })
+	env.eventually("payments has applied them", func() bool { return payments.held() == 0 })
 	seats.stop()
-	w.eventually("the alert is listed with all three and the cause", func() bool {
-		a := w.alert("undelivered", "seats")
+	env.eventually("the alert is listed with all three and the cause", func() bool {
+		a := env.alert("undelivered", "seats")
 		return a.GetCount() == 3 && a.GetRetries() > 0 && slices.Equal(a.GetTransactions(), ids) && strings.Contains(a.GetSummary(), "cannot be reached")
 	})
-	if got, err := w.client.Get(w.ctx(), &pb.GetRequest{Id: "b1"}); err != nil || !slices.Equal(got.GetPending(), []string{"seats"}) {
+	if got, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"}); err != nil || !slices.Equal(got.GetPending(), []string{"seats"}) {
 		t.Errorf("pending: %v, %v", got, err)
 	}
 	r.down.Store(false)
-	a := w.hears(r, 1, 0)
+	a := env.awaitPosts(r, 1, 0)
 	text := fmt.Sprint(a.Annotations)
 	for _, part := range append(ids, "count:3", "participants remove seats") {
 		if !strings.Contains(text, part) {
@@ -142,65 +141,65 @@ func TestDownAfterItsVote(t *testing.T) {
 	if a.Labels["alertname"] != "ConcordatUndelivered" || a.Labels["severity"] != "warning" || a.Labels["cluster"] == "" || a.GeneratorURL == "" {
 		t.Errorf("posted %v from %q", a.Labels, a.GeneratorURL)
 	}
-	w.loseLeader()
-	w.hears(r, 2, 0)
-	w.eventually("the new leader shows the alert", func() bool { return w.metric(w.leader(), "concordat_alerts", `kind="undelivered"`) == 1 })
+	env.crashLeader()
+	env.awaitPosts(r, 2, 0)
+	env.eventually("the new leader shows the alert", func() bool { return env.metric(env.leader(), "concordat_alerts", `kind="undelivered"`) == 1 })
 	seats.start()
-	w.hears(r, 2, 1)
-	if a := w.alert("undelivered", "seats"); a != nil {
+	env.awaitPosts(r, 2, 1)
+	if a := env.alert("undelivered", "seats"); a != nil {
 		t.Errorf("still listed: %v", a)
 	}
 	logged := func(level, message string) int {
-		return w.logs.count(level, message, `"alert":"undelivered"`, `"subject":"seats"`)
+		return env.logs.count(level, message, `"alert":"undelivered"`, `"subject":"seats"`)
 	}
-	if alerts, resolved := logged("error", "ALERT"), logged("info", "RESOLVED"); alerts < 2 || resolved != 1 { // of two leaders
+	if alerts, resolved := logged("error", "ALERT"), logged("info", "RESOLVED"); alerts < 2 || resolved != 1 { // one alert per leader
 		t.Errorf("logged %d alerts, %d were resolved", alerts, resolved)
 	}
-	w.settled()
-	seats.wants("b2", "1")
+	env.awaitIdle()
+	seats.wantValue("b2", "1")
 }
 
-// A new leader knows how old a transaction is: the alert comes also if no leader leads for as long as AlertAfter.
+// A transaction's age survives a failover, so the alert fires even if no leadership lasts as long as AlertAfter.
 func TestAlertAfterAFailover(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, participants: []string{"p"}, node: func(c *node.Config) {
+	env := newEnv(t, options{nodes: 3, participants: []string{"p"}, node: func(c *node.Config) {
 		c.AlertAfter = time.Hour
-		c.Cluster.Wall = func() time.Time { return time.Now().Add(-2 * time.Hour) } // when transactions began
+		c.Cluster.Wall = func() time.Time { return time.Now().Add(-2 * time.Hour) } // backdates the transactions
 	}})
-	gate := w.parties["p"].hold(commit, nil)
-	w.commits(request("old", pb.Wait_DECIDED, branch("p", add("x", 1))))
-	w.loseLeader()
-	w.eventually("the next leader alerts and shows the age", func() bool {
-		return w.alert("undelivered", "p") != nil && w.metric(w.leader(), "concordat_in_doubt_oldest_seconds", "") >= 7200
+	gate := env.participants["p"].hold(commit, nil)
+	env.mustCommit(request("old", pb.Wait_DECIDED, branch("p", add("x", 1))))
+	env.crashLeader()
+	env.eventually("the next leader alerts and shows the age", func() bool {
+		return env.alert("undelivered", "p") != nil && env.metric(env.leader(), "concordat_in_doubt_oldest_seconds", "") >= 7200
 	})
 	gate.release()
-	w.settled()
+	env.awaitIdle()
 }
 
-// A participant in doubt that reaches no node posts one alert for all its
-// branches, again after a restart, and that it has ended.
+// An isolated participant in doubt posts one alert for all its branches, posts it again after a restart, and
+// finally resolves it.
 func TestParticipantAlertsAboutItsDoubt(t *testing.T) {
 	t.Parallel()
 	r := newReceiver(t)
-	w := newWorld(t, options{proxied: true, participants: []string{"open"}})
-	p := w.addParty("doubtful", func(c *participant.Config) {
+	env := newEnv(t, options{proxied: true, participants: []string{"open"}})
+	p := env.addParticipant("doubtful", func(c *participant.Config) {
 		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 300*time.Millisecond, r.url(), time.Hour
 	})
-	_, open, end := w.inDoubt("d1")
-	p.cutOff(blackhole)
-	w.hears(r, 1, 0)
-	w.eventually("it shows the branch, and that it asks in vain", func() bool {
-		d, err := p.wire().Describe(w.ctx(), &pb.DescribeRequest{})
+	_, open, end := env.inDoubt("d1")
+	p.setLinks(blackhole)
+	env.awaitPosts(r, 1, 0)
+	env.eventually("the alert shows the branch and the failed inquiries", func() bool {
+		d, err := p.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
 		return err == nil && len(d.GetAlerts()) == 1 && slices.Equal(d.GetAlerts()[0].GetTransactions(), []string{"d1"}) && d.GetAlerts()[0].GetRetries() > 0
 	})
 	p.stop()
 	p.start()
-	a := w.hears(r, 2, 0)
+	a := env.awaitPosts(r, 2, 0)
 	if a.Labels["kind"] != "in_doubt" || a.Labels["cluster"] == "" || !strings.Contains(a.Annotations["transactions"], "d1") || a.Annotations["action"] == "" {
-		t.Errorf("told %v", a)
+		t.Errorf("posted %v", a)
 	}
 	open.release()
-	p.cutOff(pass)
-	w.outcome(end, pb.Outcome_COMMIT)
-	w.hears(r, 2, 1)
+	p.setLinks(pass)
+	env.awaitOutcome(end, pb.Outcome_COMMIT)
+	env.awaitPosts(r, 2, 1)
 }

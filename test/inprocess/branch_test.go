@@ -17,26 +17,26 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// One participant votes ABORTED: every other one rolls back; reason and name
-// are in the answer; what arrives late of that attempt is refused.
+// If one participant votes ABORTED, all roll back, the response names the participant and its reason, and delayed
+// Prepares are rejected.
 func TestOneVotesAborted(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"seats", "payments", "profiles"}})
-	r := w.aborts(request("b1", pb.Wait_COMPLETED,
+	env := newEnv(t, options{participants: []string{"seats", "payments", "profiles"}})
+	r := env.mustAbort(request("b1", pb.Wait_COMPLETED,
 		branch("seats", add("LH1", -1)), branch("payments", addMin("ann", -120, 0)), branch("profiles", put("last", "LH1"))),
 		pb.Reason_CONDITION, "payments")
 	if b := r.GetBranches()[1]; r.GetReason().GetMessage() == "" || b.GetVote() != pb.Vote_VOTE_ABORTED || b.GetReason().GetCode() != pb.Reason_CONDITION {
 		t.Errorf("the reason is %v, the branch of payments is shown as %v", r.GetReason(), b)
 	}
-	w.settled()
-	w.commits(request("salary", pb.Wait_COMPLETED, branch("payments", add("ann", 500))))
-	for _, p := range w.parties {
+	env.awaitIdle()
+	env.mustCommit(request("salary", pb.Wait_COMPLETED, branch("payments", add("ann", 500))))
+	for _, p := range env.participants {
 		for _, m := range p.messages("b1") {
 			late, ok := m.(*pb.PrepareRequest)
 			if !ok {
 				continue
 			}
-			a, err := p.wire().Prepare(w.ctx(), late)
+			a, err := p.directClient().Prepare(env.ctx(), late)
 			reason := rpc.ReasonOf(err)
 			if err == nil && a.GetReason().GetCode() != pb.Reason_SUPERSEDED || err != nil && reason != rpc.ReasonBelowFloor && reason != rpc.ReasonStaleTerm {
 				t.Errorf("a late Prepare at %s got %v, %v", p.name, a, err)
@@ -46,56 +46,55 @@ func TestOneVotesAborted(t *testing.T) {
 			t.Errorf("%s holds %d branches", p.name, p.held())
 		}
 	}
-	w.parties["seats"].wants("LH1", "")
-	w.parties["payments"].wants("ann", "500")
-	w.parties["profiles"].wants("last", "")
+	env.participants["seats"].wantValue("LH1", "")
+	env.participants["payments"].wantValue("ann", "500")
+	env.participants["profiles"].wantValue("last", "")
 }
 
-// One participant never answers: ABORT at the end of the budget that names it,
-// rolled back everywhere, also at the silent one once the network heals.
+// If a participant never responds, the transaction aborts with TIMEOUT and names it. All branches roll back,
+// including that participant's once the network heals.
 func TestOneNeverAnswers(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{proxied: true, participants: []string{"seats", "silent"}})
-	seats, silent := w.parties["seats"], w.parties["silent"]
+	env := newEnv(t, options{proxied: true, participants: []string{"seats", "silent"}})
+	seats, silent := env.participants["seats"], env.participants["silent"]
 	for id, voted := range map[string]bool{"silent before the vote": false, "its vote is lost": true} {
-		w.run(id, func(t *testing.T) {
+		env.run(id, func(t *testing.T) {
 			silent.on(prepare, func(_ context.Context, next func() error) error {
 				err := next()
-				silent.cutOff(blackhole)
+				silent.setLinks(blackhole)
 				return err
 			})
 			if !voted {
-				silent.cutOff(blackhole)
+				silent.setLinks(blackhole)
 			}
-			w.eventually("the work has reached silent, if it should", func() bool { // within the budget
+			env.eventually("the work has reached silent, if it should", func() bool { // retry if the budget ended first
 				began := time.Now()
-				w.timesOut("silent", branch("seats", add("LH1", -1)), branch("silent", add("x", 1)))
+				env.mustTimeOut("silent", branch("seats", add("LH1", -1)), branch("silent", add("x", 1)))
 				if elapsed := time.Since(began); elapsed < time.Second {
 					t.Errorf("aborted after %s, within the budget", elapsed)
 				}
 				return !voted || silent.held() == 1
 			})
-			w.eventually("seats has rolled back", func() bool { return seats.held() == 0 && seats.data().Locks() == 0 })
+			env.eventually("seats has rolled back", func() bool { return seats.held() == 0 && seats.data().Locks() == 0 })
 			if voted && silent.held() != 1 {
 				t.Errorf("silent decided alone: %d branches held", silent.held())
 			}
 			silent.on(prepare, nil)
-			silent.cutOff(pass)
-			w.settled()
-			silent.wants("x", "")
+			silent.setLinks(pass)
+			env.awaitIdle()
+			silent.wantValue("x", "")
 		})
 	}
-	w.commits(request("b2", pb.Wait_COMPLETED, branch("seats", add("LH1", -1)), branch("silent", add("x", 1))))
+	env.mustCommit(request("b2", pb.Wait_COMPLETED, branch("seats", add("LH1", -1)), branch("silent", add("x", 1))))
 }
 
-// A resource manager that fails transiently twice: the third try commits. One that goes on
-// failing votes ABORTED. So does one whose data do not allow the work. For one that is
-// stopped the reason says that it cannot be reached.
+// Two transient failures are retried and the transaction commits. A persistent failure or a failed condition
+// aborts it. If the participant is stopped, the abort reason says so.
 func TestFailingWork(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"seats", "flaky"}})
+	env := newEnv(t, options{participants: []string{"seats", "flaky"}})
 	var tries atomic.Int32
-	flaky := w.parties["flaky"]
+	flaky := env.participants["flaky"]
 	flaky.on(prepare, func(_ context.Context, next func() error) error {
 		if tries.Add(1) <= 2 {
 			return participant.Transient(errors.New("the database is starting"))
@@ -105,60 +104,59 @@ func TestFailingWork(t *testing.T) {
 	work := func(id string) *pb.SubmitRequest {
 		return request(id, pb.Wait_COMPLETED, branch("seats", add("LH1", -1)), branch("flaky", add("x", 1<<62)))
 	}
-	w.commits(work("b1"))
+	env.mustCommit(work("b1"))
 	if tries.Load() != 3 {
 		t.Errorf("%d tries", tries.Load())
 	}
 	tries.Store(-1000)
-	w.aborts(work("b2"), pb.Reason_FAILED, "flaky")
+	env.mustAbort(work("b2"), pb.Reason_FAILED, "flaky")
 	if n := tries.Load() + 1000; n != 3 {
-		t.Errorf("a failure that stays was tried %d times", n)
+		t.Errorf("a persistent failure was tried %d times, want 3", n)
 	}
 	flaky.on(prepare, nil)
-	w.aborts(work("overflow"), pb.Reason_CONDITION, "flaky")
-	w.settled()
-	flaky.wants("x", fmt.Sprint(1<<62))
+	env.mustAbort(work("overflow"), pb.Reason_CONDITION, "flaky")
+	env.awaitIdle()
+	flaky.wantValue("x", fmt.Sprint(1<<62))
 	flaky.stop()
-	w.eventually("the reason says why there was no vote", func() bool {
-		return strings.Contains(w.timesOut("flaky", branch("flaky", add("x", 1))).GetReason().GetMessage(), "cannot be reached")
+	env.eventually("the reason says why there was no vote", func() bool {
+		return strings.Contains(env.mustTimeOut("flaky", branch("flaky", add("x", 1))).GetReason().GetMessage(), "cannot be reached")
 	})
 }
 
-// At the limit of transactions in flight a new one is refused with a hint; a
-// repeated one still attaches, and all go through.
+// At Limits.InFlight a new transaction is rejected with a retry hint, but a retry still attaches.
 func TestInFlightLimit(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, participants: []string{"p"}, node: func(c *node.Config) { c.Limits.InFlight = 4 }})
-	gate := w.parties["p"].hold(prepare, nil)
+	env := newEnv(t, options{nodes: 3, participants: []string{"p"}, node: func(c *node.Config) { c.Limits.InFlight = 4 }})
+	gate := env.participants["p"].hold(prepare, nil)
 	submit := func(i int) *pb.SubmitRequest {
 		return request(fmt.Sprintf("b%d", i), pb.Wait_DECIDED, branch("p", add(fmt.Sprintf("x%d", i), 1)))
 	}
-	var ends []<-chan answer
+	var ends []<-chan submitResult
 	for i := range 4 {
-		ends = append(ends, w.inBackground(submit(i)))
+		ends = append(ends, env.submitAsync(submit(i)))
 	}
-	w.eventually("four are in flight", func() bool { return w.metric(w.leader(), "concordat_state_unfinished", "") == 4 })
-	for i := range w.members {
-		_, err := w.coordinator(i).Submit(w.ctx(), submit(4))
-		if e := w.refused(err, rpc.ReasonOverloaded); e.RetryAfter <= 0 || e.Reason.Code() != codes.ResourceExhausted {
+	env.eventually("four are in flight", func() bool { return env.metric(env.leader(), "concordat_state_unfinished", "") == 4 })
+	for i := range env.members {
+		_, err := env.coordinator(i).Submit(env.ctx(), submit(4))
+		if e := env.wantError(err, rpc.ReasonOverloaded); e.RetryAfter <= 0 || e.Reason.Code() != codes.ResourceExhausted {
 			t.Errorf("%v, retry after %s", e.Reason.Code(), e.RetryAfter)
 		}
 	}
-	ends = append(ends, w.inBackground(submit(0)), w.inBackground(submit(4)))
+	ends = append(ends, env.submitAsync(submit(0)), env.submitAsync(submit(4)))
 	gate.release()
 	for _, end := range ends {
-		w.outcome(end, pb.Outcome_COMMIT)
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
 	}
-	w.settled()
+	env.awaitIdle()
 }
 
-// A participant that is sick takes up its own limits. Transactions over others go on.
-func TestSickParticipantStopsNoOther(t *testing.T) {
+// An unhealthy participant exhausts only its own limits. Transactions at other participants continue.
+func TestUnhealthyParticipantIsContained(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"sick", "well"}, node: func(c *node.Config) {
+	env := newEnv(t, options{participants: []string{"sick", "well"}, node: func(c *node.Config) {
 		c.Limits.Active, c.Limits.ActiveAtOne, c.Limits.Undelivered = 20, 10, 12
 	}})
-	sick, number := w.parties["sick"], 0
+	sick, number := env.participants["sick"], 0
 	submit := func(participants ...string) *pb.SubmitRequest {
 		number++
 		req := request(fmt.Sprint(number), pb.Wait_DECIDED)
@@ -167,52 +165,52 @@ func TestSickParticipantStopsNoOther(t *testing.T) {
 		}
 		return req
 	}
-	// Others go on, and one more over sick is refused.
-	others := func(reason rpc.ErrorReason) {
-		w.t.Helper()
-		w.commits(submit("well"))
-		_, err := w.coordinator(0).Submit(w.ctx(), submit("sick"))
-		if e := w.refused(err, reason); e.Participant != "sick" {
-			w.t.Errorf("the refusal names %q", e.Participant)
+	// checkIsolated checks that well accepts a transaction and sick does not.
+	checkIsolated := func(reason rpc.ErrorReason) {
+		env.t.Helper()
+		env.mustCommit(submit("well"))
+		_, err := env.coordinator(0).Submit(env.ctx(), submit("sick"))
+		if e := env.wantError(err, reason); e.Participant != "sick" {
+			env.t.Errorf("the error names %q", e.Participant)
 		}
 	}
-	recovers := func(ends []<-chan answer) {
-		w.t.Helper()
+	awaitRecovery := func(ends []<-chan submitResult) {
+		env.t.Helper()
 		for _, end := range ends {
-			w.outcome(end, pb.Outcome_COMMIT)
+			env.awaitOutcome(end, pb.Outcome_COMMIT)
 		}
-		w.settled()
+		env.awaitIdle()
 	}
-	w.run("its votes do not come", func(t *testing.T) {
+	env.run("it does not vote", func(t *testing.T) {
 		gate := sick.hold(prepare, nil)
-		var ends []<-chan answer
+		var ends []<-chan submitResult
 		for range 10 {
-			ends = append(ends, w.inBackground(submit("sick")))
+			ends = append(ends, env.submitAsync(submit("sick")))
 		}
-		w.eventually("all of them wait", func() bool { return w.metric(0, "concordat_participant_active", "sick") == 10 })
-		others(rpc.ReasonOverloaded)
+		env.eventually("all of them wait", func() bool { return env.metric(0, "concordat_participant_active", "sick") == 10 })
+		checkIsolated(rpc.ReasonOverloaded)
 		gate.release()
-		recovers(ends)
+		awaitRecovery(ends)
 	})
-	w.run("it cannot commit, as with a full disk", func(t *testing.T) {
+	env.run("it cannot commit, as with a full disk", func(t *testing.T) {
 		sick.on(commit, func(context.Context, func() error) error { return participant.Transient(errors.New("disk full")) })
-		w.eventually("its limit is reached", func() bool {
-			_, err := w.coordinator(0).Submit(w.ctx(), submit("sick"))
+		env.eventually("its limit is reached", func() bool {
+			_, err := env.coordinator(0).Submit(env.ctx(), submit("sick"))
 			return rpc.ReasonOf(err) == rpc.ReasonParticipantUnavailable
 		})
-		others(rpc.ReasonParticipantUnavailable)
+		checkIsolated(rpc.ReasonParticipantUnavailable)
 		sick.on(commit, nil)
-		recovers(nil)
+		awaitRecovery(nil)
 	})
-	w.run("it is down", func(t *testing.T) {
+	env.run("it is down", func(t *testing.T) {
 		sick.stop()
-		var ends []<-chan answer
-		for range 12 { // more than may be active at well, if they were
-			ends = append(ends, w.inBackground(submit("sick", "well")))
-			w.eventually("it waits", func() bool { return w.metric(0, "concordat_participant_undelivered", "sick") == float64(len(ends)) })
+		var ends []<-chan submitResult
+		for range 12 { // more than ActiveAtOne, so they must not count as active at well
+			ends = append(ends, env.submitAsync(submit("sick", "well")))
+			env.eventually("it waits", func() bool { return env.metric(0, "concordat_participant_undelivered", "sick") == float64(len(ends)) })
 		}
-		others(rpc.ReasonParticipantUnavailable)
+		checkIsolated(rpc.ReasonParticipantUnavailable)
 		sick.start()
-		recovers(ends)
+		awaitRecovery(ends)
 	})
 }

@@ -23,52 +23,52 @@ import (
 // aborted, also after a failover.
 func TestOneOutcomeForAnID(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, participants: []string{"p", "q"}})
-	p, q := w.parties["p"], w.parties["q"]
+	env := newEnv(t, options{nodes: 3, participants: []string{"p", "q"}})
+	p, q := env.participants["p"], env.participants["q"]
 	both := func(id string) *pb.SubmitRequest {
 		return request(id, pb.Wait_COMPLETED, branch("p", add(id, 1)), branch("q", add(id, 1)))
 	}
-	loseLeader := func() {
-		w.loseLeader()
-		w.startNodes()
+	crashLeader := func() {
+		env.crashLeader()
+		env.startNodes()
 	}
-	w.run("submits attach", func(t *testing.T) {
+	env.run("submits attach", func(t *testing.T) {
 		gate := q.hold(prepare, nil)
-		var ends []<-chan answer
-		for i := range w.members {
-			c := w.coordinator(i)
+		var ends []<-chan submitResult
+		for i := range env.members {
+			c := env.coordinator(i)
 			for range 10 {
-				ends = append(ends, w.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return c.Submit(ctx, both("b1")) }))
+				ends = append(ends, env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return c.Submit(ctx, both("b1")) }))
 			}
 		}
-		w.eventually("the transaction runs", gate.occupied)
+		env.eventually("the transaction runs", gate.occupied)
 		gate.release()
 		attempts := map[rpc.Attempt]bool{}
 		for _, end := range ends {
-			attempts[rpc.AttemptFrom(w.outcome(end, pb.Outcome_COMMIT).GetAttempt())] = true
+			attempts[rpc.AttemptFrom(env.awaitOutcome(end, pb.Outcome_COMMIT).GetAttempt())] = true
 		}
-		loseLeader()
-		attempts[rpc.AttemptFrom(w.commits(both("b1")).GetAttempt())] = true
+		crashLeader()
+		attempts[rpc.AttemptFrom(env.mustCommit(both("b1")).GetAttempt())] = true
 		if len(attempts) != 1 {
 			t.Errorf("attempts %v", attempts)
 		}
-		w.settled()
-		p.wants("b1", "1")
-		q.wants("b1", "1")
+		env.awaitIdle()
+		p.wantValue("b1", "1")
+		q.wantValue("b1", "1")
 	})
-	w.run("aborts race submits", func(t *testing.T) {
+	env.run("aborts race submits", func(t *testing.T) {
 		var all sync.WaitGroup
 		outcomes := make([]pb.Outcome, 40)
-		leader := w.leader()
+		leader := env.leader()
 		for n := range outcomes {
 			id := fmt.Sprintf("race-%d", n)
-			submit, abort := w.coordinator(n%3), w.coordinator((n+1)%3)
+			submit, abort := env.coordinator(n%3), env.coordinator((n+1)%3)
 			all.Go(func() {
-				submitted := w.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return submit.Submit(ctx, both(id)) })
-				for end := time.Now().Add(time.Second); n%4 != 0 && w.state(leader, id) == nil && time.Now().Before(end); {
-					time.Sleep(time.Duration(n%4) * time.Millisecond) // three of four come when it has begun
+				submitted := env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return submit.Submit(ctx, both(id)) })
+				for end := time.Now().Add(time.Second); n%4 != 0 && env.state(leader, id) == nil && time.Now().Before(end); {
+					time.Sleep(time.Duration(n%4) * time.Millisecond) // three of four Aborts arrive after the Begin
 				}
-				a, err := abort.Abort(w.ctx(), &pb.AbortRequest{Id: id})
+				a, err := abort.Abort(env.ctx(), &pb.AbortRequest{Id: id})
 				s := <-submitted
 				if err != nil || s.err != nil || a.GetOutcome() != s.GetOutcome() {
 					t.Errorf("%s: abort says %v, %v, submit says %v, %v", id, a, err, s.TransactionResponse, s.err)
@@ -77,42 +77,42 @@ func TestOneOutcomeForAnID(t *testing.T) {
 			})
 		}
 		all.Wait()
-		w.settled()
+		env.awaitIdle()
 		for n, outcome := range outcomes {
 			want := map[pb.Outcome]string{pb.Outcome_COMMIT: "1"}[outcome]
-			p.wants(fmt.Sprintf("race-%d", n), want)
-			q.wants(fmt.Sprintf("race-%d", n), want)
+			p.wantValue(fmt.Sprintf("race-%d", n), want)
+			q.wantValue(fmt.Sprintf("race-%d", n), want)
 		}
 	})
-	w.run("an abort refuses an unknown id for good", func(t *testing.T) {
-		if r, err := w.client.Abort(w.ctx(), &pb.AbortRequest{Id: "refused"}); err != nil || r.GetReason().GetCode() != pb.Reason_REQUESTED {
+	env.run("an abort refuses an unknown id permanently", func(t *testing.T) {
+		if r, err := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "refused"}); err != nil || r.GetReason().GetCode() != pb.Reason_REQUESTED {
 			t.Errorf("%v, %v", r, err)
 		}
-		w.aborts(both("refused"), pb.Reason_REQUESTED, "")
-		loseLeader()
-		w.aborts(both("refused"), pb.Reason_REQUESTED, "")
-		w.settled()
-		p.wants("refused", "")
+		env.mustAbort(both("refused"), pb.Reason_REQUESTED, "")
+		crashLeader()
+		env.mustAbort(both("refused"), pb.Reason_REQUESTED, "")
+		env.awaitIdle()
+		p.wantValue("refused", "")
 	})
-	w.run("a caller goes away", func(*testing.T) { // and learns the outcome by the id
+	env.run("a caller disconnects", func(*testing.T) { // and learns the outcome by the id
 		gate := p.hold(prepare, nil)
-		ctx, cancel := context.WithCancel(w.ctx())
-		end := w.async(func(context.Context) (*pb.TransactionResponse, error) { return w.client.Submit(ctx, both("left")) })
-		w.eventually("it runs", gate.occupied)
+		ctx, cancel := context.WithCancel(env.ctx())
+		end := env.async(func(context.Context) (*pb.TransactionResponse, error) { return env.client.Submit(ctx, both("left")) })
+		env.eventually("it runs", gate.occupied)
 		cancel()
-		w.refused((<-end).err, rpc.ReasonOutcomeUnknown, "left")
+		env.wantError((<-end).err, rpc.ReasonOutcomeUnknown, "left")
 		gate.release()
-		w.commits(both("left"))
-		p.wants("left", "1")
+		env.mustCommit(both("left"))
+		p.wantValue("left", "1")
 	})
 }
 
-// Results are whole, or said to be unavailable: never an empty result.
+// A result is either complete or marked unavailable, never silently empty.
 func TestResultsAfterAFailover(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, participants: []string{"p", "q"}})
+	env := newEnv(t, options{nodes: 3, participants: []string{"p", "q"}})
 	long := strings.Repeat("v", 10_000)
-	w.commits(request("fill", pb.Wait_COMPLETED, branch("p", put("small", "s"), put("large", long)), branch("q", put("small", "t"))))
+	env.mustCommit(request("fill", pb.Wait_COMPLETED, branch("p", put("small", "s"), put("large", long)), branch("q", put("small", "t"))))
 	small := request("small", pb.Wait_COMPLETED, branch("p", get("small")), branch("q", get("small"), get("none")))
 	var large *pb.SubmitRequest
 	check := func(r *pb.TransactionResponse, want ...string) {
@@ -133,37 +133,36 @@ func TestResultsAfterAFailover(t *testing.T) {
 			}
 		}
 	}
-	check(w.commits(small), `"s"`, `"t"`)
-	check(w.commits(small), `"s"`, `"t"`)
+	check(env.mustCommit(small), `"s"`, `"t"`)
+	check(env.mustCommit(small), `"s"`, `"t"`)
 	n := 0
-	w.eventually("the leader that ran it answers", func() bool { // the next one would not have the result
+	env.eventually("the leader that ran it answers", func() bool { // the next one would not have the result
 		n++
 		large = request(fmt.Sprint("large-", n), pb.Wait_COMPLETED, branch("p", get("large")), branch("q", get("small")))
-		r := w.commits(large)
+		r := env.mustCommit(large)
 		if r.GetResults() == pb.Results_RESULTS_COMPLETE {
 			check(r, `"`+long+`"`, `"t"`)
 			return true
 		}
 		return false
 	})
-	w.loseLeader()
-	w.startNodes()
-	check(w.commits(small), `"s"`, `"t"`)
-	if r := w.commits(large); r.GetResults() != pb.Results_RESULTS_UNAVAILABLE {
+	env.crashLeader()
+	env.startNodes()
+	check(env.mustCommit(small), `"s"`, `"t"`)
+	if r := env.mustCommit(large); r.GetResults() != pb.Results_RESULTS_UNAVAILABLE {
 		t.Errorf("results: %v", r.GetResults())
 	} else {
 		check(r, "unavailable", `"t"`)
 	}
 }
 
-// An id is used again after it was forgotten, while late messages and a lagging
-// follower's answers of its first life still arrive: nothing of the first life
-// touches the second.
+// A forgotten id is used again. Delayed messages and a lagging follower's answers about its first use must not
+// affect the second.
 func TestIDUsedAgain(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		first, second bool // commits
-		delta         int  // of the second; 1 is the same content
+		first, second bool // whether each use commits
+		delta         int  // of the second use; 1 gives the same content
 		forgetEvery   time.Duration
 	}{
 		"same content aborts after a commit":                             {true, false, 1, time.Hour},
@@ -173,83 +172,82 @@ func TestIDUsedAgain(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			w := newWorld(t, options{
+			env := newEnv(t, options{
 				nodes: 3, participants: []string{"p", "q"},
-				// An id is forgotten after a later transaction, not before a repeated Submit has its outcome.
-				node:  func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 1} },
-				party: func(p *participant.Config) { p.ForgetEvery = c.forgetEvery },
+				// Forget an id only after a later transaction, so that a retried Submit still gets its outcome.
+				node:        func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 1} },
+				participant: func(p *participant.Config) { p.ForgetEvery = c.forgetEvery },
 			})
-			p, q, total := w.parties["p"], w.parties["q"], 0
-			// live runs the id up to where p is prepared, and ends it as wanted.
-			live := func(commits bool, delta int, meanwhile func()) {
+			p, q, total := env.participants["p"], env.participants["q"], 0
+			// useID runs the id until p is prepared, calls meanwhile, and then lets it commit or abort.
+			useID := func(commits bool, delta int, meanwhile func()) {
 				instead, want := error(nil), pb.Outcome_COMMIT
 				if !commits {
-					instead, want = fmt.Errorf("not today"), pb.Outcome_ABORT
+					instead, want = errors.New("injected failure"), pb.Outcome_ABORT
 				}
 				gate := q.hold(prepare, instead)
-				end := w.inBackground(request("again", pb.Wait_DECIDED, branch("p", add("x", delta)), branch("q", add("x", delta))))
-				w.eventually("p is prepared", func() bool { return gate.occupied() && p.held() == 1 })
+				end := env.submitAsync(request("again", pb.Wait_DECIDED, branch("p", add("x", delta)), branch("q", add("x", delta))))
+				env.eventually("p is prepared", func() bool { return gate.occupied() && p.held() == 1 })
 				meanwhile()
 				gate.release()
-				w.outcome(end, want)
+				env.awaitOutcome(end, want)
 				q.on(prepare, nil)
 				if commits {
 					total += delta
 				}
 			}
-			live(c.first, 1, func() {})
-			lagging := w.follower()
-			w.eventually("the follower has the outcome", func() bool {
-				s := w.state(lagging, "again")
+			useID(c.first, 1, func() {})
+			lagging := env.follower()
+			env.eventually("the follower has the outcome", func() bool {
+				s := env.state(lagging, "again")
 				return s != nil && s.State.Decided()
 			})
-			w.isolate(lagging, blackhole)
-			w.commits(request("later", pb.Wait_COMPLETED, branch("p", add("y", 1)), branch("q", add("y", 1))))
-			w.eventually("the first life is forgotten", func() bool { return w.state(w.leader(), "again") == nil })
-			first := map[*party][]message{p: p.messages("again"), q: q.messages("again")}
+			env.isolate(lagging, blackhole)
+			env.mustCommit(request("later", pb.Wait_COMPLETED, branch("p", add("y", 1)), branch("q", add("y", 1))))
+			env.eventually("the first use is forgotten", func() bool { return env.state(env.leader(), "again") == nil })
+			first := map[*testParticipant][]message{p: p.messages("again"), q: q.messages("again")}
 			if c.forgetEvery < time.Second {
-				w.eventually("the participants have forgotten it, too", func() bool {
-					a, err1 := p.data().Finished(w.ctx(), 10)
-					b, err2 := q.data().Finished(w.ctx(), 10)
+				env.eventually("the participants have forgotten it, too", func() bool {
+					a, err1 := p.data().Finished(env.ctx(), 10)
+					b, err2 := q.data().Finished(env.ctx(), 10)
 					return errors.Join(err1, err2) == nil && !slices.ContainsFunc(append(a, b...), func(r participant.Ref) bool { return r.ID == "again" })
 				})
 			}
-			live(c.second, c.delta, func() {
-				now := p.messages("again") // the last is the Prepare of the second life
-				w.replay(first)
+			useID(c.second, c.delta, func() {
+				now := p.messages("again") // the last is the Prepare of the second use
+				env.replay(first)
 				if p.held() != 1 {
-					t.Error("a message of the first life settled the second")
+					t.Error("a message of the first use settled the second")
 				}
-				w.askLagging(lagging, first[p][0].(*pb.PrepareRequest), now[len(now)-1].(*pb.PrepareRequest), c.first)
+				env.checkLagging(lagging, first[p][0].(*pb.PrepareRequest), now[len(now)-1].(*pb.PrepareRequest), c.first)
 			})
-			w.replay(first)
-			w.isolate(lagging, pass)
-			w.settled()
-			w.replay(first)
+			env.replay(first)
+			env.isolate(lagging, pass)
+			env.awaitIdle()
+			env.replay(first)
 			want := strings.TrimPrefix(fmt.Sprint(total), "0")
-			p.wants("x", want)
-			q.wants("x", want)
-			if n := w.logs.count("error", "heuristic"); n != 0 {
+			p.wantValue("x", want)
+			q.wantValue("x", want)
+			if n := env.logs.count("error", "heuristic"); n != 0 {
 				t.Errorf("%d heuristics", n)
 			}
 		})
 	}
 }
 
-// replay sends messages again by hand, with their old attempts and fences. What they are
-// answered does not matter; that they change nothing does, and the caller checks that. A
-// call that waits behind one at work is given up.
-func (w *world) replay(messages map[*party][]message) {
-	w.t.Helper()
+// replay resends recorded messages with their old attempts and fences. The caller checks that they change
+// nothing. A call that blocks on the running transaction times out.
+func (env *testEnv) replay(messages map[*testParticipant][]message) {
+	env.t.Helper()
 	for p, list := range messages {
-		c := p.wire()
+		c := p.directClient()
 		for _, m := range list {
-			ctx, cancel := context.WithTimeout(w.ctx(), 200*time.Millisecond)
+			ctx, cancel := context.WithTimeout(env.ctx(), 200*time.Millisecond)
 			switch m := m.(type) {
 			case *pb.PrepareRequest:
 				r, err := c.Prepare(ctx, m)
 				if err == nil && r.GetVote() != pb.Vote_VOTE_ABORTED {
-					w.t.Errorf("a Prepare of the first life got the vote %v at %s", r.GetVote(), p.name)
+					env.t.Errorf("a Prepare of the first use got the vote %v at %s", r.GetVote(), p.name)
 				}
 			case *pb.CommitRequest:
 				_, _ = c.Commit(ctx, m)
@@ -261,103 +259,94 @@ func (w *world) replay(messages map[*party][]message) {
 	}
 }
 
-// askLagging asks a follower that is stuck in the first life about both.
-func (w *world) askLagging(i int, first, second *pb.PrepareRequest, committed bool) {
-	w.t.Helper()
-	c := w.coordinator(i)
-	ask := func(r *pb.PrepareRequest) (*pb.OutcomesResponse, error) {
-		return c.Outcomes(w.ctx(), &pb.OutcomesRequest{
-			ClusterId: r.GetFence().GetClusterId(), Participant: r.GetBranch().GetParticipant(), Branches: []*pb.BranchRef{r.GetBranch()},
-		})
-	}
+// checkLagging queries a follower that knows only the first use of the id about both uses.
+func (env *testEnv) checkLagging(i int, first, second *pb.PrepareRequest, committed bool) {
+	env.t.Helper()
 	want := map[bool]pb.BranchOutcome_Answer{true: pb.BranchOutcome_COMMIT, false: pb.BranchOutcome_ABORT}[committed]
-	if r, err := ask(first); err != nil || r.GetOutcomes()[0].GetAnswer() != want {
-		w.t.Errorf("the lagging follower says of the first life: %v, %v", r, err)
+	if r, err := env.inquire(i, first); err != nil || r.GetOutcomes()[0].GetAnswer() != want {
+		env.t.Errorf("the lagging follower says of the first use: %v, %v", r, err)
 	}
-	if r, err := ask(second); err == nil || !rpc.FromError(err).Retryable() {
-		w.t.Errorf("the lagging follower says of the second life: %v, %v", r, err)
+	if r, err := env.inquire(i, second); err == nil || !rpc.FromError(err).Retryable() {
+		env.t.Errorf("the lagging follower says of the second use: %v, %v", r, err)
 	}
-	r, err := c.Get(w.ctx(), &pb.GetRequest{Id: "again", Stale: true})
+	r, err := env.coordinator(i).Get(env.ctx(), &pb.GetRequest{Id: "again", Stale: true})
 	if err != nil || rpc.AttemptFrom(r.GetAttempt()) != rpc.AttemptFrom(first.GetBranch().GetAttempt()) {
-		w.t.Errorf("its stale record is %v, %v", r, err)
+		env.t.Errorf("its stale record is %v, %v", r, err)
 	}
 }
 
-// A prepared branch whose attempt began and whose record is forgotten, because
-// an operator gave it up: the participant is told FORGOTTEN, keeps the branch
-// and alerts. It never rolls back.
+// An operator gives up a prepared branch, and its record is forgotten. The participant's inquiry returns
+// FORGOTTEN, so it keeps the branch and raises an alert instead of rolling back.
 func TestForgottenBranchIsKept(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{
+	env := newEnv(t, options{
 		proxied: true, participants: []string{"open", "doubtful"},
 		node: func(c *node.Config) { c.Retention = node.Retention{} },
 	})
-	_, open, end := w.inDoubt("b1")
-	doubtful := w.parties["doubtful"]
-	doubtful.cutOff(blackhole)
+	_, open, end := env.inDoubt("b1")
+	doubtful := env.participants["doubtful"]
+	doubtful.setLinks(blackhole)
 	open.release()
-	w.outcome(end, pb.Outcome_COMMIT)
-	if _, err := w.client.Resolve(w.ctx(), &pb.ResolveRequest{Id: "b1", GiveUp: []string{"doubtful"}, Operator: "ann"}); err != nil {
+	env.awaitOutcome(end, pb.Outcome_COMMIT)
+	if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", GiveUp: []string{"doubtful"}, Operator: "ann"}); err != nil {
 		t.Fatal(err)
 	}
-	w.eventually("it waits for its operator only, who acknowledges it", func() bool {
-		r, err := w.client.Resolve(w.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true, Operator: "ann"})
+	env.eventually("an operator acknowledges it", func() bool {
+		r, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true, Operator: "ann"})
 		return err == nil && r.GetState() == pb.State_STATE_COMMITTED && !r.GetNeedsOperator()
 	})
-	w.eventually("it is forgotten", func() bool { return w.state(0, "b1") == nil })
-	doubtful.cutOff(pass)
-	w.eventually("the participant alerts", func() bool { return w.logs.count("error", `"alert":"forgotten"`, `"txn":"b1"`) == 1 })
+	env.eventually("it is forgotten", func() bool { return env.state(0, "b1") == nil })
+	doubtful.setLinks(pass)
+	env.eventually("the participant alerts", func() bool { return env.logs.count("error", `"alert":"forgotten"`, `"txn":"b1"`) == 1 })
 	if doubtful.held() != 1 {
 		t.Errorf("%d branches held", doubtful.held())
 	}
-	doubtful.wants("y-b1", "")
-	w.commits(request("b2", pb.Wait_COMPLETED, branch("doubtful", add("other", 1))))
+	doubtful.wantValue("y-b1", "")
+	env.mustCommit(request("b2", pb.Wait_COMPLETED, branch("doubtful", add("other", 1))))
 }
 
-// An id with a since that is older than what was forgotten may have run: EXPIRED,
-// and nothing is logged.
+// An unknown id whose since predates the retained history may have run. It gets EXPIRED, and nothing is logged.
 func TestSinceExpires(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.Retention = node.Retention{} }})
-	old := proto.Uint64(w.client.Index())
+	env := newEnv(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.Retention = node.Retention{} }})
+	old := proto.Uint64(env.client.Index())
 	work := func(since *uint64) *pb.SubmitRequest {
 		r := request("b1", pb.Wait_COMPLETED, branch("p", add("x", 1)))
 		r.Since = since
 		return r
 	}
-	w.commits(work(nil))
-	w.eventually("it is forgotten", func() bool { return w.state(0, "b1") == nil })
-	w.logsNothing(func() {
-		_, err := w.client.Submit(w.ctx(), work(old))
-		w.refused(err, rpc.ReasonExpired, "b1")
-		_, err = w.client.Abort(w.ctx(), &pb.AbortRequest{Id: "b1", Since: old})
-		w.refused(err, rpc.ReasonExpired, "b1")
+	env.mustCommit(work(nil))
+	env.eventually("it is forgotten", func() bool { return env.state(0, "b1") == nil })
+	env.wantNoLogEntries(func() {
+		_, err := env.client.Submit(env.ctx(), work(old))
+		env.wantError(err, rpc.ReasonExpired, "b1")
+		_, err = env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "b1", Since: old})
+		env.wantError(err, rpc.ReasonExpired, "b1")
 	})
-	w.commits(work(nil)) // a new since: a new life
-	w.settled()
-	w.parties["p"].wants("x", "2")
+	env.mustCommit(work(nil)) // with a new since, the id runs again
+	env.awaitIdle()
+	env.participants["p"].wantValue("x", "2")
 }
 
-// A transaction whose details are dropped for their number is still recognized by its
-// id, with its content and outcome. A warning and a metric tell when ids are forgotten
-// before the retention ends.
+// After Retention.Count drops a record, its id, content digest and outcome are still recognized. A warning and a
+// metric report ids that are forgotten before Retention.Age.
 func TestOutcomeOutlivesTheRecord(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Outcomes: 2} }})
-	old := proto.Uint64(w.client.Index())
+	env := newEnv(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Outcomes: 2} }})
+	old := proto.Uint64(env.client.Index())
 	first := request("first", pb.Wait_COMPLETED, branch("p", add("x", 1)))
 	first.Since = old
-	w.commits(first)
-	w.eventually("its record is forgotten", func() bool { return w.state(0, "first") == nil })
-	c := w.coordinator(0)
-	for name, ask := range map[string]func() (*pb.TransactionResponse, error){
-		"submit": func() (*pb.TransactionResponse, error) { return c.Submit(w.ctx(), first) },
-		"get":    func() (*pb.TransactionResponse, error) { return c.Get(w.ctx(), &pb.GetRequest{Id: "first"}) },
+	env.mustCommit(first)
+	env.eventually("its record is forgotten", func() bool { return env.state(0, "first") == nil })
+	c := env.coordinator(0)
+	for name, query := range map[string]func() (*pb.TransactionResponse, error){
+		"submit": func() (*pb.TransactionResponse, error) { return c.Submit(env.ctx(), first) },
+		"get":    func() (*pb.TransactionResponse, error) { return c.Get(env.ctx(), &pb.GetRequest{Id: "first"}) },
 		"abort": func() (*pb.TransactionResponse, error) {
-			return c.Abort(w.ctx(), &pb.AbortRequest{Id: "first", Since: old})
+			return c.Abort(env.ctx(), &pb.AbortRequest{Id: "first", Since: old})
 		},
 		"watch": func() (*pb.TransactionResponse, error) {
-			stream, err := c.Watch(w.ctx(), &pb.WatchRequest{Id: "first", Existing: true})
+			stream, err := c.Watch(env.ctx(), &pb.WatchRequest{Id: "first", Existing: true})
 			if err != nil {
 				return nil, err
 			}
@@ -365,25 +354,25 @@ func TestOutcomeOutlivesTheRecord(t *testing.T) {
 			return e.GetTransaction(), err
 		},
 	} {
-		if r, err := ask(); err != nil || r.GetState() != pb.State_STATE_COMMITTED || r.GetOutcome() != pb.Outcome_COMMIT || !r.GetOutcomeOnly() {
+		if r, err := query(); err != nil || r.GetState() != pb.State_STATE_COMMITTED || r.GetOutcome() != pb.Outcome_COMMIT || !r.GetOutcomeOnly() {
 			t.Errorf("%s: %v, %v", name, r, err)
 		}
 	}
-	_, err := c.Submit(w.ctx(), request("first", pb.Wait_DECIDED, branch("p", add("x", 2))))
-	if e := w.refused(err, rpc.ReasonIDReused, "first"); e.Details["outcome"] != "COMMIT" {
+	_, err := c.Submit(env.ctx(), request("first", pb.Wait_DECIDED, branch("p", add("x", 2))))
+	if e := env.wantError(err, rpc.ReasonIDReused, "first"); e.Details["outcome"] != "COMMIT" {
 		t.Errorf("the outcome is not in %v", e.Details)
 	}
-	shortened := func() float64 { return w.metric(0, "concordat_id_protection_shortened_seconds", "") }
+	shortened := func() float64 { return env.metric(0, "concordat_id_protection_shortened_seconds", "") }
 	if shortened() != 0 {
 		t.Errorf("ids are forgotten %v s too early", shortened())
 	}
-	w.parties["p"].wants("x", "1")
-	for i := 0; w.logs.count("warn", "raise --retention-outcomes") == 0; i++ {
-		w.commits(request(fmt.Sprintf("t-%d", i), pb.Wait_COMPLETED, branch("p", add("y", 1))))
+	env.participants["p"].wantValue("x", "1")
+	for i := 0; env.logs.count("warn", "raise --retention-outcomes") == 0; i++ {
+		env.mustCommit(request(fmt.Sprintf("t-%d", i), pb.Wait_COMPLETED, branch("p", add("y", 1))))
 	}
 	if shortened() < 3000 {
 		t.Errorf("ids are forgotten %v s too early", shortened())
 	}
-	_, err = c.Submit(w.ctx(), first)
-	w.refused(err, rpc.ReasonExpired, "first")
+	_, err = c.Submit(env.ctx(), first)
+	env.wantError(err, rpc.ReasonExpired, "first")
 }

@@ -17,20 +17,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// clients are those of one node.
+// clients holds the gRPC clients of one node.
 type clients struct {
 	pb.CoordinatorClient
 	pb.ClusterClient
 }
 
-// badCall is one call that must be refused whole, with the field in the error.
+// badCall is a call that must be rejected with an error that names the field.
 type badCall struct {
-	name  string
-	field string
-	text  string // in the error
-	call  func(context.Context, clients) error
-	// reason is INVALID_ARGUMENT if it is empty.
-	reason rpc.ErrorReason
+	name   string
+	field  string
+	text   string // in the error
+	call   func(context.Context, clients) error
+	reason rpc.ErrorReason // if empty, INVALID_ARGUMENT
 }
 
 func badSubmits() (list []badCall) {
@@ -43,8 +42,8 @@ func badSubmits() (list []badCall) {
 		{"no branches", "branches", "1 to 64", func(r *pb.SubmitRequest) { r.Branches = nil }, ""},
 		{"65 branches", "branches", "1 to 64", func(r *pb.SubmitRequest) { r.Branches = make([]*pb.Branch, 65) }, ""},
 		{"a participant twice", "branches[1].participant", "each participant once", func(r *pb.SubmitRequest) { r.Branches = append(r.Branches, r.Branches[0]) }, ""},
-		{"an odd participant", "branches[0].participant", "1 to 64 bytes of [a-z0-9-]", func(r *pb.SubmitRequest) { r.Branches[0].Participant = "P" }, ""},
-		{"an unknown participant", "branches[0]", "nobody", func(r *pb.SubmitRequest) { r.Branches[0].Participant = "nobody" }, rpc.ReasonParticipantUnknown},
+		{"an invalid participant", "branches[0].participant", "1 to 64 bytes of [a-z0-9-]", func(r *pb.SubmitRequest) { r.Branches[0].Participant = "P" }, ""},
+		{"an unknown participant", "branches[0]", "missing", func(r *pb.SubmitRequest) { r.Branches[0].Participant = "missing" }, rpc.ReasonParticipantUnknown},
 		{"an empty id", "id", "1 to 48 bytes of [A-Za-z0-9._-]", func(r *pb.SubmitRequest) { *r.Id = "" }, ""},
 		{"an id with a slash", "id", "1 to 48 bytes of [A-Za-z0-9._-]", func(r *pb.SubmitRequest) { *r.Id = "a/b" }, ""},
 		{"a wait out of range", "wait", "DECIDED or COMPLETED", func(r *pb.SubmitRequest) { r.Wait = 7 }, ""},
@@ -69,7 +68,7 @@ func badSubmits() (list []badCall) {
 	return list
 }
 
-// call is a call of one method of a client's.
+// call binds a client method to a request.
 func call[C, Q, A any](method func(C, context.Context, *Q, ...grpc.CallOption) (*A, error), req *Q) func(context.Context, clients) error {
 	return func(ctx context.Context, c clients) error {
 		_, err := method(any(c).(C), ctx, req)
@@ -77,29 +76,29 @@ func call[C, Q, A any](method func(C, context.Context, *Q, ...grpc.CallOption) (
 	}
 }
 
-func badOthers(p, foreign *party) []badCall {
+func badOthers(p, foreign *testParticipant) []badCall {
 	register := func(name string, endpoints ...string) func(context.Context, clients) error {
 		return call(pb.ClusterClient.AddParticipant, &pb.AddParticipantRequest{Name: name, Endpoints: endpoints})
 	}
 	return []badCall{
-		{"get an odd id", "id", "1 to 48 bytes", call(pb.CoordinatorClient.Get, &pb.GetRequest{Id: "a/b"}), ""},
+		{"get an invalid id", "id", "1 to 48 bytes", call(pb.CoordinatorClient.Get, &pb.GetRequest{Id: "a/b"}), ""},
 		{"abort no id", "id", "1 to 48 bytes", call(pb.CoordinatorClient.Abort, &pb.AbortRequest{}), ""},
 		{"abort with a long message", "message", "512 bytes", call(pb.CoordinatorClient.Abort, &pb.AbortRequest{Id: "x", Message: strings.Repeat("m", 513)}), ""},
 		{"list too many", "limit", "1 to 1000", call(pb.CoordinatorClient.List, &pb.ListRequest{Limit: 1001}), ""},
 		{"list an unknown state", "states", "states", call(pb.CoordinatorClient.List, &pb.ListRequest{States: []pb.State{99}}), ""},
 		{"list no state", "states", "states", call(pb.CoordinatorClient.List, &pb.ListRequest{States: []pb.State{0}}), ""},
-		{"list an odd participant", "participant", "1 to 64 bytes", call(pb.CoordinatorClient.List, &pb.ListRequest{Participant: "P"}), ""},
-		{"list in no order", "order", "order", call(pb.CoordinatorClient.List, &pb.ListRequest{Order: 3}), ""},
+		{"list an invalid participant", "participant", "1 to 64 bytes", call(pb.CoordinatorClient.List, &pb.ListRequest{Participant: "P"}), ""},
+		{"list an unknown order", "order", "order", call(pb.CoordinatorClient.List, &pb.ListRequest{Order: 3}), ""},
 		{"list a negative age", "min_age", "at least 0", call(pb.CoordinatorClient.List, &pb.ListRequest{MinAge: durationpb.New(-1)}), ""},
-		{"list from nowhere", "after", "after", call(pb.CoordinatorClient.List, &pb.ListRequest{Order: pb.Order_NEWEST_FIRST, After: "x"}), ""},
+		{"list with an invalid cursor", "after", "after", call(pb.CoordinatorClient.List, &pb.ListRequest{Order: pb.Order_NEWEST_FIRST, After: "x"}), ""},
 		{"retry nothing", "id", "either", call(pb.CoordinatorClient.Retry, &pb.RetryRequest{}), ""},
-		{"retry an odd participant", "participant", "1 to 64 bytes", call(pb.CoordinatorClient.Retry, &pb.RetryRequest{Participant: "A"}), ""},
+		{"retry an invalid participant", "participant", "1 to 64 bytes", call(pb.CoordinatorClient.Retry, &pb.RetryRequest{Participant: "A"}), ""},
 		{"resolve nothing", "give_up", "either", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used"}), ""},
 		{"resolve both", "give_up", "either", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"p"}, Acknowledge: true}), ""},
 		{"resolve by a long operator", "operator", "64 bytes", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", Acknowledge: true, Operator: strings.Repeat("o", 65)}), ""},
 		{"give up another participant", "give_up", "participants of the transaction", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"q"}}), ""},
 		{"too many inquiries", "branches", "1000", call(pb.CoordinatorClient.Outcomes, &pb.OutcomesRequest{Participant: "p", Branches: make([]*pb.BranchRef, 1001)}), ""},
-		{"register an odd name", "name", "1 to 64 bytes", register("P", p.endpoint()), ""},
+		{"register an invalid name", "name", "1 to 64 bytes", register("P", p.endpoint()), ""},
 		{"register no endpoint", "endpoints", "1 to 16", register("p"), ""},
 		{"register 17 endpoints", "endpoints", "1 to 16", register("p", make([]string, 17)...), ""},
 		{"register no port", "endpoints[0]", "host:port", register("p", "127.0.0.1"), ""},
@@ -111,25 +110,24 @@ func badOthers(p, foreign *party) []badCall {
 	}
 }
 
-// Bad input is refused whole, with field and limit in the error, by leader and
-// follower, and nothing is logged or changed.
+// Leader and follower reject invalid input with the field and its limit, and write nothing.
 func TestBadInput(t *testing.T) {
 	t.Parallel()
 	quiet := func(c *participant.Config) { c.ForgetEvery = time.Hour }
-	other := newWorld(t, options{participants: []string{"p"}, party: quiet})
-	other.commits(request("bind", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-	w := newWorld(t, options{nodes: 3, participants: []string{"p"}, party: quiet})
-	p := w.parties["p"]
-	w.commits(request("used", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+	other := newEnv(t, options{participants: []string{"p"}, participant: quiet})
+	other.mustCommit(request("bind", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+	env := newEnv(t, options{nodes: 3, participants: []string{"p"}, participant: quiet})
+	p := env.participants["p"]
+	env.mustCommit(request("used", pb.Wait_COMPLETED, branch("p", add("x", 1))))
 	var before, after uint64
-	w.logsNothing(func() {
+	env.wantNoLogEntries(func() {
 		before = p.data().Stats().Writes
-		for _, i := range []int{w.leader(), w.follower()} {
-			conn := w.dial(w.members[i].address)
+		for _, i := range []int{env.leader(), env.follower()} {
+			conn := env.dial(env.members[i].address)
 			to := clients{pb.NewCoordinatorClient(conn), pb.NewClusterClient(conn)}
-			for _, bad := range append(badSubmits(), badOthers(p, other.parties["p"])...) {
-				w.run(bad.name, func(t *testing.T) {
-					e := w.refused(bad.call(w.ctx(), to), cmp.Or(bad.reason, rpc.ReasonInvalidArgument), bad.text)
+			for _, bad := range append(badSubmits(), badOthers(p, other.participants["p"])...) {
+				env.run(bad.name, func(t *testing.T) {
+					e := env.wantError(bad.call(env.ctx(), to), cmp.Or(bad.reason, rpc.ReasonInvalidArgument), bad.text)
 					if e.Field != bad.field || e.Reason == rpc.ReasonInvalidArgument && e.Limit == "" {
 						t.Errorf("field %q and limit %q in %v", e.Field, e.Limit, e)
 					}

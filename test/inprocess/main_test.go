@@ -1,12 +1,10 @@
-// Package inprocess runs whole clusters in one process: real Raft, real disks,
-// real sockets, nothing simulated. What needs kill -9 or SIGSTOP is in test/e2e.
+// Package inprocess runs whole clusters in one process, with real Raft, disks and sockets. Tests that need kill
+// -9 or SIGSTOP are in test/e2e.
 //
-// A world (world_test.go) is a cluster with its participants (party_test.go) and a
-// client. Every connection between two nodes runs through a proxy (proxy_test.go), and
-// with options.proxied every other one too. A participant's work goes through hooks, and
-// what it was told is recorded, so that a test can stop the protocol at any step
-// (steps_test.go) and replay any message later. Tests under load compare what the
-// clients were told with the participants' data (load_test.go).
+// A testEnv (env_test.go) is a cluster with participants (participant_test.go) and a client. All Raft
+// connections, and with options.proxied all gRPC connections, pass through proxies (proxy_test.go). Participants
+// run hooks and record their requests, so a test can pause the protocol at any step (steps_test.go) and replay
+// any message.
 package inprocess
 
 import (

@@ -18,20 +18,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// A retry makes the calls at once that a long back-off holds back, and shows
-// meanwhile what went wrong.
+// Get shows why a call failed, and Retry ends its backoff.
 func TestRetry(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, participants: []string{"seats", "payments"}, node: func(c *node.Config) {
+	env := newEnv(t, options{nodes: 3, participants: []string{"seats", "payments"}, node: func(c *node.Config) {
 		c.RetryMin, c.RetryMax = time.Minute, time.Hour
 	}})
-	seats := w.parties["seats"]
+	seats := env.participants["seats"]
 	for id, by := range map[string]*pb.RetryRequest{"by-id": {Id: "by-id"}, "by-participant": {Participant: "seats"}} {
-		seats.on(commit, func(context.Context, func() error) error { return errors.New("the disk is on holiday") })
-		w.commits(request(id, pb.Wait_DECIDED, branch("seats", add("n", 1)), branch("payments", add("n", 1))))
+		seats.on(commit, func(context.Context, func() error) error { return errors.New("injected failure") })
+		env.mustCommit(request(id, pb.Wait_DECIDED, branch("seats", add("n", 1)), branch("payments", add("n", 1))))
 		var shown *pb.BranchStatus
-		w.eventually("the failure is shown", func() bool {
-			x, err := w.client.Get(w.ctx(), &pb.GetRequest{Id: id})
+		env.eventually("the failure is shown", func() bool {
+			x, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: id})
 			if err != nil || len(x.GetBranches()) != 2 {
 				return false
 			}
@@ -42,31 +41,31 @@ func TestRetry(t *testing.T) {
 			t.Errorf("shown as %v", shown)
 		}
 		seats.on(commit, nil)
-		if r, err := w.coordinator(w.follower()).Retry(w.ctx(), by); err != nil || r.GetTransactions() != 1 {
+		if r, err := env.coordinator(env.follower()).Retry(env.ctx(), by); err != nil || r.GetTransactions() != 1 {
 			t.Fatalf("%v, %v", r, err)
 		}
-		w.settled()
+		env.awaitIdle()
 	}
-	if r, err := w.client.Retry(w.ctx(), &pb.RetryRequest{Id: "by-id"}); err != nil || r.GetTransactions() != 0 {
-		t.Errorf("of a finished one: %v, %v", r, err)
+	if r, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "by-id"}); err != nil || r.GetTransactions() != 0 {
+		t.Errorf("Retry of a finished transaction: %v, %v", r, err)
 	}
-	_, err := w.client.Retry(w.ctx(), &pb.RetryRequest{Id: "nobody"})
-	w.refused(err, rpc.ReasonNotFound, "nobody")
-	_, err = w.client.Retry(w.ctx(), &pb.RetryRequest{Participant: "nobody"})
-	w.refused(err, rpc.ReasonParticipantUnknown, "nobody")
+	_, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "missing"})
+	env.wantError(err, rpc.ReasonNotFound, "missing")
+	_, err = env.client.Retry(env.ctx(), &pb.RetryRequest{Participant: "missing"})
+	env.wantError(err, rpc.ReasonParticipantUnknown, "missing")
 }
 
 func TestListFiltersAndOrders(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"seats", "payments"}})
+	env := newEnv(t, options{participants: []string{"seats", "payments"}})
 	order := []string{"t-3", "t-1", "t-5", "t-2", "t-4"}
 	for i, id := range order {
-		w.commits(request(id, pb.Wait_COMPLETED, branch([]string{"seats", "payments"}[i%2], add("n", 1))))
+		env.mustCommit(request(id, pb.Wait_COMPLETED, branch([]string{"seats", "payments"}[i%2], add("n", 1))))
 	}
-	gate := w.parties["seats"].hold(commit, nil)
+	gate := env.participants["seats"].hold(commit, nil)
 	defer gate.release()
-	w.commits(request("open", pb.Wait_DECIDED, branch("seats", add("n", 1))))
-	w.eventually("it is committing", gate.occupied)
+	env.mustCommit(request("open", pb.Wait_DECIDED, branch("seats", add("n", 1))))
+	env.eventually("it is committing", gate.occupied)
 	oldest := append(slices.Clone(order), "open")
 	newest := slices.Clone(oldest)
 	slices.Reverse(newest)
@@ -88,7 +87,7 @@ func TestListFiltersAndOrders(t *testing.T) {
 			var got []string
 			c.req.Limit, c.req.After = limit, first
 			for more := true; more; {
-				page, err := w.client.List(w.ctx(), c.req)
+				page, err := env.client.List(env.ctx(), c.req)
 				if err != nil || page.GetMore() != (page.GetNext() != "") {
 					t.Fatalf("%s: %v, %v", name, page, err)
 				}
@@ -104,13 +103,12 @@ func TestListFiltersAndOrders(t *testing.T) {
 	}
 }
 
-// A client that reaches the nodes only, as through forwarded ports, reads a
-// participant's data through them.
+// A client that can reach only the nodes reads a participant's data through them.
 func TestReadFromOutside(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, participants: []string{"seats"}})
-	w.commits(request("t", pb.Wait_COMPLETED, branch("seats", put("k", "v"))))
-	nodes := w.addresses()
+	env := newEnv(t, options{nodes: 3, participants: []string{"seats"}})
+	env.mustCommit(request("t", pb.Wait_COMPLETED, branch("seats", put("k", "v"))))
+	nodes := env.addresses()
 	outside, err := client.New(nodes, rpc.WithDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 		if !slices.Contains(nodes, addr) {
 			return nil, errors.New("no such host")
@@ -121,33 +119,32 @@ func TestReadFromOutside(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer outside.Close()
-	if items, err := outside.ReadKV(w.ctx(), "seats", "k"); err != nil || string(items[0].GetValueJson()) != `"v"` {
+	if items, err := outside.ReadKV(env.ctx(), "seats", "k"); err != nil || string(items[0].GetValueJson()) != `"v"` {
 		t.Errorf("Read: %v, %v", items, err)
 	}
-	if scan, err := outside.ScanKV(w.ctx(), "seats", &pb.ScanRequest{}); err != nil || len(scan.GetItems()) != 1 {
+	if scan, err := outside.ScanKV(env.ctx(), "seats", &pb.ScanRequest{}); err != nil || len(scan.GetItems()) != 1 {
 		t.Errorf("Scan: %v, %v", scan, err)
 	}
-	if who, err := outside.DescribeParticipant(w.ctx(), "seats"); err != nil || who.GetName() != "seats" {
+	if who, err := outside.DescribeParticipant(env.ctx(), "seats"); err != nil || who.GetName() != "seats" {
 		t.Errorf("Describe: %v, %v", who, err)
 	}
 }
 
-// Whatever a world has started has ended when it is closed: here with a branch
-// undelivered, a participant cut off and a node down.
+// Shutdown leaks no goroutines, even with an undelivered branch, an isolated participant and a stopped node.
 func TestNothingIsLeftRunning(t *testing.T) {
 	before := goleak.IgnoreCurrent()
-	t.Run("world", func(t *testing.T) {
-		w := newWorld(t, options{nodes: 3, proxied: true, participants: []string{"p", "q"}})
+	t.Run("cluster", func(t *testing.T) {
+		env := newEnv(t, options{nodes: 3, proxied: true, participants: []string{"p", "q"}})
 		p, q := branch("p", add("x", 1)), branch("q", add("x", 1))
-		w.commits(request("b1", pb.Wait_COMPLETED, p, q))
-		w.parties["q"].cutOff(blackhole)
-		w.timesOut("q", p, q)
-		w.loseLeader()
-		w.commits(request("b2", pb.Wait_DECIDED, p))
+		env.mustCommit(request("b1", pb.Wait_COMPLETED, p, q))
+		env.participants["q"].setLinks(blackhole)
+		env.mustTimeOut("q", p, q)
+		env.crashLeader()
+		env.mustCommit(request("b2", pb.Wait_DECIDED, p))
 	})
 	http.DefaultClient.CloseIdleConnections()
 	var left error
-	for deadline := time.Now().Add(patience); time.Now().Before(deadline); { // goleak itself waits a second at most
+	for deadline := time.Now().Add(waitTimeout); time.Now().Before(deadline); { // goleak itself waits a second at most
 		if left = goleak.Find(before); left == nil {
 			return
 		}

@@ -13,60 +13,60 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// A participant that has voted is cut off while the decision falls. It learns the outcome
-// by itself as soon as it reaches any node that knows it, and holds its locks until then.
+// A participant is isolated between its vote and the decision. It holds its locks until an inquiry reaches any
+// node that knows the outcome.
 func TestParticipantInDoubt(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, proxied: true, participants: []string{"open", "doubtful"}})
-	doubtful := w.parties["doubtful"]
+	env := newEnv(t, options{nodes: 3, proxied: true, participants: []string{"open", "doubtful"}})
+	doubtful := env.participants["doubtful"]
 	commitWithout := func(id string) (leader int) {
-		leader, open, end := w.inDoubt(id)
-		doubtful.cutOff(blackhole)
+		leader, open, end := env.inDoubt(id)
+		doubtful.setLinks(blackhole)
 		open.release()
-		w.outcome(end, pb.Outcome_COMMIT)
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
 		return leader
 	}
-	settles := func(id string) {
-		w.t.Helper()
-		w.eventually("it settles by itself", func() bool { return doubtful.held() == 0 })
-		doubtful.wants("y-"+id, "1")
-		doubtful.cutOff(pass)
-		w.startNodes()
-		w.settled()
+	awaitSettled := func(id string) {
+		env.t.Helper()
+		env.eventually("it settles by itself", func() bool { return doubtful.held() == 0 })
+		doubtful.wantValue("y-"+id, "1")
+		doubtful.setLinks(pass)
+		env.startNodes()
+		env.awaitIdle()
 	}
-	w.run("a follower answers", func(t *testing.T) {
+	env.run("a follower answers", func(t *testing.T) {
 		n := 0
-		w.eventually("the leader did not change meanwhile", func() bool {
+		env.eventually("the leader did not change meanwhile", func() bool {
 			n++
 			id := fmt.Sprint("a", n)
 			leader := commitWithout(id)
-			for i, way := range doubtful.ways {
+			for i, link := range doubtful.links {
 				if i != leader {
-					way.set(pass)
+					link.set(pass)
 				}
 			}
-			settles(id)
-			return w.leader() == leader
+			awaitSettled(id)
+			return env.leader() == leader
 		})
 	})
-	w.run("the leader is lost", func(t *testing.T) {
+	env.run("the leader is lost", func(t *testing.T) {
 		commitWithout("b")
-		w.loseLeader()
+		env.crashLeader()
 		if doubtful.held() != 1 || doubtful.value("y-b") != "" {
 			t.Error("the branch was settled while it was cut off")
 		}
-		for _, way := range doubtful.ways { // the nodes cannot call it yet
-			way.set(pass)
+		for _, link := range doubtful.links { // the nodes cannot call it yet
+			link.set(pass)
 		}
-		settles("b")
+		awaitSettled("b")
 	})
-	w.run("it restarts", func(t *testing.T) {
+	env.run("it restarts", func(t *testing.T) {
 		commitWithout("c")
 		doubtful.stop()
 		doubtful.start()
-		reader := pb.NewKVClient(w.dial(doubtful.address))
-		w.eventually("a read says which transaction holds the lock", func() bool {
-			ctx, cancel := context.WithTimeout(w.ctx(), 500*time.Millisecond)
+		reader := pb.NewKVClient(env.dial(doubtful.address))
+		env.eventually("a read says which transaction holds the lock", func() bool {
+			ctx, cancel := context.WithTimeout(env.ctx(), 500*time.Millisecond)
 			defer cancel()
 			r, err := reader.Read(ctx, &pb.ReadRequest{Keys: []string{"y-c"}})
 			if err == nil {
@@ -75,7 +75,7 @@ func TestParticipantInDoubt(t *testing.T) {
 			if status.Code(err) == codes.DeadlineExceeded { // the answer came too late on a busy machine
 				return false
 			}
-			if e := w.refused(err, rpc.ReasonLocked); e.Txn != "c" {
+			if e := env.wantError(err, rpc.ReasonLocked); e.Txn != "c" {
 				t.Errorf("the read waited for %q", e.Txn)
 			}
 			return true
@@ -83,76 +83,70 @@ func TestParticipantInDoubt(t *testing.T) {
 		younger := doubtful.messages("c")[0].(*pb.PrepareRequest)
 		younger.Branch.Id, younger.Branch.Attempt.Sequence = "younger", younger.Branch.Attempt.Sequence+1000
 		younger.Priority = younger.Branch.Attempt
-		v, err := doubtful.wire().Prepare(w.ctx(), younger)
+		v, err := doubtful.directClient().Prepare(env.ctx(), younger)
 		if err != nil || v.GetVote() != pb.Vote_VOTE_ABORTED || v.GetReason().GetCode() != pb.Reason_CONFLICT {
 			t.Errorf("a younger Prepare got %v, %v", v, err)
 		}
 		doubtful.stop()
-		doubtful.cutOff(pass)
+		doubtful.setLinks(pass)
 		doubtful.start()
-		settles("c")
+		awaitSettled("c")
 	})
-	w.run("there is no quorum", func(t *testing.T) {
+	env.run("there is no quorum", func(t *testing.T) {
 		commitWithout("d")
-		open, survivor := w.parties["open"], w.follower()
+		open, survivor := env.participants["open"], env.follower()
 		gate := open.hold(prepare, nil)
-		undecided := w.inBackground(request("undecided", pb.Wait_DECIDED, branch("open", add("x-undecided", 1))))
-		w.eventually("the survivor has applied both", func() bool {
-			a, b := w.state(survivor, "d"), w.state(survivor, "undecided")
+		undecided := env.submitAsync(request("undecided", pb.Wait_DECIDED, branch("open", add("x-undecided", 1))))
+		env.eventually("the survivor has applied both", func() bool {
+			a, b := env.state(survivor, "d"), env.state(survivor, "undecided")
 			return gate.occupied() && a != nil && a.State.Decided() && b != nil
 		})
-		w.crashNode(w.follower(survivor))
-		w.crashNode(w.leader(survivor))
-		ask := func(id string, p *party) (*pb.OutcomesResponse, error) {
-			sent := p.messages(id)[0].(*pb.PrepareRequest)
-			return w.coordinator(survivor).Outcomes(w.ctx(), &pb.OutcomesRequest{
-				ClusterId: sent.GetFence().GetClusterId(), Participant: p.name, Branches: []*pb.BranchRef{sent.GetBranch()},
-			})
-		}
-		w.eventually("it answers about the decided one, as a follower", func() bool {
-			r, err := ask("d", doubtful)
+		env.crashNode(env.follower(survivor))
+		env.crashNode(env.leader(survivor))
+		env.eventually("it answers about the decided one, as a follower", func() bool {
+			r, err := env.inquire(survivor, doubtful.messages("d")[0])
 			return err == nil && !r.GetLeader() && r.GetOutcomes()[0].GetAnswer() == pb.BranchOutcome_COMMIT
 		})
-		_, err := ask("undecided", open)
-		w.refused(err, rpc.ReasonNotLeader)
-		doubtful.ways[survivor].set(pass)
-		w.eventually("it settles what is decided", func() bool { return doubtful.held() == 0 })
+		_, err := env.inquire(survivor, open.messages("undecided")[0])
+		env.wantError(err, rpc.ReasonNotLeader)
+		doubtful.links[survivor].set(pass)
+		env.eventually("it settles what is decided", func() bool { return doubtful.held() == 0 })
 		gate.release()
-		settles("d")
-		w.outcome(undecided, pb.Outcome_COMMIT)
+		awaitSettled("d")
+		env.awaitOutcome(undecided, pb.Outcome_COMMIT)
 	})
 }
 
 // The leader is cut off from the other nodes, and is replaced.
 func TestLeaderCutOff(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{nodes: 3, proxied: true, participants: []string{"p"}})
-	p := w.parties["p"]
+	env := newEnv(t, options{nodes: 3, proxied: true, participants: []string{"p"}})
+	p := env.participants["p"]
 	add1 := func(id string) *pb.SubmitRequest {
 		return request(id, pb.Wait_DECIDED, branch("p", add(id, 1)))
 	}
-	// rejoins connects the old leader again. Transactions were run once.
-	rejoins := func(leader int, ids ...string) {
-		w.t.Helper()
-		w.eventually("the old leader steps down", func() bool { return !w.members[leader].node.Leads() })
-		w.members[leader].front.set(pass)
-		w.isolate(leader, pass)
-		w.settled()
+	// rejoin reconnects the old leader and checks that each transaction ran once.
+	rejoin := func(leader int, ids ...string) {
+		env.t.Helper()
+		env.eventually("the old leader steps down", func() bool { return !env.members[leader].node.Leads() })
+		env.members[leader].front.set(pass)
+		env.isolate(leader, pass)
+		env.awaitIdle()
 		for _, id := range ids {
-			p.wants(id, "1")
+			p.wantValue(id, "1")
 		}
 	}
-	w.run("clients still reach it", func(t *testing.T) {
-		old := w.leader()
-		w.isolate(old, blackhole)
-		var ends []<-chan answer
+	env.run("clients still reach it", func(t *testing.T) {
+		old := env.leader()
+		env.isolate(old, blackhole)
+		var ends []<-chan submitResult
 		for i := range 5 {
-			ends = append(ends, w.async(func(ctx context.Context) (*pb.TransactionResponse, error) {
-				return w.coordinator(old).Submit(ctx, add1(fmt.Sprintf("cut-off-%d", i)))
+			ends = append(ends, env.async(func(ctx context.Context) (*pb.TransactionResponse, error) {
+				return env.coordinator(old).Submit(ctx, add1(fmt.Sprintf("cut-off-%d", i)))
 			}))
 		}
-		w.leader(old)
-		w.commits(add1("elsewhere"))
+		env.leader(old)
+		env.mustCommit(add1("elsewhere"))
 		for _, end := range ends {
 			select {
 			case a := <-end:
@@ -162,43 +156,43 @@ func TestLeaderCutOff(t *testing.T) {
 			default:
 			}
 		}
-		w.isolate(old, pass)
-		for i := range ends { // each was refused or is unknown: the same id settles it
-			w.commits(add1(fmt.Sprintf("cut-off-%d", i)))
+		env.isolate(old, pass)
+		for i := range ends { // each was rejected or has an unknown outcome, so retry with the same id
+			env.mustCommit(add1(fmt.Sprintf("cut-off-%d", i)))
 		}
-		rejoins(old, "elsewhere", "cut-off-0", "cut-off-4")
+		rejoin(old, "elsewhere", "cut-off-0", "cut-off-4")
 	})
-	// A call that a follower had forwarded to it is repeated once another node leads, not
-	// when some connection times out.
-	w.run("it vanishes as a machine that hangs", func(t *testing.T) {
-		leader, follower := w.leader(), w.follower()
+	// A follower retries a forwarded call as soon as another node leads, without waiting for a connection
+	// timeout.
+	env.run("it hangs", func(t *testing.T) {
+		leader, follower := env.leader(), env.follower()
 		gate := p.hold(prepare, nil)
-		end := w.async(func(ctx context.Context) (*pb.TransactionResponse, error) {
-			return w.coordinator(follower).Submit(ctx, add1("forwarded"))
+		end := env.async(func(ctx context.Context) (*pb.TransactionResponse, error) {
+			return env.coordinator(follower).Submit(ctx, add1("forwarded"))
 		})
-		w.eventually("it runs", gate.occupied)
-		w.isolate(leader, blackhole)
-		w.members[leader].front.set(blackhole)
-		w.leader(leader)
+		env.eventually("it runs", gate.occupied)
+		env.isolate(leader, blackhole)
+		env.members[leader].front.set(blackhole)
+		env.leader(leader)
 		gate.release()
-		w.outcome(end, pb.Outcome_COMMIT)
-		rejoins(leader, "forwarded")
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
+		rejoin(leader, "forwarded")
 	})
-	// It repeats the Commit of a transaction that the next leader has finished and the participant
-	// has forgotten: "no trace of it" is no reason to call an operator then.
-	w.run("it gets a late answer", func(t *testing.T) {
-		old := w.leader()
+	// A deposed leader's Commit may reach a participant that has already committed and forgotten the branch. This
+	// must not be reported as a heuristic outcome.
+	env.run("it gets a late answer", func(t *testing.T) {
+		old := env.leader()
 		gate := p.hold(commit, errNoTrace)
-		w.commits(add1("late"))
-		w.eventually("it is committing", gate.occupied)
-		w.isolate(old, blackhole)
+		env.mustCommit(add1("late"))
+		env.eventually("it is committing", gate.occupied)
+		env.isolate(old, blackhole)
 		p.on(commit, nil)
 		gate.release()
-		next := w.leader(old)
-		rejoins(old, "late")
+		next := env.leader(old)
+		rejoin(old, "late")
 		for _, i := range []int{old, next} {
-			if n := w.metric(i, "concordat_heuristic_total", ""); n != 0 {
-				t.Errorf("node %d has reported %v heuristics of a transaction that is whole", i, n)
+			if n := env.metric(i, "concordat_heuristic_total", ""); n != 0 {
+				t.Errorf("node %d reported %v heuristic outcomes, want none", i, n)
 			}
 		}
 	})

@@ -6,15 +6,15 @@ import (
 	"testing"
 )
 
-// passage is what a proxy does with what passes.
-type passage int
+// linkMode is how a proxy treats traffic.
+type linkMode int
 
 const (
-	pass passage = iota
-	// blackhole swallows bytes and keeps connections open; new ones are
-	// accepted and silent. Connections that lost bytes are reset when it ends.
+	pass linkMode = iota
+	// blackhole drops bytes but keeps connections open and accepts new ones. Connections that lost bytes are
+	// reset when the mode changes.
 	blackhole
-	// refuse resets connections, also new ones.
+	// refuse resets existing and new connections.
 	refuse
 )
 
@@ -24,16 +24,16 @@ type proxy struct {
 	listener net.Listener
 	tasks    sync.WaitGroup
 
-	mu     sync.Mutex // guards what follows
-	mode   passage
+	mu     sync.Mutex // guards the fields below
+	mode   linkMode
 	change chan struct{} // closed and replaced at every change of mode
 	pairs  map[*pair]struct{}
 }
 
-// pair is a connection in and the one out.
+// pair is an accepted connection and its connection to the target.
 type pair struct {
 	in, out net.Conn
-	lost    bool // bytes vanished; guarded by proxy.mu
+	lost    bool // bytes were dropped; guarded by proxy.mu
 }
 
 func newProxy(t testing.TB, target string) *proxy {
@@ -54,8 +54,8 @@ func newProxy(t testing.TB, target string) *proxy {
 
 func (p *proxy) address() string { return p.listener.Addr().String() }
 
-// set changes what happens to everything that passes from now on.
-func (p *proxy) set(mode passage) {
+// set changes the mode for existing and new connections.
+func (p *proxy) set(mode linkMode) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.mode = mode
@@ -74,7 +74,7 @@ func (p *proxy) close() {
 	p.tasks.Wait()
 }
 
-// reset ends connections as a crash does.
+// reset closes connections with a TCP RST.
 func reset(conns ...net.Conn) {
 	for _, c := range conns {
 		_ = c.(*net.TCPConn).SetLinger(0)
@@ -82,15 +82,15 @@ func reset(conns ...net.Conn) {
 	}
 }
 
-// current is what happens now, and a channel that is closed when that changes.
-func (p *proxy) current() (passage, chan struct{}) {
+// current returns the mode, and a channel that is closed when it changes.
+func (p *proxy) current() (linkMode, chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.mode, p.change
 }
 
-// serve connects and copies both ways until one side ends. A new connection waits
-// out a black hole: the kernel repeats the handshake below it.
+// serve copies in both directions until one side closes. A new connection waits for a blackhole to end, like a
+// TCP handshake that the kernel retries.
 func (p *proxy) serve(in net.Conn) {
 	mode, change := p.current()
 	for ; mode == blackhole; mode, change = p.current() {
@@ -104,9 +104,9 @@ func (p *proxy) serve(in net.Conn) {
 	c := &pair{in: in, out: out}
 	p.mu.Lock()
 	p.pairs[c] = struct{}{}
-	refused := p.mode == refuse
+	rejected := p.mode == refuse
 	p.mu.Unlock()
-	if !refused {
+	if !rejected {
 		var both sync.WaitGroup
 		both.Go(func() { p.copy(c, in, out) })
 		both.Go(func() { p.copy(c, out, in) })

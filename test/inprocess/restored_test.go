@@ -12,166 +12,165 @@ import (
 )
 
 // stopNodes stops every node that runs.
-func (w *world) stopNodes() {
-	w.t.Helper()
-	for i, m := range w.members {
+func (env *testEnv) stopNodes() {
+	env.t.Helper()
+	for i, m := range env.members {
 		if m.node != nil {
-			w.crashNode(i)
+			env.crashNode(i)
 		}
 	}
 }
 
 // copyNodes stops all nodes, copies their data directories and starts them again. restore
 // stops them and puts the copies back.
-func (w *world) copyNodes() (restore func()) {
-	w.t.Helper()
+func (env *testEnv) copyNodes() (restore func()) {
+	env.t.Helper()
 	replace := func(to, from string) {
 		if err := os.RemoveAll(to); err != nil {
-			w.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 		if err := os.CopyFS(to, os.DirFS(from)); err != nil {
-			w.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 	}
-	w.stopNodes()
-	for _, m := range w.members {
-		replace(filepath.Join(w.dir, "copies", m.id), m.cfg.Cluster.DataDir)
+	env.stopNodes()
+	for _, m := range env.members {
+		replace(filepath.Join(env.dir, "copies", m.id), m.cfg.Cluster.DataDir)
 	}
-	w.startNodes()
+	env.startNodes()
 	return func() {
-		w.stopNodes()
-		for _, m := range w.members {
-			replace(m.cfg.Cluster.DataDir, filepath.Join(w.dir, "copies", m.id))
+		env.stopNodes()
+		for _, m := range env.members {
+			replace(m.cfg.Cluster.DataDir, filepath.Join(env.dir, "copies", m.id))
 		}
 	}
 }
 
-// generation is that of the cluster as a leader knows it.
-func (w *world) generation() (g uint32) {
-	w.t.Helper()
-	w.members[w.leader()].node.Replica().View(func(m *fsm.Machine) { g = m.Generation() })
+// generation returns the leader's generation.
+func (env *testEnv) generation() (g uint32) {
+	env.t.Helper()
+	env.members[env.leader()].node.Replica().View(func(m *fsm.Machine) { g = m.Generation() })
 	return g
 }
 
-// All nodes are restored from older copies of their disks, the participants are not. One
-// participant has committed a transaction that the copies do not have, another holds it
-// prepared: that one must neither be rolled back nor be committed by guessing, and the
-// first must not do the work again.
+// All nodes are restored from older copies, but the participants are not. The copies lack a transaction that one
+// participant has committed and another has prepared. The prepared branch must wait for an operator, and the
+// committed one must not run again.
 func TestNodesRestoredFromOlderCopies(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		nodes int
-		// unseen: a leader of the restored nodes comes and goes before a participant
-		// hears of it, so the next term is above all that participants know.
+		// unseen: the restored nodes go through a term without reaching a participant, so their next term is
+		// higher than any that participants have seen.
 		unseen bool
 	}{
 		"the same terms again": {nodes: 3},
 		"a later term":         {nodes: 1, unseen: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t, options{nodes: c.nodes, proxied: true, participants: []string{"seats", "payments"}})
-			seats, payments := w.parties["seats"], w.parties["payments"]
+			env := newEnv(t, options{nodes: c.nodes, proxied: true, participants: []string{"seats", "payments"}})
+			seats, payments := env.participants["seats"], env.participants["payments"]
 			work := func(id, key string, wait pb.Wait) *pb.SubmitRequest {
 				return request(id, wait, branch("seats", add("s", 1)), branch("payments", add(key, 1)))
 			}
-			w.commits(work("before", "p", pb.Wait_COMPLETED))
-			restore := w.copyNodes()
-			w.commits(work("lost", "p", pb.Wait_COMPLETED))
+			env.mustCommit(work("before", "p", pb.Wait_COMPLETED))
+			restore := env.copyNodes()
+			env.mustCommit(work("lost", "p", pb.Wait_COMPLETED))
 			gate := payments.hold(commit, nil)
 			doubt := work("doubt", "p", pb.Wait_DECIDED) // payments acknowledges nothing while it holds the branch
-			w.commits(doubt)
-			w.eventually("seats has committed, payments has not", func() bool { return seats.value("s") == "3" && gate.occupied() })
+			env.mustCommit(doubt)
+			env.eventually("seats has committed, payments has not", func() bool { return seats.value("s") == "3" && gate.occupied() })
 			payments.stop()
 
 			restore()
 			if c.unseen {
-				seats.cutOff(refuse)
-				w.startNodes()
-				w.leader()
-				w.stopNodes()
-				seats.cutOff(pass)
+				seats.setLinks(refuse)
+				env.startNodes()
+				env.leader()
+				env.stopNodes()
+				seats.setLinks(pass)
 			}
-			w.startNodes()
+			env.startNodes()
 			payments.start()
-			w.eventually("a new generation has begun", func() bool { return w.generation() == 2 })
+			env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
 			named := func() bool {
-				d, err := payments.wire().Describe(w.ctx(), &pb.DescribeRequest{})
+				d, err := payments.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
 				return err == nil && slices.ContainsFunc(d.GetAlerts(), func(a *pb.Alert) bool {
 					return (a.GetName() == "generation" || a.GetName() == "forgotten") && slices.Contains(a.GetTransactions(), "doubt")
 				})
 			}
-			w.eventually("an alert names the branch", named)
-			w.outcome(w.inBackground(doubt), pb.Outcome_ABORT)
-			w.commits(work("after", "other", pb.Wait_COMPLETED))
-			w.stopNodes()
-			w.startNodes()
-			w.commits(work("later", "other", pb.Wait_COMPLETED))
-			if got := w.generation(); got != 2 || payments.held() != 1 || !named() {
+			env.eventually("an alert names the branch", named)
+			env.awaitOutcome(env.submitAsync(doubt), pb.Outcome_ABORT)
+			env.mustCommit(work("after", "other", pb.Wait_COMPLETED))
+			env.stopNodes()
+			env.startNodes()
+			env.mustCommit(work("later", "other", pb.Wait_COMPLETED))
+			if got := env.generation(); got != 2 || payments.held() != 1 || !named() {
 				t.Errorf("generation %d after another election; payments holds %d branches; the alert names it: %v", got, payments.held(), named())
 			}
-			seats.wants("s", "5")
-			payments.wants("p", "2")
+			seats.wantValue("s", "5")
+			payments.wantValue("p", "2")
 
-			// As the alert says.
-			held, err := payments.data().Held(w.ctx())
+			// Commit the branch by hand, as the alert recommends.
+			held, err := payments.data().Held(env.ctx())
 			if err != nil {
 				t.Fatal(err)
 			}
 			payments.stop()
 			payments.change = func(c *participant.Config) { c.HeuristicCommit = []string{held[0].Ref.String()} }
 			payments.start()
-			payments.wants("p", "3")
-			w.commits(work("free", "p", pb.Wait_COMPLETED))
+			payments.wantValue("p", "3")
+			env.mustCommit(work("free", "p", pb.Wait_COMPLETED))
 		})
 	}
 }
 
-// The older copies have a transaction that is not decided; it was committed since, and
-// one participant has applied that. The restored cluster must not abort it by itself.
+// A transaction is undecided in the older copies, but was later committed and applied by one participant. The
+// restored cluster must not abort it automatically.
 func TestUndecidedInAnOlderCopy(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"open", "doubtful"}})
-	open, doubtful := w.parties["open"], w.parties["doubtful"]
-	_, gate, end := w.inDoubt("t")
-	restore := w.copyNodes()
+	env := newEnv(t, options{participants: []string{"open", "doubtful"}})
+	open, doubtful := env.participants["open"], env.participants["doubtful"]
+	_, gate, end := env.inDoubt("t")
+	restore := env.copyNodes()
 	committing := doubtful.hold(commit, nil)
 	gate.release()
-	w.outcome(end, pb.Outcome_COMMIT)
-	w.eventually("open has committed, doubtful has not", func() bool { return open.value("x-t") == "1" && committing.occupied() })
+	env.awaitOutcome(end, pb.Outcome_COMMIT)
+	env.eventually("open has committed, doubtful has not", func() bool { return open.value("x-t") == "1" && committing.occupied() })
 	doubtful.stop()
 
 	restore()
-	w.startNodes()
+	env.startNodes()
 	doubtful.start()
-	w.eventually("a new generation has begun", func() bool { return w.generation() == 2 })
-	w.commits(request("after", pb.Wait_COMPLETED, branch("open", add("x", 1)), branch("doubtful", add("y", 1))))
-	if rec := w.state(0, "t"); rec.State != fsm.Preparing || doubtful.held() != 1 {
+	env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
+	env.mustCommit(request("after", pb.Wait_COMPLETED, branch("open", add("x", 1)), branch("doubtful", add("y", 1))))
+	if rec := env.state(0, "t"); rec.State != fsm.Preparing || doubtful.held() != 1 {
 		t.Errorf("the restored cluster made it %s, doubtful holds %d branches", rec.State, doubtful.held())
 	}
-	if a, err := w.client.Abort(w.ctx(), &pb.AbortRequest{Id: "t"}); err != nil || a.GetOutcome() != pb.Outcome_ABORT {
+	if a, err := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t"}); err != nil || a.GetOutcome() != pb.Outcome_ABORT {
 		t.Fatalf("an operator's abort: %v, %v", a, err)
 	}
-	w.eventually("doubtful has rolled back, open's commit waits for an operator", func() bool {
-		rec := w.state(0, "t")
+	env.eventually("doubtful has rolled back, open's commit waits for an operator", func() bool {
+		rec := env.state(0, "t")
 		return doubtful.held() == 0 && rec.State == fsm.Aborted && rec.NeedsOperator()
 	})
 }
 
-// Data that come back under another name know the leader's term already. That is no
-// sign of an older log.
+// Data that is registered under a new name has already seen the leader's term. This does not indicate lost
+// history.
 func TestRenamedParticipantBeginsNoGeneration(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"a"}})
-	w.commits(request("first", pb.Wait_COMPLETED, branch("a", add("x", 1))))
-	w.settled()
-	former := w.parties["a"]
+	env := newEnv(t, options{participants: []string{"a"}})
+	env.mustCommit(request("first", pb.Wait_COMPLETED, branch("a", add("x", 1))))
+	env.awaitIdle()
+	former := env.participants["a"]
 	former.stop()
-	renamed := w.newParty("b", nil)
+	renamed := env.newParticipant("b", nil)
 	renamed.path = former.path
 	renamed.start()
-	w.register("b", renamed, false)
-	w.commits(request("second", pb.Wait_COMPLETED, branch("b", add("x", 1))))
-	if got := w.generation(); got != 1 {
+	env.register("b", renamed, false)
+	env.mustCommit(request("second", pb.Wait_COMPLETED, branch("b", add("x", 1))))
+	if got := env.generation(); got != 1 {
 		t.Errorf("generation %d began", got)
 	}
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// request has the longest budget: no participant of a busy machine is late.
+// request returns a Submit with the maximum prepare budget, so that a busy machine causes no timeouts.
 func request(id string, wait pb.Wait, branches ...*pb.Branch) *pb.SubmitRequest {
 	return &pb.SubmitRequest{Id: &id, Wait: wait, Branches: branches, Timeout: durationpb.New(fsm.MaxTimeout)}
 }
@@ -41,47 +41,44 @@ func put(key, value string) string {
 
 func get(key string) string { return fmt.Sprintf(`{"op":"get","key":%q}`, key) }
 
-// commits submits and expects COMMIT.
-func (w *world) commits(r *pb.SubmitRequest) *pb.TransactionResponse {
-	w.t.Helper()
-	return w.outcome(w.inBackground(r), pb.Outcome_COMMIT)
+// mustCommit submits and expects COMMIT.
+func (env *testEnv) mustCommit(r *pb.SubmitRequest) *pb.TransactionResponse {
+	env.t.Helper()
+	return env.awaitOutcome(env.submitAsync(r), pb.Outcome_COMMIT)
 }
 
-// aborts submits and expects ABORT for a reason of a participant.
-func (w *world) aborts(r *pb.SubmitRequest, code pb.Reason_Code, participant string) *pb.TransactionResponse {
-	w.t.Helper()
-	a := w.outcome(w.inBackground(r), pb.Outcome_ABORT)
+// mustAbort submits and expects ABORT with the given reason and participant.
+func (env *testEnv) mustAbort(r *pb.SubmitRequest, code pb.Reason_Code, participant string) *pb.TransactionResponse {
+	env.t.Helper()
+	a := env.awaitOutcome(env.submitAsync(r), pb.Outcome_ABORT)
 	if a.GetReason().GetCode() != code || a.GetReason().GetParticipant() != participant {
-		w.t.Fatalf("%s: want %v by %s, got %v", r.GetId(), code, participant, a)
+		env.t.Fatalf("%s: want %v by %s, got %v", r.GetId(), code, participant, a)
 	}
 	return a
 }
 
-type answer struct {
+type submitResult struct {
 	*pb.TransactionResponse
 	err error
 }
 
-// inBackground submits beside the test; the channel gets the end of it.
-func (w *world) inBackground(r *pb.SubmitRequest) <-chan answer {
-	w.t.Helper()
-	return w.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return w.client.Submit(ctx, r) })
+func (env *testEnv) submitAsync(r *pb.SubmitRequest) <-chan submitResult {
+	return env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return env.client.Submit(ctx, r) })
 }
 
-func (w *world) async(call func(context.Context) (*pb.TransactionResponse, error)) <-chan answer {
-	w.t.Helper()
-	ctx, c := w.ctx(), make(chan answer, 1)
+func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, error)) <-chan submitResult {
+	ctx, c := env.ctx(), make(chan submitResult, 1)
 	go func() {
 		a, err := call(ctx)
-		c <- answer{a, err}
+		c <- submitResult{a, err}
 	}()
 	return c
 }
 
-// submitUnnamed adds 1 to x of p without an id, by way of a node, and expects a commit.
-func (w *world) submitUnnamed(node int, protocol, timeout string) error {
+// submitWithoutID increments x at p through a node. It returns an error unless the transaction commits.
+func (env *testEnv) submitWithoutID(node int, protocol, timeout string) error {
 	if protocol == "HTTP" {
-		req, err := http.NewRequestWithContext(w.ctx(), http.MethodPost, "http://"+w.members[node].node.HTTPAddress()+"/v1/transactions",
+		req, err := http.NewRequestWithContext(env.ctx(), http.MethodPost, "http://"+env.members[node].node.HTTPAddress()+"/v1/transactions",
 			strings.NewReader(`{"timeout": "1m", "branches": [{"participant": "p", "payload": {"ops": [`+add("x", 1)+`]}}]}`))
 		if err != nil {
 			return err
@@ -101,80 +98,80 @@ func (w *world) submitUnnamed(node int, protocol, timeout string) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(w.ctx(), limit)
+	ctx, cancel := context.WithTimeout(env.ctx(), limit)
 	defer cancel()
 	req := request("", pb.Wait_DECIDED, branch("p", add("x", 1)))
 	req.Id = nil
-	r, err := w.coordinator(node).Submit(ctx, req)
+	r, err := env.coordinator(node).Submit(ctx, req)
 	if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
 		return fmt.Errorf("want COMMIT, got %v", r)
 	}
 	return err
 }
 
-// outcome waits for the end of a submit in the background.
-func (w *world) outcome(c <-chan answer, want pb.Outcome) *pb.TransactionResponse {
-	w.t.Helper()
+// awaitOutcome waits for an asynchronous Submit and checks its outcome.
+func (env *testEnv) awaitOutcome(c <-chan submitResult, want pb.Outcome) *pb.TransactionResponse {
+	env.t.Helper()
 	select {
 	case a := <-c:
 		if a.err != nil || a.GetOutcome() != want {
-			w.t.Fatalf("want %v, got %v, %v", want, a.TransactionResponse, a.err)
+			env.t.Fatalf("want %v, got %v, %v", want, a.TransactionResponse, a.err)
 		}
 		return a.TransactionResponse
-	case <-time.After(patience):
-		w.t.Fatal("a submit did not end")
+	case <-time.After(waitTimeout):
+		env.t.Fatal("a submit did not end")
 	}
 	return nil
 }
 
-// refused checks an error's reason and that its text has all of parts.
-func (w *world) refused(err error, reason rpc.ErrorReason, parts ...string) *rpc.Error {
-	w.t.Helper()
+// wantError checks that err has the reason and contains all parts.
+func (env *testEnv) wantError(err error, reason rpc.ErrorReason, parts ...string) *rpc.Error {
+	env.t.Helper()
 	if err == nil {
-		w.t.Errorf("want %s, got no error", reason)
+		env.t.Errorf("want %s, got no error", reason)
 		return &rpc.Error{}
 	}
 	e := rpc.FromError(err)
 	if e.Reason != reason {
-		w.t.Errorf("want %s, got %v", reason, err)
+		env.t.Errorf("want %s, got %v", reason, err)
 	}
 	for _, p := range parts {
 		if !strings.Contains(e.Error(), p) {
-			w.t.Errorf("%q is not in the error %v", p, e)
+			env.t.Errorf("%q is not in the error %v", p, e)
 		}
 	}
 	return e
 }
 
-// state is a node's own record of an id; nil if it has none.
-func (w *world) state(i int, id string) (t *fsm.Txn) {
-	w.members[i].node.Replica().View(func(m *fsm.Machine) { t = m.Txn(id) })
+// state returns node i's record of an id, or nil.
+func (env *testEnv) state(i int, id string) (t *fsm.Txn) {
+	env.members[i].node.Replica().View(func(m *fsm.Machine) { t = m.Txn(id) })
 	return t
 }
 
-// settled waits until nothing is unfinished, no participant that runs holds a lock, and
-// all running nodes have applied the same. Then their states must have one hash.
-func (w *world) settled() {
-	w.t.Helper()
-	w.eventually("every transaction is finished", func() bool {
+// awaitIdle waits until all transactions are finished, running participants hold no locks, and running nodes have
+// applied the same index. It checks that their state hashes match.
+func (env *testEnv) awaitIdle() {
+	env.t.Helper()
+	env.eventually("every transaction is finished", func() bool {
 		live := 0
-		w.members[w.leader()].node.Replica().View(func(m *fsm.Machine) { live = m.UnfinishedCount() })
+		env.members[env.leader()].node.Replica().View(func(m *fsm.Machine) { live = m.UnfinishedCount() })
 		return live == 0
 	})
-	for _, p := range w.parties {
+	for _, p := range env.participants {
 		if p.running() {
-			w.eventually("no lock is left at "+p.name, func() bool { return p.data().Locks() == 0 && p.held() == 0 })
+			env.eventually("no lock is left at "+p.name, func() bool { return p.data().Locks() == 0 && p.held() == 0 })
 		}
 	}
-	w.eventually("all nodes have applied the same", func() bool {
+	env.eventually("all nodes have applied the same index", func() bool {
 		hashes := map[uint64]string{}
-		for _, m := range w.members {
+		for _, m := range env.members {
 			if m.node == nil {
 				continue
 			}
 			index, hash := m.node.Replica().StateHash()
 			if old, ok := hashes[index]; ok && old != hash {
-				w.t.Fatalf("node %s has another state at index %d: %s, not %s", m.id, index, hash, old)
+				env.t.Fatalf("node %s has another state at index %d: %s, not %s", m.id, index, hash, old)
 			}
 			hashes[index] = hash
 		}
@@ -183,15 +180,15 @@ func (w *world) settled() {
 }
 
 // metric sums a node's metric over the label sets that contain label.
-func (w *world) metric(i int, name, label string) (sum float64) {
-	w.t.Helper()
-	r, err := http.Get("http://" + w.members[i].node.HTTPAddress() + "/metrics")
+func (env *testEnv) metric(i int, name, label string) (sum float64) {
+	env.t.Helper()
+	r, err := http.Get("http://" + env.members[i].node.HTTPAddress() + "/metrics")
 	if err != nil {
-		w.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	text, err := io.ReadAll(r.Body)
 	if err := errors.Join(err, r.Body.Close()); err != nil {
-		w.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	for line := range strings.Lines(string(text)) {
 		sample, value, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -200,56 +197,63 @@ func (w *world) metric(i int, name, label string) (sum float64) {
 		}
 		v, err := strconv.ParseFloat(value, 64)
 		if err != nil {
-			w.t.Fatalf("metric %s: %v", name, err)
+			env.t.Fatalf("metric %s: %v", name, err)
 		}
 		sum += v
 	}
 	return sum
 }
 
-func (w *world) coordinator(i int) pb.CoordinatorClient {
-	w.t.Helper()
-	return pb.NewCoordinatorClient(w.dial(w.members[i].address))
+func (env *testEnv) coordinator(i int) pb.CoordinatorClient {
+	env.t.Helper()
+	return pb.NewCoordinatorClient(env.dial(env.members[i].address))
 }
 
-// timesOut submits until a participant is the only one whose vote is missing at the end of a short budget. On a
-// busy machine another one may be late, too.
-func (w *world) timesOut(participant string, branches ...*pb.Branch) (a *pb.TransactionResponse) {
-	w.t.Helper()
-	w.eventually("a transaction aborts since "+participant+" does not vote", func() bool {
-		a = w.outcome(w.inBackground(&pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(time.Second)}), pb.Outcome_ABORT)
+// inquire asks node i for the outcome of the branch in a recorded message.
+func (env *testEnv) inquire(i int, m message) (*pb.OutcomesResponse, error) {
+	return env.coordinator(i).Outcomes(env.ctx(), &pb.OutcomesRequest{
+		ClusterId: m.GetFence().GetClusterId(), Participant: m.GetBranch().GetParticipant(), Branches: []*pb.BranchRef{m.GetBranch()},
+	})
+}
+
+// mustTimeOut submits with a short budget until the TIMEOUT names participant. On a busy machine it may
+// first name another.
+func (env *testEnv) mustTimeOut(participant string, branches ...*pb.Branch) (a *pb.TransactionResponse) {
+	env.t.Helper()
+	env.eventually("a transaction aborts since "+participant+" does not vote", func() bool {
+		a = env.awaitOutcome(env.submitAsync(&pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(time.Second)}), pb.Outcome_ABORT)
 		return a.GetReason().GetCode() == pb.Reason_TIMEOUT && a.GetReason().GetParticipant() == participant
 	})
 	return a
 }
 
-// logsNothing checks that f leaves the log as it is. A new leader logs an entry of its own, so f runs again then.
-func (w *world) logsNothing(f func()) {
-	w.t.Helper()
-	term := func() uint64 { return w.members[w.leader()].node.Replica().Status().Term }
-	w.eventually("one leader all the time", func() bool {
-		before, index := term(), w.quiet()
+// wantNoLogEntries checks that f appends nothing to the log. It reruns f after an election, which adds an entry.
+func (env *testEnv) wantNoLogEntries(f func()) {
+	env.t.Helper()
+	term := func() uint64 { return env.members[env.leader()].node.Replica().Status().Term }
+	env.eventually("no election occurs during the check", func() bool {
+		before, index := term(), env.idleIndex()
 		f()
-		now := w.quiet()
+		now := env.idleIndex()
 		if term() != before {
 			return false
 		}
 		if now != index {
-			w.t.Errorf("the log went from %d to %d", index, now)
+			env.t.Errorf("the log went from %d to %d", index, now)
 		}
 		return true
 	})
 }
 
-// quiet waits until nothing is under way and returns the index of the log's end.
-func (w *world) quiet() uint64 {
-	w.t.Helper()
-	w.settled()
-	leader := w.members[w.leader()].node
-	w.eventually("every node has announced itself", func() bool {
+// idleIndex waits until the cluster is idle and returns the last log index.
+func (env *testEnv) idleIndex() uint64 {
+	env.t.Helper()
+	env.awaitIdle()
+	leader := env.members[env.leader()].node
+	env.eventually("every node has announced itself", func() bool {
 		known := 0
 		leader.Replica().View(func(m *fsm.Machine) { known = len(m.Nodes()) })
-		return known == len(w.members)
+		return known == len(env.members)
 	})
 	return leader.Replica().Status().LastIndex
 }
@@ -264,9 +268,8 @@ func (g *gate) occupied() bool { return g.waiting.Load() > 0 }
 
 func (g *gate) release() { close(g.open) }
 
-// hold makes a participant stop before it prepares, commits or rolls back. Then instead,
-// if it is not nil, takes the place of that.
-func (p *party) hold(method string, instead error) *gate {
+// hold blocks calls of a method until the gate is released. They then run, or return instead if it is not nil.
+func (p *testParticipant) hold(method string, instead error) *gate {
 	g := &gate{open: make(chan struct{})}
 	p.on(method, func(ctx context.Context, next func() error) error {
 		g.waiting.Add(1)
@@ -284,18 +287,17 @@ func (p *party) hold(method string, instead error) *gate {
 	return g
 }
 
-// inDoubt brings a transaction over "open", which holds its vote back, and
-// "doubtful" to the point where doubtful has voted yes, and returns the way on.
-func (w *world) inDoubt(id string) (leader int, open *gate, end <-chan answer) {
-	w.t.Helper()
-	leader = w.leader()
+// inDoubt starts a transaction and returns once "doubtful" has voted yes. "open" votes when the gate is released.
+func (env *testEnv) inDoubt(id string) (leader int, open *gate, end <-chan submitResult) {
+	env.t.Helper()
+	leader = env.leader()
 	votes := func() float64 {
-		return w.metric(leader, "concordat_votes_total", `participant="doubtful",vote="VOTE_PREPARED"`)
+		return env.metric(leader, "concordat_votes_total", `participant="doubtful",vote="VOTE_PREPARED"`)
 	}
 	before := votes()
-	open = w.parties["open"].hold(prepare, nil)
-	end = w.inBackground(request(id, pb.Wait_DECIDED,
+	open = env.participants["open"].hold(prepare, nil)
+	end = env.submitAsync(request(id, pb.Wait_DECIDED,
 		branch("open", add("x-"+id, 1)), branch("doubtful", add("y-"+id, 1))))
-	w.eventually("the leader has the vote of doubtful", func() bool { return votes() > before })
+	env.eventually("the leader has the vote of doubtful", func() bool { return votes() > before })
 	return leader, open, end
 }

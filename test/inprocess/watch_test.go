@@ -17,9 +17,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// observer is one Watch in the background and what it has told.
+// observer records the events of a background Watch.
 type observer struct {
-	w      *world
+	env    *testEnv
 	cancel context.CancelFunc
 	done   chan error
 
@@ -27,12 +27,12 @@ type observer struct {
 	events []*pb.WatchEvent
 }
 
-func (w *world) observe(req *pb.WatchRequest) *observer {
-	w.t.Helper()
+func (env *testEnv) observe(req *pb.WatchRequest) *observer {
+	env.t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	w.t.Cleanup(cancel)
-	o := &observer{w: w, cancel: cancel, done: make(chan error, 1)}
-	client := w.newClient(w.addresses()...)
+	env.t.Cleanup(cancel)
+	o := &observer{env: env, cancel: cancel, done: make(chan error, 1)}
+	client := env.newClient(env.addresses()...)
 	go func() {
 		o.done <- client.Watch(ctx, req, func(e *pb.WatchEvent) error {
 			o.mu.Lock()
@@ -50,7 +50,7 @@ func (o *observer) seen() []*pb.WatchEvent {
 	return slices.Clone(o.events)
 }
 
-// position is that of the last token; the zero position if there is none.
+// position returns the position of the last token, or zero.
 func (o *observer) position() (p fsm.Position) {
 	for _, e := range slices.Backward(o.seen()) {
 		if p, err := fsm.ParsePosition(e.GetToken()); err == nil {
@@ -60,30 +60,30 @@ func (o *observer) position() (p fsm.Position) {
 	return p
 }
 
-// begun waits for the first token, behind which nothing is missed.
-func (o *observer) begun() (p fsm.Position) {
-	o.w.t.Helper()
-	o.w.eventually("the watch has begun", func() bool {
+// awaitStart waits for the first token. No later change can be missed.
+func (o *observer) awaitStart() (p fsm.Position) {
+	o.env.t.Helper()
+	o.env.eventually("the watch has begun", func() bool {
 		p = o.position()
 		return p.Index > 0
 	})
 	return p
 }
 
-// upTo waits until the watch has come to the end of the log as node i has it.
-func (o *observer) upTo(i int) {
-	o.w.t.Helper()
+// catchUp waits until the watch has reached node i's applied index.
+func (o *observer) catchUp(i int) {
+	o.env.t.Helper()
 	var index uint64
-	o.w.members[i].node.Replica().View(func(m *fsm.Machine) { index = m.Index() })
-	o.w.eventually(fmt.Sprintf("the watch has come to entry %d", index), func() bool { return o.position().Index >= index })
+	o.env.members[i].node.Replica().View(func(m *fsm.Machine) { index = m.Index() })
+	o.env.eventually(fmt.Sprintf("the watch reaches entry %d", index), func() bool { return o.position().Index >= index })
 }
 
-// toldAll ends a watch and checks that it told these changes, in order.
-func (o *observer) toldAll(i int, want []string) {
-	o.w.t.Helper()
-	o.upTo(i)
+// wantChanges stops the watch and checks that it delivered exactly these changes, in order.
+func (o *observer) wantChanges(i int, want []string) {
+	o.env.t.Helper()
+	o.catchUp(i)
 	o.cancel()
-	o.w.refused(<-o.done, rpc.ReasonCancelled)
+	o.env.wantError(<-o.done, rpc.ReasonCancelled)
 	var got []string
 	for _, e := range o.seen() {
 		if e.GetKind() == pb.WatchEvent_CHANGED {
@@ -92,19 +92,19 @@ func (o *observer) toldAll(i int, want []string) {
 	}
 	for i := range max(len(got), len(want)) {
 		if i >= len(got) || i >= len(want) || got[i] != want[i] {
-			o.w.t.Errorf("told %d changes, the log has %d; they differ at %d", len(got), len(want), i)
+			o.env.t.Errorf("got %d changes, the log has %d; they differ at %d", len(got), len(want), i)
 			return
 		}
 	}
 }
 
-// logged are the changes behind a position as node i's state has them.
-func (w *world) logged(i int, behind fsm.Position) (list []string) {
-	w.t.Helper()
-	w.members[i].node.Replica().View(func(m *fsm.Machine) {
-		changes, more, err := m.Changes(behind, 1_000_000)
+// logged returns the tokens of the changes after a position in node i's state.
+func (env *testEnv) logged(i int, after fsm.Position) (list []string) {
+	env.t.Helper()
+	env.members[i].node.Replica().View(func(m *fsm.Machine) {
+		changes, more, err := m.Changes(after, 1_000_000)
 		if err != nil || more {
-			w.t.Fatalf("more %v, %v", more, err)
+			env.t.Fatalf("more %v, %v", more, err)
 		}
 		for _, c := range changes {
 			list = append(list, c.Position.String())
@@ -113,24 +113,24 @@ func (w *world) logged(i int, behind fsm.Position) (list []string) {
 	return list
 }
 
-// The events of one transaction, each as of its state, and what was there before.
+// Each event shows the transaction as of that state. With Existing, unfinished transactions come first.
 func TestWatchOne(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"seats", "payments"}})
-	gate := w.parties["seats"].hold(commit, nil)
-	end := w.inBackground(request("held", pb.Wait_COMPLETED, branch("seats", add("n", 1)), branch("payments", get("n"))))
-	w.eventually("it is committing", gate.occupied)
-	later := w.observe(&pb.WatchRequest{Id: "later"})
-	later.begun()
-	here := w.observe(&pb.WatchRequest{Existing: true})
-	here.begun()
-	w.commits(request("later", pb.Wait_COMPLETED, branch("payments", add("n", 1))))
-	w.eventually("the log has its end", func() bool { return w.state(0, "later").State == fsm.Committed })
+	env := newEnv(t, options{participants: []string{"seats", "payments"}})
+	gate := env.participants["seats"].hold(commit, nil)
+	end := env.submitAsync(request("held", pb.Wait_COMPLETED, branch("seats", add("n", 1)), branch("payments", get("n"))))
+	env.eventually("it is committing", gate.occupied)
+	later := env.observe(&pb.WatchRequest{Id: "later"})
+	later.awaitStart()
+	here := env.observe(&pb.WatchRequest{Existing: true})
+	here.awaitStart()
+	env.mustCommit(request("later", pb.Wait_COMPLETED, branch("payments", add("n", 1))))
+	env.eventually("its Finish is logged", func() bool { return env.state(0, "later").State == fsm.Committed })
 	gate.release()
-	w.outcome(end, pb.Outcome_COMMIT)
-	w.settled()
+	env.awaitOutcome(end, pb.Outcome_COMMIT)
+	env.awaitIdle()
 	shorten := func(o *observer) (list []string) {
-		o.upTo(0)
+		o.catchUp(0)
 		for _, e := range o.seen() {
 			x := e.GetTransaction()
 			if x == nil {
@@ -160,16 +160,16 @@ func TestWatchOne(t *testing.T) {
 	}
 }
 
-// What a watch refuses: bad requests, clients of another cluster, tokens of what was forgotten, too many.
+// Watch rejects invalid requests, clients of another cluster, expired tokens, and watches above the limit.
 func TestWatchRefuses(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, options{participants: []string{"seats"}, node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 2} }})
-	token := w.observe(&pb.WatchRequest{}).begun().String()
+	env := newEnv(t, options{participants: []string{"seats"}, node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 2} }})
+	token := env.observe(&pb.WatchRequest{}).awaitStart().String()
 	for i := range 5 {
-		w.commits(request(fmt.Sprintf("t-%d", i), pb.Wait_COMPLETED, branch("seats", add("n", 1))))
+		env.mustCommit(request(fmt.Sprintf("t-%d", i), pb.Wait_COMPLETED, branch("seats", add("n", 1))))
 	}
-	w.eventually("the first are forgotten", func() bool { return w.state(0, "t-0") == nil })
-	c := w.coordinator(0)
+	env.eventually("the first are forgotten", func() bool { return env.state(0, "t-0") == nil })
+	c := env.coordinator(0)
 	watch := func(ctx context.Context, req *pb.WatchRequest) error {
 		stream, err := c.Watch(ctx, req)
 		if err == nil {
@@ -189,24 +189,24 @@ func TestWatchRefuses(t *testing.T) {
 		"forgotten":   {&pb.WatchRequest{Resume: token}, rpc.ReasonExpired},
 		"1000000":     {&pb.WatchRequest{Resume: "1000000"}, rpc.ReasonNotReady},
 	} {
-		w.refused(watch(w.ctx(), test.req), test.reason, part)
+		env.wantError(watch(env.ctx(), test.req), test.reason, part)
 	}
-	other := metadata.AppendToOutgoingContext(w.ctx(), rpc.ClusterKey, "another")
-	w.refused(watch(other, &pb.WatchRequest{}), rpc.ReasonNotLeader, "belongs to cluster")
+	other := metadata.AppendToOutgoingContext(env.ctx(), rpc.ClusterKey, "another")
+	env.wantError(watch(other, &pb.WatchRequest{}), rpc.ReasonNotLeader, "belongs to cluster")
 	_, err := c.Submit(other, request("a", pb.Wait_DECIDED, branch("seats", add("n", 1))))
-	w.refused(err, rpc.ReasonNotLeader, "belongs to cluster")
+	env.wantError(err, rpc.ReasonNotLeader, "belongs to cluster")
 
-	ctx, leave := context.WithCancel(w.ctx())
+	ctx, cancel := context.WithCancel(env.ctx())
 	for n := 0; err == nil || rpc.ReasonOf(err) == rpc.ReasonNotLeader; n++ {
 		if err = watch(ctx, &pb.WatchRequest{}); n > 1000 { // on a busy machine some end while others begin
 			t.Fatal("there is no limit")
 		}
 	}
-	w.refused(err, rpc.ReasonOverloaded, "64")
-	leave()
-	w.observe(&pb.WatchRequest{}).begun()
+	env.wantError(err, rpc.ReasonOverloaded, "64")
+	cancel()
+	env.observe(&pb.WatchRequest{}).awaitStart()
 	failed := errors.New("enough")
-	if err := w.client.Watch(w.ctx(), &pb.WatchRequest{}, func(*pb.WatchEvent) error { return failed }); !errors.Is(err, failed) {
+	if err := env.client.Watch(env.ctx(), &pb.WatchRequest{}, func(*pb.WatchEvent) error { return failed }); !errors.Is(err, failed) {
 		t.Errorf("the reader's error came back as %v", err)
 	}
 }

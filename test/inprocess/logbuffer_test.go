@@ -8,14 +8,14 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// logbook keeps what the processes log, for tests that read it and for those that fail.
-type logbook struct {
+// logBuffer collects all logs. Tests can search it, and it is printed on failure.
+type logBuffer struct {
 	mu    sync.Mutex
 	lines []string // JSON
 }
 
-func newLogbook(t testing.TB) *logbook {
-	b := &logbook{}
+func newLogBuffer(t testing.TB) *logBuffer {
+	b := &logBuffer{}
 	t.Cleanup(func() {
 		if t.Failed() {
 			b.mu.Lock()
@@ -26,20 +26,20 @@ func newLogbook(t testing.TB) *logbook {
 	return b
 }
 
-func (b *logbook) logger(name string) hclog.Logger {
+func (b *logBuffer) logger(name string) hclog.Logger {
 	return hclog.New(&hclog.LoggerOptions{Name: name, Level: hclog.Info, Output: b, JSONFormat: true})
 }
 
-// Write implements io.Writer: hclog writes one line a call.
-func (b *logbook) Write(line []byte) (int, error) {
+// Write implements io.Writer: hclog writes one line per call.
+func (b *logBuffer) Write(line []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.lines = append(b.lines, string(line))
 	return len(line), nil
 }
 
-// count counts the lines of a level that contain all parts, as JSON.
-func (b *logbook) count(level string, parts ...string) (n int) {
+// count returns the number of JSON lines of a level that contain all parts.
+func (b *logBuffer) count(level string, parts ...string) (n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, line := range b.lines {

@@ -1,0 +1,271 @@
+package inprocess
+
+import (
+	"context"
+	"errors"
+	"path/filepath"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/kv"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// testParticipant is a KV participant that can be stopped and restarted.
+type testParticipant struct {
+	env     *testEnv
+	name    string
+	path    string
+	address string   // where it serves
+	front   *proxy   // for incoming calls; nil unless proxied
+	links   []*proxy // one per node; empty unless proxied
+	change  func(*participant.Config)
+	hooks   sync.Map // by method
+
+	mu       sync.Mutex // guards the fields below
+	received []message  // from the cluster, in order
+	store    *kv.Store  // nil while stopped
+	server   *participant.Server
+	nodes    *client.Client
+	grpc     *rpc.Server
+	done     chan struct{}
+}
+
+// message is a Prepare, Commit or Rollback.
+type message interface {
+	proto.Message
+	GetBranch() *pb.BranchRef
+	GetFence() *pb.Fence
+}
+
+// The methods of a resource manager that hooks can run around.
+const (
+	prepare  = "prepare"
+	commit   = "commit"
+	rollback = "rollback"
+)
+
+// hook runs in place of a method of the resource manager; next is the method.
+type hook func(ctx context.Context, next func() error) error
+
+// errNoTrace makes a hooked Commit report HEURISTIC_HAZARD.
+var errNoTrace = errors.New("no trace of the branch")
+
+// on sets the hook of a method, or removes it if h is nil. It may be called at any time.
+func (p *testParticipant) on(method string, h hook) {
+	if h == nil {
+		p.hooks.Delete(method)
+	} else {
+		p.hooks.Store(method, h)
+	}
+}
+
+// hookedStore is a resource manager that runs hooks around a KV store.
+type hookedStore struct {
+	*kv.Store
+	p *testParticipant
+}
+
+func (r hookedStore) run(ctx context.Context, method string, next func() error) error {
+	if h, ok := r.p.hooks.Load(method); ok {
+		return h.(hook)(ctx, next)
+	}
+	return next()
+}
+
+func (r hookedStore) Prepare(ctx context.Context, work participant.Work) (v participant.Vote, err error) {
+	err = r.run(ctx, prepare, func() (err error) { v, err = r.Store.Prepare(ctx, work); return err })
+	return v, err
+}
+
+func (r hookedStore) Commit(ctx context.Context, ref participant.Ref) (s participant.Settlement, err error) {
+	err = r.run(ctx, commit, func() (err error) { s, err = r.Store.Commit(ctx, ref); return err })
+	if errors.Is(err, errNoTrace) {
+		return participant.Settlement{Settled: pb.Settled_HEURISTIC_HAZARD, Message: err.Error()}, nil
+	}
+	return s, err
+}
+
+func (r hookedStore) Rollback(ctx context.Context, ref participant.Ref) (s participant.Settlement, err error) {
+	err = r.run(ctx, rollback, func() (err error) { s, err = r.Store.Rollback(ctx, ref); return err })
+	return s, err
+}
+
+func (p *testParticipant) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	if m, ok := req.(message); ok {
+		p.mu.Lock()
+		p.received = append(p.received, proto.Clone(m).(message))
+		p.mu.Unlock()
+	}
+	return next(ctx, req)
+}
+
+// messages returns the requests received for an id, in order.
+func (p *testParticipant) messages(id string) (list []message) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, m := range p.received {
+		if m.GetBranch().GetId() == id {
+			list = append(list, m)
+		}
+	}
+	return list
+}
+
+// addParticipant starts and registers a participant.
+func (env *testEnv) addParticipant(name string, change func(*participant.Config)) *testParticipant {
+	env.t.Helper()
+	p := env.newParticipant(name, change)
+	p.start()
+	env.register(name, p, false)
+	return p
+}
+
+// register registers p's endpoint under name. With join, existing endpoints are kept.
+func (env *testEnv) register(name string, p *testParticipant, join bool) {
+	env.t.Helper()
+	env.eventually(name+" is registered", func() bool {
+		_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: name, Endpoints: []string{p.endpoint()}, Join: join})
+		return err == nil
+	})
+}
+
+// newParticipant returns a participant that is neither started nor registered.
+func (env *testEnv) newParticipant(name string, change func(*participant.Config)) *testParticipant {
+	env.t.Helper()
+	p := &testParticipant{env: env, name: name, path: filepath.Join(env.dir, name+".db"), address: freeAddress(env.t), change: change}
+	if env.options.proxied {
+		p.front = newProxy(env.t, p.address)
+		for _, m := range env.members {
+			p.links = append(p.links, newProxy(env.t, m.address))
+		}
+	}
+	env.participants[name] = p
+	return p
+}
+
+// endpoint returns the address to register.
+func (p *testParticipant) endpoint() string {
+	if p.front != nil {
+		return p.front.address()
+	}
+	return p.address
+}
+
+// setLinks sets the mode of all proxies between the participant and the cluster.
+func (p *testParticipant) setLinks(mode linkMode) {
+	p.front.set(mode)
+	for _, link := range p.links {
+		link.set(mode)
+	}
+}
+
+func (p *testParticipant) running() bool { return p.data() != nil }
+
+// start opens the store and serves.
+func (p *testParticipant) start() {
+	t := p.env.t
+	t.Helper()
+	log := p.env.logs.logger(p.name)
+	store, err := kv.Open(p.path, kv.Options{Logger: log, Fatal: func(err error) { t.Errorf("participant %s: fatal: %v", p.name, err) }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	addresses := p.env.addresses()
+	for i, link := range p.links {
+		addresses[i] = link.address()
+	}
+	nodes, err := client.New(addresses)
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg := participant.DefaultConfig()
+	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.name, hookedStore{store, p}, nodes, log
+	cfg.Metrics = prometheus.NewRegistry()
+	for _, change := range []func(*participant.Config){p.env.options.participant, p.change} {
+		if change != nil {
+			change(&cfg)
+		}
+	}
+	server, err := participant.Open(p.env.ctx(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	l, err := listenAgain(p.address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	serving, done := rpc.NewServer(rpc.ServerOptions{Logger: log, Interceptors: []grpc.UnaryServerInterceptor{p.record}}), make(chan struct{})
+	pb.RegisterParticipantServer(serving, server)
+	pb.RegisterKVServer(serving, store)
+	go func() {
+		defer close(done)
+		_ = serving.Serve(l)
+	}()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.store, p.nodes, p.server, p.grpc, p.done = store, nodes, server, serving, done
+}
+
+// stop cancels the calls in flight, closes the store and clears the hooks.
+func (p *testParticipant) stop() {
+	p.grpc.Stop()
+	p.hooks.Clear()
+	<-p.done
+	p.server.Close()
+	if err := p.store.Close(); err != nil {
+		p.env.t.Errorf("close %s: %v", p.name, err)
+	}
+	_ = p.nodes.Close()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.store = nil
+}
+
+// data returns the store, or nil if the participant is stopped.
+func (p *testParticipant) data() *kv.Store {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.store
+}
+
+// value returns the committed value of a key, or "" if it has none.
+func (p *testParticipant) value(key string) string {
+	p.env.t.Helper()
+	r, err := p.data().Read(p.env.ctx(), &pb.ReadRequest{Keys: []string{key}, Stale: true})
+	if err != nil {
+		p.env.t.Fatalf("read %s of %s: %v", key, p.name, err)
+	}
+	return string(r.GetItems()[0].GetValueJson())
+}
+
+func (p *testParticipant) wantValue(key, want string) {
+	p.env.t.Helper()
+	if got := p.value(key); got != want {
+		p.env.t.Errorf("%s of %s is %q, want %q", key, p.name, got, want)
+	}
+}
+
+// held returns the number of prepared branches.
+func (p *testParticipant) held() int { return p.data().Stats().Held }
+
+// directClient returns a client that bypasses the proxies.
+func (p *testParticipant) directClient() pb.ParticipantClient {
+	return pb.NewParticipantClient(p.env.dial(p.address))
+}
+
+func (env *testEnv) dial(address string) *rpc.Conn {
+	env.t.Helper()
+	c, err := rpc.Dial(address)
+	if err != nil {
+		env.t.Fatal(err)
+	}
+	env.t.Cleanup(func() { _ = c.Close() })
+	return c
+}
