@@ -89,12 +89,12 @@ func Start(cfg Config) (*Node, error) {
 
 func (n *Node) listen() (err error) {
 	if n.rpcListener = n.cfg.RPCListener; n.rpcListener == nil {
-		if n.rpcListener, err = rpc.ListenAs("--listen", n.cfg.Listen, n.cfg.Insecure); err != nil {
+		if n.rpcListener, err = rpc.Listen("--listen", n.cfg.Listen, n.cfg.Insecure); err != nil {
 			return err
 		}
 	}
 	if n.httpListener = n.cfg.HTTPListener; n.httpListener == nil {
-		if n.httpListener, err = rpc.ListenAs("--http-listen", n.cfg.HTTPListen, n.cfg.Insecure); err != nil {
+		if n.httpListener, err = rpc.Listen("--http-listen", n.cfg.HTTPListen, n.cfg.Insecure); err != nil {
 			_ = n.rpcListener.Close()
 			return err
 		}

@@ -54,7 +54,7 @@ type Service struct {
 // shown, and one over a Database may be served by several processes, of which each
 // registers beside the others. It is the caller's to close, after Serve.
 //
-// Errors name the fields by the flags that they mostly come from, as rpc.ListenAs does.
+// Errors name the fields by the flags that they mostly come from, as rpc.Listen does.
 func Serve(ctx context.Context, s Service) (err error) {
 	c, err := client.New(s.Nodes)
 	if err != nil {
@@ -124,7 +124,7 @@ func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) 
 
 // serve serves until ctx ends or a listener fails, and joins what it started.
 func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, registry *prometheus.Registry) error {
-	listener, err := rpc.ListenAs("--listen", s.Listen, s.Insecure)
+	listener, err := rpc.Listen("--listen", s.Listen, s.Insecure)
 	if err != nil {
 		return err
 	}
@@ -191,6 +191,6 @@ func (s *Service) listenMetrics(registry *prometheus.Registry) (*http.Server, ne
 	if s.MetricsListen == "" {
 		return server, nil, nil
 	}
-	l, err := rpc.ListenAs("--metrics-listen", s.MetricsListen, s.Insecure)
+	l, err := rpc.Listen("--metrics-listen", s.MetricsListen, s.Insecure)
 	return server, l, err
 }

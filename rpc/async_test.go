@@ -31,7 +31,7 @@ func begin(t testing.TB, c *Conn, payload string, timeout time.Duration) (reply 
 	t.Helper()
 	reply, ended = &pb.PrepareResponse{}, make(chan error, 1)
 	var calls atomic.Int64
-	forget = c.Begin(pb.Participant_Prepare_FullMethodName, &pb.PrepareRequest{Payload: []byte(payload)}, reply, timeout, func(err error) {
+	forget = c.InvokeAsync(pb.Participant_Prepare_FullMethodName, &pb.PrepareRequest{Payload: []byte(payload)}, reply, timeout, func(err error) {
 		if n := calls.Add(1); n > 1 {
 			t.Errorf("done is called %d times", n)
 			return
@@ -39,6 +39,12 @@ func begin(t testing.TB, c *Conn, payload string, timeout time.Duration) (reply 
 		ended <- err
 	})
 	return reply, ended, forget
+}
+
+// callEcho starts a call and waits for its error.
+func callEcho(t testing.TB, c *Conn, payload string, timeout time.Duration) error {
+	_, ended, _ := begin(t, c, payload, timeout)
+	return <-ended
 }
 
 // ways are the ways that a call of Begin may take: over a stream, to a server that
@@ -58,7 +64,7 @@ func ways(t *testing.T, run func(t *testing.T, e *echo, c *Conn, carried bool)) 
 		run(t, e, dialConn(t, address, WithInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 			seen.Add(1)
 			return invoke(ctx, method, req, reply, cc, opts...)
-		}), func(d *dialConfig) { d.alone = 1 << 30 }), false)
+		}), func(d *dialConfig) { d.threshold = 1 << 30 }), false)
 		if seen.Load() == 0 {
 			t.Error("the interceptor saw no call")
 		}
@@ -84,16 +90,13 @@ func TestBegin(t *testing.T) {
 		if n := e.carried.Load(); carried && n != 200 || !carried && n != 0 {
 			t.Errorf("%d calls were carried", n)
 		}
-		_, ended, _ := begin(t, c, "large", 0)
-		if err := <-ended; err == nil {
+		if err := callEcho(t, c, "large", 0); err == nil {
 			t.Error("an answer that is too large came")
 		}
-		_, ended, _ = begin(t, c, strings.Repeat("x", MaxRequestBytes), 0)
-		if err := <-ended; status.Code(err) != codes.ResourceExhausted {
+		if err := callEcho(t, c, strings.Repeat("x", MaxRequestBytes), 0); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("a request that is too large comes to %v", err)
 		}
-		_, ended, _ = begin(t, c, "wait", time.Millisecond)
-		if err := <-ended; status.Code(err) != codes.DeadlineExceeded {
+		if err := callEcho(t, c, "wait", time.Millisecond); status.Code(err) != codes.DeadlineExceeded {
 			t.Errorf("a call without time comes to %v", err)
 		}
 		if carried { // a plain one may never leave
@@ -101,11 +104,10 @@ func TestBegin(t *testing.T) {
 				t.Errorf("the callee was told %v", gone)
 			}
 		}
-		_, ended, _ = begin(t, c, "fail", 0)
-		if err := <-ended; status.Code(err) != codes.ResourceExhausted && status.Code(err) != codes.Unknown {
+		if err := callEcho(t, c, "fail", 0); status.Code(err) != codes.ResourceExhausted && status.Code(err) != codes.Unknown {
 			t.Errorf("a refused call comes to %v", err)
 		}
-		if n := c.mux.underway.Load(); n != 0 {
+		if n := c.mux.InFlight.Load(); n != 0 {
 			t.Errorf("%d calls are under way after all have ended", n)
 		}
 	})
@@ -156,13 +158,11 @@ func TestBegunCallsEndWithTheConnection(t *testing.T) {
 		t.Errorf("a call on a lost connection comes to %v", err)
 	}
 	forget()
-	_, ended, _ = begin(t, c, "fine", 0)
-	if err := <-ended; status.Code(err) != codes.Unavailable {
+	if err := callEcho(t, c, "fine", 0); status.Code(err) != codes.Unavailable {
 		t.Errorf("a call to no process comes to %v", err)
 	}
 	_ = c.Close()
-	_, ended, _ = begin(t, c, "fine", 0)
-	if err := <-ended; err == nil {
+	if err := callEcho(t, c, "fine", 0); err == nil {
 		t.Error("a call on a closed connection was answered")
 	}
 }

@@ -10,28 +10,41 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/rpc/mux"
 )
 
-// Settings of every connection. A lost peer is noticed by TCP_USER_TIMEOUT,
-// which gRPC sets to keepAliveTimeout where the system has it: data that stay
-// unacknowledged that long end the connection, so that a healed partition is
-// noticed by dialling anew rather than by TCP's own, much slower, retransmission.
 const (
-	// MaxRequestBytes bounds a request: 256 KiB of payload and ample room.
+	// MaxRequestBytes limits a request. It is well above the 256 KiB of payload that a transaction may have.
 	MaxRequestBytes = 4 << 20
-	// MaxResponseBytes bounds a response: 64 results of 64 KiB and room.
+	// MaxResponseBytes limits a response. It is well above 64 results of 64 KiB.
 	MaxResponseBytes = 8 << 20
 
-	keepAliveTime    = 10 * time.Second
+	keepAliveTime = 10 * time.Second
+	// gRPC also uses keepAliveTimeout as TCP_USER_TIMEOUT: a connection with data unacknowledged for that long
+	// is closed. Redialing detects a healed partition much sooner than TCP retransmission would.
 	keepAliveTimeout = 2 * time.Second
-	// A dial without an answer is given up soon, so that a healed partition is
-	// noticed soon. One that is answered may take its time for the handshakes,
-	// which are three round trips with TLS: begun anew they would never end.
+	// dialTimeout is short so that a healed partition is detected quickly. The handshake gets more time: it needs
+	// up to three round trips and would otherwise never finish on a slow link.
 	dialTimeout      = time.Second
 	handshakeTimeout = 5 * time.Second
 	dialBackoffBase  = 20 * time.Millisecond
 	dialBackoffMax   = 250 * time.Millisecond
+
+	muxThreshold = 2 // a single call gains nothing from multiplexing
 )
+
+// Conn is a connection to one process. Generated gRPC clients can use it.
+type Conn struct {
+	*grpc.ClientConn
+	mux *mux.Client
+}
+
+// InvokeAsync starts a unary call and returns immediately. See [mux.Client.InvokeAsync] for the contract.
+func (c *Conn) InvokeAsync(method string, req, reply proto.Message, timeout time.Duration, done func(error)) (cancel func()) {
+	return c.mux.InvokeAsync(c.ClientConn, method, req, reply, timeout, done)
+}
 
 // DialOption changes how Dial connects.
 type DialOption func(*dialConfig)
@@ -39,35 +52,31 @@ type DialOption func(*dialConfig)
 type dialConfig struct {
 	dialer      func(ctx context.Context, addr string) (net.Conn, error)
 	interceptor grpc.UnaryClientInterceptor
-	alone       int64 // how many calls are under way when the next one shares a stream
+	threshold   int64 // see mux.Client.Threshold
 }
 
-// WithDialer makes the raw connections, for networks that are not TCP. A dial may
-// take a second.
+// WithDialer replaces the TCP dialer. Each dial has a timeout of one second.
 func WithDialer(dial func(ctx context.Context, addr string) (net.Conn, error)) DialOption {
 	return func(d *dialConfig) { d.dialer = dial }
 }
 
-// WithInterceptor puts i around every unary call.
+// WithInterceptor wraps every unary call in i.
 func WithInterceptor(i grpc.UnaryClientInterceptor) DialOption {
 	return func(d *dialConfig) { d.interceptor = i }
 }
 
-// CarryEverything has a call share a stream even when it is the only one: for
-// tests of few callers.
-func CarryEverything() DialOption {
-	return func(d *dialConfig) { d.alone = 0 }
+// AlwaysMultiplex multiplexes a call even if no other is in flight. It is meant for tests with few callers.
+func AlwaysMultiplex() DialOption {
+	return func(d *dialConfig) { d.threshold = 0 }
 }
 
-// Dial makes a connection to one process at addr, host:port. It does not wait
-// for it; it connects on first use and again by itself when it is lost,
-// 20 ms to 250 ms after a failure. It is the only place that dials. The
-// caller closes the connection.
+// Dial returns a connection to addr (host:port) without blocking. It connects on first use and reconnects 20 to
+// 250 ms after a failure. The caller must close it.
 func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	if err := CheckAddress("address", addr); err != nil {
 		return nil, err
 	}
-	cfg := dialConfig{dialer: dialTCP, alone: muxThreshold}
+	cfg := dialConfig{dialer: dialTCP, threshold: muxThreshold}
 	for _, o := range opts {
 		o(&cfg)
 	}
@@ -94,17 +103,17 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 			return cfg.dialer(ctx, addr)
 		}),
 	}
-	mux := &muxClient{alone: cfg.alone}
-	grpcOpts = append(grpcOpts, grpc.WithChainUnaryInterceptor(mux.unary))
+	m := &mux.Client{Threshold: cfg.threshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
+	grpcOpts = append(grpcOpts, grpc.WithChainUnaryInterceptor(m.Intercept))
 	if cfg.interceptor != nil {
 		grpcOpts = append(grpcOpts, grpc.WithUnaryInterceptor(cfg.interceptor))
 	}
 	// passthrough: an address is one process, and a scheme such as unix: has no meaning here.
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpcOpts...)
 	if err != nil {
-		return nil, Errorf(ReasonInvalidArgument, "address %q cannot be dialled: %w", addr, err)
+		return nil, Errorf(ReasonInvalidArgument, "cannot dial %q: %w", addr, err)
 	}
-	return &Conn{ClientConn: conn, mux: mux, intercepted: cfg.interceptor != nil}, nil
+	return &Conn{ClientConn: conn, mux: m}, nil
 }
 
 func dialTCP(ctx context.Context, addr string) (net.Conn, error) {

@@ -1,18 +1,11 @@
-// Package rpc is how processes of Concordat call each other, and the client that services embed.
+// Package rpc holds the gRPC connections, servers and errors that all Concordat processes use.
+// The Go client is in rpc/client, the generated code in rpc/pb.
 //
-//	pool.go         the client's connections
-//	errors.go       Error: what is sent of an error
-//	reason.go       the table of reasons: gRPC code, whether nothing was changed, whether to retry
-//	dial.go         Dial: the settings of every connection
-//	listen.go       Listen: refuses addresses that other machines can reach, unless told
-//	serve.go        NewServer: the settings of every gRPC server
-//	async.go        Conn.Begin: a call that does not block
-//	muxclient.go    many calls share one stream (ADR 0015): which calls do
-//	muxstream.go    the client's end of such a stream
-//	muxserver.go    the server's end of such a stream
-//	muxframe.go     the frames on such a stream
-//	sendqueue.go    collects calls or answers into frames
-//	workerpool.go   goroutines that serve calls
-//
-// The generated code is in rpc/pb. This package knows nothing of Raft.
+//	dial.go    Dial and Conn: the settings of every connection
+//	pool.go    Pool: one shared connection per address
+//	listen.go  Listen: rejects non-loopback addresses unless they are allowed
+//	serve.go   NewServer: the settings of every gRPC server
+//	errors.go  Error and its conversion to and from a gRPC status
+//	reason.go  the error reasons: gRPC code, whether the call had no effect, whether to retry
+//	wire.go    constants and conversions that clients and servers share
 package rpc

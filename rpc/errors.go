@@ -17,40 +17,38 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// Error is the one error of the wire: a reason from the table and what a
-// caller needs to act on it. A handler returns it as it is; gRPC sends it with
-// its code and details, and FromError reads it back. Empty fields are not sent.
+// Error is the error type of all calls. A handler returns it directly, gRPC sends it as a status with details, and
+// FromError decodes it. Empty fields are not sent.
 type Error struct {
 	Reason ErrorReason
 	// Message says what happened and what to do.
 	Message string
-	// Field and Limit name what is outside which limit.
+	// Field and Limit name the invalid field and its allowed values.
 	Field string
 	Limit string
-	// Txn is the transaction that is concerned or in the way.
+	// Txn is the id of the affected or blocking transaction.
 	Txn string
-	// Participant is the participant that is concerned.
+	// Participant is the name of the affected participant.
 	Participant string
-	// LeaderID and LeaderAddress (of the rpc listener) tell where the leader is.
+	// LeaderID and LeaderAddress (its gRPC address) identify the leader.
 	LeaderID      string
 	LeaderAddress string
-	// RetryAfter is a hint: sooner makes no sense.
+	// RetryAfter is the suggested minimum delay before a retry.
 	RetryAfter time.Duration
-	// Details are further facts, by name. They must not use the names of the fields above.
+	// Details holds additional metadata. Its keys must differ from those of the fields above.
 	Details map[string]string
 
 	cause error
 }
 
-// Errorf makes an Error. A %w keeps the cause for errors.Is within the
-// process; only its text is sent.
+// Errorf returns an Error. A cause wrapped with %w is visible to errors.Is in this process; only its text is sent.
 func Errorf(reason ErrorReason, format string, args ...any) *Error {
 	err := fmt.Errorf(format, args...)
 	return &Error{Reason: reason, Message: err.Error(), cause: errors.Unwrap(err)}
 }
 
-// FieldErrorf makes an INVALID_ARGUMENT about one field. limit is human text,
-// such as "1 to 64 branches"; format says what was found.
+// FieldErrorf returns an INVALID_ARGUMENT error for one field. limit describes the allowed values, such as "1 to
+// 64 branches"; format describes the actual value.
 func FieldErrorf(field, limit, format string, args ...any) *Error {
 	return fieldError(&fsm.FieldError{Field: field, Limit: limit, Got: fmt.Sprintf(format, args...)})
 }
@@ -59,20 +57,18 @@ func fieldError(fe *fsm.FieldError) *Error {
 	return &Error{Reason: ReasonInvalidArgument, Message: fe.Error(), Field: fe.Field, Limit: fe.Limit, cause: fe}
 }
 
-// Error is the reason and the message.
 func (e *Error) Error() string { return string(e.Reason) + ": " + e.Message }
 
-// Unwrap is the cause, if the error was made in this process.
+// Unwrap returns the cause, if the error was created in this process.
 func (e *Error) Unwrap() error { return e.cause }
 
-// Definite reports whether this very call began and changed nothing. An
-// earlier call under the same id may still have.
+// Definite reports whether this call certainly had no effect. An earlier call with the same id may have had one.
 func (e *Error) Definite() bool { return e.Reason.Definite() }
 
-// Retryable reports whether repeating the call, by the same id, can help soon.
+// Retryable reports whether a retry with the same id may succeed soon.
 func (e *Error) Retryable() bool { return e.Reason.Retryable() }
 
-// GRPCStatus is the error as gRPC sends it.
+// GRPCStatus returns the status that gRPC sends for e.
 func (e *Error) GRPCStatus() *status.Status {
 	st := status.New(e.Reason.Code(), e.Message)
 	meta := make(map[string]string, len(e.Details)+4)
@@ -95,12 +91,12 @@ func (e *Error) GRPCStatus() *status.Status {
 	}
 	full, err := st.WithDetails(details...)
 	if err != nil {
-		return st // only a code of OK fails, and the table has none
+		return st // happens only for code OK, which no reason has
 	}
 	return full
 }
 
-// fields are those that are sent in the metadata of an ErrorInfo, by their keys.
+// fields returns the fields that are sent as ErrorInfo metadata, by key.
 func (e *Error) fields() map[string]*string {
 	return map[string]*string{
 		"field": &e.Field, "limit": &e.Limit, "txn": &e.Txn, "participant": &e.Participant,
@@ -108,9 +104,8 @@ func (e *Error) fields() map[string]*string {
 	}
 }
 
-// FromError reads any error as an Error: one of ours (also wrapped), a gRPC
-// status, an UnknownOutcome, a field error, the end of a context; anything
-// else is INTERNAL. nil stays nil.
+// FromError converts err to an Error. It recognizes an Error, an UnknownOutcome, a field error, a gRPC status and
+// a context error, wrapped or not. Any other error becomes INTERNAL. It returns nil for nil.
 func FromError(err error) *Error {
 	if err == nil {
 		return nil
@@ -162,7 +157,7 @@ func fromStatus(st *status.Status) *Error {
 	return e
 }
 
-// dialCause is the cause alone of an error by which gRPC says that it could not connect.
+// dialCause strips gRPC's boilerplate from the message of a dial error.
 func dialCause(message string) string {
 	if cause, ok := strings.CutPrefix(message, `connection error: desc = "transport: Error while dialing: `); ok {
 		return strings.TrimSuffix(cause, `"`)
@@ -181,7 +176,7 @@ func (e *Error) readMetadata(meta map[string]string) {
 	}
 }
 
-// ReasonOf is the reason of err, as FromError reads it; empty for nil.
+// ReasonOf returns FromError(err).Reason, or "" if err is nil.
 func ReasonOf(err error) ErrorReason {
 	if err == nil {
 		return ""
@@ -189,29 +184,23 @@ func ReasonOf(err error) ErrorReason {
 	return FromError(err).Reason
 }
 
-// UnknownOutcome is the error of a Submit that may have begun and whose
-// outcome was not learned: it may be committed, aborted, running, or never
-// begin (P10). Submit of the same id, since and content settles it, and so
-// does Abort of the id with that since; NOT_FOUND does not.
+// UnknownOutcome is the error of a Submit whose transaction may be committed, aborted, running or never begun
+// (P10). To learn the outcome, repeat the Submit with the same id, since and content, or call Abort with that id
+// and since. NOT_FOUND from Get is not conclusive.
 type UnknownOutcome struct {
-	// ID is the id that was sent.
-	ID string
-	// Since is the since that was sent; repeat it.
-	Since uint64
-	// Err is what ended the wait.
-	Err error
+	ID    string // as sent
+	Since uint64 // as sent
+	Err   error  // why the client stopped waiting
 }
 
-// Error names the id and what settles it.
 func (u *UnknownOutcome) Error() string {
 	return fmt.Sprintf("the outcome of transaction %s is not known (%v); submit it again with the same id, "+
 		"since %d and content, or abort the id", u.ID, u.Err, u.Since)
 }
 
-// Unwrap is what ended the wait.
 func (u *UnknownOutcome) Unwrap() error { return u.Err }
 
-// GRPCStatus is OUTCOME_UNKNOWN with the id.
+// GRPCStatus returns an OUTCOME_UNKNOWN status with the id and since.
 func (u *UnknownOutcome) GRPCStatus() *status.Status { return u.wire().GRPCStatus() }
 
 func (u *UnknownOutcome) wire() *Error {

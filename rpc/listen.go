@@ -10,11 +10,10 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// ListenAs listens on addr, host:port (port 0: any). An address that other
-// machines can reach needs insecure, and then a warning is logged to hclog's
-// default logger: traffic is neither encrypted nor authenticated. Errors name
-// field, the flag or setting that addr comes from.
-func ListenAs(field, addr string, insecure bool) (net.Listener, error) {
+// Listen listens on addr (host:port; port 0 picks a free port). Traffic is neither encrypted nor authenticated, so
+// a non-loopback address requires insecure and logs a warning to hclog's default logger. Errors name field, the
+// flag or setting that supplied addr.
+func Listen(field, addr string, insecure bool) (net.Listener, error) {
 	tcp, err := net.ResolveTCPAddr("tcp", addr)
 	if err != nil {
 		return nil, fmt.Errorf("%s %q: not a usable host:port: %w", field, addr, err)
@@ -27,7 +26,7 @@ func ListenAs(field, addr string, insecure bool) (net.Listener, error) {
 		hclog.Default().Warn("listening without TLS on an address that other machines can reach: "+
 			"any machine on the network can read and change the data", "flag", field, "address", addr)
 	}
-	l, err := listenSoon(tcp.String())
+	l, err := listenWhenFree(tcp.String())
 	switch {
 	case err == nil:
 		return l, nil
@@ -38,15 +37,14 @@ func ListenAs(field, addr string, insecure bool) (net.Listener, error) {
 	return nil, fmt.Errorf("%s %q: cannot listen: %w", field, addr, err)
 }
 
-// portPatience is how long a port may be in use. A process that was killed
-// ends when the disk lets go of it, and its successor may start before that.
-const portPatience = 3 * time.Second
+// portTimeout limits the wait for a port that is in use. A killed process keeps its ports until its disk I/O
+// completes, and its successor may start before that.
+const portTimeout = 3 * time.Second
 
-// listenSoon listens as soon as the port is free.
-func listenSoon(addr string) (l net.Listener, err error) {
-	again := time.NewTicker(20 * time.Millisecond)
-	defer again.Stop()
-	for deadline := time.Now().Add(portPatience); ; <-again.C {
+func listenWhenFree(addr string) (l net.Listener, err error) {
+	retry := time.NewTicker(20 * time.Millisecond)
+	defer retry.Stop()
+	for deadline := time.Now().Add(portTimeout); ; <-retry.C {
 		if l, err = net.Listen("tcp", addr); !errors.Is(err, syscall.EADDRINUSE) || time.Now().After(deadline) {
 			return l, err
 		}

@@ -11,25 +11,21 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// connectTimeout bounds the wait for one connection before another node is
-// tried. It covers a lost SYN on a local network being no answer at all, not a
-// slow one: those take milliseconds.
+// connectTimeout limits the wait in Ready. On a local network, connecting takes milliseconds unless a SYN is lost.
 const connectTimeout = 500 * time.Millisecond
 
-// Pool keeps one connection an address. A call is sent only over a connection
-// that stands, so that "nothing was sent" and "the answer was lost" are told
-// apart: gRPC's UNAVAILABLE means either.
+// Pool keeps one connection per address. It is safe for concurrent use.
 type Pool struct {
 	dial func(addr string) (*Conn, error)
 
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	conns  map[string]*pooled
 	closed bool
 }
 
 type pooled struct {
-	conn *Conn
-	made time.Time
+	conn    *Conn
+	created time.Time
 }
 
 // NewPool returns an empty pool that creates its connections with dial.
@@ -51,22 +47,23 @@ func (p *Pool) get(addr string, redial bool) (*Conn, error) {
 	old := p.conns[addr]
 	if old != nil {
 		failed := redial && old.conn.GetState() == connectivity.TransientFailure
-		// Many callers share the pool: a dead node is dialled once in dialBackoffBase, not once a call.
-		if !failed || time.Since(old.made) < dialBackoffBase {
+		// Redial a dead node at most once per dialBackoffBase, however many callers there are.
+		if !failed || time.Since(old.created) < dialBackoffBase {
 			return old.conn, nil
 		}
-		_ = old.conn.Close() // it has no connection; nothing can fail
+		_ = old.conn.Close() // not connected, so no call is affected
 	}
 	conn, err := p.dial(addr)
 	if err != nil {
 		delete(p.conns, addr)
 		return nil, err
 	}
-	p.conns[addr] = &pooled{conn: conn, made: time.Now()}
+	p.conns[addr] = &pooled{conn: conn, created: time.Now()}
 	return conn, nil
 }
 
-// Ready is a connection to addr that stands, or UNREACHABLE: then nothing was sent.
+// Ready returns an established connection to addr, or UNREACHABLE. This lets the caller distinguish a request that
+// was never sent from a lost response; gRPC reports both as UNAVAILABLE.
 func (p *Pool) Ready(ctx context.Context, addr string) (*Conn, error) {
 	conn, err := p.get(addr, true)
 	if err != nil {
@@ -92,17 +89,16 @@ func (p *Pool) Ready(ctx context.Context, addr string) (*Conn, error) {
 		if err := ctx.Err(); err != nil {
 			return nil, Errorf(ReasonUnreachable, "%s was not reached in time: %w", addr, err)
 		}
-		return nil, Errorf(ReasonUnreachable, "%s does not answer a connection attempt within %s", addr, connectTimeout)
+		return nil, Errorf(ReasonUnreachable, "%s did not accept a connection within %s", addr, connectTimeout)
 	}
 }
 
-// dialFailure asks gRPC why the last dial failed: a call on a failed
-// connection is refused at once with the cause, and is not sent.
+// dialFailure returns the error of the last dial. gRPC reveals it only by failing a call, which it does not send.
 func dialFailure(ctx context.Context, conn *Conn) error {
 	if _, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}); err != nil {
 		return errors.New(dialCause(status.Convert(err).Message()))
 	}
-	return errors.New("the connection failed and came back")
+	return errors.New("the connection failed and has since recovered")
 }
 
 // Close closes all connections. Get and Ready fail afterwards.

@@ -2,47 +2,46 @@ package rpc
 
 import "google.golang.org/grpc/codes"
 
-// ErrorReason says why a call was refused or failed. It travels as the reason
-// of a google.rpc.ErrorInfo and never changes its meaning. It is not the
-// reason of an abort (pb.Reason): an abort is an answer, not an error.
+// ErrorReason says why a call failed. It is sent as the reason of a google.rpc.ErrorInfo, and its meaning is
+// stable. It differs from pb.Reason, which explains an abort: an abort is a response, not an error.
 type ErrorReason string
 
 // ErrorDomain is the domain of every ErrorInfo that Concordat sends.
 const ErrorDomain = "concordat"
 
-// The reasons. What follows from each stands in the table below.
+// The error reasons. The table below gives the properties of each.
 const (
 	// ReasonInvalidArgument: a field is outside its limit; Field and Limit name it.
 	ReasonInvalidArgument ErrorReason = "INVALID_ARGUMENT"
-	// ReasonIDReused: the id belongs to a transaction with other content.
+	// ReasonIDReused: the id belongs to a transaction with different content.
 	ReasonIDReused ErrorReason = "ID_REUSED"
-	// ReasonNotFound: nothing is known of the id or name. It settles nothing (P10).
+	// ReasonNotFound: the id or name is unknown. A delayed Submit may still begin it (P10).
 	ReasonNotFound ErrorReason = "NOT_FOUND"
-	// ReasonExpired: the id is not known and what was known of it may have been forgotten since (P10).
+	// ReasonExpired: the id is unknown, but it may have run and passed out of retention (P10).
 	ReasonExpired ErrorReason = "EXPIRED"
-	// ReasonNotLeader: ask the leader; LeaderAddress names it if it is known.
+	// ReasonNotLeader: retry at the leader; LeaderAddress is set if the leader is known.
 	ReasonNotLeader ErrorReason = "NOT_LEADER"
 	// ReasonNoLeader: the node knows no leader, or cannot reach it.
 	ReasonNoLeader ErrorReason = "NO_LEADER"
 	// ReasonNotReady: the leader has not passed its barrier yet.
 	ReasonNotReady ErrorReason = "NOT_READY"
-	// ReasonOutcomeUnknown: the transaction may or may not have begun; repeat by id (P10).
+	// ReasonOutcomeUnknown: the transaction may or may not have begun; retry with the same id (P10).
 	ReasonOutcomeUnknown ErrorReason = "OUTCOME_UNKNOWN"
 	// ReasonParticipantUnavailable: a participant has too many undelivered branches, or none of its endpoints answers.
 	ReasonParticipantUnavailable ErrorReason = "PARTICIPANT_UNAVAILABLE"
 	// ReasonParticipantUnknown: the registry has no participant of that name.
 	ReasonParticipantUnknown ErrorReason = "PARTICIPANT_UNKNOWN"
-	// ReasonParticipantDraining: the participant is being removed and takes no new branch.
+	// ReasonParticipantDraining: the participant is being removed and accepts no new branches.
 	ReasonParticipantDraining ErrorReason = "PARTICIPANT_DRAINING"
 	// ReasonOverloaded: a queue or limit is full; RetryAfter is a hint.
 	ReasonOverloaded ErrorReason = "OVERLOADED"
-	// ReasonDiskReserve: the disk is nearly full; no new work until there is room.
+	// ReasonDiskReserve: the disk is nearly full; new work is rejected until space is freed.
 	ReasonDiskReserve ErrorReason = "DISK_RESERVE"
-	// ReasonStaleTerm: the message is of an older term than the participant has seen (P14).
+	// ReasonStaleTerm: the message is from an older term than the participant has seen (P14).
 	ReasonStaleTerm ErrorReason = "STALE_TERM"
-	// ReasonWrongCluster: the message is of another cluster (P14).
+	// ReasonWrongCluster: the message is from another cluster (P14).
 	ReasonWrongCluster ErrorReason = "WRONG_CLUSTER"
-	// ReasonWrongGeneration: the message is of another generation of the cluster (P14).
+	// ReasonWrongGeneration: the message is from another generation of the cluster (P14).
 	ReasonWrongGeneration ErrorReason = "WRONG_GENERATION"
 	// ReasonWrongParticipant: the message is meant for another participant (P14).
 	ReasonWrongParticipant ErrorReason = "WRONG_PARTICIPANT"
@@ -52,40 +51,36 @@ const (
 	ReasonBelowFloor ErrorReason = "BELOW_FLOOR"
 	// ReasonOtherHeld: another attempt of the id is held and must be settled first (P6).
 	ReasonOtherHeld ErrorReason = "OTHER_HELD"
-	// ReasonLocked: a read waited for a prepared writer, named by Txn, until its deadline (P13).
+	// ReasonLocked: a read timed out waiting for the prepared transaction Txn (P13).
 	ReasonLocked ErrorReason = "LOCKED"
-	// ReasonShuttingDown: the process is stopping and took no part in the call.
+	// ReasonShuttingDown: the process is shutting down and did not execute the call.
 	ReasonShuttingDown ErrorReason = "SHUTTING_DOWN"
-	// ReasonDeadline: the call's deadline ended before the answer; the work goes on.
+	// ReasonDeadline: the deadline expired before the response; the work continues.
 	ReasonDeadline ErrorReason = "DEADLINE"
-	// ReasonCancelled: the caller gave up before the answer; the work goes on.
+	// ReasonCancelled: the caller cancelled the call before the response; the work continues.
 	ReasonCancelled ErrorReason = "CANCELLED"
-	// ReasonNotDecided: a transaction that is not decided cannot be resolved.
+	// ReasonNotDecided: an undecided transaction cannot be resolved.
 	ReasonNotDecided ErrorReason = "NOT_DECIDED"
-	// ReasonConflictingState: the state found does not allow what was asked.
+	// ReasonConflictingState: the current state does not allow the request.
 	ReasonConflictingState ErrorReason = "CONFLICTING_STATE"
-	// ReasonUnreachable: no connection could be made, so nothing was sent. Only clients make it.
+	// ReasonUnreachable: no connection could be made, so nothing was sent.
 	ReasonUnreachable ErrorReason = "UNREACHABLE"
-	// ReasonConnectionLost: the connection or the process behind it was lost in mid-call.
+	// ReasonConnectionLost: the connection or the server was lost during the call.
 	ReasonConnectionLost ErrorReason = "CONNECTION_LOST"
-	// ReasonUnimplemented: the address answers, but does not serve this method.
+	// ReasonUnimplemented: the server does not implement this method.
 	ReasonUnimplemented ErrorReason = "UNIMPLEMENTED"
-	// ReasonInternal: a defect; the log of the process that sent it says more.
+	// ReasonInternal: a bug; see the log of the process that returned it.
 	ReasonInternal ErrorReason = "INTERNAL"
 )
 
-// reasonInfo is what follows from a reason.
 type reasonInfo struct {
-	code codes.Code
-	// definite: this call began and changed nothing.
-	definite bool
-	// retry: repeating the same call, by the same id, can help soon; the client does it by itself.
-	retry bool
+	code     codes.Code
+	definite bool // the call had no effect
+	retry    bool // the client retries automatically, with the same id
 }
 
-// reasons is the one table of errors. The code of OUTCOME_UNKNOWN is one that
-// gRPC retry policies and service meshes do not repeat by default, unlike
-// UNAVAILABLE: a Submit whose id the node made must not be repeated without it.
+// reasons holds the properties of every reason. OUTCOME_UNKNOWN avoids UNAVAILABLE, which gRPC retry policies and
+// service meshes retry by default: retrying a Submit that has no id would run a second transaction.
 var reasons = map[ErrorReason]reasonInfo{
 	ReasonInvalidArgument:        {codes.InvalidArgument, true, false},
 	ReasonIDReused:               {codes.AlreadyExists, true, false},
@@ -119,7 +114,7 @@ var reasons = map[ErrorReason]reasonInfo{
 	ReasonInternal:               {codes.Internal, false, false},
 }
 
-// info is the row of r; a reason of a newer version counts as INTERNAL.
+// info returns the properties of r. An unknown reason, from a newer version, is treated as INTERNAL.
 func (r ErrorReason) info() reasonInfo {
 	if i, ok := reasons[r]; ok {
 		return i
@@ -127,19 +122,18 @@ func (r ErrorReason) info() reasonInfo {
 	return reasons[ReasonInternal]
 }
 
-// Code is the canonical gRPC code of the reason.
+// Code returns the canonical gRPC code of the reason.
 func (r ErrorReason) Code() codes.Code { return r.info().code }
 
-// Definite reports whether a call that failed with r began and changed nothing.
+// Definite reports whether a call that failed with r certainly had no effect.
 func (r ErrorReason) Definite() bool { return r.info().definite }
 
-// Retryable reports whether repeating the call, by the same id, can help soon.
+// Retryable reports whether a retry with the same id may succeed soon.
 func (r ErrorReason) Retryable() bool { return r.info().retry }
 
-// reasonOfCode reads a status without an ErrorInfo: one that gRPC itself made,
-// or a foreign server. UNAVAILABLE may be a connection lost after the request
-// was sent, so it is not definite; RESOURCE_EXHAUSTED is a message over gRPC's
-// size limit, which may be the answer's.
+// reasonOfCode returns the reason for a status without an ErrorInfo, created by gRPC or a third-party server.
+// UNAVAILABLE is not definite, because the request may have been sent. Neither is RESOURCE_EXHAUSTED, because the
+// oversized message may have been the response.
 func reasonOfCode(c codes.Code) ErrorReason {
 	switch c {
 	case codes.InvalidArgument:

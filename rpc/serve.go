@@ -1,64 +1,65 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"runtime/debug"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
+	"github.com/concordat-tx/concordat/rpc/mux"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// DefaultMaxStreams bounds the calls in progress on one connection; gRPC has
-// no bound of its own, and rapid resets need one.
+// DefaultMaxStreams limits the calls in flight on one connection. Without a limit, which is gRPC's default, a
+// server is open to HTTP/2 rapid-reset attacks.
 const DefaultMaxStreams = 4096
 
 // clientPingInterval is the shortest interval at which a client may ping; ours do every 10 s.
 const clientPingInterval = 5 * time.Second
 
-// ServerOptions are the choices of one gRPC server. The zero value is usable.
+// ServerOptions configures a Server. The zero value is usable.
 type ServerOptions struct {
-	// Logger takes panics; nil is hclog's default.
+	// Logger logs panics. If nil, hclog's default logger is used.
 	Logger hclog.Logger
-	// MaxStreams bounds calls in progress on one connection; 0 is DefaultMaxStreams.
+	// MaxStreams limits the calls in flight on one connection. If 0, DefaultMaxStreams is used.
 	MaxStreams uint32
-	// MaxRequestBytes bounds a request; 0 is MaxRequestBytes.
-	MaxRequestBytes int
-	// Health is the health service to serve, so that its owner can set its
-	// state; nil serves one that always says SERVING.
+	// Health is the health service. If nil, the server always reports SERVING.
 	Health *health.Server
-	// Interceptors run inside the recovery of panics, in this order.
+	// Interceptors run in order, inside the panic recovery.
 	Interceptors []grpc.UnaryServerInterceptor
 }
 
-// NewServer makes a gRPC server with the standard health and reflection
-// services. It is the only place that serves. Every error leaves it as an
-// Error; a panic is logged with its stack and leaves as INTERNAL.
+// Server is a gRPC server that accepts both unary and multiplexed calls.
+type Server struct {
+	*grpc.Server
+	mux      *mux.Server
+	stopping chan struct{}
+}
+
+// NewServer returns a gRPC server with the standard health and reflection services. It converts every handler
+// error to an Error. A panic is logged with its stack and returned as INTERNAL.
 func NewServer(o ServerOptions) *Server {
 	if o.Logger == nil {
 		o.Logger = hclog.Default()
 	}
-	if o.MaxStreams == 0 {
-		o.MaxStreams = DefaultMaxStreams
-	}
-	if o.MaxRequestBytes == 0 {
-		o.MaxRequestBytes = MaxRequestBytes
-	}
+	o.MaxStreams = cmp.Or(o.MaxStreams, DefaultMaxStreams)
 	if o.Health == nil {
 		o.Health = health.NewServer()
 	}
 	interceptor := chain(guardUnary(o.Logger), o.Interceptors...)
 	opts := []grpc.ServerOption{
 		grpc.MaxConcurrentStreams(o.MaxStreams),
-		grpc.MaxRecvMsgSize(o.MaxRequestBytes),
+		grpc.MaxRecvMsgSize(MaxRequestBytes),
 		grpc.MaxSendMsgSize(MaxResponseBytes),
-		grpc.ForceServerCodecV2(frameCodec),
+		grpc.ForceServerCodecV2(mux.Codec),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: clientPingInterval, PermitWithoutStream: true,
 		}),
@@ -66,37 +67,55 @@ func NewServer(o ServerOptions) *Server {
 		grpc.UnaryInterceptor(interceptor),
 		grpc.ChainStreamInterceptor(guardStream(o.Logger)),
 	}
-	s := &Server{Server: grpc.NewServer(opts...), carry: &muxServer{
-		methods: map[string]*method{}, interceptor: interceptor, most: int(o.MaxStreams), stopping: make(chan struct{}),
-	}}
+	s := &Server{Server: grpc.NewServer(opts...), stopping: make(chan struct{})}
+	s.mux = &mux.Server{
+		Interceptor: interceptor, MaxCalls: int(o.MaxStreams), MaxResponseBytes: MaxResponseBytes,
+		Stopping: s.stopping, Errorf: muxErrorf,
+	}
 	healthpb.RegisterHealthServer(s, o.Health)
 	reflection.Register(s)
-	pb.RegisterCallsServer(s, s.carry)
+	pb.RegisterCallsServer(s, s.mux)
 	return s
 }
 
-// Stop ends s: it refuses new calls, waits up to grace for those in progress,
-// then cuts them off.
+// RegisterService implements grpc.ServiceRegistrar. Call it before Serve.
+func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	s.Server.RegisterService(desc, impl)
+	s.mux.RegisterService(desc, impl)
+}
+
+// Stop shuts s down: it rejects new calls, waits up to grace for calls in flight, then closes all connections.
 func Stop(s *Server, grace time.Duration) {
-	close(s.carry.stopping)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		s.GracefulStop()
-	}()
-	timer := time.NewTimer(grace)
-	defer timer.Stop()
-	select {
-	case <-done:
-	case <-timer.C:
-		s.Stop()
-		<-done
+	close(s.stopping)
+	defer time.AfterFunc(grace, s.Stop).Stop()
+	s.GracefulStop()
+}
+
+// muxErrorf gives an error of the multiplexer its reason.
+func muxErrorf(code codes.Code, format string, args ...any) error {
+	switch code {
+	case codes.Unavailable:
+		return Errorf(ReasonShuttingDown, format, args...)
+	case codes.ResourceExhausted:
+		return Errorf(ReasonOverloaded, format, args...)
+	}
+	return Errorf(reasonOfCode(code), format, args...)
+}
+
+// chain combines interceptors into one. The first is outermost.
+func chain(first grpc.UnaryServerInterceptor, rest ...grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
+	if len(rest) == 0 {
+		return first
+	}
+	inner := chain(rest[0], rest[1:]...)
+	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, last grpc.UnaryHandler) (any, error) {
+		return first(ctx, req, info, func(ctx context.Context, req any) (any, error) { return inner(ctx, req, info, last) })
 	}
 }
 
 func guardUnary(log hclog.Logger) grpc.UnaryServerInterceptor {
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (_ any, err error) {
-		defer recovered(log, info.FullMethod, &err)
+		defer recoverPanic(log, info.FullMethod, &err)
 		resp, err := next(ctx, req)
 		return resp, wireError(err)
 	}
@@ -104,12 +123,12 @@ func guardUnary(log hclog.Logger) grpc.UnaryServerInterceptor {
 
 func guardStream(log hclog.Logger) grpc.StreamServerInterceptor {
 	return func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) (err error) {
-		defer recovered(log, info.FullMethod, &err)
+		defer recoverPanic(log, info.FullMethod, &err)
 		return wireError(next(srv, ss))
 	}
 }
 
-// wireError keeps a nil error nil: a nil *Error in an error is not.
+// wireError is like FromError, but returns an untyped nil for nil.
 func wireError(err error) error {
 	if err == nil {
 		return nil
@@ -117,10 +136,10 @@ func wireError(err error) error {
 	return FromError(err)
 }
 
-func recovered(log hclog.Logger, method string, err *error) {
+func recoverPanic(log hclog.Logger, method string, err *error) {
 	if r := recover(); r != nil {
-		log.Error("panic in a call: this is a defect, please report it",
+		log.Error("panic in a handler: this is a bug, please report it",
 			"method", method, "panic", r, "stack", string(debug.Stack()))
-		*err = Errorf(ReasonInternal, "%s failed by a defect; the process's log has the details", method)
+		*err = Errorf(ReasonInternal, "%s failed because of a bug; see the server's log", method)
 	}
 }

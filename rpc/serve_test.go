@@ -5,23 +5,51 @@ import (
 	"errors"
 	"net"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"go.uber.org/goleak"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	reflectionpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// serve serves s on a free port until the test ends.
+func serve(t testing.TB, s interface {
+	Serve(net.Listener) error
+	Stop()
+},
+) (address string) {
+	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var serving sync.WaitGroup
+	serving.Go(func() {
+		if err := s.Serve(l); err != nil {
+			t.Error(err)
+		}
+	})
+	t.Cleanup(func() {
+		s.Stop()
+		serving.Wait()
+	})
+	return l.Addr().String()
+}
+
 func TestListen(t *testing.T) {
 	var log strings.Builder
 	old := hclog.Default()
 	hclog.SetDefault(hclog.New(&hclog.LoggerOptions{Output: &log}))
 	defer hclog.SetDefault(old)
-	taken, err := ListenAs("--listen", "127.0.0.1:0", false)
+	taken, err := Listen("--listen", "127.0.0.1:0", false)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -41,7 +69,7 @@ func TestListen(t *testing.T) {
 		"odd port":              {"127.0.0.1:99999", false, "host:port"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l, err := ListenAs("--raft-listen", tc.addr, tc.insecure)
+			l, err := Listen("--raft-listen", tc.addr, tc.insecure)
 			if err == nil {
 				_ = l.Close()
 			}
@@ -58,7 +86,7 @@ func TestListen(t *testing.T) {
 	if got := log.String(); strings.Count(got, "[WARN]") != 1 || !strings.Contains(got, "without TLS") {
 		t.Errorf("want one warning, for the one address that is accepted; the log is %q", got)
 	}
-	if _, err := ListenAs("--listen", taken.Addr().String(), false); !errors.Is(err, syscall.EADDRINUSE) || !strings.Contains(err.Error(), "--listen") {
+	if _, err := Listen("--listen", taken.Addr().String(), false); !errors.Is(err, syscall.EADDRINUSE) || !strings.Contains(err.Error(), "--listen") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -72,7 +100,7 @@ func TestListenAsSoonAsThePortIsFree(t *testing.T) {
 	}
 	freed := make(chan error, 1)
 	time.AfterFunc(50*time.Millisecond, func() { freed <- taken.Close() })
-	l, err := ListenAs("--listen", taken.Addr().String(), false)
+	l, err := Listen("--listen", taken.Addr().String(), false)
 	if err != nil {
 		t.Fatal(err)
 	}

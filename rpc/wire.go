@@ -20,12 +20,12 @@ type Attempt = fsm.Attempt
 // Digest identifies a payload.
 type Digest = fsm.Digest
 
-// AttemptFrom reads an attempt off the wire; nil is the zero attempt.
+// AttemptFrom converts an attempt from protobuf. nil yields the zero attempt.
 func AttemptFrom(p *pb.Attempt) Attempt {
 	return Attempt{Generation: p.GetGeneration(), Term: p.GetTerm(), Sequence: p.GetSequence()}
 }
 
-// AttemptProto is the attempt on the wire.
+// AttemptProto converts an attempt to protobuf.
 func AttemptProto(a Attempt) *pb.Attempt {
 	return &pb.Attempt{Generation: a.Generation, Term: a.Term, Sequence: a.Sequence}
 }

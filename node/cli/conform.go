@@ -81,7 +81,7 @@ func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []s
 		return err
 	}
 	if f.serve != serveOff {
-		if cfg.Listener, err = rpc.ListenAs("--serve", f.serve, false); err != nil {
+		if cfg.Listener, err = rpc.Listen("--serve", f.serve, false); err != nil {
 			return &usageError{err}
 		}
 	}

@@ -59,7 +59,7 @@ Connections are not secured: an address that other machines can reach needs --in
 		if err := f.complete(&cfg); err != nil {
 			return err
 		}
-		if cfg.Cluster.Listener, err = rpc.ListenAs("--raft-listen", f.raft, cfg.Insecure); err != nil {
+		if cfg.Cluster.Listener, err = rpc.Listen("--raft-listen", f.raft, cfg.Insecure); err != nil {
 			return err
 		}
 		tuneGC()

@@ -92,7 +92,7 @@ func (p *participantClient) send(c *call) {
 		limit = slowCall
 	}
 	timer := time.AfterFunc(limit, func() { p.onSlow(c) })
-	cancelRPC := conn.Begin(c.method, c.request(), c.response, c.timeout, func(err error) {
+	cancelRPC := conn.InvokeAsync(c.method, c.request(), c.response, c.timeout, func(err error) {
 		timer.Stop()
 		p.finishCall(c, err)
 	})

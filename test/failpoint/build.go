@@ -15,9 +15,9 @@ import (
 var messages = []overlay.Edit{
 	overlay.Replace("rpc/dial.go", `grpc.WithTransportCredentials(insecure.NewCredentials()),`,
 		`grpc.WithTransportCredentials(failpoint.Credentials(insecure.NewCredentials())), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
-	overlay.Replace("rpc/dial.go", `alone: muxThreshold}`, `alone: failpoint.CarryFrom(muxThreshold)}`),
-	overlay.After("rpc/dial.go", `mux := &muxClient{alone: cfg.alone}`, `mux.plain.Store(failpoint.CarryNothing())`),
-	overlay.Before("rpc/async.go", "b.end(err)\n}\n\nfunc (b *asyncCall) end(", `if err == nil { failpoint.Returned(b.method) }`),
+	overlay.Replace("rpc/dial.go", `threshold: muxThreshold}`, `threshold: failpoint.CarryFrom(muxThreshold)}`),
+	overlay.Replace("rpc/mux/client.go", `!c.unsupported.Load()`, `!c.unsupported.Load() && !failpoint.CarryNothing()`),
+	overlay.Before("rpc/mux/async.go", "a.finish(err)\n}\n\nfunc (a *asyncCall) finish(", `if err == nil { failpoint.Returned(a.method) }`),
 	overlay.Before("rpc/serve.go", `interceptor := chain(`,
 		`o.Interceptors = append(o.Interceptors[:len(o.Interceptors):len(o.Interceptors)], failpoint.Server)`),
 	overlay.Replace("rpc/serve.go", `opts := []grpc.ServerOption{`, `opts := []grpc.ServerOption{grpc.Creds(failpoint.Credentials(nil)),`),

@@ -98,7 +98,7 @@ func Client(ctx context.Context, method string, req, reply any, cc *grpc.ClientC
 }
 
 // Returned is the last point of a call that no interceptor of the caller sees
-// (rpc.Conn.Begin).
+// (rpc.Conn.InvokeAsync).
 func Returned(method string) { Hit(mustCall(method, false).At(ReturnAfter)) }
 
 // Server is an interceptor that passes the point behind a request's arrival.

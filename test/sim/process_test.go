@@ -81,7 +81,7 @@ func (p *process) dialOptions() []rpc.DialOption {
 		}),
 	}
 	if p.sim.profile.multiplexed {
-		options = append(options, rpc.CarryEverything())
+		options = append(options, rpc.AlwaysMultiplex())
 	}
 	if !p.sim.profile.multiplexed || !p.sim.isNode(p.host) {
 		// An interceptor forces one goroutine per call. Multiplexing nodes run without it to cover the

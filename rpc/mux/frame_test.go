@@ -1,13 +1,10 @@
-package rpc
+package mux
 
 import (
 	"bytes"
 	"slices"
 	"testing"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"pgregory.net/rapid"
@@ -24,7 +21,7 @@ func TestCallFrameIsItsMessage(t *testing.T) {
 		var byHand []byte
 		frame := &pb.CallFrame{}
 		for range rapid.IntRange(0, 4).Draw(t, "calls") {
-			head := callHead{
+			head := callHeader{
 				number: anyNumber.Draw(t, "number"), method: rapid.String().Draw(t, "method"),
 				timeoutUs: anyNumber.Draw(t, "timeout"), metadata: rapid.SliceOfN(rapid.String(), 0, 4).Draw(t, "metadata"),
 			}
@@ -126,7 +123,7 @@ func sameAnswers(t failer, data []byte) {
 
 // FuzzFrames reads hostile bytes as protobuf does, and nothing worse happens.
 func FuzzFrames(f *testing.F) {
-	call, err := appendCall(nil, &callHead{number: 7, method: "/a/B", timeoutUs: 9, metadata: []string{"k", "v"}}, &pb.PrepareRequest{Payload: []byte("p")}, 3)
+	call, err := appendCall(nil, &callHeader{number: 7, method: "/a/B", timeoutUs: 9, metadata: []string{"k", "v"}}, &pb.PrepareRequest{Payload: []byte("p")}, 3)
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -146,55 +143,4 @@ func FuzzFrames(f *testing.F) {
 		sameCalls(t, data)
 		sameAnswers(t, data)
 	})
-}
-
-// A message that changes while it is sent is an error of its own call, and the
-// frame stays whole.
-func TestFrameAfterAFailure(t *testing.T) {
-	_, _, address := serveEcho(t)
-	c := dialConn(t, address)
-	_, ended, _ := begin(t, c, "fine", 0)
-	if err := <-ended; err != nil {
-		t.Fatal(err)
-	}
-	failed := make(chan error, 1)
-	c.Begin(pb.Participant_Prepare_FullMethodName, &pb.PrepareRequest{Branch: &pb.BranchRef{Id: "\xff"}}, &pb.PrepareResponse{}, 0, func(err error) { failed <- err })
-	if err := <-failed; err == nil {
-		t.Error("a text that is not UTF-8 was sent")
-	}
-	_, ended, _ = begin(t, c, "fine", 0)
-	if err := <-ended; err != nil {
-		t.Errorf("the next call: %v", err)
-	}
-}
-
-// A stream of hostile bytes ends with an error, and nothing else does.
-func TestHostileFrame(t *testing.T) {
-	e, _, address := serveEcho(t)
-	c := dialConn(t, address)
-	_, waits, _ := begin(t, c, "wait", 0)
-	await(t, func() bool { return e.underway.Load() == 1 })
-	whole, err := appendCall(nil, &callHead{number: 1, method: pb.Participant_Prepare_FullMethodName}, nil, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	before := e.carried.Load()
-	stream, err := pb.NewCallsClient(c.ClientConn).Carry(t.Context(), grpc.ForceCodecV2(frameCodec))
-	if err != nil {
-		t.Fatal(err)
-	}
-	bytes := append(slices.Clone(whole), whole[:len(whole)-1]...)
-	if err := stream.SendMsg(&outFrame{&bytes}); err != nil {
-		t.Fatal(err)
-	}
-	if err := stream.RecvMsg(&inFrame{}); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("a frame that is cut off comes to %v", err)
-	}
-	if n := e.carried.Load() - before; n != 0 {
-		t.Errorf("%d calls of a frame that is not whole were served", n)
-	}
-	close(e.released)
-	if err := <-waits; err != nil {
-		t.Errorf("a call of another stream: %v", err)
-	}
 }

@@ -1,4 +1,4 @@
-package rpc
+package mux
 
 import (
 	"errors"
@@ -14,9 +14,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// The frames of Calls.Carry are written and read by hand, so that what they carry
-// is serialized once, straight into the frame, and read out of it in place.
-// On the wire they are what calls.proto says. The numbers of its fields:
+// Field numbers from calls.proto. Frames are encoded by hand so that a message is serialized once, directly into
+// its frame, and decoded in place.
 const (
 	frameItems protowire.Number = 1 // CallFrame.calls, AnswerFrame.answers
 
@@ -31,8 +30,8 @@ const (
 	answerStatus   protowire.Number = 3
 )
 
-// muxRequest is a CarriedCall; its bytes are of the frame that it came in.
-type muxRequest struct {
+// carriedCall is a decoded pb.CarriedCall. Its byte slices alias the frame.
+type carriedCall struct {
 	number    uint64
 	method    []byte
 	request   []byte
@@ -40,31 +39,30 @@ type muxRequest struct {
 	metadata  []string
 }
 
-// timeout is how long the call may take.
-func (c *muxRequest) timeout() time.Duration {
+func (c *carriedCall) timeout() time.Duration {
 	if c.timeoutUs == 0 || c.timeoutUs > uint64(forever/time.Microsecond) {
 		return forever
 	}
 	return time.Duration(c.timeoutUs) * time.Microsecond
 }
 
-// muxAnswer is a CarriedAnswer; its bytes are of the frame that it came in.
-type muxAnswer struct {
+// carriedAnswer is a decoded pb.CarriedAnswer. Its byte slices alias the frame.
+type carriedAnswer struct {
 	number   uint64
 	response []byte
 	status   []byte
 }
 
-// callHead is a call without its request.
-type callHead struct {
+// callHeader is a call without its request.
+type callHeader struct {
 	number    uint64
 	method    string
 	timeoutUs uint64
 	metadata  []string
 }
 
-// size is that of the call within its item; of the request bytes are known.
-func (c *callHead) size(request int) int {
+// size returns the encoded size of the call, given the size of its request.
+func (c *callHeader) size(request int) int {
 	n := sizeVarint(callNumber, c.number) + sizeBytes(callMethod, len(c.method)) + sizeBytes(callRequest, request) + sizeVarint(callTimeout, c.timeoutUs)
 	for _, s := range c.metadata {
 		n += protowire.SizeTag(callMetadata) + protowire.SizeBytes(len(s))
@@ -72,9 +70,8 @@ func (c *callHead) size(request int) int {
 	return n
 }
 
-// appendCall appends a call with a request, whose size has just been taken, as
-// an item of a frame. nil is no request.
-func appendCall(b []byte, c *callHead, request proto.Message, size int) ([]byte, error) {
+// appendCall appends a call to a frame. request may be nil; see appendMessage for size.
+func appendCall(b []byte, c *callHeader, request proto.Message, size int) ([]byte, error) {
 	b = appendVarint(appendItem(b, c.size(size)), callNumber, c.number)
 	if c.method != "" {
 		b = protowire.AppendString(protowire.AppendTag(b, callMethod, protowire.BytesType), c.method)
@@ -87,7 +84,7 @@ func appendCall(b []byte, c *callHead, request proto.Message, size int) ([]byte,
 	return b, err
 }
 
-// appendAnswer appends an answer, a response or a status, as an item of a frame.
+// appendAnswer appends a response or a status, depending on field, to a frame.
 func appendAnswer(b []byte, number uint64, field protowire.Number, message proto.Message, size int) ([]byte, error) {
 	b = appendItem(b, sizeVarint(answerNumber, number)+sizeBytes(field, size))
 	return appendMessage(appendVarint(b, answerNumber, number), field, message, size)
@@ -97,7 +94,7 @@ func appendItem(b []byte, size int) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, frameItems, protowire.BytesType), uint64(size))
 }
 
-// appendMessage appends a message that has size bytes: proto.Size of it was just called.
+// appendMessage appends a message field. It uses cached sizes, so size must come from a fresh proto.Size call.
 func appendMessage(b []byte, field protowire.Number, message proto.Message, size int) ([]byte, error) {
 	if size == 0 {
 		return b, nil
@@ -106,7 +103,7 @@ func appendMessage(b []byte, field protowire.Number, message proto.Message, size
 	start := len(b)
 	b, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b, message)
 	if err == nil && len(b)-start != size {
-		err = fmt.Errorf("a message of %d bytes came to %d: it was changed meanwhile", size, len(b)-start)
+		err = fmt.Errorf("message modified during encoding: its size changed from %d to %d bytes", size, len(b)-start)
 	}
 	return b, err
 }
@@ -133,7 +130,7 @@ func sizeBytes(field protowire.Number, n int) int {
 }
 
 // readCalls appends the calls of a CallFrame to calls.
-func readCalls(frame []byte, calls []muxRequest) ([]muxRequest, error) {
+func readCalls(frame []byte, calls []carriedCall) ([]carriedCall, error) {
 	err := readFields(frame, func(field protowire.Number, item []byte, _ uint64) error {
 		if field != frameItems || item == nil {
 			return nil
@@ -145,21 +142,21 @@ func readCalls(frame []byte, calls []muxRequest) ([]muxRequest, error) {
 	return calls, err
 }
 
-func readCall(item []byte) (c muxRequest, err error) {
+func readCall(item []byte) (c carriedCall, err error) {
 	err = readFields(item, func(field protowire.Number, bytes []byte, v uint64) error {
 		switch {
 		case field == callNumber && bytes == nil:
 			c.number = v
 		case field == callMethod && bytes != nil:
 			c.method = bytes
-			return checkText(bytes)
+			return checkUTF8(bytes)
 		case field == callRequest && bytes != nil:
 			c.request = bytes
 		case field == callTimeout && bytes == nil:
 			c.timeoutUs = v
 		case field == callMetadata && bytes != nil:
 			c.metadata = append(c.metadata, string(bytes))
-			return checkText(bytes)
+			return checkUTF8(bytes)
 		}
 		return nil
 	})
@@ -167,12 +164,12 @@ func readCall(item []byte) (c muxRequest, err error) {
 }
 
 // readAnswers appends the answers of an AnswerFrame to answers.
-func readAnswers(frame []byte, answers []muxAnswer) ([]muxAnswer, error) {
+func readAnswers(frame []byte, answers []carriedAnswer) ([]carriedAnswer, error) {
 	err := readFields(frame, func(field protowire.Number, item []byte, _ uint64) error {
 		if field != frameItems || item == nil {
 			return nil
 		}
-		a := muxAnswer{}
+		a := carriedAnswer{}
 		err := readFields(item, func(field protowire.Number, bytes []byte, v uint64) error {
 			switch {
 			case field == answerNumber && bytes == nil:
@@ -190,8 +187,8 @@ func readAnswers(frame []byte, answers []muxAnswer) ([]muxAnswer, error) {
 	return answers, err
 }
 
-// readFields calls each for the fields of a message that are varints (then bytes
-// is nil) or bytes (then it is not); it passes over the others.
+// readFields calls each for every varint field (bytes is nil) and length-delimited field (bytes is not nil) of a
+// message. It skips fields of other types.
 func readFields(message []byte, each func(field protowire.Number, bytes []byte, v uint64) error) error {
 	for len(message) > 0 {
 		field, kind, n := protowire.ConsumeTag(message)
@@ -227,52 +224,52 @@ func readFields(message []byte, each func(field protowire.Number, bytes []byte, 
 }
 
 var (
-	errFieldNumber = errors.New("a field's number is out of range")
-	errText        = errors.New("a text is not UTF-8")
+	errFieldNumber = errors.New("field number out of range")
+	errInvalidUTF8 = errors.New("string is not valid UTF-8")
 )
 
-func checkText(b []byte) error {
+func checkUTF8(b []byte) error {
 	if !utf8.Valid(b) {
-		return errText
+		return errInvalidUTF8
 	}
 	return nil
 }
 
-// outFrame is a frame to send. After the write its bytes go back to framePool.
+// outFrame is a frame to send. gRPC returns its buffer to framePool after the write.
 type outFrame struct{ bytes *[]byte }
 
 // inFrame is a frame that was received.
 type inFrame struct {
-	bytes   []byte
-	buf     mem.Buffer
-	readers atomic.Int64 // who still need its bytes
+	bytes []byte
+	buf   mem.Buffer
+	refs  atomic.Int64 // reference count
 }
 
-// free is called by each of the readers; the last one gives the bytes back.
+// free drops one reference. The last one releases the buffer.
 func (f *inFrame) free() {
-	if f.readers.Add(-1) == 0 {
+	if f.refs.Add(-1) == 0 {
 		f.bytes = nil
 		f.buf.Free()
 	}
 }
 
-// framesCodec is gRPC's codec for messages, and passes frames through as they are.
-type framesCodec struct{ encoding.CodecV2 }
+type frameCodec struct{ encoding.CodecV2 }
 
-var frameCodec = framesCodec{encoding.GetCodecV2(grpcproto.Name)}
+// Codec passes frames through unchanged and encodes all other messages as protobuf.
+var Codec encoding.CodecV2 = frameCodec{encoding.GetCodecV2(grpcproto.Name)}
 
-func (c framesCodec) Marshal(v any) (mem.BufferSlice, error) {
+func (c frameCodec) Marshal(v any) (mem.BufferSlice, error) {
 	if f, ok := v.(*outFrame); ok {
 		return mem.BufferSlice{mem.NewBuffer(f.bytes, framePool)}, nil
 	}
 	return c.CodecV2.Marshal(v)
 }
 
-func (c framesCodec) Unmarshal(data mem.BufferSlice, v any) error {
+func (c frameCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	if f, ok := v.(*inFrame); ok {
 		f.buf = data.MaterializeToBuffer(mem.DefaultBufferPool())
 		f.bytes = f.buf.ReadOnlyData()
-		f.readers.Store(1)
+		f.refs.Store(1)
 		return nil
 	}
 	return c.CodecV2.Unmarshal(data, v)

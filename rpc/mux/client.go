@@ -1,0 +1,110 @@
+package mux
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+	"unicode/utf8"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+// frameOverhead is the maximum number of bytes that a frame adds to a request or a response.
+const frameOverhead = 16 << 10
+
+// Client multiplexes the calls of one connection. It falls back to unary calls if the server lacks Carry.
+type Client struct {
+	Threshold       int64 // a call is multiplexed if at least this many are in flight, including itself
+	MaxRequestBytes int
+	Intercepted     bool         // the connection has another interceptor, which InvokeAsync must not bypass
+	InFlight        atomic.Int64 // all calls, multiplexed or not; only the Client modifies it
+
+	unsupported atomic.Bool // the server does not implement Carry
+
+	mu      sync.Mutex // guards current
+	current *clientStream
+}
+
+// Intercept is a grpc.UnaryClientInterceptor. It must be the innermost one, because it makes the call itself.
+func (c *Client) Intercept(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	defer c.InFlight.Add(-1)
+	in, isMessage := req.(proto.Message)
+	out, isReply := reply.(proto.Message)
+	if c.InFlight.Add(1) < c.Threshold || !c.supports(method) || !muxable(opts) || !isMessage || !isReply {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
+	err := c.call(ctx, method, in, out, cc)
+	if err == errUnsupported {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
+	return err
+}
+
+// supports reports whether calls of a method may use the stream.
+func (c *Client) supports(method string) bool {
+	return !c.unsupported.Load() && strings.HasPrefix(method, "/concordat.")
+}
+
+// muxable reports whether the stream supports all of a call's options.
+func muxable(opts []grpc.CallOption) bool {
+	for _, o := range opts {
+		switch o.(type) {
+		case grpc.StaticMethodCallOption, grpc.MaxRecvMsgSizeCallOption, grpc.MaxSendMsgSizeCallOption:
+		default:
+			return false
+		}
+	}
+	return true
+}
+
+// errUnsupported means that the call was not executed and must be sent as a unary call.
+var errUnsupported = status.Error(codes.Unimplemented, "the server does not support multiplexing")
+
+// call makes a call over the stream.
+func (c *Client) call(ctx context.Context, method string, req, reply proto.Message, cc *grpc.ClientConn) error {
+	if err := ctx.Err(); err != nil {
+		return status.FromContextError(err).Err()
+	}
+	call := callHeader{method: method}
+	if deadline, ok := ctx.Deadline(); ok {
+		call.timeoutUs = uint64(max(time.Until(deadline).Microseconds(), 1))
+	}
+	if md, ok := metadata.FromOutgoingContext(ctx); ok {
+		for name, values := range md {
+			for _, value := range values {
+				if !utf8.ValidString(value) {
+					return errUnsupported // a protobuf string must be UTF-8
+				}
+				call.metadata = append(call.metadata, name, value)
+			}
+		}
+	}
+	done := make(chan error, 1)
+	s := c.stream(cc)
+	number := s.start(call, req, pendingCall{reply, func(err error) { done <- err }})
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		if s.cancel(number) {
+			return status.FromContextError(ctx.Err()).Err()
+		}
+		return <-done // the response is being decoded
+	}
+}
+
+// stream returns the current stream, and opens a new one if it has closed.
+func (c *Client) stream(cc *grpc.ClientConn) *clientStream {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.current == nil || c.current.closed() {
+		c.current = c.newStream(cc)
+	}
+	return c.current
+}

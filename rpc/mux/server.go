@@ -1,0 +1,232 @@
+package mux
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// Server implements pb.CallsServer. All exported fields must be set, and the gRPC server must use Codec.
+type Server struct {
+	pb.UnimplementedCallsServer
+	Interceptor      grpc.UnaryServerInterceptor // wraps every call
+	MaxCalls         int                         // in flight on one stream
+	MaxResponseBytes int
+	Stopping         <-chan struct{} // once it is closed, streams reject new calls and drain
+	// Errorf creates the Server's own errors. Unavailable means shutdown, ResourceExhausted too many calls.
+	Errorf func(code codes.Code, format string, args ...any) error
+
+	methods map[string]*method
+	total   atomic.Int64 // calls in flight on all streams
+}
+
+type method struct {
+	impl    any
+	handler grpc.MethodHandler
+}
+
+// RegisterService registers the unary methods of a service. Call it before serving.
+func (c *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	if c.methods == nil {
+		c.methods = map[string]*method{}
+	}
+	for _, m := range desc.Methods {
+		c.methods["/"+desc.ServiceName+"/"+m.MethodName] = &method{impl, m.Handler}
+	}
+}
+
+// maxFullStreams times MaxCalls limits the calls in flight on all streams. A connection normally has one stream.
+const maxFullStreams = 64
+
+// Carry serves one stream until it closes or the server stops, then waits for the calls in flight. If the stream
+// fails, their contexts are cancelled.
+func (c *Server) Carry(stream pb.Calls_CarryServer) error {
+	if err := stream.SendHeader(nil); err != nil { // the client waits for it
+		return err
+	}
+	s := &serverStream{Server: c, stream: stream, out: newSendQueue(), calls: map[uint64]*serverCall{}, workers: &workerPool{work: make(chan *serverCall)}}
+	var sending sync.WaitGroup
+	sending.Go(func() { s.out.send(stream) })
+	recvErr := make(chan error, 1)
+	go func() { recvErr <- s.receive() }()
+	var err error
+	select {
+	case err = <-recvErr:
+	case <-c.Stopping:
+		err = s.Errorf(codes.Unavailable, "the server is shutting down")
+	}
+	s.mu.Lock()
+	s.closed = true
+	s.mu.Unlock()
+	s.inFlight.Wait()
+	s.workers.close()
+	s.out.close()
+	sending.Wait()
+	return err
+}
+
+type serverStream struct {
+	*Server
+	stream   grpc.ServerStream
+	out      *sendQueue
+	workers  *workerPool
+	inFlight sync.WaitGroup
+
+	mu     sync.Mutex // guards the fields below
+	calls  map[uint64]*serverCall
+	closed bool // new calls are rejected
+}
+
+func (s *serverStream) receive() error {
+	var calls []carriedCall
+	for {
+		frame := &inFrame{}
+		err := s.stream.RecvMsg(frame)
+		if err == io.EOF {
+			return nil
+		}
+		if err == nil {
+			if calls, err = readCalls(frame.bytes, calls[:0]); err != nil {
+				err = s.Errorf(codes.InvalidArgument, "cannot decode a frame of calls: %w", err)
+			}
+		}
+		if err != nil {
+			return err
+		}
+		for i := range calls {
+			s.out.waitNotFull() // backpressure on a client that does not read responses
+			s.dispatch(&calls[i], frame)
+		}
+		frame.free()
+	}
+}
+
+// dispatch starts a call, or cancels one if the method is empty.
+func (s *serverStream) dispatch(call *carriedCall, frame *inFrame) {
+	if len(call.method) == 0 {
+		s.cancel(call.number)
+		return
+	}
+	m, ok := s.methods[string(call.method)]
+	if !ok {
+		s.respond(call.number, nil, s.Errorf(codes.Unimplemented, "%s is not served here", call.method))
+		return
+	}
+	in := &serverCall{method: m, owner: s, number: call.number, request: call.request, frame: frame}
+	in.ctx, in.cancel = context.WithTimeout(s.context(call), call.timeout())
+	if err := s.admit(in.number, in); err != nil {
+		in.cancel()
+		s.respond(call.number, nil, err)
+		return
+	}
+	frame.refs.Add(1)
+	s.workers.do(in)
+}
+
+// context returns the stream's context with the call's metadata.
+func (s *serverStream) context(call *carriedCall) context.Context {
+	if len(call.metadata) == 0 || len(call.metadata)%2 != 0 {
+		return s.stream.Context()
+	}
+	return metadata.NewIncomingContext(s.stream.Context(), metadata.Pairs(call.metadata...))
+}
+
+// admit registers a call as in flight, or returns the reason to reject it.
+func (s *serverStream) admit(number uint64, c *serverCall) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch _, known := s.calls[number]; {
+	case s.closed:
+		return s.Errorf(codes.Unavailable, "the server is shutting down")
+	case known:
+		return s.Errorf(codes.InvalidArgument, "call %d is already in flight", number)
+	case len(s.calls) >= s.MaxCalls:
+		return s.Errorf(codes.ResourceExhausted, "%d calls are in flight on this connection", len(s.calls))
+	case s.total.Load() >= maxFullStreams*int64(s.MaxCalls):
+		return s.Errorf(codes.ResourceExhausted, "%d calls are in flight on this server", s.total.Load())
+	}
+	s.total.Add(1)
+	s.calls[number] = c
+	s.inFlight.Add(1)
+	return nil
+}
+
+func (s *serverStream) remove(number uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.calls, number)
+	s.total.Add(-1)
+}
+
+func (s *serverStream) cancel(number uint64) {
+	s.mu.Lock()
+	c := s.calls[number]
+	s.mu.Unlock()
+	if c != nil {
+		c.cancel()
+	}
+}
+
+// respond sends resp, or err if it is not nil.
+func (s *serverStream) respond(number uint64, resp any, err error) {
+	if err == nil {
+		if err = s.send(number, answerResponse, resp.(proto.Message)); err == nil {
+			return
+		}
+		err = s.Errorf(codes.Internal, "%w", err)
+	}
+	_ = s.send(number, answerStatus, status.Convert(err).Proto())
+}
+
+func (s *serverStream) send(number uint64, field protowire.Number, message proto.Message) error {
+	size := proto.Size(message)
+	if size > s.MaxResponseBytes-frameOverhead {
+		return fmt.Errorf("the response has %d bytes, at most %d are allowed", size, s.MaxResponseBytes)
+	}
+	return s.out.add(size, func(frame []byte) ([]byte, error) { return appendAnswer(frame, number, field, message, size) })
+}
+
+type serverCall struct {
+	*method
+	owner   *serverStream
+	number  uint64
+	request []byte
+	frame   *inFrame // holds request; nil once released
+	ctx     context.Context
+	cancel  context.CancelFunc
+}
+
+func (c *serverCall) run() {
+	defer c.owner.inFlight.Done()
+	resp, err := c.handler(c.impl, c.ctx, c.decode, c.owner.Interceptor)
+	c.owner.remove(c.number)
+	c.cancel()
+	c.releaseFrame()
+	c.owner.respond(c.number, resp, err)
+}
+
+func (c *serverCall) decode(into any) error {
+	defer c.releaseFrame()
+	if err := proto.Unmarshal(c.request, into.(proto.Message)); err != nil {
+		return c.owner.Errorf(codes.InvalidArgument, "cannot decode the request: %w", err)
+	}
+	return nil
+}
+
+func (c *serverCall) releaseFrame() {
+	if c.frame != nil {
+		c.frame.free()
+		c.frame, c.request = nil, nil
+	}
+}
