@@ -28,7 +28,7 @@ type ReadRequest struct {
 	// 1 to 1,000 keys of 1 to 1,024 bytes.
 	Keys  []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	Stale bool     `protobuf:"varint,2,opt,name=stale,proto3" json:"stale,omitempty"`
-	// The participant that is meant: another one refuses. Empty: the one that is asked.
+	// If set, a participant with a different name rejects the request.
 	Participant   string `protobuf:"bytes,3,opt,name=participant,proto3" json:"participant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -87,7 +87,7 @@ func (x *ReadRequest) GetParticipant() string {
 
 type ReadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// In the order asked.
+	// In the order of the request's keys.
 	Items         []*KeyValue `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -196,9 +196,9 @@ type ScanRequest struct {
 	Prefix string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Keys strictly after this one.
 	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
-	// 1 to 10,000; 0 is 1,000.
+	// 1 to 10,000; 0 means 1,000.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// As of a ReadRequest.
+	// See ReadRequest.participant.
 	Participant   string `protobuf:"bytes,4,opt,name=participant,proto3" json:"participant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -266,7 +266,7 @@ type ScanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Items []*KeyValue            `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
 	More  bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
-	// Locks held at this moment by prepared or executing branches.
+	// The number of locks that prepared or executing branches hold.
 	Locks         uint32 `protobuf:"varint,3,opt,name=locks,proto3" json:"locks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -29,11 +29,10 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type KVClient interface {
-	// Read reads several keys at one point in time. It waits for prepared
-	// writers, at most until the call's deadline (then UNAVAILABLE naming the
-	// transaction); with stale set it does not wait.
+	// Read reads several keys at one point in time. Unless stale is set, it waits for prepared writers. If the
+	// deadline expires first, it returns UNAVAILABLE with the id of the blocking transaction.
 	Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (*ReadResponse, error)
-	// Scan lists committed keys in order, stale: for audits and people.
+	// Scan lists committed keys in order, for audits and inspection. It does not wait for prepared writers.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
 }
 
@@ -69,11 +68,10 @@ func (c *kVClient) Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallO
 // All implementations must embed UnimplementedKVServer
 // for forward compatibility.
 type KVServer interface {
-	// Read reads several keys at one point in time. It waits for prepared
-	// writers, at most until the call's deadline (then UNAVAILABLE naming the
-	// transaction); with stale set it does not wait.
+	// Read reads several keys at one point in time. Unless stale is set, it waits for prepared writers. If the
+	// deadline expires first, it returns UNAVAILABLE with the id of the blocking transaction.
 	Read(context.Context, *ReadRequest) (*ReadResponse, error)
-	// Scan lists committed keys in order, stale: for audits and people.
+	// Scan lists committed keys in order, for audits and inspection. It does not wait for prepared writers.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
 	mustEmbedUnimplementedKVServer()
 }

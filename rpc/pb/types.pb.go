@@ -28,9 +28,9 @@ type Vote int32
 
 const (
 	Vote_VOTE_UNSPECIFIED Vote = 0
-	// The branch's effects, locks and marker are durable; it never decides alone from here on.
+	// The branch's effects, locks and marker are durable; the participant must now wait for the decision.
 	Vote_VOTE_PREPARED Vote = 1
-	// The branch took no lock that matters and has nothing to commit: no phase 2.
+	// The branch has nothing to commit and needs no locks, so it skips phase 2.
 	Vote_VOTE_READ_ONLY Vote = 2
 	Vote_VOTE_ABORTED   Vote = 3
 )
@@ -186,17 +186,17 @@ func (Outcome) EnumDescriptor() ([]byte, []int) {
 	return file_concordat_v1_types_proto_rawDescGZIP(), []int{2}
 }
 
-// How one branch of a decided transaction came to its end.
+// Settled is the final state of one branch of a decided transaction.
 type Settled int32
 
 const (
 	Settled_SETTLED_UNSPECIFIED Settled = 0
-	// The participant acknowledged the decision: it is durable there.
+	// The participant acknowledged that it has durably applied the decision.
 	Settled_SETTLED_DONE Settled = 1
-	// Settled by somebody else, against or before the decision.
+	// The branch was settled outside Concordat, before or contrary to the decision.
 	Settled_HEURISTIC_COMMIT   Settled = 2
 	Settled_HEURISTIC_ROLLBACK Settled = 3
-	// The participant has no trace of the branch that it should have committed.
+	// The participant has no record of a branch that it should have committed.
 	Settled_HEURISTIC_HAZARD Settled = 4
 	// An operator waived the acknowledgement.
 	Settled_GIVEN_UP Settled = 5
@@ -253,31 +253,31 @@ type Reason_Code int32
 
 const (
 	Reason_CODE_UNSPECIFIED Reason_Code = 0
-	// A condition of the payload did not hold (key and value found are in the message).
+	// A condition in the payload was false. The message gives the key and its actual value.
 	Reason_CONDITION Reason_Code = 1
-	// Another transaction held a lock, again and again until the caller's deadline.
+	// Other transactions held a required lock on every attempt until the caller's deadline.
 	Reason_CONFLICT Reason_Code = 2
-	// The prepare budget ended before every vote was in.
+	// The prepare timeout expired before all votes arrived.
 	Reason_TIMEOUT Reason_Code = 3
-	// The participant could not do its work after its bounded retries.
+	// The participant failed to execute the branch, even after retries.
 	Reason_FAILED Reason_Code = 4
-	// The payload is not one the participant understands.
+	// The payload is invalid for this participant.
 	Reason_INVALID Reason_Code = 5
 	// A client or an operator asked for the abort.
 	Reason_REQUESTED Reason_Code = 6
-	// The participant holds other content under this id.
+	// The participant holds different content under this id.
 	Reason_MISMATCH Reason_Code = 7
-	// The participant refused the attempt: it was rolled back, superseded or finished there.
+	// The participant rejected the attempt: it was rolled back, superseded or finished there.
 	Reason_SUPERSEDED Reason_Code = 8
-	// The participant's data is not the data that is registered (restored, wiped).
+	// The participant's data is not the registered incarnation: it was restored or wiped.
 	Reason_INCARNATION Reason_Code = 9
 	// The participant is out of capacity.
 	Reason_EXHAUSTED Reason_Code = 10
-	// A constraint of the participant's data does not allow it (unique, foreign key, check).
+	// The branch violates a constraint (unique, foreign key, check).
 	Reason_CONSTRAINT Reason_Code = 11
-	// The payload asks for what cannot be part of a branch.
+	// The payload contains an operation that is not allowed in a branch.
 	Reason_UNSUPPORTED Reason_Code = 12
-	// The application that runs as the participant, or in its database, refused.
+	// Application code in the participant or its database rejected the branch.
 	Reason_APPLICATION Reason_Code = 13
 )
 
@@ -393,9 +393,8 @@ func (Alert_Severity) EnumDescriptor() ([]byte, []int) {
 	return file_concordat_v1_types_proto_rawDescGZIP(), []int{2, 0}
 }
 
-// Attempt names one try to run a transaction: the cluster's generation, the
-// Raft term of the leader that made it, and a sequence within that term.
-// Attempts are ordered by these three, in this order.
+// Attempt identifies one try to run a transaction: the cluster's generation, the Raft term of the leader that
+// created it, and a sequence number within that term. Attempts are compared by these fields, in this order.
 type Attempt struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Generation    uint32                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
@@ -518,27 +517,27 @@ func (x *Reason) GetMessage() string {
 	return ""
 }
 
-// Alert is a condition that an operator must know of. It is listed while it lasts.
+// Alert is a condition that needs an operator's attention. It is listed while the condition holds.
 type Alert struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What is wrong: undelivered, preparing, needs_operator, disk_reserve, history_lost of
-	// nodes; in_doubt, settle, forgotten, mismatch, generation, instance of participants.
+	// The kind of alert. Nodes raise undelivered, preparing, needs_operator, disk_reserve and history_lost.
+	// Participants raise in_doubt, settle, forgotten, mismatch, generation and instance.
 	Name     string         `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Severity Alert_Severity `protobuf:"varint,2,opt,name=severity,proto3,enum=concordat.v1.Alert_Severity" json:"severity,omitempty"`
-	// Who found it: "cluster", "node/ID" or "participant/NAME".
+	// The origin: "cluster", "node/ID" or "participant/NAME".
 	Source string `protobuf:"bytes,3,opt,name=source,proto3" json:"source,omitempty"`
-	// The participant that it is about; empty if it is about none.
+	// The affected participant, if any.
 	Participant string                 `protobuf:"bytes,4,opt,name=participant,proto3" json:"participant,omitempty"`
 	StartsAt    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=starts_at,json=startsAt,proto3" json:"starts_at,omitempty"`
-	// One line: what is wrong.
+	// A one-line description of the problem.
 	Summary string `protobuf:"bytes,7,opt,name=summary,proto3" json:"summary,omitempty"`
-	// What to do about it.
+	// The recommended action.
 	Action string `protobuf:"bytes,8,opt,name=action,proto3" json:"action,omitempty"`
-	// Some of the transactions that it is about, at most 20, oldest first.
+	// The ids of at most 20 affected transactions, oldest first.
 	Transactions []string `protobuf:"bytes,9,rep,name=transactions,proto3" json:"transactions,omitempty"`
-	// How many they are.
+	// The total number of affected transactions.
 	Count uint64 `protobuf:"varint,10,opt,name=count,proto3" json:"count,omitempty"`
-	// Calls that failed.
+	// The number of failed calls.
 	Retries       uint64 `protobuf:"varint,11,opt,name=retries,proto3" json:"retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

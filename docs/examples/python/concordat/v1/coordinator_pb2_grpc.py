@@ -80,62 +80,60 @@ class CoordinatorServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Submit(self, request, context):
-        """Submit runs a whole transaction. An abort is an answer, not an error.
-        Repeating it with the same id and content attaches to the first.
+        """Submit runs a transaction. An abort is a normal response, not an error. A retry with the same id and content
+        returns the outcome of the original transaction.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Get tells what is known of an id. NOT_FOUND settles nothing: a delayed
-        Submit may still begin.
+        """Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """List shows one node's own copy, page by page.
+        """List returns one page of transactions from this node's local state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Watch streams what becomes of transactions as this node applies it. A
-        stream that broke goes on at any node with the token of its last event,
-        without a gap or a double. EXPIRED: the token is older than what is kept.
+        """Watch streams state changes of transactions as this node applies them. The last event's token resumes a broken
+        stream at any node, without gaps or duplicates. EXPIRED means that the token is older than the retention.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Abort(self, request, context):
-        """Abort aborts a transaction that is not decided, or refuses an id that
-        the cluster does not know, for good. A decided one answers with its outcome.
+        """Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
+        returns the outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resolve(self, request, context):
-        """Resolve is the operator's word: give up branches, acknowledge heuristics.
+        """Resolve records an operator's manual resolution: it gives up branches or acknowledges heuristics.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Retry(self, request, context):
-        """Retry makes the leader call the branches that it would call later at once.
-        It changes no state and is safe at any time.
+        """Retry makes the leader send pending branch calls now instead of after their backoff. It changes no state and
+        is always safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Outcomes(self, request, context):
-        """Outcomes answers participants in doubt, in batches (P7).
+        """Outcomes returns the outcomes of a participant's in-doubt branches (P7).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -479,44 +477,43 @@ class ClusterServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AddParticipant(self, request, context):
-        """AddParticipant registers or changes a participant. Every endpoint is
-        asked who it is before anything is logged.
+        """AddParticipant registers or updates a participant, after verifying the identity of every endpoint.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveParticipant(self, request, context):
-        """RemoveParticipant drains first: no new Begin; it is refused while branches are unfinished.
+        """RemoveParticipant first drains the participant, so that new transactions cannot use it. The participant is not
+        removed while it has unfinished branches.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StateHash(self, request, context):
-        """StateHash hashes this node's replicated state as it stands.
+        """StateHash returns a hash of this node's current replicated state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAlerts(self, request, context):
-        """ListAlerts shows what an operator must know of now: the cluster's alerts,
-        each node's and each participant's own, gathered by the leader.
+        """ListAlerts returns the active alerts of the cluster, nodes and participants. The leader collects them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """TransferLeadership hands the leadership to another node, which is caught up first.
+        """TransferLeadership brings another node up to date and makes it the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Announce(self, request, context):
-        """Announce tells the leader a node's addresses; nodes call it.
+        """Announce reports a node's addresses to the leader. Only nodes call it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -75,37 +75,36 @@ class ParticipantServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Prepare(self, request, context):
-        """Prepare does the branch's work, makes it durable and answers with its vote.
+        """Prepare executes the branch, makes it durable and returns the vote.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Commit(self, request, context):
-        """Commit makes a prepared branch's work final. The answer is an
-        acknowledgement: it is sent when that is durable.
+        """Commit commits a prepared branch. It must not respond before the commit is durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rollback(self, request, context):
-        """Rollback undoes a branch, or leaves a durable tombstone where there is none.
+        """Rollback undoes a branch, or leaves a durable tombstone if the branch is unknown.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Describe(self, request, context):
-        """Describe says who this is; it is also the cheap probe for reachability.
+        """Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Census(self, request, context):
-        """What follows is optional, for participants whose data are in a database
-        that others use as well; UNIMPLEMENTED says that there is none of it.
+        """The remaining methods are optional and apply to participants that keep their data in a shared database. Other
+        participants return UNIMPLEMENTED.
 
         Census lists every prepared transaction of the database. It changes nothing.
         """
@@ -114,15 +113,15 @@ class ParticipantServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Diagnose(self, request, context):
-        """Diagnose looks at the database and its settings. It changes nothing.
+        """Diagnose checks the database and its settings. It changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AcceptInstance(self, request, context):
-        """AcceptInstance is an operator's word that the database, which is another
-        instance than before (restored, failed over), has everything that was promised.
+        """AcceptInstance records an operator's confirmation that a new database instance (after a restore or failover)
+        contains every branch that the old one had prepared or committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
