@@ -26,31 +26,30 @@ func dialConn(t testing.TB, address string, opts ...DialOption) *Conn {
 	return conn
 }
 
-// begin asks an echo, and counts how often done is called.
-func begin(t testing.TB, c *Conn, payload string, timeout time.Duration) (reply *pb.PrepareResponse, ended chan error, forget func()) {
+// startEcho starts a call to an echo server and checks that done is called at most once.
+func startEcho(t testing.TB, c *Conn, payload string, timeout time.Duration) (reply *pb.PrepareResponse, done chan error, cancel func()) {
 	t.Helper()
-	reply, ended = &pb.PrepareResponse{}, make(chan error, 1)
+	reply, done = &pb.PrepareResponse{}, make(chan error, 1)
 	var calls atomic.Int64
-	forget = c.InvokeAsync(pb.Participant_Prepare_FullMethodName, &pb.PrepareRequest{Payload: []byte(payload)}, reply, timeout, func(err error) {
+	cancel = c.InvokeAsync(pb.Participant_Prepare_FullMethodName, &pb.PrepareRequest{Payload: []byte(payload)}, reply, timeout, func(err error) {
 		if n := calls.Add(1); n > 1 {
 			t.Errorf("done is called %d times", n)
 			return
 		}
-		ended <- err
+		done <- err
 	})
-	return reply, ended, forget
+	return reply, done, cancel
 }
 
 // callEcho starts a call and waits for its error.
 func callEcho(t testing.TB, c *Conn, payload string, timeout time.Duration) error {
-	_, ended, _ := begin(t, c, payload, timeout)
-	return <-ended
+	_, done, _ := startEcho(t, c, payload, timeout)
+	return <-done
 }
 
-// ways are the ways that a call of Begin may take: over a stream, to a server that
-// has none, and past an interceptor.
-func ways(t *testing.T, run func(t *testing.T, e *echo, c *Conn, carried bool)) {
-	t.Run("carried", func(t *testing.T) {
+// forEachPath runs a test on each path of InvokeAsync: multiplexed, to a server without Carry, and intercepted.
+func forEachPath(t *testing.T, run func(t *testing.T, e *echo, c *Conn, multiplexed bool)) {
+	t.Run("multiplexed", func(t *testing.T) {
 		e, _, address := serveEcho(t)
 		run(t, e, dialConn(t, address), true)
 	})
@@ -71,74 +70,74 @@ func ways(t *testing.T, run func(t *testing.T, e *echo, c *Conn, carried bool)) 
 	})
 }
 
-// What is begun ends as a unary call does, once, with its own answer.
-func TestBegin(t *testing.T) {
-	ways(t, func(t *testing.T, e *echo, c *Conn, carried bool) {
+// An asynchronous call completes exactly once, with the same result as a unary call.
+func TestInvokeAsync(t *testing.T) {
+	forEachPath(t, func(t *testing.T, e *echo, c *Conn, multiplexed bool) {
 		var all sync.WaitGroup
 		for n := range 200 {
 			all.Go(func() {
 				payload := fmt.Sprintf("%d %s", n, strings.Repeat("x", n*n))
-				reply, ended, forget := begin(t, c, payload, time.Minute)
-				if err := <-ended; err != nil || string(reply.GetResult()) != payload {
-					t.Errorf("asked %.20q, was answered %.20q, %v", payload, reply.GetResult(), err)
+				reply, done, cancel := startEcho(t, c, payload, time.Minute)
+				if err := <-done; err != nil || string(reply.GetResult()) != payload {
+					t.Errorf("sent %.20q, got %.20q, %v", payload, reply.GetResult(), err)
 				}
-				forget() // means nothing any more
-				forget()
+				cancel() // no effect after completion
+				cancel()
 			})
 		}
 		all.Wait()
-		if n := e.carried.Load(); carried && n != 200 || !carried && n != 0 {
-			t.Errorf("%d calls were carried", n)
+		if n := e.multiplexed.Load(); multiplexed && n != 200 || !multiplexed && n != 0 {
+			t.Errorf("%d calls were multiplexed", n)
 		}
 		if err := callEcho(t, c, "large", 0); err == nil {
-			t.Error("an answer that is too large came")
+			t.Error("an oversized response was delivered")
 		}
 		if err := callEcho(t, c, strings.Repeat("x", MaxRequestBytes), 0); status.Code(err) != codes.ResourceExhausted {
-			t.Errorf("a request that is too large comes to %v", err)
+			t.Errorf("oversized request: got %v, want ResourceExhausted", err)
 		}
 		if err := callEcho(t, c, "wait", time.Millisecond); status.Code(err) != codes.DeadlineExceeded {
-			t.Errorf("a call without time comes to %v", err)
+			t.Errorf("expired call: got %v, want DeadlineExceeded", err)
 		}
-		if carried { // a plain one may never leave
-			if gone := <-e.gone; gone != context.DeadlineExceeded {
-				t.Errorf("the callee was told %v", gone)
+		if multiplexed { // a unary call may expire before it is sent
+			if ctxErr := <-e.ctxErr; ctxErr != context.DeadlineExceeded {
+				t.Errorf("the handler's context ended with %v", ctxErr)
 			}
 		}
 		if err := callEcho(t, c, "fail", 0); status.Code(err) != codes.ResourceExhausted && status.Code(err) != codes.Unknown {
-			t.Errorf("a refused call comes to %v", err)
+			t.Errorf("rejected call: got %v", err)
 		}
 		if n := c.mux.InFlight.Load(); n != 0 {
-			t.Errorf("%d calls are under way after all have ended", n)
+			t.Errorf("%d calls are in flight after all completed", n)
 		}
 	})
 }
 
-// A call that is forgotten ends as cancelled at both ends.
-func TestForget(t *testing.T) {
-	ways(t, func(t *testing.T, e *echo, c *Conn, _ bool) {
-		_, ended, forget := begin(t, c, "wait", 0)
-		await(t, func() bool { return e.underway.Load() == 1 })
-		forget()
-		if err := <-ended; status.Code(err) != codes.Canceled {
-			t.Errorf("a forgotten call comes to %v", err)
+// Cancellation reaches both the caller and the handler.
+func TestCancelAsyncCall(t *testing.T) {
+	forEachPath(t, func(t *testing.T, e *echo, c *Conn, _ bool) {
+		_, done, cancel := startEcho(t, c, "wait", 0)
+		await(t, func() bool { return e.inFlight.Load() == 1 })
+		cancel()
+		if err := <-done; status.Code(err) != codes.Canceled {
+			t.Errorf("got %v, want Canceled", err)
 		}
-		if gone := <-e.gone; gone != context.Canceled {
-			t.Errorf("the callee was told %v", gone)
+		if ctxErr := <-e.ctxErr; ctxErr != context.Canceled {
+			t.Errorf("the handler's context ended with %v", ctxErr)
 		}
-		// At whatever moment: done is called once (see begin).
+		// Race the cancellation against the response. startEcho checks that done is called once.
 		var all sync.WaitGroup
 		for n := range 200 {
 			all.Go(func() {
-				_, ended, forget := begin(t, c, "fine", 0)
+				_, done, cancel := startEcho(t, c, "fine", 0)
 				for range n * 20 {
 					select {
-					case err := <-ended:
-						ended <- err
+					case err := <-done:
+						done <- err
 					default:
 					}
 				}
-				forget()
-				if err := <-ended; err != nil && status.Code(err) != codes.Canceled {
+				cancel()
+				if err := <-done; err != nil && status.Code(err) != codes.Canceled {
 					t.Error(err)
 				}
 			})
@@ -147,22 +146,21 @@ func TestForget(t *testing.T) {
 	})
 }
 
-// A connection that is lost ends what is under way on it, and what is begun where no process listens ends as well.
-func TestBegunCallsEndWithTheConnection(t *testing.T) {
+func TestAsyncCallsFailWithoutConnection(t *testing.T) {
 	e, s, address := serveEcho(t)
 	c := dialConn(t, address)
-	_, ended, forget := begin(t, c, "wait", 0)
-	await(t, func() bool { return e.underway.Load() == 1 })
+	_, done, cancel := startEcho(t, c, "wait", 0)
+	await(t, func() bool { return e.inFlight.Load() == 1 })
 	s.Server.Stop()
-	if err := <-ended; status.Code(err) != codes.Unavailable {
-		t.Errorf("a call on a lost connection comes to %v", err)
+	if err := <-done; status.Code(err) != codes.Unavailable {
+		t.Errorf("lost connection: got %v, want Unavailable", err)
 	}
-	forget()
+	cancel()
 	if err := callEcho(t, c, "fine", 0); status.Code(err) != codes.Unavailable {
-		t.Errorf("a call to no process comes to %v", err)
+		t.Errorf("no server: got %v, want Unavailable", err)
 	}
 	_ = c.Close()
 	if err := callEcho(t, c, "fine", 0); err == nil {
-		t.Error("a call on a closed connection was answered")
+		t.Error("a call on a closed connection succeeded")
 	}
 }

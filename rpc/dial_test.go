@@ -14,21 +14,19 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 )
 
-// far is a connection whose first answer takes its time.
-type far struct {
+// slowConn delays its first read.
+type slowConn struct {
 	net.Conn
 	first sync.Once
 	delay time.Duration
 }
 
-func (f *far) Read(b []byte) (int, error) {
-	f.first.Do(func() { time.Sleep(f.delay) }) // the way back, in the bubble's time
+func (f *slowConn) Read(b []byte) (int, error) {
+	f.first.Do(func() { time.Sleep(f.delay) }) // virtual time
 	return f.Conn.Read(b)
 }
 
-// A connection over a long way, or a TLS handshake on a slow machine, takes more
-// than the second that a dial may take. It must come to be all the same: were it
-// given up and begun anew each time, it never would (test/sim).
+// On a slow link, dial and handshake together exceed dialTimeout. The connection must still be established.
 func TestSlowHandshakeConnects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		listener := bufconn.Listen(1 << 16)
@@ -46,7 +44,7 @@ func TestSlowHandshakeConnects(t *testing.T) {
 			if err != nil {
 				return nil, err
 			}
-			return &far{Conn: c, delay: 900 * time.Millisecond}, nil
+			return &slowConn{Conn: c, delay: 900 * time.Millisecond}, nil
 		}))
 		if err != nil {
 			t.Fatal(err)
@@ -58,16 +56,15 @@ func TestSlowHandshakeConnects(t *testing.T) {
 		}
 		_ = conn.Close()
 		server.Stop()
-		time.Sleep(time.Second) // a read on its way comes back
+		time.Sleep(time.Second) // let a delayed read return
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-// A dial to where nothing answers is given up soon, so that a healed network is
-// noticed soon.
-func TestSilentDialIsGivenUp(t *testing.T) {
+// An unanswered dial times out quickly, so that a healed partition is detected quickly.
+func TestUnansweredDialTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dials := make(chan time.Time, 16)
 		conn, err := Dial("silent.example:7001", WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {

@@ -16,7 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// overTheWire is err as the other side gets it.
+// overTheWire returns err as a remote caller receives it.
 func overTheWire(t *testing.T, err error) error {
 	t.Helper()
 	st, ok := status.FromError(err)
@@ -54,7 +54,7 @@ func TestErrorRoundTripOfEveryReason(t *testing.T) {
 				t.Errorf("details %v, want %v", got.Details, want.Details)
 			}
 			got.Details, want.Details = nil, nil
-			got.cause = nil // a deadline or cancellation is known again by its code
+			got.cause = nil // restored from the code for deadlines and cancellations
 			// fmt.Errorf around the sent error puts its text first.
 			want.Message = "wrapped: " + sent.Error()
 			if fmt.Sprintf("%+v", *got) != fmt.Sprintf("%+v", want) {
@@ -67,8 +67,7 @@ func TestErrorRoundTripOfEveryReason(t *testing.T) {
 	}
 }
 
-// A generic retry policy repeats UNAVAILABLE: of what may have begun, only a
-// lost connection may look so, and that is made by the client itself.
+// Generic retry policies retry UNAVAILABLE, so it must be definite. A lost connection is the only exception.
 func TestUnavailableIsDefinite(t *testing.T) {
 	for reason, row := range reasons {
 		if row.code == codes.Unavailable && !row.definite && reason != ReasonConnectionLost {
@@ -112,7 +111,7 @@ func TestFromError(t *testing.T) {
 		t.Error("nil does not stay nil")
 	}
 	if future := FromError(Errorf("FROM_THE_FUTURE", "x")); future.Definite() || future.Retryable() {
-		t.Error("a reason that is not known counts as definite or retryable")
+		t.Error("an unknown reason counts as definite or retryable")
 	}
 	if err := Errorf(ReasonInternal, "write: %w", cause); !errors.Is(err, cause) {
 		t.Error("the cause is lost")
@@ -122,7 +121,7 @@ func TestFromError(t *testing.T) {
 	}
 }
 
-func TestFieldErrorTravels(t *testing.T) {
+func TestFieldErrorRoundTrip(t *testing.T) {
 	err := overTheWire(t, FieldErrorf("branches", "1 to 64", "%d", 65))
 	e := FromError(err)
 	if e.Field != "branches" || e.Limit != "1 to 64" || e.Message != "branches: 1 to 64, got 65" {

@@ -20,30 +20,28 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// echo is a participant that answers by what it is asked.
+// echo is a participant that returns its payload. Some payloads trigger other behavior.
 type echo struct {
 	pb.UnimplementedParticipantServer
-	underway, carried atomic.Int64
-	released          chan struct{} // until then "wait" waits, and "deaf" even if it is cancelled
-	gone              chan error    // why a waiting call ended
+	inFlight, multiplexed atomic.Int64
+	released              chan struct{} // closing it unblocks the "wait" calls
+	ctxErr                chan error    // context errors of "wait" calls
 }
 
 func (e *echo) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
-	e.underway.Add(1)
-	defer e.underway.Add(-1)
+	e.inFlight.Add(1)
+	defer e.inFlight.Add(-1)
 	if m, ok := grpc.Method(ctx); !ok || strings.HasSuffix(m, "/Carry") {
-		e.carried.Add(1)
+		e.multiplexed.Add(1)
 	}
 	switch string(req.GetPayload()) {
 	case "wait":
 		select {
 		case <-e.released:
 		case <-ctx.Done():
-			e.gone <- ctx.Err()
+			e.ctxErr <- ctx.Err()
 			return nil, ctx.Err()
 		}
-	case "deaf":
-		<-e.released
 	case "fail":
 		err := Errorf(ReasonOverloaded, "no")
 		err.RetryAfter = time.Second
@@ -58,7 +56,7 @@ func (e *echo) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepare
 	return &pb.PrepareResponse{Branch: req.GetBranch(), Result: req.GetPayload()}, nil
 }
 
-func newEcho() *echo { return &echo{released: make(chan struct{}), gone: make(chan error, 16)} }
+func newEcho() *echo { return &echo{released: make(chan struct{}), ctxErr: make(chan error, 16)} }
 
 func serveEcho(t testing.TB) (*echo, *Server, string) {
 	t.Helper()
@@ -67,7 +65,7 @@ func serveEcho(t testing.TB) (*echo, *Server, string) {
 	return e, s, serve(t, s)
 }
 
-// servePlain serves an echo as others do, without Carry.
+// servePlain serves an echo on a standard gRPC server, without Carry.
 func servePlain(t testing.TB) (*echo, string) {
 	t.Helper()
 	e, s := newEcho(), grpc.NewServer()
@@ -80,31 +78,30 @@ func dialEcho(t testing.TB, address string) pb.ParticipantClient {
 	return pb.NewParticipantClient(dialConn(t, address))
 }
 
-// occupy has two calls wait, so that every further one is carried.
+// occupy blocks two calls, so that all further calls are multiplexed.
 func occupy(t *testing.T, e *echo, c pb.ParticipantClient) (release func()) {
 	t.Helper()
 	var all sync.WaitGroup
 	for range 2 {
 		all.Go(func() { _, _ = c.Prepare(context.Background(), &pb.PrepareRequest{Payload: []byte("wait")}) })
 	}
-	await(t, func() bool { return e.underway.Load() >= 2 })
+	await(t, func() bool { return e.inFlight.Load() >= 2 })
 	return func() {
 		close(e.released)
 		all.Wait()
 	}
 }
 
-// Many callers share a stream, and each has the answer of its own call. A server that does
-// not know Carry is called one by one, and no call fails for it.
-func TestCallsAreCarried(t *testing.T) {
-	for _, carried := range []bool{true, false} {
+// Concurrent calls share a stream and each gets its own response. Without Carry they fall back to unary calls.
+func TestCallsAreMultiplexed(t *testing.T) {
+	for _, multiplexed := range []bool{true, false} {
 		e, address := servePlain(t)
-		if carried {
+		if multiplexed {
 			e, _, address = serveEcho(t)
 		}
 		c := dialEcho(t, address)
 		release := occupy(t, e, c)
-		before := e.carried.Load()
+		before := e.multiplexed.Load()
 		var callers sync.WaitGroup
 		for n := range 64 {
 			callers.Go(func() {
@@ -112,77 +109,76 @@ func TestCallsAreCarried(t *testing.T) {
 					payload := fmt.Sprintf("%d/%d/%s", n, i, strings.Repeat("x", i*i*20))
 					r, err := c.Prepare(t.Context(), &pb.PrepareRequest{Branch: &pb.BranchRef{Id: payload[:3]}, Payload: []byte(payload)})
 					if err != nil || string(r.GetResult()) != payload || r.GetBranch().GetId() != payload[:3] {
-						t.Errorf("asked %.20q, was answered %.20q, %v", payload, r.GetResult(), err)
+						t.Errorf("sent %.20q, got %.20q, %v", payload, r.GetResult(), err)
 					}
 				}
 			})
 		}
 		callers.Wait()
 		release()
-		if n := e.carried.Load() - before; carried && n != 64*50 || !carried && n != 0 {
-			t.Errorf("%d of %d calls were carried", n, 64*50)
+		if n := e.multiplexed.Load() - before; multiplexed && n != 64*50 || !multiplexed && n != 0 {
+			t.Errorf("%d of %d calls were multiplexed", n, 64*50)
 		}
 	}
 }
 
-// What a call comes to is what it comes to alone.
-func TestCarriedCallsAreCalls(t *testing.T) {
+// A multiplexed call returns the same result as a unary call.
+func TestMultiplexedCallsMatchUnaryCalls(t *testing.T) {
 	e, _, address := serveEcho(t)
 	c := dialEcho(t, address)
-	ask := func(ctx context.Context, payload string) (string, error) {
+	call := func(ctx context.Context, payload string) (string, error) {
 		r, err := c.Prepare(ctx, &pb.PrepareRequest{Payload: []byte(payload)})
 		return string(r.GetResult()), err
 	}
 	with := metadata.AppendToOutgoingContext(t.Context(), "who", "ann", "who", "bob")
-	for _, alone := range []bool{true, false} {
-		if !alone {
+	for _, unary := range []bool{true, false} {
+		if !unary {
 			defer occupy(t, e, c)()
 		}
-		carried := e.carried.Load()
-		if r, err := ask(t.Context(), "fine"); r != "fine" || err != nil {
-			t.Errorf("alone %v: %q, %v", alone, r, err)
+		multiplexed := e.multiplexed.Load()
+		if r, err := call(t.Context(), "fine"); r != "fine" || err != nil {
+			t.Errorf("unary %v: %q, %v", unary, r, err)
 		}
-		_, err := ask(t.Context(), "fail")
+		_, err := call(t.Context(), "fail")
 		if got := FromError(err); got.Reason != ReasonOverloaded || got.RetryAfter != time.Second || got.Message != "no" {
-			t.Errorf("alone %v: an error came as %v", alone, err)
+			t.Errorf("unary %v: an error arrived as %v", unary, err)
 		}
-		if _, err = ask(t.Context(), "panic"); ReasonOf(err) != ReasonInternal {
-			t.Errorf("alone %v: a panic came as %v", alone, err)
+		if _, err = call(t.Context(), "panic"); ReasonOf(err) != ReasonInternal {
+			t.Errorf("unary %v: a panic arrived as %v", unary, err)
 		}
-		if _, err = ask(t.Context(), "large"); err == nil {
-			t.Errorf("alone %v: a response larger than allowed came", alone)
+		if _, err = call(t.Context(), "large"); err == nil {
+			t.Errorf("unary %v: an oversized response was delivered", unary)
 		}
-		if r, err := ask(with, "metadata"); r != "ann+bob" || err != nil {
-			t.Errorf("alone %v: metadata came as %q, %v", alone, r, err)
+		if r, err := call(with, "metadata"); r != "ann+bob" || err != nil {
+			t.Errorf("unary %v: metadata arrived as %q, %v", unary, r, err)
 		}
-		short, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
-		if _, err = ask(short, "wait"); status.Code(err) != codes.DeadlineExceeded {
-			t.Errorf("alone %v: after its deadline a call comes to %v", alone, err)
+		short, cancel := context.WithTimeout(t.Context(), time.Second)
+		if _, err = call(short, "wait"); status.Code(err) != codes.DeadlineExceeded {
+			t.Errorf("unary %v: got %v, want DeadlineExceeded", unary, err)
 		}
 		cancel()
-		if gone := <-e.gone; gone == nil {
-			t.Errorf("alone %v: the server was not told", alone)
+		if ctxErr := <-e.ctxErr; ctxErr == nil {
+			t.Errorf("unary %v: the handler's context did not expire", unary)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
-			await(t, func() bool { return e.underway.Load() >= map[bool]int64{true: 1, false: 3}[alone] })
+			await(t, func() bool { return e.inFlight.Load() >= map[bool]int64{true: 1, false: 3}[unary] })
 			cancel()
 		}()
-		if _, err = ask(ctx, "wait"); status.Code(err) != codes.Canceled {
-			t.Errorf("alone %v: a cancelled call comes to %v", alone, err)
+		if _, err = call(ctx, "wait"); status.Code(err) != codes.Canceled {
+			t.Errorf("unary %v: got %v, want Canceled", unary, err)
 		}
-		if gone := <-e.gone; !errors.Is(gone, context.Canceled) {
-			t.Errorf("alone %v: the server was told %v", alone, gone)
+		if ctxErr := <-e.ctxErr; !errors.Is(ctxErr, context.Canceled) {
+			t.Errorf("unary %v: the handler's context ended with %v", unary, ctxErr)
 		}
-		if n := e.carried.Load() - carried; alone == (n > 0) {
-			t.Errorf("alone %v: %d calls were carried", alone, n)
+		if n := e.multiplexed.Load() - multiplexed; unary == (n > 0) {
+			t.Errorf("unary %v: %d calls were multiplexed", unary, n)
 		}
 	}
 }
 
-// A server that ends answers what it has begun and refuses the rest; then the
-// calls on the stream fail as when a connection is lost, and the next ones use another.
-func TestCarriedCallsEndWithTheServer(t *testing.T) {
+// A stopping server completes the calls in flight, rejects new ones, and does not wait for idle streams.
+func TestMultiplexedCallsDuringShutdown(t *testing.T) {
 	e, s, address := serveEcho(t)
 	c := dialEcho(t, address)
 	release := occupy(t, e, c)
@@ -191,37 +187,37 @@ func TestCarriedCallsEndWithTheServer(t *testing.T) {
 		_, err := c.Prepare(t.Context(), &pb.PrepareRequest{Payload: []byte("wait")})
 		answered <- err
 	}()
-	await(t, func() bool { return e.underway.Load() >= 3 })
+	await(t, func() bool { return e.inFlight.Load() >= 3 })
 	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
 		Stop(s, 10*time.Second)
 	}()
-	for { // until it has heard of the end
+	for { // until the shutdown takes effect
 		if _, err := c.Prepare(t.Context(), &pb.PrepareRequest{Payload: []byte("fine")}); err != nil {
 			if r := ReasonOf(err); r != ReasonShuttingDown && r != ReasonConnectionLost && r != ReasonUnreachable {
-				t.Errorf("a call after the end: %v", err)
+				t.Errorf("call during shutdown: %v", err)
 			}
 			break
 		}
 	}
 	release()
 	if err := <-answered; err != nil {
-		t.Errorf("what was begun came to %v", err)
+		t.Errorf("call in flight: %v", err)
 	}
-	began := time.Now()
+	start := time.Now()
 	<-stopped
-	if took := time.Since(began); took > 5*time.Second {
-		t.Errorf("the server waited %s for streams on which nothing is under way", took)
+	if took := time.Since(start); took > 5*time.Second {
+		t.Errorf("the server waited %s for idle streams", took)
 	}
 }
 
 func BenchmarkCall(b *testing.B) {
 	for _, callers := range []int{1, 2, 4, 16, 64, 256} {
-		for _, carried := range []bool{false, true} {
-			b.Run(fmt.Sprintf("callers=%d/carried=%v", callers, carried), func(b *testing.B) {
+		for _, multiplexed := range []bool{false, true} {
+			b.Run(fmt.Sprintf("callers=%d/multiplexed=%v", callers, multiplexed), func(b *testing.B) {
 				_, address := servePlain(b)
-				if carried {
+				if multiplexed {
 					_, _, address = serveEcho(b)
 				}
 				c := dialEcho(b, address)
@@ -231,7 +227,7 @@ func BenchmarkCall(b *testing.B) {
 	}
 }
 
-// cpu is what this process, which is both ends, has used.
+// cpu returns the CPU time of this process, which runs both client and server.
 func cpu(b *testing.B) time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -245,13 +241,13 @@ func await(t *testing.T, ok func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(2 * time.Minute); !ok(); time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Error("what is waited for does not come")
+			t.Error("timed out waiting for a condition")
 			return
 		}
 	}
 }
 
-// prepareAll has callers make b.N calls together, and reports what CPU one took.
+// prepareAll makes b.N calls from concurrent callers and reports the CPU time per call.
 func prepareAll(b *testing.B, c pb.ParticipantClient, callers int) {
 	var left atomic.Int64
 	left.Store(int64(b.N))

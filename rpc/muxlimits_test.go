@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// heldCoordinator answers Get once it is let go.
+// heldCoordinator blocks each Get until it can receive from hold.
 type heldCoordinator struct {
 	pb.UnimplementedCoordinatorServer
 	in   atomic.Int64
@@ -37,9 +37,8 @@ func serveHeld(t *testing.T, o ServerOptions) (*heldCoordinator, *Server, *Conn)
 	return h, s, dialConn(t, serve(t, s), AlwaysMultiplex())
 }
 
-// TestStopAnswersWhatIsUnderWay: of a server that stops in order, every call that
-// was executed is answered, however many frames that takes.
-func TestStopAnswersWhatIsUnderWay(t *testing.T) {
+// During a graceful stop every executed call gets its response, even if that takes many frames.
+func TestStopCompletesCallsInFlight(t *testing.T) {
 	h, s, c := serveHeld(t, ServerOptions{})
 	const calls = 64
 	var all sync.WaitGroup
@@ -68,8 +67,8 @@ func TestStopAnswersWhatIsUnderWay(t *testing.T) {
 	}
 }
 
-// TestWhoDoesNotReadIsNotRead: answers that the client does not read do not pile up.
-func TestWhoDoesNotReadIsNotRead(t *testing.T) {
+// The server stops reading from a client that does not read its responses.
+func TestSlowReaderGetsBackpressure(t *testing.T) {
 	_, _, c := serveHeld(t, ServerOptions{})
 	stream, err := pb.NewCallsClient(c).Carry(t.Context())
 	if err != nil {
@@ -82,7 +81,7 @@ func TestWhoDoesNotReadIsNotRead(t *testing.T) {
 		return int64(m.HeapAlloc)
 	}
 	before, sent, done := heap(), atomic.Int64{}, make(chan struct{})
-	go func() { // 64 MiB of calls that cost ten times as much to answer
+	go func() { // 64 MiB of calls, whose responses are ten times as large
 		defer close(done)
 		frame := &pb.CallFrame{Calls: slices.Repeat([]*pb.CarriedCall{{Number: 1 << 21, Method: "/x"}}, 100_000)}
 		for n := 0; n < 60 && stream.Send(frame) == nil; n++ {
@@ -90,10 +89,10 @@ func TestWhoDoesNotReadIsNotRead(t *testing.T) {
 		}
 	}()
 	last := int64(-1)
-	for quiet := 0; quiet < 50; { // until nothing is taken any more
+	for quiet := 0; quiet < 50; { // until the sender blocks
 		select {
 		case <-done:
-			t.Fatal("everything was taken")
+			t.Fatal("the server read all calls")
 		case <-time.After(10 * time.Millisecond):
 		}
 		if now := sent.Load(); now == last {
@@ -103,11 +102,10 @@ func TestWhoDoesNotReadIsNotRead(t *testing.T) {
 		}
 	}
 	if grown := heap() - before; grown > 64<<20 {
-		t.Errorf("%d MiB of calls were taken and grew the heap by %d MiB", last>>20, grown>>20)
+		t.Errorf("%d MiB of calls were sent and grew the heap by %d MiB", last>>20, grown>>20)
 	}
 }
 
-// TestCallsAreBoundedOverAllStreams: many streams are no way around the bound.
 func TestCallsAreBoundedOverAllStreams(t *testing.T) {
 	const limit = 64 // times MaxStreams
 	h, _, first := serveHeld(t, ServerOptions{MaxStreams: 1})
@@ -135,8 +133,7 @@ func TestCallsAreBoundedOverAllStreams(t *testing.T) {
 	}
 }
 
-// A message that changes while it is sent is an error of its own call, and the
-// frame stays whole.
+// A request that cannot be encoded fails only its own call and leaves the frame intact.
 func TestFrameAfterAFailure(t *testing.T) {
 	_, _, address := serveEcho(t)
 	c := dialConn(t, address)
@@ -144,18 +141,18 @@ func TestFrameAfterAFailure(t *testing.T) {
 	failed := make(chan error, 1)
 	c.InvokeAsync(pb.Participant_Prepare_FullMethodName, &pb.PrepareRequest{Branch: &pb.BranchRef{Id: "\xff"}}, &pb.PrepareResponse{}, 0, func(err error) { failed <- err })
 	if err := <-failed; err == nil {
-		t.Error("a text that is not UTF-8 was sent")
+		t.Error("invalid UTF-8 was sent")
 	}
 	mustEcho(t, c)
 }
 
-// A stream of hostile bytes ends with an error, and nothing else does.
-func TestHostileFrame(t *testing.T) {
+// A malformed frame fails its own stream and no other.
+func TestMalformedFrame(t *testing.T) {
 	e, _, address := serveEcho(t)
 	c := dialConn(t, address)
-	_, waits, _ := begin(t, c, "wait", 0)
-	await(t, func() bool { return e.underway.Load() == 1 })
-	before := e.carried.Load()
+	_, waits, _ := startEcho(t, c, "wait", 0)
+	await(t, func() bool { return e.inFlight.Load() == 1 })
+	before := e.multiplexed.Load()
 	stream, err := pb.NewCallsClient(c.ClientConn).Carry(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -166,10 +163,10 @@ func TestHostileFrame(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := stream.Recv(); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("a frame that is cut off comes to %v", err)
+		t.Errorf("truncated frame: got %v, want InvalidArgument", err)
 	}
-	if n := e.carried.Load() - before; n != 0 {
-		t.Errorf("%d calls of a frame that is not whole were served", n)
+	if n := e.multiplexed.Load() - before; n != 0 {
+		t.Errorf("%d calls of a truncated frame were served", n)
 	}
 	close(e.released)
 	if err := <-waits; err != nil {
@@ -183,8 +180,7 @@ func workers() int {
 	return strings.Count(string(stacks[:runtime.Stack(stacks, true)]), "mux.(*workerPool).worker(")
 }
 
-// A call that waits keeps no other from being served, however many wait; a pool
-// keeps a bounded number of goroutines, and none once its stream has ended.
+// Blocked calls do not delay others. Idle workers are limited and exit when their stream closes.
 func TestWorkerPool(t *testing.T) {
 	e, s, address := serveEcho(t)
 	c := dialConn(t, address)
@@ -192,15 +188,15 @@ func TestWorkerPool(t *testing.T) {
 	const waiting = maxIdle + 50
 	all := make(chan chan error, waiting)
 	for range waiting {
-		_, ended, _ := begin(t, c, "wait", 0)
-		all <- ended
+		_, done, _ := startEcho(t, c, "wait", 0)
+		all <- done
 	}
-	await(t, func() bool { return e.underway.Load() == waiting })
+	await(t, func() bool { return e.inFlight.Load() == waiting })
 	mustEcho(t, c)
 	close(e.released)
 	close(all)
-	for ended := range all {
-		if err := <-ended; err != nil {
+	for done := range all {
+		if err := <-done; err != nil {
 			t.Error(err)
 		}
 	}
@@ -210,7 +206,7 @@ func TestWorkerPool(t *testing.T) {
 		mustEcho(t, c)
 	}
 	if n := workers(); n > maxIdle || before == 0 {
-		t.Errorf("%d goroutines wait for calls, %d before", n, before)
+		t.Errorf("%d idle workers, %d before", n, before)
 	}
 	Stop(s, 10*time.Second)
 	await(t, func() bool { return workers() == 0 })

@@ -79,7 +79,7 @@ func TestListen(t *testing.T) {
 			case tc.want != "" && err == nil:
 				t.Error("no error")
 			case tc.want != "" && (!strings.Contains(err.Error(), tc.want) || !strings.Contains(err.Error(), "--raft-listen")):
-				t.Errorf("%q names not both --raft-listen and %q", err, tc.want)
+				t.Errorf("%q does not contain both --raft-listen and %q", err, tc.want)
 			}
 		})
 	}
@@ -91,9 +91,8 @@ func TestListen(t *testing.T) {
 	}
 }
 
-// TestListenAsSoonAsThePortIsFree: what is left of a process that was killed may
-// hold its port a little longer than its next process needs to start.
-func TestListenAsSoonAsThePortIsFree(t *testing.T) {
+// A killed process may still hold its port when its successor starts.
+func TestListenWaitsForPort(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -109,7 +108,7 @@ func TestListenAsSoonAsThePortIsFree(t *testing.T) {
 	}
 }
 
-func TestDialRefusesWhatIsNoAddress(t *testing.T) {
+func TestDialRejectsInvalidAddress(t *testing.T) {
 	for _, addr := range []string{"", "host", ":7001", "host:", "host:0", "host:70000", "unix:/tmp/x", "dns:///host:1", "host:http"} {
 		conn, err := Dial(addr)
 		if err == nil {
@@ -159,16 +158,16 @@ func TestServerTurnsPanicsAndPlainErrorsIntoErrors(t *testing.T) {
 	Stop(s, 5*time.Second) // the log is complete
 
 	if e := FromError(panicked); e == nil || e.Reason != ReasonInternal || strings.Contains(e.Message, "boom") {
-		t.Errorf("a panic came as %v", panicked)
+		t.Errorf("a panic arrived as %v", panicked)
 	}
 	if !strings.Contains(log.String(), "boom") || !strings.Contains(log.String(), "serve_test.go") {
-		t.Errorf("the log has not the panic and its stack: %s", log.String())
+		t.Errorf("the log lacks the panic and its stack: %s", log.String())
 	}
 	if ReasonOf(plain) != ReasonInternal {
-		t.Errorf("a plain error came as %v", plain)
+		t.Errorf("a plain error arrived as %v", plain)
 	}
 	if ReasonOf(missing) != ReasonUnimplemented {
-		t.Errorf("a missing method came as %v", missing)
+		t.Errorf("a missing method arrived as %v", missing)
 	}
 	if healthErr != nil || health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
 		t.Errorf("health: %v %v", health, healthErr)
@@ -189,7 +188,7 @@ func (w waiting) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	return nil, ctx.Err()
 }
 
-func TestStopCutsOffCallsAfterItsGrace(t *testing.T) {
+func TestStopAbortsCallsAfterGracePeriod(t *testing.T) {
 	s := NewServer(ServerOptions{Logger: hclog.NewNullLogger()})
 	w := waiting{entered: make(chan struct{})}
 	pb.RegisterClusterServer(s, w)

@@ -1,9 +1,8 @@
-// Package alerting posts alerts to a webhook in the form of Alertmanager's
-// POST /api/v2/alerts. Nodes and participants share it.
+// Package alerting posts the alerts of nodes and participants to a webhook, in the format of Alertmanager's POST
+// /api/v2/alerts.
 //
-// Alertmanager identifies an alert by its labels, and drops one that is not
-// repeated. So no sender has to know what an earlier one has posted: a new
-// leader posts the same labels, and Alertmanager takes both for one alert.
+// Alertmanager identifies an alert by its labels and drops it unless it is repeated. Senders therefore share no
+// state: a new leader posts the same labels, and Alertmanager deduplicates them.
 package alerting
 
 import (
@@ -28,7 +27,7 @@ import (
 )
 
 const (
-	// MaxTransactions is how many transactions an alert names.
+	// MaxTransactions is the maximum number of transaction ids in an alert.
 	MaxTransactions = 20
 	// DefaultRepeat is how often an alert is posted while its condition lasts.
 	DefaultRepeat = time.Minute
@@ -46,8 +45,8 @@ const (
 // Results are the values of the label "result" of Notifier.Posts.
 var Results = []string{"taken", "failed"}
 
-// CheckWebhook returns a *fsm.FieldError about field if raw is not the URL of a
-// webhook. The error does not repeat raw, which may hold a password.
+// CheckWebhook returns a *fsm.FieldError for field unless raw is an HTTP or HTTPS URL. The error omits raw, which
+// may contain a password.
 func CheckWebhook(field, raw string) error {
 	u, err := url.Parse(raw)
 	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" {
@@ -56,7 +55,7 @@ func CheckWebhook(field, raw string) error {
 	return nil
 }
 
-// CheckRepeat returns a *fsm.FieldError about field if the interval is out of bounds.
+// CheckRepeat returns a *fsm.FieldError for field unless d is between 100 ms and 24 h.
 func CheckRepeat(field string, d time.Duration) error {
 	if d < minRepeat || d > maxRepeat {
 		return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("%v to %v", minRepeat, maxRepeat), Got: d.String()}
@@ -64,14 +63,13 @@ func CheckRepeat(field string, d time.Duration) error {
 	return nil
 }
 
-// Notifier posts alerts when they begin, again while they last, and once when
-// they have ended.
+// Notifier posts an alert when it starts firing, every Repeat while it fires, and once when it is resolved.
 type Notifier struct {
-	URL    string // as CheckWebhook accepts it; empty: nothing is posted
+	URL    string // see CheckWebhook; if empty, nothing is posted
 	Repeat time.Duration
-	// GeneratorURL is where an operator can see more; may be empty.
+	// GeneratorURL is an optional link to more details.
 	GeneratorURL string
-	// Alerts returns the present alerts. It is called every second.
+	// Alerts returns the active alerts. It is called every second.
 	Alerts func() []*pb.Alert
 	// ClusterID returns the label "cluster"; empty while it is not known.
 	ClusterID func() string
@@ -79,7 +77,7 @@ type Notifier struct {
 	Logger    hclog.Logger
 }
 
-// message is an alert as Alertmanager takes it.
+// message is an alert in Alertmanager's format.
 type message struct {
 	Labels       map[string]string `json:"labels"`
 	Annotations  map[string]string `json:"annotations"`
@@ -87,13 +85,13 @@ type message struct {
 	EndsAt       time.Time         `json:"endsAt"`
 	GeneratorURL string            `json:"generatorURL,omitempty"`
 
-	key   string    // of its labels
-	at    time.Time // when it was made
-	ended bool
+	key      string    // derived from Labels
+	at       time.Time // creation time
+	resolved bool
 }
 
-// Run posts until ctx ends. It does not post then that the alerts have ended:
-// their conditions may last, and the next leader or process evaluates them.
+// Run posts alerts until ctx is done. It does not resolve them on exit: their conditions may persist, and the next
+// leader or process evaluates them.
 func (n *Notifier) Run(ctx context.Context) {
 	if n.URL != "" {
 		n.run(ctx, &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true})
@@ -123,18 +121,18 @@ func (n *Notifier) run(ctx context.Context, transport http.RoundTripper) {
 			if err != nil {
 				n.Posts.WithLabelValues("failed").Inc()
 				if !failing {
-					n.Logger.Warn("the alert webhook did not take the alerts; they are posted again until it does", "error", err)
+					n.Logger.Warn("cannot post to the alert webhook; retrying", "error", err)
 				}
 				failing, wait = true, retryAfter
 				break
 			}
 			n.Posts.WithLabelValues("taken").Inc()
 			if failing {
-				n.Logger.Info("the alert webhook takes alerts again")
+				n.Logger.Info("the alert webhook accepts alerts again")
 			}
 			failing = false
 			for _, m := range batch {
-				if posted[m.key] = m; m.ended {
+				if posted[m.key] = m; m.resolved {
 					delete(posted, m.key)
 				}
 			}
@@ -142,29 +140,28 @@ func (n *Notifier) run(ctx context.Context, transport http.RoundTripper) {
 	}
 }
 
-// due returns what has to be posted now: alerts that are new or have to be
-// repeated, and those that have ended.
+// due returns the alerts to post now: new ones, resolved ones, and those last posted at least Repeat ago.
 func (n *Notifier) due(posted map[string]message, now time.Time) (due []message) {
-	present := map[string]bool{}
+	active := map[string]bool{}
 	for _, a := range n.Alerts() {
 		m := n.message(a, now)
-		present[m.key] = true
+		active[m.key] = true
 		if last, ok := posted[m.key]; !ok || now.Sub(last.at) >= n.Repeat {
 			due = append(due, m)
 		}
 	}
 	for key, m := range posted {
 		switch {
-		case present[key]:
+		case active[key]:
 		case now.After(m.EndsAt): // the receiver has dropped it
 			delete(posted, key)
 		default:
-			m.EndsAt, m.ended = now, true
+			m.EndsAt, m.resolved = now, true
 			due = append(due, m)
 		}
 	}
 	for i := range due {
-		if due[i].StartsAt.After(now) { // the clock was set back, and Alertmanager refuses an end before the start
+		if due[i].StartsAt.After(now) { // the clock was set back, and Alertmanager rejects an end before the start
 			due[i].StartsAt = now
 		}
 	}
@@ -180,7 +177,7 @@ func (n *Notifier) message(a *pb.Alert, now time.Time) message {
 	}
 }
 
-// labels are the same whichever node posts the alert, and name no transaction.
+// labels returns an alert's labels. They depend neither on the posting node nor on the transactions.
 func (n *Notifier) labels(a *pb.Alert) map[string]string {
 	name := "Concordat" // ConcordatNeedsOperator for needs_operator
 	for word := range strings.SplitSeq(a.GetName(), "_") {
@@ -209,7 +206,7 @@ func annotations(a *pb.Alert) map[string]string {
 	}
 }
 
-// post returns nil if the receiver has taken the alerts.
+// post returns nil if the receiver accepted the alerts.
 func (n *Notifier) post(ctx context.Context, client *http.Client, batch []message) error {
 	body, err := json.Marshal(batch)
 	if err != nil {
@@ -217,7 +214,7 @@ func (n *Notifier) post(ctx context.Context, client *http.Client, batch []messag
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, n.URL, bytes.NewReader(body))
 	if err != nil {
-		return errors.New("the URL cannot be used")
+		return errors.New("invalid URL")
 	}
 	req.Header.Set("Content-Type", "application/json")
 	resp, err := client.Do(req)

@@ -23,21 +23,20 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// receiver is an Alertmanager in memory, and the alerts of the notifier that posts to it.
+// receiver is an in-memory Alertmanager together with the notifier that posts to it.
 type receiver struct {
 	*Notifier
 	t    *testing.T
 	logs bytes.Buffer
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	alerts  []*pb.Alert
-	status  int // of answers; 0: it does not answer
+	status  int // HTTP status of responses; 0 blocks the request
 	tries   []time.Time
 	bodies  []string
 	history []string // of the alerts in bodies: "name participant firing", or resolved
 }
 
-// newReceiver starts a notifier in a bubble of synctest.
 func newReceiver(t *testing.T) *receiver {
 	r := &receiver{t: t, status: http.StatusOK}
 	r.Notifier = &Notifier{
@@ -102,7 +101,7 @@ func (r *receiver) RoundTrip(req *http.Request) (*http.Response, error) {
 	return &http.Response{Status: fmt.Sprint(r.status, " so"), StatusCode: r.status, Body: io.NopCloser(strings.NewReader("because")), Request: req}, nil
 }
 
-// set changes the present alerts and the status of answers.
+// set sets the response status and the active alerts.
 func (r *receiver) set(status int, alerts ...*pb.Alert) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -153,13 +152,13 @@ func TestPostedRepeatedAndResolved(t *testing.T) {
 	})
 }
 
-// The body, to the byte, as POST /api/v2/alerts of Alertmanager wants it.
+// The body matches Alertmanager's POST /api/v2/alerts byte for byte.
 func TestBody(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // time begins at 2000-01-01
 		r := newReceiver(t)
 		disk := &pb.Alert{
 			Name: "disk_reserve", Severity: pb.Alert_CRITICAL, Source: "node/n2", StartsAt: timestamppb.New(time.Now().Add(time.Hour)),
-			Summary: "the disk has 1 % left", Action: "make room",
+			Summary: "the disk has 1 % left", Action: "free disk space",
 		}
 		r.set(http.StatusOK, undelivered("seats", "b-1", "b-2"), disk)
 		defer r.start()()
@@ -170,7 +169,7 @@ func TestBody(t *testing.T) {
 			`"retries":"20","summary":"participant seats has not applied decisions","transactions":"b-1, b-2"},` +
 			`"startsAt":"2000-01-01T00:00:00Z","endsAt":"2000-01-01T00:04:00Z","generatorURL":"http://n1:7080/"},` +
 			`{"labels":{"alertname":"ConcordatDiskReserve","cluster":"c1","kind":"disk_reserve","node":"n2","severity":"critical"},` +
-			`"annotations":{"action":"make room","count":"0","description":"the disk has 1 % left. What to do: make room.",` +
+			`"annotations":{"action":"free disk space","count":"0","description":"the disk has 1 % left. What to do: free disk space.",` +
 			`"retries":"0","summary":"the disk has 1 % left","transactions":""},` +
 			`"startsAt":"2000-01-01T00:00:00Z","endsAt":"2000-01-01T00:04:00Z","generatorURL":"http://n1:7080/"}]`
 		if len(r.bodies) != 1 || r.bodies[0] != want {
@@ -179,7 +178,7 @@ func TestBody(t *testing.T) {
 	})
 }
 
-// A receiver that does not take alerts is tried again, logged once, and gets what lasts then.
+// A failing receiver is retried and logged once. After it recovers, it gets the alerts that are still active.
 func TestReceiverFailsAndRecovers(t *testing.T) {
 	for _, status := range []int{0, 307, 404, 503} {
 		t.Run(fmt.Sprint(status), func(t *testing.T) {
@@ -196,7 +195,7 @@ func TestReceiverFailsAndRecovers(t *testing.T) {
 				time.Sleep(postTimeout + retryAfter)
 				r.wants("undelivered seats firing")
 				logs := r.logs.String()
-				if strings.Count(logs, "[WARN]") != 1 || strings.Count(logs, "takes alerts again") != 1 || strings.Contains(logs, "secret") {
+				if strings.Count(logs, "[WARN]") != 1 || strings.Count(logs, "accepts alerts again") != 1 || strings.Contains(logs, "secret") {
 					t.Errorf("logged\n%s", logs)
 				}
 			})
@@ -204,7 +203,7 @@ func TestReceiverFailsAndRecovers(t *testing.T) {
 	}
 }
 
-// The end of an alert is not posted when the receiver has dropped it already.
+// An alert that has expired at the receiver is not posted as resolved.
 func TestReceiverFailsUntilTheAlertExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newReceiver(t)
@@ -219,7 +218,7 @@ func TestReceiverFailsUntilTheAlertExpires(t *testing.T) {
 	})
 }
 
-// A leader that is deposed posts no end: the next one evaluates the condition, and posts the same labels.
+// A deposed leader does not resolve its alerts. The next leader posts the same labels.
 func TestNextNotifierContinues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newReceiver(t)
@@ -234,12 +233,12 @@ func TestNextNotifierContinues(t *testing.T) {
 		r.wants("undelivered seats firing", "undelivered seats firing")
 		labels := func(body string) string { return body[:strings.Index(body, `"annotations"`)] }
 		if labels(r.bodies[0]) != labels(r.bodies[1]) {
-			t.Errorf("other labels: %s", r.bodies)
+			t.Errorf("labels differ: %s", r.bodies)
 		}
 	})
 }
 
-func TestEndsWhileThePostHangs(t *testing.T) {
+func TestRunExitsDuringBlockedPost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newReceiver(t)
 		r.set(0, undelivered("seats", "a"))
@@ -296,7 +295,7 @@ func TestRunOverHTTP(t *testing.T) {
 	cancel()
 	<-done
 	if len(got) != 0 || strings.Contains(r.logs.String(), "secret") {
-		t.Errorf("%d requests more; logged\n%s", len(got), &r.logs)
+		t.Errorf("%d extra requests; logged\n%s", len(got), &r.logs)
 	}
 }
 

@@ -11,20 +11,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// statusTimeout bounds the wait for one node's status where all are asked: a
-// dead one must not hide the others.
+// statusTimeout limits the wait for each node when several are queried, so that a dead one does not block the
+// rest.
 const statusTimeout = time.Second
 
-// NodeStatus is one node's answer, or why there is none.
+// NodeStatus is the result of a status request to Address: either Status or Err is set.
 type NodeStatus struct {
-	// Address is where it was asked.
 	Address string
 	Status  *pb.StatusResponse
 	Err     error
 }
 
-// Status asks the node at that address, once; an empty address asks any node,
-// with retries.
+// Status returns the status of the node at the given address, without retries. If node is empty, it queries any
+// node and retries.
 func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, error) {
 	run := c.onAnyNode
 	if node != "" {
@@ -35,62 +34,53 @@ func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, e
 		return nil, err
 	}
 	if id := c.cluster.Load(); id == nil || *id == resp.GetClusterId() {
-		c.sawIndex(resp.GetAppliedIndex())
-		c.route.learn(resp)
+		c.observeIndex(resp.GetAppliedIndex())
+		c.router.update(resp)
 	}
 	return resp, nil
 }
 
-// StatusAll asks every node that is known or that an answer names, each once
-// and for at most a second. The order is that of the addresses. A node that
-// answers at several addresses, or not at all of them, is in it once.
+// StatusAll queries all known nodes and the nodes that they list, each for at most one second. The result is
+// sorted by address. A node that has several addresses appears once.
 func (c *Client) StatusAll(ctx context.Context) []NodeStatus {
-	asked := make(map[string]bool)
 	var all []NodeStatus
-	for {
-		var fresh []string
-		for _, n := range c.Nodes() {
-			if !asked[n] {
-				asked[n] = true
-				fresh = append(fresh, n)
-			}
-		}
-		if len(fresh) == 0 {
-			break
-		}
-		all = append(all, c.statusOf(ctx, fresh)...)
+	queried := func(addr string) bool {
+		return slices.ContainsFunc(all, func(n NodeStatus) bool { return n.Address == addr })
+	}
+	for nodes := c.Nodes(); len(nodes) > 0; nodes = slices.DeleteFunc(c.Nodes(), queried) {
+		all = append(all, c.statusOf(ctx, nodes)...)
 	}
 	all = withoutAliases(all)
 	slices.SortFunc(all, func(a, b NodeStatus) int { return strings.Compare(a.Address, b.Address) })
 	return all
 }
 
-// withoutAliases drops further addresses of nodes that answered: the address
-// that a node announces to the others may not be the one it was reached at.
+// withoutAliases keeps one entry for each node that responded. The address that a node announces may differ from
+// the one at which the client reached it.
 func withoutAliases(all []NodeStatus) []NodeStatus {
-	answered := make(map[string]bool) // by id
+	responded := make(map[string]bool) // by id
 	announced := make(map[string]string)
 	for _, n := range all {
 		for _, info := range n.Status.GetNodes() {
 			announced[info.GetRpcAddress()] = info.GetId()
 		}
 	}
-	var once []NodeStatus
+	var unique []NodeStatus
 	for _, n := range all {
-		if id := n.Status.GetNode(); n.Err == nil && !answered[id] {
-			answered[id] = true
-			once = append(once, n)
+		if id := n.Status.GetNode(); n.Err == nil && !responded[id] {
+			responded[id] = true
+			unique = append(unique, n)
 		}
 	}
 	for _, n := range all {
-		if n.Err != nil && !answered[announced[n.Address]] {
-			once = append(once, n)
+		if n.Err != nil && !responded[announced[n.Address]] {
+			unique = append(unique, n)
 		}
 	}
-	return once
+	return unique
 }
 
-// statusOf asks the given nodes at the same moment.
+// statusOf queries the nodes concurrently.
 func (c *Client) statusOf(ctx context.Context, nodes []string) []NodeStatus {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -106,19 +96,19 @@ func (c *Client) statusOf(ctx context.Context, nodes []string) []NodeStatus {
 	return out
 }
 
-// StateHash asks the node at that address for the hash of its replicated state.
+// StateHash returns the hash of the replicated state of the node at the given address.
 func (c *Client) StateHash(ctx context.Context, node string) (*pb.StateHashResponse, error) {
 	return invoke(ctx, c.onNode(node), pb.NewClusterClient, pb.ClusterClient.StateHash, &pb.StateHashRequest{})
 }
 
-// Retry has the leader make at once the calls of a transaction, or of all with
-// a branch at one participant, that it would make later. It changes no state.
+// Retry makes the leader send the pending calls of one transaction or participant now instead of after their
+// backoff. It changes no state.
 func (c *Client) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResponse, error) {
-	return ask(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Retry, req)
+	return invokeAny(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Retry, req)
 }
 
-// TransferLeadership hands the leadership to the named node, or to the one that
-// is furthest if the name is empty. Transactions under way go on there.
+// TransferLeadership transfers leadership to the named node, or to the most up-to-date one if node is empty.
+// Running transactions continue on the new leader.
 func (c *Client) TransferLeadership(ctx context.Context, node string) (*pb.TransferLeadershipResponse, error) {
 	req := &pb.TransferLeadershipRequest{Node: node}
 	err := c.onAnyNode(ctx, func(ctx context.Context, conn *rpc.Conn) error {
@@ -132,28 +122,27 @@ func (c *Client) TransferLeadership(ctx context.Context, node string) (*pb.Trans
 	if err != nil {
 		return nil, err
 	}
-	return ask(ctx, c, pb.NewClusterClient, pb.ClusterClient.TransferLeadership, req)
+	return invokeAny(ctx, c, pb.NewClusterClient, pb.ClusterClient.TransferLeadership, req)
 }
 
-// ListParticipants lists the registry.
+// ListParticipants returns the registered participants.
 func (c *Client) ListParticipants(ctx context.Context) ([]*pb.ParticipantInfo, error) {
-	resp, err := ask(ctx, c, pb.NewClusterClient, pb.ClusterClient.ListParticipants, &pb.ListParticipantsRequest{})
+	resp, err := invokeAny(ctx, c, pb.NewClusterClient, pb.ClusterClient.ListParticipants, &pb.ListParticipantsRequest{})
 	return resp.GetParticipants(), err
 }
 
-// AddParticipant registers or changes a participant. The cluster asks every
-// endpoint who it is first.
+// AddParticipant registers or updates a participant. The cluster first verifies the identity of every endpoint.
 func (c *Client) AddParticipant(ctx context.Context, req *pb.AddParticipantRequest) (*pb.ParticipantInfo, error) {
-	return change(ctx, c, pb.NewClusterClient, pb.ClusterClient.AddParticipant, req)
+	return mutate(ctx, c, pb.NewClusterClient, pb.ClusterClient.AddParticipant, req)
 }
 
 // RemoveParticipant drains and removes a participant (P18).
 func (c *Client) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipantRequest) (*pb.ParticipantInfo, error) {
-	return change(ctx, c, pb.NewClusterClient, pb.ClusterClient.RemoveParticipant, req)
+	return mutate(ctx, c, pb.NewClusterClient, pb.ClusterClient.RemoveParticipant, req)
 }
 
-// ListAlerts lists what an operator must know of now: what the leader, every
-// node and every participant have raised, and which of them did not answer.
+// ListAlerts returns the active alerts of the cluster, nodes and participants, and the sources that did not
+// respond.
 func (c *Client) ListAlerts(ctx context.Context) (*pb.ListAlertsResponse, error) {
-	return ask(ctx, c, pb.NewClusterClient, pb.ClusterClient.ListAlerts, &pb.ListAlertsRequest{})
+	return invokeAny(ctx, c, pb.NewClusterClient, pb.ClusterClient.ListAlerts, &pb.ListAlertsRequest{})
 }

@@ -12,28 +12,21 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Client talks to a cluster. Given the address of any node it finds the
-// others and the leader, and repeats what failed at another node, by id, until
-// it is answered or the context ends (P10). A context without a deadline gets
-// DefaultDeadline. A Client is safe for concurrent use; it runs no goroutine
-// of its own between calls.
+// Client is a client of one cluster. From the address of any node it discovers the others and the leader. It
+// retries a failed call at another node, with the same id, until it succeeds or its context is done (P10). A
+// context without a deadline gets rpc.DefaultDeadline. A Client is safe for concurrent use.
 type Client struct {
-	pool  *rpc.Pool
-	route *route
-	// listed are the addresses that the client was given, and cluster is the id of their
-	// cluster, once it is known.
-	listed  []string
-	cluster atomic.Pointer[string]
-	// index is the highest log index seen in any answer: the since of new ids.
-	index atomic.Uint64
-	// patience is how long a try may go unanswered before the process is probed.
-	patience time.Duration
+	pool       *rpc.Pool
+	router     *router
+	listed     []string               // the addresses passed to New
+	cluster    atomic.Pointer[string] // the cluster's id, once known
+	index      atomic.Uint64          // highest log index in any response; the since of new ids
+	probeAfter time.Duration
 }
 
-// New makes a client from the addresses, host:port, of some nodes of a
-// cluster. It does not connect yet. If one of them is of another cluster than most, it
-// is not used; if the clusters have equally many, calls that change something fail. The
-// caller closes the client.
+// New returns a client for the cluster that has the given nodes (1 to 32 addresses, host:port). It connects on
+// first use. If the nodes belong to different clusters, the client uses the cluster with the most; on a tie,
+// mutating calls fail. The caller must close the client.
 func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 	nodes = distinct(nodes)
 	if len(nodes) == 0 || len(nodes) > maxKnownNodes {
@@ -45,10 +38,10 @@ func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 		}
 	}
 	pool := rpc.NewPool(func(addr string) (*rpc.Conn, error) { return rpc.Dial(addr, opts...) })
-	return &Client{pool: pool, route: newRoute(nodes), listed: nodes, patience: patience}, nil
+	return &Client{pool: pool, router: newRouter(nodes), listed: nodes, probeAfter: probeAfter}, nil
 }
 
-// distinct is nodes without repetitions, in the order given.
+// distinct returns nodes without duplicates, in their original order.
 func distinct(nodes []string) []string {
 	var out []string
 	for _, n := range nodes {
@@ -62,14 +55,13 @@ func distinct(nodes []string) []string {
 // Close closes every connection; calls in progress fail.
 func (c *Client) Close() error { return c.pool.Close() }
 
-// Nodes lists the addresses of every known node, the leader first if it is known.
-func (c *Client) Nodes() []string { return c.route.known() }
+// Nodes returns the addresses of every known node, the leader first if it is known.
+func (c *Client) Nodes() []string { return c.router.known() }
 
-// Index is the highest log index seen in any answer; 0 if there was none.
+// Index returns the highest log index seen in any response, or 0.
 func (c *Client) Index() uint64 { return c.index.Load() }
 
-// sawIndex remembers the index of an answer.
-func (c *Client) sawIndex(index uint64) {
+func (c *Client) observeIndex(index uint64) {
 	for {
 		old := c.index.Load()
 		if index <= old || c.index.CompareAndSwap(old, index) {
@@ -78,57 +70,57 @@ func (c *Client) sawIndex(index uint64) {
 	}
 }
 
-// Get tells what is known of an id. NOT_FOUND settles nothing (P10).
+// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it (P10).
 func (c *Client) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionResponse, error) {
-	return ask(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Get, req)
+	return invokeAny(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Get, req)
 }
 
-// List lists transactions, by id.
+// List returns one page of transactions.
 func (c *Client) List(ctx context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
-	return ask(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.List, req)
+	return invokeAny(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.List, req)
 }
 
-// Abort aborts a transaction that is not decided, or refuses an unknown id for good. A
-// decided one answers with its outcome, COMMIT included. To settle an UnknownOutcome, pass
-// its ID and Since.
+// Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
+// returns the outcome, which may be COMMIT. To resolve an rpc.UnknownOutcome, pass its ID and Since.
 func (c *Client) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.TransactionResponse, error) {
-	return change(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Abort, req)
+	return mutate(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Abort, req)
 }
 
-// Resolve is the operator's word on a decided transaction.
+// Resolve records an operator's manual resolution of a decided transaction.
 func (c *Client) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.TransactionResponse, error) {
-	return change(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Resolve, req)
+	return mutate(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Resolve, req)
 }
 
-// Outcomes asks one node about branches in doubt (P7), once. Any of Nodes may know them.
+// Outcomes queries one node, which may be any of Nodes, for the outcomes of in-doubt branches (P7). It does not
+// retry.
 func (c *Client) Outcomes(ctx context.Context, node string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
 	return invoke(ctx, c.onNode(node), pb.NewCoordinatorClient, pb.CoordinatorClient.Outcomes, req)
 }
 
-// change is ask for a call that changes something: the client's cluster must be known.
-func change[Service, Req, Resp any](
+// mutate is like invokeAny, but first identifies the cluster so that the call cannot modify the wrong one.
+func mutate[Service, Req, Resp any](
 	ctx context.Context, c *Client, service func(grpc.ClientConnInterface) Service,
 	method func(Service, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
 ) (resp Resp, err error) {
 	if err := c.identify(ctx); err != nil {
 		return resp, err
 	}
-	return ask(ctx, c, service, method, req)
+	return invokeAny(ctx, c, service, method, req)
 }
 
-// ask calls a method at any node, with retries.
-func ask[Service, Req, Resp any](
+// invokeAny calls a method at any node, with retries.
+func invokeAny[Service, Req, Resp any](
 	ctx context.Context, c *Client, service func(grpc.ClientConnInterface) Service,
 	method func(Service, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
 ) (Resp, error) {
 	resp, err := invoke(ctx, c.onAnyNode, service, method, req)
 	if r, ok := any(resp).(interface{ GetIndex() uint64 }); ok {
-		c.sawIndex(r.GetIndex())
+		c.observeIndex(r.GetIndex())
 	}
 	return resp, err
 }
 
-// invoke calls a method of a gRPC service. run chooses the process, and may repeat the call.
+// invoke calls a method of a gRPC service. run chooses the process, and may retry the call.
 func invoke[Service, Req, Resp any](
 	ctx context.Context, run func(context.Context, callFunc) error, service func(grpc.ClientConnInterface) Service,
 	method func(Service, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -9,7 +10,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
-
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/rpc"
@@ -24,7 +24,7 @@ func TestNewChecksAddresses(t *testing.T) {
 	}
 }
 
-func TestCallsGoToALivingNode(t *testing.T) {
+func TestCallsSkipDeadNodes(t *testing.T) {
 	n, dead := startNode(t), deadAddress(t)
 	n.setStatus(&pb.StatusResponse{AppliedIndex: 100, Nodes: []*pb.NodeInfo{{Id: "n1", RpcAddress: dead}}})
 	c := clientOf(t, dead, n.addr, deadAddress(t))
@@ -37,7 +37,7 @@ func TestCallsGoToALivingNode(t *testing.T) {
 		t.Errorf("the highest index seen is %d, want 300", c.Index())
 	}
 	if _, err := c.Abort(ctx, &pb.AbortRequest{Id: "a"}); rpc.ReasonOf(err) != rpc.ReasonUnimplemented {
-		t.Errorf("a refusal came as %v", err)
+		t.Errorf("got %v, want UNIMPLEMENTED", err)
 	}
 }
 
@@ -93,13 +93,12 @@ func TestStatusAllFindsEveryNode(t *testing.T) {
 }
 
 func named(st *pb.StatusResponse, node string) *pb.StatusResponse {
-	of := proto.Clone(st).(*pb.StatusResponse) //nolint:forcetypeassert // Clone keeps the type
+	of := proto.CloneOf(st)
 	of.Node = node
 	return of
 }
 
-// TestStatusAllShowsANodeOnce: the address that a node announces may mean
-// nothing where the client runs, as outside of a network of containers.
+// A node's announced address may be unreachable for the client, for example outside a container network.
 func TestStatusAllShowsANodeOnce(t *testing.T) {
 	a, b := startNode(t), startNode(t)
 	st := &pb.StatusResponse{Nodes: []*pb.NodeInfo{{Id: "n1", RpcAddress: deadAddress(t)}, {Id: "n2", RpcAddress: deadAddress(t)}}}
@@ -111,7 +110,7 @@ func TestStatusAllShowsANodeOnce(t *testing.T) {
 	}
 }
 
-// An address that only the nodes can reach must not cost every call a try.
+// The client must not try an unreachable leader on every call.
 func TestUnreachableLeaderIsNotPreferredAgain(t *testing.T) {
 	follower, dead := startNode(t), deadAddress(t)
 	follower.setStatus(&pb.StatusResponse{AppliedIndex: 5, LeaderRpcAddress: dead, Nodes: []*pb.NodeInfo{
@@ -124,7 +123,7 @@ func TestUnreachableLeaderIsNotPreferredAgain(t *testing.T) {
 	for range 3 {
 		mustSubmit(t, c)
 	}
-	if got := c.route.pick(); got != follower.addr {
+	if got := c.router.pick(); got != follower.addr {
 		t.Errorf("the next call would go to %s", got)
 	}
 }
@@ -145,12 +144,12 @@ func TestOutcomesAsksTheNodeNamed(t *testing.T) {
 // keyValue answers every read of a key with that key.
 type keyValue struct {
 	pb.UnimplementedKVServer
-	refuse *rpc.Error
+	reject *rpc.Error
 }
 
 func (k keyValue) Read(_ context.Context, req *pb.ReadRequest) (*pb.ReadResponse, error) {
-	if k.refuse != nil {
-		return nil, k.refuse
+	if k.reject != nil {
+		return nil, k.reject
 	}
 	var resp pb.ReadResponse
 	for _, key := range req.GetKeys() {
@@ -163,14 +162,20 @@ func startKV(t *testing.T, k keyValue) string {
 	t.Helper()
 	s := rpc.NewServer(rpc.ServerOptions{Logger: hclog.NewNullLogger()})
 	pb.RegisterKVServer(s, k)
-	return serve(t, s)
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	go func() { _ = s.Serve(l) }()
+	t.Cleanup(s.Stop)
+	return l.Addr().String()
 }
 
 func TestReadKVTriesEveryEndpoint(t *testing.T) {
 	n := startNode(t)
 	n.participants = []*pb.ParticipantInfo{
 		{Name: "seats", Endpoints: []string{deadAddress(t), startKV(t, keyValue{})}},
-		{Name: "locked", Endpoints: []string{startKV(t, keyValue{refuse: &rpc.Error{Reason: rpc.ReasonLocked, Txn: "booking-42"}})}},
+		{Name: "locked", Endpoints: []string{startKV(t, keyValue{reject: &rpc.Error{Reason: rpc.ReasonLocked, Txn: "booking-42"}})}},
 		{Name: "gone", Endpoints: []string{deadAddress(t)}},
 	}
 	c := newTestClient(t, n)
@@ -186,9 +191,9 @@ func TestReadKVTriesEveryEndpoint(t *testing.T) {
 	if e := rpc.FromError(err); e.Reason != rpc.ReasonUnreachable || e.Participant != "gone" {
 		t.Errorf("gone: %+v", e)
 	}
-	_, err = c.ReadKV(within(t, 10*time.Second), "nobody", "a")
-	if e := rpc.FromError(err); e.Reason != rpc.ReasonParticipantUnknown || e.Participant != "nobody" {
-		t.Errorf("nobody: %+v", e)
+	_, err = c.ReadKV(within(t, 10*time.Second), "unknown", "a")
+	if e := rpc.FromError(err); e.Reason != rpc.ReasonParticipantUnknown || e.Participant != "unknown" {
+		t.Errorf("unknown: %+v", e)
 	}
 }
 
@@ -207,23 +212,23 @@ func TestClosedClient(t *testing.T) {
 	}
 }
 
-func TestRouteKnowsTheLeaderFirst(t *testing.T) {
-	r := newRoute([]string{"a:1", "b:1", "c:1"})
+func TestRouterPrefersLeader(t *testing.T) {
+	r := newRouter([]string{"a:1", "b:1", "c:1"})
 	r.failed("a:1", &rpc.Error{Reason: rpc.ReasonNotLeader, LeaderAddress: "c:1"})
 	if got := r.known(); !slices.Equal(got, []string{"c:1", "a:1", "b:1"}) {
 		t.Errorf("got %v", got)
 	}
-	// The leader falls silent: the nodes are asked in turn, and no address is lost.
+	// When the leader is lost, the rotation continues with the next node.
 	r.failed("c:1", &rpc.Error{Reason: rpc.ReasonConnectionLost})
 	if got := r.pick(); got != "b:1" {
 		t.Errorf("next is %s, want b:1", got)
 	}
 	r.failed("b:1", &rpc.Error{Reason: rpc.ReasonOverloaded})
 	if got := r.pick(); got != "b:1" {
-		t.Errorf("an overloaded node was left for %s", got)
+		t.Errorf("switched from an overloaded node to %s", got)
 	}
 	// Addresses in answers are checked.
 	if r.failed("b:1", &rpc.Error{Reason: rpc.ReasonNotLeader, LeaderAddress: "unix:/x"}) {
-		t.Error("followed a hint that is no address")
+		t.Error("followed an invalid leader address")
 	}
 }

@@ -7,7 +7,7 @@
 //	watch.go        Watch: an event stream that resumes after failures
 //	identify.go     determines the cluster that the configured nodes belong to
 //	retry.go        backoff, liveness probes, and the choice of the error to return
-//	route.go        tracks the known nodes and the leader
+//	router.go       tracks the known nodes and the leader
 //
 // Calls fail with an *rpc.Error; Submit can also fail with an *rpc.UnknownOutcome.
 package client

@@ -9,14 +9,13 @@ import (
 )
 
 // startForeign serves a node of another cluster.
-func startForeign(t *testing.T) *scripted {
+func startForeign(t *testing.T) *fakeNode {
 	n := startNode(t)
 	n.setStatus(&pb.StatusResponse{ClusterId: "staging", AppliedIndex: 9000})
 	return n
 }
 
-// One address of the list leads to another cluster: nothing is submitted there,
-// whichever is asked first, and its log index is not taken for one of ours.
+// The client neither submits to a node of another cluster nor adopts its log index.
 func TestNodeOfAnotherClusterIsNotUsed(t *testing.T) {
 	foreign, a, b := startForeign(t), startNode(t), startNode(t)
 	c := newTestClient(t, foreign, a, b)
@@ -28,21 +27,20 @@ func TestNodeOfAnotherClusterIsNotUsed(t *testing.T) {
 	}
 }
 
-// An answer from an address that is not in the caller's list does not tell which
-// cluster is meant: the listed ones are asked then.
+// A response from an unlisted address does not identify the cluster.
 func TestAnswerOfAnUnlistedNode(t *testing.T) {
-	answers := []NodeStatus{{Address: "127.0.0.1:7001", Status: &pb.StatusResponse{ClusterId: "c"}}}
-	if id, err := clusterOf([]string{"localhost:7001"}, answers, 1); err == nil {
+	statuses := []NodeStatus{{Address: "127.0.0.1:7001", Status: &pb.StatusResponse{ClusterId: "c"}}}
+	if id, err := clusterOf([]string{"localhost:7001"}, statuses, 1); err == nil {
 		t.Errorf("the cluster is %q", id)
 	}
-	answers[0].Address = "localhost:7001"
-	if id, err := clusterOf([]string{"localhost:7001"}, answers, 1); err != nil || id != "c" {
+	statuses[0].Address = "localhost:7001"
+	if id, err := clusterOf([]string{"localhost:7001"}, statuses, 1); err != nil || id != "c" {
 		t.Errorf("got %q, %v", id, err)
 	}
 }
 
-// The only node that answers is of another cluster than the rest of the list may be.
-func TestOneOfManyNodesIsNoCluster(t *testing.T) {
+// If only a minority of the listed nodes responds, it may belong to the wrong cluster.
+func TestMinorityDoesNotIdentifyCluster(t *testing.T) {
 	foreign := startForeign(t)
 	c := clientOf(t, deadAddress(t), deadAddress(t), foreign.addr)
 	_, err := c.Submit(within(t, time.Second), booking())
@@ -53,7 +51,7 @@ func TestOneOfManyNodesIsNoCluster(t *testing.T) {
 
 func TestNodesOfTwoClusters(t *testing.T) {
 	ours, foreign := startNode(t), startForeign(t)
-	for _, nodes := range [][]*scripted{{ours, foreign}, {foreign, ours}} {
+	for _, nodes := range [][]*fakeNode{{ours, foreign}, {foreign, ours}} {
 		_, err := newTestClient(t, nodes...).Submit(within(t, 10*time.Second), booking())
 		if rpc.ReasonOf(err) != rpc.ReasonWrongCluster || !rpc.FromError(err).Definite() || len(ours.requests())+len(foreign.requests()) != 0 {
 			t.Errorf("got %v after %v, %v", err, ours.requests(), foreign.requests())

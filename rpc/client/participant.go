@@ -10,28 +10,26 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Census lists every prepared transaction of the database under a participant.
-// UNIMPLEMENTED says that its data are in no database.
+// Census lists all prepared transactions in a participant's database. It returns UNIMPLEMENTED if there is no
+// database.
 func (c *Client) Census(ctx context.Context, participant string) (*pb.CensusResponse, error) {
 	return invoke(ctx, c.onParticipant(participant), pb.NewParticipantClient, pb.ParticipantClient.Census, &pb.CensusRequest{})
 }
 
-// Diagnose looks at the database under a participant. UNIMPLEMENTED says that
-// its data are in no database.
+// Diagnose checks the settings of a participant's database. It returns UNIMPLEMENTED if there is no database.
 func (c *Client) Diagnose(ctx context.Context, participant string) ([]*pb.Finding, error) {
 	resp, err := invoke(ctx, c.onParticipant(participant), pb.NewParticipantClient, pb.ParticipantClient.Diagnose, &pb.DiagnoseRequest{})
 	return resp.GetFindings(), err
 }
 
-// AcceptInstance is an operator's word on a database that is another instance
-// than the participant's data are bound to.
+// AcceptInstance binds a participant to a new database instance, such as a restored or promoted one.
 func (c *Client) AcceptInstance(ctx context.Context, participant string, req *pb.AcceptInstanceRequest) (*pb.AcceptInstanceResponse, error) {
 	return invoke(ctx, c.onParticipant(participant), pb.NewParticipantClient, pb.ParticipantClient.AcceptInstance, req)
 }
 
-// DescribeParticipant asks a participant who it is.
+// DescribeParticipant returns a participant's identity and status.
 func (c *Client) DescribeParticipant(ctx context.Context, participant string) (*pb.DescribeResponse, error) {
-	req := &pb.DescribeRequest{Fence: &pb.Fence{Participant: participant}} // for a node that passes it on
+	req := &pb.DescribeRequest{Fence: &pb.Fence{Participant: participant}} // lets a node relay the call
 	return invoke(ctx, c.onParticipant(participant), pb.NewParticipantClient, pb.ParticipantClient.Describe, req)
 }
 
@@ -41,8 +39,7 @@ func (c *Client) ReadKV(ctx context.Context, participant string, keys ...string)
 	return c.readKV(ctx, &pb.ReadRequest{Participant: participant, Keys: keys})
 }
 
-// ReadKVStale is ReadKV without waiting for prepared writers: what it returns
-// was committed, and may be about to change.
+// ReadKVStale is like ReadKV, but returns the last committed values without waiting for prepared writers.
 func (c *Client) ReadKVStale(ctx context.Context, participant string, keys ...string) ([]*pb.KeyValue, error) {
 	return c.readKV(ctx, &pb.ReadRequest{Participant: participant, Keys: keys, Stale: true})
 }
@@ -59,15 +56,15 @@ func (c *Client) ScanKV(ctx context.Context, participant string, req *pb.ScanReq
 	return invoke(ctx, c.onParticipant(participant), pb.NewKVClient, pb.KVClient.Scan, req)
 }
 
-// onParticipant repeats a call over a participant's endpoints.
+// onParticipant returns a function that retries a call across a participant's endpoints.
 func (c *Client) onParticipant(name string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
-		return repeat(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) { return c.tryParticipant(ctx, name, call), false })
+		return retry(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) { return c.tryParticipant(ctx, name, call), false })
 	}
 }
 
-// tryParticipant tries each endpoint once; the error is the last one's. If none can be
-// reached from here, a node is asked, which passes on what changes nothing.
+// tryParticipant tries each endpoint once and returns the last error. If that is UNREACHABLE, it tries a node,
+// since nodes relay read-only calls.
 func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc) (e *rpc.Error) {
 	endpoints, err := c.endpoints(ctx, name)
 	if err != nil {
@@ -92,14 +89,13 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 	}
 	switch relayed.Reason {
 	case rpc.ReasonUnimplemented, rpc.ReasonParticipantUnavailable, rpc.ReasonUnreachable, rpc.ReasonConnectionLost:
-		return e // this says more about the participant
+		return e // the direct error is more informative
 	}
 	relayed.Participant = name
 	return relayed
 }
 
-// endpoints are the registered addresses of a participant, at least one. Those at which
-// the leader has not found it are left out, unless that is all of them.
+// endpoints returns a participant's addresses that the leader considers healthy, or all of them if none is.
 func (c *Client) endpoints(ctx context.Context, name string) ([]string, error) {
 	all, err := c.ListParticipants(ctx)
 	if err != nil {
@@ -111,14 +107,14 @@ func (c *Client) endpoints(ctx context.Context, name string) ([]string, error) {
 		e.Participant = name
 		return nil, e
 	}
-	var answering []string
+	var healthy []string
 	for _, e := range all[i].GetEndpointStates() {
 		if e.GetProblem() == "" {
-			answering = append(answering, e.GetAddress())
+			healthy = append(healthy, e.GetAddress())
 		}
 	}
-	if len(answering) == 0 {
+	if len(healthy) == 0 {
 		return all[i].GetEndpoints(), nil
 	}
-	return answering, nil
+	return healthy, nil
 }

@@ -12,63 +12,59 @@ import (
 const (
 	retryBase = 10 * time.Millisecond
 	retryMax  = 100 * time.Millisecond
-	// overloadMax is the longest pause after OVERLOADED: callers that keep
-	// knocking at the same pace keep a node from working its backlog off.
+	// overloadMax is the maximum backoff after OVERLOADED. Frequent retries would keep the node overloaded.
 	overloadMax = 4 * time.Second
 
-	// patience is how long a try may go without an answer before the node is
-	// probed; a Submit may rightly take as long as its timeout.
-	patience = 1500 * time.Millisecond
+	// probeAfter is how long a try may be pending before the server is probed. A slow response alone is no
+	// failure: a Submit may take as long as its timeout.
+	probeAfter = 1500 * time.Millisecond
 	// probeTimeout is how long a healthy node may take to answer a probe.
 	probeTimeout = 300 * time.Millisecond
 )
 
-// retries spaces the tries of one call and picks the error to return if all of them fail. That
-// is the last error of a node that was reached: the final time-out, or a node that is down, says
-// less.
-type retries struct {
-	nodes  int // how many may be asked; 0: those that are silent count at once
-	best   *rpc.Error
-	silent int // tries since best that reached no node
+// retrier paces the tries of one call and selects the error to return if all fail. It prefers the last error from
+// a reachable node, which is more informative than a final timeout or a dead node.
+type retrier struct {
+	nodes       int // UNREACHABLE replaces best after this many such tries in a row
+	best        *rpc.Error
+	unreachable int // consecutive tries that reached no node
 
 	backoff    time.Duration
-	overloaded time.Duration // the backoff where the node is overloaded
+	overloaded time.Duration // backoff after OVERLOADED
 	redirected bool
 }
 
-// next waits before the next try, after e. If there must be no other try, it returns the
-// error of the call.
-func (r *retries) next(ctx context.Context, e *rpc.Error, redirected bool) *rpc.Error {
-	told := r.observe(ctx, e)
+// next handles a try that failed with e. It returns nil after the backoff, or the call's final error.
+func (r *retrier) next(ctx context.Context, e *rpc.Error, redirected bool) *rpc.Error {
+	final := r.observe(ctx, e)
 	if !e.Retryable() || r.pause(ctx, e, redirected) != nil {
-		return told
+		return final
 	}
 	return nil
 }
 
-// observe takes the error of a try and returns the error to report if no other try follows.
-// A node may end a try by the call's deadline a moment before the client does.
-func (r *retries) observe(ctx context.Context, e *rpc.Error) *rpc.Error {
-	switch cut := ctx.Err() != nil || e.Reason == rpc.ReasonDeadline || e.Reason == rpc.ReasonCancelled; {
+// observe records the error of a try and returns the error to report if that try is the last. A node may report
+// the deadline slightly before ctx does.
+func (r *retrier) observe(ctx context.Context, e *rpc.Error) *rpc.Error {
+	switch expired := ctx.Err() != nil || e.Reason == rpc.ReasonDeadline || e.Reason == rpc.ReasonCancelled; {
 	case !e.Retryable():
 		return e
-	case cut && r.best != nil:
+	case expired && r.best != nil:
 		return r.best
 	case e.Reason == rpc.ReasonUnreachable:
-		if r.silent++; r.best != nil && r.silent < r.nodes {
+		if r.unreachable++; r.best != nil && r.unreachable < r.nodes {
 			return r.best
 		}
 	default:
-		r.silent = 0
+		r.unreachable = 0
 	}
 	r.best = e
 	return e
 }
 
-// pause waits 10 ms, doubling to 100 ms; where the node is overloaded, from its hint doubling
-// to 4 s. A node that named another leader is followed at once, but not twice in a row: two
-// nodes may name each other.
-func (r *retries) pause(ctx context.Context, e *rpc.Error, redirected bool) error {
+// pause backs off exponentially from 10 to 100 ms, or after OVERLOADED from the server's hint to 4 s. It follows a
+// redirect immediately, but not twice in a row, because two nodes may redirect to each other.
+func (r *retrier) pause(ctx context.Context, e *rpc.Error, redirected bool) error {
 	if redirected && !r.redirected {
 		r.redirected = true
 		return ctx.Err()
@@ -76,7 +72,7 @@ func (r *retries) pause(ctx context.Context, e *rpc.Error, redirected bool) erro
 	r.redirected = false
 	if e.Reason == rpc.ReasonOverloaded {
 		r.overloaded = min(max(2*r.overloaded, e.RetryAfter, retryMax), overloadMax)
-		// Never sooner than the hint, and spread: the callers were refused together.
+		// Respect the hint, and add jitter because many callers were rejected at the same time.
 		return sleep(ctx, max(e.RetryAfter, jitter(r.overloaded)))
 	}
 	r.overloaded = 0
@@ -84,10 +80,10 @@ func (r *retries) pause(ctx context.Context, e *rpc.Error, redirected bool) erro
 	return sleep(ctx, max(jitter(r.backoff), e.RetryAfter))
 }
 
-// jitter is between half of d and d.
+// jitter returns a random duration between d/2 and d.
 func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 
-// sleep waits for d, or for the end of ctx, whose error it returns.
+// sleep waits for d. It returns ctx's error if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) error {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -99,8 +95,7 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// bounded gives ctx the default deadline if it has none.
-func bounded(ctx context.Context) (context.Context, context.CancelFunc) {
+func withDefaultDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
@@ -110,32 +105,32 @@ func bounded(ctx context.Context) (context.Context, context.CancelFunc) {
 // callFunc is one try of a call over one connection.
 type callFunc func(ctx context.Context, conn *rpc.Conn) error
 
-// repeat repeats a try until it succeeds, is refused for good, or ctx ends. redirected tells
-// that the error named the leader.
-func repeat(ctx context.Context, nodes int, try func(context.Context) (e *rpc.Error, redirected bool)) error {
-	ctx, cancel := bounded(ctx)
+// retry calls try until it succeeds, fails with a non-retryable error, or ctx is done. redirected reports whether
+// the error named the leader.
+func retry(ctx context.Context, nodes int, try func(context.Context) (e *rpc.Error, redirected bool)) error {
+	ctx, cancel := withDefaultDeadline(ctx)
 	defer cancel()
-	r := retries{nodes: nodes}
+	r := retrier{nodes: nodes}
 	for {
 		e, redirected := try(ctx)
 		if e == nil {
 			return nil
 		}
-		if told := r.next(ctx, e, redirected); told != nil {
-			return told
+		if final := r.next(ctx, e, redirected); final != nil {
+			return final
 		}
 	}
 }
 
-// onAnyNode repeats an idempotent call over the nodes.
+// onAnyNode retries an idempotent call across the nodes.
 func (c *Client) onAnyNode(ctx context.Context, call callFunc) error {
-	return repeat(ctx, len(c.route.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, call) })
+	return retry(ctx, len(c.router.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, call) })
 }
 
-// onNode makes one try at one node.
+// onNode returns a function that tries a call once at node.
 func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
-		ctx, cancel := bounded(ctx)
+		ctx, cancel := withDefaultDeadline(ctx)
 		defer cancel()
 		if err := c.try(ctx, node, probeNode, call); err != nil {
 			return rpc.FromError(err)
@@ -144,18 +139,17 @@ func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 	}
 }
 
-// tryNext makes one try at the node whose turn it is and learns from an error.
+// tryNext tries a call once at the node that the router picks, and reports a failure to the router.
 func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redirected bool) {
-	addr := c.route.pick()
-	if e = rpc.FromError(c.try(c.named(ctx), addr, probeNode, call)); e == nil {
+	addr := c.router.pick()
+	if e = rpc.FromError(c.try(c.withCluster(ctx), addr, probeNode, call)); e == nil {
 		return nil, false
 	}
-	return e, c.route.failed(addr, e)
+	return e, c.router.failed(addr, e)
 }
 
-// try makes one try at addr. If there is no answer for some time, the process
-// is probed, and if it does not answer that either (it is stopped, or cut
-// off), the try is abandoned as CONNECTION_LOST. UNREACHABLE: nothing was sent.
+// try sends a call to addr once. While the call is pending, it probes the server every probeAfter. If a probe
+// fails (the server is paused or partitioned), it returns CONNECTION_LOST. UNREACHABLE means nothing was sent.
 func (c *Client) try(ctx context.Context, addr string, probe, call callFunc) error {
 	conn, err := c.pool.Ready(ctx, addr)
 	if err != nil {
@@ -165,7 +159,7 @@ func (c *Client) try(ctx context.Context, addr string, probe, call callFunc) err
 	defer cancel()
 	done := make(chan error, 1)
 	go func() { done <- call(ctx, conn) }()
-	timer := time.NewTimer(c.patience)
+	timer := time.NewTimer(c.probeAfter)
 	defer timer.Stop()
 	for {
 		select {
@@ -178,13 +172,13 @@ func (c *Client) try(ctx context.Context, addr string, probe, call callFunc) err
 		stop()
 		if err != nil && ctx.Err() == nil {
 			cancel()
-			// The answer may have come in this moment; it counts.
+			// The response may have arrived before the cancellation.
 			if err := <-done; err == nil || rpc.ReasonOf(err) != rpc.ReasonCancelled {
 				return err
 			}
-			return rpc.Errorf(rpc.ReasonConnectionLost, "%s gave no answer for %s and does not answer a probe: %w", addr, c.patience, err)
+			return rpc.Errorf(rpc.ReasonConnectionLost, "%s did not respond within %s and failed a probe: %w", addr, c.probeAfter, err)
 		}
-		timer.Reset(c.patience)
+		timer.Reset(c.probeAfter)
 	}
 }
 

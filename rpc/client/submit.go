@@ -13,39 +13,37 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// SubmitOption changes one Submit.
+// SubmitOption configures one Submit.
 type SubmitOption func(*submission)
 
-// WithOverloadRetry says whether an OVERLOADED refusal is tried again until
-// the deadline (the default) or returned at once.
+// WithOverloadRetry sets whether OVERLOADED is retried until the deadline (the default) or returned immediately.
 func WithOverloadRetry(on bool) SubmitOption {
 	return func(s *submission) { s.overloadRetry = on }
 }
 
-// NewID makes a transaction id: a random one, ordered by time, of 32 bytes.
+// NewID returns a random, time-ordered transaction id of 32 hexadecimal digits.
 func NewID() (string, error) {
 	id, err := uuid.NewV7()
 	if err != nil {
-		return "", rpc.Errorf(rpc.ReasonInternal, "the system gives no random numbers: %w", err)
+		return "", rpc.Errorf(rpc.ReasonInternal, "cannot generate a transaction id: %w", err)
 	}
 	return hex.EncodeToString(id[:]), nil
 }
 
 // Submit runs a whole transaction and returns one of three things:
 //
-//   - an answer: COMMIT or ABORT, both with a nil error. With wait COMPLETED, an
-//     answer that comes at the deadline may still have Pending participants.
-//   - an *Error: a definite refusal; this call has begun nothing. EXPIRED means
+//   - a response with outcome COMMIT or ABORT, and a nil error. With wait COMPLETED, a
+//     response that arrives at the deadline may still have Pending participants.
+//   - an *rpc.Error: this call did not begin the transaction. EXPIRED means
 //     that an earlier call with the same id and since may have begun the transaction.
-//   - an *UnknownOutcome: it may have begun, and ctx ended (or a node refused
-//     the repetition) before the outcome was learned.
+//   - an *rpc.UnknownOutcome: the transaction may have begun, and ctx expired or a node
+//     rejected a retry before the outcome was known.
 //
-// An id or since that is not set is made here, before anything is sent; every
-// try repeats both (P10). req is not changed. Without a deadline
-// on ctx, DefaultDeadline holds: how long the caller waits, not the budget of
-// the transaction, which is req.Timeout and goes on without the caller.
+// If req has no id or since, Submit generates them and sends the same values on every try (P10). It does not
+// modify req. The deadline of ctx (by default rpc.DefaultDeadline) limits only the caller's wait. The transaction
+// continues without the caller, and req.Timeout limits its prepare phase.
 func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...SubmitOption) (*pb.TransactionResponse, error) {
-	ctx, cancel := bounded(ctx)
+	ctx, cancel := withDefaultDeadline(ctx)
 	defer cancel()
 	s := &submission{client: c, overloadRetry: true, ownSince: req.Since == nil, req: &pb.SubmitRequest{
 		Id: req.Id, Since: req.Since, Branches: req.GetBranches(), Wait: req.GetWait(), Timeout: req.GetTimeout(),
@@ -53,23 +51,30 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...Subm
 	for _, opt := range opts {
 		opt(s)
 	}
-	if err := s.prepare(ctx); err != nil {
+	if err := s.init(ctx); err != nil {
 		return nil, err
 	}
-	return s.run(ctx)
+	resp, sent, e := s.retry(ctx)
+	switch {
+	case e == nil:
+		return resp, nil
+	case sent:
+		return nil, &rpc.UnknownOutcome{ID: s.req.GetId(), Since: s.req.GetSince(), Err: e}
+	}
+	return nil, e
 }
 
-// submission is one Submit on its way.
+// submission is the state of one Submit.
 type submission struct {
 	client        *Client
 	overloadRetry bool
 	req           *pb.SubmitRequest // a shallow copy
-	// ownSince: the since was made here, so it may be replaced while nothing was sent.
+	// ownSince is true if the client chose since. It may then replace it while no try can have had an effect.
 	ownSince bool
 }
 
-// prepare checks the request and gives it an id and a since.
-func (s *submission) prepare(ctx context.Context) error {
+// init validates the request and fills in its id and since.
+func (s *submission) init(ctx context.Context) error {
 	if s.req.Id == nil {
 		id, err := NewID()
 		if err != nil {
@@ -92,22 +97,10 @@ func (s *submission) prepare(ctx context.Context) error {
 	return nil
 }
 
-// run brings the transaction to an answer. See Submit for its errors.
-func (s *submission) run(ctx context.Context) (*pb.TransactionResponse, error) {
-	resp, sent, e := s.repeat(ctx)
-	switch {
-	case e == nil:
-		return resp, nil
-	case sent:
-		return nil, &rpc.UnknownOutcome{ID: s.req.GetId(), Since: s.req.GetSince(), Err: e}
-	}
-	return nil, e
-}
-
-// repeat sends the request again and again until it is answered, refused
-// for good, or ctx ends. sent: some try may have begun.
-func (s *submission) repeat(ctx context.Context) (resp *pb.TransactionResponse, sent bool, e *rpc.Error) {
-	r := retries{nodes: len(s.client.route.known())}
+// retry sends the request until it succeeds, fails with a non-retryable error, or ctx is done. sent reports
+// whether any try may have begun the transaction.
+func (s *submission) retry(ctx context.Context) (resp *pb.TransactionResponse, sent bool, e *rpc.Error) {
+	r := retrier{nodes: len(s.client.router.known())}
 	for {
 		var redirected bool
 		if resp, e, redirected = s.try(ctx); e == nil {
@@ -120,8 +113,8 @@ func (s *submission) repeat(ctx context.Context) (resp *pb.TransactionResponse, 
 		if e.Reason == rpc.ReasonOverloaded && !sent && !s.overloadRetry {
 			return nil, false, e
 		}
-		if told := r.next(ctx, e, redirected); told != nil {
-			return nil, sent, told
+		if final := r.next(ctx, e, redirected); final != nil {
+			return nil, sent, final
 		}
 	}
 }
@@ -138,13 +131,13 @@ func (s *submission) try(ctx context.Context) (*pb.TransactionResponse, *rpc.Err
 	if e != nil {
 		return nil, e, redirected
 	}
-	s.client.sawIndex(resp.GetIndex())
-	s.client.route.ranBy(resp.GetNode())
+	s.client.observeIndex(resp.GetIndex())
+	s.client.router.setLeader(resp.GetNode())
 	return resp, nil, false
 }
 
-// refreshSince replaces a since of ours that turned out too old. Every node is
-// asked, because a lagging one may hand out an old index again.
+// refreshSince replaces an expired since that the client chose, and reports whether it found a newer one. It
+// queries all nodes because a lagging node may return an old index again.
 func (s *submission) refreshSince(ctx context.Context) bool {
 	if !s.ownSince {
 		return false

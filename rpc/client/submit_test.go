@@ -25,7 +25,7 @@ func mustSubmit(t *testing.T, c *Client) {
 	}
 }
 
-// within is a context for calls that must be answered.
+// within returns a context that expires after d.
 func within(t *testing.T, d time.Duration) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), d)
@@ -33,8 +33,8 @@ func within(t *testing.T, d time.Duration) context.Context {
 	return ctx
 }
 
-// sameTry checks that every request was the same one, with an id and a since.
-func sameTry(t *testing.T, requests ...*pb.SubmitRequest) {
+// checkSameRequest checks that all requests are equal and have an id and a since.
+func checkSameRequest(t *testing.T, requests ...*pb.SubmitRequest) {
 	t.Helper()
 	for _, r := range requests {
 		if r.GetId() == "" || r.Since == nil {
@@ -46,10 +46,10 @@ func sameTry(t *testing.T, requests ...*pb.SubmitRequest) {
 	}
 }
 
-func TestSubmitReturnsBothAnswers(t *testing.T) {
+func TestSubmitReturnsCommitAndAbort(t *testing.T) {
 	for _, outcome := range []pb.Outcome{pb.Outcome_COMMIT, pb.Outcome_ABORT} {
 		n := startNode(t)
-		n.script(answer(outcome))
+		n.script(respond(outcome))
 		req := booking()
 		resp, err := newTestClient(t, n).Submit(within(t, 10*time.Second), req)
 		if err != nil || resp.GetOutcome() != outcome {
@@ -66,7 +66,7 @@ func TestSubmitReturnsBothAnswers(t *testing.T) {
 
 func TestSubmitFollowsTheLeader(t *testing.T) {
 	follower, leader := startNode(t), startNode(t)
-	follower.script(refuse(&rpc.Error{Reason: rpc.ReasonNotLeader, Message: "ask n2", LeaderAddress: leader.addr}))
+	follower.script(reject(&rpc.Error{Reason: rpc.ReasonNotLeader, Message: "ask n2", LeaderAddress: leader.addr}))
 	c := newTestClient(t, follower) // the leader's address is learned
 	for range 3 {
 		mustSubmit(t, c)
@@ -74,13 +74,13 @@ func TestSubmitFollowsTheLeader(t *testing.T) {
 	if f, l := len(follower.requests()), len(leader.requests()); f != 1 || l != 3 {
 		t.Errorf("the follower was asked %d times, the leader %d times; want 1 and 3", f, l)
 	}
-	sameTry(t, follower.requests()[0], leader.requests()[0])
+	checkSameRequest(t, follower.requests()[0], leader.requests()[0])
 	if got := c.Nodes()[0]; got != leader.addr {
 		t.Errorf("the leader is remembered as %s, want %s", got, leader.addr)
 	}
 }
 
-func TestSubmitLearnsWhoRanIt(t *testing.T) {
+func TestSubmitLearnsLeaderFromResponse(t *testing.T) {
 	follower, leader := startNode(t), startNode(t)
 	follower.setStatus(&pb.StatusResponse{AppliedIndex: 5, Nodes: []*pb.NodeInfo{
 		{Id: "n1", RpcAddress: follower.addr}, {Id: "n2", RpcAddress: leader.addr},
@@ -105,7 +105,7 @@ func TestSubmitSurvivesANodeThatDiesInMidCall(t *testing.T) {
 		return nil, ctx.Err()
 	})
 	mustSubmit(t, newTestClient(t, dying, other))
-	sameTry(t, append(dying.requests(), other.requests()...)...)
+	checkSameRequest(t, append(dying.requests(), other.requests()...)...)
 	if len(dying.requests()) != 1 || len(other.requests()) != 1 {
 		t.Errorf("tries: %d and %d, want 1 and 1", len(dying.requests()), len(other.requests()))
 	}
@@ -120,10 +120,10 @@ func TestSubmitAbandonsAStoppedNode(t *testing.T) {
 		return nil, ctx.Err()
 	})
 	c := newTestClient(t, stopped, other)
-	c.patience = 50 * time.Millisecond
+	c.probeAfter = 50 * time.Millisecond
 	mustSubmit(t, c)
-	sameTry(t, append(stopped.requests(), other.requests()...)...)
-	// And a new connection to it is not waited for.
+	checkSameRequest(t, append(stopped.requests(), other.requests()...)...)
+	// A new client does not wait for the paused node either.
 	again := newTestClient(t, stopped, other)
 	mustSubmit(t, again)
 	if len(stopped.requests()) != 1 {
@@ -133,29 +133,29 @@ func TestSubmitAbandonsAStoppedNode(t *testing.T) {
 
 func TestSubmitWaitsForASlowButHealthyNode(t *testing.T) {
 	slow, other := startNode(t), startNode(t)
-	probed := func() bool { return slow.asked() >= 4 } // one for since, then the probes
+	probed := func() bool { return slow.statusCalls() >= 4 } // one for since, then the probes
 	slow.script(func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
 		for !probed() {
 			if err := sleep(ctx, time.Millisecond); err != nil {
 				return nil, err
 			}
 		}
-		return answer(pb.Outcome_COMMIT)(ctx, req, n)
+		return respond(pb.Outcome_COMMIT)(ctx, req, n)
 	})
 	c := newTestClient(t, slow, other)
-	c.patience = 10 * time.Millisecond
+	c.probeAfter = 10 * time.Millisecond
 	mustSubmit(t, c)
 	if s, o := len(slow.requests()), len(other.requests()); s != 1 || o != 0 {
 		t.Errorf("tries: %d and %d, want 1 and 0", s, o)
 	}
 }
 
-func TestSubmitFindsANodeThatCameBack(t *testing.T) {
+func TestSubmitReconnectsAfterRestart(t *testing.T) {
 	n := startNode(t)
 	restarted := make(chan struct{})
 	n.script(func(ctx context.Context, req *pb.SubmitRequest, count int) (*pb.TransactionResponse, error) {
 		if count > 1 {
-			return answer(pb.Outcome_COMMIT)(ctx, req, count)
+			return respond(pb.Outcome_COMMIT)(ctx, req, count)
 		}
 		go func() {
 			defer close(restarted)
@@ -170,10 +170,10 @@ func TestSubmitFindsANodeThatCameBack(t *testing.T) {
 	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
 		t.Fatalf("got %v, %v", resp, err)
 	}
-	sameTry(t, n.requests()...)
+	checkSameRequest(t, n.requests()...)
 }
 
-// interrupted is a script that leaves the caller without an answer.
+// interrupted is a script that fails with OUTCOME_UNKNOWN.
 func interrupted(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
 	return nil, rpc.Errorf(rpc.ReasonOutcomeUnknown, "leadership was lost")
 }
@@ -183,7 +183,7 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	thenRefuse := func(e *rpc.Error) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
+	thenRefuse := func(e *rpc.Error) script {
 		return func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
 			if n == 1 {
 				return interrupted(ctx, req, n)
@@ -195,7 +195,7 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 		return &pb.TransactionResponse{Id: req.GetId(), State: pb.State_STATE_PREPARING}, nil
 	}
 	for name, tc := range map[string]struct {
-		script func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error)
+		script script
 		cause  rpc.ErrorReason
 	}{
 		"no answer until the deadline": {hang, rpc.ReasonDeadline},
@@ -204,7 +204,7 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 		"refused after a try":          {thenRefuse(rpc.Errorf(rpc.ReasonParticipantUnknown, "x")), rpc.ReasonParticipantUnknown},
 		"expired after a try":          {thenRefuse(rpc.Errorf(rpc.ReasonExpired, "x")), rpc.ReasonExpired},
 		"overloaded after a try":       {thenRefuse(rpc.Errorf(rpc.ReasonOverloaded, "x")), rpc.ReasonOverloaded},
-		"a defect":                     {refuse(rpc.Errorf(rpc.ReasonInternal, "x")), rpc.ReasonInternal},
+		"internal error":               {reject(rpc.Errorf(rpc.ReasonInternal, "x")), rpc.ReasonInternal},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel() // most of them last as long as their deadline
@@ -216,9 +216,9 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 				t.Fatalf("got %v, want an unknown outcome", err)
 			}
 			sent := n.requests()
-			sameTry(t, sent...)
+			checkSameRequest(t, sent...)
 			if u.ID != sent[0].GetId() || u.Since != sent[0].GetSince() {
-				t.Errorf("names %s since %d, sent %v", u.ID, u.Since, sent[0])
+				t.Errorf("got id %s since %d, sent %v", u.ID, u.Since, sent[0])
 			}
 			if rpc.ReasonOf(err) != rpc.ReasonOutcomeUnknown || rpc.ReasonOf(u.Err) != tc.cause {
 				t.Errorf("reason %s because of %s, want OUTCOME_UNKNOWN because of %s", rpc.ReasonOf(err), rpc.ReasonOf(u.Err), tc.cause)
@@ -232,7 +232,7 @@ func TestSubmitIsDefiniteWhenNothingWasSent(t *testing.T) {
 	req := booking()
 	for _, since := range []*uint64{nil, proto.Uint64(7)} {
 		req.Since = since
-		_, err := c.Submit(within(t, 200*time.Millisecond), req)
+		_, err := c.Submit(within(t, time.Second), req)
 		e, ok := errors.AsType[*rpc.Error](err)
 		if !ok || !e.Definite() || e.Reason != rpc.ReasonUnreachable {
 			t.Fatalf("got %v", err)
@@ -249,7 +249,7 @@ func TestSubmitDefiniteRefusals(t *testing.T) {
 		rpc.ReasonParticipantDraining, rpc.ReasonDiskReserve,
 	} {
 		n := startNode(t)
-		n.script(refuse(rpc.Errorf(reason, "no")))
+		n.script(reject(rpc.Errorf(reason, "no")))
 		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking())
 		if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Reason != reason || len(n.requests()) != 1 {
 			t.Errorf("%s: got %v after %d tries", reason, err, len(n.requests()))
@@ -276,15 +276,15 @@ func TestSubmitRefusesBadRequestsBeforeSending(t *testing.T) {
 }
 
 func TestSubmitExpired(t *testing.T) {
-	expireBelow := func(floor uint64) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
+	expireBelow := func(floor uint64) script {
 		return func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
 			if req.GetSince() < floor {
 				return nil, rpc.Errorf(rpc.ReasonExpired, "since %d is below %d", req.GetSince(), floor)
 			}
-			return answer(pb.Outcome_COMMIT)(ctx, req, n)
+			return respond(pb.Outcome_COMMIT)(ctx, req, n)
 		}
 	}
-	t.Run("a cached since is made new", func(t *testing.T) {
+	t.Run("a cached since is refreshed", func(t *testing.T) {
 		n := startNode(t)
 		c := newTestClient(t, n)
 		mustSubmit(t, c)
@@ -296,7 +296,7 @@ func TestSubmitExpired(t *testing.T) {
 			t.Errorf("tries %v", tries)
 		}
 	})
-	t.Run("a fresh since that is too old stays so", func(t *testing.T) {
+	t.Run("a fresh since is not retried", func(t *testing.T) {
 		n := startNode(t)
 		n.script(expireBelow(4000))
 		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking())
@@ -322,15 +322,15 @@ func TestSubmitOverloaded(t *testing.T) {
 		if n == 1 {
 			return nil, &rpc.Error{Reason: rpc.ReasonOverloaded, Message: "queue full", RetryAfter: 150 * time.Millisecond}
 		}
-		return answer(pb.Outcome_COMMIT)(ctx, req, n)
+		return respond(pb.Outcome_COMMIT)(ctx, req, n)
 	}
 	n := startNode(t)
 	n.script(busyOnce)
-	began := time.Now()
+	start := time.Now()
 	if _, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking()); err != nil {
 		t.Fatal(err)
 	}
-	if took := time.Since(began); took < 150*time.Millisecond {
+	if took := time.Since(start); took < 150*time.Millisecond {
 		t.Errorf("tried again after %v, the hint was 150ms", took)
 	}
 	n = startNode(t)

@@ -12,64 +12,61 @@ import (
 )
 
 const (
-	// watchSilence is how long a watch may hear nothing before another node is
-	// tried: nodes send a bookmark every second.
-	watchSilence = 4 * time.Second
-	// watchPatience is how long a watch goes on without one event before it
-	// tells why; a failover takes far less.
-	watchPatience = rpc.DefaultDeadline
+	// watchIdleTimeout is how long a stream may be idle before another node is tried. Nodes send a bookmark every
+	// second.
+	watchIdleTimeout = 4 * time.Second
+	// watchRetryTimeout is how long Watch retries without receiving an event. A failover takes far less.
+	watchRetryTimeout = rpc.DefaultDeadline
 )
 
-// Watch calls f for each event until ctx ends, f returns an error, or the
-// cluster refuses to go on; that error is returned. A stream that breaks goes
-// on at another node, behind the last event that f has taken: no event is
-// missed and none comes twice. Events of kind EXISTING, which have no token,
-// are handed over once all of them are there. Bookmarks are handed over too:
-// their token is where a later Watch may go on.
+// Watch calls f for each event until ctx is done, f fails, or the watch cannot be resumed, and returns that error.
+// A broken stream resumes at another node without losing or repeating events. EXISTING events have no token, so
+// they are delivered only after all have arrived. f also receives bookmarks, from whose tokens a later Watch can
+// resume.
 //
-// EXPIRED says that what happened behind req.Resume has been forgotten in part.
+// EXPIRED means that some events after req.Resume are no longer retained.
 func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.WatchEvent) error) error {
-	w := &watch{client: c, req: proto.CloneOf(req), f: f, heard: time.Now()}
-	var r retries
+	w := &watch{client: c, req: proto.CloneOf(req), f: f, lastEvent: time.Now()}
+	var r retrier
 	for {
-		addr := c.route.pick()
+		addr := c.router.pick()
 		err := w.run(ctx, addr)
-		if w.failed != nil {
-			return w.failed
+		if w.err != nil {
+			return w.err
 		}
 		if ctx.Err() != nil {
 			return rpc.FromError(ctx.Err())
 		}
 		e := rpc.FromError(err)
-		if w.fresh {
-			w.fresh, r = false, retries{}
+		if w.progressed {
+			w.progressed, r = false, retrier{}
 		}
-		redirected := c.route.failed(addr, e)
-		// A stream that fell silent was cancelled by run: ctx has been looked at before.
-		if !e.Retryable() && e.Reason != rpc.ReasonCancelled || time.Since(w.heard) > watchPatience {
+		redirected := c.router.failed(addr, e)
+		// CANCELLED, which is retryable, means here that run cancelled an idle stream.
+		if !e.Retryable() || time.Since(w.lastEvent) > watchRetryTimeout {
 			return e
 		}
-		// A node may rightly refuse what others serve: the next one is asked.
-		c.route.skip(addr)
+		// Another node may be able to serve the stream.
+		c.router.skip(addr)
 		if err := r.pause(ctx, e, redirected); err != nil {
 			return e
 		}
 	}
 }
 
-// watch is one Watch over all its streams.
+// watch is the state of one Watch across its streams.
 type watch struct {
 	client *Client
 	req    *pb.WatchRequest
 	f      func(*pb.WatchEvent) error
-	// existing are the events that wait for the first token.
-	existing []*pb.WatchEvent
-	heard    time.Time
-	fresh    bool  // an event came since the last failure
-	failed   error // what f returned
+	// existing buffers events until the first one with a token arrives.
+	existing   []*pb.WatchEvent
+	lastEvent  time.Time
+	progressed bool  // an event arrived since the last failure
+	err        error // the error from f
 }
 
-// run follows one stream to its end.
+// run reads one stream until it fails.
 func (w *watch) run(ctx context.Context, addr string) error {
 	conn, err := w.client.pool.Ready(ctx, addr)
 	if err != nil {
@@ -77,15 +74,15 @@ func (w *watch) run(ctx context.Context, addr string) error {
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	silence := time.AfterFunc(watchSilence, cancel)
-	defer silence.Stop()
+	idle := time.AfterFunc(watchIdleTimeout, cancel)
+	defer idle.Stop()
 	w.existing = nil
-	stream, err := pb.NewCoordinatorClient(conn).Watch(w.client.named(ctx), w.req)
+	stream, err := pb.NewCoordinatorClient(conn).Watch(w.client.withCluster(ctx), w.req)
 	for err == nil {
 		var event *pb.WatchEvent
 		if event, err = stream.Recv(); err == nil {
-			silence.Reset(watchSilence)
-			err = w.take(event)
+			idle.Reset(watchIdleTimeout)
+			err = w.deliver(event)
 		}
 	}
 	if err == io.EOF {
@@ -94,16 +91,16 @@ func (w *watch) run(ctx context.Context, addr string) error {
 	return err
 }
 
-// take hands an event over and remembers where to go on.
-func (w *watch) take(event *pb.WatchEvent) error {
-	w.heard, w.fresh = time.Now(), true
+// deliver passes an event to f and records its token for resuming.
+func (w *watch) deliver(event *pb.WatchEvent) error {
+	w.lastEvent, w.progressed = time.Now(), true
 	if event.GetToken() == "" {
 		w.existing = append(w.existing, event)
 		return nil
 	}
 	for _, e := range append(w.existing, event) {
-		if w.failed = w.f(e); w.failed != nil {
-			return w.failed
+		if w.err = w.f(e); w.err != nil {
+			return w.err
 		}
 	}
 	w.existing = nil

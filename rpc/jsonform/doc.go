@@ -1,13 +1,11 @@
-// Package jsonform is the JSON form of requests and responses, the same over
-// HTTP and in the commands. Names are those of the proto files. What differs
-// from protobuf's own mapping is what a person writes or reads: a branch's
-// payload and result are JSON as it stands, and are never read as numbers or
-// rebuilt; a duration in a request is text such as "5s" or "1m30s".
+// Package jsonform converts requests from JSON and responses to JSON, for the HTTP API and the CLI.
 //
-// Requests are read strictly: a field that is unknown, stands twice, is of the
-// wrong type or null is an error, and so is anything behind the object. Every
-// such error is a *fsm.FieldError with the field's path and what it may be.
+//	request.go   decodes a request body
+//	query.go     decodes a URL's query string
+//	response.go  encodes a response
 //
-// In responses 64-bit integers are strings, since many readers hold numbers as
-// floats; requests take them as numbers or strings. Enums are their full names.
+// Field and enum names are those of the proto files. Unlike in protojson, payloads and results are embedded
+// as raw JSON, and durations in requests use Go's syntax, such as "1m30s". 64-bit integers are strings in
+// responses, and numbers or strings in requests. Unknown, duplicate, mistyped or null fields and trailing data
+// are rejected with a *fsm.FieldError.
 package jsonform

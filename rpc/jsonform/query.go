@@ -13,8 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// States are the words for states in a query; a state's full name is good as
-// well, and "unfinished" stands for the three before the end.
+// States maps the short state names of a query to states. Queries also accept the full enum names.
 var States = map[string][]pb.State{
 	"preparing":  {pb.State_STATE_PREPARING},
 	"committing": {pb.State_STATE_COMMITTING},
@@ -24,29 +23,27 @@ var States = map[string][]pb.State{
 	"unfinished": {pb.State_STATE_PREPARING, pb.State_STATE_COMMITTING, pb.State_STATE_ABORTING},
 }
 
-// Orders are the words for the order of a list; an order's full name is good as well.
+// Orders maps the short order names of a query to orders. Queries also accept the full enum names.
 var Orders = map[string]pb.Order{
 	"id": pb.Order_ORDER_UNSPECIFIED, "oldest": pb.Order_OLDEST_FIRST, "newest": pb.Order_NEWEST_FIRST,
 }
 
-// ParseQuery reads the parameters of a URL, as they stand behind its question
-// mark, into the message, which is empty. The fields named in except are
-// unknown here, since they come from the path. It is as strict as Parse: each
-// parameter stands at most once (state excepted) and has a value.
+// ParseQuery decodes a URL's query string into an empty message, as strictly as Parse. Only the parameters of list
+// fields may be repeated. The fields in except come from the URL's path and are rejected here.
 func ParseQuery(raw string, into proto.Message, except ...string) error {
 	values, err := url.ParseQuery(raw)
 	if err != nil {
-		return badField("query", "name=value&…, percent-encoded", shown(err.Error()))
+		return badField("query", "name=value&…, percent-encoded", excerpt(err.Error()))
 	}
 	m := into.ProtoReflect()
 	names := namesOf(m.Descriptor().Fields(), except)
 	if i := slices.Index(names, "states"); i >= 0 {
 		names[i] = "state" // state=a&state=b, or state=a,b
 	}
-	// In order, so that the same request has the same error.
+	// Sort, so that the error is deterministic.
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if !slices.Contains(names, name) {
-			return badField(shown(name), oneOf(names), "an unknown parameter")
+			return badField(excerpt(name), oneOf(names), "an unknown parameter")
 		}
 		if err := setParameter(m, name, values[name]); err != nil {
 			return err
@@ -61,18 +58,18 @@ func setParameter(m protoreflect.Message, name string, values []string) error {
 	}
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 	if len(values) > 1 && !field.IsList() {
-		return badField(name, "at most once", "it twice")
+		return badField(name, "at most once", "twice")
 	}
 	for _, text := range values {
 		if !utf8.ValidString(text) {
-			return badField(name, "UTF-8", shown(text))
+			return badField(name, "UTF-8", excerpt(text))
 		}
 		if order, ok := Orders[text]; ok && name == "order" {
 			text = order.String()
 		}
 		v, err := parseText(name, text, field)
 		if err != nil && name == "order" {
-			return badField(name, "id, oldest or newest", shown(text))
+			return badField(name, "id, oldest or newest", excerpt(text))
 		}
 		if err != nil {
 			return err
@@ -95,7 +92,7 @@ func setStates(m protoreflect.Message, values []string) error {
 				states, ok = []pb.State{pb.State(full)}, true
 			}
 			if !ok {
-				return badField("state", "preparing, committing, aborting, committed, aborted or unfinished", shown(text))
+				return badField("state", "preparing, committing, aborting, committed, aborted or unfinished", excerpt(text))
 			}
 			for _, s := range states {
 				list.Append(protoreflect.ValueOfEnum(s.Number()))

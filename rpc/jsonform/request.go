@@ -22,21 +22,17 @@ import (
 
 const durationName protoreflect.FullName = "google.protobuf.Duration"
 
-// durationLimit is what a duration may be, before the server's own bounds.
-const durationLimit = `a duration such as "5s"`
-
-// badField is an error about the field at path.
 func badField(path, limit, got string) error {
 	return &fsm.FieldError{Field: path, Limit: limit, Got: got}
 }
 
-// shown is a value as an error repeats it: shortened, on one line.
-func shown(text string) string {
+// excerpt shortens a value to one line for an error message.
+func excerpt(text string) string {
 	text = strings.Join(strings.Fields(strings.ToValidUTF8(text, "\uFFFD")), " ")
 	return cmp.Or(strictjson.Clip(text), "nothing")
 }
 
-// ParseSubmit reads a transaction. Payloads are kept as the bytes that stand there.
+// ParseSubmit decodes a transaction. Payloads are preserved byte for byte.
 func ParseSubmit(text []byte) (*pb.SubmitRequest, error) {
 	req := &pb.SubmitRequest{}
 	if err := Parse(text, req); err != nil {
@@ -45,9 +41,8 @@ func ParseSubmit(text []byte) (*pb.SubmitRequest, error) {
 	return req, nil
 }
 
-// Parse reads a request into the message, which is empty. The fields named in
-// except come from elsewhere (a path) and are unknown here. Bounds that the
-// server checks (lengths, character sets, known names) are not checked here.
+// Parse decodes a request into an empty message. The fields in except come from the URL's path and are rejected
+// here. Lengths, character sets and names are left for the server to check.
 func Parse(text []byte, into proto.Message, except ...string) error {
 	if err := strictjson.Check("request", text); err != nil {
 		return err
@@ -55,11 +50,11 @@ func Parse(text []byte, into proto.Message, except ...string) error {
 	return parseMessage("", text, into.ProtoReflect(), except)
 }
 
-// parseMessage reads an object of well-formed JSON.
+// parseMessage decodes an object. text must be valid JSON.
 func parseMessage(path string, text []byte, m protoreflect.Message, except []string) error {
 	var found map[string]jsontext.Value
 	if err := json.Unmarshal(text, &found); err != nil || found == nil {
-		return badField(cmp.Or(path, "request"), "a JSON object", shown(string(text)))
+		return badField(cmp.Or(path, "request"), "a JSON object", excerpt(string(text)))
 	}
 	if path != "" {
 		path += "."
@@ -68,7 +63,7 @@ func parseMessage(path string, text []byte, m protoreflect.Message, except []str
 	names := namesOf(known, except)
 	for _, name := range slices.Sorted(maps.Keys(found)) {
 		if !slices.Contains(names, name) {
-			return badField(path+shown(name), oneOf(names), "an unknown field")
+			return badField(path+excerpt(name), oneOf(names), "an unknown field")
 		}
 	}
 	for _, name := range names {
@@ -107,7 +102,7 @@ func parseField(path string, raw jsontext.Value, m protoreflect.Message, field p
 	}
 	var items []jsontext.Value
 	if err := json.Unmarshal(raw, &items); err != nil || items == nil {
-		return badField(path, "a list", shown(string(raw)))
+		return badField(path, "a list", excerpt(string(raw)))
 	}
 	list := m.Mutable(field).List()
 	for i, item := range items {
@@ -120,79 +115,62 @@ func parseField(path string, raw jsontext.Value, m protoreflect.Message, field p
 	return nil
 }
 
-// parseValue reads one value of a field's kind; fresh is an empty one.
-func parseValue(path string, raw jsontext.Value, field protoreflect.FieldDescriptor, fresh protoreflect.Value) (protoreflect.Value, error) {
+// parseValue decodes one value of a field. empty is a new value of the field's type.
+func parseValue(path string, raw jsontext.Value, field protoreflect.FieldDescriptor, empty protoreflect.Value) (protoreflect.Value, error) {
 	switch field.Kind() {
 	case protoreflect.BytesKind:
 		return protoreflect.ValueOfBytes(raw), nil
 	case protoreflect.MessageKind:
 		if field.Message().FullName() != durationName {
-			return fresh, parseMessage(path, raw, fresh.Message(), nil)
+			return empty, parseMessage(path, raw, empty.Message(), nil)
 		}
 	case protoreflect.BoolKind:
 		if raw.Kind() != '"' {
 			return parseText(path, string(raw), field)
 		}
-		return fresh, badField(path, limitOf(field), shown(string(raw)))
+		return empty, badField(path, limitOf(field), excerpt(string(raw)))
 	case protoreflect.Uint32Kind, protoreflect.Uint64Kind:
 		if raw.Kind() == '0' {
 			return parseText(path, string(raw), field)
 		}
-	default:
 	}
-	if raw.Kind() != '"' {
-		return fresh, badField(path, limitOf(field), shown(string(raw)))
-	}
-	text, err := jsontext.AppendUnquote(nil, raw)
+	text, err := jsontext.AppendUnquote(nil, raw) // fails unless raw is a string
 	if err != nil {
-		return fresh, badField(path, limitOf(field), shown(string(raw)))
+		return empty, badField(path, limitOf(field), excerpt(string(raw)))
 	}
 	return parseText(path, string(text), field)
 }
 
 // parseText reads a scalar value, a duration or an enum from its text.
 func parseText(path, text string, field protoreflect.FieldDescriptor) (protoreflect.Value, error) {
-	bad := func() (protoreflect.Value, error) {
-		return protoreflect.Value{}, badField(path, limitOf(field), strconv.Quote(shown(text)))
-	}
 	switch field.Kind() {
 	case protoreflect.StringKind:
 		return protoreflect.ValueOfString(text), nil
 	case protoreflect.BoolKind:
-		if text != "true" && text != "false" {
-			return bad()
+		if text == "true" || text == "false" {
+			return protoreflect.ValueOfBool(text == "true"), nil
 		}
-		return protoreflect.ValueOfBool(text == "true"), nil
 	case protoreflect.Uint32Kind:
-		n, err := strconv.ParseUint(text, 10, 32)
-		if err != nil {
-			return bad()
+		if n, err := strconv.ParseUint(text, 10, 32); err == nil {
+			return protoreflect.ValueOfUint32(uint32(n)), nil
 		}
-		return protoreflect.ValueOfUint32(uint32(n)), nil
 	case protoreflect.Uint64Kind:
-		n, err := strconv.ParseUint(text, 10, 64)
-		if err != nil {
-			return bad()
+		if n, err := strconv.ParseUint(text, 10, 64); err == nil {
+			return protoreflect.ValueOfUint64(n), nil
 		}
-		return protoreflect.ValueOfUint64(n), nil
 	case protoreflect.EnumKind:
-		v := field.Enum().Values().ByName(protoreflect.Name(text))
-		if v == nil {
-			return bad()
+		if v := field.Enum().Values().ByName(protoreflect.Name(text)); v != nil {
+			return protoreflect.ValueOfEnum(v.Number()), nil
 		}
-		return protoreflect.ValueOfEnum(v.Number()), nil
 	case protoreflect.MessageKind:
-		d, err := time.ParseDuration(text)
-		if err != nil {
-			return bad()
+		if d, err := time.ParseDuration(text); err == nil {
+			return protoreflect.ValueOfMessage(durationpb.New(d).ProtoReflect()), nil
 		}
-		return protoreflect.ValueOfMessage(durationpb.New(d).ProtoReflect()), nil
-	default:
-		return bad()
 	}
+	return protoreflect.Value{}, badField(path, limitOf(field), strconv.Quote(excerpt(text)))
 }
 
-// limitOf is what a field may be, for people.
+// limitOf describes the allowed values of a field.
 func limitOf(field protoreflect.FieldDescriptor) string {
 	switch field.Kind() {
 	case protoreflect.StringKind:
@@ -200,9 +178,9 @@ func limitOf(field protoreflect.FieldDescriptor) string {
 	case protoreflect.BoolKind:
 		return "true or false"
 	case protoreflect.Uint32Kind:
-		return "a number of 0 to 4294967295"
+		return "a number from 0 to 4294967295"
 	case protoreflect.Uint64Kind:
-		return "a number of 0 to 18446744073709551615"
+		return "a number from 0 to 18446744073709551615"
 	case protoreflect.EnumKind:
 		var names []string
 		for i := range field.Enum().Values().Len() {
@@ -210,6 +188,6 @@ func limitOf(field protoreflect.FieldDescriptor) string {
 		}
 		return "one of " + strings.Join(names, ", ")
 	default:
-		return durationLimit
+		return `a duration such as "5s"`
 	}
 }

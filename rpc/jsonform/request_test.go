@@ -40,15 +40,15 @@ func TestParseSubmitIsStrict(t *testing.T) {
 		"a byte order mark":            {"\uFEFF{}", "request", "valid JSON"},
 		"a number for a string":        {`{"id": 1}`, "id", "a string"},
 		"null":                         {`{"id": null}`, "id", "a string"},
-		"other letters":                {`{"ID": "a"}`, "ID", "one of id, branches, wait, timeout, since"},
+		"wrong case":                   {`{"ID": "a"}`, "ID", "one of id, branches, wait, timeout, since"},
 		"twice":                        {`{"id": "a", "id": "b"}`, "id", "once in an object"},
 		"bad UTF-8 in a payload":       {"{\"branches\": [{\"payload\": \"\xc0\x80\"}]}", "branches[0].payload", "valid JSON"},
-		"wait in small letters":        {`{"wait": "decided"}`, "wait", "one of DECIDED, COMPLETED"},
+		"wait in lower case":           {`{"wait": "decided"}`, "wait", "one of DECIDED, COMPLETED"},
 		"wait as a number":             {`{"wait": 1}`, "wait", "one of DECIDED, COMPLETED"},
 		"a timeout without a unit":     {`{"timeout": "5"}`, "timeout", "a duration"},
 		"a timeout as a number":        {`{"timeout": 5}`, "timeout", "a duration"},
 		"a timeout as an object":       {`{"timeout": {"seconds": 5}}`, "timeout", "a duration"},
-		"a negative since":             {`{"since": -1}`, "since", "a number of 0 to 18446744073709551615"},
+		"a negative since":             {`{"since": -1}`, "since", "a number from 0 to 18446744073709551615"},
 		"a fraction":                   {`{"since": 1.5}`, "since", "a number"},
 		"an exponent":                  {`{"since": 1e3}`, "since", "a number"},
 		"over 64 bits":                 {`{"since": 18446744073709551616}`, "since", "a number"},
@@ -56,10 +56,10 @@ func TestParseSubmitIsStrict(t *testing.T) {
 		"branches null":                {`{"branches": null}`, "branches", "a list"},
 		"a branch that is a number":    {`{"branches": [1]}`, "branches[0]", "a JSON object"},
 		"no payload":                   {`{"branches": [{"participant": "a"}]}`, "branches[0].payload", "JSON"},
-		"a participant that is none":   {`{"branches": [{"participant": 1, "payload": 1}]}`, "branches[0].participant", "a string"},
+		"a numeric participant":        {`{"branches": [{"participant": 1, "payload": 1}]}`, "branches[0].participant", "a string"},
 		"an unknown field of a branch": {`{"branches": [{"participant": "a", "payload": 1, "pay": 2}]}`, "branches[0].pay", "one of participant, payload"},
 		"two payloads":                 {`{"branches": [{"participant": "a", "payload": 1, "payload": 2}]}`, "branches[0].payload", "once in an object"},
-		"half a character in a branch": {`{"branches": [{"participant": "a", "payload": {"ops": [{"key": "\ud83d"}]}}]}`, "branches[0].payload.ops[0].key", "valid JSON"},
+		"a lone surrogate in a branch": {`{"branches": [{"participant": "a", "payload": {"ops": [{"key": "\ud83d"}]}}]}`, "branches[0].payload.ops[0].key", "valid JSON"},
 		"nested very deeply":           {`{"id": ` + strings.Repeat("[", 20000), "id" + strings.Repeat("[0]", 67) + "…", "JSON"},
 	}
 	for name, test := range tests {
@@ -73,7 +73,7 @@ func TestParseSubmitIsStrict(t *testing.T) {
 	}
 }
 
-// checkParsed wants an error about field, or if that is empty, the message.
+// checkParsed expects an error for field or, if field is empty, the message want.
 func checkParsed(t *testing.T, got proto.Message, err error, want proto.Message, field string) {
 	t.Helper()
 	fe, _ := errors.AsType[*fsm.FieldError](err)
@@ -93,7 +93,7 @@ func TestParseOthers(t *testing.T) {
 		field  string
 	}{
 		"abort":                   {`{"message":"left","since":3}`, []string{"id"}, &pb.AbortRequest{Message: "left", Since: proto.Uint64(3)}, ""},
-		"the id is the path's":    {`{"id":"x"}`, []string{"id"}, &pb.AbortRequest{}, "id"},
+		"id comes from the path":  {`{"id":"x"}`, []string{"id"}, &pb.AbortRequest{}, "id"},
 		"resolve":                 {`{"give_up":["a","b"],"acknowledge":true}`, []string{"id"}, &pb.ResolveRequest{GiveUp: []string{"a", "b"}, Acknowledge: true}, ""},
 		"a flag as text":          {`{"acknowledge":"true"}`, nil, &pb.ResolveRequest{}, "acknowledge"},
 		"a list with a number":    {`{"give_up":["a",1]}`, nil, &pb.ResolveRequest{}, "give_up[1]"},
@@ -109,8 +109,7 @@ func TestParseOthers(t *testing.T) {
 	}
 }
 
-// FuzzParse: whatever is read is a request or an error about a field, and what
-// was read as a payload stands in the text.
+// FuzzParse checks that any input yields a request or a field error, and that payloads are preserved.
 func FuzzParse(f *testing.F) {
 	f.Add([]byte(`{"id":"a","branches":[{"participant":"p","payload":{}}]}`))
 	f.Add([]byte(`{"since":"3","timeout":"5s","wait":"COMPLETED"}`))

@@ -12,21 +12,20 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Object is a message as it is shown, which a command may add to.
+// Object is the JSON form of a message. Callers may add fields.
 type Object map[string]any
 
-// Of is any message: fields of the proto file with their defaults, results as
-// the JSON that they are.
+// Of returns the JSON form of m. It includes fields with default values and embeds branch results as JSON.
 func Of(m proto.Message) (Object, error) {
 	raw, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(m)
 	if err != nil {
-		return nil, fmt.Errorf("show %s: %w", m.ProtoReflect().Descriptor().Name(), err)
+		return nil, fmt.Errorf("encode %s: %w", m.ProtoReflect().Descriptor().Name(), err)
 	}
 	var o map[string]any
 	dec := json.NewDecoder(bytes.NewReader(raw))
 	dec.UseNumber()
 	if err := dec.Decode(&o); err != nil {
-		return nil, fmt.Errorf("show %s: %w", m.ProtoReflect().Descriptor().Name(), err)
+		return nil, fmt.Errorf("encode %s: %w", m.ProtoReflect().Descriptor().Name(), err)
 	}
 	switch m := m.(type) {
 	case *pb.TransactionResponse:
@@ -41,7 +40,7 @@ func Of(m proto.Message) (Object, error) {
 	return o, nil
 }
 
-// setResults shows the results of t, whose object is o, as JSON.
+// setResults embeds the branch results of t in o, the JSON form of t.
 func setResults(o any, t *pb.TransactionResponse) {
 	for i, b := range t.GetBranches() {
 		branch := o.(map[string]any)["branches"].([]any)[i]
@@ -49,8 +48,8 @@ func setResults(o any, t *pb.TransactionResponse) {
 	}
 }
 
-// SetBytes shows bytes as the JSON that they are under name, or as base64
-// under name_base64: a reader always knows which it has.
+// SetBytes stores b under name if it is valid JSON, and otherwise as base64 under name_base64. It omits an empty
+// b.
 func (o Object) SetBytes(name string, b []byte) {
 	delete(o, name)
 	switch {
@@ -62,7 +61,7 @@ func (o Object) SetBytes(name string, b []byte) {
 	}
 }
 
-// Line is o on one line, with its end. Numbers and strings of results stand as they came.
+// Line encodes o as one line that ends in a newline. Numbers and strings in results are preserved exactly.
 func (o Object) Line() ([]byte, error) {
 	var b bytes.Buffer
 	enc := json.NewEncoder(&b)

@@ -1,6 +1,8 @@
 package kvop
 
-// Kind is what an operation does.
+import "strconv"
+
+// Kind is the type of an operation.
 type Kind uint8
 
 // The operations.
@@ -9,9 +11,9 @@ const (
 	Get Kind = iota + 1
 	// Put sets a key to Value.
 	Put
-	// Delete removes a key; one that does not exist is fine.
+	// Delete removes a key if it exists.
 	Delete
-	// Append adds Values to the end of a list, which it makes if the key does not exist.
+	// Append adds Values to the end of a list, which it creates if the key does not exist.
 	Append
 	// Add adds Delta to an integer, which is 0 if the key does not exist.
 	Add
@@ -21,7 +23,7 @@ const (
 
 var kindNames = [...]string{Get: "get", Put: "put", Delete: "delete", Append: "append", Add: "add", Check: "check"}
 
-// String is the operation's name in a payload.
+// String returns the operation's name in a payload.
 func (k Kind) String() string {
 	if int(k) < len(kindNames) && kindNames[k] != "" {
 		return kindNames[k]
@@ -32,25 +34,61 @@ func (k Kind) String() string {
 // Writes reports whether the operation changes its key.
 func (k Kind) Writes() bool { return k == Put || k == Delete || k == Append || k == Add }
 
-// Op is one operation. Fields that its kind does not have are zero.
+// Op is one operation. Fields that do not apply to its kind are zero.
 type Op struct {
-	Kind Kind
-	Key  string
-	// Value is what a Put sets.
-	Value Value
-	// Values are what an Append adds: at least one, none of them a list.
-	Values []Value
-	// Delta is what an Add adds. The sum must lie within Min and Max, if they are set.
-	Delta    int64
-	Min, Max *int64
-	// A Check has exactly one of Equals and Exists.
-	Equals *Value
-	Exists *bool
+	Kind     Kind
+	Key      string
+	Value    Value   // Put
+	Values   []Value // Append: at least one, no lists
+	Delta    int64   // Add
+	Min, Max *int64  // Add: optional inclusive bounds of the sum
+	Equals   *Value  // Check: exactly one of Equals and Exists
+	Exists   *bool
 }
 
 // Limits of a payload and its result. The payload as a whole is limited by fsm.MaxPayloadBytes.
 const (
-	MaxOps        = 256      // operations a payload
-	MaxKeyBytes   = 1024     // a key, in UTF-8; bbolt would take 32 KiB
+	MaxOps        = 256      // operations per payload
+	MaxKeyBytes   = 1024     // a key, in UTF-8
 	MaxValueBytes = 16 << 10 // a value in a payload, by Value.Size
 )
+
+// Encode returns the payload for ops without validating them. It is the inverse of Parse.
+func Encode(ops []Op) []byte {
+	b := []byte(`{"ops":[`)
+	for i, op := range ops {
+		if i > 0 {
+			b = append(b, ',')
+		}
+		b = op.appendJSON(b)
+	}
+	return append(b, "]}"...)
+}
+
+func (op Op) appendJSON(b []byte) []byte {
+	b = append(b, `{"op":"`...)
+	b = append(b, op.Kind.String()...)
+	b = appendString(append(b, `","key":`...), op.Key)
+	switch op.Kind {
+	case Put:
+		b = op.Value.AppendJSON(append(b, `,"value":`...))
+	case Append:
+		b = Value{typ: List, list: op.Values}.AppendJSON(append(b, `,"values":`...))
+	case Add:
+		b = strconv.AppendInt(append(b, `,"delta":`...), op.Delta, 10)
+		if op.Min != nil {
+			b = strconv.AppendInt(append(b, `,"min":`...), *op.Min, 10)
+		}
+		if op.Max != nil {
+			b = strconv.AppendInt(append(b, `,"max":`...), *op.Max, 10)
+		}
+	case Check:
+		if op.Equals != nil {
+			b = op.Equals.AppendJSON(append(b, `,"equals":`...))
+		}
+		if op.Exists != nil {
+			b = strconv.AppendBool(append(b, `,"exists":`...), *op.Exists)
+		}
+	}
+	return append(b, '}')
+}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"unicode/utf8"
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
@@ -12,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
-// Whole is the field of an error about a payload as a whole.
+// Whole is the field name in errors that concern the entire payload.
 const Whole = "payload"
 
 // operation is an Op as JSON. Fields that are absent are nil.
@@ -38,7 +39,7 @@ func Parse(payload []byte) ([]Op, error) {
 		return nil, err
 	}
 	if len(p.Ops) == 0 || len(p.Ops) > MaxOps {
-		return nil, bad("ops", fmt.Sprintf("1 to %d operations", MaxOps), fmt.Sprint(len(p.Ops)))
+		return nil, badField("ops", fmt.Sprintf("1 to %d operations", MaxOps), fmt.Sprint(len(p.Ops)))
 	}
 	ops := make([]Op, len(p.Ops))
 	for i := range p.Ops {
@@ -48,28 +49,28 @@ func Parse(payload []byte) ([]Op, error) {
 			if fe.Field != "" {
 				path += "." + fe.Field
 			}
-			return nil, bad(path, fe.Limit, fe.Got)
+			return nil, badField(path, fe.Limit, fe.Got)
 		}
 		ops[i] = op
 	}
 	return ops, nil
 }
 
-func bad(field, limit, got string) error {
+func badField(field, limit, got string) error {
 	return &fsm.FieldError{Field: field, Limit: limit, Got: got}
 }
 
-// check returns the Op. An error's field is relative to the operation.
+// check validates o and converts it to an Op. The field path in an error is relative to the operation.
 func (o *operation) check() (Op, error) {
 	if o.Op == nil {
-		return Op{}, bad("op", "required", "nothing")
+		return Op{}, badField("op", "required", "nothing")
 	}
 	op := Op{Kind: Kind(slices.Index(kindNames[:], *o.Op)), Values: o.Values, Min: o.Min, Max: o.Max, Equals: o.Equals, Exists: o.Exists}
 	if *o.Op == "" || op.Kind > Check {
-		return Op{}, bad("op", "get, put, delete, append, add or check", strictjson.Clip(fmt.Sprintf("%q", *o.Op)))
+		return Op{}, badField("op", "get, put, delete, append, add or check", strictjson.Clip(fmt.Sprintf("%q", *o.Op)))
 	}
 	if o.Key == nil {
-		return Op{}, bad("key", "required", "nothing")
+		return Op{}, badField("key", "required", "nothing")
 	}
 	op.Key = *o.Key
 	for _, f := range [...]struct {
@@ -82,45 +83,45 @@ func (o *operation) check() (Op, error) {
 		{"min", o.Min != nil, Add, 0}, {"max", o.Max != nil, Add, 0}, {"equals", o.Equals != nil, Check, 0}, {"exists", o.Exists != nil, Check, 0},
 	} {
 		if f.set && op.Kind != f.of && op.Kind != f.also {
-			return Op{}, bad(f.name, "only the fields of "+op.Kind.String(), "an unknown field")
+			return Op{}, badField(f.name, "only the fields of "+op.Kind.String(), "an unknown field")
 		}
 	}
 	err := CheckKey("key", op.Key)
 	switch {
 	case err != nil:
 	case op.Kind == Put && o.Value == nil:
-		err = bad("value", "required", "nothing")
+		err = badField("value", "required", "nothing")
 	case op.Kind == Put:
 		op.Value = *o.Value
 		err = CheckValue("value", op.Value, MaxValueBytes)
 	case op.Kind == Append:
 		op.Values, err = o.appended()
 	case op.Kind == Add && o.Delta == nil:
-		err = bad("delta", "required", "nothing")
+		err = badField("delta", "required", "nothing")
 	case op.Kind == Add && o.Min != nil && o.Max != nil && *o.Min > *o.Max:
-		err = bad("min", "at most max", fmt.Sprint(*o.Min))
+		err = badField("min", "at most max", fmt.Sprint(*o.Min))
 	case op.Kind == Add:
 		op.Delta = *o.Delta
 	case op.Kind == Check && (o.Equals == nil) == (o.Exists == nil):
-		err = bad("", "exactly one of equals and exists", neitherOrBoth(o.Equals != nil))
+		err = badField("", "exactly one of equals and exists", neitherOrBoth(o.Equals != nil))
 	case op.Kind == Check && o.Equals != nil:
 		err = CheckValue("equals", *o.Equals, MaxValueBytes)
 	}
 	return op, err
 }
 
-// appended is what an Append adds: value, or all of values.
+// appended returns the elements of an Append, from either value or values.
 func (o *operation) appended() ([]Value, error) {
 	values := o.Values
 	switch {
 	case (o.Value == nil) == (o.Values == nil):
-		return nil, bad("", "exactly one of value and values", neitherOrBoth(o.Value != nil))
+		return nil, badField("", "exactly one of value and values", neitherOrBoth(o.Value != nil))
 	case o.Value != nil && o.Value.typ == List:
-		return nil, bad("value", "a string or a 64-bit integer (values appends several)", "a list")
+		return nil, badField("value", "a string or a 64-bit integer (values appends several)", "a list")
 	case o.Value != nil:
 		values = []Value{*o.Value}
 	case len(values) == 0:
-		return nil, bad("values", "at least one element", "0")
+		return nil, badField("values", "at least one element", "0")
 	}
 	return values, CheckValue("values", Value{typ: List, list: values}, MaxValueBytes)
 }
@@ -132,10 +133,50 @@ func neitherOrBoth(both bool) string {
 	return "neither"
 }
 
-// JSONLimit is what a value may be, for errors.
+// CheckKey checks a key: 1 to 1,024 bytes of valid UTF-8.
+func CheckKey(field, key string) error {
+	var got string
+	switch {
+	case key == "" || len(key) > MaxKeyBytes:
+		got = fmt.Sprintf("%d bytes", len(key))
+	case !utf8.ValidString(key):
+		got = "invalid UTF-8"
+	default:
+		return nil
+	}
+	return badField(field, fmt.Sprintf("1 to %d bytes of valid UTF-8", MaxKeyBytes), got)
+}
+
+// CheckValue checks that v is a UTF-8 string, an integer or a flat list of them, with a Size of at most maxBytes.
+func CheckValue(field string, v Value, maxBytes int) error {
+	if n := v.Size(); n > maxBytes {
+		return badField(field, fmt.Sprintf("at most %d bytes", maxBytes), fmt.Sprintf("%d bytes", n))
+	}
+	return checkShape(field, v, false)
+}
+
+func checkShape(field string, v Value, inList bool) error {
+	limit := v.JSONLimit()
+	switch {
+	case v.typ == 0:
+		return badField(field, limit, "nothing")
+	case v.typ == List && inList:
+		return badField(field, limit, "a list in a list")
+	case v.typ == String && !utf8.ValidString(v.text):
+		return badField(field, limit, "invalid UTF-8")
+	}
+	for i, e := range v.list {
+		if err := checkShape(fmt.Sprintf("%s[%d]", field, i), e, true); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// JSONLimit describes the allowed values for error messages.
 func (v Value) JSONLimit() string { return "a string, a 64-bit integer or a list of them" }
 
-// UnmarshalJSONFrom reads a value.
+// UnmarshalJSONFrom implements json.UnmarshalerFrom.
 func (v *Value) UnmarshalJSONFrom(d *jsontext.Decoder) error {
 	switch d.PeekKind() {
 	case '"':

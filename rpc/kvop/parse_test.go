@@ -6,6 +6,7 @@ import (
 	"math"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -13,8 +14,6 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 )
-
-func ptr[T any](v T) *T { return &v }
 
 func TestParse(t *testing.T) {
 	payload := ` {"ops": [
@@ -39,22 +38,17 @@ func TestParse(t *testing.T) {
 		{Kind: Append, Key: "d", Values: []Value{Number(7)}},
 		{Kind: Append, Key: "d", Values: []Value{Text("x"), Number(8)}},
 		{Kind: Add, Key: "e", Delta: math.MinInt64},
-		{Kind: Add, Key: "e", Delta: math.MaxInt64, Min: ptr(int64(0)), Max: ptr(int64(1))},
-		{Kind: Check, Key: "f", Equals: ptr(Number(5))},
-		{Kind: Check, Key: "f", Exists: ptr(false)},
+		{Kind: Add, Key: "e", Delta: math.MaxInt64, Min: new(int64(0)), Max: new(int64(1))},
+		{Kind: Check, Key: "f", Equals: new(Number(5))},
+		{Kind: Check, Key: "f", Exists: new(false)},
 	}
 	got, err := Parse([]byte(payload))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !equalOps(got, want) {
+	if !slices.EqualFunc(got, want, sameOp) {
 		t.Errorf("got %s\nwant %s", Encode(got), Encode(want))
 	}
-}
-
-// equalOps treats nil and empty lists alike, which payloads cannot tell apart.
-func equalOps(a, b []Op) bool {
-	return string(Encode(a)) == string(Encode(b)) && len(a) == len(b)
 }
 
 func one(fields string) string { return `{"ops":[{` + fields + `}]}` }
@@ -64,21 +58,21 @@ var (
 	tooLong = strings.Repeat("k", MaxKeyBytes+1)
 )
 
-var refusals = []struct{ name, payload, field, text string }{
+var invalidPayloads = []struct{ name, payload, field, text string }{
 	{"nothing", ``, "payload", "0 bytes"},
 	{"over the limit", `{"ops":[` + strings.Repeat(" ", fsm.MaxPayloadBytes), "payload", "65536 bytes"},
-	{"no JSON", `{"ops":[`, "ops", "unexpected EOF"},
-	{"no object", `[]`, "payload", "an object"},
+	{"truncated JSON", `{"ops":[`, "ops", "unexpected EOF"},
+	{"not an object", `[]`, "payload", "an object"},
 	{"null", `null`, "payload", "null"},
 	{"no ops", `{}`, "ops", "1 to 256"},
 	{"empty ops", `{"ops":[]}`, "ops", "got 0"},
-	{"ops is no list", `{"ops":{}}`, "ops", "a list"},
+	{"ops is not a list", `{"ops":{}}`, "ops", "a list"},
 	{"too many ops", `{"ops":[` + tooMany + `]}`, "ops", "256"},
 	{"unknown top field", `{"ops":[{"op":"get","key":"a"}],"x":1}`, "x", "unknown field"},
-	{"operation is no object", `{"ops":[1]}`, "ops[0]", "a number"},
+	{"operation is not an object", `{"ops":[1]}`, "ops[0]", "a number"},
 	{"unknown operation", one(`"op":"frob","key":"a"`), "ops[0].op", `"frob"`},
 	{"empty operation", one(`"op":"","key":"a"`), "ops[0].op", "get, put"},
-	{"operation is no string", one(`"op":1,"key":"a"`), "ops[0].op", "a string"},
+	{"operation is not a string", one(`"op":1,"key":"a"`), "ops[0].op", "a string"},
 	{"no operation", one(`"key":"a"`), "ops[0].op", "required"},
 	{"no key", one(`"op":"get"`), "ops[0].key", "required"},
 	{"empty key", one(`"op":"get","key":""`), "ops[0].key", "0 bytes"},
@@ -111,13 +105,13 @@ var refusals = []struct{ name, payload, field, text string }{
 	{"float in a list", one(`"op":"put","key":"a","value":[1,2.5]`), "ops[0].value[1]", "2.5"},
 	{"check neither", one(`"op":"check","key":"a"`), "ops[0]", "neither"},
 	{"check both", one(`"op":"check","key":"a","equals":1,"exists":true`), "ops[0]", "both"},
-	{"exists is no boolean", one(`"op":"check","key":"a","exists":1`), "ops[0].exists", "true or false"},
-	{"half a character in a key", one(`"op":"get","key":"user/\ud83d"`), "ops[0].key", `\ud83d`},
+	{"exists is not a boolean", one(`"op":"check","key":"a","exists":1`), "ops[0].exists", "true or false"},
+	{"lone surrogate in a key", one(`"op":"get","key":"user/\ud83d"`), "ops[0].key", `\ud83d`},
 	{"second operation", `{"ops":[{"op":"get","key":"a"},{"op":"add","key":"a","delta":0.1}]}`, "ops[1].delta", "0.1"},
 }
 
-func TestParseRefuses(t *testing.T) {
-	for _, tt := range refusals {
+func TestParseRejectsInvalidPayloads(t *testing.T) {
+	for _, tt := range invalidPayloads {
 		t.Run(tt.name, func(t *testing.T) {
 			ops, err := Parse([]byte(tt.payload))
 			var fe *fsm.FieldError
@@ -131,7 +125,7 @@ func TestParseRefuses(t *testing.T) {
 				t.Errorf("error %q does not say %q", err, tt.text)
 			}
 			if len(err.Error()) > 512 {
-				t.Errorf("error of %d bytes would be cut as a reason", len(err.Error()))
+				t.Errorf("error of %d bytes would be truncated in an abort reason", len(err.Error()))
 			}
 		})
 	}
@@ -149,7 +143,7 @@ func TestLimitsAreInclusive(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !reflect.DeepEqual(got, ops) {
-		t.Error("operations at the limit came back otherwise")
+		t.Error("operations at the limit changed in a round trip")
 	}
 }
 
@@ -180,9 +174,9 @@ func operations() *rapid.Generator[Op] {
 			}
 		case Check:
 			if rapid.Bool().Draw(t, "by value") {
-				op.Equals = ptr(values().Draw(t, "equals"))
+				op.Equals = new(values().Draw(t, "equals"))
 			} else {
-				op.Exists = ptr(rapid.Bool().Draw(t, "exists"))
+				op.Exists = new(rapid.Bool().Draw(t, "exists"))
 			}
 		}
 		return op
@@ -196,10 +190,8 @@ func TestPayloadRoundTrip(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", Encode(ops), err)
 		}
-		for i := range ops {
-			if !sameOp(got[i], ops[i]) {
-				t.Fatalf("operation %d: got %+v, want %+v", i, got[i], ops[i])
-			}
+		if !slices.EqualFunc(got, ops, sameOp) {
+			t.Fatalf("got %+v, want %+v", got, ops)
 		}
 	})
 }
@@ -248,7 +240,7 @@ func TestResultFormat(t *testing.T) {
 	}
 }
 
-// FuzzParse: nothing panics, and what is accepted means the same after a round trip.
+// FuzzParse checks that Parse never panics and that accepted payloads survive a round trip.
 func FuzzParse(f *testing.F) {
 	for _, seed := range []string{
 		`{"ops":[{"op":"add","key":"flight/LH1","delta":-1,"min":0}]}`,
@@ -277,16 +269,14 @@ func FuzzParse(f *testing.F) {
 			if err != nil {
 				t.Fatalf("%q became %q: %v", payload, encoded, err)
 			}
-			for i := range ops {
-				if !sameOp(ops[i], again[i]) {
-					t.Fatalf("operation %d: %+v became %+v", i, ops[i], again[i])
-				}
+			if !slices.EqualFunc(again, ops, sameOp) {
+				t.Fatalf("%+v became %+v", ops, again)
 			}
 		}
 	})
 }
 
-// The operations that docs/kv.md shows are understood, and every kind is shown.
+// The examples in docs/kv.md parse and cover every kind of operation.
 func TestDocumentedOperations(t *testing.T) {
 	text, err := os.ReadFile("../../docs/kv.md")
 	if err != nil {
@@ -306,6 +296,6 @@ func TestDocumentedOperations(t *testing.T) {
 		}
 	}
 	if len(shown) != len(kindNames)-1 {
-		t.Errorf("shown are %v", shown)
+		t.Errorf("documented kinds: %v", shown)
 	}
 }

@@ -8,16 +8,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
-// Result is what one get found. Value is zero if the key does not exist.
+// Result is the result of one Get. Value is zero if the key does not exist.
 type Result struct {
 	Key    string `json:"key"`
 	Exists bool   `json:"exists"`
 	Value  Value  `json:"value"`
 }
 
-// EncodeResults is the result of a branch, {"results": [{"key", "exists",
-// "value"}…]}, one for every get in the order of the operations. nil if there
-// are none. It does not check fsm.MaxResultBytes.
+// EncodeResults returns a branch's result, {"results": [{"key", "exists", "value"}…]}, or nil if results is empty.
+// It does not check fsm.MaxResultBytes.
 func EncodeResults(results []Result) []byte {
 	if len(results) == 0 {
 		return nil
@@ -37,8 +36,7 @@ func EncodeResults(results []Result) []byte {
 	return append(b, "]}"...)
 }
 
-// ParseResults reads what EncodeResults wrote; an empty result is none. An
-// error is a *fsm.FieldError.
+// ParseResults is the inverse of EncodeResults. Errors are of type *fsm.FieldError.
 func ParseResults(result []byte) ([]Result, error) {
 	if len(result) == 0 {
 		return nil, nil
@@ -51,14 +49,13 @@ func ParseResults(result []byte) ([]Result, error) {
 	}
 	for i, one := range r.Results {
 		if one.Exists != (one.Value.typ != 0) {
-			return nil, bad(fmt.Sprintf("results[%d]", i), "a value if and only if it exists", one.Value.Type().String())
+			return nil, badField(fmt.Sprintf("results[%d]", i), "a value if and only if it exists", one.Value.Type().String())
 		}
 	}
 	return r.Results, nil
 }
 
-// ParseValue reads one value as JSON, such as the value_json of a read. An
-// error is a *fsm.FieldError.
+// ParseValue decodes one JSON value, such as the value_json of a read. Errors are of type *fsm.FieldError.
 func ParseValue(data []byte, maxBytes int) (v Value, err error) {
 	err = strictjson.Unmarshal("value", data, maxBytes, &v)
 	return v, err

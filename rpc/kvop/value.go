@@ -17,7 +17,7 @@ const (
 	List
 )
 
-// String is the type's name in messages.
+// String returns the type's name in messages.
 func (t Type) String() string {
 	switch t {
 	case String:
@@ -30,8 +30,7 @@ func (t Type) String() string {
 	return "nothing"
 }
 
-// Value is a string, a 64-bit integer or a list of them. The zero Value is no
-// value at all. Values are immutable.
+// Value is an immutable string, 64-bit integer or list of them. The zero Value represents an absent value.
 type Value struct {
 	typ  Type
 	text string
@@ -39,29 +38,28 @@ type Value struct {
 	list []Value
 }
 
-// Text is a string value.
+// Text returns a string value.
 func Text(s string) Value { return Value{typ: String, text: s} }
 
-// Number is an integer value.
+// Number returns an integer value.
 func Number(n int64) Value { return Value{typ: Int, num: n} }
 
-// ListOf is a list value. A list in a list is left to the caller not to make:
-// Check refuses it.
+// ListOf returns a list value. The elements must not be lists; CheckValue rejects nested lists.
 func ListOf(elements ...Value) Value { return Value{typ: List, list: slices.Clone(elements)} }
 
-// Type is the value's type; 0 for the zero Value.
+// Type returns the value's type, or 0 for the zero Value.
 func (v Value) Type() Type { return v.typ }
 
-// Text is the string, if v is one.
+// Text returns the string, if v is one.
 func (v Value) Text() (string, bool) { return v.text, v.typ == String }
 
-// Number is the integer, if v is one.
+// Number returns the integer, if v is one.
 func (v Value) Number() (int64, bool) { return v.num, v.typ == Int }
 
-// Elements are a copy of the elements, if v is a list.
+// Elements returns a copy of the elements, if v is a list.
 func (v Value) Elements() ([]Value, bool) { return slices.Clone(v.list), v.typ == List }
 
-// With is the list v with more elements at its end.
+// With returns the list v with elements appended.
 func (v Value) With(elements ...Value) Value {
 	return Value{typ: List, list: append(slices.Clip(v.list), elements...)}
 }
@@ -71,8 +69,8 @@ func (v Value) Equal(w Value) bool {
 	return v.typ == w.typ && v.text == w.text && v.num == w.num && slices.EqualFunc(v.list, w.list, Value.Equal)
 }
 
-// Size is what counts against limits: the bytes of a string, 8 of an integer,
-// and for a list its elements' sizes and 4 more for each.
+// Size returns the size that limits apply to: a string's length, 8 for an integer, and for a list the sizes of its
+// elements plus 4 each.
 func (v Value) Size() int {
 	switch v.typ {
 	case String:
@@ -107,12 +105,11 @@ func (v Value) AppendJSON(b []byte) []byte {
 	return append(b, "null"...)
 }
 
-// String is the value as JSON.
+// String returns the value as JSON.
 func (v Value) String() string { return string(v.AppendJSON(nil)) }
 
-// appendString quotes s. Unlike encoding/json it leaves < > & alone, so that
-// what a user wrote is what a user reads.
+// appendString appends s as a JSON string. Unlike encoding/json, it does not escape <, > and &.
 func appendString(b []byte, s string) []byte {
-	b, _ = jsontext.AppendQuote(b, s) // an error tells of invalid UTF-8, which is replaced
+	b, _ = jsontext.AppendQuote(b, s) // fails only on invalid UTF-8, which it replaces
 	return b
 }

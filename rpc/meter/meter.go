@@ -1,3 +1,5 @@
+// Package meter provides the Prometheus collectors of every Concordat process. It is separate from package rpc
+// so that clients do not import the metrics library.
 package meter
 
 import (
@@ -13,51 +15,49 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Calls counts the calls that a gRPC server answered, by method and code. Both
-// are bounded: only registered methods come to an interceptor. Make it with
-// NewCalls; it is a prometheus.Collector.
+// Calls is a prometheus.Collector that counts a gRPC server's completed calls by method and code. Its cardinality
+// is bounded because only registered methods reach an interceptor.
 type Calls struct {
 	*prometheus.CounterVec
-	answered sync.Map // kind to prometheus.Counter: spares the labels' look-up
+	counters sync.Map // labels to prometheus.Counter; cheaper than WithLabelValues
 }
 
-type kind struct {
+type labels struct {
 	method string
 	code   codes.Code
 }
 
-// NewCalls makes a Calls that has counted nothing.
+// NewCalls returns an empty Calls.
 func NewCalls() *Calls {
 	return &Calls{CounterVec: prometheus.NewCounterVec(prometheus.CounterOpts{
-		Namespace: "concordat", Name: "grpc_calls_total", Help: "Calls answered by the gRPC server, streams apart.",
+		Namespace: "concordat", Name: "grpc_calls_total", Help: "Calls completed by the gRPC server, excluding streaming calls.",
 	}, []string{"method", "code"})}
 }
 
-// Unary is the interceptor that counts.
+// Unary is a grpc.UnaryServerInterceptor that counts each call.
 func (c *Calls) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	resp, err := next(ctx, req)
 	code := codes.OK
 	if err != nil {
 		code = rpc.FromError(err).Reason.Code()
 	}
-	c.counter(kind{info.FullMethod, code}).Inc()
+	c.counter(labels{info.FullMethod, code}).Inc()
 	return resp, err
 }
 
-func (c *Calls) counter(k kind) prometheus.Counter {
-	if known, ok := c.answered.Load(k); ok {
+func (c *Calls) counter(k labels) prometheus.Counter {
+	if known, ok := c.counters.Load(k); ok {
 		return known.(prometheus.Counter)
 	}
-	fresh := c.WithLabelValues(k.method, k.code.String())
-	c.answered.Store(k, fresh)
-	return fresh
+	counter := c.WithLabelValues(k.method, k.code.String())
+	c.counters.Store(k, counter)
+	return counter
 }
 
-// Process returns the collectors of a process: its build, Go's runtime, and
-// what the operating system knows of it.
+// Process returns the collectors for build information, the Go runtime and the operating system process.
 func Process(version string) []prometheus.Collector {
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
-		Namespace: "concordat", Name: "build_info", Help: "Always 1; the labels tell the version of this program and of Go.",
+		Namespace: "concordat", Name: "build_info", Help: "Always 1; the labels give the versions of this program and of Go.",
 		ConstLabels: prometheus.Labels{"version": version, "go": runtime.Version()},
 	})
 	build.Set(1)

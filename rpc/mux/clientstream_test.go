@@ -7,17 +7,16 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// TestUnimplementedAfterAnAnswer: a stream that has brought an answer is one that
-// the server knows, so what ends it is a lost connection to the calls on it.
+// After a response the server is known to implement Carry, so UNIMPLEMENTED counts as a lost connection.
 func TestUnimplementedAfterAnAnswer(t *testing.T) {
-	closed := status.Error(codes.Unimplemented, "a proxy says so")
+	closed := status.Error(codes.Unimplemented, "from a proxy")
 	for _, responded := range []bool{false, true} {
 		c := &Client{}
 		s := &clientStream{client: c, out: newSendQueue(), pending: map[uint64]pendingCall{}}
 		s.responded.Store(responded)
 		s.close(closed)
 		if (s.err == errUnsupported) == responded || c.unsupported.Load() == responded {
-			t.Errorf("heard %v: calls come to %v, plain %v", responded, s.err, c.unsupported.Load())
+			t.Errorf("responded %v: error %v, unsupported %v", responded, s.err, c.unsupported.Load())
 		}
 	}
 }

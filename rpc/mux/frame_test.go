@@ -12,11 +12,10 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// anyNumber has the small and the edges of what a varint takes.
+// anyNumber generates random numbers and the boundary values of a varint.
 var anyNumber = rapid.OneOf(rapid.Uint64(), rapid.SampledFrom([]uint64{0, 1, 127, 128, 1<<63 - 1, 1 << 63, 1<<64 - 1}))
 
-// What is written by hand is what protobuf writes, byte for byte.
-func TestCallFrameIsItsMessage(t *testing.T) {
+func TestCallFrameMatchesProtobuf(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var byHand []byte
 		frame := &pb.CallFrame{}
@@ -45,7 +44,7 @@ func TestCallFrameIsItsMessage(t *testing.T) {
 	})
 }
 
-func TestAnswerFrameIsItsMessage(t *testing.T) {
+func TestAnswerFrameMatchesProtobuf(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var byHand []byte
 		frame := &pb.AnswerFrame{}
@@ -77,25 +76,25 @@ type failer interface {
 	Fatalf(string, ...any)
 }
 
-// sameCalls checks that bytes, whatever they are, are read as protobuf reads them.
+// sameCalls checks that readCalls and proto.Unmarshal agree on arbitrary data.
 func sameCalls(t failer, data []byte) {
 	frame := &pb.CallFrame{}
 	want := proto.Unmarshal(data, frame)
 	calls, err := readCalls(data, nil)
 	if (want == nil) != (err == nil) {
-		t.Fatalf("%x: read with %v, by protobuf with %v", data, err, want)
+		t.Fatalf("%x: got error %v, protobuf returns %v", data, err, want)
 	}
 	if err != nil {
 		return
 	}
 	if len(calls) != len(frame.GetCalls()) {
-		t.Fatalf("%x: %d calls, by protobuf %d", data, len(calls), len(frame.GetCalls()))
+		t.Fatalf("%x: %d calls, want %d", data, len(calls), len(frame.GetCalls()))
 	}
 	for i, w := range frame.GetCalls() {
 		c := calls[i]
 		if c.number != w.GetNumber() || string(c.method) != w.GetMethod() || !bytes.Equal(c.request, w.GetRequest()) ||
 			c.timeoutUs != w.GetTimeoutUs() || !slices.Equal(c.metadata, w.GetMetadata()) {
-			t.Fatalf("%x: call %d is %+v, by protobuf %v", data, i, c, w)
+			t.Fatalf("%x: call %d is %+v, want %v", data, i, c, w)
 		}
 	}
 }
@@ -105,23 +104,22 @@ func sameAnswers(t failer, data []byte) {
 	want := proto.Unmarshal(data, frame)
 	answers, err := readAnswers(data, nil)
 	if (want == nil) != (err == nil) {
-		t.Fatalf("%x: read with %v, by protobuf with %v", data, err, want)
+		t.Fatalf("%x: got error %v, protobuf returns %v", data, err, want)
 	}
 	if err != nil {
 		return
 	}
 	if len(answers) != len(frame.GetAnswers()) {
-		t.Fatalf("%x: %d answers, by protobuf %d", data, len(answers), len(frame.GetAnswers()))
+		t.Fatalf("%x: %d answers, want %d", data, len(answers), len(frame.GetAnswers()))
 	}
 	for i, w := range frame.GetAnswers() {
 		a := answers[i]
 		if a.number != w.GetNumber() || !bytes.Equal(a.response, w.GetResponse()) || !bytes.Equal(a.status, w.GetStatus()) {
-			t.Fatalf("%x: answer %d is %+v, by protobuf %v", data, i, a, w)
+			t.Fatalf("%x: answer %d is %+v, want %v", data, i, a, w)
 		}
 	}
 }
 
-// FuzzFrames reads hostile bytes as protobuf does, and nothing worse happens.
 func FuzzFrames(f *testing.F) {
 	call, err := appendCall(nil, &callHeader{number: 7, method: "/a/B", timeoutUs: 9, metadata: []string{"k", "v"}}, &pb.PrepareRequest{Payload: []byte("p")}, 3)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package strictjson decodes JSON that every reader must understand the same: no field
-// twice, no unknown field, no null, integers of 64 bits and never floats, valid Unicode.
+// Package strictjson decodes JSON and rejects input that parsers could interpret differently: duplicate and
+// unknown fields, null, numbers that are not 64-bit integers, and invalid Unicode.
 package strictjson
 
 import (
@@ -16,13 +16,12 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// LimitInt is the limit of an integer, for errors.
+// LimitInt describes the allowed integers for error messages.
 const LimitInt = "an integer from -9223372036854775808 to 9223372036854775807, without fraction or exponent"
 
 var strict = json.RejectUnknownMembers(true)
 
-// noNull refuses null, which would leave a field as if it were absent. It costs as much as all
-// the rest.
+// noNull rejects null, which would be indistinguishable from an absent field. It doubles the cost of decoding.
 var noNull = json.WithUnmarshalers(json.UnmarshalFromFunc(func(d *jsontext.Decoder, v any) error {
 	if _, own := v.(json.UnmarshalerFrom); !own && d.PeekKind() == 'n' {
 		return &json.SemanticError{JSONKind: 'n', GoType: reflect.TypeOf(v).Elem()}
@@ -30,11 +29,9 @@ var noNull = json.WithUnmarshalers(json.UnmarshalFromFunc(func(d *jsontext.Decod
 	return errors.ErrUnsupported // decode as usual
 }))
 
-// Unmarshal decodes data into v, a pointer to a struct with json tags. data is 1 to maxBytes
-// bytes of one JSON object. Unknown fields, fields that stand twice, null, numbers that are not
-// 64-bit integers, and text that is not valid Unicode are errors. A type with a method
-// UnmarshalJSONFrom has a method JSONLimit that says what its values may be. An error is a
-// *fsm.FieldError with the path of the field, such as ops[2].delta; root stands for the whole.
+// Unmarshal strictly decodes 1 to maxBytes bytes of JSON into v. A type that implements UnmarshalJSONFrom should
+// describe its allowed values with a method JSONLimit() string. An error is a *fsm.FieldError with the field's
+// path, such as ops[2].delta, or with root if it concerns the entire input.
 func Unmarshal(root string, data []byte, maxBytes int, v any) error {
 	if len(data) == 0 || len(data) > maxBytes {
 		return &fsm.FieldError{Field: root, Limit: fmt.Sprintf("1 to %d bytes of JSON", maxBytes), Got: fmt.Sprintf("%d bytes", len(data))}
@@ -74,7 +71,7 @@ func fieldError(root string, err error) error {
 	return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: limit(e.GoType), Got: got(e)}
 }
 
-// got is what was found, with its text if it is short.
+// got describes the rejected value.
 func got(e *json.SemanticError) string {
 	switch {
 	case e.JSONValue != nil:
@@ -99,7 +96,7 @@ func names(t reflect.Type) string {
 	return strings.Join(list, ", ")
 }
 
-// limit is what a value of type t may be.
+// limit describes the allowed values of type t.
 func limit(t reflect.Type) string {
 	if t.Kind() == reflect.Pointer {
 		return limit(t.Elem())
@@ -121,7 +118,7 @@ func limit(t reflect.Type) string {
 	}
 }
 
-// path writes a JSON pointer such as /ops/2/delta as ops[2].delta.
+// path formats a JSON pointer such as /ops/2/delta as ops[2].delta.
 func path(root string, p jsontext.Pointer) string {
 	if p == "" {
 		return root
@@ -146,12 +143,12 @@ func path(root string, p jsontext.Pointer) string {
 	return b.String()
 }
 
-// Clip shortens text for a message: reasons of an abort are cut at 512 bytes,
-// and what is cut should be the hostile part, not the explanation.
+// Clip truncates untrusted text for an error message, so that the explanation fits into the 512 bytes of an abort
+// reason.
 func Clip(s string) string {
-	const most = 80
-	if len(s) <= most {
+	const maxBytes = 80
+	if len(s) <= maxBytes {
 		return s
 	}
-	return fsm.Truncate(s, most) + "…"
+	return fsm.Truncate(s, maxBytes) + "…"
 }

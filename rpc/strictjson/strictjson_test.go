@@ -48,7 +48,7 @@ func TestUnmarshal(t *testing.T) {
 	}
 }
 
-// What is accepted is valid JSON, and every error names a field.
+// Accepted input is valid JSON, and every error names a field.
 func FuzzCheck(f *testing.F) {
 	for _, s := range []string{`{"a":[1,-0.5e3,"b\n",true,null,{"c":1}],"a":2}`, `{"":""}`, "[\"\u2028\"]", `"\ud83d"`, "[[[["} {
 		f.Add([]byte(s))

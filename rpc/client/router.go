@@ -10,17 +10,16 @@ import (
 )
 
 const (
-	// maxKnownNodes bounds what a client learns from answers; clusters have 3 or 5.
+	// maxKnownNodes limits the addresses that a client remembers. Clusters have 3 or 5 nodes.
 	maxKnownNodes = 32
-	// avoidUnreachable is how long a node that could not be reached is not
-	// preferred just because an answer named it the leader: its address may be
-	// one that only the other nodes can reach, and they forward.
+	// avoidUnreachable is how long an unreachable leader is not preferred. Its address may be reachable only from
+	// the other nodes, which forward calls to it.
 	avoidUnreachable = 5 * time.Second
 )
 
-// route remembers which nodes there are and which of them leads.
-type route struct {
-	mu          sync.Mutex // guards what follows
+// router tracks the known nodes and the leader.
+type router struct {
+	mu          sync.Mutex // guards the fields below
 	nodes       []string
 	addresses   map[string]string // by node id
 	leader      string            // address; empty if not known
@@ -28,24 +27,24 @@ type route struct {
 	unreachable map[string]time.Time
 }
 
-func newRoute(nodes []string) *route {
-	return &route{
+func newRouter(nodes []string) *router {
+	return &router{
 		nodes:       slices.Clone(nodes),
 		addresses:   make(map[string]string),
 		unreachable: make(map[string]time.Time),
 	}
 }
 
-// restart forgets all nodes but these.
-func (r *route) restart(nodes []string) {
+// reset replaces the known nodes and forgets the leader.
+func (r *router) reset(nodes []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.nodes, r.leader = nodes, ""
 	clear(r.addresses)
 }
 
-// pick is the node to ask now: the leader if it is known, or the next in turn.
-func (r *route) pick() string {
+// pick returns the node to call: the leader if it is known, otherwise the current node of the rotation.
+func (r *router) pick() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.leader != "" {
@@ -54,8 +53,8 @@ func (r *route) pick() string {
 	return r.nodes[r.next%len(r.nodes)]
 }
 
-// known lists every known node, the leader first.
-func (r *route) known() []string {
+// known returns every known node, the leader first.
+func (r *router) known() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	all := slices.Clone(r.nodes)
@@ -65,13 +64,12 @@ func (r *route) known() []string {
 	return all
 }
 
-// failed learns from an error of the node at addr. It reports whether the
-// error named another node as the leader, which may then be asked at once.
-func (r *route) failed(addr string, e *rpc.Error) (redirected bool) {
+// failed records an error from addr. It reports whether the error named another node as the leader.
+func (r *router) failed(addr string, e *rpc.Error) (redirected bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if hint := e.LeaderAddress; hint != "" && hint != addr && rpc.CheckAddress("leader", hint) == nil {
-		r.leave(addr) // should the hint be out of date, another node is asked next
+		r.skipLocked(addr) // if the hint is stale, do not return to addr
 		r.add(hint)
 		r.leader = hint
 		return true
@@ -79,16 +77,16 @@ func (r *route) failed(addr string, e *rpc.Error) (redirected bool) {
 	switch e.Reason {
 	case rpc.ReasonUnreachable:
 		r.unreachable[addr] = time.Now()
-		r.leave(addr)
+		r.skipLocked(addr)
 	case rpc.ReasonConnectionLost, rpc.ReasonNotLeader, rpc.ReasonNoLeader, rpc.ReasonNotReady, rpc.ReasonShuttingDown,
 		rpc.ReasonOutcomeUnknown, rpc.ReasonCancelled, rpc.ReasonInternal, rpc.ReasonUnimplemented:
-		r.leave(addr)
+		r.skipLocked(addr)
 	}
 	return false
 }
 
-// leave asks another node next time. Caller holds mu.
-func (r *route) leave(addr string) {
+// skipLocked is skip for callers that hold mu.
+func (r *router) skipLocked(addr string) {
 	if r.leader == addr {
 		r.leader = ""
 	}
@@ -97,15 +95,15 @@ func (r *route) leave(addr string) {
 	}
 }
 
-// add makes a node known. Caller holds mu.
-func (r *route) add(addr string) {
+// add remembers a node's address. Caller holds mu.
+func (r *router) add(addr string) {
 	if !slices.Contains(r.nodes, addr) && len(r.nodes) < maxKnownNodes {
 		r.nodes = append(r.nodes, addr)
 	}
 }
 
-// prefer takes addr for the leader, unless it was out of reach a moment ago. Caller holds mu.
-func (r *route) prefer(addr string) {
+// prefer records addr as the leader unless it was recently unreachable. Caller holds mu.
+func (r *router) prefer(addr string) {
 	if at, ok := r.unreachable[addr]; ok {
 		if time.Since(at) < avoidUnreachable {
 			return
@@ -116,8 +114,8 @@ func (r *route) prefer(addr string) {
 	r.leader = addr
 }
 
-// ranBy learns that the node of that id ran a transaction, so it leads.
-func (r *route) ranBy(id string) {
+// setLeader records the node with the given id as the leader, if its address is known.
+func (r *router) setLeader(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if addr, ok := r.addresses[id]; ok {
@@ -125,8 +123,8 @@ func (r *route) ranBy(id string) {
 	}
 }
 
-// learn takes what a status says of nodes and leader.
-func (r *route) learn(st *pb.StatusResponse) {
+// update records the nodes and the leader from a status response.
+func (r *router) update(st *pb.StatusResponse) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, n := range st.GetNodes() {
@@ -140,9 +138,9 @@ func (r *route) learn(st *pb.StatusResponse) {
 	}
 }
 
-// skip asks another node than addr next, whatever is known of it.
-func (r *route) skip(addr string) {
+// skip makes pick move on from addr, even if addr is the leader.
+func (r *router) skip(addr string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.leave(addr)
+	r.skipLocked(addr)
 }

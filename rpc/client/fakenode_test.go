@@ -15,9 +15,11 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// scripted is a node whose answers a test writes, behind a real gRPC server
-// and real sockets: what is tested is the client against the network.
-type scripted struct {
+// script handles the nth Submit of a fakeNode, counting from 1.
+type script func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error)
+
+// fakeNode is a node with scripted responses, served by a real gRPC server over real sockets.
+type fakeNode struct {
 	pb.UnimplementedCoordinatorServer
 	pb.UnimplementedClusterServer
 
@@ -30,21 +32,21 @@ type scripted struct {
 	mu           sync.Mutex
 	submits      []*pb.SubmitRequest
 	statuses     int
-	submit       func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error)
+	submit       script
 	status       *pb.StatusResponse
 	participants []*pb.ParticipantInfo
 }
 
 // startNode serves a node on a free port until the test ends.
-func startNode(t *testing.T) *scripted {
+func startNode(t *testing.T) *fakeNode {
 	t.Helper()
-	n := &scripted{t: t, status: &pb.StatusResponse{ClusterId: "c", AppliedIndex: 100}, submit: answer(pb.Outcome_COMMIT)}
+	n := &fakeNode{t: t, status: &pb.StatusResponse{ClusterId: "c", AppliedIndex: 100}, submit: respond(pb.Outcome_COMMIT)}
 	n.start("127.0.0.1:0")
 	t.Cleanup(n.stop)
 	return n
 }
 
-func (n *scripted) start(addr string) {
+func (n *fakeNode) start(addr string) {
 	n.t.Helper()
 	l, err := net.Listen("tcp", addr)
 	if err != nil {
@@ -61,26 +63,26 @@ func (n *scripted) start(addr string) {
 	}(n.server, n.done)
 }
 
-// stop cuts everything off, as a kill does.
-func (n *scripted) stop() {
+// stop closes all connections, like a crash.
+func (n *fakeNode) stop() {
 	n.server.Stop()
 	<-n.done
 }
 
-func (n *scripted) script(f func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error)) {
+func (n *fakeNode) script(f script) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.submit = f
 }
 
-func (n *scripted) requests() []*pb.SubmitRequest {
+func (n *fakeNode) requests() []*pb.SubmitRequest {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return append([]*pb.SubmitRequest(nil), n.submits...)
 }
 
-// setStatus has the node answer with st, as a node of cluster c if it names no other.
-func (n *scripted) setStatus(st *pb.StatusResponse) {
+// setStatus sets the node's status response. The cluster id defaults to "c".
+func (n *fakeNode) setStatus(st *pb.StatusResponse) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if st.ClusterId == "" {
@@ -89,13 +91,13 @@ func (n *scripted) setStatus(st *pb.StatusResponse) {
 	n.status = st
 }
 
-func (n *scripted) asked() int {
+func (n *fakeNode) statusCalls() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.statuses
 }
 
-func (n *scripted) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+func (n *fakeNode) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 	n.mu.Lock()
 	n.submits = append(n.submits, req)
 	f, count := n.submit, len(n.submits)
@@ -103,65 +105,41 @@ func (n *scripted) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Trans
 	return f(ctx, req, count)
 }
 
-func (n *scripted) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+func (n *fakeNode) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.statuses++
 	return n.status, nil
 }
 
-func (n *scripted) Get(_ context.Context, req *pb.GetRequest) (*pb.TransactionResponse, error) {
+func (n *fakeNode) Get(_ context.Context, req *pb.GetRequest) (*pb.TransactionResponse, error) {
 	return &pb.TransactionResponse{Id: req.GetId(), Index: 300}, nil
 }
 
-func (n *scripted) Outcomes(_ context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
+func (n *fakeNode) Outcomes(_ context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
 	return &pb.OutcomesResponse{Term: uint64(len(req.GetBranches()))}, nil
 }
 
-func (n *scripted) ListParticipants(context.Context, *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
+func (n *fakeNode) ListParticipants(context.Context, *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return &pb.ListParticipantsResponse{Participants: n.participants}, nil
 }
 
-// answer is a script that always comes to the same outcome.
-func answer(o pb.Outcome) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
+// respond returns a script that always responds with outcome o.
+func respond(o pb.Outcome) script {
 	return func(_ context.Context, req *pb.SubmitRequest, _ int) (*pb.TransactionResponse, error) {
 		return &pb.TransactionResponse{Id: req.GetId(), Outcome: o, Index: 200}, nil
 	}
 }
 
-// refuse is a script that always refuses.
-func refuse(e *rpc.Error) func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
+// reject returns a script that always fails with e.
+func reject(e *rpc.Error) script {
 	return func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) { return nil, e }
 }
 
-// serve serves s on a free port until the test ends.
-func serve(t testing.TB, s interface {
-	Serve(net.Listener) error
-	Stop()
-},
-) (address string) {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	var serving sync.WaitGroup
-	serving.Go(func() {
-		if err := s.Serve(l); err != nil {
-			t.Error(err)
-		}
-	})
-	t.Cleanup(func() {
-		s.Stop()
-		serving.Wait()
-	})
-	return l.Addr().String()
-}
-
-// newTestClient makes a client of the nodes that closes itself.
-func newTestClient(t *testing.T, nodes ...*scripted) *Client {
+// newTestClient returns a client that is closed when the test ends.
+func newTestClient(t *testing.T, nodes ...*fakeNode) *Client {
 	t.Helper()
 	var addrs []string
 	for _, n := range nodes {
@@ -184,7 +162,7 @@ func clientOf(t *testing.T, addresses ...string) *Client {
 	return c
 }
 
-// deadAddress is an address where no process listens.
+// deadAddress returns an address where no process listens.
 func deadAddress(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -195,8 +173,8 @@ func deadAddress(t *testing.T) string {
 	return l.Addr().String()
 }
 
-// frozenListener makes a server as silent as a stopped process while freeze is locked: its
-// kernel still accepts connections and acknowledges data, and nothing reads or writes them.
+// frozenListener simulates a paused process while freeze is locked: the kernel still accepts connections and
+// acknowledges data, but the server neither reads nor writes.
 type frozenListener struct {
 	net.Listener
 	freeze *sync.RWMutex
