@@ -105,5 +105,6 @@ func (w *watch) deliver(event *pb.WatchEvent) error {
 	}
 	w.existing = nil
 	w.req.Resume, w.req.Existing = event.GetToken(), false
+	w.lastEvent = time.Now() // time spent in f does not count against watchRetryTimeout
 	return nil
 }
