@@ -5,3 +5,4 @@ set -eu
 cd "$(dirname "$0")"
 python3 -m grpc_tools.protoc -I ../../../rpc/proto --python_out="${1:-.}" --grpc_python_out="${1:-.}" \
 	concordat/v1/types.proto concordat/v1/participant.proto concordat/v1/coordinator.proto
+rm "${1:-.}/concordat/v1/types_pb2_grpc.py" # types.proto has no service
