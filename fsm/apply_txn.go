@@ -21,13 +21,12 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	}
 	branches, rejected := m.beginBranches(c)
 	if rejected != nil {
-		rejected.State = m.stateOf(id)
 		return Result{Rejection: rejected}
 	}
 	m.attempts.add(attempt)
 	t := &Txn{
 		ID: id, Attempt: attempt, State: to,
-		TimeoutMS: c.GetTimeoutMs(), BeginIndex: index, BegunMS: m.at, Branches: branches,
+		TimeoutMS: c.GetTimeoutMs(), BeginIndex: index, BegunMS: m.entryMS, Branches: branches,
 	}
 	if logged, ok := DigestFrom(c.GetDigest()); ok {
 		t.SetDigest(logged)
@@ -39,8 +38,7 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	return Result{Txn: t}
 }
 
-// checkTransition returns the record that a command about one attempt changes, and its next
-// state; rejected, if the command is not allowed in the record's state.
+// checkTransition returns the record of an attempt and its state after event, or a rejection.
 func (m *Machine) checkTransition(id string, a Attempt, event Event) (old *Txn, to State, rejected *Result) {
 	old = m.TxnOrOutcome(id)
 	state := Unknown
@@ -58,7 +56,7 @@ func (m *Machine) checkTransition(id string, a Attempt, event Event) (old *Txn, 
 	return old, to, nil
 }
 
-// checkNewAttempt says why an attempt cannot begin in an entry of this term (P3).
+// checkNewAttempt returns why a cannot begin in an entry of the given term, or kindNone (P3).
 func (m *Machine) checkNewAttempt(term uint64, a Attempt) (kind RejectionKind, detail string) {
 	switch {
 	case a.Term != term || a.Generation != m.generation || a.Sequence == 0:
@@ -69,8 +67,7 @@ func (m *Machine) checkNewAttempt(term uint64, a Attempt) (kind RejectionKind, d
 	return kindNone, ""
 }
 
-// applyRestart gives an undecided transaction a new attempt. It keeps its
-// payloads and, as its priority, its first attempt (P12).
+// applyRestart gives an undecided transaction a new attempt. Payloads and priority are unchanged (P12).
 func (m *Machine) applyRestart(term uint64, c *fsmpb.Restart) Result {
 	attempt, newAttempt := attemptFrom(c.GetAttempt()), attemptFrom(c.GetNext())
 	id := c.GetId()
@@ -92,16 +89,16 @@ func (m *Machine) applyRestart(term uint64, c *fsmpb.Restart) Result {
 	return Result{Txn: t}
 }
 
-// beginBranches checks a Begin against limits and registry (P18).
+// beginBranches checks a Begin against the limits and the registry (P18), and returns its branches.
 func (m *Machine) beginBranches(c *fsmpb.Begin) ([]Branch, *Rejection) {
-	broken := func(err string) ([]Branch, *Rejection) {
+	invalid := func(err string) ([]Branch, *Rejection) {
 		return nil, &Rejection{Kind: KindMalformed, Detail: err}
 	}
 	if err := CheckID("id", c.GetId()); err != nil {
-		return broken(err.Error())
+		return invalid(err.Error())
 	}
 	if n := len(c.GetBranches()); n == 0 || n > MaxBranches {
-		return broken(fmt.Sprintf("branches: 1 to %d, got %d", MaxBranches, n))
+		return invalid(fmt.Sprintf("branches: 1 to %d, got %d", MaxBranches, n))
 	}
 	branches, total := make([]Branch, len(c.GetBranches())), 0
 	for i, b := range c.GetBranches() {
@@ -112,34 +109,28 @@ func (m *Machine) beginBranches(c *fsmpb.Begin) ([]Branch, *Rejection) {
 		if !p.Open() {
 			return nil, &Rejection{Kind: KindParticipantClosed, Detail: b.GetParticipant()}
 		}
-		bd, ok := digestOr(b.GetDigest(), func() Digest { return DigestOf(b.GetPayload()) })
+		bd, ok := DigestFrom(b.GetDigest())
+		if len(b.GetDigest()) == 0 { // hashing a small payload is cheaper than logging its digest
+			bd, ok = DigestOf(b.GetPayload()), true
+		}
 		if !ok || len(b.GetPayload()) > MaxPayloadBytes {
-			return broken(fmt.Sprintf("branches[%d]: digest of 16 bytes or none, payload of at most %d", i, MaxPayloadBytes))
+			return invalid(fmt.Sprintf("branches[%d]: digest of 16 bytes or none, payload of at most %d", i, MaxPayloadBytes))
 		}
 		if total += len(b.GetPayload()); total > MaxTransactionBytes {
-			return broken(fmt.Sprintf("branches: payloads of at most %d bytes together", MaxTransactionBytes))
+			return invalid(fmt.Sprintf("branches: payloads of at most %d bytes together", MaxTransactionBytes))
 		}
 		for j := range i {
 			if branches[j].Participant == p.Name {
-				return broken("branches: participant " + p.Name + " twice")
+				return invalid("branches: participant " + p.Name + " twice")
 			}
 		}
-		// The registry's string is shared by all transactions.
+		// Share the registry's string to save memory.
 		branches[i] = Branch{Participant: p.Name, Digest: bd, Detail: &Detail{Content: b.GetPayload()}}
 	}
 	if n := len(c.GetDigest()); n != 0 && n != DigestBytes {
-		return broken("digest: 16 bytes or none")
+		return invalid("digest: 16 bytes or none")
 	}
 	return branches, nil
-}
-
-// digestOr is a digest that a command has, or the one that follows from its
-// content: hashing a little is cheaper than to log the hash.
-func digestOr(logged []byte, made func() Digest) (Digest, bool) {
-	if len(logged) == 0 {
-		return made(), true
-	}
-	return DigestFrom(logged)
 }
 
 func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
@@ -155,16 +146,16 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 		return m.reject(id, KindVotes, fmt.Sprintf("%d votes for %d branches", len(c.GetVotes()), len(old.Branches)))
 	}
 	t := old.clone()
-	t.State, t.DecideIndex, t.DecidedAfterMS = to, index, old.after(m.at)
+	t.State, t.DecideIndex, t.DecidedAfterMS = to, index, old.sinceBegin(m.entryMS)
 	if !c.GetCommit() {
 		t.Reason = reasonFrom(c.GetReason())
 		if t.Reason != nil {
 			if p := m.participants[t.Reason.Participant]; p != nil {
-				t.Reason.Participant = p.Name // the registry's string, as the branches have it
+				t.Reason.Participant = p.Name // share the registry's string
 			}
 		}
 	}
-	room := MaxLoggedResultBytes
+	budget := MaxLoggedResultBytes
 	for i := range t.Branches {
 		v := c.GetVotes()[i]
 		switch {
@@ -173,15 +164,15 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 		case c.GetCommit() && !Vote(v.GetVote()).Yes():
 			return m.reject(id, KindVotes, fmt.Sprintf("%s from %s", Vote(v.GetVote()), t.Branches[i].Participant))
 		}
-		decideBranch(&t.Branches[i], v, room)
-		room -= len(t.Result(i))
+		decideBranch(&t.Branches[i], v, budget)
+		budget -= len(t.Result(i))
 	}
 	for i := range t.Branches {
 		if t.Branches[i].Settled != Unsettled {
 			m.countSettled(t.Branches[i].Participant)
 		}
 	}
-	if !t.owesAny() { // every branch was READ_ONLY
+	if t.allReadOnly() {
 		t.State, _, _ = next(t.State, EventFinish)
 		t.FinishIndex, t.FinishedAfterMS = index, t.DecidedAfterMS
 	}
@@ -189,12 +180,11 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	return Result{Txn: t}
 }
 
-// decideBranch keeps the vote, and the result if there is room for it, and
-// drops the payload, whose digest stays.
-func decideBranch(b *Branch, v *fsmpb.BranchVote, room int) {
+// decideBranch records the vote and drops the payload. It keeps the result if it has at most budget bytes.
+func decideBranch(b *Branch, v *fsmpb.BranchVote, budget int) {
 	b.Vote, b.Truncated, b.Detail = Vote(v.GetVote()), v.GetTruncated(), nil
 	result := v.GetResult()
-	if len(result) > room {
+	if len(result) > budget {
 		result, b.Truncated = nil, true
 	}
 	if reason := reasonFrom(v.GetReason()); reason != nil || len(result) > 0 {
@@ -203,15 +193,6 @@ func decideBranch(b *Branch, v *fsmpb.BranchVote, room int) {
 	if b.Vote == VoteReadOnly { // no phase 2, no acknowledgement (P9)
 		b.Settled = SettledDone
 	}
-}
-
-func (t *Txn) owesAny() bool {
-	for i := range t.Branches {
-		if t.Owes(i) {
-			return true
-		}
-	}
-	return false
 }
 
 func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
@@ -225,7 +206,7 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 	}
 	t := old.clone()
 	for i := range t.Branches {
-		if t.Branches[i].Settled != Unsettled { // READ_ONLY, or an operator was faster
+		if t.Branches[i].Settled != Unsettled { // READ_ONLY, or already given up by an operator
 			continue
 		}
 		s := c.GetSettled()[i]
@@ -239,7 +220,7 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 			m.countSettled(t.Branches[i].Participant)
 		}
 	}
-	t.State, t.FinishIndex, t.FinishedAfterMS = to, index, old.after(m.at)
+	t.State, t.FinishIndex, t.FinishedAfterMS = to, index, old.sinceBegin(m.entryMS)
 	m.store(old, t)
 	return Result{Txn: t}
 }
@@ -249,7 +230,7 @@ func (m *Machine) expired(id string, since uint64) Result {
 	return m.reject(id, KindExpired, fmt.Sprintf("since %d is below the highest forgotten Finish %d", since, m.forgottenFinish))
 }
 
-// applyRefuse aborts an unknown id, for good.
+// applyRefuse records an unknown id as aborted, so that it cannot begin later.
 func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 	id := c.GetId()
 	if err := CheckID("id", id); err != nil {
@@ -263,15 +244,15 @@ func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 		return m.expired(id, c.GetSince())
 	}
 	t := &Txn{
-		ID: id, State: to, Refused: true, BeginIndex: index, DecideIndex: index, FinishIndex: index, BegunMS: m.at,
+		ID: id, State: to, Refused: true, BeginIndex: index, DecideIndex: index, FinishIndex: index, BegunMS: m.entryMS,
 		Reason: &Reason{Code: ReasonRequested, Message: Truncate(c.GetMessage(), MaxReasonBytes)},
 	}
 	m.store(nil, t)
 	return Result{Txn: t}
 }
 
-// CheckResolve is the record that a Resolve changes, and its next state, or why it changes
-// nothing; a leader asks before it logs one.
+// CheckResolve returns the record that c would change and its next state, or a rejection. The leader calls it
+// before proposing c.
 func (m *Machine) CheckResolve(c *fsmpb.Resolve) (old *Txn, to State, rejected *Result) {
 	id, attempt, event := c.GetId(), attemptFrom(c.GetAttempt()), EventGiveUp
 	if known := m.txns[id]; known != nil && c.GetAttempt() == nil {
@@ -284,17 +265,17 @@ func (m *Machine) CheckResolve(c *fsmpb.Resolve) (old *Txn, to State, rejected *
 	if rejected != nil {
 		return nil, Unknown, rejected
 	}
-	refuse := func(kind RejectionKind, detail string) (*Txn, State, *Result) {
+	reject := func(kind RejectionKind, detail string) (*Txn, State, *Result) {
 		r := m.reject(id, kind, detail)
 		return nil, Unknown, &r
 	}
 	for _, name := range c.GetGiveUp() {
 		if old.BranchOf(name) < 0 {
-			return refuse(KindParticipantUnknown, "no branch of "+name)
+			return reject(KindParticipantUnknown, "no branch of "+name)
 		}
 	}
 	if event == EventGiveUp && len(c.GetGiveUp()) == 0 {
-		return refuse(KindMalformed, "give up: names of participants")
+		return reject(KindMalformed, "give up: names of participants")
 	}
 	return old, to, nil
 }
@@ -304,7 +285,7 @@ func (m *Machine) applyResolve(c *fsmpb.Resolve) Result {
 	if rejected != nil {
 		return *rejected
 	}
-	if m.txns[old.ID] == nil { // it was acknowledged before, or there is nothing to acknowledge
+	if m.txns[old.ID] == nil { // already acknowledged, or nothing to acknowledge
 		return Result{Txn: old}
 	}
 	t := old.clone()
@@ -325,7 +306,7 @@ func (m *Machine) applyResolve(c *fsmpb.Resolve) Result {
 	return Result{Txn: t}
 }
 
-// ReasonRequested is the wire's code for an abort that a client asked for.
+// ReasonRequested is the code of an abort requested by a client.
 const ReasonRequested ReasonCode = 6
 
 func reasonFrom(p *fsmpb.Reason) *Reason {

@@ -8,15 +8,15 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Attempt names one try to run a transaction (P3). The leader of Term makes
-// it; Sequence is unique and dense within (Generation, Term), from 1.
+// Attempt identifies one execution of a transaction (P3). The leader of Term assigns it. Sequence counts from 1
+// within each generation and term.
 type Attempt struct {
 	Generation uint32
 	Term       uint64
 	Sequence   uint64
 }
 
-// IsZero reports whether a is no attempt at all.
+// IsZero reports whether a is the zero Attempt.
 func (a Attempt) IsZero() bool { return a == Attempt{} }
 
 // Compare orders attempts by generation, term and sequence; the older is less.
@@ -31,7 +31,7 @@ func (a Attempt) Compare(b Attempt) int {
 // Less reports whether a is older than b.
 func (a Attempt) Less(b Attempt) bool { return a.Compare(b) < 0 }
 
-// String is generation.term.sequence.
+// String formats a as generation.term.sequence.
 func (a Attempt) String() string {
 	return fmt.Sprintf("%d.%d.%d", a.Generation, a.Term, a.Sequence)
 }
@@ -40,9 +40,8 @@ func attemptFrom(p *fsmpb.Attempt) Attempt {
 	return Attempt{Generation: p.GetGeneration(), Term: p.GetTerm(), Sequence: p.GetSequence()}
 }
 
-// attemptSet is the set of attempts that ever began, kept for good (P3). Sequences
-// are dense within a term, so a term costs one interval, or a few where a Begin
-// was refused or lost.
+// attemptSet holds every attempt that ever began (P3). Sequences are consecutive, so a term needs one interval,
+// plus one for each gap left by a rejected or lost Begin.
 type attemptSet struct {
 	terms []termAttempts // ascending by generation, term
 }
@@ -72,7 +71,7 @@ func (s *attemptSet) has(a Attempt) bool {
 	return ok
 }
 
-// newest is the newest attempt of a's term that began, with sequence 0 if none did.
+// newest returns the newest attempt that began in a's term. Its Sequence is 0 if there is none.
 func (s *attemptSet) newest(a Attempt) Attempt {
 	a.Sequence = 0
 	if i, ok := s.find(a); ok {
@@ -82,7 +81,7 @@ func (s *attemptSet) newest(a Attempt) Attempt {
 	return a
 }
 
-// compareInterval orders an interval against a sequence; equal means it holds it.
+// compareInterval compares an interval with a sequence. It returns 0 if the interval contains it.
 func compareInterval(i interval, sequence uint64) int {
 	switch {
 	case i.last < sequence:
@@ -93,7 +92,7 @@ func compareInterval(i interval, sequence uint64) int {
 	return 0
 }
 
-// add marks an attempt as begun that never was.
+// add inserts a, which must not be in the set.
 func (s *attemptSet) add(a Attempt) {
 	i, ok := s.find(a)
 	if !ok {
@@ -113,7 +112,7 @@ func (s *attemptSet) add(a Attempt) {
 	s.terms[i].begun = begun
 }
 
-// clone is a deep copy, for snapshots.
+// clone returns a deep copy, for snapshots.
 func (s *attemptSet) clone() attemptSet {
 	c := attemptSet{terms: slices.Clone(s.terms)}
 	for i := range c.terms {

@@ -7,7 +7,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// The set is the same as a plain map, for every order of adding.
+// attemptSet behaves like a map for any insertion order.
 func TestAttemptSet(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var b attemptSet
@@ -28,7 +28,7 @@ func TestAttemptSet(t *testing.T) {
 			}
 			reference[a] = true
 			if !b.has(a) {
-				t.Fatalf("%s was added and is not there", a)
+				t.Fatalf("%s was added but is missing", a)
 			}
 		}
 		checkIntervals(t, &b, reference)
@@ -39,7 +39,7 @@ func TestAttemptSet(t *testing.T) {
 	})
 }
 
-// checkIntervals: ascending, disjoint, not adjacent, and exactly the reference.
+// checkIntervals checks that the intervals are ascending, disjoint and not adjacent, and match reference.
 func checkIntervals(t *rapid.T, b *attemptSet, reference map[Attempt]bool) {
 	n := 0
 	for i, term := range b.terms {
@@ -66,7 +66,7 @@ func checkIntervals(t *rapid.T, b *attemptSet, reference map[Attempt]bool) {
 	}
 }
 
-// A term whose Begins all came costs one interval, whatever their order.
+// A term without gaps needs one interval, regardless of insertion order.
 func TestAttemptSetStaysSmall(t *testing.T) {
 	for name, order := range map[string]func(i uint64) uint64{
 		"ascending":  func(i uint64) uint64 { return i + 1 },

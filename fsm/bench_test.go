@@ -10,15 +10,15 @@ import (
 
 const retained = 100_000
 
-// benchMachine is an established machine with the participants seats and payments.
-func benchMachine(b *testing.B) *world {
-	w := &world{t: b, m: New(), term: 1}
-	w.apply(establish("n1"))
-	w.apply(register("seats"), register("payments"))
-	return w
+// benchMachine returns an established machine with the participants seats and payments.
+func benchMachine(b *testing.B) *fixture {
+	f := &fixture{t: b, m: New(), term: 1}
+	f.apply(establish("n1"))
+	f.apply(register("seats"), register("payments"))
+	return f
 }
 
-// beginLogged is a Begin as leaders log it: without what follows from the rest.
+// beginLogged returns a Begin as leaders log it, without digests.
 func beginLogged(id string, a Attempt, participants ...string) *fsmpb.Command {
 	return beginWith(id, a, func(c *fsmpb.Begin) {
 		c.Digest = nil
@@ -28,37 +28,35 @@ func beginLogged(id string, a Attempt, participants ...string) *fsmpb.Command {
 	}, participants...)
 }
 
-// fill logs n finished two-branch transactions, a hundred commands an entry,
-// with ids of 36 bytes as clients make them.
-func fill(w *world, n int) {
+// fill applies n finished two-branch transactions with UUID-sized ids, 100 commands per entry.
+func fill(f *fixture, n int) {
 	const batch = 100
 	for done := 0; done < n; done += batch {
 		var begins, commits, finishes []*fsmpb.Command
 		for i := range batch {
-			id, a := fmt.Sprintf("0190d5a0-0000-7000-8000-%012d", done+i), w.attempt()
+			id, a := fmt.Sprintf("0190d5a0-0000-7000-8000-%012d", done+i), f.attempt()
 			begins = append(begins, beginLogged(id, a, "seats", "payments"))
 			commits = append(commits, commit(id, a, VotePrepared, VotePrepared))
 			finishes = append(finishes, finish(id, a, SettledDone, SettledDone))
 		}
-		w.apply(begins...)
-		w.apply(commits...)
-		w.apply(finishes...)
+		f.apply(begins...)
+		f.apply(commits...)
+		f.apply(finishes...)
 	}
 }
 
-// BenchmarkRetained reports what a finished transaction costs in memory while
-// it is kept, everything included. The bar is 200 bytes.
+// BenchmarkRetained reports the total memory per retained transaction. The target is 200 bytes.
 func BenchmarkRetained(b *testing.B) {
 	var per float64
 	for b.Loop() {
 		before := heap()
-		w := benchMachine(b)
-		fill(w, retained)
+		f := benchMachine(b)
+		fill(f, retained)
 		per = float64(heap()-before) / retained
-		if w.m.FinishedCount() != retained {
-			b.Fatalf("%d finished", w.m.FinishedCount())
+		if f.m.FinishedCount() != retained {
+			b.Fatalf("%d finished", f.m.FinishedCount())
 		}
-		runtime.KeepAlive(w)
+		runtime.KeepAlive(f)
 	}
 	b.ReportMetric(per, "bytes/txn")
 }
@@ -71,18 +69,17 @@ func heap() uint64 {
 	return s.HeapAlloc
 }
 
-// BenchmarkApply is one entry of 64 commands: Begins, Decides and Finishes of
-// 64 transactions in turn.
+// BenchmarkApply applies three entries: the Begins, Decides and Finishes of 64 transactions.
 func BenchmarkApply(b *testing.B) {
 	const batch = 64
-	w := benchMachine(b)
+	f := benchMachine(b)
 	b.ReportAllocs()
 	round := 0
 	for b.Loop() {
 		b.StopTimer()
 		entries := make([][]*fsmpb.Command, 3)
 		for i := range batch {
-			id, a := fmt.Sprintf("t-%d-%d", round, i), w.attempt()
+			id, a := fmt.Sprintf("t-%d-%d", round, i), f.attempt()
 			entries[0] = append(entries[0], beginLogged(id, a, "seats", "payments"))
 			entries[1] = append(entries[1], commit(id, a, VotePrepared, VotePrepared))
 			entries[2] = append(entries[2], finish(id, a, SettledDone, SettledDone))
@@ -94,24 +91,24 @@ func BenchmarkApply(b *testing.B) {
 		}
 		b.StartTimer()
 		for _, entry := range raw {
-			w.index++
-			if _, err := w.m.Apply(w.index, 1, entry); err != nil {
+			f.index++
+			if _, err := f.m.Apply(f.index, 1, entry); err != nil {
 				b.Fatal(err)
 			}
 		}
 		b.StopTimer()
-		w.apply(forgetAll())
+		f.apply(forgetAll())
 		b.StartTimer()
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/batch, "ns/txn")
 }
 
-// BenchmarkSnapshot is what Applies wait for, with 100,000 records kept.
+// BenchmarkSnapshot measures how long a snapshot of 100,000 records blocks Apply.
 func BenchmarkSnapshot(b *testing.B) {
-	w := benchMachine(b)
-	fill(w, retained)
+	f := benchMachine(b)
+	fill(f, retained)
 	for b.Loop() {
-		if w.m.Snapshot().Index() == 0 {
+		if f.m.Snapshot().Index() == 0 {
 			b.Fatal("no snapshot")
 		}
 	}

@@ -9,26 +9,20 @@ import (
 	"strings"
 )
 
-// Change is one change of state of one transaction. The changes are
-// ordered by their positions, which are the same on every replica, since the
-// log is: a reader that knows the position of the last one it saw goes on at
-// any replica without a gap or a double.
+// Change is one state change of a transaction. Changes are ordered by position, identically on all replicas, so
+// a reader can resume on any replica without gaps or duplicates.
 //
-// No changes are kept. A record has the indexes of its Begin, Decide and Finish,
-// so the records are the changes, for as long as none is forgotten.
+// Changes are not stored. They are derived from the Begin, Decide and Finish indexes of the retained records.
 type Change struct {
 	Position Position
-	// Txn is the record now; it may have moved on since.
+	// Txn is the current record, which may be in a later state.
 	Txn *Txn
 }
 
-// Position is a change's place: the log index, then the id, then the state
-// entered, since one entry may change many transactions, and one of them
-// twice. The zero position is before all changes; one with an index alone is
-// behind all changes up to that entry.
+// Position orders changes by log index, id and new state; one entry can contain many changes. The zero Position
+// precedes all changes. A Position with only an Index follows all changes of that entry.
 type Position struct {
 	Index uint64
-	// ID and State are empty in a position behind a whole entry.
 	ID    string
 	State State
 }
@@ -37,13 +31,13 @@ func (p Position) compare(o Position) int {
 	if c := cmp.Compare(p.Index, o.Index); c != 0 {
 		return c
 	}
-	if (p.ID == "") != (o.ID == "") { // behind all of its entry
+	if (p.ID == "") != (o.ID == "") { // the position without an id sorts last
 		return cmp.Compare(len(o.ID), len(p.ID))
 	}
 	return cmp.Or(cmp.Compare(p.ID, o.ID), cmp.Compare(p.State, o.State))
 }
 
-// String is the position as a token.
+// String returns p as a resume token.
 func (p Position) String() string {
 	if p.ID == "" {
 		return strconv.FormatUint(p.Index, 10)
@@ -51,15 +45,15 @@ func (p Position) String() string {
 	return fmt.Sprintf("%d-%d-%s", p.Index, p.State, p.ID)
 }
 
-// ParsePosition reads what String wrote.
+// ParsePosition parses a token returned by Position.String. Its error is a *FieldError.
 func ParsePosition(token string) (Position, error) {
 	bad := &FieldError{"resume", "the token of an event", fmt.Sprintf("%q", token)}
-	number, rest, inner := strings.Cut(token, "-")
+	number, rest, hasID := strings.Cut(token, "-")
 	index, err := strconv.ParseUint(number, 10, 64)
 	if err != nil {
 		return Position{}, bad
 	}
-	if !inner {
+	if !hasID {
 		return Position{Index: index}, nil
 	}
 	number, id, found := strings.Cut(rest, "-")
@@ -70,46 +64,45 @@ func ParsePosition(token string) (Position, error) {
 	return Position{Index: index, ID: id, State: State(state)}, nil
 }
 
-// ErrChangesForgotten: transactions have been forgotten that may have changed
-// behind the position. Nothing less than a look at everything tells what did.
-var ErrChangesForgotten = errors.New("changes behind this position have been forgotten")
+// ErrChangesForgotten means that changes after the position may have been dropped. The reader must list all
+// transactions to catch up.
+var ErrChangesForgotten = errors.New("changes after this position have been forgotten")
 
-// Changes lists, in order, up to limit changes behind a position of this
-// replica's past or present; more says whether there are others. It looks at
-// the transactions that are not finished or finished behind the position, so
-// it is quick for a reader that keeps up.
-func (m *Machine) Changes(behind Position, limit int) (list []Change, more bool, err error) {
-	// The changes of a forgotten transaction stand at or before its Finish. One
-	// that stands in the very entry of the position may have been seen or not.
+// Changes returns up to limit changes after a position, in order, and reports whether more follow. The position
+// must not be ahead of this replica. Changes skips transactions that finished before the position, so it is fast
+// for a reader that keeps up.
+func (m *Machine) Changes(after Position, limit int) (list []Change, more bool, err error) {
+	// A forgotten transaction's changes are at or before its Finish. A reader that stopped within that entry may
+	// have missed one.
 	f := &m.finished
-	if forgotten := max(f.forgottenRecord, m.forgottenFinish); behind.Index < forgotten || behind.Index == forgotten && behind.ID != "" {
+	if forgotten := max(f.forgottenRecord, m.forgottenFinish); after.Index < forgotten || after.Index == forgotten && after.ID != "" {
 		return nil, false, ErrChangesForgotten
 	}
 	p := page[Change]{limit: limit, compare: func(a, b Change) int { return a.Position.compare(b.Position) }}
 	for _, t := range m.txns {
-		addChanges(&p, t, behind)
+		addChanges(&p, t, after)
 	}
-	for n := f.records.end; n > f.records.first && f.records.at(n-1).position >= behind.Index; n-- {
+	for n := f.records.end; n > f.records.first && f.records.at(n-1).position >= after.Index; n-- {
 		encoded := f.records.at(n - 1).encoded
 		if _, begun := decodeBegin(encoded); !p.full || begun <= p.items[limit].Position.Index {
-			addChanges(&p, decodeTxn(encoded), behind)
+			addChanges(&p, decodeTxn(encoded), after)
 		}
 	}
 	list, more = p.sorted()
 	return list, more, nil
 }
 
-// addChanges adds what changed one record behind a position.
-func addChanges(p *page[Change], t *Txn, behind Position) {
+// addChanges adds the changes of t that follow the given position.
+func addChanges(p *page[Change], t *Txn, after Position) {
 	add := func(index uint64, state State) {
-		if position := (Position{Index: index, ID: t.ID, State: state}); position.compare(behind) > 0 {
+		if position := (Position{Index: index, ID: t.ID, State: state}); position.compare(after) > 0 {
 			p.add(Change{position, t})
 		}
 	}
 	if !t.Refused {
 		add(t.BeginIndex, Preparing)
 	}
-	if t.State.Decided() && !t.decidedIsFinished() {
+	if t.State.Decided() && !t.allReadOnly() {
 		decided := Aborting
 		if t.State.Commit() {
 			decided = Committing
@@ -121,26 +114,24 @@ func addChanges(p *page[Change], t *Txn, behind Position) {
 	}
 }
 
-// decidedIsFinished reports whether the decision was the end at once: every
-// branch was READ_ONLY, or the id was refused.
-func (t *Txn) decidedIsFinished() bool {
+// allReadOnly reports whether all branches, if any, voted READ_ONLY. The decision then also finishes t.
+func (t *Txn) allReadOnly() bool {
 	return !slices.ContainsFunc(t.Branches, func(b Branch) bool { return b.Vote != VoteReadOnly })
 }
 
-// page collects the first items of an order. It holds about twice as many as it has to, so
-// only few are sorted, however many there are.
+// page collects the smallest limit items of a sequence. It holds at most about 2*limit items at a time.
 type page[T any] struct {
 	limit   int
 	compare func(a, b T) int
 	items   []T
-	full    bool // items[limit] is the last one that can still be among the first
+	full    bool // items[limit] is an upper bound for the page
 }
 
-// takes reports whether an item can be among the first.
-func (p *page[T]) takes(item T) bool { return !p.full || p.compare(item, p.items[p.limit]) <= 0 }
+// accepts reports whether item can still belong to the page.
+func (p *page[T]) accepts(item T) bool { return !p.full || p.compare(item, p.items[p.limit]) <= 0 }
 
 func (p *page[T]) add(item T) {
-	if !p.takes(item) {
+	if !p.accepts(item) {
 		return
 	}
 	if p.items = append(p.items, item); len(p.items) > 2*p.limit+1 {
@@ -149,7 +140,7 @@ func (p *page[T]) add(item T) {
 	}
 }
 
-// sorted is the page; more says whether there are others behind it.
+// sorted returns the page and reports whether more items follow.
 func (p *page[T]) sorted() (items []T, more bool) {
 	slices.SortFunc(p.items, p.compare)
 	if len(p.items) > p.limit {

@@ -8,20 +8,19 @@ import (
 	"pgregory.net/rapid"
 )
 
-// reader follows the changes over any of the replicas, as a watcher does whose
-// nodes die. It sees every change once and in order, until one is forgotten.
+// reader is a watcher that switches between replicas. It must see every retained change once and in order.
 type reader struct {
 	at Position
 }
 
-// read takes one page from a replica and judges it.
+// read fetches one page from a random replica and checks it.
 func (x *reader) read(t *rapid.T, r *replicas) {
 	m := r.machines[rapid.IntRange(0, 2).Draw(t, "replica")]
 	limit := rapid.IntRange(1, 4).Draw(t, "limit")
 	list, more, err := m.Changes(x.at, limit)
 	if errors.Is(err, ErrChangesForgotten) {
 		if m.finished.forgottenRecord < x.at.Index {
-			t.Fatalf("behind %s: forgotten, and the highest forgotten position is %d", x.at, m.finished.forgottenRecord)
+			t.Fatalf("after %s: forgotten, and the highest forgotten position is %d", x.at, m.finished.forgottenRecord)
 		}
 		x.at = Position{Index: r.index}
 		return
@@ -29,17 +28,17 @@ func (x *reader) read(t *rapid.T, r *replicas) {
 	if err != nil || len(list) > limit || more && len(list) < limit {
 		t.Fatalf("a page of %d, more %v, %v", len(list), more, err)
 	}
-	want := r.behind(x.at)
+	want := r.changesAfter(x.at)
 	for i, c := range list {
 		if i >= len(want) || c.Position != want[i] {
-			t.Fatalf("behind %s: change %d is %s; the log has %v", x.at, i, c.Position, want)
+			t.Fatalf("after %s: change %d is %s; the log has %v", x.at, i, c.Position, want)
 		}
 		if c.Txn.ID != c.Position.ID {
 			t.Fatalf("change %s with the record of %q", c.Position, c.Txn.ID)
 		}
 	}
 	if more != (len(want) > len(list)) || !more && len(list) < len(want) {
-		t.Fatalf("behind %s: %d changes, more %v; the log has %v", x.at, len(list), more, want)
+		t.Fatalf("after %s: %d changes, more %v; the log has %v", x.at, len(list), more, want)
 	}
 	switch {
 	case more:
@@ -51,8 +50,8 @@ func (x *reader) read(t *rapid.T, r *replicas) {
 	}
 }
 
-// behind are the changes of the log behind a position, in order.
-func (r *replicas) behind(p Position) []Position {
+// changesAfter returns the expected changes after p, in order.
+func (r *replicas) changesAfter(p Position) []Position {
 	var list []Position
 	for _, c := range r.changes {
 		if c.compare(p) > 0 {
@@ -63,22 +62,21 @@ func (r *replicas) behind(p Position) []Position {
 	return list
 }
 
-func TestPositionComesBack(t *testing.T) {
+func TestPositionRoundTrip(t *testing.T) {
 	for _, p := range []Position{{}, {Index: 7}, {7, "a-1", Committed}, {1 << 63, "-", Preparing}} {
 		got, err := ParsePosition(p.String())
 		if err != nil || got != p {
-			t.Errorf("%q is read as %+v, %v", p, got, err)
+			t.Errorf("%q was parsed as %+v, %v", p, got, err)
 		}
 	}
 	for _, bad := range []string{"", "x", "-1", "7-", "7-2", "7-2-", "7-0-a", "7-6-a", "7-2-a b", "18446744073709551616", "7-2-" + string(make([]byte, 49))} {
 		if p, err := ParsePosition(bad); err == nil {
-			t.Errorf("%q is read as %+v", bad, p)
+			t.Errorf("%q was parsed as %+v", bad, p)
 		}
 	}
 }
 
-// Positions are ordered: by entry, then by id and state, and behind a whole
-// entry comes last.
+// Positions sort by index, id and state. A position without an id is the last of its index.
 func TestPositionsAreOrdered(t *testing.T) {
 	order := []Position{{}, {1, "a", Preparing}, {1, "a", Committing}, {1, "a.", Preparing}, {1, "b", Preparing}, {Index: 1}, {2, "a", Aborted}, {Index: 2}}
 	for i, a := range order {
@@ -90,28 +88,28 @@ func TestPositionsAreOrdered(t *testing.T) {
 	}
 }
 
-// A transaction's times are those of the entries that moved it on.
+// A transaction's times come from the entries that changed its state.
 func TestTimes(t *testing.T) {
-	w := newWorld(t)
-	a := w.begin("x", "a", "b")
-	begun := w.index
-	w.ok(commit("x", a, VotePrepared, VotePrepared))
-	w.ok(register("a"))
-	w.ok(finish("x", a, SettledDone, SettledDone))
-	if x := w.m.Txn("x"); x.BegunMS != clock(begun) || x.DecidedAfterMS != 10 || x.FinishedAfterMS != 30 {
+	f := newFixture(t)
+	a := f.begin("x", "a", "b")
+	begun := f.index
+	f.accept(commit("x", a, VotePrepared, VotePrepared))
+	f.accept(register("a"))
+	f.accept(finish("x", a, SettledDone, SettledDone))
+	if x := f.m.Txn("x"); x.BegunMS != clock(begun) || x.DecidedAfterMS != 10 || x.FinishedAfterMS != 30 {
 		t.Errorf("%d, %d, %d", x.BegunMS, x.DecidedAfterMS, x.FinishedAfterMS)
 	}
-	w.ok(refuse("y"))
-	if y := w.m.Txn("y"); y.BegunMS != clock(w.index) || y.DecidedAfterMS != 0 {
+	f.accept(refuse("y"))
+	if y := f.m.Txn("y"); y.BegunMS != clock(f.index) || y.DecidedAfterMS != 0 {
 		t.Errorf("%d, %d", y.BegunMS, y.DecidedAfterMS)
 	}
 	late := &Txn{BegunMS: 1000}
 	for at, want := range map[int64]uint32{0: 0, 999: 0, 1000: 0, 1001: 1, 1 << 50: 1<<32 - 1} {
-		if got := late.after(at); got != want {
+		if got := late.sinceBegin(at); got != want {
 			t.Errorf("at %d: %d, want %d", at, got, want)
 		}
 	}
-	if got := (&Txn{}).after(5); got != 0 {
+	if got := (&Txn{}).sinceBegin(5); got != 0 {
 		t.Errorf("without a Begin's time: %d", got)
 	}
 }

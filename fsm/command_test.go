@@ -40,7 +40,7 @@ func begin(id string, a Attempt, participants ...string) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: c}}
 }
 
-// beginWith is begin, changed.
+// beginWith returns a Begin modified by change.
 func beginWith(id string, a Attempt, change func(*fsmpb.Begin), participants ...string) *fsmpb.Command {
 	c := begin(id, a, participants...)
 	change(c.GetBegin())
@@ -82,7 +82,7 @@ func forget(records, outcomes uint64) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: &fsmpb.Forget{RecordsBefore: records, OutcomesBefore: outcomes}}}
 }
 
-// forgetAll drops all that is finished and waits for no operator.
+// forgetAll drops all finished transactions that need no operator.
 func forgetAll() *fsmpb.Command { return forget(math.MaxUint64, math.MaxUint64) }
 
 func refuse(id string) *fsmpb.Command {

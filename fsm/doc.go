@@ -1,19 +1,31 @@
-// Package fsm is the replicated state machine: the state of every
-// transaction, participant and node address that the cluster has agreed on.
+// Package fsm is the replicated state machine: transactions, participants and node addresses.
 //
-// It is pure. Machine.Apply takes the next log entry and nothing else: no
-// clock, no randomness, no goroutine, no I/O, no map order reaches state,
-// results or bytes (a test enforces that). What depends on time or chance is
-// decided by the leader and stands in the command.
+// It is deterministic. State, results and snapshots depend only on the log entries, never on clocks, randomness,
+// goroutines, I/O or map order. The leader makes such choices and puts them in the command.
+//
+//	machine.go     Machine and Apply
+//	txn.go         Txn and Branch, the record of a transaction
+//	transition.go  the state transition table
+//	apply_txn.go   commands that change a transaction
+//	rejection.go   reasons to reject a command
+//	attempt.go     Attempt and the set of attempts that began
+//	establish.go   leaders, generations and node addresses
+//	registry.go    registered participants
+//	finished.go    compact storage and retention of finished transactions
+//	queue.go       the queue that holds them
+//	query.go       read-only accessors and BranchStatus
+//	list.go        paginated lists
+//	change.go      the change feed for watchers
+//	limit.go       limits, digests and name validation
+//	entry.go       format of log entries
+//	snapshot.go    format of snapshots
+//	encoding.go    format of transaction records
 //
 // Invariants, cited in panics and tests:
 //
 //	I1  A decision, once applied, never changes (P4).
 //	I2  An attempt begins at most once, in an entry of its own term (P3).
 //	I3  A transaction is COMMITTING or COMMITTED only if every branch voted PREPARED or READ_ONLY.
-//	I4  A transaction finishes only when no branch owes an acknowledgement (P8).
-//	I5  A *Txn, once stored, is never written again; a transition stores a new one.
-//
-// A Machine is not safe for concurrent use; cluster guards it. A Snapshot is
-// immutable and may be read beside later Applies.
+//	I4  A transaction finishes only when all its branches are settled (P8).
+//	I5  A stored *Txn is never modified; a transition stores a new one.
 package fsm

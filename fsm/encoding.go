@@ -7,15 +7,12 @@ import (
 	"github.com/concordat-tx/concordat/fsm/codec"
 )
 
-// ErrCorrupt marks bytes that are not what was written.
+// ErrCorrupt is wrapped by errors about damaged data.
 var ErrCorrupt = codec.ErrCorrupt
 
-// dictionary codes the values of a map, in the order of their keys.
-func dictionary[T any](c *codec.Coder, values *map[string]*T, key func(*T) string, value func(*codec.Coder, *T)) {
-	var items []*T
-	for _, k := range slices.Sorted(maps.Keys(*values)) {
-		items = append(items, (*values)[k])
-	}
+// codeMap encodes or decodes the values of a map, in key order.
+func codeMap[T any](c *codec.Coder, values *map[string]*T, key func(*T) string, value func(*codec.Coder, *T)) {
+	items := sortedValues(*values)
 	codec.List(c, &items, func(c *codec.Coder, v **T) {
 		if c.Reading {
 			*v = new(T)
@@ -30,8 +27,16 @@ func dictionary[T any](c *codec.Coder, values *map[string]*T, key func(*T) strin
 	}
 }
 
-// elements codes a queue.
-func elements[T any](c *codec.Coder, q *queue[T], element func(*codec.Coder, *T)) {
+// sortedValues returns the values of m in key order.
+func sortedValues[T any](m map[string]T) []T {
+	values := make([]T, 0, len(m))
+	for _, k := range slices.Sorted(maps.Keys(m)) {
+		values = append(values, m[k])
+	}
+	return values
+}
+
+func codeQueue[T any](c *codec.Coder, q *queue[T], element func(*codec.Coder, *T)) {
 	end := q.end
 	codec.Number(c, &q.first)
 	codec.Number(c, &end)
@@ -47,7 +52,6 @@ func elements[T any](c *codec.Coder, q *queue[T], element func(*codec.Coder, *T)
 	}
 }
 
-// encodeTxn is the record of a transaction as bytes.
 func encodeTxn(t *Txn) string { return string(codec.Encode(t, codeTxn)) }
 
 func decodeTxn(encoded string) *Txn {
@@ -57,7 +61,7 @@ func decodeTxn(encoded string) *Txn {
 	return t
 }
 
-// id and begin index stand first: a list of transactions needs no more of most.
+// decodeBegin decodes only the first two fields of a record, which is enough to sort or skip it.
 func decodeBegin(encoded string) (id string, beginIndex uint64) {
 	c := codec.Coder{Buf: []byte(encoded), Reading: true}
 	codec.Text(&c, &id)
@@ -96,7 +100,7 @@ func codeBranch(c *codec.Coder, b *Branch) {
 	})
 }
 
-// CodeAttempt writes or reads a; see codec.Coder.
+// CodeAttempt encodes or decodes a; see codec.Coder.
 func CodeAttempt(c *codec.Coder, a *Attempt) {
 	codec.Number(c, &a.Generation)
 	codec.Number(c, &a.Term)

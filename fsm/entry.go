@@ -11,8 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// FormatVersion is the first byte of every log entry of ours. A node that
-// meets another one stops rather than guess.
+// FormatVersion is the first byte of every command entry. A node exits if it reads a different version.
 const FormatVersion = 1
 
 const entryHeader = 1 + 4 // version, CRC-32C
@@ -26,8 +25,7 @@ const (
 	batchUnixMS   protowire.Number = 3
 )
 
-// EncodeCommand is a command's bytes, for EncodeEntry. It fails where no
-// replica could read them: on a string that is not UTF-8.
+// EncodeCommand encodes a command for EncodeEntry. It fails if a string is not valid UTF-8.
 func EncodeCommand(c *fsmpb.Command) ([]byte, error) {
 	b, err := proto.Marshal(c)
 	if err != nil {
@@ -36,8 +34,8 @@ func EncodeCommand(c *fsmpb.Command) ([]byte, error) {
 	return b, nil
 }
 
-// EncodeEntry makes one log entry of encoded commands, to be proposed in term.
-// unixMS is the proposer's wall clock, for people; 0 if it is not known.
+// EncodeEntry returns a log entry with the encoded commands, to be proposed in term. unixMS is the proposer's
+// wall clock, for display only, or 0.
 func EncodeEntry(term uint64, unixMS int64, commands [][]byte) []byte {
 	size := entryHeader + 2*(1+binary.MaxVarintLen64)
 	for _, c := range commands {
@@ -54,7 +52,7 @@ func EncodeEntry(term uint64, unixMS int64, commands [][]byte) []byte {
 	return out
 }
 
-// EncodeBatch makes one log entry of commands, to be proposed in term, without a time.
+// EncodeBatch encodes the commands and returns them as a log entry without a timestamp.
 func EncodeBatch(term uint64, commands []*fsmpb.Command) ([]byte, error) {
 	encoded := make([][]byte, len(commands))
 	for i, c := range commands {
@@ -67,8 +65,7 @@ func EncodeBatch(term uint64, commands []*fsmpb.Command) ([]byte, error) {
 	return EncodeEntry(term, 0, encoded), nil
 }
 
-// CheckEntry holds a log entry against its checksum and its format version; it
-// does not look into the commands. Damage is ErrCorrupt.
+// CheckEntry verifies an entry's checksum and version without decoding it. It returns ErrCorrupt for damage.
 func CheckEntry(entry []byte) error {
 	if len(entry) < entryHeader {
 		return fmt.Errorf("log entry of %d bytes: %w", len(entry), ErrCorrupt)
@@ -78,7 +75,7 @@ func CheckEntry(entry []byte) error {
 		return fmt.Errorf("log entry: CRC-32C is %08x, should be %08x: %w", got, want, ErrCorrupt)
 	}
 	if entry[0] != FormatVersion {
-		return fmt.Errorf("log entry has format version %d, this program knows %d: run the newer program", entry[0], FormatVersion)
+		return fmt.Errorf("log entry has format version %d, this program supports %d: run the newer program", entry[0], FormatVersion)
 	}
 	return nil
 }

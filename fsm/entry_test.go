@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// sample holds one command of every kind.
+// sample returns one command of every kind.
 func sample() []*fsmpb.Command {
 	a := Attempt{Generation: 1, Term: 7, Sequence: 3}
 	d := commit("t-1", a, VotePrepared, VoteReadOnly)
@@ -33,8 +33,7 @@ func TestEntryFormatIsGolden(t *testing.T) {
 	golden(t, "entry.golden", encodeAt(t, 7, clock(1), sample()...))
 }
 
-// Any single bit that flips in an entry is found, and so is an entry that was cut short; nothing
-// is applied.
+// An entry with any flipped bit, or a truncated entry, is rejected and changes nothing.
 func TestDamagedEntries(t *testing.T) {
 	entry, m := encode(t, 7, sample()...), New()
 	empty := hashOf(m)
@@ -61,7 +60,7 @@ func TestDamagedEntries(t *testing.T) {
 	}
 }
 
-// sealed is an entry with a right CRC around any body.
+// sealed returns an entry with the given body and a valid checksum.
 func sealed(version byte, body []byte) []byte {
 	entry := append([]byte{version, 0, 0, 0, 0}, body...)
 	binary.BigEndian.PutUint32(entry[1:], crc32.Checksum(body, castagnoli))
@@ -84,7 +83,7 @@ func TestEntryOfANewerProgramStops(t *testing.T) {
 		"format version 255":      sealed(255, body),
 		"unknown kind":            sealed(FormatVersion, unknownKind),
 		"no kind":                 sealed(FormatVersion, noKind),
-		"unknown behind a known":  sealed(FormatVersion, append(append([]byte(nil), body...), unknownKind...)),
+		"unknown after known":     sealed(FormatVersion, append(append([]byte(nil), body...), unknownKind...)),
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := New().Apply(1, 0, entry)
@@ -97,11 +96,11 @@ func TestEntryOfANewerProgramStops(t *testing.T) {
 		})
 	}
 	if _, err := New().Apply(1, 0, sealed(FormatVersion, []byte{0xff})); !errors.Is(err, ErrCorrupt) {
-		t.Errorf("a body that is no proto: %v", err)
+		t.Errorf("invalid protobuf: %v", err)
 	}
 }
 
-// An entry that is put together from encoded commands is the message fsmpb.Batch.
+// EncodeEntry produces a valid fsmpb.Batch.
 func TestEntryIsABatch(t *testing.T) {
 	for name, batch := range map[string]*fsmpb.Batch{
 		"every kind":   {Term: 7, Commands: sample()},
@@ -121,6 +120,6 @@ func TestEntryIsABatch(t *testing.T) {
 
 func TestEncodeRefusesInvalidUTF8(t *testing.T) {
 	if _, err := EncodeBatch(1, []*fsmpb.Command{refuse("a\xffb")}); err == nil {
-		t.Error("an entry that no replica could read was made")
+		t.Error("EncodeBatch accepted invalid UTF-8")
 	}
 }

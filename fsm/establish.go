@@ -2,24 +2,24 @@ package fsm
 
 import "github.com/concordat-tx/concordat/fsm/fsmpb"
 
-// NodeAddress is where a coordinator node serves.
+// NodeAddress holds the client-facing addresses of a coordinator node.
 type NodeAddress struct {
 	ID          string
 	RPCAddress  string
 	HTTPAddress string
 }
 
-// applyEstablish begins a leadership: barrier, announcement and, the first
-// time ever, the cluster id. It may also begin a new generation (P14).
+// applyEstablish records a new leader and its addresses. The first Establish also sets the cluster id. A later
+// one may start a new generation (P14).
 func (m *Machine) applyEstablish(index, term uint64, c *fsmpb.Establish) Result {
-	if len(c.GetClusterId()) > MaxNodeIDBytes || !fits(c.GetNode()) {
+	if len(c.GetClusterId()) > MaxNodeIDBytes || !withinLimits(c.GetNode()) {
 		return malformed("establish: cluster id of at most 64 bytes, node id of 64, addresses of 256")
 	}
 	if m.clusterID == "" {
 		m.clusterID, m.generation = c.GetClusterId(), 1
 	}
 	if g := c.GetGeneration(); g > m.generation {
-		// The lost log may have run any id that was first tried before this entry (P10).
+		// Any id first submitted before this entry may have run in the lost part of the log (P10).
 		m.generation, m.forgottenFinish = g, index
 	}
 	m.term, m.leaderID = term, c.GetNode().GetId()
@@ -28,14 +28,14 @@ func (m *Machine) applyEstablish(index, term uint64, c *fsmpb.Establish) Result 
 }
 
 func (m *Machine) applyAnnounce(n *fsmpb.NodeAddress) Result {
-	if n.GetId() == "" || !fits(n) {
+	if n.GetId() == "" || !withinLimits(n) {
 		return malformed("node: id of 1 to 64 bytes, addresses of at most 256")
 	}
 	m.announce(n)
 	return Result{}
 }
 
-func fits(n *fsmpb.NodeAddress) bool {
+func withinLimits(n *fsmpb.NodeAddress) bool {
 	return len(n.GetId()) <= MaxNodeIDBytes && len(n.GetRpcAddress()) <= MaxEndpointBytes && len(n.GetHttpAddress()) <= MaxEndpointBytes
 }
 

@@ -7,10 +7,9 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// finishedTxns are the transactions that are finished and wait for no operator, in the order
-// in which they came here. Each has an outcome, by which its id is recognized (P8). The
-// newest ones also have their record, under the same number. There are millions, so both are
-// compact and have nothing in them that the garbage collector must follow.
+// finishedTxns holds the finished transactions that need no operator, in insertion order. Each has an outcome,
+// which is enough to recognize a repeated id (P8). The newest also have a full record with the same number.
+// There can be millions, so both forms are compact and cheap for the garbage collector.
 type finishedTxns struct {
 	outcomes queue[outcome]
 	records  queue[record]
@@ -18,28 +17,27 @@ type finishedTxns struct {
 	forgottenRecord uint64
 }
 
-// record is a transaction as encodeTxn makes it.
+// record is a transaction encoded by encodeTxn.
 type record struct {
-	// position is the Finish index, or that of an earlier record if that is higher. Only one
-	// that waited for an operator comes here later than it finished.
+	// position is the Finish index, raised if necessary so that positions never decrease. Only a transaction
+	// that waited for an operator is inserted out of Finish order.
 	position uint64
 	encoded  string
 }
 
-// outcome is what is known of a transaction without its record.
+// outcome is the summary of a transaction that outlives its record.
 type outcome struct {
 	id      idHash
-	content [7]byte // of the content's digest; zeros if the id was refused
-	// outcomeBits is 1 for COMMIT. Its bits 1 to 4 are the code of the reason, 5 to 7 the heuristic.
+	content [7]byte // prefix of the content digest; zero if the id was refused
+	// Bit 0 is set for COMMIT, bits 1 to 4 are the reason code, and bits 5 to 7 are the heuristic.
 	outcomeBits byte
 	finish      [6]byte // the Finish index, big-endian
 }
 
 const maxReasonKept = 15 // larger codes are kept as 0
 
-// idHash is the beginning of an id's SHA-256. Two ids share it by accident in one of 10^11 sets
-// of 3 million. A client that searches for such a pair (about 2^40 hashes) gets the outcome of
-// one of its own transactions for the other.
+// idHash is a prefix of an id's SHA-256. Among 3 million ids, the probability of a collision is below 10^-11. A
+// client that constructs a collision (about 2^40 hashes) only confuses two of its own transactions.
 type idHash [10]byte
 
 func hashID(id string) idHash {
@@ -83,7 +81,7 @@ func (o *outcome) txn(id string) *Txn {
 	return t
 }
 
-// HasContent reports whether t can be of the content with this digest.
+// HasContent reports whether d matches t's content digest. A refused transaction matches any digest.
 func (t *Txn) HasContent(d Digest) bool {
 	if t.OutcomeOnly {
 		clear(d[len(outcome{}.content):])
@@ -91,8 +89,8 @@ func (t *Txn) HasContent(d Digest) bool {
 	return t.Refused || t.Digest() == d
 }
 
-// outcomeIndex has the numbers of the outcomes, modulo 2^32, by the first 4 bytes of the
-// id's hash, and where those were taken already, by the whole hash.
+// outcomeIndex maps id hashes to outcome numbers modulo 2^32. It uses the first 4 bytes of the hash as the key,
+// and the whole hash if that prefix is already in use.
 type outcomeIndex struct {
 	byPrefix map[uint32]uint32
 	byHash   map[idHash]uint32
@@ -120,7 +118,7 @@ func (x *outcomeIndex) remove(id idHash, number uint64) {
 	}
 }
 
-// findFinished is the number of a transaction among the finished ones.
+// findFinished returns the number of a finished transaction.
 func (m *Machine) findFinished(id string) (number uint64, ok bool) {
 	hash, first := hashID(id), m.finished.outcomes.first
 	if at, ok := m.byID.byPrefix[hash.prefix()]; ok {
@@ -142,7 +140,7 @@ func (m *Machine) addFinished(t *Txn) {
 	f.records.add(r)
 }
 
-// lastPosition is that of the newest record, kept or not.
+// lastPosition returns the position of the newest record, even if it was dropped.
 func (f *finishedTxns) lastPosition() uint64 {
 	if f.records.len() == 0 {
 		return f.forgottenRecord
@@ -150,8 +148,7 @@ func (f *finishedTxns) lastPosition() uint64 {
 	return f.records.at(f.records.end - 1).position
 }
 
-// TxnOrOutcome is the record of an id or, once that is forgotten, what its outcome
-// tells; nil if neither is known.
+// TxnOrOutcome returns the record of an id, an OutcomeOnly Txn if only the outcome is retained, or nil.
 func (m *Machine) TxnOrOutcome(id string) *Txn {
 	if t := m.txns[id]; t != nil {
 		return t
@@ -166,12 +163,12 @@ func (m *Machine) TxnOrOutcome(id string) *Txn {
 	return decodeTxn(m.finished.records.at(n).encoded)
 }
 
-// forgetBatch is how many transactions one Forget drops at most: a few milliseconds' work.
+// forgetBatch limits the transactions that one Forget drops, to a few milliseconds of work.
 const forgetBatch = 4096
 
-// NextForget is the command that drops what need not be kept of finished transactions, or nil:
-// everything about those that finished at or before index upTo, the records of all but the newest
-// ones, and the outcomes of all but the newest ones before them. full: another may follow.
+// NextForget returns the next command that enforces retention, or nil if there is nothing to drop. It drops
+// transactions that finished at or before index upTo, and retains at most the given number of full records plus
+// the given number of older outcomes. full reports that the batch is full, so another may be needed.
 func (m *Machine) NextForget(upTo uint64, records, outcomes int) (c *fsmpb.Forget, full bool) {
 	f := &m.finished
 	c = &fsmpb.Forget{OutcomesBefore: f.outcomes.first, RecordsBefore: f.records.first}
@@ -192,7 +189,7 @@ func (m *Machine) NextForget(upTo uint64, records, outcomes int) (c *fsmpb.Forge
 	return c, dropped == forgetBatch
 }
 
-// applyForget drops the oldest records and outcomes (P8). A transaction without an outcome has no record.
+// applyForget drops the oldest records and outcomes (P8). Dropping an outcome also drops its record.
 func (m *Machine) applyForget(c *fsmpb.Forget) {
 	f := &m.finished
 	for f.records.len() > 0 && f.records.first < max(c.GetRecordsBefore(), c.GetOutcomesBefore()) {

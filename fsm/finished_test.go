@@ -8,26 +8,25 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestFinishedAreForgotten: an id is recognized after its record is gone, with its
-// content and outcome, until the outcome is dropped as well.
+// After a record is dropped, its id, content and outcome are still recognized until the outcome is dropped too.
 func TestFinishedAreForgotten(t *testing.T) {
-	w := newWorld(t)
-	w.to("committed", Committed)
-	w.to("aborted", Aborted)
-	w.ok(refuse("refused"))
-	a := w.to("heuristic", Committing)
-	w.ok(finish("heuristic", a, SettledDone, HeuristicRollback))
-	w.ok(acknowledge("heuristic", a))
+	f := newFixture(t)
+	f.advance("committed", Committed)
+	f.advance("aborted", Aborted)
+	f.accept(refuse("refused"))
+	a := f.advance("heuristic", Committing)
+	f.accept(finish("heuristic", a, SettledDone, HeuristicRollback))
+	f.accept(acknowledge("heuristic", a))
 	records := map[string]*Txn{}
 	for _, id := range []string{"committed", "aborted", "refused", "heuristic"} {
-		records[id] = w.m.Txn(id)
+		records[id] = f.m.Txn(id)
 	}
 	finish := records["committed"].FinishIndex
-	w.ok(forget(4, 0))
+	f.accept(forget(4, 0))
 	check := func() {
 		t.Helper()
 		for id, want := range records {
-			o := w.m.TxnOrOutcome(id)
+			o := f.m.TxnOrOutcome(id)
 			if o == nil || !o.OutcomeOnly || o.State != want.State || o.Refused != want.Refused || o.FinishIndex != want.FinishIndex ||
 				o.Heuristic() != want.Heuristic() || want.State == Aborted && o.Reason.Code != want.Reason.Code {
 				t.Errorf("%s: %+v of %+v", id, o, want)
@@ -36,41 +35,41 @@ func TestFinishedAreForgotten(t *testing.T) {
 				t.Errorf("the content of %s is not recognized", id)
 			}
 		}
-		if w.m.TxnOrOutcome("another") != nil {
-			t.Error("an id that never was is recognized")
+		if f.m.TxnOrOutcome("another") != nil {
+			t.Error("an unknown id is recognized")
 		}
 	}
 	check()
-	w.no(begin("committed", w.attempt(), "a"), KindExists)
-	w.no(refuse("aborted"), KindDecided)
-	w.no(abort("committed", a, VoteAborted, VoteNone), KindDecided)
-	w.ok(acknowledge("heuristic", a)) // it changes nothing
-	if w.m.ForgottenFinish() != 0 || w.m.FinishedCount() != 0 || w.m.OutcomeCount() != 4 {
-		t.Errorf("forgotten up to %d, %d records and %d outcomes", w.m.ForgottenFinish(), w.m.FinishedCount(), w.m.OutcomeCount())
+	f.reject(begin("committed", f.attempt(), "a"), KindExists)
+	f.reject(refuse("aborted"), KindDecided)
+	f.reject(abort("committed", a, VoteAborted, VoteNone), KindDecided)
+	f.accept(acknowledge("heuristic", a)) // it changes nothing
+	if f.m.ForgottenFinish() != 0 || f.m.FinishedCount() != 0 || f.m.OutcomeCount() != 4 {
+		t.Errorf("forgotten up to %d, %d records and %d outcomes", f.m.ForgottenFinish(), f.m.FinishedCount(), f.m.OutcomeCount())
 	}
-	if _, _, err := w.m.Changes(Position{Index: finish}, 10); err == nil {
-		t.Error("changes whose records are gone are not missed")
+	if _, _, err := f.m.Changes(Position{Index: finish}, 10); err == nil {
+		t.Error("Changes succeeded although records were dropped")
 	}
-	w.m = restore(t, snapshotBytes(t, w.m.Snapshot()))
+	f.m = roundTrip(t, f.m)
 	check()
 
-	w.ok(forget(0, 1))
-	if w.m.TxnOrOutcome("committed") != nil || w.m.ForgottenFinish() != finish {
+	f.accept(forget(0, 1))
+	if f.m.TxnOrOutcome("committed") != nil || f.m.ForgottenFinish() != finish {
 		t.Error("a dropped outcome is still known")
 	}
-	w.ok(begin("committed", w.attempt(), "a"))
-	w.ok(forgetAll())
-	if w.m.OutcomeCount() != 0 {
+	f.accept(begin("committed", f.attempt(), "a"))
+	f.accept(forgetAll())
+	if f.m.OutcomeCount() != 0 {
 		t.Error("outcomes are left")
 	}
 }
 
 func TestNextForget(t *testing.T) {
-	w := newWorld(t)
+	f := newFixture(t)
 	var index []uint64
 	for _, id := range []string{"1", "2", "3", "4", "5"} {
-		w.to(id, Committed)
-		index = append(index, w.m.Txn(id).FinishIndex)
+		f.advance(id, Committed)
+		index = append(index, f.m.Txn(id).FinishIndex)
 	}
 	for _, test := range []struct {
 		upTo                          uint64
@@ -88,13 +87,13 @@ func TestNextForget(t *testing.T) {
 		{index[4], 0, 0, 5, 5, 0, 0},
 	} {
 		t.Run(fmt.Sprint(test.upTo, test.records, test.outcomes), func(t *testing.T) {
-			c, full := w.m.NextForget(test.upTo, test.records, test.outcomes)
+			c, full := f.m.NextForget(test.upTo, test.records, test.outcomes)
 			if c.GetRecordsBefore() != test.recordsBefore || c.GetOutcomesBefore() != test.outcomesBefore || full {
 				t.Errorf("%v, %v", c, full)
 			}
-			m := restore(t, snapshotBytes(t, w.m.Snapshot()))
+			m := roundTrip(t, f.m)
 			for range 2 { // it may be applied twice
-				if _, err := m.Apply(w.index+1, 1, encode(t, 1, forget(c.GetRecordsBefore(), c.GetOutcomesBefore()))); err != nil {
+				if _, err := m.Apply(f.index+1, 1, encode(t, 1, forget(c.GetRecordsBefore(), c.GetOutcomesBefore()))); err != nil {
 					t.Fatal(err)
 				}
 				if err := checkDerived(m); err != nil || m.FinishedCount() != test.recordsLeft || m.FinishedCount()+m.OutcomeCount() != test.allLeft {
@@ -103,12 +102,12 @@ func TestNextForget(t *testing.T) {
 			}
 		})
 	}
-	if c, full := w.m.NextForget(0, 9, 9); c != nil || full {
+	if c, full := f.m.NextForget(0, 9, 9); c != nil || full {
 		t.Errorf("%v, %v", c, full)
 	}
 }
 
-// TestManyFinished passes the ends of blocks, and ids whose hashes begin alike.
+// TestManyFinished covers block boundaries and ids with the same hash prefix.
 func TestManyFinished(t *testing.T) {
 	const n = 150_000 // two of them share the first 4 bytes of their hashes
 	m := New()
@@ -117,19 +116,19 @@ func TestManyFinished(t *testing.T) {
 		m.addFinished(&Txn{ID: id(i), State: Committed, FinishIndex: uint64(i + 1)})
 	}
 	if len(m.byID.byHash) == 0 {
-		t.Error("no two hashes begin alike: the test proves less than it should")
+		t.Error("the test data has no hash prefix collision")
 	}
-	for gone := 0; gone <= n; gone += n / 3 {
+	for dropped := 0; dropped <= n; dropped += n / 3 {
 		if err := checkFinished(m); err != nil {
 			t.Fatal(err)
 		}
-		for _, i := range []int{0, gone - 1, gone, gone + 1, n - 1} {
-			if x := m.TxnOrOutcome(id(i)); i >= 0 && (x != nil) != (i >= gone && i < n) {
-				t.Fatalf("%d gone, %d is %v", gone, i, x)
+		for _, i := range []int{0, dropped - 1, dropped, dropped + 1, n - 1} {
+			if x := m.TxnOrOutcome(id(i)); i >= 0 && (x != nil) != (i >= dropped && i < n) {
+				t.Fatalf("%d dropped, %d is %v", dropped, i, x)
 			}
 		}
-		c, full := m.NextForget(uint64(gone+n/3), n, n)
-		for ; full; c, full = m.NextForget(uint64(gone+n/3), n, n) {
+		c, full := m.NextForget(uint64(dropped+n/3), n, n)
+		for ; full; c, full = m.NextForget(uint64(dropped+n/3), n, n) {
 			m.applyForget(c)
 		}
 		m.applyForget(c)

@@ -7,9 +7,8 @@ import (
 	"testing"
 )
 
-// FuzzApply gives arbitrary bytes to two machines that stand alike: as a whole
-// log entry, and as the body of one with a right header. They must refuse them
-// alike or answer and stand alike afterwards, and never panic.
+// FuzzApply applies arbitrary bytes to two equal machines, both as a whole entry and as the body of an entry
+// with a valid header. The machines must not panic, and must have equal errors, results and states.
 func FuzzApply(f *testing.F) {
 	seed := full(f)
 	for _, c := range sample() {
@@ -41,27 +40,24 @@ func applyTwice(t *testing.T, snapshot, entry []byte) {
 	got, err := one.Apply(index, 2, entry)
 	other, err2 := two.Apply(index, 2, bytes.Clone(entry))
 	if (err == nil) != (err2 == nil) || err != nil && err.Error() != err2.Error() {
-		t.Fatalf("one says %v, the other %v", err, err2)
+		t.Fatalf("the errors differ: %v and %v", err, err2)
 	}
 	for i := range got {
 		if render(got[i]) != render(other[i]) {
 			t.Fatalf("command %d: %s and %s", i, render(got[i]), render(other[i]))
 		}
 	}
-	b := snapshotBytes(t, one.Snapshot())
-	if !bytes.Equal(b, snapshotBytes(t, two.Snapshot())) {
-		t.Fatal("they stand differently")
+	if hashOf(one) != hashOf(two) {
+		t.Fatal("the states differ")
 	}
 	if err := checkDerived(one); err != nil {
 		t.Fatal(err)
 	}
-	if !bytes.Equal(snapshotBytes(t, restore(t, b).Snapshot()), b) {
-		t.Fatal("what was applied does not come back from a snapshot")
-	}
+	roundTrip(t, one)
 }
 
-// FuzzRestore reads any bytes, as they are and as the content of a frame with a right
-// checksum. They are refused, or give a state that comes back from its own snapshot.
+// FuzzRestore restores arbitrary bytes, both raw and inside a valid frame. Restore must fail or return a state
+// that survives a snapshot round trip.
 func FuzzRestore(f *testing.F) {
 	f.Add([]byte{})
 	for _, m := range []*Machine{New(), full(f).m} {
@@ -77,13 +73,8 @@ func FuzzRestore(f *testing.F) {
 			framed = append(framed, body...)
 		}
 		for _, b := range [][]byte{data, framed} {
-			m, err := Restore(bytes.NewReader(b))
-			if err != nil {
-				continue
-			}
-			again := snapshotBytes(t, m.Snapshot())
-			if !bytes.Equal(snapshotBytes(t, restore(t, again).Snapshot()), again) {
-				t.Fatal("the state does not come back from its own snapshot")
+			if m, err := Restore(bytes.NewReader(b)); err == nil {
+				roundTrip(t, m)
 			}
 		}
 	})

@@ -10,16 +10,16 @@ import (
 )
 
 // Hard limits of the protocol. The first five may be lowered by a node's
-// configuration, never raised: they bound what one log entry can hold.
+// configuration, never raised: they bound the size of a log entry.
 const (
-	MaxBranches           = 64        // branches a transaction
+	MaxBranches           = 64        // branches per transaction
 	MaxIDBytes            = 48        // XA leaves 64 bytes for cluster and transaction id together
 	MaxParticipantBytes   = 64        // a participant's name
 	MaxPayloadBytes       = 64 << 10  // payload of one branch
 	MaxTransactionBytes   = 256 << 10 // payload of one transaction
 	MaxResultBytes        = 64 << 10  // result of one branch on the wire
 	MaxLoggedResultBytes  = 4 << 10   // results of one transaction that Decide carries
-	MaxReasonBytes        = 512       // text of one reason; longer ones are cut
+	MaxReasonBytes        = 512       // text of one reason; longer text is truncated
 	MaxEndpoints          = 16        // endpoints of one participant
 	MaxEndpointBytes      = 256       // one endpoint, host:port
 	MaxNodeIDBytes        = 64        // id of a node or of the cluster
@@ -31,17 +31,17 @@ const (
 	DigestBytes           = 16
 	DefaultRetentionAge   = time.Hour
 	DefaultRetentionCount = 200_000
-	// DefaultRetentionOutcomes is an hour at 1,000 a second, in about 140 MiB.
+	// DefaultRetentionOutcomes covers one hour at 1,000 transactions per second, in about 140 MiB.
 	DefaultRetentionOutcomes = 3_600_000
 )
 
-// Truncate shortens text to at most limit bytes. The result is valid UTF-8: no character is cut in two.
+// Truncate shortens text to at most limit bytes. The result is valid UTF-8.
 func Truncate(text string, limit int) string {
 	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
 }
 
-// Digest identifies content: the first 16 bytes of SHA-256. That is plenty
-// against accident, and a client that makes a collision harms only its own transaction.
+// Digest is the first 16 bytes of a SHA-256 hash. That rules out accidental collisions, and a client that
+// constructs one harms only its own transaction.
 type Digest [DigestBytes]byte
 
 // DigestOf hashes one payload.
@@ -50,15 +50,14 @@ func DigestOf(payload []byte) Digest {
 	return Digest(sum[:DigestBytes])
 }
 
-// DigestOfContent identifies what a transaction is about: its branches, whatever
-// their order, each with its payload's digest. Lengths stand before the names, so no
-// two contents have the same bytes (P16).
+// DigestOfContent returns a transaction's content digest: a hash of its participants and payload digests,
+// independent of branch order. Names are length-prefixed, so the encoding is unambiguous (P16).
 func DigestOfContent(branches int, branch func(i int) (participant string, payload Digest)) Digest {
 	type item struct {
 		name    string
 		payload Digest
 	}
-	items := make([]item, 0, 8) // most transactions have fewer, and then nothing is allocated
+	items := make([]item, 0, 8) // avoids a heap allocation for most transactions
 	for i := range branches {
 		name, payload := branch(i)
 		items = append(items, item{name, payload})
@@ -72,7 +71,7 @@ func DigestOfContent(branches int, branch func(i int) (participant string, paylo
 	return DigestOf(text)
 }
 
-// DigestFrom reads a digest off the wire; false if its length is wrong.
+// DigestFrom converts b to a Digest and reports whether its length is correct.
 func DigestFrom(b []byte) (Digest, bool) {
 	if len(b) != DigestBytes {
 		return Digest{}, false
@@ -80,7 +79,7 @@ func DigestFrom(b []byte) (Digest, bool) {
 	return Digest(b), true
 }
 
-// FieldError says which field is outside which limit. Limit is human text.
+// FieldError reports a field that violates a limit. Limit and Got are human-readable.
 type FieldError struct {
 	Field string
 	Limit string
@@ -119,8 +118,8 @@ func isIDByte(c byte) bool {
 	return c >= 'A' && c <= 'Z' || c >= 'a' && c <= 'z' || c >= '0' && c <= '9' || c == '.' || c == '_' || c == '-'
 }
 
-func checkName(field, name, limit string, most int, allowed func(byte) bool) error {
-	if name == "" || len(name) > most {
+func checkName(field, name, limit string, maxBytes int, allowed func(byte) bool) error {
+	if name == "" || len(name) > maxBytes {
 		return &FieldError{field, limit, fmt.Sprintf("%d bytes", len(name))}
 	}
 	for i := range len(name) {

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"strconv"
 	"strings"
@@ -11,32 +10,30 @@ import (
 // Order is the order of a list of transactions.
 type Order uint8
 
-// The orders. The age of a transaction is the place of its Begin in the log.
+// List orders. Age is determined by the log index of a transaction's Begin.
 const (
 	ByID Order = iota
 	OldestFirst
 	NewestFirst
 )
 
-// ListQuery asks for one page of transactions.
+// ListQuery selects one page of transactions.
 type ListQuery struct {
 	Order Order
-	// After is the place behind which the page begins; empty: the beginning.
-	// In order of id it is an id, in the others what Place made.
+	// After is the Order.Cursor of the previous page's last transaction, or empty for the first page.
 	After string
-	// Limit is how many at most, 1 or more.
+	// Limit is the maximum page size, at least 1.
 	Limit int
-	// Match says which; it must not keep what it is given.
+	// Match filters transactions. It must not retain its argument.
 	Match func(*Txn) bool
 }
 
-// place is where a transaction stands in an order.
-type place struct {
+type sortKey struct {
 	index uint64
 	id    string
 }
 
-func (o Order) compare(a, b place) int {
+func (o Order) compare(a, b sortKey) int {
 	c := cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id))
 	if o == NewestFirst {
 		return -c
@@ -44,64 +41,61 @@ func (o Order) compare(a, b place) int {
 	return c
 }
 
-func (o Order) place(id string, beginIndex uint64) place {
+func (o Order) sortKey(id string, beginIndex uint64) sortKey {
 	if o == ByID {
 		beginIndex = 0
 	}
-	return place{beginIndex, id}
+	return sortKey{beginIndex, id}
 }
 
-// Place is a transaction's place in the order, for After.
-func (o Order) Place(t *Txn) string {
+// Cursor returns the value of ListQuery.After that continues a list after t.
+func (o Order) Cursor(t *Txn) string {
 	if o == ByID {
 		return t.ID
 	}
 	return strconv.FormatUint(t.BeginIndex, 10) + "-" + t.ID
 }
 
-var errPlace = errors.New(`a place that a page before named as "next"`)
-
-func (o Order) parse(text string) (place, error) {
+func (o Order) parse(text string) (sortKey, error) {
 	if o == ByID {
-		return place{id: text}, nil
+		return sortKey{id: text}, nil
 	}
 	number, id, found := strings.Cut(text, "-")
 	index, err := strconv.ParseUint(number, 10, 64)
 	if !found || err != nil || CheckID("id", id) != nil {
-		return place{}, &FieldError{"after", errPlace.Error(), fmt.Sprintf("%q", text)}
+		return sortKey{}, &FieldError{"after", `the "next" value of an earlier page`, fmt.Sprintf("%q", text)}
 	}
-	return place{index, id}, nil
+	return sortKey{index, id}, nil
 }
 
-// List returns one page; more says whether there are others behind it. A
-// FieldError says that After is no place. It is asked of a snapshot because to
-// look at all of them takes long enough to be kept off the state's lock.
+// List returns one page and reports whether more follow. It returns a *FieldError if q.After is invalid. List
+// scans all transactions, so it runs on a snapshot instead of under the state's lock.
 func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
-	var after place
+	var after sortKey
 	if q.After != "" {
 		if after, err = q.Order.parse(q.After); err != nil {
 			return nil, false, err
 		}
 	}
 	type item struct {
-		place
+		sortKey
 		txn *Txn
 	}
-	p := page[item]{limit: min(q.Limit, s.Len()), compare: func(a, b item) int { return q.Order.compare(a.place, b.place) }}
-	look := func(at place, txn func() *Txn) {
-		if q.After != "" && q.Order.compare(at, after) <= 0 || !p.takes(item{place: at}) {
+	p := page[item]{limit: min(q.Limit, s.Len()), compare: func(a, b item) int { return q.Order.compare(a.sortKey, b.sortKey) }}
+	visit := func(key sortKey, txn func() *Txn) {
+		if q.After != "" && q.Order.compare(key, after) <= 0 || !p.accepts(item{sortKey: key}) {
 			return
 		}
 		if t := txn(); q.Match(t) {
-			p.add(item{at, t})
+			p.add(item{key, t})
 		}
 	}
 	for _, t := range s.txns {
-		look(q.Order.place(t.ID, t.BeginIndex), func() *Txn { return t })
+		visit(q.Order.sortKey(t.ID, t.BeginIndex), func() *Txn { return t })
 	}
 	for n := s.finished.records.first; n < s.finished.records.end; n++ {
 		encoded := s.finished.records.at(n).encoded
-		look(q.Order.place(decodeBegin(encoded)), func() *Txn { return decodeTxn(encoded) })
+		visit(q.Order.sortKey(decodeBegin(encoded)), func() *Txn { return decodeTxn(encoded) })
 	}
 	items, more := p.sorted()
 	for _, i := range items {
@@ -110,5 +104,5 @@ func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
 	return list, more, nil
 }
 
-// Len is how many transactions there are.
+// Len returns the number of transactions with a full record.
 func (s *Snapshot) Len() int { return len(s.txns) + s.finished.records.len() }

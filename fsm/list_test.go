@@ -11,11 +11,11 @@ import (
 )
 
 func TestSnapshotList(t *testing.T) {
-	w := newWorld(t)
+	f := newFixture(t)
 	for i := range 5 {
-		w.begin(fmt.Sprintf("t-%d", i), "a")
+		f.begin(fmt.Sprintf("t-%d", i), "a")
 	}
-	s := w.m.Snapshot()
+	s := f.m.Snapshot()
 	all := func(*Txn) bool { return true }
 	odd := func(x *Txn) bool { return (x.ID[2]-'0')%2 == 1 }
 	tests := map[string]struct {
@@ -25,13 +25,13 @@ func TestSnapshotList(t *testing.T) {
 		want  []string
 		more  bool
 	}{
-		"everything":    {"", 10, all, []string{"t-0", "t-1", "t-2", "t-3", "t-4"}, false},
-		"exactly":       {"", 5, all, []string{"t-0", "t-1", "t-2", "t-3", "t-4"}, false},
-		"a first page":  {"", 2, all, []string{"t-0", "t-1"}, true},
-		"the next":      {"t-1", 2, all, []string{"t-2", "t-3"}, true},
-		"the last":      {"t-3", 2, all, []string{"t-4"}, false},
-		"those matched": {"", 1, odd, []string{"t-1"}, true},
-		"behind all":    {"u", 2, all, nil, false},
+		"everything":     {"", 10, all, []string{"t-0", "t-1", "t-2", "t-3", "t-4"}, false},
+		"exactly":        {"", 5, all, []string{"t-0", "t-1", "t-2", "t-3", "t-4"}, false},
+		"a first page":   {"", 2, all, []string{"t-0", "t-1"}, true},
+		"the next":       {"t-1", 2, all, []string{"t-2", "t-3"}, true},
+		"the last":       {"t-3", 2, all, []string{"t-4"}, false},
+		"filtered":       {"", 1, odd, []string{"t-1"}, true},
+		"after the last": {"u", 2, all, nil, false},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -54,7 +54,7 @@ func idsOf(list []*Txn) (ids []string) {
 	return ids
 }
 
-// Pages of any size, one after the other, are everything once and in order.
+// Consecutive pages of any size contain every match once and in order.
 func TestSnapshotListPages(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := &Snapshot{state{txns: map[string]*Txn{}}}
@@ -85,7 +85,7 @@ func TestSnapshotListPages(t *testing.T) {
 			}
 			got = append(got, list...)
 			if len(list) > 0 {
-				after = order.Place(list[len(list)-1])
+				after = order.Cursor(list[len(list)-1])
 			}
 		}
 		if !slices.Equal(got, want) {
@@ -94,7 +94,7 @@ func TestSnapshotListPages(t *testing.T) {
 	})
 }
 
-func TestSnapshotListRefusesPlaces(t *testing.T) {
+func TestSnapshotListRejectsInvalidCursors(t *testing.T) {
 	s := &Snapshot{state{txns: map[string]*Txn{}}}
 	for _, after := range []string{"x", "-x", "7", "7-", "7-a b", "-1-a", "99999999999999999999-a"} {
 		_, _, err := s.List(ListQuery{Order: OldestFirst, After: after, Limit: 1})

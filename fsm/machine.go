@@ -6,15 +6,14 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// state is what all replicas have at the same index. A snapshot is a copy of it.
+// state is identical on all replicas at the same index. A snapshot is a copy of it.
 type state struct {
 	clusterID  string
 	generation uint32
 	index      uint64 // of the last entry applied
 	term       uint64 // of the last Establish
 	leaderID   string // of the last Establish
-	// forgottenFinish is the highest Finish index among transactions of which nothing
-	// is known any more (P8, P10).
+	// forgottenFinish is the highest Finish index of any transaction whose outcome was dropped (P8, P10).
 	forgottenFinish uint64
 	nodes           map[string]*NodeAddress
 	participants    map[string]*Participant
@@ -23,19 +22,19 @@ type state struct {
 	attempts        attemptSet
 }
 
-// Machine is the replicated state. Make one with New or Restore.
+// Machine is the replicated state machine. Create one with New or Restore. It is not safe for concurrent use.
 type Machine struct {
 	state
 	byID outcomeIndex // finds finished transactions
-	// unsettled counts the branches that owe a vote or an acknowledgement, by participant.
+	// unsettled counts, per participant, the branches with a pending vote or acknowledgement.
 	unsettled map[string]int
-	// Of txns: those that are not finished, not decided, and that need an operator.
+	// Counts of the transactions in txns.
 	unfinished, preparing, needOperator int
-	at                                  int64 // wall clock of the entry that is being applied, in milliseconds; 0 if it has none
+	entryMS                             int64 // Unix time of the entry being applied, or 0
 }
 
-// Result is the answer to one command. Txn and Participant are the records as
-// they stand after it, also beside a Rejection where there is one.
+// Result is the result of one command. Txn and Participant are the affected records after the command. They may
+// also be set if the command was rejected.
 type Result struct {
 	Index       uint64
 	Term        uint64
@@ -44,12 +43,12 @@ type Result struct {
 	Rejection   *Rejection
 }
 
-// New is the empty state.
+// New returns an empty Machine.
 func New() *Machine {
 	return newMachine(state{nodes: map[string]*NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}})
 }
 
-// newMachine derives from a state what is not in it.
+// newMachine builds the indexes and counts for s.
 func newMachine(s state) *Machine {
 	m := &Machine{state: s, byID: newOutcomeIndex(), unsettled: map[string]int{}}
 	for n := s.finished.outcomes.first; n < s.finished.outcomes.end; n++ {
@@ -66,15 +65,14 @@ func newMachine(s state) *Machine {
 	return m
 }
 
-// Apply takes the log entry at index, written in term, and answers each of its
-// commands in order. An error means bytes that cannot be understood: the
-// caller must stop the process, since to go on would be to diverge.
+// Apply applies the log entry with the given index and term and returns one Result per command. An error means
+// that the entry cannot be decoded. The caller must then exit, because skipping it would make replicas diverge.
 func (m *Machine) Apply(index, term uint64, entry []byte) ([]Result, error) {
 	batch, err := decodeBatch(entry)
 	if err != nil {
 		return nil, err
 	}
-	m.at = max(0, batch.GetUnixMs())
+	m.entryMS = max(0, batch.GetUnixMs())
 	results := make([]Result, len(batch.GetCommands()))
 	for i, c := range batch.GetCommands() {
 		r, err := m.applyCommand(index, term, batch.GetTerm(), c)
@@ -93,7 +91,7 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		return m.applyEstablish(index, term, e), nil
 	}
 	if proposed != term {
-		// A worker of an earlier leadership woke up late: it may not speak in this one.
+		// The command was proposed by an earlier leadership and delayed (ADR 0004).
 		detail := fmt.Sprintf("proposed in term %d, logged in term %d", proposed, term)
 		return Result{Rejection: &Rejection{Kind: KindWrongTerm, Detail: detail}}, nil
 	}
@@ -123,7 +121,7 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 	return Result{}, fmt.Errorf("unknown kind of command: run the newer program")
 }
 
-// store makes t the record of its id, in the place of old; nil: there was none.
+// store replaces the record old, which is nil for a new id, with t.
 func (m *Machine) store(old, t *Txn) {
 	invariant(old == nil || !old.State.Decided() || old.State.Commit() == t.State.Commit(), "I1: a decision changed: "+t.ID)
 	if before := m.txns[t.ID]; before != nil {
@@ -138,7 +136,7 @@ func (m *Machine) store(old, t *Txn) {
 	m.count(t, 1)
 }
 
-// count adds n for a transaction to the counts of txns.
+// count adds n to each counter that applies to t.
 func (m *Machine) count(t *Txn, n int) {
 	if !t.State.Finished() {
 		m.unfinished += n
@@ -151,7 +149,7 @@ func (m *Machine) count(t *Txn, n int) {
 	}
 }
 
-// stateOf is Unknown only for an id that is not recognized.
+// stateOf returns a transaction's state, or Unknown if neither its record nor its outcome is retained.
 func (m *Machine) stateOf(id string) State {
 	if t := m.txns[id]; t != nil {
 		return t.State
@@ -170,7 +168,7 @@ func malformed(detail string) Result {
 	return Result{Rejection: &Rejection{Kind: KindMalformed, Detail: detail}}
 }
 
-// invariant stops the process rather than let replicas act on a broken state.
+// invariant panics unless ok, so that a replica never acts on a broken state.
 func invariant(ok bool, what string) {
 	if !ok {
 		panic("fsm: invariant broken: " + what)

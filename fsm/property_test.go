@@ -10,14 +10,13 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Few names, so that commands meet; ids that are prefixes of each other.
+// The sets are small so that commands collide. Some ids are prefixes of others.
 var (
 	someIDs   = []string{"a", "a.", "a.b", "A", "b-1"}
 	someNames = []string{"a", "b", "ab"}
 )
 
-// drawCommand draws any command: mostly one that fits the record it is about,
-// sometimes one that names another attempt, count or term.
+// drawCommand draws a random command. Most match their record; some have a wrong attempt, branch count or term.
 func drawCommand(t *rapid.T, m *Machine, term uint64) *fsmpb.Command {
 	id := rapid.SampledFrom(someIDs).Draw(t, "id")
 	x := m.Txn(id)
@@ -106,30 +105,29 @@ func drawForget(t *rapid.T, m *Machine) *fsmpb.Command {
 	return forget(rapid.Uint64Range(0, 5).Draw(t, "records before"), rapid.Uint64Range(0, 5).Draw(t, "outcomes before"))
 }
 
-// replicas are three machines that are given the same log: one simply applies
-// it, one too, one is now and then replaced by the restored copy of its snapshot.
+// replicas are three machines that apply the same log. The third is sometimes restored from its snapshot.
 type replicas struct {
 	term     uint64
 	index    uint64
 	machines [3]*Machine
-	log      []logged
-	// What is remembered from outside to judge the invariants by.
-	decided   map[Attempt]bool // I1, by attempt: was it COMMIT
+	log      []logEntry
+	// History for checking the invariants.
+	decided   map[Attempt]bool // I1: whether the decision was COMMIT
 	begun     map[Attempt]bool // I2
 	seen      map[*Txn][]byte  // I5
-	snapshots []taken
-	// changes are the positions that Changes has to show, in order.
+	snapshots []savedSnapshot
+	// changes are the positions that Changes must return.
 	changes []Position
 }
 
-type logged struct {
-	term  uint64
-	entry []byte
-	hash  string // after it
-	said  []string
+type logEntry struct {
+	term    uint64
+	entry   []byte
+	hash    string // of the state after the entry
+	results []string
 }
 
-type taken struct {
+type savedSnapshot struct {
 	snapshot *Snapshot
 	bytes    []byte
 }
@@ -167,18 +165,18 @@ func (r *replicas) apply(t *rapid.T, proposed uint64, commands ...*fsmpb.Command
 			t.Fatalf("machine %d has hash %s at %d, machine 0 has %s", i+1, got, r.index, hash)
 		}
 	}
-	l := logged{term: r.term, entry: entry, hash: hash}
+	l := logEntry{term: r.term, entry: entry, hash: hash}
 	for i := range want {
-		l.said = append(l.said, render(want[i]))
+		l.results = append(l.results, render(want[i]))
 	}
 	r.log = append(r.log, l)
 	for i, c := range commands {
-		r.judge(t, c, want[i])
+		r.checkResult(t, c, want[i])
 	}
 }
 
-// judge holds one result of machine 0 against I1 and I2, and remembers what I5 needs.
-func (r *replicas) judge(t *rapid.T, c *fsmpb.Command, result Result) {
+// checkResult checks a result of machine 0 against I1 and I2, and records the data for I5.
+func (r *replicas) checkResult(t *rapid.T, c *fsmpb.Command, result Result) {
 	if began := cmp.Or(c.GetBegin().GetAttempt(), c.GetRestart().GetNext()); began != nil && result.Rejection == nil {
 		a := attemptFrom(began)
 		if r.begun[a] || a.Term != r.term {
@@ -214,13 +212,12 @@ func (r *replicas) check(t *rapid.T) {
 	}
 	for a := range r.begun {
 		if !r.machines[0].Begun(a) {
-			t.Fatalf("I2: attempt %s is not among the begun any more", a)
+			t.Fatalf("I2: attempt %s is no longer recorded as begun", a)
 		}
 	}
 }
 
-// finish checks what needs the whole run: nothing handed out was written again,
-// and to restore any snapshot and replay the rest is to replay everything.
+// finish checks that no returned record or snapshot was modified, and replays the log from every snapshot.
 func (r *replicas) finish(t rapid.TB) {
 	for x, before := range r.seen {
 		if !bytes.Equal([]byte(encodeTxn(x)), before) {
@@ -235,8 +232,7 @@ func (r *replicas) finish(t rapid.TB) {
 	}
 }
 
-// replay applies the rest of the log to a machine that was restored: it answers
-// what the first one did, and stands alike at every index.
+// replay applies the rest of the log to a restored machine, and compares results and state at every index.
 func (r *replicas) replay(t rapid.TB, m *Machine) {
 	from := m.Index()
 	for i := from; i < r.index; i++ {
@@ -246,8 +242,8 @@ func (r *replicas) replay(t rapid.TB, m *Machine) {
 			t.Fatal(err)
 		}
 		for j := range results {
-			if got := render(results[j]); got != l.said[j] {
-				t.Fatalf("restored at %d, at %d, command %d: %s, replay has %s", from, i+1, j, got, l.said[j])
+			if got := render(results[j]); got != l.results[j] {
+				t.Fatalf("restored at %d, at %d, command %d: %s, replay has %s", from, i+1, j, got, l.results[j])
 			}
 		}
 		if got := hashOf(m); got != l.hash {
@@ -294,7 +290,7 @@ func TestReplicasAgree(t *testing.T) {
 			},
 			"snapshot": func(t *rapid.T) {
 				s := r.machines[0].Snapshot()
-				r.snapshots = append(r.snapshots, taken{s, snapshotBytes(t, s)})
+				r.snapshots = append(r.snapshots, savedSnapshot{s, snapshotBytes(t, s)})
 			},
 		})
 		r.finish(t)

@@ -12,8 +12,8 @@ import (
 	"testing"
 )
 
-// pureImports are the packages that cannot bring a clock, chance, a goroutine
-// or I/O into the state. Of time only names of durations may be used.
+// pureImports cannot introduce clocks, randomness, goroutines or I/O. From package time, only pureTime is
+// allowed.
 var pureImports = []string{
 	"bufio", "bytes", "cmp", "crypto/sha256", "encoding/binary", "encoding/hex", "errors", "fmt", "hash/crc32", "io", "maps", "math", "slices", "strconv",
 	"strings", "time", "google.golang.org/protobuf/encoding/protowire", "google.golang.org/protobuf/proto", "github.com/concordat-tx/concordat/fsm/fsmpb",
@@ -22,8 +22,8 @@ var pureImports = []string{
 
 var pureTime = []string{"Duration", "Millisecond", "Second", "Minute", "Hour"}
 
-// impurity is what in a node of the syntax tree could make replicas differ, or "". That the
-// order of a map reaches nothing is for TestReplicasAgree to find: it is another one each time.
+// impurity describes how a syntax node could make replicas diverge, or returns "". TestReplicasAgree detects
+// dependence on map order.
 func impurity(n ast.Node) string {
 	switch n := n.(type) {
 	case *ast.ImportSpec:

@@ -1,25 +1,20 @@
 package fsm
 
-import (
-	"maps"
-	"slices"
-)
+import "slices"
 
-// ClusterID is the cluster's random id; empty before the first Establish.
+// ClusterID returns the cluster's random id, or "" before the first Establish.
 func (m *Machine) ClusterID() string { return m.clusterID }
 
-// Generation rises when a backup is restored or a lost quorum recovered (P14).
+// Generation returns the generation, which increases after the cluster has lost part of its log (P14).
 func (m *Machine) Generation() uint32 { return m.generation }
 
-// Index is that of the last entry applied here.
+// Index returns the index of the last applied entry.
 func (m *Machine) Index() uint64 { return m.index }
 
-// ForgottenFinish is the highest Finish index among transactions of which neither the
-// record nor the outcome is kept.
+// ForgottenFinish returns the highest Finish index of any transaction whose outcome was dropped.
 func (m *Machine) ForgottenFinish() uint64 { return m.forgottenFinish }
 
-// Leader is the node of the last Establish applied here, and its term. It may
-// have been deposed since.
+// Leader returns the node and term of the last applied Establish. The node may have been deposed since.
 func (m *Machine) Leader() (NodeAddress, uint64) {
 	if n := m.nodes[m.leaderID]; n != nil {
 		return *n, m.term
@@ -27,31 +22,25 @@ func (m *Machine) Leader() (NodeAddress, uint64) {
 	return NodeAddress{}, m.term
 }
 
-// Nodes lists the known node addresses by id.
+// Nodes returns the known node addresses, sorted by id.
 func (m *Machine) Nodes() []NodeAddress {
 	nodes := make([]NodeAddress, 0, len(m.nodes))
-	for _, id := range slices.Sorted(maps.Keys(m.nodes)) {
-		nodes = append(nodes, *m.nodes[id])
+	for _, n := range sortedValues(m.nodes) {
+		nodes = append(nodes, *n)
 	}
 	return nodes
 }
 
-// Participant is the registry's record of a name, or nil.
+// Participant returns the registry's record of a name, or nil.
 func (m *Machine) Participant(name string) *Participant { return m.participants[name] }
 
-// Participants lists the registry by name.
-func (m *Machine) Participants() []*Participant {
-	list := make([]*Participant, 0, len(m.participants))
-	for _, name := range slices.Sorted(maps.Keys(m.participants)) {
-		list = append(list, m.participants[name])
-	}
-	return list
-}
+// Participants returns all participants, sorted by name.
+func (m *Machine) Participants() []*Participant { return sortedValues(m.participants) }
 
-// UnsettledBranches counts the branches of a participant that owe a vote or an acknowledgement.
+// UnsettledBranches counts the branches of a participant with a pending vote or acknowledgement.
 func (m *Machine) UnsettledBranches(participant string) int { return m.unsettled[participant] }
 
-// Txn is the record of an id, or nil.
+// Txn returns the full record of an id, or nil.
 func (m *Machine) Txn(id string) *Txn {
 	if t := m.TxnOrOutcome(id); t != nil && !t.OutcomeOnly {
 		return t
@@ -82,42 +71,40 @@ func (m *Machine) FinishedCount() int {
 	return m.finished.records.len() + len(m.txns) - m.UnfinishedCount()
 }
 
-// OutcomeCount counts older ones, of which only the outcome is kept.
+// OutcomeCount counts finished transactions of which only the outcome is retained.
 func (m *Machine) OutcomeCount() int { return m.finished.outcomes.len() - m.finished.records.len() }
 
-// LastFinish is the Finish index of the newest finished transaction, forgotten or not.
+// LastFinish returns the Finish index of the newest finished transaction, forgotten or not.
 func (m *Machine) LastFinish() uint64 { return max(m.finished.lastPosition(), m.forgottenFinish) }
 
 // Begun reports whether the attempt ever began (P3).
 func (m *Machine) Begun(a Attempt) bool { return m.attempts.has(a) }
 
-// NewestBegun is the newest attempt of a term that began; its sequence is 0 if none did.
+// NewestBegun returns the newest attempt that began in a term. Its Sequence is 0 if there is none.
 func (m *Machine) NewestBegun(generation uint32, term uint64) Attempt {
 	return m.attempts.newest(Attempt{Generation: generation, Term: term})
 }
 
-// BranchStatus is what this replica's state alone says about one branch of one
-// attempt; P7 says which node may tell which of them.
+// BranchStatus is the status of one branch of one attempt in this replica's state. P7 defines which nodes may
+// report each status.
 type BranchStatus uint8
 
 // The kinds of BranchStatus.
 const (
-	// NeverBegun: no record, and the attempt is not among the begun. Only a
-	// leader past its Barrier may read it as "can never begin".
+	// NeverBegun: the attempt has not begun. Only a leader past its barrier may conclude that it never will.
 	NeverBegun BranchStatus = iota
-	// Undecided: the record is PREPARING. Only a leader may say WAIT.
+	// Undecided: the record is PREPARING. Only a leader may answer WAIT.
 	Undecided
-	// DecidedCommit and DecidedAbort are facts that any replica may tell.
+	// DecidedCommit and DecidedAbort are final, so any replica may report them.
 	DecidedCommit
 	DecidedAbort
-	// Forgotten: the attempt began and its record is gone, for good.
+	// Forgotten: the attempt began and its record was dropped.
 	Forgotten
 	// Mismatched: the attempt's record has no such branch with that digest.
 	Mismatched
 )
 
-// BranchStatus looks one branch of one attempt up. finished tells that no branch of
-// it owes an acknowledgement any more.
+// BranchStatus returns the status of a branch. finished reports that the attempt awaits no acknowledgements.
 func (m *Machine) BranchStatus(id string, a Attempt, participant string, digest Digest) (s BranchStatus, finished bool) {
 	t := m.Txn(id)
 	superseded := t != nil && t.supersedes(a)
@@ -136,8 +123,7 @@ func (m *Machine) BranchStatus(id string, a Attempt, participant string, digest 
 	case t.State == Preparing:
 		return Undecided, false
 	case t.State.Commit() && t.Branches[i].Vote == VoteReadOnly:
-		// It voted that there is nothing to commit: whatever a late Prepare
-		// made there afterwards must go.
+		// The branch voted that it has nothing to commit, so the effects of a late Prepare must be rolled back.
 		return DecidedAbort, t.State.Finished()
 	case t.State.Commit():
 		return DecidedCommit, t.State.Finished()
@@ -145,7 +131,7 @@ func (m *Machine) BranchStatus(id string, a Attempt, participant string, digest 
 	return DecidedAbort, t.State.Finished()
 }
 
-// NeedsOperator lists the ids whose heuristic or given-up branches wait for a person.
+// NeedsOperator returns the sorted ids of transactions with unacknowledged heuristic or given-up branches.
 func (m *Machine) NeedsOperator() (ids []string) {
 	if m.needOperator == 0 {
 		return nil

@@ -2,19 +2,18 @@ package fsm
 
 import "slices"
 
-// blockLen is how many elements a block of a queue has.
+// blockLen is the number of elements per block.
 const blockLen = 4096
 
-// queue is a list that grows at its end and shrinks at its beginning. Its elements are
-// numbered and never move, so a clone shares them.
+// queue is a FIFO queue of consecutively numbered elements. Elements are immutable, so clones share blocks.
 type queue[T any] struct {
-	blocks     [][]T  // of blockLen elements, but for the last
-	first, end uint64 // numbers of the oldest element, and behind the newest
+	blocks     [][]T  // all but the last have blockLen elements
+	first, end uint64 // the elements have the numbers [first, end)
 }
 
 func (q *queue[T]) len() int { return int(q.end - q.first) }
 
-// at is an element, which must not be changed once it was cloned.
+// at returns the element with the given number. It must not be modified once the queue has been cloned.
 func (q *queue[T]) at(number uint64) *T {
 	return &q.blocks[number/blockLen-q.first/blockLen][number%blockLen]
 }
@@ -28,7 +27,7 @@ func (q *queue[T]) add(v T) {
 	q.end++
 }
 
-// drop removes the oldest element; there is one.
+// drop removes the oldest element. The queue must not be empty.
 func (q *queue[T]) drop() {
 	q.first++
 	if q.first%blockLen == 0 {

@@ -6,15 +6,15 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// ParticipantState is where a registered participant stands (P18).
+// ParticipantState is the state of a registered participant (P18).
 type ParticipantState uint8
 
 // The states of a participant.
 const (
 	ParticipantActive ParticipantState = iota + 1
-	// ParticipantDraining takes no new Begin; it is removed when its last branch is settled.
+	// ParticipantDraining accepts no new transactions; it is removed when its last branch is settled.
 	ParticipantDraining
-	// ParticipantRemoved may still ask for outcomes.
+	// ParticipantRemoved may still send inquiries.
 	ParticipantRemoved
 )
 
@@ -22,23 +22,22 @@ var participantStateNames = [...]string{"", "active", "draining", "removed"}
 
 func (s ParticipantState) String() string { return nameOf(participantStateNames[:], s) }
 
-// Participant is one registered name. It is immutable once stored.
+// Participant is the registry's record of a participant. It is immutable once stored.
 type Participant struct {
 	Name        string
 	Endpoints   []string
 	Kind        string
 	Incarnation string
-	// PendingIncarnation is data that turned up under the name and waits for an
-	// operator (P14). It changes nothing for the registered data, which may be
-	// as healthy as ever; the fence keeps the other data from voting.
+	// PendingIncarnation is a different incarnation that tried to register under this name and needs an
+	// operator's approval (P14). The registered incarnation keeps working; the fence stops the other from
+	// voting.
 	PendingIncarnation string
 	State              ParticipantState
-	// Stopped: the last process of the participant has stopped and unregistered. Its endpoint
-	// stays in the list until another process joins.
+	// Stopped means that the last process has unregistered. Its endpoint stays listed until another one joins.
 	Stopped bool
 }
 
-// Open reports whether a Begin may name it.
+// Open reports whether p accepts new transactions.
 func (p *Participant) Open() bool { return p.State == ParticipantActive }
 
 func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
@@ -69,17 +68,16 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 		}
 		p.Name = old.Name
 		if c.GetJoin() && !old.Stopped {
-			if p.Endpoints = joined(old.Endpoints, p.Endpoints); len(p.Endpoints) > MaxEndpoints {
-				return malformed("endpoints: at most 16 with those that are registered")
+			if p.Endpoints = union(old.Endpoints, p.Endpoints); len(p.Endpoints) > MaxEndpoints {
+				return malformed("endpoints: at most 16, including those already registered")
 			}
 		}
 		if old.State == ParticipantDraining {
-			p.State = ParticipantDraining // a participant that announces itself does not undo its removal
+			p.State = ParticipantDraining // registering again does not cancel a removal
 		}
 	default:
-		// Other data under a known name: known decisions must not reach it. It is
-		// noted and no more, or a participant that is started on an empty
-		// directory would take a healthy one out of service.
+		// A different incarnation must not receive the decisions of the registered one. Only record it, so that
+		// a process started on an empty directory cannot take a healthy participant out of service.
 		next := *old
 		next.PendingIncarnation = c.GetIncarnation()
 		m.participants[old.Name] = &next
@@ -95,8 +93,8 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 	return Result{Participant: p}
 }
 
-// joined is the registered endpoints and behind them those that are new.
-func joined(old, more []string) []string {
+// union returns old followed by the elements of more that it lacks.
+func union(old, more []string) []string {
 	list := slices.Clone(old)
 	for _, e := range more {
 		if !slices.Contains(list, e) {
@@ -113,23 +111,21 @@ func (m *Machine) applyRemove(c *fsmpb.RemoveParticipant) Result {
 	}
 	next := *old
 	if len(c.GetEndpoints()) > 0 {
-		left := slices.DeleteFunc(slices.Clone(old.Endpoints), func(e string) bool { return slices.Contains(c.GetEndpoints(), e) })
-		if len(left) == 0 {
-			next.Stopped, left = true, old.Endpoints[len(old.Endpoints)-1:]
+		remaining := slices.DeleteFunc(slices.Clone(old.Endpoints), func(e string) bool { return slices.Contains(c.GetEndpoints(), e) })
+		if len(remaining) == 0 {
+			next.Stopped, remaining = true, old.Endpoints[len(old.Endpoints)-1:]
 		}
-		next.Endpoints = left
-		m.participants[old.Name] = &next
-		return Result{Participant: &next}
-	}
-	next.State = ParticipantDraining
-	if m.unsettled[old.Name] == 0 {
+		next.Endpoints = remaining
+	} else if m.unsettled[old.Name] == 0 {
 		next.State = ParticipantRemoved
+	} else {
+		next.State = ParticipantDraining
 	}
 	m.participants[old.Name] = &next
 	return Result{Participant: &next}
 }
 
-// countSettled counts one branch of a participant as settled.
+// countSettled counts one branch as settled, and removes a draining participant after its last branch.
 func (m *Machine) countSettled(participant string) {
 	n := m.unsettled[participant] - 1
 	invariant(n >= 0, "more branches settled than begun at "+participant)

@@ -8,15 +8,15 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// One more instance joins, and takes no other's place; other data do not join.
+// A joining process adds its endpoints. A different incarnation cannot join.
 func TestJoin(t *testing.T) {
 	at := func(join bool, endpoints ...string) func(*fsmpb.RegisterParticipant) {
 		return func(c *fsmpb.RegisterParticipant) { c.Join, c.Endpoints = join, endpoints }
 	}
-	w := newWorld(t)
-	w.ok(registerWith("db", at(true, "one:1")))
-	w.ok(registerWith("db", at(true, "two:1")))
-	r := w.ok(registerWith("db", at(true, "two:1", "three:1")))
+	f := newFixture(t)
+	f.accept(registerWith("db", at(true, "one:1")))
+	f.accept(registerWith("db", at(true, "two:1")))
+	r := f.accept(registerWith("db", at(true, "two:1", "three:1")))
 	if got := strings.Join(r.Participant.Endpoints, " "); got != "one:1 two:1 three:1" {
 		t.Errorf("endpoints %s", got)
 	}
@@ -24,176 +24,174 @@ func TestJoin(t *testing.T) {
 	for i := range MaxEndpoints - 2 {
 		many = append(many, "more:"+string(rune('a'+i)))
 	}
-	w.no(registerWith("db", at(true, many...)), KindMalformed)
-	other := w.one(registerWith("db", func(c *fsmpb.RegisterParticipant) {
-		c.Join, c.Endpoints, c.Incarnation = true, []string{"other:1"}, "other data"
+	f.reject(registerWith("db", at(true, many...)), KindMalformed)
+	other := f.applyOne(registerWith("db", func(c *fsmpb.RegisterParticipant) {
+		c.Join, c.Endpoints, c.Incarnation = true, []string{"other:1"}, "other incarnation"
 	}))
 	if other.Rejection == nil || other.Rejection.Kind != KindIncarnation {
-		t.Errorf("other data: %v", other.Rejection)
+		t.Errorf("other incarnation: %v", other.Rejection)
 	}
-	if got := w.m.Participant("db"); len(got.Endpoints) != 3 || got.PendingIncarnation != "other data" {
+	if got := f.m.Participant("db"); len(got.Endpoints) != 3 || got.PendingIncarnation != "other incarnation" {
 		t.Errorf("%+v", got)
 	}
-	if r := w.ok(registerWith("db", at(false, "four:1"))); len(r.Participant.Endpoints) != 1 {
+	if r := f.accept(registerWith("db", at(false, "four:1"))); len(r.Participant.Endpoints) != 1 {
 		t.Errorf("endpoints %v", r.Participant.Endpoints)
 	}
-	w.ok(remove("db"))
-	if r := w.ok(registerWith("db", at(true, "five:1"))); len(r.Participant.Endpoints) != 1 {
+	f.accept(remove("db"))
+	if r := f.accept(registerWith("db", at(true, "five:1"))); len(r.Participant.Endpoints) != 1 {
 		t.Errorf("endpoints after its removal %v", r.Participant.Endpoints)
 	}
 }
 
-// A process that stops takes its own endpoint out. The last one stays, and so does the participant.
+// A stopping process removes its own endpoint. The participant and its last endpoint remain.
 func TestRemoveEndpoints(t *testing.T) {
-	w := newWorld(t)
-	w.ok(registerWith("db", func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{"one:1", "two:1", "three:1"} }))
+	f := newFixture(t)
+	f.accept(registerWith("db", func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{"one:1", "two:1", "three:1"} }))
 	for _, step := range []struct {
-		gone []string
-		left string
+		removed []string
+		left    string
 	}{
 		{[]string{"two:1", "unknown:1"}, "one:1 three:1"},
 		{[]string{"one:1", "three:1"}, "three:1"},
 		{[]string{"three:1"}, "three:1"},
 	} {
 		c := remove("db")
-		c.GetRemoveParticipant().Endpoints = step.gone
-		r := w.ok(c)
+		c.GetRemoveParticipant().Endpoints = step.removed
+		r := f.accept(c)
 		if got := strings.Join(r.Participant.Endpoints, " "); got != step.left || r.Participant.State != ParticipantActive {
-			t.Errorf("without %v: %s at %s", step.gone, r.Participant.State, got)
+			t.Errorf("without %v: %s at %s", step.removed, r.Participant.State, got)
 		}
 	}
-	if got := restore(t, snapshotBytes(t, w.m.Snapshot())).Participant("db"); !got.Stopped {
+	if got := roundTrip(t, f.m).Participant("db"); !got.Stopped {
 		t.Errorf("restored: %+v", got)
 	}
-	r := w.ok(registerWith("db", func(c *fsmpb.RegisterParticipant) { c.Join, c.Endpoints = true, []string{"four:1"} }))
+	r := f.accept(registerWith("db", func(c *fsmpb.RegisterParticipant) { c.Join, c.Endpoints = true, []string{"four:1"} }))
 	if got := strings.Join(r.Participant.Endpoints, " "); got != "four:1" || r.Participant.Stopped {
 		t.Errorf("after another one has joined: %+v", r.Participant)
 	}
 }
 
-// P18: removing drains, and is done when the last branch is settled.
+// P18: a removed participant drains until its last branch is settled.
 func TestRemoveDrains(t *testing.T) {
-	settle := map[string]func(w *world, a Attempt){
-		"Finish":                 func(w *world, a Attempt) { w.ok(finish("x", a, SettledDone, SettledDone)) },
-		"an operator's give up":  func(w *world, a Attempt) { w.ok(giveUp("x", a, "a")) },
-		"a heuristic settlement": func(w *world, a Attempt) { w.ok(finish("x", a, HeuristicHazard, SettledDone)) },
+	settle := map[string]func(f *fixture, a Attempt){
+		"Finish":                 func(f *fixture, a Attempt) { f.accept(finish("x", a, SettledDone, SettledDone)) },
+		"an operator's give up":  func(f *fixture, a Attempt) { f.accept(giveUp("x", a, "a")) },
+		"a heuristic settlement": func(f *fixture, a Attempt) { f.accept(finish("x", a, HeuristicHazard, SettledDone)) },
 	}
 	for name, done := range settle {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
-			a := w.begin("x", "a", "b")
-			if r := w.ok(remove("a")); r.Participant.State != ParticipantDraining {
+			f := newFixture(t)
+			a := f.begin("x", "a", "b")
+			if r := f.accept(remove("a")); r.Participant.State != ParticipantDraining {
 				t.Fatalf("state %s", r.Participant.State)
 			}
-			w.no(begin("y", w.attempt(), "a"), KindParticipantClosed)
-			w.ok(commit("x", a, VotePrepared, VotePrepared))
-			if got := w.m.Participant("a").State; got != ParticipantDraining {
-				t.Fatalf("state %s while it owes", got)
+			f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
+			f.accept(commit("x", a, VotePrepared, VotePrepared))
+			if got := f.m.Participant("a").State; got != ParticipantDraining {
+				t.Fatalf("state %s with an unsettled branch", got)
 			}
-			done(w, a)
-			if got := w.m.Participant("a").State; got != ParticipantRemoved {
+			done(f, a)
+			if got := f.m.Participant("a").State; got != ParticipantRemoved {
 				t.Fatalf("state %s after its last branch", got)
 			}
-			w.no(begin("y", w.attempt(), "a"), KindParticipantClosed)
-			// A removed name may still ask and be answered.
-			if s, _ := w.m.BranchStatus("x", a, "a", w.m.Txn("x").Branches[0].Digest); s != DecidedCommit {
-				t.Errorf("stands as %d", s)
+			f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
+			// Inquiries of a removed participant are still answered.
+			if s, _ := f.m.BranchStatus("x", a, "a", f.m.Txn("x").Branches[0].Digest); s != DecidedCommit {
+				t.Errorf("status %d", s)
 			}
 		})
 	}
 	t.Run("READ_ONLY", func(t *testing.T) {
-		w := newWorld(t)
-		a := w.begin("x", "a", "b")
-		w.ok(remove("a"))
-		w.ok(commit("x", a, VoteReadOnly, VotePrepared))
-		if got := w.m.Participant("a").State; got != ParticipantRemoved {
+		f := newFixture(t)
+		a := f.begin("x", "a", "b")
+		f.accept(remove("a"))
+		f.accept(commit("x", a, VoteReadOnly, VotePrepared))
+		if got := f.m.Participant("a").State; got != ParticipantRemoved {
 			t.Errorf("state %s", got)
 		}
 	})
-	t.Run("idle: removed at once", func(t *testing.T) {
-		w := newWorld(t)
-		if r := w.ok(remove("a")); r.Participant.State != ParticipantRemoved {
+	t.Run("idle: removed immediately", func(t *testing.T) {
+		f := newFixture(t)
+		if r := f.accept(remove("a")); r.Participant.State != ParticipantRemoved {
 			t.Errorf("state %s", r.Participant.State)
 		}
-		if r := w.ok(remove("a")); r.Participant.State != ParticipantRemoved {
+		if r := f.accept(remove("a")); r.Participant.State != ParticipantRemoved {
 			t.Errorf("state %s when removed again", r.Participant.State)
 		}
-		w.no(remove("nobody"), KindParticipantUnknown)
-		w.ok(registerWith("a", incarnation("new data")))
-		w.begin("y", "a")
+		f.reject(remove("unknown"), KindParticipantUnknown)
+		f.accept(registerWith("a", incarnation("new data")))
+		f.begin("y", "a")
 	})
 }
 
-// A participant that announces itself (a restart does) does not undo the
-// operator's removal: it drains on, at its new endpoints.
+// Registering again, as a restart does, updates the endpoints but does not cancel a removal.
 func TestRegisterDoesNotEndADrain(t *testing.T) {
-	w := newWorld(t)
-	a := w.begin("x", "a", "b")
-	w.ok(remove("a"))
-	r := w.ok(registerWith("a", func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{"a:9001"} }))
+	f := newFixture(t)
+	a := f.begin("x", "a", "b")
+	f.accept(remove("a"))
+	r := f.accept(registerWith("a", func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{"a:9001"} }))
 	if r.Participant.State != ParticipantDraining || r.Participant.Endpoints[0] != "a:9001" {
 		t.Fatalf("%+v", r.Participant)
 	}
-	w.no(begin("y", w.attempt(), "a"), KindParticipantClosed)
-	w.ok(abort("x", a, VoteNone, VoteAborted))
-	w.ok(finish("x", a, SettledDone, SettledDone))
-	if got := w.m.Participant("a").State; got != ParticipantRemoved {
+	f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
+	f.accept(abort("x", a, VoteNone, VoteAborted))
+	f.accept(finish("x", a, SettledDone, SettledDone))
+	if got := f.m.Participant("a").State; got != ParticipantRemoved {
 		t.Errorf("state %s", got)
 	}
 }
 
-// P14: other data under a known name waits for an operator. The registered
-// data go on meanwhile, where they always were: any user can start a participant
-// on an empty directory.
+// P14: a different incarnation needs an operator's approval. The registered one keeps working meanwhile, because
+// any user can start a participant on an empty directory.
 func TestIncarnation(t *testing.T) {
-	w := newWorld(t)
-	w.ok(registerWith("a", incarnation("")))
-	if got := w.m.Participant("a"); got.Incarnation != "a-1" || !got.Open() {
-		t.Fatalf("a registration that does not know the data changed them: %+v", got)
+	f := newFixture(t)
+	f.accept(registerWith("a", incarnation("")))
+	if got := f.m.Participant("a"); got.Incarnation != "a-1" || !got.Open() {
+		t.Fatalf("a registration without an incarnation changed it: %+v", got)
 	}
 	other := func(c *fsmpb.RegisterParticipant) {
 		c.Incarnation, c.Endpoints, c.Kind = "a-2", []string{"elsewhere:1"}, "new"
 	}
-	r := w.one(registerWith("a", other))
+	r := f.applyOne(registerWith("a", other))
 	if r.Rejection == nil || r.Rejection.Kind != KindIncarnation {
-		t.Fatalf("other data: %v", r.Rejection)
+		t.Fatalf("other incarnation: %v", r.Rejection)
 	}
-	waits := func(p *Participant) bool {
+	isPending := func(p *Participant) bool {
 		return p.Incarnation == "a-1" && p.PendingIncarnation == "a-2" && p.Endpoints[0] == "a:9000" && p.Kind == "kv" && p.Open()
 	}
-	if got := w.m.Participant("a"); !waits(got) {
+	if got := f.m.Participant("a"); !isPending(got) {
 		t.Fatalf("%+v", got)
 	}
-	w.begin("meanwhile", "a")
-	if got := restore(t, snapshotBytes(t, w.m.Snapshot())).Participant("a"); !waits(got) {
+	f.begin("meanwhile", "a")
+	if got := roundTrip(t, f.m).Participant("a"); !isPending(got) {
 		t.Fatalf("restored: %+v", got)
 	}
-	r = w.ok(registerWith("a", func(c *fsmpb.RegisterParticipant) { c.Incarnation, c.Accept = "a-2", true }))
+	r = f.accept(registerWith("a", func(c *fsmpb.RegisterParticipant) { c.Incarnation, c.Accept = "a-2", true }))
 	if r.Participant.Incarnation != "a-2" || !r.Participant.Open() {
 		t.Fatalf("accepted: %+v", r.Participant)
 	}
-	w.begin("x", "a")
+	f.begin("x", "a")
 
-	t.Run("the registered data come back", func(t *testing.T) {
-		w := newWorld(t)
-		w.one(registerWith("a", incarnation("a-2")))
-		w.ok(register("a"))
-		if got := w.m.Participant("a"); got.Incarnation != "a-1" || got.PendingIncarnation != "" || !got.Open() {
+	t.Run("the registered incarnation returns", func(t *testing.T) {
+		f := newFixture(t)
+		f.applyOne(registerWith("a", incarnation("a-2")))
+		f.accept(register("a"))
+		if got := f.m.Participant("a"); got.Incarnation != "a-1" || got.PendingIncarnation != "" || !got.Open() {
 			t.Errorf("%+v", got)
 		}
 	})
 	t.Run("a draining name stays closed", func(t *testing.T) {
-		w := newWorld(t)
-		w.begin("x", "a")
-		w.ok(remove("a"))
-		w.one(registerWith("a", incarnation("a-2")))
-		w.no(begin("y", w.attempt(), "a"), KindParticipantClosed)
+		f := newFixture(t)
+		f.begin("x", "a")
+		f.accept(remove("a"))
+		f.applyOne(registerWith("a", incarnation("a-2")))
+		f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
 	})
-	t.Run("the first data of a name added by hand", func(t *testing.T) {
-		w := newWorld(t)
-		w.ok(registerWith("d", incarnation("")))
-		w.ok(registerWith("d", incarnation("d-1")))
-		if got := w.m.Participant("d").Incarnation; got != "d-1" {
+	t.Run("the first incarnation of a manually added name", func(t *testing.T) {
+		f := newFixture(t)
+		f.accept(registerWith("d", incarnation("")))
+		f.accept(registerWith("d", incarnation("d-1")))
+		if got := f.m.Participant("d").Incarnation; got != "d-1" {
 			t.Errorf("incarnation %q", got)
 		}
 	})
@@ -213,18 +211,18 @@ func TestRegisterGuards(t *testing.T) {
 	}
 	for name, change := range tests {
 		t.Run(name, func(t *testing.T) {
-			newWorld(t).no(registerWith("d", change), KindMalformed)
+			newFixture(t).reject(registerWith("d", change), KindMalformed)
 		})
 	}
-	t.Run("a node without an id", func(t *testing.T) { newWorld(t).no(announce(""), KindMalformed) })
-	t.Run("a node with a long id", func(t *testing.T) { newWorld(t).no(announce(long), KindMalformed) })
+	t.Run("a node without an id", func(t *testing.T) { newFixture(t).reject(announce(""), KindMalformed) })
+	t.Run("a node with a long id", func(t *testing.T) { newFixture(t).reject(announce(long), KindMalformed) })
 }
 
 func TestRegistryIsListedByName(t *testing.T) {
-	w := newWorld(t)
-	w.ok(register("0"))
+	f := newFixture(t)
+	f.accept(register("0"))
 	var names []string
-	for _, p := range w.m.Participants() {
+	for _, p := range f.m.Participants() {
 		names = append(names, p.Name)
 	}
 	if !slices.Equal(names, []string{"0", "a", "b", "c"}) {

@@ -2,11 +2,10 @@ package fsm
 
 import "fmt"
 
-// RejectionKind says why a command changed nothing.
+// RejectionKind is the reason why a command was rejected.
 type RejectionKind uint8
 
-// The kinds. A rejection is an answer of the state machine, the same on every
-// replica; it is not a failure of the log.
+// Rejection kinds. A rejection is a regular result, identical on every replica, not a failure of the log.
 const (
 	kindNone RejectionKind = iota
 	// KindNotFound: the id is not known.
@@ -15,32 +14,31 @@ const (
 	KindExists
 	// KindNotDecided: the command needs a decision, and there is none yet.
 	KindNotDecided
-	// KindDecided: the first decision stands; the record is in the result.
+	// KindDecided: the transaction is already decided; the record is in the result.
 	KindDecided
-	// KindNotFinished: branches still owe acknowledgements.
+	// KindNotFinished: some branches have not acknowledged the decision.
 	KindNotFinished
-	// KindFinished: it was finished before.
+	// KindFinished: the transaction is already finished.
 	KindFinished
-	// KindOtherAttempt: the record is of another attempt than the command names.
+	// KindOtherAttempt: the command names a different attempt than the record.
 	KindOtherAttempt
-	// KindAttemptBegun: this very attempt began before (P3).
+	// KindAttemptBegun: the attempt has already begun (P3).
 	KindAttemptBegun
-	// KindWrongTerm: the entry stands in another term than its proposer led.
+	// KindWrongTerm: the entry was logged in a different term than it was proposed in.
 	KindWrongTerm
 	// KindExpired: since is below the highest forgotten Finish (P10).
 	KindExpired
 	// KindParticipantUnknown: a branch names a participant that is not registered.
 	KindParticipantUnknown
-	// KindParticipantClosed: a branch names a participant that takes no new work:
-	// it drains, was removed, or waits for an operator to accept its data.
+	// KindParticipantClosed: a branch names a participant that is draining or removed.
 	KindParticipantClosed
-	// KindVotes: a COMMIT without a yes of every branch.
+	// KindVotes: the votes are invalid, or a COMMIT lacks a yes vote from some branch.
 	KindVotes
-	// KindUnacknowledged: a Finish while a branch owes an acknowledgement.
+	// KindUnacknowledged: a Finish lacks the settlement of some branch.
 	KindUnacknowledged
 	// KindMalformed: the command breaks a limit that the leader should have checked.
 	KindMalformed
-	// KindIncarnation: the participant's data are not those that are registered.
+	// KindIncarnation: the participant's incarnation differs from the registered one.
 	KindIncarnation
 )
 
@@ -52,8 +50,7 @@ var kindNames = [...]string{
 
 func (k RejectionKind) String() string { return nameOf(kindNames[:], k) }
 
-// Rejection is the typed answer to a command that changed nothing. State is
-// the state found.
+// Rejection describes a rejected command. State is the transaction's state at that time.
 type Rejection struct {
 	Kind   RejectionKind
 	State  State

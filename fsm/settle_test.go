@@ -8,7 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// I4, P8: Finish needs a settlement of every branch that owes one.
+// I4, P8: Finish needs a settlement for every unsettled branch.
 func TestFinishGuards(t *testing.T) {
 	tests := map[string]struct {
 		state   State
@@ -20,23 +20,23 @@ func TestFinishGuards(t *testing.T) {
 		"one missing":            {Aborting, func(a Attempt) *fsmpb.Command { return finish("x", a, SettledDone) }, KindUnacknowledged},
 		"one too many":           {Aborting, func(a Attempt) *fsmpb.Command { return finish("x", a, 1, 1, 1) }, KindUnacknowledged},
 		"one not settled":        {Committing, func(a Attempt) *fsmpb.Command { return finish("x", a, SettledDone, Unsettled) }, KindUnacknowledged},
-		"one of no known kind":   {Committing, func(a Attempt) *fsmpb.Command { return finish("x", a, SettledDone, GivenUp+1) }, KindUnacknowledged},
-		"one that is 1 mod 256":  {Committing, func(a Attempt) *fsmpb.Command { return finish256(a) }, KindUnacknowledged},
+		"one unknown":            {Committing, func(a Attempt) *fsmpb.Command { return finish("x", a, SettledDone, GivenUp+1) }, KindUnacknowledged},
+		"one that is 1 mod 256":  {Committing, finish256, KindUnacknowledged},
 		"before the decision":    {Preparing, func(a Attempt) *fsmpb.Command { return finish("x", a, 1, 1) }, KindNotDecided},
 		"a second time":          {Committed, func(a Attempt) *fsmpb.Command { return finish("x", a, 1, 1) }, KindFinished},
 		"give up before":         {Preparing, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "a") }, KindNotDecided},
 		"give up after":          {Aborted, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "a") }, KindFinished},
-		"give up nobody":         {Committing, func(a Attempt) *fsmpb.Command { return giveUp("x", a) }, KindMalformed},
-		"give up a stranger":     {Committing, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "c") }, KindParticipantUnknown},
+		"give up no branch":      {Committing, func(a Attempt) *fsmpb.Command { return giveUp("x", a) }, KindMalformed},
+		"give up a non-branch":   {Committing, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "c") }, KindParticipantUnknown},
 		"give up one and a typo": {Aborting, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "a", "bb") }, KindParticipantUnknown},
 		"acknowledge too early":  {Committing, func(a Attempt) *fsmpb.Command { return acknowledge("x", a) }, KindNotFinished},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
-			r := w.no(test.command(w.to("x", test.state)), test.want)
+			f := newFixture(t)
+			r := f.reject(test.command(f.advance("x", test.state)), test.want)
 			if r.Rejection.State != test.state {
-				t.Errorf("the rejection names %s, found was %s", r.Rejection.State, test.state)
+				t.Errorf("the rejection names %s, want %s", r.Rejection.State, test.state)
 			}
 		})
 	}
@@ -48,51 +48,51 @@ func finish256(a Attempt) *fsmpb.Command {
 	return c
 }
 
-// P9: a READ_ONLY branch gets no phase 2 and owes nothing.
+// P9: a READ_ONLY branch skips phase 2 and needs no acknowledgement.
 func TestReadOnly(t *testing.T) {
-	w := newWorld(t)
-	a := w.begin("x", "a", "b")
-	r := w.ok(commit("x", a, VoteReadOnly, VotePrepared))
+	f := newFixture(t)
+	a := f.begin("x", "a", "b")
+	r := f.accept(commit("x", a, VoteReadOnly, VotePrepared))
 	if r.Txn.State != Committing || r.Txn.Owes(0) || !r.Txn.Owes(1) {
 		t.Fatalf("%+v", r.Txn)
 	}
-	if w.m.UnsettledBranches("a") != 0 || w.m.UnsettledBranches("b") != 1 {
-		t.Errorf("unfinished: %d at a, %d at b", w.m.UnsettledBranches("a"), w.m.UnsettledBranches("b"))
+	if f.m.UnsettledBranches("a") != 0 || f.m.UnsettledBranches("b") != 1 {
+		t.Errorf("unfinished: %d at a, %d at b", f.m.UnsettledBranches("a"), f.m.UnsettledBranches("b"))
 	}
-	// What Finish says of a settled branch is not taken.
-	r = w.ok(finish("x", a, HeuristicHazard, SettledDone))
+	// Finish does not change a branch that is already settled.
+	r = f.accept(finish("x", a, HeuristicHazard, SettledDone))
 	if r.Txn.Branches[0].Settled != SettledDone || r.Txn.NeedsOperator() {
 		t.Errorf("%+v", r.Txn.Branches)
 	}
 
 	t.Run("every branch: finished with the decision", func(t *testing.T) {
 		for _, yes := range []bool{true, false} {
-			w := newWorld(t)
-			r := w.ok(decide("x", w.begin("x", "a", "b"), yes, VoteReadOnly, VoteReadOnly))
-			if !r.Txn.State.Finished() || r.Txn.FinishIndex != w.index || r.Txn.State.Commit() != yes {
+			f := newFixture(t)
+			r := f.accept(decide("x", f.begin("x", "a", "b"), yes, VoteReadOnly, VoteReadOnly))
+			if !r.Txn.State.Finished() || r.Txn.FinishIndex != f.index || r.Txn.State.Commit() != yes {
 				t.Errorf("%+v", r.Txn)
 			}
-			if err := checkDerived(w.m); err != nil {
+			if err := checkDerived(f.m); err != nil {
 				t.Error(err)
 			}
 		}
 	})
-	t.Run("a late Prepare of it is told to roll back", func(t *testing.T) {
-		if s, _ := w.m.BranchStatus("x", a, "a", r.Txn.Branches[0].Digest); s != DecidedAbort {
-			t.Errorf("stands as %d", s)
+	t.Run("a late Prepare is rolled back", func(t *testing.T) {
+		if s, _ := f.m.BranchStatus("x", a, "a", r.Txn.Branches[0].Digest); s != DecidedAbort {
+			t.Errorf("status %d", s)
 		}
 	})
 }
 
-// P7: what the state alone says to an inquiry.
+// P7: the status that the local state provides for an inquiry.
 func TestBranchStatus(t *testing.T) {
-	w := newWorld(t)
-	never := w.attempt()
-	gone := w.to("g", Committed)
-	w.ok(forgetAll())
-	preparing, committing, aborted := w.to("p", Preparing), w.to("c", Committing), w.to("r", Aborted)
-	w.ok(refuse("refused"))
-	digest := w.m.Txn("p").Branches[0].Digest
+	f := newFixture(t)
+	never := f.attempt()
+	gone := f.advance("g", Committed)
+	f.accept(forgetAll())
+	preparing, committing, aborted := f.advance("p", Preparing), f.advance("c", Committing), f.advance("r", Aborted)
+	f.accept(refuse("refused"))
+	digest := f.m.Txn("p").Branches[0].Digest
 	tests := map[string]struct {
 		id          string
 		attempt     Attempt
@@ -101,26 +101,26 @@ func TestBranchStatus(t *testing.T) {
 		want        BranchStatus
 		finished    bool
 	}{
-		"never begun":             {"n", never, "a", digest, NeverBegun, false},
-		"undecided":               {"p", preparing, "a", digest, Undecided, false},
-		"committing":              {"c", committing, "a", digest, DecidedCommit, false},
-		"aborted":                 {"r", aborted, "a", digest, DecidedAbort, true},
-		"forgotten":               {"g", gone, "a", digest, Forgotten, true},
-		"other attempt, begun":    {"c", preparing, "a", digest, Forgotten, true},
-		"other attempt, not":      {"c", never, "a", digest, NeverBegun, false},
-		"other digest":            {"c", committing, "a", DigestOf(nil), Mismatched, false},
-		"other participant":       {"c", committing, "c", digest, Mismatched, false},
-		"no attempt":              {"c", Attempt{}, "a", digest, NeverBegun, false},
-		"refused, no attempt":     {"refused", Attempt{}, "a", digest, NeverBegun, false},
-		"refused, never begun":    {"refused", never, "a", digest, NeverBegun, false},
-		"other generation":        {"c", Attempt{2, committing.Term, committing.Sequence}, "a", digest, NeverBegun, false},
-		"the sequence in another": {"c", Attempt{1, 2, committing.Sequence}, "a", digest, NeverBegun, false},
+		"never begun":          {"n", never, "a", digest, NeverBegun, false},
+		"undecided":            {"p", preparing, "a", digest, Undecided, false},
+		"committing":           {"c", committing, "a", digest, DecidedCommit, false},
+		"aborted":              {"r", aborted, "a", digest, DecidedAbort, true},
+		"forgotten":            {"g", gone, "a", digest, Forgotten, true},
+		"other attempt, begun": {"c", preparing, "a", digest, Forgotten, true},
+		"other attempt, new":   {"c", never, "a", digest, NeverBegun, false},
+		"other digest":         {"c", committing, "a", DigestOf(nil), Mismatched, false},
+		"other participant":    {"c", committing, "c", digest, Mismatched, false},
+		"no attempt":           {"c", Attempt{}, "a", digest, NeverBegun, false},
+		"refused, no attempt":  {"refused", Attempt{}, "a", digest, NeverBegun, false},
+		"refused, never begun": {"refused", never, "a", digest, NeverBegun, false},
+		"other generation":     {"c", Attempt{2, committing.Term, committing.Sequence}, "a", digest, NeverBegun, false},
+		"other term":           {"c", Attempt{1, 2, committing.Sequence}, "a", digest, NeverBegun, false},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			s, finished := w.m.BranchStatus(test.id, test.attempt, test.participant, test.digest)
+			s, finished := f.m.BranchStatus(test.id, test.attempt, test.participant, test.digest)
 			if s != test.want || finished != test.finished {
-				t.Errorf("stands as %d, finished %v; want %d, %v", s, finished, test.want, test.finished)
+				t.Errorf("status %d, finished %v; want %d, %v", s, finished, test.want, test.finished)
 			}
 		})
 	}
@@ -128,51 +128,51 @@ func TestBranchStatus(t *testing.T) {
 
 // P8: heuristic and given-up branches finish, and are kept until an operator has acknowledged them.
 func TestOperator(t *testing.T) {
-	tests := map[string]func(w *world) Attempt{
-		"heuristic": func(w *world) Attempt {
-			a := w.to("x", Committing)
-			w.ok(finish("x", a, SettledDone, HeuristicRollback))
+	tests := map[string]func(f *fixture) Attempt{
+		"heuristic": func(f *fixture) Attempt {
+			a := f.advance("x", Committing)
+			f.accept(finish("x", a, SettledDone, HeuristicRollback))
 			return a
 		},
-		"hazard": func(w *world) Attempt {
-			a := w.to("x", Committing)
-			w.ok(finish("x", a, HeuristicHazard, SettledDone))
+		"hazard": func(f *fixture) Attempt {
+			a := f.advance("x", Committing)
+			f.accept(finish("x", a, HeuristicHazard, SettledDone))
 			return a
 		},
-		"given up": func(w *world) Attempt {
-			a := w.to("x", Aborting)
-			r := w.ok(giveUp("x", a, "b"))
-			if !r.Txn.Owes(0) || r.Txn.Owes(1) || r.Txn.State != Aborting || w.m.UnsettledBranches("b") != 0 {
-				w.t.Fatalf("%+v", r.Txn)
+		"given up": func(f *fixture) Attempt {
+			a := f.advance("x", Aborting)
+			r := f.accept(giveUp("x", a, "b"))
+			if !r.Txn.Owes(0) || r.Txn.Owes(1) || r.Txn.State != Aborting || f.m.UnsettledBranches("b") != 0 {
+				f.t.Fatalf("%+v", r.Txn)
 			}
-			w.ok(giveUp("x", a, "b")) // said twice, done once
-			w.ok(finish("x", a, SettledDone, SettledDone))
-			if got := w.m.Txn("x").Branches[1].Settled; got != GivenUp {
-				w.t.Fatalf("Finish made it %d", got)
+			f.accept(giveUp("x", a, "b")) // idempotent
+			f.accept(finish("x", a, SettledDone, SettledDone))
+			if got := f.m.Txn("x").Branches[1].Settled; got != GivenUp {
+				f.t.Fatalf("Finish changed the settlement to %d", got)
 			}
 			return a
 		},
 	}
 	for name, prepare := range tests {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
-			a := prepare(w)
-			x := w.m.Txn("x")
-			if !x.State.Finished() || !x.NeedsOperator() || len(w.m.NeedsOperator()) != 1 {
+			f := newFixture(t)
+			a := prepare(f)
+			x := f.m.Txn("x")
+			if !x.State.Finished() || !x.NeedsOperator() || len(f.m.NeedsOperator()) != 1 {
 				t.Fatalf("%+v", x)
 			}
-			w.ok(forgetAll())
-			if w.m.Txn("x") == nil {
-				t.Fatal("it was forgotten before an operator has seen it")
+			f.accept(forgetAll())
+			if f.m.Txn("x") == nil {
+				t.Fatal("the transaction was forgotten before it was acknowledged")
 			}
-			w.no(acknowledge("x", Attempt{1, 1, 99}), KindOtherAttempt)
-			w.ok(acknowledge("x", a))
-			w.ok(acknowledge("x", a))
-			if got := w.m.Txn("x"); !got.Acknowledged || len(w.m.NeedsOperator()) != 0 {
+			f.reject(acknowledge("x", Attempt{1, 1, 99}), KindOtherAttempt)
+			f.accept(acknowledge("x", a))
+			f.accept(acknowledge("x", a))
+			if got := f.m.Txn("x"); !got.Acknowledged || len(f.m.NeedsOperator()) != 0 {
 				t.Errorf("%+v", got)
 			}
-			w.ok(forgetAll())
-			if err := checkDerived(w.m); err != nil || w.m.Txn("x") != nil {
+			f.accept(forgetAll())
+			if err := checkDerived(f.m); err != nil || f.m.Txn("x") != nil {
 				t.Error(err)
 			}
 		})
@@ -181,16 +181,16 @@ func TestOperator(t *testing.T) {
 
 // Decide keeps small results and drops payloads; the digest stays.
 func TestResultsAreKept(t *testing.T) {
-	w := newWorld(t)
-	a := w.begin("x", "a", "b", "c")
-	digest := w.m.Txn("x").Branches[0].Digest
-	if !bytes.Equal(w.m.Txn("x").Payload(0), []byte("work of a")) {
+	f := newFixture(t)
+	a := f.begin("x", "a", "b", "c")
+	digest := f.m.Txn("x").Branches[0].Digest
+	if !bytes.Equal(f.m.Txn("x").Payload(0), []byte("work of a")) {
 		t.Fatal("no payload while preparing")
 	}
 	c := commit("x", a, VotePrepared, VotePrepared, VoteReadOnly)
 	c.GetDecide().Votes[0].Result = []byte("seat 12A")
 	c.GetDecide().Votes[1].Truncated = true
-	w.ok(c)
+	f.accept(c)
 	check := func(m *Machine, when string) {
 		x := m.Txn("x")
 		if string(x.Result(0)) != "seat 12A" || x.Branches[0].Truncated {
@@ -203,25 +203,24 @@ func TestResultsAreKept(t *testing.T) {
 			t.Errorf("%s: payload %q", when, x.Payload(0))
 		}
 		if x.Branches[2].Detail != nil {
-			t.Errorf("%s: a detail for nothing", when)
+			t.Errorf("%s: a branch without result or reason has a Detail", when)
 		}
 	}
-	check(w.m, "decided")
-	w.ok(giveUp("x", a, "a"))
-	w.ok(finish("x", a, SettledDone, SettledDone, SettledDone))
-	check(w.m, "finished")
-	check(restore(t, snapshotBytes(t, w.m.Snapshot())), "restored")
+	check(f.m, "decided")
+	f.accept(giveUp("x", a, "a"))
+	f.accept(finish("x", a, SettledDone, SettledDone, SettledDone))
+	check(f.m, "finished")
+	check(roundTrip(t, f.m), "restored")
 }
 
-// Results beyond what the log keeps are dropped and said to be (never an empty
-// result): the transaction must not hang on them, nor a snapshot break.
+// Results above the limit are dropped and marked as truncated. The Decide still succeeds.
 func TestResultsBeyondTheLimit(t *testing.T) {
-	w := newWorld(t)
-	a := w.begin("x", "a", "b")
+	f := newFixture(t)
+	a := f.begin("x", "a", "b")
 	c := commit("x", a, VotePrepared, VotePrepared)
 	c.GetDecide().Votes[0].Result = make([]byte, MaxLoggedResultBytes)
 	c.GetDecide().Votes[1].Result = []byte("one more")
-	x := w.ok(c).Txn
+	x := f.accept(c).Txn
 	if len(x.Result(0)) != MaxLoggedResultBytes || x.Branches[0].Truncated {
 		t.Errorf("the first has %d bytes", len(x.Result(0)))
 	}
@@ -243,12 +242,12 @@ func TestTruncate(t *testing.T) {
 }
 
 func TestReasonsAreTruncated(t *testing.T) {
-	w := newWorld(t)
-	a := w.begin("x", "a", "b")
+	f := newFixture(t)
+	a := f.begin("x", "a", "b")
 	c := abort("x", a, VoteNone, VoteAborted)
 	c.GetDecide().Reason.Participant = strings.Repeat("p", 1<<20)
 	c.GetDecide().Votes[1].Reason = &fsmpb.Reason{Code: 3, Participant: strings.Repeat("p", 1<<20), Message: strings.Repeat("m", 1<<20)}
-	x := w.ok(c).Txn
+	x := f.accept(c).Txn
 	if n := len(x.Reason.Participant) + len(x.Branches[1].Reason().Participant) + len(x.Branches[1].Reason().Message); n > 4*MaxReasonBytes {
 		t.Errorf("reasons of %d bytes are kept", n)
 	}

@@ -15,23 +15,23 @@ import (
 	"github.com/concordat-tx/concordat/fsm/codec"
 )
 
-// A snapshot is the magic and then frames: four bytes of length, four bytes of CRC-32C, and
-// the state as codeState writes it. A frame without content is the end. The bytes depend on
-// the state alone. The last byte of the magic is the version of the format.
+// A snapshot is snapshotMagic, whose last byte is the format version, followed by frames. A frame has a 4-byte
+// length, a 4-byte CRC-32C and a part of codeState's output. An empty frame marks the end. Equal states have
+// equal snapshots.
 var snapshotMagic = []byte("CCDSNAP\x01")
 
 const (
-	// frameBytes is how long a frame grows until it ends with the element of a list.
+	// frameBytes is the size after which a frame ends at the next list element.
 	frameBytes = 64 << 10
-	// maxFrame is far above what the largest transaction adds to that.
+	// maxFrame is well above frameBytes plus the largest transaction.
 	maxFrame = 4 << 20
 )
 
-// Snapshot is an immutable copy of a Machine's state.
+// Snapshot is an immutable copy of a Machine's state. It may be read concurrently with Apply.
 type Snapshot struct{ state }
 
-// Snapshot copies the state: maps of pointers to immutable records, and lists of blocks
-// that are not written again. So it is quick, however many finished transactions there are.
+// Snapshot returns a copy of the state. It shares immutable records and blocks with m, so it is fast even with
+// many finished transactions.
 func (m *Machine) Snapshot() *Snapshot {
 	s := m.state
 	s.nodes, s.participants, s.txns = maps.Clone(m.nodes), maps.Clone(m.participants), maps.Clone(m.txns)
@@ -40,20 +40,16 @@ func (m *Machine) Snapshot() *Snapshot {
 	return &Snapshot{s}
 }
 
-// Index is that of the last entry in the snapshot.
+// Index returns the index of the last entry in the snapshot.
 func (s *Snapshot) Index() uint64 { return s.index }
 
-// Hash is SHA-256 over the snapshot's bytes, in hex: equal states at the same
-// index have equal hashes.
+// Hash returns the snapshot's index and the hex SHA-256 of its encoding.
 func (s *Snapshot) Hash() (index uint64, hash string) {
 	h := sha256.New()
-	if _, err := s.WriteTo(h); err != nil {
-		panic("fsm: a hash took no bytes: " + err.Error()) // hash.Hash never fails
-	}
+	_, _ = s.WriteTo(h) // a hash.Hash never fails
 	return s.Index(), hex.EncodeToString(h.Sum(nil))
 }
 
-// state codes all of a state.
 func codeState(c *codec.Coder, s *state) {
 	codec.Text(c, &s.clusterID)
 	codec.Number(c, &s.generation)
@@ -61,13 +57,13 @@ func codeState(c *codec.Coder, s *state) {
 	codec.Number(c, &s.term)
 	codec.Text(c, &s.leaderID)
 	codec.Number(c, &s.forgottenFinish)
-	dictionary(c, &s.nodes, func(n *NodeAddress) string { return n.ID }, codeNode)
-	dictionary(c, &s.participants, func(p *Participant) string { return p.Name }, codeParticipant)
+	codeMap(c, &s.nodes, func(n *NodeAddress) string { return n.ID }, codeNode)
+	codeMap(c, &s.participants, func(p *Participant) string { return p.Name }, codeParticipant)
 	codec.List(c, &s.attempts.terms, codeAttempts)
-	dictionary(c, &s.txns, func(t *Txn) string { return t.ID }, codeTxn)
+	codeMap(c, &s.txns, func(t *Txn) string { return t.ID }, codeTxn)
 	codec.Number(c, &s.finished.forgottenRecord)
-	elements(c, &s.finished.outcomes, codeOutcome)
-	elements(c, &s.finished.records, codeRecord)
+	codeQueue(c, &s.finished.outcomes, codeOutcome)
+	codeQueue(c, &s.finished.records, codeRecord)
 }
 
 func codeNode(c *codec.Coder, n *NodeAddress) {
@@ -131,11 +127,11 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	}
 	codeState(c, &s.state)
 	flush()
-	flush()
+	flush() // the empty end frame
 	return written, c.Err
 }
 
-// Restore builds a whole new machine from a snapshot.
+// Restore returns a new Machine with the state of a snapshot. It returns ErrCorrupt if the snapshot is damaged.
 func Restore(r io.Reader) (*Machine, error) {
 	r = bufio.NewReaderSize(r, frameBytes)
 	magic := make([]byte, len(snapshotMagic))
@@ -147,7 +143,7 @@ func Restore(r io.Reader) (*Machine, error) {
 		return nil, fmt.Errorf("not a snapshot of this program: %w", ErrCorrupt)
 	}
 	if magic[last] != snapshotMagic[last] {
-		return nil, fmt.Errorf("snapshot has format version %d, this program knows %d: run the newer program", magic[last], snapshotMagic[last])
+		return nil, fmt.Errorf("snapshot has format version %d, this program supports %d: run the newer program", magic[last], snapshotMagic[last])
 	}
 	c := &codec.Coder{Reading: true}
 	var frame []byte
@@ -161,7 +157,7 @@ func Restore(r io.Reader) (*Machine, error) {
 	c.BetweenElements()
 	codeState(c, &s)
 	if c.BetweenElements(); c.Err == nil && len(frame) > 0 {
-		c.Corrupt("bytes behind the state")
+		c.Corrupt("trailing bytes")
 	}
 	if c.Err != nil {
 		return nil, fmt.Errorf("snapshot: %w", c.Err)
@@ -169,7 +165,7 @@ func Restore(r io.Reader) (*Machine, error) {
 	return newMachine(s), nil
 }
 
-// readFrame reads a frame into the place of the one before.
+// readFrame reads and verifies the next frame, reusing the given buffer.
 func readFrame(r io.Reader, frame []byte) ([]byte, error) {
 	var head [8]byte
 	if err := readFull(r, head[:]); err != nil {
@@ -177,7 +173,7 @@ func readFrame(r io.Reader, frame []byte) ([]byte, error) {
 	}
 	size := binary.BigEndian.Uint32(head[:])
 	if size > maxFrame {
-		return nil, fmt.Errorf("a length of %d: %w", size, ErrCorrupt)
+		return nil, fmt.Errorf("frame length %d: %w", size, ErrCorrupt)
 	}
 	if uint32(cap(frame)) < size {
 		frame = make([]byte, size)
@@ -192,11 +188,11 @@ func readFrame(r io.Reader, frame []byte) ([]byte, error) {
 	return frame, nil
 }
 
-// readFull tells a snapshot that ends too early from a reader that failed.
+// readFull is io.ReadFull, but reports an early end as ErrCorrupt.
 func readFull(r io.Reader, b []byte) error {
 	_, err := io.ReadFull(r, b)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("cut short: %w", ErrCorrupt)
+		return fmt.Errorf("truncated: %w", ErrCorrupt)
 	}
 	return err
 }

@@ -11,49 +11,49 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// full is a world with a record in every state and of every kind.
-func full(t testing.TB) *world {
+// full returns a fixture with records of every state and kind.
+func full(t testing.TB) *fixture {
 	t.Helper()
-	w := newWorld(t)
-	w.to("gone", Committed)
-	w.ok(forgetAll())
+	f := newFixture(t)
+	f.advance("gone", Committed)
+	f.accept(forgetAll())
 	for _, s := range []State{Preparing, Committing, Aborting, Committed, Aborted} {
-		w.to("x-"+s.String(), s)
+		f.advance("x-"+s.String(), s)
 	}
-	w.ok(refuse("x-refused"))
-	a := w.begin("x-results", "a", "b", "c")
+	f.accept(refuse("x-refused"))
+	a := f.begin("x-results", "a", "b", "c")
 	c := commit("x-results", a, VotePrepared, VoteReadOnly, VotePrepared)
 	c.GetDecide().Votes[0].Result = []byte("seat 12A")
 	c.GetDecide().Votes[2].Truncated = true
-	w.ok(c)
-	w.ok(giveUp("x-results", a, "c"))
-	w.ok(finish("x-hazard", w.to("x-hazard", Committing), HeuristicHazard, SettledDone))
-	w.ok(forget(2, 1))
-	w.ok(remove("b")) // drains
-	w.one(registerWith("c", incarnation("c-2")))
-	w.attempt() // a gap in the begun attempts
-	w.term = 2
-	w.sequence = 0
-	w.ok(establish("n2"))
-	w.begin("y", "a")
-	return w
+	f.accept(c)
+	f.accept(giveUp("x-results", a, "c"))
+	f.accept(finish("x-hazard", f.advance("x-hazard", Committing), HeuristicHazard, SettledDone))
+	f.accept(forget(2, 1))
+	f.accept(remove("b")) // drains
+	f.applyOne(registerWith("c", incarnation("c-2")))
+	f.attempt() // a gap in the begun attempts
+	f.term = 2
+	f.sequence = 0
+	f.accept(establish("n2"))
+	f.begin("y", "a")
+	return f
 }
 
 func TestSnapshotFormatIsGolden(t *testing.T) {
 	golden(t, "snapshot.golden", snapshotBytes(t, full(t).m.Snapshot()))
 }
 
-func TestSnapshotComesBack(t *testing.T) {
+func TestSnapshotRoundTrip(t *testing.T) {
 	for name, m := range map[string]*Machine{"empty": New(), "full": full(t).m} {
 		t.Run(name, func(t *testing.T) {
 			b := snapshotBytes(t, m.Snapshot())
-			// One byte a read: the reader must not count on whole frames.
+			// Restore must handle short reads.
 			restored, err := Restore(iotest.OneByteReader(bytes.NewReader(b)))
 			if err != nil {
 				t.Fatal(err)
 			}
 			if again := snapshotBytes(t, restored.Snapshot()); !bytes.Equal(again, b) {
-				t.Error("the snapshot of the restored state has other bytes")
+				t.Error("the snapshot of the restored state differs")
 			}
 			if err := checkDerived(restored); err != nil {
 				t.Error(err)
@@ -62,8 +62,7 @@ func TestSnapshotComesBack(t *testing.T) {
 	}
 }
 
-// A snapshot is refused if one bit has flipped, if it was cut short, if the reader fails, and if
-// its format is another one.
+// Restore fails on a flipped bit, a truncated snapshot, a read error and an unknown format version.
 func TestDamagedSnapshots(t *testing.T) {
 	b := snapshotBytes(t, full(t).m.Snapshot())
 	broken := errors.New("input/output error")
@@ -84,8 +83,7 @@ func TestDamagedSnapshots(t *testing.T) {
 	}
 }
 
-// gaps is a machine whose begun attempts of each given term are the first n odd
-// sequences: every second Begin was refused.
+// gaps returns a machine in which the first n odd sequences of each term have begun.
 func gaps(n int, terms ...uint64) *Machine {
 	m := New()
 	for _, term := range terms {
@@ -96,49 +94,48 @@ func gaps(n int, terms ...uint64) *Machine {
 	return m
 }
 
-// The state may be of any size: many frames, whose ends lie between any two elements of it.
+// A large state spans many frames, which can end within any of its lists.
 func TestLargeSnapshot(t *testing.T) {
-	w := newWorld(t)
-	w.m.attempts = gaps(100_000, 7, 8).attempts
+	f := newFixture(t)
+	f.m.attempts = gaps(100_000, 7, 8).attempts
 	for i := range 3 {
-		w.ok(register(manyName(i)))
+		f.accept(register(manyName(i)))
 	}
 	for i := range 5 {
-		w.ok(beginWith(fmt.Sprint("x-", i), w.attempt(), manyBranches(3, MaxPayloadBytes)))
+		f.accept(beginWith(fmt.Sprint("x-", i), f.attempt(), manyBranches(3, MaxPayloadBytes)))
 	}
 	for i := range 10_000 {
-		w.m.addFinished(&Txn{ID: fmt.Sprint("y-", i), State: Aborted, Refused: true, FinishIndex: w.index})
+		f.m.addFinished(&Txn{ID: fmt.Sprint("y-", i), State: Aborted, Refused: true, FinishIndex: f.index})
 	}
-	b := snapshotBytes(t, w.m.Snapshot())
-	m := restore(t, b)
-	if !bytes.Equal(snapshotBytes(t, m.Snapshot()), b) || checkDerived(m) != nil {
-		t.Error("the restored state is another one", checkDerived(m))
+	m := roundTrip(t, f.m)
+	if err := checkDerived(m); err != nil {
+		t.Error(err)
 	}
 	last := Attempt{Generation: 1, Term: 8, Sequence: 199_999}
 	if !m.Begun(last) || m.Begun(Attempt{Generation: 1, Term: 8, Sequence: last.Sequence - 1}) {
-		t.Error("the restored state knows other attempts")
+		t.Error("the restored state has different attempts")
 	}
 }
 
-// A snapshot is a copy: nothing applied later shows in it (I5).
+// Later commands do not change a snapshot (I5).
 func TestSnapshotIsImmutable(t *testing.T) {
-	w := full(t)
-	s := w.m.Snapshot()
+	f := full(t)
+	s := f.m.Snapshot()
 	before := snapshotBytes(t, s)
-	a := w.m.Txn("x-PREPARING").Attempt
-	w.ok(commit("x-PREPARING", a, VotePrepared, VotePrepared))
-	w.ok(finish("x-PREPARING", a, SettledDone, SettledDone))
-	w.ok(finish("x-ABORTING", w.m.Txn("x-ABORTING").Attempt, SettledDone, HeuristicCommit))
-	w.ok(acknowledge("x-hazard", w.m.Txn("x-hazard").Attempt))
-	w.ok(forgetAll())
-	w.ok(registerWith("a", func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{"elsewhere:1"} }))
-	w.ok(announce("n1"))
-	w.begin("z", "a")
-	w.begin("zz", "a")
+	a := f.m.Txn("x-PREPARING").Attempt
+	f.accept(commit("x-PREPARING", a, VotePrepared, VotePrepared))
+	f.accept(finish("x-PREPARING", a, SettledDone, SettledDone))
+	f.accept(finish("x-ABORTING", f.m.Txn("x-ABORTING").Attempt, SettledDone, HeuristicCommit))
+	f.accept(acknowledge("x-hazard", f.m.Txn("x-hazard").Attempt))
+	f.accept(forgetAll())
+	f.accept(registerWith("a", func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{"elsewhere:1"} }))
+	f.accept(announce("n1"))
+	f.begin("z", "a")
+	f.begin("zz", "a")
 	if !bytes.Equal(snapshotBytes(t, s), before) {
 		t.Error("the snapshot changed")
 	}
-	if index, _ := s.Hash(); index != s.Index() || index == w.m.Index() {
+	if index, _ := s.Hash(); index != s.Index() || index == f.m.Index() {
 		t.Errorf("index %d", index)
 	}
 }

@@ -1,11 +1,6 @@
 package fsm
 
-import (
-	"fmt"
-	"strings"
-)
-
-// Event is a kind of command as the transition table sees it.
+// Event is a kind of command: a column of the transition table.
 type Event uint8
 
 // The events.
@@ -19,7 +14,7 @@ const (
 	EventAcknowledge
 	// EventRestart gives an undecided transaction a new attempt (P12).
 	EventRestart
-	events
+	numEvents
 )
 
 var eventNames = [...]string{
@@ -29,96 +24,74 @@ var eventNames = [...]string{
 
 func (e Event) String() string { return nameOf(eventNames[:], e) }
 
-// cell is one field of the table: the next state, or why nothing changes.
+// cell is one entry of the table: the next state, or the reason for a rejection.
 type cell struct {
 	to     State
 	reject RejectionKind
 }
 
-func goes(to State) cell              { return cell{to: to} }
+func movesTo(to State) cell           { return cell{to: to} }
 func rejects(kind RejectionKind) cell { return cell{reject: kind} }
 
-// transitions is the one table of the protocol (state × command → state).
-// Guards beyond it (attempt, votes, registry, since) are in apply_txn.go.
-var transitions = [...][events]cell{
+// transitions maps a state and an event to the next state. apply_txn.go has the additional checks of attempt,
+// votes, registry and since.
+var transitions = [...][numEvents]cell{
 	Unknown: {
-		EventBegin:        goes(Preparing),
+		EventBegin:        movesTo(Preparing),
 		EventDecideCommit: rejects(KindNotFound),
 		EventDecideAbort:  rejects(KindNotFound),
 		EventFinish:       rejects(KindNotFound),
-		EventRefuse:       goes(Aborted),
+		EventRefuse:       movesTo(Aborted),
 		EventGiveUp:       rejects(KindNotFound),
 		EventAcknowledge:  rejects(KindNotFound),
 		EventRestart:      rejects(KindNotFound),
 	},
 	Preparing: {
 		EventBegin:        rejects(KindExists),
-		EventDecideCommit: goes(Committing),
-		EventDecideAbort:  goes(Aborting),
+		EventDecideCommit: movesTo(Committing),
+		EventDecideAbort:  movesTo(Aborting),
 		EventFinish:       rejects(KindNotDecided),
 		EventRefuse:       rejects(KindExists),
 		EventGiveUp:       rejects(KindNotDecided),
 		EventAcknowledge:  rejects(KindNotDecided),
-		EventRestart:      goes(Preparing),
+		EventRestart:      movesTo(Preparing),
 	},
-	Committing: decided(Committing, Committed),
-	Aborting:   decided(Aborting, Aborted),
-	Committed:  ended(Committed),
-	Aborted:    ended(Aborted),
+	Committing: decidedRow(Committing, Committed),
+	Aborting:   decidedRow(Aborting, Aborted),
+	Committed:  finishedRow(Committed),
+	Aborted:    finishedRow(Aborted),
 }
 
-// decided is the row of a decided state, in which branches owe acknowledgements.
-func decided(state, end State) [events]cell {
-	return [events]cell{
+// decidedRow returns the row of a state that is decided but not finished.
+func decidedRow(state, end State) [numEvents]cell {
+	return [numEvents]cell{
 		EventBegin:        rejects(KindExists),
 		EventDecideCommit: rejects(KindDecided),
 		EventDecideAbort:  rejects(KindDecided),
-		EventFinish:       goes(end),
+		EventFinish:       movesTo(end),
 		EventRefuse:       rejects(KindDecided),
-		EventGiveUp:       goes(state),
+		EventGiveUp:       movesTo(state),
 		EventAcknowledge:  rejects(KindNotFinished),
 		EventRestart:      rejects(KindDecided),
 	}
 }
 
-// ended is the row of a finished state.
-func ended(state State) [events]cell {
-	return [events]cell{
+// finishedRow returns the row of a finished state.
+func finishedRow(state State) [numEvents]cell {
+	return [numEvents]cell{
 		EventBegin:        rejects(KindExists),
 		EventDecideCommit: rejects(KindDecided),
 		EventDecideAbort:  rejects(KindDecided),
 		EventFinish:       rejects(KindFinished),
 		EventRefuse:       rejects(KindDecided),
 		EventGiveUp:       rejects(KindFinished),
-		EventAcknowledge:  goes(state),
+		EventAcknowledge:  movesTo(state),
 		EventRestart:      rejects(KindDecided),
 	}
 }
 
-// next looks an event up. ok is false if it changes nothing; then kind says why.
+// next returns the state after event e. If e is not allowed in s, ok is false and kind is the reason.
 func next(s State, e Event) (to State, kind RejectionKind, ok bool) {
 	c := transitions[s][e]
 	return c.to, c.reject, c.reject == 0
-}
-
-// TransitionTable is the table as Markdown, for docs/protocol.md.
-func TransitionTable() string {
-	var b strings.Builder
-	b.WriteString("| state |")
-	for e := range events {
-		fmt.Fprintf(&b, " %s |", e)
-	}
-	b.WriteString("\n|---|" + strings.Repeat("---|", int(events)) + "\n")
-	for s := range transitions {
-		fmt.Fprintf(&b, "| %s |", State(s))
-		for e := range events {
-			if to, kind, ok := next(State(s), e); ok {
-				fmt.Fprintf(&b, " → %s |", to)
-			} else {
-				fmt.Fprintf(&b, " %s |", kind)
-			}
-		}
-		b.WriteString("\n")
-	}
-	return b.String()
 }

@@ -10,15 +10,15 @@ import (
 )
 
 const (
-	tableBegin = "<!-- generated from fsm.TransitionTable: go test ./fsm -run TestTransitionTableInDocs -update -->\n"
+	tableBegin = "<!-- generated from fsm/transition.go: go test ./fsm -run TestTransitionTableInDocs -update -->\n"
 	tableEnd   = "<!-- end of the generated table -->"
 )
 
-// eventCommand is the command of an event for a transaction over a and b.
-func (w *world) eventCommand(e Event, id string, a Attempt) *fsmpb.Command {
+// eventCommand returns the command of an event for a transaction over a and b.
+func (f *fixture) eventCommand(e Event, id string, a Attempt) *fsmpb.Command {
 	switch e {
 	case EventBegin:
-		return begin(id, w.attempt(), "a", "b")
+		return begin(id, f.attempt(), "a", "b")
 	case EventDecideCommit:
 		return commit(id, a, VotePrepared, VotePrepared)
 	case EventDecideAbort:
@@ -30,52 +30,51 @@ func (w *world) eventCommand(e Event, id string, a Attempt) *fsmpb.Command {
 	case EventGiveUp:
 		return giveUp(id, a, "b")
 	case EventRestart:
-		return restart(id, a, w.attempt())
+		return restart(id, a, f.attempt())
 	case EventAcknowledge:
 		return acknowledge(id, a)
 	}
-	w.t.Fatalf("no command for event %d", e)
+	f.t.Fatalf("no command for event %d", e)
 	return nil
 }
 
-// Every state × event has exactly one of target and rejection, and the command
-// of the event does what the table says.
+// Every cell has either a next state or a rejection, and applying the event's command has that result.
 func TestTransitionTableIsTotal(t *testing.T) {
 	if len(transitions) != int(Aborted)+1 {
 		t.Fatalf("%d states in the table, there are %d", len(transitions), Aborted+1)
 	}
-	if len(eventNames) != int(events) {
-		t.Fatalf("%d names for %d events", len(eventNames), events)
+	if len(eventNames) != int(numEvents) {
+		t.Fatalf("%d names for %d events", len(eventNames), numEvents)
 	}
 	for s := range transitions {
-		for e := range events {
+		for e := range numEvents {
 			state := State(s)
 			t.Run(fmt.Sprintf("%s/%s", state, e), func(t *testing.T) {
 				cell := transitions[s][e]
 				if (cell.to != Unknown) == (cell.reject != kindNone) {
-					t.Fatalf("cell %+v: exactly one of target and rejection", cell)
+					t.Fatalf("cell %+v must have either a next state or a rejection", cell)
 				}
-				w := newWorld(t)
-				a := w.to("x", state)
-				if got := w.m.stateOf("x"); got != state {
+				f := newFixture(t)
+				a := f.advance("x", state)
+				if got := f.m.stateOf("x"); got != state {
 					t.Fatalf("set up %s, want %s", got, state)
 				}
-				command := w.eventCommand(e, "x", a)
+				command := f.eventCommand(e, "x", a)
 				if cell.reject != kindNone {
-					r := w.no(command, cell.reject)
+					r := f.reject(command, cell.reject)
 					if r.Rejection.State != state {
-						t.Errorf("the rejection names state %s, found was %s", r.Rejection.State, state)
+						t.Errorf("the rejection names state %s, want %s", r.Rejection.State, state)
 					}
 					if state != Unknown && (r.Txn == nil || r.Txn.State != state) {
-						t.Errorf("the rejection comes without the record")
+						t.Errorf("the rejection has no record")
 					}
 					return
 				}
-				w.ok(command)
-				if got := w.m.stateOf("x"); got != cell.to {
+				f.accept(command)
+				if got := f.m.stateOf("x"); got != cell.to {
 					t.Errorf("went to %s, the table says %s", got, cell.to)
 				}
-				if err := checkDerived(w.m); err != nil {
+				if err := checkDerived(f.m); err != nil {
 					t.Error(err)
 				}
 			})
@@ -96,7 +95,7 @@ func TestStringsOfEveryEnum(t *testing.T) {
 	}
 }
 
-// docs/protocol.md shows the table that the code has.
+// The table in docs/protocol.md matches the code.
 func TestTransitionTableInDocs(t *testing.T) {
 	const path = "../docs/protocol.md"
 	raw, err := os.ReadFile(path)
@@ -108,13 +107,35 @@ func TestTransitionTableInDocs(t *testing.T) {
 	if !ok || !ok2 {
 		t.Fatalf("%s has no markers for the table", path)
 	}
-	if shown == TransitionTable() {
+	if shown == transitionTable() {
 		return
 	}
 	if !*update {
-		t.Fatalf("%s shows another table than the code has: go test ./fsm -run TestTransitionTableInDocs -update", path)
+		t.Fatalf("%s has an outdated table; run go test ./fsm -run TestTransitionTableInDocs -update", path)
 	}
-	if err := os.WriteFile(path, []byte(head+tableBegin+TransitionTable()+tableEnd+tail), 0o644); err != nil {
+	if err := os.WriteFile(path, []byte(head+tableBegin+transitionTable()+tableEnd+tail), 0o644); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// transitionTable renders the table as Markdown for docs/protocol.md.
+func transitionTable() string {
+	var b strings.Builder
+	b.WriteString("| state |")
+	for e := range numEvents {
+		fmt.Fprintf(&b, " %s |", e)
+	}
+	b.WriteString("\n|---|" + strings.Repeat("---|", int(numEvents)) + "\n")
+	for s := range transitions {
+		fmt.Fprintf(&b, "| %s |", State(s))
+		for e := range numEvents {
+			if to, kind, ok := next(State(s), e); ok {
+				fmt.Fprintf(&b, " → %s |", to)
+			} else {
+				fmt.Fprintf(&b, " %s |", kind)
+			}
+		}
+		b.WriteString("\n")
+	}
+	return b.String()
 }

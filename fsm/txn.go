@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// State is where a transaction stands.
+// State is the state of a transaction.
 type State uint8
 
-// The states, with the numbers of the wire.
+// Transaction states. The values match the wire protocol.
 const (
 	Unknown State = iota
 	Preparing
@@ -23,7 +23,7 @@ var stateNames = [...]string{"UNKNOWN", "PREPARING", "COMMITTING", "ABORTING", "
 
 func (s State) String() string { return nameOf(stateNames[:], s) }
 
-// nameOf is a value's name, or its number if it has none.
+// nameOf returns a value's name, or its number if it has none.
 func nameOf[T ~uint8](names []string, v T) string {
 	if int(v) < len(names) {
 		return names[v]
@@ -34,16 +34,16 @@ func nameOf[T ~uint8](names []string, v T) string {
 // Decided reports whether the outcome is fixed.
 func (s State) Decided() bool { return s >= Committing && s <= Aborted }
 
-// Finished reports whether no branch owes an acknowledgement any more.
+// Finished reports whether the transaction is decided and all its branches are settled.
 func (s State) Finished() bool { return s == Committed || s == Aborted }
 
 // Commit reports whether the decision was COMMIT.
 func (s State) Commit() bool { return s == Committing || s == Committed }
 
-// Vote is a branch's answer to Prepare.
+// Vote is a branch's response to Prepare.
 type Vote uint8
 
-// The votes, with the numbers of the wire. VoteNone was not heard.
+// Votes. The values match the wire protocol. VoteNone means that no vote was received.
 const (
 	VoteNone Vote = iota
 	VotePrepared
@@ -58,10 +58,10 @@ func (v Vote) String() string { return nameOf(voteNames[:], v) }
 // Yes reports whether the vote allows COMMIT.
 func (v Vote) Yes() bool { return v == VotePrepared || v == VoteReadOnly }
 
-// Settled is how a branch of a decided transaction came to its end.
+// Settled says how a branch of a decided transaction was settled.
 type Settled uint8
 
-// The settlements, with the numbers of the wire.
+// Settlements. The values match the wire protocol.
 const (
 	Unsettled Settled = iota
 	SettledDone
@@ -71,10 +71,10 @@ const (
 	GivenUp
 )
 
-// NeedsOperator reports whether the settlement must be acknowledged by a person (P8).
+// NeedsOperator reports whether an operator must acknowledge the settlement (P8).
 func (s Settled) NeedsOperator() bool { return s > SettledDone && s <= GivenUp }
 
-// ReasonCode says why something aborted, with the numbers of the wire.
+// ReasonCode classifies an abort. The values match the wire protocol.
 type ReasonCode uint32
 
 // Reason is why a transaction or a branch aborted.
@@ -84,34 +84,33 @@ type Reason struct {
 	Message     string
 }
 
-// Txn is one transaction. It is immutable once stored (I5).
+// Txn is the record of a transaction. It is immutable once stored (I5).
 type Txn struct {
 	ID      string
 	Attempt Attempt
 	// First is the first attempt; nil if the transaction was never restarted.
 	First *Attempt
 	State State
-	// Refused: aborted by a client before it began; there are no branches.
+	// Refused means that a client aborted the id before it began. There are no branches.
 	Refused bool
-	// Acknowledged: an operator has seen its heuristic or given-up branches.
+	// Acknowledged means that an operator has acknowledged the heuristic or given-up branches.
 	Acknowledged bool
-	// OutcomeOnly: its record was forgotten. Known are ID, State, Refused, FinishIndex, the
-	// code of the Reason, Heuristic and HasContent.
+	// OutcomeOnly means that the full record was dropped. Only ID, State, Refused, FinishIndex, Reason.Code,
+	// Heuristic and HasContent are valid.
 	OutcomeOnly bool
 	TimeoutMS   uint32
 	Reason      *Reason
 	BeginIndex  uint64
 	DecideIndex uint64
 	FinishIndex uint64
-	// BegunMS is the wall clock of the leader that began it, in milliseconds;
-	// the other two are that much later. For people: nothing is decided by
-	// them (P11). 0: not known.
+	// BegunMS is the leader's Unix time at Begin, in milliseconds, or 0 if unknown. The next two fields are
+	// offsets from it. All three are for display only (P11).
 	BegunMS                         int64
 	DecidedAfterMS, FinishedAfterMS uint32
 	Branches                        []Branch
-	// digest is nil but where a log has another one than follows from the branches.
+	// digest is set only if it differs from the digest computed from the branches.
 	digest *Digest
-	// heuristic is for OutcomeOnly; else it follows from the branches.
+	// heuristic is set only if OutcomeOnly; otherwise it is computed from the branches.
 	heuristic Heuristic
 }
 
@@ -121,7 +120,7 @@ type Branch struct {
 	Digest      Digest
 	Vote        Vote
 	Settled     Settled
-	// Truncated: the result was too large for the log.
+	// Truncated means that the result was too large for the log.
 	Truncated bool
 	// Detail is nil for most finished branches, which saves memory.
 	Detail *Detail
@@ -129,12 +128,12 @@ type Branch struct {
 
 // Detail is the bulky part of a branch.
 type Detail struct {
-	// Content is the payload until the decision, which drops it, and the result after it.
+	// Content is the payload before the decision and the result after it.
 	Content []byte
 	Reason  *Reason
 }
 
-// Priority is the first attempt: it orders transactions that wait for one another (P12).
+// Priority returns the first attempt, which orders transactions in a lock conflict (P12).
 func (t *Txn) Priority() Attempt {
 	if t.First != nil {
 		return *t.First
@@ -142,12 +141,10 @@ func (t *Txn) Priority() Attempt {
 	return t.Attempt
 }
 
-// supersedes reports whether a is an earlier attempt of this transaction, which
-// a restart has ended.
+// supersedes reports whether a lies between t's first attempt, inclusive, and its current attempt, exclusive.
 func (t *Txn) supersedes(a Attempt) bool { return !a.Less(t.Priority()) && a.Less(t.Attempt) }
 
-// Digest is over the content: the branches, in order, with their payloads. One
-// that was refused has no known content.
+// Digest returns the content digest (see DigestOfContent), or zero for a refused transaction.
 func (t *Txn) Digest() Digest {
 	switch {
 	case t.Refused:
@@ -158,14 +155,14 @@ func (t *Txn) Digest() Digest {
 	return DigestOfContent(len(t.Branches), func(i int) (string, Digest) { return t.Branches[i].Participant, t.Branches[i].Digest })
 }
 
-// SetDigest keeps a digest only if it is not the one that follows from the branches.
+// SetDigest sets the content digest. It stores d only if d differs from the computed digest.
 func (t *Txn) SetDigest(d Digest) {
 	if t.Digest() != d {
 		t.digest = &d
 	}
 }
 
-// Payload is branch i's work; nil after the decision.
+// Payload returns the payload of branch i, or nil after the decision.
 func (t *Txn) Payload(i int) []byte {
 	if t.State.Decided() {
 		return nil
@@ -173,7 +170,7 @@ func (t *Txn) Payload(i int) []byte {
 	return t.Branches[i].content()
 }
 
-// Result is what branch i read, if the log keeps it; nil before the decision.
+// Result returns the logged result of branch i, or nil before the decision.
 func (t *Txn) Result(i int) []byte {
 	if !t.State.Decided() {
 		return nil
@@ -188,7 +185,7 @@ func (b *Branch) content() []byte {
 	return b.Detail.Content
 }
 
-// Reason is why the branch voted ABORTED, or nil.
+// Reason returns why the branch voted ABORTED, or nil.
 func (b *Branch) Reason() *Reason {
 	if b.Detail == nil {
 		return nil
@@ -196,18 +193,18 @@ func (b *Branch) Reason() *Reason {
 	return b.Detail.Reason
 }
 
-// Timeout is the prepare budget.
+// Timeout returns the time limit of the prepare phase.
 func (t *Txn) Timeout() time.Duration { return time.Duration(t.TimeoutMS) * time.Millisecond }
 
-// after is how much later than its Begin the wall clock shows at, at most 49 days.
-func (t *Txn) after(at int64) uint32 {
-	if t.BegunMS == 0 || at <= t.BegunMS { // a clock was set back, or is not known
+// sinceBegin returns the milliseconds from Begin to the Unix time at, capped at about 49 days.
+func (t *Txn) sinceBegin(at int64) uint32 {
+	if t.BegunMS == 0 || at <= t.BegunMS { // the time is unknown, or the clock went backwards
 		return 0
 	}
 	return uint32(min(at-t.BegunMS, math.MaxUint32))
 }
 
-// NeedsOperator reports whether a person must look before it may be forgotten.
+// NeedsOperator reports whether an operator must acknowledge t before it can be forgotten.
 func (t *Txn) NeedsOperator() bool {
 	if t.Acknowledged {
 		return false
@@ -220,12 +217,12 @@ func (t *Txn) NeedsOperator() bool {
 	return false
 }
 
-// Owes reports whether branch i still owes an acknowledgement of the decision.
+// Owes reports whether t is decided and branch i has not acknowledged the decision.
 func (t *Txn) Owes(i int) bool {
 	return t.State.Decided() && t.Branches[i].Settled == Unsettled
 }
 
-// BranchOf is the index of a participant's branch, or -1.
+// BranchOf returns the index of a participant's branch, or -1.
 func (t *Txn) BranchOf(participant string) int {
 	for i := range t.Branches {
 		if t.Branches[i].Participant == participant {
@@ -235,7 +232,7 @@ func (t *Txn) BranchOf(participant string) int {
 	return -1
 }
 
-// clone is a copy whose branches may be written until it is stored.
+// clone returns a copy whose branches may be modified until it is stored.
 func (t *Txn) clone() *Txn {
 	c := *t
 	c.Branches = make([]Branch, len(t.Branches))
@@ -243,10 +240,10 @@ func (t *Txn) clone() *Txn {
 	return &c
 }
 
-// Heuristic is what branches that were settled by others make of a transaction.
+// Heuristic summarizes a transaction in which branches were settled outside the protocol.
 type Heuristic uint8
 
-// The heuristics, with the numbers of the wire.
+// Heuristic outcomes. The values match the wire protocol.
 const (
 	NoHeuristic Heuristic = iota
 	// AllCommitted: every branch was committed, against or before the decision.
@@ -255,13 +252,12 @@ const (
 	AllRolledBack
 	// Mixed: some branches were committed and others rolled back.
 	Mixed
-	// MaybeMixed: a branch has no trace where it should have been committed.
+	// MaybeMixed: a participant has no trace of a branch that should have been committed.
 	MaybeMixed
 )
 
-// Heuristic judges a transaction by its branches. Branches that voted READ_ONLY
-// have nothing that could differ; of those that were given up nothing is known,
-// which is no heuristic; those that are not settled yet count as decided.
+// Heuristic computes the heuristic outcome. It ignores given-up branches, whose result is unknown, and the
+// READ_ONLY branches of a commit. It assumes that unsettled branches will follow the decision.
 func (t *Txn) Heuristic() Heuristic {
 	if t.OutcomeOnly {
 		return t.heuristic

@@ -1,5 +1,5 @@
-// Package codec is the binary format of snapshots and of participants' journals. It has
-// neither names nor types of fields: the function that wrote a value must read it.
+// Package codec implements the binary format of snapshots and participant journals. The format has no field
+// names or types, so a value must be decoded by the function that encoded it.
 package codec
 
 import (
@@ -8,20 +8,20 @@ import (
 	"fmt"
 )
 
-// ErrCorrupt marks bytes that are not what was written.
+// ErrCorrupt is wrapped by errors about damaged data.
 var ErrCorrupt = errors.New("corrupt")
 
-// Coder writes values, or reads them into the same variables. So one list of fields
-// describes the format of a snapshot, or of a record, in both directions.
+// Coder encodes values or, if Reading is set, decodes them. One function thus defines both directions of a
+// format.
 type Coder struct {
-	Buf     []byte // what was written, or is left to read
+	Buf     []byte // the output so far, or the remaining input
 	Reading bool
-	Err     error // once it is set, nothing is read
-	// BetweenElements is called between two elements of a list, where a buffer may end; nil: it does not.
+	Err     error // the first error; decoding stops there
+	// BetweenElements, if set, is called before each list element. It may flush or refill Buf.
 	BetweenElements func()
 }
 
-// Corrupt sets Err, unless it is set.
+// Corrupt stops decoding and sets Err, unless it is already set.
 func (c *Coder) Corrupt(what string) {
 	if c.Err == nil {
 		c.Err = fmt.Errorf("%s: %w", what, ErrCorrupt)
@@ -29,7 +29,7 @@ func (c *Coder) Corrupt(what string) {
 	c.Buf = nil
 }
 
-// Number codes an integer in as few bytes as it needs.
+// Number encodes or decodes an integer as a varint.
 func Number[T ~uint8 | ~uint32 | ~uint64 | ~int64](c *Coder, v *T) {
 	if !c.Reading {
 		c.Buf = binary.AppendUvarint(c.Buf, uint64(*v))
@@ -37,37 +37,37 @@ func Number[T ~uint8 | ~uint32 | ~uint64 | ~int64](c *Coder, v *T) {
 	}
 	x, n := binary.Uvarint(c.Buf)
 	if n <= 0 || uint64(T(x)) != x {
-		c.Corrupt("a number")
+		c.Corrupt("invalid number")
 		return
 	}
 	*v, c.Buf = T(x), c.Buf[n:]
 }
 
-// Bool codes true or false.
+// Bool encodes or decodes a bool.
 func (c *Coder) Bool(v *bool) {
 	var n uint8
 	if *v {
 		n = 1
 	}
 	Number(c, &n)
-	if c.Reading { // else others may read it: a snapshot shares its values with the machine
+	if c.Reading { // encoding must not write: a snapshot shares its values with the machine
 		*v = n == 1
 	}
 }
 
-// Raw codes bytes whose number is known.
+// Raw encodes or decodes exactly len(v) bytes.
 func (c *Coder) Raw(v []byte) {
 	switch {
 	case !c.Reading:
 		c.Buf = append(c.Buf, v...)
 	case len(v) > len(c.Buf):
-		c.Corrupt("bytes")
+		c.Corrupt("truncated bytes")
 	default:
 		c.Buf = c.Buf[copy(v, c.Buf):]
 	}
 }
 
-// Text codes a string or a slice of bytes.
+// Text encodes or decodes a length-prefixed string or byte slice.
 func Text[T string | []byte](c *Coder, v *T) {
 	n := uint64(len(*v))
 	Number(c, &n)
@@ -75,16 +75,16 @@ func Text[T string | []byte](c *Coder, v *T) {
 	case !c.Reading:
 		c.Buf = append(c.Buf, *v...)
 	case n > uint64(len(c.Buf)):
-		c.Corrupt("a text")
+		c.Corrupt("truncated string")
 	case n > 0:
 		*v, c.Buf = T(string(c.Buf[:n])), c.Buf[n:]
 	}
 }
 
-// Optional codes what a pointer points to, or that it is nil.
+// Optional encodes or decodes a pointer that may be nil.
 func Optional[T any](c *Coder, v **T, value func(*Coder, *T)) {
-	there := *v != nil
-	if c.Bool(&there); !there {
+	present := *v != nil
+	if c.Bool(&present); !present {
 		return
 	}
 	if c.Reading {
@@ -93,7 +93,7 @@ func Optional[T any](c *Coder, v **T, value func(*Coder, *T)) {
 	value(c, *v)
 }
 
-// List codes a slice.
+// List encodes or decodes a slice.
 func List[T any](c *Coder, items *[]T, item func(*Coder, *T)) {
 	n := uint64(len(*items))
 	Number(c, &n)
@@ -108,19 +108,19 @@ func List[T any](c *Coder, items *[]T, item func(*Coder, *T)) {
 	}
 }
 
-// Encode returns v as value codes it.
+// Encode encodes v with the function value.
 func Encode[T any](v *T, value func(*Coder, *T)) []byte {
 	c := Coder{Buf: make([]byte, 0, 256)}
 	value(&c, v)
 	return c.Buf
 }
 
-// Decode reads into v, which must be zero, what Encode returned. Its error is ErrCorrupt.
+// Decode decodes the output of Encode into v, which must be zero. Its errors wrap ErrCorrupt.
 func Decode[T any](b []byte, v *T, value func(*Coder, *T)) error {
 	c := Coder{Buf: b, Reading: true}
 	value(&c, v)
 	if len(c.Buf) > 0 {
-		c.Corrupt("bytes behind the end")
+		c.Corrupt("trailing bytes")
 	}
 	return c.Err
 }

@@ -79,7 +79,7 @@ func (s *Server) List(_ context.Context, req *pb.ListRequest) (*pb.ListResponse,
 		list, out.Transactions, out.More = list[:n], out.GetTransactions()[:n], true
 	}
 	if out.GetMore() {
-		out.Next = query.Order.Place(list[len(list)-1])
+		out.Next = query.Order.Cursor(list[len(list)-1])
 	}
 	return out, nil
 }

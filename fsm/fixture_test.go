@@ -15,15 +15,15 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the golden files and the generated table of docs/protocol.md")
 
-// fataler is what *testing.T and *rapid.T have in common.
+// fataler is implemented by *testing.T and *rapid.T.
 type fataler interface {
 	Helper()
 	Fatal(args ...any)
 	Fatalf(format string, args ...any)
 }
 
-// world is a machine with the log position that goes with it.
-type world struct {
+// fixture is a machine and its log position.
+type fixture struct {
 	t        testing.TB
 	m        *Machine
 	index    uint64
@@ -31,111 +31,106 @@ type world struct {
 	sequence uint64
 }
 
-// newWorld is an established cluster in term 1 with participants a, b and c.
-func newWorld(t testing.TB) *world {
+// newFixture returns an established cluster in term 1 with participants a, b and c.
+func newFixture(t testing.TB) *fixture {
 	t.Helper()
-	w := &world{t: t, m: New(), term: 1}
-	w.apply(establish("n1"))
-	w.apply(register("a"), register("b"), register("c"))
-	return w
+	f := &fixture{t: t, m: New(), term: 1}
+	f.apply(establish("n1"))
+	f.apply(register("a"), register("b"), register("c"))
+	return f
 }
 
 // apply logs the commands as one entry of the current term.
-func (w *world) apply(commands ...*fsmpb.Command) []Result {
-	w.t.Helper()
-	w.index++
-	results, err := w.m.Apply(w.index, w.term, encodeAt(w.t, w.term, clock(w.index), commands...))
+func (f *fixture) apply(commands ...*fsmpb.Command) []Result {
+	f.t.Helper()
+	f.index++
+	results, err := f.m.Apply(f.index, f.term, encodeAt(f.t, f.term, clock(f.index), commands...))
 	if err != nil {
-		w.t.Fatalf("apply at %d: %v", w.index, err)
+		f.t.Fatalf("apply at %d: %v", f.index, err)
 	}
 	return results
 }
 
-func (w *world) one(command *fsmpb.Command) Result {
-	w.t.Helper()
-	return w.apply(command)[0]
+func (f *fixture) applyOne(command *fsmpb.Command) Result {
+	f.t.Helper()
+	return f.apply(command)[0]
 }
 
-// ok applies a command that must be taken.
-func (w *world) ok(command *fsmpb.Command) Result {
-	w.t.Helper()
-	r := w.one(command)
+// accept applies a command that must be accepted.
+func (f *fixture) accept(command *fsmpb.Command) Result {
+	f.t.Helper()
+	r := f.applyOne(command)
 	if r.Rejection != nil {
-		w.t.Fatalf("rejected: %v", r.Rejection)
+		f.t.Fatalf("rejected: %v", r.Rejection)
 	}
 	return r
 }
 
-// no applies a command that must be rejected and change nothing but the index.
-func (w *world) no(command *fsmpb.Command, want RejectionKind) Result {
-	w.t.Helper()
-	before := w.content()
-	r := w.one(command)
+// reject applies a command that must be rejected and change nothing but the index.
+func (f *fixture) reject(command *fsmpb.Command, want RejectionKind) Result {
+	f.t.Helper()
+	before := f.content()
+	r := f.applyOne(command)
 	if r.Rejection == nil {
-		w.t.Fatalf("taken, want rejection %q", want)
+		f.t.Fatalf("accepted, want rejection %q", want)
 	}
 	if r.Rejection.Kind != want {
-		w.t.Fatalf("rejection %v, want %q", r.Rejection, want)
+		f.t.Fatalf("rejection %v, want %q", r.Rejection, want)
 	}
-	if after := w.content(); after != before {
-		w.t.Fatalf("a rejected command changed the state")
+	if after := f.content(); after != before {
+		f.t.Fatalf("a rejected command changed the state")
 	}
 	return r
 }
 
-// content is the state's hash with the index taken out.
-func (w *world) content() string {
-	index := w.m.index
-	w.m.index = 0
-	defer func() { w.m.index = index }()
-	_, hash := w.m.Snapshot().Hash()
-	return hash
+// content returns the hash of the state without its index.
+func (f *fixture) content() string {
+	index := f.m.index
+	f.m.index = 0
+	defer func() { f.m.index = index }()
+	return hashOf(f.m)
 }
 
-func (w *world) attempt() Attempt {
-	w.sequence++
-	return Attempt{Generation: 1, Term: w.term, Sequence: w.sequence}
+func (f *fixture) attempt() Attempt {
+	f.sequence++
+	return Attempt{Generation: 1, Term: f.term, Sequence: f.sequence}
 }
 
 // begin logs a transaction over the participants and returns its attempt.
-func (w *world) begin(id string, participants ...string) Attempt {
-	w.t.Helper()
-	a := w.attempt()
-	w.ok(begin(id, a, participants...))
+func (f *fixture) begin(id string, participants ...string) Attempt {
+	f.t.Helper()
+	a := f.attempt()
+	f.accept(begin(id, a, participants...))
 	return a
 }
 
-// to brings a new transaction over a and b to the state.
-func (w *world) to(id string, s State) Attempt {
-	w.t.Helper()
+// advance creates a transaction over a and b and advances it to state s.
+func (f *fixture) advance(id string, s State) Attempt {
+	f.t.Helper()
 	if s == Unknown {
-		return w.attempt()
+		return f.attempt()
 	}
-	a := w.begin(id, "a", "b")
+	a := f.begin(id, "a", "b")
 	if s == Preparing {
 		return a
 	}
 	if s.Commit() {
-		w.ok(commit(id, a, VotePrepared, VotePrepared))
+		f.accept(commit(id, a, VotePrepared, VotePrepared))
 	} else {
-		w.ok(abort(id, a, VoteNone, VoteAborted))
+		f.accept(abort(id, a, VoteNone, VoteAborted))
 	}
 	if s.Finished() {
-		w.ok(finish(id, a, SettledDone, SettledDone))
+		f.accept(finish(id, a, SettledDone, SettledDone))
 	}
 	return a
 }
 
 func encode(t testing.TB, term uint64, commands ...*fsmpb.Command) []byte {
 	t.Helper()
-	entry, err := EncodeBatch(term, commands)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return entry
+	return encodeAt(t, term, 0, commands...)
 }
 
-// clock is the wall clock of a world when an index is logged: 10 ms an entry.
+// clock returns the timestamp of the entry at index. Entries are 10 ms apart.
 func clock(index uint64) int64 { return 1_790_000_000_000 + 10*int64(index) }
 
 func encodeAt(t fataler, term uint64, unixMS int64, commands ...*fsmpb.Command) []byte {
@@ -159,7 +154,7 @@ func snapshotBytes(t fataler, s *Snapshot) []byte {
 		t.Fatal(err)
 	}
 	if n != int64(b.Len()) {
-		t.Fatalf("WriteTo says %d bytes and wrote %d", n, b.Len())
+		t.Fatalf("WriteTo returned %d but wrote %d", n, b.Len())
 	}
 	return b.Bytes()
 }
@@ -173,12 +168,23 @@ func restore(t fataler, b []byte) *Machine {
 	return m
 }
 
+// roundTrip returns a copy of m restored from its snapshot, and checks that both have the same state.
+func roundTrip(t fataler, m *Machine) *Machine {
+	t.Helper()
+	b := snapshotBytes(t, m.Snapshot())
+	restored := restore(t, b)
+	if !bytes.Equal(snapshotBytes(t, restored.Snapshot()), b) {
+		t.Fatal("the restored state differs from the original")
+	}
+	return restored
+}
+
 func hashOf(m *Machine) string {
 	_, hash := m.Snapshot().Hash()
 	return hash
 }
 
-// golden compares with a file of testdata, or writes it under -update.
+// golden compares got with a file in testdata. With -update it rewrites the file.
 func golden(t *testing.T, name string, got []byte) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
@@ -196,7 +202,7 @@ func golden(t *testing.T, name string, got []byte) {
 	}
 }
 
-// render is a result as text, the same for equal results.
+// render formats a result for comparison.
 func render(r Result) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%d/%d", r.Index, r.Term)
@@ -212,8 +218,8 @@ func render(r Result) string {
 	return b.String()
 }
 
-// everything is every transaction by its id.
-func everything(m *Machine) map[string]*Txn {
+// allTxns returns all full records by id.
+func allTxns(m *Machine) map[string]*Txn {
 	all := maps.Clone(m.txns)
 	for n := m.finished.records.first; n < m.finished.records.end; n++ {
 		x := decodeTxn(m.finished.records.at(n).encoded)
@@ -222,10 +228,10 @@ func everything(m *Machine) map[string]*Txn {
 	return all
 }
 
-// checkDerived compares everything derived with a recount, and checks I3 and I4.
+// checkDerived recomputes the machine's counters and indexes, and checks I3 and I4.
 func checkDerived(m *Machine) error {
 	unfinished := map[string]int{}
-	for id, t := range everything(m) {
+	for id, t := range allTxns(m) {
 		if found := m.Txn(id); t.ID != id || found == nil || encodeTxn(found) != encodeTxn(t) {
 			return fmt.Errorf("record of %q under %q: %+v", t.ID, id, found)
 		}
@@ -234,10 +240,10 @@ func checkDerived(m *Machine) error {
 		}
 		for i, b := range t.Branches {
 			if t.State.Commit() && !b.Vote.Yes() {
-				return fmt.Errorf("I3: %q is %s without a yes of %s", id, t.State, b.Participant)
+				return fmt.Errorf("I3: %q is %s without a yes vote from %s", id, t.State, b.Participant)
 			}
 			if t.State.Finished() && t.Owes(i) {
-				return fmt.Errorf("I4: %q is %s and %s owes", id, t.State, b.Participant)
+				return fmt.Errorf("I4: %q is %s but %s is unsettled", id, t.State, b.Participant)
 			}
 			if b.Settled == Unsettled {
 				unfinished[b.Participant]++
@@ -258,7 +264,7 @@ func checkDerived(m *Machine) error {
 	return checkFinished(m)
 }
 
-// checkFinished compares the outcomes with their index and the records, whose positions ascend.
+// checkFinished checks that outcomes, their index and records agree, and that positions never decrease.
 func checkFinished(m *Machine) error {
 	o, r := &m.finished.outcomes, &m.finished.records
 	if o.end != r.end || o.first > r.first || len(m.byID.byPrefix)+len(m.byID.byHash) != o.len() {
