@@ -13,13 +13,11 @@ import (
 	"github.com/concordat-tx/concordat/cluster/transport"
 )
 
-// bootstrap gives an empty store its first configuration. Every node of a new
-// cluster does so with the same list; a node that restarts has its state and
-// does nothing.
+// bootstrap writes the initial Raft configuration if the store is empty. All nodes write the same one.
 func (r *Replica) bootstrap() error {
 	exists, err := raft.HasExistingState(r.logs, r.store, r.snaps)
 	if err != nil {
-		return fmt.Errorf("look for existing state: %w", err)
+		return fmt.Errorf("check for existing state: %w", err)
 	}
 	switch self := r.dir.Identity(); {
 	case exists:
@@ -43,8 +41,8 @@ func (r *Replica) bootstrap() error {
 	return r.dir.SetBootstrapped()
 }
 
-// checkPeers makes a handshake with every peer that can be reached, before this
-// empty node can vote. A peer that knows another incarnation of this node refuses it.
+// checkPeers probes all peers before this empty node can vote. A peer that has recorded another incarnation of
+// this node refuses it.
 func (r *Replica) checkPeers() error {
 	errs := make([]error, len(r.cfg.Peers))
 	var probes sync.WaitGroup
@@ -61,23 +59,22 @@ func (r *Replica) checkPeers() error {
 				r.cfg.NodeID, r.cfg.DataDir, refused, refused.Advice(r.cfg.address()))
 		}
 		if err != nil {
-			r.cfg.Logger.Info("a peer cannot be reached yet", "peer", r.cfg.Peers[i].ID, "error", err)
+			r.cfg.Logger.Info("peer is not reachable yet", "peer", r.cfg.Peers[i].ID, "error", err)
 		}
 	}
 	return nil
 }
 
-// meetInterval is how often nodes tell each other how far their logs are committed.
-const meetInterval = time.Minute
+// probeInterval is how often nodes exchange their commit indexes.
+const probeInterval = time.Minute
 
-// meetPeers makes a handshake with every other member, so that all of them record this start
-// early. Followers may otherwise not connect for weeks, and would not recognize a node that
-// starts with an empty directory or an older copy of it. Then it keeps telling them how far
-// its log is committed, by which they recognize an older copy.
-func (r *Replica) meetPeers() {
+// probeLoop probes the other members until all have recorded this start. Without it, two followers might not
+// connect for weeks, and could not detect each other's wiped or restored directory. It then keeps reporting this
+// node's commit index, which lets peers detect an older copy.
+func (r *Replica) probeLoop() {
 	const first, last = 200 * time.Millisecond, 5 * time.Second
-	for pause := first; !r.meetAll(false); pause = min(2*pause, last) {
-		if !r.sleep(pause) {
+	for delay := first; !r.probeAll(false); delay = min(2*delay, last) {
+		if !r.sleep(delay) {
 			return
 		}
 	}
@@ -85,22 +82,22 @@ func (r *Replica) meetPeers() {
 		r.fail.report(err)
 		return
 	}
-	for r.sleep(meetInterval) {
-		r.meetAll(true)
+	for r.sleep(probeInterval) {
+		r.probeAll(true)
 	}
 }
 
-// meetAll makes a handshake with the other members, or only with those that have not accepted this
-// process yet. It reports whether all have.
-func (r *Replica) meetAll(again bool) bool {
+// probeAll probes the members that have not accepted this process yet, or all others if force is set. It reports
+// whether all have accepted it.
+func (r *Replica) probeAll(force bool) bool {
 	all := true
 	for _, p := range r.members() {
 		if p.ID == r.cfg.NodeID {
 			continue
 		}
 		_, accepted := r.accepted.Load(p.ID)
-		if again || !accepted {
-			r.meetPeer(p)
+		if force || !accepted {
+			r.probe(p)
 			_, accepted = r.accepted.Load(p.ID)
 		}
 		all = all && accepted
@@ -108,14 +105,13 @@ func (r *Replica) meetAll(again bool) bool {
 	return all
 }
 
-func (r *Replica) meetPeer(p Peer) {
+func (r *Replica) probe(p Peer) {
 	if err := r.trans.Probe(p.Address, r.cfg.TransportTimeout); err != nil {
 		r.cfg.Logger.Debug("no handshake with a peer yet", "peer", p.ID, "error", err)
 	}
 }
 
-// members are the nodes of the cluster by id: Raft's latest configuration, or
-// the peers given as long as there is none.
+// members returns the nodes of Raft's latest configuration, or else Config.Peers, sorted by id.
 func (r *Replica) members() []Peer {
 	peers := slices.Clone(r.cfg.Peers)
 	if running := r.raft.Load(); running != nil {
@@ -147,10 +143,10 @@ func (r *Replica) memberAt(address string) string {
 	return ""
 }
 
-// accept notes that another node has accepted this process, and with that recorded its start.
-func (r *Replica) accept(by string) {
-	if by != r.cfg.NodeID {
-		r.accepted.Store(by, true)
+// onAccepted records that a peer has accepted this process and has therefore stored its start.
+func (r *Replica) onAccepted(peer string) {
+	if peer != r.cfg.NodeID {
+		r.accepted.Store(peer, true)
 	}
 }
 
@@ -159,13 +155,12 @@ func (r *Replica) isAccepted() (yes bool) {
 	return yes
 }
 
-// wasRefused stops a node that learns from another that it must not run.
-func (r *Replica) wasRefused(e *transport.RefusedError) {
+// onRefused stops this node if a peer's refusal shows that it must not run.
+func (r *Replica) onRefused(e *transport.RefusedError) {
 	switch {
 	case e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy, e.Code == transport.AlreadyRunning:
 	case e.Code == transport.OtherCluster && !r.isAccepted():
-		// If another peer accepts this node, the refusing peer is probably of another
-		// cluster. It must not stop this node.
+		// Once any peer has accepted this node, the refusing peer is more likely the one in the wrong cluster.
 	default:
 		return
 	}

@@ -21,14 +21,14 @@ import (
 
 func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m,
-		// A future that Raft forgets at shutdown; see Replica.await.
+		// Raft abandons some futures at shutdown; see Replica.await.
 		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*deferError).Error"),
 	)
 }
 
 var addresses atomic.Uint32
 
-// newAddress is one that no other node of this process has, and no other process.
+// newAddress returns a loopback address that is unique across nodes and test processes.
 func newAddress() string {
 	pid, n := os.Getpid(), addresses.Add(1)
 	return fmt.Sprintf("127.%d.%d.%d:%d", 1+pid>>8&0x7f, pid&0xff, 1+n%250, 7000+n/250)
@@ -37,36 +37,34 @@ func newAddress() string {
 func listen(t *testing.T, address string) net.Listener {
 	t.Helper()
 	ln, err := net.Listen("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
 	t.Cleanup(func() { ln.Close() })
 	return ln
 }
 
-// testNode is one node of a test cluster, through all its lives.
+// testNode is one node of a test cluster. It outlives restarts of its replica.
 type testNode struct {
 	id, dir, address string
 	config           func(*Config) // adjusts the next start
 
 	replica *Replica
 	stop    context.CancelFunc
-	led     chan Leadership
 	done    chan error
 	fatal   chan error
 }
 
 type testCluster struct {
-	t     *testing.T
-	peers []Peer
-	nodes []*testNode
+	t       *testing.T
+	peers   []Peer
+	nodes   []*testNode
+	options []func(*Config)
 
 	mu  sync.Mutex
 	cut map[string]bool // nodes cut off from the others
-	// links are the connections between the nodes; closed ones stay in it.
+	// links holds the connections between nodes, including some closed ones.
 	links map[net.Conn]link
 
-	onDial func(from string) // set before isolate, or never
+	onDial func(from string) // called for each blocked dial; set it before isolate
 }
 
 func newTestCluster(t *testing.T, n int) *testCluster {
@@ -85,28 +83,33 @@ func newTestCluster(t *testing.T, n int) *testCluster {
 	return c
 }
 
-func startedCluster(t *testing.T, n int) *testCluster {
+// startedCluster starts n nodes. options adjust the configuration of every start.
+func startedCluster(t *testing.T, n int, options ...func(*Config)) *testCluster {
 	t.Helper()
 	c := newTestCluster(t, n)
+	c.options = options
 	for _, node := range c.nodes {
 		c.start(node)
 	}
 	return c
 }
 
-// config is that of a node's next life.
+// config returns the configuration for a node's next start.
 func (c *testCluster) config(node *testNode) Config {
 	cfg := DefaultConfig()
 	cfg.NodeID, cfg.DataDir, cfg.Peers = node.id, node.dir, c.peers
 	cfg.RPCAddress, cfg.HTTPAddress = node.id+".test:1", node.id+".test:2"
 	cfg.Heartbeat, cfg.Election, cfg.Lease = 150*time.Millisecond, 150*time.Millisecond, 150*time.Millisecond
-	cfg.TransportTimeout = time.Second
+	cfg.TransportTimeout, cfg.DiskDeadline = time.Minute, waitLimit
 	cfg.Listener = listen(c.t, node.address)
 	cfg.Logger = hclog.New(&hclog.LoggerOptions{Name: node.id, Output: c.t.Output(), Level: hclog.Info, TimeFormat: "05.000"})
 	cfg.Dial = c.dialFrom(node)
 	fatal := make(chan error, 1)
 	node.fatal = fatal
 	cfg.Fatal = func(err error) { fatal <- err }
+	for _, option := range c.options {
+		option(&cfg)
+	}
 	if node.config != nil {
 		node.config(&cfg)
 	}
@@ -134,7 +137,6 @@ func (c *testCluster) dialFrom(node *testNode) func(context.Context, string) (ne
 	}
 }
 
-// idAt is the node at an address.
 func (c *testCluster) idAt(address string) string {
 	for _, p := range c.peers {
 		if p.Address == address {
@@ -144,7 +146,7 @@ func (c *testCluster) idAt(address string) string {
 	return ""
 }
 
-// link is a connection's two ends.
+// link identifies the dialing and the listening node of a connection.
 type link struct{ from, to string }
 
 func (c *testCluster) isCut(l link) bool {
@@ -157,7 +159,7 @@ func (c *testCluster) isCut(l link) bool {
 	return cut
 }
 
-// isolate cuts a node off from the others, or heals it.
+// isolate partitions a node from the others, or reconnects it.
 func (c *testCluster) isolate(node *testNode, cut bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -177,7 +179,7 @@ func (c *testCluster) start(node *testNode) {
 	}
 }
 
-// tryStart opens the node and lets it lead: leaderships are sent to node.led.
+// tryStart opens the node's replica and starts RunLeadership.
 func (c *testCluster) tryStart(node *testNode) error {
 	c.t.Helper()
 	r, err := Open(c.config(node))
@@ -185,25 +187,20 @@ func (c *testCluster) tryStart(node *testNode) error {
 		return err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	led, done := make(chan Leadership, 64), make(chan error, 1)
-	node.replica, node.stop, node.led, node.done = r, cancel, led, done
-	go func() {
-		done <- r.RunLeadership(ctx, func(ctx context.Context, l Leadership) {
-			led <- l
-			<-ctx.Done()
-		})
-	}()
+	done := make(chan error, 1)
+	node.replica, node.stop, node.done = r, cancel, done
+	go func() { done <- r.RunLeadership(ctx, func(ctx context.Context, _ Leadership) { <-ctx.Done() }) }()
 	return nil
 }
 
-// kill ends a node without any farewell. What was not durable is lost with it.
+// kill stops a node without transferring its leadership.
 func (c *testCluster) kill(node *testNode) {
 	c.t.Helper()
 	if node.replica == nil {
 		return
 	}
 	node.stop()
-	<-node.done
+	receive(c.t, node.done)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	if err := node.replica.Close(ctx); err != nil {
@@ -243,14 +240,13 @@ func (c *testCluster) follower() *testNode {
 	return nil
 }
 
-// announce commits one command through the leader, trying again while the
-// outcome is open: an announcement may be repeated.
+// announce commits one command through the leader. It retries after errors; the command is idempotent.
 func (c *testCluster) announce(id string) fsm.Result {
 	c.t.Helper()
 	var result fsm.Result
 	eventually(c.t, "announcement of "+id, func() bool {
 		var err error
-		result, err = c.leader().replica.Propose(c.t.Context(), announcement(id))
+		result, err = c.leader().replica.Propose(limited(c.t), announcement(id))
 		return err == nil && result.Rejection == nil
 	})
 	return result
@@ -287,15 +283,40 @@ func announced(r *Replica) map[string]bool {
 	return ids
 }
 
-// eventually waits for a condition. Its limit is for what will never come: a busy machine needs less.
+// waitLimit limits every wait. It is long enough for a loaded machine.
+const waitLimit = 3 * time.Minute
+
+// limited returns a context that expires after waitLimit.
+func limited(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), waitLimit)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func receive[T any](t *testing.T, c <-chan T) (v T) {
+	t.Helper()
+	select {
+	case v = <-c:
+	case <-time.After(waitLimit):
+		t.Fatalf("received nothing within %v", waitLimit)
+	}
+	return v
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
 func eventually(t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	const limit = 3 * time.Minute
 	tick := time.NewTicker(2 * time.Millisecond)
 	defer tick.Stop()
-	for began := time.Now(); !condition(); <-tick.C {
-		if time.Since(began) > limit {
-			t.Fatalf("no %s after %v", what, limit)
+	for start := time.Now(); !condition(); <-tick.C {
+		if time.Since(start) > waitLimit {
+			t.Fatalf("timed out after %v waiting for: %s", waitLimit, what)
 		}
 	}
 }

@@ -19,74 +19,66 @@ import (
 // Peer is one node of the cluster and its Raft address, host:port.
 type Peer struct{ ID, Address string }
 
-// Config is everything a Replica is told. DefaultConfig fills in all but the
-// fields of the first group; no zero value is replaced behind the caller's back.
+// Config configures a Replica. Start from DefaultConfig and set NodeID, DataDir, Peers, the addresses and
+// Listener. Zero values are not replaced by defaults.
 type Config struct {
 	// NodeID is this node's name in Peers.
 	NodeID string
 	// DataDir holds this node's log, snapshots and identity, and nothing else.
 	DataDir string
-	// Peers is the first configuration, identical on every node, this one included.
+	// Peers lists the initial members, including this node. It must be identical on all nodes.
 	Peers []Peer
-	// RPCAddress and HTTPAddress are what Establish announces.
+	// RPCAddress and HTTPAddress are announced to the cluster when this node becomes leader.
 	RPCAddress, HTTPAddress string
 
-	// Listener receives Raft's connections; Open and Close close it. Dial opens them.
+	// Listener accepts Raft connections and Dial opens them. Close or a failed Open closes Listener.
 	Listener net.Listener
 	Dial     func(ctx context.Context, address string) (net.Conn, error)
 
-	// Heartbeat, Election and Lease are Raft's timeouts; Lease <= Heartbeat <= Election.
-	// They are for a leader that vanishes without closing its connections: the
-	// followers of one whose process ended elect another at once.
+	// Heartbeat, Election and Lease are Raft's timeouts; Lease <= Heartbeat <= Election. They detect a leader
+	// that hangs or is partitioned. A leader whose process exits is replaced immediately.
 	Heartbeat, Election, Lease time.Duration
 	// CommitTimeout bounds how late a follower learns of a commit when traffic stops.
 	CommitTimeout time.Duration
-	// TransportTimeout bounds one RPC between nodes, connecting included.
+	// TransportTimeout bounds one RPC between nodes, including the dial.
 	TransportTimeout time.Duration
-	// A snapshot is taken when there are SnapshotThreshold entries since the last one. Each node
-	// looks after a random time between one and two times SnapshotInterval.
+	// A node takes a snapshot after SnapshotThreshold new entries. It checks at random intervals of one to two
+	// times SnapshotInterval.
 	SnapshotThreshold uint64
 	SnapshotInterval  time.Duration
-	// TrailingLogs is how many entries are kept behind a snapshot.
+	// TrailingLogs is the number of entries that the log retains after a snapshot is taken.
 	TrailingLogs uint64
-	// DiskDeadline is how long one call of the store may take before the node
-	// stops: Raft's own lease check does not notice a disk that hangs (raft#503).
+	// DiskDeadline is how long one disk operation may take before the node exits. Raft's lease does not detect a
+	// hung disk (raft#503).
 	DiskDeadline time.Duration
 
-	// Wall is the wall clock, which entries are stamped with for people to read:
-	// nothing is decided by it, and it may jump (P11).
+	// Wall returns the time with which entries are stamped. It is for display only and may jump (P11).
 	Wall func() time.Time
 
-	// Disk, if set, makes every call on the log, on what Raft keeps beside it, and
-	// on snapshots: it may delay it, or fail it before or after it is made.
+	// Disk, if set, wraps every operation on the log, the vote and snapshots. Tests use it to inject faults.
 	Disk func(file, operation string, call func() error) error
 
 	Logger hclog.Logger
-	// Metrics takes the replica's collectors until it is closed; nil keeps them to it.
+	// Metrics, if set, holds the replica's collectors until Close.
 	Metrics prometheus.Registerer
-	// Fatal ends the process. If it returns, as in tests, the calling goroutine stops, and
-	// the replica can only be closed.
+	// Fatal exits the process. If it returns, as in tests, the replica can only be closed.
 	Fatal func(error)
 }
 
 const (
-	// maxInFlight is how many entries of ours may be uncommitted at once: the
-	// proposer has one, and Establish is never beside it.
+	// maxInFlight is the most entries proposed at a time: one by the proposer, or one Establish.
 	maxInFlight = 1
-	// maxAppendEntries bounds one AppendEntries RPC: with entries at their
-	// largest 16 MiB, which must fit into TransportTimeout.
+	// maxAppendEntries limits one AppendEntries RPC, which must complete within TransportTimeout.
 	maxAppendEntries = 64
-	// logCacheEntries are kept in memory for followers and the state machine, which
-	// read them when they were just written.
+	// logCacheEntries recent entries are cached for replication and for the state machine.
 	logCacheEntries = 128
-	// retainSnapshots is how many snapshots are kept.
+	// retainSnapshots is the number of snapshots kept on disk.
 	retainSnapshots = 2
-	// establishRetry paces the retries of a barrier that failed for another
-	// reason than lost leadership.
+	// establishRetry is the delay before a node that still leads retries a failed barrier.
 	establishRetry = 50 * time.Millisecond
 )
 
-// DefaultConfig is for nodes in one data centre.
+// DefaultConfig returns defaults for nodes in one data center.
 func DefaultConfig() Config {
 	return Config{
 		Heartbeat:         time.Second,
@@ -133,20 +125,20 @@ func (c Config) Validate() error {
 		{"disk deadline", c.DiskDeadline, 10 * time.Millisecond, time.Hour},
 	} {
 		if d.value < d.min || d.value > d.max {
-			return outOf(d.field, d.value, d.min, d.max)
+			return rangeError(d.field, d.value, d.min, d.max)
 		}
 	}
 	if c.SnapshotThreshold == 0 {
-		return outOf("snapshot threshold", c.SnapshotThreshold, 1, 1<<30)
+		return rangeError("snapshot threshold", c.SnapshotThreshold, 1, 1<<30)
 	}
-	// Fewer trailing logs than twice what is in flight invite raft#697.
+	// Fewer trailing entries than twice the number in flight can trigger raft#697.
 	if c.TrailingLogs < 2*maxInFlight {
-		return outOf("trailing logs", c.TrailingLogs, 2*maxInFlight, 1<<30)
+		return rangeError("trailing logs", c.TrailingLogs, 2*maxInFlight, 1<<30)
 	}
 	return nil
 }
 
-func outOf[T any](field string, got, lo, hi T) error {
+func rangeError[T any](field string, got, lo, hi T) error {
 	return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("%v to %v", lo, hi), Got: fmt.Sprint(got)}
 }
 
@@ -187,13 +179,13 @@ func peerList(peers []Peer) string {
 	return strings.Join(list, ",")
 }
 
-// address is the Raft address of this node as the others know it.
+// address returns this node's advertised Raft address.
 func (c Config) address() string {
 	i := slices.IndexFunc(c.Peers, func(p Peer) bool { return p.ID == c.NodeID })
 	return c.Peers[i].Address
 }
 
-// raftConfig leaves nothing to the library's defaults.
+// raftConfig returns Raft's configuration, without relying on the library's defaults.
 func (c Config) raftConfig() *raft.Config {
 	return &raft.Config{
 		ProtocolVersion:    raft.ProtocolVersionMax,
@@ -203,7 +195,7 @@ func (c Config) raftConfig() *raft.Config {
 		LeaderLeaseTimeout: c.Lease,
 		CommitTimeout:      c.CommitTimeout,
 		MaxAppendEntries:   maxAppendEntries,
-		// Buffered, an entry could be left behind at shutdown without an answer.
+		// With a buffered channel, an entry could remain without a result at shutdown.
 		BatchApplyCh:      false,
 		ShutdownOnRemove:  true,
 		TrailingLogs:      c.TrailingLogs,
@@ -215,7 +207,6 @@ func (c Config) raftConfig() *raft.Config {
 	}
 }
 
-// logEffective says at the start what holds.
 func (c Config) logEffective() {
 	c.Logger.Info("configuration", "node", c.NodeID, "data_dir", c.DataDir, "peers", peerList(c.Peers),
 		"heartbeat", c.Heartbeat, "election", c.Election, "lease", c.Lease, "snapshot_threshold", c.SnapshotThreshold,

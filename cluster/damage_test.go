@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
@@ -22,20 +21,15 @@ import (
 func damage(t *testing.T, path string, change func([]byte) []byte) {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
 	changed := change(bytes.Clone(b))
 	if bytes.Equal(b, changed) {
 		t.Fatalf("%s was not changed", path)
 	}
-	if err := os.WriteFile(path, changed, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	check(t, os.WriteFile(path, changed, 0o600))
 }
 
-// flip changes one bit in every copy of text that the file holds: the store
-// may keep old pages.
+// flip flips one bit in every occurrence of text, because the store may also keep old pages.
 func flip(text string) func([]byte) []byte {
 	return func(b []byte) []byte {
 		wrong := []byte(text)
@@ -44,7 +38,7 @@ func flip(text string) func([]byte) []byte {
 	}
 }
 
-// TestDamagedDirectory: a node does not start without all of its files, as they were written.
+// A node does not start if one of its files is missing or damaged.
 func TestDamagedDirectory(t *testing.T) {
 	const advice = "delete everything in this node's data directory"
 	cut := func(length int) func([]byte) []byte {
@@ -61,8 +55,8 @@ func TestDamagedDirectory(t *testing.T) {
 		{"log cut to four pages", datadir.LogFile, cut(4 * 4096), []string{"/" + datadir.LogFile}},
 		{"half a log", datadir.LogFile, cut(1 << 30), []string{"/" + datadir.LogFile}},
 		{"a flipped bit in a command", datadir.LogFile, flip("flip-this-one"), []string{"/" + datadir.LogFile, "log entry #", "CRC-32C"}},
-		// Raft's frame of an entry names its fields, and skips those it does not know.
-		{"a flipped bit in a frame", datadir.LogFile, flip("Index"), []string{"/" + datadir.LogFile, "log entry 1", "it says that it is entry 0"}},
+		// Raft's encoding names an entry's fields, and the decoder skips unknown names.
+		{"a flipped bit in a frame", datadir.LogFile, flip("Index"), []string{"/" + datadir.LogFile, "log entry 1", "it has index 0"}},
 		{"no log", datadir.LogFile, nil, []string{"has lost the log and the votes", advice}},
 		{"no identity", datadir.NodeFile, nil, []string{"has " + datadir.LogFile + " but no node.json", advice}},
 	} {
@@ -77,8 +71,8 @@ func TestDamagedDirectory(t *testing.T) {
 			path := filepath.Join(node.dir, tc.file)
 			if tc.change != nil {
 				damage(t, path, tc.change)
-			} else if err := os.Remove(path); err != nil {
-				t.Fatal(err)
+			} else {
+				check(t, os.Remove(path))
 			}
 			for i := range tc.want {
 				tc.want[i] = strings.Replace(tc.want[i], "#", itoa(first), 1)
@@ -88,27 +82,24 @@ func TestDamagedDirectory(t *testing.T) {
 	}
 }
 
-// TestEntryThatCannotBeApplied: an entry that is damaged while the node runs
-// stops it, and it goes no further.
+// A damaged entry stops a running node before it applies anything further.
 func TestEntryThatCannotBeApplied(t *testing.T) {
 	c := startedCluster(t, 1)
 	at := c.announce("fine").Index + 1
 	node := c.nodes[0]
 	entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{announcement("damaged")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
 	entry[len(entry)-1] ^= 1
-	if _, err := node.replica.submit(t.Context(), entry); ProposalStatusOf(err) != Unknown {
+	if _, err := node.replica.submit(limited(t), entry); ProposalStatusOf(err) != Unknown {
 		t.Errorf("the damaged entry: %v", err)
 	}
-	err = <-node.fatal
+	err = receive(t, node.fatal)
 	wantError(t, err, filepath.Join(node.dir, datadir.LogFile), "log entry "+itoa(at), "CRC-32C")
 	if index, _ := node.replica.machine.applied(); index >= at {
 		t.Errorf("applied up to %d, beyond the damaged entry %d", index, at)
 	}
-	if _, err := node.replica.Propose(t.Context(), announcement("x")); ProposalStatusOf(err) == Applied {
-		t.Error("a dead replica still applies")
+	if _, err := node.replica.Propose(limited(t), announcement("x")); ProposalStatusOf(err) == Applied {
+		t.Error("a failed replica applied a command")
 	}
 }
 
@@ -120,32 +111,34 @@ func TestDamagedSnapshot(t *testing.T) {
 		want   string
 	}{
 		{"flipped bit", "state.bin", flip("address-of-in-snapshot"), "CRC mismatch"},
-		{"cut short", "state.bin", func(b []byte) []byte { return b[:len(b)/2] }, "CRC mismatch"},
-		{"description cut short", "meta.json", func([]byte) []byte { return []byte("{") }, "meta.json"},
-		{"description that Raft cannot read", "meta.json", func([]byte) []byte { return []byte(`{"Index": "x"}`) }, "meta.json"},
-		{"lost its description", "meta.json", nil, "meta.json"},
+		{"truncated", "state.bin", func(b []byte) []byte { return b[:len(b)/2] }, "CRC mismatch"},
+		{"truncated metadata", "meta.json", func([]byte) []byte { return []byte("{") }, "meta.json"},
+		{"invalid metadata", "meta.json", func([]byte) []byte { return []byte(`{"Index": "x"}`) }, "meta.json"},
+		{"missing metadata", "meta.json", nil, "meta.json"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			c := startedCluster(t, 1)
 			node := c.nodes[0]
-			// An older snapshot and the whole log are there to fall back to, and must not be used.
+			// The node must not fall back to the older snapshot or to the log.
 			c.announce("older")
 			snapshot(t, node)
 			c.announce("in-snapshot")
 			snapshot(t, node)
+			list, err := node.replica.snaps.List() // newest first
+			check(t, err)
 			c.kill(node)
-			file := filepath.Join(newestSnapshotDir(t, node), tc.file)
+			file := filepath.Join(node.dir, datadir.SnapshotsDir, list[0].ID, tc.file)
 			if tc.change != nil {
 				damage(t, file, tc.change)
-			} else if err := os.Remove(file); err != nil {
-				t.Fatal(err)
+			} else {
+				check(t, os.Remove(file))
 			}
 			wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), tc.want)
 		})
 	}
 }
 
-// TestDamageInsideAValidSnapshotFile: Raft's checksum is right, our content is not.
+// Raft's checksum of the snapshot matches, but the content is invalid.
 func TestDamageInsideAValidSnapshotFile(t *testing.T) {
 	c := startedCluster(t, 1)
 	node := c.nodes[0]
@@ -153,24 +146,18 @@ func TestDamageInsideAValidSnapshotFile(t *testing.T) {
 	snapshot(t, node)
 	c.kill(node)
 	store, err := raft.NewFileSnapshotStoreWithLogger(node.dir, 1, hclog.NewNullLogger())
-	if err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
 	list, err := store.List()
 	if err != nil || len(list) != 1 {
 		t.Fatal(list, err)
 	}
 	_, trans := raft.NewInmemTransport("")
 	sink, err := store.Create(1, list[0].Index+1, list[0].Term, list[0].Configuration, list[0].ConfigurationIndex, trans)
-	if err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
 	if _, err := sink.Write([]byte("CCDSNAP\x01 but then nonsense")); err != nil {
 		t.Fatal(err)
 	}
-	if err := sink.Close(); err != nil {
-		t.Fatal(err)
-	}
+	check(t, sink.Close())
 	wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), "cannot be restored")
 }
 
@@ -185,9 +172,7 @@ func TestUnfinishedSnapshotsAreRemoved(t *testing.T) {
 	c.kill(node)
 	for _, name := range []string{"1-2-3.tmp", "1-2-3"} {
 		left := filepath.Join(node.dir, datadir.SnapshotsDir, name)
-		if err := errors.Join(os.MkdirAll(left, 0o700), os.WriteFile(filepath.Join(left, "state.bin"), nil, 0o600)); err != nil {
-			t.Fatal(err)
-		}
+		check(t, errors.Join(os.MkdirAll(left, 0o700), os.WriteFile(filepath.Join(left, "state.bin"), nil, 0o600)))
 	}
 	c.start(node)
 	if left, err := os.ReadDir(filepath.Join(node.dir, datadir.SnapshotsDir)); err != nil || len(left) != retainSnapshots {
@@ -195,44 +180,20 @@ func TestUnfinishedSnapshotsAreRemoved(t *testing.T) {
 	}
 }
 
-// A process that dies at its very first start may leave its log in any condition. It is made anew.
-func TestUnfinishedLogIsMadeAnew(t *testing.T) {
+// A crash during the first start can leave a partial log, which the next start recreates.
+func TestPartialLogIsRecreated(t *testing.T) {
 	c := newTestCluster(t, 1)
 	node := c.nodes[0]
 	dir, err := datadir.Open(node.dir, node.id)
 	if err == nil {
 		err = errors.Join(dir.Close(), os.WriteFile(dir.File(datadir.LogFile), make([]byte, 100), 0o600))
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
 	c.start(node)
 	c.announce("it works")
 }
 
 func snapshot(t *testing.T, node *testNode) {
 	t.Helper()
-	if err := node.replica.raft.Load().Snapshot().Error(); err != nil {
-		t.Fatal(err)
-	}
-}
-
-func newestSnapshotDir(t *testing.T, node *testNode) string {
-	t.Helper()
-	dir := filepath.Join(node.dir, datadir.SnapshotsDir)
-	entries, err := os.ReadDir(dir)
-	if err != nil || len(entries) == 0 {
-		t.Fatal("no snapshots", err)
-	}
-	newest, when := "", time.Time{}
-	for _, e := range entries {
-		info, err := e.Info()
-		if err != nil {
-			t.Fatal(err)
-		}
-		if info.ModTime().After(when) {
-			newest, when = e.Name(), info.ModTime()
-		}
-	}
-	return filepath.Join(dir, newest)
+	check(t, node.replica.raft.Load().Snapshot().Error())
 }

@@ -1,39 +1,40 @@
-// Package cluster is the replicas: everything about hashicorp/raft. It keeps
-// the log and the snapshots, carries Raft's traffic, bootstraps, batches
-// proposals, follows leadership and guards the fsm.Machine that the log drives.
+// Package cluster replicates an fsm.Machine with hashicorp/raft.
 //
-// Propose queues a command. The proposer packs those that wait into one log entry. Raft
-// commits the entry, the machine applies it, and every caller gets its own Result.
+// Propose queues a command. The proposer packs queued commands into one log entry, Raft commits it, the machine
+// applies it, and each caller receives its own result. Only Raft's goroutine writes the machine; others read it
+// through View. The first error of the log, a snapshot or the machine exits the process (P15).
 //
-// Package logstore below it keeps the log, the term and the vote on disk.
+//	replica.go       Replica: propose, read, close
+//	config.go        Config, defaults and validation
+//	open.go          Open and its startup checks
+//	bootstrap.go     the first start, members, periodic handshakes
+//	propose.go       batches commands into log entries
+//	errors.go        errors of Propose, and whether the command may still be applied
+//	machine.go       adapts fsm.Machine to raft.FSM
+//	snapshots.go     snapshot files
+//	leadership.go    RunLeadership and the barrier
+//	verify.go        confirms leadership for linearizable reads
+//	transfer.go      leadership transfer
+//	fastelection.go  elects a new leader as soon as the old process exits
+//	timeouts.go      adapts the election timeout to a slow machine
+//	failure.go       fatal errors
+//	status.go        Status
+//	metrics.go       Prometheus metrics
+//	ratelimitlog.go  drops Raft's repeated log lines
 //
-// Defects of hashicorp/raft v1.7.3 that this package stays out of, each with a
-// test of what this package does instead:
+// This package and its subpackages work around these defects of hashicorp/raft v1.7.3:
 //
-//   - raft#695, heartbeats handled beside the main loop can make replicas
-//     diverge: the transport ignores SetHeartbeatHandler.
-//   - pipelined replication can stall a follower for good: one RPC in flight.
-//   - raft#697, an install of a snapshot can repeat for ever: few entries are
-//     ever in flight, and far more are kept behind a snapshot.
-//   - raft#696, after a failed leadership transfer a leader can refuse every
-//     proposal: the process then ends, and another node is elected.
-//   - an installed snapshot leaves older entries in a log that may have gaps,
-//     also those that no majority ever had, and a leader would send them to a
-//     follower that is far behind: the log says that it has no gaps
-//     (MonotonicLogStore), so Raft deletes it, and what a crash leaves of it is
-//     dropped at the start.
-//   - a vote is stored in two steps, its term first, and a crash between them lets
-//     an older candidate have the vote with a log that is too short: logstore
-//     writes the term last (docs/raft-torn-vote.md).
-//   - raft#498, futures know no deadline: Replica.await has other ways out.
-//   - VerifyLeader counts answers to questions from before the call: the
-//     transport notes when each question was asked, and only later ones count.
-//   - a follower that returns is sent nothing for up to ten seconds: the
-//     transport sends entries again without Raft's growing pauses.
-//
-// A failed write is final (P15): the first error of the log store, of a
-// snapshot file, or of the machine ends the process through Config.Fatal.
-//
-// Threads: the Machine is written by Raft's own goroutine under a lock and
-// read through View. Every goroutine of a Replica is joined by Close.
+//   - Heartbeats handled outside the main loop can make replicas diverge (raft#695). The transport ignores
+//     SetHeartbeatHandler.
+//   - Pipelined replication can stall a follower permanently. The transport keeps one RPC in flight.
+//   - A snapshot install can repeat forever (raft#697). The log retains far more entries than are ever in
+//     flight.
+//   - After a failed transfer, a leader can reject all proposals (raft#696). The process then exits.
+//   - A snapshot install can leave uncommitted entries in the log, which the node may later replicate as leader.
+//     The store implements MonotonicLogStore, so Raft deletes them; Open drops any that a crash left.
+//   - A vote is stored in two writes, and a crash between them can give it to a candidate whose log is too
+//     short. Package logstore writes the term last (docs/raft-torn-vote.md).
+//   - Futures have no deadline (raft#498). Replica.await also returns on cancellation and shutdown.
+//   - VerifyLeader counts responses to requests sent before the call. Replica.VerifyLeader checks send times.
+//   - A restarted follower receives nothing for up to ten seconds. The transport retries with a short backoff.
 package cluster

@@ -6,49 +6,47 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// ProposalStatus says what an error of Propose leaves open (P10).
+// ProposalStatus says whether a proposed command was applied (P10).
 type ProposalStatus uint8
 
-// The statuses. The zero value is the one that promises nothing.
+// Proposal statuses. The zero value guarantees nothing.
 const (
 	// Unknown: the command may have been applied, or may be later.
 	Unknown ProposalStatus = iota
-	// NotApplied: the command is in no log and never will be by this call.
+	// NotApplied: the command is not in any log, and this call will never add it.
 	NotApplied
 	// Applied: there was no error.
 	Applied
 )
 
-// Errors of Propose and its kin that are this package's own.
+// Errors of Propose, ProposeThen and ProposeLazy, in addition to Raft's.
 var (
-	// ErrNotLeading: no leadership runs here (RunLeadership), so nothing is proposed.
+	// ErrNotLeading: this node has no current leadership (see RunLeadership).
 	ErrNotLeading = errors.New("this node does not lead")
-	// ErrQueueFull: too many bytes of commands wait; try again later.
+	// ErrQueueFull: the queued commands would exceed 64 MiB; retry later.
 	ErrQueueFull = errors.New("the proposal queue is full")
-	// ErrTooLarge: one command is larger than a log entry may be.
-	ErrTooLarge = errors.New("the command is larger than a log entry may be")
-	// ErrUnencodable: a string of the command is not UTF-8; it is wrong for good.
+	// ErrTooLarge: the command exceeds 511 KiB.
+	ErrTooLarge = errors.New("the command exceeds the size limit of a log entry")
+	// ErrUnencodable: a string in the command is not valid UTF-8; do not retry.
 	ErrUnencodable = errors.New("the command cannot be encoded")
 	// ErrClosed: the replica is closed or closing.
 	ErrClosed = errors.New("the replica is closed")
-	// ErrAbandoned: the replica closed or failed while the command was with Raft.
-	ErrAbandoned = errors.New("the replica stopped while the command was under way")
+	// ErrAbandoned: the replica closed or failed after passing the command to Raft.
+	ErrAbandoned = errors.New("the replica stopped while the command was in flight")
 )
 
-// ProposalStatusOf classifies an error of Propose or ProposeLazy. A command that the
-// state machine rejects is no error but a Result. What is not known for sure
-// to be out of every log is Unknown.
+// ProposalStatusOf classifies a proposal's error. It returns NotApplied only if no log can contain the command.
 func ProposalStatusOf(err error) ProposalStatus {
 	if err == nil {
 		return Applied
 	}
-	for _, sure := range []error{
-		// Refused by Raft's main loop before it wrote anything.
+	for _, rejection := range []error{
+		// Rejected by Raft's main loop before it wrote anything.
 		raft.ErrNotLeader, raft.ErrEnqueueTimeout, raft.ErrLeadershipTransferInProgress,
-		// Refused here, before Raft saw it.
+		// Rejected here, before Raft saw it.
 		ErrNotLeading, ErrQueueFull, ErrTooLarge, ErrUnencodable, ErrClosed,
 	} {
-		if errors.Is(err, sure) {
+		if errors.Is(err, rejection) {
 			return NotApplied
 		}
 	}

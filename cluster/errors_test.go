@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-func TestOutcomeOf(t *testing.T) {
+func TestProposalStatusOf(t *testing.T) {
 	for _, tc := range []struct {
 		err  error
 		want ProposalStatus
@@ -30,12 +30,12 @@ func TestOutcomeOf(t *testing.T) {
 		{ErrAbandoned, Unknown},
 		{context.Canceled, Unknown},
 		{context.DeadlineExceeded, Unknown},
-		{fmt.Errorf("the command is under way: %w", context.DeadlineExceeded), Unknown},
-		{errors.New("node is not the leader"), Unknown}, // only the error itself counts, not its words
+		{fmt.Errorf("the command is in flight: %w", context.DeadlineExceeded), Unknown},
+		{errors.New("node is not the leader"), Unknown}, // errors are matched by identity, not by text
 	} {
 		t.Run(fmt.Sprint(tc.err), func(t *testing.T) {
 			if got := ProposalStatusOf(tc.err); got != tc.want {
-				t.Errorf("%v, should be %v", got, tc.want)
+				t.Errorf("%v, want %v", got, tc.want)
 			}
 		})
 	}

@@ -7,9 +7,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// failure is the end of a replica: the first error that must stop the process
-// (P15). While the replica is being opened the error is returned by Open;
-// afterwards it is logged and handed to Config.Fatal.
+// failure holds a replica's first fatal error (P15). During Open, the error is returned to the caller;
+// afterwards it is logged and passed to Config.Fatal.
 type failure struct {
 	log   hclog.Logger
 	fatal func(error)
@@ -24,7 +23,7 @@ func newFailure(log hclog.Logger, fatal func(error)) *failure {
 	return &failure{log: log, fatal: fatal, dead: make(chan struct{})}
 }
 
-// serve ends the opening phase, unless it failed already.
+// serve marks the end of Open, or returns the error that has occurred so far.
 func (f *failure) serve() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -32,9 +31,8 @@ func (f *failure) serve() error {
 	return f.err
 }
 
-// report notes the first error and stops the process if the replica serves.
-// It reports whether the caller may still return to the code that called it,
-// which is so only while the replica is being opened.
+// report records the first error and, once Open has completed, calls Config.Fatal. It reports whether Open is
+// still running.
 func (f *failure) report(err error) (opening bool) {
 	f.mu.Lock()
 	first := f.err == nil
@@ -44,19 +42,15 @@ func (f *failure) report(err error) (opening bool) {
 	}
 	serving := f.serving
 	f.mu.Unlock()
-	if !serving {
-		return true
-	}
-	if first {
-		f.log.Error("this node stops", "error", err)
+	if serving && first {
+		f.log.Error("fatal error; this node exits", "error", err)
 		f.fatal(err)
 	}
-	return false
+	return !serving
 }
 
-// stop reports err and, once the replica serves, does not return: code that
-// met a broken file must not go on, even where Config.Fatal comes back.
-// Deferred functions of the goroutine still run.
+// stop reports err. Once Open has completed, it exits the goroutine even if Config.Fatal returns, because the
+// caller must not continue with a broken file. Deferred functions still run.
 func (f *failure) stop(err error) {
 	if !f.report(err) {
 		runtime.Goexit()

@@ -22,17 +22,16 @@ import (
 // A leader that closes no connection is detected by the heartbeat timeout.
 
 const (
-	// firstAsk and askPause pace the questions to the others, who may learn of the
-	// loss a little later.
-	firstAsk, askPause = 2 * time.Millisecond, 20 * time.Millisecond
-	// turnPause is how much later than the one before it, by name, a node asks.
-	turnPause = 20 * time.Millisecond
-	// losses is the capacity of the queue of lost peers.
-	losses = 4
+	// Pre-vote requests are retried with backoff, because other nodes may notice the loss slightly later.
+	minPreVoteDelay, maxPreVoteDelay = 2 * time.Millisecond, 20 * time.Millisecond
+	// staggerDelay separates the campaigns of successive nodes, ordered by id.
+	staggerDelay = 20 * time.Millisecond
+	// lostPeerQueue is the capacity of Replica.lost.
+	lostPeerQueue = 4
 )
 
-// lostPeer is called when the last connection from a peer has ended.
-func (r *Replica) lostPeer(id string) {
+// onLost is called when the last connection from a peer has closed.
+func (r *Replica) onLost(id string) {
 	select {
 	case r.lost <- id:
 	default: // the heartbeat timeout detects it
@@ -45,8 +44,7 @@ func (r *Replica) watchLostPeers() {
 		select {
 		case id := <-r.lost:
 			if r.replaceLeader(id) {
-				// A leader that restarts all the time is not replaced more often than
-				// by the election timeout.
+				// Limit fast elections to one per election timeout, in case a leader is in a crash loop.
 				r.sleep(r.cfg.Election)
 			}
 		case <-r.closing:
@@ -63,54 +61,52 @@ type lostLeader struct {
 	leader, address string
 }
 
-// isCurrent reports whether this node still follows the lost leader, or none, in
-// the same term.
-func (r *Replica) isCurrent(s lostLeader) bool {
+// isCurrent reports whether this node is still a follower in the lost leader's term and has no other leader.
+func (r *Replica) isCurrent(lost lostLeader) bool {
 	running := r.raft.Load()
-	_, leader := running.LeaderWithID()
-	return running.State() == raft.Follower && (leader == "" || string(leader) == s.leader) && running.CurrentTerm() == s.term
+	leader := r.LeaderID()
+	return running.State() == raft.Follower && (leader == "" || leader == lost.leader) && running.CurrentTerm() == lost.term
 }
 
-// replaceLeader starts an election if the peer was the leader and is gone. It reports whether it was.
+// replaceLeader reports whether the peer is the leader and has exited. If so, it tries to start an election.
 func (r *Replica) replaceLeader(id string) bool {
 	running := r.raft.Load()
 	term := running.CurrentTerm()
 	address, leader := running.LeaderWithID()
-	s := lostLeader{term: term, leader: id, address: string(address)}
-	if string(leader) != id || !r.isCurrent(s) || !r.isGone(s) {
+	lost := lostLeader{term: term, leader: id, address: string(address)}
+	if string(leader) != id || !r.isCurrent(lost) || !r.isGone(lost) {
 		return false
 	}
 	others := slices.DeleteFunc(r.members(), func(p Peer) bool { return p.ID == id })
 	rank := slices.IndexFunc(others, func(p Peer) bool { return p.ID == r.cfg.NodeID })
-	r.cfg.Logger.Info("the leader is gone: no connection from it is left, and its address refuses them", "node", r.cfg.NodeID, "leader", id, "term", term)
+	r.cfg.Logger.Info("the leader is gone: its connections closed and its address refuses new ones", "node", r.cfg.NodeID, "leader", id, "term", term)
 	if err := r.trans.ForgetLeader(term); err != nil {
 		r.cfg.Logger.Debug("cannot make Raft forget the lost leader", "leader", id, "error", err)
 		return true
 	}
-	// Two candidates at the same time would each vote for themselves. So the nodes ask one after the other.
-	r.sleep(time.Duration(rank) * turnPause)
-	for began, pause := time.Now(), firstAsk; time.Since(began) < r.cfg.Election && r.isCurrent(s); pause = min(2*pause, askPause) {
-		if r.wouldElect(s) {
-			r.beginElection(s)
+	// Stagger the nodes, because simultaneous candidates would split the vote.
+	r.sleep(time.Duration(rank) * staggerDelay)
+	for start, delay := time.Now(), minPreVoteDelay; time.Since(start) < r.cfg.Election && r.isCurrent(lost); delay = min(2*delay, maxPreVoteDelay) {
+		if r.wouldElect(lost) {
+			r.campaign(lost)
 			break
 		}
-		if !r.sleep(pause) {
+		if !r.sleep(delay) {
 			break
 		}
 	}
 	return true
 }
 
-// isGone reports whether the leader's address refuses connections. A machine that does not
-// answer at all may only be cut off from this one.
-func (r *Replica) isGone(s lostLeader) bool {
-	err := r.trans.Probe(s.address, r.cfg.Heartbeat)
+// isGone reports whether the leader's address refuses connections. A timeout may be only a partition.
+func (r *Replica) isGone(lost lostLeader) bool {
+	err := r.trans.Probe(lost.address, r.cfg.Heartbeat)
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF)
 }
 
 // wouldElect asks the other nodes for their pre-votes and reports whether a majority grants them.
 // It asks in the lost leader's term, so a node that takes part in a newer election refuses.
-func (r *Replica) wouldElect(s lostLeader) bool {
+func (r *Replica) wouldElect(lost lostLeader) bool {
 	stats := r.raft.Load().Stats()
 	last, err1 := strconv.ParseUint(stats["last_log_index"], 10, 64)
 	lastTerm, err2 := strconv.ParseUint(stats["last_log_term"], 10, 64)
@@ -119,54 +115,52 @@ func (r *Replica) wouldElect(s lostLeader) bool {
 	}
 	members := r.members()
 	granted := make(chan bool, len(members))
-	asked := 0
+	pending := 0
 	for _, p := range members {
-		if p.ID == r.cfg.NodeID || p.ID == s.leader {
+		if p.ID == r.cfg.NodeID || p.ID == lost.leader {
 			continue
 		}
-		asked++
+		pending++
 		r.tasks.Go(func() {
 			var resp raft.RequestPreVoteResponse
 			err := r.trans.RequestPreVote(raft.ServerID(p.ID), raft.ServerAddress(p.Address), &raft.RequestPreVoteRequest{
 				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(r.cfg.NodeID), Addr: []byte(r.trans.LocalAddr())},
-				Term:      s.term, LastLogIndex: last, LastLogTerm: lastTerm,
+				Term:      lost.term, LastLogIndex: last, LastLogTerm: lastTerm,
 			}, &resp)
 			granted <- err == nil && resp.Granted
 		})
 	}
-	patience := time.NewTimer(r.cfg.Election)
-	defer patience.Stop()
-	enough := len(members)/2 + 1
+	timeout := time.NewTimer(r.cfg.Election)
+	defer timeout.Stop()
+	quorum := len(members)/2 + 1
 	votes := 1
-	for ; asked > 0 && votes < enough; asked-- {
+	for ; pending > 0 && votes < quorum; pending-- {
 		select {
 		case yes := <-granted:
 			if yes {
 				votes++
 			}
-		case <-patience.C:
+		case <-timeout.C:
 			return false
 		case <-r.closing:
 			return false
 		}
 	}
-	return votes >= enough
+	return votes >= quorum
 }
 
-// beginElection makes this node a candidate, by Raft's message for a leadership transfer.
-// In a transfer, voters leave the leader that they follow; RequestVote clears that flag
-// for this election.
-func (r *Replica) beginElection(s lostLeader) {
-	if !r.isCurrent(s) {
+// campaign makes this node a candidate, unless another election has started.
+func (r *Replica) campaign(lost lostLeader) {
+	if !r.isCurrent(lost) {
 		return
 	}
-	r.cfg.Logger.Info("the others would vote for this node: it begins an election", "node", r.cfg.NodeID, "term", s.term+1)
-	if err := r.trans.Campaign(s.term + 1); err != nil {
-		r.cfg.Logger.Debug("no election was begun", "term", s.term+1, "error", err)
+	r.cfg.Logger.Info("won the pre-vote; starting an election", "node", r.cfg.NodeID, "term", lost.term+1)
+	if err := r.trans.Campaign(lost.term + 1); err != nil {
+		r.cfg.Logger.Debug("cannot start an election", "term", lost.term+1, "error", err)
 	}
 }
 
-// sleep waits for d, or reports false if the replica ends.
+// sleep waits for d and returns true, or returns false as soon as the replica stops.
 func (r *Replica) sleep(d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()

@@ -2,40 +2,44 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/hashicorp/raft"
 )
 
-// longTimeout is longer than what a test waits for, unless several nodes stood for
-// election at once and none was elected: then only this timeout ends the term.
+// longTimeout is much longer than a fast election. It is below waitLimit, because only a timeout resolves a
+// split vote.
 const longTimeout = 20 * time.Second
 
-// unhurried is for a busy machine: the leader steps down if it is not answered for Lease, which
-// cannot be changed later, and it is probed for Heartbeat.
-func unhurried(cfg *Config) {
+// stableLeader sets timeouts with which a loaded machine keeps its leader. Lease cannot be raised later.
+func stableLeader(cfg *Config) {
 	cfg.Heartbeat, cfg.Election, cfg.Lease = 2*time.Second, 2*time.Second, 2*time.Second
 }
 
-// raiseTimeouts raises those of the running nodes to longTimeout.
+// raiseTimeouts raises the nodes' timeouts to longTimeout. The leader keeps its heartbeat timeout, from which
+// Raft derives the interval of the heartbeats that renew the lease.
 func (c *testCluster) raiseTimeouts() {
 	c.t.Helper()
 	for _, node := range c.nodes {
 		running := node.replica.raft.Load()
-		now := running.ReloadableConfig()
-		now.HeartbeatTimeout, now.ElectionTimeout = longTimeout, longTimeout
-		if err := running.ReloadConfig(now); err != nil {
-			c.t.Fatal(err)
+		timeouts := running.ReloadableConfig()
+		timeouts.ElectionTimeout = longTimeout
+		if running.State() != raft.Leader {
+			timeouts.HeartbeatTimeout = longTimeout
 		}
+		check(c.t, running.ReloadConfig(timeouts))
 	}
 	c.announce("long timeouts")
 	c.converged()
 }
 
-// others are the nodes that do not lead.
+// others returns all nodes except leader.
 func (c *testCluster) others(leader *testNode) (list []*testNode) {
 	for _, node := range c.nodes {
 		if node != leader {
@@ -45,17 +49,14 @@ func (c *testCluster) others(leader *testNode) (list []*testNode) {
 	return list
 }
 
-// TestKilledLeaderIsSucceededAtOnce, since its connections closed.
-func TestKilledLeaderIsSucceededAtOnce(t *testing.T) {
+// Followers start an election as soon as the leader's connections close.
+func TestKilledLeaderIsReplacedImmediately(t *testing.T) {
 	for _, size := range []int{3, 5} {
 		t.Run(fmt.Sprint(size, " nodes"), func(t *testing.T) {
-			c := newTestCluster(t, size)
-			for _, node := range c.nodes {
-				node.config = unhurried
-				c.start(node)
-			}
-			before := c.announce("before").Term
+			c := startedCluster(t, size, stableLeader)
+			c.announce("first")
 			c.raiseTimeouts()
+			before := c.announce("before").Term
 			c.kill(c.leader())
 			killed := time.Now()
 			eventually(t, "an election", func() bool {
@@ -67,7 +68,7 @@ func TestKilledLeaderIsSucceededAtOnce(t *testing.T) {
 				return false
 			})
 			if waited := time.Since(killed); waited >= longTimeout {
-				t.Errorf("the first election began after %v, by a timeout", waited)
+				t.Errorf("the first election started after %v, so a timeout triggered it", waited)
 			}
 			c.announce("after")
 			c.converged()
@@ -75,31 +76,31 @@ func TestKilledLeaderIsSucceededAtOnce(t *testing.T) {
 	}
 }
 
-// TestFollowerThatLostItsConnectionsDisturbsNobody, even if it takes the leader
-// for dead: the other follower knows better.
-func TestFollowerThatLostItsConnectionsDisturbsNobody(t *testing.T) {
+// A follower that wrongly considers the leader dead cannot depose it: the other follower refuses the pre-vote.
+func TestDisconnectedFollowerCannotDeposeLeader(t *testing.T) {
 	c := newTestCluster(t, 3)
 	var refuse atomic.Pointer[link]
 	var refused atomic.Int64
 	for _, node := range c.nodes {
 		node.config = func(cfg *Config) {
+			stableLeader(cfg)
 			dial := cfg.Dial
 			cfg.Dial = func(ctx context.Context, address string) (net.Conn, error) {
 				if l := refuse.Load(); l != nil && l.from == node.id && c.idAt(address) == l.to {
 					refused.Add(1)
-					return nil, fmt.Errorf("the test: %w", syscall.ECONNREFUSED)
+					return nil, fmt.Errorf("injected: %w", syscall.ECONNREFUSED)
 				}
 				return dial(ctx, address)
 			}
 		}
 		c.start(node)
 	}
-	led := c.announce("before").Term
+	before := c.announce("before").Term
 	leader := c.leader()
 	c.converged()
 	follower := c.others(leader)[0]
 	refuse.Store(&link{from: follower.id, to: leader.id})
-	for range 6 {
+	for range 2 { // each round requests pre-votes for a whole election timeout
 		tried := refused.Load()
 		eventually(t, "probe of a leader that seems to be gone", func() bool {
 			c.reset(link{from: leader.id, to: follower.id})
@@ -107,45 +108,37 @@ func TestFollowerThatLostItsConnectionsDisturbsNobody(t *testing.T) {
 		})
 		eventually(t, "leader followed again", func() bool { return follower.replica.LeaderID() == leader.id })
 	}
-	if after := c.announce("after"); after.Term != led {
-		t.Errorf("term %d has become %d", led, after.Term)
+	if after := c.announce("after"); after.Term != before {
+		t.Errorf("the term changed from %d to %d", before, after.Term)
 	}
 	c.converged()
-	if term := follower.replica.raft.Load().CurrentTerm(); term != led {
-		t.Errorf("term %d at the follower, %d at the leader", term, led)
+	if term := follower.replica.raft.Load().CurrentTerm(); term != before {
+		t.Errorf("term %d at the follower, %d at the leader", term, before)
 	}
 }
 
-// TestLeaderThatListensIsNotSucceeded, though no connection from it is left.
-func TestLeaderThatListensIsNotSucceeded(t *testing.T) {
-	c := newTestCluster(t, 3)
-	for _, node := range c.nodes {
-		node.config = unhurried
-		c.start(node)
-	}
-	led := c.announce("before").Term
+// A leader that still accepts connections is not replaced when its connections are reset.
+func TestReachableLeaderIsNotReplaced(t *testing.T) {
+	c := startedCluster(t, 3, stableLeader)
+	before := c.announce("before").Term
 	leader := c.leader()
 	c.raiseTimeouts()
 	for range 20 {
 		for _, node := range c.others(leader) {
 			c.reset(link{from: leader.id, to: node.id})
 			if node.replica.replaceLeader(leader.id) {
-				t.Errorf("%s takes a leader for gone that listens", node.id)
+				t.Errorf("%s considers a reachable leader gone", node.id)
 			}
 		}
 	}
-	if after := c.announce("after").Term; after != led {
-		t.Errorf("term %d has become %d", led, after)
+	if after := c.announce("after").Term; after != before {
+		t.Errorf("the term changed from %d to %d", before, after)
 	}
 }
 
-// TestPreVotes: a node that follows a leader refuses, and so does one with a longer log.
+// A node refuses a pre-vote if it follows a leader or has a longer log.
 func TestPreVotes(t *testing.T) {
-	c := newTestCluster(t, 3)
-	for _, node := range c.nodes {
-		node.config = unhurried
-		c.start(node)
-	}
+	c := startedCluster(t, 3, stableLeader)
 	c.announce("before")
 	c.raiseTimeouts()
 	leader := c.leader()
@@ -156,18 +149,18 @@ func TestPreVotes(t *testing.T) {
 	c.isolate(b, false)
 	s := lostLeader{term: a.replica.raft.Load().CurrentTerm(), leader: leader.id}
 	if a.replica.wouldElect(s) {
-		t.Error("b votes while it has a leader")
+		t.Error("b granted its pre-vote while it has a leader")
 	}
-	for _, node := range []*testNode{a, b} {
-		if node.replica.trans.ForgetLeader(s.term) != nil || node.replica.LeaderID() != "" {
-			t.Fatalf("%s follows %q", node.id, node.replica.LeaderID())
-		}
-	}
-	if !a.replica.wouldElect(s) || b.replica.wouldElect(s) {
-		t.Error("the longer log must win")
+	// Retry, because the transport's pool may still hold connections that isolate has closed.
+	eventually(t, "b's pre-vote for the longer log", func() bool {
+		check(t, errors.Join(a.replica.trans.ForgetLeader(s.term), b.replica.trans.ForgetLeader(s.term)))
+		return a.replica.LeaderID() == "" && b.replica.LeaderID() == "" && a.replica.wouldElect(s)
+	})
+	if b.replica.wouldElect(s) {
+		t.Error("a granted its pre-vote to a shorter log")
 	}
 	if term := a.replica.raft.Load().CurrentTerm(); term != s.term {
-		t.Errorf("term %d has become %d: to ask is not to elect", s.term, term)
+		t.Errorf("a pre-vote changed the term from %d to %d", s.term, term)
 	}
 }
 
@@ -183,27 +176,26 @@ func (c *testCluster) reset(l link) {
 	}
 }
 
-// TestIsolatedFollowerKeepsItsTerm: with pre-vote a node that cannot win does not
-// raise its term, so the leader stays when it returns.
+// With pre-vote, an isolated node does not raise its term, so it does not depose the leader when it returns.
 func TestIsolatedFollowerKeepsItsTerm(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("x")
-	c.allMet()
-	alone := c.follower()
+	c.waitHandshakes()
+	isolated := c.follower()
 	var tries atomic.Int64
 	c.onDial = func(from string) {
-		if from == alone.id {
+		if from == isolated.id {
 			tries.Add(1)
 		}
 	}
-	c.isolate(alone, true)
+	c.isolate(isolated, true)
 	eventually(t, "first campaign", func() bool { return tries.Load() > 0 })
-	term := alone.replica.Status().Term
+	term := isolated.replica.Status().Term
 	eventually(t, "several campaigns", func() bool { return tries.Load() >= 10 })
-	if got := alone.replica.Status().Term; got != term {
+	if got := isolated.replica.Status().Term; got != term {
 		t.Errorf("term %d, was %d", got, term)
 	}
-	c.isolate(alone, false)
+	c.isolate(isolated, false)
 	c.announce("y")
 	c.converged()
 }

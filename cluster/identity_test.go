@@ -17,38 +17,33 @@ func exists(path string) bool { _, err := os.Lstat(path); return err == nil }
 // wipe gives a stopped node an empty data directory.
 func wipe(t *testing.T, node *testNode) {
 	t.Helper()
-	if err := os.RemoveAll(node.dir); err != nil {
-		t.Fatal(err)
-	}
+	check(t, os.RemoveAll(node.dir))
 }
 
 func TestWipedNodeIsRefusedAtStart(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("x")
-	c.allMet()
+	c.waitHandshakes()
 	node := c.nodes[1]
 	c.kill(node)
 	wipe(t, node)
 	wantError(t, c.tryStart(node), "wiped or replaced", "must not", "delete everything in this node's data directory")
 	if path := filepath.Join(node.dir, datadir.LogFile); exists(path) {
 		store, err := logstore.Open(path, 0, &logstore.Watchdog{Deadline: time.Minute}, newMetrics().sync)
-		if err != nil {
-			t.Fatal(err)
-		}
+		check(t, err)
 		defer store.Close()
 		if last, err := store.LastIndex(); err != nil || last != 0 {
 			t.Errorf("the refused node bootstrapped: last index %d, %v", last, err)
 		}
 	}
-	c.announce("the others go on")
+	c.announce("the majority continues")
 }
 
-// TestWipedNodeThatStartsAlone cannot ask another node at its start; it is found out
-// by the first connection, before a vote.
+// A wiped node that starts while its peers are down is detected by the first handshake, before it can vote.
 func TestWipedNodeThatStartsAlone(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("x")
-	c.allMet()
+	c.waitHandshakes()
 	for _, node := range c.nodes {
 		c.kill(node)
 	}
@@ -56,7 +51,7 @@ func TestWipedNodeThatStartsAlone(t *testing.T) {
 	wipe(t, wiped)
 	c.start(wiped)
 	c.start(c.nodes[1])
-	err := <-wiped.fatal
+	err := receive(t, wiped.fatal)
 	wantError(t, err, `node "n1" must not run`, "wiped or replaced", "delete everything in this node's data directory")
 	c.kill(wiped)
 	c.start(c.nodes[2])
@@ -67,8 +62,7 @@ func TestWipedNodeThatStartsAlone(t *testing.T) {
 	}
 }
 
-// TestNodeOfAnotherCluster: two clusters had the same addresses, and one node
-// comes back with the data of the other cluster.
+// Two clusters used the same addresses, and one node restarts with the data of the first cluster.
 func TestNodeOfAnotherCluster(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("first cluster")
@@ -89,17 +83,12 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 	stray := c.nodes[0]
 	c.kill(stray)
 	stray.dir = first[stray.id]
-	if err := c.tryStart(stray); err != nil {
-		t.Fatal(err) // it has a log, so it is found out by talking only
-	}
-	err := <-stray.fatal
-	wantError(t, err, `node "n1" must not run`, "belongs to cluster", "correct --peers or --data-dir")
-	c.kill(stray)
-	c.announce("the others go on")
+	c.mustNotRun(stray, `node "n1" must not run`, "belongs to cluster", "correct --peers or --data-dir")
+	c.announce("the majority continues")
 	for _, node := range c.nodes[1:] {
 		select {
 		case err := <-node.fatal:
-			t.Errorf("%s let itself be stopped by a stray node: %v", node.id, err)
+			t.Errorf("%s was stopped by a node of another cluster: %v", node.id, err)
 		default:
 		}
 		if announced(node.replica)["first cluster"] {
@@ -108,10 +97,10 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 	}
 }
 
-// allMet waits until every node has every other one's incarnation on record.
-func (c *testCluster) allMet() {
+// waitHandshakes waits until every node has recorded the incarnations of all its peers.
+func (c *testCluster) waitHandshakes() {
 	c.t.Helper()
-	eventually(c.t, "meeting of all nodes", func() bool {
+	eventually(c.t, "handshakes between all nodes", func() bool {
 		for _, node := range c.nodes {
 			for _, p := range c.peers {
 				if p.ID != node.id && node.replica.dir.Peer(p.ID).Incarnation == "" {
@@ -123,7 +112,7 @@ func (c *testCluster) allMet() {
 	})
 }
 
-// TestRenumberedNodes: nodes whose addresses have all changed are told how to go on.
+// If all addresses have changed, the error explains how to recover.
 func TestRenumberedNodes(t *testing.T) {
 	c := startedCluster(t, 3)
 	node := c.nodes[0]

@@ -14,26 +14,24 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Leadership is one stretch of leading, from its barrier on.
+// Leadership is one period in which this node leads. It starts when the barrier is applied.
 type Leadership struct {
-	// Term and Index are of the Establish entry. It is applied here, and so is
-	// everything that any earlier leader committed.
+	// Term and Index identify the Establish entry. This node has applied it and all earlier entries.
 	Term, Index uint64
-	// Continued: the leadership before this one, of this process, had the same
-	// term. That happens when a loss was noticed only after leadership was won
-	// again. What is unique within a term must then be carried on, not begun anew.
+	// Continued means that this process's previous leadership had the same term. This happens when a loss is
+	// noticed only after reelection. Counters that are unique per term must then continue, not restart.
 	Continued bool
 
-	began time.Time
+	start time.Time
 }
 
-// leadershipState is what others ask about the running leadership.
+// leadershipState publishes the current leadership to other goroutines.
 type leadershipState struct {
 	running sync.Mutex // held by RunLeadership
-	last    bool       // what LeaderCh said last; guarded by running
+	elected bool       // the latest value from Raft's LeaderCh; guarded by running
 
-	mu       sync.Mutex // guards what follows
-	now      Leadership
+	mu       sync.Mutex // guards the fields below
+	latest   Leadership
 	leads    bool
 	lastTerm uint64
 }
@@ -41,41 +39,37 @@ type leadershipState struct {
 func (s *leadershipState) current() (Leadership, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.now, s.leads
+	return s.latest, s.leads
 }
 
-func (s *leadershipState) begin(l *Leadership) {
+func (s *leadershipState) set(l *Leadership) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l.Continued, l.began = l.Term == s.lastTerm, time.Now()
-	s.now, s.leads, s.lastTerm = *l, true, l.Term
+	l.Continued, l.start = l.Term == s.lastTerm, time.Now()
+	s.latest, s.leads, s.lastTerm = *l, true, l.Term
 }
 
-func (s *leadershipState) end() {
+func (s *leadershipState) clear() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.leads = false
 }
 
-// errLeadershipEnded ends an attempt to lead; RunLeadership goes on.
+// errLeadershipEnded means that leadership changed before the barrier was applied.
 var errLeadershipEnded = errors.New("leadership ended")
 
-// RunLeadership follows this node's leadership until ctx ends or the replica
-// closes, and returns why. Each time the node is elected it passes the
-// barrier, opens the proposer and calls lead. When leadership ends it cancels
-// lead's context, refuses what is queued, waits for lead to return and for the
-// entry under way to be answered: never do two leaderships overlap. lead must not
-// return before its context ends.
-//
-// One call at a time.
+// RunLeadership calls lead for each leadership of this node, until ctx is done or the replica stops, and returns
+// the cause. After each election it applies the barrier, enables proposals and calls lead. When leadership ends,
+// it cancels lead's context, rejects queued commands, and waits for lead and for the entry in flight, so
+// leaderships never overlap. lead must not return before its context is done. Concurrent calls fail.
 func (r *Replica) RunLeadership(ctx context.Context, lead func(ctx context.Context, l Leadership)) error {
 	s := &r.leadership
 	if !s.running.TryLock() {
-		return errors.New("RunLeadership runs already")
+		return errors.New("RunLeadership is already running")
 	}
 	defer s.running.Unlock()
 	for {
-		if !s.last {
+		if !s.elected {
 			if err := r.nextChange(ctx); err != nil {
 				return err
 			}
@@ -87,15 +81,15 @@ func (r *Replica) RunLeadership(ctx context.Context, lead func(ctx context.Conte
 	}
 }
 
-// nextChange waits for the next leadership change that Raft reports and keeps it in last.
+// nextChange waits for Raft's next leadership change and stores it in leadership.elected.
 func (r *Replica) nextChange(ctx context.Context) error {
 	select {
-	case r.leadership.last = <-r.changes:
+	case r.leadership.elected = <-r.changes:
 		return nil
 	default:
 	}
 	select {
-	case r.leadership.last = <-r.changes:
+	case r.leadership.elected = <-r.changes:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("leadership: %w", ctx.Err())
@@ -106,8 +100,7 @@ func (r *Replica) nextChange(ctx context.Context) error {
 	}
 }
 
-// leadOnce leads until Raft reports the next change: false is a loss, true a loss and
-// another election that were noticed together.
+// leadOnce leads until Raft reports the next change: false is a loss, true is a loss followed by a reelection.
 func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leadership)) error {
 	l, err := r.establish(ctx)
 	if errors.Is(err, errLeadershipEnded) {
@@ -116,8 +109,8 @@ func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leade
 	if err != nil {
 		return err
 	}
-	r.leadership.begin(&l)
-	r.proposer.begin(l.Term)
+	r.leadership.set(&l)
+	r.proposer.enable(l.Term)
 	r.cfg.Logger.Info("leading", "node", r.cfg.NodeID, "term", l.Term, "index", l.Index, "continued", l.Continued)
 
 	leading, cancel := context.WithCancel(ctx)
@@ -128,32 +121,32 @@ func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leade
 	}()
 	err = r.nextChange(ctx)
 	cancel()
-	r.leadership.end()
-	r.proposer.end()
+	r.leadership.clear()
+	r.proposer.disable()
 	<-ended
-	// Every way out of an entry is bounded, so this needs no context of its own.
-	settled := r.proposer.settled(context.Background())
+	// The entry completes, fails or is abandoned in bounded time, so this needs no deadline.
+	idleErr := r.proposer.waitIdle(context.Background())
 	r.cfg.Logger.Info("no longer leading", "node", r.cfg.NodeID, "term", l.Term)
-	return errors.Join(err, settled)
+	return errors.Join(err, idleErr)
 }
 
-// establish passes the barrier: an entry of this leadership that, once it is
-// applied, proves that everything before it is, and tells the term.
+// establish proposes the barrier and waits until it is applied, which implies that all earlier entries are
+// applied. The result also provides the term.
 func (r *Replica) establish(ctx context.Context) (Leadership, error) {
 	node := &fsmpb.NodeAddress{Id: r.cfg.NodeID, RpcAddress: r.cfg.RPCAddress, HttpAddress: r.cfg.HTTPAddress}
 	entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{{Kind: &fsmpb.Command_Establish{
-		// Only the first Establish ever makes its candidate the cluster's id.
+		// Only the cluster's first Establish sets the cluster id; later ids are ignored.
 		Establish: &fsmpb.Establish{ClusterId: datadir.RandomID(), Node: node},
 	}}})
 	if err != nil {
 		return Leadership{}, fmt.Errorf("establish leadership: %w", err)
 	}
-	for began := time.Now(); ; {
+	for start := time.Now(); ; {
 		results, err := r.submit(ctx, entry)
 		if err == nil && len(results) == 1 {
 			return Leadership{Term: results[0].Term, Index: results[0].Index}, nil
 		}
-		if errors.Is(err, raft.ErrLeadershipTransferInProgress) && time.Since(began) > transferChecks*r.cfg.Election {
+		if errors.Is(err, raft.ErrLeadershipTransferInProgress) && time.Since(start) > transferChecks*r.cfg.Election {
 			return Leadership{}, r.stopStuck()
 		}
 		if err := r.afterFailedBarrier(ctx, err); err != nil {
@@ -162,7 +155,7 @@ func (r *Replica) establish(ctx context.Context) (Leadership, error) {
 	}
 }
 
-// afterFailedBarrier returns nil if the barrier is to be tried again.
+// afterFailedBarrier waits and returns nil if the barrier should be retried.
 func (r *Replica) afterFailedBarrier(ctx context.Context, cause error) error {
 	lost := errors.Is(cause, raft.ErrNotLeader) || errors.Is(cause, raft.ErrLeadershipLost)
 	r.cfg.Logger.Warn("leadership not established", "node", r.cfg.NodeID, "error", cause)
@@ -174,7 +167,7 @@ func (r *Replica) afterFailedBarrier(ctx context.Context, cause error) error {
 	}
 	switch err := r.nextChange(wait); {
 	case err == nil:
-		return errLeadershipEnded // last says whether another has begun
+		return errLeadershipEnded // leadership.elected shows whether the node was reelected
 	case ctx.Err() == nil && errors.Is(err, context.DeadlineExceeded):
 		return nil
 	default:
@@ -182,18 +175,17 @@ func (r *Replica) afterFailedBarrier(ctx context.Context, cause error) error {
 	}
 }
 
-// submitBatch is the proposer's way to Raft. The callers' contexts end their
-// own waits; an entry that was handed over is waited for to its end.
+// submitBatch submits and measures the proposer's entry. It ignores the callers' contexts.
 func (r *Replica) submitBatch(entry []byte) ([]fsm.Result, error) {
-	began := time.Now()
+	start := time.Now()
 	results, err := r.submit(context.Background(), entry)
-	elapsed := time.Since(began)
+	elapsed := time.Since(start)
 	if err == nil {
 		r.metrics.apply.Observe(elapsed.Seconds())
 		r.metrics.batch.Observe(float64(len(results)))
 	}
 	if elapsed > r.cfg.Election {
-		r.cfg.Logger.Warn("a log entry took long", "elapsed", elapsed, "bytes", len(entry))
+		r.cfg.Logger.Warn("slow log entry", "elapsed", elapsed, "bytes", len(entry))
 	}
 	return results, err
 }

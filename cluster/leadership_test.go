@@ -7,30 +7,31 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+
+	"github.com/hashicorp/raft"
 )
 
-// TestLostLeadership: what is under way is unknown, what comes later is not
-// applied, and the old leader's work ends before it can lead again.
+// When leadership is lost, the entry in flight has status Unknown and later proposals have NotApplied.
 func TestLostLeadership(t *testing.T) {
 	c := startedCluster(t, 3)
 	var old *testNode
 	var term uint64
-	eventually(t, "loss with an entry under way", func() bool {
+	eventually(t, "loss with an entry in flight", func() bool {
 		term = c.announce("x").Term
 		old = c.leader()
 		c.isolate(old, true)
-		_, err := old.replica.Propose(t.Context(), announcement("cut off"))
-		if errors.Is(err, ErrNotLeading) {
-			c.isolate(old, false) // it had lost leadership by itself
+		_, err := old.replica.Propose(limited(t), announcement("cut off"))
+		if errors.Is(err, ErrNotLeading) || errors.Is(err, raft.ErrNotLeader) {
+			c.isolate(old, false) // the node was deposed before the proposal
 			return false
 		}
 		if err == nil || ProposalStatusOf(err) != Unknown {
-			t.Errorf("under way when leadership was lost: %v (%v)", err, ProposalStatusOf(err))
+			t.Errorf("in flight when leadership was lost: %v (%v)", err, ProposalStatusOf(err))
 		}
 		return true
 	})
 	eventually(t, "end of the leadership", func() bool { _, leads := old.replica.leadership.current(); return !leads })
-	if _, err := old.replica.Propose(t.Context(), announcement("late")); ProposalStatusOf(err) != NotApplied || !errors.Is(err, ErrNotLeading) {
+	if _, err := old.replica.Propose(limited(t), announcement("late")); ProposalStatusOf(err) != NotApplied || !errors.Is(err, ErrNotLeading) {
 		t.Errorf("after leadership was lost: %v (%v)", err, ProposalStatusOf(err))
 	}
 	if r := c.announce("elsewhere"); r.Term <= term {
@@ -44,15 +45,13 @@ func TestLostLeadership(t *testing.T) {
 	}
 }
 
-// TestLeadershipsNeverOverlap, also not if the old one's work is slow to end.
+// Leaderships do not overlap, even if the old one is slow to return.
 func TestLeadershipsNeverOverlap(t *testing.T) {
 	c := newTestCluster(t, 1)
 	node := c.nodes[0]
 	r, err := Open(c.config(node))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer r.Close(t.Context())
+	check(t, err)
+	defer r.Close(limited(t))
 	changes := make(chan bool, 1)
 	go func() { changes <- <-r.raft.Load().LeaderCh() }()
 	r.changes = changes
@@ -64,7 +63,7 @@ func TestLeadershipsNeverOverlap(t *testing.T) {
 	go func() {
 		done <- r.RunLeadership(ctx, func(ctx context.Context, l Leadership) {
 			if running.Add(1) > 1 {
-				t.Error("two leaderships at once")
+				t.Error("two leaderships overlap")
 			}
 			led <- l
 			<-ctx.Done()
@@ -72,37 +71,37 @@ func TestLeadershipsNeverOverlap(t *testing.T) {
 			running.Add(-1)
 		})
 	}()
-	first := <-led
+	first := receive(t, led)
 	if first.Continued || first.Term == 0 || first.Index == 0 {
 		t.Errorf("first leadership: %+v", first)
 	}
-	if _, err := r.Propose(t.Context(), announcement("first")); err != nil {
+	if _, err := r.Propose(limited(t), announcement("first")); err != nil {
 		t.Fatal(err)
 	}
-	changes <- true // lost and won again before it was noticed; the term happens to be the same
+	changes <- true // a loss and a reelection reported together, with an unchanged term
 	eventually(t, "refusal", func() bool {
-		_, err := r.Propose(t.Context(), announcement("between"))
+		_, err := r.Propose(limited(t), announcement("between"))
 		return errors.Is(err, ErrNotLeading)
 	})
 	release <- struct{}{}
-	second := <-led
+	second := receive(t, led)
 	if !second.Continued || second.Term != first.Term || second.Index <= first.Index {
 		t.Errorf("second leadership: %+v after %+v", second, first)
 	}
-	if _, err := r.Propose(t.Context(), announcement("second")); err != nil {
+	if _, err := r.Propose(limited(t), announcement("second")); err != nil {
 		t.Error(err)
 	}
-	if err := r.VerifyLeader(t.Context()); err != nil {
+	if err := r.VerifyLeader(limited(t)); err != nil {
 		t.Error(err)
 	}
 	cancel()
 	close(release)
-	if err := <-done; !errors.Is(err, context.Canceled) {
+	if err := receive(t, done); !errors.Is(err, context.Canceled) {
 		t.Errorf("RunLeadership: %v", err)
 	}
 }
 
-// TestBarrier: when lead is called, everything ever acknowledged is applied here.
+// When lead is called, the node has applied every acknowledged command.
 func TestBarrier(t *testing.T) {
 	c := startedCluster(t, 3)
 	for i := range 3 {
@@ -112,7 +111,7 @@ func TestBarrier(t *testing.T) {
 		c.kill(old)
 		now := c.leader()
 		if !announced(now.replica)[id] {
-			t.Errorf("round %d: the new leader leads without %q", i, id)
+			t.Errorf("round %d: the new leader has not applied %q", i, id)
 		}
 		c.start(old)
 	}
@@ -128,7 +127,7 @@ func TestVerifyLeader(t *testing.T) {
 		var callers sync.WaitGroup
 		for range 50 {
 			callers.Go(func() {
-				if leader.replica.VerifyLeader(t.Context()) == nil {
+				if leader.replica.VerifyLeader(limited(t)) == nil {
 					verified.Add(1)
 				}
 			})
@@ -137,10 +136,10 @@ func TestVerifyLeader(t *testing.T) {
 		return verified.Load() == 50
 	})
 	c.isolate(leader, true)
-	if err := leader.replica.VerifyLeader(t.Context()); err == nil {
+	if err := leader.replica.VerifyLeader(limited(t)); err == nil {
 		t.Error("a leader without a quorum verified itself")
 	}
 	eventually(t, "end of the leadership", func() bool {
-		return errors.Is(leader.replica.VerifyLeader(t.Context()), ErrNotLeading)
+		return errors.Is(leader.replica.VerifyLeader(limited(t)), ErrNotLeading)
 	})
 }

@@ -13,36 +13,35 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// machine is Raft's view of the fsm.Machine: it adds the lock that readers
-// need and ends the process on what cannot be understood.
+// machine adapts fsm.Machine to raft.FSM. It adds a lock for readers and treats undecodable input as fatal.
 type machine struct {
-	file string // raft.db, to be named in errors
-	dir  string // snapshots, likewise
+	file string // path of the log, for errors
+	dir  string // path of the snapshots, for errors
 	fail *failure
-	// belongs is called with the cluster id when an applied entry or a snapshot has told it.
-	belongs func(clusterID string)
-	// space is the room for snapshots.
+	// onClusterID is called when an entry or a snapshot sets the cluster id.
+	onClusterID func(clusterID string)
+	// space returns the disk space for snapshots.
 	space func() (datadir.Space, error)
 	log   hclog.Logger
 
-	mu       sync.RWMutex // guards what follows
+	mu       sync.RWMutex // guards the fields below
 	state    *fsm.Machine
 	index    uint64        // of the last entry applied
-	restores uint64        // snapshots taken over since the start
-	moved    chan struct{} // closed and replaced when index moves and a caller waits
+	restores uint64        // number of snapshots restored by this process
+	advanced chan struct{} // closed when index advances; nil if there are no waiters
 }
 
 var _ raft.FSM = (*machine)(nil)
 
-func newMachine(file, dir string, fail *failure, belongs func(string), log hclog.Logger) *machine {
+func newMachine(file, dir string, fail *failure, onClusterID func(string), log hclog.Logger) *machine {
 	return &machine{
-		file: file, dir: dir, fail: fail, belongs: belongs, log: log, state: fsm.New(),
+		file: file, dir: dir, fail: fail, onClusterID: onClusterID, log: log, state: fsm.New(),
 		space: func() (datadir.Space, error) { return datadir.DiskSpace(dir) },
 	}
 }
 
-// Apply implements raft.FSM: the answer is a []fsm.Result. It does not return
-// after an entry that cannot be applied, since the next one must not be.
+// Apply implements raft.FSM and returns a []fsm.Result. If the entry cannot be applied, Apply does not return,
+// because no later entry may be applied.
 func (m *machine) Apply(log *raft.Log) any {
 	results, err := m.apply(log)
 	if err != nil {
@@ -66,20 +65,20 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 	}
 	m.mu.Unlock()
 	if err != nil {
-		return nil, err //nolint:wrapcheck // Apply does
+		return nil, err
 	}
 	if id != before {
-		m.belongs(id)
+		m.onClusterID(id)
 	}
 	return results, nil
 }
 
-// advance is called with the lock held.
+// advance sets the applied index and wakes waiters. The caller holds mu.
 func (m *machine) advance(index uint64) {
 	m.index = index
-	if m.moved != nil {
-		close(m.moved)
-		m.moved = nil
+	if m.advanced != nil {
+		close(m.advanced)
+		m.advanced = nil
 	}
 }
 
@@ -90,7 +89,7 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 	return machineSnapshot{m.state.Snapshot(), m.space, m.log}, nil
 }
 
-// Restore implements raft.FSM: the new state is complete before the old one goes.
+// Restore implements raft.FSM. It replaces the state only after reading the whole snapshot.
 func (m *machine) Restore(r io.ReadCloser) error {
 	state, err := fsm.Restore(r)
 	if err != nil {
@@ -104,7 +103,7 @@ func (m *machine) Restore(r io.ReadCloser) error {
 	m.advance(state.Index())
 	m.mu.Unlock()
 	if id := state.ClusterID(); id != "" {
-		m.belongs(id)
+		m.onClusterID(id)
 	}
 	return nil
 }
@@ -121,21 +120,21 @@ func (m *machine) applied() (index, restores uint64) {
 	return m.index, m.restores
 }
 
-// wait returns when the entry at index is applied, or with ctx's error.
+// wait implements Replica.WaitApplied.
 func (m *machine) wait(ctx context.Context, index uint64) error {
 	for {
 		m.mu.Lock()
 		done := m.index >= index
-		if !done && m.moved == nil {
-			m.moved = make(chan struct{})
+		if !done && m.advanced == nil {
+			m.advanced = make(chan struct{})
 		}
-		moved := m.moved
+		advanced := m.advanced
 		m.mu.Unlock()
 		if done {
 			return nil
 		}
 		select {
-		case <-moved:
+		case <-advanced:
 		case <-ctx.Done():
 			return fmt.Errorf("wait for entry %d to be applied: %w", index, ctx.Err())
 		case <-m.fail.dead:
@@ -144,19 +143,17 @@ func (m *machine) wait(ctx context.Context, index uint64) error {
 	}
 }
 
-// machineSnapshot is the state at one index, to be written.
+// machineSnapshot adapts fsm.Snapshot to raft.FSMSnapshot.
 type machineSnapshot struct {
 	snapshot *fsm.Snapshot
 	space    func() (datadir.Space, error)
 	log      hclog.Logger
 }
 
-var _ raft.FSMSnapshot = machineSnapshot{}
-
 // Persist implements raft.FSMSnapshot.
 func (s machineSnapshot) Persist(sink raft.SnapshotSink) error {
 	if err := s.checkFreeSpace(); err != nil {
-		s.log.Error("no snapshot is taken, and the log grows instead: make room", "error", err)
+		s.log.Error("skipping the snapshot, so the log keeps growing: free some disk space", "error", err)
 		return err
 	}
 	if _, err := s.snapshot.WriteTo(sink); err != nil {
@@ -166,25 +163,24 @@ func (s machineSnapshot) Persist(sink raft.SnapshotSink) error {
 }
 
 const (
-	// ampleShare of the disk that is free, one part in so many, holds any snapshot.
+	// If more than 1/ampleShare of the disk is free, any snapshot is assumed to fit.
 	ampleShare = 4
-	// keptShare of it is left to the log, which must be writable when the
-	// snapshot is: it ends the process if it is not (P15).
-	keptShare = 50
+	// 1/logShare of the disk is reserved for the log, because a failed log write is fatal (P15).
+	logShare = 50
 )
 
-// checkFreeSpace refuses a snapshot that would fill the disk. Raft asks again later.
+// checkFreeSpace rejects a snapshot that would fill the disk. Raft retries later.
 func (s machineSnapshot) checkFreeSpace() error {
 	disk, err := s.space()
 	if err != nil || disk.Free > disk.Total/ampleShare {
-		return nil // not known here, or ample
+		return nil // free space is unknown or ample
 	}
 	size, err := s.snapshot.WriteTo(io.Discard)
 	if err != nil {
 		return fmt.Errorf("measure the snapshot: %w", err)
 	}
-	if need := uint64(size) + disk.Total/keptShare; disk.Free < need {
-		return fmt.Errorf("the snapshot at index %d takes %d bytes, and of %d free %d are the log's", s.snapshot.Index(), size, disk.Free, disk.Total/keptShare)
+	if need := uint64(size) + disk.Total/logShare; disk.Free < need {
+		return fmt.Errorf("the snapshot at index %d needs %d bytes; %d are free, of which %d are reserved for the log", s.snapshot.Index(), size, disk.Free, disk.Total/logShare)
 	}
 	return nil
 }

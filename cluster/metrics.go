@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"time"
@@ -11,8 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// metrics are what a replica measures while it runs. What can be asked for at
-// any time (Status, LogBytes, PeerContacts) is not here. No label holds an id.
+// metrics are the measurements of events. Package node derives gauges from Status, LogBytes and PeerContacts.
 type metrics struct {
 	apply, batch, sync, snapshot prometheus.Histogram
 	snapshotBytes                prometheus.Gauge
@@ -27,16 +27,16 @@ func newMetrics() *metrics {
 		})
 	}
 	return &metrics{
-		apply:    histogram("raft_apply_seconds", "From proposing a log entry until it is applied here, at the leader.", 0.00025, 16),
-		sync:     histogram("raft_log_sync_seconds", "Writing and syncing log entries.", 0.0001, 16),
-		batch:    histogram("raft_entry_commands", "Commands in one log entry, at the leader: group commit.", 1, 10), // to 512, the most
-		snapshot: histogram("raft_snapshot_seconds", "Writing a snapshot, or receiving one from a leader.", 0.004, 14),
+		apply:    histogram("raft_apply_seconds", "Time from proposing a log entry until the leader has applied it.", 0.00025, 16),
+		sync:     histogram("raft_log_sync_seconds", "Time to write and sync log entries.", 0.0001, 16),
+		batch:    histogram("raft_entry_commands", "Commands per log entry (group commit), measured on the leader.", 1, 10), // up to maxBatchCommands
+		snapshot: histogram("raft_snapshot_seconds", "Time to write a snapshot or receive one from the leader.", 0.004, 14),
 		snapshotBytes: prometheus.NewGauge(prometheus.GaugeOpts{
-			Namespace: "concordat", Name: "raft_snapshot_bytes", Help: "Size of the snapshot written last since the start; 0 before the first.",
+			Namespace: "concordat", Name: "raft_snapshot_bytes", Help: "Size of the last snapshot that this process wrote, or 0.",
 		}),
 		leaderChanges: prometheus.NewCounter(prometheus.CounterOpts{
 			Namespace: "concordat", Name: "leader_changes_total",
-			Help: "How often this node learned of a leader: the first one, another one, and the same one after it was lost.",
+			Help: "Times this node learned of a leader, including the first leader and a leader that returned.",
 		}),
 	}
 }
@@ -58,8 +58,7 @@ func (m *metrics) Collect(to chan<- prometheus.Metric) {
 	}
 }
 
-// watchLeader counts leaders as Raft tells of them. The filter sees every
-// observation at its source and wants none delivered, so there is nothing to drain.
+// watchLeader counts leader changes. It counts in the observer's filter, so there is no channel to drain.
 func (m *metrics) watchLeader(running *raft.Raft) {
 	running.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
 		if seen, ok := o.Data.(raft.LeaderObservation); ok && seen.LeaderID != "" {
@@ -69,8 +68,7 @@ func (m *metrics) watchLeader(running *raft.Raft) {
 	}))
 }
 
-// LogBytes is the size of the log's file. It does not shrink: what the log drops is
-// room for what comes.
+// LogBytes returns the size of the log file. The file never shrinks; freed space is reused.
 func (r *Replica) LogBytes() (int64, error) {
 	info, err := os.Stat(r.dir.File(datadir.LogFile))
 	if err != nil {
@@ -79,9 +77,8 @@ func (r *Replica) LogBytes() (int64, error) {
 	return info.Size(), nil
 }
 
-// PeerContacts tells how long ago each other member was asked something to
-// which it answered that it follows this leadership; of one that never did,
-// how old the leadership is. It is nil unless this node leads.
+// PeerContacts returns, for each follower, the age of the latest request that it acknowledged in this term, or
+// the age of the leadership if there is none. It returns nil unless this node leads.
 func (r *Replica) PeerContacts() map[string]time.Duration {
 	l, leads := r.leadership.current()
 	if !leads {
@@ -90,11 +87,7 @@ func (r *Replica) PeerContacts() map[string]time.Duration {
 	contacts := map[string]time.Duration{}
 	for _, p := range r.members() {
 		if p.ID != r.cfg.NodeID {
-			asked := r.trans.LastAck(raft.ServerID(p.ID), l.Term)
-			if asked.IsZero() {
-				asked = l.began
-			}
-			contacts[p.ID] = time.Since(asked)
+			contacts[p.ID] = time.Since(cmp.Or(r.trans.LastAck(raft.ServerID(p.ID), l.Term), l.start))
 		}
 	}
 	return contacts

@@ -17,22 +17,18 @@ import (
 	"github.com/concordat-tx/concordat/cluster/transport"
 )
 
-// closeGrace bounds the clean-up of an Open that failed.
+// closeGrace limits the cleanup after a failed Open.
 const closeGrace = 5 * time.Second
 
-// Open starts a replica, or says why it must not start: a data directory that
-// is in use, of another node, damaged, or known to the other nodes under
-// another incarnation. The node joins elections at once; it leads only while
-// RunLeadership runs.
-func Open(cfg Config) (*Replica, error) {
-	r, err := openReplica(cfg)
-	if err != nil {
-		_ = cfg.Listener.Close() // it may be closed already
-	}
-	return r, err
-}
-
-func openReplica(cfg Config) (*Replica, error) {
+// Open starts a replica. It fails if the data directory is in use, is damaged, belongs to another node, or is
+// known to the peers under another incarnation. The node takes part in elections immediately, but accepts
+// proposals only while RunLeadership runs.
+func Open(cfg Config) (_ *Replica, err error) {
+	defer func() {
+		if err != nil {
+			_ = cfg.Listener.Close() // may be closed already
+		}
+	}()
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
@@ -43,7 +39,7 @@ func openReplica(cfg Config) (*Replica, error) {
 	}
 	r := &Replica{
 		cfg: cfg, dir: dir, fail: newFailure(cfg.Logger, cfg.Fatal),
-		lost: make(chan string, losses), closing: make(chan struct{}), verifying: make(chan struct{}, 1), gone: make(chan struct{}), metrics: newMetrics(),
+		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), verifying: make(chan struct{}, 1), stopped: make(chan struct{}), metrics: newMetrics(),
 	}
 	if err := r.open(); err != nil {
 		close(r.closing)
@@ -58,19 +54,19 @@ func (r *Replica) open() error {
 	for _, step := range []func() error{
 		r.openFiles, r.dir.AddStart, r.openNetwork, r.bootstrap, r.startRaft, r.checkMembers, r.fail.serve,
 	} {
-		// A failure that another goroutine has reported ends the start as well.
+		// A failure reported by another goroutine also aborts startup.
 		if err := cmp.Or(step(), r.fail.error()); err != nil {
 			return err
 		}
 	}
 	if r.cfg.Metrics != nil {
 		if err := r.cfg.Metrics.Register(r.metrics); err != nil {
-			return fmt.Errorf("metrics of the replica: %w (one Replica a registry)", err)
+			return fmt.Errorf("register the replica's metrics: %w (a registry can hold only one Replica)", err)
 		}
 		r.registered = true
 	}
 	r.proposer = newProposer(r.cfg.Wall, r.submitBatch)
-	r.tasks.Go(r.meetPeers)
+	r.tasks.Go(r.probeLoop)
 	r.tasks.Go(r.watchLostPeers)
 	r.tasks.Go(r.adaptTimeouts)
 	r.tasks.Go(r.takeFirstSnapshot)
@@ -81,9 +77,9 @@ func (r *Replica) openFiles() error {
 	watchdog := &logstore.Watchdog{Deadline: r.cfg.DiskDeadline, Hook: r.cfg.Disk, Fail: r.fail.stop}
 	path := r.dir.File(datadir.LogFile)
 	if self := r.dir.Identity(); !self.Bootstrapped && self.ClusterID == "" {
-		// What is there was left by a process that died while it made the file. Raft has not run on it.
+		// A crash during the first start may have left a partial file. Raft has never used it.
 		if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("make the log anew: %w", err)
+			return fmt.Errorf("remove the incomplete log: %w", err)
 		}
 	}
 	var err error
@@ -103,12 +99,11 @@ func (r *Replica) openFiles() error {
 	if r.logs, err = raft.NewLogCache(logCacheEntries, r.store); err != nil {
 		return fmt.Errorf("log cache: %w", err)
 	}
-	r.machine = newMachine(path, r.snaps.dir, r.fail, r.learnCluster, r.cfg.Logger)
+	r.machine = newMachine(path, r.snaps.dir, r.fail, r.recordClusterID, r.cfg.Logger)
 	return nil
 }
 
-// checkLog refuses a log that is empty and must not be. Raft would run on with
-// the term and the votes that are still there.
+// checkLog rejects an empty log on a bootstrapped node. Raft would start with only the stored term and vote.
 func (r *Replica) checkLog(snapshotIndex uint64) error {
 	last, err := r.store.LastIndex()
 	if err != nil {
@@ -121,7 +116,7 @@ func (r *Replica) checkLog(snapshotIndex uint64) error {
 	return nil
 }
 
-// logEnd returns up to where this node knows its log to be committed, and the last entry.
+// logEnd returns this node's commit index and last log index.
 func (r *Replica) logEnd() (committed, last uint64) {
 	running := r.raft.Load()
 	if running == nil {
@@ -144,21 +139,20 @@ func (r *Replica) lostLog() error {
 	return fmt.Errorf("%s has lost the log and the votes of node %q; %s", r.cfg.DataDir, r.cfg.NodeID, datadir.ReplaceProcedure)
 }
 
-// openNetwork also connects to this node's own address. If another process answers there as this
-// node, on a copy of the data directory, this one stops before any other node has met it.
+// openNetwork starts the transport and probes this node's own address. If another process answers there under
+// the same id, this process stops before any peer has recorded it.
 func (r *Replica) openNetwork() error {
 	r.trans = transport.New(transport.Config{
 		Dir: r.dir, Address: r.cfg.address(), Listener: r.cfg.Listener, Dial: r.cfg.Dial,
 		Timeout: r.cfg.TransportTimeout, Logger: r.cfg.Logger.Named("transport"),
 		IsMember: r.isMember, MemberAt: r.memberAt, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
-		OnRefused: r.wasRefused, OnAccepted: r.accept, OnLost: r.lostPeer,
+		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
 	})
-	r.meetPeer(Peer{ID: r.cfg.NodeID, Address: r.cfg.address()})
-	return r.fail.error() // see wasRefused
+	r.probe(Peer{ID: r.cfg.NodeID, Address: r.cfg.address()})
+	return r.fail.error() // see onRefused
 }
 
-// startRaft runs Raft over everything opened so far. Raft panics on a log
-// entry that it cannot read.
+// startRaft starts Raft. It recovers the panic with which Raft reports an unreadable log entry.
 func (r *Replica) startRaft() error {
 	var running *raft.Raft
 	err := logstore.Catch(func() (err error) {
@@ -166,7 +160,7 @@ func (r *Replica) startRaft() error {
 		return err
 	})
 	if failed := r.fail.error(); failed != nil {
-		err = failed // it names the file; Raft's own error only follows from it
+		err = failed // the root cause, which names the file
 	}
 	if running != nil {
 		r.raft.Store(running)
@@ -180,7 +174,7 @@ func (r *Replica) startRaft() error {
 	return nil
 }
 
-// checkMembers compares --peers with what the log says, which counts.
+// checkMembers compares --peers with the members in the log. The log takes precedence.
 func (r *Replica) checkMembers() error {
 	members := r.members()
 	given := slices.Clone(r.cfg.Peers)
@@ -188,22 +182,22 @@ func (r *Replica) checkMembers() error {
 	if slices.Equal(members, given) {
 		return nil
 	}
-	// Members come and go one at a time. A list without any other member of the log
-	// is that of another cluster, or the nodes have moved, all at once.
+	// Membership changes one node at a time. If no other member matches, --peers describes another cluster or
+	// all nodes have moved.
 	common := func(p Peer) bool { return p.ID != r.cfg.NodeID && slices.Contains(members, p) }
 	if len(members) > 1 && !slices.ContainsFunc(given, common) {
-		return fmt.Errorf("%s belongs to a cluster with the members %s, and --peers names none of the other nodes as they are there: %s. "+
-			"If it is the directory of another cluster, start the node with its own. If the nodes have new addresses: this version cannot "+
-			"change those of members, so make the old ones lead to the nodes again and start them with the old --peers",
+		return fmt.Errorf("%s belongs to a cluster with the members %s, and --peers matches none of the other members: %s. "+
+			"If the directory belongs to another cluster, start the node with its own directory. If the nodes have new addresses: this version cannot "+
+			"change member addresses, so make the nodes reachable at the old ones and start them with the old --peers",
 			r.cfg.DataDir, peerList(members), peerList(given))
 	}
-	r.cfg.Logger.Warn("the peers given are not the members of the cluster; the members count",
+	r.cfg.Logger.Warn("--peers differs from the members in the log; using the members in the log",
 		"given", peerList(given), "members", peerList(members))
 	return nil
 }
 
-// learnCluster writes the cluster's id into node.json, once.
-func (r *Replica) learnCluster(id string) {
+// recordClusterID stores the cluster id in node.json.
+func (r *Replica) recordClusterID(id string) {
 	if err := r.dir.SetClusterID(id); err != nil {
 		r.fail.stop(err)
 	}

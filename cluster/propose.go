@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// maxCommandBytes bounds one command: Raft's own bound for what does not delay
-	// its heartbeats, less what the entry adds. A command above maxBatchBytes goes alone.
+	// maxCommandBytes is Raft's suggested maximum entry size, less the entry's overhead. A command larger than
+	// maxBatchBytes gets its own entry.
 	maxCommandBytes = raft.SuggestedMaxDataSize - 1<<10
 	// maxBatchCommands and maxBatchBytes bound one log entry.
 	maxBatchCommands = 512
@@ -25,7 +25,7 @@ const (
 	lazyDelay = 20 * time.Millisecond
 )
 
-// proposal is one command on its way.
+// proposal is an encoded command and its callback.
 type proposal struct {
 	command []byte
 	done    func(fsm.Result, error) // called once; must not block
@@ -36,27 +36,26 @@ type proposal struct {
 // does not wait for others. Two entries at a time would make two callers 25 % faster, and
 // more than two no faster (ADR 0023).
 type proposer struct {
-	// submit hands an entry to Raft and waits for its answers.
+	// submit passes an entry to Raft and waits for its results.
 	submit func(entry []byte) ([]fsm.Result, error)
 	wall   func() time.Time
 	// Limits of an entry and of the queue; only tests change them.
 	batchCommands, batchBytes, queueBytes int
 
-	wake chan struct{} // one slot: there is a reason for an entry, or the proposer is closed
-	// completed are entries whose callers are to be answered, beside the next entry.
+	wake chan struct{} // capacity 1; signals that the queue changed or the proposer closed
+	// completed passes finished entries to runCallbacks.
 	completed chan completion
 	task      sync.WaitGroup
 
-	mu     sync.Mutex // guards what follows
-	term   uint64     // of the leadership that may propose; 0 if none
+	mu     sync.Mutex // guards the fields below
+	term   uint64     // term of the current leadership, or 0
 	closed bool
 	queue  []proposal
-	bytes  int       // in queue
-	due    time.Time // when the commands in queue need an entry
-	// entryTime is how long entries took lately, from when they were made until
-	// they were applied; 0: none was.
+	bytes  int       // total size of queue
+	due    time.Time // deadline for proposing the queued commands
+	// entryTime is the moving average of the time from proposing an entry to applying it; initially 0.
 	entryTime time.Duration
-	idle      chan struct{} // closed when the newest entry is answered; replaced with each entry
+	idle      chan struct{} // closed when the newest entry's callbacks have run; replaced for each entry
 }
 
 func newProposer(wall func() time.Time, submit func([]byte) ([]fsm.Result, error)) *proposer {
@@ -66,29 +65,27 @@ func newProposer(wall func() time.Time, submit func([]byte) ([]fsm.Result, error
 	}
 	close(p.idle)
 	p.task.Go(p.run)
-	p.task.Go(p.answer)
+	p.task.Go(p.runCallbacks)
 	return p
 }
 
 // propose queues a command and waits for its result.
 func (p *proposer) propose(ctx context.Context, command *fsmpb.Command) (fsm.Result, error) {
-	type answer struct {
+	type response struct {
 		result fsm.Result
 		err    error
 	}
-	answers := make(chan answer, 1)
-	p.enqueue(command, 0, func(r fsm.Result, err error) { answers <- answer{r, err} })
+	responses := make(chan response, 1)
+	p.enqueue(command, 0, func(r fsm.Result, err error) { responses <- response{r, err} })
 	select {
-	case a := <-answers:
+	case a := <-responses:
 		return a.result, a.err
 	case <-ctx.Done():
-		return fsm.Result{}, fmt.Errorf("the command is under way: %w", ctx.Err())
+		return fsm.Result{}, fmt.Errorf("the command is in flight: %w", ctx.Err())
 	}
 }
 
-// proposeThen queues a command that will be followed by another one after that time, or by
-// none: 0. If that is sooner than an entry is written, it waits as long as an entry takes,
-// so that one entry may be made for both.
+// proposeThen implements Replica.ProposeThen. The command waits at most entryTime for its successor.
 func (p *proposer) proposeThen(command *fsmpb.Command, next time.Duration, done func(fsm.Result, error)) {
 	p.mu.Lock()
 	wait := p.entryTime
@@ -99,9 +96,9 @@ func (p *proposer) proposeThen(command *fsmpb.Command, next time.Duration, done 
 	p.enqueue(command, wait, done)
 }
 
-// enqueue queues a command. It goes with the next entry, which is made after that time at the latest.
+// enqueue adds a command to the next entry, which becomes due after at most wait.
 func (p *proposer) enqueue(command *fsmpb.Command, wait time.Duration, done func(fsm.Result, error)) {
-	b, err := fsm.EncodeCommand(command) // here, so that one that cannot be encoded fails alone
+	b, err := fsm.EncodeCommand(command) // encoded early, so that an invalid command does not fail its batch
 	if err != nil {
 		err = fmt.Errorf("%w: %w", ErrUnencodable, err)
 	} else {
@@ -145,35 +142,34 @@ func (p *proposer) signal() {
 	}
 }
 
-// begin opens the proposer for a leadership that has passed its barrier.
-func (p *proposer) begin(term uint64) {
+// enable makes the proposer accept commands for a leadership that has passed its barrier.
+func (p *proposer) enable(term uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.term = term
 }
 
-// end refuses what is queued and everything further. What is under way is not
-// waited for; settled does.
-func (p *proposer) end() { p.refuse(ErrNotLeading, false) }
+// disable rejects queued and future commands. It does not wait for the entry in flight; see waitIdle.
+func (p *proposer) disable() { p.rejectQueued(ErrNotLeading, false) }
 
 func (p *proposer) close() {
-	p.refuse(ErrClosed, true)
+	p.rejectQueued(ErrClosed, true)
 	p.signal()
 }
 
-func (p *proposer) refuse(err error, closing bool) {
+func (p *proposer) rejectQueued(err error, closing bool) {
 	p.mu.Lock()
-	refused := p.queue
+	rejected := p.queue
 	p.queue, p.bytes, p.term = nil, 0, 0
 	p.closed = p.closed || closing
 	p.mu.Unlock()
-	for _, q := range refused {
+	for _, q := range rejected {
 		q.done(fsm.Result{}, err)
 	}
 }
 
-// settled returns when no entry is under way, or with ctx's error.
-func (p *proposer) settled(ctx context.Context) error {
+// waitIdle waits until no entry is in flight or ctx is done.
+func (p *proposer) waitIdle(ctx context.Context) error {
 	p.mu.Lock()
 	idle := p.idle
 	p.mu.Unlock()
@@ -181,11 +177,11 @@ func (p *proposer) settled(ctx context.Context) error {
 	case <-idle:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("wait for the entry under way: %w", ctx.Err())
+		return fmt.Errorf("wait for the entry in flight: %w", ctx.Err())
 	}
 }
 
-// run makes entries until the proposer is closed.
+// run proposes entries until the proposer is closed.
 func (p *proposer) run() {
 	defer close(p.completed)
 	timer := time.NewTimer(time.Hour)
@@ -207,7 +203,7 @@ func (p *proposer) run() {
 	}
 }
 
-// next takes the commands of the next entry from the queue, or says how long none is needed.
+// next dequeues the commands of the next entry, or returns how long to wait until one is due.
 func (p *proposer) next() (term uint64, batch []proposal, wait time.Duration, closed bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -227,17 +223,17 @@ func (p *proposer) next() (term uint64, batch []proposal, wait time.Duration, cl
 		p.queue = nil
 	}
 	p.bytes -= bytes
-	p.due = time.Now() // what is left does not wait for more
+	p.due = time.Now() // the remaining commands are due immediately
 	p.idle = make(chan struct{})
 	return p.term, batch, 0, false
 }
 
-// completion is the end of one entry.
+// completion is the result of one entry.
 type completion struct {
 	batch   []proposal
 	results []fsm.Result
 	err     error
-	idle    chan struct{} // to be closed when all callers are answered
+	idle    chan struct{} // closed after all callbacks have run
 }
 
 // submitEntry proposes one entry and waits for its results.
@@ -247,21 +243,21 @@ func (p *proposer) submitEntry(term uint64, batch []proposal) {
 		commands[i] = q.command
 	}
 	entry := fsm.EncodeEntry(term, p.wall().UnixMilli(), commands)
-	began := time.Now()
+	start := time.Now()
 	results, err := p.submit(entry)
 	if err == nil && len(results) != len(batch) {
-		err = fmt.Errorf("%w: %d answers to %d commands", ErrAbandoned, len(results), len(batch))
+		err = fmt.Errorf("%w: %d results for %d commands", ErrAbandoned, len(results), len(batch))
 	}
 	p.mu.Lock()
 	if err == nil {
-		p.entryTime = smoothed(p.entryTime, time.Since(began))
+		p.entryTime = smoothed(p.entryTime, time.Since(start))
 	}
 	idle := p.idle
 	p.mu.Unlock()
 	p.completed <- completion{batch, results, err, idle}
 }
 
-// smoothed is an average in which the newest value counts for an eighth.
+// smoothed returns an exponential moving average in which value has weight 1/8.
 func smoothed(average, value time.Duration) time.Duration {
 	if average == 0 {
 		return value
@@ -269,9 +265,8 @@ func smoothed(average, value time.Duration) time.Duration {
 	return average + (value-average)/8
 }
 
-// answer calls the callers back while the next entry is written, because the callbacks take
-// a noticeable part of that time.
-func (p *proposer) answer() {
+// runCallbacks runs the callbacks concurrently with the next entry's write, because they take significant time.
+func (p *proposer) runCallbacks() {
 	for c := range p.completed {
 		for i, q := range c.batch {
 			if c.err != nil {
@@ -284,7 +279,7 @@ func (p *proposer) answer() {
 	}
 }
 
-// queued is how many commands wait for an entry.
+// queued returns the number of commands waiting for an entry.
 func (p *proposer) queued() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()

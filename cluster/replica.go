@@ -17,8 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Replica is one node's part of the replicated log and the state that it
-// drives. Its methods may be called concurrently.
+// Replica is one node's copy of the replicated log and state machine. It is safe for concurrent use.
 type Replica struct {
 	cfg     Config
 	fail    *failure
@@ -28,18 +27,18 @@ type Replica struct {
 	snaps   *snapshotStore
 	trans   *transport.Transport
 	machine *machine
-	// raft is nil until Raft runs; the handshake asks it for the members.
+	// raft is nil until Raft has started. Handshakes can run before that.
 	raft      atomic.Pointer[raft.Raft]
-	changes   <-chan bool // leadership changes that Raft reports: the latest only
+	changes   <-chan bool // Raft's leadership changes; holds only the latest
 	proposer  *proposer
 	verifying chan struct{} // held by VerifyLeader for a round
-	verified  time.Time     // when the last round that succeeded began; guarded by verifying
+	verified  time.Time     // start of the last successful round; guarded by verifying
 	restores  uint64        // snapshots restored by Open itself
-	openedAt  uint64        // last entry of log or snapshot before Raft runs
+	openedAt  uint64        // last index of the log or snapshot before Raft started
 
-	lost    chan string   // peers whose last connection has ended, to be looked at
-	closing chan struct{} // closed first: nothing new begins
-	gone    chan struct{} // closed once Raft has ended: no future will answer any more
+	lost    chan string   // peers whose last connection has closed
+	closing chan struct{} // closed when Close starts
+	stopped chan struct{} // closed after Raft's shutdown; no future completes later
 	tasks   sync.WaitGroup
 
 	transferring sync.Mutex // held by TransferLeadershipTo
@@ -50,73 +49,50 @@ type Replica struct {
 	accepted   sync.Map // ids of the nodes that have accepted this process
 	leadership leadershipState
 	metrics    *metrics
-	registered bool // metrics, with Config.Metrics
+	registered bool // metrics are registered with Config.Metrics
 }
 
-// Propose has the state machine apply one command and returns its result. A
-// command that the machine rejects is a Result with a Rejection. ProposalStatusOf
-// says of an error whether the command may yet be applied. Only a running
-// leadership proposes (RunLeadership).
+// Propose replicates and applies a command and returns its result. If the state machine rejects the command, the
+// Result has a Rejection and the error is nil. After an error, ProposalStatusOf reports whether the command may
+// still be applied. Outside a leadership (see RunLeadership), the error is ErrNotLeading.
 //
-// ctx bounds the caller's wait, also while the command is under way, which it
-// does not stop.
+// Canceling ctx ends the wait but does not withdraw the command.
 func (r *Replica) Propose(ctx context.Context, cmd *fsmpb.Command) (fsm.Result, error) {
 	return r.proposer.propose(ctx, cmd)
 }
 
-// ProposeThen is Propose without the wait. done is called exactly once, perhaps
-// before ProposeThen returns; the answers come in the order of the log. It must
-// not block. next is when the caller expects to propose the command after this one: if that
-// is sooner than an entry is written, this one waits to share its entry. 0: it does not wait.
+// ProposeThen is the asynchronous form of Propose. It calls done exactly once, in log order, possibly before it
+// returns; done must not block. next is the expected time until the caller's next command, or 0 for none. If
+// next is shorter than an entry's write time, cmd waits so that both commands can share an entry.
 func (r *Replica) ProposeThen(cmd *fsmpb.Command, next time.Duration, done func(fsm.Result, error)) {
 	r.proposer.proposeThen(cmd, next, done)
 }
 
-// ProposeLazy adds a command to the next entry that is proposed anyway, or to
-// one of its own after lazyDelay. done is called exactly once, with what
-// Propose would return, perhaps before ProposeLazy returns; it must not block.
+// ProposeLazy is like ProposeThen, but cmd waits up to lazyDelay to share an entry with other commands.
 func (r *Replica) ProposeLazy(cmd *fsmpb.Command, done func(fsm.Result, error)) {
 	r.proposer.enqueue(cmd, lazyDelay, done)
 }
 
-// View calls f with the state machine under a read lock. f must not block,
-// must not keep m, and must not call the Replica. Records it takes out of m
-// are immutable and may be kept.
+// View calls f with the state machine under a read lock. f must not block, retain m or call the Replica. Records
+// obtained from m are immutable and may be retained.
 func (r *Replica) View(f func(m *fsm.Machine)) { r.machine.view(f) }
 
-// WaitApplied returns once the entry at index is applied here, or with ctx's error.
+// WaitApplied waits until this node has applied the entry at index, ctx is done or the replica fails.
 func (r *Replica) WaitApplied(ctx context.Context, index uint64) error {
 	return r.machine.wait(ctx, index)
 }
 
-// StateHash is the hash of the state and the index it belongs to: equal on
-// every replica at the same index. It reads the whole state, outside the lock.
+// StateHash returns the applied index and a hash of the state, which is equal on all replicas at that index. It
+// reads the whole state without holding the lock.
 func (r *Replica) StateHash() (index uint64, hash string) {
 	var s *fsm.Snapshot
 	r.machine.view(func(m *fsm.Machine) { s = m.Snapshot() })
 	return s.Hash()
 }
 
-// TransferLeadership hands leadership to another node, if this one has it. It
-// is for a process that is about to end, whatever comes of it: a transfer that
-// fails can leave a leader that refuses every proposal (raft#696).
-func (r *Replica) TransferLeadership(ctx context.Context) error {
-	if err := r.fail.error(); err != nil {
-		return err // Raft may have no loop any more that would answer
-	}
-	if r.raft.Load().State() != raft.Leader {
-		return nil
-	}
-	err := r.await(ctx, func() error { return r.raft.Load().LeadershipTransfer().Error() })
-	if err != nil {
-		return fmt.Errorf("transfer leadership: %w", err)
-	}
-	return nil
-}
-
-// submit hands one entry to Raft and waits for the machine's answers.
+// submit passes one entry to Raft and waits for the machine's results.
 func (r *Replica) submit(ctx context.Context, entry []byte) ([]fsm.Result, error) {
-	// Written before await's goroutine ends, read only if it has ended.
+	// await's goroutine writes response; it is read only after that goroutine has returned.
 	var response any
 	err := r.await(ctx, func() error {
 		future := r.raft.Load().Apply(entry, 0)
@@ -124,7 +100,7 @@ func (r *Replica) submit(ctx context.Context, entry []byte) ([]fsm.Result, error
 		if err == nil {
 			response = future.Response()
 		}
-		return err //nolint:wrapcheck // ProposalStatusOf classifies it
+		return err
 	})
 	if err != nil {
 		return nil, err
@@ -136,9 +112,8 @@ func (r *Replica) submit(ctx context.Context, entry []byte) ([]fsm.Result, error
 	return results, nil
 }
 
-// await waits for a future of Raft's, with a way out: futures have no deadline
-// (raft#498), and some are forgotten when Raft shuts down. A goroutine that
-// waits for such a one stays behind; it holds nothing.
+// await waits for a Raft future until ctx is done or the replica stops. Futures have no deadline (raft#498), and
+// Raft abandons some at shutdown. The goroutine that waits for such a future leaks, but holds no resources.
 func (r *Replica) await(ctx context.Context, wait func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- wait() }()
@@ -146,21 +121,18 @@ func (r *Replica) await(ctx context.Context, wait func() error) error {
 	case err := <-done:
 		return err
 	case <-ctx.Done():
-		return ctx.Err() //nolint:wrapcheck // the callers say what was waited for
+		return ctx.Err()
 	case <-r.fail.dead:
-	case <-r.gone:
+	case <-r.stopped:
 	}
 	return ErrAbandoned
 }
 
-// Kill makes the replica dead at once, as a failed write does: it proposes,
-// writes and leads no more, and Close only frees what it holds. It is for
-// simulated crashes; Config.Fatal hears of it.
+// Kill simulates a crash. As after a failed write, the replica calls Config.Fatal and can then only be closed.
 func (r *Replica) Kill(err error) { r.fail.report(err) }
 
-// Close ends the replica: what is queued is refused, the entry under way is
-// waited for as long as ctx allows, then Raft, its connections and its files
-// are closed. End RunLeadership first. Durability does not depend on Close.
+// Close rejects queued commands, waits for the entry in flight until ctx is done, and then closes Raft, its
+// connections and its files. Stop RunLeadership first. Durability does not depend on Close.
 func (r *Replica) Close(ctx context.Context) error {
 	r.closeOnce.Do(func() { r.closeErr = r.close(ctx) })
 	return r.closeErr
@@ -169,17 +141,17 @@ func (r *Replica) Close(ctx context.Context) error {
 func (r *Replica) close(ctx context.Context) error {
 	close(r.closing)
 	r.proposer.close()
-	select { // a dead replica's entries are never answered
+	select { // a failed replica never completes its entries
 	case <-r.fail.dead:
 	default:
-		if err := r.proposer.settled(ctx); err != nil {
-			r.cfg.Logger.Warn("closing with an entry under way", "error", err)
+		if err := r.proposer.waitIdle(ctx); err != nil {
+			r.cfg.Logger.Warn("closing with an entry in flight", "error", err)
 		}
 	}
 	return r.closeResources(ctx)
 }
 
-// closeResources closes what Open has opened, also if it stopped half way.
+// closeResources closes everything that Open has opened, even if Open failed partway.
 func (r *Replica) closeResources(ctx context.Context) error {
 	var errs []error
 	switch running := r.raft.Load(); {
@@ -188,7 +160,7 @@ func (r *Replica) closeResources(ctx context.Context) error {
 	case r.trans != nil:
 		errs = append(errs, r.trans.Close())
 	}
-	close(r.gone)
+	close(r.stopped)
 	if r.proposer != nil {
 		r.proposer.task.Wait()
 	}
@@ -206,24 +178,23 @@ func (r *Replica) closeResources(ctx context.Context) error {
 	return nil
 }
 
-// shutdown ends Raft. Its connections are cut at the same time, since its
-// goroutines may be waiting on them. Then they can only wait for the disk. They are waited for
-// even if ctx has ended: a write to a file that was closed would be fatal. If the disk hangs,
-// the watchdog makes the replica dead, and ctx bounds the wait.
+// shutdown stops Raft and closes its connections, after which Raft's goroutines can block only on the disk. It
+// waits for them even if ctx is done, because a write to a closed file would be fatal. If the disk hangs, the
+// watchdog fails the replica, and from then on ctx limits the wait.
 func (r *Replica) shutdown(ctx context.Context, running *raft.Raft) error {
 	future := running.Shutdown()
 	err := r.trans.Close()
 	done := make(chan error, 1)
 	go func() { done <- future.Error() }()
 	select {
-	case ended := <-done:
-		return errors.Join(err, ended)
+	case shutdownErr := <-done:
+		return errors.Join(err, shutdownErr)
 	case <-r.fail.dead:
 	}
 	select {
-	case ended := <-done:
-		return errors.Join(err, ended)
+	case shutdownErr := <-done:
+		return errors.Join(err, shutdownErr)
 	case <-ctx.Done():
-		return errors.Join(err, fmt.Errorf("raft did not end in time: %w", ctx.Err()))
+		return errors.Join(err, fmt.Errorf("raft did not shut down in time: %w", ctx.Err()))
 	}
 }

@@ -19,10 +19,8 @@ import (
 )
 
 func TestSnapshotAndRestartGiveTheSameState(t *testing.T) {
-	c := newTestCluster(t, 1)
+	c := startedCluster(t, 1, func(cfg *Config) { cfg.TrailingLogs = 2 })
 	node := c.nodes[0]
-	node.config = func(cfg *Config) { cfg.TrailingLogs = 2 }
-	c.start(node)
 	for i := range 20 {
 		c.announce(fmt.Sprintf("node-%d", i))
 	}
@@ -33,19 +31,15 @@ func TestSnapshotAndRestartGiveTheSameState(t *testing.T) {
 	index, hash := node.replica.StateHash()
 	closed := node.replica
 	c.kill(node)
-	if _, err := closed.Propose(t.Context(), announcement("late")); ProposalStatusOf(err) != NotApplied {
+	if _, err := closed.Propose(limited(t), announcement("late")); ProposalStatusOf(err) != NotApplied {
 		t.Errorf("after Close: %v (%v)", err, ProposalStatusOf(err))
 	}
 
 	// No leadership runs this time, so nothing is added to the state.
 	r, err := Open(c.config(node))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer r.Close(t.Context())
-	if err := r.WaitApplied(t.Context(), index); err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
+	defer r.Close(limited(t))
+	check(t, r.WaitApplied(limited(t), index))
 	gotIndex, gotHash := r.StateHash()
 	if gotIndex != index || gotHash != hash {
 		t.Errorf("state %d %s, was %d %s", gotIndex, gotHash, index, hash)
@@ -55,22 +49,19 @@ func TestSnapshotAndRestartGiveTheSameState(t *testing.T) {
 	}
 }
 
-func TestSnapshotIsTakenInTime(t *testing.T) {
-	c := newTestCluster(t, 1)
+func TestPeriodicSnapshot(t *testing.T) {
+	c := startedCluster(t, 1, func(cfg *Config) { cfg.SnapshotThreshold, cfg.SnapshotInterval = 16, 5*time.Millisecond })
 	node := c.nodes[0]
-	node.config = func(cfg *Config) { cfg.SnapshotThreshold, cfg.SnapshotInterval = 16, 5*time.Millisecond }
-	c.start(node)
-	for i := 0; node.replica.Status().SnapshotIndex < 16; i++ {
-		c.announce(fmt.Sprintf("node-%d", i))
-	}
+	eventually(t, "snapshot", func() bool {
+		c.announce("x")
+		return node.replica.Status().SnapshotIndex >= 16
+	})
 }
 
-// Raft's own timer would never end in a node that is restarted again and again.
+// Raft's snapshot timer would never fire on a node that restarts often.
 func TestRestartedNodeTakesASnapshot(t *testing.T) {
-	c := newTestCluster(t, 1)
+	c := startedCluster(t, 1, func(cfg *Config) { cfg.SnapshotThreshold, cfg.SnapshotInterval = 16, 24*time.Hour })
 	node := c.nodes[0]
-	node.config = func(cfg *Config) { cfg.SnapshotThreshold, cfg.SnapshotInterval = 16, 24*time.Hour }
-	c.start(node)
 	for i := range 10 {
 		c.announce(fmt.Sprintf("node-%d", i))
 	}
@@ -82,25 +73,24 @@ func TestRestartedNodeTakesASnapshot(t *testing.T) {
 	eventually(t, "snapshot", func() bool { return node.replica.Status().SnapshotIndex > 16 })
 }
 
-// A snapshot for which there is no room is not begun, since it would take the
-// log's: the node goes on, and takes one when there is.
-func TestNoSnapshotWithoutRoom(t *testing.T) {
+// A node skips a snapshot that would use the log's reserved disk space, and takes it once space is available.
+func TestNoSnapshotOnFullDisk(t *testing.T) {
 	c := startedCluster(t, 1)
 	node := c.nodes[0]
 	for i := range 20 {
 		c.announce(fmt.Sprintf("node-%d", i))
 	}
-	disk := datadir.Space{Free: 2200, Total: 100_000} // the log keeps 2,000, and the snapshot has more than 200
+	disk := datadir.Space{Free: 2200, Total: 100_000} // 2,000 are reserved; the snapshot needs more than 200
 	var mu sync.Mutex
 	node.replica.machine.space = func() (datadir.Space, error) {
 		mu.Lock()
 		defer mu.Unlock()
 		return disk, nil
 	}
-	if err := node.replica.raft.Load().Snapshot().Error(); err == nil || !strings.Contains(err.Error(), "are the log's") {
-		t.Fatalf("a snapshot without room: %v", err)
+	if err := node.replica.raft.Load().Snapshot().Error(); err == nil || !strings.Contains(err.Error(), "reserved for the log") {
+		t.Fatalf("snapshot on a full disk: %v", err)
 	}
-	c.announce("goes on")
+	c.announce("still running")
 	if s := node.replica.Status(); s.SnapshotIndex != 0 {
 		t.Errorf("status %+v", s)
 	}
@@ -109,19 +99,14 @@ func TestNoSnapshotWithoutRoom(t *testing.T) {
 	mu.Unlock()
 	snapshot(t, node)
 	if node.replica.Status().SnapshotIndex == 0 {
-		t.Error("no snapshot with room")
+		t.Error("no snapshot although there is space")
 	}
 }
 
-// A follower that got a snapshot goes on behind it, and starts again. Nothing
-// of what it had before is left in its log: a part of that may be what no
-// majority ever had.
-func TestLaggardRestartsAfterItGotASnapshot(t *testing.T) {
-	c := newTestCluster(t, 3)
-	for _, node := range c.nodes {
-		node.config = func(cfg *Config) { cfg.TrailingLogs = 4 }
-		c.start(node)
-	}
+// A follower that installed a snapshot keeps replicating and can restart. Its log keeps none of its earlier
+// entries, which may never have been committed.
+func TestRestartAfterSnapshotInstall(t *testing.T) {
+	c := startedCluster(t, 3, func(cfg *Config) { cfg.TrailingLogs = 4 })
 	for i := range 10 {
 		c.announce(fmt.Sprintf("before-%d", i))
 	}
@@ -138,19 +123,15 @@ func TestLaggardRestartsAfterItGotASnapshot(t *testing.T) {
 	c.start(lag)
 	eventually(t, "install in the status", func() bool { return lag.replica.Status().SnapshotInstalls > 0 })
 	// Raft empties the log only once the state is restored.
-	eventually(t, "empty or younger log", func() bool {
+	eventually(t, "removal of the old entries", func() bool {
 		first, err := lag.replica.logs.FirstIndex()
-		if err != nil {
-			t.Fatal(err)
-		}
+		check(t, err)
 		return first == 0 || first >= 30
 	})
-	c.announce("behind the snapshot")
+	c.announce("after the snapshot")
 	c.converged()
 	c.kill(lag)
-	if err := c.tryStart(lag); err != nil {
-		t.Fatal(err)
-	}
+	check(t, c.tryStart(lag))
 	c.announce("after the restart")
 	c.converged()
 }
@@ -184,12 +165,12 @@ func TestStatus(t *testing.T) {
 func TestTransferAtShutdown(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("x")
-	if err := c.follower().replica.TransferLeadership(t.Context()); err != nil {
+	if err := c.follower().replica.TransferLeadership(limited(t)); err != nil {
 		t.Errorf("a follower has nothing to transfer: %v", err)
 	}
 	eventually(t, "transfer", func() bool {
 		old := c.leader()
-		if err := old.replica.TransferLeadership(t.Context()); err != nil {
+		if err := old.replica.TransferLeadership(limited(t)); err != nil {
 			t.Logf("transfer: %v", err)
 			return false
 		}
@@ -198,8 +179,7 @@ func TestTransferAtShutdown(t *testing.T) {
 	c.announce("y")
 }
 
-// TestCloseWaitsForTheDisk: Raft is writing when the replica is closed and its time is up. The file
-// is not closed before the write has ended.
+// Close does not close the log during a write, even if its context is done.
 func TestCloseWaitsForTheDisk(t *testing.T) {
 	c := newTestCluster(t, 1)
 	node := c.nodes[0]
@@ -218,32 +198,31 @@ func TestCloseWaitsForTheDisk(t *testing.T) {
 	c.announce("x")
 	slow.Store(true)
 	node.replica.ProposeThen(announcement("y"), 0, func(fsm.Result, error) {})
-	<-writing
+	receive(t, writing)
 	node.stop()
-	late, cancel := context.WithCancel(t.Context())
+	canceled, cancel := context.WithCancel(limited(t))
 	cancel()
 	closed := make(chan error, 1)
-	go func() { closed <- node.replica.Close(late) }()
+	go func() { closed <- node.replica.Close(canceled) }()
 	eventually(t, "end of Raft", func() bool { return node.replica.raft.Load().State() == raft.Shutdown })
 	close(release)
-	if err := <-closed; err != nil {
+	if err := receive(t, closed); err != nil {
 		t.Error(err)
 	}
 }
 
-// A second transfer would look like one that is stuck, which ends the process.
+// A concurrent transfer is rejected. It would look like a stuck transfer, which exits the process.
 func TestOneTransferAtATime(t *testing.T) {
-	c := newTestCluster(t, 3)
-	for _, node := range c.nodes {
-		node.config = func(cfg *Config) { cfg.Election = 2 * time.Second } // a transfer to a node that is cut off takes as long
-		c.start(node)
-	}
+	c := startedCluster(t, 3, stableLeader)
 	c.announce("x")
+	c.raiseTimeouts()
 	leader := c.leader()
 	cutOff := c.others(leader)[0]
 	c.isolate(cutOff, true)
+	c.announce("y") // the transfer now waits longTimeout for its target to catch up
 	first := make(chan error, 1)
-	go func() { first <- leader.replica.TransferLeadershipTo(context.Background(), cutOff.id) }()
+	r := leader.replica
+	go func() { first <- r.TransferLeadershipTo(context.Background(), cutOff.id) }()
 	eventually(t, "transfer", func() bool {
 		return errors.Is(leader.replica.raft.Load().Barrier(0).Error(), raft.ErrLeadershipTransferInProgress)
 	})
@@ -251,12 +230,11 @@ func TestOneTransferAtATime(t *testing.T) {
 	if !errors.Is(err, raft.ErrLeadershipTransferInProgress) {
 		t.Errorf("the second transfer: %v", err)
 	}
-	select {
-	case <-first:
+	if len(first) > 0 {
 		t.Error("the second transfer waited for the first one")
-	default:
-		<-first
 	}
+	c.kill(leader)
+	_ = receive(t, first)
 }
 
 func TestDirectoryInUse(t *testing.T) {
@@ -265,16 +243,13 @@ func TestDirectoryInUse(t *testing.T) {
 	wantError(t, err, "in use by another process", c.nodes[0].dir)
 }
 
-// TestDirectoryIsFreeSoon: what is left of a process that was killed may hold
-// its lock a little longer than its next process needs to start.
-func TestDirectoryIsFreeSoon(t *testing.T) {
+// A killed process may still hold the lock when its successor starts.
+func TestOpenWaitsForTheLock(t *testing.T) {
 	c := startedCluster(t, 1)
 	n := c.nodes[0]
 	c.kill(n)
 	d, err := datadir.Open(n.dir, n.id)
-	if err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
 	freed := make(chan error, 1)
 	time.AfterFunc(50*time.Millisecond, func() { freed <- d.Close() })
 	c.start(n)
@@ -294,16 +269,14 @@ func TestDirectoryOfAnotherNode(t *testing.T) {
 	wantError(t, c.tryStart(n1), `belongs to node "n2"`, "--id n2")
 }
 
-func TestModesOfFiles(t *testing.T) {
+func TestFileModes(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("x")
 	c.converged()
 	for _, name := range []string{datadir.NodeFile, datadir.PeersFile, datadir.LogFile, datadir.LockFile} {
 		eventually(t, name, func() bool { _, err := os.Stat(filepath.Join(c.nodes[0].dir, name)); return err == nil })
 		info, err := os.Stat(filepath.Join(c.nodes[0].dir, name))
-		if err != nil {
-			t.Fatal(err)
-		}
+		check(t, err)
 		if info.Mode().Perm() != 0o600 {
 			t.Errorf("%s has mode %v", name, info.Mode().Perm())
 		}
@@ -318,7 +291,7 @@ func TestOtherPeersAtRestart(t *testing.T) {
 	node.config = func(cfg *Config) {
 		cfg.Peers = append([]Peer{{"n9", newAddress()}}, cfg.Peers...)
 	}
-	c.start(node) // the log's members count, so it leads alone
+	c.start(node) // the log's members take precedence, so the node leads alone
 	c.announce("y")
 	if members := node.replica.Status().Members; len(members) != 1 || members[0].ID != "n1" {
 		t.Errorf("members %v", members)
@@ -328,11 +301,11 @@ func TestOtherPeersAtRestart(t *testing.T) {
 func wantError(t *testing.T, err error, parts ...string) {
 	t.Helper()
 	if err == nil {
-		t.Fatalf("no error; should say %q", parts)
+		t.Fatalf("got no error, want one containing %q", parts)
 	}
 	for _, part := range parts {
 		if !strings.Contains(err.Error(), part) {
-			t.Errorf("error %q does not say %q", err, part)
+			t.Errorf("error %q does not contain %q", err, part)
 		}
 	}
 }

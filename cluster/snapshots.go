@@ -19,8 +19,8 @@ import (
 	"github.com/concordat-tx/concordat/cluster/logstore"
 )
 
-// snapshotStore is Raft's file store under the watchdog. Raft by itself skips
-// a snapshot that it cannot read and starts with an older one or with less.
+// snapshotStore wraps Raft's file store and makes its errors fatal. Raft alone would skip an unreadable snapshot
+// and start from an older one, or from none.
 type snapshotStore struct {
 	store    *raft.FileSnapshotStore
 	dir      string
@@ -39,11 +39,11 @@ func openSnapshots(dataDir string, watchdog *logstore.Watchdog, metrics *metrics
 	return s, s.check()
 }
 
-// firstSnapshotCheck is how often takeFirstSnapshot looks.
+// firstSnapshotCheck is the polling interval of takeFirstSnapshot.
 const firstSnapshotCheck = time.Second
 
-// check removes what a crash left of a snapshot that was being written or removed, and refuses
-// to go on if the description of another one is lost or damaged.
+// check removes snapshots that a crash left half written or half deleted. It fails if the metadata of any other
+// snapshot is missing or damaged.
 func (s *snapshotStore) check() error {
 	complete, err := s.store.List()
 	if err != nil {
@@ -69,24 +69,23 @@ func (s *snapshotStore) check() error {
 	return nil
 }
 
-// takeFirstSnapshot takes a snapshot as soon as SnapshotThreshold entries since the last one are
-// applied, once. Raft waits for SnapshotInterval first: a node that is restarted more often
-// would never take one, and each start would have a longer log to apply.
+// takeFirstSnapshot takes this process's first snapshot as soon as SnapshotThreshold is reached. Raft waits for
+// SnapshotInterval first, so a node that restarts more often would never compact its log.
 func (r *Replica) takeFirstSnapshot() {
 	running := r.raft.Load()
-	began := snapshotIndex(running)
-	for r.sleep(firstSnapshotCheck) && snapshotIndex(running) == began {
-		if applied, _ := r.machine.applied(); applied < began+r.cfg.SnapshotThreshold {
+	start := snapshotIndex(running)
+	for r.sleep(firstSnapshotCheck) && snapshotIndex(running) == start {
+		if applied, _ := r.machine.applied(); applied < start+r.cfg.SnapshotThreshold {
 			continue
 		}
 		if err := r.await(context.Background(), func() error { return running.Snapshot().Error() }); err != nil {
-			r.cfg.Logger.Warn("the first snapshot since the start was not taken; the next one is taken in time", "error", err)
+			r.cfg.Logger.Warn("the first snapshot after startup failed; Raft will retry at the snapshot interval", "error", err)
 		}
 		return
 	}
 }
 
-// newest is the index of the newest snapshot, 0 if there is none.
+// newest returns the index of the newest snapshot, or 0.
 func (s *snapshotStore) newest() (uint64, error) {
 	list, err := s.List()
 	if err != nil || len(list) == 0 {
@@ -99,14 +98,14 @@ func (s *snapshotStore) newest() (uint64, error) {
 func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, configuration raft.Configuration,
 	configurationIndex uint64, trans raft.Transport,
 ) (sink raft.SnapshotSink, err error) {
-	err = s.watchdog.Do(s.dir, fmt.Sprintf("begin the snapshot at index %d", index), func() error {
+	err = s.watchdog.Do(s.dir, fmt.Sprintf("create the snapshot at index %d", index), func() error {
 		sink, err = s.store.Create(version, index, term, configuration, configurationIndex, trans)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	return &snapshotSink{SnapshotSink: sink, store: s, file: filepath.Join(s.dir, sink.ID()), began: time.Now()}, nil
+	return &snapshotSink{SnapshotSink: sink, store: s, file: filepath.Join(s.dir, sink.ID()), start: time.Now()}, nil
 }
 
 // List implements raft.SnapshotStore.
@@ -115,7 +114,7 @@ func (s *snapshotStore) List() (list []*raft.SnapshotMeta, err error) {
 	return list, err
 }
 
-// Open implements raft.SnapshotStore; it reads the whole file against its checksum.
+// Open implements raft.SnapshotStore. It verifies the checksum of the whole file.
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	file := filepath.Join(s.dir, id)
 	var meta *raft.SnapshotMeta
@@ -126,7 +125,7 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 		return meta, r, nil
 	case errors.Is(err, fs.ErrNotExist):
 		if _, stat := os.Stat(file); errors.Is(stat, fs.ErrNotExist) {
-			return nil, nil, err // reaped meanwhile; Raft tries again with a newer one
+			return nil, nil, err // deleted concurrently; Raft retries with a newer snapshot
 		}
 	}
 	err = fmt.Errorf("%s: open the snapshot: %w", file, err)
@@ -134,17 +133,16 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	return nil, nil, err
 }
 
-// snapshotSyncBytes of a snapshot are synced at a time. Left to the end, tens of
-// megabytes would stand before the next sync of the log, and delay it by 100 ms.
+// snapshotSyncBytes is how much of a snapshot is written between syncs. A single sync of tens of megabytes at
+// the end would delay the next log sync by about 100 ms.
 const snapshotSyncBytes = 1 << 20
 
-// snapshotSink writes and measures one snapshot. A network that fails while one is
-// received cancels it, and only the disk's own errors are final.
+// snapshotSink writes and measures one snapshot. Disk errors are fatal; a network error only cancels it.
 type snapshotSink struct {
 	raft.SnapshotSink
 	store           *snapshotStore
 	file            string
-	began           time.Time
+	start           time.Time
 	written, synced int
 }
 
@@ -163,7 +161,7 @@ func (s *snapshotSink) Write(p []byte) (n int, err error) {
 func (s *snapshotSink) Close() error {
 	err := s.store.watchdog.Do(s.file, "finish the snapshot", s.SnapshotSink.Close)
 	if err == nil {
-		s.store.metrics.snapshot.Observe(time.Since(s.began).Seconds())
+		s.store.metrics.snapshot.Observe(time.Since(s.start).Seconds())
 		s.store.metrics.snapshotBytes.Set(float64(s.written))
 	}
 	return err

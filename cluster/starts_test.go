@@ -10,13 +10,11 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// copyOf copies the data directory of a node that does not run.
+// copyOf copies the data directory of a stopped node.
 func copyOf(t *testing.T, node *testNode) string {
 	t.Helper()
 	to := t.TempDir()
-	if err := os.CopyFS(to, os.DirFS(node.dir)); err != nil {
-		t.Fatal(err)
-	}
+	check(t, os.CopyFS(to, os.DirFS(node.dir)))
 	return to
 }
 
@@ -30,19 +28,19 @@ func (c *testCluster) recorded(node *testNode) {
 	})
 }
 
-// mustNotRun starts a node, which refuses to start or ends itself with an error that says parts.
+// mustNotRun starts a node and expects it to fail, during or after Open, with an error that contains parts.
 func (c *testCluster) mustNotRun(node *testNode, parts ...string) {
 	c.t.Helper()
 	err := c.tryStart(node)
 	if err == nil {
-		err = <-node.fatal
+		err = receive(c.t, node.fatal)
 		c.kill(node)
 	}
 	wantError(c.t, err, parts...)
 }
 
-// TestOlderCopyIsRefused: a node gets back the data directory that it had before its
-// last start. The only other node that runs lacks what was acknowledged since.
+// A node is restored to a copy from before its last start. The only other running node lacks the commands
+// acknowledged since then.
 func TestOlderCopyIsRefused(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("before the copy")
@@ -65,7 +63,7 @@ func TestOlderCopyIsRefused(t *testing.T) {
 	if announced(n2.replica)["after the copy"] {
 		t.Fatal("n2 was not behind: the test proves nothing")
 	}
-	n3.dir = current // what the error advises
+	n3.dir = current // as the error advises
 	c.start(n3)
 	c.announce("later")
 	c.converged()
@@ -74,8 +72,7 @@ func TestOlderCopyIsRefused(t *testing.T) {
 	}
 }
 
-// TestCopyOfARunningNodeIsRefused: the node was not started since the copy was made, but
-// the others know that its log was longer.
+// The node has not restarted since the copy was made, but its peers know that its log was longer.
 func TestCopyOfARunningNodeIsRefused(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("before the copy")
@@ -86,20 +83,16 @@ func TestCopyOfARunningNodeIsRefused(t *testing.T) {
 		c.start(older)
 		c.converged()
 		running, err := json.Marshal(older.replica.dir.Identity())
-		if err != nil {
-			t.Fatal(err)
-		}
+		check(t, err)
 		c.announce("after the copy")
 		c.converged()
-		older.replica.meetAll(true) // it does so every minute
+		older.replica.probeAll(true) // normally runs every minute
 		c.kill(older)
 
 		current := older.dir
 		older.dir = copied
 		// As if the copy had been made while the node ran.
-		if err := os.WriteFile(filepath.Join(copied, datadir.NodeFile), running, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		check(t, os.WriteFile(filepath.Join(copied, datadir.NodeFile), running, 0o600))
 		c.mustNotRun(older, "older copy: its log ends with entry")
 		older.dir = current
 		c.start(older)
@@ -108,9 +101,8 @@ func TestCopyOfARunningNodeIsRefused(t *testing.T) {
 	}
 }
 
-// TestAllNodesFromCopies: the copies were made one after the other. Together they could use
-// a term twice and diverge, so each node refuses those before it. One copy is kept, as the
-// error advises.
+// All nodes are restored from copies made at different times. Together they could reuse a term and diverge, so
+// the newest copy refuses the older ones. The test then recovers as the error advises.
 func TestAllNodesFromCopies(t *testing.T) {
 	c := startedCluster(t, 3)
 	var copies []string
@@ -132,9 +124,7 @@ func TestAllNodesFromCopies(t *testing.T) {
 	c.mustNotRun(n1, "older copy", "if no majority of the nodes has newer data")
 	c.kill(newest)
 
-	if err := os.Remove(filepath.Join(newest.dir, datadir.PeersFile)); err != nil {
-		t.Fatal(err)
-	}
+	check(t, os.Remove(filepath.Join(newest.dir, datadir.PeersFile)))
 	c.start(newest)
 	for _, node := range []*testNode{n1, n2} {
 		node.dir = t.TempDir()
@@ -143,11 +133,11 @@ func TestAllNodesFromCopies(t *testing.T) {
 		c.converged()
 	}
 	if !announced(n2.replica)["before the copy of n3"] {
-		t.Error("what the newest copy has is lost")
+		t.Error("a command in the newest copy was lost")
 	}
 }
 
-// TestCloneIsRefused starts a copy of a node beside it.
+// TestCloneIsRefused starts a copy of a node while the original is running.
 func TestCloneIsRefused(t *testing.T) {
 	c := startedCluster(t, 3)
 	c.announce("x")
@@ -159,7 +149,7 @@ func TestCloneIsRefused(t *testing.T) {
 	wantError(t, c.tryStart(clone), `node "n3" must not run`, `another process runs as node "n3"`, c.peers[2].Address)
 	c.announce("y")
 	c.converged()
-	c.kill(n3) // it is as it was
+	c.kill(n3) // the original can still restart
 	c.start(n3)
 	c.announce("z")
 	c.converged()

@@ -10,34 +10,32 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// Status is what a replica knows of itself and its cluster.
+// Status is a replica's view of itself and its cluster.
 type Status struct {
 	NodeID, Incarnation string
-	// ClusterID is empty until the first Establish was applied here.
+	// ClusterID is empty until this node has applied the first Establish.
 	ClusterID string
 	// Role is Follower, Candidate, Leader or Shutdown.
 	Role string
 	Term uint64
-	// LeaderID and LeaderAddress (of Raft) are empty if no leader is known.
+	// LeaderID and LeaderAddress, its Raft address, are empty if no leader is known.
 	LeaderID, LeaderAddress string
-	// Leading is set while a leadership runs here.
+	// Leading is this node's current leadership, or nil.
 	Leading *Leadership
-	// LastIndex is of the log, CommitIndex of what is known to be committed,
-	// AppliedIndex of the last command that the state machine applied. Entries
-	// of Raft's own are never applied, so AppliedIndex may stay below for good.
+	// Raft's internal entries are never applied, so AppliedIndex can stay below CommitIndex indefinitely.
 	LastIndex, CommitIndex, AppliedIndex uint64
 	SnapshotIndex                        uint64
 	// SnapshotInstalls counts snapshots received from a leader since the start.
 	SnapshotInstalls uint64
-	// Members are all nodes of the cluster, by id.
+	// Members lists all nodes, sorted by id.
 	Members []Peer
-	// LastContact is how long ago a leader was heard; 0 on the leader, negative if never.
+	// LastContact is the time since the last message from a leader: 0 on the leader, negative if there was none.
 	LastContact time.Duration
-	// QueuedCommands wait for a log entry.
+	// QueuedCommands counts the commands waiting for a log entry.
 	QueuedCommands int
 }
 
-// Status reads the present state; its parts may be moments apart.
+// Status returns the current status. The fields are not read atomically.
 func (r *Replica) Status() Status {
 	running := r.raft.Load()
 	address, id := running.LeaderWithID()
@@ -67,23 +65,17 @@ func (r *Replica) Status() Status {
 	return s
 }
 
-// LeaderID is the node that leads as far as this one knows; "" if none.
+// LeaderID returns the id of the leader known to this node, or "".
 func (r *Replica) LeaderID() string {
 	_, id := r.raft.Load().LeaderWithID()
 	return string(id)
 }
 
-// Failed is closed when the replica has failed for good, just before Config.Fatal.
-func (r *Replica) Failed() <-chan struct{} { return r.fail.dead }
-
-// DiskSpace asks the file system.
+// DiskSpace returns the space of the data directory's file system.
 func (r *Replica) DiskSpace() (datadir.Space, error) { return datadir.DiskSpace(r.cfg.DataDir) }
 
-// snapshotIndex is the index of the newest snapshot, as Raft has it in memory; 0 if there is none.
+// snapshotIndex returns the index of the newest snapshot, or 0. It does not read the disk.
 func snapshotIndex(running *raft.Raft) uint64 {
-	n, err := strconv.ParseUint(running.Stats()["last_snapshot_index"], 10, 64)
-	if err != nil {
-		return 0
-	}
+	n, _ := strconv.ParseUint(running.Stats()["last_snapshot_index"], 10, 64)
 	return n
 }

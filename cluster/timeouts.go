@@ -9,16 +9,13 @@ import (
 const (
 	// maxTimeoutFactor bounds how far the election timeout grows.
 	maxTimeoutFactor = 4
-	// timeoutCalm is how long no leader must have been suspected wrongly before
-	// the timeout shrinks by half.
-	timeoutCalm = 10 * time.Minute
+	// timeoutDecay is the time without a false timeout after which the timeouts are halved.
+	timeoutDecay = 10 * time.Minute
 )
 
-// adaptTimeouts doubles this node's heartbeat and election timeouts each time that
-// they ended the leadership of a node that runs and can be reached: the machine or
-// its disk is slower than they allow. It is the rule by which an eventually
-// perfect failure detector learns its time-out (Chandra and Toueg, "Unreliable
-// failure detectors for reliable distributed systems", 1996, section 6).
+// adaptTimeouts doubles this node's heartbeat and election timeouts whenever they expire although the leader is
+// reachable, which means that they are too short for the machine or its disk. See Chandra and Toueg, "Unreliable
+// failure detectors for reliable distributed systems", 1996, on eventually perfect detectors.
 func (r *Replica) adaptTimeouts() {
 	running := r.raft.Load()
 	events := make(chan raft.Observation, 64)
@@ -33,8 +30,8 @@ func (r *Replica) adaptTimeouts() {
 	})
 	running.RegisterObserver(observer)
 	defer running.DeregisterObserver(observer)
-	calm := time.NewTicker(timeoutCalm)
-	defer calm.Stop()
+	decay := time.NewTicker(timeoutDecay)
+	defer decay.Stop()
 	leader, factor := raft.LeaderObservation{}, 1
 	for {
 		wanted := factor
@@ -46,9 +43,9 @@ func (r *Replica) adaptTimeouts() {
 			}
 			if r.timedOut(running) && r.isReachable(leader) {
 				wanted = min(2*factor, maxTimeoutFactor)
-				calm.Reset(timeoutCalm)
+				decay.Reset(timeoutDecay)
 			}
-		case <-calm.C:
+		case <-decay.C:
 			wanted = max(factor/2, 1)
 		case <-r.closing:
 			return
@@ -61,8 +58,7 @@ func (r *Replica) adaptTimeouts() {
 	}
 }
 
-// timedOut reports whether this node stands for election because it has not heard
-// from its leader, and not because that one handed over or was killed.
+// timedOut reports whether this node became a candidate by a timeout, not by a transfer or a fast election.
 func (r *Replica) timedOut(running *raft.Raft) bool {
 	return time.Since(running.LastContact()) >= running.ReloadableConfig().HeartbeatTimeout
 }
@@ -80,10 +76,10 @@ func (r *Replica) scaleTimeouts(running *raft.Raft, factor int) bool {
 	timeouts.HeartbeatTimeout = time.Duration(factor) * r.cfg.Heartbeat
 	timeouts.ElectionTimeout = time.Duration(factor) * r.cfg.Election
 	if err := running.ReloadConfig(timeouts); err != nil {
-		r.cfg.Logger.Warn("the election timeout was not changed", "error", err)
+		r.cfg.Logger.Warn("cannot change the election timeout", "error", err)
 		return false
 	}
-	r.cfg.Logger.Info("the election timeout was changed: it doubles when a leader that still runs was not heard from in time, and shrinks after 10 quiet minutes",
+	r.cfg.Logger.Info("changed the election timeout: it doubles when a running leader times out, and halves after 10 minutes without that",
 		"heartbeat", timeouts.HeartbeatTimeout, "election", timeouts.ElectionTimeout)
 	return true
 }

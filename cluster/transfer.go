@@ -10,34 +10,32 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// transferChecks is how many election timeouts a transfer that failed may go
-// on refusing proposals before the process ends.
+// transferChecks is how many election timeouts Raft may reject proposals after a failed transfer before the
+// process exits.
 const transferChecks = 8
 
-// ErrNotMember: the named node is none of this cluster, or this one.
+// ErrNotMember means that the target of a transfer is unknown or is this node.
 var ErrNotMember = errors.New("not another node of this cluster")
 
-// TransferLeadershipTo makes another node the leader while this process goes on. Check before
-// that the node answers: as long as the transfer lasts (an election timeout, if it
-// fails) proposals are refused.
+// TransferLeadershipTo transfers leadership to the given node. Check first that the node is reachable: proposals
+// are rejected during the transfer, which takes up to an election timeout if it fails.
 //
-// A transfer that fails can leave a leader that refuses every proposal for ever
-// (raft#696). Then this process ends with a clear message, and another leads:
-// here if the leadership stays, in establish if it comes back.
+// A failed transfer can leave a leader that rejects all proposals forever (raft#696). The process then exits:
+// here if it still leads, or in establish if it is elected again.
 func (r *Replica) TransferLeadershipTo(ctx context.Context, id string) error {
 	running := r.raft.Load()
 	if running.State() != raft.Leader {
-		return fmt.Errorf("hand over the leadership: %w", ErrNotLeading)
+		return fmt.Errorf("transfer leadership: %w", ErrNotLeading)
 	}
-	// One at a time: the check below would take another transfer for one that is stuck.
+	// The check below would mistake a concurrent transfer for a stuck one.
 	if !r.transferring.TryLock() {
-		return fmt.Errorf("hand over the leadership: %w", raft.ErrLeadershipTransferInProgress)
+		return fmt.Errorf("transfer leadership: %w", raft.ErrLeadershipTransferInProgress)
 	}
 	defer r.transferring.Unlock()
 	members := r.members()
 	i := slices.IndexFunc(members, func(p Peer) bool { return p.ID == id && id != r.cfg.NodeID })
 	if i < 0 {
-		return fmt.Errorf("hand over the leadership to %q: %w", id, ErrNotMember)
+		return fmt.Errorf("transfer leadership to %q: %w", id, ErrNotMember)
 	}
 	err := r.await(ctx, func() error {
 		return running.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(members[i].Address)).Error()
@@ -45,19 +43,35 @@ func (r *Replica) TransferLeadershipTo(ctx context.Context, id string) error {
 	if err == nil {
 		return nil
 	}
-	for began := time.Now(); time.Since(began) < transferChecks*r.cfg.Election; {
+	for start := time.Now(); time.Since(start) < transferChecks*r.cfg.Election; {
 		barrier := r.await(context.Background(), func() error { return running.Barrier(0).Error() })
-		refuses := errors.Is(barrier, raft.ErrLeadershipTransferInProgress)
-		if !refuses || !r.sleep(r.cfg.Election/4) { // it takes proposals again or does not lead, or the replica ends
-			return fmt.Errorf("hand over the leadership: %w", err)
+		stuck := errors.Is(barrier, raft.ErrLeadershipTransferInProgress)
+		if !stuck || !r.sleep(r.cfg.Election/4) { // Raft accepts proposals again, or the node is deposed or stopping
+			return fmt.Errorf("transfer leadership: %w", err)
 		}
 	}
 	return r.stopStuck()
 }
 
-// stopStuck ends a process whose Raft refuses every proposal.
+// stopStuck exits the process because Raft rejects all proposals.
 func (r *Replica) stopStuck() error {
-	err := errors.New("raft still refuses proposals long after a leadership transfer failed (raft#696): this process ends, and another node leads; start it again")
+	err := errors.New("raft still refuses proposals long after a leadership transfer failed (raft#696): this process exits so that another node can lead; restart it")
 	r.fail.stop(err)
 	return err
+}
+
+// TransferLeadership transfers leadership to any other node, if this node leads. Use it only just before the
+// process exits, because a failed transfer can leave a leader that rejects all proposals (raft#696).
+func (r *Replica) TransferLeadership(ctx context.Context) error {
+	if err := r.fail.error(); err != nil {
+		return err // Raft's main loop may have exited
+	}
+	if r.raft.Load().State() != raft.Leader {
+		return nil
+	}
+	err := r.await(ctx, func() error { return r.raft.Load().LeadershipTransfer().Error() })
+	if err != nil {
+		return fmt.Errorf("transfer leadership: %w", err)
+	}
+	return nil
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/concordat-tx/concordat/cluster/logstore"
 )
 
-// voteStore is what Raft keeps its log and its votes in.
 type voteStore interface {
 	raft.LogStore
 	raft.StableStore
@@ -37,14 +36,13 @@ func (s lossyVotes) SetUint64(key []byte, value uint64) error {
 	return s.hook("", "write "+string(key), func() error { return s.BoltStore.SetUint64(key, value) })
 }
 
-// TestTornVote lets a voter crash after each write of a vote. When it is back, the
-// candidate of the vote before, whose log is too short, asks for a vote in the new
-// term. Raft itself grants it.
+// TestTornVote crashes a voter after each write of a vote. After the restart, the previous candidate, whose log
+// is too short, requests a vote in the new term. Raft grants it with the plain store, but not with logstore.
 func TestTornVote(t *testing.T) {
 	for _, tc := range []struct {
 		name    string
 		ours    bool
-		granted [3]bool // by writes of the vote that reached the disk
+		granted [3]bool // indexed by the number of writes that reached the disk
 	}{
 		{"as Raft writes it", false, [3]bool{false, true, false}},
 		{"as logstore writes it", true, [3]bool{}},
@@ -53,7 +51,7 @@ func TestTornVote(t *testing.T) {
 			for writes, granted := range tc.granted {
 				synctest.Test(t, func(t *testing.T) {
 					path := filepath.Join(t.TempDir(), datadir.LogFile)
-					crashes, left := false, writes // of a vote that still reach the disk
+					crashes, left := false, writes // left counts the writes that still reach the disk
 					hook := func(_, operation string, call func() error) error {
 						if crashes && strings.HasPrefix(operation, "write LastVote") {
 							if left--; left < 0 {
@@ -73,9 +71,7 @@ func TestTornVote(t *testing.T) {
 							bolt, err = raftboltdb.NewBoltStore(path)
 							store = lossyVotes{bolt, hook}
 						}
-						if err != nil {
-							t.Fatal(err)
-						}
+						check(t, err)
 						defer store.Close()
 						return voteInTerm(t, store, candidate, term, entries)
 					}
@@ -89,7 +85,7 @@ func TestTornVote(t *testing.T) {
 					}
 					crashes = false
 					if got := vote("a", 6, 1); got != granted {
-						t.Errorf("%d writes reached the disk: a, with one entry, got the vote of term 6: %v, should be %v", writes, got, granted)
+						t.Errorf("%d writes reached the disk: a, with one entry, got the vote of term 6: %v, want %v", writes, got, granted)
 					}
 				})
 			}
@@ -97,8 +93,7 @@ func TestTornVote(t *testing.T) {
 	}
 }
 
-// voteInTerm starts node c, asks it to vote for a candidate whose log has so many
-// entries, and ends it.
+// voteInTerm starts node c, requests its vote for a candidate with the given log length, and stops it.
 func voteInTerm(t *testing.T, store voteStore, candidate raft.ServerAddress, term, entries uint64) bool {
 	t.Helper()
 	cfg := DefaultConfig()
@@ -107,29 +102,19 @@ func voteInTerm(t *testing.T, store voteStore, candidate raft.ServerAddress, ter
 	snaps := raft.NewInmemSnapshotStore()
 	if last, err := store.LastIndex(); err != nil || last == 0 {
 		servers := []raft.Server{{ID: "a", Address: "a"}, {ID: "b", Address: "b"}, {ID: "c", Address: "c"}}
-		if err := raft.BootstrapCluster(cfg.raftConfig(), store, store, snaps, trans, raft.Configuration{Servers: servers}); err != nil {
-			t.Fatal(err)
-		}
-		if err := store.StoreLog(&raft.Log{Index: 2, Term: 1, Type: raft.LogNoop}); err != nil {
-			t.Fatal(err)
-		}
+		check(t, raft.BootstrapCluster(cfg.raftConfig(), store, store, snaps, trans, raft.Configuration{Servers: servers}))
+		check(t, store.StoreLog(&raft.Log{Index: 2, Term: 1, Type: raft.LogNoop}))
 	}
 	voter, err := raft.NewRaft(cfg.raftConfig(), &raft.MockFSM{}, store, store, snaps, trans)
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, asker := raft.NewInmemTransport(candidate)
-	asker.Connect("c", trans)
+	check(t, err)
+	_, client := raft.NewInmemTransport(candidate)
+	client.Connect("c", trans)
 	var resp raft.RequestVoteResponse
-	err = asker.RequestVote("c", "c", &raft.RequestVoteRequest{
+	err = client.RequestVote("c", "c", &raft.RequestVoteRequest{
 		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(candidate), Addr: []byte(candidate)},
 		Term:      term, LastLogIndex: entries, LastLogTerm: 1,
 	}, &resp)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := voter.Shutdown().Error(); err != nil {
-		t.Fatal(err)
-	}
+	check(t, err)
+	check(t, voter.Shutdown().Error())
 	return resp.Granted
 }

@@ -19,15 +19,14 @@ import (
 )
 
 const (
-	// lockTimeout is short: the data directory is locked for this process, so a locked
-	// file is open in some other tool.
+	// lockTimeout is short: this process has locked the directory, so only an external tool can hold the file.
 	lockTimeout = time.Second
-	// readAheadBytes bounds what readAhead reads.
+	// readAheadBytes limits how much of the file is prefetched.
 	readAheadBytes = 256 << 20
 )
 
-// Open checks the file and opens it, or creates it. snapshotIndex is the index of the
-// newest snapshot; syncTime takes how long writes of entries last.
+// Open verifies and opens the file, or creates it. snapshotIndex is the index of the newest snapshot. syncTime
+// observes the duration of each log write, in seconds.
 func Open(path string, snapshotIndex uint64, watchdog *Watchdog, syncTime prometheus.Observer) (*Store, error) {
 	bolt, err := open(path, snapshotIndex)
 	if err != nil {
@@ -46,8 +45,7 @@ func open(path string, snapshotIndex uint64) (*raftboltdb.BoltStore, error) {
 			Path: path,
 			BoltOptions: &bbolt.Options{
 				Timeout: lockTimeout,
-				// The list of free pages is rebuilt at the start instead of being
-				// rewritten with every entry after the file once was large.
+				// Rebuild the freelist at startup instead of writing it, possibly large, with every entry.
 				NoFreelistSync: true,
 				FreelistType:   bbolt.FreelistMapType,
 			},
@@ -56,8 +54,8 @@ func open(path string, snapshotIndex uint64) (*raftboltdb.BoltStore, error) {
 		return err
 	})
 	if err == nil {
-		// The process may have ended before the sync of what is read now, and from
-		// now on others are told of it.
+		// Sync first: the previous process may have crashed before syncing data that this one will report to
+		// peers.
 		if err = Catch(func() error { return errors.Join(store.Sync(), dropStale(store, snapshotIndex)) }); err != nil {
 			err = errors.Join(err, store.Close())
 		}
@@ -75,8 +73,7 @@ func openError(path string, err error) error {
 	return fmt.Errorf("open %s: %w", path, err)
 }
 
-// check reads a whole existing file, so that damage is met here, where it can be
-// named, and not on some goroutine of a library later.
+// check reads an existing file completely, so that damage causes a clear error now instead of a panic later.
 func check(path string) error {
 	if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -100,9 +97,8 @@ func check(path string) error {
 	return errors.Join(err, Catch(store.Close))
 }
 
-// readAhead reads the file into the system's cache. bbolt reads one page at a time, in
-// no order: after the restart of a machine with a busy disk, 18 s were seen for it.
-// What fails here fails again when the file is checked.
+// readAhead loads the file into the page cache. bbolt reads single pages in random order, which took 18 s on a
+// busy disk after a reboot. Errors are ignored here, because check encounters them again.
 func readAhead(path string) {
 	if f, err := os.Open(path); err == nil {
 		_, _ = io.CopyN(io.Discard, f, readAheadBytes)
@@ -110,21 +106,20 @@ func readAhead(path string) {
 	}
 }
 
-// checkSize compares the file with what its own header says. A file that was cut
-// short is mapped without complaint and faults when it is read.
+// checkSize compares the file's size with its header. bbolt would map a truncated file and fault on access.
 func checkSize(path string) error {
 	info, err := os.Stat(path)
 	if err != nil {
 		return fmt.Errorf("open the log: %w", err)
 	}
 	if info.Size() == 0 {
-		return fmt.Errorf("%s is empty: it was cut short; %s", path, datadir.ReplaceProcedure)
+		return fmt.Errorf("%s is empty: it was truncated; %s", path, datadir.ReplaceProcedure)
 	}
 	var want int64
 	err = Catch(func() error {
 		db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: lockTimeout, ReadOnly: true})
 		if err != nil {
-			return err //nolint:wrapcheck // openError does
+			return err
 		}
 		return errors.Join(db.View(func(tx *bbolt.Tx) error { want = tx.Size(); return nil }), db.Close())
 	})
@@ -132,14 +127,13 @@ func checkSize(path string) error {
 		return openError(path, err)
 	}
 	if info.Size() < want {
-		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was cut short; %s", path, info.Size(), want, datadir.ReplaceProcedure)
+		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was truncated; %s", path, info.Size(), want, datadir.ReplaceProcedure)
 	}
 	return nil
 }
 
-// dropStale deletes what an installed snapshot has replaced. A node that was sent
-// one may have older entries that no majority ever had; Raft deletes them behind
-// the snapshot (IsMonotonic), unless the process dies in between.
+// dropStale deletes entries that an installed snapshot has replaced; they may never have been committed. Raft
+// deletes them after the install (see IsMonotonic), but the process can crash in between.
 func dropStale(store *raftboltdb.BoltStore, snapshotIndex uint64) error {
 	first, last, err := bounds(store)
 	if err != nil || first == 0 || last >= snapshotIndex {
@@ -151,7 +145,7 @@ func dropStale(store *raftboltdb.BoltStore, snapshotIndex uint64) error {
 	return nil
 }
 
-// bounds are the first and the last entry; 0 if there is none.
+// bounds returns the first and last index, or zeros if the log is empty.
 func bounds(store *raftboltdb.BoltStore) (first, last uint64, err error) {
 	if first, err = store.FirstIndex(); err != nil {
 		return 0, 0, fmt.Errorf("first index: %w", err)
@@ -162,10 +156,8 @@ func bounds(store *raftboltdb.BoltStore) (first, last uint64, err error) {
 	return first, last, nil
 }
 
-// checkEntries reads every entry: the log must be readable and without a gap,
-// and our own entries must be what was written. A follower's log is replayed
-// only as far as it is known to be committed, so a bit that flipped further on
-// would otherwise be noticed much later.
+// checkEntries verifies that the log has no gaps and that all commands match their checksums. Raft replays only
+// the entries known to be committed, so it would notice damage in later entries much later.
 func checkEntries(store *raftboltdb.BoltStore) error {
 	first, last, err := bounds(store)
 	if err != nil {
@@ -182,13 +174,13 @@ func checkEntries(store *raftboltdb.BoltStore) error {
 func checkEntry(store *raftboltdb.BoltStore, index uint64) error {
 	var log raft.Log
 	if err := store.GetLog(index, &log); err != nil {
-		return err //nolint:wrapcheck // checkEntries does
+		return err
 	}
 	if log.Index != index {
-		return fmt.Errorf("%w: it says that it is entry %d", errDamaged, log.Index)
+		return fmt.Errorf("%w: it has index %d", errDamaged, log.Index)
 	}
 	if log.Type == raft.LogCommand {
-		return fsm.CheckEntry(log.Data) //nolint:wrapcheck // checkEntries does
+		return fsm.CheckEntry(log.Data)
 	}
 	return nil
 }

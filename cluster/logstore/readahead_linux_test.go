@@ -9,8 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// After the machine's restart the log is in the cache before it is read page by
-// page (test/chaos: 18 s until there was a leader after all machines lost power).
+// The log is prefetched. Without that, test/chaos waited 18 s for a leader after a power loss.
 func TestLogIsReadAhead(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "raft.db")
 	const size = 8 << 20
@@ -31,11 +30,11 @@ func TestLogIsReadAhead(t *testing.T) {
 	before := cached(t, f, size)
 	readAhead(path)
 	if after := cached(t, f, size); after != size {
-		t.Errorf("%d of %d bytes are in the cache, before it were %d", after, size, before)
+		t.Errorf("%d of %d bytes are cached (%d before readAhead)", after, size, before)
 	}
 }
 
-// cached is how many bytes of a file are in the system's cache.
+// cached returns how many bytes of f are in the page cache.
 func cached(t *testing.T, f *os.File, size int) int {
 	t.Helper()
 	mapped, err := unix.Mmap(int(f.Fd()), 0, size, unix.PROT_READ, unix.MAP_SHARED)

@@ -1,6 +1,3 @@
-// Package logstore keeps Raft's log, term and vote in one file, raft.db, by
-// hashicorp/raft-boltdb. Open reads all of it and refuses a damaged one. A Watchdog
-// makes every call on the file and ends the process at the first error.
 package logstore
 
 import (
@@ -13,27 +10,25 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Raft's keys for its last vote. The other number that it keeps is the current term.
+// Raft's stable-store keys for its last vote. The only other key is the current term.
 const (
 	keyVoteTerm      = "LastVoteTerm"
 	keyVoteCandidate = "LastVoteCand"
 )
 
-// Store is an open raft.db: Raft's log and its stable store.
+// Store is an open raft.db. It implements Raft's log store and stable store.
 //
-// It writes the candidate of a vote before the term. Raft does it the other way
-// round: after a crash between the two writes the store has the new term with the
-// candidate of an older vote. Raft takes that for a vote in the new term and grants
-// it again without comparing the logs (docs/raft-torn-vote.md). With the candidate
-// first, such a crash leaves the older term, which Raft has left for good: it stores
-// its current term before it votes.
+// Store writes a vote's candidate before its term. Raft writes the term first, so a crash between the writes
+// pairs the new term with the previous candidate, and Raft then grants that candidate a vote without comparing
+// logs (docs/raft-torn-vote.md). With the candidate first, a crash leaves the old vote term. That is harmless,
+// because Raft has stored its newer current term before voting.
 type Store struct {
 	bolt     *raftboltdb.BoltStore
 	path     string
 	watchdog *Watchdog
 	syncTime prometheus.Observer
 
-	voteTerm uint64 // of the vote whose candidate Raft stores next; used by Raft's main goroutine only
+	voteTerm uint64 // buffered until Raft stores the candidate; used only by Raft's main goroutine
 }
 
 var (
@@ -42,9 +37,8 @@ var (
 	_ raft.StableStore       = (*Store)(nil)
 )
 
-// IsMonotonic makes Raft delete the whole log when it has installed a snapshot.
-// Otherwise it keeps older entries, among them those that no majority had, and
-// as a leader would send them to a follower that is far behind.
+// IsMonotonic makes Raft delete the whole log after installing a snapshot. Otherwise Raft would keep older
+// entries, including uncommitted ones, and as leader could send them to a lagging follower.
 func (s *Store) IsMonotonic() bool { return true }
 
 func (s *Store) do(operation string, call func() error) error {
@@ -70,7 +64,7 @@ func (s *Store) GetLog(index uint64, log *raft.Log) error {
 		if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
 			return fmt.Errorf("entry %d: %w", index, err)
 		}
-		return err //nolint:wrapcheck // Raft compares it
+		return err // unwrapped: Raft compares it with ==
 	})
 }
 
@@ -79,9 +73,9 @@ func (s *Store) StoreLog(log *raft.Log) error { return s.StoreLogs([]*raft.Log{l
 
 // StoreLogs implements raft.LogStore.
 func (s *Store) StoreLogs(logs []*raft.Log) error {
-	began := time.Now()
+	start := time.Now()
 	err := s.do("write log entries", func() error { return s.bolt.StoreLogs(logs) })
-	s.syncTime.Observe(time.Since(began).Seconds())
+	s.syncTime.Observe(time.Since(start).Seconds())
 	return err
 }
 
@@ -90,8 +84,7 @@ func (s *Store) DeleteRange(first, last uint64) error {
 	return s.do("delete log entries", func() error { return s.bolt.DeleteRange(first, last) })
 }
 
-// Set implements raft.StableStore. It stores the candidate of a vote, the only value
-// that is no number, and then the vote's term.
+// Set implements raft.StableStore. After a vote's candidate it writes the buffered vote term.
 func (s *Store) Set(key, value []byte) error {
 	err := s.do("write "+string(key), func() error { return s.bolt.Set(key, value) })
 	if err != nil || string(key) != keyVoteCandidate {
@@ -106,8 +99,7 @@ func (s *Store) Get(key []byte) (value []byte, err error) {
 	return value, err
 }
 
-// SetUint64 implements raft.StableStore. It stores the current term; Set stores the
-// term of a vote.
+// SetUint64 implements raft.StableStore. It only buffers a vote's term, which Set then writes.
 func (s *Store) SetUint64(key []byte, value uint64) error {
 	if string(key) == keyVoteTerm {
 		s.voteTerm = value

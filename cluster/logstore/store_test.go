@@ -34,7 +34,7 @@ func closeStore(t testing.TB, store *Store) {
 	}
 }
 
-func TestNotFoundIsNoFailure(t *testing.T) {
+func TestNotFoundIsNotFatal(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "raft.db")
 	store := openStore(t, path, 0)
 	for index := range uint64(9) {
@@ -57,7 +57,7 @@ func TestNotFoundIsNoFailure(t *testing.T) {
 				t.Errorf("entry %d: %v", index, err)
 			}
 		}
-		// Raft compares the text of this one.
+		// Raft compares this error's text.
 		if _, err := store.GetUint64([]byte("CurrentTerm")); !errors.Is(err, raftboltdb.ErrKeyNotFound) || err.Error() != "not found" {
 			t.Errorf("GetUint64: %v", err)
 		}
@@ -76,7 +76,7 @@ func TestWatchdog(t *testing.T) {
 	}
 }
 
-func TestPanicOfTheStoreIsAnError(t *testing.T) {
+func TestCatch(t *testing.T) {
 	for _, p := range []any{"page 7: bad", errors.New("x"), fmt.Errorf("y")} {
 		if err := Catch(func() error { panic(p) }); !errors.Is(err, errDamaged) {
 			t.Errorf("%v: %v", p, err)
@@ -84,8 +84,7 @@ func TestPanicOfTheStoreIsAnError(t *testing.T) {
 	}
 }
 
-// What an installed snapshot has replaced is gone after a start, should the
-// process have died before Raft deleted it; everything else stays.
+// Open drops the entries that an installed snapshot has replaced, and no others.
 func TestStaleEntriesAreDropped(t *testing.T) {
 	for name, tc := range map[string]struct {
 		have                []uint64
@@ -94,9 +93,9 @@ func TestStaleEntriesAreDropped(t *testing.T) {
 	}{
 		"ordinary":                   {[]uint64{5, 6, 7, 8, 9}, 7, 5, 9},
 		"no snapshot":                {[]uint64{1, 2, 3}, 0, 1, 3},
-		"died behind the snapshot":   {[]uint64{1, 2, 3}, 20, 0, 0},
-		"all behind the snapshot":    {[]uint64{21, 22}, 20, 21, 22},
-		"nothing":                    {nil, 20, 0, 0},
+		"crash after an install":     {[]uint64{1, 2, 3}, 20, 0, 0},
+		"all after the snapshot":     {[]uint64{21, 22}, 20, 21, 22},
+		"empty log":                  {nil, 20, 0, 0},
 		"exactly up to the snapshot": {[]uint64{18, 19, 20}, 20, 18, 20},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -130,8 +129,7 @@ func TestGapIsRefused(t *testing.T) {
 	}
 }
 
-// TestDamagedPages destroys one page after the other. The check must find it, or
-// say which file is damaged; it must not crash otherwise.
+// TestDamagedPages corrupts each page in turn. check must not crash, and its errors must name the file.
 func TestDamagedPages(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "raft.db")
 	store := openStore(t, path, 0)
@@ -168,7 +166,7 @@ func TestDamagedPages(t *testing.T) {
 	}
 }
 
-// TestFailedWriteDoesNotReturn: the store answers with errors once it is closed.
+// A failed write never returns to Raft. The test makes writes fail by closing the store.
 func TestFailedWriteDoesNotReturn(t *testing.T) {
 	store := openStore(t, filepath.Join(t.TempDir(), "raft.db"), 0)
 	closeStore(t, store)
@@ -187,8 +185,11 @@ func TestFailedWriteDoesNotReturn(t *testing.T) {
 			returned = true
 		}()
 		<-ended
-		if err := <-failed; returned || !strings.Contains(err.Error(), store.path+": "+operation) {
-			t.Errorf("%s: returned %v, %v", operation, returned, err)
+		if returned {
+			t.Fatalf("%s returned", operation)
+		}
+		if err := <-failed; !strings.Contains(err.Error(), store.path+": "+operation) {
+			t.Errorf("%s: error %q does not name the file and operation", operation, err)
 		}
 	}
 }

@@ -10,23 +10,22 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 )
 
-// Watchdog makes the calls on a node's files. The first one that fails ends the
-// process (P15), and so does one that takes longer than Deadline: a leader whose
-// disk hangs would go on sending heartbeats and never step down (raft#503).
+// Watchdog runs a node's file operations and exits the process if one fails (P15) or exceeds Deadline. A leader
+// with a hung disk would otherwise keep sending heartbeats and never step down (raft#503).
 type Watchdog struct {
 	Deadline time.Duration
-	// Hook, if set, makes the calls instead: a test may delay them or let them fail.
+	// Hook, if set, wraps each operation. Tests use it to inject delays and errors.
 	Hook func(file, operation string, call func() error) error
-	// Fail ends the process. It returns only while the node is still being opened.
+	// Fail exits the process. It returns only during startup.
 	Fail func(error)
 }
 
-// Do makes one call. It does not return after an error that is final.
+// Do runs one operation. It calls Fail for any error except "not found".
 func (w *Watchdog) Do(file, operation string, call func() error) error {
-	late := time.AfterFunc(w.Deadline, func() {
+	timer := time.AfterFunc(w.Deadline, func() {
 		w.Fail(fmt.Errorf("%s: %s has not returned for %v: the disk hangs, or is far too slow", file, operation, w.Deadline))
 	})
-	defer late.Stop()
+	defer timer.Stop()
 	hooked := call
 	if w.Hook != nil {
 		hooked = func() error { return w.Hook(file, operation, call) }
@@ -40,11 +39,9 @@ func (w *Watchdog) Do(file, operation string, call func() error) error {
 	return err
 }
 
-// errDamaged is a panic of code that reads a damaged file.
 var errDamaged = errors.New("the file is damaged")
 
-// Catch makes a call and returns its panic as an error. Reading a mapped file that
-// was cut short is one, too.
+// Catch runs call and converts a panic to an error, including the fault from reading a truncated mapped file.
 func Catch(call func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {

@@ -245,7 +245,7 @@ func (hs *handshaker) dialHandshake(conn net.Conn, address string, probe bool, d
 		return &RefusedError{refusal: *verdict.Refusal, peer: theirs.Node, local: true}
 	}
 	hs.OnAccepted(theirs.Node)
-	return conn.SetDeadline(time.Time{}) //nolint:wrapcheck // needs no context
+	return conn.SetDeadline(time.Time{})
 }
 
 // acceptHandshake performs the listener's side of the handshake and returns the peer's hello.
@@ -278,7 +278,7 @@ func (hs *handshaker) acceptHandshake(conn net.Conn, deadline time.Time) (hello,
 		return hello{}, hs.reportRefusal(verdict, conn.RemoteAddr().String())
 	}
 	hs.OnAccepted(theirs.Node)
-	return theirs, conn.SetDeadline(time.Time{}) //nolint:wrapcheck // needs no context
+	return theirs, conn.SetDeadline(time.Time{})
 }
 
 func (hs *handshaker) reportRefusal(by hello, address string) error {

@@ -237,7 +237,7 @@ func (c *trackedConn) Close() error {
 	if lost != "" {
 		c.layer.OnLost(lost)
 	}
-	return c.Conn.Close() //nolint:wrapcheck // a transparent wrapper
+	return c.Conn.Close()
 }
 
 // Close stops listening, closes every connection and waits for the handshakes.

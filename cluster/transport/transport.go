@@ -112,7 +112,7 @@ func (t *Transport) RequestVote(id raft.ServerID, address raft.ServerAddress, re
 		clone.LeadershipTransfer = false
 		req = &clone
 	}
-	return t.NetworkTransport.RequestVote(id, address, req, resp) //nolint:wrapcheck // passed through to Raft
+	return t.NetworkTransport.RequestVote(id, address, req, resp)
 }
 
 // isHeartbeat reports whether req is a heartbeat. Raft retries heartbeats itself, with a short backoff.
@@ -131,7 +131,7 @@ func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req
 			t.acks[id] = ack{req.Term, sent}
 		}
 	}
-	return err //nolint:wrapcheck // passed through to Raft
+	return err
 }
 
 // LastAck returns the send time of the latest request that the follower acknowledged in term, or the zero time.

@@ -59,7 +59,7 @@ var durables = []durable{
 	{"node.voteterm.write", "the term of a vote is written, behind its candidate", "no vote was given", "the vote stands and may not have been told",
 		[]place{{"cluster/logstore/store.go", `return s.do("write "+keyVoteTerm`}}},
 	{"node.snapshot.create", "a snapshot is begun", "the old snapshot and the log count", "an unfinished snapshot is cleared at the start; the old one counts",
-		[]place{{"cluster/snapshots.go", `err = s.watchdog.Do(s.dir, fmt.Sprintf("begin the snapshot`}}},
+		[]place{{"cluster/snapshots.go", `err = s.watchdog.Do(s.dir, fmt.Sprintf("create the snapshot`}}},
 	{"node.snapshot.write", "the state is written to a snapshot", "as before it was begun", "an unfinished snapshot is cleared at the start; the old one counts",
 		[]place{{"cluster/snapshots.go", `err = s.store.watchdog.Do(s.file, "write the snapshot"`}}},
 	{"node.snapshot.finish", "a snapshot is synced and gets its name, older ones are removed", "an unfinished snapshot is cleared at the start; the old one counts", "the new snapshot counts; the log behind it may still be long",
