@@ -16,38 +16,37 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The kinds of alerts: the label of the gauge.
+// Alert kinds, used as the gauge's label.
 const (
 	alertInDoubt    = "in_doubt"   // prepared longer than AlertAfter
-	alertSettle     = "settle"     // decided, and the resource manager fails longer than AlertAfter
+	alertSettle     = "settle"     // decided, but failing to settle for longer than AlertAfter
 	alertForgotten  = "forgotten"  // prepared, and the cluster has forgotten the transaction
-	alertMismatch   = "mismatch"   // prepared, and the cluster knows other content
+	alertMismatch   = "mismatch"   // prepared, and the cluster has a different digest
 	alertGeneration = "generation" // prepared under an older generation of the cluster
-	alertInstance   = "instance"   // the database is another instance than the data are bound to
+	alertInstance   = "instance"   // the database instance has changed
 )
 
-// alertTexts say what is wrong and what to do about it; the first begins with the participant's name.
+// alertTexts describe each kind and its remedy. The summary follows the participant's name.
 var alertTexts = map[string]struct{ summary, action string }{
-	alertInDoubt:    {" has prepared branches and gets no decision", "see whether the cluster has a leader that this participant can reach"},
-	alertSettle:     {" cannot settle branches that are decided", "see to that cause; the decision is tried again until it succeeds"},
+	alertInDoubt:    {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach"},
+	alertSettle:     {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
 	alertForgotten:  {" has prepared branches of transactions that the cluster has forgotten", settleByHand},
-	alertMismatch:   {" has prepared branches of which the cluster knows other content", settleByHand},
+	alertMismatch:   {" has prepared branches whose content differs from the cluster's record", settleByHand},
 	alertGeneration: {" has prepared branches of an older generation of the cluster", settleByHand},
 	alertInstance: {
-		" has another database instance than before (restored or failed over): nothing is rolled back there, and a branch that is missing proves nothing",
-		"see that it has everything that was committed and prepared, then run 'concordat participants accept-instance NAME'",
+		" has a new database instance (restored or failed over): rollbacks are suspended, and a missing branch does not count as settled",
+		"check that it has all committed and prepared transactions, then run 'concordat participants accept-instance NAME'",
 	},
 }
 
-const settleByHand = "they are kept: find out how the transactions were decided, and start the participant once with " +
+const settleByHand = "they stay prepared: find out how the transactions were decided, and start the participant once with " +
 	"--heuristic-commit or --heuristic-rollback BRANCHES"
 
-// branchAlerts are the kinds that end with the branch.
+// branchAlerts are the kinds that resolve when the branch is settled.
 var branchAlerts = []string{alertInDoubt, alertForgotten, alertMismatch, alertGeneration}
 
-// alerts are the conditions that an operator must see to. Each is logged for every
-// transaction when it begins and when it ends. The webhook and Describe get one
-// alert for all transactions of a kind.
+// alerts tracks the conditions that need an operator. It logs their start and end per transaction. The webhook
+// and Describe get one aggregated alert per kind.
 type alerts struct {
 	name  string
 	log   hclog.Logger
@@ -59,13 +58,13 @@ type alerts struct {
 }
 
 type alertedBranch struct {
-	ref    Ref // zero: the alert is about the data, not about a branch
+	ref    Ref // zero for alertInstance
 	since  time.Time
 	failed uint64
-	err    string // of the newest call
+	err    string // from the latest call
 }
 
-// maxErrorText is how much of an error an alert repeats.
+// maxErrorText limits the error quoted in an alert, in bytes.
 const maxErrorText = 300
 
 func newAlerts(name string, log hclog.Logger, m *metrics, doubt *InDoubtSet) *alerts {
@@ -77,7 +76,7 @@ func newAlerts(name string, log hclog.Logger, m *metrics, doubt *InDoubtSet) *al
 	return a
 }
 
-// raise begins an alert, unless it is active.
+// raise starts an alert, unless it is already active.
 func (a *alerts) raise(kind string, ref Ref, message string, args ...any) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -89,8 +88,8 @@ func (a *alerts) raise(kind string, ref Ref, message string, args ...any) {
 	a.log.Error(message, append([]any{"alert", kind, "txn", ref.ID, "attempt", ref.Attempt}, args...)...)
 }
 
-// failed notes how many calls have failed for an alert, and the newest error.
-func (a *alerts) failed(kind string, ref Ref, calls uint64, err error) {
+// recordFailures sets the number of failed calls and the latest error of an active alert.
+func (a *alerts) recordFailures(kind string, ref Ref, calls uint64, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if b := a.active[kind][ref.ID]; b != nil {
@@ -98,7 +97,7 @@ func (a *alerts) failed(kind string, ref Ref, calls uint64, err error) {
 	}
 }
 
-// resolve ends alerts about a branch, where they are active.
+// resolve ends the active alerts of the given kinds for ref.
 func (a *alerts) resolve(ref Ref, kinds ...string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -130,7 +129,7 @@ func (a *alerts) list() (list []*pb.Alert) {
 			alert.Summary += ": " + err
 		}
 		if kind == alertInDoubt {
-			alert.Severity, alert.Retries = pb.Alert_WARNING, a.doubt.asked(a.active[kind])
+			alert.Severity, alert.Retries = pb.Alert_WARNING, a.doubt.countInquiries(a.active[kind])
 		}
 		since, named := branches[0].since, []string(nil)
 		for i, b := range branches {

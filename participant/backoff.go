@@ -7,8 +7,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 )
 
-// newBackOff doubles from first to last, each delay with a jitter of a quarter
-// either way, so that many branches do not move in step.
+// newBackOff returns delays that double from first to last, with ±25 % jitter.
 func newBackOff(first, last time.Duration) *backoff.ExponentialBackOff {
 	b := &backoff.ExponentialBackOff{
 		InitialInterval: first, RandomizationFactor: 0.25, Multiplier: 2, MaxInterval: last,
@@ -17,7 +16,7 @@ func newBackOff(first, last time.Duration) *backoff.ExponentialBackOff {
 	return b
 }
 
-// Sleep waits for d. The error says why ctx ended before.
+// Sleep waits for d. If ctx ends first, it returns the cause.
 func Sleep(ctx context.Context, d time.Duration) error {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -29,12 +28,12 @@ func Sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// retryTransient calls f until it succeeds, fails for good or ctx ends.
+// retryTransient calls f until it succeeds, fails permanently or ctx ends.
 func retryTransient(ctx context.Context, f func() error) error {
 	delays := newBackOff(20*time.Millisecond, 2*time.Second)
 	for {
 		err := f()
-		if err == nil || !IsTransient(err) || Sleep(ctx, delays.NextBackOff()) != nil {
+		if !IsTransient(err) || Sleep(ctx, delays.NextBackOff()) != nil {
 			return err
 		}
 	}

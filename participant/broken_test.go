@@ -23,10 +23,10 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.Cleanup(os.Exit))
 }
 
-// altered is a counter with one defect of those that resource managers have had.
-type altered struct {
+// hookedCounter is a counter whose Prepare, Commit and Rollback can be replaced.
+type hookedCounter struct {
 	*counter
-	mu       sync.Mutex // calls that have a defect are made one by one: it must be the only one
+	mu       sync.Mutex // serialises the hooks, so that they add no races
 	prepare  func(ctx context.Context, w participant.Work) (participant.Vote, error)
 	commit   settleFunc
 	rollback settleFunc
@@ -34,7 +34,7 @@ type altered struct {
 
 type settleFunc = func(ctx context.Context, ref participant.Ref) (participant.Settlement, error)
 
-func (b *altered) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
+func (b *hookedCounter) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
 	if b.prepare == nil {
 		return b.counter.Prepare(ctx, w)
 	}
@@ -43,15 +43,15 @@ func (b *altered) Prepare(ctx context.Context, w participant.Work) (participant.
 	return b.prepare(ctx, w)
 }
 
-func (b *altered) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+func (b *hookedCounter) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 	return b.settle(ctx, ref, b.commit, b.counter.Commit)
 }
 
-func (b *altered) Rollback(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+func (b *hookedCounter) Rollback(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 	return b.settle(ctx, ref, b.rollback, b.counter.Rollback)
 }
 
-func (b *altered) settle(ctx context.Context, ref participant.Ref, defect, correct settleFunc) (participant.Settlement, error) {
+func (b *hookedCounter) settle(ctx context.Context, ref participant.Ref, defect, correct settleFunc) (participant.Settlement, error) {
 	if defect == nil {
 		return correct(ctx, ref)
 	}
@@ -60,17 +60,17 @@ func (b *altered) settle(ctx context.Context, ref participant.Ref, defect, corre
 	return defect(ctx, ref)
 }
 
-type seeded struct {
+type seededDefect struct {
 	name   string
-	checks string // those that must complain, by a part of their names
+	checks string // comma-separated patterns of the checks that must fail
 	wrap   func(c *counter) participant.ResourceManager
 }
 
-// seededDefects are those that only a Harness shows, and one for each kind of the others.
-// test/python seeds more into a participant that is a process.
-var seededDefects = []seeded{
+// seededDefects covers the defects that only a Harness can detect, and one of each other kind. test/python
+// seeds more into a participant process.
+var seededDefects = []seededDefect{
 	{"forgets tombstones", "tombstone,rollback/,crash/,schedule", func(c *counter) participant.ResourceManager {
-		return &altered{counter: c, rollback: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+		return &hookedCounter{counter: c, rollback: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 			if e := c.entry(ref.ID); e.Held == nil && len(e.Committed) == 0 {
 				return participant.Done, nil
 			}
@@ -82,10 +82,10 @@ var seededDefects = []seeded{
 		flush := func(ctx context.Context, ref participant.Ref) {
 			if w, ok := late[ref.ID]; ok && w.Ref == ref {
 				delete(late, ref.ID)
-				_, _ = c.Prepare(ctx, w) // its error comes again from what follows
+				_, _ = c.Prepare(ctx, w) // the next call returns the same error
 			}
 		}
-		return &altered{
+		return &hookedCounter{
 			counter: c,
 			prepare: func(_ context.Context, w participant.Work) (participant.Vote, error) {
 				if !strings.HasPrefix(string(w.Payload), "add") {
@@ -105,7 +105,7 @@ var seededDefects = []seeded{
 		}
 	}},
 	{"commits in two writes", "crash/around", func(c *counter) participant.ResourceManager {
-		return &altered{counter: c, commit: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+		return &hookedCounter{counter: c, commit: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 			v := c.entry(ref.ID).OnCommit(ref)
 			if v.Step != participant.Apply {
 				return c.Commit(ctx, ref)
@@ -120,14 +120,14 @@ var seededDefects = []seeded{
 		}}
 	}},
 	{"takes over in memory only", "takes over,crash/,schedule", func(c *counter) participant.ResourceManager {
-		taken := make(map[participant.Ref]participant.Ref) // the newer attempt, and the one that is durable
+		taken := make(map[participant.Ref]participant.Ref) // newer attempt → stored attempt
 		real := func(ref participant.Ref) participant.Ref {
 			if old, ok := taken[ref]; ok {
 				return old
 			}
 			return ref
 		}
-		return &altered{
+		return &hookedCounter{
 			counter: c,
 			prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
 				e := c.entry(w.ID)
@@ -143,7 +143,7 @@ var seededDefects = []seeded{
 		}
 	}},
 	{"acknowledges a rollback while another attempt is held", "attempt/,schedule", func(c *counter) participant.ResourceManager {
-		return &altered{counter: c, rollback: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+		return &hookedCounter{counter: c, rollback: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 			st, err := c.Rollback(ctx, ref)
 			if err == nil && st.Settled == pb.Settled_SETTLED_UNSPECIFIED {
 				st = participant.Done
@@ -152,7 +152,7 @@ var seededDefects = []seeded{
 		}}
 	}},
 	{"prepares an older attempt", "attempt/older,late prepare,schedule", func(c *counter) participant.ResourceManager {
-		return &altered{counter: c, prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
+		return &hookedCounter{counter: c, prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
 			v, err := c.Prepare(ctx, w)
 			if err == nil && v.Code == pb.Reason_SUPERSEDED {
 				return participant.Prepared(nil), nil
@@ -162,8 +162,7 @@ var seededDefects = []seeded{
 	}},
 }
 
-// TestSuiteFindsDefects: the suite fails on every seeded defect, in at least one
-// check of each group named.
+// Every seeded defect fails at least one conformance check of each listed group.
 func TestSuiteFindsDefects(t *testing.T) {
 	for _, d := range seededDefects {
 		t.Run(d.name, func(t *testing.T) {

@@ -14,15 +14,15 @@ var (
 		pb.PreparedTransaction_OURS: "ours", pb.PreparedTransaction_OTHER_PARTICIPANT: "other_participant",
 		pb.PreparedTransaction_OTHER_CLUSTER: "other_cluster", pb.PreparedTransaction_FOREIGN: "foreign",
 	}
-	describePrepared = prometheus.NewDesc("concordat_database_prepared", "Prepared transactions in the database's server, by whose they are.", []string{"whose"}, nil)
-	describeOldest   = prometheus.NewDesc("concordat_database_prepared_oldest_seconds", "Age of the oldest of them; 0 if there is none.", []string{"whose"}, nil)
+	describePrepared = prometheus.NewDesc("concordat_database_prepared", "Prepared transactions on the database server, by owner.", []string{"whose"}, nil)
+	describeOldest   = prometheus.NewDesc("concordat_database_prepared_oldest_seconds", "Age of the oldest prepared transaction; 0 if there is none.", []string{"whose"}, nil)
 	describeBlocked  = prometheus.NewDesc("concordat_database_blocked_sessions", "Sessions of the database that wait for a prepared transaction.", []string{"whose"}, nil)
 	describeCapacity = prometheus.NewDesc("concordat_database_prepared_capacity", "How many transactions can be prepared at the same time.", nil, nil)
-	describeInstance = prometheus.NewDesc("concordat_database_instance_changed", "1 while the database is another instance than the one accepted.", nil, nil)
+	describeInstance = prometheus.NewDesc("concordat_database_instance_changed", "1 while the database instance differs from the accepted one.", nil, nil)
 	describeUp       = prometheus.NewDesc("concordat_database_up", "1 if the database answered this scrape.", nil, nil)
 )
 
-// CensusCollector takes a census of the database at every scrape.
+// CensusCollector returns a collector that calls db.Census on every scrape.
 func CensusCollector(db Database) prometheus.Collector { return censusCollector{db} }
 
 type censusCollector struct{ db Database }
@@ -37,15 +37,15 @@ func (c censusCollector) Collect(to chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		to <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
-	truth := map[bool]float64{true: 1}
+	oneIf := map[bool]float64{true: 1}
 	now, bound := c.db.Instance()
-	gauge(describeInstance, truth[now != bound])
+	gauge(describeInstance, oneIf[now != bound])
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
 	census, err := c.db.Census(ctx)
-	gauge(describeUp, truth[err == nil])
+	gauge(describeUp, oneIf[err == nil])
 	if err != nil {
-		return // the rest is not known
+		return
 	}
 	if capacity := census.GetCapacity(); capacity > 0 {
 		gauge(describeCapacity, float64(capacity))

@@ -16,16 +16,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// counter is a complete resource manager: it keeps counts by key. A payload is "add KEY",
-// or "refuse KEY" for a condition that never holds. It shows what every resource manager
-// does: one write holds the data, the locks and the journal entry of the id, whose methods decide.
+// counter is a complete resource manager that keeps counts by key. A payload is "add KEY", or "refuse KEY" to
+// vote ABORTED. Like every resource manager, it changes data, locks and journal entry in one atomic write.
 type counter struct {
 	mu    sync.Mutex // guards disk and fault
 	disk  *disk
 	fault fault
 }
 
-// disk is what is durable: it outlives the counter.
+// disk is the durable state. It survives a crash of the counter.
 type disk struct {
 	identity participant.Identity
 	records  map[string]record // by id
@@ -33,15 +32,15 @@ type disk struct {
 	locks    map[string]string // by key: the id whose branch holds it
 }
 
-// record is what is kept of one id.
+// record is the stored state of one transaction id.
 type record struct {
 	entry participant.JournalEntry
-	key   string // what the held branch adds to
+	key   string // the key that the held branch increments
 }
 
-// fault crashes a counter at a write: from then on it is dead.
+// fault crashes a counter at a chosen write. All later calls fail.
 type fault struct {
-	left int // writes until then; 0 is never
+	left int // writes until the crash; 0 for never
 	when conformance.When
 	dead bool
 }
@@ -52,7 +51,7 @@ func newDisk() *disk {
 	return &disk{participant.Identity{Kind: "counter", Incarnation: rand.Text()}, map[string]record{}, map[string]int64{}, map[string]string{}}
 }
 
-// write is one durable write, of all that f changes or of nothing.
+// write applies the changes of f atomically.
 func (c *counter) write(f func(d *disk) (changed bool, err error)) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -100,7 +99,7 @@ func (c *counter) kill() {
 	c.fault.dead = true
 }
 
-// count reads a committed count, also of a dead counter.
+// count returns a committed count, even after a crash.
 func (c *counter) count(key string) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -158,7 +157,7 @@ func (d *disk) execute(w participant.Work) (key string, _ participant.Vote) {
 	return key, participant.Prepared([]byte("1"))
 }
 
-// store keeps the record of an id, unless there is nothing to remember.
+// store saves the record of id, or deletes it if its entry is empty.
 func (d *disk) store(id string, r record) {
 	d.records[id] = r
 	if r.entry.IsZero() {
@@ -174,11 +173,11 @@ func (c *counter) Rollback(_ context.Context, ref participant.Ref) (participant.
 	return c.settle(ref, participant.JournalEntry.OnRollback, 0)
 }
 
-func (c *counter) settle(ref participant.Ref, judge func(participant.JournalEntry, participant.Ref) participant.SettleVerdict, add int64,
+func (c *counter) settle(ref participant.Ref, verdict func(participant.JournalEntry, participant.Ref) participant.SettleVerdict, add int64,
 ) (st participant.Settlement, err error) {
 	err = c.write(func(d *disk) (bool, error) {
 		r := d.records[ref.ID]
-		v := judge(r.entry, ref)
+		v := verdict(r.entry, ref)
 		st = participant.Settlement{Settled: v.Settled, Message: v.Message}
 		if v.Step == participant.Apply {
 			d.counts[r.key] += add
@@ -240,13 +239,13 @@ func (c *counter) edit(id string, f func(d *disk, r *record)) error {
 	})
 }
 
-// entry is that of an id; a dead counter has the zero entry.
+// entry returns the journal entry of id, or the zero entry after a crash.
 func (c *counter) entry(id string) (e participant.JournalEntry) {
 	_ = c.read(func(d *disk) { e = d.records[id].entry })
 	return e
 }
 
-// counterHarness is a counter for the suite; wrap may put something around it.
+// counterHarness returns a conformance harness for the resource manager that wrap builds on a counter.
 func counterHarness(wrap func(c *counter) participant.ResourceManager) conformance.Harness {
 	c := &counter{disk: newDisk()}
 	return conformance.Harness{

@@ -9,36 +9,32 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Database is what a ResourceManager over a database that others use as well
-// can do besides. It is optional.
+// Database is an optional interface for a ResourceManager whose data are in a shared database server.
 type Database interface {
-	// Census lists every prepared transaction in the database, also those of other
-	// programs, the oldest first. It changes nothing.
+	// Census lists all prepared transactions, including those of other programs, oldest first. It is read-only.
 	Census(ctx context.Context) (*pb.CensusResponse, error)
-	// Diagnose looks at the database's version, settings and privileges. It
-	// changes nothing. What it cannot look at is a finding, too.
+	// Diagnose checks version, settings and privileges. It is read-only. A check that cannot run is a finding.
 	Diagnose(ctx context.Context) ([]*pb.Finding, error)
-	// Instance is the instance of the database as it was last seen, and the one
-	// that the data are bound to. While they differ, nothing is rolled back and
-	// nothing that is absent is believed.
+	// Instance returns, without I/O, the database instance last seen and the one that the data are bound to.
+	// While they differ, the resource manager must not roll back, or treat a missing branch as settled.
 	Instance() (now, bound string)
-	// AcceptInstance binds the data to an instance, durably; it must be the present one.
+	// AcceptInstance durably binds the data to instance, which must be the current one.
 	AcceptInstance(ctx context.Context, instance string) error
 }
 
-// ErrInstance is what AcceptInstance says of an instance that is not the present one.
-var ErrInstance = errors.New("the database is another instance")
+// ErrInstance is returned by AcceptInstance if the given instance is not the current one.
+var ErrInstance = errors.New("not the current database instance")
 
-// database is the resource manager, if it is one over a database.
+// database returns the resource manager as a Database, or an UNIMPLEMENTED error.
 func (s *Server) database() (Database, error) {
 	db, ok := s.rm.(Database)
 	if !ok {
-		return nil, rpc.Errorf(rpc.ReasonUnimplemented, "participant %s (%s) keeps its data by itself, in no database", s.cfg.Name, s.fence.identity.Kind)
+		return nil, rpc.Errorf(rpc.ReasonUnimplemented, "participant %s (%s) does not use a database", s.cfg.Name, s.fence.identity.Kind)
 	}
 	return db, nil
 }
 
-// Census lists what the database holds prepared.
+// Census lists the database's prepared transactions.
 func (s *Server) Census(ctx context.Context, _ *pb.CensusRequest) (*pb.CensusResponse, error) {
 	db, err := s.database()
 	if err != nil {
@@ -47,7 +43,7 @@ func (s *Server) Census(ctx context.Context, _ *pb.CensusRequest) (*pb.CensusRes
 	return db.Census(ctx)
 }
 
-// Diagnose looks at the database and its settings.
+// Diagnose checks the database's version, settings and privileges.
 func (s *Server) Diagnose(ctx context.Context, _ *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error) {
 	db, err := s.database()
 	if err != nil {
@@ -57,19 +53,19 @@ func (s *Server) Diagnose(ctx context.Context, _ *pb.DiagnoseRequest) (*pb.Diagn
 	return &pb.DiagnoseResponse{Findings: findings}, err
 }
 
-// AcceptInstance accepts a database that is another instance than before, by an operator's command.
+// AcceptInstance records that an operator has accepted a new database instance.
 func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceRequest) (*pb.AcceptInstanceResponse, error) {
 	db, err := s.database()
 	if err != nil {
 		return nil, err
 	}
 	if req.GetInstance() == "" {
-		return nil, rpc.FieldErrorf("instance", "the instance that is accepted", "nothing")
+		return nil, rpc.FieldErrorf("instance", "the instance to accept", "nothing")
 	}
 	_, former := db.Instance()
 	if err := db.AcceptInstance(ctx, req.GetInstance()); errors.Is(err, ErrInstance) {
 		now, _ := db.Instance()
-		return nil, rpc.FieldErrorf("instance", "the present one, "+now, "%q", req.GetInstance())
+		return nil, rpc.FieldErrorf("instance", "the current instance, "+now, "%q", req.GetInstance())
 	} else if err != nil {
 		return nil, err
 	}
@@ -77,23 +73,16 @@ func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceReque
 	return &pb.AcceptInstanceResponse{Instance: req.GetInstance(), Former: former}, nil
 }
 
-// instanceEvery is how often the instance is compared. That makes no call.
-const instanceEvery = 250 * time.Millisecond
-
-// watchInstance alerts while the database is another instance than the data are bound to.
+// watchInstance keeps an alert active while the database instance differs from the bound one.
 func (s *Server) watchInstance(ctx context.Context, db Database) {
-	tick := time.NewTicker(instanceEvery)
-	defer tick.Stop()
 	for {
 		if now, bound := db.Instance(); now != bound {
-			s.alerts.raise(alertInstance, Ref{}, "the database is another instance than the data are bound to: nothing is rolled back until an operator accepts it",
+			s.alerts.raise(alertInstance, Ref{}, "the database instance has changed: rollbacks are suspended until an operator accepts it",
 				"instance", now, "bound", bound)
 		} else {
 			s.alerts.resolve(Ref{}, alertInstance)
 		}
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
+		if Sleep(ctx, 250*time.Millisecond) != nil {
 			return
 		}
 	}

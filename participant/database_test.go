@@ -13,23 +13,23 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// moved is a counter over a database that may become another instance.
-type moved struct {
+// fakeDatabase is a counter that implements Database.
+type fakeDatabase struct {
 	*counter
 	now, bound atomic.Pointer[string]
 }
 
-func (m *moved) Census(context.Context) (*pb.CensusResponse, error) {
+func (m *fakeDatabase) Census(context.Context) (*pb.CensusResponse, error) {
 	return &pb.CensusResponse{Capacity: 7}, nil
 }
 
-func (m *moved) Diagnose(context.Context) ([]*pb.Finding, error) {
+func (m *fakeDatabase) Diagnose(context.Context) ([]*pb.Finding, error) {
 	return []*pb.Finding{{Level: pb.Finding_FINE, Subject: "counts"}}, nil
 }
 
-func (m *moved) Instance() (now, bound string) { return *m.now.Load(), *m.bound.Load() }
+func (m *fakeDatabase) Instance() (now, bound string) { return *m.now.Load(), *m.bound.Load() }
 
-func (m *moved) AcceptInstance(_ context.Context, instance string) error {
+func (m *fakeDatabase) AcceptInstance(_ context.Context, instance string) error {
 	if instance != *m.now.Load() {
 		return participant.ErrInstance
 	}
@@ -37,21 +37,19 @@ func (m *moved) AcceptInstance(_ context.Context, instance string) error {
 	return nil
 }
 
-// A database that becomes another instance is alerted until an operator accepts
-// it, the one that it is and no other.
+// A changed instance raises an alert until an operator accepts exactly that instance.
 func TestOtherInstanceIsAlertedUntilItIsAccepted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		one, two := "one", "two"
-		m := &moved{}
+		m := &fakeDatabase{}
 		m.now.Store(&one)
 		m.bound.Store(&one)
-		f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
+		f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
 			m.counter = c
 			cfg.ResourceManager = m
 		})
 		alerted := func() []*pb.Alert {
-			time.Sleep(time.Second) // virtual: the instance is looked at
-			synctest.Wait()
+			advance(time.Second)
 			d, err := f.server.Describe(f.ctx(), nil)
 			if err != nil || d.GetInstance() != *m.now.Load() || d.GetBoundInstance() != *m.bound.Load() {
 				t.Errorf("described %v, %v", d, err)
@@ -88,14 +86,13 @@ func TestOtherInstanceIsAlertedUntilItIsAccepted(t *testing.T) {
 	})
 }
 
-// A participant without a database says so.
 func TestNoDatabase(t *testing.T) {
-	f := newFixture(t, inProcess{newLedger(true)}, nil)
+	f := newFixture(t, fakeCluster{newFakeNode(true)}, nil)
 	_, census := f.server.Census(f.ctx(), nil)
 	_, diagnosis := f.server.Diagnose(f.ctx(), nil)
 	_, accept := f.server.AcceptInstance(f.ctx(), &pb.AcceptInstanceRequest{Instance: "x"})
 	for _, err := range []error{census, diagnosis, accept} {
-		if rpc.ReasonOf(err) != rpc.ReasonUnimplemented || !strings.Contains(err.Error(), "in no database") {
+		if rpc.ReasonOf(err) != rpc.ReasonUnimplemented || !strings.Contains(err.Error(), "does not use a database") {
 			t.Errorf("%v", err)
 		}
 	}

@@ -1,33 +1,33 @@
-// Package participant is the runtime that a service embeds to take part in
-// transactions, and the contract of the resource managers that do the work.
+// Package participant is the runtime that a service embeds to take part in transactions.
 //
-// A ResourceManager does the work of branches over its own data and keeps, in
-// the same atomic writes, what the protocol must remember (P5 and P6 of docs/protocol.md). JournalEntry is
-// the pure half of that: what may be done with a message, given what is
-// remembered. Server does everything else, once for all resource managers: it
-// serves concordat.v1.Participant, checks fences (P14), retries transient
-// failures, repeats a decided branch until it succeeds, asks the cluster about
-// branches in doubt (P7), forgets what the cluster has finished (P8), counts
-// and alerts. It owns no file.
+// A ResourceManager executes branches on its own data and stores the journal with them (P5 and P6 of
+// docs/protocol.md). A Server wraps it and implements the rest of the protocol; the Server itself stores
+// nothing. Serve runs a complete participant:
 //
-// Serve is all of a participant but its data, for a process of its own:
-//
-//	store, err := postgres.Open(ctx, postgres.Options{Name: "seats", DSN: dsn, Work: take})
+//	store, err := postgres.Open(ctx, postgres.Options{Name: "seats", DSN: dsn, Work: book})
 //	err = participant.Serve(ctx, participant.Service{
 //		Config: participant.Config{Name: "seats", ResourceManager: store}, Nodes: nodes, Listen: listen,
 //	})
 //
-// A process that has a gRPC server already registers a Server there:
+// A process with its own gRPC server calls Open and passes the Server to pb.RegisterParticipantServer.
 //
-//	cluster, err := client.New(nodes)
-//	server, err := participant.Open(ctx, participant.Config{Name: "seats", ResourceManager: rm, Cluster: cluster, …})
-//	pb.RegisterParticipantServer(grpcServer, server)
-//	defer server.Close()
-//
-// Open returns when the resource manager has named every branch that is still
-// prepared, so that a service that listens afterwards never shows data without
-// the locks of its branches in doubt.
-//
-// Threading: a Server may be used concurrently. Calls for one transaction id
-// are made one after the other; calls for different ids run side by side.
+//	resource.go    the ResourceManager contract
+//	journal.go     JournalEntry: the rules for Prepare, Commit and Rollback (P5, P6)
+//	database.go    Database, the optional extension for SQL databases
+//	service.go     Serve: listeners and shutdown
+//	register.go    registration with the cluster
+//	config.go      Config and its limits
+//	server.go      Server and its gRPC methods
+//	request.go     request validation
+//	fence.go       rejecting requests from old leaders and other clusters (P14)
+//	keyedmutex.go  one call at a time per transaction id
+//	vote.go        Prepare with retries
+//	settle.go      Commit and Rollback with retries
+//	backoff.go     retry delays
+//	indoubt.go     the set of prepared branches
+//	inquire.go     asking the cluster for outcomes (P7)
+//	forget.go      dropping finished branches from the journal (P8)
+//	alert.go       alerts
+//	metrics.go     metrics of the Server
+//	census.go      metrics of a Database
 package participant

@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// book is the work of one branch: take a free seat and note who sits there.
+// book executes one branch: it reserves the next free seat.
 func book(tx *kv.Tx, payload []byte) ([]byte, error) {
 	var b struct{ Flight, Passenger string }
 	if err := json.Unmarshal(payload, &b); err != nil {
@@ -33,7 +33,7 @@ func book(tx *kv.Tx, payload []byte) ([]byte, error) {
 	return fmt.Appendf(nil, "seat %d", taken), nil
 }
 
-// serveSeats is a whole participant: its data in one file, its work in book.
+// serveSeats runs a complete participant on an embedded store.
 func serveSeats(ctx context.Context, listen, file string, nodes []string) error {
 	store, err := kv.Open(file, kv.Options{Kind: "seats", Handler: book})
 	if err != nil {
@@ -46,8 +46,7 @@ func serveSeats(ctx context.Context, listen, file string, nodes []string) error 
 	})
 }
 
-// A participant of one's own: serveSeats and book are all of it. The rest
-// plays the coordinator, which a service never does.
+// A custom participant needs only serveSeats and book. The rest of this example stands in for the coordinator.
 func Example() {
 	dir, err := os.MkdirTemp("", "seats")
 	if err != nil {

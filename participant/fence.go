@@ -9,22 +9,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// fence keeps what the data know of their cluster and refuses what is not
-// theirs (P14). Reads take no lock; writers take turns.
+// fence caches the Binding and rejects requests that contradict it (P14). Reads are lock-free.
 type fence struct {
 	name string
 	rm   ResourceManager
 
-	identity Identity // as opened; its Binding is the first one
-	// binding is the durable one.
-	binding atomic.Pointer[Binding]
-	// floor is the highest one received. It may be above the durable one. A restart may
-	// lose the difference safely: the next message brings the floor again, and Forget
-	// stores the floor together with what it drops.
+	identity Identity                // as read by Open
+	binding  atomic.Pointer[Binding] // the durable binding
+	// floor is the highest floor received, possibly above the durable one. Losing it in a restart is safe: the
+	// next request carries it again, and Forget stores the floor atomically with the deletions.
 	floor atomic.Pointer[rpc.Attempt]
-	// finishedBelow: every attempt below it is finished (P8); zero: no leader has said so.
+	// finishedBelow is the highest FinishedBelow received (P8), or zero.
 	finishedBelow atomic.Pointer[rpc.Attempt]
-	// writing has room for one: the call that writes the binding.
+	// writing is a cancellable mutex for writers of the binding.
 	writing chan struct{}
 }
 
@@ -36,18 +33,17 @@ func newFence(name string, rm ResourceManager, id Identity) *fence {
 	return f
 }
 
-// admit checks the fence of a message and adopts what is newer in it, the
-// term and generation durably. prepare says that only the current term may ask.
+// admit checks a request's fence and makes a newer term or generation durable. See Binding.Admit for prepare.
 func (f *fence) admit(ctx context.Context, p *pb.Fence, prepare bool) error {
 	if err := CheckFence(f.name, f.identity.Incarnation, p); err != nil {
 		return err
 	}
 	for {
 		b := f.binding.Load()
-		switch news, err := b.Admit(p, prepare); {
+		switch newer, err := b.Admit(p, prepare); {
 		case err != nil:
 			return err
-		case !news:
+		case !newer:
 			storeMax(&f.floor, rpc.AttemptFrom(p.GetFloor()))
 			storeMax(&f.finishedBelow, FinishedBelow(p))
 			return nil
@@ -58,8 +54,7 @@ func (f *fence) admit(ctx context.Context, p *pb.Fence, prepare bool) error {
 	}
 }
 
-// CheckFence is the part of the fence that never changes: a message to a
-// participant of that name over data of that incarnation.
+// CheckFence checks that p is well-formed and addressed to the given participant name and incarnation.
 func CheckFence(name, incarnation string, p *pb.Fence) error {
 	switch {
 	case p.GetClusterId() == "" || len(p.GetClusterId()) > maxClusterIDBytes:
@@ -68,43 +63,41 @@ func CheckFence(name, incarnation string, p *pb.Fence) error {
 		return rpc.FieldErrorf("fence.term", "1 or more", "0")
 	case p.GetParticipant() != name:
 		return rpc.Errorf(rpc.ReasonWrongParticipant,
-			"the message is for participant %q, this is %q: mend the endpoint in the registry", p.GetParticipant(), name)
+			"the message is for participant %q, this is %q: fix the endpoint in the registry", p.GetParticipant(), name)
 	case p.GetIncarnation() != "" && p.GetIncarnation() != incarnation:
 		return rpc.Errorf(rpc.ReasonWrongIncarnation,
-			"the cluster knows incarnation %s of the data of %s, these are %s (restored or made anew): an operator must accept them",
+			"the cluster expects incarnation %s of %s, but the data have incarnation %s (restored or recreated): an operator must accept them",
 			p.GetIncarnation(), name, incarnation)
 	}
 	return nil
 }
 
-// Admit judges a checked fence (P14). prepare says that only the current term
-// may ask. news: Adopt's binding must be durable before anything is done for
-// the message.
-func (b Binding) Admit(p *pb.Fence, prepare bool) (news bool, err error) {
+// Admit checks a fence that passed CheckFence against b (P14). An old term is rejected only if prepare is set.
+// If newer is true, the caller must store the result of Adopt durably before it acts on the request.
+func (b Binding) Admit(p *pb.Fence, prepare bool) (newer bool, err error) {
 	switch {
 	case b.ClusterID == "":
 		return true, nil
 	case b.ClusterID != p.GetClusterId():
 		return false, rpc.Errorf(rpc.ReasonWrongCluster,
-			"the data of %s belong to cluster %s, the message is of cluster %s", p.GetParticipant(), b.ClusterID, p.GetClusterId())
+			"the data of %s belong to cluster %s, the message is from cluster %s", p.GetParticipant(), b.ClusterID, p.GetClusterId())
 	case p.GetGeneration() < b.Generation:
 		return false, rpc.Errorf(rpc.ReasonWrongGeneration,
-			"generation %d of the cluster is over: this participant has heard of generation %d", p.GetGeneration(), b.Generation)
+			"generation %d of the cluster is stale: this participant has seen generation %d", p.GetGeneration(), b.Generation)
 	case p.GetGeneration() == b.Generation && p.GetTerm() < b.Term && prepare:
 		return false, rpc.Errorf(rpc.ReasonStaleTerm,
-			"term %d is over: this participant has heard of term %d", p.GetTerm(), b.Term)
+			"term %d is stale: this participant has seen term %d", p.GetTerm(), b.Term)
 	case p.GetGeneration() == b.Generation:
 		return p.GetTerm() > b.Term, nil
 	}
 	return true, nil
 }
 
-// Adopt is the binding that a message brings which is of a newer term. floor
-// is the highest heard so far.
+// Adopt returns the binding for the newer fence p. floor is the highest floor received so far.
 func (b Binding) Adopt(p *pb.Fence, floor rpc.Attempt) Binding {
 	next := Binding{ClusterID: p.GetClusterId(), Generation: p.GetGeneration(), Term: p.GetTerm(), Floor: floor}
-	if heard := rpc.AttemptFrom(p.GetFloor()); next.Floor.Less(heard) {
-		next.Floor = heard
+	if received := rpc.AttemptFrom(p.GetFloor()); next.Floor.Less(received) {
+		next.Floor = received
 	}
 	return next
 }
@@ -121,8 +114,7 @@ func (f *fence) lock(ctx context.Context) error {
 
 func (f *fence) unlock() { <-f.writing }
 
-// bind makes the message's cluster, generation and term durable, unless
-// another call has changed the binding since old was read.
+// bind stores the cluster, generation and term of p, unless the binding has changed since old was read.
 func (f *fence) bind(ctx context.Context, old *Binding, p *pb.Fence) error {
 	if err := f.lock(ctx); err != nil {
 		return err
@@ -140,7 +132,7 @@ func (f *fence) bind(ctx context.Context, old *Binding, p *pb.Fence) error {
 	return nil
 }
 
-// forget drops refs under floor, and makes that floor durable with it.
+// forget drops refs and stores floor in the same write.
 func (f *fence) forget(ctx context.Context, floor rpc.Attempt, refs []Ref) error {
 	if err := f.lock(ctx); err != nil {
 		return err
@@ -150,7 +142,7 @@ func (f *fence) forget(ctx context.Context, floor rpc.Attempt, refs []Ref) error
 	if next.Floor.Less(floor) {
 		next.Floor = floor
 	}
-	// Before the write: a Prepare below it must not pass while it is made.
+	// Raise the floor first, so that no Prepare below it is admitted during the write.
 	storeMax(&f.floor, next.Floor)
 	if err := f.rm.Forget(ctx, next.Floor, refs); err != nil {
 		return err
@@ -166,24 +158,24 @@ func storeMax(p *atomic.Pointer[rpc.Attempt], a rpc.Attempt) {
 		if !cur.Less(a) {
 			return
 		}
-		higher := a // of its own, so that one that is heard once more takes no memory
+		higher := a // copied here so that the common path does not allocate
 		if p.CompareAndSwap(cur, &higher) {
 			return
 		}
 	}
 }
 
-// FinishedBelow is below which the cluster calls everything finished in an admitted
-// fence (P8); zero: it says nothing of that. It is true under every later leader.
+// FinishedBelow returns the attempt below which all attempts are finished according to the admitted fence p
+// (P8), or zero if p has none. The limit stays valid under later leaders.
 func FinishedBelow(p *pb.Fence) rpc.Attempt {
 	below, floor := rpc.AttemptFrom(p.GetFinishedBelow()), rpc.AttemptFrom(p.GetFloor())
-	if floor.Less(below) { // against the protocol: a Prepare of it may still come
+	if floor.Less(below) { // protocol violation: attempts at or above the floor may still be prepared
 		return floor
 	}
 	return below
 }
 
-// BelowFloor is the error for a Prepare below floor, the highest heard: no leader waits for its vote (P8).
+// BelowFloor returns an error if r is below floor. No leader waits for the vote of such a branch (P8).
 func (r Ref) BelowFloor(floor rpc.Attempt) error {
 	if r.Attempt.Less(floor) {
 		return rpc.Errorf(rpc.ReasonBelowFloor,
@@ -192,9 +184,8 @@ func (r Ref) BelowFloor(floor rpc.Attempt) error {
 	return nil
 }
 
-// mayBeForgotten reports whether the data could have known and forgotten ref:
-// whether it is below their floor. They are asked, since another endpoint may
-// have raised it. When they do not answer, nothing excuses that ref is missing.
+// mayBeForgotten reports whether ref is below the durable floor. It rereads the floor, which another process
+// may have raised, and returns false if that fails.
 func (f *fence) mayBeForgotten(ctx context.Context, ref Ref) bool {
 	id, err := f.rm.Identity(ctx)
 	return err == nil && ref.Attempt.Less(id.Binding.Floor)

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -20,9 +21,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// ledger is one node of a cluster as a participant sees it: it serves Outcomes
-// from what the test wrote down.
-type ledger struct {
+// fakeNode is a coordinator node that serves Outcomes from answers set by the test.
+type fakeNode struct {
 	pb.UnimplementedCoordinatorServer
 
 	mu       sync.Mutex // guards all below
@@ -30,42 +30,42 @@ type ledger struct {
 	answers  map[participant.Ref]pb.BranchOutcome_Answer
 	finished map[participant.Ref]bool
 	floor    rpc.Attempt
-	silent   bool // hangs until the caller gives up
-	down     bool // refuses
+	hanging  bool // hangs until the caller gives up
+	down     bool // fails every call
 	asked    int
 	largest  int
 }
 
-func newLedger(leader bool) *ledger {
-	return &ledger{
+func newFakeNode(leader bool) *fakeNode {
+	return &fakeNode{
 		leader: leader, answers: make(map[participant.Ref]pb.BranchOutcome_Answer), finished: make(map[participant.Ref]bool),
 	}
 }
 
-// set changes the ledger.
-func (l *ledger) set(f func(l *ledger)) {
+// set calls f under the node's mutex.
+func (l *fakeNode) set(f func(l *fakeNode)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f(l)
 }
 
-func (l *ledger) say(ref participant.Ref, a pb.BranchOutcome_Answer) {
-	l.set(func(l *ledger) { l.answers[ref] = a })
+func (l *fakeNode) setAnswer(ref participant.Ref, a pb.BranchOutcome_Answer) {
+	l.set(func(l *fakeNode) { l.answers[ref] = a })
 }
 
-func (l *ledger) calls() int {
+func (l *fakeNode) calls() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.asked
 }
 
-func (l *ledger) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
+func (l *fakeNode) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.asked++
 	l.largest = max(l.largest, len(req.GetBranches()))
 	switch {
-	case l.silent:
+	case l.hanging:
 		l.mu.Unlock()
 		<-ctx.Done()
 		l.mu.Lock()
@@ -96,11 +96,11 @@ func serve(t *testing.T, register func(*rpc.Server)) (addr string) {
 	return l.Addr().String()
 }
 
-// dialNodes serves the ledgers and dials them.
-func dialNodes(t *testing.T, ledgers ...*ledger) *client.Client {
+// dialNodes serves the fake nodes and returns a client for them.
+func dialNodes(t *testing.T, fakes ...*fakeNode) *client.Client {
 	t.Helper()
 	var addrs []string
-	for _, l := range ledgers {
+	for _, l := range fakes {
 		addrs = append(addrs, serve(t, func(g *rpc.Server) { pb.RegisterCoordinatorServer(g, l) }))
 	}
 	nodes, err := client.New(addrs)
@@ -115,13 +115,13 @@ func dialNodes(t *testing.T, ledgers ...*ledger) *client.Client {
 	return nodes
 }
 
-// inProcess is a ledger without a socket, for tests in virtual time.
-type inProcess struct{ *ledger }
+// fakeCluster is a cluster of at most three nodes without sockets.
+type fakeCluster []*fakeNode
 
-func (inProcess) Nodes() []string { return []string{"n1"} }
+func (p fakeCluster) Nodes() []string { return []string{"0", "1", "2"}[:len(p)] }
 
-func (l inProcess) Outcomes(ctx context.Context, _ string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
-	return l.ledger.Outcomes(ctx, req)
+func (p fakeCluster) Outcomes(ctx context.Context, node string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
+	return p[int(node[0]-'0')].Outcomes(ctx, req)
 }
 
 // fixture is a Server over a counter.
@@ -134,7 +134,7 @@ type fixture struct {
 	disk    *disk
 	term    uint64
 	floor   rpc.Attempt
-	below   rpc.Attempt // finished, by every fence
+	below   rpc.Attempt // sent as FinishedBelow in every fence
 }
 
 func newFixture(t *testing.T, cluster participant.Cluster, change func(cfg *participant.Config, c *counter)) *fixture {
@@ -204,8 +204,7 @@ func (f *fixture) prepare(w participant.Work) (*pb.PrepareResponse, error) {
 	return f.server.Prepare(f.ctx(), f.prepareRequest(w))
 }
 
-// prepared demands the vote PREPARED.
-func (f *fixture) prepared(w participant.Work) {
+func (f *fixture) mustPrepare(w participant.Work) {
 	f.Helper()
 	if resp, err := f.prepare(w); err != nil || resp.GetVote() != pb.Vote_VOTE_PREPARED {
 		f.Fatalf("Prepare of %s: %v, %v", w.ID, resp, err)
@@ -220,7 +219,7 @@ func (f *fixture) rollback(w participant.Work) (*pb.SettleResponse, error) {
 	return f.server.Rollback(f.ctx(), &pb.RollbackRequest{Fence: f.fence(), Branch: branch(w.Ref)})
 }
 
-// metric is the sum of the samples with these labels ("label=value").
+// metric returns the sum of the samples that have all labels, each given as "label=value".
 func (f *fixture) metric(name string, labels ...string) (sum float64) {
 	f.Helper()
 	families, err := f.metrics.Gather()
@@ -233,12 +232,12 @@ func (f *fixture) metric(name string, labels ...string) (sum float64) {
 		}
 	samples:
 		for _, m := range family.GetMetric() {
+			have := map[string]bool{}
+			for _, l := range m.GetLabel() {
+				have[l.GetName()+"="+l.GetValue()] = true
+			}
 			for _, want := range labels {
-				found := false
-				for _, l := range m.GetLabel() {
-					found = found || l.GetName()+"="+l.GetValue() == want
-				}
-				if !found {
+				if !have[want] {
 					continue samples
 				}
 			}
@@ -248,13 +247,12 @@ func (f *fixture) metric(name string, labels ...string) (sum float64) {
 	return sum
 }
 
-// eventually waits for a condition.
 func (f *fixture) eventually(what string, condition func() bool) {
 	f.Helper()
-	deadline := time.Now().Add(2 * time.Minute) // for what will never come: a busy machine needs less
+	deadline := time.Now().Add(2 * time.Minute) // generous, for busy machines
 	for !condition() {
 		if time.Now().After(deadline) {
-			f.Fatalf("did not come: %s\n%s", what, f.log)
+			f.Fatalf("timed out waiting for: %s\n%s", what, f.log)
 		}
 		time.Sleep(time.Millisecond)
 	}
@@ -267,7 +265,7 @@ func (f *fixture) wantReason(err error, want rpc.ErrorReason) {
 	}
 }
 
-// logBuffer keeps what was logged.
+// logBuffer collects log output from several goroutines.
 type logBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -293,6 +291,20 @@ func (b *logBuffer) lines(level, text string) (n int) {
 		}
 	}
 	return n
+}
+
+// advance moves virtual time forward by d and waits until all goroutines are blocked.
+func advance(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}
+
+// mustSettle fails the test unless a Commit or Rollback returned DONE.
+func (f *fixture) mustSettle(resp *pb.SettleResponse, err error) {
+	f.Helper()
+	if err != nil || resp.GetSettled() != pb.Settled_SETTLED_DONE {
+		f.Fatalf("got %v, %v; want DONE", resp, err)
+	}
 }
 
 var errBusy = errors.New("the database is busy")

@@ -9,26 +9,23 @@ import (
 )
 
 const (
-	// forgetAtOnce is how many branches may settle before the cluster is asked
-	// without waiting for the next round.
-	forgetAtOnce = 1000
-	// forgetPause is the time between two rounds: under load there is always something to forget.
+	// forgetThreshold is the number of settled branches that starts a round early.
+	forgetThreshold = 1000
+	// forgetPause is the minimum time between rounds, which would otherwise run continuously under load.
 	forgetPause = 200 * time.Millisecond
-	// forgetRest is the pause after a round that drops nothing: while an older transaction
-	// keeps the floor down, the next one would look at the same branches.
-	forgetRest = time.Second
-	// maxForgetScan is how many branches forgetAsked reads at once, at most: maxBatch times a power of two.
+	// forgetIdlePause follows a round that dropped nothing, as when an old transaction holds the floor back.
+	forgetIdlePause = time.Second
+	// maxForgetScan is the largest limit passed to Finished. It must be maxBatch times a power of two.
 	maxForgetScan = 16 * maxBatch
-	// maxForgetBatches bounds the inquiries of one round. It is enough to get past
-	// maxForgetScan branches that must stay.
+	// maxForgetBatches limits the batches of a round. It suffices to skip maxForgetScan retained branches.
 	maxForgetBatches = 2 * maxForgetScan / maxBatch
 )
 
-// forgetLoop drops what the cluster has finished, until ctx ends (P8).
+// forgetLoop drops the branches of finished transactions from the journal until ctx ends (P8).
 func (s *Server) forgetLoop(ctx context.Context) {
 	ticker := time.NewTicker(s.cfg.ForgetEvery)
 	defer ticker.Stop()
-	var told rpc.Attempt // by the last round that came to its end
+	var below rpc.Attempt // the finishedBelow of the last complete round
 	for {
 		due := false
 		select {
@@ -40,15 +37,17 @@ func (s *Server) forgetLoop(ctx context.Context) {
 		}
 		s.settledSince.Store(0)
 		dropped, more, err := 0, false, error(nil)
-		if heard := *s.fence.finishedBelow.Load(); told.Less(heard) {
-			if dropped, more, err = s.forgetTold(ctx, heard); err == nil && !more {
-				told = heard
+		if latest := *s.fence.finishedBelow.Load(); below.Less(latest) {
+			if dropped, more, err = s.forgetBelow(ctx, latest); err == nil && !more {
+				below = latest
 			}
 		}
-		if err == nil && (dropped == 0 || due && dropped < maxBatch) { // else the cluster keeps pace by itself
-			var asked int
-			asked, more, err = s.forgetAsked(ctx)
-			dropped += asked
+		// Inquire only if finishedBelow makes little progress: an old transaction holds it back, or no
+		// requests arrive.
+		if err == nil && (dropped == 0 || due && dropped < maxBatch) {
+			var n int
+			n, more, err = s.forget(ctx, rpc.Attempt{}, maxForgetScan, s.queryFinished)
+			dropped += n
 		}
 		if err != nil && ctx.Err() == nil {
 			s.log.Debug("cannot forget finished branches now, trying again later", "error", err)
@@ -58,7 +57,7 @@ func (s *Server) forgetLoop(ctx context.Context) {
 		}
 		pause := forgetPause
 		if dropped == 0 {
-			pause = forgetRest
+			pause = forgetIdlePause
 		}
 		if Sleep(ctx, min(pause, s.cfg.ForgetEvery)) != nil {
 			return
@@ -66,34 +65,25 @@ func (s *Server) forgetLoop(ctx context.Context) {
 	}
 }
 
-// forgetTold drops finished branches below told. Leaders send this limit with every
-// Commit and Rollback, so no inquiry is needed. The limit covers only attempts of its own
-// generation: a restored cluster does not know what was done after its backup.
-func (s *Server) forgetTold(ctx context.Context, told rpc.Attempt) (dropped int, more bool, err error) {
-	if told.Generation != s.fence.binding.Load().Generation {
-		return 0, false, nil // heard before the restore
+// forgetBelow drops finished branches older than below, a limit that leaders send with every Commit and Rollback.
+// The limit covers only its own generation: a restored cluster has no record of what followed its backup.
+func (s *Server) forgetBelow(ctx context.Context, below rpc.Attempt) (dropped int, more bool, err error) {
+	if below.Generation != s.fence.binding.Load().Generation {
+		return 0, false, nil // received before the restore
 	}
-	return s.forget(ctx, told, maxBatch, func(refs []Ref) (rpc.Attempt, []Ref, error) {
-		return told, slices.DeleteFunc(refs, func(r Ref) bool { return r.Attempt.Generation != told.Generation }), nil
+	return s.forget(ctx, below, maxBatch, func(_ context.Context, refs []Ref) (rpc.Attempt, []Ref, error) {
+		return below, slices.DeleteFunc(refs, func(r Ref) bool { return r.Attempt.Generation != below.Generation }), nil
 	})
 }
 
-// forgetAsked asks the cluster which branches are finished. It is needed when an older
-// transaction holds the limit back, or when no leader sends messages.
-func (s *Server) forgetAsked(ctx context.Context) (dropped int, more bool, err error) {
-	return s.forget(ctx, rpc.Attempt{}, maxForgetScan, func(refs []Ref) (floor rpc.Attempt, drop []Ref, err error) {
-		return s.askFinished(ctx, refs)
-	})
-}
+// forgetFilter returns the subset of refs that may be forgotten, and the floor to store.
+type forgetFilter func(ctx context.Context, refs []Ref) (floor rpc.Attempt, drop []Ref, err error)
 
-// forget runs one round. It reads finished branches below floor in batches, calls judge
-// for each batch, and drops the branches that judge returns. judge also returns the floor
-// for the next batch. Branches that must stay are judged once in a round; to get past them
-// the batches grow, up to scan branches. The round ends after maxForgetBatches.
-func (s *Server) forget(
-	ctx context.Context, floor rpc.Attempt, scan int, judge func([]Ref) (floor rpc.Attempt, drop []Ref, err error),
-) (dropped int, more bool, err error) {
-	judged := make(map[Ref]bool)
+// forget runs one round of at most maxForgetBatches batches. It reads finished branches below floor (all, if
+// floor is zero) and drops those that filter returns. To get past branches that must stay, it doubles the
+// number read, up to scan. more reports that another round should follow.
+func (s *Server) forget(ctx context.Context, floor rpc.Attempt, scan int, filter forgetFilter) (dropped int, more bool, err error) {
+	seen := make(map[Ref]bool)
 	for limit, batches := maxBatch, 0; limit <= scan; {
 		if batches == maxForgetBatches {
 			return dropped, dropped > 0, nil
@@ -104,9 +94,9 @@ func (s *Server) forget(
 		}
 		batch := make([]Ref, 0, maxBatch)
 		for _, r := range refs {
-			if !judged[r] && (floor.IsZero() || r.Attempt.Less(floor)) && len(batch) < maxBatch {
+			if !seen[r] && (floor.IsZero() || r.Attempt.Less(floor)) && len(batch) < maxBatch {
 				batch = append(batch, r)
-				judged[r] = true
+				seen[r] = true
 			}
 		}
 		switch {
@@ -117,31 +107,20 @@ func (s *Server) forget(
 			continue
 		}
 		var drop []Ref
-		if floor, drop, err = judge(batch); err == nil {
-			err = s.drop(ctx, floor, drop)
+		if floor, drop, err = filter(ctx, batch); err == nil && len(drop) > 0 {
+			err = s.fence.forget(ctx, floor, drop)
 		}
 		if err != nil {
 			return dropped, false, err
 		}
+		s.metrics.forgotten.Add(float64(len(drop)))
 		batches++
 		dropped += len(drop)
 	}
 	return dropped, false, nil
 }
 
-// drop forgets refs, which are finished and below floor.
-func (s *Server) drop(ctx context.Context, floor rpc.Attempt, refs []Ref) error {
-	if len(refs) == 0 {
-		return nil
-	}
-	if err := s.fence.forget(ctx, floor, refs); err != nil {
-		return err
-	}
-	s.metrics.forgotten.Add(float64(len(refs)))
-	return nil
-}
-
-// wake signals a channel with room for one.
+// wake signals c without blocking.
 func wake(c chan struct{}) {
 	select {
 	case c <- struct{}{}:

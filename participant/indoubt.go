@@ -5,58 +5,52 @@ import (
 	"time"
 )
 
-// InDoubtSet is the prepared branches without a decision, and when to ask the cluster about
-// each (P7). It is a cache: the data have the truth, and it is read again from there at the
-// start and every few seconds.
+// InDoubtSet tracks the prepared branches and schedules the inquiries about them (P7). It is a cache of
+// ResourceManager.Held, refreshed by a rescan every few seconds.
 type InDoubtSet struct {
 	delay time.Duration
 
 	mu       sync.Mutex // guards all below
 	branches map[string]*inDoubtBranch
-	rescan   bool // the data may hold branches that are not in the set
-	// settled is the branches that were settled since the rescan began, which may still
-	// list them; nil: no rescan runs.
+	rescan   bool // the set may be missing a prepared branch
+	// settled holds the branches settled during the current rescan. It is nil outside a rescan.
 	settled map[Ref]bool
 }
 
 // inDoubtBranch is one branch of the set; an id has at most one.
 type inDoubtBranch struct {
-	ref   Ref
-	since time.Time // when this process first learned of the branch, whichever attempt held it
-	added time.Time // when it learned of this attempt
-	ask   time.Time // when to ask next
-	// alerted: it was returned by overdue.
-	alerted bool
-	asked   uint64 // inquiries that did not settle it
+	ref       Ref
+	since     time.Time // when the first attempt of this id was added
+	added     time.Time // when this attempt was added
+	due       time.Time // time of the next inquiry
+	alerted   bool      // overdue has returned it
+	inquiries uint64
 }
 
-// NewInDoubtSet makes an empty set; delay is Config.InquiryDelay.
+// NewInDoubtSet returns an empty set; delay is Config.InquiryDelay.
 func NewInDoubtSet(delay time.Duration) *InDoubtSet {
 	return &InDoubtSet{delay: delay, branches: make(map[string]*inDoubtBranch)}
 }
 
-// Add adds a branch, to be asked about at ask. It replaces another attempt of the
-// same id; the same attempt changes nothing.
-func (d *InDoubtSet) Add(ref Ref, now, ask time.Time) {
+// Add adds ref, if it is new, with its first inquiry at due. It replaces another attempt of the same id.
+func (d *InDoubtSet) Add(ref Ref, now, due time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.put(ref, now, ask)
+	d.addLocked(ref, now, due)
 }
 
-// put is Add under the mutex.
-func (d *InDoubtSet) put(ref Ref, now, ask time.Time) {
+// addLocked is Add with d.mu held.
+func (d *InDoubtSet) addLocked(ref Ref, now, due time.Time) {
 	b := d.branches[ref.ID]
 	switch {
 	case b == nil:
-		d.branches[ref.ID] = &inDoubtBranch{ref: ref, since: now, added: now, ask: ask}
-	case b.ref == ref:
-		return
-	default:
-		b.ref, b.added, b.ask = ref, now, ask
+		d.branches[ref.ID] = &inDoubtBranch{ref: ref, since: now, added: now, due: due}
+	case b.ref != ref:
+		b.ref, b.added, b.due = ref, now, due
 	}
 }
 
-// Remove removes a settled branch; false if that attempt was not in the set.
+// Remove removes a settled branch and reports whether that attempt was in the set.
 func (d *InDoubtSet) Remove(ref Ref) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -71,27 +65,26 @@ func (d *InDoubtSet) Remove(ref Ref) bool {
 	return true
 }
 
-// AttemptConflict notes that the data hold another attempt than ref. If the set knows
-// which, the cluster is asked about it at once. Otherwise the data are read again.
+// AttemptConflict records that the resource manager holds a different attempt than ref. If the set has that
+// attempt, its inquiry becomes due immediately. Otherwise a rescan is requested.
 func (d *InDoubtSet) AttemptConflict(ref Ref, now time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if b := d.branches[ref.ID]; b != nil && b.ref != ref {
-		b.ask = now
+		b.due = now
 	} else {
 		d.rescan = true
 	}
 }
 
-// RequestRescan has the data read again soon, since they may hold a branch that is
-// not in the set.
+// RequestRescan requests an early rescan, because the set may be missing a prepared branch.
 func (d *InDoubtSet) RequestRescan() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.rescan = true
 }
 
-// RescanRequested reports once that the data should be read again.
+// RescanRequested reports whether a rescan was requested, and clears the request.
 func (d *InDoubtSet) RescanRequested() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -100,20 +93,18 @@ func (d *InDoubtSet) RescanRequested() bool {
 	return requested
 }
 
-// BeginRescan is called before the data are read, FinishRescan with the result.
-func (d *InDoubtSet) BeginRescan() {
+// StartRescan must be called before ResourceManager.Held, and FinishRescan with the result.
+func (d *InDoubtSet) StartRescan() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.settled = make(map[Ref]bool)
 }
 
-// FinishRescan makes the set what the data held at the time asked, when BeginRescan was
-// called. Branches that came in later stay, those that were settled since stay
-// away: a branch that comes back after its end would be asked about, and its
-// decision would find no trace of it once it is forgotten. An id that was known
-// under another attempt has been taken over, elsewhere or by a Prepare whose
-// answer was lost. It returns those that are gone.
-func (d *InDoubtSet) FinishRescan(held []PreparedBranch, asked, now time.Time) (gone []Ref) {
+// FinishRescan updates the set to match held and returns the removed branches. start is the time of
+// StartRescan. Changes since then take precedence: added branches stay, and settled branches are not added
+// again, since settling a forgotten branch a second time would report a heuristic. If held has a different
+// attempt of a known id, the branch was taken over by another process or by a Prepare whose response was lost.
+func (d *InDoubtSet) FinishRescan(held []PreparedBranch, start, now time.Time) (gone []Ref) {
 	in := make(map[string]bool, len(held))
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -122,13 +113,13 @@ func (d *InDoubtSet) FinishRescan(held []PreparedBranch, asked, now time.Time) (
 	for _, h := range held {
 		in[h.ID] = true
 		b := d.branches[h.ID]
-		late := b != nil && !b.added.Before(asked)
+		late := b != nil && !b.added.Before(start)
 		if !late && !settled[h.Ref] {
-			d.put(h.Ref, now, now.Add(d.delay))
+			d.addLocked(h.Ref, now, now.Add(d.delay))
 		}
 	}
 	for id, b := range d.branches {
-		if !in[id] && b.added.Before(asked) {
+		if !in[id] && b.added.Before(start) {
 			gone = append(gone, b.ref)
 			delete(d.branches, id)
 		}
@@ -136,20 +127,20 @@ func (d *InDoubtSet) FinishRescan(held []PreparedBranch, asked, now time.Time) (
 	return gone
 }
 
-// Due is every branch to ask about now.
+// Due returns the branches whose next inquiry is due.
 func (d *InDoubtSet) Due(now time.Time) []Ref {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	var refs []Ref
 	for _, b := range d.branches {
-		if !b.ask.After(now) {
+		if !b.due.After(now) {
 			refs = append(refs, b.ref)
 		}
 	}
 	return refs
 }
 
-// Postpone puts the next question about ref off by step.Delay times jitter.
+// Postpone schedules the next inquiry about ref after step.Delay times jitter.
 func (d *InDoubtSet) Postpone(ref Ref, now time.Time, step InquiryStep, jitter float64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -157,13 +148,11 @@ func (d *InDoubtSet) Postpone(ref Ref, now time.Time, step InquiryStep, jitter f
 	if b == nil || b.ref != ref {
 		return
 	}
-	b.asked++
-	b.ask = now.Add(time.Duration(float64(step.Delay) * jitter))
+	b.inquiries++
+	b.due = now.Add(time.Duration(float64(step.Delay) * jitter))
 }
 
-// overdue returns the branches prepared longer than after that were not
-// returned before, with the time each has been in. Those whose decision is
-// known are left out.
+// overdue returns the undecided branches that are at least after old, with their ages. It returns each once.
 func (d *InDoubtSet) overdue(now time.Time, after time.Duration, decided func(Ref) bool) map[Ref]time.Duration {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -180,19 +169,19 @@ func (d *InDoubtSet) overdue(now time.Time, after time.Duration, decided func(Re
 	return refs
 }
 
-// asked counts the inquiries that were made in vain for the given ids.
-func (d *InDoubtSet) asked(ids map[string]*alertedBranch) (n uint64) {
+// countInquiries returns the total number of inquiries made for ids.
+func (d *InDoubtSet) countInquiries(ids map[string]*alertedBranch) (n uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for id := range ids {
 		if b := d.branches[id]; b != nil {
-			n += b.asked
+			n += b.inquiries
 		}
 	}
 	return n
 }
 
-// oldest is how many branches are prepared, and the age of the oldest.
+// oldest returns the number of branches and the age of the oldest.
 func (d *InDoubtSet) oldest(now time.Time) (n int, age time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -2,28 +2,28 @@ package participant
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 const (
-	// maxBatch bounds the references of one question.
-	maxBatch = 1000
-	// rescanEvery is how often the data are asked what they hold: another
-	// endpoint of this participant may have prepared, settled or died.
+	maxBatch       = 1000 // branches per inquiry
+	inquiryTimeout = 500 * time.Millisecond
+	// inquireEvery is the longest interval between checks for due inquiries.
+	inquireEvery = 100 * time.Millisecond
+	// rescanEvery is how often Held is called, to find branches that another process prepared or settled.
 	rescanEvery = 5 * time.Second
 
-	// unansweredDelay is for a branch that no node answered for: the partition may heal at any moment.
-	unansweredDelay = 500 * time.Millisecond
-	// waitDelay is for a branch that is to wait: the decision will come by itself, too.
-	waitDelay = 1500 * time.Millisecond
-	// keptDelay is for a branch that the cluster cannot settle: an operator must.
-	keptDelay = 30 * time.Second
-	// inquireEvery is the longest time between two looks at the branches in doubt.
-	inquireEvery = 100 * time.Millisecond
+	// Delays until the next inquiry about a branch, by the last answer.
+	unansweredDelay = 500 * time.Millisecond  // none: the partition may heal at any time
+	waitDelay       = 1500 * time.Millisecond // WAIT: the leader will send the decision anyway
+	operatorDelay   = 30 * time.Second        // only an operator can settle the branch
 )
 
 // inquireLoop asks the cluster about branches in doubt until ctx ends (P7).
@@ -40,10 +40,10 @@ func (s *Server) inquireLoop(ctx context.Context) {
 	}
 }
 
-// rescan makes the set of branches in doubt what the data hold.
+// rescan synchronises the in-doubt set with the resource manager's prepared branches.
 func (s *Server) rescan(ctx context.Context) {
-	asked := time.Now()
-	s.doubt.BeginRescan()
+	start := time.Now()
+	s.doubt.StartRescan()
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
 	held, err := s.rm.Held(ctx)
@@ -51,21 +51,20 @@ func (s *Server) rescan(ctx context.Context) {
 		s.log.Warn("cannot list the prepared branches, trying again later", "error", err)
 		return
 	}
-	for _, ref := range s.doubt.FinishRescan(held, asked, time.Now()) {
+	for _, ref := range s.doubt.FinishRescan(held, start, time.Now()) {
 		s.alerts.resolve(ref, branchAlerts...)
 	}
 }
 
-// inquire asks about every branch that is due, in batches. When no node
-// answers for one batch, the others are not tried: nodes that hang must not
-// keep this loop from its other work.
+// inquire sends inquiries for all due branches, in batches. After an unanswered batch it skips the rest, so
+// that hanging nodes do not delay rescans and alerts.
 func (s *Server) inquire(ctx context.Context) {
-	refs := s.ofGeneration(s.doubt.Due(time.Now()), s.fence.binding.Load().Generation)
+	refs := s.filterGeneration(s.doubt.Due(time.Now()), s.fence.binding.Load().Generation)
 	reached := true
 	for batch := range slices.Chunk(refs, maxBatch) {
 		var answers map[Ref]pb.BranchOutcome_Answer
 		if reached {
-			answers = s.askOutcomes(ctx, batch)
+			answers = s.queryOutcomes(ctx, batch)
 			reached = len(answers) > 0
 		}
 		if ctx.Err() != nil {
@@ -77,29 +76,28 @@ func (s *Server) inquire(ctx context.Context) {
 	}
 }
 
-// ofGeneration leaves out the branches of an older generation of the cluster. Their
-// transactions may be missing in the restored log, so the cluster's answer about them is not
-// reliable. An operator must settle them (P14).
-func (s *Server) ofGeneration(refs []Ref, generation uint32) []Ref {
+// filterGeneration returns refs without the branches of older generations, and alerts on those. The restored log may
+// lack their transactions, so the cluster's answer is unreliable and an operator must settle them (P14).
+func (s *Server) filterGeneration(refs []Ref, generation uint32) []Ref {
 	var current []Ref
 	for _, ref := range refs {
 		if ref.Attempt.Generation >= generation {
 			current = append(current, ref)
 			continue
 		}
-		s.doubt.Postpone(ref, time.Now(), InquiryStep{Delay: keptDelay}, 1)
-		s.alerts.resolve(ref, alertForgotten) // the same, before this participant heard of the new generation
+		s.doubt.Postpone(ref, time.Now(), InquiryStep{Delay: operatorDelay}, 1)
+		s.alerts.resolve(ref, alertForgotten) // superseded by the alert below
 		s.alerts.raise(alertGeneration, ref,
-			"a prepared branch is of an older generation of the cluster: it is kept, an operator must settle it")
+			"a prepared branch belongs to an older generation of the cluster: it stays prepared until an operator settles it")
 	}
 	return current
 }
 
-// handleAnswer does what the cluster answered about one branch.
+// handleAnswer acts on the cluster's answer for one branch.
 func (s *Server) handleAnswer(ref Ref, answer pb.BranchOutcome_Answer) {
 	s.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
 	r := NextStep(answer)
-	s.doubt.Postpone(ref, time.Now(), r, 0.75+rand.Float64()/4) // never later than the delay promised
+	s.doubt.Postpone(ref, time.Now(), r, 0.75+rand.Float64()/4) // jitter only shortens the delay
 	switch {
 	case r.Commit:
 		s.settler.enqueue(ref, commit, 0)
@@ -107,28 +105,25 @@ func (s *Server) handleAnswer(ref Ref, answer pb.BranchOutcome_Answer) {
 		s.settler.enqueue(ref, rollback, 0)
 	case answer == pb.BranchOutcome_FORGOTTEN:
 		s.alerts.raise(alertForgotten, ref,
-			"a prepared branch is of a transaction that the cluster has forgotten: it is kept, an operator must settle it")
+			"a prepared branch belongs to a transaction that the cluster has forgotten: it stays prepared until an operator settles it")
 	case answer == pb.BranchOutcome_MISMATCH:
 		s.alerts.raise(alertMismatch, ref,
-			"the cluster knows a prepared branch with other content: it is kept, an operator must settle it")
+			"the content of a prepared branch differs from the cluster's record: it stays prepared until an operator settles it")
 	}
 }
 
-// InquiryStep is what to do with a branch in doubt after the cluster's answer (P7).
+// InquiryStep is the action for a branch in doubt after an inquiry (P7).
 type InquiryStep struct {
-	// Commit and Rollback: the branch is decided, settle it.
-	Commit, Rollback bool
-	// Delay is the time until the next question about it.
-	Delay time.Duration
+	Commit, Rollback bool          // the decision to apply, if any
+	Delay            time.Duration // until the next inquiry
 }
 
-// NextStep returns what to do after an answer. No answer, FORGOTTEN and MISMATCH
-// settle nothing: the branch is kept.
+// NextStep returns the action for an answer. Only COMMIT and ABORT settle the branch.
 func NextStep(answer pb.BranchOutcome_Answer) InquiryStep {
 	step := InquiryStep{Commit: answer == pb.BranchOutcome_COMMIT, Rollback: answer == pb.BranchOutcome_ABORT, Delay: waitDelay}
 	switch answer {
 	case pb.BranchOutcome_FORGOTTEN, pb.BranchOutcome_MISMATCH:
-		step.Delay = keptDelay
+		step.Delay = operatorDelay
 	case pb.BranchOutcome_ANSWER_UNSPECIFIED:
 		step.Delay = unansweredDelay
 	}
@@ -145,7 +140,79 @@ func answerLabel(a pb.BranchOutcome_Answer) string {
 func (s *Server) alertOverdue() {
 	for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.settler.isSettling) {
 		s.alerts.raise(alertInDoubt, ref,
-			"a branch is prepared and its decision does not come: see whether the cluster has a leader that this process can reach",
+			"a prepared branch has received no decision: check that the cluster has a leader that this process can reach",
 			"elapsed", age)
 	}
+}
+
+// queryNodes sends an inquiry about refs to all nodes concurrently, so that a hanging node does not delay it.
+// It passes each response to handle until handle returns true.
+func (s *Server) queryNodes(ctx context.Context, refs []Ref, finished bool, handle func(*pb.OutcomesResponse) (done bool)) error {
+	req := &pb.OutcomesRequest{ClusterId: s.fence.binding.Load().ClusterID, Participant: s.cfg.Name, Finished: finished}
+	for _, r := range refs {
+		req.Branches = append(req.Branches, r.Proto(s.cfg.Name))
+	}
+	type answer struct {
+		resp *pb.OutcomesResponse
+		err  error
+	}
+	nodes := s.cfg.Cluster.Nodes()
+	answers := make(chan answer, len(nodes))
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	ctx, cancel := context.WithTimeout(ctx, inquiryTimeout)
+	defer cancel()
+	for _, node := range nodes {
+		calls.Go(func() {
+			resp, err := s.cfg.Cluster.Outcomes(ctx, node, req)
+			answers <- answer{resp, err}
+		})
+	}
+	errs := []error{errors.New("no node has answered")}
+	for range nodes {
+		a := <-answers
+		if a.err == nil && handle(a.resp) {
+			return nil
+		}
+		errs = append(errs, a.err)
+	}
+	return errors.Join(errs...)
+}
+
+// queryOutcomes returns the cluster's answers for refs. Unanswered branches are missing from the map.
+func (s *Server) queryOutcomes(ctx context.Context, refs []Ref) map[Ref]pb.BranchOutcome_Answer {
+	answers := make(map[Ref]pb.BranchOutcome_Answer, len(refs))
+	// The caller sees an error as missing answers.
+	_ = s.queryNodes(ctx, refs, false, func(resp *pb.OutcomesResponse) bool {
+		for _, o := range resp.GetOutcomes() {
+			ref := RefFrom(o.GetBranch())
+			// A decision is final: another node's WAIT must not replace it.
+			if a := answers[ref]; a != pb.BranchOutcome_COMMIT && a != pb.BranchOutcome_ABORT && o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED {
+				answers[ref] = o.GetAnswer()
+			}
+		}
+		return len(answers) >= len(refs)
+	})
+	return answers
+}
+
+// queryFinished returns the leader's floor and the subset of refs that may be forgotten.
+func (s *Server) queryFinished(ctx context.Context, refs []Ref) (floor rpc.Attempt, drop []Ref, err error) {
+	requested := make(map[Ref]bool, len(refs))
+	for _, r := range refs {
+		requested[r] = true
+	}
+	err = s.queryNodes(ctx, refs, true, func(resp *pb.OutcomesResponse) bool {
+		if !resp.GetLeader() {
+			return false
+		}
+		floor = rpc.AttemptFrom(resp.GetFloor())
+		for _, o := range resp.GetOutcomes() {
+			if ref := RefFrom(o.GetBranch()); requested[ref] && o.GetFinished() && ref.Attempt.Less(floor) {
+				drop = append(drop, ref)
+			}
+		}
+		return true
+	})
+	return floor, drop, err
 }

@@ -7,19 +7,14 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// JournalEntry is what a participant remembers of one transaction id: the pure half
-// of P5 and P6, the same for every resource manager. The zero value is an id
-// never heard of. Methods return the entry to store; they never change e.
-//
-// It mirrors one participant of the checked model of attempts: Held is the
-// branch in state PREP, Max the newest attempt that was finished or refused
-// here, Committed the attempts that were committed here.
+// JournalEntry is a participant's durable state for one transaction id. Its methods implement P5 and P6 for all
+// resource managers, as checked in test/model. They do no I/O and never modify the receiver; they return the
+// entry to store. The zero value is the entry of an unknown id.
 type JournalEntry struct {
-	Held      *HeldBranch
-	Max       rpc.Attempt
+	Held      *HeldBranch // the prepared branch, or nil
+	Max       rpc.Attempt // the newest attempt that was committed or refused
 	Committed []Ref
-	// Refused are finished references that are not commits: rolled back or tombstones.
-	Refused []Ref
+	Refused   []Ref // rolled-back branches and tombstones
 }
 
 // HeldBranch is the prepared branch of an id. At most one attempt is held at a time.
@@ -30,36 +25,34 @@ type HeldBranch struct {
 	Result   []byte
 }
 
-// PrepareStep says what a Prepare may do.
+// PrepareStep is the action that a resource manager must perform for a Prepare.
 type PrepareStep int
 
 // The steps of OnPrepare.
 const (
-	// Execute: do the work, then store Hold's entry with it.
+	// Execute: do the work, and store the entry returned by Hold in the same write.
 	Execute PrepareStep = iota + 1
-	// Repeat: this very attempt is held; say PREPARED again with the stored result.
+	// Repeat: this attempt is already held. Vote PREPARED with the stored result.
 	Repeat
-	// TakeOver: an unfinished branch with the same work is held for an older
-	// attempt. Store the entry returned, then vote PREPARED with the stored result.
+	// TakeOver: an older attempt holds the same work. Store Entry, then vote PREPARED with the stored result.
 	TakeOver
-	// Refuse: vote ABORTED with the reason; store the entry if Store is set.
+	// Refuse: store Entry if Store is set, then vote ABORTED with Code and Reason.
 	Refuse
 )
 
-// PrepareVerdict is the answer of OnPrepare.
+// PrepareVerdict is the result of OnPrepare.
 type PrepareVerdict struct {
 	Step   PrepareStep
 	Entry  JournalEntry
-	Store  bool
+	Store  bool // Entry has changed and must be durable before the vote
 	Code   pb.Reason_Code
 	Reason string
 }
 
-// OnPrepare judges a Prepare of w against what is remembered. floor is the
-// durable floor of the binding (P8). The runtime answers a Prepare below the
-// floor with an error before it comes here; should another endpoint of the
-// participant have raised the durable floor meanwhile, the vote ABORTED refuses
-// it as well, and no leader counts it: no attempt below the floor is PREPARING.
+// OnPrepare returns the action for a Prepare of w. floor is the floor of the stored Binding (P8).
+//
+// The Server rejects Prepares below the floor, but another process may have raised the stored floor since.
+// Voting ABORTED is safe then: no attempt below the floor is PREPARING, so no leader counts the vote.
 func (e JournalEntry) OnPrepare(w Ref, floor rpc.Attempt) PrepareVerdict {
 	refuse := func(code pb.Reason_Code, why string) PrepareVerdict {
 		return PrepareVerdict{Step: Refuse, Entry: e, Code: code, Reason: why}
@@ -73,22 +66,22 @@ func (e JournalEntry) OnPrepare(w Ref, floor rpc.Attempt) PrepareVerdict {
 	case w.Attempt.Less(floor):
 		return refuse(pb.Reason_SUPERSEDED, "the attempt is below the floor "+floor.String())
 	case slices.ContainsFunc(e.Committed, func(r Ref) bool { return r.Attempt.Generation < w.Attempt.Generation }):
-		// The cluster would have had this forgotten if its log still knew the commit (P14).
+		// If the cluster's log still had this commit, the branch would have been forgotten by now (P14).
 		return refuse(pb.Reason_SUPERSEDED, "this id was committed here as attempt "+e.Committed[0].Attempt.String()+
 			" before the cluster lost its history: the work is not done again")
-	case e.finished(w.Attempt), !e.Max.Less(w.Attempt):
+	case e.isFinished(w.Attempt), !e.Max.Less(w.Attempt):
 		return refuse(pb.Reason_SUPERSEDED, "attempt "+e.Max.String()+" of this id is finished or refused here")
 	case e.Held == nil:
 		return PrepareVerdict{Step: Execute, Entry: e}
 	case w.Attempt.Less(e.Held.Attempt):
 		return refuse(pb.Reason_SUPERSEDED, "the newer attempt "+e.Held.Attempt.String()+" is held")
 	case e.Held.Attempt.Generation < w.Attempt.Generation:
-		v := refuse(pb.Reason_SUPERSEDED, "attempt "+e.Held.Attempt.String()+" is prepared since before the cluster lost its history: an operator must settle it")
-		v.Entry, v.Store = e.refused(w), true
+		v := refuse(pb.Reason_SUPERSEDED, "attempt "+e.Held.Attempt.String()+" was prepared before the cluster lost its history: an operator must settle it")
+		v.Entry, v.Store = e.withRefused(w), true
 		return v
 	case e.Held.Digest != w.Digest:
 		v := refuse(pb.Reason_MISMATCH, "attempt "+e.Held.Attempt.String()+" is held with other content")
-		v.Entry, v.Store = e.refused(w), true
+		v.Entry, v.Store = e.withRefused(w), true
 		return v
 	}
 	held := *e.Held
@@ -98,15 +91,14 @@ func (e JournalEntry) OnPrepare(w Ref, floor rpc.Attempt) PrepareVerdict {
 	return PrepareVerdict{Step: TakeOver, Entry: next, Store: true}
 }
 
-// Hold is the entry after the work of w was done; store it with the effects.
+// Hold returns the entry with w as its prepared branch. Store it atomically with the work.
 func (e JournalEntry) Hold(w Work, result []byte) JournalEntry {
 	e.Held = &HeldBranch{Attempt: w.Attempt, Digest: w.Digest, Priority: w.Priority, Result: result}
 	return e
 }
 
-// Inherit keeps the older of the two priorities. Under wait-die, only transactions older
-// than the holder of a lock may wait for it. With a younger priority for the holder, more
-// transactions would wait, and they could deadlock.
+// Inherit returns the entry with the older of priority and the held branch's priority, for use after a
+// TakeOver. Under wait-die, making a lock holder younger would let more transactions wait and risk deadlock.
 func (e JournalEntry) Inherit(priority rpc.Attempt) JournalEntry {
 	if priority.Less(e.Held.Priority) {
 		held := *e.Held
@@ -116,25 +108,24 @@ func (e JournalEntry) Inherit(priority rpc.Attempt) JournalEntry {
 	return e
 }
 
-// SettleStep says what a Commit or Rollback may do.
+// SettleStep is the action that a resource manager must perform for a Commit or Rollback.
 type SettleStep int
 
 // The steps of OnCommit and OnRollback.
 const (
-	// Apply: do it to the held branch, storing the entry in the same write.
+	// Apply: commit or roll back the held branch, and store Entry in the same write.
 	Apply SettleStep = iota + 1
-	// AlreadySettled: it was done before; acknowledge.
+	// AlreadySettled: the request is a duplicate. Change nothing.
 	AlreadySettled
-	// Tombstone: nothing is here to roll back; store the entry, then acknowledge.
+	// Tombstone: there is nothing to roll back. Store Entry, which rejects a late Prepare.
 	Tombstone
-	// OtherAttemptHeld: another attempt is held, or this one with other content;
-	// change nothing, acknowledge nothing.
+	// OtherAttemptHeld: another attempt is held, or this attempt has a different digest. Change nothing.
 	OtherAttemptHeld
-	// HeuristicFound: a heuristic; see Settled. Nothing is changed.
+	// HeuristicFound: the branch had the opposite or an unknown outcome. Change nothing.
 	HeuristicFound
 )
 
-// SettleVerdict is the answer of OnCommit and OnRollback.
+// SettleVerdict is the result of OnCommit and OnRollback. Perform Step, then return Settled and Message.
 type SettleVerdict struct {
 	Step    SettleStep
 	Entry   JournalEntry
@@ -142,14 +133,13 @@ type SettleVerdict struct {
 	Message string
 }
 
-// OnCommit judges a Commit of ref. A branch that is not known is never taken
-// for success (P6).
+// OnCommit returns the action for a Commit of ref. An unknown branch never counts as committed (P6).
 func (e JournalEntry) OnCommit(ref Ref) SettleVerdict {
 	switch {
 	case slices.Contains(e.Committed, ref):
 		return SettleVerdict{Step: AlreadySettled, Entry: e, Settled: pb.Settled_SETTLED_DONE}
 	case e.Held != nil && e.Held.Attempt == ref.Attempt && e.Held.Digest == ref.Digest:
-		next := e.settled(ref)
+		next := e.withoutHeld(ref)
 		next.Committed = append(slices.Clip(e.Committed), ref)
 		return SettleVerdict{Step: Apply, Entry: next, Settled: pb.Settled_SETTLED_DONE}
 	case e.Held != nil:
@@ -166,7 +156,7 @@ func (e JournalEntry) OnCommit(ref Ref) SettleVerdict {
 	}
 }
 
-// OnRollback judges a Rollback of ref.
+// OnRollback returns the action for a Rollback of ref.
 func (e JournalEntry) OnRollback(ref Ref) SettleVerdict {
 	switch {
 	case slices.Contains(e.Committed, ref):
@@ -175,50 +165,49 @@ func (e JournalEntry) OnRollback(ref Ref) SettleVerdict {
 			Message: "the branch was committed here before the rollback arrived",
 		}
 	case e.Held != nil && e.Held.Attempt == ref.Attempt && e.Held.Digest == ref.Digest:
-		next := e.settled(ref)
+		next := e.withoutHeld(ref)
 		next.Refused = append(slices.Clip(e.Refused), ref)
 		return SettleVerdict{Step: Apply, Entry: next, Settled: pb.Settled_SETTLED_DONE}
 	case e.Held != nil:
 		return SettleVerdict{Step: OtherAttemptHeld, Entry: e, Message: "attempt " + e.Held.Attempt.String() + " is held"}
 	case slices.Contains(e.Refused, ref):
 		return SettleVerdict{Step: AlreadySettled, Entry: e, Settled: pb.Settled_SETTLED_DONE}
-	case e.finished(ref.Attempt):
-		// An attempt has one content (P3): this message is about no branch of it,
-		// and a tombstone would make the attempt committed and refused at once.
+	case e.isFinished(ref.Attempt):
+		// An attempt has only one digest (P3). A tombstone could mark it as both committed and refused.
 		return SettleVerdict{Step: OtherAttemptHeld, Entry: e, Message: "this attempt is finished here with other content"}
 	}
-	return SettleVerdict{Step: Tombstone, Entry: e.refused(ref), Settled: pb.Settled_SETTLED_DONE}
+	return SettleVerdict{Step: Tombstone, Entry: e.withRefused(ref), Settled: pb.Settled_SETTLED_DONE}
 }
 
-// Forget drops finished references below the floor. What is left may be the zero value.
+// Forget returns the entry without the refs that are below floor. Delete the entry if it IsZero afterwards.
 func (e JournalEntry) Forget(floor rpc.Attempt, refs []Ref) JournalEntry {
 	drop := func(r Ref) bool { return r.Attempt.Less(floor) && slices.Contains(refs, r) }
 	e.Committed = slices.DeleteFunc(slices.Clone(e.Committed), drop)
 	e.Refused = slices.DeleteFunc(slices.Clone(e.Refused), drop)
-	// Max only guards attempts that the floor does not guard already.
+	// Max is redundant once the floor has passed it.
 	if len(e.Committed) == 0 && len(e.Refused) == 0 && e.Max.Less(floor) {
 		e.Max = rpc.Attempt{}
 	}
 	return e
 }
 
-// IsZero reports whether nothing is left to remember.
+// IsZero reports whether the entry is empty and need not be stored.
 func (e JournalEntry) IsZero() bool {
 	return e.Held == nil && e.Max.IsZero() && len(e.Committed) == 0 && len(e.Refused) == 0
 }
 
-// Finished lists the references that could be forgotten.
+// Finished returns the committed and refused branches, which are the candidates for Forget.
 func (e JournalEntry) Finished() []Ref {
 	return append(slices.Clone(e.Committed), e.Refused...)
 }
 
-func (e JournalEntry) finished(a rpc.Attempt) bool {
+func (e JournalEntry) isFinished(a rpc.Attempt) bool {
 	is := func(r Ref) bool { return r.Attempt == a }
 	return slices.ContainsFunc(e.Committed, is) || slices.ContainsFunc(e.Refused, is)
 }
 
-// settled is e without its held branch, its attempt remembered.
-func (e JournalEntry) settled(ref Ref) JournalEntry {
+// withoutHeld returns e without its held branch ref, and with Max raised to ref's attempt.
+func (e JournalEntry) withoutHeld(ref Ref) JournalEntry {
 	e.Held = nil
 	if e.Max.Less(ref.Attempt) {
 		e.Max = ref.Attempt
@@ -226,8 +215,8 @@ func (e JournalEntry) settled(ref Ref) JournalEntry {
 	return e
 }
 
-// refused remembers ref as refused; a held branch stays.
-func (e JournalEntry) refused(ref Ref) JournalEntry {
+// withRefused returns e with ref recorded as refused. It keeps a held branch.
+func (e JournalEntry) withRefused(ref Ref) JournalEntry {
 	if e.Max.Less(ref.Attempt) {
 		e.Max = ref.Attempt
 	}

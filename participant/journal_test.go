@@ -19,7 +19,7 @@ func ref(sequence uint64, content byte) participant.Ref {
 	}
 }
 
-// journal applies what a JournalEntry says, as a resource manager does.
+// journal follows the verdicts of a JournalEntry, as a resource manager does.
 type journal struct {
 	entry   participant.JournalEntry
 	floor   rpc.Attempt
@@ -64,8 +64,7 @@ func drawRef(t *rapid.T) participant.Ref {
 	return ref(rapid.Uint64Range(1, 6).Draw(t, "attempt"), rapid.SampledFrom([]byte{'x', 'x', 'y'}).Draw(t, "content"))
 }
 
-// TestEntryFollowsModel sends messages in any order, twice and about anything,
-// and compares every answer with the model; each must come to the same again.
+// Random requests get the same results as in the model, and repeating a request changes nothing.
 func TestEntryFollowsModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		j := &journal{commits: make(map[participant.Ref]int)}
@@ -121,7 +120,7 @@ func voteOf(v participant.PrepareVerdict) pb.Vote {
 	return pb.Vote_VOTE_PREPARED
 }
 
-// checkEntry holds the invariants of one participant.
+// checkEntry checks the invariants of one participant.
 func checkEntry(t *rapid.T, j *journal, m *conformance.Model) {
 	e := j.entry
 	if (e.Held == nil) != (m.Held == nil) || e.Held != nil && (e.Held.Attempt != m.Held.Attempt || e.Held.Digest != m.Held.Digest) {
@@ -146,11 +145,11 @@ func checkEntry(t *rapid.T, j *journal, m *conformance.Model) {
 		}
 	}
 	if e.Held == nil && len(e.Finished()) == 0 && !e.IsZero() {
-		t.Fatalf("nothing could ever forget %+v", e)
+		t.Fatalf("entry %+v can never be forgotten", e)
 	}
 }
 
-// clone is e with nothing shared, and no difference between nil and empty.
+// clone returns a deep copy of e, with empty slices instead of nil ones.
 func clone(e participant.JournalEntry) participant.JournalEntry {
 	c := participant.JournalEntry{Max: e.Max}
 	if e.Held != nil {
@@ -189,8 +188,7 @@ func TestEntryRemembersAcrossForget(t *testing.T) {
 	}
 }
 
-// A cluster that was restored from older copies does not know what an older generation
-// did: the work is neither done again nor taken over, whatever the new attempt's content.
+// After the cluster is restored from a backup, work of an older generation is neither repeated nor taken over.
 func TestEntryOfAnOlderGeneration(t *testing.T) {
 	again := ref(1, 'x')
 	again.Attempt.Generation = 2

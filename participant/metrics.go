@@ -10,17 +10,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// metrics are a Server's collectors. All carry the participant's name; none
-// carries an id. Known label values are there from the start, so that a first
-// event shows as an increase.
+// metrics holds a Server's collectors, labelled with the participant's name. Known label values are initialised
+// to zero, so that the first event shows as an increase.
 type metrics struct {
-	votes       *prometheus.CounterVec
-	settlements *prometheus.CounterVec
-	retries     *prometheus.CounterVec
-	inquiries   *prometheus.CounterVec
-	alerts      *prometheus.GaugeVec
-	forgotten   prometheus.Counter
-	// notifications are POSTs to the alert webhook, by result.
+	votes         *prometheus.CounterVec
+	settlements   *prometheus.CounterVec
+	retries       *prometheus.CounterVec
+	inquiries     *prometheus.CounterVec
+	alerts        *prometheus.GaugeVec
+	forgotten     prometheus.Counter
 	notifications *prometheus.CounterVec
 	preparing     prometheus.Histogram
 	settling      prometheus.Histogram
@@ -29,15 +27,14 @@ type metrics struct {
 
 func newMetrics(name string, doubt *InDoubtSet) *metrics {
 	own := prometheus.Labels{"participant": name}
+	opts := func(metric, help string) prometheus.Opts {
+		return prometheus.Opts{Namespace: "concordat", Subsystem: "participant", Name: metric, Help: help, ConstLabels: own}
+	}
 	counter := func(metric, help string, labels ...string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{
-			Namespace: "concordat", Subsystem: "participant", Name: metric, Help: help, ConstLabels: own,
-		}, labels)
+		return prometheus.NewCounterVec(prometheus.CounterOpts(opts(metric, help)), labels)
 	}
 	gauge := func(metric, help string, value func() float64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Namespace: "concordat", Subsystem: "participant", Name: metric, Help: help, ConstLabels: own,
-		}, value)
+		return prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts(metric, help)), value)
 	}
 	seconds := func(metric, help string) prometheus.Histogram {
 		return prometheus.NewHistogram(prometheus.HistogramOpts{
@@ -47,27 +44,21 @@ func newMetrics(name string, doubt *InDoubtSet) *metrics {
 		})
 	}
 	m := &metrics{
-		votes:       counter("votes_total", "Votes given, by kind and reason.", "vote", "reason"),
-		settlements: counter("settlements_total", "Commits and rollbacks, by what was found.", "decision", "settled"),
-		retries:     counter("retries_total", "Calls of the resource manager made again after an error.", "step"),
-		inquiries:   counter("inquiries_total", "Branches asked about, by the cluster's answer.", "answer"),
-		alerts: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Namespace: "concordat", Subsystem: "participant", Name: "alerts",
-			Help: "Branches that an operator must see to.", ConstLabels: own,
-		}, []string{"kind"}),
+		votes:         counter("votes_total", "Votes cast, by kind and reason.", "vote", "reason"),
+		settlements:   counter("settlements_total", "Commits and rollbacks, by result.", "decision", "settled"),
+		retries:       counter("retries_total", "Resource manager calls retried after an error.", "step"),
+		inquiries:     counter("inquiries_total", "Inquiries about branches in doubt, by the cluster's answer.", "answer"),
+		alerts:        prometheus.NewGaugeVec(prometheus.GaugeOpts(opts("alerts", "Branches with an active alert.")), []string{"kind"}),
 		notifications: counter("alert_notifications_total", "POSTs to the alert webhook.", "result"),
-		forgotten: prometheus.NewCounter(prometheus.CounterOpts{
-			Namespace: "concordat", Subsystem: "participant", Name: "forgotten_total",
-			Help: "Finished branches dropped after the cluster allowed it.", ConstLabels: own,
-		}),
-		preparing: seconds("prepare_seconds", "From a Prepare's arrival to its vote: waiting for locks, the work, the sync."),
-		settling:  seconds("settle_seconds", "From a Commit's or Rollback's arrival until it is durable."),
+		forgotten:     prometheus.NewCounter(prometheus.CounterOpts(opts("forgotten_total", "Finished branches dropped after the cluster allowed it."))),
+		preparing:     seconds("prepare_seconds", "Time from a Prepare's arrival to its vote, including lock waits and the sync."),
+		settling:      seconds("settle_seconds", "Time from a Commit's or Rollback's arrival until it is durable."),
 	}
 	prepared := gauge("prepared", "Branches that are prepared and not settled.", func() float64 {
 		n, _ := doubt.oldest(time.Now())
 		return float64(n)
 	})
-	oldest := gauge("oldest_prepared_seconds", "Age of the oldest prepared branch, 0 without one.", func() float64 {
+	oldest := gauge("oldest_prepared_seconds", "Age of the oldest prepared branch; 0 if there is none.", func() float64 {
 		_, age := doubt.oldest(time.Now())
 		return age.Seconds()
 	})
@@ -93,7 +84,7 @@ func newMetrics(name string, doubt *InDoubtSet) *metrics {
 	return m
 }
 
-// register makes all collectors known to r, or none.
+// register registers all collectors with r, or none if one fails.
 func (m *metrics) register(r prometheus.Registerer) error {
 	if r == nil {
 		return nil
@@ -103,7 +94,7 @@ func (m *metrics) register(r prometheus.Registerer) error {
 			for _, done := range m.all[:i] {
 				r.Unregister(done)
 			}
-			return fmt.Errorf("participant metrics: %w (one Server a name and registry)", err)
+			return fmt.Errorf("participant metrics: %w (Servers that share a registry need different names)", err)
 		}
 	}
 	return nil
@@ -118,13 +109,12 @@ func (m *metrics) unregister(r prometheus.Registerer) {
 	}
 }
 
-// voted counts a vote and how long it took.
-func (m *metrics) voted(v Vote, began time.Time) {
-	m.preparing.Observe(time.Since(began).Seconds())
+func (m *metrics) observeVote(v Vote, start time.Time) {
+	m.preparing.Observe(time.Since(start).Seconds())
 	reason := ""
 	if v.Kind == pb.Vote_VOTE_ABORTED {
 		reason = pb.Reason_Code_name[int32(v.Code)]
-		if reason == "" { // the resource manager's own number, of which it could make many labels
+		if reason == "" { // an unknown code must not create a new label value
 			reason = pb.Reason_FAILED.String()
 		}
 	}

@@ -8,17 +8,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// maxClusterIDBytes is ample for a random id in text.
 const maxClusterIDBytes = 64
 
-// readRef checks the reference of a message against its fence.
-func (s *Server) readRef(f *pb.Fence, b *pb.BranchRef) (Ref, error) {
+// parseRef validates a request's branch reference against its fence.
+func (s *Server) parseRef(f *pb.Fence, b *pb.BranchRef) (Ref, error) {
 	if err := fsm.CheckID("branch.id", b.GetId()); err != nil {
 		return Ref{}, err
 	}
 	if b.GetParticipant() != s.cfg.Name {
 		return Ref{}, rpc.Errorf(rpc.ReasonWrongParticipant,
-			"the branch is of participant %q, this is %q", b.GetParticipant(), s.cfg.Name)
+			"the branch is for participant %q, this is %q", b.GetParticipant(), s.cfg.Name)
 	}
 	attempt := rpc.AttemptFrom(b.GetAttempt())
 	switch {
@@ -36,9 +35,9 @@ func (s *Server) readRef(f *pb.Fence, b *pb.BranchRef) (Ref, error) {
 	return Ref{ID: b.GetId(), Attempt: attempt, Digest: digest}, nil
 }
 
-// readWork checks what a Prepare asks for.
-func (s *Server) readWork(req *pb.PrepareRequest) (Work, error) {
-	ref, err := s.readRef(req.GetFence(), req.GetBranch())
+// parseWork validates a Prepare request.
+func (s *Server) parseWork(req *pb.PrepareRequest) (Work, error) {
+	ref, err := s.parseRef(req.GetFence(), req.GetBranch())
 	if err != nil {
 		return Work{}, err
 	}
@@ -59,12 +58,12 @@ func (s *Server) readWork(req *pb.PrepareRequest) (Work, error) {
 	return Work{Ref: ref, Priority: priority, Payload: payload}, nil
 }
 
-// Proto is r on the wire, as a branch of a participant.
+// Proto converts r to its wire form for the named participant.
 func (r Ref) Proto(participant string) *pb.BranchRef {
 	return &pb.BranchRef{Id: r.ID, Attempt: rpc.AttemptProto(r.Attempt), Participant: participant, Digest: r.Digest[:]}
 }
 
-// RefFrom reads a reference; a digest of a wrong length is read as zero.
+// RefFrom converts b to a Ref. A digest of the wrong length becomes zero.
 func RefFrom(b *pb.BranchRef) Ref {
 	digest, _ := fsm.DigestFrom(b.GetDigest())
 	return Ref{ID: b.GetId(), Attempt: rpc.AttemptFrom(b.GetAttempt()), Digest: digest}

@@ -9,67 +9,71 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// ResourceManager does the work of a participant over its own data: an
-// embedded store, a database, a service. It also keeps what the protocol must
-// remember (journal, tombstones, fence), because that is only worth something
-// if it is written together with the data, in the same atomic durable write
-// (P5, P6). The runtime (Server) owns no file and does everything else: the
-// wire, retries, inquiries, alerts.
+// ResourceManager executes branches on a participant's data: an embedded store, a database or a service. It
+// also stores the Binding and the journal, one JournalEntry per transaction id. The Server that wraps it
+// handles gRPC, fences, retries, inquiries and alerts.
 //
-// Rules for every implementation, checked by the suite in the package conformance:
+// Every implementation must follow these rules (P5, P6), which package conformance checks:
 //
-//   - Prepare, Commit and Rollback load the JournalEntry of the id inside the write
-//     that changes it, ask its On… method what is allowed, and store
-//     the entry that it returns in that same write.
-//   - No method answers before its write is durable.
-//   - Methods may be called concurrently; calls for one id are serialised by the runtime.
-//   - An error that may pass by itself is wrapped with Transient; the runtime
-//     then tries again, boundedly before a vote and until success after a decision.
+//   - Prepare, Commit and Rollback load the id's JournalEntry, call its OnPrepare, OnCommit or OnRollback, and
+//     follow the verdict. This handles duplicate, late and reordered requests.
+//   - The new entry is stored in the same atomic write as the change to the data.
+//   - A method returns success only after its write is durable.
+//   - A prepared branch keeps its locks and remains committable, even across a crash, until Commit or Rollback
+//     settles it. It never times out.
+//   - Methods are safe for concurrent use. One Server serialises Prepare, Commit and Rollback per id, but
+//     processes that share a database must also exclude each other there.
+//
+// counter_test.go has a small, complete implementation.
 type ResourceManager interface {
-	// Identity is what the data know of themselves.
+	// Identity returns the stored identity, including the latest durable Binding.
 	Identity(ctx context.Context) (Identity, error)
-	// Bind makes a new Binding durable: the cluster the data belong to, the
-	// highest term seen and the floor. It is never called with an older one.
+	// Bind stores b durably. The Server calls it before it acts on the first request of a new term or
+	// generation, and never with an older b than before. If processes share the data, use Binding.Raise.
 	Bind(ctx context.Context, b Binding) error
-	// Prepare does the work of one branch and makes it durable before it
-	// votes. ctx ends with the prepare budget; work that is not durable by
-	// then is undone and votes ABORTED.
+	// Prepare executes w.Payload and votes. It returns Prepared once the work is durable, or Aborted if the work
+	// left no effect. ctx ends when the prepare budget expires or a Rollback of the branch arrives; work that is
+	// not durable by then must be undone.
+	//
+	// An error is not a vote. The Server retries Transient and Unavailable errors. When it gives up, it votes
+	// ABORTED only if Held lists no branch with this id.
 	Prepare(ctx context.Context, w Work) (Vote, error)
-	// Commit makes the held branch final.
+	// Commit makes the effects of a prepared branch visible and releases its locks. It must be idempotent, and
+	// must not return Done for an unknown branch. After an error, the Server retries indefinitely.
 	Commit(ctx context.Context, ref Ref) (Settlement, error)
-	// Rollback undoes the held branch, or leaves a tombstone.
+	// Rollback undoes a prepared branch and releases its locks. For an unknown branch it stores a tombstone,
+	// which rejects a late Prepare. It must be idempotent, and is retried like Commit.
 	Rollback(ctx context.Context, ref Ref) (Settlement, error)
-	// Held lists every prepared branch that is not settled, oldest first.
+	// Held returns all prepared branches, oldest first, including those prepared before a restart or by another
+	// process. The Server calls it in Open and every few seconds, and inquires about them (P7).
 	Held(ctx context.Context) ([]PreparedBranch, error)
-	// Finished lists up to limit finished references (committed or
-	// tombstones) that could be forgotten if the cluster agrees, in an order
-	// that does not change from call to call; older attempts first is best.
+	// Finished returns at most limit of the branches that JournalEntry.Finished lists, as candidates for Forget.
+	// It must use a stable order, ideally oldest first, or continue where the last call stopped.
 	Finished(ctx context.Context, limit int) ([]Ref, error)
-	// Forget drops the given finished references, durably, in one write with
-	// the floor (see JournalEntry.Forget). The floor is never older than the bound one.
+	// Forget removes refs from the journal (see JournalEntry.Forget) and raises the stored floor to floor, in
+	// one atomic write. From then on the floor rejects late Prepares of these branches (P8).
 	Forget(ctx context.Context, floor rpc.Attempt, refs []Ref) error
 }
 
-// Identity says whose data these are. Incarnation is random and made with the
-// data; data restored from a backup must be given a new one (P14).
+// Identity identifies a participant's data.
 type Identity struct {
-	Kind        string
+	Kind string // for example "kv" or "postgres"
+	// Incarnation is a random, non-empty id created with the data. A restored backup needs a new one (P14).
 	Incarnation string
-	Binding     Binding
+	Binding     Binding // zero before the first Bind
 }
 
-// Binding is what a participant stores with its data about the cluster that it belongs to.
-// The fence of each message is checked against it (P8, P14).
+// Binding records the cluster that the data belong to and the newest generation and term seen. The fence of
+// each request is checked against it (P8, P14).
 type Binding struct {
 	ClusterID  string
 	Generation uint32
 	Term       uint64
-	// Floor: a Prepare of an attempt below it is refused.
-	Floor rpc.Attempt
+	Floor      rpc.Attempt // a Prepare of an older attempt is rejected
 }
 
-// Raise returns the higher of the stored binding and next in everything: another endpoint may
-// have raised the stored one. The cluster never changes.
+// Raise merges next into the stored binding b, which another process may have advanced: it keeps the newer term
+// and the higher floor. It fails with WRONG_CLUSTER if b belongs to another cluster.
 func (b Binding) Raise(next Binding) (Binding, error) {
 	if b.ClusterID != "" && b.ClusterID != next.ClusterID {
 		return b, rpc.Errorf(rpc.ReasonWrongCluster, "the data belong to cluster %s, not to %s", b.ClusterID, next.ClusterID)
@@ -83,52 +87,50 @@ func (b Binding) Raise(next Binding) (Binding, error) {
 	return next, nil
 }
 
-// Ref names one branch of one attempt.
+// Ref identifies a branch by its transaction id, its attempt and the digest of its payload.
 type Ref struct {
 	ID      string
 	Attempt rpc.Attempt
 	Digest  rpc.Digest
 }
 
-// String is ID@ATTEMPT.
+// String returns ID@ATTEMPT.
 func (r Ref) String() string { return r.ID + "@" + r.Attempt.String() }
 
-// Work is what a Prepare asks for.
+// Work is the input of Prepare.
 type Work struct {
 	Ref
-	// Priority is the attempt of the transaction's first try (P12).
-	Priority rpc.Attempt
-	Payload  []byte
+	Priority rpc.Attempt // the transaction's first attempt; the older one wins a lock conflict (P12)
+	Payload  []byte      // as submitted by the client; at most 64 KiB
 }
 
-// Vote is a branch's answer to Prepare.
+// Vote is the result of Prepare. See Prepared and Aborted.
 type Vote struct {
 	Kind pb.Vote
-	// Code and Message say why, if Kind is ABORTED.
+	// Code and Message give the reason if Kind is ABORTED. Message is truncated to 512 bytes.
 	Code    pb.Reason_Code
 	Message string
-	// BlockedBy is the id of the transaction that holds the lock, if Code is
-	// CONFLICT and that is known. The branch is prepared again when it is decided.
+	// BlockedBy optionally names the transaction that holds the lock, if Code is CONFLICT. The leader retries
+	// once that transaction is decided.
 	BlockedBy string
-	// Result is what the branch read; at most 64 KiB.
+	// Result is returned to the client. If it exceeds 64 KiB, the Server rolls back and votes ABORTED.
 	Result []byte
 }
 
-// Prepared is the vote of a branch whose work is durable.
+// Prepared returns a yes vote: the work is durable and a later Commit will succeed.
 func Prepared(result []byte) Vote { return Vote{Kind: pb.Vote_VOTE_PREPARED, Result: result} }
 
-// Aborted is the vote of a branch that left no effect.
+// Aborted returns a no vote: the branch left no effect.
 func Aborted(code pb.Reason_Code, message string) Vote {
 	return Vote{Kind: pb.Vote_VOTE_ABORTED, Code: code, Message: message}
 }
 
-// Settlement is the answer to Commit and Rollback.
+// Settlement is the result of Commit and Rollback, usually copied from a SettleVerdict.
 type Settlement struct {
-	// Settled is DONE when the decision is durable here (also if it was
-	// before), a heuristic if something else was found, and UNSPECIFIED if
-	// nothing may be acknowledged now because another attempt is held.
+	// Settled is DONE if the decision is durable, from this call or an earlier one. It is a heuristic if the
+	// branch had the opposite or an unknown outcome, and UNSPECIFIED if another attempt of the id is held.
 	Settled pb.Settled
-	Message string
+	Message string // explains any result other than DONE
 }
 
 // Done acknowledges a decision.
@@ -138,12 +140,11 @@ var Done = Settlement{Settled: pb.Settled_SETTLED_DONE}
 type PreparedBranch struct {
 	Ref
 	Priority rpc.Attempt
-	// Since is when this process learned of it (its vote, or its start).
-	Since time.Time
+	Since    time.Time // when this process prepared or recovered the branch
 }
 
-// Transient marks an error that may pass by itself: a lost connection, a
-// busy database. The runtime tries again.
+// Transient marks err as temporary, such as a lost connection or a busy database. The Server calls Prepare at
+// most three times for such errors. Transient(nil) is nil.
 func Transient(err error) error {
 	if err == nil {
 		return nil
@@ -151,9 +152,8 @@ func Transient(err error) error {
 	return &transientError{err: err}
 }
 
-// Unavailable marks a transient error of a service or database that takes no
-// requests now, for example because it restarts. Before the vote, the runtime
-// tries again until the prepare budget ends.
+// Unavailable is Transient for a backend that accepts no requests, for example during a restart. The Server
+// retries Prepare until the prepare budget is nearly spent.
 func Unavailable(err error) error {
 	if err == nil {
 		return nil
@@ -161,7 +161,7 @@ func Unavailable(err error) error {
 	return &transientError{err: err, unavailable: true}
 }
 
-// IsTransient reports whether err was marked by Transient.
+// IsTransient reports whether err was marked by Transient or Unavailable.
 func IsTransient(err error) bool {
 	var t *transientError
 	return errors.As(err, &t)

@@ -16,8 +16,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Server is the runtime of one participant: it serves concordat.v1.Participant
-// over a ResourceManager. Make it with Open and end it with Close.
+// Server implements concordat.v1.Participant on top of a ResourceManager. It is safe for concurrent use: calls
+// for one transaction id are serialised, and calls for different ids run concurrently.
 type Server struct {
 	pb.UnimplementedParticipantServer
 
@@ -25,14 +25,14 @@ type Server struct {
 	log     hclog.Logger
 	rm      ResourceManager
 	fence   *fence
-	locks   *keyLock
+	locks   KeyedMutex
 	doubt   *InDoubtSet
 	alerts  *alerts
 	metrics *metrics
 	settler *settler
 
-	settledSince atomic.Int64  // branches since the last round of forgetting
-	forgetNow    chan struct{} // room for one
+	settledSince atomic.Int64  // branches settled since the last round of forgetLoop
+	forgetNow    chan struct{} // capacity 1; starts a round early
 	stop         context.CancelFunc
 	loops        sync.WaitGroup
 	closing      sync.Once
@@ -40,10 +40,8 @@ type Server struct {
 
 var _ pb.ParticipantServer = (*Server)(nil)
 
-// Open reads from the resource manager whose data these are and which branches
-// are held, and starts to ask the cluster about them. It tries again while the
-// resource manager's errors are transient, until ctx ends; ctx does not bound
-// the Server's life.
+// Open loads the identity and the prepared branches from the resource manager and starts inquiring about them.
+// It retries transient errors until ctx ends. The Server outlives ctx; stop it with Close.
 func Open(ctx context.Context, cfg Config) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -66,14 +64,13 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		return nil, err
 	}
 	if id.Incarnation == "" {
-		return nil, fmt.Errorf("participant %s: its data have no incarnation: the resource manager must make one with them", cfg.Name)
+		return nil, fmt.Errorf("participant %s: Identity returned no incarnation: the resource manager must create one with its data", cfg.Name)
 	}
 	log := cfg.Logger.With("participant", cfg.Name)
 	held = cfg.settleHeuristically(ctx, log, held)
 	s := &Server{
 		cfg: cfg, log: log, rm: cfg.ResourceManager,
 		fence:     newFence(cfg.Name, cfg.ResourceManager, id),
-		locks:     newKeyLock(),
 		doubt:     NewInDoubtSet(cfg.InquiryDelay),
 		forgetNow: make(chan struct{}, 1),
 	}
@@ -82,9 +79,9 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	if err := s.metrics.register(cfg.Metrics); err != nil {
 		return nil, err
 	}
-	life, stop := context.WithCancel(context.Background())
+	lifetime, stop := context.WithCancel(context.Background())
 	s.stop = stop
-	s.settler = newSettler(life, s)
+	s.settler = newSettler(lifetime, s)
 	now := time.Now()
 	for _, h := range held {
 		s.doubt.Add(h.Ref, now, now)
@@ -96,17 +93,16 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		URL: cfg.AlertWebhook, Repeat: cfg.AlertRepeat, Alerts: s.alerts.list,
 		ClusterID: func() string { return s.fence.binding.Load().ClusterID }, Posts: s.metrics.notifications, Logger: log,
 	}
-	s.loops.Go(func() { notifier.Run(life) })
-	s.loops.Go(func() { s.inquireLoop(life) })
+	s.loops.Go(func() { notifier.Run(lifetime) })
+	s.loops.Go(func() { s.inquireLoop(lifetime) })
 	if db, ok := s.rm.(Database); ok {
-		s.loops.Go(func() { s.watchInstance(life, db) })
+		s.loops.Go(func() { s.watchInstance(lifetime, db) })
 	}
-	s.loops.Go(func() { s.forgetLoop(life) })
+	s.loops.Go(func() { s.forgetLoop(lifetime) })
 	return s, nil
 }
 
-// settleHeuristically settles what an operator has decided, and returns the other branches.
-// One that cannot be settled is one of these.
+// settleHeuristically applies HeuristicCommit and HeuristicRollback and returns the branches still prepared.
 func (c Config) settleHeuristically(ctx context.Context, log hclog.Logger, held []PreparedBranch) (left []PreparedBranch) {
 	for _, h := range held {
 		settle := c.ResourceManager.Commit
@@ -127,8 +123,8 @@ func (c Config) settleHeuristically(ctx context.Context, log hclog.Logger, held 
 	return left
 }
 
-// Close stops everything that the Server does by itself and waits for it. Stop
-// the gRPC server before, and close the resource manager after it.
+// Close stops the background work and waits for it. Call it after stopping the gRPC server and before closing
+// the resource manager.
 func (s *Server) Close() {
 	s.closing.Do(func() {
 		s.stop()
@@ -138,10 +134,10 @@ func (s *Server) Close() {
 	})
 }
 
-// Prepare does the work of one branch and votes (P5). An error is no vote.
+// Prepare executes a branch and returns its vote (P5). An error is not a vote.
 func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
-	began := time.Now()
-	work, err := s.readWork(req)
+	start := time.Now()
+	work, err := s.parseWork(req)
 	if err != nil {
 		return nil, err
 	}
@@ -152,11 +148,11 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	}
 	unlock, err := s.locks.lock(ctx, work.Ref, cancel)
 	if err != nil {
-		return nil, fmt.Errorf("another message of transaction %s is at work: %w", work.ID, err)
+		return nil, fmt.Errorf("waiting for another request of transaction %s: %w", work.ID, err)
 	}
 	defer unlock()
 	if err := context.Cause(ctx); err != nil {
-		return nil, fmt.Errorf("transaction %s is decided already: %w", work.ID, err)
+		return nil, fmt.Errorf("transaction %s is already decided: %w", work.ID, err)
 	}
 	if err := work.BelowFloor(*s.fence.floor.Load()); err != nil {
 		return nil, err
@@ -165,7 +161,7 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	if err != nil {
 		return nil, err
 	}
-	s.metrics.voted(vote, began)
+	s.metrics.observeVote(vote, start)
 	resp := &pb.PrepareResponse{
 		Branch: work.Proto(s.cfg.Name), Vote: vote.Kind, Result: vote.Result, Incarnation: s.fence.identity.Incarnation, BlockedBy: vote.BlockedBy,
 	}
@@ -175,7 +171,7 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	return resp, nil
 }
 
-// Commit makes a branch final and acknowledges that it is.
+// Commit commits a prepared branch and acknowledges it once that is durable.
 func (s *Server) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.SettleResponse, error) {
 	return s.settleRequest(ctx, req.GetFence(), req.GetBranch(), commit)
 }
@@ -186,8 +182,8 @@ func (s *Server) Rollback(ctx context.Context, req *pb.RollbackRequest) (*pb.Set
 }
 
 func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef, d decision) (*pb.SettleResponse, error) {
-	began := time.Now()
-	ref, err := s.readRef(f, b)
+	start := time.Now()
+	ref, err := s.parseRef(f, b)
 	if err != nil {
 		return nil, err
 	}
@@ -201,12 +197,12 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 		}
 		return nil, err
 	}
-	s.metrics.settling.Observe(time.Since(began).Seconds())
+	s.metrics.settling.Observe(time.Since(start).Seconds())
 	return &pb.SettleResponse{Branch: ref.Proto(s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
 }
 
-// Describe says who this is. It checks no fence and changes nothing: a node asks before
-// it registers the participant.
+// Describe returns the participant's identity and state. It checks no fence, because a node calls it before the
+// participant is registered.
 func (s *Server) Describe(context.Context, *pb.DescribeRequest) (*pb.DescribeResponse, error) {
 	b := s.fence.binding.Load()
 	prepared, oldest := s.doubt.oldest(time.Now())

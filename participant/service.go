@@ -21,47 +21,43 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// stopGrace is how long calls in progress may take at the end.
+// stopGrace is how long shutdown waits for calls in flight.
 const stopGrace = 2 * time.Second
 
-// Service is a participant and how it is served: a process of its own, or a
-// part of one. Name, ResourceManager, Nodes and Listen are required.
+// Service configures Serve. Name, ResourceManager, Nodes and Listen are required.
 type Service struct {
-	// Config of the Server. Times and counts that are 0 are the usual ones. A
-	// nil Cluster is that of Nodes; nil Metrics are kept for MetricsListen.
+	// Config configures the Server. Zero durations use the defaults. If Cluster is nil, Nodes are used. If
+	// Metrics is nil, the metrics are served at MetricsListen.
 	Config
 	// Nodes are the addresses, host:port, of some or all nodes of the cluster.
 	Nodes []string
-	// Listen is where nodes and readers are served (gRPC), host:port.
+	// Listen is the gRPC listen address, host:port.
 	Listen string
-	// NoRegister: the service does not add itself to the cluster's registry. Without
-	// it, it tries until a leader has taken it.
+	// NoRegister stops Serve from adding the participant to the cluster's registry.
 	NoRegister bool
-	// Advertise is the address to register; empty: where it listens.
+	// Advertise is the address to register. If empty, the listen address is used.
 	Advertise string
-	// MetricsListen is where /metrics and /healthz are served over HTTP; empty: nowhere.
+	// MetricsListen, if set, is the HTTP listen address for /metrics and /healthz.
 	MetricsListen string
-	// Insecure allows addresses that other machines can reach, without TLS.
+	// Insecure allows listening, without TLS, on addresses that other machines can reach.
 	Insecure bool
-	// Version is that of the program, to be shown as a metric.
+	// Version is the program's version, exported as a metric.
 	Version string
 }
 
-// Serve is all of a participant but its data: it opens the runtime over them,
-// serves it until ctx ends, and then lets calls in progress finish. It returns
-// nil if ctx has ended it. What the resource manager can do besides is found out:
-// one that is a pb.KVServer is read from, the Collectors of one that has some are
-// shown, and one over a Database may be served by several processes, of which each
-// registers beside the others. It is the caller's to close, after Serve.
+// Serve runs a participant until ctx ends, then waits briefly for calls in flight and returns nil. The caller
+// closes the resource manager afterwards. Errors refer to addresses by flag name, such as --listen.
 //
-// Errors name the fields by the flags that they mostly come from, as rpc.Listen does.
+// If the resource manager implements pb.KVServer, Serve also serves reads. If it has a Collectors method, Serve
+// exports those metrics. If it implements Database, several processes may serve it, and each registers an
+// additional endpoint.
 func Serve(ctx context.Context, s Service) (err error) {
 	c, err := client.New(s.Nodes)
 	if err != nil {
 		return fmt.Errorf("--nodes: %w", err)
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
-	s.complete(c)
+	s.setDefaults(c)
 	registry, calls := prometheus.NewRegistry(), meter.NewCalls()
 	if s.Metrics == nil {
 		s.Metrics = registry
@@ -69,32 +65,31 @@ func Serve(ctx context.Context, s Service) (err error) {
 	if err := s.registerMetrics(registry, calls); err != nil {
 		return err
 	}
-	// Locks of prepared branches are back before the first call is served.
+	// Recover the prepared branches before serving any call.
 	cfg := s.Config
 	cfg.Logger = s.Logger.Named("participant")
-	runtime, err := Open(ctx, cfg)
+	server, err := Open(ctx, cfg)
 	if err != nil {
 		return err
 	}
-	defer runtime.Close()
+	defer server.Close()
 	g := rpc.NewServer(rpc.ServerOptions{
 		Logger: s.Logger.Named("rpc"), Interceptors: []grpc.UnaryServerInterceptor{calls.Unary},
 	})
-	pb.RegisterParticipantServer(g, runtime)
+	pb.RegisterParticipantServer(g, server)
 	if kv, ok := s.ResourceManager.(pb.KVServer); ok {
 		pb.RegisterKVServer(g, kv)
 	}
 	return s.serve(ctx, g, c, registry)
 }
 
-// complete fills in what was left to us.
-func (s *Service) complete(cl *client.Client) {
-	usual := DefaultConfig()
+func (s *Service) setDefaults(cl *client.Client) {
+	defaults := DefaultConfig()
 	c := &s.Config
-	c.InquiryDelay = cmp.Or(c.InquiryDelay, usual.InquiryDelay)
-	c.AlertAfter = cmp.Or(c.AlertAfter, usual.AlertAfter)
-	c.AlertRepeat = cmp.Or(c.AlertRepeat, usual.AlertRepeat)
-	c.ForgetEvery = cmp.Or(c.ForgetEvery, usual.ForgetEvery)
+	c.InquiryDelay = cmp.Or(c.InquiryDelay, defaults.InquiryDelay)
+	c.AlertAfter = cmp.Or(c.AlertAfter, defaults.AlertAfter)
+	c.AlertRepeat = cmp.Or(c.AlertRepeat, defaults.AlertRepeat)
+	c.ForgetEvery = cmp.Or(c.ForgetEvery, defaults.ForgetEvery)
 	if c.Cluster == nil {
 		c.Cluster = cl
 	}
@@ -103,16 +98,15 @@ func (s *Service) complete(cl *client.Client) {
 	}
 }
 
-// registerMetrics registers what the resource manager counts, and in a registry of our own
-// what process and calls do.
+// registerMetrics registers process and gRPC metrics with own, and the resource manager's with s.Metrics.
 func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) error {
 	var errs []error
 	for _, c := range append(meter.Process(cmp.Or(s.Version, "unknown")), calls) {
 		errs = append(errs, own.Register(c))
 	}
-	if counting, ok := s.ResourceManager.(interface{ Collectors() []prometheus.Collector }); ok {
+	if rm, ok := s.ResourceManager.(interface{ Collectors() []prometheus.Collector }); ok {
 		named := prometheus.WrapRegistererWith(prometheus.Labels{"participant": s.Name}, s.Metrics)
-		for _, c := range counting.Collectors() {
+		for _, c := range rm.Collectors() {
 			errs = append(errs, named.Register(c))
 		}
 	}
@@ -122,7 +116,7 @@ func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) 
 	return nil
 }
 
-// serve serves until ctx ends or a listener fails, and joins what it started.
+// serve runs until ctx ends or a listener fails, and waits for its goroutines.
 func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, registry *prometheus.Registry) error {
 	listener, err := rpc.Listen("--listen", s.Listen, s.Insecure)
 	if err != nil {
@@ -161,7 +155,6 @@ func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, re
 	select {
 	case <-ctx.Done():
 		s.Logger.Info("shutting down", "participant", s.Name)
-		err = nil
 		if <-registered && shared {
 			unregister(c, s.Name, endpoint, s.Logger)
 		}
@@ -171,7 +164,7 @@ func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, re
 	return err
 }
 
-// endpoint is the address to register.
+// endpoint returns the address to register.
 func (s *Service) endpoint(listening net.Addr) (string, error) {
 	if s.Advertise != "" || s.NoRegister {
 		return s.Advertise, nil
@@ -182,7 +175,7 @@ func (s *Service) endpoint(listening net.Addr) (string, error) {
 	return listening.String(), nil
 }
 
-// listenMetrics listens where MetricsListen says, and returns what serves metrics and health there.
+// listenMetrics returns the HTTP server and its listener, which is nil if MetricsListen is empty.
 func (s *Service) listenMetrics(registry *prometheus.Registry) (*http.Server, net.Listener, error) {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))

@@ -15,7 +15,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// freeAddress is one that is free now.
 func freeAddress() (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -24,7 +23,7 @@ func freeAddress() (string, error) {
 	return l.Addr().String(), l.Close()
 }
 
-// newService is one that nothing is wrong with.
+// newService returns a valid Service.
 func newService(t *testing.T) participant.Service {
 	t.Helper()
 	store, err := kv.Open(filepath.Join(t.TempDir(), "seats.db"), kv.Options{Name: "seats"})
@@ -45,8 +44,8 @@ func newService(t *testing.T) participant.Service {
 	}
 }
 
-func TestServeNamesWhatItIsToldWrong(t *testing.T) {
-	for want, spoil := range map[string]func(s *participant.Service){
+func TestServeNamesInvalidField(t *testing.T) {
+	for want, invalidate := range map[string]func(s *participant.Service){
 		"--nodes":          func(s *participant.Service) { s.Nodes = nil },
 		"--listen":         func(s *participant.Service) { s.Listen = "0.0.0.0:0" },
 		"--metrics-listen": func(s *participant.Service) { s.MetricsListen = "0.0.0.0:0" },
@@ -57,7 +56,7 @@ func TestServeNamesWhatItIsToldWrong(t *testing.T) {
 	} {
 		t.Run(want, func(t *testing.T) {
 			s := newService(t)
-			spoil(&s)
+			invalidate(&s)
 			if err := participant.Serve(t.Context(), s); err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("got %v", err)
 			}
@@ -65,8 +64,7 @@ func TestServeNamesWhatItIsToldWrong(t *testing.T) {
 	}
 }
 
-// TestServe: the participant and the reads of its store are served until the
-// context ends, also if no node takes it into the registry.
+// Serve serves the participant and its reads until the context ends, even if registration fails.
 func TestServe(t *testing.T) {
 	s := newService(t)
 	ctx, stop := context.WithCancel(t.Context())
@@ -80,13 +78,13 @@ func TestServe(t *testing.T) {
 	defer conn.Close()
 	d, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{}, grpc.WaitForReady(true))
 	if err != nil || d.GetName() != "seats" || d.GetKind() != "kv" {
-		t.Errorf("described as %v, %v", d, err)
+		t.Errorf("Describe: %v, %v", d, err)
 	}
 	if r, err := pb.NewKVClient(conn).Read(ctx, &pb.ReadRequest{Keys: []string{"a"}}); err != nil || len(r.GetItems()) != 1 {
 		t.Errorf("read %v, %v", r, err)
 	}
 	stop()
 	if err := <-served; err != nil {
-		t.Errorf("its end: %v", err)
+		t.Errorf("Serve: %v", err)
 	}
 }

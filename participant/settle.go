@@ -12,7 +12,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// decision is what a settled branch came to.
 type decision bool
 
 const (
@@ -27,23 +26,22 @@ func (d decision) String() string {
 	return "rollback"
 }
 
-// settle applies a decision to one branch: the only way to settle, for
-// messages and for answered inquiries. OTHER_HELD and every other error
-// acknowledge nothing.
+// settle applies a decision to a branch, whether it came in a request or from an inquiry. An error, including
+// OTHER_HELD, means that the decision is not acknowledged.
 func (s *Server) settle(ctx context.Context, ref Ref, d decision) (Settlement, error) {
 	if d == rollback {
-		s.locks.stopPrepares(ref)
+		s.locks.cancelPrepares(ref)
 	}
 	unlock, err := s.locks.lock(ctx, ref, nil)
 	if err != nil {
-		return Settlement{}, fmt.Errorf("another message of transaction %s is at work: %w", ref.ID, err)
+		return Settlement{}, fmt.Errorf("waiting for another request of transaction %s: %w", ref.ID, err)
 	}
 	defer unlock()
 	st, err := s.callSettle(ctx, ref, d)
 	if err != nil {
-		s.log.Warn("a decided branch could not be settled, trying again", "txn", ref.ID, "attempt", ref.Attempt,
+		s.log.Warn("cannot settle a decided branch, retrying", "txn", ref.ID, "attempt", ref.Attempt,
 			"decision", d, "error", err)
-		return Settlement{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s has not succeeded yet and is tried again: %w", d, err)
+		return Settlement{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s failed and will be retried: %w", d, err)
 	}
 	found := st.Settled.String()
 	switch st.Settled {
@@ -54,40 +52,34 @@ func (s *Server) settle(ctx context.Context, ref Ref, d decision) (Settlement, e
 	case pb.Settled_HEURISTIC_COMMIT, pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_HAZARD:
 		if d == commit && st.Settled == pb.Settled_HEURISTIC_HAZARD && s.fence.mayBeForgotten(ctx, ref) {
 			found = belowFloor
-			st.Message = fsm.Truncate("below the floor, so finished and forgotten here, or lost: "+st.Message, fsm.MaxReasonBytes)
-			s.log.Warn("a commit came for a branch of which nothing is known below the floor: it is a late one of a branch "+
-				"that is forgotten, unless the cluster reports the branch as well", "txn", ref.ID, "attempt", ref.Attempt)
+			st.Message = fsm.Truncate("the branch is below the floor, so it was either forgotten after finishing or lost: "+st.Message, fsm.MaxReasonBytes)
+			s.log.Warn("commit for an unknown branch below the floor: a late duplicate, unless the cluster also reports the branch",
+				"txn", ref.ID, "attempt", ref.Attempt)
 			break
 		}
-		s.log.Error("a branch was found settled against its decision: an operator must look at the data",
+		s.log.Error("a branch was settled against its decision: an operator must check the data",
 			"txn", ref.ID, "attempt", ref.Attempt, "decision", d, "found", st.Settled, "message", st.Message)
 	default:
 		return Settlement{}, rpc.Errorf(rpc.ReasonInternal, "the resource manager answered a %s with %v", d, st.Settled)
 	}
-	s.settled(ref, d, found)
-	return st, nil
-}
-
-// belowFloor labels a Commit for an unknown branch below the floor. Usually the branch was
-// committed and forgotten (P8). The floor does not prove that, so the participant answers
-// HEURISTIC_HAZARD and does not acknowledge (P6). A leader that still waits for the branch
-// raises an alert; any other leader ignores the answer.
-const belowFloor = "BELOW_FLOOR"
-
-// settled takes a branch off everything that watches it.
-func (s *Server) settled(ref Ref, d decision, found string) {
 	if s.doubt.Remove(ref) {
 		s.alerts.resolve(ref, branchAlerts...)
 	}
 	s.metrics.settlements.WithLabelValues(d.String(), found).Inc()
-	if s.settledSince.Add(1) > forgetAtOnce {
+	if s.settledSince.Add(1) > forgetThreshold {
 		wake(s.forgetNow)
 	}
+	return st, nil
 }
 
-// callSettle is the resource manager's Commit or Rollback; a panic in it is an error.
+// belowFloor labels a Commit for an unknown branch below the floor. Usually the branch was committed and
+// forgotten (P8), but the floor does not prove that, so the response is HEURISTIC_HAZARD (P6). A leader that
+// still waits for the branch raises an alert; any other leader ignores the response.
+const belowFloor = "BELOW_FLOOR"
+
+// callSettle calls the resource manager's Commit or Rollback and converts a panic to an error.
 func (s *Server) callSettle(ctx context.Context, ref Ref, d decision) (_ Settlement, err error) {
-	defer s.recovered(d.String(), ref, &err)
+	defer s.recoverPanic(d.String(), ref, &err)
 	if d == commit {
 		return s.rm.Commit(ctx, ref)
 	}
@@ -97,30 +89,29 @@ func (s *Server) callSettle(ctx context.Context, ref Ref, d decision) (_ Settlem
 const (
 	firstSettleDelay = 20 * time.Millisecond
 	lastSettleDelay  = 2 * time.Second
-	// settleTimeout bounds one call of the resource manager; the next follows.
+	// settleTimeout limits one background call to the resource manager.
 	settleTimeout = 10 * time.Second
-	// maxRetried is how many Commits and Rollbacks are retried at a time: twice what the
-	// cluster may have unacknowledged here. The leader sends a further one again.
+	// maxRetried limits the branches in the settler, to twice the number that the cluster can leave
+	// unacknowledged here. Further branches rely on the leader's retries.
 	maxRetried = 4096
-	// maxSettling bounds the calls of the resource manager for them at the same time.
+	// maxSettling limits the settler's concurrent calls to the resource manager.
 	maxSettling = 64
 )
 
-// settler retries Commits and Rollbacks that have failed, and carries out decisions that an
-// inquiry has brought, each until it succeeds.
+// settler applies decisions in the background until they succeed: after a failed request, or after an inquiry.
 type settler struct {
-	server *Server
-	life   context.Context // ends when the Server closes
-	turns  chan struct{}   // room for maxSettling
-	wg     sync.WaitGroup
+	server   *Server
+	lifetime context.Context // ends when the Server closes
+	slots    chan struct{}   // semaphore with capacity maxSettling
+	wg       sync.WaitGroup
 
 	mu     sync.Mutex // guards active and closed
 	active map[Ref]decision
 	closed bool
 }
 
-func newSettler(life context.Context, s *Server) *settler {
-	return &settler{server: s, life: life, turns: make(chan struct{}, maxSettling), active: make(map[Ref]decision)}
+func newSettler(lifetime context.Context, s *Server) *settler {
+	return &settler{server: s, lifetime: lifetime, slots: make(chan struct{}, maxSettling), active: make(map[Ref]decision)}
 }
 
 // isSettling reports whether the decision about ref is known and not settled yet.
@@ -131,7 +122,7 @@ func (v *settler) isSettling(ref Ref) bool {
 	return running
 }
 
-// enqueue settles ref in the background, for the first time after delay.
+// enqueue settles ref in the background, starting after delay.
 func (v *settler) enqueue(ref Ref, d decision, delay time.Duration) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -151,39 +142,39 @@ func (v *settler) run(ref Ref, d decision, delay time.Duration) {
 	s, start := v.server, time.Now()
 	s.alerts.resolve(ref, alertInDoubt) // its decision is known now
 	delays := newBackOff(firstSettleDelay, lastSettleDelay)
-	for failed := uint64(1); Sleep(v.life, delay) == nil; failed++ {
-		err := v.once(ref, d)
+	for failed := uint64(1); Sleep(v.lifetime, delay) == nil; failed++ {
+		err := v.settleOnce(ref, d)
 		if err == nil || rpc.ReasonOf(err) == rpc.ReasonOtherHeld {
 			s.alerts.resolve(ref, alertSettle)
 			return
 		}
 		if cause := errors.Unwrap(err); cause != nil {
-			err = cause // without what settle says to the cluster
+			err = cause // strip the wrapper that settle adds for the leader
 		}
 		if time.Since(start) >= s.cfg.AlertAfter {
-			s.alerts.raise(alertSettle, ref, "a decided branch cannot be settled; it is tried again until it succeeds: see to the cause in the error",
+			s.alerts.raise(alertSettle, ref, "a decided branch cannot be settled and is being retried: fix the cause of the error",
 				"decision", d, "elapsed", time.Since(start), "error", err)
-			s.alerts.failed(alertSettle, ref, failed, err)
+			s.alerts.recordFailures(alertSettle, ref, failed, err)
 		}
 		s.metrics.retries.WithLabelValues(d.String()).Inc()
 		delay = delays.NextBackOff()
 	}
 }
 
-func (v *settler) once(ref Ref, d decision) error {
+func (v *settler) settleOnce(ref Ref, d decision) error {
 	select {
-	case v.turns <- struct{}{}:
-		defer func() { <-v.turns }()
-	case <-v.life.Done():
-		return context.Cause(v.life)
+	case v.slots <- struct{}{}:
+		defer func() { <-v.slots }()
+	case <-v.lifetime.Done():
+		return context.Cause(v.lifetime)
 	}
-	ctx, cancel := context.WithTimeout(v.life, settleTimeout)
+	ctx, cancel := context.WithTimeout(v.lifetime, settleTimeout)
 	defer cancel()
 	_, err := v.server.settle(ctx, ref, d)
 	return err
 }
 
-// close waits for all of them; the context that they live in has ended.
+// close waits for all goroutines. The caller must have cancelled v.lifetime.
 func (v *settler) close() {
 	v.mu.Lock()
 	v.closed = true

@@ -16,9 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// TestDecidedBranchIsRetried: a decided branch whose commit fails is tried
-// until it succeeds, although the decision does not come again; an operator is
-// told once, and once more when it is over.
+// A failing commit is retried until it succeeds, without a new request. Its alert starts and resolves once.
 func TestDecidedBranchIsRetried(t *testing.T) {
 	for _, how := range []string{"error", "panic", "inquiry"} {
 		t.Run(how, func(t *testing.T) {
@@ -26,9 +24,9 @@ func TestDecidedBranchIsRetried(t *testing.T) {
 				var failing atomic.Bool
 				var calls atomic.Int64
 				failing.Store(true)
-				l := newLedger(true)
-				f := newFixture(t, inProcess{l}, func(cfg *participant.Config, c *counter) {
-					cfg.ResourceManager = &altered{counter: c, commit: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+				l := newFakeNode(true)
+				f := newFixture(t, fakeCluster{l}, func(cfg *participant.Config, c *counter) {
+					cfg.ResourceManager = &hookedCounter{counter: c, commit: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 						calls.Add(1)
 						switch {
 						case failing.Load() && how == "panic":
@@ -40,21 +38,19 @@ func TestDecidedBranchIsRetried(t *testing.T) {
 					}}
 				})
 				w := work("t", 1, "add k")
-				l.say(w.Ref, pb.BranchOutcome_WAIT)
-				f.prepared(w)
+				l.setAnswer(w.Ref, pb.BranchOutcome_WAIT)
+				f.mustPrepare(w)
 				if how == "inquiry" {
-					l.say(w.Ref, pb.BranchOutcome_COMMIT)
+					l.setAnswer(w.Ref, pb.BranchOutcome_COMMIT)
 				} else {
 					_, err := f.commit(w)
 					f.wantReason(err, rpc.ReasonOutcomeUnknown)
 				}
-				time.Sleep(time.Second)
-				synctest.Wait()
+				advance(time.Second)
 				if n := calls.Load(); n < 3 || n > 10 {
 					t.Errorf("%d tries in the first second", n)
 				}
-				time.Sleep(59 * time.Second)
-				synctest.Wait()
+				advance(59 * time.Second)
 				if n := calls.Load(); n < 30 || n > 60 {
 					t.Errorf("%d tries in a minute", n)
 				}
@@ -65,31 +61,27 @@ func TestDecidedBranchIsRetried(t *testing.T) {
 				if how == "panic" {
 					cause = "panicked"
 				}
-				// The decision has come, so there is no alert that it is missing.
+				// The decision is known, so there is no in_doubt alert.
 				if who, _ := f.server.Describe(f.ctx(), nil); len(who.GetAlerts()) != 1 || !strings.Contains(who.GetAlerts()[0].GetSummary(), cause) {
 					t.Errorf("alerts %v, want one that names %q", who.GetAlerts(), cause)
 				}
 				failing.Store(false)
-				time.Sleep(3 * time.Second)
-				synctest.Wait()
+				advance(3 * time.Second)
 				if f.c.count("k") != 1 || f.metric("prepared") != 0 {
 					t.Errorf("not settled: count %d", f.c.count("k"))
 				}
 				if f.log.lines("INFO", "alert=settle") != 1 || f.metric("alerts", "kind=settle") != 0 {
 					t.Errorf("not resolved\n%s", f.log)
 				}
-				if resp, err := f.commit(w); err != nil || resp.GetSettled() != pb.Settled_SETTLED_DONE {
-					t.Errorf("Commit: %v, %v", resp, err)
-				}
+				f.mustSettle(f.commit(w))
 			})
 		})
 	}
 }
 
-// TestHeuristicIsLoud: a branch settled against its decision is an answer, an
-// ERROR and a count.
-func TestHeuristicIsLoud(t *testing.T) {
-	f := newFixture(t, inProcess{newLedger(true)}, nil)
+// A heuristic outcome is returned, logged as an error and counted.
+func TestHeuristicIsReported(t *testing.T) {
+	f := newFixture(t, fakeCluster{newFakeNode(true)}, nil)
 	w := work("t", 1, "add k")
 	resp, err := f.commit(w)
 	if err != nil || resp.GetSettled() != pb.Settled_HEURISTIC_HAZARD || resp.GetMessage() == "" {
@@ -103,9 +95,8 @@ func TestHeuristicIsLoud(t *testing.T) {
 	}
 }
 
-// TestLateCommitOfForgotten: a Commit of a branch of which nothing is known is
-// never acknowledged. Below the floor of the data it is no alarm here, since
-// the branch may have been forgotten; a floor that is only heard of excuses nothing.
+// A Commit of an unknown branch is never acknowledged. Below the durable floor it is only a warning, because
+// the branch may have been forgotten. A floor that was received but not stored does not count.
 func TestLateCommitOfForgotten(t *testing.T) {
 	two := rpc.Attempt{Generation: 1, Term: 1, Sequence: 2}
 	for _, tt := range []struct {
@@ -123,9 +114,9 @@ func TestLateCommitOfForgotten(t *testing.T) {
 		}, "ERROR", "HEURISTIC_HAZARD"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			f := newFixture(t, inProcess{newLedger(true)}, slowly)
+			f := newFixture(t, fakeCluster{newFakeNode(true)}, delayInquiries)
 			w := work("t", 1, "add k")
-			f.prepared(w)
+			f.mustPrepare(w)
 			if _, err := f.commit(w); err != nil {
 				t.Fatal(err)
 			}
@@ -155,28 +146,27 @@ func TestLateCommitOfForgotten(t *testing.T) {
 	}
 }
 
-// full is a counter that cannot write any decision.
-type full struct {
+// failingCounter fails every Commit and records the peak concurrency.
+type failingCounter struct {
 	*counter
-	inside, most atomic.Int64
+	inFlight, peak atomic.Int64
 }
 
-func (r *full) Commit(context.Context, participant.Ref) (participant.Settlement, error) {
-	n := r.inside.Add(1)
-	defer r.inside.Add(-1)
-	r.most.Store(max(r.most.Load(), n))
+func (r *failingCounter) Commit(context.Context, participant.Ref) (participant.Settlement, error) {
+	n := r.inFlight.Add(1)
+	defer r.inFlight.Add(-1)
+	r.peak.Store(max(r.peak.Load(), n))
 	time.Sleep(5 * time.Millisecond)
 	return participant.Settlement{}, errBusy
 }
 
-// TestNothingCanBeSettled: a resource manager whose commits always fail is
-// called for a bounded number of branches, and that ends with the Server.
-func TestNothingCanBeSettled(t *testing.T) {
+// If all commits fail, the goroutines and concurrent calls are bounded, and Close stops them.
+func TestSettleRetriesAreBounded(t *testing.T) {
 	const branches, retried, calls = 5000, 4096, 64
-	const others = 16 // goroutines that have nothing to do with it
+	const others = 16 // unrelated goroutines
 	synctest.Test(t, func(t *testing.T) {
-		rm := &full{}
-		f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
+		rm := &failingCounter{}
+		f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
 			rm.counter = c
 			cfg.ResourceManager, cfg.Logger, cfg.ForgetEvery = rm, nil, time.Hour
 		})
@@ -185,13 +175,12 @@ func TestNothingCanBeSettled(t *testing.T) {
 			_, err := f.commit(work(fmt.Sprintf("t%d", i), uint64(i)+1, "add k"))
 			f.wantReason(err, rpc.ReasonOutcomeUnknown)
 		}
-		time.Sleep(4 * time.Second)
-		synctest.Wait()
+		advance(4 * time.Second)
 		if n := runtime.NumGoroutine() - before; n < retried/2 || n > retried+others {
 			t.Errorf("%d goroutines after %d commits have failed, want at most %d", n, branches, retried)
 		}
-		if n := rm.most.Load(); n > calls+1 {
-			t.Errorf("%d calls of the resource manager side by side, want at most %d and the message's", n, calls)
+		if n := rm.peak.Load(); n > calls+1 {
+			t.Errorf("%d concurrent calls, want at most %d retries and one request", n, calls)
 		}
 		f.server.Close()
 		synctest.Wait()
@@ -201,13 +190,12 @@ func TestNothingCanBeSettled(t *testing.T) {
 	})
 }
 
-// TestCallsOfOneIDAreSerialised: the resource manager never sees two calls of
-// one id at once, and a caller who waits may leave.
+// The resource manager never gets concurrent calls for one id, and a waiting request can time out.
 func TestCallsOfOneIDAreSerialised(t *testing.T) {
-	var slowInside, inside, most, all atomic.Int64
+	var slowInFlight, inFlight, peak, all atomic.Int64
 	release, entered := make(chan struct{}), make(chan struct{}, 1)
-	f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
-		cfg.ResourceManager = serialProbe{c, func(id string) func() {
+	f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
+		cfg.ResourceManager = callProbe{c, func(id string) func() {
 			all.Add(1)
 			if id == "slow" {
 				select {
@@ -216,19 +204,19 @@ func TestCallsOfOneIDAreSerialised(t *testing.T) {
 				}
 				<-release
 			}
-			count := &inside
+			count := &inFlight
 			if id == "slow" {
-				count = &slowInside
+				count = &slowInFlight
 			}
 			n := count.Add(1)
-			most.Store(max(most.Load(), n))
+			peak.Store(max(peak.Load(), n))
 			return func() { count.Add(-1) }
 		}}
 	})
-	// Somebody waits for an id that is at work, and leaves.
+	// A Commit times out while a Prepare holds the id.
 	slow := work("slow", 1, "add slow")
 	finished := make(chan struct{})
-	go func() { defer close(finished); _, _ = f.prepare(slow) }() // looked at below
+	go func() { defer close(finished); _, _ = f.prepare(slow) }() // checked below
 	<-entered
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
@@ -241,45 +229,44 @@ func TestCallsOfOneIDAreSerialised(t *testing.T) {
 	w := work("t", 1, "add k")
 	var wg sync.WaitGroup
 	for range 8 {
-		wg.Go(func() { _, _ = f.prepare(w) }) // what they come to is seen below
+		wg.Go(func() { _, _ = f.prepare(w) }) // checked below
 		wg.Go(func() { _, _ = f.commit(w) })
 	}
 	wg.Wait()
-	if most.Load() != 1 || all.Load() < 16 {
-		t.Errorf("%d calls, up to %d of one id at once", all.Load(), most.Load())
+	if peak.Load() != 1 || all.Load() < 16 {
+		t.Errorf("%d calls, up to %d concurrent for one id", all.Load(), peak.Load())
 	}
 	if f.c.count("k") > 1 {
 		t.Errorf("committed %d times", f.c.count("k"))
 	}
 }
 
-// serialProbe sees every call for an id.
-type serialProbe struct {
+// callProbe reports the start and end of every Prepare and Commit.
+type callProbe struct {
 	*counter
-	enter func(id string) (leave func())
+	onCall func(id string) (onReturn func())
 }
 
-func (p serialProbe) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
-	defer p.enter(w.ID)()
+func (p callProbe) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
+	defer p.onCall(w.ID)()
 	return p.counter.Prepare(ctx, w)
 }
 
-func (p serialProbe) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-	defer p.enter(ref.ID)()
+func (p callProbe) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+	defer p.onCall(ref.ID)()
 	return p.counter.Commit(ctx, ref)
 }
 
-// TestForget: only what a leader calls finished, below the floor that came
-// with the same answer, is dropped.
+// A branch is dropped only if the leader reports it as finished and below the floor of the same response.
 func TestForget(t *testing.T) {
-	follower, leader := newLedger(false), newLedger(true)
+	follower, leader := newFakeNode(false), newFakeNode(true)
 	f := newFixture(t, dialNodes(t, follower, leader), func(cfg *participant.Config, _ *counter) {
 		cfg.ForgetEvery = 10 * time.Millisecond
 	})
 	var works []participant.Work
 	for i := range 6 {
 		w := work(fmt.Sprintf("t%d", i), uint64(i)+1, fmt.Sprintf("add k%d", i))
-		f.prepared(w)
+		f.mustPrepare(w)
 		settle := f.commit
 		if i%2 == 1 {
 			settle = f.rollback
@@ -289,15 +276,8 @@ func TestForget(t *testing.T) {
 		}
 		works = append(works, w)
 	}
-	left := func() int {
-		refs, err := f.c.Finished(f.ctx(), 100)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return len(refs)
-	}
-	// A follower's word is worth nothing here, nor is a floor of another answer.
-	follower.set(func(l *ledger) {
+	// A follower's answers and floor must be ignored.
+	follower.set(func(l *fakeNode) {
 		l.floor = rpc.Attempt{Generation: 1, Term: 1, Sequence: 100}
 		for _, w := range works {
 			l.finished[w.Ref] = true
@@ -305,19 +285,19 @@ func TestForget(t *testing.T) {
 	})
 	asked := leader.calls()
 	f.eventually("the leader is asked a few times", func() bool { return leader.calls() > asked+5 })
-	if n := left(); n != 6 {
+	if n := f.finished(); n != 6 {
 		t.Fatalf("%d finished branches are left, want all 6", n)
 	}
-	leader.set(func(l *ledger) {
+	leader.set(func(l *fakeNode) {
 		l.floor = works[4].Attempt
 		for _, w := range works[1:] {
 			l.finished[w.Ref] = true
 		}
 	})
-	f.eventually("three are forgotten", func() bool { return left() == 3 })
+	f.eventually("three are forgotten", func() bool { return f.finished() == 3 })
 	asked = leader.calls()
 	f.eventually("the leader is asked a few times more", func() bool { return leader.calls() > asked+5 })
-	if n := left(); n != 3 {
+	if n := f.finished(); n != 3 {
 		t.Fatalf("%d finished branches are left, want 3: one not finished, two not below the floor", n)
 	}
 	if n := f.metric("forgotten_total"); n != 3 {
@@ -330,50 +310,46 @@ func TestForget(t *testing.T) {
 	f.wantReason(err, rpc.ReasonBelowFloor)
 }
 
-// TestForgetPassesOverKept: branches that must stay do not hide others, and
-// many are forgotten without waiting for the next round.
-func TestForgetPassesOverKept(t *testing.T) {
+// Retained branches do not hide later ones, and one round forgets several batches.
+func TestForgetSkipsRetainedBranches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLedger(true)
+		l := newFakeNode(true)
 		l.floor = rpc.Attempt{Generation: 1, Term: 2}
-		many := &piled{counter: nil, kept: 1500, more: 1500, ledger: l}
-		f := newFixture(t, inProcess{l}, func(cfg *participant.Config, c *counter) {
+		many := &backlogCounter{kept: 1500, more: 1500, fakeNode: l}
+		f := newFixture(t, fakeCluster{l}, func(cfg *participant.Config, c *counter) {
 			many.counter = c
 			cfg.ResourceManager = many
 		})
-		f.term = 1
-		f.prepared(work("bind", 1, "add k"))
-		time.Sleep(6 * time.Second) // one round
-		synctest.Wait()
+		f.mustPrepare(work("bind", 1, "add k"))
+		advance(6 * time.Second) // one round
 		if n := many.forgotten.Load(); n != 1500 {
 			t.Errorf("%d were forgotten, want 1500", n)
 		}
 	})
 }
 
-// piled is a counter with a pile of finished branches: first kept that the
-// cluster does not call finished, then more that it does.
-type piled struct {
+// backlogCounter lists kept branches that must stay, followed by more branches that may be forgotten.
+type backlogCounter struct {
 	*counter
 	kept, more int
-	ledger     *ledger
+	fakeNode   *fakeNode
 	forgotten  atomic.Int64
 }
 
-func (p *piled) Finished(_ context.Context, limit int) (refs []participant.Ref, _ error) {
+func (p *backlogCounter) Finished(_ context.Context, limit int) (refs []participant.Ref, _ error) {
 	gone := int(p.forgotten.Load())
 	for i := range min(limit, p.kept+p.more-gone) {
 		r := work(fmt.Sprintf("t%d", i), uint64(i)+1, "").Ref
 		if i >= p.kept {
 			r = work(fmt.Sprintf("u%d", i+gone), uint64(i+gone)+1, "").Ref
-			p.ledger.set(func(l *ledger) { l.finished[r] = true })
+			p.fakeNode.set(func(l *fakeNode) { l.finished[r] = true })
 		}
 		refs = append(refs, r)
 	}
 	return refs, nil
 }
 
-func (p *piled) Forget(_ context.Context, _ rpc.Attempt, refs []participant.Ref) error {
+func (p *backlogCounter) Forget(_ context.Context, _ rpc.Attempt, refs []participant.Ref) error {
 	p.forgotten.Add(int64(len(refs)))
 	return nil
 }

@@ -16,8 +16,8 @@ import (
 
 type prepareFunc = func(ctx context.Context, w participant.Work) (participant.Vote, error)
 
-// failing fails the first calls.
-func failing(times int32, err error) func(c *counter) prepareFunc {
+// failFirst returns err from the first calls of Prepare.
+func failFirst(times int32, err error) func(c *counter) prepareFunc {
 	return func(c *counter) prepareFunc {
 		var n atomic.Int32
 		return func(ctx context.Context, w participant.Work) (participant.Vote, error) {
@@ -29,8 +29,8 @@ func failing(times int32, err error) func(c *counter) prepareFunc {
 	}
 }
 
-// lost does the write and loses its answer.
-func lost(after error) func(c *counter) prepareFunc {
+// failAfterWrite prepares the branch and then returns an error.
+func failAfterWrite(after error) func(c *counter) prepareFunc {
 	return func(c *counter) prepareFunc {
 		return func(ctx context.Context, w participant.Work) (participant.Vote, error) {
 			_, err := c.Prepare(ctx, w)
@@ -46,11 +46,11 @@ var votesAfterErrors = []struct {
 	code   pb.Reason_Code
 	reason rpc.ErrorReason // of the error, if there is no vote
 }{
-	{"fails transiently twice", failing(2, participant.Transient(errBusy)), pb.Vote_VOTE_PREPARED, 0, ""},
-	{"fails transiently thrice", failing(3, participant.Transient(errBusy)), pb.Vote_VOTE_ABORTED, pb.Reason_FAILED, ""},
-	{"fails for good", failing(1, errBusy), pb.Vote_VOTE_ABORTED, pb.Reason_FAILED, ""},
-	{"fails after the write", lost(errBusy), 0, 0, rpc.ReasonOutcomeUnknown},
-	{"fails transiently after the write", lost(participant.Transient(errBusy)), 0, 0, rpc.ReasonOutcomeUnknown},
+	{"fails transiently twice", failFirst(2, participant.Transient(errBusy)), pb.Vote_VOTE_PREPARED, 0, ""},
+	{"fails transiently thrice", failFirst(3, participant.Transient(errBusy)), pb.Vote_VOTE_ABORTED, pb.Reason_FAILED, ""},
+	{"fails permanently", failFirst(1, errBusy), pb.Vote_VOTE_ABORTED, pb.Reason_FAILED, ""},
+	{"fails after the write", failAfterWrite(errBusy), 0, 0, rpc.ReasonOutcomeUnknown},
+	{"fails transiently after the write", failAfterWrite(participant.Transient(errBusy)), 0, 0, rpc.ReasonOutcomeUnknown},
 	{"panics", func(*counter) prepareFunc {
 		return func(context.Context, participant.Work) (participant.Vote, error) { panic("a defect") }
 	}, pb.Vote_VOTE_ABORTED, pb.Reason_FAILED, ""},
@@ -76,7 +76,7 @@ var votesAfterErrors = []struct {
 			return v, err
 		}
 	}, pb.Vote_VOTE_ABORTED, pb.Reason_INVALID, ""},
-	{"is over its time", func(*counter) prepareFunc {
+	{"exceeds its budget", func(*counter) prepareFunc {
 		return func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
 			<-ctx.Done()
 			return participant.Vote{}, ctx.Err()
@@ -84,12 +84,11 @@ var votesAfterErrors = []struct {
 	}, 0, 0, rpc.ReasonDeadline},
 }
 
-// TestVoteAfterErrors: what is voted when the resource manager fails.
 func TestVoteAfterErrors(t *testing.T) {
 	for _, tt := range votesAfterErrors {
 		t.Run(tt.name, func(t *testing.T) {
-			f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
-				cfg.ResourceManager = &altered{counter: c, prepare: tt.rm(c)}
+			f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
+				cfg.ResourceManager = &hookedCounter{counter: c, prepare: tt.rm(c)}
 			})
 			w := work("t", 1, "add k")
 			req := f.prepareRequest(w)
@@ -112,8 +111,7 @@ func TestVoteAfterErrors(t *testing.T) {
 	}
 }
 
-// TestUnavailableUntilTheBudgetEnds: a service that restarts is waited for, and
-// one that does not come back is the reason of the vote, which is in time.
+// Prepare waits for an unavailable service. If it stays down, the vote gives the cause within the budget.
 func TestUnavailableUntilTheBudgetEnds(t *testing.T) {
 	const budget = 5 * time.Second
 	refused := participant.Unavailable(errors.New("connection refused"))
@@ -125,8 +123,8 @@ func TestUnavailableUntilTheBudgetEnds(t *testing.T) {
 		{1 << 30, pb.Vote_VOTE_ABORTED},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
-				cfg.ResourceManager = &altered{counter: c, prepare: failing(tt.calls, refused)(c)}
+			f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
+				cfg.ResourceManager = &hookedCounter{counter: c, prepare: failFirst(tt.calls, refused)(c)}
 			})
 			start := time.Now()
 			resp, err := f.prepare(work("t", 1, "add k"))
@@ -140,12 +138,11 @@ func TestUnavailableUntilTheBudgetEnds(t *testing.T) {
 	}
 }
 
-// TestPromiseSurvivesErrors: a Prepare that comes again and fails must not
-// touch the branch that was promised before.
+// A repeated Prepare that fails must leave the prepared branch intact.
 func TestPromiseSurvivesErrors(t *testing.T) {
 	var fail atomic.Bool
-	f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
-		cfg.ResourceManager = &altered{counter: c, prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
+	f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
+		cfg.ResourceManager = &hookedCounter{counter: c, prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
 			if fail.Load() {
 				return participant.Vote{}, errBusy
 			}
@@ -153,7 +150,7 @@ func TestPromiseSurvivesErrors(t *testing.T) {
 		}}
 	})
 	w := work("t", 1, "add k")
-	f.prepared(w)
+	f.mustPrepare(w)
 	fail.Store(true)
 	_, err := f.prepare(w)
 	f.wantReason(err, rpc.ReasonOutcomeUnknown)
@@ -162,12 +159,11 @@ func TestPromiseSurvivesErrors(t *testing.T) {
 	}
 }
 
-// TestRollbackStopsPrepare: a Prepare that waits for a lock ends when its
-// transaction is rolled back, not at the end of its budget.
+// A Rollback cancels a Prepare that waits for a lock.
 func TestRollbackStopsPrepare(t *testing.T) {
 	waiting := make(chan struct{})
-	f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
-		cfg.ResourceManager = &altered{counter: c, prepare: func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
+	f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
+		cfg.ResourceManager = &hookedCounter{counter: c, prepare: func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
 			close(waiting)
 			<-ctx.Done()
 			return participant.Vote{}, ctx.Err()
@@ -181,17 +177,14 @@ func TestRollbackStopsPrepare(t *testing.T) {
 	}()
 	<-waiting
 	start := time.Now()
-	if resp, err := f.rollback(w); err != nil || resp.GetSettled() != pb.Settled_SETTLED_DONE {
-		t.Fatalf("Rollback: %v, %v", resp, err)
-	}
+	f.mustSettle(f.rollback(w))
 	f.wantReason(<-prepared, rpc.ReasonCancelled)
 	if d := time.Since(start); d > 4*time.Second {
 		t.Errorf("the Rollback took %v, as long as the Prepare's budget", d)
 	}
 }
 
-// TestBudget: a Prepare ends with its budget or with its call's deadline; no
-// budget is what is left when it is less than a millisecond.
+// A Prepare ends at its budget or its deadline, whichever is earlier. With neither, it gets 1 ms.
 func TestBudget(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
@@ -203,13 +196,13 @@ func TestBudget(t *testing.T) {
 		{"budget before the deadline", 300, time.Second, 300 * time.Millisecond},
 		{"deadline before the budget", 3000, time.Second, time.Second},
 		{"too large a budget", 1 << 31, 0, fsm.MaxTimeout},
-		{"none but a deadline", 0, time.Second, time.Second},
-		{"none at all", 0, 0, time.Millisecond},
+		{"deadline only", 0, time.Second, time.Second},
+		{"neither", 0, 0, time.Millisecond},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := newFixture(t, inProcess{newLedger(true)}, func(cfg *participant.Config, c *counter) {
-					cfg.ResourceManager = &altered{counter: c, prepare: func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
+				f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
+					cfg.ResourceManager = &hookedCounter{counter: c, prepare: func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
 						<-ctx.Done()
 						return participant.Vote{}, ctx.Err()
 					}}

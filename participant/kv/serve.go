@@ -85,7 +85,7 @@ func (s *Store) readLocked(ctx context.Context, keys []string, read func(storeTx
 func (s *Store) meant(participant string) error {
 	if own := s.options.Name; participant != "" && own != "" && participant != own {
 		return rpc.Errorf(rpc.ReasonWrongParticipant,
-			"the read is for participant %q, this is %q: mend the endpoint in the registry", participant, own)
+			"the read is for participant %q, this is %q: fix the endpoint in the registry", participant, own)
 	}
 	return nil
 }

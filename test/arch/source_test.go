@@ -142,8 +142,7 @@ func tooLong(s *source) (found []string) {
 // a context, and with a comment that says what they pace. With testing/synctest time is
 // virtual, and a sleep is exact.
 func sleeps(s *source) (found []string) {
-	polls := s.path == "participant/keylock_test.go" // a counter under its lock, until the test binary's deadline
-	if !s.test() || polls || strings.Contains(s.text, `"testing/synctest"`) {
+		if !s.test() || strings.Contains(s.text, `"testing/synctest"`) {
 		return nil
 	}
 	lines := strings.Split(s.text, "\n")

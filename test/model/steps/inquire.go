@@ -35,7 +35,7 @@ func (p *simParticipant) inquire() {
 		for _, r := range p.disk.heldRecords() {
 			held = append(held, participant.PreparedBranch{Ref: r.ref(), Priority: r.entry.Held.Priority})
 		}
-		p.inDoubt.BeginRescan()
+		p.inDoubt.StartRescan()
 		p.inDoubt.FinishRescan(held, now, now)
 	}
 	refs := p.inDoubt.Due(now)

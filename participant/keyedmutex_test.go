@@ -6,17 +6,17 @@ import (
 	"fmt"
 	"sync"
 	"testing"
-	"time"
+	"testing/synctest"
 )
 
-func TestKeyLockKeepsNothing(t *testing.T) {
-	l := newKeyLock()
+func TestKeyedMutexExcludesAndFreesKeys(t *testing.T) {
+	var l KeyedMutex
 	var wg sync.WaitGroup
 	counts := make([]int, 4) // each guarded by the lock of its key
 	for i := range 64 {
 		wg.Go(func() {
 			for range 50 {
-				unlock, err := l.lock(t.Context(), Ref{ID: fmt.Sprint(i % 4)}, nil)
+				unlock, err := l.Lock(t.Context(), fmt.Sprint(i%4))
 				if err != nil {
 					t.Error(err)
 					return
@@ -37,8 +37,8 @@ func TestKeyLockKeepsNothing(t *testing.T) {
 	}
 }
 
-func TestKeyLockHonoursContext(t *testing.T) {
-	l := newKeyLock()
+func TestKeyedMutexHonoursContext(t *testing.T) {
+	var l KeyedMutex
 	unlock, err := l.lock(t.Context(), Ref{ID: "a"}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -54,19 +54,21 @@ func TestKeyLockHonoursContext(t *testing.T) {
 	}
 }
 
-// A Rollback ends the Prepares of its branch, the one at work and those in line, and no others.
-func TestStopPreparesStopsOnlyItsOwn(t *testing.T) {
-	l := newKeyLock()
+// A Rollback cancels the running and waiting Prepares of its own branch only.
+func TestCancelPrepares(t *testing.T) { synctest.Test(t, testCancelPrepares) }
+
+func testCancelPrepares(t *testing.T) {
+	var l KeyedMutex
 	one := Ref{ID: "a", Digest: [16]byte{1}}
 	ctx, cancel := context.WithCancel(t.Context())
 	unlock, err := l.lock(ctx, one, cancel)
 	if err != nil {
 		t.Fatal(err)
 	}
-	l.stopPrepares(Ref{ID: "a", Digest: [16]byte{2}})
-	l.stopPrepares(Ref{ID: "b", Digest: [16]byte{1}})
+	l.cancelPrepares(Ref{ID: "a", Digest: [16]byte{2}})
+	l.cancelPrepares(Ref{ID: "b", Digest: [16]byte{1}})
 	if ctx.Err() != nil {
-		t.Fatal("stopped by another branch")
+		t.Fatal("cancelled by another branch")
 	}
 	next := make(chan error)
 	go func() {
@@ -75,18 +77,10 @@ func TestStopPreparesStopsOnlyItsOwn(t *testing.T) {
 		_, err := l.lock(ctx, one, cancel)
 		next <- err
 	}()
-	for { // until it is in line
-		l.mu.Lock()
-		calls := len(l.keys["a"].calls)
-		l.mu.Unlock()
-		if calls == 2 {
-			break
-		}
-		time.Sleep(time.Millisecond)
-	}
-	l.stopPrepares(one)
+	synctest.Wait()
+	l.cancelPrepares(one)
 	if ctx.Err() == nil {
-		t.Fatal("not stopped")
+		t.Fatal("not cancelled")
 	}
 	if err := <-next; !errors.Is(err, context.Canceled) {
 		t.Fatalf("the next Prepare of the same branch: %v", err)
