@@ -13,8 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// BenchmarkBranch is branches on keys of their own, from Prepare to Commit, by
-// callers side by side, and forgotten behind them; synced.
+// BenchmarkBranch measures Prepare, Commit and Forget of non-conflicting branches, including syncs.
 func BenchmarkBranch(b *testing.B) {
 	for _, callers := range []int{1, 64} {
 		b.Run(fmt.Sprint(callers), func(b *testing.B) {
@@ -28,7 +27,7 @@ func BenchmarkBranch(b *testing.B) {
 			for range callers {
 				all.Go(func() {
 					for n := next.Add(1); n <= uint64(b.N); n = next.Add(1) {
-						began := time.Now()
+						start := time.Now()
 						w := work(fmt.Sprintf("%016x", n*0x9E3779B97F4A7C15), n, ops(add(fmt.Sprintf("k%d", n*7919%100_000), 1)))
 						if v, err := s.Prepare(ctx, w); err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
 							b.Errorf("%v, %v", v, err)
@@ -38,9 +37,9 @@ func BenchmarkBranch(b *testing.B) {
 							b.Errorf("%v, %v", st, err)
 							return
 						}
-						took[n-1] = float64(time.Since(began).Microseconds()) / 1000
+						took[n-1] = float64(time.Since(start).Microseconds()) / 1000
 						if n%1000 == 0 {
-							forget(b, s, n-500) // a caller that was held up may not have prepared its own yet
+							forget(b, s, n-500) // leave a margin for slow callers
 						}
 					}
 				})
@@ -56,7 +55,7 @@ func BenchmarkBranch(b *testing.B) {
 	}
 }
 
-// forget drops all that is finished below attempt n.
+// forget drops the finished branches below attempt n.
 func forget(b *testing.B, s *Store, n uint64) {
 	refs, err := s.Finished(context.Background(), 1000)
 	if err == nil {

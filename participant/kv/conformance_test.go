@@ -13,10 +13,9 @@ import (
 
 var errKilled = errors.New("killed by the test")
 
-// kill abandons a store: what is queued or in flight fails, and nothing more
-// is written.
+// kill simulates a crash: pending updates fail and nothing more is written.
 func (s *Store) kill() error {
-	s.file.Fail(errKilled)
+	s.db.Fail(errKilled)
 	return s.Close()
 }
 

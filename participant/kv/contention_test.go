@@ -21,19 +21,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// driver is the least coordinator: it asks all for their votes at once,
-// decides, and tells all. A try that ended in CONFLICT is repeated with the
-// priority of the first, after a short random pause, as the client does.
+// driver is a minimal coordinator. After a CONFLICT it pauses briefly and retries with the original priority.
 type driver struct {
-	t      testing.TB
-	stores []*Store
-	seq    sequence
-	// conflicts counts tries that gave way.
+	t         testing.TB
+	stores    []*Store
+	seq       sequence
 	conflicts atomic.Int64
 }
 
-// submit runs one branch a store (nil: none there) until it commits, or
-// aborts for another reason than CONFLICT. It returns the results.
+// submit runs payloads[i] on store i, skipping empty ones, until the transaction commits or aborts for a reason
+// other than CONFLICT. It returns the votes and whether it committed.
 func (d *driver) submit(payloads []string) ([]participant.Vote, bool) {
 	var priority rpc.Attempt
 	for {
@@ -97,10 +94,8 @@ func (d *driver) each(payloads []string, f func(context.Context, int)) {
 	wg.Wait()
 }
 
-// TestLostUpdateAndDirtyRead: 64 clients add to and read the same few keys
-// over two stores. Each transfer takes from a key of one store what it adds to
-// one of the other, and some are rolled back by a condition, so that a read
-// that saw uncommitted values would see them.
+// 64 clients transfer amounts between a few keys on two stores and read them. Some transfers are rolled back,
+// so a dirty read would be visible.
 func TestLostUpdateAndDirtyRead(t *testing.T) {
 	const clients, keys = 64, 3
 	rounds := 8
@@ -115,8 +110,7 @@ func TestLostUpdateAndDirtyRead(t *testing.T) {
 			r := rand.New(rand.NewPCG(1, uint64(client)))
 			for round := range rounds {
 				key := fmt.Sprintf("k%d", r.IntN(keys))
-				// a and b change together, by even numbers; an odd one is a
-				// transaction that aborts at the other store.
+				// a and b change together. Only transactions that abort at the other store add odd numbers.
 				left := ops(add("a/"+key, 2) + `,` + add("b/"+key, 2))
 				right := ops(add(key, -2) + `,` + get(key))
 				bad := r.IntN(4) == 0
@@ -143,7 +137,7 @@ func TestLostUpdateAndDirtyRead(t *testing.T) {
 	wg.Wait()
 	var sums [2]int64
 	for i, s := range d.stores {
-		scan, err := s.Scan(soon(t), &pb.ScanRequest{})
+		scan, err := s.Scan(testContext(t), &pb.ScanRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -178,7 +172,7 @@ func readPair(t *testing.T, s *Store, a, b string) {
 	}
 }
 
-// load submits transactions of that many clients until the test calls stop.
+// load submits transactions from concurrent clients until stop is called.
 func (d *driver) load(clients int, payloads func(client int) []string) (stop func()) {
 	var stopped atomic.Bool
 	var wg sync.WaitGroup
@@ -192,22 +186,20 @@ func (d *driver) load(clients int, payloads func(client int) []string) (stop fun
 	return func() { stopped.Store(true); wg.Wait() }
 }
 
-// TestReadsAreNotStarved: writers take turns on two keys so that one of them
-// is nearly always locked, and a read of both still ends.
+// A read of two keys completes although writers keep one of them locked nearly all the time.
 func TestReadsAreNotStarved(t *testing.T) {
 	d := &driver{t: t, stores: []*Store{testStore(t, newPath(t))}}
 	stop := d.load(8, func(client int) []string { return []string{ops(add(fmt.Sprintf("k%d", client%2), 1))} })
 	defer stop()
 	for range 50 {
-		if _, err := d.stores[0].Read(soon(t), &pb.ReadRequest{Keys: []string{"k0", "k1"}}); err != nil {
+		if _, err := d.stores[0].Read(testContext(t), &pb.ReadRequest{Keys: []string{"k0", "k1"}}); err != nil {
 			t.Errorf("read: %v", err)
 		}
 	}
 }
 
-// TestOldestGetsThrough: a transaction that keeps its priority commits among
-// many that come after it.
-func TestOldestGetsThrough(t *testing.T) {
+// A transaction that keeps its priority commits despite a stream of younger ones.
+func TestOldestIsNotStarved(t *testing.T) {
 	d := &driver{t: t, stores: []*Store{testStore(t, newPath(t)), testStore(t, newPath(t))}}
 	stop := d.load(12, func(client int) []string {
 		one := ops(add(string(rune('a'+client%3)), 1))
@@ -222,12 +214,11 @@ func TestOldestGetsThrough(t *testing.T) {
 	}
 }
 
-// listBranch appends its number to the lists at some keys and reads others, so
-// that the lists tell the order in which branches ran.
+// listBranch reads some lists and appends its number to others, so the lists record the execution order.
 type listBranch struct {
 	number        int
 	reads, writes []string
-	saw           map[string]string
+	observed      map[string]string
 }
 
 func (b *listBranch) payload() string {
@@ -241,9 +232,8 @@ func (b *listBranch) payload() string {
 	return ops(strings.Join(list, ","))
 }
 
-// explained searches a serial execution of branches that begins with an empty
-// store, in which each sees what it saw, and that ends with end.
-func explained(branches []*listBranch, end map[string]string) bool {
+// serializable reports whether some serial order of branches yields their observed reads and the final state end.
+func serializable(branches []*listBranch, end map[string]string) bool {
 	state := map[string]kvop.Value{}
 	var search func(done int) bool
 	search = func(done int) bool {
@@ -255,7 +245,7 @@ func explained(branches []*listBranch, end map[string]string) bool {
 			return maps.Equal(got, end)
 		}
 		for i, b := range branches {
-			if done&(1<<i) != 0 || slices.ContainsFunc(b.reads, func(k string) bool { return state[k].String() != b.saw[k] }) {
+			if done&(1<<i) != 0 || slices.ContainsFunc(b.reads, func(k string) bool { return state[k].String() != b.observed[k] }) {
 				continue
 			}
 			old := maps.Clone(state)
@@ -272,21 +262,19 @@ func explained(branches []*listBranch, end map[string]string) bool {
 	return search(0)
 }
 
-// TestExplained: the search itself finds a lost update.
-func TestExplained(t *testing.T) {
-	a := &listBranch{number: 0, reads: []string{"x"}, writes: []string{"x"}, saw: map[string]string{"x": "null"}}
-	b := &listBranch{number: 1, reads: []string{"x"}, writes: []string{"x"}, saw: map[string]string{"x": "[0]"}}
-	if !explained([]*listBranch{b, a}, map[string]string{"x": "[0,1]"}) {
-		t.Error("a serial execution is not explained")
+func TestSerializabilityCheckFindsLostUpdate(t *testing.T) {
+	a := &listBranch{number: 0, reads: []string{"x"}, writes: []string{"x"}, observed: map[string]string{"x": "null"}}
+	b := &listBranch{number: 1, reads: []string{"x"}, writes: []string{"x"}, observed: map[string]string{"x": "[0]"}}
+	if !serializable([]*listBranch{b, a}, map[string]string{"x": "[0,1]"}) {
+		t.Error("a serial execution was rejected")
 	}
-	b.saw["x"] = "null"
-	if explained([]*listBranch{a, b}, map[string]string{"x": "[0,1]"}) {
-		t.Error("a lost update is explained")
+	b.observed["x"] = "null"
+	if serializable([]*listBranch{a, b}, map[string]string{"x": "[0,1]"}) {
+		t.Error("a lost update was accepted")
 	}
 }
 
-// TestSerializable runs random branches at once and looks for a serial order
-// that explains all they saw.
+// Random concurrent branches must be equivalent to some serial order.
 func TestSerializable(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		s, err := Open(newPath(t), Options{Fatal: func(err error) { rt.Errorf("fatal: %v", err) }})
@@ -299,10 +287,10 @@ func TestSerializable(t *testing.T) {
 		branches := make([]*listBranch, rapid.IntRange(2, 8).Draw(rt, "branches"))
 		for i := range branches {
 			branches[i] = &listBranch{
-				number: i,
-				reads:  rapid.SliceOfNDistinct(keys, 0, 3, rapid.ID[string]).Draw(rt, "reads"),
-				writes: rapid.SliceOfNDistinct(keys, 1, 2, rapid.ID[string]).Draw(rt, "writes"),
-				saw:    map[string]string{},
+				number:   i,
+				reads:    rapid.SliceOfNDistinct(keys, 0, 3, rapid.ID[string]).Draw(rt, "reads"),
+				writes:   rapid.SliceOfNDistinct(keys, 1, 2, rapid.ID[string]).Draw(rt, "writes"),
+				observed: map[string]string{},
 			}
 		}
 		var wg sync.WaitGroup
@@ -314,7 +302,7 @@ func TestSerializable(t *testing.T) {
 					rt.Errorf("results: %v", err)
 				}
 				for _, r := range results {
-					b.saw[r.Key] = r.Value.String()
+					b.observed[r.Key] = r.Value.String()
 				}
 			})
 		}
@@ -325,8 +313,8 @@ func TestSerializable(t *testing.T) {
 				end[k] = v
 			}
 		}
-		if !explained(branches, end) {
-			rt.Fatalf("no serial order explains the end %v", end)
+		if !serializable(branches, end) {
+			rt.Fatalf("no serial order explains the final state %v", end)
 		}
 	})
 }

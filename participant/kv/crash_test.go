@@ -19,23 +19,23 @@ func TestCrashAfterPrepareKeepsLocksAndResult(t *testing.T) {
 	s := testStore(t, newPath(t))
 	runTx(t, s, work("seed", 1, ops(put("a", `7`))))
 	w := work("held", 2, ops(get("a")+`,`+add("b", 1)+`,{"op":"delete","key":"a"}`))
-	result := prepared(t, s, w).Result
+	result := mustPrepare(t, s, w).Result
 	reader := work("reader", 3, ops(get("c")))
-	prepared(t, s, reader)
+	mustPrepare(t, s, reader)
 
 	// The first store is still open: it is abandoned, not shut down.
-	r := testStore(t, copyOf(t, s.Path()))
+	r := testStore(t, crashCopy(t, s.db.Path()))
 	if n := r.Locks(); n != 3 {
 		t.Errorf("%d locks after the crash, want 3", n)
 	}
-	held, err := r.Held(soon(t))
+	held, err := r.Held(testContext(t))
 	if err != nil || len(held) != 2 || held[0].Ref != w.Ref || held[1].Ref != reader.Ref || held[0].Priority != w.Priority {
 		t.Errorf("held %+v, %v", held, err)
 	}
-	aborted(t, r, work("young", 4, ops(get("b"))), pb.Reason_CONFLICT)
-	aborted(t, r, work("young", 5, ops(add("c", 1))), pb.Reason_CONFLICT)
-	prepared(t, r, work("young", 6, ops(get("c")))) // shared locks stay shared
-	if again := prepared(t, r, w).Result; string(again) != string(result) {
+	mustAbort(t, r, work("young", 4, ops(get("b"))), pb.Reason_CONFLICT)
+	mustAbort(t, r, work("young", 5, ops(add("c", 1))), pb.Reason_CONFLICT)
+	mustPrepare(t, r, work("young", 6, ops(get("c")))) // shared locks stay shared
+	if again := mustPrepare(t, r, w).Result; string(again) != string(result) {
 		t.Errorf("result %s, first it was %s", again, result)
 	}
 	if got := value(t, r, "a"); got != "7" {
@@ -50,23 +50,23 @@ func TestCrashAfterPrepareKeepsLocksAndResult(t *testing.T) {
 func TestTakeOverKeepsLocksAndOlderPriority(t *testing.T) {
 	s := testStore(t, newPath(t))
 	first := work("t", 5, ops(get("k")+`,`+add("k", 1)))
-	result := prepared(t, s, first).Result
+	result := mustPrepare(t, s, first).Result
 	second := first
 	second.Attempt = attempt(9)
 	second.Priority = attempt(9)
-	if got := prepared(t, s, second).Result; string(got) != string(result) {
+	if got := mustPrepare(t, s, second).Result; string(got) != string(result) {
 		t.Errorf("result %s, want %s", got, result)
 	}
-	if got, err := s.Commit(soon(t), first.Ref); err != nil || got.Settled != pb.Settled_SETTLED_UNSPECIFIED {
+	if got, err := s.Commit(testContext(t), first.Ref); err != nil || got.Settled != pb.Settled_SETTLED_UNSPECIFIED {
 		t.Errorf("commit of the older attempt: %v, %v", got, err)
 	}
-	for name, store := range map[string]*Store{"now": s, "after a crash": testStore(t, copyOf(t, s.Path()))} {
-		held, err := store.Held(soon(t))
+	for name, store := range map[string]*Store{"now": s, "after a crash": testStore(t, crashCopy(t, s.db.Path()))} {
+		held, err := store.Held(testContext(t))
 		if err != nil || len(held) != 1 || held[0].Ref != second.Ref || held[0].Priority != attempt(5) {
 			t.Errorf("%s: held %+v, %v", name, held, err)
 		}
 		// Older than attempt 9, younger than the priority that was kept.
-		aborted(t, store, work("middle", 7, ops(add("k", 1))), pb.Reason_CONFLICT)
+		mustAbort(t, store, work("middle", 7, ops(add("k", 1))), pb.Reason_CONFLICT)
 		commit(t, store, second)
 		if n := store.Locks(); n != 0 {
 			t.Errorf("%s: %d locks are left", name, n)
@@ -74,8 +74,7 @@ func TestTakeOverKeepsLocksAndOlderPriority(t *testing.T) {
 	}
 }
 
-// TestWriteErrorIsFinal: the sync fails, no caller is told that it succeeded, and nothing is
-// written after it (P15).
+// After a failed sync, that call and all later calls fail (P15).
 func TestWriteErrorIsFinal(t *testing.T) {
 	var fatal error
 	var fail atomic.Bool
@@ -93,10 +92,10 @@ func TestWriteErrorIsFinal(t *testing.T) {
 	}
 	defer func() { _ = s.Close() }()
 	w := work("t", 1, ops(add("k", 1)))
-	prepared(t, s, w)
+	mustPrepare(t, s, w)
 	fail.Store(true)
 	var we *store.WriteError
-	if _, err := s.Commit(soon(t), w.Ref); !errors.As(err, &we) || we.File != s.Path() {
+	if _, err := s.Commit(testContext(t), w.Ref); !errors.As(err, &we) || we.File != s.db.Path() {
 		t.Errorf("commit: %v", err)
 	}
 	if !errors.As(fatal, &we) {
@@ -104,14 +103,14 @@ func TestWriteErrorIsFinal(t *testing.T) {
 	}
 	first := fatal
 	for name, call := range map[string]func() error{
-		"prepare":  func() error { _, err := s.Prepare(soon(t), work("u", 2, ops(add("j", 1)))); return err },
-		"rollback": func() error { _, err := s.Rollback(soon(t), w.Ref); return err },
-		"held":     func() error { _, err := s.Held(soon(t)); return err },
-		"finished": func() error { _, err := s.Finished(soon(t), 1); return err },
-		"identity": func() error { _, err := s.Identity(soon(t)); return err },
-		"bind":     func() error { return s.Bind(soon(t), participant.Binding{}) },
-		"read":     func() error { _, err := s.Read(soon(t), &pb.ReadRequest{Keys: []string{"j"}}); return err },
-		"scan":     func() error { _, err := s.Scan(soon(t), &pb.ScanRequest{}); return err },
+		"prepare":  func() error { _, err := s.Prepare(testContext(t), work("u", 2, ops(add("j", 1)))); return err },
+		"rollback": func() error { _, err := s.Rollback(testContext(t), w.Ref); return err },
+		"held":     func() error { _, err := s.Held(testContext(t)); return err },
+		"finished": func() error { _, err := s.Finished(testContext(t), 1); return err },
+		"identity": func() error { _, err := s.Identity(testContext(t)); return err },
+		"bind":     func() error { return s.Bind(testContext(t), participant.Binding{}) },
+		"read":     func() error { _, err := s.Read(testContext(t), &pb.ReadRequest{Keys: []string{"j"}}); return err },
+		"scan":     func() error { _, err := s.Scan(testContext(t), &pb.ScanRequest{}); return err },
 	} {
 		if err := call(); err == nil {
 			t.Errorf("%s succeeds after a failed write", name)
@@ -122,8 +121,7 @@ func TestWriteErrorIsFinal(t *testing.T) {
 	}
 }
 
-// TestNoAnswerBeforeTheSync holds a sync up: neither the vote nor the
-// acknowledgement comes before it, and locks are not released either.
+// Votes, acknowledgements and the release of locks all wait for the sync.
 func TestNoAnswerBeforeTheSync(t *testing.T) {
 	gate := make(chan struct{}, 1)
 	reached := make(chan struct{}, 10)
@@ -156,8 +154,7 @@ func TestNoAnswerBeforeTheSync(t *testing.T) {
 	}
 }
 
-// TestBudgetEndsInTheQueue: a write that is queued has its real fate, one that
-// is not is undone.
+// If the budget expires before the write is queued, the branch aborts and leaves nothing behind.
 func TestBudgetEndsBeforeTheWrite(t *testing.T) {
 	s := testStore(t, newPath(t))
 	ctx, cancel := context.WithCancel(context.Background())
@@ -191,35 +188,35 @@ func TestOpenErrors(t *testing.T) {
 func TestIdentity(t *testing.T) {
 	s := testStore(t, newPath(t))
 	b := participant.Binding{ClusterID: "c", Generation: 2, Term: 3, Floor: attempt(4)}
-	if err := s.Bind(soon(t), b); err != nil {
+	if err := s.Bind(testContext(t), b); err != nil {
 		t.Fatal(err)
 	}
-	id, err := s.Identity(soon(t))
+	id, err := s.Identity(testContext(t))
 	if err != nil || id.Kind != "kv" || len(id.Incarnation) != 32 || id.Binding != b {
 		t.Fatalf("%+v, %v", id, err)
 	}
-	path := copyOf(t, s.Path())
+	path := crashCopy(t, s.db.Path())
 	again := testStore(t, path)
-	if got, _ := again.Identity(soon(t)); got != id {
+	if got, _ := again.Identity(testContext(t)); got != id {
 		t.Errorf("after a crash: %+v, want %+v", got, id)
 	}
 	if err := again.Close(); err != nil {
 		t.Fatal(err)
 	}
 	restored := openWith(t, path, Options{NewIncarnation: true})
-	got, _ := restored.Identity(soon(t))
+	got, _ := restored.Identity(testContext(t))
 	if got.Incarnation == id.Incarnation || got.Binding != b {
 		t.Errorf("with a new incarnation: %+v", got)
 	}
 	if err := restored.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if last, _ := testStore(t, path).Identity(soon(t)); last != got {
-		t.Errorf("the new incarnation did not stay: %+v, want %+v", last, got)
+	if last, _ := testStore(t, path).Identity(testContext(t)); last != got {
+		t.Errorf("the new incarnation was not stored: %+v, want %+v", last, got)
 	}
 }
 
-func TestFinishedGoesRound(t *testing.T) {
+func TestFinishedWrapsAround(t *testing.T) {
 	s := testStore(t, newPath(t))
 	want := map[participant.Ref]bool{}
 	for i := range 10 {
@@ -231,10 +228,10 @@ func TestFinishedGoesRound(t *testing.T) {
 		}
 		want[w.Ref] = true
 	}
-	prepared(t, s, work("held", 100, ops(add("k", 1))))
+	mustPrepare(t, s, work("held", 100, ops(add("k", 1))))
 	seen := map[participant.Ref]int{}
 	for range 10 {
-		refs, err := s.Finished(soon(t), 3)
+		refs, err := s.Finished(testContext(t), 3)
 		if err != nil || len(refs) != 3 {
 			t.Fatalf("%d references, %v", len(refs), err)
 		}
@@ -247,20 +244,20 @@ func TestFinishedGoesRound(t *testing.T) {
 			t.Errorf("%s was listed %d times in three rounds", r.ID, seen[r])
 		}
 	}
-	all, err := s.Finished(soon(t), 1000)
+	all, err := s.Finished(testContext(t), 1000)
 	if err != nil || len(all) != 10 {
 		t.Fatalf("%d references, %v", len(all), err)
 	}
-	if err := s.Forget(soon(t), attempt(11), all); err != nil {
+	if err := s.Forget(testContext(t), attempt(11), all); err != nil {
 		t.Fatal(err)
 	}
-	if left, _ := s.Finished(soon(t), 1000); len(left) != 0 {
+	if left, _ := s.Finished(testContext(t), 1000); len(left) != 0 {
 		t.Errorf("left: %v", left)
 	}
-	if id, _ := s.Identity(soon(t)); id.Binding.Floor != attempt(11) {
+	if id, _ := s.Identity(testContext(t)); id.Binding.Floor != attempt(11) {
 		t.Errorf("floor %v", id.Binding.Floor)
 	}
-	aborted(t, s, work("t1", 2, ops(add("k", 1))), pb.Reason_SUPERSEDED)
+	mustAbort(t, s, work("t1", 2, ops(add("k", 1))), pb.Reason_SUPERSEDED)
 	if n := s.records(t); n != 1 {
 		t.Errorf("%d journal records are left, want that of the held branch", n)
 	}

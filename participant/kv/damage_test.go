@@ -11,17 +11,17 @@ import (
 	"github.com/concordat-tx/concordat/participant/store"
 )
 
-// TestFlippedBitStopsOpen: package store has more of these.
+// Package store tests corruption in more detail.
 func TestFlippedBitStopsOpen(t *testing.T) {
 	for _, text := range []string{"a value in the data", "a value in the journal"} {
 		s := testStore(t, newPath(t))
 		runTx(t, s, work("seed", 1, ops(put("k", `"a value in the data"`))))
-		prepared(t, s, work("held", 2, ops(put("k", `"a value in the journal"`))))
+		mustPrepare(t, s, work("held", 2, ops(put("k", `"a value in the journal"`))))
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
 		damaged := 0
-		files, err := filepath.Glob(filepath.Join(s.Path(), "*"))
+		files, err := filepath.Glob(filepath.Join(s.db.Path(), "*"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -35,11 +35,11 @@ func TestFlippedBitStopsOpen(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		var told error
-		_, err = Open(s.Path(), Options{Fatal: func(err error) { told = err }})
+		var fatal error
+		_, err = Open(s.db.Path(), Options{Fatal: func(err error) { fatal = err }})
 		var corrupt *store.CorruptError
-		if damaged == 0 || !errors.As(err, &corrupt) || !errors.As(told, &corrupt) || !strings.HasPrefix(corrupt.File, s.Path()) {
-			t.Errorf("%d files damaged: error %v, fatal %v", damaged, err, told)
+		if damaged == 0 || !errors.As(err, &corrupt) || !errors.As(fatal, &corrupt) || !strings.HasPrefix(corrupt.File, s.db.Path()) {
+			t.Errorf("%d files damaged: error %v, fatal %v", damaged, err, fatal)
 		}
 	}
 }

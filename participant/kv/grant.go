@@ -2,9 +2,9 @@ package kv
 
 import "slices"
 
-// The inner half of the lock table: all of it runs under its mutex.
+// All functions in this file require the LockTable's mutex.
 
-// lock is the entry of key, made if need be; settle removes it again.
+// lock returns the entry for key, creating it if necessary. processQueue removes unused entries.
 func (t *LockTable) lock(key string) *lock {
 	l := t.keys[key]
 	if l == nil {
@@ -14,17 +14,17 @@ func (t *LockTable) lock(key string) *lock {
 	return l
 }
 
-// settle grants what can be granted on key and lets die who may not wait (L1).
-// It is called after every change of the key's holders or queue.
-func (t *LockTable) settle(key string) {
+// processQueue grants the compatible requests for key and aborts those that may not wait (L1). It must be
+// called after every change of the key's holders or queue.
+func (t *LockTable) processQueue(key string) {
 	l := t.keys[key]
 	if l == nil {
 		return
 	}
 	t.serveReads(key)
 	t.grantHeads(l)
-	for l.killYounger() {
-		t.grantHeads(l) // the head died and the next may go
+	for l.abortYounger() {
+		t.grantHeads(l) // the new head may be grantable
 	}
 	if len(l.holders) == 0 && len(l.queue) == 0 && len(l.reads) == 0 {
 		delete(t.keys, key)
@@ -45,17 +45,17 @@ func (t *LockTable) grantHeads(l *lock) {
 	}
 }
 
-// killYounger lets die who waits for an older holder; true if somebody did.
-func (l *lock) killYounger() bool {
-	died := false
+// abortYounger aborts the requests that wait for an older holder, and reports whether there were any.
+func (l *lock) abortYounger() bool {
+	aborted := false
 	for _, r := range slices.Clone(l.queue) {
 		if h := l.olderHolder(r.owner); h != nil {
 			l.drop(r)
 			r.outcome <- &conflictError{key: l.key, holder: h.txn}
-			died = true
+			aborted = true
 		}
 	}
-	return died
+	return aborted
 }
 
 func (t *LockTable) grant(l *lock, o *LockOwner, m LockMode) {
@@ -66,7 +66,7 @@ func (t *LockTable) grant(l *lock, o *LockOwner, m LockMode) {
 	o.held[l.key] = m
 }
 
-// enqueue puts r where it belongs: an upgrade first, else by age.
+// enqueue inserts r at the front if it is an upgrade, and otherwise by age.
 func (l *lock) enqueue(r *LockRequest) {
 	at := 0
 	if r.owner.held[l.key] == 0 {
@@ -81,7 +81,7 @@ func (l *lock) drop(r *LockRequest) {
 	l.queue = slices.DeleteFunc(l.queue, func(q *LockRequest) bool { return q == r })
 }
 
-// compatible reports whether no holder but the asker is in the way of r.
+// compatible reports whether r is compatible with the modes of all other holders.
 func (l *lock) compatible(r *LockRequest) bool {
 	for _, h := range l.holders {
 		if h != r.owner && (r.mode == Exclusive || h.held[l.key] == Exclusive) {
@@ -91,7 +91,7 @@ func (l *lock) compatible(r *LockRequest) bool {
 	return true
 }
 
-// olderHolder is a holder that o may not wait for; nil if there is none.
+// olderHolder returns a holder that L1 forbids o to wait for, or nil.
 func (l *lock) olderHolder(o *LockOwner) *LockOwner {
 	for _, h := range l.holders {
 		if h != o && !h.decided && h.olderThan(o) {
@@ -101,7 +101,7 @@ func (l *lock) olderHolder(o *LockOwner) *LockOwner {
 	return nil
 }
 
-// blocker names somebody o waits for, for a message.
+// blocker returns the id of a transaction that o waits for.
 func (l *lock) blocker(o *LockOwner) string {
 	for _, h := range l.holders {
 		if h != o {
@@ -116,7 +116,7 @@ func (l *lock) blocker(o *LockOwner) string {
 	return "unknown"
 }
 
-// writer is the holder of the exclusive lock; nil if there is none.
+// writer returns the holder of the exclusive lock, or nil.
 func (l *lock) writer() *LockOwner {
 	for _, h := range l.holders {
 		if h.held[l.key] == Exclusive {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant"
@@ -11,8 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// seats is a service's own branch: its payload is a flight, and it gives out
-// the next free seat of twelve.
+// seats is a custom Handler that assigns the next of twelve seats on the flight named by the payload.
 func seats(tx *Tx, payload []byte) ([]byte, error) {
 	flight := string(payload)
 	limit := int64(12)
@@ -38,7 +38,7 @@ func TestHandler(t *testing.T) {
 			t.Errorf("result %q, want %q", v.Result, want)
 		}
 	}
-	v := aborted(t, s, work("t12", 13, "LH1"), pb.Reason_CONDITION)
+	v := mustAbort(t, s, work("t12", 13, "LH1"), pb.Reason_CONDITION)
 	if !strings.Contains(v.Message, "found 12") {
 		t.Errorf("message %q", v.Message)
 	}
@@ -47,8 +47,7 @@ func TestHandler(t *testing.T) {
 	}
 }
 
-// Nodes read the payloads of kind "kv" and refuse what is no list of operations:
-// a store with another payload must not be taken for one.
+// Nodes parse the payloads for kind "kv", so a store with a custom Handler must report another kind.
 func TestStoreWithAHandlerIsOfAnotherKind(t *testing.T) {
 	for want, options := range map[string]Options{"kv": {}, "service": {Handler: seats}, "seats": {Handler: seats, Kind: "seats"}} {
 		id, err := openWith(t, newPath(t), options).Identity(t.Context())
@@ -71,7 +70,7 @@ func TestHandlerErrors(t *testing.T) {
 		{"plain error", func(*Tx, []byte) ([]byte, error) { return nil, errors.New("broken") }, pb.Reason_FAILED, false},
 		{"transient", func(*Tx, []byte) ([]byte, error) { return nil, participant.Transient(errors.New("busy")) }, 0, true},
 		{"large result", func(*Tx, []byte) ([]byte, error) { return make([]byte, 64<<10+1), nil }, pb.Reason_CONDITION, false},
-		{"error passed over", func(tx *Tx, _ []byte) ([]byte, error) { _ = tx.Put("", kvop.Number(1)); return nil, nil }, pb.Reason_INVALID, false},
+		{"ignored error", func(tx *Tx, _ []byte) ([]byte, error) { _ = tx.Put("", kvop.Number(1)); return nil, nil }, pb.Reason_INVALID, false},
 		{"bad value", func(tx *Tx, _ []byte) ([]byte, error) {
 			return nil, tx.Put("k", kvop.ListOf(kvop.ListOf()))
 		}, pb.Reason_CONDITION, false},
@@ -96,7 +95,7 @@ func TestHandlerErrors(t *testing.T) {
 	for i, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			s := handlerStore(t, tt.handler)
-			v, err := s.Prepare(soon(t), work("t", uint64(i+1), "x"))
+			v, err := s.Prepare(testContext(t), work("t", uint64(i+1), "x"))
 			switch {
 			case tt.transient:
 				if !participant.IsTransient(err) {
@@ -115,8 +114,7 @@ func TestHandlerErrors(t *testing.T) {
 	}
 }
 
-// TestHandlerUpgradesItsLocks: a handler that reads first and writes later
-// still never loses an update.
+// A Handler that reads a key before writing it never loses an update.
 func TestHandlerUpgradesItsLocks(t *testing.T) {
 	s := handlerStore(t, func(tx *Tx, _ []byte) ([]byte, error) {
 		v, _, err := tx.Get("n")
@@ -127,21 +125,18 @@ func TestHandlerUpgradesItsLocks(t *testing.T) {
 		return nil, tx.Put("n", kvop.Number(n+1))
 	})
 	d := &driver{t: t, stores: []*Store{s}}
-	done := make(chan struct{})
+	var wg sync.WaitGroup
 	const workers, rounds = 8, 10
 	for range workers {
-		go func() {
-			defer func() { done <- struct{}{} }()
+		wg.Go(func() {
 			for range rounds {
 				if votes, ok := d.submit([]string{"x"}); !ok {
 					t.Errorf("%+v", votes)
 				}
 			}
-		}()
+		})
 	}
-	for range workers {
-		<-done
-	}
+	wg.Wait()
 	if got := value(t, s, "n"); got != fmt.Sprint(workers*rounds) {
 		t.Errorf("n is %s after %d additions", got, workers*rounds)
 	}

@@ -18,7 +18,7 @@ import (
 // LockMode is how a key is locked.
 type LockMode uint8
 
-// The modes. The numbers are in the journal.
+// Lock modes. Their values are stored in the journal.
 const (
 	Shared    LockMode = 1
 	Exclusive LockMode = 2
@@ -30,20 +30,19 @@ type KeyLock struct {
 	Mode LockMode
 }
 
-// LockOwner is one branch to the lock table. Guarded by the table's mutex, but
-// for txn, which never changes.
+// LockOwner represents a branch in the LockTable. The table's mutex guards its mutable fields.
 type LockOwner struct {
 	txn string
-	// priority, then attempt, then txn: the total order of age (P12).
+	// Branches are ordered by age: by priority, then attempt, then txn (P12).
 	priority, attempt rpc.Attempt
 	held              map[string]LockMode
-	// decided: its Commit or Rollback has arrived, so it waits for no lock any more.
+	// decided is set once the Commit or Rollback has arrived.
 	decided bool
-	// waitUntil is when its waits for locks end with a conflict; zero: never.
+	// waitUntil, if set, is the time at which lock waits fail with a conflict.
 	waitUntil time.Time
 }
 
-// NewLockOwner makes a branch that holds nothing yet.
+// NewLockOwner returns an owner for w that holds no locks.
 func NewLockOwner(w participant.Work) *LockOwner {
 	return &LockOwner{txn: w.ID, priority: w.Priority, attempt: w.Attempt, held: map[string]LockMode{}}
 }
@@ -52,58 +51,47 @@ func (o *LockOwner) olderThan(p *LockOwner) bool {
 	return cmp.Or(o.priority.Compare(p.priority), o.attempt.Compare(p.attempt), cmp.Compare(o.txn, p.txn)) < 0
 }
 
-// LockTable is the locks of one store.
+// LockTable manages the locks of one store. It does no I/O under its mutex.
 //
-// Branches use wait-die, by one rule, L1: a branch that waits for a key is older
-// than every branch that holds it and is not decided, whether or not their modes
-// conflict. A branch that is not older aborts. A decided branch releases its
-// locks without waiting for anything, so every branch may wait for it. The rule is restored at every change of
-// holders or queue (settle). It makes deadlock impossible, on one store or over many: take the
-// youngest transaction that holds anything anywhere. Where it waits, all
-// holders are younger, which there are none of, so it does not wait, ends,
-// and the next youngest follows. Waiting behind others in a queue adds nothing
-// to that: the head of a queue waits for holders only. The oldest of all never
-// dies and is the head of every queue it is in, so it gets through; as a retry
-// keeps its age, everyone becomes the oldest in time.
+// It implements wait-die with rule L1: a branch may wait for a key only if it is older than every undecided
+// holder of that key, whatever their modes. Otherwise it aborts. Any branch may wait for a decided holder,
+// which needs no further locks. processQueue enforces L1 after every change of holders or queue.
 //
-// An upgrade (shared held, exclusive wanted) stands before the queue: behind
-// an older waiter, each would wait for the other. Of two upgrades of one key
-// the younger dies by L1, since both hold it.
+// L1 prevents deadlock, even across stores: the youngest transaction that holds a lock has no younger holder to
+// wait for, so it finishes, and the next youngest follows. Queues add no cycles, because the head of a queue
+// waits only for holders. L1 also prevents starvation: it never aborts the oldest transaction, and a retry
+// keeps its age, so every transaction eventually becomes the oldest.
 //
-// Plain reads (read.go) take no place in this order: they hold nothing while
-// they wait.
+// An upgrade from Shared to Exclusive goes to the front of the queue, or it would deadlock with an older waiter. Of
+// two upgrades of one key, L1 aborts the younger. Plain reads (read.go) hold nothing while they wait.
 type LockTable struct {
-	mu     sync.Mutex
-	keys   map[string]*lock
-	newest rpc.Attempt // the newest attempt seen
-	count  int         // locks held: pairs of branch and key
-	closed bool
-	begin  beginRead
-	// waited takes how long branches waited; nil: nobody asks.
-	waited prometheus.Observer
+	mu           sync.Mutex
+	keys         map[string]*lock
+	newest       rpc.Attempt // the newest attempt seen
+	count        int         // locks held: pairs of branch and key
+	closed       bool
+	openSnapshot snapshotFunc
+	// waitSeconds, if set, observes the duration of lock waits.
+	waitSeconds prometheus.Observer
 }
 
-// lock is one key that somebody holds or waits for.
+// lock is the state of a key that has holders or waiters.
 type lock struct {
 	key     string
 	holders []*LockOwner
-	// queue is upgrades first, then the oldest first.
-	queue []*LockRequest
-	// reads wait for the key to be free of exclusive holders.
-	reads []*read
+	queue   []*LockRequest // upgrades first, then oldest first
+	reads   []*read        // waiting until none of their keys has an exclusive holder
 }
 
-// LockRequest is a branch that waits for a key.
+// LockRequest is a branch's request to lock a key.
 type LockRequest struct {
-	owner *LockOwner
-	key   string
-	mode  LockMode
-	// outcome is nil for granted, or why not; sent once, when it leaves the queue.
-	outcome chan error
+	owner   *LockOwner
+	key     string
+	mode    LockMode
+	outcome chan error // receives one value: nil if the lock was granted
 }
 
-// conflictError: the branch has to give way to an older one, or to an older
-// read that waits for holder.
+// conflictError aborts a branch in favour of holder, or of an older read that waits for holder.
 type conflictError struct {
 	key, holder string
 	read        bool
@@ -116,7 +104,7 @@ func (e *conflictError) Error() string {
 	return fmt.Sprintf("key %s is locked by transaction %s", quoteKey(e.key), e.holder)
 }
 
-// lockTimeoutError: a branch or a read waited for a lock until its deadline.
+// lockTimeoutError reports that a branch or a read waited for a lock until its deadline.
 type lockTimeoutError struct {
 	key, holder string
 	cause       error
@@ -128,7 +116,7 @@ func (e *lockTimeoutError) Error() string {
 
 func (e *lockTimeoutError) Unwrap() error { return e.cause }
 
-// Outcome is nil if the lock is held, or why it is not; done is false while the branch waits.
+// Outcome polls the request. It returns done exactly once, with a nil error if the lock was granted.
 func (r *LockRequest) Outcome() (done bool, err error) {
 	select {
 	case err := <-r.outcome:
@@ -138,13 +126,13 @@ func (r *LockRequest) Outcome() (done bool, err error) {
 	}
 }
 
-// NewLockTable makes a table in which nothing is locked. begin opens the snapshots of reads.
-func NewLockTable(begin beginRead) *LockTable {
-	return &LockTable{keys: map[string]*lock{}, begin: begin}
+// NewLockTable returns an empty table. openSnapshot is called under the table's mutex to serve a read.
+func NewLockTable(openSnapshot snapshotFunc) *LockTable {
+	return &LockTable{keys: map[string]*lock{}, openSnapshot: openSnapshot}
 }
 
-// saw raises the newest attempt, which is the age of plain reads.
-func (t *LockTable) saw(a rpc.Attempt) {
+// observe records the newest attempt seen, which determines the age of plain reads.
+func (t *LockTable) observe(a rpc.Attempt) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.newest.Less(a) {
@@ -152,17 +140,16 @@ func (t *LockTable) saw(a rpc.Attempt) {
 	}
 }
 
-// acquire takes a key for o, or fails with a conflictError, a lockTimeoutError or
-// ErrClosed. A key that stays locked until o.waitUntil is a conflict. A caller makes
-// one call at a time for one owner and releases everything if one fails.
+// acquire locks key for o. It returns a conflictError if L1 or L2 aborts o or o.waitUntil passes, a lockTimeoutError
+// if ctx ends, or ErrClosed. Calls for one owner must not overlap. After an error, call Release.
 func (t *LockTable) acquire(ctx context.Context, o *LockOwner, key string, m LockMode) error {
-	r := t.Ask(o, key, m)
-	if done, err := r.Outcome(); done { // at once, as most of them
+	r := t.Request(o, key, m)
+	if done, err := r.Outcome(); done { // the common case
 		return err
 	}
-	if t.waited != nil {
-		began := time.Now()
-		defer func() { t.waited.Observe(time.Since(began).Seconds()) }()
+	if t.waitSeconds != nil {
+		start := time.Now()
+		defer func() { t.waitSeconds.Observe(time.Since(start).Seconds()) }()
 	}
 	var tooLong <-chan time.Time
 	if !o.waitUntil.IsZero() {
@@ -179,8 +166,8 @@ func (t *LockTable) acquire(ctx context.Context, o *LockOwner, key string, m Loc
 	return t.Abandon(ctx, r)
 }
 
-// Ask is acquire without the wait: the outcome is sent to the request.
-func (t *LockTable) Ask(o *LockOwner, key string, m LockMode) *LockRequest {
+// Request requests a lock without blocking. See LockRequest.Outcome for the result.
+func (t *LockTable) Request(o *LockOwner, key string, m LockMode) *LockRequest {
 	r := &LockRequest{owner: o, key: key, mode: m, outcome: make(chan error, 1)}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -191,12 +178,12 @@ func (t *LockTable) Ask(o *LockOwner, key string, m LockMode) *LockRequest {
 		r.outcome <- nil
 	default:
 		t.lock(key).enqueue(r)
-		t.settle(key)
+		t.processQueue(key)
 	}
 	return r
 }
 
-// Abandon takes a request out of its queue, unless it has just been answered.
+// Abandon cancels r and returns a conflict or timeout error. If r has just completed, it returns that outcome.
 func (t *LockTable) Abandon(ctx context.Context, r *LockRequest) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -209,12 +196,11 @@ func (t *LockTable) Abandon(ctx context.Context, r *LockRequest) error {
 	if ctx.Err() != nil {
 		err = &lockTimeoutError{key: r.key, holder: l.blocker(r.owner), cause: ctx.Err()}
 	}
-	t.settle(r.key)
+	t.processQueue(r.key)
 	return err
 }
 
-// Restore gives o its locks without asking: what stands in the journal was
-// granted before.
+// Restore grants o the locks recorded in the journal, without checking for conflicts.
 func (t *LockTable) Restore(o *LockOwner, locks []KeyLock) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -223,25 +209,24 @@ func (t *LockTable) Restore(o *LockOwner, locks []KeyLock) {
 	}
 }
 
-// SetPriority gives o another place in the order of age; older holders kill waiters.
+// SetPriority changes the age of o and aborts the waiters that are now younger (L1).
 func (t *LockTable) SetPriority(o *LockOwner, priority, attempt rpc.Attempt) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	o.priority, o.attempt, o.decided = priority, attempt, false
 	for key := range o.held {
-		t.settle(key)
+		t.processQueue(key)
 	}
 }
 
-// decide notes that the decision about o has arrived.
-func (t *LockTable) decide(o *LockOwner) {
+// markDecided records that the decision for o has arrived.
+func (t *LockTable) markDecided(o *LockOwner) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	o.decided = true
 }
 
-// Release frees everything that o holds. All of it is free before anyone is
-// served, and reads are served before the next lock is granted (P13).
+// Release releases all locks of o, then serves waiting reads, and only then grants waiting requests (P13).
 func (t *LockTable) Release(o *LockOwner) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -256,11 +241,11 @@ func (t *LockTable) Release(o *LockOwner) {
 		t.serveReads(key)
 	}
 	for key := range held {
-		t.settle(key)
+		t.processQueue(key)
 	}
 }
 
-// close ends all waiting.
+// close fails all current and future waits with ErrClosed.
 func (t *LockTable) close() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -274,15 +259,15 @@ func (t *LockTable) close() {
 	t.closeReads()
 }
 
-// Held is how many locks are held now.
+// Held returns the number of locks held.
 func (t *LockTable) Held() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.count
 }
 
-// sorted are the locks of o in the order of the keys, for the journal.
-func (t *LockTable) sorted(o *LockOwner) []KeyLock {
+// locksOf returns the locks of o in key order.
+func (t *LockTable) locksOf(o *LockOwner) []KeyLock {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	locks := make([]KeyLock, 0, len(o.held))

@@ -13,50 +13,41 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// lockBench is a lock table without a file: snapshots are counted only.
-type lockBench struct {
+// lockFixture is a LockTable without a store. It only counts snapshots.
+type lockFixture struct {
 	*testing.T
 	table     *LockTable
 	snapshots int
 }
 
-func newLockBench(t *testing.T) *lockBench {
-	b := &lockBench{T: t}
+func newLockFixture(t *testing.T) *lockFixture {
+	b := &lockFixture{T: t}
 	b.table = NewLockTable(func() (*store.Snapshot, error) { b.snapshots++; return nil, nil })
 	return b
 }
 
-func (b *lockBench) owner(txn string, age uint64) *LockOwner {
+func (b *lockFixture) owner(txn string, age uint64) *LockOwner {
 	return NewLockOwner(participant.Work{Ref: participant.Ref{ID: txn, Attempt: attempt(age)}, Priority: attempt(age)})
 }
 
-// ask starts to acquire and returns where the outcome will be.
-func (b *lockBench) ask(o *LockOwner, key string, m LockMode) <-chan error {
+// request calls acquire in a goroutine and returns its result channel once it has completed or is queued.
+func (b *lockFixture) request(o *LockOwner, key string, m LockMode) <-chan error {
 	b.Helper()
 	out := make(chan error, 1)
-	before := b.queued(key)
-	go func() { out <- b.table.acquire(soon(b.T), o, key, m) }()
-	eventually(b.T, "asked", func() bool { return len(out) == 1 || b.queued(key) > before })
+	before := b.table.queued(key)
+	go func() { out <- b.table.acquire(testContext(b.T), o, key, m) }()
+	eventually(b.T, "the request is queued", func() bool { return len(out) == 1 || b.table.queued(key) > before })
 	return out
 }
 
-func (b *lockBench) queued(key string) int {
-	b.table.mu.Lock()
-	defer b.table.mu.Unlock()
-	if l := b.table.keys[key]; l != nil {
-		return len(l.queue)
-	}
-	return 0
-}
-
-func (b *lockBench) granted(c <-chan error) {
+func (b *lockFixture) wantGranted(c <-chan error) {
 	b.Helper()
 	if err := <-c; err != nil {
 		b.Fatalf("not granted: %v", err)
 	}
 }
 
-func (b *lockBench) died(c <-chan error, holder string) {
+func (b *lockFixture) wantConflict(c <-chan error, holder string) {
 	b.Helper()
 	var conflict *conflictError
 	if err := <-c; !errors.As(err, &conflict) || conflict.holder != holder {
@@ -64,7 +55,7 @@ func (b *lockBench) died(c <-chan error, holder string) {
 	}
 }
 
-func (b *lockBench) waits(c <-chan error) {
+func (b *lockFixture) wantWaiting(c <-chan error) {
 	b.Helper()
 	select {
 	case err := <-c:
@@ -73,8 +64,7 @@ func (b *lockBench) waits(c <-chan error) {
 	}
 }
 
-// empty checks that nothing is left behind.
-func (b *lockBench) empty() {
+func (b *lockFixture) wantEmpty() {
 	b.Helper()
 	if len(b.table.keys) != 0 || b.table.Held() != 0 {
 		b.Errorf("left in the table: %d keys, %d locks", len(b.table.keys), b.table.Held())
@@ -82,84 +72,83 @@ func (b *lockBench) empty() {
 }
 
 func TestWaitDie(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	oldest, old, middle, young := b.owner("oldest", 1), b.owner("old", 2), b.owner("middle", 3), b.owner("young", 4)
-	b.granted(b.ask(middle, "k", Exclusive))
-	b.died(b.ask(young, "k", Exclusive), "middle")
-	b.died(b.ask(young, "k", Shared), "middle")
-	first := b.ask(old, "k", Exclusive)
-	second := b.ask(oldest, "k", Exclusive)
-	b.waits(first)
-	b.waits(second)
-	// The oldest is served first, and who then waits for an older one dies.
+	b.wantGranted(b.request(middle, "k", Exclusive))
+	b.wantConflict(b.request(young, "k", Exclusive), "middle")
+	b.wantConflict(b.request(young, "k", Shared), "middle")
+	first := b.request(old, "k", Exclusive)
+	second := b.request(oldest, "k", Exclusive)
+	b.wantWaiting(first)
+	b.wantWaiting(second)
+	// The oldest gets the lock. The other waiter now has an older holder and aborts.
 	b.table.Release(middle)
-	b.granted(second)
-	b.died(first, "oldest")
+	b.wantGranted(second)
+	b.wantConflict(first, "oldest")
 	b.table.Release(oldest)
 	b.table.Release(old)
-	b.empty()
+	b.wantEmpty()
 }
 
 // A decided holder waits for nothing, so younger branches may wait for it.
 func TestDecidedHolderIsWaitedFor(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	old, young, younger := b.owner("old", 1), b.owner("young", 2), b.owner("younger", 3)
-	b.granted(b.ask(old, "k", Exclusive))
-	b.died(b.ask(young, "k", Exclusive), "old")
-	b.table.decide(old)
-	first, second := b.ask(young, "k", Exclusive), b.ask(younger, "k", Exclusive)
-	b.waits(first)
-	b.waits(second)
+	b.wantGranted(b.request(old, "k", Exclusive))
+	b.wantConflict(b.request(young, "k", Exclusive), "old")
+	b.table.markDecided(old)
+	first, second := b.request(young, "k", Exclusive), b.request(younger, "k", Exclusive)
+	b.wantWaiting(first)
+	b.wantWaiting(second)
 	b.table.Release(old)
-	b.granted(first)
-	b.died(second, "young")
+	b.wantGranted(first)
+	b.wantConflict(second, "young")
 	b.table.Release(young)
-	b.empty()
+	b.wantEmpty()
 }
 
 func TestSharedLocks(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	a, c, d, w := b.owner("a", 1), b.owner("c", 5), b.owner("d", 6), b.owner("w", 3)
-	b.granted(b.ask(c, "k", Shared))
-	b.granted(b.ask(d, "k", Shared))
-	writer := b.ask(w, "k", Exclusive)
-	b.waits(writer)
-	// A young reader does not pass the waiting writer, an old one does, and kills it.
-	b.died(b.ask(b.owner("e", 7), "k", Shared), "c")
-	b.granted(b.ask(a, "k", Shared))
-	b.died(writer, "a")
+	b.wantGranted(b.request(c, "k", Shared))
+	b.wantGranted(b.request(d, "k", Shared))
+	writer := b.request(w, "k", Exclusive)
+	b.wantWaiting(writer)
+	// A younger reader cannot overtake the waiting writer. An older reader does, which aborts the writer.
+	b.wantConflict(b.request(b.owner("e", 7), "k", Shared), "c")
+	b.wantGranted(b.request(a, "k", Shared))
+	b.wantConflict(writer, "a")
 	for _, o := range []*LockOwner{a, c, d, w} {
 		b.table.Release(o)
 	}
-	b.empty()
+	b.wantEmpty()
 }
 
 func TestUpgrade(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	old, young, oldest := b.owner("old", 2), b.owner("young", 3), b.owner("oldest", 1)
-	b.granted(b.ask(old, "k", Shared))
-	b.granted(b.ask(young, "k", Shared))
-	waiter := b.ask(oldest, "k", Exclusive)
-	upgrade := b.ask(old, "k", Exclusive)
-	b.waits(upgrade)
-	b.died(b.ask(young, "k", Exclusive), "old")
+	b.wantGranted(b.request(old, "k", Shared))
+	b.wantGranted(b.request(young, "k", Shared))
+	waiter := b.request(oldest, "k", Exclusive)
+	upgrade := b.request(old, "k", Exclusive)
+	b.wantWaiting(upgrade)
+	b.wantConflict(b.request(young, "k", Exclusive), "old")
 	b.table.Release(young)
-	b.granted(upgrade)
-	b.waits(waiter)
+	b.wantGranted(upgrade)
+	b.wantWaiting(waiter)
 	b.table.Release(old)
-	b.granted(waiter)
+	b.wantGranted(waiter)
 	b.table.Release(oldest)
-	b.empty()
+	b.wantEmpty()
 }
 
-// The waits of one branch for several keys end together, not each after a share of
-// what the others left: the leader must hear of the conflict within the budget.
+// All lock waits of a branch share one deadline, so that the conflict is reported within the budget.
 func TestWaitsForSeveralKeysEndTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := newLockBench(t)
+		b := newLockFixture(t)
 		waiter := b.owner("waiter", 1)
 		waiter.waitUntil = time.Now().Add(4 * time.Second)
-		began := time.Now()
+		start := time.Now()
 		for i, key := range []string{"a", "b", "c"} {
 			holder := b.owner("holder-"+key, uint64(i+2))
 			if err := b.table.acquire(t.Context(), holder, key, Exclusive); err != nil {
@@ -171,7 +160,7 @@ func TestWaitsForSeveralKeysEndTogether(t *testing.T) {
 				t.Fatalf("key %s: %v", key, err)
 			}
 		}
-		if waited := time.Since(began); waited != 4*time.Second {
+		if waited := time.Since(start); waited != 4*time.Second {
 			t.Errorf("waited %s", waited)
 		}
 		time.Sleep(time.Second) // the last release, in virtual time
@@ -179,9 +168,9 @@ func TestWaitsForSeveralKeysEndTogether(t *testing.T) {
 }
 
 func TestLockWaitEndsWithItsContext(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	holder, waiter := b.owner("holder", 2), b.owner("waiter", 1)
-	b.granted(b.ask(holder, "k", Exclusive))
+	b.wantGranted(b.request(holder, "k", Exclusive))
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	var timeout *lockTimeoutError
@@ -190,98 +179,88 @@ func TestLockWaitEndsWithItsContext(t *testing.T) {
 	}
 	b.table.Release(holder)
 	b.table.Release(waiter)
-	b.empty()
+	b.wantEmpty()
 }
 
 func TestTakenOverHolderGetsOlder(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	holder, waiter := b.owner("holder", 5), b.owner("waiter", 3)
-	b.granted(b.ask(holder, "k", Exclusive))
-	c := b.ask(waiter, "k", Exclusive)
-	b.waits(c)
+	b.wantGranted(b.request(holder, "k", Exclusive))
+	c := b.request(waiter, "k", Exclusive)
+	b.wantWaiting(c)
 	b.table.SetPriority(holder, attempt(2), attempt(6))
-	b.died(c, "holder")
+	b.wantConflict(c, "holder")
 }
 
-func (b *lockBench) read(keys ...string) <-chan error {
+func (b *lockFixture) read(keys ...string) <-chan error {
 	b.Helper()
 	out := make(chan error, 1)
-	waiting := func() int {
-		b.table.mu.Lock()
-		defer b.table.mu.Unlock()
-		n := 0
-		for _, l := range b.table.keys {
-			n += len(l.reads)
-		}
-		return n
-	}
-	before := waiting()
-	go func() { _, err := b.table.snapshot(soon(b.T), keys); out <- err }()
-	eventually(b.T, "read asked", func() bool { return len(out) == 1 || waiting() > before })
+	before := b.table.readsWaiting(keys[0])
+	go func() { _, err := b.table.snapshot(testContext(b.T), keys); out <- err }()
+	eventually(b.T, "the read is queued", func() bool { return len(out) == 1 || b.table.readsWaiting(keys[0]) > before })
 	return out
 }
 
 func TestReadsAreServedBeforeTheNextLock(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	writer, next := b.owner("writer", 2), b.owner("next", 1)
-	b.granted(b.ask(writer, "k", Exclusive))
-	waiter := b.ask(next, "k", Exclusive)
+	b.wantGranted(b.request(writer, "k", Exclusive))
+	waiter := b.request(next, "k", Exclusive)
 	r := b.read("k", "k", "free")
-	b.waits(r)
+	b.wantWaiting(r)
 	b.table.Release(writer)
-	b.granted(r)
-	b.granted(waiter)
+	b.wantGranted(r)
+	b.wantGranted(waiter)
 	if b.snapshots != 1 {
 		t.Errorf("%d snapshots", b.snapshots)
 	}
 	b.table.Release(next)
-	b.empty()
+	b.wantEmpty()
 }
 
-// TestClaims: a read of several keys claims them once all writers in its way
-// are younger than it, so it cannot be kept waiting by writers that take turns.
+// A multi-key read claims its keys once all writers that block it are younger (L2).
 func TestClaims(t *testing.T) {
-	b := newLockBench(t)
+	b := newLockFixture(t)
 	old, late := b.owner("old", 1), b.owner("late", 12)
-	b.table.saw(attempt(10)) // the read's age
-	b.granted(b.ask(old, "a", Exclusive))
+	b.table.observe(attempt(10)) // the read's age
+	b.wantGranted(b.request(old, "a", Exclusive))
 	r := b.read("a", "b")
-	// An older writer is in its way: it claims nothing yet.
-	b.granted(b.ask(late, "b", Exclusive))
+	// An older writer blocks the read, so it claims nothing yet.
+	b.wantGranted(b.request(late, "b", Exclusive))
 	b.table.Release(old)
-	b.waits(r)
-	// Now only a younger one is.
-	b.died(b.ask(b.owner("later", 13), "a", Exclusive), "late")
+	b.wantWaiting(r)
+	// Now only a younger writer blocks it.
+	b.wantConflict(b.request(b.owner("later", 13), "a", Exclusive), "late")
 	reader := b.owner("reader", 14)
-	b.granted(b.ask(reader, "a", Shared)) // shared locks are not in its way
+	b.wantGranted(b.request(reader, "a", Shared)) // a claim does not affect shared locks
 	b.table.Release(reader)
 	older := b.owner("older", 9)
-	b.granted(b.ask(older, "c", Exclusive))
-	b.died(b.ask(late, "a", Exclusive), "late") // it would wait for itself
+	b.wantGranted(b.request(older, "c", Exclusive))
+	b.wantConflict(b.request(late, "a", Exclusive), "late") // the claim also applies to the blocking writer
 	b.table.Release(older)
 	b.table.Release(late)
-	b.granted(r)
+	b.wantGranted(r)
 }
 
 func TestOlderBranchPassesAClaim(t *testing.T) {
-	b := newLockBench(t)
-	b.table.saw(attempt(10))
+	b := newLockFixture(t)
+	b.table.observe(attempt(10))
 	late, older := b.owner("late", 12), b.owner("older", 9)
-	b.granted(b.ask(late, "a", Exclusive))
+	b.wantGranted(b.request(late, "a", Exclusive))
 	r := b.read("a", "b")
-	b.granted(b.ask(older, "b", Exclusive))
+	b.wantGranted(b.request(older, "b", Exclusive))
 	b.table.Release(late)
-	b.waits(r)
+	b.wantWaiting(r)
 	b.table.Release(older)
-	b.granted(r)
-	b.empty()
+	b.wantGranted(r)
+	b.wantEmpty()
 }
 
 func TestPreparedBranchIsNeverTheVictim(t *testing.T) {
 	s := testStore(t, newPath(t))
 	young := work("young", 5, ops(add("k", 1)))
-	prepared(t, s, young)
-	if v := aborted(t, s, work("younger", 6, ops(add("k", 1))), pb.Reason_CONFLICT); !strings.Contains(v.Message, `"k"`) || v.BlockedBy != "young" {
+	mustPrepare(t, s, young)
+	if v := mustAbort(t, s, work("younger", 6, ops(add("k", 1))), pb.Reason_CONFLICT); !strings.Contains(v.Message, `"k"`) || v.BlockedBy != "young" {
 		t.Errorf("message %q, blocked by %s", v.Message, v.BlockedBy)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)

@@ -3,12 +3,9 @@ package kv
 import (
 	"strings"
 	"testing"
-
-	"github.com/concordat-tx/concordat/participant"
 )
 
-// Data with a prepared branch keep their participant's name, since the cluster settles the
-// branch under that name. When it is settled, they can have another one.
+// A store cannot be renamed while it has prepared branches, because the cluster settles them under the old name.
 func TestPreparedBranchesKeepTheName(t *testing.T) {
 	path := newPath(t)
 	open := func(name string) (*Store, error) { return Open(path, Options{Name: name}) }
@@ -24,18 +21,14 @@ func TestPreparedBranchesKeepTheName(t *testing.T) {
 		}
 	}
 	w := work("t", 1, ops(add("k", 1)))
-	must("payments", func(s *Store) { prepared(t, s, w) })
+	must("payments", func(s *Store) { mustPrepare(t, s, w) })
 	_, err := open("billing")
 	if err == nil || !strings.Contains(err.Error(), `used as participant "payments" and have 1 prepared branches`) {
 		t.Fatalf("under another name: %v", err)
 	}
-	must("payments", func(s *Store) { // as the error says
-		if st, err := s.Commit(t.Context(), w.Ref); err != nil || st != participant.Done {
-			t.Fatalf("%v %v", st, err)
-		}
-	})
+	must("payments", func(s *Store) { commit(t, s, w) })
 	next := work("u", 2, ops(add("k", 1)))
-	must("billing", func(s *Store) { prepared(t, s, next) })
+	must("billing", func(s *Store) { mustPrepare(t, s, next) })
 	if _, err := open("payments"); err == nil || !strings.Contains(err.Error(), `"billing"`) {
 		t.Errorf("under the former name: %v", err)
 	}

@@ -8,15 +8,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Operations is the standard Handler: it runs a payload of rpc/kvop, in order,
-// each operation seeing what those before it did.
+// Operations is the default Handler. It runs the rpc/kvop operations in payload, in order.
 func Operations(tx *Tx, payload []byte) ([]byte, error) {
 	ops, err := kvop.Parse(payload)
 	if err != nil {
 		return nil, &AbortError{Code: pb.Reason_INVALID, Message: err.Error()}
 	}
-	// All keys are known, so each is locked at once as strongly as it will be
-	// needed: an upgrade would only be one more thing to die of.
+	// Lock each key up front in its strongest mode, because a later upgrade could conflict.
 	modes := make(map[string]LockMode, len(ops))
 	for _, op := range ops {
 		modes[op.Key] = max(modes[op.Key], modeOf(op))
@@ -60,12 +58,12 @@ func run(tx *Tx, op kvop.Op) error {
 		_, err := tx.Add(op.Key, op.Delta, op.Min, op.Max)
 		return err
 	case kvop.Check:
-		return require(tx, op)
+		return runCheck(tx, op)
 	}
 	return fmt.Errorf("operation %s is not implemented", op.Kind)
 }
 
-func require(tx *Tx, op kvop.Op) error {
+func runCheck(tx *Tx, op kvop.Op) error {
 	v, exists, err := tx.Get(op.Key)
 	switch {
 	case err != nil:
@@ -78,7 +76,7 @@ func require(tx *Tx, op kvop.Op) error {
 	return nil
 }
 
-// encodeResults refuses what is too large before it is built.
+// encodeResults encodes results, or aborts if they exceed fsm.MaxResultBytes.
 func encodeResults(results []kvop.Result) ([]byte, error) {
 	size := 0
 	for _, r := range results {

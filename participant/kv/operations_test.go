@@ -23,7 +23,7 @@ func TestOperations(t *testing.T) {
 			`{"results":[{"key":"a","exists":true,"value":3},{"key":"a","exists":false}]}`},
 		{"append", `{"op":"append","key":"list","values":[2,"b"]},` + get("list"), 0, `{"results":[{"key":"list","exists":true,"value":[1,"a",2,"b"]}]}`},
 		{"append makes a list", `{"op":"append","key":"new","value":1},` + get("new"), 0, `{"results":[{"key":"new","exists":true,"value":[1]}]}`},
-		{"add from nothing", add("new", -3) + `,` + get("new"), 0, `{"results":[{"key":"new","exists":true,"value":-3}]}`},
+		{"add to a missing key", add("new", -3) + `,` + get("new"), 0, `{"results":[{"key":"new","exists":true,"value":-3}]}`},
 		{"no gets", add("new", 1), 0, ``},
 		{"check holds", `{"op":"check","key":"text","equals":"x"},{"op":"check","key":"new","exists":false},{"op":"check","key":"list","equals":[1,"a"]}`, 0, ``},
 		{"check differs", `{"op":"check","key":"number","equals":6}`, pb.Reason_CONDITION, `check key "number": found 5, expected 6`},
@@ -35,8 +35,8 @@ func TestOperations(t *testing.T) {
 		{"at the bounds", `{"op":"add","key":"number","delta":-5,"min":0},{"op":"add","key":"number","delta":5,"max":5}`, 0, ``},
 		{"overflow", `{"op":"add","key":"number","delta":` + maxInt + `}`, pb.Reason_CONDITION, `overflows 64 bits`},
 		{"underflow", `{"op":"add","key":"number","delta":-6},{"op":"add","key":"number","delta":` + minInt + `}`, pb.Reason_CONDITION, `overflows 64 bits`},
-		{"add to a string", add("text", 1), pb.Reason_CONDITION, `add to key "text": found "x", which is no integer`},
-		{"append to an integer", `{"op":"append","key":"number","value":1}`, pb.Reason_CONDITION, `append to key "number": found 5, which is no list`},
+		{"add to a string", add("text", 1), pb.Reason_CONDITION, `add to key "text": found "x", which is not an integer`},
+		{"append to an integer", `{"op":"append","key":"number","value":1}`, pb.Reason_CONDITION, `append to key "number": found 5, which is not a list`},
 		{"invalid", `{"op":"add","key":"number","delta":1.5}`, pb.Reason_INVALID, `ops[0].delta`},
 		{"result too large", strings.TrimSuffix(strings.Repeat(put("big", `"`+strings.Repeat("v", 16000)+`"`)+`,`, 1)+strings.Repeat(get("big")+`,`, 5), ","),
 			pb.Reason_CONDITION, `65536`},
@@ -45,10 +45,10 @@ func TestOperations(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			w := work("t"+strconv.Itoa(i), uint64(i+2), ops(tt.ops))
 			if tt.code == 0 {
-				if got := string(prepared(t, s, w).Result); got != tt.want {
+				if got := string(mustPrepare(t, s, w).Result); got != tt.want {
 					t.Errorf("result %s, want %s", got, tt.want)
 				}
-			} else if v := aborted(t, s, w, tt.code); !strings.Contains(v.Message, tt.want) {
+			} else if v := mustAbort(t, s, w, tt.code); !strings.Contains(v.Message, tt.want) {
 				t.Errorf("message %q, want %q", v.Message, tt.want)
 			}
 			rollback(t, s, w)

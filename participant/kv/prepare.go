@@ -2,6 +2,7 @@ package kv
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -9,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// branch is a held branch in memory: what the journal has, without the redo.
+// branch is the in-memory state of a prepared branch.
 type branch struct {
 	held  participant.PreparedBranch
 	owner *LockOwner
@@ -20,13 +21,12 @@ type execution struct {
 	owner *LockOwner
 	tail
 	result []byte
-	// kept: the branch is prepared, its locks are the journal's.
-	kept bool
+	kept   bool // the branch is prepared and keeps its locks
 }
 
-// Prepare does the work of one branch under locks and makes it durable.
+// Prepare runs the Handler under locks and makes its changes durable in the journal.
 func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
-	s.locks.saw(w.Attempt)
+	s.locks.observe(w.Attempt)
 	execute, err := s.mustExecute(w)
 	switch {
 	case err != nil:
@@ -34,13 +34,13 @@ func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vo
 	case execute:
 		return s.execute(ctx, w)
 	}
-	// Repeat, TakeOver and Refuse need no locks, but have to be judged by what is durable (I2).
+	// Repeat, TakeOver and Refuse need no locks, but must be rechecked in the committer (I2).
 	return s.savePrepared(ctx, w, nil)
 }
 
-// mustExecute looks at the journal before any lock is taken.
+// mustExecute reports whether the journal requires w to be executed. It acquires no locks.
 func (s *Store) mustExecute(w participant.Work) (execute bool, err error) {
-	floor := s.file.Bound().Floor
+	floor := s.db.Binding().Floor
 	err = s.latest(func(tx storeTx) error {
 		r, err := tx.record(w.ID)
 		execute = r.entry.OnPrepare(w.Ref, floor).Step == participant.Execute
@@ -49,11 +49,10 @@ func (s *Store) mustExecute(w participant.Work) (execute bool, err error) {
 	return execute, err
 }
 
-// execute does the work; whatever the end, locks are kept only by a branch
-// that is prepared.
+// execute runs the Handler and saves the result. It releases the locks unless the branch becomes prepared.
 func (s *Store) execute(ctx context.Context, w participant.Work) (participant.Vote, error) {
 	x := &execution{owner: NewLockOwner(w)}
-	if deadline, ok := ctx.Deadline(); ok { // so that the leader hears of the conflict in time to try again
+	if deadline, ok := ctx.Deadline(); ok { // report a conflict early enough for the leader to retry
 		x.owner.waitUntil = time.Now().Add(time.Until(deadline) * 3 / 4)
 	}
 	defer func() {
@@ -70,18 +69,18 @@ func (s *Store) execute(ctx context.Context, w participant.Work) (participant.Vo
 		err = Abort("the result is %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes)
 	}
 	if err != nil {
-		return voteOn(err)
+		return voteForError(err)
 	}
-	x.tail, x.result = tail{Redo: tx.redo(), Locks: s.locks.sorted(x.owner)}, result
+	x.tail, x.result = tail{Redo: tx.redo(), Locks: s.locks.locksOf(x.owner)}, result
 	tx.err = errTxEnded
 	return s.savePrepared(ctx, w, x)
 }
 
-// savePrepared makes the vote durable: what OnPrepare allows is checked in the very
-// write that makes the branch prepared (P6).
+// savePrepared makes the vote durable. It calls OnPrepare inside the write that prepares the branch (P6). x is
+// nil if the Handler did not run.
 func (s *Store) savePrepared(ctx context.Context, w participant.Work, x *execution) (participant.Vote, error) {
 	if ctx.Err() != nil {
-		return participant.Aborted(pb.Reason_TIMEOUT, "the budget ended before the branch could be made durable"), nil
+		return participant.Aborted(pb.Reason_TIMEOUT, "the prepare budget expired before the branch could be made durable"), nil
 	}
 	var vote participant.Vote
 	var synced func()
@@ -93,6 +92,9 @@ func (s *Store) savePrepared(ctx context.Context, w participant.Work, x *executi
 		v := r.entry.OnPrepare(w.Ref, tx.Binding().Floor)
 		switch v.Step {
 		case participant.Execute:
+			if x == nil { // Forget has dropped the reason to refuse since mustExecute
+				return participant.Transient(errors.New("the journal changed during Prepare"))
+			}
 			vote = participant.Prepared(x.result)
 			synced = func() { s.trackPrepared(w, x) }
 			return tx.putRecord(w.ID, record{entry: v.Entry.Hold(w, x.result), tail: x.tail})
@@ -121,7 +123,7 @@ func (s *Store) savePrepared(ctx context.Context, w participant.Work, x *executi
 	return vote, err
 }
 
-// trackPrepared enters a branch that is prepared now in memory. It runs in the committer.
+// trackPrepared adds a newly prepared branch to s.held. It runs in the committer.
 func (s *Store) trackPrepared(w participant.Work, x *execution) {
 	x.kept = true
 	s.mu.Lock()
@@ -129,7 +131,7 @@ func (s *Store) trackPrepared(w participant.Work, x *execution) {
 	s.held[w.ID] = &branch{owner: x.owner, held: participant.PreparedBranch{Ref: w.Ref, Priority: w.Priority, Since: time.Now()}}
 }
 
-// takeOver gives the held branch to a newer attempt. It runs in the committer.
+// takeOver transfers the held branch to a newer attempt. It runs in the committer.
 func (s *Store) takeOver(w participant.Work, held participant.HeldBranch) {
 	s.mu.Lock()
 	b := s.held[w.ID]

@@ -8,50 +8,34 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// A plain read of several keys must see one point in time, no value that may
-// still be rolled back, and every commit that was acknowledged (P13).
+// read is a waiting plain read, that is, one outside a transaction. It must see a single point in time, no
+// value that can still be rolled back, and every acknowledged commit (P13).
 //
-// All three hold if its snapshot is opened while none of its keys has an
-// exclusive holder: such a key changes only while its holder holds it, from
-// before the prepare to after the sync of the commit (I1). The lock table's
-// mutex makes that one moment: the read that finds the keys free opens the snapshot
-// under it, which takes no disk access. Having the snapshot is like having had
-// shared locks on all keys and having released them: nobody ever waits for a
-// read, so it needs none.
+// All three hold for a snapshot opened while none of the keys has an exclusive holder, because a writer holds
+// its lock until its commit is durable (I1). The check and the snapshot both happen under the table's mutex. So
+// a read needs no locks, no branch ever waits for a read, and reads cannot cause a deadlock.
 //
-// What is left is that a read must get its moment. Reads of one key do: when
-// its writer leaves, waiting reads are served before the next lock is granted
-// (release, settle). For several keys, writers could take turns so that one is
-// always busy. Against that a read has an age, L2: the newest attempt seen
-// when it came. While all writers in its way are younger than it, it claims
-// its keys: a branch younger than the read that would get an exclusive lock on
-// one of them dies instead. Branches older than the read pass; there are
-// finitely many, a retry that keeps its age included. When they are gone, the
-// claim stands, no younger writer comes in, the ones that are in finish, and
-// the read is served. While an older writer is in its way a read claims
-// nothing: it would abort others for a moment that it cannot have yet.
-//
-// Neither waits for the other here: a branch dies at a claim at once, and a
-// read waits for holders of locks, which finish by L1. So there is no deadlock.
+// A single-key read cannot starve, because Release serves reads before it grants the next lock. A multi-key
+// read could, if writers alternate between its keys. Rule L2 prevents this. A read's age is the newest attempt
+// seen when it arrived. While all writers that block it are younger, the read claims its keys: a younger branch
+// that would get an exclusive lock on one of them aborts instead. Older branches pass, but their number is
+// finite. While an older writer blocks it, the read claims nothing, since aborting others would not help yet.
 type read struct {
 	keys []string
 	// age is the newest attempt seen at arrival; the read is younger than it.
 	age rpc.Attempt
-	// served gets the snapshot or the error, once. The lock table's mutex is held then.
-	served chan snapshot
+	// served receives the result once, under the table's mutex.
+	served chan snapshotResult
 }
 
-// snapshot is what a read gets.
-type snapshot struct {
+type snapshotResult struct {
 	*store.Snapshot
 	err error
 }
 
-// beginRead opens a snapshot.
-type beginRead func() (*store.Snapshot, error)
+type snapshotFunc func() (*store.Snapshot, error)
 
-// snapshot waits until none of keys has a writer and opens a snapshot
-// at that moment.
+// snapshot waits until none of keys has a writer, and then opens a snapshot.
 func (t *LockTable) snapshot(ctx context.Context, keys []string) (*store.Snapshot, error) {
 	keys = slices.Compact(slices.Sorted(slices.Values(keys)))
 	t.mu.Lock()
@@ -59,10 +43,10 @@ func (t *LockTable) snapshot(ctx context.Context, keys []string) (*store.Snapsho
 		t.mu.Unlock()
 		return nil, store.ErrClosed
 	}
-	r := &read{keys: keys, age: t.newest, served: make(chan snapshot, 1)}
+	r := &read{keys: keys, age: t.newest, served: make(chan snapshotResult, 1)}
 	if _, writer := t.blockerOf(r); writer == nil {
 		defer t.mu.Unlock()
-		return t.begin()
+		return t.openSnapshot()
 	}
 	for _, key := range keys {
 		l := t.lock(key)
@@ -87,15 +71,15 @@ func (t *LockTable) abandonRead(ctx context.Context, r *read) (*store.Snapshot, 
 		return s.Snapshot, s.err
 	default:
 	}
-	key, writer := t.blockerOf(r) // there is one, or it would have been served
-	t.forgetRead(r)
+	key, writer := t.blockerOf(r) // not nil, or r would have been served
+	t.removeRead(r)
 	for _, k := range r.keys {
-		t.settle(k)
+		t.processQueue(k)
 	}
 	return nil, &lockTimeoutError{key: key, holder: writer.txn, cause: ctx.Err()}
 }
 
-// blockerOf is a writer in the way of r and its key; nil if r may be served.
+// blockerOf returns a key of r and its writer, or nil if r can be served.
 func (t *LockTable) blockerOf(r *read) (string, *LockOwner) {
 	for _, key := range r.keys {
 		if l := t.keys[key]; l != nil {
@@ -107,7 +91,7 @@ func (t *LockTable) blockerOf(r *read) (string, *LockOwner) {
 	return "", nil
 }
 
-// serveReads gives the reads that wait for key their snapshot, if they may have it.
+// serveReads opens a snapshot for each read that waits for key and is no longer blocked.
 func (t *LockTable) serveReads(key string) {
 	l := t.keys[key]
 	if l == nil || l.writer() != nil {
@@ -115,16 +99,15 @@ func (t *LockTable) serveReads(key string) {
 	}
 	for _, r := range slices.Clone(l.reads) {
 		if _, writer := t.blockerOf(r); writer == nil {
-			t.forgetRead(r)
-			s, err := t.begin()
-			r.served <- snapshot{s, err}
+			t.removeRead(r)
+			s, err := t.openSnapshot()
+			r.served <- snapshotResult{s, err}
 		}
 	}
 }
 
-// forgetRead takes r off its keys. Entries that it leaves empty are removed
-// here, but for the one that settle is at work on, which finds it so itself.
-func (t *LockTable) forgetRead(r *read) {
+// removeRead removes r from the entries of its keys and deletes those that become unused.
+func (t *LockTable) removeRead(r *read) {
 	for _, key := range r.keys {
 		if l := t.keys[key]; l != nil {
 			l.reads = slices.DeleteFunc(l.reads, func(q *read) bool { return q == r })
@@ -138,14 +121,13 @@ func (t *LockTable) forgetRead(r *read) {
 func (t *LockTable) closeReads() {
 	for _, l := range t.keys {
 		for _, r := range slices.Clone(l.reads) {
-			t.forgetRead(r)
-			r.served <- snapshot{err: store.ErrClosed}
+			t.removeRead(r)
+			r.served <- snapshotResult{err: store.ErrClosed}
 		}
 	}
 }
 
-// claimed reports whether an older read claims the key of l against r (L2),
-// and names the writer that the read waits for.
+// claimed reports whether an older read's claim rejects r (L2), and returns the writer that blocks that read.
 func (t *LockTable) claimed(l *lock, r *LockRequest) (string, bool) {
 	if r.mode != Exclusive {
 		return "", false
@@ -160,7 +142,7 @@ func (t *LockTable) claimed(l *lock, r *LockRequest) (string, bool) {
 	return "", false
 }
 
-// claims reports whether all writers in the way of r are younger than it.
+// claims reports whether all writers that block r are younger than r, and returns one of them.
 func (t *LockTable) claims(r *read) (holder string, ok bool) {
 	for _, key := range r.keys {
 		if l := t.keys[key]; l != nil {

@@ -15,33 +15,28 @@ func running(function string) bool {
 	return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte(function))
 }
 
-// TestReadGivesUpWhenItsTurnComes: the last writer leaves while a read that has
-// given up waits for the mutex. It can name nobody, and is served.
-func TestReadGivesUpWhenItsTurnComes(t *testing.T) {
-	b := newLockBench(t)
-	second, giveUp := context.WithCancel(t.Context())
-	b.table.begin = func() (*store.Snapshot, error) { // the mutex is held
+// If the last writer releases its lock while a cancelled read waits for the mutex, the read is served.
+func TestReadCancelledWhileBeingServed(t *testing.T) {
+	b := newLockFixture(t)
+	second, cancel := context.WithCancel(t.Context())
+	b.table.openSnapshot = func() (*store.Snapshot, error) { // the mutex is held
 		if b.snapshots++; b.snapshots == 1 {
-			giveUp()
-			eventually(t, "the next has given up", func() bool { return running("abandonRead") })
+			cancel()
+			eventually(t, "the second read is cancelled", func() bool { return running("abandonRead") })
 		}
 		return nil, nil
 	}
 	writer := b.owner("writer", 1)
-	b.granted(b.ask(writer, "k", Exclusive))
+	b.wantGranted(b.request(writer, "k", Exclusive))
 	first := b.read("k")
 	served := make(chan error, 1)
 	go func() { _, err := b.table.snapshot(second, []string{"k"}); served <- err }()
-	eventually(t, "the read waits", func() bool {
-		b.table.mu.Lock()
-		defer b.table.mu.Unlock()
-		return len(b.table.keys["k"].reads) == 2
-	})
+	eventually(t, "the read waits", func() bool { return b.table.readsWaiting("k") == 2 })
 	b.table.Release(writer)
-	b.granted(first)
-	b.granted(served)
+	b.wantGranted(first)
+	b.wantGranted(served)
 	if b.snapshots != 2 {
 		t.Errorf("%d snapshots", b.snapshots)
 	}
-	b.empty()
+	b.wantEmpty()
 }

@@ -7,25 +7,22 @@ import (
 	"github.com/concordat-tx/concordat/rpc/kvop"
 )
 
-// record is what the journal keeps of one id.
+// record is a decoded store.Record.
 type record struct {
 	entry participant.JournalEntry
 	tail  // of the held branch; empty without one
 }
 
-// tail is what this store adds to the entry.
+// tail is the decoded store.Record.Tail.
 type tail struct {
-	// Redo is the final state of each key that the branch changed: Commit writes
-	// it. Nothing of a branch is in the data before that.
-	Redo []effect
-	// Locks are what the branch holds, in the order of the keys.
-	Locks []KeyLock
+	Redo  []effect  // the branch's changes; they reach the data only in Commit
+	Locks []KeyLock // in key order
 }
 
 // effect is the final state of one key.
 type effect struct {
 	Key   string
-	Value []byte // JSON, as it is stored; nil: the key is deleted
+	Value []byte // JSON, or nil to delete the key
 }
 
 func codeTail(c *codec.Coder, t *tail) {
@@ -39,8 +36,7 @@ func codeTail(c *codec.Coder, t *tail) {
 	})
 }
 
-// recordOf reads a record of the journal.
-func recordOf(j store.Record) (r record, err error) {
+func decodeRecord(j store.Record) (r record, err error) {
 	r.entry = j.Entry
 	if j.Entry.Held != nil {
 		err = codec.Decode(j.Tail, &r.tail, codeTail)
@@ -48,7 +44,6 @@ func recordOf(j store.Record) (r record, err error) {
 	return r, err
 }
 
-// parseValue reads a value as it is stored.
 func parseValue(b []byte) (kvop.Value, error) { return kvop.ParseValue(b, maxJSONBytes) }
 
 func checkValue(b []byte) error {
@@ -56,23 +51,23 @@ func checkValue(b []byte) error {
 	return err
 }
 
-// storeTx reads and changes the data with their journal.
+// storeTx adds typed access to records and values to a store.Tx.
 type storeTx struct{ *store.Tx }
 
-// record reads what is remembered of id; the zero record if nothing is.
+// record returns the record of id, or the zero record if there is none.
 func (tx storeTx) record(id string) (record, error) {
 	j, err := tx.Record(id)
 	if err != nil {
 		return record{}, err
 	}
-	r, err := recordOf(j)
+	r, err := decodeRecord(j)
 	if err != nil {
 		return record{}, tx.CorruptRecord(id, err)
 	}
 	return r, nil
 }
 
-// putRecord stores r, or drops the id if there is nothing left to remember.
+// putRecord stores r, or deletes the record of id if r is empty.
 func (tx storeTx) putRecord(id string, r record) error {
 	j := store.Record{Entry: r.entry}
 	if r.entry.Held != nil {
@@ -81,7 +76,7 @@ func (tx storeTx) putRecord(id string, r record) error {
 	return tx.PutRecord(id, j)
 }
 
-// value reads a key; the zero Value if it does not exist.
+// value returns the value of key, or the zero Value if it does not exist.
 func (tx storeTx) value(key string) (kvop.Value, error) {
 	b, err := tx.Get(key)
 	if err != nil || b == nil {
@@ -94,7 +89,7 @@ func (tx storeTx) value(key string) (kvop.Value, error) {
 	return v, nil
 }
 
-// apply makes the effects of a branch final.
+// apply writes a branch's changes to the data.
 func (tx storeTx) apply(redo []effect) error {
 	for _, f := range redo {
 		var err error

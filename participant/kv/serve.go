@@ -2,6 +2,7 @@ package kv
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,16 +20,15 @@ const (
 	maxReadKeys  = 1000
 	maxScanLimit = 10000
 	defaultScan  = 1000
-	// maxAnswerBytes keeps an answer under gRPC's default of 4 MiB.
-	maxAnswerBytes = 3 << 20
+	// maxResponseBytes keeps a response below gRPC's default limit of 4 MiB.
+	maxResponseBytes = 3 << 20
 )
 
-// Read reads keys at one point in time. Unless stale is set it sees every
-// acknowledged commit and no value that may still be rolled back: it waits
-// for the writers of its keys until shortly before the deadline of ctx, then
-// fails with UNAVAILABLE (LOCKED), which names the transaction.
+// Read reads keys at one point in time. Unless Stale is set, it sees every acknowledged commit and no value
+// that can still be rolled back. For that it waits for the keys' writers until shortly before the deadline of
+// ctx, and then fails with UNAVAILABLE (LOCKED), naming the blocking transaction.
 func (s *Store) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadResponse, error) {
-	if err := s.meant(request.GetParticipant()); err != nil {
+	if err := s.checkName(request.GetParticipant()); err != nil {
 		return nil, err
 	}
 	keys := request.GetKeys()
@@ -48,8 +48,8 @@ func (s *Store) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadResp
 			if err != nil {
 				return err
 			}
-			if size += len(key) + len(value); size > maxAnswerBytes {
-				return rpc.FieldErrorf("keys", fmt.Sprintf("values of at most %d bytes together", maxAnswerBytes), "more: ask for fewer keys")
+			if size += len(key) + len(value); size > maxResponseBytes {
+				return rpc.FieldErrorf("keys", fmt.Sprintf("values of at most %d bytes together", maxResponseBytes), "more: ask for fewer keys")
 			}
 			response.Items = append(response.Items, &pb.KeyValue{Key: key, Exists: value != nil, ValueJson: value})
 		}
@@ -68,7 +68,7 @@ func (s *Store) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadResp
 }
 
 func (s *Store) readLocked(ctx context.Context, keys []string, read func(storeTx) error) error {
-	if err := s.file.Failure(); err != nil {
+	if err := s.db.Failure(); err != nil {
 		return err
 	}
 	waiting, cancel := beforeDeadline(ctx)
@@ -80,9 +80,8 @@ func (s *Store) readLocked(ctx context.Context, keys []string, read func(storeTx
 	return snapshot.View(func(tx *store.Tx) error { return read(storeTx{tx}) })
 }
 
-// meant refuses a read of another participant's data: an endpoint may be wrong
-// in the registry, or lead elsewhere than it did (P14).
-func (s *Store) meant(participant string) error {
+// checkName rejects a read addressed to another participant, as happens with a wrong registry endpoint (P14).
+func (s *Store) checkName(participant string) error {
 	if own := s.options.Name; participant != "" && own != "" && participant != own {
 		return rpc.Errorf(rpc.ReasonWrongParticipant,
 			"the read is for participant %q, this is %q: fix the endpoint in the registry", participant, own)
@@ -90,9 +89,7 @@ func (s *Store) meant(participant string) error {
 	return nil
 }
 
-// beforeDeadline ends a little earlier than ctx: an answer that names the
-// transaction in the way is of use only if it arrives before the caller has
-// given up.
+// beforeDeadline returns a context that expires shortly before ctx, so that a LOCKED error reaches the client.
 func beforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -117,25 +114,22 @@ func readError(ctx context.Context, err error) error {
 	return rpc.FromError(err)
 }
 
-// Scan lists committed keys in order. It does not wait for anyone, so several
-// pages are not one point in time while transactions run; Locks says whether any do.
+// Scan lists committed keys in order without waiting for locks. Pages are not consistent with each other while
+// transactions run; the response's Locks shows whether any do.
 func (s *Store) Scan(_ context.Context, request *pb.ScanRequest) (*pb.ScanResponse, error) {
-	if err := s.meant(request.GetParticipant()); err != nil {
+	if err := s.checkName(request.GetParticipant()); err != nil {
 		return nil, err
 	}
-	limit := int(request.GetLimit())
+	limit := cmp.Or(int(request.GetLimit()), defaultScan)
 	if limit > maxScanLimit {
 		return nil, rpc.FieldErrorf("limit", fmt.Sprintf("0 to %d keys", maxScanLimit), "%d", limit)
-	}
-	if limit == 0 {
-		limit = defaultScan
 	}
 	for field, text := range map[string]string{"prefix": request.GetPrefix(), "after": request.GetAfter()} {
 		if len(text) > kvop.MaxKeyBytes {
 			return nil, rpc.FieldErrorf(field, fmt.Sprintf("0 to %d bytes", kvop.MaxKeyBytes), "%d bytes", len(text))
 		}
 	}
-	// Counted before the snapshot: with no lock held, what it shows is whole.
+	// Count the locks first: if there are none, the snapshot includes all earlier commits.
 	response := &pb.ScanResponse{Locks: uint32(s.Locks())}
 	prefix := request.GetPrefix()
 	err := s.view(func(tx storeTx) error {
@@ -148,7 +142,7 @@ func (s *Store) Scan(_ context.Context, request *pb.ScanRequest) (*pb.ScanRespon
 			if !strings.HasPrefix(key, prefix) {
 				return false, nil
 			}
-			if len(response.Items) == limit || size > maxAnswerBytes {
+			if len(response.Items) == limit || size > maxResponseBytes {
 				response.More = true
 				return false, nil
 			}

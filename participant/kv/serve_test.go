@@ -18,7 +18,7 @@ func TestReadWaitsForThePreparedWriter(t *testing.T) {
 	s := testStore(t, newPath(t))
 	runTx(t, s, work("seed", 1, ops(put("a", `1`)+`,`+put("b", `"x"`))))
 	w := work("writer", 2, ops(add("a", 1)+`,`+put("b", `["y"]`)))
-	prepared(t, s, w)
+	mustPrepare(t, s, w)
 
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
@@ -26,7 +26,7 @@ func TestReadWaitsForThePreparedWriter(t *testing.T) {
 	if e := rpc.FromError(err); status.Code(err) != codes.Unavailable || e.Reason != rpc.ReasonLocked || e.Txn != "writer" || !strings.Contains(e.Message, `"b"`) {
 		t.Errorf("got %v", err)
 	}
-	if n := s.readsWaiting("b"); n != 0 {
+	if n := s.locks.readsWaiting("b"); n != 0 {
 		t.Errorf("%d reads are left waiting", n)
 	}
 	stale, err := s.Read(t.Context(), &pb.ReadRequest{Keys: []string{"b", "nothing", "a"}, Stale: true})
@@ -36,13 +36,13 @@ func TestReadWaitsForThePreparedWriter(t *testing.T) {
 
 	got := make(chan *pb.ReadResponse, 1)
 	go func() {
-		r, err := s.Read(soon(t), &pb.ReadRequest{Keys: []string{"a", "b"}})
+		r, err := s.Read(testContext(t), &pb.ReadRequest{Keys: []string{"a", "b"}})
 		if err != nil {
 			t.Errorf("read: %v", err)
 		}
 		got <- r
 	}()
-	eventually(t, "the read waits", func() bool { return s.readsWaiting("a") == 1 })
+	eventually(t, "the read waits", func() bool { return s.locks.readsWaiting("a") == 1 })
 	commit(t, s, w)
 	if r := <-got; string(r.GetItems()[0].GetValueJson()) != "2" || string(r.GetItems()[1].GetValueJson()) != `["y"]` {
 		t.Errorf("after the commit: %v", r)
@@ -51,11 +51,11 @@ func TestReadWaitsForThePreparedWriter(t *testing.T) {
 
 func TestReadIsCancelled(t *testing.T) {
 	s := testStore(t, newPath(t))
-	prepared(t, s, work("writer", 2, ops(add("a", 1))))
+	mustPrepare(t, s, work("writer", 2, ops(add("a", 1))))
 	ctx, cancel := context.WithCancel(t.Context())
 	out := make(chan error, 1)
 	go func() { _, err := s.Read(ctx, &pb.ReadRequest{Keys: []string{"a"}}); out <- err }()
-	eventually(t, "the read waits", func() bool { return s.readsWaiting("a") == 1 })
+	eventually(t, "the read waits", func() bool { return s.locks.readsWaiting("a") == 1 })
 	cancel()
 	if err := <-out; rpc.ReasonOf(err) != rpc.ReasonCancelled {
 		t.Errorf("got %v", err)
@@ -89,7 +89,7 @@ func TestScanPages(t *testing.T) {
 	}
 	list = append(list, put("a", `0`), put("q", `0`), put("p", `0`))
 	runTx(t, s, work("seed", 1, ops(strings.Join(list, ","))))
-	prepared(t, s, work("held", 2, ops(add("p/00", 100)+`,`+get("a"))))
+	mustPrepare(t, s, work("held", 2, ops(add("p/00", 100)+`,`+get("a"))))
 	var keys []string
 	after := ""
 	for page := 0; ; page++ {
@@ -116,8 +116,7 @@ func TestScanPages(t *testing.T) {
 	}
 }
 
-// Found by test/sim: where an endpoint led to another participant, reads were
-// answered with that one's data.
+// A wrong endpoint must not return another participant's data (found by test/sim).
 func TestReadForAnotherParticipantIsRefused(t *testing.T) {
 	s := openWith(t, newPath(t), Options{Name: "seats"})
 	for name, want := range map[string]rpc.ErrorReason{"payments": rpc.ReasonWrongParticipant, "seats": "", "": ""} {

@@ -7,19 +7,18 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 )
 
-// Commit makes the held branch final.
+// Commit applies the changes of a prepared branch and releases its locks.
 func (s *Store) Commit(_ context.Context, ref participant.Ref) (participant.Settlement, error) {
 	return s.settle(ref, true)
 }
 
-// Rollback undoes the held branch, or leaves a tombstone. It fails with the
-// end of ctx only if nothing was written.
+// Rollback discards a prepared branch, or stores a tombstone.
 func (s *Store) Rollback(_ context.Context, ref participant.Ref) (participant.Settlement, error) {
 	return s.settle(ref, false)
 }
 
 func (s *Store) settle(ref participant.Ref, commit bool) (participant.Settlement, error) {
-	s.decided(ref)
+	s.markDecided(ref)
 	var v participant.SettleVerdict
 	apply := func(tx storeTx) error {
 		r, err := tx.record(ref.ID)
@@ -42,7 +41,7 @@ func (s *Store) settle(ref participant.Ref, commit bool) (participant.Settlement
 	}
 	err := s.update(apply, func() {
 		if v.Step == participant.Apply {
-			s.settled(ref.ID)
+			s.release(ref.ID)
 		}
 	})
 	if err != nil {
@@ -51,17 +50,17 @@ func (s *Store) settle(ref participant.Ref, commit bool) (participant.Settlement
 	return participant.Settlement{Settled: v.Settled, Message: v.Message}, nil
 }
 
-// decided lets every branch wait for the locks of a held one whose decision has arrived.
-func (s *Store) decided(ref participant.Ref) {
+// markDecided allows branches of any age to wait for the locks of ref, whose decision has arrived.
+func (s *Store) markDecided(ref participant.Ref) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if b := s.held[ref.ID]; b != nil && b.held.Ref == ref {
-		s.locks.decide(b.owner)
+		s.locks.markDecided(b.owner)
 	}
 }
 
-// settled frees the locks of a branch whose end is durable (I1). It runs in the committer.
-func (s *Store) settled(id string) {
+// release removes a durably settled branch and releases its locks (I1). It runs in the committer.
+func (s *Store) release(id string) {
 	s.mu.Lock()
 	b := s.held[id]
 	delete(s.held, id)
@@ -69,9 +68,9 @@ func (s *Store) settled(id string) {
 	s.locks.Release(b.owner)
 }
 
-// Held lists every prepared branch that is not settled, the oldest attempt first.
+// Held returns the prepared branches, oldest attempt first.
 func (s *Store) Held(context.Context) ([]participant.PreparedBranch, error) {
-	if err := s.file.Failure(); err != nil {
+	if err := s.db.Failure(); err != nil {
 		return nil, err
 	}
 	s.mu.Lock()

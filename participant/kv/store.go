@@ -12,31 +12,25 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Options of a Store. The zero value is the standard KV participant.
+// Options configures a Store. The zero value gives the standard KV participant.
 type Options struct {
-	// Handler is the work of a branch; nil is Operations.
+	// Handler executes each branch. If nil, Operations is used.
 	Handler Handler
-	// Name is the participant's: reads that are meant for another one are
-	// refused (P14), and so are data with prepared branches of another name. Empty: none are.
+	// Name is the participant's name. If set, reads addressed to another name are rejected (P14), and Open
+	// rejects data with branches prepared under another name.
 	Name string
-	// Kind is what Identity says; empty is "kv", or with a Handler "service":
-	// of a participant of kind kv the nodes refuse payloads that are no operations.
+	// Kind is reported by Identity. The default is "kv", or "service" if Handler is set. For kind "kv", the
+	// nodes reject payloads that are not rpc/kvop operations.
 	Kind string
-	// NewIncarnation gives existing data a new incarnation: for data that were
-	// restored from a backup (P14). An operator must then accept it.
-	NewIncarnation bool
-	// Logger is used by the default Fatal; nil is hclog.Default().
-	Logger hclog.Logger
-	// Fatal is store.Options.Fatal.
-	Fatal func(error)
-	// Sync, if set, makes every durable write: it may delay it, or fail it before
-	// or after it is made. Its error is final, like one of the disk. It may be called
-	// while another call runs.
-	Sync func(sync func() error) error
-	// MemTableBytes is store.Options.MemTableBytes.
-	MemTableBytes uint64
 
-	fs vfs.FS // of tests; nil is the disk
+	// These fields are documented in store.Options.
+	NewIncarnation bool
+	Logger         hclog.Logger
+	Fatal          func(error)
+	Sync           func(sync func() error) error
+	MemTableBytes  uint64
+
+	fs vfs.FS // set by tests
 }
 
 func (o Options) withDefaults() Options {
@@ -48,23 +42,18 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// Store is an embedded key-value participant: a participant.ResourceManager
-// and a pb.KVServer over one store. It may be used concurrently.
+// Store implements participant.ResourceManager and pb.KVServer. It is safe for concurrent use.
 type Store struct {
 	pb.UnimplementedKVServer
 	store.Journal
 
 	options Options
-	file    *store.Store
+	db      *store.Store
 	locks   *LockTable
-	meters  *meters
+	metrics *metrics
 
-	closeOnce sync.Once
-	closeErr  error
-
-	// mu guards what the committer changes after a sync and others read.
-	mu   sync.Mutex
-	held map[string]*branch
+	mu   sync.Mutex         // guards held
+	held map[string]*branch // prepared branches by id; the committer updates it after each sync
 }
 
 var (
@@ -72,53 +61,41 @@ var (
 	_ pb.KVServer                 = (*Store)(nil)
 )
 
-// Stats are counters since Open, and the locks of this moment.
+// Stats holds a Store's counters.
 type Stats struct {
-	// Writes are durable changes (votes, acknowledgements, forgetting, the
-	// fence); Syncs are the batches that made them durable. Their
-	// quotient is what group commit saves.
-	Writes, Syncs uint64
-	// Locks are pairs of branch and key, of branches prepared or executing.
-	Locks int
-	// Held are prepared branches that are not settled.
-	Held int
+	Writes, Syncs uint64 // durable updates since Open, and the syncs that they needed
+	Locks         int    // see Store.Locks
+	Held          int    // prepared branches
 }
 
-// Stats of the store.
+// Stats returns the current counters.
 func (s *Store) Stats() Stats {
 	s.mu.Lock()
 	held := len(s.held)
 	s.mu.Unlock()
-	return Stats{Writes: s.file.Writes(), Syncs: s.file.Syncs(), Locks: s.Locks(), Held: held}
+	return Stats{Writes: s.db.Writes(), Syncs: s.db.Syncs(), Locks: s.Locks(), Held: held}
 }
 
-// Locks is how many locks are held now: pairs of branch and key.
+// Locks returns the number of locks held, one per branch and key.
 func (s *Store) Locks() int { return s.locks.Held() }
 
-// Path is the directory of the store.
-func (s *Store) Path() string { return s.file.Path() }
-
-// view calls f with one point in time. What it shows may not be synced yet (I2).
+// view calls f with a snapshot, which may include unsynced writes (I2).
 func (s *Store) view(f func(storeTx) error) error {
-	return s.file.View(func(tx *store.Tx) error { return f(storeTx{tx}) })
+	return s.db.View(func(tx *store.Tx) error { return f(storeTx{tx}) })
 }
 
-// latest is view for one read.
+// latest is a cheaper view for a single read.
 func (s *Store) latest(f func(storeTx) error) error {
-	return s.file.Latest(func(tx *store.Tx) error { return f(storeTx{tx}) })
+	return s.db.Latest(func(tx *store.Tx) error { return f(storeTx{tx}) })
 }
 
-// update makes one change durable; synced runs after that, in the committer.
+// update is store.Store.Update with a storeTx.
 func (s *Store) update(apply func(storeTx) error, synced func()) error {
-	return s.file.Update(func(tx *store.Tx) error { return apply(storeTx{tx}) }, synced)
+	return s.db.Update(func(tx *store.Tx) error { return apply(storeTx{tx}) }, synced)
 }
 
-// Close ends all waiting, makes durable what is queued, and closes the file.
-// Prepared branches stay prepared.
+// Close fails all lock waits, syncs the queued updates and closes the store. Prepared branches stay prepared.
 func (s *Store) Close() error {
-	s.closeOnce.Do(func() {
-		s.locks.close()
-		s.closeErr = s.file.Close()
-	})
-	return s.closeErr
+	s.locks.close()
+	return s.db.Close()
 }

@@ -38,8 +38,8 @@ func openWith(t testing.TB, path string, o Options) *Store {
 
 func newPath(t testing.TB) string { return filepath.Join(t.TempDir(), "store") }
 
-// copyOf is the store as it would be if the process were killed now.
-func copyOf(t testing.TB, path string) string {
+// crashCopy copies the store's files as a crash would leave them, and returns the new path.
+func crashCopy(t testing.TB, path string) string {
 	t.Helper()
 	to := newPath(t)
 	if err := os.CopyFS(to, os.DirFS(path)); err != nil {
@@ -50,7 +50,7 @@ func copyOf(t testing.TB, path string) string {
 
 func attempt(n uint64) rpc.Attempt { return rpc.Attempt{Generation: 1, Term: 1, Sequence: n} }
 
-// work is a branch with that payload; its priority is its own attempt.
+// work returns a branch whose attempt and priority are n.
 func work(id string, n uint64, payload string) participant.Work {
 	return participant.Work{
 		Ref:      participant.Ref{ID: id, Attempt: attempt(n), Digest: fsm.DigestOf([]byte(payload))},
@@ -66,8 +66,8 @@ func put(key, value string) string {
 	return fmt.Sprintf(`{"op":"put","key":%q,"value":%s}`, key, value)
 }
 
-// soon ends long after everything that should happen has happened.
-func soon(t testing.TB) context.Context {
+// testContext returns a context with a generous timeout.
+func testContext(t testing.TB) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	t.Cleanup(cancel)
@@ -76,14 +76,14 @@ func soon(t testing.TB) context.Context {
 
 func vote(t testing.TB, s *Store, w participant.Work) participant.Vote {
 	t.Helper()
-	v, err := s.Prepare(soon(t), w)
+	v, err := s.Prepare(testContext(t), w)
 	if err != nil {
 		t.Fatalf("prepare %s: %v", w.ID, err)
 	}
 	return v
 }
 
-func prepared(t testing.TB, s *Store, w participant.Work) participant.Vote {
+func mustPrepare(t testing.TB, s *Store, w participant.Work) participant.Vote {
 	t.Helper()
 	v := vote(t, s, w)
 	if v.Kind != pb.Vote_VOTE_PREPARED {
@@ -92,7 +92,7 @@ func prepared(t testing.TB, s *Store, w participant.Work) participant.Vote {
 	return v
 }
 
-func aborted(t testing.TB, s *Store, w participant.Work, code pb.Reason_Code) participant.Vote {
+func mustAbort(t testing.TB, s *Store, w participant.Work, code pb.Reason_Code) participant.Vote {
 	t.Helper()
 	v := vote(t, s, w)
 	if v.Kind != pb.Vote_VOTE_ABORTED || v.Code != code {
@@ -103,30 +103,30 @@ func aborted(t testing.TB, s *Store, w participant.Work, code pb.Reason_Code) pa
 
 func commit(t testing.TB, s *Store, w participant.Work) {
 	t.Helper()
-	if got, err := s.Commit(soon(t), w.Ref); err != nil || got != participant.Done {
+	if got, err := s.Commit(testContext(t), w.Ref); err != nil || got != participant.Done {
 		t.Fatalf("commit %s: %v, %v", w.ID, got, err)
 	}
 }
 
 func rollback(t testing.TB, s *Store, w participant.Work) {
 	t.Helper()
-	if got, err := s.Rollback(soon(t), w.Ref); err != nil || got != participant.Done {
+	if got, err := s.Rollback(testContext(t), w.Ref); err != nil || got != participant.Done {
 		t.Fatalf("rollback %s: %v, %v", w.ID, got, err)
 	}
 }
 
-// run commits a one-branch transaction.
+// runTx commits a one-branch transaction.
 func runTx(t testing.TB, s *Store, w participant.Work) participant.Vote {
 	t.Helper()
-	v := prepared(t, s, w)
+	v := mustPrepare(t, s, w)
 	commit(t, s, w)
 	return v
 }
 
-// value is the committed value as JSON; empty if there is none.
+// value returns the committed value as JSON, or "" if there is none.
 func value(t testing.TB, s *Store, key string) string {
 	t.Helper()
-	r, err := s.Read(soon(t), &pb.ReadRequest{Keys: []string{key}, Stale: true})
+	r, err := s.Read(testContext(t), &pb.ReadRequest{Keys: []string{key}, Stale: true})
 	if err != nil {
 		t.Fatalf("read %q: %v", key, err)
 	}
@@ -144,7 +144,7 @@ func number(t testing.TB, item *pb.KeyValue) int64 {
 	}
 	n, ok := v.Number()
 	if !ok {
-		t.Fatalf("%s is no integer", item.GetValueJson())
+		t.Fatalf("%s is not an integer", item.GetValueJson())
 	}
 	return n
 }
@@ -154,26 +154,26 @@ func eventually(t testing.TB, what string, f func() bool) {
 	t.Helper()
 	for end := time.Now().Add(2 * time.Minute); !f(); {
 		if time.Now().After(end) {
-			t.Fatalf("never: %s", what)
+			t.Fatalf("timed out waiting for: %s", what)
 		}
 		time.Sleep(200 * time.Microsecond)
 	}
 }
 
-// waiting is how many branches wait for key.
-func (s *Store) waiting(key string) int {
-	s.locks.mu.Lock()
-	defer s.locks.mu.Unlock()
-	if l := s.locks.keys[key]; l != nil {
+// queued returns the number of branches waiting for key.
+func (t *LockTable) queued(key string) int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if l := t.keys[key]; l != nil {
 		return len(l.queue)
 	}
 	return 0
 }
 
-func (s *Store) readsWaiting(key string) int {
-	s.locks.mu.Lock()
-	defer s.locks.mu.Unlock()
-	if l := s.locks.keys[key]; l != nil {
+func (t *LockTable) readsWaiting(key string) int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if l := t.keys[key]; l != nil {
 		return len(l.reads)
 	}
 	return 0

@@ -16,31 +16,26 @@ import (
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
-// Limits of what a branch may make of the store.
+// Limits of a branch.
 const (
-	// MaxStoredBytes is the largest value in the store, by kvop.Value.Size. A
-	// list grows by appending, and every append writes all of it.
+	// MaxStoredBytes limits a value's kvop.Value.Size, because every append rewrites the whole list.
 	MaxStoredBytes = 256 << 10
-	// maxJSONBytes is more than the largest value has as JSON: a byte has at most six.
+	// maxJSONBytes limits a value's JSON encoding, in which one byte needs at most six.
 	maxJSONBytes = 8 * MaxStoredBytes
-	// MaxBranchKeys is how many keys one branch may touch; every one is a lock.
+	// MaxBranchKeys limits the keys that a branch locks.
 	MaxBranchKeys = 4096
-	// MaxBranchBytes is how much one branch may write, all keys and values together.
+	// MaxBranchBytes limits the total size of the keys and values that a branch writes.
 	MaxBranchBytes = 4 << 20
 )
 
-// errTxEnded: a handler kept its Tx for later, when nothing would come of it.
-var errTxEnded = errors.New("kv: the branch's handler has returned, its Tx has ended")
+var errTxEnded = errors.New("kv: Tx used after its Handler returned")
 
-// Handler is the work of one branch. It runs once for a Prepare, under locks
-// that are taken as it touches keys and held until the decision. What it
-// changes through tx becomes visible if the transaction commits, and not
-// before. The result, at most 64 KiB, comes back with the answer.
+// Handler executes one branch during Prepare. Keys are locked on first use and stay locked until the decision.
+// Changes made through tx become visible only when the transaction commits. The result, at most 64 KiB, is
+// returned to the client. A Handler must have no effects outside tx, because they cannot be rolled back.
 //
-// An error undoes everything. Abort (and every error of tx) makes the vote
-// ABORTED with its reason, participant.Transient asks the runtime to try again,
-// anything else votes ABORTED(FAILED). A handler has no other effects than
-// those through tx: nothing would undo them.
+// An error discards all changes. An error from Abort or from tx votes ABORTED with its reason, a
+// participant.Transient error is retried, and any other error votes ABORTED(FAILED).
 type Handler func(tx *Tx, payload []byte) (result []byte, err error)
 
 // AbortError is the error of a Handler that votes ABORTED.
@@ -51,16 +46,14 @@ type AbortError struct {
 
 func (e *AbortError) Error() string { return e.Code.String() + ": " + e.Message }
 
-// Abort makes the error for a condition that does not hold: the vote is
-// ABORTED(CONDITION) with this message, of which 512 bytes are kept.
+// Abort returns an error that votes ABORTED(CONDITION). The message is truncated to 512 bytes.
 func Abort(format string, args ...any) error {
 	return &AbortError{Code: pb.Reason_CONDITION, Message: fmt.Sprintf(format, args...)}
 }
 
-// Tx is the view that a branch has of the store: committed values and its own
-// changes. It is for the one goroutine of its Handler, until that returns.
-// After the first error every method returns that error, and the vote is
-// ABORTED whatever the handler makes of it.
+// Tx is a branch's view of the store: committed values plus its own changes. It is valid until the Handler
+// returns and is not safe for concurrent use. The first error is sticky: all later calls return it, and the
+// branch fails even if the Handler ignores it.
 type Tx struct {
 	ctx   context.Context
 	store *Store
@@ -70,19 +63,18 @@ type Tx struct {
 	err   error
 }
 
-// cell is one key as the branch sees it; no value: it does not exist.
+// cell is the branch's copy of one key. A zero value means that the key does not exist.
 type cell struct {
 	value kvop.Value
-	known bool     // value was read or written
-	mode  LockMode // how it is locked
+	known bool // value was read or written
+	mode  LockMode
 	dirty bool
 }
 
-// Context ends with the prepare budget.
+// Context returns a context that ends with the prepare budget.
 func (tx *Tx) Context() context.Context { return tx.ctx }
 
-// Lock locks keys for writing, in sorted order and ahead of their use. That is
-// never needed, but a branch that knows its keys meets fewer conflicts so.
+// Lock locks keys exclusively, in sorted order. It is optional, but locking early reduces conflicts.
 func (tx *Tx) Lock(keys ...string) error {
 	modes := make(map[string]LockMode, len(keys))
 	for _, key := range keys {
@@ -91,7 +83,7 @@ func (tx *Tx) Lock(keys ...string) error {
 	return tx.lock(modes)
 }
 
-// lock takes locks in sorted order.
+// lock acquires locks in key order.
 func (tx *Tx) lock(modes map[string]LockMode) error {
 	if tx.err != nil {
 		return tx.err
@@ -116,7 +108,7 @@ func (tx *Tx) lock(modes map[string]LockMode) error {
 	return nil
 }
 
-// cell locks a key. Its value may not be known.
+// cell locks key and returns its cell without loading the value.
 func (tx *Tx) cell(key string, m LockMode) (*cell, error) {
 	if c := tx.cells[key]; c != nil && c.mode >= m && tx.err == nil {
 		return c, nil
@@ -127,8 +119,7 @@ func (tx *Tx) cell(key string, m LockMode) (*cell, error) {
 	return tx.cells[key], nil
 }
 
-// read locks a key and reads its value. The transactions that wrote it before have
-// synced (I1), so a read under the lock has the committed value.
+// read locks key and loads its value, which is durable because earlier writers sync before they unlock (I1).
 func (tx *Tx) read(key string, m LockMode) (*cell, error) {
 	c, err := tx.cell(key, m)
 	if err != nil || c.known {
@@ -145,7 +136,7 @@ func (tx *Tx) read(key string, m LockMode) (*cell, error) {
 	return c, nil
 }
 
-// Get is the value of key; false if it does not exist.
+// Get returns the value of key and whether it exists.
 func (tx *Tx) Get(key string) (kvop.Value, bool, error) {
 	c, err := tx.read(key, Shared)
 	if err != nil {
@@ -175,14 +166,14 @@ func (tx *Tx) Delete(key string) error {
 	return tx.set(c, key, kvop.Value{})
 }
 
-// Append adds elements to the list at key; one that does not exist is made.
+// Append appends elements to the list at key, creating the list if necessary.
 func (tx *Tx) Append(key string, elements ...kvop.Value) error {
 	c, err := tx.read(key, Exclusive)
 	if err != nil {
 		return err
 	}
 	if t := c.value.Type(); t != 0 && t != kvop.List {
-		return tx.fail(Abort("append to key %s: found %s, which is no list", quoteKey(key), describe(c.value)))
+		return tx.fail(Abort("append to key %s: found %s, which is not a list", quoteKey(key), describe(c.value)))
 	}
 	v := c.value.With(elements...)
 	if err := kvop.CheckValue("the list at key "+quoteKey(key), v, MaxStoredBytes); err != nil {
@@ -191,9 +182,8 @@ func (tx *Tx) Append(key string, elements ...kvop.Value) error {
 	return tx.set(c, key, v)
 }
 
-// Add adds delta to the integer at key, 0 if it does not exist, and returns
-// the sum. A sum below min or above max (nil: no bound), an overflow and a value that is no
-// integer abort.
+// Add adds delta to the integer at key (0 if missing) and returns the sum. It aborts the branch if the value is
+// not an integer, or if the sum overflows or is outside [min, max]. A nil bound is not checked.
 func (tx *Tx) Add(key string, delta int64, min, max *int64) (int64, error) {
 	c, err := tx.read(key, Exclusive)
 	if err != nil {
@@ -201,7 +191,7 @@ func (tx *Tx) Add(key string, delta int64, min, max *int64) (int64, error) {
 	}
 	n, ok := c.value.Number()
 	if !ok && c.value.Type() != 0 {
-		return 0, tx.fail(Abort("add to key %s: found %s, which is no integer", quoteKey(key), describe(c.value)))
+		return 0, tx.fail(Abort("add to key %s: found %s, which is not an integer", quoteKey(key), describe(c.value)))
 	}
 	if delta > 0 && n > math.MaxInt64-delta || delta < 0 && n < math.MinInt64-delta {
 		return 0, tx.fail(Abort("add to key %s: found %d, adding %d overflows 64 bits", quoteKey(key), n, delta))
@@ -235,7 +225,7 @@ func (tx *Tx) fail(err error) error {
 	return tx.err
 }
 
-// redo are the changes, in the order of the keys.
+// redo returns the branch's changes in key order.
 func (tx *Tx) redo() []effect {
 	var redo []effect
 	for _, key := range slices.Sorted(maps.Keys(tx.cells)) {
@@ -250,8 +240,8 @@ func (tx *Tx) redo() []effect {
 	return redo
 }
 
-// voteOn is the vote that err means, or an error for the runtime.
-func voteOn(err error) (participant.Vote, error) {
+// voteForError converts a Handler's error to an ABORTED vote. It passes on transient errors and store failures.
+func voteForError(err error) (participant.Vote, error) {
 	var (
 		abort    *AbortError
 		conflict *conflictError
@@ -274,7 +264,7 @@ func voteOn(err error) (participant.Vote, error) {
 
 func quoteKey(key string) string { return strictjson.Clip(strconv.Quote(key)) }
 
-// describe is a value in a message.
+// describe formats v for an error message.
 func describe(v kvop.Value) string {
 	if v.Type() == 0 {
 		return "nothing"

@@ -7,18 +7,17 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// write is one durable change, made in a batch with others.
+// write is one queued Update.
 type write struct {
 	apply  func(*Tx) error
 	synced func()
 	err    error
-	result chan error // gets the result once
+	result chan error
 }
 
-// Update makes one change durable, in a batch with others. apply decides, then
-// writes (I2): an error that is not final means that it has written nothing. It reads
-// what was there before it. synced, if it is not nil, runs in the committer after the
-// sync and before Update returns, in the order of the changes.
+// Update runs apply in the committer and returns once its writes are durable. apply sees all earlier updates,
+// and must not have written anything if it returns a non-fatal error (I2). If the update succeeds and synced is
+// not nil, the committer calls synced after the sync and before Update returns, in update order.
 func (s *Store) Update(apply func(*Tx) error, synced func()) error {
 	w := &write{apply: apply, synced: synced, result: make(chan error, 1)}
 	s.mu.Lock()
@@ -39,14 +38,12 @@ func (s *Store) signal() {
 	}
 }
 
-// run is the committer. What arrives while a batch is synced makes up the next one, so
-// a lone caller never waits for others.
+// run is the committer. Updates that arrive during a sync form the next batch; it never waits to fill one.
 func (s *Store) run() {
 	defer close(s.stopped)
 	for closed := false; !closed; {
 		<-s.wake
-		// Goroutines that can run go first: they may be about to join. Where the
-		// processor is scarce, a sync for each costs more of it than the wait.
+		// Yield so that runnable goroutines can join the batch. This is cheaper than one sync for each.
 		runtime.Gosched()
 		var batch []*write
 		s.mu.Lock()
@@ -54,14 +51,14 @@ func (s *Store) run() {
 		s.mu.Unlock()
 		err := s.Failure()
 		if err == nil {
-			err = s.check(s.syncBatch(batch))
+			err = s.failIfFatal(s.syncBatch(batch))
 		}
-		answer(batch, err)
+		complete(batch, err)
 	}
 }
 
-// answer gives every caller in a batch its result; err is that of the whole batch.
-func answer(batch []*write, err error) {
+// complete sends each write its result. err is the error of the whole batch.
+func complete(batch []*write, err error) {
 	for _, w := range batch {
 		switch {
 		case err != nil:
@@ -73,10 +70,10 @@ func answer(batch []*write, err error) {
 	}
 }
 
-// syncBatch applies a batch and makes it durable. An error is final (P15).
+// syncBatch applies a batch and makes it durable. An error is fatal (P15).
 func (s *Store) syncBatch(batch []*write) error {
 	b := s.db.NewIndexedBatch()
-	defer func() { _ = b.Close() }() // its only error is that it was closed
+	defer func() { _ = b.Close() }() // fails only if already closed
 	tx := &Tx{store: s, reader: b, batch: b}
 	for _, w := range batch {
 		if w.err = w.apply(tx); IsFatal(w.err) {
@@ -86,20 +83,20 @@ func (s *Store) syncBatch(batch []*write) error {
 	if b.Empty() {
 		return nil
 	}
-	began := time.Now()
+	start := time.Now()
 	err := s.options.Sync(func() error { return s.apply(b) })
 	if err != nil {
 		return &WriteError{File: s.dir, Err: err}
 	}
 	if o := s.options.SyncSeconds; o != nil {
-		o.Observe(time.Since(began).Seconds())
+		o.Observe(time.Since(start).Seconds())
 	}
 	s.writes.Add(uint64(len(batch)))
 	s.syncs.Add(1)
 	return nil
 }
 
-// apply writes and syncs a batch. Pebble tells errors of the log to its logger only.
+// apply writes and syncs a batch. Pebble reports errors of its log only to the logger.
 func (s *Store) apply(b *pebble.Batch) error {
 	if err := s.db.Apply(b, pebble.Sync); err != nil {
 		return err

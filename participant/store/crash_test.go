@@ -17,22 +17,22 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 )
 
-// TestPowerLoss copies what would be left of the disk if the power failed at one of many
-// moments, with some of what was not synced. What was answered is in the copy.
+// TestPowerLoss clones the disk at random writes, keeping part of the unsynced data. Every clone must contain
+// all acknowledged updates.
 func TestPowerLoss(t *testing.T) {
 	type state struct {
 		disk          *vfs.MemFS
-		before, after string // without the batch at work and with it
+		before, after string // contents without and with the batch in flight
 		op            errorfs.Op
 	}
 	var (
-		mu            sync.Mutex // guards what follows
+		mu            sync.Mutex // guards the variables below
 		before, after string
 		states        []state
-		moments       = rand.New(rand.NewPCG(3, 4)) // when power is lost, and how much with it
+		moments       = rand.New(rand.NewPCG(3, 4)) // picks the crash points and the amount lost
 		armed         bool
 	)
-	disk := diskOf(t, vfs.NewCrashableMem())
+	disk := initDisk(t, vfs.NewCrashableMem())
 	watched := errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		mu.Lock()
 		defer mu.Unlock()
@@ -42,7 +42,7 @@ func TestPowerLoss(t *testing.T) {
 		}
 		return nil
 	}))
-	s := opened(t, testOptions(watched))
+	s := mustOpen(t, testOptions(watched))
 	random := rand.New(rand.NewPCG(1, 2))
 	model := map[string]string{}
 	for n := range 150 {
@@ -74,7 +74,7 @@ func TestPowerLoss(t *testing.T) {
 	kinds := map[errorfs.OpKind]int{}
 	for _, c := range states {
 		kinds[c.op.Kind]++
-		for crash := range 2 { // the second one comes just after the restart
+		for crash := range 2 { // the second crash directly follows the restart
 			s, err := Open(dir, testOptions(c.disk))
 			if err != nil {
 				t.Fatalf("%s %s: %v", c.op.Path, opName(c.op), err)
@@ -83,7 +83,7 @@ func TestPowerLoss(t *testing.T) {
 				t.Fatalf("%s %s, crash %d: %.300s, want %.300s or %.300s", c.op.Path, opName(c.op), crash, got, c.before, c.after)
 			}
 			next := c.disk.CrashClone(vfs.CrashCloneCfg{})
-			closed(t, s)
+			mustClose(t, s)
 			c.disk = next
 		}
 	}
@@ -97,13 +97,13 @@ func TestPowerLoss(t *testing.T) {
 
 func opName(op errorfs.Op) string { return fmt.Sprintf("operation %d at %d", op.Kind, op.Offset) }
 
-// TestFailedWriteIsFinal fails each change of the disk in turn, those of Pebble's own
-// goroutines too: the process ends, and what was answered is there after a restart (P15).
+// TestFailedWriteIsFinal fails each disk write in turn, including Pebble's background writes. The failure must
+// be fatal, and all acknowledged updates must survive the restart (P15).
 func TestFailedWriteIsFinal(t *testing.T) {
 	broken := errors.New("the disk is broken")
 	record := func(n int) string { return fmt.Sprintf("k%02d=%s", n, strings.Repeat("v", 1000)) }
 	for n := int32(0); ; n++ {
-		disk := diskOf(t, vfs.NewCrashableMem())
+		disk := initDisk(t, vfs.NewCrashableMem())
 		inject := errorfs.OnIndex(-1)
 		fatal, done := make(chan error), make(chan error)
 		o := testOptions(errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
@@ -118,13 +118,13 @@ func TestFailedWriteIsFinal(t *testing.T) {
 			t.Fatal(err)
 		}
 		inject.Store(n)
-		var answered atomic.Int32
+		var acked atomic.Int32
 		go func() {
 			for i := range 40 {
 				if put(s, record(i)) != nil {
 					return
 				}
-				answered.Add(1)
+				acked.Add(1)
 			}
 			done <- s.Close()
 		}()
@@ -139,38 +139,38 @@ func TestFailedWriteIsFinal(t *testing.T) {
 			}
 			return
 		}
-		again := opened(t, testOptions(disk.CrashClone(vfs.CrashCloneCfg{})))
+		again := mustOpen(t, testOptions(disk.CrashClone(vfs.CrashCloneCfg{})))
 		got := contents(t, again)
-		for i := range int(answered.Load()) {
+		for i := range int(acked.Load()) {
 			if !strings.Contains(got, record(i)) {
 				t.Errorf("write %d: change %d is lost", n, i)
 			}
 		}
-		closed(t, again)
+		mustClose(t, again)
 	}
 }
 
-// damaged is the disk of a store that was killed, and what it held.
-func damaged(t *testing.T) (*vfs.MemFS, string) {
+// killedStore returns the disk of a store that was killed, and the store's contents.
+func killedStore(t *testing.T) (*vfs.MemFS, string) {
 	t.Helper()
-	disk := diskOf(t, vfs.NewCrashableMem())
-	s := opened(t, testOptions(disk))
+	disk := initDisk(t, vfs.NewCrashableMem())
+	s := mustOpen(t, testOptions(disk))
 	for i := range 30 {
 		mustPut(t, s, fmt.Sprintf("k%d=%s", i%10, strings.Repeat("v", 1000+i)))
 	}
 	return disk.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))}), contents(t, s)
 }
 
-// copyWith copies a disk. change gets each file of the store; nil removes it.
+// copyWith copies disk, passing each file through change. If change returns nil, the file is omitted.
 func copyWith(t *testing.T, disk *vfs.MemFS, change func(name string, b []byte) []byte) *vfs.MemFS {
 	t.Helper()
-	copied := diskOf(t, vfs.NewMem())
+	copied := initDisk(t, vfs.NewMem())
 	list, err := disk.List(dir)
 	if err = errors.Join(err, copied.MkdirAll(dir, 0o700)); err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range list {
-		if b := change(name, contentOf(t, disk, name)); b != nil {
+		if b := change(name, readFile(t, disk, name)); b != nil {
 			f, err := copied.Create(dir+"/"+name, vfs.WriteCategoryUnspecified)
 			if err == nil {
 				_, err = f.Write(b)
@@ -183,7 +183,7 @@ func copyWith(t *testing.T, disk *vfs.MemFS, change func(name string, b []byte) 
 	return copied
 }
 
-func contentOf(t *testing.T, disk *vfs.MemFS, name string) []byte {
+func readFile(t *testing.T, disk *vfs.MemFS, name string) []byte {
 	t.Helper()
 	f, err := disk.Open(dir + "/" + name)
 	if err != nil {
@@ -196,7 +196,7 @@ func contentOf(t *testing.T, disk *vfs.MemFS, name string) []byte {
 	return b
 }
 
-// isHarmless opens a damaged store: that fails with a CorruptError, or all is there.
+// isHarmless reports whether a damaged store opens. It must either have all its records or return a CorruptError.
 func isHarmless(t *testing.T, disk *vfs.MemFS, want, what string) bool {
 	t.Helper()
 	s, err := Open(dir, testOptions(disk))
@@ -214,16 +214,15 @@ func isHarmless(t *testing.T, disk *vfs.MemFS, want, what string) bool {
 	return true
 }
 
-// TestEveryFlippedBitIsNoticedOrHarmless flips bits all over the files.
 func TestEveryFlippedBitIsNoticedOrHarmless(t *testing.T) {
-	disk, want := damaged(t)
+	disk, want := killedStore(t)
 	list, err := disk.List(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range list {
-		used := len(bytes.TrimRight(contentOf(t, disk, name), "\x00"))
-		noticed := 0
+		used := len(bytes.TrimRight(readFile(t, disk, name), "\x00"))
+		detected := 0
 		for at := 0; at < used; at += 1 + used/60 {
 			copied := copyWith(t, disk, func(other string, b []byte) []byte {
 				if other == name {
@@ -232,24 +231,23 @@ func TestEveryFlippedBitIsNoticedOrHarmless(t *testing.T) {
 				return b
 			})
 			if !isHarmless(t, copied, want, fmt.Sprintf("%s, bit %d of byte %d", name, at%8, at)) {
-				noticed++
+				detected++
 			}
 		}
-		t.Logf("%s: %d bytes, %d flips noticed", name, used, noticed)
+		t.Logf("%s: %d bytes, %d flips detected", name, used, detected)
 	}
 }
 
-// TestTruncatedFile: a file that was cut short or is missing ends the process with an
-// error, where anything is lost with it (P15).
+// Open fails if a truncated or missing file would lose data (P15).
 func TestTruncatedFile(t *testing.T) {
-	disk, want := damaged(t)
+	disk, want := killedStore(t)
 	list, err := disk.List(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
-	noticed := map[string]int{} // by kind of file; some are obsolete
+	detected := map[string]int{} // by kind of file; some are obsolete
 	for _, name := range list {
-		used := len(bytes.TrimRight(contentOf(t, disk, name), "\x00"))
+		used := len(bytes.TrimRight(readFile(t, disk, name), "\x00"))
 		for _, size := range []int{-1, 0, used / 2, used - 1} {
 			harmless := isHarmless(t, copyWith(t, disk, func(other string, b []byte) []byte {
 				switch {
@@ -261,11 +259,11 @@ func TestTruncatedFile(t *testing.T) {
 				return b[:size]
 			}), want, fmt.Sprintf("%s with %d bytes", name, size))
 			if !harmless {
-				noticed[strings.Trim(name, "0123456789")]++
+				detected[strings.Trim(name, "0123456789")]++
 			}
 		}
 	}
-	if noticed[".log"] == 0 || noticed[".sst"] == 0 || noticed["MANIFEST-"] < 4 {
-		t.Errorf("noticed: %v", noticed)
+	if detected[".log"] == 0 || detected[".sst"] == 0 || detected["MANIFEST-"] < 4 {
+		t.Errorf("detected: %v", detected)
 	}
 }

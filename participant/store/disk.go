@@ -15,32 +15,29 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// disk is the file system below Pebble. The first write, sync or other change that fails
-// is final (P15): Pebble would try some of them again.
+// disk wraps Pebble's file system. It makes the first failed write fatal (P15), where Pebble might retry.
 //
-// Pebble takes a log or a manifest whose end is missing for one whose last write was
-// interrupted by a crash, and opens without that end: a vote that was answered could be
-// lost. So disk keeps a note of each log and manifest in the file SYNCED: how many bytes
-// were synced, and their checksum. Open compares them. A note is written after the sync
-// and not synced itself: after a power loss it may be older than the file, never newer.
+// It also detects truncation. Pebble treats a log or manifest with a missing end as a write torn by a crash and
+// opens without it, which could lose a vote that was already sent. So the file SYNCED holds a mark for each log
+// and manifest: its synced length and checksum, which Open verifies. A mark is written after the sync and is
+// not synced itself, so after a power loss it may be older than its file, but never newer.
 type disk struct {
 	vfs.FS
 	failed func(path string, err error)
-	notes  vfs.File
+	marks  vfs.File
 
 	mu    sync.Mutex // guards names
-	names []string   // the file that each note is about; empty: the place is free
+	names []string   // file name for each slot of SYNCED; empty if the slot is free
 }
 
 const (
-	notesName = "SYNCED"
-	noteBytes = 64
-	// zeroBytes are written ahead of a log, so that most syncs write over blocks that
-	// the file has already, which costs the file system no transaction of its own.
+	marksName = "SYNCED"
+	markBytes = 64 // length (8), checksum (4), padded file name (48), checksum of the mark (4)
+	// zeroBytes are written ahead of a log. Syncing allocated blocks needs no file system journal commit.
 	zeroBytes = 256 << 10
 )
 
-// Pebble's names for what writes the files that have a note.
+// Pebble's write categories for the files that get a mark.
 const (
 	logCategory      vfs.DiskWriteCategory = "pebble-wal"
 	manifestCategory vfs.DiskWriteCategory = "pebble-manifest"
@@ -48,8 +45,8 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// check returns err, and tells of one that is final.
-func (d *disk) check(path string, err error) error {
+// failIfFatal returns err, and stops the store unless err is nil or os.ErrNotExist.
+func (d *disk) failIfFatal(path string, err error) error {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		d.failed(path, err)
 	}
@@ -58,42 +55,42 @@ func (d *disk) check(path string, err error) error {
 
 func (d *disk) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := d.FS.Create(name, category)
-	if err == nil && category == manifestCategory { // Pebble writes and syncs it before it syncs the directory
+	if err == nil && category == manifestCategory { // the directory entry must be durable before the first mark
 		err = d.syncDir(d.PathDir(name))
 	}
-	return d.wrap(f, name, category, 0), d.check(name, err)
+	return d.wrap(f, name, category, 0), d.failIfFatal(name, err)
 }
 
 func (d *disk) OpenDir(name string) (vfs.File, error) {
 	f, err := d.FS.OpenDir(name)
-	return d.wrap(f, name, vfs.WriteCategoryUnspecified, 0), d.check(name, err)
+	return d.wrap(f, name, vfs.WriteCategoryUnspecified, 0), d.failIfFatal(name, err)
 }
 
-// ReuseForWrite makes a new log of an old one.
+// ReuseForWrite recycles an old log file.
 func (d *disk) ReuseForWrite(oldName, newName string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	info, err := d.Stat(oldName)
-	if err = errors.Join(err, d.dropNote(oldName)); d.check(oldName, err) != nil {
+	if err = errors.Join(err, d.dropMark(oldName)); d.failIfFatal(oldName, err) != nil {
 		return nil, err
 	}
 	f, err := d.FS.ReuseForWrite(oldName, newName, category)
-	return d.wrap(f, newName, category, info.Size()), d.check(newName, err)
+	return d.wrap(f, newName, category, info.Size()), d.failIfFatal(newName, err)
 }
 
 func (d *disk) Remove(name string) error {
-	if err := d.dropNote(name); err != nil {
-		return d.check(name, err)
+	if err := d.dropMark(name); err != nil {
+		return d.failIfFatal(name, err)
 	}
-	return d.check(name, d.FS.Remove(name))
+	return d.failIfFatal(name, d.FS.Remove(name))
 }
 
 func (d *disk) Rename(oldName, newName string) error {
-	return d.check(newName, d.FS.Rename(oldName, newName))
+	return d.failIfFatal(newName, d.FS.Rename(oldName, newName))
 }
 
 func (d *disk) wrap(f vfs.File, path string, category vfs.DiskWriteCategory, size int64) vfs.File {
-	wrapped := &file{File: f, disk: d, path: path, note: -1, isLog: category == logCategory, size: size}
+	wrapped := &file{File: f, disk: d, path: path, slot: -1, isLog: category == logCategory, size: size}
 	if wrapped.isLog || category == manifestCategory {
-		wrapped.note = d.newNote(filepath.Base(path))
+		wrapped.slot = d.allocateSlot(filepath.Base(path))
 	}
 	return wrapped
 }
@@ -106,8 +103,8 @@ func (d *disk) syncDir(name string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// newNote finds a place for the note of a new file.
-func (d *disk) newNote(name string) int {
+// allocateSlot reserves a slot in SYNCED for a new file.
+func (d *disk) allocateSlot(name string) int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i := slices.Index(d.names, "")
@@ -119,8 +116,8 @@ func (d *disk) newNote(name string) int {
 	return i
 }
 
-// dropNote removes the note of a file that is about to go, and syncs that.
-func (d *disk) dropNote(path string) error {
+// dropMark durably clears the mark of a file that is about to be removed or recycled.
+func (d *disk) dropMark(path string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i := slices.Index(d.names, filepath.Base(path))
@@ -128,23 +125,23 @@ func (d *disk) dropNote(path string) error {
 		return nil
 	}
 	d.names[i] = ""
-	_, err := d.notes.WriteAt(make([]byte, noteBytes), int64(i*noteBytes))
-	return errors.Join(err, d.notes.SyncData())
+	_, err := d.marks.WriteAt(make([]byte, markBytes), int64(i*markBytes))
+	return errors.Join(err, d.marks.SyncData())
 }
 
-// file is written from its beginning to its end.
+// file is a sequentially written file that updates its mark after each sync.
 type file struct {
 	vfs.File
 	disk    *disk
 	path    string
-	note    int // its place; -1: it has none
+	slot    int // in SYNCED, or -1
 	isLog   bool
 	size    int64
 	written int64
-	sum     uint32 // of what was written
+	sum     uint32 // checksum of the written bytes
 }
 
-// Preallocate does nothing for a log: Write does more.
+// Preallocate does nothing for a log, which Write extends with zeros instead.
 func (f *file) Preallocate(offset, length int64) error {
 	if f.isLog {
 		return nil
@@ -155,65 +152,65 @@ func (f *file) Preallocate(offset, length int64) error {
 func (f *file) Write(b []byte) (int, error) {
 	if end := f.written + int64(len(b)); f.isLog && end > f.size {
 		zeros := make([]byte, end-f.size+zeroBytes)
-		if _, err := f.WriteAt(zeros, f.size); f.disk.check(f.path, err) != nil {
+		if _, err := f.WriteAt(zeros, f.size); f.disk.failIfFatal(f.path, err) != nil {
 			return 0, err
 		}
 		f.size += int64(len(zeros))
 	}
-	if f.note >= 0 {
+	if f.slot >= 0 {
 		f.sum = crc32.Update(f.sum, castagnoli, b)
 	}
 	n, err := f.File.Write(b)
 	f.written += int64(n)
-	return n, f.disk.check(f.path, err)
+	return n, f.disk.failIfFatal(f.path, err)
 }
 
-func (f *file) Sync() error     { return f.synced(f.File.Sync()) }
-func (f *file) SyncData() error { return f.synced(f.File.SyncData()) }
+func (f *file) Sync() error     { return f.afterSync(f.File.Sync()) }
+func (f *file) SyncData() error { return f.afterSync(f.File.SyncData()) }
 
-// synced notes a sync that has ended with err.
-func (f *file) synced(err error) error {
-	if err == nil && f.note >= 0 {
-		b := make([]byte, 0, noteBytes)
+// afterSync writes the file's mark if the sync succeeded.
+func (f *file) afterSync(err error) error {
+	if err == nil && f.slot >= 0 {
+		b := make([]byte, 0, markBytes)
 		b = binary.BigEndian.AppendUint64(b, uint64(f.written))
 		b = binary.BigEndian.AppendUint32(b, f.sum)
 		b = append(b, filepath.Base(f.path)...)
-		b = b[:noteBytes-4]
+		b = b[:markBytes-4]
 		b = binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
-		_, err = f.disk.notes.WriteAt(b, int64(f.note*noteBytes))
+		_, err = f.disk.marks.WriteAt(b, int64(f.slot*markBytes))
 	}
-	return f.disk.check(f.path, err)
+	return f.disk.failIfFatal(f.path, err)
 }
 
-// openDisk opens the notes of the store at dir and compares the files with them.
+// openDisk opens SYNCED in dir and verifies the files against their marks.
 func openDisk(fs vfs.FS, dir string, failed func(path string, err error)) (*disk, error) {
-	path := fs.PathJoin(dir, notesName)
-	notes, err := fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
+	path := fs.PathJoin(dir, marksName)
+	marks, err := fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, err
 	}
-	d := &disk{FS: fs, notes: notes, failed: failed}
-	if err := d.compareAll(dir, path); err != nil {
-		return nil, errors.Join(err, notes.Close())
+	d := &disk{FS: fs, marks: marks, failed: failed}
+	if err := d.verifyMarks(dir, path); err != nil {
+		return nil, errors.Join(err, marks.Close())
 	}
 	return d, nil
 }
 
-func (d *disk) compareAll(dir, path string) error {
-	all, err := io.ReadAll(d.notes)
+func (d *disk) verifyMarks(dir, path string) error {
+	all, err := io.ReadAll(d.marks)
 	if err != nil {
 		return err
 	}
-	for b := range slices.Chunk(all, noteBytes) {
+	for b := range slices.Chunk(all, markBytes) {
 		if len(bytes.Trim(b, "\x00")) == 0 {
 			d.names = append(d.names, "")
 			continue
 		}
-		if len(b) < noteBytes || crc32.Checksum(b[:noteBytes-4], castagnoli) != binary.BigEndian.Uint32(b[noteBytes-4:]) {
+		if len(b) < markBytes || crc32.Checksum(b[:markBytes-4], castagnoli) != binary.BigEndian.Uint32(b[markBytes-4:]) {
 			return &CorruptError{File: path, Reason: "the checksum does not match"}
 		}
-		name := string(bytes.TrimRight(b[12:noteBytes-4], "\x00"))
-		if err := d.compare(d.PathJoin(dir, name), int64(binary.BigEndian.Uint64(b)), binary.BigEndian.Uint32(b[8:])); err != nil {
+		name := string(bytes.TrimRight(b[12:markBytes-4], "\x00"))
+		if err := d.verifyFile(d.PathJoin(dir, name), int64(binary.BigEndian.Uint64(b)), binary.BigEndian.Uint32(b[8:])); err != nil {
 			return err
 		}
 		d.names = append(d.names, name)
@@ -221,8 +218,8 @@ func (d *disk) compareAll(dir, path string) error {
 	return nil
 }
 
-// compare reads what was synced of a file.
-func (d *disk) compare(path string, length int64, sum uint32) error {
+// verifyFile checks that the first length bytes of a file have the checksum sum.
+func (d *disk) verifyFile(path string, length int64, sum uint32) error {
 	f, err := d.Open(path)
 	if errors.Is(err, os.ErrNotExist) {
 		return &CorruptError{File: path, Reason: "the file is missing"}

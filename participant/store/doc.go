@@ -1,21 +1,20 @@
-// Package store keeps the data and the journal of a participant in one Pebble
-// database: what the protocol must remember of each id (Entry), what the resource
-// manager adds to it, and the resource manager's own keys and values.
+// Package store keeps a participant's data and journal in one Pebble database.
 //
-// One goroutine, the committer, applies all changes. Those that arrive while it syncs
-// share the next batch and sync (group commit). A caller is answered after the sync.
+// A Store is safe for concurrent use. One goroutine, the committer, applies all updates. Updates that arrive
+// during a sync share the next batch and sync (group commit). The first failed write or corrupt record stops
+// the store (P15); see Options.Fatal. Callers maintain two invariants:
 //
-// The first failed write or sync and the first damaged record stop the store (P15):
-// Options.Fatal is called with an error that names the file and the cause, and by
-// default ends the process. Pebble's checksums find damage. Open reads every record, and
-// compares Pebble's logs with what was synced (disk.go).
+//   - I1: View may show a batch before it is synced, so no vote or acknowledgement relies on View alone.
+//   - I2: a function passed to Update writes only after its last check, so a failed update changes nothing.
 //
-// Invariants:
+// Files:
 //
-//   - I1: View may show a batch before it is synced. A vote or an acknowledgement is
-//     never based on what only View has shown.
-//   - I2: a function given to Update decides before it writes, so that one that fails
-//     changes nothing.
-//
-// A Store may be used concurrently.
+//	store.go    Options, Open and Close
+//	commit.go   Update and the committer
+//	tx.go       reads, writes and snapshots
+//	record.go   journal records and their encoding
+//	journal.go  the ResourceManager methods that kv and tcc share
+//	meta.go     incarnation, binding and name; verification in Open
+//	disk.go     the file system wrapper that detects failed writes and truncated logs
+//	errors.go   errors and stopping the store
 package store

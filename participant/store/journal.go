@@ -7,23 +7,22 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Journal has the methods of a participant.ResourceManager that are the same
-// for each that keeps its journal in a Store.
+// Journal implements Identity, Bind, Finished and Forget of participant.ResourceManager on a Store.
 type Journal struct{ store *Store }
 
 // Journal returns the store's journal.
 func (s *Store) Journal() Journal { return Journal{s} }
 
-// Identity is what the data know of themselves.
+// Identity returns the kind, the incarnation and the durable binding.
 func (j Journal) Identity(context.Context) (participant.Identity, error) {
 	s := j.store
 	if err := s.Failure(); err != nil {
 		return participant.Identity{}, err
 	}
-	return participant.Identity{Kind: s.options.Kind, Incarnation: s.incarnation, Binding: s.Bound()}, nil
+	return participant.Identity{Kind: s.options.Kind, Incarnation: s.incarnation, Binding: s.Binding()}, nil
 }
 
-// Bind makes a new Binding durable. A floor that Forget has raised meanwhile stays.
+// Bind stores b durably. It never lowers the floor.
 func (j Journal) Bind(_ context.Context, b participant.Binding) error {
 	return j.store.bind(func(tx *Tx) (participant.Binding, error) {
 		if floor := tx.Binding().Floor; b.Floor.Less(floor) {
@@ -33,29 +32,28 @@ func (j Journal) Bind(_ context.Context, b participant.Binding) error {
 	})
 }
 
-// Finished lists up to limit finished references. It goes round the journal,
-// so that what the cluster still needs does not keep the rest from being
-// listed, and costs no memory for each; the journal holds little else.
+// Finished returns at most limit finished branches. Each call continues after the previous one and wraps
+// around, so branches that must stay do not hide the others.
 func (j Journal) Finished(_ context.Context, limit int) ([]participant.Ref, error) {
 	s := j.store
 	s.finishedMu.Lock()
 	defer s.finishedMu.Unlock()
 	var refs []participant.Ref
 	err := s.View(func(tx *Tx) error {
-		began := s.finishedAfter
-		err := tx.finished(&refs, &s.finishedAfter, "", limit)
-		if err == nil && len(refs) < limit && began != "" {
+		start := s.finishedAfter
+		err := tx.collectFinished(&refs, &s.finishedAfter, "", limit)
+		if err == nil && len(refs) < limit && start != "" {
 			s.finishedAfter = ""
-			err = tx.finished(&refs, &s.finishedAfter, began, limit)
+			err = tx.collectFinished(&refs, &s.finishedAfter, start, limit)
 		}
 		return err
 	})
 	return refs[:min(len(refs), max(limit, 0))], err
 }
 
-// finished collects the finished references of the ids above after, up to
-// upTo (empty: to the end), until there are limit. It sets after to the last id it saw.
-func (tx *Tx) finished(refs *[]participant.Ref, after *string, upTo string, limit int) error {
+// collectFinished appends the finished branches of the ids in (*after, upTo] to refs, until refs has limit
+// elements, and advances *after. An empty upTo means no upper bound.
+func (tx *Tx) collectFinished(refs *[]participant.Ref, after *string, upTo string, limit int) error {
 	return tx.scan(spaceJournal, *after+"\x00", func(id string, b []byte) (bool, error) {
 		if len(*refs) >= limit || upTo != "" && id > upTo {
 			return false, nil

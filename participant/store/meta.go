@@ -41,7 +41,7 @@ func (s *Store) verify() (isNew bool, err error) {
 	return isNew && incarnation == nil, err
 }
 
-// openMeta reads or writes whose data these are.
+// openMeta loads the incarnation and the binding, creating the incarnation if necessary, and checks the name.
 func (s *Store) openMeta(isNew bool) error {
 	tx := &Tx{store: s, reader: s.db}
 	if isNew || s.options.NewIncarnation {
@@ -67,7 +67,7 @@ func (s *Store) openMeta(isNew bool) error {
 	return s.checkName(tx)
 }
 
-// checkName makes the data those of Options.Name, unless branches of another name are prepared.
+// checkName stores Options.Name. It fails if branches were prepared under a different name.
 func (s *Store) checkName(tx *Tx) error {
 	b, err := tx.get(spaceMeta, keyName)
 	former := string(b)
@@ -103,11 +103,11 @@ func (s *Store) putMeta(key string, value []byte) error {
 // newIncarnation writes 16 random bytes in hex.
 func (s *Store) newIncarnation() error {
 	var b [16]byte
-	_, _ = rand.Read(b[:]) // never fails: it ends the process instead
+	_, _ = rand.Read(b[:]) // never returns an error
 	return s.putMeta(keyIncarnation, []byte(hex.EncodeToString(b[:])))
 }
 
-// Binding is the fence; zero until the first Bind. It is for Update only.
+// Binding returns the binding as of the current batch. It is valid only within Update.
 func (tx *Tx) Binding() participant.Binding { return tx.store.next }
 
 func (tx *Tx) putBinding(b participant.Binding) error {

@@ -6,11 +6,10 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 )
 
-// Record is what the journal keeps of one id.
+// Record is the journal record of one transaction id.
 type Record struct {
 	Entry participant.JournalEntry
-	// Tail is what the resource manager adds, in its own form.
-	Tail []byte
+	Tail  []byte // the resource manager's own state, opaque to the store
 }
 
 func codeRecord(c *codec.Coder, r *Record) {
@@ -26,14 +25,14 @@ func codeRecord(c *codec.Coder, r *Record) {
 	codec.Text(c, &r.Tail)
 }
 
-// CodeRef writes or reads r; see codec.Coder.
+// CodeRef encodes or decodes r; see codec.Coder.
 func CodeRef(c *codec.Coder, r *participant.Ref) {
 	codec.Text(c, &r.ID)
 	fsm.CodeAttempt(c, &r.Attempt)
 	c.Raw(r.Digest[:])
 }
 
-// Record reads what is remembered of id; the zero Record if nothing is.
+// Record returns the record of id, or the zero Record if there is none.
 func (tx *Tx) Record(id string) (Record, error) {
 	b, err := tx.get(spaceJournal, id)
 	if err != nil || b == nil {
@@ -49,12 +48,12 @@ func (tx *Tx) decodeRecord(id string, b []byte) (r Record, err error) {
 	return r, nil
 }
 
-// CorruptRecord is the error for a record of id that cannot be read.
+// CorruptRecord returns the CorruptError for an undecodable record of id.
 func (tx *Tx) CorruptRecord(id string, err error) error {
 	return tx.store.corrupt(spaceJournal, id, err)
 }
 
-// PutRecord stores r, or drops the id if there is nothing left to remember.
+// PutRecord stores r, or deletes the record of id if r is empty.
 func (tx *Tx) PutRecord(id string, r Record) error {
 	if r.Entry.IsZero() && len(r.Tail) == 0 {
 		return tx.delete(spaceJournal, id)
@@ -62,7 +61,7 @@ func (tx *Tx) PutRecord(id string, r Record) error {
 	return tx.put(spaceJournal, id, codec.Encode(&r, codeRecord))
 }
 
-// EachRecord calls f for every record, in the order of the ids, until it fails.
+// EachRecord calls f for every record in id order, until f returns an error.
 func (tx *Tx) EachRecord(f func(id string, r Record) error) error {
 	return tx.scan(spaceJournal, "", func(id string, b []byte) (bool, error) {
 		r, err := tx.decodeRecord(id, b)

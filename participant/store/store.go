@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -18,37 +19,27 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 )
 
-// Options of a Store.
+// Options configures a Store.
 type Options struct {
-	// Kind is what Identity says.
+	// Kind is reported by Identity.
 	Kind string
-	// Name is the participant's. Open refuses data that hold prepared branches of
-	// another name: the cluster asks for these by that name. Empty: it is not checked.
+	// Name is the participant's name. If set, Open rejects data with branches prepared under another name.
 	Name string
-	// CheckValue fails if a value of the resource manager cannot be what was written.
-	// nil: there are no values.
+	// CheckValue validates each data value in Open. If nil, the store must have no data values.
 	CheckValue func(value []byte) error
-	// Trim, if set, says what stays of a record from which finished references
-	// were dropped.
+	// Trim, if set, lets the resource manager shorten a record's Tail after Forget dropped branches from it.
 	Trim func(r Record) (Record, error)
-	// NewIncarnation gives existing data a new incarnation: for data that were
-	// restored from a backup (P14). An operator must then accept it.
+	// NewIncarnation marks data restored from a backup (P14). An operator must accept the new incarnation.
 	NewIncarnation bool
-	// Logger; nil is hclog.Default().
-	Logger hclog.Logger
-	// Fatal is called once, with the *CorruptError or *WriteError that stops the
-	// store (P15). If it returns, every later call of the store fails with that error.
-	// The default logs the error and exits with status 1.
+	Logger         hclog.Logger // if nil, hclog.Default()
+	// Fatal is called once with the *CorruptError or *WriteError that stops the store (P15). If it returns, all
+	// later calls fail with that error. The default logs the error and exits with status 1.
 	Fatal func(error)
-	// Sync, if set, makes every durable change after Open: it may delay it, or fail it
-	// before or after it is made. Its error is final, like one of the disk.
-	Sync func(sync func() error) error
-	// SyncSeconds, if set, observes every sync.
-	SyncSeconds prometheus.Observer
-	// FS, if set, is the file system.
-	FS vfs.FS
-	// MemTableBytes is how much is changed before Pebble writes a table; 0 is 4 MiB.
-	MemTableBytes uint64
+	// Sync, if set, wraps the write and sync of each batch, to delay or fail it. Its errors are fatal.
+	Sync          func(sync func() error) error
+	SyncSeconds   prometheus.Observer // if set, observes the duration of each sync
+	FS            vfs.FS              // if nil, the real file system
+	MemTableBytes uint64              // size of Pebble's memtable; if 0, 4 MiB
 }
 
 func (o Options) withDefaults() Options {
@@ -56,9 +47,8 @@ func (o Options) withDefaults() Options {
 		o.Logger = hclog.Default()
 	}
 	if o.Fatal == nil {
-		logger := o.Logger
 		o.Fatal = func(err error) {
-			logger.Error("the store cannot go on", "error", err)
+			o.Logger.Error("the store has failed", "error", err)
 			os.Exit(1)
 		}
 	}
@@ -68,16 +58,12 @@ func (o Options) withDefaults() Options {
 	if o.Sync == nil {
 		o.Sync = func(sync func() error) error { return sync() }
 	}
-	if o.FS == nil {
-		o.FS = vfs.Default
-	}
-	if o.MemTableBytes == 0 {
-		o.MemTableBytes = 4 << 20
-	}
+	o.FS = cmp.Or(o.FS, vfs.Default)
+	o.MemTableBytes = cmp.Or(o.MemTableBytes, 4<<20)
 	return o
 }
 
-// Store is the data of one participant with their journal.
+// Store holds the data and the journal of one participant.
 type Store struct {
 	dir     string
 	options Options
@@ -85,38 +71,37 @@ type Store struct {
 	lock    *pebble.Lock
 	db      *pebble.DB
 
-	wake      chan struct{} // has an element when queue or closed has changed
+	wake      chan struct{} // signals that queue or closed has changed
 	stopped   chan struct{} // closed when the committer has ended
 	writes    atomic.Uint64
 	syncs     atomic.Uint64
 	closeOnce sync.Once
 	closeErr  error
-	// inUse is locked for reading while there is a snapshot, and for good by Close.
+	// inUse is read-locked by readers. Close write-locks it and never unlocks it.
 	inUse sync.RWMutex
 
 	failOnce sync.Once
 	failed   atomic.Pointer[error]
 
-	// next is the binding with the changes of the batch at work. The committer owns it.
+	// next is the binding as of the current batch. Only the committer uses it.
 	next participant.Binding
 
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the fields below
 	queue       []*write
 	closed      bool
 	incarnation string
-	binding     participant.Binding // that is durable
+	binding     participant.Binding // the durable binding
 
-	finishedMu    sync.Mutex // guards where the next Finished begins
-	finishedAfter string
+	finishedMu    sync.Mutex // guards finishedAfter
+	finishedAfter string     // the next Finished starts after this id
 }
 
-// Open opens the store in the directory dir, and makes it if there is none. It reads and
-// checks every record before it returns. Errors: ErrInUse; a *CorruptError, of
-// which Options.Fatal is told as well; anything the file system says.
+// Open opens or creates the store in dir and verifies every record. It can return ErrInUse, a file system
+// error, or a *CorruptError, which it also passes to Options.Fatal.
 func Open(dir string, options Options) (*Store, error) {
 	s := &Store{dir: dir, options: options.withDefaults(), wake: make(chan struct{}, 1), stopped: make(chan struct{})}
 	if err := s.open(); err != nil {
-		return nil, s.check(errors.Join(fmt.Errorf("open %s: %w", dir, err), s.closeFiles()))
+		return nil, s.failIfFatal(errors.Join(fmt.Errorf("open %s: %w", dir, err), s.closeFiles()))
 	}
 	go s.run()
 	return s, nil
@@ -134,7 +119,7 @@ func (s *Store) open() error {
 	if s.lock, err = pebble.LockDirectory(s.dir, fs); err != nil {
 		return fmt.Errorf("%w (%w)", ErrInUse, err)
 	}
-	if s.disk, err = openDisk(fs, s.dir, func(path string, err error) { _ = s.check(&WriteError{File: path, Err: err}) }); err != nil {
+	if s.disk, err = openDisk(fs, s.dir, func(path string, err error) { _ = s.failIfFatal(&WriteError{File: path, Err: err}) }); err != nil {
 		return err
 	}
 	if err := s.openPebble(); err != nil {
@@ -154,36 +139,35 @@ func (s *Store) openPebble() (err error) {
 		FS: s.disk, Lock: s.lock, Logger: logger{s}, Cache: cache, MemTableSize: s.options.MemTableBytes, MaxManifestFileSize: 1 << 20,
 		FormatMajorVersion: pebble.FormatNewest,
 		EventListener: &pebble.EventListener{
-			BackgroundError: func(err error) { _ = s.check(&WriteError{File: s.dir, Err: err}) },
+			BackgroundError: func(err error) { _ = s.failIfFatal(&WriteError{File: s.dir, Err: err}) },
 			DataCorruption: func(i pebble.DataCorruptionInfo) {
-				_ = s.check(&CorruptError{File: i.Path, Reason: i.Details.Error()})
+				_ = s.failIfFatal(&CorruptError{File: i.Path, Reason: i.Details.Error()})
 			},
 		},
 	}
-	// Fewer tables, and one block of index for each, make reads cheaper.
+	// Fewer tables, each with a single index block, make reads cheaper.
 	o.L0CompactionThreshold, o.Levels[0].IndexBlockSize = 2, 1<<20
-	// Compression costs more than the little that it saves here.
+	// Compression costs more than it saves here.
 	o.Levels[0].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
 	o.Levels[0].FilterPolicy = bloom.FilterPolicy(10) // most ids that are looked up are new
 	s.db, err = pebble.Open(s.dir, o)
 	var errno syscall.Errno
-	if err == nil || errors.As(err, &errno) && errno != syscall.ENOENT { // such as no permission, or no room
+	if err == nil || errors.As(err, &errno) && errno != syscall.ENOENT { // not corruption, but for example EACCES or ENOSPC
 		return err
 	}
-	return s.damage(err)
+	return s.readError(err)
 }
 
-// Path is the store's directory.
+// Path returns the store's directory.
 func (s *Store) Path() string { return s.dir }
 
-// Writes are the durable changes since Open; Syncs are the batches
-// that made them durable. Their quotient is what group commit saves.
+// Writes returns the number of updates in the batches synced since Open.
 func (s *Store) Writes() uint64 { return s.writes.Load() }
 
-// Syncs is how many batches were synced since Open.
+// Syncs returns the number of batches synced since Open.
 func (s *Store) Syncs() uint64 { return s.syncs.Load() }
 
-// Bytes is the size of the store on the disk; 0 once it is closed.
+// Bytes returns the size of the store on disk, or 0 after Close.
 func (s *Store) Bytes() int64 {
 	if !s.inUse.TryRLock() {
 		return 0
@@ -192,7 +176,22 @@ func (s *Store) Bytes() int64 {
 	return int64(s.db.Metrics().DiskSpaceUsage())
 }
 
-// bind makes a change durable together with the binding that it returns.
+// Collectors returns Writes, Syncs and Bytes as metrics of the given subsystem.
+func (s *Store) Collectors(subsystem string) []prometheus.Collector {
+	opts := func(name, help string) prometheus.CounterOpts {
+		return prometheus.CounterOpts{Namespace: "concordat", Subsystem: subsystem, Name: name, Help: help}
+	}
+	return []prometheus.Collector{
+		prometheus.NewCounterFunc(opts("writes_total", "Durable updates of the store, such as votes and acknowledgements."),
+			func() float64 { return float64(s.Writes()) }),
+		prometheus.NewCounterFunc(opts("syncs_total", "Disk syncs of the store; each covers a batch of updates."),
+			func() float64 { return float64(s.Syncs()) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts("file_bytes", "Size of the store on disk.")),
+			func() float64 { return float64(s.Bytes()) }),
+	}
+}
+
+// bind runs change as an update and stores the binding that it returns in the same batch.
 func (s *Store) bind(change func(*Tx) (participant.Binding, error)) error {
 	var b participant.Binding
 	return s.Update(func(tx *Tx) (err error) {
@@ -207,14 +206,14 @@ func (s *Store) bind(change func(*Tx) (participant.Binding, error)) error {
 	})
 }
 
-// Bound is the binding that is durable.
-func (s *Store) Bound() participant.Binding {
+// Binding returns the durable binding.
+func (s *Store) Binding() participant.Binding {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.binding
 }
 
-// Close makes durable what is queued and closes the store.
+// Close syncs the queued updates, waits for open snapshots and closes the store.
 func (s *Store) Close() error {
 	s.closeOnce.Do(func() {
 		s.mu.Lock()
@@ -235,7 +234,7 @@ func (s *Store) closeFiles() (err error) {
 		err = s.db.Close()
 	}
 	if s.disk != nil {
-		err = errors.Join(err, s.disk.notes.Close())
+		err = errors.Join(err, s.disk.marks.Close())
 	}
 	if s.lock != nil {
 		err = errors.Join(err, s.lock.Close())

@@ -12,7 +12,7 @@ import (
 
 const dir = "/data/store"
 
-// testOptions are for a store that may hold anything.
+// testOptions returns options that accept any value.
 func testOptions(fs vfs.FS) Options {
 	return Options{
 		Kind: "test", FS: fs, MemTableBytes: 16 << 10, Logger: hclog.NewNullLogger(), Fatal: func(error) {},
@@ -20,8 +20,8 @@ func testOptions(fs vfs.FS) Options {
 	}
 }
 
-// diskOf makes an empty disk.
-func diskOf(t *testing.T, fs *vfs.MemFS) *vfs.MemFS {
+// initDisk creates the store's parent directory on fs.
+func initDisk(t *testing.T, fs *vfs.MemFS) *vfs.MemFS {
 	t.Helper()
 	root, err := fs.OpenDir("/")
 	if err = errors.Join(err, fs.MkdirAll("/data", 0o700)); err != nil {
@@ -33,17 +33,17 @@ func diskOf(t *testing.T, fs *vfs.MemFS) *vfs.MemFS {
 	return fs
 }
 
-func opened(t *testing.T, o Options) *Store {
+func mustOpen(t *testing.T, o Options) *Store {
 	t.Helper()
 	s, err := Open(dir, o)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = s.Close() }) // one that has failed fails to close
+	t.Cleanup(func() { _ = s.Close() }) // Close fails after a fatal error
 	return s
 }
 
-func closed(t *testing.T, s *Store) {
+func mustClose(t *testing.T, s *Store) {
 	t.Helper()
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
@@ -70,7 +70,7 @@ func mustPut(t *testing.T, s *Store, records ...string) {
 	}
 }
 
-// contents are all records, as put takes them.
+// contents returns all records in the format of put.
 func contents(t *testing.T, s *Store) string {
 	t.Helper()
 	var all []string
@@ -86,7 +86,7 @@ func contents(t *testing.T, s *Store) string {
 	return strings.Join(all, " ")
 }
 
-// gate holds syncs up.
+// gate blocks syncs until pass is closed.
 type gate struct{ reached, pass chan struct{} }
 
 func newGate() *gate { return &gate{make(chan struct{}, 10), make(chan struct{})} }
@@ -97,8 +97,8 @@ func (g *gate) sync(sync func() error) error {
 	return sync()
 }
 
-// grouped starts changes that share one batch, and waits for their results.
-func grouped(t *testing.T, s *Store, g *gate, changes ...func(*Tx) error) (results []error) {
+// updateInOneBatch queues changes during a blocked sync and returns their results.
+func updateInOneBatch(t *testing.T, s *Store, g *gate, changes ...func(*Tx) error) (results []error) {
 	t.Helper()
 	first := make(chan error, 1)
 	go func() { first <- put(s, "first=1") }()
@@ -128,15 +128,14 @@ func grouped(t *testing.T, s *Store, g *gate, changes ...func(*Tx) error) (resul
 	return results
 }
 
-// TestGroupCommit: changes that arrive during a sync share the next one. They see each
-// other in their order, and one that fails leaves the others alone.
+// Updates that arrive during a sync share the next one. Each sees the earlier ones, and each fails independently.
 func TestGroupCommit(t *testing.T) {
 	g := newGate()
-	o := testOptions(diskOf(t, vfs.NewMem()))
+	o := testOptions(initDisk(t, vfs.NewMem()))
 	o.Sync = g.sync
-	s := opened(t, o)
-	failed := errors.New("this one alone")
-	results := grouped(t, s, g,
+	s := mustOpen(t, o)
+	failed := errors.New("update failed")
+	results := updateInOneBatch(t, s, g,
 		func(tx *Tx) error { return tx.PutRecord("a", Record{Tail: []byte("1")}) },
 		func(*Tx) error { return failed },
 		func(tx *Tx) error {
@@ -155,7 +154,7 @@ func TestGroupCommit(t *testing.T) {
 }
 
 func TestClosedStore(t *testing.T) {
-	s := opened(t, testOptions(diskOf(t, vfs.NewMem())))
+	s := mustOpen(t, testOptions(initDisk(t, vfs.NewMem())))
 	v, err := s.Snapshot()
 	if err != nil {
 		t.Fatal(err)
@@ -186,14 +185,14 @@ func TestClosedStore(t *testing.T) {
 }
 
 func TestStoreInUse(t *testing.T) {
-	o := testOptions(diskOf(t, vfs.NewMem()))
-	s := opened(t, o)
+	o := testOptions(initDisk(t, vfs.NewMem()))
+	s := mustOpen(t, o)
 	if _, err := Open(dir, o); !errors.Is(err, ErrInUse) {
 		t.Errorf("got %v", err)
 	}
 	mustPut(t, s, "a=1")
-	closed(t, s)
-	if got := contents(t, opened(t, o)); got != "a=1" {
+	mustClose(t, s)
+	if got := contents(t, mustOpen(t, o)); got != "a=1" {
 		t.Errorf("after Close: %s", got)
 	}
 }

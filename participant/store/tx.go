@@ -7,21 +7,21 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// The first byte of a key says what it is of.
+// The first byte of a stored key selects its key space.
 const (
 	spaceData    = 'd' // the resource manager's
 	spaceJournal = 'j'
 	spaceMeta    = 'm'
 )
 
-// Tx reads the store at one point in time and, in Update, changes it.
+// Tx reads the store and, within Update, writes to it.
 type Tx struct {
 	store  *Store
 	reader pebble.Reader
-	batch  *pebble.Batch // nil: only for reading
+	batch  *pebble.Batch // nil if read-only
 }
 
-// storedKey keeps the key whole, so that no two run together (P16).
+// storedKey prefixes key with its space. It never shortens the key, so keys cannot collide (P16).
 func storedKey(space byte, key string) []byte {
 	return append(append(make([]byte, 0, 1+len(key)), space), key...)
 }
@@ -29,14 +29,13 @@ func storedKey(space byte, key string) []byte {
 // Get returns the value of a key; nil if there is none.
 func (tx *Tx) Get(key string) ([]byte, error) { return tx.get(spaceData, key) }
 
-// Put sets the value of a key. It and Delete fail only if the store does.
+// Put sets the value of a key. Put and Delete are valid only within Update.
 func (tx *Tx) Put(key string, value []byte) error { return tx.put(spaceData, key, value) }
 
 // Delete removes a key, if it exists.
 func (tx *Tx) Delete(key string) error { return tx.delete(spaceData, key) }
 
-// Scan calls f with the keys from from on, in order, until it returns false or fails.
-// The value is valid until f returns.
+// Scan calls f for each key >= from, in order, until f returns false or an error. f must not retain value.
 func (tx *Tx) Scan(from string, f func(key string, value []byte) (more bool, err error)) error {
 	return tx.scan(spaceData, from, f)
 }
@@ -46,7 +45,7 @@ func (tx *Tx) get(space byte, key string) ([]byte, error) {
 	if errors.Is(err, pebble.ErrNotFound) {
 		return nil, nil
 	} else if err != nil {
-		return nil, tx.store.damage(err)
+		return nil, tx.store.readError(err)
 	}
 	value = append([]byte{}, value...)
 	return value, closer.Close()
@@ -63,22 +62,22 @@ func (tx *Tx) delete(space byte, key string) error {
 func (tx *Tx) scan(space byte, from string, f func(key string, value []byte) (bool, error)) (err error) {
 	i, err := tx.reader.NewIter(&pebble.IterOptions{LowerBound: storedKey(space, from), UpperBound: []byte{space + 1}})
 	if err != nil {
-		return tx.store.damage(err)
+		return tx.store.readError(err)
 	}
 	more := true
 	for ok := i.First(); ok && more && err == nil; ok = i.Next() {
 		more, err = f(string(i.Key()[1:]), i.Value())
 	}
 	if closeErr := i.Close(); err == nil && closeErr != nil {
-		return tx.store.damage(closeErr)
+		return tx.store.readError(closeErr)
 	}
 	return err
 }
 
-// damage is the error of a read that failed.
-func (s *Store) damage(err error) error { return &CorruptError{File: s.dir, Reason: err.Error()} }
+// readError converts a failed read to a CorruptError.
+func (s *Store) readError(err error) error { return &CorruptError{File: s.dir, Reason: err.Error()} }
 
-// Corrupt is the error for a value that cannot be what was written.
+// Corrupt returns the CorruptError for an invalid value of key.
 func (tx *Tx) Corrupt(key string, err error) error { return tx.store.corrupt(spaceData, key, err) }
 
 func (s *Store) corrupt(space byte, key string, err error) error {
@@ -86,7 +85,7 @@ func (s *Store) corrupt(space byte, key string, err error) error {
 	return &CorruptError{File: s.dir, Record: fmt.Sprintf("%s %q", name, key), Reason: err.Error()}
 }
 
-// Snapshot is the store at one point in time. View ends it.
+// Snapshot is a point-in-time view of the store. Release it with either View or Close.
 type Snapshot struct {
 	store  *Store
 	pebble *pebble.Snapshot
@@ -106,12 +105,12 @@ func (v *Snapshot) View(f func(*Tx) error) error {
 	if err := v.store.Failure(); err != nil {
 		return err
 	}
-	return v.store.check(f(&Tx{store: v.store, reader: v.pebble}))
+	return v.store.failIfFatal(f(&Tx{store: v.store, reader: v.pebble}))
 }
 
-// Close closes a snapshot that is not used.
+// Close releases the snapshot.
 func (v *Snapshot) Close() {
-	_ = v.pebble.Close() // its only error is that it was closed
+	_ = v.pebble.Close() // fails only if already closed
 	v.store.inUse.RUnlock()
 }
 
@@ -124,10 +123,10 @@ func (s *Store) Latest(f func(*Tx) error) error {
 		return ErrClosed
 	}
 	defer s.inUse.RUnlock()
-	return s.check(f(&Tx{store: s, reader: s.db}))
+	return s.failIfFatal(f(&Tx{store: s, reader: s.db}))
 }
 
-// View calls f with a snapshot of this moment. What it shows may not be synced yet (I1).
+// View calls f with a new snapshot, which may include a batch that is not yet synced (I1).
 func (s *Store) View(f func(*Tx) error) error {
 	if err := s.Failure(); err != nil {
 		return err

@@ -25,43 +25,41 @@ const (
 )
 
 const (
-	// callTimeout bounds a confirm or cancel; the next follows. A try has what
-	// is left of the prepare budget.
+	// callTimeout limits one confirm or cancel. A try is limited by the prepare budget.
 	callTimeout = 10 * time.Second
 	dialTimeout = 5 * time.Second
-	// idleTimeout is shorter than the 5 s after which common servers (Apache,
-	// Node.js, uvicorn) close a connection that is not used, at times just as a call is sent.
-	idleTimeout = 4 * time.Second
-	// maxIdleConns is how many connections to the service are kept.
+	// idleTimeout is below the 5 s of common servers (Apache, Node.js, uvicorn), so that they do not close a
+	// connection just as it is reused.
+	idleTimeout  = 4 * time.Second
 	maxIdleConns = 64
-	// maxShown bounds what is shown of an answer that is none of the two.
-	maxShown = 200
+	// maxQuotedBytes limits how much of a response body an error quotes.
+	maxQuotedBytes = 200
 )
 
-// answer is what came of a call.
+// answer classifies the result of a call.
 type answer int
 
 const (
-	unknown answer = iota // no answer, or neither a success nor 409: whether it happened is not known
+	unknown answer = iota // no response, or an unexpected status: the call may have had an effect
 	ok                    // a status from 200 to 299 other than 202
 	refused               // 409
-	unsent                // no connection came about, so the service did not get the call
+	unsent                // no connection was established
 )
 
-// reply is a call's answer with its body; err says why it is unknown or unsent.
+// reply is the result of a call. err is set if answer is unknown or unsent.
 type reply struct {
 	answer answer
-	status int // 0: there was no answer
+	status int // 0 if there was no response
 	body   []byte
 	err    error
 }
 
-// checkURL reads a service's base URL.
+// checkURL parses and validates a service's base URL.
 func checkURL(text string) (*url.URL, error) {
 	u, err := url.Parse(text)
 	switch {
 	case err != nil:
-		return nil, errors.New("not a URL") // err would show it, credentials and all
+		return nil, errors.New("not a URL") // err would reveal credentials in the URL
 	case u.User != nil:
 		return nil, errors.New("no user or password within the URL: calls are signed with the secret")
 	case u.Scheme != "http" && u.Scheme != "https", u.Hostname() == "":
@@ -75,24 +73,23 @@ func checkURL(text string) (*url.URL, error) {
 func newClient() *http.Client {
 	dialer := &net.Dialer{Timeout: dialTimeout}
 	return &http.Client{
-		// No proxy of the environment: the address is the one that was configured.
+		// Call only the configured address: ignore proxy variables and do not follow redirects.
 		Transport: &http.Transport{
 			DialContext: dialer.DialContext, TLSHandshakeTimeout: dialTimeout,
 			MaxIdleConnsPerHost: maxIdleConns, IdleConnTimeout: idleTimeout, DisableCompression: true,
 		},
-		// Nor does a redirect lead anywhere else.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
 }
 
-// call makes one call of the service about the reservation key.
+// call sends one request for the reservation key and records its metrics.
 func (m *Manager) call(ctx context.Context, name, key string, body []byte) reply {
-	began := time.Now()
+	start := time.Now()
 	r := m.roundTrip(ctx, name, key, body)
 	if r.err != nil {
 		r.err = fmt.Errorf("%s: %w", name, r.err)
 	}
-	m.meters.called(name, r.answer, time.Since(began))
+	m.metrics.observeCall(name, r.answer, time.Since(start))
 	return r
 }
 
@@ -118,7 +115,7 @@ func (m *Manager) roundTrip(ctx context.Context, name, key string, body []byte) 
 	defer func() { _ = resp.Body.Close() }()
 	r.status = resp.StatusCode
 	if r.body, err = io.ReadAll(io.LimitReader(resp.Body, fsm.MaxResultBytes+1)); err != nil {
-		r.err = fmt.Errorf("the answer %s broke off: %w", resp.Status, err)
+		r.err = fmt.Errorf("read the body of response %s: %w", resp.Status, err)
 		return r
 	}
 	switch {
@@ -127,19 +124,18 @@ func (m *Manager) roundTrip(ctx context.Context, name, key string, body []byte) 
 	case r.status >= 200 && r.status < 300 && r.status != http.StatusAccepted:
 		r.answer = ok
 	default:
-		r.err = fmt.Errorf("the service answered %s: %q%s", resp.Status, words(r.body, maxShown), hint(resp))
+		r.err = fmt.Errorf("the service answered %s: %q%s", resp.Status, sanitize(r.body, maxQuotedBytes), hint(resp))
 	}
 	return r
 }
 
-// hint says what an answer means that is neither a success nor a refusal,
-// where the status alone does not explain it.
+// hint returns the likely cause of an unexpected status as an error suffix, or "".
 func hint(resp *http.Response) string {
 	switch {
 	case resp.StatusCode == http.StatusAccepted:
-		return "; 202 does not say that it is done: answer 200 when it is"
+		return "; 202 does not mean that the call is complete: answer 200 when it is"
 	case resp.StatusCode >= 300 && resp.StatusCode < 400:
-		return fmt.Sprintf("; redirects are not followed: give the agent the --url that leads there (%q)", words([]byte(resp.Header.Get("Location")), maxShown))
+		return fmt.Sprintf("; redirects are not followed: set the agent's --url to the target (%q)", sanitize([]byte(resp.Header.Get("Location")), maxQuotedBytes))
 	case resp.StatusCode == http.StatusUnauthorized:
 		if at, err := http.ParseTime(resp.Header.Get("Date")); err == nil && time.Since(at).Abs() > MaxSkew {
 			return fmt.Sprintf("; its clock is %s off this machine's, at most %s are allowed", time.Since(at).Abs().Round(time.Second), MaxSkew)
@@ -148,8 +144,7 @@ func hint(resp *http.Response) string {
 	return ""
 }
 
-// unavailable reports whether the service takes no calls now, as while it
-// restarts: it cannot be reached, or a proxy in front of it says so.
+// unavailable reports whether the service is unreachable, directly or according to a proxy.
 func (r reply) unavailable() bool {
 	switch r.status {
 	case http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
@@ -158,23 +153,22 @@ func (r reply) unavailable() bool {
 	return r.answer == unsent
 }
 
-// reservedNothing reports whether the status of a failed try means that the
-// service has ended it without a reservation. The statuses that a proxy answers
-// with while the service may still work on the try do not mean that.
+// reservedNothing reports whether the status shows that the try has ended in failure. It excludes statuses that
+// a proxy may send while the service is still working.
 func (r reply) reservedNothing() bool {
 	return r.status >= 400 && r.status < 500 && r.status != http.StatusRequestTimeout || r.status == http.StatusInternalServerError
 }
 
-// said is the body of a refusal as a message.
-func (r reply) said() string {
-	if text := words(r.body, fsm.MaxReasonBytes); text != "" {
+// message returns the body of a 409 response as a reason message.
+func (r reply) message() string {
+	if text := sanitize(r.body, fsm.MaxReasonBytes); text != "" {
 		return text
 	}
-	return "the service answered 409 without a word"
+	return "the service answered 409 with an empty body"
 }
 
-// words is text that can be shown: valid, of one line, and not too long.
-func words(b []byte, limit int) string {
+// sanitize converts the first limit bytes of b to one line of valid UTF-8.
+func sanitize(b []byte, limit int) string {
 	text := strings.ToValidUTF8(string(b[:min(len(b), limit)]), "\uFFFD")
 	text = strings.Map(func(r rune) rune {
 		if r < ' ' || r == 0x7F {

@@ -21,13 +21,12 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/store"
-	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 func (a *agent) records() (n int) {
 	a.t.Helper()
-	err := a.file.View(func(p *store.Tx) error {
+	err := a.db.View(func(p *store.Tx) error {
 		return p.EachRecord(func(string, store.Record) error { n++; return nil })
 	})
 	if err != nil {
@@ -36,8 +35,7 @@ func (a *agent) records() (n int) {
 	return n
 }
 
-// TestOtherAnswersAreRetried: neither a success nor a refusal is an answer, and
-// a redirect is not followed. The error has the likely cause, if the status does not explain it.
+// An unexpected status is a transient error that gives the likely cause. Redirects are not followed.
 func TestOtherAnswersAreRetried(t *testing.T) {
 	elsewhere := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("the redirect was followed") }))
 	defer elsewhere.Close()
@@ -56,90 +54,87 @@ func TestOtherAnswersAreRetried(t *testing.T) {
 				_, _ = io.WriteString(w, "odd\nwords")
 				return true
 			}
-			s.stand(odd, nil)
-			err := a.noVote(w)
+			s.setHooks(odd, nil)
+			err := a.wantTransient(w)
 			if !strings.Contains(err.Error(), fmt.Sprintf("try: the service answered %d", status)) || !strings.Contains(err.Error(), `"odd words"`) || !strings.Contains(err.Error(), hint) {
 				t.Errorf("error %v", err)
 			}
-			s.stand(nil, nil)
-			a.prepared(w)
-			s.stand(odd, nil)
-			_, err = a.Commit(soon(t), w.Ref)
+			s.setHooks(nil, nil)
+			a.mustPrepare(w)
+			s.setHooks(odd, nil)
+			_, err = a.Commit(testContext(t), w.Ref)
 			if !participant.IsTransient(err) || !strings.Contains(err.Error(), fmt.Sprint("confirm: the service answered ", status)) {
 				t.Errorf("error %v", err)
 			}
-			s.stand(nil, nil)
-			a.settles(w, true, done)
+			s.setHooks(nil, nil)
+			a.wantSettled(w, true, done)
 		})
 	}
 }
 
-// TestSuccessStatuses: frameworks answer 201 to what was created, and 204 without a body.
+// Web frameworks often respond with 201 or 204.
 func TestSuccessStatuses(t *testing.T) {
 	for _, status := range []int{201, 204} {
 		s := newService(t)
 		a := newAgent(t, s, nil)
-		s.stand(nil, func(_, _ string, w http.ResponseWriter) bool {
+		s.setHooks(nil, func(_, _ string, w http.ResponseWriter) bool {
 			w.WriteHeader(status)
 			return true
 		})
 		confirmed, cancelled := work("t", 1), work("u", 2)
-		a.prepared(confirmed)
-		a.settles(confirmed, true, done)
-		a.prepared(cancelled)
-		a.settles(cancelled, false, done)
-		s.saw(confirmed, "try 200", "confirm 200")
-		s.saw(cancelled, "try 200", "cancel 200")
+		a.mustPrepare(confirmed)
+		a.wantSettled(confirmed, true, done)
+		a.mustPrepare(cancelled)
+		a.wantSettled(cancelled, false, done)
+		s.wantEvents(confirmed, "try 200", "confirm 200")
+		s.wantEvents(cancelled, "try 200", "cancel 200")
 	}
 }
 
-// TestCancelOfAnUnknownKey: 404 ends a cancel only if every try was answered with
-// an error. Otherwise the reservation may exist, or a try may still make it.
+// 404 completes a cancel only if every try failed. Otherwise the reservation may exist, or still be created.
 func TestCancelOfAnUnknownKey(t *testing.T) {
-	type handler = func(call, key string, w http.ResponseWriter) bool
-	answer := func(status int) handler {
+	answer := func(status int) hook {
 		return func(_, _ string, w http.ResponseWriter) bool { w.WriteHeader(status); return true }
 	}
 	lose := func(string, string, http.ResponseWriter) bool { panic(http.ErrAbortHandler) }
 	for name, test := range map[string]struct {
-		tries []handler
+		tries []hook
 		ends  bool
 	}{
-		"the payload is not valid":         {tries: []handler{answer(422)}, ends: true},
-		"the service fails":                {tries: []handler{answer(500), answer(500)}, ends: true},
-		"a proxy loses the service":        {tries: []handler{answer(502)}},
-		"a try is not answered":            {tries: []handler{lose, answer(500)}},
-		"a try is not answered at the end": {tries: []handler{answer(500), lose}},
-		"the try succeeds":                 {tries: []handler{answer(500), nil}},
+		"the payload is not valid":         {tries: []hook{answer(422)}, ends: true},
+		"the service fails":                {tries: []hook{answer(500), answer(500)}, ends: true},
+		"a proxy loses the service":        {tries: []hook{answer(502)}},
+		"a try is not answered":            {tries: []hook{lose, answer(500)}},
+		"a try is not answered at the end": {tries: []hook{answer(500), lose}},
+		"the try succeeds":                 {tries: []hook{answer(500), nil}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newService(t)
 			a := newAgent(t, s, nil)
 			w := work("t", 1)
 			for _, try := range test.tries {
-				s.stand(try, nil)
+				s.setHooks(try, nil)
 				if try == nil {
-					a.prepared(w)
+					a.mustPrepare(w)
 				} else {
-					a.noVote(w)
+					a.wantTransient(w)
 				}
 			}
 			a.crash()
-			s.stand(answer(404), nil)
+			s.setHooks(answer(404), nil)
 			if test.ends {
-				a.settles(w, false, done)
-			} else if _, err := a.Rollback(soon(t), w.Ref); !participant.IsTransient(err) || !strings.Contains(err.Error(), "404 Not Found") {
+				a.wantSettled(w, false, done)
+			} else if _, err := a.Rollback(testContext(t), w.Ref); !participant.IsTransient(err) || !strings.Contains(err.Error(), "404 Not Found") {
 				t.Errorf("error %v", err)
 			}
-			if open := a.open() != 0; open == test.ends {
+			if open := a.openCount() != 0; open == test.ends {
 				t.Errorf("open: %t", open)
 			}
 		})
 	}
 }
 
-// TestServiceRestartsWithinTheBudget: as long as the service refuses
-// connections the branch waits for it, and then it is prepared.
+// Prepare retries while the service refuses connections, and succeeds once it is back.
 func TestServiceRestartsWithinTheBudget(t *testing.T) {
 	s := newService(t)
 	a := newAgent(t, s, nil)
@@ -147,7 +142,7 @@ func TestServiceRestartsWithinTheBudget(t *testing.T) {
 	s.server.Close()
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Cluster = "seats", a.Manager, noCluster{}
-	server, err := participant.Open(soon(t), cfg)
+	server, err := participant.Open(testContext(t), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -155,17 +150,16 @@ func TestServiceRestartsWithinTheBudget(t *testing.T) {
 	w := work("t", 1)
 	vote := make(chan pb.Vote, 1)
 	go func() {
-		attempt := rpc.AttemptProto(w.Attempt)
 		r, err := server.Prepare(context.Background(), &pb.PrepareRequest{
 			Fence:  &pb.Fence{ClusterId: "c1", Generation: 1, Term: 1, Participant: "seats"},
-			Branch: &pb.BranchRef{Id: w.ID, Attempt: attempt, Participant: "seats", Digest: w.Digest[:]}, Payload: w.Payload, BudgetMs: 60000,
+			Branch: w.Proto("seats"), Payload: w.Payload, BudgetMs: 60000,
 		})
 		if err != nil {
 			t.Error(err)
 		}
 		vote <- r.GetVote()
 	}()
-	refused := a.meters.calls.WithLabelValues(callTry, unsent.String())
+	refused := a.metrics.calls.WithLabelValues(callTry, unsent.String())
 	eventually(t, "the service was tried more often than other errors allow", func() bool { return testutil.ToFloat64(refused) > 3 })
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
@@ -186,61 +180,59 @@ func (noCluster) Outcomes(context.Context, string, *pb.OutcomesRequest) (*pb.Out
 	return nil, errors.New("there is no cluster")
 }
 
-// TestResults: what try answers is the branch's result if it can be one, and
-// otherwise the reservation is given back.
+// A valid response to try becomes the branch's result. After an invalid one, the reservation is cancelled.
 func TestResults(t *testing.T) {
 	large := `"` + strings.Repeat("x", fsm.MaxResultBytes-2) + `"`
 	for name, test := range map[string]struct {
 		body string
 		code pb.Reason_Code
 	}{
-		"none":            {"", 0},
-		"an object":       {`{"a": 12345678901234567890}`, 0},
-		"the largest":     {large, 0},
-		"too large":       {large + " ", pb.Reason_INVALID},
-		"far too large":   {strings.Repeat(large, 3), pb.Reason_INVALID},
-		"not JSON":        {"<html>", pb.Reason_INVALID},
-		"bytes of chance": {"\xff\x00", pb.Reason_INVALID},
+		"none":          {"", 0},
+		"an object":     {`{"a": 12345678901234567890}`, 0},
+		"the largest":   {large, 0},
+		"too large":     {large + " ", pb.Reason_INVALID},
+		"far too large": {strings.Repeat(large, 3), pb.Reason_INVALID},
+		"not JSON":      {"<html>", pb.Reason_INVALID},
+		"binary":        {"\xff\x00", pb.Reason_INVALID},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newService(t)
 			a := newAgent(t, s, nil)
 			w := work("t", 1)
-			s.stand(nil, func(call, _ string, w http.ResponseWriter) bool {
+			s.setHooks(nil, func(call, _ string, w http.ResponseWriter) bool {
 				if call == callTry {
 					_, _ = io.WriteString(w, test.body)
 				}
 				return call == callTry
 			})
 			if test.code == 0 {
-				if v := a.prepared(w); string(v.Result) != test.body {
+				if v := a.mustPrepare(w); string(v.Result) != test.body {
 					t.Errorf("result %q", v.Result)
 				}
-				a.settles(w, true, done)
+				a.wantSettled(w, true, done)
 				return
 			}
-			a.votes(w, pb.Vote_VOTE_ABORTED, test.code)
-			a.settles(w, false, done)
-			s.saw(w, "try 200", "cancel 200")
+			a.wantVote(w, pb.Vote_VOTE_ABORTED, test.code)
+			a.wantSettled(w, false, done)
+			s.wantEvents(w, "try 200", "cancel 200")
 		})
 	}
 }
 
-// TestRefusalsWords are shown in one line of valid text, no longer than a reason may be.
-func TestRefusalsWords(t *testing.T) {
-	for said, want := range map[string]string{
-		"":                        "the service answered 409 without a word",
+func TestRefusalMessageIsSanitized(t *testing.T) {
+	for message, want := range map[string]string{
+		"":                        "the service answered 409 with an empty body",
 		"  no\nseats\tleft \x00":  "no seats left",
 		"a\xffb":                  "a\uFFFDb",
 		strings.Repeat("é", 1000): strings.Repeat("é", fsm.MaxReasonBytes/2),
 	} {
-		if got := (reply{body: []byte(said)}).said(); got != want {
-			t.Errorf("%q is shown as %q, want %q", said, got, want)
+		if got := (reply{body: []byte(message)}).message(); got != want {
+			t.Errorf("%q is shown as %q, want %q", message, got, want)
 		}
 	}
 }
 
-// TestPayloadIsPassedThrough byte by byte, signed, with the key of the branch.
+// The payload is sent unchanged and signed, with the branch's key.
 func TestPayloadIsPassedThrough(t *testing.T) {
 	var got []byte
 	var kind, path, key string
@@ -262,24 +254,23 @@ func TestPayloadIsPassedThrough(t *testing.T) {
 		{"", ""},
 	} {
 		w := payload(fmt.Sprintf("t%d", i), uint64(i+1), test.body)
-		a.prepared(w)
+		a.mustPrepare(w)
 		if string(got) != test.body || kind != test.kind || path != "/a b/v1/try" {
 			t.Errorf("%q (%s) at %s, want %q (%s)", got, kind, path, test.body, test.kind)
 		}
 		if want := fmt.Sprintf("c1/seats/t%d/1.1.%d/%x", i, i+1, w.Digest); key != want {
 			t.Errorf("key %s, want %s", key, want)
 		}
-		a.settles(w, true, done)
+		a.wantSettled(w, true, done)
 		if len(got) != 0 || path != "/a b/v1/confirm" {
 			t.Errorf("confirm has body %q at %s", got, path)
 		}
 	}
 }
 
-// TestNoProxyOfTheEnvironment: the address is the one that was configured.
-func TestNoProxyOfTheEnvironment(t *testing.T) {
+func TestProxyVariablesAreIgnored(t *testing.T) {
 	if newClient().Transport.(*http.Transport).Proxy != nil {
-		t.Error("a proxy may come between")
+		t.Error("the client uses a proxy")
 	}
 }
 
@@ -301,7 +292,6 @@ func TestBadURLs(t *testing.T) {
 	}
 }
 
-// TestSecretsAreNotShown, neither by print nor by what is logged.
 func TestSecretsAreNotShown(t *testing.T) {
 	const hidden = "hidden-hidden-hidden"
 	secret := mustSecret(hidden)
@@ -311,7 +301,7 @@ func TestSecretsAreNotShown(t *testing.T) {
 		o.Secret = secret
 		o.Logger = hclog.New(&hclog.LoggerOptions{Output: &log, Level: hclog.Trace})
 	})
-	err := a.noVote(work("t", 1)) // 401: the service has another secret
+	err := a.wantTransient(work("t", 1)) // 401: the service has another secret
 	if !strings.Contains(err.Error(), "401") {
 		t.Errorf("error %v", err)
 	}
@@ -338,6 +328,6 @@ func TestSecrets(t *testing.T) {
 		}
 	}
 	if _, err := ReadSecret(path + "-none"); err == nil {
-		t.Error("a file that does not exist is read")
+		t.Error("ReadSecret succeeded for a missing file")
 	}
 }

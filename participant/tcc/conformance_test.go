@@ -15,9 +15,9 @@ import (
 
 var errKilled = errors.New("killed by the test")
 
-// kill abandons a Manager: nothing more is written.
+// kill simulates a crash: nothing more is written.
 func (m *Manager) kill() error {
-	m.file.Fail(errKilled)
+	m.db.Fail(errKilled)
 	return m.Close()
 }
 
@@ -41,7 +41,7 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 		if m != nil {
 			_ = m.Close()
 		}
-		s.settledButHeld()
+		s.checkSettledOrPrepared()
 	})
 	return conformance.Harness{
 		Open: func(context.Context) (_ participant.ResourceManager, err error) {
@@ -70,8 +70,8 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 	}
 }
 
-// settledButHeld is settled, but for what a check left prepared.
-func (s *service) settledButHeld() {
+// checkSettledOrPrepared checks that each remaining reservation's last call was a successful try.
+func (s *service) checkSettledOrPrepared() {
 	for key, l := range s.ledger() {
 		if l.State == "reserved" && l.Events[len(l.Events)-1] != "try 200" {
 			s.t.Errorf("%s is still reserved: %q", key, l.Events)

@@ -1,16 +1,10 @@
-// Package tcc is the resource manager for services in any language: it turns
-// a branch into try, confirm and cancel over HTTP (TCC). A service reserves in
-// try, and makes the reservation final or gives it back when it is told.
+// Package tcc is the resource manager for HTTP services that implement try, confirm and cancel (TCC).
 //
-// The Manager is the barrier that such services need otherwise. Its journal
-// says, before a try leaves, that the service may hold a reservation: so a
-// crash in the midst of it ends in a cancel, not in a reservation that is
-// forgotten. What the service never sees: a cancel of a branch whose try was
-// not sent, a try of a branch that was cancelled, a second try of one that was
-// answered, a confirm or cancel that was answered. What it may see is the same
-// call again, under the same key, when the answer to the first was lost.
+// Try makes a reservation, confirm makes it final, and cancel releases it. The Manager records each reservation
+// in its journal before it sends the try, so a crash cannot leak one. It never sends a try after a cancel. The
+// service must tolerate repeated calls with the same key, and a cancel whose try has not arrived.
 //
-// The life of a reservation, each arrow one durable write:
+// These are the states of a reservation; each arrow is one durable write:
 //
 //	(nothing) ─▶ open ─ try ─▶ held ─ confirm ─▶ committed
 //	               │            │
@@ -19,12 +13,18 @@
 //
 // Invariants:
 //
-//   - I1: no try leaves before its key is durable as open; no try leaves under a
-//     key that was marked as cancelled, and no cancel leaves before it is marked.
-//   - I2: PREPARED is voted only after that very try succeeded, in the write that makes it held.
-//   - I3: a key that is open is cancelled until the service has answered, by the
-//     decision or, when none comes, by the Manager itself: it never promised anything.
+//   - I1: a try is sent only for a key that is durably open and not cancelled, a cancel only for a cancelled key.
+//   - I2: PREPARED is voted only after the try succeeded and the branch is durably held.
+//   - I3: an open key that never becomes held is cancelled, even without a decision, until the service responds.
 //
-// Threading: a Manager may be used concurrently. Calls for one id are made one
-// after the other, the Manager's own ones among them.
+// Files:
+//
+//	manager.go  Manager, Options and journal updates
+//	prepare.go  Prepare, which sends try
+//	settle.go   Commit and Rollback, which send confirm and cancel
+//	sweep.go    cancelling reservations that get no decision
+//	record.go   journal records
+//	call.go     HTTP calls and the meaning of their status codes
+//	sign.go     request signatures
+//	metrics.go  metrics
 package tcc

@@ -1,9 +1,11 @@
 package tcc
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
 	"slices"
@@ -19,30 +21,24 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Options of a Manager.
+// Options configures a Manager. Name, URL and Secret are required.
 type Options struct {
-	// Name is the participant's; it is part of every key.
-	Name string
-	// URL is the service's base: try, confirm and cancel are paths below it.
-	URL string
-	// Secret signs every call.
-	Secret Secret
-	// NewIncarnation gives an existing journal a new incarnation: for one that
-	// was restored from a backup (P14). An operator must then accept it.
-	NewIncarnation bool
-	// Logger; nil is hclog.Default().
-	Logger hclog.Logger
-	// Fatal is store.Options.Fatal.
-	Fatal func(error)
+	Name   string // the participant's name, which is part of every key
+	URL    string // base URL of the service; /try, /confirm and /cancel are appended
+	Secret Secret // signs every call
 
-	// sync lets tests get between a write and its sync.
-	sync func(sync func() error) error
-	fs   vfs.FS // of tests; nil is the disk
-	// abandonAfter is for tests, which cannot wait as long.
+	// These fields are documented in store.Options.
+	NewIncarnation bool
+	Logger         hclog.Logger
+	Fatal          func(error)
+
+	// These fields are set by tests.
+	sync         func(sync func() error) error
+	fs           vfs.FS
 	abandonAfter time.Duration
 }
 
-// Validate reports what is missing or cannot be.
+// Validate returns an error for the first missing or invalid field.
 func (o Options) Validate() error {
 	if err := fsm.CheckParticipant("Name", o.Name); err != nil {
 		return err
@@ -56,35 +52,30 @@ func (o Options) Validate() error {
 	return nil
 }
 
-// Manager is the participant.ResourceManager of a service behind HTTP, with its
-// journal in one file. Make it with Open and end it with Close.
+// Manager implements participant.ResourceManager for an HTTP service. It is safe for concurrent use.
 type Manager struct {
 	name   string
 	url    *url.URL
 	secret Secret
 	log    hclog.Logger
 	client *http.Client
-	file   *store.Store
+	db     *store.Store
 	store.Journal
-	ids    serial
-	meters *meters
+	locks   participant.KeyedMutex // excludes the sweeper while a request for the same id runs
+	metrics *metrics
 
 	abandonAfter time.Duration
 	stop         context.CancelFunc
 	sweeping     sync.WaitGroup
-	closeOnce    sync.Once
-	closeErr     error
 
 	mu    sync.Mutex // guards all below
 	held  map[string]participant.PreparedBranch
-	opens map[string]*watched
+	opens map[string]*sweepEntry
 }
 
 var _ participant.ResourceManager = (*Manager)(nil)
 
-// Open opens the journal at path, and makes it if there is none. Errors:
-// store.ErrInUse; a *store.CorruptError, of which Options.Fatal is told as
-// well; what Validate says; anything the file system says.
+// Open validates o and opens or creates the journal at path. See store.Open for errors.
 func Open(path string, o Options) (*Manager, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -97,45 +88,43 @@ func Open(path string, o Options) (*Manager, error) {
 		o.Logger = hclog.Default()
 	}
 	m := &Manager{
-		name: o.Name, url: u, secret: o.Secret, log: o.Logger, client: newClient(), meters: newMeters(),
-		held: map[string]participant.PreparedBranch{}, opens: map[string]*watched{}, abandonAfter: abandonAfter,
+		name: o.Name, url: u, secret: o.Secret, log: o.Logger, client: newClient(), metrics: newMetrics(),
+		held: map[string]participant.PreparedBranch{}, opens: map[string]*sweepEntry{},
+		abandonAfter: cmp.Or(o.abandonAfter, abandonAfter),
 	}
-	if o.abandonAfter > 0 {
-		m.abandonAfter = o.abandonAfter
-	}
-	m.file, err = store.Open(path, store.Options{
+	m.db, err = store.Open(path, store.Options{
 		Kind: "http", Name: o.Name, Trim: trim, NewIncarnation: o.NewIncarnation,
-		Logger: o.Logger, Fatal: o.Fatal, Sync: o.sync, FS: o.fs, SyncSeconds: m.meters.sync,
+		Logger: o.Logger, Fatal: o.Fatal, Sync: o.sync, FS: o.fs, SyncSeconds: m.metrics.sync,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("journal: %w", err)
 	}
-	m.Journal = m.file.Journal()
+	m.Journal = m.db.Journal()
 	if err := m.restore(); err != nil {
-		return nil, errors.Join(fmt.Errorf("journal %s: %w", path, err), m.file.Close())
+		return nil, errors.Join(fmt.Errorf("journal %s: %w", path, err), m.db.Close())
 	}
-	life, stop := context.WithCancel(context.Background())
+	lifetime, stop := context.WithCancel(context.Background())
 	m.stop = stop
-	m.sweeping.Go(func() { m.sweep(life) })
+	m.sweeping.Go(func() { m.sweep(lifetime) })
 	return m, nil
 }
 
-// restore reads which branches are held, and which reservations are open.
+// restore loads the prepared branches and open reservations from the journal.
 func (m *Manager) restore() error {
-	return m.file.View(func(tx *store.Tx) error {
+	return m.db.View(func(tx *store.Tx) error {
 		return tx.EachRecord(func(id string, j store.Record) error {
-			r, err := recordOf(j)
+			r, err := decodeRecord(j)
 			if err != nil {
 				return tx.CorruptRecord(id, err)
 			}
-			m.note(id, r)
+			m.track(id, r)
 			return nil
 		})
 	})
 }
 
-// note takes in what is durable of id.
-func (m *Manager) note(id string, r record) {
+// track updates m.held and m.opens from the durable record of id.
+func (m *Manager) track(id string, r record) {
 	now := time.Now()
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -153,55 +142,46 @@ func (m *Manager) note(id string, r record) {
 		delete(m.opens, id)
 		return
 	}
-	w := m.opens[id]
-	if w == nil {
-		w = &watched{}
-		m.opens[id] = w
-	}
-	w.due, w.count = now.Add(m.abandonAfter), len(r.Open)
+	m.opens[id] = &sweepEntry{count: len(r.Open), due: now.Add(m.abandonAfter)}
 }
 
-// change loads the record of id, lets f judge and change it, and stores it if f
-// says so, all in one durable write. An error of f changes nothing.
-func (m *Manager) change(id string, f func(r *record, floor rpc.Attempt) (store bool, err error)) error {
+// update passes the record of id to f, and stores it durably if f returns true and no error.
+func (m *Manager) update(id string, f func(r *record, floor rpc.Attempt) (store bool, err error)) error {
 	var r record
 	stored := false
-	return m.file.Update(func(tx *store.Tx) error {
+	return m.db.Update(func(tx *store.Tx) error {
 		j, err := tx.Record(id)
 		if err != nil {
 			return err
 		}
-		if r, err = recordOf(j); err != nil {
+		if r, err = decodeRecord(j); err != nil {
 			return tx.CorruptRecord(id, err)
 		}
 		if stored, err = f(&r, tx.Binding().Floor); err != nil || !stored {
 			return err
 		}
-		return tx.PutRecord(id, r.journal())
+		return tx.PutRecord(id, r.encode())
 	}, func() {
 		if stored {
-			m.note(id, r)
+			m.track(id, r)
 		}
 	})
 }
 
-// Held lists every prepared branch that is not settled, the oldest attempt first.
+// Held returns the prepared branches, oldest attempt first.
 func (m *Manager) Held(context.Context) ([]participant.PreparedBranch, error) {
-	if err := m.file.Failure(); err != nil {
+	if err := m.db.Failure(); err != nil {
 		return nil, err
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	held := make([]participant.PreparedBranch, 0, len(m.held))
-	for _, h := range m.held {
-		held = append(held, h)
-	}
+	held := slices.Collect(maps.Values(m.held))
 	slices.SortFunc(held, func(a, b participant.PreparedBranch) int { return a.Attempt.Compare(b.Attempt) })
 	return held, nil
 }
 
-// open is how many reservations are open.
-func (m *Manager) open() (n int) {
+// openCount returns the number of open reservations.
+func (m *Manager) openCount() (n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, w := range m.opens {
@@ -210,14 +190,11 @@ func (m *Manager) open() (n int) {
 	return n
 }
 
-// Close ends what the Manager does by itself and closes the journal. Prepared
-// branches stay prepared, and open reservations are cancelled after the next Open.
+// Close stops the sweeper and closes the journal. Prepared branches stay prepared, and open reservations are
+// cancelled after the next Open.
 func (m *Manager) Close() error {
-	m.closeOnce.Do(func() {
-		m.stop()
-		m.sweeping.Wait()
-		m.client.CloseIdleConnections()
-		m.closeErr = m.file.Close()
-	})
-	return m.closeErr
+	m.stop()
+	m.sweeping.Wait()
+	m.client.CloseIdleConnections()
+	return m.db.Close()
 }

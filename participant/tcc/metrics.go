@@ -6,26 +6,25 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// meters are what a Manager measures while it runs.
-type meters struct {
+type metrics struct {
 	calls   *prometheus.CounterVec
 	seconds *prometheus.HistogramVec
 	sync    prometheus.Histogram
 }
 
-func newMeters() *meters {
+func newMetrics() *metrics {
 	options := func(name, help string) prometheus.HistogramOpts {
 		return prometheus.HistogramOpts{
 			Namespace: "concordat", Subsystem: "http", Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(0.0001, 2, 18), // 0.1 ms to 13 s
 			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour,
 		}
 	}
-	m := &meters{
+	m := &metrics{
 		calls: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Namespace: "concordat", Subsystem: "http", Name: "calls_total", Help: "Calls of the service, by what came of them.",
+			Namespace: "concordat", Subsystem: "http", Name: "calls_total", Help: "Calls to the service, by result.",
 		}, []string{"op", "answer"}),
-		seconds: prometheus.NewHistogramVec(options("call_seconds", "Calls of the service, answered or not."), []string{"op"}),
-		sync:    prometheus.NewHistogram(options("sync_seconds", "Writing and syncing one batch of the journal.")),
+		seconds: prometheus.NewHistogramVec(options("call_seconds", "Duration of calls to the service, including failed ones."), []string{"op"}),
+		sync:    prometheus.NewHistogram(options("sync_seconds", "Time to write and sync one batch of the journal.")),
 	}
 	for _, name := range []string{callTry, callConfirm, callCancel} {
 		m.seconds.WithLabelValues(name)
@@ -38,27 +37,16 @@ func newMeters() *meters {
 
 func (a answer) String() string { return [...]string{"unknown", "ok", "refused", "unsent"}[a] }
 
-func (m *meters) called(name string, a answer, took time.Duration) {
+func (m *metrics) observeCall(name string, a answer, took time.Duration) {
 	m.calls.WithLabelValues(name, a.String()).Inc()
 	m.seconds.WithLabelValues(name).Observe(took.Seconds())
 }
 
-// Collectors are the Manager's metrics. They do not name the participant:
-// register them with a label (prometheus.WrapRegistererWith).
+// Collectors returns the Manager's metrics. The caller adds the participant label, as participant.Serve does.
 func (m *Manager) Collectors() []prometheus.Collector {
-	counter := func(name, help string, value func() uint64) prometheus.Collector {
-		return prometheus.NewCounterFunc(prometheus.CounterOpts{Namespace: "concordat", Subsystem: "http", Name: name, Help: help},
-			func() float64 { return float64(value()) })
-	}
-	gauge := func(name, help string, value func() float64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Namespace: "concordat", Subsystem: "http", Name: name, Help: help}, value)
-	}
-	return []prometheus.Collector{
-		m.meters.calls, m.meters.seconds, m.meters.sync,
-		counter("writes_total", "Durable changes: reservations, votes, acknowledgements, forgetting, fence.", m.file.Writes),
-		counter("syncs_total", "Syncs that made them durable.", m.file.Syncs),
-		gauge("open_reservations", "Reservations that the service may have and that must still be cancelled, or whose try is under way.",
-			func() float64 { return float64(m.open()) }),
-		gauge("file_bytes", "Size of the journal's file.", func() float64 { return float64(m.file.Bytes()) }),
-	}
+	open := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Namespace: "concordat", Subsystem: "http", Name: "open_reservations",
+		Help: "Reservations whose try is in flight or that must still be cancelled.",
+	}, func() float64 { return float64(m.openCount()) })
+	return append(m.db.Collectors("http"), m.metrics.calls, m.metrics.seconds, m.metrics.sync, open)
 }

@@ -13,29 +13,29 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Prepare reserves: it makes the intent durable, tries, and votes PREPARED
-// when the service has answered that try with a success and that is durable too.
+// Prepare records an open reservation and sends the try. It votes PREPARED once the success is durable.
 func (m *Manager) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
-	if err := m.ids.enter(ctx, w.ID); err != nil {
-		return participant.Aborted(pb.Reason_TIMEOUT, "the budget ended behind another message of this id"), nil
+	unlock, err := m.locks.Lock(ctx, w.ID)
+	if err != nil {
+		return participant.Aborted(pb.Reason_TIMEOUT, "the prepare budget expired while waiting for another request of this transaction"), nil
 	}
-	defer m.ids.leave(w.ID)
-	t, vote, err := m.intend(w)
+	defer unlock()
+	t, vote, err := m.openReservation(w)
 	if err != nil || t.key == "" {
 		return vote, err
 	}
 	r := m.call(ctx, callTry, t.key, w.Payload)
 	switch r.answer {
 	case ok:
-		if vote, fits := judge(r); !fits {
+		if vote, valid := checkResult(r); !valid {
 			return vote, nil
 		}
-		return m.hold(ctx, w, r.body)
+		return m.savePrepared(ctx, w, r.body)
 	case refused:
-		return participant.Aborted(pb.Reason_APPLICATION, r.said()), m.notReserved(w.Ref, t, r)
+		return participant.Aborted(pb.Reason_APPLICATION, r.message()), m.recordFailedTry(w.Ref, t, r)
 	case unknown, unsent:
 	}
-	if err := m.notReserved(w.Ref, t, r); err != nil {
+	if err := m.recordFailedTry(w.Ref, t, r); err != nil {
 		return participant.Vote{}, err
 	}
 	if r.unavailable() {
@@ -44,40 +44,37 @@ func (m *Manager) Prepare(ctx context.Context, w participant.Work) (participant.
 	return participant.Vote{}, participant.Transient(r.err)
 }
 
-// notReserved notes in the journal what r proves about the reservation that t
-// tried to make: that there is none, or that there is none if the service does
-// not know its key.
-func (m *Manager) notReserved(ref participant.Ref, t intent, r reply) error {
+// recordFailedTry drops the reservation if r proves that the service has none. It marks the reservation as
+// Failed if r proves only that no try is still running.
+func (m *Manager) recordFailedTry(ref participant.Ref, t pendingTry, r reply) error {
 	switch {
 	case t.first && (r.answer == unsent || r.answer == refused):
 		return m.drop(ref)
-	case t.alone && (r.answer == unsent || r.reservedNothing()):
-		return m.change(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
-			r.opened(ref).Failed = true
+	case t.noneInFlight && (r.answer == unsent || r.reservedNothing()):
+		return m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
+			r.findOpen(ref).Failed = true
 			return true, nil
 		})
 	}
 	return nil
 }
 
-// intent is a try that may leave; without a key there is none.
-type intent struct {
-	key string
-	// first: no try was sent under this key before. alone: each that was sent has
-	// ended, and was not answered with a success.
-	first, alone bool
+// pendingTry is a try that may be sent, unless key is empty.
+type pendingTry struct {
+	key          string
+	first        bool // no try was sent with this key before
+	noneInFlight bool // all earlier tries are known to have failed
 }
 
-// intend judges w and, if its work is to be done, makes the key of its
-// reservation durable (I1). Otherwise there is a vote.
-func (m *Manager) intend(w participant.Work) (t intent, vote participant.Vote, err error) {
-	cluster := m.file.Bound().ClusterID
-	err = m.change(w.ID, func(r *record, floor rpc.Attempt) (bool, error) {
+// openReservation durably records the key for w's try (I1). If no try is needed, it returns the vote instead.
+func (m *Manager) openReservation(w participant.Work) (t pendingTry, vote participant.Vote, err error) {
+	cluster := m.db.Binding().ClusterID
+	err = m.update(w.ID, func(r *record, floor rpc.Attempt) (bool, error) {
 		v := r.entry.OnPrepare(w.Ref, floor)
 		switch v.Step {
 		case participant.Execute:
 			var changed bool
-			t, vote, changed = r.intend(w, m.key(cluster, w.Ref))
+			t, vote, changed = r.openReservation(w, m.key(cluster, w.Ref))
 			return changed, nil
 		case participant.Repeat:
 			vote = participant.Prepared(r.entry.Held.Result)
@@ -94,13 +91,12 @@ func (m *Manager) intend(w participant.Work) (t intent, vote participant.Vote, e
 	return t, vote, err
 }
 
-// intend finds the reservation that is open for the work of w, also when an
-// older attempt began it, or opens one under key.
-func (r *record) intend(w participant.Work, key string) (t intent, vote participant.Vote, changed bool) {
+// openReservation reuses an open reservation for the same payload, even an older attempt's, or adds one for key.
+func (r *record) openReservation(w participant.Work, key string) (t pendingTry, vote participant.Vote, changed bool) {
 	for _, o := range r.Open {
 		switch {
 		case w.Attempt.Less(o.Ref.Attempt):
-			return t, participant.Aborted(pb.Reason_SUPERSEDED, "the newer attempt "+o.Ref.Attempt.String()+" is at work"), false
+			return t, participant.Aborted(pb.Reason_SUPERSEDED, "the newer attempt "+o.Ref.Attempt.String()+" is in progress"), false
 		case o.Cancelled && o.Ref == w.Ref:
 			return t, participant.Aborted(pb.Reason_SUPERSEDED, "the reservation of this attempt is being cancelled"), false
 		}
@@ -108,41 +104,39 @@ func (r *record) intend(w participant.Work, key string) (t intent, vote particip
 	for i, o := range r.Open {
 		if !o.Cancelled && o.Ref.Digest == w.Digest {
 			r.Open[i].Ref, r.Open[i].Failed = w.Ref, false
-			return intent{key: o.Key, alone: o.Failed}, vote, o.Ref != w.Ref || o.Failed
+			return pendingTry{key: o.Key, noneInFlight: o.Failed}, vote, o.Ref != w.Ref || o.Failed
 		}
 	}
 	r.Open = append(r.Open, reservation{Ref: w.Ref, Key: key})
-	return intent{key: key, first: true, alone: true}, vote, true
+	return pendingTry{key: key, first: true, noneInFlight: true}, vote, true
 }
 
-// key names a branch to the service, among all clusters and participants that
-// may share it (P16: escaped, so that nothing runs together).
+// key returns the reservation key of ref. It is unique across clusters and participants (P16).
 func (m *Manager) key(cluster string, ref participant.Ref) string {
 	return fmt.Sprintf("%s/%s/%s/%s/%s", url.PathEscape(cluster), m.name, url.PathEscape(ref.ID), ref.Attempt, hex.EncodeToString(ref.Digest[:]))
 }
 
-// judge says whether the body of a success can be a branch's result. If not, the
-// reservation stays open, and so it is cancelled.
-func judge(r reply) (vote participant.Vote, fits bool) {
+// checkResult reports whether the body of a successful try is a valid result. If not, it returns an ABORTED
+// vote, and the reservation stays open until it is cancelled.
+func checkResult(r reply) (vote participant.Vote, valid bool) {
 	switch {
 	case len(r.body) > fsm.MaxResultBytes:
 		return participant.Aborted(pb.Reason_INVALID, fmt.Sprintf("the service's answer to try: at most %d bytes", fsm.MaxResultBytes)), false
 	case len(r.body) > 0 && !json.Valid(r.body):
-		return participant.Aborted(pb.Reason_INVALID, fmt.Sprintf("the service's answer to try is not JSON: %q; answer without a body if there is no result", words(r.body, maxShown))), false
+		return participant.Aborted(pb.Reason_INVALID, fmt.Sprintf("the service's answer to try is not JSON: %q; answer without a body if there is no result", sanitize(r.body, maxQuotedBytes))), false
 	}
 	return vote, true
 }
 
-// hold makes the vote durable: what OnPrepare allows is checked in the very
-// write that makes the branch prepared (P6).
-func (m *Manager) hold(ctx context.Context, w participant.Work, result []byte) (participant.Vote, error) {
+// savePrepared makes the vote durable. It calls OnPrepare inside the write that prepares the branch (P6).
+func (m *Manager) savePrepared(ctx context.Context, w participant.Work, result []byte) (participant.Vote, error) {
 	if ctx.Err() != nil {
-		return participant.Aborted(pb.Reason_TIMEOUT, "the budget ended before the reservation could be recorded"), nil
+		return participant.Aborted(pb.Reason_TIMEOUT, "the prepare budget expired before the reservation could be recorded"), nil
 	}
 	var vote participant.Vote
-	err := m.change(w.ID, func(r *record, floor rpc.Attempt) (bool, error) {
+	err := m.update(w.ID, func(r *record, floor rpc.Attempt) (bool, error) {
 		v := r.entry.OnPrepare(w.Ref, floor)
-		o := r.opened(w.Ref)
+		o := r.findOpen(w.Ref)
 		switch {
 		case v.Step != participant.Execute:
 			vote = participant.Aborted(v.Code, v.Reason)
@@ -152,18 +146,17 @@ func (m *Manager) hold(ctx context.Context, w participant.Work, result []byte) (
 		}
 		vote = participant.Prepared(result)
 		r.Key = o.Key
-		r.close(w.Ref)
+		r.removeOpen(w.Ref)
 		r.entry = v.Entry.Hold(w, result)
 		return true, nil
 	})
 	return vote, err
 }
 
-// drop forgets an open reservation that the service certainly does not have.
-// It does not end with the budget: an answer is at hand.
+// drop removes an open reservation that the service is known not to have.
 func (m *Manager) drop(ref participant.Ref) error {
-	return m.change(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
-		r.close(ref)
+	return m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
+		r.removeOpen(ref)
 		return true, nil
 	})
 }

@@ -8,38 +8,36 @@ import (
 	"github.com/concordat-tx/concordat/participant/store"
 )
 
-// record is what the journal keeps of one id.
+// record is a decoded store.Record.
 type record struct {
 	entry participant.JournalEntry
 	tail
 }
 
-// tail is what the Manager adds to the entry.
+// tail is the decoded store.Record.Tail.
 type tail struct {
-	// Key names the reservation of the held branch to the service.
+	// Key is the reservation key of the held branch.
 	Key string
-	// Open are reservations that the service may have and that must not be
-	// confirmed: the try is not answered yet, or the cancel is not.
+	// Open lists the reservations whose try or cancel has not succeeded yet. They must not be confirmed.
 	Open []reservation
 	// Heuristics are branches that the service settled against the decision.
 	Heuristics []heuristic
 }
 
-// reservation is one that the service may have.
+// reservation is a reservation that may exist at the service.
 type reservation struct {
 	Ref participant.Ref
 	Key string
-	// Cancelled: a cancel may have been sent, so a try must not be any more.
+	// Cancelled means that a cancel may have been sent, so no further try is allowed.
 	Cancelled bool
-	// Failed: every try was answered, and with an error. None is under way that
-	// could still reserve, so there is no reservation if the service knows none.
+	// Failed means that every try has ended with an error, so none can still create the reservation.
 	Failed bool
 }
 
-// heuristic is what the service said of a branch that it settled otherwise.
+// heuristic holds the service's message for a refused confirm or cancel.
 type heuristic struct {
-	Ref  participant.Ref
-	Said string
+	Ref     participant.Ref
+	Message string
 }
 
 func codeTail(c *codec.Coder, t *tail) {
@@ -52,11 +50,11 @@ func codeTail(c *codec.Coder, t *tail) {
 	})
 	codec.List(c, &t.Heuristics, func(c *codec.Coder, h *heuristic) {
 		store.CodeRef(c, &h.Ref)
-		codec.Text(c, &h.Said)
+		codec.Text(c, &h.Message)
 	})
 }
 
-func (r record) journal() store.Record {
+func (r record) encode() store.Record {
 	j := store.Record{Entry: r.entry}
 	if r.Key != "" || len(r.Open) > 0 || len(r.Heuristics) > 0 {
 		j.Tail = codec.Encode(&r.tail, codeTail)
@@ -64,8 +62,7 @@ func (r record) journal() store.Record {
 	return j
 }
 
-// recordOf reads a record of the journal.
-func recordOf(j store.Record) (r record, err error) {
+func decodeRecord(j store.Record) (r record, err error) {
 	r.entry = j.Entry
 	if len(j.Tail) > 0 {
 		err = codec.Decode(j.Tail, &r.tail, codeTail)
@@ -73,19 +70,19 @@ func recordOf(j store.Record) (r record, err error) {
 	return r, err
 }
 
-// trim drops what was said of branches that are forgotten.
+// trim drops the heuristics of forgotten branches.
 func trim(j store.Record) (store.Record, error) {
-	r, err := recordOf(j)
+	r, err := decodeRecord(j)
 	if err != nil {
 		return store.Record{}, err
 	}
 	finished := r.entry.Finished()
 	r.Heuristics = slices.DeleteFunc(r.Heuristics, func(h heuristic) bool { return !slices.Contains(finished, h.Ref) })
-	return r.journal(), nil
+	return r.encode(), nil
 }
 
-// opened is the open reservation of ref; nil if there is none.
-func (r *record) opened(ref participant.Ref) *reservation {
+// findOpen returns the open reservation of ref, or nil.
+func (r *record) findOpen(ref participant.Ref) *reservation {
 	i := slices.IndexFunc(r.Open, func(o reservation) bool { return o.Ref == ref })
 	if i < 0 {
 		return nil
@@ -93,16 +90,15 @@ func (r *record) opened(ref participant.Ref) *reservation {
 	return &r.Open[i]
 }
 
-// close drops the open reservation of ref.
-func (r *record) close(ref participant.Ref) {
+func (r *record) removeOpen(ref participant.Ref) {
 	r.Open = slices.DeleteFunc(r.Open, func(o reservation) bool { return o.Ref == ref })
 }
 
-// said is what the service said of a heuristic branch; empty if it is none.
-func (r *record) said(ref participant.Ref) string {
+// message returns the service's message for a heuristic branch, or "".
+func (r *record) message(ref participant.Ref) string {
 	for _, h := range r.Heuristics {
 		if h.Ref == ref {
-			return h.Said
+			return h.Message
 		}
 	}
 	return ""

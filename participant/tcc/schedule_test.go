@@ -15,44 +15,42 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// fate of one attempt in a cluster that keeps to the protocol.
-type fate struct {
+// attemptState is the state of one attempt in a correct cluster.
+type attemptState struct {
 	work     participant.Work
-	prepared bool // it has voted so
+	prepared bool // voted PREPARED
 	commit   bool // decided
 	abort    bool // decided, or never begun
 	settled  bool // acknowledged
 }
 
-// play sends messages of one id in any order and any number, loses calls of
-// the service and answers to them, and kills the agent.
-type play struct {
+// schedule sends requests for one id in random order, drops calls and responses, and kills the agent.
+type schedule struct {
 	*rapid.T
-	t       *testing.T
-	s       *service
-	a       *agent
-	fates   []*fate
-	pending atomic.Int64 // calls that the service will lose
-	lost    int
+	s        *service
+	a        *agent
+	attempts []*attemptState
+	pending  atomic.Int64 // calls that the service will lose
+	lost     int
 }
 
-func (p *play) any() *fate { return rapid.SampledFrom(p.fates).Draw(p.T, "attempt") }
+func (p *schedule) any() *attemptState { return rapid.SampledFrom(p.attempts).Draw(p.T, "attempt") }
 
-// begin is a new attempt. The one before it was settled, or never began.
-func (p *play) begin() {
-	if n := len(p.fates); n > 0 {
-		if last := p.fates[n-1]; last.commit && !last.settled {
+// begin starts a new attempt. The previous one must be aborted, or committed and settled.
+func (p *schedule) begin() {
+	if n := len(p.attempts); n > 0 {
+		if last := p.attempts[n-1]; last.commit && !last.settled {
 			return
 		} else if !last.commit {
 			last.abort = true
 		}
 	}
 	flight := rapid.SampledFrom([]string{"x", "x", "y"}).Draw(p.T, "flight")
-	w := payload("t", uint64(len(p.fates)+1), fmt.Sprintf(`{"flight":%q,"seats":1}`, flight))
-	p.fates = append(p.fates, &fate{work: w})
+	w := payload("t", uint64(len(p.attempts)+1), fmt.Sprintf(`{"flight":%q,"seats":1}`, flight))
+	p.attempts = append(p.attempts, &attemptState{work: w})
 }
 
-func (p *play) prepare(f *fate) {
+func (p *schedule) prepare(f *attemptState) {
 	v, err := p.a.Prepare(context.Background(), f.work)
 	switch {
 	case err != nil && !participant.IsTransient(err):
@@ -65,7 +63,7 @@ func (p *play) prepare(f *fate) {
 	}
 }
 
-func (p *play) settle(f *fate) {
+func (p *schedule) settle(f *attemptState) {
 	settle := p.a.Rollback
 	switch {
 	case f.commit:
@@ -85,8 +83,8 @@ func (p *play) settle(f *fate) {
 	}
 }
 
-// lose makes the service lose the next calls, on the way there or back.
-func (p *play) lose() {
+// lose drops the next few requests or responses.
+func (p *schedule) lose() {
 	p.pending.Store(int64(rapid.IntRange(1, 3).Draw(p.T, "calls")))
 	p.lost++
 	hook := func(_, _ string, _ http.ResponseWriter) bool {
@@ -95,18 +93,18 @@ func (p *play) lose() {
 		}
 		panic(http.ErrAbortHandler)
 	}
-	if rapid.Bool().Draw(p.T, "there") {
-		p.s.stand(hook, nil)
+	if rapid.Bool().Draw(p.T, "drop requests") {
+		p.s.setHooks(hook, nil)
 	} else {
-		p.s.stand(nil, hook)
+		p.s.setHooks(nil, hook)
 	}
 }
 
-func (p *play) decide(f *fate) {
+func (p *schedule) decide(f *attemptState) {
 	if f.commit || f.abort {
 		return
 	}
-	if f.prepared && f == p.fates[len(p.fates)-1] {
+	if f.prepared && f == p.attempts[len(p.attempts)-1] {
 		f.commit = true
 	} else {
 		f.abort = true
@@ -114,26 +112,26 @@ func (p *play) decide(f *fate) {
 }
 
 // finish delivers every decision until it is acknowledged.
-func (p *play) finish() {
-	p.s.stand(nil, nil)
+func (p *schedule) finish() {
+	p.s.setHooks(nil, nil)
 	for deadline := time.Now().Add(2 * time.Minute); ; {
 		left := 0
-		for _, f := range p.fates {
+		for _, f := range p.attempts {
 			if !f.settled {
 				f.abort = !f.commit
 				p.settle(f)
 				left++
 			}
 		}
-		if left == 0 && p.a.open() == 0 {
+		if left == 0 && p.a.openCount() == 0 {
 			break
 		}
 		if time.Now().After(deadline) {
-			p.Fatalf("%d attempts are not settled, %d reservations are open", left, p.a.open())
+			p.Fatalf("%d attempts are not settled, %d reservations are open", left, p.a.openCount())
 		}
 	}
 	committed := map[string]int64{}
-	for _, f := range p.fates {
+	for _, f := range p.attempts {
 		if f.commit {
 			committed[string(f.work.Payload)]++
 		}
@@ -151,26 +149,25 @@ func (p *play) finish() {
 	}
 }
 
-// TestAnySchedule: whatever comes in whatever order, and whatever is lost, each
-// reservation ends as its transaction was decided, once.
+// In any schedule, each reservation is settled exactly once, as its transaction was decided.
 func TestAnySchedule(t *testing.T) {
 	var committed, aborted, lost int
 	rapid.Check(t, func(r *rapid.T) {
 		s := newService(t)
 		a := newAgent(t, s, func(o *Options) { o.fs = vfs.NewMem() })
-		p := &play{T: r, t: t, s: s, a: a}
+		p := &schedule{T: r, s: s, a: a}
 		p.begin()
 		r.Repeat(map[string]func(*rapid.T){
 			"begin":   func(*rapid.T) { p.begin() },
 			"prepare": func(*rapid.T) { p.prepare(p.any()) },
-			"again":   func(*rapid.T) { p.prepare(p.fates[len(p.fates)-1]) },
-			"decide":  func(*rapid.T) { p.decide(p.fates[len(p.fates)-1]) },
+			"again":   func(*rapid.T) { p.prepare(p.attempts[len(p.attempts)-1]) },
+			"decide":  func(*rapid.T) { p.decide(p.attempts[len(p.attempts)-1]) },
 			"settle":  func(*rapid.T) { p.settle(p.any()) },
 			"lose":    func(*rapid.T) { p.lose() },
 			"crash":   func(*rapid.T) { a.crash() },
 		})
 		p.finish()
-		for _, f := range p.fates {
+		for _, f := range p.attempts {
 			if f.commit {
 				committed++
 			} else {
@@ -180,7 +177,7 @@ func TestAnySchedule(t *testing.T) {
 		lost += p.lost
 	})
 	if committed == 0 || aborted == 0 || lost == 0 {
-		t.Errorf("nothing was proven: %d committed, %d aborted, %d losses", committed, aborted, lost)
+		t.Errorf("insufficient coverage: %d committed, %d aborted, %d losses", committed, aborted, lost)
 	}
 	t.Logf("%d committed, %d aborted, %d losses", committed, aborted, lost)
 }

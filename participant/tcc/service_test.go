@@ -15,33 +15,33 @@ import (
 	"time"
 )
 
-// want is the payload of a try: seats of a flight that has so many.
-type want struct {
+// booking is the payload of a try.
+type booking struct {
 	Flight string `json:"flight"`
 	Seats  int    `json:"seats"`
 }
 
 const capacity = 1000
 
-// line is what the ledger has of one key: where the reservation stands, and
-// every call and change in order.
-type line struct {
-	Want   want
-	State  string // reserved, confirmed, cancelled
-	Events []string
+// ledgerEntry is the state of one reservation and the calls made for it, in order.
+type ledgerEntry struct {
+	Booking booking
+	State   string // reserved, confirmed, cancelled
+	Events  []string
 }
 
-// service is a real one behind a real listener. Tests may stand between a call
-// and its work, and between the work and its answer.
+// service is a TCC service on a real listener.
 type service struct {
 	t      testing.TB
 	server *httptest.Server
 
-	mu    sync.Mutex // guards all below
-	lines map[string]line
-	// before and after may answer instead (true), or wait.
-	before, after func(call, key string, w http.ResponseWriter) bool
+	mu            sync.Mutex // guards all below
+	entries       map[string]ledgerEntry
+	before, after hook
 }
+
+// A hook runs before or after the service processes a call. It returns true if it has written the response.
+type hook = func(call, key string, w http.ResponseWriter) bool
 
 var testSecret = mustSecret("a secret of the tests, long enough")
 
@@ -55,7 +55,7 @@ func mustSecret(text string) Secret {
 
 func newService(t testing.TB) *service {
 	t.Helper()
-	s := &service{t: t, lines: map[string]line{}}
+	s := &service{t: t, entries: map[string]ledgerEntry{}}
 	s.server = httptest.NewServer(s)
 	t.Cleanup(func() {
 		s.server.CloseClientConnections()
@@ -64,17 +64,10 @@ func newService(t testing.TB) *service {
 	return s
 }
 
-// stand puts the test between; nil is nothing.
-func (s *service) stand(before, after func(call, key string, w http.ResponseWriter) bool) {
+func (s *service) setHooks(before, after hook) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.before, s.after = before, after
-}
-
-func (s *service) between() (before, after func(call, key string, w http.ResponseWriter) bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.before, s.after
 }
 
 func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -87,7 +80,9 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	call, key := strings.TrimPrefix(r.URL.Path, "/"), r.Header.Get(HeaderBranch)
-	before, after := s.between()
+	s.mu.Lock()
+	before, after := s.before, s.after
+	s.mu.Unlock()
 	if before != nil && before(call, key, w) {
 		return
 	}
@@ -99,19 +94,19 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_, _ = io.WriteString(w, text)
 }
 
-// do is what docs ask of a service: each call changes its ledger at once.
+// do processes one call atomically, as docs/participants.md specifies.
 func (s *service) do(call, key string, body []byte) (status int, text string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l := s.lines[key]
+	l := s.entries[key]
 	status = http.StatusOK
 	switch state := l.State; {
 	case call == callTry && state == "":
-		if err := json.Unmarshal(body, &l.Want); err != nil {
+		if err := json.Unmarshal(body, &l.Booking); err != nil {
 			return http.StatusInternalServerError, err.Error()
 		}
-		if l.Want.Seats+s.booked(l.Want.Flight) > capacity {
-			return http.StatusConflict, fmt.Sprintf("flight %s has no %d seats left", l.Want.Flight, l.Want.Seats)
+		if l.Booking.Seats+s.booked(l.Booking.Flight) > capacity {
+			return http.StatusConflict, fmt.Sprintf("flight %s has no %d seats left", l.Booking.Flight, l.Booking.Seats)
 		}
 		l.State = "reserved"
 	case call == callTry && state == "cancelled":
@@ -124,48 +119,47 @@ func (s *service) do(call, key string, body []byte) (status int, text string) {
 		status, text = http.StatusConflict, "it is "+cmp.Or(state, "unknown")+" here"
 	}
 	if call == callTry && status == http.StatusOK {
-		text = fmt.Sprintf(`{"seats":%d}`, l.Want.Seats)
+		text = fmt.Sprintf(`{"seats":%d}`, l.Booking.Seats)
 	}
 	l.Events = append(slices.Clip(l.Events), fmt.Sprintf("%s %d", call, status))
-	s.lines[key] = l
+	s.entries[key] = l
 	return status, text
 }
 
 // booked counts seats that are reserved or confirmed.
 func (s *service) booked(flight string) (n int) {
-	for _, l := range s.lines {
-		if l.Want.Flight == flight && l.State != "cancelled" {
-			n += l.Want.Seats
+	for _, l := range s.entries {
+		if l.Booking.Flight == flight && l.State != "cancelled" {
+			n += l.Booking.Seats
 		}
 	}
 	return n
 }
 
-// ledger is every line by its key.
-func (s *service) ledger() map[string]line {
+// ledger returns a copy of all entries by key.
+func (s *service) ledger() map[string]ledgerEntry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return maps.Clone(s.lines)
+	return maps.Clone(s.entries)
 }
 
 // confirmed counts the confirmed seats of a flight.
 func (s *service) confirmed(flight string) (n int64) {
 	for _, l := range s.ledger() {
-		if l.Want.Flight == flight && l.State == "confirmed" {
-			n += int64(l.Want.Seats)
+		if l.Booking.Flight == flight && l.State == "confirmed" {
+			n += int64(l.Booking.Seats)
 		}
 	}
 	return n
 }
 
-// settled demands that every reservation was confirmed or cancelled, and the
-// barrier of what the service saw: nothing after a confirm or cancel but the
-// same again, and no cancel first, unless lost says that calls went astray.
-func (s *service) settled(lost bool) {
+// checkSettled checks that no reservation is left and that no try followed a confirm or cancel. Unless calls
+// were lost, it also checks that each key started with a try and that no call was repeated.
+func (s *service) checkSettled(lost bool) {
 	s.t.Helper()
-	lines := s.ledger()
-	for _, key := range slices.Sorted(maps.Keys(lines)) {
-		l := lines[key]
+	entries := s.ledger()
+	for _, key := range slices.Sorted(maps.Keys(entries)) {
+		l := entries[key]
 		if l.State == "reserved" {
 			s.t.Errorf("%s is still reserved: %q", key, l.Events)
 		}

@@ -11,80 +11,81 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Commit confirms the held branch's reservation and remembers that.
+// Commit confirms the reservation of a prepared branch and records the result.
 func (m *Manager) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-	if err := m.ids.enter(ctx, ref.ID); err != nil {
+	unlock, err := m.locks.Lock(ctx, ref.ID)
+	if err != nil {
 		return participant.Settlement{}, participant.Transient(err)
 	}
-	defer m.ids.leave(ref.ID)
+	defer unlock()
 	var v participant.SettleVerdict
-	var key, said string
-	// A read: but what it sees is durable, which View would not promise.
-	err := m.change(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
-		v, key, said = r.entry.OnCommit(ref), r.Key, r.said(ref)
+	var key, message string
+	// Read through update, because View could return unsynced data.
+	err = m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
+		v, key, message = r.entry.OnCommit(ref), r.Key, r.message(ref)
 		return false, nil
 	})
 	if err != nil || v.Step != participant.Apply {
-		return settlement(v, said), err
+		return settlement(v, message), err
 	}
 	r := m.settleCall(ctx, callConfirm, key)
 	switch r.answer {
 	case ok:
-		err := m.change(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
+		err := m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
 			r.entry, r.Key = r.entry.OnCommit(ref).Entry, ""
 			return true, nil
 		})
 		return participant.Done, err
 	case refused:
-		m.log.Error("the service refused to confirm what it had reserved: an operator must look at its data",
-			"txn", ref.ID, "attempt", ref.Attempt, "said", r.said())
-		err := m.change(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
+		m.log.Error("the service refused to confirm a reservation: an operator must check its data",
+			"txn", ref.ID, "attempt", ref.Attempt, "response", r.message())
+		err := m.update(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
 			rec.entry, rec.Key = rec.entry.OnRollback(ref).Entry, ""
-			rec.Heuristics = append(rec.Heuristics, heuristic{ref, r.said()})
+			rec.Heuristics = append(rec.Heuristics, heuristic{ref, r.message()})
 			return true, nil
 		})
-		return participant.Settlement{Settled: pb.Settled_HEURISTIC_ROLLBACK, Message: r.said()}, err
+		return participant.Settlement{Settled: pb.Settled_HEURISTIC_ROLLBACK, Message: r.message()}, err
 	case unknown, unsent:
 	}
 	return participant.Settlement{}, participant.Transient(r.err)
 }
 
-// Rollback cancels the branch's reservation, if the service may have one, or
-// leaves a tombstone.
+// Rollback cancels the branch's reservation, if the service may have one, and leaves a tombstone.
 func (m *Manager) Rollback(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-	if err := m.ids.enter(ctx, ref.ID); err != nil {
+	unlock, err := m.locks.Lock(ctx, ref.ID)
+	if err != nil {
 		return participant.Settlement{}, participant.Transient(err)
 	}
-	defer m.ids.leave(ref.ID)
+	defer unlock()
 	var v participant.SettleVerdict
-	var key, said string
-	err := m.change(ref.ID, func(r *record, _ rpc.Attempt) (store bool, _ error) {
-		v, said = r.entry.OnRollback(ref), r.said(ref)
-		key, store = r.rollBack(ref, v)
+	var key, message string
+	err = m.update(ref.ID, func(r *record, _ rpc.Attempt) (store bool, _ error) {
+		v, message = r.entry.OnRollback(ref), r.message(ref)
+		key, store = r.markCancelled(ref, v)
 		return store, nil
 	})
 	if err != nil || key == "" {
-		return settlement(v, said), err
+		return settlement(v, message), err
 	}
 	return m.cancel(ctx, ref, key)
 }
 
-// rollBack marks what v allows: from then on no try leaves for ref (I1). The
-// key is that of the reservation to cancel; empty if the service has none.
-func (r *record) rollBack(ref participant.Ref, v participant.SettleVerdict) (key string, store bool) {
+// markCancelled applies v to r, which prevents further tries for ref (I1). It returns the key to cancel, if
+// any, and whether r has changed.
+func (r *record) markCancelled(ref participant.Ref, v participant.SettleVerdict) (key string, store bool) {
 	switch v.Step {
 	case participant.Apply:
 		r.entry = v.Entry
 		r.Open = append(r.Open, reservation{Ref: ref, Key: r.Key, Cancelled: true})
 		r.Key = ""
-		return r.opened(ref).Key, true
+		return r.findOpen(ref).Key, true
 	case participant.Tombstone:
 		r.entry, store = v.Entry, true
 	case participant.AlreadySettled:
 	default:
 		return "", false
 	}
-	o := r.opened(ref)
+	o := r.findOpen(ref)
 	if o == nil {
 		return "", store
 	}
@@ -93,22 +94,22 @@ func (r *record) rollBack(ref participant.Ref, v participant.SettleVerdict) (key
 	return o.Key, store
 }
 
-// cancel gives a reservation back that is marked as cancelled.
+// cancel sends the cancel for a reservation that is marked as cancelled, and records the result.
 func (m *Manager) cancel(ctx context.Context, ref participant.Ref, key string) (participant.Settlement, error) {
 	r := m.settleCall(ctx, callCancel, key)
 	switch r.answer {
 	case ok:
 		return participant.Done, m.drop(ref)
 	case refused:
-		m.log.Error("the service refused to cancel: an operator must look at its data", "txn", ref.ID, "attempt", ref.Attempt, "said", r.said())
-		err := m.change(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
-			rec.close(ref)
+		m.log.Error("the service refused to cancel: an operator must check its data", "txn", ref.ID, "attempt", ref.Attempt, "response", r.message())
+		err := m.update(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
+			rec.removeOpen(ref)
 			rec.entry.Refused = slices.DeleteFunc(slices.Clone(rec.entry.Refused), func(o participant.Ref) bool { return o == ref })
 			rec.entry.Committed = append(slices.Clip(rec.entry.Committed), ref)
-			rec.Heuristics = append(rec.Heuristics, heuristic{ref, r.said()})
+			rec.Heuristics = append(rec.Heuristics, heuristic{ref, r.message()})
 			return true, nil
 		})
-		return participant.Settlement{Settled: pb.Settled_HEURISTIC_COMMIT, Message: r.said()}, err
+		return participant.Settlement{Settled: pb.Settled_HEURISTIC_COMMIT, Message: r.message()}, err
 	case unknown, unsent:
 	}
 	if r.status != http.StatusNotFound && r.status != http.StatusGone {
@@ -117,14 +118,13 @@ func (m *Manager) cancel(ctx context.Context, ref participant.Ref, key string) (
 	return m.cancelUnknown(ref, r)
 }
 
-// cancelUnknown ends the cancel of a reservation that the service does not know,
-// if it cannot have one.
+// cancelUnknown handles a 404 or 410 response to a cancel. That counts as success only if every try failed.
 func (m *Manager) cancelUnknown(ref participant.Ref, r reply) (participant.Settlement, error) {
 	failed := false
-	err := m.change(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
-		if o := rec.opened(ref); o != nil && o.Failed {
+	err := m.update(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
+		if o := rec.findOpen(ref); o != nil && o.Failed {
 			failed = true
-			rec.close(ref)
+			rec.removeOpen(ref)
 		}
 		return failed, nil
 	})
@@ -138,17 +138,17 @@ func (m *Manager) cancelUnknown(ref participant.Ref, r reply) (participant.Settl
 		"the service must answer 200 once nothing is reserved under this key and no try of it can follow", r.err))
 }
 
-// settleCall is a confirm or cancel, which has no body: the key says it all.
+// settleCall sends a confirm or cancel. Neither has a body.
 func (m *Manager) settleCall(ctx context.Context, name, key string) reply {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return m.call(ctx, name, key, nil)
 }
 
-// settlement is what v found; the service's own words say it better, if there are any.
-func settlement(v participant.SettleVerdict, said string) participant.Settlement {
-	if said != "" && v.Step == participant.HeuristicFound {
-		return participant.Settlement{Settled: v.Settled, Message: said}
+// settlement converts v to a Settlement. For a heuristic, it prefers the service's message.
+func settlement(v participant.SettleVerdict, message string) participant.Settlement {
+	if message != "" && v.Step == participant.HeuristicFound {
+		return participant.Settlement{Settled: v.Settled, Message: message}
 	}
 	return participant.Settlement{Settled: v.Settled, Message: v.Message}
 }

@@ -27,12 +27,12 @@ const (
 	signatureVersion = "v1"
 	minSecretBytes   = 16
 	maxSecretBytes   = 4096
-	// MaxSkew is how far the clocks of agent and service may be apart. It keeps
-	// old calls from being played again, and no more: safety rests on the key.
+	// MaxSkew is the largest clock difference allowed between agent and service. It only limits replays;
+	// correctness depends on the branch key.
 	MaxSkew = 5 * time.Minute
 )
 
-// Secret is the key of the signatures. It does not show itself.
+// Secret is the HMAC key shared with the service. It is redacted when printed.
 type Secret struct{ key []byte }
 
 // String hides the secret from logs.
@@ -41,7 +41,7 @@ func (Secret) String() string { return "(secret)" }
 // GoString hides the secret from logs.
 func (Secret) GoString() string { return "(secret)" }
 
-// NewSecret checks the length of a secret; one line break at its end does not count.
+// NewSecret returns text, without a trailing line break, as a Secret. It must have 16 to 4096 bytes.
 func NewSecret(text []byte) (Secret, error) {
 	key := []byte(strings.TrimSuffix(strings.TrimSuffix(string(text), "\n"), "\r"))
 	if len(key) < minSecretBytes || len(key) > maxSecretBytes {
@@ -63,8 +63,8 @@ func ReadSecret(path string) (Secret, error) {
 	return s, nil
 }
 
-// signature is over version, timestamp, method, path and branch, one a line,
-// and the body as it is: no header can hold a line break, so nothing runs together.
+// signature returns the HMAC of version, timestamp, method, path and branch, one per line, followed by the
+// body. This is unambiguous because only the body can contain a line break.
 func (s Secret) signature(timestamp, method, path, branch string, body []byte) string {
 	mac := hmac.New(sha256.New, s.key)
 	for _, line := range []string{signatureVersion, timestamp, method, path, branch} {
@@ -82,11 +82,10 @@ func (s Secret) sign(r *http.Request, branch string, body []byte, now time.Time)
 	r.Header.Set(HeaderSignature, s.signature(timestamp, r.Method, r.URL.EscapedPath(), branch, body))
 }
 
-// errSignature says no more, so that it does not help to forge one.
+// errSignature is deliberately vague, so that it does not help an attacker.
 var errSignature = errors.New("the signature is missing, wrong or too old")
 
-// Verify is for services in Go: it checks that a call was made by an agent
-// with the same secret, for this path and body, and not long ago.
+// Verify checks, for a service written in Go, that r and body were signed with s within MaxSkew of now.
 func (s Secret) Verify(r *http.Request, body []byte, now time.Time) error {
 	timestamp := r.Header.Get(HeaderTimestamp)
 	seconds, err := strconv.ParseInt(timestamp, 10, 64)

@@ -19,7 +19,7 @@ func signed(t *testing.T, body string) *http.Request {
 	return r
 }
 
-// TestSignatureIsStable: services in other languages compute it, and docs show this very one.
+// Services in other languages compute the signature, and the documentation shows this value.
 func TestSignatureIsStable(t *testing.T) {
 	const want = "v1=b8b0b778effe7cb8ddb0ca87ba1251fbe6503bc8808b694c1f563bd5604f1da5"
 	if got := signed(t, `{"seats": 1}`).Header.Get(HeaderSignature); got != want {
@@ -27,7 +27,7 @@ func TestSignatureIsStable(t *testing.T) {
 	}
 }
 
-// TestVerify: whatever is changed on the way, the signature does not fit.
+// Any change to a request invalidates its signature.
 func TestVerify(t *testing.T) {
 	const body = `{"seats": 1}`
 	if err := testSecret.Verify(signed(t, body), []byte(body), signedAt.Add(MaxSkew)); err != nil {
@@ -49,7 +49,7 @@ func TestVerify(t *testing.T) {
 		"another version": {func(r *http.Request) { r.Header.Set(HeaderSignature, "v2"+r.Header.Get(HeaderSignature)[2:]) }, body, signedAt, testSecret},
 		"another secret":  {nil, body, signedAt, mustSecret("another secret of the tests")},
 		"too old":         {nil, body, signedAt.Add(MaxSkew + time.Second), testSecret},
-		"of the future":   {nil, body, signedAt.Add(-MaxSkew - time.Second), testSecret},
+		"in the future":   {nil, body, signedAt.Add(-MaxSkew - time.Second), testSecret},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -58,7 +58,7 @@ func TestVerify(t *testing.T) {
 				test.change(r)
 			}
 			if err := test.secret.Verify(r, []byte(test.body), test.now); err == nil {
-				t.Error("it verifies")
+				t.Error("Verify accepted the request")
 			}
 		})
 	}

@@ -8,15 +8,14 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// abandonAfter is how long a reservation may stay open without a message about it. The
-// decision should come much earlier; when it does not (its attempt never began), no vote
-// has promised the branch (P5).
+// abandonAfter is how long a reservation may stay open without a request, as happens if its attempt never
+// began. Cancelling it is safe, because it was never voted PREPARED (P5) or is already rolled back.
 const abandonAfter = 15 * time.Second
 
-// watched is an id with open reservations.
-type watched struct {
+// sweepEntry tracks the open reservations of one id.
+type sweepEntry struct {
 	count int
-	due   time.Time // when to cancel them unasked
+	due   time.Time // when the sweeper cancels them
 }
 
 // sweep cancels reservations without a decision, until ctx ends (I3).
@@ -35,7 +34,7 @@ func (m *Manager) sweep(ctx context.Context) {
 					m.log.Warn("an open reservation could not be cancelled, trying again later", "txn", id, "error", err)
 				}
 				m.postpone(id)
-				break // the service is away: the others would wait for it as well
+				break // the service is probably down, so the others would fail too
 			}
 		}
 	}
@@ -52,7 +51,6 @@ func (m *Manager) dueIDs(now time.Time) (ids []string) {
 	return ids
 }
 
-// postpone puts the next cancel off.
 func (m *Manager) postpone(id string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -61,22 +59,22 @@ func (m *Manager) postpone(id string) {
 	}
 }
 
-// abandon cancels every open reservation of id, unless a message has come meanwhile.
+// abandon cancels all open reservations of id, unless a request has changed its record meanwhile.
 func (m *Manager) abandon(ctx context.Context, id string) error {
-	if err := m.ids.enter(ctx, id); err != nil {
+	unlock, err := m.locks.Lock(ctx, id)
+	if err != nil {
 		return err
 	}
-	defer m.ids.leave(id)
+	defer unlock()
 	if !m.isDue(id) {
 		return nil
 	}
 	var open []reservation
-	err := m.change(id, func(r *record, _ rpc.Attempt) (store bool, _ error) {
+	err = m.update(id, func(r *record, _ rpc.Attempt) (store bool, _ error) {
 		for i := range r.Open {
 			o := &r.Open[i]
 			if !o.Cancelled {
-				// A later Prepare collides with the tombstone. Beside a held
-				// attempt there is no room for one; the mark does the same.
+				// The tombstone rejects a late Prepare. If another attempt is held, Cancelled does that instead.
 				if v := r.entry.OnRollback(o.Ref); v.Step == participant.Tombstone {
 					r.entry = v.Entry
 				}

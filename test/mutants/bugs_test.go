@@ -37,8 +37,8 @@ var bugs = []bug{
 	}},
 	{"vote-before-sync", "P5", "the participant votes before its write is synced", []overlay.Edit{
 		// The second answer goes to changes that no caller waits for.
-		overlay.Before("participant/store/commit.go", `began := time.Now()`,
-			`if mutants.On("vote-before-sync") { answer(batch, nil); for i := range batch { batch[i] = &write{result: make(chan error, 1)} } }`),
+		overlay.Before("participant/store/commit.go", `start := time.Now()`,
+			`if mutants.On("vote-before-sync") { complete(batch, nil); for i := range batch { batch[i] = &write{result: make(chan error, 1)} } }`),
 	}},
 	{"finished-not-remembered", "P6", "a participant forgets a branch as soon as it is committed", []overlay.Edit{
 		overlay.After("participant/journal.go", `next.Committed = append(slices.Clip(e.Committed), ref)`,
@@ -74,7 +74,7 @@ var bugs = []bug{
 			`if mutants.On("prepared-times-out") { for ref := range s.doubt.overdue(time.Now(), time.Second, s.settler.isSettling) { s.settler.enqueue(ref, rollback, 0) } }`),
 	}},
 	{"no-wait-die", "P12", "a younger transaction waits for an older one", []overlay.Edit{
-		overlay.Replace("participant/kv/grant.go", `func (l *lock) killYounger() bool {`, `func (l *lock) killYounger() bool { if mutants.On("no-wait-die") { return false }`),
+		overlay.Replace("participant/kv/grant.go", `func (l *lock) abortYounger() bool {`, `func (l *lock) abortYounger() bool { if mutants.On("no-wait-die") { return false }`),
 		// The simulation finds this bug by its time-outs.
 		overlay.Replace("participant/kv/lock.go", `if !o.waitUntil.IsZero() {`, `if !o.waitUntil.IsZero() && !mutants.On("no-wait-die") {`),
 	}},

@@ -15,11 +15,10 @@ import (
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// leastPassed is how many checks pass; the others cannot see effects of a payload that is not the suite's.
-const leastPassed = 50
+// minPassed is the number of checks that must pass. The rest cannot observe the effects of a custom payload.
+const minPassed = 50
 
-// TestConforms puts the agent with its service to the suite that participants
-// in any language must pass, which kills it again and again.
+// TestConforms runs the conformance suite, which includes crashes, against the agent and the example service.
 func TestConforms(t *testing.T) {
 	t.Parallel()
 	s, payload := startService(t), filepath.Join(t.TempDir(), "payload.json")
@@ -40,12 +39,12 @@ func TestConforms(t *testing.T) {
 	if err != nil || m == nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	if passed, err := strconv.Atoi(string(m[1])); err != nil || passed < leastPassed {
+	if passed, err := strconv.Atoi(string(m[1])); err != nil || passed < minPassed {
 		t.Errorf("only %s passed, %v", m[1], err)
 	}
 }
 
-// TestExampleIsShort: docs promise a service in fewer lines than this.
+// The documentation promises a service in fewer than 80 lines.
 func TestExampleIsShort(t *testing.T) {
 	const maxLines = 80
 	b, err := os.ReadFile(example)
@@ -58,7 +57,7 @@ func TestExampleIsShort(t *testing.T) {
 	}
 	for i, line := range lines {
 		if len(line) > 120 {
-			t.Errorf("seats.py:%d has %d columns: short must not mean dense", i+1, len(line))
+			t.Errorf("seats.py:%d has %d columns, want at most 120", i+1, len(line))
 		}
 	}
 }

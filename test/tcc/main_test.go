@@ -1,8 +1,6 @@
-// Package tcc runs transactions that mix a KV branch with one of a service over
-// HTTP, all as processes of their own: a cluster, a KV participant, the agent
-// (concordat participant http) and the service of docs/examples/http. A gate
-// between agent and service can stop a call on its way there or back, so that
-// either may be killed in every window; the service's own ledger is the judge.
+// Package tcc tests transactions with a KV branch and a TCC branch, using real processes: a cluster, a KV
+// participant, the agent (concordat participant http) and the service in docs/examples/http. A proxy pauses
+// calls so that the agent or the service can be killed at each step. The service's ledger is then checked.
 package tcc
 
 import (
@@ -24,7 +22,6 @@ import (
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
-// example is the service.
 const example = "../../docs/examples/http/seats.py"
 
 func TestMain(m *testing.M) {
@@ -55,7 +52,7 @@ func startService(t *testing.T) service {
 	return s
 }
 
-// flight is the service's ledger of a flight: seats by state.
+// flight returns the service's seat counts for a flight, by state.
 func (s service) flight(name string) (map[string]int, error) {
 	client := http.Client{Timeout: 5 * time.Second}
 	resp, err := client.Get(s.url + "/flights/" + name)
@@ -67,57 +64,54 @@ func (s service) flight(name string) (map[string]int, error) {
 	return seats, json.NewDecoder(resp.Body).Decode(&seats)
 }
 
-// world is a cluster with the KV participant "payments" and, behind an agent
-// and a gate, the service "seats".
-type world struct {
+// fixture is a cluster with the KV participant "payments" and the TCC participant "seats".
+type fixture struct {
 	*cluster.Cluster
 	service service
-	gate    *gate
+	proxy   *proxy
 }
 
-func newWorld(t *testing.T) *world {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	w := &world{service: startService(t)}
-	w.gate = newGate(t, w.service.url)
-	w.Cluster = cluster.Start(t, local.Config{
+	f := &fixture{service: startService(t)}
+	f.proxy = newProxy(t, f.service.url)
+	f.Cluster = cluster.Start(t, local.Config{
 		Participants: []string{"payments", "seats"}, ParticipantArgs: []string{"--forget-every", "500ms"},
 		Databases: map[string]local.Database{"seats": {Kind: "http", Args: []string{
-			"--url", w.gate.server.URL + "/booking", "--data-dir", t.TempDir(), "--secret-file", w.service.secretFile,
+			"--url", f.proxy.server.URL + "/booking", "--data-dir", t.TempDir(), "--secret-file", f.service.secretFile,
 		}}},
 	})
-	w.Reachable(2)
-	return w
+	f.Reachable(2)
+	return f
 }
 
-// in is the world for a part of the test.
-func (w *world) in(t *testing.T) *world { return &world{w.For(t), w.service, w.gate} }
+// forTest returns the fixture for a subtest.
+func (f *fixture) forTest(t *testing.T) *fixture { return &fixture{f.For(t), f.service, f.proxy} }
 
 func seats(flight string, n int) *pb.Branch {
 	return &pb.Branch{Participant: "seats", Payload: fmt.Appendf(nil, `{"flight": %q, "seats": %d}`, flight, n)}
 }
 
-// book is one transaction over both: seats of a flight for 10 of an account,
-// which must stay at low or above.
-func (w *world) book(id, flight string, n int, account string, low int) (*pb.TransactionResponse, error) {
+// book reserves n seats and charges 10 to account, whose balance must not fall below low.
+func (f *fixture) book(id, flight string, n int, account string, low int) (*pb.TransactionResponse, error) {
 	pay := cluster.Branch("payments", fmt.Sprintf(`{"op":"add","key":%q,"delta":-10,"min":%d}`, account, low))
-	return w.Client.Submit(cluster.Within(w.T, cluster.Patience), &pb.SubmitRequest{
+	return f.Client.Submit(cluster.Within(f.T, cluster.Patience), &pb.SubmitRequest{
 		Id: &id, Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(5 * time.Second), Branches: []*pb.Branch{seats(flight, n), pay},
 	})
 }
 
-// ends demands that the flight comes to so many confirmed seats and none that
-// are reserved, and that the account has paid 10 for each.
-func (w *world) ends(flight, account string, confirmed int) {
-	w.T.Helper()
-	cluster.Eventually(w.T, cluster.Patience, fmt.Sprintf("flight %s has %d seats confirmed and none reserved", flight, confirmed), func() bool {
-		seats, err := w.service.flight(flight)
+// wantBooked waits until the flight has the confirmed seats and no reserved ones, and checks the payment.
+func (f *fixture) wantBooked(flight, account string, confirmed int) {
+	f.T.Helper()
+	cluster.Eventually(f.T, cluster.Patience, fmt.Sprintf("flight %s has %d seats confirmed and none reserved", flight, confirmed), func() bool {
+		seats, err := f.service.flight(flight)
 		return err == nil && seats["reserved"] == 0 && seats["confirmed"] == confirmed
 	})
 	want := ""
 	if confirmed > 0 {
 		want = fmt.Sprint(-10 * confirmed)
 	}
-	if paid := w.Scan("payments", account)[account]; paid != want {
-		w.T.Errorf("%s has %q after %d seats", account, paid, confirmed)
+	if paid := f.Scan("payments", account)[account]; paid != want {
+		f.T.Errorf("%s has %q after %d seats", account, paid, confirmed)
 	}
 }

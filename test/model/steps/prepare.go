@@ -64,7 +64,7 @@ func (p *simParticipant) lockNext(j *job) {
 	for rest := j.work.Payload[1+3*len(j.keys):]; len(rest) >= 3; rest = rest[3:] {
 		k := keyUse{key: uint16(rest[0])<<8 | uint16(rest[1]), write: rest[2] != 0}
 		j.keys = append(j.keys, k)
-		j.want = p.locks.Ask(j.branch, k.name(), k.mode())
+		j.want = p.locks.Request(j.branch, k.name(), k.mode())
 		done, err := j.want.Outcome()
 		if !done {
 			j.waits = true

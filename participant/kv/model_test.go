@@ -13,18 +13,17 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// naive is a KV participant as one would explain it: a map of data, a map of
-// prepared branches that hold their keys, and what each id remembers. It does
-// one thing at a time and has no queue: who would wait is told for whom.
-type naive struct {
+// model is a sequential reference implementation of the Store. Instead of blocking, it returns the branches
+// that a call would wait for.
+type model struct {
 	data  map[string]kvop.Value
 	ids   map[string]*conformance.Model
-	held  map[string]*naiveBranch
+	held  map[string]*modelBranch
 	floor rpc.Attempt
 }
 
-// naiveBranch is a prepared branch.
-type naiveBranch struct {
+// modelBranch is a prepared branch.
+type modelBranch struct {
 	ref      participant.Ref
 	priority rpc.Attempt
 	changes  map[string]*kvop.Value // nil: deleted
@@ -32,20 +31,19 @@ type naiveBranch struct {
 	result   string
 }
 
-// naiveVote is a vote, or the prepared branches that have to end before there
-// is one.
-type naiveVote struct {
+// modelVote is either a vote or the branches that must settle first.
+type modelVote struct {
 	vote     pb.Vote
 	code     pb.Reason_Code
 	result   string
 	waitsFor []string
 }
 
-func newNaive() *naive {
-	return &naive{data: map[string]kvop.Value{}, ids: map[string]*conformance.Model{}, held: map[string]*naiveBranch{}}
+func newModel() *model {
+	return &model{data: map[string]kvop.Value{}, ids: map[string]*conformance.Model{}, held: map[string]*modelBranch{}}
 }
 
-func (n *naive) id(id string) *conformance.Model {
+func (n *model) id(id string) *conformance.Model {
 	if n.ids[id] == nil {
 		n.ids[id] = &conformance.Model{}
 	}
@@ -53,19 +51,19 @@ func (n *naive) id(id string) *conformance.Model {
 	return n.ids[id]
 }
 
-func (n *naive) prepare(w participant.Work, ops []kvop.Op) naiveVote {
+func (n *model) prepare(w participant.Work, ops []kvop.Op) modelVote {
 	before := *n.id(w.ID)
 	vote, code := n.ids[w.ID].Prepare(w.Ref)
 	if b := n.held[w.ID]; b != nil || vote != pb.Vote_VOTE_PREPARED {
 		if vote != pb.Vote_VOTE_PREPARED {
-			return naiveVote{vote: vote, code: code}
+			return modelVote{vote: vote, code: code}
 		}
 		if b.ref = w.Ref; b.ref.Attempt != before.Held.Attempt && w.Priority.Less(b.priority) { // taken over
 			b.priority = w.Priority
 		}
-		return naiveVote{vote: vote, result: b.result}
+		return modelVote{vote: vote, result: b.result}
 	}
-	b := &naiveBranch{ref: w.Ref, priority: w.Priority, changes: map[string]*kvop.Value{}, locks: map[string]bool{}}
+	b := &modelBranch{ref: w.Ref, priority: w.Priority, changes: map[string]*kvop.Value{}, locks: map[string]bool{}}
 	v := n.lock(b, ops)
 	if v.code == 0 && len(v.waitsFor) == 0 {
 		if v = n.run(b, ops); v.code == 0 {
@@ -77,9 +75,8 @@ func (n *naive) prepare(w participant.Work, ops []kvop.Op) naiveVote {
 	return v
 }
 
-// lock gives b its keys in order, or says which older branch it dies of or
-// which younger ones it waits for (P12).
-func (n *naive) lock(b *naiveBranch, ops []kvop.Op) naiveVote {
+// lock applies wait-die to the keys of b, in order (P12). It returns the zero vote if b gets all locks.
+func (n *model) lock(b *modelBranch, ops []kvop.Op) modelVote {
 	for _, op := range ops {
 		b.locks[op.Key] = b.locks[op.Key] || op.Kind != kvop.Get && op.Kind != kvop.Check
 	}
@@ -94,21 +91,21 @@ func (n *naive) lock(b *naiveBranch, ops []kvop.Op) naiveVote {
 			}
 		}
 		if conflict && dies {
-			return naiveVote{vote: pb.Vote_VOTE_ABORTED, code: pb.Reason_CONFLICT}
+			return modelVote{vote: pb.Vote_VOTE_ABORTED, code: pb.Reason_CONFLICT}
 		}
 		if conflict {
-			return naiveVote{waitsFor: holders}
+			return modelVote{waitsFor: holders}
 		}
 	}
-	return naiveVote{}
+	return modelVote{}
 }
 
-func (b *naiveBranch) olderThan(h *naiveBranch) bool {
+func (b *modelBranch) olderThan(h *modelBranch) bool {
 	return cmp.Or(b.priority.Compare(h.priority), b.ref.Attempt.Compare(h.ref.Attempt), cmp.Compare(b.ref.ID, h.ref.ID)) < 0
 }
 
-// run does the operations on a copy.
-func (n *naive) run(b *naiveBranch, ops []kvop.Op) naiveVote {
+// run executes ops on a copy of the data.
+func (n *model) run(b *modelBranch, ops []kvop.Op) modelVote {
 	data := maps.Clone(n.data)
 	var results []kvop.Result
 	for _, op := range ops {
@@ -130,11 +127,11 @@ func (n *naive) run(b *naiveBranch, ops []kvop.Op) naiveVote {
 			data[op.Key] = kvop.ListOf(append(list, op.Values...)...)
 		case kvop.Add:
 			var sum int64
-			sum, ok = naiveSum(old, exists, op)
+			sum, ok = modelSum(old, exists, op)
 			data[op.Key] = kvop.Number(sum)
 		}
 		if !ok {
-			return naiveVote{vote: pb.Vote_VOTE_ABORTED, code: pb.Reason_CONDITION}
+			return modelVote{vote: pb.Vote_VOTE_ABORTED, code: pb.Reason_CONDITION}
 		}
 		if op.Kind == kvop.Check {
 			continue
@@ -145,10 +142,10 @@ func (n *naive) run(b *naiveBranch, ops []kvop.Op) naiveVote {
 		}
 	}
 	b.result = string(kvop.EncodeResults(results))
-	return naiveVote{vote: pb.Vote_VOTE_PREPARED, result: b.result}
+	return modelVote{vote: pb.Vote_VOTE_PREPARED, result: b.result}
 }
 
-func naiveSum(old kvop.Value, exists bool, op kvop.Op) (int64, bool) {
+func modelSum(old kvop.Value, exists bool, op kvop.Op) (int64, bool) {
 	number, is := old.Number()
 	sum := new(big.Int).Add(big.NewInt(number), big.NewInt(op.Delta))
 	within := sum.IsInt64() &&
@@ -156,14 +153,14 @@ func naiveSum(old kvop.Value, exists bool, op kvop.Op) (int64, bool) {
 	return sum.Int64(), within && (is || !exists)
 }
 
-func (n *naive) settle(r participant.Ref, commit bool) pb.Settled {
+func (n *model) settle(r participant.Ref, commit bool) pb.Settled {
 	m := n.id(r.ID)
 	before := m.Held
-	said := pb.Settled_SETTLED_UNSPECIFIED
+	settled := pb.Settled_SETTLED_UNSPECIFIED
 	if commit {
-		said = m.Commit(r)
+		settled = m.Commit(r)
 	} else {
-		said = m.Rollback(r)
+		settled = m.Rollback(r)
 	}
 	if before != nil && m.Held == nil {
 		if commit {
@@ -177,10 +174,10 @@ func (n *naive) settle(r participant.Ref, commit bool) pb.Settled {
 		}
 		delete(n.held, r.ID)
 	}
-	return said
+	return settled
 }
 
-func (n *naive) forget(floor rpc.Attempt, refs []participant.Ref) {
+func (n *model) forget(floor rpc.Attempt, refs []participant.Ref) {
 	if n.floor.Less(floor) {
 		n.floor = floor
 	}
@@ -189,8 +186,7 @@ func (n *naive) forget(floor rpc.Attempt, refs []participant.Ref) {
 	}
 }
 
-// finished are the references that are remembered.
-func (n *naive) finished() []participant.Ref {
+func (n *model) finished() []participant.Ref {
 	var refs []participant.Ref
 	for _, m := range n.ids {
 		refs = append(append(refs, m.Committed...), m.Refused...)
@@ -198,8 +194,8 @@ func (n *naive) finished() []participant.Ref {
 	return refs
 }
 
-// writers are the branches that hold one of keys for writing.
-func (n *naive) writers(keys []string) []string {
+// writers returns the branches that hold one of keys exclusively.
+func (n *model) writers(keys []string) []string {
 	var ids []string
 	for id, h := range n.held {
 		if slices.ContainsFunc(keys, func(key string) bool { return h.locks[key] }) {

@@ -21,22 +21,22 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Few names, so that branches meet; ids and keys that are prefixes of each other.
+// Few names make conflicts likely. Some are prefixes of others.
 var (
-	naiveIDs  = []string{"a", "a.", "ab", "b"}
-	naiveKeys = []string{"k", "k/", "kk", "\x00"}
+	modelIDs  = []string{"a", "a.", "ab", "b"}
+	modelKeys = []string{"k", "k/", "kk", "\x00"}
 )
 
-// play is a real store beside the naive one.
-type play struct {
+// modelChecker applies each operation to both a Store and the model, and compares the results.
+type modelChecker struct {
 	fs    vfs.FS
 	store *Store
-	naive *naive
-	works map[participant.Ref]bool // every branch that was ever asked for
+	model *model
+	works map[participant.Ref]bool // every branch passed to Prepare
 	last  uint64                   // the newest attempt
 }
 
-func (p *play) open(t *rapid.T) {
+func (p *modelChecker) open(t *rapid.T) {
 	s, err := Open("/store", Options{fs: p.fs, Fatal: func(err error) {
 		if !errors.Is(err, errKilled) {
 			t.Errorf("fatal: %v", err)
@@ -54,7 +54,7 @@ func drawValue(t *rapid.T) kvop.Value {
 }
 
 func drawOp(t *rapid.T) kvop.Op {
-	op := kvop.Op{Kind: kvop.Kind(rapid.IntRange(int(kvop.Get), int(kvop.Check)).Draw(t, "op")), Key: rapid.SampledFrom(naiveKeys).Draw(t, "key")}
+	op := kvop.Op{Kind: kvop.Kind(rapid.IntRange(int(kvop.Get), int(kvop.Check)).Draw(t, "op")), Key: rapid.SampledFrom(modelKeys).Draw(t, "key")}
 	switch op.Kind {
 	case kvop.Put:
 		op.Value = drawValue(t)
@@ -78,12 +78,12 @@ func drawOp(t *rapid.T) kvop.Op {
 	return op
 }
 
-// drawRef is mostly a branch that was asked for.
-func (p *play) drawRef(t *rapid.T) participant.Ref {
+// drawRef usually returns a branch that was passed to Prepare, and sometimes an unknown one.
+func (p *modelChecker) drawRef(t *rapid.T) participant.Ref {
 	if len(p.works) > 0 && rapid.IntRange(0, 7).Draw(t, "known") > 0 {
 		refs := slices.SortedFunc(maps.Keys(p.works), compareRefs)
 		refs = slices.DeleteFunc(refs, func(r participant.Ref) bool {
-			h := p.naive.held[r.ID]
+			h := p.model.held[r.ID]
 			return h != nil && h.ref != r && rapid.IntRange(0, 3).Draw(t, "not held") > 0
 		})
 		if len(refs) > 0 {
@@ -91,7 +91,7 @@ func (p *play) drawRef(t *rapid.T) participant.Ref {
 		}
 	}
 	return participant.Ref{
-		ID: rapid.SampledFrom(naiveIDs).Draw(t, "id"), Attempt: attempt(rapid.Uint64Range(1, p.last+2).Draw(t, "attempt")),
+		ID: rapid.SampledFrom(modelIDs).Draw(t, "id"), Attempt: attempt(rapid.Uint64Range(1, p.last+2).Draw(t, "attempt")),
 		Digest: rpc.Digest{rapid.Byte().Draw(t, "digest")},
 	}
 }
@@ -100,11 +100,9 @@ func compareRefs(a, b participant.Ref) int {
 	return cmp.Or(cmp.Compare(a.ID, b.ID), a.Attempt.Compare(b.Attempt), slices.Compare(a.Digest[:], b.Digest[:]))
 }
 
-// TestStoreFollowsNaiveModel: branches that overlap, repeats, new attempts,
-// decisions in any order, reads, crashes: every vote, result, settlement and
-// value is what the naive model says.
+// Under random requests, reads and crashes, every vote, result, settlement and value matches the model.
 func TestStoreFollowsNaiveModel(t *testing.T) {
-	if seed := flag.Lookup("rapid.seed").Value; testing.Short() && seed.String() == "0" { // few runs cover everything only from some seeds
+	if seed := flag.Lookup("rapid.seed").Value; testing.Short() && seed.String() == "0" { // a short run reaches all cases only with some seeds
 		defer func() { _ = seed.Set("0") }()
 		if err := seed.Set("3"); err != nil {
 			t.Fatal(err)
@@ -112,7 +110,7 @@ func TestStoreFollowsNaiveModel(t *testing.T) {
 	}
 	votes, waits := map[string]int{}, 0
 	rapid.Check(t, func(t *rapid.T) {
-		p := &play{fs: vfs.NewMem(), naive: newNaive(), works: map[participant.Ref]bool{}}
+		p := &modelChecker{fs: vfs.NewMem(), model: newModel(), works: map[participant.Ref]bool{}}
 		p.open(t)
 		defer func() {
 			if err := p.store.Close(); err != nil {
@@ -128,24 +126,24 @@ func TestStoreFollowsNaiveModel(t *testing.T) {
 			},
 			"settle": func(t *rapid.T) { p.settle(t, p.drawRef(t), rapid.Bool().Draw(t, "commit")) },
 			"settle held": func(t *rapid.T) {
-				if len(p.naive.held) == 0 {
+				if len(p.model.held) == 0 {
 					t.Skip()
 				}
-				p.settleHeld(t, rapid.SampledFrom(p.heldIDs()).Draw(t, "held"))
+				p.settleHeld(t, rapid.SampledFrom(slices.Sorted(maps.Keys(p.model.held))).Draw(t, "held"))
 			},
 			"read": p.read,
 			"forget": func(t *rapid.T) {
-				floor := attempt(rapid.Uint64Range(p.naive.floor.Sequence, p.last/2+1).Draw(t, "floor"))
-				if floor.Less(p.naive.floor) {
+				floor := attempt(rapid.Uint64Range(p.model.floor.Sequence, p.last/2+1).Draw(t, "floor"))
+				if floor.Less(p.model.floor) {
 					t.Skip()
 				}
-				refs := p.naive.finished()
+				refs := p.model.finished()
 				slices.SortFunc(refs, compareRefs)
 				refs = refs[:rapid.IntRange(0, len(refs)).Draw(t, "forgotten")]
 				if err := p.store.Forget(context.Background(), floor, refs); err != nil {
 					t.Fatal(err)
 				}
-				p.naive.forget(floor, refs)
+				p.model.forget(floor, refs)
 			},
 			"crash": func(t *rapid.T) { _ = p.store.kill(); p.open(t) },
 			"restart": func(t *rapid.T) {
@@ -167,19 +165,18 @@ func TestStoreFollowsNaiveModel(t *testing.T) {
 	t.Logf("votes by reason %v, %d of them waited", votes, waits)
 }
 
-// prepare asks both for a branch: a new one, one of before again, or a newer
-// attempt of what is held. Who waits is served by settling what is in its way.
-func (p *play) prepare(t *rapid.T, ops []kvop.Op) (naiveVote, int) {
+// prepare sends a new, repeated or newer attempt. If it has to wait, prepare settles the blocking branches.
+func (p *modelChecker) prepare(t *rapid.T, ops []kvop.Op) (modelVote, int) {
 	payload := kvop.Encode(ops)
 	w := participant.Work{Payload: payload}
-	w.Ref = participant.Ref{ID: rapid.SampledFrom(naiveIDs).Draw(t, "id"), Digest: fsm.DigestOf(payload)}
-	h := p.naive.held[w.ID]
+	w.Ref = participant.Ref{ID: rapid.SampledFrom(modelIDs).Draw(t, "id"), Digest: fsm.DigestOf(payload)}
+	h := p.model.held[w.ID]
 	switch rapid.IntRange(0, 5).Draw(t, "attempt of") {
 	case 0:
 		w.Attempt = attempt(rapid.Uint64Range(1, p.last+1).Draw(t, "attempt"))
 	case 1, 2:
 		if h != nil {
-			w.Ref = h.ref // the payload is not looked at
+			w.Ref = h.ref // the payload is ignored
 			if rapid.Bool().Draw(t, "newer") {
 				p.last++
 				w.Attempt = attempt(p.last)
@@ -194,7 +191,7 @@ func (p *play) prepare(t *rapid.T, ops []kvop.Op) (naiveVote, int) {
 	p.last = max(p.last, w.Attempt.Sequence)
 	w.Priority = attempt(rapid.Uint64Range(1, w.Attempt.Sequence).Draw(t, "priority"))
 	p.works[w.Ref] = true
-	want := p.naive.prepare(w, ops)
+	want := p.model.prepare(w, ops)
 	if len(want.waitsFor) == 0 {
 		got, err := p.store.Prepare(context.Background(), w)
 		p.compare(t, w, got, err, want)
@@ -204,7 +201,7 @@ func (p *play) prepare(t *rapid.T, ops []kvop.Op) (naiveVote, int) {
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
 		got, err := p.store.Prepare(ctx, w)
-		want = naiveVote{vote: pb.Vote_VOTE_ABORTED, code: pb.Reason_TIMEOUT}
+		want = modelVote{vote: pb.Vote_VOTE_ABORTED, code: pb.Reason_TIMEOUT}
 		p.compare(t, w, got, err, want)
 		return want, 1
 	}
@@ -219,49 +216,40 @@ func (p *play) prepare(t *rapid.T, ops []kvop.Op) (naiveVote, int) {
 		for _, id := range want.waitsFor {
 			p.settleHeld(t, id)
 		}
-		want = p.naive.prepare(w, ops)
+		want = p.model.prepare(w, ops)
 	}
 	a := <-answered
 	p.compare(t, w, a.vote, a.err, want)
 	return want, 1
 }
 
-func (p *play) compare(t *rapid.T, w participant.Work, got participant.Vote, err error, want naiveVote) {
+func (p *modelChecker) compare(t *rapid.T, w participant.Work, got participant.Vote, err error, want modelVote) {
 	if err != nil || got.Kind != want.vote || got.Code != want.code || string(got.Result) != want.result {
 		t.Fatalf("prepare %v %s: %v %v %q %q, %v; want %v %v %q", w.Ref, w.Payload, got.Kind, got.Code, got.Message, got.Result, err, want.vote, want.code, want.result)
 	}
 }
 
-func (p *play) settleHeld(t *rapid.T, id string) {
-	p.settle(t, p.naive.held[id].ref, rapid.Bool().Draw(t, "commit"))
+func (p *modelChecker) settleHeld(t *rapid.T, id string) {
+	p.settle(t, p.model.held[id].ref, rapid.Bool().Draw(t, "commit"))
 }
 
-func (p *play) settle(t *rapid.T, r participant.Ref, commit bool) {
+func (p *modelChecker) settle(t *rapid.T, r participant.Ref, commit bool) {
 	f := p.store.Rollback
 	if commit {
 		f = p.store.Commit
 	}
-	want := p.naive.settle(r, commit)
+	want := p.model.settle(r, commit)
 	if got, err := f(context.Background(), r); err != nil || got.Settled != want {
 		t.Fatalf("settle %v, commit %t: %v, %v; want %v", r, commit, got, err, want)
 	}
 }
 
-func (p *play) heldIDs() []string {
-	var ids []string
-	for id := range p.naive.held {
-		ids = append(ids, id)
-	}
-	slices.Sort(ids)
-	return ids
-}
-
-// read is refused while a writer is prepared, and names it (P13).
-func (p *play) read(t *rapid.T) {
-	keys := rapid.SliceOfNDistinct(rapid.SampledFrom(naiveKeys), 1, 3, rapid.ID).Draw(t, "keys")
-	writers := p.naive.writers(keys)
+// read checks that a read fails with LOCKED while a writer is prepared, and matches the model otherwise (P13).
+func (p *modelChecker) read(t *rapid.T) {
+	keys := rapid.SliceOfNDistinct(rapid.SampledFrom(modelKeys), 1, 3, rapid.ID).Draw(t, "keys")
+	writers := p.model.writers(keys)
 	ctx := context.Background()
-	if len(writers) > 0 { // it need not wait to be refused
+	if len(writers) > 0 { // fail without waiting
 		past, cancel := context.WithDeadline(ctx, time.Now())
 		defer cancel()
 		ctx = past
@@ -279,30 +267,30 @@ func (p *play) read(t *rapid.T) {
 	p.compareData(t, got)
 }
 
-func (p *play) compareData(t *rapid.T, got *pb.ReadResponse) {
+func (p *modelChecker) compareData(t *rapid.T, got *pb.ReadResponse) {
 	for _, item := range got.GetItems() {
-		want, exists := p.naive.data[item.GetKey()]
+		want, exists := p.model.data[item.GetKey()]
 		if item.GetExists() != exists || exists && string(item.GetValueJson()) != want.String() {
 			t.Fatalf("key %q is %s (%t), want %v (%t)", item.GetKey(), item.GetValueJson(), item.GetExists(), want, exists)
 		}
 	}
 }
 
-// check compares all that both have.
-func (p *play) check(t *rapid.T) {
+// check compares the complete state of the store with the model.
+func (p *modelChecker) check(t *rapid.T) {
 	ctx := context.Background()
-	got, err := p.store.Read(ctx, &pb.ReadRequest{Keys: naiveKeys, Stale: true})
-	if err != nil || len(got.GetItems()) != len(naiveKeys) {
+	got, err := p.store.Read(ctx, &pb.ReadRequest{Keys: modelKeys, Stale: true})
+	if err != nil || len(got.GetItems()) != len(modelKeys) {
 		t.Fatalf("%v, %v", got, err)
 	}
 	p.compareData(t, got)
 	held, err := p.store.Held(ctx)
-	if err != nil || len(held) != len(p.naive.held) {
-		t.Fatalf("held %+v, %v; want %d", held, err, len(p.naive.held))
+	if err != nil || len(held) != len(p.model.held) {
+		t.Fatalf("held %+v, %v; want %d", held, err, len(p.model.held))
 	}
 	locks := 0
 	for _, h := range held {
-		want := p.naive.held[h.ID]
+		want := p.model.held[h.ID]
 		if want == nil || want.ref != h.Ref || want.priority != h.Priority {
 			t.Fatalf("held %+v, want %+v", h, want)
 		}
@@ -312,7 +300,7 @@ func (p *play) check(t *rapid.T) {
 		t.Fatalf("%d locks, want %d", n, locks)
 	}
 	finished, err := p.store.Finished(ctx, 1<<20)
-	want := p.naive.finished()
+	want := p.model.finished()
 	slices.SortFunc(finished, compareRefs)
 	slices.SortFunc(want, compareRefs)
 	if err != nil || !slices.Equal(finished, want) {

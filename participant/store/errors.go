@@ -5,14 +5,13 @@ import (
 	"fmt"
 )
 
-// ErrClosed is the error of every call after Close.
+// ErrClosed is returned by calls after Close.
 var ErrClosed = errors.New("the store is closed")
 
-// ErrInUse: another process, or another Store of this one, has the store open.
+// ErrInUse is returned by Open if another Store, in any process, has the directory open.
 var ErrInUse = errors.New("in use by another process: stop that one first, or choose another directory")
 
-// CorruptError: the store is not as it was written. Restore it from a backup,
-// or remove it and register the participant with a new incarnation (P14).
+// CorruptError reports that the store's contents differ from what was written.
 type CorruptError struct {
 	File   string // or the store's directory
 	Record string // empty if the damage is not within a record
@@ -24,13 +23,13 @@ func (e *CorruptError) Error() string {
 	if e.Record != "" {
 		at += ", " + e.Record
 	}
-	return fmt.Sprintf("%s: damaged: %s; restore the store from a backup, or remove it and register the participant anew", at, e.Reason)
+	return fmt.Sprintf("%s: damaged: %s; restore the store from a backup, or remove it and register the participant again", at, e.Reason)
 }
 
-// WriteError: a write or sync failed, so it is not known what the disk has (P15).
-// A restart reads what became durable; nothing else was acknowledged.
+// WriteError reports a failed write or sync, after which the state on disk is unknown (P15). A restart is safe,
+// because only durable writes were acknowledged.
 type WriteError struct {
-	File string // the store's directory
+	File string // or the store's directory
 	Err  error
 }
 
@@ -38,19 +37,18 @@ func (e *WriteError) Error() string {
 	return fmt.Sprintf("%s: write or sync failed: %v; nothing more is written to it: check the disk, then restart", e.File, e.Err)
 }
 
-// Unwrap is the error of the write or sync.
+// Unwrap returns the error of the write or sync.
 func (e *WriteError) Unwrap() error { return e.Err }
 
-// IsFatal reports whether err says that the store cannot be trusted.
+// IsFatal reports whether err wraps a CorruptError or a WriteError.
 func IsFatal(err error) bool {
 	var corrupt *CorruptError
 	var write *WriteError
 	return errors.As(err, &corrupt) || errors.As(err, &write)
 }
 
-// check returns err. If that says that the store cannot be trusted, the store
-// stops for good, and Options.Fatal is called once.
-func (s *Store) check(err error) error {
+// failIfFatal returns err. The first fatal error stops the store and is passed to Options.Fatal.
+func (s *Store) failIfFatal(err error) error {
 	if IsFatal(err) {
 		s.failOnce.Do(func() {
 			s.failed.Store(&err)
@@ -60,10 +58,10 @@ func (s *Store) check(err error) error {
 	return err
 }
 
-// Fail stops the store for good, as a failed write does.
-func (s *Store) Fail(err error) { _ = s.check(&WriteError{File: s.dir, Err: err}) }
+// Fail stops the store permanently, as a failed write does.
+func (s *Store) Fail(err error) { _ = s.failIfFatal(&WriteError{File: s.dir, Err: err}) }
 
-// Failure is the error that stopped the store; nil if none did.
+// Failure returns the error that stopped the store, or nil.
 func (s *Store) Failure() error {
 	if p := s.failed.Load(); p != nil {
 		return *p
@@ -71,8 +69,8 @@ func (s *Store) Failure() error {
 	return nil
 }
 
-// logger takes what Pebble reports. Pebble expects Fatalf not to return; it does
-// if Options.Fatal does, and then every method of the Store fails.
+// logger implements pebble.Logger. Contrary to Pebble's expectation, Fatalf returns if Options.Fatal does; all
+// later calls to the Store then fail.
 type logger struct{ *Store }
 
 func (l logger) Infof(format string, args ...any) {
@@ -84,5 +82,5 @@ func (l logger) Errorf(format string, args ...any) {
 }
 
 func (l logger) Fatalf(format string, args ...any) {
-	_ = l.check(&WriteError{File: l.dir, Err: fmt.Errorf(format, args...)})
+	_ = l.failIfFatal(&WriteError{File: l.dir, Err: fmt.Errorf(format, args...)})
 }
