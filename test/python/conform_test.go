@@ -98,7 +98,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	faults := regexp.MustCompile(`(?m)^@fault\("(.+)"\)\nclass (\f+)`).FindAllStringSubmatch(string(source), -1)
+	faults := regexp.MustCompile(`(?m)^@fault\("(.+)"\)\nclass (\w+)`).FindAllStringSubmatch(string(source), -1)
 	if n := bytes.Count(source, []byte("\n@fault")); len(faults) != n || n < 10 {
 		t.Fatalf("found %d of %d faults", len(faults), n)
 	}
