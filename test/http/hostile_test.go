@@ -196,7 +196,7 @@ func (env *testEnv) awaitIdle() (m logSizes) {
 	env.t.Helper()
 	env.eventually("the cluster is quiet", func() bool {
 		before, idle := env.logSizes()
-		time.Sleep(30 * time.Millisecond) // idle means no change between two samples
+		time.Sleep(30 * time.Millisecond) // paces two samples; idle means that they are equal
 		m, _ = env.logSizes()
 		return idle && m == before
 	})
