@@ -10,8 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/test/overlay"
 )
 
-// messages are the changes that let all messages pass their points, and that a test
-// needs to see each by itself.
+// messages are the edits that add the crash points of messages and let tests control multiplexing.
 var messages = []overlay.Edit{
 	overlay.Replace("rpc/dial.go", `grpc.WithTransportCredentials(insecure.NewCredentials()),`,
 		`grpc.WithTransportCredentials(failpoint.Credentials(insecure.NewCredentials())), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
@@ -39,7 +38,7 @@ func around(before, after, file, statement string) overlay.Edit {
 	return overlay.Around(file, statement, hit(before), hit(after))
 }
 
-// edits are all changes of the source.
+// edits returns all edits of the product's source.
 func edits() []overlay.Edit {
 	list := messages
 	for _, d := range durables {
@@ -55,7 +54,7 @@ func edits() []overlay.Edit {
 	return list
 }
 
-// Build builds the program with the points in it. root is the repository's folder.
+// Build builds concordat with crash points. root is the repository's root directory.
 func Build(root, binary string) error {
 	dir, err := os.MkdirTemp("", "concordat-failpoints-")
 	if err != nil {

@@ -2,43 +2,41 @@ package failpoint
 
 import "strings"
 
-// Call is a request from one process to another and its answer. The name of
-// each of its eight points begins with the part that a process plays in it.
+// Call is a request between two processes and its response. It has one crash point per Stage.
 type Call struct {
-	// Method is the full name of a gRPC method; empty for what nodes say to each
-	// other over Raft's connections.
+	// Method is the full name of a gRPC method, or empty for a message on a Raft connection.
 	Method string
-	// Forwarded is a call that a node passes on to the leader.
+	// Forwarded is true for a call that a node forwards to the leader.
 	Forwarded bool
-	// From and To are the parts of the two ends, Name is the call's name in points.
+	// From names the caller, To the receiver and Name the call in the names of the points.
 	From, To, Name string
-	// About is what the request is for, for people.
-	About string
+	// Description appears in docs/crash-points.md.
+	Description string
 }
 
-// Stage is a place in the life of a call, as one end of it sees it.
+// Stage is a step of a call at the caller or the receiver.
 type Stage int
 
-// The stages: the caller's four, then the other end's.
+// The stages: four at the caller, then four at the receiver.
 const (
-	SendBefore    Stage = iota // nothing of the request has left
-	SendAfter                  // all of it is with the kernel
-	ReturnBefore               // the answer has arrived, nobody has seen it
-	ReturnAfter                // the caller's code has it
-	ReceiveBefore              // the request has arrived, nobody has seen it
-	ReceiveAfter               // it is handed to the code that serves it
-	AnswerBefore               // it is worked off, nothing of the answer has left
-	AnswerAfter                // all of the answer is with the kernel
+	SendBefore    Stage = iota // before the request is written to the socket
+	SendAfter                  // after the request is written
+	ReturnBefore               // the response has been read from the socket
+	ReturnAfter                // the response is returned to the caller
+	ReceiveBefore              // the request has been read from the socket
+	ReceiveAfter               // the request is passed to its handler
+	AnswerBefore               // before the response is written to the socket
+	AnswerAfter                // after the response is written
 	stages
 )
 
-// steps are the second last parts of the points' names.
+// steps are the suffixes of the points' names, by stage.
 var steps = [stages]string{"send.before", "send.after", "answer.before", "answer.after", "receive.before", "receive.after", "answer.before", "answer.after"}
 
-// At is the name of a point.
+// At returns the name of the point at stage s.
 func (c *Call) At(s Stage) string { return c.part(s) + "." + c.Name + "." + steps[s] }
 
-// part is that of the end at which a stage is.
+// part returns From or To, depending on where stage s happens.
 func (c *Call) part(s Stage) string {
 	if s >= ReceiveBefore {
 		return c.To
@@ -46,65 +44,62 @@ func (c *Call) part(s Stage) string {
 	return c.From
 }
 
-// Raft's calls, by the type that leads each request. An append without entries
-// is a heartbeat here.
+// Raft's calls.
 var (
-	Append    = &Call{From: "leader", To: "follower", Name: "append", About: "log entries"}
-	Heartbeat = &Call{From: "leader", To: "follower", Name: "heartbeat", About: "an append without entries: a heartbeat, or how far the log is committed"}
-	Vote      = &Call{From: "candidate", To: "voter", Name: "vote", About: "a vote for a new leader"}
-	PreVote   = &Call{From: "candidate", To: "voter", Name: "prevote", About: "whether an election could be won"}
-	Install   = &Call{From: "leader", To: "follower", Name: "install", About: "a snapshot, for a follower whose next entry the log has dropped"}
-	Succeed   = &Call{From: "leader", To: "follower", Name: "succeed", About: "stand for election now: the leadership is handed over"}
+	Append    = &Call{From: "leader", To: "follower", Name: "append", Description: "log entries"}
+	Heartbeat = &Call{From: "leader", To: "follower", Name: "heartbeat", Description: "heartbeat or commit index (append without entries)"}
+	Vote      = &Call{From: "candidate", To: "voter", Name: "vote", Description: "vote request"}
+	PreVote   = &Call{From: "candidate", To: "voter", Name: "prevote", Description: "pre-vote request"}
+	Install   = &Call{From: "leader", To: "follower", Name: "install", Description: "snapshot for a lagging follower"}
+	Succeed   = &Call{From: "leader", To: "follower", Name: "succeed", Description: "leadership transfer (TimeoutNow)"}
 )
 
-// The handshake of two nodes is three frames; the second is the answer of the
-// first, and the third has none. The code that shakes hands names their points itself.
+// A handshake has three frames: Hello, its response, and Verdict, which has no response.
 var (
-	Hello   = &Call{From: "dialer", To: "listener", Name: "hello", About: "who two nodes are to each other"}
-	Verdict = &Call{From: "dialer", To: "listener", Name: "verdict", About: "whether the node that dialled accepts the other"}
+	Hello   = &Call{From: "dialer", To: "listener", Name: "hello", Description: "handshake between two nodes"}
+	Verdict = &Call{From: "dialer", To: "listener", Name: "verdict", Description: "the dialer's verdict on a handshake"}
 )
 
 // Calls are the messages of the protocol.
 var Calls = []*Call{
-	{Method: "/concordat.v1.Participant/Prepare", From: "leader", To: "participant", Name: "prepare", About: "do the work of a branch and vote"},
-	{Method: "/concordat.v1.Participant/Commit", From: "leader", To: "participant", Name: "commit", About: "the decision: make the branch final"},
-	{Method: "/concordat.v1.Participant/Rollback", From: "leader", To: "participant", Name: "rollback", About: "the decision: undo the branch"},
-	{Method: "/concordat.v1.Participant/Describe", From: "leader", To: "participant", Name: "describe", About: "who serves there"},
-	{Method: "/concordat.v1.Coordinator/Outcomes", From: "participant", To: "node", Name: "inquiry", About: "what was decided of branches in doubt, or may be forgotten"},
-	{Method: "/concordat.v1.Coordinator/Submit", From: "client", To: "node", Name: "submit", About: "run a transaction"},
-	{Method: "/concordat.v1.Coordinator/Get", From: "client", To: "node", Name: "get", About: "what is known of an id"},
-	{Method: "/concordat.v1.Coordinator/Abort", From: "client", To: "node", Name: "abort", About: "abort an id, or refuse it for good"},
-	{Method: "/concordat.v1.Coordinator/Submit", Forwarded: true, From: "follower", To: "leader", Name: "forward.submit", About: "a client's Submit, passed on"},
-	{Method: "/concordat.v1.Coordinator/Get", Forwarded: true, From: "follower", To: "leader", Name: "forward.get", About: "a client's Get, passed on"},
-	{Method: "/concordat.v1.Coordinator/Abort", Forwarded: true, From: "follower", To: "leader", Name: "forward.abort", About: "a client's Abort, passed on"},
-	{Method: "/concordat.v1.Cluster/AddParticipant", From: "participant", To: "node", Name: "register", About: "enter a participant into the registry"},
-	{Method: "/concordat.v1.Cluster/AddParticipant", Forwarded: true, From: "follower", To: "leader", Name: "forward.register", About: "a registration, passed on"},
-	{Method: "/concordat.v1.Cluster/Announce", From: "follower", To: "leader", Name: "announce", About: "a node's addresses, for the log"},
+	{Method: "/concordat.v1.Participant/Prepare", From: "leader", To: "participant", Name: "prepare", Description: "Prepare of a branch"},
+	{Method: "/concordat.v1.Participant/Commit", From: "leader", To: "participant", Name: "commit", Description: "Commit of a branch"},
+	{Method: "/concordat.v1.Participant/Rollback", From: "leader", To: "participant", Name: "rollback", Description: "Rollback of a branch"},
+	{Method: "/concordat.v1.Participant/Describe", From: "leader", To: "participant", Name: "describe", Description: "query of a participant's identity"},
+	{Method: "/concordat.v1.Coordinator/Outcomes", From: "participant", To: "node", Name: "inquiry", Description: "inquiry about branches in doubt or finished"},
+	{Method: "/concordat.v1.Coordinator/Submit", From: "client", To: "node", Name: "submit", Description: "Submit of a transaction"},
+	{Method: "/concordat.v1.Coordinator/Get", From: "client", To: "node", Name: "get", Description: "Get of a transaction"},
+	{Method: "/concordat.v1.Coordinator/Abort", From: "client", To: "node", Name: "abort", Description: "Abort of a transaction"},
+	{Method: "/concordat.v1.Coordinator/Submit", Forwarded: true, From: "follower", To: "leader", Name: "forward.submit", Description: "a client's Submit, forwarded"},
+	{Method: "/concordat.v1.Coordinator/Get", Forwarded: true, From: "follower", To: "leader", Name: "forward.get", Description: "a client's Get, forwarded"},
+	{Method: "/concordat.v1.Coordinator/Abort", Forwarded: true, From: "follower", To: "leader", Name: "forward.abort", Description: "a client's Abort, forwarded"},
+	{Method: "/concordat.v1.Cluster/AddParticipant", From: "participant", To: "node", Name: "register", Description: "registration of a participant"},
+	{Method: "/concordat.v1.Cluster/AddParticipant", Forwarded: true, From: "follower", To: "leader", Name: "forward.register", Description: "a registration, forwarded"},
+	{Method: "/concordat.v1.Cluster/Announce", From: "follower", To: "leader", Name: "announce", Description: "announcement of a node's addresses"},
 	Append, Heartbeat, Vote, PreVote, Install, Succeed,
 }
 
-// Exempt are the methods that are no messages of the protocol, and why.
-var Exempt = []struct{ Method, Why string }{
+// Exempt lists the methods that need no crash points.
+var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Cluster/ListAlerts", "a read"},
 	{"/concordat.v1.Cluster/ListParticipants", "a read"},
-	{"/concordat.v1.Cluster/RemoveParticipant", "an operator's word: one command for the log, which the points of the log cover"},
+	{"/concordat.v1.Cluster/RemoveParticipant", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Cluster/StateHash", "a read"},
 	{"/concordat.v1.Cluster/Status", "a read"},
-	{"/concordat.v1.Cluster/TransferLeadership", "an operator's word: the messages between the nodes that carry it out are listed"},
+	{"/concordat.v1.Cluster/TransferLeadership", "operator command: covered by the points of Raft's messages"},
 	{"/concordat.v1.Coordinator/List", "a read"},
-	{"/concordat.v1.Coordinator/Resolve", "an operator's word: one command for the log, which the points of the log cover"},
-	{"/concordat.v1.Coordinator/Retry", "an operator's word: it only wakes the driver"},
+	{"/concordat.v1.Coordinator/Resolve", "operator command: one log entry, covered by the log's points"},
+	{"/concordat.v1.Coordinator/Retry", "operator command: it only wakes the driver"},
 	{"/concordat.v1.Coordinator/Watch", "a read"},
 	{"/concordat.v1.KV/Read", "a read"},
 	{"/concordat.v1.KV/Scan", "a read"},
-	{"/concordat.v1.Participant/AcceptInstance", "an operator's word: one row in the participant's database, written or not"},
+	{"/concordat.v1.Participant/AcceptInstance", "operator command: one atomic write to the participant's database"},
 	{"/concordat.v1.Participant/Census", "a read"},
 	{"/concordat.v1.Participant/Diagnose", "a read"},
 }
 
-// CallOf is the call of a method. One that is no message of the protocol gets
-// points that are logged and not in the list; nil is a method that nobody has
-// thought of.
+// CallOf returns the Call of a method, or nil if it is in neither Calls nor Exempt. The points of an exempt
+// method are logged but not listed by Points.
 func CallOf(method string, forwarded bool) *Call {
 	for _, c := range Calls {
 		if c.Method == method && c.Forwarded == forwarded {

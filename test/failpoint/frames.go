@@ -10,20 +10,20 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// wire follows one connection of gRPC: which calls are under way on it.
-type wire struct {
-	mu       sync.Mutex
-	requests *direction
-	answers  *direction
-	calls    map[uint32]*Call     // by stream
-	muxes    map[uint32]*muxCalls // streams that calls share
+// decoder follows the HTTP/2 frames of one gRPC connection and tracks its calls in flight.
+type decoder struct {
+	mu        sync.Mutex
+	requests  *direction
+	responses *direction
+	calls     map[uint32]*Call     // by stream
+	muxes     map[uint32]*muxCalls // multiplexed streams
 }
 
-// direction cuts what goes one way into frames.
+// direction splits the bytes of one direction into frames.
 type direction struct {
 	rest    bytes.Buffer
 	framer  *http2.Framer
-	started map[uint32]bool // messages of which something has passed
+	started map[uint32]bool // streams whose message has started
 }
 
 func newDirection() *direction {
@@ -33,7 +33,7 @@ func newDirection() *direction {
 	return d
 }
 
-// next is the next frame, if all of it has passed.
+// next returns the next frame, or nil if it is incomplete.
 func (d *direction) next() http2.Frame {
 	b := bytes.TrimPrefix(d.rest.Bytes(), []byte(http2.ClientPreface))
 	d.rest.Next(d.rest.Len() - len(b))
@@ -42,21 +42,20 @@ func (d *direction) next() http2.Frame {
 	}
 	f, err := d.framer.ReadFrame()
 	if err != nil {
-		panic(err) // then nothing on this connection can be told apart any more
+		panic(err) // the framing is lost
 	}
 	return f
 }
 
-func newWire() *wire {
-	return &wire{requests: newDirection(), answers: newDirection(), calls: map[uint32]*Call{}, muxes: map[uint32]*muxCalls{}}
+func newDecoder() *decoder {
+	return &decoder{requests: newDirection(), responses: newDirection(), calls: map[uint32]*Call{}, muxes: map[uint32]*muxCalls{}}
 }
 
-// feed takes the next bytes of a direction and returns the messages that begin
-// and those that end in them.
-func (w *wire) feed(p []byte, request bool) (begun, ended []*Call) {
+// feed consumes the next bytes of one direction and returns the calls whose messages start and end in them.
+func (w *decoder) feed(p []byte, request bool) (begun, ended []*Call) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	d := w.answers
+	d := w.responses
 	if request {
 		d = w.requests
 	}
@@ -72,10 +71,10 @@ func (w *wire) feed(p []byte, request bool) (begun, ended []*Call) {
 		case *http2.DataFrame:
 			end = f.StreamEnded()
 			if c := w.muxes[stream]; c != nil {
-				whole := c.feed(request, f.Data())
-				begun, ended = append(begun, whole...), append(ended, whole...)
+				complete := c.feed(request, f.Data())
+				begun, ended = append(begun, complete...), append(ended, complete...)
 			}
-		case *http2.RSTStreamFrame: // a call that its caller gave up may still be answered
+		case *http2.RSTStreamFrame: // a cancelled call may still get a response
 			end = !request
 		default:
 			continue
@@ -93,14 +92,14 @@ func (w *wire) feed(p []byte, request bool) (begun, ended []*Call) {
 			delete(w.calls, stream)
 			delete(w.muxes, stream)
 			delete(w.requests.started, stream)
-			delete(w.answers.started, stream)
+			delete(w.responses.started, stream)
 		}
 	}
 	return begun, ended
 }
 
-// open notes which method a stream calls.
-func (w *wire) open(f *http2.MetaHeadersFrame) {
+// open records the method of a new stream.
+func (w *decoder) open(f *http2.MetaHeadersFrame) {
 	method, hop := f.PseudoValue("path"), false
 	for _, h := range f.RegularFields() {
 		hop = hop || h.Name == hopHeader

@@ -14,7 +14,7 @@ import (
 // hopHeader marks a call that a node has forwarded.
 const hopHeader = "concordat-hop"
 
-// Credentials makes every TCP connection one that passes the points of its messages.
+// Credentials wraps c so that its TCP connections hit the crash points of their messages.
 func Credentials(c credentials.TransportCredentials) credentials.TransportCredentials {
 	if c == nil {
 		c = insecure.NewCredentials()
@@ -40,19 +40,19 @@ func (c tapCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Aut
 	return tapped(conn, raw, true), info, err
 }
 
-// tapped leaves pipes within a process alone.
+// tapped wraps conn in a tap unless it is an in-process pipe.
 func tapped(conn, raw net.Conn, server bool) net.Conn {
 	if _, ok := raw.(*net.TCPConn); !ok || conn == nil {
 		return conn
 	}
-	return &tap{Conn: conn, server: server, wire: newWire()}
+	return &tap{Conn: conn, server: server, decoder: newDecoder()}
 }
 
-// tap passes a message's points when its bytes pass the socket.
+// tap hits a message's crash points around its socket reads and writes.
 type tap struct {
 	net.Conn
-	server bool
-	wire   *wire
+	server  bool
+	decoder *decoder
 }
 
 func (t *tap) Write(p []byte) (int, error) {
@@ -60,7 +60,7 @@ func (t *tap) Write(p []byte) (int, error) {
 	if t.server {
 		before, after = AnswerBefore, AnswerAfter
 	}
-	begun, ended := t.wire.feed(p, !t.server)
+	begun, ended := t.decoder.feed(p, !t.server)
 	for _, c := range begun {
 		Hit(c.At(before))
 	}
@@ -72,10 +72,10 @@ func (t *tap) Write(p []byte) (int, error) {
 }
 
 func (t *tap) Read(p []byte) (int, error) {
-	runtime.LockOSThread() // what arrived and that it did stand together in a trace
+	runtime.LockOSThread() // keep the read and its hit on one thread for strace
 	defer runtime.UnlockOSThread()
 	n, err := t.Conn.Read(p)
-	_, ended := t.wire.feed(p[:n], t.server)
+	_, ended := t.decoder.feed(p[:n], t.server)
 	for _, c := range ended {
 		if t.server {
 			Hit(c.At(ReceiveBefore))
@@ -86,8 +86,7 @@ func (t *tap) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Client is an interceptor that passes the last point of a call, when the caller gets
-// its answer.
+// Client is a client interceptor that hits the ReturnAfter point.
 func Client(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	err := invoke(ctx, method, req, reply, cc, opts...)
 	if err == nil {
@@ -97,11 +96,10 @@ func Client(ctx context.Context, method string, req, reply any, cc *grpc.ClientC
 	return err
 }
 
-// Returned is the last point of a call that no interceptor of the caller sees
-// (rpc.Conn.InvokeAsync).
+// Returned hits the ReturnAfter point of an asynchronous call, which bypasses interceptors.
 func Returned(method string) { Hit(mustCall(method, false).At(ReturnAfter)) }
 
-// Server is an interceptor that passes the point behind a request's arrival.
+// Server is a server interceptor that hits the ReceiveAfter point.
 func Server(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	hop := len(metadata.ValueFromIncomingContext(ctx, hopHeader)) > 0
 	Hit(mustCall(info.FullMethod, hop).At(ReceiveAfter))

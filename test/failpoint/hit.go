@@ -12,20 +12,18 @@ import (
 	"syscall"
 )
 
-// target is the point at which this process ends, and how often it may still
-// come there.
+// target is the armed point and the number of hits left until it triggers.
 type target struct {
 	name string
 	left atomic.Int64
-	// hold, if not nil: the process does not end there. Whoever comes to the point
-	// waits until hold is closed.
+	// If hold is not nil, the triggering goroutine waits until it is closed instead of killing the process.
 	hold chan struct{}
 }
 
 var (
 	armed  atomic.Pointer[target]
 	dir    = os.Getenv(DirVariable)
-	passed = openLog(os.Getenv(LogVariable))
+	hitLog = openLog(os.Getenv(LogVariable))
 )
 
 func init() {
@@ -33,13 +31,13 @@ func init() {
 	if dir == "" {
 		return
 	}
-	told := make(chan os.Signal, 1)
-	signal.Notify(told, syscall.SIGUSR2)
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGUSR2)
 	go func() {
-		for range told {
+		for range signals {
 			if text, err := os.ReadFile(file("arm")); err == nil {
 				arm(strings.TrimSpace(string(text)))
-				_ = os.Remove(file("arm")) // this tells that it was read
+				_ = os.Remove(file("arm")) // acknowledges the setting
 			}
 		}
 	}()
@@ -47,7 +45,7 @@ func init() {
 
 func file(what string) string { return filepath.Join(dir, fmt.Sprintf("%d.%s", os.Getpid(), what)) }
 
-// arm reads NAME or NAME:N, or either behind "hold "; empty is no point.
+// arm applies a setting of the form [hold ]NAME[:N]. An empty setting disarms.
 func arm(s string) {
 	s, holds := strings.CutPrefix(s, "hold ")
 	name, count, counted := strings.Cut(s, ":")
@@ -55,7 +53,7 @@ func arm(s string) {
 	if counted {
 		var err error
 		if n, err = strconv.Atoi(count); err != nil || n < 1 {
-			panic(fmt.Sprintf("%s=%q: NAME or NAME:N with N from 1", Variable, s))
+			panic(fmt.Sprintf("%s=%q: want NAME or NAME:N with N >= 1", Variable, s))
 		}
 	}
 	var t *target
@@ -70,12 +68,12 @@ func arm(s string) {
 	case old == nil:
 	case old.hold != nil:
 		close(old.hold)
-	case old.left.Add(never) <= never: // one that has come to the old point already ends the process
+	case old.left.Add(never) <= never: // the old point has triggered: wait for the kill without acknowledging
 		select {}
 	}
 }
 
-// never is more often than any point is passed.
+// never is a hit count that is never reached.
 const never = 1 << 40
 
 func openLog(path string) *os.File {
@@ -89,38 +87,38 @@ func openLog(path string) *os.File {
 	return f
 }
 
-// Hit marks a point: the process ends, or is held, here if it is the chosen one.
+// Hit marks a crash point. If the point triggers, Hit kills the process or blocks.
 func Hit(name string) {
-	if passed != nil {
-		note(name)
+	if hitLog != nil {
+		logHit(name)
 	}
 	if t := armed.Load(); t != nil && t.name == name && t.left.Add(-1) == 0 {
 		if t.hold == nil {
 			die(name)
 		}
-		leave("held", name)
+		writeMarker("held", name)
 		<-t.hold
 	}
 }
 
-func note(name string) {
+func logHit(name string) {
 	if strings.HasSuffix(name, ".before") {
 		runtime.LockOSThread()
 	}
-	_, _ = syscall.Write(int(passed.Fd()), []byte(name+"\n"))
+	_, _ = syscall.Write(int(hitLog.Fd()), []byte(name+"\n"))
 	if strings.HasSuffix(name, ".after") {
-		runtime.UnlockOSThread() // of a point whose before was passed elsewhere: nothing
+		runtime.UnlockOSThread() // a no-op if another goroutine hit the "before" point
 	}
 }
 
 func die(name string) {
-	leave("died", name)
+	writeMarker("died", name)
 	_ = syscall.Kill(syscall.Getpid(), syscall.SIGKILL)
-	select {} // the signal is on its way
+	select {} // wait for the signal
 }
 
-// leave tells where this process is, or was.
-func leave(what, name string) {
+// writeMarker writes the point's name to PID.what in the control directory.
+func writeMarker(what, name string) {
 	if dir != "" {
 		_ = os.WriteFile(file(what), []byte(name), 0o600)
 	}

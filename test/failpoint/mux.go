@@ -10,34 +10,30 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// carryVariable is "always" to have every call carried, also one that is alone, and
-// "never" to have none, so that each message is by itself on the wire.
+// carryVariable overrides multiplexing: "always" multiplexes every call, "never" none.
 const carryVariable = "CONCORDAT_CARRY"
 
-// CarryNothing reports whether every call goes by itself.
+// CarryNothing reports whether multiplexing is disabled.
 func CarryNothing() bool { return os.Getenv(carryVariable) == "never" }
 
-// CarryFrom is how many calls are under way when the next one shares a stream; usual
-// is the product's number.
-func CarryFrom(usual int64) int64 {
+// CarryFrom returns the number of calls in flight at which multiplexing starts, given the product's threshold.
+func CarryFrom(threshold int64) int64 {
 	if os.Getenv(carryVariable) == "always" {
 		return 0
 	}
-	return usual
+	return threshold
 }
 
-// muxCalls sees the calls within a stream that calls share: which messages are whole
-// in what has passed of each direction.
+// muxCalls tracks the calls on a multiplexed stream.
 type muxCalls struct {
-	requests, answers []byte           // what is not a whole message yet
-	calls             map[uint64]*Call // by number
+	requests, responses []byte           // incomplete messages
+	calls               map[uint64]*Call // by number
 }
 
-// feed takes the payload of a DATA frame and returns the calls whose request, or
-// answer, it makes whole.
-func (c *muxCalls) feed(request bool, data []byte) (whole []*Call) {
-	const prefix = 5 // of a message: a flag and the length (gRPC over HTTP/2)
-	rest := &c.answers
+// feed consumes the payload of a DATA frame and returns the calls whose request or response it completes.
+func (c *muxCalls) feed(request bool, data []byte) (complete []*Call) {
+	const prefix = 5 // gRPC message header: flag and length
+	rest := &c.responses
 	if request {
 		rest = &c.requests
 	}
@@ -47,27 +43,27 @@ func (c *muxCalls) feed(request bool, data []byte) (whole []*Call) {
 		if len(*rest) < size {
 			break
 		}
-		requests, answers := &pb.CallFrame{}, &pb.AnswerFrame{}
-		frame := proto.Message(answers)
+		requests, responses := &pb.CallFrame{}, &pb.AnswerFrame{}
+		frame := proto.Message(responses)
 		if request {
 			frame = requests
 		}
 		if err := proto.Unmarshal((*rest)[prefix:size], frame); err != nil {
-			panic(err) // then nothing on this stream can be told apart any more
+			panic(err) // the framing is lost
 		}
 		for _, call := range requests.GetCalls() {
 			if call.GetMethod() != "" {
 				c.calls[call.GetNumber()] = mustCall(call.GetMethod(), slices.Contains(call.GetMetadata(), hopHeader))
-				whole = append(whole, c.calls[call.GetNumber()])
+				complete = append(complete, c.calls[call.GetNumber()])
 			}
 		}
-		for _, a := range answers.GetAnswers() {
+		for _, a := range responses.GetAnswers() {
 			if call := c.calls[a.GetNumber()]; call != nil {
 				delete(c.calls, a.GetNumber())
-				whole = append(whole, call)
+				complete = append(complete, call)
 			}
 		}
 		*rest = (*rest)[size:]
 	}
-	return whole
+	return complete
 }

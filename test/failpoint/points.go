@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// Kind is what a point stands beside.
+// Kind is the kind of operation that a point precedes or follows.
 type Kind string
 
 // The kinds.
@@ -14,79 +14,78 @@ const (
 	Message Kind = "message"
 )
 
-// Point is one place where a process may end.
+// Point is a place where a test can crash a process.
 type Point struct {
 	Name string
 	Kind Kind
-	// Roles are who passes it: leader, follower, participant, client.
+	// Roles are the roles that reach it: leader, follower, participant or client.
 	Roles []string
-	// Meaning is what has happened there, and Holds what must be so after a crash.
+	// Meaning describes the place; Holds describes the expected state after a crash there.
 	Meaning, Holds string
 }
 
 // durable is one durable step: a point before and one after it.
 type durable struct {
-	name   string // without before and after
+	name   string // without the suffix .before or .after
 	step   string
-	before string // what holds after a crash before it
+	before string // expected state after a crash before the step
 	after  string
 	at     []place
 }
 
-// place is where the source makes a durable step: the file, and the text that the
-// statement begins with. If the step takes several statements, a third string is the
-// text that the last one begins with.
+// place locates a durable step in the source: a file and the start of a statement. If the step spans several
+// statements, a third string is the start of the last one.
 type place []string
 
-// Steps that are the same wherever a node stands in the cluster.
+// Sets of roles.
 var (
 	nodeRoles        = []string{"leader", "follower"}
-	starting         = []string{"follower"} // a node that starts is one
+	starting         = []string{"follower"} // a node starts as a follower
 	participantRoles = []string{"participant"}
 )
 
 var durables = []durable{
 	{"node.log.store", "entries are written to the log and synced",
-		"the entries are not here; a majority without this node decides on them", "the entries are here and no caller was told; they count once a majority has them",
+		"this node lacks the entries; the other nodes may still commit them", "the entries are stored but not acknowledged; they commit once a majority has them",
 		[]place{{"cluster/logstore/store.go", `err := s.do("write log entries"`}}},
-	{"node.log.delete", "entries behind a snapshot, or against the leader's, are dropped",
-		"the entries are still here; they are dropped again", "the log is shorter; what it lacks is in the snapshot, or comes again from the leader",
+	{"node.log.delete", "entries that a snapshot covers or that conflict with the leader's are deleted",
+		"the entries remain and are deleted later", "the missing entries are in the snapshot, or the leader replaces them",
 		[]place{{"cluster/logstore/store.go", `return s.do("delete log entries"`}}},
-	{"node.term.write", "Raft's current term is written", "the node comes back in the older term, in which it has promised nothing else", "the node never goes back behind the term",
+	{"node.term.write", "Raft's current term is written", "the node restarts in the old term and has promised nothing in the new one", "the node never returns to an older term",
 		[]place{{"cluster/logstore/store.go", `return s.do("write "+string(key)`}}},
-	{"node.candidate.write", "the candidate of a vote is written", "no vote was given", "no vote was given: the stored term of the vote is an older one, in which the node votes no more",
+	{"node.candidate.write", "the candidate of a vote is written", "no vote was granted", "no vote was granted: the stored term of the vote is an older one, in which the node no longer votes",
 		[]place{{"cluster/logstore/store.go", `err := s.do("write "+string(key)`}}},
-	{"node.voteterm.write", "the term of a vote is written, behind its candidate", "no vote was given", "the vote stands and may not have been told",
+	{"node.voteterm.write", "the term of a vote is written, following its candidate", "no vote was granted", "the vote is durable but may not have been sent",
 		[]place{{"cluster/logstore/store.go", `return s.do("write "+keyVoteTerm`}}},
-	{"node.snapshot.create", "a snapshot is begun", "the old snapshot and the log count", "an unfinished snapshot is cleared at the start; the old one counts",
+	{"node.snapshot.create", "a snapshot is created", "the old snapshot and the log remain valid", "the incomplete snapshot is removed at startup; the old one is used",
 		[]place{{"cluster/snapshots.go", `err = s.watchdog.Do(s.dir, fmt.Sprintf("create the snapshot`}}},
-	{"node.snapshot.write", "the state is written to a snapshot", "as before it was begun", "an unfinished snapshot is cleared at the start; the old one counts",
+	{"node.snapshot.write", "the state is written to a snapshot", "the old snapshot and the log remain valid", "the incomplete snapshot is removed at startup; the old one is used",
 		[]place{{"cluster/snapshots.go", `err = s.store.watchdog.Do(s.file, "write the snapshot"`}}},
-	{"node.snapshot.finish", "a snapshot is synced and gets its name, older ones are removed", "an unfinished snapshot is cleared at the start; the old one counts", "the new snapshot counts; the log behind it may still be long",
+	{"node.snapshot.finish", "a snapshot is synced and renamed, and older ones are removed", "the incomplete snapshot is removed at startup; the old one is used", "the new snapshot is used; the log may not be truncated yet",
 		[]place{{"cluster/snapshots.go", `err := s.store.watchdog.Do(s.file, "finish the snapshot"`}}},
-	{"node.snapshot.clear", "an unfinished snapshot is removed at the start", "it is removed by the next start", "nothing is left of it",
+	{"node.snapshot.clear", "an incomplete snapshot is removed at startup", "it is removed by the next start", "nothing is left of it",
 		[]place{{"cluster/snapshots.go", `if err := os.RemoveAll(path)`}}},
-	{"node.store.open", "the log's file is made, or opened and completed", "a file that is not there or unfinished is made anew", "the log is empty, or as it was",
+	{"node.store.open", "the log file is created or opened", "a missing or incomplete file is recreated", "the log is empty or unchanged",
 		[]place{{"cluster/logstore/check.go", `bolt, err := open(path, snapshotIndex)`}}},
-	{"node.store.drop", "a log's file that was never finished is removed", "it is removed by the next start", "it is made anew",
+	{"node.store.drop", "an incompletely created log file is removed", "it is removed by the next start", "it is recreated",
 		[]place{{"cluster/open.go", `if err := os.Remove(path)`}}},
-	{"node.identity.create", "node.json is made in a new data directory", "the directory is still new and gets another incarnation", "the incarnation stands",
+	{"node.identity.create", "node.json is created in a new data directory", "the directory is still new and gets another incarnation", "the incarnation is durable",
 		[]place{{"cluster/datadir/dir.go", `return writeJSON(d.File(NodeFile), d.identity)`}}},
-	{"node.identity.write", "node.json learns of a start, that the log was bootstrapped, or the cluster's id", "it is learned again; no other node has heard of the start", "it is known",
+	{"node.identity.write", "node.json records a start, the bootstrap of the log, or the cluster's id", "the write is repeated; no peer knows of the start", "the record is durable",
 		[]place{{"cluster/datadir/dir.go", `err := writeJSON(d.File(NodeFile), next)`}}},
-	{"node.peers.write", "the incarnation and the start of another node are recorded", "the nodes meet again", "a wiped node, or an older copy of its data, is known by them",
+	{"node.peers.write", "the incarnation and the start of another node are recorded", "the handshake is repeated", "a wiped node, or an older copy of its data, is detected",
 		[]place{{"cluster/datadir/dir.go", `err := writeJSON(d.File(PeersFile)`}}},
-	{"node.file.rename", "a small file gets its name", "the old file counts", "the new file counts",
+	{"node.file.rename", "a metadata file is renamed into place", "the old file is used", "the new file is used",
 		[]place{{"cluster/datadir/file.go", `err = os.Rename(path+".tmp", path)`}}},
-	{"participant.store.commit", "one batch of changes is written to the store and synced", "nothing of the batch has happened, and no caller was told", "all of the batch has happened, and no caller was told",
+	{"participant.store.commit", "one batch of changes is written to the store and synced", "the batch is neither applied nor acknowledged", "the whole batch is applied but not acknowledged",
 		[]place{{"participant/store/commit.go", `err := s.options.Sync(`}}},
-	{"participant.prepared.write", "a branch becomes prepared, or is refused", "the branch is unknown; it is prepared again or aborted", "the branch is in doubt, holds its locks after the restart and asks", []place{
+	{"participant.prepared.write", "a branch becomes prepared, or is refused", "the branch is unknown; it is prepared again or aborted", "the branch is in doubt; the participant restores its locks and sends an inquiry", []place{
 		{"participant/kv/prepare.go", `err := s.update(apply`},
 		{"participant/mysql/prepare.go", `err = m.options.around(func() (err error) {`},
 		{"participant/postgres/pipeline.go", `err = x.s.options.around(`},
 		{"participant/postgres/prepare.go", `err := x.s.options.around(`},
 	}},
-	{"participant.settled.write", "a branch is committed or rolled back", "the branch is in doubt and gets the same decision again", "the branch is settled; the decision comes again and is acknowledged", []place{
+	{"participant.settled.write", "a branch is committed or rolled back", "the branch is in doubt and gets the same decision again", "the branch is settled; the decision is resent and acknowledged", []place{
 		{"participant/kv/settle.go", `err := s.update(apply`},
 		{"participant/mysql/commit.go", `return m.options.around(func() error { return m.finishNow(`},
 		{"participant/postgres/batch.go", `err = s.options.around(func() error { return s.finishAll(`},
@@ -94,27 +93,27 @@ var durables = []durable{
 		{"participant/postgres/settle.go", `err = s.options.around(`},
 		{"participant/postgres/settle.go", `err := s.options.around(`},
 	}},
-	{"participant.fence.write", "a newer cluster, generation or term is recorded", "the next message brings it again", "older terms are refused",
+	{"participant.fence.write", "a newer cluster, generation or term is recorded", "the next message carries it again", "older terms are rejected",
 		[]place{{"participant/store/journal.go", "return j.store.bind(func(tx *Tx) (participant.Binding, error) {\n\t\tif floor"}}},
-	{"participant.forget.write", "finished branches are dropped with the floor", "they are asked about again", "a late Prepare of them is below the floor", []place{
+	{"participant.forget.write", "finished branches are dropped and the floor is raised", "they are dropped later", "a late Prepare of them is below the floor", []place{
 		{"participant/store/journal.go", "return j.store.bind(func(tx *Tx) (participant.Binding, error) {\n\t\tb := tx"},
 		{"participant/mysql/recovery.go", `err = m.write(`},
 		{"participant/postgres/journal.go", `err := s.options.around(`},
 	}},
-	{"participant.name.write", "data are opened under a name for the first time", "they still have the former name, if any; it is given again", "they have the new name",
+	{"participant.name.write", "the store records a new participant name", "the store has its former name, if any; the write is repeated", "the store has the new name",
 		[]place{{"participant/store/meta.go", `return s.putMeta(keyName`}}},
-	{"participant.incarnation.write", "data that are new or were restored get an incarnation", "they have none, or still the old one; it is given again", "they vote when an operator has accepted it",
+	{"participant.incarnation.write", "a new or restored store gets an incarnation", "the store has its former incarnation, if any; the write is repeated", "a restored store votes once an operator has accepted the incarnation",
 		[]place{{"participant/store/meta.go", `return s.putMeta(keyIncarnation`}}},
-	{"participant.store.open", "a store is opened, and made if there is none", "the next start opens or makes it", "the store is as it was, or empty; an empty one gets its incarnation at the next start",
+	{"participant.store.open", "a store is opened or created", "the next start opens or creates it", "the store is unchanged or empty; an empty one gets its incarnation at the next start",
 		[]place{{"participant/store/store.go", `if err := s.openPebble()`}}},
 }
 
-// atStart are the steps of a node that starts.
+// atStart lists the steps that happen while a node starts.
 var atStart = []string{
 	"snapshot.clear", "store.open", "store.drop", "identity.create", "identity.write", "peers.write", "file.rename",
 }
 
-// Points are all points, in the order of their names.
+// Points returns all points, sorted by name.
 func Points() []Point {
 	var list []Point
 	for _, d := range durables {
@@ -132,7 +131,7 @@ func Points() []Point {
 	for _, c := range append([]*Call{Hello, Verdict}, Calls...) {
 		for s := range stages {
 			if answer := s == ReturnBefore || s == ReturnAfter || s == AnswerBefore || s == AnswerAfter; c != Verdict || !answer {
-				list = append(list, Point{c.At(s), Message, rolesOf(c.part(s)), c.About + ": " + meanings[s].at, meanings[s].holds})
+				list = append(list, Point{c.At(s), Message, rolesOf(c.part(s)), c.Description + ": " + meanings[s].at, meanings[s].holds})
 			}
 		}
 	}
@@ -140,19 +139,19 @@ func Points() []Point {
 	return list
 }
 
-// meanings are what a crash at a stage of a call means.
+// meanings describe each stage of a call and the expected state after a crash there.
 var meanings = [stages]struct{ at, holds string }{
-	{"the request is about to leave", "it is never sent; its receiver or another node makes the step after a timeout, or the sender repeats it"},
-	{"the request has left", "it may be carried out, and its answer is lost; a repetition changes nothing more"},
-	{"the answer has arrived and is not read yet", "what it says is so and is learned again by asking again"},
-	{"the answer is known", "as if it had been lost: nothing rests on the memory of one process"},
-	{"the request has arrived and is not read yet", "nothing was done"},
-	{"the request is handed over to be carried out", "nothing was done that is durable"},
-	{"the request is carried out and the answer is about to leave", "what was done is durable, and a repetition is told the same"},
-	{"the answer has left", "what was answered stays so"},
+	{"before the request is sent", "the request is never sent; the sender or another process retries the step"},
+	{"after the request is sent", "the request may be executed, but its response is lost; a retry has no further effect"},
+	{"the response has arrived but is not processed", "a retry returns the same result"},
+	{"the caller has the response", "same as a lost response: correctness does not depend on the caller's memory"},
+	{"the request has arrived but is not processed", "the request has no effect"},
+	{"the request is passed to its handler", "the request has no durable effect"},
+	{"before the response is sent", "the effect is durable, and a retry returns the same result"},
+	{"after the response is sent", "the response remains true"},
 }
 
-// rolesOf are who can play a part in a message.
+// rolesOf returns the roles that can be the given end of a call.
 func rolesOf(part string) []string {
 	switch part {
 	case "node", "voter", "dialer", "listener":

@@ -11,28 +11,26 @@ import (
 
 const root = "../.."
 
-// Every point says what it means, and has a name of its own.
 func TestPoints(t *testing.T) {
 	seen := map[string]bool{}
 	for _, p := range Points() {
 		if p.Meaning == "" || p.Holds == "" || len(p.Roles) == 0 || seen[p.Name] {
-			t.Errorf("%s is there twice, or does not say what it means, what must hold after a crash there, and who passes it", p.Name)
+			t.Errorf("%s is a duplicate or lacks Meaning, Holds or Roles", p.Name)
 		}
 		seen[p.Name] = true
 	}
 }
 
-// A method of any service is a message of the protocol with points, or is exempt with a
-// reason, and not both.
+// Every gRPC method must either have points or be exempt.
 func TestEveryMethodHasPoints(t *testing.T) {
 	with, without := map[string]bool{}, map[string]bool{}
 	for _, c := range Calls {
 		with[c.Method] = true
 	}
 	for _, e := range Exempt {
-		without[e.Method] = e.Why != ""
+		without[e.Method] = e.Reason != ""
 	}
-	delete(with, "") // Raft's messages are no methods
+	delete(with, "") // Raft's messages have no method
 	listed := len(with) + len(without)
 	for _, file := range []protoreflect.FileDescriptor{
 		pb.File_concordat_v1_coordinator_proto, pb.File_concordat_v1_participant_proto, pb.File_concordat_v1_kv_proto,
@@ -53,8 +51,8 @@ func TestEveryMethodHasPoints(t *testing.T) {
 	}
 }
 
-// The source still has the statements that the points stand beside. test/crash compiles it.
-func TestPointsHaveTheirPlace(t *testing.T) {
+// Every edit must still match the product's source. test/crash checks that the result compiles.
+func TestEditsApply(t *testing.T) {
 	if _, err := overlay.Write(root, t.TempDir(), "unused", edits()); err != nil {
 		t.Fatal(err)
 	}

@@ -12,11 +12,10 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// raftCalls are Raft's requests by the byte that leads each.
+// raftCalls maps the type byte of a Raft request to its Call.
 var raftCalls = []*Call{Append, Vote, Install, Succeed, PreVote}
 
-// raftCall tells a request by its first bytes. Msgpack writes entries that are
-// not there as nil.
+// raftCall identifies a request by its first bytes. Msgpack encodes absent entries as nil (0xc0).
 func raftCall(p []byte) *Call {
 	if int(p[0]) >= len(raftCalls) {
 		panic(fmt.Sprintf("Raft's request %d has no points", p[0]))
@@ -28,35 +27,34 @@ func raftCall(p []byte) *Call {
 	return c
 }
 
-// watched passes the points of the messages on a connection. There is one
-// request at a time, and its answer comes before the next.
-type watched struct {
+// raftTap hits the crash points of the messages on a Raft connection, which has one call in flight at a time.
+type raftTap struct {
 	net.Conn
 	dialed bool
-	call   atomic.Pointer[Call] // that is under way
+	call   atomic.Pointer[Call] // in flight, or nil
 }
 
-// watchedLayer makes connections that pass the points of their messages.
-type watchedLayer struct{ raft.StreamLayer }
+// raftTapLayer wraps every connection in a raftTap.
+type raftTapLayer struct{ raft.StreamLayer }
 
-func (l watchedLayer) Accept() (net.Conn, error) {
+func (l raftTapLayer) Accept() (net.Conn, error) {
 	conn, err := l.StreamLayer.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return &watched{Conn: conn}, nil
+	return &raftTap{Conn: conn}, nil
 }
 
-func (l watchedLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+func (l raftTapLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	conn, err := l.StreamLayer.Dial(address, timeout)
 	if err != nil {
 		return nil, err
 	}
-	return &watched{Conn: conn, dialed: true}, nil
+	return &raftTap{Conn: conn, dialed: true}, nil
 }
 
-// under is the call that is under way; p leads the request if there is none.
-func (w *watched) under(p []byte) (c *Call, begins bool) {
+// inFlight returns the current call. If there is none, p starts a new request.
+func (w *raftTap) inFlight(p []byte) (c *Call, begins bool) {
 	if c = w.call.Load(); c == nil {
 		c, begins = raftCall(p), true
 		w.call.Store(c)
@@ -64,11 +62,11 @@ func (w *watched) under(p []byte) (c *Call, begins bool) {
 	return c, begins
 }
 
-func (w *watched) Write(p []byte) (int, error) {
+func (w *raftTap) Write(p []byte) (int, error) {
 	before, after := SendBefore, SendAfter
 	var c *Call
-	if w.dialed { // a long request goes in pieces
-		c, _ = w.under(p)
+	if w.dialed { // a long request takes several writes
+		c, _ = w.inFlight(p)
 	} else if c, before, after = w.call.Swap(nil), AnswerBefore, AnswerAfter; c == nil {
 		return w.Conn.Write(p)
 	}
@@ -78,8 +76,8 @@ func (w *watched) Write(p []byte) (int, error) {
 	return n, err
 }
 
-func (w *watched) Read(p []byte) (int, error) {
-	runtime.LockOSThread() // what arrived and that it did stand together in a trace
+func (w *raftTap) Read(p []byte) (int, error) {
+	runtime.LockOSThread() // keep the read and its hit on one thread for strace
 	defer runtime.UnlockOSThread()
 	n, err := w.Conn.Read(p)
 	switch {
@@ -89,23 +87,23 @@ func (w *watched) Read(p []byte) (int, error) {
 			Hit(c.At(ReturnBefore))
 		}
 	default:
-		if c, begins := w.under(p[:n]); begins {
+		if c, begins := w.inFlight(p[:n]); begins {
 			Hit(c.At(ReceiveBefore))
 		}
 	}
 	return n, err
 }
 
-// NetworkTransport is Raft's, and passes the points of its messages.
+// NetworkTransport adds crash points to raft.NetworkTransport.
 type NetworkTransport struct{ *raft.NetworkTransport }
 
 // NewNetworkTransport stands in for raft.NewNetworkTransportWithConfig.
 func NewNetworkTransport(c *raft.NetworkTransportConfig) *NetworkTransport {
-	c.Stream = watchedLayer{c.Stream}
+	c.Stream = raftTapLayer{c.Stream}
 	return &NetworkTransport{raft.NewNetworkTransportWithConfig(c)}
 }
 
-// returned passes on an answer that Raft has now.
+// returned hits the ReturnAfter point if err is nil, and returns err.
 func returned(request any, err error) error {
 	if err == nil {
 		Hit(requestOf(request).At(ReturnAfter))
@@ -138,7 +136,7 @@ func (t *NetworkTransport) TimeoutNow(id raft.ServerID, at raft.ServerAddress, r
 	return returned(req, t.NetworkTransport.TimeoutNow(id, at, req, resp))
 }
 
-// Received passes a request's last point before Raft has it.
+// Received hits the ReceiveAfter point of a Raft request.
 func Received(rpc raft.RPC) { Hit(requestOf(rpc.Command).At(ReceiveAfter)) }
 
 func requestOf(command any) *Call {

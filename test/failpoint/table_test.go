@@ -12,7 +12,6 @@ var update = flag.Bool("update", false, "rewrite docs/crash-points.md")
 
 const tableFile = root + "/docs/crash-points.md"
 
-// The page is what the list of points says.
 func TestTable(t *testing.T) {
 	want := table()
 	if *update {
@@ -25,7 +24,7 @@ func TestTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	if string(got) != want {
-		t.Error("docs/crash-points.md is not what the list of points says: go test ./test/failpoint -run TestTable -update")
+		t.Error("docs/crash-points.md is out of date: go test ./test/failpoint -run TestTable -update")
 	}
 }
 
@@ -33,29 +32,29 @@ const tableHead = `# Crash points
 
 Generated from the list in ` + "`test/failpoint`" + `; do not edit.
 
-A crash is the end of a process by SIGKILL, without deferred calls. ` + "`test/crash`" + ` lets every process that passes a
-point die there, one at a time (` + "`make crash`" + `), and in pairs for as long as one likes. After each crash, with the process
-started again:
+A crash kills a process with SIGKILL. ` + "`test/crash`" + ` crashes every process at every point
+that it reaches, one at a time (` + "`make crash`" + `), and in random pairs. After each crash it restarts the process
+and checks that:
 
-- every transaction whose outcome a client was told has that outcome, when it is asked for again and in the data of every
-  participant; one whose outcome its client did not learn has the same outcome everywhere, by its id;
+- every outcome that a client received is unchanged and matches the data of every participant;
+- a transaction whose client received no outcome has the same outcome everywhere;
 - nothing was aborted because a node died;
 - no branch is in doubt, no lock is held, and the nodes' states are equal, byte for byte, at the same index;
 - later transactions commit.
 
-What must hold besides, at each point, is in the last column. The source has no trace of the points: the tests put them
-into a build of their own with an overlay. The list is complete: the system calls of every process are traced while a
+The last column gives the expected state for each point. The points are not in the product's source; the tests insert them
+with a build overlay. To show that the list is complete, a test traces the system calls of every process while a
 transaction runs, and each write, sync, rename, link and removal of a file, and each message at either end, must lie
 between two points.
 
-The agents over PostgreSQL and MariaDB pass the participant's points, too. ` + "`TestWindows`" + ` in ` + "`test/databases`" + ` holds a branch
-there, or in a PREPARE or COMMIT that the database does not end, and kills the database, the agent or the leader meanwhile.
+The agents for PostgreSQL and MariaDB have the participant's points, too. ` + "`TestWindows`" + ` in ` + "`test/databases`" + ` holds a branch
+there, or in a PREPARE or COMMIT that is blocked in the database, and kills the database, the agent or the leader meanwhile.
 
-A node that starts counts as a follower. The part in front of a message's name says who is at that end: candidate and
-voter are nodes in an election, dialer and listener two nodes that meet. *Send* and *answer* are the caller's view of a
+A node that starts counts as a follower. The first part of a point's name identifies the process: candidate and
+voter are nodes in an election, dialer and listener two nodes in a handshake. *Send* and *answer* are the caller's view of a
 call, *receive* and *answer* the view of the other end.
 
-Not in the list are the calls that only read, and what an operator asks for by hand (one command for the log each).
+Read-only calls and operator commands have no points; see the last table.
 `
 
 func table() string {
@@ -66,7 +65,7 @@ func table() string {
 	for _, p := range points {
 		crashes += len(p.Roles)
 	}
-	fmt.Fprintf(&b, "\n%d points; %d crashes, since some are passed by leaders and by followers.\n", len(points), crashes)
+	fmt.Fprintf(&b, "\n%d points; %d crashes, since some are reached by leaders and by followers.\n", len(points), crashes)
 	for _, kind := range []Kind{Durable, Message} {
 		fmt.Fprintf(&b, "\n## Every %s\n\n| point | process | where it is | after a crash there |\n|---|---|---|---|\n", kind)
 		for _, p := range points {
@@ -77,7 +76,7 @@ func table() string {
 	}
 	fmt.Fprintf(&b, "\n## Calls without points\n\n| method | why |\n|---|---|\n")
 	for _, e := range Exempt {
-		fmt.Fprintf(&b, "| `%s` | %s |\n", e.Method, e.Why)
+		fmt.Fprintf(&b, "| `%s` | %s |\n", e.Method, e.Reason)
 	}
 	return b.String()
 }

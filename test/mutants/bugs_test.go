@@ -4,14 +4,13 @@ import "github.com/concordat-tx/concordat/test/overlay"
 
 // bug is one bug that the suites must find.
 type bug struct {
-	name string
-	rule string // of docs/protocol.md, which it breaks
-	what string // it does
-	code []overlay.Edit
+	name        string
+	rule        string // the rule of docs/protocol.md that it breaks
+	description string
+	code        []overlay.Edit
 }
 
-// bugs is the list. Each text that an edit looks for must be in its file exactly once.
-// When a test says that one is not, the code has changed: write the bug for the new code.
+// bugs lists the seeded bugs. If an edit no longer matches the source, rewrite the bug for the new code.
 var bugs = []bug{
 	{"commit-before-decide", "P1", "the leader sends the Commits when the votes are in, before the decision is logged", []overlay.Edit{
 		overlay.Before("node/coordinator/transaction.go", `t.l.Replica.ProposeThen(twophase.DecideCommand(t.d), 0, t.applied)`,
@@ -20,7 +19,7 @@ var bugs = []bug{
 	{"commit-at-deadline", "P2", "a vote that is missing at the deadline counts as a yes", []overlay.Edit{
 		overlay.Replace("node/twophase/step.go", `case missing < 0:`, `case missing < 0, now >= d.deadline && mutants.On("commit-at-deadline"):`),
 	}},
-	{"stands-by-id", "P3", "an inquiry about one attempt is answered with what became of another attempt of the same id", []overlay.Edit{
+	{"stands-by-id", "P3", "an inquiry about one attempt is answered with the outcome of another attempt of the same id", []overlay.Edit{
 		overlay.Replace("fsm/query.go", `t.Attempt != a && !superseded ||`, `t.Attempt != a && !superseded && !mutants.On("stands-by-id") ||`),
 	}},
 	{"snapshot-forgets-attempts", "P3", "a snapshot leaves out which attempts began", []overlay.Edit{
@@ -36,7 +35,7 @@ var bugs = []bug{
 			`if mutants.On("last-decision-wins") && event == EventDecideAbort && m.stateOf(id) == Committing { old, to, rejected = m.txns[id], Aborting, nil }`),
 	}},
 	{"vote-before-sync", "P5", "the participant votes before its write is synced", []overlay.Edit{
-		// The second answer goes to changes that no caller waits for.
+		// Dummy writes absorb the regular response after the sync.
 		overlay.Before("participant/store/commit.go", `start := time.Now()`,
 			`if mutants.On("vote-before-sync") { complete(batch, nil); for i := range batch { batch[i] = &write{result: make(chan error, 1)} } }`),
 	}},
@@ -53,14 +52,14 @@ var bugs = []bug{
 	{"floor-too-high", "P8", "the floor is above attempts that are still PREPARING", []overlay.Edit{
 		overlay.Before("node/twophase/attempts.go", `return a.lowest(&a.open)`, `if mutants.On("floor-too-high") { next := a.Last(); next.Sequence++; return next }`),
 	}},
-	{"told-unfinished", "P8", "the leader says that decided transactions are finished, and they are not", []overlay.Edit{
+	{"told-unfinished", "P8", "the leader reports decided but unfinished transactions as finished", []overlay.Edit{
 		overlay.Before("node/twophase/attempts.go", `return a.lowest(&a.unfinished)`,
 			`if mutants.On("told-unfinished") { return a.lowest(&a.open) }`),
 	}},
 	{"no-resume", "P9", "a new leader does not resume unfinished transactions", []overlay.Edit{
 		overlay.Before("node/coordinator/resume.go", `resumed, now := make([]*transaction, len(live)), time.Now()`, `if mutants.On("no-resume") { return nil }`),
 	}},
-	{"abort-at-takeover", "P9", "a new leader aborts what is PREPARING", []overlay.Edit{
+	{"abort-at-takeover", "P9", "a new leader aborts PREPARING transactions", []overlay.Edit{
 		overlay.Before("node/coordinator/resume.go", `t.start(rec)`, `if mutants.On("abort-at-takeover") {
 			t.post(func(now time.Duration) []twophase.Effect { return t.d.OnAbort(now, &fsm.Reason{Message: "there is a new leader"}) })
 		}`),
@@ -75,7 +74,7 @@ var bugs = []bug{
 	}},
 	{"no-wait-die", "P12", "a younger transaction waits for an older one", []overlay.Edit{
 		overlay.Replace("participant/kv/grant.go", `func (l *lock) abortYounger() bool {`, `func (l *lock) abortYounger() bool { if mutants.On("no-wait-die") { return false }`),
-		// The simulation finds this bug by its time-outs.
+		// The simulation detects this bug by the resulting timeouts.
 		overlay.Replace("participant/kv/lock.go", `if !o.waitUntil.IsZero() {`, `if !o.waitUntil.IsZero() && !mutants.On("no-wait-die") {`),
 	}},
 	{"unlock-at-vote", "P13", "locks are released when the branch is prepared", []overlay.Edit{
@@ -92,10 +91,10 @@ var bugs = []bug{
 		overlay.Replace("participant/request.go", `b.GetParticipant() != s.cfg.Name {`, `b.GetParticipant() != s.cfg.Name && !mutants.On("any-name") {`),
 		overlay.Replace("participant/kv/serve.go", `participant != own {`, `participant != own && !mutants.On("any-name") {`),
 	}},
-	{"swallow-write-error", "P15", "a write that failed is made again, and the process goes on", []overlay.Edit{
+	{"swallow-write-error", "P15", "a failed write is retried, and the process keeps running", []overlay.Edit{
 		overlay.Before("cluster/logstore/watchdog.go", `err = fmt.Errorf("%s: %s: %w", file, operation, err)`, `if mutants.On("swallow-write-error") && Catch(hooked) == nil { return nil }`),
 	}},
-	{"short-ids", "P16", "the journal's keys are cut, so that ids collide", []overlay.Edit{
+	{"short-ids", "P16", "the journal's keys are truncated, so that ids collide", []overlay.Edit{
 		overlay.Before("participant/store/tx.go", `return append(append(make([]byte`, `if mutants.On("short-ids") && space == spaceJournal { key = key[:min(len(key), 3)] }`),
 	}},
 	{"closed-is-open", "P18", "a transaction may begin at a participant that is being removed", []overlay.Edit{

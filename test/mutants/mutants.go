@@ -1,21 +1,19 @@
-// Package mutants proves the suites: every bug in the list must be found by the
-// simulation (test/sim) or by the steppers (test/model/steps) as they stand,
-// within a stated number of their seeds. The same build without a bug must pass
-// them on the same seeds.
+// Package mutants checks that the test suites detect seeded bugs. test/sim or test/model/steps must find each
+// bug within a fixed number of seeds, and must pass when no bug is enabled.
 //
-//	make prove                                         all of them
+//	make prove                                           all bugs
 //	go test ./test/mutants -prove -run Bugs/no-resume -v
 //
-// The product has no trace of the bugs: the list says how each changes the
-// source, and the tests build all of them into one binary with an overlay.
+// The bugs are not in the product's source. An overlay builds all of them into the suites' binaries, and an
+// environment variable enables one.
 package mutants
 
 import "os"
 
-// Variable is the environment variable that names the bug that is on.
+// Variable is the environment variable that names the enabled bug.
 const Variable = "CONCORDAT_MUTANT"
 
 var chosen = os.Getenv(Variable)
 
-// On reports whether a bug is on. The changed source asks it.
+// On reports whether the named bug is enabled. The patched source calls it.
 func On(name string) bool { return name == chosen }

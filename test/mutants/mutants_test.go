@@ -18,16 +18,15 @@ import (
 
 var prove = flag.Bool("prove", false, "build the bugs in and run the suites on each (minutes)")
 
-// suite is a test that must find bugs, on the seeds from 1 on.
+// suite is a test that must find bugs, starting at seed 1.
 type suite struct {
 	pkg, test string
 	args      []string
-	// found says what a bug looks like that the suite has found; everything else
-	// that fails is a failure of the proof.
+	// found matches the output for a detected bug. Other failures do not count.
 	found *regexp.Regexp
 }
 
-// Many short worlds: the search ends with the first of them that shows the bug.
+// Each suite runs many short simulations and stops at the first failure.
 var (
 	simulated    = regexp.MustCompile(`seed \d+: \d+ violations, first: .*|panic: (fsm: invariant broken: .*|runtime error: .*)`)
 	sim          = suite{"./test/sim", "TestSim$", []string{"-seeds", "160", "-minutes", "1"}, simulated}
@@ -35,8 +34,8 @@ var (
 	steps        = suite{"./test/model/steps", "TestSeeds$", []string{"-runs", "16"}, regexp.MustCompile(`seed \d+, profile \w+: (step .*)`)}
 )
 
-// with is sim with only some of the faults.
-func with(faults string) suite {
+// simWith returns sim restricted to the matching faults.
+func simWith(faults string) suite {
 	s := sim
 	s.args = append(slices.Clone(s.args), "-faults", faults)
 	return s
@@ -47,17 +46,17 @@ var finders = map[string]suite{
 	"commit-at-deadline": steps, "stands-by-id": steps, "last-decision-wins": steps, "finished-not-remembered": steps, "undecided-is-abort": steps,
 	"follower-says-never": steps, "floor-too-high": steps, "told-unfinished": steps, "snapshot-forgets-attempts": steps,
 	"abort-at-takeover": coordinators, "no-wait-die": coordinators,
-	"any-name": with("traffic misrouted"), "locks-not-restored": with("participant killed"), "closed-is-open": with("participant removed"), "remove-at-once": with("participant removed"),
+	"any-name": simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
 }
 
-// Every rule of the protocol is broken by a bug, and every bug can be switched on.
+// Every protocol rule must have a bug, and every edit must be guarded by On.
 func TestList(t *testing.T) {
 	rules := map[string]bool{}
 	for _, b := range bugs {
 		rules[b.rule] = true
 		for _, e := range b.code {
 			if !strings.Contains(e.New+e.End, `mutants.On("`+b.name+`")`) {
-				t.Errorf("%s: the change of %s does not ask whether it is on", b.name, e.File)
+				t.Errorf("%s: the edit of %s is not guarded by mutants.On", b.name, e.File)
 			}
 		}
 	}
@@ -68,10 +67,10 @@ func TestList(t *testing.T) {
 	}
 }
 
-// The source still has the text that each bug changes.
-func TestBugsHaveTheirPlace(t *testing.T) { writeOverlay(t) }
+// Every edit must still match the product's source.
+func TestEditsApply(t *testing.T) { writeOverlay(t) }
 
-// writeOverlay returns the file that builds all bugs in.
+// writeOverlay writes the overlay with all bugs and returns its path.
 func writeOverlay(t *testing.T) string {
 	t.Helper()
 	var edits []overlay.Edit
@@ -108,24 +107,24 @@ func TestBugs(t *testing.T) {
 			out, failed := run(t, s, binaries, b.name)
 			found := s.found.FindString(out)
 			if !failed || found == "" {
-				t.Fatalf("%s (%s) is not found by %s of %s %v:\n%s", b.name, b.rule, s.test, s.pkg, s.args, gist(out))
+				t.Fatalf("%s (%s) is not found by %s of %s %v:\n%s", b.name, b.rule, s.test, s.pkg, s.args, summarize(out))
 			}
 			t.Logf("%s, found by %s in %s: %s", b.rule, s.pkg, time.Since(began).Round(time.Second), found)
 		})
 	}
-	// The same build without a bug, on the first of the same seeds: what was found is the bug.
+	// Control: without a bug, the same binaries must pass the first seeds.
 	for _, s := range []suite{sim, coordinators, steps} {
 		t.Run("none "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
 			s.args = append(slices.Clone(s.args), s.args[0], "8")
 			if out, failed := run(t, s, binaries, ""); failed {
-				t.Errorf("the unbroken build fails on the same seeds:\n%s", gist(out))
+				t.Errorf("the unbroken build fails on the same seeds:\n%s", summarize(out))
 			}
 		})
 	}
 }
 
-// gist is the lines of a suite's output that say what is wrong, or how to see it again, and its end.
-func gist(out string) string {
+// summarize returns the failure messages, rerun commands and tail of a suite's output.
+func summarize(out string) string {
 	verdicts := regexp.MustCompile(`(?m)^.*(violations, first|again: |panic: |not within|DATA RACE).*$`).FindAllString(out, 10)
 	return strings.Join(verdicts, "\n") + "\n...\n" + out[max(0, len(out)-4000):]
 }
