@@ -100,15 +100,15 @@ func (m *Manager) blocks(ctx context.Context, list []xaBranch) ([][]uint64, erro
 			foreign = append(foreign, i)
 			continue
 		}
-		var owner sql.Null[uint64]
-		if err := m.control.QueryRowContext(ctx, "SELECT IS_USED_LOCK(?)", m.lockName(p.ref)).Scan(&owner); err != nil {
+		owner, err := m.sessionOf(ctx, p.ref)
+		if err != nil {
 			return nil, err
 		}
-		if !owner.Valid {
+		if owner == 0 {
 			detached = append(detached, i)
 		}
 		for _, w := range waits {
-			if owner.Valid && w.owner == owner.V {
+			if owner != 0 && w.owner == owner {
 				branch[w.blocker] = i
 			}
 		}

@@ -467,3 +467,24 @@ func blockOn(t *testing.T, server *dbserver.MariaDB, schema, key string) (sessio
 	})
 	return session
 }
+
+// A restarted server reuses session ids. The session that now has the branch's old id must not be killed (I6).
+func TestReusedSessionIDIsNotKilled(t *testing.T) {
+	dsn, db := newDatabase(t)
+	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	w := work("t", 1, "k")
+	mustPrepare(t, m, w)
+	other, err := db.Conn(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer other.Close()
+	broken := m.sessions.open[0].raw
+	if err := errors.Join(broken.Close(), other.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&broken.session)); err != nil {
+		t.Fatal(err)
+	}
+	mustSettle(t, m.Commit, w, done)
+	if err := other.PingContext(t.Context()); err != nil {
+		t.Errorf("the unrelated session was killed: %v", err)
+	}
+}

@@ -110,7 +110,10 @@ func (s *session) abandon() {
 func (s *session) kill() {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
-	_ = s.m.endSession(ctx, s.raw.session) // on failure, the next call for the branch retries
+	// A restarted server may have given the id to an unrelated session (I6).
+	if owner, _ := s.m.sessionOf(ctx, s.branch); owner == s.raw.session {
+		_ = s.m.endSession(ctx, owner) // on failure, the next call for the branch retries
+	}
 	s.destroy()
 }
 

@@ -126,14 +126,19 @@ func (m *Manager) awaitEnd(ctx context.Context, session uint64) error {
 	}
 }
 
+// sessionOf returns the id of the session that holds the user-level lock of branch, or 0 if there is none.
+func (m *Manager) sessionOf(ctx context.Context, branch participant.Ref) (id uint64, err error) {
+	err = m.control.QueryRowContext(ctx, "SELECT COALESCE(IS_USED_LOCK(?), 0)", m.lockName(branch)).Scan(&id)
+	return id, err
+}
+
 // endOwner kills the session that owns branch, if any.
 func (m *Manager) endOwner(ctx context.Context, branch participant.Ref) error {
-	var owner sql.Null[uint64]
-	err := m.control.QueryRowContext(ctx, "SELECT IS_USED_LOCK(?)", m.lockName(branch)).Scan(&owner)
-	if err != nil || !owner.Valid {
+	owner, err := m.sessionOf(ctx, branch)
+	if err != nil || owner == 0 {
 		return err
 	}
-	return m.endSession(ctx, owner.V)
+	return m.endSession(ctx, owner)
 }
 
 // detach ensures that no session owns the prepared branch, so that another session can settle it (I2).
