@@ -141,3 +141,14 @@ func TestACopyOnTheSameServer(t *testing.T) {
 	}
 	b.mustHold(s, w)
 }
+
+// A comment that PostgreSQL ends elsewhere than MariaDB must not hide a COMMIT from the payload check.
+func TestCommentCannotHideCommit(t *testing.T) {
+	b, s := openStore(t, Options{})
+	for i, text := range []string{"--\rCOMMIT /*\nSELECT */", "/* /*/ SELECT */ */ COMMIT"} {
+		if v := b.vote(s, b.work(fmt.Sprint("t", i), 1, addOne("k"), sql(text))); v.Code != pb.Reason_UNSUPPORTED {
+			t.Errorf("%q: voted %v (%s), want UNSUPPORTED", text, v.Code, v.Message)
+		}
+	}
+	b.mustCount("k", 0)
+}

@@ -80,13 +80,17 @@ func FirstWord(sql string) (word string, ambiguous bool) {
 			return "", true
 		case strings.HasPrefix(sql, "/*"):
 			comment, rest, _ := strings.Cut(sql[2:], "*/")
-			// PostgreSQL nests comments and MariaDB does not.
-			if strings.Contains(comment, "/*") {
+			// PostgreSQL nests comments and MariaDB does not. "/*/" opens a nested one too.
+			if strings.Contains(comment+"*", "/*") {
 				return "", true
 			}
 			sql = rest
 		case strings.HasPrefix(sql, "--"), strings.HasPrefix(sql, "#"):
-			_, sql, _ = strings.Cut(sql, "\n")
+			line, rest, _ := strings.Cut(sql, "\n")
+			if strings.Contains(strings.TrimRight(line, "\r"), "\r") { // only PostgreSQL ends the comment there
+				return "", true
+			}
+			sql = rest
 		default:
 			notLetter := func(r rune) bool { return r < 'A' || r > 'Z' && r < 'a' || r > 'z' }
 			if i := strings.IndexFunc(sql, notLetter); i >= 0 {

@@ -69,7 +69,7 @@ func TestParseRefuses(t *testing.T) {
 func TestFirstWord(t *testing.T) {
 	for sql, hint := range map[string]string{
 		"SELECT 1": "", " \n\tselect 1": "", "((SELECT 1))": "", "-- note\nUPDATE a SET b=1": "", "/* a */ /**/ DELETE FROM a": "",
-		"With x AS (SELECT 1) SELECT 1": "", "# note\nREPLACE INTO a VALUES (1)": "", "values(1)": "", "CALL f()": "", "TABLE a": "",
+		"With x AS (SELECT 1) SELECT 1": "", "# note\nREPLACE INTO a VALUES (1)": "", "values(1)": "", "CALL f()": "", "-- note\r\nSELECT 1": "", "/* a/ */ SELECT 1": "", "TABLE a": "",
 		"COMMIT": hintControl, "commit;": hintControl, "/**/COMMIT": hintControl, "--\nCOMMIT": hintControl, "BEGIN": hintControl,
 		"PREPARE TRANSACTION 'a'": hintControl, "XA START 'a'": hintControl, "(COMMIT)": hintControl, "SAVEPOINT a": hintControl,
 		"START TRANSACTION": hintControl, "create temp table a (b int)": hintSchema, "TRUNCATE a": hintSchema, "DROP TABLE a": hintSchema,
