@@ -52,7 +52,7 @@ const unsafeTablesAge = 10 * time.Second
 // unsafeTables caches the non-transactional tables (such as MyISAM) and the views, triggers and routines that
 // use them. Writes to them silently survive a rollback.
 type unsafeTables struct {
-	mu    sync.Mutex        // guards what follows
+	mu    sync.Mutex        // guards the fields below
 	names map[string]string // lower-case name to table and engine; replaced, never modified
 	read  time.Time
 }

@@ -60,7 +60,7 @@ type conn struct {
 	oneUse  bool
 	session uint64 // CONNECTION_ID()
 
-	mu       sync.Mutex               // guards what follows
+	mu       sync.Mutex               // guards the fields below
 	check    func(query string) error // nil unless a Work is running
 	failed   error
 	openRows int

@@ -92,7 +92,7 @@ func (m *Manager) bind(ctx context.Context, tx *sql.Tx, b participant.Binding) e
 // instance holds the server that the newest connection reached and the one that the data is bound to. A restored
 // or promoted server may have lost writes, so until an operator accepts it, it only commits prepared branches.
 type instance struct {
-	mu         sync.Mutex // guards what follows
+	mu         sync.Mutex // guards the fields below
 	now, bound string
 }
 

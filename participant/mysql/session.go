@@ -130,7 +130,7 @@ const maxKnown = 1 << 16
 
 // sessions tracks the prepared branches known to this process, and the open sessions of the ones it prepared.
 type sessions struct {
-	mu    sync.Mutex                 // guards what follows
+	mu    sync.Mutex                 // guards the fields below
 	limit int                        // maximum len(open)
 	open  []*session                 // the oldest first
 	known map[string]participant.Ref // the current attempt, by id

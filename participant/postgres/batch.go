@@ -43,7 +43,7 @@ type batcher struct {
 	maxSize  int // calls per batch
 	parallel int // concurrent batches; an additional batch starts only if it is half full
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	waiting []*settleCall
 	running int
 }

@@ -25,7 +25,7 @@ var errKilled = errors.New("killed by the test")
 
 // process simulates the process of a Store: kill closes its connections and prevents new ones.
 type process struct {
-	mu    sync.Mutex // guards all below
+	mu    sync.Mutex // guards the fields below
 	dead  bool
 	conns []net.Conn
 }

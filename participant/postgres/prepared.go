@@ -11,7 +11,7 @@ import (
 // preparedSet records the xid of each branch that this process has prepared or listed. The status of the xid is
 // the only evidence of a manual rollback.
 type preparedSet struct {
-	mu sync.Mutex // guards what follows
+	mu sync.Mutex // guards the fields below
 	// Both are keyed by id. gone holds branches that were settled by another endpoint or manually.
 	branches, gone map[string]preparedBranch
 }

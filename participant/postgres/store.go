@@ -85,7 +85,7 @@ func (s *Store) owner() sqlbranch.Owner {
 // dialLimit allows one connection attempt per dialPause after a failed one. A recovering server forks for each
 // attempt, so hundreds of waiting branches would slow it down.
 type dialLimit struct {
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards the fields below
 	err   error      // of the last attempt
 	again time.Time  // earliest next attempt
 }

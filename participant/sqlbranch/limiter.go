@@ -48,7 +48,7 @@ type Limiter struct {
 	maxActive, settlers int
 	prepared            PreparedLimit
 
-	mu         sync.Mutex // guards all below
+	mu         sync.Mutex // guards the fields below
 	limit      int
 	active     int
 	streak     int // consecutive branches without a conflict at this limit

@@ -15,7 +15,7 @@ import (
 type fakeDB struct {
 	*Limiter
 	random   *rand.Rand
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	prepared int
 	highest  int
 }

@@ -40,7 +40,7 @@ type load struct {
 	reads   atomic.Int64 // direct reads of the databases
 	bumps   atomic.Int64 // of the counter
 
-	mu       sync.Mutex // guards all below
+	mu       sync.Mutex // guards the fields below
 	postings map[string][]posting
 	outcomes map[string]pb.Outcome          // by mark; UNSPECIFIED: unknown
 	unknown  map[string]*rpc.UnknownOutcome // by mark
