@@ -71,7 +71,10 @@ func TestBookings(t *testing.T) {
 	defer all.Wait()
 	defer stop()
 	killsWhilePrepared := 0
-	for _, p := range append(services, b.MustLead().Process) {
+	victims := append(services, b.MustLead().Process)
+	// Kill each process once, then continue until a kill has interrupted a prepared booking.
+	for i := 0; i < len(victims) || killsWhilePrepared == 0 && i < 10*len(victims); i++ {
+		p := victims[i%len(victims)]
 		b.awaitProgress("before the kill of " + p.Name)
 		b.Kill(p)
 		prepared := queryValue(t, b.seats, "SELECT count(*) FROM pg_prepared_xacts")
