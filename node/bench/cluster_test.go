@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"reflect"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -14,7 +15,6 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -63,11 +63,10 @@ func (c *testCluster) compareWithData(t *testing.T, r *Report) {
 	branches := int64(0)
 	for _, p := range r.Check.Participants {
 		found := int64(0)
-		for _, item := range c.scan(t, p.Participant, r.KeyPrefix+"n/") {
-			v, err := kvop.ParseValue(item.GetValueJson(), kvop.MaxValueBytes)
-			n, is := v.Number()
-			if err != nil || !is {
-				t.Fatalf("%s holds %s under %s", p.Participant, item.GetValueJson(), item.GetKey())
+		for key, value := range c.scan(t, p.Participant, r.KeyPrefix+"n/") {
+			n, err := strconv.ParseInt(value, 10, 64)
+			if err != nil {
+				t.Fatalf("%s holds %s under %s", p.Participant, value, key)
 			}
 			found += n
 		}
@@ -81,16 +80,12 @@ func (c *testCluster) compareWithData(t *testing.T, r *Report) {
 	}
 }
 
-// scan lists keys under a prefix once no lock is held.
-func (c *testCluster) scan(t *testing.T, participant, prefix string) []*pb.KeyValue {
+// scan returns the keys under a prefix once no lock is held.
+func (c *testCluster) scan(t *testing.T, participant, prefix string) map[string]string {
 	t.Helper()
-	var found *pb.ScanResponse
-	await(t, func() (ok bool) {
-		var err error
-		found, err = c.Client.ScanKV(t.Context(), participant, &pb.ScanRequest{Prefix: prefix, Limit: 10_000})
-		return err == nil && found.GetLocks() == 0 && !found.GetMore()
-	})
-	return found.GetItems()
+	sub := c.For(t)
+	sub.Settled(cluster.Patience)
+	return sub.Scan(participant, prefix)
 }
 
 func await(t *testing.T, holds func() bool) {

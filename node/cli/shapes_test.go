@@ -274,8 +274,7 @@ func structComments(dir string) map[string]string {
 			if !ok {
 				return true
 			}
-			about := oneLine(decl.Doc.Text())
-			comments[spec.Name.Name] = about
+			comments[spec.Name.Name] = oneLine(decl.Doc.Text())
 			if s, ok := spec.Type.(*ast.StructType); ok {
 				for _, f := range s.Fields.List {
 					for _, name := range f.Names {
