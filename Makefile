@@ -1,5 +1,5 @@
-# make prints what there is. Tools are pinned here and come from the Go module
-# proxy; only `make proto` needs a Debian package more (protobuf-compiler).
+# `make` lists the targets. Tools are pinned here and come from the Go module proxy.
+# Only `make proto` also needs a Debian package (protobuf-compiler).
 
 GO          ?= go
 BIN         := bin/concordat
@@ -13,53 +13,62 @@ MODULE      := github.com/concordat-tx/concordat
 MODULES     := . test/bench test/deploy
 PLATFORMS   := linux/amd64 linux/arm64 darwin/arm64
 
+# Tests are compiled like the released binary, so they test the same code and share its build cache.
+export CGO_ENABLED := 0
+export GOFLAGS     := $(shell $(GO) env GOFLAGS) -trimpath
+# `make lint` runs vet.
+GOTEST      := $(GO) test -count=1 -vet=off
+
 # A test that fails must fail the target, whatever its output is piped through.
 SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test race crash crash-points chaos soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy bench bench-micro clean
+.PHONY: help build demo test test-bench race crash crash-points chaos soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 build: ## the binary, in bin/
-	CGO_ENABLED=0 $(GO) build -trimpath -o $(BIN) .
+	$(GO) build -o $(BIN) .
 
 demo: build ## book flights on three nodes, kill the leader, watch the failover
 	$(BIN) demo
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors.
-test: ## every test
-	$(GO) test -count=1 -p 4 -timeout 25m ./...
-	cd test/bench && $(GO) test -count=1 ./...
-	cd test/deploy && $(GO) test -count=1 ./...
+test: ## all tests of the product
+	$(GOTEST) -p 4 -timeout 25m ./...
+	cd test/deploy && $(GOTEST) ./...
 
+test-bench: ## run every benchmark briefly, to check that it still works
+	cd test/bench && $(GOTEST) -timeout 25m ./...
+
+# The race detector needs cgo. The tag keeps Pebble on the zstd library that it uses without cgo.
 race: ## the race detector, on the packages whose goroutines share memory
-	$(GO) test -race -count=1 -p 3 -timeout 25m ./cluster/... ./fsm ./node/coordinator ./node/api ./participant ./participant/kv ./participant/store ./rpc/... ./test/inprocess
+	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -p 3 -timeout 25m ./cluster/... ./fsm ./node/coordinator ./node/api ./participant ./participant/kv ./participant/store ./rpc/... ./test/inprocess
 
-# With every call on a stream that calls share; the tests' own run has those that are alone.
+# This run multiplexes every call. `make test` covers unary calls.
 crash-points: ## crash every process at every point of the protocol
-	CONCORDAT_CARRY=always $(GO) test -count=1 -timeout 25m ./test/crash -v -run TestEveryPoint -all | grep -E '^(---|ok|FAIL|panic)|crashes|points'
+	CONCORDAT_CARRY=always $(GOTEST) -timeout 25m ./test/crash -v -run TestEveryPoint -all | grep -E '^(---|ok|FAIL|panic)|crashes|points'
 
 soak: ## HOURS of fresh seeds, pairs of crashes and chaos, one after the other
 	$(MAKE) --no-print-directory sim SEEDS=$$(( $(HOURS) * 360 ))
 	$(MAKE) --no-print-directory crash CRASH=$$(( $(HOURS) * 20 ))m
 	$(MAKE) --no-print-directory chaos DURATION=$$(( $(HOURS) * 20 ))m
 
-models: ## the models of the protocol, all of them (about an hour)
-	$(GO) test -count=1 -timeout 3h ./test/model/promela -full -v
+models: ## check all models of the protocol (about an hour)
+	$(GOTEST) -timeout 3h ./test/model/promela -full -v
 
 HOURS ?= 1
 CRASH ?= 1m
 crash: ## crash every process at every point of the protocol, then pairs for CRASH (about 6 minutes on 2 cores)
-	@command -v strace >/dev/null || { echo "strace is missing, without which nothing tells whether the points are complete: apt-get install strace"; exit 1; }
-	$(GO) test -count=1 -timeout 25m ./test/crash -v -all -pairs -duration $(CRASH)
+	@command -v strace >/dev/null || { echo "strace is needed to check that no crash point is missing: apt-get install strace"; exit 1; }
+	$(GOTEST) -timeout 25m ./test/crash -v -all -pairs -duration $(CRASH)
 DURATION ?= 3m
-chaos: build ## kill, stop, cut off, fill up and unplug a cluster for DURATION, and check what came of it (root)
-	$(GO) test ./test/chaos -count=1 -v -timeout 0 -run 'TestChaos|TestLying' -binary $(CURDIR)/$(BIN) -duration $(DURATION) $(CHAOS)
+chaos: build ## kills, pauses, partitions, full disks and power failures for DURATION, then check the history (needs root)
+	$(GOTEST) ./test/chaos -v -timeout 0 -run 'TestChaos|TestLying' -binary $(CURDIR)/$(BIN) -duration $(DURATION) $(CHAOS)
 
-check: lint cross test race prove-all ## what CI runs
+check: lint cross test test-bench race prove-all ## what CI runs
 
 # Ten simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash
 # and chaos wait more than they work, so they run side by side.
@@ -80,7 +89,7 @@ fmt: ## gofmt
 cross: ## the binary for every platform that is supported
 	@for p in $(PLATFORMS); do \
 		echo "build $$p"; \
-		CGO_ENABLED=0 GOOS=$${p%/*} GOARCH=$${p#*/} $(GO) build -trimpath -o /dev/null . || exit 1; \
+		GOOS=$${p%/*} GOARCH=$${p#*/} $(GO) build -o /dev/null . || exit 1; \
 	done
 
 tidy-check:
@@ -97,7 +106,7 @@ proto: $(PLUGINS) ## generate Go code from the protos; docs/examples/python/gene
 	PATH="$(TOOLS):$$PATH" protoc -I rpc/proto --go_out=. --go-grpc_out=. \
 		--go_opt=module=$(MODULE) --go-grpc_opt=module=$(MODULE) rpc/proto/concordat/v1/*.proto
 
-proto-check: ## generated code is what the protos say (skipped without protoc)
+proto-check: ## check that generated code matches the protos (skipped without protoc)
 	@if command -v protoc >/dev/null && [ "$$(protoc --version)" = "libprotoc 3.21.12" ]; then \
 		$(MAKE) --no-print-directory proto >/dev/null && git diff --exit-code --stat -- '*.pb.go' \
 		|| { echo "generated code differs: run make proto and commit"; exit 1; }; \
@@ -105,19 +114,18 @@ proto-check: ## generated code is what the protos say (skipped without protoc)
 
 SEEDS ?= 20
 sim: ## SEEDS clusters in virtual time, ten minutes of faults each, twice: all faults, and those of the nodes alone
-	$(GO) test -count=1 -timeout 100m ./test/sim -v -run TestSim -swarm -seeds $(SEEDS) -minutes 10 | grep -E '_test.go:|seen|again|^(---|FAIL|ok|panic)'
+	$(GOTEST) -timeout 100m ./test/sim -v -run TestSim -swarm -seeds $(SEEDS) -minutes 10 | grep -E '_test.go:|seen|again|^(---|FAIL|ok|panic)'
 
 prove: ## every seeded bug, which the simulation or the steppers must find, and every small search of the models
-	$(GO) test -count=1 -timeout 60m ./test/mutants -prove -v | grep -vE '^=== '
-	$(GO) test -count=1 -timeout 60m ./test/model/promela -all
-	$(GO) test -count=1 ./test/model/steps -run TestSeeds -runs 24
+	$(GOTEST) -timeout 60m ./test/mutants -prove -v | grep -vE '^=== '
+	$(GOTEST) -timeout 60m ./test/model/promela -all
+	$(GOTEST) ./test/model/steps -run TestSeeds -runs 24
 
-# Some targets start a cluster, where Go would spend the whole time on making an
-# input that it finds interesting smaller.
 BUSY ?= 10m
 busy: ## a cluster under light load beside 28 processes that use the processors and the disk, for BUSY: it must keep its leader
-	$(GO) test -count=1 -timeout 0 ./test/e2e -v -run TestBusyMachine -busy $(BUSY) | grep -E 'commits|^(---|FAIL|ok|panic)'
+	$(GOTEST) -timeout 0 ./test/e2e -v -run TestBusyMachine -busy $(BUSY) | grep -E 'commits|^(---|FAIL|ok|panic)'
 
+# Minimizing is off: for targets that start a cluster it would use up the whole time.
 FUZZTIME ?= 30s
 fuzz: ## every fuzz target for FUZZTIME each
 	@for pkg in $$($(GO) list ./...); do \
@@ -127,8 +135,8 @@ fuzz: ## every fuzz target for FUZZTIME each
 	done
 
 HTTP_FUZZTIME ?= 60s
-fuzz-http: ## requests made of chance to a cluster's HTTP interface, for HTTP_FUZZTIME (SEED=n repeats a run)
-	$(GO) test ./test/http -count=1 -run '^TestFuzz$$' -v -fuzz-time $(HTTP_FUZZTIME) -seed $(or $(SEED),0)
+fuzz-http: ## random requests to a cluster's HTTP interface, for HTTP_FUZZTIME (SEED=n repeats a run)
+	$(GOTEST) ./test/http -run '^TestFuzz$$' -v -fuzz-time $(HTTP_FUZZTIME) -seed $(or $(SEED),0)
 
 # `make bench BASE=HEAD~1` compares that commit with this tree, in turn, and writes nothing.
 PERFORMANCE ?= docs/performance.md
@@ -136,12 +144,11 @@ bench: build ## measure Concordat beside other systems and write docs/performanc
 	cd test/bench && $(GO) build -o $(CURDIR)/bin/bench .
 	bin/bench $(if $(BASE),-base $(BASE),-binary $(BIN) -docs $(PERFORMANCE)) $(BENCH)
 
-# The pieces that a transaction passes through; those of databases
-# are slower, and in their packages. Both sides are built first and then run in turn,
-# so that what the machine does meanwhile hits both.
+# The packages on the path of a transaction. Both trees are built first and then run in turn,
+# so that other load on the machine affects both.
 MICRO       := fsm cluster cluster/logstore node/twophase rpc rpc/meter rpc/kvop participant participant/kv
 COUNT       ?= 6
-bench-micro: ## the pieces' own benchmarks, of BASE (a commit) and of this tree, compared by benchstat
+bench-micro: ## microbenchmarks of BASE (a commit) and of this tree, compared by benchstat
 	@rm -rf bin/micro && mkdir -p bin/micro && git worktree prune && git worktree add --quiet --detach bin/micro/base $(or $(BASE),HEAD)
 	@for p in $(MICRO); do \
 		test ! -d bin/micro/base/$$p || (cd bin/micro/base && $(GO) test -c -o ../base-$${p//\//-} ./$$p); \
@@ -154,5 +161,5 @@ bench-micro: ## the pieces' own benchmarks, of BASE (a commit) and of this tree,
 	@git worktree remove --force bin/micro/base
 	$(GO) run $(BENCHSTAT) bin/micro/base.txt bin/micro/here.txt
 
-clean: ## what was built
+clean: ## remove build output
 	rm -rf bin .tools

@@ -1,6 +1,5 @@
-// Package arch holds the tests of the repository's structure: which package
-// may import which, how long files and functions get, what names and words are
-// not used, and what stands at the top. docs/architecture.md has the map.
+// Package arch tests the structure of the repository: the direction of imports, the size of packages,
+// files and functions, and that documents name only code that exists. docs/architecture.md has the map.
 package arch
 
 import (
@@ -43,7 +42,7 @@ func (s *source) test() bool { return strings.HasSuffix(s.path, "_test.go") }
 
 func (s *source) line(n ast.Node) int { return s.set.Position(n.Pos()).Line }
 
-// sources are the files that git knows or would add, without generated ones and test data.
+// sources returns the files that git tracks or would add, except generated files and test data.
 func sources(t *testing.T) (list []*source) {
 	t.Helper()
 	out, err := exec.Command("git", "-C", root, "ls-files", "--cached", "--others", "--exclude-standard").Output()
@@ -63,7 +62,7 @@ func sources(t *testing.T) (list []*source) {
 	return list
 }
 
-// checks return what is wrong with a file. Each has a bad example, which it must find.
+// checks each return the problems of a file. Each must detect its bad example.
 var checks = map[string]struct {
 	find func(s *source) []string
 	path string // of the example
@@ -74,6 +73,13 @@ var checks = map[string]struct {
 		emptyNames := []string{"util", "utils", "common", "helper", "helpers", "misc", "base", "shared", "lib", "stuff"}
 		return slices.DeleteFunc(strings.Split(path.Dir(s.path), "/"), func(n string) bool { return !slices.Contains(emptyNames, n) })
 	}, "rpc/util/a.go", "package util"},
+	"test code in the product": {func(s *source) []string {
+		if s.file == nil || s.test() || strings.HasPrefix(s.path, "test/") {
+			return nil
+		}
+		return testHooks.FindAllString(s.text, 1)
+	}, "fsm/a.go", "package a // failpoint"},
+	"broken link":                {brokenLinks, "docs/a.md", "[a](protocol.md#rules) [b](gone.md)"},
 	"too long":                   {tooLong, "a.go", "package a\nfunc f() {\n" + strings.Repeat("\tf()\n", 70) + "}"},
 	"sleeps instead of waiting":  {sleeps, "a_test.go", "package a\nimport \"time\"\nfunc f() { for { time.Sleep(1) } }"},
 	"measured by the wall clock": {wallClock, "node/a.go", "package a\nimport \"time\"\nvar _ = time.Now().UnixNano()"},
@@ -99,6 +105,48 @@ func TestSources(t *testing.T) {
 			for _, what := range check.find(s) {
 				t.Errorf("%s: %s: %s", s.path, name, what)
 			}
+		}
+	}
+}
+
+var (
+	testHooks    = regexp.MustCompile(`mutant|failpoint`)
+	relativeLink = regexp.MustCompile(`\]\(([\w./@-]+)[#)]`)
+	listedFile   = regexp.MustCompile(`(?m)^//\t(\w+\.go)\b`)
+)
+
+func brokenLinks(s *source) (found []string) {
+	if path.Ext(s.path) != ".md" {
+		return nil
+	}
+	for _, m := range relativeLink.FindAllStringSubmatch(s.text, -1) {
+		if _, err := os.Stat(path.Join(root, path.Dir(s.path), m[1])); err != nil {
+			found = append(found, m[1])
+		}
+	}
+	return found
+}
+
+// A package has at most 25 files. A product package with several files lists them in its doc.go.
+func TestPackagesListTheirFiles(t *testing.T) {
+	files, listed := map[string][]string{}, map[string][]string{}
+	for _, s := range sources(t) {
+		if dir, name := path.Split(s.path); name == "doc.go" {
+			for _, m := range listedFile.FindAllStringSubmatch(s.text, -1) {
+				listed[dir] = append(listed[dir], m[1])
+			}
+		} else if s.file != nil && !s.test() {
+			files[dir] = append(files[dir], name)
+		}
+	}
+	for dir, names := range files {
+		if len(names)+1 > 25 {
+			t.Errorf("%s has %d files and a doc.go, want at most 25 in all", dir, len(names))
+		}
+		slices.Sort(names)
+		slices.Sort(listed[dir])
+		if len(names) > 1 && !strings.HasPrefix(dir, "test/") && !slices.Equal(names, listed[dir]) {
+			t.Errorf("%sdoc.go lists %v, want %v", dir, listed[dir], names)
 		}
 	}
 }
@@ -164,8 +212,7 @@ func sleeps(s *source) (found []string) {
 	return found
 }
 
-// wallClock finds moments that become numbers. The wall clock is for people to read: what is
-// measured is measured by the monotonic one (P11); entries are stamped by cluster.Config.Wall.
+// wallClock finds conversions to Unix time. Durations must use the monotonic clock (P11).
 func wallClock(s *source) (found []string) {
 	shown := []string{
 		"cluster/propose.go",       // the stamp of an entry
@@ -190,19 +237,21 @@ func wallClock(s *source) (found []string) {
 var (
 	codeSpan   = regexp.MustCompile("`([^`\n]+)`")
 	testName   = regexp.MustCompile(`\bTest[A-Z]\w*`)
-	identifier = regexp.MustCompile(`^([A-Za-z]\w*\.)?[A-Za-z]\w*$`)
+	identifier = regexp.MustCompile(`^([A-Za-z]\w*\.)?[A-Za-z][A-Za-z0-9]*$`)
+	repoPath   = regexp.MustCompile(`^(node|fsm|participant|rpc|cluster|test|docs)/[\w./-]+$`)
 )
 
 // TestDocsNameWhatExists checks that renames reach the documents: every file, package,
 // type, function and test that they name exists.
 func TestDocsNameWhatExists(t *testing.T) {
-	exists := map[string]bool{}
+	// These are request fields, errors of hashicorp/raft and a program.
+	exists := map[string]bool{"since": true, "timeout": true, "ErrLeadershipLost": true, "ErrRaftShutdown": true, "strace": true}
 	for _, s := range sources(t) {
-		if s.file == nil {
-			continue
-		}
 		for name := s.path; name != "."; name = path.Dir(name) {
 			exists[name], exists[path.Base(name)] = true, true
+		}
+		if s.file == nil {
+			continue
 		}
 		ast.Inspect(s.file, func(n ast.Node) bool {
 			switch n := n.(type) {
@@ -224,109 +273,22 @@ func TestDocsNameWhatExists(t *testing.T) {
 	missing := func(text string) (list []string) {
 		names := testName.FindAllString(text, -1)
 		for _, m := range codeSpan.FindAllStringSubmatch(text, -1) {
-			if strings.HasSuffix(m[1], ".go") || identifier.MatchString(m[1]) {
+			if strings.HasSuffix(m[1], ".go") || repoPath.MatchString(m[1]) || identifier.MatchString(m[1]) {
 				names = append(names, m[1])
 			}
 		}
 		return slices.DeleteFunc(names, func(name string) bool { return exists[name] })
 	}
-	for document, from := range map[string]string{"architecture.md": "## A transaction", "glossary.md": "| term |", "protocol.md": "## Where each rule is"} {
-		b, err := os.ReadFile(root + "/docs/" + document)
-		_, text, found := strings.Cut(string(b), from)
-		if !found {
-			t.Fatalf("docs/%s has no section %q: %v", document, from, err)
+	for _, document := range []string{"architecture.md", "glossary.md", "protocol.md", "reliability.md"} {
+		text, err := os.ReadFile(root + "/docs/" + document)
+		if err != nil {
+			t.Fatal(err)
 		}
-		text, _, _ = strings.Cut(text, "## What breaks without it")
-		for _, name := range missing(text) {
+		for _, name := range missing(string(text)) {
 			t.Errorf("docs/%s names %s, which does not exist", document, name)
 		}
 	}
 	if len(missing("`node/gone.go` `noSuchFunction` TestGone")) != 3 {
 		t.Error("the check does not find what is missing")
-	}
-}
-
-const module = "github.com/concordat-tx/concordat"
-
-// below says what each part of the repository may import beside itself. main, test
-// and node/cli see everything.
-var below = map[string][]string{
-	"fsm":         {},
-	"cluster":     {"fsm"},
-	"rpc":         {"fsm"},
-	"participant": {"rpc", "fsm"},
-	"node":        {"fsm", "cluster", "rpc"},
-	"docs":        {"rpc", "participant"}, // examples: what the services of others need
-}
-
-// shared are the packages below participant that are no kind: what the kinds for SQL databases have in common,
-// and the store of those that keep a journal of their own.
-var shared = []string{"participant/sqlbranch", "participant/statements", "participant/store"}
-
-// forbidden says why package from may not import package to, both relative to
-// the module ("" is main); it is empty if it may.
-func forbidden(from, to string) string {
-	in := func(path, dir string) bool { return path == dir || strings.HasPrefix(path, dir+"/") }
-	layer, _, _ := strings.Cut(from, "/")
-	target, _, _ := strings.Cut(to, "/")
-	kind := func(path string) string { return strings.Split(path+"/", "/")[1] }
-	switch {
-	case to == "":
-		return "main is imported by nothing"
-	case in(to, "node/cli") && from != "" && !in(from, "node/cli"):
-		return "only main imports the commands"
-	case from == "", layer == "test", in(from, "node/cli"):
-		return ""
-	case target == "test":
-		return "tests are imported by nothing"
-	case in(to, "fsm/fsmpb") && (layer == "rpc" || layer == "participant"):
-		return "the log's format is kept apart from the wire's"
-	case from == "participant" && target == "participant":
-		return "the runtime does not know the kinds of participants"
-	case layer == "participant" && target == "participant" && to != "participant" && kind(from) != kind(to) && !slices.Contains(shared, to):
-		return "one kind of participant does not import another"
-	case layer != target && !slices.Contains(below[layer], target):
-		return "imports point one way: " + layer + " may import " + strings.Join(below[layer], ", ") + " only"
-	}
-	return ""
-}
-
-func TestImportsPointOneWay(t *testing.T) {
-	cmd := exec.Command("go", "list", "-e", "-f", `{{.ImportPath}} {{join .Imports " "}}`, "./...")
-	cmd.Dir = root
-	out, err := cmd.Output()
-	if err != nil {
-		t.Fatal(err)
-	}
-	relative := func(path string) string { return strings.TrimPrefix(strings.TrimPrefix(path, module), "/") }
-	packages := strings.Split(strings.TrimSpace(string(out)), "\n")
-	for _, line := range packages {
-		paths := strings.Fields(line)
-		for _, path := range paths[1:] {
-			if strings.HasPrefix(path, module) {
-				if why := forbidden(relative(paths[0]), relative(path)); why != "" {
-					t.Errorf("%s imports %s: %s", paths[0], path, why)
-				}
-			}
-		}
-	}
-	if len(packages) < 8 {
-		t.Errorf("only %d packages listed", len(packages))
-	}
-}
-
-func TestImportRules(t *testing.T) {
-	for line, allowed := range map[string]bool{
-		"test/e2e cluster": true, "node/cli participant/kv": true, "cluster fsm/fsmpb": true, "rpc/kvop rpc/pb": true, "participant/kv participant": true,
-		"participant/kv/lock participant/kv": true, "participant/postgres participant/sqlbranch": true, "participant/kv participant/store": true, "node node/twophase": true,
-		"docs/examples/booking/seats participant/postgres": true,
-		"fsm rpc": false, "cluster rpc/pb": false, "rpc cluster": false, "rpc fsm/fsmpb": false, "participant cluster": false, "participant participant/kv": false,
-		"participant/sqlbranch participant/postgres": false, "participant/store participant/kv": false, "participant/kv participant/postgres": false, "node participant/kv": false, "node node/cli": false,
-		"test/e2e node/cli": false, "node test/e2e": false, "docs/examples/booking/seats node/local": false, "elsewhere fsm": false,
-	} {
-		from, to, _ := strings.Cut(line, " ")
-		if why := forbidden(from, to); (why == "") != allowed {
-			t.Errorf("%s imports %s: allowed should be %v, says %q", from, to, allowed, why)
-		}
 	}
 }

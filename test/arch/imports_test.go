@@ -1,0 +1,93 @@
+package arch
+
+import (
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const module = "github.com/concordat-tx/concordat"
+
+// below says what each part of the repository may import beside itself. main, test
+// and node/cli see everything.
+var below = map[string][]string{
+	"fsm":         {},
+	"cluster":     {"fsm"},
+	"rpc":         {"fsm"},
+	"participant": {"rpc", "fsm"},
+	"node":        {"fsm", "cluster", "rpc"},
+	"docs":        {"rpc", "participant"}, // examples: what the services of others need
+}
+
+// shared are the packages below participant that are no kind: what the kinds for SQL databases have in common,
+// and the store of those that keep a journal of their own.
+var shared = []string{"participant/sqlbranch", "participant/statements", "participant/store"}
+
+// forbidden says why package from may not import package to, both relative to
+// the module ("" is main); it is empty if it may.
+func forbidden(from, to string) string {
+	in := func(path, dir string) bool { return path == dir || strings.HasPrefix(path, dir+"/") }
+	layer, _, _ := strings.Cut(from, "/")
+	target, _, _ := strings.Cut(to, "/")
+	kind := func(path string) string { return strings.Split(path+"/", "/")[1] }
+	switch {
+	case to == "":
+		return "main is imported by nothing"
+	case in(to, "node/cli") && from != "" && !in(from, "node/cli"):
+		return "only main imports the commands"
+	case from == "", layer == "test", in(from, "node/cli"):
+		return ""
+	case target == "test":
+		return "tests are imported by nothing"
+	case in(to, "fsm/fsmpb") && (layer == "rpc" || layer == "participant"):
+		return "the log's format is kept apart from the wire's"
+	case from == "participant" && target == "participant":
+		return "the runtime does not know the kinds of participants"
+	case layer == "participant" && target == "participant" && to != "participant" && kind(from) != kind(to) && !slices.Contains(shared, to):
+		return "one kind of participant does not import another"
+	case layer != target && !slices.Contains(below[layer], target):
+		return "imports point one way: " + layer + " may import " + strings.Join(below[layer], ", ") + " only"
+	}
+	return ""
+}
+
+func TestImportsPointOneWay(t *testing.T) {
+	cmd := exec.Command("go", "list", "-e", "-f", `{{.ImportPath}} {{join .Imports " "}}`, "./...")
+	cmd.Dir = root
+	out, err := cmd.Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	relative := func(path string) string { return strings.TrimPrefix(strings.TrimPrefix(path, module), "/") }
+	packages := strings.Split(strings.TrimSpace(string(out)), "\n")
+	for _, line := range packages {
+		paths := strings.Fields(line)
+		for _, path := range paths[1:] {
+			if strings.HasPrefix(path, module) {
+				if why := forbidden(relative(paths[0]), relative(path)); why != "" {
+					t.Errorf("%s imports %s: %s", paths[0], path, why)
+				}
+			}
+		}
+	}
+	if len(packages) < 8 {
+		t.Errorf("only %d packages listed", len(packages))
+	}
+}
+
+func TestImportRules(t *testing.T) {
+	for line, allowed := range map[string]bool{
+		"test/e2e cluster": true, "node/cli participant/kv": true, "cluster fsm/fsmpb": true, "rpc/kvop rpc/pb": true, "participant/kv participant": true,
+		"participant/kv/lock participant/kv": true, "participant/postgres participant/sqlbranch": true, "participant/kv participant/store": true, "node node/twophase": true,
+		"docs/examples/booking/seats participant/postgres": true,
+		"fsm rpc": false, "cluster rpc/pb": false, "rpc cluster": false, "rpc fsm/fsmpb": false, "participant cluster": false, "participant participant/kv": false,
+		"participant/sqlbranch participant/postgres": false, "participant/store participant/kv": false, "participant/kv participant/postgres": false, "node participant/kv": false, "node node/cli": false,
+		"test/e2e node/cli": false, "node test/e2e": false, "docs/examples/booking/seats node/local": false, "elsewhere fsm": false,
+	} {
+		from, to, _ := strings.Cut(line, " ")
+		if why := forbidden(from, to); (why == "") != allowed {
+			t.Errorf("%s imports %s: allowed should be %v, says %q", from, to, allowed, why)
+		}
+	}
+}
