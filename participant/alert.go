@@ -88,6 +88,13 @@ func (a *alerts) raise(kind string, ref Ref, message string, args ...any) {
 	a.log.Error(message, append([]any{"alert", kind, "txn", ref.ID, "attempt", ref.Attempt}, args...)...)
 }
 
+// needsOperator reports whether an alert already says that only an operator can settle ref.
+func (a *alerts) needsOperator(ref Ref) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.active[alertForgotten][ref.ID] != nil || a.active[alertMismatch][ref.ID] != nil || a.active[alertGeneration][ref.ID] != nil
+}
+
 // recordFailures sets the number of failed calls and the latest error of an active alert.
 func (a *alerts) recordFailures(kind string, ref Ref, calls uint64, err error) {
 	a.mu.Lock()

@@ -86,7 +86,7 @@ func (s *Server) filterGeneration(refs []Ref, generation uint32) []Ref {
 			continue
 		}
 		s.doubt.Postpone(ref, time.Now(), InquiryStep{Delay: operatorDelay}, 1)
-		s.alerts.resolve(ref, alertForgotten) // superseded by the alert below
+		s.alerts.resolve(ref, alertInDoubt, alertForgotten) // superseded by the alert below
 		s.alerts.raise(alertGeneration, ref,
 			"a prepared branch belongs to an older generation of the cluster: it stays prepared until an operator settles it")
 	}
@@ -104,9 +104,11 @@ func (s *Server) handleAnswer(ref Ref, answer pb.BranchOutcome_Answer) {
 	case r.Rollback:
 		s.settler.enqueue(ref, rollback, 0)
 	case answer == pb.BranchOutcome_FORGOTTEN:
+		s.alerts.resolve(ref, alertInDoubt)
 		s.alerts.raise(alertForgotten, ref,
 			"a prepared branch belongs to a transaction that the cluster has forgotten: it stays prepared until an operator settles it")
 	case answer == pb.BranchOutcome_MISMATCH:
+		s.alerts.resolve(ref, alertInDoubt)
 		s.alerts.raise(alertMismatch, ref,
 			"the content of a prepared branch differs from the cluster's record: it stays prepared until an operator settles it")
 	}
@@ -139,6 +141,9 @@ func answerLabel(a pb.BranchOutcome_Answer) string {
 
 func (s *Server) alertOverdue() {
 	for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.settler.isSettling) {
+		if s.alerts.needsOperator(ref) {
+			continue // the cause is known, and it is not the connection
+		}
 		s.alerts.raise(alertInDoubt, ref,
 			"a prepared branch has received no decision: check that the cluster has a leader that this process can reach",
 			"elapsed", age)

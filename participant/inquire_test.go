@@ -109,6 +109,10 @@ func TestKeptBranches(t *testing.T) {
 				if f.metric("alerts", "kind="+tt.kind) != 1 || f.log.lines("ERROR", "alert="+tt.kind) != 1 {
 					t.Errorf("alerts: %v\n%s", f.metric("alerts", "kind="+tt.kind), f.log)
 				}
+				advance(time.Minute)
+				if f.metric("alerts", "kind=in_doubt") != 0 {
+					t.Errorf("an alert blames the connection although the cluster has answered:\n%s", f.log)
+				}
 				f.mustSettle(f.rollback(w))
 				if f.metric("alerts", "kind="+tt.kind) != 0 || f.log.lines("INFO", "alert="+tt.kind) != 1 {
 					t.Errorf("not resolved: %v\n%s", f.metric("alerts", "kind="+tt.kind), f.log)
