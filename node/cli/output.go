@@ -114,18 +114,23 @@ func (o *output) encode(value any) error {
 }
 
 // grid writes aligned columns when it is flushed.
-type grid struct{ w *tabwriter.Writer }
+type grid struct {
+	w       *tabwriter.Writer
+	columns int
+}
 
 func newGrid(w io.Writer, head ...string) *grid {
-	g := &grid{tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)}
+	g := &grid{w: tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)}
 	if len(head) > 0 {
 		g.row(head...)
 	}
 	return g
 }
 
+// row adds a row. It fills missing cells with dashes, because tabwriter ends a column at a short row.
 func (g *grid) row(cells ...string) {
-	line := make([]string, len(cells))
+	g.columns = max(g.columns, len(cells))
+	line := slices.Repeat([]string{"-"}, g.columns)
 	for i, c := range cells {
 		line[i] = printable(c)
 	}

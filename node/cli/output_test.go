@@ -19,9 +19,9 @@ func TestGrid(t *testing.T) {
 			[][]string{{"\x1b[2J", "\u009b31m", "a\nb", "x\u202ey", "\u2028", "\xff"}},
 			" [2J   31m  a b  x y     \ufffd\n",
 		},
-		"the last cell of a short row does not widen its column": {
-			[][]string{{"A", "B"}, {"no answer from there"}},
-			"A  B\nno answer from there\n",
+		"a short row keeps later rows aligned": {
+			[][]string{{"NODE", "B"}, {"n1"}, {"n2", "x"}},
+			"NODE  B\nn1    -\nn2    x\n",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
