@@ -58,8 +58,12 @@ type Rejection struct {
 }
 
 func (r *Rejection) Error() string {
-	if r.Detail == "" {
-		return fmt.Sprintf("%s (state %s)", r.Kind, r.State)
+	text := r.Kind.String()
+	if r.State != Unknown { // registry commands have no transaction
+		text += fmt.Sprintf(" (state %s)", r.State)
 	}
-	return fmt.Sprintf("%s (state %s): %s", r.Kind, r.State, r.Detail)
+	if r.Detail != "" {
+		text += ": " + r.Detail
+	}
+	return text
 }

@@ -30,6 +30,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type CallsClient interface {
 	// Carry executes calls to any unary method of this server. Responses may arrive in any order.
+	// The server must send its response headers first: the client waits for them before it sends a frame.
 	Carry(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[CallFrame, AnswerFrame], error)
 }
 
@@ -59,6 +60,7 @@ type Calls_CarryClient = grpc.BidiStreamingClient[CallFrame, AnswerFrame]
 // for forward compatibility.
 type CallsServer interface {
 	// Carry executes calls to any unary method of this server. Responses may arrive in any order.
+	// The server must send its response headers first: the client waits for them before it sends a frame.
 	Carry(grpc.BidiStreamingServer[CallFrame, AnswerFrame]) error
 	mustEmbedUnimplementedCallsServer()
 }
