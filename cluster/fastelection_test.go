@@ -156,8 +156,10 @@ func TestPreVotes(t *testing.T) {
 		check(t, errors.Join(a.replica.trans.ForgetLeader(s.term), b.replica.trans.ForgetLeader(s.term)))
 		return a.replica.LeaderID() == "" && b.replica.LeaderID() == "" && a.replica.wouldElect(s)
 	})
-	if b.replica.wouldElect(s) {
-		t.Error("a granted its pre-vote to a shorter log")
+	for range 10 { // more often than the pool has connections
+		if b.replica.wouldElect(s) {
+			t.Fatal("a granted its pre-vote to a shorter log")
+		}
 	}
 	if term := a.replica.raft.Load().CurrentTerm(); term != s.term {
 		t.Errorf("a pre-vote changed the term from %d to %d", s.term, term)

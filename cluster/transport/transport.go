@@ -74,7 +74,7 @@ func New(cfg Config) *Transport {
 			MaxPool:                 3, // idle connections per peer: replication, heartbeats, votes
 			MaxRPCsInFlight:         1, // disables pipelining, which can stall a follower permanently
 			Timeout:                 cfg.Timeout,
-			Logger:                  cfg.Logger,
+			Logger:                  cfg.Logger.Named("raft"),
 			MsgpackUseNewTimeFormat: true,
 		}),
 	}

@@ -264,10 +264,10 @@ func isDefect(line string) bool {
 		return false
 	}
 	parts := record.FindStringSubmatch(line)
-	if parts == nil || strings.Contains(line, "panic") || strings.Contains(line, "defect") {
+	if parts == nil || strings.Contains(line, "panic") {
 		return true // includes lines that gRPC or net/http print directly
 	}
-	connection := strings.HasSuffix(parts[2], ".raft") || strings.HasSuffix(parts[2], ".transport") // normal during a leader change
+	connection := strings.HasSuffix(parts[2], ".raft") // normal during a leader change
 	givenUp := strings.HasPrefix(parts[3], "ALERT ") && strings.Contains(parts[3], "alert=needs_operator")
 	return parts[1] == "ERROR" && !connection && !givenUp // giving up a branch is supposed to raise an alert
 }
@@ -277,7 +277,7 @@ func TestIsDefect(t *testing.T) {
 	const at = "2026-11-26T03:51:57.966Z "
 	for line, want := range map[string]bool{
 		at + "[ERROR] n1: a command was not applied":       true,
-		at + "[WARN]  n1: a defect: no such row":           true,
+		at + "[ERROR] n1.transport: refused":               true,
 		"panic: runtime error":                             true,
 		"http: panic serving 127.0.0.1:1":                  true,
 		"2026/11/26 03:51:57 ERROR: [core] something":      true,
