@@ -14,7 +14,7 @@ import (
 func main() {
 	local.ExitWithParent()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-// A second signal kills the process immediately.
+	// A second signal kills the process immediately.
 	context.AfterFunc(ctx, stop)
 	os.Exit(cli.Main(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }

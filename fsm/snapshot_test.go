@@ -69,7 +69,8 @@ func TestDamagedSnapshots(t *testing.T) {
 	for i := range b {
 		for bit := range 8 {
 			b[i] ^= 1 << bit
-			if _, err := Restore(bytes.NewReader(b)); err == nil || i == len(snapshotMagic)-1 && errors.Is(err, ErrCorrupt) {
+			isVersion := i == len(snapshotMagic)-1
+			if _, err := Restore(bytes.NewReader(b)); err == nil || isVersion && errors.Is(err, ErrCorrupt) {
 				t.Fatalf("byte %d, bit %d: %v", i, bit, err)
 			}
 			b[i] ^= 1 << bit

@@ -33,8 +33,8 @@ func newFence(name string, rm ResourceManager, id Identity) *fence {
 	return f
 }
 
-// admit checks a request's fence and makes a newer term or generation durable. See Binding.Admit for prepare.
-func (f *fence) admit(ctx context.Context, p *pb.Fence, prepare bool) error {
+// verify checks a request's fence and makes a newer term or generation durable. See Binding.Admit for prepare.
+func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
 	if err := CheckFence(f.name, f.identity.Incarnation, p); err != nil {
 		return err
 	}

@@ -143,7 +143,7 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	}
 	ctx, cancel := context.WithTimeout(ctx, budget(ctx, req.GetBudgetMs()))
 	defer cancel()
-	if err := s.fence.admit(ctx, req.GetFence(), true); err != nil {
+	if err := s.fence.verify(ctx, req.GetFence(), true); err != nil {
 		return nil, err
 	}
 	unlock, err := s.locks.lock(ctx, work.Ref, cancel)
@@ -187,7 +187,7 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 	if err != nil {
 		return nil, err
 	}
-	if err := s.fence.admit(ctx, f, false); err != nil {
+	if err := s.fence.verify(ctx, f, false); err != nil {
 		return nil, err
 	}
 	st, err := s.settle(ctx, ref, d)

@@ -35,7 +35,7 @@ type Identity struct {
 	Format int    `json:"format"`
 	ID     string `json:"id"`
 	// Incarnation is chosen at random when the directory is created. A wiped directory, which has lost its
-	// votes, therefore has a different one.
+	// Raft votes, therefore has a different one.
 	Incarnation string `json:"incarnation"`
 	// ClusterID is empty until this node has applied the first Establish.
 	ClusterID string `json:"cluster_id,omitempty"`
@@ -243,7 +243,7 @@ func RandomID() string {
 }
 
 // ReplaceProcedure tells the operator how to recover a node whose data is lost, damaged or outdated. Such a node
-// cannot simply rejoin: it may have cast votes and acknowledged entries that its data no longer contains.
+// cannot simply rejoin: it may have cast Raft votes and acknowledged entries that its data no longer contains.
 const ReplaceProcedure = "start it with the data directory that it used last, if that is intact; if that directory is lost or also refused, keep the node stopped and replace its data: " +
 	"when 'concordat cluster status' shows every other node with LAG 0, stop one of them, delete peers.json in its data directory and start it; " +
 	"when all have LAG 0 again, do the same with the next one; then delete everything in this node's data directory and start it"

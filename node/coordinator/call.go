@@ -204,7 +204,7 @@ func (l *Leadership) reportHeuristic(ref *pb.BranchRef, response *pb.SettleRespo
 	if l.Verify(l.ctx) != nil {
 		return
 	}
-	l.Log.Error("heuristic: a branch was committed or rolled back by hand; inspect it, repair the data, then acknowledge it with 'concordat tx resolve'",
+	l.Log.Error("heuristic: a branch was settled outside the protocol, or its commit cannot be proven; inspect it, repair the data, then acknowledge it with 'concordat tx resolve'",
 		"txn", ref.GetId(), "participant", ref.GetParticipant(), "found", response.GetSettled().String(), "detail", response.GetMessage())
 	l.metrics.heuristics.WithLabelValues(ref.GetParticipant(), response.GetSettled().String()).Inc()
 }

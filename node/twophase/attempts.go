@@ -93,8 +93,8 @@ func (a *Attempts) Reclaim(attempt fsm.Attempt) {
 }
 
 // Floor returns the lowest attempt that is open or not yet allocated, but at most one above the newest begun
-// attempt. A floor therefore proves to later leaders that the log held the Begin of the preceding attempt or of a
-// newer one (P14).
+// attempt. So if a participant reports floor 8, the log once held the Begin of attempt 7 or later. A leader whose
+// log lacks it has lost history (P14).
 func (a *Attempts) Floor() fsm.Attempt { return a.lowest(&a.open) }
 
 // FinishedBelow is like Floor, but for unfinished attempts. Every lower attempt of the same generation is

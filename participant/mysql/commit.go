@@ -122,7 +122,7 @@ func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st part
 	switch v.Step {
 	case participant.Apply:
 		// Store the intent first, to distinguish this rollback from a manual one after a crash.
-		if err := m.changeOverlay(ctx, s, s.merged.Branch, sqlbranch.Overlay.Undo); err != nil {
+		if err := m.changeOverlay(ctx, s, s.merged.Branch, sqlbranch.Overlay.StartRollback); err != nil {
 			return st, err
 		}
 		return participant.Done, m.undo(ctx, s.merged.Branch)
@@ -141,7 +141,7 @@ func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st part
 	return participant.Settlement{Settled: v.Settled, Message: v.Message}, nil
 }
 
-// undo rolls back a branch marked Undone and folds its overlay. Getting the entry lock proves that it is gone.
+// undo rolls back a branch marked RollbackStarted and folds its overlay. Getting the entry lock proves that it is gone.
 func (m *Manager) undo(ctx context.Context, branch participant.Ref) error {
 	if err := m.checkInstance(ctx); err != nil {
 		return err

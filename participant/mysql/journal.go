@@ -136,7 +136,7 @@ func (m *Manager) loadState(ctx context.Context, ref participant.Ref) (s snapsho
 			return s, err
 		}
 		switch {
-		case s.merged.Undone:
+		case s.merged.RollbackStarted:
 			err = m.undo(ctx, s.merged.Branch)
 		case s.merged.NeedsFold:
 			err = m.fold(ctx, ref.ID)

@@ -156,7 +156,9 @@ func (m *Manager) detach(ctx context.Context, branch participant.Ref) error {
 	if row.branch == branch {
 		within, cancel := context.WithTimeout(ctx, endedWait)
 		defer cancel()
-		if err := m.awaitEnd(within, row.session); err != nil && (ctx.Err() != nil || !errors.Is(within.Err(), context.DeadlineExceeded)) {
+		err := m.awaitEnd(within, row.session)
+		waitedEnough := ctx.Err() == nil && errors.Is(within.Err(), context.DeadlineExceeded)
+		if err != nil && !waitedEnough {
 			return err
 		}
 	}
@@ -183,11 +185,11 @@ func (m *Manager) limitLockWaits(ctx context.Context, session uint64) (stop func
 // endLockWait kills the session's statement if two consecutive polls find it waiting for a lock.
 func (m *Manager) endLockWait(ctx context.Context, session uint64, limit time.Duration) error {
 	for waited := false; participant.Sleep(ctx, limit/2) == nil; {
-		running, err := m.runningSessions(ctx)
+		waitsForLock, err := m.runningSessions(ctx)
 		if err != nil {
 			return nil
 		}
-		if waited && running[session] {
+		if waited && waitsForLock[session] {
 			// Not canceled by stop: a KILL that comes late would end the next statement.
 			within, cancel := context.WithTimeout(context.WithoutCancel(ctx), maxLockWait)
 			defer cancel()
@@ -196,7 +198,7 @@ func (m *Manager) endLockWait(ctx context.Context, session uint64, limit time.Du
 			}
 			return Abort(pb.Reason_CONFLICT, fmt.Sprintf("a lock wait exceeded %s, a quarter of the budget; %s", limit.Round(time.Millisecond), retry))
 		}
-		waited = running[session]
+		waited = waitsForLock[session]
 	}
 	return nil
 }

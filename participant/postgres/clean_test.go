@@ -40,7 +40,7 @@ var leftovers = map[string]bool{
 }
 
 // No session state leaks to the next branch on the same connection, on any execution path.
-func TestNextBranchHasANewSession(t *testing.T) {
+func TestNextBranchHasACleanSession(t *testing.T) {
 	for path, test := range map[string]struct {
 		o      Options
 		branch string // with the statement in place of %
@@ -61,7 +61,8 @@ func TestNextBranchHasANewSession(t *testing.T) {
 				}
 				w := b.raw(s, strings.Replace(test.branch, "%", stmt, 1), n)
 				v := b.vote(s, w)
-				if prepared := v.Kind == pb.Vote_VOTE_PREPARED; prepared == (refused || path == "transaction ended inside") {
+				wantPrepared := !refused && path != "transaction ended inside"
+				if prepared := v.Kind == pb.Vote_VOTE_PREPARED; prepared != wantPrepared {
 					t.Errorf("%s: voted %v (%s)", stmt, v.Kind, v.Message)
 				} else if prepared {
 					b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))

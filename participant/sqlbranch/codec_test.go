@@ -15,7 +15,7 @@ func TestRowsReadBack(t *testing.T) {
 	if err != nil || !reflect.DeepEqual(got, e) {
 		t.Errorf("entry: %+v, %v", got, err)
 	}
-	o := NewOverlay(refOf(6, 1), nil).TakeOver(refOf(7, 1).Attempt).Refuse(refOf(4, 2)).Forget(refOf(4, 1).Attempt, []participant.Ref{refOf(1, 1), refOf(5, 1)}).Undo()
+	o := NewOverlay(refOf(6, 1), nil).TakeOver(refOf(7, 1).Attempt).Refuse(refOf(4, 2)).Forget(refOf(4, 1).Attempt, []participant.Ref{refOf(1, 1), refOf(5, 1)}).StartRollback()
 	back, err := DecodeOverlay("t", o.Encode())
 	if err != nil || !reflect.DeepEqual(*back, o) {
 		t.Errorf("overlay: %+v, %v; want %+v", back, err, o)

@@ -89,7 +89,7 @@ func (l *Limiter) TrackSettlement() (done func()) {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.settling--
-		l.admit()
+		l.grant()
 	}
 }
 
@@ -144,7 +144,7 @@ func (l *Limiter) enqueue(t *waiter) {
 		return cmp.Or(a.Priority.Compare(b.Priority), a.Attempt.Compare(b.Attempt))
 	})
 	l.waiting = slices.Insert(l.waiting, at, t)
-	l.admit()
+	l.grant()
 	if len(l.waiting) > 0 && time.Now().After(l.waiting[0].overdue) {
 		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), l.rejection())
 	}
@@ -171,11 +171,11 @@ func (l *Limiter) Release(conflict bool) {
 	} else if l.streak++; l.limit < l.maxActive && l.streak >= growAfter*l.limit {
 		l.limit, l.streak = l.limit+1, 0
 	}
-	l.admit()
+	l.grant()
 }
 
-// admit gives free slots to the first waiters. l.mu must be held.
-func (l *Limiter) admit() {
+// grant gives free slots to the first waiters. l.mu must be held.
+func (l *Limiter) grant() {
 	for l.active < l.limit && l.settling <= 2*l.settlers && len(l.waiting) > 0 && l.hasCapacity() {
 		l.remove(0, nil)
 		l.active++
@@ -195,7 +195,7 @@ func (l *Limiter) hasCapacity() bool {
 			l.mu.Lock()
 			defer l.mu.Unlock()
 			l.recounting = false
-			l.admit()
+			l.grant()
 		})
 	}
 	return false

@@ -14,12 +14,12 @@ type State struct {
 	Overlay *Overlay                 // nil if there is none
 }
 
-// Decode sets f.Entry and f.Overlay from the bodies of their rows.
-func (f *State) Decode(id string, entry, overlay []byte) (err error) {
-	if f.Entry, err = DecodeEntry(id, entry); err != nil {
+// Decode sets s.Entry and s.Overlay from the bodies of their rows.
+func (s *State) Decode(id string, entry, overlay []byte) (err error) {
+	if s.Entry, err = DecodeEntry(id, entry); err != nil {
 		return fmt.Errorf("entry of %s: %w", id, err)
 	}
-	if f.Overlay, err = DecodeOverlay(id, overlay); err != nil {
+	if s.Overlay, err = DecodeOverlay(id, overlay); err != nil {
 		return fmt.Errorf("overlay of %s: %w", id, err)
 	}
 	return nil
@@ -27,43 +27,41 @@ func (f *State) Decode(id string, entry, overlay []byte) (err error) {
 
 // View is the result of Merge.
 type View struct {
-	Entry     participant.JournalEntry
-	Branch    participant.Ref // the name under which Entry.Held was prepared
-	Undone    bool            // a rollback of Branch has started; the caller must complete it first
-	NeedsFold bool            // there is an overlay but no prepared branch
+	Entry           participant.JournalEntry
+	Branch          participant.Ref // the name under which Entry.Held was prepared
+	RollbackStarted bool            // a rollback of Branch has started; the caller must complete it first
+	NeedsFold       bool            // there is an overlay but no prepared branch
 }
 
 // Merge combines entry, prepared branch and overlay. Merging an already folded overlay again changes nothing.
-func Merge(f State) View {
-	e := f.Entry
+func Merge(stored State) View {
+	e := stored.Entry
 	e.Held = nil
-	o := f.Overlay
+	o := stored.Overlay
 	if o != nil {
 		e = e.Forget(o.Floor, o.Forgotten)
 	}
-	var m View
-	for _, branch := range f.Held {
+	var view View
+	for _, branch := range stored.Held {
 		// The list is read before the row: the branch may have been committed in between.
-		if !slices.Contains(f.Entry.Committed, branch) {
-			m.Branch = branch
+		if !slices.Contains(stored.Entry.Committed, branch) {
+			view.Branch = branch
 			e.Held = &participant.HeldBranch{Attempt: branch.Attempt, Digest: branch.Digest, Priority: branch.Attempt}
 		}
 	}
 	switch {
 	case o == nil:
-	case e.Held != nil && o.Branch == m.Branch:
+	case e.Held != nil && o.Branch == view.Branch: // the overlay belongs to the prepared branch
 		held := *e.Held
 		held.Attempt, held.Priority, held.Result = o.Attempt, o.Attempt, o.Result
 		e = refuse(e, o.Refused)
-		e.Held, m.Undone = &held, o.Undone
-	default:
-		held := e.Held
-		e.Held = nil
+		e.Held, view.RollbackStarted = &held, o.RollbackStarted
+	default: // the overlay was left by an earlier branch
 		e = foldOverlay(e, *o)
-		e.Held, m.NeedsFold = held, held == nil
+		view.NeedsFold = e.Held == nil
 	}
-	m.Entry = e
-	return m
+	view.Entry = e
+	return view
 }
 
 // foldOverlay applies the overlay of a branch that is no longer prepared.
@@ -78,7 +76,7 @@ func foldOverlay(e participant.JournalEntry, o Overlay) participant.JournalEntry
 			e.Max = o.Attempt
 		}
 	}
-	if o.Undone {
+	if o.RollbackStarted {
 		e = refuse(e, []participant.Ref{o.Current()})
 	}
 	return refuse(e, o.Refused)
@@ -87,7 +85,7 @@ func foldOverlay(e participant.JournalEntry, o Overlay) participant.JournalEntry
 // refuse adds a tombstone for each of refs that is not committed.
 func refuse(e participant.JournalEntry, refs []participant.Ref) participant.JournalEntry {
 	held := e.Held
-	e.Held = nil
+	e.Held = nil // OnRollback adds no tombstone while a branch is held
 	for _, r := range refs {
 		e = e.OnRollback(r).Entry
 	}

@@ -53,7 +53,7 @@ func (d *database) found(t *rapid.T) State {
 func (d *database) ready(t *rapid.T) (State, View, error) {
 	f := d.found(t)
 	m := Merge(f)
-	if m.Undone {
+	if m.RollbackStarted {
 		if err := d.write(func() { d.branch = nil }); err != nil {
 			return f, m, err
 		}
@@ -112,7 +112,7 @@ func (d *database) settle(t *rapid.T, ref participant.Ref, commit bool) (pb.Sett
 	v := m.Entry.OnRollback(ref)
 	switch v.Step {
 	case participant.Apply:
-		if err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).Undo().Encode() }); err == nil {
+		if err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).StartRollback().Encode() }); err == nil {
 			err = d.write(func() { d.branch = nil })
 		}
 	case participant.Tombstone:
@@ -279,7 +279,7 @@ func TestMergeAfterManualSettlement(t *testing.T) {
 	if v := byHand.OnCommit(b); v.Step != participant.AlreadySettled {
 		t.Errorf("committed by hand, decided COMMIT: %v", v.Step)
 	}
-	undone := taken.Undo()
+	undone := taken.StartRollback()
 	if v := Merge(State{Entry: committed, Overlay: &undone}).Entry.OnRollback(b); v.Settled != pb.Settled_HEURISTIC_COMMIT {
 		t.Errorf("committed by hand while we rolled back: %v", v.Settled)
 	}

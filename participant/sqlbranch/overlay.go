@@ -9,13 +9,13 @@ import (
 
 // Overlay records changes to an id while a branch has its entry locked. Its methods return modified copies.
 type Overlay struct {
-	Branch    participant.Ref   // the name under which the branch was prepared
-	Attempt   rpc.Attempt       // Branch.Attempt, or the newest attempt that took the branch over
-	Undone    bool              // a rollback has started; the branch must not be committed
-	Refused   []participant.Ref // attempts refused while the entry was locked
-	Forgotten []participant.Ref // attempts forgotten while the entry was locked, all below Floor
-	Floor     rpc.Attempt
-	Result    []byte // the result of the vote; stored in its own column, not by Encode
+	Branch          participant.Ref   // the name under which the branch was prepared
+	Attempt         rpc.Attempt       // Branch.Attempt, or the newest attempt that took the branch over
+	RollbackStarted bool              // a rollback has started; the branch must not be committed
+	Refused         []participant.Ref // attempts refused while the entry was locked
+	Forgotten       []participant.Ref // attempts forgotten while the entry was locked, all below Floor
+	Floor           rpc.Attempt
+	Result          []byte // the result of the vote; stored in its own column, not by Encode
 }
 
 // NewOverlay returns an overlay that holds only the branch's result.
@@ -23,7 +23,7 @@ func NewOverlay(branch participant.Ref, result []byte) Overlay {
 	return Overlay{Branch: branch, Attempt: branch.Attempt, Result: result}
 }
 
-// OverlayFor returns the overlay for the branch held, given the stored overlay (nil if none). From the overlay
+// OverlayFor returns the overlay for a prepared branch, given the stored overlay (nil if none). From the overlay
 // of an earlier branch it keeps only the refused and forgotten attempts.
 func OverlayFor(found *Overlay, held participant.Ref) Overlay {
 	if found == nil {
@@ -44,7 +44,7 @@ func (o Overlay) Current() participant.Ref {
 
 // IsPlain reports whether o holds at most a result, so that folding it would not change the entry.
 func (o Overlay) IsPlain() bool {
-	return o.Attempt == o.Branch.Attempt && !o.Undone && len(o.Refused) == 0 && len(o.Forgotten) == 0
+	return o.Attempt == o.Branch.Attempt && !o.RollbackStarted && len(o.Refused) == 0 && len(o.Forgotten) == 0
 }
 
 // TakeOver gives the branch to a newer attempt.
@@ -61,9 +61,9 @@ func (o Overlay) Refuse(ref participant.Ref) Overlay {
 	return o
 }
 
-// Undo records the intent to roll back. Stored first, it distinguishes our rollback from a manual one.
-func (o Overlay) Undo() Overlay {
-	o.Undone = true
+// StartRollback records the intent to roll back. Stored first, it distinguishes our rollback from a manual one.
+func (o Overlay) StartRollback() Overlay {
+	o.RollbackStarted = true
 	return o
 }
 
@@ -87,7 +87,7 @@ func (o Overlay) Forget(floor rpc.Attempt, refs []participant.Ref) Overlay {
 func (o Overlay) Encode() []byte {
 	b := appendAttempt(appendRef([]byte{formatVersion}, o.Branch), o.Attempt)
 	flag := byte(0)
-	if o.Undone {
+	if o.RollbackStarted {
 		flag = 1
 	}
 	b = appendRefs(append(b, flag), o.Refused)
@@ -100,7 +100,7 @@ func DecodeOverlay(id string, body []byte) (*Overlay, error) {
 		return nil, nil
 	}
 	r := newReader(id, body)
-	o := &Overlay{Branch: r.ref(), Attempt: r.attempt(), Undone: r.flag(), Refused: r.refs(), Forgotten: r.refs(), Floor: r.attempt()}
+	o := &Overlay{Branch: r.ref(), Attempt: r.attempt(), RollbackStarted: r.flag(), Refused: r.refs(), Forgotten: r.refs(), Floor: r.attempt()}
 	if err := r.end(); err != nil {
 		return nil, err
 	}

@@ -125,7 +125,7 @@ func (s *serverStream) dispatch(call *carriedCall, frame *inFrame) {
 	}
 	in := &serverCall{method: m, owner: s, number: call.number, request: call.request, frame: frame}
 	in.ctx, in.cancel = context.WithTimeout(s.context(call), call.timeout())
-	if err := s.admit(in.number, in); err != nil {
+	if err := s.register(in.number, in); err != nil {
 		in.cancel()
 		s.respond(call.number, nil, err)
 		return
@@ -142,8 +142,8 @@ func (s *serverStream) context(call *carriedCall) context.Context {
 	return metadata.NewIncomingContext(s.stream.Context(), metadata.Pairs(call.metadata...))
 }
 
-// admit registers a call as in flight, or returns the reason to reject it.
-func (s *serverStream) admit(number uint64, c *serverCall) error {
+// register records a call as in flight, or returns the reason to reject it.
+func (s *serverStream) register(number uint64, c *serverCall) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch _, known := s.calls[number]; {

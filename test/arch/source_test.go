@@ -190,7 +190,7 @@ func tooLong(s *source) (found []string) {
 // a context, and with a comment that says what they pace. With testing/synctest time is
 // virtual, and a sleep is exact.
 func sleeps(s *source) (found []string) {
-		if !s.test() || strings.Contains(s.text, `"testing/synctest"`) {
+	if !s.test() || strings.Contains(s.text, `"testing/synctest"`) {
 		return nil
 	}
 	lines := strings.Split(s.text, "\n")
