@@ -23,7 +23,11 @@ const (
 // verify reads and checks every record.
 func (s *Store) verify() (isNew bool, err error) {
 	tx, isNew := &Tx{store: s, reader: s.db}, true
-	err = tx.EachRecord(func(string, Record) error { isNew = false; return nil })
+	err = tx.EachRecord(func(id string, _ Record) error {
+		isNew = false
+		s.journalIDs.Store(id, nil)
+		return nil
+	})
 	if err != nil {
 		return false, err
 	}

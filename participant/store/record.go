@@ -33,7 +33,11 @@ func CodeRef(c *codec.Coder, r *participant.Ref) {
 }
 
 // Record returns the record of id, or the zero Record if there is none.
+// Outside Update, a record that a concurrent update deletes may already be missing, even in a snapshot.
 func (tx *Tx) Record(id string) (Record, error) {
+	if _, ok := tx.store.journalIDs.Load(id); !ok {
+		return Record{}, nil
+	}
 	b, err := tx.get(spaceJournal, id)
 	if err != nil || b == nil {
 		return Record{}, err
@@ -56,8 +60,10 @@ func (tx *Tx) CorruptRecord(id string, err error) error {
 // PutRecord stores r, or deletes the record of id if r is empty.
 func (tx *Tx) PutRecord(id string, r Record) error {
 	if r.Entry.IsZero() && len(r.Tail) == 0 {
+		tx.store.journalIDs.Delete(id)
 		return tx.delete(spaceJournal, id)
 	}
+	tx.store.journalIDs.LoadOrStore(id, nil)
 	return tx.put(spaceJournal, id, codec.Encode(&r, codeRecord))
 }
 

@@ -83,6 +83,10 @@ type Store struct {
 	failOnce sync.Once
 	failed   atomic.Pointer[error]
 
+	// journalIDs is the set of ids that have a record. Every new branch looks up an absent id twice, and Pebble
+	// would search all its levels for it (ADR 0033).
+	journalIDs sync.Map
+
 	// next is the binding as of the current batch. Only the committer uses it.
 	next participant.Binding
 
@@ -145,11 +149,12 @@ func (s *Store) openPebble() (err error) {
 			},
 		},
 	}
-	// Fewer tables, each with a single index block, make reads cheaper.
-	o.L0CompactionThreshold, o.Levels[0].IndexBlockSize = 2, 1<<20
+	// Every flush spans data and journal, so each compaction rewrites most of the next level. Compact rarely.
+	o.L0CompactionThreshold, o.L0StopWritesThreshold = 12, 24
+	o.Levels[0].IndexBlockSize = 1 << 20 // a single index block per table makes reads cheaper
 	// Compression costs more than it saves here.
 	o.Levels[0].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
-	o.Levels[0].FilterPolicy = bloom.FilterPolicy(10) // most ids that are looked up are new
+	o.Levels[0].FilterPolicy = bloom.FilterPolicy(10)
 	s.db, err = pebble.Open(s.dir, o)
 	var errno syscall.Errno
 	if err == nil || errors.As(err, &errno) && errno != syscall.ENOENT { // not corruption, but for example EACCES or ENOSPC
