@@ -68,7 +68,8 @@ DURATION ?= 3m
 chaos: build ## kills, pauses, partitions, full disks and power failures for DURATION, then check the history (needs root)
 	$(GOTEST) ./test/chaos -v -timeout 0 -run 'TestChaos|TestLying' -binary $(CURDIR)/$(BIN) -duration $(DURATION) $(CHAOS)
 
-check: lint cross test test-bench race prove-all ## what CI runs
+check: lint test test-bench race ## everything; CI runs this
+	$(MAKE) --no-print-directory -j2 prove-all cross
 
 # Ten simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash
 # and chaos wait more than they work, so they run side by side.
@@ -86,10 +87,11 @@ lint: tidy-check proto-check ## formatting, vet, staticcheck, go.mod, generated 
 fmt: ## gofmt
 	gofmt -w $$(git ls-files '*.go')
 
+# Low priority, because `make check` runs this while the crash and chaos tests wait.
 cross: ## the binary for every platform that is supported
 	@for p in $(PLATFORMS); do \
 		echo "build $$p"; \
-		GOOS=$${p%/*} GOARCH=$${p#*/} $(GO) build -o /dev/null . || exit 1; \
+		GOOS=$${p%/*} GOARCH=$${p#*/} nice -n 19 $(GO) build -o /dev/null . || exit 1; \
 	done
 
 tidy-check:
