@@ -36,7 +36,8 @@ func TestPowerLoss(t *testing.T) {
 	watched := errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		mu.Lock()
 		defer mu.Unlock()
-		if armed && op.Kind.ReadOrWrite() == errorfs.OpIsWrite && moments.IntN(8) == 0 {
+		first := !slices.ContainsFunc(states, func(s state) bool { return s.op.Kind == op.Kind }) // some kinds are rare
+		if armed && op.Kind.ReadOrWrite() == errorfs.OpIsWrite && (first || moments.IntN(8) == 0) {
 			clone := disk.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: moments.IntN(3) * 50, RNG: moments})
 			states = append(states, state{clone, before, after, op})
 		}

@@ -151,6 +151,9 @@ func (s *Store) openPebble() (err error) {
 	}
 	// Every flush spans data and journal, so each compaction rewrites most of the next level. Compact rarely.
 	o.L0CompactionThreshold, o.L0StopWritesThreshold = 12, 24
+	if o.MemTableSize < 1<<20 { // tiny tables, as in tests, are cheap to compact
+		o.L0CompactionThreshold = 2
+	}
 	o.Levels[0].IndexBlockSize = 1 << 20 // a single index block per table makes reads cheaper
 	// Compression costs more than it saves here.
 	o.Levels[0].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
