@@ -48,7 +48,7 @@ func (n *Node) monitor(ctx context.Context) {
 		}
 		if lost := n.coordinator.LostHistory(); lost != "" {
 			add(alertHistory, lost, "compare the participants' data for transactions since the copies were made; "+
-				"the participants' alerts name the branches that are still prepared; restart this node to end this alert")
+				"the alert lost_decision names the transactions that are still open; restart this node to end this alert")
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {

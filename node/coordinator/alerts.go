@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -22,10 +23,12 @@ const (
 	alertUndelivered = "undelivered"    // a participant has not applied decisions for longer than AlertAfter
 	alertPreparing   = "preparing"      // a transaction is undecided for longer than AlertAfter
 	alertOperator    = "needs_operator" // heuristic or given-up branches are not acknowledged
+	alertEndpoint    = "stale_endpoint" // another process has answered at an endpoint for longer than AlertAfter
+	alertLost        = "lost_decision"  // the decision of a transaction may have been lost with the history (ADR 0028)
 )
 
 // AlertNames are the names of a leader's alerts.
-var AlertNames = []string{alertUndelivered, alertPreparing, alertOperator}
+var AlertNames = []string{alertUndelivered, alertPreparing, alertOperator, alertEndpoint, alertLost}
 
 // alertKey identifies an alert of one source.
 type alertKey struct{ name, participant string }
@@ -77,7 +80,7 @@ type condition struct {
 }
 
 // evaluateAlerts returns an alert for each participant that blocks transactions for longer than AlertAfter (P11),
-// or whose branches need an operator.
+// and for everything that needs an operator.
 func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	found := map[alertKey]*condition{}
 	add := func(name, participant string, rec *fsm.Txn, b twophase.Branch) {
@@ -95,6 +98,10 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	}
 	for _, t := range l.all() {
 		rec, _, _ := t.state()
+		if rec != nil && rec.State == fsm.Preparing && l.older(rec) {
+			add(alertLost, "", rec, twophase.Branch{})
+			continue
+		}
 		if rec == nil || rec.State.Finished() || t.totalAge() <= l.Config.AlertAfter {
 			continue
 		}
@@ -125,7 +132,40 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	for key, c := range found {
 		alerts = append(alerts, c.alert(key, l.Config.AlertAfter.String()))
 	}
+	for _, p := range l.registered() {
+		alerts = append(alerts, l.client(p.Name).alerts()...)
+	}
 	return alerts
+}
+
+// alerts returns the alerts that follow from the participant's probes.
+func (p *participantClient) alerts() (alerts []*pb.Alert) {
+	if a := p.lostBranches.Load(); a != nil {
+		alerts = append(alerts, &pb.Alert{
+			Name: alertLost, Severity: pb.Alert_CRITICAL, Source: "cluster", Participant: p.name,
+			Summary: a.GetSummary(), Action: a.GetAction(), Count: a.GetCount(), Transactions: a.GetTransactions(),
+		})
+	}
+	for _, e := range p.snapshot() {
+		if wrongEndpoint(e.problem) && time.Since(e.since) > p.l.Config.AlertAfter {
+			return append(alerts, &pb.Alert{
+				Name: alertEndpoint, Severity: pb.Alert_WARNING, Source: "cluster", Participant: p.name,
+				Summary: fmt.Sprintf("endpoint %s of participant %s is skipped: it %s", e.address, p.name, rpc.FromError(e.problem).Message),
+				Action:  "if the participant has moved, replace its endpoints with 'concordat participants add " + p.name + " --endpoint HOST:PORT'",
+			})
+		}
+	}
+	return alerts
+}
+
+// lostBranches returns the participant's alert about prepared branches that the log does not know, or nil.
+func lostBranches(d *pb.DescribeResponse) *pb.Alert {
+	for _, a := range d.GetAlerts() {
+		if a.GetName() == "generation" || a.GetName() == "forgotten" {
+			return a
+		}
+	}
+	return nil
 }
 
 func (c *condition) alert(key alertKey, after string) *pb.Alert {
@@ -147,6 +187,10 @@ func (c *condition) alert(key alertKey, after string) *pb.Alert {
 		a.Summary = "participant " + key.participant + " has branches that were settled heuristically or given up"
 		a.Action = "compare its data with the other participants' data, repair any difference, then run 'concordat tx resolve " +
 			a.Transactions[0] + " --acknowledge'"
+	case key.name == alertLost:
+		a.Severity = pb.Alert_CRITICAL
+		a.Summary = "transactions are undecided in the restored log, but the lost history may have decided them"
+		a.Action = "compare the participants' data, then abort them with 'concordat tx abort'"
 	case key.participant == "":
 		a.Summary = "transactions could not be decided for over " + after + " although every vote is in"
 		a.Action = "check that the nodes can reach each other and have free disk space"

@@ -28,9 +28,10 @@ const (
 type participantClient struct {
 	l                  *Leadership
 	name               string
-	createdBeforeReady bool        // the participant was already registered when this leadership started
-	sent               atomic.Bool // this leadership has sent it a Prepare, Commit or Rollback
-	compared           atomic.Bool // compareHistory has succeeded
+	createdBeforeReady bool                     // the participant was already registered when this leadership started
+	sent               atomic.Bool              // this leadership has sent it a Prepare, Commit or Rollback
+	compared           atomic.Bool              // compareHistory has succeeded
+	lostBranches       atomic.Pointer[pb.Alert] // from the last successful probe
 
 	mu        sync.Mutex // guards the fields below
 	endpoints []endpoint // from the registry, as of the last refresh
@@ -183,6 +184,7 @@ func (p *participantClient) identify(d *pb.DescribeResponse) error {
 		return rpc.Errorf(rpc.ReasonWrongIncarnation, "has other data (incarnation %s) than the registered ones (%s): an operator must accept them",
 			d.GetIncarnation(), r.Incarnation)
 	}
+	p.lostBranches.Store(lostBranches(d))
 	return p.l.compareHistory(p.name, d)
 }
 

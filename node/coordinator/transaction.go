@@ -244,7 +244,7 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 		if cluster.ProposalStatusOf(err) == cluster.NotApplied {
 			if t.d != nil { // Prepares were sent, so the attempt's number must not be reused
 				t.l.attempts.Abandon(attempt)
-			} else {
+			} else { // the proposer rejected the Begin before the driver started
 				t.l.attempts.Reclaim(attempt)
 			}
 		}

@@ -1542,8 +1542,9 @@ func (x *TransferLeadershipRequest) GetFrom() string {
 
 type TransferLeadershipResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new leader, as far as the former leader knows, and the former leader.
-	Leader        string `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
+	// The new leader, as far as the former leader knows.
+	Leader string `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
+	// The leader before the transfer.
 	Former        string `protobuf:"bytes,2,opt,name=former,proto3" json:"former,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

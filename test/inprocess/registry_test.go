@@ -7,8 +7,10 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
@@ -211,6 +213,36 @@ func TestAddressGoesToAnotherParticipant(t *testing.T) {
 	}
 	env.awaitIdle()
 	p.wantValue("x", "3")
+}
+
+// The leader skips an endpoint at which another process answers, and raises an alert until it is replaced.
+func TestStaleEndpoint(t *testing.T) {
+	t.Parallel()
+	for problem, newStranger := range map[string]func(t *testing.T) *testParticipant{
+		"is participant": func(t *testing.T) *testParticipant { return newEnv(t, options{}).newParticipant("q", nil) },
+		"has other data": func(t *testing.T) *testParticipant { return newEnv(t, options{}).newParticipant("p", nil) },
+		"belongs to cluster": func(t *testing.T) *testParticipant {
+			other := newEnv(t, options{participants: []string{"p"}})
+			other.mustCommit(request("bind", pb.Wait_COMPLETED, branch("p", add("y", 1))))
+			other.participants["p"].stop()
+			return other.participants["p"]
+		},
+	} {
+		t.Run(problem, func(t *testing.T) {
+			env := newEnv(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.AlertAfter = 100 * time.Millisecond }})
+			p, stranger := env.participants["p"], newStranger(t)
+			p.stop()
+			stranger.address, p.address = p.address, freeAddress(t)
+			p.start()
+			env.register("p", p, true)
+			stranger.start()
+			env.eventually("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
+			env.mustCommit(request("b", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+			p.wantValue("x", "1")
+			env.register("p", p, false)
+			env.eventually("the alert ends", func() bool { return env.alert("stale_endpoint", "p") == nil })
+		})
+	}
 }
 
 // Killed agents leave their endpoints registered. These are pruned when the list is full.

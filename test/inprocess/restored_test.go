@@ -100,6 +100,8 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 				})
 			}
 			env.eventually("an alert names the branch", named)
+			lost := func() []string { return env.alert("lost_decision", "payments").GetTransactions() }
+			env.eventually("the leader's alert names it too", func() bool { return slices.Contains(lost(), "doubt") })
 			env.awaitOutcome(env.submitAsync(doubt), pb.Outcome_ABORT)
 			env.mustCommit(work("after", "other", pb.Wait_COMPLETED))
 			env.stopNodes()
@@ -121,6 +123,7 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 			payments.start()
 			payments.wantValue("p", "3")
 			env.mustCommit(work("free", "p", pb.Wait_COMPLETED))
+			env.eventually("the leader's alert ends", func() bool { return len(lost()) == 0 })
 		})
 	}
 }
@@ -147,6 +150,7 @@ func TestUndecidedInAnOlderCopy(t *testing.T) {
 	if rec := env.state(0, "t"); rec.State != fsm.Preparing || doubtful.held() != 1 {
 		t.Errorf("the restored cluster made it %s, doubtful holds %d branches", rec.State, doubtful.held())
 	}
+	env.eventually("an alert names it", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
 	if a, err := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t"}); err != nil || a.GetOutcome() != pb.Outcome_ABORT {
 		t.Fatalf("an operator's abort: %v, %v", a, err)
 	}
