@@ -49,7 +49,13 @@ Exit status: 1 if the id is unknown; the output then lists the possible causes.`
 				registry[p.GetName()] = p
 			}
 		}
-		return out.explanation(explain(t, registry, time.Now()))
+		var generation uint32
+		if t.GetState() == pb.State_STATE_PREPARING {
+			for _, n := range c.StatusAll(ctx) {
+				generation = max(generation, n.Status.GetGeneration())
+			}
+		}
+		return out.explanation(explain(t, registry, generation, time.Now()))
 	})
 }
 
@@ -162,8 +168,8 @@ func explainUnknown(id string) *explanation {
 	}
 }
 
-// explain builds the explanation of t. registry may be incomplete.
-func explain(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo, now time.Time) *explanation {
+// explain builds the explanation of t. registry may be incomplete. generation is the cluster's, or 0 if unknown.
+func explain(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo, generation uint32, now time.Time) *explanation {
 	e := &explanation{ID: t.GetId(), State: t.GetState().String(), Timeline: []moment{}, Waiting: []pendingBranch{}, Advice: []advice{}}
 	switch {
 	case t.GetOutcomeOnly():
@@ -172,6 +178,10 @@ func explain(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo,
 		e.Summary = "ABORTED: the id was aborted before a transaction began, and cannot be used."
 		e.addEvent(t.GetDecidedAt(), "aborted before it began: %s", reasonText(t.GetReason()))
 		e.adviseFinished(t)
+	case t.GetState() == pb.State_STATE_PREPARING && t.GetAttempt().GetGeneration() < generation:
+		e.describePast(t)
+		e.Summary = "PREPARING in a restored log. Its decision may have been lost, so it waits for an operator."
+		e.advise("concordat tx abort "+e.ID, "Compare the participants' data, then abort it:")
 	default:
 		e.describePast(t)
 		if finished(t) {
@@ -296,9 +306,9 @@ func finishedSummary(t *pb.TransactionResponse) string {
 	state := stateName(t.GetState())
 	switch {
 	case t.GetNeedsOperator():
-		return state + ", but not as decided everywhere. It is retained until an operator has checked the data."
+		return state + ", but possibly not as decided everywhere. It is retained until an operator has checked the data."
 	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE:
-		return state + ", but not as decided everywhere (" + heuristicName(t.GetHeuristic()) + "); an operator has acknowledged this."
+		return state + ", but possibly not as decided everywhere (" + heuristicName(t.GetHeuristic()) + "); an operator has acknowledged this."
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		return "COMMITTED everywhere."
 	}
@@ -342,7 +352,7 @@ var abortAdvice = map[pb.Reason_Code]string{
 	pb.Reason_REQUESTED:   "A client or operator requested the abort. The same work may be submitted under a new id.",
 	pb.Reason_MISMATCH:    "The participant has a different payload for this id. Submit under a new id.",
 	pb.Reason_SUPERSEDED:  "The participant had rolled the attempt back. Submit again under a new id.",
-	pb.Reason_INCARNATION: "The participant's data is not the registered incarnation. Check that the data is complete, accept it, then submit again.",
+	pb.Reason_INCARNATION: "The participant's data is not the registered incarnation. Check that the data is complete, accept it, then submit again under a new id.",
 	pb.Reason_EXHAUSTED:   "The participant was at capacity. Submit again later under a new id.",
 	pb.Reason_CONSTRAINT:  "The payload violates a constraint of the participant's data. Nothing was changed; correct it, then submit it under a new id.",
 	pb.Reason_UNSUPPORTED: "The payload uses an operation that is not allowed in a branch. Correct it, then submit it under a new id.",

@@ -294,3 +294,16 @@ func TestServerChecksItsFlags(t *testing.T) {
 		})
 	}
 }
+
+func TestPasswordFileIsReread(t *testing.T) {
+	f := &sqlFlags{passwordFile: filepath.Join(t.TempDir(), "password")}
+	read := f.password()
+	for _, want := range []string{"old", "rotated"} {
+		if err := os.WriteFile(f.passwordFile, []byte(want+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := read(t.Context()); got != want {
+			t.Errorf("got %q, %v; want %q", got, err, want)
+		}
+	}
+}

@@ -54,7 +54,7 @@ A ! after the state marks a transaction that needs an operator: see 'concordat t
 	flags.StringSliceVar(&states, "state", nil, "only transactions in these states: "+stateNames+", heuristic")
 	flags.StringVar(&req.Participant, "participant", "", "only transactions with a branch at this participant")
 	flags.BoolVar(&req.Unfinished, "unfinished", false, "only unfinished transactions")
-	flags.BoolVar(&req.NeedsOperator, "needs-operator", false, "only transactions with a heuristic outcome that no operator has acknowledged")
+	flags.BoolVar(&req.NeedsOperator, "needs-operator", false, "only transactions with a branch that was settled by hand, lost or given up, until an operator acknowledges them")
 	flags.DurationVar(&olderThan, "older-than", 0, "only transactions that began at least this long ago, by the node's clock")
 	flags.StringVar(&order, "order", "id", "sort order: id, oldest (first) or newest (first)")
 	flags.Uint32Var(&req.Limit, "limit", 100, "maximum number of transactions to list, 1 to 1000")

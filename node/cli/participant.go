@@ -85,13 +85,13 @@ func newParticipantFlags(a *app, cmd *cobra.Command) *participantFlags {
 	flags.StringVar(&f.Advertise, "advertise", "", "address that nodes use to reach this participant, host:port (default: --listen)")
 	flags.StringVar(&f.MetricsListen, "metrics-listen", "", "address to serve metrics and health checks on over HTTP (default: disabled)")
 	flags.BoolVar(&f.NoRegister, "no-register", false, "do not register this participant with the cluster")
-	flags.BoolVar(&f.Insecure, "insecure", false, "allow addresses that other machines can reach, without TLS")
+	flags.BoolVar(&f.Insecure, "insecure", false, "allow non-loopback addresses; there is no encryption or access control")
 	flags.DurationVar(&f.AlertAfter, "alert-after", f.AlertAfter, "raise an alert when a branch stays prepared, or fails to settle, for this long")
 	flags.StringVar(&f.AlertWebhook, "alert-webhook", "", webhookUsage)
 	flags.DurationVar(&f.AlertRepeat, "alert-repeat", f.AlertRepeat, repeatUsage)
-	flags.BoolVar(&f.newIncarnation, "new-incarnation", false, "give the data a new incarnation; use once after restoring a backup")
-	flags.StringSliceVar(&f.HeuristicCommit, "heuristic-commit", nil, "at startup, commit these prepared branches that the cluster has lost: ID@ATTEMPT, as shown in the alert")
-	flags.StringSliceVar(&f.HeuristicRollback, "heuristic-rollback", nil, "at startup, roll back these prepared branches that the cluster has lost: ID@ATTEMPT, as shown in the alert")
+	flags.BoolVar(&f.newIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until 'participants add --accept-incarnation'")
+	flags.StringSliceVar(&f.HeuristicCommit, "heuristic-commit", nil, "at startup, commit these prepared branches whose outcome the cluster no longer knows: ID@ATTEMPT, as shown in the alert")
+	flags.StringSliceVar(&f.HeuristicRollback, "heuristic-rollback", nil, "at startup, roll back these prepared branches whose outcome the cluster no longer knows: ID@ATTEMPT, as shown in the alert")
 	flags.Bool("register", true, "") // accepted and ignored: registering is the default
 	flags.DurationVar(&f.ForgetEvery, "forget-every", f.ForgetEvery, "how often to ask the cluster which journal entries can be deleted (for tests)")
 	hide(flags, "register", "forget-every")
@@ -368,7 +368,7 @@ process per name, and keep its --data-dir.
 	f := newParticipantFlags(a, cmd)
 	f.dataDirFlag(cmd)
 	serviceURL := cmd.Flags().String("url", "", "base URL of the service, to which /try, /confirm and /cancel are appended")
-	secretFile := cmd.Flags().String("secret-file", "", "file with the secret that signs calls to the service, at least 16 bytes (default: $"+secretVariable+")")
+	secretFile := cmd.Flags().String("secret-file", "", "file with the secret that signs calls to the service, at least 16 bytes (default: the secret itself, from $"+secretVariable+")")
 	cmd.RunE = f.runE(a, f.check, func(_ context.Context, log hclog.Logger) (resource, error) {
 		secret, err := readSecret(a, *secretFile)
 		if err != nil {

@@ -178,7 +178,7 @@ With --instance, the command fails if the instance has changed again since your 
 		Args: cobra.ExactArgs(1),
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	instance := cmd.Flags().String("instance", "", "id of the database instance to accept (default: the current one)")
+	instance := cmd.Flags().String("instance", "", "id of the database instance to accept (default: the one that the participant is connected to)")
 	operator := a.operatorFlag(cmd)
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if *operator == "" {

@@ -45,7 +45,7 @@ Connections are not secured: an address that other machines can reach needs --in
 	flags.StringVar(&cfg.HTTPListen, "http-listen", "127.0.0.1:7201", "address to serve the HTTP API, metrics and health checks on")
 	flags.StringVar(&cfg.Advertise, "advertise", "", "gRPC address that clients and other nodes use to reach this node (default: --listen)")
 	flags.StringVar(&cfg.HTTPAdvertise, "http-advertise", "", "HTTP address that clients use to reach this node (default: --http-listen)")
-	flags.BoolVar(&cfg.Insecure, "insecure", false, "allow addresses that other machines can reach, without TLS")
+	flags.BoolVar(&cfg.Insecure, "insecure", false, "allow non-loopback addresses; there is no encryption or access control")
 	flags.BoolVar(&cfg.Profiling, "pprof", false, "serve Go's profiles under /debug/pprof on --http-listen")
 	flags.BoolVar(&f.wan, "wan", false, "use longer Raft timeouts, for nodes connected by a wide-area network")
 	limitFlags(cmd, &cfg)

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
@@ -62,9 +63,9 @@ FILE has the same format as a request to the HTTP API:
 	flags.StringArrayVar(&f.branches, "branch", nil, "a participant and its payload, NAME=JSON (may be repeated)")
 	flags.StringVarP(&f.file, "file", "f", "", "read the transaction from a file, or - for standard input")
 	flags.StringVar(&f.id, "id", "", "the transaction's id (default: a random one)")
-	flags.DurationVar(&f.timeout, "timeout", 0, "time that participants have to vote, 50ms to 60s (default 5s)")
+	flags.DurationVar(&f.timeout, "timeout", fsm.DefaultTimeout, "time that participants have to vote, 50ms to 60s")
 	flags.StringVar(&f.wait, "wait", "decided", waitUsage)
-	flags.Uint64Var(&f.since, "since", 0, "log index printed by an earlier submit of this id whose outcome was unknown")
+	flags.Uint64Var(&f.since, "since", 0, "log index printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten since")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		req, err := a.submitRequest(cmd, f)
 		if err != nil {

@@ -57,7 +57,7 @@ After a submit with an unknown outcome, pass the --since value that it printed.`
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	message := cmd.Flags().String("message", "", "text to record as the reason for the abort")
-	since := cmd.Flags().Uint64("since", 0, "log index printed by an earlier submit of this id whose outcome was unknown")
+	since := cmd.Flags().Uint64("since", 0, "log index printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten since")
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		req := &pb.AbortRequest{Id: args[0], Message: *message}
 		if cmd.Flags().Changed("since") {
