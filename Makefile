@@ -24,7 +24,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-bench race crash crash-points chaos soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy bench bench-micro clean
+.PHONY: help build demo test test-bench race crash crash-points chaos soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy contention bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -122,6 +122,9 @@ prove: ## every seeded bug, which the simulation or the steppers must find, and 
 	$(GOTEST) -timeout 60m ./test/mutants -prove -v | grep -vE '^=== '
 	$(GOTEST) -timeout 60m ./test/model/promela -all
 	$(GOTEST) ./test/model/steps -run TestSeeds -runs 24
+
+contention: ## 1,000 transactions on one row of each kind of participant, from one client and from ten: all commit, none starves
+	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
 
 BUSY ?= 10m
 busy: ## a cluster under light load beside 28 processes that use the processors and the disk, for BUSY: it must keep its leader

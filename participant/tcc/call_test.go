@@ -124,7 +124,8 @@ func TestCancelOfAnUnknownKey(t *testing.T) {
 			s.setHooks(answer(404), nil)
 			if test.ends {
 				a.wantSettled(w, false, done)
-			} else if _, err := a.Rollback(testContext(t), w.Ref); !participant.IsTransient(err) || !strings.Contains(err.Error(), "404 Not Found") {
+			} else if _, err := a.Rollback(testContext(t), w.Ref); !participant.IsTransient(err) || !strings.Contains(err.Error(), "404 Not Found") ||
+				!strings.Contains(err.Error(), "its try had succeeded, or was not answered") {
 				t.Errorf("error %v", err)
 			}
 			if open := a.openCount() != 0; open == test.ends {

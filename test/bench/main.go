@@ -128,8 +128,8 @@ func parse(args []string) (*bench, error) {
 	flags.IntVar(&b.kills, "kills", 10, "how often leaders are killed")
 	flags.IntVar(&b.inDoubt, "in-doubt", 100_000, "transactions in doubt when a leader is killed")
 	flags.IntVar(&b.outcomes, "outcomes", fsm.DefaultRetentionOutcomes, "outcomes that the nodes keep when one is restarted")
-	flags.DurationVar(&b.warmup, "warmup", 600*time.Millisecond, "before each figure")
-	flags.DurationVar(&b.duration, "duration", 3*time.Second, "of each figure")
+	flags.DurationVar(&b.warmup, "warmup", 600*time.Millisecond, "warm-up time before each measurement")
+	flags.DurationVar(&b.duration, "duration", 3*time.Second, "length of each measurement")
 	if err := flags.Parse(args); err != nil {
 		return nil, err
 	}

@@ -67,6 +67,7 @@ func (r *results) goals() (list []goal) {
 	atLeast(0.8, "PostgreSQL participants / the loop by hand, 64 clients", rates("concordat-postgres", "postgres-by-hand", 64))
 	atMost(1, "CPU of the nodes / CPU of the baseline's nodes, 64 clients", ratio(at("concordat", 64, nodeCPU), at("baseline", 64, nodeCPU)))
 	atMost(4, "disk written per transaction and node, 64 clients, KiB", at("concordat", 64, diskWritten))
+	atMost(150, "failover time, ms", r.values("concordat", afterKill, untilAnswer))
 	atMost(0.35, "failover time / etcd's failover time", ratio(r.values("concordat", afterKill, untilAnswer), r.values("etcd", afterKill, untilAnswer)))
 	for _, f := range r.conditions(untilSettled) {
 		limit := 300.0

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"flag"
 	"net/http"
 	"slices"
 	"strings"
@@ -12,9 +13,22 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// SubmitRepeatedly runs concurrent HTTP clients that each submit the same branches perClient times in sequence.
+var fullContention = flag.Bool("contention", false, "run 1,000 transactions on each row and check fairness (needs an idle machine)")
+
+// Contend submits the same branches n times from one HTTP client, then n times from ten. It returns the total.
+func Contend(t *testing.T, nodes []*local.Node, n int, branches ...*pb.Branch) int {
+	t.Helper()
+	if *fullContention {
+		n = 1000
+	}
+	submitRepeatedly(t, nodes, 1, n, branches...)
+	submitRepeatedly(t, nodes, 10, n/10, branches...)
+	return 2 * n
+}
+
+// submitRepeatedly runs concurrent HTTP clients that each submit the same branches perClient times in sequence.
 // Every transaction must commit within 10 s.
-func SubmitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int, branches ...*pb.Branch) {
+func submitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int, branches ...*pb.Branch) {
 	t.Helper()
 	body, header := Body("", branches...), http.Header{"Request-Timeout": {"10s"}}
 	latencies := make([][]time.Duration, clients)
@@ -35,6 +49,10 @@ func SubmitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int,
 	all.Wait()
 	if !t.Failed() {
 		sorted := slices.Sorted(slices.Values(slices.Concat(latencies...)))
-		t.Logf("%d clients, %d transactions: median %v, longest %v", clients, len(sorted), sorted[len(sorted)/2], sorted[len(sorted)-1])
+		median, longest := sorted[len(sorted)/2], sorted[len(sorted)-1]
+		t.Logf("%d clients, %d transactions: median %v, longest %v", clients, len(sorted), median, longest)
+		if *fullContention && clients > 1 && longest > 20*median {
+			t.Error("a transaction waited more than 20 times the median")
+		}
 	}
 }

@@ -9,7 +9,6 @@ import (
 
 // HTTP clients that update the same row all commit. test/http covers the KV store alone.
 func TestOneRow(t *testing.T) {
-	const each = 50 // transactions
 	w := newFixture(t)
 	account := map[string]*pb.Branch{
 		kv: ops(operation{"op": "add", "key": "acct/0", "delta": 1}),
@@ -21,8 +20,7 @@ func TestOneRow(t *testing.T) {
 		"postgres and mariadb": {account[pg], account[maria]},
 	} {
 		t.Run(name, func(t *testing.T) {
-			cluster.SubmitRepeatedly(t, w.Nodes, 1, each, branches...)
-			cluster.SubmitRepeatedly(t, w.Nodes, 10, each/10, branches...)
+			cluster.Contend(t, w.Nodes, 50, branches...)
 		})
 	}
 }

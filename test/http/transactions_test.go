@@ -110,15 +110,18 @@ func TestEquivalentJSONIsTheSameContent(t *testing.T) {
 			t.Errorf("%s: attempt %s, the first was %s", same, got, want)
 		}
 	}
-	submit(0, strings.Replace(a, "993", "992", 1)+","+b).
-		Expect(t, http.StatusConflict, `"reason":"ID_REUSED"`, `"state":"STATE_COMMITTED"`, `"outcome":"COMMIT"`)
+	reused := submit(0, strings.Replace(a, "993", "992", 1)+","+b)
+	reused.Expect(t, http.StatusConflict, `"reason":"ID_REUSED"`, `"state":"STATE_COMMITTED"`, `"outcome":"COMMIT"`)
+	if strings.Contains(reused.Body, "new id") {
+		t.Errorf("the advice would run the order twice: %s", reused.Body)
+	}
 }
 
 // A caller that continues right after each decision never conflicts with its own previous transaction.
-func TestOneCallerOnOneKey(t *testing.T) {
+func TestOneRow(t *testing.T) {
 	t.Parallel()
 	env := fresh(t)
-	cluster.SubmitRepeatedly(t, env.Nodes, 1, 200, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
+	cluster.Contend(t, env.Nodes, 200, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
 }
 
 // Callers that contend for the same keys all commit, and Get, List, Watch and a retried Submit agree.

@@ -46,7 +46,7 @@ func startService(t *testing.T) service {
 	}
 	s.url = fmt.Sprintf("http://127.0.0.1:%d", port)
 	s.Process = cluster.Run(t, "service", "python3", []string{
-		script, "--port", fmt.Sprint(port), "--db", filepath.Join(dir, "seats.db"), "--secret-file", s.secretFile,
+		script, "--port", fmt.Sprint(port), "--db", filepath.Join(dir, "seats.db"), "--secret-file", s.secretFile, "--capacity", "2000",
 	})
 	cluster.Eventually(t, cluster.Patience, "the service answers", func() bool { _, err := s.flight("none"); return err == nil })
 	return s

@@ -19,15 +19,6 @@ func TestTransactions(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
 	t.Run("outcomes", func(t *testing.T) { f.forTest(t).checkOutcomes() })
-	// HTTP clients that book the same flight from the same account all commit.
-	t.Run("one flight", func(t *testing.T) {
-		for _, clients := range []int{1, 10} {
-			name := fmt.Sprintf("for-%d", clients)
-			account := cluster.Branch("payments", fmt.Sprintf(`{"op":"add","key":%q,"delta":-10}`, name))
-			cluster.SubmitRepeatedly(t, f.Nodes, clients, 50/clients, seats(name, 1), account)
-			f.forTest(t).wantBooked(name, name, 50)
-		}
-	})
 	// Kill the agent or the service while each kind of request or response is in flight.
 	for _, call := range []string{"try", "confirm", "cancel"} {
 		for _, at := range []phase{beforeService, afterService} {
@@ -51,7 +42,7 @@ func (f *fixture) checkOutcomes() {
 		message string
 	}{
 		{"commit", 2, "ann", low, pb.Outcome_COMMIT, 0, ""},
-		{"full", 99, "ann", low, pb.Outcome_ABORT, pb.Reason_APPLICATION, "LH1 has 98 seats left"}, // the service refuses
+		{"full", 1999, "ann", low, pb.Outcome_ABORT, pb.Reason_APPLICATION, "LH1 has 1998 seats left"}, // the service refuses
 		{"poor", 1, "bob", 0, pb.Outcome_ABORT, pb.Reason_CONDITION, ""},                           // the account refuses
 	} {
 		r, err := f.book(test.id, "LH1", test.seats, test.account, test.low)
@@ -124,4 +115,12 @@ func (f *fixture) killAt(name, call string, at phase, victim *local.Process) {
 	}
 	f.wantBooked(name, name, confirmed)
 	f.T.Logf("%s: settled %v after the %s was started again", r.GetOutcome(), time.Since(restarted).Round(time.Millisecond), victim.Name)
+}
+
+// HTTP clients that book the same flight from the same account all commit.
+func TestOneRow(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	account := cluster.Branch("payments", `{"op":"add","key":"ann","delta":-10}`)
+	f.wantBooked("LH1", "ann", cluster.Contend(t, f.Nodes, 50, seats("LH1", 1), account))
 }
