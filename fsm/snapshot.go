@@ -143,7 +143,7 @@ func Restore(r io.Reader) (*Machine, error) {
 		return nil, fmt.Errorf("not a snapshot of this program: %w", ErrCorrupt)
 	}
 	if magic[last] != snapshotMagic[last] {
-		return nil, fmt.Errorf("snapshot has format version %d, this program supports %d: run the newer program", magic[last], snapshotMagic[last])
+		return nil, fmt.Errorf("snapshot has format version %d, this program supports %d: run the version that wrote it", magic[last], snapshotMagic[last])
 	}
 	c := &codec.Coder{Reading: true}
 	var frame []byte
