@@ -167,7 +167,7 @@ func TestGoalsCompareFiguresOfOneRound(t *testing.T) {
 		r.add("concordat", clients(64), perSecond, []float64{100, 300, 20}[round])
 	}
 	table := r.goalTable()
-	for _, want := range []string{"| concordat / baseline, 64 clients | ≥ 1.50 | 2 (1.50–2) | met |", "| concordat to baseline, 256 clients | ≥ 1.50 |  | not measured |"} {
+	for _, want := range []string{"| concordat / baseline, 64 clients | ≥ 1.50 | 2 (1.50–2) | met |", "| concordat / baseline, 256 clients | ≥ 1.50 |  | not measured |"} {
 		if !strings.Contains(table, want) {
 			t.Errorf("the table lacks %q:\n%s", want, table)
 		}

@@ -111,7 +111,8 @@ func (f *fixture) wantBooked(flight, account string, confirmed int) {
 	if confirmed > 0 {
 		want = fmt.Sprint(-10 * confirmed)
 	}
-	if paid := f.Scan("payments", account)[account]; paid != want {
-		f.T.Errorf("%s has %q after %d seats", account, paid, confirmed)
-	}
+	// Scan does not wait for a commit that is decided but not yet applied.
+	cluster.Eventually(f.T, cluster.Patience, fmt.Sprintf("%s has %q", account, want), func() bool {
+		return f.Scan("payments", account)[account] == want
+	})
 }
