@@ -117,7 +117,7 @@ func runWithSkippedSyncs(t *testing.T, targets []string) (r *Report, skipped int
 		skipped += n
 	}
 	must(t, f.heal(ctx))
-	f.Effect, r.lastHeal = "unsynced files are lost", time.Now()
+	f.Effect = "unsynced files are lost"
 	r.awaitCommits(ctx, c) // only to let the cluster recover; it may fail to
 	if len(targets) > 1 {  // nodes evaluate their alerts about once a second
 		_ = poll(ctx, 10*time.Second, func(ctx context.Context) error {

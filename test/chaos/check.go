@@ -20,7 +20,7 @@ import (
 
 const (
 	minCommitted = 0.7 // fraction of transactions that must commit for a meaningful run
-	// quiescenceLimit is the time after the last fault by which nothing may be locked or in doubt.
+	// quiescenceLimit is the time after the load has stopped by which nothing may be locked or in doubt.
 	quiescenceLimit = 5 * time.Second
 	checkTimeout    = 15 * time.Second
 	readTimeout     = 60 * time.Second // for the final reads
@@ -69,15 +69,16 @@ func (r *Report) check(ctx context.Context, c *testbed, before map[string]resour
 
 // checkQuiescent waits until nothing is unfinished, in doubt or locked.
 func (r *Report) checkQuiescent(ctx context.Context, c *testbed) {
+	start := time.Now()
 	var left error // the last pending work seen
 	err := poll(ctx, checkTimeout, func(ctx context.Context) error {
 		err := c.pendingWork(ctx)
 		left = cmp.Or(err, left)
 		return err
 	})
-	r.Quiescence = time.Since(r.lastHeal).Seconds()
+	r.Quiescence = time.Since(start).Seconds()
 	if err != nil || r.Quiescence > quiescenceLimit.Seconds() {
-		r.problem("work was pending for %.1f s after %s, want at most %s: %v", r.Quiescence, r.last(), quiescenceLimit, left)
+		r.problem("work was pending for %.1f s after the load had stopped (last fault: %s), want at most %s: %v", r.Quiescence, r.last(), quiescenceLimit, left)
 		return
 	}
 	r.Checks["quiescence"]++

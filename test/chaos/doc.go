@@ -8,7 +8,7 @@
 //
 // A fault counts only if a transaction was open when it started and it had an observable effect, such as a
 // dropped packet. After the last fault, check.go verifies that:
-//   - within 5 s no lock and no branch in doubt is left;
+//   - 5 s after the load has stopped, no lock and no branch in doubt is left;
 //   - all nodes have the same state, and no process leaked resources or exited unexpectedly;
 //   - the clients' histories are strictly serializable and agree with the nodes' records;
 //   - the total balance is unchanged, and at least 70 % of the transactions committed.

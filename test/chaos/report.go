@@ -27,7 +27,7 @@ type Report struct {
 
 	AbortReasons, RejectReasons map[string]int
 	// Recovery is the longest time from the end of a fault until transactions committed again. Quiescence is the
-	// time from the end of the last fault until no work was pending. Both are in seconds.
+	// time from the end of the load until nothing was unfinished. Both are in seconds.
 	Recovery, Quiescence float64
 
 	Checks    map[string]int
@@ -35,9 +35,9 @@ type Report struct {
 	Problems  []string
 	Anomalies map[history.Kind]int
 
-	began, lastHeal time.Time
-	journalsRead    map[string]int64
-	lostDecisions   int // responses that contradict the nodes' records
+	began         time.Time
+	journalsRead  map[string]int64
+	lostDecisions int // responses that contradict the nodes' records
 }
 
 func newReport(cfg Config) *Report {
@@ -72,7 +72,7 @@ func (r *Report) String() string {
 	share := func(n int) float64 { return 100 * float64(n) / float64(max(1, r.Transactions)) }
 	fmt.Fprintf(&b, "%d transactions: %.1f %% committed, %.1f %% aborted %v, %.1f %% rejected %v, %.1f %% unknown\n",
 		r.Transactions, share(r.Committed), share(r.Aborted), r.AbortReasons, share(r.Rejected), r.RejectReasons, share(r.Unknown))
-	fmt.Fprintf(&b, "transactions committed within %.1f s after every fault, and nothing was unfinished %.1f s after the last\n", r.Recovery, r.Quiescence)
+	fmt.Fprintf(&b, "transactions committed within %.1f s after every fault, and nothing was unfinished %.1f s after the load\n", r.Recovery, r.Quiescence)
 	fmt.Fprintf(&b, "checks: %v\nresources: %v\nproblems: %d", r.Checks, r.Resources, len(r.Problems))
 	for _, p := range r.Problems {
 		fmt.Fprintf(&b, "\n- %s", p)

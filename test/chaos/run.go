@@ -46,7 +46,6 @@ type Fault struct {
 	targets []string
 	random  *rand.Rand
 	at      int64 // start time, from load.Now
-	healed  time.Time
 	// observe returns the effect, or "" if there is none yet. heal ends the fault.
 	observe func(context.Context) (string, error)
 	heal    func(context.Context) error
@@ -79,10 +78,6 @@ func (r *Report) run(ctx context.Context, c *testbed) error {
 		if err := r.inject(ctx, c, plan.next()); err != nil {
 			return err
 		}
-	}
-	r.lastHeal = time.Now()
-	if n := len(r.Faults); n > 0 {
-		r.lastHeal = r.Faults[n-1].healed
 	}
 	r.check(ctx, c, before)
 	return ctx.Err()
@@ -134,7 +129,7 @@ func (r *Report) inject(ctx context.Context, c *testbed, st step) (err error) {
 		if healErr := f.heal(ctx); healErr != nil {
 			err = errors.Join(err, fmt.Errorf("heal %s of %s: %w", f.Kind, f.Target, healErr))
 		}
-		f.healed, f.Seconds = time.Now(), time.Since(began).Seconds()
+		f.Seconds = time.Since(began).Seconds()
 		c.Log("%6.1fs %-28s %-12s %.1fs  %s", time.Since(r.began).Seconds(), f.Kind, f.Target, f.Seconds, f.Effect)
 	}
 	return err

@@ -46,7 +46,7 @@ func TestOlderCopyOfADataDirectory(t *testing.T) {
 	add := func() {
 		t.Helper()
 		r, err := c.Client.Submit(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
-			Branches: []*pb.Branch{cluster.Branch("seats", `{"op":"add","key":"k","delta":1}`)},
+			Branches: []*pb.Branch{cluster.Branch("seats", `{"op":"add","key":"k","delta":1}`)}, Wait: pb.Wait_COMPLETED,
 		})
 		if err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
 			t.Fatalf("%v, %v", r, err)
