@@ -114,7 +114,7 @@ func (c Config) settleHeuristically(ctx context.Context, log hclog.Logger, held 
 		}
 		st, err := settle(ctx, h.Ref)
 		if err != nil || st.Settled != pb.Settled_SETTLED_DONE {
-			log.Error("the branch cannot be settled as the operator decided", "branch", h.Ref, "found", st.Settled, "message", st.Message, "error", err)
+			log.Error("the branch cannot be settled as the operator decided", "branch", h.Ref, "found", st.Settled.String(), "message", st.Message, "error", err)
 			left = append(left, h)
 			continue
 		}

@@ -40,7 +40,7 @@ func (s *Server) settle(ctx context.Context, ref Ref, d decision) (Settlement, e
 	st, err := s.callSettle(ctx, ref, d)
 	if err != nil {
 		s.log.Warn("cannot settle a decided branch, retrying", "txn", ref.ID, "attempt", ref.Attempt,
-			"decision", d, "error", err)
+			"decision", d.String(), "error", err)
 		return Settlement{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s failed and will be retried: %w", d, err)
 	}
 	found := st.Settled.String()
@@ -58,7 +58,7 @@ func (s *Server) settle(ctx context.Context, ref Ref, d decision) (Settlement, e
 			break
 		}
 		s.log.Error("a branch was settled against its decision: an operator must check the data",
-			"txn", ref.ID, "attempt", ref.Attempt, "decision", d, "found", st.Settled, "message", st.Message)
+			"txn", ref.ID, "attempt", ref.Attempt, "decision", d.String(), "found", st.Settled.String(), "message", st.Message)
 	default:
 		return Settlement{}, rpc.Errorf(rpc.ReasonInternal, "the resource manager answered a %s with %v", d, st.Settled)
 	}
@@ -153,7 +153,7 @@ func (v *settler) run(ref Ref, d decision, delay time.Duration) {
 		}
 		if time.Since(start) >= s.cfg.AlertAfter {
 			s.alerts.raise(alertSettle, ref, "a decided branch cannot be settled and is being retried: fix the cause of the error",
-				"decision", d, "elapsed", time.Since(start), "error", err)
+				"decision", d.String(), "elapsed", time.Since(start), "error", err)
 			s.alerts.recordFailures(alertSettle, ref, failed, err)
 		}
 		s.metrics.retries.WithLabelValues(d.String()).Inc()
