@@ -216,9 +216,9 @@ func (p *testParticipant) start() {
 // stop cancels the calls in flight, closes the store and clears the hooks.
 func (p *testParticipant) stop() {
 	p.grpc.Stop()
-	p.hooks.Clear()
 	<-p.done
 	p.server.Close()
+	p.hooks.Clear() // only now: until Close, the server retries a held Commit by itself
 	if err := p.store.Close(); err != nil {
 		p.env.t.Errorf("close %s: %v", p.name, err)
 	}
