@@ -98,7 +98,10 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 			t.l.metrics.votes.WithLabelValues(participant, pb.Vote(vote.Vote).String()).Inc()
 			t.l.addBytes(t, len(vote.Result))
 			if vote.Reason != nil && vote.Reason.Code == twophase.ReasonConflict {
-				t.blockedBy = response.GetBlockedBy()
+				t.sameBlocker++
+				if t.blockedBy != response.GetBlockedBy() {
+					t.blockedBy, t.sameBlocker = response.GetBlockedBy(), 0
+				}
 				t.d.RetryConflicts(t.conflictsUntil())
 			}
 			return t.d.OnVote(now, i, vote)

@@ -11,6 +11,9 @@ import (
 // maxBlocked is the longest that a restarted transaction waits for the lock holder.
 const maxBlocked = 5 * time.Second
 
+// releasePause is the first pause while a decided holder releases its lock. It doubles up to 256 ms.
+const releasePause = 250 * time.Microsecond
+
 // inOrderFor is how long participants are prepared sequentially after a conflict in a database. Neither of two
 // databases can detect a deadlock that spans both, so it lasts until a lock times out. Preparing the databases in
 // a fixed order prevents such deadlocks.
@@ -56,6 +59,10 @@ func (t *transaction) restart() {
 		t.l.markInOrder(t.l.now(), t.d.Record())
 	} else if t.waitFor(t.l.transaction(t.blockedBy)) {
 		t.d.PauseAfterRestart(jitter(maxBlocked))
+	} else {
+		// The holder is decided or unknown here, so its lock is probably free by now. Back off only while the same
+		// holder stays in the way: a pause that grew with every conflict would let new transactions overtake old ones.
+		t.d.PauseAfterRestart(jitter(releasePause << min(t.sameBlocker, 10)))
 	}
 	if t.nextAttempt.IsZero() {
 		t.nextAttempt = t.l.attempts.Allocate()

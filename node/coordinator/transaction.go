@@ -40,6 +40,7 @@ type transaction struct {
 	inactive    bool          // see setInactive
 	nextAttempt fsm.Attempt   // attempt of the pending Restart, or zero
 	blockedBy   string        // id of the lock holder in the last conflict, if known
+	sameBlocker int           // earlier conflicts in a row with that holder
 	phaseStart  time.Duration // age at which the current phase started
 	timer       *time.Timer
 	wakeAt      time.Duration // when timer fires; 0 if it is not armed

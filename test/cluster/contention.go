@@ -16,19 +16,20 @@ import (
 var fullContention = flag.Bool("contention", false, "run 1,000 transactions on each row and check fairness (needs an idle machine)")
 
 // Contend submits the same branches n times from one HTTP client, then n times from ten. It returns the total.
-func Contend(t *testing.T, nodes []*local.Node, n int, branches ...*pb.Branch) int {
+// With -contention, none of the ten may wait longer than 20 times the median plus slack.
+func Contend(t *testing.T, nodes []*local.Node, n int, slack time.Duration, branches ...*pb.Branch) int {
 	t.Helper()
 	if *fullContention {
 		n = 1000
 	}
-	submitRepeatedly(t, nodes, 1, n, branches...)
-	submitRepeatedly(t, nodes, 10, n/10, branches...)
+	submitRepeatedly(t, nodes, 1, n, slack, branches...)
+	submitRepeatedly(t, nodes, 10, n/10, slack, branches...)
 	return 2 * n
 }
 
 // submitRepeatedly runs concurrent HTTP clients that each submit the same branches perClient times in sequence.
 // Every transaction must commit within 10 s.
-func submitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int, branches ...*pb.Branch) {
+func submitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int, slack time.Duration, branches ...*pb.Branch) {
 	t.Helper()
 	body, header := Body("", branches...), http.Header{"Request-Timeout": {"10s"}}
 	latencies := make([][]time.Duration, clients)
@@ -51,7 +52,7 @@ func submitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int,
 		sorted := slices.Sorted(slices.Values(slices.Concat(latencies...)))
 		median, longest := sorted[len(sorted)/2], sorted[len(sorted)-1]
 		t.Logf("%d clients, %d transactions: median %v, longest %v", clients, len(sorted), median, longest)
-		if *fullContention && clients > 1 && longest > 20*median {
+		if *fullContention && clients > 1 && longest > 20*median+slack {
 			t.Error("a transaction waited more than 20 times the median")
 		}
 	}

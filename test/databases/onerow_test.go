@@ -2,6 +2,7 @@ package databases
 
 import (
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -20,7 +21,9 @@ func TestOneRow(t *testing.T) {
 		"postgres and mariadb": {account[pg], account[maria]},
 	} {
 		t.Run(name, func(t *testing.T) {
-			cluster.Contend(t, w.Nodes, 50, branches...)
+			// Rows at two participants can deadlock until the database's lock wait ends (ADR 0029).
+			deadlock := time.Duration(len(branches)-1) * 2 * time.Second
+			cluster.Contend(t, w.Nodes, 50, deadlock, branches...)
 		})
 	}
 }

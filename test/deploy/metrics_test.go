@@ -255,7 +255,7 @@ func runScenario(t *testing.T) catalog {
 	if _, err := fx.Client.Abort(cluster.Within(t, cluster.Patience), &pb.AbortRequest{Id: idMark + "-refused"}); err != nil {
 		t.Fatal(err)
 	}
-	cluster.Contend(t, fx.Nodes, 40, branchesAt(`{"op":"add","key":"hot","delta":1}`, "seats", "payments")...) // some wait for its lock
+	cluster.Contend(t, fx.Nodes, 40, 0, branchesAt(`{"op":"add","key":"hot","delta":1}`, "seats", "payments")...) // some wait for its lock
 	fx.checkKinds(bankDSN)
 	profiles, leader := fx.participants["profiles"], fx.MustLead().Process
 	fx.Kill(profiles)

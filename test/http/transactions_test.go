@@ -121,7 +121,7 @@ func TestEquivalentJSONIsTheSameContent(t *testing.T) {
 func TestOneRow(t *testing.T) {
 	t.Parallel()
 	env := fresh(t)
-	cluster.Contend(t, env.Nodes, 200, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
+	cluster.Contend(t, env.Nodes, 200, 0, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
 }
 
 // Callers that contend for the same keys all commit, and Get, List, Watch and a retried Submit agree.

@@ -122,5 +122,5 @@ func TestOneRow(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
 	account := cluster.Branch("payments", `{"op":"add","key":"ann","delta":-10}`)
-	f.wantBooked("LH1", "ann", cluster.Contend(t, f.Nodes, 50, seats("LH1", 1), account))
+	f.wantBooked("LH1", "ann", cluster.Contend(t, f.Nodes, 50, 0, seats("LH1", 1), account))
 }
