@@ -43,7 +43,7 @@ func (f *fixture) checkOutcomes() {
 	}{
 		{"commit", 2, "ann", low, pb.Outcome_COMMIT, 0, ""},
 		{"full", 1999, "ann", low, pb.Outcome_ABORT, pb.Reason_APPLICATION, "LH1 has 1998 seats left"}, // the service refuses
-		{"poor", 1, "bob", 0, pb.Outcome_ABORT, pb.Reason_CONDITION, ""},                           // the account refuses
+		{"poor", 1, "bob", 0, pb.Outcome_ABORT, pb.Reason_CONDITION, ""},                               // the account refuses
 	} {
 		r, err := f.book(test.id, "LH1", test.seats, test.account, test.low)
 		if err != nil || r.GetOutcome() != test.outcome || r.GetReason().GetCode() != test.code || test.message != "" && r.GetReason().GetMessage() != test.message {
