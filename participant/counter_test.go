@@ -123,7 +123,7 @@ func (c *counter) Prepare(_ context.Context, w participant.Work) (vote participa
 		r := d.records[w.ID]
 		v := r.entry.OnPrepare(w.Ref, d.identity.Binding.Floor)
 		switch v.Step {
-		case participant.Refuse:
+		case participant.Reject:
 			vote = participant.Aborted(v.Code, v.Reason)
 		case participant.Execute:
 			if r.key, vote = d.execute(w); vote.Kind != pb.Vote_VOTE_PREPARED {

@@ -12,6 +12,7 @@
 // A process with its own gRPC server calls Open and passes the Server to pb.RegisterParticipantServer.
 //
 //	resource.go    the ResourceManager contract
+//	refusal.go     Refuse and Conflict: errors that reject a branch
 //	journal.go     JournalEntry: the rules for Prepare, Commit and Rollback (P5, P6)
 //	database.go    Database, the optional extension for SQL databases
 //	service.go     Serve: listeners and shutdown

@@ -21,14 +21,14 @@ import (
 func book(tx *kv.Tx, payload []byte) ([]byte, error) {
 	var b struct{ Flight, Passenger string }
 	if err := json.Unmarshal(payload, &b); err != nil {
-		return nil, kv.Abort("not a booking: %v", err)
+		return nil, participant.Refuse("not a booking: %v", err)
 	}
 	taken, err := tx.Add("taken/"+b.Flight, 1, nil, nil)
 	if err != nil {
 		return nil, err
 	}
 	if taken > 2 {
-		return nil, kv.Abort("%s is full", b.Flight)
+		return nil, participant.Refuse("%s is full", b.Flight)
 	}
 	return fmt.Appendf(nil, "seat %d", taken), nil
 }

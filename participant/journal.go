@@ -36,8 +36,8 @@ const (
 	Repeat
 	// TakeOver: an older attempt holds the same work. Store Entry, then vote PREPARED with the stored result.
 	TakeOver
-	// Refuse: store Entry if Store is set, then vote ABORTED with Code and Reason.
-	Refuse
+	// Reject: store Entry if Store is set, then vote ABORTED with Code and Reason.
+	Reject
 )
 
 // PrepareVerdict is the result of OnPrepare.
@@ -55,7 +55,7 @@ type PrepareVerdict struct {
 // Voting ABORTED is safe then: no attempt below the floor is PREPARING, so no leader counts the vote.
 func (e JournalEntry) OnPrepare(w Ref, floor rpc.Attempt) PrepareVerdict {
 	refuse := func(code pb.Reason_Code, why string) PrepareVerdict {
-		return PrepareVerdict{Step: Refuse, Entry: e, Code: code, Reason: why}
+		return PrepareVerdict{Step: Reject, Entry: e, Code: code, Reason: why}
 	}
 	switch {
 	case e.Held != nil && e.Held.Attempt == w.Attempt:

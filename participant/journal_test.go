@@ -114,7 +114,7 @@ func TestEntryFollowsModel(t *testing.T) {
 }
 
 func voteOf(v participant.PrepareVerdict) pb.Vote {
-	if v.Step == participant.Refuse {
+	if v.Step == participant.Reject {
 		return pb.Vote_VOTE_ABORTED
 	}
 	return pb.Vote_VOTE_PREPARED
@@ -177,7 +177,7 @@ func TestEntryRemembersAcrossForget(t *testing.T) {
 				t.Fatalf("%d finished references are left, want %d", got, step.left)
 			}
 			for _, r := range []participant.Ref{one, two} {
-				if v := j.entry.OnPrepare(r, j.floor); v.Step != participant.Refuse || v.Code != pb.Reason_SUPERSEDED {
+				if v := j.entry.OnPrepare(r, j.floor); v.Step != participant.Reject || v.Code != pb.Reason_SUPERSEDED {
 					t.Errorf("a late Prepare of %s: step %d, want a refusal", r.Attempt, v.Step)
 				}
 			}
@@ -200,7 +200,7 @@ func TestEntryOfAnOlderGeneration(t *testing.T) {
 				j.settle(ref(7, 'x'), true)
 			}
 			for range 2 {
-				if v := j.prepare(again); v.Step != participant.Refuse || v.Code != pb.Reason_SUPERSEDED {
+				if v := j.prepare(again); v.Step != participant.Reject || v.Code != pb.Reason_SUPERSEDED {
 					t.Fatalf("step %d, %v", v.Step, v.Code)
 				}
 			}

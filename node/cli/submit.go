@@ -75,7 +75,7 @@ FILE has the same format as a request to the HTTP API:
 			if err := checkOperations(ctx, c, req); err != nil {
 				return err
 			}
-			t, err := c.Submit(ctx, req)
+			t, err := c.SubmitProto(ctx, req)
 			if err := out.transaction(t, err); err != nil {
 				return err
 			}

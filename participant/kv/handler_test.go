@@ -65,8 +65,8 @@ func TestHandlerErrors(t *testing.T) {
 		code      pb.Reason_Code
 		transient bool
 	}{
-		{"condition", func(*Tx, []byte) ([]byte, error) { return nil, Abort("no %s", "way") }, pb.Reason_CONDITION, false},
-		{"own code", func(*Tx, []byte) ([]byte, error) { return nil, &AbortError{pb.Reason_EXHAUSTED, "full"} }, pb.Reason_EXHAUSTED, false},
+		{"condition", func(*Tx, []byte) ([]byte, error) { return nil, conditionf("no %s", "way") }, pb.Reason_CONDITION, false},
+		{"own code", func(*Tx, []byte) ([]byte, error) { return nil, participant.Abort(pb.Reason_EXHAUSTED, "full") }, pb.Reason_EXHAUSTED, false},
 		{"plain error", func(*Tx, []byte) ([]byte, error) { return nil, errors.New("broken") }, pb.Reason_FAILED, false},
 		{"transient", func(*Tx, []byte) ([]byte, error) { return nil, participant.Transient(errors.New("busy")) }, 0, true},
 		{"large result", func(*Tx, []byte) ([]byte, error) { return make([]byte, 64<<10+1), nil }, pb.Reason_CONDITION, false},

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -12,7 +13,7 @@ import (
 func Operations(tx *Tx, payload []byte) ([]byte, error) {
 	ops, err := kvop.Parse(payload)
 	if err != nil {
-		return nil, &AbortError{Code: pb.Reason_INVALID, Message: err.Error()}
+		return nil, participant.Abort(pb.Reason_INVALID, "%v", err)
 	}
 	// Lock each key up front in its strongest mode, because a later upgrade could conflict.
 	modes := make(map[string]LockMode, len(ops))
@@ -69,9 +70,9 @@ func runCheck(tx *Tx, op kvop.Op) error {
 	case err != nil:
 		return err
 	case op.Exists != nil && *op.Exists != exists:
-		return Abort("check key %s: found %s, exists should be %t", quoteKey(op.Key), describe(v), *op.Exists)
+		return conditionf("check key %s: found %s, exists should be %t", quoteKey(op.Key), describe(v), *op.Exists)
 	case op.Equals != nil && !op.Equals.Equal(v):
-		return Abort("check key %s: found %s, expected %s", quoteKey(op.Key), describe(v), describe(*op.Equals))
+		return conditionf("check key %s: found %s, expected %s", quoteKey(op.Key), describe(v), describe(*op.Equals))
 	}
 	return nil
 }
@@ -89,5 +90,5 @@ func encodeResults(results []kvop.Result) ([]byte, error) {
 		}
 		size = len(b)
 	}
-	return nil, Abort("the values read are %d bytes, a result may have %d: get fewer keys", size, fsm.MaxResultBytes)
+	return nil, conditionf("the values read are %d bytes, a result may have %d: get fewer keys", size, fsm.MaxResultBytes)
 }

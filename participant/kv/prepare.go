@@ -34,7 +34,7 @@ func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vo
 	case execute:
 		return s.execute(ctx, w)
 	}
-	// Repeat, TakeOver and Refuse need no locks, but must be rechecked in the committer (I2).
+	// Repeat, TakeOver and Reject need no locks, but must be rechecked in the committer (I2).
 	return s.savePrepared(ctx, w, nil)
 }
 
@@ -66,7 +66,7 @@ func (s *Store) execute(ctx context.Context, w participant.Work) (participant.Vo
 		err = tx.err
 	}
 	if err == nil && len(result) > fsm.MaxResultBytes {
-		err = Abort("the result is %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes)
+		err = conditionf("the result is %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes)
 	}
 	if err != nil {
 		return voteForError(err)

@@ -3,7 +3,6 @@ package kv
 import (
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -34,21 +33,13 @@ var errTxEnded = errors.New("kv: Tx used after its Handler returned")
 // Changes made through tx become visible only when the transaction commits. The result, at most 64 KiB, is
 // returned to the client. A Handler must have no effects outside tx, because they cannot be rolled back.
 //
-// An error discards all changes. An error from Abort or from tx votes ABORTED with its reason, a
+// An error discards all changes. A participant.Refusal or an error from tx votes ABORTED with its reason, a
 // participant.Transient error is retried, and any other error votes ABORTED(FAILED).
 type Handler func(tx *Tx, payload []byte) (result []byte, err error)
 
-// AbortError is the error of a Handler that votes ABORTED.
-type AbortError struct {
-	Code    pb.Reason_Code
-	Message string
-}
-
-func (e *AbortError) Error() string { return e.Code.String() + ": " + e.Message }
-
-// Abort returns an error that votes ABORTED(CONDITION). The message is truncated to 512 bytes.
-func Abort(format string, args ...any) error {
-	return &AbortError{Code: pb.Reason_CONDITION, Message: fmt.Sprintf(format, args...)}
+// conditionf returns a refusal with the reason CONDITION.
+func conditionf(format string, args ...any) error {
+	return participant.Abort(pb.Reason_CONDITION, format, args...)
 }
 
 // Tx is a branch's view of the store: committed values plus its own changes. It is valid until the Handler
@@ -90,7 +81,7 @@ func (tx *Tx) lock(modes map[string]LockMode) error {
 	}
 	for _, key := range slices.Sorted(maps.Keys(modes)) {
 		if err := kvop.CheckKey("key", key); err != nil {
-			return tx.fail(&AbortError{pb.Reason_INVALID, err.Error()})
+			return tx.fail(participant.Abort(pb.Reason_INVALID, "%v", err))
 		}
 		c := tx.cells[key]
 		if c == nil {
@@ -98,7 +89,7 @@ func (tx *Tx) lock(modes map[string]LockMode) error {
 			tx.cells[key] = c
 		}
 		if len(tx.cells) > MaxBranchKeys {
-			return tx.fail(&AbortError{pb.Reason_INVALID, fmt.Sprintf("the branch touches more than %d keys", MaxBranchKeys)})
+			return tx.fail(participant.Abort(pb.Reason_INVALID, "the branch touches more than %d keys", MaxBranchKeys))
 		}
 		if err := tx.store.locks.acquire(tx.ctx, tx.owner, key, modes[key]); err != nil {
 			return tx.fail(err)
@@ -152,7 +143,7 @@ func (tx *Tx) Put(key string, v kvop.Value) error {
 		return err
 	}
 	if err := kvop.CheckValue("the value of key "+quoteKey(key), v, MaxStoredBytes); err != nil {
-		return tx.fail(Abort("%v", err))
+		return tx.fail(conditionf("%v", err))
 	}
 	return tx.set(c, key, v)
 }
@@ -173,11 +164,11 @@ func (tx *Tx) Append(key string, elements ...kvop.Value) error {
 		return err
 	}
 	if t := c.value.Type(); t != 0 && t != kvop.List {
-		return tx.fail(Abort("append to key %s: found %s, which is not a list", quoteKey(key), describe(c.value)))
+		return tx.fail(conditionf("append to key %s: found %s, which is not a list", quoteKey(key), describe(c.value)))
 	}
 	v := c.value.With(elements...)
 	if err := kvop.CheckValue("the list at key "+quoteKey(key), v, MaxStoredBytes); err != nil {
-		return tx.fail(Abort("%v", err))
+		return tx.fail(conditionf("%v", err))
 	}
 	return tx.set(c, key, v)
 }
@@ -191,17 +182,17 @@ func (tx *Tx) Add(key string, delta int64, min, max *int64) (int64, error) {
 	}
 	n, ok := c.value.Number()
 	if !ok && c.value.Type() != 0 {
-		return 0, tx.fail(Abort("add to key %s: found %s, which is not an integer", quoteKey(key), describe(c.value)))
+		return 0, tx.fail(conditionf("add to key %s: found %s, which is not an integer", quoteKey(key), describe(c.value)))
 	}
 	if delta > 0 && n > math.MaxInt64-delta || delta < 0 && n < math.MinInt64-delta {
-		return 0, tx.fail(Abort("add to key %s: found %d, adding %d overflows 64 bits", quoteKey(key), n, delta))
+		return 0, tx.fail(conditionf("add to key %s: found %d, adding %d overflows 64 bits", quoteKey(key), n, delta))
 	}
 	sum := n + delta
 	if min != nil && sum < *min {
-		return 0, tx.fail(Abort("add to key %s: found %d, adding %d gives less than the minimum %d", quoteKey(key), n, delta, *min))
+		return 0, tx.fail(conditionf("add to key %s: found %d, adding %d gives less than the minimum %d", quoteKey(key), n, delta, *min))
 	}
 	if max != nil && sum > *max {
-		return 0, tx.fail(Abort("add to key %s: found %d, adding %d gives more than the maximum %d", quoteKey(key), n, delta, *max))
+		return 0, tx.fail(conditionf("add to key %s: found %d, adding %d gives more than the maximum %d", quoteKey(key), n, delta, *max))
 	}
 	return sum, tx.set(c, key, kvop.Number(sum))
 }
@@ -212,7 +203,7 @@ func (tx *Tx) set(c *cell, key string, v kvop.Value) error {
 	}
 	tx.bytes += len(key) + v.Size()
 	if tx.bytes > MaxBranchBytes {
-		return tx.fail(Abort("the branch writes more than %d bytes", MaxBranchBytes))
+		return tx.fail(conditionf("the branch writes more than %d bytes", MaxBranchBytes))
 	}
 	c.value, c.known, c.dirty = v, true, true
 	return nil
@@ -243,7 +234,7 @@ func (tx *Tx) redo() []effect {
 // voteForError converts a Handler's error to an ABORTED vote. It passes on transient errors and store failures.
 func voteForError(err error) (participant.Vote, error) {
 	var (
-		abort    *AbortError
+		abort    *participant.Refusal
 		conflict *conflictError
 		timeout  *lockTimeoutError
 	)

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/statements"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -13,17 +14,17 @@ import (
 // checkStatement rejects a statement that cannot be part of a branch.
 func (m *Manager) checkStatement(query string) error {
 	if err := statements.Check("the statement", query); err != nil {
-		return Abort(pb.Reason_UNSUPPORTED, err.Error())
+		return participant.Abort(pb.Reason_UNSUPPORTED, "%v", err)
 	}
 	if mentions(query, userLocks) != "" {
-		return Abort(pb.Reason_UNSUPPORTED, "user-level locks outlive the branch: lock rows with SELECT … FOR UPDATE")
+		return participant.Abort(pb.Reason_UNSUPPORTED, "user-level locks outlive the branch: lock rows with SELECT … FOR UPDATE")
 	}
 	m.unsafeTables.mu.Lock()
 	unsafe := m.unsafeTables.names
 	m.unsafeTables.mu.Unlock()
 	if table := mentions(query, unsafe); table != "" {
-		return Abort(pb.Reason_UNSUPPORTED, table+", which is not transactional, so writes to it cannot be rolled back; "+
-			"ALTER TABLE … ENGINE=InnoDB")
+		return participant.Abort(pb.Reason_UNSUPPORTED, "%s, which is not transactional, so writes to it cannot be rolled back; "+
+			"ALTER TABLE … ENGINE=InnoDB", table)
 	}
 	return nil
 }

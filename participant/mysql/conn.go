@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -79,7 +80,7 @@ func (c *conn) endWork() error {
 	defer c.mu.Unlock()
 	c.check = nil
 	if c.failed == nil && c.openRows > 0 {
-		return Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows")
+		return participant.Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows")
 	}
 	return c.failed
 }

@@ -101,25 +101,15 @@ func errorNumber(err error) uint16 {
 	return 0
 }
 
-// Abort returns an error with which a Work votes ABORTED with the given reason.
-func Abort(code pb.Reason_Code, message string) error { return &abortError{code, message} }
-
-type abortError struct {
-	code    pb.Reason_Code
-	message string
-}
-
-func (e *abortError) Error() string { return e.message }
-
 // voteFor returns the ABORTED vote for a failed, unprepared branch, or an error if the branch should be retried.
 func voteFor(ctx context.Context, err error) (participant.Vote, error) {
-	abort, aborted := errors.AsType[*abortError](err)
+	abort, aborted := errors.AsType[*participant.Refusal](err)
 	e, known := errors.AsType[*mysql.MySQLError](err)
 	switch {
 	case errors.Is(err, errAgain), participant.IsTransient(err):
 		return participant.Vote{}, err
 	case aborted:
-		return participant.Aborted(abort.code, abort.message), nil
+		return participant.Aborted(abort.Code, abort.Message), nil
 	case known && classOf(e) != unavailable:
 		c := classOf(e)
 		return participant.Aborted(c.code, fmt.Sprintf("%v: %s", err, c.advice)), nil

@@ -24,7 +24,7 @@ func charge(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, er
 		Amount  int
 	}
 	if err := json.Unmarshal(w.Payload, &c); err != nil {
-		return nil, mysql.Abort(pb.Reason_INVALID, err.Error())
+		return nil, participant.Refuse("%v", err)
 	}
 	var balance int
 	err := conn.QueryRowContext(ctx, "SELECT balance FROM accounts WHERE name = ? FOR UPDATE", c.Account).Scan(&balance)
@@ -32,7 +32,7 @@ func charge(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, er
 		return nil, err
 	}
 	if balance < c.Amount {
-		return nil, mysql.Abort(pb.Reason_CONDITION, fmt.Sprintf("%s has only %d", c.Account, balance))
+		return nil, participant.Refuse("%s has only %d", c.Account, balance)
 	}
 	if _, err := conn.ExecContext(ctx, "UPDATE accounts SET balance = balance - ? WHERE name = ?", c.Amount, c.Account); err != nil {
 		return nil, err

@@ -92,7 +92,7 @@ func count(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, err
 		return nil, err
 	}
 	if refused {
-		return nil, Abort(pb.Reason_CONDITION, key+" is refused")
+		return nil, participant.Abort(pb.Reason_CONDITION, "%s is refused", key)
 	}
 	var n int64
 	if err := conn.QueryRowContext(ctx, "SELECT n FROM counts WHERE k = ?", key).Scan(&n); err != nil {

@@ -26,7 +26,7 @@ const (
 )
 
 // Work executes one branch on conn and returns its result. A returned error or any failed statement, even an
-// ignored one, aborts the branch. Use Abort to choose the reason.
+// ignored one, aborts the branch. Use participant.Refuse or participant.Conflict to choose the reason.
 type Work func(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte, err error)
 
 // Options configures a Manager. Name and DSN are required.

@@ -176,18 +176,18 @@ func (m *Manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	s.raw.startWork(m.checkStatement)
 	result, err := m.options.Work(ctx, s.conn, w)
 	failed := s.raw.endWork()
-	if _, aborted := errors.AsType[*abortError](err); !aborted && errorNumber(err) == 0 {
+	if _, aborted := errors.AsType[*participant.Refusal](err); !aborted && errorNumber(err) == 0 {
 		err = errors.Join(err, failed)
 	}
 	if conflict := stop(); conflict != nil && err != nil {
 		return nil, conflict
 	}
-	_, aborted := errors.AsType[*abortError](err)
+	_, aborted := errors.AsType[*participant.Refusal](err)
 	switch {
 	case err == nil && len(result) > fsm.MaxResultBytes:
-		return nil, Abort(pb.Reason_INVALID, fmt.Sprintf("the result has %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes))
+		return nil, participant.Abort(pb.Reason_INVALID, "the result has %d bytes, at most %d are allowed", len(result), fsm.MaxResultBytes)
 	case err != nil && !aborted && errorNumber(err) == 0 && !isTransient(err) && ctx.Err() == nil:
-		return nil, Abort(pb.Reason_FAILED, err.Error())
+		return nil, participant.Abort(pb.Reason_FAILED, "%v", err)
 	}
 	return result, err
 }
@@ -217,7 +217,7 @@ func (m *Manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	}
 	e = seen.merged.Entry
 	if v := e.OnPrepare(w.Ref, seen.floor); v.Step != participant.Execute {
-		return e, Abort(v.Code, v.Reason)
+		return e, participant.Abort(v.Code, "%s", v.Reason)
 	}
 	return e, nil
 }

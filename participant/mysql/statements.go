@@ -27,23 +27,23 @@ func Statements(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte
 			return nil, payloadError(fmt.Errorf("statements[%d]: %w", i, err))
 		}
 		if s.Rows != nil && n != *s.Rows {
-			return nil, Abort(pb.Reason_CONDITION, fmt.Sprintf("statements[%d].rows: %d expected, %d found", i, *s.Rows, n))
+			return nil, participant.Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *s.Rows, n)
 		}
 	}
 	result, err := results.Encode()
 	return result, payloadError(err)
 }
 
-// payloadError converts an error about the payload to an Abort error, and returns other errors unchanged.
+// payloadError converts an error about the payload to a refusal, and returns other errors unchanged.
 func payloadError(err error) error {
 	if err == nil || errorNumber(err) != 0 {
 		return err
 	}
 	if _, ok := errors.AsType[*statements.UnsupportedError](err); ok {
-		return Abort(pb.Reason_UNSUPPORTED, err.Error())
+		return participant.Abort(pb.Reason_UNSUPPORTED, "%v", err)
 	}
 	if _, ok := errors.AsType[*fsm.FieldError](err); ok || strings.Contains(err.Error(), "sql: expected ") { // wrong argument count
-		return Abort(pb.Reason_INVALID, err.Error())
+		return participant.Abort(pb.Reason_INVALID, "%v", err)
 	}
 	return err
 }

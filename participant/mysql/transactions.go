@@ -196,7 +196,7 @@ func (m *Manager) endLockWait(ctx context.Context, session uint64, limit time.Du
 			if _, err := m.control.ExecContext(within, fmt.Sprintf("KILL QUERY %d", session)); err != nil {
 				return nil
 			}
-			return Abort(pb.Reason_CONFLICT, fmt.Sprintf("a lock wait exceeded %s, a quarter of the budget; %s", limit.Round(time.Millisecond), retry))
+			return participant.Abort(pb.Reason_CONFLICT, "a lock wait exceeded %s, a quarter of the budget; %s", limit.Round(time.Millisecond), retry)
 		}
 		waited = waitsForLock[session]
 	}

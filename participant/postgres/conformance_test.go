@@ -256,7 +256,7 @@ func (b *fixture) funcHarness() conformance.Harness {
 			}
 			_, err := tx.Exec(ctx, "INSERT INTO counts (key, n) VALUES ($1, 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1", strings.TrimPrefix(key, "!"))
 			if err == nil && key[0] == '!' {
-				err = Abort(1, "refused")
+				err = participant.Abort(1, "refused")
 			}
 			return nil, err
 		}})

@@ -25,7 +25,7 @@
 //	identity.go    incarnation, binding and server instance
 //	journal.go     Held, Finished and Forget
 //	open.go        Open and its checks
-//	options.go     Options, Abort and the DSN
+//	options.go     Options and the DSN
 //	pipeline.go    pipelined execution
 //	prepare.go     Prepare, stepwise execution and the vote (start here)
 //	prepared.go    the xids of prepared branches

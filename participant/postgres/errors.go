@@ -133,7 +133,7 @@ func (s *Store) voteOnWork(ctx context.Context, err error) (participant.Vote, er
 
 // voteOn returns the ABORTED vote for a failed, unprepared branch. Transient and unknown errors are returned.
 func (s *Store) voteOn(ctx context.Context, err error) (participant.Vote, error) {
-	if abort, ok := errors.AsType[*AbortError](err); ok {
+	if abort, ok := errors.AsType[*participant.Refusal](err); ok {
 		return participant.Aborted(abort.Code, abort.Message), nil
 	}
 	if e, ok := errors.AsType[*statements.UnsupportedError](err); ok {

@@ -10,21 +10,20 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/postgres"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // book reserves the first free seat of a flight. Concordat prepares and ends the transaction.
 func book(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 	var b struct{ Flight, Passenger string }
 	if err := json.Unmarshal(w.Payload, &b); err != nil {
-		return nil, postgres.Abort(pb.Reason_INVALID, "not a booking: %v", err)
+		return nil, participant.Refuse("not a booking: %v", err)
 	}
 	var seat string
 	err := tx.QueryRow(ctx, `UPDATE seat SET passenger = $2 WHERE (flight, name) =
 		(SELECT flight, name FROM seat WHERE flight = $1 AND passenger IS NULL ORDER BY name LIMIT 1 FOR UPDATE SKIP LOCKED)
 		RETURNING name`, b.Flight, b.Passenger).Scan(&seat)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return nil, postgres.Abort(pb.Reason_CONDITION, "%s is full", b.Flight)
+		return nil, participant.Refuse("%s is full", b.Flight)
 	}
 	return []byte(seat), err
 }

@@ -14,11 +14,10 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/sqlbranch"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Work executes one branch in tx and returns its result. It must not end tx. An error rolls the branch back and
-// votes ABORTED, with the code given to Abort, the code for the SQLSTATE, or FAILED. A participant.Transient
+// votes ABORTED, with the code of a participant.Refusal, the code for the SQLSTATE, or FAILED. A participant.Transient
 // error causes a retry instead.
 //
 // tx is READ COMMITTED. A lock wait is limited to one second or a quarter of the budget, whichever is less.
@@ -64,19 +63,6 @@ func (o Options) withDefaults() (_ Options, err error) {
 		o.around = func(write func() error) error { return write() }
 	}
 	return o, nil
-}
-
-// AbortError is the error of a Work that votes ABORTED.
-type AbortError struct {
-	Code    pb.Reason_Code
-	Message string
-}
-
-func (e *AbortError) Error() string { return e.Code.String() + ": " + e.Message }
-
-// Abort returns an error with which a Work votes ABORTED, typically with code CONDITION or APPLICATION.
-func Abort(code pb.Reason_Code, format string, args ...any) error {
-	return &AbortError{Code: code, Message: fmt.Sprintf(format, args...)}
 }
 
 // These errors never quote the DSN: any part of it may be a part of the password.

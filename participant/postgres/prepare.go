@@ -78,7 +78,7 @@ func (s *Store) prepareHeld(ctx context.Context, w participant.Work) (vote parti
 			return nil
 		case participant.TakeOver:
 			err = s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).TakeOver(w.Attempt))
-		case participant.Refuse:
+		case participant.Reject:
 			vote = participant.Aborted(v.Code, v.Reason)
 			if v.Store {
 				err = s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).Refuse(w.Ref))
@@ -232,21 +232,21 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.
 }
 
 var (
-	errEnded   = Abort(pb.Reason_FAILED, "the branch ended the transaction, which only the coordinator may do")
-	errJournal = Abort(pb.Reason_UNSUPPORTED, "the branch wrote to the journal (the tables in the schema concordat)")
-	errUndone  = Abort(pb.Reason_FAILED, "the database rolled the branch back instead of preparing it")
+	errEnded   = participant.Abort(pb.Reason_FAILED, "the branch ended the transaction, which only the coordinator may do")
+	errJournal = participant.Abort(pb.Reason_UNSUPPORTED, "the branch wrote to the journal (the tables in the schema concordat)")
+	errUndone  = participant.Abort(pb.Reason_FAILED, "the database rolled the branch back instead of preparing it")
 )
 
 // check returns an error if the work left the transaction failed or ended, or if its result is too large.
 func (x *execution) check(result []byte) error {
 	switch x.conn.Conn().PgConn().TxStatus() {
 	case 'E':
-		return Abort(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
+		return participant.Abort(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
 	case 'I':
 		return errEnded
 	}
 	if len(result) > fsm.MaxResultBytes {
-		return Abort(pb.Reason_INVALID, "result: at most %d bytes, got %d", fsm.MaxResultBytes, len(result))
+		return participant.Abort(pb.Reason_INVALID, "result: at most %d bytes, got %d", fsm.MaxResultBytes, len(result))
 	}
 	return nil
 }
@@ -329,7 +329,7 @@ func (x *execution) prepareError(i int, err error) error {
 // voteOnPrepare votes after PREPARE TRANSACTION was sent.
 func (x *execution) voteOnPrepare(ctx context.Context, result []byte, err error) (participant.Vote, error) {
 	e, isPgError := errors.AsType[*pgconn.PgError](err)
-	_, refused := errors.AsType[*AbortError](err)
+	_, refused := errors.AsType[*participant.Refusal](err)
 	switch {
 	case err == nil:
 		x.s.prepared.add(x.w.Ref, x.xid)
@@ -364,7 +364,7 @@ func (x *execution) recoverVote(ctx context.Context, result []byte, cause error)
 	}
 	if isCode(cause, "42710") {
 		// GIDs are unique per server, not per database.
-		cause = Abort(pb.Reason_FAILED, "%v: another database of this server has a prepared branch of the same participant, "+
+		cause = participant.Abort(pb.Reason_FAILED, "%v: another database of this server has a prepared branch of the same participant, "+
 			"cluster, attempt and id; if one database is a copy of the other, rename one participant", cause)
 	}
 	return x.s.voteOn(ctx, cause)

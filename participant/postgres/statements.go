@@ -71,7 +71,7 @@ func readResult(reader *pgconn.ResultReader, i int, st statements.Statement, res
 	case err != nil:
 		return err
 	case st.Rows != nil && tag.RowsAffected() != *st.Rows:
-		return Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *st.Rows, tag.RowsAffected())
+		return participant.Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *st.Rows, tag.RowsAffected())
 	}
 	return nil
 }
@@ -118,7 +118,7 @@ func value(oid uint32, text []byte) (statements.Value, error) {
 		return statements.Bool(string(text) == "t"), nil
 	case pgtype.ByteaOID:
 		if len(text) < 2 || string(text[:2]) != `\x` {
-			return nil, Abort(pb.Reason_FAILED, "bytea_output must be hex")
+			return nil, participant.Abort(pb.Reason_FAILED, "bytea_output must be hex")
 		}
 		b, err := hex.DecodeString(string(text[2:]))
 		return statements.Bytes(b), err

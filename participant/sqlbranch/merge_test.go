@@ -85,7 +85,7 @@ func (d *database) prepare(t *rapid.T, ref participant.Ref, floor rpc.Attempt, r
 		err = d.write(func() { d.branch, d.prepared = &ref, after })
 	case participant.TakeOver:
 		err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).TakeOver(ref.Attempt).Encode() })
-	case participant.Refuse:
+	case participant.Reject:
 		if v.Store {
 			err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).Refuse(ref).Encode() })
 		}
@@ -148,7 +148,7 @@ func (w *oracle) prepare(ref participant.Ref) (pb.Vote, pb.Reason_Code) {
 		w.e = v.Entry.Hold(participant.Work{Ref: ref}, nil)
 	case participant.TakeOver:
 		w.e = v.Entry
-	case participant.Refuse:
+	case participant.Reject:
 		if v.Store {
 			w.e = v.Entry
 		}

@@ -50,7 +50,7 @@ func TestConcurrentCallsWhileANodeDies(t *testing.T) {
 	for i := range 64 {
 		wg.Go(func() {
 			for range 5 {
-				if _, err := c.Submit(ctx, booking()); err != nil {
+				if _, err := c.SubmitProto(ctx, booking()); err != nil {
 					t.Error(err)
 				}
 				if i == 7 {

@@ -43,7 +43,7 @@ func TestAnswerOfAnUnlistedNode(t *testing.T) {
 func TestMinorityDoesNotIdentifyCluster(t *testing.T) {
 	foreign := startForeign(t)
 	c := clientOf(t, deadAddress(t), deadAddress(t), foreign.addr)
-	_, err := c.Submit(within(t, time.Second), booking())
+	_, err := c.SubmitProto(within(t, time.Second), booking())
 	if rpc.ReasonOf(err) != rpc.ReasonUnreachable || len(foreign.requests()) != 0 {
 		t.Errorf("got %v after %v", err, foreign.requests())
 	}
@@ -52,7 +52,7 @@ func TestMinorityDoesNotIdentifyCluster(t *testing.T) {
 func TestNodesOfTwoClusters(t *testing.T) {
 	ours, foreign := startNode(t), startForeign(t)
 	for _, nodes := range [][]*fakeNode{{ours, foreign}, {foreign, ours}} {
-		_, err := newTestClient(t, nodes...).Submit(within(t, 10*time.Second), booking())
+		_, err := newTestClient(t, nodes...).SubmitProto(within(t, 10*time.Second), booking())
 		if rpc.ReasonOf(err) != rpc.ReasonWrongCluster || !rpc.FromError(err).Definite() || len(ours.requests())+len(foreign.requests()) != 0 {
 			t.Errorf("got %v after %v, %v", err, ours.requests(), foreign.requests())
 		}

@@ -30,7 +30,7 @@ func NewID() (string, error) {
 	return hex.EncodeToString(id[:]), nil
 }
 
-// Submit runs a whole transaction and returns one of three things:
+// SubmitProto is Submit with the messages of the gRPC API, for tools that need every field. It returns one of three things:
 //
 //   - a response with outcome COMMIT or ABORT, and a nil error. With wait COMPLETED, a
 //     response that arrives at the deadline may still have Pending participants.
@@ -42,7 +42,7 @@ func NewID() (string, error) {
 // If req has no id or since, Submit generates them and sends the same values on every try (P10). It does not
 // modify req. The deadline of ctx (by default rpc.DefaultDeadline) limits only the caller's wait. The transaction
 // continues without the caller, and req.Timeout limits its prepare phase.
-func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...SubmitOption) (*pb.TransactionResponse, error) {
+func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ...SubmitOption) (*pb.TransactionResponse, error) {
 	ctx, cancel := withDefaultDeadline(ctx)
 	defer cancel()
 	s := &submission{client: c, overloadRetry: true, ownSince: req.Since == nil, req: &pb.SubmitRequest{

@@ -19,7 +19,7 @@ func booking() *pb.SubmitRequest {
 
 func mustSubmit(t *testing.T, c *Client) {
 	t.Helper()
-	resp, err := c.Submit(within(t, 30*time.Second), booking())
+	resp, err := c.SubmitProto(within(t, 30*time.Second), booking())
 	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
 		t.Fatalf("got %v, %v", resp, err)
 	}
@@ -51,7 +51,7 @@ func TestSubmitReturnsCommitAndAbort(t *testing.T) {
 		n := startNode(t)
 		n.script(respond(outcome))
 		req := booking()
-		resp, err := newTestClient(t, n).Submit(within(t, 10*time.Second), req)
+		resp, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), req)
 		if err != nil || resp.GetOutcome() != outcome {
 			t.Fatalf("got %v, %v", resp, err)
 		}
@@ -165,7 +165,7 @@ func TestSubmitReconnectsAfterRestart(t *testing.T) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	})
-	resp, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking())
+	resp, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking())
 	<-restarted
 	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
 		t.Fatalf("got %v, %v", resp, err)
@@ -210,7 +210,7 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 			t.Parallel() // most of them last as long as their deadline
 			n := startNode(t)
 			n.script(tc.script)
-			_, err := newTestClient(t, n).Submit(within(t, 2*time.Second), booking(), WithOverloadRetry(false))
+			_, err := newTestClient(t, n).SubmitProto(within(t, 2*time.Second), booking(), WithOverloadRetry(false))
 			u, ok := errors.AsType[*rpc.UnknownOutcome](err)
 			if !ok {
 				t.Fatalf("got %v, want an unknown outcome", err)
@@ -232,7 +232,7 @@ func TestSubmitIsDefiniteWhenNothingWasSent(t *testing.T) {
 	req := booking()
 	for _, since := range []*uint64{nil, proto.Uint64(7)} {
 		req.Since = since
-		_, err := c.Submit(within(t, time.Second), req)
+		_, err := c.SubmitProto(within(t, time.Second), req)
 		e, ok := errors.AsType[*rpc.Error](err)
 		if !ok || !e.Definite() || e.Reason != rpc.ReasonUnreachable {
 			t.Fatalf("got %v", err)
@@ -250,7 +250,7 @@ func TestSubmitDefiniteRefusals(t *testing.T) {
 	} {
 		n := startNode(t)
 		n.script(reject(rpc.Errorf(reason, "no")))
-		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking())
+		_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking())
 		if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Reason != reason || len(n.requests()) != 1 {
 			t.Errorf("%s: got %v after %d tries", reason, err, len(n.requests()))
 		}
@@ -265,7 +265,7 @@ func TestSubmitRefusesBadRequestsBeforeSending(t *testing.T) {
 	huge := booking()
 	huge.Branches[0].Payload = make([]byte, rpc.MaxRequestBytes)
 	for _, req := range []*pb.SubmitRequest{long, huge} {
-		_, err := c.Submit(within(t, 10*time.Second), req)
+		_, err := c.SubmitProto(within(t, 10*time.Second), req)
 		if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Field == "" || e.Limit == "" {
 			t.Errorf("got %v", err)
 		}
@@ -299,7 +299,7 @@ func TestSubmitExpired(t *testing.T) {
 	t.Run("a fresh since is not retried", func(t *testing.T) {
 		n := startNode(t)
 		n.script(expireBelow(4000))
-		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking())
+		_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking())
 		if rpc.ReasonOf(err) != rpc.ReasonExpired || len(n.requests()) != 1 {
 			t.Errorf("got %v after %d tries", err, len(n.requests()))
 		}
@@ -310,7 +310,7 @@ func TestSubmitExpired(t *testing.T) {
 		n.script(expireBelow(4000))
 		req := booking()
 		req.Since = proto.Uint64(0)
-		_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), req)
+		_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), req)
 		if rpc.ReasonOf(err) != rpc.ReasonExpired || len(n.requests()) != 1 || n.requests()[0].Since == nil {
 			t.Errorf("got %v after %v", err, n.requests())
 		}
@@ -327,7 +327,7 @@ func TestSubmitOverloaded(t *testing.T) {
 	n := startNode(t)
 	n.script(busyOnce)
 	start := time.Now()
-	if _, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking()); err != nil {
+	if _, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking()); err != nil {
 		t.Fatal(err)
 	}
 	if took := time.Since(start); took < 150*time.Millisecond {
@@ -335,7 +335,7 @@ func TestSubmitOverloaded(t *testing.T) {
 	}
 	n = startNode(t)
 	n.script(busyOnce)
-	_, err := newTestClient(t, n).Submit(within(t, 10*time.Second), booking(), WithOverloadRetry(false))
+	_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking(), WithOverloadRetry(false))
 	if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Reason != rpc.ReasonOverloaded || e.RetryAfter != 150*time.Millisecond {
 		t.Errorf("got %v", err)
 	}
@@ -356,7 +356,7 @@ func TestSubmitEndsWithItsContext(t *testing.T) {
 		<-entered
 		cancel()
 	}()
-	_, err := newTestClient(t, n).Submit(ctx, booking())
+	_, err := newTestClient(t, n).SubmitProto(ctx, booking())
 	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); !ok || !errors.Is(u, context.Canceled) {
 		t.Errorf("got %v", err)
 	}

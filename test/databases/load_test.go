@@ -146,7 +146,7 @@ func submit(c *client.Client, req *pb.SubmitRequest) (*pb.TransactionResponse, e
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 5*req.GetTimeout().AsDuration())
 	defer cancel()
-	return c.Submit(ctx, req)
+	return c.SubmitProto(ctx, req)
 }
 
 func (l *load) record(mark string, postings []posting, r *pb.TransactionResponse, err error) {

@@ -139,7 +139,7 @@ func expectCommit(t *testing.T, node string, participants ...string) {
 		list, err := c.ListParticipants(cluster.Within(t, time.Second))
 		return err == nil && len(list) == len(participants)
 	})
-	resp, err := c.Submit(cluster.Within(t, cluster.Patience), req)
+	resp, err := c.SubmitProto(cluster.Within(t, cluster.Patience), req)
 	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
 		t.Errorf("Submit = %v, %v; want COMMIT", resp, err)
 	}

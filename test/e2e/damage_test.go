@@ -47,7 +47,7 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := c.For(t)
-			r, err := c.Client.Submit(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
+			r, err := c.Client.SubmitProto(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
 				Wait:     pb.Wait_COMPLETED,
 				Branches: []*pb.Branch{cluster.Branch("seats", `{"op":"put","key":"k","value":"`+marker+`"}`)},
 			})

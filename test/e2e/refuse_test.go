@@ -45,7 +45,7 @@ func TestOlderCopyOfADataDirectory(t *testing.T) {
 	n1, n2, n3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 	add := func() {
 		t.Helper()
-		r, err := c.Client.Submit(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
+		r, err := c.Client.SubmitProto(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
 			Branches: []*pb.Branch{cluster.Branch("seats", `{"op":"add","key":"k","delta":1}`)}, Wait: pb.Wait_COMPLETED,
 		})
 		if err != nil || r.GetOutcome() != pb.Outcome_COMMIT {

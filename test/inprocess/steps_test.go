@@ -63,7 +63,7 @@ type submitResult struct {
 }
 
 func (env *testEnv) submitAsync(r *pb.SubmitRequest) <-chan submitResult {
-	return env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return env.client.Submit(ctx, r) })
+	return env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return env.client.SubmitProto(ctx, r) })
 }
 
 func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, error)) <-chan submitResult {

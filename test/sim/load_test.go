@@ -80,7 +80,7 @@ func (l *load) prepare(ctx context.Context) error {
 		}
 		req.Branches = append(req.Branches, cluster.Branch(host, strings.Join(ops, ",")))
 	}
-	r, err := l.sim.client.Submit(ctx, req)
+	r, err := l.sim.client.SubmitProto(ctx, req)
 	if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
 		err = fmt.Errorf("creating the accounts aborted: %v", r.GetReason())
 	}
@@ -169,7 +169,7 @@ func (l *load) runTxn(c *client.Client, random *rand.Rand) {
 			}
 		})
 	}
-	r, err := c.Submit(ctx, req)
+	r, err := c.SubmitProto(ctx, req)
 	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok { // resolve it by id (P10)
 		t.id, t.since = unknown.ID, unknown.Since
 		ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)

@@ -87,7 +87,7 @@ func (m *manager) Prepare(_ context.Context, w participant.Work) (participant.Vo
 	case v.Store:
 		m.store(w.ID, v.Entry)
 	}
-	if v.Step == participant.Refuse {
+	if v.Step == participant.Reject {
 		return participant.Aborted(v.Code, v.Reason), nil
 	}
 	return participant.Prepared(nil), nil

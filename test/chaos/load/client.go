@@ -67,7 +67,7 @@ func (c *Client) submit(ctx context.Context, call Call) Response {
 	if rand.IntN(4) == 0 {
 		req.Wait = pb.Wait_COMPLETED
 	}
-	resp, err := c.rpc.Submit(ctx, req)
+	resp, err := c.rpc.SubmitProto(ctx, req)
 	return newResponse(call, resp, err)
 }
 

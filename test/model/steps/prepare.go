@@ -129,7 +129,7 @@ func (p *simParticipant) hold(j *job) {
 				prepared()
 				p.poll()
 			}
-		case participant.Refuse:
+		case participant.Reject:
 			p.sim.counts["late prepares refused"]++
 			if v.Store {
 				p.sim.counts["other content"]++

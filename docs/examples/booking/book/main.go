@@ -30,7 +30,7 @@ func branch(participant string, payload map[string]any) *pb.Branch {
 // book submits the transaction. It waits until every service has applied the decision or ctx expires, so that
 // later reads see the booking.
 func book(ctx context.Context, c *client.Client, id, flight, seat, passenger string, price int64) (*pb.TransactionResponse, error) {
-	return c.Submit(ctx, &pb.SubmitRequest{Id: &id, Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{
+	return c.SubmitProto(ctx, &pb.SubmitRequest{Id: &id, Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{
 		branch("seats", map[string]any{"booking": id, "flight": flight, "seat": seat, "passenger": passenger}),
 		branch("payments", map[string]any{"booking": id, "payer": passenger, "amount": price}),
 		branch("profiles", map[string]any{"booking": id, "flight": flight, "passenger": passenger}),

@@ -18,7 +18,6 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/mysql"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // airline is the account that all payments go to.
@@ -35,18 +34,18 @@ type payment struct {
 func pay(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte, err error) {
 	var p payment
 	if err := json.Unmarshal(w.Payload, &p); err != nil || p.Booking == "" || p.Payer == "" || p.Amount <= 0 {
-		return nil, mysql.Abort(pb.Reason_INVALID, fmt.Sprintf("invalid payment: %s", w.Payload))
+		return nil, participant.Refuse("invalid payment: %s", w.Payload)
 	}
 	var balance int64
 	err = conn.QueryRowContext(ctx, "SELECT balance FROM account WHERE name = ? FOR UPDATE", p.Payer).Scan(&balance)
 	switch {
 	case errors.Is(err, sql.ErrNoRows):
-		return nil, mysql.Abort(pb.Reason_APPLICATION, p.Payer+" has no account")
+		return nil, participant.Refuse("%s has no account", p.Payer)
 	case err != nil:
 		return nil, err // votes ABORTED with the database's error message
 	case balance < p.Amount:
 		// The client receives this message unchanged.
-		return nil, mysql.Abort(pb.Reason_APPLICATION, fmt.Sprintf("%s has %d but needs %d", p.Payer, balance, p.Amount))
+		return nil, participant.Refuse("%s has %d but needs %d", p.Payer, balance, p.Amount)
 	}
 	for _, step := range []struct {
 		statement string

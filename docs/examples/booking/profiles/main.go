@@ -18,7 +18,6 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc/kvop"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // trip is this service's payload.
@@ -29,7 +28,7 @@ type trip struct{ Booking, Flight, Passenger string }
 func recordTrip(tx *kv.Tx, payload []byte) (result []byte, err error) {
 	var t trip
 	if err := json.Unmarshal(payload, &t); err != nil || t.Booking == "" || t.Flight == "" || t.Passenger == "" {
-		return nil, &kv.AbortError{Code: pb.Reason_INVALID, Message: fmt.Sprintf("invalid trip: %s", payload)}
+		return nil, participant.Refuse("invalid trip: %s", payload)
 	}
 	if err := tx.Append(t.Passenger+"/bookings", kvop.Text(t.Booking)); err != nil {
 		return nil, err

@@ -17,7 +17,6 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/postgres"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // booking is this service's payload. Each service defines its own format.
@@ -31,7 +30,7 @@ type booking struct {
 func reserveSeat(ctx context.Context, tx pgx.Tx, w participant.Work) (result []byte, err error) {
 	var b booking
 	if err := json.Unmarshal(w.Payload, &b); err != nil || b.Booking == "" || b.Flight == "" || b.Passenger == "" {
-		return nil, postgres.Abort(pb.Reason_INVALID, "invalid booking: %s", w.Payload)
+		return nil, participant.Refuse("invalid booking: %s", w.Payload)
 	}
 	// Skip seats that are locked by undecided bookings instead of waiting for them.
 	var seat string
@@ -58,13 +57,13 @@ func noSeatError(ctx context.Context, tx pgx.Tx, b booking) error {
 	case err != nil:
 		return err
 	case free > 0:
-		return postgres.Abort(pb.Reason_CONFLICT, "the last free seats of %s are being booked", b.Flight)
+		return participant.Conflict("the last free seats of %s are being booked", b.Flight)
 	case seats == 0:
-		return postgres.Abort(pb.Reason_APPLICATION, "there is no such flight or seat: %s %s", b.Flight, b.Seat)
+		return participant.Refuse("there is no such flight or seat: %s %s", b.Flight, b.Seat)
 	case b.Seat != "":
-		return postgres.Abort(pb.Reason_APPLICATION, "seat %s on %s is taken", b.Seat, b.Flight)
+		return participant.Refuse("seat %s on %s is taken", b.Seat, b.Flight)
 	}
-	return postgres.Abort(pb.Reason_APPLICATION, "flight %s is full", b.Flight)
+	return participant.Refuse("flight %s is full", b.Flight)
 }
 
 func main() {
