@@ -26,6 +26,9 @@ const (
 	Participant_Commit_FullMethodName         = "/concordat.v1.Participant/Commit"
 	Participant_Rollback_FullMethodName       = "/concordat.v1.Participant/Rollback"
 	Participant_Describe_FullMethodName       = "/concordat.v1.Participant/Describe"
+	Participant_Release_FullMethodName        = "/concordat.v1.Participant/Release"
+	Participant_ListOpen_FullMethodName       = "/concordat.v1.Participant/ListOpen"
+	Participant_Join_FullMethodName           = "/concordat.v1.Participant/Join"
 	Participant_Census_FullMethodName         = "/concordat.v1.Participant/Census"
 	Participant_Diagnose_FullMethodName       = "/concordat.v1.Participant/Diagnose"
 	Participant_AcceptInstance_FullMethodName = "/concordat.v1.Participant/AcceptInstance"
@@ -43,6 +46,14 @@ type ParticipantClient interface {
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 	// Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
 	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (*DescribeResponse, error)
+	// The next three methods are optional and serve interactive transactions (docs/interactive-protocol.md).
+	//
+	// Release rolls back an open branch. It never changes a branch that was asked to prepare (H6).
+	Release(ctx context.Context, in *ReleaseBranchRequest, opts ...grpc.CallOption) (*ReleaseBranchResponse, error)
+	// ListOpen lists the open branches that this endpoint owns. It changes nothing.
+	ListOpen(ctx context.Context, in *ListOpenRequest, opts ...grpc.CallOption) (*ListOpenResponse, error)
+	// Join lets another endpoint of the same participant run one operation in an open branch of this one (H4).
+	Join(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[JoinRequest, JoinResponse], error)
 	// The remaining methods are optional and apply to participants that keep their data in a shared database. Other
 	// participants return UNIMPLEMENTED.
 	//
@@ -103,6 +114,39 @@ func (c *participantClient) Describe(ctx context.Context, in *DescribeRequest, o
 	return out, nil
 }
 
+func (c *participantClient) Release(ctx context.Context, in *ReleaseBranchRequest, opts ...grpc.CallOption) (*ReleaseBranchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReleaseBranchResponse)
+	err := c.cc.Invoke(ctx, Participant_Release_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *participantClient) ListOpen(ctx context.Context, in *ListOpenRequest, opts ...grpc.CallOption) (*ListOpenResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListOpenResponse)
+	err := c.cc.Invoke(ctx, Participant_ListOpen_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *participantClient) Join(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[JoinRequest, JoinResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Participant_ServiceDesc.Streams[0], Participant_Join_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[JoinRequest, JoinResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Participant_JoinClient = grpc.BidiStreamingClient[JoinRequest, JoinResponse]
+
 func (c *participantClient) Census(ctx context.Context, in *CensusRequest, opts ...grpc.CallOption) (*CensusResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CensusResponse)
@@ -145,6 +189,14 @@ type ParticipantServer interface {
 	Rollback(context.Context, *RollbackRequest) (*SettleResponse, error)
 	// Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
 	Describe(context.Context, *DescribeRequest) (*DescribeResponse, error)
+	// The next three methods are optional and serve interactive transactions (docs/interactive-protocol.md).
+	//
+	// Release rolls back an open branch. It never changes a branch that was asked to prepare (H6).
+	Release(context.Context, *ReleaseBranchRequest) (*ReleaseBranchResponse, error)
+	// ListOpen lists the open branches that this endpoint owns. It changes nothing.
+	ListOpen(context.Context, *ListOpenRequest) (*ListOpenResponse, error)
+	// Join lets another endpoint of the same participant run one operation in an open branch of this one (H4).
+	Join(grpc.BidiStreamingServer[JoinRequest, JoinResponse]) error
 	// The remaining methods are optional and apply to participants that keep their data in a shared database. Other
 	// participants return UNIMPLEMENTED.
 	//
@@ -176,6 +228,15 @@ func (UnimplementedParticipantServer) Rollback(context.Context, *RollbackRequest
 }
 func (UnimplementedParticipantServer) Describe(context.Context, *DescribeRequest) (*DescribeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Describe not implemented")
+}
+func (UnimplementedParticipantServer) Release(context.Context, *ReleaseBranchRequest) (*ReleaseBranchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
+}
+func (UnimplementedParticipantServer) ListOpen(context.Context, *ListOpenRequest) (*ListOpenResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListOpen not implemented")
+}
+func (UnimplementedParticipantServer) Join(grpc.BidiStreamingServer[JoinRequest, JoinResponse]) error {
+	return status.Error(codes.Unimplemented, "method Join not implemented")
 }
 func (UnimplementedParticipantServer) Census(context.Context, *CensusRequest) (*CensusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Census not implemented")
@@ -279,6 +340,49 @@ func _Participant_Describe_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Participant_Release_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReleaseBranchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).Release(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_Release_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).Release(ctx, req.(*ReleaseBranchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Participant_ListOpen_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListOpenRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).ListOpen(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_ListOpen_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).ListOpen(ctx, req.(*ListOpenRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Participant_Join_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(ParticipantServer).Join(&grpc.GenericServerStream[JoinRequest, JoinResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Participant_JoinServer = grpc.BidiStreamingServer[JoinRequest, JoinResponse]
+
 func _Participant_Census_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CensusRequest)
 	if err := dec(in); err != nil {
@@ -357,6 +461,14 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Participant_Describe_Handler,
 		},
 		{
+			MethodName: "Release",
+			Handler:    _Participant_Release_Handler,
+		},
+		{
+			MethodName: "ListOpen",
+			Handler:    _Participant_ListOpen_Handler,
+		},
+		{
 			MethodName: "Census",
 			Handler:    _Participant_Census_Handler,
 		},
@@ -369,6 +481,13 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Participant_AcceptInstance_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Join",
+			Handler:       _Participant_Join_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
+	},
 	Metadata: "concordat/v1/participant.proto",
 }
