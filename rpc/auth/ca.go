@@ -1,0 +1,153 @@
+package auth
+
+import (
+	"cmp"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"fmt"
+	"net"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/fsm"
+)
+
+const (
+	// DefaultValidity is how long a certificate is valid unless its Request says otherwise.
+	DefaultValidity = 365 * 24 * time.Hour
+	caValidity      = 10 * DefaultValidity
+	// backdate makes a new certificate valid on machines whose clocks are behind.
+	backdate = time.Hour
+)
+
+// CA is the certificate authority of one trust domain.
+type CA struct {
+	signer  tls.Certificate
+	trusted []*x509.Certificate // includes the signer's; two during a rotation, the older one first
+}
+
+// NewCA returns a CA for a new trust domain. It exists only in memory; a Directory stores one.
+func NewCA() (*CA, error) { return newCA(randomName()) }
+
+func newCA(domain string) (*CA, error) {
+	signer, err := sign(&x509.Certificate{
+		// OpenSSL finds an issuer by its subject, so the CAs of a rotation need different ones.
+		Subject: pkix.Name{CommonName: "Concordat CA " + randomName()},
+		URIs:    []*url.URL{{Scheme: uriScheme, Host: domain}},
+		IsCA:    true, MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign,
+	}, caValidity, nil)
+	return &CA{signer: signer, trusted: []*x509.Certificate{signer.Leaf}}, err
+}
+
+func randomName() string { return strings.ToLower(rand.Text()[:12]) }
+
+func (ca *CA) domain() string { return ca.signer.Leaf.URIs[0].Host }
+
+// Request describes a certificate to issue.
+type Request struct {
+	Identity
+	// Hosts are the DNS names and IP addresses of a node or participant, for clients that verify host names, such
+	// as curl. The certificate also gets the name ROLE.concordat.internal.
+	Hosts []string
+	// Validity is the time until the certificate expires. 0 means DefaultValidity.
+	Validity time.Duration
+}
+
+// requestOf returns the request that renews a certificate.
+func requestOf(p Peer) Request {
+	cert := p.Certificate
+	hosts := slices.Clone(cert.DNSNames)
+	for _, ip := range cert.IPAddresses {
+		hosts = append(hosts, ip.String())
+	}
+	return Request{Identity: p.Identity, Hosts: hosts, Validity: cert.NotAfter.Sub(cert.NotBefore) - backdate}
+}
+
+var hostName = regexp.MustCompile(`^(\*\.)?[\w-]+(\.[\w-]+)*$`)
+
+// Issue returns credentials with a new key. An invalid request causes a *fsm.FieldError.
+func (ca *CA) Issue(r Request) (*Credentials, error) {
+	if err := r.Validate(); err != nil {
+		return nil, err
+	}
+	template := &x509.Certificate{
+		Subject:  pkix.Name{OrganizationalUnit: []string{string(r.Role)}, Organization: []string{r.Name}},
+		URIs:     []*url.URL{r.uri(ca.domain())},
+		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+	}
+	hosts := slices.Clone(r.Hosts)
+	if r.Role == Node || r.Role == Participant {
+		template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+		hosts = append(hosts, string(r.Role)+".concordat.internal")
+	} else if len(hosts) > 0 {
+		return nil, &fsm.FieldError{Field: "hosts", Limit: "only for a node or a participant", Got: r.String()}
+	}
+	slices.Sort(hosts)
+	for _, host := range slices.Compact(hosts) {
+		switch ip := net.ParseIP(host); {
+		case ip != nil:
+			template.IPAddresses = append(template.IPAddresses, ip)
+		case hostName.MatchString(host):
+			template.DNSNames = append(template.DNSNames, host)
+		default:
+			return nil, &fsm.FieldError{Field: "hosts", Limit: "DNS names or IP addresses without a port", Got: fmt.Sprintf("%q", host)}
+		}
+	}
+	pair, err := sign(template, cmp.Or(r.Validity, DefaultValidity), &ca.signer)
+	if err != nil {
+		return nil, err
+	}
+	return newCredentials(encode(pair, ca.trusted), "")
+}
+
+// sign creates a key and its certificate. If issuer is nil, the certificate is self-signed. The key is ECDSA P-256
+// because browsers and some gRPC libraries do not accept Ed25519.
+func sign(template *x509.Certificate, validity time.Duration, issuer *tls.Certificate) (tls.Certificate, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return tls.Certificate{}, fmt.Errorf("generate a key: %w", err)
+	}
+	now := time.Now()
+	template.NotBefore, template.NotAfter, template.BasicConstraintsValid = now.Add(-backdate), now.Add(validity), true
+	if issuer == nil {
+		issuer = &tls.Certificate{Leaf: template, PrivateKey: key}
+	}
+	der, err := x509.CreateCertificate(rand.Reader, template, issuer.Leaf, key.Public(), issuer.PrivateKey)
+	if err != nil {
+		return tls.Certificate{}, fmt.Errorf("sign a certificate: %w", err)
+	}
+	leaf, err := x509.ParseCertificate(der)
+	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, err
+}
+
+// encode returns the PEM blocks of a certificate, the trusted CAs and the certificate's key. The key is last, so
+// that a partly written file is invalid.
+func encode(pair tls.Certificate, trusted []*x509.Certificate) []byte {
+	key, _ := x509.MarshalPKCS8PrivateKey(pair.PrivateKey) // supports every key that sign and decode return
+	return slices.Concat(encodeCertificates(pair.Leaf), encodeCertificates(trusted...), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}))
+}
+
+func encodeCertificates(certs ...*x509.Certificate) (data []byte) {
+	for _, cert := range certs {
+		data = append(data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
+	}
+	return data
+}
+
+// decode is the inverse of encode.
+func decode(data []byte) (pair tls.Certificate, trusted []*x509.Certificate, err error) {
+	if pair, err = tls.X509KeyPair(data, data); err != nil {
+		return pair, nil, fmt.Errorf("expected a certificate, its CA and its key in PEM format: %w", err)
+	}
+	trusted, err = x509.ParseCertificates(slices.Concat(pair.Certificate[1:]...))
+	pair.Certificate = pair.Certificate[:1]
+	return pair, trusted, err
+}

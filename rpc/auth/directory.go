@@ -1,0 +1,280 @@
+package auth
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/gofrs/flock"
+)
+
+// Directory is the path of a directory that holds a CA and the credentials that it has issued:
+//
+//	ca-key.pem       the CA with its private key
+//	ca-key-next.pem  the next CA, during a rotation
+//	ca.pem           the trusted CA certificates, for clients that have a token
+//	ROLE-NAME.pem    the credentials of one identity
+//	curlrc           a curl configuration with the credentials of Admin
+//
+// Its methods take a file lock and replace files atomically, so several processes can use it at once.
+type Directory string
+
+// Admin is the operator that every Directory has. A client uses it if it is given a directory instead of a file.
+var Admin = Operator.Named("admin")
+
+const (
+	caKeyFile     = "ca-key.pem"
+	nextCAKeyFile = "ca-key-next.pem"
+)
+
+func (d Directory) path(name string) string { return filepath.Join(string(d), name) }
+
+// File returns the path of an identity's credentials.
+func (d Directory) File(id Identity) string { return d.path(string(id.Role) + "-" + id.Name + ".pem") }
+
+// CAFile returns the path of the trusted CA certificates.
+func (d Directory) CAFile() string { return d.path("ca.pem") }
+
+// CurlFile returns the path of the configuration for curl -K.
+func (d Directory) CurlFile() string { return d.path("curlrc") }
+
+// HasCA reports whether the directory holds a CA.
+func (d Directory) HasCA() bool {
+	_, err := os.Stat(d.path(caKeyFile))
+	return err == nil
+}
+
+// Create creates the directory with mode 0700, a CA and the credentials of Admin, unless the CA exists.
+func (d Directory) Create() error {
+	if err := os.MkdirAll(string(d), 0o700); err != nil {
+		return err
+	}
+	return d.locked(func() error {
+		if !d.HasCA() {
+			if err := d.createCA(); err != nil {
+				return err
+			}
+		}
+		if _, err := os.Stat(d.CurlFile()); err == nil {
+			return nil
+		}
+		return d.createAdmin()
+	})
+}
+
+func (d Directory) createCA() error {
+	if issued, err := d.List(); err != nil || len(issued) > 0 {
+		return errors.Join(err, fmt.Errorf("%s holds credentials but not their CA; issue the missing file where the CA is, with 'concordat cert issue'", d))
+	}
+	if err := os.Chmod(string(d), 0o700); err != nil {
+		return err
+	}
+	ca, err := NewCA()
+	if err != nil {
+		return err
+	}
+	return d.saveCA(caKeyFile, ca)
+}
+
+// createAdmin writes the files that clients use. The curl configuration is last and marks the directory complete.
+func (d Directory) createAdmin() error {
+	ca, err := d.loadCA(caKeyFile)
+	if err != nil {
+		return err
+	}
+	if _, err := d.issue(ca, Request{Identity: Admin}); err != nil {
+		return err
+	}
+	if err := writeFile(d.CAFile(), encodeCertificates(ca.trusted...)); err != nil {
+		return err
+	}
+	abs, err := filepath.Abs(string(d))
+	if err != nil {
+		return err
+	}
+	cert := strings.ReplaceAll(Directory(abs).File(Admin), ":", `\:`) // for curl, a colon starts a password
+	return writeFile(d.CurlFile(), fmt.Appendf(nil, "cacert = %q\ncert = %q\nproto-default = https\n", Directory(abs).CAFile(), cert))
+}
+
+// Issue writes credentials with a new key to File(r.Identity), replacing any previous ones.
+func (d Directory) Issue(r Request) (c *Credentials, err error) {
+	err = d.withCA(func(ca *CA) error {
+		c, err = d.issue(ca, r)
+		return err
+	})
+	return c, err
+}
+
+// Renew is like Issue, with the hosts and the validity of the identity's previous certificate.
+func (d Directory) Renew(id Identity) (*Credentials, error) {
+	old, err := Load(d.File(id))
+	if err != nil {
+		return nil, err
+	}
+	return d.Issue(requestOf(old.Self()))
+}
+
+func (d Directory) issue(ca *CA, r Request) (*Credentials, error) {
+	c, err := ca.Issue(r)
+	if err != nil {
+		return nil, err
+	}
+	c.path = d.File(r.Identity)
+	return c, writeFile(c.path, c.PEM())
+}
+
+// List returns the credentials in the directory, ordered by role and name.
+func (d Directory) List() (list []*Credentials, err error) {
+	entries, err := os.ReadDir(string(d))
+	for _, entry := range entries {
+		name, isPEM := strings.CutSuffix(entry.Name(), ".pem")
+		if id, err := ParseIdentity(strings.Replace(name, "-", "/", 1)); err == nil && isPEM {
+			c, err := Load(d.File(id))
+			if err != nil {
+				return nil, err
+			}
+			list = append(list, c)
+		}
+	}
+	return list, err
+}
+
+// A CA is rotated in three steps. Each rewrites all credentials, and every process must have loaded its file before
+// the next step. Files of two successive steps accept each other. An interrupted step can be repeated.
+
+// AddCA is the first step of a rotation: it creates the next CA and makes all credentials trust it too.
+func (d Directory) AddCA() error {
+	return d.rotate(func(ca *CA) error {
+		if !ca.signer.Leaf.Equal(ca.trusted[0]) {
+			return errors.New("the previous rotation is not finished; run 'concordat cert rotate-ca remove' first")
+		}
+		if len(ca.trusted) > 1 {
+			return nil
+		}
+		next, err := newCA(ca.domain())
+		if err != nil {
+			return err
+		}
+		ca.trusted = append(ca.trusted, next.signer.Leaf)
+		return d.saveCA(nextCAKeyFile, next)
+	})
+}
+
+// SwitchCA is the second step of a rotation: the next CA issues all credentials again.
+func (d Directory) SwitchCA() error {
+	return d.rotate(func(ca *CA) error {
+		if len(ca.trusted) == 1 {
+			return errors.New("there is no new CA; run 'concordat cert rotate-ca add' first")
+		}
+		if ca.signer.Leaf.Equal(ca.trusted[1]) {
+			return nil
+		}
+		next, err := d.loadCA(nextCAKeyFile)
+		if err == nil {
+			ca.signer = next.signer
+		}
+		return err
+	})
+}
+
+// RemoveCA is the last step of a rotation: all credentials stop trusting the previous CA.
+func (d Directory) RemoveCA() error {
+	return d.rotate(func(ca *CA) error {
+		if ca.trusted = ca.trusted[len(ca.trusted)-1:]; !ca.signer.Leaf.Equal(ca.trusted[0]) {
+			return errors.New("the old CA is still in use; run 'concordat cert rotate-ca switch' first")
+		}
+		return os.RemoveAll(d.path(nextCAKeyFile))
+	})
+}
+
+// rotate changes the CA and rewrites all credentials to match it.
+func (d Directory) rotate(change func(*CA) error) error {
+	return d.withCA(func(ca *CA) error {
+		list, err := d.List()
+		if err != nil {
+			return err
+		}
+		if err := change(ca); err != nil {
+			return err
+		}
+		if err := d.saveCA(caKeyFile, ca); err != nil {
+			return err
+		}
+		for _, c := range list {
+			if b := c.current.Load(); b.Certificate.CheckSignatureFrom(ca.signer.Leaf) == nil {
+				err = writeFile(c.path, encode(b.pair, ca.trusted))
+			} else {
+				_, err = d.issue(ca, requestOf(b.Peer))
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return writeFile(d.CAFile(), encodeCertificates(ca.trusted...))
+	})
+}
+
+// withCA calls use with the directory's CA, under the lock.
+func (d Directory) withCA(use func(*CA) error) error {
+	if _, err := os.Stat(d.path(caKeyFile)); errors.Is(err, fs.ErrPermission) {
+		return err
+	} else if err != nil {
+		return fmt.Errorf("%s is not a directory with a CA; set --credentials to the directory that 'concordat init' created", d)
+	}
+	return d.locked(func() error {
+		ca, err := d.loadCA(caKeyFile)
+		if err != nil {
+			return err
+		}
+		return use(ca)
+	})
+}
+
+func (d Directory) locked(run func() error) error {
+	lock := flock.New(d.path(".lock"))
+	if err := lock.Lock(); err != nil {
+		return fmt.Errorf("lock %s: %w", d, err)
+	}
+	return errors.Join(run(), lock.Unlock())
+}
+
+func (d Directory) loadCA(name string) (*CA, error) {
+	data, err := os.ReadFile(d.path(name))
+	if err != nil {
+		return nil, err
+	}
+	signer, trusted, err := decode(data)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", d.path(name), err)
+	}
+	if !signer.Leaf.IsCA || len(signer.Leaf.URIs) != 1 || len(trusted) == 0 {
+		return nil, fmt.Errorf("%s is not a CA that Concordat created", d.path(name))
+	}
+	return &CA{signer: signer, trusted: trusted}, nil
+}
+
+func (d Directory) saveCA(name string, ca *CA) error {
+	return writeFile(d.path(name), encode(ca.signer, ca.trusted))
+}
+
+// writeFile replaces a file atomically and durably. The file gets mode 0600.
+func writeFile(path string, data []byte) error {
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	f, err := os.CreateTemp(dir.Name(), ".new-")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(f.Name())
+	_, err = f.Write(data)
+	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	return errors.Join(os.Rename(f.Name(), path), dir.Sync())
+}

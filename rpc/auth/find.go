@@ -1,0 +1,134 @@
+package auth
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+)
+
+// Variable is the environment variable that names a credentials file or a Directory.
+const Variable = "CONCORDAT_CREDENTIALS"
+
+// InsecureWarning is what a server logs when it starts without credentials.
+const InsecureWarning = "--insecure: TLS and access control are off; any process that can reach a port can read and change all data"
+
+// Locate returns path or, if that is empty, the value of Variable, or else the directory concordat in the user's
+// configuration directory.
+func Locate(path string) (string, error) {
+	if path = cmp.Or(path, os.Getenv(Variable)); path != "" {
+		return path, nil
+	}
+	config, err := os.UserConfigDir()
+	if err != nil {
+		return "", fmt.Errorf("no credentials: %w; set --credentials or %s", err, Variable)
+	}
+	return filepath.Join(config, "concordat"), nil
+}
+
+// Find returns the credentials of a client: the file at Locate(path) or, if that is a directory, the file of Admin.
+// The error wraps fs.ErrNotExist if there is no such file.
+func Find(path string) (*Credentials, error) {
+	path, err := Locate(path)
+	if err != nil {
+		return nil, err
+	}
+	if isDirectory(path) {
+		path = Directory(path).File(Admin)
+	}
+	c, err := Load(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("%w; set --credentials or %s to a file from 'concordat cert issue', or start a server as this user", err, Variable)
+	} else if err != nil {
+		return nil, err
+	}
+	return c, c.current.Load().checkExpiry()
+}
+
+// FindServer returns the credentials of a node or participant from Locate(path). A file must name id. In a
+// Directory, FindServer creates the CA if there is none. It issues the certificate if it is missing, expires soon, or
+// lacks the host of one of the server's own addresses (host:port).
+//
+// The default directory serves a cluster on one machine. It is used only if the addresses of all nodes are loopback
+// addresses, since each machine would otherwise create a CA of its own.
+func FindServer(path string, id Identity, own, nodes []string) (*Credentials, error) {
+	if err := id.Validate(); err != nil {
+		return nil, err
+	}
+	automatic := cmp.Or(path, os.Getenv(Variable)) == ""
+	if i := slices.IndexFunc(nodes, isRemote); automatic && i >= 0 {
+		return nil, fmt.Errorf("--credentials: required because %s may be another machine; create the file of %s with "+
+			"'concordat init' or 'concordat cert issue', or turn TLS off with --insecure", nodes[i], id)
+	}
+	path, err := Locate(path)
+	if err != nil {
+		return nil, err
+	}
+	if d := Directory(path); automatic || isDirectory(path) {
+		if err := d.ensure(Request{Identity: id, Hosts: hostsOf(own)}); err != nil {
+			return nil, fmt.Errorf("credentials: %w", err)
+		}
+		path = d.File(id)
+	}
+	c, err := Load(path)
+	if err != nil {
+		return nil, err
+	}
+	if got := c.Self().Identity; got != id {
+		return nil, fmt.Errorf("credentials %s: the file names %s, but this process is %s; create its file with 'concordat cert issue %s %s'",
+			path, got, id, id.Role, id.Name)
+	}
+	return c, c.current.Load().checkExpiry()
+}
+
+// ensure issues a certificate unless the existing one satisfies r or the directory has no CA to replace it.
+func (d Directory) ensure(r Request) error {
+	if old, err := Load(d.File(r.Identity)); err == nil {
+		lacks := func(host string) bool { return old.Self().Certificate.VerifyHostname(host) != nil }
+		if !d.HasCA() || !old.ExpiresSoon() && !slices.ContainsFunc(r.Hosts, lacks) {
+			return nil
+		}
+	}
+	if err := d.Create(); err != nil {
+		return err
+	}
+	return d.withCA(func(ca *CA) error {
+		if old, err := Load(d.File(r.Identity)); err == nil {
+			r.Hosts = append(r.Hosts, requestOf(old.Self()).Hosts...)
+		}
+		_, err := d.issue(ca, r)
+		return err
+	})
+}
+
+// hostsOf returns the hosts under which clients reach the given addresses.
+func hostsOf(addresses []string) (hosts []string) {
+	for _, address := range addresses {
+		host, _, err := net.SplitHostPort(address)
+		switch ip := net.ParseIP(host); {
+		case err != nil:
+		case host == "", ip.IsUnspecified(), slices.Contains(LoopbackHosts, host):
+			hosts = append(hosts, LoopbackHosts...)
+		case ip != nil, hostName.MatchString(host):
+			hosts = append(hosts, host)
+		}
+	}
+	return hosts
+}
+
+// LoopbackHosts are the names under which a machine reaches itself.
+var LoopbackHosts = []string{"localhost", "127.0.0.1", "::1"}
+
+func isRemote(address string) bool {
+	host, _, err := net.SplitHostPort(address)
+	return err == nil && host != "localhost" && !net.ParseIP(host).IsLoopback()
+}
+
+func isDirectory(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.IsDir()
+}

@@ -1,0 +1,203 @@
+package auth
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+// raftProtocol is the ALPN name of connections between Raft peers.
+const raftProtocol = "concordat-raft"
+
+// verify checks that p's certificate is valid now and that a trusted CA of this trust domain has signed it.
+func (b *bundle) verify(p Peer, usage x509.ExtKeyUsage) error {
+	if p.Domain() != b.Domain() {
+		return fmt.Errorf("%s belongs to another cluster than these credentials: its trust domain is %s, not %s", p.Identity, p.Domain(), b.Domain())
+	}
+	if _, err := p.Certificate.Verify(x509.VerifyOptions{Roots: b.roots, KeyUsages: []x509.ExtKeyUsage{usage}}); err != nil {
+		return fmt.Errorf("the certificate of %s: %w", p.Identity, err)
+	}
+	return nil
+}
+
+// conn is the connection below TLS. It is in Credentials.conns from the peer's certificate until Close.
+type conn struct {
+	net.Conn
+	owner    *Credentials
+	dialed   bool
+	own      *bundle // at the handshake
+	peer     Peer
+	verified atomic.Pointer[bundle] // the latest with which peer was verified
+	closed   atomic.Bool
+}
+
+func (c *conn) Close() error {
+	if c.closed.Swap(true) {
+		return nil // CloseInvalid and the connection's user may both close it
+	}
+	c.owner.conns.Delete(c)
+	return c.Conn.Close()
+}
+
+// NetConn returns the underlying connection, like tls.Conn.NetConn.
+func (c *conn) NetConn() net.Conn { return c.Conn }
+
+// checkPeer returns an error unless the peer's certificate is trusted, unexpired and not revoked.
+func (c *conn) checkPeer() error {
+	if b := c.owner.current.Load(); b != c.verified.Load() || time.Now().After(c.peer.Certificate.NotAfter) {
+		usage := x509.ExtKeyUsageClientAuth
+		if c.dialed {
+			usage = x509.ExtKeyUsageServerAuth
+		}
+		if err := b.verify(c.peer, usage); err != nil {
+			return err
+		}
+		c.verified.Store(b)
+	}
+	if revoked := c.owner.revoked.Load(); revoked != nil {
+		return (*revoked)(c.peer)
+	}
+	return nil
+}
+
+// CloseInvalid closes the connections whose peer's certificate has expired, is revoked or is no longer trusted. It
+// also closes those that this process dialed with a previous certificate, so that servers see the current one.
+func (c *Credentials) CloseInvalid() {
+	for key := range c.conns.Range {
+		conn := key.(*conn)
+		if conn.checkPeer() != nil || conn.dialed && !conn.own.Certificate.Equal(c.Self().Certificate) {
+			_ = conn.Close()
+		}
+	}
+}
+
+// configure returns the connection and the configuration for one TLS handshake. The peer must have the role and the
+// name of want, unless they are empty.
+func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protocol string) (net.Conn, *tls.Config) {
+	conn := &conn{Conn: raw, owner: c, dialed: dialed, own: c.current.Load()}
+	return conn, &tls.Config{
+		MinVersion: tls.VersionTLS13, NextProtos: []string{protocol}, Certificates: []tls.Certificate{conn.own.pair},
+		SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
+		// VerifyConnection replaces the standard verification, which checks host names instead of URIs.
+		InsecureSkipVerify: true, ClientAuth: tls.RequireAnyClientCert,
+		VerifyConnection: func(state tls.ConnectionState) error {
+			if !dialed && len(state.PeerCertificates) == 0 {
+				return nil // ClientAuth has allowed it
+			}
+			return conn.authenticate(state.PeerCertificates[0], want)
+		},
+	}
+}
+
+func (c *conn) authenticate(cert *x509.Certificate, want Identity) (err error) {
+	if c.peer, err = parsePeer(cert); err != nil {
+		return err
+	}
+	if err := c.checkPeer(); err != nil {
+		return err
+	}
+	switch {
+	case want.Name != "" && c.peer.Identity != want:
+		return fmt.Errorf("the certificate names %s, not %s", c.peer.Identity, want)
+	case want.Role != "" && c.peer.Role != want.Role:
+		return fmt.Errorf("the certificate names %s, not a %s", c.peer.Identity, want.Role)
+	}
+	c.owner.conns.Store(c, nil)
+	if c.closed.Load() { // during the handshake
+		c.owner.conns.Delete(c)
+	}
+	return nil
+}
+
+// SecureRaft performs the TLS handshake of a connection between nodes and returns the id of the other node. The
+// caller sets the deadline of raw. On error, raw is closed.
+func (c *Credentials) SecureRaft(raw net.Conn, dialed bool) (_ net.Conn, node string, err error) {
+	side := tls.Server
+	if dialed {
+		side = tls.Client
+	}
+	secured := raftConn{side(c.configure(raw, dialed, Identity{Role: Node}, raftProtocol))}
+	if err := secured.Handshake(); err != nil {
+		_ = secured.Close()
+		return nil, "", err
+	}
+	return secured, secured.NetConn().(*conn).peer.Name, nil
+}
+
+// raftConn closes without TLS's close_notify, which can block for seconds in a partition. Raft's encoding detects a
+// truncated message by itself.
+type raftConn struct{ *tls.Conn }
+
+func (c raftConn) Close() error { return c.NetConn().Close() }
+
+// HTTPListener returns a TLS listener for an HTTP/1.1 server, or l if c is nil. A client certificate is optional,
+// but must be valid if it is sent.
+func (c *Credentials) HTTPListener(l net.Listener) net.Listener {
+	if c == nil {
+		return l
+	}
+	return httpListener{l, c}
+}
+
+type httpListener struct {
+	net.Listener
+	owner *Credentials
+}
+
+func (l httpListener) Accept() (net.Conn, error) {
+	raw, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	conn, config := l.owner.configure(raw, false, Identity{}, "http/1.1")
+	// ClientCAs keeps browsers from offering unrelated certificates.
+	config.ClientAuth, config.ClientCAs = tls.RequestClientCert, l.owner.current.Load().roots
+	return tls.Server(conn, config), nil
+}
+
+// TLSConfig returns a configuration for other client libraries, such as net/http. It verifies host names, and does
+// not change when the credentials are reloaded.
+func (c *Credentials) TLSConfig() *tls.Config {
+	b := c.current.Load()
+	return &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: b.roots, Certificates: []tls.Certificate{b.pair}}
+}
+
+// GRPC returns transport credentials for a gRPC client or server, without TLS if c is nil. The other end must have
+// a certificate with the role and the name of peer; an empty role or name matches any.
+func (c *Credentials) GRPC(peer Identity) credentials.TransportCredentials {
+	if c == nil {
+		return insecure.NewCredentials()
+	}
+	return grpcCredentials{credentials.NewTLS(nil), c, peer}
+}
+
+type grpcCredentials struct {
+	credentials.TransportCredentials // for Info
+	owner                            *Credentials
+	peer                             Identity
+}
+
+func (g grpcCredentials) Clone() credentials.TransportCredentials { return g }
+
+func (g grpcCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if err := g.owner.current.Load().checkExpiry(); err != nil {
+		return nil, nil, err // the server would only say "bad certificate"
+	}
+	conn, config := g.owner.configure(raw, true, g.peer, "h2")
+	return credentials.NewTLS(config).ClientHandshake(ctx, authority, conn)
+}
+
+func (g grpcCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if raw.LocalAddr().Network() == inMemoryNetwork {
+		return insecure.NewCredentials().ServerHandshake(raw)
+	}
+	conn, config := g.owner.configure(raw, false, g.peer, "h2")
+	return credentials.NewTLS(config).ServerHandshake(conn)
+}

@@ -1,0 +1,123 @@
+package auth
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	"github.com/concordat-tx/concordat/fsm"
+)
+
+// Role is the kind of an identity. It determines which methods the identity may call.
+type Role string
+
+// The roles.
+const (
+	Node        Role = "node"
+	Participant Role = "participant"
+	Client      Role = "client"
+	Viewer      Role = "viewer"
+	Operator    Role = "operator"
+)
+
+// Roles lists all roles.
+var Roles = []Role{Node, Participant, Client, Viewer, Operator}
+
+// Named returns the identity with this role and the given name.
+func (r Role) Named(name string) Identity { return Identity{Role: r, Name: name} }
+
+// Identity names a process or a person. A certificate holds it as the URI concordat://DOMAIN/ROLE/NAME. DOMAIN is
+// the trust domain, a random name that all certificates of a cluster share.
+type Identity struct {
+	Role Role
+	Name string
+}
+
+// ParseIdentity parses ROLE/NAME.
+func ParseIdentity(text string) (Identity, error) {
+	role, name, _ := strings.Cut(text, "/")
+	id := Role(role).Named(name)
+	return id, id.Validate()
+}
+
+// String returns ROLE/NAME.
+func (id Identity) String() string { return string(id.Role) + "/" + id.Name }
+
+// Validate returns a *fsm.FieldError unless the role is known and the name has 1 to 64 bytes of [A-Za-z0-9._-], or
+// of [a-z0-9-] for a participant.
+func (id Identity) Validate() error {
+	switch {
+	case !slices.Contains(Roles, id.Role):
+		return &fsm.FieldError{Field: "role", Limit: "node, participant, client, viewer or operator", Got: fmt.Sprintf("%q", id.Role)}
+	case id.Role == Participant:
+		return fsm.CheckParticipant("name", id.Name)
+	}
+	return fsm.CheckNodeID("name", id.Name)
+}
+
+const uriScheme = "concordat"
+
+func (id Identity) uri(domain string) *url.URL {
+	return &url.URL{Scheme: uriScheme, Host: domain, Path: "/" + id.String()}
+}
+
+// Peer is an identity and the certificate that names it.
+type Peer struct {
+	Identity
+	Certificate *x509.Certificate
+}
+
+// Domain returns the trust domain of the certificate.
+func (p Peer) Domain() string { return p.Certificate.URIs[0].Host }
+
+// Serial returns the serial number of the certificate in lowercase hexadecimal.
+func (p Peer) Serial() string { return p.Certificate.SerialNumber.Text(16) }
+
+// parsePeer reads the identity of a certificate. It does not verify the certificate.
+func parsePeer(cert *x509.Certificate) (Peer, error) {
+	if len(cert.URIs) != 1 || cert.URIs[0].Scheme != uriScheme {
+		return Peer{}, errors.New("the certificate must have exactly one URI, concordat://DOMAIN/ROLE/NAME")
+	}
+	id, err := ParseIdentity(strings.TrimPrefix(cert.URIs[0].Path, "/"))
+	if err != nil {
+		return Peer{}, fmt.Errorf("the certificate's URI: %w", err)
+	}
+	return Peer{id, cert}, nil
+}
+
+// PeerOf returns the caller of a gRPC handler. It returns false if the connection does not use TLS.
+func PeerOf(ctx context.Context) (Peer, bool) {
+	if p, ok := peer.FromContext(ctx); ok {
+		if info, ok := p.AuthInfo.(credentials.TLSInfo); ok {
+			return PeerOfTLS(&info.State)
+		}
+	}
+	return Peer{}, false
+}
+
+// PeerOfTLS returns the peer of a connection that this package has secured. It returns false if state is nil or
+// the peer sent no certificate.
+func PeerOfTLS(state *tls.ConnectionState) (Peer, bool) {
+	if state == nil || len(state.PeerCertificates) == 0 {
+		return Peer{}, false
+	}
+	p, err := parsePeer(state.PeerCertificates[0])
+	return p, err == nil
+}
+
+// inMemoryNetwork is the network of the connection from a node's HTTP gateway to its gRPC server.
+const inMemoryNetwork = "bufconn"
+
+// InMemory reports whether the caller of a gRPC handler is the HTTP gateway of the same process.
+func InMemory(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	return ok && p.Addr.Network() == inMemoryNetwork
+}
