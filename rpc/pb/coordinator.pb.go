@@ -287,7 +287,7 @@ func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WatchEvent_Kind.Descriptor instead.
 func (WatchEvent_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12, 0}
 }
 
 type BranchOutcome_Answer int32
@@ -348,7 +348,7 @@ func (x BranchOutcome_Answer) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BranchOutcome_Answer.Descriptor instead.
 func (BranchOutcome_Answer) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20, 0}
 }
 
 type Branch struct {
@@ -410,7 +410,7 @@ type SubmitRequest struct {
 	// 1 to 48 bytes of [A-Za-z0-9._-], not only dots. If unset, the node generates an id. Do not retry such a
 	// request: the retry would run a second transaction.
 	Id *string `protobuf:"bytes,1,opt,name=id,proto3,oneof" json:"id,omitempty"`
-	// 1 to 64, each participant at most once.
+	// 1 to 64 including those of the receipts, each participant at most once.
 	Branches []*Branch `protobuf:"bytes,2,rep,name=branches,proto3" json:"branches,omitempty"`
 	Wait     Wait      `protobuf:"varint,3,opt,name=wait,proto3,enum=concordat.v1.Wait" json:"wait,omitempty"`
 	// The timeout of the prepare phase: 50 ms to 60 s, 5 s if unset. It is independent of the call's deadline, which
@@ -418,7 +418,10 @@ type SubmitRequest struct {
 	Timeout *durationpb.Duration `protobuf:"bytes,4,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// A log index that a node returned before the first try of this id. If it is set and the transaction may have
 	// passed out of retention, a retry fails with EXPIRED instead of running again.
-	Since         *uint64 `protobuf:"varint,6,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	Since *uint64 `protobuf:"varint,6,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	// The concordat-receipt header of every response in an interactive transaction, as received. The receipts of one
+	// participant become one branch. id must be the id in the concordat-transaction header.
+	Receipts      []string `protobuf:"bytes,7,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -488,6 +491,120 @@ func (x *SubmitRequest) GetSince() uint64 {
 	return 0
 }
 
+func (x *SubmitRequest) GetReceipts() []string {
+	if x != nil {
+		return x.Receipts
+	}
+	return nil
+}
+
+type ReleaseRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The two parts of the concordat-transaction header.
+	Id  string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Run string `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
+	// As in SubmitRequest.
+	Receipts      []string `protobuf:"bytes,3,rep,name=receipts,proto3" json:"receipts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseRequest) Reset() {
+	*x = ReleaseRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseRequest) ProtoMessage() {}
+
+func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
+func (*ReleaseRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ReleaseRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ReleaseRequest) GetRun() string {
+	if x != nil {
+		return x.Run
+	}
+	return ""
+}
+
+func (x *ReleaseRequest) GetReceipts() []string {
+	if x != nil {
+		return x.Receipts
+	}
+	return nil
+}
+
+type ReleaseResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participants of which an endpoint did not confirm the release.
+	Pending       []string `protobuf:"bytes,1,rep,name=pending,proto3" json:"pending,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseResponse) Reset() {
+	*x = ReleaseResponse{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseResponse) ProtoMessage() {}
+
+func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
+func (*ReleaseResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ReleaseResponse) GetPending() []string {
+	if x != nil {
+		return x.Pending
+	}
+	return nil
+}
+
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -499,7 +616,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[2]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -511,7 +628,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[2]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -524,7 +641,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{2}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *GetRequest) GetId() string {
@@ -552,7 +669,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[3]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -564,7 +681,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[3]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -577,7 +694,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{3}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *AbortRequest) GetId() string {
@@ -613,7 +730,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -625,7 +742,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -638,7 +755,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ResolveRequest) GetId() string {
@@ -691,7 +808,7 @@ type BranchStatus struct {
 
 func (x *BranchStatus) Reset() {
 	*x = BranchStatus{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -703,7 +820,7 @@ func (x *BranchStatus) String() string {
 func (*BranchStatus) ProtoMessage() {}
 
 func (x *BranchStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -716,7 +833,7 @@ func (x *BranchStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchStatus.ProtoReflect.Descriptor instead.
 func (*BranchStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{5}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *BranchStatus) GetParticipant() string {
@@ -817,7 +934,7 @@ type TransactionResponse struct {
 
 func (x *TransactionResponse) Reset() {
 	*x = TransactionResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +946,7 @@ func (x *TransactionResponse) String() string {
 func (*TransactionResponse) ProtoMessage() {}
 
 func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +959,7 @@ func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactionResponse.ProtoReflect.Descriptor instead.
 func (*TransactionResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{6}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TransactionResponse) GetId() string {
@@ -987,7 +1104,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1116,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1129,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{7}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListRequest) GetStates() []State {
@@ -1091,7 +1208,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1103,7 +1220,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1116,7 +1233,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{8}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListResponse) GetTransactions() []*TransactionResponse {
@@ -1165,7 +1282,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1294,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1307,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{9}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WatchRequest) GetId() string {
@@ -1241,7 +1358,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1253,7 +1370,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1266,7 +1383,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WatchEvent) GetKind() WatchEvent_Kind {
@@ -1301,7 +1418,7 @@ type RetryRequest struct {
 
 func (x *RetryRequest) Reset() {
 	*x = RetryRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1430,7 @@ func (x *RetryRequest) String() string {
 func (*RetryRequest) ProtoMessage() {}
 
 func (x *RetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1443,7 @@ func (x *RetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryRequest.ProtoReflect.Descriptor instead.
 func (*RetryRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RetryRequest) GetId() string {
@@ -1353,7 +1470,7 @@ type RetryResponse struct {
 
 func (x *RetryResponse) Reset() {
 	*x = RetryResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1365,7 +1482,7 @@ func (x *RetryResponse) String() string {
 func (*RetryResponse) ProtoMessage() {}
 
 func (x *RetryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1378,7 +1495,7 @@ func (x *RetryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryResponse.ProtoReflect.Descriptor instead.
 func (*RetryResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RetryResponse) GetTransactions() uint32 {
@@ -1398,7 +1515,7 @@ type ListAlertsRequest struct {
 
 func (x *ListAlertsRequest) Reset() {
 	*x = ListAlertsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1410,7 +1527,7 @@ func (x *ListAlertsRequest) String() string {
 func (*ListAlertsRequest) ProtoMessage() {}
 
 func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1423,7 +1540,7 @@ func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsRequest.ProtoReflect.Descriptor instead.
 func (*ListAlertsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListAlertsRequest) GetLocal() bool {
@@ -1444,7 +1561,7 @@ type ListAlertsResponse struct {
 
 func (x *ListAlertsResponse) Reset() {
 	*x = ListAlertsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1456,7 +1573,7 @@ func (x *ListAlertsResponse) String() string {
 func (*ListAlertsResponse) ProtoMessage() {}
 
 func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1469,7 +1586,7 @@ func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsResponse.ProtoReflect.Descriptor instead.
 func (*ListAlertsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListAlertsResponse) GetAlerts() []*Alert {
@@ -1498,7 +1615,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1510,7 +1627,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1523,7 +1640,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TransferLeadershipRequest) GetNode() string {
@@ -1552,7 +1669,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1564,7 +1681,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1577,7 +1694,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -1608,7 +1725,7 @@ type OutcomesRequest struct {
 
 func (x *OutcomesRequest) Reset() {
 	*x = OutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1620,7 +1737,7 @@ func (x *OutcomesRequest) String() string {
 func (*OutcomesRequest) ProtoMessage() {}
 
 func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1633,7 +1750,7 @@ func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesRequest.ProtoReflect.Descriptor instead.
 func (*OutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OutcomesRequest) GetClusterId() string {
@@ -1676,7 +1793,7 @@ type BranchOutcome struct {
 
 func (x *BranchOutcome) Reset() {
 	*x = BranchOutcome{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1805,7 @@ func (x *BranchOutcome) String() string {
 func (*BranchOutcome) ProtoMessage() {}
 
 func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1818,7 @@ func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchOutcome.ProtoReflect.Descriptor instead.
 func (*BranchOutcome) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BranchOutcome) GetBranch() *BranchRef {
@@ -1738,7 +1855,7 @@ type OutcomesResponse struct {
 
 func (x *OutcomesResponse) Reset() {
 	*x = OutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1750,7 +1867,7 @@ func (x *OutcomesResponse) String() string {
 func (*OutcomesResponse) ProtoMessage() {}
 
 func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1763,7 +1880,7 @@ func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesResponse.ProtoReflect.Descriptor instead.
 func (*OutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OutcomesResponse) GetOutcomes() []*BranchOutcome {
@@ -1802,7 +1919,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1814,7 +1931,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1827,7 +1944,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
 }
 
 type NodeInfo struct {
@@ -1843,7 +1960,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1855,7 +1972,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1868,7 +1985,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *NodeInfo) GetId() string {
@@ -1939,7 +2056,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1951,7 +2068,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1964,7 +2081,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -2130,7 +2247,7 @@ type ParticipantInfo struct {
 
 func (x *ParticipantInfo) Reset() {
 	*x = ParticipantInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2142,7 +2259,7 @@ func (x *ParticipantInfo) String() string {
 func (*ParticipantInfo) ProtoMessage() {}
 
 func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2155,7 +2272,7 @@ func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipantInfo.ProtoReflect.Descriptor instead.
 func (*ParticipantInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ParticipantInfo) GetName() string {
@@ -2243,7 +2360,7 @@ type EndpointState struct {
 
 func (x *EndpointState) Reset() {
 	*x = EndpointState{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +2372,7 @@ func (x *EndpointState) String() string {
 func (*EndpointState) ProtoMessage() {}
 
 func (x *EndpointState) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +2385,7 @@ func (x *EndpointState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndpointState.ProtoReflect.Descriptor instead.
 func (*EndpointState) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *EndpointState) GetAddress() string {
@@ -2300,7 +2417,7 @@ type ListParticipantsRequest struct {
 
 func (x *ListParticipantsRequest) Reset() {
 	*x = ListParticipantsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2429,7 @@ func (x *ListParticipantsRequest) String() string {
 func (*ListParticipantsRequest) ProtoMessage() {}
 
 func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2325,7 +2442,7 @@ func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsRequest.ProtoReflect.Descriptor instead.
 func (*ListParticipantsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
 }
 
 type ListParticipantsResponse struct {
@@ -2337,7 +2454,7 @@ type ListParticipantsResponse struct {
 
 func (x *ListParticipantsResponse) Reset() {
 	*x = ListParticipantsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2349,7 +2466,7 @@ func (x *ListParticipantsResponse) String() string {
 func (*ListParticipantsResponse) ProtoMessage() {}
 
 func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2362,7 +2479,7 @@ func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsResponse.ProtoReflect.Descriptor instead.
 func (*ListParticipantsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListParticipantsResponse) GetParticipants() []*ParticipantInfo {
@@ -2386,7 +2503,7 @@ type AddParticipantRequest struct {
 
 func (x *AddParticipantRequest) Reset() {
 	*x = AddParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2515,7 @@ func (x *AddParticipantRequest) String() string {
 func (*AddParticipantRequest) ProtoMessage() {}
 
 func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2528,7 @@ func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddParticipantRequest.ProtoReflect.Descriptor instead.
 func (*AddParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *AddParticipantRequest) GetName() string {
@@ -2457,7 +2574,7 @@ type RemoveParticipantRequest struct {
 
 func (x *RemoveParticipantRequest) Reset() {
 	*x = RemoveParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2469,7 +2586,7 @@ func (x *RemoveParticipantRequest) String() string {
 func (*RemoveParticipantRequest) ProtoMessage() {}
 
 func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2482,7 +2599,7 @@ func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipantRequest.ProtoReflect.Descriptor instead.
 func (*RemoveParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RemoveParticipantRequest) GetName() string {
@@ -2521,7 +2638,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2533,7 +2650,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2546,7 +2663,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
 }
 
 type StateHashResponse struct {
@@ -2559,7 +2676,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2571,7 +2688,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2584,7 +2701,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -2611,7 +2728,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2623,7 +2740,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2636,7 +2753,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -2661,7 +2778,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2673,7 +2790,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2686,7 +2803,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
 }
 
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
@@ -2696,15 +2813,22 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x1econcordat/v1/coordinator.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x1econcordat/v1/participant.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"D\n" +
 	"\x06Branch\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
-	"\apayload\x18\x02 \x01(\fR\apayload\"\xe5\x01\n" +
+	"\apayload\x18\x02 \x01(\fR\apayload\"\x81\x02\n" +
 	"\rSubmitRequest\x12\x13\n" +
 	"\x02id\x18\x01 \x01(\tH\x00R\x02id\x88\x01\x01\x120\n" +
 	"\bbranches\x18\x02 \x03(\v2\x14.concordat.v1.BranchR\bbranches\x12&\n" +
 	"\x04wait\x18\x03 \x01(\x0e2\x12.concordat.v1.WaitR\x04wait\x123\n" +
 	"\atimeout\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x19\n" +
-	"\x05since\x18\x06 \x01(\x04H\x01R\x05since\x88\x01\x01B\x05\n" +
+	"\x05since\x18\x06 \x01(\x04H\x01R\x05since\x88\x01\x01\x12\x1a\n" +
+	"\breceipts\x18\a \x03(\tR\breceiptsB\x05\n" +
 	"\x03_idB\b\n" +
-	"\x06_sinceJ\x04\b\x05\x10\x06\"2\n" +
+	"\x06_sinceJ\x04\b\x05\x10\x06\"N\n" +
+	"\x0eReleaseRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
+	"\x03run\x18\x02 \x01(\tR\x03run\x12\x1a\n" +
+	"\breceipts\x18\x03 \x03(\tR\breceipts\"+\n" +
+	"\x0fReleaseResponse\x12\x18\n" +
+	"\apending\x18\x01 \x03(\tR\apending\"2\n" +
 	"\n" +
 	"GetRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -2912,13 +3036,14 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05Order\x12\x15\n" +
 	"\x11ORDER_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOLDEST_FIRST\x10\x01\x12\x10\n" +
-	"\fNEWEST_FIRST\x10\x022\xbc\x04\n" +
+	"\fNEWEST_FIRST\x10\x022\x84\x05\n" +
 	"\vCoordinator\x12H\n" +
 	"\x06Submit\x12\x1b.concordat.v1.SubmitRequest\x1a!.concordat.v1.TransactionResponse\x12B\n" +
 	"\x03Get\x12\x18.concordat.v1.GetRequest\x1a!.concordat.v1.TransactionResponse\x12=\n" +
 	"\x04List\x12\x19.concordat.v1.ListRequest\x1a\x1a.concordat.v1.ListResponse\x12?\n" +
 	"\x05Watch\x12\x1a.concordat.v1.WatchRequest\x1a\x18.concordat.v1.WatchEvent0\x01\x12F\n" +
-	"\x05Abort\x12\x1a.concordat.v1.AbortRequest\x1a!.concordat.v1.TransactionResponse\x12J\n" +
+	"\x05Abort\x12\x1a.concordat.v1.AbortRequest\x1a!.concordat.v1.TransactionResponse\x12F\n" +
+	"\aRelease\x12\x1c.concordat.v1.ReleaseRequest\x1a\x1d.concordat.v1.ReleaseResponse\x12J\n" +
 	"\aResolve\x12\x1c.concordat.v1.ResolveRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
 	"\x05Retry\x12\x1a.concordat.v1.RetryRequest\x1a\x1b.concordat.v1.RetryResponse\x12I\n" +
 	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse2\xb6\x05\n" +
@@ -2946,7 +3071,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                          // 0: concordat.v1.Wait
 	(Results)(0),                       // 1: concordat.v1.Results
@@ -2956,118 +3081,122 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(BranchOutcome_Answer)(0),          // 5: concordat.v1.BranchOutcome.Answer
 	(*Branch)(nil),                     // 6: concordat.v1.Branch
 	(*SubmitRequest)(nil),              // 7: concordat.v1.SubmitRequest
-	(*GetRequest)(nil),                 // 8: concordat.v1.GetRequest
-	(*AbortRequest)(nil),               // 9: concordat.v1.AbortRequest
-	(*ResolveRequest)(nil),             // 10: concordat.v1.ResolveRequest
-	(*BranchStatus)(nil),               // 11: concordat.v1.BranchStatus
-	(*TransactionResponse)(nil),        // 12: concordat.v1.TransactionResponse
-	(*ListRequest)(nil),                // 13: concordat.v1.ListRequest
-	(*ListResponse)(nil),               // 14: concordat.v1.ListResponse
-	(*WatchRequest)(nil),               // 15: concordat.v1.WatchRequest
-	(*WatchEvent)(nil),                 // 16: concordat.v1.WatchEvent
-	(*RetryRequest)(nil),               // 17: concordat.v1.RetryRequest
-	(*RetryResponse)(nil),              // 18: concordat.v1.RetryResponse
-	(*ListAlertsRequest)(nil),          // 19: concordat.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),         // 20: concordat.v1.ListAlertsResponse
-	(*TransferLeadershipRequest)(nil),  // 21: concordat.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 22: concordat.v1.TransferLeadershipResponse
-	(*OutcomesRequest)(nil),            // 23: concordat.v1.OutcomesRequest
-	(*BranchOutcome)(nil),              // 24: concordat.v1.BranchOutcome
-	(*OutcomesResponse)(nil),           // 25: concordat.v1.OutcomesResponse
-	(*StatusRequest)(nil),              // 26: concordat.v1.StatusRequest
-	(*NodeInfo)(nil),                   // 27: concordat.v1.NodeInfo
-	(*StatusResponse)(nil),             // 28: concordat.v1.StatusResponse
-	(*ParticipantInfo)(nil),            // 29: concordat.v1.ParticipantInfo
-	(*EndpointState)(nil),              // 30: concordat.v1.EndpointState
-	(*ListParticipantsRequest)(nil),    // 31: concordat.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),   // 32: concordat.v1.ListParticipantsResponse
-	(*AddParticipantRequest)(nil),      // 33: concordat.v1.AddParticipantRequest
-	(*RemoveParticipantRequest)(nil),   // 34: concordat.v1.RemoveParticipantRequest
-	(*StateHashRequest)(nil),           // 35: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),          // 36: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),            // 37: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),           // 38: concordat.v1.AnnounceResponse
-	(*durationpb.Duration)(nil),        // 39: google.protobuf.Duration
-	(Vote)(0),                          // 40: concordat.v1.Vote
-	(*Reason)(nil),                     // 41: concordat.v1.Reason
-	(Settled)(0),                       // 42: concordat.v1.Settled
-	(State)(0),                         // 43: concordat.v1.State
-	(Outcome)(0),                       // 44: concordat.v1.Outcome
-	(*Attempt)(nil),                    // 45: concordat.v1.Attempt
-	(*timestamppb.Timestamp)(nil),      // 46: google.protobuf.Timestamp
-	(*Alert)(nil),                      // 47: concordat.v1.Alert
-	(*BranchRef)(nil),                  // 48: concordat.v1.BranchRef
+	(*ReleaseRequest)(nil),             // 8: concordat.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),            // 9: concordat.v1.ReleaseResponse
+	(*GetRequest)(nil),                 // 10: concordat.v1.GetRequest
+	(*AbortRequest)(nil),               // 11: concordat.v1.AbortRequest
+	(*ResolveRequest)(nil),             // 12: concordat.v1.ResolveRequest
+	(*BranchStatus)(nil),               // 13: concordat.v1.BranchStatus
+	(*TransactionResponse)(nil),        // 14: concordat.v1.TransactionResponse
+	(*ListRequest)(nil),                // 15: concordat.v1.ListRequest
+	(*ListResponse)(nil),               // 16: concordat.v1.ListResponse
+	(*WatchRequest)(nil),               // 17: concordat.v1.WatchRequest
+	(*WatchEvent)(nil),                 // 18: concordat.v1.WatchEvent
+	(*RetryRequest)(nil),               // 19: concordat.v1.RetryRequest
+	(*RetryResponse)(nil),              // 20: concordat.v1.RetryResponse
+	(*ListAlertsRequest)(nil),          // 21: concordat.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),         // 22: concordat.v1.ListAlertsResponse
+	(*TransferLeadershipRequest)(nil),  // 23: concordat.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil), // 24: concordat.v1.TransferLeadershipResponse
+	(*OutcomesRequest)(nil),            // 25: concordat.v1.OutcomesRequest
+	(*BranchOutcome)(nil),              // 26: concordat.v1.BranchOutcome
+	(*OutcomesResponse)(nil),           // 27: concordat.v1.OutcomesResponse
+	(*StatusRequest)(nil),              // 28: concordat.v1.StatusRequest
+	(*NodeInfo)(nil),                   // 29: concordat.v1.NodeInfo
+	(*StatusResponse)(nil),             // 30: concordat.v1.StatusResponse
+	(*ParticipantInfo)(nil),            // 31: concordat.v1.ParticipantInfo
+	(*EndpointState)(nil),              // 32: concordat.v1.EndpointState
+	(*ListParticipantsRequest)(nil),    // 33: concordat.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),   // 34: concordat.v1.ListParticipantsResponse
+	(*AddParticipantRequest)(nil),      // 35: concordat.v1.AddParticipantRequest
+	(*RemoveParticipantRequest)(nil),   // 36: concordat.v1.RemoveParticipantRequest
+	(*StateHashRequest)(nil),           // 37: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),          // 38: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),            // 39: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),           // 40: concordat.v1.AnnounceResponse
+	(*durationpb.Duration)(nil),        // 41: google.protobuf.Duration
+	(Vote)(0),                          // 42: concordat.v1.Vote
+	(*Reason)(nil),                     // 43: concordat.v1.Reason
+	(Settled)(0),                       // 44: concordat.v1.Settled
+	(State)(0),                         // 45: concordat.v1.State
+	(Outcome)(0),                       // 46: concordat.v1.Outcome
+	(*Attempt)(nil),                    // 47: concordat.v1.Attempt
+	(*timestamppb.Timestamp)(nil),      // 48: google.protobuf.Timestamp
+	(*Alert)(nil),                      // 49: concordat.v1.Alert
+	(*BranchRef)(nil),                  // 50: concordat.v1.BranchRef
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	6,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	39, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
-	40, // 3: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	41, // 4: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	42, // 5: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	39, // 6: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	43, // 7: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	44, // 8: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	41, // 9: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	11, // 10: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	41, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	42, // 3: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	43, // 4: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	44, // 5: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	41, // 6: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	45, // 7: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	46, // 8: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	43, // 9: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	13, // 10: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
 	1,  // 11: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	45, // 12: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	45, // 13: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	46, // 14: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	46, // 15: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	46, // 16: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	47, // 12: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	47, // 13: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	48, // 14: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	48, // 15: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	48, // 16: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
 	2,  // 17: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	43, // 18: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	45, // 18: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
 	3,  // 19: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	39, // 20: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	12, // 21: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	43, // 22: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	41, // 20: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	14, // 21: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	45, // 22: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
 	4,  // 23: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	12, // 24: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	47, // 25: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	48, // 26: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	48, // 27: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	14, // 24: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	49, // 25: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	50, // 26: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	50, // 27: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
 	5,  // 28: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	24, // 29: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	45, // 30: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	27, // 31: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	30, // 32: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	29, // 33: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	27, // 34: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	26, // 29: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	47, // 30: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	29, // 31: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	32, // 32: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	31, // 33: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	29, // 34: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
 	7,  // 35: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	8,  // 36: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	13, // 37: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	15, // 38: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	9,  // 39: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	10, // 40: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	17, // 41: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	23, // 42: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	26, // 43: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	31, // 44: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	33, // 45: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	34, // 46: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	35, // 47: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	19, // 48: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	21, // 49: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	37, // 50: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	12, // 51: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	12, // 52: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	14, // 53: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	16, // 54: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	12, // 55: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	12, // 56: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	18, // 57: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	25, // 58: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	28, // 59: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	32, // 60: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	29, // 61: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	29, // 62: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	36, // 63: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	20, // 64: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	22, // 65: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	38, // 66: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	51, // [51:67] is the sub-list for method output_type
-	35, // [35:51] is the sub-list for method input_type
+	10, // 36: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	15, // 37: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	17, // 38: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	11, // 39: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	8,  // 40: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	12, // 41: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	19, // 42: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	25, // 43: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	28, // 44: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	33, // 45: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	35, // 46: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	36, // 47: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	37, // 48: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	21, // 49: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	23, // 50: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	39, // 51: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	14, // 52: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	14, // 53: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	16, // 54: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	18, // 55: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	14, // 56: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	9,  // 57: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 58: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	20, // 59: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	27, // 60: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	30, // 61: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	34, // 62: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	31, // 63: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	31, // 64: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	38, // 65: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	22, // 66: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	24, // 67: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	40, // 68: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	52, // [52:69] is the sub-list for method output_type
+	35, // [35:52] is the sub-list for method input_type
 	35, // [35:35] is the sub-list for extension type_name
 	35, // [35:35] is the sub-list for extension extendee
 	0,  // [0:35] is the sub-list for field type_name
@@ -3081,14 +3210,14 @@ func file_concordat_v1_coordinator_proto_init() {
 	file_concordat_v1_types_proto_init()
 	file_concordat_v1_participant_proto_init()
 	file_concordat_v1_coordinator_proto_msgTypes[1].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[3].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   33,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -26,6 +26,7 @@ const (
 	Coordinator_List_FullMethodName     = "/concordat.v1.Coordinator/List"
 	Coordinator_Watch_FullMethodName    = "/concordat.v1.Coordinator/Watch"
 	Coordinator_Abort_FullMethodName    = "/concordat.v1.Coordinator/Abort"
+	Coordinator_Release_FullMethodName  = "/concordat.v1.Coordinator/Release"
 	Coordinator_Resolve_FullMethodName  = "/concordat.v1.Coordinator/Resolve"
 	Coordinator_Retry_FullMethodName    = "/concordat.v1.Coordinator/Retry"
 	Coordinator_Outcomes_FullMethodName = "/concordat.v1.Coordinator/Outcomes"
@@ -48,6 +49,9 @@ type CoordinatorClient interface {
 	// Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
 	// returns the outcome.
 	Abort(ctx context.Context, in *AbortRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
+	// Release rolls back the open branches of an interactive transaction that will not be submitted. It logs nothing
+	// and never affects a prepared branch. A branch that it cannot reach ends at its idle timeout.
+	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error)
 	// Resolve records an operator's manual resolution: it gives up branches or acknowledges heuristics.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
 	// Retry makes the leader send pending branch calls now instead of after their backoff. It changes no state and
@@ -124,6 +128,16 @@ func (c *coordinatorClient) Abort(ctx context.Context, in *AbortRequest, opts ..
 	return out, nil
 }
 
+func (c *coordinatorClient) Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReleaseResponse)
+	err := c.cc.Invoke(ctx, Coordinator_Release_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *coordinatorClient) Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*TransactionResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TransactionResponse)
@@ -171,6 +185,9 @@ type CoordinatorServer interface {
 	// Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
 	// returns the outcome.
 	Abort(context.Context, *AbortRequest) (*TransactionResponse, error)
+	// Release rolls back the open branches of an interactive transaction that will not be submitted. It logs nothing
+	// and never affects a prepared branch. A branch that it cannot reach ends at its idle timeout.
+	Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error)
 	// Resolve records an operator's manual resolution: it gives up branches or acknowledges heuristics.
 	Resolve(context.Context, *ResolveRequest) (*TransactionResponse, error)
 	// Retry makes the leader send pending branch calls now instead of after their backoff. It changes no state and
@@ -202,6 +219,9 @@ func (UnimplementedCoordinatorServer) Watch(*WatchRequest, grpc.ServerStreamingS
 }
 func (UnimplementedCoordinatorServer) Abort(context.Context, *AbortRequest) (*TransactionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Abort not implemented")
+}
+func (UnimplementedCoordinatorServer) Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
 }
 func (UnimplementedCoordinatorServer) Resolve(context.Context, *ResolveRequest) (*TransactionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Resolve not implemented")
@@ -316,6 +336,24 @@ func _Coordinator_Abort_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Coordinator_Release_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReleaseRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CoordinatorServer).Release(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Coordinator_Release_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CoordinatorServer).Release(ctx, req.(*ReleaseRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Coordinator_Resolve_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ResolveRequest)
 	if err := dec(in); err != nil {
@@ -392,6 +430,10 @@ var Coordinator_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Abort",
 			Handler:    _Coordinator_Abort_Handler,
+		},
+		{
+			MethodName: "Release",
+			Handler:    _Coordinator_Release_Handler,
 		},
 		{
 			MethodName: "Resolve",
