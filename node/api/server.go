@@ -40,7 +40,6 @@ type Server struct {
 	pb.UnimplementedCoordinatorServer
 	pb.UnimplementedClusterServer
 	pb.UnimplementedKVServer
-	pb.UnimplementedParticipantServer
 	Deps
 	forwarded prometheus.Counter
 	inquiries *prometheus.CounterVec // answer
@@ -70,7 +69,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterCoordinatorServer(r, s)
 	pb.RegisterClusterServer(r, s)
 	pb.RegisterKVServer(r, s)
-	pb.RegisterParticipantServer(r, s)
+	pb.RegisterParticipantServer(r, participantProxy{server: s})
 }
 
 // Run announces this node's addresses and watches for changes of the leader, until ctx ends.

@@ -19,6 +19,9 @@ import (
 // attach to the first try. A client that sent no id cannot retry safely: if the outcome is unknown, it gets the
 // id in an error whose status clients do not retry automatically.
 func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+	if err := convertReceipts(req); err != nil {
+		return nil, err
+	}
 	if err := s.checkSubmit(req); err != nil {
 		return nil, err
 	}

@@ -129,7 +129,7 @@ func (g *Gateway) identify(c *call, path map[string]string, h http.Header) error
 		if id != nil {
 			m.Id = id
 		}
-		if m.Id == nil {
+		if m.Id == nil && len(m.GetReceipts()) == 0 { // receipts are valid only with their own id
 			c.generatedID, m.Id = true, proto.String(uuid.Must(uuid.NewV7()).String())
 			if m.Since == nil {
 				m.Since = proto.Uint64(g.cfg.Index())

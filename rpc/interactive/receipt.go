@@ -126,7 +126,7 @@ func (r *Report) add(receipt Receipt) {
 	case i < 0:
 		r.Receipts = append(r.Receipts, receipt)
 	case r.Receipts[i].Owner != receipt.Owner:
-		r.Failure = max(r.Failure, Lost)
+		r.Receipts[i], r.Failure = receipt, max(r.Failure, Lost) // keep the branch that needs a Release
 	default:
 		r.Receipts[i].Count += receipt.Count
 		r.Receipts[i].Checksum += receipt.Checksum

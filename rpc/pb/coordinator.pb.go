@@ -562,7 +562,7 @@ func (x *ReleaseRequest) GetReceipts() []string {
 
 type ReleaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The participants of which an endpoint did not confirm the release.
+	// The participants that did not confirm the release.
 	Pending       []string `protobuf:"bytes,1,rep,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
