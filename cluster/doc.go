@@ -16,7 +16,7 @@
 //	verify.go        confirms leadership for linearizable reads
 //	transfer.go      leadership transfer
 //	fastelection.go  elects a new leader as soon as the old process exits
-//	timeouts.go      adapts the election timeout to a slow machine
+//	timeouts.go      detects a silent leader, and adapts the timeouts to a slow machine
 //	failure.go       fatal errors
 //	status.go        Status
 //	metrics.go       Prometheus metrics

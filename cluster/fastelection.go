@@ -19,7 +19,7 @@ import (
 //
 // This is not needed for safety: an election is safe at any time. It does not
 // disturb a running leader, since followers that hear from it refuse the pre-vote.
-// A leader that closes no connection is detected by the heartbeat timeout.
+// A leader that closes no connection is detected by watchHeartbeats.
 
 const (
 	// Pre-vote requests are retried with backoff, because other nodes may notice the loss slightly later.
@@ -43,10 +43,7 @@ func (r *Replica) watchLostPeers() {
 	for {
 		select {
 		case id := <-r.lost:
-			if r.replaceLeader(id) {
-				// Limit fast elections to one per election timeout, in case a leader is in a crash loop.
-				r.sleep(r.cfg.Election)
-			}
+			r.replaceLeader(id)
 		case <-r.closing:
 			return
 		case <-r.fail.dead:
@@ -68,21 +65,33 @@ func (r *Replica) isCurrent(lost lostLeader) bool {
 	return running.State() == raft.Follower && (leader == "" || leader == lost.leader) && running.CurrentTerm() == lost.term
 }
 
-// replaceLeader reports whether the peer is the leader and has exited. If so, it tries to start an election.
-func (r *Replica) replaceLeader(id string) bool {
+// followedLeader returns the leader that this node follows, if any.
+func (r *Replica) followedLeader() (lostLeader, bool) {
 	running := r.raft.Load()
 	term := running.CurrentTerm()
 	address, leader := running.LeaderWithID()
-	lost := lostLeader{term: term, leader: id, address: string(address)}
-	if string(leader) != id || !r.isCurrent(lost) || !r.isGone(lost) {
+	lost := lostLeader{term: term, leader: string(leader), address: string(address)}
+	return lost, leader != "" && r.isCurrent(lost)
+}
+
+// replaceLeader reports whether the peer is the leader and has exited. If so, it tries to start an election.
+func (r *Replica) replaceLeader(id string) bool {
+	lost, ok := r.followedLeader()
+	if !ok || lost.leader != id || !r.isGone(lost) {
 		return false
 	}
-	others := slices.DeleteFunc(r.members(), func(p Peer) bool { return p.ID == id })
+	r.cfg.Logger.Info("the leader is gone: its connections closed and its address refuses new ones", "node", r.cfg.NodeID, "leader", id, "term", lost.term)
+	r.elect(lost)
+	return true
+}
+
+// elect makes Raft forget the lost leader, and campaigns if a majority agrees within one election timeout.
+func (r *Replica) elect(lost lostLeader) {
+	others := slices.DeleteFunc(r.members(), func(p Peer) bool { return p.ID == lost.leader })
 	rank := slices.IndexFunc(others, func(p Peer) bool { return p.ID == r.cfg.NodeID })
-	r.cfg.Logger.Info("the leader is gone: its connections closed and its address refuses new ones", "node", r.cfg.NodeID, "leader", id, "term", term)
-	if err := r.trans.ForgetLeader(term); err != nil {
-		r.cfg.Logger.Debug("cannot make Raft forget the lost leader", "leader", id, "error", err)
-		return true
+	if err := r.trans.ForgetLeader(lost.term); err != nil {
+		r.cfg.Logger.Debug("cannot make Raft forget the lost leader", "leader", lost.leader, "error", err)
+		return
 	}
 	// Stagger the nodes, because simultaneous candidates would split the vote.
 	r.sleep(time.Duration(rank) * staggerDelay)
@@ -95,7 +104,6 @@ func (r *Replica) replaceLeader(id string) bool {
 			break
 		}
 	}
-	return true
 }
 
 // isGone reports whether the leader's address refuses connections. A timeout may be only a partition.

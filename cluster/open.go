@@ -68,7 +68,7 @@ func (r *Replica) open() error {
 	r.proposer = newProposer(r.cfg.Wall, r.submitBatch)
 	r.tasks.Go(r.probeLoop)
 	r.tasks.Go(r.watchLostPeers)
-	r.tasks.Go(r.adaptTimeouts)
+	r.tasks.Go(r.watchHeartbeats)
 	r.tasks.Go(r.takeFirstSnapshot)
 	return nil
 }

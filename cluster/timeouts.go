@@ -13,62 +13,42 @@ const (
 	timeoutDecay = 10 * time.Minute
 )
 
-// adaptTimeouts doubles this node's heartbeat and election timeouts whenever they expire although the leader is
-// reachable, which means that they are too short for the machine or its disk. See Chandra and Toueg, "Unreliable
-// failure detectors for reliable distributed systems", 1996, on eventually perfect detectors.
-func (r *Replica) adaptTimeouts() {
+// watchHeartbeats starts a fast election when the leader has been silent for the heartbeat timeout. Raft's own
+// randomized timer needs up to three times as long.
+//
+// If the leader turns out to be running, the timeouts are too short for the machine, and this node doubles them.
+// See Chandra and Toueg, "Unreliable failure detectors for reliable distributed systems", 1996.
+func (r *Replica) watchHeartbeats() {
 	running := r.raft.Load()
-	events := make(chan raft.Observation, 64)
-	observer := raft.NewObserver(events, false, func(o *raft.Observation) bool {
-		switch data := o.Data.(type) {
-		case raft.LeaderObservation:
-			return data.LeaderID != ""
-		case raft.RaftState:
-			return data == raft.Candidate
-		}
-		return false
-	})
-	running.RegisterObserver(observer)
-	defer running.DeregisterObserver(observer)
-	decay := time.NewTicker(timeoutDecay)
-	defer decay.Stop()
-	leader, factor := raft.LeaderObservation{}, 1
-	for {
-		wanted := factor
-		select {
-		case e := <-events:
-			if known, ok := e.Data.(raft.LeaderObservation); ok {
-				leader = known
-				continue
-			}
-			if r.timedOut(running) && r.isReachable(leader) {
-				wanted = min(2*factor, maxTimeoutFactor)
-				decay.Reset(timeoutDecay)
-			}
-		case <-decay.C:
-			wanted = max(factor/2, 1)
-		case <-r.closing:
-			return
-		case <-r.fail.dead:
-			return
-		}
-		if wanted != factor && r.scaleTimeouts(running, wanted) {
+	factor, scaled := 1, time.Now()
+	scale := func(wanted int) {
+		if scaled = time.Now(); wanted != factor && r.scaleTimeouts(running, wanted) {
 			factor = wanted
 		}
 	}
-}
-
-// timedOut reports whether this node became a candidate by a timeout, not by a transfer or a fast election.
-func (r *Replica) timedOut(running *raft.Raft) bool {
-	return time.Since(running.LastContact()) >= running.ReloadableConfig().HeartbeatTimeout
-}
-
-// isReachable reports whether the process of a former leader answers a handshake.
-func (r *Replica) isReachable(leader raft.LeaderObservation) bool {
-	if leader.LeaderID == "" || string(leader.LeaderID) == r.cfg.NodeID {
-		return false
+	for wait := time.Duration(0); r.sleep(wait); {
+		if time.Since(scaled) >= timeoutDecay {
+			scale(max(factor/2, 1))
+		}
+		wait = running.ReloadableConfig().HeartbeatTimeout
+		lost, ok := r.followedLeader()
+		if !ok {
+			continue
+		}
+		silence := min(time.Since(running.LastContact()), time.Since(r.trans.LastHeartbeat()))
+		if silence < wait {
+			wait -= silence
+			continue
+		}
+		r.cfg.Logger.Warn("no heartbeat from the leader", "node", r.cfg.NodeID, "leader", lost.leader, "term", lost.term, "for", silence)
+		probed := make(chan error, 1)
+		r.tasks.Go(func() { probed <- r.trans.Probe(lost.address, r.cfg.Heartbeat) })
+		r.elect(lost)
+		if <-probed == nil {
+			scale(min(2*factor, maxTimeoutFactor))
+		}
+		wait = r.cfg.Heartbeat / 10 // the next leader may have been elected during the probe
 	}
-	return r.trans.Probe(string(leader.LeaderAddr), r.cfg.Heartbeat) == nil
 }
 
 func (r *Replica) scaleTimeouts(running *raft.Raft, factor int) bool {

@@ -52,8 +52,18 @@ func (t *Transport) handleHeartbeat(rpc raft.RPC) {
 	}
 	req, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if ok && t.layer.Follows(raft.ServerID(req.ID), req.Term) {
+		t.mu.Lock()
+		t.answered = time.Now()
+		t.mu.Unlock()
 		rpc.Respond(&raft.AppendEntriesResponse{RPCHeader: anonymous, Term: req.Term, Success: true}, nil)
 		return
 	}
 	t.deliver(rpc)
+}
+
+// LastHeartbeat returns when the transport last answered a heartbeat in place of Raft, or the zero time.
+func (t *Transport) LastHeartbeat() time.Time {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.answered
 }
