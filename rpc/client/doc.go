@@ -1,7 +1,9 @@
 // Package client is the Go client of a Concordat cluster. It finds the leader and retries failed calls.
 //
 //	client.go       Client, and the calls that read, abort and resolve transactions
-//	submit.go       Submit: runs a transaction, with the same id on every try
+//	transaction.go  Transaction, Begin, Commit and Rollback: interactive transactions
+//	request.go      Submit: transactions whose branches are known in advance
+//	submit.go       SubmitProto: sends a transaction, with the same id on every try
 //	admin.go        node status, the registry, alerts and leadership transfer
 //	participant.go  calls to a participant, at any of its endpoints
 //	watch.go        Watch: an event stream that resumes after failures
@@ -9,5 +11,5 @@
 //	retry.go        backoff, liveness probes, and the choice of the error to return
 //	router.go       tracks the known nodes and the leader
 //
-// Calls fail with an *rpc.Error; Submit can also fail with an *rpc.UnknownOutcome.
+// Calls fail with an *rpc.Error. A transaction can also fail with an *AbortError or an *rpc.UnknownOutcome.
 package client

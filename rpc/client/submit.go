@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// SubmitOption configures one Submit.
+// SubmitOption configures one SubmitProto.
 type SubmitOption func(*submission)
 
 // WithOverloadRetry sets whether OVERLOADED is retried until the deadline (the default) or returned immediately.
@@ -47,6 +47,7 @@ func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ..
 	defer cancel()
 	s := &submission{client: c, overloadRetry: true, ownSince: req.Since == nil, req: &pb.SubmitRequest{
 		Id: req.Id, Since: req.Since, Branches: req.GetBranches(), Wait: req.GetWait(), Timeout: req.GetTimeout(),
+		Receipts: req.GetReceipts(),
 	}}
 	for _, opt := range opts {
 		opt(s)

@@ -1,9 +1,11 @@
 package interactive
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"sync"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -104,6 +106,27 @@ func (s *Scope) finishCall(call string, values []string, succeeded bool) (Report
 	}
 	s.Finish(report, call+" reported "+report.Failure.String())
 	return report, nil
+}
+
+// Nest runs fn like a call to another service: if fn fails after a part of its work, the run becomes rollback-only.
+func (s *Scope) Nest(ctx context.Context, fn func(context.Context) error) error {
+	if err := s.Start(); err != nil {
+		return err
+	}
+	inner, succeeded := NewScope(s.Transaction), false
+	s.mu.Lock()
+	maps.Copy(inner.owners, s.owners)
+	s.mu.Unlock()
+	defer func() {
+		report, cause := inner.End()
+		if !succeeded {
+			report = report.failed()
+		}
+		s.Finish(report, cmp.Or(cause, "a nested transaction failed"))
+	}()
+	err := fn(NewContext(ctx, inner))
+	succeeded = err == nil
+	return err
 }
 
 // End rejects further calls and operations. It returns the sum of all reports, and the cause of its failure.

@@ -40,7 +40,7 @@ func TestParseSubmitIsStrict(t *testing.T) {
 		"a byte order mark":            {"\uFEFF{}", "request", "valid JSON"},
 		"a number for a string":        {`{"id": 1}`, "id", "a string"},
 		"null":                         {`{"id": null}`, "id", "a string"},
-		"wrong case":                   {`{"ID": "a"}`, "ID", "one of id, branches, wait, timeout, since"},
+		"wrong case":                   {`{"ID": "a"}`, "ID", "one of id, branches, wait, timeout, since, receipts"},
 		"twice":                        {`{"id": "a", "id": "b"}`, "id", "once in an object"},
 		"bad UTF-8 in a payload":       {"{\"branches\": [{\"payload\": \"\xc0\x80\"}]}", "branches[0].payload", "valid JSON"},
 		"wait in lower case":           {`{"wait": "decided"}`, "wait", "one of DECIDED, COMPLETED"},

@@ -221,7 +221,7 @@ func inDoubt(ctx context.Context, b *bench) error {
 func (c *cluster) abortMany(ctx context.Context, n int) error {
 	branches := noopBranches(noopPair, payloadBytes)(0, 0)
 	return repeat(ctx, n, func(caller, _ int) error {
-		r, err := c.atLeader()[caller%connections].Submit(ctx, &pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(fsm.MinTimeout)})
+		r, err := c.atLeader()[caller%connections].SubmitProto(ctx, &pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(fsm.MinTimeout)})
 		if err == nil && r.GetOutcome() != pb.Outcome_ABORT {
 			err = fmt.Errorf("%v although a participant does not vote", r.GetOutcome())
 		}

@@ -39,6 +39,8 @@ var examples = []example{
 	{"GET", "/v1/transactions?state=aborted,preparing&participant=seats&limit=3&order=newest&min_age=0s", ""},
 	{"GET", "/v1/transactions?unfinished=true&needs_operator=false&limit=1000&after=f-1", ""},
 	{"GET", "/v1/transactions/f-NUMBER?stale=true", ""},
+	{"POST", "/v1/transactions", `{"id": "r-NUMBER", "receipts": ["seats=1f2e3d4c.1.8c1f03aa90d1e644", "none"]}`},
+	{"POST", "/v1/transactions/r-NUMBER:release", `{"run": "k3v9x2qa", "receipts": ["seats=1f2e3d4c.1.8c1f03aa90d1e644, conflict"]}`},
 	{"POST", "/v1/transactions/f-NUMBER:abort", `{"message": "left", "since": 3}`},
 	{"POST", "/v1/transactions/f-NUMBER:resolve", `{"acknowledge": true}`},
 	{"POST", "/v1/transactions/f-NUMBER:resolve", `{"give_up": ["seats"], "operator": "ann"}`},
