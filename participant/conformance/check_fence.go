@@ -125,6 +125,22 @@ func (t *checkRun) awaitForgetting(b branch) {
 var generationChecks = []Check{
 	{"generation/older branches are kept", "P14", 0,
 		"a new generation may have lost history, so its answers about older branches are unreliable", olderGeneration},
+	{"generation/older branches are not taken over", "P14", 0,
+		"the lost history may have committed the branch elsewhere, and the new attempt may abort", func(t *checkRun) {
+			b := t.newPrepared()
+			t.newLeader(true)
+			again := b.at(t.nextAttempt())
+			t.prepare(again)
+			t.rollback(again)
+			t.commit(b)
+		}},
+	{"generation/older commits are not repeated", "P14", 0,
+		"a restored cluster does not know the id, and begins it again when the client retries", func(t *checkRun) {
+			b := t.newPrepared()
+			t.commit(b)
+			t.newLeader(true)
+			t.prepare(b.at(t.nextAttempt()))
+		}},
 	{"generation/older messages are refused", "P14", 0,
 		"after a restore from backup, surviving nodes of the old generation must be fenced off", func(t *checkRun) {
 			t.newPrepared()

@@ -8,8 +8,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Model specifies how a participant handles the requests for one transaction id. It is derived from rules P6 and
-// P8 and the model of attempts, independently of participant.JournalEntry.
+// Model specifies how a participant handles the requests for one transaction id. It is derived from rules P6, P8
+// and P14 and the model of attempts, independently of participant.JournalEntry.
 type Model struct {
 	Held      *participant.Ref
 	Newest    rpc.Attempt // newest finished or refused attempt
@@ -28,8 +28,12 @@ func (m *Model) Prepare(w participant.Ref) (pb.Vote, pb.Reason_Code) {
 		return yes, 0
 	}
 	newer := m.Newest.Less(w.Attempt) && !w.Attempt.Less(m.Floor)
+	olderGeneration := func(r participant.Ref) bool { return r.Attempt.Generation < w.Attempt.Generation }
 	switch {
-	case !newer || m.Held != nil && w.Attempt.Less(m.Held.Attempt):
+	case !newer || m.Held != nil && w.Attempt.Less(m.Held.Attempt), slices.ContainsFunc(m.Committed, olderGeneration):
+		return no, pb.Reason_SUPERSEDED
+	case m.Held != nil && olderGeneration(*m.Held):
+		m.refuse(w)
 		return no, pb.Reason_SUPERSEDED
 	case m.Held != nil && m.Held.Digest != w.Digest:
 		m.refuse(w)

@@ -105,13 +105,13 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
             raise Abort(types_pb2.Reason.MISMATCH, "this attempt is held with other content")
         if attempt < floor:
             raise Refused("BELOW_FLOOR", "the attempt is decided or can never begin")
-        if attempt <= max(older, newest or b""):
-            raise Abort(types_pb2.Reason.SUPERSEDED, "the attempt or a newer one is finished, refused or held")
-        if content != digest:
+        done = self.rows("SELECT 1 FROM ended WHERE id = ? AND committed AND attempt < ?", id, attempt[:4])  # P14
+        if done or attempt <= max(older, newest or b""):
+            raise Abort(types_pb2.Reason.SUPERSEDED, "the id is done, or a newer attempt is finished, refused or held")
+        if (lost := held and older < attempt[:4]) or content != digest:  # lost: held since an older generation (P14)
             self.db.execute(END, [id, attempt, digest, False])
-            raise Abort(types_pb2.Reason.MISMATCH, "an older attempt is held with other content")
-        if not held:
-            effects, result = self.work(payload)
+            raise Abort(types_pb2.Reason.SUPERSEDED if lost else types_pb2.Reason.MISMATCH, "an older attempt is held")
+        effects, result = (effects, result) if held else self.work(payload)
         self.db.execute("REPLACE INTO held VALUES (?, ?, ?, ?, ?)", [id, attempt, digest, result, effects])
         return result  # new, or taken over from an older attempt
 
