@@ -191,8 +191,13 @@ func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Trans
 	if err := fsm.CheckID("id", req.GetId()); err != nil {
 		return nil, err
 	}
-	if req.GetAcknowledge() == (len(req.GetGiveUp()) > 0) {
-		return nil, rpc.FieldErrorf("give_up", "either branches to give up, or acknowledge", "both or neither")
+	switch decision, giveUp := req.GetDecision(), len(req.GetGiveUp()) > 0; {
+	case decision == pb.Outcome_OUTCOME_UNSPECIFIED:
+		if req.GetAcknowledge() == giveUp {
+			return nil, rpc.FieldErrorf("give_up", "either branches to give up, or acknowledge", "both or neither")
+		}
+	case decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT, giveUp, req.GetAcknowledge():
+		return nil, rpc.FieldErrorf("decision", "COMMIT or ABORT, without give_up and acknowledge", "%s", decision)
 	}
 	if k := len(req.GetOperator()); k > 64 {
 		return nil, rpc.FieldErrorf("operator", "at most 64 bytes", "%d bytes", k)

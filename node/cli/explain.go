@@ -181,7 +181,8 @@ func explain(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo,
 	case t.GetState() == pb.State_STATE_PREPARING && t.GetAttempt().GetGeneration() < generation:
 		e.describePast(t)
 		e.Summary = "PREPARING in a restored log. Its decision may have been lost, so it waits for an operator."
-		e.advise("concordat tx abort "+e.ID, "Compare the participants' data, then abort it:")
+		e.advise("concordat tx resolve "+e.ID+" --commit", "If the data of any participant show its effects:")
+		e.advise("concordat tx resolve "+e.ID+" --abort", "If you have checked all participants and none shows them:")
 	default:
 		e.describePast(t)
 		if finished(t) {

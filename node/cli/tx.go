@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -78,12 +79,15 @@ After a submit with an unknown outcome, pass the --since value that it printed.`
 func newTxResolveCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "resolve ID",
-		Short: "Give up branches of a decided transaction, or acknowledge a heuristic outcome",
+		Short: "Give up branches, acknowledge a heuristic outcome, or replace a lost decision",
 		Long: `With --give-up, stop waiting for the named participants to acknowledge the decision.
 Their data may then disagree with it.
 
 With --acknowledge, confirm that you have checked the data of a finished transaction with
-heuristic or given-up branches. The cluster retains its record until then.`,
+heuristic or given-up branches. The cluster retains its record until then.
+
+With --commit or --abort, decide a transaction that was undecided when the cluster was
+restored or recovered. Commit it if the data of any participant show its effects.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --operator ann
   concordat tx resolve booking-42 --acknowledge`,
 		Args: cobra.ExactArgs(1),
@@ -91,13 +95,21 @@ heuristic or given-up branches. The cluster retains its record until then.`,
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	giveUp := cmd.Flags().StringSlice("give-up", nil, "stop waiting for these participants to acknowledge the decision")
 	acknowledge := cmd.Flags().Bool("acknowledge", false, "confirm that the participants' data was checked, so that the transaction's record can expire")
+	commit := cmd.Flags().Bool("commit", false, "commit a transaction whose decision was lost")
+	abort := cmd.Flags().Bool("abort", false, "abort a transaction whose decision was lost")
 	operator := a.operatorFlag(cmd)
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		if *acknowledge == (len(*giveUp) > 0) {
-			return usageErrorf("specify either --give-up NAME or --acknowledge")
+		decision := pb.Outcome_OUTCOME_UNSPECIFIED
+		switch given := []bool{len(*giveUp) > 0, *acknowledge, *commit, *abort}; {
+		case len(slices.DeleteFunc(given, func(set bool) bool { return !set })) != 1:
+			return usageErrorf("specify either --give-up NAME, --acknowledge, --commit or --abort")
+		case *commit:
+			decision = pb.Outcome_COMMIT
+		case *abort:
+			decision = pb.Outcome_ABORT
 		}
 		return out.transaction(c.Resolve(ctx, &pb.ResolveRequest{
-			Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge, Operator: *operator,
+			Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge, Decision: decision, Operator: *operator,
 		}))
 	})
 }

@@ -98,7 +98,7 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	}
 	for _, t := range l.all() {
 		rec, _, _ := t.state()
-		if rec != nil && rec.State == fsm.Preparing && l.older(rec) {
+		if l.decisionLost(rec) {
 			add(alertLost, "", rec, twophase.Branch{})
 			continue
 		}
@@ -190,7 +190,7 @@ func (c *condition) alert(key alertKey, after string) *pb.Alert {
 	case key.name == alertLost:
 		a.Severity = pb.Alert_CRITICAL
 		a.Summary = "transactions are undecided in the restored log, but the lost history may have decided them"
-		a.Action = "compare the participants' data, then abort them with 'concordat tx abort'"
+		a.Action = "for each, " + decideByHand("ID")
 	case key.participant == "":
 		a.Summary = "transactions could not be decided for over " + after + " although every vote is in"
 		a.Action = "check that the nodes can reach each other and have free disk space"

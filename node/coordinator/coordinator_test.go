@@ -4,9 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,7 +12,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
@@ -140,34 +137,6 @@ func TestCancelledCallIsNotSent(t *testing.T) {
 	p.dispatch()
 	if rpc.ReasonOf(ended) != rpc.ReasonCancelled || p.calls.pending() != 0 {
 		t.Errorf("the call ended with %v, %d are pending", ended, p.calls.pending())
-	}
-}
-
-// Aborting an undecided transaction of an older generation must not send Prepares: the participant may already
-// have committed.
-func TestAbortOfAnOlderGenerationPreparesNothing(t *testing.T) {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	cfg := cluster.DefaultConfig()
-	cfg.NodeID, cfg.DataDir, cfg.Listener, cfg.Logger = "n1", t.TempDir(), listener, hclog.NewNullLogger()
-	cfg.Peers = []cluster.Peer{{ID: "n1", Address: listener.Addr().String()}}
-	replica, err := cluster.Open(cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer replica.Close(context.Background())
-	var calls atomic.Int64
-	l := newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) { calls.Add(1); return nil, errors.New("dial failed") })
-	l.Replica = replica
-	l.reachableClient("p")
-	txn := l.add("t", fsm.Preparing, "p")
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	_, _ = l.abort(ctx, txn, "")
-	if decision := txn.d.Decision(); decision == nil || decision.Commit || calls.Load() > 0 {
-		t.Errorf("decision %+v after %d calls", decision, calls.Load())
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -100,4 +101,46 @@ func (l *Leadership) startGeneration(participant string, d *pb.DescribeResponse)
 		Pause(l.ctx, probePause)
 	}
 	l.end()
+}
+
+// decisionLost reports whether rec is undecided and of an older generation. The lost history may have decided
+// it, so it has no driver and waits for an operator. rec may be nil.
+func (l *Leadership) decisionLost(rec *fsm.Txn) bool {
+	return rec != nil && rec.State == fsm.Preparing && l.older(rec)
+}
+
+func decideByHand(id string) string {
+	return "look for its effects in the participants' data, then run 'concordat tx resolve " + id + "' with --commit if any has them, or else with --abort"
+}
+
+// decideLost logs an operator's decision for a transaction of an older generation and starts to deliver it. It
+// sends no Prepare, because a participant may have committed and forgotten its branch. rec may be nil.
+func (l *Leadership) decideLost(req *pb.ResolveRequest, rec *fsm.Txn) (TransactionView, error) {
+	id, commit := req.GetId(), req.GetDecision() == pb.Outcome_COMMIT
+	switch {
+	case rec == nil:
+		return TransactionView{}, rejectionError(&fsm.Rejection{Kind: fsm.KindNotFound}, id)
+	case !l.older(rec):
+		return TransactionView{}, rpc.Errorf(rpc.ReasonConflictingState, "transaction %s began in the current generation, so the cluster decides it", id)
+	}
+	// Ignore the caller's deadline: a logged decision needs a driver.
+	r, err := l.Replica.Propose(l.ctx, twophase.OperatorDecideCommand(rec, commit))
+	if err != nil {
+		return TransactionView{}, proposeError(err, id)
+	}
+	if r.Txn == nil || !r.Txn.State.Decided() || r.Txn.State.Commit() != commit {
+		return TransactionView{}, rejectionError(r.Rejection, id)
+	}
+	if t := l.transaction(id); t != nil {
+		t.postUrgent(func(now time.Duration) []twophase.Effect {
+			if t.d != nil {
+				return nil
+			}
+			t.rec = r.Txn
+			closeOnce(t.decided)
+			return t.newDriver(now, r.Txn)
+		})
+	}
+	l.Log.Warn("an operator decided a transaction", "txn", id, "decision", req.GetDecision().String())
+	return TransactionView{Record: r.Txn}, nil
 }

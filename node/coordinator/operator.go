@@ -53,22 +53,16 @@ func (l *Leadership) Abort(ctx context.Context, req *pb.AbortRequest) (Transacti
 }
 
 func (l *Leadership) abort(ctx context.Context, t *transaction, message string) (TransactionView, error) {
+	if rec, _, _ := t.state(); l.decisionLost(rec) {
+		return TransactionView{}, txnErrorf(t.id, rpc.ReasonConflictingState,
+			"transaction %s may have committed in a history that the cluster has lost; an operator must %s", t.id, decideByHand(t.id))
+	}
 	if message == "" {
 		message = "a client asked for the abort"
 	}
 	t.post(func(now time.Duration) []twophase.Effect {
 		return t.d.OnAbort(now, &fsm.Reason{Code: fsm.ReasonRequested, Message: message})
 	})
-	if rec, _, _ := t.state(); rec != nil && rec.State == fsm.Preparing {
-		// An undecided transaction of an older generation has no driver yet. Create one and discard its initial
-		// Prepares; the abort is its first event.
-		t.postUrgent(func(now time.Duration) []twophase.Effect {
-			if t.d == nil {
-				t.newDriver(now, rec)
-			}
-			return nil
-		})
-	}
 	return l.awaitVerified(ctx, t, pb.Wait_DECIDED)
 }
 
@@ -95,7 +89,8 @@ func (l *Leadership) Retry(id, participant string) (uint32, error) {
 	return 1, nil
 }
 
-// Resolve records an operator's manual resolution: it gives up branches or acknowledges a heuristic outcome.
+// Resolve records an operator's manual resolution: it gives up branches, acknowledges a heuristic outcome or
+// replaces a lost decision.
 func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (TransactionView, error) {
 	var rec *fsm.Txn
 	l.Replica.View(func(m *fsm.Machine) { rec = m.Txn(req.GetId()) })
@@ -106,6 +101,9 @@ func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (Trans
 	}
 	if err := l.Verify(ctx); err != nil {
 		return TransactionView{}, err
+	}
+	if req.GetDecision() != pb.Outcome_OUTCOME_UNSPECIFIED {
+		return l.decideLost(req, rec)
 	}
 	return l.resolve(ctx, req, rec)
 }

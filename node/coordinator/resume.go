@@ -77,9 +77,9 @@ func (l *Leadership) startResumed(resumed []*transaction) {
 	for chunk := range slices.Chunk(resumed, resumeChunk) {
 		for _, t := range chunk {
 			rec, _, _ := t.state()
-			if rec.State == fsm.Preparing && l.older(rec) {
+			if l.decisionLost(rec) {
 				l.Log.Error("an undecided transaction is of an older generation, whose log may have decided it: "+
-					"compare the participants' data, then abort it with 'concordat tx abort'", "txn", t.id, "attempt", rec.Attempt)
+					decideByHand(t.id), "txn", t.id, "attempt", rec.Attempt)
 				continue
 			}
 			t.start(rec)

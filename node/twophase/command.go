@@ -84,6 +84,21 @@ func RestartCommand(d *Driver, next fsm.Attempt) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Restart{Restart: c}}
 }
 
+// OperatorDecideCommand returns the command with which an operator replaces the lost decision of rec (P14). A
+// commit implies that every branch voted PREPARED. The results of the votes are lost.
+func OperatorDecideCommand(rec *fsm.Txn, commit bool) *fsmpb.Command {
+	c := &fsmpb.Decide{Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Commit: commit}
+	vote := &fsmpb.BranchVote{Vote: uint32(fsm.VotePrepared), Truncated: true}
+	if !commit {
+		vote = &fsmpb.BranchVote{}
+		c.Reason = reasonLog(&fsm.Reason{Code: fsm.ReasonRequested, Message: "an operator aborted it after the cluster lost its history"})
+	}
+	for range rec.Branches {
+		c.Votes = append(c.Votes, vote)
+	}
+	return &fsmpb.Command{Kind: &fsmpb.Command_Decide{Decide: c}}
+}
+
 // FinishCommand returns the command for a Finish effect.
 func FinishCommand(d *Driver) *fsmpb.Command {
 	rec := d.Record()

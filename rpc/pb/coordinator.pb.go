@@ -719,11 +719,14 @@ func (x *AbortRequest) GetMessage() string {
 }
 
 type ResolveRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	GiveUp        []string               `protobuf:"bytes,2,rep,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
-	Acknowledge   bool                   `protobuf:"varint,3,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
-	Operator      string                 `protobuf:"bytes,4,opt,name=operator,proto3" json:"operator,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	GiveUp      []string               `protobuf:"bytes,2,rep,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
+	Acknowledge bool                   `protobuf:"varint,3,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
+	// The decision of a transaction that was undecided when the cluster lost its history (P14). Set exactly one of
+	// give_up, acknowledge and decision.
+	Decision      Outcome `protobuf:"varint,26,opt,name=decision,proto3,enum=concordat.v1.Outcome" json:"decision,omitempty"`
+	Operator      string  `protobuf:"bytes,4,opt,name=operator,proto3" json:"operator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -777,6 +780,13 @@ func (x *ResolveRequest) GetAcknowledge() bool {
 		return x.Acknowledge
 	}
 	return false
+}
+
+func (x *ResolveRequest) GetDecision() Outcome {
+	if x != nil {
+		return x.Decision
+	}
+	return Outcome_OUTCOME_UNSPECIFIED
 }
 
 func (x *ResolveRequest) GetOperator() string {
@@ -2837,11 +2847,12 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x19\n" +
 	"\x05since\x18\x02 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessageB\b\n" +
-	"\x06_since\"w\n" +
+	"\x06_since\"\xaa\x01\n" +
 	"\x0eResolveRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x17\n" +
 	"\agive_up\x18\x02 \x03(\tR\x06giveUp\x12 \n" +
-	"\vacknowledge\x18\x03 \x01(\bR\vacknowledge\x12\x1a\n" +
+	"\vacknowledge\x18\x03 \x01(\bR\vacknowledge\x121\n" +
+	"\bdecision\x18\x1a \x01(\x0e2\x15.concordat.v1.OutcomeR\bdecision\x12\x1a\n" +
 	"\boperator\x18\x04 \x01(\tR\boperator\"\xe9\x02\n" +
 	"\fBranchStatus\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12&\n" +
@@ -3115,11 +3126,11 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*AnnounceRequest)(nil),            // 39: concordat.v1.AnnounceRequest
 	(*AnnounceResponse)(nil),           // 40: concordat.v1.AnnounceResponse
 	(*durationpb.Duration)(nil),        // 41: google.protobuf.Duration
-	(Vote)(0),                          // 42: concordat.v1.Vote
-	(*Reason)(nil),                     // 43: concordat.v1.Reason
-	(Settled)(0),                       // 44: concordat.v1.Settled
-	(State)(0),                         // 45: concordat.v1.State
-	(Outcome)(0),                       // 46: concordat.v1.Outcome
+	(Outcome)(0),                       // 42: concordat.v1.Outcome
+	(Vote)(0),                          // 43: concordat.v1.Vote
+	(*Reason)(nil),                     // 44: concordat.v1.Reason
+	(Settled)(0),                       // 45: concordat.v1.Settled
+	(State)(0),                         // 46: concordat.v1.State
 	(*Attempt)(nil),                    // 47: concordat.v1.Attempt
 	(*timestamppb.Timestamp)(nil),      // 48: google.protobuf.Timestamp
 	(*Alert)(nil),                      // 49: concordat.v1.Alert
@@ -3129,77 +3140,78 @@ var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	6,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
 	41, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
-	42, // 3: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	43, // 4: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	44, // 5: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	41, // 6: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	45, // 7: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	46, // 8: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	43, // 9: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	13, // 10: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 11: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	47, // 12: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	47, // 13: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	48, // 14: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	48, // 15: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	48, // 16: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 17: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	45, // 18: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 19: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	41, // 20: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	14, // 21: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	45, // 22: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	4,  // 23: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	14, // 24: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	49, // 25: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	50, // 26: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	50, // 27: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	5,  // 28: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	26, // 29: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	47, // 30: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	29, // 31: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	32, // 32: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	31, // 33: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	29, // 34: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	7,  // 35: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	10, // 36: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	15, // 37: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	17, // 38: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	11, // 39: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	8,  // 40: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	12, // 41: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	19, // 42: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	25, // 43: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	28, // 44: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	33, // 45: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	35, // 46: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	36, // 47: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	37, // 48: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	21, // 49: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	23, // 50: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	39, // 51: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	14, // 52: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	14, // 53: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	16, // 54: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	18, // 55: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	14, // 56: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	9,  // 57: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 58: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	20, // 59: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	27, // 60: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	30, // 61: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	34, // 62: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	31, // 63: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	31, // 64: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	38, // 65: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	22, // 66: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	24, // 67: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	40, // 68: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	52, // [52:69] is the sub-list for method output_type
-	35, // [35:52] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	42, // 3: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	43, // 4: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	44, // 5: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	45, // 6: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	41, // 7: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	46, // 8: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	42, // 9: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	44, // 10: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	13, // 11: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 12: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	47, // 13: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	47, // 14: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	48, // 15: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	48, // 16: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	48, // 17: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 18: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	46, // 19: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 20: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	41, // 21: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	14, // 22: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	46, // 23: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	4,  // 24: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	14, // 25: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	49, // 26: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	50, // 27: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	50, // 28: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	5,  // 29: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	26, // 30: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	47, // 31: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	29, // 32: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	32, // 33: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	31, // 34: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	29, // 35: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	7,  // 36: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	10, // 37: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	15, // 38: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	17, // 39: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	11, // 40: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	8,  // 41: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	12, // 42: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	19, // 43: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	25, // 44: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	28, // 45: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	33, // 46: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	35, // 47: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	36, // 48: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	37, // 49: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	21, // 50: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	23, // 51: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	39, // 52: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	14, // 53: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	14, // 54: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	16, // 55: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	18, // 56: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	14, // 57: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	9,  // 58: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 59: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	20, // 60: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	27, // 61: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	30, // 62: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	34, // 63: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	31, // 64: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	31, // 65: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	38, // 66: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	22, // 67: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	24, // 68: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	40, // 69: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	53, // [53:70] is the sub-list for method output_type
+	36, // [36:53] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }

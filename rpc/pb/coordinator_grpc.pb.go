@@ -52,7 +52,8 @@ type CoordinatorClient interface {
 	// Release rolls back the open branches of an interactive transaction that will not be submitted. It logs nothing
 	// and never affects a prepared branch. A branch that it cannot reach ends at its idle timeout.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error)
-	// Resolve records an operator's manual resolution: it gives up branches or acknowledges heuristics.
+	// Resolve records an operator's manual resolution: it gives up branches, acknowledges heuristics or replaces a
+	// lost decision.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
 	// Retry makes the leader send pending branch calls now instead of after their backoff. It changes no state and
 	// is always safe.
@@ -188,7 +189,8 @@ type CoordinatorServer interface {
 	// Release rolls back the open branches of an interactive transaction that will not be submitted. It logs nothing
 	// and never affects a prepared branch. A branch that it cannot reach ends at its idle timeout.
 	Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error)
-	// Resolve records an operator's manual resolution: it gives up branches or acknowledges heuristics.
+	// Resolve records an operator's manual resolution: it gives up branches, acknowledges heuristics or replaces a
+	// lost decision.
 	Resolve(context.Context, *ResolveRequest) (*TransactionResponse, error)
 	// Retry makes the leader send pending branch calls now instead of after their backoff. It changes no state and
 	// is always safe.

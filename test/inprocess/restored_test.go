@@ -8,6 +8,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -129,8 +130,14 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 }
 
 // A transaction is undecided in the older copies, but was later committed and applied by one participant. The
-// restored cluster must not abort it automatically.
+// restored cluster must not abort it, even if its client asks. If the operator decides wrongly, that is reported.
 func TestUndecidedInAnOlderCopy(t *testing.T) {
+	t.Parallel()
+	t.Run("commit", func(t *testing.T) { undecidedInAnOlderCopy(t, pb.Outcome_COMMIT, pb.Outcome_ABORT) })
+	t.Run("abort", func(t *testing.T) { undecidedInAnOlderCopy(t, pb.Outcome_ABORT, pb.Outcome_COMMIT) })
+}
+
+func undecidedInAnOlderCopy(t *testing.T, decision, opposite pb.Outcome) {
 	t.Parallel()
 	env := newEnv(t, options{participants: []string{"open", "doubtful"}})
 	open, doubtful := env.participants["open"], env.participants["doubtful"]
@@ -151,13 +158,26 @@ func TestUndecidedInAnOlderCopy(t *testing.T) {
 		t.Errorf("the restored cluster made it %s, doubtful holds %d branches", rec.State, doubtful.held())
 	}
 	env.eventually("an alert names it", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
-	if a, err := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t"}); err != nil || a.GetOutcome() != pb.Outcome_ABORT {
-		t.Fatalf("an operator's abort: %v, %v", a, err)
+	_, err := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t"})
+	env.wantError(err, rpc.ReasonConflictingState, "concordat tx resolve t")
+	_, err = env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "after", Decision: decision})
+	env.wantError(err, rpc.ReasonConflictingState, "current generation")
+	for range 2 { // a retry gets the same answer
+		if a, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t", Decision: decision}); err != nil || a.GetOutcome() != decision {
+			t.Fatalf("the operator's decision: %v, %v", a, err)
+		}
 	}
-	env.eventually("doubtful has rolled back, open's commit waits for an operator", func() bool {
-		rec := env.state(0, "t")
-		return doubtful.held() == 0 && rec.State == fsm.Aborted && rec.NeedsOperator()
-	})
+	_, err = env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t", Decision: opposite})
+	env.wantError(err, rpc.ReasonConflictingState)
+	env.eventually("the decision is applied", func() bool { return doubtful.held() == 0 && env.state(0, "t").State.Finished() })
+	if rec := env.state(0, "t"); rec.NeedsOperator() != (decision == pb.Outcome_ABORT) {
+		t.Errorf("%s, needs an operator: %v", rec.State, rec.NeedsOperator())
+	}
+	for _, m := range append(open.messages("t"), doubtful.messages("t")...) {
+		if _, ok := m.(*pb.PrepareRequest); ok && m.GetFence().GetGeneration() == 2 {
+			t.Errorf("the new generation sent the Prepare %v", m)
+		}
+	}
 }
 
 // Data that is registered under a new name has already seen the leader's term. This does not indicate lost

@@ -59,6 +59,11 @@ class CoordinatorStub:
                 request_serializer=concordat_dot_v1_dot_coordinator__pb2.AbortRequest.SerializeToString,
                 response_deserializer=concordat_dot_v1_dot_coordinator__pb2.TransactionResponse.FromString,
                 _registered_method=True)
+        self.Release = channel.unary_unary(
+                '/concordat.v1.Coordinator/Release',
+                request_serializer=concordat_dot_v1_dot_coordinator__pb2.ReleaseRequest.SerializeToString,
+                response_deserializer=concordat_dot_v1_dot_coordinator__pb2.ReleaseResponse.FromString,
+                _registered_method=True)
         self.Resolve = channel.unary_unary(
                 '/concordat.v1.Coordinator/Resolve',
                 request_serializer=concordat_dot_v1_dot_coordinator__pb2.ResolveRequest.SerializeToString,
@@ -117,8 +122,17 @@ class CoordinatorServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Release(self, request, context):
+        """Release rolls back the open branches of an interactive transaction that will not be submitted. It logs nothing
+        and never affects a prepared branch. A branch that it cannot reach ends at its idle timeout.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Resolve(self, request, context):
-        """Resolve records an operator's manual resolution: it gives up branches or acknowledges heuristics.
+        """Resolve records an operator's manual resolution: it gives up branches, acknowledges heuristics or replaces a
+        lost decision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -166,6 +180,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.Abort,
                     request_deserializer=concordat_dot_v1_dot_coordinator__pb2.AbortRequest.FromString,
                     response_serializer=concordat_dot_v1_dot_coordinator__pb2.TransactionResponse.SerializeToString,
+            ),
+            'Release': grpc.unary_unary_rpc_method_handler(
+                    servicer.Release,
+                    request_deserializer=concordat_dot_v1_dot_coordinator__pb2.ReleaseRequest.FromString,
+                    response_serializer=concordat_dot_v1_dot_coordinator__pb2.ReleaseResponse.SerializeToString,
             ),
             'Resolve': grpc.unary_unary_rpc_method_handler(
                     servicer.Resolve,
@@ -318,6 +337,33 @@ class Coordinator:
             '/concordat.v1.Coordinator/Abort',
             concordat_dot_v1_dot_coordinator__pb2.AbortRequest.SerializeToString,
             concordat_dot_v1_dot_coordinator__pb2.TransactionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Release(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/concordat.v1.Coordinator/Release',
+            concordat_dot_v1_dot_coordinator__pb2.ReleaseRequest.SerializeToString,
+            concordat_dot_v1_dot_coordinator__pb2.ReleaseResponse.FromString,
             options,
             channel_credentials,
             insecure,
