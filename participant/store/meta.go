@@ -25,7 +25,7 @@ func (s *Store) verify() (isNew bool, err error) {
 	tx, isNew := &Tx{store: s, reader: s.db}, true
 	err = tx.EachRecord(func(id string, _ Record) error {
 		isNew = false
-		s.journalIDs.Store(id, nil)
+		s.records.store(id, nil)
 		return nil
 	})
 	if err != nil {

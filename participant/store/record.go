@@ -1,6 +1,8 @@
 package store
 
 import (
+	"sync"
+
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/codec"
 	"github.com/concordat-tx/concordat/participant"
@@ -35,8 +37,12 @@ func CodeRef(c *codec.Coder, r *participant.Ref) {
 // Record returns the record of id, or the zero Record if there is none.
 // Outside Update, a record that a concurrent update deletes may already be missing, even in a snapshot.
 func (tx *Tx) Record(id string) (Record, error) {
-	if _, ok := tx.store.journalIDs.Load(id); !ok {
+	cached, ok := tx.store.records.load(id)
+	if !ok {
 		return Record{}, nil
+	}
+	if cached != nil && tx.batch != nil { // the cache shows the current batch, which only the committer may see
+		return tx.decodeRecord(id, cached)
 	}
 	b, err := tx.get(spaceJournal, id)
 	if err != nil || b == nil {
@@ -60,11 +66,12 @@ func (tx *Tx) CorruptRecord(id string, err error) error {
 // PutRecord stores r, or deletes the record of id if r is empty.
 func (tx *Tx) PutRecord(id string, r Record) error {
 	if r.Entry.IsZero() && len(r.Tail) == 0 {
-		tx.store.journalIDs.Delete(id)
+		tx.store.records.delete(id)
 		return tx.delete(spaceJournal, id)
 	}
-	tx.store.journalIDs.LoadOrStore(id, nil)
-	return tx.put(spaceJournal, id, codec.Encode(&r, codeRecord))
+	b := codec.Encode(&r, codeRecord)
+	tx.store.records.store(id, b)
+	return tx.put(spaceJournal, id, b)
 }
 
 // EachRecord calls f for every record in id order, until f returns an error.
@@ -76,4 +83,36 @@ func (tx *Tx) EachRecord(f func(id string, r Record) error) error {
 		}
 		return true, f(id, r)
 	})
+}
+
+// maxCachedBytes is the size of the largest record that recordCache keeps.
+const maxCachedBytes = 512
+
+// recordCache has the id of every record, and the encoding of small ones. A branch reads its record four times,
+// and Pebble would search all its levels for an absent one (ADR 0033).
+type recordCache struct {
+	mu   sync.Mutex
+	byID map[string][]byte // nil if only Pebble has the encoding
+}
+
+func (c *recordCache) load(id string) (encoded []byte, exists bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	encoded, exists = c.byID[id]
+	return encoded, exists
+}
+
+func (c *recordCache) store(id string, encoded []byte) {
+	if len(encoded) > maxCachedBytes {
+		encoded = nil
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.byID[id] = encoded
+}
+
+func (c *recordCache) delete(id string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.byID, id)
 }

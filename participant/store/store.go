@@ -83,9 +83,7 @@ type Store struct {
 	failOnce sync.Once
 	failed   atomic.Pointer[error]
 
-	// journalIDs is the set of ids that have a record. Every new branch looks up an absent id twice, and Pebble
-	// would search all its levels for it (ADR 0033).
-	journalIDs sync.Map
+	records recordCache
 
 	// next is the binding as of the current batch. Only the committer uses it.
 	next participant.Binding
@@ -104,6 +102,7 @@ type Store struct {
 // error, or a *CorruptError, which it also passes to Options.Fatal.
 func Open(dir string, options Options) (*Store, error) {
 	s := &Store{dir: dir, options: options.withDefaults(), wake: make(chan struct{}, 1), stopped: make(chan struct{})}
+	s.records.byID = map[string][]byte{}
 	if err := s.open(); err != nil {
 		return nil, s.failIfFatal(errors.Join(fmt.Errorf("open %s: %w", dir, err), s.closeFiles()))
 	}
