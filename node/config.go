@@ -76,31 +76,31 @@ func DefaultConfig() Config {
 	}
 }
 
-// Validate returns a *fsm.FieldError for the first field that is out of bounds.
+// Validate returns a *fsm.FieldError for the first field that is out of bounds. It names the field by its flag.
 func (c Config) Validate() error {
 	if err := c.Cluster.Validate(); err != nil {
 		return fmt.Errorf("cluster: %w", err)
 	}
 	if c.AlertWebhook != "" {
-		if err := alerting.CheckWebhook("alert webhook", c.AlertWebhook); err != nil {
+		if err := alerting.CheckWebhook("--alert-webhook", c.AlertWebhook); err != nil {
 			return err
 		}
 	}
 	return cmp.Or(
-		alerting.CheckRepeat("alert repeat", c.AlertRepeat),
-		between("limit of transactions in flight", c.Limits.InFlight, 1, 1<<20),
-		between("limit of bytes in flight", c.Limits.InFlightBytes, fsm.MaxTransactionBytes, 1<<40),
-		between("limit of active transactions", c.Limits.Active, 1, 1<<20),
-		between("limit of active branches at one participant", c.Limits.ActiveAtOne, 1, rpc.DefaultMaxStreams-1024),
-		between("limit of undelivered branches", c.Limits.Undelivered, 1, 1<<20),
-		between("limit of branches", c.Limits.Branches, 1, fsm.MaxBranches),
-		between("limit of payload bytes", c.Limits.PayloadBytes, 1, fsm.MaxPayloadBytes),
-		between("limit of transaction bytes", c.Limits.TransactionBytes, 1, fsm.MaxTransactionBytes),
-		between("retention count", c.Retention.Count, 0, 1<<30),
-		between("retention outcomes", c.Retention.Outcomes, 0, 1<<30),
-		between("retention age", c.Retention.Age, 0, 365*24*time.Hour),
-		between("alert after", c.AlertAfter, 10*time.Millisecond, 24*time.Hour),
-		between("disk reserve", c.DiskReserve, 0, 0.9999),
+		alerting.CheckRepeat("--alert-repeat", c.AlertRepeat),
+		between("--max-in-flight", c.Limits.InFlight, 1, 1<<20),
+		between("--max-in-flight-bytes", c.Limits.InFlightBytes, fsm.MaxTransactionBytes, 1<<40),
+		between("--max-active", c.Limits.Active, 1, 1<<20),
+		between("--max-active-at-one", c.Limits.ActiveAtOne, 1, rpc.DefaultMaxStreams-1024),
+		between("--max-undelivered", c.Limits.Undelivered, 1, 1<<20),
+		between("--max-branches", c.Limits.Branches, 1, fsm.MaxBranches),
+		between("--max-payload-bytes", c.Limits.PayloadBytes, 1, fsm.MaxPayloadBytes),
+		between("--max-transaction-bytes", c.Limits.TransactionBytes, 1, fsm.MaxTransactionBytes),
+		between("--retention-count", c.Retention.Count, 0, 1<<30),
+		between("--retention-outcomes", c.Retention.Outcomes, 0, 1<<30),
+		between("--retention", c.Retention.Age, 0, 365*24*time.Hour),
+		between("--alert-after", c.AlertAfter, 10*time.Millisecond, 24*time.Hour),
+		between("--disk-reserve", c.DiskReserve, 0, 0.9999),
 	)
 }
 

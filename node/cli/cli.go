@@ -35,12 +35,15 @@ func Main(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	parsed := false
-	root.PersistentPreRun = func(*cobra.Command, []string) { parsed = true }
+	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		parsed = true
+		return a.configure(cmd)
+	}
 	cmd, err := root.ExecuteContextC(ctx)
 	if err != nil && !parsed { // wrong flags or a wrong number of arguments
 		err = &usageError{err}
 	}
-	return a.report(cmd, err)
+	return a.report(cmd, withSources(cmd, err))
 }
 
 func newRootCommand(a *app) *cobra.Command {
@@ -66,9 +69,11 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 		newKVCommand(a),
 		newAlertsCommand(a),
 		newDoctorCommand(a),
+		newConfigCommand(a),
 		newBenchCommand(a),
 		newVersionCommand(a),
 	)
+	addConfigFlags(root)
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.CompletionOptions.SetDefaultShellCompDirective(cobra.ShellCompDirectiveNoFileComp)
 	return root

@@ -35,6 +35,9 @@ Exit status: 0 all checks passed; 1 a check or another step failed.`,
 		if o.Binary, err = os.Executable(); err != nil {
 			return fmt.Errorf("demo: %w", err)
 		}
+		for name := range allSettings(cmd.Root()) { // the demo's processes must not inherit the settings of a real cluster
+			_ = os.Unsetenv(variableOf(name))
+		}
 		ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // the terminal is closed
 		defer stop()
 		// Handle SIGPIPE, so that the demo can clean up when its output pipe is closed.

@@ -3,6 +3,7 @@
 //
 //	cli.go          Main, the root command, exit statuses, version
 //	flags.go        flags that several commands share
+//	config.go       settings from the environment and a file; config check, print
 //	output.go       tables and JSON
 //	server.go       server
 //	participant.go  participant kv, postgres, mysql, http

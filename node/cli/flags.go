@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"io"
 	"strings"
@@ -33,18 +32,20 @@ func (a *app) clientFlags(cmd *cobra.Command) *clientFlags {
 	f := &clientFlags{app: a}
 	a.nodesFlag(cmd, &f.nodes)
 	cmd.Flags().DurationVar(&f.deadline, "deadline", rpc.DefaultDeadline, "how long to wait for the cluster's response")
+	setting(cmd.Flags(), "deadline")
 	return f
 }
 
 func (a *app) nodesFlag(cmd *cobra.Command, nodes *[]string) {
 	cmd.Flags().StringSliceVar(nodes, "nodes", nil,
 		"addresses of some or all nodes, host:port,… (default: $"+nodesVariable+", or "+defaultNode+")")
+	setting(cmd.Flags(), "nodes")
 }
 
-// nodesOr returns nodes or, if it is empty, the addresses in nodesVariable, or else defaultNode.
+// nodesOr returns nodes or, if it is empty, defaultNode.
 func (a *app) nodesOr(nodes []string) []string {
 	if len(nodes) == 0 {
-		nodes = strings.Split(cmp.Or(a.env(nodesVariable), defaultNode), ",")
+		return []string{defaultNode}
 	}
 	out := make([]string, 0, len(nodes))
 	for _, n := range nodes {

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -70,7 +69,8 @@ with the cluster at --nodes, retrying until that succeeds.
 	}
 	f := newParticipantFlags(a, cmd)
 	f.dataDirFlag(cmd)
-	cmd.RunE = f.runE(a, f.check, func(_ context.Context, log hclog.Logger) (resource, error) {
+	cmd.PreRunE = func(*cobra.Command, []string) error { return f.check() }
+	cmd.RunE = f.runE(a, func(_ context.Context, log hclog.Logger) (resource, error) {
 		return kv.Open(filepath.Join(f.dataDir, kvStore), kv.Options{Name: f.Name, NewIncarnation: f.newIncarnation, Logger: log.Named("kv")})
 	})
 	return cmd
@@ -95,6 +95,8 @@ func newParticipantFlags(a *app, cmd *cobra.Command) *participantFlags {
 	flags.Bool("register", true, "") // accepted and ignored: registering is the default
 	flags.DurationVar(&f.ForgetEvery, "forget-every", f.ForgetEvery, "how often to ask the cluster which journal entries can be deleted (for tests)")
 	hide(flags, "register", "forget-every")
+	secret(flags, "alert-webhook", withPassword)
+	commandLineOnly(flags, "register", "new-incarnation", "heuristic-commit", "heuristic-rollback")
 	return f
 }
 
@@ -112,14 +114,11 @@ type resource interface {
 
 type openFunc func(context.Context, hclog.Logger) (resource, error)
 
-// runE returns a RunE function that checks the flags, opens the resource and serves it.
-func (f *participantFlags) runE(a *app, check func() error, open openFunc) func(*cobra.Command, []string) error {
+// runE returns a RunE function that opens the resource and serves it.
+func (f *participantFlags) runE(a *app, open openFunc) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, _ []string) error {
 		log, err := f.log.logger(a.stderr)
 		if err != nil {
-			return err
-		}
-		if err := check(); err != nil {
 			return err
 		}
 		f.Nodes = a.nodesOr(f.Nodes)
@@ -151,7 +150,9 @@ func (f *participantFlags) run(ctx context.Context, log hclog.Logger, open openF
 }
 
 func (f *participantFlags) check() error {
+	_, err := f.log.logger(io.Discard)
 	errs := []error{
+		err,
 		fsm.CheckParticipant("--name", f.Name),
 		alerting.CheckRepeat("--alert-repeat", f.AlertRepeat),
 		checkDuration("--alert-after", f.AlertAfter),
@@ -162,6 +163,9 @@ func (f *participantFlags) check() error {
 	}
 	if f.AlertWebhook != "" {
 		errs = append(errs, alerting.CheckWebhook("--alert-webhook", f.AlertWebhook))
+	}
+	for _, address := range f.Nodes {
+		errs = append(errs, rpc.CheckAddress("--nodes", strings.TrimSpace(address)))
 	}
 	if f.Advertise != "" {
 		errs = append(errs, rpc.CheckAddress("--advertise", f.Advertise))
@@ -218,16 +222,19 @@ type sqlFlags struct {
 func newSQLFlags(a *app, cmd *cobra.Command, example string) *sqlFlags {
 	f := &sqlFlags{participantFlags: newParticipantFlags(a, cmd)}
 	flags := cmd.Flags()
-	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+" (default: $"+dsnVariable+", which is safer: other users can see command-line arguments)")
+	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $"+dsnVariable+" or in the file of --config")
 	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $"+passwordFileVariable+", else the password in the DSN)")
 	flags.IntVar(&f.maxBranches, "max-branches", 16, "maximum number of branches to execute concurrently, each on its own database connection")
 	flags.BoolVar(&f.printSchema, "print-schema", false, "print the SQL that creates the participant's tables, for an administrator to run, and exit")
+	secret(flags, "dsn", withPassword)
+	commandLineOnly(flags, "print-schema")
+	cmd.PreRunE = func(*cobra.Command, []string) error { return f.check() }
 	return f
 }
 
 // runE is like participantFlags.runE, but only prints the schema if --print-schema is set.
 func (f *sqlFlags) runE(a *app, schema []string, open openFunc) func(*cobra.Command, []string) error {
-	serve := f.participantFlags.runE(a, func() error { return f.check(a) }, open)
+	serve := f.participantFlags.runE(a, open)
 	return func(cmd *cobra.Command, args []string) error {
 		if f.printSchema {
 			_, err := fmt.Fprintln(a.stdout, strings.Join(schema, ";\n")+";")
@@ -237,19 +244,19 @@ func (f *sqlFlags) runE(a *app, schema []string, open openFunc) func(*cobra.Comm
 	}
 }
 
-// check applies the defaults from the environment and validates the flags.
-func (f *sqlFlags) check(a *app) error {
+func (f *sqlFlags) check() error {
+	if f.printSchema {
+		return nil
+	}
 	if err := f.participantFlags.check(); err != nil {
 		return err
 	}
 	if f.maxBranches < 1 || f.maxBranches > 10_000 {
 		return usageErrorf("--max-branches: 1 to 10000, got %d", f.maxBranches)
 	}
-	f.dsn = cmp.Or(f.dsn, a.env(dsnVariable))
 	if f.dsn == "" {
 		return usageErrorf("--dsn (or %s): specify the database", dsnVariable)
 	}
-	f.passwordFile = cmp.Or(f.passwordFile, a.env(passwordFileVariable))
 	if f.passwordFile != "" {
 		if _, err := readPassword(f.passwordFile); err != nil {
 			return &usageError{fmt.Errorf("--password-file (or %s): %w", passwordFileVariable, err)}
@@ -369,23 +376,31 @@ process per name, and keep its --data-dir.
 	f.dataDirFlag(cmd)
 	serviceURL := cmd.Flags().String("url", "", "base URL of the service, to which /try, /confirm and /cancel are appended")
 	secretFile := cmd.Flags().String("secret-file", "", "file with the secret that signs calls to the service, at least 16 bytes (default: the secret itself, from $"+secretVariable+")")
-	cmd.RunE = f.runE(a, f.check, func(_ context.Context, log hclog.Logger) (resource, error) {
-		secret, err := readSecret(a, *secretFile)
-		if err != nil {
-			return nil, err
+	secretText := cmd.Flags().String("http-secret", "", "the secret, if --secret-file is not set")
+	secret(cmd.Flags(), "http-secret", ".")
+	hide(cmd.Flags(), "http-secret")
+	var o tcc.Options
+	cmd.PreRunE = func(*cobra.Command, []string) (err error) {
+		if err := f.check(); err != nil {
+			return err
 		}
-		o := tcc.Options{
-			Name: f.Name, URL: *serviceURL, Secret: secret, NewIncarnation: f.newIncarnation, Logger: log.Named("http"),
+		o = tcc.Options{Name: f.Name, URL: *serviceURL, NewIncarnation: f.newIncarnation}
+		if o.Secret, err = readSecret(*secretFile, *secretText); err != nil {
+			return err
 		}
 		if err := checkService(o, f.Insecure); err != nil {
-			return nil, usageErrorf("--url: %w", err)
+			return usageErrorf("--url: %w", err)
 		}
+		return nil
+	}
+	cmd.RunE = f.runE(a, func(_ context.Context, log hclog.Logger) (resource, error) {
+		o.Logger = log.Named("http")
 		return tcc.Open(filepath.Join(f.dataDir, httpStore), o)
 	})
 	return cmd
 }
 
-func readSecret(a *app, file string) (tcc.Secret, error) {
+func readSecret(file, text string) (tcc.Secret, error) {
 	if file != "" {
 		secret, err := tcc.ReadSecret(file)
 		if err != nil {
@@ -393,7 +408,6 @@ func readSecret(a *app, file string) (tcc.Secret, error) {
 		}
 		return secret, nil
 	}
-	text := a.env(secretVariable)
 	if text == "" {
 		return tcc.Secret{}, usageErrorf("--secret-file (or %s): specify the secret that signs the calls", secretVariable)
 	}

@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -40,7 +41,7 @@ Generated from the commands; do not edit. ` + "`concordat COMMAND --help`" + ` p
 Every command that talks to a cluster reads node addresses from ` + "`--nodes`" + `, or from the
 environment variable ` + "`CONCORDAT_NODES`" + `, and defaults to 127.0.0.1:7001. Results go to stdout, everything else to stderr.
 The table of ` + "`-o table`" + ` is for people and may change; the fields of ` + "`-o json`" + ` and ` + "`-o jsonl`" + ` are
-[stable](#fields).
+[stable](#fields). A flag with a variable can also be set in a [configuration file](configuration.md).
 
 | exit status | meaning |
 |---|---|
@@ -82,20 +83,11 @@ func reference(t *testing.T) string {
 	return b.String()
 }
 
-// everyCommand returns cmd and all its descendants.
-func everyCommand(cmd *cobra.Command) []*cobra.Command {
-	all := []*cobra.Command{cmd}
-	for _, sub := range cmd.Commands() {
-		all = append(all, everyCommand(sub)...)
-	}
-	return all
-}
-
 func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 	fmt.Fprintf(b, "\n## %s\n\n", cmd.CommandPath())
 	about := cmp.Or(cmd.Long, cmd.Short+".")
 	fmt.Fprintf(b, "    %s\n\n```text\n%s\n```\n\n```sh\n%s\n```\n\n", cmd.UseLine(), about, unindent(cmd.Example))
-	b.WriteString("| flag | default | |\n|---|---|---|\n")
+	b.WriteString("| flag | variable | default | |\n|---|---|---|---|\n")
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if f.Hidden || f.Name == "help" {
 			return
@@ -106,7 +98,11 @@ func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 		}
 		kind, usage := pflag.UnquoteUsage(f)
 		value := strings.TrimPrefix(f.DefValue, "[]")
-		fmt.Fprintf(b, "| `%s` | %s | %s |\n", strings.TrimSpace(name+" "+kind), value, strings.ReplaceAll(usage, "|", "\\|"))
+		variable := ""
+		if slices.Contains(settingsOf(cmd), f) {
+			variable = "`" + variableOf(f.Name) + "`"
+		}
+		fmt.Fprintf(b, "| `%s` | %s | %s | %s |\n", strings.TrimSpace(name+" "+kind), variable, value, strings.ReplaceAll(usage, "|", "\\|"))
 	})
 	if cmd.Flags().Lookup("output") == nil {
 		return

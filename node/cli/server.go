@@ -50,7 +50,7 @@ Connections are not secured: an address that other machines can reach needs --in
 	flags.BoolVar(&f.wan, "wan", false, "use longer Raft timeouts, for nodes connected by a wide-area network")
 	limitFlags(cmd, &cfg)
 	snapshotFlags(cmd, &cfg.Cluster)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+	cmd.PreRunE = func(*cobra.Command, []string) error {
 		log, err := f.log.logger(a.stderr)
 		if err != nil {
 			return err
@@ -59,6 +59,9 @@ Connections are not secured: an address that other machines can reach needs --in
 		if err := f.complete(&cfg); err != nil {
 			return err
 		}
+		return serverError(cfg.Validate())
+	}
+	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if cfg.Cluster.Listener, err = rpc.Listen("--raft-listen", f.raft, cfg.Insecure); err != nil {
 			return err
 		}
@@ -85,6 +88,7 @@ func limitFlags(cmd *cobra.Command, cfg *node.Config) {
 	flags.IntVar(&cfg.Retention.Outcomes, "retention-outcomes", cfg.Retention.Outcomes, "maximum number of finished transactions to retain beyond --retention-count, as id and outcome only (38 bytes each)")
 	flags.DurationVar(&cfg.AlertAfter, "alert-after", cfg.AlertAfter, "how long a problem, such as an undelivered decision, must last to raise an alert")
 	flags.StringVar(&cfg.AlertWebhook, "alert-webhook", "", webhookUsage)
+	secret(flags, "alert-webhook", withPassword)
 	flags.DurationVar(&cfg.AlertRepeat, "alert-repeat", cfg.AlertRepeat, repeatUsage)
 	flags.Float64Var(&cfg.DiskReserve, "disk-reserve", cfg.DiskReserve, "reject new transactions when less than this fraction of the disk is free")
 }

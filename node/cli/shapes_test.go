@@ -59,6 +59,7 @@ var outputs = map[string]outputShape{
 	"participants list":   {"Participants", "Participant"},
 	"participants add":    {"Participant", ""},
 	"participants remove": {"Participant", ""},
+	"config print":        {"Settings", "Setting"},
 	"kv get":              {"Items", "Item"},
 	"version":             {"Version", ""},
 	"alerts list":         {"Alerts", "Alert"},
@@ -102,6 +103,8 @@ var shapes = sync.OnceValue(func() []shape {
 		{shape{"Moment", "An entry of the timeline.", nil}, &moment{}},
 		{shape{"Waiting", "A branch that has yet to vote or to acknowledge.", nil}, &pendingBranch{}},
 		{shape{"Advice", "A suggested action.", nil}, &advice{}},
+		{shape{"Settings", "The configuration of a command.", []field{{"settings", "list of Setting", "", "Setting", false}}}, nil},
+		{shape{"Setting", "One setting of a command.", nil}, &printedSetting{}},
 		{shape{"Retried", "The result of a retry.", nil}, &pb.RetryResponse{}},
 		{shape{"Cluster", "The status of the cluster according to the leader, or else the most up-to-date node.", []field{
 			{"cluster_id", "string", "", "", false}, {"generation", "number", "", "", false},
