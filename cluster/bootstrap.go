@@ -4,14 +4,18 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/transport"
 )
+
+// ErrMustJoin means that the data directory is empty and Config.Peers already form a cluster without this node.
+// Open returns it together with the *transport.RefusedError of a member.
+var ErrMustJoin = errors.New("the node must join its cluster")
 
 // bootstrap writes the initial Raft configuration if the store is empty. All nodes write the same one.
 func (r *Replica) bootstrap() error {
@@ -20,20 +24,25 @@ func (r *Replica) bootstrap() error {
 		return fmt.Errorf("check for existing state: %w", err)
 	}
 	switch self := r.dir.Identity(); {
+	case self.Joined > 0:
+		return nil // the leader sends the configuration
 	case exists:
 		return r.dir.SetBootstrapped()
 	case self.Bootstrapped || self.ClusterID != "":
 		return r.lostLog()
+	case len(r.cfg.Peers) == 0:
+		return fmt.Errorf("%s is empty: start a new cluster with --peers, or add this node to one with 'concordat cluster join'; "+
+			"if the node is a member, %w", r.cfg.DataDir, datadir.ErrReplace)
 	}
 	if err := r.checkPeers(); err != nil {
 		return err
 	}
 	var servers []raft.Server
-	for _, p := range r.members() { // sorted
-		servers = append(servers, raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.Address)})
+	for _, m := range r.members() { // sorted
+		servers = append(servers, m.server())
 	}
 	// The transport is used by older protocol versions only.
-	err = raft.BootstrapCluster(r.cfg.raftConfig(), r.logs, r.store, r.snaps, nil, raft.Configuration{Servers: servers})
+	err = raft.BootstrapCluster(r.cfg.raftConfig(r.self), r.logs, r.store, r.snaps, nil, raft.Configuration{Servers: servers})
 	if err != nil {
 		return fmt.Errorf("bootstrap: %w", err)
 	}
@@ -48,21 +57,22 @@ func (r *Replica) checkPeers() error {
 	var probes sync.WaitGroup
 	for i, p := range r.cfg.Peers {
 		if p.ID != r.cfg.NodeID {
-			probes.Go(func() { errs[i] = r.trans.Probe(p.Address, r.cfg.TransportTimeout) })
+			probes.Go(func() { errs[i] = r.trans.Probe(p.ID, r.cfg.TransportTimeout) })
 		}
 	}
 	probes.Wait()
+	var first error
 	for i, err := range errs {
-		var refused *transport.RefusedError
-		if errors.As(err, &refused) && refused.Code != transport.NotReady {
-			return fmt.Errorf("node %q with the empty data directory %s must not start: %w%s",
-				r.cfg.NodeID, r.cfg.DataDir, refused, refused.Advice(r.cfg.address()))
-		}
-		if err != nil {
+		switch refused, ok := errors.AsType[*transport.RefusedError](err); {
+		case ok && refused.Code == transport.Removed:
+			return fmt.Errorf("%w: %w", ErrMustJoin, refused)
+		case ok && refused.Code != transport.NotReady:
+			first = cmp.Or(first, fmt.Errorf("node %q with the empty data directory %s must not start: %w", r.cfg.NodeID, r.cfg.DataDir, withAdvice(refused)))
+		case err != nil:
 			r.cfg.Logger.Info("peer is not reachable yet", "peer", r.cfg.Peers[i].ID, "error", err)
 		}
 	}
-	return nil
+	return first
 }
 
 // probeInterval is how often nodes exchange their commit indexes.
@@ -70,82 +80,65 @@ const probeInterval = time.Minute
 
 // probeLoop probes the other members until all have recorded this start. Without it, two followers might not
 // connect for weeks, and could not detect each other's wiped or restored directory. It then keeps reporting this
-// node's commit index, which lets peers detect an older copy.
+// node's commit index, which lets peers detect an older copy. A node without a leader also probes, to learn
+// whether it was removed.
 func (r *Replica) probeLoop() {
-	const first, last = 200 * time.Millisecond, 5 * time.Second
-	for delay := first; !r.probeAll(false); delay = min(2*delay, last) {
+	const first, last = 200 * time.Millisecond, time.Second
+	reported, led := time.Now(), time.Now()
+	for delay := first; !r.IsRemoved(); delay = min(2*delay, last) {
+		if r.leader() != "" {
+			led = time.Now()
+		}
+		force := time.Since(reported) > probeInterval || time.Since(led) >= 2*last || !r.isMember(r.self)
+		if force {
+			reported = time.Now()
+		}
+		if r.probeAll(force) {
+			if err := r.dir.PruneStarts(); err != nil {
+				r.fail.report(err)
+			}
+		}
 		if !r.sleep(delay) {
 			return
 		}
-	}
-	if err := r.dir.PruneStarts(); err != nil {
-		r.fail.report(err)
-		return
-	}
-	for r.sleep(probeInterval) {
-		r.probeAll(true)
 	}
 }
 
 // probeAll probes the members that have not accepted this process yet, or all others if force is set. It reports
 // whether all have accepted it.
 func (r *Replica) probeAll(force bool) bool {
-	all := true
-	for _, p := range r.members() {
-		if p.ID == r.cfg.NodeID {
+	members, all := r.members(), true
+	for _, m := range members {
+		if m.ID == r.cfg.NodeID {
 			continue
 		}
-		_, accepted := r.accepted.Load(p.ID)
+		_, accepted := r.accepted.Load(m.memberID())
 		if force || !accepted {
-			r.probe(p)
-			_, accepted = r.accepted.Load(p.ID)
+			r.probe(m.memberID())
+			_, accepted = r.accepted.Load(m.memberID())
 		}
 		all = all && accepted
+	}
+	for _, p := range r.cfg.Peers { // they may have joined while this node was down
+		if _, known := find(members, p.ID); force && !known && r.leader() == "" {
+			r.probe(p.ID)
+		}
 	}
 	return all
 }
 
-func (r *Replica) probe(p Peer) {
-	if err := r.trans.Probe(p.Address, r.cfg.TransportTimeout); err != nil {
-		r.cfg.Logger.Debug("no handshake with a peer yet", "peer", p.ID, "error", err)
+// probe reports whether a handshake with a member succeeds.
+func (r *Replica) probe(id string) bool {
+	err := r.trans.Probe(id, r.cfg.TransportTimeout)
+	if err != nil {
+		r.cfg.Logger.Debug("no handshake with a peer", "peer", id, "error", err)
 	}
-}
-
-// members returns the nodes of Raft's latest configuration, or else Config.Peers, sorted by id.
-func (r *Replica) members() []Peer {
-	peers := slices.Clone(r.cfg.Peers)
-	if running := r.raft.Load(); running != nil {
-		if servers := running.GetConfiguration().Configuration().Servers; len(servers) > 0 {
-			peers = peers[:0]
-			for _, s := range servers {
-				peers = append(peers, Peer{ID: string(s.ID), Address: string(s.Address)})
-			}
-		}
-	}
-	sortPeers(peers)
-	return peers
-}
-
-func sortPeers(peers []Peer) {
-	slices.SortFunc(peers, func(a, b Peer) int { return cmp.Compare(a.ID, b.ID) })
-}
-
-func (r *Replica) isMember(id string) bool {
-	return slices.ContainsFunc(r.members(), func(p Peer) bool { return p.ID == id })
-}
-
-func (r *Replica) memberAt(address string) string {
-	for _, p := range r.members() {
-		if p.Address == address {
-			return p.ID
-		}
-	}
-	return ""
+	return err == nil
 }
 
 // onAccepted records that a peer has accepted this process and has therefore stored its start.
 func (r *Replica) onAccepted(peer string) {
-	if peer != r.cfg.NodeID {
+	if peer != r.self {
 		r.accepted.Store(peer, true)
 	}
 }
@@ -157,12 +150,25 @@ func (r *Replica) isAccepted() (yes bool) {
 
 // onRefused stops this node if a peer's refusal shows that it must not run.
 func (r *Replica) onRefused(e *transport.RefusedError) {
-	switch {
-	case e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy, e.Code == transport.AlreadyRunning:
+	switch _, last := r.logEnd(); {
+	case e.Code == transport.Removed && r.isAccepted() && e.Joined < last:
+		// This process was a member, and the peer is not of a later generation: an ordinary removal.
+		r.removed.Store(true)
+		return
+	case e.Code == transport.Removed, e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy, e.Code == transport.AlreadyRunning:
 	case e.Code == transport.OtherCluster && !r.isAccepted():
 		// Once any peer has accepted this node, the refusing peer is more likely the one in the wrong cluster.
 	default:
 		return
 	}
-	r.fail.report(fmt.Errorf("node %q must not run: %w%s", r.cfg.NodeID, e, e.Advice(r.cfg.address())))
+	r.fail.report(fmt.Errorf("node %q must not run: %w", r.cfg.NodeID, withAdvice(e)))
+}
+
+// withAdvice adds datadir.ErrReplace to a refusal of this node's data.
+func withAdvice(e *transport.RefusedError) error {
+	switch e.Code {
+	case transport.OtherIncarnation, transport.OlderCopy, transport.Removed:
+		return fmt.Errorf("%w; %w", e, datadir.ErrReplace)
+	}
+	return e
 }

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -26,8 +27,11 @@ type Config struct {
 	NodeID string
 	// DataDir holds this node's log, snapshots and identity, and nothing else.
 	DataDir string
-	// Peers lists the initial members, including this node. It must be identical on all nodes.
+	// Peers lists the initial members, including this node. They must be the same on all nodes of a new
+	// cluster. Later the log determines the members, and Peers only supplies addresses.
 	Peers []Peer
+	// Address is this node's Raft address if Peers is empty. The node then cannot start a new cluster.
+	Address string
 	// RPCAddress and HTTPAddress are announced to the cluster when this node becomes leader.
 	RPCAddress, HTTPAddress string
 
@@ -66,7 +70,8 @@ type Config struct {
 }
 
 const (
-	// maxInFlight is the most entries proposed at a time: one by the proposer, or one Establish.
+	// maxInFlight is the most entries proposed at a time: one by the proposer, or one Establish. ReadState
+	// relies on this to find the entries that were committed.
 	maxInFlight = 1
 	// maxAppendEntries limits one AppendEntries RPC, which must complete within TransportTimeout.
 	maxAppendEntries = 64
@@ -149,8 +154,11 @@ func (c Config) validateIdentity() error {
 	if err := fsm.CheckNodeID("id", c.NodeID); err != nil {
 		return err
 	}
-	if len(c.Peers) == 0 || len(c.Peers) > 9 {
-		return &fsm.FieldError{Field: "peers", Limit: "1 to 9 nodes", Got: fmt.Sprint(len(c.Peers))}
+	if len(c.Peers) == 0 && c.Address != "" {
+		return nil
+	}
+	if len(c.Peers) == 0 || len(c.Peers) > maxMembers {
+		return &fsm.FieldError{Field: "peers", Limit: fmt.Sprintf("1 to %d nodes", maxMembers), Got: fmt.Sprint(len(c.Peers))}
 	}
 	ids, addresses := map[string]bool{}, map[string]bool{}
 	for _, p := range c.Peers {
@@ -179,17 +187,22 @@ func peerList(peers []Peer) string {
 	return strings.Join(list, ",")
 }
 
-// address returns this node's advertised Raft address.
-func (c Config) address() string {
-	i := slices.IndexFunc(c.Peers, func(p Peer) bool { return p.ID == c.NodeID })
-	return c.Peers[i].Address
+// RaftAddress returns this node's advertised Raft address.
+func (c Config) RaftAddress() string { return cmp.Or(c.peerAddress(c.NodeID), c.Address) }
+
+// peerAddress returns a node's address in Peers, or "".
+func (c Config) peerAddress(node string) string {
+	if i := slices.IndexFunc(c.Peers, func(p Peer) bool { return p.ID == node }); i >= 0 {
+		return c.Peers[i].Address
+	}
+	return ""
 }
 
 // raftConfig returns Raft's configuration, without relying on the library's defaults.
-func (c Config) raftConfig() *raft.Config {
+func (c Config) raftConfig(memberID string) *raft.Config {
 	return &raft.Config{
 		ProtocolVersion:    raft.ProtocolVersionMax,
-		LocalID:            raft.ServerID(c.NodeID),
+		LocalID:            raft.ServerID(memberID),
 		HeartbeatTimeout:   c.Heartbeat,
 		ElectionTimeout:    c.Election,
 		LeaderLeaseTimeout: c.Lease,

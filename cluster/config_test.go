@@ -24,7 +24,7 @@ func TestDefaultsAreValid(t *testing.T) {
 		if err := cfg.Validate(); err != nil {
 			t.Error(err)
 		}
-		if err := raft.ValidateConfig(cfg.raftConfig()); err != nil {
+		if err := raft.ValidateConfig(cfg.raftConfig(cfg.NodeID)); err != nil {
 			t.Error(err)
 		}
 		cfg.WideArea()

@@ -40,7 +40,7 @@ func flip(text string) func([]byte) []byte {
 
 // A node does not start if one of its files is missing or damaged.
 func TestDamagedDirectory(t *testing.T) {
-	const advice = "delete everything in this node's data directory"
+	const advice = "concordat cluster replace"
 	cut := func(length int) func([]byte) []byte {
 		return func(b []byte) []byte { return b[:min(length, len(b)/2)] }
 	}

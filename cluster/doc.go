@@ -7,7 +7,10 @@
 //	replica.go       Replica: propose, read, close
 //	config.go        Config, defaults and validation
 //	open.go          Open and its startup checks
-//	bootstrap.go     the first start, members, periodic handshakes
+//	bootstrap.go     the first start, periodic handshakes
+//	members.go       the members and their addresses
+//	reconfigure.go   adds, promotes and removes members
+//	recover.go       reads a stopped node's state; starts a new generation from a state
 //	propose.go       batches commands into log entries
 //	errors.go        errors of Propose, and whether the command may still be applied
 //	machine.go       adapts fsm.Machine to raft.FSM
@@ -35,6 +38,11 @@
 //   - A vote is stored in two writes, and a crash between them can give it to a candidate whose log is too
 //     short. Package logstore writes the term last (docs/raft-torn-vote.md).
 //   - Futures have no deadline (raft#498). Replica.await also returns on cancellation and shutdown.
-//   - VerifyLeader counts responses to requests sent before the call. Replica.VerifyLeader checks send times.
+//   - VerifyLeader counts responses to requests sent before the call, and those of learners.
+//     Replica.VerifyLeader checks send times and counts voters.
+//   - A vote is recorded under the candidate's address, which another node may take over. The transport gives
+//     Raft member ids as addresses.
+//   - A node refuses to vote for a member whose promotion it has not received, which can prevent any election.
+//     The transport disables that check.
 //   - A restarted follower receives nothing for up to ten seconds. The transport retries with a short backoff.
 package cluster

@@ -54,14 +54,14 @@ func (r *Replica) watchLostPeers() {
 
 // lostLeader is a leader that may be gone, and its term.
 type lostLeader struct {
-	term            uint64
-	leader, address string
+	term   uint64
+	leader string // member id
 }
 
 // isCurrent reports whether this node is still a follower in the lost leader's term and has no other leader.
 func (r *Replica) isCurrent(lost lostLeader) bool {
 	running := r.raft.Load()
-	leader := r.LeaderID()
+	leader := r.leader()
 	return running.State() == raft.Follower && (leader == "" || leader == lost.leader) && running.CurrentTerm() == lost.term
 }
 
@@ -69,8 +69,8 @@ func (r *Replica) isCurrent(lost lostLeader) bool {
 func (r *Replica) followedLeader() (lostLeader, bool) {
 	running := r.raft.Load()
 	term := running.CurrentTerm()
-	address, leader := running.LeaderWithID()
-	lost := lostLeader{term: term, leader: string(leader), address: string(address)}
+	leader := r.leader()
+	lost := lostLeader{term: term, leader: leader}
 	return lost, leader != "" && r.isCurrent(lost)
 }
 
@@ -87,11 +87,14 @@ func (r *Replica) replaceLeader(id string) bool {
 
 // elect makes Raft forget the lost leader, and campaigns if a majority agrees within one election timeout.
 func (r *Replica) elect(lost lostLeader) {
-	others := slices.DeleteFunc(r.members(), func(p Peer) bool { return p.ID == lost.leader })
-	rank := slices.IndexFunc(others, func(p Peer) bool { return p.ID == r.cfg.NodeID })
+	others := slices.DeleteFunc(r.voters(), func(m Member) bool { return m.memberID() == lost.leader })
+	rank := slices.IndexFunc(others, func(m Member) bool { return m.ID == r.cfg.NodeID })
 	if err := r.trans.ForgetLeader(lost.term); err != nil {
 		r.cfg.Logger.Debug("cannot make Raft forget the lost leader", "leader", lost.leader, "error", err)
 		return
+	}
+	if rank < 0 {
+		return // a learner never campaigns
 	}
 	// Stagger the nodes, because simultaneous candidates would split the vote.
 	r.sleep(time.Duration(rank) * staggerDelay)
@@ -108,11 +111,11 @@ func (r *Replica) elect(lost lostLeader) {
 
 // isGone reports whether the leader's address refuses connections. A timeout may be only a partition.
 func (r *Replica) isGone(lost lostLeader) bool {
-	err := r.trans.Probe(lost.address, r.cfg.Heartbeat)
+	err := r.trans.Probe(lost.leader, r.cfg.Heartbeat)
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF)
 }
 
-// wouldElect asks the other nodes for their pre-votes and reports whether a majority grants them.
+// wouldElect asks the other voters for their pre-votes and reports whether a majority grants them.
 // It asks in the lost leader's term, so a node that takes part in a newer election refuses.
 func (r *Replica) wouldElect(lost lostLeader) bool {
 	stats := r.raft.Load().Stats()
@@ -121,18 +124,18 @@ func (r *Replica) wouldElect(lost lostLeader) bool {
 	if err1 != nil || err2 != nil {
 		return false
 	}
-	members := r.members()
-	granted := make(chan bool, len(members))
+	voters := r.voters()
+	granted := make(chan bool, len(voters))
 	pending := 0
-	for _, p := range members {
-		if p.ID == r.cfg.NodeID || p.ID == lost.leader {
+	for _, p := range voters {
+		if p.ID == r.cfg.NodeID || p.memberID() == lost.leader {
 			continue
 		}
 		pending++
 		r.tasks.Go(func() {
 			var resp raft.RequestPreVoteResponse
-			err := r.trans.RequestPreVote(raft.ServerID(p.ID), raft.ServerAddress(p.Address), &raft.RequestPreVoteRequest{
-				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(r.cfg.NodeID), Addr: []byte(r.trans.LocalAddr())},
+			err := r.trans.RequestPreVote(p.server().ID, p.server().Address, &raft.RequestPreVoteRequest{
+				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(r.self), Addr: []byte(r.self)},
 				Term:      lost.term, LastLogIndex: last, LastLogTerm: lastTerm,
 			}, &resp)
 			granted <- err == nil && resp.Granted
@@ -140,7 +143,7 @@ func (r *Replica) wouldElect(lost lostLeader) bool {
 	}
 	timeout := time.NewTimer(r.cfg.Election)
 	defer timeout.Stop()
-	quorum := len(members)/2 + 1
+	quorum := len(voters)/2 + 1
 	votes := 1
 	for ; pending > 0 && votes < quorum; pending-- {
 		select {

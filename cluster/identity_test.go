@@ -1,10 +1,8 @@
 package cluster
 
 import (
-	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"testing"
 	"time"
 
@@ -27,7 +25,7 @@ func TestWipedNodeIsRefusedAtStart(t *testing.T) {
 	node := c.nodes[1]
 	c.kill(node)
 	wipe(t, node)
-	wantError(t, c.tryStart(node), "wiped or replaced", "must not", "delete everything in this node's data directory")
+	wantError(t, c.tryStart(node), "wiped or replaced", "must not", "concordat cluster replace")
 	if path := filepath.Join(node.dir, datadir.LogFile); exists(path) {
 		store, err := logstore.Open(path, 0, &logstore.Watchdog{Deadline: time.Minute}, newMetrics().sync)
 		check(t, err)
@@ -52,7 +50,7 @@ func TestWipedNodeThatStartsAlone(t *testing.T) {
 	c.start(wiped)
 	c.start(c.nodes[1])
 	err := receive(t, wiped.fatal)
-	wantError(t, err, `node "n1" must not run`, "wiped or replaced", "delete everything in this node's data directory")
+	wantError(t, err, `node "n1" must not run`, "wiped or replaced", "concordat cluster replace")
 	c.kill(wiped)
 	c.start(c.nodes[2])
 	c.announce("y")
@@ -110,18 +108,4 @@ func (c *testCluster) waitHandshakes() {
 		}
 		return true
 	})
-}
-
-// If all addresses have changed, the error explains how to recover.
-func TestRenumberedNodes(t *testing.T) {
-	c := startedCluster(t, 3)
-	node := c.nodes[0]
-	c.kill(node)
-	node.config = func(cfg *Config) {
-		cfg.Peers = slices.Clone(cfg.Peers)
-		for i := range cfg.Peers[1:] {
-			cfg.Peers[i+1].Address = fmt.Sprintf("127.1.0.1:%d", 7101+i)
-		}
-	}
-	wantError(t, c.tryStart(node), "If the nodes have new addresses", "start them with the old --peers")
 }

@@ -20,6 +20,8 @@ type machine struct {
 	fail *failure
 	// onClusterID is called when an entry or a snapshot sets the cluster id.
 	onClusterID func(clusterID string)
+	// onConfiguration is called for each committed Raft configuration.
+	onConfiguration func(index uint64, c raft.Configuration)
 	// space returns the disk space for snapshots.
 	space func() (datadir.Space, error)
 	log   hclog.Logger
@@ -31,7 +33,7 @@ type machine struct {
 	advanced chan struct{} // closed when index advances; nil if there are no waiters
 }
 
-var _ raft.FSM = (*machine)(nil)
+var _ raft.ConfigurationStore = (*machine)(nil)
 
 func newMachine(file, dir string, fail *failure, onClusterID func(string), log hclog.Logger) *machine {
 	return &machine{
@@ -45,7 +47,7 @@ func newMachine(file, dir string, fail *failure, onClusterID func(string), log h
 func (m *machine) Apply(log *raft.Log) any {
 	results, err := m.apply(log)
 	if err != nil {
-		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w; %s", m.file, log.Index, log.Term, err, datadir.ReplaceProcedure)
+		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w; %w", m.file, log.Index, log.Term, err, datadir.ErrReplace)
 		m.fail.stop(err)
 		return err
 	}
@@ -73,6 +75,9 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 	return results, nil
 }
 
+// StoreConfiguration implements raft.ConfigurationStore.
+func (m *machine) StoreConfiguration(index uint64, c raft.Configuration) { m.onConfiguration(index, c) }
+
 // advance sets the applied index and wakes waiters. The caller holds mu.
 func (m *machine) advance(index uint64) {
 	m.index = index
@@ -93,7 +98,7 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 func (m *machine) Restore(r io.ReadCloser) error {
 	state, err := fsm.Restore(r)
 	if err != nil {
-		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w; %s", m.dir, err, datadir.ReplaceProcedure)
+		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w; %w", m.dir, err, datadir.ErrReplace)
 		m.fail.stop(err)
 		return err
 	}

@@ -87,7 +87,7 @@ func (r *Replica) PeerContacts() map[string]time.Duration {
 	contacts := map[string]time.Duration{}
 	for _, p := range r.members() {
 		if p.ID != r.cfg.NodeID {
-			contacts[p.ID] = time.Since(cmp.Or(r.trans.LastAck(raft.ServerID(p.ID), l.Term), l.start))
+			contacts[p.ID] = time.Since(cmp.Or(r.trans.LastAck(raft.ServerID(p.memberID()), l.Term), l.start))
 		}
 	}
 	return contacts

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"slices"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -38,7 +37,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		return nil, err
 	}
 	r := &Replica{
-		cfg: cfg, dir: dir, fail: newFailure(cfg.Logger, cfg.Fatal),
+		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), changing: make(chan struct{}, 1), fail: newFailure(cfg.Logger, cfg.Fatal),
 		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), verifying: make(chan struct{}, 1), stopped: make(chan struct{}), metrics: newMetrics(),
 	}
 	if err := r.open(); err != nil {
@@ -52,7 +51,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 
 func (r *Replica) open() error {
 	for _, step := range []func() error{
-		r.openFiles, r.dir.AddStart, r.openNetwork, r.bootstrap, r.startRaft, r.checkMembers, r.fail.serve,
+		r.openFiles, r.dir.AddStart, r.openNetwork, r.bootstrap, r.startRaft, r.fail.serve,
 	} {
 		// A failure reported by another goroutine also aborts startup.
 		if err := cmp.Or(step(), r.fail.error()); err != nil {
@@ -67,6 +66,7 @@ func (r *Replica) open() error {
 	}
 	r.proposer = newProposer(r.cfg.Wall, r.submitBatch)
 	r.tasks.Go(r.probeLoop)
+	r.tasks.Go(r.maintainMembers)
 	r.tasks.Go(r.watchLostPeers)
 	r.tasks.Go(r.watchHeartbeats)
 	r.tasks.Go(r.takeFirstSnapshot)
@@ -100,6 +100,7 @@ func (r *Replica) openFiles() error {
 		return fmt.Errorf("log cache: %w", err)
 	}
 	r.machine = newMachine(path, r.snaps.dir, r.fail, r.recordClusterID, r.cfg.Logger)
+	r.machine.onConfiguration, r.snaps.onConfiguration = r.setCommitted, r.setCommitted
 	return nil
 }
 
@@ -132,31 +133,35 @@ func (r *Replica) leads(term uint64) bool {
 
 func (r *Replica) follows(leader raft.ServerID, term uint64) bool {
 	running := r.raft.Load()
-	return running != nil && r.LeaderID() == string(leader) && running.State() == raft.Follower && running.CurrentTerm() == term
+	return running != nil && r.leader() == string(leader) && running.State() == raft.Follower && running.CurrentTerm() == term
 }
 
 func (r *Replica) lostLog() error {
-	return fmt.Errorf("%s has lost the log and the votes of node %q; %s", r.cfg.DataDir, r.cfg.NodeID, datadir.ReplaceProcedure)
+	return fmt.Errorf("%s has lost the log and the votes of node %q; %w", r.cfg.DataDir, r.cfg.NodeID, datadir.ErrReplace)
 }
 
-// openNetwork starts the transport and probes this node's own address. If another process answers there under
-// the same id, this process stops before any peer has recorded it.
+// openNetwork starts the transport and probes this node's previous and current address. If another process
+// answers there under the same id, this process stops before any peer has recorded it.
 func (r *Replica) openNetwork() error {
 	r.trans = transport.New(transport.Config{
-		Dir: r.dir, Address: r.cfg.address(), Listener: r.cfg.Listener, Dial: r.cfg.Dial,
+		Dir: r.dir, Address: r.cfg.RaftAddress(), RPCAddress: r.cfg.RPCAddress, Listener: r.cfg.Listener, Dial: r.cfg.Dial,
 		Timeout: r.cfg.TransportTimeout, Logger: r.cfg.Logger.Named("transport"),
-		IsMember: r.isMember, MemberAt: r.memberAt, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
+		IsMember: r.isMember, IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
+		LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
 		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
 	})
-	r.probe(Peer{ID: r.cfg.NodeID, Address: r.cfg.address()})
-	return r.fail.error() // see onRefused
+	r.probe(r.self)
+	if err := r.fail.error(); err != nil { // see onRefused
+		return err
+	}
+	return r.dir.SetAddress(r.cfg.RaftAddress())
 }
 
 // startRaft starts Raft. It recovers the panic with which Raft reports an unreadable log entry.
 func (r *Replica) startRaft() error {
 	var running *raft.Raft
 	err := logstore.Catch(func() (err error) {
-		running, err = raft.NewRaft(r.cfg.raftConfig(), r.machine, r.logs, r.store, r.snaps, r.trans)
+		running, err = raft.NewRaft(r.cfg.raftConfig(r.self), r.machine, r.logs, r.store, r.snaps, r.trans)
 		return err
 	})
 	if failed := r.fail.error(); failed != nil {
@@ -171,28 +176,6 @@ func (r *Replica) startRaft() error {
 		return fmt.Errorf("start raft: %w", err)
 	}
 	_, r.restores = r.machine.applied()
-	return nil
-}
-
-// checkMembers compares --peers with the members in the log. The log takes precedence.
-func (r *Replica) checkMembers() error {
-	members := r.members()
-	given := slices.Clone(r.cfg.Peers)
-	sortPeers(given)
-	if slices.Equal(members, given) {
-		return nil
-	}
-	// Membership changes one node at a time. If no other member matches, --peers describes another cluster or
-	// all nodes have moved.
-	common := func(p Peer) bool { return p.ID != r.cfg.NodeID && slices.Contains(members, p) }
-	if len(members) > 1 && !slices.ContainsFunc(given, common) {
-		return fmt.Errorf("%s belongs to a cluster with the members %s, and --peers matches none of the other members: %s. "+
-			"If the directory belongs to another cluster, start the node with its own directory. If the nodes have new addresses: this version cannot "+
-			"change member addresses, so make the nodes reachable at the old ones and start them with the old --peers",
-			r.cfg.DataDir, peerList(members), peerList(given))
-	}
-	r.cfg.Logger.Warn("--peers differs from the members in the log; using the members in the log",
-		"given", peerList(given), "members", peerList(members))
 	return nil
 }
 

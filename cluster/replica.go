@@ -20,6 +20,7 @@ import (
 // Replica is one node's copy of the replicated log and state machine. It is safe for concurrent use.
 type Replica struct {
 	cfg     Config
+	self    string // member id
 	fail    *failure
 	dir     *datadir.Dir
 	store   *logstore.Store
@@ -43,10 +44,14 @@ type Replica struct {
 
 	transferring sync.Mutex // held by TransferLeadershipTo
 
+	changing  chan struct{} // held for one membership change
+	committed committedConfiguration
+	removed   atomic.Bool
+
 	closeOnce sync.Once
 	closeErr  error
 
-	accepted   sync.Map // ids of the nodes that have accepted this process
+	accepted   sync.Map // ids of the members that have accepted this process
 	leadership leadershipState
 	metrics    *metrics
 	registered bool // metrics are registered with Config.Metrics

@@ -26,6 +26,8 @@ type snapshotStore struct {
 	dir      string
 	watchdog *logstore.Watchdog
 	metrics  *metrics
+	// onConfiguration is called with the Raft configuration of each snapshot that is opened.
+	onConfiguration func(index uint64, c raft.Configuration)
 }
 
 var _ raft.SnapshotStore = (*snapshotStore)(nil)
@@ -63,7 +65,7 @@ func (s *snapshotStore) check() error {
 				return fmt.Errorf("snapshots: %w", err)
 			}
 		} else if err != nil || json.Unmarshal(meta, new(raft.SnapshotMeta)) != nil {
-			return fmt.Errorf("%s is damaged: its meta.json cannot be read; %s", path, datadir.ReplaceProcedure)
+			return fmt.Errorf("%s is damaged: its meta.json cannot be read; %w", path, datadir.ErrReplace)
 		}
 	}
 	return nil
@@ -122,6 +124,7 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	err := logstore.Catch(func() (err error) { meta, r, err = s.store.Open(id); return err })
 	switch {
 	case err == nil:
+		s.onConfiguration(meta.ConfigurationIndex, meta.Configuration)
 		return meta, r, nil
 	case errors.Is(err, fs.ErrNotExist):
 		if _, stat := os.Stat(file); errors.Is(stat, fs.ErrNotExist) {

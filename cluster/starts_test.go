@@ -102,7 +102,7 @@ func TestCopyOfARunningNodeIsRefused(t *testing.T) {
 }
 
 // All nodes are restored from copies made at different times. Together they could reuse a term and diverge, so
-// the newest copy refuses the older ones. The test then recovers as the error advises.
+// the newest copy refuses the older ones. The test then recovers from the newest copy.
 func TestAllNodesFromCopies(t *testing.T) {
 	c := startedCluster(t, 3)
 	var copies []string
@@ -121,18 +121,18 @@ func TestAllNodesFromCopies(t *testing.T) {
 	}
 	n1, n2, newest := c.nodes[0], c.nodes[1], c.nodes[2]
 	c.start(newest)
-	c.mustNotRun(n1, "older copy", "if no majority of the nodes has newer data")
+	c.mustNotRun(n1, "older copy", "concordat cluster replace")
 	c.kill(newest)
 
-	check(t, os.Remove(filepath.Join(newest.dir, datadir.PeersFile)))
+	c.recoverFrom(newest)
 	c.start(newest)
 	for _, node := range []*testNode{n1, n2} {
-		node.dir = t.TempDir()
-		c.start(node)
+		c.mustNotRun(node, "recovered without it")
+		c.join(node)
 		c.announce("after the return of " + node.id)
 		c.converged()
 	}
-	if !announced(n2.replica)["before the copy of n3"] {
+	if !announced(n2.replica)["@address-of-before the copy of n3"] {
 		t.Error("a command in the newest copy was lost")
 	}
 }
@@ -147,6 +147,8 @@ func TestCloneIsRefused(t *testing.T) {
 	clone := &testNode{id: n3.id, dir: copyOf(t, n3), address: newAddress()}
 	c.start(n3)
 	wantError(t, c.tryStart(clone), `node "n3" must not run`, `another process runs as node "n3"`, c.peers[2].Address)
+	clone.config = func(cfg *Config) { cfg.Peers, cfg.Address = nil, clone.address } // as if the node had moved
+	wantError(t, c.tryStart(clone), `another process runs as node "n3"`)
 	c.announce("y")
 	c.converged()
 	c.kill(n3) // the original can still restart

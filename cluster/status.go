@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"strconv"
 	"time"
 
@@ -13,6 +14,9 @@ import (
 // Status is a replica's view of itself and its cluster.
 type Status struct {
 	NodeID, Incarnation string
+	// Joined is this node's Member.Joined. Voter is false while it is a learner, and after its removal.
+	Joined uint64
+	Voter  bool
 	// ClusterID is empty until this node has applied the first Establish.
 	ClusterID string
 	// Role is Follower, Candidate, Leader or Shutdown.
@@ -28,23 +32,27 @@ type Status struct {
 	// SnapshotInstalls counts snapshots received from a leader since the start.
 	SnapshotInstalls uint64
 	// Members lists all nodes, sorted by id.
-	Members []Peer
+	Members []Member
 	// LastContact is the time since the last message from a leader: 0 on the leader, negative if there was none.
 	LastContact time.Duration
 	// QueuedCommands counts the commands waiting for a log entry.
 	QueuedCommands int
 }
 
+// Voters returns the members that vote.
+func (s Status) Voters() []Member {
+	return slices.DeleteFunc(slices.Clone(s.Members), isLearner)
+}
+
 // Status returns the current status. The fields are not read atomically.
 func (r *Replica) Status() Status {
 	running := r.raft.Load()
-	address, id := running.LeaderWithID()
 	self := r.dir.Identity()
 	applied, restores := r.machine.applied()
 	s := Status{
-		NodeID: self.ID, Incarnation: self.Incarnation,
+		NodeID: self.ID, Incarnation: self.Incarnation, Joined: self.Joined, Voter: contains(r.voters(), r.self),
 		Role: running.State().String(), Term: running.CurrentTerm(),
-		LeaderID: string(id), LeaderAddress: string(address),
+		LeaderID: r.LeaderID(), LeaderAddress: r.trans.ReportedAddress(r.leader()),
 		LastIndex: running.LastIndex(), CommitIndex: running.CommitIndex(), AppliedIndex: applied,
 		SnapshotInstalls: restores - r.restores,
 		Members:          r.members(),
@@ -67,6 +75,12 @@ func (r *Replica) Status() Status {
 
 // LeaderID returns the id of the leader known to this node, or "".
 func (r *Replica) LeaderID() string {
+	node, _ := datadir.ParseMemberID(r.leader())
+	return node
+}
+
+// leader is like LeaderID, but returns the member id.
+func (r *Replica) leader() string {
 	_, id := r.raft.Load().LeaderWithID()
 	return string(id)
 }

@@ -42,7 +42,7 @@ func (r *Replica) watchHeartbeats() {
 		}
 		r.cfg.Logger.Warn("no heartbeat from the leader", "node", r.cfg.NodeID, "leader", lost.leader, "term", lost.term, "for", silence)
 		probed := make(chan error, 1)
-		r.tasks.Go(func() { probed <- r.trans.Probe(lost.address, r.cfg.Heartbeat) })
+		r.tasks.Go(func() { probed <- r.trans.Probe(lost.leader, r.cfg.Heartbeat) })
 		r.elect(lost)
 		if <-probed == nil {
 			scale(min(2*factor, maxTimeoutFactor))

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -14,8 +13,8 @@ import (
 // process exits.
 const transferChecks = 8
 
-// ErrNotMember means that the target of a transfer is unknown or is this node.
-var ErrNotMember = errors.New("not another node of this cluster")
+// ErrNotMember means that the target of a transfer is unknown, a learner or this node.
+var ErrNotMember = errors.New("not another voter of this cluster")
 
 // TransferLeadershipTo transfers leadership to the given node. Check first that the node is reachable: proposals
 // are rejected during the transfer, which takes up to an election timeout if it fails.
@@ -32,13 +31,12 @@ func (r *Replica) TransferLeadershipTo(ctx context.Context, id string) error {
 		return fmt.Errorf("transfer leadership: %w", raft.ErrLeadershipTransferInProgress)
 	}
 	defer r.transferring.Unlock()
-	members := r.members()
-	i := slices.IndexFunc(members, func(p Peer) bool { return p.ID == id && id != r.cfg.NodeID })
-	if i < 0 {
+	to, ok := find(r.voters(), id)
+	if !ok || id == r.cfg.NodeID {
 		return fmt.Errorf("transfer leadership to %q: %w", id, ErrNotMember)
 	}
 	err := r.await(ctx, func() error {
-		return running.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(members[i].Address)).Error()
+		return running.LeadershipTransferToServer(to.server().ID, to.server().Address).Error()
 	})
 	if err == nil {
 		return nil

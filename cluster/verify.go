@@ -38,7 +38,8 @@ func (r *Replica) VerifyLeader(ctx context.Context) error {
 }
 
 // verify repeats Raft's check until a majority has acknowledged a request sent after start. It terminates
-// because each round consumes at least one of the few older responses in flight.
+// because each round consumes at least one of the few older responses in flight. Raft also counts learners; if
+// only they respond, the rounds end with the leader's lease.
 func (r *Replica) verify(ctx context.Context, term uint64, start time.Time) error {
 	for {
 		running := r.raft.Load()
@@ -54,13 +55,13 @@ func (r *Replica) verify(ctx context.Context, term uint64, start time.Time) erro
 	}
 }
 
-// quorumAckedSince reports whether a majority acknowledged a request sent after t.
+// quorumAckedSince reports whether a majority of the voters acknowledged a request sent after t.
 func (r *Replica) quorumAckedSince(term uint64, t time.Time) bool {
-	members, acks := r.members(), 0
-	for _, p := range members {
-		if p.ID == r.cfg.NodeID || r.trans.LastAck(raft.ServerID(p.ID), term).After(t) {
+	voters, acks := r.voters(), 0
+	for _, m := range voters {
+		if m.ID == r.cfg.NodeID || r.trans.LastAck(raft.ServerID(m.memberID()), term).After(t) {
 			acks++
 		}
 	}
-	return acks >= len(members)/2+1
+	return acks >= len(voters)/2+1
 }

@@ -102,10 +102,10 @@ func voteInTerm(t *testing.T, store voteStore, candidate raft.ServerAddress, ter
 	snaps := raft.NewInmemSnapshotStore()
 	if last, err := store.LastIndex(); err != nil || last == 0 {
 		servers := []raft.Server{{ID: "a", Address: "a"}, {ID: "b", Address: "b"}, {ID: "c", Address: "c"}}
-		check(t, raft.BootstrapCluster(cfg.raftConfig(), store, store, snaps, trans, raft.Configuration{Servers: servers}))
+		check(t, raft.BootstrapCluster(cfg.raftConfig(cfg.NodeID), store, store, snaps, trans, raft.Configuration{Servers: servers}))
 		check(t, store.StoreLog(&raft.Log{Index: 2, Term: 1, Type: raft.LogNoop}))
 	}
-	voter, err := raft.NewRaft(cfg.raftConfig(), &raft.MockFSM{}, store, store, snaps, trans)
+	voter, err := raft.NewRaft(cfg.raftConfig(cfg.NodeID), &raft.MockFSM{}, store, store, snaps, trans)
 	check(t, err)
 	_, client := raft.NewInmemTransport(candidate)
 	client.Connect("c", trans)

@@ -80,6 +80,21 @@ func CheckEntry(entry []byte) error {
 	return nil
 }
 
+// Decisions returns the ids that an entry logged in term would decide. proposed is false if the entry has no
+// commands that were proposed in that term.
+func Decisions(entry []byte, term uint64) (ids []string, proposed bool, err error) {
+	batch, err := decodeBatch(entry)
+	if err != nil || batch.GetTerm() != term {
+		return nil, false, err
+	}
+	for _, c := range batch.GetCommands() {
+		if id := c.GetDecide().GetId() + c.GetRefuse().GetId(); id != "" {
+			ids = append(ids, id)
+		}
+	}
+	return ids, true, nil
+}
+
 func decodeBatch(entry []byte) (*fsmpb.Batch, error) {
 	if err := CheckEntry(entry); err != nil {
 		return nil, err

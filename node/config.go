@@ -31,6 +31,9 @@ type Config struct {
 	// Dial changes how the node connects to participants and to other nodes.
 	Dial []rpc.DialOption
 
+	// Replaces names the member whose place this node takes, if any. See Join.
+	Replaces string
+
 	// Config applies while the node leads.
 	coordinator.Config
 	// AlertWebhook, if set, is the URL that receives alerts in the format of Alertmanager's /api/v2/alerts. A

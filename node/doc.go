@@ -5,5 +5,6 @@
 //	config.go   Config, its defaults and validation
 //	http.go     the HTTP server: health, metrics and profiles
 //	alerts.go   node alerts: low disk space and lost history
+//	membership.go  joining and leaving a cluster
 //	metrics.go  metrics of Raft and the replicated state
 package node

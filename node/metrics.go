@@ -59,7 +59,7 @@ func (c collector) replica(gauge gaugeFunc) {
 	gauge("raft_snapshot_index", "Index of the last snapshot.", float64(st.SnapshotIndex))
 	gauge("raft_last_contact_seconds", "Time since this follower last heard from a leader; 0 at the leader, -1 before the first contact.", contact)
 	gauge("raft_queue_commands", "Commands that wait for a log entry.", float64(st.QueuedCommands))
-	gauge("raft_voters", "Voting members of the cluster, according to this node's log.", float64(len(st.Members)))
+	gauge("raft_voters", "Voting members of the cluster, according to this node's log.", float64(len(st.Voters())))
 	gauge("cluster_info", "Always 1. The labels identify the node and its cluster.", 1, "cluster_id", st.ClusterID, "node_id", st.NodeID)
 	if c.n.Leads() {
 		for peer, age := range r.PeerContacts() {

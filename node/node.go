@@ -52,10 +52,11 @@ type Node struct {
 	wg        sync.WaitGroup
 	closeOnce sync.Once
 	closeErr  error
-	failed    chan error // receives the error of a component that stopped unexpectedly
+	failed    chan error    // receives the error of a component that stopped unexpectedly
+	left      chan struct{} // closed when a removed node should shut down
 }
 
-// Run runs a node until ctx is done or a component fails, then closes it.
+// Run runs a node until ctx is done, the cluster removes it or a component fails, then closes it.
 func Run(ctx context.Context, cfg Config) error {
 	n, err := Start(cfg)
 	if err != nil {
@@ -63,6 +64,7 @@ func Run(ctx context.Context, cfg Config) error {
 	}
 	select {
 	case <-ctx.Done():
+	case <-n.left:
 	case err = <-n.failed:
 	}
 	return errors.Join(err, n.Close())
@@ -72,7 +74,7 @@ func Run(ctx context.Context, cfg Config) error {
 func Start(cfg Config) (*Node, error) {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, metrics: prometheus.NewRegistry(), health: health.NewServer(),
-		failed: make(chan error, 2), alerts: coordinator.AlertSet{Log: cfg.Logger},
+		failed: make(chan error, 2), left: make(chan struct{}), alerts: coordinator.AlertSet{Log: cfg.Logger},
 	}
 	n.setLeading(false)
 	if err := n.listen(); err != nil {
@@ -164,6 +166,7 @@ func (n *Node) serve() {
 	n.wg.Go(func() { n.fail("HTTP", n.httpServer.Serve(n.httpListener)) })
 	n.wg.Go(func() { n.fail("leadership", n.replica.RunLeadership(ctx, n.coordinator.Lead)) })
 	n.wg.Go(func() { n.api.Run(ctx) })
+	n.wg.Go(func() { n.followMembership(ctx) })
 	n.wg.Go(func() { n.monitor(ctx) })
 	n.wg.Go(func() { n.notify(ctx, n.alerts.List) })
 	n.log.Info("serving", "node", n.cfg.Cluster.NodeID, "listen", n.RPCAddress(), "http", n.HTTPAddress(), "version", Version())

@@ -12,6 +12,8 @@ import (
 	"path/filepath"
 	"reflect"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -34,19 +36,44 @@ const dataFormat = 1
 type Identity struct {
 	Format int    `json:"format"`
 	ID     string `json:"id"`
+	// Joined is the log index at which the node joined its cluster, or 0 for an initial member.
+	Joined uint64 `json:"joined,omitempty"`
+	// Address is the Raft address at which the node ran last.
+	Address string `json:"address,omitempty"`
 	// Incarnation is chosen at random when the directory is created. A wiped directory, which has lost its
 	// Raft votes, therefore has a different one.
 	Incarnation string `json:"incarnation"`
 	// ClusterID is empty until this node has applied the first Establish.
 	ClusterID string `json:"cluster_id,omitempty"`
-	// Bootstrapped is set once the log contains the initial Raft configuration.
+	// Bootstrapped is set once the log contains a Raft configuration.
 	Bootstrapped bool   `json:"bootstrapped"`
 	Starts       Starts `json:"starts"`
 }
 
+// MemberID returns the id of a node in Raft: "n3" for an initial member, "n3#812" for one that joined at index
+// 812. A node that joins again under its old name is thus another member (ADR 0039).
+func MemberID(node string, joined uint64) string {
+	if joined == 0 {
+		return node
+	}
+	return node + "#" + strconv.FormatUint(joined, 10)
+}
+
+// ParseMemberID is the inverse of MemberID.
+func ParseMemberID(id string) (node string, joined uint64) {
+	node, index, _ := strings.Cut(id, "#")
+	if index != "" {
+		joined, _ = strconv.ParseUint(index, 10, 64)
+	}
+	return node, joined
+}
+
+// MemberID returns the node's id in Raft.
+func (i Identity) MemberID() string { return MemberID(i.ID, i.Joined) }
+
 type peersRecord struct {
 	Format int             `json:"format"`
-	Peers  map[string]Peer `json:"peers"` // by id
+	Peers  map[string]Peer `json:"peers"` // by MemberID
 }
 
 // Peer is this node's record of another node, stored in peers.json.
@@ -74,8 +101,20 @@ type Dir struct {
 const lockTimeout = 3 * time.Second
 
 // Open locks and loads the directory, creating it if necessary. It fails if the directory is in use, is damaged
-// or belongs to another node.
+// or belongs to another node. If nodeID is empty, it opens the existing data of any node.
 func Open(path, nodeID string) (*Dir, error) {
+	d, err := lock(path)
+	if err != nil {
+		return nil, err
+	}
+	if err := d.load(nodeID); err != nil {
+		return nil, errors.Join(err, d.Close())
+	}
+	return d, nil
+}
+
+// lock locks the directory and completes an interrupted Reset.
+func lock(path string) (*Dir, error) {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
@@ -89,7 +128,7 @@ func Open(path, nodeID string) (*Dir, error) {
 	if !locked {
 		return nil, fmt.Errorf("data directory %s is in use by another process: stop that process, or use another --data-dir", path)
 	}
-	if err := d.load(nodeID); err != nil {
+	if err := d.completeReset(); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
@@ -105,13 +144,13 @@ func (d *Dir) load(nodeID string) error {
 		return err
 	case id.Format != dataFormat:
 		return fmt.Errorf("%s has format %d, this version supports %d: run the version that wrote it", d.File(NodeFile), id.Format, dataFormat)
-	case id.ID != nodeID:
+	case id.ID != nodeID && nodeID != "":
 		return fmt.Errorf("data directory %s belongs to node %q, not to %q: start it with --id %s, or give %s its own directory",
 			d.path, id.ID, nodeID, id.ID, nodeID)
 	case id.Incarnation == "":
-		return fmt.Errorf("%s is damaged: it has no incarnation; %s", d.File(NodeFile), ReplaceProcedure)
+		return fmt.Errorf("%s is damaged: it has no incarnation; %w", d.File(NodeFile), ErrReplace)
 	case !id.Starts.Valid():
-		return fmt.Errorf("%s is damaged: its start history is invalid; %s", d.File(NodeFile), ReplaceProcedure)
+		return fmt.Errorf("%s is damaged: its start history is invalid; %w", d.File(NodeFile), ErrReplace)
 	}
 	return d.loadPeers()
 }
@@ -127,11 +166,11 @@ func (d *Dir) loadPeers() error {
 	case record.Format != dataFormat:
 		return fmt.Errorf("%s has format %d, this version supports %d: run the version that wrote it", d.File(PeersFile), record.Format, dataFormat)
 	case len(record.Peers) == 0:
-		return fmt.Errorf("%s is damaged: it has no peers; %s", d.File(PeersFile), ReplaceProcedure)
+		return fmt.Errorf("%s is damaged: it has no peers; %w", d.File(PeersFile), ErrReplace)
 	}
 	for id, p := range record.Peers {
 		if p.Incarnation == "" {
-			return fmt.Errorf("%s is damaged: it has no incarnation for peer %q; %s", d.File(PeersFile), id, ReplaceProcedure)
+			return fmt.Errorf("%s is damaged: it has no incarnation for peer %q; %w", d.File(PeersFile), id, ErrReplace)
 		}
 	}
 	d.peers = record.Peers
@@ -142,10 +181,13 @@ func (d *Dir) loadPeers() error {
 func (d *Dir) create(nodeID string) error {
 	for _, name := range []string{LogFile, SnapshotsDir, PeersFile} {
 		if _, err := os.Lstat(d.File(name)); err == nil {
-			return fmt.Errorf("data directory %s is damaged: it has %s but no %s; %s", d.path, name, NodeFile, ReplaceProcedure)
+			return fmt.Errorf("data directory %s is damaged: it has %s but no %s; %w", d.path, name, NodeFile, ErrReplace)
 		} else if !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("data directory: %w", err)
 		}
+	}
+	if nodeID == "" {
+		return fmt.Errorf("%s is not the data directory of a node: it has no %s", d.path, NodeFile)
 	}
 	d.identity = Identity{Format: dataFormat, ID: nodeID, Incarnation: RandomID(), Starts: Starts{}.Next()}
 	return writeJSON(d.File(NodeFile), d.identity)
@@ -168,8 +210,8 @@ func (d *Dir) Identity() Identity {
 func (d *Dir) SetClusterID(id string) error {
 	return d.update(func(i *Identity) error {
 		if i.ClusterID != "" && i.ClusterID != id {
-			return fmt.Errorf("data directory %s belongs to cluster %s, but its log belongs to %s: its files were mixed up; %s",
-				d.path, i.ClusterID, id, ReplaceProcedure)
+			return fmt.Errorf("data directory %s belongs to cluster %s, but its log belongs to %s: its files were mixed up; %w",
+				d.path, i.ClusterID, id, ErrReplace)
 		}
 		i.ClusterID = id
 		return nil
@@ -179,6 +221,11 @@ func (d *Dir) SetClusterID(id string) error {
 // SetBootstrapped sets Identity.Bootstrapped.
 func (d *Dir) SetBootstrapped() error {
 	return d.update(func(i *Identity) error { i.Bootstrapped = true; return nil })
+}
+
+// SetAddress sets Identity.Address.
+func (d *Dir) SetAddress(address string) error {
+	return d.update(func(i *Identity) error { i.Address = address; return nil })
 }
 
 // AddStart records a process start. Call it before the first handshake.
@@ -242,8 +289,6 @@ func RandomID() string {
 	return hex.EncodeToString(b[:])
 }
 
-// ReplaceProcedure tells the operator how to recover a node whose data is lost, damaged or outdated. Such a node
-// cannot simply rejoin: it may have cast Raft votes and acknowledged entries that its data no longer contains.
-const ReplaceProcedure = "start it with the data directory that it used last, if that is intact; if that directory is lost or also refused, keep the node stopped and replace its data: " +
-	"when 'concordat cluster status' shows every other node with LAG 0, stop one of them, delete peers.json in its data directory and start it; " +
-	"when all have LAG 0 again, do the same with the next one; then delete everything in this node's data directory and start it"
+// ErrReplace ends the error of a node whose data is lost, damaged or outdated. Such a node must join as a new
+// member: it may have cast Raft votes and acknowledged entries that its data no longer contains.
+var ErrReplace = errors.New("start it with the data directory that it used last, if that is intact; otherwise replace the node with 'concordat cluster replace'")

@@ -3,5 +3,6 @@
 //
 //	dir.go     Dir, its lock, and the records in node.json and peers.json
 //	starts.go  the history of a node's starts
+//	reset.go   replaces the whole content atomically
 //	file.go    atomic JSON files and free disk space
 package datadir

@@ -25,10 +25,10 @@ func readJSON(path string, into any) (found bool, err error) {
 	dec := json.NewDecoder(bytes.NewReader(b))
 	dec.DisallowUnknownFields()
 	if err := dec.Decode(into); err != nil {
-		return false, fmt.Errorf("%s is damaged: %w", path, err)
+		return false, fmt.Errorf("%s is damaged: %w; %w", path, err, ErrReplace)
 	}
 	if _, err := dec.Token(); !errors.Is(err, io.EOF) {
-		return false, fmt.Errorf("%s is damaged: unexpected data after the JSON value", path)
+		return false, fmt.Errorf("%s is damaged: unexpected data after the JSON value; %w", path, ErrReplace)
 	}
 	return true, nil
 }

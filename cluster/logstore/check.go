@@ -92,7 +92,7 @@ func check(path string) error {
 	}
 	err = Catch(func() error { return checkEntries(store) })
 	if err != nil {
-		err = fmt.Errorf("%s: %w; %s", path, err, datadir.ReplaceProcedure)
+		err = fmt.Errorf("%s: %w; %w", path, err, datadir.ErrReplace)
 	}
 	return errors.Join(err, Catch(store.Close))
 }
@@ -113,7 +113,7 @@ func checkSize(path string) error {
 		return fmt.Errorf("open the log: %w", err)
 	}
 	if info.Size() == 0 {
-		return fmt.Errorf("%s is empty: it was truncated; %s", path, datadir.ReplaceProcedure)
+		return fmt.Errorf("%s is empty: it was truncated; %w", path, datadir.ErrReplace)
 	}
 	var want int64
 	err = Catch(func() error {
@@ -127,7 +127,7 @@ func checkSize(path string) error {
 		return openError(path, err)
 	}
 	if info.Size() < want {
-		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was truncated; %s", path, info.Size(), want, datadir.ReplaceProcedure)
+		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was truncated; %w", path, info.Size(), want, datadir.ErrReplace)
 	}
 	return nil
 }

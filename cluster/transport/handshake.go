@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
@@ -21,14 +22,18 @@ import (
 const (
 	helloMagic   = "CCDR"
 	helloVersion = 1
-	maxHello     = 4 << 10
+	maxHello     = 8 << 10
 )
 
 // hello describes the sending node. In a verdict, only Refusal is set.
 type hello struct {
 	Node        string         `json:"node"`
+	Joined      uint64         `json:"joined,omitempty"`
 	Incarnation string         `json:"incarnation"`
 	Starts      datadir.Starts `json:"starts"`
+	// Address and RPCAddress are the sender's current Raft and gRPC addresses.
+	Address    string `json:"address,omitempty"`
+	RPCAddress string `json:"rpc_address,omitempty"`
 	// ClusterID is empty while the node has not learned it.
 	ClusterID string `json:"cluster_id,omitempty"`
 	// Committed and Last are the sender's commit index and last log index.
@@ -41,6 +46,8 @@ type hello struct {
 	Refusal *refusal `json:"refusal,omitempty"`
 }
 
+func (h hello) memberID() string { return datadir.MemberID(h.Node, h.Joined) }
+
 // RefusalCode is the reason why a node refuses a peer.
 type RefusalCode string
 
@@ -51,6 +58,7 @@ const (
 	AlreadyRunning   RefusalCode = "RUNS_ALREADY"
 	OtherCluster     RefusalCode = "OTHER_CLUSTER"
 	UnknownNode      RefusalCode = "UNKNOWN_NODE"
+	Removed          RefusalCode = "REMOVED"
 	WrongNode        RefusalCode = "WRONG_NODE"
 	OtherVersion     RefusalCode = "OTHER_VERSION"
 	NotReady         RefusalCode = "NOT_READY"
@@ -64,6 +72,10 @@ type refusal struct {
 // RefusedError is the error of a handshake in which either node refused the other.
 type RefusedError struct {
 	refusal
+	// RPCAddress and Joined describe the peer that refused this node.
+	RPCAddress string
+	Joined     uint64
+
 	peer  string // id, or address if the peer sent no id
 	local bool   // this node refused the peer
 }
@@ -73,20 +85,6 @@ func (e *RefusedError) Error() string {
 		return fmt.Sprintf("refused node %s: %s", e.peer, e.Message)
 	}
 	return fmt.Sprintf("refused by node %s: %s", e.peer, e.Message)
-}
-
-// Advice returns operator instructions to append to the error text, or "". address is that of the refused node.
-func (e *RefusedError) Advice(address string) string {
-	switch e.Code {
-	case OtherIncarnation:
-		return "; " + datadir.ReplaceProcedure
-	case OlderCopy:
-		return "; " + datadir.ReplaceProcedure + "; if no majority of the nodes has newer data, stop all, delete peers.json in the data directory of the one with the newest data and start it; " +
-			"start others with empty data directories until there is a majority, and the rest when all have LAG 0"
-	case AlreadyRunning:
-		return fmt.Sprintf("; it answers at %s: run only one of the two, and give every node its own --id", address)
-	}
-	return ""
 }
 
 func writeHello(w io.Writer, h hello) error {
@@ -134,36 +132,52 @@ func readHello(r io.Reader) (hello, error) {
 }
 
 // handshaker performs both sides of the handshake for one node.
-type handshaker struct{ Config }
+type handshaker struct {
+	Config
+	self     string   // member id
+	reported sync.Map // the address in each accepted peer's latest hello, by member id
+}
 
 func (hs *handshaker) hello(to string, probe bool) hello {
 	self := hs.Dir.Identity()
 	committed, last := hs.LogEnd()
 	return hello{
 		Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, ClusterID: self.ClusterID,
+		Joined: self.Joined, Address: hs.Address, RPCAddress: hs.RPCAddress,
 		Committed: committed, Last: last, Known: hs.Dir.Peer(to), Probe: probe,
 	}
 }
 
 // check returns the reason to refuse a peer, or durably records the peer and returns nil. expected is the id of
-// the dialed node, or "" on the listening side.
+// the dialed member, or "" on the listening side.
 func (hs *handshaker) check(h hello, expected string) *refusal {
-	self := hs.Dir.Identity()
+	self, id := hs.Dir.Identity(), h.memberID()
+	expectedNode, _ := datadir.ParseMemberID(expected)
 	switch {
 	case h.Node == "" || len(h.Node) > 64 || h.Incarnation == "" || len(h.Incarnation) > 64 || !h.Starts.Valid():
 		return &refusal{NotReady, "its hello has no valid identity"}
-	case expected != "" && h.Node != expected:
-		return &refusal{WrongNode, fmt.Sprintf("node %q answers at the address of %q: correct the addresses in --peers", h.Node, expected)}
-	case h.Node == self.ID && h.Starts.Last() == self.Starts.Last():
+	case expected != "" && h.Node != expectedNode:
+		return &refusal{WrongNode, fmt.Sprintf("node %q answers at the address of %q: correct the addresses in --peers", h.Node, expectedNode)}
+	case expected != "" && id != expected:
+		return &refusal{NotReady, fmt.Sprintf("member %s answers at the address of member %s", id, expected)}
+	case id == hs.self && h.Starts.Last() == self.Starts.Last():
 		return nil // this process probes its own address at startup
-	case h.Node == self.ID:
-		return &refusal{AlreadyRunning, fmt.Sprintf("another process runs as node %q", h.Node)}
+	case id == hs.self:
+		return &refusal{AlreadyRunning, fmt.Sprintf("another process runs as node %q; it answers at %s: "+
+			"run only one of the two, and give every node its own --id", h.Node, hs.Address)}
 	case self.ClusterID != "" && h.ClusterID != "" && h.ClusterID != self.ClusterID:
 		return &refusal{OtherCluster, fmt.Sprintf("node %q belongs to cluster %s, node %q to cluster %s: correct --peers or --data-dir",
 			h.Node, h.ClusterID, self.ID, self.ClusterID)}
-	case !hs.IsMember(h.Node):
-		return &refusal{UnknownNode, fmt.Sprintf("node %q is not a member of the cluster of node %q: this version cannot add members; "+
-			"all members must be listed in --peers when a cluster is started for the first time", h.Node, self.ID)}
+	case hs.IsRemoved(id):
+		return &refusal{Removed, fmt.Sprintf("the data directory of %q is not that of a member: the node was removed, replaced or wiped, "+
+			"or the cluster was recovered without it", h.Node)}
+	case !hs.IsMember(id) && (h.ClusterID == "" || h.Joined+self.Joined == 0 && h.ClusterID != self.ClusterID):
+		// Any other unknown node may be a member in a part of the log that this node has yet to receive.
+		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %q: the nodes of a new cluster need the same --peers, "+
+			"and a node can join only while the cluster has a leader", self.ID, h.Node)}
+	case self.Joined > 0 && h.ClusterID == "" && hs.Dir.Peer(id).Incarnation == "":
+		// The nodes that knew this initial member's incarnation may all have left.
+		return &refusal{OtherIncarnation, fmt.Sprintf("the data directory of %q has no data of the cluster: it may have been wiped or replaced", h.Node)}
 	case hs.lostEntries(h):
 		return &refusal{NotReady, fmt.Sprintf("the data directory of node %q is an older copy", self.ID)}
 	}
@@ -174,7 +188,7 @@ func (hs *handshaker) check(h hello, expected string) *refusal {
 // copy. Only probes record the commit index, so that the connections that an election needs cause no write.
 func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
 	self := hs.Dir.Identity().ID
-	err := hs.Dir.UpdatePeer(h.Node, func(p datadir.Peer) datadir.Peer {
+	err := hs.Dir.UpdatePeer(h.memberID(), func(p datadir.Peer) datadir.Peer {
 		switch known := p.Incarnation != ""; {
 		case known && h.Incarnation != p.Incarnation:
 			refused = &refusal{OtherIncarnation, fmt.Sprintf("node %q knows %q by incarnation %s, not %s: the data directory of %q was wiped or replaced",
@@ -186,6 +200,7 @@ func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
 			refused = shortLog(h.Node, h.Last, self, p.Committed)
 		default:
 			p.Incarnation, p.Start, p.StartID = h.Incarnation, h.Starts.Count, h.Starts.Last()
+			hs.reported.Store(h.memberID(), h.Address)
 			if h.Probe {
 				p.Committed = max(p.Committed, h.Committed)
 			}
@@ -208,7 +223,7 @@ func (hs *handshaker) lostEntries(h hello) bool {
 	if h.Known.Incarnation != self.Incarnation || last >= h.Known.Committed {
 		return false
 	}
-	hs.OnRefused(&RefusedError{refusal: *shortLog(self.ID, last, h.Node, h.Known.Committed), peer: h.Node})
+	hs.OnRefused(&RefusedError{refusal: *shortLog(self.ID, last, h.Node, h.Known.Committed), RPCAddress: h.RPCAddress, peer: h.Node})
 	return true
 }
 
@@ -218,13 +233,9 @@ func shortLog(node string, last uint64, by string, committed uint64) *refusal {
 }
 
 // dialHandshake performs the dialer's side of the handshake.
-func (hs *handshaker) dialHandshake(conn net.Conn, address string, probe bool, deadline time.Time) error {
+func (hs *handshaker) dialHandshake(conn net.Conn, expected, address string, probe bool, deadline time.Time) error {
 	if err := conn.SetDeadline(deadline); err != nil {
 		return fmt.Errorf("handshake with %s: %w", address, err)
-	}
-	expected := hs.MemberAt(address)
-	if expected == "" {
-		return fmt.Errorf("handshake with %s: no member has this address", address)
 	}
 	if err := writeHello(conn, hs.hello(expected, probe)); err != nil {
 		return fmt.Errorf("handshake with %s: %w", address, err)
@@ -234,6 +245,10 @@ func (hs *handshaker) dialHandshake(conn net.Conn, address string, probe bool, d
 		return fmt.Errorf("handshake with %s: %w", address, err)
 	}
 	if theirs.Refusal != nil {
+		if node, _ := datadir.ParseMemberID(expected); theirs.Node != node {
+			// The address is outdated. The node that has it now must not make this one exit.
+			return &RefusedError{refusal: *hs.check(theirs, expected), peer: theirs.Node, local: true}
+		}
 		return hs.reportRefusal(theirs, address)
 	}
 	theirs.Probe = probe
@@ -244,7 +259,7 @@ func (hs *handshaker) dialHandshake(conn net.Conn, address string, probe bool, d
 	if verdict.Refusal != nil {
 		return &RefusedError{refusal: *verdict.Refusal, peer: theirs.Node, local: true}
 	}
-	hs.OnAccepted(theirs.Node)
+	hs.OnAccepted(theirs.memberID())
 	return conn.SetDeadline(time.Time{})
 }
 
@@ -254,7 +269,7 @@ func (hs *handshaker) acceptHandshake(conn net.Conn, deadline time.Time) (hello,
 		return hello{}, fmt.Errorf("receive: %w", err)
 	}
 	theirs, err := readHello(conn)
-	ours := hs.hello(theirs.Node, false)
+	ours := hs.hello(theirs.memberID(), false)
 	switch {
 	case errors.Is(err, errHelloVersion):
 		ours.Refusal = &refusal{OtherVersion, err.Error() + ": run the same version on every node"}
@@ -274,15 +289,15 @@ func (hs *handshaker) acceptHandshake(conn net.Conn, deadline time.Time) (hello,
 		return hello{}, err
 	}
 	if verdict.Refusal != nil {
-		verdict.Node = theirs.Node
-		return hello{}, hs.reportRefusal(verdict, conn.RemoteAddr().String())
+		theirs.Refusal = verdict.Refusal
+		return hello{}, hs.reportRefusal(theirs, conn.RemoteAddr().String())
 	}
-	hs.OnAccepted(theirs.Node)
+	hs.OnAccepted(theirs.memberID())
 	return theirs, conn.SetDeadline(time.Time{})
 }
 
 func (hs *handshaker) reportRefusal(by hello, address string) error {
-	e := &RefusedError{refusal: *by.Refusal, peer: by.Node}
+	e := &RefusedError{refusal: *by.Refusal, RPCAddress: by.RPCAddress, Joined: by.Joined, peer: by.Node}
 	if e.peer == "" {
 		e.peer = address
 	}

@@ -33,6 +33,15 @@ func (t *Transport) deliverRPCs() {
 }
 
 func (t *Transport) deliver(rpc raft.RPC) {
+	// Raft refuses candidates that are not voters in this node's configuration. If the leader fails before this
+	// node has received a promotion, the promoted node may be the only one that can win (Ongaro's thesis, 4.1).
+	// Raft uses the ID only for this check, and records the vote under Addr.
+	switch req := rpc.Command.(type) {
+	case *raft.RequestVoteRequest:
+		req.ID = []byte(t.layer.AnyVoter())
+	case *raft.RequestPreVoteRequest:
+		req.ID = []byte(t.layer.AnyVoter())
+	}
 	select {
 	case t.rpcs <- rpc:
 	case <-t.layer.ctx.Done():

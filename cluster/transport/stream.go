@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,10 +46,10 @@ type streamAddr string
 func (a streamAddr) Network() string { return "tcp" }
 func (a streamAddr) String() string  { return string(a) }
 
-func newStreamLayer(cfg Config) *streamLayer {
+func newStreamLayer(cfg Config, self string) *streamLayer {
 	ctx, cancel := context.WithCancel(context.Background())
 	l := &streamLayer{
-		handshaker: handshaker{cfg}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
+		handshaker: handshaker{Config: cfg, self: self}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
 		slots: make(chan struct{}, maxHandshakes), conns: map[net.Conn]struct{}{}, incoming: map[string]int{},
 	}
 	l.tasks.Go(l.listen)
@@ -95,7 +96,7 @@ func (l *streamLayer) handleIncoming(raw net.Conn) {
 		conn.Close() //nolint:errcheck // carried no RPC
 		return
 	}
-	l.addIncoming(conn, peer.Node)
+	l.addIncoming(conn, peer.memberID())
 	l.deliver(conn)
 }
 
@@ -160,7 +161,9 @@ func (l *streamLayer) loopback() (net.Conn, error) {
 func (l *streamLayer) logRefusal(err error, address string) {
 	var refused *RefusedError
 	switch {
-	case errors.As(err, &refused):
+	case errors.As(err, &refused) && refused.Code == Removed:
+		l.Logger.Info("refused a node that is not a member", "peer", refused.peer, "address", address)
+	case refused != nil:
 		l.Logger.Error("connection between nodes refused", "peer", refused.peer, "address", address, "code", refused.Code, "error", err)
 	case err != nil:
 		l.Logger.Debug("handshake failed", "address", address, "error", err)
@@ -180,15 +183,34 @@ func (l *streamLayer) Accept() (net.Conn, error) {
 // Addr returns the advertised address.
 func (l *streamLayer) Addr() net.Addr { return streamAddr(l.Address) }
 
-// Dial implements raft.StreamLayer.
-func (l *streamLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	if string(address) == l.Address {
-		return l.loopback()
-	}
-	return l.dial(string(address), timeout, false)
+// ServerAddr implements raft.ServerAddressProvider. Raft pools connections and records votes by address, which
+// is wrong once an address passes to another node. So Raft gets the member id as the address.
+func (l *streamLayer) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
+	return raft.ServerAddress(id), nil
 }
 
-func (l *streamLayer) dial(address string, timeout time.Duration, probe bool) (net.Conn, error) {
+// Dial implements raft.StreamLayer.
+func (l *streamLayer) Dial(id raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	if string(id) == l.self {
+		return l.loopback()
+	}
+	return l.dialMember(string(id), timeout, false)
+}
+
+// dialMember tries each address of a member for up to timeout. If all fail, it returns the error of the first.
+func (l *streamLayer) dialMember(id string, timeout time.Duration, probe bool) (net.Conn, error) {
+	var first error
+	for _, address := range l.Addresses(id) {
+		conn, err := l.dial(id, address, timeout, probe)
+		if err == nil {
+			return conn, nil
+		}
+		first = cmp.Or(first, err)
+	}
+	return nil, cmp.Or(first, fmt.Errorf("no address of %s is known", id))
+}
+
+func (l *streamLayer) dial(id, address string, timeout time.Duration, probe bool) (net.Conn, error) {
 	deadline := time.Now().Add(timeout)
 	ctx, cancel := context.WithDeadline(l.ctx, deadline)
 	defer cancel()
@@ -200,7 +222,7 @@ func (l *streamLayer) dial(address string, timeout time.Duration, probe bool) (n
 	if err != nil {
 		return nil, err
 	}
-	if err := l.dialHandshake(conn, address, probe, deadline); err != nil {
+	if err := l.dialHandshake(conn, id, address, probe, deadline); err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
 	return conn, nil

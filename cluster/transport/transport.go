@@ -13,20 +13,24 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// Config configures a Transport. All fields are required. The functions are called concurrently.
+// Config configures a Transport. All fields are required. The functions are called concurrently. Ids are
+// member ids (datadir.MemberID).
 type Config struct {
-	Dir      *datadir.Dir
-	Address  string       // advertised address of this node
-	Listener net.Listener // closed by Transport.Close
-	Dial     func(ctx context.Context, address string) (net.Conn, error)
-	Timeout  time.Duration // of one RPC or handshake
-	Logger   hclog.Logger
+	Dir        *datadir.Dir
+	Address    string       // advertised address of this node
+	RPCAddress string       // told to refused nodes, which can join through it
+	Listener   net.Listener // closed by Transport.Close
+	Dial       func(ctx context.Context, address string) (net.Conn, error)
+	Timeout    time.Duration // of one RPC or handshake
+	Logger     hclog.Logger
 
-	IsMember func(id string) bool
-	MemberAt func(address string) (id string)             // "" if no member has the address
-	LogEnd   func() (committed, last uint64)              // this node's commit index and last log index
-	Leads    func(term uint64) bool                       // whether this node leads in term
-	Follows  func(leader raft.ServerID, term uint64) bool // whether this node follows leader in term
+	IsMember  func(id string) bool                         // in the latest configuration
+	IsRemoved func(id string) bool                         // a committed configuration shows that id can never be a member again
+	AnyVoter  func() (id string)                           // of the latest configuration; "" if there is none
+	Addresses func(id string) []string                     // where to dial, in order
+	LogEnd    func() (committed, last uint64)              // this node's commit index and last log index
+	Leads     func(term uint64) bool                       // whether this node leads in term
+	Follows   func(leader raft.ServerID, term uint64) bool // whether this node follows leader in term
 
 	OnRefused  func(*RefusedError) // a peer refused this node
 	OnAccepted func(id string)     // a handshake with the peer succeeded
@@ -48,8 +52,9 @@ type Transport struct {
 
 // ack identifies the latest request that a follower acknowledged.
 type ack struct {
-	term uint64
-	sent time.Time
+	term  uint64
+	sent  time.Time
+	match uint64 // the follower's log equals the leader's up to this index
 }
 
 // maxRetryDelay is the longest delay between two tries to reach a follower.
@@ -67,11 +72,12 @@ var (
 
 // New returns a Transport that accepts connections immediately.
 func New(cfg Config) *Transport {
-	layer := newStreamLayer(cfg)
+	layer := newStreamLayer(cfg, cfg.Dir.Identity().MemberID())
 	t := &Transport{
-		layer: layer, self: raft.ServerID(cfg.Dir.Identity().ID), rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
+		layer: layer, self: raft.ServerID(layer.self), rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:                  layer,
+			ServerAddressProvider:   layer,
 			MaxPool:                 3, // idle connections per peer: replication, heartbeats, votes
 			MaxRPCsInFlight:         1, // disables pipelining, which can stall a follower permanently
 			Timeout:                 cfg.Timeout,
@@ -94,7 +100,7 @@ func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {}
 func (t *Transport) AppendEntries(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	for delay := 5 * time.Millisecond; ; delay = min(2*delay, maxRetryDelay) {
 		err := t.appendOnce(id, address, req, resp)
-		if err == nil || isHeartbeat(req) || !t.layer.Leads(req.Term) {
+		if err == nil || isHeartbeat(req) || !t.layer.Leads(req.Term) || !t.layer.IsMember(string(id)) {
 			return err
 		}
 		select {
@@ -128,8 +134,15 @@ func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req
 	if err == nil && resp.Success && resp.Term == req.Term {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		if old := t.acks[id]; req.Term > old.term || req.Term == old.term && sent.After(old.sent) {
-			t.acks[id] = ack{req.Term, sent}
+		match := req.PrevLogEntry + uint64(len(req.Entries))
+		switch old := t.acks[id]; {
+		case req.Term > old.term:
+			t.acks[id] = ack{req.Term, sent, match}
+		case req.Term == old.term:
+			if old.sent.After(sent) {
+				sent = old.sent
+			}
+			t.acks[id] = ack{req.Term, sent, max(match, old.match)}
 		}
 	}
 	return err
@@ -146,10 +159,30 @@ func (t *Transport) LastAck(id raft.ServerID, term uint64) time.Time {
 	return time.Time{}
 }
 
-// Probe performs a handshake with the node at address and closes the connection. It returns a *RefusedError if
-// either node refuses the other.
-func (t *Transport) Probe(address string, timeout time.Duration) error {
-	conn, err := t.layer.dial(address, timeout, true)
+// MatchIndex returns the last log index that the follower has acknowledged in term, or 0.
+func (t *Transport) MatchIndex(id raft.ServerID, term uint64) uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if a := t.acks[id]; a.term == term {
+		return a.match
+	}
+	return 0
+}
+
+// ReportedAddress returns the address that a member gave in its latest handshake with this process, or "".
+func (t *Transport) ReportedAddress(id string) string {
+	if id == t.layer.self {
+		return t.layer.Address
+	}
+	stored, _ := t.layer.reported.Load(id)
+	address, _ := stored.(string)
+	return address
+}
+
+// Probe performs a handshake with a member and closes the connection. It returns a *RefusedError if either node
+// refuses the other.
+func (t *Transport) Probe(id string, timeout time.Duration) error {
+	conn, err := t.layer.dialMember(id, timeout, true)
 	if err != nil {
 		return err
 	}

@@ -30,18 +30,24 @@ type endpoint struct {
 	refused chan *RefusedError
 }
 
-// newEndpoint returns a node that expects n2 at every address it dials.
+// newest holds the address of the newest endpoint of each test.
+var newest sync.Map
+
+// newEndpoint returns a node that finds every member at the address of the newest endpoint.
 func newEndpoint(t *testing.T, id string) *endpoint {
 	t.Helper()
 	dir, err := datadir.Open(t.TempDir(), id)
 	check(t, err)
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
+	newest.Store(t, ln.Addr().String())
 	e := &endpoint{dir: dir, refused: make(chan *RefusedError, 16)}
 	e.Transport = New(Config{
 		Dir: dir, Address: ln.Addr().String(), Listener: ln, Dial: dialTCP, Timeout: timeout, Logger: hclog.NewNullLogger(),
 		IsMember:   func(id string) bool { return id != "unknown" },
-		MemberAt:   func(string) string { return "n2" },
+		IsRemoved:  func(id string) bool { return id == "removed" },
+		AnyVoter:   func() string { return "n2" },
+		Addresses:  func(string) []string { address, _ := newest.Load(t); return []string{address.(string)} },
 		LogEnd:     func() (committed, last uint64) { return 0, 0 },
 		Leads:      func(uint64) bool { return false },
 		Follows:    func(leader raft.ServerID, term uint64) bool { return leader == "n1" && term == 5 },
@@ -151,7 +157,7 @@ func TestNoPipelining(t *testing.T) {
 
 func TestHandshakeRecordsBothSides(t *testing.T) {
 	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
-	check(t, n1.Probe(n2.address(), timeout))
+	check(t, n1.Probe("n2", timeout))
 	if got := n1.dir.Peer("n2").Incarnation; got != n2.dir.Identity().Incarnation {
 		t.Errorf("n1 knows n2 by %q", got)
 	}
@@ -190,6 +196,7 @@ func TestRefusals(t *testing.T) {
 		{"listener has an older copy", "n1", "n2", OlderCopy, true, restored},
 		{"other cluster", "n1", "n2", OtherCluster, false, otherCluster},
 		{"unknown node", "unknown", "n2", UnknownNode, false, nil},
+		{"removed node", "removed", "n2", Removed, false, nil},
 		{"wrong address", "n1", "n3", WrongNode, true, nil},
 		{"same id", "n2", "n2", AlreadyRunning, false, nil},
 	} {
@@ -202,7 +209,7 @@ func TestRefusals(t *testing.T) {
 			if tc.setup != nil {
 				tc.setup(t, refuser, peer)
 			}
-			err := dialer.Probe(listener.address(), timeout)
+			err := dialer.Probe("n2", timeout)
 			var refused *RefusedError
 			if !errors.As(err, &refused) || refused.Code != tc.code || refused.local != tc.byDialer {
 				t.Fatalf("Probe = %v, want code %s", err, tc.code)
@@ -239,9 +246,9 @@ func TestSilentConnections(t *testing.T) {
 		check(t, err)
 		defer conn.Close()
 	}
-	check(t, n1.Probe(n2.address(), timeout))
+	check(t, n1.Probe("n2", timeout))
 	check(t, n2.Close())
-	if err := n1.Probe(n2.address(), timeout); err == nil {
+	if err := n1.Probe("n2", timeout); err == nil {
 		t.Error("a closed layer still answers")
 	}
 }
@@ -251,7 +258,7 @@ func TestCloseDuringLoopbackDials(t *testing.T) {
 	for range 300 {
 		ln, err := net.Listen("tcp", "127.0.0.1:0")
 		check(t, err)
-		layer := newStreamLayer(Config{Listener: ln, Address: "self", Logger: hclog.NewNullLogger()})
+		layer := newStreamLayer(Config{Listener: ln, Logger: hclog.NewNullLogger()}, "self")
 		var wg sync.WaitGroup
 		connected := make(chan struct{}, 1)
 		wg.Go(func() {
@@ -346,7 +353,7 @@ func TestRolledBackLog(t *testing.T) {
 	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
 	self := n1.dir.Identity()
 	n2.record(t, hello{Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, Committed: 5, Last: 5, Probe: true})
-	if err := n1.Probe(n2.address(), timeout); err == nil {
+	if err := n1.Probe("n2", timeout); err == nil {
 		t.Error("the handshake succeeded")
 	}
 	if r := receive(t, n1.refused); r.Code != OlderCopy {

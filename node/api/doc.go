@@ -11,6 +11,7 @@
 //	registry.go      registration of participants and node addresses
 //	status.go        Status, StateHash, ListAlerts
 //	transfer.go      TransferLeadership
+//	membership.go    AddMember and RemoveMember
 //	proxy.go         Read, Scan and Describe, proxied to participants
 //	convert.go       conversion of records to responses
 package api

@@ -69,10 +69,10 @@ func retryAtLeader[T any, P message[T]](ctx context.Context, s *Server, clientRe
 	}
 }
 
-// shouldRetry reports whether to retry a call that lost its leader. It is false after EndForwarded and, unless
-// always is set, after electionRounds without a leader.
+// shouldRetry reports whether to retry a call that lost its leader. It is false after EndForwarded, after this
+// node's removal and, unless always is set, after electionRounds without a leader.
 func (s *Server) shouldRetry(always bool) bool {
-	return !s.draining.Load() && (always || s.leader.unknownFor() < electionRounds*(s.Cluster.Heartbeat+s.Cluster.Election))
+	return !s.draining.Load() && !s.Replica.IsRemoved() && (always || s.leader.unknownFor() < electionRounds*(s.Cluster.Heartbeat+s.Cluster.Election))
 }
 
 // isLeaderLost reports whether a call failed because of a leader change.

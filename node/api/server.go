@@ -39,6 +39,7 @@ type Deps struct {
 type Server struct {
 	pb.UnimplementedCoordinatorServer
 	pb.UnimplementedClusterServer
+	pb.UnimplementedMembershipServer
 	pb.UnimplementedKVServer
 	Deps
 	forwarded prometheus.Counter
@@ -68,6 +69,7 @@ func New(d Deps) *Server {
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterCoordinatorServer(r, s)
 	pb.RegisterClusterServer(r, s)
+	pb.RegisterMembershipServer(r, s)
 	pb.RegisterKVServer(r, s)
 	pb.RegisterParticipantServer(r, participantProxy{server: s})
 }

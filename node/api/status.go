@@ -52,9 +52,15 @@ func (s *Server) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse,
 	for _, p := range st.Members {
 		a := addresses[p.ID]
 		out.Nodes = append(out.Nodes, &pb.NodeInfo{
-			Id: p.ID, RaftAddress: p.Address, Voter: true, RpcAddress: a.RPCAddress, HttpAddress: a.HTTPAddress,
+			Id: p.ID, RaftAddress: p.Address, Voter: p.Voter, RpcAddress: a.RPCAddress, HttpAddress: a.HTTPAddress,
 		})
 	}
+	for _, a := range addresses {
+		if !slices.ContainsFunc(out.Nodes, func(n *pb.NodeInfo) bool { return n.GetRpcAddress() == a.RPCAddress }) {
+			out.FormerAddresses = append(out.FormerAddresses, a.RPCAddress)
+		}
+	}
+	slices.Sort(out.FormerAddresses)
 	return out, nil
 }
 

@@ -77,7 +77,7 @@ func (s *Server) successor(ctx context.Context, name string) (string, error) {
 	best, furthest := "", uint64(0)
 	err := rpc.FieldErrorf("node", "another voting node of this cluster", "%q", name)
 	for _, p := range own.Members {
-		if p.ID == own.NodeID || name != "" && p.ID != name {
+		if p.ID == own.NodeID || !p.Voter || name != "" && p.ID != name {
 			continue
 		}
 		st, failed := s.statusOf(ctx, p.ID)

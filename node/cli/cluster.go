@@ -20,9 +20,10 @@ import (
 func newClusterCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:     "cluster",
-		Short:   "Inspect the cluster and transfer its leadership",
+		Short:   "Inspect the cluster, change its members and transfer its leadership",
 		Example: "  concordat cluster status\n  concordat cluster members",
-	}, newClusterStatusCommand(a), newClusterMembersCommand(a), newClusterTransferCommand(a))
+	}, newClusterStatusCommand(a), newClusterMembersCommand(a), newClusterTransferCommand(a),
+		newClusterJoinCommand(a), newClusterReplaceCommand(a), newClusterRemoveCommand(a), newClusterRecoverCommand(a))
 }
 
 func newClusterStatusCommand(a *app) *cobra.Command {

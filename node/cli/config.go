@@ -64,7 +64,7 @@ func annotation(f *pflag.Flag, key string) string { return strings.Join(f.Annota
 
 // isDaemon reports whether cmd runs a node or a participant.
 func isDaemon(cmd *cobra.Command) bool {
-	return cmd.CommandPath() == "concordat server" || strings.HasPrefix(cmd.CommandPath(), "concordat participant ")
+	return cmd.Flags().Lookup("raft-listen") != nil || strings.HasPrefix(cmd.CommandPath(), "concordat participant ")
 }
 
 // settingsOf returns the settings of cmd, sorted by name.

@@ -14,6 +14,7 @@
 //	watch.go        tx watch
 //	explain.go      tx explain
 //	cluster.go      cluster status, members, transfer
+//	members.go      cluster join, replace, remove, recover
 //	registry.go     participants list, add, remove, census, accept-instance
 //	conform.go      participants conform
 //	kv.go           kv get

@@ -1,14 +1,19 @@
 package cli
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"net"
+	"os"
 	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/cluster/transport"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
@@ -23,23 +28,30 @@ type serverFlags struct {
 }
 
 func newServerCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.nodeCommand(&cobra.Command{
 		Use:   "server --id ID --data-dir DIR --peers ID=host:port,…",
 		Short: "Run one coordinator node",
-		Long: `Run one coordinator node. Start every node with the same --peers, including on restarts;
---id selects this node's entry. A cluster of three nodes tolerates the loss of one. On
-Ctrl-C or SIGTERM the node transfers its leadership and shuts down gracefully.
+		Long: `Run one coordinator node. Start the nodes of a new cluster with the same --peers;
+--id selects this node's entry. Later, --peers only says where the nodes are now, and an
+empty node that is not a member joins them. A cluster of three nodes tolerates the
+loss of one. On Ctrl-C or SIGTERM the node transfers its leadership and
+shuts down gracefully.
 
 Connections are not secured: an address that other machines can reach needs --insecure.`,
 		Example: `  concordat server --id n1 --data-dir data/n1 --listen 127.0.0.1:7001 --http-listen 127.0.0.1:7201 \
       --peers n1=127.0.0.1:7101,n2=127.0.0.1:7102,n3=127.0.0.1:7103`,
-	}
+	})
+}
+
+// nodeCommand makes cmd run a node, and returns it. Its arguments, if any, are [NODE] ADDRESS: the member to
+// replace, and a member through which to join.
+func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	cfg := node.DefaultConfig()
 	f := serverFlags{log: newLogFlags(cmd)}
 	flags := cmd.Flags()
-	flags.StringVar(&cfg.Cluster.NodeID, "id", "", "this node's id, one of --peers")
+	flags.StringVar(&cfg.Cluster.NodeID, "id", "", "this node's id, unique in its cluster")
 	flags.StringVar(&cfg.Cluster.DataDir, "data-dir", "", "directory for this node's Raft log and snapshots")
-	flags.StringSliceVar(&f.peers, "peers", nil, "id and Raft address of every node, ID=host:port,…, identical on all nodes; prefer host names to IP addresses")
+	flags.StringSliceVar(&f.peers, "peers", nil, "id and Raft address of every node, ID=host:port,…; required to start a new cluster")
 	flags.StringVar(&cfg.Listen, "listen", defaultNode, "address to serve gRPC on, for clients and participants")
 	flags.StringVar(&f.raft, "raft-listen", "", "address to serve Raft on, for the other nodes (default: this node's address in --peers)")
 	flags.StringVar(&cfg.HTTPListen, "http-listen", "127.0.0.1:7201", "address to serve the HTTP API, metrics and health checks on")
@@ -61,16 +73,54 @@ Connections are not secured: an address that other machines can reach needs --in
 		}
 		return serverError(cfg.Validate())
 	}
-	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
-		if cfg.Cluster.Listener, err = rpc.Listen("--raft-listen", f.raft, cfg.Insecure); err != nil {
-			return err
-		}
-		tuneGC()
-		err = node.Run(cmd.Context(), cfg)
-		_ = cfg.Cluster.Listener.Close() // in case node.Run failed before it owned the listener
-		return serverError(err)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return a.runNode(cmd, cfg, f.raft, args)
 	}
 	return cmd
+}
+
+// runNode runs a node. If the node needs to be replaced, the error ends in the command for that.
+func (a *app) runNode(cmd *cobra.Command, cfg node.Config, raft string, args []string) error {
+	member := ""
+	if len(args) > 0 {
+		member = args[len(args)-1]
+		if err := rpc.CheckAddress("ADDRESS", member); err != nil {
+			return &usageError{err}
+		}
+	}
+	if len(args) > 1 {
+		cfg.Replaces = args[0]
+	}
+	cfg.Cluster.Fatal = func(err error) { // err has been logged
+		if advice := replaceAdvice(cmd, cfg.Cluster.NodeID, member, err); advice != "" {
+			fmt.Fprintln(a.stderr, advice)
+		}
+		os.Exit(exitError)
+	}
+	tuneGC()
+	err := joinAndRun(cmd.Context(), cfg, raft, member)
+	if refused, ok := errors.AsType[*transport.RefusedError](err); ok && errors.Is(err, cluster.ErrMustJoin) {
+		member = refused.RPCAddress
+		err = joinAndRun(cmd.Context(), cfg, raft, member)
+	}
+	if advice := replaceAdvice(cmd, cfg.Cluster.NodeID, member, err); advice != "" {
+		err = fmt.Errorf("%w\n%s", err, advice)
+	}
+	return serverError(err)
+}
+
+// joinAndRun runs a node that serves Raft on the given address. If member is not empty, the node first joins.
+func joinAndRun(ctx context.Context, cfg node.Config, raft, member string) (err error) {
+	if member != "" {
+		if err := node.Join(ctx, cfg, []string{member}); err != nil {
+			return err
+		}
+	}
+	if cfg.Cluster.Listener, err = rpc.Listen("--raft-listen", raft, cfg.Insecure); err != nil {
+		return err
+	}
+	defer func() { _ = cfg.Cluster.Listener.Close() }() // in case node.Run fails before it owns the listener
+	return node.Run(ctx, cfg)
 }
 
 func limitFlags(cmd *cobra.Command, cfg *node.Config) {
@@ -104,13 +154,18 @@ func snapshotFlags(cmd *cobra.Command, cfg *cluster.Config) {
 
 // complete checks the required flags and fills in cfg.
 func (f *serverFlags) complete(cfg *node.Config) error {
+	if f.wan {
+		cfg.Cluster.WideArea()
+	}
 	switch {
 	case cfg.Cluster.NodeID == "":
-		return usageErrorf("--id: specify this node's id, one of --peers")
+		return usageErrorf("--id: specify this node's id")
 	case cfg.Cluster.DataDir == "":
 		return usageErrorf("--data-dir: specify this node's data directory")
+	case len(f.peers) == 0 && f.raft == "":
+		return usageErrorf("--peers: list every node of a new cluster, ID=host:port,…; a node of an existing cluster needs only --raft-listen")
 	case len(f.peers) == 0:
-		return usageErrorf("--peers: list every node of the cluster, ID=host:port,…")
+		return f.advertiseRaft(cfg)
 	}
 	peers, err := parsePeers(f.peers)
 	if err != nil {
@@ -124,9 +179,21 @@ func (f *serverFlags) complete(cfg *node.Config) error {
 	if f.raft == "" {
 		f.raft = peers[own].Address
 	}
-	if f.wan {
-		cfg.Cluster.WideArea()
+	return nil
+}
+
+// advertiseRaft sets the Raft address of a node without --peers: --raft-listen, with the gRPC host in place of
+// a wildcard.
+func (f *serverFlags) advertiseRaft(cfg *node.Config) error {
+	wildcard := func(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
+	host, port, err := net.SplitHostPort(f.raft)
+	if wildcard(host) {
+		host, _, _ = net.SplitHostPort(cmp.Or(cfg.Advertise, cfg.Listen))
 	}
+	if err != nil || wildcard(host) || port == "0" {
+		return usageErrorf("--raft-listen: a host:port that the other nodes can reach, or 0.0.0.0:port together with --advertise, got %q", f.raft)
+	}
+	cfg.Cluster.Address = net.JoinHostPort(host, port)
 	return nil
 }
 

@@ -56,10 +56,25 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 	if err := l.Verify(l.ctx); err != nil {
 		return err
 	}
+	if d.GetGeneration() > l.generation {
+		if p != nil {
+			p.compared.Store(false)
+		}
+		return l.superseded(participant, d.GetGeneration())
+	}
 	if l.ending.CompareAndSwap(false, true) {
 		l.startGeneration(participant, d)
 	}
 	return NotLeader(l.Replica)
+}
+
+// superseded reports that a participant follows a newer generation. The cluster may have been recovered without
+// these nodes, so they must not start a still newer one and take the participant back.
+func (l *Leadership) superseded(participant string, generation uint32) error {
+	lost := fmt.Sprintf("participant %s follows generation %d and refuses these nodes of generation %d: if the cluster was recovered or restored elsewhere, stop them; "+
+		"if they have the newest data, stop them and run 'concordat cluster recover --generation %d' on one", participant, generation, l.generation, generation+1)
+	l.coordinator.lostHistory.Store(&lost)
+	return rpc.Errorf(rpc.ReasonWrongGeneration, "follows generation %d, and these nodes are of generation %d", generation, l.generation)
 }
 
 // logIsOlderThan reports whether a participant has seen history that this leader's log lacks. first is true if

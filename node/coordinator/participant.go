@@ -86,7 +86,7 @@ func IsUnreachable(err error) bool {
 // than registered. This happens when the address of a stopped process is reused.
 func wrongEndpoint(err error) bool {
 	switch rpc.ReasonOf(err) {
-	case rpc.ReasonWrongParticipant, rpc.ReasonWrongCluster, rpc.ReasonWrongIncarnation:
+	case rpc.ReasonWrongParticipant, rpc.ReasonWrongCluster, rpc.ReasonWrongGeneration, rpc.ReasonWrongIncarnation:
 		return true
 	}
 	return false

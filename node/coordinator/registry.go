@@ -182,7 +182,7 @@ func (l *Leadership) Announce(ctx context.Context, req *pb.AnnounceRequest) erro
 	switch {
 	case req.GetClusterId() != l.ClusterID:
 		return rpc.Errorf(rpc.ReasonWrongCluster, "this is cluster %s", l.ClusterID)
-	case !slices.ContainsFunc(l.Replica.Status().Members, func(p cluster.Peer) bool { return p.ID == node.GetId() }):
+	case !slices.ContainsFunc(l.Replica.Status().Members, func(p cluster.Member) bool { return p.ID == node.GetId() }):
 		return rpc.FieldErrorf("node.id", "a node of this cluster", "%q", node.GetId())
 	}
 	_, err := l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_AnnounceNode{AnnounceNode: &fsmpb.AnnounceNode{

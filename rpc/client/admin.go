@@ -50,7 +50,8 @@ func (c *Client) StatusAll(ctx context.Context) []NodeStatus {
 	for nodes := c.Nodes(); len(nodes) > 0; nodes = slices.DeleteFunc(c.Nodes(), queried) {
 		all = append(all, c.statusOf(ctx, nodes)...)
 	}
-	all = withoutAliases(all)
+	current := c.Nodes() // without former members
+	all = withoutAliases(slices.DeleteFunc(all, func(n NodeStatus) bool { return !slices.Contains(current, n.Address) }))
 	slices.SortFunc(all, func(a, b NodeStatus) int { return strings.Compare(a.Address, b.Address) })
 	return all
 }

@@ -16,16 +16,18 @@ import (
 // retries a failed call at another node, with the same id, until it succeeds or its context is done (P10). A
 // context without a deadline gets rpc.DefaultDeadline. A Client is safe for concurrent use.
 type Client struct {
-	pool       *rpc.Pool
-	router     *router
-	listed     []string               // the addresses passed to New
-	cluster    atomic.Pointer[string] // the cluster's id, once known
-	index      atomic.Uint64          // highest log index in any response; the since of new ids
-	probeAfter time.Duration
+	pool        *rpc.Pool
+	router      *router
+	listed      []string               // the addresses passed to New
+	cluster     atomic.Pointer[string] // the cluster's id, once known
+	index       atomic.Uint64          // highest log index in any response; the since of new ids
+	probeAfter  time.Duration
+	stopRefresh func()
 }
 
 // New returns a client for the cluster that has the given nodes (1 to 32 addresses, host:port). It connects on
-// first use. If the nodes belong to different clusters, the client uses the cluster with the most; on a tie,
+// first use, and every RefreshInterval to follow changes of the members.
+// If the nodes belong to different clusters, the client uses the cluster with the most; on a tie,
 // mutating calls fail. The caller must close the client.
 func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 	nodes = distinct(nodes)
@@ -38,7 +40,9 @@ func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 		}
 	}
 	pool := rpc.NewPool(func(addr string) (*rpc.Conn, error) { return rpc.Dial(addr, opts...) })
-	return &Client{pool: pool, router: newRouter(nodes), listed: nodes, probeAfter: probeAfter}, nil
+	c := &Client{pool: pool, router: newRouter(nodes), listed: nodes, probeAfter: probeAfter}
+	c.stopRefresh = c.startRefresh()
+	return c, nil
 }
 
 // distinct returns nodes without duplicates, in their original order.
@@ -53,7 +57,10 @@ func distinct(nodes []string) []string {
 }
 
 // Close closes every connection; calls in progress fail.
-func (c *Client) Close() error { return c.pool.Close() }
+func (c *Client) Close() error {
+	c.stopRefresh()
+	return c.pool.Close()
+}
 
 // Nodes returns the addresses of every known node, the leader first if it is known.
 func (c *Client) Nodes() []string { return c.router.known() }

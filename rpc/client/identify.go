@@ -26,18 +26,20 @@ func (c *Client) identify(ctx context.Context) error {
 	if c.cluster.Load() != nil {
 		return nil
 	}
-	return retry(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) {
-		statuses := c.statusOf(ctx, []string{c.router.pick()})
-		id, e := clusterOf(c.listed, statuses, len(c.listed)/2+1)
-		if e != nil { // one node did not suffice, so query all
-			statuses = c.statusOf(ctx, c.listed)
-			id, e = clusterOf(c.listed, statuses, (len(c.listed)+1)/2)
-		}
-		if e == nil {
-			c.bind(id, statuses)
-		}
-		return e, false
-	})
+	return retry(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) { return c.tryIdentify(ctx), false })
+}
+
+func (c *Client) tryIdentify(ctx context.Context) *rpc.Error {
+	statuses := c.statusOf(ctx, []string{c.router.pick()})
+	id, e := clusterOf(c.listed, statuses, len(c.listed)/2+1)
+	if e != nil { // one node did not suffice, so query all
+		statuses = c.statusOf(ctx, c.listed)
+		id, e = clusterOf(c.listed, statuses, (len(c.listed)+1)/2)
+	}
+	if e == nil {
+		c.bind(id, statuses)
+	}
+	return e
 }
 
 // bind binds the client to cluster id. It discards the addresses and log indexes of nodes of other clusters.
@@ -59,7 +61,8 @@ func (c *Client) bind(id string, statuses []NodeStatus) {
 }
 
 // clusterOf returns the cluster with the most listed addresses. An address counts if it responded or if a
-// responding node names it as a member. clusterOf fails on a tie and if the count is below atLeast.
+// responding node names it as a current or former member. clusterOf fails on a tie and if the count is below
+// atLeast.
 func clusterOf(listed []string, statuses []NodeStatus, atLeast int) (string, *rpc.Error) {
 	members := map[string][]string{}
 	var failure error
@@ -73,7 +76,7 @@ func clusterOf(listed []string, statuses []NodeStatus, atLeast int) (string, *rp
 			failure = rpc.Errorf(rpc.ReasonNotReady, "%s has not joined its cluster yet", a.Address)
 			continue
 		}
-		named := append(members[id], a.Address)
+		named := slices.Concat(members[id], []string{a.Address}, a.Status.GetFormerAddresses())
 		for _, n := range a.Status.GetNodes() {
 			named = append(named, n.GetRpcAddress())
 		}

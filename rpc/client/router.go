@@ -21,6 +21,8 @@ const (
 type router struct {
 	mu          sync.Mutex // guards the fields below
 	nodes       []string
+	listed      []string          // the nodes that were not discovered
+	index       uint64            // applied index of the newest status
 	addresses   map[string]string // by node id
 	leader      string            // address; empty if not known
 	next        int
@@ -30,6 +32,7 @@ type router struct {
 func newRouter(nodes []string) *router {
 	return &router{
 		nodes:       slices.Clone(nodes),
+		listed:      nodes,
 		addresses:   make(map[string]string),
 		unreachable: make(map[string]time.Time),
 	}
@@ -39,7 +42,7 @@ func newRouter(nodes []string) *router {
 func (r *router) reset(nodes []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.nodes, r.leader = nodes, ""
+	r.nodes, r.listed, r.leader, r.index = slices.Clone(nodes), nodes, "", 0
 	clear(r.addresses)
 }
 
@@ -127,6 +130,9 @@ func (r *router) setLeader(id string) {
 func (r *router) update(st *pb.StatusResponse) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil && st.GetAppliedIndex() >= r.index {
+		r.dropFormerMembers(st)
+	}
 	for _, n := range st.GetNodes() {
 		if rpc.CheckAddress("node", n.GetRpcAddress()) == nil && len(r.addresses) < maxKnownNodes {
 			r.addresses[n.GetId()] = n.GetRpcAddress()
@@ -135,6 +141,20 @@ func (r *router) update(st *pb.StatusResponse) {
 	}
 	if rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil {
 		r.prefer(st.GetLeaderRpcAddress())
+	}
+}
+
+// dropFormerMembers forgets the nodes that have left or moved. A listed address may be another name of a member,
+// so it stays unless the cluster reports it. Caller holds mu.
+func (r *router) dropFormerMembers(st *pb.StatusResponse) {
+	r.index = st.GetAppliedIndex()
+	clear(r.addresses)
+	r.nodes = slices.DeleteFunc(r.nodes, func(addr string) bool {
+		member := slices.ContainsFunc(st.GetNodes(), func(n *pb.NodeInfo) bool { return n.GetRpcAddress() == addr })
+		return !member && (!slices.Contains(r.listed, addr) || slices.Contains(st.GetFormerAddresses(), addr))
+	})
+	if len(r.nodes) == 0 {
+		r.add(st.GetLeaderRpcAddress())
 	}
 }
 

@@ -1958,12 +1958,13 @@ func (*StatusRequest) Descriptor() ([]byte, []int) {
 }
 
 type NodeInfo struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	RaftAddress   string                 `protobuf:"bytes,2,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
-	RpcAddress    string                 `protobuf:"bytes,3,opt,name=rpc_address,json=rpcAddress,proto3" json:"rpc_address,omitempty"`
-	HttpAddress   string                 `protobuf:"bytes,4,opt,name=http_address,json=httpAddress,proto3" json:"http_address,omitempty"`
-	Voter         bool                   `protobuf:"varint,5,opt,name=voter,proto3" json:"voter,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	RaftAddress string                 `protobuf:"bytes,2,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
+	RpcAddress  string                 `protobuf:"bytes,3,opt,name=rpc_address,json=rpcAddress,proto3" json:"rpc_address,omitempty"`
+	HttpAddress string                 `protobuf:"bytes,4,opt,name=http_address,json=httpAddress,proto3" json:"http_address,omitempty"`
+	// False for a learner: a node that has joined and has not caught up yet.
+	Voter         bool `protobuf:"varint,5,opt,name=voter,proto3" json:"voter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2059,9 +2060,11 @@ type StatusResponse struct {
 	// Seconds since this node last heard from the leader; 0 at the leader.
 	ContactSeconds float64 `protobuf:"fixed64,19,opt,name=contact_seconds,json=contactSeconds,proto3" json:"contact_seconds,omitempty"`
 	// This node's disk has less free space than its reserve, so it should not lead.
-	DiskLow       bool `protobuf:"varint,20,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DiskLow bool `protobuf:"varint,20,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
+	// The gRPC addresses of former members. A client that lists one of them need not call it.
+	FormerAddresses []string `protobuf:"bytes,22,rep,name=former_addresses,json=formerAddresses,proto3" json:"former_addresses,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -2232,6 +2235,13 @@ func (x *StatusResponse) GetDiskLow() bool {
 		return x.DiskLow
 	}
 	return false
+}
+
+func (x *StatusResponse) GetFormerAddresses() []string {
+	if x != nil {
+		return x.FormerAddresses
+	}
+	return nil
 }
 
 type ParticipantInfo struct {
@@ -2965,7 +2975,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xef\x04\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\x9a\x05\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -2991,7 +3001,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x06alerts\x18\x11 \x03(\tR\x06alerts\x12\x18\n" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12'\n" +
 	"\x0fcontact_seconds\x18\x13 \x01(\x01R\x0econtactSeconds\x12\x19\n" +
-	"\bdisk_low\x18\x14 \x01(\bR\adiskLow\"\xe6\x02\n" +
+	"\bdisk_low\x18\x14 \x01(\bR\adiskLow\x12)\n" +
+	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\"\xe6\x02\n" +
 	"\x0fParticipantInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +

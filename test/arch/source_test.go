@@ -216,6 +216,7 @@ func sleeps(s *source) (found []string) {
 func wallClock(s *source) (found []string) {
 	shown := []string{
 		"cluster/propose.go",        // the stamp of an entry
+		"cluster/recover.go",        // a lower bound for the first index of a new generation
 		"node/metrics.go",           // when a leadership was established, as a metric
 		"node/api/transactions.go",  // min_age of a list, against such stamps
 		"rpc/client/transaction.go", // the priority, which decides only which transaction waits for a lock

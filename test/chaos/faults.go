@@ -68,6 +68,10 @@ var kinds = []kind{
 	{"restart-leader", leader, 50, 500, true, restart},
 	{"restart-participant", participant, 50, 500, true, restart},
 	{"transfer", leader, 50, 500, true, transfer},
+	// Membership changes.
+	{"replace-node", node, 50, 500, true, replaceNode},
+	{"remove-leader", leader, 50, 1500, true, removeNode},
+	{"grow-and-shrink", node, 50, 1500, false, grow},
 	// Packets are lost.
 	{"cut-leader", leader, 1200, 3000, true, cut(node, sandbox.In, sandbox.Out)},
 	{"cut-leader-in", leader, 1200, 3000, false, cut(node, sandbox.In)},

@@ -5,7 +5,6 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -37,12 +36,12 @@ func TestServerRefusesToStart(t *testing.T) {
 	expectFailure(t, 1, with(n1.Args(), "--data-dir", filepath.Join(other.Dir, "n1")), "cluster")
 }
 
-// A node refuses to start on an outdated copy of its data directory. Both remedies in the error message work:
-// restoring the latest directory, and rejoining without data.
+// A node refuses to start on an outdated copy of its data directory. The latest directory then still works.
+// TestLostDataEndsInACommand tries the other remedy.
 func TestOlderCopyOfADataDirectory(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
-	n1, n2, n3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
+	n1, n3 := c.Nodes[0], c.Nodes[2]
 	add := func() {
 		t.Helper()
 		r, err := c.Client.SubmitProto(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
@@ -68,26 +67,13 @@ func TestOlderCopyOfADataDirectory(t *testing.T) {
 	c.Kill(n3.Process)
 	must(t, os.Rename(data, current))
 	must(t, os.Rename(older, data))
-	expectFailure(t, 1, n3.Args(), "older copy", "the data directory that it used last", "delete peers.json")
+	expectFailure(t, 1, n3.Args(), "older copy", "the data directory that it used last", "concordat cluster replace n3")
 
 	must(t, os.RemoveAll(data))
 	must(t, os.Rename(current, data))
 	c.Restart(n3.Process)
 	converge()
 
-	c.Kill(n3.Process)
-	must(t, os.RemoveAll(data))
-	expectFailure(t, 1, n3.Args(), "incarnation", "delete everything in this node's data directory", "delete peers.json")
-	for _, n := range []*local.Node{n1, n2} {
-		converge()
-		must(t, n.Stop(30*time.Second))
-		must(t, os.Remove(filepath.Join(c.Dir, n.ID, "peers.json")))
-		c.Restart(n.Process)
-	}
-	converge()
-	must(t, os.RemoveAll(data)) // the failed start created it
-	c.Restart(n3.Process)
-	converge()
 	c.Kill(n1.Process) // n3 is needed for a majority now
 	add()
 	if k := c.Scan("seats", "k"); k["k"] != "3" {

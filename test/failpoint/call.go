@@ -93,6 +93,8 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Coordinator/Watch", "a read"},
 	{"/concordat.v1.KV/Read", "a read"},
 	{"/concordat.v1.KV/Scan", "a read"},
+	{"/concordat.v1.Membership/AddMember", "log entries, covered by the log's points"},
+	{"/concordat.v1.Membership/RemoveMember", "operator command: log entries, covered by the log's points"},
 	{"/concordat.v1.Participant/AcceptInstance", "operator command: one atomic write to the participant's database"},
 	{"/concordat.v1.Participant/Census", "a read"},
 	{"/concordat.v1.Participant/Diagnose", "a read"},

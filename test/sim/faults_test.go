@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -61,6 +62,10 @@ var faults = []fault{
 	{"all nodes lose power", true, anyNode, blackout},
 	{"node gets an older copy of its data", true, anyNode, olderCopy},
 	{"node cloned", true, anyNode, cloned},
+	{"membership: node replaced", true, anyNode, replaced},
+	{"membership: node leaves and joins again", true, anyNode, rejoins},
+	{"membership: five nodes, then three", true, anyNode, grows},
+	{"membership: addresses change", true, anyNode, moves},
 	{"slow network", true, anyNode, slowNetwork},
 	{"connections reset", true, anyNode, resets},
 	{"participant killed", false, anyParticipant, killed},
@@ -353,13 +358,13 @@ func (n *nemesis) startRecordedByPeers(host string) bool {
 		text, err := os.ReadFile(filepath.Join(n.dir, of, file))
 		n.check(errors.Join(err, json.Unmarshal(text, into)))
 	}
-	var self struct{ Starts struct{ Count uint64 } }
+	var self datadir.Identity
 	read(host, "node.json", &self)
 	for _, other := range n.nodeHosts {
 		var known struct {
 			Peers map[string]struct{ Start uint64 }
 		}
-		if read(other, "peers.json", &known); other != host && known.Peers[host].Start != self.Starts.Count {
+		if read(other, "peers.json", &known); other != host && known.Peers[self.MemberID()].Start != self.Starts.Count {
 			return false
 		}
 	}

@@ -34,6 +34,7 @@ type process struct {
 
 	// skew is the offset of the wall clock in nanoseconds; clockReads counts the calls of wall.
 	skew, clockReads atomic.Int64
+	moves            atomic.Int64 // changes of the Raft address
 }
 
 // memTableBytes makes a participant's store flush about every fifty branches.
@@ -127,7 +128,10 @@ func (p *process) clusterConfig(d *disk) cluster.Config {
 	cfg.Logger = sim.logger(p.host)
 	cfg.NodeID, cfg.DataDir = p.host, filepath.Join(sim.dir, p.host)
 	for _, host := range sim.nodeHosts {
-		cfg.Peers = append(cfg.Peers, cluster.Peer{ID: host, Address: raftAddress(host)})
+		cfg.Peers = append(cfg.Peers, cluster.Peer{ID: host, Address: sim.processes[host].raftAddress()})
+	}
+	if sim.processes[p.host] == nil { // a temporary member
+		cfg.Peers, cfg.Address = nil, p.raftAddress()
 	}
 	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return sim.net.dial(ctx, p.host, addr) }
 	cfg.Disk, cfg.Fatal = d.around, p.fatal
@@ -137,7 +141,7 @@ func (p *process) clusterConfig(d *disk) cluster.Config {
 	return cfg
 }
 
-func (p *process) startNode(d *disk) (*node.Node, error) {
+func (p *process) nodeConfig(d *disk) node.Config {
 	sim := p.sim
 	cfg := node.DefaultConfig()
 	cfg.Logger = sim.logger(p.host)
@@ -145,6 +149,11 @@ func (p *process) startNode(d *disk) (*node.Node, error) {
 	cfg.Dial = p.dialOptions()
 	cfg.Retention = node.Retention{Age: sim.profile.retention, Count: 50, Outcomes: 200_000}
 	cfg.DiskReserve = 0
+	return cfg
+}
+
+func (p *process) startNode(d *disk) (*node.Node, error) {
+	sim, cfg := p.sim, p.nodeConfig(d)
 	var err error
 	if cfg.RPCListener, err = sim.net.listen(p.host, rpcAddress(p.host)); err != nil {
 		return nil, err
@@ -152,7 +161,7 @@ func (p *process) startNode(d *disk) (*node.Node, error) {
 	if cfg.HTTPListener, err = sim.net.listen(p.host, httpAddress(p.host)); err != nil {
 		return nil, err
 	}
-	if cfg.Cluster.Listener, err = sim.net.listen(p.host, raftAddress(p.host)); err != nil {
+	if cfg.Cluster.Listener, err = sim.net.listen(p.host, p.raftAddress()); err != nil {
 		return nil, err
 	}
 	cfg.Advertise, cfg.HTTPAdvertise = rpcAddress(p.host), httpAddress(p.host)

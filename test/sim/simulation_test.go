@@ -98,7 +98,7 @@ func newSimulation(dir string, seed uint64, p profile) *simulation {
 	return sim
 }
 
-func (sim *simulation) isNode(host string) bool { return slices.Contains(sim.nodeHosts, host) }
+func (sim *simulation) isNode(host string) bool { return host[0] == 'n' }
 
 // draw returns the next number from the seeded random source.
 func (sim *simulation) draw() uint64 {

@@ -1,0 +1,137 @@
+package cluster
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+)
+
+// Member is a node in Raft's configuration.
+type Member struct {
+	Peer
+	// Joined is the log index at which the node joined, or 0 for an initial member.
+	Joined uint64
+	// Voter is false for a learner, which receives the log but neither counts for a quorum nor leads.
+	Voter bool
+
+	request string // id of the AddLearner request
+}
+
+func (m Member) memberID() string { return datadir.MemberID(m.ID, m.Joined) }
+
+// server converts m for Raft. The address starts with the node id, because Raft rejects a configuration with two
+// equal addresses. They occur when a node takes over the address of another. Raft never dials it.
+func (m Member) server() raft.Server {
+	s := raft.Server{Suffrage: raft.Nonvoter, ID: raft.ServerID(m.memberID()), Address: raft.ServerAddress(m.ID + "/" + m.request + "@" + m.Address)}
+	if m.Voter {
+		s.Suffrage = raft.Voter
+	}
+	return s
+}
+
+func membersOf(c raft.Configuration) []Member {
+	members := make([]Member, len(c.Servers))
+	for i, s := range c.Servers {
+		node, joined := datadir.ParseMemberID(string(s.ID))
+		request, address, _ := strings.Cut(strings.TrimPrefix(string(s.Address), node+"/"), "@")
+		members[i] = Member{Peer: Peer{node, address}, Joined: joined, Voter: s.Suffrage == raft.Voter, request: request}
+	}
+	return members
+}
+
+// find returns the member with a node id.
+func find(members []Member, node string) (Member, bool) {
+	if i := slices.IndexFunc(members, func(m Member) bool { return m.ID == node }); i >= 0 {
+		return members[i], true
+	}
+	return Member{}, false
+}
+
+func contains(members []Member, memberID string) bool {
+	return slices.ContainsFunc(members, func(m Member) bool { return m.memberID() == memberID })
+}
+
+// members returns Raft's latest configuration, which may be uncommitted, sorted by id. Before Raft has started it
+// returns Config.Peers.
+func (r *Replica) members() (members []Member) {
+	if running := r.raft.Load(); running != nil {
+		members = membersOf(running.GetConfiguration().Configuration())
+	} else {
+		for _, p := range r.cfg.Peers {
+			members = append(members, Member{Peer: p, Voter: true})
+		}
+	}
+	slices.SortFunc(members, func(a, b Member) int { return cmp.Compare(a.ID, b.ID) })
+	return members
+}
+
+func (r *Replica) voters() []Member { return slices.DeleteFunc(r.members(), isLearner) }
+
+func isLearner(m Member) bool { return !m.Voter }
+
+func (r *Replica) anyVoter() string {
+	if voters := r.voters(); len(voters) > 0 {
+		return voters[0].memberID()
+	}
+	return ""
+}
+
+func (r *Replica) isMember(id string) bool { return contains(r.members(), id) }
+
+// addresses returns the addresses at which to dial a member. An outdated one is harmless, because the handshake
+// checks who answers. A node that has moved reports its address when it probes the others.
+func (r *Replica) addresses(id string) []string {
+	node, _ := datadir.ParseMemberID(id)
+	logged, _ := find(r.members(), node)
+	list := []string{cmp.Or(r.trans.ReportedAddress(id), r.cfg.peerAddress(node)), logged.Address}
+	if id == r.self {
+		list = []string{r.dir.Identity().Address, r.cfg.RaftAddress()}
+	}
+	return slices.DeleteFunc(slices.Compact(list), func(address string) bool { return address == "" })
+}
+
+// configuration is a committed Raft configuration and its log index.
+type configuration struct {
+	index   uint64
+	members []Member
+}
+
+// committedConfiguration holds the newest configuration that this process knows to be committed.
+type committedConfiguration struct {
+	mu     sync.Mutex // guards newest
+	newest configuration
+}
+
+func (c *committedConfiguration) get() configuration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.newest
+}
+
+func (r *Replica) setCommitted(index uint64, c raft.Configuration) {
+	// From now on, an empty log on a node that joined is a lost log.
+	if err := r.dir.SetBootstrapped(); err != nil {
+		r.fail.stop(err)
+	}
+	r.committed.mu.Lock()
+	defer r.committed.mu.Unlock()
+	if index > r.committed.newest.index {
+		r.committed.newest = configuration{index, membersOf(c)}
+	}
+}
+
+// isRemoved reports whether id can never be a member again. A member is in the first configuration after the
+// index in its id, and in all later ones until its removal.
+func (r *Replica) isRemoved(id string) bool {
+	_, joined := datadir.ParseMemberID(id)
+	c := r.committed.get()
+	return c.index > joined && !contains(c.members, id)
+}
+
+// IsRemoved reports whether the cluster has removed this node while it ran. The caller should then close it.
+func (r *Replica) IsRemoved() bool { return r.removed.Load() }

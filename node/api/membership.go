@@ -1,0 +1,66 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/coordinator"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// AddMember adds a node as a learner.
+func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.AddMemberResponse, error) {
+	node, old := cluster.Peer{ID: req.GetNode(), Address: req.GetRaftAddress()}, req.GetReplaces()
+	if len(node.Address) > fsm.MaxEndpointBytes {
+		return nil, rpc.FieldErrorf("raft_address", fmt.Sprintf("at most %d bytes", fsm.MaxEndpointBytes), "%d bytes", len(node.Address))
+	}
+	if err := cmp.Or(fsm.CheckNodeID("node", node.ID), rpc.CheckAddress("raft_address", node.Address), fsm.CheckID("request_id", req.GetRequestId())); err != nil {
+		return nil, err
+	}
+	return atLeader(ctx, s, pb.Membership_AddMember_FullMethodName, req, func(l *coordinator.Leadership) (*pb.AddMemberResponse, error) {
+		if old != "" && old != node.ID && !slices.ContainsFunc(s.Replica.Status().Members, func(m cluster.Member) bool { return m.ID == old }) {
+			return nil, rpc.FieldErrorf("replaces", "a node that 'concordat cluster members' lists", "%.64q", old)
+		}
+		joined, err := s.Replica.AddLearner(ctx, node, req.GetRequestId(), old == node.ID)
+		return &pb.AddMemberResponse{ClusterId: l.ClusterID, Joined: joined}, membershipError(err)
+	})
+}
+
+// RemoveMember removes a node. If that node leads, it first transfers the leadership.
+func (s *Server) RemoveMember(ctx context.Context, req *pb.RemoveMemberRequest) (*pb.RemoveMemberResponse, error) {
+	if err := fsm.CheckNodeID("node", req.GetNode()); err != nil {
+		return nil, err
+	}
+	return atLeader(ctx, s, pb.Membership_RemoveMember_FullMethodName, req, func(*coordinator.Leadership) (*pb.RemoveMemberResponse, error) {
+		switch err := s.Replica.RemoveMember(ctx, req.GetNode(), cmp.Or(req.GetJoinedBefore(), math.MaxUint64), req.GetForce()); {
+		case errors.Is(err, cluster.ErrRemovalPending):
+			return &pb.RemoveMemberResponse{Pending: true}, nil
+		case errors.Is(err, cluster.ErrRemovesLeader):
+			if _, err := s.HandOver(ctx, ""); err != nil {
+				return nil, err
+			}
+			return nil, coordinator.NotLeader(s.Replica) // atLeader continues at the new leader
+		default:
+			return &pb.RemoveMemberResponse{}, membershipError(err)
+		}
+	})
+}
+
+func membershipError(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, cluster.ErrIDInUse):
+		return rpc.Errorf(rpc.ReasonIDReused, "%w", err)
+	case errors.Is(err, cluster.ErrChangeRefused):
+		return rpc.Errorf(rpc.ReasonConflictingState, "%w", err)
+	}
+	return rpc.Errorf(rpc.ReasonOutcomeUnknown, "it is not known whether the members have changed; run the command again: %w", err)
+}

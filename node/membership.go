@@ -1,0 +1,108 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/node/coordinator"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+const (
+	// membershipEvery is how often a node checks whether it was promoted or removed.
+	membershipEvery = 250 * time.Millisecond
+	// learnerReportEvery is how often a learner logs why it does not vote yet.
+	learnerReportEvery = 10 * time.Second
+	// removedGrace is how long a removed node still tells clients the members.
+	removedGrace = client.RefreshInterval + time.Second
+)
+
+// Join makes the node in cfg a learner of the cluster that has a member at one of the given gRPC addresses. Start
+// it next. Join does nothing if the data directory has a log, unless cfg.Replaces is the node's own id: then the
+// cluster removes the old member, and only after that the old data moves to a subdirectory. A node that replaces
+// another id removes that member once it votes.
+func Join(ctx context.Context, cfg Config, members []string) error {
+	id, path := cfg.Cluster.NodeID, cfg.Cluster.DataDir
+	switch dir, err := datadir.Open(path, id); {
+	case err == nil:
+		if err := dir.Close(); err != nil || dir.Identity().Bootstrapped && cfg.Replaces != id {
+			return err
+		}
+	case cfg.Replaces != id || !errors.Is(err, datadir.ErrReplace):
+		return err
+	}
+	c, err := cfg.client(members)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = c.Close() }()
+	cfg.Logger.Info("joining the cluster", "node", id, "through", members)
+	return datadir.Reset(path, func(string) (datadir.Identity, error) {
+		resp, err := c.AddMember(ctx, &pb.AddMemberRequest{
+			Node: id, RaftAddress: cfg.Cluster.RaftAddress(), Replaces: cfg.Replaces, RequestId: datadir.RandomID(),
+		})
+		switch {
+		case err == nil:
+		case rpc.ReasonOf(err) == rpc.ReasonIDReused:
+			err = fmt.Errorf("node %q is already a member, but %s does not have its data; %w", id, path, datadir.ErrReplace)
+		case rpc.FromError(err).Retryable():
+			err = fmt.Errorf("%w; joining needs the gRPC address (--listen) of a member, and a quorum; "+
+				"if a majority of the nodes is lost for good, see 'concordat cluster recover --help'", err)
+		}
+		return datadir.Identity{ID: id, Joined: resp.GetJoined(), ClusterID: resp.GetClusterId()}, err
+	})
+}
+
+// client returns a client that calls as this node.
+func (c Config) client(nodes []string) (*client.Client, error) {
+	return client.New(nodes, c.Dial...)
+}
+
+// followMembership completes this node's join, and closes n.left after its removal.
+func (n *Node) followMembership(ctx context.Context) {
+	joining, reported := n.replica.Status().Joined > 0, time.Now()
+	for ; !n.replica.IsRemoved(); coordinator.Pause(ctx, membershipEvery) {
+		if ctx.Err() != nil {
+			return
+		}
+		if !joining {
+			continue
+		}
+		err := n.completeJoin(ctx)
+		if joining = err != nil; joining && time.Since(reported) > learnerReportEvery {
+			reported = time.Now()
+			n.log.Warn("still joining", "reason", err)
+		}
+	}
+	n.log.Warn("this node was removed from the cluster and exits", "node", n.cfg.Cluster.NodeID, "in", removedGrace)
+	coordinator.Pause(ctx, removedGrace)
+	close(n.left)
+}
+
+// completeJoin returns an error until this node votes and has removed the member that it replaces.
+func (n *Node) completeJoin(ctx context.Context) error {
+	st := n.replica.Status()
+	switch {
+	case st.LeaderID == "":
+		return fmt.Errorf("no leader contacts this node: check that the cluster has one, and that it can reach %s", n.cfg.Cluster.RaftAddress())
+	case !st.Voter:
+		return fmt.Errorf("this node is a learner and has received the log up to index %d", st.LastIndex)
+	case n.cfg.Replaces != "" && n.cfg.Replaces != st.NodeID:
+		c, err := n.cfg.client([]string{n.cfg.Cluster.RPCAddress}) // through the API, so that it is audited
+		if err != nil {
+			return err
+		}
+		defer func() { _ = c.Close() }()
+		if _, err := c.RemoveMember(ctx, &pb.RemoveMemberRequest{Node: n.cfg.Replaces, JoinedBefore: st.Joined}); err != nil {
+			coordinator.Pause(ctx, time.Second)
+			return fmt.Errorf("remove %s: %w", n.cfg.Replaces, err)
+		}
+	}
+	n.log.Info("this node is a voting member", "node", st.NodeID)
+	return nil
+}

@@ -1,0 +1,44 @@
+package client
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// RefreshInterval is how often a Client asks one node for the members. A removed node keeps answering for longer,
+// so even an idle client learns the new members before the last one that it knows has left.
+const RefreshInterval = 2 * time.Second
+
+// startRefresh refreshes the members in the background until stop is called.
+func (c *Client) startRefresh() (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		for sleep(ctx, RefreshInterval) == nil {
+			c.refresh(ctx)
+		}
+	}()
+	return func() { cancel(); <-done }
+}
+
+func (c *Client) refresh(ctx context.Context) {
+	if c.cluster.Load() == nil {
+		_ = c.tryIdentify(ctx) // a mutating call reports the error
+	} else if c.statusOf(ctx, []string{c.router.pick()})[0].Status.GetLeader() == "" {
+		c.statusOf(ctx, distinct(slices.Concat(c.Nodes(), c.listed)))
+	}
+}
+
+// AddMember adds the calling node to the cluster as a learner.
+func (c *Client) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.AddMemberResponse, error) {
+	return mutate(ctx, c, pb.NewMembershipClient, pb.MembershipClient.AddMember, req)
+}
+
+// RemoveMember removes a node from the cluster. It fails with CONFLICTING_STATE if that would lose the quorum.
+func (c *Client) RemoveMember(ctx context.Context, req *pb.RemoveMemberRequest) (*pb.RemoveMemberResponse, error) {
+	return mutate(ctx, c, pb.NewMembershipClient, pb.MembershipClient.RemoveMember, req)
+}

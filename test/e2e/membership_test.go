@@ -1,0 +1,261 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
+)
+
+// changing is a cluster whose members change. Its client and its participants are given only the first addresses.
+type changing struct {
+	*cluster.Cluster
+	t       *testing.T
+	network string
+	commits atomic.Int64
+}
+
+func startChanging(t *testing.T) *changing {
+	t.Parallel()
+	return &changing{t: t, network: cluster.Network(t), Cluster: cluster.Start(t, local.Config{
+		Participants: []string{"seats", "payments"},
+		ServerArgs:   []string{"--snapshot-threshold", "64", "--snapshot-interval", "1s", "--trailing-logs", "256"},
+	})}
+}
+
+// submit runs a transaction that adds 1 to a new key at both participants. Any result but COMMIT fails the test.
+func (c *changing) submit(through *client.Client) {
+	id, _ := client.NewID()
+	op := `{"op":"add","key":"` + id + `","delta":1}`
+	ctx, cancel := context.WithTimeout(context.Background(), cluster.Patience)
+	defer cancel()
+	r, err := through.SubmitProto(ctx, &pb.SubmitRequest{
+		Branches: []*pb.Branch{cluster.Branch("seats", op), cluster.Branch("payments", op)}, Wait: pb.Wait_COMPLETED,
+	})
+	if err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
+		c.t.Errorf("%v, %v", r, err)
+	}
+	c.commits.Add(1)
+}
+
+// audit checks that every transaction was applied once at both participants, and that the nodes agree.
+func (c *changing) audit() {
+	c.t.Helper()
+	c.Settled(cluster.Patience)
+	for name := range c.Participants {
+		once := int64(0)
+		for _, value := range c.Scan(name, "") {
+			if value == "1" {
+				once++
+			}
+		}
+		if once != c.commits.Load() {
+			c.t.Errorf("%s has applied %d of %d transactions once", name, once, c.commits.Load())
+		}
+	}
+}
+
+// run starts a node with a shell command.
+func (c *changing) run(n *local.Node, line string) {
+	n.Process = local.NewProcess(n.ID, "sh", c.Dir, []string{"-c", "exec " + line}, []string{"PATH=" + cluster.Program("")})
+	c.Restart(n.Process)
+}
+
+// place gives a node new addresses and returns its flags.
+func (c *changing) place(n *local.Node) string {
+	host := c.network + n.ID[1:]
+	n.RPC, n.Front, n.Raft, n.HTTP = host+":7001", host+":7001", host+":7101", host+":7201"
+	return fmt.Sprintf(" --id %s --data-dir %s --listen %s --raft-listen %s --http-listen %s", n.ID, filepath.Join(c.Dir, n.ID), n.RPC, n.Raft, n.HTTP)
+}
+
+// add starts a new node with the given subcommand of 'concordat cluster'.
+func (c *changing) add(id, subcommand string) {
+	n := &local.Node{ID: id}
+	c.run(n, "concordat cluster "+subcommand+" "+c.Nodes[len(c.Nodes)-1].RPC+c.place(n))
+	c.Nodes = append(c.Nodes, n)
+}
+
+// awaitExit waits until a removed node has exited with status 0.
+func (c *changing) awaitExit(n *local.Node) {
+	c.t.Helper()
+	cluster.Eventually(c.t, cluster.Patience, n.ID+" exits", func() bool { return !n.Running() })
+	must(c.t, n.Wait())
+	c.Nodes = slices.DeleteFunc(c.Nodes, func(other *local.Node) bool { return other == n })
+}
+
+// awaitMembers waits until every node lists exactly c.Nodes, as voters and with their current addresses.
+func (c *changing) awaitMembers() {
+	c.t.Helper()
+	for _, n := range c.Nodes {
+		cluster.Eventually(c.t, cluster.Patience, n.ID+" knows the members", func() bool {
+			must(c.t, n.Crashed())
+			observer, err := client.New([]string{n.RPC}) // c.Client must find the members by itself
+			must(c.t, err)
+			defer observer.Close()
+			st, _ := observer.Status(c.t.Context(), "")
+			leader := slices.IndexFunc(c.Nodes, func(n *local.Node) bool { return n.ID == st.GetLeader() })
+			if leader < 0 {
+				return false
+			}
+			st, _ = observer.Status(c.t.Context(), c.Nodes[leader].RPC)
+			return slices.EqualFunc(st.GetNodes(), c.Nodes, func(m *pb.NodeInfo, n *local.Node) bool {
+				return m.GetId() == n.ID && m.GetVoter() && m.GetRaftAddress() == n.Raft && m.GetRpcAddress() == n.RPC
+			})
+		})
+	}
+}
+
+// followAdvice expects a start to fail with the given words, and runs the command in the last line of the error.
+func (c *changing) followAdvice(n *local.Node, args []string, words ...string) {
+	c.t.Helper()
+	status, _, stderr := command(c.t, "concordat", args...)
+	expectAll(c.t, stderr, words...)
+	_, line, _ := strings.Cut(stderr, ":\n  concordat ")
+	if line, _, _ = strings.Cut(line, "\n"); status != 1 || line == "" {
+		c.t.Fatalf("exit status %d:\n%s", status, stderr)
+	}
+	c.run(n, "concordat "+strings.Replace(line, "ADDRESS", c.Nodes[0].RPC, 1))
+}
+
+func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
+	c := startChanging(t)
+	idle, err := client.New(c.Addresses())
+	must(t, err)
+	defer idle.Close()
+	ctx, stop := context.WithCancel(t.Context())
+	var load sync.WaitGroup
+	defer load.Wait()
+	defer stop()
+	for range 8 {
+		load.Go(func() {
+			for ctx.Err() == nil && !t.Failed() {
+				c.submit(c.Client)
+			}
+		})
+	}
+	for i, old := range slices.Clone(c.Nodes) {
+		c.add(fmt.Sprint("n", 4+i), "replace "+old.ID)
+		c.awaitExit(old)
+	}
+	c.add("n7", "join")
+	c.add("n8", "join")
+	c.awaitMembers()
+	leaving := []*local.Node{c.MustLead()}
+	leaving = append(leaving, c.Nodes[(slices.Index(c.Nodes, leaving[0])+1)%5])
+	for _, n := range leaving {
+		if status, _, stderr := command(t, "concordat", "cluster", "remove", n.ID, "--nodes", n.RPC); status != 0 {
+			t.Fatal(stderr)
+		}
+	}
+	for _, n := range leaving {
+		c.awaitExit(n)
+	}
+	c.awaitMembers()
+	stop()
+	load.Wait()
+	c.submit(idle)
+	c.audit()
+	// A participant calls the cluster when it stops.
+	must(t, c.Participants["seats"].Stop(cluster.Patience))
+	if log, _ := os.ReadFile(c.Participants["seats"].Log); strings.Contains(string(log), "the cluster did not answer") {
+		t.Error("the participant has not followed the members")
+	}
+	t.Logf("%d transactions", c.commits.Load())
+}
+
+// The errors for an older copy, a wiped directory and a damaged one end in a command that works.
+func TestLostDataEndsInACommand(t *testing.T) {
+	c := startChanging(t)
+	n2, n3 := c.Nodes[1], c.Nodes[2]
+	server2, server3 := n2.Args(), n3.Args()
+	data, older := filepath.Join(c.Dir, "n3"), filepath.Join(c.Dir, "older")
+	c.submit(c.Client)
+	c.Kill(n3.Process)
+	must(t, os.CopyFS(older, os.DirFS(data)))
+	c.Restart(n3.Process)
+	c.audit()
+	for _, loss := range []struct {
+		node   *local.Node
+		server []string
+		words  string
+		remove string
+	}{
+		{n3, server3, "older copy", "n3"},
+		{n2, server2, "wiped or replaced", "n2"},
+		{n3, server3, "already a member", "n3"},
+		{n2, server2, "is damaged", "n2/node.json"},
+	} {
+		c.Kill(loss.node.Process)
+		must(t, os.RemoveAll(filepath.Join(c.Dir, loss.remove)))
+		_ = os.Rename(older, data) // the first time
+		c.followAdvice(loss.node, loss.server, loss.words)
+		c.awaitMembers()
+		c.submit(c.Client)
+	}
+	c.audit()
+}
+
+func TestAllAddressesChange(t *testing.T) {
+	c := startChanging(t)
+	c.submit(c.Client)
+	for _, n := range c.Nodes {
+		c.Kill(n.Process)
+	}
+	for _, n := range c.Nodes {
+		c.run(n, fmt.Sprintf("concordat server --peers n1=%[1]s1:7101,n2=%[1]s2:7101,n3=%[1]s3:7101", c.network)+c.place(n))
+	}
+	c.awaitMembers()
+	moved, err := client.New(c.Addresses())
+	must(t, err)
+	defer moved.Close()
+	c.Client = moved
+	c.submit(moved)
+	c.audit()
+}
+
+// n1 is recovered although n2 and n3 still have their data and return as a majority.
+func TestRecoveryFencesOffTheOldMembers(t *testing.T) {
+	c := startChanging(t)
+	n1, n2, n3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
+	c.submit(c.Client)
+	c.audit()
+	for _, n := range c.Nodes {
+		c.Kill(n.Process)
+	}
+	_, stdout, stderr := command(t, "concordat", "cluster", "recover", "--data-dir", filepath.Join(c.Dir, "n1"))
+	expectAll(t, stdout+stderr, "What may be lost", "n1 is now the only member of generation 2")
+	c.Restart(n1.Process)
+	fresh, err := client.New(c.Addresses()) // only one of its three addresses answers
+	must(t, err)
+	defer fresh.Close()
+	c.submit(fresh)
+
+	c.Kill(n1.Process)
+	c.Restart(n2.Process)
+	c.Restart(n3.Process)
+	cluster.Eventually(t, cluster.Patience, "the old members report that they are fenced off", func() bool {
+		alerts, _ := fresh.ListAlerts(t.Context())
+		return strings.Contains(alerts.String(), "follows generation 2 and refuses these nodes of generation 1")
+	})
+	c.Restart(n1.Process)
+	cluster.Eventually(t, cluster.Patience, "the old members exit", func() bool { return !n2.Running() && !n3.Running() })
+	c.followAdvice(n2, n2.Args(), "recovered without it")
+	must(t, os.RemoveAll(filepath.Join(c.Dir, "n3")))
+	c.Restart(n3.Process) // an empty node joins by itself
+	c.awaitMembers()
+	c.submit(c.Client)
+	c.audit()
+	if st, err := c.Client.Status(t.Context(), ""); st.GetGeneration() != 2 {
+		t.Errorf("generation %d, %v", st.GetGeneration(), err)
+	}
+}
