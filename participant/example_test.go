@@ -3,6 +3,7 @@ package participant_test
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log"
 	"os"
@@ -97,4 +98,28 @@ func Example() {
 	// ann: VOTE_PREPARED seat 1
 	// bob: VOTE_PREPARED seat 2
 	// cy: VOTE_ABORTED LH1 is full
+}
+
+func ExampleRefuse() {
+	charge := func(balance, amount int) error {
+		if balance < amount {
+			return participant.Refuse("the account has %d but needs %d", balance, amount) // not retried
+		}
+		return nil
+	}
+	refusal, _ := errors.AsType[*participant.Refusal](charge(100, 120))
+	fmt.Println(refusal.Code, refusal.Message)
+	// Output: APPLICATION the account has 100 but needs 120
+}
+
+func ExampleConflict() {
+	reserve := func(free, locked int) error {
+		if free > 0 && locked == free { // for example, SELECT … SKIP LOCKED found no row
+			return participant.Conflict("the last %d seats are being booked", free) // retried
+		}
+		return nil
+	}
+	refusal, _ := errors.AsType[*participant.Refusal](reserve(2, 2))
+	fmt.Println(refusal.Code, refusal.Message)
+	// Output: CONFLICT the last 2 seats are being booked
 }

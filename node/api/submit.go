@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // Submit runs a transaction at the leader. It generates a missing id before forwarding, so that its own retries
@@ -37,10 +38,15 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	}
 	// A client that sends the cluster id knows the other nodes and can retry there.
 	knowsPeers := len(metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey)) > 0
-	resp, err := retryAtLeader(ctx, s, hasID && knowsPeers, pb.Coordinator_Submit_FullMethodName, req,
+	ctx, span := tracing.Start(tracing.Incoming(ctx), "submit", req.GetId())
+	resp, err := retryAtLeader(tracing.Outgoing(ctx), s, hasID && knowsPeers, pb.Coordinator_Submit_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
 			return s.leaderResponse(l.Submit(ctx, req))
 		})
+	if span.Recording() && err == nil {
+		span.Set("outcome", resp.GetOutcome().String())
+	}
+	span.End(err)
 	if err == nil || rpc.FromError(err).Definite() {
 		return resp, err
 	}

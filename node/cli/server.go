@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/transport"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/node/otlp"
 	"github.com/concordat-tx/concordat/rpc"
 )
 
@@ -23,6 +24,7 @@ import (
 type serverFlags struct {
 	peers []string
 	raft  string // --raft-listen
+	otlp  string
 	wan   bool
 	log   *logFlags
 }
@@ -59,6 +61,8 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	flags.StringVar(&cfg.HTTPAdvertise, "http-advertise", "", "HTTP address that clients use to reach this node (default: --http-listen)")
 	flags.BoolVar(&cfg.Insecure, "insecure", false, "allow non-loopback addresses; there is no encryption or access control")
 	flags.BoolVar(&cfg.Profiling, "pprof", false, "serve Go's profiles under /debug/pprof on --http-listen")
+	flags.StringVar(&f.otlp, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: no tracing)")
+	secret(flags, "otlp-endpoint", withPassword)
 	flags.BoolVar(&f.wan, "wan", false, "use longer Raft timeouts, for nodes connected by a wide-area network")
 	limitFlags(cmd, &cfg)
 	snapshotFlags(cmd, &cfg.Cluster)
@@ -71,9 +75,14 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 		if err := f.complete(&cfg); err != nil {
 			return err
 		}
-		return serverError(cfg.Validate())
+		return serverError(cmp.Or(cfg.Validate(), otlp.Check(f.otlp)))
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		stopTracing, err := otlp.Start(cmd.Context(), f.otlp, cfg.Cluster.NodeID, cfg.Logger)
+		if err != nil {
+			return serverError(err)
+		}
+		defer stopTracing()
 		return a.runNode(cmd, cfg, f.raft, args)
 	}
 	return cmd

@@ -45,7 +45,24 @@ func (t *transaction) send(i int, c *call) {
 	b := &t.branches[i]
 	b.cancel(b.inFlight)
 	b.inFlight = c
+	t.trace(c, b.name)
 	b.start(c)
+}
+
+// trace records a span for a call, if tracing is on.
+func (t *transaction) trace(c *call, participant string) {
+	span, done := t.span.Child(opNames[c.op], t.id), c.done
+	if !span.Recording() {
+		return
+	}
+	span.Set("participant", participant)
+	c.done = func(err error) {
+		if r, ok := c.response.(*pb.PrepareResponse); ok && err == nil {
+			span.Set("vote", r.GetVote().String())
+		}
+		span.End(err)
+		done(err)
+	}
 }
 
 func (t *transaction) cancelCalls() {

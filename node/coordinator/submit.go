@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // responseMargin is how long before a request's deadline the leader stops waiting, to leave time to respond.
@@ -41,6 +42,7 @@ func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (Transac
 		rec, _, _ := t.state()
 		return TransactionView{}, idReused(req.GetId(), rec)
 	case !attached:
+		t.span = tracing.FromContext(ctx)
 		t.begin(req, digests)
 		return l.await(ctx, t, req.GetWait())
 	}

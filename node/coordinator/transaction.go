@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // transaction is an unfinished transaction at the leader. It feeds events to its twophase.Driver, executes the
@@ -25,6 +26,7 @@ type transaction struct {
 	resumed  bool          // an earlier leader began it
 	priorAge time.Duration // its age when this leader resumed it
 	backlog  bool          // an earlier leader decided it, so it is never active
+	span     tracing.Span  // of the Submit that began it; zero after a failover
 	bytes    int           // of payloads and results; guarded by Leadership.mu
 
 	// Guarded by Leadership.queueMu.
@@ -42,6 +44,7 @@ type transaction struct {
 	blockedBy   string        // id of the lock holder in the last conflict, if known
 	sameBlocker int           // earlier conflicts in a row with that holder
 	phaseStart  time.Duration // age at which the current phase started
+	decideSpan  tracing.Span  // of the Decide in flight
 	timer       *time.Timer
 	wakeAt      time.Duration // when timer fires; 0 if it is not armed
 
@@ -324,6 +327,7 @@ func (t *transaction) decide() {
 	t.results = results
 	t.mu.Unlock()
 	t.proposing = true
+	t.decideSpan = t.span.Child("decision", t.id)
 	t.l.Replica.ProposeThen(twophase.DecideCommand(t.d), 0, t.applied)
 }
 
@@ -334,6 +338,8 @@ func (t *transaction) applied(r fsm.Result, err error) {
 		if err == nil && r.Txn == nil {
 			err = r.Rejection
 		}
+		t.decideSpan.End(err)
+		t.decideSpan = tracing.Span{}
 		if err != nil {
 			if t.l.ctx.Err() == nil {
 				t.l.Log.Warn("command was not applied; retrying", "txn", t.id, "error", err)

@@ -19,6 +19,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 const (
@@ -199,7 +200,7 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 		return
 	}
 	response := route.response.New().Interface()
-	err = g.conn.Invoke(ctx, route.rpc, c.message, response)
+	err = g.conn.Invoke(tracing.Outgoing(tracing.Extract(ctx, r.Header.Values)), route.rpc, c.message, response)
 	if err == nil {
 		err = respond(w, response)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // SubmitOption configures one SubmitProto.
@@ -55,7 +56,7 @@ func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ..
 	if err := s.init(ctx); err != nil {
 		return nil, err
 	}
-	resp, sent, e := s.retry(ctx)
+	resp, sent, e := s.retry(tracing.Outgoing(ctx))
 	switch {
 	case e == nil:
 		return resp, nil

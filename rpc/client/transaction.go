@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/interactive"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 const (
@@ -91,6 +92,8 @@ func (c *Client) run(ctx context.Context, fn func(context.Context) error, o txOp
 	if err != nil {
 		return false, err
 	}
+	ctx, span := tracing.Start(ctx, "run", tx.ID())
+	defer func() { span.End(err) }()
 	defer func() { _ = tx.Rollback(ctx) }() // if it fails, the branches end at their idle timeout
 	err = fn(tx.Context(ctx))
 	if report, cause := tx.scope.End(); report.Failure.Retryable() {
