@@ -18,12 +18,13 @@ import (
 
 // Alert kinds, used as the gauge's label.
 const (
-	alertInDoubt    = "in_doubt"   // prepared longer than AlertAfter
-	alertSettle     = "settle"     // decided, but failing to settle for longer than AlertAfter
-	alertForgotten  = "forgotten"  // prepared, and the cluster has forgotten the transaction
-	alertMismatch   = "mismatch"   // prepared, and the cluster has a different digest
-	alertGeneration = "generation" // prepared under an older generation of the cluster
-	alertInstance   = "instance"   // the database instance has changed
+	alertInDoubt    = "in_doubt"    // prepared longer than AlertAfter
+	alertSettle     = "settle"      // decided, but failing to settle for longer than AlertAfter
+	alertForgotten  = "forgotten"   // prepared, and the cluster has forgotten the transaction
+	alertMismatch   = "mismatch"    // prepared, and the cluster has a different digest
+	alertGeneration = "generation"  // prepared under an older generation of the cluster
+	alertInstance   = "instance"    // the database instance has changed
+	alertOpen       = "open_branch" // open longer than AlertAfter
 )
 
 // alertTexts describe each kind and its remedy. The summary follows the participant's name.
@@ -33,6 +34,7 @@ var alertTexts = map[string]struct{ summary, action string }{
 	alertForgotten:  {" has prepared branches of transactions that the cluster has forgotten", settleByHand},
 	alertMismatch:   {" has prepared branches whose content differs from the cluster's record", settleByHand},
 	alertGeneration: {" has prepared branches of an older generation of the cluster", settleByHand},
+	alertOpen:       {" has branches that stay open", "run 'concordat participants census NAME' and check their callers; a branch is rolled back 5 minutes after it opened"},
 	alertInstance: {
 		" has a new database instance (restored or failed over): rollbacks are suspended, and a missing branch does not count as settled",
 		"check that it has all committed and prepared transactions, then run 'concordat participants accept-instance NAME'",
@@ -135,7 +137,10 @@ func (a *alerts) list() (list []*pb.Alert) {
 		if err := branches[0].err; err != "" {
 			alert.Summary += ": " + err
 		}
-		if kind == alertInDoubt {
+		switch kind {
+		case alertOpen:
+			alert.Severity = pb.Alert_WARNING
+		case alertInDoubt:
 			alert.Severity, alert.Retries = pb.Alert_WARNING, a.doubt.countInquiries(a.active[kind])
 		}
 		since, named := branches[0].since, []string(nil)

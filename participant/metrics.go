@@ -17,6 +17,7 @@ type metrics struct {
 	settlements   *prometheus.CounterVec
 	retries       *prometheus.CounterVec
 	inquiries     *prometheus.CounterVec
+	openEnded     *prometheus.CounterVec
 	alerts        *prometheus.GaugeVec
 	forgotten     prometheus.Counter
 	notifications *prometheus.CounterVec
@@ -25,8 +26,8 @@ type metrics struct {
 	all           []prometheus.Collector
 }
 
-func newMetrics(name string, doubt *InDoubtSet) *metrics {
-	own := prometheus.Labels{"participant": name}
+func newMetrics(s *Server) *metrics {
+	own, doubt := prometheus.Labels{"participant": s.cfg.Name}, s.doubt
 	opts := func(metric, help string) prometheus.Opts {
 		return prometheus.Opts{Namespace: "concordat", Subsystem: "participant", Name: metric, Help: help, ConstLabels: own}
 	}
@@ -48,6 +49,7 @@ func newMetrics(name string, doubt *InDoubtSet) *metrics {
 		settlements:   counter("settlements_total", "Commits and rollbacks, by result.", "decision", "settled"),
 		retries:       counter("retries_total", "Resource manager calls retried after an error.", "step"),
 		inquiries:     counter("inquiries_total", "Inquiries about branches in doubt, by the cluster's answer.", "answer"),
+		openEnded:     counter("open_branches_ended_total", "Open branches that have ended, by cause.", "cause"),
 		alerts:        prometheus.NewGaugeVec(prometheus.GaugeOpts(opts("alerts", "Branches with an active alert.")), []string{"kind"}),
 		notifications: counter("alert_notifications_total", "POSTs to the alert webhook.", "result"),
 		forgotten:     prometheus.NewCounter(prometheus.CounterOpts(opts("forgotten_total", "Finished branches dropped after the cluster allowed it."))),
@@ -64,6 +66,13 @@ func newMetrics(name string, doubt *InDoubtSet) *metrics {
 	})
 	m.all = []prometheus.Collector{
 		m.votes, m.settlements, m.retries, m.inquiries, m.alerts, m.notifications, m.forgotten, m.preparing, m.settling, prepared, oldest,
+		m.openEnded,
+		gauge("open_branches", "Open branches that this endpoint owns.", func() float64 { return float64(len(s.open.snapshot())) }),
+		gauge("oldest_open_seconds", "Age of the oldest open branch; 0 if there is none.", func() float64 { return s.oldestOpen().Seconds() }),
+		gauge("blocked_by_open", "Sessions or transactions that wait for the locks of open branches.", func() float64 { return float64(s.countBlocked()) }),
+	}
+	for _, cause := range []string{endSubmitted, endMismatch, endReleased, endTimeout, endFailed, endEmpty} {
+		m.openEnded.WithLabelValues(cause)
 	}
 	m.votes.WithLabelValues(pb.Vote_VOTE_PREPARED.String(), "")
 	m.votes.WithLabelValues(pb.Vote_VOTE_READ_ONLY.String(), "")

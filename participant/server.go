@@ -30,6 +30,8 @@ type Server struct {
 	alerts  *alerts
 	metrics *metrics
 	settler *settler
+	open    *OpenBranches // stays empty unless rm is Interactive
+	peers   *peers
 
 	settledSince atomic.Int64  // branches settled since the last round of forgetLoop
 	forgetNow    chan struct{} // capacity 1; starts a round early
@@ -73,8 +75,12 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		fence:     newFence(cfg.Name, cfg.ResourceManager, id),
 		doubt:     NewInDoubtSet(cfg.InquiryDelay),
 		forgetNow: make(chan struct{}, 1),
+		open:      NewOpenBranches(nil, 0), peers: newPeers(cfg),
 	}
-	s.metrics = newMetrics(cfg.Name, s.doubt)
+	if rm, ok := s.rm.(Interactive); ok {
+		s.open = rm.OpenBranches()
+	}
+	s.metrics = newMetrics(s)
 	s.alerts = newAlerts(cfg.Name, log, s.metrics, s.doubt)
 	if err := s.metrics.register(cfg.Metrics); err != nil {
 		return nil, err
@@ -98,6 +104,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	if db, ok := s.rm.(Database); ok {
 		s.loops.Go(func() { s.watchInstance(lifetime, db) })
 	}
+	s.loops.Go(func() { s.watchOpen(lifetime) })
 	s.loops.Go(func() { s.forgetLoop(lifetime) })
 	return s, nil
 }
@@ -130,6 +137,7 @@ func (s *Server) Close() {
 		s.stop()
 		s.loops.Wait()
 		s.settler.close()
+		s.open.Close()
 		s.metrics.unregister(s.cfg.Metrics)
 	})
 }
@@ -145,6 +153,9 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	defer cancel()
 	if err := s.fence.verify(ctx, req.GetFence(), true); err != nil {
 		return nil, err
+	}
+	if resp := s.peers.forwardPrepare(ctx, req); resp != nil {
+		return resp, nil
 	}
 	unlock, err := s.locks.lock(ctx, work.Ref, cancel)
 	if err != nil {
@@ -189,6 +200,9 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 	}
 	if err := s.fence.verify(ctx, f, false); err != nil {
 		return nil, err
+	}
+	if resp := s.peers.forwardDecision(ctx, f, b, d); resp != nil {
+		return resp, nil
 	}
 	st, err := s.settle(ctx, ref, d)
 	if err != nil {

@@ -80,7 +80,7 @@ func Serve(ctx context.Context, s Service) (err error) {
 	if kv, ok := s.ResourceManager.(pb.KVServer); ok {
 		pb.RegisterKVServer(g, kv)
 	}
-	return s.serve(ctx, g, c, registry)
+	return s.serve(ctx, server, g, c, registry)
 }
 
 func (s *Service) setDefaults(cl *client.Client) {
@@ -117,7 +117,7 @@ func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) 
 }
 
 // serve runs until ctx ends or a listener fails, and waits for its goroutines.
-func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, registry *prometheus.Registry) error {
+func (s *Service) serve(ctx context.Context, server *Server, g *rpc.Server, c *client.Client, registry *prometheus.Registry) error {
 	listener, err := rpc.Listen("--listen", s.Listen, s.Insecure)
 	if err != nil {
 		return err
@@ -136,6 +136,7 @@ func (s *Service) serve(ctx context.Context, g *rpc.Server, c *client.Client, re
 	defer wg.Wait()
 	defer cancel()
 	defer func() { _ = metrics.Close() }()
+	server.Advertise(cmp.Or(endpoint, listener.Addr().String()))
 	wg.Go(func() { failed <- g.Serve(listener) })
 	if metricsListener != nil {
 		wg.Go(func() {

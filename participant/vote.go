@@ -9,6 +9,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/interactive"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -52,6 +53,9 @@ func (s *Server) vote(ctx context.Context, w Work) (Vote, error) {
 // callPrepare calls the resource manager's Prepare and converts a panic to an error.
 func (s *Server) callPrepare(ctx context.Context, w Work) (_ Vote, err error) {
 	defer s.recoverPanic("Prepare", w.Ref, &err)
+	if receipt, ok := interactive.ParsePayload(w.Payload); ok {
+		return s.prepareReceipt(ctx, w, receipt)
+	}
 	return s.rm.Prepare(ctx, w)
 }
 

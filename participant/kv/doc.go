@@ -12,6 +12,7 @@
 //	store.go       Store and Options
 //	open.go        Open and the recovery of prepared branches
 //	prepare.go     Prepare
+//	do.go          Do: open branches and local transactions
 //	settle.go      Commit, Rollback and Held
 //	tx.go          Handler and Tx, the API of a branch
 //	operations.go  the default Handler

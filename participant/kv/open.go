@@ -11,6 +11,7 @@ import (
 // Open opens or creates the store at path and restores the locks of prepared branches. See store.Open for errors.
 func Open(path string, options Options) (*Store, error) {
 	s := &Store{options: options.withDefaults(), held: map[string]*branch{}, metrics: newMetrics()}
+	s.open = participant.NewOpenBranches(s, maxOpenBranches)
 	var err error
 	s.db, err = store.Open(path, store.Options{
 		Kind: s.options.Kind, Name: options.Name, CheckValue: checkValue,

@@ -31,6 +31,8 @@ func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vo
 	switch {
 	case err != nil:
 		return participant.Vote{}, err
+	case execute && w.Interactive:
+		return voteForError(participant.ErrLost)
 	case execute:
 		return s.execute(ctx, w)
 	}
@@ -128,7 +130,7 @@ func (s *Store) trackPrepared(w participant.Work, x *execution) {
 	x.kept = true
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.held[w.ID] = &branch{owner: x.owner, held: participant.PreparedBranch{Ref: w.Ref, Priority: w.Priority, Since: time.Now()}}
+	s.held[w.ID] = &branch{owner: x.owner, held: participant.PreparedBranch{Ref: w.Ref, Priority: w.Priority, Since: time.Now(), Interactive: w.Interactive}}
 }
 
 // takeOver transfers the held branch to a newer attempt. It runs in the committer.

@@ -3,6 +3,7 @@ package kv
 import (
 	"cmp"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/hashicorp/go-hclog"
@@ -51,6 +52,8 @@ type Store struct {
 	db      *store.Store
 	locks   *LockTable
 	metrics *metrics
+	open    *participant.OpenBranches
+	locals  atomic.Uint64 // the number of local transactions begun
 
 	mu   sync.Mutex         // guards held
 	held map[string]*branch // prepared branches by id; the committer updates it after each sync

@@ -23,7 +23,7 @@ const (
 
 // Census lists the server's prepared branches and the sessions they block. Ages count from the first listing.
 func (m *Manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
-	list, err := m.xaRecover(ctx, m.owner.Load())
+	list, err := m.prepared(ctx, "")
 	if err != nil {
 		return nil, wrap("census", err)
 	}

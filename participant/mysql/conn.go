@@ -71,7 +71,7 @@ type conn struct {
 func (c *conn) startWork(check func(query string) error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.check = check
+	c.check, c.failed = check, nil
 }
 
 // endWork stops checking statements and returns the first error since startWork.
@@ -83,6 +83,22 @@ func (c *conn) endWork() error {
 		return participant.Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows")
 	}
 	return c.failed
+}
+
+func (c *conn) hasOpenRows() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.openRows > 0
+}
+
+var errNestedBegin = participant.Abort(pb.Reason_UNSUPPORTED, "the connection is already in a transaction: do not call BeginTx")
+
+// BeginTx is rejected for application code: in a local transaction it would commit the earlier statements.
+func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
+	if c.oneUse {
+		return nil, errNestedBegin
+	}
+	return c.driverConn.BeginTx(ctx, options)
 }
 
 // statement checks query, calls f to execute it, and records the error.

@@ -32,6 +32,7 @@ var Schema = []string{
   id VARBINARY(48) NOT NULL,
   body MEDIUMBLOB NOT NULL,
   branch VARBINARY(128) NOT NULL DEFAULT '',
+  nonce BIGINT UNSIGNED NOT NULL DEFAULT 0,
   session BIGINT UNSIGNED NOT NULL DEFAULT 0,
   result MEDIUMBLOB,
   created_at TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP,
@@ -248,6 +249,7 @@ func (m *Manager) changeOverlayIn(ctx context.Context, tx *sql.Tx, s snapshot, b
 // dirtyRow holds the columns that a running or prepared branch has written to its entry row.
 type dirtyRow struct {
 	branch  participant.Ref
+	nonce   uint64 // see sqlbranch.Owner.OpenXID
 	session uint64
 	result  []byte
 }
@@ -260,8 +262,8 @@ func (m *Manager) readUncommitted(ctx context.Context, id string) (row dirtyRow,
 	}
 	defer func() { _ = tx.Rollback() }()
 	var branch []byte
-	err = tx.QueryRowContext(ctx, "SELECT branch, session, result FROM concordat_entry WHERE participant = ? AND id = ?",
-		m.options.Name, id).Scan(&branch, &row.session, &row.result)
+	err = tx.QueryRowContext(ctx, "SELECT branch, nonce, session, result FROM concordat_entry WHERE participant = ? AND id = ?",
+		m.options.Name, id).Scan(&branch, &row.nonce, &row.session, &row.result)
 	if errors.Is(err, sql.ErrNoRows) {
 		return row, nil
 	}

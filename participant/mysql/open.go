@@ -40,7 +40,7 @@ type Options struct {
 	// Work executes a branch. If nil, Statements is used.
 	Work Work
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16. On
-	// MariaDB up to twice as many prepared branches also keep their connections.
+	// MariaDB up to twice as many prepared branches also keep their connections. As many again may be open (see Manager.Do).
 	MaxBranches int
 	// NewIncarnation marks the data as restored from a backup (P14). An operator must then accept it.
 	NewIncarnation bool
@@ -62,6 +62,7 @@ type Manager struct {
 
 	limiter      *sqlbranch.Limiter
 	sessions     *sessions
+	openBranches *participant.OpenBranches
 	transactions transactionList
 	unsafeTables unsafeTables
 	instance     instance
@@ -109,6 +110,7 @@ func Open(ctx context.Context, options Options) (_ *Manager, err error) {
 		options: options, log: options.Logger, sessions: newSessions(keptPerBranch * options.MaxBranches),
 		limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections),
 	}
+	m.openBranches = participant.NewOpenBranches(m, options.MaxBranches)
 	if err := m.open(ctx, cfg); err != nil {
 		if _, unknown := errors.AsType[net.UnknownNetworkError](err); unknown {
 			err = ErrDSN
@@ -143,8 +145,8 @@ func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 	return m.bindInstance(ctx)
 }
 
-// branchConnections returns the size of the branches pool.
-func (m *Manager) branchConnections() int { return (1 + keptPerBranch) * m.options.MaxBranches }
+// branchConnections returns the size of the branches pool: running, open and prepared branches.
+func (m *Manager) branchConnections() int { return (2 + keptPerBranch) * m.options.MaxBranches }
 
 // setOwner sets the cluster in our XIDs. They also name the database, because XA RECOVER covers the whole
 // server.
@@ -156,6 +158,7 @@ func (m *Manager) ownerOf(participant, cluster string) *sqlbranch.Owner {
 
 // Close closes every connection. Prepared branches stay prepared.
 func (m *Manager) Close() error {
+	m.openBranches.Close()
 	m.sessions.close()
 	for _, db := range []*sql.DB{m.branches, m.control} {
 		if db != nil {

@@ -41,7 +41,7 @@ func (m *Manager) Prepare(ctx context.Context, w participant.Work) (vote partici
 	// Most ids are new, so the first try skips reading the journal. lockEntry detects an id that is not.
 	_, known := m.sessions.lookup(w.ID)
 	err = withRetry(ctx, func() (err error) {
-		if known {
+		if known || w.Interactive {
 			vote, err = m.tryPrepare(ctx, w)
 			return err
 		}
@@ -112,9 +112,6 @@ func (m *Manager) execute(ctx context.Context, w participant.Work) (vote partici
 
 // executeBranch runs the branch on a new session and prepares it.
 func (m *Manager) executeBranch(ctx context.Context, w participant.Work) (result []byte, err error) {
-	if _, err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
-		return nil, err
-	}
 	s, err := m.start(ctx, w.Ref)
 	if errorNumber(err) == errDuplicateXID {
 		return nil, m.unblock(ctx, w.Ref)
@@ -122,6 +119,11 @@ func (m *Manager) executeBranch(ctx context.Context, w participant.Work) (result
 	if err != nil {
 		return nil, err
 	}
+	return m.prepareSession(ctx, s, w)
+}
+
+// prepareSession completes the branch on s and prepares it. Afterwards s is closed, or kept in m.sessions.
+func (m *Manager) prepareSession(ctx context.Context, s *session, w participant.Work) (result []byte, err error) {
 	sent := false
 	defer func() { // also if the work panics
 		if !sent {
@@ -158,7 +160,12 @@ func (m *Manager) workOn(ctx context.Context, s *session, w participant.Work) ([
 	if err != nil {
 		return nil, err
 	}
-	result, err := m.callWork(ctx, s, w)
+	var result []byte
+	if !w.Interactive {
+		result, err = m.callWork(ctx, s, w)
+	} else if s.nonce == 0 { // not the session that did the work
+		err = participant.ErrLost
+	}
 	if err != nil || before.IsZero() && len(result) == 0 { // lockEntry already wrote the right entry
 		return nil, err
 	}
@@ -196,10 +203,10 @@ func (m *Manager) callWork(ctx context.Context, s *session, w participant.Work) 
 // run. The same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds
 // it.
 func (m *Manager) lockEntry(ctx context.Context, s *session, w participant.Work) (e participant.JournalEntry, err error) {
-	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("INSERT INTO concordat_entry (participant, id, body, branch, session) VALUES ("+
-		"'%s', '%s', X'%x', X'%x', IF(GET_LOCK('%s', 0) = 1, CONNECTION_ID(), NULL))"+
-		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), session = VALUES(session), result = NULL",
-		m.options.Name, w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(e, w.Ref)), m.branchName(w.Ref), m.lockName(w.Ref)))
+	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("INSERT INTO concordat_entry (participant, id, body, branch, nonce, session) VALUES ("+
+		"'%s', '%s', X'%x', X'%x', %d, IF(GET_LOCK('%s', 0) = 1, CONNECTION_ID(), NULL))"+
+		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), nonce = VALUES(nonce), session = VALUES(session), result = NULL",
+		m.options.Name, w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(e, w.Ref)), m.branchName(w.Ref), s.nonce, m.lockName(w.Ref)))
 	if n := errorNumber(err); n == errNotNull || n == errLockTimeout { // another session has the branch, or the row
 		s.abandon()
 		return e, m.unblock(ctx, w.Ref)

@@ -20,6 +20,7 @@ type xaBranch struct {
 	name  string // the XID as an SQL literal
 	owner pb.PreparedTransaction_Owner
 	ref   participant.Ref // if it is ours
+	nonce uint64          // if it is ours and interactive
 	since time.Time       // when this process first saw it; the server reports no age
 }
 
@@ -37,11 +38,40 @@ func (m *Manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list [
 		}
 		p := xaBranch{name: xidLiteral(data[:global], data[global:], format)}
 		p.ref, p.owner = owner.ParseXID(data[:global], data[global:])
+		if p.owner == sqlbranch.Foreign {
+			p.nonce, p.owner = owner.ParseOpenXID(data[:global], data[global:])
+			p.ref.ID = string(data[:global])
+		}
 		list = append(list, p)
 		return nil
 	}, "XA RECOVER")
 	if err == nil {
 		m.firstSeen.fill(list)
+	}
+	return list, err
+}
+
+// prepared is xaRecover for this participant. It reads the attempt and digest of interactive branches from their
+// entry rows, and leaves out those that were rolled back meanwhile. If id is set, it lists only that id.
+func (m *Manager) prepared(ctx context.Context, id string) (list []xaBranch, err error) {
+	all, err := m.xaRecover(ctx, m.owner.Load())
+	for _, p := range all {
+		if id != "" && (p.owner != sqlbranch.Ours || p.ref.ID != id) {
+			continue
+		}
+		if p.nonce != 0 {
+			row, err := m.readUncommitted(ctx, p.ref.ID)
+			if err != nil {
+				return nil, err
+			}
+			if row.nonce != p.nonce {
+				continue
+			}
+			if p.ref = row.branch; p.ref.ID == "" { // this process has not seen the binding yet
+				p.owner = sqlbranch.OtherCluster
+			}
+		}
+		list = append(list, p)
 	}
 	return list, err
 }
@@ -68,10 +98,10 @@ func (f *firstSeen) fill(list []xaBranch) {
 
 // list returns the prepared branches of the participant with this id.
 func (m *Manager) list(ctx context.Context, id string) ([]participant.Ref, error) {
-	all, err := m.xaRecover(ctx, m.owner.Load())
+	all, err := m.prepared(ctx, id)
 	var refs []participant.Ref
 	for _, p := range all {
-		if p.owner == sqlbranch.Ours && p.ref.ID == id {
+		if p.owner == sqlbranch.Ours {
 			refs = append(refs, p.ref)
 		}
 	}
@@ -81,7 +111,7 @@ func (m *Manager) list(ctx context.Context, id string) ([]participant.Ref, error
 // Held lists the prepared branches under their current attempts, oldest attempt first.
 func (m *Manager) Held(ctx context.Context) ([]participant.PreparedBranch, error) {
 	kept := m.sessions.branches()
-	all, err := m.xaRecover(ctx, m.owner.Load())
+	all, err := m.prepared(ctx, "")
 	if err != nil {
 		return nil, wrap("held", err)
 	}
@@ -103,7 +133,7 @@ func (m *Manager) Held(ctx context.Context) ([]participant.PreparedBranch, error
 		if o := overlays[ref.ID]; o != nil && o.Branch == ref {
 			ref = o.Current()
 		}
-		held = append(held, participant.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: p.since})
+		held = append(held, participant.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: p.since, Interactive: p.nonce != 0})
 		m.sessions.record(ref)
 	}
 	for _, ref := range kept { // settled by other processes
@@ -155,7 +185,7 @@ func (m *Manager) Forget(ctx context.Context, floor rpc.Attempt, refs []particip
 	for _, r := range refs {
 		byID[r.ID] = append(byID[r.ID], r)
 	}
-	branches, err := m.xaRecover(ctx, m.owner.Load())
+	branches, err := m.prepared(ctx, "")
 	if err != nil {
 		return wrap("forget", err)
 	}

@@ -25,6 +25,12 @@ func (m *Manager) xid(branch participant.Ref) string {
 	return xidLiteral(gtrid, bqual, xidFormat)
 }
 
+// openXID is xid for an interactive branch.
+func (m *Manager) openXID(id string, nonce uint64) string {
+	gtrid, bqual := m.owner.Load().OpenXID(id, nonce)
+	return xidLiteral(gtrid, bqual, xidFormat)
+}
+
 func xidLiteral(gtrid, bqual []byte, format int64) string {
 	return fmt.Sprintf("X'%x',X'%x',%d", gtrid, bqual, format)
 }
@@ -39,20 +45,45 @@ func (m *Manager) lockName(branch participant.Ref) string {
 // docs/mysql.md), but it keeps the role and the default database, and the driver cannot send it.
 type session struct {
 	m         *Manager
-	branch    participant.Ref
+	branch    participant.Ref // zero while the branch is open
+	xid       string          // as an SQL literal
+	lock      string          // the user-level lock that identifies the session (I6)
+	nonce     uint64          // in the XID of an interactive branch; otherwise 0
 	conn      *sql.Conn
 	raw       *conn
 	destroyed bool
 }
 
-// start opens a connection and runs XA START.
-func (m *Manager) start(ctx context.Context, branch participant.Ref) (*session, error) {
+// connect opens a connection.
+func (m *Manager) connect(ctx context.Context) (*session, error) {
+	if _, err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
+		return nil, err
+	}
 	c, err := m.branches.Conn(ctx)
 	if err != nil {
 		return nil, err
 	}
-	s := &session{m: m, branch: branch, conn: c, raw: rawConn(c)}
-	if _, err := c.ExecContext(ctx, "XA START "+m.xid(branch)); err != nil {
+	return &session{m: m, conn: c, raw: rawConn(c)}, nil
+}
+
+// exec executes statements until one fails.
+func (s *session) exec(ctx context.Context, statements ...string) error {
+	for _, statement := range statements {
+		if _, err := s.conn.ExecContext(ctx, statement); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// start opens a connection and runs XA START.
+func (m *Manager) start(ctx context.Context, branch participant.Ref) (*session, error) {
+	s, err := m.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	s.branch, s.xid, s.lock = branch, m.xid(branch), m.lockName(branch)
+	if err := s.exec(ctx, "XA START "+s.xid); err != nil {
 		s.destroy()
 		return nil, err
 	}
@@ -70,8 +101,7 @@ func rawConn(c *sql.Conn) (raw *conn) {
 
 // prepare runs XA END and XA PREPARE. After an error with sent set, the branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
-	x := s.m.xid(s.branch)
-	if _, err := s.conn.ExecContext(ctx, "XA END "+x); err != nil {
+	if _, err := s.conn.ExecContext(ctx, "XA END "+s.xid); err != nil {
 		return false, err
 	}
 	if err := context.Cause(ctx); err != nil {
@@ -84,7 +114,7 @@ func (s *session) prepare(ctx context.Context) (sent bool, err error) {
 func (s *session) finish(ctx context.Context, verb string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 	defer cancel()
-	_, err := s.conn.ExecContext(ctx, verb+" "+s.m.xid(s.branch))
+	_, err := s.conn.ExecContext(ctx, verb+" "+s.xid)
 	return err
 }
 
@@ -93,13 +123,16 @@ func (s *session) abandon() {
 	if s.destroyed {
 		return
 	}
-	_ = s.raw.endWork() // the Work may have panicked
+	_ = s.raw.endWork()      // the Work may have panicked
+	if s.raw.hasOpenRows() { // the next statement would fail and then wait for them
+		s.kill()
+		return
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	x := s.m.xid(s.branch)
 	// It fails if the branch has ended already, or the database has rolled it back after a deadlock.
-	_, _ = s.conn.ExecContext(ctx, "XA END "+x)
-	if _, err := s.conn.ExecContext(ctx, "XA ROLLBACK "+x); err != nil {
+	_, _ = s.conn.ExecContext(ctx, "XA END "+s.xid)
+	if _, err := s.conn.ExecContext(ctx, "XA ROLLBACK "+s.xid); err != nil {
 		s.kill()
 		return
 	}
@@ -108,13 +141,18 @@ func (s *session) abandon() {
 
 // kill terminates the session on the server and closes the connection. Closing alone would not stop a statement.
 func (s *session) kill() {
+	s.terminate()
+	s.destroy()
+}
+
+// terminate ends the session on the server. It may be called while the connection is in use.
+func (s *session) terminate() {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
 	// A restarted server may have given the id to an unrelated session (I6).
-	if owner, _ := s.m.sessionOf(ctx, s.branch); owner == s.raw.session {
+	if owner, _ := s.m.holderOf(ctx, s.lock); owner == s.raw.session {
 		_ = s.m.endSession(ctx, owner) // on failure, the next call for the branch retries
 	}
-	s.destroy()
 }
 
 // destroy closes the connection.

@@ -128,7 +128,11 @@ func (m *Manager) awaitEnd(ctx context.Context, session uint64) error {
 
 // sessionOf returns the id of the session that holds the user-level lock of branch, or 0 if there is none.
 func (m *Manager) sessionOf(ctx context.Context, branch participant.Ref) (id uint64, err error) {
-	err = m.control.QueryRowContext(ctx, "SELECT COALESCE(IS_USED_LOCK(?), 0)", m.lockName(branch)).Scan(&id)
+	return m.holderOf(ctx, m.lockName(branch))
+}
+
+func (m *Manager) holderOf(ctx context.Context, lock string) (id uint64, err error) {
+	err = m.control.QueryRowContext(ctx, "SELECT COALESCE(IS_USED_LOCK(?), 0)", lock).Scan(&id)
 	return id, err
 }
 

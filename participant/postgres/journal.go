@@ -60,6 +60,8 @@ func (s *Store) Held(ctx context.Context) (held []participant.PreparedBranch, er
 		}
 		batch := &pgx.Batch{}
 		overlays := s.queueBodies(batch, sqlOverlays, ids)
+		var locks []int64
+		batch.Queue(sqlPreparedLocks).QueryRow(func(row pgx.Row) error { return row.Scan(&locks) })
 		if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 			return fmt.Errorf("read overlays: %w", err)
 		}
@@ -71,7 +73,9 @@ func (s *Store) Held(ctx context.Context) (held []participant.PreparedBranch, er
 			}
 			ref := p.branch
 			ref.Attempt = sqlbranch.Merge(f).Entry.Held.Attempt
-			held = append(held, participant.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: now.Add(-p.age)})
+			held = append(held, participant.PreparedBranch{
+				Ref: ref, Priority: ref.Attempt, Since: now.Add(-p.age), Interactive: slices.Contains(locks, s.owner().OpenLockKey(ref.ID)),
+			})
 		}
 		slices.SortFunc(held, func(a, b participant.PreparedBranch) int {
 			return cmp.Or(a.Attempt.Compare(b.Attempt), strings.Compare(a.ID, b.ID))

@@ -36,6 +36,7 @@ func Open(ctx context.Context, options Options) (*Store, error) {
 		rollbacks:  batcher{maxSize: maxRollbacks, parallel: 1},
 		commits:    batcher{maxSize: maxCommits, parallel: commitBatches},
 	}
+	s.branches = participant.NewOpenBranches(s, o.MaxBranches)
 	s.tombstones.run = s.refuseBatch
 	s.rollbacks.run = func(refs map[string]participant.Ref) map[participant.Ref]bool { return s.settleBatch(rollBack, refs) }
 	s.commits.run = func(refs map[string]participant.Ref) map[participant.Ref]bool { return s.settleBatch(commit, refs) }
@@ -52,6 +53,9 @@ func (s *Store) open(ctx context.Context) error {
 		return err
 	}
 	s.configure(config)
+	if s.remote, err = pgx.ParseConfig(remoteSettings); err != nil {
+		return err
+	}
 	if err := s.check(ctx, config.ConnConfig); err != nil {
 		return err
 	}
@@ -60,7 +64,7 @@ func (s *Store) open(ctx context.Context) error {
 	for _, p := range []struct {
 		pool    **pgxpool.Pool
 		maxSize int
-	}{{&s.work, s.options.MaxBranches}, {&s.control, controlConnections}, {&s.settlers, settleConnections}} {
+	}{{&s.work, s.options.MaxBranches}, {&s.interactive, s.options.MaxBranches}, {&s.control, controlConnections}, {&s.settlers, settleConnections}} {
 		c := config.Copy()
 		c.MaxConns = int32(p.maxSize)
 		if p.pool == &s.control {

@@ -36,6 +36,7 @@ type Options struct {
 	// NewIncarnation marks the data as restored from a backup (P14). An operator must then accept it.
 	NewIncarnation bool
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
+	// As many again may be open (see Store.Do).
 	MaxBranches int
 	// Logger may be nil.
 	Logger hclog.Logger

@@ -15,8 +15,10 @@ import (
 	"github.com/concordat-tx/concordat/participant/statements"
 )
 
-// openingStatements is the number of statements that queueOpening adds.
-const openingStatements = 3
+const (
+	claimStatements   = 2                   // added by queueClaim
+	openingStatements = 1 + claimStatements // with BEGIN
+)
 
 const divisionByZero = "22012"
 
@@ -31,7 +33,7 @@ func (x *execution) runPipelined(ctx context.Context) (participant.Vote, error) 
 	defer rollback(ctx, x.conn.Conn())
 	cached, selfChecking := x.prepareStatements(ctx, list)
 	batch := &pgconn.Batch{}
-	err = x.queueOpening(ctx, batch)
+	err = errors.Join(x.queue(ctx, batch, "BEGIN"), x.queueClaim(ctx, batch))
 	for i, st := range list {
 		if cached[i] != nil {
 			batch.ExecStatement(cached[i], arguments(st), nil, nil)
@@ -121,11 +123,11 @@ func (x *execution) queue(ctx context.Context, batch *pgconn.Batch, sql string, 
 	return err
 }
 
-func (x *execution) queueOpening(ctx context.Context, batch *pgconn.Batch) error {
+// queueClaim adds the statements that write the entry row. They fail unless the id is new.
+func (x *execution) queueClaim(ctx context.Context, batch *pgconn.Batch) error {
 	left, name, id := budget(ctx), []byte(x.s.options.Name), []byte(x.w.ID)
 	entry := sqlbranch.EncodeEntry(sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref))
 	return errors.Join(
-		x.queue(ctx, batch, "BEGIN"),
 		x.queue(ctx, batch, sqlClaim, name, id, hexBytes(entry), []byte(milliseconds(min(entryWait, left))), []byte(milliseconds(left)),
 			[]byte(milliseconds(left+idleGrace)), []byte(x.owner.SessionName(x.w.Ref))),
 		x.queue(ctx, batch, sqlAllow, name, id, []byte(x.owner.Cluster), hexBytes(sqlbranch.EncodeAttempt(x.w.Attempt)),

@@ -126,7 +126,7 @@ func (s *Store) execute(ctx context.Context, w participant.Work) (vote participa
 	if s.checkInstance() != nil { // after acquire: a new connection may reach another instance
 		return participant.Vote{}, errInUse
 	}
-	if s.options.Work == nil {
+	if s.options.Work == nil && !w.Interactive {
 		if vote, err := x.runPipelined(ctx); err != errStepwise {
 			return vote, err
 		}
@@ -151,6 +151,9 @@ func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 	defer rollback(ctx, x.conn.Conn()) // after PREPARE there is nothing to undo
 	if vote, err := x.lockEntry(ctx, tx); err != nil || vote.Kind != 0 {
 		return vote, err
+	}
+	if x.w.Interactive {
+		return x.s.voteOn(ctx, participant.ErrLost)
 	}
 	work := x.s.options.Work
 	if work == nil {

@@ -30,6 +30,11 @@ type Store struct {
 	limiter                 *sqlbranch.Limiter
 	prepared                preparedSet
 
+	// Open branches have their own pool, so that idle callers cannot starve submitted branches.
+	branches    *participant.OpenBranches
+	interactive *pgxpool.Pool
+	remote      *pgx.ConnConfig // see doRemote
+
 	// Commits and Rollbacks of branches that this process has prepared, and Rollbacks of unknown ones.
 	commits, rollbacks, tombstones batcher
 
@@ -47,7 +52,8 @@ const cleanTimeout = 2 * time.Second
 
 // Close closes all connections. Prepared branches stay prepared.
 func (s *Store) Close() {
-	for _, pool := range []*pgxpool.Pool{s.work, s.control, s.settlers} {
+	s.branches.Close()
+	for _, pool := range []*pgxpool.Pool{s.work, s.interactive, s.control, s.settlers} {
 		if pool != nil {
 			pool.Close()
 		}

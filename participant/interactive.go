@@ -1,0 +1,155 @@
+package participant
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/interactive"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+const (
+	// takeoverGrace is how long a prepared interactive branch waits for a new attempt after a failover (H7).
+	takeoverGrace = 10 * time.Second
+	maxWaiters    = 20 // listed per open branch
+)
+
+// Advertise tells the Server its registered address, host:port. From then on an Interactive resource manager can
+// open branches. Serve calls it; a process that calls Open itself must call it before it serves.
+func (s *Server) Advertise(endpoint string) {
+	s.peers.endpoint = endpoint
+	s.open.start(s)
+}
+
+// prepareReceipt is ResourceManager.Prepare for a payload that is a receipt.
+func (s *Server) prepareReceipt(ctx context.Context, w Work, r interactive.Receipt) (Vote, error) {
+	if s.open.rm == nil {
+		return Aborted(pb.Reason_UNSUPPORTED, "the participant does not take part in interactive transactions"), nil
+	}
+	w.Interactive = true
+	if vote, found, err := s.open.prepare(ctx, w, r); found {
+		return vote, err
+	}
+	return s.rm.Prepare(ctx, w)
+}
+
+// deferAborts replaces the answer ABORT by WAIT for interactive branches that voted recently (H7). Their Begin may
+// have been lost in a failover. The repeated Submit can take them over, but could not execute them again.
+func (s *Server) deferAborts(ctx context.Context, answers map[Ref]pb.BranchOutcome_Answer) {
+	var aborted []Ref
+	for ref, answer := range answers {
+		if answer == pb.BranchOutcome_ABORT {
+			aborted = append(aborted, ref)
+		}
+	}
+	if len(aborted) == 0 || s.open.rm == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
+	defer cancel()
+	held, _ := s.rm.Held(ctx) // after an error the branches are rolled back, which is safe
+	for _, h := range held {
+		if h.Interactive && time.Since(h.Since) < takeoverGrace && slices.Contains(aborted, h.Ref) {
+			answers[h.Ref] = pb.BranchOutcome_WAIT
+		}
+	}
+}
+
+// Release rolls back an open branch, here or at its owner. It succeeds if there is none.
+func (s *Server) Release(ctx context.Context, req *pb.ReleaseBranchRequest) (*pb.ReleaseBranchResponse, error) {
+	if err := s.checkRun(req.GetParticipant(), req.GetId(), req.GetRun()); err != nil {
+		return nil, err
+	}
+	s.open.release(req.GetId(), req.GetRun())
+	if !isForwarded(ctx) {
+		for _, address := range s.peers.find(ctx, req.GetOwner()) {
+			forward(ctx, s.peers, address, peerTimeout, pb.ParticipantClient.Release, req) // the idle timeout covers a failure
+		}
+	}
+	return &pb.ReleaseBranchResponse{}, nil
+}
+
+// checkRun validates the fields by which a request names an open branch.
+func (s *Server) checkRun(participant, id, run string) error {
+	if participant != s.cfg.Name {
+		return rpc.Errorf(rpc.ReasonWrongParticipant, "the request is for participant %q, this is %q", participant, s.cfg.Name)
+	}
+	if err := fsm.CheckID("id", id); err != nil {
+		return err
+	}
+	return interactive.CheckRun(run)
+}
+
+// ListOpen lists the open branches of this endpoint, and what waits for their locks.
+func (s *Server) ListOpen(ctx context.Context, _ *pb.ListOpenRequest) (*pb.ListOpenResponse, error) {
+	resp := &pb.ListOpenResponse{}
+	var sessions []Session
+	for _, b := range s.open.snapshot() {
+		one := &pb.OpenBranch{Id: b.ID, Owner: s.peers.endpoint, AgeSeconds: time.Since(b.opened).Seconds(), Operations: uint32(b.count)}
+		if !b.running {
+			one.IdleSeconds = time.Since(b.idleSince).Seconds()
+		}
+		resp.Branches, sessions = append(resp.Branches, one), append(sessions, b.session)
+	}
+	if len(sessions) == 0 {
+		return resp, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
+	defer cancel()
+	waiters, err := s.open.rm.Waiters(ctx, sessions)
+	if err != nil {
+		s.log.Warn("cannot list what waits for the open branches", "error", err)
+	}
+	for i, names := range waiters {
+		resp.Branches[i].Blocks = names[:min(len(names), maxWaiters)]
+	}
+	return resp, nil
+}
+
+// watchOpen keeps an alert active for each branch that has been open for longer than AlertAfter.
+func (s *Server) watchOpen(ctx context.Context) {
+	var alerted []string
+	for Sleep(ctx, min(s.cfg.AlertAfter, time.Second)) == nil {
+		var list *pb.ListOpenResponse
+		if s.oldestOpen() >= s.cfg.AlertAfter {
+			list, _ = s.ListOpen(ctx, nil)
+		}
+		var overdue []string
+		for _, b := range list.GetBranches() {
+			if ref := (Ref{ID: b.GetId()}); b.GetAgeSeconds() >= s.cfg.AlertAfter.Seconds() {
+				overdue = append(overdue, ref.ID)
+				detail := fmt.Sprintf("%s has been open at %s for %.0f s and blocks %v", ref.ID, b.GetOwner(), b.GetAgeSeconds(), b.GetBlocks())
+				s.alerts.raise(alertOpen, ref, "an open branch keeps its locks: check its caller", "detail", detail)
+				s.alerts.recordFailures(alertOpen, ref, 0, errors.New(detail))
+			}
+		}
+		for _, id := range alerted {
+			if !slices.Contains(overdue, id) {
+				s.alerts.resolve(Ref{ID: id}, alertOpen)
+			}
+		}
+		alerted = overdue
+	}
+}
+
+// oldestOpen returns the age of the oldest open branch, or 0.
+func (s *Server) oldestOpen() time.Duration {
+	if list := s.open.snapshot(); len(list) > 0 {
+		return time.Since(list[0].opened)
+	}
+	return 0
+}
+
+// countBlocked returns the number of waiters for the locks of open branches.
+func (s *Server) countBlocked() (n int) {
+	list, _ := s.ListOpen(context.Background(), nil)
+	for _, b := range list.GetBranches() {
+		n += len(b.GetBlocks())
+	}
+	return n
+}
