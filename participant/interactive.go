@@ -32,10 +32,7 @@ func (s *Server) prepareReceipt(ctx context.Context, w Work, r interactive.Recei
 		return Aborted(pb.Reason_UNSUPPORTED, "the participant does not take part in interactive transactions"), nil
 	}
 	w.Interactive = true
-	if vote, found, err := s.open.prepare(ctx, w, r); found {
-		return vote, err
-	}
-	return s.rm.Prepare(ctx, w)
+	return s.open.prepare(ctx, s.rm, w, r)
 }
 
 // deferAborts replaces the answer ABORT by WAIT for interactive branches that voted recently (H7). Their Begin may

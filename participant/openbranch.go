@@ -224,7 +224,9 @@ func (o *OpenBranches) leave(b *openBranch, id uint64, err error) error {
 	b.running, b.idleSince = false, time.Now()
 	switch {
 	case b.ctx.Err() != nil:
-		err = ErrLost
+		if !errors.Is(err, ErrBroken) {
+			err = ErrLost
+		}
 	case err == nil:
 		b.count++
 		b.checksum += id
@@ -291,14 +293,14 @@ func (o *OpenBranches) closeSession(session Session) {
 	}
 }
 
-// prepare prepares the open branch of w if r confirms exactly its operations, and rolls it back otherwise (H1).
-// The branch leaves the table first, so no later operation, timeout or Release reaches it (H5, H6).
-func (o *OpenBranches) prepare(ctx context.Context, w Work, r interactive.Receipt) (_ Vote, found bool, _ error) {
+// prepare prepares the open branch of w if r confirms exactly its operations (H1). Otherwise it rolls the branch back
+// and votes from the journal. The branch leaves the table first, so no operation, timeout or Release reaches it (H5, H6).
+func (o *OpenBranches) prepare(ctx context.Context, rm ResourceManager, w Work, r interactive.Receipt) (Vote, error) {
 	o.mu.Lock()
 	b := o.branches[w.ID]
-	if b == nil || b.count == 0 { // a late call may be about to find the id prepared
+	if b == nil || b.count == 0 {
 		o.mu.Unlock()
-		return Vote{}, false, nil
+		return rm.Prepare(ctx, w)
 	}
 	count, how := b.count, endMismatch
 	if !b.running && b.count == r.Count && b.checksum == r.Checksum {
@@ -306,13 +308,17 @@ func (o *OpenBranches) prepare(ctx context.Context, w Work, r interactive.Receip
 	}
 	session := o.remove(b, how)
 	o.mu.Unlock()
-	defer o.closeSession(session)
-	if how == endMismatch {
-		return Aborted(pb.Reason_LOST, fmt.Sprintf("the receipts (count %d) do not match the operations of the branch (count %d): "+
-			"a call was repeated, is still running, or its receipt was not submitted; run the transaction again", r.Count, count)), true, nil
+	if how == endSubmitted {
+		defer o.closeSession(session)
+		return session.Prepare(ctx, w)
 	}
-	vote, err := session.Prepare(ctx, w)
-	return vote, true, err
+	o.closeSession(session)
+	vote, err := rm.Prepare(ctx, w) // a late call may have opened b after the real branch was prepared
+	if vote.Code == pb.Reason_LOST {
+		vote.Message = fmt.Sprintf("the receipts (count %d) do not match the operations of the branch (count %d): "+
+			"a call was repeated, is still running, or its receipt was not submitted; run the transaction again", r.Count, count)
+	}
+	return vote, err
 }
 
 // release rolls back the open branch of a run, or of any run of id if run is empty.

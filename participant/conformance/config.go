@@ -106,6 +106,9 @@ type Harness struct {
 	RefusedCode pb.Reason_Code
 	// Effect returns the committed value of key, or 0 if it is missing. It must not wait for locks.
 	Effect func(ctx context.Context, key string) (int64, error)
+	// Do calls the Do method of a participant.Interactive resource manager, with a function that increments key and
+	// then returns the result of then. If nil, open branches are not checked.
+	Do func(ctx context.Context, key string, then func() error) error
 	// CrashAtWrite schedules a crash just before or after the nth durable write from now; 1 is the next write
 	// and 0 cancels the crash. The interrupted call and all later calls must fail until the next Open. If nil,
 	// the checks that need it are skipped.

@@ -136,6 +136,9 @@ func (s *session) abandon() {
 		s.kill()
 		return
 	}
+	if s.nonce != 0 { // closing frees the lock too late for an immediate next operation
+		_ = s.exec(ctx, "DO RELEASE_LOCK('"+s.lock+"')")
+	}
 	s.destroy()
 }
 

@@ -189,6 +189,14 @@ func (b *fixture) harness() conformance.Harness {
 			return payload(b.t, addOne(key), statements.Statement{SQL: "SELECT FROM counts WHERE key = 'never'", Rows: one()})
 		},
 		Effect: b.effect,
+		Do: func(ctx context.Context, key string, then func() error) error {
+			return b.store.Do(ctx, func(tx pgx.Tx) error {
+				if _, err := tx.Exec(ctx, addOne(key).SQL, key); err != nil {
+					return err
+				}
+				return then()
+			})
+		},
 		CrashAtWrite: func(n int, w conformance.When) {
 			b.when = w
 			b.countdown.Store(int64(n))

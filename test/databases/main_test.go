@@ -3,8 +3,10 @@ package databases
 import (
 	"context"
 	"flag"
+	"log"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/node/local"
@@ -22,7 +24,12 @@ var (
 
 var rounds = flag.Int("rounds", 1, "how often each process is killed under load")
 
-func TestMain(m *testing.M) { os.Exit(run(m)) }
+func TestMain(m *testing.M) {
+	if args := os.Getenv(callerVariable); args != "" {
+		log.Fatal(caller(strings.Fields(args)))
+	}
+	os.Exit(run(m))
+}
 
 func run(m *testing.M) int {
 	defer func() {
