@@ -196,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} raised an alert ({{ $labels.kind }}).
-          description: The participant cannot settle {{ $value }} branches without an operator.
+          description: The participant has {{ $value }} branches that need the attention of an operator.
           action: Run 'concordat alerts list' or check the participant's log for the recommended action.
 
   - name: concordat-databases
