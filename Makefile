@@ -125,6 +125,7 @@ prove: ## every seeded bug, which the simulation or the steppers must find, and 
 
 contention: ## 1,000 transactions on one row of each kind of participant, from one client and from ten: all commit, none starves
 	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
+	$(GOTEST) ./test/databases -v -run '^TestInteractive$$/opposite' -opposite 20s
 
 BUSY ?= 10m
 busy: ## a cluster under light load beside 28 processes that use the processors and the disk, for BUSY: it must keep its leader

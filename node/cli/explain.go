@@ -22,7 +22,8 @@ func newTxExplainCommand(a *app) *cobra.Command {
 		Short: "Explain a transaction's history, what it is waiting for and what to do",
 		Long: `Explain a transaction in plain words: when it began, how each participant voted, which
 participants it is waiting for, and why calls to them failed. The output ends with
-commands that an operator can run.
+commands that an operator can run. For an id that no node knows, it asks the participants
+for open branches.
 
 Exit status: 1 if the id is unknown; the output then lists the possible causes.`,
 		Example: `  concordat tx explain booking-42
@@ -33,6 +34,10 @@ Exit status: 1 if the id is unknown; the output then lists the possible causes.`
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		t, err := c.Get(ctx, &pb.GetRequest{Id: args[0]})
 		if rpc.ReasonOf(err) == rpc.ReasonNotFound {
+			list, _ := collectCensus(ctx, c, nil) // without it, the id is explained as unknown
+			if e := explainOpen(args[0], list, time.Now()); len(e.Timeline) > 0 {
+				return out.explanation(e)
+			}
 			if err := out.explanation(explainUnknown(args[0])); err != nil {
 				return err
 			}
@@ -62,7 +67,7 @@ Exit status: 1 if the id is unknown; the output then lists the possible causes.`
 // explanation is the output of 'tx explain'. The field comments here and below appear in docs/cli.md.
 type explanation struct {
 	ID       string          `json:"id"`
-	State    string          `json:"state"`   // The state of the transaction, or UNKNOWN.
+	State    string          `json:"state"`   // The state of the transaction, OPEN before an interactive one is submitted, or UNKNOWN.
 	Summary  string          `json:"summary"` // The current state in one sentence.
 	Timeline []moment        `json:"timeline"`
 	Waiting  []pendingBranch `json:"waiting"` // The branches that have yet to vote or to acknowledge.
@@ -151,6 +156,24 @@ func (m pendingBranch) text() string {
 		text += "; the leader cannot reach it"
 	}
 	return text
+}
+
+// explainOpen explains an interactive transaction that is not submitted yet. Its timeline has the open branches.
+func explainOpen(id string, list []census, now time.Time) *explanation {
+	e := &explanation{ID: id, State: "OPEN", Summary: "OPEN. Its caller has neither committed nor rolled back.", Waiting: []pendingBranch{}}
+	for _, one := range list {
+		for _, b := range one.Open {
+			if b.GetId() == id {
+				e.addEvent(timestamppb.New(now.Add(-time.Duration(b.GetAgeSeconds()*float64(time.Second)))),
+					"%s opened a branch at %s, %s ago; operations: %d; idle for %s; blocks: %s", one.Participant, b.GetOwner(),
+					secondsText(b.GetAgeSeconds()), b.GetOperations(), secondsText(b.GetIdleSeconds()), dash(strings.Join(b.GetBlocks(), ", ")))
+			}
+		}
+	}
+	slices.SortFunc(e.Timeline, func(a, b moment) int { return a.Time.Compare(*b.Time) })
+	e.advise("", "Nothing needs to be done: an open branch is rolled back at its idle timeout (by default 10 s), and after 5 minutes at the latest.")
+	e.advise("concordat tx abort "+id, "To make sure that it never commits (this does not free its locks sooner):")
+	return e
 }
 
 // explainUnknown explains an id that the cluster does not know.

@@ -362,14 +362,15 @@ func drainStatus(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (
 // census lists the prepared transactions in one participant's database.
 type census struct {
 	Participant string
-	Found       *pb.CensusResponse
+	Found       *pb.CensusResponse // nil without a database
+	Open        []*pb.OpenBranch
 	Err         error
 }
 
 func newParticipantsCensusCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "census [NAME…]",
-		Short: "List every prepared transaction in the databases of the participants",
+		Short: "List the participants' open branches and the prepared transactions in their databases",
 		Long: `List all prepared transactions in the participants' databases, oldest first, including
 those of other programs. A prepared transaction holds locks, counts towards the database's
 limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks. OWNER is:
@@ -379,7 +380,10 @@ limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks.
   OTHER_CLUSTER      another Concordat cluster
   FOREIGN            another program; Concordat never touches the transaction
 
-Without NAME, all participants with a database are queried. Exit status: 1 if a query fails.`,
+A second table lists the open branches of interactive transactions, which hold locks too.
+ENDPOINT owns the branch, and IDLE is the time since its last operation.
+
+Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 		Example: `  concordat participants census
   concordat participants census payments -o json`,
 		Args: cobra.ArbitraryArgs,
@@ -401,7 +405,7 @@ Without NAME, all participants with a database are queried. Exit status: 1 if a 
 	})
 }
 
-// collectCensus queries the named participants or, if names is empty, all that have a database.
+// collectCensus queries the named participants or, if names is empty, all that have a database or open branches.
 func collectCensus(ctx context.Context, c *client.Client, names []string) ([]census, error) {
 	all := len(names) == 0
 	if all {
@@ -419,10 +423,19 @@ func collectCensus(ctx context.Context, c *client.Client, names []string) ([]cen
 	concurrently(names, func(i int, name string) {
 		try, cancel := context.WithTimeout(ctx, participantTimeout)
 		defer cancel()
-		list[i].Participant = name
-		list[i].Found, list[i].Err = c.Census(try, name)
+		open, openErr := c.ListOpen(try, name)
+		found, err := c.Census(try, name)
+		if err == nil || rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
+			err = openErr
+		}
+		if found != nil && rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
+			err = nil
+		}
+		list[i] = census{name, found, open, err}
 	})
-	return slices.DeleteFunc(list, func(one census) bool { return all && rpc.ReasonOf(one.Err) == rpc.ReasonUnimplemented }), nil
+	return slices.DeleteFunc(list, func(one census) bool {
+		return all && one.Found == nil && len(one.Open) == 0 && (one.Err == nil || rpc.ReasonOf(one.Err) == rpc.ReasonUnimplemented)
+	}), nil
 }
 
 // participantTimeout bounds the queries to one participant, so that it cannot hold up the others' results.
@@ -444,7 +457,11 @@ func (o *output) censuses(list []census) error {
 		if err != nil {
 			return err
 		}
-		item["participant"] = one.Participant
+		open, err := jsonform.Of(&pb.ListOpenResponse{Branches: one.Open})
+		if err != nil {
+			return err
+		}
+		item["participant"], item["open"] = one.Participant, open["branches"]
 		if one.Err != nil {
 			item["error"] = errorInfoOf(one.Err)
 		}
@@ -472,11 +489,24 @@ func censusTable(w io.Writer, list []census) {
 	} else {
 		g.flush()
 	}
+	if slices.ContainsFunc(list, func(one census) bool { return len(one.Open) > 0 }) {
+		g = newGrid(w, "PARTICIPANT", "OPEN TRANSACTION", "ENDPOINT", "AGE", "IDLE", "BLOCKS")
+		for _, one := range list {
+			for _, b := range one.Open {
+				g.row(one.Participant, b.GetId(), b.GetOwner(), secondsText(b.GetAgeSeconds()), secondsText(b.GetIdleSeconds()), dash(strings.Join(b.GetBlocks(), ",")))
+			}
+		}
+		g.flush()
+	}
 	for _, one := range list {
 		line := strconv.Itoa(len(one.Found.GetPrepared())) + " prepared"
 		if n := one.Found.GetCapacity(); n > 0 {
 			line += fmt.Sprintf(" of %d slots", n)
 		}
+		if one.Found == nil {
+			line = "no database"
+		}
+		line += fmt.Sprintf("; %d open", len(one.Open))
 		if h := one.Found.GetHorizon(); h != "" {
 			line += "; " + h
 		}

@@ -136,9 +136,11 @@ var shapes = sync.OnceValue(func() []shape {
 			{"capacity", "number", "How many prepared transactions the database can hold; 0 if unlimited.", "", false},
 			{"horizon", "string", "The cleanup that the oldest prepared transaction holds back; empty if none.", "", false},
 			{"prepared", "list of PreparedTransaction", "The oldest first.", "PreparedTransaction", false},
+			{"open", "list of OpenBranch", "The oldest first.", "OpenBranch", false},
 			{"error", "Error", "Why the participant did not answer.", "Error", true},
 		}}, nil},
 		{shape{"PreparedTransaction", "A prepared transaction in a database.", nil}, &pb.PreparedTransaction{}},
+		{shape{"OpenBranch", "The work of an interactive transaction before its vote.", nil}, &pb.OpenBranch{}},
 		{shape{"Findings", "The results of all checks.", []field{
 			{"findings", "list of Finding", "Most severe first. FINE findings appear only with --all.", "Finding", false},
 			{"looked_at", "number", "The number of checks.", "", false},

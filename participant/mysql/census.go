@@ -183,7 +183,9 @@ func (m *Manager) Collectors() []prometheus.Collector {
 		counter("stranded_total", "Commit retries that found a branch neither prepared nor committed but still holding locks. "+
 			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
 		gauge("pinned_sessions", "Connections held by prepared branches until they are settled.", func() int { return len(m.sessions.branches()) }),
-		gauge("connections", "Connections of running or prepared branches.", func() int { return m.branches.Stats().OpenConnections }),
+		gauge("connections", "Connections of running or prepared branches.", func() int {
+			return m.branches.Stats().OpenConnections + m.application.Stats().OpenConnections
+		}),
 		participant.CensusCollector(m),
 	}
 }

@@ -36,7 +36,7 @@ func (m *Manager) Do(ctx context.Context, fn func(conn *sql.Conn) error) error {
 			Remote: func(conn net.Conn) error { return doRemote(ctx, conn, fn) },
 		})
 	}
-	s, err := m.connect(ctx)
+	s, err := m.connect(ctx, m.application)
 	if err != nil {
 		return err
 	}
@@ -68,7 +68,7 @@ func (m *Manager) Begin(ctx context.Context, t interactive.Transaction) (partici
 	if err := m.checkInstance(ctx); err != nil {
 		return nil, err
 	}
-	s, err := m.connect(ctx)
+	s, err := m.connect(ctx, m.application)
 	if err != nil {
 		return nil, sessionLost(err)
 	}

@@ -57,8 +57,9 @@ type Manager struct {
 	server  server
 	owner   atomic.Pointer[sqlbranch.Owner]
 
-	// branches supplies a new connection for each branch; control is for everything else.
-	branches, control *sql.DB
+	// branches supplies a new connection for each submitted branch, and application for Do. control is for
+	// everything else.
+	branches, application, control *sql.DB
 
 	limiter      *sqlbranch.Limiter
 	sessions     *sessions
@@ -93,10 +94,6 @@ func Open(ctx context.Context, options Options) (_ *Manager, err error) {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
 	options.DSN = "" // do not retain the password
-	if options.Work == nil {
-		options.Work = Statements
-		cfg.ParseTime = false // results keep the database's time format
-	}
 	if options.Password != nil {
 		err := cfg.Apply(mysql.BeforeConnect(func(ctx context.Context, c *mysql.Config) (err error) {
 			c.Passwd, err = options.Password(ctx)
@@ -123,6 +120,16 @@ func Open(ctx context.Context, options Options) (_ *Manager, err error) {
 func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 	ctx, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
+	unchanged, err := mysql.NewConnector(cfg)
+	if err != nil {
+		return ErrDSN
+	}
+	m.application = sql.OpenDB(&connector{Connector: unchanged, instance: &m.instance, oneUse: true})
+	m.application.SetMaxOpenConns(m.branchConnections())
+	if m.options.Work == nil {
+		m.options.Work = Statements
+		cfg.ParseTime = false // results keep the database's time format
+	}
 	plain, err := mysql.NewConnector(cfg)
 	if err != nil {
 		return ErrDSN
@@ -145,8 +152,8 @@ func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 	return m.bindInstance(ctx)
 }
 
-// branchConnections returns the size of the branches pool: running, open and prepared branches.
-func (m *Manager) branchConnections() int { return (2 + keptPerBranch) * m.options.MaxBranches }
+// branchConnections returns the size of the branches pool, and of the application pool.
+func (m *Manager) branchConnections() int { return (1 + keptPerBranch) * m.options.MaxBranches }
 
 // setOwner sets the cluster in our XIDs. They also name the database, because XA RECOVER covers the whole
 // server.
@@ -160,7 +167,7 @@ func (m *Manager) ownerOf(participant, cluster string) *sqlbranch.Owner {
 func (m *Manager) Close() error {
 	m.openBranches.Close()
 	m.sessions.close()
-	for _, db := range []*sql.DB{m.branches, m.control} {
+	for _, db := range []*sql.DB{m.branches, m.application, m.control} {
 		if db != nil {
 			_ = db.Close() // fails for connections that are already closed
 		}

@@ -55,11 +55,11 @@ type session struct {
 }
 
 // connect opens a connection.
-func (m *Manager) connect(ctx context.Context) (*session, error) {
+func (m *Manager) connect(ctx context.Context, pool *sql.DB) (*session, error) {
 	if _, err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
 		return nil, err
 	}
-	c, err := m.branches.Conn(ctx)
+	c, err := pool.Conn(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -78,7 +78,7 @@ func (s *session) exec(ctx context.Context, statements ...string) error {
 
 // start opens a connection and runs XA START.
 func (m *Manager) start(ctx context.Context, branch participant.Ref) (*session, error) {
-	s, err := m.connect(ctx)
+	s, err := m.connect(ctx, m.branches)
 	if err != nil {
 		return nil, err
 	}

@@ -88,6 +88,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Cluster/Status", "a read"},
 	{"/concordat.v1.Cluster/TransferLeadership", "operator command: covered by the points of Raft's messages"},
 	{"/concordat.v1.Coordinator/List", "a read"},
+	{"/concordat.v1.Coordinator/Release", "it logs nothing; the idle timeout covers its loss"},
 	{"/concordat.v1.Coordinator/Resolve", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Coordinator/Retry", "operator command: it only wakes the driver"},
 	{"/concordat.v1.Coordinator/Watch", "a read"},
@@ -98,6 +99,9 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Participant/AcceptInstance", "operator command: one atomic write to the participant's database"},
 	{"/concordat.v1.Participant/Census", "a read"},
 	{"/concordat.v1.Participant/Diagnose", "a read"},
+	{"/concordat.v1.Participant/Join", "it changes only an open branch, which is not durable"},
+	{"/concordat.v1.Participant/ListOpen", "a read"},
+	{"/concordat.v1.Participant/Release", "it writes nothing; the idle timeout covers its loss"},
 }
 
 // CallOf returns the Call of a method, or nil if it is in neither Calls nor Exempt. The points of an exempt

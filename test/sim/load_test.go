@@ -41,6 +41,10 @@ type txn struct {
 	began, ended time.Time
 	appended     []cell         // the lists to which it appends n
 	read         map[cell][]int // the lists it read
+	gaveUp       bool           // its Submit ended without an outcome
+	// Of an interactive transaction: the results by participant, and whether an operation was delivered twice.
+	results    map[string][]byte
+	duplicated bool
 }
 
 // mark returns the key that counts the executions of t.
@@ -169,9 +173,15 @@ func (l *load) runTxn(c *client.Client, random *rand.Rand) {
 			}
 		})
 	}
-	r, err := c.SubmitProto(ctx, req)
+	var r *pb.TransactionResponse
+	var err error
+	if random.IntN(4) == 0 {
+		r, err = l.submitInteractively(ctx, c, t, req, random)
+	} else {
+		r, err = c.SubmitProto(ctx, req)
+	}
 	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok { // resolve it by id (P10)
-		t.id, t.since = unknown.ID, unknown.Since
+		t.id, t.since, t.gaveUp = unknown.ID, unknown.Since, true
 		ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 		defer cancel()
 		if r, err = c.Abort(ctx, &pb.AbortRequest{Id: t.id, Since: &t.since}); err != nil {
@@ -226,6 +236,9 @@ func (l *load) recordResponse(t *txn, r *pb.TransactionResponse, err error) {
 				Key   string
 				Value json.RawMessage
 			}
+		}
+		if t.results != nil {
+			b.Result = t.results[b.GetParticipant()]
 		}
 		if err := json.Unmarshal(b.GetResult(), &result); err != nil {
 			l.sim.fail("%s: result of %s: %v", t.id, b.GetParticipant(), err)

@@ -189,6 +189,7 @@ func (p *process) startParticipant(d *disk) (_ *store, err error) {
 		return nil, err
 	}
 	s.grpc = rpc.NewServer(rpc.ServerOptions{Logger: log})
+	s.server.Advertise(rpcAddress(p.host))
 	pb.RegisterParticipantServer(s.grpc, s.server)
 	pb.RegisterKVServer(s.grpc, s.kv)
 	s.served.Go(func() { _ = s.grpc.Serve(l) })
