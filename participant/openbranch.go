@@ -334,18 +334,6 @@ func (o *OpenBranches) release(id, run string) {
 	o.closeSession(session)
 }
 
-// HasOlder reports whether this process has an open branch that wins a lock conflict against t (H8).
-func (o *OpenBranches) HasOlder(t interactive.Transaction) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	for _, b := range o.branches {
-		if b.session != nil && cmp.Or(cmp.Compare(b.Priority, t.Priority), cmp.Compare(b.ID, t.ID)) < 0 {
-			return true
-		}
-	}
-	return false
-}
-
 // snapshot returns copies of the branches that have a session, oldest first.
 func (o *OpenBranches) snapshot() (list []openBranch) {
 	o.mu.Lock()

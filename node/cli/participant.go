@@ -331,7 +331,7 @@ database. The payload of a branch lists SQL statements. "rows" is the number of 
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - ? WHERE id = ?", "args": [30, "ann"], "rows": 1}]}
 
-The participant records committed branches in three tables named concordat_…. Its user
+The participant records its branches in four tables named concordat_…. Its user
 needs the privileges to create and write them, and PROCESS. All endpoints of a participant
 must use the same user. Do not connect through a pooler: on MariaDB a prepared branch keeps
 its connection until it is settled. Branches cannot use non-transactional engines like MyISAM.

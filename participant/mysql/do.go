@@ -55,9 +55,9 @@ func (m *Manager) Do(ctx context.Context, fn func(conn *sql.Conn) error) error {
 // known. Until then a user-level lock keeps other endpoints from opening the same id.
 type openSession struct {
 	*session
-	transaction interactive.Transaction
-	noWait      bool // innodb_lock_wait_timeout is 0
-	submitted   bool // Prepare has taken over the session
+	priority  uint64
+	noWait    bool // innodb_lock_wait_timeout is 0
+	submitted bool // Prepare has taken over the session
 }
 
 // OpenBranches implements participant.Interactive.
@@ -82,13 +82,14 @@ func (m *Manager) Begin(ctx context.Context, t interactive.Transaction) (partici
 		return nil, participant.ErrInUse
 	}
 	if err == nil {
-		err = s.exec(ctx, fmt.Sprintf("SET wait_timeout = %d", (t.IdleTimeout+idleGrace)/time.Second), "XA START "+s.xid)
+		err = s.exec(ctx, fmt.Sprintf("SET wait_timeout = %d", (t.IdleTimeout+idleGrace)/time.Second), "XA START "+s.xid,
+			fmt.Sprintf("INSERT INTO concordat_open VALUES ('%s', %d, '%s', %d)", m.options.Name, t.Priority, t.ID, s.nonce))
 	}
 	if err != nil {
 		s.destroy()
 		return nil, sessionLost(err)
 	}
-	return &openSession{session: s, transaction: t}, nil
+	return &openSession{session: s, priority: t.Priority}, nil
 }
 
 func sessionLost(cause error) error {
@@ -125,9 +126,14 @@ func (b *openSession) Run(ctx context.Context, operation func() error) (err erro
 // setLockWait lets the next operation wait for locks only if no older open branch could hold them (H8). The server
 // names the actual holder at most ten times a second, which is too slow for a hot row. MySQL always waits.
 func (b *openSession) setLockWait(ctx context.Context) error {
-	noWait := b.m.server.mariaDB && b.m.openBranches.HasOlder(b.transaction)
-	if noWait == b.noWait {
+	if !b.m.server.mariaDB {
 		return nil
+	}
+	var oldest uint64
+	err := b.m.scanUncommitted(ctx, "SELECT nonce FROM concordat_open WHERE participant = ? ORDER BY priority, id LIMIT 1", []any{b.m.options.Name}, &oldest)
+	noWait := oldest != b.nonce
+	if err != nil || noWait == b.noWait {
+		return err
 	}
 	if b.noWait = noWait; noWait {
 		return b.exec(ctx, "SET innodb_lock_wait_timeout = 0")
@@ -135,11 +141,16 @@ func (b *openSession) setLockWait(ctx context.Context) error {
 	return b.exec(ctx, "SET innodb_lock_wait_timeout = 1")
 }
 
+// Prepare returns only transient errors, so that the retry votes from the journal.
 func (b *openSession) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
+	err := b.exec(ctx, fmt.Sprintf("DELETE FROM concordat_open WHERE %s AND priority = %d AND nonce = %d", b.m.whereID(w.ID), b.priority, b.nonce))
+	if err != nil {
+		return participant.Vote{}, participant.Transient(err)
+	}
 	b.branch, b.submitted = w.Ref, true
 	if _, err := b.m.prepareSession(ctx, b.session, w); err != nil {
 		vote, err := voteFor(ctx, err)
-		return vote, participant.Transient(err) // the retry votes from the journal
+		return vote, participant.Transient(err)
 	}
 	return participant.Prepared(nil), nil
 }

@@ -44,6 +44,14 @@ var Schema = []string{
   body MEDIUMBLOB NOT NULL,
   PRIMARY KEY (participant, id)
 ) ENGINE=InnoDB`,
+	// One uncommitted row per open branch, by which all endpoints see its priority (H8).
+	`CREATE TABLE concordat_open (
+  participant VARBINARY(64) NOT NULL,
+  priority BIGINT UNSIGNED NOT NULL,
+  id VARBINARY(48) NOT NULL,
+  nonce BIGINT UNSIGNED NOT NULL,
+  PRIMARY KEY (participant, priority, id, nonce)
+) ENGINE=InnoDB`,
 }
 
 func (m *Manager) createTables(ctx context.Context) error {
@@ -254,16 +262,21 @@ type dirtyRow struct {
 	result  []byte
 }
 
-// readUncommitted returns the latest version of the entry row, committed or not.
-func (m *Manager) readUncommitted(ctx context.Context, id string) (row dirtyRow, err error) {
+// scanUncommitted reads one row with READ UNCOMMITTED.
+func (m *Manager) scanUncommitted(ctx context.Context, query string, args []any, dest ...any) error {
 	tx, err := m.control.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted})
 	if err != nil {
-		return row, err
+		return err
 	}
 	defer func() { _ = tx.Rollback() }()
+	return tx.QueryRowContext(ctx, query, args...).Scan(dest...)
+}
+
+// readUncommitted returns the latest version of the entry row, committed or not.
+func (m *Manager) readUncommitted(ctx context.Context, id string) (row dirtyRow, err error) {
 	var branch []byte
-	err = tx.QueryRowContext(ctx, "SELECT branch, nonce, session, result FROM concordat_entry WHERE participant = ? AND id = ?",
-		m.options.Name, id).Scan(&branch, &row.nonce, &row.session, &row.result)
+	err = m.scanUncommitted(ctx, "SELECT branch, nonce, session, result FROM concordat_entry WHERE participant = ? AND id = ?",
+		[]any{m.options.Name, id}, &branch, &row.nonce, &row.session, &row.result)
 	if errors.Is(err, sql.ErrNoRows) {
 		return row, nil
 	}

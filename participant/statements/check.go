@@ -46,7 +46,7 @@ func init() {
 }
 
 // journal matches the journal's tables. The check catches mistakes; it is not a security boundary.
-var journal = regexp.MustCompile("(?i)\\bconcordat[\"`]?\\s*\\.\\s*[\"`]?(participant|entry|overlay)\\b|\\bconcordat_(participant|entry|overlay)\\b")
+var journal = regexp.MustCompile("(?i)\\bconcordat[\"`]?\\s*\\.\\s*[\"`]?(participant|entry|overlay)\\b|\\bconcordat_(participant|entry|overlay|open)\\b")
 
 // Check returns an *UnsupportedError if a statement cannot be part of a branch. field names the statement.
 func Check(field, sql string) error {
