@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	// The pause between two runs doubles from rerunMin to rerunMax.
+	// The pause between two runs doubles from rerunMin to rerunMax. Shorter pauses waste the databases on losing runs.
 	rerunMin = 5 * time.Millisecond
-	rerunMax = 320 * time.Millisecond
+	rerunMax = time.Second
 	// releaseTimeout limits a rollback, which continues after its context has ended.
 	releaseTimeout = 2 * time.Second
 )
