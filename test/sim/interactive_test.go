@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/interactive"
@@ -73,4 +75,19 @@ func (l *load) operate(ctx context.Context, scope *interactive.Scope, b *pb.Bran
 // mayBeLost reports whether t has a reason to abort with LOST although no participant failed (H7).
 func (t *txn) mayBeLost() bool {
 	return t.duplicated || t.gaveUp || t.ended.Sub(t.began) >= interactive.DefaultIdleTimeout
+}
+
+// awaitAbandonedBranches waits for the branches that only a timeout of 10 s ends (H6, H7).
+func (sim *simulation) awaitAbandonedBranches() {
+	sim.mustPoll(interactive.DefaultIdleTimeout+quiescenceTimeout, "no interactive branch is left", func() bool {
+		return !slices.ContainsFunc(sim.participantHosts, func(host string) bool {
+			_, store, _ := sim.processes[host].current()
+			if store == nil {
+				return false
+			}
+			open, _ := store.server.ListOpen(context.Background(), nil)
+			held, _ := store.kv.Held(context.Background())
+			return len(open.GetBranches()) > 0 || slices.ContainsFunc(held, func(b participant.PreparedBranch) bool { return b.Interactive })
+		})
+	})
 }
