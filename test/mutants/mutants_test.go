@@ -45,8 +45,9 @@ func simWith(faults string) suite {
 var finders = map[string]suite{
 	"commit-at-deadline": steps, "stands-by-id": steps, "last-decision-wins": steps, "finished-not-remembered": steps, "undecided-is-abort": steps,
 	"follower-says-never": steps, "floor-too-high": steps, "told-unfinished": steps, "snapshot-forgets-attempts": steps,
-	"abort-at-takeover": coordinators, "no-wait-die": coordinators, "no-takeover-grace": coordinators,
-	"any-name": simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
+	"abort-at-takeover": coordinators, "no-wait-die": coordinators,
+	"no-takeover-grace": {sim.pkg, coordinators.test, []string{"-seeds", "640", "-minutes", "1"}, simulated}, // needs a lost Begin and a slow client
+	"any-name":          simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
 }
 
 // Every protocol rule must have a bug, and every edit must be guarded by On.
