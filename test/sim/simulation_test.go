@@ -295,7 +295,7 @@ func (sim *simulation) compareStates() int {
 			continue
 		}
 		index, hash := n.Replica().StateHash()
-		if old, ok := hashes[index]; ok && old != hash {
+		if old, ok := hashes[index]; ok && old != "" && old != hash { // a node that has just started also has index 0
 			sim.fail("the state of %s diverges at index %d", host, index)
 		}
 		hashes[index] = hash
