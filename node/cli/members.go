@@ -118,7 +118,7 @@ lost, see 'concordat cluster recover'.`,
 		case resp.GetPending():
 			_, err = fmt.Fprintf(a.stdout, "The cluster has no quorum now. The removal of %s completes when a majority of the other voters runs.\n", id)
 		default:
-			_, err = fmt.Fprintf(a.stdout, "%s is removed.\n", id)
+			_, err = fmt.Fprintf(a.stdout, "%s is removed. If its machine leaves for good, also revoke its certificate.\n", id)
 		}
 		return err
 	})
