@@ -40,6 +40,19 @@ type Participant struct {
 // Open reports whether p accepts new transactions.
 func (p *Participant) Open() bool { return p.State == ParticipantActive }
 
+// Detached reports whether p has not registered since the cluster was restored from a backup.
+func (p *Participant) Detached() bool { return len(p.Endpoints) == 0 }
+
+// DetachParticipants drops all endpoints, so that a cluster that starts from this state calls no participant
+// until it registers again (ADR 0040). It is not a command: call it only on a state that no replica runs on.
+func (m *Machine) DetachParticipants() {
+	for _, p := range m.Participants() {
+		detached := *p
+		detached.Endpoints = nil
+		m.participants[p.Name] = &detached
+	}
+}
+
 func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 	if err := CheckParticipant("name", c.GetName()); err != nil {
 		return malformed(err.Error())
@@ -112,7 +125,7 @@ func (m *Machine) applyRemove(c *fsmpb.RemoveParticipant) Result {
 	next := *old
 	if len(c.GetEndpoints()) > 0 {
 		remaining := slices.DeleteFunc(slices.Clone(old.Endpoints), func(e string) bool { return slices.Contains(c.GetEndpoints(), e) })
-		if len(remaining) == 0 {
+		if len(remaining) == 0 && !old.Detached() {
 			next.Stopped, remaining = true, old.Endpoints[len(old.Endpoints)-1:]
 		}
 		next.Endpoints = remaining

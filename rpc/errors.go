@@ -209,3 +209,11 @@ func (u *UnknownOutcome) wire() *Error {
 		Details: map[string]string{"since": fmt.Sprint(u.Since)}, cause: u.Err,
 	}
 }
+
+// DetachedError returns the error for a call that needs a participant without endpoints.
+func DetachedError(name string) *Error {
+	e := Errorf(ReasonParticipantUnavailable, "participant %s has not registered since this cluster was restored from a backup: "+
+		"restart it with this cluster in --nodes; if it does not register itself, then run 'concordat participants add %s --endpoint HOST:PORT'", name, name)
+	e.Participant = name
+	return e
+}

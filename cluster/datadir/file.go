@@ -33,19 +33,20 @@ func readJSON(path string, into any) (found bool, err error) {
 	return true, nil
 }
 
-// writeJSON replaces a file atomically and durably: a crash leaves either the old or the new content.
+// writeJSON replaces a file with the JSON form of v.
 func writeJSON(path string, v any) error {
 	b, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {
 		return fmt.Errorf("encode %s: %w", path, err)
 	}
-	if err := replaceFile(path, append(b, '\n')); err != nil {
+	if err := ReplaceFile(path, append(b, '\n')); err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	return nil
 }
 
-func replaceFile(path string, b []byte) error {
+// ReplaceFile writes a file with mode 0600 atomically and durably: a crash leaves the old or the new content.
+func ReplaceFile(path string, b []byte) error {
 	tmp, err := os.OpenFile(path+".tmp", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return err

@@ -12,6 +12,7 @@
 //	status.go        Status, StateHash, ListAlerts
 //	transfer.go      TransferLeadership
 //	membership.go    AddMember and RemoveMember
+//	backup.go        Create: streams a backup
 //	proxy.go         Read, Scan and Describe, proxied to participants
 //	convert.go       conversion of records to responses
 package api

@@ -49,6 +49,9 @@ func (s *Server) proxy(ctx context.Context, participant, method string, req, r p
 	if p == nil {
 		return rpc.Errorf(rpc.ReasonParticipantUnknown, "the registry has no participant %q; register it first", participant)
 	}
+	if p.Detached() {
+		return rpc.DetachedError(participant)
+	}
 	var err error
 	for _, address := range p.Endpoints {
 		var conn *rpc.Conn

@@ -72,6 +72,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterMembershipServer(r, s)
 	pb.RegisterKVServer(r, s)
 	pb.RegisterParticipantServer(r, participantProxy{server: s})
+	pb.RegisterBackupsServer(r, &backupServer{server: s})
 }
 
 // Run announces this node's addresses and watches for changes of the leader, until ctx ends.

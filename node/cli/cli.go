@@ -67,6 +67,8 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 		newClusterCommand(a),
 		newParticipantsCommand(a),
 		newKVCommand(a),
+		newBackupCommand(a),
+		newRestoreCommand(a),
 		newAlertsCommand(a),
 		newDoctorCommand(a),
 		newConfigCommand(a),

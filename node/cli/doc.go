@@ -18,6 +18,7 @@
 //	registry.go     participants list, add, remove, census, accept-instance
 //	conform.go      participants conform
 //	kv.go           kv get
+//	backup.go       backup, restore
 //	alerts.go       alerts list
 //	doctor.go       doctor
 //	bench.go        bench

@@ -346,6 +346,9 @@ func (e *explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 		case p.GetPendingIncarnation() != "":
 			e.advise("concordat participants add "+m.Participant+" --accept-incarnation",
 				"%s restarted with different data (%s) and is excluded from transactions. Check that its data is complete, then run:", m.Participant, p.GetPendingIncarnation())
+		case len(p.GetEndpoints()) == 0:
+			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
+				"%s has not registered since the restore. Restart it with this cluster in --nodes. If it does not register itself:", m.Participant)
 		case !p.GetReachable():
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
 				"%s does not respond at %s. Check that it is running and that the nodes can reach it. If it has moved:", m.Participant, strings.Join(p.GetEndpoints(), ", "))

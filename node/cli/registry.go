@@ -84,7 +84,9 @@ keep the registered endpoints.`,
 			if err != nil {
 				return err
 			}
-			req.Endpoints = p.GetEndpoints()
+			if req.Endpoints = p.GetEndpoints(); len(req.Endpoints) == 0 {
+				return usageErrorf("--endpoint: the restored cluster has no address of participant %s; specify it, host:port", args[0])
+			}
 		}
 		p, err := c.AddParticipant(ctx, req)
 		if err != nil {
@@ -140,6 +142,9 @@ func participantsTable(w io.Writer, list ...*pb.ParticipantInfo) {
 // endpointsText lists the endpoints, each with the problem that the leader found there.
 func endpointsText(p *pb.ParticipantInfo) string {
 	list := slices.Clone(p.GetEndpoints())
+	if len(list) == 0 {
+		return "(none since the restore)"
+	}
 	for _, e := range p.GetEndpointStates() {
 		if i := slices.Index(list, e.GetAddress()); i >= 0 && e.GetProblem() != "" {
 			list[i] += " (" + problemText(e) + ")"

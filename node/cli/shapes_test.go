@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/node/backup"
 	"github.com/concordat-tx/concordat/node/bench"
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -60,6 +61,8 @@ var outputs = map[string]outputShape{
 	"participants add":    {"Participant", ""},
 	"participants remove": {"Participant", ""},
 	"config print":        {"Settings", "Setting"},
+	"backup":              {"Backup", ""},
+	"restore":             {"Backup", ""},
 	"kv get":              {"Items", "Item"},
 	"version":             {"Version", ""},
 	"alerts list":         {"Alerts", "Alert"},
@@ -147,6 +150,7 @@ var shapes = sync.OnceValue(func() []shape {
 		}}, nil},
 		{shape{"Finding", "The result of one check.", nil}, &finding{}},
 		{shape{"Accepted", "An instance of a database that was accepted.", nil}, &pb.AcceptInstanceResponse{}},
+		{shape{"Backup", "The contents of a backup.", nil}, &backup.Summary{}},
 		{shape{"Items", "Keys of a KV participant.", []field{{"items", "list of Item", "", "Item", false}}}, nil},
 		{shape{"Item", "One key.", []field{
 			{"key", "string", "", "", false}, {"exists", "boolean", "", "", false},

@@ -3,6 +3,7 @@ package coordinator
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -56,7 +57,8 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 	if err := l.Verify(l.ctx); err != nil {
 		return err
 	}
-	if d.GetGeneration() > l.generation {
+	// A detached participant gets here only by registering, so an operator has moved it to this restored cluster.
+	if r := l.participant(participant); d.GetGeneration() > l.generation && (r == nil || !r.Detached()) {
 		if p != nil {
 			p.compared.Store(false)
 		}
@@ -86,6 +88,8 @@ func (l *Leadership) logIsOlderThan(d *pb.DescribeResponse, first bool) bool {
 		return false
 	case d.GetGeneration() != l.generation:
 		return d.GetGeneration() > l.generation
+	case l.generation > 1 && !l.hasRegistered(d):
+		return true // another restore chose the same generation number (ADR 0040)
 	case d.GetTerm() > l.Term, d.GetTerm() == l.Term && first && !l.continued:
 		return true // the participant has seen another leader in this term or a later one
 	case floor.Generation != l.generation:
@@ -96,6 +100,17 @@ func (l *Leadership) logIsOlderThan(d *pb.DescribeResponse, first bool) bool {
 	// The leader that sent this floor had decided every attempt below it, and had applied the Begin of the
 	// preceding attempt or a newer one. A log that lacks either is older.
 	return floor.Sequence > newest.Sequence+1 || l.attempts.Floor().Less(floor)
+}
+
+// hasRegistered reports whether the participant, or its data under another name, has an endpoint in this log. If
+// not, no leader of this log has called it since the restore.
+func (l *Leadership) hasRegistered(d *pb.DescribeResponse) (found bool) {
+	l.Replica.View(func(m *fsm.Machine) {
+		found = slices.ContainsFunc(m.Participants(), func(p *fsm.Participant) bool {
+			return !p.Detached() && (p.Name == d.GetName() || p.Incarnation != "" && p.Incarnation == d.GetIncarnation())
+		})
+	})
+	return found
 }
 
 // startGeneration logs a new generation and ends this leadership; Lead immediately starts the next. New attempts

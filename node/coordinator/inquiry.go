@@ -14,7 +14,7 @@ import (
 // fence.
 func (l *Leadership) Inquire(ctx context.Context, participant string, branches []*pb.BranchRef) (views []twophase.LeaderView, floor fsm.Attempt, ok bool) {
 	// A removed participant is not probed.
-	if p := l.participant(participant); p == nil || p.State != fsm.ParticipantRemoved && !l.client(participant).compared.Load() {
+	if p := l.participant(participant); p == nil || p.Detached() || p.State != fsm.ParticipantRemoved && !l.client(participant).compared.Load() {
 		return nil, fsm.Attempt{}, false
 	}
 	if l.Verify(ctx) != nil {

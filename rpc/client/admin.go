@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"io"
 	"slices"
 	"strings"
 	"sync"
@@ -100,6 +101,23 @@ func (c *Client) statusOf(ctx context.Context, nodes []string) []NodeStatus {
 // StateHash returns the hash of the replicated state of the node at the given address.
 func (c *Client) StateHash(ctx context.Context, node string) (*pb.StateHashResponse, error) {
 	return invoke(ctx, c.onNode(node), pb.NewClusterClient, pb.ClusterClient.StateHash, &pb.StateHashRequest{})
+}
+
+// Backup returns the content of a backup file, unverified. If a node fails, it starts again at another.
+func (c *Client) Backup(ctx context.Context) (file []byte, err error) {
+	err = c.onAnyNode(ctx, func(ctx context.Context, conn *rpc.Conn) error {
+		stream, err := pb.NewBackupsClient(conn).Create(ctx, &pb.CreateBackupRequest{})
+		for file = nil; err == nil; {
+			var chunk *pb.BackupChunk
+			chunk, err = stream.Recv()
+			file = append(file, chunk.GetData()...)
+		}
+		if err == io.EOF {
+			return nil
+		}
+		return err
+	})
+	return file, err
 }
 
 // Retry makes the leader send the pending calls of one transaction or participant now instead of after their

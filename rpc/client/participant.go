@@ -138,10 +138,13 @@ func (c *Client) registered(ctx context.Context, name string) (*pb.ParticipantIn
 		return nil, err
 	}
 	i := slices.IndexFunc(all, func(p *pb.ParticipantInfo) bool { return p.GetName() == name })
-	if i < 0 || len(all[i].GetEndpoints()) == 0 {
+	if i < 0 {
 		e := rpc.Errorf(rpc.ReasonParticipantUnknown, "the registry has no participant %q; register it first", name)
 		e.Participant = name
 		return nil, e
+	}
+	if len(all[i].GetEndpoints()) == 0 {
+		return nil, rpc.DetachedError(name)
 	}
 	return all[i], nil
 }

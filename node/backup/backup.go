@@ -1,0 +1,107 @@
+// Package backup reads and writes backup files (ADR 0040).
+//
+// A backup is a snapshot of the state machine, compressed with gzip. The gzip header holds the time of the backup
+// and, as its comment, the state hash. The state hash is the SHA-256 of the uncompressed content.
+package backup
+
+import (
+	"compress/gzip"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/fsm"
+)
+
+// commentPrefix precedes the state hash in the gzip header.
+const commentPrefix = "concordat backup sha256:"
+
+// Summary describes a backup. The field comments appear in docs/cli.md.
+type Summary struct {
+	ClusterID  string    `json:"cluster_id"`
+	Generation uint32    `json:"generation"`
+	Index      uint64    `json:"index,string"` // The last log entry in the backup.
+	StateHash  string    `json:"state_hash"`   // The hash that the state of every node had at this index.
+	CreatedAt  time.Time `json:"created_at"`
+	Undecided  int       `json:"undecided"`  // Transactions that an operator must decide after a restore.
+	Unfinished int       `json:"unfinished"` // Undecided transactions, and those whose decision a restored cluster delivers again.
+}
+
+// Write writes a backup of s, taken at the given time, to w.
+func Write(w io.Writer, s *fsm.Snapshot, at time.Time) error {
+	z, err := gzip.NewWriterLevel(w, gzip.BestSpeed) // the node serves transactions meanwhile
+	if err != nil {
+		return err
+	}
+	_, hash := s.Hash()
+	z.Comment, z.ModTime = commentPrefix+hash, at
+	if _, err := s.WriteTo(z); err != nil {
+		return err
+	}
+	return z.Close()
+}
+
+// Read loads the state in a backup, and verifies that it has the hash that the node computed. It needs as much
+// memory as the state does in a node.
+func Read(r io.Reader) (*fsm.Machine, Summary, error) {
+	z, err := gzip.NewReader(r)
+	if err != nil {
+		return nil, Summary{}, fmt.Errorf("not a Concordat backup: %w", err)
+	}
+	want, ok := strings.CutPrefix(z.Comment, commentPrefix)
+	if !ok {
+		return nil, Summary{}, errors.New("not a Concordat backup: its gzip header has no state hash")
+	}
+	m, err := fsm.Restore(z)
+	if err == nil {
+		_, err = io.Copy(io.Discard, z) // gzip verifies its checksum at the end
+	}
+	if err != nil {
+		return nil, Summary{}, fmt.Errorf("cannot read the backup: %w", err)
+	}
+	index, hash := m.Snapshot().Hash()
+	if hash != want {
+		return nil, Summary{}, fmt.Errorf("the backup is damaged: its state has the hash %s, but its header says %q", hash, want)
+	}
+	return m, Summary{
+		ClusterID: m.ClusterID(), Generation: m.Generation(), Index: index, StateHash: hash, CreatedAt: z.ModTime.UTC(),
+		Undecided: m.PreparingCount(), Unfinished: m.UnfinishedCount(),
+	}, nil
+}
+
+// ReadFile is Read for the file at path.
+func ReadFile(path string) (*fsm.Machine, Summary, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, Summary{}, err
+	}
+	defer f.Close()
+	m, summary, err := Read(f)
+	if err != nil {
+		return nil, Summary{}, fmt.Errorf("%s: %w", path, err)
+	}
+	return m, summary, nil
+}
+
+// Restore creates a data directory from the backup at path. Node nodeID is the only member of the restored cluster,
+// which has the next generation and knows no participant's address. Restore fails if dataDir holds a node's data.
+func Restore(path, dataDir, nodeID string) (Summary, error) {
+	for _, name := range []string{datadir.NodeFile, datadir.LogFile, datadir.SnapshotsDir} {
+		if _, err := os.Lstat(filepath.Join(dataDir, name)); err == nil {
+			return Summary{}, fmt.Errorf("%s holds the data of a node, which may be newer than the backup: "+
+				"use 'concordat cluster recover' to continue from them, or restore to an empty directory", dataDir)
+		}
+	}
+	m, summary, err := ReadFile(path)
+	if err != nil {
+		return Summary{}, err
+	}
+	m.DetachParticipants()
+	return summary, cluster.StartGeneration(dataDir, nodeID, m, 0)
+}

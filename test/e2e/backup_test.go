@@ -1,0 +1,113 @@
+package e2e
+
+import (
+	"encoding/json"
+	"path/filepath"
+	"testing"
+
+	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/backup"
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
+)
+
+// Every node serves a backup under load. One is restored beside the running original, with the same node ids and
+// certificates. Its operator aborts a transaction that is prepared in the original, which still commits it.
+func TestBackupRestoredElsewhere(t *testing.T) {
+	t.Parallel()
+	original := cluster.Start(t, local.Config{
+		Participants: []string{"seats", "payments", "slow"},
+		ServerArgs:   []string{"--snapshot-threshold", "1000000"}, // hashAt needs the whole log
+	})
+	load := original.StartLoad("seats", "payments")
+	load.AwaitProgress()
+	must(t, original.Participants["slow"].Pause())
+	const put = `={"ops":[{"op":"put","key":"open","value":1}]}`
+	submit := []string{"tx", "submit", "--id", "open", "--timeout", "60s", "--branch", "seats" + put, "--branch", "slow" + put}
+	cluster.Eventually(t, cluster.Patience, "the transaction has begun", func() bool {
+		command(t, "concordat", append(submit, "--nodes", original.Nodes[0].RPC, "--deadline", "500ms")...)
+		txn, _ := original.Client.Get(t.Context(), &pb.GetRequest{Id: "open"})
+		return txn.GetState() == pb.State_STATE_PREPARING
+	})
+
+	file := filepath.Join(t.TempDir(), "backup")
+	var summaries []backup.Summary
+	for _, n := range original.Nodes {
+		acknowledged := original.Client.Index()
+		s := summaryOf(t, "backup", file, "--nodes", n.RPC)
+		if summaries = append(summaries, s); s.Index < acknowledged || s.Undecided == 0 {
+			t.Errorf("%s served %+v after index %d was acknowledged", n.ID, s, acknowledged)
+		}
+	}
+	restored := cluster.Plan(t, local.Config{})
+	if s := summaryOf(t, "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1")); s != summaries[2] {
+		t.Errorf("restored %+v from the backup %+v", s, summaries[2])
+	}
+	restored.Restart(restored.Nodes[0].Process)
+	abortInCopy(t, restored)
+
+	must(t, original.Participants["slow"].Resume())
+	outputOf(t, append(submit, "--nodes", original.Nodes[0].RPC, "--wait", "completed")...)
+	if got := original.Scan("seats", "open"); got["open"] != "1" {
+		t.Errorf("after the commit, seats has %v", got)
+	}
+	load.AwaitProgress()
+	load.Finish()
+
+	for _, n := range restored.Nodes[1:] {
+		restored.Restart(n.Process)
+	}
+	restored.Settled(cluster.Patience) // the other nodes have joined
+	original.Kill(original.Nodes[0].Process)
+	for _, s := range summaries {
+		if want := hashAt(t, filepath.Join(original.Dir, "n1"), s.Index); s.StateHash != want {
+			t.Errorf("the log yields the hash %s at the index of %+v", want, s)
+		}
+	}
+}
+
+// abortInCopy aborts the transaction "open" in a restored cluster.
+func abortInCopy(t *testing.T, restored *cluster.Cluster) {
+	nodes := "--nodes=" + restored.MustLead().RPC
+	expectFailure(t, 4, []string{"tx", "submit", nodes, "--branch", "seats={}"}, "restored from a backup")
+	outputOf(t, "tx", "resolve", "open", "--abort", nodes)
+}
+
+// outputOf runs concordat, which must succeed, and returns its standard output.
+func outputOf(t *testing.T, args ...string) string {
+	t.Helper()
+	status, stdout, stderr := command(t, "concordat", args...)
+	if status != 0 {
+		t.Fatalf("%q: exit status %d\n%s%s", args, status, stdout, stderr)
+	}
+	return stdout
+}
+
+func summaryOf(t *testing.T, args ...string) (s backup.Summary) {
+	t.Helper()
+	must(t, json.Unmarshal([]byte(outputOf(t, append(args, "-o", "json")...)), &s))
+	return s
+}
+
+// hashAt replays the log of a stopped node up to index and returns the state hash.
+func hashAt(t *testing.T, dataDir string, index uint64) string {
+	store, err := raftboltdb.NewBoltStore(filepath.Join(dataDir, datadir.LogFile))
+	must(t, err)
+	defer store.Close()
+	m := fsm.New()
+	for i := range index {
+		var entry raft.Log
+		must(t, store.GetLog(i+1, &entry))
+		if entry.Type == raft.LogCommand {
+			_, err := m.Apply(entry.Index, entry.Term, entry.Data)
+			must(t, err)
+		}
+	}
+	_, hash := m.Snapshot().Hash()
+	return hash
+}

@@ -1,0 +1,106 @@
+package inprocess
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/concordat-tx/concordat/node/backup"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// takeBackup takes a backup of a cluster of one node. restore replaces the node's data with it.
+func (env *testEnv) takeBackup() (restore func()) {
+	path, m := filepath.Join(env.dir, "backup"), env.members[0]
+	file, err := env.client.Backup(env.ctx())
+	if err = errors.Join(err, os.WriteFile(path, file, 0o600)); err != nil {
+		env.t.Fatal(err)
+	}
+	return func() {
+		env.stopNodes()
+		m.cfg.Cluster.DataDir = filepath.Join(env.dir, "restored")
+		if err := os.RemoveAll(m.cfg.Cluster.DataDir); err != nil {
+			env.t.Fatal(err)
+		}
+		if _, err := backup.Restore(path, m.cfg.Cluster.DataDir, m.id); err != nil {
+			env.t.Fatal(err)
+		}
+		env.startNodes()
+		env.leader()
+	}
+}
+
+// commitHalf commits a transaction at seats, and stops payments while its branch is prepared.
+func (env *testEnv) commitHalf(id string) *pb.SubmitRequest {
+	seats, payments := env.participants["seats"], env.participants["payments"]
+	gate := payments.hold(commit, nil)
+	req := request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1)))
+	env.mustCommit(req)
+	env.eventually("only seats has committed", func() bool { return seats.value(id) == "1" && gate.occupied() })
+	payments.stop()
+	return req
+}
+
+// A restored cluster delivers the decisions in its backup, but only to participants that register with it.
+func TestRestoreDeliversItsDecisions(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{participants: []string{"seats", "payments"}})
+	req := env.commitHalf("t")
+	env.takeBackup()()
+	env.mustCommit(req)
+	_, err := env.client.SubmitProto(env.ctx(), request("new", pb.Wait_DECIDED, branch("seats", add("x", 1))))
+	env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
+	_, err = env.client.ScanKV(env.ctx(), "seats", &pb.ScanRequest{})
+	env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
+	// An agent unregisters when it is restarted.
+	if _, err := env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "seats", Endpoints: []string{"a:1"}}); err != nil {
+		t.Error(err)
+	}
+	for _, m := range env.participants["seats"].messages("t") {
+		if m.GetFence().GetGeneration() != 1 {
+			t.Errorf("seats has not registered, but received %v", m)
+		}
+	}
+	env.participants["payments"].start()
+	for name, p := range env.participants {
+		env.register(name, p, true)
+	}
+	env.awaitIdle()
+	env.participants["payments"].wantValue("t", "1")
+}
+
+// A branch from after the backup is kept, and its transaction does not run again. This also holds if it belongs
+// to earlier restores of the same backup, whose generation is the same as the new one or higher.
+func TestRestoreKeepsLaterBranches(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{participants: []string{"seats", "payments"}})
+	seats, payments := env.participants["seats"], env.participants["payments"]
+	restore := env.takeBackup()
+	for i, id := range []string{"original", "first-restore", "second-restore"} {
+		req := env.commitHalf(id)
+		since := env.client.Index()
+		restore()
+		env.stopNodes() // in a later term, the participants' terms do not reveal the lost history
+		env.startNodes()
+		payments.start()
+		env.register("payments", payments, false)
+		if got := env.generation(); got != uint32(i+2) {
+			t.Fatalf("after losing %s: generation %d, want %d", id, got, i+2)
+		}
+		env.register("seats", seats, false)
+		env.eventually("an alert names "+id, func() bool {
+			d, _ := payments.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
+			return slices.ContainsFunc(d.GetAlerts(), func(a *pb.Alert) bool { return slices.Contains(a.GetTransactions(), id) })
+		})
+		req.Since = &since
+		_, err := env.client.SubmitProto(env.ctx(), req)
+		env.wantError(err, rpc.ReasonExpired)
+		if payments.held() != i+1 {
+			t.Errorf("after losing %s: payments holds %d branches", id, payments.held())
+		}
+		seats.wantValue(id, "1")
+	}
+}
