@@ -227,6 +227,7 @@ func TestAllAddressesChange(t *testing.T) {
 func TestRecoveryFencesOffTheOldMembers(t *testing.T) {
 	c := startChanging(t)
 	n1, n2, n3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
+	c.awaitMembers() // so that n1 knows the addresses of the others
 	c.submit(c.Client)
 	c.audit()
 	for _, n := range c.Nodes {
