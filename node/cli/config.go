@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -18,6 +19,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // A setting is a flag that an environment variable or the configuration file can also set. The flag definitions
@@ -300,9 +303,52 @@ run next to the process. The exit status is 2 if the configuration is invalid.`,
 				return err
 			}
 		}
+		if err := errors.Join(checkAddresses(target), checkCredentials(target)); err != nil {
+			return &usageError{err}
+		}
 		_, err := fmt.Fprintf(a.stdout, "The configuration of '%s' is valid.\n", target.CommandPath())
 		return err
 	})
+}
+
+// checkAddresses finds the errors that cmd would report only when it listens or dials.
+func checkAddresses(cmd *cobra.Command) error {
+	var errs []error
+	nodes, _ := cmd.Flags().GetStringSlice("nodes")
+	for _, address := range nodes {
+		errs = append(errs, rpc.CheckAddress("--nodes", strings.TrimSpace(address)))
+	}
+	unregistered, _ := cmd.Flags().GetBool("no-register")
+	for _, f := range settingsOf(cmd) {
+		prefix, listens := strings.CutSuffix(f.Name, "listen")
+		if !listens || f.Value.String() == "" {
+			continue
+		}
+		address, err := net.ResolveTCPAddr("tcp", f.Value.String())
+		switch advertise := cmd.Flag(prefix + "advertise"); {
+		case err != nil:
+			errs = append(errs, fmt.Errorf("--%s: not a usable host:port: %w", f.Name, err))
+		case advertise == nil:
+		case advertise.Value.String() != "":
+			errs = append(errs, rpc.CheckAddress("--"+advertise.Name, advertise.Value.String()))
+		case (address.IP == nil || address.IP.IsUnspecified()) && !unregistered:
+			errs = append(errs, fmt.Errorf("--%s: required because --%s is a wildcard address", advertise.Name, f.Name))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// checkCredentials reads the credentials file of cmd, if it has one.
+func checkCredentials(cmd *cobra.Command) error {
+	path, _ := cmd.Flags().GetString("credentials")
+	insecure, _ := cmd.Flags().GetBool("insecure")
+	if info, err := os.Stat(path); path == "" || insecure || err == nil && info.IsDir() {
+		return nil
+	}
+	if _, err := auth.Load(path); err != nil {
+		return fmt.Errorf("--credentials: %w", err)
+	}
+	return nil
 }
 
 type printedSetting struct {

@@ -96,6 +96,18 @@ func TestInvalidConfigurationFiles(t *testing.T) {
 	}
 }
 
+func TestCheckFindsErrorsOfTheStart(t *testing.T) {
+	const server = "server --id a --data-dir d --peers a=127.0.0.1:1 "
+	for line, want := range map[string]string{
+		server + "--listen 7001":       "--listen: not a usable host:port",
+		server + "--http-listen :7201": "--http-advertise: required",
+		server + "--advertise a":       "--advertise: host:port",
+		"tx list --nodes a":            "--nodes: host:port",
+	} {
+		run(t, strings.Fields("config check "+line)...).want(t, exitUsage, want)
+	}
+}
+
 func TestUnknownVariables(t *testing.T) {
 	for pair, nearest := range map[string]string{
 		"NODE=hunter2": "NODES", "LOGLEVEL=debug": "LOG_LEVEL", "HTTP_PORT=80": "HTTP_",
