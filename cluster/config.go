@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/concordat-tx/concordat/cluster/transport"
 	"github.com/concordat-tx/concordat/fsm"
 )
 
@@ -38,6 +39,8 @@ type Config struct {
 	// Listener accepts Raft connections and Dial opens them. Close or a failed Open closes Listener.
 	Listener net.Listener
 	Dial     func(ctx context.Context, address string) (net.Conn, error)
+	// Secure, if set, authenticates and encrypts every Raft connection.
+	Secure transport.SecureFunc
 
 	// Heartbeat, Election and Lease are Raft's timeouts; Lease <= Heartbeat <= Election. They detect a leader
 	// that hangs or is partitioned. A leader whose process exits is replaced immediately.

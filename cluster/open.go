@@ -145,7 +145,7 @@ func (r *Replica) lostLog() error {
 func (r *Replica) openNetwork() error {
 	r.trans = transport.New(transport.Config{
 		Dir: r.dir, Address: r.cfg.RaftAddress(), RPCAddress: r.cfg.RPCAddress, Listener: r.cfg.Listener, Dial: r.cfg.Dial,
-		Timeout: r.cfg.TransportTimeout, Logger: r.cfg.Logger.Named("transport"),
+		Secure: r.cfg.Secure, Timeout: r.cfg.TransportTimeout, Logger: r.cfg.Logger.Named("transport"),
 		IsMember: r.isMember, IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
 		LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
 		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,

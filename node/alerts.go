@@ -6,13 +6,15 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // The names of the alerts of a node.
 const (
-	alertDisk    = "disk_reserve" // free disk space is below the reserve
-	alertHistory = "history_lost" // the log was older than what a participant has recorded
+	alertDisk        = "disk_reserve" // free disk space is below the reserve
+	alertHistory     = "history_lost" // the log was older than what a participant has recorded
+	alertCertificate = "certificate"  // it expires soon, or its file cannot be reloaded
 )
 
 // monitorEvery is how often a node evaluates its own alerts.
@@ -20,8 +22,12 @@ const monitorEvery = time.Second
 
 // notify posts alerts to the webhook until ctx ends.
 func (n *Node) notify(ctx context.Context, alerts func() []*pb.Alert) {
+	scheme := "https://"
+	if n.cfg.Credentials == nil {
+		scheme = "http://"
+	}
 	notifier := alerting.Notifier{
-		URL: n.cfg.AlertWebhook, Repeat: n.cfg.AlertRepeat, GeneratorURL: "http://" + n.cfg.Cluster.HTTPAddress + "/",
+		URL: n.cfg.AlertWebhook, Repeat: n.cfg.AlertRepeat, GeneratorURL: scheme + n.cfg.Cluster.HTTPAddress + "/",
 		Alerts: alerts, ClusterID: n.api.ClusterID, Posts: n.posts, Logger: n.log,
 	}
 	notifier.Run(ctx)
@@ -49,6 +55,9 @@ func (n *Node) monitor(ctx context.Context) {
 		if lost := n.coordinator.LostHistory(); lost != "" {
 			add(alertHistory, lost, "compare the participants' data for transactions since the copies were made; "+
 				"the alert lost_decision names the transactions that are still open; restart this node to end this alert")
+		}
+		if err := n.cfg.Credentials.Problem(); err != nil {
+			add(alertCertificate, err.Error(), auth.Remedy)
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {

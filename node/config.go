@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // Config configures a Node. DefaultConfig sets everything except the listeners and the node's identity.
@@ -24,8 +25,9 @@ type Config struct {
 	// Advertise and HTTPAdvertise are the addresses announced to other nodes and clients. If empty, the
 	// listener's address is used, which then must not be a wildcard such as 0.0.0.0.
 	Advertise, HTTPAdvertise string
-	// Insecure allows listening on addresses other than loopback.
-	Insecure bool
+	// Credentials secure all ports and outgoing connections, and must name this node. The Node reloads them. If
+	// nil, TLS and access control are off.
+	Credentials *auth.Credentials
 	// RPCListener and HTTPListener, if set, replace Listen and HTTPListen. The Node closes them.
 	RPCListener, HTTPListener net.Listener
 	// Dial changes how the node connects to participants and to other nodes.

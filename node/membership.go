@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
@@ -60,7 +61,7 @@ func Join(ctx context.Context, cfg Config, members []string) error {
 
 // client returns a client that calls as this node.
 func (c Config) client(nodes []string) (*client.Client, error) {
-	return client.New(nodes, c.Dial...)
+	return client.New(nodes, append(slices.Clip(c.Dial), rpc.WithCredentials(c.Credentials))...)
 }
 
 // followMembership completes this node's join, and closes n.left after its removal.

@@ -24,6 +24,7 @@ import (
 	"github.com/concordat-tx/concordat/node/gateway"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/meter"
 )
 
@@ -91,12 +92,12 @@ func Start(cfg Config) (*Node, error) {
 
 func (n *Node) listen() (err error) {
 	if n.rpcListener = n.cfg.RPCListener; n.rpcListener == nil {
-		if n.rpcListener, err = rpc.Listen("--listen", n.cfg.Listen, n.cfg.Insecure); err != nil {
+		if n.rpcListener, err = rpc.Listen("--listen", n.cfg.Listen); err != nil {
 			return err
 		}
 	}
 	if n.httpListener = n.cfg.HTTPListener; n.httpListener == nil {
-		if n.httpListener, err = rpc.Listen("--http-listen", n.cfg.HTTPListen, n.cfg.Insecure); err != nil {
+		if n.httpListener, err = rpc.Listen("--http-listen", n.cfg.HTTPListen); err != nil {
 			_ = n.rpcListener.Close()
 			return err
 		}
@@ -116,6 +117,13 @@ func (n *Node) open() (err error) {
 		return err
 	}
 	c.Metrics = n.metrics
+	if creds := n.cfg.Credentials; creds != nil {
+		creds.SetLogger(n.log)
+		c.Secure = creds.SecureRaft
+	} else {
+		n.log.Warn(auth.InsecureWarning)
+	}
+	dial := rpc.Dialer(n.cfg.Credentials, n.cfg.Dial...)
 	if n.replica, err = cluster.Open(*c); err != nil {
 		return err
 	}
@@ -125,11 +133,11 @@ func (n *Node) open() (err error) {
 		n.posts.WithLabelValues(result)
 	}
 	n.coordinator = coordinator.New(coordinator.Deps{
-		Config: n.cfg.Config, Replica: n.replica, Dial: n.dial, Metrics: n.metrics, Log: n.log,
+		Config: n.cfg.Config, Replica: n.replica, Dial: dial, Metrics: n.metrics, Log: n.log,
 		DiskLow: n.diskLow.Load, Leading: n.setLeading, Notify: n.notify,
 	})
 	n.api = api.New(api.Deps{
-		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: n.dial, Metrics: n.metrics, Log: n.log,
+		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: dial, Metrics: n.metrics, Log: n.log,
 		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List,
 	})
 	if err := n.openGateway(); err != nil {
@@ -155,18 +163,21 @@ func (n *Node) serve() {
 	calls := meter.NewCalls()
 	n.metrics.MustRegister(calls, collector{n})
 	n.metrics.MustRegister(meter.Process(Version())...)
+	n.metrics.MustRegister(meter.Credentials(n.cfg.Credentials)...)
 	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
-		Logger: n.log, Health: n.health, Interceptors: []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster},
+		Credentials: n.cfg.Credentials,
+		Logger:      n.log, Health: n.health, Interceptors: []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster},
 	})
 	n.api.Register(n.rpcServer)
 	n.httpServer = newHTTPServer(n.gateway, n.log)
 
 	n.wg.Go(func() { n.fail("gRPC", n.rpcServer.Serve(n.rpcListener)) })
 	n.wg.Go(func() { n.fail("gRPC in memory", n.rpcServer.Serve(n.gateway.Listener())) })
-	n.wg.Go(func() { n.fail("HTTP", n.httpServer.Serve(n.httpListener)) })
+	n.wg.Go(func() { n.fail("HTTP", n.httpServer.Serve(n.cfg.Credentials.HTTPListener(n.httpListener))) })
 	n.wg.Go(func() { n.fail("leadership", n.replica.RunLeadership(ctx, n.coordinator.Lead)) })
 	n.wg.Go(func() { n.api.Run(ctx) })
 	n.wg.Go(func() { n.followMembership(ctx) })
+	n.wg.Go(func() { n.cfg.Credentials.Watch(ctx) })
 	n.wg.Go(func() { n.monitor(ctx) })
 	n.wg.Go(func() { n.notify(ctx, n.alerts.List) })
 	n.log.Info("serving", "node", n.cfg.Cluster.NodeID, "listen", n.RPCAddress(), "http", n.HTTPAddress(), "version", Version())
@@ -181,11 +192,6 @@ func (n *Node) fail(part string, err error) {
 	case n.failed <- fmt.Errorf("%s ended: %w", part, err):
 	default:
 	}
-}
-
-// dial connects to a participant or another node.
-func (n *Node) dial(address string) (*rpc.Conn, error) {
-	return rpc.Dial(address, n.cfg.Dial...)
 }
 
 // RPCAddress returns the address of the gRPC listener.

@@ -1,6 +1,7 @@
 package participant
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"strings"
@@ -13,28 +14,31 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Alert kinds, used as the gauge's label.
 const (
-	alertInDoubt    = "in_doubt"    // prepared longer than AlertAfter
-	alertSettle     = "settle"      // decided, but failing to settle for longer than AlertAfter
-	alertForgotten  = "forgotten"   // prepared, and the cluster has forgotten the transaction
-	alertMismatch   = "mismatch"    // prepared, and the cluster has a different digest
-	alertGeneration = "generation"  // prepared under an older generation of the cluster
-	alertInstance   = "instance"    // the database instance has changed
-	alertOpen       = "open_branch" // open longer than AlertAfter
+	alertInDoubt     = "in_doubt"    // prepared longer than AlertAfter
+	alertSettle      = "settle"      // decided, but failing to settle for longer than AlertAfter
+	alertForgotten   = "forgotten"   // prepared, and the cluster has forgotten the transaction
+	alertMismatch    = "mismatch"    // prepared, and the cluster has a different digest
+	alertGeneration  = "generation"  // prepared under an older generation of the cluster
+	alertInstance    = "instance"    // the database instance has changed
+	alertCertificate = "certificate" // it expires soon, or its file cannot be reloaded
+	alertOpen        = "open_branch" // open longer than AlertAfter
 )
 
 // alertTexts describe each kind and its remedy. The summary follows the participant's name.
 var alertTexts = map[string]struct{ summary, action string }{
-	alertInDoubt:    {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach"},
-	alertSettle:     {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
-	alertForgotten:  {" has prepared branches of transactions that the cluster has forgotten", settleByHand},
-	alertMismatch:   {" has prepared branches whose content differs from the cluster's record", settleByHand},
-	alertGeneration: {" has prepared branches of an older generation of the cluster", settleByHand},
-	alertOpen:       {" has branches that stay open", "run 'concordat participants census NAME' and check their callers; a branch is rolled back 5 minutes after it opened"},
+	alertInDoubt:     {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach"},
+	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
+	alertForgotten:   {" has prepared branches of transactions that the cluster has forgotten", settleByHand},
+	alertMismatch:    {" has prepared branches whose content differs from the cluster's record", settleByHand},
+	alertGeneration:  {" has prepared branches of an older generation of the cluster", settleByHand},
+	alertOpen:        {" has branches that stay open", "run 'concordat participants census NAME' and check their callers; a branch is rolled back 5 minutes after it opened"},
+	alertCertificate: {" needs new credentials", auth.Remedy},
 	alertInstance: {
 		" has a new database instance (restored or failed over): rollbacks are suspended, and a missing branch does not count as settled",
 		"check that it has all committed and prepared transactions, then run 'concordat participants accept-instance NAME'",
@@ -60,7 +64,7 @@ type alerts struct {
 }
 
 type alertedBranch struct {
-	ref    Ref // zero for alertInstance
+	ref    Ref // zero for alertInstance and alertCertificate
 	since  time.Time
 	failed uint64
 	err    string // from the latest call
@@ -115,6 +119,18 @@ func (a *alerts) resolve(ref Ref, kinds ...string) {
 			delete(a.active[kind], ref.ID)
 			a.gauge.WithLabelValues(kind).Dec()
 			a.log.Info("the alert is resolved", "alert", kind, "txn", ref.ID, "attempt", ref.Attempt)
+		}
+	}
+}
+
+// watchCredentials keeps alertCertificate active while c has a problem, until ctx ends.
+func (a *alerts) watchCredentials(ctx context.Context, c *auth.Credentials) {
+	for c != nil && Sleep(ctx, time.Second) == nil {
+		if err := c.Problem(); err != nil {
+			a.raise(alertCertificate, Ref{}, "the participant needs new credentials", "error", err)
+			a.recordFailures(alertCertificate, Ref{}, 0, err)
+		} else {
+			a.resolve(Ref{}, alertCertificate)
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -30,6 +31,9 @@ type Config struct {
 	ResourceManager ResourceManager
 	Cluster         Cluster
 	Logger          hclog.Logger // if nil, nothing is logged
+	// Credentials must name this participant. If they are nil, Serve finds them like the command line: in the file
+	// that CONCORDAT_CREDENTIALS names, or else in the user's configuration directory.
+	Credentials *auth.Credentials
 	// Metrics, if set, registers the collectors. They are labelled with Name, so participants can share it.
 	Metrics prometheus.Registerer
 	// InquiryDelay is the time from a vote to the first inquiry about the branch (P7). 1 ms to 1 min.

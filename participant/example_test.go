@@ -14,8 +14,9 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // book executes one branch: it reserves the next free seat.
@@ -62,7 +63,7 @@ func Example() {
 	served := make(chan error, 1)
 	go func() { served <- serveSeats(ctx, address, filepath.Join(dir, "seats.db"), []string{"127.0.0.1:1"}) }()
 
-	conn, err := rpc.Dial(address)
+	conn, err := certs.Dial(address, auth.Node.Named("n1"))
 	if err != nil {
 		log.Fatal(err)
 	}

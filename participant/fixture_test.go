@@ -103,7 +103,7 @@ func dialNodes(t *testing.T, fakes ...*fakeNode) *client.Client {
 	for _, l := range fakes {
 		addrs = append(addrs, serve(t, func(g *rpc.Server) { pb.RegisterCoordinatorServer(g, l) }))
 	}
-	nodes, err := client.New(addrs)
+	nodes, err := client.New(addrs, rpc.WithCredentials(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -100,6 +100,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		ClusterID: func() string { return s.fence.binding.Load().ClusterID }, Posts: s.metrics.notifications, Logger: log,
 	}
 	s.loops.Go(func() { notifier.Run(lifetime) })
+	s.loops.Go(func() { s.alerts.watchCredentials(lifetime, cfg.Credentials) })
 	s.loops.Go(func() { s.inquireLoop(lifetime) })
 	if db, ok := s.rm.(Database); ok {
 		s.loops.Go(func() { s.watchInstance(lifetime, db) })

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -15,7 +16,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"google.golang.org/grpc"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/meter"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -39,7 +42,7 @@ type Service struct {
 	Advertise string
 	// MetricsListen, if set, is the HTTP listen address for /metrics and /healthz.
 	MetricsListen string
-	// Insecure allows listening, without TLS, on addresses that other machines can reach.
+	// Insecure turns TLS and access control off. The nodes must run with --insecure too.
 	Insecure bool
 	// Version is the program's version, exported as a metric.
 	Version string
@@ -52,7 +55,10 @@ type Service struct {
 // exports those metrics. If it implements Database, several processes may serve it, and each registers an
 // additional endpoint.
 func Serve(ctx context.Context, s Service) (err error) {
-	c, err := client.New(s.Nodes)
+	if err := s.findCredentials(); err != nil {
+		return err
+	}
+	c, err := client.New(s.Nodes, rpc.WithCredentials(s.Credentials)) // also reloads the credentials
 	if err != nil {
 		return fmt.Errorf("--nodes: %w", err)
 	}
@@ -74,13 +80,39 @@ func Serve(ctx context.Context, s Service) (err error) {
 	}
 	defer server.Close()
 	g := rpc.NewServer(rpc.ServerOptions{
-		Logger: s.Logger.Named("rpc"), Interceptors: []grpc.UnaryServerInterceptor{calls.Unary},
+		Credentials: s.Credentials,
+		Logger:      s.Logger.Named("rpc"), Interceptors: []grpc.UnaryServerInterceptor{calls.Unary},
 	})
 	pb.RegisterParticipantServer(g, server)
 	if kv, ok := s.ResourceManager.(pb.KVServer); ok {
 		pb.RegisterKVServer(g, kv)
 	}
 	return s.serve(ctx, server, g, c, registry)
+}
+
+// findCredentials sets Credentials, unless the caller has.
+func (s *Service) findCredentials() (err error) {
+	if s.Insecure {
+		s.Credentials = nil
+		cmp.Or(s.Logger, hclog.Default()).Warn(auth.InsecureWarning)
+		return nil
+	}
+	if err := fsm.CheckParticipant("Name", s.Name); err != nil {
+		return err
+	}
+	id := auth.Participant.Named(s.Name)
+	if s.Credentials == nil {
+		if s.Credentials, err = auth.FindServer("", id, []string{s.MetricsListen}, s.Nodes); err != nil {
+			return err
+		}
+	}
+	if got := s.Credentials.Self().Identity; got != id {
+		return rpc.FieldErrorf("Credentials", "those of "+id.String(), "%s", got)
+	}
+	if s.Logger != nil {
+		s.Credentials.SetLogger(s.Logger)
+	}
+	return nil
 }
 
 func (s *Service) setDefaults(cl *client.Client) {
@@ -101,7 +133,7 @@ func (s *Service) setDefaults(cl *client.Client) {
 // registerMetrics registers process and gRPC metrics with own, and the resource manager's with s.Metrics.
 func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) error {
 	var errs []error
-	for _, c := range append(meter.Process(cmp.Or(s.Version, "unknown")), calls) {
+	for _, c := range slices.Concat(meter.Process(cmp.Or(s.Version, "unknown")), meter.Credentials(s.Credentials), []prometheus.Collector{calls}) {
 		errs = append(errs, own.Register(c))
 	}
 	if rm, ok := s.ResourceManager.(interface{ Collectors() []prometheus.Collector }); ok {
@@ -118,7 +150,7 @@ func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) 
 
 // serve runs until ctx ends or a listener fails, and waits for its goroutines.
 func (s *Service) serve(ctx context.Context, server *Server, g *rpc.Server, c *client.Client, registry *prometheus.Registry) error {
-	listener, err := rpc.Listen("--listen", s.Listen, s.Insecure)
+	listener, err := rpc.Listen("--listen", s.Listen)
 	if err != nil {
 		return err
 	}
@@ -140,7 +172,7 @@ func (s *Service) serve(ctx context.Context, server *Server, g *rpc.Server, c *c
 	wg.Go(func() { failed <- g.Serve(listener) })
 	if metricsListener != nil {
 		wg.Go(func() {
-			if err := metrics.Serve(metricsListener); !errors.Is(err, http.ErrServerClosed) {
+			if err := metrics.Serve(s.Credentials.HTTPListener(metricsListener)); !errors.Is(err, http.ErrServerClosed) {
 				failed <- fmt.Errorf("--metrics-listen: %w", err)
 			}
 		})
@@ -181,10 +213,13 @@ func (s *Service) listenMetrics(registry *prometheus.Registry) (*http.Server, ne
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
-	server := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second}
+	server := &http.Server{
+		Handler: mux, ReadHeaderTimeout: 5 * time.Second,
+		ErrorLog: s.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
+	}
 	if s.MetricsListen == "" {
 		return server, nil, nil
 	}
-	l, err := rpc.Listen("--metrics-listen", s.MetricsListen, s.Insecure)
+	l, err := rpc.Listen("--metrics-listen", s.MetricsListen)
 	return server, l, err
 }

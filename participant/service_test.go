@@ -11,8 +11,9 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 func freeAddress() (string, error) {
@@ -47,9 +48,10 @@ func newService(t *testing.T) participant.Service {
 func TestServeNamesInvalidField(t *testing.T) {
 	for want, invalidate := range map[string]func(s *participant.Service){
 		"--nodes":          func(s *participant.Service) { s.Nodes = nil },
-		"--listen":         func(s *participant.Service) { s.Listen = "0.0.0.0:0" },
-		"--metrics-listen": func(s *participant.Service) { s.MetricsListen = "0.0.0.0:0" },
-		"--advertise":      func(s *participant.Service) { s.Listen, s.Insecure = "0.0.0.0:0", true },
+		"--listen":         func(s *participant.Service) { s.Listen = "no port" },
+		"--metrics-listen": func(s *participant.Service) { s.MetricsListen = "no port" },
+		"--advertise":      func(s *participant.Service) { s.Listen = "0.0.0.0:0" },
+		"Credentials":      func(s *participant.Service) { s.Credentials = certs.For(auth.Participant.Named("other")) },
 		"Name":             func(s *participant.Service) { s.Name = "Seats!" },
 		"ResourceManager":  func(s *participant.Service) { s.ResourceManager = nil },
 		"AlertAfter":       func(s *participant.Service) { s.AlertAfter = 1 },
@@ -71,7 +73,7 @@ func TestServe(t *testing.T) {
 	defer stop()
 	served := make(chan error, 1)
 	go func() { served <- participant.Serve(ctx, s) }()
-	conn, err := rpc.Dial(s.Listen)
+	conn, err := certs.Dial(s.Listen, auth.Admin)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -2,16 +2,20 @@ package rpc
 
 import (
 	"context"
+	"errors"
 	"net"
+	"slices"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/mux"
 )
 
@@ -38,8 +42,28 @@ const (
 // Conn is a connection to one process. Generated gRPC clients can use it.
 type Conn struct {
 	*grpc.ClientConn
-	mux *mux.Client
+	mux        *mux.Client
+	handshakes *handshakeRecorder
 }
+
+// Rejected returns the error of the latest TLS handshake if it rejected a certificate, and otherwise nil.
+func (c *Conn) Rejected() *auth.CertificateError { return c.handshakes.rejected.Load() }
+
+// handshakeRecorder keeps the error of a handshake, of which gRPC reports only the text.
+type handshakeRecorder struct {
+	credentials.TransportCredentials
+	rejected atomic.Pointer[auth.CertificateError]
+}
+
+func (r *handshakeRecorder) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	conn, info, err := r.TransportCredentials.ClientHandshake(ctx, authority, raw)
+	rejected, _ := errors.AsType[*auth.CertificateError](err)
+	r.rejected.Store(rejected)
+	return conn, info, err
+}
+
+// DialFunc returns a connection to the process at addr, which must have the identity peer.
+type DialFunc func(addr string, peer auth.Identity) (*Conn, error)
 
 // InvokeAsync starts a unary call and returns immediately. See [mux.Client.InvokeAsync] for the contract.
 func (c *Conn) InvokeAsync(method string, req, reply proto.Message, timeout time.Duration, done func(error)) (cancel func()) {
@@ -53,6 +77,43 @@ type dialConfig struct {
 	dialer      func(ctx context.Context, addr string) (net.Conn, error)
 	interceptor grpc.UnaryClientInterceptor
 	threshold   int64 // see mux.Client.Threshold
+
+	credentials    *auth.Credentials
+	hasCredentials bool // WithCredentials was used, possibly with nil
+	peer           auth.Identity
+}
+
+func newDialConfig(opts []DialOption) dialConfig {
+	cfg := dialConfig{dialer: dialTCP, peer: auth.AnyNode, threshold: muxThreshold}
+	for _, o := range opts {
+		o(&cfg)
+	}
+	return cfg
+}
+
+// WithCredentials secures the connection with TLS. nil turns TLS off, for a server that runs with --insecure.
+func WithCredentials(c *auth.Credentials) DialOption {
+	return func(d *dialConfig) { d.credentials, d.hasCredentials = c, true }
+}
+
+// FindCredentials returns the credentials in opts or, without WithCredentials, those that auth.Find finds.
+func FindCredentials(opts []DialOption) (*auth.Credentials, error) {
+	if cfg := newDialConfig(opts); cfg.hasCredentials {
+		return cfg.credentials, nil
+	}
+	return auth.Find("")
+}
+
+// WithPeer sets the identity that the server must have. An empty role or name matches any. The default is any node.
+func WithPeer(peer auth.Identity) DialOption {
+	return func(d *dialConfig) { d.peer = peer }
+}
+
+// Dialer returns a function that calls Dial with the credentials c and opts.
+func Dialer(c *auth.Credentials, opts ...DialOption) DialFunc {
+	return func(addr string, peer auth.Identity) (*Conn, error) {
+		return Dial(addr, append(slices.Clip(opts), WithCredentials(c), WithPeer(peer))...)
+	}
 }
 
 // WithDialer replaces the TCP dialer. Each dial has a timeout of one second.
@@ -71,17 +132,15 @@ func AlwaysMultiplex() DialOption {
 }
 
 // Dial returns a connection to addr (host:port) without blocking. It connects on first use and reconnects 20 to
-// 250 ms after a failure. The caller must close it.
+// 250 ms after a failure. It uses TLS only with WithCredentials. The caller must close it.
 func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	if err := CheckAddress("address", addr); err != nil {
 		return nil, err
 	}
-	cfg := dialConfig{dialer: dialTCP, threshold: muxThreshold}
-	for _, o := range opts {
-		o(&cfg)
-	}
+	cfg := newDialConfig(opts)
+	handshakes := &handshakeRecorder{TransportCredentials: cfg.credentials.GRPC(cfg.peer)}
 	grpcOpts := []grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(handshakes),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
 				BaseDelay: dialBackoffBase, Multiplier: 1.6, Jitter: 0.2, MaxDelay: dialBackoffMax,
@@ -113,7 +172,7 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	if err != nil {
 		return nil, Errorf(ReasonInvalidArgument, "cannot dial %q: %w", addr, err)
 	}
-	return &Conn{ClientConn: conn, mux: m}, nil
+	return &Conn{ClientConn: conn, mux: m, handshakes: handshakes}, nil
 }
 
 func dialTCP(ctx context.Context, addr string) (net.Conn, error) {

@@ -3,7 +3,7 @@
 //
 //	dial.go    Dial and Conn: the settings of every connection
 //	pool.go    Pool: one shared connection per address
-//	listen.go  Listen: rejects non-loopback addresses unless they are allowed
+//	listen.go  Listen: waits for a port that a killed process still holds
 //	serve.go   NewServer: the settings of every gRPC server
 //	errors.go  Error and its conversion to and from a gRPC status
 //	reason.go  the error reasons: gRPC code, whether the call had no effect, whether to retry

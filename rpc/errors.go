@@ -162,6 +162,9 @@ func dialCause(message string) string {
 	if cause, ok := strings.CutPrefix(message, `connection error: desc = "transport: Error while dialing: `); ok {
 		return strings.TrimSuffix(cause, `"`)
 	}
+	if cause, ok := strings.CutPrefix(message, `connection error: desc = "transport: authentication handshake failed: `); ok {
+		return "TLS handshake: " + strings.TrimSuffix(cause, `"`)
+	}
 	return message
 }
 

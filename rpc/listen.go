@@ -6,25 +6,14 @@ import (
 	"net"
 	"syscall"
 	"time"
-
-	"github.com/hashicorp/go-hclog"
 )
 
-// Listen listens on addr (host:port; port 0 picks a free port). Traffic is neither encrypted nor authenticated, so
-// a non-loopback address requires insecure and logs a warning to hclog's default logger. Errors name field, the
+// Listen listens on addr (host:port; port 0 picks a free port). Errors name field, the
 // flag or setting that supplied addr.
-func Listen(field, addr string, insecure bool) (net.Listener, error) {
+func Listen(field, addr string) (net.Listener, error) {
 	tcp, err := net.ResolveTCPAddr("tcp", addr)
 	if err != nil {
 		return nil, fmt.Errorf("%s %q: not a usable host:port: %w", field, addr, err)
-	}
-	if !tcp.IP.IsLoopback() {
-		if !insecure {
-			return nil, fmt.Errorf("%s %q: other machines can reach this address and connections are not secured; "+
-				"listen on a loopback address such as 127.0.0.1, or accept it with --insecure", field, addr)
-		}
-		hclog.Default().Warn("listening without TLS on an address that other machines can reach: "+
-			"any machine on the network can read and change the data", "flag", field, "address", addr)
 	}
 	l, err := listenWhenFree(tcp.String())
 	switch {

@@ -9,18 +9,25 @@ import (
 	"google.golang.org/grpc/connectivity"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // connectTimeout limits the wait in Ready. On a local network, connecting takes milliseconds unless a SYN is lost.
 const connectTimeout = 500 * time.Millisecond
 
-// Pool keeps one connection per address. It is safe for concurrent use.
+// Pool keeps one connection per address and expected identity. It is safe for concurrent use.
 type Pool struct {
-	dial func(addr string) (*Conn, error)
+	dial DialFunc
 
 	mu     sync.Mutex // guards the fields below
-	conns  map[string]*pooled
+	conns  map[target]*pooled
 	closed bool
+}
+
+type target struct {
+	addr string
+	peer auth.Identity
 }
 
 type pooled struct {
@@ -29,22 +36,29 @@ type pooled struct {
 }
 
 // NewPool returns an empty pool that creates its connections with dial.
-func NewPool(dial func(addr string) (*Conn, error)) *Pool {
-	return &Pool{dial: dial, conns: make(map[string]*pooled)}
+func NewPool(dial DialFunc) *Pool {
+	return &Pool{dial: dial, conns: make(map[target]*pooled)}
 }
 
 // Get returns the connection to addr, whatever its state. It does not block.
-func (p *Pool) Get(addr string) (*Conn, error) { return p.get(addr, false) }
+func (p *Pool) Get(addr string, peer auth.Identity) (*Conn, error) {
+	return p.get(target{addr, peer}, false)
+}
 
-// get returns the connection to addr. With redial, it replaces a connection whose last dial failed: a new
+// Redial is like Get, but a connection whose last dial failed dials again immediately.
+func (p *Pool) Redial(addr string, peer auth.Identity) (*Conn, error) {
+	return p.get(target{addr, peer}, true)
+}
+
+// get returns the connection to t. With redial, it replaces a connection whose last dial failed: a new
 // connection dials immediately, whereas a failed one waits for its backoff.
-func (p *Pool) get(addr string, redial bool) (*Conn, error) {
+func (p *Pool) get(t target, redial bool) (*Conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
 		return nil, Errorf(ReasonUnreachable, "the client is closed")
 	}
-	old := p.conns[addr]
+	old := p.conns[t]
 	if old != nil {
 		failed := redial && old.conn.GetState() == connectivity.TransientFailure
 		// Redial a dead node at most once per dialBackoffBase, however many callers there are.
@@ -53,19 +67,19 @@ func (p *Pool) get(addr string, redial bool) (*Conn, error) {
 		}
 		_ = old.conn.Close() // not connected, so no call is affected
 	}
-	conn, err := p.dial(addr)
+	conn, err := p.dial(t.addr, t.peer)
 	if err != nil {
-		delete(p.conns, addr)
+		delete(p.conns, t)
 		return nil, err
 	}
-	p.conns[addr] = &pooled{conn: conn, created: time.Now()}
+	p.conns[t] = &pooled{conn: conn, created: time.Now()}
 	return conn, nil
 }
 
 // Ready returns an established connection to addr, or UNREACHABLE. This lets the caller distinguish a request that
 // was never sent from a lost response; gRPC reports both as UNAVAILABLE.
-func (p *Pool) Ready(ctx context.Context, addr string) (*Conn, error) {
-	conn, err := p.get(addr, true)
+func (p *Pool) Ready(ctx context.Context, addr string, peer auth.Identity) (*Conn, error) {
+	conn, err := p.Redial(addr, peer)
 	if err != nil {
 		return nil, err
 	}

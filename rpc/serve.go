@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/mux"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -27,6 +28,8 @@ const clientPingInterval = 5 * time.Second
 
 // ServerOptions configures a Server. The zero value is usable.
 type ServerOptions struct {
+	// Credentials, if set, make the server require TLS and a client certificate.
+	Credentials *auth.Credentials
 	// Logger logs panics. If nil, hclog's default logger is used.
 	Logger hclog.Logger
 	// MaxStreams limits the calls in flight on one connection. If 0, DefaultMaxStreams is used.
@@ -56,6 +59,7 @@ func NewServer(o ServerOptions) *Server {
 	}
 	interceptor := chain(guardUnary(o.Logger), o.Interceptors...)
 	opts := []grpc.ServerOption{
+		grpc.Creds(o.Credentials.GRPC(auth.Identity{})),
 		grpc.MaxConcurrentStreams(o.MaxStreams),
 		grpc.MaxRecvMsgSize(MaxRequestBytes),
 		grpc.MaxSendMsgSize(MaxResponseBytes),

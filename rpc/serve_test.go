@@ -45,31 +45,24 @@ func serve(t testing.TB, s interface {
 }
 
 func TestListen(t *testing.T) {
-	var log strings.Builder
-	old := hclog.Default()
-	hclog.SetDefault(hclog.New(&hclog.LoggerOptions{Output: &log}))
-	defer hclog.SetDefault(old)
-	taken, err := Listen("--listen", "127.0.0.1:0", false)
+	taken, err := Listen("--listen", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer taken.Close()
 	for name, tc := range map[string]struct {
-		addr     string
-		insecure bool
-		want     string // part of the error; empty: none
+		addr string
+		want string // part of the error; empty: none
 	}{
-		"loopback":              {"127.0.0.1:0", false, ""},
-		"localhost":             {"localhost:0", false, ""},
-		"all interfaces":        {":0", false, "--insecure"},
-		"all, accepted":         {"0.0.0.0:0", true, ""},
-		"another machine's net": {"192.0.2.1:0", false, "--insecure"},
-		"port in use":           {taken.Addr().String(), false, "the port is in use"},
-		"no port":               {"127.0.0.1", false, "host:port"},
-		"odd port":              {"127.0.0.1:99999", false, "host:port"},
+		"loopback":              {"127.0.0.1:0", ""},
+		"localhost":             {"localhost:0", ""},
+		"another machine's net": {"192.0.2.1:0", "cannot listen"},
+		"port in use":           {taken.Addr().String(), "the port is in use"},
+		"no port":               {"127.0.0.1", "host:port"},
+		"odd port":              {"127.0.0.1:99999", "host:port"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l, err := Listen("--raft-listen", tc.addr, tc.insecure)
+			l, err := Listen("--raft-listen", tc.addr)
 			if err == nil {
 				_ = l.Close()
 			}
@@ -83,10 +76,7 @@ func TestListen(t *testing.T) {
 			}
 		})
 	}
-	if got := log.String(); strings.Count(got, "[WARN]") != 1 || !strings.Contains(got, "without TLS") {
-		t.Errorf("want one warning, for the one address that is accepted; the log is %q", got)
-	}
-	if _, err := Listen("--listen", taken.Addr().String(), false); !errors.Is(err, syscall.EADDRINUSE) || !strings.Contains(err.Error(), "--listen") {
+	if _, err := Listen("--listen", taken.Addr().String()); !errors.Is(err, syscall.EADDRINUSE) || !strings.Contains(err.Error(), "--listen") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -99,7 +89,7 @@ func TestListenWaitsForPort(t *testing.T) {
 	}
 	freed := make(chan error, 1)
 	time.AfterFunc(50*time.Millisecond, func() { freed <- taken.Close() })
-	l, err := Listen("--listen", taken.Addr().String(), false)
+	l, err := Listen("--listen", taken.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}

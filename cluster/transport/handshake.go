@@ -6,14 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// Every connection between nodes starts with a handshake of three frames: the dialer's hello, the listener's
+// Every connection between nodes starts with TLS and a handshake of three frames: the dialer's hello, the listener's
 // hello, and the dialer's verdict. A wiped node, a node of another cluster or a wrong address is thus refused
 // before Raft sends a vote or an entry.
 //
@@ -233,14 +232,14 @@ func shortLog(node string, last uint64, by string, committed uint64) *refusal {
 }
 
 // dialHandshake performs the dialer's side of the handshake.
-func (hs *handshaker) dialHandshake(conn net.Conn, expected, address string, probe bool, deadline time.Time) error {
+func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string, probe bool, deadline time.Time) error {
 	if err := conn.SetDeadline(deadline); err != nil {
 		return fmt.Errorf("handshake with %s: %w", address, err)
 	}
 	if err := writeHello(conn, hs.hello(expected, probe)); err != nil {
 		return fmt.Errorf("handshake with %s: %w", address, err)
 	}
-	theirs, err := readHello(conn)
+	theirs, err := conn.readPeerHello()
 	if err != nil {
 		return fmt.Errorf("handshake with %s: %w", address, err)
 	}
@@ -264,11 +263,11 @@ func (hs *handshaker) dialHandshake(conn net.Conn, expected, address string, pro
 }
 
 // acceptHandshake performs the listener's side of the handshake and returns the peer's hello.
-func (hs *handshaker) acceptHandshake(conn net.Conn, deadline time.Time) (hello, error) {
+func (hs *handshaker) acceptHandshake(conn *trackedConn, deadline time.Time) (hello, error) {
 	if err := conn.SetDeadline(deadline); err != nil {
 		return hello{}, fmt.Errorf("receive: %w", err)
 	}
-	theirs, err := readHello(conn)
+	theirs, err := conn.readPeerHello()
 	ours := hs.hello(theirs.memberID(), false)
 	switch {
 	case errors.Is(err, errHelloVersion):

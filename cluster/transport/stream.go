@@ -86,11 +86,13 @@ func (l *streamLayer) listen() {
 }
 
 func (l *streamLayer) handleIncoming(raw net.Conn) {
-	conn, err := l.track(raw)
+	deadline := time.Now().Add(l.Timeout)
+	conn, err := l.secure(raw, false, deadline)
 	if err != nil {
+		l.logRefusal(err, raw.RemoteAddr().String())
 		return
 	}
-	peer, err := l.acceptHandshake(conn, time.Now().Add(l.Timeout))
+	peer, err := l.acceptHandshake(conn, deadline)
 	if err != nil || peer.Probe {
 		l.logRefusal(err, raw.RemoteAddr().String())
 		conn.Close() //nolint:errcheck // carried no RPC
@@ -218,9 +220,9 @@ func (l *streamLayer) dial(id, address string, timeout time.Duration, probe bool
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", address, err)
 	}
-	conn, err := l.track(raw)
+	conn, err := l.secure(raw, true, deadline)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("connect to %s: %w", address, err)
 	}
 	if err := l.dialHandshake(conn, id, address, probe, deadline); err != nil {
 		return nil, errors.Join(err, conn.Close())
@@ -228,13 +230,33 @@ func (l *streamLayer) dial(id, address string, timeout time.Duration, probe bool
 	return conn, nil
 }
 
-// track registers a connection so that Close closes it.
-func (l *streamLayer) track(raw net.Conn) (*trackedConn, error) {
+// secure performs the TLS handshake, if TLS is on, and tracks the connection. On error it closes raw.
+func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (*trackedConn, error) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
 		if err := tcp.SetKeepAliveConfig(keepAlive); err != nil {
 			return nil, errors.Join(err, raw.Close())
 		}
 	}
+	if l.Secure == nil {
+		return l.track(raw)
+	}
+	if err := raw.SetDeadline(deadline); err != nil {
+		return nil, errors.Join(err, raw.Close())
+	}
+	defer context.AfterFunc(l.ctx, func() { _ = raw.Close() })()
+	conn, node, err := l.Secure(raw, dialed)
+	if err != nil {
+		return nil, fmt.Errorf("TLS handshake: %w", err)
+	}
+	tracked, err := l.track(conn)
+	if err == nil {
+		tracked.certified = node
+	}
+	return tracked, err
+}
+
+// track registers a connection so that Close closes it.
+func (l *streamLayer) track(raw net.Conn) (*trackedConn, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
@@ -247,8 +269,18 @@ func (l *streamLayer) track(raw net.Conn) (*trackedConn, error) {
 
 type trackedConn struct {
 	net.Conn
-	layer *streamLayer
-	peer  string // the dialing node, for an incoming connection; guarded by layer.mu
+	layer     *streamLayer
+	peer      string // the dialing node, for an incoming connection; guarded by layer.mu
+	certified string // the node in the peer's certificate; "" without TLS
+}
+
+// readPeerHello reads a hello and checks that it names the same node as the peer's certificate.
+func (c *trackedConn) readPeerHello() (hello, error) {
+	h, err := readHello(c)
+	if err == nil && c.certified != "" && h.Node != c.certified {
+		return hello{}, fmt.Errorf("receive hello: it names node %q, but the certificate names %q", h.Node, c.certified)
+	}
+	return h, err
 }
 
 func (c *trackedConn) Close() error {

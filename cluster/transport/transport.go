@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// Config configures a Transport. All fields are required. The functions are called concurrently. Ids are
+// Config configures a Transport. All fields but Secure are required. The functions are called concurrently. Ids are
 // member ids (datadir.MemberID).
 type Config struct {
 	Dir        *datadir.Dir
@@ -21,6 +21,7 @@ type Config struct {
 	RPCAddress string       // told to refused nodes, which can join through it
 	Listener   net.Listener // closed by Transport.Close
 	Dial       func(ctx context.Context, address string) (net.Conn, error)
+	Secure     SecureFunc    // nil without TLS
 	Timeout    time.Duration // of one RPC or handshake
 	Logger     hclog.Logger
 
@@ -36,6 +37,10 @@ type Config struct {
 	OnAccepted func(id string)     // a handshake with the peer succeeded
 	OnLost     func(id string)     // the last incoming connection from the peer closed
 }
+
+// SecureFunc performs the TLS handshake of a dialed or accepted connection, and returns the node id in the peer's
+// certificate. Closing the result closes raw and does not block. On error, raw is closed.
+type SecureFunc func(raw net.Conn, dialed bool) (conn net.Conn, node string, err error)
 
 // Transport is a raft.NetworkTransport with a handshake, and without pipelining and the heartbeat fast path.
 type Transport struct {

@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -55,11 +56,10 @@ func (s *Server) proxy(ctx context.Context, participant, method string, req, r p
 	var err error
 	for _, address := range p.Endpoints {
 		var conn *rpc.Conn
-		if conn, err = s.Dial(address); err != nil {
+		if conn, err = s.peers.Redial(address, auth.Participant.Named(participant)); err != nil {
 			continue
 		}
 		err = conn.Invoke(ctx, method, req, r)
-		_ = conn.Close()
 		if !coordinator.IsUnreachable(err) {
 			return err
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -25,7 +26,7 @@ type Deps struct {
 	Cluster     cluster.Config // of Replica
 	Limits      coordinator.Limits
 	// Dial connects to participants and to other nodes.
-	Dial    func(address string) (*rpc.Conn, error)
+	Dial    rpc.DialFunc
 	Metrics prometheus.Registerer
 	Log     hclog.Logger
 	Version string
@@ -103,7 +104,7 @@ func (s *Server) peer(id string) (*rpc.Conn, error) {
 	if address == "" {
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has not announced its address yet; try again", id)
 	}
-	return s.peers.Get(address)
+	return s.peers.Get(address, auth.Node.Named(id))
 }
 
 // CheckCluster is an interceptor that rejects calls whose metadata names a different cluster.

@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -120,7 +121,11 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 		}
 		for _, endpoint := range p.Endpoints {
 			wg.Go(func() {
-				d, err := coordinator.Describe(ctx, s.Dial, endpoint)
+				var d *pb.DescribeResponse
+				conn, err := s.peers.Redial(endpoint, auth.Participant.Named(p.Name))
+				if err == nil {
+					d, err = pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
+				}
 				add("participant/"+p.Name, sanitizeAlerts(d.GetAlerts(), p.Name), err)
 			})
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -30,6 +31,8 @@ const (
 type Config struct {
 	// Nodes are the addresses, host:port, of some or all nodes.
 	Nodes []string
+	// Dial changes how the clients connect.
+	Dial []rpc.DialOption
 	// Participants names the KV participants to use. If empty, all active KV participants are used.
 	Participants []string
 	// Branches is the number of participants per transaction.

@@ -84,7 +84,7 @@ func (r *run) close() {
 func (r *run) prepare(ctx context.Context) error {
 	for i := range (r.cfg.Concurrency + callersPerClient - 1) / callersPerClient {
 		k := i % max(len(r.cfg.Nodes), 1) // spread the clients over the nodes
-		c, err := client.New(slices.Concat(r.cfg.Nodes[k:], r.cfg.Nodes[:k]))
+		c, err := client.New(slices.Concat(r.cfg.Nodes[k:], r.cfg.Nodes[:k]), r.cfg.Dial...)
 		if err != nil {
 			return err
 		}

@@ -124,7 +124,9 @@ func (f *benchFlags) complete(cmd *cobra.Command, a *app) (err error) {
 	if err != nil {
 		return err
 	}
-	return client.Close()
+	creds, err := a.tls.client()
+	f.cfg.Dial = []rpc.DialOption{rpc.WithCredentials(creds)}
+	return errors.Join(err, client.Close())
 }
 
 func (f *benchFlags) run(ctx context.Context, out *output) error {

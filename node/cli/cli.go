@@ -23,6 +23,7 @@ type app struct {
 	stdout io.Writer
 	stderr io.Writer
 	env    func(string) string // os.Getenv, except in tests
+	tls    tlsFlags            // of the command that runs
 }
 
 // Main runs the command in args, which excludes the program name, and returns its exit status. Canceling ctx
@@ -61,11 +62,13 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
   concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'`,
 	},
 		newDemoCommand(a),
+		newInitCommand(a),
 		newServerCommand(a),
 		newParticipantCommand(a),
 		newTxCommand(a),
 		newClusterCommand(a),
 		newParticipantsCommand(a),
+		newCertCommand(a),
 		newKVCommand(a),
 		newBackupCommand(a),
 		newRestoreCommand(a),

@@ -16,8 +16,10 @@ import (
 
 	"github.com/concordat-tx/concordat/node/bench"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -60,7 +62,7 @@ func startFakeNode(t *testing.T, l *fakeNode) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := rpc.NewServer(rpc.ServerOptions{Logger: hclog.NewNullLogger()})
+	s := rpc.NewServer(rpc.ServerOptions{Credentials: certs.For(auth.Node.Named("n1")), Logger: hclog.NewNullLogger()})
 	pb.RegisterCoordinatorServer(s, l)
 	pb.RegisterClusterServer(s, l)
 	done := make(chan struct{})
@@ -128,9 +130,9 @@ func TestStatusShowsMembersWithoutAddress(t *testing.T) {
 func TestParticipantServesMetrics(t *testing.T) {
 	addr := freeAddress(t)
 	start(t, "participant", "kv", "--name", "seats", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0", "--metrics-listen", addr)
-	c := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true}}
+	c := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: certs.TLSConfig()}}
 	cluster.Eventually(t, cluster.Patience, "metrics are served", func() bool {
-		resp, err := c.Get("http://" + addr + "/metrics")
+		resp, err := c.Get("https://" + addr + "/metrics")
 		if err != nil {
 			return false
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
@@ -16,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // serveOff is the value of --serve that skips the inquiry checks.
@@ -37,6 +39,9 @@ acts as the cluster: it sends Prepare, Commit and Rollback to --endpoint, and an
 inquiries about in-doubt branches at --serve. Configure the participant to use that
 address as its cluster; a COMMAND receives it in CONCORDAT_NODES.
 
+The test has the identity node/conform, from the CA in --credentials. A COMMAND receives
+that directory in CONCORDAT_CREDENTIALS or, with --name, its own credentials file.
+
 With a COMMAND, the test starts the participant, kills it (kill -9) and restarts it
 with the same arguments, to check that its responses were durable. Without a COMMAND
 these checks are skipped.
@@ -56,6 +61,7 @@ not respond.`,
 	}
 	var f conformFlags
 	out := a.outputFlag(cmd)
+	a.tls.addTo(cmd)
 	flags := cmd.Flags()
 	flags.StringVar(&f.cfg.Endpoint, "endpoint", "", "address of the participant to test, host:port")
 	flags.StringVar(&f.cfg.Name, "name", "", "expected name of the participant (default: the name it reports)")
@@ -80,8 +86,12 @@ func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []s
 	if err := f.complete(); err != nil {
 		return err
 	}
+	env, err := f.secure(a.tls, len(command) > 0)
+	if err != nil {
+		return err
+	}
 	if f.serve != serveOff {
-		if cfg.Listener, err = rpc.Listen("--serve", f.serve, false); err != nil {
+		if cfg.Listener, err = rpc.Listen("--serve", f.serve); err != nil {
 			return &usageError{err}
 		}
 	}
@@ -91,7 +101,6 @@ func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []s
 			return err
 		}
 		defer func() { _ = os.RemoveAll(dir) }()
-		var env []string
 		if cfg.Listener != nil {
 			env = append(env, nodesVariable+"="+cfg.Listener.Addr().String())
 		}
@@ -117,6 +126,25 @@ func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []s
 		return &statusError{exitError}
 	}
 	return nil
+}
+
+// secure sets the credentials of the test, and returns the environment that gives a child its own.
+func (f *conformFlags) secure(flags tlsFlags, hasChild bool) (env []string, err error) {
+	if flags.insecure {
+		return []string{"CONCORDAT_INSECURE=true"}, nil
+	}
+	if f.cfg.Credentials, err = auth.FindServer(flags.path, auth.Node.Named("conform"), []string{f.serve}, nil); err != nil {
+		return nil, err
+	}
+	path := filepath.Dir(f.cfg.Credentials.Path())
+	if id := auth.Participant.Named(f.cfg.Name); hasChild && id.Validate() == nil {
+		child, err := auth.FindServer(path, id, nil, nil)
+		if err != nil {
+			return nil, err
+		}
+		path = child.Path()
+	}
+	return []string{auth.Variable + "=" + path}, nil
 }
 
 // complete validates the flags and fills in f.cfg.

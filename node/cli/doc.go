@@ -7,6 +7,7 @@
 //	output.go       tables and JSON
 //	server.go       server
 //	participant.go  participant kv, postgres, mysql, http
+//	cert.go         init; cert issue, list, renew, rotate-ca
 //	gc.go           garbage collector settings of servers and participants
 //	submit.go       tx submit
 //	tx.go           tx get, abort, resolve, retry

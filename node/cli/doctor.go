@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -54,6 +56,7 @@ Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 			return err
 		}
 		list := append(examineNodes(nodes), examineParticipants(ctx, c)...)
+		list = append(list, a.examineCredentials()...)
 		if err := out.findings(list, *all); err != nil {
 			return err
 		}
@@ -62,6 +65,18 @@ Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 		}
 		return nil
 	})
+}
+
+// examineCredentials checks the credentials of this command. Servers report theirs by alerts.
+func (a *app) examineCredentials() []finding {
+	if a.tls.insecure {
+		return []finding{{"cluster", levelAdvice, "TLS", auth.InsecureWarning, "create credentials with 'concordat init', and restart all processes without --insecure"}}
+	}
+	creds, err := a.tls.client()
+	if err := cmp.Or(err, creds.Problem()); err != nil {
+		return []finding{{"cluster", levelAdvice, "credentials", err.Error(), auth.Remedy}}
+	}
+	return []finding{{"cluster", levelFine, "credentials", creds.Path() + " is valid until " + creds.Expires().Format(time.DateOnly), ""}}
 }
 
 // maxLag is the replication lag, in log entries, above which doctor warns.
@@ -135,6 +150,11 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 		} else {
 			list = append(list, finding{about, levelAdvice, "endpoint", e.GetAddress() + " " + problemText(e) + "; another endpoint is reachable",
 				"if this endpoint is no longer used: concordat participants remove " + p.GetName() + " --endpoint " + e.GetAddress()})
+		}
+	}
+	for _, alert := range d.GetAlerts() {
+		if alert.GetName() == "certificate" {
+			list = append(list, finding{about, levelAdvice, "credentials", alert.GetSummary(), alert.GetAction()})
 		}
 	}
 	if d.GetInstance() != d.GetBoundInstance() {

@@ -2,8 +2,14 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"io"
+	"io/fs"
+	"os"
+	"os/signal"
+	"path/filepath"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -11,6 +17,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
 
@@ -36,7 +43,9 @@ func (a *app) clientFlags(cmd *cobra.Command) *clientFlags {
 	return f
 }
 
+// nodesFlag adds the flags that say how to reach the cluster.
 func (a *app) nodesFlag(cmd *cobra.Command, nodes *[]string) {
+	a.tls.addTo(cmd)
 	cmd.Flags().StringSliceVar(nodes, "nodes", nil,
 		"addresses of some or all nodes, host:port,… (default: $"+nodesVariable+", or "+defaultNode+")")
 	setting(cmd.Flags(), "nodes")
@@ -56,7 +65,11 @@ func (a *app) nodesOr(nodes []string) []string {
 
 // dial returns a client for nodes. An invalid address is a usage error.
 func (a *app) dial(nodes []string) (*client.Client, error) {
-	c, err := client.New(a.nodesOr(nodes))
+	creds, err := a.tls.client()
+	if err != nil {
+		return nil, err
+	}
+	c, err := client.New(a.nodesOr(nodes), rpc.WithCredentials(creds))
 	if err != nil {
 		return nil, usageErrorf("--nodes (or %s): %w", nodesVariable, err)
 	}
@@ -84,6 +97,62 @@ func (f *clientFlags) bind(cmd *cobra.Command, run func(ctx context.Context, c *
 		return f.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error { return run(ctx, c, args) })
 	}
 	return cmd
+}
+
+// tlsFlags are --credentials and --insecure.
+type tlsFlags struct {
+	path     string
+	insecure bool
+}
+
+func (f *tlsFlags) addTo(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&f.path, "credentials", "", "`path` of a credentials file, or of a directory with a CA (default: concordat in the user's configuration directory)")
+	cmd.Flags().BoolVar(&f.insecure, "insecure", false, "turn TLS and access control off; all processes of a cluster must agree on this")
+	setting(cmd.Flags(), "credentials", "insecure")
+}
+
+// client returns the credentials of a client command, or nil with --insecure.
+func (f *tlsFlags) client() (*auth.Credentials, error) {
+	if f.insecure {
+		return nil, nil
+	}
+	// A server that was started just before may still be creating them.
+	for deadline := time.Now().Add(time.Second); ; time.Sleep(20 * time.Millisecond) {
+		if creds, err := auth.Find(f.path); !errors.Is(err, fs.ErrNotExist) || time.Now().After(deadline) {
+			return creds, err
+		}
+	}
+}
+
+// server returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them until ctx is
+// done. See auth.FindServer for the other arguments.
+func (f *tlsFlags) server(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
+	if f.insecure {
+		signal.Ignore(syscall.SIGHUP)
+		return nil, nil
+	}
+	creds, err := auth.FindServer(f.path, id, own, nodes)
+	if err != nil {
+		return nil, err
+	}
+	fields := []any{"file", creds.Path(), "identity", id.String(), "domain", creds.Self().Domain(), "expires", creds.Expires()}
+	if dir := auth.Directory(filepath.Dir(creds.Path())); dir.HasCA() && id.Role == auth.Node {
+		fields = append(fields, "curl", "curl -K "+dir.CurlFile())
+	}
+	log.Info("credentials", fields...)
+	hangup := make(chan os.Signal, 1)
+	signal.Notify(hangup, syscall.SIGHUP)
+	go func() {
+		for {
+			select {
+			case <-hangup:
+				creds.Reload()
+			case <-ctx.Done():
+				return
+			}
+		}
+	}()
+	return creds, nil
 }
 
 type logFlags struct{ level, format string }

@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // quietApp returns an app with no input, output or environment.
@@ -221,7 +223,7 @@ var badUsage = map[string]string{
 	"participant http --name a --data-dir d --secret-file short":                                "--secret-file: short: the secret must have 16 to 4096 bytes",
 	"participant http --name a --data-dir d --secret-file good":                                 "--url: specify the base URL",
 	"participant http --name a --data-dir d --secret-file good --url http://ann:pass@127.0.0.1": "--url: .*no user or password",
-	"participant http --name a --data-dir d --secret-file good --url http://booking.example":    "--url: booking.example may be another machine.*use https, or --insecure",
+	"participant http --name a --data-dir d --secret-file good --url http://booking.example":    "--url: booking.example may be another machine.*use https, or --allow-plain-http",
 
 	"bench fast":                          "unknown command",
 	"bench --nodes nowhere":               "--nodes",
@@ -284,15 +286,11 @@ func TestServerChecksItsFlags(t *testing.T) {
 	} {
 		t.Run(flag, func(t *testing.T) { server(t, flag).want(t, exitUsage) })
 	}
-	for _, flag := range []string{"--listen", "--raft-listen", "--http-listen"} {
-		t.Run("open "+flag, func(t *testing.T) { server(t, flag, "0.0.0.0:0").want(t, exitError, flag, "--insecure") })
-	}
-	for _, flag := range []string{"--listen", "--metrics-listen"} {
-		t.Run("open participant "+flag, func(t *testing.T) {
-			run(t, "participant", "kv", "--name", "a", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0", flag, "0.0.0.0:0").
-				want(t, exitError, flag, "--insecure")
-		})
-	}
+	t.Run("other machines", func(t *testing.T) {
+		t.Setenv(auth.Variable, "")
+		server(t, "--peers", "n2=192.0.2.1:7101").want(t, exitError, "--credentials", "concordat init", "--insecure")
+		run(t, "participant", "kv", "--name", "a", "--data-dir", t.TempDir(), "--nodes", "192.0.2.1:7001").want(t, exitError, "--credentials")
+	})
 }
 
 func TestPasswordFileIsReread(t *testing.T) {

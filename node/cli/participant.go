@@ -24,6 +24,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/tcc"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // kvStore is the store's directory within the data directory.
@@ -85,7 +86,6 @@ func newParticipantFlags(a *app, cmd *cobra.Command) *participantFlags {
 	flags.StringVar(&f.Advertise, "advertise", "", "address that nodes use to reach this participant, host:port (default: --listen)")
 	flags.StringVar(&f.MetricsListen, "metrics-listen", "", "address to serve metrics and health checks on over HTTP (default: disabled)")
 	flags.BoolVar(&f.NoRegister, "no-register", false, "do not register this participant with the cluster")
-	flags.BoolVar(&f.Insecure, "insecure", false, "allow non-loopback addresses; there is no encryption or access control")
 	flags.DurationVar(&f.AlertAfter, "alert-after", f.AlertAfter, "raise an alert when a branch stays prepared, or fails to settle, for this long")
 	flags.StringVar(&f.AlertWebhook, "alert-webhook", "", webhookUsage)
 	flags.DurationVar(&f.AlertRepeat, "alert-repeat", f.AlertRepeat, repeatUsage)
@@ -122,7 +122,12 @@ func (f *participantFlags) runE(a *app, open openFunc) func(*cobra.Command, []st
 			return err
 		}
 		f.Nodes = a.nodesOr(f.Nodes)
-		if err := f.run(cmd.Context(), log, open); err != nil {
+		f.Insecure = a.tls.insecure
+		f.Credentials, err = a.tls.server(cmd.Context(), log, auth.Participant.Named(f.Name), []string{f.MetricsListen}, f.Nodes)
+		if err == nil {
+			err = f.run(cmd.Context(), log, open)
+		}
+		if err != nil {
 			return fmt.Errorf("participant %s: %w", f.Name, err)
 		}
 		return nil
@@ -375,6 +380,7 @@ process per name, and keep its --data-dir.
 	f := newParticipantFlags(a, cmd)
 	f.dataDirFlag(cmd)
 	serviceURL := cmd.Flags().String("url", "", "base URL of the service, to which /try, /confirm and /cancel are appended")
+	plain := cmd.Flags().Bool("allow-plain-http", false, "allow an unencrypted --url on another machine")
 	secretFile := cmd.Flags().String("secret-file", "", "file with the secret that signs calls to the service, at least 16 bytes (default: the secret itself, from $"+secretVariable+")")
 	secretText := cmd.Flags().String("http-secret", "", "the secret, if --secret-file is not set")
 	secret(cmd.Flags(), "http-secret", ".")
@@ -388,7 +394,7 @@ process per name, and keep its --data-dir.
 		if o.Secret, err = readSecret(*secretFile, *secretText); err != nil {
 			return err
 		}
-		if err := checkService(o, f.Insecure); err != nil {
+		if err := checkService(o, *plain || a.tls.insecure); err != nil {
 			return usageErrorf("--url: %w", err)
 		}
 		return nil
@@ -418,9 +424,9 @@ func readSecret(file, text string) (tcc.Secret, error) {
 	return secret, nil
 }
 
-// checkService validates o. Unless insecure is set, it rejects plain HTTP to another machine: calls are signed
+// checkService validates o. Unless plain is set, it rejects plain HTTP to another machine: calls are signed
 // but not encrypted.
-func checkService(o tcc.Options, insecure bool) error {
+func checkService(o tcc.Options, plain bool) error {
 	if o.URL == "" {
 		return errors.New("specify the base URL of the service")
 	}
@@ -432,8 +438,8 @@ func checkService(o tcc.Options, insecure bool) error {
 		return err
 	}
 	ip := net.ParseIP(u.Hostname())
-	if u.Scheme == "http" && !insecure && u.Hostname() != "localhost" && (ip == nil || !ip.IsLoopback()) {
-		return fmt.Errorf("%s may be another machine, and http is not encrypted: use https, or --insecure", u.Host)
+	if u.Scheme == "http" && !plain && u.Hostname() != "localhost" && (ip == nil || !ip.IsLoopback()) {
+		return fmt.Errorf("%s may be another machine, and http is not encrypted: use https, or --allow-plain-http", u.Host)
 	}
 	return nil
 }

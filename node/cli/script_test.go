@@ -27,6 +27,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/participant/tcc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/interactive"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
@@ -121,6 +122,7 @@ func (s *fixture) params(dir string) testscript.Params {
 		Setup: func(env *testscript.Env) error {
 			env.Setenv(nodesVariable, strings.Join(s.Addresses(), ","))
 			env.Setenv("USER", "ann")
+			env.Setenv(auth.Variable, string(s.Credentials))
 			env.Setenv("PATH", filepath.Dir(cluster.Program("concordat"))+string(os.PathListSeparator)+env.Getenv("PATH"))
 			env.Values["resources"] = map[string]any{}
 			return nil

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/node/otlp"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // serverFlags holds the flags that do not map directly to a field of node.Config.
@@ -39,7 +40,8 @@ empty node that is not a member joins them. A cluster of three nodes tolerates t
 loss of one. On Ctrl-C or SIGTERM the node transfers its leadership and
 shuts down gracefully.
 
-Connections are not secured: an address that other machines can reach needs --insecure.`,
+All ports use TLS. If all nodes run on this machine, they create their credentials in the
+user's configuration directory. For several machines, see 'concordat init'.`,
 		Example: `  concordat server --id n1 --data-dir data/n1 --listen 127.0.0.1:7001 --http-listen 127.0.0.1:7201 \
       --peers n1=127.0.0.1:7101,n2=127.0.0.1:7102,n3=127.0.0.1:7103`,
 	})
@@ -59,7 +61,7 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	flags.StringVar(&cfg.HTTPListen, "http-listen", "127.0.0.1:7201", "address to serve the HTTP API, metrics and health checks on")
 	flags.StringVar(&cfg.Advertise, "advertise", "", "gRPC address that clients and other nodes use to reach this node (default: --listen)")
 	flags.StringVar(&cfg.HTTPAdvertise, "http-advertise", "", "HTTP address that clients use to reach this node (default: --http-listen)")
-	flags.BoolVar(&cfg.Insecure, "insecure", false, "allow non-loopback addresses; there is no encryption or access control")
+	a.tls.addTo(cmd)
 	flags.BoolVar(&cfg.Profiling, "pprof", false, "serve Go's profiles under /debug/pprof on --http-listen")
 	flags.StringVar(&f.otlp, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: no tracing)")
 	secret(flags, "otlp-endpoint", withPassword)
@@ -83,6 +85,9 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 			return serverError(err)
 		}
 		defer stopTracing()
+		if cfg.Credentials, err = a.nodeCredentials(cmd.Context(), cfg); err != nil {
+			return serverError(err)
+		}
 		return a.runNode(cmd, cfg, f.raft, args)
 	}
 	return cmd
@@ -125,11 +130,21 @@ func joinAndRun(ctx context.Context, cfg node.Config, raft, member string) (err 
 			return err
 		}
 	}
-	if cfg.Cluster.Listener, err = rpc.Listen("--raft-listen", raft, cfg.Insecure); err != nil {
+	if cfg.Cluster.Listener, err = rpc.Listen("--raft-listen", raft); err != nil {
 		return err
 	}
 	defer func() { _ = cfg.Cluster.Listener.Close() }() // in case node.Run fails before it owns the listener
 	return node.Run(ctx, cfg)
+}
+
+// nodeCredentials returns the credentials of the node that cfg describes.
+func (a *app) nodeCredentials(ctx context.Context, cfg node.Config) (*auth.Credentials, error) {
+	peers := []string{cfg.Cluster.RaftAddress()}
+	for _, p := range cfg.Cluster.Peers {
+		peers = append(peers, p.Address)
+	}
+	own := []string{cfg.Listen, cfg.Advertise, cfg.HTTPListen, cfg.HTTPAdvertise}
+	return a.tls.server(ctx, cfg.Logger, auth.Node.Named(cfg.Cluster.NodeID), own, peers)
 }
 
 func limitFlags(cmd *cobra.Command, cfg *node.Config) {

@@ -72,6 +72,11 @@ var outputs = map[string]outputShape{
 	"participants census":  {"Censuses", "Census"},
 	"doctor":               {"Findings", "Finding"},
 
+	"cert issue":     {"Certificates", "Certificate"},
+	"cert list":      {"Certificates", "Certificate"},
+	"cert renew":     {"Certificates", "Certificate"},
+	"cert rotate-ca": {"Certificates", "Certificate"},
+
 	"participants accept-instance": {"Accepted", ""},
 }
 
@@ -108,6 +113,8 @@ var shapes = sync.OnceValue(func() []shape {
 		{shape{"Advice", "A suggested action.", nil}, &advice{}},
 		{shape{"Settings", "The configuration of a command.", []field{{"settings", "list of Setting", "", "Setting", false}}}, nil},
 		{shape{"Setting", "One setting of a command.", nil}, &printedSetting{}},
+		{shape{"Certificates", "Credentials files.", []field{{"certificates", "list of Certificate", "", "Certificate", false}}}, nil},
+		{shape{"Certificate", "One credentials file.", nil}, &certificate{}},
 		{shape{"Retried", "The result of a retry.", nil}, &pb.RetryResponse{}},
 		{shape{"Cluster", "The status of the cluster according to the leader, or else the most up-to-date node.", []field{
 			{"cluster_id", "string", "", "", false}, {"generation", "number", "", "", false},

@@ -54,7 +54,7 @@ type Deps struct {
 	Config  Config
 	Replica *cluster.Replica
 	// Dial connects to a participant.
-	Dial    func(address string) (*rpc.Conn, error)
+	Dial    rpc.DialFunc
 	Metrics prometheus.Registerer
 	Log     hclog.Logger
 	// DiskLow reports whether free disk space is below the reserve.

@@ -15,10 +15,11 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // newTestLeadership returns a leadership that has no replica and does not probe participants.
-func newTestLeadership(ctx context.Context, dial func(string) (*rpc.Conn, error)) *Leadership {
+func newTestLeadership(ctx context.Context, dial func(string, auth.Identity) (*rpc.Conn, error)) *Leadership {
 	c := &Coordinator{Deps: Deps{Log: hclog.NewNullLogger(), Dial: dial, Config: Config{CallTimeout: time.Hour}}, metrics: newMetrics(prometheus.NewRegistry())}
 	l := &Leadership{
 		Deps: c.Deps, coordinator: c, metrics: c.metrics, ctx: ctx, start: time.Now(), closed: true,
@@ -60,14 +61,14 @@ func (q *callQueue) pending() int {
 	return q.settling + len(q.waiting)
 }
 
-func failDial(string) (*rpc.Conn, error) { return nil, errors.New("dial failed") }
+func failDial(string, auth.Identity) (*rpc.Conn, error) { return nil, errors.New("dial failed") }
 
 // Freeing a slot sends another transaction's call. If that call fails immediately, its transaction runs on the
 // same stack. This must not deadlock with a closing leadership.
 func TestNestedHandlersDoNotDeadlockWithClose(t *testing.T) {
 	var l *Leadership
 	closed := make(chan struct{})
-	l = newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) {
+	l = newTestLeadership(t.Context(), func(string, auth.Identity) (*rpc.Conn, error) {
 		go func() {
 			defer close(closed)
 			l.handlers.Lock()
@@ -110,7 +111,7 @@ func TestCancelledCallFreesItsSlot(t *testing.T) {
 // Calls to a participant that is down fail without dialing, including queued calls.
 func TestNothingIsSentToAParticipantThatIsDown(t *testing.T) {
 	dials := 0
-	p := newTestLeadership(t.Context(), func(string) (*rpc.Conn, error) { dials++; return nil, errors.New("dial failed") }).client("p")
+	p := newTestLeadership(t.Context(), func(string, auth.Identity) (*rpc.Conn, error) { dials++; return nil, errors.New("dial failed") }).client("p")
 	var errs []error
 	start := func(op twophase.Op) { p.start(&call{op: op, done: func(err error) { errs = append(errs, err) }}) }
 	p.setSettling(maxSettling)

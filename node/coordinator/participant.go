@@ -2,14 +2,18 @@ package coordinator
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/connectivity"
+
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -38,6 +42,9 @@ type participantClient struct {
 	inUse     string     // address of a healthy endpoint; empty if there is none
 	conn      *rpc.Conn  // connection to inUse; nil until first needed
 	problem   error      // why inUse is empty
+	// spare holds the connections of earlier probes, by address. If each probe dialed again, a slow link or a busy
+	// machine would never finish a TLS handshake within probeTimeout.
+	spare map[string]*rpc.Conn
 
 	probeNow chan struct{} // holds at most one probe request
 	probed   chan struct{} // closed once a probe has succeeded or every endpoint has failed one
@@ -62,7 +69,7 @@ func newParticipantClient(l *Leadership, name string) *participantClient {
 	l.metrics.addParticipant(name)
 	return &participantClient{
 		l: l, name: name, createdBeforeReady: l.coordinator.Leadership() != l, problem: errNotProbed,
-		probeNow: make(chan struct{}, 1), probed: make(chan struct{}),
+		probeNow: make(chan struct{}, 1), probed: make(chan struct{}), spare: map[string]*rpc.Conn{},
 	}
 }
 
@@ -106,12 +113,36 @@ func (p *participantClient) connection() (*rpc.Conn, error) {
 	if p.conn != nil || p.problem != nil {
 		return p.conn, p.problem
 	}
-	conn, err := p.l.Dial(p.inUse)
+	conn, err := p.dial(p.inUse)
 	if err != nil {
 		return nil, err
 	}
 	p.conn = conn
 	return conn, nil
+}
+
+// dial takes the spare connection to address, or creates one. The caller holds p.mu.
+func (p *participantClient) dial(address string) (*rpc.Conn, error) {
+	if conn := p.spare[address]; conn != nil {
+		delete(p.spare, address)
+		return conn, nil
+	}
+	return p.l.Dial(address, auth.Participant.Named(p.name))
+}
+
+// release makes the connection of a probe the spare one if keep is set and there is none, and otherwise closes it.
+func (p *participantClient) release(address string, conn *rpc.Conn, keep bool) {
+	p.mu.Lock()
+	if keep && p.spare[address] == nil && p.hasEndpoint(address) && p.l.ctx.Err() == nil {
+		p.spare[address], conn = conn, nil
+	}
+	p.mu.Unlock()
+	closeConn(conn)
+}
+
+// hasEndpoint reports whether address is registered. The caller holds p.mu.
+func (p *participantClient) hasEndpoint(address string) bool {
+	return slices.ContainsFunc(p.endpoints, func(e endpoint) bool { return e.address == address })
 }
 
 // run probes the participant periodically and on request, until ctx is done.
@@ -146,23 +177,23 @@ func (p *participantClient) probeAll(ctx context.Context) {
 }
 
 // probe returns an error unless the registered participant answers at an address.
-func (p *participantClient) probe(ctx context.Context, address string) error {
+func (p *participantClient) probe(ctx context.Context, address string) (err error) {
 	p.mu.Lock()
-	conn := p.conn
-	if address != p.inUse {
-		conn = nil
+	conn, shared := p.conn, p.conn != nil && address == p.inUse
+	if !shared {
+		conn, err = p.dial(address)
 	}
 	p.mu.Unlock()
-	if conn == nil {
-		var err error
-		if conn, err = p.l.Dial(address); err != nil {
-			return err
-		}
-		defer closeConn(conn)
+	if err != nil {
+		return err
 	}
+	connecting := conn.GetState() != connectivity.Ready
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	d, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
+	d, err := describe(ctx, conn)
+	if !shared {
+		p.release(address, conn, err == nil || connecting && rpc.ReasonOf(err) == rpc.ReasonDeadline)
+	}
 	switch {
 	case IsUnreachable(err):
 		return err
@@ -236,6 +267,12 @@ func (p *participantClient) refresh() {
 func (p *participantClient) update(change func()) {
 	p.mu.Lock()
 	change()
+	for address, conn := range p.spare {
+		if !p.hasEndpoint(address) {
+			delete(p.spare, address)
+			defer closeConn(conn)
+		}
+	}
 	healthy := func(e endpoint) bool { return e.problem == nil }
 	var old *rpc.Conn
 	if !slices.ContainsFunc(p.endpoints, func(e endpoint) bool { return e.address == p.inUse && healthy(e) }) {
@@ -283,7 +320,7 @@ func (e *endpoint) describeProblem() string {
 	switch {
 	case e.problem == nil:
 		return ""
-	case wrongEndpoint(e.problem):
+	case wrongEndpoint(e.problem), errors.As(e.problem, new(*auth.CertificateError)):
 		return rpc.FromError(e.problem).Message
 	case rpc.ReasonOf(e.problem) == rpc.ReasonUnimplemented:
 		return "is not a participant"

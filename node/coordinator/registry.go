@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -47,16 +49,33 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 	return info
 }
 
-// Describe calls Describe at an endpoint over a temporary connection. It waits at most describeTimeout.
-func Describe(ctx context.Context, dial func(string) (*rpc.Conn, error), endpoint string) (*pb.DescribeResponse, error) {
+// describeAt calls Describe at an endpoint over a temporary connection. It waits at most describeTimeout.
+func (l *Leadership) describeAt(ctx context.Context, name, endpoint string) (*pb.DescribeResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, describeTimeout)
 	defer cancel()
-	conn, err := dial(endpoint)
+	conn, err := l.Dial(endpoint, auth.Participant.Named(name))
 	if err != nil {
 		return nil, err
 	}
 	defer closeConn(conn)
-	return pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
+	return describe(ctx, conn)
+}
+
+// describe calls Describe. If the endpoint has the wrong certificate, the error says whose it is.
+func describe(ctx context.Context, conn *rpc.Conn) (*pb.DescribeResponse, error) {
+	d, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
+	switch rejected := conn.Rejected(); {
+	case err == nil || rejected == nil:
+		return d, err
+	case rejected.Other.Role == auth.Participant:
+		return nil, rpc.Errorf(rpc.ReasonWrongParticipant, "is participant %q", rejected.Other.Name)
+	case rejected.Other.Role == auth.Node:
+		return nil, rpc.Errorf(rpc.ReasonUnimplemented, "this is node %s, not a participant", rejected.Other.Name)
+	case errors.Is(rejected, auth.ErrOtherDomain):
+		return nil, rpc.Errorf(rpc.ReasonWrongCluster, "has a certificate of another cluster")
+	default:
+		return nil, rpc.Errorf(rpc.ReasonUnreachable, "fails the TLS handshake: %w", rejected)
+	}
 }
 
 // AddParticipant checks that all endpoints serve the same participant and data, then logs the registration.
@@ -65,7 +84,10 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 	c := &fsmpb.RegisterParticipant{Name: name, Endpoints: req.GetEndpoints(), Accept: req.GetAcceptIncarnation(), Join: req.GetJoin()}
 	for i, endpoint := range req.GetEndpoints() {
 		field := fmt.Sprintf("endpoints[%d]", i)
-		d, err := Describe(ctx, l.Dial, endpoint)
+		d, err := l.describeAt(ctx, name, endpoint)
+		if wrongEndpoint(err) {
+			return nil, rpc.FieldErrorf(field, "an endpoint of participant "+name, "%s, which %s", endpoint, rpc.FromError(err).Message)
+		}
 		if err != nil {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable, "%s: no process answers at %s: %s; start the participant first", field, endpoint, rpc.FromError(err).Message)
 			e.Participant = name

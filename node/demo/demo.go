@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -208,7 +209,7 @@ func (s *scenario) printCommands(ctx context.Context) error {
 		submit += fmt.Sprintf(" \\\n    --branch '%s=%s'", name, s.stores[name].branch(mine))
 	}
 	s.printf("\nEverything stays up until you press Ctrl-C. Try in another terminal:\n")
-	s.printf("  export CONCORDAT_NODES=%s", strings.Join(s.Addresses(), ","))
+	s.printf("  export CONCORDAT_NODES=%s %s=%s", strings.Join(s.Addresses(), ","), auth.Variable, s.nodes.Credentials)
 	s.printf("  %s cluster status", s.Binary)
 	s.printf("  %s", submit)
 	s.printf("  %s tx explain %s", s.Binary, mine.ID)

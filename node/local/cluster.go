@@ -13,6 +13,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -31,6 +33,8 @@ type Config struct {
 	Databases    map[string]Database
 	// ServerArgs and ParticipantArgs are added to each command line.
 	ServerArgs, ParticipantArgs []string
+	// Insecure turns TLS and access control off.
+	Insecure bool
 	// Env is added to the children's environment.
 	Env []string
 	// Relayed routes all connections to the children through relays in this process, so that Cut works. It
@@ -78,6 +82,8 @@ type Participant struct {
 type Cluster struct {
 	Nodes        []*Node
 	Participants map[string]*Participant
+	// Credentials holds the CA and the credentials of all children. It is empty if Config.Insecure is set.
+	Credentials  auth.Directory
 	cfg          Config
 	relays       *relays // unused unless Relayed
 	reservations reservations
@@ -103,11 +109,24 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// Plan chooses ports and command lines without starting any process.
+// CredentialsIn returns the credentials directory of a cluster with the given Config.Dir.
+func CredentialsIn(dir string) auth.Directory {
+	return auth.Directory(filepath.Join(dir, "credentials"))
+}
+
+// Plan creates the CA and chooses ports and command lines without starting any process.
 func Plan(cfg Config) (*Cluster, error) {
 	if cfg.Relayed && runtime.GOOS != "linux" {
 		return nil, errors.New("relays require Linux to find the process that opened a connection")
 	}
+	var creds auth.Directory
+	if !cfg.Insecure {
+		creds = CredentialsIn(cfg.Dir)
+		if err := creds.Create(); err != nil {
+			return nil, err
+		}
+	}
+	cfg.Env = append([]string{auth.Variable + "=" + string(creds)}, cfg.Env...)
 	free, reserved, err := reserveAddresses(3*cfg.Nodes + len(cfg.Participants))
 	if err != nil {
 		return nil, err
@@ -119,7 +138,7 @@ func Plan(cfg Config) (*Cluster, error) {
 		address, free = free[0], free[1:]
 		return address
 	}
-	c := &Cluster{Participants: map[string]*Participant{}, cfg: cfg, reservations: reserved}
+	c := &Cluster{Participants: map[string]*Participant{}, Credentials: creds, cfg: cfg, reservations: reserved}
 	for i := range cfg.Nodes {
 		id := fmt.Sprintf("n%d", i+1)
 		c.Nodes = append(c.Nodes, &Node{ID: id, RPC: next(id, "7001"), HTTP: next(id, "7201"), Raft: next(id, "7101")})
@@ -192,6 +211,9 @@ func (c *Cluster) commandLines() error {
 
 // process returns the Process of a child, with Config.Place applied.
 func (c *Cluster) process(name string, args []string) *Process {
+	if c.cfg.Insecure {
+		args = append(args, "--insecure")
+	}
 	p := NewProcess(name, c.cfg.Binary, c.cfg.Dir, args, c.cfg.Env)
 	if c.cfg.Place != nil {
 		place := c.cfg.Place(name)
@@ -271,8 +293,30 @@ func (c *Cluster) Addresses() []string {
 	return list
 }
 
-// Client returns a new client for the cluster. The caller must close it.
-func (c *Cluster) Client() (*client.Client, error) { return client.New(c.Addresses()) }
+// URL returns the base URL of a node's HTTP interface.
+func (c *Cluster) URL(n *Node) string {
+	if c.cfg.Insecure {
+		return "http://" + n.HTTP
+	}
+	return "https://" + n.HTTP
+}
+
+// Admin returns the credentials of an operator, or nil if Config.Insecure is set.
+func (c *Cluster) Admin() (*auth.Credentials, error) {
+	if c.cfg.Insecure {
+		return nil, nil
+	}
+	return auth.Find(string(c.Credentials))
+}
+
+// Client returns a new client with the credentials of Admin. The caller must close it.
+func (c *Cluster) Client() (*client.Client, error) {
+	creds, err := c.Admin()
+	if err != nil {
+		return nil, err
+	}
+	return client.New(c.Addresses(), rpc.WithCredentials(creds))
+}
 
 // Ready waits until a leader is serving and every participant is registered.
 func (c *Cluster) Ready(ctx context.Context) error {

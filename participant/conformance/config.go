@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -32,6 +33,8 @@ type Config struct {
 	Harness *Harness
 	// Endpoint is the participant's gRPC address, as host:port.
 	Endpoint string
+	// Credentials are those of a node that the participant at Endpoint trusts. If nil, the suite uses no TLS.
+	Credentials *auth.Credentials
 	// Name and Incarnation, if set, must match the response to Describe.
 	Name, Incarnation string
 	// Listener receives the participant's inquiries. Run closes it. If nil, checks that need it are skipped.

@@ -47,7 +47,7 @@ func setUp(t *testing.T) (*localProcess, Config) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c, err := client.New([]string{l.Addr().String()})
+	c, err := client.New([]string{l.Addr().String()}, rpc.WithCredentials(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

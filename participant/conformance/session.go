@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -117,7 +118,7 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 	if err := s.cfg.validate(); err != nil {
 		return nil, err
 	}
-	conn, err := rpc.Dial(s.cfg.Endpoint)
+	conn, err := rpc.Dial(s.cfg.Endpoint, rpc.WithCredentials(cfg.Credentials), rpc.WithPeer(auth.Identity{Role: auth.Participant}))
 	if err != nil {
 		return nil, err
 	}
@@ -136,7 +137,7 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 		return nil, err
 	}
 	if cfg.Listener != nil {
-		server := rpc.NewServer(rpc.ServerOptions{})
+		server := rpc.NewServer(rpc.ServerOptions{Credentials: cfg.Credentials})
 		pb.RegisterCoordinatorServer(server, clusterServer{fakeCluster: s.cluster})
 		pb.RegisterClusterServer(server, clusterServer{fakeCluster: s.cluster})
 		s.closers = append(s.closers, serve(server, cfg.Listener))

@@ -12,8 +12,9 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/mysql"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // charge is the work of one branch, in ordinary SQL: everything done on conn
@@ -80,7 +81,7 @@ func Example() {
 	served := make(chan error, 1)
 	go func() { served <- servePayments(ctx, address, dsn, []string{"127.0.0.1:1"}) }()
 
-	conn, err := rpc.Dial(address)
+	conn, err := certs.Dial(address, auth.Node.Named("n1"))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
@@ -28,6 +29,7 @@ func run(m *testing.M) int {
 	flag.Parse()
 	_ = flag.Set("test.parallel", "9") // the tests mostly wait
 	ramdisk.Use()
+	defer certs.Setup()()
 	var err error
 	if mariaDB, err = dbserver.StartMariaDB(context.Background()); err != nil {
 		fmt.Fprintln(os.Stderr, err)

@@ -23,7 +23,8 @@ import (
 const (
 	// DefaultValidity is how long a certificate is valid unless its Request says otherwise.
 	DefaultValidity = 365 * 24 * time.Hour
-	caValidity      = 10 * DefaultValidity
+	// CAValidity is how long a CA is valid.
+	CAValidity = 10 * DefaultValidity
 	// backdate makes a new certificate valid on machines whose clocks are behind.
 	backdate = time.Hour
 )
@@ -43,7 +44,7 @@ func newCA(domain string) (*CA, error) {
 		Subject: pkix.Name{CommonName: "Concordat CA " + randomName()},
 		URIs:    []*url.URL{{Scheme: uriScheme, Host: domain}},
 		IsCA:    true, MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign,
-	}, caValidity, nil)
+	}, CAValidity, nil)
 	return &CA{signer: signer, trusted: []*x509.Certificate{signer.Leaf}}, err
 }
 
@@ -73,6 +74,21 @@ func requestOf(p Peer) Request {
 
 var hostName = regexp.MustCompile(`^(\*\.)?[\w-]+(\.[\w-]+)*$`)
 
+// Validate returns a *fsm.FieldError if the identity or a host is invalid.
+func (r Request) Validate() error {
+	for _, host := range r.Hosts {
+		switch {
+		case !r.isServer():
+			return &fsm.FieldError{Field: "hosts", Limit: "only for a node or a participant", Got: r.String()}
+		case net.ParseIP(host) == nil && !hostName.MatchString(host):
+			return &fsm.FieldError{Field: "hosts", Limit: "DNS names or IP addresses without a port", Got: fmt.Sprintf("%q", host)}
+		}
+	}
+	return r.Identity.Validate()
+}
+
+func (r Request) isServer() bool { return r.Role == Node || r.Role == Participant }
+
 // Issue returns credentials with a new key. An invalid request causes a *fsm.FieldError.
 func (ca *CA) Issue(r Request) (*Credentials, error) {
 	if err := r.Validate(); err != nil {
@@ -84,21 +100,16 @@ func (ca *CA) Issue(r Request) (*Credentials, error) {
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}
 	hosts := slices.Clone(r.Hosts)
-	if r.Role == Node || r.Role == Participant {
+	if r.isServer() {
 		template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		hosts = append(hosts, string(r.Role)+".concordat.internal")
-	} else if len(hosts) > 0 {
-		return nil, &fsm.FieldError{Field: "hosts", Limit: "only for a node or a participant", Got: r.String()}
 	}
 	slices.Sort(hosts)
 	for _, host := range slices.Compact(hosts) {
-		switch ip := net.ParseIP(host); {
-		case ip != nil:
+		if ip := net.ParseIP(host); ip != nil {
 			template.IPAddresses = append(template.IPAddresses, ip)
-		case hostName.MatchString(host):
+		} else {
 			template.DNSNames = append(template.DNSNames, host)
-		default:
-			return nil, &fsm.FieldError{Field: "hosts", Limit: "DNS names or IP addresses without a port", Got: fmt.Sprintf("%q", host)}
 		}
 	}
 	pair, err := sign(template, cmp.Or(r.Validity, DefaultValidity), &ca.signer)

@@ -31,7 +31,8 @@ type Credentials struct {
 	revoked atomic.Pointer[func(Peer) error]
 	conns   sync.Map // of *conn: the open connections whose peer has sent a certificate
 
-	mu        sync.Mutex // serializes Reload and guards reloadErr
+	mu        sync.Mutex // serializes Reload and guards the fields below
+	log       hclog.Logger
 	reloadErr error
 }
 
@@ -79,7 +80,7 @@ func newCredentials(data []byte, path string) (*Credentials, error) {
 	if err != nil {
 		return nil, fmt.Errorf("credentials %s: %w", path, err)
 	}
-	c := &Credentials{path: path}
+	c := &Credentials{path: path, log: hclog.NewNullLogger()}
 	c.current.Store(b)
 	return c, nil
 }
@@ -115,12 +116,19 @@ func (c *Credentials) ExpiresSoon() bool {
 // directions, and to CloseInvalid.
 func (c *Credentials) SetRevoked(check func(Peer) error) { c.revoked.Store(&check) }
 
-// Watch calls Reload every ReloadInterval until ctx is done. It returns immediately if c is nil.
-func (c *Credentials) Watch(ctx context.Context, log hclog.Logger) {
+// SetLogger makes Reload log changes and errors.
+func (c *Credentials) SetLogger(log hclog.Logger) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.log = log
+}
+
+// Watch calls Reload now and every ReloadInterval until ctx is done. It returns immediately if c is nil.
+func (c *Credentials) Watch(ctx context.Context) {
 	for c != nil {
+		c.Reload()
 		select {
 		case <-time.After(ReloadInterval):
-			c.Reload(log)
 		case <-ctx.Done():
 			return
 		}
@@ -129,17 +137,21 @@ func (c *Credentials) Watch(ctx context.Context, log hclog.Logger) {
 
 // Reload reads the file again and calls CloseInvalid. If the file is unreadable, has expired or names another
 // identity, the previous credentials stay in use and ReloadError returns the cause.
-func (c *Credentials) Reload(log hclog.Logger) {
+func (c *Credentials) Reload() {
 	defer c.CloseInvalid()
 	if c.path == "" {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.reloadErr = c.reload(log)
+	err := c.reload()
+	if err != nil && c.reloadErr == nil {
+		c.log.Error("cannot reload the credentials; the previous ones stay in use", "file", c.path, "error", err)
+	}
+	c.reloadErr = err
 }
 
-func (c *Credentials) reload(log hclog.Logger) error {
+func (c *Credentials) reload() error {
 	old := c.current.Load()
 	data, err := os.ReadFile(c.path)
 	if err != nil || bytes.Equal(data, old.pem) {
@@ -156,7 +168,7 @@ func (c *Credentials) reload(log hclog.Logger) error {
 		return err
 	}
 	c.current.Store(b)
-	log.Info("credentials reloaded", "file", c.path, "serial", b.Serial(), "expires", b.expires)
+	c.log.Info("credentials reloaded", "file", c.path, "serial", b.Serial(), "expires", b.expires)
 	return nil
 }
 
@@ -165,4 +177,26 @@ func (c *Credentials) ReloadError() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.reloadErr
+}
+
+// Remedy says how to end a Problem.
+const Remedy = "run 'concordat cert renew' where the CA is, and copy the new file over the old one; no restart is needed"
+
+// Problem returns why the credentials need an operator: the file cannot be reloaded, or the certificate expires
+// soon. It returns nil if c is nil.
+func (c *Credentials) Problem() error {
+	if c == nil {
+		return nil
+	}
+	if err := c.ReloadError(); err != nil {
+		return fmt.Errorf("%s cannot be reloaded: %w", c.path, err)
+	}
+	switch b := c.current.Load(); {
+	case !c.ExpiresSoon():
+		return nil
+	case b.expires.Before(b.Certificate.NotAfter):
+		return fmt.Errorf("the CA expires at %s; replace it with 'concordat cert rotate-ca'", b.expires.Format(time.RFC3339))
+	default:
+		return fmt.Errorf("the certificate of %s expires at %s", b.Identity, b.expires.Format(time.RFC3339))
+	}
 }

@@ -38,14 +38,20 @@ func (d Directory) File(id Identity) string { return d.path(string(id.Role) + "-
 // CAFile returns the path of the trusted CA certificates.
 func (d Directory) CAFile() string { return d.path("ca.pem") }
 
+// CAKeyFile returns the path of the CA's private key.
+func (d Directory) CAKeyFile() string { return d.path(caKeyFile) }
+
 // CurlFile returns the path of the configuration for curl -K.
 func (d Directory) CurlFile() string { return d.path("curlrc") }
 
 // HasCA reports whether the directory holds a CA.
 func (d Directory) HasCA() bool {
-	_, err := os.Stat(d.path(caKeyFile))
+	_, err := os.Stat(d.CAKeyFile())
 	return err == nil
 }
+
+// CA reads the directory's CA.
+func (d Directory) CA() (*CA, error) { return d.loadCA(caKeyFile) }
 
 // Create creates the directory with mode 0700, a CA and the credentials of Admin, unless the CA exists.
 func (d Directory) Create() error {
@@ -81,7 +87,7 @@ func (d Directory) createCA() error {
 
 // createAdmin writes the files that clients use. The curl configuration is last and marks the directory complete.
 func (d Directory) createAdmin() error {
-	ca, err := d.loadCA(caKeyFile)
+	ca, err := d.CA()
 	if err != nil {
 		return err
 	}
@@ -108,13 +114,20 @@ func (d Directory) Issue(r Request) (c *Credentials, err error) {
 	return c, err
 }
 
-// Renew is like Issue, with the hosts and the validity of the identity's previous certificate.
-func (d Directory) Renew(id Identity) (*Credentials, error) {
-	old, err := Load(d.File(id))
-	if err != nil {
-		return nil, err
-	}
-	return d.Issue(requestOf(old.Self()))
+// Renew is like Issue, with the hosts and the validity of the previous certificates. Without ids it renews all.
+func (d Directory) Renew(ids ...Identity) (renewed []*Credentials, err error) {
+	err = d.withCA(func(ca *CA) error {
+		list, err := d.load(ids)
+		for _, old := range list {
+			c, err := d.issue(ca, requestOf(old.Self()))
+			if err != nil {
+				return err
+			}
+			renewed = append(renewed, c)
+		}
+		return err
+	})
+	return renewed, err
 }
 
 func (d Directory) issue(ca *CA, r Request) (*Credentials, error) {
@@ -127,19 +140,30 @@ func (d Directory) issue(ca *CA, r Request) (*Credentials, error) {
 }
 
 // List returns the credentials in the directory, ordered by role and name.
-func (d Directory) List() (list []*Credentials, err error) {
-	entries, err := os.ReadDir(string(d))
-	for _, entry := range entries {
-		name, isPEM := strings.CutSuffix(entry.Name(), ".pem")
-		if id, err := ParseIdentity(strings.Replace(name, "-", "/", 1)); err == nil && isPEM {
-			c, err := Load(d.File(id))
-			if err != nil {
-				return nil, err
+func (d Directory) List() ([]*Credentials, error) { return d.load(nil) }
+
+// load returns the credentials of ids, or all if ids is empty.
+func (d Directory) load(ids []Identity) (list []*Credentials, err error) {
+	if len(ids) == 0 {
+		entries, err := os.ReadDir(string(d))
+		if err != nil {
+			return nil, err
+		}
+		for _, entry := range entries {
+			name, isPEM := strings.CutSuffix(entry.Name(), ".pem")
+			if id, err := ParseIdentity(strings.Replace(name, "-", "/", 1)); err == nil && isPEM {
+				ids = append(ids, id)
 			}
-			list = append(list, c)
 		}
 	}
-	return list, err
+	for _, id := range ids {
+		c, err := Load(d.File(id))
+		if err != nil {
+			return nil, fmt.Errorf("%w; create the file with 'concordat cert issue %s %s'", err, id.Role, id.Name)
+		}
+		list = append(list, c)
+	}
+	return list, nil
 }
 
 // A CA is rotated in three steps. Each rewrites all credentials, and every process must have loaded its file before
@@ -219,13 +243,13 @@ func (d Directory) rotate(change func(*CA) error) error {
 
 // withCA calls use with the directory's CA, under the lock.
 func (d Directory) withCA(use func(*CA) error) error {
-	if _, err := os.Stat(d.path(caKeyFile)); errors.Is(err, fs.ErrPermission) {
+	if _, err := os.Stat(d.CAKeyFile()); errors.Is(err, fs.ErrPermission) {
 		return err
 	} else if err != nil {
 		return fmt.Errorf("%s is not a directory with a CA; set --credentials to the directory that 'concordat init' created", d)
 	}
 	return d.locked(func() error {
-		ca, err := d.loadCA(caKeyFile)
+		ca, err := d.CA()
 		if err != nil {
 			return err
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"net"
 	"sync/atomic"
@@ -16,10 +17,23 @@ import (
 // raftProtocol is the ALPN name of connections between Raft peers.
 const raftProtocol = "concordat-raft"
 
+// CertificateError is the error of a handshake in which this process rejected a certificate, or got none.
+type CertificateError struct {
+	Err error
+	// Other is the identity of a certificate that is valid but not the expected one.
+	Other Identity
+}
+
+func (e *CertificateError) Error() string { return e.Err.Error() }
+func (e *CertificateError) Unwrap() error { return e.Err }
+
+// ErrOtherDomain means that a certificate is of another trust domain.
+var ErrOtherDomain = errors.New("belongs to another cluster than these credentials")
+
 // verify checks that p's certificate is valid now and that a trusted CA of this trust domain has signed it.
 func (b *bundle) verify(p Peer, usage x509.ExtKeyUsage) error {
 	if p.Domain() != b.Domain() {
-		return fmt.Errorf("%s belongs to another cluster than these credentials: its trust domain is %s, not %s", p.Identity, p.Domain(), b.Domain())
+		return fmt.Errorf("%s %w: its trust domain is %s, not %s", p.Identity, ErrOtherDomain, p.Domain(), b.Domain())
 	}
 	if _, err := p.Certificate.Verify(x509.VerifyOptions{Roots: b.roots, KeyUsages: []x509.ExtKeyUsage{usage}}); err != nil {
 		return fmt.Errorf("the certificate of %s: %w", p.Identity, err)
@@ -97,17 +111,16 @@ func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protoc
 }
 
 func (c *conn) authenticate(cert *x509.Certificate, want Identity) (err error) {
-	if c.peer, err = parsePeer(cert); err != nil {
-		return err
-	}
-	if err := c.checkPeer(); err != nil {
-		return err
+	if c.peer, err = parsePeer(cert); err == nil {
+		err = c.checkPeer()
 	}
 	switch {
+	case err != nil:
+		return &CertificateError{Err: err}
 	case want.Name != "" && c.peer.Identity != want:
-		return fmt.Errorf("the certificate names %s, not %s", c.peer.Identity, want)
+		return &CertificateError{fmt.Errorf("the certificate names %s, not %s", c.peer.Identity, want), c.peer.Identity}
 	case want.Role != "" && c.peer.Role != want.Role:
-		return fmt.Errorf("the certificate names %s, not a %s", c.peer.Identity, want.Role)
+		return &CertificateError{fmt.Errorf("the certificate names %s, not a %s", c.peer.Identity, want.Role), c.peer.Identity}
 	}
 	c.owner.conns.Store(c, nil)
 	if c.closed.Load() { // during the handshake
@@ -123,7 +136,7 @@ func (c *Credentials) SecureRaft(raw net.Conn, dialed bool) (_ net.Conn, node st
 	if dialed {
 		side = tls.Client
 	}
-	secured := raftConn{side(c.configure(raw, dialed, Identity{Role: Node}, raftProtocol))}
+	secured := raftConn{side(c.configure(raw, dialed, AnyNode, raftProtocol))}
 	if err := secured.Handshake(); err != nil {
 		_ = secured.Close()
 		return nil, "", err
@@ -188,10 +201,14 @@ func (g grpcCredentials) Clone() credentials.TransportCredentials { return g }
 
 func (g grpcCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	if err := g.owner.current.Load().checkExpiry(); err != nil {
-		return nil, nil, err // the server would only say "bad certificate"
+		return nil, nil, &CertificateError{Err: err} // the server would only say "bad certificate"
 	}
 	conn, config := g.owner.configure(raw, true, g.peer, "h2")
-	return credentials.NewTLS(config).ClientHandshake(ctx, authority, conn)
+	secured, info, err := credentials.NewTLS(config).ClientHandshake(ctx, authority, conn)
+	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
+		err = &CertificateError{Err: errors.New("the server does not use TLS; if it runs with --insecure, its clients need --insecure too")}
+	}
+	return secured, info, err
 }
 
 func (g grpcCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {

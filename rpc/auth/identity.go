@@ -41,6 +41,9 @@ type Identity struct {
 	Name string
 }
 
+// AnyNode matches every node where an expected peer is given.
+var AnyNode = Identity{Role: Node}
+
 // ParseIdentity parses ROLE/NAME.
 func ParseIdentity(text string) (Identity, error) {
 	role, name, _ := strings.Cut(text, "/")

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -16,19 +17,23 @@ import (
 // retries a failed call at another node, with the same id, until it succeeds or its context is done (P10). A
 // context without a deadline gets rpc.DefaultDeadline. A Client is safe for concurrent use.
 type Client struct {
-	pool        *rpc.Pool
-	router      *router
-	listed      []string               // the addresses passed to New
-	cluster     atomic.Pointer[string] // the cluster's id, once known
-	index       atomic.Uint64          // highest log index in any response; the since of new ids
-	probeAfter  time.Duration
-	stopRefresh func()
+	pool       *rpc.Pool
+	router     *router
+	listed     []string               // the addresses passed to New
+	cluster    atomic.Pointer[string] // the cluster's id, once known
+	index      atomic.Uint64          // highest log index in any response; the since of new ids
+	probeAfter time.Duration
+	stop       context.CancelFunc // ends the background work
+	background sync.WaitGroup
 }
 
 // New returns a client for the cluster that has the given nodes (1 to 32 addresses, host:port). It connects on
 // first use, and every RefreshInterval to follow changes of the members.
 // If the nodes belong to different clusters, the client uses the cluster with the most; on a tie,
 // mutating calls fail. The caller must close the client.
+//
+// Without rpc.WithCredentials, the client finds its credentials like the command line: in the file that
+// CONCORDAT_CREDENTIALS names, or else in the user's configuration directory. It reloads the file every 10 s.
 func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 	nodes = distinct(nodes)
 	if len(nodes) == 0 || len(nodes) > maxKnownNodes {
@@ -39,9 +44,14 @@ func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 			return nil, err
 		}
 	}
-	pool := rpc.NewPool(func(addr string) (*rpc.Conn, error) { return rpc.Dial(addr, opts...) })
-	c := &Client{pool: pool, router: newRouter(nodes), listed: nodes, probeAfter: probeAfter}
-	c.stopRefresh = c.startRefresh()
+	creds, err := rpc.FindCredentials(opts)
+	if err != nil {
+		return nil, err
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	c := &Client{pool: rpc.NewPool(rpc.Dialer(creds, opts...)), router: newRouter(nodes), listed: nodes, probeAfter: probeAfter, stop: stop}
+	c.background.Go(func() { creds.Watch(ctx) })
+	c.background.Go(func() { c.refreshLoop(ctx) })
 	return c, nil
 }
 
@@ -58,7 +68,8 @@ func distinct(nodes []string) []string {
 
 // Close closes every connection; calls in progress fail.
 func (c *Client) Close() error {
-	c.stopRefresh()
+	c.stop()
+	defer c.background.Wait()
 	return c.pool.Close()
 }
 

@@ -199,7 +199,7 @@ func TestReadKVTriesEveryEndpoint(t *testing.T) {
 
 func TestClosedClient(t *testing.T) {
 	n := startNode(t)
-	c, err := New([]string{n.addr})
+	c, err := New([]string{n.addr}, rpc.WithCredentials(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

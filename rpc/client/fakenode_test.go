@@ -150,7 +150,7 @@ func newTestClient(t *testing.T, nodes ...*fakeNode) *Client {
 
 func clientOf(t *testing.T, addresses ...string) *Client {
 	t.Helper()
-	c, err := New(addresses)
+	c, err := New(addresses, rpc.WithCredentials(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

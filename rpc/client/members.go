@@ -12,17 +12,11 @@ import (
 // so even an idle client learns the new members before the last one that it knows has left.
 const RefreshInterval = 2 * time.Second
 
-// startRefresh refreshes the members in the background until stop is called.
-func (c *Client) startRefresh() (stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		for sleep(ctx, RefreshInterval) == nil {
-			c.refresh(ctx)
-		}
-	}()
-	return func() { cancel(); <-done }
+// refreshLoop refreshes the members until ctx is done.
+func (c *Client) refreshLoop(ctx context.Context) {
+	for sleep(ctx, RefreshInterval) == nil {
+		c.refresh(ctx)
+	}
 }
 
 func (c *Client) refresh(ctx context.Context) {

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -72,7 +73,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 		return rpc.FromError(err)
 	}
 	for _, addr := range endpoints {
-		e = rpc.FromError(c.try(ctx, addr, probeParticipant, call))
+		e = rpc.FromError(c.try(ctx, addr, auth.Participant.Named(name), call))
 		if e == nil {
 			return nil
 		}
@@ -118,7 +119,7 @@ func (c *Client) ListOpen(ctx context.Context, participant string) ([]*pb.OpenBr
 
 // Connect returns a client for one endpoint of a participant. The connection is shared and ends with Close.
 func (c *Client) Connect(ctx context.Context, participant, endpoint string) (pb.ParticipantClient, error) {
-	conn, err := c.pool.Ready(ctx, endpoint)
+	conn, err := c.pool.Ready(ctx, endpoint, auth.Participant.Named(participant))
 	if err != nil {
 		return nil, err
 	}

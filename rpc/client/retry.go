@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -132,7 +133,7 @@ func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
 		ctx, cancel := withDefaultDeadline(ctx)
 		defer cancel()
-		if err := c.try(ctx, node, probeNode, call); err != nil {
+		if err := c.try(ctx, node, auth.AnyNode, call); err != nil {
 			return rpc.FromError(err)
 		}
 		return nil
@@ -142,7 +143,7 @@ func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 // tryNext tries a call once at the node that the router picks, and reports a failure to the router.
 func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redirected bool) {
 	addr := c.router.pick()
-	if e = rpc.FromError(c.try(c.withCluster(ctx), addr, probeNode, call)); e == nil {
+	if e = rpc.FromError(c.try(c.withCluster(ctx), addr, auth.AnyNode, call)); e == nil {
 		return nil, false
 	}
 	return e, c.router.failed(addr, e)
@@ -150,8 +151,12 @@ func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redi
 
 // try sends a call to addr once. While the call is pending, it probes the server every probeAfter. If a probe
 // fails (the server is paused or partitioned), it returns CONNECTION_LOST. UNREACHABLE means nothing was sent.
-func (c *Client) try(ctx context.Context, addr string, probe, call callFunc) error {
-	conn, err := c.pool.Ready(ctx, addr)
+func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call callFunc) error {
+	probe := probeNode
+	if peer.Role == auth.Participant {
+		probe = probeParticipant
+	}
+	conn, err := c.pool.Ready(ctx, addr, peer)
 	if err != nil {
 		return err
 	}

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -68,7 +69,7 @@ type watch struct {
 
 // run reads one stream until it fails.
 func (w *watch) run(ctx context.Context, addr string) error {
-	conn, err := w.client.pool.Ready(ctx, addr)
+	conn, err := w.client.pool.Ready(ctx, addr, auth.AnyNode)
 	if err != nil {
 		return err
 	}

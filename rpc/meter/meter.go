@@ -6,6 +6,7 @@ import (
 	"context"
 	"runtime"
 	"sync"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // Calls is a prometheus.Collector that counts a gRPC server's completed calls by method and code. Its cardinality
@@ -63,5 +65,25 @@ func Process(version string) []prometheus.Collector {
 	build.Set(1)
 	return []prometheus.Collector{
 		build, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+	}
+}
+
+// Credentials returns the collectors for a server's credentials, or none if c is nil.
+func Credentials(c *auth.Credentials) []prometheus.Collector {
+	if c == nil {
+		return nil
+	}
+	return []prometheus.Collector{
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "concordat_certificate_remaining_seconds", Help: "Time until the certificate of this process or its CA expires.",
+		}, func() float64 { return time.Until(c.Expires()).Seconds() }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "concordat_certificate_reload_failed", Help: "1 while the credentials file cannot be reloaded, otherwise 0.",
+		}, func() float64 {
+			if c.ReloadError() != nil {
+				return 1
+			}
+			return 0
+		}),
 	}
 }

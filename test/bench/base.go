@@ -16,6 +16,7 @@ import (
 	nodebench "github.com/concordat-tx/concordat/node/bench"
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/bench/noop"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 const (
@@ -141,6 +142,7 @@ func (t *tree) start(ctx context.Context, s *testbed) error {
 	}
 	t.postgres = systems[1]
 	t.postgres.name = t.name
+	certs.CopyCA(local.CredentialsIn(s.dir))
 	t.cluster, err = local.Plan(local.Config{Binary: t.binary, Dir: s.dir, Nodes: nodes, Participants: []string{"kv-1", "kv-2"}})
 	if err != nil {
 		return err

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/bench/noop"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 const (
@@ -37,8 +38,10 @@ type cluster struct {
 func (s *testbed) startCluster(ctx context.Context, participants []string, serverArgs ...string) (*cluster, error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
+	certs.CopyCA(local.CredentialsIn(s.dir))
 	started, err := local.Start(ctx, local.Config{
-		Binary: s.binary, Dir: s.dir, Nodes: nodes, Participants: participants, ServerArgs: append([]string{"--pprof"}, serverArgs...),
+		Insecure: s.insecure,
+		Binary:   s.binary, Dir: s.dir, Nodes: nodes, Participants: participants, ServerArgs: append([]string{"--pprof"}, serverArgs...),
 	})
 	if err != nil {
 		return nil, err
@@ -61,6 +64,9 @@ func (s *testbed) startCluster(ctx context.Context, participants []string, serve
 // connect makes clients of some nodes. If only is set, they call no other node.
 func (s *testbed) connect(addresses []string, only string) (list []*client.Client, err error) {
 	var options []rpc.DialOption
+	if s.insecure {
+		options = append(options, rpc.WithCredentials(nil))
+	}
 	if s.base != "" {
 		options = append(options, rpc.WithInterceptor(unaryOnly))
 	}
@@ -102,7 +108,7 @@ func (s *testbed) startNoops(ctx context.Context, c *cluster, names ...string) (
 		return nil, err
 	}
 	p, err := s.startSelf(names[0], noop.Role, "-name", strings.Join(names, ","), "-listen", strings.Join(free, ","),
-		"-nodes", strings.Join(c.Addresses(), ","))
+		"-nodes", strings.Join(c.Addresses(), ","), fmt.Sprint("-insecure=", s.insecure))
 	if err != nil {
 		return nil, err
 	}

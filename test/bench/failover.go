@@ -233,7 +233,7 @@ func (c *cluster) abortMany(ctx context.Context, n int) error {
 // what the first one left to finalizers and pools.
 func liveHeap(ctx context.Context, n *local.Node) (float64, error) {
 	for range 2 {
-		if _, err := get(ctx, "http://"+n.HTTP+"/debug/pprof/heap?gc=1"); err != nil {
+		if _, err := get(ctx, "https://"+n.HTTP+"/debug/pprof/heap?gc=1"); err != nil {
 			return 0, err
 		}
 	}
@@ -241,7 +241,7 @@ func liveHeap(ctx context.Context, n *local.Node) (float64, error) {
 }
 
 func metric(ctx context.Context, n *local.Node, name string) (value float64, err error) {
-	text, err := get(ctx, "http://"+n.HTTP+"/metrics")
+	text, err := get(ctx, "https://"+n.HTTP+"/metrics")
 	if err != nil {
 		return 0, err
 	}

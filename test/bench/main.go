@@ -27,6 +27,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/bench/baseline"
 	"github.com/concordat-tx/concordat/test/bench/noop"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // bench is one run.
@@ -44,7 +45,7 @@ var experiments = []struct {
 	name string
 	run  func(context.Context, *bench) error
 }{
-	{"throughput", throughput}, {"scale", scale}, {"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
+	{"throughput", throughput}, {"tls", tlsCost}, {"scale", scale}, {"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
 }
 
 func main() {
@@ -72,6 +73,7 @@ func run(ctx context.Context, args []string) error {
 	if b.dir, err = os.MkdirTemp(b.dir, "concordat-bench-"); err != nil {
 		return err
 	}
+	defer certs.Setup()()
 	if b.base != "" {
 		err = b.compareTrees(ctx)
 	} else {

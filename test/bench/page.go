@@ -67,6 +67,10 @@ func (r *results) goals() (list []goal) {
 	atLeast(0.8, "PostgreSQL participants / the loop by hand, 64 clients", rates("concordat-postgres", "postgres-by-hand", 64))
 	atMost(1, "CPU of the nodes / CPU of the baseline's nodes, 64 clients", ratio(at("concordat", 64, nodeCPU), at("baseline", 64, nodeCPU)))
 	atMost(4, "disk written per transaction and node, 64 clients, KiB", at("concordat", 64, diskWritten))
+	for _, n := range tlsClients {
+		atLeast(0.9, "with TLS / without TLS, "+clients(n), rates(withTLS, withoutTLS, n))
+		atMost(1.1, "p50 with TLS / p50 without TLS, "+clients(n), ratio(at(withTLS, n, p50), at(withoutTLS, n, p50)))
+	}
 	atMost(150, "failover time, ms", r.values("concordat", afterKill, untilAnswer))
 	atMost(0.35, "failover time / etcd's failover time", ratio(r.values("concordat", afterKill, untilAnswer), r.values("etcd", afterKill, untilAnswer)))
 	for _, f := range r.conditions(untilSettled) {
@@ -102,7 +106,7 @@ func (r *results) goalTable() string {
 func (r *results) page() string {
 	return fmt.Sprintf(pageText, r.Started, r.Machine, r.Method, strings.Join(r.Programs, ", "), r.goalTable(),
 		r.table(perSecond, quantileName(50), quantileName(99), quantileName(99.9), longestGap, nodeCPU, otherCPU, diskWritten, memory),
-		r.table(untilAnswer), r.table(untilSettled, "KiB of heap each"), r.table(untilRestarted, memory))
+		r.table(untilAnswer), r.table(untilSettled, "KiB of heap each"), r.table(untilRestarted, memory), r.table(idleCPU, memory))
 }
 
 // writePage writes the report and, into a folder beside it, the plots.
@@ -134,6 +138,8 @@ All systems run as processes on one machine, with the clients, and sync every wr
   **concordat-kv-hot** 64 clients that contend for those 4 keys.
 - **concordat-postgres** has two databases of one PostgreSQL as participants. **postgres-by-hand** is a loop that prepares
   in both databases concurrently and then commits in both, without a coordinator.
+- **with TLS** is concordat again, measured in turn with **without TLS**, which runs with --insecure. Concordat uses TLS and
+  access control in all other rows. The other systems use neither.
 - **etcd** is Debian's, with three members and puts of 128 bytes to the leader.
 
 ## Goals
@@ -158,6 +164,11 @@ participant does not know the outcome.
 ## Retention and restart
 
 A node keeps as many finished transactions as its limits allow. It is killed and restarted. Memory excludes file-backed pages.
+
+%s
+## An idle node
+
+Three nodes with four participants, before the first transaction.
 
 %s
 ## Plots

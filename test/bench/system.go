@@ -64,9 +64,10 @@ func (s *system) drain(ctx context.Context) error {
 // testbed owns the processes and the directory of one experiment.
 type testbed struct {
 	*bench
-	binary  string // the concordat program
-	dir     string
-	cleanup []func() error // in reverse order
+	binary   string // the concordat program
+	dir      string
+	insecure bool           // Concordat runs without TLS and access control
+	cleanup  []func() error // in reverse order
 }
 
 func (b *bench) newTestbed(name string) (*testbed, error) {

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -40,6 +41,7 @@ func TestMain(m *testing.M) {
 // in new namespaces.
 func runTests(m *testing.M) (status int, err error) {
 	if binary = *program; sandbox.Inside() {
+		defer certs.Setup()()
 		return m.Run(), nil
 	}
 	dir, err := os.MkdirTemp("", "concordat-chaos-")

@@ -76,7 +76,6 @@ func startTestbed(t *testing.T, cfg Config) *testbed {
 	}
 	c.Cluster = cluster.Start(t, local.Config{
 		Binary: cfg.Binary, Dir: c.dir, Nodes: nodes, Participants: participants,
-		ServerArgs: []string{"--insecure"}, ParticipantArgs: []string{"--insecure"},
 		Place: func(child string) local.Place {
 			p := local.Place{Host: c.network.Host(child), Prefix: c.network.Prefix(child)}
 			if child[0] == 'p' {
@@ -282,7 +281,7 @@ func (c *testbed) metricsAddress(child string) string { return c.network.Host(ch
 func (c *testbed) metric(ctx context.Context, child, name, labels string) (sum float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.metricsAddress(child)+"/metrics", nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+c.metricsAddress(child)+"/metrics", nil)
 	if err != nil {
 		return 0, err
 	}

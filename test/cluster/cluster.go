@@ -30,6 +30,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
@@ -50,6 +51,7 @@ func Program(name string) string { return filepath.Join(programs, name) }
 
 // Main builds programs into a temporary directory, runs the tests and returns their exit status.
 func Main(m *testing.M, build func(dir string) error) (status int) {
+	defer certs.Setup()()
 	dir, err := os.MkdirTemp("", "concordat-test-")
 	if err == nil {
 		defer os.RemoveAll(dir)
@@ -108,6 +110,7 @@ func Plan(t testing.TB, cfg local.Config) *Cluster {
 	cfg.Binary = cmp.Or(cfg.Binary, Program("concordat"))
 	cfg.Dir = cmp.Or(cfg.Dir, t.TempDir())
 	cfg.Nodes = cmp.Or(cfg.Nodes, 3)
+	certs.CopyCA(local.CredentialsIn(cfg.Dir))
 	plan, err := local.Plan(cfg)
 	must(t, err)
 	cl, err := plan.Client()
@@ -133,6 +136,7 @@ func Shared(t testing.TB, cfg local.Config) *Cluster {
 		dir, err := os.MkdirTemp("", "concordat-shared-")
 		must(t, err)
 		cfg.Binary, cfg.Dir, cfg.Nodes = Program("concordat"), dir, 3
+		certs.CopyCA(local.CredentialsIn(dir))
 		c, err := local.Start(Within(t, Patience), cfg)
 		must(t, err)
 		shared.Cluster, shared.Dir = c, dir

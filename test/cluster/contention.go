@@ -38,7 +38,7 @@ func submitRepeatedly(t *testing.T, nodes []*local.Node, clients, perClient int,
 		all.Go(func() {
 			for range perClient {
 				start := time.Now()
-				r := Request(t.Context(), http.MethodPost, "http://"+nodes[c%len(nodes)].HTTP+"/v1/transactions", header, body)
+				r := Request(t.Context(), http.MethodPost, "https://"+nodes[c%len(nodes)].HTTP+"/v1/transactions", header, body)
 				if !strings.Contains(r.Body, `"outcome":"COMMIT"`) {
 					t.Errorf("client %d, transaction %d: %+v", c, len(latencies[c]), r)
 					return

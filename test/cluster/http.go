@@ -6,9 +6,11 @@ import (
 	"io"
 	"net/http"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // Response is an HTTP response or a transport error.
@@ -19,8 +21,10 @@ type Response struct {
 	Err    error
 }
 
-// httpClient does not decompress responses.
-var httpClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64, DisableCompression: true}}
+// httpClient is an operator and does not decompress responses.
+var httpClient = sync.OnceValue(func() *http.Client {
+	return &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64, DisableCompression: true, TLSClientConfig: certs.TLSConfig()}}
+})
 
 // Request sends an HTTP request. The Content-Type of a POST defaults to JSON.
 func Request(ctx context.Context, method, url string, header http.Header, body string) Response {
@@ -36,7 +40,7 @@ func Request(ctx context.Context, method, url string, header http.Header, body s
 	for name, values := range header {
 		req.Header[name] = values
 	}
-	resp, err := httpClient.Do(req)
+	resp, err := httpClient().Do(req)
 	if err != nil {
 		return Response{Err: err}
 	}

@@ -20,12 +20,13 @@ func TestPointsAreComplete(t *testing.T) {
 	tr := newTracer(t)
 	log := filepath.Join(t.TempDir(), "passed")
 	// Disable multiplexing: messages in one frame would be covered by each other's points.
-	h := startHarness(t, failpoint.LogVariable+"="+log, "CONCORDAT_CARRY=never")
+	// Disable TLS: the checker parses the bytes of each system call.
+	h := startHarness(t, failpoint.LogVariable+"="+log, "CONCORDAT_CARRY=never", withoutTLS)
 	for _, p := range h.Processes() {
 		tr.attach(p.Name, p.PID())
 	}
 	h.round++
-	args := append(submitArgs(h.transaction("commit", "", "")), "--nodes", strings.Join(h.Addresses(), ","), "--wait", "completed")
+	args := append(submitArgs(h.transaction("commit", "", "")), "--nodes", strings.Join(h.Addresses(), ","), "--wait", "completed", "--insecure")
 	if out, err := tr.run("client", []string{failpoint.LogVariable + "=" + log}, args...); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}

@@ -17,6 +17,8 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/failpoint"
 )
@@ -44,17 +46,21 @@ type harness struct {
 	spares int
 }
 
+// withoutTLS, in the environment of a harness, turns TLS off.
+const withoutTLS = "CONCORDAT_INSECURE=true"
+
 // newHarness configures a cluster that takes snapshots and truncates its logs often. It starts no process.
 func newHarness(t *testing.T, env ...string) *harness {
 	t.Helper()
 	points := t.TempDir()
 	h := &harness{points: points, direct: map[string]*rpc.Conn{}, Cluster: cluster.Plan(t, local.Config{
 		Participants: []string{seats, payments}, Env: append(env, failpoint.DirVariable+"="+points),
+		Insecure:        slices.Contains(env, withoutTLS),
 		ServerArgs:      []string{"--snapshot-threshold", "60", "--snapshot-interval", "200ms", "--trailing-logs", "20"},
 		ParticipantArgs: []string{"--forget-every", "500ms"},
 	})}
 	for _, n := range h.Nodes {
-		conn, err := rpc.Dial(n.RPC)
+		conn, err := certs.Dial(n.RPC, auth.Admin)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -98,7 +98,7 @@ func (h *harness) run(x *tx) {
 
 // post submits x to one node over HTTP, without retries.
 func (h *harness) post(ctx context.Context, x *tx) (*pb.TransactionResponse, error) {
-	url := "http://" + h.Nodes[len(x.req.GetId())%len(h.Nodes)].HTTP + "/v1/transactions"
+	url := h.URL(h.Nodes[len(x.req.GetId())%len(h.Nodes)]) + "/v1/transactions"
 	r := cluster.Request(ctx, http.MethodPost, url, nil, cluster.Body(x.req.GetId(), x.req.GetBranches()...))
 	var answer struct {
 		Outcome string

@@ -234,7 +234,7 @@ func TestComposeRunsACluster(t *testing.T) {
 		for _, static := range job.Static {
 			for _, address := range static.Targets {
 				targets++
-				found, err := scrape(t, localize("prometheus", address)[0])
+				found, err := scrape(t, "http://"+localize("prometheus", address)[0])
 				want := map[string]string{"concordat-node": "concordat_leader", "concordat-participant": "concordat_participant_prepared"}[job.Job]
 				if err != nil || found[want] == nil {
 					t.Errorf("%s of job %s does not export %q: %v", address, job.Job, want, err)

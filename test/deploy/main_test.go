@@ -14,6 +14,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -126,7 +127,7 @@ func run(t *testing.T, name string, args, env []string) {
 // expectCommit waits for the participants to register and commits a transaction across them.
 func expectCommit(t *testing.T, node string, participants ...string) {
 	t.Helper()
-	c, err := client.New([]string{node})
+	c, err := client.New([]string{node}, rpc.WithCredentials(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

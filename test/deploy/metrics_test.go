@@ -23,6 +23,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -357,14 +358,14 @@ func (fx *fixture) checkFirstLeader() {
 type families map[string]*dto.MetricFamily
 
 // scrape requests protobuf, the format that includes native histograms.
-func scrape(t *testing.T, address string) (families, error) {
+func scrape(t *testing.T, server string) (families, error) {
 	ctx := cluster.Within(t, cluster.Patience)
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/metrics", nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, server+"/metrics", nil)
 	if err != nil {
 		return nil, err
 	}
 	req.Header.Set("Accept", string(expfmt.NewFormat(expfmt.TypeProtoDelim)))
-	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: certs.TLSConfig()}}
 	resp, err := client.Do(req)
 	if err != nil {
 		return nil, err
@@ -376,7 +377,7 @@ func scrape(t *testing.T, address string) (families, error) {
 		if err := decoder.Decode(f); errors.Is(err, io.EOF) {
 			return found, nil
 		} else if err != nil {
-			return nil, fmt.Errorf("%s: %s: %w", address, resp.Status, err)
+			return nil, fmt.Errorf("%s: %s: %w", server, resp.Status, err)
 		}
 		found[f.GetName()] = f
 	}
@@ -386,7 +387,7 @@ func scrape(t *testing.T, address string) (families, error) {
 func (fx *fixture) scrapes() map[string]families {
 	all := map[string]families{}
 	for name, address := range fx.targets {
-		if found, err := scrape(fx.t, address); err == nil {
+		if found, err := scrape(fx.t, "https://"+address); err == nil {
 			all[name] = found
 		}
 	}

@@ -124,7 +124,9 @@ func TestDemoCorruptedBalance(t *testing.T) {
 	for _, m := range regexp.MustCompile(`(?m)^  n\d .* (127\.0\.0\.1:\d+) `).FindAllStringSubmatch(r.output(), -1) {
 		nodes = append(nodes, m[1])
 	}
-	status, _, stderr := command(t, "concordat", "tx", "submit", "--nodes", strings.Join(nodes, ","), "--branch", `payments={"ops":[{"op":"add","key":"account/c001","delta":1}]}`)
+	creds, err := filepath.Glob(filepath.Join(r.temp, "*", "credentials"))
+	must(t, err)
+	status, _, stderr := command(t, "concordat", "tx", "submit", "--credentials", creds[0], "--nodes", strings.Join(nodes, ","), "--branch", `payments={"ops":[{"op":"add","key":"account/c001","delta":1}]}`)
 	if status != 0 {
 		t.Fatal(stderr)
 	}

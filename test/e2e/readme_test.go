@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -49,6 +50,8 @@ func runDocuments(t *testing.T, replace []string, documents ...string) string {
 	defer out.Close()
 	cmd := exec.CommandContext(cluster.Within(t, 2*cluster.Patience), "bash", "-c", script)
 	cmd.Dir, cmd.Stdout, cmd.Stderr = root, out, out
+	// The servers create their credentials in an empty home directory.
+	cmd.Env = append(os.Environ(), auth.Variable+"=", "XDG_CONFIG_HOME=", "HOME="+dir)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // so that cleanup can kill background servers
 	t.Cleanup(func() { _ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) })
 	err = cmd.Run()

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -30,7 +31,7 @@ func TestServerRefusesToStart(t *testing.T) {
 	expectFailure(t, 1, with(n1.Args(), otherPorts...), "in use", "n1")
 	expectFailure(t, 1, with(n1.Args(), "--data-dir", t.TempDir()), "-listen", "port is in use")
 	c.Kill(n1.Process)
-	expectFailure(t, 1, with(n1.Args(), "--listen", "0.0.0.0:0"), "--insecure")
+	expectFailure(t, 1, append(with(n1.Args()), "--credentials", c.Credentials.File(auth.Node.Named("n2"))), "names node/n2")
 	expectFailure(t, 1, with(n2.Args(), append(otherPorts, "--data-dir", filepath.Join(c.Dir, "n1"))...), "n1")
 	other.Kill(other.Nodes[0].Process)
 	expectFailure(t, 1, with(n1.Args(), "--data-dir", filepath.Join(other.Dir, "n1")), "cluster")

@@ -12,14 +12,14 @@ import (
 
 // messages are the edits that add the crash points of messages and let tests control multiplexing.
 var messages = []overlay.Edit{
-	overlay.Replace("rpc/dial.go", `grpc.WithTransportCredentials(insecure.NewCredentials()),`,
-		`grpc.WithTransportCredentials(failpoint.Credentials(insecure.NewCredentials())), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
+	overlay.Replace("rpc/dial.go", `grpc.WithTransportCredentials(handshakes),`,
+		`grpc.WithTransportCredentials(failpoint.Credentials(handshakes)), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
 	overlay.Replace("rpc/dial.go", `threshold: muxThreshold}`, `threshold: failpoint.CarryFrom(muxThreshold)}`),
 	overlay.Replace("rpc/mux/client.go", `!c.unsupported.Load()`, `!c.unsupported.Load() && !failpoint.CarryNothing()`),
 	overlay.Before("rpc/mux/async.go", "a.finish(err)\n}\n\nfunc (a *asyncCall) finish(", `if err == nil { failpoint.Returned(a.method) }`),
 	overlay.Before("rpc/serve.go", `interceptor := chain(`,
 		`o.Interceptors = append(o.Interceptors[:len(o.Interceptors):len(o.Interceptors)], failpoint.Server)`),
-	overlay.Replace("rpc/serve.go", `opts := []grpc.ServerOption{`, `opts := []grpc.ServerOption{grpc.Creds(failpoint.Credentials(nil)),`),
+	overlay.Replace("rpc/serve.go", `o.Credentials.GRPC(auth.Identity{})`, `failpoint.Credentials(o.Credentials.GRPC(auth.Identity{}))`),
 	overlay.Replace("cluster/transport/transport.go", "\t*raft.NetworkTransport\n", "\t*failpoint.NetworkTransport\n"),
 	overlay.Replace("cluster/transport/transport.go", `raft.NewNetworkTransportWithConfig(`, `failpoint.NewNetworkTransport(`),
 	overlay.Before("cluster/transport/heartbeat.go", "t.deliver(rpc)\n\t\tcase", `failpoint.Received(rpc)`),

@@ -7,7 +7,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 )
 
@@ -16,9 +15,6 @@ const hopHeader = "concordat-hop"
 
 // Credentials wraps c so that its TCP connections hit the crash points of their messages.
 func Credentials(c credentials.TransportCredentials) credentials.TransportCredentials {
-	if c == nil {
-		c = insecure.NewCredentials()
-	}
 	return tapCredentials{c}
 }
 

@@ -30,7 +30,7 @@ var pathParameter = regexp.MustCompile(`\{([a-z_]+)\}`)
 // fail the test.
 func newEnv(t *testing.T, c *cluster.Cluster) *testEnv {
 	t.Helper()
-	r := cluster.Request(context.Background(), http.MethodGet, "http://"+c.Nodes[0].HTTP+"/openapi.json", nil, "")
+	r := cluster.Request(context.Background(), http.MethodGet, "https://"+c.Nodes[0].HTTP+"/openapi.json", nil, "")
 	doc, err := openapi3.NewLoader().LoadFromData([]byte(r.Body))
 	if err == nil {
 		err = doc.Validate(context.Background())

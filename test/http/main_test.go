@@ -5,9 +5,9 @@ package http
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"slices"
@@ -20,6 +20,7 @@ import (
 	"github.com/getkin/kin-openapi/openapi3filter"
 
 	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -66,7 +67,7 @@ func (env *testEnv) eventually(what string, ok func() bool) {
 // send sends a request to a node and checks the exchange against the OpenAPI document.
 func (env *testEnv) send(node int, method, path string, header http.Header, body string) cluster.Response {
 	env.t.Helper()
-	url := "http://" + env.Nodes[node].HTTP + path
+	url := "https://" + env.Nodes[node].HTTP + path
 	r := cluster.Request(context.Background(), method, url, header, body)
 	if r.Err == nil && strings.HasPrefix(path, "/v1/") {
 		req, err := http.NewRequest(method, url, nil)
@@ -142,7 +143,7 @@ func parse(t testing.TB, r cluster.Response) (o map[string]any) {
 // exchange sends raw bytes on a new connection and reads one response, or only the header of an event stream. If
 // cut is set, it half-closes the connection after sending.
 func (env *testEnv) exchange(node int, method, text string, cut bool, timeout time.Duration) (r cluster.Response) {
-	conn, err := net.Dial("tcp", env.Nodes[node].HTTP)
+	conn, err := tls.Dial("tcp", env.Nodes[node].HTTP, certs.TLSConfig())
 	if err != nil {
 		return cluster.Response{Err: err}
 	}
@@ -150,7 +151,7 @@ func (env *testEnv) exchange(node int, method, text string, cut bool, timeout ti
 	var sending sync.WaitGroup
 	sending.Go(func() { // the server may answer before it has read everything
 		if _, err := io.WriteString(conn, text); err == nil && cut {
-			_ = conn.(*net.TCPConn).CloseWrite()
+			_ = conn.CloseWrite()
 		}
 	})
 	defer sending.Wait()

@@ -98,7 +98,7 @@ func TestClientDisconnect(t *testing.T) {
 	left := make(chan cluster.Response)
 	body := `{"id": "left", "timeout": "60s", "branches": [{"participant": "payments", "payload": {"ops": [{"op": "get", "key": "held"}]}}]}`
 	go func() {
-		left <- cluster.Request(ctx, http.MethodPost, "http://"+env.Nodes[follower].HTTP+"/v1/transactions", nil, body)
+		left <- cluster.Request(ctx, http.MethodPost, "https://"+env.Nodes[follower].HTTP+"/v1/transactions", nil, body)
 	}()
 	env.eventually("the transaction has begun", func() bool { return env.get(leader, "/v1/transactions/left?stale=true").Status == http.StatusOK })
 	cancel()

@@ -88,7 +88,7 @@ func (r *reader) node() int {
 
 // read follows one stream to its end.
 func (r *reader) read(ctx context.Context) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+r.nodes[r.node()]+"/v1/transactions:watch"+r.query, nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+r.nodes[r.node()]+"/v1/transactions:watch"+r.query, nil)
 	if err != nil {
 		return err
 	}
@@ -222,7 +222,7 @@ func TestWatchRefuses(t *testing.T) {
 	}
 	var open []*http.Response
 	status := func() int {
-		resp, err := http.Get("http://" + env.Nodes[0].HTTP + "/v1/transactions:watch")
+		resp, err := http.Get("https://" + env.Nodes[0].HTTP + "/v1/transactions:watch")
 		if err != nil {
 			t.Fatal(err)
 		}

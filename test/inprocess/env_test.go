@@ -16,7 +16,9 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // waitTimeout bounds every condition and call. It is generous because the machine may be busy.
@@ -113,6 +115,8 @@ func (env *testEnv) newMember(i int, peers []cluster.Peer, raft net.Listener) *m
 	}
 	cfg.RPCListener, cfg.Advertise = rpcListener, m.announced()
 	cfg.HTTPListen = anyPort()
+	host, _, _ := net.SplitHostPort(cfg.HTTPListen)
+	cfg.Credentials = certs.For(auth.Node.Named(m.id), host)
 	cfg.DrainTimeout = 2 * time.Second
 	if len(peers) > 1 {
 		cfg.Cluster.WideArea() // long timeouts: a busy machine should not lose its leader

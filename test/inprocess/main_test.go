@@ -9,8 +9,9 @@ package inprocess
 
 import (
 	"flag"
-	"os"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // Most tests wait for elections and timeouts, so more of them run at a time than there are processors.
@@ -19,5 +20,6 @@ func TestMain(m *testing.M) {
 	if err := flag.Set("test.parallel", "8"); err != nil {
 		panic(err)
 	}
-	os.Exit(m.Run())
+	defer certs.Setup()()
+	m.Run()
 }

@@ -1,6 +1,7 @@
 package inprocess
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"path/filepath"
@@ -13,8 +14,10 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // testParticipant is a KV participant that can be stopped and restarted.
@@ -181,18 +184,20 @@ func (p *testParticipant) start() {
 	for i, link := range p.links {
 		addresses[i] = link.address()
 	}
-	nodes, err := client.New(addresses)
-	if err != nil {
-		t.Fatal(err)
-	}
 	cfg := participant.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.name, hookedStore{store, p}, nodes, log
+	cfg.Name, cfg.ResourceManager, cfg.Logger = p.name, hookedStore{store, p}, log
 	cfg.Metrics = prometheus.NewRegistry()
 	for _, change := range []func(*participant.Config){p.env.options.participant, p.change} {
 		if change != nil {
 			change(&cfg)
 		}
 	}
+	creds := certs.For(auth.Participant.Named(cfg.Name))
+	nodes, err := client.New(addresses, rpc.WithCredentials(creds))
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg.Credentials, cfg.Cluster = creds, cmp.Or[participant.Cluster](cfg.Cluster, nodes)
 	server, err := participant.Open(p.env.ctx(), cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -201,7 +206,7 @@ func (p *testParticipant) start() {
 	if err != nil {
 		t.Fatal(err)
 	}
-	serving, done := rpc.NewServer(rpc.ServerOptions{Logger: log, Interceptors: []grpc.UnaryServerInterceptor{p.record}}), make(chan struct{})
+	serving, done := rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log, Interceptors: []grpc.UnaryServerInterceptor{p.record}}), make(chan struct{})
 	pb.RegisterParticipantServer(serving, server)
 	pb.RegisterKVServer(serving, store)
 	go func() {
@@ -257,12 +262,14 @@ func (p *testParticipant) held() int { return p.data().Stats().Held }
 
 // directClient returns a client that bypasses the proxies.
 func (p *testParticipant) directClient() pb.ParticipantClient {
-	return pb.NewParticipantClient(p.env.dial(p.address))
+	return pb.NewParticipantClient(p.env.dialAs(p.address, auth.Node.Named("n1")))
 }
 
-func (env *testEnv) dial(address string) *rpc.Conn {
+func (env *testEnv) dial(address string) *rpc.Conn { return env.dialAs(address, auth.Admin) }
+
+func (env *testEnv) dialAs(address string, id auth.Identity) *rpc.Conn {
 	env.t.Helper()
-	c, err := rpc.Dial(address)
+	c, err := certs.Dial(address, id)
 	if err != nil {
 		env.t.Fatal(err)
 	}

@@ -78,7 +78,7 @@ func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, e
 // submitWithoutID increments x at p through a node. It returns an error unless the transaction commits.
 func (env *testEnv) submitWithoutID(node int, protocol, timeout string) error {
 	if protocol == "HTTP" {
-		req, err := http.NewRequestWithContext(env.ctx(), http.MethodPost, "http://"+env.members[node].node.HTTPAddress()+"/v1/transactions",
+		req, err := http.NewRequestWithContext(env.ctx(), http.MethodPost, "https://"+env.members[node].node.HTTPAddress()+"/v1/transactions",
 			strings.NewReader(`{"timeout": "1m", "branches": [{"participant": "p", "payload": {"ops": [`+add("x", 1)+`]}}]}`))
 		if err != nil {
 			return err
@@ -182,7 +182,7 @@ func (env *testEnv) awaitIdle() {
 // metric sums a node's metric over the label sets that contain label.
 func (env *testEnv) metric(i int, name, label string) (sum float64) {
 	env.t.Helper()
-	r, err := http.Get("http://" + env.members[i].node.HTTPAddress() + "/metrics")
+	r, err := http.Get("https://" + env.members[i].node.HTTPAddress() + "/metrics")
 	if err != nil {
 		env.t.Fatal(err)
 	}

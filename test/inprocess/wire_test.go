@@ -13,7 +13,6 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
@@ -23,7 +22,9 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 )
 
 // wireTimeout bounds one random call; some would block forever.
@@ -98,7 +99,11 @@ func newWireEnv(f *testing.F) *wireEnv {
 		f.Fatal(err)
 	}
 	for address, conn := range map[string]**grpc.ClientConn{env.members[0].address: &env.node, solo.address: &env.solo} {
-		if *conn, err = grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials())); err != nil {
+		caller := auth.Admin
+		if conn == &env.solo {
+			caller = auth.Node.Named("n1")
+		}
+		if *conn, err = grpc.NewClient(address, grpc.WithTransportCredentials(certs.For(caller).GRPC(auth.Identity{}))); err != nil {
 			f.Fatal(err)
 		}
 		f.Cleanup(func() { _ = (*conn).Close() })

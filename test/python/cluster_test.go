@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -24,8 +25,13 @@ type fixture struct {
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	f, endpoint := &fixture{Cluster: cluster.Start(t, local.Config{Participants: []string{"seats"}})}, freeAddress(t)
+	creds, err := f.Credentials.Issue(auth.Request{Identity: auth.Participant.Named("python")})
+	if err != nil {
+		t.Fatal(err)
+	}
 	f.python = local.NewProcess("python", python, f.Dir, []string{
 		filepath.Join(example, "participant.py"), "--listen", endpoint, "--data", filepath.Join(f.Dir, "python.db"), "--nodes", strings.Join(f.Addresses(), ","),
+		"--credentials", creds.Path(),
 	}, environment(t))
 	f.Restart(f.python)
 	t.Cleanup(func() { _ = f.python.Kill() }) // it may be dead already

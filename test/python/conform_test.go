@@ -47,7 +47,7 @@ func script(file string) participant {
 func runSuite(t *testing.T, subject participant, patience, only string, env ...string) (c suiteResult, err error) {
 	t.Helper()
 	endpoint := freeAddress(t)
-	args := []string{"participants", "conform", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json", "--"}
+	args := []string{"participants", "conform", "--name", "python", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json", "--"}
 	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat"), append(args, subject(endpoint, t.TempDir())...)...)
 	cmd.Env = append(os.Environ(), environment(t, env...)...)
 	var stdout, stderr bytes.Buffer
@@ -73,7 +73,7 @@ func TestConforms(t *testing.T) {
 	for name, subject := range map[string]participant{
 		"the example": script(filepath.Join(example, "participant.py")),
 		"kv": func(endpoint, dir string) []string {
-			return []string{cluster.Program("concordat"), "participant", "kv", "--name", "seats", "--listen", endpoint, "--data-dir", dir}
+			return []string{cluster.Program("concordat"), "participant", "kv", "--name", "python", "--listen", endpoint, "--data-dir", dir}
 		},
 	} {
 		for group, n := range groups {

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -146,7 +147,7 @@ func (p *process) nodeConfig(d *disk) node.Config {
 	cfg := node.DefaultConfig()
 	cfg.Logger = sim.logger(p.host)
 	cfg.Cluster = p.clusterConfig(d)
-	cfg.Dial = p.dialOptions()
+	cfg.Credentials, cfg.Dial = sim.issue(auth.Node.Named(p.host)), p.dialOptions()
 	cfg.Retention = node.Retention{Age: sim.profile.retention, Count: 50, Outcomes: 200_000}
 	cfg.DiskReserve = 0
 	return cfg
@@ -176,11 +177,13 @@ func (p *process) startParticipant(d *disk) (_ *store, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if s.nodes, err = client.New(sim.addresses(), p.dialOptions()...); err != nil {
+	creds := sim.issue(auth.Participant.Named(p.host))
+	if s.nodes, err = client.New(sim.addresses(), append(p.dialOptions(), rpc.WithCredentials(creds))...); err != nil {
 		return nil, err
 	}
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.host, s.kv, s.nodes, log
+	cfg.Credentials = creds
 	if s.server, err = participant.Open(context.Background(), cfg); err != nil {
 		return nil, err
 	}
@@ -188,7 +191,7 @@ func (p *process) startParticipant(d *disk) (_ *store, err error) {
 	if err != nil {
 		return nil, err
 	}
-	s.grpc = rpc.NewServer(rpc.ServerOptions{Logger: log})
+	s.grpc = rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log})
 	s.server.Advertise(rpcAddress(p.host))
 	pb.RegisterParticipantServer(s.grpc, s.server)
 	pb.RegisterKVServer(s.grpc, s.kv)

@@ -16,6 +16,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -69,6 +71,7 @@ type simulation struct {
 	nodeHosts        []string
 	participantHosts []string
 	processes        map[string]*process
+	ca               *auth.CA
 	net              *network
 	messages         *messages
 	client           *client.Client // of the harness, on a host without faults
@@ -89,6 +92,10 @@ func newSimulation(dir string, seed uint64, p profile) *simulation {
 		profile: p, dir: dir, seed: seed, nodeHosts: []string{"n1", "n2", "n3"}, participantHosts: []string{"p1", "p2", "p3"},
 		processes: map[string]*process{}, random: rand.New(rand.NewPCG(seed, 0)), began: time.Now(),
 	}
+	var err error
+	if sim.ca, err = auth.NewCA(); err != nil {
+		panic(err)
+	}
 	sim.net = newNetwork(rand.New(rand.NewPCG(seed, 2)), p.latency)
 	ctx, cancel := context.WithCancel(context.Background())
 	sim.messages, sim.cancel = &messages{random: rand.New(rand.NewPCG(seed, 3)), ended: ctx}, cancel
@@ -99,6 +106,15 @@ func newSimulation(dir string, seed uint64, p profile) *simulation {
 }
 
 func (sim *simulation) isNode(host string) bool { return host[0] == 'n' }
+
+// issue returns new credentials that are valid in virtual time.
+func (sim *simulation) issue(id auth.Identity) *auth.Credentials {
+	creds, err := sim.ca.Issue(auth.Request{Identity: id})
+	if err != nil {
+		panic(err) // the identities are always valid
+	}
+	return creds
+}
 
 // draw returns the next number from the seeded random source.
 func (sim *simulation) draw() uint64 {
@@ -194,7 +210,7 @@ func (sim *simulation) newClient(host string) *client.Client {
 	if host == "h" {
 		options = options[:1]
 	}
-	c, err := client.New(sim.addresses(), options...)
+	c, err := client.New(sim.addresses(), append(options, rpc.WithCredentials(sim.issue(auth.Operator.Named(host))))...)
 	if err != nil {
 		panic(err) // the addresses are always valid
 	}

@@ -16,7 +16,7 @@ x-node: &node
   stop_grace_period: 15s
   ulimits: {nofile: 65536}
   healthcheck:
-    test: ["CMD", "/usr/bin/concordat", "cluster", "status", "--nodes", "127.0.0.1:7001"]
+    test: ["CMD", "/usr/bin/concordat", "cluster", "status", "--nodes", "127.0.0.1:7001", "--insecure"]
     interval: 5s
     timeout: 5s
     retries: 6

@@ -12,19 +12,15 @@ CREATE TABLE IF NOT EXISTS ended (id TEXT, attempt BLOB, digest BLOB, committed,
 INSERT OR IGNORE INTO meta VALUES (1, lower(hex(randomblob(16))), '', x'', x'');"""
 END = "INSERT OR IGNORE INTO ended VALUES (?, ?, ?, ?)"
 CODES = {"INVALID_ARGUMENT": grpc.StatusCode.INVALID_ARGUMENT, "OTHER_HELD": grpc.StatusCode.UNAVAILABLE}
-
 class Refused(Exception): """A gRPC error. Arguments: reason, message."""
 class Abort(Exception): """An ABORTED vote. Arguments: reason code, message."""
-
-def order(a):  # encodes an attempt as sortable bytes: generation (4), term (8), sequence (8)
-    return struct.pack(">IQQ", a.generation, a.term, a.sequence)
-def ref(branch):  # the key of a branch
-    return branch.id, order(branch.attempt), branch.digest
+def order(a): return struct.pack(">IQQ", a.generation, a.term, a.sequence)  # an attempt as 4 + 8 + 8 sortable bytes
+def ref(branch): return branch.id, order(branch.attempt), branch.digest  # the key of a branch
 
 class Participant(participant_pb2_grpc.ParticipantServicer):
-    def __init__(self, name, file, nodes):
+    def __init__(self, name, file, channels):
         self.name, self.lock, self.in_doubt, self.kept = name, threading.RLock(), set(), set()
-        self.nodes = [coordinator_pb2_grpc.CoordinatorStub(grpc.insecure_channel(node)) for node in nodes]
+        self.nodes = [coordinator_pb2_grpc.CoordinatorStub(channel) for channel in channels]
         self.db = sqlite3.connect(file, isolation_level=None, check_same_thread=False, timeout=30)
         self.db.executescript(SCHEMA)
         (self.incarnation,), = self.rows("SELECT incarnation FROM meta")
@@ -35,6 +31,8 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
 
     @contextlib.contextmanager
     def write(self, context=None):  # an atomic write that is durable before the response is sent
+        if context and not any(re.match(b"concordat://[^/]+/node/", name) for name in context.peer_identities()):
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, "only a node may prepare, commit and roll back")
         try:
             with self.lock, self.db:
                 self.db.execute("BEGIN IMMEDIATE")
@@ -71,8 +69,7 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
             self.check(request.fence, request.branch)
             settled = self.settle(*ref(request.branch), commit)
             return participant_pb2.SettleResponse(branch=request.branch, settled=settled)
-    def Rollback(self, request, context):
-        return self.Commit(request, context, commit=False)
+    def Rollback(self, request, context): return self.Commit(request, context, commit=False)
 
     def check(self, fence, branch, payload=None):  # validates a request (P14); only Prepare has a payload
         (cluster, known), = self.rows("SELECT cluster, term FROM meta")
@@ -185,11 +182,14 @@ def main(kind=Participant):
     nodes = os.environ.get("CONCORDAT_NODES", "127.0.0.1:7001")
     for flag, default in ("name", "python"), ("listen", "127.0.0.1:7301"), ("data", "python.db"), ("nodes", nodes):
         flags.add_argument("--" + flag, default=default, help=f"default: {default}")
+    flags.add_argument("--credentials", type=argparse.FileType(), default=os.environ.get("CONCORDAT_CREDENTIALS", ""))
     args = flags.parse_args()
-    participant = kind(args.name, args.data, args.nodes.split(","))
+    pem = args.credentials.read().encode()  # the certificate, the CAs and the key
+    tls = grpc.ssl_channel_credentials(pem, pem, pem), [("grpc.ssl_target_name_override", "node.concordat.internal")]
+    participant = kind(args.name, args.data, [grpc.secure_channel(node, *tls) for node in args.nodes.split(",")])
     server = grpc.server(concurrent.futures.ThreadPoolExecutor(16), options=[("grpc.so_reuseport", 0)])
     participant_pb2_grpc.add_ParticipantServicer_to_server(participant, server)
-    server.add_insecure_port(args.listen)
+    server.add_secure_port(args.listen, grpc.ssl_server_credentials([(pem, pem)], pem, require_client_auth=True))
     server.start()
     while True:
         participant.inquire()

@@ -26,6 +26,7 @@ func Run(ctx context.Context, args []string) error {
 	flags.StringVar(&names, "name", "", "in the registry, a,b,…: as many participants, in this process")
 	flags.StringVar(&listen, "listen", "", "where nodes are served, for each name")
 	flags.StringVar(&nodes, "nodes", "", "addresses of the cluster")
+	insecure := flags.Bool("insecure", false, "turn TLS off")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
@@ -41,7 +42,7 @@ func Run(ctx context.Context, args []string) error {
 			defer cancel()
 			ended <- participant.Serve(ctx, participant.Service{
 				Config: participant.Config{Name: name[i], ResourceManager: newManager()},
-				Nodes:  strings.Split(nodes, ","), Listen: at[i],
+				Nodes:  strings.Split(nodes, ","), Listen: at[i], Insecure: *insecure,
 			})
 		}()
 	}
