@@ -24,7 +24,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-bench race crash crash-points chaos soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy contention bench bench-micro clean
+.PHONY: help build demo test test-bench race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy contention bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -68,6 +68,10 @@ DURATION ?= 3m
 chaos: build ## kills, pauses, partitions, full disks and power failures for DURATION, then check the history (needs root)
 	$(GOTEST) ./test/chaos -v -timeout 0 -run 'TestChaos|TestLying' -binary $(CURDIR)/$(BIN) -duration $(DURATION) $(CHAOS)
 
+INTERACTIVE ?= 10m
+interactive: ## interactive transactions behind a faulty proxy, with kills, for INTERACTIVE: all or nothing
+	$(GOTEST) ./test/interactive -v -timeout 0 -run TestAllOrNothing -duration $(INTERACTIVE)
+
 check: lint test test-bench race ## everything; CI runs this
 	$(MAKE) --no-print-directory -j2 prove-all cross
 
@@ -76,7 +80,7 @@ check: lint test test-bench race ## everything; CI runs this
 prove-all: ## the proof: simulation, seeded bugs, crash points, chaos, HTTP fuzzed (about 12 minutes on 2 cores)
 	$(MAKE) --no-print-directory sim SEEDS=24
 	$(MAKE) --no-print-directory prove
-	$(MAKE) --no-print-directory -j2 --output-sync=target crash-points chaos DURATION=3m
+	$(MAKE) --no-print-directory -j3 --output-sync=target crash-points chaos interactive DURATION=3m INTERACTIVE=1m
 	$(MAKE) --no-print-directory fuzz-http HTTP_FUZZTIME=30s
 	$(MAKE) --no-print-directory busy BUSY=1m
 
@@ -122,6 +126,7 @@ prove: ## every seeded bug, which the simulation or the steppers must find, and 
 	$(GOTEST) -timeout 60m ./test/mutants -prove -v | grep -vE '^=== '
 	$(GOTEST) -timeout 60m ./test/model/promela -all
 	$(GOTEST) ./test/model/steps -run TestSeeds -runs 24
+	$(GOTEST) ./test/interactive -run TestSeededBugs -prove -v | grep -vE '^=== '
 
 contention: ## 1,000 transactions on one row of each kind of participant, from one client and from ten: all commit, none starves
 	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention

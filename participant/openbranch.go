@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/interactive"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 const (
@@ -56,6 +57,7 @@ type openBranch struct {
 	turn   chan struct{}   // capacity 1; serialises operations
 	ctx    context.Context // ends with the branch
 	cancel context.CancelFunc
+	span   tracing.Span
 
 	session         Session // nil until the first operation has begun it
 	running         bool
@@ -155,7 +157,7 @@ func (o *OpenBranches) run(ctx context.Context, t interactive.Transaction, creat
 // enter waits until no other operation runs in the branch of t, and marks it as running.
 func (o *OpenBranches) enter(ctx context.Context, t interactive.Transaction, create bool) (*openBranch, error) {
 	for {
-		b, err := o.lookUp(t, create)
+		b, err := o.lookUp(ctx, t, create)
 		if err != nil {
 			return nil, err
 		}
@@ -178,7 +180,7 @@ func (o *OpenBranches) enter(ctx context.Context, t interactive.Transaction, cre
 	}
 }
 
-func (o *OpenBranches) lookUp(t interactive.Transaction, create bool) (*openBranch, error) {
+func (o *OpenBranches) lookUp(ctx context.Context, t interactive.Transaction, create bool) (*openBranch, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	b := o.branches[t.ID]
@@ -194,6 +196,8 @@ func (o *OpenBranches) lookUp(t interactive.Transaction, create bool) (*openBran
 	b = &openBranch{Transaction: t, opened: time.Now(), idleSince: time.Now(), turn: make(chan struct{}, 1)}
 	b.ctx, b.cancel = context.WithCancel(context.Background())
 	b.timer = time.AfterFunc(t.IdleTimeout, func() { o.expire(b) })
+	_, b.span = tracing.Start(ctx, "open_branch", t.ID)
+	b.span.Set("participant", o.server.cfg.Name)
 	o.branches[t.ID] = b
 	return b, nil
 }
@@ -276,6 +280,8 @@ func (o *OpenBranches) remove(b *openBranch, how string) Session {
 	delete(o.branches, b.ID)
 	b.timer.Stop()
 	b.cancel()
+	b.span.Set("end", how)
+	b.span.End(nil)
 	if how != endEmpty {
 		o.ended.put(runID{b.ID, b.Run}, true)
 	}

@@ -45,7 +45,7 @@ var experiments = []struct {
 	name string
 	run  func(context.Context, *bench) error
 }{
-	{"throughput", throughput}, {"tls", tlsCost}, {"scale", scale}, {"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
+	{"throughput", throughput}, {"tls", tlsCost}, {"scale", scale}, {"interactive", interactiveCost}, {"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
 }
 
 func main() {

@@ -68,16 +68,21 @@ func startPostgres(ctx context.Context, s *testbed) ([]*system, error) {
 		return nil, err
 	}
 	branch := func(i int, number uint64) *pb.Branch {
-		payload, _ := json.Marshal(map[string]any{"statements": []any{ // cannot fail
-			map[string]any{"sql": work[i] + "$1", "args": []any{number % accounts}, "rows": 1},
-		}})
-		return &pb.Branch{Participant: names[i], Payload: payload}
+		return &pb.Branch{Participant: names[i], Payload: workPayload(i, number)}
 	}
 	concordat := c.system("concordat-postgres", c.atLeader, func() []int { return append(server.Processes(), pids(agents...)()...) },
 		func(_ int, number uint64) []*pb.Branch { return []*pb.Branch{branch(0, number), branch(1, number)} })
 	byHand := &system{name: "postgres-by-hand", nodes: none, others: server.Processes, do: pairs.transfer}
 	concordat.maxClients, byHand.maxClients = sessions, sessions
 	return []*system{byHand, concordat}, nil
+}
+
+// workPayload returns work[i] as the payload of a branch.
+func workPayload(i int, number uint64) []byte {
+	payload, _ := json.Marshal(map[string]any{"statements": []any{ // cannot fail
+		map[string]any{"sql": work[i] + "$1", "args": []any{number % accounts}, "rows": 1},
+	}})
+	return payload
 }
 
 func createAccounts(ctx context.Context, dsn string) error {

@@ -27,10 +27,11 @@ const (
 	rich, poor = 1_000_000, 3 * price
 )
 
-// bookings runs the services of docs/examples/booking and records the results of its book command.
+// bookings runs the services of docs/examples/booking and records the results of both booking commands.
 type bookings struct {
 	*cluster.Cluster
 	seats, payments *sql.DB
+	apis            []string // the flags that tell book the addresses of the services
 	next, count     atomic.Int64
 
 	mu       sync.Mutex // guards all below
@@ -123,9 +124,11 @@ func (b *bookings) service(name string, args []string, env ...string) *local.Pro
 	b.T.Helper()
 	port, err := dbserver.FreePort()
 	must(b.T, err)
+	api := cluster.Network(b.T) + "1:7401"
+	b.apis = append(b.apis, "-"+name, api)
 	// The example services do not call local.ExitWithParent, so setpriv kills them when the test exits.
 	args = append([]string{
-		"--pdeathsig", "KILL", cluster.Program(name),
+		"--pdeathsig", "KILL", cluster.Program(name), "-http", api,
 		"-listen", fmt.Sprintf("127.0.0.1:%d", port), "-nodes", strings.Join(b.Addresses(), ","),
 	}, args...)
 	return cluster.Run(b.T, name, "setpriv", args, env...)
@@ -151,9 +154,13 @@ func (b *bookings) book(n int64) {
 	case 2:
 		flight = "LH2"
 	}
+	program, args := "book-submitted", []string{"-price", fmt.Sprint(price)}
+	if n%2 == 0 {
+		program, args = "book", b.apis
+	}
 	for deadline := time.Now().Add(cluster.Patience); ; {
-		status, out, errs := command(b.T.(*testing.T), "book", "-nodes", strings.Join(b.Addresses(), ","), "-id", id,
-			"-flight", flight, "-passenger", passenger, "-price", fmt.Sprint(price), "-patience", "3s")
+		status, out, errs := command(b.T.(*testing.T), program, append([]string{"-nodes", strings.Join(b.Addresses(), ","), "-id", id,
+			"-flight", flight, "-passenger", passenger, "-patience", "3s"}, args...)...)
 		if status == 4 && time.Now().Before(deadline) {
 			continue
 		}

@@ -22,17 +22,18 @@ type fixture struct {
 	python *local.Process
 }
 
-func newFixture(t *testing.T) *fixture {
+// newFixture starts a cluster with the given KV participants, and a script of the example as "python".
+func newFixture(t *testing.T, stores []string, script string, args ...string) *fixture {
 	t.Helper()
-	f, endpoint := &fixture{Cluster: cluster.Start(t, local.Config{Participants: []string{"seats"}})}, freeAddress(t)
+	f, endpoint := &fixture{Cluster: cluster.Start(t, local.Config{Participants: stores})}, freeAddress(t)
 	creds, err := f.Credentials.Issue(auth.Request{Identity: auth.Participant.Named("python")})
 	if err != nil {
 		t.Fatal(err)
 	}
-	f.python = local.NewProcess("python", python, f.Dir, []string{
-		filepath.Join(example, "participant.py"), "--listen", endpoint, "--data", filepath.Join(f.Dir, "python.db"), "--nodes", strings.Join(f.Addresses(), ","),
+	f.python = local.NewProcess("python", python, f.Dir, append([]string{
+		filepath.Join(example, script), "--listen", endpoint, "--data", filepath.Join(f.Dir, "python.db"), "--nodes", strings.Join(f.Addresses(), ","),
 		"--credentials", creds.Path(),
-	}, environment(t))
+	}, args...), environment(t))
 	f.Restart(f.python)
 	t.Cleanup(func() { _ = f.python.Kill() }) // it may be dead already
 	f.eventually("python registers", func() bool {
@@ -86,7 +87,7 @@ func (f *fixture) expectValue(key string, want int64) {
 // branch.
 func TestInACluster(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t)
+	f := newFixture(t, []string{"seats"}, "participant.py")
 	if r, err := f.submit("commit", "a", "2"); err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
 		t.Fatalf("Submit = %v, %v", r, err)
 	}

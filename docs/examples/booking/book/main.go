@@ -1,11 +1,10 @@
-// Command book books a flight in one transaction across the services seats, payments and profiles. It exits with
-// 0 if the flight is booked, 1 if the request is invalid, 2 on a usage error, 3 if the transaction aborted, and
-// 4 if the cluster is unavailable or the outcome is unknown. After 4, it is safe to retry with the same -id.
+// Command book books a flight in an interactive transaction: it calls three services and commits their work
+// together. It exits with 0 if the flight is booked, 2 on a usage error, 3 if it is not booked, and 4 if the cluster is
+// unavailable or the outcome is unknown. After 4, it is safe to retry with the same -id.
 package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
@@ -13,85 +12,67 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/docs/examples/booking/web"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// branch returns a branch with a JSON payload.
-func branch(participant string, payload map[string]any) *pb.Branch {
-	b, err := json.Marshal(payload)
-	if err != nil {
-		panic(err) // cannot happen with strings and numbers
-	}
-	return &pb.Branch{Participant: participant, Payload: b}
-}
+var (
+	nodes     = flag.String("nodes", "127.0.0.1:7001", "comma-separated host:port addresses of one or more nodes")
+	seats     = flag.String("seats", "127.0.0.1:7401", "HTTP address of the service seats")
+	payments  = flag.String("payments", "127.0.0.1:7402", "HTTP address of the service payments")
+	profiles  = flag.String("profiles", "127.0.0.1:7403", "HTTP address of the service profiles")
+	id        = flag.String("id", "", "booking id; retries with the same id book only once")
+	flight    = flag.String("flight", "", "flight number")
+	passenger = flag.String("passenger", "", "passenger to book and charge")
+	patience  = flag.Duration("patience", 10*time.Second, "how long to wait for the outcome")
+)
 
-// book submits the transaction. It waits until every service has applied the decision or ctx expires, so that
-// later reads see the booking.
-func book(ctx context.Context, c *client.Client, id, flight, seat, passenger string, price int64) (*pb.TransactionResponse, error) {
-	return c.SubmitProto(ctx, &pb.SubmitRequest{Id: &id, Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{
-		branch("seats", map[string]any{"booking": id, "flight": flight, "seat": seat, "passenger": passenger}),
-		branch("payments", map[string]any{"booking": id, "payer": passenger, "amount": price}),
-		branch("profiles", map[string]any{"booking": id, "flight": flight, "passenger": passenger}),
-	}})
+// book reserves a seat, charges its price and records the trip. An error undoes the earlier steps.
+func book(ctx context.Context, c *client.Client) (summary string, err error) {
+	var seat struct {
+		Name  string
+		Price int64
+	}
+	var balance, trip string
+	err = c.Transaction(ctx, func(ctx context.Context) error {
+		booking := map[string]any{"booking": *id, "flight": *flight, "passenger": *passenger}
+		if err := web.Post(ctx, *seats, booking, &seat); err != nil {
+			return err
+		}
+		payment := map[string]any{"booking": *id, "payer": *passenger, "amount": seat.Price}
+		if err := web.Post(ctx, *payments, payment, &balance); err != nil {
+			return err
+		}
+		return web.Post(ctx, *profiles, booking, &trip)
+	}, client.WithID(*id), client.WithWaitCompleted())
+	return fmt.Sprintf("seat %s for %d; %s; %s", seat.Name, seat.Price, balance, trip), err
 }
 
 func main() {
-	nodes := flag.String("nodes", "127.0.0.1:7001", "comma-separated host:port addresses of one or more nodes")
-	id := flag.String("id", "", "booking id; retries with the same id book only once (default: generated)")
-	flight := flag.String("flight", "", "flight number")
-	seat := flag.String("seat", "", "seat (default: any)")
-	passenger := flag.String("passenger", "", "passenger to book and charge")
-	price := flag.Int64("price", 120, "ticket price")
-	patience := flag.Duration("patience", 10*time.Second, "how long to wait for the outcome")
 	flag.Parse()
 	c, err := client.New(strings.Split(*nodes, ","))
+	if *id == "" || *flight == "" || *passenger == "" {
+		err = errors.New("-id, -flight and -passenger are required")
+	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "book:", err)
 		os.Exit(2)
 	}
-	if *id == "" {
-		*id, err = client.NewID()
-	}
 	ctx, cancel := context.WithTimeout(context.Background(), *patience)
 	defer cancel()
-	var resp *pb.TransactionResponse
-	if err == nil {
-		resp, err = book(ctx, c, *id, *flight, *seat, *passenger, *price)
+	summary, err := book(ctx, c)
+	_, unknown := errors.AsType[*rpc.UnknownOutcome](err)
+	switch {
+	case err == nil:
+		fmt.Printf("booking %s: booked\n  %s\n", *id, summary)
+	case errors.Is(err, client.ErrAlreadyCommitted):
+		fmt.Printf("booking %s: booked\n  by an earlier call\n", *id)
+	case unknown || rpc.FromError(err).Retryable():
+		fmt.Fprintf(os.Stderr, "booking %s: retry with the same -id (%v)\n", *id, err)
+		os.Exit(4)
+	default:
+		fmt.Printf("booking %s: not booked: %v\n", *id, err)
+		os.Exit(3)
 	}
-	os.Exit(report(*id, resp, err))
-}
-
-// report prints the outcome and each service's result, and returns the exit status.
-func report(id string, resp *pb.TransactionResponse, err error) int {
-	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
-		fmt.Fprintf(os.Stderr, "booking %s: the outcome is not known yet: retry with -id %s (%v)\n", id, id, unknown.Err)
-		return 4
-	}
-	if err != nil { // rejected: no transaction was started
-		fmt.Fprintf(os.Stderr, "booking %s: %v\n", id, err)
-		if rpc.FromError(err).Retryable() {
-			return 4
-		}
-		return 1
-	}
-	status, outcome := 0, "booked"
-	if resp.GetOutcome() != pb.Outcome_COMMIT {
-		status, outcome = 3, fmt.Sprintf("not booked: %s (%v)", resp.GetReason().GetMessage(), resp.GetReason().GetCode())
-	}
-	fmt.Printf("booking %s: %s\n", id, outcome)
-	for _, b := range resp.GetBranches() {
-		result := string(b.GetResult())
-		switch {
-		case b.GetReason() != nil:
-			result = "refused: " + b.GetReason().GetMessage()
-		case status != 0:
-			result = "did nothing"
-		case b.GetResultUnavailable():
-			result = "committed; the result is no longer available"
-		}
-		fmt.Printf("  %-8s  %s\n", b.GetParticipant(), result)
-	}
-	return status
 }

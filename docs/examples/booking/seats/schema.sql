@@ -3,5 +3,6 @@ CREATE TABLE seat (
   name      text NOT NULL,
   passenger text,          -- NULL: the seat is free
   booking   text UNIQUE,
+  price     bigint NOT NULL DEFAULT 120,
   PRIMARY KEY (flight, name)
 );

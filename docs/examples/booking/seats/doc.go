@@ -1,0 +1,5 @@
+// Command seats is a participant backed by PostgreSQL.
+//
+//	reserve.go  the business logic
+//	main.go     serves it in interactive and in submitted transactions
+package main
