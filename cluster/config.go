@@ -35,6 +35,10 @@ type Config struct {
 	Address string
 	// RPCAddress and HTTPAddress are announced to the cluster when this node becomes leader.
 	RPCAddress, HTTPAddress string
+	// TrustDomain, if set, is logged when this node becomes leader.
+	TrustDomain string
+	// OnPolicy, if set, receives each new policy before the next entry is applied. It must not block.
+	OnPolicy func(*fsm.Policy)
 
 	// Listener accepts Raft connections and Dial opens them. Close or a failed Open closes Listener.
 	Listener net.Listener

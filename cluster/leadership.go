@@ -136,7 +136,7 @@ func (r *Replica) establish(ctx context.Context) (Leadership, error) {
 	node := &fsmpb.NodeAddress{Id: r.cfg.NodeID, RpcAddress: r.cfg.RPCAddress, HttpAddress: r.cfg.HTTPAddress}
 	entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{{Kind: &fsmpb.Command_Establish{
 		// Only the cluster's first Establish sets the cluster id; later ids are ignored.
-		Establish: &fsmpb.Establish{ClusterId: datadir.RandomID(), Node: node},
+		Establish: &fsmpb.Establish{ClusterId: datadir.RandomID(), Node: node, TrustDomain: r.cfg.TrustDomain},
 	}}})
 	if err != nil {
 		return Leadership{}, fmt.Errorf("establish leadership: %w", err)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 
 	"github.com/hashicorp/go-hclog"
@@ -22,6 +23,9 @@ type machine struct {
 	onClusterID func(clusterID string)
 	// onConfiguration is called for each committed Raft configuration.
 	onConfiguration func(index uint64, c raft.Configuration)
+	// onPolicy is called when an entry or a snapshot replaces the policy. revocations means that an entry changed
+	// the revocations.
+	onPolicy func(p *fsm.Policy, revocations bool)
 	// space returns the disk space for snapshots.
 	space func() (datadir.Space, error)
 	log   hclog.Logger
@@ -35,9 +39,9 @@ type machine struct {
 
 var _ raft.ConfigurationStore = (*machine)(nil)
 
-func newMachine(file, dir string, fail *failure, onClusterID func(string), log hclog.Logger) *machine {
+func newMachine(file, dir string, fail *failure, onClusterID func(string), onPolicy func(*fsm.Policy, bool), log hclog.Logger) *machine {
 	return &machine{
-		file: file, dir: dir, fail: fail, onClusterID: onClusterID, log: log, state: fsm.New(),
+		file: file, dir: dir, fail: fail, onClusterID: onClusterID, onPolicy: onPolicy, log: log, state: fsm.New(),
 		space: func() (datadir.Space, error) { return datadir.DiskSpace(dir) },
 	}
 }
@@ -59,9 +63,9 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 		return nil, err
 	}
 	m.mu.Lock()
-	before := m.state.ClusterID()
+	before, oldPolicy := m.state.ClusterID(), m.state.Policy()
 	results, err := m.state.Apply(log.Index, log.Term, log.Data)
-	id := m.state.ClusterID()
+	id, policy := m.state.ClusterID(), m.state.Policy()
 	if err == nil {
 		m.advance(log.Index)
 	}
@@ -71,6 +75,9 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 	}
 	if id != before {
 		m.onClusterID(id)
+	}
+	if policy != oldPolicy {
+		m.onPolicy(policy, !slices.Equal(policy.Revoked, oldPolicy.Revoked))
 	}
 	return results, nil
 }
@@ -110,6 +117,7 @@ func (m *machine) Restore(r io.ReadCloser) error {
 	if id := state.ClusterID(); id != "" {
 		m.onClusterID(id)
 	}
+	m.onPolicy(state.Policy(), false)
 	return nil
 }
 

@@ -37,7 +37,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		return nil, err
 	}
 	r := &Replica{
-		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), changing: make(chan struct{}, 1), fail: newFailure(cfg.Logger, cfg.Fatal),
+		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), changing: make(chan struct{}, 1), fail: newFailure(cfg.Logger, cfg.Fatal), revocations: make(chan struct{}, 1),
 		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), verifying: make(chan struct{}, 1), stopped: make(chan struct{}), metrics: newMetrics(),
 	}
 	if err := r.open(); err != nil {
@@ -70,6 +70,7 @@ func (r *Replica) open() error {
 	r.tasks.Go(r.watchLostPeers)
 	r.tasks.Go(r.watchHeartbeats)
 	r.tasks.Go(r.takeFirstSnapshot)
+	r.tasks.Go(r.snapshotRevocations)
 	return nil
 }
 
@@ -99,7 +100,7 @@ func (r *Replica) openFiles() error {
 	if r.logs, err = raft.NewLogCache(logCacheEntries, r.store); err != nil {
 		return fmt.Errorf("log cache: %w", err)
 	}
-	r.machine = newMachine(path, r.snaps.dir, r.fail, r.recordClusterID, r.cfg.Logger)
+	r.machine = newMachine(path, r.snaps.dir, r.fail, r.recordClusterID, r.onPolicy, r.cfg.Logger)
 	r.machine.onConfiguration, r.snaps.onConfiguration = r.setCommitted, r.setCommitted
 	return nil
 }

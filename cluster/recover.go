@@ -3,6 +3,7 @@ package cluster
 import (
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
 // StoredState is the content of a stopped node's data directory.
@@ -118,6 +120,15 @@ func (s *StoredState) apply(entries []raft.Log) error {
 		}
 	}
 	return nil
+}
+
+// AuditOffline records a restore or recovery in the state that StartGeneration writes next. Its operator has shown no
+// credentials, so the caller is the user id of this process.
+func AuditOffline(state *fsm.Machine, nodeID, method, reason string) {
+	state.AddAudit(time.Now().UnixMilli(), &fsmpb.Audit{
+		Id: datadir.RandomID(), Recorder: "node/" + nodeID, Caller: fmt.Sprintf("uid/%d", os.Getuid()), Method: method,
+		Request: fmt.Sprintf(`{"generation":%d,"index":"%d"}`, state.Generation(), state.Index()), Reason: reason, Result: "OK",
+	})
 }
 
 // StartGeneration atomically replaces the content of a data directory with state, which it advances to a new

@@ -44,9 +44,10 @@ type Replica struct {
 
 	transferring sync.Mutex // held by TransferLeadershipTo
 
-	changing  chan struct{} // held for one membership change
-	committed committedConfiguration
-	removed   atomic.Bool
+	changing    chan struct{} // held for one membership change
+	committed   committedConfiguration
+	removed     atomic.Bool
+	revocations chan struct{} // holds at most one request to snapshotRevocations
 
 	closeOnce sync.Once
 	closeErr  error

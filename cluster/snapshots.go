@@ -17,6 +17,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
+	"github.com/concordat-tx/concordat/fsm"
 )
 
 // snapshotStore wraps Raft's file store and makes its errors fatal. Raft alone would skip an unreadable snapshot
@@ -84,6 +85,33 @@ func (r *Replica) takeFirstSnapshot() {
 			r.cfg.Logger.Warn("the first snapshot after startup failed; Raft will retry at the snapshot interval", "error", err)
 		}
 		return
+	}
+}
+
+func (r *Replica) onPolicy(p *fsm.Policy, revocations bool) {
+	if r.cfg.OnPolicy != nil {
+		r.cfg.OnPolicy(p)
+	}
+	if revocations {
+		select {
+		case r.revocations <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// snapshotRevocations takes a snapshot whenever the revocations have changed. A restarted node has only the state of
+// its snapshot until it hears from a leader, and must not accept a revoked node as that leader.
+func (r *Replica) snapshotRevocations() {
+	for {
+		select {
+		case <-r.revocations:
+		case <-r.closing:
+			return
+		}
+		if err := r.await(context.Background(), func() error { return r.raft.Load().Snapshot().Error() }); err != nil {
+			r.cfg.Logger.Warn("the snapshot after a revocation failed", "error", err)
+		}
 	}
 }
 

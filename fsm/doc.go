@@ -1,4 +1,4 @@
-// Package fsm is the replicated state machine: transactions, participants and node addresses.
+// Package fsm is the replicated state machine: transactions, participants, node addresses and access control.
 //
 // It is deterministic. State, results and snapshots depend only on the log entries, never on clocks, randomness,
 // goroutines, I/O or map order. The leader makes such choices and puts them in the command.
@@ -11,6 +11,8 @@
 //	attempt.go     Attempt and the set of attempts that began
 //	establish.go   leaders, generations and node addresses
 //	registry.go    registered participants
+//	policy.go      grants, tokens and revocations
+//	audit.go       the audit log
 //	finished.go    compact storage and retention of finished transactions
 //	queue.go       the queue that holds them
 //	query.go       read-only accessors and BranchStatus

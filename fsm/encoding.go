@@ -13,17 +13,28 @@ var ErrCorrupt = codec.ErrCorrupt
 // codeMap encodes or decodes the values of a map, in key order.
 func codeMap[T any](c *codec.Coder, values *map[string]*T, key func(*T) string, value func(*codec.Coder, *T)) {
 	items := sortedValues(*values)
-	codec.List(c, &items, func(c *codec.Coder, v **T) {
-		if c.Reading {
-			*v = new(T)
-		}
-		value(c, *v)
-	})
+	codec.List(c, &items, pointerTo(value))
 	if c.Reading && c.Err == nil {
 		*values = make(map[string]*T, len(items))
 		for _, v := range items {
 			(*values)[key(v)] = v
 		}
+	}
+}
+
+// pointerTo turns the coder of a value into the coder of a pointer that is never nil.
+func pointerTo[T any](value func(*codec.Coder, *T)) func(*codec.Coder, **T) {
+	return func(c *codec.Coder, v **T) {
+		if c.Reading {
+			*v = new(T)
+		}
+		value(c, *v)
+	}
+}
+
+func codeTexts(c *codec.Coder, texts ...*string) {
+	for _, text := range texts {
+		codec.Text(c, text)
 	}
 }
 

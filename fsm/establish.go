@@ -24,6 +24,7 @@ func (m *Machine) applyEstablish(index, term uint64, c *fsmpb.Establish) Result 
 	}
 	m.term, m.leaderID = term, c.GetNode().GetId()
 	m.announce(c.GetNode())
+	m.setTrustDomain(index, c.GetTrustDomain())
 	return Result{}
 }
 

@@ -20,6 +20,8 @@ type state struct {
 	txns            map[string]*Txn // not finished, or waiting for an operator
 	finished        finishedTxns    // all others
 	attempts        attemptSet
+	policy          *Policy
+	audit           []*AuditRecord // oldest first
 }
 
 // Machine is the replicated state machine. Create one with New or Restore. It is not safe for concurrent use.
@@ -45,7 +47,7 @@ type Result struct {
 
 // New returns an empty Machine.
 func New() *Machine {
-	return newMachine(state{nodes: map[string]*NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}})
+	return newMachine(state{nodes: map[string]*NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, policy: &Policy{}})
 }
 
 // newMachine builds the indexes and counts for s.
@@ -111,6 +113,11 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		return m.applyRefuse(index, k.Refuse), nil
 	case *fsmpb.Command_Resolve:
 		return m.applyResolve(k.Resolve), nil
+	case *fsmpb.Command_SetPolicy:
+		return m.applySetPolicy(index, k.SetPolicy), nil
+	case *fsmpb.Command_Audit:
+		m.AddAudit(m.entryMS, k.Audit)
+		return Result{}, nil
 	case *fsmpb.Command_RegisterParticipant:
 		return m.applyRegister(k.RegisterParticipant), nil
 	case *fsmpb.Command_RemoveParticipant:

@@ -40,12 +40,14 @@ const (
 	KindMalformed
 	// KindIncarnation: the participant's incarnation differs from the registered one.
 	KindIncarnation
+	// KindPolicyChanged: the policy has changed since the proposer read it.
+	KindPolicyChanged
 )
 
 var kindNames = [...]string{
 	"none", "not found", "exists", "not decided", "already decided", "not finished", "already finished",
 	"other attempt", "attempt began before", "wrong term", "expired", "participant unknown", "participant closed",
-	"votes missing", "acknowledgements missing", "malformed", "other incarnation",
+	"votes missing", "acknowledgements missing", "malformed", "other incarnation", "policy changed",
 }
 
 func (k RejectionKind) String() string { return nameOf(kindNames[:], k) }

@@ -11,6 +11,7 @@ import (
 	"hash/crc32"
 	"io"
 	"maps"
+	"slices"
 
 	"github.com/concordat-tx/concordat/fsm/codec"
 )
@@ -36,7 +37,7 @@ func (m *Machine) Snapshot() *Snapshot {
 	s := m.state
 	s.nodes, s.participants, s.txns = maps.Clone(m.nodes), maps.Clone(m.participants), maps.Clone(m.txns)
 	s.finished.outcomes, s.finished.records = m.finished.outcomes.clone(), m.finished.records.clone()
-	s.attempts = m.attempts.clone()
+	s.attempts, s.audit = m.attempts.clone(), slices.Clone(m.audit)
 	return &Snapshot{s}
 }
 
@@ -59,6 +60,8 @@ func codeState(c *codec.Coder, s *state) {
 	codec.Number(c, &s.forgottenFinish)
 	codeMap(c, &s.nodes, func(n *NodeAddress) string { return n.ID }, codeNode)
 	codeMap(c, &s.participants, func(p *Participant) string { return p.Name }, codeParticipant)
+	pointerTo(codePolicy)(c, &s.policy)
+	codec.List(c, &s.audit, pointerTo(codeAuditRecord))
 	codec.List(c, &s.attempts.terms, codeAttempts)
 	codeMap(c, &s.txns, func(t *Txn) string { return t.ID }, codeTxn)
 	codec.Number(c, &s.finished.forgottenRecord)

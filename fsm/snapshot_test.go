@@ -31,6 +31,8 @@ func full(t testing.TB) *fixture {
 	f.accept(forget(2, 1))
 	f.accept(remove("b")) // drains
 	f.applyOne(registerWith("c", incarnation("c-2")))
+	f.accept(setPolicy(samplePolicy(f.m.Policy())))
+	f.accept(audit("node/n1", "a", "OK"))
 	f.attempt() // a gap in the begun attempts
 	f.term = 2
 	f.sequence = 0

@@ -83,8 +83,8 @@ func TestTransitionTableIsTotal(t *testing.T) {
 }
 
 func TestStringsOfEveryEnum(t *testing.T) {
-	if len(kindNames) != int(KindIncarnation)+1 {
-		t.Errorf("%d names for %d kinds", len(kindNames), KindIncarnation+1)
+	if len(kindNames) != int(KindPolicyChanged)+1 {
+		t.Errorf("%d names for %d kinds", len(kindNames), KindPolicyChanged+1)
 	}
 	for name, s := range map[string]fmt.Stringer{
 		"200": State(200), "201": RejectionKind(201), "202": ParticipantState(202), "203": Event(203),

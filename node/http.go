@@ -43,7 +43,7 @@ func (n *Node) openGateway() (err error) {
 			}
 		}
 	}
-	n.gateway, err = gateway.New(gateway.Config{Logger: n.log, Pages: n.pages(), Hosts: hosts, Index: n.api.AppliedIndex})
+	n.gateway, err = gateway.New(gateway.Config{Logger: n.log, Guard: n.guard, Pages: n.pages(), Hosts: hosts, Index: n.api.AppliedIndex})
 	if err != nil {
 		return fmt.Errorf("open the HTTP interface: %w", err)
 	}

@@ -23,6 +23,7 @@ import (
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/node/gateway"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/meter"
@@ -39,6 +40,7 @@ type Node struct {
 	replica     *cluster.Replica
 	coordinator *coordinator.Coordinator
 	api         *api.Server
+	guard       *access.Guard
 
 	draining atomic.Bool
 	diskLow  atomic.Bool
@@ -116,10 +118,11 @@ func (n *Node) open() (err error) {
 	if err := n.cfg.Validate(); err != nil {
 		return err
 	}
-	c.Metrics = n.metrics
+	n.guard = access.NewGuard(auth.Node.Named(c.NodeID), n.cfg.Credentials, n.log)
+	c.Metrics, c.OnPolicy = n.metrics, n.guard.SetPolicy
 	if creds := n.cfg.Credentials; creds != nil {
 		creds.SetLogger(n.log)
-		c.Secure = creds.SecureRaft
+		c.Secure, c.TrustDomain = creds.SecureRaft, creds.Self().Domain()
 	} else {
 		n.log.Warn(auth.InsecureWarning)
 	}
@@ -140,6 +143,7 @@ func (n *Node) open() (err error) {
 		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: dial, Metrics: n.metrics, Log: n.log,
 		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List,
 	})
+	n.guard.Leader = n.api
 	if err := n.openGateway(); err != nil {
 		return errors.Join(err, n.replica.Close(context.Background()))
 	}
@@ -165,8 +169,9 @@ func (n *Node) serve() {
 	n.metrics.MustRegister(meter.Process(Version())...)
 	n.metrics.MustRegister(meter.Credentials(n.cfg.Credentials)...)
 	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
-		Credentials: n.cfg.Credentials,
-		Logger:      n.log, Health: n.health, Interceptors: []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster},
+		Credentials: n.cfg.Credentials, Logger: n.log, Health: n.health,
+		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary},
+		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
 	})
 	n.api.Register(n.rpcServer)
 	n.httpServer = newHTTPServer(n.gateway, n.log)

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -34,6 +35,9 @@ type Config struct {
 	// Credentials must name this participant. If they are nil, Serve finds them like the command line: in the file
 	// that CONCORDAT_CREDENTIALS names, or else in the user's configuration directory.
 	Credentials *auth.Credentials
+	// Guard, if set, must intercept the Server's calls. The Server keeps its policy current, audits HeuristicCommit
+	// and HeuristicRollback, and confirms new fences with Cluster, which must then be the Go client. Serve sets it.
+	Guard *access.Guard
 	// Metrics, if set, registers the collectors. They are labelled with Name, so participants can share it.
 	Metrics prometheus.Registerer
 	// InquiryDelay is the time from a vote to the first inquiry about the branch (P7). 1 ms to 1 min.
@@ -72,6 +76,9 @@ func (c Config) Validate() error {
 	}
 	if c.Cluster == nil {
 		reject("Cluster", "must be set (see client.New)", nil)
+	}
+	if _, ok := c.Cluster.(statusSource); c.Guard != nil && !ok {
+		reject("Cluster", "must have the method Status if Guard is set (see client.New)", c.Cluster)
 	}
 	within := func(field string, d, low, high time.Duration) {
 		if d < low || d > high {

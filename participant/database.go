@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -69,7 +70,7 @@ func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceReque
 	} else if err != nil {
 		return nil, err
 	}
-	s.log.Warn("an operator accepted the database's instance", "instance", req.GetInstance(), "former", former, "operator", req.GetOperator())
+	s.log.Warn("an operator accepted the database's instance", "instance", req.GetInstance(), "former", former, "operator", access.CallerOf(ctx))
 	return &pb.AcceptInstanceResponse{Instance: req.GetInstance(), Former: former}, nil
 }
 

@@ -70,8 +70,8 @@ func TestOtherInstanceIsAlertedUntilItIsAccepted(t *testing.T) {
 				t.Errorf("accepting %q: %v", wrong, err)
 			}
 		}
-		r, err := f.server.AcceptInstance(f.ctx(), &pb.AcceptInstanceRequest{Instance: "two", Operator: "ann"})
-		if err != nil || r.GetFormer() != "one" || !strings.Contains(f.log.String(), "operator=ann") {
+		r, err := f.server.AcceptInstance(f.ctx(), &pb.AcceptInstanceRequest{Instance: "two"})
+		if err != nil || r.GetFormer() != "one" || !strings.Contains(f.log.String(), "operator=anonymous") {
 			t.Errorf("accepted %v, %v", r, err)
 		}
 		if list := alerted(); len(list) > 0 {

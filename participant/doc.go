@@ -9,7 +9,8 @@
 //		Config: participant.Config{Name: "seats", ResourceManager: store}, Nodes: nodes, Listen: listen,
 //	})
 //
-// A process with its own gRPC server calls Open and passes the Server to pb.RegisterParticipantServer.
+// A process with its own gRPC server calls Open and passes the Server to pb.RegisterParticipantServer. It
+// must also install the interceptors of Config.Guard; otherwise any certificate of the cluster can commit a branch.
 //
 //	resource.go    the ResourceManager contract
 //	refusal.go     Refuse and Conflict: errors that reject a branch

@@ -3,7 +3,10 @@ package participant
 import (
 	"context"
 	"fmt"
+	"math"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -11,8 +14,9 @@ import (
 
 // fence caches the Binding and rejects requests that contradict it (P14). Reads are lock-free.
 type fence struct {
-	name string
-	rm   ResourceManager
+	name    string
+	rm      ResourceManager
+	confirm func(context.Context, *Binding, *pb.Fence) error // Config.confirmFence
 
 	identity Identity                // as read by Open
 	binding  atomic.Pointer[Binding] // the durable binding
@@ -25,8 +29,8 @@ type fence struct {
 	writing chan struct{}
 }
 
-func newFence(name string, rm ResourceManager, id Identity) *fence {
-	f := &fence{name: name, rm: rm, identity: id, writing: make(chan struct{}, 1)}
+func newFence(cfg Config, id Identity) *fence {
+	f := &fence{name: cfg.Name, rm: cfg.ResourceManager, confirm: cfg.confirmFence, identity: id, writing: make(chan struct{}, 1)}
 	f.binding.Store(&id.Binding)
 	f.floor.Store(&id.Binding.Floor)
 	f.finishedBelow.Store(&rpc.Attempt{})
@@ -38,11 +42,14 @@ func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
 	if err := CheckFence(f.name, f.identity.Incarnation, p); err != nil {
 		return err
 	}
+	latest := rpc.Attempt{Generation: p.GetGeneration(), Term: p.GetTerm(), Sequence: math.MaxUint64}
 	for {
 		b := f.binding.Load()
 		switch newer, err := b.Admit(p, prepare); {
 		case err != nil:
 			return err
+		case latest.Less(rpc.AttemptFrom(p.GetFloor())):
+			return rpc.FieldErrorf("fence.floor", "an attempt of the fence's term or an earlier one", "%s", rpc.AttemptFrom(p.GetFloor()))
 		case !newer:
 			storeMax(&f.floor, rpc.AttemptFrom(p.GetFloor()))
 			storeMax(&f.finishedBelow, FinishedBelow(p))
@@ -123,12 +130,55 @@ func (f *fence) bind(ctx context.Context, old *Binding, p *pb.Fence) error {
 	if f.binding.Load() != old {
 		return nil
 	}
+	if err := f.confirm(ctx, old, p); err != nil {
+		return err
+	}
 	next := old.Adopt(p, *f.floor.Load())
 	if err := f.rm.Bind(ctx, next); err != nil {
 		return rpc.Errorf(rpc.ReasonOutcomeUnknown, "cannot make term %d durable, try again: %w", next.Term, err)
 	}
 	f.binding.Store(&next)
 	storeMax(&f.floor, next.Floor)
+	return nil
+}
+
+const (
+	// maxTermStep is how far a fence may raise the term without confirmation, so that a failover needs no extra
+	// round trip. If such a term is false, the leader recovers by starting a new generation.
+	maxTermStep    = 100
+	confirmTimeout = 2 * time.Second
+)
+
+// statusSource is the part of the Go client that confirmFence needs beyond Cluster.
+type statusSource interface {
+	Status(ctx context.Context, node string) (*pb.StatusResponse, error)
+}
+
+// confirmFence returns NOT_READY unless the newer fence p is plausible after b, or one of the participant's own
+// nodes confirms it (P14). A stored fence never falls, so a false one would lock the real cluster out.
+func (c Config) confirmFence(ctx context.Context, b *Binding, p *pb.Fence) error {
+	plausible := p.GetClusterId() == b.ClusterID && p.GetGeneration() == b.Generation && p.GetTerm()-b.Term <= maxTermStep
+	if plausible || c.Guard == nil || !c.Guard.Enforces() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+	defer cancel()
+	var confirmed atomic.Bool
+	var calls sync.WaitGroup
+	nodes := c.Cluster.Nodes()
+	for _, node := range nodes {
+		calls.Go(func() {
+			st, err := c.Cluster.(statusSource).Status(ctx, node)
+			if err == nil && st.GetClusterId() == p.GetClusterId() && st.GetGeneration() == p.GetGeneration() && st.GetTerm() >= p.GetTerm() {
+				confirmed.Store(true)
+				cancel()
+			}
+		})
+	}
+	if calls.Wait(); !confirmed.Load() {
+		return rpc.Errorf(rpc.ReasonNotReady, "participant %s asked its nodes %v, and none confirmed cluster %s, generation %d and term %d: check its --nodes",
+			c.Name, nodes, p.GetClusterId(), p.GetGeneration(), p.GetTerm())
+	}
 	return nil
 }
 

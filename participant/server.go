@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -72,7 +73,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	held = cfg.settleHeuristically(ctx, log, held)
 	s := &Server{
 		cfg: cfg, log: log, rm: cfg.ResourceManager,
-		fence:     newFence(cfg.Name, cfg.ResourceManager, id),
+		fence:     newFence(cfg, id),
 		doubt:     NewInDoubtSet(cfg.InquiryDelay),
 		forgetNow: make(chan struct{}, 1),
 		open:      NewOpenBranches(nil, 0), peers: newPeers(cfg),
@@ -106,6 +107,9 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		s.loops.Go(func() { s.watchInstance(lifetime, db) })
 	}
 	s.loops.Go(func() { s.watchOpen(lifetime) })
+	if cfg.Guard != nil {
+		s.loops.Go(func() { cfg.Guard.Follow(lifetime) })
+	}
 	s.loops.Go(func() { s.forgetLoop(lifetime) })
 	return s, nil
 }
@@ -113,22 +117,37 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 // settleHeuristically applies HeuristicCommit and HeuristicRollback and returns the branches still prepared.
 func (c Config) settleHeuristically(ctx context.Context, log hclog.Logger, held []PreparedBranch) (left []PreparedBranch) {
 	for _, h := range held {
-		settle := c.ResourceManager.Commit
+		settle, method := c.ResourceManager.Commit, "Participant.HeuristicCommit"
 		if slices.Contains(c.HeuristicRollback, h.Ref.String()) {
-			settle = c.ResourceManager.Rollback
+			settle, method = c.ResourceManager.Rollback, "Participant.HeuristicRollback"
 		} else if !slices.Contains(c.HeuristicCommit, h.Ref.String()) {
 			left = append(left, h)
 			continue
 		}
-		st, err := settle(ctx, h.Ref)
-		if err != nil || st.Settled != pb.Settled_SETTLED_DONE {
-			log.Error("the branch cannot be settled as the operator decided", "branch", h.Ref, "found", st.Settled.String(), "message", st.Message, "error", err)
+		err := c.audit(ctx, method, h.Ref, func() error {
+			st, err := settle(ctx, h.Ref)
+			if err == nil && st.Settled != pb.Settled_SETTLED_DONE {
+				return rpc.Errorf(rpc.ReasonConflictingState, "found %s: %s", st.Settled, st.Message)
+			}
+			return err
+		})
+		if err != nil {
+			log.Error("the branch cannot be settled as the operator decided", "branch", h.Ref, "error", err)
 			left = append(left, h)
 			continue
 		}
 		log.Warn("the branch was settled as the operator decided", "branch", h.Ref)
 	}
 	return left
+}
+
+// audit runs an action from the command line. Its operator has shown only the participant's credentials.
+func (c Config) audit(ctx context.Context, method string, ref Ref, action func() error) error {
+	if c.Guard == nil {
+		return action()
+	}
+	record := &pb.AuditRecord{Caller: auth.Participant.Named(c.Name).String(), Method: method, Request: fmt.Sprintf(`{"branch":%q}`, ref)}
+	return c.Guard.Audit(ctx, record, action)
 }
 
 // Close stops the background work and waits for it. Call it after stopping the gRPC server and before closing

@@ -18,6 +18,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/meter"
@@ -64,6 +65,8 @@ func Serve(ctx context.Context, s Service) (err error) {
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
 	s.setDefaults(c)
+	s.Guard = access.NewGuard(auth.Participant.Named(s.Name), s.Credentials, s.Logger)
+	s.Guard.Leader = c
 	registry, calls := prometheus.NewRegistry(), meter.NewCalls()
 	if s.Metrics == nil {
 		s.Metrics = registry
@@ -80,8 +83,9 @@ func Serve(ctx context.Context, s Service) (err error) {
 	}
 	defer server.Close()
 	g := rpc.NewServer(rpc.ServerOptions{
-		Credentials: s.Credentials,
-		Logger:      s.Logger.Named("rpc"), Interceptors: []grpc.UnaryServerInterceptor{calls.Unary},
+		Credentials: s.Credentials, Logger: s.Logger.Named("rpc"),
+		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, s.Guard.Unary},
+		StreamInterceptors: []grpc.StreamServerInterceptor{s.Guard.Stream},
 	})
 	pb.RegisterParticipantServer(g, server)
 	if kv, ok := s.ResourceManager.(pb.KVServer); ok {
@@ -214,7 +218,7 @@ func (s *Service) listenMetrics(registry *prometheus.Registry) (*http.Server, ne
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
 	server := &http.Server{
-		Handler: mux, ReadHeaderTimeout: 5 * time.Second,
+		Handler: s.Guard.Pages(mux), ReadHeaderTimeout: 5 * time.Second,
 		ErrorLog: s.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
 	}
 	if s.MetricsListen == "" {

@@ -67,6 +67,10 @@ const (
 	ReasonUnreachable ErrorReason = "UNREACHABLE"
 	// ReasonConnectionLost: the connection or the server was lost during the call.
 	ReasonConnectionLost ErrorReason = "CONNECTION_LOST"
+	// ReasonUnauthenticated: the caller's certificate or token is missing, unknown, expired or revoked.
+	ReasonUnauthenticated ErrorReason = "UNAUTHENTICATED"
+	// ReasonPermissionDenied: the caller's role or grant does not allow the request.
+	ReasonPermissionDenied ErrorReason = "PERMISSION_DENIED"
 	// ReasonUnimplemented: the server does not implement this method.
 	ReasonUnimplemented ErrorReason = "UNIMPLEMENTED"
 	// ReasonInternal: a bug; see the log of the process that returned it.
@@ -110,6 +114,8 @@ var reasons = map[ErrorReason]reasonInfo{
 	ReasonConflictingState:       {codes.FailedPrecondition, true, false},
 	ReasonUnreachable:            {codes.Unavailable, true, true},
 	ReasonConnectionLost:         {codes.Unavailable, false, true},
+	ReasonUnauthenticated:        {codes.Unauthenticated, true, false},
+	ReasonPermissionDenied:       {codes.PermissionDenied, true, false},
 	ReasonUnimplemented:          {codes.Unimplemented, true, false},
 	ReasonInternal:               {codes.Internal, false, false},
 }
@@ -146,6 +152,10 @@ func reasonOfCode(c codes.Code) ErrorReason {
 		return ReasonDeadline
 	case codes.Canceled:
 		return ReasonCancelled
+	case codes.Unauthenticated:
+		return ReasonUnauthenticated
+	case codes.PermissionDenied:
+		return ReasonPermissionDenied
 	case codes.Unimplemented:
 		return ReasonUnimplemented
 	}

@@ -36,8 +36,9 @@ type ServerOptions struct {
 	MaxStreams uint32
 	// Health is the health service. If nil, the server always reports SERVING.
 	Health *health.Server
-	// Interceptors run in order, inside the panic recovery.
-	Interceptors []grpc.UnaryServerInterceptor
+	// Interceptors and StreamInterceptors run in order, inside the panic recovery.
+	Interceptors       []grpc.UnaryServerInterceptor
+	StreamInterceptors []grpc.StreamServerInterceptor
 }
 
 // Server is a gRPC server that accepts both unary and multiplexed calls.
@@ -57,7 +58,7 @@ func NewServer(o ServerOptions) *Server {
 	if o.Health == nil {
 		o.Health = health.NewServer()
 	}
-	interceptor := chain(guardUnary(o.Logger), o.Interceptors...)
+	interceptor := chain(recoverUnary(o.Logger), o.Interceptors...)
 	opts := []grpc.ServerOption{
 		grpc.Creds(o.Credentials.GRPC(auth.Identity{})),
 		grpc.MaxConcurrentStreams(o.MaxStreams),
@@ -69,7 +70,8 @@ func NewServer(o ServerOptions) *Server {
 		}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepAliveTime, Timeout: keepAliveTimeout}),
 		grpc.UnaryInterceptor(interceptor),
-		grpc.ChainStreamInterceptor(guardStream(o.Logger)),
+		grpc.ChainStreamInterceptor(recoverStream(o.Logger)),
+		grpc.ChainStreamInterceptor(o.StreamInterceptors...),
 	}
 	s := &Server{Server: grpc.NewServer(opts...), stopping: make(chan struct{})}
 	s.mux = &mux.Server{
@@ -117,7 +119,7 @@ func chain(first grpc.UnaryServerInterceptor, rest ...grpc.UnaryServerIntercepto
 	}
 }
 
-func guardUnary(log hclog.Logger) grpc.UnaryServerInterceptor {
+func recoverUnary(log hclog.Logger) grpc.UnaryServerInterceptor {
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (_ any, err error) {
 		defer recoverPanic(log, info.FullMethod, &err)
 		resp, err := next(ctx, req)
@@ -125,7 +127,7 @@ func guardUnary(log hclog.Logger) grpc.UnaryServerInterceptor {
 	}
 }
 
-func guardStream(log hclog.Logger) grpc.StreamServerInterceptor {
+func recoverStream(log hclog.Logger) grpc.StreamServerInterceptor {
 	return func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) (err error) {
 		defer recoverPanic(log, info.FullMethod, &err)
 		return wireError(next(srv, ss))

@@ -106,6 +106,8 @@ type Command struct {
 	//	*Command_RemoveParticipant
 	//	*Command_AnnounceNode
 	//	*Command_Restart
+	//	*Command_SetPolicy
+	//	*Command_Audit
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -247,6 +249,24 @@ func (x *Command) GetRestart() *Restart {
 	return nil
 }
 
+func (x *Command) GetSetPolicy() *SetPolicy {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_SetPolicy); ok {
+			return x.SetPolicy
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetAudit() *Audit {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Audit); ok {
+			return x.Audit
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -295,6 +315,14 @@ type Command_Restart struct {
 	Restart *Restart `protobuf:"bytes,12,opt,name=restart,proto3,oneof"`
 }
 
+type Command_SetPolicy struct {
+	SetPolicy *SetPolicy `protobuf:"bytes,13,opt,name=set_policy,json=setPolicy,proto3,oneof"`
+}
+
+type Command_Audit struct {
+	Audit *Audit `protobuf:"bytes,14,opt,name=audit,proto3,oneof"`
+}
+
 func (*Command_Establish) isCommand_Kind() {}
 
 func (*Command_Begin) isCommand_Kind() {}
@@ -316,6 +344,10 @@ func (*Command_RemoveParticipant) isCommand_Kind() {}
 func (*Command_AnnounceNode) isCommand_Kind() {}
 
 func (*Command_Restart) isCommand_Kind() {}
+
+func (*Command_SetPolicy) isCommand_Kind() {}
+
+func (*Command_Audit) isCommand_Kind() {}
 
 type Attempt struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -445,7 +477,9 @@ type Establish struct {
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Node      *NodeAddress           `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
 	// The new generation (P14); ignored unless it is higher than the current one.
-	Generation    uint32 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	Generation uint32 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The trust domain of the leader's certificate; empty with --insecure.
+	TrustDomain   string `protobuf:"bytes,4,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +533,13 @@ func (x *Establish) GetGeneration() uint32 {
 		return x.Generation
 	}
 	return 0
+}
+
+func (x *Establish) GetTrustDomain() string {
+	if x != nil {
+		return x.TrustDomain
+	}
+	return ""
 }
 
 type NodeAddress struct {
@@ -1230,6 +1271,153 @@ func (x *Resolve) GetOperator() string {
 	return ""
 }
 
+// SetPolicy replaces the grants, tokens and revocations.
+type SetPolicy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From Policy.Encode. Its version must be that of the policy which it replaces.
+	Policy        []byte `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetPolicy) Reset() {
+	*x = SetPolicy{}
+	mi := &file_log_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetPolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetPolicy) ProtoMessage() {}
+
+func (x *SetPolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetPolicy.ProtoReflect.Descriptor instead.
+func (*SetPolicy) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *SetPolicy) GetPolicy() []byte {
+	if x != nil {
+		return x.Policy
+	}
+	return nil
+}
+
+// Audit adds a record to the audit log, or sets the result of the record with the same id and recorder.
+type Audit struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Recorder      string                 `protobuf:"bytes,2,opt,name=recorder,proto3" json:"recorder,omitempty"`
+	Caller        string                 `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
+	Credential    string                 `protobuf:"bytes,4,opt,name=credential,proto3" json:"credential,omitempty"`
+	Method        string                 `protobuf:"bytes,5,opt,name=method,proto3" json:"method,omitempty"`
+	Request       string                 `protobuf:"bytes,6,opt,name=request,proto3" json:"request,omitempty"`
+	Reason        string                 `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
+	Result        string                 `protobuf:"bytes,8,opt,name=result,proto3" json:"result,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Audit) Reset() {
+	*x = Audit{}
+	mi := &file_log_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Audit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Audit) ProtoMessage() {}
+
+func (x *Audit) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Audit.ProtoReflect.Descriptor instead.
+func (*Audit) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *Audit) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Audit) GetRecorder() string {
+	if x != nil {
+		return x.Recorder
+	}
+	return ""
+}
+
+func (x *Audit) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *Audit) GetCredential() string {
+	if x != nil {
+		return x.Credential
+	}
+	return ""
+}
+
+func (x *Audit) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *Audit) GetRequest() string {
+	if x != nil {
+		return x.Request
+	}
+	return ""
+}
+
+func (x *Audit) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Audit) GetResult() string {
+	if x != nil {
+		return x.Result
+	}
+	return ""
+}
+
 type RegisterParticipant struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1246,7 +1434,7 @@ type RegisterParticipant struct {
 
 func (x *RegisterParticipant) Reset() {
 	*x = RegisterParticipant{}
-	mi := &file_log_proto_msgTypes[16]
+	mi := &file_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1446,7 @@ func (x *RegisterParticipant) String() string {
 func (*RegisterParticipant) ProtoMessage() {}
 
 func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[16]
+	mi := &file_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1459,7 @@ func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterParticipant.ProtoReflect.Descriptor instead.
 func (*RegisterParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{16}
+	return file_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RegisterParticipant) GetName() string {
@@ -1328,7 +1516,7 @@ type RemoveParticipant struct {
 
 func (x *RemoveParticipant) Reset() {
 	*x = RemoveParticipant{}
-	mi := &file_log_proto_msgTypes[17]
+	mi := &file_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1340,7 +1528,7 @@ func (x *RemoveParticipant) String() string {
 func (*RemoveParticipant) ProtoMessage() {}
 
 func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[17]
+	mi := &file_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1353,7 +1541,7 @@ func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipant.ProtoReflect.Descriptor instead.
 func (*RemoveParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{17}
+	return file_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RemoveParticipant) GetName() string {
@@ -1378,7 +1566,7 @@ const file_log_proto_rawDesc = "" +
 	"\x05Batch\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x125\n" +
 	"\bcommands\x18\x02 \x03(\v2\x19.concordat.log.v1.CommandR\bcommands\x12\x17\n" +
-	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xb6\x05\n" +
+	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xa5\x06\n" +
 	"\aCommand\x12;\n" +
 	"\testablish\x18\x01 \x01(\v2\x1b.concordat.log.v1.EstablishH\x00R\testablish\x12/\n" +
 	"\x05begin\x18\x02 \x01(\v2\x17.concordat.log.v1.BeginH\x00R\x05begin\x122\n" +
@@ -1391,7 +1579,10 @@ const file_log_proto_rawDesc = "" +
 	"\x12remove_participant\x18\t \x01(\v2#.concordat.log.v1.RemoveParticipantH\x00R\x11removeParticipant\x12E\n" +
 	"\rannounce_node\x18\n" +
 	" \x01(\v2\x1e.concordat.log.v1.AnnounceNodeH\x00R\fannounceNode\x125\n" +
-	"\arestart\x18\f \x01(\v2\x19.concordat.log.v1.RestartH\x00R\arestartB\x06\n" +
+	"\arestart\x18\f \x01(\v2\x19.concordat.log.v1.RestartH\x00R\arestart\x12<\n" +
+	"\n" +
+	"set_policy\x18\r \x01(\v2\x1b.concordat.log.v1.SetPolicyH\x00R\tsetPolicy\x12/\n" +
+	"\x05audit\x18\x0e \x01(\v2\x17.concordat.log.v1.AuditH\x00R\x05auditB\x06\n" +
 	"\x04kind\"Y\n" +
 	"\aAttempt\x12\x1e\n" +
 	"\n" +
@@ -1402,14 +1593,15 @@ const file_log_proto_rawDesc = "" +
 	"\x06Reason\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12 \n" +
 	"\vparticipant\x18\x02 \x01(\tR\vparticipant\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"}\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\xa0\x01\n" +
 	"\tEstablish\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x121\n" +
 	"\x04node\x18\x02 \x01(\v2\x1d.concordat.log.v1.NodeAddressR\x04node\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x03 \x01(\rR\n" +
-	"generation\"a\n" +
+	"generation\x12!\n" +
+	"\ftrust_domain\x18\x04 \x01(\tR\vtrustDomain\"a\n" +
 	"\vNodeAddress\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1f\n" +
 	"\vrpc_address\x18\x02 \x01(\tR\n" +
@@ -1463,7 +1655,20 @@ const file_log_proto_rawDesc = "" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x17\n" +
 	"\agive_up\x18\x03 \x03(\tR\x06giveUp\x12 \n" +
 	"\vacknowledge\x18\x04 \x01(\bR\vacknowledge\x12\x1a\n" +
-	"\boperator\x18\x05 \x01(\tR\boperator\"\xa9\x01\n" +
+	"\boperator\x18\x05 \x01(\tR\boperator\"#\n" +
+	"\tSetPolicy\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\fR\x06policy\"\xcd\x01\n" +
+	"\x05Audit\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
+	"\brecorder\x18\x02 \x01(\tR\brecorder\x12\x16\n" +
+	"\x06caller\x18\x03 \x01(\tR\x06caller\x12\x1e\n" +
+	"\n" +
+	"credential\x18\x04 \x01(\tR\n" +
+	"credential\x12\x16\n" +
+	"\x06method\x18\x05 \x01(\tR\x06method\x12\x18\n" +
+	"\arequest\x18\x06 \x01(\tR\arequest\x12\x16\n" +
+	"\x06reason\x18\a \x01(\tR\x06reason\x12\x16\n" +
+	"\x06result\x18\b \x01(\tR\x06result\"\xa9\x01\n" +
 	"\x13RegisterParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -1487,7 +1692,7 @@ func file_log_proto_rawDescGZIP() []byte {
 	return file_log_proto_rawDescData
 }
 
-var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_log_proto_goTypes = []any{
 	(*Batch)(nil),               // 0: concordat.log.v1.Batch
 	(*Command)(nil),             // 1: concordat.log.v1.Command
@@ -1505,8 +1710,10 @@ var file_log_proto_goTypes = []any{
 	(*Forget)(nil),              // 13: concordat.log.v1.Forget
 	(*Refuse)(nil),              // 14: concordat.log.v1.Refuse
 	(*Resolve)(nil),             // 15: concordat.log.v1.Resolve
-	(*RegisterParticipant)(nil), // 16: concordat.log.v1.RegisterParticipant
-	(*RemoveParticipant)(nil),   // 17: concordat.log.v1.RemoveParticipant
+	(*SetPolicy)(nil),           // 16: concordat.log.v1.SetPolicy
+	(*Audit)(nil),               // 17: concordat.log.v1.Audit
+	(*RegisterParticipant)(nil), // 18: concordat.log.v1.RegisterParticipant
+	(*RemoveParticipant)(nil),   // 19: concordat.log.v1.RemoveParticipant
 }
 var file_log_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Batch.commands:type_name -> concordat.log.v1.Command
@@ -1517,27 +1724,29 @@ var file_log_proto_depIdxs = []int32{
 	13, // 5: concordat.log.v1.Command.forget:type_name -> concordat.log.v1.Forget
 	14, // 6: concordat.log.v1.Command.refuse:type_name -> concordat.log.v1.Refuse
 	15, // 7: concordat.log.v1.Command.resolve:type_name -> concordat.log.v1.Resolve
-	16, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
-	17, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
+	18, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
+	19, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
 	6,  // 10: concordat.log.v1.Command.announce_node:type_name -> concordat.log.v1.AnnounceNode
 	8,  // 11: concordat.log.v1.Command.restart:type_name -> concordat.log.v1.Restart
-	5,  // 12: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
-	5,  // 13: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
-	2,  // 14: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
-	9,  // 15: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
-	2,  // 16: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
-	2,  // 17: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
-	2,  // 18: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
-	3,  // 19: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
-	11, // 20: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
-	3,  // 21: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
-	2,  // 22: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
-	2,  // 23: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
-	24, // [24:24] is the sub-list for method output_type
-	24, // [24:24] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	16, // 12: concordat.log.v1.Command.set_policy:type_name -> concordat.log.v1.SetPolicy
+	17, // 13: concordat.log.v1.Command.audit:type_name -> concordat.log.v1.Audit
+	5,  // 14: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
+	5,  // 15: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
+	2,  // 16: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
+	9,  // 17: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
+	2,  // 18: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
+	2,  // 19: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
+	2,  // 20: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
+	3,  // 21: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
+	11, // 22: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
+	3,  // 23: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
+	2,  // 24: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
+	2,  // 25: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_log_proto_init() }
@@ -1557,6 +1766,8 @@ func file_log_proto_init() {
 		(*Command_RemoveParticipant)(nil),
 		(*Command_AnnounceNode)(nil),
 		(*Command_Restart)(nil),
+		(*Command_SetPolicy)(nil),
+		(*Command_Audit)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1564,7 +1775,7 @@ func file_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_log_proto_rawDesc), len(file_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

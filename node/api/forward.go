@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 )
 
 const (
@@ -107,7 +108,7 @@ func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method st
 		return nil, rpc.Errorf(rpc.ReasonUnreachable, "leader %s cannot be reached", id)
 	}
 	s.forwarded.Inc()
-	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(ctx, hopKey, "1"))
+	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(access.Forward(ctx), hopKey, "1"))
 	defer cancel()
 	defer context.AfterFunc(leaderCtx, cancel)()
 	r := P(new(T))

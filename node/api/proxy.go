@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -59,7 +60,7 @@ func (s *Server) proxy(ctx context.Context, participant, method string, req, r p
 		if conn, err = s.peers.Redial(address, auth.Participant.Named(participant)); err != nil {
 			continue
 		}
-		err = conn.Invoke(ctx, method, req, r)
+		err = conn.Invoke(access.Forward(ctx), method, req, r)
 		if !coordinator.IsUnreachable(err) {
 			return err
 		}

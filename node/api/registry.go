@@ -9,13 +9,15 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // ListParticipants returns the registry.
 func (s *Server) ListParticipants(ctx context.Context, req *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
 	return atLeader(ctx, s, pb.Cluster_ListParticipants_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListParticipantsResponse, error) {
-		return &pb.ListParticipantsResponse{Participants: l.Participants(ctx)}, nil
+		hidden := func(p *pb.ParticipantInfo) bool { return !access.CallerOf(ctx).SeesParticipant(p.GetName()) }
+		return &pb.ListParticipantsResponse{Participants: slices.DeleteFunc(l.Participants(ctx), hidden)}, nil
 	})
 }
 

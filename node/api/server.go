@@ -42,6 +42,7 @@ type Server struct {
 	pb.UnimplementedClusterServer
 	pb.UnimplementedMembershipServer
 	pb.UnimplementedKVServer
+	pb.UnimplementedAccessServer
 	Deps
 	forwarded prometheus.Counter
 	inquiries *prometheus.CounterVec // answer
@@ -72,6 +73,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterClusterServer(r, s)
 	pb.RegisterMembershipServer(r, s)
 	pb.RegisterKVServer(r, s)
+	pb.RegisterAccessServer(r, s)
 	pb.RegisterParticipantServer(r, participantProxy{server: s})
 	pb.RegisterBackupsServer(r, &backupServer{server: s})
 }

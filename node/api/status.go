@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -27,14 +29,15 @@ const (
 )
 
 // Status returns this node's own view of the cluster.
-func (s *Server) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	st := s.Replica.Status()
 	out := &pb.StatusResponse{
 		Node: st.NodeID, Role: st.Role, Term: st.Term, Leader: st.LeaderID, Ready: s.Coordinator.Leadership() != nil,
 		AppliedIndex: st.AppliedIndex, CommitIndex: st.CommitIndex, LastIndex: st.LastIndex,
 		Version: s.Version, ContactSeconds: st.LastContact.Seconds(), DiskLow: s.DiskLow(),
+		IdPrefix: access.CallerOf(ctx).IDPrefix(),
 	}
-	for _, a := range s.allAlerts() {
+	for _, a := range visibleAlerts(ctx, s.allAlerts()) {
 		out.Alerts = append(out.Alerts, fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()),
 			a.GetStartsAt().AsTime().Format(time.RFC3339)))
 	}
@@ -74,11 +77,29 @@ func (s *Server) StateHash(context.Context, *pb.StateHashRequest) (*pb.StateHash
 // allAlerts returns the alerts of this node and, while it leads, of the cluster.
 func (s *Server) allAlerts() []*pb.Alert { return append(s.Alerts(), s.Coordinator.Alerts()...) }
 
+// visibleAlerts returns the alerts that the caller may see. The texts of an alert can name transactions, so a caller
+// with an id prefix does not get them.
+func visibleAlerts(ctx context.Context, alerts []*pb.Alert) (visible []*pb.Alert) {
+	caller := access.CallerOf(ctx)
+	for _, a := range alerts {
+		if !caller.SeesParticipant(a.GetParticipant()) {
+			continue
+		}
+		if caller.IDPrefix() != "" {
+			a = proto.CloneOf(a)
+			a.Summary, a.Action = "", ""
+			a.Transactions = slices.DeleteFunc(a.Transactions, func(id string) bool { return !caller.SeesID(id) })
+		}
+		visible = append(visible, a)
+	}
+	return visible
+}
+
 // ListAlerts returns the firing alerts of the cluster, its nodes and its participants, or with req.Local only
 // this node's.
 func (s *Server) ListAlerts(ctx context.Context, req *pb.ListAlertsRequest) (*pb.ListAlertsResponse, error) {
 	if req.GetLocal() {
-		return &pb.ListAlertsResponse{Alerts: s.Alerts()}, nil
+		return &pb.ListAlertsResponse{Alerts: visibleAlerts(ctx, s.Alerts())}, nil
 	}
 	return atLeader(ctx, s, pb.Cluster_ListAlerts_FullMethodName, req,
 		func(*coordinator.Leadership) (*pb.ListAlertsResponse, error) { return s.gatherAlerts(ctx), nil })
@@ -95,7 +116,7 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 		mu.Lock()
 		defer mu.Unlock()
 		answered[source] = answered[source] || err == nil
-		for _, a := range list {
+		for _, a := range visibleAlerts(ctx, list) {
 			key := a.GetSource() + " " + a.GetName() + " " + a.GetParticipant()
 			// Several endpoints of a participant may report the same alert. Keep the highest count.
 			if alerts[key].GetCount() <= a.GetCount() {
@@ -116,7 +137,7 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 	var participants []*fsm.Participant
 	s.Replica.View(func(m *fsm.Machine) { participants = m.Participants() })
 	for _, p := range participants {
-		if p.State == fsm.ParticipantRemoved {
+		if p.State == fsm.ParticipantRemoved || !access.CallerOf(ctx).SeesParticipant(p.Name) {
 			continue
 		}
 		for _, endpoint := range p.Endpoints {

@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/tracing"
 )
@@ -31,7 +32,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 		var cancel context.CancelFunc
 		ctx, cancel = coordinator.BeforeDeadline(ctx)
 		defer cancel()
-		req.Id = proto.String(uuid.Must(uuid.NewV7()).String())
+		req.Id = proto.String(access.CallerOf(ctx).IDPrefix() + uuid.Must(uuid.NewV7()).String())
 		if req.Since == nil {
 			req.Since = proto.Uint64(s.AppliedIndex())
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -58,8 +59,8 @@ func (s *Server) getLocal(id string) (*pb.TransactionResponse, error) {
 }
 
 // List returns one page of transactions from this node's state, which may be stale.
-func (s *Server) List(_ context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
-	query, err := listQuery(req, s.Cluster.Wall())
+func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
+	query, err := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall())
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +96,7 @@ func fitCount(list []*pb.TransactionResponse, limit int) int {
 }
 
 // listQuery validates req and converts it to a query. Ages are relative to now.
-func listQuery(req *pb.ListRequest, now time.Time) (fsm.ListQuery, error) {
+func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) (fsm.ListQuery, error) {
 	q := fsm.ListQuery{Order: fsm.Order(req.GetOrder()), After: req.GetAfter(), Limit: int(req.GetLimit())}
 	switch {
 	case q.Limit == 0:
@@ -118,7 +119,7 @@ func listQuery(req *pb.ListRequest, now time.Time) (fsm.ListQuery, error) {
 		youngest = now.Add(-age).UnixMilli()
 	}
 	q.Match = func(t *fsm.Txn) bool {
-		return matches(req, t, t.State) &&
+		return caller.SeesID(t.ID) && matches(req, t, t.State) &&
 			(!req.GetNeedsOperator() || t.NeedsOperator()) &&
 			(!req.GetHeuristic() || t.Heuristic() != fsm.NoHeuristic) &&
 			(!req.GetUnfinished() || !t.State.Finished()) && t.BegunMS <= youngest
@@ -198,9 +199,6 @@ func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Trans
 		}
 	case decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT, giveUp, req.GetAcknowledge():
 		return nil, rpc.FieldErrorf("decision", "COMMIT or ABORT, without give_up and acknowledge", "%s", decision)
-	}
-	if k := len(req.GetOperator()); k > 64 {
-		return nil, rpc.FieldErrorf("operator", "at most 64 bytes", "%d bytes", k)
 	}
 	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {

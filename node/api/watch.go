@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -184,7 +185,7 @@ func (w *watcher) checkNode() error {
 }
 
 func (w *watcher) wants(t *fsm.Txn, state fsm.State) bool {
-	return (w.req.GetId() == "" || w.req.GetId() == t.ID) && matches(w.req, t, state)
+	return (w.req.GetId() == "" || w.req.GetId() == t.ID) && matches(w.req, t, state) && access.CallerOf(w.out.Context()).SeesID(t.ID)
 }
 
 func (w *watcher) bookmark() error {

@@ -91,7 +91,8 @@ func ReadFile(path string) (*fsm.Machine, Summary, error) {
 
 // Restore creates a data directory from the backup at path. Node nodeID is the only member of the restored cluster,
 // which has the next generation and knows no participant's address. Restore fails if dataDir holds a node's data.
-func Restore(path, dataDir, nodeID string) (Summary, error) {
+// reason goes into the audit log.
+func Restore(path, dataDir, nodeID, reason string) (Summary, error) {
 	for _, name := range []string{datadir.NodeFile, datadir.LogFile, datadir.SnapshotsDir} {
 		if _, err := os.Lstat(filepath.Join(dataDir, name)); err == nil {
 			return Summary{}, fmt.Errorf("%s holds the data of a node, which may be newer than the backup: "+
@@ -103,5 +104,6 @@ func Restore(path, dataDir, nodeID string) (Summary, error) {
 		return Summary{}, err
 	}
 	m.DetachParticipants()
+	cluster.AuditOffline(m, nodeID, "Restore", reason)
 	return summary, cluster.StartGeneration(dataDir, nodeID, m, 0)
 }

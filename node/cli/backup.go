@@ -26,7 +26,7 @@ replaces FILE. A backup does not contain the participants' data: see docs/backup
   concordat backup monday.backup --verify`,
 		Args: cobra.ExactArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	verify := cmd.Flags().Bool("verify", false, "only verify the existing FILE; needs no cluster")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		path := args[0]
@@ -74,11 +74,12 @@ Branches that the backup cannot decide stay prepared for an operator: see docs/b
 	out := a.outputFlag(cmd)
 	id := cmd.Flags().String("id", "", "id of the node")
 	dir := cmd.Flags().String("data-dir", "", "the node's data directory; must be empty or not exist")
+	reason := cmd.Flags().String("reason", "", reasonUsage)
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if *id == "" || *dir == "" {
 			return usageErrorf("specify the node with --id and --data-dir")
 		}
-		sum, err := backup.Restore(args[0], *dir, *id)
+		sum, err := backup.Restore(args[0], *dir, *id, *reason)
 		if err != nil {
 			return err
 		}

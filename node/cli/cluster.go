@@ -197,7 +197,7 @@ briefly.`,
   concordat cluster transfer n2`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		to := ""
 		if len(args) == 1 {

@@ -21,6 +21,7 @@
 //	kv.go           kv get
 //	backup.go       backup, restore
 //	alerts.go       alerts list
+//	access.go       access, token, audit
 //	doctor.go       doctor
 //	bench.go        bench
 //	demo.go         demo

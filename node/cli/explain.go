@@ -363,7 +363,7 @@ func (e *explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 	default:
 		e.advise("concordat tx retry "+e.ID, "The leader retries within 2 s after a participant recovers. To retry now:")
 		for _, m := range e.Waiting {
-			e.advise("concordat tx resolve "+e.ID+" --give-up "+m.Participant+" --operator NAME",
+			e.advise("concordat tx resolve "+e.ID+" --give-up "+m.Participant+" --reason TEXT",
 				"Only if %s is permanently lost, stop waiting for it. Its data may then disagree with the decision.", m.Participant)
 		}
 	}
@@ -395,7 +395,7 @@ func (e *explanation) adviseFinished(t *pb.TransactionResponse) {
 					b.GetParticipant(), outcomeName(t.GetOutcome()))
 			}
 		}
-		e.advise("concordat tx resolve "+e.ID+" --acknowledge --operator NAME", "Once the data is correct, acknowledge the transaction so that its record can expire:")
+		e.advise("concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, acknowledge the transaction so that its record can expire:")
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		e.advise("", "Nothing needs to be done. During the retention period, submitting the same id returns the same outcome.")
 	default:

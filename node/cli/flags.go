@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
@@ -33,6 +34,7 @@ type clientFlags struct {
 	app      *app
 	nodes    []string
 	deadline time.Duration
+	reason   string
 }
 
 func (a *app) clientFlags(cmd *cobra.Command) *clientFlags {
@@ -40,6 +42,15 @@ func (a *app) clientFlags(cmd *cobra.Command) *clientFlags {
 	a.nodesFlag(cmd, &f.nodes)
 	cmd.Flags().DurationVar(&f.deadline, "deadline", rpc.DefaultDeadline, "how long to wait for the cluster's response")
 	setting(cmd.Flags(), "deadline")
+	return f
+}
+
+const reasonUsage = "why you do this, for the audit log"
+
+// auditedFlags is clientFlags for a command that the audit log records.
+func (a *app) auditedFlags(cmd *cobra.Command) *clientFlags {
+	f := a.clientFlags(cmd)
+	cmd.Flags().StringVar(&f.reason, "reason", "", reasonUsage)
 	return f
 }
 
@@ -88,7 +99,7 @@ func (f *clientFlags) withClient(ctx context.Context, run func(ctx context.Conte
 	defer func() { _ = c.Close() }()
 	ctx, cancel := context.WithTimeout(ctx, f.deadline)
 	defer cancel()
-	return run(ctx, c)
+	return run(access.WithReason(ctx, f.reason), c)
 }
 
 // bind makes cmd call run through withClient, and returns cmd.

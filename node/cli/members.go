@@ -97,11 +97,10 @@ lost, see 'concordat cluster recover'.`,
 		Example: "  concordat cluster remove n3",
 		Args:    cobra.ExactArgs(1),
 	}
-	remote := a.clientFlags(cmd)
-	reason := cmd.Flags().String("reason", "", "why you do this")
+	remote := a.auditedFlags(cmd)
 	force := cmd.Flags().Bool("force", false, "remove the node although the cluster loses its quorum; needs --reason")
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		if *force && strings.TrimSpace(*reason) == "" {
+		if *force && strings.TrimSpace(remote.reason) == "" {
 			return usageErrorf("--force: explain with --reason why the cluster may lose its quorum")
 		}
 		all := c.StatusAll(ctx)
@@ -118,7 +117,7 @@ lost, see 'concordat cluster recover'.`,
 		case resp.GetPending():
 			_, err = fmt.Fprintf(a.stdout, "The cluster has no quorum now. The removal of %s completes when a majority of the other voters runs.\n", id)
 		default:
-			_, err = fmt.Fprintf(a.stdout, "%s is removed. If its machine leaves for good, also revoke its certificate.\n", id)
+			_, err = fmt.Fprintf(a.stdout, "%s is removed. If its machine leaves for good, also run 'concordat access revoke node/%s'.\n", id, id)
 		}
 		return err
 	})
@@ -142,6 +141,7 @@ one with old data prints the command that replaces it.`,
 	dir := cmd.Flags().String("data-dir", "", "data directory of the stopped node")
 	dryRun := cmd.Flags().Bool("dry-run", false, "only show where the log ends and what may be lost")
 	generation := cmd.Flags().Uint32("generation", 0, "number of the new generation, if the alert history_lost names one (default: the next)")
+	reason := cmd.Flags().String("reason", "", reasonUsage)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if *dir == "" {
 			return usageErrorf("--data-dir: specify the data directory of the stopped node")
@@ -154,6 +154,7 @@ one with old data prints the command that replaces it.`,
 		if *dryRun {
 			return nil
 		}
+		cluster.AuditOffline(stored.Machine, stored.NodeID, "Recover", *reason)
 		if err := cluster.StartGeneration(*dir, stored.NodeID, stored.Machine, *generation); err != nil {
 			return err
 		}

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -70,7 +69,7 @@ keep the registered endpoints.`,
   concordat participants add seats --accept-incarnation`,
 		Args: cobra.ExactArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant, host:port (may be repeated)")
 	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data although it was restored or wiped since it registered")
 	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
@@ -108,14 +107,6 @@ func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.Pa
 		}
 	}
 	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
-}
-
-// operatorFlag adds --operator, which defaults to $USER or else the numeric user id.
-func (a *app) operatorFlag(cmd *cobra.Command) *string {
-	user := cmp.Or(a.env("USER"), fmt.Sprintf("uid %d", os.Getuid()))
-	operator := cmd.Flags().String("operator", user, "name of the responsible operator, for the log (default: the current user)")
-	cmd.Flags().Lookup("operator").DefValue = "" // keep the help independent of the user
-	return operator
 }
 
 func (o *output) participant(p *pb.ParticipantInfo) error {
@@ -178,17 +169,13 @@ participants census NAME'). If it was restored to an earlier point in time, it d
 restart the participant with --new-incarnation instead.
 
 With --instance, the command fails if the instance has changed again since your check.`,
-		Example: `  concordat participants accept-instance payments --operator ann
-  concordat participants accept-instance payments --instance 7301934-2 --operator ann`,
+		Example: `  concordat participants accept-instance payments --reason 'standby promoted'
+  concordat participants accept-instance payments --instance 7301934-2`,
 		Args: cobra.ExactArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	instance := cmd.Flags().String("instance", "", "id of the database instance to accept (default: the one that the participant is connected to)")
-	operator := a.operatorFlag(cmd)
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		if *operator == "" {
-			return usageErrorf("--operator: must not be empty")
-		}
 		if *instance == "" {
 			d, err := c.DescribeParticipant(ctx, args[0])
 			if err != nil {
@@ -196,7 +183,7 @@ With --instance, the command fails if the instance has changed again since your 
 			}
 			*instance = d.GetInstance()
 		}
-		resp, err := c.AcceptInstance(ctx, args[0], &pb.AcceptInstanceRequest{Instance: *instance, Operator: *operator})
+		resp, err := c.AcceptInstance(ctx, args[0], &pb.AcceptInstanceRequest{Instance: *instance})
 		if err != nil {
 			return err
 		}
@@ -242,19 +229,18 @@ transaction. Confirm by typing the participant's name, or with --yes.
 registered, and its last endpoint cannot be removed.`,
 		Example: `  concordat participants remove seats
   concordat participants remove seats --wait 1m
-  concordat participants remove seats --give-up --operator ann --yes
+  concordat participants remove seats --give-up --reason 'disk lost' --yes
   concordat participants remove payments --endpoint 127.0.0.1:7312`,
 		Args: cobra.ExactArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	r := &removal{req: &pb.RemoveParticipantRequest{}}
 	cmd.Flags().BoolVar(&r.req.GiveUp, "give-up", false, "stop waiting for the participant to acknowledge decisions; its data may become inconsistent")
 	cmd.Flags().BoolVar(&r.yes, "yes", false, "skip the confirmation prompt of --give-up")
 	cmd.Flags().DurationVar(&r.wait, "wait", 0, "how long to wait for the participant to drain (default: do not wait)")
 	cmd.Flags().StringSliceVar(&r.req.Endpoints, "endpoint", nil, "remove only this endpoint, host:port (may be repeated)")
-	operator := a.operatorFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		r.req.Name, r.req.Operator = args[0], *operator
+		r.req.Name = args[0]
 		if err := r.check(a); err != nil {
 			return err
 		}
@@ -280,8 +266,6 @@ func (r *removal) check(a *app) error {
 		return usageErrorf("--endpoint and --give-up cannot be used together")
 	case r.yes && !r.req.GetGiveUp():
 		return usageErrorf("--yes: only with --give-up")
-	case r.req.GetGiveUp() && r.req.GetOperator() == "":
-		return usageErrorf("--operator: required to give up the branches of %s", r.req.GetName())
 	case r.req.GetGiveUp() && !r.yes:
 		return r.confirm(a)
 	}

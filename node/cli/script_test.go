@@ -90,8 +90,11 @@ type command struct {
 func (s *fixture) params(dir string) testscript.Params {
 	commands := map[string]func(*testscript.TestScript, bool, []string){}
 	for name, c := range map[string]command{
-		"exits":       {"STATUS PROGRAM…", exits},
-		"until":       {"PATTERN PROGRAM…", until},
+		"exits": {"STATUS PROGRAM…", exits},
+		"until": {"PATTERN PROGRAM…", until},
+		"capture": {"VARIABLE", func(ts *testscript.TestScript, args []string) {
+			ts.Setenv(args[0], strings.TrimSpace(ts.ReadFile("stdout")))
+		}},
 		"freeaddress": {"VARIABLE", func(ts *testscript.TestScript, args []string) { ts.Setenv(args[0], freeAddress(s.T)) }},
 		"participant": {"start|kill NAME", s.participant},
 		"service":     {"start|show NAME", s.service},
@@ -121,7 +124,6 @@ func (s *fixture) params(dir string) testscript.Params {
 		Cmds:                commands,
 		Setup: func(env *testscript.Env) error {
 			env.Setenv(nodesVariable, strings.Join(s.Addresses(), ","))
-			env.Setenv("USER", "ann")
 			env.Setenv(auth.Variable, string(s.Credentials))
 			env.Setenv("PATH", filepath.Dir(cluster.Program("concordat"))+string(os.PathListSeparator)+env.Getenv("PATH"))
 			env.Values["resources"] = map[string]any{}

@@ -72,6 +72,14 @@ var outputs = map[string]outputShape{
 	"participants census":  {"Censuses", "Census"},
 	"doctor":               {"Findings", "Finding"},
 
+	"access list":      {"Policy", ""},
+	"access grant":     {"Grant", ""},
+	"access revoke":    {"Revocation", ""},
+	"access reinstate": {"Revocation", ""},
+	"token create":     {"NewToken", ""},
+	"token revoke":     {"Token", ""},
+	"audit":            {"AuditRecords", "AuditRecord"},
+
 	"cert issue":     {"Certificates", "Certificate"},
 	"cert list":      {"Certificates", "Certificate"},
 	"cert renew":     {"Certificates", "Certificate"},
@@ -115,6 +123,13 @@ var shapes = sync.OnceValue(func() []shape {
 		{shape{"Setting", "One setting of a command.", nil}, &printedSetting{}},
 		{shape{"Certificates", "Credentials files.", []field{{"certificates", "list of Certificate", "", "Certificate", false}}}, nil},
 		{shape{"Certificate", "One credentials file.", nil}, &certificate{}},
+		{shape{"Policy", "The grants, tokens and revocations.", nil}, &pb.Policy{}},
+		{shape{"Grant", "What an identity may do.", nil}, &pb.Grant{}},
+		{shape{"Revocation", "An identity or a certificate.", nil}, &pb.Revocation{}},
+		{shape{"NewToken", "A token with its secret.", nil}, &pb.CreateTokenResponse{}},
+		{shape{"Token", "A bearer token.", nil}, &pb.Token{}},
+		{shape{"AuditRecords", "A page of the audit log.", nil}, &pb.ListAuditResponse{}},
+		{shape{"AuditRecord", "One action of an operator.", nil}, &pb.AuditRecord{}},
 		{shape{"Retried", "The result of a retry.", nil}, &pb.RetryResponse{}},
 		{shape{"Cluster", "The status of the cluster according to the leader, or else the most up-to-date node.", []field{
 			{"cluster_id", "string", "", "", false}, {"generation", "number", "", "", false},

@@ -56,7 +56,7 @@ After a submit with an unknown outcome, pass the --since value that it printed.`
   concordat tx abort booking-42 --since 1201`,
 		Args: cobra.ExactArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	message := cmd.Flags().String("message", "", "text to record as the reason for the abort")
 	since := cmd.Flags().Uint64("since", 0, "log index printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten since")
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
@@ -88,16 +88,15 @@ heuristic or given-up branches. The cluster retains its record until then.
 
 With --commit or --abort, decide a transaction that was undecided when the cluster was
 restored or recovered. Commit it if the data of any participant show its effects.`,
-		Example: `  concordat tx resolve booking-42 --give-up seats --operator ann
+		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'
   concordat tx resolve booking-42 --acknowledge`,
 		Args: cobra.ExactArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	giveUp := cmd.Flags().StringSlice("give-up", nil, "stop waiting for these participants to acknowledge the decision")
 	acknowledge := cmd.Flags().Bool("acknowledge", false, "confirm that the participants' data was checked, so that the transaction's record can expire")
 	commit := cmd.Flags().Bool("commit", false, "commit a transaction whose decision was lost")
 	abort := cmd.Flags().Bool("abort", false, "abort a transaction whose decision was lost")
-	operator := a.operatorFlag(cmd)
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		decision := pb.Outcome_OUTCOME_UNSPECIFIED
 		switch given := []bool{len(*giveUp) > 0, *acknowledge, *commit, *abort}; {
@@ -109,7 +108,7 @@ restored or recovered. Commit it if the data of any participant show its effects
 			decision = pb.Outcome_ABORT
 		}
 		return out.transaction(c.Resolve(ctx, &pb.ResolveRequest{
-			Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge, Decision: decision, Operator: *operator,
+			Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge, Decision: decision,
 		}))
 	})
 }
@@ -124,7 +123,7 @@ calls to one participant. This is always safe: the leader would retry within 2 s
   concordat tx retry --participant seats -o json`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	req := &pb.RetryRequest{}
 	cmd.Flags().StringVar(&req.Participant, "participant", "", "retry all branches at this participant")
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {

@@ -20,6 +20,7 @@
 //	inquiry.go       the leader's part in answering participants in doubt
 //	operator.go      Abort, Retry and Resolve
 //	registry.go      registration of participants and node addresses
+//	access.go        changes of the policy, and audit records
 //	housekeeping.go  periodic alert evaluation and retention
 //	alerts.go        cluster alerts
 //	metrics.go       leader metrics

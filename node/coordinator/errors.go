@@ -103,8 +103,9 @@ var rejections = map[fsm.RejectionKind]rpc.ErrorReason{
 	fsm.KindParticipantClosed:  rpc.ReasonParticipantDraining,
 	fsm.KindIncarnation:        rpc.ReasonWrongIncarnation,
 	fsm.KindMalformed:          rpc.ReasonInvalidArgument,
-	// The leadership changed concurrently, so the client should retry.
-	fsm.KindWrongTerm: rpc.ReasonNotReady, fsm.KindAttemptBegun: rpc.ReasonNotReady, fsm.KindExists: rpc.ReasonNotReady,
+	// The policy or the leadership changed concurrently, so the client should retry.
+	fsm.KindPolicyChanged: rpc.ReasonNotReady,
+	fsm.KindWrongTerm:     rpc.ReasonNotReady, fsm.KindAttemptBegun: rpc.ReasonNotReady, fsm.KindExists: rpc.ReasonNotReady,
 }
 
 func rejectionError(r *fsm.Rejection, id string) *rpc.Error {

@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -111,7 +112,7 @@ func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (Trans
 // resolve logs a Resolve for the attempt in rec, so that it cannot affect a later transaction that reuses the id
 // (P3). rec may be nil.
 func (l *Leadership) resolve(ctx context.Context, req *pb.ResolveRequest, rec *fsm.Txn) (TransactionView, error) {
-	c := &fsmpb.Resolve{Id: req.GetId(), GiveUp: req.GetGiveUp(), Acknowledge: req.GetAcknowledge(), Operator: req.GetOperator()}
+	c := &fsmpb.Resolve{Id: req.GetId(), GiveUp: req.GetGiveUp(), Acknowledge: req.GetAcknowledge(), Operator: access.CallerOf(ctx).String()}
 	if rec != nil && !rec.Refused {
 		c.Attempt = twophase.AttemptLog(rec.Attempt)
 	}
@@ -126,7 +127,7 @@ func (l *Leadership) resolve(ctx context.Context, req *pb.ResolveRequest, rec *f
 		return TransactionView{}, err
 	}
 	l.Log.Warn("an operator resolved a transaction", "txn", req.GetId(), "give_up", req.GetGiveUp(),
-		"acknowledge", req.GetAcknowledge(), "operator", req.GetOperator())
+		"acknowledge", req.GetAcknowledge(), "operator", c.GetOperator())
 	return TransactionView{Record: r.Txn}, nil
 }
 

@@ -83,7 +83,7 @@ func (p *participantClient) down() error {
 // IsUnreachable reports whether err means that the participant could not be reached.
 func IsUnreachable(err error) bool {
 	switch rpc.ReasonOf(err) {
-	case rpc.ReasonConnectionLost, rpc.ReasonUnreachable, rpc.ReasonDeadline, rpc.ReasonShuttingDown, rpc.ReasonUnimplemented:
+	case rpc.ReasonConnectionLost, rpc.ReasonUnreachable, rpc.ReasonDeadline, rpc.ReasonShuttingDown, rpc.ReasonUnimplemented, rpc.ReasonUnauthenticated:
 		return true
 	}
 	return wrongEndpoint(err)

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -84,7 +85,7 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 	c := &fsmpb.RegisterParticipant{Name: name, Endpoints: req.GetEndpoints(), Accept: req.GetAcceptIncarnation(), Join: req.GetJoin()}
 	for i, endpoint := range req.GetEndpoints() {
 		field := fmt.Sprintf("endpoints[%d]", i)
-		d, err := l.describeAt(ctx, name, endpoint)
+		d, err := l.describeNew(ctx, name, endpoint)
 		if wrongEndpoint(err) {
 			return nil, rpc.FieldErrorf(field, "an endpoint of participant "+name, "%s, which %s", endpoint, rpc.FromError(err).Message)
 		}
@@ -123,6 +124,19 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 	l.client(name).probeAll(ctx)
 	l.Log.Info("participant registered", "participant", r.Participant.Name, "endpoints", r.Participant.Endpoints, "kind", r.Participant.Kind)
 	return l.participantInfo(r.Participant), nil
+}
+
+// describeNew calls Describe at an endpoint that is being registered. A participant learns neither the cause nor the
+// duration of a failure, so that it cannot use the leader to scan ports.
+func (l *Leadership) describeNew(ctx context.Context, name, endpoint string) (*pb.DescribeResponse, error) {
+	end := time.Now().Add(describeTimeout)
+	d, err := l.describeAt(ctx, name, endpoint)
+	if err == nil || access.CallerOf(ctx).Role != auth.Participant {
+		return d, err
+	}
+	l.Log.Warn("a participant tried to register an endpoint at which it does not answer", "participant", name, "endpoint", endpoint, "error", err)
+	Pause(ctx, time.Until(end))
+	return nil, errors.New("the leader's log has the cause")
 }
 
 // pruneEndpoints removes endpoints that now serve another participant or cluster. If the joining endpoints would
@@ -167,9 +181,9 @@ func (l *Leadership) RemoveParticipant(ctx context.Context, req *pb.RemovePartic
 		l.Log.Info("endpoints removed", "participant", name, "removed", only, "left", r.Participant.Endpoints)
 		return l.participantInfo(r.Participant), nil
 	}
-	l.Log.Warn("participant closed to new transactions", "participant", name, "state", r.Participant.State.String(), "operator", req.GetOperator())
+	l.Log.Warn("participant closed to new transactions", "participant", name, "state", r.Participant.State.String())
 	if req.GetGiveUp() {
-		if err := l.giveUp(ctx, name, req.GetOperator()); err != nil {
+		if err := l.giveUp(ctx, name); err != nil {
 			return nil, err
 		}
 	}
@@ -178,7 +192,7 @@ func (l *Leadership) RemoveParticipant(ctx context.Context, req *pb.RemovePartic
 
 // giveUp gives up all unacknowledged branches of a participant in decided transactions. Undecided transactions
 // abort at their deadline; the operator can then repeat the command.
-func (l *Leadership) giveUp(ctx context.Context, name, operator string) error {
+func (l *Leadership) giveUp(ctx context.Context, name string) error {
 	var live []*fsm.Txn
 	l.Replica.View(func(m *fsm.Machine) { live = m.Unfinished() })
 	for _, rec := range live {
@@ -190,7 +204,7 @@ func (l *Leadership) giveUp(ctx context.Context, name, operator string) error {
 			l.reread(rec.ID) // an earlier call may have given it up and lost the result
 			continue
 		}
-		_, err := l.resolve(ctx, &pb.ResolveRequest{Id: rec.ID, GiveUp: []string{name}, Operator: operator}, rec)
+		_, err := l.resolve(ctx, &pb.ResolveRequest{Id: rec.ID, GiveUp: []string{name}}, rec)
 		if err != nil && rpc.ReasonOf(err) != rpc.ReasonConflictingState { // CONFLICTING_STATE: settled concurrently
 			return err
 		}

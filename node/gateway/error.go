@@ -32,6 +32,8 @@ const (
 // 429 and 5xx.
 var statuses = map[codes.Code]int{
 	codes.InvalidArgument:    http.StatusBadRequest,
+	codes.Unauthenticated:    http.StatusUnauthorized,
+	codes.PermissionDenied:   http.StatusForbidden,
 	codes.NotFound:           http.StatusNotFound,
 	codes.AlreadyExists:      http.StatusConflict,
 	codes.FailedPrecondition: http.StatusConflict,
@@ -102,6 +104,8 @@ func (g *Gateway) fail(w http.ResponseWriter, r *http.Request, c *call, err erro
 	h.Set("Content-Type", contentJSON)
 	h.Set("X-Content-Type-Options", "nosniff")
 	switch status {
+	case http.StatusUnauthorized:
+		h.Set("WWW-Authenticate", "Bearer")
 	case http.StatusServiceUnavailable, http.StatusTooManyRequests:
 		after := retryAfter
 		if e.RetryAfter > 0 {

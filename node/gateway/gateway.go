@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/tracing"
 )
@@ -36,6 +37,8 @@ const (
 	writeGrace = 30 * time.Second
 
 	contentJSON = "application/json"
+	// reasonHeader carries an operator's reason for the audit log.
+	reasonHeader = "Concordat-Reason"
 )
 
 // spec is the hand-written OpenAPI description. Tests compare it with the routes, the messages and real
@@ -44,9 +47,10 @@ const (
 //go:embed openapi.json
 var spec []byte
 
-// Config configures a Gateway. Logger and Index are required.
+// Config configures a Gateway. Logger, Guard and Index are required.
 type Config struct {
 	Logger hclog.Logger
+	Guard  *access.Guard
 	// Pages holds extra GET handlers, such as metrics, keyed by exact path or by a prefix that ends in a slash.
 	Pages map[string]http.Handler
 	// Hosts lists the accepted Host headers, in addition to IP addresses and localhost. If nil, all are accepted.
@@ -112,6 +116,10 @@ func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			g.wrongMethod(w, r, []string{http.MethodGet})
 			return
 		}
+		if _, err := g.cfg.Guard.AdmitHTTP(r, r.URL.Path); err != nil {
+			g.fail(w, r, nil, err)
+			return
+		}
 		page(w, r)
 		return
 	}
@@ -120,7 +128,14 @@ func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	route, path, others := findRoute(r.Method, r.URL.Path)
 	switch {
 	case route != nil:
-		g.serve(w, r, route, path)
+		ctx, err := g.cfg.Guard.AdmitHTTP(r, route.rpc)
+		if err != nil {
+			w.Header().Set("Connection", "close") // instead of reading the body
+			g.fail(w, r, nil, err)
+			return
+		}
+		ctx = access.WithReason(access.Forward(ctx), r.Header.Get(reasonHeader))
+		g.serve(w, r.WithContext(ctx), route, path)
 	case others != nil:
 		g.wrongMethod(w, r, others)
 	case !strings.HasPrefix(r.URL.Path, "/"):

@@ -18,6 +18,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -70,7 +71,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 	}
 	// Clear the read deadline, which would otherwise cancel a long call.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // unsupported by httptest's recorder
-	return c, g.identify(c, path, r.Header)
+	return c, g.identify(c, path, r.Header, access.CallerOf(r.Context()).IDPrefix())
 }
 
 func readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
@@ -115,11 +116,11 @@ func checkContent(h http.Header) error {
 
 // identify sets c.id and the related fields. A Submit takes its id from the body or the idempotency key. If it
 // has neither, the gateway generates one, so that an error response can include it.
-func (g *Gateway) identify(c *call, path map[string]string, h http.Header) error {
+func (g *Gateway) identify(c *call, path map[string]string, h http.Header, idPrefix string) error {
 	c.id = path["id"]
 	switch m := c.message.(type) {
 	case *pb.SubmitRequest:
-		id, err := idOfKey(h)
+		id, err := idOfKey(h, idPrefix)
 		if err != nil {
 			return err
 		}
@@ -130,7 +131,7 @@ func (g *Gateway) identify(c *call, path map[string]string, h http.Header) error
 			m.Id = id
 		}
 		if m.Id == nil && len(m.GetReceipts()) == 0 { // receipts are valid only with their own id
-			c.generatedID, m.Id = true, proto.String(uuid.Must(uuid.NewV7()).String())
+			c.generatedID, m.Id = true, proto.String(idPrefix+uuid.Must(uuid.NewV7()).String())
 			if m.Since == nil {
 				m.Since = proto.Uint64(g.cfg.Index())
 			}
@@ -149,8 +150,8 @@ func (g *Gateway) identify(c *call, path map[string]string, h http.Header) error
 const keyHeader = "Idempotency-Key"
 
 // idOfKey returns the transaction id for the idempotency key, or nil if there is no key. A key that is a valid id
-// is used as is; any other key is hashed.
-func idOfKey(h http.Header) (*string, error) {
+// with the caller's prefix is used as is; any other key is hashed.
+func idOfKey(h http.Header, idPrefix string) (*string, error) {
 	values := h.Values(keyHeader)
 	if len(values) == 0 {
 		return nil, nil
@@ -163,9 +164,9 @@ func idOfKey(h http.Header) (*string, error) {
 	if key == "" || !closed || len(values) > 1 {
 		return nil, rpc.FieldErrorf(keyHeader, "one string that is not empty, such as \"order-42\"", "%s", printable(strings.Join(values, ", ")))
 	}
-	if fsm.CheckID(keyHeader, key) != nil {
+	if fsm.CheckID(keyHeader, key) != nil || !strings.HasPrefix(key, idPrefix) {
 		hash := sha256.Sum256([]byte(key))
-		key = "key-" + hex.EncodeToString(hash[:16])
+		key = idPrefix + "key-" + hex.EncodeToString(hash[:16])
 	}
 	return &key, nil
 }

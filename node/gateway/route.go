@@ -47,6 +47,7 @@ var routes = []*route{
 	newRoute(route{method: "GET", path: "/v1/cluster", rpc: pb.Cluster_Status_FullMethodName, summary: "get this node's view of the cluster"}),
 	newRoute(route{method: "POST", path: "/v1/cluster:transfer", rpc: pb.Cluster_TransferLeadership_FullMethodName, summary: "transfer the leadership to another node", bodyless: true}),
 	newRoute(route{method: "GET", path: "/v1/alerts", rpc: pb.Cluster_ListAlerts_FullMethodName, summary: "list the firing alerts"}),
+	newRoute(route{method: "GET", path: "/v1/audit", rpc: pb.Access_ListAudit_FullMethodName, summary: "list the actions of operators"}),
 }
 
 // variable matches a path parameter such as {id}.

@@ -163,12 +163,24 @@ func (s *session) malformed(req *pb.OutcomesRequest) string {
 type clusterServer struct {
 	pb.UnimplementedCoordinatorServer
 	pb.UnimplementedClusterServer
+	pb.UnimplementedAccessServer
 	*fakeCluster
 }
 
 // Outcomes responds to an inquiry.
 func (c clusterServer) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
 	return c.fakeCluster.Outcomes(ctx, "", req)
+}
+
+// Status confirms the fence of the current check.
+func (c clusterServer) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	f := c.session.fence()
+	return &pb.StatusResponse{ClusterId: f.GetClusterId(), Generation: f.GetGeneration(), Term: f.GetTerm()}, nil
+}
+
+// GetPolicy returns a policy without revocations.
+func (clusterServer) GetPolicy(context.Context, *pb.GetPolicyRequest) (*pb.Policy, error) {
+	return &pb.Policy{}, nil
 }
 
 // AddParticipant accepts a participant that registers itself.

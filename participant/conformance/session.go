@@ -140,6 +140,7 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 		server := rpc.NewServer(rpc.ServerOptions{Credentials: cfg.Credentials})
 		pb.RegisterCoordinatorServer(server, clusterServer{fakeCluster: s.cluster})
 		pb.RegisterClusterServer(server, clusterServer{fakeCluster: s.cluster})
+		pb.RegisterAccessServer(server, clusterServer{fakeCluster: s.cluster})
 		s.closers = append(s.closers, serve(server, cfg.Listener))
 	}
 	return s, nil

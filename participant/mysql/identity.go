@@ -167,7 +167,7 @@ func (m *Manager) checkInstance(ctx context.Context) error {
 	}
 	return participant.Transient(fmt.Errorf("the database instance changed (restore or failover) and may have lost writes. "+
 		"Check that its data is complete; then an operator must accept it with "+
-		"'concordat participants accept-instance %s --operator NAME' (before: %s; now: %s)", m.options.Name, bound, now))
+		"'concordat participants accept-instance %s --reason TEXT' (before: %s; now: %s)", m.options.Name, bound, now))
 }
 
 // Instance returns the server that the newest connection reached and the one that the data is bound to.

@@ -36,6 +36,7 @@ func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, e
 	}
 	if id := c.cluster.Load(); id == nil || *id == resp.GetClusterId() {
 		c.observeIndex(resp.GetAppliedIndex())
+		c.idPrefix.Store(resp.GetIdPrefix())
 		c.router.update(resp)
 	}
 	return resp, nil

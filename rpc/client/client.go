@@ -22,6 +22,7 @@ type Client struct {
 	listed     []string               // the addresses passed to New
 	cluster    atomic.Pointer[string] // the cluster's id, once known
 	index      atomic.Uint64          // highest log index in any response; the since of new ids
+	idPrefix   atomic.Value           // string; what the client's grant requires of ids
 	probeAfter time.Duration
 	stop       context.CancelFunc // ends the background work
 	background sync.WaitGroup

@@ -5,6 +5,7 @@
 //	request.go      Submit: transactions whose branches are known in advance
 //	submit.go       SubmitProto: sends a transaction, with the same id on every try
 //	admin.go        node status, the registry, alerts and leadership transfer
+//	access.go       grants, tokens, revocations and the audit log
 //	participant.go  calls to a participant, at any of its endpoints
 //	watch.go        Watch: an event stream that resumes after failures
 //	identify.go     determines the cluster that the configured nodes belong to

@@ -194,5 +194,8 @@ func probeNode(ctx context.Context, conn *rpc.Conn) error {
 
 func probeParticipant(ctx context.Context, conn *rpc.Conn) error {
 	_, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
+	if rpc.ReasonOf(err) == rpc.ReasonPermissionDenied {
+		return nil // a client may read but not describe
+	}
 	return err
 }

@@ -31,6 +31,16 @@ func NewID() (string, error) {
 	return hex.EncodeToString(id[:]), nil
 }
 
+// newID returns a new id with the prefix that the client's grant requires.
+func (c *Client) newID(ctx context.Context) (string, error) {
+	if err := c.identify(ctx); err != nil {
+		return "", err
+	}
+	prefix, _ := c.idPrefix.Load().(string)
+	id, err := NewID()
+	return prefix + id, err
+}
+
 // SubmitProto is Submit with the messages of the gRPC API, for tools that need every field. It returns one of three things:
 //
 //   - a response with outcome COMMIT or ABORT, and a nil error. With wait COMPLETED, a
@@ -78,7 +88,7 @@ type submission struct {
 // init validates the request and fills in its id and since.
 func (s *submission) init(ctx context.Context) error {
 	if s.req.Id == nil {
-		id, err := NewID()
+		id, err := s.client.newID(ctx)
 		if err != nil {
 			return err
 		}

@@ -132,7 +132,7 @@ func (c *Client) begin(ctx context.Context, o txOptions) (*Tx, error) {
 		return nil, err
 	}
 	if o.id == "" {
-		t.ID, err = NewID()
+		t.ID, err = c.newID(ctx)
 	} else {
 		err = c.checkUnused(ctx, o.id)
 	}

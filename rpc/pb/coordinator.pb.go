@@ -726,7 +726,6 @@ type ResolveRequest struct {
 	// The decision of a transaction that was undecided when the cluster lost its history (P14). Set exactly one of
 	// give_up, acknowledge and decision.
 	Decision      Outcome `protobuf:"varint,26,opt,name=decision,proto3,enum=concordat.v1.Outcome" json:"decision,omitempty"`
-	Operator      string  `protobuf:"bytes,4,opt,name=operator,proto3" json:"operator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -787,13 +786,6 @@ func (x *ResolveRequest) GetDecision() Outcome {
 		return x.Decision
 	}
 	return Outcome_OUTCOME_UNSPECIFIED
-}
-
-func (x *ResolveRequest) GetOperator() string {
-	if x != nil {
-		return x.Operator
-	}
-	return ""
 }
 
 type BranchStatus struct {
@@ -2063,8 +2055,10 @@ type StatusResponse struct {
 	DiskLow bool `protobuf:"varint,20,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
 	// The gRPC addresses of former members. A client that lists one of them need not call it.
 	FormerAddresses []string `protobuf:"bytes,22,rep,name=former_addresses,json=formerAddresses,proto3" json:"former_addresses,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The prefix that the caller's grant requires of its transaction ids.
+	IdPrefix      string `protobuf:"bytes,38,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -2242,6 +2236,13 @@ func (x *StatusResponse) GetFormerAddresses() []string {
 		return x.FormerAddresses
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetIdPrefix() string {
+	if x != nil {
+		return x.IdPrefix
+	}
+	return ""
 }
 
 type ParticipantInfo struct {
@@ -2583,8 +2584,7 @@ type RemoveParticipantRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Give up this participant's unfinished branches of decided transactions.
-	GiveUp   bool   `protobuf:"varint,2,opt,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
-	Operator string `protobuf:"bytes,3,opt,name=operator,proto3" json:"operator,omitempty"`
+	GiveUp bool `protobuf:"varint,2,opt,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
 	// If set, remove only these endpoints, as a process does on shutdown. The participant and its last endpoint stay
 	// registered.
 	Endpoints     []string `protobuf:"bytes,4,rep,name=endpoints,proto3" json:"endpoints,omitempty"`
@@ -2634,13 +2634,6 @@ func (x *RemoveParticipantRequest) GetGiveUp() bool {
 		return x.GiveUp
 	}
 	return false
-}
-
-func (x *RemoveParticipantRequest) GetOperator() string {
-	if x != nil {
-		return x.Operator
-	}
-	return ""
 }
 
 func (x *RemoveParticipantRequest) GetEndpoints() []string {
@@ -2857,13 +2850,12 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x19\n" +
 	"\x05since\x18\x02 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessageB\b\n" +
-	"\x06_since\"\xaa\x01\n" +
+	"\x06_since\"\x8e\x01\n" +
 	"\x0eResolveRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x17\n" +
 	"\agive_up\x18\x02 \x03(\tR\x06giveUp\x12 \n" +
 	"\vacknowledge\x18\x03 \x01(\bR\vacknowledge\x121\n" +
-	"\bdecision\x18\x1a \x01(\x0e2\x15.concordat.v1.OutcomeR\bdecision\x12\x1a\n" +
-	"\boperator\x18\x04 \x01(\tR\boperator\"\xe9\x02\n" +
+	"\bdecision\x18\x1a \x01(\x0e2\x15.concordat.v1.OutcomeR\bdecision\"\xe9\x02\n" +
 	"\fBranchStatus\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12&\n" +
 	"\x04vote\x18\x02 \x01(\x0e2\x12.concordat.v1.VoteR\x04vote\x12,\n" +
@@ -2975,7 +2967,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\x9a\x05\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xb7\x05\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -3002,7 +2994,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12'\n" +
 	"\x0fcontact_seconds\x18\x13 \x01(\x01R\x0econtactSeconds\x12\x19\n" +
 	"\bdisk_low\x18\x14 \x01(\bR\adiskLow\x12)\n" +
-	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\"\xe6\x02\n" +
+	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\x12\x1b\n" +
+	"\tid_prefix\x18& \x01(\tR\bidPrefix\"\xe6\x02\n" +
 	"\x0fParticipantInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -3027,11 +3020,10 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12-\n" +
 	"\x12accept_incarnation\x18\x03 \x01(\bR\x11acceptIncarnation\x12\x12\n" +
-	"\x04join\x18\x04 \x01(\bR\x04join\"\x81\x01\n" +
+	"\x04join\x18\x04 \x01(\bR\x04join\"e\n" +
 	"\x18RemoveParticipantRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n" +
-	"\agive_up\x18\x02 \x01(\bR\x06giveUp\x12\x1a\n" +
-	"\boperator\x18\x03 \x01(\tR\boperator\x12\x1c\n" +
+	"\agive_up\x18\x02 \x01(\bR\x06giveUp\x12\x1c\n" +
 	"\tendpoints\x18\x04 \x03(\tR\tendpoints\"\x12\n" +
 	"\x10StateHashRequest\"=\n" +
 	"\x11StateHashResponse\x12\x14\n" +

@@ -973,7 +973,6 @@ type AcceptInstanceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The instance to accept, from DescribeResponse.instance.
 	Instance      string `protobuf:"bytes,1,opt,name=instance,proto3" json:"instance,omitempty"`
-	Operator      string `protobuf:"bytes,2,opt,name=operator,proto3" json:"operator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1011,13 +1010,6 @@ func (*AcceptInstanceRequest) Descriptor() ([]byte, []int) {
 func (x *AcceptInstanceRequest) GetInstance() string {
 	if x != nil {
 		return x.Instance
-	}
-	return ""
-}
-
-func (x *AcceptInstanceRequest) GetOperator() string {
-	if x != nil {
-		return x.Operator
 	}
 	return ""
 }
@@ -1836,10 +1828,9 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
 	"\x06BROKEN\x10\x03\"E\n" +
 	"\x10DiagnoseResponse\x121\n" +
-	"\bfindings\x18\x01 \x03(\v2\x15.concordat.v1.FindingR\bfindings\"O\n" +
+	"\bfindings\x18\x01 \x03(\v2\x15.concordat.v1.FindingR\bfindings\"3\n" +
 	"\x15AcceptInstanceRequest\x12\x1a\n" +
-	"\binstance\x18\x01 \x01(\tR\binstance\x12\x1a\n" +
-	"\boperator\x18\x02 \x01(\tR\boperator\"L\n" +
+	"\binstance\x18\x01 \x01(\tR\binstance\"L\n" +
 	"\x16AcceptInstanceResponse\x12\x1a\n" +
 	"\binstance\x18\x01 \x01(\tR\binstance\x12\x16\n" +
 	"\x06former\x18\x02 \x01(\tR\x06former\"\x89\x02\n" +

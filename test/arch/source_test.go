@@ -221,6 +221,8 @@ func wallClock(s *source) (found []string) {
 		"node/api/transactions.go",  // min_age of a list, against such stamps
 		"rpc/client/transaction.go", // the priority, which decides only which transaction waits for a lock
 		"participant/tcc/sign.go",   // the stamp of a signature, which the service compares with its clock
+		// the expiry of tokens and certificates, which is a date
+		"node/api/access.go", "rpc/access/caller.go", "rpc/access/policy.go", "rpc/access/token.go",
 	}
 	if s.file == nil || s.test() || strings.HasPrefix(s.path, "test/") || slices.Contains(shown, s.path) {
 		return nil

@@ -149,7 +149,7 @@ func (w *fixture) checkAndAcknowledge(id string) {
 	if out, _ := tx("get", id); !strings.Contains(out, "HEURISTIC") {
 		t.Errorf("tx get does not show it: %s", out)
 	}
-	if out, ok := tx("resolve", id, "--acknowledge", "--operator", "ann"); !ok {
+	if out, ok := tx("resolve", id, "--acknowledge", "--reason", "checked"); !ok {
 		t.Errorf("acknowledge: %s", out)
 	}
 	cluster.Eventually(t, cluster.Patience, "the alert is resolved", func() bool { return !alerted() })

@@ -63,7 +63,8 @@ func (d *description) input(req *http.Request, body string) (*openapi3filter.Req
 		}
 		req = req.Clone(context.Background())
 		req.Body = io.NopCloser(strings.NewReader(body))
-		return &openapi3filter.RequestValidationInput{Request: req, PathParams: values, Route: &routers.Route{
+		options := &openapi3filter.Options{AuthenticationFunc: openapi3filter.NoopAuthenticationFunc} // see test/access
+		return &openapi3filter.RequestValidationInput{Request: req, Options: options, PathParams: values, Route: &routers.Route{
 			Spec: d.T, Path: path, PathItem: item, Method: req.Method, Operation: item.GetOperation(req.Method),
 		}}, nil
 	}
@@ -98,7 +99,7 @@ func checkResponse(in *openapi3filter.RequestValidationInput, r cluster.Response
 var statuses = map[string][]int{
 	"INVALID_ARGUMENT": {400, 413, 415, 421}, "NOT_FOUND": {404}, "ALREADY_EXISTS": {409}, "FAILED_PRECONDITION": {409},
 	"RESOURCE_EXHAUSTED": {429}, "CANCELLED": {499}, "DEADLINE_EXCEEDED": {504}, "UNAVAILABLE": {503}, "UNKNOWN": {409},
-	"UNIMPLEMENTED": {405},
+	"UNIMPLEMENTED": {405}, "UNAUTHENTICATED": {401}, "PERMISSION_DENIED": {403},
 }
 
 // apiError is an error as a client reads it.

@@ -203,6 +203,10 @@ func (env *testEnv) awaitIdle() (m logSizes) {
 	return m
 }
 
+// auditLine matches the log line of an audit record.
+var auditLine = regexp.MustCompile(`(?m)^\S+ \[INFO\] +\S+: audit: .*\n`)
+
+// logSizes does not count audit records, which an operator's rejected action also leaves: two entries and one line.
 func (env *testEnv) logSizes() (m logSizes, idle bool) {
 	env.t.Helper()
 	idle = true
@@ -215,11 +219,15 @@ func (env *testEnv) logSizes() (m logSizes, idle bool) {
 		idle = idle && s.GetPreparing()+s.GetDeciding() == 0
 	}
 	for _, p := range env.Processes() {
-		info, err := os.Stat(p.Log)
+		text, err := os.ReadFile(p.Log)
 		if err != nil {
 			env.t.Fatal(err)
 		}
-		m.logged += uint64(info.Size())
+		m.logged += uint64(len(text))
+		for _, line := range auditLine.FindAll(text, -1) {
+			m.logged -= uint64(len(line))
+			m.entries -= 2 * uint64(len(env.Nodes))
+		}
 	}
 	return m, idle
 }

@@ -259,7 +259,7 @@ func TestOperatorsRoutes(t *testing.T) {
 	env.post(i, "/v1/participants/unknown:retry", "{}").Expect(t, http.StatusConflict, `"PARTICIPANT_UNKNOWN"`)
 	env.post(i, "/v1/transactions/nothing:retry", "").Expect(t, http.StatusNotFound)
 	env.post(i, "/v1/transactions/nothing:resolve", `{"acknowledge": true}`).Expect(t, http.StatusNotFound)
-	env.send(i, http.MethodDelete, "/v1/participants/spare?operator=ann", nil, "").Expect(t, http.StatusOK, `"state":"removed"`)
+	env.send(i, http.MethodDelete, "/v1/participants/spare", nil, "").Expect(t, http.StatusOK, `"state":"removed"`)
 	env.submit(i, "", `spare {"op": "get", "key": "a"}`).Expect(t, http.StatusConflict, `"participant":"spare"`)
 	to := (leader + 1) % 3
 	// The response is lost if the forwarding node sees the new leader first. With from, a retry is safe.

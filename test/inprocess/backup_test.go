@@ -25,7 +25,7 @@ func (env *testEnv) takeBackup() (restore func()) {
 		if err := os.RemoveAll(m.cfg.Cluster.DataDir); err != nil {
 			env.t.Fatal(err)
 		}
-		if _, err := backup.Restore(path, m.cfg.Cluster.DataDir, m.id); err != nil {
+		if _, err := backup.Restore(path, m.cfg.Cluster.DataDir, m.id, "test"); err != nil {
 			env.t.Fatal(err)
 		}
 		env.startNodes()

@@ -290,11 +290,11 @@ func TestForgottenBranchIsKept(t *testing.T) {
 	doubtful.setLinks(blackhole)
 	open.release()
 	env.awaitOutcome(end, pb.Outcome_COMMIT)
-	if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", GiveUp: []string{"doubtful"}, Operator: "ann"}); err != nil {
+	if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", GiveUp: []string{"doubtful"}}); err != nil {
 		t.Fatal(err)
 	}
 	env.eventually("an operator acknowledges it", func() bool {
-		r, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true, Operator: "ann"})
+		r, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true})
 		return err == nil && r.GetState() == pb.State_STATE_COMMITTED && !r.GetNeedsOperator()
 	})
 	env.eventually("it is forgotten", func() bool { return env.state(0, "b1") == nil })

@@ -95,7 +95,6 @@ func badOthers(p, foreign *testParticipant) []badCall {
 		{"retry an invalid participant", "participant", "1 to 64 bytes", call(pb.CoordinatorClient.Retry, &pb.RetryRequest{Participant: "A"}), ""},
 		{"resolve nothing", "give_up", "either", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used"}), ""},
 		{"resolve both", "give_up", "either", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"p"}, Acknowledge: true}), ""},
-		{"resolve by a long operator", "operator", "64 bytes", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", Acknowledge: true, Operator: strings.Repeat("o", 65)}), ""},
 		{"give up another participant", "give_up", "participants of the transaction", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"q"}}), ""},
 		{"too many inquiries", "branches", "1000", call(pb.CoordinatorClient.Outcomes, &pb.OutcomesRequest{Participant: "p", Branches: make([]*pb.BranchRef, 1001)}), ""},
 		{"register an invalid name", "name", "1 to 64 bytes", register("P", p.endpoint()), ""},

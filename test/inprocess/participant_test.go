@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -198,6 +199,8 @@ func (p *testParticipant) start() {
 		t.Fatal(err)
 	}
 	cfg.Credentials, cfg.Cluster = creds, cmp.Or[participant.Cluster](cfg.Cluster, nodes)
+	cfg.Guard = access.NewGuard(creds.Self().Identity, creds, log)
+	cfg.Guard.Leader = nodes // without its interceptor, so that tests can call a participant that restarts in a partition
 	server, err := participant.Open(p.env.ctx(), cfg)
 	if err != nil {
 		t.Fatal(err)

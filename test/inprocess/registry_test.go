@@ -34,7 +34,7 @@ func (env *testEnv) awaitRemoved(name string) {
 
 func (env *testEnv) remove(name string, giveUp bool) *pb.ParticipantInfo {
 	env.t.Helper()
-	p, err := env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: name, GiveUp: giveUp, Operator: "ann"})
+	p, err := env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: name, GiveUp: giveUp})
 	if err != nil || p.GetState() != "draining" && !giveUp {
 		env.t.Fatalf("%v, %v", p, err)
 	}
@@ -94,7 +94,7 @@ func TestGiveUp(t *testing.T) {
 	if err != nil || !r.GetNeedsOperator() || r.GetOutcome() != pb.Outcome_COMMIT || r.GetBranches()[0].GetSettled() != pb.Settled_GIVEN_UP {
 		t.Errorf("%v, %v", r, err)
 	}
-	if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true, Operator: "ann"}); err != nil {
+	if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true}); err != nil {
 		t.Error(err)
 	}
 	env.eventually("the alert is resolved", func() bool { return env.alert("needs_operator", "lost") == nil })

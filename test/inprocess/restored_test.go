@@ -123,6 +123,9 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 			payments.change = func(c *participant.Config) { c.HeuristicCommit = []string{held[0].Ref.String()} }
 			payments.start()
 			payments.wantValue("p", "3")
+			if r := env.newestAudit(); r.GetMethod() != "Participant.HeuristicCommit" || r.GetResult() != "OK" {
+				t.Errorf("the newest audit record is %v", r)
+			}
 			env.mustCommit(work("free", "p", pb.Wait_COMPLETED))
 			env.eventually("the leader's alert ends", func() bool { return len(lost()) == 0 })
 		})

@@ -227,22 +227,33 @@ func (env *testEnv) mustTimeOut(participant string, branches ...*pb.Branch) (a *
 	return a
 }
 
-// wantNoLogEntries checks that f appends nothing to the log. It reruns f after an election, which adds an entry.
+// wantNoLogEntries checks that f appends nothing to the log but the two entries of each audit record. It reruns f
+// after an election, which adds an entry.
 func (env *testEnv) wantNoLogEntries(f func()) {
 	env.t.Helper()
 	term := func() uint64 { return env.members[env.leader()].node.Replica().Status().Term }
 	env.eventually("no election occurs during the check", func() bool {
-		before, index := term(), env.idleIndex()
+		before, index, records := term(), env.idleIndex(), env.newestAudit().GetNumber()
 		f()
 		now := env.idleIndex()
 		if term() != before {
 			return false
 		}
-		if now != index {
+		if now != index+2*(env.newestAudit().GetNumber()-records) {
 			env.t.Errorf("the log went from %d to %d", index, now)
 		}
 		return true
 	})
+}
+
+// newestAudit returns the newest record of the audit log, or nil.
+func (env *testEnv) newestAudit() *pb.AuditRecord {
+	env.t.Helper()
+	resp, err := env.client.ListAudit(env.ctx(), &pb.ListAuditRequest{Limit: 1})
+	if err != nil {
+		env.t.Fatal(err)
+	}
+	return append(resp.GetRecords(), nil)[0]
 }
 
 // idleIndex waits until the cluster is idle and returns the last log index.

@@ -11,12 +11,15 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -183,7 +186,8 @@ func (p *process) startParticipant(d *disk) (_ *store, err error) {
 	}
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.host, s.kv, s.nodes, log
-	cfg.Credentials = creds
+	cfg.Credentials, cfg.Guard = creds, access.NewGuard(creds.Self().Identity, creds, log)
+	cfg.Guard.Leader = s.nodes
 	if s.server, err = participant.Open(context.Background(), cfg); err != nil {
 		return nil, err
 	}
@@ -191,7 +195,7 @@ func (p *process) startParticipant(d *disk) (_ *store, err error) {
 	if err != nil {
 		return nil, err
 	}
-	s.grpc = rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log})
+	s.grpc = rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log, Interceptors: []grpc.UnaryServerInterceptor{cfg.Guard.Unary}})
 	s.server.Advertise(rpcAddress(p.host))
 	pb.RegisterParticipantServer(s.grpc, s.server)
 	pb.RegisterKVServer(s.grpc, s.kv)

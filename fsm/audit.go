@@ -1,0 +1,80 @@
+package fsm
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/concordat-tx/concordat/fsm/codec"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
+)
+
+// Limits of the audit log. The records from participants have a limit of their own, so that a participant cannot
+// displace the records from nodes.
+const (
+	MaxAuditRecords            = 10_000
+	MaxParticipantAuditRecords = 1_000
+	MaxAuditRequestBytes       = 2 << 10
+	maxAuditNameBytes          = 128
+)
+
+// AuditRecord describes one action of an operator. It is immutable once stored. The message AuditRecord of
+// access.proto describes the fields.
+type AuditRecord struct {
+	Number                          uint64
+	UnixMS                          int64
+	ID, Recorder                    string
+	Caller, Credential              string
+	Method, Request, Reason, Result string
+}
+
+func (r *AuditRecord) fromParticipant() bool { return strings.HasPrefix(r.Recorder, "participant/") }
+
+// Audit returns up to limit records, newest first. If before is not 0, their numbers are below it.
+func (m *Machine) Audit(before uint64, limit int) (records []*AuditRecord, more bool) {
+	for _, r := range slices.Backward(m.audit) {
+		if before != 0 && r.Number >= before {
+			continue
+		}
+		if len(records) == limit {
+			return records, true
+		}
+		records = append(records, r)
+	}
+	return records, false
+}
+
+// AddAudit applies the command Audit. If the record exists, it only sets a missing result, so the command may be
+// repeated. Outside of Apply, it may be called only before StartGeneration.
+func (m *Machine) AddAudit(unixMS int64, c *fsmpb.Audit) {
+	name := func(text string) string { return Truncate(text, maxAuditNameBytes) }
+	r := &AuditRecord{
+		Number: 1, UnixMS: unixMS, ID: name(c.GetId()), Recorder: name(c.GetRecorder()),
+		Caller: name(c.GetCaller()), Credential: name(c.GetCredential()), Method: name(c.GetMethod()),
+		Request: Truncate(c.GetRequest(), MaxAuditRequestBytes),
+		Reason:  Truncate(c.GetReason(), MaxReasonBytes), Result: Truncate(c.GetResult(), MaxReasonBytes),
+	}
+	oldest, count := 0, 0 // of the records that share a limit with r
+	for i, old := range slices.Backward(m.audit) {
+		if old.ID == r.ID && old.Recorder == r.Recorder {
+			if old.Result == "" {
+				next := *old
+				next.Result, m.audit[i] = r.Result, &next
+			}
+			return
+		}
+		if old.fromParticipant() == r.fromParticipant() {
+			oldest, count = i, count+1
+		}
+		r.Number = max(r.Number, old.Number+1)
+	}
+	if count == MaxAuditRecords || r.fromParticipant() && count == MaxParticipantAuditRecords {
+		m.audit = slices.Delete(m.audit, oldest, oldest+1)
+	}
+	m.audit = append(m.audit, r)
+}
+
+func codeAuditRecord(c *codec.Coder, r *AuditRecord) {
+	codec.Number(c, &r.Number)
+	codec.Number(c, &r.UnixMS)
+	codeTexts(c, &r.ID, &r.Recorder, &r.Caller, &r.Credential, &r.Method, &r.Request, &r.Reason, &r.Result)
+}

@@ -1,0 +1,212 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/concordat-tx/concordat/node/api"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+func newAccessCommand(a *app) *cobra.Command {
+	revoke := &cobra.Command{
+		Use:   "revoke IDENTITY | --serial NUMBER",
+		Short: "Revoke an identity or one certificate",
+		Long: `Revoke all certificates and tokens of an identity, including future ones, or with
+--serial one certificate. Nodes and participants close its connections and reject it.
+
+To replace a stolen key without an outage, install a new certificate first, then revoke
+the serial number of the old one.`,
+		Example: `  concordat access revoke operator/eve --reason 'left the company'
+  concordat access revoke --serial 5f0c1d9e27b4a8c3`,
+	}
+	reinstate := &cobra.Command{
+		Use:     "reinstate IDENTITY | --serial NUMBER",
+		Short:   "Undo a revocation",
+		Example: "  concordat access reinstate client/shop",
+	}
+	return group(&cobra.Command{
+		Use:   "access",
+		Short: "Manage grants and revocations",
+		Example: `  concordat access grant client/shop --participant seats,payments --id-prefix shop-
+  concordat access list`,
+	}, newAccessListCommand(a), newAccessGrantCommand(a),
+		a.bindRevocation(revoke, "Revoked", (*client.Client).Revoke), a.bindRevocation(reinstate, "Reinstated", (*client.Client).Reinstate))
+}
+
+func newAccessListCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "list",
+		Short:   "List the grants, tokens and revocations",
+		Example: "  concordat access list -o json",
+	}
+	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+		p, err := c.GetPolicy(ctx, &pb.GetPolicyRequest{})
+		if err != nil {
+			return err
+		}
+		return out.print(message{p}, func(w io.Writer) {
+			fmt.Fprintf(w, "Trust domain: %s\n\n", dash(p.GetTrustDomain()))
+			grantsTable(w, p.GetGrants()...)
+			fmt.Fprintln(w)
+			g := newGrid(w, "TOKEN", "IDENTITY", "EXPIRES", "CREATOR")
+			for _, t := range p.GetTokens() {
+				g.row(t.GetId(), t.GetIdentity(), t.GetExpiresAt().AsTime().Format(time.RFC3339), t.GetCreator())
+			}
+			g.flush()
+			fmt.Fprintf(w, "\nRevoked: %s\n", dash(strings.Join(p.GetRevoked(), ", ")))
+		})
+	})
+}
+
+func grantsTable(w io.Writer, grants ...*pb.Grant) {
+	g := newGrid(w, "IDENTITY", "ROLE", "PARTICIPANTS", "READ", "ID PREFIX")
+	for _, grant := range grants {
+		role, _, _ := strings.Cut(grant.GetIdentity(), "/")
+		g.row(grant.GetIdentity(), cmp.Or(grant.GetRole(), role),
+			dash(strings.Join(grant.GetParticipants(), ",")), dash(strings.Join(grant.GetRead(), ",")), dash(grant.GetIdPrefix()))
+	}
+	g.flush()
+}
+
+func newAccessGrantCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "grant IDENTITY",
+		Short: "Set what a client may do, or lower the role of an operator",
+		Long: `Replace the grant of an identity. It applies to all of its certificates and tokens.
+A client without a grant can use no participant and sees no transaction.
+
+A client that may use a SQL participant can run any statement that the participant allows.
+Without --id-prefix, a client can see and abort the transactions of all other clients.`,
+		Example: `  concordat access grant client/shop --participant seats,payments --read seats --id-prefix shop-
+  concordat access grant operator/bob --role viewer
+  concordat access grant client/shop --remove`,
+		Args: cobra.ExactArgs(1),
+	}
+	remote, out, req := a.auditedFlags(cmd), a.outputFlag(cmd), &pb.Grant{}
+	cmd.Flags().StringSliceVar(&req.Participants, "participant", nil, "participants that its transactions may use, or '*' for all")
+	cmd.Flags().StringSliceVar(&req.Read, "read", nil, "KV participants that it may read outside of transactions, or '*' for all")
+	cmd.Flags().StringVar(&req.IdPrefix, "id-prefix", "", "restrict it to the transactions whose ids begin with this text, of at most 12 bytes")
+	cmd.Flags().StringVar(&req.Role, "role", "", "lower the role of an operator to viewer or client")
+	remove := cmd.Flags().Bool("remove", false, "remove the grant; an operator gets its role back")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+		if *remove == slices.ContainsFunc([]string{"participant", "read", "id-prefix", "role"}, cmd.Flags().Changed) {
+			return usageErrorf("specify either --remove, or at least one of --participant, --read, --id-prefix and --role")
+		}
+		req.Identity = args[0]
+		grant, err := c.SetGrant(ctx, req)
+		if err != nil {
+			return err
+		}
+		return out.print(message{grant}, func(w io.Writer) { grantsTable(w, grant) })
+	})
+}
+
+// bindRevocation makes cmd send its identity or serial number with call, and returns cmd.
+func (a *app) bindRevocation(cmd *cobra.Command, done string, call func(*client.Client, context.Context, *pb.Revocation) (*pb.Revocation, error)) *cobra.Command {
+	cmd.Args = cobra.MaximumNArgs(1)
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	serial := cmd.Flags().String("serial", "", "serial number of a certificate, in hexadecimal")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+		if (len(args) == 1) == (*serial != "") {
+			return usageErrorf("specify either IDENTITY or --serial NUMBER")
+		}
+		r, err := call(c, ctx, &pb.Revocation{Identity: strings.Join(args, ""), Serial: *serial})
+		if err != nil {
+			return err
+		}
+		return out.print(message{r}, line("%s: %s", done, cmp.Or(r.GetIdentity(), "certificate "+r.GetSerial())))
+	})
+}
+
+func newTokenCommand(a *app) *cobra.Command {
+	return group(&cobra.Command{
+		Use:     "token",
+		Short:   "Create and revoke bearer tokens for HTTP",
+		Long:    "Create and revoke bearer tokens for HTTP. 'concordat access list' lists them.",
+		Example: "  concordat token create viewer/prometheus",
+	}, newTokenCreateCommand(a), newTokenRevokeCommand(a))
+}
+
+func newTokenCreateCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "create IDENTITY",
+		Short: "Create a token and print its secret",
+		Long: `Create a token for client/NAME, viewer/NAME or operator/NAME, and print its secret.
+The cluster stores only a hash, so it cannot show the secret again. Send the secret in the
+header 'Authorization: Bearer SECRET'. A client also needs 'concordat access grant'.`,
+		Example: `  concordat token create viewer/prometheus
+  concordat token create client/shop --lifetime 24h`,
+		Args: cobra.ExactArgs(1),
+	}
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	lifetime := cmd.Flags().Duration("lifetime", api.DefaultTokenLifetime, "how long the token is valid")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+		resp, err := c.CreateToken(ctx, &pb.CreateTokenRequest{Identity: args[0], Lifetime: durationpb.New(*lifetime)})
+		if err != nil {
+			return err
+		}
+		return out.print(message{resp}, line("%s", resp.GetSecret()))
+	})
+}
+
+func newTokenRevokeCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "revoke ID",
+		Short:   "Revoke a token, by its id or its secret",
+		Example: "  concordat token revoke k3xq7mzp2bdr --reason 'found in a log'",
+		Args:    cobra.ExactArgs(1),
+	}
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+		t, err := c.RevokeToken(ctx, args[0])
+		if err != nil {
+			return err
+		}
+		return out.print(message{t}, line("Revoked: token %s of %s", t.GetId(), t.GetIdentity()))
+	})
+}
+
+func newAuditCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "audit",
+		Short: "List the actions of operators",
+		Long: `List the audit log, newest record first. The cluster records an action before it runs,
+and its result afterwards. If the result is unknown, the action is still running or its
+node has failed; it may have taken effect. The cluster keeps the last 10,000 records.`,
+		Example: `  concordat audit
+  concordat audit --limit 1000 -o jsonl`,
+	}
+	remote, out, req := a.clientFlags(cmd), a.outputFlag(cmd), &pb.ListAuditRequest{}
+	cmd.Flags().Uint32Var(&req.Limit, "limit", 100, "maximum number of records, up to 1000")
+	cmd.Flags().Uint64Var(&req.Before, "before", 0, "only records with a lower number than this")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+		resp, err := c.ListAudit(ctx, req)
+		if err != nil {
+			return err
+		}
+		records := resp.GetRecords()
+		if resp.GetMore() {
+			defer fmt.Fprintf(a.stderr, "For older records, add --before %d.\n", records[len(records)-1].GetNumber())
+		}
+		return printList(out, message{resp}, messages(records), func(w io.Writer) {
+			g := newGrid(w, "NUMBER", "TIME", "CALLER", "METHOD", "RESULT", "REASON", "RECORDER", "REQUEST")
+			for _, r := range records {
+				result, _, _ := strings.Cut(r.GetResult(), ":") // JSON has the message too
+				g.row(fmt.Sprint(r.GetNumber()), r.GetTime().AsTime().Format(time.RFC3339), r.GetCaller(), r.GetMethod(),
+					cmp.Or(result, "unknown"), dash(r.GetReason()), r.GetRecorder(), dash(r.GetRequest()))
+			}
+			g.flush()
+		})
+	})
+}

@@ -1,0 +1,239 @@
+package access
+
+import (
+	"context"
+	"net/http"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// Leader sends a Guard's requests to the leader. The Go client implements it.
+type Leader interface {
+	GetPolicy(context.Context, *pb.GetPolicyRequest) (*pb.Policy, error)
+	RecordAudit(context.Context, *pb.AuditRecord) (*pb.RecordAuditResponse, error)
+}
+
+// Guard authorizes and audits the requests of one node or participant. It is safe for concurrent use.
+type Guard struct {
+	// Leader must be set before the first request.
+	Leader Leader
+
+	self        auth.Identity
+	credentials *auth.Credentials
+	log         hclog.Logger
+	lastDenial  atomic.Pointer[time.Time] // the last one that was logged
+
+	policy  atomic.Pointer[fsm.Policy]
+	storing sync.Mutex // held by writers of policy
+
+	fetches  atomic.Uint64 // the number of fetches that have started
+	fetching chan struct{} // a cancellable mutex; held during a fetch
+	fetched  uint64        // the number of the last successful fetch; guarded by fetching
+}
+
+// NewGuard returns the Guard of the node or participant self, and makes credentials reject revoked peers. If
+// credentials is nil, the Guard allows every request and still audits. A node passes its policy to SetPolicy; a
+// participant runs Follow.
+func NewGuard(self auth.Identity, credentials *auth.Credentials, log hclog.Logger) *Guard {
+	g := &Guard{self: self, credentials: credentials, log: log, fetching: make(chan struct{}, 1)}
+	g.policy.Store(noPolicy)
+	if g.Enforces() {
+		credentials.SetRevoked(func(p auth.Peer) error {
+			if c := callerOfPeer(p); c.RevokedBy(g.policy.Load()) {
+				return g.logDenial("TLS", c.revokedError())
+			}
+			return nil
+		})
+	}
+	return g
+}
+
+// Enforces reports whether access control is on.
+func (g *Guard) Enforces() bool { return g.credentials != nil }
+
+// Unary is the interceptor for unary calls, multiplexed or not.
+func (g *Guard) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (resp any, err error) {
+	r := rowOf(info.FullMethod)
+	c, err := g.admitCall(ctx, r, req)
+	if err != nil {
+		return nil, err
+	}
+	ctx = c.attach(ctx)
+	err = g.auditCall(ctx, r, req, func() (err error) {
+		resp, err = next(ctx, req)
+		return err
+	})
+	return resp, err
+}
+
+// Stream is the interceptor for streams. It authorizes the caller again for every message.
+func (g *Guard) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+	r := rowOf(info.FullMethod)
+	if r.Open {
+		return next(srv, stream)
+	}
+	c, err := g.admitCall(stream.Context(), r, nil)
+	if err != nil {
+		return err
+	}
+	ctx := c.attach(stream.Context())
+	return g.auditCall(ctx, r, nil, func() error { return next(srv, &guardedStream{stream, ctx, g, r}) })
+}
+
+type guardedStream struct {
+	grpc.ServerStream
+	ctx   context.Context
+	guard *Guard
+	row   *row
+}
+
+func (s *guardedStream) Context() context.Context { return s.ctx }
+
+func (s *guardedStream) SendMsg(m any) error {
+	if err := s.check(); err != nil {
+		return err
+	}
+	return s.ServerStream.SendMsg(m)
+}
+
+func (s *guardedStream) RecvMsg(m any) error {
+	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	return s.check()
+}
+
+// check also ends a stream whose handler filters by an outdated grant. That error is retryable.
+func (s *guardedStream) check() error {
+	c, err := s.guard.admitCall(s.ctx, s.row, nil)
+	if err == nil && c.IDPrefix() != CallerOf(s.ctx).IDPrefix() {
+		return rpc.Errorf(rpc.ReasonNotReady, "the grant of %s has changed: open the stream again", c)
+	}
+	return err
+}
+
+// AdmitHTTP authenticates a request by its token or else its certificate, and checks that the role may call method:
+// the path of a page, or the gRPC method of a route. It returns the request's context with the caller.
+func (g *Guard) AdmitHTTP(req *http.Request, method string) (context.Context, error) {
+	r := rowOf(method)
+	c, err := g.admit(req.Context(), r, func(p *fsm.Policy) (c *Caller, err error) {
+		if header := req.Header.Get("Authorization"); header != "" {
+			c, err = callerOfToken(header, p)
+		} else if peer, ok := auth.PeerOfTLS(req.TLS); ok {
+			c = callerOfPeer(peer)
+		} else {
+			err = rpc.Errorf(rpc.ReasonUnauthenticated, "send a client certificate, or a token from 'concordat token create' in the header 'Authorization: Bearer TOKEN'")
+		}
+		if err == nil {
+			err = c.resolve(p)
+		}
+		if err != nil {
+			return c, err
+		}
+		return c, r.authorizeRole(c)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return c.attach(req.Context()), nil
+}
+
+// Pages guards a handler that serves only paths of the table. Its errors are plain text.
+func (g *Guard) Pages(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		switch _, err := g.AdmitHTTP(req, req.URL.Path); rpc.ReasonOf(err) {
+		case "":
+			next.ServeHTTP(w, req)
+		case rpc.ReasonUnauthenticated:
+			w.Header().Set("WWW-Authenticate", "Bearer")
+			http.Error(w, err.Error(), http.StatusUnauthorized)
+		case rpc.ReasonPermissionDenied:
+			http.Error(w, err.Error(), http.StatusForbidden)
+		default:
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		}
+	})
+}
+
+// admitCall returns the caller of a gRPC call that the row allows.
+func (g *Guard) admitCall(ctx context.Context, r *row, req any) (*Caller, error) {
+	if err := g.awaitPolicy(ctx, r); err != nil {
+		return nil, err
+	}
+	return g.admit(ctx, r, func(p *fsm.Policy) (*Caller, error) {
+		c, err := authenticate(ctx, p)
+		if err != nil {
+			return c, err
+		}
+		return c, r.authorize(call{c, req, g.participantOf(req)})
+	})
+}
+
+// admit runs check with the current policy. If the result may be due to a token or grant that this process has not
+// received yet, it fetches the leader's policy and runs check again.
+func (g *Guard) admit(ctx context.Context, r *row, check func(*fsm.Policy) (*Caller, error)) (*Caller, error) {
+	if r.Open || !g.Enforces() {
+		return &Caller{}, nil
+	}
+	c, err := check(g.policy.Load())
+	if err == errUnknownToken || c != nil && c.role == auth.Client && r.Client != nil && (err != nil || c.lacksGrant()) {
+		if failed := g.fetch(ctx); failed != nil && err != nil {
+			return nil, failed
+		}
+		c, err = check(g.policy.Load())
+	}
+	if err != nil && c != nil { // an unknown sender cannot write to the log
+		return nil, g.logDenial(r.name(), err)
+	}
+	return c, err
+}
+
+// authenticate returns the peer of a gRPC call or, if that is a node or the gateway, the caller that it names.
+func authenticate(ctx context.Context, p *fsm.Policy) (*Caller, error) {
+	named := metadata.ValueFromIncomingContext(ctx, callerKey)
+	if peer, ok := auth.PeerOf(ctx); ok {
+		c := callerOfPeer(peer)
+		if err := c.resolve(p); err != nil || peer.Role != auth.Node || len(named) == 0 {
+			return c, err
+		}
+	} else if !auth.InMemory(ctx) || len(named) == 0 {
+		return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "a client certificate is required")
+	}
+	c, err := parseForwarded(named)
+	if err != nil {
+		return nil, err
+	}
+	return c, c.resolve(p)
+}
+
+// participantOf returns the value of call.participant.
+func (g *Guard) participantOf(req any) string {
+	if g.self.Role == auth.Participant {
+		return g.self.Name
+	}
+	switch r := req.(type) {
+	case interface{ GetParticipant() string }:
+		return r.GetParticipant()
+	case interface{ GetFence() *pb.Fence }:
+		return r.GetFence().GetParticipant()
+	}
+	return ""
+}
+
+// logDenial logs at most one denial per second, and returns err.
+func (g *Guard) logDenial(method string, err error) error {
+	if last, now := g.lastDenial.Load(), time.Now(); (last == nil || now.Sub(*last) >= time.Second) && g.lastDenial.CompareAndSwap(last, &now) {
+		g.log.Warn("access denied", "method", method, "error", err)
+	}
+	return err
+}

@@ -1,0 +1,137 @@
+package access
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+const (
+	// followInterval is how often a participant asks for the policy, and so how long a revocation takes to reach it.
+	followInterval = time.Second
+	// fetchTimeout gives the client time to detect a frozen node and try another.
+	fetchTimeout = 3 * time.Second
+)
+
+// noPolicy is the policy of a Guard that has not received one.
+var noPolicy = &fsm.Policy{}
+
+// SetPolicy makes p the policy unless the Guard has a newer one, and closes the connections of revoked peers.
+func (g *Guard) SetPolicy(p *fsm.Policy) { g.store(p, nil) }
+
+// store is like SetPolicy, but also replaces the policy outdated if that has a higher version than p. This happens
+// after the cluster has lost history.
+func (g *Guard) store(p, outdated *fsm.Policy) {
+	g.storing.Lock()
+	defer g.storing.Unlock()
+	if current := g.policy.Load(); g.Enforces() && (p.Version > current.Version || current == outdated) {
+		g.policy.Store(p)
+		g.credentials.CloseInvalid()
+	}
+}
+
+// Follow fetches the policy every second until ctx is done. While no leader answers, the last policy applies.
+func (g *Guard) Follow(ctx context.Context) {
+	for g.Enforces() {
+		if err := g.fetch(ctx); err != nil {
+			g.log.Debug("keeping the previous policy", "error", err)
+		}
+		select {
+		case <-time.After(followInterval):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// awaitPolicy keeps a participant that has just started from serving a revoked caller. Describe is exempt, because
+// a new leader calls it before it answers any request (P14).
+func (g *Guard) awaitPolicy(ctx context.Context, r *row) error {
+	if g.policy.Load() != noPolicy || !g.Enforces() || g.self.Role == auth.Node || r.Open || r.Method == pb.Participant_Describe_FullMethodName {
+		return nil
+	}
+	return g.fetch(ctx)
+}
+
+// fetch updates the policy to at least the one that the leader had when fetch was called, or returns NOT_READY.
+// One request is in flight at a time. It also serves all callers that arrived before it started.
+func (g *Guard) fetch(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ownContext{ctx}, fetchTimeout)
+	defer cancel()
+	failed := func(err error) error {
+		return rpc.Errorf(rpc.ReasonNotReady, "%s cannot get the grants, tokens and revocations from the leader; try again: %v", g.self, err)
+	}
+	started := g.fetches.Load()
+	select {
+	case g.fetching <- struct{}{}:
+		defer func() { <-g.fetching }()
+	case <-ctx.Done():
+		return failed(ctx.Err())
+	}
+	if g.fetched > started {
+		return nil
+	}
+	number, known, req := g.fetches.Add(1), g.policy.Load(), &pb.GetPolicyRequest{}
+	if known != noPolicy {
+		req.KnownVersion = &known.Version
+	}
+	p, err := g.Leader.GetPolicy(ctx, req)
+	if err != nil {
+		return failed(err)
+	}
+	if known == noPolicy || p.GetVersion() != known.Version {
+		g.store(policyFrom(p), known)
+	}
+	g.fetched = number
+	return nil
+}
+
+// ownContext hides the caller and the metadata of a request, for the calls that a Guard makes in its own name.
+type ownContext struct{ context.Context }
+
+func (ownContext) Value(any) any { return nil }
+
+// PolicyProto converts a policy to protobuf.
+func PolicyProto(p *fsm.Policy) *pb.Policy {
+	out := &pb.Policy{Version: p.Version, TrustDomain: p.TrustDomain, Revoked: p.Revoked}
+	for _, identity := range slices.Sorted(maps.Keys(p.Grants)) {
+		g := p.Grants[identity]
+		out.Grants = append(out.Grants, &pb.Grant{Identity: identity, Role: g.Role, Participants: g.Participants, Read: g.Read, IdPrefix: g.IDPrefix})
+	}
+	for _, id := range slices.Sorted(maps.Keys(p.Tokens)) {
+		out.Tokens = append(out.Tokens, TokenProto(p.Tokens[id]))
+	}
+	return out
+}
+
+// TokenProto converts a token to protobuf.
+func TokenProto(t *fsm.Token) *pb.Token {
+	return &pb.Token{Id: t.ID, Identity: t.Identity, Creator: t.Creator, Hash: t.Hash, ExpiresAt: timestamppb.New(time.UnixMilli(t.ExpiresMS))}
+}
+
+// GrantFrom converts a grant from protobuf.
+func GrantFrom(g *pb.Grant) *fsm.Grant {
+	return &fsm.Grant{Identity: g.GetIdentity(), Role: g.GetRole(), Participants: g.GetParticipants(), Read: g.GetRead(), IDPrefix: g.GetIdPrefix()}
+}
+
+func policyFrom(p *pb.Policy) *fsm.Policy {
+	out := noPolicy.Clone()
+	out.Version, out.TrustDomain, out.Revoked = p.GetVersion(), p.GetTrustDomain(), p.GetRevoked()
+	for _, g := range p.GetGrants() {
+		out.Grants[g.GetIdentity()] = GrantFrom(g)
+	}
+	for _, t := range p.GetTokens() {
+		out.Tokens[t.GetId()] = &fsm.Token{
+			ID: t.GetId(), Identity: t.GetIdentity(), Creator: t.GetCreator(), Hash: t.GetHash(), ExpiresMS: t.GetExpiresAt().AsTime().UnixMilli(),
+		}
+	}
+	return out
+}
