@@ -156,6 +156,7 @@ func (r *Replica) onRefused(e *transport.RefusedError) {
 		r.removed.Store(true)
 		return
 	case e.Code == transport.Removed, e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy, e.Code == transport.AlreadyRunning:
+	case e.Code == transport.OlderRelease:
 	case e.Code == transport.OtherCluster && !r.isAccepted():
 		// Once any peer has accepted this node, the refusing peer is more likely the one in the wrong cluster.
 	default:

@@ -11,6 +11,7 @@
 //	members.go       the members and their addresses
 //	reconfigure.go   adds, promotes and removes members
 //	recover.go       reads a stopped node's state; starts a new generation from a state
+//	version.go       raises the cluster version once all members support it
 //	propose.go       batches commands into log entries
 //	errors.go        errors of Propose, and whether the command may still be applied
 //	machine.go       adapts fsm.Machine to raft.FSM

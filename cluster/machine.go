@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -51,11 +52,19 @@ func newMachine(file, dir string, fail *failure, onClusterID func(string), onPol
 func (m *machine) Apply(log *raft.Log) any {
 	results, err := m.apply(log)
 	if err != nil {
-		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w; %w", m.file, log.Index, log.Term, err, datadir.ErrReplace)
+		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w", m.file, log.Index, log.Term, unreadable(err))
 		m.fail.stop(err)
 		return err
 	}
 	return results
+}
+
+// unreadable adds the advice to replace the node, unless its data are only too new for this program.
+func unreadable(err error) error {
+	if errors.Is(err, fsm.ErrUnsupportedVersion) {
+		return err
+	}
+	return fmt.Errorf("%w; %w", err, datadir.ErrReplace)
 }
 
 func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
@@ -105,7 +114,7 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 func (m *machine) Restore(r io.ReadCloser) error {
 	state, err := fsm.Restore(r)
 	if err != nil {
-		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w; %w", m.dir, err, datadir.ErrReplace)
+		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w", m.dir, unreadable(err))
 		m.fail.stop(err)
 		return err
 	}

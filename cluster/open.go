@@ -67,6 +67,7 @@ func (r *Replica) open() error {
 	r.proposer = newProposer(r.cfg.Wall, r.submitBatch)
 	r.tasks.Go(r.probeLoop)
 	r.tasks.Go(r.maintainMembers)
+	r.tasks.Go(r.negotiateVersion)
 	r.tasks.Go(r.watchLostPeers)
 	r.tasks.Go(r.watchHeartbeats)
 	r.tasks.Go(r.takeFirstSnapshot)
@@ -148,7 +149,7 @@ func (r *Replica) openNetwork() error {
 		Dir: r.dir, Address: r.cfg.RaftAddress(), RPCAddress: r.cfg.RPCAddress, Listener: r.cfg.Listener, Dial: r.cfg.Dial,
 		Secure: r.cfg.Secure, Timeout: r.cfg.TransportTimeout, Logger: r.cfg.Logger.Named("transport"),
 		IsMember: r.isMember, IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
-		LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
+		Version: r.Version, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
 		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
 	})
 	r.probe(r.self)

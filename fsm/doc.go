@@ -19,6 +19,7 @@
 //	list.go        paginated lists
 //	change.go      the change feed for watchers
 //	limit.go       limits, digests and name validation
+//	version.go     the cluster version
 //	entry.go       format of log entries
 //	snapshot.go    format of snapshots
 //	encoding.go    format of transaction records

@@ -11,7 +11,8 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// FormatVersion is the first byte of every command entry. A node exits if it reads a different version.
+// FormatVersion is the first byte of every command entry. It covers only the framing; the cluster version
+// determines the commands. A node exits if it reads a different one.
 const FormatVersion = 1
 
 const entryHeader = 1 + 4 // version, CRC-32C

@@ -63,10 +63,10 @@ func FuzzRestore(f *testing.F) {
 	for _, m := range []*Machine{New(), full(f).m} {
 		b := snapshotBytes(f, m.Snapshot())
 		f.Add(b)
-		f.Add(b[len(snapshotMagic)+8 : len(b)-8])
+		f.Add(b[len(snapshotMagic)+1+8 : len(b)-8])
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		framed := append([]byte(nil), snapshotMagic...)
+		framed := append([]byte(snapshotMagic), MaxVersion)
 		for _, body := range [][]byte{data, nil} {
 			framed = binary.BigEndian.AppendUint32(framed, uint32(len(body)))
 			framed = binary.BigEndian.AppendUint32(framed, crc32.Checksum(body, castagnoli))

@@ -8,6 +8,7 @@ import (
 
 // state is identical on all replicas at the same index. A snapshot is a copy of it.
 type state struct {
+	version    uint32 // see MaxVersion
 	clusterID  string
 	generation uint32
 	index      uint64 // of the last entry applied
@@ -47,7 +48,7 @@ type Result struct {
 
 // New returns an empty Machine.
 func New() *Machine {
-	return newMachine(state{nodes: map[string]*NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, policy: &Policy{}})
+	return newMachine(state{version: 1, nodes: map[string]*NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, policy: &Policy{}})
 }
 
 // newMachine builds the indexes and counts for s.
@@ -98,6 +99,8 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		return Result{Rejection: &Rejection{Kind: KindWrongTerm, Detail: detail}}, nil
 	}
 	switch k := c.GetKind().(type) {
+	case *fsmpb.Command_RaiseVersion:
+		return Result{}, m.applyRaiseVersion(k.RaiseVersion)
 	case *fsmpb.Command_Begin:
 		return m.applyBegin(index, term, k.Begin), nil
 	case *fsmpb.Command_Restart:

@@ -16,10 +16,10 @@ import (
 	"github.com/concordat-tx/concordat/fsm/codec"
 )
 
-// A snapshot is snapshotMagic, whose last byte is the format version, followed by frames. A frame has a 4-byte
+// A snapshot is snapshotMagic and one byte with the cluster version, followed by frames. A frame has a 4-byte
 // length, a 4-byte CRC-32C and a part of codeState's output. An empty frame marks the end. Equal states have
 // equal snapshots.
-var snapshotMagic = []byte("CCDSNAP\x01")
+const snapshotMagic = "CCDSNAP"
 
 const (
 	// frameBytes is the size after which a frame ends at the next list element.
@@ -108,7 +108,7 @@ func codeRecord(c *codec.Coder, r *record) {
 
 // WriteTo streams the snapshot.
 func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
-	n, err := w.Write(snapshotMagic)
+	n, err := w.Write(append([]byte(snapshotMagic), byte(s.version)))
 	written := int64(n)
 	c := &codec.Coder{Err: err}
 	flush := func() {
@@ -137,16 +137,16 @@ func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 // Restore returns a new Machine with the state of a snapshot. It returns ErrCorrupt if the snapshot is damaged.
 func Restore(r io.Reader) (*Machine, error) {
 	r = bufio.NewReaderSize(r, frameBytes)
-	magic := make([]byte, len(snapshotMagic))
-	if err := readFull(r, magic); err != nil {
+	header := make([]byte, len(snapshotMagic)+1)
+	if err := readFull(r, header); err != nil {
 		return nil, err
 	}
-	last := len(magic) - 1
-	if !bytes.Equal(magic[:last], snapshotMagic[:last]) {
+	if !bytes.HasPrefix(header, []byte(snapshotMagic)) {
 		return nil, fmt.Errorf("not a snapshot of this program: %w", ErrCorrupt)
 	}
-	if magic[last] != snapshotMagic[last] {
-		return nil, fmt.Errorf("snapshot has format version %d, this program supports %d: run the version that wrote it", magic[last], snapshotMagic[last])
+	s := state{version: uint32(header[len(snapshotMagic)])}
+	if err := checkVersion(s.version); err != nil {
+		return nil, err
 	}
 	c := &codec.Coder{Reading: true}
 	var frame []byte
@@ -156,7 +156,6 @@ func Restore(r io.Reader) (*Machine, error) {
 			c.Buf = frame
 		}
 	}
-	var s state
 	c.BetweenElements()
 	codeState(c, &s)
 	if c.BetweenElements(); c.Err == nil && len(frame) > 0 {

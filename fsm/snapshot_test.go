@@ -71,7 +71,7 @@ func TestDamagedSnapshots(t *testing.T) {
 	for i := range b {
 		for bit := range 8 {
 			b[i] ^= 1 << bit
-			isVersion := i == len(snapshotMagic)-1
+			isVersion := i == len(snapshotMagic)
 			if _, err := Restore(bytes.NewReader(b)); err == nil || isVersion && errors.Is(err, ErrCorrupt) {
 				t.Fatalf("byte %d, bit %d: %v", i, bit, err)
 			}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/fsm"
 )
 
 // Every connection between nodes starts with TLS and a handshake of three frames: the dialer's hello, the listener's
@@ -38,6 +39,8 @@ type hello struct {
 	// Committed and Last are the sender's commit index and last log index.
 	Committed uint64 `json:"committed,omitempty"`
 	Last      uint64 `json:"last,omitempty"`
+	// MaxVersion is the highest cluster version that the sender supports.
+	MaxVersion uint32 `json:"max_version,omitempty"`
 	// Known is the sender's record of the receiver.
 	Known datadir.Peer `json:"known"`
 	// Probe means that the connection closes after the verdict.
@@ -60,6 +63,7 @@ const (
 	Removed          RefusalCode = "REMOVED"
 	WrongNode        RefusalCode = "WRONG_NODE"
 	OtherVersion     RefusalCode = "OTHER_VERSION"
+	OlderRelease     RefusalCode = "OLDER_RELEASE"
 	NotReady         RefusalCode = "NOT_READY"
 )
 
@@ -135,6 +139,7 @@ type handshaker struct {
 	Config
 	self     string   // member id
 	reported sync.Map // the address in each accepted peer's latest hello, by member id
+	versions sync.Map // likewise its MaxVersion
 }
 
 func (hs *handshaker) hello(to string, probe bool) hello {
@@ -143,7 +148,7 @@ func (hs *handshaker) hello(to string, probe bool) hello {
 	return hello{
 		Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, ClusterID: self.ClusterID,
 		Joined: self.Joined, Address: hs.Address, RPCAddress: hs.RPCAddress,
-		Committed: committed, Last: last, Known: hs.Dir.Peer(to), Probe: probe,
+		Committed: committed, Last: last, Known: hs.Dir.Peer(to), Probe: probe, MaxVersion: fsm.MaxVersion,
 	}
 }
 
@@ -177,6 +182,9 @@ func (hs *handshaker) check(h hello, expected string) *refusal {
 	case self.Joined > 0 && h.ClusterID == "" && hs.Dir.Peer(id).Incarnation == "":
 		// The nodes that knew this initial member's incarnation may all have left.
 		return &refusal{OtherIncarnation, fmt.Sprintf("the data directory of %q has no data of the cluster: it may have been wiped or replaced", h.Node)}
+	case h.MaxVersion < hs.Version():
+		return &refusal{OlderRelease, fmt.Sprintf("the cluster version is %d, but node %q supports at most %d: %v",
+			hs.Version(), h.Node, h.MaxVersion, fsm.ErrUnsupportedVersion)}
 	case hs.lostEntries(h):
 		return &refusal{NotReady, fmt.Sprintf("the data directory of node %q is an older copy", self.ID)}
 	}
@@ -200,6 +208,7 @@ func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
 		default:
 			p.Incarnation, p.Start, p.StartID = h.Incarnation, h.Starts.Count, h.Starts.Last()
 			hs.reported.Store(h.memberID(), h.Address)
+			hs.versions.Store(h.memberID(), h.MaxVersion)
 			if h.Probe {
 				p.Committed = max(p.Committed, h.Committed)
 			}

@@ -29,6 +29,7 @@ type Config struct {
 	IsRemoved func(id string) bool                         // a committed configuration shows that id can never be a member again
 	AnyVoter  func() (id string)                           // of the latest configuration; "" if there is none
 	Addresses func(id string) []string                     // where to dial, in order
+	Version   func() uint32                                // the cluster version
 	LogEnd    func() (committed, last uint64)              // this node's commit index and last log index
 	Leads     func(term uint64) bool                       // whether this node leads in term
 	Follows   func(leader raft.ServerID, term uint64) bool // whether this node follows leader in term
@@ -192,6 +193,13 @@ func (t *Transport) Probe(id string, timeout time.Duration) error {
 		return err
 	}
 	return conn.Close()
+}
+
+// MaxVersionOf returns the highest cluster version that a member supported in its latest handshake, or 0.
+func (t *Transport) MaxVersionOf(id string) uint32 {
+	stored, _ := t.layer.versions.Load(id)
+	version, _ := stored.(uint32)
+	return version
 }
 
 // ForgetLeader makes the local Raft forget the leader of term, by sending it a heartbeat without a sender. This

@@ -8,6 +8,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/fsm"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -28,6 +30,7 @@ type endpoint struct {
 	*Transport
 	dir     *datadir.Dir
 	refused chan *RefusedError
+	version atomic.Uint32
 }
 
 // newest holds the address of the newest endpoint of each test.
@@ -48,6 +51,7 @@ func newEndpoint(t *testing.T, id string) *endpoint {
 		IsRemoved:  func(id string) bool { return id == "removed" },
 		AnyVoter:   func() string { return "n2" },
 		Addresses:  func(string) []string { address, _ := newest.Load(t); return []string{address.(string)} },
+		Version:    e.version.Load,
 		LogEnd:     func() (committed, last uint64) { return 0, 0 },
 		Leads:      func(uint64) bool { return false },
 		Follows:    func(leader raft.ServerID, term uint64) bool { return leader == "n1" && term == 5 },
@@ -181,6 +185,7 @@ func TestRefusals(t *testing.T) {
 		h.Starts = h.Starts.Next()
 		refuser.record(t, h)
 	}
+	raised := func(_ *testing.T, refuser, _ *endpoint) { refuser.version.Store(fsm.MaxVersion + 1) }
 	otherCluster := func(t *testing.T, refuser, peer *endpoint) {
 		check(t, errors.Join(refuser.dir.SetClusterID("one"), peer.dir.SetClusterID("two")))
 	}
@@ -194,6 +199,8 @@ func TestRefusals(t *testing.T) {
 		{"listener was wiped", "n1", "n2", OtherIncarnation, true, wiped},
 		{"dialer has an older copy", "n1", "n2", OlderCopy, false, restored},
 		{"listener has an older copy", "n1", "n2", OlderCopy, true, restored},
+		{"dialer runs an older release", "n1", "n2", OlderRelease, false, raised},
+		{"listener runs an older release", "n1", "n2", OlderRelease, true, raised},
 		{"other cluster", "n1", "n2", OtherCluster, false, otherCluster},
 		{"unknown node", "unknown", "n2", UnknownNode, false, nil},
 		{"removed node", "removed", "n2", Removed, false, nil},

@@ -35,7 +35,8 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		Node: st.NodeID, Role: st.Role, Term: st.Term, Leader: st.LeaderID, Ready: s.Coordinator.Leadership() != nil,
 		AppliedIndex: st.AppliedIndex, CommitIndex: st.CommitIndex, LastIndex: st.LastIndex,
 		Version: s.Version, ContactSeconds: st.LastContact.Seconds(), DiskLow: s.DiskLow(),
-		IdPrefix: access.CallerOf(ctx).IDPrefix(),
+		IdPrefix:       access.CallerOf(ctx).IDPrefix(),
+		ClusterVersion: s.Replica.Version(), MaxClusterVersion: fsm.MaxVersion,
 	}
 	for _, a := range visibleAlerts(ctx, s.allAlerts()) {
 		out.Alerts = append(out.Alerts, fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()),

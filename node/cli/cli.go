@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/codes"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
 )
@@ -177,8 +178,8 @@ func newVersionCommand(a *app) *cobra.Command {
 	out := a.outputFlag(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		version, commit := node.Version(), commit()
-		return out.print(map[string]string{"version": version, "commit": commit, "go": runtime.Version()},
-			line("concordat %s (commit %s, %s)", version, dash(commit), runtime.Version()))
+		return out.print(object{"version": version, "commit": commit, "go": runtime.Version(), "max_cluster_version": fsm.MaxVersion},
+			line("concordat %s (commit %s, %s, cluster versions up to %d)", version, dash(commit), runtime.Version(), fsm.MaxVersion))
 	}
 	return cmd
 }

@@ -228,8 +228,9 @@ type member struct {
 	Applied     uint64     `json:"applied_index,string"`
 	Lag         uint64     `json:"lag,string"` // Committed log entries that the node has not applied.
 	Version     string     `json:"version"`
-	Contact     float64    `json:"contact_seconds"` // Time since the node's last contact with the leader.
-	Error       *errorInfo `json:"error,omitempty"` // Why the node did not respond.
+	MaxVersion  uint32     `json:"max_cluster_version"` // The highest cluster version that the node supports.
+	Contact     float64    `json:"contact_seconds"`     // Time since the node's last contact with the leader.
+	Error       *errorInfo `json:"error,omitempty"`     // Why the node did not respond.
 }
 
 // errorInfo is the JSON form of an error.
@@ -260,7 +261,10 @@ it last heard from the leader. Exit status: 4 if no node responds.`,
 			return err
 		}
 		members := membersOf(all)
-		return printList(out, object{"members": members}, members, func(w io.Writer) { membersTable(w, members) })
+		return printList(out, object{"members": members}, members, func(w io.Writer) {
+			membersTable(w, members)
+			fmt.Fprintf(w, "cluster version %d\n", summaryOf(all).best.GetClusterVersion())
+		})
 	})
 }
 
@@ -303,7 +307,7 @@ func (m *member) setStatus(n client.NodeStatus, commitIndex uint64) {
 	st := n.Status
 	m.Reachable, m.Role, m.Ready, m.Term = true, st.GetRole(), st.GetReady(), st.GetTerm()
 	m.Applied, m.Lag = st.GetAppliedIndex(), lagOf(st, commitIndex)
-	m.Version, m.Contact = st.GetVersion(), st.GetContactSeconds()
+	m.Version, m.MaxVersion, m.Contact = st.GetVersion(), st.GetMaxClusterVersion(), st.GetContactSeconds()
 	m.RPCAddress = cmp.Or(m.RPCAddress, n.Address)
 }
 

@@ -180,6 +180,7 @@ var shapes = sync.OnceValue(func() []shape {
 		}}, nil},
 		{shape{"Version", "This program.", []field{
 			{"version", "string", "", "", false}, {"commit", "string", "", "", false}, {"go", "string", "", "", false},
+			{"max_cluster_version", "number", "The highest cluster version that it supports.", "", false},
 		}}, nil},
 		{shape{"Alerts", "The active alerts.", nil}, &pb.ListAlertsResponse{}},
 		{shape{"Alert", "A problem that needs attention.", nil}, &pb.Alert{}},

@@ -2049,6 +2049,10 @@ type StatusResponse struct {
 	NeedsOperator uint64   `protobuf:"varint,16,opt,name=needs_operator,json=needsOperator,proto3" json:"needs_operator,omitempty"`
 	Alerts        []string `protobuf:"bytes,17,rep,name=alerts,proto3" json:"alerts,omitempty"`
 	Version       string   `protobuf:"bytes,18,opt,name=version,proto3" json:"version,omitempty"`
+	// The version of the log, the snapshots and the messages between nodes that the cluster uses.
+	ClusterVersion uint32 `protobuf:"varint,26,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
+	// The highest cluster version that this node supports.
+	MaxClusterVersion uint32 `protobuf:"varint,27,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
 	// Seconds since this node last heard from the leader; 0 at the leader.
 	ContactSeconds float64 `protobuf:"fixed64,19,opt,name=contact_seconds,json=contactSeconds,proto3" json:"contact_seconds,omitempty"`
 	// This node's disk has less free space than its reserve, so it should not lead.
@@ -2215,6 +2219,20 @@ func (x *StatusResponse) GetVersion() string {
 		return x.Version
 	}
 	return ""
+}
+
+func (x *StatusResponse) GetClusterVersion() uint32 {
+	if x != nil {
+		return x.ClusterVersion
+	}
+	return 0
+}
+
+func (x *StatusResponse) GetMaxClusterVersion() uint32 {
+	if x != nil {
+		return x.MaxClusterVersion
+	}
+	return 0
 }
 
 func (x *StatusResponse) GetContactSeconds() float64 {
@@ -2967,7 +2985,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xb7\x05\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\x90\x06\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -2992,6 +3010,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x0eneeds_operator\x18\x10 \x01(\x04R\rneedsOperator\x12\x16\n" +
 	"\x06alerts\x18\x11 \x03(\tR\x06alerts\x12\x18\n" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12'\n" +
+	"\x0fcluster_version\x18\x1a \x01(\rR\x0eclusterVersion\x12.\n" +
+	"\x13max_cluster_version\x18\x1b \x01(\rR\x11maxClusterVersion\x12'\n" +
 	"\x0fcontact_seconds\x18\x13 \x01(\x01R\x0econtactSeconds\x12\x19\n" +
 	"\bdisk_low\x18\x14 \x01(\bR\adiskLow\x12)\n" +
 	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\x12\x1b\n" +

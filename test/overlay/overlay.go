@@ -69,7 +69,7 @@ func (e Edit) apply(text string) (string, error) {
 	return text[:start] + e.New + text[start:end] + "; " + e.End + text[end:], nil
 }
 
-// Write creates patched copies in dir of the files under root, adds the import to each, and returns the path to
+// Write creates patched copies in dir of the files under root, adds any import to each, and returns the path to
 // pass to -overlay.
 func Write(root, dir, imports string, edits []Edit) (string, error) {
 	root, err := filepath.Abs(root)
@@ -87,7 +87,9 @@ func Write(root, dir, imports string, edits []Edit) (string, error) {
 				continue
 			}
 			// Add the import to the line of the package clause to preserve line numbers.
-			text = strings.Replace(string(b), "\n\nimport ", fmt.Sprintf("; import %q\n\nimport ", imports), 1)
+			if text = string(b); imports != "" {
+				text = strings.Replace(text, "\n\nimport ", fmt.Sprintf("; import %q\n\nimport ", imports), 1)
+			}
 		}
 		if text, err = e.apply(text); err != nil {
 			errs = append(errs, err)
