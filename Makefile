@@ -24,7 +24,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-bench race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy contention bench bench-micro clean
+.PHONY: help build demo test test-bench upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy contention bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -42,6 +42,9 @@ test: ## all tests of the product
 
 test-bench: ## run every benchmark briefly, to check that it still works
 	cd test/bench && $(GOTEST) -timeout 25m ./...
+
+upgrade: ## rolling upgrades and downgrades under load: from the first version in Git history, and to a next one
+	$(GOTEST) -timeout 25m ./test/upgrade -v -upgrade
 
 # The race detector needs cgo. The tag keeps Pebble on the zstd library that it uses without cgo.
 race: ## the race detector, on the packages whose goroutines share memory
@@ -72,7 +75,7 @@ INTERACTIVE ?= 10m
 interactive: ## interactive transactions behind a faulty proxy, with kills, for INTERACTIVE: all or nothing
 	$(GOTEST) ./test/interactive -v -timeout 0 -run TestAllOrNothing -duration $(INTERACTIVE)
 
-check: lint test test-bench race ## everything; CI runs this
+check: lint test test-bench upgrade race ## everything; CI runs this
 	$(MAKE) --no-print-directory -j2 prove-all cross
 
 # Ten simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash

@@ -1,0 +1,78 @@
+package upgrade
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/test/overlay"
+)
+
+const root = "../.."
+
+// release is a build of concordat.
+type release struct {
+	binary     string
+	maxVersion uint32
+}
+
+// buildCommit builds a commit from the repository's history. It skips the test if the history is incomplete and
+// lacks the commit.
+func buildCommit(t *testing.T, commit string) (binary string) {
+	if _, err := os.Stat(root + "/.git"); err != nil {
+		t.Skipf("commit %s is not available, because this is not a Git repository", commit)
+	}
+	if exec.Command("git", "cat-file", "-e", commit).Run() != nil && run(t, root, "git", "rev-parse", "--is-shallow-repository") == "true" {
+		t.Skipf("this shallow clone lacks commit %s: run 'git fetch --unshallow'", commit)
+	}
+	dir := t.TempDir()
+	run(t, root, "git", "archive", "-o", filepath.Join(dir, "source.tar"), commit)
+	run(t, dir, "tar", "-xf", "source.tar")
+	return build(t, dir)
+}
+
+// buildNextVersion builds this tree with one more cluster version. In it, the leader logs a new command every
+// second, and the state counts these commands in a new field of the snapshot. This tree can read neither.
+func buildNextVersion(t *testing.T) release {
+	file, err := overlay.Write(root, t.TempDir(), "", []overlay.Edit{
+		overlay.Replace("fsm/version.go", "const MaxVersion = ", "const MaxVersion = 1 + "),
+		overlay.Replace("fsm/machine.go", "type state struct {", "type state struct { ticks uint64"),
+		overlay.Before("fsm/machine.go", "switch k := c.GetKind().(type) {", "if c.GetKind() == nil { m.ticks++; return Result{}, nil }"),
+		overlay.Before("fsm/snapshot.go", "codec.Text(c, &s.clusterID)", "if s.version >= MaxVersion { codec.Number(c, &s.ticks) }"),
+		overlay.Before("node/coordinator/housekeeping.go", "l.forget(&r, &warned)", fmt.Sprintf(`if l.Replica.Version() >= fsm.MaxVersion {
+			if _, err := l.Replica.Propose(l.ctx, &fsmpb.Command{}); err == nil { l.Log.Info(%q) }
+		}`, featureUsed)),
+	})
+	must(t, err)
+	return release{build(t, root, "-overlay", file), fsm.MaxVersion + 1}
+}
+
+const featureUsed = "used the feature of the next version"
+
+func build(t *testing.T, source string, flags ...string) (binary string) {
+	binary = filepath.Join(t.TempDir(), "concordat")
+	run(t, source, "go", append([]string{"build", "-ldflags=-w", "-o", binary}, flags...)...)
+	return binary
+}
+
+func run(t *testing.T, dir, program string, args ...string) string {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), program, args...)
+	cmd.Dir = dir
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%s: %v\n%s", cmd, err, out)
+	}
+	return strings.TrimSpace(string(out))
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
