@@ -1,11 +1,11 @@
 package deploy
 
 import (
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
-	"errors"
 	"fmt"
 	goversion "go/version"
-	"io"
 	"maps"
 	"os"
 	"os/exec"
@@ -14,8 +14,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-
-	"go.yaml.in/yaml/v3"
 
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -95,6 +93,7 @@ type composeFile struct {
 	XParticipant service `yaml:"x-participant"`
 	Services     map[string]service
 	Volumes      map[string]struct{}
+	Secrets      map[string]struct{ File string }
 }
 
 type service struct {
@@ -102,6 +101,7 @@ type service struct {
 	Build                struct{ Context, Dockerfile string }
 	Command, Ports       []string
 	Volumes              []string
+	Secrets              []struct{ Source, Target string }
 	DependsOn            []string `yaml:"depends_on"`
 	Environment          map[string]string
 	ReadOnly             bool     `yaml:"read_only"`
@@ -205,36 +205,54 @@ func TestComposeRunsACluster(t *testing.T) {
 	f, h, data := readCompose(t), newHosts(t), t.TempDir()
 	names := slices.Sorted(maps.Keys(f.Services))
 	localize := func(name string, words ...string) []string { return h.localize(name, data, names, words) }
+	dir, env := setUp(t, readFile(t, composeDir+"/compose.yaml")), map[string][]string{}
 	var nodes, participants []string
 	for _, name := range names {
 		s := f.Services[name]
+		for _, secret := range s.Secrets {
+			source := filepath.Join(dir, f.Secrets[secret.Source].File)
+			if info, err := os.Stat(source); err != nil || info.Mode()&0o004 == 0 {
+				t.Errorf("the user of %s cannot read %s: %v", name, source, err)
+			}
+			writeFile(t, localize(name, "/run/secrets/"+secret.Target)[0], readFile(t, source))
+		}
 		if !s.isConcordat() {
 			continue
 		}
-		var env []string
 		for variable, value := range s.Environment {
-			env = append(env, variable+"="+localize(name, value)[0])
+			env[name] = append(env[name], variable+"="+localize(name, value)[0])
 		}
 		if s.Command[0] == "server" {
 			nodes = append(nodes, name)
 		} else {
 			participants = append(participants, name)
 		}
-		run(t, name, localize(name, s.Command...), env)
+		run(t, name, localize(name, s.Command...), env[name])
 	}
-	expectCommit(t, h.ip(nodes[0])+":7001", participants...)
+	expectCommit(t, dir, h.ip(nodes[0])+":7001", participants...)
 	for _, name := range nodes {
 		check := localize(name, f.Services[name].Healthcheck.Test[2:]...)
 		cluster.Eventually(t, cluster.Patience, name+" is healthy", func() bool {
-			return exec.CommandContext(t.Context(), cluster.Program("concordat"), check...).Run() == nil
+			cmd := exec.CommandContext(t.Context(), cluster.Program("concordat"), check...)
+			cmd.Env = env[name]
+			return cmd.Run() == nil
 		})
 	}
 	targets := 0
 	for _, job := range readPrometheus(t).Scrape {
+		files := localize("prometheus", job.TLS["ca_file"], job.TLS["cert_file"], job.TLS["key_file"])
+		roots := x509.NewCertPool()
+		roots.AppendCertsFromPEM([]byte(readFile(t, files[0])))
+		certificate, err := tls.LoadX509KeyPair(files[1], files[2])
+		if err != nil {
+			t.Fatal(err)
+		}
 		for _, static := range job.Static {
 			for _, address := range static.Targets {
 				targets++
-				found, err := scrape(t, "http://"+localize("prometheus", address)[0])
+				host, _, _ := strings.Cut(address, ":")
+				config := &tls.Config{ServerName: host, RootCAs: roots, Certificates: []tls.Certificate{certificate}}
+				found, err := scrape(t, job.Scheme+"://"+localize("prometheus", address)[0], config)
 				want := map[string]string{"concordat-node": "concordat_leader", "concordat-participant": "concordat_participant_prepared"}[job.Job]
 				if err != nil || found[want] == nil {
 					t.Errorf("%s of job %s does not export %q: %v", address, job.Job, want, err)
@@ -244,103 +262,5 @@ func TestComposeRunsACluster(t *testing.T) {
 	}
 	if targets != len(nodes)+len(participants) {
 		t.Errorf("%d targets for %v and %v", targets, nodes, participants)
-	}
-}
-
-// manifest is the subset of a Kubernetes object that the tests use.
-type manifest struct {
-	Kind     string
-	Metadata struct{ Name string }
-	Spec     struct {
-		ClusterIP                string `yaml:"clusterIP"`
-		PublishNotReadyAddresses bool   `yaml:"publishNotReadyAddresses"`
-		PodManagementPolicy      string `yaml:"podManagementPolicy"`
-		ServiceName              string `yaml:"serviceName"`
-		Replicas                 int
-		Template                 struct {
-			Spec struct {
-				TerminationGracePeriodSeconds int `yaml:"terminationGracePeriodSeconds"`
-				Containers                    []struct {
-					Args           []string
-					Env            []struct{ Name, Value string }
-					ReadinessProbe probe                              `yaml:"readinessProbe"`
-					LivenessProbe  probe                              `yaml:"livenessProbe"`
-					VolumeMounts   []struct{ Name, MountPath string } `yaml:"volumeMounts"`
-				}
-			}
-		}
-		VolumeClaimTemplates []struct{ Metadata struct{ Name string } } `yaml:"volumeClaimTemplates"`
-	}
-}
-
-type probe struct {
-	HTTPGet struct {
-		Path string
-		Port int
-	} `yaml:"httpGet"`
-}
-
-// The pods' commands start a cluster that commits and passes its probes, even with the environment variables
-// that Kubernetes adds for a Service named concordat.
-func TestKubernetes(t *testing.T) {
-	t.Parallel()
-	var sets []manifest
-	services, pods := map[string]manifest{}, []string(nil)
-	for d := yaml.NewDecoder(strings.NewReader(readFile(t, "docs/deploy/kubernetes/concordat.yaml"))); ; {
-		var m manifest
-		if err := d.Decode(&m); errors.Is(err, io.EOF) {
-			break
-		} else if err != nil {
-			t.Fatal(err)
-		}
-		switch m.Kind {
-		case "Service":
-			services[m.Metadata.Name] = m
-		case "StatefulSet":
-			sets = append(sets, m)
-			for i := range m.Spec.Replicas {
-				pods = append(pods, fmt.Sprintf("%s-%d.%s", m.Metadata.Name, i, m.Spec.ServiceName))
-			}
-		}
-	}
-	h, data := newHosts(t), t.TempDir()
-	var probes, nodes, participants []string
-	for _, m := range sets {
-		name, c, s := m.Metadata.Name, m.Spec.Template.Spec.Containers[0], services[m.Spec.ServiceName].Spec
-		if s.ClusterIP != "None" || !s.PublishNotReadyAddresses || m.Spec.Template.Spec.TerminationGracePeriodSeconds < 15 {
-			t.Errorf("%s: %+v at %+v", name, m.Spec, s)
-		}
-		if m.Spec.Replicas > 1 && m.Spec.PodManagementPolicy != "Parallel" {
-			t.Errorf("%s: podManagementPolicy must be Parallel, because one node alone never becomes ready", name)
-		}
-		if i := slices.Index(c.Args, "--data-dir"); len(c.VolumeMounts) != 1 || len(m.Spec.VolumeClaimTemplates) != 1 ||
-			c.VolumeMounts[0].Name != m.Spec.VolumeClaimTemplates[0].Metadata.Name || i < 0 || !strings.HasPrefix(c.Args[i+1], c.VolumeMounts[0].MountPath+"/") {
-			t.Errorf("%s: --data-dir is not on a volume", name)
-		}
-		for i := range m.Spec.Replicas {
-			pod := fmt.Sprintf("%s-%d", name, i)
-			host := h.ip(pod + "." + m.Spec.ServiceName)
-			env := []string{"CONCORDAT_PORT=tcp://10.0.0.1:7001", "CONCORDAT_SERVICE_HOST=10.0.0.1", "CONCORDAT_SERVICE_PORT_GRPC=7001"}
-			for _, e := range c.Env {
-				env = append(env, e.Name+"="+e.Value)
-			}
-			words := strings.Split(strings.ReplaceAll(strings.Join(append(env, c.Args...), "\n"), "$(POD_NAME)", pod), "\n")
-			words = h.localize(pod+"."+m.Spec.ServiceName, filepath.Join(data, pod), pods, words)
-			run(t, pod, words[len(env):], words[:len(env)])
-			if c.Args[0] == "server" {
-				nodes = append(nodes, host+":7001")
-			} else {
-				participants = append(participants, name)
-			}
-			for _, p := range []probe{c.ReadinessProbe, c.LivenessProbe} {
-				probes = append(probes, fmt.Sprintf("http://%s:%d%s", host, p.HTTPGet.Port, p.HTTPGet.Path))
-			}
-		}
-	}
-	expectCommit(t, nodes[0], participants...)
-	for _, url := range probes {
-		cluster.Eventually(t, cluster.Patience, url+" returns 200", func() bool {
-			return cluster.Request(t.Context(), "GET", url, nil, "").Status == 200
-		})
 	}
 }

@@ -3,10 +3,13 @@
 package deploy
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -15,6 +18,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -64,7 +68,7 @@ func checkCommand(t *testing.T, words []string) error {
 	t.Helper()
 	path := "concordat"
 	for _, w := range words {
-		if strings.HasPrefix(w, "-") || w != strings.ToLower(w) {
+		if strings.HasPrefix(w, "-") || w != strings.ToLower(w) || strings.ContainsAny(w, ".0123456789") { // a flag or an argument
 			break
 		}
 		path += " " + w
@@ -106,9 +110,12 @@ func (h *hosts) ip(name string) string {
 	return fmt.Sprint(h.network, slices.Index(h.names, name)+1)
 }
 
-// localize rewrites the arguments of a process on host to use loopback addresses and the directory data.
+// localize rewrites the arguments of a process on host to use loopback addresses and paths below data.
 func (h *hosts) localize(host, data string, hosts, words []string) (list []string) {
-	replace := []string{"0.0.0.0:", h.ip(host) + ":", "127.0.0.1:", h.ip(host) + ":", "/data/", data + "/"}
+	replace := []string{"0.0.0.0:", h.ip(host) + ":", "127.0.0.1:", h.ip(host) + ":"}
+	for _, dir := range []string{"/data/", "/run/secrets/", "/credentials/"} {
+		replace = append(replace, dir, filepath.Join(data, host)+dir)
+	}
 	for _, other := range hosts {
 		replace = append(replace, other+":", h.ip(other)+":")
 	}
@@ -118,16 +125,44 @@ func (h *hosts) localize(host, data string, hosts, words []string) (list []strin
 	return list
 }
 
+var setupCommand = regexp.MustCompile(`(?m)^#   ((concordat|chmod) .*)$`)
+
+// setUp runs the commands in the comments of a deployment file that create its credentials, in a new directory.
+func setUp(t *testing.T, text string) (dir string) {
+	t.Helper()
+	dir = t.TempDir()
+	for _, m := range setupCommand.FindAllStringSubmatch(text, -1) {
+		cmd := exec.CommandContext(t.Context(), "sh", "-c", m[1])
+		cmd.Dir, cmd.Env = dir, append(os.Environ(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"))
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v\n%s", m[1], err, out)
+		}
+	}
+	return dir
+}
+
+// writeFile creates a read-only file and its directory.
+func writeFile(t *testing.T, path, text string) {
+	t.Helper()
+	if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(text), 0o440)); err != nil {
+		t.Fatal(err)
+	}
+}
+
 // run runs the binary until the test ends.
 func run(t *testing.T, name string, args, env []string) {
 	t.Helper()
 	cluster.Run(t, name, cluster.Program("concordat"), args, env...)
 }
 
-// expectCommit waits for the participants to register and commits a transaction across them.
-func expectCommit(t *testing.T, node string, participants ...string) {
+// expectCommit waits for the participants to register and commits a transaction across them. dir is from setUp.
+func expectCommit(t *testing.T, dir, node string, participants ...string) {
 	t.Helper()
-	c, err := client.New([]string{node}, rpc.WithCredentials(nil))
+	admin, err := auth.Find(filepath.Join(dir, "credentials"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	c, err := client.New([]string{node}, rpc.WithCredentials(admin))
 	if err != nil {
 		t.Fatal(err)
 	}

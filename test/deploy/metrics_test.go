@@ -1,6 +1,7 @@
 package deploy
 
 import (
+	"crypto/tls"
 	"errors"
 	"flag"
 	"fmt"
@@ -183,6 +184,7 @@ func TestMetrics(t *testing.T) {
 	metrics := runScenario(t)
 	for name, check := range map[string]func(*testing.T, catalog){
 		"contract": checkContract, "table": checkTable, "scrape config": checkScrapeConfig, "rules": checkRules, "dashboard": checkDashboard,
+		"runbook": checkRunbook,
 	} {
 		t.Run(name, func(t *testing.T) { check(t, metrics) })
 	}
@@ -358,14 +360,14 @@ func (fx *fixture) checkFirstLeader() {
 type families map[string]*dto.MetricFamily
 
 // scrape requests protobuf, the format that includes native histograms.
-func scrape(t *testing.T, server string) (families, error) {
+func scrape(t *testing.T, server string, config *tls.Config) (families, error) {
 	ctx := cluster.Within(t, cluster.Patience)
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, server+"/metrics", nil)
 	if err != nil {
 		return nil, err
 	}
 	req.Header.Set("Accept", string(expfmt.NewFormat(expfmt.TypeProtoDelim)))
-	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: certs.TLSConfig()}}
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: config}}
 	resp, err := client.Do(req)
 	if err != nil {
 		return nil, err
@@ -387,7 +389,7 @@ func scrape(t *testing.T, server string) (families, error) {
 func (fx *fixture) scrapes() map[string]families {
 	all := map[string]families{}
 	for name, address := range fx.targets {
-		if found, err := scrape(fx.t, "https://"+address); err == nil {
+		if found, err := scrape(fx.t, "https://"+address, certs.TLSConfig()); err == nil {
 			all[name] = found
 		}
 	}

@@ -23,7 +23,9 @@ type scrapeConfig struct {
 	RuleFiles []string `yaml:"rule_files"`
 	Scrape    []struct {
 		Job         string `yaml:"job_name"`
-		HonorLabels bool   `yaml:"honor_labels"`
+		Scheme      string
+		TLS         map[string]string `yaml:"tls_config"`
+		HonorLabels bool              `yaml:"honor_labels"`
 		Static      []struct {
 			Targets []string
 			Labels  map[string]string
@@ -122,8 +124,8 @@ func checkRules(t *testing.T, c catalog) {
 		alerts++
 		labels := l.lint(x.Expr)
 		severity := x.Labels["severity"]
-		if !alertName.MatchString(x.Alert) || severity != "critical" && severity != "warning" || !labels["cluster"] || len(x.Annotations) != 3 {
-			t.Errorf("%s must have the prefix Concordat, a severity, the label cluster, and three annotations: %+v", name, x)
+		if !alertName.MatchString(x.Alert) || severity != "critical" && severity != "warning" || !labels["cluster"] || len(x.Annotations) != 4 {
+			t.Errorf("%s must have the prefix Concordat, a severity, the label cluster, and four annotations: %+v", name, x)
 		}
 		if _, err := model.ParseDuration(x.For); x.For != "" && err != nil {
 			t.Errorf("%s: %v", name, err)

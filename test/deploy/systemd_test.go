@@ -1,7 +1,7 @@
 package deploy
 
 import (
-	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -10,56 +10,35 @@ import (
 	"github.com/coreos/go-systemd/v22/unit"
 )
 
-// unitFile holds a systemd template's options and the example environment from its comments.
-type unitFile struct {
-	options map[string][]string
-	env     map[string]string
-}
-
-var (
-	unitNames   = []string{"concordat-server@.service", "concordat-participant@.service"}
-	exampleLine = regexp.MustCompile(`(?m)^#   ([A-Z_]+)=(.*)$`)
-	exampleHost = regexp.MustCompile(`10\.0\.0\.\d`)
-	reference   = regexp.MustCompile(`\$\{?([A-Z_]+)\}?`)
+const (
+	serverUnit      = "docs/deploy/systemd/concordat-server@.service"
+	participantUnit = "docs/deploy/systemd/concordat-participant@.service"
 )
 
-func readUnit(t *testing.T, name string) *unitFile {
+var (
+	exampleSetting = regexp.MustCompile(`(?m)^#   ([a-z-]+: .*\n)`)
+	exampleHost    = regexp.MustCompile(`10\.0\.0\.\d`)
+)
+
+// readUnit returns the options of an instance of a unit, by section and name.
+func readUnit(t *testing.T, path, instance string) map[string][]string {
 	t.Helper()
-	text := readFile(t, "docs/deploy/systemd/"+name)
-	options, err := unit.DeserializeOptions(strings.NewReader(text))
+	list, err := unit.DeserializeOptions(strings.NewReader(strings.ReplaceAll(readFile(t, path), "%i", instance)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	u := &unitFile{map[string][]string{}, map[string]string{}}
-	for _, o := range options {
+	options := map[string][]string{}
+	for _, o := range list {
 		key := o.Section + " " + o.Name
-		u.options[key] = append(u.options[key], o.Value)
+		options[key] = append(options[key], o.Value)
 	}
-	for _, m := range exampleLine.FindAllStringSubmatch(text, -1) {
-		u.env[m[1]] = m[2]
-	}
-	return u
+	return options
 }
 
-// command expands ExecStart as systemd does: a lone $X is split into words, and ${X} is not.
-func (u *unitFile) command(instance, state string, env map[string]string) []string {
-	var words []string
-	for _, w := range strings.Fields(u.options["Service ExecStart"][0]) {
-		if name, alone := strings.CutPrefix(w, "$"); alone && !strings.HasPrefix(name, "{") {
-			words = append(words, strings.Fields(env[name])...)
-			continue
-		}
-		w = strings.NewReplacer("%i", instance, "%S", state).Replace(w)
-		words = append(words, reference.ReplaceAllStringFunc(w, func(r string) string { return env[reference.FindStringSubmatch(r)[1]] }))
-	}
-	return words
-}
-
-// The units have the expected restart, shutdown and sandbox settings. Their example environment defines exactly
-// the variables that ExecStart uses.
+// The units have the expected restart, shutdown and sandbox settings.
 func TestUnits(t *testing.T) {
-	for _, name := range unitNames {
-		u := readUnit(t, name)
+	for _, name := range []string{serverUnit, participantUnit} {
+		u := readUnit(t, name, "n1")
 		for option, want := range map[string]string{
 			"Service Type": "exec", "Service Restart": "always", "Service RestartPreventExitStatus": "2", "Service TimeoutStopSec": "15", "Service LimitNOFILE": "65536",
 			"Service DynamicUser": "yes", "Service StateDirectoryMode": "0700", "Service UMask": "0077", "Service NoNewPrivileges": "yes", "Service CapabilityBoundingSet": "",
@@ -67,48 +46,35 @@ func TestUnits(t *testing.T) {
 			"Service RestrictAddressFamilies": "AF_INET AF_INET6 AF_UNIX", "Service MemoryDenyWriteExecute": "yes", "Service SystemCallArchitectures": "native",
 			"Unit StartLimitIntervalSec": "0", "Unit After": "network-online.target", "Install WantedBy": "multi-user.target",
 		} {
-			if got := u.options[option]; !slices.Equal(got, []string{want}) {
+			if got := u[option]; !slices.Equal(got, []string{want}) {
 				t.Errorf("%s: %s=%q, want %s", name, option, got, want)
 			}
 		}
-		used := map[string]bool{}
-		for _, m := range reference.FindAllStringSubmatch(u.options["Service ExecStart"][0], -1) {
-			used[m[1]] = true
-		}
-		for variable := range u.env {
-			if !used[variable] {
-				t.Errorf("%s: nothing uses %s", name, variable)
-			}
-		}
-		words := u.command("n1", "/var/lib", u.env)
-		if len(used) != len(u.env) || words[0] != "/usr/local/bin/concordat" || strings.ContainsAny(strings.Join(words, ""), "%$") {
-			t.Errorf("%s: runs %q with the example's %v", name, words, u.env)
-		}
-		if err := checkCommand(t, words[1:]); err != nil {
-			t.Errorf("%s: %v", name, err)
-		}
-		if dir := "--data-dir=/var/lib/" + strings.ReplaceAll(u.options["Service StateDirectory"][0], "%i", "n1"); !slices.Contains(words, dir) {
-			t.Errorf("%s: --data-dir is not in the state directory: %q", name, words)
+		words := strings.Fields(u["Service ExecStart"][0])
+		if words[0] != "/usr/local/bin/concordat" || !slices.Contains(words, "--data-dir=%S/"+u["Service StateDirectory"][0]) {
+			t.Errorf("%s does not run concordat in its state directory: %q", name, words)
 		}
 	}
 }
 
-// The units' commands, with the example environments, start three nodes and a participant that commit.
+// The instructions and commands in the units start three nodes and a participant that commit.
 func TestUnitsRunACluster(t *testing.T) {
 	t.Parallel()
 	hosts, state := newHosts(t), t.TempDir()
-	for i, instance := range []string{"n1", "n2", "n3", "seats"} {
-		u := readUnit(t, unitNames[i/3])
-		for variable, value := range u.env {
-			u.env[variable] = exampleHost.ReplaceAllStringFunc(value, hosts.ip)
-		}
-		if u.env["ADDRESS"] != "" {
-			u.env["ADDRESS"] = hosts.ip("10.0.0." + string(rune('1'+i)))
-		}
-		if err := os.MkdirAll(state+"/"+strings.ReplaceAll(u.options["Service StateDirectory"][0], "%i", instance), 0o700); err != nil {
-			t.Fatal(err)
-		}
-		run(t, instance, u.command(instance, state, u.env)[1:], nil)
+	text := exampleHost.ReplaceAllStringFunc(readFile(t, serverUnit)+readFile(t, participantUnit), hosts.ip)
+	dir, settings := setUp(t, text), ""
+	for _, m := range exampleSetting.FindAllStringSubmatch(text, -1) {
+		settings += m[1]
 	}
-	expectCommit(t, hosts.ip("10.0.0.1")+":7001", "seats")
+	writeFile(t, dir+"/credentials/participant-seats.yaml", settings)
+	for instance, path := range map[string]string{"n1": serverUnit, "n2": serverUnit, "n3": serverUnit, "seats": participantUnit} {
+		u, loaded := readUnit(t, path, instance), t.TempDir()
+		for _, credential := range u["Service LoadCredential"] {
+			name, source, _ := strings.Cut(credential, ":/etc/concordat/")
+			writeFile(t, filepath.Join(loaded, name), readFile(t, dir+"/credentials/"+source))
+		}
+		command := strings.NewReplacer("%S", state, "${CREDENTIALS_DIRECTORY}", loaded).Replace(u["Service ExecStart"][0])
+		run(t, instance, strings.Fields(command)[1:], []string{"CONCORDAT_CREDENTIALS="}) // unset the test binary's
+	}
+	expectCommit(t, dir, hosts.ip("10.0.0.1")+":7001", "seats")
 }

@@ -1,9 +1,15 @@
-# Three nodes, three participants, Prometheus and Grafana on one machine:
+# Three nodes, three participants, Prometheus and Grafana on one machine, for evaluation. In this directory, run:
 #
-#   docker compose -f docs/deploy/docker/compose.yaml up --build
+#   concordat init --dir credentials --nodes n1=n1,n2=n2,n3=n3
+#   concordat cert issue participant seats --hosts seats --credentials credentials
+#   concordat cert issue participant payments --hosts payments --credentials credentials
+#   concordat cert issue participant profiles --hosts profiles --credentials credentials
+#   concordat cert issue viewer prometheus --credentials credentials
+#   chmod a+r credentials/node-*.pem credentials/participant-*.pem credentials/viewer-*.pem credentials/ca.pem
+#   docker compose up --build
 #
-# Ports are published on 127.0.0.1 only. Connections between the containers are not secured (--insecure), so use
-# this setup for evaluation only.
+# The containers run as other users and need the chmod; the directory stays private. Ports are published on
+# 127.0.0.1 only.
 name: concordat
 
 x-node: &node
@@ -15,8 +21,10 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 15s
   ulimits: {nofile: 65536}
+  environment:
+    CONCORDAT_CREDENTIALS: /run/secrets/credentials
   healthcheck:
-    test: ["CMD", "/usr/bin/concordat", "cluster", "status", "--nodes", "127.0.0.1:7001", "--insecure"]
+    test: ["CMD", "/usr/bin/concordat", "cluster", "status", "--nodes", "127.0.0.1:7001"]
     interval: 5s
     timeout: 5s
     retries: 6
@@ -32,6 +40,7 @@ x-participant: &participant
   ulimits: {nofile: 65536}
   depends_on: [n1, n2, n3]
   environment:
+    CONCORDAT_CREDENTIALS: /run/secrets/credentials
     CONCORDAT_NODES: n1:7001,n2:7001,n3:7001
 
 services:
@@ -40,44 +49,50 @@ services:
     build: {context: ../../.., dockerfile: docs/deploy/docker/Dockerfile}
     command: ["server", "--id", "n1", "--data-dir", "/data/n1", "--peers", "n1=n1:7101,n2=n2:7101,n3=n3:7101",
               "--listen", "0.0.0.0:7001", "--raft-listen", "0.0.0.0:7101", "--http-listen", "0.0.0.0:7201",
-              "--advertise", "n1:7001", "--http-advertise", "n1:7201", "--insecure"]
+              "--advertise", "n1:7001", "--http-advertise", "n1:7201"]
     ports: ["127.0.0.1:7001:7001", "127.0.0.1:7201:7201"]
     volumes: ["n1:/data"]
+    secrets: [{source: n1, target: credentials}]
   n2:
     <<: *node
     depends_on: [n1] # builds the image
     command: ["server", "--id", "n2", "--data-dir", "/data/n2", "--peers", "n1=n1:7101,n2=n2:7101,n3=n3:7101",
               "--listen", "0.0.0.0:7001", "--raft-listen", "0.0.0.0:7101", "--http-listen", "0.0.0.0:7201",
-              "--advertise", "n2:7001", "--http-advertise", "n2:7201", "--insecure"]
+              "--advertise", "n2:7001", "--http-advertise", "n2:7201"]
     ports: ["127.0.0.1:7002:7001", "127.0.0.1:7202:7201"]
     volumes: ["n2:/data"]
+    secrets: [{source: n2, target: credentials}]
   n3:
     <<: *node
     depends_on: [n1]
     command: ["server", "--id", "n3", "--data-dir", "/data/n3", "--peers", "n1=n1:7101,n2=n2:7101,n3=n3:7101",
               "--listen", "0.0.0.0:7001", "--raft-listen", "0.0.0.0:7101", "--http-listen", "0.0.0.0:7201",
-              "--advertise", "n3:7001", "--http-advertise", "n3:7201", "--insecure"]
+              "--advertise", "n3:7001", "--http-advertise", "n3:7201"]
     ports: ["127.0.0.1:7003:7001", "127.0.0.1:7203:7201"]
     volumes: ["n3:/data"]
+    secrets: [{source: n3, target: credentials}]
 
   seats:
     <<: *participant
     command: ["participant", "kv", "--name", "seats", "--data-dir", "/data/seats", "--listen", "0.0.0.0:7301",
-              "--advertise", "seats:7301", "--metrics-listen", "0.0.0.0:7401", "--insecure"]
+              "--advertise", "seats:7301", "--metrics-listen", "0.0.0.0:7401"]
     ports: ["127.0.0.1:7301:7301"]
     volumes: ["seats:/data"]
+    secrets: [{source: seats, target: credentials}]
   payments:
     <<: *participant
     command: ["participant", "kv", "--name", "payments", "--data-dir", "/data/payments", "--listen", "0.0.0.0:7301",
-              "--advertise", "payments:7301", "--metrics-listen", "0.0.0.0:7401", "--insecure"]
+              "--advertise", "payments:7301", "--metrics-listen", "0.0.0.0:7401"]
     ports: ["127.0.0.1:7302:7301"]
     volumes: ["payments:/data"]
+    secrets: [{source: payments, target: credentials}]
   profiles:
     <<: *participant
     command: ["participant", "kv", "--name", "profiles", "--data-dir", "/data/profiles", "--listen", "0.0.0.0:7301",
-              "--advertise", "profiles:7301", "--metrics-listen", "0.0.0.0:7401", "--insecure"]
+              "--advertise", "profiles:7301", "--metrics-listen", "0.0.0.0:7401"]
     ports: ["127.0.0.1:7303:7301"]
     volumes: ["profiles:/data"]
+    secrets: [{source: profiles, target: credentials}]
 
   prometheus:
     image: prom/prometheus:v3.5.0
@@ -87,6 +102,7 @@ services:
       - ../prometheus/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../prometheus/rules.yml:/etc/prometheus/rules.yml:ro
       - prometheus:/prometheus
+    secrets: [{source: prometheus, target: credentials}, {source: ca, target: ca}]
 
   grafana:
     image: grafana/grafana:12.1.1
@@ -111,3 +127,13 @@ volumes:
   profiles:
   prometheus:
   grafana:
+
+secrets:
+  n1: {file: credentials/node-n1.pem}
+  n2: {file: credentials/node-n2.pem}
+  n3: {file: credentials/node-n3.pem}
+  seats: {file: credentials/participant-seats.pem}
+  payments: {file: credentials/participant-payments.pem}
+  profiles: {file: credentials/participant-profiles.pem}
+  prometheus: {file: credentials/viewer-prometheus.pem}
+  ca: {file: credentials/ca.pem}

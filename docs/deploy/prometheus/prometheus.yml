@@ -1,5 +1,6 @@
 # Scrapes the nodes and participants of docs/deploy/docker/compose.yaml. Replace the addresses with your own,
 # but keep the job names and the cluster and node labels: the rules and the dashboard depend on them.
+# tls_config names ca.pem and the credentials of a viewer. A target's host must be in its certificate.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -9,6 +10,8 @@ rule_files:
 
 scrape_configs:
   - job_name: concordat-node
+    scheme: https
+    tls_config: {ca_file: /run/secrets/ca, cert_file: /run/secrets/credentials, key_file: /run/secrets/credentials}
     static_configs:
       - targets: ["n1:7201"]
         labels: {cluster: demo, node: n1}
@@ -18,6 +21,8 @@ scrape_configs:
         labels: {cluster: demo, node: n3}
 
   - job_name: concordat-participant
+    scheme: https
+    tls_config: {ca_file: /run/secrets/ca, cert_file: /run/secrets/credentials, key_file: /run/secrets/credentials}
     # Concordat's metrics already have a participant label. The target label adds it to up and to the process
     # metrics.
     honor_labels: true

@@ -1,0 +1,59 @@
+package deploy
+
+import (
+	"maps"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+var runbookEntry = regexp.MustCompile(`(?m)^### (\w+)\n\n[^#]`)
+
+// checkRunbook requires a runbook entry for every Prometheus alert and every alert of nodes and participants, and
+// no other entries.
+func checkRunbook(t *testing.T, c catalog) {
+	alerts, entries := set{}, set{}
+	for _, gauge := range []string{"concordat_alerts", "concordat_participant_alerts"} {
+		maps.Copy(alerts, c[gauge].labels["kind"])
+	}
+	for _, r := range readRules(t, newLinter(c)) {
+		if r.Alert == "" {
+			continue
+		}
+		alerts[r.Alert] = true
+		if url := r.Annotations["runbook_url"]; !strings.HasSuffix(url, "/docs/runbook.md#"+strings.ToLower(r.Alert)) {
+			t.Errorf("runbook_url of %s is %q", r.Alert, url)
+		}
+	}
+	for _, m := range runbookEntry.FindAllStringSubmatch(readFile(t, "docs/runbook.md"), -1) {
+		if entries[m[1]] = true; !alerts[m[1]] {
+			t.Errorf("the runbook describes %s, which is not an alert", m[1])
+		}
+	}
+	for name := range alerts {
+		if !entries[name] {
+			t.Errorf("docs/runbook.md has no entry for the alert %s", name)
+		}
+	}
+}
+
+var guideCommand = regexp.MustCompile("(?m)(?:`|^    )concordat ([^`\n]+)")
+
+// The commands in the operations guide exist, with their flags.
+func TestGuideCommands(t *testing.T) {
+	t.Parallel()
+	for _, page := range []string{"runbook.md", "backup.md", "deploy/README.md", "deploy/kubernetes.md"} {
+		commands := set{}
+		for _, m := range guideCommand.FindAllStringSubmatch(readFile(t, "docs/"+page), -1) {
+			commands[m[1]] = true
+		}
+		if len(commands) == 0 {
+			t.Errorf("%s has no commands", page)
+		}
+		for line := range commands {
+			if err := checkCommand(t, strings.Fields(line)); err != nil {
+				t.Errorf("%s: %v", page, err)
+			}
+		}
+	}
+}
