@@ -86,8 +86,9 @@ Branches that the backup cannot decide stay prepared for an operator: see docs/b
 		return out.backup(sum, fmt.Sprintf(`Restored to %s as generation %d. To replace the original cluster:
   1. Make sure that its nodes stay stopped.
   2. Start %s with 'concordat server', then the other nodes with empty data directories.
-  3. Restart every participant with these nodes in --nodes.
-  4. Run 'concordat alerts list' and settle the transactions that it names.`, *dir, sum.Generation+1, *id))
+  3. Repeat the revocations and grants that you made after the backup.
+  4. Restart every participant with these nodes in --nodes.
+  5. Run 'concordat alerts list' and settle the transactions that it names.`, *dir, sum.Generation+1, *id))
 	}
 	return cmd
 }

@@ -204,8 +204,8 @@ func explain(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo,
 	case t.GetState() == pb.State_STATE_PREPARING && t.GetAttempt().GetGeneration() < generation:
 		e.describePast(t)
 		e.Summary = "PREPARING in a restored log. Its decision may have been lost, so it waits for an operator."
-		e.advise("concordat tx resolve "+e.ID+" --commit", "If the data of any participant show its effects:")
-		e.advise("concordat tx resolve "+e.ID+" --abort", "If you have checked all participants and none shows them:")
+		e.advise("concordat tx resolve "+e.ID+" --commit", "If its client was told COMMIT, or the data of any participant show its effects:")
+		e.advise("concordat tx resolve "+e.ID+" --abort", "Otherwise, after checking all participants:")
 	default:
 		e.describePast(t)
 		if finished(t) {

@@ -87,7 +87,8 @@ With --acknowledge, confirm that you have checked the data of a finished transac
 heuristic or given-up branches. The cluster retains its record until then.
 
 With --commit or --abort, decide a transaction that was undecided when the cluster was
-restored or recovered. Commit it if the data of any participant show its effects.`,
+restored or recovered. Commit it if its client was told COMMIT or the data of any
+participant show its effects.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'
   concordat tx resolve booking-42 --acknowledge`,
 		Args: cobra.ExactArgs(1),

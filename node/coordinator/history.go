@@ -140,7 +140,7 @@ func (l *Leadership) decisionLost(rec *fsm.Txn) bool {
 }
 
 func decideByHand(id string) string {
-	return "look for its effects in the participants' data, then run 'concordat tx resolve " + id + "' with --commit if any has them, or else with --abort"
+	return "look for its effects in the participants' data, then run 'concordat tx resolve " + id + "' with --commit if any has them or its client was told COMMIT, or else with --abort"
 }
 
 // decideLost logs an operator's decision for a transaction of an older generation and starts to deliver it. It
