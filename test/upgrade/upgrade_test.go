@@ -18,7 +18,7 @@ import (
 )
 
 // firstCommit is the first commit that negotiates versions. It defines cluster version 1.
-const firstCommit = "HEAD"
+const firstCommit = "6a08681bbbdec3d418aaaed7d7454471be0d5323"
 
 var enabled = flag.Bool("upgrade", false, "run the upgrade tests")
 
