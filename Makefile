@@ -24,7 +24,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-bench upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy contention bench bench-micro clean
+.PHONY: help build demo test test-bench upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -134,6 +134,9 @@ prove: ## every seeded bug, which the simulation or the steppers must find, and 
 contention: ## 1,000 transactions on one row of each kind of participant, from one client and from ten: all commit, none starves
 	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
 	$(GOTEST) ./test/databases -v -run '^TestInteractive$$/opposite' -opposite 20s
+
+floods: ## throughput, memory and failover time under each attack on resources (about 4 minutes; needs an idle machine)
+	TMPDIR=$${TMPDIR:-/tmp} $(GOTEST) -timeout 20m ./test/security -v -run TestFloods -floods 5s | grep -E 'flood_test.go|^ *(--- |FAIL|ok|panic)'
 
 BUSY ?= 10m
 busy: ## a cluster under light load beside 28 processes that use the processors and the disk, for BUSY: it must keep its leader

@@ -93,7 +93,12 @@ func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
 	for _, t := range s.txns {
 		visit(q.Order.sortKey(t.ID, t.BeginIndex), func() *Txn { return t })
 	}
-	for n := s.finished.records.first; n < s.finished.records.end; n++ {
+	first, end := s.finished.records.first, s.finished.records.end
+	for i := range end - first {
+		n := first + i
+		if q.Order == NewestFirst { // the page then fills early, and the other records are not decoded
+			n = end - 1 - i
+		}
 		encoded := s.finished.records.at(n).encoded
 		visit(q.Order.sortKey(decodeBegin(encoded)), func() *Txn { return decodeTxn(encoded) })
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/node/gateway"
+	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 // leaderService is the gRPC health service that reports SERVING only on the leader.
@@ -50,10 +51,13 @@ func (n *Node) openGateway() (err error) {
 	return nil
 }
 
+// maxScrapes limits concurrent requests for metrics. Each needs about 1 MiB for compression.
+const maxScrapes = 8
+
 // pages returns the handlers for metrics, health and, if enabled, profiles.
 func (n *Node) pages() map[string]http.Handler {
 	pages := map[string]http.Handler{
-		"/metrics": promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{}),
+		"/metrics": promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}),
 		"/healthz": http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") }),
 		"/readyz":  http.HandlerFunc(n.readyz),
 	}
@@ -84,11 +88,10 @@ func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 
 // newHTTPServer returns a server with limits on header size and read time.
 func newHTTPServer(h http.Handler, log hclog.Logger) *http.Server {
-	return &http.Server{
-		Handler: h, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 30 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10,
-		// At debug level, because anyone who reaches the port can cause a failed TLS handshake.
-		ErrorLog: log.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
-	}
+	s := limit.HTTPServer(h)
+	// At debug level, because anyone who reaches the port can cause a failed TLS handshake.
+	s.ErrorLog = log.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug})
+	return s
 }
 
 // stopHTTP waits up to stopTimeout for pending responses, then closes all connections.

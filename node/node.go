@@ -26,6 +26,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/meter"
 )
 
@@ -170,7 +171,7 @@ func (n *Node) serve() {
 	n.metrics.MustRegister(meter.Credentials(n.cfg.Credentials)...)
 	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
 		Credentials: n.cfg.Credentials, Logger: n.log, Health: n.health,
-		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary},
+		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, n.api.Prioritize},
 		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
 	})
 	n.api.Register(n.rpcServer)
@@ -178,7 +179,9 @@ func (n *Node) serve() {
 
 	n.wg.Go(func() { n.fail("gRPC", n.rpcServer.Serve(n.rpcListener)) })
 	n.wg.Go(func() { n.fail("gRPC in memory", n.rpcServer.Serve(n.gateway.Listener())) })
-	n.wg.Go(func() { n.fail("HTTP", n.httpServer.Serve(n.cfg.Credentials.HTTPListener(n.httpListener))) })
+	n.wg.Go(func() {
+		n.fail("HTTP", n.httpServer.Serve(n.cfg.Credentials.HTTPListener(limit.Listener(n.httpListener))))
+	})
 	n.wg.Go(func() { n.fail("leadership", n.replica.RunLeadership(ctx, n.coordinator.Lead)) })
 	n.wg.Go(func() { n.api.Run(ctx) })
 	n.wg.Go(func() { n.followMembership(ctx) })

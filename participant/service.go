@@ -21,6 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/meter"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -176,7 +177,7 @@ func (s *Service) serve(ctx context.Context, server *Server, g *rpc.Server, c *c
 	wg.Go(func() { failed <- g.Serve(listener) })
 	if metricsListener != nil {
 		wg.Go(func() {
-			if err := metrics.Serve(s.Credentials.HTTPListener(metricsListener)); !errors.Is(err, http.ErrServerClosed) {
+			if err := metrics.Serve(s.Credentials.HTTPListener(limit.Listener(metricsListener))); !errors.Is(err, http.ErrServerClosed) {
 				failed <- fmt.Errorf("--metrics-listen: %w", err)
 			}
 		})
@@ -217,10 +218,8 @@ func (s *Service) listenMetrics(registry *prometheus.Registry) (*http.Server, ne
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
-	server := &http.Server{
-		Handler: s.Guard.Pages(mux), ReadHeaderTimeout: 5 * time.Second,
-		ErrorLog: s.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
-	}
+	server := limit.HTTPServer(s.Guard.Pages(mux))
+	server.ErrorLog = s.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug})
 	if s.MetricsListen == "" {
 		return server, nil, nil
 	}

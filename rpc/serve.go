@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/reflection"
 
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/mux"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -59,8 +60,7 @@ func NewServer(o ServerOptions) *Server {
 		o.Health = health.NewServer()
 	}
 	interceptor := chain(recoverUnary(o.Logger), o.Interceptors...)
-	opts := []grpc.ServerOption{
-		grpc.Creds(o.Credentials.GRPC(auth.Identity{})),
+	opts := append(limit.GRPC(o.Credentials.GRPC(auth.Identity{})),
 		grpc.MaxConcurrentStreams(o.MaxStreams),
 		grpc.MaxRecvMsgSize(MaxRequestBytes),
 		grpc.MaxSendMsgSize(MaxResponseBytes),
@@ -69,10 +69,10 @@ func NewServer(o ServerOptions) *Server {
 			MinTime: clientPingInterval, PermitWithoutStream: true,
 		}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepAliveTime, Timeout: keepAliveTimeout}),
-		grpc.UnaryInterceptor(interceptor),
+		grpc.ChainUnaryInterceptor(interceptor),
 		grpc.ChainStreamInterceptor(recoverStream(o.Logger)),
 		grpc.ChainStreamInterceptor(o.StreamInterceptors...),
-	}
+	)
 	s := &Server{Server: grpc.NewServer(opts...), stopping: make(chan struct{})}
 	s.mux = &mux.Server{
 		Interceptor: interceptor, MaxCalls: int(o.MaxStreams), MaxResponseBytes: MaxResponseBytes,

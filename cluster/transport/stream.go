@@ -12,13 +12,12 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 // keepAlive detects dead peers on incoming connections. Raft sets deadlines only on outgoing ones.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 2}
-
-// maxHandshakes limits the incoming connections that are in their handshake or waiting for Accept.
-const maxHandshakes = 64
 
 // streamLayer provides Raft with connections that have passed the handshake. It tracks all of them, so that
 // Close unblocks every RPC.
@@ -30,7 +29,7 @@ type streamLayer struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
-	slots  chan struct{}
+	limits *limit.Conns
 
 	mu       sync.Mutex // guards the fields below
 	conns    map[net.Conn]struct{}
@@ -50,7 +49,7 @@ func newStreamLayer(cfg Config, self string) *streamLayer {
 	ctx, cancel := context.WithCancel(context.Background())
 	l := &streamLayer{
 		handshaker: handshaker{Config: cfg, self: self}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
-		slots: make(chan struct{}, maxHandshakes), conns: map[net.Conn]struct{}{}, incoming: map[string]int{},
+		limits: limit.NewConns(), conns: map[net.Conn]struct{}{}, incoming: map[string]int{},
 	}
 	l.tasks.Go(l.listen)
 	return l
@@ -59,20 +58,11 @@ func newStreamLayer(cfg Config, self string) *streamLayer {
 // listen accepts connections and performs their handshakes concurrently.
 func (l *streamLayer) listen() {
 	for {
-		select {
-		case l.slots <- struct{}{}:
-		case <-l.ctx.Done():
-			return
-		}
 		conn, err := l.Listener.Accept()
 		if err == nil {
-			l.tasks.Go(func() {
-				defer func() { <-l.slots }()
-				l.handleIncoming(conn)
-			})
+			l.tasks.Go(func() { l.handleIncoming(conn) })
 			continue
 		}
-		<-l.slots
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
@@ -87,7 +77,8 @@ func (l *streamLayer) listen() {
 
 func (l *streamLayer) handleIncoming(raw net.Conn) {
 	deadline := time.Now().Add(l.Timeout)
-	conn, err := l.secure(raw, false, deadline)
+	limited := l.limits.Track(raw)
+	conn, err := l.secure(limited, false, deadline)
 	if err != nil {
 		l.logRefusal(err, raw.RemoteAddr().String())
 		return
@@ -98,6 +89,7 @@ func (l *streamLayer) handleIncoming(raw net.Conn) {
 		conn.Close() //nolint:errcheck // carried no RPC
 		return
 	}
+	limited.Authenticate(peer.Node)
 	l.addIncoming(conn, peer.memberID())
 	l.deliver(conn)
 }
@@ -232,7 +224,11 @@ func (l *streamLayer) dial(id, address string, timeout time.Duration, probe bool
 
 // secure performs the TLS handshake, if TLS is on, and tracks the connection. On error it closes raw.
 func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (*trackedConn, error) {
-	if tcp, ok := raw.(*net.TCPConn); ok {
+	socket := raw
+	if limited, ok := raw.(*limit.Conn); ok {
+		socket = limited.NetConn()
+	}
+	if tcp, ok := socket.(*net.TCPConn); ok {
 		if err := tcp.SetKeepAliveConfig(keepAlive); err != nil {
 			return nil, errors.Join(err, raw.Close())
 		}

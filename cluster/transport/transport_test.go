@@ -248,7 +248,7 @@ func TestUnsupportedHandshakeVersion(t *testing.T) {
 // Connections that send nothing block neither other handshakes nor Close.
 func TestSilentConnections(t *testing.T) {
 	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
-	for range maxHandshakes / 2 {
+	for range 200 {
 		conn, err := dialTCP(t.Context(), n2.address())
 		check(t, err)
 		defer conn.Close()

@@ -70,9 +70,12 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 }
 
 // StateHash returns a hash of this node's replicated state and its log index.
-func (s *Server) StateHash(context.Context, *pb.StateHashRequest) (*pb.StateHashResponse, error) {
-	index, hash := s.Replica.StateHash()
-	return &pb.StateHashResponse{Index: index, Hash: hash}, nil
+func (s *Server) StateHash(ctx context.Context, _ *pb.StateHashRequest) (*pb.StateHashResponse, error) {
+	out := &pb.StateHashResponse{}
+	return out, s.scan(ctx, func() error {
+		out.Index, out.Hash = s.Replica.StateHash()
+		return nil
+	})
 }
 
 // allAlerts returns the alerts of this node and, while it leads, of the cluster.

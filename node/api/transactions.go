@@ -64,6 +64,24 @@ func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListRespons
 	if err != nil {
 		return nil, err
 	}
+	var out *pb.ListResponse
+	err = s.scan(ctx, func() (err error) {
+		out, err = s.list(query)
+		return err
+	})
+	return out, err
+}
+
+// scan throttles work that visits every retained transaction.
+func (s *Server) scan(ctx context.Context, work func() error) error {
+	return s.scans.Do(ctx, access.CallerOf(ctx).String(), func() (time.Duration, error) {
+		start := time.Now()
+		err := work()
+		return time.Since(start), err
+	})
+}
+
+func (s *Server) list(query fsm.ListQuery) (*pb.ListResponse, error) {
 	var snapshot *fsm.Snapshot
 	s.Replica.View(func(m *fsm.Machine) { snapshot = m.Snapshot() })
 	list, more, err := snapshot.List(query)

@@ -102,6 +102,7 @@ func TestCheckFindsErrorsOfTheStart(t *testing.T) {
 		server + "--listen 7001":       "--listen: not a usable host:port",
 		server + "--http-listen :7201": "--http-advertise: required",
 		server + "--advertise a":       "--advertise: host:port",
+		server + "--credentials none":  "--credentials: ",
 		"tx list --nodes a":            "--nodes: host:port",
 	} {
 		run(t, strings.Fields("config check "+line)...).want(t, exitUsage, want)

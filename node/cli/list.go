@@ -82,7 +82,7 @@ A ! after the state marks a transaction that needs an operator: see 'concordat t
 			req.MinAge = durationpb.New(olderThan)
 		}
 		if all {
-			return out.allPages(ctx, c, req)
+			return out.allPages(cmd.Context(), c, req, remote.deadline)
 		}
 		resp, err := c.List(ctx, req)
 		if err != nil {
@@ -106,12 +106,15 @@ func parseStates(names []string, allowed string) ([]pb.State, error) {
 	return slices.Compact(states), nil
 }
 
-// allPages prints all matching transactions. With jsonl it prints each page as it arrives.
-func (o *output) allPages(ctx context.Context, c *client.Client, req *pb.ListRequest) error {
+// allPages prints all matching transactions. With jsonl it prints each page as it arrives. Each page has its own
+// deadline, because a busy node pauses between lists.
+func (o *output) allPages(ctx context.Context, c *client.Client, req *pb.ListRequest, perPage time.Duration) error {
 	req.Limit = maxPage
 	all := &pb.ListResponse{}
 	for {
-		page, err := c.List(ctx, req)
+		pageCtx, cancel := context.WithTimeout(ctx, perPage)
+		page, err := c.List(pageCtx, req)
+		cancel()
 		if err != nil {
 			return err
 		}

@@ -20,12 +20,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
+	"github.com/concordat-tx/concordat/rpc/limit"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 const (
 	// maxCalls limits concurrent calls. Each uses a stream of the shared connection and up to MaxBodyBytes.
 	maxCalls = 1024
+	// maxIncompleteBytes limits the request bodies that have not arrived completely, in total.
+	maxIncompleteBytes = 16 << 20
 	// maxWatches bounds the event streams in progress.
 	maxWatches = 128
 	// heartbeatEvery is the interval between keep-alive comments on an event stream.
@@ -68,6 +72,8 @@ type Gateway struct {
 	conn     *rpc.Conn
 	calls    chan struct{}
 	watches  chan struct{}
+	bodies   limit.Budget
+	lists    *limit.Throttle
 
 	ending context.Context // done after EndStreams
 	end    context.CancelFunc
@@ -78,6 +84,7 @@ func New(cfg Config) (*Gateway, error) {
 	g := &Gateway{
 		cfg: cfg, log: cfg.Logger, listener: bufconn.Listen(pipeBytes),
 		calls: make(chan struct{}, maxCalls), watches: make(chan struct{}, maxWatches),
+		lists: limit.NewThrottle(cfg.Index), bodies: limit.Budget{Capacity: maxIncompleteBytes},
 	}
 	g.ending, g.end = context.WithCancel(context.Background())
 	var err error
@@ -130,7 +137,9 @@ func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case route != nil:
 		ctx, err := g.cfg.Guard.AdmitHTTP(r, route.rpc)
 		if err != nil {
-			w.Header().Set("Connection", "close") // instead of reading the body
+			if r.ContentLength != 0 {
+				w.Header().Set("Connection", "close") // instead of reading the body
+			}
 			g.fail(w, r, nil, err)
 			return
 		}
@@ -214,14 +223,33 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 		g.watch(w, r, c)
 		return
 	}
-	response := route.response.New().Interface()
-	err = g.conn.Invoke(tracing.Outgoing(tracing.Extract(ctx, r.Header.Values)), route.rpc, c.message, response)
-	if err == nil {
-		err = respond(w, response)
-	}
+	line, err := g.invoke(tracing.Outgoing(tracing.Extract(ctx, r.Header.Values)), route, c.message)
 	if err != nil {
 		g.fail(w, r, c, err)
+		return
 	}
+	w.Header().Set("Content-Type", contentJSON)
+	w.Header().Set("Content-Length", strconv.Itoa(len(line)))
+	_, _ = w.Write(line) // fails only if the client has gone
+}
+
+// invoke makes a unary call and returns the response as JSON. It throttles lists, whose encoding is expensive.
+func (g *Gateway) invoke(ctx context.Context, route *route, request proto.Message) (line []byte, err error) {
+	call := func() (encoding time.Duration, err error) {
+		response := route.response.New().Interface()
+		if err := g.conn.Invoke(ctx, route.rpc, request, response); err != nil {
+			return 0, err
+		}
+		start := time.Now()
+		line, err = jsonLine(response)
+		return time.Since(start), err
+	}
+	if route.rpc == pb.Coordinator_List_FullMethodName {
+		err = g.lists.Do(ctx, access.CallerOf(ctx).String(), call)
+	} else {
+		_, err = call()
+	}
+	return line, err
 }
 
 // jsonLine encodes m as one line of JSON.
@@ -231,15 +259,4 @@ func jsonLine(m proto.Message) ([]byte, error) {
 		return nil, err
 	}
 	return o.Line()
-}
-
-func respond(w http.ResponseWriter, response proto.Message) error {
-	line, err := jsonLine(response)
-	if err != nil {
-		return err
-	}
-	w.Header().Set("Content-Type", contentJSON)
-	w.Header().Set("Content-Length", strconv.Itoa(len(line)))
-	_, _ = w.Write(line) // fails only if the client has gone
-	return nil
 }

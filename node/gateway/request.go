@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -55,7 +56,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 		err = rpc.FieldErrorf("query", "no parameters in a POST", "%s", printable(r.URL.RawQuery))
 	default:
 		var text []byte
-		if text, err = readBody(w, r); err == nil && !(len(text) == 0 && route.bodyless) {
+		if text, err = g.readBody(w, r); err == nil && !(len(text) == 0 && route.bodyless) {
 			err = jsonform.Parse(text, c.message, fromPath...)
 		}
 	}
@@ -74,7 +75,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 	return c, g.identify(c, path, r.Header, access.CallerOf(r.Context()).IDPrefix())
 }
 
-func readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
+func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
 	if err := checkContent(r.Header); err != nil {
 		return nil, err
 	}
@@ -83,7 +84,17 @@ func readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
 		w.Header().Set("Connection", "close")
 		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "%d bytes", r.ContentLength)
 	}
-	text, err := io.ReadAll(http.MaxBytesReader(w, r.Body, MaxBodyBytes))
+	evicted := make(chan struct{})
+	share := g.bodies.Take(access.CallerOf(r.Context()).String(), 0, func() {
+		_ = http.NewResponseController(w).SetReadDeadline(time.Now())
+		close(evicted)
+	})
+	text, err := io.ReadAll(chargedReader{http.MaxBytesReader(w, r.Body, MaxBodyBytes), share})
+	if !share.Release() {
+		<-evicted // w is valid only until the handler returns
+		w.Header().Set("Connection", "close")
+		return nil, rpc.Errorf(rpc.ReasonOverloaded, "this node holds %d MiB of incomplete requests, its limit; try again later, or at another node", maxIncompleteBytes>>20)
+	}
 	if _, tooLong := errors.AsType[*http.MaxBytesError](err); tooLong {
 		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "more")
 	}
@@ -91,6 +102,18 @@ func readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
 		return nil, httpErrorf(http.StatusBadRequest, "request", "a whole body", "one that ended early: %v", err)
 	}
 	return text, nil
+}
+
+// chargedReader adds the bytes that it reads to a share.
+type chargedReader struct {
+	io.Reader
+	share *limit.Share
+}
+
+func (r chargedReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	r.share.Add(n)
+	return n, err
 }
 
 // checkContent accepts only JSON. This prevents cross-site request forgery: a browser cannot send that content

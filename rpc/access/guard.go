@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -144,6 +145,9 @@ func (g *Guard) AdmitHTTP(req *http.Request, method string) (context.Context, er
 	})
 	if err != nil {
 		return nil, err
+	}
+	if !c.Anonymous() || !g.Enforces() {
+		limit.Authenticate(req, c.String())
 	}
 	return c.attach(req.Context()), nil
 }

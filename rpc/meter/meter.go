@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 // Calls is a prometheus.Collector that counts a gRPC server's completed calls by method and code. Its cardinality
@@ -63,8 +64,11 @@ func Process(version string) []prometheus.Collector {
 		ConstLabels: prometheus.Labels{"version": version, "go": runtime.Version()},
 	})
 	build.Set(1)
+	evictions := prometheus.NewCounterFunc(prometheus.CounterOpts{
+		Namespace: "concordat", Name: "evictions_total", Help: "Connections and incomplete requests dropped at a resource limit.",
+	}, func() float64 { return float64(limit.Evictions.Load()) })
 	return []prometheus.Collector{
-		build, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+		build, evictions, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
 	}
 }
 

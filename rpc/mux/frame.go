@@ -245,6 +245,9 @@ type inFrame struct {
 	refs  atomic.Int64 // reference count
 }
 
+// Size returns the length of the frame, for the accounting of package limit.
+func (f *inFrame) Size() int { return len(f.bytes) }
+
 // free drops one reference. The last one releases the buffer.
 func (f *inFrame) free() {
 	if f.refs.Add(-1) == 0 {

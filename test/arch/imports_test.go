@@ -42,6 +42,8 @@ func forbidden(from, to string) string {
 		return "tests are imported by nothing"
 	case in(to, "fsm/fsmpb") && (layer == "rpc" || layer == "participant"):
 		return "the log's format is kept apart from the wire's"
+	case from == "cluster/transport" && to == "rpc/limit": // all ports have the same limits
+		return ""
 	case from == "participant" && target == "participant":
 		return "the runtime does not know the kinds of participants"
 	case layer == "participant" && target == "participant" && to != "participant" && kind(from) != kind(to) && !slices.Contains(shared, to):

@@ -1,0 +1,104 @@
+package limit
+
+import (
+	"net"
+	"sync"
+)
+
+const (
+	// maxConns limits the authenticated connections of a port.
+	maxConns = 2048
+	// maxAnonymousBytes limits the memory of a port's other connections: 4,096 silent ones, or about 1,000 in the
+	// TLS handshake.
+	maxAnonymousBytes = 32 << 20
+	// A connection is estimated to use silentBytes, plus handshakeBytes from its first byte, plus twice what it has
+	// sent, because buffers grow by doubling.
+	silentBytes, handshakeBytes = 8 << 10, 20 << 10
+)
+
+// Conns limits the incoming connections of one port. Anonymous connections, owned by their IP address, and
+// authenticated ones, owned by their identity, have separate Budgets. An evicted connection is closed.
+type Conns struct {
+	anonymous, authenticated Budget
+}
+
+// NewConns returns a Conns without connections.
+func NewConns() *Conns {
+	return &Conns{Budget{Capacity: maxAnonymousBytes}, Budget{Capacity: maxConns}}
+}
+
+// Conn is a connection that counts against the limits of its port until it is closed.
+type Conn struct {
+	net.Conn
+	port *Conns
+
+	mu            sync.Mutex // guards the fields below
+	share         *Share
+	authenticated bool
+	reused        bool // it has carried an HTTP request
+	charged       int  // in addition to silentBytes, while anonymous
+}
+
+// Track adds an anonymous connection.
+func (p *Conns) Track(raw net.Conn) *Conn {
+	c := &Conn{Conn: raw, port: p}
+	c.share = p.anonymous.Take(hostOf(raw), silentBytes, c.evict)
+	return c
+}
+
+func hostOf(c net.Conn) string {
+	host, _, _ := net.SplitHostPort(c.RemoteAddr().String())
+	return host
+}
+
+func (c *Conn) evict() { _ = c.Conn.Close() }
+
+// Authenticate records that c belongs to an identity. Only the first call has an effect.
+func (c *Conn) Authenticate(identity string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.authenticated && c.share.Release() {
+		c.authenticated, c.share = true, c.port.authenticated.Take(identity, 1, c.evict)
+	}
+}
+
+func (c *Conn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if n > 0 {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.charge(max(c.charged, handshakeBytes) + 2*n)
+	}
+	return n, err
+}
+
+// charge marks c as used and, while it is anonymous, sets c.charged.
+func (c *Conn) charge(bytes int) {
+	if c.authenticated {
+		bytes = c.charged
+	}
+	c.share.Add(bytes - c.charged)
+	c.charged = bytes
+}
+
+// Close closes the connection, unless it was already closed or evicted.
+func (c *Conn) Close() error {
+	c.mu.Lock()
+	open := c.share.Release()
+	c.mu.Unlock()
+	if !open {
+		return nil
+	}
+	return c.Conn.Close()
+}
+
+// CloseWrite lets net/http deliver a response before it closes a connection with unread data.
+func (c *Conn) CloseWrite() error {
+	if tcp, ok := c.Conn.(*net.TCPConn); ok {
+		return tcp.CloseWrite()
+	}
+	return nil
+}
+
+// NetConn returns the underlying connection, like tls.Conn.NetConn.
+func (c *Conn) NetConn() net.Conn { return c.Conn }

@@ -1,0 +1,180 @@
+package security
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"golang.org/x/net/http2"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/concordat-tx/concordat/node/gateway"
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
+)
+
+// Silent connections to all ports keep neither nodes nor clients from connecting.
+func TestSilentConnections(t *testing.T) {
+	inBothModes(t, func(t *testing.T, cfg local.Config) {
+		c := newTarget(t, cfg)
+		var opened atomic.Int64
+		hold := func(conn net.Conn) {
+			opened.Add(1)
+			silence(conn)
+		}
+		leader := c.MustLead()
+		for _, n := range c.Nodes {
+			if n != leader {
+				attacker{}.flood(t.Context(), n.Raft, 1000, hold)
+				attacker{}.flood(t.Context(), n.RPC, 100, hold)
+			}
+		}
+		cluster.Eventually(t, cluster.Patience, "the connections are open", func() bool { return opened.Load() >= 2200 })
+		c.Kill(leader.Process)
+		c.commit()
+	})
+}
+
+func silence(conn net.Conn) { _, _ = io.Copy(io.Discard, conn) }
+
+var zeros = make([]byte, rpc.MaxRequestBytes)
+
+// incompleteCall sends all but the last byte of a gRPC message of the given size. It returns when the server ends the
+// stream or the connection closes.
+func incompleteCall(conn *http2.ClientConn, method string, size int) error {
+	never, _ := io.Pipe()
+	defer never.Close()
+	body := io.MultiReader(bytes.NewReader(binary.BigEndian.AppendUint32([]byte{0}, uint32(size))), bytes.NewReader(zeros[:size-1]), never)
+	req := must(http.NewRequest("POST", "https://localhost"+method, struct {
+		io.Reader
+		io.Closer
+	}{body, never}))
+	req.Header.Set("Content-Type", "application/grpc")
+	resp, err := conn.RoundTrip(req)
+	if err == nil {
+		_, err = io.Copy(io.Discard, resp.Body)
+	}
+	return err
+}
+
+func post(length int) string {
+	return fmt.Sprintf("POST /v1/transactions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", length)
+}
+
+// incompletePost sends all but the last byte of the largest body, and returns the status of the response or 0.
+func incompletePost(conn net.Conn) int {
+	_, _ = io.WriteString(conn, post(gateway.MaxBodyBytes))
+	_, _ = conn.Write(zeros[:gateway.MaxBodyBytes-1])
+	resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
+	if err != nil {
+		return 0
+	}
+	return resp.StatusCode
+}
+
+// A server drops the incomplete requests that exceed its limit, and serves complete ones.
+func TestIncompleteRequests(t *testing.T) {
+	inBothModes(t, func(t *testing.T, cfg local.Config) {
+		cfg.Nodes = 1
+		c := newTarget(t, cfg)
+		node, a := c.Nodes[0], c.as(mallory)
+		expectDropped := func(name string, sent, kept int, dropped func() bool) {
+			t.Run(name, func(t *testing.T) {
+				var count atomic.Int64
+				for range sent {
+					go func() {
+						if dropped() {
+							count.Add(1)
+						}
+					}()
+				}
+				cluster.Eventually(t, cluster.Patience, fmt.Sprintf("at most %d requests are left", kept), func() bool { return sent-int(count.Load()) <= kept })
+			})
+			c.commit()
+		}
+		for address, method := range map[string]string{node.RPC: pb.Coordinator_Submit_FullMethodName, c.Participants["seats"].Endpoint: pb.Calls_Carry_FullMethodName} {
+			conn := must(new(http2.Transport).NewClientConn(must(a.dial(t.Context(), address))))
+			expectDropped(method, 12, 8, func() bool { return incompleteCall(conn, method, rpc.MaxRequestBytes) == nil })
+		}
+		expectDropped("HTTP", 100, 60, func() bool {
+			conn, err := a.dial(t.Context(), node.HTTP)
+			return err == nil && incompletePost(conn) == http.StatusTooManyRequests
+		})
+		cluster.Request(c.ctx(), "POST", c.URL(node)+"/v1/transactions", nil, cluster.Body("", cluster.Branch("seats", `{"op":"get","key":"k"}`))).Expect(t, http.StatusOK)
+		if r := cluster.Request(c.ctx(), "GET", c.URL(node)+"/metrics", nil, ""); !strings.Contains(r.Body, "\nconcordat_evictions_total ") || strings.Contains(r.Body, "evictions_total 0") {
+			t.Error("the metrics show no evictions")
+		}
+	})
+}
+
+// The limit on incomplete requests does not count those that a stream has delivered.
+func TestLongStream(t *testing.T) {
+	t.Parallel()
+	c := newTarget(t, local.Config{Nodes: 1})
+	stream := must(pb.NewCallsClient(c.as(mallory).grpc(t, c.Nodes[0].RPC)).Carry(c.ctx()))
+	for i := range 40 {
+		_ = stream.Send(&pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: "/none", Request: zeros[:1<<20]}}})
+		if _, err := stream.Recv(); err != nil {
+			t.Fatalf("after %d MiB: %v", i, err)
+		}
+	}
+}
+
+// The lists of one identity wait for each other, and those of another identity pass them.
+func TestExpensiveLists(t *testing.T) {
+	t.Parallel()
+	c := newTarget(t, local.Config{Nodes: 1})
+	c.fill(500)
+	const path = "/v1/transactions?limit=500"
+	list := func() { cluster.Request(c.ctx(), "GET", c.URL(c.Nodes[0])+path, nil, "").Expect(t, http.StatusOK) }
+	list() // connects
+	var answered atomic.Int64
+	c.as(mallory).flood(t.Context(), c.Nodes[0].HTTP, 100, repeatHTTP(get(path), &answered))
+	cluster.Eventually(t, cluster.Patience, "lists are answered", func() bool { return answered.Load() >= 3 })
+	before := answered.Load()
+	list()
+	if n := answered.Load() - before; n > 30 {
+		t.Errorf("the operator's list waited for %d others", n)
+	}
+}
+
+func TestOversizedInput(t *testing.T) {
+	t.Parallel()
+	c := newTarget(t, local.Config{Nodes: 1})
+	a := c.as(mallory)
+	slow := must(a.dial(c.ctx(), c.Nodes[0].HTTP))
+	must(io.WriteString(slow, "GET / HTTP/1.1\r\nHost: localhost\r\n"))
+
+	node := pb.NewCoordinatorClient(a.grpc(t, c.Nodes[0].RPC))
+	_, err := node.Get(c.ctx(), &pb.GetRequest{Id: strings.Repeat("x", 2*rpc.MaxRequestBytes)}, grpc.UseCompressor(gzip.Name))
+	if code := status.Code(err); code != codes.Unimplemented && code != codes.ResourceExhausted {
+		t.Errorf("a compression bomb: %v", err)
+	}
+	if _, err := node.List(metadata.AppendToOutgoingContext(c.ctx(), "x", strings.Repeat("x", 1<<20)), &pb.ListRequest{}); err == nil {
+		t.Error("1 MiB of metadata is accepted")
+	}
+	grow := `{"op":"append","key":"list","values":[` + strings.Repeat(`"`+strings.Repeat("x", 1000)+`",`, 14) + `0]}`
+	for i := 0; ; i++ {
+		if r := must(c.submit(grow)); strings.Contains(r.GetReason().GetMessage(), "the list at key") {
+			break
+		} else if i == 30 {
+			t.Fatalf("a list grows without a limit: %v", r)
+		}
+	}
+	if _, err := io.Copy(io.Discard, slow); err != nil {
+		t.Errorf("the node does not close a connection with incomplete headers: %v", err)
+	}
+}

@@ -1,0 +1,148 @@
+package security
+
+import (
+	"context"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
+)
+
+// hello is the part of the handshake between nodes that an attacker needs.
+type hello struct {
+	Node        string            `json:"node"`
+	Incarnation string            `json:"incarnation"`
+	Starts      datadir.Starts    `json:"starts"`
+	MaxVersion  uint32            `json:"max_version"`
+	Known       datadir.Peer      `json:"known"`
+	Refusal     map[string]string `json:"refusal,omitempty"`
+}
+
+func (h hello) write(w io.Writer) error {
+	h.MaxVersion = 1000
+	body := must(json.Marshal(h))
+	_, err := w.Write(append(binary.BigEndian.AppendUint16([]byte("CCDR\x01"), uint16(len(body))), body...))
+	return err
+}
+
+// greet performs the handshake. It also returns the node's hello if that is a refusal.
+func (a attacker) greet(ctx context.Context, address string, own hello) (conn net.Conn, theirs hello, err error) {
+	if conn, err = a.dial(ctx, address); err == nil {
+		err = own.write(conn)
+	}
+	if err == nil {
+		_, err = io.CopyN(io.Discard, conn, 7)
+	}
+	if err == nil {
+		err = json.NewDecoder(conn).Decode(&theirs)
+	}
+	if err != nil || theirs.Refusal != nil {
+		return nil, theirs, fmt.Errorf("handshake: %v %v", err, theirs.Refusal)
+	}
+	return conn, theirs, hello{}.write(conn)
+}
+
+func inventedHello(node string) hello {
+	return hello{Node: node, Incarnation: "0", Starts: datadir.Starts{}.Next()}
+}
+
+// oneConn is a raft.StreamLayer that dials an established connection.
+type oneConn struct {
+	net.Listener
+	conn net.Conn
+}
+
+func (l oneConn) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) { return l.conn, nil }
+
+// eraseLog poses as the node leader and overwrites the victim's log after the last entry of kept with
+// empty entries of a higher term.
+func (a attacker) eraseLog(ctx context.Context, victim, leader *local.Node, kept *pb.StatusResponse) error {
+	// The refusal of an invented hello contains what the victim knows about the real node.
+	conn, theirs, err := a.greet(ctx, victim.Raft, inventedHello(leader.ID))
+	if k := theirs.Known; theirs.Refusal != nil {
+		conn, _, err = a.greet(ctx, victim.Raft, hello{Node: leader.ID, Incarnation: k.Incarnation, Starts: datadir.Starts{Count: k.Start, IDs: []string{k.StartID}}})
+	}
+	if err != nil {
+		return err
+	}
+	transport := raft.NewNetworkTransport(oneConn{must(net.Listen("tcp", "127.0.0.1:0")), conn}, 1, cluster.Patience, io.Discard)
+	defer transport.Close()
+	req := &raft.AppendEntriesRequest{
+		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.ID), Addr: []byte(leader.Raft)},
+		Term:      1000, PrevLogEntry: kept.GetLastIndex(), PrevLogTerm: kept.GetTerm(),
+	}
+	for i := range uint64(200) {
+		req.Entries = append(req.Entries, &raft.Log{Index: req.PrevLogEntry + 1 + i, Term: req.Term, Type: raft.LogNoop})
+	}
+	var resp raft.AppendEntriesResponse
+	if err := transport.AppendEntries("", "", req, &resp); err != nil || !resp.Success {
+		return fmt.Errorf("AppendEntries: %+v, %v", resp, err)
+	}
+	return nil
+}
+
+// An attacker at the Raft ports erases a committed transaction from a majority.
+func TestEraseTheLog(t *testing.T) {
+	inBothModes(t, func(t *testing.T, cfg local.Config) {
+		c := newTarget(t, cfg)
+		before := must(c.Client.Status(c.ctx(), c.MustLead().RPC))
+		id := c.commit().GetId()
+		must(c.StateHashes(c.ctx())) // waits until all nodes have it
+		for _, p := range c.Processes() {
+			c.Kill(p)
+		}
+		victims := c.Nodes[1:]
+		for _, n := range victims { // one at a time, so that no election interferes
+			c.startAlone(n)
+			c.attack("erase the log", func(a attacker) error { return a.eraseLog(c.ctx(), n, c.Nodes[0], before) }, auth.Admin, auth.Node.Named("n9"))
+			c.Kill(n.Process)
+		}
+		for _, n := range victims {
+			c.Restart(n.Process)
+		}
+		cluster.Eventually(t, cluster.Patience, "the transaction is lost with --insecure, and only then", func() bool {
+			conn := c.as(auth.Admin).grpc(t, c.MustLead().RPC)
+			_, err := pb.NewCoordinatorClient(conn).Get(c.ctx(), &pb.GetRequest{Id: id})
+			return c.insecure && rpc.ReasonOf(err) == rpc.ReasonNotFound || !c.insecure && err == nil
+		})
+	})
+}
+
+// startAlone starts n and waits until it serves.
+func (c target) startAlone(n *local.Node) {
+	c.Restart(n.Process)
+	cluster.Eventually(c.T, cluster.Patience, n.ID+" serves", func() bool {
+		_, err := c.Client.Status(c.ctx(), n.RPC)
+		return err == nil
+	})
+}
+
+// An attacker claims the id of a node before its first start, so that the real node is refused.
+func TestClaimANodeID(t *testing.T) {
+	inBothModes(t, func(t *testing.T, cfg local.Config) {
+		c := target{cluster.Plan(t, cfg), cfg.Insecure}
+		n2 := c.Nodes[1]
+		c.startAlone(n2)
+		c.attack("claim n1", func(a attacker) error {
+			_, _, err := a.greet(c.ctx(), n2.Raft, inventedHello("n1"))
+			return err
+		}, auth.Admin, auth.Node.Named("n3"))
+		genuine := inventedHello("n1")
+		genuine.Incarnation = datadir.RandomID()
+		if _, _, err := c.as(auth.Node.Named("n1")).greet(c.ctx(), n2.Raft, genuine); (err != nil) != c.insecure {
+			t.Errorf("the handshake of the real n1: %v", err)
+		}
+	})
+}
