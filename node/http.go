@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/node/gateway"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
@@ -89,8 +90,7 @@ func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 // newHTTPServer returns a server with limits on header size and read time.
 func newHTTPServer(h http.Handler, log hclog.Logger) *http.Server {
 	s := limit.HTTPServer(h)
-	// At debug level, because anyone who reaches the port can cause a failed TLS handshake.
-	s.ErrorLog = log.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug})
+	s.ErrorLog = auth.HTTPErrorLog(log)
 	return s
 }
 

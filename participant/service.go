@@ -219,7 +219,7 @@ func (s *Service) listenMetrics(registry *prometheus.Registry) (*http.Server, ne
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
 	server := limit.HTTPServer(s.Guard.Pages(mux))
-	server.ErrorLog = s.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug})
+	server.ErrorLog = auth.HTTPErrorLog(s.Logger)
 	if s.MetricsListen == "" {
 		return server, nil, nil
 	}

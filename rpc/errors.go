@@ -165,6 +165,9 @@ func dialCause(message string) string {
 	if cause, ok := strings.CutPrefix(message, `connection error: desc = "transport: authentication handshake failed: `); ok {
 		return "TLS handshake: " + strings.TrimSuffix(cause, `"`)
 	}
+	if cause, ok := strings.CutPrefix(message, `connection error: desc = "error reading server preface: `); ok {
+		return "the server closed the connection (" + strings.TrimSuffix(cause, `"`) + "); if it is running, check --credentials and --insecure"
+	}
 	return message
 }
 

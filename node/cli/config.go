@@ -338,14 +338,20 @@ func checkAddresses(cmd *cobra.Command) error {
 	return errors.Join(errs...)
 }
 
-// checkCredentials reads the credentials file of cmd, if it has one.
+// checkCredentials reads the credentials file of cmd, if it has one, and checks its expiry and identity.
 func checkCredentials(cmd *cobra.Command) error {
 	path, _ := cmd.Flags().GetString("credentials")
 	insecure, _ := cmd.Flags().GetBool("insecure")
 	if info, err := os.Stat(path); path == "" || insecure || err == nil && info.IsDir() {
 		return nil
 	}
-	if _, err := auth.Load(path); err != nil {
+	_, err := auth.Find(path)
+	for flag, role := range map[string]auth.Role{"id": auth.Node, "name": auth.Participant} {
+		if name, _ := cmd.Flags().GetString(flag); name != "" && isDaemon(cmd) {
+			_, err = auth.FindServer(path, role.Named(name), nil, nil)
+		}
+	}
+	if err != nil {
 		return fmt.Errorf("--credentials: %w", err)
 	}
 	return nil

@@ -72,9 +72,6 @@ func (d Directory) Create() error {
 }
 
 func (d Directory) createCA() error {
-	if issued, err := d.List(); err != nil || len(issued) > 0 {
-		return errors.Join(err, fmt.Errorf("%s holds credentials but not their CA; issue the missing file where the CA is, with 'concordat cert issue'", d))
-	}
 	if err := os.Chmod(string(d), 0o700); err != nil {
 		return err
 	}

@@ -53,23 +53,24 @@ func Find(path string) (*Credentials, error) {
 // Directory, FindServer creates the CA if there is none. It issues the certificate if it is missing, expires soon, or
 // lacks the host of one of the server's own addresses (host:port).
 //
-// The default directory serves a cluster on one machine. It is used only if the addresses of all nodes are loopback
-// addresses, since each machine would otherwise create a CA of its own.
+// The default directory serves a cluster on one machine. FindServer uses it, or creates a CA, only if all nodes have
+// loopback addresses, since each machine would otherwise create a CA of its own.
 func FindServer(path string, id Identity, own, nodes []string) (*Credentials, error) {
 	if err := id.Validate(); err != nil {
 		return nil, err
 	}
 	automatic := cmp.Or(path, os.Getenv(Variable)) == ""
-	if i := slices.IndexFunc(nodes, isRemote); automatic && i >= 0 {
+	remote := slices.IndexFunc(nodes, isRemote)
+	if automatic && remote >= 0 {
 		return nil, fmt.Errorf("--credentials: required because %s may be another machine; create the file of %s with "+
-			"'concordat init' or 'concordat cert issue', or turn TLS off with --insecure", nodes[i], id)
+			"'concordat init' or 'concordat cert issue', or turn TLS off with --insecure", nodes[remote], id)
 	}
 	path, err := Locate(path)
 	if err != nil {
 		return nil, err
 	}
 	if d := Directory(path); automatic || isDirectory(path) {
-		if err := d.ensure(Request{Identity: id, Hosts: hostsOf(own)}); err != nil {
+		if err := d.ensure(Request{Identity: id, Hosts: hostsOf(own)}, remote < 0); err != nil {
 			return nil, fmt.Errorf("credentials: %w", err)
 		}
 		path = d.File(id)
@@ -86,23 +87,30 @@ func FindServer(path string, id Identity, own, nodes []string) (*Credentials, er
 }
 
 // ensure issues a certificate unless the existing one satisfies r or the directory has no CA to replace it.
-func (d Directory) ensure(r Request) error {
-	if old, err := Load(d.File(r.Identity)); err == nil {
-		lacks := func(host string) bool { return old.Self().Certificate.VerifyHostname(host) != nil }
-		if !d.HasCA() || !old.ExpiresSoon() && !slices.ContainsFunc(r.Hosts, lacks) {
-			return nil
-		}
+func (d Directory) ensure(r Request, mayCreateCA bool) error {
+	if old, err := Load(d.File(r.Identity)); err == nil && (old.satisfies(r) || !d.HasCA()) {
+		return nil // without the lock, because the directory may be read-only
+	}
+	if issued, _ := d.List(); !d.HasCA() && (len(issued) > 0 || !mayCreateCA) {
+		return fmt.Errorf("%s has no CA and no valid file for %s; run 'concordat cert issue %s %s' where the CA is, and copy the file", d, r.Identity, r.Role, r.Name)
 	}
 	if err := d.Create(); err != nil {
 		return err
 	}
 	return d.withCA(func(ca *CA) error {
 		if old, err := Load(d.File(r.Identity)); err == nil {
+			if old.satisfies(r) {
+				return nil
+			}
 			r.Hosts = append(r.Hosts, requestOf(old.Self()).Hosts...)
 		}
 		_, err := d.issue(ca, r)
 		return err
 	})
+}
+
+func (c *Credentials) satisfies(r Request) bool {
+	return !c.ExpiresSoon() && !slices.ContainsFunc(r.Hosts, func(host string) bool { return c.Self().Certificate.VerifyHostname(host) != nil })
 }
 
 // hostsOf returns the hosts under which clients reach the given addresses.

@@ -6,10 +6,13 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"log"
 	"net"
+	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 )
@@ -173,6 +176,21 @@ func (l httpListener) Accept() (net.Conn, error) {
 	// ClientCAs keeps browsers from offering unrelated certificates.
 	config.ClientAuth, config.ClientCAs = tls.RequestClientCert, l.owner.current.Load().roots
 	return tls.Server(conn, config), nil
+}
+
+// HTTPErrorLog returns the ErrorLog of an http.Server. It logs failed handshakes at debug level, because any
+// process that reaches the port can cause them.
+func HTTPErrorLog(to hclog.Logger) *log.Logger { return log.New(httpErrorLog{to}, "", 0) }
+
+type httpErrorLog struct{ hclog.Logger }
+
+func (l httpErrorLog) Write(line []byte) (int, error) {
+	level, text := hclog.Warn, strings.TrimSpace(string(line))
+	if strings.HasPrefix(text, "http: TLS handshake error") {
+		level = hclog.Debug
+	}
+	l.Log(level, text)
+	return len(line), nil
 }
 
 // TLSConfig returns a configuration for other client libraries, such as net/http. It verifies host names, and does

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
@@ -157,6 +158,9 @@ func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call 
 		probe = probeParticipant
 	}
 	conn, err := c.pool.Ready(ctx, addr, peer)
+	if err != nil && peer == auth.AnyNode && c.rejectsAllNodes() {
+		return rpc.Errorf(rpc.ReasonWrongCluster, "%s; check --nodes and --credentials", rpc.FromError(err).Message)
+	}
 	if err != nil {
 		return err
 	}
@@ -185,6 +189,15 @@ func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call 
 		}
 		timer.Reset(c.probeAfter)
 	}
+}
+
+// rejectsAllNodes reports whether the latest handshake with every known node rejected a certificate. A retry
+// cannot succeed then.
+func (c *Client) rejectsAllNodes() bool {
+	return !slices.ContainsFunc(c.router.known(), func(addr string) bool {
+		conn, err := c.pool.Get(addr, auth.AnyNode)
+		return err != nil || conn.Rejected() == nil
+	})
 }
 
 func probeNode(ctx context.Context, conn *rpc.Conn) error {

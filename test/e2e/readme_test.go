@@ -27,6 +27,12 @@ func runDocuments(t *testing.T, replace []string, documents ...string) string {
 	replace = append([]string{
 		"/tmp/", dir + "/", "make build\n", "", `"$PWD/bin:$PATH"`, `"` + cluster.Program("") + `:$PATH"`, "127.0.0.1:7", cluster.Network(t) + "1:7",
 	}, replace...)
+	return runShell(t, dir, replace, documents...)
+}
+
+// runShell is runDocuments with the home directory dir, and without the substitutions for the quick start.
+func runShell(t *testing.T, dir string, replace []string, documents ...string) string {
+	t.Helper()
 	script, shown := "set -u\n", []string(nil)
 	for _, document := range documents {
 		text := string(readFile(t, filepath.Join(root, document)))
