@@ -141,6 +141,9 @@ func TestExpiryAndRenewal(t *testing.T) {
 		wantError(t, renewed.Problem(), "node/n2 expires at")
 
 		must(d.Renew(n2))
+		if !strings.Contains(string(must(os.ReadFile(d.path(issuedFile)))), "node/n2 "+neglected.Self().Serial()) {
+			t.Error("the serial number of the replaced certificate is lost")
+		}
 		<-time.After(ReloadInterval + time.Second)
 		wantError(t, renewed.Problem(), "")
 		if isOpen(before) || !isOpen(inbound) || !isOpen(expiring) {

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"github.com/gofrs/flock"
 )
@@ -17,6 +18,7 @@ import (
 //	ca-key-next.pem  the next CA, during a rotation
 //	ca.pem           the trusted CA certificates, for clients that have a token
 //	ROLE-NAME.pem    the credentials of one identity
+//	issued.log       the identity, serial number and expiry of every certificate
 //	curlrc           a curl configuration with the credentials of Admin
 //
 // Its methods take a file lock and replace files atomically, so several processes can use it at once.
@@ -28,6 +30,7 @@ var Admin = Operator.Named("admin")
 const (
 	caKeyFile     = "ca-key.pem"
 	nextCAKeyFile = "ca-key-next.pem"
+	issuedFile    = "issued.log"
 )
 
 func (d Directory) path(name string) string { return filepath.Join(string(d), name) }
@@ -132,8 +135,21 @@ func (d Directory) issue(ca *CA, r Request) (*Credentials, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := d.record(c); err != nil {
+		return nil, err
+	}
 	c.path = d.File(r.Identity)
 	return c, writeFile(c.path, c.PEM())
+}
+
+// record appends a certificate to issuedFile, so that an operator can revoke it after its file was replaced.
+func (d Directory) record(c *Credentials) error {
+	f, err := os.OpenFile(d.path(issuedFile), os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
+	if err != nil {
+		return err
+	}
+	_, err = fmt.Fprintln(f, c.Self().Identity, c.Self().Serial(), c.Expires().Format(time.RFC3339))
+	return errors.Join(err, f.Sync(), f.Close())
 }
 
 // List returns the credentials in the directory, ordered by role and name.
