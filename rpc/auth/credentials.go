@@ -180,7 +180,7 @@ func (c *Credentials) ReloadError() error {
 }
 
 // Remedy says how to end a Problem.
-const Remedy = "run 'concordat cert renew' where the CA is, and copy the new file over the old one; no restart is needed"
+const Remedy = "run 'concordat cert renew' where the CA is, and copy the new file over the old one"
 
 // Problem returns why the credentials need an operator: the file cannot be reloaded, or the certificate expires
 // soon. It returns nil if c is nil.

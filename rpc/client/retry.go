@@ -159,7 +159,7 @@ func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call 
 	}
 	conn, err := c.pool.Ready(ctx, addr, peer)
 	if err != nil && peer == auth.AnyNode && c.rejectsAllNodes() {
-		return rpc.Errorf(rpc.ReasonWrongCluster, "%s; check --nodes and --credentials", rpc.FromError(err).Message)
+		return rpc.Errorf(rpc.ReasonUnauthenticated, "%s; check --nodes and --credentials", rpc.FromError(err).Message)
 	}
 	if err != nil {
 		return err
