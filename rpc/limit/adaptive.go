@@ -42,10 +42,10 @@ func (a *adaptiveRate) wait(ctx context.Context) error {
 		switch limit, actual := a.limiter.Limit(), rate.Limit(float64(a.count)/elapsed.Seconds()); {
 		case a.contended():
 			a.limiter.SetLimit(max(minRate, min(limit, actual)/2))
-		case actual < limit/4:
+		case elapsed > 10*window: // the heavy load has ended
 			a.limiter.SetLimit(rate.Inf)
 		default:
-			a.limiter.SetLimit(limit * 1.25)
+			a.limiter.SetLimit(min(rate.Inf, limit*1.25))
 		}
 		a.start, a.count = time.Now(), 0
 	}

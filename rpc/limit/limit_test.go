@@ -132,34 +132,36 @@ func TestThrottle(t *testing.T) {
 }
 
 func TestPriority(t *testing.T) {
+	const callTime, full = 50 * time.Millisecond, 100 // calls of one caller that is not slowed
 	for name, test := range map[string]struct {
 		lightCallers    int
+		lightTime       time.Duration // of one call
 		starved, slowed bool
 	}{
-		"contention": {8, true, true}, "spare processors": {8, false, false}, "alone": {0, true, false}, "an occasional caller": {1, true, false},
+		"contention": {8, callTime, true, true}, "a stalled caller": {64, 10 * callTime, true, true},
+		"spare processors": {8, callTime, false, false}, "alone": {0, callTime, true, false}, "an occasional caller": {1, callTime, true, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			const callTime, full = 50 * time.Millisecond, 100 // calls of one caller that is not slowed
 			p := NewPriority()
 			p.starved = func() bool { return test.starved }
 			var callers sync.WaitGroup
-			run := func(owner string, count int) *atomic.Int64 {
+			run := func(owner string, count int, d time.Duration) *atomic.Int64 {
 				calls, start := new(atomic.Int64), time.Now()
 				for range count {
 					callers.Go(func() {
 						for ; time.Since(start) < full*callTime; calls.Add(1) {
-							_ = p.Do(t.Context(), owner, func() { <-time.After(callTime) })
+							_ = p.Do(t.Context(), owner, func() { <-time.After(d) })
 						}
 					})
 				}
 				return calls
 			}
-			heavy, light := run("heavy", 300), run("light", test.lightCallers)
+			heavy, light := run("heavy", 300, callTime), run("light", test.lightCallers, test.lightTime)
 			callers.Wait()
-			if n := heavy.Load(); int(light.Load()) != test.lightCallers*full || n < 5*minRate || test.slowed && n > 40*full || !test.slowed && n != 300*full {
+			if n := heavy.Load(); int(light.Load()) != test.lightCallers*int(full*callTime/test.lightTime) || n < 5*minRate || test.slowed && n > 40*full || !test.slowed && n != 300*full {
 				t.Errorf("%s: %d heavy and %d light calls", name, n, light.Load())
 			}
-			heavy = run("heavy", 300)
+			heavy = run("heavy", 300, callTime)
 			if callers.Wait(); heavy.Load() < 200*full {
 				t.Errorf("%s: only %d heavy calls after the light caller has left", name, heavy.Load())
 			}

@@ -11,6 +11,8 @@ const (
 	maxLight = 128
 	// minCalls is how many calls in a window make a light owner active. An occasional caller slows no other.
 	minCalls = 10
+	// activeFor is how long it stays active. Under attack, it may start no call for several windows.
+	activeFor = time.Second
 )
 
 // Priority keeps an owner with hundreds of concurrent calls from taking the processors from the others. It slows
@@ -22,7 +24,7 @@ type Priority struct {
 	mu     sync.Mutex // guards the fields below and each usage
 	owners map[string]*usage
 	start  time.Time // of the window
-	active bool      // a light owner was active in the previous window
+	active time.Time // when a light owner was last active
 }
 
 type usage struct {
@@ -35,7 +37,7 @@ func NewPriority() *Priority {
 	p := &Priority{starved: new(schedStat).starved, owners: map[string]*usage{}}
 	p.heavy = newAdaptiveRate(func() bool {
 		p.mu.Lock()
-		active := p.active
+		active := time.Since(p.active) < activeFor
 		p.mu.Unlock()
 		return active && p.starved()
 	})
@@ -63,9 +65,11 @@ func (p *Priority) enter(owner string) (u *usage, heavy bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if time.Since(p.start) >= window {
-		p.start, p.active = time.Now(), false
+		p.start = time.Now()
 		for owner, u := range p.owners {
-			p.active = p.active || u.calls >= minCalls && u.peak <= maxLight
+			if u.calls >= minCalls && u.peak <= maxLight {
+				p.active = p.start
+			}
 			if *u == (usage{}) {
 				delete(p.owners, owner)
 			}
