@@ -47,7 +47,6 @@ func grow(ctx context.Context, c *testbed, f *Fault) (err error) {
 		p := c.nodeProcess(id, f.Target, []string{
 			"cluster", "join", c.Nodes[0].RPC, "--id", id, "--data-dir", filepath.Join(c.dir, id),
 			"--listen", at(7000), "--raft-listen", at(7100), "--http-listen", at(7200),
-			fmt.Sprint("--insecure=", slices.Contains(c.process(f.Target).Args(), "--insecure")),
 		})
 		added, err = append(added, p), errors.Join(err, p.Start())
 	}

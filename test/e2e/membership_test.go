@@ -205,6 +205,25 @@ func TestLostDataEndsInACommand(t *testing.T) {
 	c.audit()
 }
 
+func TestForcedRemoval(t *testing.T) {
+	c := startChanging(t)
+	c.awaitMembers()
+	c.audit()
+	n2, n3 := c.Nodes[1], c.Nodes[2]
+	c.Kill(n3.Process)
+	remove := []string{"cluster", "remove", "n2", "--nodes", c.Nodes[0].RPC}
+	expectFailure(t, 1, remove, "start or remove n3 first", "--force --reason")
+	_, err := c.Client.RemoveMember(t.Context(), &pb.RemoveMemberRequest{Node: "n2", Force: true})
+	expectAll(t, fmt.Sprint(err), "required with force")
+	_, stdout, stderr := command(t, "concordat", append(remove, "--force", "--reason", "n2 is compromised")...)
+	expectAll(t, stdout+stderr, "no quorum now")
+	c.Kill(n2.Process)
+	c.Nodes = slices.Delete(c.Nodes, 1, 2)
+	c.Restart(n3.Process)
+	c.awaitMembers()
+	c.submit(c.Client)
+}
+
 func TestAllAddressesChange(t *testing.T) {
 	c := startChanging(t)
 	c.submit(c.Client)
