@@ -3,6 +3,7 @@ package e2e
 import (
 	"encoding/json"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/hashicorp/raft"
@@ -49,7 +50,7 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 		t.Errorf("restored %+v from the backup %+v", s, summaries[2])
 	}
 	restored.Restart(restored.Nodes[0].Process)
-	abortInCopy(t, restored)
+	abortInCopy(t, restored, original.Participants["seats"].Endpoint)
 
 	must(t, original.Participants["slow"].Resume())
 	outputOf(t, append(submit, "--nodes", original.Nodes[0].RPC, "--wait", "completed")...)
@@ -71,11 +72,16 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 	}
 }
 
-// abortInCopy aborts the transaction "open" in a restored cluster.
-func abortInCopy(t *testing.T, restored *cluster.Cluster) {
+// abortInCopy aborts the transaction "open" in a restored cluster. It then gives that cluster the address of
+// seats, and waits until seats has refused the Rollback.
+func abortInCopy(t *testing.T, restored *cluster.Cluster, seats string) {
 	nodes := "--nodes=" + restored.MustLead().RPC
 	expectFailure(t, 4, []string{"tx", "submit", nodes, "--branch", "seats={}"}, "restored from a backup")
 	outputOf(t, "tx", "resolve", "open", "--abort", nodes)
+	outputOf(t, "participants", "add", "seats", "--endpoint", seats, nodes)
+	cluster.Eventually(t, cluster.Patience, "seats refuses the restored cluster", func() bool {
+		return strings.Contains(outputOf(t, "tx", "explain", "open", nodes), "none confirmed")
+	})
 }
 
 // outputOf runs concordat, which must succeed, and returns its standard output.
