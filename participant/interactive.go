@@ -70,7 +70,7 @@ func EndsBranch(err error) bool { return failureOf(err) != 0 }
 // failureOf returns what an operation's error means for its transaction: 0 if the branch stays open.
 func failureOf(err error) interactive.Failure {
 	if errors.Is(err, ErrBroken) {
-		return interactive.RollbackOnly
+		return interactive.Broken
 	}
 	if r, ok := errors.AsType[*Refusal](err); ok {
 		return interactive.FailureOf(r.Code)

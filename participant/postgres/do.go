@@ -168,7 +168,7 @@ func (b *openSession) waitOrDie(ctx context.Context, operation func() error) (er
 	}()
 	defer func() {
 		cancel()
-		if name := <-blocker; name != "" {
+		if name := <-blocker; name != "" && !errors.Is(err, participant.ErrBroken) {
 			err = participant.Conflict("an older transaction has the lock (session %s)", name)
 		}
 	}()

@@ -57,7 +57,7 @@ const (
 	ReasonConflict       Reason = "CONFLICT"        // another transaction held a lock
 	ReasonExhausted      Reason = "EXHAUSTED"       // a participant is out of capacity
 	ReasonLost           Reason = "LOST"            // an open branch ended, or did not match its receipts
-	ReasonRollbackOnly   Reason = "ROLLBACK_ONLY"   // a call failed after a part of its work had succeeded
+	ReasonRollbackOnly   Reason = "ROLLBACK_ONLY"   // a call failed after a part of its work had succeeded, or misused its session
 	ReasonMissingReceipt Reason = "MISSING_RECEIPT" // see interactive.ErrMissingReceipt
 )
 

@@ -229,7 +229,7 @@ func (tx *Tx) release(ctx context.Context) error {
 
 var failureReasons = map[interactive.Failure]Reason{
 	interactive.RollbackOnly: ReasonRollbackOnly, interactive.Exhausted: ReasonExhausted, interactive.Lost: ReasonLost,
-	interactive.Conflict: ReasonConflict, interactive.MissingReceipt: ReasonMissingReceipt,
+	interactive.Conflict: ReasonConflict, interactive.Broken: ReasonRollbackOnly, interactive.MissingReceipt: ReasonMissingReceipt,
 }
 
 func (tx *Tx) abortError(f interactive.Failure, cause string) error {

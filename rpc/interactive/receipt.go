@@ -81,12 +81,14 @@ const (
 	Lost
 	// Conflict: the run lost a lock conflict (H8).
 	Conflict
+	// Broken: an operation misused its session, for example by a COMMIT of its own.
+	Broken
 	// MissingReceipt: a call succeeded without a receipt, so its work may have been committed separately (H3).
-	// It is the highest failure because another run would repeat that work.
+	// It and Broken are the highest failures, because another run would repeat such work.
 	MissingReceipt
 )
 
-var failureNames = []string{emptyReport, "rollback-only", "exhausted", "lost", "conflict", "missing-receipt"}
+var failureNames = []string{emptyReport, "rollback-only", "exhausted", "lost", "conflict", "broken", "missing-receipt"}
 
 // String returns the name of f in the ReceiptHeader.
 func (f Failure) String() string { return failureNames[f] }

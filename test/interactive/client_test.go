@@ -50,7 +50,7 @@ func TestCaller(t *testing.T) {
 	for name, test := range map[string]func(fixture, *testing.T){
 		"OneCallToANode": fixture.oneCallToANode, "Rollback": fixture.rollback, "Conflict": fixture.conflict, "Lost": fixture.lost,
 		"UnknownOutcome": fixture.unknownOutcome, "ChosenID": fixture.chosenID, "Nested": fixture.nested, "Submit": fixture.submit,
-		"HTTP": fixture.overHTTP, "Spans": fixture.spans,
+		"HTTP": fixture.overHTTP, "Spans": fixture.spans, "Broken": fixture.broken,
 	} {
 		t.Run(name, func(t *testing.T) { test(fixture{f.For(t), f.a, f.b, f.collector}, t) })
 	}
@@ -207,6 +207,19 @@ func (f fixture) lost(t *testing.T) {
 		return next(ctx)
 	}, patient))
 	f.expect("1")
+}
+
+// A broken operation may have committed its work, so the LOST of the next one must not cause another run.
+func (f fixture) broken(t *testing.T) {
+	runs := 0
+	err := f.Client.Transaction(t.Context(), func(ctx context.Context) error {
+		if runs++; runs == 1 {
+			expectError(t, f.a.increment(ctx, t.Name(), participant.ErrBroken), participant.ErrBroken)
+			expectError(t, f.work(ctx), participant.ErrLost)
+		}
+		return nil
+	})
+	expectAbort(t, err, client.ReasonRollbackOnly)
 }
 
 func (f fixture) unknownOutcome(t *testing.T) {

@@ -2,6 +2,7 @@
 import argparse, http.client, json, random, secrets, ssl, sys, time, urllib.error, urllib.request
 
 RETRYABLE = {"conflict", "lost", "exhausted"}
+NEVER_RETRY = {"missing-receipt", "broken"}  # work may have been committed separately
 NETWORK_ERRORS = OSError, http.client.HTTPException
 
 class Failed(Exception): """A call failed, or the transaction was rolled back."""
@@ -61,7 +62,7 @@ class Client:
                 raise
             except Exception:
                 self.release(run)
-                if not run.failures & RETRYABLE or "missing-receipt" in run.failures or time.monotonic() > deadline:
+                if not run.failures & RETRYABLE or run.failures & NEVER_RETRY or time.monotonic() > deadline:
                     raise
             time.sleep(random.uniform(pause / 2, pause))
             pause = min(2 * pause, 1)
