@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"sync"
 
 	"github.com/hashicorp/go-hclog"
@@ -24,9 +23,9 @@ type machine struct {
 	onClusterID func(clusterID string)
 	// onConfiguration is called for each committed Raft configuration.
 	onConfiguration func(index uint64, c raft.Configuration)
-	// onPolicy is called when an entry or a snapshot replaces the policy. revocations means that an entry changed
-	// the revocations.
-	onPolicy func(p *fsm.Policy, revocations bool)
+	// onPolicy is called when an entry or a snapshot replaces the policy. mayRevoke means that an entry may have
+	// withdrawn a right.
+	onPolicy func(p *fsm.Policy, mayRevoke bool)
 	// space returns the disk space for snapshots.
 	space func() (datadir.Space, error)
 	log   hclog.Logger
@@ -86,7 +85,7 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 		m.onClusterID(id)
 	}
 	if policy != oldPolicy {
-		m.onPolicy(policy, !slices.Equal(policy.Revoked, oldPolicy.Revoked))
+		m.onPolicy(policy, oldPolicy.Version > 0) // the first change only sets the trust domain
 	}
 	return results, nil
 }

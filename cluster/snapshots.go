@@ -88,11 +88,11 @@ func (r *Replica) takeFirstSnapshot() {
 	}
 }
 
-func (r *Replica) onPolicy(p *fsm.Policy, revocations bool) {
+func (r *Replica) onPolicy(p *fsm.Policy, mayRevoke bool) {
 	if r.cfg.OnPolicy != nil {
 		r.cfg.OnPolicy(p)
 	}
-	if revocations {
+	if mayRevoke {
 		select {
 		case r.revocations <- struct{}{}:
 		default:
@@ -100,8 +100,8 @@ func (r *Replica) onPolicy(p *fsm.Policy, revocations bool) {
 	}
 }
 
-// snapshotRevocations takes a snapshot whenever the revocations have changed. A restarted node has only the state of
-// its snapshot until it hears from a leader, and must not accept a revoked node as that leader.
+// snapshotRevocations takes a snapshot after each change of the policy. A restarted node has only the state of
+// its snapshot until it hears from a leader, and must not accept a revoked token, or a revoked node as that leader.
 func (r *Replica) snapshotRevocations() {
 	for {
 		select {
@@ -110,7 +110,7 @@ func (r *Replica) snapshotRevocations() {
 			return
 		}
 		if err := r.await(context.Background(), func() error { return r.raft.Load().Snapshot().Error() }); err != nil {
-			r.cfg.Logger.Warn("the snapshot after a revocation failed", "error", err)
+			r.cfg.Logger.Warn("the snapshot after a change of the policy failed", "error", err)
 		}
 	}
 }

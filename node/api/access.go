@@ -165,11 +165,15 @@ func (s *Server) Revoke(ctx context.Context, req *pb.Revocation) (*pb.Revocation
 	})
 }
 
-// Reinstate undoes a Revoke.
+// Reinstate undoes the Revoke of an identity. Revocations of nodes and of serial numbers, which may be a node's, are
+// final: a lagging follower would apply the revocation and disconnect the leader that has the reinstatement.
 func (s *Server) Reinstate(ctx context.Context, req *pb.Revocation) (*pb.Revocation, error) {
 	subject, err := subjectOf(req)
 	if err != nil {
 		return nil, err
+	}
+	if id, _ := auth.ParseIdentity(subject); req.GetSerial() != "" || id.Role == auth.Node {
+		return nil, rpc.Errorf(rpc.ReasonConflictingState, "the revocation of a node or a serial number is final; use another node id, or issue a new certificate")
 	}
 	return changePolicy(ctx, s, pb.Access_Reinstate_FullMethodName, req, func(p *fsm.Policy) (*pb.Revocation, error) {
 		i := slices.Index(p.Revoked, subject)

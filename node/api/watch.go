@@ -189,6 +189,9 @@ func (w *watcher) wants(t *fsm.Txn, state fsm.State) bool {
 }
 
 func (w *watcher) bookmark() error {
+	if w.at.ID != "" && !access.CallerOf(w.out.Context()).SeesID(w.at.ID) {
+		return nil // between two pages, the token would reveal the id
+	}
 	return w.send(&pb.WatchEvent{Kind: pb.WatchEvent_BOOKMARK, Token: w.at.String()})
 }
 

@@ -18,29 +18,12 @@ import (
 )
 
 func newAccessCommand(a *app) *cobra.Command {
-	revoke := &cobra.Command{
-		Use:   "revoke IDENTITY | --serial NUMBER",
-		Short: "Revoke an identity or one certificate",
-		Long: `Revoke all certificates and tokens of an identity, including future ones, or with
---serial one certificate. Nodes and participants close its connections and reject it.
-
-To replace a stolen key without an outage, install a new certificate first, then revoke
-the serial number of the old one.`,
-		Example: `  concordat access revoke operator/eve --reason 'left the company'
-  concordat access revoke --serial 5f0c1d9e27b4a8c3`,
-	}
-	reinstate := &cobra.Command{
-		Use:     "reinstate IDENTITY | --serial NUMBER",
-		Short:   "Undo a revocation",
-		Example: "  concordat access reinstate client/shop",
-	}
 	return group(&cobra.Command{
 		Use:   "access",
 		Short: "Manage grants and revocations",
 		Example: `  concordat access grant client/shop --participant seats,payments --id-prefix shop-
   concordat access list`,
-	}, newAccessListCommand(a), newAccessGrantCommand(a),
-		a.bindRevocation(revoke, "Revoked", (*client.Client).Revoke), a.bindRevocation(reinstate, "Reinstated", (*client.Client).Reinstate))
+	}, newAccessListCommand(a), newAccessGrantCommand(a), newAccessRevokeCommand(a), newAccessReinstateCommand(a))
 }
 
 func newAccessListCommand(a *app) *cobra.Command {
@@ -112,20 +95,47 @@ Without --id-prefix, a client can see and abort the transactions of all other cl
 	})
 }
 
-// bindRevocation makes cmd send its identity or serial number with call, and returns cmd.
-func (a *app) bindRevocation(cmd *cobra.Command, done string, call func(*client.Client, context.Context, *pb.Revocation) (*pb.Revocation, error)) *cobra.Command {
-	cmd.Args = cobra.MaximumNArgs(1)
+func newAccessRevokeCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "revoke IDENTITY | --serial NUMBER",
+		Short: "Revoke an identity or one certificate",
+		Long: `Revoke all certificates and tokens of an identity, including future ones, or with
+--serial one certificate. Nodes and participants close its connections and reject it.
+
+To replace a stolen key without an outage, install a new certificate first, then revoke
+the serial number of the old one. Revoking a node or a serial number cannot be undone.`,
+		Example: `  concordat access revoke operator/eve --reason 'left the company'
+  concordat access revoke --serial 5f0c1d9e27b4a8c3`,
+		Args: cobra.MaximumNArgs(1),
+	}
 	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
 	serial := cmd.Flags().String("serial", "", "serial number of a certificate, in hexadecimal")
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
 		if (len(args) == 1) == (*serial != "") {
 			return usageErrorf("specify either IDENTITY or --serial NUMBER")
 		}
-		r, err := call(c, ctx, &pb.Revocation{Identity: strings.Join(args, ""), Serial: *serial})
+		r, err := c.Revoke(ctx, &pb.Revocation{Identity: strings.Join(args, ""), Serial: *serial})
 		if err != nil {
 			return err
 		}
-		return out.print(message{r}, line("%s: %s", done, cmp.Or(r.GetIdentity(), "certificate "+r.GetSerial())))
+		return out.print(message{r}, line("Revoked: %s", cmp.Or(r.GetIdentity(), "certificate "+r.GetSerial())))
+	})
+}
+
+func newAccessReinstateCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "reinstate IDENTITY",
+		Short:   "Undo the revocation of an identity other than a node",
+		Example: "  concordat access reinstate client/shop",
+		Args:    cobra.ExactArgs(1),
+	}
+	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+		r, err := c.Reinstate(ctx, &pb.Revocation{Identity: args[0]})
+		if err != nil {
+			return err
+		}
+		return out.print(message{r}, line("Reinstated: %s", r.GetIdentity()))
 	})
 }
 

@@ -117,7 +117,7 @@ lost, see 'concordat cluster recover'.`,
 		case resp.GetPending():
 			_, err = fmt.Fprintf(a.stdout, "The cluster has no quorum now. The removal of %s completes when a majority of the other voters runs.\n", id)
 		default:
-			_, err = fmt.Fprintf(a.stdout, "%s is removed. If its machine leaves for good, also run 'concordat access revoke node/%s'.\n", id, id)
+			_, err = fmt.Fprintf(a.stdout, "%s is removed. If you will never reuse its id, also run 'concordat access revoke node/%s'.\n", id, id)
 		}
 		return err
 	})

@@ -16,6 +16,9 @@ import (
 // compareTimeout is how long a new leader waits for the first probe of each participant.
 const compareTimeout = 250 * time.Millisecond
 
+// maxGenerationStep keeps a participant from exhausting the generation numbers with one false report.
+const maxGenerationStep = 1000
+
 // compareWithParticipants probes every participant before this leadership serves requests. If all nodes were
 // restored from older copies, only the participants' fences reveal it (P14). A participant receives no calls
 // until it has answered a probe.
@@ -58,7 +61,7 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 		return err
 	}
 	// A detached participant gets here only by registering, so an operator has moved it to this restored cluster.
-	if r := l.participant(participant); d.GetGeneration() > l.generation && (r == nil || !r.Detached()) {
+	if r := l.participant(participant); d.GetGeneration() > l.generation && (r == nil || !r.Detached() || d.GetGeneration()-l.generation > maxGenerationStep) {
 		if p != nil {
 			p.compared.Store(false)
 		}

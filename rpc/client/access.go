@@ -31,7 +31,7 @@ func (c *Client) Revoke(ctx context.Context, req *pb.Revocation) (*pb.Revocation
 	return mutate(ctx, c, pb.NewAccessClient, pb.AccessClient.Revoke, req)
 }
 
-// Reinstate undoes a Revoke. It returns NOT_FOUND if there is no such revocation.
+// Reinstate undoes the Revoke of an identity other than a node. It returns NOT_FOUND if there is no such revocation.
 func (c *Client) Reinstate(ctx context.Context, req *pb.Revocation) (*pb.Revocation, error) {
 	return mutate(ctx, c, pb.NewAccessClient, pb.AccessClient.Reinstate, req)
 }

@@ -45,7 +45,7 @@ type AccessClient interface {
 	RevokeToken(ctx context.Context, in *RevokeTokenRequest, opts ...grpc.CallOption) (*Token, error)
 	// Revoke makes nodes and participants reject one certificate, or all certificates and tokens of an identity.
 	Revoke(ctx context.Context, in *Revocation, opts ...grpc.CallOption) (*Revocation, error)
-	// Reinstate undoes a Revoke.
+	// Reinstate undoes the Revoke of an identity other than a node.
 	Reinstate(ctx context.Context, in *Revocation, opts ...grpc.CallOption) (*Revocation, error)
 	// ListAudit returns one page of the audit log, newest record first.
 	ListAudit(ctx context.Context, in *ListAuditRequest, opts ...grpc.CallOption) (*ListAuditResponse, error)
@@ -156,7 +156,7 @@ type AccessServer interface {
 	RevokeToken(context.Context, *RevokeTokenRequest) (*Token, error)
 	// Revoke makes nodes and participants reject one certificate, or all certificates and tokens of an identity.
 	Revoke(context.Context, *Revocation) (*Revocation, error)
-	// Reinstate undoes a Revoke.
+	// Reinstate undoes the Revoke of an identity other than a node.
 	Reinstate(context.Context, *Revocation) (*Revocation, error)
 	// ListAudit returns one page of the audit log, newest record first.
 	ListAudit(context.Context, *ListAuditRequest) (*ListAuditResponse, error)

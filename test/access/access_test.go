@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -214,10 +215,21 @@ func TestRevokedLeader(t *testing.T) {
 	})
 
 	survivor := e.MustLead()
-	e.eventually("the revocation is in a snapshot", func() bool {
-		found, _ := filepath.Glob(filepath.Join(e.Dir, survivor.ID, "snapshots", "*[0-9]"))
-		return len(found) > 0
-	})
+	token := e.token(auth.Admin)
+	awaitSnapshot := func() {
+		p, err := e.Client.GetPolicy(e.ctx(), &pb.GetPolicyRequest{})
+		e.must(p, err)
+		e.eventually("the policy is in a snapshot", func() bool {
+			found, _ := filepath.Glob(filepath.Join(e.Dir, survivor.ID, "snapshots", "*[0-9]")) // TERM-INDEX-TIME
+			return slices.ContainsFunc(found, func(path string) bool {
+				index, _ := strconv.ParseUint(strings.Split(filepath.Base(path), "-")[1], 10, 64)
+				return index >= p.GetVersion()
+			})
+		})
+	}
+	awaitSnapshot()
+	e.must(e.Client.RevokeToken(e.ctx(), token))
+	awaitSnapshot()
 	for _, n := range e.Nodes {
 		e.Kill(n.Process)
 	}
@@ -225,6 +237,11 @@ func TestRevokedLeader(t *testing.T) {
 	e.eventually("the node serves", func() bool { return e.accepts(survivor.RPC, certs.For(shop)) })
 	if e.accepts(survivor.RPC, stolen) {
 		t.Error("the restarted node accepts the revoked certificate")
+	}
+	resp, err := e.open(nil, token, "GET", e.URL(survivor)+"/metrics", "")
+	e.must(resp, err)
+	if _ = resp.Body.Close(); resp.StatusCode == http.StatusOK {
+		t.Error("the restarted node accepts the revoked token")
 	}
 
 	e.must(e.Credentials.Renew(id))

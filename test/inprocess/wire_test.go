@@ -162,11 +162,17 @@ func (env *wireEnv) send(c wireCall) rpc.ErrorReason {
 	return e.Reason
 }
 
-// checkNotLogged resends rejected calls to an idle node and checks that its index does not advance.
+// checkNotLogged resends rejected calls to an idle node and checks that its index advances only by the two entries
+// of each audit record.
 func (env *wireEnv) checkNotLogged(rejected []wireCall) {
 	env.t.Helper()
 	index := func() (index uint64) {
-		env.members[0].node.Replica().View(func(m *fsm.Machine) { index = m.Index() })
+		env.members[0].node.Replica().View(func(m *fsm.Machine) {
+			index = m.Index()
+			if newest, _ := m.Audit(0, 1); len(newest) > 0 {
+				index -= 2 * newest[0].Number
+			}
+		})
 		return index
 	}
 	env.eventually("every transaction is finished", func() (done bool) {
