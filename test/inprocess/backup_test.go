@@ -83,8 +83,11 @@ func TestRestoreKeepsLaterBranches(t *testing.T) {
 		req := env.commitHalf(id)
 		since := env.client.Index()
 		restore()
-		env.stopNodes() // in a later term, the participants' terms do not reveal the lost history
-		env.startNodes()
+		for range i { // reach a later term than the previous restore, so that terms do not reveal the lost history
+			env.stopNodes()
+			env.startNodes()
+			env.leader()
+		}
 		payments.start()
 		env.register("payments", payments, false)
 		if got := env.generation(); got != uint32(i+2) {
