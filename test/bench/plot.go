@@ -83,7 +83,7 @@ func (c chart) save(r *results, dir string) error {
 	p.X.Tick.Marker = ticks
 	lines, systems := map[string]plotter.XYs{}, []string{}
 	for _, f := range r.conditions(perSecond) {
-		if points := c.points(r, f.System, f.Condition); len(points) > 0 {
+		if points := c.points(r, f.System, f.Condition); len(points) > 0 && f.System != withTLS && f.System != withoutTLS {
 			if lines[f.System] == nil {
 				systems = append(systems, f.System)
 			}

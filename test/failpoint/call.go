@@ -81,6 +81,15 @@ var Calls = []*Call{
 
 // Exempt lists the methods that need no crash points.
 var Exempt = []struct{ Method, Reason string }{
+	{"/concordat.v1.Access/CreateToken", "operator command: log entries, covered by the log's points"},
+	{"/concordat.v1.Access/GetPolicy", "a read"},
+	{"/concordat.v1.Access/ListAudit", "a read"},
+	{"/concordat.v1.Access/RecordAudit", "one log entry, covered by the log's points"},
+	{"/concordat.v1.Access/Reinstate", "operator command: log entries, covered by the log's points"},
+	{"/concordat.v1.Access/Revoke", "operator command: log entries, covered by the log's points"},
+	{"/concordat.v1.Access/RevokeToken", "operator command: log entries, covered by the log's points"},
+	{"/concordat.v1.Access/SetGrant", "operator command: log entries, covered by the log's points"},
+	{"/concordat.v1.Backups/Create", "a read"},
 	{"/concordat.v1.Cluster/ListAlerts", "a read"},
 	{"/concordat.v1.Cluster/ListParticipants", "a read"},
 	{"/concordat.v1.Cluster/RemoveParticipant", "operator command: one log entry, covered by the log's points"},

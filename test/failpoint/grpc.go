@@ -38,7 +38,7 @@ func (c tapCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Aut
 
 // tapped wraps conn in a tap unless it is an in-process pipe.
 func tapped(conn, raw net.Conn, server bool) net.Conn {
-	if _, ok := raw.(*net.TCPConn); !ok || conn == nil {
+	if raw.LocalAddr().Network() != "tcp" || conn == nil {
 		return conn
 	}
 	return &tap{Conn: conn, server: server, decoder: newDecoder()}
