@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node/demo"
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -15,7 +16,8 @@ import (
 func TestDemoCutOffAndPause(t *testing.T) {
 	t.Parallel()
 	ctx := cluster.Within(t, 3*cluster.Patience)
-	c, err := demo.Start(ctx, demo.Config{Binary: cluster.Program("concordat"), Dir: t.TempDir(), Relays: true})
+	dir := t.TempDir()
+	c, err := demo.Start(ctx, demo.Config{Binary: cluster.Program("concordat"), Dir: dir, Relays: true})
 	must(t, err)
 	defer func() { must(t, c.Close()) }()
 	load := c.StartLoad(ctx, 4)
@@ -43,6 +45,7 @@ func TestDemoCutOffAndPause(t *testing.T) {
 	must(t, seats.Pause())
 	const exitAborted = 3 // the paused participant does not vote in time
 	expectFailure(t, exitAborted, []string{"tx", "submit", "--nodes", strings.Join(c.Addresses(), ","), "--timeout", "200ms",
+		"--credentials", string(local.CredentialsIn(dir)),
 		"--branch", `seats={"ops":[{"op":"add","key":"flight/LH002","delta":1}]}`})
 	must(t, seats.Resume())
 	awaitCommit("after the pause")
