@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"net"
 	"path/filepath"
+	"slices"
 	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -182,9 +184,13 @@ func (p *testParticipant) start() {
 		t.Fatal(err)
 	}
 	addresses := p.env.addresses()
-	for i, link := range p.links {
-		addresses[i] = link.address()
-	}
+	// The client discovers the announced addresses, so only its dialer can keep it on the links.
+	throughLinks := rpc.WithDialer(func(ctx context.Context, address string) (net.Conn, error) {
+		if i := slices.Index(addresses, address); i >= 0 && i < len(p.links) {
+			address = p.links[i].address()
+		}
+		return new(net.Dialer).DialContext(ctx, "tcp", address)
+	})
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Logger = p.name, hookedStore{store, p}, log
 	cfg.Metrics = prometheus.NewRegistry()
@@ -194,7 +200,7 @@ func (p *testParticipant) start() {
 		}
 	}
 	creds := certs.For(auth.Participant.Named(cfg.Name))
-	nodes, err := client.New(addresses, rpc.WithCredentials(creds))
+	nodes, err := client.New(addresses, rpc.WithCredentials(creds), throughLinks)
 	if err != nil {
 		t.Fatal(err)
 	}
