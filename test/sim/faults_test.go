@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -137,12 +138,16 @@ func (n *nemesis) run(ctx context.Context, kinds []fault) {
 // restartExited restarts every process that crashed or asked to exit.
 func (n *nemesis) restartExited() {
 	for _, p := range n.processes {
-		if p.exitRequested.Load() {
-			p.crash(true)
-		}
-		if !p.running() {
-			n.check(p.start())
-		}
+		p.restartIfExited()
+	}
+}
+
+func (p *process) restartIfExited() {
+	if p.exitRequested.Load() {
+		p.crash(true)
+	}
+	if !p.running() {
+		p.sim.check(p.start())
 	}
 }
 
@@ -404,7 +409,7 @@ func cloned(n *nemesis, host string) bool {
 	var err error
 	cfg.Listener, err = n.net.listen("clone", raftAddress("clone"))
 	n.check(err)
-	cfg.DataDir = copied
+	cfg.DataDir, cfg.Secure = copied, n.issue(auth.Node.Named(host)).SecureRaft
 	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return n.net.dial(ctx, "clone", addr) }
 	clone, err := cluster.Open(cfg)
 	if err == nil {

@@ -36,9 +36,7 @@ func (n *nemesis) disturb(host string, change func()) bool {
 	if victim != host {
 		kinds := []func(*nemesis, string) bool{killed, losesPower, paused, slowDisk, isolated(true, true), isolated(false, true)}
 		kinds[n.random.IntN(len(kinds))](n, victim)
-		if p := n.processes[victim]; !p.running() {
-			n.check(p.start())
-		}
+		n.processes[victim].restartIfExited() // a long pause exceeds the disk deadline
 	}
 	return true
 }
