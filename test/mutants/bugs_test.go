@@ -90,6 +90,7 @@ var bugs = []bug{
 		overlay.Replace("participant/fence.go", `case p.GetParticipant() != name:`, `case p.GetParticipant() != name && !mutants.On("any-name"):`),
 		overlay.Replace("participant/request.go", `b.GetParticipant() != s.cfg.Name {`, `b.GetParticipant() != s.cfg.Name && !mutants.On("any-name") {`),
 		overlay.Replace("participant/kv/serve.go", `participant != own {`, `participant != own && !mutants.On("any-name") {`),
+		overlay.Replace("rpc/auth/handshake.go", `c.peer.Identity != want:`, `c.peer.Identity != want && !mutants.On("any-name"):`),
 	}},
 	{"swallow-write-error", "P15", "a failed write is retried, and the process keeps running", []overlay.Edit{
 		overlay.Before("cluster/logstore/watchdog.go", `err = fmt.Errorf("%s: %s: %w", file, operation, err)`, `if mutants.On("swallow-write-error") && Catch(hooked) == nil { return nil }`),
