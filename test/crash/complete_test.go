@@ -36,8 +36,9 @@ func TestPointsAreComplete(t *testing.T) {
 	}
 	// Run a few transactions sequentially, so that the trace has unbatched messages of each kind and the steps
 	// that follow a snapshot.
-	for range 3 {
+	for range 6 {
 		h.round++
+		h.run(h.transaction("refuse", "", ""))
 		h.run(h.transaction("abort", "", `,{"op":"check","key":"never","exists":true}`))
 	}
 	c := newChecker(h, log, tr.stop())
