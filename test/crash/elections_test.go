@@ -134,7 +134,7 @@ func TestVoteIsNeverTorn(t *testing.T) {
 		_, _, last := h.vote(voter)
 		h.Restart(voter.Process)
 		others := h.others(voter)
-		if others[1].Raft == last {
+		if others[1].ID == last {
 			slices.Reverse(others)
 		}
 		leader, candidate := others[0], others[1] // the voter's last vote was not for this candidate
@@ -153,8 +153,8 @@ func TestVoteIsNeverTorn(t *testing.T) {
 		h.awaitCrash(point, voter.Process)
 
 		current, term, voted := h.vote(voter)
-		t.Logf("%s: current term %d, vote of term %d for %s; %s stood for election", point, current, term, voted, candidate.Raft)
-		if term == current && voted != candidate.Raft {
+		t.Logf("%s: current term %d, vote of term %d for %s; %s stood for election", point, current, term, voted, candidate.ID)
+		if term == current && voted != candidate.ID {
 			t.Errorf("%s: %s has a vote of term %d for %s, which did not stand for election", point, voter.ID, term, voted)
 		}
 		h.Restart(voter.Process)
