@@ -61,7 +61,9 @@ func Example() {
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	served := make(chan error, 1)
-	go func() { served <- serveSeats(ctx, address, filepath.Join(dir, "seats.db"), []string{"127.0.0.1:1"}) }()
+	nodes, stopLeader := certs.FakeLeader()
+	defer stopLeader()
+	go func() { served <- serveSeats(ctx, address, filepath.Join(dir, "seats.db"), nodes) }()
 
 	conn, err := certs.Dial(address, auth.Node.Named("n1"))
 	if err != nil {

@@ -69,6 +69,9 @@ func TestServeNamesInvalidField(t *testing.T) {
 // Serve serves the participant and its reads until the context ends, even if registration fails.
 func TestServe(t *testing.T) {
 	s := newService(t)
+	nodes, stopLeader := certs.FakeLeader()
+	defer stopLeader()
+	s.Nodes = nodes
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	served := make(chan error, 1)

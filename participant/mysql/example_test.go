@@ -79,7 +79,9 @@ func Example() {
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	served := make(chan error, 1)
-	go func() { served <- servePayments(ctx, address, dsn, []string{"127.0.0.1:1"}) }()
+	nodes, stopLeader := certs.FakeLeader()
+	defer stopLeader()
+	go func() { served <- servePayments(ctx, address, dsn, nodes) }()
 
 	conn, err := certs.Dial(address, auth.Node.Named("n1"))
 	if err != nil {
