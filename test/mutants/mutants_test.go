@@ -29,9 +29,10 @@ type suite struct {
 // Each suite runs many short simulations and stops at the first failure.
 var (
 	simulated    = regexp.MustCompile(`seed \d+: \d+ violations, first: .*|panic: (fsm: invariant broken: .*|runtime error: .*)`)
-	sim          = suite{"./test/sim", "TestSim$", []string{"-seeds", "160", "-minutes", "1"}, simulated}
+	sim          = suite{"./test/sim", "TestSim$", []string{"-seeds", "160", "-minutes", "1", "-first", "1"}, simulated}
 	coordinators = suite{"./test/sim", "TestSimCoordinators$", sim.args, simulated}
-	steps        = suite{"./test/model/steps", "TestSeeds$", []string{"-runs", "16"}, regexp.MustCompile(`seed \d+, profile \w+: (step .*)`)}
+	steps        = suite{"./test/model/steps", "TestSeeds$", []string{"-runs", "16", "-first", "1"}, regexp.MustCompile(`seed \d+, profile \w+: (step .*)`)}
+	takeover     = suite{"./participant/kv", "TestConformance$/open/takeover", nil, regexp.MustCompile(`--- FAIL: TestConformance/open/takeover`)}
 )
 
 // simWith returns sim restricted to the matching faults.
@@ -46,7 +47,7 @@ var finders = map[string]suite{
 	"commit-at-deadline": steps, "stands-by-id": steps, "last-decision-wins": steps, "finished-not-remembered": steps, "undecided-is-abort": steps,
 	"follower-says-never": steps, "floor-too-high": steps, "told-unfinished": steps, "snapshot-forgets-attempts": steps,
 	"abort-at-takeover": coordinators, "no-wait-die": coordinators,
-	"no-takeover-grace": {sim.pkg, coordinators.test, []string{"-seeds", "640", "-minutes", "1"}, simulated}, // needs a lost Begin and a slow client
+	"no-takeover-grace": takeover, // the simulation needs hundreds of seeds
 	"any-name":          simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
 }
 
@@ -93,7 +94,7 @@ func TestBugs(t *testing.T) {
 		t.Skip("only with -prove (make prove): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
-	build := exec.CommandContext(t.Context(), "go", "test", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, steps.pkg)
+	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, steps.pkg, takeover.pkg)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -133,7 +134,7 @@ func summarize(out string) string {
 // run runs a suite with one bug, or none.
 func run(t *testing.T, s suite, binaries, bug string) (out string, failed bool) {
 	t.Helper()
-	args := append([]string{"-test.run", s.test, "-test.failfast", "-test.timeout", "10m", "-first", "1"}, s.args...)
+	args := append([]string{"-test.run", s.test, "-test.failfast", "-test.timeout", "20m"}, s.args...)
 	cmd := exec.CommandContext(t.Context(), binaries+filepath.Base(s.pkg)+".test", args...)
 	cmd.Dir = filepath.Join(root, s.pkg)
 	cmd.Env = append(os.Environ(), Variable+"="+bug)
