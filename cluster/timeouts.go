@@ -35,7 +35,7 @@ func (r *Replica) watchHeartbeats() {
 		if !ok {
 			continue
 		}
-		silence := min(time.Since(running.LastContact()), time.Since(r.trans.LastHeartbeat()))
+		silence := min(time.Since(running.LastContact()), time.Since(r.trans.LastArrival()))
 		if silence < wait {
 			wait -= silence
 			continue

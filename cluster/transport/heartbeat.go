@@ -33,6 +33,7 @@ func (t *Transport) deliverRPCs() {
 }
 
 func (t *Transport) deliver(rpc raft.RPC) {
+	t.recordArrival(rpc)
 	// Raft refuses candidates that are not voters in this node's configuration. If the leader fails before this
 	// node has received a promotion, the promoted node may be the only one that can win (Ongaro's thesis, 4.1).
 	// Raft uses the ID only for this check, and records the vote under Addr.
@@ -51,6 +52,7 @@ func (t *Transport) deliver(rpc raft.RPC) {
 
 // handleHeartbeat runs on the goroutine of the leader's connection.
 func (t *Transport) handleHeartbeat(rpc raft.RPC) {
+	t.recordArrival(rpc)
 	timer := time.NewTimer(heartbeatTimeout)
 	defer timer.Stop()
 	select {
@@ -61,18 +63,25 @@ func (t *Transport) handleHeartbeat(rpc raft.RPC) {
 	}
 	req, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if ok && t.layer.Follows(raft.ServerID(req.ID), req.Term) {
-		t.mu.Lock()
-		t.answered = time.Now()
-		t.mu.Unlock()
 		rpc.Respond(&raft.AppendEntriesResponse{RPCHeader: anonymous, Term: req.Term, Success: true}, nil)
 		return
 	}
 	t.deliver(rpc)
 }
 
-// LastHeartbeat returns when the transport last answered a heartbeat in place of Raft, or the zero time.
-func (t *Transport) LastHeartbeat() time.Time {
+func (t *Transport) recordArrival(rpc raft.RPC) {
+	switch rpc.Command.(type) {
+	case *raft.AppendEntriesRequest, *raft.InstallSnapshotRequest:
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.arrived = time.Now()
+	}
+}
+
+// LastArrival returns when the latest request of a leader arrived, or the zero time. Raft's LastContact counts only
+// requests that have succeeded.
+func (t *Transport) LastArrival() time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.answered
+	return t.arrived
 }

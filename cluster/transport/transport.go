@@ -51,9 +51,9 @@ type Transport struct {
 	rpcs         chan raft.RPC // consumed by Raft
 	campaignTerm atomic.Uint64 // term of the latest Campaign
 
-	mu       sync.Mutex // guards the fields below
-	acks     map[raft.ServerID]ack
-	answered time.Time // see LastHeartbeat
+	mu      sync.Mutex // guards the fields below
+	acks    map[raft.ServerID]ack
+	arrived time.Time // see LastArrival
 }
 
 // ack identifies the latest request that a follower acknowledged.
