@@ -19,7 +19,6 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/node/local"
@@ -88,7 +87,7 @@ func repeatSubmit(conn net.Conn) {
 
 func repeatIncompleteCalls(streams, size int) func(net.Conn) {
 	return func(conn net.Conn) {
-		client, err := new(http2.Transport).NewClientConn(conn)
+		client, err := http2Client(conn)
 		if err != nil {
 			return
 		}

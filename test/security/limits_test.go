@@ -3,6 +3,7 @@ package security
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"encoding/binary"
 	"fmt"
 	"io"
@@ -12,7 +13,6 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding/gzip"
@@ -52,13 +52,20 @@ func silence(conn net.Conn) { _, _ = io.Copy(io.Discard, conn) }
 
 var zeros = make([]byte, rpc.MaxRequestBytes)
 
+// http2Client speaks HTTP/2 over conn, which has completed its TLS handshake if it needs one.
+func http2Client(conn net.Conn) (*http.ClientConn, error) {
+	t := &http.Transport{Protocols: new(http.Protocols), DialContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil }}
+	t.Protocols.SetUnencryptedHTTP2(true)
+	return t.NewClientConn(context.Background(), "http", "localhost:80")
+}
+
 // incompleteCall sends all but the last byte of a gRPC message of the given size. It returns when the server ends the
 // stream or the connection closes.
-func incompleteCall(conn *http2.ClientConn, method string, size int) error {
+func incompleteCall(conn *http.ClientConn, method string, size int) error {
 	never, _ := io.Pipe()
 	defer never.Close()
 	body := io.MultiReader(bytes.NewReader(binary.BigEndian.AppendUint32([]byte{0}, uint32(size))), bytes.NewReader(zeros[:size-1]), never)
-	req := must(http.NewRequest("POST", "https://localhost"+method, struct {
+	req := must(http.NewRequest("POST", "http://localhost"+method, struct {
 		io.Reader
 		io.Closer
 	}{body, never}))
@@ -106,7 +113,7 @@ func TestIncompleteRequests(t *testing.T) {
 			c.commit()
 		}
 		for address, method := range map[string]string{node.RPC: pb.Coordinator_Submit_FullMethodName, c.Participants["seats"].Endpoint: pb.Calls_Carry_FullMethodName} {
-			conn := must(new(http2.Transport).NewClientConn(must(a.dial(t.Context(), address))))
+			conn := must(http2Client(must(a.dial(t.Context(), address))))
 			expectDropped(method, 12, 8, func() bool { return incompleteCall(conn, method, rpc.MaxRequestBytes) == nil })
 		}
 		expectDropped("HTTP", 100, 60, func() bool {
