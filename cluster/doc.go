@@ -46,4 +46,7 @@
 //   - A node refuses to vote for a member whose promotion it has not received, which can prevent any election.
 //     The transport disables that check.
 //   - A restarted follower receives nothing for up to ten seconds. The transport retries with a short backoff.
+//
+// One defect remains. When a member's address changes, Raft overwrites its record while updateLastAppended reads
+// the id without a lock. The id stays the same, but the race detector reports it.
 package cluster
