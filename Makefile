@@ -49,7 +49,8 @@ upgrade: ## rolling upgrades and downgrades under load: from the first version i
 # The race detector needs cgo. The tag keeps Pebble on the zstd library that it uses without cgo.
 # TestAddressesChange triggers a race within hashicorp/raft: see cluster/doc.go.
 race: ## the race detector, on the packages whose goroutines share memory
-	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -skip '^TestAddressesChange$$' -p 3 -timeout 25m ./cluster/... ./fsm ./node/coordinator ./node/api ./participant ./participant/kv ./participant/store ./rpc/... ./test/inprocess
+	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -skip '^TestAddressesChange$$' -p 3 -timeout 25m ./cluster/... ./fsm ./node/coordinator ./node/api ./participant ./participant/kv ./participant/store ./rpc/...
+	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -parallel 2 -timeout 25m ./test/inprocess
 
 # This run multiplexes every call. `make test` covers unary calls.
 crash-points: ## crash every process at every point of the protocol

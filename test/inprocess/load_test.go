@@ -96,7 +96,7 @@ func (a *adder) submit(id string, branches ...*pb.Branch) *pb.TransactionRespons
 		began := time.Now()
 		r, err := a.client.SubmitProto(ctx, request(id, pb.Wait(rand.IntN(2)), branches...))
 		if r.GetReason().GetCode() == pb.Reason_CONFLICT && time.Since(began) > rpc.DefaultDeadline/2 {
-			id += "+" // on a busy machine conflicts may outlast the deadline
+			id += "_" // on a busy machine conflicts may outlast the deadline
 			continue
 		}
 		if err != nil {

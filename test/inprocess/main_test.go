@@ -16,8 +16,7 @@ import (
 
 // Most tests wait for elections and timeouts, so more of them run at a time than there are processors.
 func TestMain(m *testing.M) {
-	flag.Parse()
-	if err := flag.Set("test.parallel", "8"); err != nil {
+	if err := flag.Set("test.parallel", "6"); err != nil { // a default: m.Run parses the flags
 		panic(err)
 	}
 	defer certs.Setup()()
