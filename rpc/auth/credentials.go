@@ -3,6 +3,7 @@ package auth
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -39,10 +40,11 @@ type Credentials struct {
 // bundle is the immutable content of a credentials file.
 type bundle struct {
 	Peer
-	pem     []byte
-	pair    tls.Certificate
-	roots   *x509.CertPool
-	expires time.Time // of the certificate or its CA, whichever is earlier
+	pem      []byte
+	pair     tls.Certificate
+	roots    *x509.CertPool
+	caHashes []string  // of roots, as ALPN names; see conn.admit
+	expires  time.Time // of the certificate or its CA, whichever is earlier
 }
 
 func parseBundle(data []byte) (*bundle, error) {
@@ -64,6 +66,7 @@ func parseBundle(data []byte) (*bundle, error) {
 	}
 	for _, ca := range trusted {
 		b.roots.AddCert(ca)
+		b.caHashes = append(b.caHashes, fmt.Sprintf("concordat-ca-%.16x", sha256.Sum256(ca.Raw)))
 	}
 	return b, nil
 }

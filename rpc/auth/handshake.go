@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -99,18 +100,38 @@ func (c *Credentials) CloseInvalid() {
 // name of want, unless they are empty.
 func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protocol string) (net.Conn, *tls.Config) {
 	conn := &conn{Conn: raw, owner: c, dialed: dialed, own: c.current.Load()}
+	protocols, completed := []string{protocol}, func() {}
+	if dialed {
+		protocols = append(protocols, conn.own.caHashes...)
+	}
 	return conn, &tls.Config{
-		MinVersion: tls.VersionTLS13, NextProtos: []string{protocol}, Certificates: []tls.Certificate{conn.own.pair},
+		MinVersion: tls.VersionTLS13, NextProtos: protocols, Certificates: []tls.Certificate{conn.own.pair},
 		SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
+		GetConfigForClient: func(hello *tls.ClientHelloInfo) (_ *tls.Config, err error) {
+			completed, err = conn.admit(hello)
+			return nil, err
+		},
 		// VerifyConnection replaces the standard verification, which checks host names instead of URIs.
 		InsecureSkipVerify: true, ClientAuth: tls.RequireAnyClientCert,
 		VerifyConnection: func(state tls.ConnectionState) error {
+			completed()
 			if !dialed && len(state.PeerCertificates) == 0 {
 				return nil // ClientAuth has allowed it
 			}
 			return conn.authenticate(state.PeerCertificates[0], want)
 		},
 	}
+}
+
+// admit applies the limit on handshakes, if the underlying connection is a limit.Conn. A client that offers the hash
+// of a trusted CA certificate is exempt, so that a flood from its address does not delay an election. Servers never
+// send that certificate. The hash grants nothing else (ADR 0038).
+func (c *conn) admit(hello *tls.ClientHelloInfo) (completed func(), err error) {
+	limited, ok := c.Conn.(interface{ AdmitHandshake() (func(), error) })
+	if !ok || slices.ContainsFunc(c.own.caHashes, func(hash string) bool { return slices.Contains(hello.SupportedProtos, hash) }) {
+		return func() {}, nil
+	}
+	return limited.AdmitHandshake()
 }
 
 func (c *conn) authenticate(cert *x509.Certificate, want Identity) (err error) {

@@ -20,17 +20,23 @@ const (
 // authenticated ones, owned by their identity, have separate Budgets. An evicted connection is closed.
 type Conns struct {
 	anonymous, authenticated Budget
+	handshakes               [addressBuckets]chan struct{} // semaphores
 }
 
 // NewConns returns a Conns without connections.
 func NewConns() *Conns {
-	return &Conns{Budget{Capacity: maxAnonymousBytes}, Budget{Capacity: maxConns}}
+	p := &Conns{anonymous: Budget{Capacity: maxAnonymousBytes}, authenticated: Budget{Capacity: maxConns}}
+	for i := range p.handshakes {
+		p.handshakes[i] = make(chan struct{}, handshakeSlots)
+	}
+	return p
 }
 
 // Conn is a connection that counts against the limits of its port until it is closed.
 type Conn struct {
 	net.Conn
-	port *Conns
+	port   *Conns
+	closed chan struct{}
 
 	mu            sync.Mutex // guards the fields below
 	share         *Share
@@ -41,7 +47,7 @@ type Conn struct {
 
 // Track adds an anonymous connection.
 func (p *Conns) Track(raw net.Conn) *Conn {
-	c := &Conn{Conn: raw, port: p}
+	c := &Conn{Conn: raw, port: p, closed: make(chan struct{})}
 	c.share = p.anonymous.Take(hostOf(raw), silentBytes, c.evict)
 	return c
 }
@@ -51,7 +57,10 @@ func hostOf(c net.Conn) string {
 	return host
 }
 
-func (c *Conn) evict() { _ = c.Conn.Close() }
+func (c *Conn) evict() {
+	close(c.closed)
+	_ = c.Conn.Close()
+}
 
 // Authenticate records that c belongs to an identity. Only the first call has an effect.
 func (c *Conn) Authenticate(identity string) {
@@ -89,6 +98,7 @@ func (c *Conn) Close() error {
 	if !open {
 		return nil
 	}
+	close(c.closed)
 	return c.Conn.Close()
 }
 

@@ -23,6 +23,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -239,6 +240,9 @@ func TestFloods(t *testing.T) {
 			for _, n := range c.Nodes {
 				growth = max(growth, memory(n, "VmHWM")-before[n])
 			}
+			dialed := time.Now()
+			must(pb.NewClusterClient(c.as(auth.Admin).grpc(t, c.Nodes[0].RPC)).Status(c.ctx(), &pb.StatusRequest{}))
+			t.Logf("%s: a new stock gRPC client is served after %d ms", f.name, time.Since(dialed).Milliseconds())
 			leader, killed := c.MustLead(), time.Now()
 			c.Kill(leader.Process)
 			c.commit()
