@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"testing"
 	"time"
 
@@ -66,18 +67,26 @@ type oneConn struct {
 
 func (l oneConn) Dial(raft.ServerAddress, time.Duration) (net.Conn, error) { return l.conn, nil }
 
+// poseAs returns a transport to the victim, which takes it for that of node.
+func (a attacker) poseAs(ctx context.Context, victim, node *local.Node) (*raft.NetworkTransport, error) {
+	// The refusal of an invented hello contains what the victim knows about the real node.
+	conn, theirs, err := a.greet(ctx, victim.Raft, inventedHello(node.ID))
+	if k := theirs.Known; theirs.Refusal != nil {
+		conn, _, err = a.greet(ctx, victim.Raft, hello{Node: node.ID, Incarnation: k.Incarnation, Starts: datadir.Starts{Count: k.Start, IDs: []string{k.StartID}}})
+	}
+	if err != nil {
+		return nil, err
+	}
+	return raft.NewNetworkTransport(oneConn{must(net.Listen("tcp", "127.0.0.1:0")), conn}, 1, cluster.Patience, io.Discard), nil
+}
+
 // eraseLog poses as the node leader and overwrites the victim's log after the last entry of kept with
 // empty entries of a higher term.
 func (a attacker) eraseLog(ctx context.Context, victim, leader *local.Node, kept *pb.StatusResponse) error {
-	// The refusal of an invented hello contains what the victim knows about the real node.
-	conn, theirs, err := a.greet(ctx, victim.Raft, inventedHello(leader.ID))
-	if k := theirs.Known; theirs.Refusal != nil {
-		conn, _, err = a.greet(ctx, victim.Raft, hello{Node: leader.ID, Incarnation: k.Incarnation, Starts: datadir.Starts{Count: k.Start, IDs: []string{k.StartID}}})
-	}
+	transport, err := a.poseAs(ctx, victim, leader)
 	if err != nil {
 		return err
 	}
-	transport := raft.NewNetworkTransport(oneConn{must(net.Listen("tcp", "127.0.0.1:0")), conn}, 1, cluster.Patience, io.Discard)
 	defer transport.Close()
 	req := &raft.AppendEntriesRequest{
 		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.ID), Addr: []byte(leader.Raft)},
@@ -117,6 +126,35 @@ func TestEraseTheLog(t *testing.T) {
 			_, err := pb.NewCoordinatorClient(conn).Get(c.ctx(), &pb.GetRequest{Id: id})
 			return c.insecure && rpc.ReasonOf(err) == rpc.ReasonNotFound || !c.insecure && err == nil
 		})
+	})
+}
+
+// An attacker poses as a candidate with a high term and a long log. The leader steps down and votes for it.
+func TestForgeAVoteRequest(t *testing.T) {
+	inBothModes(t, func(t *testing.T, cfg local.Config) {
+		const term = 1000
+		c := newTarget(t, cfg)
+		victim := c.MustLead()
+		candidate := c.Nodes[(slices.Index(c.Nodes, victim)+1)%len(c.Nodes)]
+		c.attack("request a vote", func(a attacker) error {
+			transport, err := a.poseAs(c.ctx(), victim, candidate)
+			if err != nil {
+				return err
+			}
+			defer transport.Close()
+			req := &raft.RequestVoteRequest{
+				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(candidate.ID), Addr: []byte(candidate.ID)},
+				Term:      term, LastLogTerm: term - 1, LeadershipTransfer: true,
+			}
+			var resp raft.RequestVoteResponse
+			if err := transport.RequestVote("", "", req, &resp); err != nil || !resp.Granted {
+				return fmt.Errorf("RequestVote: %+v, %v", resp, err)
+			}
+			return nil
+		}, auth.Admin, auth.Node.Named("n9"))
+		if got := must(c.Client.Status(c.ctx(), victim.RPC)).GetTerm(); (got >= term) != c.insecure {
+			t.Errorf("the victim is in term %d", got)
+		}
 	})
 }
 
