@@ -22,6 +22,8 @@ const (
 	// is thus detected within 150 ms, and a healed partition within a second.
 	probeTimeout = 500 * time.Millisecond
 	probePause   = 100 * time.Millisecond
+	// maxProbeTimeout bounds the probes of an endpoint that is slow; see adaptTimeout.
+	maxProbeTimeout = 4 * time.Second
 	// checkEvery is the probe interval for a reachable participant.
 	checkEvery = 5 * time.Second
 )
@@ -58,9 +60,10 @@ type participantClient struct {
 // endpoint is a registered address of a participant and the result of its last probe.
 type endpoint struct {
 	address  string
-	problem  error     // nil if the endpoint is healthy
-	since    time.Time // when the problem was first found
-	timedOut bool      // the last probe timed out
+	problem  error         // nil if the endpoint is healthy
+	since    time.Time     // when the problem was first found
+	timedOut bool          // the last probe timed out
+	timeout  time.Duration // of the next probe
 }
 
 var errNotProbed error = rpc.Errorf(rpc.ReasonUnreachable, "%w yet", twophase.ErrDown)
@@ -168,7 +171,7 @@ func (p *participantClient) probeAll(ctx context.Context) {
 	var probes sync.WaitGroup
 	for _, e := range p.snapshot() {
 		probes.Go(func() {
-			if err := p.probe(ctx, e.address); ctx.Err() == nil {
+			if err := p.probe(ctx, e); ctx.Err() == nil {
 				p.recordProbe(e.address, err)
 			}
 		})
@@ -176,8 +179,9 @@ func (p *participantClient) probeAll(ctx context.Context) {
 	probes.Wait()
 }
 
-// probe returns an error unless the registered participant answers at an address.
-func (p *participantClient) probe(ctx context.Context, address string) (err error) {
+// probe returns an error unless the registered participant answers at an endpoint.
+func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
+	address, start := e.address, time.Now()
 	p.mu.Lock()
 	conn, shared := p.conn, p.conn != nil && address == p.inUse
 	if !shared {
@@ -188,9 +192,12 @@ func (p *participantClient) probe(ctx context.Context, address string) (err erro
 		return err
 	}
 	connecting := conn.GetState() != connectivity.Ready
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, e.timeout)
 	defer cancel()
 	d, err := describe(ctx, conn)
+	if err == nil || e.problem != nil && conn.GetState() == connectivity.Ready {
+		p.adaptTimeout(address, time.Since(start))
+	}
 	if !shared {
 		p.release(address, conn, err == nil || connecting && rpc.ReasonOf(err) == rpc.ReasonDeadline)
 	}
@@ -201,6 +208,18 @@ func (p *participantClient) probe(ctx context.Context, address string) (err erro
 		return nil
 	}
 	return p.identify(d)
+}
+
+// adaptTimeout gives the next probe twice the time that the last one took. It applies after a response, and to an
+// endpoint that counts as down although it completes handshakes. With a fixed timeout, a slow one would stay down.
+func (p *participantClient) adaptTimeout(address string, took time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for i, e := range p.endpoints {
+		if e.address == address {
+			p.endpoints[i].timeout = min(max(2*took, probeTimeout), maxProbeTimeout)
+		}
+	}
 }
 
 // identify checks the name, cluster, incarnation and fence in a probe's response.
@@ -253,7 +272,7 @@ func (p *participantClient) refresh() {
 			return
 		}
 		for _, address := range registered.Endpoints {
-			e := endpoint{address: address, problem: errNotProbed, since: time.Now()}
+			e := endpoint{address: address, problem: errNotProbed, since: time.Now(), timeout: probeTimeout}
 			if i := slices.IndexFunc(old, func(o endpoint) bool { return o.address == address }); i >= 0 {
 				e = old[i]
 			}

@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
@@ -32,7 +34,8 @@ type testParticipant struct {
 	front   *proxy   // for incoming calls; nil unless proxied
 	links   []*proxy // one per node; empty unless proxied
 	change  func(*participant.Config)
-	hooks   sync.Map // by method
+	hooks   sync.Map     // by method
+	latency atomic.Int64 // added to every call, in nanoseconds
 
 	mu       sync.Mutex // guards the fields below
 	received []message  // from the cluster, in order
@@ -104,6 +107,9 @@ func (r hookedStore) Rollback(ctx context.Context, ref participant.Ref) (s parti
 }
 
 func (p *testParticipant) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	if d := p.latency.Load(); d > 0 {
+		<-time.After(time.Duration(d))
+	}
 	if m, ok := req.(message); ok {
 		p.mu.Lock()
 		p.received = append(p.received, proto.Clone(m).(message))

@@ -197,3 +197,12 @@ func TestLeaderCutOff(t *testing.T) {
 		}
 	})
 }
+
+// A participant that needs longer for every call than the first timeout of a probe does not stay down.
+func TestSlowParticipantIsNotDown(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{nodes: 3, participants: []string{"slow"}})
+	env.participants["slow"].latency.Store(int64(700 * time.Millisecond))
+	env.crashLeader() // the next one sends no call before a probe has succeeded
+	env.mustCommit(request("t", pb.Wait_DECIDED, branch("slow", add("x", 1))))
+}
