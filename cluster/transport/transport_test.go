@@ -126,6 +126,22 @@ func TestLastAck(t *testing.T) {
 	}
 }
 
+// A leader is not silent while Raft writes its request, or after Raft has rejected it. A candidate does not count.
+func TestLastArrival(t *testing.T) {
+	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
+	n2.respond(func(any) any { return &raft.RequestVoteResponse{} })
+	check(t, n1.RequestVote("n2", n2.LocalAddr(), &raft.RequestVoteRequest{RPCHeader: anonymous, Term: 5}, &raft.RequestVoteResponse{}))
+	if !n2.LastArrival().IsZero() {
+		t.Error("a vote request counts")
+	}
+	sent, during := time.Now(), make(chan time.Time, 1)
+	n2.respond(func(any) any { during <- n2.LastArrival(); return &raft.AppendEntriesResponse{Term: 5} })
+	check(t, n1.AppendEntries("n2", n2.LocalAddr(), &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: 5, PrevLogEntry: 9}, &raft.AppendEntriesResponse{}))
+	if receive(t, during).Before(sent) || n2.LastArrival().Before(sent) {
+		t.Error("a request that Raft has not accepted does not count")
+	}
+}
+
 // The transport retries entries for as long as the node leads. It does not retry heartbeats.
 func TestAppendEntriesRetries(t *testing.T) {
 	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")

@@ -68,7 +68,7 @@ func (tr *tracer) attach(process string, pid int) {
 	if !lines.Scan() || !strings.Contains(lines.Text(), "attached") {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
-		tr.t.Skipf("SKIPPED: the completeness check needs strace, which cannot attach: %s", lines.Text())
+		tr.t.Fatalf("the completeness check needs strace, which cannot attach: %s", lines.Text())
 	}
 	go func() {
 		for lines.Scan() { // drain the pipe so that strace does not block
