@@ -70,6 +70,14 @@ func (r *Replica) members() (members []Member) {
 	return members
 }
 
+// MemberNodes returns the node ids of the voters and learners in the latest configuration.
+func (r *Replica) MemberNodes() (ids []string) {
+	for _, m := range r.members() {
+		ids = append(ids, m.ID)
+	}
+	return ids
+}
+
 func (r *Replica) voters() []Member { return slices.DeleteFunc(r.members(), isLearner) }
 
 func isLearner(m Member) bool { return !m.Voter }

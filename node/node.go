@@ -144,7 +144,7 @@ func (n *Node) open() (err error) {
 		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: dial, Metrics: n.metrics, Log: n.log,
 		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List,
 	})
-	n.guard.Leader = n.api
+	n.guard.Leader, n.guard.IsMember = n.api, n.api.IsMember
 	if err := n.openGateway(); err != nil {
 		return errors.Join(err, n.replica.Close(context.Background()))
 	}

@@ -36,9 +36,11 @@ func (s *Server) GetPolicy(ctx context.Context, req *pb.GetPolicyRequest) (*pb.P
 		var p *fsm.Policy
 		s.Replica.View(func(m *fsm.Machine) { p = m.Policy() })
 		if req.KnownVersion != nil && req.GetKnownVersion() == p.Version {
-			return &pb.Policy{Version: p.Version}, nil
+			return &pb.Policy{Version: p.Version, Members: s.Replica.MemberNodes()}, nil
 		}
-		return access.PolicyProto(p), l.Verify(ctx) // the policy of a deposed leader could undo a revocation
+		out := access.PolicyProto(p)
+		out.Members = s.Replica.MemberNodes()
+		return out, l.Verify(ctx) // the policy of a deposed leader could undo a revocation
 	})
 }
 
@@ -202,13 +204,21 @@ func subjectOf(r *pb.Revocation) (string, error) {
 	return "", rpc.FieldErrorf("serial", "a positive number of at most 40 hexadecimal digits", "%.80q", r.GetSerial())
 }
 
-// RecordAudit logs a record of the audit log, or its result.
+// RecordAudit logs a record of the audit log, or its result. A node that is not a member can only add a result, such
+// as that of its own removal.
 func (s *Server) RecordAudit(ctx context.Context, req *pb.AuditRecord) (*pb.RecordAuditResponse, error) {
 	if err := fsm.CheckNodeID("id", req.GetId()); err != nil {
 		return nil, err
 	}
 	if size := proto.Size(req); size > maxAuditRecordBytes {
 		return nil, rpc.FieldErrorf("request", fmt.Sprintf("at most %d bytes", maxAuditRecordBytes), "%d bytes", size)
+	}
+	if c := access.CallerOf(ctx); c.Role == auth.Node && !s.IsMember(c.Name) {
+		var recent []*fsm.AuditRecord
+		s.Replica.View(func(m *fsm.Machine) { recent, _ = m.Audit(0, maxList) })
+		if !slices.ContainsFunc(recent, func(r *fsm.AuditRecord) bool { return r.ID == req.GetId() && r.Recorder == req.GetRecorder() }) {
+			return nil, access.NotMemberError(c.Identity)
+		}
 	}
 	return atLeader(ctx, s, pb.Access_RecordAudit_FullMethodName, req, func(l *coordinator.Leadership) (*pb.RecordAuditResponse, error) {
 		return &pb.RecordAuditResponse{}, l.RecordAudit(ctx, req)

@@ -15,6 +15,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// IsMember reports whether a node is a member, as far as this node knows.
+func (s *Server) IsMember(node string) bool { return slices.Contains(s.Replica.MemberNodes(), node) }
+
 // AddMember adds a node as a learner.
 func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.AddMemberResponse, error) {
 	node, old := cluster.Peer{ID: req.GetNode(), Address: req.GetRaftAddress()}, req.GetReplaces()
@@ -25,7 +28,7 @@ func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.A
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Membership_AddMember_FullMethodName, req, func(l *coordinator.Leadership) (*pb.AddMemberResponse, error) {
-		if old != "" && old != node.ID && !slices.ContainsFunc(s.Replica.Status().Members, func(m cluster.Member) bool { return m.ID == old }) {
+		if old != "" && old != node.ID && !s.IsMember(old) {
 			return nil, rpc.FieldErrorf("replaces", "a node that 'concordat cluster members' lists", "%.64q", old)
 		}
 		joined, err := s.Replica.AddLearner(ctx, node, req.GetRequestId(), old == node.ID)

@@ -5,6 +5,7 @@
 //	table.go   the table of methods and roles, and authorize
 //	caller.go  Caller: who sent a request, also across the gateway and forwarding
 //	guard.go   Guard: the checks of gRPC calls, streams and HTTP requests
+//	member.go  a node has its rights only while it is a member
 //	policy.go  how a Guard keeps its policy current
 //	token.go   bearer tokens
 //	audit.go   recording an action and its result

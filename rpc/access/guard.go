@@ -28,6 +28,8 @@ type Leader interface {
 type Guard struct {
 	// Leader must be set before the first request.
 	Leader Leader
+	// IsMember reports whether a node is a member. By default it uses the list that came with the latest fetch.
+	IsMember func(node string) bool
 
 	self        auth.Identity
 	credentials *auth.Credentials
@@ -35,7 +37,8 @@ type Guard struct {
 	lastDenial  atomic.Pointer[time.Time] // the last one that was logged
 
 	policy  atomic.Pointer[fsm.Policy]
-	storing sync.Mutex // held by writers of policy
+	storing sync.Mutex   // held by writers of policy
+	members atomic.Value // []string
 
 	fetches  atomic.Uint64 // the number of fetches that have started
 	fetching chan struct{} // a cancellable mutex; held during a fetch
@@ -48,6 +51,7 @@ type Guard struct {
 func NewGuard(self auth.Identity, credentials *auth.Credentials, log hclog.Logger) *Guard {
 	g := &Guard{self: self, credentials: credentials, log: log, fetching: make(chan struct{}, 1)}
 	g.policy.Store(noPolicy)
+	g.IsMember = g.isFetchedMember
 	if g.Enforces() {
 		credentials.SetRevoked(func(p auth.Peer) error {
 			if c := callerOfPeer(p); c.RevokedBy(g.policy.Load()) {
@@ -174,13 +178,17 @@ func (g *Guard) admitCall(ctx context.Context, r *row, req any) (*Caller, error)
 	if err := g.awaitPolicy(ctx, r); err != nil {
 		return nil, err
 	}
-	return g.admit(ctx, r, func(p *fsm.Policy) (*Caller, error) {
+	c, err := g.admit(ctx, r, func(p *fsm.Policy) (*Caller, error) {
 		c, err := authenticate(ctx, p)
 		if err != nil {
 			return c, err
 		}
 		return c, r.authorize(call{c, req, g.participantOf(req)})
 	})
+	if err != nil {
+		return nil, err
+	}
+	return c, g.checkMember(ctx, r)
 }
 
 // admit runs check with the current policy. If the result may be due to a token or grant that this process has not

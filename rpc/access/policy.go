@@ -90,6 +90,7 @@ func (g *Guard) fetch(ctx context.Context) error {
 	if known == noPolicy || p.GetVersion() != known.Version {
 		g.store(policyFrom(p), known)
 	}
+	g.members.Store(p.GetMembers())
 	g.fetched = number
 	return nil
 }

@@ -20,6 +20,8 @@ type row struct {
 	Node, Participant, Client, Viewer, Operator *condition
 	// Open methods need no identity.
 	Open bool
+	// NonMembers means that Node also applies to a node that has not joined yet, or was removed.
+	NonMembers bool
 	// Audited methods run for an operator or a node only after the audit log has a record of the call.
 	Audited bool
 }
@@ -36,7 +38,7 @@ var table = []row{
 	{Method: pb.Coordinator_Retry_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Coordinator_Outcomes_FullMethodName, Participant: sameParticipant, Operator: yes},
 
-	{Method: pb.Cluster_Status_FullMethodName, Node: yes, Participant: yes, Client: yes, Viewer: yes, Operator: yes},
+	{Method: pb.Cluster_Status_FullMethodName, Node: yes, Participant: yes, Client: yes, Viewer: yes, Operator: yes, NonMembers: true},
 	{Method: pb.Cluster_StateHash_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Cluster_ListAlerts_FullMethodName, Node: yes, Client: filtered, Viewer: yes, Operator: yes},
 	{Method: pb.Cluster_ListParticipants_FullMethodName, Participant: filtered, Client: filtered, Viewer: yes, Operator: yes},
@@ -44,7 +46,7 @@ var table = []row{
 	{Method: pb.Cluster_RemoveParticipant_FullMethodName, Participant: removesOwnEndpoints, Operator: yes, Audited: true},
 	{Method: pb.Cluster_TransferLeadership_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_Announce_FullMethodName, Node: announcesItself},
-	{Method: pb.Membership_AddMember_FullMethodName, Node: addsItself, Audited: true},
+	{Method: pb.Membership_AddMember_FullMethodName, Node: addsItself, Audited: true, NonMembers: true},
 	{Method: pb.Membership_RemoveMember_FullMethodName, Node: yes, Operator: yes, Audited: true},
 	{Method: pb.Backups_Create_FullMethodName, Operator: yes, Audited: true},
 
@@ -55,7 +57,7 @@ var table = []row{
 	{Method: pb.Access_Revoke_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Access_Reinstate_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Access_ListAudit_FullMethodName, Viewer: yes, Operator: yes},
-	{Method: pb.Access_RecordAudit_FullMethodName, Node: ownRecord, Participant: ownRecord},
+	{Method: pb.Access_RecordAudit_FullMethodName, Node: ownRecord, Participant: ownRecord, NonMembers: true},
 
 	// The endpoints of a participant forward calls to each other.
 	{Method: pb.Participant_Prepare_FullMethodName, Node: yes, Participant: sameParticipant},
@@ -63,7 +65,7 @@ var table = []row{
 	{Method: pb.Participant_Rollback_FullMethodName, Node: yes, Participant: sameParticipant},
 	{Method: pb.Participant_Release_FullMethodName, Node: yes, Participant: sameParticipant},
 	{Method: pb.Participant_Join_FullMethodName, Participant: sameParticipant},
-	{Method: pb.Participant_Describe_FullMethodName, Node: yes, Participant: sameParticipant, Viewer: yes, Operator: yes},
+	{Method: pb.Participant_Describe_FullMethodName, Node: yes, Participant: sameParticipant, Viewer: yes, Operator: yes, NonMembers: true},
 	{Method: pb.Participant_ListOpen_FullMethodName, Operator: yes},
 	{Method: pb.Participant_Census_FullMethodName, Operator: yes},
 	{Method: pb.Participant_Diagnose_FullMethodName, Operator: yes},

@@ -27,7 +27,7 @@ const (
 
 type GetPolicyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// If the policy has this version, the response contains only the version.
+	// If the policy has this version, the response contains only the version and the members.
 	KnownVersion  *uint64 `protobuf:"varint,1,opt,name=known_version,json=knownVersion,proto3,oneof" json:"known_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -79,7 +79,9 @@ type Policy struct {
 	Grants      []*Grant `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
 	Tokens      []*Token `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	// The revoked identities and serial numbers, sorted.
-	Revoked       []string `protobuf:"bytes,5,rep,name=revoked,proto3" json:"revoked,omitempty"`
+	Revoked []string `protobuf:"bytes,5,rep,name=revoked,proto3" json:"revoked,omitempty"`
+	// The ids of the nodes that are members. They can change without a new version.
+	Members       []string `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -145,6 +147,13 @@ func (x *Policy) GetTokens() []*Token {
 func (x *Policy) GetRevoked() []string {
 	if x != nil {
 		return x.Revoked
+	}
+	return nil
+}
+
+func (x *Policy) GetMembers() []string {
+	if x != nil {
+		return x.Members
 	}
 	return nil
 }
@@ -794,13 +803,14 @@ const file_concordat_v1_access_proto_rawDesc = "" +
 	"\x19concordat/v1/access.proto\x12\fconcordat.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"N\n" +
 	"\x10GetPolicyRequest\x12(\n" +
 	"\rknown_version\x18\x01 \x01(\x04H\x00R\fknownVersion\x88\x01\x01B\x10\n" +
-	"\x0e_known_version\"\xb9\x01\n" +
+	"\x0e_known_version\"\xd3\x01\n" +
 	"\x06Policy\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12+\n" +
 	"\x06grants\x18\x03 \x03(\v2\x13.concordat.v1.GrantR\x06grants\x12+\n" +
 	"\x06tokens\x18\x04 \x03(\v2\x13.concordat.v1.TokenR\x06tokens\x12\x18\n" +
-	"\arevoked\x18\x05 \x03(\tR\arevoked\"\x8c\x01\n" +
+	"\arevoked\x18\x05 \x03(\tR\arevoked\x12\x18\n" +
+	"\amembers\x18\x06 \x03(\tR\amembers\"\x8c\x01\n" +
 	"\x05Grant\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\"\n" +

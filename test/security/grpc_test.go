@@ -2,10 +2,12 @@ package security
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"math"
 	"net"
+	"slices"
 	"strings"
 	"testing"
 
@@ -167,4 +169,33 @@ func TestNodePort(t *testing.T) {
 			}
 		}, auth.Admin, auth.Node.Named("n9"))
 	})
+}
+
+// The certificate of a node gives its rights only while the node is a member.
+func TestCertificateOfARemovedNode(t *testing.T) {
+	t.Parallel()
+	c := newTarget(t, local.Config{})
+	removed, p := c.MustLead(), c.forgedPrepare("x")
+	other := c.Nodes[(slices.Index(c.Nodes, removed)+1)%len(c.Nodes)]
+	refusals := func(node string) (count int) {
+		a := c.as(auth.Node.Named(node))
+		conn := a.grpc(t, other.RPC)
+		note := func(_ any, err error) {
+			if err != nil && strings.Contains(err.Error(), "node/"+node+" is not a member") {
+				count++
+			}
+		}
+		note(pb.NewAccessClient(conn).CreateToken(c.posingAs("operator/ann"), &pb.CreateTokenRequest{Identity: "operator/eve"}))
+		note(pb.NewAccessClient(conn).RecordAudit(c.ctx(), &pb.AuditRecord{Id: rand.Text(), Recorder: "node/" + node, Result: "OK"}))
+		note(pb.NewMembershipClient(conn).RemoveMember(c.ctx(), &pb.RemoveMemberRequest{Node: "n8"}))
+		note(pb.NewKVClient(a.grpc(t, c.Participants["seats"].Endpoint)).Scan(c.posingAs("operator/ann"), &pb.ScanRequest{}))
+		note(c.seats(a).Rollback(c.ctx(), &pb.RollbackRequest{Fence: p.GetFence(), Branch: p.GetBranch()}))
+		return count
+	}
+	if member, stranger := refusals(removed.ID), refusals("n9"); member != 0 || stranger != 5 {
+		t.Fatalf("of 5 calls, %d of a member and %d of another node are refused", member, stranger)
+	}
+	must(c.Client.RemoveMember(c.ctx(), &pb.RemoveMemberRequest{Node: removed.ID}))
+	cluster.Eventually(t, cluster.Patience, "all calls of the removed node are refused", func() bool { return refusals(removed.ID) == 5 })
+	c.commit()
 }
