@@ -76,7 +76,7 @@ func NewServer(o ServerOptions) *Server {
 	s := &Server{Server: grpc.NewServer(opts...), stopping: make(chan struct{})}
 	s.mux = &mux.Server{
 		Interceptor: interceptor, MaxCalls: int(o.MaxStreams), MaxResponseBytes: MaxResponseBytes,
-		Stopping: s.stopping, Errorf: muxErrorf,
+		Stopping: s.stopping, Errorf: muxErrorf, OnQueued: limit.ChargeResponse,
 	}
 	healthpb.RegisterHealthServer(s, o.Health)
 	reflection.Register(s)

@@ -230,7 +230,7 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 	}
 	w.Header().Set("Content-Type", contentJSON)
 	w.Header().Set("Content-Length", strconv.Itoa(len(line)))
-	_, _ = w.Write(line) // fails only if the client has gone
+	limit.WriteBody(w, r, access.CallerOf(ctx).String(), line)
 }
 
 // invoke makes a unary call and returns the response as JSON. It throttles lists, whose encoding is expensive.

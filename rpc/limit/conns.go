@@ -20,12 +20,13 @@ const (
 // authenticated ones, owned by their identity, have separate Budgets. An evicted connection is closed.
 type Conns struct {
 	anonymous, authenticated Budget
+	responses                Budget
 	handshakes               [addressBuckets]chan struct{} // semaphores
 }
 
 // NewConns returns a Conns without connections.
 func NewConns() *Conns {
-	p := &Conns{anonymous: Budget{Capacity: maxAnonymousBytes}, authenticated: Budget{Capacity: maxConns}}
+	p := &Conns{anonymous: Budget{Capacity: maxAnonymousBytes}, authenticated: Budget{Capacity: maxConns}, responses: Budget{Capacity: maxUnreadBytes}}
 	for i := range p.handshakes {
 		p.handshakes[i] = make(chan struct{}, handshakeSlots)
 	}

@@ -4,6 +4,7 @@
 //	conns.go       Conns: the incoming connections of a port
 //	handshakes.go  the rate of abandoned TLS handshakes
 //	grpc.go        gRPC requests that have not arrived completely
+//	responses.go   responses that the client has not read
 //	http.go        HTTP servers and their request rates
 //	adaptive.go    a rate limit that falls while the process lacks processor time
 //	priority.go    Priority: callers with hundreds of concurrent calls yield to the others

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -32,8 +33,8 @@ const (
 	messageHeaderBytes = 5 // of gRPC
 )
 
-// GRPC returns the options of a server that uses creds and limits its connections and incomplete requests. They must
-// precede the options that chain other interceptors.
+// GRPC returns the options of a server that uses creds and limits its connections, incomplete requests and unread
+// responses. They must precede the options that chain other interceptors.
 //
 // gRPC buffers a message until its last byte arrives, and has no limit on the sum of these buffers. So a stream is
 // charged for the bytes of its DATA frames until its handler gets the message. An evicted stream is cancelled.
@@ -46,7 +47,9 @@ func GRPC(creds credentials.TransportCredentials) []grpc.ServerOption {
 		grpc.InTapHandle(openStream),
 		grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 			shareOf(ctx).Release()
-			return next(ctx, req)
+			resp, err := next(ctx, req)
+			ChargeResponse(ctx, streamBytes+protoSize(resp))
+			return resp, err
 		}),
 		grpc.ChainStreamInterceptor(func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 			return next(srv, chargedStream{stream, shareOf(stream.Context())})
@@ -67,21 +70,33 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 		_ = tracked.Close()
 		return nil, nil, err
 	}
-	owner := hostOf(raw)
+	c := &frameConn{Conn: conn, reader: bufio.NewReader(conn), owner: hostOf(raw), requests: s.requests, unread: len(http2.ClientPreface)}
 	if secured, ok := info.(credentials.TLSInfo); ok {
 		p, _ := auth.PeerOfTLS(&secured.State)
-		owner = p.Identity.String()
+		if c.owner = p.Identity.String(); p.Role != auth.Node {
+			c.client = tracked
+		}
 	}
-	tracked.Authenticate(owner)
-	return &frameConn{Conn: conn, reader: bufio.NewReader(conn), owner: owner, requests: s.requests, unread: len(http2.ClientPreface)}, info, nil
+	tracked.Authenticate(c.owner)
+	return c, info, nil
 }
 
-// frameConn follows the HTTP/2 frames that gRPC reads.
+// frameConn follows the HTTP/2 frames that gRPC reads and writes.
 type frameConn struct {
 	net.Conn
 	owner    string
 	requests *Budget
 	shares   sync.Map // the *Share of each open stream, by id
+
+	// client is set if responses are charged. They are not if the peer may be a node or the gateway, whose connections
+	// carry the calls of many clients.
+	client    *Conn
+	responses sync.Map // like shares
+	closed    atomic.Bool
+
+	// Only gRPC's writing goroutine uses these.
+	header    []byte // the written part of a frame header
+	unwritten int    // bytes of the current frame's payload
 
 	// Only gRPC's reading goroutine uses these.
 	reader *bufio.Reader
@@ -95,15 +110,23 @@ func (c *frameConn) Read(p []byte) (int, error) {
 		if err != nil {
 			return 0, err
 		}
-		length := int(binary.BigEndian.Uint32(header) >> 8)
-		c.unread, c.stream = frameHeaderBytes+length, binary.BigEndian.Uint32(header[5:])&(1<<31-1)
-		if share, ok := c.shares.Load(c.stream); ok && http2.FrameType(header[3]) == http2.FrameData {
-			share.(*Share).Add(length)
+		f := parseFrameHeader(header)
+		c.unread, c.stream = frameHeaderBytes+int(f.Length), f.StreamID
+		if f.Type == http2.FrameRSTStream {
+			c.releaseResponses(c.stream)
+		} else if share, ok := c.shares.Load(c.stream); ok && f.Type == http2.FrameData {
+			share.(*Share).Add(int(f.Length))
 		}
 	}
 	n, err := c.reader.Read(p[:min(len(p), c.unread)])
 	c.unread -= n
 	return n, err
+}
+
+func parseFrameHeader(b []byte) http2.FrameHeader {
+	return http2.FrameHeader{
+		Length: binary.BigEndian.Uint32(b) >> 8, Type: http2.FrameType(b[3]), Flags: http2.Flags(b[4]), StreamID: binary.BigEndian.Uint32(b[5:]) & (1<<31 - 1),
+	}
 }
 
 // LocalAddr returns an address from which openStream gets the connection.
@@ -136,12 +159,23 @@ func openStream(stream context.Context, info *tap.Info) (context.Context, error)
 		c.shares.Delete(id)
 		share.Release()
 	})
-	return context.WithValue(ctx, shareKey{}, share), nil
+	return context.WithValue(c.openResponses(ctx, id), shareKey{}, share), nil
 }
 
 type chargedStream struct {
 	grpc.ServerStream
 	share *Share
+}
+
+func (s chargedStream) SendMsg(m any) error {
+	ChargeResponse(s.Context(), messageHeaderBytes+protoSize(m))
+	return s.ServerStream.SendMsg(m)
+}
+
+// protoSize returns the encoded size of m, or 0 if it is not a protobuf message.
+func protoSize(m any) int {
+	message, _ := m.(proto.Message)
+	return proto.Size(message)
 }
 
 // RecvMsg refunds the bytes of the message. m is a protobuf message or has the method Size.

@@ -26,6 +26,8 @@ type Server struct {
 	Stopping         <-chan struct{} // once it is closed, streams reject new calls and drain
 	// Errorf creates the Server's own errors. Unavailable means shutdown, ResourceExhausted too many calls.
 	Errorf func(code codes.Code, format string, args ...any) error
+	// OnQueued receives the encoded size of each response that a stream has queued.
+	OnQueued func(stream context.Context, bytes int)
 
 	methods map[string]*method
 	total   atomic.Int64 // calls in flight on all streams
@@ -194,7 +196,16 @@ func (s *serverStream) send(number uint64, field protowire.Number, message proto
 	if size > s.MaxResponseBytes-frameOverhead {
 		return fmt.Errorf("the response has %d bytes, at most %d are allowed", size, s.MaxResponseBytes)
 	}
-	return s.out.add(size, func(frame []byte) ([]byte, error) { return appendAnswer(frame, number, field, message, size) })
+	return s.out.add(size, func(frame []byte) ([]byte, error) {
+		if err := s.stream.Context().Err(); err != nil { // nothing empties the queue any more
+			return nil, err
+		}
+		longer, err := appendAnswer(frame, number, field, message, size)
+		if err == nil {
+			s.OnQueued(s.stream.Context(), len(longer)-len(frame))
+		}
+		return longer, err
+	})
 }
 
 type serverCall struct {

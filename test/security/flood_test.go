@@ -75,9 +75,14 @@ func repeatHTTP(request string, answered *atomic.Int64) func(net.Conn) {
 // read is the transaction of the attackers. It takes no lock that the normal client needs.
 var read = cluster.Branch("seats", `{"op":"get","key":"k"}`)
 
-func repeatSubmit(conn net.Conn) {
-	client := must(grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(attacker{}.credentials()),
+// grpcOver returns a stock client that uses conn and buffers at most 64 KiB of an unread response.
+func grpcOver(conn net.Conn) *grpc.ClientConn {
+	return must(grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(attacker{}.credentials()), grpc.WithStaticStreamWindowSize(64<<10),
 		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return conn, nil })))
+}
+
+func repeatSubmit(conn net.Conn) {
+	client := grpcOver(conn)
 	defer client.Close()
 	for ; ; progress.Add(1) {
 		if _, err := pb.NewCoordinatorClient(client).Submit(context.Background(), &pb.SubmitRequest{Branches: []*pb.Branch{read}}); err != nil {
@@ -141,6 +146,9 @@ var floods = []flood{
 	{"status requests", "certificate", "http", 167, repeatHTTP(get("/v1/cluster"), &progress)},
 	{"HTTP transactions", "certificate", "http", 167, repeatHTTP(post(len(cluster.Body("", read)))+cluster.Body("", read), &progress)},
 	{"gRPC transactions", "certificate", "grpc", 167, repeatSubmit},
+	{"unread gRPC responses", "certificate", "grpc", 5, unreadScans(100, false)},
+	{"unread multiplexed responses", "certificate", "grpc", 5, unreadScans(100, true)},
+	{"unread HTTP responses", "certificate", "http", 167, unreadPages},
 	{"lists without a match", "certificate", "http", 500, repeatHTTP(get("/v1/transactions?participant=none"), &progress)},
 	{"long lists", "certificate", "http", 500, repeatHTTP(get("/v1/transactions?limit=1000"), &progress)},
 }
@@ -215,6 +223,8 @@ func TestFloods(t *testing.T) {
 			c := newTarget(t, local.Config{})
 			if f.name == "lists without a match" {
 				c.fill(200_000)
+			} else if strings.HasPrefix(f.name, "unread") {
+				c.storeLargeValues()
 			}
 			go func() { // keeps the cluster from being idle while the attacker connects
 				for ; t.Context().Err() == nil; <-time.After(20 * time.Millisecond) {

@@ -1,0 +1,109 @@
+package security
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
+)
+
+// After storeLargeValues, these requests have a response of 3 MB.
+var (
+	largeScan = &pb.ScanRequest{Participant: "seats", Prefix: "large", Limit: 1000}
+	largePath = "/v1/kv/seats?prefix=large&limit=1000"
+)
+
+func (c target) storeLargeValues() {
+	var ops []string
+	for i := range 200 {
+		if ops = append(ops, fmt.Sprintf(`{"op":"put","key":"large%d","value":%q}`, i, strings.Repeat("x", 15_000))); len(ops) == 4 {
+			must(c.submit(strings.Join(ops, ",")))
+			ops = nil
+		}
+	}
+}
+
+func scanFrame(number uint64) *pb.CallFrame {
+	return &pb.CallFrame{Calls: []*pb.CarriedCall{{Number: number, Method: pb.KV_Scan_FullMethodName, Request: must(proto.Marshal(largeScan))}}}
+}
+
+// unreadScans makes count calls, and returns when the server closes the connection.
+func unreadScans(count int, multiplexed bool) func(net.Conn) {
+	return func(conn net.Conn) {
+		client, ctx := grpcOver(conn), context.Background()
+		defer client.Close()
+		carry, err := pb.NewCallsClient(client).Carry(ctx)
+		if err != nil {
+			return
+		}
+		for i := range uint64(count) {
+			if multiplexed {
+				_ = carry.Send(scanFrame(i + 1))
+			} else if call, err := client.NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Scan_FullMethodName); err == nil {
+				_ = call.SendMsg(largeScan)
+			}
+		}
+		client.WaitForStateChange(ctx, connectivity.Ready)
+	}
+}
+
+// unreadPages requests more than the socket buffers hold, and returns when the server closes the connection.
+func unreadPages(conn net.Conn) {
+	for _, err := io.WriteString(conn, strings.Repeat(get(largePath), 10)); err == nil; _, err = io.WriteString(conn, " ") {
+		<-time.After(100 * time.Millisecond)
+	}
+}
+
+// A node disconnects a client that leaves too many responses unread. Responses that were read or cancelled do not count.
+func TestUnreadResponses(t *testing.T) {
+	t.Parallel()
+	c := newTarget(t, local.Config{Nodes: 1})
+	c.storeLargeValues()
+	node, a := c.Nodes[0], c.as(mallory)
+	evictions := func() string {
+		_, rest, _ := strings.Cut(cluster.Request(c.ctx(), "GET", c.URL(node)+"/metrics", nil, "").Body, "\nconcordat_evictions_total ")
+		return strings.Fields(rest)[0]
+	}
+	client := grpcOver(must(a.dial(t.Context(), node.RPC)))
+	defer client.Close()
+	carry := must(pb.NewCallsClient(client).Carry(t.Context()))
+	for range 10 {
+		must(pb.NewKVClient(client).Scan(c.ctx(), largeScan))
+		_ = carry.Send(scanFrame(1))
+		must(carry.Recv())
+		cluster.Request(c.ctx(), "GET", c.URL(node)+largePath, nil, "").Expect(t, http.StatusOK)
+		ctx, cancel := context.WithCancel(c.ctx())
+		call := must(client.NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Scan_FullMethodName))
+		_ = call.SendMsg(largeScan)
+		must(call.Header())
+		cancel()
+	}
+	if n := evictions(); n != "0" {
+		t.Fatalf("%s evictions without an attack", n)
+	}
+	expectClosed := func(name, address string, conns int, use func(net.Conn)) {
+		before, closed := evictions(), new(atomic.Bool)
+		for range conns {
+			conn := must(a.dial(t.Context(), address))
+			go func() { use(conn); closed.Store(true) }()
+		}
+		cluster.Eventually(t, cluster.Patience, name+": a connection is evicted", func() bool { return closed.Load() && evictions() != before })
+	}
+	expectClosed("unary", node.RPC, 1, unreadScans(10, false))
+	expectClosed("multiplexed", node.RPC, 1, unreadScans(10, true))
+	expectClosed("HTTP", node.HTTP, 10, unreadPages)
+	c.commit()
+}
