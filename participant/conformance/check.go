@@ -33,6 +33,8 @@ func Checks() []Check {
 func (c *Config) selected() []Check {
 	list := Checks()
 	if c.Harness != nil && c.Harness.Do != nil {
+		list = slices.Concat(openChecks, doChecks, list)
+	} else if c.Operation != "" {
 		list = slices.Concat(openChecks, list)
 	}
 	if c.Harness != nil {

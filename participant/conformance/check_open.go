@@ -5,7 +5,9 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant"
@@ -13,16 +15,20 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// openChecks run if the Harness has Do. Their rules are in docs/interactive-protocol.md.
+// openChecks run with Config.Operation or Harness.Do. Their rules are in docs/interactive-protocol.md.
 var openChecks = []Check{
 	{"open/commits its operations", "H1", 0, "all operations must become visible with the commit, and none before it", openCommits},
 	{"open/wrong receipts", "H1", 0, "a repeated or unacknowledged call must not be committed", wrongReceipts},
 	{"open/a failed operation", "H2", 0, "the caller may continue after an error, which must leave no change", failedOperation},
 	{"open/one run per id", "H4", 0, "two processes with the same id must not share a branch", oneRun},
+	{"open/ends without a vote", "H6", crash, "an abandoned branch must free its locks and never commit", endsWithoutVote},
+	{"open/a vote is a promise", "H6", crash, "neither a Release nor a crash may end a prepared branch", openPromise},
+	{"open/takeover", "H7", inquiries, "the work cannot be executed again, so it must wait for the attempt of the next leader", openTakeover},
+}
+
+// doChecks need Harness.Do: they act within an operation, or test what only the Go stores promise.
+var doChecks = []Check{
 	{"open/Prepare during an operation", "H5", 0, "half an operation must not be committed", prepareDuringOperation},
-	{"open/ends without a vote", "H6", 0, "an abandoned branch must free its locks and never commit", endsWithoutVote},
-	{"open/a vote is a promise", "H6", 0, "neither a Release nor a crash may end a prepared branch", openPromise},
-	{"open/takeover", "H7", 0, "the work cannot be executed again, so it must wait for the attempt of the next leader", openTakeover},
 	{"open/the younger one fails", "H8", locks, "open branches that wait for each other across participants would deadlock", youngerFails},
 	{"open/Do without a transaction", "H2", 0, "the same handler serves callers without a transaction", localTransaction},
 }
@@ -48,13 +54,38 @@ func (r *openRun) try(then func() error) (interactive.Failure, error) {
 	scope := interactive.NewScope(r.Transaction)
 	ctx, cancel := context.WithTimeout(interactive.NewContext(r.t.ctx, scope), callTimeout)
 	defer cancel()
-	err := r.t.cfg.Harness.Do(ctx, r.key, then)
+	err := r.t.operate(ctx, r.key, then)
 	report, _ := scope.End()
 	for _, one := range report.Receipts {
 		one.Count, one.Checksum = one.Count+r.receipt.Count, one.Checksum+r.receipt.Checksum
 		r.receipt = one
 	}
 	return report.Failure, err
+}
+
+// operate is Harness.Do, or its equivalent at Config.Operation. There, an error of then becomes a negative sum.
+func (t *checkRun) operate(ctx context.Context, key string, then func() error) error {
+	if t.cfg.Harness != nil {
+		return t.cfg.Harness.Do(ctx, key, then)
+	}
+	delta, wanted := 1, then()
+	if wanted != nil {
+		delta = -1000
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, t.cfg.Operation, strings.NewReader(fmt.Sprintf(`{"key":%q,"delta":%d}`, key, delta)))
+	if err != nil {
+		return err
+	}
+	req.Header.Set("Content-Type", "application/json")
+	req.Close = true // a connection does not survive a crash
+	resp, err := interactive.Transport{}.RoundTrip(req)
+	if err != nil {
+		return err
+	}
+	if _ = resp.Body.Close(); resp.StatusCode >= http.StatusBadRequest {
+		return errors.Join(wanted, errors.New(resp.Status))
+	}
+	return nil
 }
 
 func succeed() error { return nil }
@@ -108,7 +139,9 @@ func openCommits(t *checkRun) {
 	r := t.begin(t.unique("k")).do().do().do()
 	b := r.branch()
 	t.prepare(b)
-	t.checkEffect(r.key, 0)
+	if t.cfg.Harness != nil { // otherwise the read would wait for the branch
+		t.checkEffect(r.key, 0)
+	}
 	t.commit(b)
 	t.checkEffect(r.key, 3)
 	delete(t.keys, r.key) // checkEffects expects one increment per branch
@@ -159,7 +192,11 @@ func prepareDuringOperation(t *checkRun) {
 
 func endsWithoutVote(t *checkRun) {
 	for _, end := range []func(r *openRun){
-		func(r *openRun) { r.do().release(r.Run); r.refused(interactive.Lost) },
+		func(r *openRun) {
+			if r.do().release(r.Run); t.cfg.Harness != nil { // other participants may forget the run
+				r.refused(interactive.Lost)
+			}
+		},
 		func(r *openRun) { t.rollback(r.do().branch()) },
 		func(r *openRun) { r.do(); t.crash() },
 		func(r *openRun) { r.IdleTimeout = 200 * time.Millisecond; r.do() },

@@ -47,8 +47,12 @@ func script(file string) participant {
 func runSuite(t *testing.T, subject participant, patience, only string, env ...string) (c suiteResult, err error) {
 	t.Helper()
 	endpoint := freeAddress(t)
-	args := []string{"participants", "conform", "--name", "python", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json", "--"}
-	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat"), append(args, subject(endpoint, t.TempDir())...)...)
+	args := []string{"participants", "conform", "--name", "python", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json"}
+	command := subject(endpoint, t.TempDir())
+	if i := slices.Index(command, "--http"); i >= 0 {
+		args = append(args, "--operation", "http://"+command[i+1])
+	}
+	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat"), slices.Concat(args, []string{"--"}, command)...)
 	cmd.Env = append(os.Environ(), environment(t, env...)...)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
@@ -88,6 +92,16 @@ func TestConforms(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+func TestServiceConforms(t *testing.T) {
+	t.Parallel()
+	c, err := runSuite(t, func(endpoint, dir string) []string {
+		return append(script(filepath.Join(example, "service.py"))(endpoint, dir), "--http", freeAddress(t))
+	}, "1m", "^open/")
+	if err != nil || c.status != 0 || c.report.Passed != 7 {
+		t.Errorf("status %d, %v: %+v, %s", c.status, err, c.report.Checks, c.stderr)
 	}
 }
 
