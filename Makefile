@@ -137,7 +137,7 @@ contention: ## 1,000 transactions on one row of each kind of participant, from o
 	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
 	$(GOTEST) ./test/databases -v -run '^TestInteractive$$/opposite' -opposite 20s
 
-floods: ## throughput, memory and failover time under each attack on resources (about 4 minutes; needs an idle machine)
+floods: ## throughput, memory and failover time under each attack on resources (about 5 minutes; needs an idle machine)
 	TMPDIR=$${TMPDIR:-/tmp} $(GOTEST) -timeout 20m ./test/security -v -run TestFloods -floods 5s | grep -E 'flood_test.go|^ *(--- |FAIL|ok|panic)'
 
 BUSY ?= 10m

@@ -46,15 +46,16 @@ type Server struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedAccessServer
 	Deps
-	forwarded prometheus.Counter
-	inquiries *prometheus.CounterVec // answer
-	leader    leaderSession
-	priority  *limit.Priority
-	scans     *limit.Throttle
-	watchers  atomic.Int64
-	stopping  atomic.Bool // Stop was called
-	draining  atomic.Bool // EndForwarded was called
-	peers     *rpc.Pool   // connections to the other nodes
+	forwarded  prometheus.Counter
+	inquiries  *prometheus.CounterVec // answer
+	leader     leaderSession
+	priority   *limit.Priority
+	scans      *limit.Throttle
+	largeReads sync.Map // see proxyLarge
+	watchers   atomic.Int64
+	stopping   atomic.Bool // Stop was called
+	draining   atomic.Bool // EndForwarded was called
+	peers      *rpc.Pool   // connections to the other nodes
 }
 
 // New returns a Server. The caller must call Register and Run.

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -20,10 +21,10 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// After storeLargeValues, these requests have a response of 3 MB.
+// After storeLargeValues, these requests have a response of 3 MB and 2 MB.
 var (
 	largeScan = &pb.ScanRequest{Participant: "seats", Prefix: "large", Limit: 1000}
-	largePath = "/v1/kv/seats?prefix=large&limit=1000"
+	largePath = "/v1/transactions?limit=1000"
 )
 
 func (c target) storeLargeValues() {
@@ -34,6 +35,12 @@ func (c target) storeLargeValues() {
 			ops = nil
 		}
 	}
+	must(c.submit(fmt.Sprintf(`{"op":"put","key":"result","value":%q}`, strings.Repeat("x", 4000))))
+	var reads sync.WaitGroup
+	for range 500 {
+		reads.Go(func() { must(c.submit(`{"op":"get","key":"result"}`)) })
+	}
+	reads.Wait()
 }
 
 func scanFrame(number uint64) *pb.CallFrame {
@@ -104,6 +111,6 @@ func TestUnreadResponses(t *testing.T) {
 	}
 	expectClosed("unary", node.RPC, 1, unreadScans(10, false))
 	expectClosed("multiplexed", node.RPC, 1, unreadScans(10, true))
-	expectClosed("HTTP", node.HTTP, 10, unreadPages)
+	expectClosed("HTTP", node.HTTP, 16, unreadPages)
 	c.commit()
 }
