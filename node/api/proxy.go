@@ -21,7 +21,7 @@ const (
 	// maxSmallRead is the number of keys up to which a Read is not throttled.
 	maxSmallRead = 16
 	// costPerByte is the estimated processor time for a proxied response. Its duration may include waits for locks.
-	costPerByte = 5 * time.Nanosecond
+	costPerByte = 20 * time.Nanosecond
 )
 
 // Read reads keys of a participant.

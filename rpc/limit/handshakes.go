@@ -8,9 +8,9 @@ import (
 
 const (
 	// An address has handshakeSlots at a port. A handshake that the client abandons keeps its slot for slotTime,
-	// which allows 100 of them per second.
+	// which allows 40 of them per second.
 	handshakeSlots = 10
-	slotTime       = 100 * time.Millisecond
+	slotTime       = 250 * time.Millisecond
 	// maxSlotWait is below the handshake timeouts, so that a client at an attacker's address still connects.
 	maxSlotWait = 3 * time.Second
 	// Addresses are hashed to addressBuckets sets of slots, so that a port needs no state per address.

@@ -54,8 +54,8 @@ func TestAbandonedHandshakes(t *testing.T) {
 			})
 		}
 		<-time.After(time.Second - 1)
-		if n := answered.Load(); n != 100 {
-			t.Errorf("%d abandoned handshakes were answered in a second, want 100", n)
+		if n := answered.Load(); n != 40 {
+			t.Errorf("%d abandoned handshakes were answered in a second, want 40", n)
 		}
 		expect := func(who string, host byte, limit time.Duration, handshake func(net.Conn)) {
 			if took, err := connect(host, handshake); err != nil || took > limit {
