@@ -8,6 +8,8 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"os/exec"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -50,7 +52,7 @@ func TestCaller(t *testing.T) {
 	for name, test := range map[string]func(fixture, *testing.T){
 		"OneCallToANode": fixture.oneCallToANode, "Rollback": fixture.rollback, "Conflict": fixture.conflict, "Lost": fixture.lost,
 		"UnknownOutcome": fixture.unknownOutcome, "ChosenID": fixture.chosenID, "Nested": fixture.nested, "Submit": fixture.submit,
-		"HTTP": fixture.overHTTP, "Spans": fixture.spans, "Broken": fixture.broken,
+		"HTTP": fixture.overHTTP, "Spans": fixture.spans, "Broken": fixture.broken, "Commands": fixture.commands,
 	} {
 		t.Run(name, func(t *testing.T) { test(fixture{f.For(t), f.a, f.b, f.collector}, t) })
 	}
@@ -321,4 +323,24 @@ func (f fixture) overHTTP(t *testing.T) {
 	post("", mixed, one, two, "b", t.Name()).Expect(t, http.StatusOK, `"outcome":"COMMIT"`)
 	post("", mixed, two, one, "b", t.Name()).Expect(t, http.StatusOK, `"outcome":"COMMIT"`)
 	f.expect("2")
+}
+
+// The commands show an open branch with its owner, its age and the read that it blocks.
+func (f fixture) commands(t *testing.T) {
+	tx := f.begin(f.work)
+	var waiter sync.WaitGroup
+	waiter.Go(func() {
+		_, _ = f.a.store.(*kv.Store).Read(t.Context(), &pb.ReadRequest{Keys: []string{t.Name()}})
+	})
+	for command, want := range map[string]string{
+		"participants census":   `a +` + tx.ID() + ` +127.0.0.1:\d+ +\d.* \(read\)`,
+		"tx explain " + tx.ID(): `a opened a branch at 127.0.0.1:\d+, \d.* ago.*blocks: \(read\)`,
+	} {
+		cluster.Eventually(t, cluster.Patience, command+" prints "+want, func() bool {
+			out, _ := exec.Command(cluster.Program("concordat"), append(strings.Fields(command), "--nodes", f.Nodes[0].RPC)...).CombinedOutput()
+			return regexp.MustCompile(want).Match(out)
+		})
+	}
+	must(t, tx.Rollback(t.Context()))
+	waiter.Wait()
 }
