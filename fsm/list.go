@@ -26,6 +26,8 @@ type ListQuery struct {
 	Limit int
 	// Match filters transactions. It must not retain its argument.
 	Match func(*Txn) bool
+	// OnlyLive skips the finished transactions that need no operator, which are most.
+	OnlyLive bool
 }
 
 type sortKey struct {
@@ -69,7 +71,7 @@ func (o Order) parse(text string) (sortKey, error) {
 }
 
 // List returns one page and reports whether more follow. It returns a *FieldError if q.After is invalid. List
-// scans all transactions, so it runs on a snapshot instead of under the state's lock.
+// may scan all transactions, so it runs on a snapshot instead of under the state's lock.
 func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
 	var after sortKey
 	if q.After != "" {
@@ -94,10 +96,16 @@ func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
 		visit(q.Order.sortKey(t.ID, t.BeginIndex), func() *Txn { return t })
 	}
 	first, end := s.finished.records.first, s.finished.records.end
+	if q.OnlyLive {
+		end = first
+	}
 	for i := range end - first {
 		n := first + i
-		if q.Order == NewestFirst { // the page then fills early, and the other records are not decoded
-			n = end - 1 - i
+		if q.Order == NewestFirst {
+			// This record and all earlier ones began at or before its position.
+			if n = end - 1 - i; !p.accepts(item{sortKey: sortKey{index: s.finished.records.at(n).position + 1}}) {
+				break
+			}
 		}
 		encoded := s.finished.records.at(n).encoded
 		visit(q.Order.sortKey(decodeBegin(encoded)), func() *Txn { return decodeTxn(encoded) })

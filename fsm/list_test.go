@@ -59,10 +59,17 @@ func TestSnapshotListPages(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := &Snapshot{state{txns: map[string]*Txn{}}}
 		var want []*Txn
+		onlyLive := rapid.Bool().Draw(t, "only live")
 		for _, id := range rapid.SliceOfDistinct(rapid.StringMatching(`[a-c.]{0,3}[a-c]`), rapid.ID[string]).Draw(t, "ids") {
 			s.txns[id] = &Txn{ID: id, Refused: rapid.Bool().Draw(t, "refused"), BeginIndex: rapid.Uint64Range(1, 9).Draw(t, "index")}
-			if s.txns[id].Refused {
-				want = append(want, s.txns[id])
+			txn, live := s.txns[id], rapid.Bool().Draw(t, "live")
+			if !live {
+				delete(s.txns, id)
+				finish := txn.BeginIndex + rapid.Uint64Range(0, 2).Draw(t, "duration")
+				s.finished.records.add(record{max(finish, s.finished.lastPosition()), encodeTxn(txn)})
+			}
+			if txn.Refused && (live || !onlyLive) {
+				want = append(want, txn)
 			}
 		}
 		order := rapid.SampledFrom([]Order{ByID, OldestFirst, NewestFirst}).Draw(t, "order")
@@ -79,7 +86,7 @@ func TestSnapshotListPages(t *testing.T) {
 		limit := rapid.IntRange(1, 7).Draw(t, "limit")
 		var got []*Txn
 		for after, more := "", true; more; {
-			list, others, err := s.List(ListQuery{Order: order, After: after, Limit: limit, Match: func(x *Txn) bool { return x.Refused }})
+			list, others, err := s.List(ListQuery{Order: order, After: after, Limit: limit, OnlyLive: onlyLive, Match: func(x *Txn) bool { return x.Refused }})
 			if more = others; err != nil || len(list) > limit || more && len(list) < limit {
 				t.Fatalf("a page of %d, more %v, %v", len(list), more, err)
 			}
@@ -88,10 +95,22 @@ func TestSnapshotListPages(t *testing.T) {
 				after = order.Cursor(list[len(list)-1])
 			}
 		}
-		if !slices.Equal(got, want) {
+		if !slices.Equal(idsOf(got), idsOf(want)) {
 			t.Fatalf("%q, want %q", idsOf(got), idsOf(want))
 		}
 	})
+}
+
+// The console lists the newest transactions every second, so that must not read the older records.
+func TestSnapshotListStopsEarly(t *testing.T) {
+	s := &Snapshot{}
+	for i := range uint64(10_000) {
+		s.finished.records.add(record{i + 1, encodeTxn(&Txn{ID: fmt.Sprint("t-", i), BeginIndex: i})})
+	}
+	query := ListQuery{Order: NewestFirst, Limit: 5, Match: func(*Txn) bool { return true }}
+	if n := testing.AllocsPerRun(1, func() { _, _, _ = s.List(query) }); n > 1000 {
+		t.Errorf("%v allocations for a page of 5", n)
+	}
 }
 
 func TestSnapshotListRejectsInvalidCursors(t *testing.T) {

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -88,7 +89,7 @@ func addTimes(r *pb.TransactionResponse, t *fsm.Txn) {
 }
 
 // addProgress adds the leader's in-memory state of each branch: the number of calls, the last error, the next
-// retry, and any vote that is not yet logged. It does nothing on a follower.
+// retry, and any vote or acknowledgement that is not yet logged. It does nothing on a follower.
 func (s *Server) addProgress(r *pb.TransactionResponse) {
 	l := s.Coordinator.Leadership()
 	if l == nil {
@@ -106,6 +107,9 @@ func (s *Server) addProgress(r *pb.TransactionResponse) {
 		}
 		if r.GetState() == pb.State_STATE_PREPARING && p.Answer.Vote != fsm.VoteNone {
 			b.Vote = pb.Vote(p.Answer.Vote)
+		}
+		if at := slices.Index(r.GetPending(), b.GetParticipant()); at >= 0 && p.Settled == fsm.SettledDone {
+			b.Settled, r.Pending = pb.Settled_SETTLED_DONE, slices.Delete(r.Pending, at, at+1)
 		}
 		if p.RetryAt > 0 {
 			b.NextTry = durationpb.New(p.RetryAt)

@@ -136,6 +136,8 @@ func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) (fsm.L
 		}
 		youngest = now.Add(-age).UnixMilli()
 	}
+	finished := func(s pb.State) bool { return fsm.State(s).Finished() }
+	q.OnlyLive = req.GetUnfinished() || req.GetNeedsOperator() || len(req.GetStates()) > 0 && !slices.ContainsFunc(req.GetStates(), finished)
 	q.Match = func(t *fsm.Txn) bool {
 		return caller.SeesID(t.ID) && matches(req, t, t.State) &&
 			(!req.GetNeedsOperator() || t.NeedsOperator()) &&
