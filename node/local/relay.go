@@ -11,6 +11,9 @@ import (
 	"time"
 )
 
+// originDelay is when a relay looks for the origin of a connection at the latest. It cannot once the origin has closed it.
+const originDelay = 200 * time.Millisecond
+
 // relays are TCP proxies in front of the children. While a child is cut off, its traffic stalls and no
 // connection is refused or closed, as if a cable were unplugged. Healing closes the stalled connections.
 type relays struct {
@@ -60,8 +63,10 @@ func (r *relays) listen(child, target string) (string, error) {
 // forward copies data in both directions until either side closes.
 func (r *relays) forward(inbound net.Conn, child, target string) {
 	defer inbound.Close()
-	from := r.origin(inbound)
-	if r.waitHealed(from, child) {
+	// Finding the origin takes milliseconds, which would slow every failover. Data waits for it only during a cut.
+	origin := sync.OnceValue(func() string { return r.origin(inbound) })
+	stalled := func() bool { return r.anyCut() && r.waitHealed(origin(), child) }
+	if stalled() {
 		return
 	}
 	outbound, err := net.Dial("tcp", target)
@@ -73,13 +78,14 @@ func (r *relays) forward(inbound net.Conn, child, target string) {
 		return
 	}
 	defer r.remove(inbound, outbound)
+	defer time.AfterFunc(originDelay, func() { origin() }).Stop()
 	copyTo := func(to, source net.Conn) {
 		defer inbound.Close()
 		defer outbound.Close()
 		buffer := make([]byte, 32<<10)
 		for {
 			n, err := source.Read(buffer)
-			if r.waitHealed(from, child) {
+			if stalled() {
 				return
 			}
 			if _, writeErr := to.Write(buffer[:n]); err != nil || writeErr != nil {
@@ -109,6 +115,12 @@ func (r *relays) remove(conns ...net.Conn) {
 	for _, c := range conns {
 		delete(r.conns, c)
 	}
+}
+
+func (r *relays) anyCut() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.cuts) > 0
 }
 
 // waitHealed blocks while any of the children is cut off, and reports whether it blocked.
