@@ -93,3 +93,13 @@ func snapshotIndex(running *raft.Raft) uint64 {
 	n, _ := strconv.ParseUint(running.Stats()["last_snapshot_index"], 10, 64)
 	return n
 }
+
+// TermAt returns the term of the log entry at index. If that entry was compacted, it returns the term of the oldest
+// remaining entry and false. If it cannot read the entry, it returns 0 and false.
+func (r *Replica) TermAt(index uint64) (term uint64, exact bool) {
+	var entry raft.Log
+	if first, err := r.logs.FirstIndex(); err != nil || r.logs.GetLog(max(index, first), &entry) != nil {
+		return 0, false
+	}
+	return entry.Term, entry.Index == index
+}

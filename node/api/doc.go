@@ -10,6 +10,7 @@
 //	outcomes.go      Outcomes: inquiries of participants in doubt
 //	registry.go      registration of participants and node addresses
 //	status.go        Status, StateHash, ListAlerts
+//	inspection.go    Statistics and Details
 //	access.go        grants, tokens, revocations and the audit log
 //	transfer.go      TransferLeadership
 //	membership.go    AddMember and RemoveMember

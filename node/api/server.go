@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/prometheus/client_golang/prometheus"
@@ -45,7 +46,9 @@ type Server struct {
 	pb.UnimplementedMembershipServer
 	pb.UnimplementedKVServer
 	pb.UnimplementedAccessServer
+	pb.UnimplementedInspectionServer
 	Deps
+	started    time.Time
 	forwarded  prometheus.Counter
 	inquiries  *prometheus.CounterVec // answer
 	leader     leaderSession
@@ -62,7 +65,7 @@ type Server struct {
 func New(d Deps) *Server {
 	auto := promauto.With(d.Metrics)
 	s := &Server{
-		Deps: d, priority: limit.NewPriority(), peers: rpc.NewPool(d.Dial),
+		Deps: d, started: time.Now(), priority: limit.NewPriority(), peers: rpc.NewPool(d.Dial),
 		forwarded: auto.NewCounter(prometheus.CounterOpts{Name: "concordat_forwarded_total", Help: "Calls forwarded to the leader."}),
 		inquiries: auto.NewCounterVec(prometheus.CounterOpts{Name: "concordat_inquiries_total", Help: "Branches that participants asked about."}, []string{"answer"}),
 	}
@@ -78,6 +81,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterCoordinatorServer(r, s)
 	pb.RegisterClusterServer(r, s)
 	pb.RegisterMembershipServer(r, s)
+	pb.RegisterInspectionServer(r, s)
 	pb.RegisterKVServer(r, s)
 	pb.RegisterAccessServer(r, s)
 	pb.RegisterParticipantServer(r, participantProxy{server: s})

@@ -23,6 +23,7 @@
 //	access.go        changes of the policy, and audit records
 //	housekeeping.go  periodic alert evaluation and retention
 //	alerts.go        cluster alerts
+//	inspection.go    statistics and lock conflicts, for the console
 //	metrics.go       leader metrics
 //	errors.go        errors returned to clients
 package coordinator

@@ -145,16 +145,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	undecided, inDoubt := 0, 0
 	l := c.c.Leadership()
 	if l != nil {
-		for _, t := range l.all() {
-			switch rec, _, _ := t.state(); {
-			case rec == nil || rec.State.Finished():
-			case rec.State == fsm.Preparing:
-				undecided++
-			default:
-				inDoubt++
-				oldest = max(oldest, t.totalAge())
-			}
-		}
+		undecided, inDoubt, oldest = l.countUnfinished()
 		for _, r := range l.registered() {
 			p, reachable := l.client(r.Name), 1.0
 			if p.down() != nil {

@@ -60,6 +60,9 @@ func callerOfPeer(p auth.Peer) *Caller {
 // Anonymous reports whether access control is off.
 func (c *Caller) Anonymous() bool { return c.Role == "" }
 
+// MayOperate reports whether the caller may do what an operator may.
+func (c *Caller) MayOperate() bool { return c.Anonymous() || c.role == auth.Operator }
+
 // String returns ROLE/NAME, or "anonymous".
 func (c *Caller) String() string {
 	if c.Anonymous() {

@@ -49,6 +49,8 @@ var table = []row{
 	{Method: pb.Membership_AddMember_FullMethodName, Node: addsItself, Audited: true, NonMembers: true},
 	{Method: pb.Membership_RemoveMember_FullMethodName, Node: yes, Operator: yes, Audited: true},
 	{Method: pb.Backups_Create_FullMethodName, Operator: yes, Audited: true},
+	{Method: pb.Inspection_Statistics_FullMethodName, Viewer: yes, Operator: yes},
+	{Method: pb.Inspection_Details_FullMethodName, Viewer: yes, Operator: yes},
 
 	{Method: pb.Access_GetPolicy_FullMethodName, Node: yes, Participant: yes, Operator: yes},
 	{Method: pb.Access_SetGrant_FullMethodName, Operator: yes, Audited: true},
@@ -85,8 +87,12 @@ var table = []row{
 	{Method: "/healthz", Open: true},
 	{Method: "/readyz", Open: true},
 	{Method: "/metrics", Viewer: yes, Operator: yes},
+	{Method: ConsoleAPI, Viewer: yes, Operator: yes},
 	{Method: profiles, Operator: yes},
 }
+
+// ConsoleAPI is the row of all requests of the web console. The calls that they cause are checked by their own rows.
+const ConsoleAPI = "/console/api/"
 
 // profiles stands for all paths that begin with it.
 const profiles = "/debug/pprof/"

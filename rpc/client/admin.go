@@ -104,6 +104,16 @@ func (c *Client) StateHash(ctx context.Context, node string) (*pb.StateHashRespo
 	return invoke(ctx, c.onNode(node), pb.NewClusterClient, pb.ClusterClient.StateHash, &pb.StateHashRequest{})
 }
 
+// Statistics returns the status and a few metrics of the node at the given address, without retries.
+func (c *Client) Statistics(ctx context.Context, node string) (*pb.StatisticsResponse, error) {
+	return invoke(c.withCluster(ctx), c.onNode(node), pb.NewInspectionClient, pb.InspectionClient.Statistics, &pb.StatisticsRequest{})
+}
+
+// Details returns where a transaction's decision is in the log, and its lock conflicts.
+func (c *Client) Details(ctx context.Context, id string) (*pb.DetailsResponse, error) {
+	return invokeAny(ctx, c, pb.NewInspectionClient, pb.InspectionClient.Details, &pb.DetailsRequest{Id: id})
+}
+
 // Backup returns the content of a backup file, unverified. If a node fails, it starts again at another.
 func (c *Client) Backup(ctx context.Context) (file []byte, err error) {
 	err = c.onAnyNode(ctx, func(ctx context.Context, conn *rpc.Conn) error {

@@ -96,6 +96,8 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Cluster/StateHash", "a read"},
 	{"/concordat.v1.Cluster/Status", "a read"},
 	{"/concordat.v1.Cluster/TransferLeadership", "operator command: covered by the points of Raft's messages"},
+	{"/concordat.v1.Inspection/Details", "a read"},
+	{"/concordat.v1.Inspection/Statistics", "a read"},
 	{"/concordat.v1.Coordinator/List", "a read"},
 	{"/concordat.v1.Coordinator/Release", "it logs nothing; the idle timeout covers its loss"},
 	{"/concordat.v1.Coordinator/Resolve", "operator command: one log entry, covered by the log's points"},
