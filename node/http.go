@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
+	"slices"
 	"strings"
 	"time"
 
@@ -13,9 +14,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/concordat-tx/concordat/node/console"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/node/gateway"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
@@ -45,11 +49,25 @@ func (n *Node) openGateway() (err error) {
 			}
 		}
 	}
-	n.gateway, err = gateway.New(gateway.Config{Logger: n.log, Guard: n.guard, Pages: n.pages(), Hosts: hosts, Index: n.api.AppliedIndex})
+	n.console = n.newConsole()
+	n.gateway, err = gateway.New(gateway.Config{Logger: n.log, Guard: n.guard, Pages: n.pages(), Console: n.console, Hosts: hosts, Index: n.api.AppliedIndex})
 	if err != nil {
 		return fmt.Errorf("open the HTTP interface: %w", err)
 	}
 	return nil
+}
+
+func (n *Node) newConsole() *console.Node {
+	self := []string{n.RPCAddress()}
+	return console.ForNode(console.NodeConfig{
+		ID: n.cfg.Cluster.NodeID, Guard: n.guard,
+		DialCluster: func() (*client.Client, error) {
+			return client.New(self, append(slices.Clip(n.cfg.Dial), rpc.WithCredentials(n.cfg.Credentials))...)
+		},
+		DialSelf: func() (*client.Client, error) {
+			return client.New(self, n.gateway.InMemory(), rpc.WithCredentials(nil))
+		},
+	})
 }
 
 // maxScrapes limits concurrent requests for metrics. Each needs about 1 MiB for compression.

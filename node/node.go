@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/api"
+	"github.com/concordat-tx/concordat/node/console"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/node/gateway"
 	"github.com/concordat-tx/concordat/rpc"
@@ -51,6 +52,7 @@ type Node struct {
 	rpcServer                 *rpc.Server
 	httpServer                *http.Server
 	gateway                   *gateway.Gateway
+	console                   *console.Node
 
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
@@ -240,7 +242,7 @@ func (n *Node) close() error {
 	rpc.Stop(n.rpcServer, n.cfg.DrainTimeout/2)
 	timer.Stop()
 	n.api.EndForwarded()
-	err := errors.Join(stopHTTP(n.httpServer), n.gateway.Close(), n.replica.Close(ctx))
+	err := errors.Join(stopHTTP(n.httpServer), n.console.Close(), n.gateway.Close(), n.replica.Close(ctx))
 	n.api.Close()
 	n.wg.Wait()
 	return err

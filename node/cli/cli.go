@@ -77,6 +77,7 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 		newAccessCommand(a),
 		newTokenCommand(a),
 		newAuditCommand(a),
+		newUICommand(a),
 		newDoctorCommand(a),
 		newConfigCommand(a),
 		newBenchCommand(a),

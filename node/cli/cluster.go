@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -329,7 +330,7 @@ func membersTable(w io.Writer, members []*member) {
 		applied, lag, contact := "-", "-", "-"
 		if m.Reachable {
 			applied, lag = count(m.Applied), count(m.Lag)
-			contact = secondsText(m.Contact)
+			contact = explain.SecondsText(m.Contact)
 		}
 		g.row(m.ID, dash(m.Role), yesNo(m.Voter), yesNo(m.Reachable), dash(m.RPCAddress), dash(m.RaftAddress), dash(m.HTTPAddress),
 			applied, lag, contact, dash(m.Version))

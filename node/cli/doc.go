@@ -24,5 +24,5 @@
 //	access.go       access, token, audit
 //	doctor.go       doctor
 //	bench.go        bench
-//	demo.go         demo
+//	console.go      ui, demo
 package cli

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -122,13 +123,13 @@ func examineParticipants(ctx context.Context, c *client.Client) []finding {
 	}
 	registry = slices.DeleteFunc(registry, func(p *pb.ParticipantInfo) bool { return p.GetState() == stateRemoved })
 	each := make([][]finding, len(registry))
-	concurrently(registry, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p) })
+	explain.Concurrently(registry, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p) })
 	return slices.Concat(each...)
 }
 
 func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (list []finding) {
 	about := "participant/" + p.GetName()
-	ctx, cancel := context.WithTimeout(ctx, participantTimeout)
+	ctx, cancel := context.WithTimeout(ctx, explain.ParticipantTimeout)
 	defer cancel()
 	if p.GetPendingIncarnation() != "" {
 		list = append(list, finding{about, levelBroken, "incarnation", "restarted with different data (" + p.GetPendingIncarnation() + ") and is excluded from transactions",
@@ -162,7 +163,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 			"check that it has all prepared and committed transactions, then run: concordat participants accept-instance " + p.GetName()})
 	}
 	if age := time.Duration(d.GetOldestPreparedSeconds() * float64(time.Second)); age > time.Minute {
-		list = append(list, finding{about, levelAdvice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), durationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
+		list = append(list, finding{about, levelAdvice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), explain.DurationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
 	}
 	findings, err := c.Diagnose(ctx, p.GetName())
 	switch {

@@ -150,6 +150,7 @@ var badUsage = map[string]string{
 	"cluster members --nodes x":              `--nodes \(or CONCORDAT_NODES\)`,
 	"cluster transfer n1 n2":                 "accepts at most 1 arg",
 	"demo now":                               "unknown command",
+	"ui --port 70000":                        "--port",
 	"doctor now":                             "unknown command",
 	"kv get seats":                           "at least 2 arg",
 	"tx submitt":                             "did you mean submit",

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -158,15 +159,15 @@ func transactionsTable(w io.Writer, list []*pb.TransactionResponse, now time.Tim
 			names = append(names, b.GetParticipant())
 			tries = max(tries, b.GetTries())
 		}
-		state := stateName(t.GetState())
+		state := explain.StateName(t.GetState())
 		if t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE {
-			state += " " + heuristicName(t.GetHeuristic())
+			state += " " + explain.HeuristicName(t.GetHeuristic())
 		}
 		if t.GetNeedsOperator() {
 			state += "!"
 		}
 		g.row(t.GetId(), state, ageText(t, now), dash(strings.Join(names, ",")), dash(strings.Join(t.GetPending(), ",")),
-			triesText(tries), dash(reasonText(t.GetReason())))
+			triesText(tries), dash(explain.ReasonText(t.GetReason())))
 	}
 	g.flush()
 }
@@ -176,24 +177,7 @@ func ageText(t *pb.TransactionResponse, now time.Time) string {
 	if t.GetBegunAt() == nil {
 		return "-"
 	}
-	return durationText(now.Sub(t.GetBegunAt().AsTime()))
-}
-
-// durationText formats d with a precision that suits its size.
-func durationText(d time.Duration) string {
-	switch d = max(d, 0); {
-	case d < 10*time.Second:
-		return d.Round(10 * time.Millisecond).String()
-	case d < time.Hour:
-		return d.Round(time.Second).String()
-	case d < 48*time.Hour:
-		return strings.TrimSuffix(d.Round(time.Minute).String(), "0s")
-	}
-	return strconv.Itoa(int(d/(24*time.Hour))) + "d"
-}
-
-func secondsText(seconds float64) string {
-	return durationText(time.Duration(seconds * float64(time.Second)))
+	return explain.DurationText(now.Sub(t.GetBegunAt().AsTime()))
 }
 
 func triesText(n uint32) string {

@@ -2,13 +2,11 @@ package cli
 
 import (
 	"bufio"
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
 	"slices"
-	"strconv"
 	"strings"
 	"text/tabwriter"
 	"unicode"
@@ -16,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -153,51 +152,6 @@ func printable(s string) string {
 
 type object = jsonform.Object
 
-func resultText(b *pb.BranchStatus) string {
-	var compact bytes.Buffer
-	switch {
-	case b.GetResultUnavailable():
-		return "(unavailable)"
-	case len(b.GetResult()) == 0:
-		return "-"
-	case json.Compact(&compact, b.GetResult()) == nil:
-		return compact.String()
-	}
-	return strconv.Quote(string(b.GetResult()))
-}
-
-func reasonText(r *pb.Reason) string {
-	if r == nil {
-		return ""
-	}
-	text := strip(r.GetCode().String(), "CODE_")
-	if r.GetParticipant() != "" {
-		text += " at " + r.GetParticipant()
-	}
-	if r.GetMessage() != "" {
-		text += ": " + r.GetMessage()
-	}
-	return text
-}
-
-func stateName(s pb.State) string { return strip(s.String(), "STATE_") }
-
-func outcomeName(o pb.Outcome) string {
-	if o == pb.Outcome_OUTCOME_UNSPECIFIED {
-		return "not decided"
-	}
-	return o.String()
-}
-
-func settledName(s pb.Settled) string { return dash(strip(s.String(), "SETTLED_")) }
-
-// strip removes the prefix from an enum name. It returns "" for UNSPECIFIED.
-func strip(name, prefix string) string {
-	name = strings.TrimPrefix(name, prefix)
-	if name == "UNSPECIFIED" {
-		return ""
-	}
-	return name
-}
+func settledName(s pb.Settled) string { return dash(explain.EnumName(s.String(), "SETTLED_")) }
 
 func dash(s string) string { return cmp.Or(s, "-") }

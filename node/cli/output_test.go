@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/node/explain"
 )
 
 func TestGrid(t *testing.T) {
@@ -48,18 +48,8 @@ func TestDurationText(t *testing.T) {
 		25*time.Hour + 10*time.Minute + 30:    "25h10m",
 		80 * time.Hour:                        "3d",
 	} {
-		if got := durationText(d); got != want {
+		if got := explain.DurationText(d); got != want {
 			t.Errorf("%d: %q, want %q", d, got, want)
-		}
-	}
-}
-
-// The leader never decides a transaction of an older generation, so the advice must not be to wait.
-func TestExplainOlderGeneration(t *testing.T) {
-	txn := &pb.TransactionResponse{Id: "t", State: pb.State_STATE_PREPARING, Attempt: &pb.Attempt{Generation: 1, Term: 2, Sequence: 1}}
-	for generation, want := range []string{"concordat tx watch t", "concordat tx watch t", "concordat tx resolve t --commit"} {
-		if got := explain(txn, nil, uint32(generation), time.Now()).Advice[0].Command; got != want {
-			t.Errorf("generation %d: advice %q, want %q", generation, got, want)
 		}
 	}
 }

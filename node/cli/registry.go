@@ -9,12 +9,12 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
@@ -145,7 +145,7 @@ func endpointsText(p *pb.ParticipantInfo) string {
 }
 
 func problemText(e *pb.EndpointState) string {
-	return e.GetProblem() + ", for " + secondsText(e.GetProblemSeconds())
+	return e.GetProblem() + ", for " + explain.SecondsText(e.GetProblemSeconds())
 }
 
 func yesNo(b bool) string {
@@ -340,20 +340,12 @@ func drainStatus(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (
 	}
 	b.WriteString("\n")
 	for _, t := range left {
-		fmt.Fprintf(&b, "  %s %s\n", printable(t.GetId()), stateName(t.GetState()))
+		fmt.Fprintf(&b, "  %s %s\n", printable(t.GetId()), explain.StateName(t.GetState()))
 	}
 	if more := int(p.GetUnfinished()) - len(left); more > 0 && len(left) > 0 {
 		fmt.Fprintf(&b, "  and %d more\n", more)
 	}
 	return b.String(), err
-}
-
-// census lists the prepared transactions in one participant's database.
-type census struct {
-	Participant string
-	Found       *pb.CensusResponse // nil without a database
-	Open        []*pb.OpenBranch
-	Err         error
 }
 
 func newParticipantsCensusCommand(a *app) *cobra.Command {
@@ -379,14 +371,14 @@ Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 	}
 	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		list, err := collectCensus(ctx, c, args)
+		list, err := explain.CollectCensus(ctx, c, args)
 		if err != nil {
 			return err
 		}
 		if err := out.censuses(list); err != nil {
 			return err
 		}
-		failed := slices.IndexFunc(list, func(one census) bool { return one.Err != nil })
+		failed := slices.IndexFunc(list, func(one explain.Census) bool { return one.Err != nil })
 		if failed >= 0 {
 			return fmt.Errorf("participant %s: %w", list[failed].Participant, list[failed].Err)
 		}
@@ -394,52 +386,7 @@ Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 	})
 }
 
-// collectCensus queries the named participants or, if names is empty, all that have a database or open branches.
-func collectCensus(ctx context.Context, c *client.Client, names []string) ([]census, error) {
-	all := len(names) == 0
-	if all {
-		registry, err := c.ListParticipants(ctx)
-		if err != nil {
-			return nil, err
-		}
-		for _, p := range registry {
-			if p.GetState() != stateRemoved {
-				names = append(names, p.GetName())
-			}
-		}
-	}
-	list := make([]census, len(names))
-	concurrently(names, func(i int, name string) {
-		try, cancel := context.WithTimeout(ctx, participantTimeout)
-		defer cancel()
-		open, openErr := c.ListOpen(try, name)
-		found, err := c.Census(try, name)
-		if err == nil || rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
-			err = openErr
-		}
-		if found != nil && rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
-			err = nil
-		}
-		list[i] = census{name, found, open, err}
-	})
-	return slices.DeleteFunc(list, func(one census) bool {
-		return all && one.Found == nil && len(one.Open) == 0 && (one.Err == nil || rpc.ReasonOf(one.Err) == rpc.ReasonUnimplemented)
-	}), nil
-}
-
-// participantTimeout bounds the queries to one participant, so that it cannot hold up the others' results.
-const participantTimeout = 3 * time.Second
-
-// concurrently calls f for each item in its own goroutine and waits for all calls.
-func concurrently[T any](items []T, f func(int, T)) {
-	var calls sync.WaitGroup
-	for i, item := range items {
-		calls.Go(func() { f(i, item) })
-	}
-	calls.Wait()
-}
-
-func (o *output) censuses(list []census) error {
+func (o *output) censuses(list []explain.Census) error {
 	var items []object
 	for _, one := range list {
 		item, err := jsonform.Of(one.Found)
@@ -459,14 +406,14 @@ func (o *output) censuses(list []census) error {
 	return printList(o, object{"censuses": items}, items, func(w io.Writer) { censusTable(w, list) })
 }
 
-func censusTable(w io.Writer, list []census) {
+func censusTable(w io.Writer, list []explain.Census) {
 	g := newGrid(w, "PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "DATABASE", "USER", "BLOCKS", "NAME")
 	rows := 0
 	for _, one := range list {
 		for _, p := range one.Found.GetPrepared() {
 			age := "-"
 			if p.GetAgeSeconds() >= 0 {
-				age = secondsText(p.GetAgeSeconds())
+				age = explain.SecondsText(p.GetAgeSeconds())
 			}
 			g.row(one.Participant, p.GetOwner().String(), dash(p.GetId()), age, dash(p.GetDatabase()), dash(p.GetUser()),
 				dash(strings.Join(p.GetBlocks(), ",")), p.GetName())
@@ -478,11 +425,11 @@ func censusTable(w io.Writer, list []census) {
 	} else {
 		g.flush()
 	}
-	if slices.ContainsFunc(list, func(one census) bool { return len(one.Open) > 0 }) {
+	if slices.ContainsFunc(list, func(one explain.Census) bool { return len(one.Open) > 0 }) {
 		g = newGrid(w, "PARTICIPANT", "OPEN TRANSACTION", "ENDPOINT", "AGE", "IDLE", "BLOCKS")
 		for _, one := range list {
 			for _, b := range one.Open {
-				g.row(one.Participant, b.GetId(), b.GetOwner(), secondsText(b.GetAgeSeconds()), secondsText(b.GetIdleSeconds()), dash(strings.Join(b.GetBlocks(), ",")))
+				g.row(one.Participant, b.GetId(), b.GetOwner(), explain.SecondsText(b.GetAgeSeconds()), explain.SecondsText(b.GetIdleSeconds()), dash(strings.Join(b.GetBlocks(), ",")))
 			}
 		}
 		g.flush()

@@ -22,6 +22,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node/backup"
 	"github.com/concordat-tx/concordat/node/bench"
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -115,10 +116,11 @@ var shapes = sync.OnceValue(func() []shape {
 			{"token", "string", "The value for --resume to continue after this event; empty if EXISTING.", "", false},
 			{"transaction", "Transaction", "As of the event, without results.", "Transaction", false},
 		}}, nil},
-		{shape{"Explanation", "The history of a transaction, with suggested actions.", nil}, &explanation{}},
-		{shape{"Moment", "An entry of the timeline.", nil}, &moment{}},
-		{shape{"Waiting", "A branch that has yet to vote or to acknowledge.", nil}, &pendingBranch{}},
-		{shape{"Advice", "A suggested action.", nil}, &advice{}},
+		{shape{"Explanation", "The history of a transaction, with suggested actions.", nil}, &explain.Explanation{}},
+		{shape{"Moment", "An entry of the timeline.", nil}, &explain.Moment{}},
+		{shape{"Waiting", "A branch that has yet to vote or to acknowledge.", nil}, &explain.PendingBranch{}},
+		{shape{"Blocked", "A transaction, or a session at a participant, that waits for a lock.", nil}, &explain.Blocked{}},
+		{shape{"Advice", "A suggested action.", nil}, &explain.Advice{}},
 		{shape{"Settings", "The configuration of a command.", []field{{"settings", "list of Setting", "", "Setting", false}}}, nil},
 		{shape{"Setting", "One setting of a command.", nil}, &printedSetting{}},
 		{shape{"Certificates", "Credentials files.", []field{{"certificates", "list of Certificate", "", "Certificate", false}}}, nil},

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
@@ -108,7 +109,7 @@ func (a *app) submitStatus(req *pb.SubmitRequest, t *pb.TransactionResponse) err
 		return a.reportAbort(t)
 	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE: // a branch did not follow the decision
 		fmt.Fprintf(a.stderr, "concordat: transaction %s was decided COMMIT, but some branches may not have committed (%s): see 'concordat tx explain %s'\n",
-			t.GetId(), heuristicName(t.GetHeuristic()), t.GetId())
+			t.GetId(), explain.HeuristicName(t.GetHeuristic()), t.GetId())
 		return &statusError{exitError}
 	case req.GetWait() == pb.Wait_COMPLETED && len(t.GetPending()) > 0:
 		fmt.Fprintf(a.stderr, "Transaction %s is committed; pending at: %s. The cluster will finish it automatically.\n",
@@ -119,7 +120,7 @@ func (a *app) submitStatus(req *pb.SubmitRequest, t *pb.TransactionResponse) err
 
 // reportAbort prints the reason of an abort and returns an error with status exitAborted.
 func (a *app) reportAbort(t *pb.TransactionResponse) error {
-	fmt.Fprintf(a.stderr, "concordat: transaction %s aborted: %s\n", printable(t.GetId()), printable(reasonText(t.GetReason())))
+	fmt.Fprintf(a.stderr, "concordat: transaction %s aborted: %s\n", printable(t.GetId()), printable(explain.ReasonText(t.GetReason())))
 	return &statusError{exitAborted}
 }
 

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -153,13 +154,13 @@ func (o *output) transaction(t *pb.TransactionResponse, err error) error {
 func transactionTable(w io.Writer, t *pb.TransactionResponse) {
 	head := newGrid(w)
 	head.row("ID", t.GetId())
-	head.row("STATE", stateName(t.GetState()))
-	head.row("OUTCOME", outcomeName(t.GetOutcome()))
+	head.row("STATE", explain.StateName(t.GetState()))
+	head.row("OUTCOME", explain.OutcomeName(t.GetOutcome()))
 	if t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE {
-		head.row("HEURISTIC", heuristicName(t.GetHeuristic())+": not every branch ended as decided")
+		head.row("HEURISTIC", explain.HeuristicName(t.GetHeuristic())+": not every branch ended as decided")
 	}
 	if t.GetReason() != nil {
-		head.row("REASON", reasonText(t.GetReason()))
+		head.row("REASON", explain.ReasonText(t.GetReason()))
 	}
 	if t.GetOutcomeOnly() {
 		head.row("DETAILS", "no longer kept")
@@ -191,13 +192,13 @@ func transactionTable(w io.Writer, t *pb.TransactionResponse) {
 // branchesTable prints one row per branch, with retry details if t is unfinished.
 func branchesTable(w io.Writer, t *pb.TransactionResponse) {
 	var calls []string
-	if !finished(t) {
+	if !explain.Finished(t) {
 		calls = []string{"TRIES", "NEXT TRY", "LAST ERROR"}
 	}
 	g := newGrid(w, append([]string{"PARTICIPANT", "VOTE", "SETTLED", "RESULT", "REASON"}, calls...)...)
 	for _, b := range t.GetBranches() {
 		cells := []string{
-			b.GetParticipant(), dash(strip(b.GetVote().String(), "VOTE_")), settledName(b.GetSettled()), resultText(b), dash(reasonText(b.GetReason())),
+			b.GetParticipant(), dash(explain.EnumName(b.GetVote().String(), "VOTE_")), settledName(b.GetSettled()), explain.ResultText(b), dash(explain.ReasonText(b.GetReason())),
 		}
 		if calls != nil {
 			cells = append(cells, triesText(b.GetTries()), nextText(b), dash(b.GetLastError()))
@@ -216,5 +217,5 @@ func nextText(b *pb.BranchStatus) string {
 	if d <= 0 {
 		return "now"
 	}
-	return "in " + durationText(d.Round(time.Millisecond))
+	return "in " + explain.DurationText(d.Round(time.Millisecond))
 }

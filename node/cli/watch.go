@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -105,7 +106,7 @@ func (w *watch) run(parent context.Context, c *client.Client, req *pb.WatchReque
 		w.token = ""
 		err = c.Watch(ctx, req, w.handleEvent)
 	}
-	if finished(w.last) && w.untilFinished {
+	if explain.Finished(w.last) && w.untilFinished {
 		if w.last.GetOutcome() == pb.Outcome_COMMIT {
 			return nil
 		}
@@ -129,11 +130,7 @@ func (w *watch) timeoutError(id string) error {
 		return rpc.Errorf(rpc.ReasonDeadline, "transaction %s is still unknown after %s; see 'concordat tx explain %s'", id, w.timeout, id)
 	}
 	return rpc.Errorf(rpc.ReasonDeadline, "transaction %s is still %s after %s; see 'concordat tx explain %s'",
-		id, stateName(w.last.GetState()), w.timeout, id)
-}
-
-func finished(t *pb.TransactionResponse) bool {
-	return t.GetState() == pb.State_STATE_COMMITTED || t.GetState() == pb.State_STATE_ABORTED
+		id, explain.StateName(w.last.GetState()), w.timeout, id)
 }
 
 func (w *watch) handleEvent(e *pb.WatchEvent) error {
@@ -150,7 +147,7 @@ func (w *watch) handleEvent(e *pb.WatchEvent) error {
 			return err
 		}
 	}
-	if w.untilFinished && finished(t) {
+	if w.untilFinished && explain.Finished(t) {
 		return errFinished
 	}
 	return nil
@@ -167,8 +164,8 @@ func (w *watch) show(e *pb.WatchEvent) error {
 		}
 	}
 	t := e.GetTransaction()
-	return w.line(stateSince(t).Local().Format("15:04:05.000"), stateName(t.GetState()), t.GetId(),
-		dash(strings.Join(t.GetPending(), ",")), dash(reasonText(t.GetReason())))
+	return w.line(explain.StateSince(t).Local().Format("15:04:05.000"), explain.StateName(t.GetState()), t.GetId(),
+		dash(strings.Join(t.GetPending(), ",")), dash(explain.ReasonText(t.GetReason())))
 }
 
 // line writes one row. Column widths are fixed because rows are not buffered.
@@ -178,17 +175,4 @@ func (w *watch) line(cells ...any) error {
 	}
 	_, err := fmt.Fprintf(w.out.app.stdout, "%-12s  %-10s  %-32s  %-16s  %s\n", cells...)
 	return err
-}
-
-// stateSince returns when t entered its current state, or the best available estimate.
-func stateSince(t *pb.TransactionResponse) time.Time {
-	switch {
-	case finished(t) && t.GetFinishedAt() != nil:
-		return t.GetFinishedAt().AsTime()
-	case t.GetState() != pb.State_STATE_PREPARING && t.GetDecidedAt() != nil:
-		return t.GetDecidedAt().AsTime()
-	case t.GetBegunAt() != nil:
-		return t.GetBegunAt().AsTime()
-	}
-	return time.Now()
 }

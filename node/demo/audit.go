@@ -21,19 +21,28 @@ func (c *Cluster) Audit(ctx context.Context, results []Result) ([]Invariant, err
 	if err := c.awaitIdle(ctx); err != nil {
 		return nil, err
 	}
-	data := map[string]*contents{}
-	for _, name := range participants {
-		found, err := c.stores[name].read(ctx)
-		if err != nil {
-			return nil, fmt.Errorf("read %s: %w", name, err)
-		}
-		data[name] = found
+	data, err := c.readStores(func(s store) (*contents, error) { return s.read(ctx) })
+	if err != nil {
+		return nil, err
 	}
 	hashes, err := c.nodes.StateHashes(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return []Invariant{checkAtomicity(data), checkBalances(data), checkOutcomes(data, results), checkReplicas(hashes)}, nil
+	return []Invariant{checkAtomicity(data), checkBalances(data, initialBalances), checkOutcomes(data, results), checkReplicas(hashes)}, nil
+}
+
+// readStores calls read for the store of each participant.
+func (c *Cluster) readStores(read func(store) (*contents, error)) (map[string]*contents, error) {
+	data := map[string]*contents{}
+	for _, name := range participants {
+		found, err := read(c.stores[name])
+		if err != nil {
+			return nil, fmt.Errorf("read %s: %w", name, err)
+		}
+		data[name] = found
+	}
+	return data, nil
 }
 
 // awaitIdle waits until all transactions have finished.
@@ -71,11 +80,11 @@ func checkAtomicity(data map[string]*contents) Invariant {
 	return v
 }
 
-// checkBalances checks that each balance equals its initial value plus the changes of all bookings.
-func checkBalances(data map[string]*contents) Invariant {
+// checkBalances checks that each balance equals its value before the bookings in data plus their changes.
+func checkBalances(data map[string]*contents, before func(participant string) map[string]int64) Invariant {
 	v := Invariant{Rule: "Seats, money and trips add up: every balance matches the bookings."}
 	for _, name := range participants {
-		want := initialBalances(name)
+		want := maps.Clone(before(name))
 		for id, details := range data[name].bookings {
 			b, err := parseBooking(id, details)
 			if err != nil {

@@ -23,11 +23,12 @@ type Booking struct {
 func newBooking(number int64) Booking {
 	flight := 1 + rand.IntN(flights)
 	return Booking{
-		ID: fmt.Sprintf("booking-%06d", number), Customer: customerName(1 + rand.IntN(customers)),
+		ID: bookingID(number), Customer: customerName(1 + rand.IntN(customers)),
 		Flight: flightName(flight), Price: int64(100 + flight),
 	}
 }
 
+func bookingID(n int64) string  { return fmt.Sprintf("booking-%06d", n) }
 func flightName(n int) string   { return fmt.Sprintf("LH%03d", n) }
 func customerName(n int) string { return fmt.Sprintf("c%03d", n) }
 

@@ -118,12 +118,19 @@ func (s *sqlStore) branch(b Booking) []byte {
 	return bytes.ReplaceAll(payload, []byte(`\u003e`), []byte(">")) // --keep prints the payload
 }
 
-func (s *sqlStore) read(ctx context.Context) (*contents, error) {
+func (s *sqlStore) read(ctx context.Context) (*contents, error) { return s.readWhere(ctx, "TRUE") }
+
+func (s *sqlStore) readSome(ctx context.Context, ids []string) (*contents, error) {
+	return s.readWhere(ctx, "id IN ('"+strings.Join(ids, "', '")+"')") // newBooking has made the ids
+}
+
+// readWhere returns all balances, and the bookings that meet an SQL condition.
+func (s *sqlStore) readWhere(ctx context.Context, condition string) (*contents, error) {
 	balances, err := readTable[int64](ctx, s.db, "SELECT name, amount FROM balance")
 	if err != nil {
 		return nil, err
 	}
-	bookings, err := readTable[string](ctx, s.db, "SELECT id, details FROM booking")
+	bookings, err := readTable[string](ctx, s.db, "SELECT id, details FROM booking WHERE "+condition)
 	return &contents{balances, bookings}, err
 }
 

@@ -7,8 +7,10 @@ import (
 	"io"
 	"os"
 	"strings"
+	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/node/console"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -34,11 +36,15 @@ type Options struct {
 type scenario struct {
 	*Cluster
 	Options
-	out    io.Writer
-	cancel context.CancelFunc // called when a write to out fails, for example on a closed pipe
+	out      io.Writer
+	cancel   context.CancelFunc // called when a write to out fails, for example on a closed pipe
+	printing sync.Mutex         // the console prints links at any time
+	controls *controls
 }
 
 func (s *scenario) printf(format string, args ...any) {
+	s.printing.Lock()
+	defer s.printing.Unlock()
 	if _, err := fmt.Fprintf(s.out, format+"\n", args...); err != nil {
 		s.cancel()
 	}
@@ -68,7 +74,7 @@ func (s *scenario) run(ctx context.Context, dir string) (err error) {
 	s.printf("Starting three coordinator nodes and three participants, each in its own process.")
 	start, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	s.Cluster, err = Start(start, Config{Binary: s.Binary, Dir: dir, Databases: s.Databases})
+	s.Cluster, err = Start(start, Config{Binary: s.Binary, Dir: dir, Databases: s.Databases, Relays: canCutOff})
 	if err != nil {
 		return err
 	}
@@ -76,16 +82,26 @@ func (s *scenario) run(ctx context.Context, dir string) (err error) {
 	if err := s.printProcesses(ctx); err != nil {
 		return err
 	}
+	s.controls = newControls(s.Cluster)
+	defer s.controls.stop()
+	page, err := console.ServeLocal(console.LocalConfig{Client: s.client, Demo: s.controls, PrintLink: func(link string) {
+		s.printf("\nConsole: %s\nOpen it to keep the demo running and to cause failures yourself.", link)
+	}})
+	if err != nil {
+		return err
+	}
+	defer page.Close()
 	results, err := s.failover(ctx)
 	if err != nil {
 		return err
 	}
-	if err := s.audit(ctx, results); err != nil || !s.Keep {
+	if err := s.audit(ctx, results); err != nil || !s.Keep && !s.controls.opened.Load() {
 		return err
 	}
 	if err := s.printCommands(ctx); err != nil {
 		return err
 	}
+	s.controls.start(ctx)
 	return s.supervise(ctx)
 }
 
@@ -221,11 +237,11 @@ func (s *scenario) printCommands(ctx context.Context) error {
 	return nil
 }
 
-// supervise restarts processes that exit, until ctx is done.
+// supervise restarts processes that exit, until ctx is done. Those that the console has killed stay down.
 func (s *scenario) supervise(ctx context.Context) error {
 	for {
 		for _, p := range s.Processes {
-			if p.Running() {
+			if !s.controls.exited(p) {
 				continue
 			}
 			s.printf("%s has exited. Restarting it in %s.", p.Name, downtime)

@@ -8,5 +8,7 @@
 //	databases.go  bookings in PostgreSQL and MariaDB
 //	load.go       the clients
 //	timeline.go   killing the leader and timing the failover
+//	console.go    the console's buttons, and the load while it is open
 //	audit.go      the invariants
+//	liveaudit.go  checking them every second under that load
 package demo

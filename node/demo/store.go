@@ -4,6 +4,8 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -19,6 +21,8 @@ type store interface {
 	branch(b Booking) []byte
 	// read returns all data. No transaction may be running.
 	read(ctx context.Context) (*contents, error)
+	// readSome is like read, but omits the bookings that are not in ids.
+	readSome(ctx context.Context, ids []string) (*contents, error)
 }
 
 // contents are a participant's data: balances by name, details of bookings by id.
@@ -67,20 +71,48 @@ func (s *kvStore) read(ctx context.Context) (*contents, error) {
 		}
 		for _, item := range page.GetItems() {
 			last = item.GetKey()
-			if id, ok := strings.CutPrefix(last, bookingPrefix); ok {
-				var details string
-				err = json.Unmarshal(item.GetValueJson(), &details)
-				found.bookings[id] = details
-			} else {
-				var amount int64
-				err = json.Unmarshal(item.GetValueJson(), &amount)
-				found.balances[last] = amount
-			}
-			if err != nil {
-				return nil, fmt.Errorf("%s: %w", last, err)
+			if err := found.add(item); err != nil {
+				return nil, err
 			}
 		}
 		more = page.GetMore()
 	}
 	return found, nil
+}
+
+func (s *kvStore) readSome(ctx context.Context, ids []string) (*contents, error) {
+	keys := slices.Collect(maps.Keys(initialBalances(s.participant)))
+	for _, id := range ids {
+		keys = append(keys, bookingPrefix+id)
+	}
+	found := &contents{map[string]int64{}, map[string]string{}}
+	for chunk := range slices.Chunk(keys, 1000) {
+		items, err := s.client.ReadKVStale(ctx, s.participant, chunk...)
+		if err != nil {
+			return nil, err
+		}
+		for _, item := range slices.DeleteFunc(items, func(item *pb.KeyValue) bool { return !item.GetExists() }) {
+			if err := found.add(item); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return found, nil
+}
+
+// add decodes a booking or a balance of the KV store.
+func (c *contents) add(item *pb.KeyValue) (err error) {
+	if id, ok := strings.CutPrefix(item.GetKey(), bookingPrefix); ok {
+		var details string
+		err = json.Unmarshal(item.GetValueJson(), &details)
+		c.bookings[id] = details
+	} else {
+		var amount int64
+		err = json.Unmarshal(item.GetValueJson(), &amount)
+		c.balances[item.GetKey()] = amount
+	}
+	if err != nil {
+		return fmt.Errorf("%s: %w", item.GetKey(), err)
+	}
+	return nil
 }

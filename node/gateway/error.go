@@ -58,7 +58,8 @@ func httpErrorf(status int, field, limit, got string, args ...any) error {
 	return &httpError{rpc.FieldErrorf(field, limit, got, args...), status}
 }
 
-func statusOf(err error) int {
+// StatusOf returns the HTTP status for an error.
+func StatusOf(err error) int {
 	if r, ok := errors.AsType[*httpError](err); ok {
 		return r.status
 	}
@@ -96,7 +97,7 @@ func (g *Gateway) fail(w http.ResponseWriter, r *http.Request, c *call, err erro
 	if c != nil && c.annotate(r.Context(), &e) {
 		err = &e
 	}
-	status := statusOf(err)
+	status := StatusOf(err)
 	if e.Reason == rpc.ReasonInternal {
 		g.log.Error("internal error; please report it", "method", r.Method, "path", r.URL.Path, "error", err)
 	}

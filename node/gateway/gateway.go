@@ -57,6 +57,8 @@ type Config struct {
 	Guard  *access.Guard
 	// Pages holds extra GET handlers, such as metrics, keyed by exact path or by a prefix that ends in a slash.
 	Pages map[string]http.Handler
+	// Console, if set, serves the paths below ConsolePath. It does its own access control.
+	Console http.Handler
 	// Hosts lists the accepted Host headers, in addition to IP addresses and localhost. If nil, all are accepted.
 	// This prevents DNS rebinding, in which a browser sends the attacker's host name.
 	Hosts []string
@@ -88,9 +90,7 @@ func New(cfg Config) (*Gateway, error) {
 	}
 	g.ending, g.end = context.WithCancel(context.Background())
 	var err error
-	g.conn, err = rpc.Dial("in-process:1", rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-		return g.listener.DialContext(ctx)
-	}))
+	g.conn, err = rpc.Dial("in-process:1", g.InMemory())
 	if err != nil {
 		return nil, fmt.Errorf("connect the gateway: %w", err)
 	}
@@ -99,6 +99,11 @@ func New(cfg Config) (*Gateway, error) {
 
 // Listener returns the in-memory listener that the node's gRPC server must serve.
 func (g *Gateway) Listener() net.Listener { return g.listener }
+
+// InMemory returns an option that makes every dial connect to Listener, whatever the address.
+func (g *Gateway) InMemory() rpc.DialOption {
+	return rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) { return g.listener.DialContext(ctx) })
+}
 
 // EndStreams ends the event streams at shutdown, so that their clients resume at another node.
 func (g *Gateway) EndStreams() { g.end() }
@@ -116,6 +121,10 @@ func (g *Gateway) Close() error {
 func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if !g.allowsHost(r.Host) {
 		g.fail(w, r, nil, httpErrorf(http.StatusMisdirectedRequest, "Host", "an address, localhost or a name that the node advertises", "%s", printable(r.Host)))
+		return
+	}
+	if g.cfg.Console != nil && strings.HasPrefix(r.URL.Path+"/", ConsolePath) {
+		g.cfg.Console.ServeHTTP(w, r)
 		return
 	}
 	if page := g.page(r.URL.Path); page != nil {

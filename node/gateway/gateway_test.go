@@ -93,7 +93,7 @@ func TestStatuses(t *testing.T) {
 		rpc.ReasonOutcomeUnknown: 409, rpc.ReasonNoLeader: 503, rpc.ReasonNotLeader: 503, rpc.ReasonNotReady: 503, rpc.ReasonConnectionLost: 503,
 		rpc.ReasonParticipantUnavailable: 503, rpc.ReasonShuttingDown: 503, rpc.ReasonDeadline: 504, rpc.ReasonUnimplemented: 501, rpc.ReasonInternal: 500,
 	} {
-		if got := statusOf(rpc.Errorf(reason, "x")); got != want {
+		if got := StatusOf(rpc.Errorf(reason, "x")); got != want {
 			t.Errorf("%s: %d, want %d", reason, got, want)
 		}
 	}

@@ -76,7 +76,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 }
 
 func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
-	if err := checkContent(r.Header); err != nil {
+	if err := CheckContent(r.Header); err != nil {
 		return nil, err
 	}
 	limit := "at most " + strconv.Itoa(MaxBodyBytes) + " bytes"
@@ -116,9 +116,9 @@ func (r chargedReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// checkContent accepts only JSON. This prevents cross-site request forgery: a browser cannot send that content
+// CheckContent accepts only JSON. This prevents cross-site request forgery: a browser cannot send that content
 // type to another origin without a CORS preflight.
-func checkContent(h http.Header) error {
+func CheckContent(h http.Header) error {
 	const limit = "application/json, in UTF-8 and not compressed"
 	for _, coding := range h.Values("Content-Encoding") {
 		if coding != "" && coding != "identity" {

@@ -16,6 +16,9 @@ import (
 
 const specPath = "/openapi.json"
 
+// ConsolePath is the path of the web console.
+const ConsolePath = "/console/"
+
 // route maps an HTTP method and path to a gRPC method. Request fields come from the path and from the body of a
 // POST, or otherwise from the query.
 type route struct {
@@ -90,14 +93,19 @@ func findRoute(method, path string) (_ *route, variables map[string]string, othe
 	return nil, nil, others
 }
 
-// index serves the list of paths at /.
-func (g *Gateway) index(w http.ResponseWriter, _ *http.Request) {
+// index serves the list of paths at /. It sends a browser to the console.
+func (g *Gateway) index(w http.ResponseWriter, r *http.Request) {
+	if r.Header.Get("Sec-Fetch-Dest") == "document" {
+		http.Redirect(w, r, ConsolePath, http.StatusFound)
+		return
+	}
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	fmt.Fprint(w, "Concordat: this node's HTTP interface\n\n")
 	for _, r := range routes {
 		fmt.Fprintf(w, "%-7s%-38s%s\n", r.method, r.path, r.summary)
 	}
 	fmt.Fprintf(w, "%-7s%-38s%s\n", http.MethodGet, specPath, "get the OpenAPI description")
+	fmt.Fprintf(w, "%-7s%-38s%s\n", http.MethodGet, ConsolePath, "open the web console")
 	for _, path := range slices.Sorted(maps.Keys(g.cfg.Pages)) {
 		fmt.Fprintf(w, "%-7s%s\n", http.MethodGet, path)
 	}

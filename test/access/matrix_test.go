@@ -96,6 +96,7 @@ func TestMatrix(t *testing.T) {
 	for _, page := range []string{"/", "/openapi.json", "/healthz", "/readyz", "/metrics", "/debug/pprof/"} {
 		m.checkHTTP(page, "GET", node+page, "")
 	}
+	m.checkHTTP("/console/api/", "GET", node+"/console/api/audit", "")
 	m.checkHTTP("/debug/pprof/", "GET", node+"/debug/pprof/goroutine", "")
 	m.checkHTTP("/metrics", "GET", "https://"+metrics+"/metrics", "")
 	m.checkHTTP("/healthz", "GET", "https://"+metrics+"/healthz", "")

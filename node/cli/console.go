@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"os/signal"
@@ -8,8 +9,37 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/node/console"
 	"github.com/concordat-tx/concordat/node/demo"
+	"github.com/concordat-tx/concordat/rpc/client"
 )
+
+func newUICommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "ui",
+		Short: "Serve the web console on this machine",
+		Long: `Serve the web console on 127.0.0.1 until Ctrl-C, and print a link to it. The link signs
+one browser in and is valid for 60 seconds. The page has the role of your certificate, and
+uses any node that responds. See docs/console.md.`,
+		Example: `  concordat ui
+  concordat ui --port 7200 --credentials viewer-ann.pem`,
+	}
+	remote := a.clientFlags(cmd)
+	port := cmd.Flags().Uint16("port", 0, "port on 127.0.0.1 (default: any free port)")
+	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+		if _, err := c.Status(ctx, ""); err != nil {
+			return err
+		}
+		server, err := console.ServeLocal(console.LocalConfig{
+			Client: c, Port: *port, PrintLink: func(link string) { fmt.Fprintln(a.stdout, "Console:", link) },
+		})
+		if err != nil {
+			return err
+		}
+		<-cmd.Context().Done()
+		return server.Close()
+	})
+}
 
 func newDemoCommand(a *app) *cobra.Command {
 	var o demo.Options
@@ -20,6 +50,9 @@ func newDemoCommand(a *app) *cobra.Command {
 kill the leader with kill -9, and print a timeline of the failover. Then check that
 every booking is stored at all participants or at none. The demo takes about 10
 seconds, and stops all its processes when it exits.
+
+It also prints a link to the web console. If you open it, the demo continues until Ctrl-C,
+and the page has buttons that kill, pause or cut off a process while clients book.
 
 With --databases, seats are stored in PostgreSQL and payments in MariaDB, on temporary
 servers. This requires Linux, and both databases must be installed.

@@ -1,0 +1,206 @@
+package console
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/node/explain"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/jsonform"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+const (
+	// pageSize limits the rows of a table.
+	pageSize = 25
+	// probeTimeout is how long a view waits for each of several processes.
+	probeTimeout = time.Second
+)
+
+// reads holds the GET endpoints by name.
+var reads = map[string]endpoint{
+	"nodes":        readNodes,
+	"alerts":       readAlerts,
+	"transactions": readTransactions,
+	"transaction":  readTransaction,
+	"participants": readParticipants,
+	"census":       readCensus,
+	"audit":        readAudit,
+	"backups":      readBackups,
+}
+
+// readNodes returns the statistics of the nodes that respond, and fails if none does. It needs no leader.
+func readNodes(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	if c.Index() == 0 {
+		_, _ = c.Status(ctx, "") // a new client learns the members; the calls below report an error
+	}
+	addresses := c.Nodes()
+	responses, errs := make([]*pb.StatisticsResponse, len(addresses)), make([]error, len(addresses))
+	explain.Concurrently(addresses, func(i int, address string) { responses[i], errs[i] = c.Statistics(ctx, address) })
+	nodes := map[string]message{} // by id, because a node may have several addresses
+	for i, resp := range responses {
+		if errs[i] == nil {
+			nodes[resp.GetStatus().GetNode()] = message{resp}
+		}
+	}
+	if len(nodes) == 0 {
+		return nil, errs[0]
+	}
+	return object{"time": time.Now(), "nodes": nodes}, nil
+}
+
+func readAlerts(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
+	alerts, err := c.ListAlerts(ctx)
+	return message{alerts}, err
+}
+
+// row is a transaction in a list. It is much cheaper to encode than the message.
+type row struct {
+	ID            string    `json:"id"`
+	State         string    `json:"state"`
+	Participants  []string  `json:"participants,omitempty"`
+	Waiting       []string  `json:"waiting,omitempty"` // the participants that have yet to vote or to acknowledge
+	Reason        string    `json:"reason,omitempty"`
+	NeedsOperator bool      `json:"needs_operator,omitempty"`
+	Begun         time.Time `json:"begun,omitzero"`
+	Finished      time.Time `json:"finished,omitzero"`
+}
+
+func rowOf(t *pb.TransactionResponse) row {
+	r := row{ID: t.GetId(), State: t.GetState().String(), Reason: explain.ReasonText(t.GetReason()), NeedsOperator: t.GetNeedsOperator()}
+	for _, b := range t.GetBranches() {
+		r.Participants = append(r.Participants, b.GetParticipant())
+		if explain.WaitsFor(t, b) {
+			r.Waiting = append(r.Waiting, b.GetParticipant())
+		}
+	}
+	if t.GetBegunAt() != nil {
+		r.Begun = t.GetBegunAt().AsTime()
+	}
+	if t.GetFinishedAt() != nil {
+		r.Finished = t.GetFinishedAt().AsTime()
+	}
+	return r
+}
+
+// readTransactions takes the query of GET /v1/transactions, except for the limit.
+func readTransactions(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	req := &pb.ListRequest{}
+	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
+		return nil, err
+	}
+	req.Limit = pageSize
+	list, err := c.List(ctx, req)
+	rows := []row{}
+	for _, t := range list.GetTransactions() {
+		rows = append(rows, rowOf(t))
+	}
+	return object{"rows": rows, "next": list.GetNext()}, err
+}
+
+// readTransaction explains a transaction. The page asks for a census only if the participants would allow it.
+func readTransaction(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	e, err := explain.Transaction(ctx, c, r.FormValue("id"), r.FormValue("census") == "true")
+	if err != nil {
+		return nil, err
+	}
+	branches := []object{}
+	for _, b := range e.Transaction.GetBranches() {
+		branches = append(branches, object{
+			"participant": b.GetParticipant(), "result": explain.ResultText(b),
+			"vote": explain.EnumName(b.GetVote().String(), "VOTE_"), "settled": explain.EnumName(b.GetSettled().String(), "SETTLED_"),
+		})
+	}
+	return object{"explanation": e, "branches": branches}, nil
+}
+
+// readParticipants returns the registry, or the entry with the given name. Unless the query has brief, each entry
+// includes what the participant says about itself.
+func readParticipants(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	name, brief := r.FormValue("name"), r.FormValue("brief") == "true"
+	registry, err := c.ListParticipants(ctx)
+	registry = slices.DeleteFunc(registry, func(p *pb.ParticipantInfo) bool { return name != "" && p.GetName() != name })
+	list := make([]object, len(registry))
+	explain.Concurrently(registry, func(i int, p *pb.ParticipantInfo) {
+		if list[i] = (object{"info": message{p}}); !brief {
+			list[i]["description"] = message{describe(ctx, c, p)}
+		}
+	})
+	return list, err
+}
+
+// describe returns what a participant says about itself, or nil if it does not respond.
+func describe(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) *pb.DescribeResponse {
+	if !p.GetReachable() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	description, _ := c.DescribeParticipant(ctx, p.GetName())
+	return description
+}
+
+// readCensus returns the oldest prepared and open branches of a participant, and counts all of them.
+func readCensus(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	list, err := explain.CollectCensus(ctx, c, []string{r.FormValue("name")})
+	if err != nil {
+		return nil, err
+	}
+	census, blocked := list[0], 0
+	if rpc.ReasonOf(census.Err) == rpc.ReasonUnimplemented {
+		census.Err = nil // it has neither a database nor open branches
+	}
+	for _, p := range census.Found.GetPrepared() {
+		blocked += len(p.GetBlocks())
+	}
+	for _, b := range census.Open {
+		blocked += len(b.GetBlocks())
+	}
+	return object{
+		"database": census.Found != nil, "capacity": census.Found.GetCapacity(), "horizon": census.Found.GetHorizon(),
+		"prepared": firstPage(census.Found.GetPrepared()), "prepared_count": len(census.Found.GetPrepared()),
+		"open": firstPage(census.Open), "open_count": len(census.Open), "blocked": blocked, "error": errorText(census.Err),
+	}, nil
+}
+
+func firstPage[M proto.Message](list []M) []message {
+	page := make([]message, min(len(list), pageSize))
+	for i := range page {
+		page[i].Message = list[i]
+	}
+	return page
+}
+
+// readAudit takes the query of GET /v1/audit, except for the limit.
+func readAudit(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	req := &pb.ListAuditRequest{}
+	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
+		return nil, err
+	}
+	req.Limit = pageSize
+	page, err := c.ListAudit(ctx, req)
+	return message{page}, err
+}
+
+// readBackups returns the audit records of the latest backups. The cluster knows nothing else about them.
+func readBackups(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
+	var backups []*pb.AuditRecord
+	for req := (&pb.ListAuditRequest{Limit: 1000}); ; {
+		page, err := c.ListAudit(ctx, req)
+		for _, record := range page.GetRecords() {
+			if req.Before = record.GetNumber(); record.GetMethod() == "Backups.Create" {
+				backups = append(backups, record)
+			}
+		}
+		if !page.GetMore() || len(backups) >= pageSize {
+			return firstPage(backups), err
+		}
+	}
+}

@@ -1,0 +1,101 @@
+// An operator's actions. Each shows its effects and asks for a reason before it runs.
+
+import { post } from './api.js';
+import { cluster } from './cluster.js';
+import { h, withFields } from './dom.js';
+import { badge, notice, toast } from './widgets.js';
+
+// The previews, by the action names of action.go. An action with a risk can break atomicity or hide that it is broken.
+const previews = {
+  'abort': ({ id }) => ({
+    label: 'Abort',
+    effects: [
+      `If ${id} is still undecided, the leader logs ABORT and every prepared branch rolls back.`,
+      'If it has not begun, it can no longer begin.',
+      'If it is decided by then, nothing changes.',
+    ],
+  }),
+  'retry': ({ id, participant }) => ({
+    label: 'Retry now',
+    effects: [`The leader sends the pending calls ${id ? `of ${id}` : `to ${participant}`} without waiting for their backoff.`, 'No decision changes.'],
+  }),
+  'give-up': ({ id, participant }) => ({
+    label: `Give up ${participant}`,
+    effects: [`The leader stops sending the decision of ${id} to ${participant}.`, 'The transaction is retained until an operator acknowledges it.'],
+    risk: `The data of ${participant} may disagree with the decision. Do this only if it is permanently lost.`,
+  }),
+  'acknowledge': ({ id }) => ({
+    label: 'Acknowledge',
+    effects: [`${id} no longer raises an alert, and its record can expire.`, 'No data changes.'],
+    risk: 'Nothing will remind you of this transaction. Check and repair the data first.',
+  }),
+  'decide-commit': ({ id }) => ({
+    label: 'Decide COMMIT',
+    effects: [`The leader logs COMMIT for ${id}, and every prepared branch commits.`],
+    risk: 'If the lost decision was ABORT or a branch never prepared, the transaction is applied only in part.',
+  }),
+  'decide-abort': ({ id }) => ({
+    label: 'Decide ABORT',
+    effects: [`The leader logs ABORT for ${id}, and every prepared branch rolls back.`],
+    risk: 'If the lost decision was COMMIT, branches that have applied it stay committed.',
+  }),
+  'transfer': ({ node }) => ({
+    label: 'Make leader',
+    effects: [`${node} catches up and becomes the leader in a new term.`, 'Running transactions pause briefly and continue there.'],
+  }),
+  'backup': () => ({
+    label: 'Download a backup',
+    effects: ['A node copies the replicated state while transactions continue.', 'Your browser saves the file. It contains payloads and results, so keep it private.'],
+  }),
+};
+
+export function safetyBadge(request) {
+  return previews[request.action](request).risk ? badge('bad', 'Check first') : badge('good', 'Safe');
+}
+
+// request is {action, id, participant, node}. The cluster also refuses a viewer who enables the button.
+export function actionButton(request) {
+  const { label, risk } = previews[request.action](request);
+  const disabled = !cluster.newest.operator;
+  return h('button', {
+    class: risk && 'danger', name: request.action, disabled, title: disabled && 'Only an operator can do this', onclick: () => confirm(request),
+  }, `${label}…`);
+}
+
+function confirm(request) {
+  const { label, effects, risk } = previews[request.action](request);
+  const dialog = document.querySelector('dialog');
+  const failure = h('div');
+  const submit = h('button.primary', { class: risk && 'danger' }, label);
+
+  async function run({ reason }) {
+    submit.disabled = true;
+    try {
+      const result = await post('api/action', { ...request, reason });
+      toast(result instanceof Blob ? save(result) : result);
+      if (submit.isConnected) dialog.close();
+    } catch (error) {
+      if (submit.checkVisibility()) failure.replaceChildren(notice('bad', error.message));
+      else toast(`${label} failed: ${error.message}`); // the user has closed the dialog
+    }
+    submit.disabled = false;
+  }
+
+  dialog.replaceChildren(h('form.stack', { onsubmit: withFields(run) },
+    h('h2.row', { id: 'dialog-title' }, label, safetyBadge(request)),
+    h('ul.effects', effects.map((effect) => h('li', effect))),
+    risk && notice('warn', risk),
+    h('label.field', 'Reason', h('input', { name: 'reason', required: true, maxlength: 512, autocomplete: 'off' }),
+      h('span.note', `The audit log records it with your identity, ${cluster.newest.caller}.`)),
+    failure,
+    h('div.row.end', h('button', { type: 'button', onclick: () => dialog.close() }, 'Cancel'), submit)));
+  dialog.showModal();
+}
+
+function save(backup) {
+  const name = `concordat-${new Date().toISOString().replace(/[-:]|\.\d+/g, '')}.backup`;
+  const url = URL.createObjectURL(backup);
+  h('a', { href: url, download: name }).click();
+  URL.revokeObjectURL(url);
+  return `Downloading ${name}.`;
+}

@@ -1,0 +1,128 @@
+// The frame of the console. The page is a function of the URL and the latest responses: draw builds all of it, and
+// patchChildren applies the difference.
+//
+//   dom.js      elements            api.js      requests and polling    session.js  signing in
+//   widgets.js  tables and badges   cluster.js  nodes and samples       actions.js  previews and reasons
+//   format.js   numbers and times   chart.js    line charts             demo.js     the demo's panel
+//   views/      one function for each view, from the URL's parameters to elements
+
+import { about, poll } from './api.js';
+import { cluster, followCluster } from './cluster.js';
+import { demoPanel } from './demo.js';
+import { h, patchChildren, redraw, withFields } from './dom.js';
+import * as format from './format.js';
+import { acceptLink, signInPage, signOut } from './session.js';
+import { audit, backups } from './views/audit.js';
+import { members } from './views/members.js';
+import { overview } from './views/overview.js';
+import { participant, participants } from './views/participants.js';
+import { transaction } from './views/transaction.js';
+import { transactions } from './views/transactions.js';
+import { badge, consoleLink, heading, href, icon, notice } from './widgets.js';
+
+const views = { overview, transactions, transaction, participants, participant, members, audit, backups };
+const sections = {
+  overview: 'Overview', transactions: 'Transactions', participants: 'Participants', members: 'Members', audit: 'Audit log', backups: 'Backups',
+};
+const parents = { transaction: 'transactions', participant: 'participants' };
+
+function page() {
+  const nodes = followCluster();
+  if ([401, 403].includes(nodes.error?.status)) return signInPage(nodes.error);
+  const [, name, search] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
+  const view = Object.hasOwn(views, name) ? name : 'overview';
+  const section = parents[view] ?? view;
+  document.title = `${sections[section]} · Concordat`;
+  return h('div.frame',
+    h('button.skip', { onclick: focusContent }, 'Skip to the content'),
+    sidebar(section),
+    topBar(nodes),
+    h('main.stack', { tabindex: -1, 'aria-busy': !nodes.data, 'data-url': location.hash },
+      h('div', staleNotice(nodes)),
+      nodes.data ? views[view](Object.fromEntries(new URLSearchParams(search))) : heading('Connecting…')));
+}
+
+function sidebar(current) {
+  const problems = {
+    overview: [cluster.newest?.status.alerts.length, 'alerts'],
+    transactions: [cluster.newest?.status.needs_operator, 'need an operator'],
+    members: [cluster.members.filter(({ statistics }) => !statistics).length, 'do not respond'],
+  };
+  const counter = ([count, title] = []) => count > 0 && h('span.counter.warn', { title }, count);
+  return h('aside.sidebar',
+    h('a.brand', { href: href('overview') }, h('img', { src: 'logo.svg', alt: '', width: 28, height: 28 }), 'Concordat'),
+    h('nav', { 'aria-label': 'Views' }, Object.entries(sections).map(([view, title]) =>
+      h('a', { href: href(view), 'aria-current': view === current && 'page' }, icon(view), title, counter(problems[view])))),
+    about.demo && demoPanel(),
+    about.node && h('p.source', `Served by ${about.node}.`, otherConsoles()));
+}
+
+function otherConsoles() {
+  const others = cluster.members.filter(({ id }) => id !== about.node);
+  return others.length > 0 && [' Other nodes:', others.map((member) => [' ', consoleLink(member, member.id)])];
+}
+
+function topBar({ error, time }) {
+  const find = ({ id }) => location.assign(href('transaction', { id: id.trim() }));
+  const caller = cluster.newest?.caller;
+  return h('header.top-bar',
+    h('form.search', { role: 'search', onsubmit: withFields(find) },
+      icon('search'),
+      h('input', { name: 'id', required: true, autocomplete: 'off', placeholder: 'Find a transaction by id', 'aria-label': 'Transaction id' }),
+      h('kbd', '/')),
+    h('span.freshness', error ? badge('bad', `As of ${format.time(time)}`) : badge('good', `Live ${format.time(time)}`)),
+    h('span.caller', caller, cluster.newest?.operator === false && ' (read-only)'),
+    h('button.plain', { 'aria-label': 'Switch between light and dark', onclick: switchTheme }, icon('theme')),
+    localStorage.sessionKey && h('button.plain', { name: 'sign-out', onclick: signOut }, 'Sign out'));
+}
+
+// Says what the page knows, and since when, if that is not the current state of the cluster.
+function staleNotice({ error, time }) {
+  const links = about.node && otherConsoles();
+  if (error) return notice('bad', error.message, time ? `. This page shows what it knew at ${format.time(time)}.` : '.', links);
+  const status = cluster.newest?.status;
+  if (!status || status.leader) return undefined;
+  const since = status.contact_seconds > 0 ? ` since ${format.time(time - status.contact_seconds * 1000)}` : '';
+  return notice('warn', `${status.node} has not heard from a leader${since}. It knows the log up to index ${status.applied_index}.`, links);
+}
+
+function switchTheme() {
+  const dark = localStorage.theme ? localStorage.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches;
+  localStorage.theme = dark ? 'light' : 'dark';
+  redraw();
+}
+
+function focusContent() {
+  document.querySelector('main')?.focus({ preventScroll: true });
+}
+
+function draw() {
+  document.documentElement.className = localStorage.theme ?? '';
+  patchChildren(document.getElementById('page'), h('div', page()));
+  poll();
+}
+
+await acceptLink();
+
+// A hidden tab gets no animation frames, so it neither draws nor polls.
+let frame;
+addEventListener('redraw', () => {
+  cancelAnimationFrame(frame);
+  frame = requestAnimationFrame(draw);
+});
+
+addEventListener('hashchange', async ({ oldURL, newURL }) => {
+  await acceptLink();
+  draw();
+  scrollTo(0, 0);
+  if (oldURL.split('?')[0] !== newURL.split('?')[0]) focusContent(); // a filter keeps the focus
+});
+
+addEventListener('keydown', (event) => {
+  if (event.key !== '/' || event.target.matches('input, select')) return;
+  event.preventDefault();
+  document.querySelector('.search input')?.select();
+});
+
+setInterval(redraw, 1000);
+draw();

@@ -1,0 +1,54 @@
+// Signing in and out. A session is a cookie together with the key in localStorage; see keyHeader in handler.go.
+
+import { about, post, refresh } from './api.js';
+import { h, withFields } from './dom.js';
+import { notice } from './widgets.js';
+
+let failure; // the message of the last sign-in, if it failed
+
+async function signIn({ secret = '' }) {
+  try {
+    localStorage.sessionKey = (await post('sign-in', { secret: secret.trim() })).key;
+    failure = undefined;
+  } catch (error) {
+    failure = error.message;
+  }
+  refresh();
+}
+
+export async function signOut() {
+  try {
+    await post('sign-out');
+  } finally {
+    delete localStorage.sessionKey;
+    location.reload();
+  }
+}
+
+// Uses the one-time code or the session key in a link, and removes it from the address bar.
+export async function acceptLink() {
+  const [, kind, value] = location.hash.match(/^#(code|key)=([A-Z2-7]{26})$/) ?? [];
+  if (!kind) return;
+  history.replaceState(null, '', '#/overview');
+  if (kind === 'code') await signIn({ secret: value });
+  else if (about.node) localStorage.sessionKey = value;
+}
+
+export function signInPage(error) {
+  const withToken = [
+    h('p', `This is node ${about.node}. An operator can create a token for you:`),
+    h('code', 'concordat token create viewer/NAME'),
+    h('label.field', 'Token', h('input', { name: 'secret', type: 'password', required: true, placeholder: 'cct_…' })),
+    h('button.primary', 'Sign in'),
+  ];
+  const withLink = [
+    h('p', 'Open the link that the command has printed in your terminal. A link works once, within 60 seconds.'),
+    h('button.primary', 'Print a new link'),
+  ];
+  const problem = failure ?? (error.status === 403 && error.message);
+  return h('main.sign-in', h('form.card.stack', { onsubmit: withFields(signIn) },
+    h('img', { src: 'logo.svg', alt: '', width: 40, height: 40 }),
+    h('h1', 'Sign in to Concordat'),
+    about.node ? withToken : withLink,
+    problem && notice('warn', problem)));
+}

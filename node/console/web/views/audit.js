@@ -1,0 +1,39 @@
+// The audit log, and the backups that it records.
+
+import { actionButton } from '../actions.js';
+import { query } from '../api.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { badge, card, commandLine, heading, loaded, pager, table } from '../widgets.js';
+
+const time = ['Time', 'date dim', (r) => format.dateTime(r.time)];
+const caller = ['Caller', 'medium wrap', (r) => h('span', { title: r.credential }, r.caller)];
+const reason = ['Reason', 'wrap', (r) => r.reason || format.dash];
+const result = ['Result', 'medium wrap', (r) => {
+  if (r.result === 'OK') return badge('good', 'Done');
+  return r.result ? [badge('bad', 'Failed'), h('p.note', r.result)] : badge('warn', 'Unknown');
+}];
+
+export function audit({ before }) {
+  const action = ['Action', 'wrap', (r) => [h('strong', r.method), h('p.note.mono', r.request)]];
+  return [
+    heading('Audit log', 'What operators have done, and why. The cluster records each action before it runs.'),
+    loaded(query('audit', { before }, 3), ({ records, more }) => [
+      h('div.card', table([time, caller, action, reason, result], records, 'No operator has acted yet.')),
+      pager('audit', { before }, 'before', more && records.at(-1).number),
+    ]),
+  ];
+}
+
+export function backups() {
+  const node = ['Taken from', 'medium', (r) => r.recorder];
+  const step = (text, command) => h('li', h('p', text), commandLine(command));
+  return [
+    heading('Backups', 'A backup contains the state of the cluster, but not the data of the participants.', actionButton({ action: 'backup' })),
+    card('Latest backups', 'according to the audit log',
+      loaded(query('backups', {}, 60), (records) => table([time, caller, node, reason, result], records, 'The audit log records no backup.'))),
+    card('On the command line', '', h('ul.items',
+      step('Verify a downloaded file:', 'concordat backup FILE --verify'),
+      step('Restore it, if no node has its data any more:', 'concordat restore FILE --id n1 --data-dir DIR'))),
+  ];
+}

@@ -1,0 +1,119 @@
+// The health of the cluster: nodes, charts, alerts and the transactions that have waited longest.
+
+import { query } from '../api.js';
+import { chart } from '../chart.js';
+import { age, cluster, lag } from '../cluster.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { card, empty, figures, href, loaded, mark, roleBadge, table, transactionLink } from '../widgets.js';
+import { columns } from './transactions.js';
+
+export function overview() {
+  const alerts = query('alerts', {}, 3);
+  const slow = { state: 'unfinished', order: 'oldest', min_age: '1s' };
+  const [tone, title] = health(alerts);
+  return [
+    h('div.heading.health', mark(tone), h('div', h('h1', title), h('p', summary()))),
+    h('div.nodes', cluster.members.map(nodeCard)),
+    h('div.halves', charts()),
+    h('div.halves',
+      card('Alerts', '', loaded(alerts, alertList)),
+      card('Waiting longest', h('a', { href: href('transactions', slow) }, 'Show all'),
+        loaded(query('transactions', slow, 3), ({ rows }) =>
+          table([columns.id, columns.waiting, columns.duration], rows.slice(0, 5), 'No transaction has waited for more than a second.')))),
+  ];
+}
+
+// Returns the tone and the text of the worst problem.
+function health({ data, error }) {
+  const { alerts = [], silent = [] } = data ?? {};
+  const missing = [
+    ...cluster.members.filter(({ statistics }) => !statistics).map(({ id }) => id),
+    ...silent.filter((source) => source.startsWith('participant/')).map((source) => source.split('/')[1]),
+  ];
+  const tone = alerts.some(({ severity }) => severity === 'CRITICAL') ? 'bad' : 'warn';
+  if (query('nodes').error) return ['quiet', 'The state is unknown'];
+  if (!cluster.leader) return ['bad', 'No leader responds'];
+  if (missing.length) return [tone, `No response from ${missing.join(', ')}`];
+  if (alerts.length) return [tone, `${format.count(alerts.length, 'alert')} firing`];
+  if (!data || error) return ['quiet', 'Checking for alerts'];
+  return ['good', 'The cluster is healthy'];
+}
+
+function summary() {
+  const { leader, members } = cluster;
+  const responding = `${members.filter(({ statistics }) => statistics).length} of ${members.length} nodes respond`;
+  return leader ? `${leader.status.node} leads in term ${leader.status.term} · ${responding}` : responding;
+}
+
+function nodeCard(member) {
+  const { status, disk_free_ratio: free } = member.statistics ?? {};
+  const used = free !== undefined && Math.round(100 * (1 - free));
+  return h('section.card.node', { class: !status && 'down' },
+    h('header', h('h2', member.id), roleBadge(member)),
+    figures(status ? {
+      'Term': status.term,
+      'Lag': format.number(lag(member)),
+      'Disk used': used === false ? format.dash : [
+        h('progress', { class: status.disk_low ? 'bad' : 'info', max: 100, value: used, 'aria-label': 'Disk used' }), `${used}%`,
+      ],
+    } : { 'Last seen': format.time(member.seen) }));
+}
+
+function charts() {
+  return [
+    chart({
+      title: 'Throughput', note: 'transactions per second', minimum: 10,
+      series: [
+        { label: 'Committed', color: 'info', value: (s) => s.commits },
+        { label: 'Aborted', color: 'bad', value: (s) => abortRate(s, Object.keys(s.aborts ?? {})) },
+      ],
+    }),
+    chart({
+      title: 'Latency', note: 'from submit to decision', minimum: 0.01,
+      series: [
+        { label: 'p50', color: 'info', value: (s) => s.p50, format: format.duration },
+        { label: 'p99', color: 'teal', value: (s) => s.p99, format: format.duration },
+      ],
+    }),
+    chart({ title: 'Aborts by reason', note: 'per second', minimum: 2, series: abortSeries() }),
+    chart({
+      title: 'In doubt', note: 'decided, not yet applied everywhere', minimum: 10,
+      series: [
+        { label: 'In doubt', color: 'warn', value: (s) => s.inDoubt },
+        { label: 'Oldest', value: (s) => s.inDoubt ? s.oldest : undefined, format: format.duration },
+        { label: 'Undecided', color: 'quiet', value: (s) => s.preparing },
+      ],
+    }),
+  ];
+}
+
+function abortRate({ aborts }, reasons) {
+  return aborts && reasons.reduce((sum, reason) => sum + (aborts[reason] ?? 0), 0);
+}
+
+// Returns a series for each of the three most frequent reasons, and one for the rest.
+function abortSeries() {
+  const totals = { CONDITION: 0, CONFLICT: 0, TIMEOUT: 0 };
+  for (const [reason, rate] of cluster.samples.flatMap((sample) => Object.entries(sample.aborts ?? {}))) {
+    totals[reason] = (totals[reason] ?? 0) + rate;
+  }
+  const reasons = Object.keys(totals).sort((a, b) => totals[b] - totals[a]);
+  const colors = ['bad', 'teal', 'warn'];
+  return [
+    ...reasons.slice(0, 3).sort().map((reason, i) => ({ label: format.words(reason), color: colors[i], value: (s) => abortRate(s, [reason]) })),
+    { label: 'Other', color: 'quiet', value: (s) => abortRate(s, reasons.slice(3)) },
+  ];
+}
+
+function alertList({ alerts, silent }) {
+  if (alerts.length + silent.length === 0) return empty('No alert is firing.');
+  return h('ul.items',
+    alerts.map((alert) => h('li.marked', mark(alert.severity === 'CRITICAL' ? 'bad' : 'warn'), h('div',
+      h('h3', format.words(alert.name)),
+      h('p.note', `${format.words(alert.severity)} at ${alert.participant || alert.source} for ${format.duration(age(alert.starts_at))}`),
+      h('p', alert.summary),
+      h('p.note', alert.action),
+      h('p.row', alert.transactions.slice(0, 3).map(transactionLink))))),
+    silent.map((source) => h('li.marked', mark('warn'), h('p', `${source} does not respond, so its alerts are unknown.`))));
+}

@@ -1,0 +1,109 @@
+// The registered participants, and one participant with the branches that hold locks there.
+
+import { actionButton } from '../actions.js';
+import { query } from '../api.js';
+import { cluster } from '../cluster.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { badge, card, empty, figures, heading, href, loaded, mark, notice, participantLink, table, transactionLink } from '../widgets.js';
+import { columns } from './transactions.js';
+
+const pollSeconds = 3;
+const riskSeconds = 30; // a branch of this age has probably delayed other work
+
+export function participants() {
+  const state = query('participants');
+  state.seconds = Math.max(pollSeconds, (state.data?.length ?? 0) / 2); // the server calls each participant
+  return [
+    heading('Participants', 'The services and databases that take part in transactions.'),
+    loaded(state, (list) => h('div.card', table([
+      ['Participant', '', (p) => participantLink(p.info.name)],
+      ['Health', 'medium', (p) => healthBadge(p.info)],
+      ['Kind', 'narrow dim', (p) => p.info.kind],
+      ['Endpoints', 'dim optional', (p) => p.info.endpoints.join(', ') || format.dash],
+      ['Unfinished', 'number', (p) => format.number(p.info.unfinished)],
+      ['Prepared', 'number', (p) => format.number(p.description?.prepared)],
+      ['Oldest', 'number', oldestPrepared],
+    ], list, 'No participant has registered yet.'))),
+  ];
+}
+
+function healthBadge(info) {
+  if (info.state === 'removed') return badge('quiet', 'Removed');
+  if (info.pending_incarnation) return badge('bad', 'Data replaced');
+  if (!info.reachable) return badge('bad', 'Unreachable');
+  if (info.state === 'draining') return badge('warn', 'Draining');
+  if (info.undelivered || info.endpoint_states.some(({ problem }) => problem)) return badge('warn', 'Degraded');
+  return badge('good', 'Healthy');
+}
+
+function oldestPrepared({ description }) {
+  return description?.prepared ? format.duration(description.oldest_prepared_seconds) : format.dash;
+}
+
+export function participant({ name }) {
+  if (!name) return participants();
+  const state = query('participants', { name }, pollSeconds);
+  const info = state.data?.[0]?.info;
+  return [
+    heading([name, info && healthBadge(info)], info && `Participant of kind ${info.kind}`, actionButton({ action: 'retry', participant: name })),
+    loaded(state, ([found]) => found ? details(found) : empty('No participant has this name.')),
+  ];
+}
+
+function details({ info, description }) {
+  const unfinished = { participant: info.name, state: 'unfinished', order: 'oldest' };
+  return [
+    h('div.card.totals', figures({
+      'Unfinished': format.number(info.unfinished),
+      'Undelivered': format.number(info.undelivered),
+      'Prepared': format.number(description?.prepared),
+      'Oldest prepared': oldestPrepared({ description }),
+    })),
+    card('Endpoints', '', table([
+      ['Address', '', (e) => h('span.mono', e.address)],
+      ['Health', 'medium', (e) => e.problem ? badge('bad', 'Unusable') : badge('good', 'Healthy')],
+      ['Problem', 'wide wrap dim', (e) => e.problem || format.dash],
+      ['Duration', 'number', (e) => e.problem ? format.duration(e.problem_seconds) : format.dash],
+    ], info.endpoint_states, 'It has no endpoint.')),
+    census(info, description),
+    card('Unfinished transactions', h('a', { href: href('transactions', unfinished) }, 'Show all'),
+      loaded(query('transactions', unfinished, pollSeconds), ({ rows }) =>
+        table([columns.id, columns.state, columns.waiting, columns.duration], rows, 'None.'))),
+  ];
+}
+
+function census(info, description) {
+  if (!cluster.newest.operator) return card('Locks and vacuum', '', empty('Only an operator sees single branches and the sessions that they block.'));
+  if (!info.reachable) return card('Locks and vacuum', '', empty('Unknown while it is unreachable. Its prepared branches keep their locks.'));
+  const blocks = ['Blocks', 'dim', (b) => b.blocks.join(', ') || format.dash];
+  const age = ['Age', 'number', (b) => format.duration(b.age_seconds)];
+  return loaded(query('census', { name: info.name }, pollSeconds), (found) => [
+    found.error ? notice('warn', found.error) : card('Locks and vacuum', '', risks(found, description)),
+    found.database && card('Prepared in the database', `${format.number(found.prepared_count)} in all, oldest first`, table([
+      ['Transaction', '', (b) => b.id ? transactionLink(b.id) : h('span.mono', b.name)],
+      ['Owner', 'medium', (b) => format.words(b.owner)],
+      blocks,
+      age,
+    ], found.prepared, 'Nothing is prepared.')),
+    card('Open branches', `${format.number(found.open_count)} in all, oldest first`, table([
+      columns.id,
+      ['Endpoint', 'dim', (b) => b.owner],
+      blocks,
+      ['Idle', 'number', (b) => format.duration(b.idle_seconds)],
+      age,
+    ], found.open, 'No interactive transaction has an open branch here.')),
+  ]);
+}
+
+function risks({ prepared, prepared_count: used, capacity, open, blocked, database, horizon }, description) {
+  const oldest = Math.max(description?.oldest_prepared_seconds ?? 0, ...[...prepared, ...open].map((b) => b.age_seconds));
+  const old = oldest > riskSeconds;
+  const risk = (high, title, text) => h('li.marked', mark(high ? 'warn' : 'good'), h('div', h('h3', title), h('p.note', text)));
+  return h('ul.items',
+    risk(old || blocked, 'Locks', oldest || blocked
+      ? `The oldest branch has held its locks for ${format.duration(oldest)}. Blocked sessions: ${blocked}.`
+      : 'No branch holds locks.'),
+    database && risk(old && horizon, 'Vacuum', horizon ? `${format.words(horizon)}.` : 'The database reports no delayed cleanup.'),
+    capacity > 0 && risk(used > 0.8 * capacity, 'Capacity', `${used} of ${capacity} slots for prepared transactions are in use.`));
+}

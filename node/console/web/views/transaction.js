@@ -1,0 +1,91 @@
+// One transaction. The texts and the choice of actions come from node/explain, as in 'concordat tx explain'.
+
+import { actionButton, safetyBadge } from '../actions.js';
+import { query } from '../api.js';
+import { cluster } from '../cluster.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { badge, card, commandLine, empty, heading, loaded, mark, participantLink, stateBadge, table, transactionLink } from '../widgets.js';
+
+export function transaction({ id = '' }) {
+  const state = query('transaction', { id, census: cluster.newest.operator }, 2);
+  const current = state.data?.explanation;
+  return [
+    heading([h('span.mono', id || 'Transaction'), current && stateBadge(current.state)], current?.summary),
+    loaded(state, ({ explanation, branches }) => h('div.split',
+      h('div.stack',
+        branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches)),
+        card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
+        card('What it blocks', '', blocks(explanation)),
+        results(branches)),
+      h('div.stack',
+        card('What it waits for', '', waitsFor(explanation)),
+        card('What you can do', !cluster.newest.operator && 'Only an operator can act', advice(explanation))))),
+  ];
+}
+
+// Draws one lane for each branch: its vote, the common decision, and the delivery of that decision.
+function diagram({ state, waiting }, branches) {
+  const decision = state.match(/COMMIT|ABORT/)?.[0];
+  const waits = (branch) => waiting.some(({ participant }) => participant === branch.participant);
+  const vote = (branch) => {
+    if (branch.vote) return badge(branch.vote === 'ABORTED' ? 'bad' : 'good', format.words(branch.vote));
+    return decision ? badge('quiet', 'No vote') : badge('warn', 'Waiting');
+  };
+  const delivery = (branch) => {
+    if (branch.settled === 'DONE') return badge('good', 'Applied');
+    if (branch.settled) return badge('bad', format.words(branch.settled));
+    if (!decision) return badge('quiet', 'Not yet');
+    return waits(branch) ? badge('warn', 'Waiting') : badge('quiet', 'Not needed');
+  };
+  const tone = { COMMIT: 'good', ABORT: 'bad' }[decision] ?? 'quiet';
+  return h('table.diagram',
+    h('thead', h('tr', ['Participant', 'Vote', 'Decision', 'Delivery'].map((title) => h('th', title)))),
+    h('tbody', branches.map((branch, i) => h('tr',
+      h('td', participantLink(branch.participant)),
+      h('td.lane', vote(branch)),
+      i === 0 && h('td.decision', { class: tone, rowspan: branches.length }, decision ?? 'None yet'),
+      h('td.lane', delivery(branch))))));
+}
+
+function timeline({ timeline: moments, waiting }) {
+  if (moments.length === 0) return empty('Nothing is recorded.');
+  const entry = (step, label, text, time) =>
+    h('li', { class: step }, h('strong', label), h('p', text), h('span.note', time && format.exactTime(time)));
+  return h('ol.timeline',
+    moments.map(({ step, text, time }) => entry(step, format.words(step), text, time)),
+    waiting.map((branch) => entry('pending', branch.for === 'vote' ? 'Prepare' : 'Delivery',
+      `${format.count(branch.tries, 'call')} to ${branch.participant}, no ${branch.for} yet`)));
+}
+
+function results(branches) {
+  const rows = branches.filter(({ result }) => result !== '-');
+  const columns = [['Participant', 'medium', (b) => b.participant], ['Result', 'wrap', (b) => h('code', { tabindex: 0 }, b.result)]];
+  return rows.length > 0 && card('Results', '', table(columns, rows));
+}
+
+function waitsFor({ state, waiting, blocked_by: holder }) {
+  if (state === 'OPEN') return empty('Its caller, to commit or roll back.');
+  if (waiting.length === 0) return empty('Nothing.');
+  return h('ul.items',
+    holder && h('li.marked', mark('warn'), h('h3', 'A lock of ', transactionLink(holder))),
+    waiting.map((branch) => h('li.marked', mark(branch.reachable === false ? 'bad' : 'warn'), h('div',
+      h('h3', `The ${branch.for} of `, participantLink(branch.participant)),
+      h('p.note', branch.reachable === false && 'The leader cannot reach it. ',
+        branch.next_try_seconds ? `Next call in ${format.duration(branch.next_try_seconds)}.` : 'Waiting for it.'),
+      branch.last_error && h('code', { tabindex: 0 }, branch.last_error)))));
+}
+
+function blocks({ blocks: blocked }) {
+  if (!blocked) return empty(cluster.newest.operator ? 'Nothing is known to wait for its locks.' : 'No transaction. Only an operator sees blocked sessions.');
+  return h('ul.items', blocked.map(({ transaction: id, participant, session }) =>
+    h('li', id ? ['Transaction ', transactionLink(id)] : [h('span.mono', session), ' at ', participantLink(participant)])));
+}
+
+function advice({ id, advice: list }) {
+  if (list.length === 0) return empty('Nothing needs to be done.');
+  return h('ul.items', list.map(({ text, command, action, participant }) => {
+    const request = { action, id, participant };
+    return h('li', h('p', text), action ? h('div.row', actionButton(request), safetyBadge(request)) : command && commandLine(command));
+  }));
+}

@@ -1,0 +1,123 @@
+// The parts that several views use. A tone is a color with a meaning: good, warn, bad, info or quiet.
+
+import { queryString } from './api.js';
+import { h } from './dom.js';
+import * as format from './format.js';
+
+// Outlines on a grid of 16 by 16.
+const icons = {
+  overview: 'M1.5 8.5h3l2-5.5 3 10 2-4.5h3',
+  transactions: 'M2.5 5h11L11 2.5M13.5 11h-11L5 13.5',
+  participants: 'M2.5 4a5.5 2 0 0 0 11 0 5.5 2 0 0 0-11 0v8a5.5 2 0 0 0 11 0V4M2.5 8a5.5 2 0 0 0 11 0',
+  members: 'M6 2h4v4H6zM1.5 10h4v4h-4zM10.5 10h4v4h-4zM8 6v2M3.5 10V8h9v2',
+  audit: 'M3 1.5h7l3 3v10H3zM6 8h4M6 11h4',
+  backups: 'M8 2v8M5 7l3 3 3-3M2.5 10.5v3h11v-3',
+  search: 'M2.5 7a4.5 4.5 0 0 0 9 0 4.5 4.5 0 0 0-9 0M10.5 10.5 14 14',
+  theme: 'M13.5 9.5A6 6 0 1 1 6.5 2.5a5 5 0 0 0 7 7',
+  good: 'M3.5 8.5l3 3 6-7',
+  warn: 'M8 3.5V9M8 12.5h0',
+  bad: 'M4.5 4.5l7 7M11.5 4.5l-7 7',
+  quiet: 'M4 8h0M8 8h0M12 8h0',
+};
+
+export function icon(name) {
+  return h('svg.icon', { viewBox: '0 0 16 16', 'aria-hidden': true }, h('path', { d: icons[name] }));
+}
+
+export function mark(tone) {
+  return h('span.mark', { class: tone }, icon(tone));
+}
+
+export function badge(tone, text) {
+  return h('span.badge', { class: tone }, text);
+}
+
+const stateTones = { STATE_PREPARING: 'info', OPEN: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good' };
+
+export function stateBadge(state) {
+  return badge(stateTones[state] ?? 'quiet', format.words(state));
+}
+
+export function roleBadge({ statistics, voter }) {
+  if (!statistics) return badge('bad', 'No response');
+  const { role } = statistics.status;
+  return badge({ Leader: 'info', Follower: 'quiet' }[role] ?? 'warn', voter ? role : 'Learner');
+}
+
+export function href(view, parameters = {}) {
+  return `#/${view}${queryString(parameters)}`;
+}
+
+export function transactionLink(id) {
+  return h('a.mono', { href: href('transaction', { id }), title: id }, id);
+}
+
+export function participantLink(name) {
+  return h('a', { href: href('participant', { name }) }, name);
+}
+
+// Links to the console of a member. If both nodes have the same host name, the key lets the session continue there.
+export function consoleLink({ http_address: address }, text) {
+  const url = `${location.protocol}//${address}/console/`;
+  if (!address || !URL.canParse(url)) return text;
+  const key = new URL(url).hostname === location.hostname && localStorage.sessionKey;
+  return h('a', { href: key ? `${url}#key=${key}` : url }, text);
+}
+
+export function heading(title, description, ...controls) {
+  return h('div.heading', h('div', h('h1', title), h('p', description)), controls);
+}
+
+export function card(title, note, ...content) {
+  return h('section.card', h('header', h('h2', title), h('span.note', note)), content);
+}
+
+// Shows a shell command. Lines break between its words, not at the hyphens of a flag.
+export function commandLine(command) {
+  return h('code', command.split(' ').map((word) => [h('span.word', word), ' ']));
+}
+
+export function empty(text) {
+  return h('p.empty', text);
+}
+
+export function notice(tone, ...content) {
+  return h('div.notice', { class: tone, role: 'alert' }, mark(tone), h('p', content));
+}
+
+// Shows labeled values, given as an object.
+export function figures(values) {
+  return h('dl.figures', Object.entries(values).map(([label, value]) => h('div', h('dt', label), h('dd', value))));
+}
+
+// Draws the data of a query. After an error, it keeps the last data and says how old they are.
+export function loaded({ data, error, time }, draw) {
+  return h('div.stack',
+    h('div', error && notice('warn', error.message, data && `. Showing the data of ${format.time(time)}.`)),
+    data ? draw(data) : !error && h('p.empty', { 'aria-busy': true }, 'Loading…'));
+}
+
+// Each column is [title, class, cell(row)]. The class sets the width, so that the content never does.
+export function table(columns, rows, textIfEmpty) {
+  if (rows.length === 0) return empty(textIfEmpty);
+  return h('table',
+    h('thead', h('tr', columns.map(([title, style]) => h('th', { class: style }, title)))),
+    h('tbody', rows.map((row) => h('tr', columns.map(([title, style, cell]) => h('td', { class: style, 'data-title': title }, cell(row)))))));
+}
+
+// Links to the first and the next page. cursor names the parameter that selects a page.
+export function pager(view, parameters, cursor, next) {
+  const link = (text, enabled, value) => h('a.button', {
+    href: enabled ? href(view, { ...parameters, [cursor]: value }) : undefined, role: 'link', 'aria-disabled': !enabled,
+  }, text);
+  return h('nav.row', { 'aria-label': 'Pages' }, link('First page', parameters[cursor]), link('Next page', next, next));
+}
+
+let toastTimer;
+
+export function toast(text) {
+  const element = document.getElementById('toast');
+  element.replaceChildren(h('p', text));
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(() => element.replaceChildren(), 8000);
+}

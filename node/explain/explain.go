@@ -1,0 +1,362 @@
+package explain
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// Explanation is the output of 'tx explain'. The field comments here and below appear in docs/cli.md.
+type Explanation struct {
+	ID       string          `json:"id"`
+	State    string          `json:"state"`   // The state of the transaction, OPEN before an interactive one is submitted, or UNKNOWN.
+	Summary  string          `json:"summary"` // The current state in one sentence.
+	Timeline []Moment        `json:"timeline"`
+	Waiting  []PendingBranch `json:"waiting"` // The branches that have yet to vote or to acknowledge.
+	Advice   []Advice        `json:"advice"`  // Suggested actions.
+
+	BlockedBy string    `json:"blocked_by,omitempty"` // The transaction that holds a lock which this one needs.
+	Blocks    []Blocked `json:"blocks,omitempty"`     // What waits for the locks of this transaction.
+
+	Transaction *pb.TransactionResponse `json:"-"` // nil if the state is OPEN or UNKNOWN
+}
+
+// Unknown is the State of an id that no node and no participant knows.
+const Unknown = "UNKNOWN"
+
+// Blocked is either a transaction or a session at a participant.
+type Blocked struct {
+	Transaction string `json:"transaction,omitempty"`
+	Participant string `json:"participant,omitempty"`
+	Session     string `json:"session,omitempty"` // As the participant names it.
+}
+
+// Moment is an entry of the timeline.
+type Moment struct {
+	Time *time.Time `json:"time,omitempty"` // Absent if the time was not recorded.
+	Step string     `json:"step"`           // open, begin, vote, decision, delivery or finish.
+	Text string     `json:"text"`
+}
+
+// PendingBranch is a branch that has yet to vote or to acknowledge.
+type PendingBranch struct {
+	Participant string   `json:"participant"`
+	For         string   `json:"for"`                        // vote or acknowledgement.
+	Reachable   *bool    `json:"reachable,omitempty"`        // Whether the leader can reach the participant; absent if unknown.
+	Tries       uint32   `json:"tries"`                      // Calls made by this leader in the current phase.
+	LastError   string   `json:"last_error"`                 // The error of the latest failed call, if any.
+	NextTry     *float64 `json:"next_try_seconds,omitempty"` // Time until the next retry; absent if none is scheduled.
+}
+
+// Advice is a suggested action.
+type Advice struct {
+	Text    string `json:"text"`
+	Command string `json:"command"` // The command to run, if any.
+	// What the command does to the transaction: abort, retry, give-up, acknowledge, decide-commit or decide-abort.
+	Action      string `json:"action,omitempty"`
+	Participant string `json:"participant,omitempty"` // The participant to give up.
+}
+
+// explainOpen explains an interactive transaction that is not submitted yet. Its timeline has the open branches.
+func explainOpen(id string, list []Census, now time.Time) *Explanation {
+	e := &Explanation{ID: id, State: "OPEN", Summary: "OPEN. Its caller has neither committed nor rolled back.", Waiting: []PendingBranch{}}
+	for _, one := range list {
+		for _, b := range one.Open {
+			if b.GetId() == id {
+				e.addSessions(one.Participant, b.GetBlocks())
+				e.addEvent("open", timestamppb.New(now.Add(-time.Duration(b.GetAgeSeconds()*float64(time.Second)))),
+					"%s opened a branch at %s, %s ago; operations: %d; idle for %s; blocks: %s", one.Participant, b.GetOwner(),
+					SecondsText(b.GetAgeSeconds()), b.GetOperations(), SecondsText(b.GetIdleSeconds()), dash(strings.Join(b.GetBlocks(), ", ")))
+			}
+		}
+	}
+	slices.SortFunc(e.Timeline, func(a, b Moment) int { return a.Time.Compare(*b.Time) })
+	e.advise("", "Nothing needs to be done: an open branch is rolled back at its idle timeout (by default 10 s), and after 5 minutes at the latest.")
+	e.offer("abort", "concordat tx abort "+id, "To make sure that it never commits (this does not free its locks sooner):")
+	return e
+}
+
+// explainUnknown explains an id that the cluster does not know.
+func explainUnknown(id string) *Explanation {
+	return &Explanation{
+		ID: id, State: Unknown,
+		Summary: "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
+			"or it finished so long ago that it was forgotten.",
+		Timeline: []Moment{}, Waiting: []PendingBranch{},
+		Advice: []Advice{
+			{Text: "To make sure that it never begins, abort it:", Command: "concordat tx abort " + id, Action: "abort"},
+			{Text: "To wait until it is submitted:", Command: "concordat tx watch " + id + " --timeout 1m"},
+			{Text: "If you submitted it and kept its --since: submit it again with the same id, content and --since; it runs at most once."},
+		},
+	}
+}
+
+// explain builds the explanation of t.
+func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
+	e := &Explanation{ID: t.GetId(), State: t.GetState().String(), Timeline: []Moment{}, Waiting: []PendingBranch{}, Advice: []Advice{}, Transaction: t}
+	switch {
+	case t.GetOutcomeOnly():
+		e.Summary = StateName(t.GetState()) + ". It finished so long ago that only its outcome is retained: " + OutcomeName(t.GetOutcome()) + "."
+	case t.GetState() == pb.State_STATE_ABORTED && t.GetAttempt() == nil:
+		e.Summary = "ABORTED: the id was aborted before a transaction began, and cannot be used."
+		e.addEvent("decision", t.GetDecidedAt(), "aborted before it began: %s", ReasonText(t.GetReason()))
+		e.adviseFinished(t)
+	case t.GetState() == pb.State_STATE_PREPARING && t.GetAttempt().GetGeneration() < f.generation:
+		e.describePast(t, f.details)
+		e.Summary = "PREPARING in a restored log. Its decision may have been lost, so it waits for an operator."
+		e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If its client was told COMMIT, or the data of any participant show its effects:")
+		e.offer("decide-abort", "concordat tx resolve "+e.ID+" --abort", "Otherwise, after checking all participants:")
+	default:
+		e.describePast(t, f.details)
+		if Finished(t) {
+			e.Summary = finishedSummary(t)
+			e.adviseFinished(t)
+		} else {
+			e.describeWaiting(t, f.registry)
+			e.describeLocks(f)
+			e.Summary = e.unfinishedSummary(t, now)
+			e.adviseUnfinished(t, f.registry)
+		}
+	}
+	return e
+}
+
+func (e *Explanation) addEvent(step string, at *timestamppb.Timestamp, format string, args ...any) {
+	m := Moment{Step: step, Text: fmt.Sprintf(format, args...)}
+	if at != nil {
+		m.Time = new(at.AsTime())
+	}
+	e.Timeline = append(e.Timeline, m)
+}
+
+func (e *Explanation) advise(command, text string, args ...any) {
+	e.Advice = append(e.Advice, Advice{Text: fmt.Sprintf(text, args...), Command: command})
+}
+
+// offer adds advice whose command the console can run as the given action.
+func (e *Explanation) offer(action, command, text string) {
+	e.Advice = append(e.Advice, Advice{Text: text, Command: command, Action: action})
+}
+
+// settledTexts holds the timeline text for each way in which a branch can be settled.
+var settledTexts = map[pb.Settled]string{
+	pb.Settled_SETTLED_DONE:       "%s has applied the decision",
+	pb.Settled_HEURISTIC_COMMIT:   "%s was COMMITTED by hand, against or before the decision",
+	pb.Settled_HEURISTIC_ROLLBACK: "%s was ROLLED BACK by hand, against or before the decision",
+	pb.Settled_HEURISTIC_HAZARD:   "%s has no trace of the branch that it should have committed",
+	pb.Settled_GIVEN_UP:           "%s was given up by an operator: whether it applied the decision is not known",
+}
+
+// describePast fills the timeline.
+func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.DetailsResponse) {
+	var names []string
+	for _, b := range t.GetBranches() {
+		names = append(names, b.GetParticipant())
+	}
+	attempt, retried := rpc.AttemptFrom(t.GetAttempt()), ""
+	if priority := rpc.AttemptFrom(t.GetPriority()); t.GetPriority() != nil && priority != attempt {
+		retried = fmt.Sprintf("; a retry that keeps the priority of %s", priority)
+	}
+	e.addEvent("begin", t.GetBegunAt(), "began as attempt %s, with branches at %s%s", attempt, strings.Join(names, ", "), retried)
+	for _, b := range t.GetBranches() {
+		switch name := b.GetParticipant(); {
+		case b.GetVote() == pb.Vote_VOTE_PREPARED:
+			e.addEvent("vote", nil, "%s voted PREPARED", name)
+		case b.GetVote() == pb.Vote_VOTE_READ_ONLY:
+			e.addEvent("vote", nil, "%s voted READ_ONLY: it has nothing to commit", name)
+		case b.GetVote() == pb.Vote_VOTE_ABORTED:
+			e.addEvent("vote", nil, "%s voted ABORTED: %s", name, dash(ReasonText(b.GetReason())))
+		case t.GetOutcome() != pb.Outcome_OUTCOME_UNSPECIFIED:
+			e.addEvent("vote", nil, "%s had not voted when it was decided", name)
+		}
+	}
+	switch t.GetOutcome() {
+	case pb.Outcome_COMMIT:
+		e.addEvent("decision", t.GetDecidedAt(), "decided: COMMIT%s", positionText(details))
+	case pb.Outcome_ABORT:
+		e.addEvent("decision", t.GetDecidedAt(), "decided: ABORT%s, because of %s", positionText(details), dash(ReasonText(t.GetReason())))
+	}
+	for _, b := range t.GetBranches() {
+		if text, ok := settledTexts[b.GetSettled()]; ok {
+			e.addEvent("delivery", nil, text, b.GetParticipant())
+		}
+	}
+	if Finished(t) {
+		e.addEvent("finish", t.GetFinishedAt(), "finished: %s", StateName(t.GetState()))
+	}
+}
+
+// positionText says where the decision is in the log, as far as that is known.
+func positionText(d *pb.DetailsResponse) string {
+	switch {
+	case d.GetDecisionIndex() == 0:
+		return ""
+	case d.GetDecisionTerm() == 0:
+		return fmt.Sprintf(" at log index %d", d.GetDecisionIndex())
+	}
+	return fmt.Sprintf(" in term %d at log index %d", d.GetDecisionTerm(), d.GetDecisionIndex())
+}
+
+// describeLocks adds the lock conflicts that the leader and the databases report.
+func (e *Explanation) describeLocks(f facts) {
+	e.BlockedBy = f.details.GetBlockedBy()
+	for _, id := range f.details.GetBlocks() {
+		e.Blocks = append(e.Blocks, Blocked{Transaction: id})
+	}
+	for _, one := range f.censuses {
+		for _, p := range one.Found.GetPrepared() {
+			if p.GetId() == e.ID {
+				e.addSessions(one.Participant, p.GetBlocks())
+			}
+		}
+	}
+}
+
+func (e *Explanation) addSessions(participant string, sessions []string) {
+	for _, session := range sessions {
+		e.Blocks = append(e.Blocks, Blocked{Participant: participant, Session: session})
+	}
+}
+
+// WaitsFor reports whether the branch b of t has yet to vote or to acknowledge.
+func WaitsFor(t *pb.TransactionResponse, b *pb.BranchStatus) bool {
+	if t.GetState() == pb.State_STATE_PREPARING {
+		return b.GetVote() == pb.Vote_VOTE_UNSPECIFIED
+	}
+	return slices.Contains(t.GetPending(), b.GetParticipant())
+}
+
+// describeWaiting lists the branches that have yet to vote or to acknowledge.
+func (e *Explanation) describeWaiting(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo) {
+	for _, b := range t.GetBranches() {
+		if !WaitsFor(t, b) {
+			continue
+		}
+		m := PendingBranch{Participant: b.GetParticipant(), For: "acknowledgement", Tries: b.GetTries(), LastError: b.GetLastError()}
+		if t.GetState() == pb.State_STATE_PREPARING {
+			m.For = "vote"
+		}
+		if p := registry[m.Participant]; p != nil {
+			m.Reachable = new(p.GetReachable())
+		}
+		if b.GetNextTry() != nil {
+			m.NextTry = new(b.GetNextTry().AsDuration().Seconds())
+		}
+		e.Waiting = append(e.Waiting, m)
+	}
+}
+
+func (e *Explanation) unfinishedSummary(t *pb.TransactionResponse, now time.Time) string {
+	var names []string
+	for _, m := range e.Waiting {
+		names = append(names, m.Participant)
+	}
+	who := dash(strings.Join(names, ", ")) + " has"
+	if len(names) > 1 {
+		who = strings.Join(names, ", ") + " have"
+	}
+	state := StateName(t.GetState())
+	if t.GetBegunAt() != nil {
+		state += " for " + DurationText(now.Sub(StateSince(t)))
+	}
+	switch {
+	case t.GetState() == pb.State_STATE_COMMITTING:
+		return state + ". The decision to COMMIT is final; " + who + " yet to apply it."
+	case t.GetState() == pb.State_STATE_ABORTING:
+		return state + ". The decision to ABORT is final; " + who + " yet to roll back."
+	case len(names) == 0:
+		return state + ". Every vote is in; the decision is being logged."
+	}
+	return state + ". It is not decided: " + who + " yet to vote. It aborts if a vote is still missing at its timeout."
+}
+
+func finishedSummary(t *pb.TransactionResponse) string {
+	state := StateName(t.GetState())
+	switch {
+	case t.GetNeedsOperator():
+		return state + ", but possibly not as decided everywhere. It is retained until an operator has checked the data."
+	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE:
+		return state + ", but possibly not as decided everywhere (" + HeuristicName(t.GetHeuristic()) + "); an operator has acknowledged this."
+	case t.GetState() == pb.State_STATE_COMMITTED:
+		return "COMMITTED everywhere."
+	}
+	return "ABORTED everywhere: " + dash(ReasonText(t.GetReason())) + "."
+}
+
+func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo) {
+	for _, m := range e.Waiting {
+		switch p := registry[m.Participant]; {
+		case p == nil:
+		case p.GetPendingIncarnation() != "":
+			e.advise("concordat participants add "+m.Participant+" --accept-incarnation",
+				"%s restarted with different data (%s) and is excluded from transactions. Check that its data is complete, then run:", m.Participant, p.GetPendingIncarnation())
+		case len(p.GetEndpoints()) == 0:
+			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
+				"%s has not registered since the restore. Restart it with this cluster in --nodes. If it does not register itself:", m.Participant)
+		case !p.GetReachable():
+			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
+				"%s does not respond at %s. Check that it is running and that the nodes can reach it. If it has moved:", m.Participant, strings.Join(p.GetEndpoints(), ", "))
+		}
+	}
+	switch {
+	case t.GetState() == pb.State_STATE_PREPARING:
+		e.advise("concordat tx watch "+e.ID, "Nothing needs to be done: it will be decided by its timeout at the latest. To watch it:")
+		e.offer("abort", "concordat tx abort "+e.ID, "To abort it now:")
+	case len(e.Waiting) == 0:
+		e.advise("", "Nothing needs to be done: every branch has answered.")
+	default:
+		e.offer("retry", "concordat tx retry "+e.ID, "The leader retries within 2 s after a participant recovers. To retry now:")
+		for _, m := range e.Waiting {
+			e.Advice = append(e.Advice, Advice{
+				Action: "give-up", Participant: m.Participant, Command: "concordat tx resolve " + e.ID + " --give-up " + m.Participant + " --reason TEXT",
+				Text: fmt.Sprintf("Only if %s is permanently lost, stop waiting for it. Its data may then disagree with the decision.", m.Participant),
+			})
+		}
+	}
+}
+
+// abortAdvice holds the advice for each abort reason.
+var abortAdvice = map[pb.Reason_Code]string{
+	pb.Reason_CONDITION:   "A condition of its payload did not hold. Nothing was changed; another transaction may be submitted.",
+	pb.Reason_CONFLICT:    "Other transactions held a lock that it needs until its deadline. Submit it again under a new id, with a longer deadline.",
+	pb.Reason_TIMEOUT:     "A participant did not vote in time. Check whether it is down or slow, then submit again under a new id, possibly with a longer --timeout.",
+	pb.Reason_FAILED:      "The participant failed; see its log. Fix the cause, then submit again under a new id.",
+	pb.Reason_INVALID:     "The participant does not understand the payload. Correct it, then submit it under a new id.",
+	pb.Reason_REQUESTED:   "A client or operator requested the abort. The same work may be submitted under a new id.",
+	pb.Reason_MISMATCH:    "The participant has a different payload for this id. Submit under a new id.",
+	pb.Reason_SUPERSEDED:  "The participant had rolled the attempt back. Submit again under a new id.",
+	pb.Reason_INCARNATION: "The participant's data is not the registered incarnation. Check that the data is complete, accept it, then submit again under a new id.",
+	pb.Reason_EXHAUSTED:   "The participant was at capacity. Submit again later under a new id.",
+	pb.Reason_CONSTRAINT:  "The payload violates a constraint of the participant's data. Nothing was changed; correct it, then submit it under a new id.",
+	pb.Reason_UNSUPPORTED: "The payload uses an operation that is not allowed in a branch. Correct it, then submit it under a new id.",
+	pb.Reason_APPLICATION: "The participant's application refused. Nothing was changed; the message says why.",
+}
+
+func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
+	switch {
+	case t.GetNeedsOperator():
+		for _, b := range t.GetBranches() {
+			if s := b.GetSettled(); s != pb.Settled_SETTLED_DONE && s != pb.Settled_SETTLED_UNSPECIFIED {
+				e.advise("", "Check the data of %s, and repair it manually so that it matches the decision %s.",
+					b.GetParticipant(), OutcomeName(t.GetOutcome()))
+			}
+		}
+		e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, acknowledge the transaction so that its record can expire:")
+	case t.GetState() == pb.State_STATE_COMMITTED:
+		e.advise("", "Nothing needs to be done. During the retention period, submitting the same id returns the same outcome.")
+	default:
+		command := ""
+		if t.GetReason().GetCode() == pb.Reason_INCARNATION {
+			command = "concordat participants add " + t.GetReason().GetParticipant() + " --accept-incarnation"
+		}
+		if text, ok := abortAdvice[t.GetReason().GetCode()]; ok {
+			e.advise(command, "%s", text)
+		}
+	}
+}

@@ -1,0 +1,63 @@
+package explain
+
+import (
+	"context"
+	"time"
+
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// facts is what an explanation uses beside the transaction. Each part is missing if its query failed.
+type facts struct {
+	details    *pb.DetailsResponse
+	registry   map[string]*pb.ParticipantInfo
+	generation uint32 // of the cluster
+	censuses   []Census
+}
+
+// Transaction explains the transaction with the given id. An unknown id is not an error. With census, it also asks
+// the participants for open branches and blocked sessions, which they tell only an operator.
+func Transaction(ctx context.Context, c *client.Client, id string, census bool) (*Explanation, error) {
+	t, err := c.Get(ctx, &pb.GetRequest{Id: id})
+	if err == nil {
+		return explain(t, collectFacts(ctx, c, t, census), time.Now()), nil
+	}
+	if rpc.ReasonOf(err) != rpc.ReasonNotFound {
+		return nil, err
+	}
+	if census {
+		list, _ := CollectCensus(ctx, c, nil) // without it, the id is explained as unknown
+		if e := explainOpen(id, list, time.Now()); len(e.Timeline) > 0 {
+			return e, nil
+		}
+	}
+	return explainUnknown(id), nil
+}
+
+func collectFacts(ctx context.Context, c *client.Client, t *pb.TransactionResponse, census bool) facts {
+	f := facts{registry: map[string]*pb.ParticipantInfo{}}
+	if f.details, _ = c.Details(ctx, t.GetId()); Finished(t) {
+		return f
+	}
+	all, _ := c.ListParticipants(ctx)
+	for _, p := range all {
+		f.registry[p.GetName()] = p
+	}
+	if t.GetState() == pb.State_STATE_PREPARING {
+		for _, n := range c.StatusAll(ctx) {
+			f.generation = max(f.generation, n.Status.GetGeneration())
+		}
+	}
+	var holders []string // the participants that may hold its locks, and can say so
+	for _, b := range t.GetBranches() {
+		if b.GetSettled() == pb.Settled_SETTLED_UNSPECIFIED && f.registry[b.GetParticipant()].GetReachable() {
+			holders = append(holders, b.GetParticipant())
+		}
+	}
+	if census && len(holders) > 0 {
+		f.censuses, _ = CollectCensus(ctx, c, holders)
+	}
+	return f
+}

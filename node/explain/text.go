@@ -1,0 +1,112 @@
+package explain
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// ReasonText formats a reason as "CODE at PARTICIPANT: message", and nil as "".
+func ReasonText(r *pb.Reason) string {
+	if r == nil {
+		return ""
+	}
+	text := EnumName(r.GetCode().String(), "CODE_")
+	if r.GetParticipant() != "" {
+		text += " at " + r.GetParticipant()
+	}
+	if r.GetMessage() != "" {
+		text += ": " + r.GetMessage()
+	}
+	return text
+}
+
+// StateName returns the name of a state without its prefix.
+func StateName(s pb.State) string { return EnumName(s.String(), "STATE_") }
+
+// OutcomeName returns COMMIT, ABORT or "not decided".
+func OutcomeName(o pb.Outcome) string {
+	if o == pb.Outcome_OUTCOME_UNSPECIFIED {
+		return "not decided"
+	}
+	return o.String()
+}
+
+// ResultText returns a branch's result as compact JSON or a quoted string, or a dash if there is none.
+func ResultText(b *pb.BranchStatus) string {
+	var compact bytes.Buffer
+	switch {
+	case b.GetResultUnavailable():
+		return "(unavailable)"
+	case len(b.GetResult()) == 0:
+		return "-"
+	case json.Compact(&compact, b.GetResult()) == nil:
+		return compact.String()
+	}
+	return strconv.Quote(string(b.GetResult()))
+}
+
+// HeuristicName returns the XA name of a heuristic outcome.
+func HeuristicName(h pb.Heuristic) string {
+	switch h {
+	case pb.Heuristic_HEURISTIC_ALL_COMMITTED:
+		return "HEURISTIC_COMMIT"
+	case pb.Heuristic_HEURISTIC_ALL_ROLLED_BACK:
+		return "HEURISTIC_ROLLBACK"
+	case pb.Heuristic_HEURISTIC_MAYBE_MIXED:
+		return "HEURISTIC_HAZARD"
+	}
+	return EnumName(h.String(), "")
+}
+
+// EnumName removes the prefix from an enum name. It returns "" for UNSPECIFIED.
+func EnumName(name, prefix string) string {
+	name = strings.TrimPrefix(name, prefix)
+	if name == "UNSPECIFIED" {
+		return ""
+	}
+	return name
+}
+
+// DurationText formats d with a precision that suits its size.
+func DurationText(d time.Duration) string {
+	switch d = max(d, 0); {
+	case d < 10*time.Second:
+		return d.Round(10 * time.Millisecond).String()
+	case d < time.Hour:
+		return d.Round(time.Second).String()
+	case d < 48*time.Hour:
+		return strings.TrimSuffix(d.Round(time.Minute).String(), "0s")
+	}
+	return strconv.Itoa(int(d/(24*time.Hour))) + "d"
+}
+
+// SecondsText is DurationText for a number of seconds.
+func SecondsText(seconds float64) string {
+	return DurationText(time.Duration(seconds * float64(time.Second)))
+}
+
+// Finished reports whether t is COMMITTED or ABORTED.
+func Finished(t *pb.TransactionResponse) bool {
+	return t.GetState() == pb.State_STATE_COMMITTED || t.GetState() == pb.State_STATE_ABORTED
+}
+
+// StateSince returns when t entered its current state, or the best available estimate.
+func StateSince(t *pb.TransactionResponse) time.Time {
+	switch {
+	case Finished(t) && t.GetFinishedAt() != nil:
+		return t.GetFinishedAt().AsTime()
+	case t.GetState() != pb.State_STATE_PREPARING && t.GetDecidedAt() != nil:
+		return t.GetDecidedAt().AsTime()
+	case t.GetBegunAt() != nil:
+		return t.GetBegunAt().AsTime()
+	}
+	return time.Now()
+}
+
+func dash(s string) string { return cmp.Or(s, "-") }
