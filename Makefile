@@ -10,7 +10,7 @@ PROTOC_GEN_GO      := google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
 PROTOC_GEN_GO_GRPC := google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 MODULE      := github.com/concordat-tx/concordat
 # The benchmarks have a module of their own, with what only they import.
-MODULES     := . test/bench test/deploy
+MODULES     := . test/bench test/console test/deploy
 PLATFORMS   := linux/amd64 linux/arm64 darwin/arm64
 
 # Tests are compiled like the released binary, so they test the same code and share its build cache.
@@ -24,7 +24,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-bench upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention bench bench-micro clean
+.PHONY: help build demo test test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -42,6 +42,15 @@ test: ## all tests of the product
 
 test-bench: ## run every benchmark briefly, to check that it still works
 	cd test/bench && $(GOTEST) -timeout 25m ./...
+
+test-console: ## the web console in Chromium: views, accessibility, actions, a failover, the demo
+	cd test/console && $(GOTEST) ./...
+
+console-cost: ## memory and processor time of an open console, in the browser and at a node (needs an idle machine)
+	cd test/console && $(GOTEST) -v -run TestCost -cost 10s
+
+screenshots: ## the pictures of the README
+	cd test/console && $(GOTEST) -run TestScreenshots -screenshots $(CURDIR)/docs/images
 
 upgrade: ## rolling upgrades and downgrades under load: from the first version in Git history, and to a next one
 	$(GOTEST) -timeout 25m ./test/upgrade -v -upgrade
@@ -77,7 +86,7 @@ INTERACTIVE ?= 10m
 interactive: ## interactive transactions behind a faulty proxy, with kills, for INTERACTIVE: all or nothing
 	$(GOTEST) ./test/interactive -v -timeout 0 -run TestAllOrNothing -duration $(INTERACTIVE)
 
-check: lint test test-bench upgrade race ## everything; CI runs this
+check: lint test test-bench test-console upgrade race ## everything; CI runs this
 	$(MAKE) --no-print-directory -j2 prove-all cross
 
 # Five simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash

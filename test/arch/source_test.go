@@ -42,7 +42,7 @@ func (s *source) test() bool { return strings.HasSuffix(s.path, "_test.go") }
 
 func (s *source) line(n ast.Node) int { return s.set.Position(n.Pos()).Line }
 
-// sources returns the files that git tracks or would add, except generated files and test data.
+// sources returns the files that git tracks or would add, except generated files, pictures and test data.
 func sources(t *testing.T) (list []*source) {
 	t.Helper()
 	out, err := exec.Command("git", "-C", root, "ls-files", "--cached", "--others", "--exclude-standard").Output()
@@ -52,7 +52,7 @@ func sources(t *testing.T) (list []*source) {
 	for name := range strings.Lines(string(out)) {
 		name = strings.TrimSpace(name)
 		text, err := os.ReadFile(root + "/" + name)
-		if err != nil || strings.Contains(name, "testdata/") { // git still knows a file that was removed
+		if err != nil || strings.Contains(name, "testdata/") || path.Ext(name) == ".png" { // git still knows a file that was removed
 			continue
 		}
 		if s := newSource(t, name, string(text)); s.file == nil || !ast.IsGenerated(s.file) {

@@ -1,0 +1,112 @@
+package console
+
+import (
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
+)
+
+// fixture is a cluster with the participants seats and payments.
+type fixture struct {
+	*cluster.Cluster
+	t *testing.T
+}
+
+func start(t *testing.T, cfg local.Config) fixture {
+	cfg.Participants = append(cfg.Participants, "seats", "payments")
+	return fixture{cluster.Start(t, cfg), t}
+}
+
+// openLink runs 'concordat ui' or 'concordat demo' until the test ends, and opens the link that it prints.
+func openLink(t *testing.T, args ...string) (*page, *local.Process) {
+	p := open(t, "about:blank")
+	process := cluster.Run(t, args[0], cluster.Program("concordat"), args)
+	eval[string](p, `location.href = %q`, printed(t, process, `Console: (\S+)\n`))
+	p.shows("operator/admin")
+	return p, process
+}
+
+// printed waits until the output of a process matches pattern, and returns the first group.
+func printed(t *testing.T, process *local.Process, pattern string) string {
+	var match []string
+	cluster.Eventually(t, cluster.Patience, process.Name+" prints "+pattern, func() bool {
+		output, _ := os.ReadFile(process.Log)
+		match = regexp.MustCompile(pattern).FindStringSubmatch(string(output))
+		return match != nil
+	})
+	return match[1]
+}
+
+func (f fixture) openUI() *page {
+	p, _ := openLink(f.t, "ui", "--nodes", strings.Join(f.Addresses(), ","), "--credentials", string(f.Credentials))
+	return p
+}
+
+// openNode opens the console of a node and signs in.
+func (f fixture) openNode(n *local.Node, identity string) *page {
+	p := open(f.t, f.URL(n))
+	f.signIn(p, identity)
+	return p
+}
+
+func (f fixture) signIn(p *page, identity string) (token string) {
+	created, err := f.Client.CreateToken(f.t.Context(), &pb.CreateTokenRequest{Identity: identity})
+	must(f.t, err)
+	p.focus("[name=secret]")
+	eval[string](p, `document.activeElement.value = ''`)
+	p.enter(created.GetSecret())
+	p.shows(identity)
+	return created.GetSecret()
+}
+
+func put(participant, key string) *pb.Branch {
+	return cluster.Branch(participant, `{"op":"put","key":"`+key+`","value":1}`)
+}
+
+// run runs a transaction to its end.
+func (f fixture) run(id string, branches ...*pb.Branch) {
+	_, err := f.Client.SubmitProto(f.t.Context(), &pb.SubmitRequest{Id: &id, Branches: branches, Wait: pb.Wait_COMPLETED})
+	must(f.t, err)
+}
+
+// submit starts a transaction that may stay undecided for a minute.
+func (f fixture) submit(id string, branches ...*pb.Branch) {
+	ctx := cluster.Within(f.t, time.Minute)
+	go f.Client.SubmitProto(ctx, &pb.SubmitRequest{Id: &id, Branches: branches, Timeout: durationpb.New(time.Minute)})
+}
+
+// prepare is like submit, and waits until the first branch is prepared.
+func (f fixture) prepare(id string, branches ...*pb.Branch) {
+	f.submit(id, branches...)
+	f.await(id, func(t *pb.TransactionResponse) bool { return t.GetBranches()[0].GetVote() == pb.Vote_VOTE_PREPARED })
+}
+
+func (f fixture) await(id string, ok func(*pb.TransactionResponse) bool) {
+	f.t.Helper()
+	cluster.Eventually(f.t, cluster.Patience, id+" reaches the expected state", func() bool {
+		t, err := f.Client.Get(f.t.Context(), &pb.GetRequest{Id: id})
+		return err == nil && ok(t)
+	})
+}
+
+func (f fixture) awaitOutcome(id string, outcome pb.Outcome) {
+	f.t.Helper()
+	f.await(id, func(t *pb.TransactionResponse) bool { return t.GetOutcome() == outcome })
+}
+
+// leaveInDoubt kills payments after its vote, so that a transaction stays COMMITTING.
+func (f fixture) leaveInDoubt(id string, more ...*pb.Branch) {
+	must(f.t, f.Participants["seats"].Pause())
+	f.prepare(id, append([]*pb.Branch{put("payments", id), put("seats", id)}, more...)...)
+	f.Kill(f.Participants["payments"].Process)
+	must(f.t, f.Participants["seats"].Resume())
+	f.awaitOutcome(id, pb.Outcome_COMMIT)
+}

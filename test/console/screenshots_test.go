@@ -1,0 +1,50 @@
+package console
+
+import (
+	"flag"
+	"path/filepath"
+	"testing"
+
+	"github.com/chromedp/chromedp"
+
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/test/debian"
+)
+
+var (
+	screenshots = flag.String("screenshots", "", "write the pictures of the README to this `directory`")
+	review      = flag.String("review", "", "write a picture of every inspected view to this `directory`")
+)
+
+func TestScreenshots(t *testing.T) {
+	if *screenshots == "" {
+		t.Skip("run make screenshots")
+	}
+	_, err := debian.Program("the fonts", func() (string, error) { return filepath.EvalSymlinks("/usr/share/fonts/opentype/inter") },
+		"fonts-inter", "fonts-jetbrains-mono")
+	must(t, err)
+	t.Setenv("TMPDIR", "/var/tmp") // the pictures show a real disk
+	save := func(p *page, name string) {
+		p.do(chromedp.EmulateViewport(1400, 870, chromedp.EmulateScale(1.5)))
+		p.focus("main")
+		eval[bool](p, `scrollTo(0, 0), true`)
+		p.save(filepath.Join(*screenshots, name), chromedp.CaptureScreenshot())
+	}
+	t.Run("console", func(t *testing.T) {
+		f := start(t, local.Config{Participants: []string{"profiles"}})
+		f.leaveInDoubt("booking-42", put("profiles", "a"))
+		p := f.openNode(f.Follower(), "operator/ann")
+		p.visit("transaction?id=booking-42", "seats has applied", "The leader cannot reach it")
+		save(p, "console.png")
+	})
+	t.Run("failover", func(t *testing.T) {
+		p, _ := openLink(t, "demo")
+		p.awaitChecks()
+		p.do(chromedp.Reload()) // empties the charts
+		p.emulate(1400, "dark")
+		p.until(`performance.now() > 21_000`)
+		p.press(`[aria-label^="Kill the leader"]`)
+		p.until(`performance.now() > 33_000`)
+		save(p, "failover.png")
+	})
+}

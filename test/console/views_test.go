@@ -1,0 +1,190 @@
+package console
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/url"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/hashicorp/go-hclog"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/kv"
+	"github.com/concordat-tx/concordat/rpc/access"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/dbserver"
+)
+
+func TestViews(t *testing.T) {
+	t.Parallel()
+	f := start(t, local.Config{ServerArgs: []string{"--alert-after", "1s"}})
+	for i := range 30 {
+		f.run(fmt.Sprintf("booking-%02d", i), put("seats", "a"), put("payments", "a"))
+	}
+	f.run("sold-out", cluster.Branch("seats", `{"op":"add","key":"flight/LH1","delta":-1,"min":0}`))
+	f.leaveInDoubt("booking-42")
+	_, err := f.Client.Backup(access.WithReason(t.Context(), "before the upgrade"))
+	must(t, err)
+
+	p := open(t, f.URL(f.Follower()))
+	p.shows("Sign in to Concordat")
+	p.inspect("sign-in")
+	f.signIn(p, "operator/ann")
+	for _, view := range [][]string{
+		{"overview", "No response from payments", "Leader", "Disk used", "In doubt1", "Undelivered", "booking-42"},
+		{"transactions", "Waits for payments", "CONDITION at seats"},
+		{"participants", "Unreachable", "Healthy"},
+		{"members", "Failures tolerated now1", f.Nodes[0].Raft},
+		{"audit", "Access.CreateToken"},
+		{"backups", "before the upgrade"},
+		{"transaction?id=booking-42", "began as attempt", "payments voted PREPARED", "decided: COMMIT in term", "seats has applied", "The acknowledgement of payments"},
+	} {
+		p.visit(view[0], view[1:]...)
+		name, _, _ := strings.Cut(view[0], "?")
+		p.inspect(name)
+	}
+	p.press("[name=give-up]")
+	p.shows("may disagree with the decision")
+	p.inspect("dialog")
+	p.do(chromedp.KeyEvent("\x1b"))
+
+	// Paging and filters are in the URL, so they survive a reload.
+	p.visit("transactions")
+	p.until(`document.querySelector('td em').textContent === 'Waits for payments'`) // not for seats, which has acknowledged
+	p.press(`.tabs [href$="=committed"]`)
+	p.press(`[href*="state=committed&after="]`)
+	p.shows("booking-00")
+	p.do(chromedp.Reload())
+	p.until(`document.querySelectorAll('tbody tr').length === 5`)
+	p.focus("[name=participant]:has([value=seats])")
+	p.do(chromedp.KeyEvent("s"))
+	p.until(`location.hash === '#/transactions?state=committed&participant=seats'`)
+	p.shows("booking-29")
+	f.run("latest", put("seats", "a"))
+	p.shows("latest")
+
+	p.press(".skip")
+	p.call("Input.dispatchKeyEvent", object{"type": "keyDown", "key": "/", "text": "/"}, nil)
+	p.enter("sold-out")
+	p.shows("ABORTED everywhere")
+	p.press(`[aria-label^="Switch"]`)
+	p.until(`getComputedStyle(document.body).colorScheme === 'dark'`)
+}
+
+// The console shows who holds a lock and who waits for it, in PostgreSQL and in the embedded store.
+func TestLocks(t *testing.T) {
+	t.Parallel()
+	server, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	var background sync.WaitGroup
+	t.Cleanup(func() { must(t, server.Close()) })
+	name, err := server.NewDatabase(t.Context())
+	must(t, err)
+	session, err := pgx.Connect(t.Context(), server.DSN(name, name))
+	must(t, err)
+	_, err = session.Exec(t.Context(), "CREATE TABLE account AS SELECT 0 AS amount")
+	must(t, err)
+	f := start(t, local.Config{
+		Nodes: 1, Participants: []string{"ledger"}, Databases: map[string]local.Database{"ledger": {Kind: "postgres", DSN: server.DSN(name, name)}},
+	})
+	store, err := kv.Open(t.TempDir(), kv.Options{Name: "profiles"})
+	must(t, err)
+	t.Cleanup(func() {
+		background.Wait()
+		must(t, store.Close())
+	})
+	background.Go(func() {
+		cfg := participant.Config{Name: "profiles", ResourceManager: store, Logger: hclog.NewNullLogger()}
+		if err := participant.Serve(t.Context(), participant.Service{Config: cfg, Nodes: f.Addresses(), Listen: "127.0.0.1:0"}); err != nil {
+			t.Error(err)
+		}
+	})
+	f.Reachable(4)
+	p := f.openNode(f.Nodes[0], "operator/ann")
+
+	tx, err := f.Client.Begin(t.Context(), client.WithID("interactive"), client.WithIdleTimeout(time.Minute))
+	must(t, err)
+	must(t, store.Do(tx.Context(t.Context()), func(tx *kv.Tx) error { return tx.Delete("a") }))
+	p.visit("participant?name=profiles", "1 in all")
+	p.press(`[title=interactive]`)
+	p.shows("profiles opened a branch")
+	must(t, tx.Rollback(t.Context()))
+
+	f.Kill(f.Participants["payments"].Process)
+	f.prepare("holder", put("seats", "a"), put("payments", "a"))
+	f.submit("waiter", put("seats", "a"))
+	p.visit("transaction?id=waiter", "A lock of holder")
+	p.visit("transaction?id=holder", "Transaction waiter", "to payments, no vote yet")
+
+	const update = "UPDATE account SET amount = 1"
+	f.prepare("transfer", &pb.Branch{Participant: "ledger", Payload: []byte(`{"statements":[{"sql":"` + update + `"}]}`)}, put("payments", "b"))
+	pid := fmt.Sprint(session.PgConn().PID())
+	background.Go(func() { _, _ = session.Exec(t.Context(), update) }) // blocks until the test ends
+	p.visit("transaction?id=transfer", pid+" at ledger")
+	p.visit("participant?name=ledger", "Blocked sessions: 1", "cannot be vacuumed", "slots for prepared transactions", pid)
+	p.inspect("participant")
+}
+
+// Ids, reasons and results are text, whatever they contain. This test also covers a node with --insecure.
+func TestHostileText(t *testing.T) {
+	t.Parallel()
+	const markup = `<img src=x onerror=alert(1)><script>alert(1)</script>`
+	const hostile, shown = markup + "\u202e\u200f", markup + `\u202e\u200f`
+	long := strings.Repeat("W", 10_000)
+	f := start(t, local.Config{Nodes: 1, Insecure: true})
+	f.run("result", cluster.Branch("seats", `{"op":"put","key":"a","value":"`+hostile+long[:100]+`"},{"op":"get","key":"a"}`))
+	reason := hostile + long[:400]
+	_, err := f.Client.Abort(access.WithReason(t.Context(), reason), &pb.AbortRequest{Id: "reason", Message: reason})
+	must(t, err)
+
+	p := open(t, f.URL(f.Nodes[0]))
+	check := func(view string, texts ...string) {
+		p.visit(view, texts...)
+		if eval[bool](p, `Boolean(document.querySelector('main img, main script')) || /\p{Bidi_Control}/u.test(document.body.textContent)`) {
+			t.Errorf("%.40s does not display text as text", view)
+		}
+		for _, width := range []int64{390, 1280} {
+			p.emulate(width, "light")
+			p.checkWidth(fmt.Sprintf("%.40s", view))
+		}
+	}
+	check("transaction?id=result", "onerror=alert(1)", `\u202e`)
+	for _, view := range []string{"transactions", "transaction?id=reason", "audit"} {
+		check(view, shown)
+	}
+	for _, view := range []string{"transaction?id=", "participant?name=", "transactions?participant="} {
+		check(view+url.QueryEscape(hostile+long), shown+long)
+	}
+
+	// A node limits these fields, so the test replaces them in the responses.
+	text, err := json.Marshal(hostile + long)
+	must(t, err)
+	eval[bool](p, `Response.prototype.json = async function () {
+		const fields = this.url.includes('nodes') ? [] : ['id', 'reason', 'result', 'summary', 'text', 'request'];
+		return JSON.parse(await this.text(), (name, value) => fields.includes(name) ? %s : value);
+	}; true`, text)
+	for _, view := range []string{"transactions", "transaction?id=result", "audit"} {
+		check(view, shown+long)
+	}
+
+	// Even a bug in the page could neither insert markup nor reach another site.
+	if errors := p.takeErrors(); len(errors) > 0 {
+		t.Fatal(errors)
+	}
+	eval[bool](p, `setTimeout(() => { document.body.innerHTML = '<b>'; }); setTimeout(() => fetch('http://127.0.0.2:81').catch(() => {})); true`)
+	var reported string
+	cluster.Eventually(t, cluster.Patience, "the browser enforces the policy", func() bool {
+		reported += fmt.Sprint(p.takeErrors())
+		return strings.Contains(reported, "TrustedHTML") && strings.Contains(reported, "connect-src")
+	})
+	p.do(chromedp.Navigate("about:blank"))
+	p.takeErrors()
+}
