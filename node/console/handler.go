@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 //go:embed web
@@ -90,7 +91,7 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	header.Set("Cache-Control", "no-store")
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(writeTimeout)) // fails only if the client has gone
 	if err := checkOrigin(r); err != nil {
-		respond(w, nil, err)
+		respond(w, r, nil, err)
 		return
 	}
 	r.Body = http.MaxBytesReader(w, r.Body, maxBodyBytes)
@@ -119,25 +120,25 @@ func (h *handler) route(method, name string, timeout time.Duration, serve endpoi
 		session, key := h.sessionOf(r)
 		ctx, c, err := h.host.admit(r, session, key)
 		if err != nil {
-			respond(w, nil, err)
+			respond(w, r, nil, err)
 			return
 		}
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		value, err := serve(ctx, c, r)
-		respond(w, value, err)
+		respond(w, r.WithContext(ctx), value, err)
 	})
 }
 
 // about tells the page who serves it.
-func (h *handler) about(w http.ResponseWriter, _ *http.Request) {
-	respond(w, object{"node": h.node, "demo": h.demo != nil}, nil)
+func (h *handler) about(w http.ResponseWriter, r *http.Request) {
+	respond(w, r, object{"node": h.node, "demo": h.demo != nil}, nil)
 }
 
 func (h *handler) signIn(w http.ResponseWriter, r *http.Request) {
 	var body struct{ Secret string }
 	if err := decode(r, &body); err != nil {
-		respond(w, nil, err)
+		respond(w, r, nil, err)
 		return
 	}
 	key := rand.Text()
@@ -145,13 +146,13 @@ func (h *handler) signIn(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		h.setCookie(w, r, session, int(sessionLifetime.Seconds()))
 	}
-	respond(w, object{"key": key}, err)
+	respond(w, r, object{"key": key}, err)
 }
 
 func (h *handler) signOut(w http.ResponseWriter, r *http.Request) {
 	h.host.signOut(h.sessionOf(r))
 	h.setCookie(w, r, "", -1)
-	respond(w, object{}, nil)
+	respond(w, r, object{}, nil)
 }
 
 func (h *handler) setCookie(w http.ResponseWriter, r *http.Request, value string, maxAge int) {
@@ -175,19 +176,23 @@ func decode(r *http.Request, body any) error {
 	return nil
 }
 
-// respond writes err or, if that is nil, value. A write fails only if the client has gone.
-func respond(w http.ResponseWriter, value any, err error) {
+// respond writes err or, if that is nil, value.
+func respond(w http.ResponseWriter, r *http.Request, value any, err error) {
 	if file, ok := value.([]byte); ok && err == nil {
 		w.Header().Set("Content-Type", "application/octet-stream")
-		_, _ = w.Write(file)
+		_, _ = w.Write(file) // only operators get one, and it may exceed the limit on unread responses
 		return
+	}
+	var body []byte
+	if err == nil {
+		body, err = json.Marshal(value)
 	}
 	w.Header().Set("Content-Type", "application/json")
 	if err != nil {
 		w.WriteHeader(gateway.StatusOf(err))
-		value = object{"message": errorText(err)}
+		body, _ = json.Marshal(object{"message": errorText(err)}) // a string cannot fail
 	}
-	_ = json.NewEncoder(w).Encode(value)
+	limit.WriteBody(w, r, access.CallerOf(r.Context()).String(), body)
 }
 
 // errorText returns the message of err, or "" for nil.

@@ -40,6 +40,11 @@ func TestFailover(t *testing.T) {
 	direct.shows(leader.ID + " does not respond. This page shows what it knew at")
 	direct.press(fmt.Sprintf(`.notice [href*="%s"]`, next.HTTP))
 	direct.shows("Served by "+next.ID, "viewer/bob")
+	key := eval[string](direct, `location.hash = '#key=' + 'A'.repeat(26), localStorage.sessionKey`) // a stranger's link
+	direct.until(`location.hash === '#/overview'`)
+	direct.visit("audit", "after the failover")
+	direct.until(`localStorage.sessionKey === %q`, key)
+	direct.visit("overview")
 	var jar struct {
 		Cookies []network.Cookie `json:"cookies"`
 	}

@@ -8,8 +8,8 @@ export const about = await (await fetch('about')).json();
 const readTimeout = 7000; // ms; longer than the server's
 
 // Returns the JSON or the file of a response. A failure throws an Error, with a status if the server responded.
-async function request(path, options) {
-  const headers = { 'Content-Type': 'application/json', 'Concordat-Session-Key': localStorage.sessionKey ?? '' };
+export async function request(path, { key = localStorage.sessionKey ?? '', ...options }) {
+  const headers = { 'Content-Type': 'application/json', 'Concordat-Session-Key': key };
   const response = await fetch(path, { headers, ...options }).catch(() => {
     throw new Error(`${about.node || 'The command that serves this page'} does not respond`);
   });
@@ -35,8 +35,9 @@ export function queryString(parameters) {
 
 const queries = new Map(); // by path
 
-// Returns the latest state of a GET: {data, error, time, took, seconds}. data, its time and the seconds that it
-// took survive an error. The query loads every `seconds` for as long as each drawing of the page asks for it.
+// Returns the latest state of a GET: {data, time, took, error}. The first three describe the last success; took is in
+// seconds. The query loads every `seconds` for as long as each drawing of the page asks for it. A view that derives
+// the interval from the state sets state.seconds instead.
 export function query(name, parameters = {}, seconds = 1) {
   const path = `api/${name}${queryString(parameters)}`;
   if (!queries.has(path)) queries.set(path, { started: -Infinity, took: 0 });

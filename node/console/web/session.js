@@ -1,6 +1,6 @@
 // Signing in and out. A session is a cookie together with the key in localStorage; see keyHeader in handler.go.
 
-import { about, post, refresh } from './api.js';
+import { about, post, refresh, request } from './api.js';
 import { h, withFields } from './dom.js';
 import { notice } from './widgets.js';
 
@@ -31,12 +31,17 @@ export async function acceptLink() {
   if (!kind) return;
   history.replaceState(null, '', '#/overview');
   if (kind === 'code') await signIn({ secret: value });
-  else if (about.node) localStorage.sessionKey = value;
+  else if (await fitsCookie(value)) localStorage.sessionKey = value;
+}
+
+// Anybody can make a link with a wrong key. That must not end the session.
+function fitsCookie(key) {
+  return request('api/nodes', { key }).then(() => true, ({ status }) => status >= 500);
 }
 
 export function signInPage(error) {
   const withToken = [
-    h('p', `This is node ${about.node}. An operator can create a token for you:`),
+    h('p', `Node ${about.node} needs a token from an operator:`),
     h('code', 'concordat token create viewer/NAME'),
     h('label.field', 'Token', h('input', { name: 'secret', type: 'password', required: true, placeholder: 'cct_…' })),
     h('button.primary', 'Sign in'),
@@ -45,7 +50,9 @@ export function signInPage(error) {
     h('p', 'Open the link that the command has printed in your terminal. A link works once, within 60 seconds.'),
     h('button.primary', 'Print a new link'),
   ];
-  const problem = failure ?? (error.status === 403 && error.message);
+  // The cluster may also refuse the certificate of 'concordat ui', and then another link does not help.
+  const refused = error.status === 403 || (!about.node && localStorage.sessionKey);
+  const problem = failure ?? (refused && error.message);
   return h('main.sign-in', h('form.card.stack', { onsubmit: withFields(signIn) },
     h('img', { src: 'logo.svg', alt: '', width: 40, height: 40 }),
     h('h1', 'Sign in to Concordat'),
