@@ -35,6 +35,7 @@ func TestEveryMethodHasPoints(t *testing.T) {
 	for _, file := range []protoreflect.FileDescriptor{
 		pb.File_concordat_v1_coordinator_proto, pb.File_concordat_v1_participant_proto, pb.File_concordat_v1_kv_proto,
 		pb.File_concordat_v1_membership_proto, pb.File_concordat_v1_access_proto, pb.File_concordat_v1_backup_proto,
+		pb.File_concordat_v1_inspection_proto,
 	} {
 		for i := range file.Services().Len() {
 			s := file.Services().Get(i)
