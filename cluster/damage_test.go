@@ -7,12 +7,16 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/cluster/logstore"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
@@ -178,6 +182,27 @@ func TestUnfinishedSnapshotsAreRemoved(t *testing.T) {
 	if left, err := os.ReadDir(filepath.Join(node.dir, datadir.SnapshotsDir)); err != nil || len(left) != retainSnapshots {
 		t.Errorf("%v, %v", left, err)
 	}
+}
+
+// Raft names a snapshot by term, index and millisecond. A node may take or receive the same one twice at once.
+func TestSameSnapshotTwiceAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		watchdog := &logstore.Watchdog{Deadline: time.Minute, Fail: func(err error) { t.Error(err) }}
+		store, err := openSnapshots(t.TempDir(), watchdog, newMetrics(), hclog.NewNullLogger())
+		check(t, err)
+		var all sync.WaitGroup
+		for range retainSnapshots {
+			all.Go(func() {
+				if sink, err := store.Create(raft.SnapshotVersionMax, 7, 1, raft.Configuration{}, 1, nil); err == nil {
+					_ = sink.Close() // the watchdog reports errors
+				}
+			})
+		}
+		all.Wait()
+		if list, err := store.List(); err != nil || len(list) != retainSnapshots {
+			t.Errorf("%d snapshots, %v", len(list), err)
+		}
+	})
 }
 
 // A crash during the first start can leave a partial log, which the next start recreates.

@@ -38,6 +38,8 @@
 //     The store implements MonotonicLogStore, so Raft deletes them; Open drops any that a crash left.
 //   - A vote is stored in two writes, and a crash between them can give it to a candidate whose log is too
 //     short. Package logstore writes the term last (docs/raft-torn-vote.md).
+//   - Two snapshots of one index get the same name if they start in the same millisecond. The store delays the
+//     second.
 //   - Futures have no deadline (raft#498). Replica.await also returns on cancellation and shutdown.
 //   - VerifyLeader counts responses to requests sent before the call, and those of learners.
 //     Replica.VerifyLeader checks send times and counts voters.

@@ -27,6 +27,7 @@ type snapshotStore struct {
 	dir      string
 	watchdog *logstore.Watchdog
 	metrics  *metrics
+	creating chan struct{} // held during Create; capacity 1
 	// onConfiguration is called with the Raft configuration of each snapshot that is opened.
 	onConfiguration func(index uint64, c raft.Configuration)
 }
@@ -38,7 +39,10 @@ func openSnapshots(dataDir string, watchdog *logstore.Watchdog, metrics *metrics
 	if err != nil {
 		return nil, fmt.Errorf("snapshots: %w", err)
 	}
-	s := &snapshotStore{store: store, dir: filepath.Join(dataDir, datadir.SnapshotsDir), watchdog: watchdog, metrics: metrics}
+	s := &snapshotStore{
+		store: store, dir: filepath.Join(dataDir, datadir.SnapshotsDir), watchdog: watchdog, metrics: metrics,
+		creating: make(chan struct{}, 1),
+	}
 	return s, s.check()
 }
 
@@ -124,10 +128,14 @@ func (s *snapshotStore) newest() (uint64, error) {
 	return list[0].Index, nil
 }
 
-// Create implements raft.SnapshotStore.
+// Create implements raft.SnapshotStore. Raft names a snapshot by term, index and the current millisecond, and may
+// create two at the same index. Create spaces them a millisecond apart, so that their names differ.
 func (s *snapshotStore) Create(version raft.SnapshotVersion, index, term uint64, configuration raft.Configuration,
 	configurationIndex uint64, trans raft.Transport,
 ) (sink raft.SnapshotSink, err error) {
+	s.creating <- struct{}{}
+	defer func() { <-s.creating }()
+	time.Sleep(time.Millisecond)
 	err = s.watchdog.Do(s.dir, fmt.Sprintf("create the snapshot at index %d", index), func() error {
 		sink, err = s.store.Create(version, index, term, configuration, configurationIndex, trans)
 		return err
