@@ -8,10 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/postgres"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // The nodes batch more at a higher rate, so both forms are compared at the same one.
@@ -42,26 +39,24 @@ func interactiveCost(ctx context.Context, b *bench) error {
 }
 
 func startInteractive(ctx context.Context, s *testbed) ([]*system, error) {
-	server, err := dbserver.StartPostgres(nil)
+	db, err := s.postgres()
 	if err != nil {
 		return nil, err
 	}
-	s.atEnd(server.Close)
 	c, err := s.startCluster(ctx, nil)
 	if err != nil {
 		return nil, err
 	}
-	names, stores := []string{"ledger-1", "ledger-2"}, [2]*postgres.Store{}
-	for i, name := range names {
-		if stores[i], err = s.serveLedger(ctx, c, server, name); err != nil {
-			return nil, err
-		}
+	names := [2]string{"ledger-1", "ledger-2"}
+	stores, err := s.serveLedgers(ctx, c, db, names)
+	if err != nil {
+		return nil, err
 	}
-	submitted, interactive := c.system("submitted", nil, server.Processes, nil), c.system("interactive", nil, server.Processes, nil)
+	submitted, interactive := c.system("submitted", nil, db.processes, nil), c.system("interactive", nil, db.processes, nil)
 	submitted.begin = func(_ context.Context, number uint64) (func(context.Context) error, error) {
 		var req client.Request
 		for i, name := range names {
-			req.Branches = append(req.Branches, client.Branch{Participant: name, Payload: workPayload(i, number)})
+			req.Branches = append(req.Branches, client.Branch{Participant: name, Payload: db.payload(i, number)})
 		}
 		return func(ctx context.Context) error {
 			_, err := c.atLeader()[0].Submit(ctx, req)
@@ -78,30 +73,5 @@ func startInteractive(ctx context.Context, s *testbed) ([]*system, error) {
 		}
 		return tx.Commit, err
 	}
-	return []*system{submitted, interactive}, c.awaitReachable(ctx, names...)
-}
-
-// serveLedger serves a new database as a participant in this process.
-func (s *testbed) serveLedger(ctx context.Context, c *cluster, server *dbserver.Postgres, name string) (*postgres.Store, error) {
-	db, err := server.NewDatabase(ctx)
-	if err != nil {
-		return nil, err
-	}
-	store, err := postgres.Open(ctx, postgres.Options{Name: name, DSN: server.DSN(db, db)})
-	if err != nil {
-		return nil, err
-	}
-	serving, stop := context.WithCancel(ctx)
-	served := make(chan error)
-	go func() {
-		served <- participant.Serve(serving, participant.Service{
-			Config: participant.Config{Name: name, ResourceManager: store}, Nodes: c.Addresses(), Listen: "127.0.0.1:0",
-		})
-	}()
-	s.atEnd(func() error {
-		defer store.Close()
-		stop()
-		return <-served
-	})
-	return store, createAccounts(ctx, server.DSN(db, db))
+	return []*system{submitted, interactive}, nil
 }

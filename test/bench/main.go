@@ -45,7 +45,8 @@ var experiments = []struct {
 	name string
 	run  func(context.Context, *bench) error
 }{
-	{"throughput", throughput}, {"tls", tlsCost}, {"scale", scale}, {"interactive", interactiveCost}, {"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
+	{"throughput", throughput}, {"databases", databases}, {"tls", tlsCost}, {"scale", scale}, {"interactive", interactiveCost},
+	{"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
 }
 
 func main() {
@@ -172,7 +173,7 @@ func openCondition(share float64) string { return fmt.Sprintf("%.0f %% of its pe
 // requests at a steady rate.
 func throughput(ctx context.Context, b *bench) error {
 	var systems []*system
-	for i, start := range []func(context.Context, *testbed) ([]*system, error){startBaseline, startConcordat, startEtcd, startPostgres} {
+	for i, start := range []func(context.Context, *testbed) ([]*system, error){startBaseline, startConcordat, startEtcd} {
 		s, err := b.newTestbed(fmt.Sprintf("throughput-%d", i+1))
 		if err != nil {
 			return err

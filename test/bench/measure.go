@@ -147,6 +147,7 @@ func (b *bench) measureOnce(ctx context.Context, s *system, condition string, ca
 	add(longestGap, milliseconds(gap))
 	add(nodeCPU, 1e6*(after.nodes.cpu-before.nodes.cpu).Seconds()/n)
 	add(otherCPU, 1e6*(after.others.cpu-before.others.cpu).Seconds()/n)
+	add(machineCPU, 1e6*(after.machine-before.machine).Seconds()/n)
 	add(diskWritten, (after.nodes.written-before.nodes.written)/1024/n/max(1, float64(len(s.nodes()))))
 	add(memory, after.nodes.memory/mebibyte)
 	b.logf("%s, %s: %.0f/s, p50 %.2f ms, after %s", s.name, condition, n/(to-from).Seconds(),
@@ -167,12 +168,32 @@ type usage struct {
 	memory  float64       // bytes of the largest process, without file-backed pages
 }
 
-// usageOf returns the usage of a system's nodes and of its other processes.
-func usageOf(s *system) (u struct{ nodes, others usage }, err error) {
-	var err1, err2 error
+// systemUsage is the usage of a system's nodes and of its other processes.
+type systemUsage struct {
+	nodes, others usage
+	machine       time.Duration // processor time of the whole machine, with the clients and the kernel's own threads
+}
+
+func usageOf(s *system) (u systemUsage, err error) {
+	var err1, err2, err3 error
 	u.nodes, err1 = processUsage(s.nodes())
 	u.others, err2 = processUsage(s.others())
-	return u, errors.Join(err1, err2)
+	u.machine, err3 = busyTime()
+	return u, errors.Join(err1, err2, err3)
+}
+
+// tick is the unit of processor time in /proc on every Linux.
+const tick = time.Second / 100
+
+// busyTime returns how long all processors have worked since the machine started.
+func busyTime() (time.Duration, error) {
+	stat, err := os.ReadFile("/proc/stat")
+	if err != nil {
+		return 0, err
+	}
+	var user, nice, system, idle, ioWait, irq, softIRQ time.Duration
+	_, err = fmt.Sscanf(string(stat), "cpu %d %d %d %d %d %d %d", &user, &nice, &system, &idle, &ioWait, &irq, &softIRQ)
+	return (user + nice + system + irq + softIRQ) * tick, err
 }
 
 // processUsage reads /proc. It skips processes that have exited.
@@ -191,7 +212,7 @@ func processUsage(pids []int) (u usage, err error) {
 			if err != nil {
 				return u, err
 			}
-			u.cpu += time.Duration(ticks) * time.Second / 100 // USER_HZ is 100 on every Linux
+			u.cpu += time.Duration(ticks) * tick
 		}
 		written, err1 := procField(pid, "io", "write_bytes:")
 		anonymous, err2 := procField(pid, "status", "RssAnon:")

@@ -63,8 +63,11 @@ func (r *results) goals() (list []goal) {
 	atLeast(0.6, "KV participants / no-op participants, 64 clients", rates("concordat-kv", "concordat", 64))
 	atLeast(0.5, "64 clients on 4 keys / 4 clients with a key each", ratio(at("concordat-kv-hot", 64, perSecond), at("concordat-kv-own", 4, perSecond)))
 	atMost(100, "longest wait for one of 4 keys / median wait, 64 clients", ratio(at("concordat-kv-hot", 64, quantileName(100)), at("concordat-kv-hot", 64, p50)))
-	atLeast(0.8, "PostgreSQL participants / the loop by hand, 16 clients", rates("concordat-postgres", "postgres-by-hand", 16))
-	atLeast(0.8, "PostgreSQL participants / the loop by hand, 64 clients", rates("concordat-postgres", "postgres-by-hand", 64))
+	const agents, byHand = "concordat-postgres", "postgres-by-hand"
+	atLeast(0.6, "PostgreSQL agents / the loop by hand, 16 clients", rates(agents, byHand, 16))
+	atLeast(0.6, "PostgreSQL agents / the loop by hand, 64 clients", rates(agents, byHand, 64))
+	atMost(2.5, "p50 of PostgreSQL agents / the loop by hand, 1 client", ratio(at(agents, 1, p50), at(byHand, 1, p50)))
+	atMost(1.7, "CPU of the machine, PostgreSQL agents / the loop by hand, 64 clients", ratio(at(agents, 64, machineCPU), at(byHand, 64, machineCPU)))
 	atMost(1, "CPU of the nodes / CPU of the baseline's nodes, 64 clients", ratio(at("concordat", 64, nodeCPU), at("baseline", 64, nodeCPU)))
 	for _, condition := range []string{clients(1), steadyCondition} {
 		cost := func(name string) []float64 {
@@ -112,7 +115,7 @@ func (r *results) goalTable() string {
 // page is the whole report in Markdown.
 func (r *results) page() string {
 	return fmt.Sprintf(pageText, r.Started, r.Machine, r.Method, strings.Join(r.Programs, ", "), r.goalTable(),
-		r.table(perSecond, quantileName(50), quantileName(99), quantileName(99.9), longestGap, nodeCPU, otherCPU, diskWritten, memory),
+		r.table(perSecond, quantileName(50), quantileName(99), quantileName(99.9), longestGap, nodeCPU, otherCPU, machineCPU, diskWritten, memory),
 		r.table(untilAnswer), r.table(untilSettled, "KiB of heap each"), r.table(untilRestarted, memory), r.table(idleCPU, memory))
 }
 
@@ -143,8 +146,9 @@ All systems run as processes on one machine, with the clients, and sync every wr
   participants, submitted to the leader; **concordat-follower** the same, submitted to a follower.
 - **concordat-kv** has two KV participants and no conflicts. **concordat-kv-own** is 4 clients with a key each,
   **concordat-kv-hot** 64 clients that contend for those 4 keys.
-- **concordat-postgres** has two databases of one PostgreSQL as participants. **postgres-by-hand** is a loop that prepares
-  in both databases concurrently and then commits in both, without a coordinator.
+- **concordat-postgres** has two databases of one PostgreSQL as participants, each behind an agent. In
+  **concordat-postgres-embedded** the clients' process embeds both participants. **postgres-by-hand** is a loop that prepares
+  in both databases concurrently and then commits in both, without a coordinator. The **mariadb** rows are the same for MariaDB.
 - **with TLS** is concordat again, measured in turn with **without TLS**, which runs with --insecure. Concordat uses TLS and
   access control in all other rows. The other systems use neither.
 - **interactive** and **submitted** run the same statements in two PostgreSQL databases, through stores in the clients' process.
@@ -157,7 +161,8 @@ All systems run as processes on one machine, with the clients, and sync every wr
 ## Throughput and latency
 
 Rows with a number of clients are closed loops. Rows with a share of the peak are open loops: requests are due at a steady rate,
-and latency counts from when each was due. CPU is for one operation; "others" are participants and databases.
+and latency counts from when each was due. CPU is for one operation; "others" are participants and databases,
+and "the machine" includes the clients and the kernel.
 
 %s
 ## Failover

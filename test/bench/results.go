@@ -23,6 +23,7 @@ const (
 	nodeCPU        = "CPU of nodes us"
 	serverCPU      = "CPU of servers us"
 	otherCPU       = "CPU of others us"
+	machineCPU     = "CPU of the machine us"
 	diskWritten    = "disk KiB a node"
 	memory         = "MiB of a node"
 	untilAnswer    = "ms until an answer"

@@ -25,8 +25,6 @@ const (
 // system is a system under test.
 type system struct {
 	name string
-	// maxClients is the largest number of clients to measure it with, or 0 for no limit.
-	maxClients int
 	// fixedClients, if not 0, is the only number of clients to measure it with. It runs when the others have 64.
 	fixedClients int
 	// do runs one operation. Each operation has a unique number.
@@ -46,7 +44,7 @@ func (s *system) clientCount(others int) int {
 	switch {
 	case s.fixedClients > 0 && others == 64:
 		return s.fixedClients
-	case s.fixedClients > 0 || s.maxClients > 0 && others > s.maxClients:
+	case s.fixedClients > 0:
 		return 0
 	}
 	return others
