@@ -46,7 +46,7 @@ var alertTexts = map[string]struct{ summary, action string }{
 }
 
 const settleByHand = "they stay prepared: find out how the transactions were decided, and start the participant once with " +
-	"--heuristic-commit or --heuristic-rollback BRANCHES"
+	"--heuristic-commit or --heuristic-rollback BRANCHES, and with --reason TEXT for the audit log"
 
 // branchAlerts are the kinds that resolve when the branch is settled.
 var branchAlerts = []string{alertInDoubt, alertForgotten, alertMismatch, alertGeneration}

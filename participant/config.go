@@ -53,6 +53,8 @@ type Config struct {
 	// HeuristicCommit and HeuristicRollback list prepared branches, as ID@ATTEMPT, that Open commits or rolls
 	// back. Operators use them for branches whose transactions the cluster has lost.
 	HeuristicCommit, HeuristicRollback []string
+	// HeuristicReason says why, for the audit log: at most 512 bytes of UTF-8.
+	HeuristicReason string
 }
 
 // DefaultConfig returns the default durations. The caller must set Name, ResourceManager and Cluster.

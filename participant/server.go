@@ -146,7 +146,9 @@ func (c Config) audit(ctx context.Context, method string, ref Ref, action func()
 	if c.Guard == nil {
 		return action()
 	}
-	record := &pb.AuditRecord{Caller: auth.Participant.Named(c.Name).String(), Method: method, Request: fmt.Sprintf(`{"branch":%q}`, ref)}
+	record := &pb.AuditRecord{
+		Caller: auth.Participant.Named(c.Name).String(), Method: method, Request: fmt.Sprintf(`{"branch":%q}`, ref), Reason: c.HeuristicReason,
+	}
 	return c.Guard.Audit(ctx, record, action)
 }
 

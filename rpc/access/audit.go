@@ -43,13 +43,10 @@ func (g *Guard) auditCall(ctx context.Context, r *row, req any, handler func() e
 		return handler()
 	}
 	reason := strings.Join(metadata.ValueFromIncomingContext(ctx, reasonKey), ", ")
-	if len(reason) > fsm.MaxReasonBytes || !utf8.ValidString(reason) {
-		return rpc.FieldErrorf("reason", fmt.Sprintf("at most %d bytes of UTF-8", fsm.MaxReasonBytes), "%d bytes", len(reason))
-	}
 	if f, ok := req.(interface{ GetForce() bool }); ok && f.GetForce() && strings.TrimSpace(reason) == "" {
 		return rpc.FieldErrorf("reason", "required with force", "none")
 	}
-	record := &pb.AuditRecord{Caller: c.String(), Credential: c.credentialName(), Method: r.name(), Request: requestText(req), Reason: redact(reason)}
+	record := &pb.AuditRecord{Caller: c.String(), Credential: c.credentialName(), Method: r.name(), Request: requestText(req), Reason: reason}
 	return g.Audit(ctx, record, handler)
 }
 
@@ -60,10 +57,14 @@ func (g *Guard) forwardedByNode(ctx context.Context) bool {
 }
 
 // Audit adds record to the audit log, runs action, records its result and returns it. If the record cannot be added
-// before ctx is done, Audit does not run action. It sets the record's id, recorder and result.
+// before ctx is done, Audit does not run action. It sets the record's id, recorder and result, and redacts its reason.
 func (g *Guard) Audit(ctx context.Context, record *pb.AuditRecord, action func() error) error {
+	reason := record.GetReason()
+	if len(reason) > fsm.MaxReasonBytes || !utf8.ValidString(reason) {
+		return rpc.FieldErrorf("reason", fmt.Sprintf("at most %d bytes of UTF-8", fsm.MaxReasonBytes), "%d bytes", len(reason))
+	}
 	ctx = ownContext{ctx}
-	record.Id, record.Recorder = rand.Text(), g.self.String()
+	record.Id, record.Recorder, record.Reason = rand.Text(), g.self.String(), redact(reason)
 	if _, err := g.Leader.RecordAudit(ctx, record); err != nil {
 		e := *rpc.FromError(err)
 		if !e.Definite() {

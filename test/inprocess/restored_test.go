@@ -120,10 +120,13 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 				t.Fatal(err)
 			}
 			payments.stop()
-			payments.change = func(c *participant.Config) { c.HeuristicCommit = []string{held[0].Ref.String()} }
+			payments.change = func(c *participant.Config) {
+				c.HeuristicCommit, c.HeuristicReason = []string{held[0].Ref.String()}, "seats has committed"
+			}
 			payments.start()
 			payments.wantValue("p", "3")
-			if r := env.newestAudit(); r.GetMethod() != "Participant.HeuristicCommit" || r.GetResult() != "OK" {
+			if r := env.newestAudit(); r.GetMethod() != "Participant.HeuristicCommit" || r.GetResult() != "OK" ||
+				r.GetCaller() != "participant/payments" || r.GetReason() != "seats has committed" {
 				t.Errorf("the newest audit record is %v", r)
 			}
 			env.mustCommit(work("free", "p", pb.Wait_COMPLETED))
