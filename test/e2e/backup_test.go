@@ -2,6 +2,8 @@ package e2e
 
 import (
 	"encoding/json"
+	"fmt"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -46,10 +48,17 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 		}
 	}
 	restored := cluster.Plan(t, local.Config{})
-	if s := summaryOf(t, "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1")); s != summaries[2] {
+	if s := summaryOf(t, "restore", file, "--id", "n1", "--data-dir", filepath.Join(restored.Dir, "n1"), "--reason", "a drill"); s != summaries[2] {
 		t.Errorf("restored %+v from the backup %+v", s, summaries[2])
 	}
 	restored.Restart(restored.Nodes[0].Process)
+	restored.MustLead()
+	audit, err := restored.Client.ListAudit(cluster.Within(t, cluster.Patience), &pb.ListAuditRequest{Limit: 1})
+	must(t, err)
+	if r := audit.GetRecords()[0]; r.GetCaller() != fmt.Sprint("uid/", os.Getuid()) || r.GetMethod() != "Restore" ||
+		!strings.Contains(r.GetRequest(), fmt.Sprint(summaries[2].Index)) || r.GetReason() != "a drill" || r.GetResult() != "OK" {
+		t.Errorf("the newest audit record is %v", r)
+	}
 	abortInCopy(t, restored, original.Participants["seats"].Endpoint)
 
 	must(t, original.Participants["slow"].Resume())
