@@ -268,7 +268,8 @@ func (o *OpenBranches) expire(b *openBranch) {
 	case left > 0:
 		b.timer.Reset(left)
 	default:
-		o.server.log.Warn("an open branch timed out and is rolled back", "txn", b.ID, "age", time.Since(b.opened), "operations", b.count)
+		o.server.log.Warn("an open branch timed out and is rolled back", "txn", b.ID, "age", time.Since(b.opened), "operations", b.count,
+			"idle_timeout", b.IdleTimeout)
 		session = o.remove(b, endTimeout)
 	}
 	o.mu.Unlock()

@@ -83,7 +83,7 @@ func (s *services) oppositeOrder(t *testing.T, endpoints int) {
 // callerVariable makes the test binary run caller with its value, the URL of a service and the nodes.
 const callerVariable = "TEST_CALLER"
 
-// caller calls a service in a transaction until it is killed.
+// caller calls a service in a transaction, and then waits to be killed.
 func caller(args []string) error {
 	c, err := client.New(args[1:])
 	if err != nil {
@@ -91,16 +91,15 @@ func caller(args []string) error {
 	}
 	service := &http.Client{Transport: &interactive.Transport{}}
 	return c.Transaction(context.Background(), func(ctx context.Context) error {
-		for range time.Tick(50 * time.Millisecond) {
-			req, _ := http.NewRequestWithContext(ctx, "POST", args[0], nil)
-			resp, err := service.Do(req)
-			if err != nil {
-				return err
-			}
-			_ = resp.Body.Close()
-			fmt.Println(resp.StatusCode)
+		req, _ := http.NewRequestWithContext(ctx, "POST", args[0], nil)
+		resp, err := service.Do(req)
+		if err != nil {
+			return err
 		}
-		return nil
+		_ = resp.Body.Close()
+		fmt.Println(resp.StatusCode)
+		<-ctx.Done()
+		return ctx.Err()
 	}, client.WithIdleTimeout(2*time.Second))
 }
 
@@ -133,6 +132,13 @@ func (s *services) killedClient(t *testing.T) {
 		t.Errorf("the store has %v, %v", items, err)
 	}
 	t.Logf("with an idle timeout of 2s, all locks were free %v after the kill", time.Since(killed).Round(time.Millisecond))
+	// The default timeout or the database's own would also free the locks.
+	for kind, list := range s.endpoints {
+		cluster.Eventually(t, cluster.Patience, kind+" logs that the caller's idle timeout ended the branch", func() bool {
+			log, _ := os.ReadFile(list[0].log)
+			return strings.Contains(string(log), "idle_timeout=2s")
+		})
+	}
 }
 
 func (s *services) begin(t *testing.T) (*client.Tx, context.Context) {

@@ -3,10 +3,13 @@ package databases
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
+	"os"
 	"sync"
 	"testing"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/node/local"
@@ -27,6 +30,7 @@ type services struct {
 // endpoint is one process of a service.
 type endpoint struct {
 	rm   participant.ResourceManager
+	log  string // path of a file
 	stop func()
 }
 
@@ -46,9 +50,10 @@ func startServices(t *testing.T, n int) *services {
 }
 
 func (s *services) serve(kind string) {
-	t, e := s.T, &endpoint{}
+	t, e := s.T, &endpoint{log: s.T.TempDir() + "/log"}
 	ctx, cancel := context.WithCancel(context.Background())
-	var err error
+	log, err := os.Create(e.log)
+	must(t, err)
 	switch kind {
 	case pg:
 		e.rm, err = pgstore.Open(ctx, pgstore.Options{Name: kind, DSN: s.dbs[kind].dsn})
@@ -60,12 +65,12 @@ func (s *services) serve(kind string) {
 	must(t, err)
 	served := make(chan error, 1)
 	go func() {
-		config := participant.Config{Name: kind, ResourceManager: e.rm}
+		config := participant.Config{Name: kind, ResourceManager: e.rm, Logger: hclog.New(&hclog.LoggerOptions{Output: log})}
 		served <- participant.Serve(ctx, participant.Service{Config: config, Nodes: s.Client.Nodes(), Listen: "127.0.0.1:0"})
 	}()
 	e.stop = sync.OnceFunc(func() {
 		cancel()
-		must(t, <-served)
+		must(t, errors.Join(<-served, log.Close()))
 		switch rm := e.rm.(type) {
 		case interface{ Close() }:
 			rm.Close()
