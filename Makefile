@@ -142,7 +142,7 @@ prove: ## every seeded bug, which the simulation or the steppers must find, and 
 	$(GOTEST) ./test/model/steps -run TestSeeds -runs 24
 	$(GOTEST) ./test/interactive -run TestSeededBugs -prove -v | grep -vE '^=== '
 
-contention: ## 1,000 transactions on one row of each kind of participant, from one client and from ten: all commit, none starves
+contention: ## 1,000 transactions on one row of each kind of participant, from one client and from ten: all commit, none starves; then 20 s of interactive transactions that lock in opposite order
 	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
 	$(GOTEST) ./test/databases -v -run '^TestInteractive$$/opposite' -opposite 20s
 
