@@ -3,6 +3,7 @@ package participant
 import (
 	"fmt"
 
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -14,6 +15,9 @@ type Refusal struct {
 }
 
 func (r *Refusal) Error() string { return r.Message }
+
+// Reason returns Code as the type that a caller sees, such as client.ReasonConflict.
+func (r *Refusal) Reason() client.Reason { return client.Reason(r.Code.String()) }
 
 // Refuse returns a *Refusal for work that the application does not allow, such as booking a full flight. The
 // transaction is not retried. Its reason is APPLICATION.
