@@ -18,6 +18,10 @@ var ErrEnded = errors.New("the transaction has ended, or the handler has begun i
 var ErrMissingReceipt = errors.New("the response has no valid " + ReceiptHeader + ", so its work may have been committed separately: " +
 	"add the middleware to that service and let proxies pass the concordat-* headers, or call it with interactive.Outside")
 
+// ErrNoTransaction is the error of Require.
+var ErrNoTransaction = errors.New("the request must be part of a transaction, but has no " + TransactionHeader + " header: " +
+	"check that the caller sends it, proxies pass it, and the service has the middleware")
+
 // Scope collects the receipts of one run at its caller, or of one request at a service. It is safe for concurrent
 // use. Package client and the stores use it; applications need at most its ID.
 type Scope struct {
@@ -45,6 +49,15 @@ func NewContext(ctx context.Context, s *Scope) context.Context {
 func FromContext(ctx context.Context) *Scope {
 	s, _ := ctx.Value(scopeKey{}).(*Scope)
 	return s
+}
+
+// Require returns ErrNoTransaction unless ctx carries a transaction. A handler calls it first if its work must
+// never commit alone, as it would after a proxy has removed the header.
+func Require(ctx context.Context) error {
+	if FromContext(ctx) == nil {
+		return ErrNoTransaction
+	}
+	return nil
 }
 
 // Outside returns a context for calls and operations that do not take part in the transaction of ctx.

@@ -122,8 +122,8 @@ func (s service) execute(ctx context.Context, body []byte) ([]byte, error) {
 	if err := json.Unmarshal(body, &c); err != nil {
 		return nil, err
 	}
-	if interactive.FromContext(ctx) == nil { // the proxy removed the header, so Do would commit by itself
-		return nil, errors.New("the call needs a transaction")
+	if err := interactive.Require(ctx); err != nil { // the proxy may have removed the header
+		return nil, err
 	}
 	if err := s.increment(ctx, c.Key, failIf(c.FailInDo)); err != nil {
 		return nil, err

@@ -44,7 +44,7 @@ func serve(ctx context.Context, listen, api string, nodes []string) (err error) 
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
 	web.Serve(api, func(ctx context.Context, request []byte) (result string, err error) {
-		err = store.Do(ctx, func(conn *sql.Conn) (err error) { // joins the caller's transaction, if there is one
+		err = store.Do(ctx, func(conn *sql.Conn) (err error) { // joins the caller's transaction
 			result, err = pay(ctx, conn, request)
 			return err
 		})

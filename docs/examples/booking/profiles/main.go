@@ -44,7 +44,7 @@ func serve(ctx context.Context, listen, api string, nodes []string, data string)
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
 	web.Serve(api, func(ctx context.Context, request []byte) (result string, err error) {
-		err = store.Do(ctx, func(tx *kv.Tx) (err error) { // joins the caller's transaction, if there is one
+		err = store.Do(ctx, func(tx *kv.Tx) (err error) { // joins the caller's transaction
 			result, err = recordTrip(tx, request)
 			return err
 		})

@@ -43,7 +43,7 @@ func serve(ctx context.Context, listen, api string, nodes []string) error {
 	}
 	defer store.Close()
 	web.Serve(api, func(ctx context.Context, request []byte) (result seat, err error) {
-		err = store.Do(ctx, func(tx pgx.Tx) (err error) { // joins the caller's transaction, if there is one
+		err = store.Do(ctx, func(tx pgx.Tx) (err error) { // joins the caller's transaction
 			result, err = reserveSeat(ctx, tx, request)
 			return err
 		})

@@ -1,4 +1,4 @@
-// Package web is the example's JSON over HTTP. Two lines concern Concordat: the Transport and the Middleware.
+// Package web is the example's JSON over HTTP. Three lines concern Concordat: Transport, Middleware and Require.
 package web
 
 import (
@@ -44,6 +44,10 @@ func Post(ctx context.Context, address string, request map[string]any, response 
 // Serve passes requests to handle, in the background. It exits the process if it cannot listen.
 func Serve[Response any](address string, handle func(ctx context.Context, request []byte) (Response, error)) {
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := interactive.Require(r.Context()); err != nil { // otherwise Do would commit one step of a booking alone
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
 		request, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<16))
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
