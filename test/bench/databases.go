@@ -27,17 +27,10 @@ const (
 // work is the statement of a transfer in each of the two databases.
 var work = [2]string{"UPDATE acct SET balance = balance - 1 WHERE id = ", "UPDATE acct SET balance = balance + 1 WHERE id = "}
 
-// databases measures a transfer between two databases of one server: by hand, through agents, and for PostgreSQL also
-// through participants in the clients' process.
-func databases(ctx context.Context, b *bench) error {
-	for _, start := range []func(context.Context, *testbed) ([]*system, error){startPostgres, startMariaDB} {
-		if err := b.measureDatabases(ctx, start); err != nil {
-			return err
-		}
-	}
-	return nil
-}
+func postgresCost(ctx context.Context, b *bench) error { return b.measureDatabases(ctx, startPostgres) }
+func mariaDBCost(ctx context.Context, b *bench) error  { return b.measureDatabases(ctx, startMariaDB) }
 
+// measureDatabases measures a transfer between two databases of one server, with each system in turn.
 func (b *bench) measureDatabases(ctx context.Context, start func(context.Context, *testbed) ([]*system, error)) error {
 	s, err := b.newTestbed("databases")
 	if err != nil {

@@ -45,7 +45,7 @@ var experiments = []struct {
 	name string
 	run  func(context.Context, *bench) error
 }{
-	{"throughput", throughput}, {"databases", databases}, {"tls", tlsCost}, {"scale", scale}, {"interactive", interactiveCost},
+	{"throughput", throughput}, {"postgres", postgresCost}, {"mariadb", mariaDBCost}, {"tls", tlsCost}, {"scale", scale}, {"interactive", interactiveCost},
 	{"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
 }
 
