@@ -10,10 +10,10 @@ import (
 )
 
 // SealToken encrypts the secret of a token for a session cookie. The key derives from the token's hash in the
-// replicated state, so every node can open the result. The hash does not suffice to forge one, because the content is
-// the secret. OpenToken needs the same binding.
+// replicated state, so every node can open the result, and from binding, a random secret of the session. The hash
+// suffices neither to open a session nor to forge one.
 func SealToken(secret, binding string, expires time.Time) string {
-	sealed := sessionCipher(hashOf(secret)).Seal(nil, nil, []byte(expires.Format(time.RFC3339)+" "+secret), []byte(binding))
+	sealed := sessionCipher(hashOf(secret), binding).Seal(nil, nil, []byte(expires.Format(time.RFC3339)+" "+secret), nil)
 	return TokenID(secret) + "." + base64.RawURLEncoding.EncodeToString(sealed)
 }
 
@@ -26,7 +26,7 @@ func (g *Guard) OpenToken(session, binding string) (secret string) {
 	if token == nil || err != nil {
 		return ""
 	}
-	content, err := sessionCipher(token.Hash).Open(nil, nil, sealed, []byte(binding))
+	content, err := sessionCipher(token.Hash, binding).Open(nil, nil, sealed, nil)
 	if err != nil {
 		return ""
 	}
@@ -37,8 +37,8 @@ func (g *Guard) OpenToken(session, binding string) (secret string) {
 	return secret
 }
 
-func sessionCipher(tokenHash string) cipher.AEAD {
-	key := sha256.Sum256([]byte("concordat session " + tokenHash))
+func sessionCipher(tokenHash, binding string) cipher.AEAD {
+	key := sha256.Sum256([]byte("concordat session " + tokenHash + " " + binding))
 	block, _ := aes.NewCipher(key[:])              // the key has a valid size
 	aead, _ := cipher.NewGCMWithRandomNonce(block) // the block is AES
 	return aead
