@@ -38,20 +38,29 @@ var reads = map[string]endpoint{
 func readNodes(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	if c.Index() == 0 {
-		_, _ = c.Status(ctx, "") // a new client learns the members; the calls below report an error
-	}
-	addresses := c.Nodes()
-	responses, errs := make([]*pb.StatisticsResponse, len(addresses)), make([]error, len(addresses))
-	explain.Concurrently(addresses, func(i int, address string) { responses[i], errs[i] = c.Statistics(ctx, address) })
+	var asked []string
+	var err error
 	nodes := map[string]message{} // by id, because a node may have several addresses
-	for i, resp := range responses {
-		if errs[i] == nil {
-			nodes[resp.GetStatus().GetNode()] = message{resp}
+	wasAsked := func(address string) bool { return slices.Contains(asked, address) }
+	isNew := func(n *pb.NodeInfo) bool {
+		return n.GetRpcAddress() != "" && !slices.Contains(c.Nodes(), n.GetRpcAddress())
+	}
+	for addresses := c.Nodes(); len(addresses) > 0; addresses = slices.DeleteFunc(c.Nodes(), wasAsked) {
+		responses, errs := make([]*pb.StatisticsResponse, len(addresses)), make([]error, len(addresses))
+		explain.Concurrently(addresses, func(i int, address string) {
+			if responses[i], errs[i] = c.Statistics(ctx, address); slices.ContainsFunc(responses[i].GetStatus().GetNodes(), isNew) {
+				_, _ = c.Status(ctx, address) // the client learns the members, or else at the next request
+			}
+		})
+		for i, resp := range responses {
+			if errs[i] == nil {
+				nodes[resp.GetStatus().GetNode()] = message{resp}
+			}
 		}
+		asked, err = append(asked, addresses...), errs[0]
 	}
 	if len(nodes) == 0 {
-		return nil, errs[0]
+		return nil, err
 	}
 	return object{"time": time.Now(), "nodes": nodes}, nil
 }
