@@ -130,6 +130,11 @@ func TestNode(t *testing.T) {
 		if strings.Contains(user.cookie, viewerSecret) {
 			t.Error("the cookie reveals the token")
 		}
+		stranger.origin += ":7202"
+		if name, _, _ := strings.Cut(stranger.signIn(200, viewerSecret).cookie, "="); strings.HasPrefix(user.cookie, name+"=") {
+			t.Error("a sign-in at another port replaces the cookie")
+		}
+		user.server = ForNode(NodeConfig{ID: "n2", Guard: guard, DialCluster: node.cfg.DialCluster}) // behind a load balancer
 		user.checkSession()
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"embed"
 	"encoding/json"
 	"io/fs"
+	"net"
 	"net/http"
 	"time"
 
@@ -55,7 +56,7 @@ type endpoint func(ctx context.Context, c *client.Client, r *http.Request) (any,
 // handler serves one console.
 type handler struct {
 	host   host
-	cookie string // its name
+	cookie string // the prefix of its name
 	node   string // the id of the node that serves the page; empty for a Local
 	demo   Demo   // nil outside the demo
 	mux    http.ServeMux
@@ -155,15 +156,21 @@ func (h *handler) signOut(w http.ResponseWriter, r *http.Request) {
 	respond(w, r, object{}, nil)
 }
 
+// cookieName includes the port that the browser uses, because all ports of a host share their cookies.
+func (h *handler) cookieName(r *http.Request) string {
+	_, port, _ := net.SplitHostPort(r.Host) // empty for the default port
+	return h.cookie + port
+}
+
 func (h *handler) setCookie(w http.ResponseWriter, r *http.Request, value string, maxAge int) {
 	http.SetCookie(w, &http.Cookie{
-		Name: h.cookie, Value: value, Path: "/", MaxAge: maxAge, HttpOnly: true, Secure: r.TLS != nil, SameSite: http.SameSiteStrictMode,
+		Name: h.cookieName(r), Value: value, Path: "/", MaxAge: maxAge, HttpOnly: true, Secure: r.TLS != nil, SameSite: http.SameSiteStrictMode,
 	})
 }
 
 // sessionOf returns the cookie value and the session key of a request. Either may be empty.
 func (h *handler) sessionOf(r *http.Request) (session, key string) {
-	if cookie, err := r.Cookie(h.cookie); err == nil {
+	if cookie, err := r.Cookie(h.cookieName(r)); err == nil {
 		session = cookie.Value
 	}
 	return session, r.Header.Get(keyHeader)

@@ -58,7 +58,7 @@ func ServeLocal(cfg LocalConfig) (*Local, error) {
 
 func newLocal(cfg LocalConfig) *Local {
 	l := &Local{cfg: cfg, sessions: map[[sha256.Size]byte]time.Time{}}
-	l.handler = newHandler(l, fmt.Sprint("concordat-", cfg.Port), "", cfg.Demo) // all ports share the browser's cookies
+	l.handler = newHandler(l, "concordat-", "", cfg.Demo)
 	l.server = limit.HTTPServer(l)
 	l.newCode()
 	return l

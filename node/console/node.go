@@ -39,7 +39,7 @@ type Node struct {
 // ForNode returns the console of a node. The caller must Close it.
 func ForNode(cfg NodeConfig) *Node {
 	n := &Node{cfg: cfg, requests: map[string]int{}}
-	n.Handler = newHandler(n, "__Host-concordat", cfg.ID, nil)
+	n.Handler = newHandler(n, "__Host-concordat-", cfg.ID, nil)
 	return n
 }
 

@@ -8,8 +8,8 @@ export const about = await (await fetch('about')).json();
 const readTimeout = 7000; // ms; longer than the server's
 
 // Returns the JSON or the file of a response. A failure throws an Error, with a status if the server responded.
-export async function request(path, { key = localStorage.sessionKey ?? '', ...options }) {
-  const headers = { 'Content-Type': 'application/json', 'Concordat-Session-Key': key };
+async function request(path, options) {
+  const headers = { 'Content-Type': 'application/json', 'Concordat-Session-Key': localStorage.sessionKey ?? '' };
   const response = await fetch(path, { headers, ...options }).catch(() => {
     throw new Error(`${about.node || 'The command that serves this page'} does not respond`);
   });

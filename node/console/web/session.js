@@ -1,6 +1,6 @@
 // Signing in and out. A session is a cookie together with the key in localStorage; see keyHeader in handler.go.
 
-import { about, post, refresh, request } from './api.js';
+import { about, post, refresh } from './api.js';
 import { h, withFields } from './dom.js';
 import { notice } from './widgets.js';
 
@@ -25,18 +25,12 @@ export async function signOut() {
   }
 }
 
-// Uses the one-time code or the session key in a link, and removes it from the address bar.
+// Uses the one-time code in a link, and removes it from the address bar.
 export async function acceptLink() {
-  const [, kind, value] = location.hash.match(/^#(code|key)=([A-Z2-7]{26})$/) ?? [];
-  if (!kind) return;
+  const [, secret] = location.hash.match(/^#code=([A-Z2-7]{26})$/) ?? [];
+  if (!secret) return;
   history.replaceState(null, '', '#/overview');
-  if (kind === 'code') await signIn({ secret: value });
-  else if (await fitsCookie(value)) localStorage.sessionKey = value;
-}
-
-// Anybody can make a link with a wrong key. That must not end the session.
-function fitsCookie(key) {
-  return request('api/nodes', { key }).then(() => true, ({ status }) => status >= 500);
+  await signIn({ secret });
 }
 
 export function signInPage(error) {

@@ -56,12 +56,10 @@ export function participantLink(name) {
   return h('a', { href: href('participant', { name }) }, name);
 }
 
-// Links to the console of a member. If both nodes have the same host name, the key lets the session continue there.
+// Links to the console of a member, where the user signs in again.
 export function consoleLink({ http_address: address }, text) {
   const url = `${location.protocol}//${address}/console/`;
-  if (!address || !URL.canParse(url)) return text;
-  const key = new URL(url).hostname === location.hostname && localStorage.sessionKey;
-  return h('a', { href: key ? `${url}#key=${key}` : url }, text);
+  return address && URL.canParse(url) ? h('a', { href: url }, text) : text;
 }
 
 export function heading(title, description, ...controls) {
