@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -128,7 +129,7 @@ func (p *participantClient) finishCall(c *call, err error) {
 	p.calls.mu.Unlock()
 	if err == nil {
 		p.lastResponse.Store(int64(p.l.now()))
-	} else if IsUnreachable(err) {
+	} else if IsUnreachable(err) && !errors.Is(err, twophase.ErrDown) { // a participant that is down is probed anyway
 		p.requestProbe()
 	}
 	c.done(err)

@@ -28,3 +28,13 @@ func TestQueueKeepsNoSentCalls(t *testing.T) {
 	}
 	runtime.KeepAlive(p)
 }
+
+// A participant that is down is probed periodically. A probe for each retry would keep the leader dialing.
+func TestUnsentCallRequestsNoProbe(t *testing.T) {
+	down := describeDown([]endpoint{{address: "127.0.0.1:1", problem: errBranchMismatch}})
+	p := &participantClient{problem: down, probeNow: make(chan struct{}, 1)}
+	p.start(&call{op: twophase.Commit, done: func(error) {}})
+	if len(p.probeNow) > 0 {
+		t.Error("the call requested a probe")
+	}
+}
