@@ -159,11 +159,11 @@ func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.Detail
 	for _, b := range t.GetBranches() {
 		names = append(names, b.GetParticipant())
 	}
-	attempt, retried := rpc.AttemptFrom(t.GetAttempt()), ""
-	if priority := rpc.AttemptFrom(t.GetPriority()); t.GetPriority() != nil && priority != attempt {
-		retried = fmt.Sprintf("; a retry that keeps the priority of %s", priority)
+	retried := ""
+	if t.GetPriority() != nil && rpc.AttemptFrom(t.GetPriority()) != rpc.AttemptFrom(t.GetAttempt()) {
+		retried = "; a retry that keeps the priority of the first attempt"
 	}
-	e.addEvent("begin", t.GetBegunAt(), "began as attempt %s, with branches at %s%s", attempt, strings.Join(names, ", "), retried)
+	e.addEvent("begin", t.GetBegunAt(), "began with branches at %s%s", strings.Join(names, ", "), retried)
 	for _, b := range t.GetBranches() {
 		switch name := b.GetParticipant(); {
 		case b.GetVote() == pb.Vote_VOTE_PREPARED:

@@ -49,7 +49,7 @@ function patchAttributes(live, wanted) {
   // Once the user has chosen an option, its attribute no longer selects it.
   if (live instanceof HTMLOptionElement && wanted.defaultSelected && !live.defaultSelected) live.selected = true;
   for (const name of live.getAttributeNames()) {
-    if (!wanted.hasAttribute(name)) live.removeAttribute(name);
+    if (!wanted.hasAttribute(name) && name !== 'open') live.removeAttribute(name); // the user opens <details>
   }
   for (const { name, value } of wanted.attributes) {
     if (live.getAttribute(name) !== value) live.setAttribute(name, value);

@@ -34,8 +34,8 @@ export function badge(tone, text) {
 
 const stateTones = { STATE_PREPARING: 'info', OPEN: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good' };
 
-export function stateBadge(state) {
-  return badge(stateTones[state] ?? 'quiet', format.words(state));
+export function stateBadge(state, suffix) {
+  return badge(stateTones[state] ?? 'quiet', [format.words(state), suffix]);
 }
 
 export function roleBadge({ statistics, voter }) {

@@ -1,6 +1,6 @@
 // The health of the cluster: nodes, charts, alerts and the transactions that have waited longest.
 
-import { query } from '../api.js';
+import { about, query } from '../api.js';
 import { chart } from '../chart.js';
 import { age, cluster, lag } from '../cluster.js';
 import { h } from '../dom.js';
@@ -14,13 +14,12 @@ export function overview() {
   const [tone, title] = health(alerts);
   return [
     h('div.heading.health', mark(tone), h('div', h('h1', title), h('p', summary()))),
+    h('details.card.alerts', alertSummary(alerts), loaded(alerts, alertList)),
     h('div.nodes', cluster.members.map(nodeCard)),
     h('div.halves', charts()),
-    h('div.halves',
-      card('Alerts', '', loaded(alerts, alertList)),
-      card('Waiting longest', h('a', { href: href('transactions', slow) }, 'Show all'),
-        loaded(query('transactions', slow, 3), ({ rows }) =>
-          table([columns.id, columns.waiting, columns.duration], rows.slice(0, 5), 'No transaction has waited for more than a second.')))),
+    card('Waiting longest', h('a', { href: href('transactions', slow) }, 'Show all'),
+      loaded(query('transactions', slow, 3), ({ rows }) =>
+        table([columns.id, columns.waiting, columns.duration], rows.slice(0, 5), 'No transaction has waited for more than a second.'))),
   ];
 }
 
@@ -66,7 +65,7 @@ function charts() {
       title: 'Throughput', note: 'transactions per second', minimum: 10,
       series: [
         { label: 'Committed', color: 'info', value: (s) => s.commits },
-        { label: 'Aborted', color: 'bad', value: (s) => abortRate(s, Object.keys(s.aborts ?? {})) },
+        { label: 'Aborted', color: 'quiet', value: (s) => abortRate(s, Object.keys(s.aborts ?? {})) },
       ],
     }),
     chart({
@@ -99,11 +98,25 @@ function abortSeries() {
     totals[reason] = (totals[reason] ?? 0) + rate;
   }
   const reasons = Object.keys(totals).sort((a, b) => totals[b] - totals[a]);
-  const colors = ['bad', 'teal', 'warn'];
+  const colors = ['info', 'teal', 'warn']; // none is red, because an abort is a normal outcome
+  const label = (reason) => about.demo && reason === 'CONDITION' ? 'Sold out' : format.words(reason);
   return [
-    ...reasons.slice(0, 3).sort().map((reason, i) => ({ label: format.words(reason), color: colors[i], value: (s) => abortRate(s, [reason]) })),
+    ...reasons.slice(0, 3).sort().map((reason, i) => ({ label: label(reason), color: colors[i], value: (s) => abortRate(s, [reason]) })),
     { label: 'Other', color: 'quiet', value: (s) => abortRate(s, reasons.slice(3)) },
   ];
+}
+
+const silentText = (source) => `${source} does not respond, so its alerts are unknown.`;
+
+// Shows the worst alert in one line, so that a new alert does not move the charts.
+function alertSummary({ data, error }) {
+  const { alerts = [], silent = [] } = data ?? {};
+  const critical = alerts.find(({ severity }) => severity === 'CRITICAL');
+  const texts = [...alerts.map(({ summary }) => summary), ...silent.map(silentText)];
+  let [tone, text] = ['good', 'No alert is firing.'];
+  if (!data || error) [tone, text] = ['quiet', 'The alerts are unknown.'];
+  else if (texts.length) [tone, text] = critical ? ['bad', critical.summary] : ['warn', texts[0]];
+  return h('summary', mark(tone), h('strong', 'Alerts'), h('span.text', text), texts.length > 1 && h('span.note', `${texts.length - 1} more`));
 }
 
 function alertList({ alerts, silent }) {
@@ -115,5 +128,5 @@ function alertList({ alerts, silent }) {
       h('p', alert.summary),
       h('p.note', alert.action),
       h('p.row', alert.transactions.slice(0, 3).map(transactionLink))))),
-    silent.map((source) => h('li.marked', mark('warn'), h('p', `${source} does not respond, so its alerts are unknown.`))));
+    silent.map((source) => h('li.marked', mark('warn'), h('p', silentText(source)))));
 }

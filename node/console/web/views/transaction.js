@@ -2,7 +2,7 @@
 
 import { actionButton, safetyBadge } from '../actions.js';
 import { query } from '../api.js';
-import { cluster } from '../cluster.js';
+import { age, cluster } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, card, commandLine, empty, heading, loaded, mark, participantLink, stateBadge, table, transactionLink } from '../widgets.js';
@@ -11,7 +11,7 @@ export function transaction({ id = '' }) {
   const state = query('transaction', { id, census: cluster.newest.operator }, 2);
   const current = state.data?.explanation;
   return [
-    heading([h('span.mono', id || 'Transaction'), current && stateBadge(current.state)], current?.summary),
+    current ? title(current) : heading(h('span.mono', id || 'Transaction')),
     loaded(state, ({ explanation, branches }) => h('div.split',
       h('div.stack',
         branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches)),
@@ -22,6 +22,13 @@ export function transaction({ id = '' }) {
         card('What it waits for', '', waitsFor(explanation)),
         card('What you can do', !cluster.newest.operator && 'Only an operator can act', advice(explanation))))),
   ];
+}
+
+// While a transaction waits, its badge replaces the first sentence of the summary: the state and its duration.
+function title({ id, state, summary, timeline: moments, waiting }) {
+  const since = waiting.length > 0 && moments.findLast(({ time }) => time)?.time;
+  return heading([h('span.mono', id), stateBadge(state, since && ` for ${format.duration(age(since))}`)],
+    since ? summary.replace(/^.*?\. /, '') : summary);
 }
 
 // Draws one lane for each branch: its vote, the common decision, and the delivery of that decision.
@@ -42,7 +49,7 @@ function diagram({ state, waiting }, branches) {
   return h('table.diagram',
     h('thead', h('tr', ['Participant', 'Vote', 'Decision', 'Delivery'].map((title) => h('th', title)))),
     h('tbody', branches.map((branch, i) => h('tr',
-      h('td', participantLink(branch.participant)),
+      h('td.lane', participantLink(branch.participant)),
       h('td.lane', vote(branch)),
       i === 0 && h('td.decision', { class: tone, rowspan: branches.length }, decision ?? 'None yet'),
       h('td.lane', delivery(branch))))));
@@ -76,10 +83,15 @@ function waitsFor({ state, waiting, blocked_by: holder }) {
       branch.last_error && h('code', { tabindex: 0 }, branch.last_error)))));
 }
 
-function blocks({ blocks: blocked }) {
-  if (!blocked) return empty(cluster.newest.operator ? 'Nothing is known to wait for its locks.' : 'No transaction. Only an operator sees blocked sessions.');
-  return h('ul.items', blocked.map(({ transaction: id, participant, session }) =>
-    h('li', id ? ['Transaction ', transactionLink(id)] : [h('span.mono', session), ' at ', participantLink(participant)])));
+function blocks({ blocks: blocked = [], waiting }) {
+  const unknown = waiting.filter(({ reachable }) => reachable === false).map(({ participant }) => participant);
+  if (blocked.length + unknown.length === 0) {
+    return empty(cluster.newest.operator ? 'Nothing is known to wait for its locks.' : 'No transaction. Only an operator sees blocked sessions.');
+  }
+  return h('ul.items',
+    blocked.map(({ transaction: id, participant, session }) =>
+      h('li', id ? h('p', 'Transaction ', transactionLink(id)) : h('p', h('span.mono', session), ' at ', participantLink(participant)))),
+    unknown.map((name) => h('li.marked', mark('warn'), h('p', `Unknown, because ${name} does not respond. It may still hold locks.`))));
 }
 
 function advice({ id, advice: list }) {
