@@ -64,8 +64,9 @@ func TestActions(t *testing.T) {
 		f.prepare(id, put("seats", id), put("payments", id))
 	}
 	act("backups", "backup", "Backups.Create")
-	act("transaction?id=first", "abort", "Coordinator.Abort")
-	f.awaitOutcome("first", pb.Outcome_ABORT)
+	f.prepare("third", put("seats", "third"), put("payments", "third"))
+	act("transaction?id=third", "abort", "Coordinator.Abort")
+	f.awaitOutcome("third", pb.Outcome_ABORT)
 
 	// In a cluster that is restored from the download, both transactions wait for an operator's decision.
 	var files []string

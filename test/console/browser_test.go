@@ -114,12 +114,18 @@ func eval[T any](p *page, format string, args ...any) T {
 	return value
 }
 
-// until waits until a JavaScript expression is true. It ignores errors, which a navigation causes.
+// holds reports whether a JavaScript expression is true. It ignores errors, which a navigation causes.
+func (p *page) holds(condition string) bool {
+	ok, _ := chromedp.Run(p.ctx, chromedp.Evaluate[bool]("Boolean("+condition+")"))
+	return ok
+}
+
+// until waits until a JavaScript expression holds.
 func (p *page) until(format string, args ...any) {
 	p.Helper()
 	condition := fmt.Sprintf(format, args...)
 	for deadline := time.Now().Add(cluster.Patience); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
-		if ok, _ := chromedp.Run(p.ctx, chromedp.Evaluate[bool]("Boolean("+condition+")")); ok {
+		if p.holds(condition) {
 			return
 		}
 	}

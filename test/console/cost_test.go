@@ -13,6 +13,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"golang.org/x/time/rate"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -23,12 +24,15 @@ var window = flag.Duration("cost", 0, "measure each view for this long")
 
 const (
 	transactionsPerSecond = 2000
+	// inDoubt is the most transactions that a node lets wait for one unreachable participant.
+	inDoubt = 2000
 	// openPages lifts the cost at the node above the variation of its idle time, which is several ms/s.
 	openPages = 5
 )
 
 // TestCost measures the browser while the cluster runs 2,000 transactions a second. It then measures the leader,
-// which also serves the page, without that load: its noise would hide the difference.
+// which also serves the page, without that load: its noise would hide the difference. By then it has thousands of
+// finished and unfinished transactions.
 func TestCost(t *testing.T) {
 	if *window == 0 {
 		t.Skip("run make console-cost")
@@ -40,6 +44,7 @@ func TestCost(t *testing.T) {
 	cluster.Eventually(t, cluster.Patience, "10,000 transactions commit", func() bool { return commits.Load() > 10_000 })
 	for _, view := range []string{"overview", "transactions"} {
 		p.visit(view)
+		p.fillCharts()
 		rates := perSecond(p.cpuSeconds, func() float64 { return float64(commits.Load()) })
 		var heap struct {
 			Total float64 `json:"totalSize"`
@@ -52,12 +57,12 @@ func TestCost(t *testing.T) {
 	}
 	stop()
 
-	f.leaveInDoubt("stuck")
+	f.leaveManyInDoubt()
 	nodeMS := func() float64 { return cpuMS(leader.PID()) }
 	p.do(chromedp.Navigate("about:blank"))
 	perSecond() // the nodes and participants clean up after the load
 	idle := perSecond(nodeMS)[0]
-	t.Logf("leader with %d transactions and no page: %.1f ms/s", commits.Load(), idle)
+	t.Logf("leader with %d finished transactions, %d in doubt and no page: %.1f ms/s", commits.Load(), inDoubt, idle)
 	p.do(chromedp.Navigate(f.URL(leader)))
 	pages := []*page{p}
 	for len(pages) < openPages {
@@ -70,7 +75,37 @@ func TestCost(t *testing.T) {
 		cost := (perSecond(nodeMS)[0] - idle) / openPages
 		if t.Logf("leader, %s: %.1f ms/s for each page", view, cost); cost >= 10 {
 			t.Error("want less than 10 ms/s")
+		} else if cost < -1 {
+			t.Error("the leader's own work varies too much for this measurement")
 		}
+	}
+}
+
+// fillCharts repeats the latest samples until they cover five minutes.
+func (p *page) fillCharts() {
+	eval[bool](p, `import('./cluster.js').then(({cluster}) => (window.cluster = cluster, true))`)
+	p.until(`cluster.samples.at(-1).commits > 0`)
+	eval[bool](p, `cluster.samples = Array.from({length: 300}, (_, i) =>
+		({...cluster.samples.at(-1 - i %% cluster.samples.length), time: Date.now() - 1000 * i})).reverse(), true`)
+}
+
+// leaveManyInDoubt leaves "stuck" and inDoubt other transactions waiting for payments.
+func (f fixture) leaveManyInDoubt() {
+	f.leaveInDoubt("stuck")
+	var clients sync.WaitGroup
+	for range inDoubt / 10 {
+		clients.Go(func() {
+			for range 10 {
+				_, _ = f.Client.SubmitProto(f.t.Context(), &pb.SubmitRequest{
+					Branches: []*pb.Branch{put("payments", "a")}, Timeout: durationpb.New(100 * time.Millisecond),
+				})
+			}
+		})
+	}
+	clients.Wait()
+	statistics, err := f.Client.Statistics(f.t.Context(), f.MustLead().RPC)
+	if statistics.GetInDoubt() < inDoubt {
+		f.t.Fatalf("%d transactions are in doubt: %v", statistics.GetInDoubt(), err)
 	}
 }
 

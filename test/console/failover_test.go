@@ -2,11 +2,14 @@ package console
 
 import (
 	"fmt"
+	"os"
 	"os/exec"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/chromedp/cdproto/network"
+	"github.com/chromedp/chromedp"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -19,7 +22,7 @@ func TestFailover(t *testing.T) {
 	ui := f.openUI()
 	leader := f.MustLead()
 	direct := open(t, f.URL(leader))
-	token := f.signIn(direct, "viewer/bob")
+	f.signIn(direct, "viewer/bob")
 	direct.shows("Served by "+leader.ID, "3 of 3 nodes respond")
 	ui.shows("The cluster is healthy")
 	eval[bool](ui, `window.notReloaded = true`)
@@ -36,20 +39,23 @@ func TestFailover(t *testing.T) {
 	ui.press("[name=sign-out]")
 	ui.shows("Print a new link")
 
-	// The session continues at another node, until its token is revoked.
+	// The links to other nodes carry no secret. A session there leaves the first one intact, and ends with its token.
 	direct.shows(leader.ID + " does not respond. This page shows what it knew at")
+	if eval[bool](direct, `document.body.innerHTML.includes(localStorage.sessionKey)`) {
+		t.Fatal("the page contains the session key")
+	}
 	direct.press(fmt.Sprintf(`.notice [href*="%s"]`, next.HTTP))
+	token := f.signIn(direct, "viewer/bob")
+	last := f.Nodes[slices.IndexFunc(f.Nodes, func(n *local.Node) bool { return n != leader && n != next })]
+	direct.do(chromedp.Navigate(f.URL(last)))
+	f.signIn(direct, "viewer/eve")
+	direct.do(chromedp.Navigate(f.URL(next)))
 	direct.shows("Served by "+next.ID, "viewer/bob")
-	key := eval[string](direct, `location.hash = '#key=' + 'A'.repeat(26), localStorage.sessionKey`) // a stranger's link
-	direct.until(`location.hash === '#/overview'`)
-	direct.visit("audit", "after the failover")
-	direct.until(`localStorage.sessionKey === %q`, key)
-	direct.visit("overview")
 	var jar struct {
 		Cookies []network.Cookie `json:"cookies"`
 	}
 	direct.call("Network.getCookies", object{}, &jar)
-	if c := jar.Cookies[0]; c.Name != "__Host-concordat" || !c.HTTPOnly || !c.Secure || c.SameSite != "Strict" {
+	if c := jar.Cookies[0]; !strings.HasPrefix(c.Name, "__Host-") || !c.HTTPOnly || !c.Secure || c.SameSite != "Strict" {
 		t.Errorf("the cookie is %+v", c)
 	}
 	if status := eval[int](direct, `fetch('/v1/cluster', {headers: {'Concordat-Session-Key': localStorage.sessionKey}}).then((r) => r.status)`); status != 401 {
@@ -60,7 +66,7 @@ func TestFailover(t *testing.T) {
 	direct.shows("Sign in to Concordat")
 
 	f.signIn(direct, "viewer/bob")
-	f.Kill(f.Nodes[slices.IndexFunc(f.Nodes, func(n *local.Node) bool { return n != leader && n != next })].Process)
+	f.Kill(last.Process)
 	direct.shows("No leader responds", next.ID+" has not heard from a leader since")
 }
 
@@ -72,25 +78,71 @@ func (p *page) awaitChecks() {
 	p.until(checked+` > %d && document.querySelectorAll('.checks .good').length === 2`, eval[int](p, checked))
 }
 
+// openDemo starts the demo without --keep and opens its link. If the machine is too busy to do that before the
+// demo's audit, it starts another demo.
+func openDemo(t *testing.T) (p *page, demo *local.Process) {
+	p = open(t, "about:blank")
+	cluster.Eventually(t, 3*cluster.Patience, "the link is opened in time", func() (inTime bool) {
+		process := local.NewProcess("demo", cluster.Program("concordat"), t.TempDir(), []string{"demo"}, nil)
+		must(t, process.Start())
+		t.Cleanup(func() { must(t, process.Stop(cluster.Patience)) })
+		demo = process
+		link := printed(t, demo, `Console: (\S+)\n`)
+		eval[string](p, `location.href = %q`, link)
+		cluster.Eventually(t, cluster.Patience, "the page opens or the audit ends", func() bool {
+			opened := p.holds(fmt.Sprintf(`%q.startsWith(location.origin) && document.querySelector('.demo li')`, link))
+			output, _ := os.ReadFile(demo.Log)
+			inTime = !strings.Contains(string(output), "Audit of")
+			return opened || !inTime
+		})
+		return inTime
+	})
+	return p, demo
+}
+
+// checkLayout waits for a few seconds in which the numbers change and nothing moves. It may need several tries,
+// because a busy machine causes notices about nodes that do not respond.
+func (p *page) checkLayout(view string) {
+	p.Helper()
+	p.visit(view)
+	cluster.Eventually(p.T, cluster.Patience, view+" has no layout shift", func() bool {
+		eval[bool](p, `{
+			const shifts = window.shifts = [];
+			new PerformanceObserver((list) => shifts.push(...list.getEntries())).observe({type: 'layout-shift'});
+		} true`)
+		for range 3 {
+			p.awaitChecks()
+		}
+		sum := eval[float64](p, `shifts.reduce((sum, {value}) => sum + value, 0)`)
+		p.Logf("%s: layout shift %v %s", view, sum, eval[[]string](p, `shifts.flatMap((s) => s.sources.map(({node}) => node?.textContent.slice(0, 30)))`))
+		return sum == 0
+	})
+}
+
+// plotted is a condition: the chart with the given label in its legend shows a positive value for it, and a line.
+const plotted = `[...document.querySelectorAll('.legend dt')].some((dt) => dt.textContent === %q && parseFloat(dt.nextSibling.textContent) > 0 &&
+	dt.closest('.chart').querySelector('.line').getBBox().width > 0)`
+
 func TestDemo(t *testing.T) {
 	t.Parallel()
-	p, demo := openLink(t, "demo", "--keep")
+	p, demo := openDemo(t)
 	p.awaitChecks()
-	p.until(`[...document.querySelectorAll('.legend .info dd')].every((dd) => parseFloat(dd.textContent) > 0)`) // throughput and p50
+	for _, label := range []string{"Committed", "p50", "p99"} {
+		p.until(plotted, label)
+	}
 	if p50 := eval[float64](p, `import('./cluster.js').then((m) => m.quantile([{seconds: 1, count: 2}, {seconds: 2, count: 10}], 0.5))`); p50 != 1.375 {
 		t.Errorf("the median is %v", p50)
 	}
 
-	// Nothing moves while the numbers change. The last two cards grow with their lists.
-	const layout = `JSON.stringify([...document.querySelectorAll('.top-bar > *, .demo, .node, .chart, .plot, dd')].map((e) => e.getBoundingClientRect()))`
-	before := eval[string](p, layout)
-	p.awaitChecks()
-	p.until(layout+` === %q`, before)
+	p.checkLayout("transactions")
+	p.checkLayout("overview")
 	p.inspect("demo")
 
-	for _, button := range []string{"Kill the leader", "Pause n2", "Cut off n3", "Kill payments"} {
-		p.press(fmt.Sprintf(`[aria-label^=%q]`, button))
-		p.shows("No response from")
+	for _, fault := range [][2]string{
+		{"Kill the leader", "n"}, {"Pause", "n2"}, {"Cut off", "n3"}, {"Kill", "payments"}, {"Pause", "seats"}, {"Cut off", "profiles"},
+	} {
+		p.press(fmt.Sprintf(`[aria-label^="%s %s"]`, fault[0], fault[1]))
+		p.shows("No response from " + fault[1])
 		p.press(`[aria-label^=Restore]`)
 		p.shows("The cluster is healthy")
 	}

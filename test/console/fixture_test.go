@@ -25,15 +25,6 @@ func start(t *testing.T, cfg local.Config) fixture {
 	return fixture{cluster.Start(t, cfg), t}
 }
 
-// openLink runs 'concordat ui' or 'concordat demo' until the test ends, and opens the link that it prints.
-func openLink(t *testing.T, args ...string) (*page, *local.Process) {
-	p := open(t, "about:blank")
-	process := cluster.Run(t, args[0], cluster.Program("concordat"), args)
-	eval[string](p, `location.href = %q`, printed(t, process, `Console: (\S+)\n`))
-	p.shows("operator/admin")
-	return p, process
-}
-
 // printed waits until the output of a process matches pattern, and returns the first group.
 func printed(t *testing.T, process *local.Process, pattern string) string {
 	var match []string
@@ -45,8 +36,12 @@ func printed(t *testing.T, process *local.Process, pattern string) string {
 	return match[1]
 }
 
+// openUI runs 'concordat ui' until the test ends, and opens the link that it prints.
 func (f fixture) openUI() *page {
-	p, _ := openLink(f.t, "ui", "--nodes", strings.Join(f.Addresses(), ","), "--credentials", string(f.Credentials))
+	p := open(f.t, "about:blank")
+	ui := cluster.Run(f.t, "ui", cluster.Program("concordat"), []string{"ui", "--nodes", strings.Join(f.Addresses(), ","), "--credentials", string(f.Credentials)})
+	eval[string](p, `location.href = %q`, printed(f.t, ui, `Console: (\S+)\n`))
+	p.shows("operator/admin")
 	return p
 }
 
@@ -77,7 +72,8 @@ func (f fixture) run(id string, branches ...*pb.Branch) {
 	must(f.t, err)
 }
 
-// submit starts a transaction that may stay undecided for a minute.
+// submit starts a transaction that may stay undecided for a minute, the longest timeout that a node accepts.
+// Start it just before the step that needs it.
 func (f fixture) submit(id string, branches ...*pb.Branch) {
 	ctx := cluster.Within(f.t, time.Minute)
 	go f.Client.SubmitProto(ctx, &pb.SubmitRequest{Id: &id, Branches: branches, Timeout: durationpb.New(time.Minute)})

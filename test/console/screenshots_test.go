@@ -25,7 +25,7 @@ func TestScreenshots(t *testing.T) {
 	must(t, err)
 	t.Setenv("TMPDIR", "/var/tmp") // the pictures show a real disk
 	save := func(p *page, name string) {
-		p.do(chromedp.EmulateViewport(1400, 870, chromedp.EmulateScale(1.5)))
+		p.do(chromedp.EmulateViewport(1400, 930, chromedp.EmulateScale(1.5)))
 		p.focus("main")
 		eval[bool](p, `scrollTo(0, 0), true`)
 		p.save(filepath.Join(*screenshots, name), chromedp.CaptureScreenshot())
@@ -35,10 +35,11 @@ func TestScreenshots(t *testing.T) {
 		f.leaveInDoubt("booking-42", put("profiles", "a"))
 		p := f.openNode(f.Follower(), "operator/ann")
 		p.visit("transaction?id=booking-42", "seats has applied", "The leader cannot reach it")
+		p.until(`/for \d\d s/.test(document.querySelector('h1').textContent)`)
 		save(p, "console.png")
 	})
 	t.Run("failover", func(t *testing.T) {
-		p, _ := openLink(t, "demo")
+		p, _ := openDemo(t)
 		p.awaitChecks()
 		p.do(chromedp.Reload()) // empties the charts
 		p.emulate(1400, "dark")

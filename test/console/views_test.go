@@ -1,6 +1,7 @@
 package console
 
 import (
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"net/url"
@@ -29,7 +30,8 @@ func TestViews(t *testing.T) {
 	for i := range 30 {
 		f.run(fmt.Sprintf("booking-%02d", i), put("seats", "a"), put("payments", "a"))
 	}
-	f.run("sold-out", cluster.Branch("seats", `{"op":"add","key":"flight/LH1","delta":-1,"min":0}`))
+	soldOut := cluster.Branch("seats", `{"op":"add","key":"flight/LH1","delta":-1,"min":0}`)
+	f.run("sold-out", soldOut)
 	f.leaveInDoubt("booking-42")
 	_, err := f.Client.Backup(access.WithReason(t.Context(), "before the upgrade"))
 	must(t, err)
@@ -45,7 +47,8 @@ func TestViews(t *testing.T) {
 		{"members", "Failures tolerated now1", f.Nodes[0].Raft},
 		{"audit", "Access.CreateToken"},
 		{"backups", "before the upgrade"},
-		{"transaction?id=booking-42", "began as attempt", "payments voted PREPARED", "decided: COMMIT in term", "seats has applied", "The acknowledgement of payments"},
+		{"transaction?id=booking-42", "Unknown, because payments does not respond", "Committing for", "began with branches at",
+			"payments voted PREPARED", "decided: COMMIT in term", "seats has applied", "The acknowledgement of payments"},
 	} {
 		p.visit(view[0], view[1:]...)
 		name, _, _ := strings.Cut(view[0], "?")
@@ -56,8 +59,23 @@ func TestViews(t *testing.T) {
 	p.inspect("dialog")
 	p.do(chromedp.KeyEvent("\x1b"))
 
+	p.visit("overview")
+	p.until(plotted+" && "+plotted, "In doubt", "Oldest")
+	p.press("summary")
+	eval[bool](p, `import('./dom.js').then((m) => (m.redraw(), new Promise(requestAnimationFrame))).then(() => true)`)
+	p.until(`document.querySelector('details[open] h3')`)
+
+	// Tab reaches every control in the order of the page, and the focus is visible.
+	p.visit("transactions", "booking-42", "All participantspayments")
+	p.focus(".skip")
+	const controls = `document.querySelectorAll('#page :is(a[href], button, input, select)')`
+	for i := 1; i < eval[int](p, controls+`.length`); i++ {
+		p.do(chromedp.KeyEvent("\t"))
+		p.until(`document.activeElement === %s[%d] && getComputedStyle(document.activeElement).outlineStyle === 'solid'`, controls, i)
+	}
+	p.focus("main") // the list holds still while a row has the focus
+
 	// Paging and filters are in the URL, so they survive a reload.
-	p.visit("transactions")
 	p.until(`document.querySelector('td em').textContent === 'Waits for payments'`) // not for seats, which has acknowledged
 	p.press(`.tabs [href$="=committed"]`)
 	p.press(`[href*="state=committed&after="]`)
@@ -77,6 +95,12 @@ func TestViews(t *testing.T) {
 	p.shows("ABORTED everywhere")
 	p.press(`[aria-label^="Switch"]`)
 	p.until(`getComputedStyle(document.body).colorScheme === 'dark'`)
+
+	p.visit("overview")
+	cluster.Eventually(t, cluster.Patience, "the charts show aborts", func() bool {
+		f.run(rand.Text(), soldOut)
+		return p.holds(fmt.Sprintf(plotted+" && "+plotted, "Aborted", "Condition"))
+	})
 }
 
 // The console shows who holds a lock and who waits for it, in PostgreSQL and in the embedded store.
