@@ -19,7 +19,7 @@ const (
 	Applied
 )
 
-// Errors of Propose, ProposeThen and ProposeLazy, in addition to Raft's.
+// Errors of Propose and ProposeThen, in addition to Raft's.
 var (
 	// ErrNotLeading: this node has no current leadership (see RunLeadership).
 	ErrNotLeading = errors.New("this node does not lead")

@@ -21,8 +21,6 @@ const (
 	maxBatchBytes    = 320 << 10 // the largest transaction and its frame
 	// maxQueueBytes bounds the commands that wait for an entry.
 	maxQueueBytes = 64 << 20
-	// lazyDelay is how long a lazy command waits for an entry to share.
-	lazyDelay = 20 * time.Millisecond
 )
 
 // proposal is an encoded command and its callback.
@@ -50,11 +48,9 @@ type proposer struct {
 	term   uint64     // term of the current leadership, or 0
 	closed bool
 	queue  []proposal
-	bytes  int       // total size of queue
-	due    time.Time // deadline for proposing the queued commands
-	// entryTime is the moving average of the time from proposing an entry to applying it; initially 0.
-	entryTime time.Duration
-	idle      chan struct{} // closed when the newest entry's callbacks have run; replaced for each entry
+	bytes  int           // total size of queue
+	due    time.Time     // deadline for proposing the queued commands
+	idle   chan struct{} // closed when the newest entry's callbacks have run; replaced for each entry
 }
 
 func newProposer(wall func() time.Time, submit func([]byte) ([]fsm.Result, error)) *proposer {
@@ -82,17 +78,6 @@ func (p *proposer) propose(ctx context.Context, command *fsmpb.Command) (fsm.Res
 	case <-ctx.Done():
 		return fsm.Result{}, fmt.Errorf("the command is in flight: %w", ctx.Err())
 	}
-}
-
-// proposeThen implements Replica.ProposeThen. The command waits at most entryTime for its successor.
-func (p *proposer) proposeThen(command *fsmpb.Command, next time.Duration, done func(fsm.Result, error)) {
-	p.mu.Lock()
-	wait := p.entryTime
-	p.mu.Unlock()
-	if next == 0 || next >= wait {
-		wait = 0
-	}
-	p.enqueue(command, wait, done)
 }
 
 // enqueue adds a command to the next entry, which becomes due after at most wait.
@@ -242,26 +227,14 @@ func (p *proposer) submitEntry(term uint64, batch []proposal) {
 		commands[i] = q.command
 	}
 	entry := fsm.EncodeEntry(term, p.wall().UnixMilli(), commands)
-	start := time.Now()
 	results, err := p.submit(entry)
 	if err == nil && len(results) != len(batch) {
 		err = fmt.Errorf("%w: %d results for %d commands", ErrAbandoned, len(results), len(batch))
 	}
 	p.mu.Lock()
-	if err == nil {
-		p.entryTime = smoothed(p.entryTime, time.Since(start))
-	}
 	idle := p.idle
 	p.mu.Unlock()
 	p.completed <- completion{batch, results, err, idle}
-}
-
-// smoothed returns an exponential moving average in which value has weight 1/8.
-func smoothed(average, value time.Duration) time.Duration {
-	if average == 0 {
-		return value
-	}
-	return average + (value-average)/8
 }
 
 // runCallbacks runs the callbacks concurrently with the next entry's write, because they take significant time.

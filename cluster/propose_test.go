@@ -71,6 +71,8 @@ func (p *gatedProposer) proposeAsync(ctx context.Context, id string) <-chan erro
 	return done
 }
 
+const lazyDelay = 20 * time.Millisecond
+
 // proposeLazy proposes a lazy command and returns a channel for its error.
 func (p *gatedProposer) proposeLazy(id string) <-chan error {
 	done := make(chan error, 1)
@@ -224,48 +226,6 @@ func TestLazyCommandsShareEntries(t *testing.T) {
 		p.gate <- nil
 		p.want("[3 4 1]", alone)
 		waited(lazyDelay)
-	})
-}
-
-// A command whose successor is expected soon shares an entry with it, in order, and waits at most entryTime.
-func TestCommandWaitsForTheNext(t *testing.T) {
-	const entryTime, soon, late = 10 * time.Millisecond, time.Millisecond, 11 * time.Millisecond
-	withProposer(t, func(t *testing.T, p *gatedProposer) {
-		var completed []string
-		propose := func(id string, next time.Duration, entry bool) {
-			t.Helper()
-			p.proposeThen(announcement(id), next, func(_ fsm.Result, err error) { completed = append(completed, fmt.Sprint(id, err)) })
-			if p.busy() != entry {
-				t.Fatalf("%s: an entry is in flight: %t, want %t", id, !entry, entry)
-			}
-		}
-		complete := func() {
-			<-time.After(entryTime)
-			p.gate <- nil
-			synctest.Wait()
-		}
-		propose("a", soon, true) // entryTime is not known yet
-		complete()
-		propose("b", soon, false)
-		propose("c", soon, false)
-		propose("B", 0, true)
-		complete()
-		propose("d", late, true)
-		complete()
-		propose("e", soon, false)
-		<-time.After(entryTime - time.Millisecond)
-		if p.busy() {
-			t.Error("e waited less than entryTime")
-		}
-		<-time.After(time.Millisecond)
-		if !p.busy() {
-			t.Error("e waited longer than entryTime")
-		}
-		complete()
-		p.want("[1 3 1 1]")
-		if got := strings.Join(completed, " "); got != "a<nil> b<nil> c<nil> B<nil> d<nil> e<nil>" {
-			t.Errorf("callbacks: %s", got)
-		}
 	})
 }
 

@@ -68,15 +68,9 @@ func (r *Replica) Propose(ctx context.Context, cmd *fsmpb.Command) (fsm.Result, 
 }
 
 // ProposeThen is the asynchronous form of Propose. It calls done exactly once, in log order, possibly before it
-// returns; done must not block. next is the expected time until the caller's next command, or 0 for none. If
-// next is shorter than an entry's write time, cmd waits so that both commands can share an entry.
-func (r *Replica) ProposeThen(cmd *fsmpb.Command, next time.Duration, done func(fsm.Result, error)) {
-	r.proposer.proposeThen(cmd, next, done)
-}
-
-// ProposeLazy is like ProposeThen, but cmd waits up to lazyDelay to share an entry with other commands.
-func (r *Replica) ProposeLazy(cmd *fsmpb.Command, done func(fsm.Result, error)) {
-	r.proposer.enqueue(cmd, lazyDelay, done)
+// returns; done must not block. cmd waits up to delay for other commands, to share their entry.
+func (r *Replica) ProposeThen(cmd *fsmpb.Command, delay time.Duration, done func(fsm.Result, error)) {
+	r.proposer.enqueue(cmd, delay, done)
 }
 
 // View calls f with the state machine under a read lock. f must not block, retain m or call the Replica. Records

@@ -39,8 +39,6 @@ type Leadership struct {
 
 	// inactive counts the transactions that are exempt from Limits.Active; see transaction.setInactive.
 	inactive atomic.Int64
-	// lastVoteDuration is the duration of phase 1 of the last commit, in nanoseconds.
-	lastVoteDuration atomic.Int64
 
 	alerts AlertSet // of the cluster
 

@@ -13,6 +13,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
+// shareDelay is how long a Begin or a Finish waits to share a log entry with a decision (ADR 0023).
+const shareDelay = 20 * time.Millisecond
+
 // transaction is an unfinished transaction at the leader. It feeds events to its twophase.Driver, executes the
 // resulting effects, and lets callers wait for the outcome.
 //
@@ -218,8 +221,7 @@ func plusOrMinusOne(up bool) int64 {
 func (t *transaction) begin(req *pb.SubmitRequest, digests []fsm.Digest) {
 	attempt := t.l.attempts.Allocate()
 	begin := &fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: twophase.BeginCommand(req, attempt, t.digest, digests)}}
-	untilDecide := time.Duration(t.l.lastVoteDuration.Load()) // with fast votes, Begin and Decide share a log entry
-	t.l.Replica.ProposeThen(begin, untilDecide, func(r fsm.Result, err error) {
+	t.l.Replica.ProposeThen(begin, shareDelay, func(r fsm.Result, err error) {
 		t.postUrgent(func(now time.Duration) []twophase.Effect { return t.onBegin(now, attempt, r, err) })
 	})
 	t.start(twophase.Pending(req, attempt, t.digest, digests))
@@ -293,7 +295,7 @@ func (t *transaction) execute(e twophase.Effect) {
 		t.rollbackOldAttempt(e.Branch, e.Record)
 	case twophase.Finish:
 		t.proposing = true
-		t.l.Replica.ProposeLazy(twophase.FinishCommand(t.d), t.applied)
+		t.l.Replica.ProposeThen(twophase.FinishCommand(t.d), shareDelay, t.applied)
 	case twophase.Decided:
 		t.l.attempts.Decided(t.d.Record().Attempt)
 		t.l.metrics.observeDecided(t, t.d.Record())
@@ -314,9 +316,6 @@ func (t *transaction) decide() {
 	rec := t.d.Record()
 	if !t.deciding {
 		t.deciding = true
-		if t.d.Decision().Commit && !t.resumed && rec.First == nil {
-			t.l.lastVoteDuration.Store(int64(t.age() - t.phaseStart))
-		}
 		t.l.metrics.phaseEnded(t, "prepare")
 	}
 	results := make([][]byte, len(rec.Branches))
