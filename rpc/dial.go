@@ -36,6 +36,10 @@ const (
 	dialBackoffBase  = 20 * time.Millisecond
 	dialBackoffMax   = 250 * time.Millisecond
 
+	// windowBytes is the HTTP/2 flow control window of a stream and of a connection. To size it dynamically, gRPC
+	// would answer most small messages with a ping.
+	windowBytes = 1 << 20
+
 	muxThreshold = 2 // a single call gains nothing from multiplexing
 )
 
@@ -154,6 +158,8 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 			grpc.MaxCallSendMsgSize(MaxRequestBytes),
 			grpc.MaxCallRecvMsgSize(MaxResponseBytes),
 		),
+		grpc.WithStaticStreamWindowSize(windowBytes),
+		grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithNoProxy(),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {

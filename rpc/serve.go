@@ -64,6 +64,8 @@ func NewServer(o ServerOptions) *Server {
 		grpc.MaxConcurrentStreams(o.MaxStreams),
 		grpc.MaxRecvMsgSize(MaxRequestBytes),
 		grpc.MaxSendMsgSize(MaxResponseBytes),
+		grpc.StaticStreamWindowSize(windowBytes),
+		grpc.StaticConnWindowSize(windowBytes),
 		grpc.ForceServerCodecV2(mux.Codec),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: clientPingInterval, PermitWithoutStream: true,
