@@ -23,7 +23,8 @@ const (
 	recountAfter = 100 * time.Millisecond
 )
 
-// ErrCapacity means that a branch was not executed because too many branches are prepared.
+// ErrCapacity means that a branch was not executed because too many branches are prepared, and none was settled
+// while it waited.
 var ErrCapacity = errors.New("too many branches are prepared in the database")
 
 // ErrContended means that a branch was not executed because other branches held all slots for too long.
@@ -53,8 +54,9 @@ type Limiter struct {
 	active     int
 	streak     int // consecutive branches without a conflict at this limit
 	waiting    []*waiter
-	settling   int  // queued or in flight
-	recounting bool // a recount is scheduled
+	admissions uint64 // since the start
+	settling   int    // queued or in flight
+	recounting bool   // a recount is scheduled
 }
 
 // PreparedLimit bounds the number of prepared, unsettled branches of this process.
@@ -67,8 +69,9 @@ type PreparedLimit struct {
 // waiter is a queued branch.
 type waiter struct {
 	participant.Work
-	overdue  time.Time  // load shedding starts if it heads the queue after this time
-	admitted chan error // receives nil on admission, or the reason for rejection
+	overdue    time.Time  // load shedding starts if it heads the queue after this time
+	admissions uint64     // of the Limiter when it was queued
+	admitted   chan error // receives nil on admission, or the reason for rejection
 }
 
 // NewLimiter returns a Limiter with up to maxActive slots. settlers is the number of settlements that can run
@@ -115,20 +118,18 @@ func (l *Limiter) Acquire(ctx context.Context, w participant.Work) error {
 	defer l.mu.Unlock()
 	if at := slices.Index(l.waiting, t); at >= 0 {
 		if cause == nil {
-			cause = l.rejection()
+			cause = ErrContended
+			if l.exhausted(t) {
+				cause = ErrCapacity
+			}
 		}
 		l.remove(at, cause)
 	}
 	return <-t.admitted // nil if it was admitted concurrently
 }
 
-// rejection returns the error for a branch that gets no slot. l.mu must be held.
-func (l *Limiter) rejection() error {
-	if l.hasCapacity() {
-		return ErrContended
-	}
-	return ErrCapacity
-}
+// exhausted reports whether the PreparedLimit has let no branch in since t was queued. l.mu must be held.
+func (l *Limiter) exhausted(t *waiter) bool { return l.admissions == t.admissions && !l.hasCapacity() }
 
 // remove dequeues a waiter and sends it its result.
 func (l *Limiter) remove(at int, err error) {
@@ -136,17 +137,18 @@ func (l *Limiter) remove(at int, err error) {
 	l.waiting = slices.Delete(l.waiting, at, at+1)
 }
 
-// enqueue inserts t by priority (P12). If the head of the queue is overdue, it rejects one waiter.
+// enqueue inserts t by priority (P12). If the head of the queue is overdue, it rejects one waiter, whose
+// transaction the leader then retries. That would not help if the capacity is exhausted.
 func (l *Limiter) enqueue(t *waiter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	at, _ := slices.BinarySearchFunc(l.waiting, t, func(a, b *waiter) int {
 		return cmp.Or(a.Priority.Compare(b.Priority), a.Attempt.Compare(b.Attempt))
 	})
-	l.waiting = slices.Insert(l.waiting, at, t)
+	l.waiting, t.admissions = slices.Insert(l.waiting, at, t), l.admissions
 	l.grant()
-	if len(l.waiting) > 0 && time.Now().After(l.waiting[0].overdue) {
-		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), l.rejection())
+	if len(l.waiting) > 0 && time.Now().After(l.waiting[0].overdue) && !l.exhausted(l.waiting[0]) {
+		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), ErrContended)
 	}
 }
 
@@ -179,6 +181,7 @@ func (l *Limiter) grant() {
 	for l.active < l.limit && l.settling <= 2*l.settlers && len(l.waiting) > 0 && l.hasCapacity() {
 		l.remove(0, nil)
 		l.active++
+		l.admissions++
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -142,6 +143,35 @@ func TestPreparedLimit(t *testing.T) {
 		if err := <-admitted; err != nil {
 			t.Fatal(err)
 		}
+	})
+}
+
+// A database that has just started is slow: it opens connections and reads its catalog. Many clients then wait at the
+// PreparedLimit. None gets ErrCapacity, because that would abort its transaction.
+func TestSlowStartIsNotExhaustion(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db := newFakeDB(1)
+		start := time.Now()
+		var sequence atomic.Uint64
+		var clients sync.WaitGroup
+		for n := range 4 * maxPrepared {
+			clients.Go(func() {
+				time.Sleep(time.Duration(n) * timeout / 1000)
+				for time.Since(start) < 2*timeout {
+					ctx, cancel := context.WithTimeout(t.Context(), timeout)
+					err := db.prepare(ctx, priority(sequence.Add(1)))
+					if cancel(); errors.Is(err, ErrCapacity) {
+						t.Errorf("after %v: %v", time.Since(start), err)
+						return
+					} else if err == nil {
+						time.Sleep(timeout / 3) // until the decision
+						db.settle()
+					}
+					time.Sleep(branchTime)
+				}
+			})
+		}
+		clients.Wait()
 	})
 }
 
