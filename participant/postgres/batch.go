@@ -91,19 +91,48 @@ func (b *batcher) work() {
 	}
 }
 
-// settleBatch commits or rolls back prepared branches. It skips ids that another endpoint has locked or changed.
-func (s *Store) settleBatch(d decision, refs map[string]participant.Ref) (confirmed map[participant.Ref]bool) {
-	return s.runBatch(d, func(ctx context.Context, conn *pgx.Conn) (map[participant.Ref]bool, error) {
-		results, err := s.lockAll(ctx, conn, refs)
+// commitBatch commits prepared branches and deletes their results. It skips ids whose overlay holds more than a result.
+//
+// It needs no lock on the ids: after the decision COMMIT, no leader sends a Rollback or prepares a newer attempt (P4).
+func (s *Store) commitBatch(refs map[string]participant.Ref) (confirmed map[participant.Ref]bool) {
+	return s.runBatch(commit, func(ctx context.Context, conn *pgx.Conn) (map[participant.Ref]bool, error) {
+		results, err := s.readResults(ctx, conn, &pgx.Batch{}, refs)
 		if err != nil {
 			return nil, err
 		}
-		err = s.options.around(func() error { return s.finishAll(ctx, refs, d) })
+		committed, err := s.finishAll(ctx, refs, commit)
+		maps.DeleteFunc(results, func(id string, _ []byte) bool { return !committed[refs[id]] })
+		if err != nil || len(results) == 0 {
+			return committed, err
+		}
+		drop := &pgx.Batch{}
+		drop.Queue(sqlNoWait)
+		s.queueDropResults(drop, results)
+		return committed, s.options.around(func() error { return conn.SendBatch(ctx, drop).Close() })
+	})
+}
+
+// rollbackBatch rolls back prepared branches and writes their tombstones. It skips ids that another endpoint has
+// locked, or whose overlay holds more than a result.
+func (s *Store) rollbackBatch(refs map[string]participant.Ref) (confirmed map[participant.Ref]bool) {
+	return s.runBatch(rollBack, func(ctx context.Context, conn *pgx.Conn) (map[participant.Ref]bool, error) {
+		var ids, busy []string
+		var keys []int64
+		for id := range refs {
+			ids, keys = append(ids, id), append(keys, s.owner().LockKey(id))
+		}
+		lock := &pgx.Batch{}
+		lock.Queue("SELECT id FROM unnest($1::text[], $2::bigint[]) AS u(id, key) WHERE NOT pg_try_advisory_lock(key)", ids, keys).Query(collect(&busy))
+		results, err := s.readResults(ctx, conn, lock, refs) // in a statement after the lock
 		if err != nil {
 			return nil, err
 		}
-		if d == commit {
-			return s.confirmCommits(ctx, conn, refs, results)
+		for _, id := range busy {
+			delete(refs, id)
+			delete(results, id)
+		}
+		if _, err := s.finishAll(ctx, refs, rollBack); err != nil {
+			return nil, err
 		}
 		return s.writeTombstones(ctx, conn, refs, results)
 	})
@@ -139,27 +168,19 @@ func (s *Store) runBatch(d decision, do func(context.Context, *pgx.Conn) (map[pa
 	return confirmed
 }
 
-// lockAll try-locks the ids and then reads their overlays; a separate statement sees all writes from before the
-// lock. It removes from refs the ids that are busy or whose overlay holds more than a result, and returns the
-// overlays of the others.
-func (s *Store) lockAll(ctx context.Context, conn *pgx.Conn, refs map[string]participant.Ref) (results map[string][]byte, err error) {
-	var ids, locked []string
-	var keys []int64
-	for id := range refs {
-		ids, keys = append(ids, id), append(keys, s.owner().LockKey(id))
-	}
-	batch := &pgx.Batch{}
-	batch.Queue("SELECT id FROM unnest($1::text[], $2::bigint[]) AS u(id, key) WHERE pg_try_advisory_lock(key)", ids, keys).Query(collect(&locked))
-	results = s.queueBodies(batch, sqlOverlays, ids)
+// readResults appends a query for the overlays of refs to batch and sends it. It removes from refs the ids whose
+// overlay holds more than a result, and returns the overlays of the others.
+func (s *Store) readResults(ctx context.Context, conn *pgx.Conn, batch *pgx.Batch, refs map[string]participant.Ref) (results map[string][]byte, err error) {
+	results = s.queueBodies(batch, sqlOverlays, slices.Collect(maps.Keys(refs)))
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
-		return nil, fmt.Errorf("lock the ids of a batch: %w", err)
+		return nil, fmt.Errorf("read the overlays of a batch: %w", err)
 	}
-	for id, ref := range refs {
-		o, err := sqlbranch.DecodeOverlay(id, results[id])
+	for id, body := range results {
+		o, err := sqlbranch.DecodeOverlay(id, body)
 		if err != nil {
 			return nil, fmt.Errorf("concordat.overlay of %s: %w", id, err)
 		}
-		if !slices.Contains(locked, id) || o != nil && (o.Branch != ref || !o.IsPlain()) {
+		if o != nil && (o.Branch != refs[id] || !o.IsPlain()) {
 			delete(refs, id)
 			delete(results, id)
 		}
@@ -167,55 +188,35 @@ func (s *Store) lockAll(ctx context.Context, conn *pgx.Conn, refs map[string]par
 	return results, nil
 }
 
-// finishAll commits or rolls back each branch on a separate session, so that they share WAL syncs. It ignores
-// errors because the caller checks the entries afterwards.
-func (s *Store) finishAll(ctx context.Context, refs map[string]participant.Ref, d decision) error {
+// finishAll commits or rolls back each branch on a separate session, so that they share WAL syncs. It returns the
+// branches for which the server reported success.
+func (s *Store) finishAll(ctx context.Context, refs map[string]participant.Ref, d decision) (finished map[participant.Ref]bool, err error) {
+	finished = map[participant.Ref]bool{}
+	var mu sync.Mutex
 	var all sync.WaitGroup
-	for _, ref := range refs {
-		all.Go(func() {
-			conn, err := s.acquire(ctx, s.settlers)
-			if err != nil {
-				return
-			}
-			defer conn.Release()
-			if err := conn.Conn().PgConn().Exec(ctx, string(d)+" PREPARED "+quoteGID(s.owner(), ref)).Close(); isConnLost(err) {
-				s.settlers.Reset() // the other connections are probably broken too
-			}
-		})
-	}
-	all.Wait()
-	return nil
-}
-
-// confirmCommits returns the branches whose entries prove their commit, and deletes their results.
-func (s *Store) confirmCommits(
-	ctx context.Context, conn *pgx.Conn, refs map[string]participant.Ref, results map[string][]byte,
-) (confirmed map[participant.Ref]bool, err error) {
-	batch := &pgx.Batch{}
-	entries := s.queueBodies(batch, sqlEntries, slices.Collect(maps.Keys(refs)))
-	batch.Queue(sqlUnlock)
-	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
-		return nil, fmt.Errorf("confirm commits: %w", err)
-	}
-	confirmed = map[participant.Ref]bool{}
-	for id, ref := range refs {
-		e, err := sqlbranch.DecodeEntry(id, entries[id])
+	finish := func(ref participant.Ref) {
+		conn, err := s.acquire(ctx, s.settlers)
 		if err != nil {
-			return nil, fmt.Errorf("concordat.entry of %s: %w", id, err)
+			return
 		}
-		if sqlbranch.ProvesCommit(e, ref) {
-			confirmed[ref] = true
-		} else {
-			delete(results, id)
+		defer conn.Release()
+		switch err := conn.Conn().PgConn().Exec(ctx, string(d)+" PREPARED "+quoteGID(s.owner(), ref)).Close(); {
+		case err == nil:
+			mu.Lock()
+			defer mu.Unlock()
+			finished[ref] = true
+		case isConnLost(err):
+			s.settlers.Reset() // the other connections are probably broken too
 		}
 	}
-	if len(results) == 0 {
-		return confirmed, nil
-	}
-	drop := &pgx.Batch{}
-	drop.Queue(sqlNoWait)
-	s.queueDropResults(drop, results)
-	return confirmed, s.options.around(func() error { return conn.SendBatch(ctx, drop).Close() })
+	err = s.options.around(func() error {
+		for _, ref := range refs {
+			all.Go(func() { finish(ref) })
+		}
+		all.Wait()
+		return nil
+	})
+	return finished, err
 }
 
 // writeTombstones inserts tombstones, deletes the results, and confirms the ids whose insert succeeded. A

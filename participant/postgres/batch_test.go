@@ -3,10 +3,13 @@ package postgres
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
@@ -26,7 +29,7 @@ func (b *fixture) prepareMany(s *Store, n int) (list []participant.Work, refs ma
 }
 
 // A batch confirms ordinary branches and leaves the others to settle: branches that were settled manually,
-// locked by another endpoint, taken over by a newer attempt, or prepared after a tombstone.
+// taken over by a newer attempt and, for a rollback, locked by another endpoint or prepared after a tombstone.
 func TestBatchSkipsUnusualBranches(t *testing.T) {
 	const done, rolledBack, committed, other = pb.Settled_SETTLED_DONE, pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_COMMIT, pb.Settled_SETTLED_UNSPECIFIED
 	for _, c := range []struct {
@@ -35,7 +38,7 @@ func TestBatchSkipsUnusualBranches(t *testing.T) {
 		settled   []pb.Settled
 		counts    []int64
 	}{
-		{commit, []bool{false, true, true, false, false, true, true}, []pb.Settled{rolledBack, done, done, done, other, done, done}, []int64{0, 1, 1, 1, 0, 1, 1}},
+		{commit, []bool{false, false, true, true, false, true, true}, []pb.Settled{rolledBack, done, done, done, other, done, done}, []int64{0, 1, 1, 1, 0, 1, 1}},
 		{rollBack, []bool{true, false, true, false, false, true, false}, []pb.Settled{done, committed, done, done, other, done, done}, []int64{0, 1, 0, 0, 0, 0, 0}},
 	} {
 		t.Run(string(c.d), func(t *testing.T) {
@@ -51,7 +54,7 @@ func TestBatchSkipsUnusualBranches(t *testing.T) {
 			b.mustPrepare(s, again)
 			list, refs["t6"] = append(list, again), again.Ref
 
-			confirmed := s.settleBatch(c.d, refs)
+			confirmed := s.batcherOf(c.d).run(refs)
 			do(t, direct, "SELECT pg_advisory_unlock_all()")
 			for i, w := range list {
 				if confirmed[w.Ref] != c.confirmed[i] {
@@ -87,7 +90,7 @@ func TestCrashDuringBatch(t *testing.T) {
 					list, refs := b.prepareMany(s, 4)
 					b.when = when
 					b.countdown.Store(write + 1)
-					if confirmed := s.settleBatch(d, refs); len(confirmed) > 0 {
+					if confirmed := s.batcherOf(d).run(refs); len(confirmed) > 0 {
 						t.Errorf("confirmed %v, want none", confirmed)
 					}
 					b.countdown.Store(0)
@@ -216,6 +219,30 @@ func TestBatcher(t *testing.T) {
 	wg.Wait()
 	if n, last := <-started, <-started; n != 3 || last != 1 {
 		t.Errorf("batches of %d and %d, want 3 and 1", n, last)
+	}
+}
+
+// A query for many ids reads only their rows, although it was planned while the table was empty.
+func TestQueriesForManyIDsUseTheIndex(t *testing.T) {
+	_, s := openStore(t, Options{})
+	ctx := within(t, testTimeout)
+	err := s.withControl(ctx, func(conn *pgx.Conn) error {
+		do(t, conn, "VACUUM ANALYZE concordat.entry, concordat.overlay")
+		for _, query := range []string{sqlLockEntries, sqlOverlays, sqlNoOverlays, sqlDeleteEntries, sqlDeleteOverlays} {
+			do(t, conn, "PREPARE many AS "+query)
+			var plan string
+			if err := conn.QueryRow(ctx, "EXPLAIN (FORMAT YAML) EXECUTE many ('a', '{}')").Scan(&plan); err != nil {
+				return err
+			}
+			if !regexp.MustCompile(`Index Cond: .*\(id = `).MatchString(plan) {
+				t.Errorf("%s\n%s", query, plan)
+			}
+			do(t, conn, "DEALLOCATE many")
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
 }
 

@@ -10,8 +10,8 @@
 //   - Error 42704 from COMMIT PREPARED only says that the branch is gone. The entry row shows a commit, and the
 //     status of its xid a manual rollback (preparedSet).
 //
-// The fast paths runPipelined and settleBatch fall back to runStepwise and settleOnce in every unusual case (ADR
-// 0022). Several processes may serve one participant; a session-level advisory lock per id serializes them.
+// The pipeline and the batches are fast paths. They fall back to runStepwise and settleOnce in every unusual case
+// (ADR 0022). Several processes may serve one participant; a session-level advisory lock per id serializes them.
 //
 // PREPARE TRANSACTION, COMMIT PREPARED and ROLLBACK PREPARED always sync the WAL, including all earlier writes.
 // Writes that need not be durable before then use synchronous_commit = off.

@@ -162,7 +162,7 @@ func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 	name, ids := s.options.Name, slices.Sorted(maps.Keys(byID))
 	lock := &pgx.Batch{}
 	lock.Queue(`UPDATE concordat.participant SET floor = $2 WHERE name = $1 AND floor < $2`, name, sqlbranch.EncodeAttempt(floor))
-	entries := s.queueBodies(lock, sqlEntries+" ORDER BY id FOR UPDATE SKIP LOCKED", ids)
+	entries := s.queueBodies(lock, sqlLockEntries, ids)
 	overlays := s.queueBodies(lock, sqlOverlays, ids) // in a statement after the lock
 	if err := tx.SendBatch(ctx, lock).Close(); err != nil {
 		return fmt.Errorf("raise the floor and lock the entries: %w", err)
@@ -179,7 +179,9 @@ func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 		} else {
 			batch.Queue(sqlUpdateEntry, name, id, sqlbranch.EncodeEntry(e))
 		}
-		folded = append(folded, id)
+		if f.Overlay != nil {
+			folded = append(folded, id)
+		}
 		delete(byID, id)
 	}
 	// Most entries are deleted, so one statement deletes them all.

@@ -37,9 +37,7 @@ func Open(ctx context.Context, options Options) (*Store, error) {
 		commits:    batcher{maxSize: maxCommits, parallel: commitBatches},
 	}
 	s.branches = participant.NewOpenBranches(s, o.MaxBranches)
-	s.tombstones.run = s.refuseBatch
-	s.rollbacks.run = func(refs map[string]participant.Ref) map[participant.Ref]bool { return s.settleBatch(rollBack, refs) }
-	s.commits.run = func(refs map[string]participant.Ref) map[participant.Ref]bool { return s.settleBatch(commit, refs) }
+	s.commits.run, s.rollbacks.run, s.tombstones.run = s.commitBatch, s.rollbackBatch, s.refuseBatch
 	if err := s.open(ctx); err != nil {
 		s.Close()
 		return nil, fmt.Errorf("postgres: %w", s.markTransient(err))

@@ -38,7 +38,7 @@ func (c *countingConn) Read(b []byte) (int, error) {
 }
 
 // Prepare takes one round trip for cached writes, two for other statements, and three with a result, including
-// the session reset. Commit takes three, or four with a result.
+// the session reset. Commit takes two, or three with a result.
 func TestRoundTrips(t *testing.T) {
 	b := newFixture(t, server)
 	var trips atomic.Int64
@@ -79,9 +79,9 @@ func TestRoundTrips(t *testing.T) {
 		list            []statements.Statement
 		prepare, commit int64
 	}{
-		{[]statements.Statement{again, counted}, 1, 3},
-		{[]statements.Statement{again, sql("INSERT INTO counts VALUES ('new', 1)")}, 2, 3},
-		{[]statements.Statement{sql("SELECT 1")}, 3, 4},
+		{[]statements.Statement{again, counted}, 1, 2},
+		{[]statements.Statement{again, sql("INSERT INTO counts VALUES ('new', 1)")}, 2, 2},
+		{[]statements.Statement{sql("SELECT 1")}, 3, 3},
 	} {
 		if prepare, commit := branch(c.list...); prepare != c.prepare || commit != c.commit {
 			t.Errorf("Prepare took %d round trips and Commit %d, want %d and %d", prepare, commit, c.prepare, c.commit)

@@ -40,7 +40,8 @@ func (d decision) on(e participant.JournalEntry, ref participant.Ref) participan
 	return e.OnRollback(ref)
 }
 
-// Commit commits a prepared branch. It returns DONE only if the entry row proves the commit.
+// Commit commits a prepared branch. It returns DONE only if its own COMMIT PREPARED succeeded or the entry row proves
+// the commit.
 func (s *Store) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 	return s.settle(ctx, ref, commit)
 }
@@ -61,11 +62,8 @@ func (s *Store) settle(ctx context.Context, ref participant.Ref, d decision) (st
 		defer s.limiter.TrackSettlement()()
 	}
 	batches := &s.tombstones
-	switch {
-	case known && d == commit:
-		batches = &s.commits
-	case known:
-		batches = &s.rollbacks
+	if known {
+		batches = s.batcherOf(d)
 	}
 	if (known && branch.ref == ref || !known && d == rollBack) && batches.do(ctx, ref) {
 		return participant.Done, nil
@@ -87,6 +85,13 @@ func (s *Store) settle(ctx context.Context, ref participant.Ref, d decision) (st
 		}
 	}
 	return participant.Settlement{}, errBusy
+}
+
+func (s *Store) batcherOf(d decision) *batcher {
+	if d == commit {
+		return &s.commits
+	}
+	return &s.rollbacks
 }
 
 // settleOnce takes the next step for state f. If again is true, the caller must reread the state and repeat.

@@ -70,19 +70,25 @@ ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body, result = exclu
 	sqlNewOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING`
 )
 
+// forEachID runs query for each id in $2. With "id = ANY($2)" instead, a plan made for an empty table compares each of
+// the participant's rows with each id.
+func forEachID(query, lock string) string {
+	return "SELECT r.* FROM unnest($2::text[]) AS u(id), LATERAL (" + query + " WHERE participant = $1 AND id = u.id OFFSET 0 " + lock + ") r"
+}
+
 // Statements for many ids; $1 is the participant, $2 the ids.
-const (
-	sqlEntries       = `SELECT id, body FROM concordat.entry WHERE participant = $1 AND id = ANY($2)`
-	sqlOverlays      = `SELECT id, body FROM concordat.overlay WHERE participant = $1 AND id = ANY($2)`
+var (
+	sqlLockEntries   = forEachID("SELECT id, body FROM concordat.entry", "FOR UPDATE SKIP LOCKED")
+	sqlOverlays      = forEachID("SELECT id, body FROM concordat.overlay", "")
 	sqlInsertEntries = `INSERT INTO concordat.entry (participant, id, body) SELECT $1, f.id, f.body FROM unnest($2::text[], $3::bytea[]) AS f(id, body)
 ON CONFLICT DO NOTHING RETURNING id`
-	sqlDeleteEntries  = `DELETE FROM concordat.entry WHERE participant = $1 AND id = ANY($2)`
-	sqlDeleteOverlays = `DELETE FROM concordat.overlay WHERE participant = $1 AND id = ANY($2)`
+	sqlDeleteEntries  = `DELETE FROM concordat.entry WHERE ctid = ANY(ARRAY(` + forEachID("SELECT ctid FROM concordat.entry", "") + `))`
+	sqlDeleteOverlays = `DELETE FROM concordat.overlay WHERE ctid = ANY(ARRAY(` + forEachID("SELECT ctid FROM concordat.overlay", "") + `))`
 	// sqlDropResults deletes overlays that have not changed since they were read.
 	sqlDropResults = `DELETE FROM concordat.overlay o USING unnest($2::text[], $3::bytea[]) AS f(id, body)
 WHERE o.participant = $1 AND o.id = f.id AND o.body = f.body`
 	// sqlNoOverlays fails if any of the ids has an overlay.
-	sqlNoOverlays = `SELECT 1 / (NOT EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = ANY($2)))::int`
+	sqlNoOverlays = `SELECT 1 / (NOT EXISTS (` + sqlOverlays + `))::int`
 )
 
 // Statements for open branches.
@@ -130,5 +136,5 @@ func sqlSeal(seed string) string {
 			counts = append(counts, "pg_stat_get_xact_tuples_"+change+"('concordat."+table+"'::regclass)")
 		}
 	}
-	return "hashtextextended(pg_current_xact_id() || ' ' || (" + strings.Join(counts, " + ") + "), " + seed + ")::text"
+	return "hashtextextended(concat_ws(' ', pg_current_xact_id(), " + strings.Join(counts, ", ") + "), " + seed + ")::text"
 }

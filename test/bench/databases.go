@@ -41,6 +41,14 @@ func (b *bench) measureDatabases(ctx context.Context, start func(context.Context
 	if err != nil {
 		return err
 	}
+	for _, system := range systems { // connections open, and heaps grow to their working size
+		l := startLoad(ctx, system, sessions, 0)
+		sleep(ctx, 3*b.duration)
+		l.stop()
+		if err := errors.Join(l.err, system.drain(ctx)); err != nil {
+			return fmt.Errorf("%s, just after its start: %w", system.name, err)
+		}
+	}
 	for range b.rounds {
 		for _, n := range b.callers {
 			for _, system := range systems {

@@ -88,7 +88,7 @@ var durables = []durable{
 	{"participant.settled.write", "a branch is committed or rolled back", "the branch is in doubt and gets the same decision again", "the branch is settled; the decision is resent and acknowledged", []place{
 		{"participant/kv/settle.go", `err := s.update(apply`},
 		{"participant/mysql/commit.go", `return m.options.around(func() error { return m.finishNow(`},
-		{"participant/postgres/batch.go", `err = s.options.around(func() error { return s.finishAll(`},
+		{"participant/postgres/batch.go", "err = s.options.around(func() error {\n\t\tfor"},
 		{"participant/postgres/batch.go", `err = s.options.around(func() error { return conn.SendBatch(`},
 		{"participant/postgres/settle.go", `err = s.options.around(`},
 		{"participant/postgres/settle.go", `err := s.options.around(`},
