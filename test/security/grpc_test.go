@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -133,10 +134,11 @@ func TestScanPorts(t *testing.T) {
 		c.attack("scan ports", func(a attacker) error {
 			probe := func(address string) string {
 				e := rpc.FromError(c.register(a, "mallory", address))
-				if !strings.Contains(e.Message, address) {
+				named := regexp.MustCompile(regexp.QuoteMeta(address) + `\b`) // not the node's own port, which may start alike
+				if !named.MatchString(e.Message) {
 					return "the request is refused"
 				}
-				return strings.ReplaceAll(e.Message, address, "ADDRESS")
+				return named.ReplaceAllString(e.Message, "ADDRESS")
 			}
 			if closed := probe("127.0.0.1:1"); closed == probe(c.Participants["seats"].Endpoint) {
 				return errors.New(closed)
