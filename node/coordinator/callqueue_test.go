@@ -5,6 +5,8 @@ import (
 	"testing"
 	"weak"
 
+	"github.com/hashicorp/go-hclog"
+
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
@@ -36,5 +38,15 @@ func TestUnsentCallRequestsNoProbe(t *testing.T) {
 	p.start(&call{op: twophase.Commit, done: func(error) {}})
 	if len(p.probeNow) > 0 {
 		t.Error("the call requested a probe")
+	}
+}
+
+// The endpoint in use may be removed between two periodic probes. The others must then be probed at once.
+func TestLosingTheEndpointRequestsAProbe(t *testing.T) {
+	l := &Leadership{Deps: Deps{Log: hclog.NewNullLogger()}, ctx: t.Context()}
+	p := &participantClient{l: l, inUse: "127.0.0.1:1", probeNow: make(chan struct{}, 1), probed: make(chan struct{})}
+	p.update(func() { p.endpoints = []endpoint{{address: "127.0.0.1:2", problem: errBranchMismatch}} })
+	if len(p.probeNow) == 0 {
+		t.Error("no probe was requested")
 	}
 }

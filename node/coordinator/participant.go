@@ -318,6 +318,7 @@ func (p *participantClient) update(change func()) {
 		p.l.wake(p.name)
 	case now != nil && now != errNotProbed && (before == nil || before == errNotProbed):
 		p.l.Log.Warn("participant does not answer; its branches wait", "participant", p.name, "error", now)
+		p.requestProbe() // run may be in its long wait
 	}
 }
 
