@@ -149,20 +149,21 @@ func BeforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithDeadline(ctx, deadline.Add(-min(responseMargin, time.Until(deadline)/4)))
 }
 
-// finishPause is the interval at which Get polls for a pending Finish.
-const finishPause = 2 * time.Millisecond
+// getPause is the interval at which Get polls for a pending Begin or Finish.
+const getPause = 2 * time.Millisecond
 
-// Get returns the running transaction with the id; Record is nil if there is none. If all branches have
-// acknowledged, Get waits until Finish is logged. Otherwise a client could see COMMITTED here and then COMMITTING
-// at the next leader.
+// Get returns the running transaction with the id; Record is nil if there is none. It waits until a pending Begin
+// is logged. If all branches have acknowledged, it also waits for the Finish. Otherwise a client could see COMMITTED
+// here and then COMMITTING at the next leader.
 func (l *Leadership) Get(ctx context.Context, id string) (TransactionView, error) {
 	t := l.transaction(id)
 	if t == nil {
 		return TransactionView{}, nil
 	}
-	for ; l.ctx.Err() == nil; Pause(ctx, finishPause) {
-		rec, results, _ := t.state()
-		if rec == nil || !rec.State.Finished() || rec.FinishIndex > 0 {
+	for ; l.ctx.Err() == nil; Pause(ctx, getPause) {
+		rec, results, err := t.state()
+		beginFailed := rec == nil && err != nil
+		if beginFailed || rec != nil && (!rec.State.Finished() || rec.FinishIndex > 0) {
 			return TransactionView{rec, results}, nil
 		}
 		if ctx.Err() != nil {

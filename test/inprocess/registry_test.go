@@ -50,6 +50,9 @@ func TestRemoveDrains(t *testing.T) {
 	gate := leaving.hold(prepare, nil)
 	end := env.submitAsync(request("b1", pb.Wait_COMPLETED, branch("leaving", add("x", 1)), branch("q", add("x", 1))))
 	env.eventually("it runs", gate.occupied)
+	if _, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"}); err != nil { // its Begin may still wait for a log entry
+		t.Errorf("Get of a running transaction: %v", err)
+	}
 	if p := env.remove("leaving", false); p.GetUnfinished() != 1 {
 		t.Errorf("it is %v", p)
 	}

@@ -298,7 +298,8 @@ func (p *testParticipant) hold(method string, instead error) *gate {
 	return g
 }
 
-// inDoubt starts a transaction and returns once "doubtful" has voted yes. "open" votes when the gate is released.
+// inDoubt starts a transaction and returns once it is logged and "doubtful" has voted yes. "open" votes when
+// the gate is released.
 func (env *testEnv) inDoubt(id string) (leader int, open *gate, end <-chan submitResult) {
 	env.t.Helper()
 	leader = env.leader()
@@ -309,6 +310,6 @@ func (env *testEnv) inDoubt(id string) (leader int, open *gate, end <-chan submi
 	open = env.participants["open"].hold(prepare, nil)
 	end = env.submitAsync(request(id, pb.Wait_DECIDED,
 		branch("open", add("x-"+id, 1)), branch("doubtful", add("y-"+id, 1))))
-	env.eventually("the leader has the vote of doubtful", func() bool { return votes() > before })
+	env.eventually("the leader has the vote of doubtful", func() bool { return votes() > before && env.state(leader, id) != nil })
 	return leader, open, end
 }

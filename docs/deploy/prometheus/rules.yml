@@ -143,7 +143,7 @@ groups:
         annotations:
           summary: Decisions of cluster {{ $labels.cluster }} are slow.
           description: The p99 latency from Submit to the decision is {{ $value | humanizeDuration }}.
-          action: Compare the phases on the dashboard. Slow begin and decide phases point to the Raft log; a slow prepare phase points to a participant or its locks.
+          action: Compare the phases on the dashboard. A slow decide phase points to the Raft log; a slow prepare phase points to a participant or its locks.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatslowdecisions
       - alert: ConcordatRejecting
         expr: sum by (cluster, reason) (rate(concordat_admission_rejected_total[5m])) > 0
