@@ -252,12 +252,12 @@ groups:
           action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatstrayprepared
       - alert: ConcordatPreparedCapacity
-        expr: sum by (cluster, participant) (concordat_database_prepared) > on (cluster, participant) 0.8 * max by (cluster, participant) (concordat_database_prepared_capacity)
+        expr: sum by (cluster, participant) (concordat_database_prepared) > on (cluster, participant) 0.4 * max by (cluster, participant) (concordat_database_prepared_capacity)
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is nearing its limit of prepared transactions.
-          description: '{{ $value }} transactions are prepared, over 80 % of max_prepared_transactions. At the limit branches vote ABORTED(EXHAUSTED).'
+          description: '{{ $value }} transactions are prepared, over 40 % of max_prepared_transactions. An agent uses at most half; further branches wait and then abort.'
           action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatpreparedcapacity
       - alert: ConcordatBranchStranded

@@ -169,7 +169,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, participant: bank}
             exp_annotations:
               summary: The database of participant bank in cluster c is nearing its limit of prepared transactions.
-              description: 81 transactions are prepared, over 80 % of max_prepared_transactions. At the limit branches vote ABORTED(EXHAUSTED).
+              description: 81 transactions are prepared, over 40 % of max_prepared_transactions. An agent uses at most half; further branches wait and then abort.
               action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatpreparedcapacity
       - {eval_time: 19m, alertname: ConcordatBranchStranded}
