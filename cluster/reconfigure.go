@@ -29,7 +29,7 @@ var (
 	ErrIDInUse = errors.New("a member has this id")
 	// ErrRemovesLeader: the removal is allowed, but another node must lead first.
 	ErrRemovesLeader = errors.New("the leader cannot remove itself")
-	// ErrRemovalPending: a forced removal has left the cluster without a quorum to commit it.
+	// ErrRemovalPending: a forced removal has left the cluster without a quorum.
 	ErrRemovalPending = errors.New("the removal waits for a quorum")
 )
 
@@ -91,6 +91,11 @@ func (r *Replica) RemoveMember(ctx context.Context, id string, before uint64, fo
 		err := r.remove(ctx, c, m)
 		if losesQuorum && errors.Is(err, raft.ErrLeadershipLost) {
 			return ErrRemovalPending
+		}
+		if losesQuorum && err == nil { // Raft may have committed the removal with the old quorum
+			if _, err := r.commitEmpty(ctx); err != nil {
+				return ErrRemovalPending
+			}
 		}
 		return err
 	})
