@@ -24,7 +24,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention bench bench-micro clean
+.PHONY: help build demo test test-all test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -35,9 +35,15 @@ build: ## the binary, in bin/
 demo: build ## book flights on three nodes, kill the leader, watch the failover
 	$(BIN) demo
 
-# Most tests wait for elections and timeouts, so more packages run at a time than there are processors.
-test: ## all tests of the product
-	$(GOTEST) -p 4 -timeout 25m ./...
+# Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
+# those that wait longest start first. Without build, each package in test/ would compile the program.
+# The pattern skips the tests whose names extend TestDemo and TestConformance, but not those two.
+test: build ## unit, cluster, database and simulation tests
+	$(GOTEST) -p 4 -timeout 25m -skip '^Test(Demo|Conformance).' ./test/databases ./participant/... \
+		./test/{e2e,inprocess,http,tcc,access,sim} ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{interactive,arch}
+
+test-all: build ## also crashes, chaos, models, security, the Python example, deployment files, and variants of demo and conformance
+	$(GOTEST) -p 4 -timeout 25m ./test/databases ./participant/... ./test/... ./...
 	cd test/deploy && $(GOTEST) ./...
 
 test-bench: ## run every benchmark briefly, to check that it still works
@@ -59,9 +65,9 @@ upgrade: ## rolling upgrades and downgrades under load: from the first version i
 # TestAddressesChange triggers a race within hashicorp/raft: see cluster/doc.go.
 race: ## the race detector, on the packages whose goroutines share memory
 	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -skip '^TestAddressesChange$$' -p 3 -timeout 25m ./cluster/... ./fsm ./node/coordinator ./node/api ./participant ./participant/kv ./participant/store ./rpc/...
-	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -parallel 2 -timeout 25m ./test/inprocess
+	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -parallel 4 -timeout 25m ./test/inprocess
 
-# This run multiplexes every call. `make test` covers unary calls.
+# This run multiplexes every call. `make test-all` covers unary calls.
 crash-points: ## crash every process at every point of the protocol
 	CONCORDAT_CARRY=always $(GOTEST) -timeout 25m ./test/crash -v -run TestEveryPoint -all | grep -E '^(---|ok|FAIL|panic)|crashes|points'
 
@@ -86,7 +92,7 @@ INTERACTIVE ?= 10m
 interactive: ## interactive transactions behind a faulty proxy, with kills, for INTERACTIVE: all or nothing
 	$(GOTEST) ./test/interactive -v -timeout 0 -run TestAllOrNothing -duration $(INTERACTIVE)
 
-check: lint test test-bench test-console upgrade race ## everything; CI runs this
+check: lint test-all test-bench test-console upgrade race ## lint, every test suite, and a short run of the proofs; CI runs this
 	$(MAKE) --no-print-directory -j2 prove-all cross
 
 # Five simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash
@@ -136,7 +142,7 @@ SEEDS ?= 20
 sim: ## SEEDS clusters in virtual time, ten minutes of faults each, twice: all faults, and those of the nodes alone
 	$(GOTEST) -timeout 100m ./test/sim -v -run TestSim -swarm -seeds $(SEEDS) -minutes 10 | grep -E '_test.go:|seen|again|^(---|FAIL|ok|panic)'
 
-prove: ## every seeded bug, which the simulation or the steppers must find, and every small search of the models
+prove: ## every seeded bug, which test/sim or test/model/steps must find, and every small search of the models
 	$(GOTEST) -timeout 60m ./test/mutants -prove -v | grep -vE '^=== '
 	$(GOTEST) -timeout 60m ./test/model/promela -all
 	$(GOTEST) ./test/model/steps -run TestSeeds -runs 24
@@ -146,12 +152,15 @@ contention: ## 1,000 transactions on one row of each kind of participant, from o
 	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
 	$(GOTEST) ./test/databases -v -run '^TestInteractive$$/opposite' -opposite 20s
 
+settlement: ## after a kill, every branch in a database is settled within 10 s of the restart (needs an idle machine)
+	$(GOTEST) ./test/databases -v -run '^(TestWindows|TestKilled)' -settle 10s
+
 floods: ## throughput, memory and failover time under each attack on resources (about 5 minutes; needs an idle machine)
 	TMPDIR=$${TMPDIR:-/tmp} $(GOTEST) -timeout 20m ./test/security -v -run TestFloods -floods 5s | grep -E 'flood_test.go|^ *(--- |FAIL|ok|panic)'
 
 BUSY ?= 10m
-busy: ## a cluster under light load beside 28 processes that use the processors and the disk, for BUSY: it must keep its leader
-	$(GOTEST) -timeout 0 ./test/e2e -v -run TestBusyMachine -busy $(BUSY) | grep -E 'commits|^(---|FAIL|ok|panic)'
+busy: ## check that a cluster keeps its leader for BUSY, while 28 processes load the processors and the disk (TMPDIR or /var/tmp)
+	TMPDIR=$${TMPDIR:-/var/tmp} $(GOTEST) -timeout 0 ./test/e2e -v -run TestBusyMachine -busy $(BUSY) | grep -E 'busy_test.go|^(---|FAIL|ok|panic)'
 
 # Minimizing is off: for targets that start a cluster it would use up the whole time.
 FUZZTIME ?= 30s

@@ -53,23 +53,16 @@ func (r *Replica) bootstrap() error {
 // checkPeers probes all peers before this empty node can vote. A peer that has recorded another incarnation of
 // this node refuses it.
 func (r *Replica) checkPeers() error {
-	errs := make([]error, len(r.cfg.Peers))
-	var probes sync.WaitGroup
-	for i, p := range r.cfg.Peers {
-		if p.ID != r.cfg.NodeID {
-			probes.Go(func() { errs[i] = r.trans.Probe(p.ID, r.cfg.TransportTimeout) })
-		}
-	}
-	probes.Wait()
 	var first error
-	for i, err := range errs {
+	peers := r.members()
+	for i, err := range r.probeEach(peers) {
 		switch refused, ok := errors.AsType[*transport.RefusedError](err); {
 		case ok && refused.Code == transport.Removed:
 			return fmt.Errorf("%w: %w", ErrMustJoin, refused)
 		case ok && refused.Code != transport.NotReady:
 			first = cmp.Or(first, fmt.Errorf("node %q with the empty data directory %s must not start: %w", r.cfg.NodeID, r.cfg.DataDir, withAdvice(refused)))
 		case err != nil:
-			r.cfg.Logger.Info("peer is not reachable yet", "peer", r.cfg.Peers[i].ID, "error", err)
+			r.cfg.Logger.Info("peer is not reachable yet", "peer", peers[i].ID, "error", err)
 		}
 	}
 	return first
@@ -129,11 +122,24 @@ func (r *Replica) probeAll(force bool) bool {
 
 // probe reports whether a handshake with a member succeeds.
 func (r *Replica) probe(id string) bool {
-	err := r.trans.Probe(id, r.cfg.TransportTimeout)
+	err := r.trans.Probe(id, transportTimeout)
 	if err != nil {
 		r.cfg.Logger.Debug("no handshake with a peer", "peer", id, "error", err)
 	}
 	return err == nil
+}
+
+// probeEach probes members concurrently and returns their errors. The error of this node is nil.
+func (r *Replica) probeEach(members []Member) []error {
+	errs := make([]error, len(members))
+	var probes sync.WaitGroup
+	for i, m := range members {
+		if m.ID != r.cfg.NodeID {
+			probes.Go(func() { errs[i] = r.trans.Probe(m.memberID(), transportTimeout) })
+		}
+	}
+	probes.Wait()
+	return errs
 }
 
 // onAccepted records that a peer has accepted this process and has therefore stored its start.

@@ -2,45 +2,33 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
-	"os"
-	"strconv"
-	"sync"
+	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"go.uber.org/goleak"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 func TestMain(m *testing.M) {
-	goleak.VerifyTestMain(m,
-		// Raft abandons some futures at shutdown; see Replica.await.
-		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*deferError).Error"),
-	)
+	ramdisk.Use()
+	// Raft abandons some futures at shutdown; see Replica.await.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*deferError).Error"))
 }
 
 var addresses atomic.Uint32
 
-// newAddress returns a loopback address that is unique across nodes and test processes.
-func newAddress() string {
-	pid, n := os.Getpid(), addresses.Add(1)
-	return fmt.Sprintf("127.%d.%d.%d:%d", 1+pid>>8&0x7f, pid&0xff, 1+n%250, 7000+n/250)
-}
-
-func listen(t *testing.T, address string) net.Listener {
-	t.Helper()
-	ln, err := net.Listen("tcp", address)
-	check(t, err)
-	t.Cleanup(func() { ln.Close() })
-	return ln
-}
+func newAddress() string { return fmt.Sprintf("host-%d:7000", addresses.Add(1)) }
 
 // testNode is one node of a test cluster. It outlives restarts of its replica.
 type testNode struct {
@@ -54,128 +42,76 @@ type testNode struct {
 }
 
 type testCluster struct {
-	t       *testing.T
-	peers   []Peer
-	nodes   []*testNode
-	options []func(*Config)
-
-	mu  sync.Mutex
-	cut map[string]bool // nodes cut off from the others
-	// links holds the connections between nodes, including some closed ones.
-	links map[net.Conn]link
-
-	onDial func(from string) // called for each blocked dial; set it before isolate
+	*network
+	t      *testing.T
+	peers  []Peer
+	nodes  []*testNode
+	adjust func(*Config) // applies to every start
 }
 
-func newTestCluster(t *testing.T, n int) *testCluster {
+// withNodes runs a test in virtual time, so a busy machine causes no timeouts. The n nodes have not started.
+func withNodes(t *testing.T, n int, test func(t *testing.T, c *testCluster)) {
 	t.Helper()
-	c := &testCluster{t: t, cut: map[string]bool{}, links: map[net.Conn]link{}}
-	for i := range n {
-		node := &testNode{id: fmt.Sprintf("n%d", i+1), dir: t.TempDir(), address: newAddress()}
-		c.nodes = append(c.nodes, node)
-		c.peers = append(c.peers, Peer{node.id, node.address})
-	}
-	t.Cleanup(func() {
-		for _, node := range c.nodes {
-			c.kill(node)
+	defer func() { // TestMain tells leaked goroutines from those of abandoned futures
+		if p := recover(); p != nil && !strings.Contains(fmt.Sprint(p), "blocked goroutines remain") {
+			panic(p)
 		}
+	}()
+	synctest.Test(t, func(t *testing.T) {
+		c := &testCluster{t: t, network: newNetwork()}
+		for i := range n {
+			node := &testNode{id: fmt.Sprintf("n%d", i+1), dir: t.TempDir(), address: newAddress()}
+			c.nodes, c.peers = append(c.nodes, node), append(c.peers, Peer{node.id, node.address})
+		}
+		defer time.Sleep(waitLimit) // lets Raft's goroutines end
+		defer func() { c.kill(c.nodes...) }()
+		test(t, c)
 	})
-	return c
 }
 
-// startedCluster starts n nodes. options adjust the configuration of every start.
-func startedCluster(t *testing.T, n int, options ...func(*Config)) *testCluster {
+// withCluster is like withNodes, but calls form first.
+func withCluster(t *testing.T, n int, test func(t *testing.T, c *testCluster)) {
 	t.Helper()
-	c := newTestCluster(t, n)
-	c.options = options
+	withNodes(t, n, func(t *testing.T, c *testCluster) {
+		c.form(nil)
+		test(t, c)
+	})
+}
+
+// form starts all nodes, and waits until they have applied the command "x" and recorded each other.
+func (c *testCluster) form(adjust func(*Config)) {
+	c.t.Helper()
+	c.adjust = adjust
+	c.start(c.nodes...)
+	c.replicate("x")
 	for _, node := range c.nodes {
-		c.start(node)
+		c.recorded(node)
 	}
-	return c
 }
 
 // config returns the configuration for a node's next start.
 func (c *testCluster) config(node *testNode) Config {
-	cfg := DefaultConfig()
+	cfg, from, fatal := DefaultConfig(), node.address, make(chan error, 1)
 	cfg.NodeID, cfg.DataDir, cfg.Peers = node.id, node.dir, c.peers
 	cfg.RPCAddress, cfg.HTTPAddress = node.id+".test:1", node.id+".test:2"
-	cfg.Heartbeat, cfg.Election, cfg.Lease = 150*time.Millisecond, 150*time.Millisecond, 150*time.Millisecond
-	cfg.TransportTimeout, cfg.DiskDeadline = time.Minute, waitLimit
-	cfg.Listener = listen(c.t, node.address)
-	cfg.Logger = hclog.New(&hclog.LoggerOptions{Name: node.id, Output: c.t.Output(), Level: hclog.Info, TimeFormat: "05.000"})
-	cfg.Dial = c.dialFrom(node)
-	fatal := make(chan error, 1)
-	node.fatal = fatal
-	cfg.Fatal = func(err error) { fatal <- err }
-	for _, option := range c.options {
-		option(&cfg)
-	}
-	if node.config != nil {
-		node.config(&cfg)
+	cfg.Logger = hclog.New(&hclog.LoggerOptions{Name: node.id, Output: c.t.Output(), Level: hclog.Info, TimeFormat: "04:05.000"})
+	cfg.Listener = c.listen(node.address)
+	cfg.Dial = func(ctx context.Context, to string) (net.Conn, error) { return c.dial(ctx, link{from, to}) }
+	node.fatal, cfg.Fatal = fatal, func(err error) { fatal <- err }
+	for _, adjust := range []func(*Config){c.adjust, node.config} {
+		if adjust != nil {
+			adjust(&cfg)
+		}
 	}
 	return cfg
 }
 
-func (c *testCluster) dialFrom(node *testNode) func(context.Context, string) (net.Conn, error) {
-	return func(ctx context.Context, address string) (net.Conn, error) {
-		ends := link{from: node.id, to: c.idAt(address)}
-		if c.isCut(ends) {
-			return nil, errors.New("cut off by the test")
-		}
-		conn, err := dialTCP(ctx, address)
-		if err != nil {
-			return nil, err
-		}
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if c.cut[ends.from] || c.cut[ends.to] {
-			conn.Close()
-			return nil, errors.New("cut off by the test")
-		}
-		c.links[conn] = ends
-		return conn, nil
-	}
-}
-
-func (c *testCluster) idAt(address string) string {
-	for _, p := range c.peers {
-		if p.Address == address {
-			return p.ID
-		}
-	}
-	return ""
-}
-
-// link identifies the dialing and the listening node of a connection.
-type link struct{ from, to string }
-
-func (c *testCluster) isCut(l link) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	cut := c.cut[l.from] || c.cut[l.to]
-	if cut && c.onDial != nil {
-		c.onDial(l.from)
-	}
-	return cut
-}
-
-// isolate partitions a node from the others, or reconnects it.
-func (c *testCluster) isolate(node *testNode, cut bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.cut[node.id] = cut
-	for conn, ends := range c.links {
-		if cut && (ends.from == node.id || ends.to == node.id) {
-			conn.Close()
-			delete(c.links, conn)
-		}
-	}
-}
-
-func (c *testCluster) start(node *testNode) {
+func (c *testCluster) start(nodes ...*testNode) {
 	c.t.Helper()
-	if err := c.tryStart(node); err != nil {
-		c.t.Fatalf("start %s: %v", node.id, err)
+	for _, node := range nodes {
+		if err := c.tryStart(node); err != nil {
+			c.t.Fatalf("start %s: %v", node.id, err)
+		}
 	}
 }
 
@@ -193,52 +129,41 @@ func (c *testCluster) tryStart(node *testNode) error {
 	return nil
 }
 
-// kill stops a node without transferring its leadership.
-func (c *testCluster) kill(node *testNode) {
+// kill stops nodes without transferring their leadership.
+func (c *testCluster) kill(nodes ...*testNode) {
 	c.t.Helper()
-	if node.replica == nil {
-		return
+	for _, node := range nodes {
+		if node.replica == nil {
+			continue
+		}
+		node.stop()
+		receive(c.t, node.done)
+		if err := node.replica.Close(limited(c.t)); err != nil {
+			c.t.Errorf("close %s: %v", node.id, err)
+		}
+		node.replica = nil
 	}
-	node.stop()
-	receive(c.t, node.done)
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	if err := node.replica.Close(ctx); err != nil {
-		c.t.Errorf("close %s: %v", node.id, err)
-	}
-	node.replica = nil
+}
+
+// others returns the running nodes except one, which may be nil.
+func (c *testCluster) others(except *testNode) []*testNode {
+	return slices.DeleteFunc(slices.Clone(c.nodes), func(n *testNode) bool { return n == except || n.replica == nil })
 }
 
 // leader waits for a node with a running leadership.
 func (c *testCluster) leader() *testNode {
 	c.t.Helper()
-	var found *testNode
+	var i int
 	eventually(c.t, "a leader", func() bool {
-		for _, node := range c.nodes {
-			if node.replica == nil {
-				continue
-			}
-			if _, leads := node.replica.leadership.current(); leads {
-				found = node
-				return true
-			}
-		}
-		return false
+		i = slices.IndexFunc(c.nodes, func(n *testNode) bool { return n.replica != nil && n.replica.leading.Load() != nil })
+		return i >= 0
 	})
-	return found
+	return c.nodes[i]
 }
 
-func (c *testCluster) follower() *testNode {
-	c.t.Helper()
-	leader := c.leader()
-	for _, node := range c.nodes {
-		if node != leader && node.replica != nil {
-			return node
-		}
-	}
-	c.t.Fatal("no follower runs")
-	return nil
-}
+func (c *testCluster) follower() *testNode { return c.others(c.leader())[0] }
+
+func (n *testNode) term() uint64 { return n.replica.raft.Load().CurrentTerm() }
 
 // announce commits one command through the leader. It retries after errors; the command is idempotent.
 func (c *testCluster) announce(id string) fsm.Result {
@@ -252,16 +177,28 @@ func (c *testCluster) announce(id string) fsm.Result {
 	return result
 }
 
+// announceMany commits n commands with different ids, each in its own entry.
+func (c *testCluster) announceMany(n int) {
+	c.t.Helper()
+	for range n {
+		c.announce(datadir.RandomID())
+	}
+}
+
+// replicate commits one command and waits until all running nodes have applied it.
+func (c *testCluster) replicate(id string) {
+	c.t.Helper()
+	c.announce(id)
+	c.converged()
+}
+
 // converged waits until all running nodes have the same state at the same index.
 func (c *testCluster) converged() {
 	c.t.Helper()
 	eventually(c.t, "equal states", func() bool {
 		states := map[string]bool{}
-		for _, node := range c.nodes {
-			if node.replica != nil {
-				index, hash := node.replica.StateHash()
-				states[fmt.Sprint(index, hash)] = true
-			}
+		for _, node := range c.others(nil) {
+			states[fmt.Sprint(node.replica.StateHash())] = true
 		}
 		return len(states) == 1
 	})
@@ -283,8 +220,8 @@ func announced(r *Replica) map[string]bool {
 	return ids
 }
 
-// waitLimit limits every wait. It is long enough for a loaded machine.
-const waitLimit = 3 * time.Minute
+// waitLimit limits every wait. It is virtual time.
+const waitLimit = time.Minute
 
 // limited returns a context that expires after waitLimit.
 func limited(t *testing.T) context.Context {
@@ -312,13 +249,9 @@ func check(t *testing.T, err error) {
 
 func eventually(t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	for start := time.Now(); !condition(); <-tick.C {
+	for start := time.Now(); !condition(); time.Sleep(5 * time.Millisecond) {
 		if time.Since(start) > waitLimit {
 			t.Fatalf("timed out after %v waiting for: %s", waitLimit, what)
 		}
 	}
 }
-
-func itoa(n uint64) string { return strconv.FormatUint(n, 10) }

@@ -46,22 +46,15 @@ type Config struct {
 	// Secure, if set, authenticates and encrypts every Raft connection.
 	Secure transport.SecureFunc
 
-	// Heartbeat, Election and Lease are Raft's timeouts; Lease <= Heartbeat <= Election. They detect a leader
-	// that hangs or is partitioned. A leader whose process exits is replaced immediately.
-	Heartbeat, Election, Lease time.Duration
-	// CommitTimeout bounds how late a follower learns of a commit when traffic stops.
-	CommitTimeout time.Duration
-	// TransportTimeout bounds one RPC between nodes, including the dial.
-	TransportTimeout time.Duration
+	// Heartbeat and Election are Raft's timeouts; Heartbeat <= Election. Heartbeat is also the leader's lease. They
+	// detect a leader that hangs or is partitioned. A leader whose process exits is replaced immediately.
+	Heartbeat, Election time.Duration
 	// A node takes a snapshot after SnapshotThreshold new entries. It checks at random intervals of one to two
 	// times SnapshotInterval.
 	SnapshotThreshold uint64
 	SnapshotInterval  time.Duration
 	// TrailingLogs is the number of entries that the log retains after a snapshot is taken.
 	TrailingLogs uint64
-	// DiskDeadline is how long one disk operation may take before the node exits. Raft's lease does not detect a
-	// hung disk (raft#503).
-	DiskDeadline time.Duration
 
 	// Wall returns the time with which entries are stamped. It is for display only and may jump (P11).
 	Wall func() time.Time
@@ -77,10 +70,17 @@ type Config struct {
 }
 
 const (
+	// commitTimeout bounds how late a follower learns of a commit when traffic stops.
+	commitTimeout = 20 * time.Millisecond
+	// transportTimeout bounds one RPC between nodes, including the dial.
+	transportTimeout = 2 * time.Second
+	// diskDeadline is how long one disk operation may take before the node exits. Raft's lease does not detect a
+	// hung disk (raft#503).
+	diskDeadline = 10 * time.Second
 	// maxInFlight is the most entries proposed at a time: one by the proposer, or one Establish. ReadState
 	// relies on this to find the entries that were committed.
 	maxInFlight = 1
-	// maxAppendEntries limits one AppendEntries RPC, which must complete within TransportTimeout.
+	// maxAppendEntries limits one AppendEntries RPC, which must complete within transportTimeout.
 	maxAppendEntries = 64
 	// logCacheEntries recent entries are cached for replication and for the state machine.
 	logCacheEntries = 128
@@ -95,13 +95,9 @@ func DefaultConfig() Config {
 	return Config{
 		Heartbeat:         time.Second,
 		Election:          time.Second,
-		Lease:             time.Second,
-		CommitTimeout:     20 * time.Millisecond,
-		TransportTimeout:  2 * time.Second,
 		SnapshotThreshold: 8192,
 		SnapshotInterval:  2 * time.Minute,
 		TrailingLogs:      10240,
-		DiskDeadline:      10 * time.Second,
 		Dial:              dialTCP,
 		Wall:              time.Now,
 		Logger:            hclog.Default().Named("cluster"),
@@ -114,43 +110,26 @@ func dialTCP(ctx context.Context, address string) (net.Conn, error) {
 }
 
 // WideArea sets the timeouts for nodes that are far apart.
-func (c *Config) WideArea() {
-	c.Heartbeat, c.Election, c.Lease = 3*time.Second, 3*time.Second, 3*time.Second
-}
+func (c *Config) WideArea() { c.Heartbeat, c.Election = 3*time.Second, 3*time.Second }
 
 // Validate returns a *fsm.FieldError for the first field that is out of bounds.
 func (c Config) Validate() error {
-	if err := c.validateIdentity(); err != nil {
-		return err
-	}
-	for _, d := range []struct {
-		field    string
-		value    time.Duration
-		min, max time.Duration
-	}{
-		{"heartbeat", c.Heartbeat, 10 * time.Millisecond, time.Minute},
-		{"election", c.Election, c.Heartbeat, time.Minute},
-		{"lease", c.Lease, 10 * time.Millisecond, c.Heartbeat},
-		{"commit timeout", c.CommitTimeout, time.Millisecond, time.Minute},
-		{"transport timeout", c.TransportTimeout, 10 * time.Millisecond, time.Minute},
-		{"snapshot interval", c.SnapshotInterval, 5 * time.Millisecond, 24 * time.Hour},
-		{"disk deadline", c.DiskDeadline, 10 * time.Millisecond, time.Hour},
-	} {
-		if d.value < d.min || d.value > d.max {
-			return rangeError(d.field, d.value, d.min, d.max)
-		}
-	}
-	if c.SnapshotThreshold == 0 {
-		return rangeError("snapshot threshold", c.SnapshotThreshold, 1, 1<<30)
-	}
-	// Fewer trailing entries than twice the number in flight can trigger raft#697.
-	if c.TrailingLogs < 2*maxInFlight {
-		return rangeError("trailing logs", c.TrailingLogs, 2*maxInFlight, 1<<30)
-	}
-	return nil
+	const large = 1 << 30 // larger counts are valid too
+	return cmp.Or(
+		c.validateIdentity(),
+		checkRange("heartbeat", c.Heartbeat, 10*time.Millisecond, time.Minute),
+		checkRange("election", c.Election, c.Heartbeat, time.Minute),
+		checkRange("snapshot interval", c.SnapshotInterval, 5*time.Millisecond, 24*time.Hour),
+		checkRange("snapshot threshold", min(c.SnapshotThreshold, large), 1, large),
+		// Fewer trailing entries than twice the number in flight can trigger raft#697.
+		checkRange("trailing logs", min(c.TrailingLogs, large), 2*maxInFlight, large),
+	)
 }
 
-func rangeError[T any](field string, got, lo, hi T) error {
+func checkRange[T cmp.Ordered](field string, got, lo, hi T) error {
+	if lo <= got && got <= hi {
+		return nil
+	}
 	return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("%v to %v", lo, hi), Got: fmt.Sprint(got)}
 }
 
@@ -212,8 +191,8 @@ func (c Config) raftConfig(memberID string) *raft.Config {
 		LocalID:            raft.ServerID(memberID),
 		HeartbeatTimeout:   c.Heartbeat,
 		ElectionTimeout:    c.Election,
-		LeaderLeaseTimeout: c.Lease,
-		CommitTimeout:      c.CommitTimeout,
+		LeaderLeaseTimeout: c.Heartbeat,
+		CommitTimeout:      commitTimeout,
 		MaxAppendEntries:   maxAppendEntries,
 		// With a buffered channel, an entry could remain without a result at shutdown.
 		BatchApplyCh:      false,
@@ -229,6 +208,6 @@ func (c Config) raftConfig(memberID string) *raft.Config {
 
 func (c Config) logEffective() {
 	c.Logger.Info("configuration", "node", c.NodeID, "data_dir", c.DataDir, "peers", peerList(c.Peers),
-		"heartbeat", c.Heartbeat, "election", c.Election, "lease", c.Lease, "snapshot_threshold", c.SnapshotThreshold,
-		"snapshot_interval", c.SnapshotInterval, "trailing_logs", c.TrailingLogs, "disk_deadline", c.DiskDeadline)
+		"heartbeat", c.Heartbeat, "election", c.Election, "snapshot_threshold", c.SnapshotThreshold,
+		"snapshot_interval", c.SnapshotInterval, "trailing_logs", c.TrailingLogs, "disk_deadline", diskDeadline)
 }

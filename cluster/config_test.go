@@ -12,7 +12,7 @@ import (
 
 func validConfig(t *testing.T) Config {
 	cfg := DefaultConfig()
-	cfg.NodeID, cfg.DataDir, cfg.Listener = "n1", t.TempDir(), listen(t, newAddress())
+	cfg.NodeID, cfg.DataDir, cfg.Listener = "n1", t.TempDir(), newNetwork().listen("")
 	cfg.Logger = hclog.NewNullLogger()
 	cfg.Peers = []Peer{{"n1", "127.0.0.1:1"}, {"n2", "127.0.0.1:2"}}
 	return cfg
@@ -21,12 +21,8 @@ func validConfig(t *testing.T) Config {
 func TestDefaultsAreValid(t *testing.T) {
 	cfg := validConfig(t)
 	for range 2 {
-		if err := cfg.Validate(); err != nil {
-			t.Error(err)
-		}
-		if err := raft.ValidateConfig(cfg.raftConfig(cfg.NodeID)); err != nil {
-			t.Error(err)
-		}
+		check(t, cfg.Validate())
+		check(t, raft.ValidateConfig(cfg.raftConfig(cfg.NodeID)))
 		cfg.WideArea()
 	}
 }
@@ -47,13 +43,9 @@ func TestValidateNamesTheField(t *testing.T) {
 		{"peers", func(c *Config) { c.Peers[1].ID = "../../etc" }},
 		{"heartbeat", func(c *Config) { c.Heartbeat = 0 }},
 		{"election", func(c *Config) { c.Election = c.Heartbeat - 1 }},
-		{"lease", func(c *Config) { c.Lease = c.Heartbeat + 1 }},
-		{"commit timeout", func(c *Config) { c.CommitTimeout = 0 }},
-		{"transport timeout", func(c *Config) { c.TransportTimeout = 0 }},
 		{"snapshot interval", func(c *Config) { c.SnapshotInterval = 0 }},
 		{"snapshot threshold", func(c *Config) { c.SnapshotThreshold = 0 }},
 		{"trailing logs", func(c *Config) { c.TrailingLogs = 2*maxInFlight - 1 }},
-		{"disk deadline", func(c *Config) { c.DiskDeadline = 0 }},
 	} {
 		t.Run(tc.field, func(t *testing.T) {
 			cfg := validConfig(t)

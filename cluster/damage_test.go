@@ -21,9 +21,13 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// damage rewrites a file of a stopped node.
+// damage rewrites a file of a stopped node, or removes it if change is nil.
 func damage(t *testing.T, path string, change func([]byte) []byte) {
 	t.Helper()
+	if change == nil {
+		check(t, os.Remove(path))
+		return
+	}
 	b, err := os.ReadFile(path)
 	check(t, err)
 	changed := change(bytes.Clone(b))
@@ -65,46 +69,41 @@ func TestDamagedDirectory(t *testing.T) {
 		{"no identity", datadir.NodeFile, nil, []string{"has " + datadir.LogFile + " but no node.json", advice}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			c := startedCluster(t, 1)
-			first := c.announce("flip-this-one").Index
-			for range 40 {
-				c.announce("x")
-			}
-			node := c.nodes[0]
-			c.kill(node)
-			path := filepath.Join(node.dir, tc.file)
-			if tc.change != nil {
-				damage(t, path, tc.change)
-			} else {
-				check(t, os.Remove(path))
-			}
-			for i := range tc.want {
-				tc.want[i] = strings.Replace(tc.want[i], "#", itoa(first), 1)
-			}
-			wantError(t, c.tryStart(node), tc.want...)
+			withCluster(t, 1, func(t *testing.T, c *testCluster) {
+				first := c.announce("flip-this-one").Index
+				c.announceMany(40)
+				node := c.nodes[0]
+				c.kill(node)
+				damage(t, filepath.Join(node.dir, tc.file), tc.change)
+				for i := range tc.want {
+					tc.want[i] = strings.Replace(tc.want[i], "#", fmt.Sprint(first), 1)
+				}
+				wantError(t, c.tryStart(node), tc.want...)
+			})
 		})
 	}
 }
 
 // A damaged entry stops a running node before it applies anything further.
 func TestEntryThatCannotBeApplied(t *testing.T) {
-	c := startedCluster(t, 1)
-	at := c.announce("fine").Index + 1
-	node := c.nodes[0]
-	entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{announcement("damaged")})
-	check(t, err)
-	entry[len(entry)-1] ^= 1
-	if _, err := node.replica.submit(limited(t), entry); ProposalStatusOf(err) != Unknown {
-		t.Errorf("the damaged entry: %v", err)
-	}
-	err = receive(t, node.fatal)
-	wantError(t, err, filepath.Join(node.dir, datadir.LogFile), "log entry "+itoa(at), "CRC-32C")
-	if index, _ := node.replica.machine.applied(); index >= at {
-		t.Errorf("applied up to %d, beyond the damaged entry %d", index, at)
-	}
-	if _, err := node.replica.Propose(limited(t), announcement("x")); ProposalStatusOf(err) == Applied {
-		t.Error("a failed replica applied a command")
-	}
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		at := c.announce("fine").Index + 1
+		node := c.nodes[0]
+		entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{announcement("damaged")})
+		check(t, err)
+		entry[len(entry)-1] ^= 1
+		if _, err := node.replica.submit(limited(t), entry); ProposalStatusOf(err) != Unknown {
+			t.Errorf("the damaged entry: %v", err)
+		}
+		err = receive(t, node.fatal)
+		wantError(t, err, filepath.Join(node.dir, datadir.LogFile), "log entry "+fmt.Sprint(at), "CRC-32C")
+		if index := node.replica.applied(); index >= at {
+			t.Errorf("applied up to %d, beyond the damaged entry %d", index, at)
+		}
+		if _, err := node.replica.Propose(limited(t), announcement("x")); ProposalStatusOf(err) == Applied {
+			t.Error("a failed replica applied a command")
+		}
+	})
 }
 
 func TestDamagedSnapshot(t *testing.T) {
@@ -121,67 +120,63 @@ func TestDamagedSnapshot(t *testing.T) {
 		{"missing metadata", "meta.json", nil, "meta.json"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			c := startedCluster(t, 1)
-			node := c.nodes[0]
-			// The node must not fall back to the older snapshot or to the log.
-			c.announce("older")
-			snapshot(t, node)
-			c.announce("in-snapshot")
-			snapshot(t, node)
-			list, err := node.replica.snaps.List() // newest first
-			check(t, err)
-			c.kill(node)
-			file := filepath.Join(node.dir, datadir.SnapshotsDir, list[0].ID, tc.file)
-			if tc.change != nil {
-				damage(t, file, tc.change)
-			} else {
-				check(t, os.Remove(file))
-			}
-			wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), tc.want)
+			withCluster(t, 1, func(t *testing.T, c *testCluster) {
+				node := c.nodes[0]
+				// The node must not fall back to the older snapshot or to the log.
+				c.announce("older")
+				snapshot(t, node)
+				c.announce("in-snapshot")
+				snapshot(t, node)
+				list, err := node.replica.snaps.List() // newest first
+				check(t, err)
+				c.kill(node)
+				damage(t, filepath.Join(node.dir, datadir.SnapshotsDir, list[0].ID, tc.file), tc.change)
+				wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), tc.want)
+			})
 		})
 	}
 }
 
 // Raft's checksum of the snapshot matches, but the content is invalid.
 func TestDamageInsideAValidSnapshotFile(t *testing.T) {
-	c := startedCluster(t, 1)
-	node := c.nodes[0]
-	c.announce("x")
-	snapshot(t, node)
-	c.kill(node)
-	store, err := raft.NewFileSnapshotStoreWithLogger(node.dir, 1, hclog.NewNullLogger())
-	check(t, err)
-	list, err := store.List()
-	if err != nil || len(list) != 1 {
-		t.Fatal(list, err)
-	}
-	_, trans := raft.NewInmemTransport("")
-	sink, err := store.Create(1, list[0].Index+1, list[0].Term, list[0].Configuration, list[0].ConfigurationIndex, trans)
-	check(t, err)
-	if _, err := sink.Write([]byte("CCDSNAP\x01 but then nonsense")); err != nil {
-		t.Fatal(err)
-	}
-	check(t, sink.Close())
-	wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), "cannot be restored")
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		node := c.nodes[0]
+		c.announce("x")
+		snapshot(t, node)
+		c.kill(node)
+		store, err := raft.NewFileSnapshotStoreWithLogger(node.dir, 1, hclog.NewNullLogger())
+		check(t, err)
+		list, err := store.List()
+		if err != nil || len(list) != 1 {
+			t.Fatal(list, err)
+		}
+		_, trans := raft.NewInmemTransport("")
+		sink, err := store.Create(1, list[0].Index+1, list[0].Term, list[0].Configuration, list[0].ConfigurationIndex, trans)
+		check(t, err)
+		_, err = sink.Write([]byte("CCDSNAP\x01 but then nonsense"))
+		check(t, errors.Join(err, sink.Close()))
+		wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), "cannot be restored")
+	})
 }
 
 // A crash can leave a snapshot that is half written, or half removed.
 func TestUnfinishedSnapshotsAreRemoved(t *testing.T) {
-	c := startedCluster(t, 1)
-	node := c.nodes[0]
-	for i := range retainSnapshots {
-		c.announce(fmt.Sprintf("node-%d", i))
-		snapshot(t, node)
-	}
-	c.kill(node)
-	for _, name := range []string{"1-2-3.tmp", "1-2-3"} {
-		left := filepath.Join(node.dir, datadir.SnapshotsDir, name)
-		check(t, errors.Join(os.MkdirAll(left, 0o700), os.WriteFile(filepath.Join(left, "state.bin"), nil, 0o600)))
-	}
-	c.start(node)
-	if left, err := os.ReadDir(filepath.Join(node.dir, datadir.SnapshotsDir)); err != nil || len(left) != retainSnapshots {
-		t.Errorf("%v, %v", left, err)
-	}
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		node := c.nodes[0]
+		for range retainSnapshots {
+			c.announce("x")
+			snapshot(t, node)
+		}
+		c.kill(node)
+		for _, name := range []string{"1-2-3.tmp", "1-2-3"} {
+			left := filepath.Join(node.dir, datadir.SnapshotsDir, name)
+			check(t, errors.Join(os.MkdirAll(left, 0o700), os.WriteFile(filepath.Join(left, "state.bin"), nil, 0o600)))
+		}
+		c.start(node)
+		if left, err := os.ReadDir(filepath.Join(node.dir, datadir.SnapshotsDir)); err != nil || len(left) != retainSnapshots {
+			t.Errorf("%v, %v", left, err)
+		}
+	})
 }
 
 // Raft names a snapshot by term, index and millisecond. A node may take or receive the same one twice at once.
@@ -207,18 +202,20 @@ func TestSameSnapshotTwiceAtOnce(t *testing.T) {
 
 // A crash during the first start can leave a partial log, which the next start recreates.
 func TestPartialLogIsRecreated(t *testing.T) {
-	c := newTestCluster(t, 1)
-	node := c.nodes[0]
-	dir, err := datadir.Open(node.dir, node.id)
-	if err == nil {
-		err = errors.Join(dir.Close(), os.WriteFile(dir.File(datadir.LogFile), make([]byte, 100), 0o600))
-	}
-	check(t, err)
-	c.start(node)
-	c.announce("it works")
+	withNodes(t, 1, func(t *testing.T, c *testCluster) {
+		node := c.nodes[0]
+		dir, err := datadir.Open(node.dir, node.id)
+		check(t, err)
+		check(t, errors.Join(dir.Close(), os.WriteFile(dir.File(datadir.LogFile), make([]byte, 100), 0o600)))
+		c.start(node)
+		c.announce("it works")
+	})
 }
 
 func snapshot(t *testing.T, node *testNode) {
 	t.Helper()
 	check(t, node.replica.raft.Load().Snapshot().Error())
+	if node.replica.Status().SnapshotIndex == 0 {
+		t.Fatal("no snapshot")
+	}
 }

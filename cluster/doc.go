@@ -4,7 +4,7 @@
 // applies it, and each caller receives its own result. Only Raft's goroutine writes the machine; others read it
 // through View. The first error of the log, a snapshot or the machine exits the process (P15).
 //
-//	replica.go       Replica: propose, read, close
+//	replica.go       Replica: propose and close
 //	config.go        Config, defaults and validation
 //	open.go          Open and its startup checks
 //	bootstrap.go     the first start, periodic handshakes
@@ -14,7 +14,7 @@
 //	version.go       raises the cluster version once all members support it
 //	propose.go       batches commands into log entries
 //	errors.go        errors of Propose, and whether the command may still be applied
-//	machine.go       adapts fsm.Machine to raft.FSM
+//	machine.go       adapts fsm.Machine to raft.FSM; View
 //	snapshots.go     snapshot files
 //	leadership.go    RunLeadership and the barrier
 //	verify.go        confirms leadership for linearizable reads

@@ -30,25 +30,18 @@ const (
 	lostPeerQueue = 4
 )
 
-// onLost is called when the last connection from a peer has closed.
-func (r *Replica) onLost(id string) {
-	select {
-	case r.lost <- id:
-	default: // the heartbeat timeout detects it
-	}
-}
+// onLost is called when the last connection from a peer has closed. If the queue is full, the heartbeat timeout
+// detects the loss.
+func (r *Replica) onLost(id string) { trySend(r.lost, id) }
 
 // watchLostPeers replaces a lost peer if it was the leader.
 func (r *Replica) watchLostPeers() {
 	for {
-		select {
-		case id := <-r.lost:
-			r.replaceLeader(id)
-		case <-r.closing:
-			return
-		case <-r.fail.dead:
+		id, ok := receiveUnlessStopped(r, r.lost)
+		if !ok {
 			return
 		}
+		r.replaceLeader(id)
 	}
 }
 
@@ -67,11 +60,8 @@ func (r *Replica) isCurrent(lost lostLeader) bool {
 
 // followedLeader returns the leader that this node follows, if any.
 func (r *Replica) followedLeader() (lostLeader, bool) {
-	running := r.raft.Load()
-	term := running.CurrentTerm()
-	leader := r.leader()
-	lost := lostLeader{term: term, leader: leader}
-	return lost, leader != "" && r.isCurrent(lost)
+	lost := lostLeader{term: r.raft.Load().CurrentTerm(), leader: r.leader()}
+	return lost, lost.leader != "" && r.isCurrent(lost)
 }
 
 // replaceLeader reports whether the peer is the leader and has exited. If so, it tries to start an election.
@@ -141,8 +131,7 @@ func (r *Replica) wouldElect(lost lostLeader) bool {
 			granted <- err == nil && resp.Granted
 		})
 	}
-	timeout := time.NewTimer(r.cfg.Election)
-	defer timeout.Stop()
+	timeout := time.After(r.cfg.Election)
 	quorum := len(voters)/2 + 1
 	votes := 1
 	for ; pending > 0 && votes < quorum; pending-- {
@@ -151,7 +140,7 @@ func (r *Replica) wouldElect(lost lostLeader) bool {
 			if yes {
 				votes++
 			}
-		case <-timeout.C:
+		case <-timeout:
 			return false
 		case <-r.closing:
 			return false
@@ -169,17 +158,4 @@ func (r *Replica) campaign(lost lostLeader) {
 	if err := r.trans.Campaign(lost.term + 1); err != nil {
 		r.cfg.Logger.Debug("cannot start an election", "term", lost.term+1, "error", err)
 	}
-}
-
-// sleep waits for d and returns true, or returns false as soon as the replica stops.
-func (r *Replica) sleep(d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-r.closing:
-	case <-r.fail.dead:
-	}
-	return false
 }

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -14,62 +13,46 @@ import (
 
 // Followers answer heartbeats while a write takes longer than the leader's lease, so the leader stays.
 func TestHeartbeatsWhileFollowersSync(t *testing.T) {
-	const lease = time.Second
-	c := newTestCluster(t, 3)
-	var slow atomic.Pointer[string] // the leader whose followers' disks are slow; nil: none
-	release := make(chan struct{})
-	unblock := sync.OnceFunc(func() { slow.Store(nil); close(release) })
-	defer unblock()
-	for _, node := range c.nodes {
-		node.config = func(cfg *Config) {
-			cfg.Heartbeat, cfg.Election, cfg.Lease = lease, lease, lease
+	withNodes(t, 3, func(t *testing.T, c *testCluster) {
+		lease := DefaultConfig().Heartbeat
+		var fast atomic.Pointer[string] // if set, the disks of all other nodes are slow
+		c.form(func(cfg *Config) {
 			cfg.Disk = func(_, operation string, call func() error) error {
-				if leader := slow.Load(); leader != nil && *leader != node.id && strings.HasPrefix(operation, "write") {
-					<-release
+				if id := fast.Load(); id != nil && *id != cfg.NodeID && strings.HasPrefix(operation, "write") {
+					<-time.After(4 * lease)
 				}
 				return call()
 			}
-		}
-		c.start(node)
-	}
-	c.announce("before")
-	c.converged()
-	leader := c.leader()
-	term := leader.replica.raft.Load().CurrentTerm()
-	start := time.Now()
-	slow.Store(&leader.id)
-	leader.replica.ProposeThen(announcement("slow"), 0, func(fsm.Result, error) {})
-
-	eventually(t, "heartbeats answered for two leases", func() bool {
-		running := leader.replica.raft.Load()
-		if running.State() != raft.Leader || running.CurrentTerm() != term {
-			t.Fatalf("the leader stepped down after %v", time.Since(start))
-		}
+		})
+		leader, start := c.leader(), time.Now()
+		term := leader.term()
+		fast.Store(&leader.id)
+		leader.replica.ProposeThen(announcement("slow"), 0, func(fsm.Result, error) {})
+		<-time.After(3 * lease)
+		fast.Store(nil)
 		for _, node := range c.others(leader) {
 			if !leader.replica.trans.LastAck(raft.ServerID(node.id), term).After(start.Add(2 * lease)) {
-				return false
+				t.Errorf("%s has not answered heartbeats for two leases", node.id)
 			}
 		}
-		return true
+		if after := c.announce("after").Term; after != term {
+			t.Errorf("term %d after term %d", after, term)
+		}
 	})
-	unblock()
-	if after := c.announce("after").Term; after != term {
-		t.Errorf("term %d after term %d", after, term)
-	}
 }
 
 // A follower that times out although its leader is running increases its timeouts.
 func TestTimeoutsGrow(t *testing.T) {
-	c := newTestCluster(t, 3)
-	const short = 10 * time.Millisecond // shorter than the leader's heartbeat interval
-	c.nodes[2].config = func(cfg *Config) { cfg.Heartbeat, cfg.Election, cfg.Lease = short, short, short }
-	c.start(c.nodes[0])
-	c.start(c.nodes[1])
-	c.announce("a leader")
-	c.start(c.nodes[2])
-	running := c.nodes[2].replica.raft.Load()
-	eventually(t, "longer timeouts", func() bool {
-		now := running.ReloadableConfig()
-		return now.HeartbeatTimeout >= 2*short && now.ElectionTimeout >= 2*short
+	withNodes(t, 3, func(t *testing.T, c *testCluster) {
+		const short = 10 * time.Millisecond // shorter than the leader's heartbeat interval
+		c.nodes[2].config = func(cfg *Config) { cfg.Heartbeat, cfg.Election = short, short }
+		c.start(c.nodes[0], c.nodes[1])
+		c.announce("a leader")
+		c.start(c.nodes[2])
+		running := c.nodes[2].replica.raft.Load()
+		eventually(t, "longer timeouts", func() bool {
+			now := running.ReloadableConfig()
+			return now.HeartbeatTimeout >= 2*short && now.ElectionTimeout >= 2*short
+		})
 	})
 }

@@ -25,36 +25,6 @@ type Leadership struct {
 	start time.Time
 }
 
-// leadershipState publishes the current leadership to other goroutines.
-type leadershipState struct {
-	running sync.Mutex // held by RunLeadership
-	elected bool       // the latest value from Raft's LeaderCh; guarded by running
-
-	mu       sync.Mutex // guards the fields below
-	latest   Leadership
-	leads    bool
-	lastTerm uint64
-}
-
-func (s *leadershipState) current() (Leadership, bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.latest, s.leads
-}
-
-func (s *leadershipState) set(l *Leadership) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	l.Continued, l.start = l.Term == s.lastTerm, time.Now()
-	s.latest, s.leads, s.lastTerm = *l, true, l.Term
-}
-
-func (s *leadershipState) clear() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.leads = false
-}
-
 // errLeadershipEnded means that leadership changed before the barrier was applied.
 var errLeadershipEnded = errors.New("leadership ended")
 
@@ -62,34 +32,30 @@ var errLeadershipEnded = errors.New("leadership ended")
 // the cause. After each election it applies the barrier, enables proposals and calls lead. When leadership ends,
 // it cancels lead's context, rejects queued commands, and waits for lead and for the entry in flight, so
 // leaderships never overlap. lead must not return before its context is done. Concurrent calls fail.
-func (r *Replica) RunLeadership(ctx context.Context, lead func(ctx context.Context, l Leadership)) error {
-	s := &r.leadership
-	if !s.running.TryLock() {
+func (r *Replica) RunLeadership(ctx context.Context, lead func(ctx context.Context, l Leadership)) (err error) {
+	if !r.running.TryLock() {
 		return errors.New("RunLeadership is already running")
 	}
-	defer s.running.Unlock()
-	for {
-		if !s.elected {
-			if err := r.nextChange(ctx); err != nil {
-				return err
-			}
-			continue
-		}
-		if err := r.leadOnce(ctx, lead); err != nil {
-			return err
+	defer r.running.Unlock()
+	for err == nil || errors.Is(err, errLeadershipEnded) {
+		if r.elected {
+			err = r.leadOnce(ctx, lead)
+		} else {
+			err = r.nextChange(ctx)
 		}
 	}
+	return err
 }
 
-// nextChange waits for Raft's next leadership change and stores it in leadership.elected.
+// nextChange waits for Raft's next leadership change and stores it in r.elected.
 func (r *Replica) nextChange(ctx context.Context) error {
 	select {
-	case r.leadership.elected = <-r.changes:
+	case r.elected = <-r.changes:
 		return nil
 	default:
 	}
 	select {
-	case r.leadership.elected = <-r.changes:
+	case r.elected = <-r.changes:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("leadership: %w", ctx.Err())
@@ -103,27 +69,22 @@ func (r *Replica) nextChange(ctx context.Context) error {
 // leadOnce leads until Raft reports the next change: false is a loss, true is a loss followed by a reelection.
 func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leadership)) error {
 	l, err := r.establish(ctx)
-	if errors.Is(err, errLeadershipEnded) {
-		return nil
-	}
 	if err != nil {
 		return err
 	}
-	r.leadership.set(&l)
+	l.Continued, l.start, r.lastTerm = l.Term == r.lastTerm, time.Now(), l.Term
+	r.leading.Store(&l)
 	r.proposer.enable(l.Term)
 	r.cfg.Logger.Info("leading", "node", r.cfg.NodeID, "term", l.Term, "index", l.Index, "continued", l.Continued)
 
 	leading, cancel := context.WithCancel(ctx)
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
-		lead(leading, l)
-	}()
+	var task sync.WaitGroup
+	task.Go(func() { lead(leading, l) })
 	err = r.nextChange(ctx)
 	cancel()
-	r.leadership.clear()
+	r.leading.Store(nil)
 	r.proposer.disable()
-	<-ended
+	task.Wait()
 	// The entry completes, fails or is abandoned in bounded time, so this needs no deadline.
 	idleErr := r.proposer.waitIdle(context.Background())
 	r.cfg.Logger.Info("no longer leading", "node", r.cfg.NodeID, "term", l.Term)
@@ -167,7 +128,7 @@ func (r *Replica) afterFailedBarrier(ctx context.Context, cause error) error {
 	}
 	switch err := r.nextChange(wait); {
 	case err == nil:
-		return errLeadershipEnded // leadership.elected shows whether the node was reelected
+		return errLeadershipEnded // r.elected shows whether the node was reelected
 	case ctx.Err() == nil && errors.Is(err, context.DeadlineExceeded):
 		return nil
 	default:

@@ -7,139 +7,120 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-
-	"github.com/hashicorp/raft"
 )
 
 // When leadership is lost, the entry in flight has status Unknown and later proposals have NotApplied.
 func TestLostLeadership(t *testing.T) {
-	c := startedCluster(t, 3)
-	var old *testNode
-	var term uint64
-	eventually(t, "loss with an entry in flight", func() bool {
-		term = c.announce("x").Term
-		old = c.leader()
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		old := c.leader()
+		term := old.term()
 		c.isolate(old, true)
-		_, err := old.replica.Propose(limited(t), announcement("cut off"))
-		if errors.Is(err, ErrNotLeading) || errors.Is(err, raft.ErrNotLeader) {
-			c.isolate(old, false) // the node was deposed before the proposal
-			return false
-		}
-		if err == nil || ProposalStatusOf(err) != Unknown {
+		if _, err := old.replica.Propose(limited(t), announcement("cut off")); ProposalStatusOf(err) != Unknown {
 			t.Errorf("in flight when leadership was lost: %v (%v)", err, ProposalStatusOf(err))
 		}
-		return true
+		eventually(t, "end of the leadership", func() bool { return old.replica.leading.Load() == nil })
+		if _, err := old.replica.Propose(limited(t), announcement("late")); ProposalStatusOf(err) != NotApplied || !errors.Is(err, ErrNotLeading) {
+			t.Errorf("after leadership was lost: %v (%v)", err, ProposalStatusOf(err))
+		}
+		if r := c.announce("elsewhere"); r.Term <= term {
+			t.Errorf("term %d is not above %d", r.Term, term)
+		}
+		c.isolate(old, false)
+		c.replicate("healed")
+		if ids := announced(old.replica); ids["late"] || !ids["elsewhere"] {
+			t.Errorf("the old leader's state: %v", ids)
+		}
 	})
-	eventually(t, "end of the leadership", func() bool { _, leads := old.replica.leadership.current(); return !leads })
-	if _, err := old.replica.Propose(limited(t), announcement("late")); ProposalStatusOf(err) != NotApplied || !errors.Is(err, ErrNotLeading) {
-		t.Errorf("after leadership was lost: %v (%v)", err, ProposalStatusOf(err))
-	}
-	if r := c.announce("elsewhere"); r.Term <= term {
-		t.Errorf("term %d is not above %d", r.Term, term)
-	}
-	c.isolate(old, false)
-	c.announce("healed")
-	c.converged()
-	if ids := announced(old.replica); ids["late"] || !ids["elsewhere"] {
-		t.Errorf("the old leader's state: %v", ids)
-	}
 }
 
 // Leaderships do not overlap, even if the old one is slow to return.
 func TestLeadershipsNeverOverlap(t *testing.T) {
-	c := newTestCluster(t, 1)
-	node := c.nodes[0]
-	r, err := Open(c.config(node))
-	check(t, err)
-	defer r.Close(limited(t))
-	changes := make(chan bool, 1)
-	go func() { changes <- <-r.raft.Load().LeaderCh() }()
-	r.changes = changes
+	withNodes(t, 1, func(t *testing.T, c *testCluster) {
+		node := c.nodes[0]
+		r, err := Open(c.config(node))
+		check(t, err)
+		defer r.Close(limited(t))
+		changes := make(chan bool, 1)
+		go func() { changes <- <-r.raft.Load().LeaderCh() }()
+		r.changes = changes
 
-	var running atomic.Int32
-	led, release := make(chan Leadership), make(chan struct{})
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() {
-		done <- r.RunLeadership(ctx, func(ctx context.Context, l Leadership) {
-			if running.Add(1) > 1 {
-				t.Error("two leaderships overlap")
-			}
-			led <- l
-			<-ctx.Done()
-			<-release
-			running.Add(-1)
+		var running atomic.Int32
+		led, release := make(chan Leadership), make(chan struct{})
+		ctx, cancel := context.WithCancel(context.Background())
+		done := make(chan error, 1)
+		go func() {
+			done <- r.RunLeadership(ctx, func(ctx context.Context, l Leadership) {
+				if running.Add(1) > 1 {
+					t.Error("two leaderships overlap")
+				}
+				led <- l
+				<-ctx.Done()
+				<-release
+				running.Add(-1)
+			})
+		}()
+		first := receive(t, led)
+		if first.Continued || first.Term == 0 || first.Index == 0 {
+			t.Errorf("first leadership: %+v", first)
+		}
+		_, err = r.Propose(limited(t), announcement("first"))
+		check(t, err)
+		changes <- true // a loss and a reelection reported together, with an unchanged term
+		eventually(t, "refusal", func() bool {
+			_, err := r.Propose(limited(t), announcement("between"))
+			return errors.Is(err, ErrNotLeading)
 		})
-	}()
-	first := receive(t, led)
-	if first.Continued || first.Term == 0 || first.Index == 0 {
-		t.Errorf("first leadership: %+v", first)
-	}
-	if _, err := r.Propose(limited(t), announcement("first")); err != nil {
-		t.Fatal(err)
-	}
-	changes <- true // a loss and a reelection reported together, with an unchanged term
-	eventually(t, "refusal", func() bool {
-		_, err := r.Propose(limited(t), announcement("between"))
-		return errors.Is(err, ErrNotLeading)
+		release <- struct{}{}
+		second := receive(t, led)
+		if !second.Continued || second.Term != first.Term || second.Index <= first.Index {
+			t.Errorf("second leadership: %+v after %+v", second, first)
+		}
+		_, err = r.Propose(limited(t), announcement("second"))
+		check(t, err)
+		check(t, r.VerifyLeader(limited(t)))
+		cancel()
+		close(release)
+		if err := receive(t, done); !errors.Is(err, context.Canceled) {
+			t.Errorf("RunLeadership: %v", err)
+		}
 	})
-	release <- struct{}{}
-	second := receive(t, led)
-	if !second.Continued || second.Term != first.Term || second.Index <= first.Index {
-		t.Errorf("second leadership: %+v after %+v", second, first)
-	}
-	if _, err := r.Propose(limited(t), announcement("second")); err != nil {
-		t.Error(err)
-	}
-	if err := r.VerifyLeader(limited(t)); err != nil {
-		t.Error(err)
-	}
-	cancel()
-	close(release)
-	if err := receive(t, done); !errors.Is(err, context.Canceled) {
-		t.Errorf("RunLeadership: %v", err)
-	}
 }
 
 // When lead is called, the node has applied every acknowledged command.
 func TestBarrier(t *testing.T) {
-	c := startedCluster(t, 3)
-	for i := range 3 {
-		id := fmt.Sprint("round-", i)
-		c.announce(id)
-		old := c.leader()
-		c.kill(old)
-		now := c.leader()
-		if !announced(now.replica)[id] {
-			t.Errorf("round %d: the new leader has not applied %q", i, id)
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		for i := range 3 {
+			id := fmt.Sprint("round-", i)
+			c.announce(id)
+			old := c.leader()
+			c.kill(old)
+			now := c.leader()
+			if !announced(now.replica)[id] {
+				t.Errorf("round %d: the new leader has not applied %q", i, id)
+			}
+			c.start(old)
 		}
-		c.start(old)
-	}
+	})
 }
 
 func TestVerifyLeader(t *testing.T) {
-	c := startedCluster(t, 3)
-	c.announce("x")
-	var leader *testNode
-	eventually(t, "verified leadership", func() bool {
-		leader = c.leader()
-		var verified atomic.Int32
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		leader := c.leader()
 		var callers sync.WaitGroup
 		for range 50 {
 			callers.Go(func() {
-				if leader.replica.VerifyLeader(limited(t)) == nil {
-					verified.Add(1)
+				if err := leader.replica.VerifyLeader(limited(t)); err != nil {
+					t.Error(err)
 				}
 			})
 		}
 		callers.Wait()
-		return verified.Load() == 50
-	})
-	c.isolate(leader, true)
-	if err := leader.replica.VerifyLeader(limited(t)); err == nil {
-		t.Error("a leader without a quorum verified itself")
-	}
-	eventually(t, "end of the leadership", func() bool {
-		return errors.Is(leader.replica.VerifyLeader(limited(t)), ErrNotLeading)
+		c.isolate(leader, true)
+		if err := leader.replica.VerifyLeader(limited(t)); err == nil {
+			t.Error("a leader without a quorum verified itself")
+		}
+		eventually(t, "end of the leadership", func() bool {
+			return errors.Is(leader.replica.VerifyLeader(limited(t)), ErrNotLeading)
+		})
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
@@ -16,43 +17,24 @@ import (
 
 // machine adapts fsm.Machine to raft.FSM. It adds a lock for readers and treats undecodable input as fatal.
 type machine struct {
-	file string // path of the log, for errors
-	dir  string // path of the snapshots, for errors
-	fail *failure
-	// onClusterID is called when an entry or a snapshot sets the cluster id.
-	onClusterID func(clusterID string)
-	// onConfiguration is called for each committed Raft configuration.
-	onConfiguration func(index uint64, c raft.Configuration)
-	// onPolicy is called when an entry or a snapshot replaces the policy. mayRevoke means that an entry may have
-	// withdrawn a right.
-	onPolicy func(p *fsm.Policy, mayRevoke bool)
-	// space returns the disk space for snapshots.
-	space func() (datadir.Space, error)
-	log   hclog.Logger
+	replica  *Replica
+	space    func() (datadir.Space, error) // for snapshots
+	restores atomic.Uint64                 // number of snapshots restored by this process
 
 	mu       sync.RWMutex // guards the fields below
 	state    *fsm.Machine
-	index    uint64        // of the last entry applied
-	restores uint64        // number of snapshots restored by this process
-	advanced chan struct{} // closed when index advances; nil if there are no waiters
+	advanced chan struct{} // closed when the state changes; nil if there are no waiters
 }
 
 var _ raft.ConfigurationStore = (*machine)(nil)
-
-func newMachine(file, dir string, fail *failure, onClusterID func(string), onPolicy func(*fsm.Policy, bool), log hclog.Logger) *machine {
-	return &machine{
-		file: file, dir: dir, fail: fail, onClusterID: onClusterID, onPolicy: onPolicy, log: log, state: fsm.New(),
-		space: func() (datadir.Space, error) { return datadir.DiskSpace(dir) },
-	}
-}
 
 // Apply implements raft.FSM and returns a []fsm.Result. If the entry cannot be applied, Apply does not return,
 // because no later entry may be applied.
 func (m *machine) Apply(log *raft.Log) any {
 	results, err := m.apply(log)
 	if err != nil {
-		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w", m.file, log.Index, log.Term, unreadable(err))
-		m.fail.stop(err)
+		err = fmt.Errorf("%s: log entry %d of term %d cannot be applied: %w", m.replica.dir.File(datadir.LogFile), log.Index, log.Term, unreadable(err))
+		m.replica.fail.stop(err)
 		return err
 	}
 	return results
@@ -67,35 +49,41 @@ func unreadable(err error) error {
 }
 
 func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
-	if err := m.fail.error(); err != nil {
+	if err := m.replica.fail.error(); err != nil {
 		return nil, err
 	}
 	m.mu.Lock()
 	before, oldPolicy := m.state.ClusterID(), m.state.Policy()
 	results, err := m.state.Apply(log.Index, log.Term, log.Data)
 	id, policy := m.state.ClusterID(), m.state.Policy()
-	if err == nil {
-		m.advance(log.Index)
-	}
+	m.wake()
 	m.mu.Unlock()
 	if err != nil {
 		return nil, err
 	}
 	if id != before {
-		m.onClusterID(id)
+		m.recordClusterID(id)
 	}
 	if policy != oldPolicy {
-		m.onPolicy(policy, oldPolicy.Version > 0) // the first change only sets the trust domain
+		m.replica.onPolicy(policy, oldPolicy.Version > 0) // the first change only sets the trust domain
 	}
 	return results, nil
 }
 
 // StoreConfiguration implements raft.ConfigurationStore.
-func (m *machine) StoreConfiguration(index uint64, c raft.Configuration) { m.onConfiguration(index, c) }
+func (m *machine) StoreConfiguration(index uint64, c raft.Configuration) {
+	m.replica.setCommitted(index, c)
+}
 
-// advance sets the applied index and wakes waiters. The caller holds mu.
-func (m *machine) advance(index uint64) {
-	m.index = index
+// recordClusterID stores the cluster id in node.json.
+func (m *machine) recordClusterID(id string) {
+	if err := m.replica.dir.SetClusterID(id); err != nil {
+		m.replica.fail.stop(err)
+	}
+}
+
+// wake wakes the callers of WaitApplied. The caller holds mu.
+func (m *machine) wake() {
 	if m.advanced != nil {
 		close(m.advanced)
 		m.advanced = nil
@@ -106,46 +94,48 @@ func (m *machine) advance(index uint64) {
 func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return machineSnapshot{m.state.Snapshot(), m.space, m.log}, nil
+	return machineSnapshot{m.state.Snapshot(), m.space, m.replica.cfg.Logger}, nil
 }
 
 // Restore implements raft.FSM. It replaces the state only after reading the whole snapshot.
 func (m *machine) Restore(r io.ReadCloser) error {
 	state, err := fsm.Restore(r)
 	if err != nil {
-		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w", m.dir, unreadable(err))
-		m.fail.stop(err)
+		err = fmt.Errorf("%s: the newest snapshot cannot be restored: %w", m.replica.snaps.dir, unreadable(err))
+		m.replica.fail.stop(err)
 		return err
 	}
 	m.mu.Lock()
 	m.state = state
-	m.restores++
-	m.advance(state.Index())
+	m.restores.Add(1)
+	m.wake()
 	m.mu.Unlock()
 	if id := state.ClusterID(); id != "" {
-		m.onClusterID(id)
+		m.recordClusterID(id)
 	}
-	m.onPolicy(state.Policy(), false)
+	m.replica.onPolicy(state.Policy(), false)
 	return nil
 }
 
-func (m *machine) view(f func(*fsm.Machine)) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	f(m.state)
+// View calls f with the state machine under a read lock. f must not block, retain m or call the Replica. Records
+// obtained from m are immutable and may be retained.
+func (r *Replica) View(f func(m *fsm.Machine)) {
+	r.machine.mu.RLock()
+	defer r.machine.mu.RUnlock()
+	f(r.machine.state)
 }
 
-func (m *machine) applied() (index, restores uint64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	return m.index, m.restores
+// applied returns the index of the last entry applied.
+func (r *Replica) applied() (index uint64) {
+	r.View(func(m *fsm.Machine) { index = m.Index() })
+	return index
 }
 
-// wait implements Replica.WaitApplied.
-func (m *machine) wait(ctx context.Context, index uint64) error {
-	for {
+// WaitApplied waits until this node has applied the entry at index, ctx is done or the replica fails.
+func (r *Replica) WaitApplied(ctx context.Context, index uint64) error {
+	for m := r.machine; ; {
 		m.mu.Lock()
-		done := m.index >= index
+		done := m.state.Index() >= index
 		if !done && m.advanced == nil {
 			m.advanced = make(chan struct{})
 		}
@@ -158,8 +148,8 @@ func (m *machine) wait(ctx context.Context, index uint64) error {
 		case <-advanced:
 		case <-ctx.Done():
 			return fmt.Errorf("wait for entry %d to be applied: %w", index, ctx.Err())
-		case <-m.fail.dead:
-			return fmt.Errorf("wait for entry %d to be applied: %w", index, m.fail.error())
+		case <-r.fail.dead:
+			return fmt.Errorf("wait for entry %d to be applied: %w", index, r.fail.error())
 		}
 	}
 }

@@ -18,7 +18,6 @@ func (c *testCluster) newNode(id string) *testNode {
 	node := &testNode{id: id, dir: c.t.TempDir(), address: newAddress()}
 	node.config = func(cfg *Config) { cfg.Peers, cfg.Address = nil, node.address }
 	c.nodes = append(c.nodes, node)
-	c.t.Cleanup(func() { c.kill(node) })
 	return node
 }
 
@@ -63,140 +62,130 @@ func (c *testCluster) recoverFrom(node *testNode) {
 }
 
 func TestFiveNodesSurviveTwoFailures(t *testing.T) {
-	t.Parallel()
-	c := startedCluster(t, 3)
-	c.announce("x")
-	c.join(c.newNode("n4"))
-	c.join(c.newNode("n5"))
-	c.kill(c.leader())
-	c.kill(c.leader())
-	c.announce("y")
-	c.converged()
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		c.join(c.newNode("n4"))
+		c.join(c.newNode("n5"))
+		for range 2 {
+			c.kill(c.leader())
+		}
+		c.replicate("y")
+	})
 }
 
 func TestLearnerDoesNotCount(t *testing.T) {
-	t.Parallel()
-	c := startedCluster(t, 2)
-	learner := c.newNode("n3")
-	c.addLearner(learner)
-	c.announce("a stopped learner is not needed")
-	for _, node := range c.nodes[:2] {
-		node.replica.changing <- struct{}{} // prevents the promotion
-		defer func(r *Replica) { <-r.changing }(node.replica)
-	}
-	c.start(learner)
-	c.converged()
-	eventually(t, "refusal of a transfer to the learner", func() bool {
-		return errors.Is(c.leader().replica.TransferLeadershipTo(limited(t), learner.id), ErrNotMember)
+	withCluster(t, 2, func(t *testing.T, c *testCluster) {
+		learner := c.newNode("n3")
+		c.addLearner(learner)
+		c.announce("a stopped learner is not needed")
+		for _, node := range c.nodes[:2] {
+			node.replica.changing <- struct{}{} // prevents the promotion
+			defer func(r *Replica) { <-r.changing }(node.replica)
+		}
+		c.start(learner)
+		c.converged()
+		leader := c.leader()
+		if err := leader.replica.TransferLeadershipTo(limited(t), learner.id); !errors.Is(err, ErrNotMember) {
+			t.Errorf("transfer to the learner: %v", err)
+		}
+		other := c.nodes[1-slices.Index(c.nodes, leader)]
+		c.isolate(other, true)
+		if err := leader.replica.VerifyLeader(limited(t)); err == nil {
+			t.Error("a learner confirmed the leadership")
+		}
+		eventually(t, "the learner forgets the leader", func() bool { return learner.replica.LeaderID() == "" })
+		if leader.replica.wouldElect(lostLeader{term: leader.term(), leader: other.id}) {
+			t.Error("the pre-vote of a learner counts")
+		}
 	})
-	leader := c.leader()
-	other := c.nodes[1-slices.Index(c.nodes, leader)]
-	c.isolate(other, true)
-	if err := leader.replica.VerifyLeader(limited(t)); err == nil {
-		t.Error("a learner confirmed the leadership")
-	}
-	eventually(t, "the learner forgets the leader", func() bool { return learner.replica.LeaderID() == "" })
-	if leader.replica.wouldElect(lostLeader{term: leader.replica.Status().Term, leader: other.id}) {
-		t.Error("the pre-vote of a learner counts")
-	}
 }
 
 // A delayed copy of a request must not replace the learner that the first copy has added.
 func TestRepeatedAddLearner(t *testing.T) {
-	leader, p := startedCluster(t, 1).leader().replica, Peer{"n2", newAddress()}
-	var joined []uint64
-	for _, request := range []string{"a", "a", "b"} {
-		index, err := leader.AddLearner(limited(t), p, request, false)
-		check(t, err)
-		joined = append(joined, index)
-	}
-	if joined[0] != joined[1] || joined[1] >= joined[2] || len(leader.members()) != 2 {
-		t.Errorf("joined at %v; members %v", joined, leader.members())
-	}
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		leader, p := c.leader().replica, Peer{"n2", newAddress()}
+		var joined []uint64
+		for _, request := range []string{"a", "a", "b"} {
+			index, err := leader.AddLearner(limited(t), p, request, false)
+			check(t, err)
+			joined = append(joined, index)
+		}
+		if joined[0] != joined[1] || joined[1] >= joined[2] || len(leader.members()) != 2 {
+			t.Errorf("joined at %v; members %v", joined, leader.members())
+		}
+	})
 }
 
 func TestRemovalKeepsTheQuorum(t *testing.T) {
-	t.Parallel()
-	c := startedCluster(t, 3)
-	down := c.follower()
-	c.converged()
-	c.kill(down)
-	victim := c.follower()
-	wantError(t, c.remove(victim, false), "the quorum is 2 of 2 voters", "start or remove "+down.id, "--force")
-	c.announce("x")
-	if err := c.remove(victim, true); !errors.Is(err, ErrRemovalPending) {
-		t.Fatalf("forced removal: %v", err)
-	}
-	c.kill(victim)
-	c.start(down)
-	c.announce("y")
-	c.converged()
-	c.mustNotRun(victim, "was removed", "concordat cluster replace")
-	check(t, c.remove(down, false))
-	eventually(t, "the node learns of its removal", down.replica.IsRemoved)
-	wantError(t, c.remove(c.leader(), true), "only voter")
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		down := c.follower()
+		c.kill(down)
+		victim := c.follower()
+		wantError(t, c.remove(victim, false), "the quorum is 2 of 2 voters", "start or remove "+down.id, "--force")
+		c.announce("x")
+		if err := c.remove(victim, true); !errors.Is(err, ErrRemovalPending) {
+			t.Fatalf("forced removal: %v", err)
+		}
+		c.kill(victim)
+		c.start(down)
+		c.replicate("y")
+		c.mustNotRun(victim, "was removed", "concordat cluster replace")
+		check(t, c.remove(down, false))
+		eventually(t, "the node learns of its removal", down.replica.IsRemoved)
+		wantError(t, c.remove(c.leader(), true), "only voter")
+	})
 }
 
 // n2 misses the replacement of n3 and a command. The empty successor of n3 must not elect it.
 func TestSuccessorDoesNotVoteForItsPredecessor(t *testing.T) {
-	t.Parallel()
-	c := startedCluster(t, 3)
-	n1, n2, n3, n4 := c.nodes[0], c.nodes[1], c.nodes[2], c.newNode("n4")
-	c.announce("x")
-	c.converged()
-	c.kill(n2)
-	c.join(n4)
-	check(t, c.remove(n3, false))
-	c.kill(n3)
-	c.addLearner(n3)
-	c.announce("missed")
-	c.kill(n1)
-	c.kill(n4)
-	c.start(n2)
-	c.start(n3)
-	if n2.replica.probe("n3") {
-		t.Fatal("n2 takes the successor for the old n3")
-	}
-	c.start(n4) // only n4 can win, and n2 has never heard of it
-	c.announce("y")
-	c.converged()
-	if !announced(n2.replica)["missed"] {
-		t.Error("an acknowledged command is lost")
-	}
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		n1, n2, n3, n4 := c.nodes[0], c.nodes[1], c.nodes[2], c.newNode("n4")
+		c.replicate("x")
+		c.kill(n2)
+		c.join(n4)
+		check(t, c.remove(n3, false))
+		c.kill(n3)
+		c.addLearner(n3)
+		c.announce("missed")
+		c.kill(n1, n4)
+		c.start(n2, n3)
+		if n2.replica.probe("n3") {
+			t.Fatal("n2 takes the successor for the old n3")
+		}
+		c.start(n4) // only n4 can win, and n2 has never heard of it
+		c.replicate("y")
+		if !announced(n2.replica)["missed"] {
+			t.Error("an acknowledged command is lost")
+		}
+	})
 }
 
 func TestAddressesChange(t *testing.T) {
-	t.Parallel()
-	c := startedCluster(t, 3)
-	logged := func() {
-		t.Helper()
-		eventually(t, "the new addresses in the log", func() bool {
-			return slices.EqualFunc(c.leader().replica.members(), c.nodes, func(m Member, n *testNode) bool { return m.Address == n.address })
-		})
-		c.announce("x")
-		c.converged()
-	}
-	logged()
-	fresh := []string{newAddress(), newAddress(), newAddress()}
-	for _, addresses := range [][]string{fresh, {fresh[1], fresh[2], fresh[0]}} {
-		for _, node := range c.nodes {
-			c.kill(node)
-		}
-		for i, node := range c.nodes {
-			node.address, c.peers[i].Address = addresses[i], addresses[i]
-		}
-		for _, node := range c.nodes {
-			c.start(node)
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		logged := func() {
+			t.Helper()
+			eventually(t, "the new addresses in the log", func() bool {
+				return slices.EqualFunc(c.leader().replica.members(), c.nodes, func(m Member, n *testNode) bool { return m.Address == n.address })
+			})
+			c.replicate("x")
 		}
 		logged()
-	}
-	// One node moves, and the others keep their outdated Peers.
-	moved := c.nodes[0]
-	c.kill(moved)
-	moved.address = newAddress()
-	moved.config = func(cfg *Config) { cfg.Peers, cfg.Address = nil, moved.address }
-	c.start(moved)
-	logged()
+		fresh := []string{newAddress(), newAddress(), newAddress()}
+		for _, addresses := range [][]string{fresh, {fresh[1], fresh[2], fresh[0]}} {
+			c.kill(c.nodes...)
+			for i, node := range c.nodes {
+				node.address, c.peers[i].Address = addresses[i], addresses[i]
+			}
+			c.start(c.nodes...)
+			logged()
+		}
+		// One node moves, and the others keep their outdated Peers.
+		moved := c.nodes[0]
+		c.kill(moved)
+		moved.address = newAddress()
+		moved.config = func(cfg *Config) { cfg.Peers, cfg.Address = nil, moved.address }
+		c.start(moved)
+		logged()
+	})
 }
 
 // Recovery applies a decision only if a later entry proves that it was committed.

@@ -41,21 +41,9 @@ func newMetrics() *metrics {
 	}
 }
 
-func (m *metrics) all() []prometheus.Collector {
+// collectors returns the metrics for a registry.
+func (m *metrics) collectors() []prometheus.Collector {
 	return []prometheus.Collector{m.apply, m.sync, m.batch, m.snapshot, m.snapshotBytes, m.leaderChanges}
-}
-
-// Describe and Collect implement prometheus.Collector.
-func (m *metrics) Describe(to chan<- *prometheus.Desc) {
-	for _, c := range m.all() {
-		c.Describe(to)
-	}
-}
-
-func (m *metrics) Collect(to chan<- prometheus.Metric) {
-	for _, c := range m.all() {
-		c.Collect(to)
-	}
 }
 
 // watchLeader counts leader changes. It counts in the observer's filter, so there is no channel to drain.
@@ -80,8 +68,8 @@ func (r *Replica) LogBytes() (int64, error) {
 // PeerContacts returns, for each follower, the age of the latest request that it acknowledged in this term, or
 // the age of the leadership if there is none. It returns nil unless this node leads.
 func (r *Replica) PeerContacts() map[string]time.Duration {
-	l, leads := r.leadership.current()
-	if !leads {
+	l := r.leading.Load()
+	if l == nil {
 		return nil
 	}
 	contacts := map[string]time.Duration{}

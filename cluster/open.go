@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
 	"github.com/concordat-tx/concordat/cluster/transport"
+	"github.com/concordat-tx/concordat/fsm"
 )
 
 // closeGrace limits the cleanup after a failed Open.
@@ -37,8 +38,9 @@ func Open(cfg Config) (_ *Replica, err error) {
 		return nil, err
 	}
 	r := &Replica{
-		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), changing: make(chan struct{}, 1), fail: newFailure(cfg.Logger, cfg.Fatal), revocations: make(chan struct{}, 1),
-		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), verifying: make(chan struct{}, 1), stopped: make(chan struct{}), metrics: newMetrics(),
+		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics(),
+		changing: make(chan struct{}, 1), verifying: make(chan struct{}, 1), revocations: make(chan struct{}, 1),
+		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), stopped: make(chan struct{}),
 	}
 	if err := r.open(); err != nil {
 		close(r.closing)
@@ -50,19 +52,20 @@ func Open(cfg Config) (_ *Replica, err error) {
 }
 
 func (r *Replica) open() error {
-	for _, step := range []func() error{
-		r.openFiles, r.dir.AddStart, r.openNetwork, r.bootstrap, r.startRaft, r.fail.serve,
-	} {
+	openFiles := func() error { return r.openFiles(diskDeadline) }
+	for _, step := range []func() error{openFiles, r.dir.AddStart, r.openNetwork, r.bootstrap, r.startRaft, r.fail.serve} {
 		// A failure reported by another goroutine also aborts startup.
 		if err := cmp.Or(step(), r.fail.error()); err != nil {
 			return err
 		}
 	}
 	if r.cfg.Metrics != nil {
-		if err := r.cfg.Metrics.Register(r.metrics); err != nil {
-			return fmt.Errorf("register the replica's metrics: %w (a registry can hold only one Replica)", err)
+		for _, c := range r.metrics.collectors() {
+			if err := r.cfg.Metrics.Register(c); err != nil {
+				return fmt.Errorf("register the replica's metrics: %w (a registry can hold only one Replica)", err)
+			}
+			r.registered = append(r.registered, c)
 		}
-		r.registered = true
 	}
 	r.proposer = newProposer(r.cfg.Wall, r.submitBatch)
 	r.tasks.Go(r.probeLoop)
@@ -75,8 +78,8 @@ func (r *Replica) open() error {
 	return nil
 }
 
-func (r *Replica) openFiles() error {
-	watchdog := &logstore.Watchdog{Deadline: r.cfg.DiskDeadline, Hook: r.cfg.Disk, Fail: r.fail.stop}
+func (r *Replica) openFiles(deadline time.Duration) error {
+	watchdog := &logstore.Watchdog{Deadline: deadline, Hook: r.cfg.Disk, Fail: r.fail.stop}
 	path := r.dir.File(datadir.LogFile)
 	if self := r.dir.Identity(); !self.Bootstrapped && self.ClusterID == "" {
 		// A crash during the first start may have left a partial file. Raft has never used it.
@@ -95,27 +98,19 @@ func (r *Replica) openFiles() error {
 	if r.store, err = logstore.Open(path, snapshotIndex, watchdog, r.metrics.sync); err != nil {
 		return err
 	}
-	if err := r.checkLog(snapshotIndex); err != nil {
-		return err
-	}
-	if r.logs, err = raft.NewLogCache(logCacheEntries, r.store); err != nil {
-		return fmt.Errorf("log cache: %w", err)
-	}
-	r.machine = newMachine(path, r.snaps.dir, r.fail, r.recordClusterID, r.onPolicy, r.cfg.Logger)
-	r.machine.onConfiguration, r.snaps.onConfiguration = r.setCommitted, r.setCommitted
-	return nil
-}
-
-// checkLog rejects an empty log on a bootstrapped node. Raft would start with only the stored term and vote.
-func (r *Replica) checkLog(snapshotIndex uint64) error {
 	last, err := r.store.LastIndex()
 	if err != nil {
 		return fmt.Errorf("last index: %w", err)
 	}
-	r.openedAt = max(last, snapshotIndex)
-	if r.openedAt == 0 && r.dir.Identity().Bootstrapped {
-		return r.lostLog()
+	if r.openedAt = max(last, snapshotIndex); r.openedAt == 0 && r.dir.Identity().Bootstrapped {
+		return r.lostLog() // Raft would start with only the stored term and vote
 	}
+	if r.logs, err = raft.NewLogCache(logCacheEntries, r.store); err != nil {
+		return fmt.Errorf("log cache: %w", err)
+	}
+	space := func() (datadir.Space, error) { return datadir.DiskSpace(r.snaps.dir) }
+	r.machine = &machine{replica: r, state: fsm.New(), space: space}
+	r.snaps.onConfiguration = r.setCommitted
 	return nil
 }
 
@@ -147,7 +142,7 @@ func (r *Replica) lostLog() error {
 func (r *Replica) openNetwork() error {
 	r.trans = transport.New(transport.Config{
 		Dir: r.dir, Address: r.cfg.RaftAddress(), RPCAddress: r.cfg.RPCAddress, Listener: r.cfg.Listener, Dial: r.cfg.Dial,
-		Secure: r.cfg.Secure, Timeout: r.cfg.TransportTimeout, Logger: r.cfg.Logger.Named("transport"),
+		Secure: r.cfg.Secure, Timeout: transportTimeout, Logger: r.cfg.Logger.Named("transport"),
 		IsMember: r.isMember, IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
 		Version: r.Version, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
 		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
@@ -177,13 +172,6 @@ func (r *Replica) startRaft() error {
 	if err != nil {
 		return fmt.Errorf("start raft: %w", err)
 	}
-	_, r.restores = r.machine.applied()
+	r.restores = r.machine.restores.Load()
 	return nil
-}
-
-// recordClusterID stores the cluster id in node.json.
-func (r *Replica) recordClusterID(id string) {
-	if err := r.dir.SetClusterID(id); err != nil {
-		r.fail.stop(err)
-	}
 }

@@ -114,16 +114,9 @@ func (p *proposer) add(q proposal, wait time.Duration) error {
 		p.due = due
 	}
 	if earlier || len(p.queue) == p.batchCommands {
-		p.signal()
+		trySend(p.wake, struct{}{})
 	}
 	return nil
-}
-
-func (p *proposer) signal() {
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
 }
 
 // enable makes the proposer accept commands for a leadership that has passed its barrier.
@@ -138,7 +131,7 @@ func (p *proposer) disable() { p.rejectQueued(ErrNotLeading, false) }
 
 func (p *proposer) close() {
 	p.rejectQueued(ErrClosed, true)
-	p.signal()
+	trySend(p.wake, struct{}{})
 }
 
 func (p *proposer) rejectQueued(err error, closing bool) {
@@ -231,10 +224,7 @@ func (p *proposer) submitEntry(term uint64, batch []proposal) {
 	if err == nil && len(results) != len(batch) {
 		err = fmt.Errorf("%w: %d results for %d commands", ErrAbandoned, len(results), len(batch))
 	}
-	p.mu.Lock()
-	idle := p.idle
-	p.mu.Unlock()
-	p.completed <- completion{batch, results, err, idle}
+	p.completed <- completion{batch, results, err, p.idle} // only this goroutine writes p.idle
 }
 
 // runCallbacks runs the callbacks concurrently with the next entry's write, because they take significant time.

@@ -5,8 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -103,21 +103,13 @@ func (r *Replica) RemoveMember(ctx context.Context, id string, before uint64, fo
 
 // probeVoters returns the number of voters other than the given node, and the ids of those that do not respond.
 func (r *Replica) probeVoters(members []Member, except string) (voters int, silent []string) {
-	down := make([]bool, len(members))
-	var probes sync.WaitGroup
-	for i, m := range members {
-		if m.Voter && m.ID != except {
-			voters++
-			probes.Go(func() { down[i] = m.ID != r.cfg.NodeID && !r.probe(m.memberID()) })
+	others := slices.DeleteFunc(slices.Clone(members), func(m Member) bool { return !m.Voter || m.ID == except })
+	for i, err := range r.probeEach(others) {
+		if err != nil {
+			silent = append(silent, others[i].ID)
 		}
 	}
-	probes.Wait()
-	for i, m := range members {
-		if down[i] {
-			silent = append(silent, m.ID)
-		}
-	}
-	return voters, silent
+	return len(others), silent
 }
 
 // maintainMembers runs until the replica stops. While this node leads, it promotes the learners that have caught
@@ -128,8 +120,8 @@ func (r *Replica) maintainMembers() {
 		if !r.sleep(catchUpRound) {
 			return
 		}
-		l, leads := r.leadership.current()
-		if !leads {
+		l := r.leading.Load()
+		if l == nil {
 			continue
 		}
 		for _, old := range r.members() {
@@ -175,11 +167,7 @@ func (r *Replica) reconfigure(ctx context.Context, change func(c configuration, 
 
 // commitEmpty applies an entry without commands and returns its index.
 func (r *Replica) commitEmpty(ctx context.Context) (uint64, error) {
-	var future raft.ApplyFuture
-	err := r.await(ctx, func() error {
-		future = r.raft.Load().Apply(fsm.EncodeEntry(0, 0, nil), 0)
-		return future.Error()
-	})
+	future, err := r.apply(ctx, fsm.EncodeEntry(0, 0, nil))
 	if err != nil {
 		return 0, err
 	}

@@ -16,6 +16,9 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
+// offlineDeadline replaces diskDeadline while the node is stopped.
+const offlineDeadline = time.Hour
+
 // StoredState is the content of a stopped node's data directory.
 type StoredState struct {
 	NodeID  string
@@ -30,16 +33,10 @@ type StoredState struct {
 	Machine   *fsm.Machine
 }
 
-// offline returns a replica that can only open the files in dataDir.
-func offline(dataDir string) *Replica {
-	cfg := DefaultConfig()
-	cfg.DataDir, cfg.Logger, cfg.DiskDeadline = dataDir, hclog.NewNullLogger(), time.Hour
-	return &Replica{cfg: cfg, fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics()}
-}
-
 // ReadState replays the snapshot and the log of a stopped node. It fails if the node runs or its data is damaged.
 func ReadState(dataDir string) (s *StoredState, err error) {
-	r := offline(dataDir)
+	log := hclog.NewNullLogger()
+	r := &Replica{cfg: Config{DataDir: dataDir, Logger: log}, fail: newFailure(log, nil), metrics: newMetrics()} // only opens the files
 	if r.dir, err = datadir.Open(dataDir, ""); err != nil {
 		return nil, err
 	}
@@ -50,7 +47,7 @@ func ReadState(dataDir string) (s *StoredState, err error) {
 		err = errors.Join(err, r.dir.Close())
 	}()
 	r.cfg.NodeID = r.dir.Identity().ID
-	if err := r.openFiles(); err != nil {
+	if err := r.openFiles(offlineDeadline); err != nil {
 		return nil, err
 	}
 	s = &StoredState{NodeID: r.cfg.NodeID, Machine: fsm.New()}
@@ -58,7 +55,7 @@ func ReadState(dataDir string) (s *StoredState, err error) {
 		return nil, fmt.Errorf("%s: %w", r.snaps.dir, err)
 	}
 	if err := s.readLog(r.store, r.openedAt); err != nil {
-		return nil, fmt.Errorf("%s: %w", r.machine.file, err)
+		return nil, fmt.Errorf("%s: %w", r.dir.File(datadir.LogFile), err)
 	}
 	if s.Machine.ClusterID() == "" {
 		return nil, fmt.Errorf("%s has no data of a cluster: use the directory of another node, or a backup", dataDir)
@@ -171,7 +168,7 @@ func writeState(dir string, self Member, state *fsm.Machine) error {
 	if err = errors.Join(err, sink.Close()); err != nil {
 		return fmt.Errorf("write the snapshot: %w", err)
 	}
-	store, err := logstore.Open(filepath.Join(dir, datadir.LogFile), state.Index(), &logstore.Watchdog{Deadline: time.Hour, Fail: func(error) {}}, nil)
+	store, err := logstore.Open(filepath.Join(dir, datadir.LogFile), state.Index(), &logstore.Watchdog{Deadline: offlineDeadline, Fail: func(error) {}}, nil)
 	if err != nil {
 		return err
 	}

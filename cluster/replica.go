@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/logstore"
@@ -30,7 +31,6 @@ type Replica struct {
 	machine *machine
 	// raft is nil until Raft has started. Handshakes can run before that.
 	raft      atomic.Pointer[raft.Raft]
-	changes   <-chan bool // Raft's leadership changes; holds only the latest
 	proposer  *proposer
 	verifying chan struct{} // held by VerifyLeader for a round
 	verified  time.Time     // start of the last successful round; guarded by verifying
@@ -41,6 +41,12 @@ type Replica struct {
 	closing chan struct{} // closed when Close starts
 	stopped chan struct{} // closed after Raft's shutdown; no future completes later
 	tasks   sync.WaitGroup
+
+	leading  atomic.Pointer[Leadership] // nil unless this node has a leadership
+	changes  <-chan bool                // Raft's leadership changes; holds only the latest
+	running  sync.Mutex                 // held by RunLeadership; guards the next two fields
+	elected  bool                       // the latest value from changes
+	lastTerm uint64                     // of the latest leadership
 
 	transferring sync.Mutex // held by TransferLeadershipTo
 
@@ -53,9 +59,8 @@ type Replica struct {
 	closeErr  error
 
 	accepted   sync.Map // ids of the members that have accepted this process
-	leadership leadershipState
 	metrics    *metrics
-	registered bool // metrics are registered with Config.Metrics
+	registered []prometheus.Collector // with Config.Metrics
 }
 
 // Propose replicates and applies a command and returns its result. If the state machine rejects the command, the
@@ -73,43 +78,39 @@ func (r *Replica) ProposeThen(cmd *fsmpb.Command, delay time.Duration, done func
 	r.proposer.enqueue(cmd, delay, done)
 }
 
-// View calls f with the state machine under a read lock. f must not block, retain m or call the Replica. Records
-// obtained from m are immutable and may be retained.
-func (r *Replica) View(f func(m *fsm.Machine)) { r.machine.view(f) }
-
-// WaitApplied waits until this node has applied the entry at index, ctx is done or the replica fails.
-func (r *Replica) WaitApplied(ctx context.Context, index uint64) error {
-	return r.machine.wait(ctx, index)
-}
-
 // StateHash returns the applied index and a hash of the state, which is equal on all replicas at that index. It
 // reads the whole state without holding the lock.
 func (r *Replica) StateHash() (index uint64, hash string) {
 	var s *fsm.Snapshot
-	r.machine.view(func(m *fsm.Machine) { s = m.Snapshot() })
+	r.View(func(m *fsm.Machine) { s = m.Snapshot() })
 	return s.Hash()
 }
 
 // submit passes one entry to Raft and waits for the machine's results.
 func (r *Replica) submit(ctx context.Context, entry []byte) ([]fsm.Result, error) {
-	// await's goroutine writes response; it is read only after that goroutine has returned.
-	var response any
-	err := r.await(ctx, func() error {
-		future := r.raft.Load().Apply(entry, 0)
-		err := future.Error()
-		if err == nil {
-			response = future.Response()
-		}
-		return err
-	})
+	future, err := r.apply(ctx, entry)
 	if err != nil {
 		return nil, err
 	}
+	response := future.Response()
 	if err, failed := response.(error); failed {
 		return nil, fmt.Errorf("%w: %w", ErrAbandoned, err)
 	}
 	results, _ := response.([]fsm.Result) // none if the machine stopped in this entry
 	return results, nil
+}
+
+// apply passes one entry to Raft and returns its completed future.
+func (r *Replica) apply(ctx context.Context, entry []byte) (raft.ApplyFuture, error) {
+	var future raft.ApplyFuture // written by await's goroutine, so it is read only after that has returned
+	err := r.await(ctx, func() error {
+		future = r.raft.Load().Apply(entry, 0)
+		return future.Error()
+	})
+	if err != nil {
+		return nil, err
+	}
+	return future, nil
 }
 
 // await waits for a Raft future until ctx is done or the replica stops. Futures have no deadline (raft#498), and
@@ -126,6 +127,31 @@ func (r *Replica) await(ctx context.Context, wait func() error) error {
 	case <-r.stopped:
 	}
 	return ErrAbandoned
+}
+
+// receiveUnlessStopped receives from c. It returns false as soon as the replica stops.
+func receiveUnlessStopped[T any](r *Replica, c <-chan T) (v T, ok bool) {
+	select {
+	case v = <-c:
+		return v, true
+	case <-r.closing:
+	case <-r.fail.dead:
+	}
+	return v, false
+}
+
+// sleep waits for d and returns true, or returns false as soon as the replica stops.
+func (r *Replica) sleep(d time.Duration) bool {
+	_, ok := receiveUnlessStopped(r, time.After(d))
+	return ok
+}
+
+// trySend sends v unless c is full.
+func trySend[T any](c chan<- T, v T) {
+	select {
+	case c <- v:
+	default:
+	}
 }
 
 // Kill simulates a crash. As after a failed write, the replica calls Config.Fatal and can then only be closed.
@@ -165,8 +191,8 @@ func (r *Replica) closeResources(ctx context.Context) error {
 		r.proposer.task.Wait()
 	}
 	r.tasks.Wait()
-	if r.registered {
-		r.cfg.Metrics.Unregister(r.metrics)
+	for _, c := range r.registered {
+		r.cfg.Metrics.Unregister(c)
 	}
 	if r.store != nil {
 		errs = append(errs, r.store.Close())

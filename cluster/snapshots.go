@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -53,11 +54,8 @@ const firstSnapshotCheck = time.Second
 // snapshot is missing or damaged.
 func (s *snapshotStore) check() error {
 	complete, err := s.store.List()
-	if err != nil {
-		return fmt.Errorf("snapshots: %w", err)
-	}
-	entries, err := os.ReadDir(s.dir)
-	if err != nil {
+	entries, readErr := os.ReadDir(s.dir)
+	if err := cmp.Or(err, readErr); err != nil {
 		return fmt.Errorf("snapshots: %w", err)
 	}
 	for _, e := range entries {
@@ -82,25 +80,28 @@ func (r *Replica) takeFirstSnapshot() {
 	running := r.raft.Load()
 	start := snapshotIndex(running)
 	for r.sleep(firstSnapshotCheck) && snapshotIndex(running) == start {
-		if applied, _ := r.machine.applied(); applied < start+r.cfg.SnapshotThreshold {
-			continue
+		if r.applied() >= start+r.cfg.SnapshotThreshold {
+			r.takeSnapshot("the first snapshot after startup failed; Raft will retry at the snapshot interval")
+			return
 		}
-		if err := r.await(context.Background(), func() error { return running.Snapshot().Error() }); err != nil {
-			r.cfg.Logger.Warn("the first snapshot after startup failed; Raft will retry at the snapshot interval", "error", err)
-		}
-		return
 	}
 }
 
+// takeSnapshot takes a snapshot, and logs the warning if that fails.
+func (r *Replica) takeSnapshot(warning string) {
+	if err := r.await(context.Background(), func() error { return r.raft.Load().Snapshot().Error() }); err != nil {
+		r.cfg.Logger.Warn(warning, "error", err)
+	}
+}
+
+// onPolicy is called when an entry or a snapshot replaces the policy. mayRevoke means that an entry may have
+// withdrawn a right.
 func (r *Replica) onPolicy(p *fsm.Policy, mayRevoke bool) {
 	if r.cfg.OnPolicy != nil {
 		r.cfg.OnPolicy(p)
 	}
 	if mayRevoke {
-		select {
-		case r.revocations <- struct{}{}:
-		default:
-		}
+		trySend(r.revocations, struct{}{})
 	}
 }
 
@@ -108,14 +109,10 @@ func (r *Replica) onPolicy(p *fsm.Policy, mayRevoke bool) {
 // its snapshot until it hears from a leader, and must not accept a revoked token, or a revoked node as that leader.
 func (r *Replica) snapshotRevocations() {
 	for {
-		select {
-		case <-r.revocations:
-		case <-r.closing:
+		if _, ok := receiveUnlessStopped(r, r.revocations); !ok {
 			return
 		}
-		if err := r.await(context.Background(), func() error { return r.raft.Load().Snapshot().Error() }); err != nil {
-			r.cfg.Logger.Warn("the snapshot after a change of the policy failed", "error", err)
-		}
+		r.takeSnapshot("the snapshot after a change of the policy failed")
 	}
 }
 

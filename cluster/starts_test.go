@@ -42,117 +42,106 @@ func (c *testCluster) mustNotRun(node *testNode, parts ...string) {
 // A node is restored to a copy from before its last start. The only other running node lacks the commands
 // acknowledged since then.
 func TestOlderCopyIsRefused(t *testing.T) {
-	c := startedCluster(t, 3)
-	c.announce("before the copy")
-	c.converged()
-	n1, n2, n3 := c.nodes[0], c.nodes[1], c.nodes[2]
-	c.kill(n3)
-	older := copyOf(t, n3)
-	c.start(n3)
-	c.recorded(n3)
-	c.kill(n2)
-	c.announce("after the copy")
-	c.converged()
-	c.kill(n1)
-	c.kill(n3)
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		n1, n2, n3 := c.nodes[0], c.nodes[1], c.nodes[2]
+		c.kill(n3)
+		older := copyOf(t, n3)
+		c.start(n3)
+		c.recorded(n3)
+		c.kill(n2)
+		c.replicate("after the copy")
+		c.kill(n1, n3)
 
-	current := n3.dir
-	n3.dir = older
-	c.start(n2)
-	c.mustNotRun(n3, `node "n3" must not run`, "older copy", "the data directory that it used last")
-	if announced(n2.replica)["after the copy"] {
-		t.Fatal("n2 was not behind: the test proves nothing")
-	}
-	n3.dir = current // as the error advises
-	c.start(n3)
-	c.announce("later")
-	c.converged()
-	if !announced(n2.replica)["after the copy"] {
-		t.Error("an acknowledged command is lost")
-	}
+		current := n3.dir
+		n3.dir = older
+		c.start(n2)
+		c.mustNotRun(n3, `node "n3" must not run`, "older copy", "the data directory that it used last")
+		if announced(n2.replica)["after the copy"] {
+			t.Fatal("n2 was not behind: the test proves nothing")
+		}
+		n3.dir = current // as the error advises
+		c.start(n3)
+		c.replicate("later")
+		if !announced(n2.replica)["after the copy"] {
+			t.Error("an acknowledged command is lost")
+		}
+	})
 }
 
 // The node has not restarted since the copy was made, but its peers know that its log was longer.
 func TestCopyOfARunningNodeIsRefused(t *testing.T) {
-	c := startedCluster(t, 3)
-	c.announce("before the copy")
-	c.converged()
-	for _, older := range []*testNode{c.follower(), c.leader()} {
-		c.kill(older)
-		copied := copyOf(t, older)
-		c.start(older)
-		c.converged()
-		running, err := json.Marshal(older.replica.dir.Identity())
-		check(t, err)
-		c.announce("after the copy")
-		c.converged()
-		older.replica.probeAll(true) // normally runs every minute
-		c.kill(older)
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		for _, older := range []*testNode{c.follower(), c.leader()} {
+			c.kill(older)
+			copied := copyOf(t, older)
+			c.start(older)
+			c.converged()
+			running, err := json.Marshal(older.replica.dir.Identity())
+			check(t, err)
+			c.replicate("after the copy")
+			older.replica.probeAll(true) // normally runs every minute
+			c.kill(older)
 
-		current := older.dir
-		older.dir = copied
-		// As if the copy had been made while the node ran.
-		check(t, os.WriteFile(filepath.Join(copied, datadir.NodeFile), running, 0o600))
-		c.mustNotRun(older, "older copy: its log ends with entry")
-		older.dir = current
-		c.start(older)
-		c.announce("later")
-		c.converged()
-	}
+			current := older.dir
+			older.dir = copied
+			// As if the copy had been made while the node ran.
+			check(t, os.WriteFile(filepath.Join(copied, datadir.NodeFile), running, 0o600))
+			c.mustNotRun(older, "older copy: its log ends with entry")
+			older.dir = current
+			c.start(older)
+			c.replicate("later")
+		}
+	})
 }
 
 // All nodes are restored from copies made at different times. Together they could reuse a term and diverge, so
 // the newest copy refuses the older ones. The test then recovers from the newest copy.
 func TestAllNodesFromCopies(t *testing.T) {
-	c := startedCluster(t, 3)
-	var copies []string
-	for _, node := range c.nodes {
-		c.announce("before the copy of " + node.id)
-		c.converged()
-		c.kill(node)
-		copies = append(copies, copyOf(t, node))
-		c.start(node)
-		c.converged()
-		c.recorded(node)
-	}
-	for i, node := range c.nodes {
-		c.kill(node)
-		node.dir = copies[i]
-	}
-	n1, n2, newest := c.nodes[0], c.nodes[1], c.nodes[2]
-	c.start(newest)
-	c.mustNotRun(n1, "older copy", "concordat cluster replace")
-	c.kill(newest)
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		var copies []string
+		for _, node := range c.nodes {
+			c.replicate("before the copy of " + node.id)
+			c.kill(node)
+			copies = append(copies, copyOf(t, node))
+			c.start(node)
+			c.converged()
+			c.recorded(node)
+		}
+		for i, node := range c.nodes {
+			c.kill(node)
+			node.dir = copies[i]
+		}
+		n1, n2, newest := c.nodes[0], c.nodes[1], c.nodes[2]
+		c.start(newest)
+		c.mustNotRun(n1, "older copy", "concordat cluster replace")
+		c.kill(newest)
 
-	c.recoverFrom(newest)
-	c.start(newest)
-	for _, node := range []*testNode{n1, n2} {
-		c.mustNotRun(node, "recovered without it")
-		c.join(node)
-		c.announce("after the return of " + node.id)
-		c.converged()
-	}
-	if !announced(n2.replica)["@address-of-before the copy of n3"] {
-		t.Error("a command in the newest copy was lost")
-	}
+		c.recoverFrom(newest)
+		c.start(newest)
+		for _, node := range []*testNode{n1, n2} {
+			c.mustNotRun(node, "recovered without it")
+			c.join(node)
+			c.replicate("after the return of " + node.id)
+		}
+		if !announced(n2.replica)["@address-of-before the copy of n3"] {
+			t.Error("a command in the newest copy was lost")
+		}
+	})
 }
 
 // TestCloneIsRefused starts a copy of a node while the original is running.
 func TestCloneIsRefused(t *testing.T) {
-	c := startedCluster(t, 3)
-	c.announce("x")
-	c.converged()
-	n3 := c.nodes[2]
-	c.kill(n3)
-	clone := &testNode{id: n3.id, dir: copyOf(t, n3), address: newAddress()}
-	c.start(n3)
-	wantError(t, c.tryStart(clone), `node "n3" must not run`, `another process runs as node "n3"`, c.peers[2].Address)
-	clone.config = func(cfg *Config) { cfg.Peers, cfg.Address = nil, clone.address } // as if the node had moved
-	wantError(t, c.tryStart(clone), `another process runs as node "n3"`)
-	c.announce("y")
-	c.converged()
-	c.kill(n3) // the original can still restart
-	c.start(n3)
-	c.announce("z")
-	c.converged()
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		n3 := c.nodes[2]
+		c.kill(n3)
+		clone := &testNode{id: n3.id, dir: copyOf(t, n3), address: newAddress()}
+		c.start(n3)
+		wantError(t, c.tryStart(clone), `node "n3" must not run`, `another process runs as node "n3"`, c.peers[2].Address)
+		clone.config = func(cfg *Config) { cfg.Peers, cfg.Address = nil, clone.address } // as if the node had moved
+		wantError(t, c.tryStart(clone), `another process runs as node "n3"`)
+		c.replicate("y")
+		c.kill(n3) // the original can still restart
+		c.start(n3)
+		c.replicate("z")
+	})
 }

@@ -22,9 +22,9 @@ type Status struct {
 	// Role is Follower, Candidate, Leader or Shutdown.
 	Role string
 	Term uint64
-	// LeaderID and LeaderAddress, its Raft address, are empty if no leader is known.
-	LeaderID, LeaderAddress string
-	// Leading is this node's current leadership, or nil.
+	// LeaderID is empty if no leader is known.
+	LeaderID string
+	// Leading is this node's current leadership, or nil. It must not be modified.
 	Leading *Leadership
 	// Raft's internal entries are never applied, so AppliedIndex can stay below CommitIndex indefinitely.
 	LastIndex, CommitIndex, AppliedIndex uint64
@@ -47,22 +47,17 @@ func (s Status) Voters() []Member {
 // Status returns the current status. The fields are not read atomically.
 func (r *Replica) Status() Status {
 	running := r.raft.Load()
-	self := r.dir.Identity()
-	applied, restores := r.machine.applied()
+	self, applied := r.dir.Identity(), r.applied()
 	s := Status{
 		NodeID: self.ID, Incarnation: self.Incarnation, Joined: self.Joined, Voter: contains(r.voters(), r.self),
 		Role: running.State().String(), Term: running.CurrentTerm(),
-		LeaderID: r.LeaderID(), LeaderAddress: r.trans.ReportedAddress(r.leader()),
-		LastIndex: running.LastIndex(), CommitIndex: running.CommitIndex(), AppliedIndex: applied,
-		SnapshotInstalls: restores - r.restores,
+		LeaderID: r.LeaderID(), Leading: r.leading.Load(),
+		LastIndex: running.LastIndex(), CommitIndex: running.CommitIndex(), AppliedIndex: applied, SnapshotIndex: snapshotIndex(running),
+		SnapshotInstalls: r.machine.restores.Load() - r.restores,
 		Members:          r.members(),
 		QueuedCommands:   r.proposer.queued(),
 	}
-	r.machine.view(func(m *fsm.Machine) { s.ClusterID = m.ClusterID() })
-	if l, leads := r.leadership.current(); leads {
-		s.Leading = &l
-	}
-	s.SnapshotIndex = snapshotIndex(running)
+	r.View(func(m *fsm.Machine) { s.ClusterID = m.ClusterID() })
 	switch contact := running.LastContact(); {
 	case running.State() == raft.Leader:
 	case contact.IsZero():

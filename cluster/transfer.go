@@ -67,8 +67,7 @@ func (r *Replica) TransferLeadership(ctx context.Context) error {
 	if r.raft.Load().State() != raft.Leader {
 		return nil
 	}
-	err := r.await(ctx, func() error { return r.raft.Load().LeadershipTransfer().Error() })
-	if err != nil {
+	if err := r.await(ctx, func() error { return r.raft.Load().LeadershipTransfer().Error() }); err != nil {
 		return fmt.Errorf("transfer leadership: %w", err)
 	}
 	return nil

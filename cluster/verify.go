@@ -12,8 +12,8 @@ import (
 // later View then includes every command that was acknowledged before the call.
 func (r *Replica) VerifyLeader(ctx context.Context) error {
 	called := time.Now()
-	current, ok := r.leadership.current()
-	if !ok {
+	current := r.leading.Load()
+	if current == nil {
 		return fmt.Errorf("verify leadership: %w", ErrNotLeading)
 	}
 	// One round runs at a time. It also serves all callers that arrived before it started.

@@ -22,7 +22,7 @@ func (r *Replica) Version() (version uint32) {
 func (r *Replica) negotiateVersion() {
 	var logged string
 	for r.Version() < fsm.MaxVersion && r.sleep(negotiateEvery) {
-		if _, leads := r.leadership.current(); !leads {
+		if r.leading.Load() == nil {
 			continue
 		}
 		version, waitingFor := r.commonVersion()

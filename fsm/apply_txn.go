@@ -9,19 +9,16 @@ import (
 
 func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	id, attempt := c.GetId(), attemptFrom(c.GetAttempt())
-	to, kind, ok := next(m.stateOf(id), EventBegin)
-	if !ok {
-		return m.reject(id, kind, "")
-	}
-	if c.GetHasSince() && c.GetSince() < m.forgottenFinish {
-		return m.expired(id, c.GetSince())
+	to, rejected := m.checkNewID(id, EventBegin, c.GetHasSince(), c.GetSince())
+	if rejected.Rejection != nil {
+		return rejected
 	}
 	if kind, detail := m.checkNewAttempt(term, attempt); kind != kindNone {
 		return m.reject(id, kind, detail)
 	}
 	branches, rejected := m.beginBranches(c)
-	if rejected != nil {
-		return Result{Rejection: rejected}
+	if rejected.Rejection != nil {
+		return rejected
 	}
 	m.attempts.add(attempt)
 	t := &Txn{
@@ -31,11 +28,21 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	if logged, ok := DigestFrom(c.GetDigest()); ok {
 		t.SetDigest(logged)
 	}
-	for i := range branches {
-		m.unsettled[branches[i].Participant]++
-	}
 	m.store(nil, t)
 	return Result{Txn: t}
+}
+
+// checkNewID returns the state of an id after its first event, or a rejection if the id is known or may have run
+// before its outcome was forgotten (P10).
+func (m *Machine) checkNewID(id string, event Event, hasSince bool, since uint64) (to State, rejected Result) {
+	to, kind := next(m.stateOf(id), event)
+	switch {
+	case kind != kindNone:
+		return Unknown, m.reject(id, kind, "")
+	case hasSince && since < m.forgottenFinish:
+		return Unknown, m.reject(id, KindExpired, fmt.Sprintf("since %d is below the highest forgotten Finish %d", since, m.forgottenFinish))
+	}
+	return to, Result{}
 }
 
 // checkTransition returns the record of an attempt and its state after event, or a rejection.
@@ -45,12 +52,12 @@ func (m *Machine) checkTransition(id string, a Attempt, event Event) (old *Txn, 
 	if old != nil {
 		state = old.State
 	}
-	to, kind, ok := next(state, event)
+	to, kind := next(state, event)
 	detail := ""
 	if old != nil && !old.OutcomeOnly && old.Attempt != a {
-		kind, detail, ok = KindOtherAttempt, old.Attempt.String(), false
+		kind, detail = KindOtherAttempt, old.Attempt.String()
 	}
-	if !ok {
+	if kind != kindNone {
 		return nil, Unknown, &Result{Txn: old, Rejection: &Rejection{Kind: kind, State: state, Detail: detail}}
 	}
 	return old, to, nil
@@ -83,54 +90,50 @@ func (m *Machine) applyRestart(term uint64, c *fsmpb.Restart) Result {
 	}
 	m.attempts.add(newAttempt)
 	t := old.clone()
-	first := old.Priority()
-	t.State, t.Attempt, t.First = to, newAttempt, &first
+	t.State, t.Attempt, t.First = to, newAttempt, new(old.Priority())
 	m.store(old, t)
 	return Result{Txn: t}
 }
 
 // beginBranches checks a Begin against the limits and the registry (P18), and returns its branches.
-func (m *Machine) beginBranches(c *fsmpb.Begin) ([]Branch, *Rejection) {
-	invalid := func(err string) ([]Branch, *Rejection) {
-		return nil, &Rejection{Kind: KindMalformed, Detail: err}
-	}
+func (m *Machine) beginBranches(c *fsmpb.Begin) (branches []Branch, rejected Result) {
 	if err := CheckID("id", c.GetId()); err != nil {
-		return invalid(err.Error())
+		return nil, malformed(err.Error())
 	}
 	if n := len(c.GetBranches()); n == 0 || n > MaxBranches {
-		return invalid(fmt.Sprintf("branches: 1 to %d, got %d", MaxBranches, n))
+		return nil, malformed(fmt.Sprintf("branches: 1 to %d, got %d", MaxBranches, n))
 	}
 	branches, total := make([]Branch, len(c.GetBranches())), 0
 	for i, b := range c.GetBranches() {
 		p := m.participants[b.GetParticipant()]
 		if p == nil {
-			return nil, &Rejection{Kind: KindParticipantUnknown, Detail: b.GetParticipant()}
+			return nil, rejection(KindParticipantUnknown, b.GetParticipant())
 		}
 		if !p.Open() {
-			return nil, &Rejection{Kind: KindParticipantClosed, Detail: b.GetParticipant()}
+			return nil, rejection(KindParticipantClosed, b.GetParticipant())
 		}
 		bd, ok := DigestFrom(b.GetDigest())
 		if len(b.GetDigest()) == 0 { // hashing a small payload is cheaper than logging its digest
 			bd, ok = DigestOf(b.GetPayload()), true
 		}
 		if !ok || len(b.GetPayload()) > MaxPayloadBytes {
-			return invalid(fmt.Sprintf("branches[%d]: digest of 16 bytes or none, payload of at most %d", i, MaxPayloadBytes))
+			return nil, malformed(fmt.Sprintf("branches[%d]: digest of 16 bytes or none, payload of at most %d", i, MaxPayloadBytes))
 		}
 		if total += len(b.GetPayload()); total > MaxTransactionBytes {
-			return invalid(fmt.Sprintf("branches: payloads of at most %d bytes together", MaxTransactionBytes))
+			return nil, malformed(fmt.Sprintf("branches: payloads of at most %d bytes together", MaxTransactionBytes))
 		}
 		for j := range i {
 			if branches[j].Participant == p.Name {
-				return invalid("branches: participant " + p.Name + " twice")
+				return nil, malformed("branches: participant " + p.Name + " twice")
 			}
 		}
 		// Share the registry's string to save memory.
 		branches[i] = Branch{Participant: p.Name, Digest: bd, Detail: &Detail{Content: b.GetPayload()}}
 	}
 	if n := len(c.GetDigest()); n != 0 && n != DigestBytes {
-		return invalid("digest: 16 bytes or none")
+		return nil, malformed("digest: 16 bytes or none")
 	}
-	return branches, nil
+	return branches, Result{}
 }
 
 func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
@@ -149,11 +152,6 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	t.State, t.DecideIndex, t.DecidedAfterMS = to, index, old.sinceBegin(m.entryMS)
 	if !c.GetCommit() {
 		t.Reason = reasonFrom(c.GetReason())
-		if t.Reason != nil {
-			if p := m.participants[t.Reason.Participant]; p != nil {
-				t.Reason.Participant = p.Name // share the registry's string
-			}
-		}
 	}
 	budget := MaxLoggedResultBytes
 	for i := range t.Branches {
@@ -167,13 +165,8 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 		decideBranch(&t.Branches[i], v, budget)
 		budget -= len(t.Result(i))
 	}
-	for i := range t.Branches {
-		if t.Branches[i].Settled != Unsettled {
-			m.countSettled(t.Branches[i].Participant)
-		}
-	}
 	if t.allReadOnly() {
-		t.State, _, _ = next(t.State, EventFinish)
+		t.State, _ = next(t.State, EventFinish)
 		t.FinishIndex, t.FinishedAfterMS = index, t.DecidedAfterMS
 	}
 	m.store(old, t)
@@ -215,19 +208,9 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 		}
 		t.Branches[i].Settled = Settled(s)
 	}
-	for i := range t.Branches {
-		if old.Branches[i].Settled == Unsettled {
-			m.countSettled(t.Branches[i].Participant)
-		}
-	}
 	t.State, t.FinishIndex, t.FinishedAfterMS = to, index, old.sinceBegin(m.entryMS)
 	m.store(old, t)
 	return Result{Txn: t}
-}
-
-// expired rejects an id that may have run before its outcome was forgotten (P10).
-func (m *Machine) expired(id string, since uint64) Result {
-	return m.reject(id, KindExpired, fmt.Sprintf("since %d is below the highest forgotten Finish %d", since, m.forgottenFinish))
 }
 
 // applyRefuse records an unknown id as aborted, so that it cannot begin later.
@@ -236,12 +219,9 @@ func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 	if err := CheckID("id", id); err != nil {
 		return malformed(err.Error())
 	}
-	to, kind, ok := next(m.stateOf(id), EventRefuse)
-	if !ok {
-		return m.reject(id, kind, "")
-	}
-	if c.GetHasSince() && c.GetSince() < m.forgottenFinish {
-		return m.expired(id, c.GetSince())
+	to, rejected := m.checkNewID(id, EventRefuse, c.GetHasSince(), c.GetSince())
+	if rejected.Rejection != nil {
+		return rejected
 	}
 	t := &Txn{
 		ID: id, State: to, Refused: true, BeginIndex: index, DecideIndex: index, FinishIndex: index, BegunMS: m.entryMS,
@@ -265,17 +245,13 @@ func (m *Machine) CheckResolve(c *fsmpb.Resolve) (old *Txn, to State, rejected *
 	if rejected != nil {
 		return nil, Unknown, rejected
 	}
-	reject := func(kind RejectionKind, detail string) (*Txn, State, *Result) {
-		r := m.reject(id, kind, detail)
-		return nil, Unknown, &r
-	}
 	for _, name := range c.GetGiveUp() {
 		if old.BranchOf(name) < 0 {
-			return reject(KindParticipantUnknown, "no branch of "+name)
+			return nil, Unknown, new(m.reject(id, KindParticipantUnknown, "no branch of "+name))
 		}
 	}
 	if event == EventGiveUp && len(c.GetGiveUp()) == 0 {
-		return reject(KindMalformed, "give up: names of participants")
+		return nil, Unknown, new(m.reject(id, KindMalformed, "give up: names of participants"))
 	}
 	return old, to, nil
 }
@@ -299,7 +275,6 @@ func (m *Machine) applyResolve(c *fsmpb.Resolve) Result {
 				Content: b.content(),
 				Reason:  &Reason{Participant: b.Participant, Message: Truncate("given up by "+c.GetOperator(), MaxReasonBytes)},
 			}
-			m.countSettled(b.Participant)
 		}
 	}
 	m.store(old, t)

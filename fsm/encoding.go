@@ -80,6 +80,10 @@ func decodeBegin(encoded string) (id string, beginIndex uint64) {
 	return id, beginIndex
 }
 
+// codeTxn defines the format of a record, in memory and in snapshots. decodeBegin relies on the first two fields.
+//
+// A record has no version. To add a field, replace a Bool with a Number of flags, which encodes 0 and 1 in the same
+// way, and append the field only if a new flag is set. Set that flag only from the new cluster version on (ADR 0041).
 func codeTxn(c *codec.Coder, t *Txn) {
 	codec.Text(c, &t.ID)
 	codec.Number(c, &t.BeginIndex)

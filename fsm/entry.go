@@ -54,14 +54,12 @@ func EncodeEntry(term uint64, unixMS int64, commands [][]byte) []byte {
 }
 
 // EncodeBatch encodes the commands and returns them as a log entry without a timestamp.
-func EncodeBatch(term uint64, commands []*fsmpb.Command) ([]byte, error) {
+func EncodeBatch(term uint64, commands []*fsmpb.Command) (entry []byte, err error) {
 	encoded := make([][]byte, len(commands))
 	for i, c := range commands {
-		b, err := EncodeCommand(c)
-		if err != nil {
+		if encoded[i], err = EncodeCommand(c); err != nil {
 			return nil, err
 		}
-		encoded[i] = b
 	}
 	return EncodeEntry(term, 0, encoded), nil
 }

@@ -119,9 +119,7 @@ func TestManyFinished(t *testing.T) {
 		t.Error("the test data has no hash prefix collision")
 	}
 	for dropped := 0; dropped <= n; dropped += n / 3 {
-		if err := checkFinished(m); err != nil {
-			t.Fatal(err)
-		}
+		must(t, checkFinished(m))
 		for _, i := range []int{0, dropped - 1, dropped, dropped + 1, n - 1} {
 			if x := m.TxnOrOutcome(id(i)); i >= 0 && (x != nil) != (i >= dropped && i < n) {
 				t.Fatalf("%d dropped, %d is %v", dropped, i, x)

@@ -43,23 +43,22 @@ func newFixture(t testing.TB) *fixture {
 // apply logs the commands as one entry of the current term.
 func (f *fixture) apply(commands ...*fsmpb.Command) []Result {
 	f.t.Helper()
-	f.index++
-	results, err := f.m.Apply(f.index, f.term, encodeAt(f.t, f.term, clock(f.index), commands...))
-	if err != nil {
-		f.t.Fatalf("apply at %d: %v", f.index, err)
-	}
-	return results
+	return f.applyProposed(f.term, commands...)
 }
 
-func (f *fixture) applyOne(command *fsmpb.Command) Result {
+// applyProposed is like apply for commands that were proposed in the given term.
+func (f *fixture) applyProposed(proposed uint64, commands ...*fsmpb.Command) []Result {
 	f.t.Helper()
-	return f.apply(command)[0]
+	f.index++
+	results, err := f.m.Apply(f.index, f.term, encodeAt(f.t, proposed, clock(f.index), commands...))
+	must(f.t, err)
+	return results
 }
 
 // accept applies a command that must be accepted.
 func (f *fixture) accept(command *fsmpb.Command) Result {
 	f.t.Helper()
-	r := f.applyOne(command)
+	r := f.apply(command)[0]
 	if r.Rejection != nil {
 		f.t.Fatalf("rejected: %v", r.Rejection)
 	}
@@ -70,11 +69,8 @@ func (f *fixture) accept(command *fsmpb.Command) Result {
 func (f *fixture) reject(command *fsmpb.Command, want RejectionKind) Result {
 	f.t.Helper()
 	before := f.content()
-	r := f.applyOne(command)
-	if r.Rejection == nil {
-		f.t.Fatalf("accepted, want rejection %q", want)
-	}
-	if r.Rejection.Kind != want {
+	r := f.apply(command)[0]
+	if r.Rejection == nil || r.Rejection.Kind != want {
 		f.t.Fatalf("rejection %v, want %q", r.Rejection, want)
 	}
 	if after := f.content(); after != before {
@@ -138,9 +134,7 @@ func encodeAt(t fataler, term uint64, unixMS int64, commands ...*fsmpb.Command) 
 	encoded := make([][]byte, len(commands))
 	for i, c := range commands {
 		b, err := EncodeCommand(c)
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		encoded[i] = b
 	}
 	return EncodeEntry(term, unixMS, encoded)
@@ -150,9 +144,7 @@ func snapshotBytes(t fataler, s *Snapshot) []byte {
 	t.Helper()
 	var b bytes.Buffer
 	n, err := s.WriteTo(&b)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	if n != int64(b.Len()) {
 		t.Fatalf("WriteTo returned %d but wrote %d", n, b.Len())
 	}
@@ -162,9 +154,7 @@ func snapshotBytes(t fataler, s *Snapshot) []byte {
 func restore(t fataler, b []byte) *Machine {
 	t.Helper()
 	m, err := Restore(bytes.NewReader(b))
-	if err != nil {
-		t.Fatalf("restore: %v", err)
-	}
+	must(t, err)
 	return m
 }
 
@@ -189,14 +179,10 @@ func golden(t *testing.T, name string, got []byte) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
 	if *update {
-		if err := os.WriteFile(path, got, 0o644); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(path, got, 0o644))
 	}
 	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	if !bytes.Equal(got, want) {
 		t.Errorf("%s differs: a change of the durable format needs a new version.\n got %x\nwant %x", path, got, want)
 	}
@@ -285,4 +271,11 @@ func checkFinished(m *Machine) error {
 		last = r.at(n).position
 	}
 	return nil
+}
+
+func must(t fataler, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
 }

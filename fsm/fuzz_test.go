@@ -50,9 +50,7 @@ func applyTwice(t *testing.T, snapshot, entry []byte) {
 	if hashOf(one) != hashOf(two) {
 		t.Fatal("the states differ")
 	}
-	if err := checkDerived(one); err != nil {
-		t.Fatal(err)
-	}
+	must(t, checkDerived(one))
 	roundTrip(t, one)
 }
 

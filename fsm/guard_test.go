@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -77,7 +78,7 @@ func manyBranches(n, payload int) func(*fsmpb.Begin) {
 	}
 }
 
-func manyName(i int) string { return "p" + string(rune('a'+i/26)) + string(rune('a'+i%26)) }
+func manyName(i int) string { return fmt.Sprint("p", i) }
 
 // The total payload is limited, because a snapshot with a larger record could be written but not read.
 func TestBeginTotalPayload(t *testing.T) {
@@ -95,43 +96,26 @@ func TestBeginTotalPayload(t *testing.T) {
 func TestEntryOfAnotherTermIsRejectedWhole(t *testing.T) {
 	f := newFixture(t)
 	a := f.advance("x", Preparing)
-	for _, c := range sample() {
-		if c.GetEstablish() != nil {
-			continue
-		}
-		f.crossTerm(c, 1, 2)
-	}
-	for _, c := range []*fsmpb.Command{
+	f.term = 2
+	before := f.content()
+	for _, c := range append(sample(),
 		commit("x", a, VotePrepared, VotePrepared), abort("x", a, VoteNone, VoteNone), refuse("y"), register("d"), remove("a"),
 		begin("y", Attempt{1, 2, 1}, "a"), announce("n9"), establish("n9"),
-	} {
-		f.crossTerm(c, 1, 2)
+	) {
+		if r := f.applyProposed(1, c)[0].Rejection; r == nil || r.Kind != KindWrongTerm || f.content() != before {
+			t.Errorf("%v of term 1 changed the state or has the rejection %v", c, r)
+		}
 	}
 	// Only Establish may use term 0, because its proposer does not know the term yet.
-	f.crossTerm(refuse("y"), 0, 2)
-	f.index++
-	results, err := f.m.Apply(f.index, 2, encode(t, 0, establish("n2"), refuse("z")))
-	if err != nil || results[0].Rejection != nil || results[1].Rejection.Kind != KindWrongTerm {
-		t.Fatalf("Establish of term 0: %v, %v", results, err)
+	if r := f.applyProposed(0, refuse("y"))[0].Rejection; r == nil || r.Kind != KindWrongTerm || f.content() != before {
+		t.Errorf("Refuse of term 0 changed the state or has the rejection %v", r)
+	}
+	results := f.applyProposed(0, establish("n2"), refuse("z"))
+	if results[0].Rejection != nil || results[1].Rejection.Kind != KindWrongTerm {
+		t.Fatalf("Establish of term 0: %v", results)
 	}
 	if node, term := f.m.Leader(); node.ID != "n2" || term != 2 {
 		t.Errorf("leader %v of term %d", node, term)
-	}
-}
-
-func (f *fixture) crossTerm(c *fsmpb.Command, proposed, logged uint64) {
-	f.t.Helper()
-	before := f.content()
-	f.index++
-	results, err := f.m.Apply(f.index, logged, encode(f.t, proposed, c))
-	if err != nil {
-		f.t.Fatal(err)
-	}
-	if r := results[0].Rejection; r == nil || r.Kind != KindWrongTerm {
-		f.t.Errorf("%v of term %d in an entry of term %d: %v", c, proposed, logged, r)
-	}
-	if f.content() != before {
-		f.t.Errorf("%v changed the state", c)
 	}
 }
 
@@ -229,9 +213,7 @@ func TestRestart(t *testing.T) {
 	wantStatus(third, DecidedCommit, false)
 	f.accept(finish("x", third, SettledDone, SettledDone))
 	wantStatus(first, DecidedAbort, true)
-	if err := checkDerived(f.m); err != nil {
-		t.Error(err)
-	}
+	must(t, checkDerived(f.m))
 }
 
 // P10: since is compared with the highest forgotten Finish, for Begin and Refuse.

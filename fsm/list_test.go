@@ -10,40 +10,11 @@ import (
 	"pgregory.net/rapid"
 )
 
-func TestSnapshotList(t *testing.T) {
+func TestSnapshotListAfterTheLast(t *testing.T) {
 	f := newFixture(t)
-	for i := range 5 {
-		f.begin(fmt.Sprintf("t-%d", i), "a")
-	}
-	s := f.m.Snapshot()
-	all := func(*Txn) bool { return true }
-	odd := func(x *Txn) bool { return (x.ID[2]-'0')%2 == 1 }
-	tests := map[string]struct {
-		after string
-		limit int
-		match func(*Txn) bool
-		want  []string
-		more  bool
-	}{
-		"everything":     {"", 10, all, []string{"t-0", "t-1", "t-2", "t-3", "t-4"}, false},
-		"exactly":        {"", 5, all, []string{"t-0", "t-1", "t-2", "t-3", "t-4"}, false},
-		"a first page":   {"", 2, all, []string{"t-0", "t-1"}, true},
-		"the next":       {"t-1", 2, all, []string{"t-2", "t-3"}, true},
-		"the last":       {"t-3", 2, all, []string{"t-4"}, false},
-		"filtered":       {"", 1, odd, []string{"t-1"}, true},
-		"after the last": {"u", 2, all, nil, false},
-	}
-	for name, test := range tests {
-		t.Run(name, func(t *testing.T) {
-			list, more, err := s.List(ListQuery{After: test.after, Limit: test.limit, Match: test.match})
-			if err != nil {
-				t.Fatal(err)
-			}
-			got := idsOf(list)
-			if fmt.Sprint(got) != fmt.Sprint(test.want) || more != test.more {
-				t.Errorf("%v, more %v; want %v, %v", got, more, test.want, test.more)
-			}
-		})
+	f.begin("t", "a")
+	if list, more, err := f.m.Snapshot().List(ListQuery{After: "u", Limit: 2}); len(list) > 0 || more || err != nil {
+		t.Errorf("%v, more %v, %v", list, more, err)
 	}
 }
 
@@ -87,7 +58,7 @@ func TestSnapshotListPages(t *testing.T) {
 		var got []*Txn
 		for after, more := "", true; more; {
 			list, others, err := s.List(ListQuery{Order: order, After: after, Limit: limit, OnlyLive: onlyLive, Match: func(x *Txn) bool { return x.Refused }})
-			if more = others; err != nil || len(list) > limit || more && len(list) < limit {
+			if more = others; err != nil || len(list) > limit || more && len(list) < limit || more != (len(got)+len(list) < len(want)) {
 				t.Fatalf("a page of %d, more %v, %v", len(list), more, err)
 			}
 			got = append(got, list...)

@@ -59,11 +59,7 @@ func newMachine(s state) *Machine {
 	}
 	for _, t := range s.txns {
 		m.count(t, 1)
-		for i := range t.Branches {
-			if t.Branches[i].Settled == Unsettled {
-				m.unsettled[t.Branches[i].Participant]++
-			}
-		}
+		m.countBranches(nil, t)
 	}
 	return m
 }
@@ -95,8 +91,7 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 	}
 	if proposed != term {
 		// The command was proposed by an earlier leadership and delayed (ADR 0004).
-		detail := fmt.Sprintf("proposed in term %d, logged in term %d", proposed, term)
-		return Result{Rejection: &Rejection{Kind: KindWrongTerm, Detail: detail}}, nil
+		return rejection(KindWrongTerm, fmt.Sprintf("proposed in term %d, logged in term %d", proposed, term)), nil
 	}
 	switch k := c.GetKind().(type) {
 	case *fsmpb.Command_RaiseVersion:
@@ -137,6 +132,7 @@ func (m *Machine) store(old, t *Txn) {
 	if before := m.txns[t.ID]; before != nil {
 		m.count(before, -1)
 	}
+	m.countBranches(old, t)
 	if t.State.Finished() && !t.NeedsOperator() {
 		delete(m.txns, t.ID)
 		m.addFinished(t)
@@ -159,13 +155,22 @@ func (m *Machine) count(t *Txn, n int) {
 	}
 }
 
+// countBranches updates unsettled when t replaces old, which is nil for a new id.
+func (m *Machine) countBranches(old, t *Txn) {
+	for i := range t.Branches {
+		switch b := &t.Branches[i]; {
+		case old == nil && b.Settled == Unsettled:
+			m.unsettled[b.Participant]++
+		case old != nil && old.Branches[i].Settled == Unsettled && b.Settled != Unsettled:
+			m.countSettled(b.Participant)
+		}
+	}
+}
+
 // stateOf returns a transaction's state, or Unknown if neither its record nor its outcome is retained.
 func (m *Machine) stateOf(id string) State {
-	if t := m.txns[id]; t != nil {
+	if t := m.TxnOrOutcome(id); t != nil {
 		return t.State
-	}
-	if n, ok := m.findFinished(id); ok {
-		return m.finished.outcomes.at(n).state()
 	}
 	return Unknown
 }
@@ -174,9 +179,12 @@ func (m *Machine) reject(id string, kind RejectionKind, detail string) Result {
 	return Result{Txn: m.TxnOrOutcome(id), Rejection: &Rejection{Kind: kind, State: m.stateOf(id), Detail: detail}}
 }
 
-func malformed(detail string) Result {
-	return Result{Rejection: &Rejection{Kind: KindMalformed, Detail: detail}}
+// rejection is like reject for a command without a transaction.
+func rejection(kind RejectionKind, detail string) Result {
+	return Result{Rejection: &Rejection{Kind: kind, Detail: detail}}
 }
+
+func malformed(detail string) Result { return rejection(KindMalformed, detail) }
 
 // invariant panics unless ok, so that a replica never acts on a broken state.
 func invariant(ok bool, what string) {

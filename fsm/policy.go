@@ -63,7 +63,7 @@ func (m *Machine) applySetPolicy(index uint64, c *fsmpb.SetPolicy) Result {
 		return malformed(fmt.Sprintf("policy: an encoded Policy of at most %d bytes", MaxPolicyBytes))
 	}
 	if next.Version != m.policy.Version {
-		return Result{Rejection: &Rejection{Kind: KindPolicyChanged}}
+		return rejection(KindPolicyChanged, "")
 	}
 	slices.Sort(next.Revoked)
 	next.Version, next.Revoked = index, slices.Compact(next.Revoked)

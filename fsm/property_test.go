@@ -238,9 +238,7 @@ func (r *replicas) replay(t rapid.TB, m *Machine) {
 	for i := from; i < r.index; i++ {
 		l := r.log[i]
 		results, err := m.Apply(i+1, l.term, l.entry)
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		for j := range results {
 			if got := render(results[j]); got != l.results[j] {
 				t.Fatalf("restored at %d, at %d, command %d: %s, replay has %s", from, i+1, j, got, l.results[j])

@@ -48,9 +48,7 @@ func impurities(t *testing.T, name string, source any) (found []string) {
 	t.Helper()
 	files := token.NewFileSet()
 	f, err := parser.ParseFile(files, name, source, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	ast.Inspect(f, func(n ast.Node) bool {
 		if what := impurity(n); what != "" {
 			found = append(found, files.Position(n.Pos()).String()+": "+what)

@@ -1,6 +1,9 @@
 package fsm
 
-import "slices"
+import (
+	"maps"
+	"slices"
+)
 
 // ClusterID returns the cluster's random id, or "" before the first Establish.
 func (m *Machine) ClusterID() string { return m.clusterID }
@@ -50,14 +53,8 @@ func (m *Machine) Txn(id string) *Txn {
 
 // Unfinished lists every transaction that is not finished, oldest attempt first.
 func (m *Machine) Unfinished() []*Txn {
-	live := make([]*Txn, 0, len(m.txns))
-	for _, t := range m.txns {
-		if !t.State.Finished() {
-			live = append(live, t)
-		}
-	}
-	slices.SortFunc(live, func(a, b *Txn) int { return a.Attempt.Compare(b.Attempt) })
-	return live
+	all := slices.SortedFunc(maps.Values(m.txns), func(a, b *Txn) int { return a.Attempt.Compare(b.Attempt) })
+	return slices.DeleteFunc(all, func(t *Txn) bool { return t.State.Finished() })
 }
 
 // UnfinishedCount counts the transactions that are not finished.

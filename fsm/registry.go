@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
@@ -60,10 +61,8 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 	if n := len(c.GetEndpoints()); n == 0 || n > MaxEndpoints {
 		return malformed("endpoints: 1 to 16")
 	}
-	for _, e := range c.GetEndpoints() {
-		if e == "" || len(e) > MaxEndpointBytes {
-			return malformed("endpoints: 1 to 256 bytes each")
-		}
+	if slices.ContainsFunc(c.GetEndpoints(), func(e string) bool { return e == "" || len(e) > MaxEndpointBytes }) {
+		return malformed("endpoints: 1 to 256 bytes each")
 	}
 	if len(c.GetKind()) > MaxKindBytes || len(c.GetIncarnation()) > MaxIncarnationBytes {
 		return malformed("kind and incarnation: at most 64 bytes each")
@@ -76,10 +75,7 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 	switch {
 	case old == nil, old.State == ParticipantRemoved:
 	case old.Incarnation == "" || c.GetIncarnation() == "" || old.Incarnation == c.GetIncarnation() || c.GetAccept():
-		if p.Incarnation == "" {
-			p.Incarnation = old.Incarnation
-		}
-		p.Name = old.Name
+		p.Name, p.Incarnation = old.Name, cmp.Or(p.Incarnation, old.Incarnation)
 		if c.GetJoin() && !old.Stopped {
 			if p.Endpoints = union(old.Endpoints, p.Endpoints); len(p.Endpoints) > MaxEndpoints {
 				return malformed("endpoints: at most 16, including those already registered")
@@ -94,13 +90,8 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 		next := *old
 		next.PendingIncarnation = c.GetIncarnation()
 		m.participants[old.Name] = &next
-		return Result{
-			Participant: &next,
-			Rejection: &Rejection{
-				Kind:   KindIncarnation,
-				Detail: "participant " + old.Name + " is registered with data " + old.Incarnation + ", not " + c.GetIncarnation() + ": an operator must accept it",
-			},
-		}
+		detail := "participant " + old.Name + " is registered with data " + old.Incarnation + ", not " + c.GetIncarnation() + ": an operator must accept it"
+		return Result{Participant: &next, Rejection: &Rejection{Kind: KindIncarnation, Detail: detail}}
 	}
 	m.participants[p.Name] = p
 	return Result{Participant: p}
@@ -120,7 +111,7 @@ func union(old, more []string) []string {
 func (m *Machine) applyRemove(c *fsmpb.RemoveParticipant) Result {
 	old := m.participants[c.GetName()]
 	if old == nil {
-		return Result{Rejection: &Rejection{Kind: KindParticipantUnknown, Detail: c.GetName()}}
+		return rejection(KindParticipantUnknown, c.GetName())
 	}
 	next := *old
 	if len(c.GetEndpoints()) > 0 {

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -22,12 +23,12 @@ func TestJoin(t *testing.T) {
 	}
 	var many []string
 	for i := range MaxEndpoints - 2 {
-		many = append(many, "more:"+string(rune('a'+i)))
+		many = append(many, fmt.Sprint("more:", i))
 	}
 	f.reject(registerWith("db", at(true, many...)), KindMalformed)
-	other := f.applyOne(registerWith("db", func(c *fsmpb.RegisterParticipant) {
+	other := f.apply(registerWith("db", func(c *fsmpb.RegisterParticipant) {
 		c.Join, c.Endpoints, c.Incarnation = true, []string{"other:1"}, "other incarnation"
-	}))
+	}))[0]
 	if other.Rejection == nil || other.Rejection.Kind != KindIncarnation {
 		t.Errorf("other incarnation: %v", other.Rejection)
 	}
@@ -87,13 +88,9 @@ func TestRemoveDrains(t *testing.T) {
 			}
 			f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
 			f.accept(commit("x", a, VotePrepared, VotePrepared))
-			if got := f.m.Participant("a").State; got != ParticipantDraining {
-				t.Fatalf("state %s with an unsettled branch", got)
-			}
+			f.wantParticipant("a", ParticipantDraining)
 			done(f, a)
-			if got := f.m.Participant("a").State; got != ParticipantRemoved {
-				t.Fatalf("state %s after its last branch", got)
-			}
+			f.wantParticipant("a", ParticipantRemoved)
 			f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
 			// Inquiries of a removed participant are still answered.
 			if s, _ := f.m.BranchStatus("x", a, "a", f.m.Txn("x").Branches[0].Digest); s != DecidedCommit {
@@ -106,9 +103,7 @@ func TestRemoveDrains(t *testing.T) {
 		a := f.begin("x", "a", "b")
 		f.accept(remove("a"))
 		f.accept(commit("x", a, VoteReadOnly, VotePrepared))
-		if got := f.m.Participant("a").State; got != ParticipantRemoved {
-			t.Errorf("state %s", got)
-		}
+		f.wantParticipant("a", ParticipantRemoved)
 	})
 	t.Run("idle: removed immediately", func(t *testing.T) {
 		f := newFixture(t)
@@ -136,9 +131,7 @@ func TestRegisterDoesNotEndADrain(t *testing.T) {
 	f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
 	f.accept(abort("x", a, VoteNone, VoteAborted))
 	f.accept(finish("x", a, SettledDone, SettledDone))
-	if got := f.m.Participant("a").State; got != ParticipantRemoved {
-		t.Errorf("state %s", got)
-	}
+	f.wantParticipant("a", ParticipantRemoved)
 }
 
 // P14: a different incarnation needs an operator's approval. The registered one keeps working meanwhile, because
@@ -152,7 +145,7 @@ func TestIncarnation(t *testing.T) {
 	other := func(c *fsmpb.RegisterParticipant) {
 		c.Incarnation, c.Endpoints, c.Kind = "a-2", []string{"elsewhere:1"}, "new"
 	}
-	r := f.applyOne(registerWith("a", other))
+	r := f.apply(registerWith("a", other))[0]
 	if r.Rejection == nil || r.Rejection.Kind != KindIncarnation {
 		t.Fatalf("other incarnation: %v", r.Rejection)
 	}
@@ -174,7 +167,7 @@ func TestIncarnation(t *testing.T) {
 
 	t.Run("the registered incarnation returns", func(t *testing.T) {
 		f := newFixture(t)
-		f.applyOne(registerWith("a", incarnation("a-2")))
+		f.apply(registerWith("a", incarnation("a-2")))
 		f.accept(register("a"))
 		if got := f.m.Participant("a"); got.Incarnation != "a-1" || got.PendingIncarnation != "" || !got.Open() {
 			t.Errorf("%+v", got)
@@ -184,7 +177,7 @@ func TestIncarnation(t *testing.T) {
 		f := newFixture(t)
 		f.begin("x", "a")
 		f.accept(remove("a"))
-		f.applyOne(registerWith("a", incarnation("a-2")))
+		f.apply(registerWith("a", incarnation("a-2")))
 		f.reject(begin("y", f.attempt(), "a"), KindParticipantClosed)
 	})
 	t.Run("the first incarnation of a manually added name", func(t *testing.T) {
@@ -200,14 +193,12 @@ func TestIncarnation(t *testing.T) {
 func TestRegisterGuards(t *testing.T) {
 	long := strings.Repeat("x", 300)
 	tests := map[string]func(*fsmpb.RegisterParticipant){
-		"no endpoint":       func(c *fsmpb.RegisterParticipant) { c.Endpoints = nil },
-		"17 endpoints":      func(c *fsmpb.RegisterParticipant) { c.Endpoints = slices.Repeat([]string{"a:1"}, MaxEndpoints+1) },
-		"an empty endpoint": func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{""} },
-		"a long endpoint":   func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{long} },
-		"a long kind":       func(c *fsmpb.RegisterParticipant) { c.Kind = long },
-		"a long incarnation": func(c *fsmpb.RegisterParticipant) {
-			c.Incarnation = long
-		},
+		"no endpoint":        func(c *fsmpb.RegisterParticipant) { c.Endpoints = nil },
+		"17 endpoints":       func(c *fsmpb.RegisterParticipant) { c.Endpoints = slices.Repeat([]string{"a:1"}, MaxEndpoints+1) },
+		"an empty endpoint":  func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{""} },
+		"a long endpoint":    func(c *fsmpb.RegisterParticipant) { c.Endpoints = []string{long} },
+		"a long kind":        func(c *fsmpb.RegisterParticipant) { c.Kind = long },
+		"a long incarnation": incarnation(long),
 	}
 	for name, change := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -227,5 +218,12 @@ func TestRegistryIsListedByName(t *testing.T) {
 	}
 	if !slices.Equal(names, []string{"0", "a", "b", "c"}) {
 		t.Errorf("%v", names)
+	}
+}
+
+func (f *fixture) wantParticipant(name string, want ParticipantState) {
+	f.t.Helper()
+	if got := f.m.Participant(name).State; got != want {
+		f.t.Fatalf("%s is %s, want %s", name, got, want)
 	}
 }

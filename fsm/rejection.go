@@ -3,54 +3,46 @@ package fsm
 import "fmt"
 
 // RejectionKind is the reason why a command was rejected.
-type RejectionKind uint8
+type RejectionKind string
 
 // Rejection kinds. A rejection is a regular result, identical on every replica, not a failure of the log.
 const (
-	kindNone RejectionKind = iota
+	kindNone RejectionKind = ""
 	// KindNotFound: the id is not known.
-	KindNotFound
+	KindNotFound RejectionKind = "not found"
 	// KindExists: the id is known; the record is in the result.
-	KindExists
+	KindExists RejectionKind = "exists"
 	// KindNotDecided: the command needs a decision, and there is none yet.
-	KindNotDecided
+	KindNotDecided RejectionKind = "not decided"
 	// KindDecided: the transaction is already decided; the record is in the result.
-	KindDecided
+	KindDecided RejectionKind = "already decided"
 	// KindNotFinished: some branches have not acknowledged the decision.
-	KindNotFinished
+	KindNotFinished RejectionKind = "not finished"
 	// KindFinished: the transaction is already finished.
-	KindFinished
+	KindFinished RejectionKind = "already finished"
 	// KindOtherAttempt: the command names a different attempt than the record.
-	KindOtherAttempt
+	KindOtherAttempt RejectionKind = "other attempt"
 	// KindAttemptBegun: the attempt has already begun (P3).
-	KindAttemptBegun
+	KindAttemptBegun RejectionKind = "attempt began before"
 	// KindWrongTerm: the entry was logged in a different term than it was proposed in.
-	KindWrongTerm
+	KindWrongTerm RejectionKind = "wrong term"
 	// KindExpired: since is below the highest forgotten Finish (P10).
-	KindExpired
+	KindExpired RejectionKind = "expired"
 	// KindParticipantUnknown: a branch names a participant that is not registered.
-	KindParticipantUnknown
+	KindParticipantUnknown RejectionKind = "participant unknown"
 	// KindParticipantClosed: a branch names a participant that is draining or removed.
-	KindParticipantClosed
+	KindParticipantClosed RejectionKind = "participant closed"
 	// KindVotes: the votes are invalid, or a COMMIT lacks a yes vote from some branch.
-	KindVotes
+	KindVotes RejectionKind = "votes missing"
 	// KindUnacknowledged: a Finish lacks the settlement of some branch.
-	KindUnacknowledged
+	KindUnacknowledged RejectionKind = "acknowledgements missing"
 	// KindMalformed: the command breaks a limit that the leader should have checked.
-	KindMalformed
+	KindMalformed RejectionKind = "malformed"
 	// KindIncarnation: the participant's incarnation differs from the registered one.
-	KindIncarnation
+	KindIncarnation RejectionKind = "other incarnation"
 	// KindPolicyChanged: the policy has changed since the proposer read it.
-	KindPolicyChanged
+	KindPolicyChanged RejectionKind = "policy changed"
 )
-
-var kindNames = [...]string{
-	"none", "not found", "exists", "not decided", "already decided", "not finished", "already finished",
-	"other attempt", "attempt began before", "wrong term", "expired", "participant unknown", "participant closed",
-	"votes missing", "acknowledgements missing", "malformed", "other incarnation", "policy changed",
-}
-
-func (k RejectionKind) String() string { return nameOf(kindNames[:], k) }
 
 // Rejection describes a rejected command. State is the transaction's state at that time.
 type Rejection struct {
@@ -60,7 +52,7 @@ type Rejection struct {
 }
 
 func (r *Rejection) Error() string {
-	text := r.Kind.String()
+	text := string(r.Kind)
 	if r.State != Unknown { // registry commands have no transaction
 		text += fmt.Sprintf(" (state %s)", r.State)
 	}

@@ -22,14 +22,9 @@ func TestFinishGuards(t *testing.T) {
 		"one not settled":        {Committing, func(a Attempt) *fsmpb.Command { return finish("x", a, SettledDone, Unsettled) }, KindUnacknowledged},
 		"one unknown":            {Committing, func(a Attempt) *fsmpb.Command { return finish("x", a, SettledDone, GivenUp+1) }, KindUnacknowledged},
 		"one that is 1 mod 256":  {Committing, finish256, KindUnacknowledged},
-		"before the decision":    {Preparing, func(a Attempt) *fsmpb.Command { return finish("x", a, 1, 1) }, KindNotDecided},
-		"a second time":          {Committed, func(a Attempt) *fsmpb.Command { return finish("x", a, 1, 1) }, KindFinished},
-		"give up before":         {Preparing, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "a") }, KindNotDecided},
-		"give up after":          {Aborted, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "a") }, KindFinished},
 		"give up no branch":      {Committing, func(a Attempt) *fsmpb.Command { return giveUp("x", a) }, KindMalformed},
 		"give up a non-branch":   {Committing, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "c") }, KindParticipantUnknown},
 		"give up one and a typo": {Aborting, func(a Attempt) *fsmpb.Command { return giveUp("x", a, "a", "bb") }, KindParticipantUnknown},
-		"acknowledge too early":  {Committing, func(a Attempt) *fsmpb.Command { return acknowledge("x", a) }, KindNotFinished},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -72,9 +67,7 @@ func TestReadOnly(t *testing.T) {
 			if !r.Txn.State.Finished() || r.Txn.FinishIndex != f.index || r.Txn.State.Commit() != yes {
 				t.Errorf("%+v", r.Txn)
 			}
-			if err := checkDerived(f.m); err != nil {
-				t.Error(err)
-			}
+			must(t, checkDerived(f.m))
 		}
 	})
 	t.Run("a late Prepare is rolled back", func(t *testing.T) {

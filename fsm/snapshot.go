@@ -69,18 +69,12 @@ func codeState(c *codec.Coder, s *state) {
 	codeQueue(c, &s.finished.records, codeRecord)
 }
 
-func codeNode(c *codec.Coder, n *NodeAddress) {
-	codec.Text(c, &n.ID)
-	codec.Text(c, &n.RPCAddress)
-	codec.Text(c, &n.HTTPAddress)
-}
+func codeNode(c *codec.Coder, n *NodeAddress) { codeTexts(c, &n.ID, &n.RPCAddress, &n.HTTPAddress) }
 
 func codeParticipant(c *codec.Coder, p *Participant) {
 	codec.Text(c, &p.Name)
 	codec.List(c, &p.Endpoints, codec.Text[string])
-	codec.Text(c, &p.Kind)
-	codec.Text(c, &p.Incarnation)
-	codec.Text(c, &p.PendingIncarnation)
+	codeTexts(c, &p.Kind, &p.Incarnation, &p.PendingIncarnation)
 	codec.Number(c, &p.State)
 	c.Bool(&p.Stopped)
 }
@@ -177,10 +171,7 @@ func readFrame(r io.Reader, frame []byte) ([]byte, error) {
 	if size > maxFrame {
 		return nil, fmt.Errorf("frame length %d: %w", size, ErrCorrupt)
 	}
-	if uint32(cap(frame)) < size {
-		frame = make([]byte, size)
-	}
-	frame = frame[:size]
+	frame = slices.Grow(frame[:0], int(size))[:size]
 	if err := readFull(r, frame); err != nil {
 		return nil, err
 	}

@@ -30,7 +30,7 @@ func full(t testing.TB) *fixture {
 	f.accept(finish("x-hazard", f.advance("x-hazard", Committing), HeuristicHazard, SettledDone))
 	f.accept(forget(2, 1))
 	f.accept(remove("b")) // drains
-	f.applyOne(registerWith("c", incarnation("c-2")))
+	f.apply(registerWith("c", incarnation("c-2")))
 	f.accept(setPolicy(samplePolicy(f.m.Policy())))
 	f.accept(audit("node/n1", "a", "OK"))
 	f.attempt() // a gap in the begun attempts
@@ -51,15 +51,11 @@ func TestSnapshotRoundTrip(t *testing.T) {
 			b := snapshotBytes(t, m.Snapshot())
 			// Restore must handle short reads.
 			restored, err := Restore(iotest.OneByteReader(bytes.NewReader(b)))
-			if err != nil {
-				t.Fatal(err)
-			}
+			must(t, err)
 			if again := snapshotBytes(t, restored.Snapshot()); !bytes.Equal(again, b) {
 				t.Error("the snapshot of the restored state differs")
 			}
-			if err := checkDerived(restored); err != nil {
-				t.Error(err)
-			}
+			must(t, checkDerived(restored))
 		})
 	}
 }
@@ -86,21 +82,13 @@ func TestDamagedSnapshots(t *testing.T) {
 	}
 }
 
-// gaps returns a machine in which the first n odd sequences of each term have begun.
-func gaps(n int, terms ...uint64) *Machine {
-	m := New()
-	for _, term := range terms {
-		for i := range n {
-			m.attempts.add(Attempt{Generation: 1, Term: term, Sequence: uint64(2*i + 1)})
-		}
-	}
-	return m
-}
-
 // A large state spans many frames, which can end within any of its lists.
 func TestLargeSnapshot(t *testing.T) {
 	f := newFixture(t)
-	f.m.attempts = gaps(100_000, 7, 8).attempts
+	for i := range uint64(100_000) { // only odd sequences, so that each needs its own interval
+		f.m.attempts.add(Attempt{Generation: 1, Term: 7, Sequence: 2*i + 1})
+		f.m.attempts.add(Attempt{Generation: 1, Term: 8, Sequence: 2*i + 1})
+	}
 	for i := range 3 {
 		f.accept(register(manyName(i)))
 	}
@@ -111,9 +99,7 @@ func TestLargeSnapshot(t *testing.T) {
 		f.m.addFinished(&Txn{ID: fmt.Sprint("y-", i), State: Aborted, Refused: true, FinishIndex: f.index})
 	}
 	m := roundTrip(t, f.m)
-	if err := checkDerived(m); err != nil {
-		t.Error(err)
-	}
+	must(t, checkDerived(m))
 	last := Attempt{Generation: 1, Term: 8, Sequence: 199_999}
 	if !m.Begun(last) || m.Begun(Attempt{Generation: 1, Term: 8, Sequence: last.Sequence - 1}) {
 		t.Error("the restored state has different attempts")

@@ -17,13 +17,6 @@ const (
 	numEvents
 )
 
-var eventNames = [...]string{
-	"Begin", "Decide(COMMIT)", "Decide(ABORT)", "Finish", "Refuse", "Resolve(give up)", "Resolve(acknowledge)",
-	"Restart",
-}
-
-func (e Event) String() string { return nameOf(eventNames[:], e) }
-
 // cell is one entry of the table: the next state, or the reason for a rejection.
 type cell struct {
 	to     State
@@ -90,8 +83,8 @@ func finishedRow(state State) [numEvents]cell {
 	}
 }
 
-// next returns the state after event e. If e is not allowed in s, ok is false and kind is the reason.
-func next(s State, e Event) (to State, kind RejectionKind, ok bool) {
+// next returns the state after event e. If e is not allowed in s, kind is the reason, otherwise kindNone.
+func next(s State, e Event) (to State, kind RejectionKind) {
 	c := transitions[s][e]
-	return c.to, c.reject, c.reject == 0
+	return c.to, c.reject
 }

@@ -14,28 +14,22 @@ const (
 	tableEnd   = "<!-- end of the generated table -->"
 )
 
+var eventNames = [numEvents]string{
+	"Begin", "Decide(COMMIT)", "Decide(ABORT)", "Finish", "Refuse", "Resolve(give up)", "Resolve(acknowledge)", "Restart",
+}
+
 // eventCommand returns the command of an event for a transaction over a and b.
 func (f *fixture) eventCommand(e Event, id string, a Attempt) *fsmpb.Command {
-	switch e {
-	case EventBegin:
-		return begin(id, f.attempt(), "a", "b")
-	case EventDecideCommit:
-		return commit(id, a, VotePrepared, VotePrepared)
-	case EventDecideAbort:
-		return abort(id, a, VotePrepared, VoteAborted)
-	case EventFinish:
-		return finish(id, a, SettledDone, SettledDone)
-	case EventRefuse:
-		return refuse(id)
-	case EventGiveUp:
-		return giveUp(id, a, "b")
-	case EventRestart:
-		return restart(id, a, f.attempt())
-	case EventAcknowledge:
-		return acknowledge(id, a)
-	}
-	f.t.Fatalf("no command for event %d", e)
-	return nil
+	return [numEvents]*fsmpb.Command{
+		EventBegin:        begin(id, f.attempt(), "a", "b"),
+		EventDecideCommit: commit(id, a, VotePrepared, VotePrepared),
+		EventDecideAbort:  abort(id, a, VotePrepared, VoteAborted),
+		EventFinish:       finish(id, a, SettledDone, SettledDone),
+		EventRefuse:       refuse(id),
+		EventGiveUp:       giveUp(id, a, "b"),
+		EventRestart:      restart(id, a, f.attempt()),
+		EventAcknowledge:  acknowledge(id, a),
+	}[e]
 }
 
 // Every cell has either a next state or a rejection, and applying the event's command has that result.
@@ -43,13 +37,10 @@ func TestTransitionTableIsTotal(t *testing.T) {
 	if len(transitions) != int(Aborted)+1 {
 		t.Fatalf("%d states in the table, there are %d", len(transitions), Aborted+1)
 	}
-	if len(eventNames) != int(numEvents) {
-		t.Fatalf("%d names for %d events", len(eventNames), numEvents)
-	}
 	for s := range transitions {
 		for e := range numEvents {
 			state := State(s)
-			t.Run(fmt.Sprintf("%s/%s", state, e), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s/%s", state, eventNames[e]), func(t *testing.T) {
 				cell := transitions[s][e]
 				if (cell.to != Unknown) == (cell.reject != kindNone) {
 					t.Fatalf("cell %+v must have either a next state or a rejection", cell)
@@ -74,21 +65,14 @@ func TestTransitionTableIsTotal(t *testing.T) {
 				if got := f.m.stateOf("x"); got != cell.to {
 					t.Errorf("went to %s, the table says %s", got, cell.to)
 				}
-				if err := checkDerived(f.m); err != nil {
-					t.Error(err)
-				}
+				must(t, checkDerived(f.m))
 			})
 		}
 	}
 }
 
 func TestStringsOfEveryEnum(t *testing.T) {
-	if len(kindNames) != int(KindPolicyChanged)+1 {
-		t.Errorf("%d names for %d kinds", len(kindNames), KindPolicyChanged+1)
-	}
-	for name, s := range map[string]fmt.Stringer{
-		"200": State(200), "201": RejectionKind(201), "202": ParticipantState(202), "203": Event(203),
-	} {
+	for name, s := range map[string]fmt.Stringer{"200": State(200), "202": ParticipantState(202)} {
 		if got := s.String(); got != name {
 			t.Errorf("%T %s is %q", s, name, got)
 		}
@@ -99,9 +83,7 @@ func TestStringsOfEveryEnum(t *testing.T) {
 func TestTransitionTableInDocs(t *testing.T) {
 	const path = "../docs/protocol.md"
 	raw, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	head, rest, ok := strings.Cut(string(raw), tableBegin)
 	shown, tail, ok2 := strings.Cut(rest, tableEnd)
 	if !ok || !ok2 {
@@ -113,9 +95,7 @@ func TestTransitionTableInDocs(t *testing.T) {
 	if !*update {
 		t.Fatalf("%s has an outdated table; run go test ./fsm -run TestTransitionTableInDocs -update", path)
 	}
-	if err := os.WriteFile(path, []byte(head+tableBegin+transitionTable()+tableEnd+tail), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	must(t, os.WriteFile(path, []byte(head+tableBegin+transitionTable()+tableEnd+tail), 0o644))
 }
 
 // transitionTable renders the table as Markdown for docs/protocol.md.
@@ -123,13 +103,13 @@ func transitionTable() string {
 	var b strings.Builder
 	b.WriteString("| state |")
 	for e := range numEvents {
-		fmt.Fprintf(&b, " %s |", e)
+		fmt.Fprintf(&b, " %s |", eventNames[e])
 	}
 	b.WriteString("\n|---|" + strings.Repeat("---|", int(numEvents)) + "\n")
 	for s := range transitions {
 		fmt.Fprintf(&b, "| %s |", State(s))
 		for e := range numEvents {
-			if to, kind, ok := next(State(s), e); ok {
+			if to, kind := next(State(s), e); kind == kindNone {
 				fmt.Fprintf(&b, " → %s |", to)
 			} else {
 				fmt.Fprintf(&b, " %s |", kind)

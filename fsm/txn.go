@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"math"
+	"slices"
 	"strconv"
 	"time"
 )
@@ -206,15 +207,7 @@ func (t *Txn) sinceBegin(at int64) uint32 {
 
 // NeedsOperator reports whether an operator must acknowledge t before it can be forgotten.
 func (t *Txn) NeedsOperator() bool {
-	if t.Acknowledged {
-		return false
-	}
-	for i := range t.Branches {
-		if t.Branches[i].Settled.NeedsOperator() {
-			return true
-		}
-	}
-	return false
+	return !t.Acknowledged && slices.ContainsFunc(t.Branches, func(b Branch) bool { return b.Settled.NeedsOperator() })
 }
 
 // Owes reports whether t is decided and branch i has not acknowledged the decision.
@@ -224,19 +217,13 @@ func (t *Txn) Owes(i int) bool {
 
 // BranchOf returns the index of a participant's branch, or -1.
 func (t *Txn) BranchOf(participant string) int {
-	for i := range t.Branches {
-		if t.Branches[i].Participant == participant {
-			return i
-		}
-	}
-	return -1
+	return slices.IndexFunc(t.Branches, func(b Branch) bool { return b.Participant == participant })
 }
 
 // clone returns a copy whose branches may be modified until it is stored.
 func (t *Txn) clone() *Txn {
 	c := *t
-	c.Branches = make([]Branch, len(t.Branches))
-	copy(c.Branches, t.Branches)
+	c.Branches = slices.Clone(t.Branches)
 	return &c
 }
 

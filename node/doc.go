@@ -6,5 +6,5 @@
 //	http.go     the HTTP server: health, metrics and profiles
 //	alerts.go   node alerts: low disk space and lost history
 //	membership.go  joining and leaving a cluster
-//	metrics.go  metrics of Raft and the replicated state
+//	metrics.go  the metrics that are computed at scrape time
 package node

@@ -6,11 +6,9 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
-	"slices"
 	"strings"
 	"time"
 
-	"github.com/hashicorp/go-hclog"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
@@ -18,9 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/node/gateway"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 // leaderService is the gRPC health service that reports SERVING only on the leader.
@@ -49,25 +45,16 @@ func (n *Node) openGateway() (err error) {
 			}
 		}
 	}
-	n.console = n.newConsole()
-	n.gateway, err = gateway.New(gateway.Config{Logger: n.log, Guard: n.guard, Pages: n.pages(), Console: n.console, Hosts: hosts, Index: n.api.AppliedIndex})
-	if err != nil {
-		return fmt.Errorf("open the HTTP interface: %w", err)
-	}
-	return nil
-}
-
-func (n *Node) newConsole() *console.Node {
 	self := []string{n.RPCAddress()}
-	return console.ForNode(console.NodeConfig{
+	n.console = console.ForNode(console.NodeConfig{
 		ID: n.cfg.Cluster.NodeID, Guard: n.guard,
-		DialCluster: func() (*client.Client, error) {
-			return client.New(self, append(slices.Clip(n.cfg.Dial), rpc.WithCredentials(n.cfg.Credentials))...)
-		},
+		DialCluster: func() (*client.Client, error) { return n.cfg.client(self) },
 		DialSelf: func() (*client.Client, error) {
 			return client.New(self, n.gateway.InMemory(), rpc.WithCredentials(nil))
 		},
 	})
+	n.gateway, err = gateway.New(gateway.Config{Logger: n.log, Guard: n.guard, Pages: n.pages(), Console: n.console, Hosts: hosts, Index: n.api.AppliedIndex})
+	return err
 }
 
 // maxScrapes limits concurrent requests for metrics. Each needs about 1 MiB for compression.
@@ -103,13 +90,6 @@ func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 	default:
 		fmt.Fprintln(w, "ok: follower of "+leader)
 	}
-}
-
-// newHTTPServer returns a server with limits on header size and read time.
-func newHTTPServer(h http.Handler, log hclog.Logger) *http.Server {
-	s := limit.HTTPServer(h)
-	s.ErrorLog = auth.HTTPErrorLog(log)
-	return s
 }
 
 // stopHTTP waits up to stopTimeout for pending responses, then closes all connections.

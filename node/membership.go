@@ -64,7 +64,7 @@ func (c Config) client(nodes []string) (*client.Client, error) {
 	return client.New(nodes, append(slices.Clip(c.Dial), rpc.WithCredentials(c.Credentials))...)
 }
 
-// followMembership completes this node's join, and closes n.left after its removal.
+// followMembership completes this node's join, and makes it exit after its removal.
 func (n *Node) followMembership(ctx context.Context) {
 	joining, reported := n.replica.Status().Joined > 0, time.Now()
 	for ; !n.replica.IsRemoved(); coordinator.Pause(ctx, membershipEvery) {
@@ -82,7 +82,7 @@ func (n *Node) followMembership(ctx context.Context) {
 	}
 	n.log.Warn("this node was removed from the cluster and exits", "node", n.cfg.Cluster.NodeID, "in", removedGrace)
 	coordinator.Pause(ctx, removedGrace)
-	close(n.left)
+	n.requestExit(nil)
 }
 
 // completeJoin returns an error until this node votes and has removed the member that it replaces.

@@ -27,6 +27,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	}
 	c.replica(gauge)
 	c.state(gauge)
+	c.n.coordinator.Gauges(gauge)
 	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(c.n.replica.Status().SnapshotInstalls))
 
 	alerts := map[string]int{alertDisk: 0, alertHistory: 0, alertCertificate: 0}
@@ -41,10 +42,8 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-type gaugeFunc func(name, help string, v float64, labels ...string)
-
 // replica collects the Raft and disk gauges.
-func (c collector) replica(gauge gaugeFunc) {
+func (c collector) replica(gauge coordinator.GaugeFunc) {
 	r := c.n.replica
 	st := r.Status()
 	contact := st.LastContact.Seconds()
@@ -76,7 +75,7 @@ func (c collector) replica(gauge gaugeFunc) {
 }
 
 // state collects the gauges of the replicated state.
-func (c collector) state(gauge gaugeFunc) {
+func (c collector) state(gauge coordinator.GaugeFunc) {
 	registered := map[fsm.ParticipantState]int{fsm.ParticipantActive: 0, fsm.ParticipantDraining: 0, fsm.ParticipantRemoved: 0}
 	unfinished := map[string]int{}
 	var live, finished, outcomes, manual int

@@ -56,10 +56,10 @@ type Node struct {
 
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
-	closeOnce sync.Once
-	closeErr  error
-	failed    chan error    // receives the error of a component that stopped unexpectedly
-	left      chan struct{} // closed when a removed node should shut down
+	closeOnce func() error
+	// exit asks Run to close the node. It receives the error of a component that has failed, or nil after the
+	// node's removal.
+	exit chan error
 }
 
 // Run runs a node until ctx is done, the cluster removes it or a component fails, then closes it.
@@ -70,8 +70,7 @@ func Run(ctx context.Context, cfg Config) error {
 	}
 	select {
 	case <-ctx.Done():
-	case <-n.left:
-	case err = <-n.failed:
+	case err = <-n.exit:
 	}
 	return errors.Join(err, n.Close())
 }
@@ -80,8 +79,9 @@ func Run(ctx context.Context, cfg Config) error {
 func Start(cfg Config) (*Node, error) {
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, metrics: prometheus.NewRegistry(), health: health.NewServer(),
-		failed: make(chan error, 2), left: make(chan struct{}), alerts: coordinator.AlertSet{Log: cfg.Logger},
+		exit: make(chan error, 1), alerts: coordinator.AlertSet{Log: cfg.Logger},
 	}
+	n.closeOnce = sync.OnceValue(n.close)
 	n.setLeading(false)
 	if err := n.listen(); err != nil {
 		return nil, err
@@ -177,7 +177,8 @@ func (n *Node) serve() {
 		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
 	})
 	n.api.Register(n.rpcServer)
-	n.httpServer = newHTTPServer(n.gateway, n.log)
+	n.httpServer = limit.HTTPServer(n.gateway)
+	n.httpServer.ErrorLog = auth.HTTPErrorLog(n.log)
 
 	n.wg.Go(func() { n.fail("gRPC", n.rpcServer.Serve(n.rpcListener)) })
 	n.wg.Go(func() { n.fail("gRPC in memory", n.rpcServer.Serve(n.gateway.Listener())) })
@@ -198,8 +199,12 @@ func (n *Node) fail(part string, err error) {
 	if n.draining.Load() || err == nil || errors.Is(err, context.Canceled) || errors.Is(err, http.ErrServerClosed) || errors.Is(err, grpc.ErrServerStopped) {
 		return
 	}
+	n.requestExit(fmt.Errorf("%s ended: %w", part, err))
+}
+
+func (n *Node) requestExit(err error) {
 	select {
-	case n.failed <- fmt.Errorf("%s ended: %w", part, err):
+	case n.exit <- err:
 	default:
 	}
 }
@@ -218,10 +223,7 @@ func (n *Node) Leads() bool { return n.coordinator.Leadership() != nil }
 
 // Close transfers the leadership, drains requests and waits for all goroutines. Correctness does not depend on
 // it: killing the process is equally safe.
-func (n *Node) Close() error {
-	n.closeOnce.Do(func() { n.closeErr = n.close() })
-	return n.closeErr
-}
+func (n *Node) Close() error { return n.closeOnce() }
 
 func (n *Node) close() error {
 	n.log.Info("shutting down", "node", n.cfg.Cluster.NodeID)

@@ -159,18 +159,15 @@ func (a *alerts) list() (list []*pb.Alert) {
 		case alertInDoubt:
 			alert.Severity, alert.Retries = pb.Alert_WARNING, a.doubt.countInquiries(a.active[kind])
 		}
-		since, named := branches[0].since, []string(nil)
+		var named []string
 		for i, b := range branches {
-			if b.since.Before(since) {
-				since = b.since
-			}
 			alert.Retries += b.failed
 			if i < alerting.MaxTransactions && b.ref.ID != "" {
 				alert.Transactions = append(alert.Transactions, b.ref.ID)
 				named = append(named, b.ref.String())
 			}
 		}
-		alert.StartsAt = timestamppb.New(since)
+		alert.StartsAt = timestamppb.New(slices.MinFunc(branches, func(x, y *alertedBranch) int { return x.since.Compare(y.since) }).since)
 		alert.Action = strings.ReplaceAll(alert.Action, "BRANCHES", strings.Join(named, ","))
 		list = append(list, alert)
 	}

@@ -9,11 +9,7 @@ import (
 
 // newBackOff returns delays that double from first to last, with ±25 % jitter.
 func newBackOff(first, last time.Duration) *backoff.ExponentialBackOff {
-	b := &backoff.ExponentialBackOff{
-		InitialInterval: first, RandomizationFactor: 0.25, Multiplier: 2, MaxInterval: last,
-	}
-	b.Reset()
-	return b
+	return &backoff.ExponentialBackOff{InitialInterval: first, RandomizationFactor: 0.25, Multiplier: 2, MaxInterval: last}
 }
 
 // Sleep waits for d. If ctx ends first, it returns the cause.
@@ -25,16 +21,5 @@ func Sleep(ctx context.Context, d time.Duration) error {
 		return nil
 	case <-ctx.Done():
 		return context.Cause(ctx)
-	}
-}
-
-// retryTransient calls f until it succeeds, fails permanently or ctx ends.
-func retryTransient(ctx context.Context, f func() error) error {
-	delays := newBackOff(20*time.Millisecond, 2*time.Second)
-	for {
-		err := f()
-		if !IsTransient(err) || Sleep(ctx, delays.NextBackOff()) != nil {
-			return err
-		}
 	}
 }

@@ -1,6 +1,7 @@
 package participant_test
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"os"
@@ -17,10 +18,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 func TestMain(m *testing.M) {
 	flag.Parse()
+	ramdisk.Use()
 	remove := certs.Setup()
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(status int) {
 		remove()
@@ -28,142 +31,82 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// hookedCounter is a counter whose Prepare, Commit and Rollback can be replaced.
-type hookedCounter struct {
-	*counter
-	mu       sync.Mutex // serialises the hooks, so that they add no races
-	prepare  func(ctx context.Context, w participant.Work) (participant.Vote, error)
-	commit   settleFunc
-	rollback settleFunc
-}
-
-type settleFunc = func(ctx context.Context, ref participant.Ref) (participant.Settlement, error)
-
-func (b *hookedCounter) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
-	if b.prepare == nil {
-		return b.counter.Prepare(ctx, w)
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.prepare(ctx, w)
-}
-
-func (b *hookedCounter) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-	return b.settle(ctx, ref, b.commit, b.counter.Commit)
-}
-
-func (b *hookedCounter) Rollback(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-	return b.settle(ctx, ref, b.rollback, b.counter.Rollback)
-}
-
-func (b *hookedCounter) settle(ctx context.Context, ref participant.Ref, defect, correct settleFunc) (participant.Settlement, error) {
-	if defect == nil {
-		return correct(ctx, ref)
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return defect(ctx, ref)
-}
-
-type seededDefect struct {
-	name   string
-	checks string // comma-separated patterns of the checks that must fail
-	wrap   func(c *counter) participant.ResourceManager
-}
-
 // seededDefects covers the defects that only a Harness can detect, and one of each other kind. test/python
 // seeds more into a participant process.
-var seededDefects = []seededDefect{
-	{"forgets tombstones", "tombstone,rollback/,crash/,schedule", func(c *counter) participant.ResourceManager {
-		return &hookedCounter{counter: c, rollback: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+var seededDefects = []struct {
+	name   string
+	checks string // comma-separated patterns of the checks that must fail
+	seed   func(c *counter, h *hooked)
+}{
+	{"forgets tombstones", "tombstone,rollback/,crash/,schedule", func(c *counter, h *hooked) {
+		h.rollback = func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 			if e := c.entry(ref.ID); e.Held == nil && len(e.Committed) == 0 {
 				return participant.Done, nil
 			}
 			return c.Rollback(ctx, ref)
-		}}
+		}
 	}},
-	{"votes before it is durable", "crash/vote,crash/around,crash/takeover,schedule", func(c *counter) participant.ResourceManager {
-		late := make(map[string]participant.Work)
-		flush := func(ctx context.Context, ref participant.Ref) {
-			if w, ok := late[ref.ID]; ok && w.Ref == ref {
-				delete(late, ref.ID)
-				_, _ = c.Prepare(ctx, w) // the next call returns the same error
+	{"votes before it is durable", "crash/vote,crash/around,crash/takeover,schedule", func(c *counter, h *hooked) {
+		var late sync.Map // Work by Ref
+		afterPrepare := func(settle settleFunc) settleFunc {
+			return func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+				if w, ok := late.LoadAndDelete(ref); ok {
+					_, _ = c.Prepare(ctx, w.(participant.Work)) // the next call returns the same error
+				}
+				return settle(ctx, ref)
 			}
 		}
-		return &hookedCounter{
-			counter: c,
-			prepare: func(_ context.Context, w participant.Work) (participant.Vote, error) {
-				if !strings.HasPrefix(string(w.Payload), "add") {
-					return participant.Aborted(pb.Reason_CONDITION, ""), nil
-				}
-				late[w.ID] = w
-				return participant.Prepared(nil), nil
-			},
-			commit: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-				flush(ctx, ref)
-				return c.Commit(ctx, ref)
-			},
-			rollback: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-				flush(ctx, ref)
-				return c.Rollback(ctx, ref)
-			},
+		h.commit, h.rollback = afterPrepare(c.Commit), afterPrepare(c.Rollback)
+		h.prepare = func(_ context.Context, w participant.Work) (participant.Vote, error) {
+			late.Store(w.Ref, w)
+			return participant.Prepared(nil), nil
 		}
 	}},
-	{"commits in two writes", "crash/around", func(c *counter) participant.ResourceManager {
-		return &hookedCounter{counter: c, commit: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+	{"commits in two writes", "crash/around", func(c *counter, h *hooked) {
+		h.commit = func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 			v := c.entry(ref.ID).OnCommit(ref)
 			if v.Step != participant.Apply {
 				return c.Commit(ctx, ref)
 			}
-			if err := c.edit(ref.ID, func(d *disk, r *record) { d.counts[r.key]++ }); err != nil {
-				return participant.Settlement{}, err
-			}
+			_ = c.edit(ref.ID, func(d *disk, r *record) { d.counts[r.key]++ }) // the next call returns the same error
 			return participant.Done, c.edit(ref.ID, func(d *disk, r *record) {
 				delete(d.locks, r.key)
 				r.entry = v.Entry
 			})
-		}}
+		}
 	}},
-	{"takes over in memory only", "takes over,crash/,schedule", func(c *counter) participant.ResourceManager {
-		taken := make(map[participant.Ref]participant.Ref) // newer attempt → stored attempt
-		real := func(ref participant.Ref) participant.Ref {
-			if old, ok := taken[ref]; ok {
-				return old
+	{"takes over in memory only", "takes over,crash/,schedule", func(c *counter, h *hooked) {
+		var stored sync.Map // the stored Ref by the newer one
+		h.prepare = func(ctx context.Context, w participant.Work) (participant.Vote, error) {
+			e := c.entry(w.ID)
+			if v := e.OnPrepare(w.Ref, rpc.Attempt{}); v.Step == participant.TakeOver {
+				stored.Store(w.Ref, e.Held.Branch(w.ID, time.Time{}).Ref)
+				return v.Vote(), nil
 			}
-			return ref
+			return c.Prepare(ctx, w)
 		}
-		return &hookedCounter{
-			counter: c,
-			prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
-				e := c.entry(w.ID)
-				if v := e.OnPrepare(w.Ref, rpc.Attempt{}); v.Step == participant.TakeOver {
-					taken[w.Ref] = participant.Ref{ID: w.ID, Attempt: e.Held.Attempt, Digest: e.Held.Digest}
-					return participant.Prepared(e.Held.Result), nil
-				}
-				return c.Prepare(ctx, w)
-			},
-			commit: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
-				return c.Commit(ctx, real(ref))
-			},
+		h.commit = func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+			if old, ok := stored.Load(ref); ok {
+				ref = old.(participant.Ref)
+			}
+			return c.Commit(ctx, ref)
 		}
 	}},
-	{"acknowledges a rollback while another attempt is held", "attempt/,schedule", func(c *counter) participant.ResourceManager {
-		return &hookedCounter{counter: c, rollback: func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+	{"acknowledges a rollback while another attempt is held", "attempt/,schedule", func(c *counter, h *hooked) {
+		h.rollback = func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
 			st, err := c.Rollback(ctx, ref)
-			if err == nil && st.Settled == pb.Settled_SETTLED_UNSPECIFIED {
-				st = participant.Done
-			}
+			st.Settled = cmp.Or(st.Settled, pb.Settled_SETTLED_DONE)
 			return st, err
-		}}
+		}
 	}},
-	{"prepares an older attempt", "attempt/older,late prepare,schedule", func(c *counter) participant.ResourceManager {
-		return &hookedCounter{counter: c, prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
+	{"prepares an older attempt", "attempt/older,late prepare,schedule", func(c *counter, h *hooked) {
+		h.prepare = func(ctx context.Context, w participant.Work) (participant.Vote, error) {
 			v, err := c.Prepare(ctx, w)
-			if err == nil && v.Code == pb.Reason_SUPERSEDED {
-				return participant.Prepared(nil), nil
+			if v.Code == pb.Reason_SUPERSEDED {
+				v = participant.Prepared(nil)
 			}
 			return v, err
-		}}
+		}
 	}},
 }
 
@@ -172,7 +115,7 @@ func TestSuiteFindsDefects(t *testing.T) {
 	for _, d := range seededDefects {
 		t.Run(d.name, func(t *testing.T) {
 			for group := range strings.SplitSeq(d.checks, ",") {
-				h := counterHarness(d.wrap)
+				h := counterHarness(d.seed)
 				r, err := conformance.Run(t.Context(), conformance.Config{Harness: &h, Only: regexp.MustCompile(group), Patience: time.Second})
 				if err != nil {
 					t.Fatal(err)

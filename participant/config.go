@@ -1,6 +1,7 @@
 package participant
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -58,13 +59,15 @@ type Config struct {
 }
 
 // DefaultConfig returns the default durations. The caller must set Name, ResourceManager and Cluster.
-func DefaultConfig() Config {
-	return Config{
-		InquiryDelay: 500 * time.Millisecond,
-		AlertAfter:   30 * time.Second,
-		AlertRepeat:  alerting.DefaultRepeat,
-		ForgetEvery:  5 * time.Second,
-	}
+func DefaultConfig() Config { return Config{}.withDefaults() }
+
+// withDefaults returns c with the defaults in place of its zero durations.
+func (c Config) withDefaults() Config {
+	c.InquiryDelay = cmp.Or(c.InquiryDelay, 500*time.Millisecond)
+	c.AlertAfter = cmp.Or(c.AlertAfter, 30*time.Second)
+	c.AlertRepeat = cmp.Or(c.AlertRepeat, alerting.DefaultRepeat)
+	c.ForgetEvery = cmp.Or(c.ForgetEvery, 5*time.Second)
+	return c
 }
 
 // Validate reports every field that is missing or outside its limits.

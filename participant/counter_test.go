@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
@@ -51,23 +52,17 @@ func newDisk() *disk {
 	return &disk{participant.Identity{Kind: "counter", Incarnation: rand.Text()}, map[string]record{}, map[string]int64{}, map[string]string{}}
 }
 
-// write applies the changes of f atomically.
-func (c *counter) write(f func(d *disk) (changed bool, err error)) error {
+// write applies the changes of f atomically. If f returns false, it must have changed nothing.
+func (c *counter) write(f func(d *disk) (changed bool)) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.fault.dead {
-		return errDead
+	d := c.disk
+	if c.fault.left == 1 && c.fault.when == conformance.Before { // the crash loses this write
+		d = &disk{d.identity, maps.Clone(d.records), maps.Clone(d.counts), maps.Clone(d.locks)}
 	}
-	next := &disk{c.disk.identity, maps.Clone(c.disk.records), maps.Clone(c.disk.counts), maps.Clone(c.disk.locks)}
-	if changed, err := f(next); err != nil || !changed {
-		return err
-	}
-	if c.fault.left > 0 {
+	if !c.fault.dead && f(d) && c.fault.left > 0 {
 		c.fault.left--
 		c.fault.dead = c.fault.left == 0
-	}
-	if !c.fault.dead || c.fault.when == conformance.After {
-		*c.disk = *next
 	}
 	if c.fault.dead {
 		return errDead
@@ -76,13 +71,7 @@ func (c *counter) write(f func(d *disk) (changed bool, err error)) error {
 }
 
 func (c *counter) read(f func(d *disk)) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.fault.dead {
-		return errDead
-	}
-	f(c.disk)
-	return nil
+	return c.write(func(d *disk) bool { f(d); return false })
 }
 
 func (c *counter) crashAtWrite(n int, when conformance.When) {
@@ -112,32 +101,25 @@ func (c *counter) Identity(context.Context) (id participant.Identity, err error)
 }
 
 func (c *counter) Bind(_ context.Context, b participant.Binding) error {
-	return c.write(func(d *disk) (bool, error) {
+	return c.write(func(d *disk) bool {
 		d.identity.Binding = b
-		return true, nil
+		return true
 	})
 }
 
 func (c *counter) Prepare(_ context.Context, w participant.Work) (vote participant.Vote, err error) {
-	err = c.write(func(d *disk) (changed bool, err error) {
+	err = c.write(func(d *disk) bool {
 		r := d.records[w.ID]
 		v := r.entry.OnPrepare(w.Ref, d.identity.Binding.Floor)
-		switch v.Step {
-		case participant.Reject:
-			vote = participant.Aborted(v.Code, v.Reason)
-		case participant.Execute:
-			if r.key, vote = d.execute(w); vote.Kind != pb.Vote_VOTE_PREPARED {
-				return false, nil
-			}
-			d.store(w.ID, record{r.entry.Hold(w, vote.Result), r.key})
-			return true, nil
-		default: // Repeat or TakeOver
-			vote = participant.Prepared(v.Entry.Held.Result)
+		if v.Step != participant.Execute {
+			vote = v.Vote()
+		} else if r.key, vote = d.execute(w); vote.Kind == pb.Vote_VOTE_PREPARED {
+			v.Entry, v.MustSave = v.Entry.Hold(w, vote.Result), true
 		}
-		if v.Store {
+		if v.MustSave {
 			d.store(w.ID, record{v.Entry, r.key})
 		}
-		return v.Store, nil
+		return v.MustSave
 	})
 	return vote, err
 }
@@ -175,7 +157,7 @@ func (c *counter) Rollback(_ context.Context, ref participant.Ref) (participant.
 
 func (c *counter) settle(ref participant.Ref, verdict func(participant.JournalEntry, participant.Ref) participant.SettleVerdict, add int64,
 ) (st participant.Settlement, err error) {
-	err = c.write(func(d *disk) (bool, error) {
+	err = c.write(func(d *disk) bool {
 		r := d.records[ref.ID]
 		v := verdict(r.entry, ref)
 		st = participant.Settlement{Settled: v.Settled, Message: v.Message}
@@ -184,10 +166,10 @@ func (c *counter) settle(ref participant.Ref, verdict func(participant.JournalEn
 			delete(d.locks, r.key)
 		}
 		if v.Step != participant.Apply && v.Step != participant.Tombstone {
-			return false, nil
+			return false
 		}
 		d.store(ref.ID, record{entry: v.Entry})
-		return true, nil
+		return true
 	})
 	return st, err
 }
@@ -196,8 +178,7 @@ func (c *counter) Held(context.Context) (held []participant.PreparedBranch, err 
 	err = c.read(func(d *disk) {
 		for id, r := range d.records {
 			if h := r.entry.Held; h != nil {
-				ref := participant.Ref{ID: id, Attempt: h.Attempt, Digest: h.Digest}
-				held = append(held, participant.PreparedBranch{Ref: ref, Priority: h.Priority})
+				held = append(held, h.Branch(id, time.Time{}))
 			}
 		}
 	})
@@ -214,28 +195,24 @@ func (c *counter) Finished(_ context.Context, limit int) (refs []participant.Ref
 }
 
 func (c *counter) Forget(_ context.Context, floor rpc.Attempt, refs []participant.Ref) error {
-	return c.write(func(d *disk) (bool, error) {
-		byID := map[string][]participant.Ref{}
+	return c.write(func(d *disk) bool {
 		for _, ref := range refs {
-			byID[ref.ID] = append(byID[ref.ID], ref)
-		}
-		for id, refs := range byID {
-			r := d.records[id]
-			r.entry = r.entry.Forget(floor, refs)
-			d.store(id, r)
+			r := d.records[ref.ID]
+			r.entry = r.entry.Forget(floor, []participant.Ref{ref})
+			d.store(ref.ID, r)
 		}
 		d.identity.Binding.Floor = floor
-		return true, nil
+		return true
 	})
 }
 
 // edit changes the record of an id in a write of its own.
 func (c *counter) edit(id string, f func(d *disk, r *record)) error {
-	return c.write(func(d *disk) (bool, error) {
+	return c.write(func(d *disk) bool {
 		r := d.records[id]
 		f(d, &r)
 		d.store(id, r)
-		return true, nil
+		return true
 	})
 }
 
@@ -245,13 +222,15 @@ func (c *counter) entry(id string) (e participant.JournalEntry) {
 	return e
 }
 
-// counterHarness returns a conformance harness for the resource manager that wrap builds on a counter.
-func counterHarness(wrap func(c *counter) participant.ResourceManager) conformance.Harness {
+// counterHarness returns a conformance harness for a counter. After each start, hook may replace its methods.
+func counterHarness(hook func(c *counter, h *hooked)) conformance.Harness {
 	c := &counter{disk: newDisk()}
 	return conformance.Harness{
 		Open: func(context.Context) (participant.ResourceManager, error) {
 			c = &counter{disk: c.disk}
-			return wrap(c), nil
+			h := newHooked(c)
+			hook(c, h)
+			return h, nil
 		},
 		Crash:        func() error { c.kill(); return nil },
 		Work:         func(key string) []byte { return []byte("add " + key) },
@@ -263,5 +242,5 @@ func counterHarness(wrap func(c *counter) participant.ResourceManager) conforman
 }
 
 func TestConformance(t *testing.T) {
-	conformance.Test(t, counterHarness(func(c *counter) participant.ResourceManager { return c }))
+	conformance.Test(t, counterHarness(func(*counter, *hooked) {}))
 }

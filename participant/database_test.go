@@ -5,7 +5,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant"
@@ -39,61 +38,57 @@ func (m *fakeDatabase) AcceptInstance(_ context.Context, instance string) error 
 
 // A changed instance raises an alert until an operator accepts exactly that instance.
 func TestOtherInstanceIsAlertedUntilItIsAccepted(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		one, two := "one", "two"
-		m := &fakeDatabase{}
-		m.now.Store(&one)
-		m.bound.Store(&one)
-		f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
-			m.counter = c
-			cfg.ResourceManager = m
-		})
+	run(t, func(f *fixture) {
+		m := &fakeDatabase{counter: f.c}
+		m.now.Store(new("one"))
+		m.bound.Store(new("one"))
+		f.cfg.ResourceManager = m
+		f.open()
 		alerted := func() []*pb.Alert {
 			advance(time.Second)
-			d, err := f.server.Describe(f.ctx(), nil)
+			d, err := f.server.Describe(f.Context(), nil)
 			if err != nil || d.GetInstance() != *m.now.Load() || d.GetBoundInstance() != *m.bound.Load() {
-				t.Errorf("described %v, %v", d, err)
+				f.Errorf("described %v, %v", d, err)
 			}
 			return d.GetAlerts()
 		}
 		if list := alerted(); len(list) > 0 {
-			t.Errorf("alerts %v", list)
+			f.Errorf("alerts %v", list)
 		}
-		m.now.Store(&two)
+		m.now.Store(new("two"))
 		list := alerted()
 		if len(list) != 1 || list[0].GetName() != "instance" || len(list[0].GetTransactions()) > 0 || !strings.Contains(list[0].GetAction(), "accept-instance p") {
-			t.Fatalf("alerts %v", list)
+			f.Fatalf("alerts %v", list)
 		}
 		for _, wrong := range []string{"", "three", "one"} {
-			_, err := f.server.AcceptInstance(f.ctx(), &pb.AcceptInstanceRequest{Instance: wrong})
-			if rpc.ReasonOf(err) != rpc.ReasonInvalidArgument {
-				t.Errorf("accepting %q: %v", wrong, err)
-			}
+			f.fails(rpc.ReasonInvalidArgument)(f.server.AcceptInstance(f.Context(), &pb.AcceptInstanceRequest{Instance: wrong}))
 		}
-		r, err := f.server.AcceptInstance(f.ctx(), &pb.AcceptInstanceRequest{Instance: "two"})
+		r, err := f.server.AcceptInstance(f.Context(), &pb.AcceptInstanceRequest{Instance: "two"})
 		if err != nil || r.GetFormer() != "one" || !strings.Contains(f.log.String(), "operator=anonymous") {
-			t.Errorf("accepted %v, %v", r, err)
+			f.Errorf("accepted %v, %v", r, err)
 		}
 		if list := alerted(); len(list) > 0 {
-			t.Errorf("alerts %v", list)
+			f.Errorf("alerts %v", list)
 		}
-		if c, err := f.server.Census(f.ctx(), nil); err != nil || c.GetCapacity() != 7 {
-			t.Errorf("census %v, %v", c, err)
+		if c, err := f.server.Census(f.Context(), nil); err != nil || c.GetCapacity() != 7 {
+			f.Errorf("census %v, %v", c, err)
 		}
-		if d, err := f.server.Diagnose(f.ctx(), nil); err != nil || len(d.GetFindings()) != 1 {
-			t.Errorf("diagnosis %v, %v", d, err)
+		if d, err := f.server.Diagnose(f.Context(), nil); err != nil || len(d.GetFindings()) != 1 {
+			f.Errorf("diagnosis %v, %v", d, err)
 		}
 	})
 }
 
 func TestNoDatabase(t *testing.T) {
-	f := newFixture(t, fakeCluster{newFakeNode(true)}, nil)
-	_, census := f.server.Census(f.ctx(), nil)
-	_, diagnosis := f.server.Diagnose(f.ctx(), nil)
-	_, accept := f.server.AcceptInstance(f.ctx(), &pb.AcceptInstanceRequest{Instance: "x"})
-	for _, err := range []error{census, diagnosis, accept} {
-		if rpc.ReasonOf(err) != rpc.ReasonUnimplemented || !strings.Contains(err.Error(), "does not use a database") {
-			t.Errorf("%v", err)
+	run(t, func(f *fixture) {
+		f.open()
+		_, census := f.server.Census(f.Context(), nil)
+		_, diagnosis := f.server.Diagnose(f.Context(), nil)
+		_, accept := f.server.AcceptInstance(f.Context(), &pb.AcceptInstanceRequest{Instance: "x"})
+		for _, err := range []error{census, diagnosis, accept} {
+			if rpc.ReasonOf(err) != rpc.ReasonUnimplemented || !strings.Contains(err.Error(), "does not use a database") {
+				f.Errorf("%v", err)
+			}
 		}
-	}
+	})
 }

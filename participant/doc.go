@@ -13,11 +13,10 @@
 // must also install the interceptors of Config.Guard; otherwise any certificate of the cluster can commit a branch.
 //
 //	resource.go    the ResourceManager contract
-//	refusal.go     Refuse and Conflict: errors that reject a branch
+//	errors.go      errors that reject a branch (Refuse, Conflict) or ask for a retry (Transient)
 //	journal.go     JournalEntry: the rules for Prepare, Commit and Rollback (P5, P6)
 //	database.go    Database, the optional extension for SQL databases
-//	service.go     Serve: listeners and shutdown
-//	register.go    registration with the cluster
+//	service.go     Serve: listeners, registration with the cluster, and shutdown
 //	config.go      Config and its limits
 //	server.go      Server and its gRPC methods
 //	request.go     request validation

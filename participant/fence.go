@@ -8,16 +8,15 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // fence caches the Binding and rejects requests that contradict it (P14). Reads are lock-free.
 type fence struct {
-	name    string
-	rm      ResourceManager
-	confirm func(context.Context, *Binding, *pb.Fence) error // Config.confirmFence
-
+	cfg      Config
 	identity Identity                // as read by Open
 	binding  atomic.Pointer[Binding] // the durable binding
 	// floor is the highest floor received, possibly above the durable one. Losing it in a restart is safe: the
@@ -26,11 +25,11 @@ type fence struct {
 	// finishedBelow is the highest FinishedBelow received (P8), or zero.
 	finishedBelow atomic.Pointer[rpc.Attempt]
 	// writing is a cancellable mutex for writers of the binding.
-	writing chan struct{}
+	writing *semaphore.Weighted
 }
 
 func newFence(cfg Config, id Identity) *fence {
-	f := &fence{name: cfg.Name, rm: cfg.ResourceManager, confirm: cfg.confirmFence, identity: id, writing: make(chan struct{}, 1)}
+	f := &fence{cfg: cfg, identity: id, writing: semaphore.NewWeighted(1)}
 	f.binding.Store(&id.Binding)
 	f.floor.Store(&id.Binding.Floor)
 	f.finishedBelow.Store(&rpc.Attempt{})
@@ -39,7 +38,7 @@ func newFence(cfg Config, id Identity) *fence {
 
 // verify checks a request's fence and makes a newer term or generation durable. See Binding.Admit for prepare.
 func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
-	if err := CheckFence(f.name, f.identity.Incarnation, p); err != nil {
+	if err := CheckFence(f.cfg.Name, f.identity.Incarnation, p); err != nil {
 		return err
 	}
 	latest := rpc.Attempt{Generation: p.GetGeneration(), Term: p.GetTerm(), Sequence: math.MaxUint64}
@@ -102,39 +101,24 @@ func (b Binding) Admit(p *pb.Fence, prepare bool) (newer bool, err error) {
 
 // Adopt returns the binding for the newer fence p. floor is the highest floor received so far.
 func (b Binding) Adopt(p *pb.Fence, floor rpc.Attempt) Binding {
-	next := Binding{ClusterID: p.GetClusterId(), Generation: p.GetGeneration(), Term: p.GetTerm(), Floor: floor}
-	if received := rpc.AttemptFrom(p.GetFloor()); next.Floor.Less(received) {
-		next.Floor = received
-	}
-	return next
+	floor = Newer(floor, rpc.AttemptFrom(p.GetFloor()))
+	return Binding{ClusterID: p.GetClusterId(), Generation: p.GetGeneration(), Term: p.GetTerm(), Floor: floor}
 }
-
-// lock waits until no other call writes the binding, or ctx ends.
-func (f *fence) lock(ctx context.Context) error {
-	select {
-	case f.writing <- struct{}{}:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
-
-func (f *fence) unlock() { <-f.writing }
 
 // bind stores the cluster, generation and term of p, unless the binding has changed since old was read.
 func (f *fence) bind(ctx context.Context, old *Binding, p *pb.Fence) error {
-	if err := f.lock(ctx); err != nil {
+	if err := f.writing.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer f.unlock()
+	defer f.writing.Release(1)
 	if f.binding.Load() != old {
 		return nil
 	}
-	if err := f.confirm(ctx, old, p); err != nil {
+	if err := f.cfg.confirmFence(ctx, old, p); err != nil {
 		return err
 	}
 	next := old.Adopt(p, *f.floor.Load())
-	if err := f.rm.Bind(ctx, next); err != nil {
+	if err := f.cfg.ResourceManager.Bind(ctx, next); err != nil {
 		return rpc.Errorf(rpc.ReasonOutcomeUnknown, "cannot make term %d durable, try again: %w", next.Term, err)
 	}
 	f.binding.Store(&next)
@@ -184,34 +168,33 @@ func (c Config) confirmFence(ctx context.Context, b *Binding, p *pb.Fence) error
 
 // forget drops refs and stores floor in the same write.
 func (f *fence) forget(ctx context.Context, floor rpc.Attempt, refs []Ref) error {
-	if err := f.lock(ctx); err != nil {
+	if err := f.writing.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer f.unlock()
+	defer f.writing.Release(1)
 	next := *f.binding.Load()
-	if next.Floor.Less(floor) {
-		next.Floor = floor
-	}
+	next.Floor = Newer(next.Floor, floor)
 	// Raise the floor first, so that no Prepare below it is admitted during the write.
 	storeMax(&f.floor, next.Floor)
-	if err := f.rm.Forget(ctx, next.Floor, refs); err != nil {
+	if err := f.cfg.ResourceManager.Forget(ctx, next.Floor, refs); err != nil {
 		return err
 	}
 	f.binding.Store(&next)
 	return nil
 }
 
+// Newer returns the newer of two attempts.
+func Newer(a, b rpc.Attempt) rpc.Attempt {
+	if a.Less(b) {
+		return b
+	}
+	return a
+}
+
 // storeMax stores a if it is above the attempt in p.
 func storeMax(p *atomic.Pointer[rpc.Attempt], a rpc.Attempt) {
-	for {
-		cur := p.Load()
-		if !cur.Less(a) {
-			return
-		}
-		higher := a // copied here so that the common path does not allocate
-		if p.CompareAndSwap(cur, &higher) {
-			return
-		}
+	for old := p.Load(); old.Less(a); old = p.Load() {
+		p.CompareAndSwap(old, new(a)) // a copy, so that the common path does not allocate
 	}
 }
 
@@ -237,6 +220,6 @@ func (r Ref) BelowFloor(floor rpc.Attempt) error {
 // mayBeForgotten reports whether ref is below the durable floor. It rereads the floor, which another process
 // may have raised, and returns false if that fails.
 func (f *fence) mayBeForgotten(ctx context.Context, ref Ref) bool {
-	id, err := f.rm.Identity(ctx)
+	id, err := f.cfg.ResourceManager.Identity(ctx)
 	return err == nil && ref.Attempt.Less(id.Binding.Floor)
 }

@@ -2,11 +2,14 @@ package participant_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
-	"net"
+	"fmt"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -17,191 +20,176 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+type (
+	prepareFunc = func(context.Context, participant.Work) (participant.Vote, error)
+	settleFunc  = func(context.Context, participant.Ref) (participant.Settlement, error)
+)
+
+// hooked is a counter whose methods a test can replace.
+type hooked struct {
+	*counter
+	prepare          prepareFunc
+	commit, rollback settleFunc
+	held             func(context.Context) ([]participant.PreparedBranch, error)
+	finished         func(ctx context.Context, limit int) ([]participant.Ref, error)
+	forget           func(ctx context.Context, floor rpc.Attempt, refs []participant.Ref) error
+}
+
+func newHooked(c *counter) *hooked {
+	return &hooked{c, c.Prepare, c.Commit, c.Rollback, c.Held, c.Finished, c.Forget}
+}
+
+func (h *hooked) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
+	return h.prepare(ctx, w)
+}
+
+func (h *hooked) Commit(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+	return h.commit(ctx, ref)
+}
+
+func (h *hooked) Rollback(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+	return h.rollback(ctx, ref)
+}
+
+func (h *hooked) Held(ctx context.Context) ([]participant.PreparedBranch, error) { return h.held(ctx) }
+
+func (h *hooked) Finished(ctx context.Context, limit int) ([]participant.Ref, error) {
+	return h.finished(ctx, limit)
+}
+
+func (h *hooked) Forget(ctx context.Context, floor rpc.Attempt, refs []participant.Ref) error {
+	return h.forget(ctx, floor, refs)
+}
+
 // fakeNode is a coordinator node that serves Outcomes from answers set by the test.
 type fakeNode struct {
-	pb.UnimplementedCoordinatorServer
-
-	mu       sync.Mutex // guards all below
-	leader   bool
-	answers  map[participant.Ref]pb.BranchOutcome_Answer
-	finished map[participant.Ref]bool
-	floor    rpc.Attempt
-	hanging  bool // hangs until the caller gives up
-	down     bool // fails every call
-	asked    int
-	largest  int
-}
-
-func newFakeNode(leader bool) *fakeNode {
-	return &fakeNode{
-		leader: leader, answers: make(map[participant.Ref]pb.BranchOutcome_Answer), finished: make(map[participant.Ref]bool),
-	}
-}
-
-// set calls f under the node's mutex.
-func (l *fakeNode) set(f func(l *fakeNode)) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	f(l)
-}
-
-func (l *fakeNode) setAnswer(ref participant.Ref, a pb.BranchOutcome_Answer) {
-	l.set(func(l *fakeNode) { l.answers[ref] = a })
-}
-
-func (l *fakeNode) calls() int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.asked
-}
-
-func (l *fakeNode) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.asked++
-	l.largest = max(l.largest, len(req.GetBranches()))
-	switch {
-	case l.hanging:
-		l.mu.Unlock()
-		<-ctx.Done()
-		l.mu.Lock()
-		return nil, ctx.Err()
-	case l.down || req.GetClusterId() != "c1" || req.GetParticipant() != "p":
-		return nil, rpc.Errorf(rpc.ReasonNoLeader, "not now")
-	}
-	resp := &pb.OutcomesResponse{Leader: l.leader, Term: 1, Floor: rpc.AttemptProto(l.floor)}
-	for _, b := range req.GetBranches() {
-		r := participant.RefFrom(b)
-		resp.Outcomes = append(resp.Outcomes, &pb.BranchOutcome{Branch: b, Answer: l.answers[r], Finished: req.GetFinished() && l.finished[r]})
-	}
-	return resp, nil
-}
-
-// serve listens on loopback until the test ends.
-func serve(t *testing.T, register func(*rpc.Server)) (addr string) {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	g := rpc.NewServer(rpc.ServerOptions{Logger: hclog.NewNullLogger()})
-	register(g)
-	served := make(chan struct{})
-	go func() { defer close(served); _ = g.Serve(l) }() // ends with Stop
-	t.Cleanup(func() { g.Stop(); <-served })
-	return l.Addr().String()
-}
-
-// dialNodes serves the fake nodes and returns a client for them.
-func dialNodes(t *testing.T, fakes ...*fakeNode) *client.Client {
-	t.Helper()
-	var addrs []string
-	for _, l := range fakes {
-		addrs = append(addrs, serve(t, func(g *rpc.Server) { pb.RegisterCoordinatorServer(g, l) }))
-	}
-	nodes, err := client.New(addrs, rpc.WithCredentials(nil))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := nodes.Close(); err != nil {
-			t.Errorf("close: %v", err)
-		}
-	})
-	return nodes
+	follower, hanging bool                       // a hanging node blocks until the caller gives up
+	finished          func(participant.Ref) bool // if nil, no branch is finished
+	down              atomic.Bool                // it fails every call
+	answers           sync.Map                   // pb.BranchOutcome_Answer by participant.Ref
+	floor             atomic.Uint64              // see attempt
+	calls, largest    atomic.Int64               // of all inquiries
 }
 
 // fakeCluster is a cluster of at most three nodes without sockets.
 type fakeCluster []*fakeNode
 
-func (p fakeCluster) Nodes() []string { return []string{"0", "1", "2"}[:len(p)] }
+func (c fakeCluster) Nodes() []string { return []string{"0", "1", "2"}[:len(c)] }
 
-func (p fakeCluster) Outcomes(ctx context.Context, node string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
-	return p[int(node[0]-'0')].Outcomes(ctx, req)
+func (c fakeCluster) Outcomes(ctx context.Context, node string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
+	n := c[node[0]-'0']
+	n.calls.Add(1)
+	n.largest.Store(max(n.largest.Load(), int64(len(req.GetBranches()))))
+	switch {
+	case n.hanging:
+		<-ctx.Done()
+		return nil, ctx.Err()
+	case n.down.Load() || req.GetClusterId() != "c1" || req.GetParticipant() != "p":
+		return nil, rpc.Errorf(rpc.ReasonNoLeader, "not now")
+	}
+	resp := &pb.OutcomesResponse{Leader: !n.follower, Term: 1, Floor: rpc.AttemptProto(attempt(n.floor.Load()))}
+	for _, b := range req.GetBranches() {
+		ref := participant.RefFrom(b)
+		o := &pb.BranchOutcome{Branch: b, Finished: req.GetFinished() && n.finished != nil && n.finished(ref)}
+		if answer, ok := n.answers.Load(ref); ok {
+			o.Answer = answer.(pb.BranchOutcome_Answer)
+		}
+		resp.Outcomes = append(resp.Outcomes, o)
+	}
+	return resp, nil
 }
 
-// fixture is a Server over a counter.
+// fixture is a Server over a counter. A test may change cfg, rm and leader before it calls open.
 type fixture struct {
 	*testing.T
+	cfg     participant.Config
 	c       *counter
+	rm      *hooked
+	leader  *fakeNode
 	server  *participant.Server
 	metrics *prometheus.Registry
-	log     *logBuffer
-	disk    *disk
-	term    uint64
-	floor   rpc.Attempt
-	below   rpc.Attempt // sent as FinishedBelow in every fence
+	log     logBuffer
+
+	term         uint64      // sent in every fence
+	floor, below rpc.Attempt // sent as Floor and FinishedBelow
 }
 
-func newFixture(t *testing.T, cluster participant.Cluster, change func(cfg *participant.Config, c *counter)) *fixture {
-	t.Helper()
-	f := &fixture{T: t, disk: newDisk(), term: 1}
-	f.open(cluster, change)
-	return f
-}
-
-func (f *fixture) open(cluster participant.Cluster, change func(cfg *participant.Config, c *counter)) {
-	f.Helper()
-	c := &counter{disk: f.disk}
-	f.c, f.metrics, f.log = c, prometheus.NewRegistry(), &logBuffer{}
-	cfg := participant.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Metrics = "p", c, cluster, f.metrics
-	cfg.Logger = hclog.New(&hclog.LoggerOptions{Output: f.log, Level: hclog.Debug})
-	if change != nil {
-		change(&cfg, c)
-	}
-	server, err := participant.Open(f.ctx(), cfg)
-	if err != nil {
-		f.Fatal(err)
-	}
-	f.server = server
-	f.Cleanup(func() {
-		server.Close()
-		c.kill()
+// run runs test in virtual time.
+func run(t *testing.T, test func(f *fixture)) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &fixture{T: t, cfg: participant.DefaultConfig(), c: &counter{disk: newDisk()}, leader: &fakeNode{}, metrics: prometheus.NewRegistry(), term: 1}
+		f.rm = newHooked(f.c)
+		f.cfg.Name, f.cfg.ResourceManager, f.cfg.Cluster, f.cfg.Metrics = "p", f.rm, fakeCluster{f.leader}, f.metrics
+		f.cfg.Logger = hclog.New(&hclog.LoggerOptions{Output: &f.log, Level: hclog.Debug})
+		test(f)
 	})
 }
 
-// restart kills the counter and opens everything again.
-func (f *fixture) restart(cluster participant.Cluster) {
-	f.Helper()
-	f.server.Close()
-	f.c.kill()
-	f.open(cluster, nil)
+// subtest is run in a subtest.
+func subtest(t *testing.T, name string, test func(f *fixture)) {
+	t.Run(name, func(t *testing.T) { run(t, test) })
 }
 
-func (f *fixture) ctx() context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
-	f.Cleanup(cancel)
-	return ctx
+// open starts a Server, in place of the previous one if there is one.
+func (f *fixture) open() {
+	if f.server != nil {
+		f.server.Close()
+	}
+	var err error
+	f.server, err = participant.Open(f.Context(), f.cfg)
+	f.must(err)
+	f.Cleanup(f.server.Close)
+}
+
+func (f *fixture) must(err error) {
+	f.Helper()
+	if err != nil {
+		f.Fatal(err)
+	}
+}
+
+func attempt(sequence uint64) rpc.Attempt {
+	return rpc.Attempt{Generation: 1, Term: 1, Sequence: sequence}
 }
 
 func work(id string, sequence uint64, payload string) participant.Work {
-	a := rpc.Attempt{Generation: 1, Term: 1, Sequence: sequence}
+	a := attempt(sequence)
 	return participant.Work{
 		Ref: participant.Ref{ID: id, Attempt: a, Digest: fsm.DigestOf([]byte(payload))}, Priority: a, Payload: []byte(payload),
 	}
 }
 
+// nth returns a branch that increments a key of its own. Its attempt has the sequence n.
+func nth(n int) participant.Work { return work(fmt.Sprint("t", n), uint64(n), fmt.Sprint("add k", n)) }
+
 func (f *fixture) fence() *pb.Fence {
-	fence := &pb.Fence{ClusterId: "c1", Generation: 1, Term: f.term, Participant: "p", Floor: rpc.AttemptProto(f.floor)}
-	if !f.below.IsZero() {
-		fence.FinishedBelow = rpc.AttemptProto(f.below)
+	return &pb.Fence{
+		ClusterId: "c1", Generation: 1, Term: f.term, Participant: "p", Floor: rpc.AttemptProto(f.floor), FinishedBelow: rpc.AttemptProto(f.below),
 	}
-	return fence
 }
 
-func branch(r participant.Ref) *pb.BranchRef { return r.Proto("p") }
-
 func (f *fixture) prepareRequest(w participant.Work) *pb.PrepareRequest {
-	return &pb.PrepareRequest{Fence: f.fence(), Branch: branch(w.Ref), Priority: rpc.AttemptProto(w.Priority), Payload: w.Payload, BudgetMs: 5000}
+	return &pb.PrepareRequest{Fence: f.fence(), Branch: w.Proto("p"), Priority: rpc.AttemptProto(w.Priority), Payload: w.Payload, BudgetMs: 5000}
 }
 
 func (f *fixture) prepare(w participant.Work) (*pb.PrepareResponse, error) {
-	return f.server.Prepare(f.ctx(), f.prepareRequest(w))
+	return f.server.Prepare(f.Context(), f.prepareRequest(w))
+}
+
+func (f *fixture) commit(w participant.Work) (*pb.SettleResponse, error) {
+	return f.server.Commit(f.Context(), &pb.CommitRequest{Fence: f.fence(), Branch: w.Proto("p")})
+}
+
+func (f *fixture) rollback(w participant.Work) (*pb.SettleResponse, error) {
+	return f.server.Rollback(f.Context(), &pb.RollbackRequest{Fence: f.fence(), Branch: w.Proto("p")})
+}
+
+// answer sets the leader's answer to inquiries about w.
+func (f *fixture) answer(w participant.Work, a pb.BranchOutcome_Answer) {
+	f.leader.answers.Store(w.Ref, a)
 }
 
 func (f *fixture) mustPrepare(w participant.Work) {
@@ -211,58 +199,74 @@ func (f *fixture) mustPrepare(w participant.Work) {
 	}
 }
 
-func (f *fixture) commit(w participant.Work) (*pb.SettleResponse, error) {
-	return f.server.Commit(f.ctx(), &pb.CommitRequest{Fence: f.fence(), Branch: branch(w.Ref)})
-}
-
-func (f *fixture) rollback(w participant.Work) (*pb.SettleResponse, error) {
-	return f.server.Rollback(f.ctx(), &pb.RollbackRequest{Fence: f.fence(), Branch: branch(w.Ref)})
-}
-
-// metric returns the sum of the samples that have all labels, each given as "label=value".
-func (f *fixture) metric(name string, labels ...string) (sum float64) {
+// mustSettle fails the test unless a Commit or Rollback returned DONE.
+func (f *fixture) mustSettle(resp *pb.SettleResponse, err error) {
 	f.Helper()
-	families, err := f.metrics.Gather()
-	if err != nil {
-		f.Fatal(err)
+	if err != nil || resp.GetSettled() != pb.Settled_SETTLED_DONE {
+		f.Fatalf("got %v, %v; want DONE", resp, err)
 	}
-	for _, family := range families {
-		if family.GetName() != "concordat_participant_"+name {
-			continue
+}
+
+// fails returns a function that requires a call to fail with the given reason.
+func (f *fixture) fails(want rpc.ErrorReason) func(resp any, err error) {
+	return func(resp any, err error) {
+		f.Helper()
+		if got := rpc.ReasonOf(err); got != want {
+			f.Fatalf("got %v, %v (%v); want %s", resp, err, got, want)
 		}
-	samples:
+	}
+}
+
+func want[T cmp.Ordered](f *fixture, what string, got, value T) {
+	f.Helper()
+	wantRange(f, what, got, value, value)
+}
+
+// wantRange requires got to be from low to high.
+func wantRange[T cmp.Ordered](f *fixture, what string, got, low, high T) {
+	f.Helper()
+	if got < low || got > high {
+		f.Errorf("%s: %v, want %v to %v\n%.4000s", what, got, low, high, &f.log)
+	}
+}
+
+// wantKey checks the committed count of the key of nth(n), and whether its branch is prepared.
+func (f *fixture) wantKey(n int, count int64, held bool) {
+	f.Helper()
+	if got, e := f.c.count(fmt.Sprint("k", n)), f.c.entry(nth(n).ID); got != count || (e.Held != nil) != held {
+		f.Errorf("branch %d: count %d, entry %+v; want count %d, held %t\n%s", n, got, e, count, held, &f.log)
+	}
+}
+
+// wantMetric checks the sum of the samples that have all labels, each given as "label=value".
+func (f *fixture) wantMetric(value float64, name string, labels ...string) {
+	f.Helper()
+	want(f, fmt.Sprint(name, labels), f.metric(name, labels...), value)
+}
+
+func (f *fixture) metric(name string, labels ...string) (sum float64) {
+	families, err := f.metrics.Gather()
+	f.must(err)
+	for _, family := range families {
 		for _, m := range family.GetMetric() {
-			have := map[string]bool{}
+			missing := slices.Clone(labels)
 			for _, l := range m.GetLabel() {
-				have[l.GetName()+"="+l.GetValue()] = true
+				missing = slices.DeleteFunc(missing, func(s string) bool { return s == l.GetName()+"="+l.GetValue() })
 			}
-			for _, want := range labels {
-				if !have[want] {
-					continue samples
-				}
+			if family.GetName() == "concordat_participant_"+name && len(missing) == 0 {
+				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
 			}
-			sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
 		}
 	}
 	return sum
 }
 
-func (f *fixture) eventually(what string, condition func() bool) {
+// wantAlerts checks how many alerts of a kind have started and were resolved, in the log and in the gauge.
+func (f *fixture) wantAlerts(kind string, started, resolved int) {
 	f.Helper()
-	deadline := time.Now().Add(2 * time.Minute) // generous, for busy machines
-	for !condition() {
-		if time.Now().After(deadline) {
-			f.Fatalf("timed out waiting for: %s\n%s", what, f.log)
-		}
-		time.Sleep(time.Millisecond)
-	}
-}
-
-func (f *fixture) wantReason(err error, want rpc.ErrorReason) {
-	f.Helper()
-	if got := rpc.ReasonOf(err); got != want {
-		f.Fatalf("error %v (%v), want %s", err, got, want)
-	}
+	want(f, "started alerts "+kind, f.log.lines("ERROR", "alert="+kind), started)
+	want(f, "resolved alerts "+kind, f.log.lines("INFO", "alert="+kind), resolved)
+	f.wantMetric(float64(started-resolved), "alerts", "kind="+kind)
 }
 
 // logBuffer collects log output from several goroutines.
@@ -297,14 +301,6 @@ func (b *logBuffer) lines(level, text string) (n int) {
 func advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
-}
-
-// mustSettle fails the test unless a Commit or Rollback returned DONE.
-func (f *fixture) mustSettle(resp *pb.SettleResponse, err error) {
-	f.Helper()
-	if err != nil || resp.GetSettled() != pb.Settled_SETTLED_DONE {
-		f.Fatalf("got %v, %v; want DONE", resp, err)
-	}
 }
 
 var errBusy = errors.New("the database is busy")

@@ -2,8 +2,11 @@ package participant_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"math"
 	"runtime"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -14,222 +17,181 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// busyCounter simulates steady load: Finished always returns a full batch of new branches, preceded by first
-// until that is forgotten.
-type busyCounter struct {
-	*counter
-	first     participant.Ref
-	gone      atomic.Bool
-	forgotten atomic.Int64
-	last      uint64 // used only by the forget loop
-}
-
-func (l *busyCounter) Finished(_ context.Context, limit int) (refs []participant.Ref, _ error) {
-	if !l.gone.Load() {
-		refs = append(refs, l.first)
-	}
-	for len(refs) < limit {
-		l.last++
-		refs = append(refs, work(fmt.Sprintf("t%d", l.last), l.last, "").Ref)
-	}
-	return refs, nil
-}
-
-func (l *busyCounter) Forget(_ context.Context, _ rpc.Attempt, refs []participant.Ref) error {
-	for _, r := range refs {
-		if r == l.first {
-			l.gone.Store(true)
-		}
-	}
-	l.forgotten.Add(int64(len(refs)))
-	return nil
-}
-
-// allFinished is a leader that reports every branch as finished, except late until released is set.
-type allFinished struct {
-	late     string
-	released atomic.Bool
-}
-
-func (*allFinished) Nodes() []string { return []string{"n1"} }
-
-func (a *allFinished) Outcomes(_ context.Context, _ string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
-	resp := &pb.OutcomesResponse{Leader: true, Term: 1, Floor: rpc.AttemptProto(rpc.Attempt{Generation: 1, Term: 2})}
-	for _, b := range req.GetBranches() {
-		resp.Outcomes = append(resp.Outcomes, &pb.BranchOutcome{Branch: b, Finished: b.GetId() != a.late || a.released.Load()})
-	}
-	return resp, nil
-}
-
-// Under steady load, a retained branch is checked again later, and forgotten branches use no memory.
-func TestForgetUnderSteadyLoad(t *testing.T) {
-	const many = 200_000
-	rm, leader := &busyCounter{first: work("first", 1, "").Ref}, &allFinished{late: "first"}
-	f := newFixture(t, leader, func(cfg *participant.Config, c *counter) {
-		rm.counter = c
-		cfg.ResourceManager, cfg.ForgetEvery = rm, 10*time.Millisecond
-	})
-	f.eventually("some are forgotten", func() bool { return rm.forgotten.Load() > many/4 })
-	if rm.gone.Load() {
-		t.Fatal("forgotten although the cluster has not finished it")
-	}
-	before := heapBytes()
-	f.eventually("many are forgotten", func() bool { return rm.forgotten.Load() > many/4+many })
-	// Keeping them in a map would cost at least 100 bytes each.
-	if grown := heapBytes() - before; grown > many*50 {
-		t.Errorf("%d KiB are retained for %d forgotten branches", grown>>10, many)
-	}
-	leader.released.Store(true)
-	f.eventually("the first is forgotten", rm.gone.Load)
-}
-
-// retainingCounter settles branches immediately and never has one that can be forgotten.
-type retainingCounter struct {
-	*counter
-	scans atomic.Int64
-}
-
-func (v *retainingCounter) Rollback(context.Context, participant.Ref) (participant.Settlement, error) {
-	return participant.Settlement{Settled: pb.Settled_SETTLED_DONE}, nil
-}
-
-func (v *retainingCounter) Finished(context.Context, int) ([]participant.Ref, error) {
-	v.scans.Add(1)
-	return []participant.Ref{work("stays", 1, "").Ref}, nil
-}
-
-// While nothing can be forgotten, the journal is scanned about once a second, however many branches settle.
-func TestForgetPausesWithoutProgress(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		rm := &retainingCounter{}
-		f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
-			rm.counter = c
-			cfg.ResourceManager, cfg.ForgetEvery = rm, time.Hour
-		})
-		n := uint64(0)
-		settleMany := func() {
-			for range 1002 {
-				n++
-				if _, err := f.rollback(work(fmt.Sprintf("t%d", n), n, "add k")); err != nil {
-					t.Fatal(err)
-				}
-			}
-			synctest.Wait()
-		}
-		for range 20 {
-			settleMany()
-		}
-		first := rm.scans.Load()
-		time.Sleep(time.Second)
-		settleMany()
-		if again := rm.scans.Load() - first; first < 1 || first > 8 || again < 1 || again > 8 { // a round scans at most four times
-			t.Errorf("%d scans while 20,000 branches settled, then %d; want 1 to 8 each", first, again)
-		}
-	})
-}
-
-// triggerForgetRound rolls back 1001 new branches, which exceeds forgetThreshold.
-func (f *fixture) triggerForgetRound(n *uint64) {
-	f.Helper()
-	for range 1001 {
-		*n++
-		if _, err := f.rollback(work(fmt.Sprintf("t%d", *n), *n, "add k")); err != nil {
-			f.Fatal(err)
-		}
+// rollBackMany rolls back the 1001 branches after nth(last), which starts a round of the forget loop.
+func (f *fixture) rollBackMany(last int) {
+	for n := range 1001 {
+		f.mustSettle(f.rollback(nth(last + n + 1)))
 	}
 	synctest.Wait()
 }
 
+// finished returns the number of finished branches in the journal.
 func (f *fixture) finished() int {
-	f.Helper()
-	refs, err := f.c.Finished(f.ctx(), 1<<20)
-	if err != nil {
-		f.Fatal(err)
-	}
+	refs, err := f.c.Finished(f.Context(), 1<<20)
+	f.must(err)
 	return len(refs)
+}
+
+// A branch is dropped only if the leader reports it as finished and below the floor of the same response.
+func TestForget(t *testing.T) {
+	run(t, func(f *fixture) {
+		follower := &fakeNode{follower: true, finished: func(participant.Ref) bool { return true }}
+		follower.floor.Store(100)
+		f.leader.finished = func(r participant.Ref) bool { return r != nth(1).Ref }
+		f.cfg.Cluster, f.cfg.ForgetEvery = fakeCluster{follower, f.leader}, 10*time.Millisecond
+		f.open()
+		for n := 1; n <= 6; n += 2 {
+			f.mustPrepare(nth(n))
+			f.mustSettle(f.commit(nth(n)))
+			f.mustPrepare(nth(n + 1))
+			f.mustSettle(f.rollback(nth(n + 1)))
+		}
+		advance(time.Second)
+		wantRange(f, "inquiries", f.leader.calls.Load(), 6, 100)
+		want(f, "branches left below the floor of a follower", f.finished(), 6)
+		f.leader.floor.Store(5)
+		advance(time.Second)
+		want(f, "branches left: one not finished, two not below the floor", f.finished(), 3)
+		f.wantMetric(3, "forgotten_total")
+		f.fails(rpc.ReasonBelowFloor)(f.prepare(nth(2)))
+		f.open()
+		f.fails(rpc.ReasonBelowFloor)(f.prepare(nth(2)))
+	})
+}
+
+// Retained branches do not hide later ones, and one round forgets several batches.
+func TestForgetSkipsRetainedBranches(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.leader.floor.Store(math.MaxUint64)
+		f.leader.finished = func(r participant.Ref) bool { return r.ID[0] == 'u' } // Finished lists these last
+		for n := 1; n <= 1500; n++ {
+			_, err1 := f.c.Rollback(f.Context(), nth(n).Ref)
+			_, err2 := f.c.Rollback(f.Context(), work(fmt.Sprint("u", n), uint64(n), "").Ref)
+			f.must(errors.Join(err1, err2))
+		}
+		f.openWithPrepared(0)
+		advance(6 * time.Second) // one round
+		f.wantMetric(1500, "forgotten_total")
+	})
+}
+
+// Under steady load, a retained branch is checked again later, and forgotten branches use no memory.
+func TestForgetUnderSteadyLoad(t *testing.T) {
+	run(t, func(f *fixture) {
+		var released, gone atomic.Bool
+		first, last := nth(1).Ref, uint64(1)
+		f.leader.floor.Store(math.MaxUint64)
+		f.leader.finished = func(r participant.Ref) bool { return r != first || released.Load() }
+		f.rm.finished = func(_ context.Context, limit int) (refs []participant.Ref, _ error) {
+			if !gone.Load() {
+				refs = append(refs, first)
+			}
+			for ; len(refs) < limit; last++ {
+				refs = append(refs, participant.Ref{ID: "t", Attempt: attempt(last)})
+			}
+			return refs, nil
+		}
+		f.rm.forget = func(_ context.Context, _ rpc.Attempt, refs []participant.Ref) error {
+			gone.CompareAndSwap(false, slices.Contains(refs, first))
+			return nil
+		}
+		const round, pause = 32_000, 200 * time.Millisecond // branches per round, and the time between rounds
+		f.openWithPrepared(0)
+		advance(f.cfg.ForgetEvery)
+		before := heapBytes()
+		advance(3 * pause)
+		wantRange(f, "forgotten branches", f.metric("forgotten_total"), 3.9*round, 4*round)
+		wantRange(f, "growth of the heap", heapBytes()-before, math.MinInt64, 3*round*50) // a map needs 100 bytes for each
+		if gone.Load() {
+			f.Fatal("forgotten although the cluster has not finished it")
+		}
+		released.Store(true)
+		advance(pause)
+		if !gone.Load() {
+			f.Error("the retained branch is not forgotten")
+		}
+	})
+}
+
+// While nothing can be forgotten, the journal is scanned about once a second, however many branches settle.
+func TestForgetPausesWithoutProgress(t *testing.T) {
+	run(t, func(f *fixture) {
+		var scans atomic.Int64
+		f.rm.finished = func(context.Context, int) ([]participant.Ref, error) {
+			scans.Add(1)
+			return []participant.Ref{nth(1).Ref}, nil
+		}
+		f.cfg.ForgetEvery = time.Hour
+		f.open()
+		for range 20 {
+			f.rollBackMany(0)
+		}
+		wantRange(f, "scans while 20,000 branches settled", scans.Swap(0), 1, 8) // a round scans at most four times
+		time.Sleep(time.Second)
+		f.rollBackMany(0)
+		wantRange(f, "scans after a second", scans.Load(), 1, 8)
+	})
 }
 
 // Branches below the fence's FinishedBelow are forgotten without an inquiry. The rest need an inquiry, which is
 // sent periodically, or immediately if FinishedBelow has not advanced.
 func TestForgetFinishedBelow(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		leader := newFakeNode(true)
-		f := newFixture(t, fakeCluster{leader}, nil)
-		n := uint64(0)
-		f.floor, f.below = work("", 990, "").Attempt, work("", 1000, "").Attempt // FinishedBelow exceeds the floor
-		f.triggerForgetRound(&n)
-		if left := f.finished(); left != 1001-989 || leader.calls() != 0 {
-			t.Fatalf("%d are left of 1001, 989 below the floor, and %d inquiries were sent", left, leader.calls())
-		}
-		if _, err := f.prepare(work("t7", 7, "add k")); rpc.ReasonOf(err) != rpc.ReasonBelowFloor {
-			t.Errorf("a late Prepare of a forgotten branch: %v", err)
-		}
+	run(t, func(f *fixture) {
+		f.leader.finished = func(r participant.Ref) bool { return r.Attempt.Sequence <= 1950 }
+		f.open()
+		f.floor, f.below = attempt(990), attempt(1000) // FinishedBelow exceeds the floor
+		f.rollBackMany(0)
+		want(f, "branches left", f.finished(), 1001-989)
+		want(f, "inquiries", f.leader.calls.Swap(0), 0)
+		f.fails(rpc.ReasonBelowFloor)(f.prepare(nth(7)))
+
 		time.Sleep(time.Second)
-		f.floor, f.below = work("", 1995, "").Attempt, work("", 500, "").Attempt // a stale FinishedBelow
-		f.triggerForgetRound(&n)
-		if left := f.finished(); left != 2002-989 || leader.calls() == 0 {
-			t.Fatalf("%d are left of 1013, none newly below, and %d inquiries were sent", left, leader.calls())
-		}
-		asked := leader.calls()
+		f.floor, f.below = attempt(1995), attempt(500) // a stale FinishedBelow
+		f.rollBackMany(1001)
+		want(f, "branches left", f.finished(), 2002-989)
+		wantRange(f, "inquiries", f.leader.calls.Swap(0), 1, maxInquiries)
+
 		time.Sleep(time.Second)
-		f.below = work("", 1900, "").Attempt
-		f.triggerForgetRound(&n)
-		if left := f.finished(); left < 3003-1899 || left > 2014-500 || leader.calls() != asked {
-			t.Fatalf("%d are left, 1899 of 3003 are below, and %d inquiries were sent", left, leader.calls()-asked)
-		}
-		leader.set(func(l *fakeNode) {
-			l.floor = f.floor
-			for i := range uint64(1950) {
-				l.finished[work(fmt.Sprintf("t%d", i+1), i+1, "add k").Ref] = true
-			}
-		})
+		f.below = attempt(1900)
+		f.rollBackMany(2002)
+		wantRange(f, "branches left", f.finished(), 3003-1899, 2014-500)
+		want(f, "inquiries", f.leader.calls.Swap(0), 0)
+
+		f.leader.floor.Store(1995)
 		advance(5 * time.Second) // the round that is due
-		if left := f.finished(); left != 3003-1950 || leader.calls() == asked {
-			t.Errorf("%d are left, the cluster calls 1950 of 3003 finished, and %d inquiries were sent", left, leader.calls()-asked)
-		}
-		f.restart(fakeCluster{leader})
-		if _, err := f.prepare(work("t1898", 1898, "add k")); rpc.ReasonOf(err) != rpc.ReasonBelowFloor {
-			t.Errorf("after a restart, a late Prepare of a forgotten branch: %v", err)
-		}
+		want(f, "branches left", f.finished(), 3003-1950)
+		wantRange(f, "inquiries", f.leader.calls.Swap(0), 1, maxInquiries)
+		f.open()
+		f.fails(rpc.ReasonBelowFloor)(f.prepare(nth(1898)))
 	})
 }
+
+// maxInquiries is the number of batches in one round of the forget loop.
+const maxInquiries = 32
 
 // A restored cluster does not know the commits that followed its backup. So FinishedBelow must not drop
 // branches of an older generation, whether it was received before or after the restore.
 func TestFinishedBelowKeepsOlderGenerations(t *testing.T) {
-	for _, generation := range []uint64{1, 2} {
-		synctest.Test(t, func(t *testing.T) {
-			leader := newFakeNode(true)
-			f := newFixture(t, fakeCluster{leader}, nil)
+	for received, left := range map[string]int{"before": 1003, "after": 1003 - 499} {
+		subtest(t, received, func(f *fixture) {
+			f.open()
 			w := work("a-committed", 1, "add k")
 			f.mustPrepare(w)
-			if generation == 1 {
-				f.floor = work("", 5, "").Attempt
-				f.below = f.floor
+			restored := &pb.Fence{ClusterId: "c1", Generation: 2, Term: 3, Participant: "p", Floor: &pb.Attempt{Generation: 2, Term: 3, Sequence: 500}}
+			if received == "before" {
+				f.floor, f.below = attempt(5), attempt(5)
+			} else {
+				restored.FinishedBelow = restored.Floor
 			}
-			if _, err := f.commit(w); err != nil {
-				t.Fatal(err)
-			}
-			for n := range uint64(1002) {
-				v := work(fmt.Sprintf("t%d", n), n, "add k")
-				v.Attempt = rpc.Attempt{Generation: 2, Term: 3, Sequence: n + 1}
-				fence := f.fence()
-				fence.Generation, fence.Term = 2, 3
-				fence.Floor = rpc.AttemptProto(rpc.Attempt{Generation: 2, Term: 3, Sequence: 500})
-				if fence.FinishedBelow = nil; generation == 2 {
-					fence.FinishedBelow = fence.Floor
-				}
-				if _, err := f.server.Rollback(f.ctx(), &pb.RollbackRequest{Fence: fence, Branch: branch(v.Ref)}); err != nil {
-					t.Fatal(err)
-				}
+			f.mustSettle(f.commit(w))
+			for n := 1; n <= 1002; n++ {
+				b := nth(n).Proto("p")
+				b.Attempt.Generation, b.Attempt.Term = 2, 3
+				f.mustSettle(f.server.Rollback(f.Context(), &pb.RollbackRequest{Fence: restored, Branch: b}))
 			}
 			synctest.Wait()
-			if e := f.c.entry("a-committed"); len(e.Committed) != 1 {
-				t.Errorf("received in generation %d: the proof that a-committed was committed in generation 1 is gone: %+v", generation, e)
-			}
-			if left, want := f.finished(), map[uint64]int{1: 1003, 2: 1003 - 499}[generation]; left != want {
-				t.Errorf("received in generation %d: %d are left, want %d", generation, left, want)
-			}
+			want(f, "proofs of the commit in generation 1", len(f.c.entry(w.ID).Committed), 1)
+			want(f, "branches left", f.finished(), left)
 		})
 	}
 }

@@ -156,12 +156,9 @@ func (d *InDoubtSet) Postpone(ref Ref, now time.Time, step InquiryStep, jitter f
 func (d *InDoubtSet) overdue(now time.Time, after time.Duration, decided func(Ref) bool) map[Ref]time.Duration {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	var refs map[Ref]time.Duration
+	refs := map[Ref]time.Duration{}
 	for _, b := range d.branches {
 		if age := now.Sub(b.since); !b.alerted && age >= after && !decided(b.ref) {
-			if refs == nil {
-				refs = make(map[Ref]time.Duration)
-			}
 			b.alerted = true
 			refs[b.ref] = age
 		}
@@ -182,11 +179,11 @@ func (d *InDoubtSet) countInquiries(ids map[string]*alertedBranch) (n uint64) {
 }
 
 // oldest returns the number of branches and the age of the oldest.
-func (d *InDoubtSet) oldest(now time.Time) (n int, age time.Duration) {
+func (d *InDoubtSet) oldest() (n int, age time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, b := range d.branches {
-		age = max(age, now.Sub(b.since))
+		age = max(age, time.Since(b.since))
 	}
 	return len(d.branches), age
 }

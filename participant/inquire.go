@@ -80,18 +80,16 @@ func (s *Server) inquire(ctx context.Context) {
 // filterGeneration returns refs without the branches of older generations, and alerts on those. The restored log may
 // lack their transactions, so the cluster's answer is unreliable and an operator must settle them (P14).
 func (s *Server) filterGeneration(refs []Ref, generation uint32) []Ref {
-	var current []Ref
-	for _, ref := range refs {
+	return slices.DeleteFunc(refs, func(ref Ref) bool {
 		if ref.Attempt.Generation >= generation {
-			current = append(current, ref)
-			continue
+			return false
 		}
 		s.doubt.Postpone(ref, time.Now(), InquiryStep{Delay: operatorDelay}, 1)
 		s.alerts.resolve(ref, alertInDoubt, alertForgotten) // superseded by the alert below
 		s.alerts.raise(alertGeneration, ref,
 			"a prepared branch belongs to an older generation of the cluster: it stays prepared until an operator settles it")
-	}
-	return current
+		return true
+	})
 }
 
 // handleAnswer acts on the cluster's answer for one branch.

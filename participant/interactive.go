@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"slices"
 	"time"
@@ -91,32 +92,17 @@ func (s *Server) Advertise(endpoint string) {
 	s.open.start(s)
 }
 
-// prepareReceipt is ResourceManager.Prepare for a payload that is a receipt.
-func (s *Server) prepareReceipt(ctx context.Context, w Work, r interactive.Receipt) (Vote, error) {
-	if s.open.rm == nil {
-		return Aborted(pb.Reason_UNSUPPORTED, "the participant does not take part in interactive transactions"), nil
-	}
-	w.Interactive = true
-	return s.open.prepare(ctx, s.rm, w, r)
-}
-
 // deferAborts replaces the answer ABORT by WAIT for interactive branches that voted recently (H7). Their Begin may
 // have been lost in a failover. The repeated Submit can take them over, but could not execute them again.
 func (s *Server) deferAborts(ctx context.Context, answers map[Ref]pb.BranchOutcome_Answer) {
-	var aborted []Ref
-	for ref, answer := range answers {
-		if answer == pb.BranchOutcome_ABORT {
-			aborted = append(aborted, ref)
-		}
-	}
-	if len(aborted) == 0 || s.open.rm == nil {
+	if s.open.rm == nil || !slices.Contains(slices.Collect(maps.Values(answers)), pb.BranchOutcome_ABORT) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
 	held, _ := s.rm.Held(ctx) // after an error the branches are rolled back, which is safe
 	for _, h := range held {
-		if h.Interactive && time.Since(h.Since) < takeoverGrace && slices.Contains(aborted, h.Ref) {
+		if h.Interactive && time.Since(h.Since) < takeoverGrace && answers[h.Ref] == pb.BranchOutcome_ABORT {
 			answers[h.Ref] = pb.BranchOutcome_WAIT
 		}
 	}

@@ -2,6 +2,7 @@ package participant
 
 import (
 	"slices"
+	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -25,6 +26,11 @@ type HeldBranch struct {
 	Result   []byte
 }
 
+// Branch returns h, which must be the held branch of id, as an element of ResourceManager.Held.
+func (h *HeldBranch) Branch(id string, since time.Time) PreparedBranch {
+	return PreparedBranch{Ref: Ref{ID: id, Attempt: h.Attempt, Digest: h.Digest}, Priority: h.Priority, Since: since}
+}
+
 // PrepareStep is the action that a resource manager must perform for a Prepare.
 type PrepareStep int
 
@@ -36,17 +42,25 @@ const (
 	Repeat
 	// TakeOver: an older attempt holds the same work. Store Entry, then vote PREPARED with the stored result.
 	TakeOver
-	// Reject: store Entry if Store is set, then vote ABORTED with Code and Reason.
+	// Reject: store Entry if MustSave is set, then vote ABORTED with Code and Reason.
 	Reject
 )
 
 // PrepareVerdict is the result of OnPrepare.
 type PrepareVerdict struct {
-	Step   PrepareStep
-	Entry  JournalEntry
-	Store  bool // Entry has changed and must be durable before the vote
-	Code   pb.Reason_Code
-	Reason string
+	Step     PrepareStep
+	Entry    JournalEntry
+	MustSave bool // Entry has changed and must be durable before the vote
+	Code     pb.Reason_Code
+	Reason   string
+}
+
+// Vote returns the vote to send once Step is done. After Execute, set Entry to the result of Hold first.
+func (v PrepareVerdict) Vote() Vote {
+	if v.Step == Reject {
+		return Aborted(v.Code, v.Reason)
+	}
+	return Prepared(v.Entry.Held.Result)
 }
 
 // OnPrepare returns the action for a Prepare of w. floor is the floor of the stored Binding (P8).
@@ -77,18 +91,16 @@ func (e JournalEntry) OnPrepare(w Ref, floor rpc.Attempt) PrepareVerdict {
 		return refuse(pb.Reason_SUPERSEDED, "the newer attempt "+e.Held.Attempt.String()+" is held")
 	case e.Held.Attempt.Generation < w.Attempt.Generation:
 		v := refuse(pb.Reason_SUPERSEDED, "attempt "+e.Held.Attempt.String()+" was prepared before the cluster lost its history: an operator must settle it")
-		v.Entry, v.Store = e.withRefused(w), true
+		v.Entry, v.MustSave = e.withRefused(w), true
 		return v
 	case e.Held.Digest != w.Digest:
 		v := refuse(pb.Reason_MISMATCH, "attempt "+e.Held.Attempt.String()+" is held with other content")
-		v.Entry, v.Store = e.withRefused(w), true
+		v.Entry, v.MustSave = e.withRefused(w), true
 		return v
 	}
-	held := *e.Held
-	held.Attempt = w.Attempt
-	next := e
-	next.Held = &held
-	return PrepareVerdict{Step: TakeOver, Entry: next, Store: true}
+	e.Held = new(*e.Held)
+	e.Held.Attempt = w.Attempt
+	return PrepareVerdict{Step: TakeOver, Entry: e, MustSave: true}
 }
 
 // Hold returns the entry with w as its prepared branch. Store it atomically with the work.
@@ -101,9 +113,8 @@ func (e JournalEntry) Hold(w Work, result []byte) JournalEntry {
 // TakeOver. Under wait-die, making a lock holder younger would let more transactions wait and risk deadlock.
 func (e JournalEntry) Inherit(priority rpc.Attempt) JournalEntry {
 	if priority.Less(e.Held.Priority) {
-		held := *e.Held
-		held.Priority = priority
-		e.Held = &held
+		e.Held = new(*e.Held)
+		e.Held.Priority = priority
 	}
 	return e
 }
@@ -138,8 +149,8 @@ func (e JournalEntry) OnCommit(ref Ref) SettleVerdict {
 	switch {
 	case slices.Contains(e.Committed, ref):
 		return SettleVerdict{Step: AlreadySettled, Entry: e, Settled: pb.Settled_SETTLED_DONE}
-	case e.Held != nil && e.Held.Attempt == ref.Attempt && e.Held.Digest == ref.Digest:
-		next := e.withoutHeld(ref)
+	case e.holds(ref):
+		next := JournalEntry{Max: Newer(e.Max, ref.Attempt), Refused: e.Refused}
 		next.Committed = append(slices.Clip(e.Committed), ref)
 		return SettleVerdict{Step: Apply, Entry: next, Settled: pb.Settled_SETTLED_DONE}
 	case e.Held != nil:
@@ -164,10 +175,9 @@ func (e JournalEntry) OnRollback(ref Ref) SettleVerdict {
 			Step: HeuristicFound, Entry: e, Settled: pb.Settled_HEURISTIC_COMMIT,
 			Message: "the branch was committed here before the rollback arrived",
 		}
-	case e.Held != nil && e.Held.Attempt == ref.Attempt && e.Held.Digest == ref.Digest:
-		next := e.withoutHeld(ref)
-		next.Refused = append(slices.Clip(e.Refused), ref)
-		return SettleVerdict{Step: Apply, Entry: next, Settled: pb.Settled_SETTLED_DONE}
+	case e.holds(ref):
+		e.Held = nil
+		return SettleVerdict{Step: Apply, Entry: e.withRefused(ref), Settled: pb.Settled_SETTLED_DONE}
 	case e.Held != nil:
 		return SettleVerdict{Step: OtherAttemptHeld, Entry: e, Message: "attempt " + e.Held.Attempt.String() + " is held"}
 	case slices.Contains(e.Refused, ref):
@@ -206,20 +216,14 @@ func (e JournalEntry) isFinished(a rpc.Attempt) bool {
 	return slices.ContainsFunc(e.Committed, is) || slices.ContainsFunc(e.Refused, is)
 }
 
-// withoutHeld returns e without its held branch ref, and with Max raised to ref's attempt.
-func (e JournalEntry) withoutHeld(ref Ref) JournalEntry {
-	e.Held = nil
-	if e.Max.Less(ref.Attempt) {
-		e.Max = ref.Attempt
-	}
-	return e
+// holds reports whether ref is the prepared branch.
+func (e JournalEntry) holds(ref Ref) bool {
+	return e.Held != nil && e.Held.Attempt == ref.Attempt && e.Held.Digest == ref.Digest
 }
 
 // withRefused returns e with ref recorded as refused. It keeps a held branch.
 func (e JournalEntry) withRefused(ref Ref) JournalEntry {
-	if e.Max.Less(ref.Attempt) {
-		e.Max = ref.Attempt
-	}
+	e.Max = Newer(e.Max, ref.Attempt)
 	if !slices.Contains(e.Refused, ref) {
 		e.Refused = append(slices.Clip(e.Refused), ref)
 	}

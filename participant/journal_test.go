@@ -14,9 +14,7 @@ import (
 )
 
 func ref(sequence uint64, content byte) participant.Ref {
-	return participant.Ref{
-		ID: "t", Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: sequence}, Digest: rpc.Digest{content},
-	}
+	return participant.Ref{ID: "t", Attempt: attempt(sequence), Digest: rpc.Digest{content}}
 }
 
 // journal follows the verdicts of a JournalEntry, as a resource manager does.
@@ -28,10 +26,10 @@ type journal struct {
 
 func (j *journal) prepare(r participant.Ref) participant.PrepareVerdict {
 	v := j.entry.OnPrepare(r, j.floor)
-	switch {
-	case v.Step == participant.Execute:
-		j.entry = v.Entry.Hold(participant.Work{Ref: r}, nil)
-	case v.Store:
+	if v.Step == participant.Execute {
+		v.Entry = v.Entry.Hold(participant.Work{Ref: r}, nil)
+	}
+	if v.Step == participant.Execute || v.MustSave {
 		j.entry = v.Entry
 	}
 	return v
@@ -54,9 +52,7 @@ func (j *journal) settle(r participant.Ref, commit bool) participant.SettleVerdi
 func (j *journal) forget(floor rpc.Attempt) []participant.Ref {
 	refs := j.entry.Finished()
 	j.entry = j.entry.Forget(floor, refs)
-	if j.floor.Less(floor) {
-		j.floor = floor
-	}
+	j.floor = participant.Newer(j.floor, floor)
 	return refs
 }
 
@@ -77,12 +73,12 @@ func TestEntryFollowsModel(t *testing.T) {
 			case "prepare":
 				v := j.prepare(r)
 				vote, code := m.Prepare(r)
-				if got := voteOf(v); got != vote || v.Code != code {
+				if got := v.Vote().Kind; got != vote || v.Code != code {
 					t.Fatalf("Prepare %v: %v %v, want %v %v", r, got, v.Code, vote, code)
 				}
 				again := j.prepare(r)
-				if voteOf(again) != vote || again.Step == participant.Execute || again.Step == participant.TakeOver || again.Store {
-					t.Fatalf("Prepare %v again: step %d, store %v", r, again.Step, again.Store)
+				if again.Vote().Kind != vote || again.Step == participant.Execute || again.Step == participant.TakeOver || again.MustSave {
+					t.Fatalf("Prepare %v again: step %d, store %v", r, again.Step, again.MustSave)
 				}
 			case "commit", "rollback":
 				commit := kind == "commit"
@@ -99,10 +95,7 @@ func TestEntryFollowsModel(t *testing.T) {
 					t.Fatalf("%s %v again: %v, want %v and no change", kind, r, again.Settled, settled)
 				}
 			case "forget":
-				floor := rpc.Attempt{Generation: 1, Term: 1, Sequence: rapid.Uint64Range(1, 7).Draw(t, "floor")}
-				if floor.Less(j.floor) {
-					floor = j.floor
-				}
+				floor := participant.Newer(j.floor, attempt(rapid.Uint64Range(1, 7).Draw(t, "floor")))
 				m.Forget(floor, j.forget(floor))
 			}
 			if !reflect.DeepEqual(clone(old), before) {
@@ -111,13 +104,6 @@ func TestEntryFollowsModel(t *testing.T) {
 			checkEntry(t, j, m)
 		}
 	})
-}
-
-func voteOf(v participant.PrepareVerdict) pb.Vote {
-	if v.Step == participant.Reject {
-		return pb.Vote_VOTE_ABORTED
-	}
-	return pb.Vote_VOTE_PREPARED
 }
 
 // checkEntry checks the invariants of one participant.
@@ -153,8 +139,7 @@ func checkEntry(t *rapid.T, j *journal, m *conformance.Model) {
 func clone(e participant.JournalEntry) participant.JournalEntry {
 	c := participant.JournalEntry{Max: e.Max}
 	if e.Held != nil {
-		h := *e.Held
-		c.Held = &h
+		c.Held = new(*e.Held)
 	}
 	c.Committed = append([]participant.Ref{}, e.Committed...)
 	c.Refused = append([]participant.Ref{}, e.Refused...)
@@ -172,7 +157,7 @@ func TestEntryRemembersAcrossForget(t *testing.T) {
 		left  int
 	}{{1, 2}, {2, 1}, {3, 0}} {
 		t.Run(fmt.Sprintf("floor %d", step.floor), func(t *testing.T) {
-			j.forget(rpc.Attempt{Generation: 1, Term: 1, Sequence: step.floor})
+			j.forget(attempt(step.floor))
 			if got := len(j.entry.Finished()); got != step.left {
 				t.Fatalf("%d finished references are left, want %d", got, step.left)
 			}

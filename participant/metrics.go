@@ -1,10 +1,11 @@
 package participant
 
 import (
-	"fmt"
+	"cmp"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -13,64 +14,55 @@ import (
 // metrics holds a Server's collectors, labelled with the participant's name. Known label values are initialised
 // to zero, so that the first event shows as an increase.
 type metrics struct {
-	votes         *prometheus.CounterVec
-	settlements   *prometheus.CounterVec
-	retries       *prometheus.CounterVec
-	inquiries     *prometheus.CounterVec
-	openEnded     *prometheus.CounterVec
-	alerts        *prometheus.GaugeVec
-	forgotten     prometheus.Counter
-	notifications *prometheus.CounterVec
-	preparing     prometheus.Histogram
-	settling      prometheus.Histogram
-	all           []prometheus.Collector
+	all *prometheus.Registry // is registered with Config.Metrics as one collector
+
+	votes, settlements, retries, inquiries, openEnded, notifications *prometheus.CounterVec
+
+	alerts              *prometheus.GaugeVec
+	forgotten           prometheus.Counter
+	preparing, settling prometheus.Histogram
 }
 
 func newMetrics(s *Server) *metrics {
-	own, doubt := prometheus.Labels{"participant": s.cfg.Name}, s.doubt
-	opts := func(metric, help string) prometheus.Opts {
-		return prometheus.Opts{Namespace: "concordat", Subsystem: "participant", Name: metric, Help: help, ConstLabels: own}
+	all := prometheus.NewRegistry()
+	add := promauto.With(prometheus.WrapRegistererWithPrefix("concordat_participant_",
+		prometheus.WrapRegistererWith(prometheus.Labels{"participant": s.cfg.Name}, all)))
+	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
+		return add.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
-	counter := func(metric, help string, labels ...string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts(opts(metric, help)), labels)
+	gauge := func(name, help string, value func() float64) {
+		add.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, value)
 	}
-	gauge := func(metric, help string, value func() float64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts(metric, help)), value)
-	}
-	seconds := func(metric, help string) prometheus.Histogram {
-		return prometheus.NewHistogram(prometheus.HistogramOpts{
-			Namespace: "concordat", Subsystem: "participant", Name: metric, Help: help, ConstLabels: own,
-			Buckets:                     prometheus.ExponentialBuckets(0.00025, 2, 17), // 0.25 ms to 16 s
+	seconds := func(name, help string) prometheus.Histogram {
+		return add.NewHistogram(prometheus.HistogramOpts{
+			Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(0.00025, 2, 17), // 0.25 ms to 16 s
 			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour,
 		})
 	}
 	m := &metrics{
+		all:           all,
 		votes:         counter("votes_total", "Votes cast, by kind and reason.", "vote", "reason"),
 		settlements:   counter("settlements_total", "Commits and rollbacks, by result.", "decision", "settled"),
 		retries:       counter("retries_total", "Resource manager calls retried after an error.", "step"),
 		inquiries:     counter("inquiries_total", "Inquiries about branches in doubt, by the cluster's answer.", "answer"),
 		openEnded:     counter("open_branches_ended_total", "Open branches that have ended, by cause.", "cause"),
-		alerts:        prometheus.NewGaugeVec(prometheus.GaugeOpts(opts("alerts", "Branches with an active alert.")), []string{"kind"}),
 		notifications: counter("alert_notifications_total", "POSTs to the alert webhook.", "result"),
-		forgotten:     prometheus.NewCounter(prometheus.CounterOpts(opts("forgotten_total", "Finished branches dropped after the cluster allowed it."))),
+		forgotten:     counter("forgotten_total", "Finished branches dropped after the cluster allowed it.").WithLabelValues(),
+		alerts:        add.NewGaugeVec(prometheus.GaugeOpts{Name: "alerts", Help: "Branches with an active alert."}, []string{"kind"}),
 		preparing:     seconds("prepare_seconds", "Time from a Prepare's arrival to its vote, including lock waits and the sync."),
 		settling:      seconds("settle_seconds", "Time from a Commit's or Rollback's arrival until it is durable."),
 	}
-	prepared := gauge("prepared", "Branches that are prepared and not settled.", func() float64 {
-		n, _ := doubt.oldest(time.Now())
+	gauge("prepared", "Branches that are prepared and not settled.", func() float64 {
+		n, _ := s.doubt.oldest()
 		return float64(n)
 	})
-	oldest := gauge("oldest_prepared_seconds", "Age of the oldest prepared branch; 0 if there is none.", func() float64 {
-		_, age := doubt.oldest(time.Now())
+	gauge("oldest_prepared_seconds", "Age of the oldest prepared branch; 0 if there is none.", func() float64 {
+		_, age := s.doubt.oldest()
 		return age.Seconds()
 	})
-	m.all = []prometheus.Collector{
-		m.votes, m.settlements, m.retries, m.inquiries, m.alerts, m.notifications, m.forgotten, m.preparing, m.settling, prepared, oldest,
-		m.openEnded,
-		gauge("open_branches", "Open branches that this endpoint owns.", func() float64 { return float64(len(s.open.snapshot())) }),
-		gauge("oldest_open_seconds", "Age of the oldest open branch; 0 if there is none.", func() float64 { return s.oldestOpen().Seconds() }),
-		gauge("blocked_by_open", "Sessions or transactions that wait for the locks of open branches.", func() float64 { return float64(s.countBlocked()) }),
-	}
+	gauge("open_branches", "Open branches that this endpoint owns.", func() float64 { return float64(len(s.open.snapshot())) })
+	gauge("oldest_open_seconds", "Age of the oldest open branch; 0 if there is none.", func() float64 { return s.oldestOpen().Seconds() })
+	gauge("blocked_by_open", "Sessions or transactions that wait for the locks of open branches.", func() float64 { return float64(s.countBlocked()) })
 	for _, cause := range []string{endSubmitted, endMismatch, endReleased, endTimeout, endFailed, endEmpty} {
 		m.openEnded.WithLabelValues(cause)
 	}
@@ -93,39 +85,11 @@ func newMetrics(s *Server) *metrics {
 	return m
 }
 
-// register registers all collectors with r, or none if one fails.
-func (m *metrics) register(r prometheus.Registerer) error {
-	if r == nil {
-		return nil
-	}
-	for i, c := range m.all {
-		if err := r.Register(c); err != nil {
-			for _, done := range m.all[:i] {
-				r.Unregister(done)
-			}
-			return fmt.Errorf("participant metrics: %w (Servers that share a registry need different names)", err)
-		}
-	}
-	return nil
-}
-
-func (m *metrics) unregister(r prometheus.Registerer) {
-	if r == nil {
-		return
-	}
-	for _, c := range m.all {
-		r.Unregister(c)
-	}
-}
-
 func (m *metrics) observeVote(v Vote, start time.Time) {
 	m.preparing.Observe(time.Since(start).Seconds())
 	reason := ""
 	if v.Kind == pb.Vote_VOTE_ABORTED {
-		reason = pb.Reason_Code_name[int32(v.Code)]
-		if reason == "" { // an unknown code must not create a new label value
-			reason = pb.Reason_FAILED.String()
-		}
+		reason = cmp.Or(pb.Reason_Code_name[int32(v.Code)], "FAILED") // an unknown code must not create a new label value
 	}
 	m.votes.WithLabelValues(v.Kind.String(), reason).Inc()
 }

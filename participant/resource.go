@@ -2,7 +2,6 @@ package participant
 
 import (
 	"context"
-	"errors"
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
@@ -81,9 +80,7 @@ func (b Binding) Raise(next Binding) (Binding, error) {
 	if next.Generation < b.Generation || next.Generation == b.Generation && next.Term < b.Term {
 		next.Generation, next.Term = b.Generation, b.Term
 	}
-	if next.Floor.Less(b.Floor) {
-		next.Floor = b.Floor
-	}
+	next.Floor = Newer(next.Floor, b.Floor)
 	return next, nil
 }
 
@@ -147,40 +144,3 @@ type PreparedBranch struct {
 	// Interactive means that it was an open branch, whose work cannot be executed again (H7).
 	Interactive bool
 }
-
-// Transient marks err as temporary, such as a lost connection or a busy database. The Server calls Prepare at
-// most three times for such errors. Transient(nil) is nil.
-func Transient(err error) error {
-	if err == nil {
-		return nil
-	}
-	return &transientError{err: err}
-}
-
-// Unavailable is Transient for a backend that accepts no requests, for example during a restart. The Server
-// retries Prepare until the prepare budget is nearly spent.
-func Unavailable(err error) error {
-	if err == nil {
-		return nil
-	}
-	return &transientError{err: err, unavailable: true}
-}
-
-// IsTransient reports whether err was marked by Transient or Unavailable.
-func IsTransient(err error) bool {
-	var t *transientError
-	return errors.As(err, &t)
-}
-
-func isUnavailable(err error) bool {
-	t, ok := errors.AsType[*transientError](err)
-	return ok && t.unavailable
-}
-
-type transientError struct {
-	err         error
-	unavailable bool
-}
-
-func (e *transientError) Error() string { return e.err.Error() }
-func (e *transientError) Unwrap() error { return e.err }

@@ -1,7 +1,9 @@
 package participant
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -9,6 +11,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
@@ -30,7 +34,7 @@ type Server struct {
 	doubt   *InDoubtSet
 	alerts  *alerts
 	metrics *metrics
-	settler *settler
+	settler settler
 	open    *OpenBranches // stays empty unless rm is Interactive
 	peers   *peers
 
@@ -49,27 +53,15 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	if cfg.Logger == nil {
-		cfg.Logger = hclog.NewNullLogger()
+	id, held, err := cfg.load(ctx)
+	for delays := newBackOff(20*time.Millisecond, 2*time.Second); IsTransient(err) && Sleep(ctx, delays.NextBackOff()) == nil; {
+		id, held, err = cfg.load(ctx)
 	}
-	var id Identity
-	var held []PreparedBranch
-	err := retryTransient(ctx, func() (err error) {
-		if id, err = cfg.ResourceManager.Identity(ctx); err != nil {
-			return fmt.Errorf("participant %s: read the identity of its data: %w", cfg.Name, err)
-		}
-		if held, err = cfg.ResourceManager.Held(ctx); err != nil {
-			return fmt.Errorf("participant %s: list its prepared branches: %w", cfg.Name, err)
-		}
-		return nil
-	})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("participant %s: %w", cfg.Name, err)
 	}
-	if id.Incarnation == "" {
-		return nil, fmt.Errorf("participant %s: Identity returned no incarnation: the resource manager must create one with its data", cfg.Name)
-	}
-	log := cfg.Logger.With("participant", cfg.Name)
+	cfg.Metrics = cmp.Or[prometheus.Registerer](cfg.Metrics, prometheus.NewRegistry())
+	log := cmp.Or(cfg.Logger, hclog.NewNullLogger()).With("participant", cfg.Name)
 	held = cfg.settleHeuristically(ctx, log, held)
 	s := &Server{
 		cfg: cfg, log: log, rm: cfg.ResourceManager,
@@ -83,12 +75,12 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	}
 	s.metrics = newMetrics(s)
 	s.alerts = newAlerts(cfg.Name, log, s.metrics, s.doubt)
-	if err := s.metrics.register(cfg.Metrics); err != nil {
-		return nil, err
+	if err := cfg.Metrics.Register(s.metrics.all); err != nil {
+		return nil, fmt.Errorf("participant metrics: %w (Servers that share a registry need different names)", err)
 	}
 	lifetime, stop := context.WithCancel(context.Background())
 	s.stop = stop
-	s.settler = newSettler(lifetime, s)
+	s.settler = settler{server: s, lifetime: lifetime, slots: semaphore.NewWeighted(maxSettling), active: map[Ref]bool{}}
 	now := time.Now()
 	for _, h := range held {
 		s.doubt.Add(h.Ref, now, now)
@@ -112,6 +104,20 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	}
 	s.loops.Go(func() { s.forgetLoop(lifetime) })
 	return s, nil
+}
+
+// load reads the identity and the prepared branches of the resource manager.
+func (c Config) load(ctx context.Context) (id Identity, held []PreparedBranch, err error) {
+	if id, err = c.ResourceManager.Identity(ctx); err != nil {
+		return id, nil, fmt.Errorf("read the identity of its data: %w", err)
+	}
+	if id.Incarnation == "" {
+		return id, nil, errors.New("Identity returned no incarnation: the resource manager must create one with its data")
+	}
+	if held, err = c.ResourceManager.Held(ctx); err != nil {
+		return id, nil, fmt.Errorf("list its prepared branches: %w", err)
+	}
+	return id, held, nil
 }
 
 // settleHeuristically applies HeuristicCommit and HeuristicRollback and returns the branches still prepared.
@@ -160,7 +166,7 @@ func (s *Server) Close() {
 		s.loops.Wait()
 		s.settler.close()
 		s.open.Close()
-		s.metrics.unregister(s.cfg.Metrics)
+		s.cfg.Metrics.Unregister(s.metrics.all)
 	})
 }
 
@@ -241,7 +247,7 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 // participant is registered.
 func (s *Server) Describe(context.Context, *pb.DescribeRequest) (*pb.DescribeResponse, error) {
 	b := s.fence.binding.Load()
-	prepared, oldest := s.doubt.oldest(time.Now())
+	prepared, oldest := s.doubt.oldest()
 	var now, bound string
 	if db, ok := s.rm.(Database); ok {
 		now, bound = db.Instance()

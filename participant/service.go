@@ -65,13 +65,12 @@ func Serve(ctx context.Context, s Service) (err error) {
 		return fmt.Errorf("--nodes: %w", err)
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
-	s.setDefaults(c)
+	s.Config = s.withDefaults()
+	s.Cluster, s.Logger = cmp.Or[Cluster](s.Cluster, c), cmp.Or(s.Logger, hclog.NewNullLogger())
 	s.Guard = access.NewGuard(auth.Participant.Named(s.Name), s.Credentials, s.Logger)
 	s.Guard.Leader = c
 	registry, calls := prometheus.NewRegistry(), meter.NewCalls()
-	if s.Metrics == nil {
-		s.Metrics = registry
-	}
+	s.Metrics = cmp.Or[prometheus.Registerer](s.Metrics, registry)
 	if err := s.registerMetrics(registry, calls); err != nil {
 		return err
 	}
@@ -120,21 +119,6 @@ func (s *Service) findCredentials() (err error) {
 	return nil
 }
 
-func (s *Service) setDefaults(cl *client.Client) {
-	defaults := DefaultConfig()
-	c := &s.Config
-	c.InquiryDelay = cmp.Or(c.InquiryDelay, defaults.InquiryDelay)
-	c.AlertAfter = cmp.Or(c.AlertAfter, defaults.AlertAfter)
-	c.AlertRepeat = cmp.Or(c.AlertRepeat, defaults.AlertRepeat)
-	c.ForgetEvery = cmp.Or(c.ForgetEvery, defaults.ForgetEvery)
-	if c.Cluster == nil {
-		c.Cluster = cl
-	}
-	if c.Logger == nil {
-		c.Logger = hclog.NewNullLogger()
-	}
-}
-
 // registerMetrics registers process and gRPC metrics with own, and the resource manager's with s.Metrics.
 func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) error {
 	var errs []error
@@ -159,42 +143,38 @@ func (s *Service) serve(ctx context.Context, server *Server, g *rpc.Server, c *c
 	if err != nil {
 		return err
 	}
-	endpoint, err := s.endpoint(listener.Addr())
-	if err != nil {
-		return errors.Join(err, listener.Close())
+	defer listener.Close() // g has closed it if it has served
+	if tcp, ok := listener.Addr().(*net.TCPAddr); ok && tcp.IP.IsUnspecified() && s.Advertise == "" && !s.NoRegister {
+		return rpc.FieldErrorf("--advertise", "an address that a node can dial", "none, and it listens on %s", tcp)
 	}
-	metrics, metricsListener, err := s.listenMetrics(registry)
-	if err != nil {
-		return errors.Join(err, listener.Close())
-	}
+	endpoint := cmp.Or(s.Advertise, listener.Addr().String())
 	ctx, cancel := context.WithCancel(ctx)
 	failed := make(chan error, 2)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
-	defer func() { _ = metrics.Close() }()
-	server.Advertise(cmp.Or(endpoint, listener.Addr().String()))
-	wg.Go(func() { failed <- g.Serve(listener) })
-	if metricsListener != nil {
+	if s.MetricsListen != "" {
+		l, err := rpc.Listen("--metrics-listen", s.MetricsListen)
+		if err != nil {
+			return err
+		}
+		pages := s.metricsServer(registry)
+		defer pages.Close()
 		wg.Go(func() {
-			if err := metrics.Serve(s.Credentials.HTTPListener(limit.Listener(metricsListener))); !errors.Is(err, http.ErrServerClosed) {
-				failed <- fmt.Errorf("--metrics-listen: %w", err)
-			}
+			failed <- fmt.Errorf("--metrics-listen: %w", pages.Serve(s.Credentials.HTTPListener(limit.Listener(l))))
 		})
 	}
+	server.Advertise(endpoint)
+	wg.Go(func() { failed <- g.Serve(listener) })
 	_, shared := s.ResourceManager.(Database)
-	registered := make(chan bool, 1)
-	if s.NoRegister {
-		registered <- false
-	} else {
-		wg.Go(func() { registered <- register(ctx, c, s.Name, endpoint, shared, s.Logger) })
-	}
+	log, registered := s.Logger.With("participant", s.Name, "endpoint", endpoint), make(chan bool, 1)
+	wg.Go(func() { registered <- !s.NoRegister && register(ctx, c, s.Name, endpoint, shared, log) })
 	s.Logger.Info("serving", "participant", s.Name, "listen", listener.Addr())
 	select {
 	case <-ctx.Done():
 		s.Logger.Info("shutting down", "participant", s.Name)
 		if <-registered && shared {
-			unregister(c, s.Name, endpoint, s.Logger)
+			unregister(c, s.Name, endpoint, log)
 		}
 	case err = <-failed:
 	}
@@ -202,27 +182,55 @@ func (s *Service) serve(ctx context.Context, server *Server, g *rpc.Server, c *c
 	return err
 }
 
-// endpoint returns the address to register.
-func (s *Service) endpoint(listening net.Addr) (string, error) {
-	if s.Advertise != "" || s.NoRegister {
-		return s.Advertise, nil
-	}
-	if tcp, ok := listening.(*net.TCPAddr); ok && tcp.IP.IsUnspecified() {
-		return "", rpc.FieldErrorf("--advertise", "an address that a node can dial", "none, and it listens on %s", listening)
-	}
-	return listening.String(), nil
-}
-
-// listenMetrics returns the HTTP server and its listener, which is nil if MetricsListen is empty.
-func (s *Service) listenMetrics(registry *prometheus.Registry) (*http.Server, net.Listener, error) {
+// metricsServer returns the HTTP server of /metrics and /healthz.
+func (s *Service) metricsServer(registry *prometheus.Registry) *http.Server {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
 	server := limit.HTTPServer(s.Guard.Pages(mux))
 	server.ErrorLog = auth.HTTPErrorLog(s.Logger)
-	if s.MetricsListen == "" {
-		return server, nil, nil
+	return server
+}
+
+const (
+	registerTimeout   = 5 * time.Second // per call, so that a failure is logged promptly
+	registerPauseMin  = 200 * time.Millisecond
+	registerPauseMax  = 5 * time.Second
+	unregisterTimeout = time.Second
+)
+
+// register adds endpoint to the registry, replacing the participant's other endpoints unless join is set. It
+// retries until it succeeds or ctx ends, and reports whether the endpoint may be registered. It also retries
+// after a rejection: the process must keep serving Describe while an operator fixes the cause.
+func register(ctx context.Context, c *client.Client, name, endpoint string, join bool, log hclog.Logger) bool {
+	req := &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, Join: join}
+	var logged rpc.ErrorReason
+	sent := false // a call may have succeeded although its response was lost
+	for pause := registerPauseMin; ; pause = min(2*pause, registerPauseMax) {
+		callCtx, cancel := context.WithTimeout(ctx, registerTimeout)
+		info, err := c.AddParticipant(callCtx, req)
+		cancel()
+		if err == nil {
+			log.Info("registered", "state", info.GetState())
+			return true
+		}
+		sent = sent || !rpc.FromError(err).Definite()
+		if reason := rpc.ReasonOf(err); reason != logged {
+			logged = reason
+			log.Warn("not registered yet, retrying", "error", err)
+		}
+		if Sleep(ctx, pause) != nil {
+			return sent
+		}
 	}
-	l, err := rpc.Listen("--metrics-listen", s.MetricsListen)
-	return server, l, err
+}
+
+// unregister removes the endpoint of a stopping process, so that the leader uses the others. The cluster keeps
+// a participant's last endpoint and delivers pending decisions there after a restart.
+func unregister(c *client.Client, name, endpoint string, log hclog.Logger) {
+	ctx, cancel := context.WithTimeout(context.Background(), unregisterTimeout)
+	defer cancel()
+	if _, err := c.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: name, Endpoints: []string{endpoint}}); err != nil {
+		log.Warn("the endpoint stays registered: the cluster did not answer in time", "error", err)
+	}
 }

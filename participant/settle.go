@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -103,34 +105,29 @@ const (
 type settler struct {
 	server   *Server
 	lifetime context.Context // ends when the Server closes
-	slots    chan struct{}   // semaphore with capacity maxSettling
+	slots    *semaphore.Weighted
 	wg       sync.WaitGroup
 
 	mu     sync.Mutex // guards active and closed
-	active map[Ref]decision
+	active map[Ref]bool
 	closed bool
-}
-
-func newSettler(lifetime context.Context, s *Server) *settler {
-	return &settler{server: s, lifetime: lifetime, slots: make(chan struct{}, maxSettling), active: make(map[Ref]decision)}
 }
 
 // isSettling reports whether the decision about ref is known and not settled yet.
 func (v *settler) isSettling(ref Ref) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	_, running := v.active[ref]
-	return running
+	return v.active[ref]
 }
 
 // enqueue settles ref in the background, starting after delay.
 func (v *settler) enqueue(ref Ref, d decision, delay time.Duration) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if _, running := v.active[ref]; running || v.closed || len(v.active) >= maxRetried {
+	if v.active[ref] || v.closed || len(v.active) >= maxRetried {
 		return
 	}
-	v.active[ref] = d
+	v.active[ref] = true
 	v.wg.Go(func() {
 		v.run(ref, d, delay)
 		v.mu.Lock()
@@ -163,12 +160,10 @@ func (v *settler) run(ref Ref, d decision, delay time.Duration) {
 }
 
 func (v *settler) settleOnce(ref Ref, d decision) error {
-	select {
-	case v.slots <- struct{}{}:
-		defer func() { <-v.slots }()
-	case <-v.lifetime.Done():
-		return context.Cause(v.lifetime)
+	if err := v.slots.Acquire(v.lifetime, 1); err != nil {
+		return err
 	}
+	defer v.slots.Release(1)
 	ctx, cancel := context.WithTimeout(v.lifetime, settleTimeout)
 	defer cancel()
 	_, err := v.server.settle(ctx, ref, d)

@@ -53,10 +53,15 @@ func (s *Server) vote(ctx context.Context, w Work) (Vote, error) {
 // callPrepare calls the resource manager's Prepare and converts a panic to an error.
 func (s *Server) callPrepare(ctx context.Context, w Work) (_ Vote, err error) {
 	defer s.recoverPanic("Prepare", w.Ref, &err)
-	if receipt, ok := interactive.ParsePayload(w.Payload); ok {
-		return s.prepareReceipt(ctx, w, receipt)
+	receipt, ok := interactive.ParsePayload(w.Payload)
+	w.Interactive = ok
+	switch {
+	case !w.Interactive:
+		return s.rm.Prepare(ctx, w)
+	case s.open.rm == nil:
+		return Aborted(pb.Reason_UNSUPPORTED, "the participant does not take part in interactive transactions"), nil
 	}
-	return s.rm.Prepare(ctx, w)
+	return s.open.prepare(ctx, s.rm, w, receipt)
 }
 
 // checkVote validates the resource manager's vote and adds a prepared branch to the in-doubt set.

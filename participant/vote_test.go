@@ -3,6 +3,7 @@ package participant_test
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -13,8 +14,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
-
-type prepareFunc = func(ctx context.Context, w participant.Work) (participant.Vote, error)
 
 // failFirst returns err from the first calls of Prepare.
 func failFirst(times int32, err error) func(c *counter) prepareFunc {
@@ -27,6 +26,12 @@ func failFirst(times int32, err error) func(c *counter) prepareFunc {
 			return c.Prepare(ctx, w)
 		}
 	}
+}
+
+// block waits until the context of Prepare ends.
+func block(ctx context.Context, _ participant.Work) (participant.Vote, error) {
+	<-ctx.Done()
+	return participant.Vote{}, ctx.Err()
 }
 
 // failAfterWrite prepares the branch and then returns an error.
@@ -76,36 +81,22 @@ var votesAfterErrors = []struct {
 			return v, err
 		}
 	}, pb.Vote_VOTE_ABORTED, pb.Reason_INVALID, ""},
-	{"exceeds its budget", func(*counter) prepareFunc {
-		return func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
-			<-ctx.Done()
-			return participant.Vote{}, ctx.Err()
-		}
-	}, 0, 0, rpc.ReasonDeadline},
+	{"exceeds its budget", func(*counter) prepareFunc { return block }, 0, 0, rpc.ReasonDeadline},
 }
 
 func TestVoteAfterErrors(t *testing.T) {
 	for _, tt := range votesAfterErrors {
-		t.Run(tt.name, func(t *testing.T) {
-			f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
-				cfg.ResourceManager = &hookedCounter{counter: c, prepare: tt.rm(c)}
-			})
-			w := work("t", 1, "add k")
-			req := f.prepareRequest(w)
-			req.BudgetMs = 1000
-			resp, err := f.server.Prepare(f.ctx(), req)
-			if tt.reason != "" {
-				f.wantReason(err, tt.reason)
-				return
+		subtest(t, tt.name, func(f *fixture) {
+			f.rm.prepare = tt.rm(f.c)
+			f.open()
+			resp, err := f.prepare(nth(1))
+			f.fails(tt.reason)(resp, err)
+			if resp.GetVote() != tt.vote || resp.GetReason().GetCode() != tt.code {
+				f.Fatalf("Prepare: %v; want %v %v", resp, tt.vote, tt.code)
 			}
-			if err != nil || resp.GetVote() != tt.vote || resp.GetReason().GetCode() != tt.code {
-				t.Fatalf("Prepare: %v, %v; want %v %v", resp, err, tt.vote, tt.code)
-			}
-			if held := f.c.entry("t").Held != nil; held != (tt.vote == pb.Vote_VOTE_PREPARED) {
-				t.Fatalf("held: %v after the vote %v", held, tt.vote)
-			}
-			if got := f.metric("votes_total", "vote="+tt.vote.String()); got != 1 {
-				t.Errorf("votes_total of %v is %v, want 1", tt.vote, got)
+			if err == nil {
+				f.wantKey(1, 0, tt.vote == pb.Vote_VOTE_PREPARED)
+				f.wantMetric(1, "votes_total", "vote="+tt.vote.String())
 			}
 		})
 	}
@@ -114,74 +105,45 @@ func TestVoteAfterErrors(t *testing.T) {
 // Prepare waits for an unavailable service. If it stays down, the vote gives the cause within the budget.
 func TestUnavailableUntilTheBudgetEnds(t *testing.T) {
 	const budget = 5 * time.Second
-	refused := participant.Unavailable(errors.New("connection refused"))
-	for _, tt := range []struct {
-		calls int32
-		vote  pb.Vote
-	}{
-		{20, pb.Vote_VOTE_PREPARED},
-		{1 << 30, pb.Vote_VOTE_ABORTED},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
-				cfg.ResourceManager = &hookedCounter{counter: c, prepare: failFirst(tt.calls, refused)(c)}
-			})
+	for calls, vote := range map[int32]pb.Vote{20: pb.Vote_VOTE_PREPARED, 1 << 30: pb.Vote_VOTE_ABORTED} {
+		run(t, func(f *fixture) {
+			f.rm.prepare = failFirst(calls, participant.Unavailable(errors.New("connection refused")))(f.c)
+			f.open()
 			start := time.Now()
-			resp, err := f.prepare(work("t", 1, "add k"))
-			if err != nil || resp.GetVote() != tt.vote || tt.vote == pb.Vote_VOTE_ABORTED && resp.GetReason().GetMessage() != "connection refused" {
-				t.Errorf("Prepare: %v, %v; want %v", resp, err, tt.vote)
+			resp, err := f.prepare(nth(1))
+			if err != nil || resp.GetVote() != vote || vote == pb.Vote_VOTE_ABORTED && resp.GetReason().GetMessage() != "connection refused" {
+				f.Errorf("Prepare: %v, %v; want %v", resp, err, vote)
 			}
-			if took := time.Since(start); took < budget/2 || took > budget-budget/10 {
-				t.Errorf("voted after %v of %v", took, budget)
-			}
+			wantRange(f, "time until the vote", time.Since(start), budget/2, budget-budget/10)
 		})
 	}
 }
 
 // A repeated Prepare that fails must leave the prepared branch intact.
 func TestPromiseSurvivesErrors(t *testing.T) {
-	var fail atomic.Bool
-	f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
-		cfg.ResourceManager = &hookedCounter{counter: c, prepare: func(ctx context.Context, w participant.Work) (participant.Vote, error) {
-			if fail.Load() {
-				return participant.Vote{}, errBusy
-			}
-			return c.Prepare(ctx, w)
-		}}
+	run(t, func(f *fixture) {
+		f.open()
+		f.mustPrepare(nth(1))
+		f.rm.prepare = failFirst(1, errBusy)(f.c)
+		f.fails(rpc.ReasonOutcomeUnknown)(f.prepare(nth(1)))
+		f.mustSettle(f.commit(nth(1)))
+		f.wantKey(1, 1, false)
 	})
-	w := work("t", 1, "add k")
-	f.mustPrepare(w)
-	fail.Store(true)
-	_, err := f.prepare(w)
-	f.wantReason(err, rpc.ReasonOutcomeUnknown)
-	if resp, err := f.commit(w); err != nil || resp.GetSettled() != pb.Settled_SETTLED_DONE || f.c.count("k") != 1 {
-		t.Fatalf("Commit: %v, %v; count %d", resp, err, f.c.count("k"))
-	}
 }
 
 // A Rollback cancels a Prepare that waits for a lock.
 func TestRollbackStopsPrepare(t *testing.T) {
-	waiting := make(chan struct{})
-	f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
-		cfg.ResourceManager = &hookedCounter{counter: c, prepare: func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
-			close(waiting)
-			<-ctx.Done()
-			return participant.Vote{}, ctx.Err()
-		}}
+	run(t, func(f *fixture) {
+		f.rm.prepare = block
+		f.open()
+		var prepare sync.WaitGroup
+		prepare.Go(func() { f.fails(rpc.ReasonCancelled)(f.prepare(nth(1))) })
+		synctest.Wait()
+		start := time.Now()
+		f.mustSettle(f.rollback(nth(1)))
+		prepare.Wait()
+		want(f, "duration of the Rollback", time.Since(start), 0)
 	})
-	w := work("t", 1, "add k")
-	prepared := make(chan error, 1)
-	go func() {
-		_, err := f.prepare(w)
-		prepared <- err
-	}()
-	<-waiting
-	start := time.Now()
-	f.mustSettle(f.rollback(w))
-	f.wantReason(<-prepared, rpc.ReasonCancelled)
-	if d := time.Since(start); d > 4*time.Second {
-		t.Errorf("the Rollback took %v, as long as the Prepare's budget", d)
-	}
 }
 
 // A Prepare ends at its budget or its deadline, whichever is earlier. With neither, it gets 1 ms.
@@ -199,29 +161,19 @@ func TestBudget(t *testing.T) {
 		{"deadline only", 0, time.Second, time.Second},
 		{"neither", 0, 0, time.Millisecond},
 	} {
-		t.Run(tt.name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				f := newFixture(t, fakeCluster{newFakeNode(true)}, func(cfg *participant.Config, c *counter) {
-					cfg.ResourceManager = &hookedCounter{counter: c, prepare: func(ctx context.Context, _ participant.Work) (participant.Vote, error) {
-						<-ctx.Done()
-						return participant.Vote{}, ctx.Err()
-					}}
-				})
-				ctx := context.Background()
-				if tt.deadline > 0 {
-					var cancel context.CancelFunc
-					ctx, cancel = context.WithTimeout(ctx, tt.deadline)
-					defer cancel()
-				}
-				req := f.prepareRequest(work("t", 1, "add k"))
-				req.BudgetMs = tt.ms
-				start := time.Now()
-				_, err := f.server.Prepare(ctx, req)
-				f.wantReason(err, rpc.ReasonDeadline)
-				if took := time.Since(start); took != tt.want {
-					t.Errorf("ended after %v, want %v", took, tt.want)
-				}
-			})
+		subtest(t, tt.name, func(f *fixture) {
+			f.rm.prepare = block
+			f.open()
+			ctx := context.Background()
+			if tt.deadline > 0 {
+				var cancel context.CancelFunc
+				ctx, cancel = context.WithTimeout(ctx, tt.deadline)
+				defer cancel()
+			}
+			req, start := f.prepareRequest(nth(1)), time.Now()
+			req.BudgetMs = tt.ms
+			f.fails(rpc.ReasonDeadline)(f.server.Prepare(ctx, req))
+			want(f, "duration", time.Since(start), tt.want)
 		})
 	}
 }

@@ -187,13 +187,9 @@ func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
 
 // CheckAddress checks that addr is host:port with a host and a port of 1 to 65535.
 func CheckAddress(field, addr string) error {
-	const limit = "host:port with a port of 1 to 65535"
-	host, port, err := net.SplitHostPort(addr)
-	if err != nil || host == "" {
-		return FieldErrorf(field, limit, "%q", addr)
-	}
-	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
-		return FieldErrorf(field, limit, "%q", addr)
+	host, port, _ := net.SplitHostPort(addr) // both are empty on error
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" {
+		return FieldErrorf(field, "host:port with a port of 1 to 65535", "%q", addr)
 	}
 	return nil
 }

@@ -4,11 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
+	"reflect"
 	"testing"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -23,16 +24,12 @@ func overTheWire(t *testing.T, err error) error {
 	if !ok {
 		t.Fatalf("%v carries no status", err)
 	}
-	b, merr := proto.Marshal(st.Proto())
-	if merr != nil {
-		t.Fatal(merr)
+	b, err := proto.Marshal(st.Proto())
+	received := &spb.Status{}
+	if err := errors.Join(err, proto.Unmarshal(b, received)); err != nil {
+		t.Fatal(err)
 	}
-	p := st.Proto()
-	proto.Reset(p)
-	if merr := proto.Unmarshal(b, p); merr != nil {
-		t.Fatal(merr)
-	}
-	return status.FromProto(p).Err()
+	return status.ErrorProto(received)
 }
 
 func TestErrorRoundTripOfEveryReason(t *testing.T) {
@@ -49,15 +46,10 @@ func TestErrorRoundTripOfEveryReason(t *testing.T) {
 				t.Errorf("code %v, want %v", got, row.code)
 			}
 			got := FromError(fmt.Errorf("again: %w", wire))
-			want := sent
-			if !maps.Equal(got.Details, want.Details) {
-				t.Errorf("details %v, want %v", got.Details, want.Details)
-			}
-			got.Details, want.Details = nil, nil
 			got.cause = nil // restored from the code for deadlines and cancellations
-			// fmt.Errorf around the sent error puts its text first.
+			want := sent
 			want.Message = "wrapped: " + sent.Error()
-			if fmt.Sprintf("%+v", *got) != fmt.Sprintf("%+v", want) {
+			if !reflect.DeepEqual(*got, want) {
 				t.Errorf("got  %+v\nwant %+v", *got, want)
 			}
 			if got.Definite() != row.definite || got.Retryable() != row.retry {
@@ -97,11 +89,9 @@ func TestFromError(t *testing.T) {
 		"unknown outcome, wire":  {overTheWire(t, &UnknownOutcome{ID: "a", Err: cause}), ReasonOutcomeUnknown},
 		"a newer reason":         {overTheWire(t, Errorf("FROM_THE_FUTURE", "x")), "FROM_THE_FUTURE"},
 	} {
-		t.Run(name, func(t *testing.T) {
-			if got := ReasonOf(tc.err); got != tc.want {
-				t.Errorf("reason %s, want %s", got, tc.want)
-			}
-		})
+		if got := ReasonOf(tc.err); got != tc.want {
+			t.Errorf("%s: reason %s, want %s", name, got, tc.want)
+		}
 	}
 	refused := status.Error(codes.Unavailable, `connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused"`)
 	if got := FromError(refused).Message; got != "dial tcp 127.0.0.1:1: connect: connection refused" {

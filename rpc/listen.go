@@ -8,6 +8,10 @@ import (
 	"time"
 )
 
+// portTimeout limits the wait for a port that is in use. A killed process keeps its ports until its disk I/O
+// completes, and its successor may start before that.
+const portTimeout = 3 * time.Second
+
 // Listen listens on addr (host:port; port 0 picks a free port). Errors name field, the
 // flag or setting that supplied addr.
 func Listen(field, addr string) (net.Listener, error) {
@@ -15,27 +19,15 @@ func Listen(field, addr string) (net.Listener, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s %q: not a usable host:port: %w", field, addr, err)
 	}
-	l, err := listenWhenFree(tcp.String())
-	switch {
-	case err == nil:
-		return l, nil
-	case errors.Is(err, syscall.EADDRINUSE):
-		return nil, fmt.Errorf("%s %q: the port is in use by another process; stop that process or choose another port: %w",
-			field, addr, err)
-	}
-	return nil, fmt.Errorf("%s %q: cannot listen: %w", field, addr, err)
-}
-
-// portTimeout limits the wait for a port that is in use. A killed process keeps its ports until its disk I/O
-// completes, and its successor may start before that.
-const portTimeout = 3 * time.Second
-
-func listenWhenFree(addr string) (l net.Listener, err error) {
-	retry := time.NewTicker(20 * time.Millisecond)
-	defer retry.Stop()
-	for deadline := time.Now().Add(portTimeout); ; <-retry.C {
-		if l, err = net.Listen("tcp", addr); !errors.Is(err, syscall.EADDRINUSE) || time.Now().After(deadline) {
-			return l, err
+	for deadline := time.Now().Add(portTimeout); ; time.Sleep(20 * time.Millisecond) {
+		switch l, err := net.Listen("tcp", tcp.String()); {
+		case err == nil:
+			return l, nil
+		case !errors.Is(err, syscall.EADDRINUSE):
+			return nil, fmt.Errorf("%s %q: cannot listen: %w", field, addr, err)
+		case time.Now().After(deadline):
+			return nil, fmt.Errorf("%s %q: the port is in use by another process; stop that process or choose another port: %w",
+				field, addr, err)
 		}
 	}
 }

@@ -2,16 +2,18 @@ package rpc
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"net"
+	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
-	"github.com/hashicorp/go-hclog"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -20,244 +22,335 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// echo is a participant that returns its payload. Some payloads trigger other behavior.
-type echo struct {
-	pb.UnimplementedParticipantServer
-	inFlight, multiplexed atomic.Int64
-	released              chan struct{} // closing it unblocks the "wait" calls
-	ctxErr                chan error    // context errors of "wait" calls
-}
-
-func (e *echo) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
-	e.inFlight.Add(1)
-	defer e.inFlight.Add(-1)
-	if m, ok := grpc.Method(ctx); !ok || strings.HasSuffix(m, "/Carry") {
-		e.multiplexed.Add(1)
-	}
-	switch string(req.GetPayload()) {
-	case "wait":
-		select {
-		case <-e.released:
-		case <-ctx.Done():
-			e.ctxErr <- ctx.Err()
-			return nil, ctx.Err()
-		}
-	case "fail":
-		err := Errorf(ReasonOverloaded, "no")
-		err.RetryAfter = time.Second
-		return nil, err
-	case "panic":
-		panic("seeded")
-	case "large":
-		return &pb.PrepareResponse{Result: make([]byte, MaxResponseBytes)}, nil
-	case "metadata":
-		return &pb.PrepareResponse{Result: []byte(strings.Join(metadata.ValueFromIncomingContext(ctx, "who"), "+"))}, nil
-	}
-	return &pb.PrepareResponse{Branch: req.GetBranch(), Result: req.GetPayload()}, nil
-}
-
-func newEcho() *echo { return &echo{released: make(chan struct{}), ctxErr: make(chan error, 16)} }
-
-func serveEcho(t testing.TB) (*echo, *Server, string) {
-	t.Helper()
-	e, s := newEcho(), NewServer(ServerOptions{Logger: hclog.NewNullLogger()})
-	pb.RegisterParticipantServer(s, e)
-	return e, s, serve(t, s)
-}
-
-// servePlain serves an echo on a standard gRPC server, without Carry.
-func servePlain(t testing.TB) (*echo, string) {
-	t.Helper()
-	e, s := newEcho(), grpc.NewServer()
-	pb.RegisterParticipantServer(s, e)
-	return e, serve(t, s)
-}
-
-func dialEcho(t testing.TB, address string) pb.ParticipantClient {
-	t.Helper()
-	return pb.NewParticipantClient(dialConn(t, address))
-}
-
-// occupy blocks two calls, so that all further calls are multiplexed.
-func occupy(t *testing.T, e *echo, c pb.ParticipantClient) (release func()) {
-	t.Helper()
-	var all sync.WaitGroup
-	for range 2 {
-		all.Go(func() { _, _ = c.Prepare(context.Background(), &pb.PrepareRequest{Payload: []byte("wait")}) })
-	}
-	await(t, func() bool { return e.inFlight.Load() >= 2 })
-	return func() {
-		close(e.released)
-		all.Wait()
-	}
-}
-
 // Concurrent calls share a stream and each gets its own response. Without Carry they fall back to unary calls.
 func TestCallsAreMultiplexed(t *testing.T) {
-	for _, multiplexed := range []bool{true, false} {
-		e, address := servePlain(t)
-		if multiplexed {
-			e, _, address = serveEcho(t)
-		}
-		c := dialEcho(t, address)
-		release := occupy(t, e, c)
-		before := e.multiplexed.Load()
-		var callers sync.WaitGroup
-		for n := range 64 {
-			callers.Go(func() {
-				for i := range 50 {
-					payload := fmt.Sprintf("%d/%d/%s", n, i, strings.Repeat("x", i*i*20))
-					r, err := c.Prepare(t.Context(), &pb.PrepareRequest{Branch: &pb.BranchRef{Id: payload[:3]}, Payload: []byte(payload)})
+	const callers, calls = 64, 25
+	test := func(f *fixture) {
+		defer f.block(1, "")()
+		before := f.multiplexed.Load()
+		var all sync.WaitGroup
+		for n := range callers {
+			all.Go(func() {
+				for i := range calls {
+					payload := fmt.Sprintf("%d/%d/%s", n, i, strings.Repeat("x", i*i*80))
+					r, err := pb.NewParticipantClient(f.conn).Prepare(f.Context(), &pb.PrepareRequest{Branch: &pb.BranchRef{Id: payload[:3]}, Payload: []byte(payload)})
 					if err != nil || string(r.GetResult()) != payload || r.GetBranch().GetId() != payload[:3] {
-						t.Errorf("sent %.20q, got %.20q, %v", payload, r.GetResult(), err)
+						f.Errorf("sent %.20q, got %.20q, %v", payload, r.GetResult(), err)
 					}
 				}
 			})
 		}
-		callers.Wait()
-		release()
-		if n := e.multiplexed.Load() - before; multiplexed && n != 64*50 || !multiplexed && n != 0 {
-			t.Errorf("%d of %d calls were multiplexed", n, 64*50)
+		all.Wait()
+		if n := f.multiplexed.Load() - before; f.server != nil && n != callers*calls || f.server == nil && n != 0 {
+			f.Errorf("%d of %d calls were multiplexed", n, callers*calls)
 		}
 	}
+	withServer(t, test)
+	withPlainServer(t, test)
 }
 
 // A multiplexed call returns the same result as a unary call.
 func TestMultiplexedCallsMatchUnaryCalls(t *testing.T) {
-	e, _, address := serveEcho(t)
-	c := dialEcho(t, address)
-	call := func(ctx context.Context, payload string) (string, error) {
-		r, err := c.Prepare(ctx, &pb.PrepareRequest{Payload: []byte(payload)})
-		return string(r.GetResult()), err
-	}
-	with := metadata.AppendToOutgoingContext(t.Context(), "who", "ann", "who", "bob")
-	for _, unary := range []bool{true, false} {
-		if !unary {
-			defer occupy(t, e, c)()
+	test := func(f *fixture) {
+		ctx := metadata.AppendToOutgoingContext(f.Context(), "who", "ann", "who", "bob")
+		for payload, want := range map[string]string{"fine": "fine", "metadata": "ann+bob"} {
+			if r, err := f.call(ctx, payload); r != want || err != nil {
+				f.Errorf("got %q, %v; want %q", r, err, want)
+			}
 		}
-		multiplexed := e.multiplexed.Load()
-		if r, err := call(t.Context(), "fine"); r != "fine" || err != nil {
-			t.Errorf("unary %v: %q, %v", unary, r, err)
-		}
-		_, err := call(t.Context(), "fail")
+		_, err := f.call(ctx, "overloaded")
 		if got := FromError(err); got.Reason != ReasonOverloaded || got.RetryAfter != time.Second || got.Message != "no" {
-			t.Errorf("unary %v: an error arrived as %v", unary, err)
+			f.Errorf("an error arrived as %v", err)
 		}
-		if _, err = call(t.Context(), "panic"); ReasonOf(err) != ReasonInternal {
-			t.Errorf("unary %v: a panic arrived as %v", unary, err)
+		for _, payload := range []string{"panic", "error"} {
+			if _, err = f.call(ctx, payload); ReasonOf(err) != ReasonInternal || strings.Contains(err.Error(), "boom") {
+				f.Errorf("%s arrived as %v", payload, err)
+			}
 		}
-		if _, err = call(t.Context(), "large"); err == nil {
-			t.Errorf("unary %v: an oversized response was delivered", unary)
+		if log := f.log.String(); !strings.Contains(log, "boom") || !strings.Contains(log, "fixture_test.go") {
+			f.Errorf("the log lacks the panic and its stack: %s", log)
 		}
-		if r, err := call(with, "metadata"); r != "ann+bob" || err != nil {
-			t.Errorf("unary %v: metadata arrived as %q, %v", unary, r, err)
+		if _, err = f.call(ctx, "large"); err == nil {
+			f.Error("an oversized response was delivered")
 		}
-		short, cancel := context.WithTimeout(t.Context(), time.Second)
-		if _, err = call(short, "wait"); status.Code(err) != codes.DeadlineExceeded {
-			t.Errorf("unary %v: got %v, want DeadlineExceeded", unary, err)
+		_, err = pb.NewParticipantClient(f.conn).Commit(ctx, &pb.CommitRequest{})
+		if ReasonOf(err) != ReasonUnimplemented {
+			f.Errorf("a missing method arrived as %v", err)
 		}
-		cancel()
-		if ctxErr := <-e.ctxErr; ctxErr == nil {
-			t.Errorf("unary %v: the handler's context did not expire", unary)
-		}
-		ctx, cancel := context.WithCancel(t.Context())
-		go func() {
-			await(t, func() bool { return e.inFlight.Load() >= map[bool]int64{true: 1, false: 3}[unary] })
-			cancel()
-		}()
-		if _, err = call(ctx, "wait"); status.Code(err) != codes.Canceled {
-			t.Errorf("unary %v: got %v, want Canceled", unary, err)
-		}
-		if ctxErr := <-e.ctxErr; !errors.Is(ctxErr, context.Canceled) {
-			t.Errorf("unary %v: the handler's context ended with %v", unary, ctxErr)
-		}
-		if n := e.multiplexed.Load() - multiplexed; unary == (n > 0) {
-			t.Errorf("unary %v: %d calls were multiplexed", unary, n)
-		}
+
+		expiring, stop := context.WithTimeout(ctx, time.Second)
+		defer stop()
+		_, err = f.call(expiring, "wait")
+		f.expectCode(err, codes.DeadlineExceeded)
+		<-f.ctxErr // the deadline or the caller's cancellation, whichever is first
+
+		cancelled, cancel := context.WithCancel(ctx)
+		time.AfterFunc(time.Second, cancel)
+		_, err = f.call(cancelled, "wait")
+		f.expectCode(err, codes.Canceled)
+		f.expectContextError(context.Canceled)
+	}
+	for name, others := range map[string]int{"unary": 0, "multiplexed": 1} {
+		t.Run(name, func(t *testing.T) {
+			withServer(t, func(f *fixture) {
+				defer f.block(others, "")()
+				before := f.multiplexed.Load()
+				test(f)
+				if n := f.multiplexed.Load() - before; (n > 0) != (others > 0) {
+					f.Errorf("%d calls were multiplexed", n)
+				}
+			})
+		})
 	}
 }
 
-// A stopping server completes the calls in flight, rejects new ones, and does not wait for idle streams.
-func TestMultiplexedCallsDuringShutdown(t *testing.T) {
-	e, s, address := serveEcho(t)
-	c := dialEcho(t, address)
-	release := occupy(t, e, c)
-	answered := make(chan error, 1)
-	go func() {
-		_, err := c.Prepare(t.Context(), &pb.PrepareRequest{Payload: []byte("wait")})
-		answered <- err
-	}()
-	await(t, func() bool { return e.inFlight.Load() >= 3 })
-	stopped := make(chan struct{})
-	go func() {
-		defer close(stopped)
-		Stop(s, 10*time.Second)
-	}()
-	for { // until the shutdown takes effect
-		if _, err := c.Prepare(t.Context(), &pb.PrepareRequest{Payload: []byte("fine")}); err != nil {
-			if r := ReasonOf(err); r != ReasonShuttingDown && r != ReasonConnectionLost && r != ReasonUnreachable {
-				t.Errorf("call during shutdown: %v", err)
+// onEachPath runs a test on each path of InvokeAsync: multiplexed, to a server without Carry, and intercepted.
+func onEachPath(t *testing.T, test func(f *fixture, multiplexed bool)) {
+	t.Run("multiplexed", func(t *testing.T) { withServer(t, func(f *fixture) { test(f, true) }) })
+	t.Run("plain", func(t *testing.T) { withPlainServer(t, func(f *fixture) { test(f, false) }) })
+	t.Run("intercepted", func(t *testing.T) {
+		withServer(t, func(f *fixture) {
+			var intercepted atomic.Bool
+			f.redial(WithInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+				intercepted.Store(true)
+				return invoke(ctx, method, req, reply, cc, opts...)
+			}))
+			f.conn.mux.Threshold = 1 << 30
+			if test(f, false); !intercepted.Load() {
+				f.Error("the interceptor saw no call")
 			}
-			break
+		})
+	})
+}
+
+// An asynchronous call completes exactly once, with the same result as a unary call.
+func TestInvokeAsync(t *testing.T) {
+	onEachPath(t, func(f *fixture, multiplexed bool) {
+		var all sync.WaitGroup
+		for n := range 200 {
+			all.Go(func() {
+				done, cancel := f.start(fmt.Sprintf("%d %s", n, strings.Repeat("x", n*n)), time.Minute)
+				f.expectCode(<-done, codes.OK)
+				cancel() // no effect after completion
+				cancel()
+			})
 		}
+		all.Wait()
+		if n := f.multiplexed.Load(); multiplexed && n != 200 || !multiplexed && n != 0 {
+			f.Errorf("%d calls were multiplexed", n)
+		}
+		if done, _ := f.start("large", 0); <-done == nil {
+			f.Error("an oversized response was delivered")
+		}
+		f.expect(strings.Repeat("x", MaxRequestBytes), codes.ResourceExhausted)
+		f.expect("overloaded", codes.ResourceExhausted)
+		done, _ := f.start("wait", time.Millisecond)
+		f.expectCode(<-done, codes.DeadlineExceeded)
+		if multiplexed { // the cancellation of a unary call may arrive first
+			f.expectContextError(context.DeadlineExceeded)
+		}
+		if n := f.conn.mux.InFlight.Load(); n != 0 {
+			f.Errorf("%d calls are in flight after all completed", n)
+		}
+	})
+}
+
+// Cancellation reaches both the caller and the handler.
+func TestCancelAsyncCall(t *testing.T) {
+	onEachPath(t, func(f *fixture, _ bool) {
+		done, cancel := f.start("wait", 0)
+		synctest.Wait()
+		cancel()
+		f.expectCode(<-done, codes.Canceled)
+		f.expectContextError(context.Canceled)
+		var all sync.WaitGroup
+		for n := range 200 {
+			all.Go(func() {
+				done, cancel := f.start("fine", 0)
+				for range n { // races the cancellation against the response
+					runtime.Gosched()
+				}
+				cancel()
+				if err := <-done; err != nil && status.Code(err) != codes.Canceled {
+					f.Error(err)
+				}
+			})
+		}
+		all.Wait()
+	})
+}
+
+func TestAsyncCallsFailWithoutConnection(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		done, cancel := f.start("wait", 0)
+		synctest.Wait()
+		f.server.Stop()
+		f.expectCode(<-done, codes.Unavailable)
+		cancel()
+		f.expect("fine", codes.Unavailable)
+		_ = f.conn.Close()
+		f.expect("fine", codes.Unavailable)
+	})
+}
+
+// A stopping server rejects new calls, answers every call in flight even if that takes many frames, and does not wait
+// for idle streams.
+func TestStopCompletesCallsInFlight(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		release, start := f.block(64, strings.Repeat("x", 40<<10)), time.Now()
+		var stopping sync.WaitGroup
+		stopping.Go(func() { Stop(f.server, time.Minute) })
+		synctest.Wait()
+		if _, err := f.call(f.Context(), "fine"); ReasonOf(err) != ReasonShuttingDown {
+			f.Errorf("a call during the shutdown: %v", err)
+		}
+		release()
+		if stopping.Wait(); time.Since(start) > 5*time.Second {
+			f.Errorf("the server waited %s for idle streams", time.Since(start))
+		}
+	})
+}
+
+func (f *fixture) openStream() pb.Calls_CarryClient {
+	stream, err := pb.NewCallsClient(f.conn).Carry(f.Context())
+	if err != nil {
+		f.Fatal(err)
 	}
-	release()
-	if err := <-answered; err != nil {
-		t.Errorf("call in flight: %v", err)
+	return stream
+}
+
+// The server stops reading from a client that does not read its responses.
+func TestSlowReaderGetsBackpressure(t *testing.T) {
+	heap := func() int64 {
+		runtime.GC()
+		var m runtime.MemStats
+		runtime.ReadMemStats(&m)
+		return int64(m.HeapAlloc)
 	}
-	start := time.Now()
-	<-stopped
-	if took := time.Since(start); took > 5*time.Second {
-		t.Errorf("the server waited %s for idle streams", took)
-	}
+	withServer(t, func(f *fixture) {
+		const frames = 128 // of 1 MiB; each response repeats the unknown method
+		stream, before, sent := f.openStream(), heap(), new(atomic.Int64)
+		go func() {
+			frame := &pb.CallFrame{Calls: slices.Repeat([]*pb.CarriedCall{{Number: 1 << 21, Method: strings.Repeat("x", 1<<10)}}, 1<<10)}
+			for sent.Load() < frames && stream.Send(frame) == nil {
+				sent.Add(1)
+			}
+		}()
+		synctest.Wait()
+		if grown := heap() - before; sent.Load() == frames || grown > 64<<20 {
+			f.Errorf("%d of %d frames were sent and grew the heap by %d MiB", sent.Load(), frames, grown>>20)
+		}
+	})
+}
+
+func TestCallsAreBoundedOverAllStreams(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		const limit = 64 // times MaxCalls
+		f.server.mux.MaxCalls = 1
+		for range 2 { // the second round shows that all slots were released
+			var calls []chan error
+			for range limit + 1 {
+				f.redial()
+				done, _ := f.start("wait", 0)
+				calls = append(calls, done)
+				synctest.Wait()
+			}
+			if err := <-calls[limit]; ReasonOf(err) != ReasonOverloaded {
+				f.Fatalf("call over the limit: got %v, want OVERLOADED", err)
+			}
+			for range limit {
+				f.released <- struct{}{}
+			}
+			for _, done := range calls[:limit] {
+				f.expectCode(<-done, codes.OK)
+			}
+		}
+	})
+}
+
+// A request that cannot be encoded fails only its own call and leaves the frame intact.
+func TestFrameAfterAFailure(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		f.redial(AlwaysMultiplex())
+		f.expect("fine", codes.OK)
+		_, err := pb.NewParticipantClient(f.conn).Prepare(f.Context(), &pb.PrepareRequest{Branch: &pb.BranchRef{Id: "\xff"}})
+		f.expectCode(err, codes.Internal)
+		f.expect("fine", codes.OK)
+	})
+}
+
+// A malformed frame fails its own stream and no other.
+func TestMalformedFrame(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		defer f.block(1, "")()
+		stream, frame := f.openStream(), &pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: pb.Participant_Prepare_FullMethodName}}}
+		frame.ProtoReflect().SetUnknown([]byte{0x0a, 0x02, 0x08}) // a truncated second call
+		f.expectCode(stream.Send(frame), codes.OK)
+		_, err := stream.Recv()
+		f.expectCode(err, codes.InvalidArgument)
+		if f.multiplexed.Load() != 1 {
+			f.Error("a call of the truncated frame was served")
+		}
+	})
+}
+
+// Blocked calls do not delay others. Idle workers are reused. They exit after a few seconds, or when their stream closes.
+func TestWorkers(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		stacks := make([]byte, 4<<20)
+		expectWorkers := func(want int) {
+			f.Helper()
+			synctest.Wait()
+			if n := strings.Count(string(stacks[:runtime.Stack(stacks, true)]), "mux.(*serverStream).worker("); n != want {
+				f.Errorf("%d workers, want %d", n, want)
+			}
+		}
+		for range 100 {
+			f.expect("fine", codes.OK)
+			synctest.Wait()
+		}
+		expectWorkers(1)
+		release := f.block(50, "")
+		f.expect("fine", codes.OK)
+		expectWorkers(51)
+		time.Sleep(5 * time.Second)
+		expectWorkers(50)
+		release()
+		time.Sleep(5 * time.Second)
+		expectWorkers(0)
+		f.expect("fine", codes.OK)
+		expectWorkers(1)
+		Stop(f.server, time.Minute)
+		expectWorkers(0)
+	})
 }
 
 func BenchmarkCall(b *testing.B) {
 	for _, callers := range []int{1, 2, 4, 16, 64, 256} {
-		for _, multiplexed := range []bool{false, true} {
-			b.Run(fmt.Sprintf("callers=%d/multiplexed=%v", callers, multiplexed), func(b *testing.B) {
-				_, address := servePlain(b)
-				if multiplexed {
-					_, _, address = serveEcho(b)
-				}
-				c := dialEcho(b, address)
-				prepareAll(b, c, callers)
-			})
-		}
+		b.Run(fmt.Sprintf("callers=%d/multiplexed=false", callers), func(b *testing.B) { benchmarkCall(b, grpc.NewServer(), callers) })
+		b.Run(fmt.Sprintf("callers=%d/multiplexed=true", callers), func(b *testing.B) { benchmarkCall(b, NewServer(ServerOptions{}), callers) })
 	}
 }
 
-// cpu returns the CPU time of this process, which runs both client and server.
-func cpu(b *testing.B) time.Duration {
-	var u syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
+// benchmarkCall makes b.N calls over TCP, and reports the CPU time per call of client and server together.
+func benchmarkCall(b *testing.B, s anyServer, callers int) {
+	cpu := func() int64 {
+		var u syscall.Rusage
+		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u) // the arguments are valid
+		return u.Utime.Nano() + u.Stime.Nano()
+	}
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
 		b.Fatal(err)
 	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
-}
-
-// await polls a condition.
-func await(t *testing.T, ok func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(2 * time.Minute); !ok(); time.Sleep(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Error("timed out waiting for a condition")
-			return
-		}
-	}
-}
-
-// prepareAll makes b.N calls from concurrent callers and reports the CPU time per call.
-func prepareAll(b *testing.B, c pb.ParticipantClient, callers int) {
-	var left atomic.Int64
-	left.Store(int64(b.N))
+	serveEcho(b, s, l)
+	c, payload, before := pb.NewParticipantClient(mustDial(b, l.Addr().String())), make([]byte, 128), cpu()
+	var started atomic.Int64
 	var all sync.WaitGroup
-	payload := make([]byte, 128)
-	before := cpu(b)
 	b.ResetTimer()
 	for range callers {
 		all.Go(func() {
-			for left.Add(-1) >= 0 {
+			for started.Add(1) <= int64(b.N) {
 				if _, err := c.Prepare(context.Background(), &pb.PrepareRequest{Payload: payload}); err != nil {
 					b.Error(err)
 					return
@@ -266,5 +359,5 @@ func prepareAll(b *testing.B, c pb.ParticipantClient, callers int) {
 		})
 	}
 	all.Wait()
-	b.ReportMetric(float64((cpu(b)-before).Nanoseconds())/float64(b.N), "cpu-ns/op")
+	b.ReportMetric(float64(cpu()-before)/float64(b.N), "cpu-ns/op")
 }

@@ -16,6 +16,9 @@ import (
 // connectTimeout limits the wait in Ready. On a local network, connecting takes milliseconds unless a SYN is lost.
 const connectTimeout = 500 * time.Millisecond
 
+// ErrConnecting is in the error of Ready if the attempt to connect has not ended yet.
+var ErrConnecting = errors.New("did not accept a connection")
+
 // Pool keeps one connection per address and expected identity. It is safe for concurrent use.
 type Pool struct {
 	dial DialFunc
@@ -103,7 +106,7 @@ func (p *Pool) Ready(ctx context.Context, addr string, peer auth.Identity) (*Con
 		if err := ctx.Err(); err != nil {
 			return nil, Errorf(ReasonUnreachable, "%s was not reached in time: %w", addr, err)
 		}
-		return nil, Errorf(ReasonUnreachable, "%s did not accept a connection within %s", addr, connectTimeout)
+		return nil, Errorf(ReasonUnreachable, "%s %w within %s", addr, ErrConnecting, connectTimeout)
 	}
 }
 

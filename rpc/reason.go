@@ -1,6 +1,10 @@
 package rpc
 
-import "google.golang.org/grpc/codes"
+import (
+	"cmp"
+
+	"google.golang.org/grpc/codes"
+)
 
 // ErrorReason says why a call failed. It is sent as the reason of a google.rpc.ErrorInfo, and its meaning is
 // stable. It differs from pb.Reason, which explains an abort: an abort is a response, not an error.
@@ -121,12 +125,7 @@ var reasons = map[ErrorReason]reasonInfo{
 }
 
 // info returns the properties of r. An unknown reason, from a newer version, is treated as INTERNAL.
-func (r ErrorReason) info() reasonInfo {
-	if i, ok := reasons[r]; ok {
-		return i
-	}
-	return reasons[ReasonInternal]
-}
+func (r ErrorReason) info() reasonInfo { return cmp.Or(reasons[r], reasons[ReasonInternal]) }
 
 // Code returns the canonical gRPC code of the reason.
 func (r ErrorReason) Code() codes.Code { return r.info().code }
@@ -140,24 +139,15 @@ func (r ErrorReason) Retryable() bool { return r.info().retry }
 // reasonOfCode returns the reason for a status without an ErrorInfo, created by gRPC or a third-party server.
 // UNAVAILABLE is not definite, because the request may have been sent. Neither is RESOURCE_EXHAUSTED, because the
 // oversized message may have been the response.
-func reasonOfCode(c codes.Code) ErrorReason {
-	switch c {
-	case codes.InvalidArgument:
-		return ReasonInvalidArgument
-	case codes.NotFound:
-		return ReasonNotFound
-	case codes.Unavailable:
-		return ReasonConnectionLost
-	case codes.DeadlineExceeded:
-		return ReasonDeadline
-	case codes.Canceled:
-		return ReasonCancelled
-	case codes.Unauthenticated:
-		return ReasonUnauthenticated
-	case codes.PermissionDenied:
-		return ReasonPermissionDenied
-	case codes.Unimplemented:
-		return ReasonUnimplemented
-	}
-	return ReasonInternal
+func reasonOfCode(c codes.Code) ErrorReason { return cmp.Or(codeReasons[c], ReasonInternal) }
+
+var codeReasons = map[codes.Code]ErrorReason{
+	codes.InvalidArgument:  ReasonInvalidArgument,
+	codes.NotFound:         ReasonNotFound,
+	codes.Unavailable:      ReasonConnectionLost,
+	codes.DeadlineExceeded: ReasonDeadline,
+	codes.Canceled:         ReasonCancelled,
+	codes.Unauthenticated:  ReasonUnauthenticated,
+	codes.PermissionDenied: ReasonPermissionDenied,
+	codes.Unimplemented:    ReasonUnimplemented,
 }

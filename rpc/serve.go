@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"cmp"
 	"context"
 	"runtime/debug"
 	"time"
@@ -20,12 +19,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// DefaultMaxStreams limits the calls in flight on one connection. Without a limit, which is gRPC's default, a
-// server is open to HTTP/2 rapid-reset attacks.
-const DefaultMaxStreams = 4096
-
-// clientPingInterval is the shortest interval at which a client may ping; ours do every 10 s.
-const clientPingInterval = 5 * time.Second
+const (
+	// DefaultMaxStreams limits the calls in flight on one connection. Without a limit, which is gRPC's default, a
+	// server is open to HTTP/2 rapid-reset attacks.
+	DefaultMaxStreams = 4096
+	// clientPingInterval is the shortest interval at which a client may ping; ours do every 10 s.
+	clientPingInterval = 5 * time.Second
+)
 
 // ServerOptions configures a Server. The zero value is usable.
 type ServerOptions struct {
@@ -33,8 +33,6 @@ type ServerOptions struct {
 	Credentials *auth.Credentials
 	// Logger logs panics. If nil, hclog's default logger is used.
 	Logger hclog.Logger
-	// MaxStreams limits the calls in flight on one connection. If 0, DefaultMaxStreams is used.
-	MaxStreams uint32
 	// Health is the health service. If nil, the server always reports SERVING.
 	Health *health.Server
 	// Interceptors and StreamInterceptors run in order, inside the panic recovery.
@@ -55,13 +53,12 @@ func NewServer(o ServerOptions) *Server {
 	if o.Logger == nil {
 		o.Logger = hclog.Default()
 	}
-	o.MaxStreams = cmp.Or(o.MaxStreams, DefaultMaxStreams)
 	if o.Health == nil {
 		o.Health = health.NewServer()
 	}
 	interceptor := chain(recoverUnary(o.Logger), o.Interceptors...)
 	opts := append(limit.GRPC(o.Credentials.GRPC(auth.Identity{})),
-		grpc.MaxConcurrentStreams(o.MaxStreams),
+		grpc.MaxConcurrentStreams(DefaultMaxStreams),
 		grpc.MaxRecvMsgSize(MaxRequestBytes),
 		grpc.MaxSendMsgSize(MaxResponseBytes),
 		grpc.StaticStreamWindowSize(windowBytes),
@@ -77,8 +74,8 @@ func NewServer(o ServerOptions) *Server {
 	)
 	s := &Server{Server: grpc.NewServer(opts...), stopping: make(chan struct{})}
 	s.mux = &mux.Server{
-		Interceptor: interceptor, MaxCalls: int(o.MaxStreams), MaxResponseBytes: MaxResponseBytes,
-		Stopping: s.stopping, Errorf: muxErrorf, OnQueued: limit.ChargeResponse,
+		Interceptor: interceptor, MaxCalls: DefaultMaxStreams, MaxResponseBytes: MaxResponseBytes,
+		Stopping: s.stopping, Errorf: muxErrorf,
 	}
 	healthpb.RegisterHealthServer(s, o.Health)
 	reflection.Register(s)

@@ -39,20 +39,8 @@ func open(path string, snapshotIndex uint64) (*raftboltdb.BoltStore, error) {
 	if err := check(path); err != nil {
 		return nil, err
 	}
-	var store *raftboltdb.BoltStore
-	err := Catch(func() (err error) {
-		store, err = raftboltdb.New(raftboltdb.Options{
-			Path: path,
-			BoltOptions: &bbolt.Options{
-				Timeout: lockTimeout,
-				// Rebuild the freelist at startup instead of writing it, possibly large, with every entry.
-				NoFreelistSync: true,
-				FreelistType:   bbolt.FreelistMapType,
-			},
-			MsgpackUseNewTimeFormat: true,
-		})
-		return err
-	})
+	// Rebuild the freelist at startup instead of writing it, possibly large, with every entry.
+	store, err := openBolt(path, bbolt.Options{NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
 	if err == nil {
 		// Sync first: the previous process may have crashed before syncing data that this one will report to
 		// peers.
@@ -66,6 +54,15 @@ func open(path string, snapshotIndex uint64) (*raftboltdb.BoltStore, error) {
 	return store, nil
 }
 
+func openBolt(path string, options bbolt.Options) (store *raftboltdb.BoltStore, err error) {
+	options.Timeout = lockTimeout
+	err = Catch(func() (err error) {
+		store, err = raftboltdb.New(raftboltdb.Options{Path: path, BoltOptions: &options, MsgpackUseNewTimeFormat: true})
+		return err
+	})
+	return store, err
+}
+
 func openError(path string, err error) error {
 	if errors.Is(err, bolterrors.ErrTimeout) {
 		return fmt.Errorf("%s is open in another process", path)
@@ -75,23 +72,22 @@ func openError(path string, err error) error {
 
 // check reads an existing file completely, so that damage causes a clear error now instead of a panic later.
 func check(path string) error {
-	if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
+	info, err := os.Stat(path)
+	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+	if err != nil {
+		return fmt.Errorf("open the log: %w", err)
+	}
 	readAhead(path)
-	if err := checkSize(path); err != nil {
+	if err := checkSize(path, info.Size()); err != nil {
 		return err
 	}
-	var store *raftboltdb.BoltStore
-	err := Catch(func() (err error) {
-		store, err = raftboltdb.New(raftboltdb.Options{Path: path, BoltOptions: &bbolt.Options{Timeout: lockTimeout, ReadOnly: true}})
-		return err
-	})
+	store, err := openBolt(path, bbolt.Options{ReadOnly: true})
 	if err != nil {
 		return openError(path, err)
 	}
-	err = Catch(func() error { return checkEntries(store) })
-	if err != nil {
+	if err = Catch(func() error { return checkEntries(store) }); err != nil {
 		err = fmt.Errorf("%s: %w; %w", path, err, datadir.ErrReplace)
 	}
 	return errors.Join(err, Catch(store.Close))
@@ -107,16 +103,12 @@ func readAhead(path string) {
 }
 
 // checkSize compares the file's size with its header. bbolt would map a truncated file and fault on access.
-func checkSize(path string) error {
-	info, err := os.Stat(path)
-	if err != nil {
-		return fmt.Errorf("open the log: %w", err)
-	}
-	if info.Size() == 0 {
+func checkSize(path string, size int64) error {
+	if size == 0 {
 		return fmt.Errorf("%s is empty: it was truncated; %w", path, datadir.ErrReplace)
 	}
 	var want int64
-	err = Catch(func() error {
+	err := Catch(func() error {
 		db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: lockTimeout, ReadOnly: true})
 		if err != nil {
 			return err
@@ -126,8 +118,8 @@ func checkSize(path string) error {
 	if err != nil {
 		return openError(path, err)
 	}
-	if info.Size() < want {
-		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was truncated; %w", path, info.Size(), want, datadir.ErrReplace)
+	if size < want {
+		return fmt.Errorf("%s is %d bytes long and should be at least %d: it was truncated; %w", path, size, want, datadir.ErrReplace)
 	}
 	return nil
 }
@@ -147,13 +139,9 @@ func dropStale(store *raftboltdb.BoltStore, snapshotIndex uint64) error {
 
 // bounds returns the first and last index, or zeros if the log is empty.
 func bounds(store *raftboltdb.BoltStore) (first, last uint64, err error) {
-	if first, err = store.FirstIndex(); err != nil {
-		return 0, 0, fmt.Errorf("first index: %w", err)
-	}
-	if last, err = store.LastIndex(); err != nil {
-		return 0, 0, fmt.Errorf("last index: %w", err)
-	}
-	return first, last, nil
+	first, firstErr := store.FirstIndex()
+	last, lastErr := store.LastIndex()
+	return first, last, errors.Join(firstErr, lastErr)
 }
 
 // checkEntries verifies that the log has no gaps and that all commands match their checksums. Raft replays only

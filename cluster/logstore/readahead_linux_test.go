@@ -13,20 +13,12 @@ import (
 func TestLogIsReadAhead(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "raft.db")
 	const size = 8 << 20
-	if err := os.WriteFile(path, make([]byte, size), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	must(t, os.WriteFile(path, make([]byte, size), 0o600))
 	f, err := os.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer f.Close()
-	if err := f.Sync(); err != nil {
-		t.Fatal(err)
-	}
-	if err := unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED); err != nil {
-		t.Fatal(err)
-	}
+	must(t, f.Sync())
+	must(t, unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED))
 	before := cached(t, f, size)
 	readAhead(path)
 	if after := cached(t, f, size); after != size {
@@ -38,9 +30,7 @@ func TestLogIsReadAhead(t *testing.T) {
 func cached(t *testing.T, f *os.File, size int) int {
 	t.Helper()
 	mapped, err := unix.Mmap(int(f.Fd()), 0, size, unix.PROT_READ, unix.MAP_SHARED)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer func() { _ = unix.Munmap(mapped) }()
 	page := os.Getpagesize()
 	pages := make([]byte, size/page)

@@ -20,16 +20,14 @@ func openStore(t testing.TB, path string, snapshotIndex uint64) *Store {
 	t.Helper()
 	watchdog := &Watchdog{Deadline: time.Minute, Fail: func(err error) { t.Errorf("failed: %v", err) }}
 	store, err := Open(path, snapshotIndex, watchdog, prometheus.NewHistogram(prometheus.HistogramOpts{}))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() { _ = store.Close() })
 	return store
 }
 
-func closeStore(t testing.TB, store *Store) {
+func must(t testing.TB, err error) {
 	t.Helper()
-	if err := store.Close(); err != nil {
+	if err != nil {
 		t.Fatal(err)
 	}
 }
@@ -38,13 +36,9 @@ func TestNotFoundIsNotFatal(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "raft.db")
 	store := openStore(t, path, 0)
 	for index := range uint64(9) {
-		if err := store.StoreLog(&raft.Log{Index: index + 1, Term: 1, Type: raft.LogNoop}); err != nil {
-			t.Fatal(err)
-		}
+		must(t, store.StoreLog(&raft.Log{Index: index + 1, Term: 1, Type: raft.LogNoop}))
 	}
-	if err := errors.Join(store.DeleteRange(1, 3), store.DeleteRange(8, 9), store.StoreLog(&raft.Log{Index: 8, Term: 2, Type: raft.LogNoop})); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(store.DeleteRange(1, 3), store.DeleteRange(8, 9), store.StoreLog(&raft.Log{Index: 8, Term: 2, Type: raft.LogNoop})))
 	for range 2 {
 		for index := range uint64(10) {
 			var log raft.Log
@@ -61,7 +55,7 @@ func TestNotFoundIsNotFatal(t *testing.T) {
 		if _, err := store.GetUint64([]byte("CurrentTerm")); !errors.Is(err, raftboltdb.ErrKeyNotFound) || err.Error() != "not found" {
 			t.Errorf("GetUint64: %v", err)
 		}
-		closeStore(t, store)
+		must(t, store.Close())
 		store = openStore(t, path, 0)
 	}
 }
@@ -102,11 +96,9 @@ func TestStaleEntriesAreDropped(t *testing.T) {
 			path := filepath.Join(t.TempDir(), "raft.db")
 			store := openStore(t, path, 0)
 			for _, index := range tc.have {
-				if err := store.StoreLog(&raft.Log{Index: index, Term: 1, Type: raft.LogNoop}); err != nil {
-					t.Fatal(err)
-				}
+				must(t, store.StoreLog(&raft.Log{Index: index, Term: 1, Type: raft.LogNoop}))
 			}
-			closeStore(t, store)
+			must(t, store.Close())
 			store = openStore(t, path, tc.snapshot)
 			first, err1 := store.FirstIndex()
 			last, err2 := store.LastIndex()
@@ -120,10 +112,8 @@ func TestStaleEntriesAreDropped(t *testing.T) {
 func TestGapIsRefused(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "raft.db")
 	store := openStore(t, path, 0)
-	if err := store.StoreLogs([]*raft.Log{{Index: 1, Type: raft.LogNoop}, {Index: 3, Type: raft.LogNoop}}); err != nil {
-		t.Fatal(err)
-	}
-	closeStore(t, store)
+	must(t, store.StoreLogs([]*raft.Log{{Index: 1, Type: raft.LogNoop}, {Index: 3, Type: raft.LogNoop}}))
+	must(t, store.Close())
 	if err := check(path); err == nil || !strings.Contains(err.Error(), "log entry 2") {
 		t.Error(err)
 	}
@@ -134,24 +124,18 @@ func TestDamagedPages(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "raft.db")
 	store := openStore(t, path, 0)
 	for i := range uint64(30) {
-		if err := store.StoreLog(&raft.Log{Index: i + 1, Term: 1, Type: raft.LogNoop, Data: make([]byte, 200)}); err != nil {
-			t.Fatal(err)
-		}
+		must(t, store.StoreLog(&raft.Log{Index: i + 1, Term: 1, Type: raft.LogNoop, Data: make([]byte, 200)}))
 	}
-	closeStore(t, store)
+	must(t, store.Close())
 	good, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	refused := 0
 	for page := range min(len(good)/4096, 24) {
 		bad := bytes.Clone(good)
 		for i := page * 4096; i < (page+1)*4096; i++ {
 			bad[i] = 0xA5
 		}
-		if err := os.WriteFile(path, bad, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(path, bad, 0o600))
 		err := check(path)
 		if err == nil {
 			continue // a free page, or the older header
@@ -169,7 +153,7 @@ func TestDamagedPages(t *testing.T) {
 // A failed write never returns to Raft. The test makes writes fail by closing the store.
 func TestFailedWriteDoesNotReturn(t *testing.T) {
 	store := openStore(t, filepath.Join(t.TempDir(), "raft.db"), 0)
-	closeStore(t, store)
+	must(t, store.Close())
 	failed := make(chan error, 1)
 	store.watchdog.Fail = func(err error) { failed <- err; runtime.Goexit() }
 	for operation, write := range map[string]func() error{

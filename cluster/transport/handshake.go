@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"encoding/binary"
 	"encoding/json"
 	"errors"
@@ -98,8 +99,7 @@ func writeHello(w io.Writer, h hello) error {
 	if len(body) > maxHello {
 		return fmt.Errorf("encode hello: %d bytes, at most %d", len(body), maxHello)
 	}
-	frame := append([]byte(helloMagic), helloVersion, 0, 0)
-	binary.BigEndian.PutUint16(frame[len(helloMagic)+1:], uint16(len(body)))
+	frame := binary.BigEndian.AppendUint16(append([]byte(helloMagic), helloVersion), uint16(len(body)))
 	if _, err := w.Write(append(frame, body...)); err != nil {
 		return fmt.Errorf("send hello: %w", err)
 	}
@@ -137,9 +137,15 @@ func readHello(r io.Reader) (hello, error) {
 // handshaker performs both sides of the handshake for one node.
 type handshaker struct {
 	Config
-	self     string   // member id
-	reported sync.Map // the address in each accepted peer's latest hello, by member id
-	versions sync.Map // likewise its MaxVersion
+	self   string   // member id
+	hellos sync.Map // the latest hello of each accepted peer, by member id
+}
+
+// latestHello returns the latest accepted hello of a member, or the zero value.
+func (hs *handshaker) latestHello(id string) hello {
+	stored, _ := hs.hellos.Load(id)
+	h, _ := stored.(hello)
+	return h
 }
 
 func (hs *handshaker) hello(to string, probe bool) hello {
@@ -207,8 +213,7 @@ func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
 			refused = shortLog(h.Node, h.Last, self, p.Committed)
 		default:
 			p.Incarnation, p.Start, p.StartID = h.Incarnation, h.Starts.Count, h.Starts.Last()
-			hs.reported.Store(h.memberID(), h.Address)
-			hs.versions.Store(h.memberID(), h.MaxVersion)
+			hs.hellos.Store(h.memberID(), h)
 			if h.Probe {
 				p.Committed = max(p.Committed, h.Committed)
 			}
@@ -241,16 +246,13 @@ func shortLog(node string, last uint64, by string, committed uint64) *refusal {
 }
 
 // dialHandshake performs the dialer's side of the handshake.
-func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string, probe bool, deadline time.Time) error {
-	if err := conn.SetDeadline(deadline); err != nil {
-		return fmt.Errorf("handshake with %s: %w", address, err)
-	}
+func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string, probe bool) error {
 	if err := writeHello(conn, hs.hello(expected, probe)); err != nil {
-		return fmt.Errorf("handshake with %s: %w", address, err)
+		return err
 	}
 	theirs, err := conn.readPeerHello()
 	if err != nil {
-		return fmt.Errorf("handshake with %s: %w", address, err)
+		return err
 	}
 	if theirs.Refusal != nil {
 		if node, _ := datadir.ParseMemberID(expected); theirs.Node != node {
@@ -262,7 +264,7 @@ func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string,
 	theirs.Probe = probe
 	verdict := hello{Refusal: hs.check(theirs, expected)}
 	if err := writeHello(conn, verdict); err != nil {
-		return fmt.Errorf("handshake with %s: %w", address, err)
+		return err
 	}
 	if verdict.Refusal != nil {
 		return &RefusedError{refusal: *verdict.Refusal, peer: theirs.Node, local: true}
@@ -272,10 +274,7 @@ func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string,
 }
 
 // acceptHandshake performs the listener's side of the handshake and returns the peer's hello.
-func (hs *handshaker) acceptHandshake(conn *trackedConn, deadline time.Time) (hello, error) {
-	if err := conn.SetDeadline(deadline); err != nil {
-		return hello{}, fmt.Errorf("receive: %w", err)
-	}
+func (hs *handshaker) acceptHandshake(conn *trackedConn) (hello, error) {
 	theirs, err := conn.readPeerHello()
 	ours := hs.hello(theirs.memberID(), false)
 	switch {
@@ -305,10 +304,7 @@ func (hs *handshaker) acceptHandshake(conn *trackedConn, deadline time.Time) (he
 }
 
 func (hs *handshaker) reportRefusal(by hello, address string) error {
-	e := &RefusedError{refusal: *by.Refusal, RPCAddress: by.RPCAddress, Joined: by.Joined, peer: by.Node}
-	if e.peer == "" {
-		e.peer = address
-	}
+	e := &RefusedError{refusal: *by.Refusal, RPCAddress: by.RPCAddress, Joined: by.Joined, peer: cmp.Or(by.Node, address)}
 	hs.OnRefused(e)
 	return e
 }

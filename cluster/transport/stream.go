@@ -45,10 +45,10 @@ type streamAddr string
 func (a streamAddr) Network() string { return "tcp" }
 func (a streamAddr) String() string  { return string(a) }
 
-func newStreamLayer(cfg Config, self string) *streamLayer {
+func newStreamLayer(cfg Config) *streamLayer {
 	ctx, cancel := context.WithCancel(context.Background())
 	l := &streamLayer{
-		handshaker: handshaker{Config: cfg, self: self}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
+		handshaker: handshaker{Config: cfg, self: cfg.Dir.Identity().MemberID()}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
 		limits: limit.NewConns(), conns: map[net.Conn]struct{}{}, incoming: map[string]int{},
 	}
 	l.tasks.Go(l.listen)
@@ -76,14 +76,13 @@ func (l *streamLayer) listen() {
 }
 
 func (l *streamLayer) handleIncoming(raw net.Conn) {
-	deadline := time.Now().Add(l.Timeout)
 	limited := l.limits.Track(raw)
-	conn, err := l.secure(limited, false, deadline)
+	conn, err := l.secure(limited, false, time.Now().Add(l.Timeout))
 	if err != nil {
 		l.logRefusal(err, raw.RemoteAddr().String())
 		return
 	}
-	peer, err := l.acceptHandshake(conn, deadline)
+	peer, err := l.acceptHandshake(conn)
 	if err != nil || peer.Probe {
 		l.logRefusal(err, raw.RemoteAddr().String())
 		conn.Close() //nolint:errcheck // carried no RPC
@@ -91,11 +90,6 @@ func (l *streamLayer) handleIncoming(raw net.Conn) {
 	}
 	limited.Authenticate(peer.Node)
 	l.addIncoming(conn, peer.memberID())
-	l.deliver(conn)
-}
-
-// deliver passes a connection to Accept.
-func (l *streamLayer) deliver(conn net.Conn) {
 	select {
 	case l.accepted <- conn:
 	case <-l.ctx.Done():
@@ -129,26 +123,6 @@ func (l *streamLayer) untrack(conn *trackedConn) (open bool, lost string) {
 		return true, ""
 	}
 	return true, conn.peer
-}
-
-// loopback returns an in-memory connection to this node, for sending RPCs to the local Raft.
-func (l *streamLayer) loopback() (net.Conn, error) {
-	client, server := net.Pipe()
-	conn, err := l.track(client)
-	if err != nil {
-		return nil, errors.Join(err, server.Close())
-	}
-	served, err := l.track(server)
-	if err != nil {
-		return nil, errors.Join(err, conn.Close())
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.closed { // Close has closed both ends and may be past tasks.Wait
-		return nil, net.ErrClosed
-	}
-	l.tasks.Go(func() { l.deliver(served) })
-	return conn, nil
 }
 
 // logRefusal logs a refusal as an error, because it needs an operator, and other failures at debug level.
@@ -185,9 +159,6 @@ func (l *streamLayer) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 
 // Dial implements raft.StreamLayer.
 func (l *streamLayer) Dial(id raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	if string(id) == l.self {
-		return l.loopback()
-	}
 	return l.dialMember(string(id), timeout, false)
 }
 
@@ -216,13 +187,17 @@ func (l *streamLayer) dial(id, address string, timeout time.Duration, probe bool
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", address, err)
 	}
-	if err := l.dialHandshake(conn, id, address, probe, deadline); err != nil {
+	if err := l.dialHandshake(conn, id, address, probe); err != nil {
+		if !errors.As(err, new(*RefusedError)) {
+			err = fmt.Errorf("handshake with %s: %w", address, err)
+		}
 		return nil, errors.Join(err, conn.Close())
 	}
 	return conn, nil
 }
 
-// secure performs the TLS handshake, if TLS is on, and tracks the connection. On error it closes raw.
+// secure sets the deadline for both handshakes, performs the TLS handshake if TLS is on, and tracks the connection.
+// On error it closes raw.
 func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (*trackedConn, error) {
 	socket := raw
 	if limited, ok := raw.(*limit.Conn); ok {
@@ -233,32 +208,28 @@ func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (*tr
 			return nil, errors.Join(err, raw.Close())
 		}
 	}
-	if l.Secure == nil {
-		return l.track(raw)
-	}
 	if err := raw.SetDeadline(deadline); err != nil {
 		return nil, errors.Join(err, raw.Close())
+	}
+	if l.Secure == nil {
+		return l.track(raw, "")
 	}
 	defer context.AfterFunc(l.ctx, func() { _ = raw.Close() })()
 	conn, node, err := l.Secure(raw, dialed)
 	if err != nil {
 		return nil, fmt.Errorf("TLS handshake: %w", err)
 	}
-	tracked, err := l.track(conn)
-	if err == nil {
-		tracked.certified = node
-	}
-	return tracked, err
+	return l.track(conn, node)
 }
 
 // track registers a connection so that Close closes it.
-func (l *streamLayer) track(raw net.Conn) (*trackedConn, error) {
+func (l *streamLayer) track(raw net.Conn, certified string) (*trackedConn, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return nil, errors.Join(net.ErrClosed, raw.Close())
 	}
-	conn := &trackedConn{Conn: raw, layer: l}
+	conn := &trackedConn{Conn: raw, layer: l, certified: certified}
 	l.conns[conn] = struct{}{}
 	return conn, nil
 }

@@ -47,7 +47,6 @@ type SecureFunc func(raw net.Conn, dialed bool) (conn net.Conn, node string, err
 type Transport struct {
 	*raft.NetworkTransport
 	layer        *streamLayer
-	self         raft.ServerID
 	rpcs         chan raft.RPC // consumed by Raft
 	campaignTerm atomic.Uint64 // term of the latest Campaign
 
@@ -78,9 +77,9 @@ var (
 
 // New returns a Transport that accepts connections immediately.
 func New(cfg Config) *Transport {
-	layer := newStreamLayer(cfg, cfg.Dir.Identity().MemberID())
+	layer := newStreamLayer(cfg)
 	t := &Transport{
-		layer: layer, self: raft.ServerID(layer.self), rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
+		layer: layer, rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:                  layer,
 			ServerAddressProvider:   layer,
@@ -156,23 +155,18 @@ func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req
 
 // LastAck returns the send time of the latest request that the follower acknowledged in term, or the zero time.
 // The time of the response would prove nothing: it can be delayed arbitrarily, for example by a process pause.
-func (t *Transport) LastAck(id raft.ServerID, term uint64) time.Time {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if a := t.acks[id]; a.term == term {
-		return a.sent
-	}
-	return time.Time{}
-}
+func (t *Transport) LastAck(id raft.ServerID, term uint64) time.Time { return t.ackIn(id, term).sent }
 
 // MatchIndex returns the last log index that the follower has acknowledged in term, or 0.
-func (t *Transport) MatchIndex(id raft.ServerID, term uint64) uint64 {
+func (t *Transport) MatchIndex(id raft.ServerID, term uint64) uint64 { return t.ackIn(id, term).match }
+
+func (t *Transport) ackIn(id raft.ServerID, term uint64) ack {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if a := t.acks[id]; a.term == term {
-		return a.match
+		return a
 	}
-	return 0
+	return ack{}
 }
 
 // ReportedAddress returns the address that a member gave in its latest handshake with this process, or "".
@@ -180,9 +174,7 @@ func (t *Transport) ReportedAddress(id string) string {
 	if id == t.layer.self {
 		return t.layer.Address
 	}
-	stored, _ := t.layer.reported.Load(id)
-	address, _ := stored.(string)
-	return address
+	return t.layer.latestHello(id).Address
 }
 
 // Probe performs a handshake with a member and closes the connection. It returns a *RefusedError if either node
@@ -196,21 +188,28 @@ func (t *Transport) Probe(id string, timeout time.Duration) error {
 }
 
 // MaxVersionOf returns the highest cluster version that a member supported in its latest handshake, or 0.
-func (t *Transport) MaxVersionOf(id string) uint32 {
-	stored, _ := t.layer.versions.Load(id)
-	version, _ := stored.(uint32)
-	return version
-}
+func (t *Transport) MaxVersionOf(id string) uint32 { return t.layer.latestHello(id).MaxVersion }
 
 // ForgetLeader makes the local Raft forget the leader of term, by sending it a heartbeat without a sender. This
 // is safe because the term cannot have another leader.
 func (t *Transport) ForgetLeader(term uint64) error {
-	req := &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: term}
-	return t.NetworkTransport.AppendEntries(t.self, t.LocalAddr(), req, &raft.AppendEntriesResponse{})
+	return t.callLocal(&raft.AppendEntriesRequest{RPCHeader: anonymous, Term: term})
 }
 
 // Campaign makes the local Raft a candidate for term, which must be the next term, by sending it TimeoutNow.
 func (t *Transport) Campaign(term uint64) error {
 	t.campaignTerm.Store(term)
-	return t.TimeoutNow(t.self, t.LocalAddr(), &raft.TimeoutNowRequest{RPCHeader: anonymous}, &raft.TimeoutNowResponse{})
+	return t.callLocal(&raft.TimeoutNowRequest{RPCHeader: anonymous})
+}
+
+// callLocal passes a request to the local Raft and waits for the response, or until the transport closes.
+func (t *Transport) callLocal(request any) error {
+	responses := make(chan raft.RPCResponse, 1)
+	t.deliver(raft.RPC{Command: request, RespChan: responses})
+	select {
+	case r := <-responses:
+		return r.Error
+	case <-t.layer.ctx.Done():
+		return raft.ErrTransportShutdown
+	}
 }

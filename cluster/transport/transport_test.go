@@ -18,9 +18,13 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	ramdisk.Use()
+	goleak.VerifyTestMain(m)
+}
 
 // timeout is long enough for a loaded machine.
 const timeout = time.Minute
@@ -252,9 +256,8 @@ func TestUnsupportedHandshakeVersion(t *testing.T) {
 	var frame bytes.Buffer
 	check(t, writeHello(&frame, hello{Node: "n2", Incarnation: "x"}))
 	frame.Bytes()[len(helloMagic)] = 99
-	if _, err := conn.Write(frame.Bytes()); err != nil {
-		t.Fatal(err)
-	}
+	_, err = conn.Write(frame.Bytes())
+	check(t, err)
 	h, err := readHello(conn)
 	if err != nil || h.Refusal == nil || h.Refusal.Code != OtherVersion {
 		t.Errorf("%+v, %v", h, err)
@@ -276,35 +279,20 @@ func TestSilentConnections(t *testing.T) {
 	}
 }
 
-// Raft may dial its own node during Close. This test is for the race detector.
-func TestCloseDuringLoopbackDials(t *testing.T) {
-	for range 300 {
-		ln, err := net.Listen("tcp", "127.0.0.1:0")
-		check(t, err)
-		layer := newStreamLayer(Config{Listener: ln, Logger: hclog.NewNullLogger()}, "self")
-		var wg sync.WaitGroup
-		connected := make(chan struct{}, 1)
-		wg.Go(func() {
-			for {
-				if _, err := layer.Dial("self", time.Second); err != nil {
-					return
-				}
-				select {
-				case connected <- struct{}{}:
-				default:
-				}
-			}
-		})
-		wg.Go(func() {
-			for {
-				if _, err := layer.Accept(); err != nil {
-					return
-				}
-			}
-		})
-		receive(t, connected)
-		check(t, layer.Close())
-		wg.Wait()
+// Requests to the local Raft return its error, and do not outlast Close.
+func TestLocalRequests(t *testing.T) {
+	n1, refused := newEndpoint(t, "n1"), errors.New("refused")
+	go func() {
+		rpc := <-n1.Consumer()
+		rpc.Respond(nil, refused)
+		<-n1.Consumer()
+		_ = n1.Close()
+	}()
+	if err := n1.ForgetLeader(5); !errors.Is(err, refused) {
+		t.Errorf("ForgetLeader: %v", err)
+	}
+	if err := n1.Campaign(6); !errors.Is(err, raft.ErrTransportShutdown) {
+		t.Errorf("Campaign without a response: %v", err)
 	}
 }
 

@@ -207,11 +207,8 @@ func subjectOf(r *pb.Revocation) (string, error) {
 // RecordAudit logs a record of the audit log, or its result. A node that is not a member can only add a result, such
 // as that of its own removal.
 func (s *Server) RecordAudit(ctx context.Context, req *pb.AuditRecord) (*pb.RecordAuditResponse, error) {
-	if err := fsm.CheckNodeID("id", req.GetId()); err != nil {
+	if err := cmp.Or(fsm.CheckNodeID("id", req.GetId()), checkBytes("request", proto.Size(req), maxAuditRecordBytes)); err != nil {
 		return nil, err
-	}
-	if size := proto.Size(req); size > maxAuditRecordBytes {
-		return nil, rpc.FieldErrorf("request", fmt.Sprintf("at most %d bytes", maxAuditRecordBytes), "%d bytes", size)
 	}
 	if c := access.CallerOf(ctx); c.Role == auth.Node && !s.IsMember(c.Name) {
 		var recent []*fsm.AuditRecord
@@ -233,7 +230,9 @@ func (s *Server) ListAudit(ctx context.Context, req *pb.ListAuditRequest) (*pb.L
 	return atLeader(ctx, s, pb.Access_ListAudit_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListAuditResponse, error) {
 		var records []*fsm.AuditRecord
 		out := &pb.ListAuditResponse{}
-		s.Replica.View(func(m *fsm.Machine) { records, out.More = m.Audit(req.GetBefore(), cmp.Or(int(req.GetLimit()), 100)) })
+		s.Replica.View(func(m *fsm.Machine) {
+			records, out.More = m.Audit(req.GetBefore(), cmp.Or(int(req.GetLimit()), defaultList))
+		})
 		for _, r := range records {
 			out.Records = append(out.Records, &pb.AuditRecord{
 				Id: r.ID, Number: r.Number, Time: timestamppb.New(time.UnixMilli(r.UnixMS)), Recorder: r.Recorder, Caller: r.Caller,

@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// This file casts between the enums of fsm and pb. TestEnumValuesMatch checks that their values are equal.
+// This file builds responses from records. It casts enums directly; TestEnumValuesMatch checks that their values are equal.
 
 func reasonProto(r *fsm.Reason) *pb.Reason {
 	if r == nil {

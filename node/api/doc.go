@@ -5,12 +5,11 @@
 //	forward.go       forwarding to the leader, with retries across failovers
 //	submit.go        Submit
 //	interactive.go   receipts in Submit, and Release
-//	transactions.go  Get, List, Abort, Retry, Resolve
+//	transactions.go  Get, Details, List, Abort, Retry, Resolve
 //	watch.go         Watch
 //	outcomes.go      Outcomes: inquiries of participants in doubt
 //	registry.go      registration of participants and node addresses
-//	status.go        Status, StateHash, ListAlerts
-//	inspection.go    Statistics and Details
+//	status.go        Status, Statistics, StateHash, ListAlerts
 //	access.go        grants, tokens, revocations and the audit log
 //	transfer.go      TransferLeadership
 //	membership.go    AddMember and RemoveMember

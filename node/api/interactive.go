@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -41,10 +42,7 @@ func convertReceipts(req *pb.SubmitRequest) error {
 
 // Release rolls back the open branches that the receipts name.
 func (s *Server) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.ReleaseResponse, error) {
-	if err := fsm.CheckID("id", req.GetId()); err != nil {
-		return nil, err
-	}
-	if err := interactive.CheckRun(req.GetRun()); err != nil {
+	if err := cmp.Or(fsm.CheckID("id", req.GetId()), interactive.CheckRun(req.GetRun())); err != nil {
 		return nil, err
 	}
 	if len(req.GetReceipts()) == 0 {

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"math"
 	"slices"
 
@@ -21,10 +20,10 @@ func (s *Server) IsMember(node string) bool { return slices.Contains(s.Replica.M
 // AddMember adds a node as a learner.
 func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.AddMemberResponse, error) {
 	node, old := cluster.Peer{ID: req.GetNode(), Address: req.GetRaftAddress()}, req.GetReplaces()
-	if len(node.Address) > fsm.MaxEndpointBytes {
-		return nil, rpc.FieldErrorf("raft_address", fmt.Sprintf("at most %d bytes", fsm.MaxEndpointBytes), "%d bytes", len(node.Address))
-	}
-	if err := cmp.Or(fsm.CheckNodeID("node", node.ID), rpc.CheckAddress("raft_address", node.Address), fsm.CheckID("request_id", req.GetRequestId())); err != nil {
+	if err := cmp.Or(
+		checkBytes("raft_address", len(node.Address), fsm.MaxEndpointBytes), fsm.CheckNodeID("node", node.ID),
+		rpc.CheckAddress("raft_address", node.Address), fsm.CheckID("request_id", req.GetRequestId()),
+	); err != nil {
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Membership_AddMember_FullMethodName, req, func(l *coordinator.Leadership) (*pb.AddMemberResponse, error) {

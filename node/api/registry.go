@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -31,11 +32,8 @@ func (s *Server) AddParticipant(ctx context.Context, req *pb.AddParticipantReque
 	}
 	for i, e := range req.GetEndpoints() {
 		field := fmt.Sprintf("endpoints[%d]", i)
-		if err := rpc.CheckAddress(field, e); err != nil {
+		if err := cmp.Or(rpc.CheckAddress(field, e), checkBytes(field, len(e), fsm.MaxEndpointBytes)); err != nil {
 			return nil, err
-		}
-		if len(e) > fsm.MaxEndpointBytes {
-			return nil, rpc.FieldErrorf(field, fmt.Sprintf("at most %d bytes", fsm.MaxEndpointBytes), "%d bytes", len(e))
 		}
 		if slices.Contains(req.GetEndpoints()[:i], e) {
 			return nil, rpc.FieldErrorf(field, "each endpoint once", "%q again", e)

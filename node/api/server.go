@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -162,4 +163,12 @@ func (s *Server) ClusterID() (id string) {
 func (s *Server) AppliedIndex() (index uint64) {
 	s.Replica.View(func(m *fsm.Machine) { index = m.Index() })
 	return index
+}
+
+// checkBytes returns an error if a field has more than limit bytes.
+func checkBytes(field string, size, limit int) error {
+	if size > limit {
+		return rpc.FieldErrorf(field, fmt.Sprintf("at most %d bytes", limit), "%d bytes", size)
+	}
+	return nil
 }

@@ -69,6 +69,17 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	return out, nil
 }
 
+// Statistics returns this node's status and a few of its metrics.
+func (s *Server) Statistics(ctx context.Context, _ *pb.StatisticsRequest) (out *pb.StatisticsResponse, err error) {
+	out, caller := s.Coordinator.Statistics(), access.CallerOf(ctx)
+	out.Caller, out.Operator, out.UptimeSeconds = caller.String(), caller.MayOperate(), time.Since(s.started).Seconds()
+	if disk, err := s.Replica.DiskSpace(); err == nil {
+		out.DiskFreeRatio = new(disk.FreePercent() / 100)
+	}
+	out.Status, err = s.Status(ctx, &pb.StatusRequest{})
+	return out, err
+}
+
 // StateHash returns a hash of this node's replicated state and its log index.
 func (s *Server) StateHash(ctx context.Context, _ *pb.StateHashRequest) (*pb.StateHashResponse, error) {
 	out := &pb.StateHashResponse{}

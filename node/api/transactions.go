@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -18,6 +19,7 @@ import (
 // Limits of one List page. maxListBytes leaves space in rpc.MaxResponseBytes for the largest possible transaction
 // and for framing.
 const (
+	defaultList  = 100
 	maxList      = 1000
 	maxListBytes = rpc.MaxResponseBytes / 4
 )
@@ -115,11 +117,8 @@ func fitCount(list []*pb.TransactionResponse, limit int) int {
 
 // listQuery validates req and converts it to a query. Ages are relative to now.
 func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) (fsm.ListQuery, error) {
-	q := fsm.ListQuery{Order: fsm.Order(req.GetOrder()), After: req.GetAfter(), Limit: int(req.GetLimit())}
-	switch {
-	case q.Limit == 0:
-		q.Limit = 100
-	case q.Limit > maxList:
+	q := fsm.ListQuery{Order: fsm.Order(req.GetOrder()), After: req.GetAfter(), Limit: cmp.Or(int(req.GetLimit()), defaultList)}
+	if q.Limit > maxList {
 		return q, rpc.FieldErrorf("limit", "1 to 1000", "%d", q.Limit)
 	}
 	if _, ok := pb.Order_name[int32(req.GetOrder())]; !ok {
@@ -173,16 +172,12 @@ func matches(f filter, t *fsm.Txn, state fsm.State) bool {
 
 // Abort aborts an undecided transaction, or prevents an unknown id from ever beginning (P10).
 func (s *Server) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.TransactionResponse, error) {
-	if err := fsm.CheckID("id", req.GetId()); err != nil {
+	if err := cmp.Or(fsm.CheckID("id", req.GetId()), checkBytes("message", len(req.GetMessage()), fsm.MaxReasonBytes)); err != nil {
 		return nil, err
 	}
-	if k := len(req.GetMessage()); k > fsm.MaxReasonBytes {
-		return nil, rpc.FieldErrorf("message", "at most 512 bytes", "%d bytes", k)
-	}
-	return atLeader(ctx, s, pb.Coordinator_Abort_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-			return s.leaderResponse(l.Abort(ctx, req))
-		})
+	return atLeader(ctx, s, pb.Coordinator_Abort_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
+		return s.leaderResponse(l.Abort(ctx, req))
+	})
 }
 
 // Retry ends the backoff of one transaction, or of all branches at one participant.
@@ -207,7 +202,7 @@ func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResp
 	})
 }
 
-// Resolve records an operator's manual resolution of a decided transaction.
+// Resolve gives up branches, acknowledges a heuristic outcome, or replaces a lost decision.
 func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.TransactionResponse, error) {
 	if err := fsm.CheckID("id", req.GetId()); err != nil {
 		return nil, err
@@ -220,8 +215,38 @@ func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Trans
 	case decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT, giveUp, req.GetAcknowledge():
 		return nil, rpc.FieldErrorf("decision", "COMMIT or ABORT, without give_up and acknowledge", "%s", decision)
 	}
-	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-			return s.leaderResponse(l.Resolve(ctx, req))
+	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
+		return s.leaderResponse(l.Resolve(ctx, req))
+	})
+}
+
+// Details returns where a transaction's decision is in the log, and its lock conflicts.
+func (s *Server) Details(ctx context.Context, req *pb.DetailsRequest) (*pb.DetailsResponse, error) {
+	if err := fsm.CheckID("id", req.GetId()); err != nil {
+		return nil, err
+	}
+	return atLeader(ctx, s, pb.Inspection_Details_FullMethodName, req, func(l *coordinator.Leadership) (*pb.DetailsResponse, error) {
+		out := &pb.DetailsResponse{}
+		out.DecisionTerm, out.DecisionIndex = s.decisionOf(req.GetId())
+		return out, s.scan(ctx, func() error {
+			out.BlockedBy, out.Blocks = l.Conflicts(req.GetId())
+			return nil
 		})
+	})
+}
+
+// decisionOf returns the term and the index of the entry that decided a transaction. Each is 0 if it is unknown.
+func (s *Server) decisionOf(id string) (term, index uint64) {
+	var t *fsm.Txn
+	var generation uint32
+	s.Replica.View(func(m *fsm.Machine) { t, generation = m.Txn(id), m.Generation() })
+	if t == nil || t.DecideIndex == 0 {
+		return 0, 0
+	}
+	// Terms never decrease. So if a later entry has the term of the attempt, the decision has it too.
+	term, exact := s.Replica.TermAt(t.DecideIndex)
+	if exact || term == t.Attempt.Term && generation == t.Attempt.Generation {
+		return term, t.DecideIndex
+	}
+	return 0, t.DecideIndex
 }

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -71,25 +72,8 @@ func (s *Server) Watch(req *pb.WatchRequest, out grpc.ServerStreamingServer[pb.W
 
 // start sets the initial position and, if requested, sends the existing transactions.
 func (w *watcher) start(ctx context.Context) error {
-	if token := w.req.GetResume(); token != "" {
-		at, err := fsm.ParsePosition(token)
-		if err != nil {
-			return err
-		}
-		w.at = at
-		wait, cancel := context.WithTimeout(ctx, catchUpWithin)
-		defer cancel()
-		if err := w.s.Replica.WaitApplied(wait, at.Index); err != nil {
-			if ctx.Err() != nil {
-				return ctx.Err() // the client timed out or disconnected; this node is not at fault
-			}
-			return rpc.Errorf(rpc.ReasonNotReady, "node %s has not applied entry %d of the token within %s: try another node",
-				w.s.Cluster.NodeID, at.Index, catchUpWithin)
-		}
-		if _, err = w.poll(); err == nil {
-			err = w.bookmark()
-		}
-		return err
+	if w.req.GetResume() != "" {
+		return w.resume(ctx)
 	}
 	var existing []*fsm.Txn
 	w.s.Replica.View(func(m *fsm.Machine) {
@@ -111,11 +95,29 @@ func (w *watcher) start(ctx context.Context) error {
 			return err
 		}
 	}
-	return w.bookmark()
+	return nil
+}
+
+// resume waits until this node has reached the client's token, and sends the first page of changes after it.
+func (w *watcher) resume(ctx context.Context) (err error) {
+	if w.at, err = fsm.ParsePosition(w.req.GetResume()); err != nil {
+		return err
+	}
+	wait, cancel := context.WithTimeout(ctx, catchUpWithin)
+	defer cancel()
+	if w.s.Replica.WaitApplied(wait, w.at.Index) != nil { // if the client has given up, this node is not at fault
+		return cmp.Or[error](ctx.Err(), rpc.Errorf(rpc.ReasonNotReady, "node %s has not applied entry %d of the token within %s: try another node",
+			w.s.Cluster.NodeID, w.at.Index, catchUpWithin))
+	}
+	_, err = w.poll()
+	return err
 }
 
 // follow sends changes until the client disconnects or checkNode fails.
 func (w *watcher) follow(ctx context.Context) error {
+	if err := w.bookmark(); err != nil {
+		return err
+	}
 	for ctx.Err() == nil {
 		more, err := w.poll()
 		if err == nil && time.Since(w.lastSent) >= bookmarkEvery {

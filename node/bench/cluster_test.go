@@ -31,11 +31,13 @@ type testCluster struct{ *cluster.Cluster }
 // measure runs a load concurrently with disturb and checks the invariants of every report.
 func (c *testCluster) measure(t *testing.T, ctx context.Context, cfg Config, disturb func(*run)) *Report {
 	t.Helper()
-	r := &run{cfg: cfg, stats: newStats()}
+	r := newRun(cfg)
 	defer r.close()
+	r.cfg.Deadline = cluster.Patience // a short deadline is meant for the load only
 	if err := errors.Join(cfg.Validate(), r.prepare(ctx)); err != nil {
 		t.Fatal(err)
 	}
+	r.cfg.Deadline = cfg.Deadline
 	var disturbing sync.WaitGroup
 	if disturb != nil {
 		disturbing.Go(func() { disturb(r) })
@@ -88,6 +90,16 @@ func (c *testCluster) scan(t *testing.T, participant, prefix string) map[string]
 	return sub.Scan(participant, prefix)
 }
 
+// pause stops a participant until resume is called.
+func (c *testCluster) pause(t *testing.T, name string) (resume func()) {
+	err := c.Participants[name].Pause()
+	return func() {
+		if err := errors.Join(err, c.Participants[name].Resume()); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
 func await(t *testing.T, holds func() bool) {
 	t.Helper()
 	cluster.Eventually(t, cluster.Patience, "the condition holds", holds)
@@ -104,14 +116,14 @@ func TestLoads(t *testing.T) {
 			func(c *Config) { c.Warmup, c.Branches, c.Wait = 300*time.Millisecond, 3, pb.Wait_COMPLETED },
 			func(r *Report) bool { // every transaction uses all participants; warm-up commits are not measured
 				p := r.Check.Participants
-				return r.Counts.Commits > 0 && r.Counts.Reads == 0 && r.OpenLoop == nil && r.MeasuredSeconds == 1 &&
+				return r.Counts.Commits > 0 && r.Counts.Reads == 0 && r.OpenLoop == nil && r.MeasuredSeconds == r.Settings.DurationSeconds &&
 					p[0].Commits > r.Counts.Commits && p[0].Commits == p[1].Commits && len(c.scan(t, "a", r.KeyPrefix+"v/")) == 100
 			},
 		},
 		"open loop": {
 			func(c *Config) { c.Rate, c.Arrivals, c.Concurrency = 100, Even, 64 },
 			func(r *Report) bool {
-				return r.Counts.Operations == 100 && r.Counts.Overflow+r.Counts.Unsent == 0 && r.OpenLoop.OfferedPerSecond == 100
+				return r.Counts.Operations == int64(100*r.MeasuredSeconds) && r.Counts.Overflow+r.Counts.Unsent == 0 && r.OpenLoop.OfferedPerSecond == 100
 			},
 		},
 		"mostly reads": {
@@ -131,7 +143,7 @@ func TestLoads(t *testing.T) {
 			},
 		},
 		"full backlog": {
-			func(c *Config) { c.Rate, c.Concurrency, c.Backlog = 50_000, 2, 5 },
+			func(c *Config) { c.Rate, c.Concurrency, c.Backlog = 20_000, 2, 5 },
 			func(r *Report) bool {
 				return r.Counts.Overflow > 0 && r.OpenLoop.BacklogDeepest >= 5 && len(r.Notes) > 0
 			},
@@ -147,7 +159,8 @@ func TestLoads(t *testing.T) {
 			cfg := c.config()
 			tc.change(&cfg)
 			r := c.measure(t, t.Context(), cfg, nil)
-			for r.Counts.Commits == 0 && !t.Failed() { // the machine was too busy for one commit in a second
+			for r.Counts.Commits == 0 && !t.Failed() { // the machine was too busy for one commit
+				cfg.Duration *= 2
 				r = c.measure(t, t.Context(), cfg, nil)
 			}
 			if !tc.ok(r) {
@@ -164,6 +177,7 @@ func TestLoads(t *testing.T) {
 // config returns a short load on the cluster.
 func (c *testCluster) config() Config {
 	cfg := validConfig()
+	cfg.Duration = 500 * time.Millisecond
 	cfg.Nodes, cfg.Seed, cfg.Keep, cfg.Timeout, cfg.Deadline = c.Addresses(), 42, true, fsm.MaxTimeout, 2*fsm.MaxTimeout
 	return cfg
 }
@@ -210,15 +224,10 @@ func checkPause(t *testing.T, c *testCluster) {
 	cfg.Rate, cfg.Arrivals, cfg.Concurrency, cfg.Duration = 100, Even, 4, all*time.Second/100
 	r := c.measure(t, t.Context(), cfg, func(r *run) {
 		await(t, func() bool { return r.load.started.Load() >= 10 })
-		if err := c.Participants["a"].Pause(); err != nil {
-			t.Error(err)
-		}
+		defer c.pause(t, "a")()
 		before := r.load.started.Load()
 		await(t, func() bool { return r.load.started.Load() >= before+enough })
 		sleep(t.Context(), pause)
-		if err := c.Participants["a"].Resume(); err != nil {
-			t.Error(err)
-		}
 	})
 	if l := r.Latency["commit"]; r.Counts.Commits != all || l.P99US < pause.Microseconds() {
 		t.Errorf("%+v; p99 is %d us, the pause was %s", r.Counts, l.P99US, pause)
@@ -234,17 +243,12 @@ func checkUnknown(t *testing.T, c *testCluster) {
 	r := c.measure(t, ctx, cfg, func(r *run) {
 		defer endLoad()
 		await(t, func() bool { return r.load.started.Load() >= 10 })
-		if err := c.Participants["b"].Pause(); err != nil {
-			t.Error(err)
-		}
+		defer c.pause(t, "b")()
 		await(t, func() bool {
 			r.stats.mu.Lock()
 			defer r.stats.mu.Unlock()
-			return r.stats.unknown > 0
+			return r.stats.counts[unknown] > 0
 		})
-		if err := c.Participants["b"].Resume(); err != nil {
-			t.Error(err)
-		}
 	})
 	if u := r.UnknownOutcomes; u.Total == 0 || u.Committed+u.Aborted != u.Total {
 		t.Errorf("got %+v", u)

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -14,17 +13,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Limits of a Config. They keep the load feasible for one process with a few hundred MiB of memory.
+// Limits of a Config. With those in Validate, they keep the load feasible for one process with a few hundred MiB.
 const (
 	MaxConcurrency = 4096
 	MaxRate        = 100_000.0
-	MaxBacklog     = 1_000_000
-	MaxKeys        = 1_000_000
-	MaxSkew        = 5.0
-	MaxDuration    = 24 * time.Hour
-	MinDuration    = 100 * time.Millisecond
-	MaxWarmup      = time.Hour
-	MaxDeadline    = 10 * time.Minute
+	maxSkew        = 5.0
 )
 
 // Config describes the load of Run.
@@ -74,15 +67,15 @@ func (c Config) Validate() error {
 		between("concurrency", c.Concurrency, 1, MaxConcurrency),
 		allowed("rate", c.Rate >= 0 && c.Rate <= MaxRate, fmt.Sprintf("0 (a closed loop) to %v", MaxRate), c.Rate),
 		allowed("arrivals", c.Arrivals == Poisson || c.Arrivals == Even, "poisson or even", strconv.Quote(c.Arrivals)),
-		between("backlog", c.Backlog, 1, MaxBacklog),
-		between("warmup", c.Warmup, 0, MaxWarmup),
-		between("duration", c.Duration, MinDuration, MaxDuration),
+		between("backlog", c.Backlog, 1, 1_000_000),
+		between("warmup", c.Warmup, 0, time.Hour),
+		between("duration", c.Duration, 100*time.Millisecond, 24*time.Hour),
 		between("payload", c.Payload, 0, kvop.MaxValueBytes),
 		between("read-share", c.ReadShare, 0, 1),
-		between("keys", c.Keys, 1, MaxKeys),
-		between("skew", c.Skew, 0, MaxSkew),
+		between("keys", c.Keys, 1, 1_000_000),
+		between("skew", c.Skew, 0, maxSkew),
 		between("timeout", c.Timeout, fsm.MinTimeout, fsm.MaxTimeout),
-		between("deadline", c.Deadline, fsm.MinTimeout, MaxDeadline),
+		between("deadline", c.Deadline, fsm.MinTimeout, 10*time.Minute),
 		allowed("wait", c.Wait == pb.Wait_DECIDED || c.Wait == pb.Wait_COMPLETED, "decided or completed", c.Wait),
 	); err != nil {
 		return err
@@ -96,7 +89,7 @@ func (c Config) Validate() error {
 		}
 	}
 	n := len(c.Participants)
-	size := len(newData(strings.Repeat("x", 2*runIDBytes), c, nil).payload(c.Keys - 1))
+	size := len(newData(c, nil).payload(c.Keys - 1))
 	return cmp.Or(
 		allowed("branches", n == 0 || n >= c.Branches, fmt.Sprintf("at most %d, the number of --participants", n), c.Branches),
 		allowed("payload", size <= fsm.MaxPayloadBytes && size*c.Branches <= fsm.MaxTransactionBytes,
@@ -122,6 +115,6 @@ func ParseSkew(text string) (float64, error) {
 		return 0, nil
 	}
 	s, err := strconv.ParseFloat(text, 64)
-	return s, allowed("skew", err == nil && s >= 0.01 && s <= MaxSkew,
+	return s, allowed("skew", err == nil && s >= 0.01 && s <= maxSkew,
 		"uniform, or a Zipf exponent from 0.01 to 5", strconv.Quote(text))
 }

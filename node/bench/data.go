@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"strings"
 	"time"
 
@@ -17,8 +18,6 @@ import (
 )
 
 const (
-	// runIDBytes is the size of the random id in the key prefix of a run.
-	runIDBytes = 6
 	// Keys are created and deleted in chunks, one transaction each, well below the nodes' size limits.
 	chunkKeys        = 64
 	chunkBytes       = 24 << 10
@@ -38,8 +37,9 @@ type data struct {
 	filler kvop.Value
 }
 
-func newData(runID string, cfg Config, names []string) *data {
-	return &data{prefix: "bench/" + runID + "/", cfg: cfg, names: names, filler: kvop.Text(strings.Repeat("x", cfg.Payload))}
+// newData chooses a random prefix for the keys.
+func newData(cfg Config, names []string) *data {
+	return &data{prefix: fmt.Sprintf("bench/%012x/", rand.Uint64N(1<<48)), cfg: cfg, names: names, filler: kvop.Text(strings.Repeat("x", cfg.Payload))}
 }
 
 func (d *data) counter(k int) string { return fmt.Sprintf("%sn/%06d", d.prefix, k) }

@@ -9,8 +9,6 @@
 //	load.go      scheduling operations in a closed or open loop
 //	workload.go  choosing participants and keys
 //	data.go      creating, summing and deleting the keys
-//	stats.go     counters and histograms
-//	progress.go  the progress line
+//	stats.go     counters, histograms and the progress line
 //	report.go    the JSON report; comparing two reports
-//	table.go     the report as text
 package bench

@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"sync"
@@ -35,6 +36,7 @@ type Load struct {
 	// Overflow is called instead of Do for an operation that finds the backlog full.
 	Overflow func(Operation)
 
+	start   time.Time // when the first operation of an open loop is due; zero: when Run is called
 	started atomic.Uint64
 	waiting atomic.Int64 // operations in the backlog
 	deepest int64        // maximum of waiting; read it only after Run
@@ -71,7 +73,7 @@ func (l *Load) Run(ctx context.Context) {
 // arrive puts operations into the backlog as they become due.
 func (l *Load) arrive(ctx context.Context, backlog chan<- Operation) {
 	end, ends := ctx.Deadline()
-	due, random := time.Now(), rand.New(rand.NewPCG(l.Seed, 1<<63)) // a stream that workload does not use
+	due, random := cmp.Or(l.start, time.Now()), rand.New(rand.NewPCG(l.Seed, 1<<63)) // a stream that workload does not use
 	for !ends || due.Before(end) {
 		sleep(ctx, time.Until(due))
 		if ctx.Err() != nil && time.Now().Before(due) {

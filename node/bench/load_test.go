@@ -91,7 +91,7 @@ func TestKeysFollowTheirDistribution(t *testing.T) {
 	for _, c := range []struct {
 		keys int
 		skew float64
-	}{{50, 0}, {1, 0}, {1, 1.2}, {50, 0.99}, {50, 1}, {50, 2.5}, {50, 0.01}, {50, MaxSkew}} {
+	}{{50, 0}, {1, 0}, {1, 1.2}, {50, 0.99}, {50, 1}, {50, 2.5}, {50, 0.01}, {50, maxSkew}} {
 		w, r := newWorkload(Config{Keys: c.keys, Skew: c.skew}, 1), rand.New(rand.NewPCG(1, 2))
 		seen, total := make([]float64, c.keys), 0.0
 		for range draws {

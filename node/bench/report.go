@@ -5,19 +5,16 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"math"
 	"slices"
 	"time"
-
-	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
 // Format identifies the JSON format of a Report. The version changes when the meaning of a field does.
 const Format = "concordat-bench/1"
 
-// maxReportBytes limits the input of ReadReport.
+// maxReportBytes limits the input of ParseReport.
 const maxReportBytes = 4 << 20
 
 // Report is the result of a run. Its JSON field names are stable, and include the unit for durations.
@@ -168,74 +165,8 @@ type CheckCount struct {
 	Found       int64  `json:"found"`
 }
 
-// Answered reports whether at least one operation committed, aborted or read its key.
-func (r *Report) Answered() bool { return r.Counts.Commits+r.Counts.Aborts+r.Counts.Reads > 0 }
-
-func (r *Report) fill(s *stats) {
-	if r.MeasuredSeconds > 0 {
-		r.Throughput = Throughput{float64(s.ended[committed]) / r.MeasuredSeconds, float64(s.ended[wasRead]) / r.MeasuredSeconds}
-	}
-	r.AbortsByReason, r.RefusalsByReason, r.FailedReadsByReason = s.aborts, s.refusals, s.failedReads
-	c := &r.Counts
-	c.Commits, c.Reads = s.latency[committed].TotalCount(), s.latency[wasRead].TotalCount()
-	c.Aborts, c.Refusals, c.FailedReads, c.Unknown = sum(s.aborts), sum(s.refusals), sum(s.failedReads), s.unknown
-	c.Operations = c.Commits + c.Aborts + c.Refusals + c.Unknown + c.Reads + c.FailedReads + c.Overflow + c.Unsent
-	r.Latency = map[string]Latency{}
-	for i, h := range s.latency {
-		if h.TotalCount() > 0 {
-			r.Latency[outcomeNames[i]] = Latency{
-				Count: h.TotalCount(), MinUS: h.Min(), MeanUS: h.Mean(), MaxUS: h.Max(),
-				P50US: h.ValueAtQuantile(50), P90US: h.ValueAtQuantile(90),
-				P99US: h.ValueAtQuantile(99), P999US: h.ValueAtQuantile(99.9),
-				Histogram: buckets(h),
-			}
-		}
-	}
-}
-
-func (r *Report) addOpenLoop(deepest int64) {
-	r.OpenLoop = &OpenLoop{BacklogDeepest: deepest}
-	if r.MeasuredSeconds > 0 {
-		r.OpenLoop.OfferedPerSecond = float64(r.Counts.Operations) / r.MeasuredSeconds
-	}
-	if n := r.Counts.Overflow; n > 0 {
-		r.Notes = append(r.Notes, fmt.Sprintf(
-			"%d operations found the backlog of %d full and were not sent; the latencies exclude them", n, r.Settings.Backlog))
-	}
-	if n := r.Counts.Unsent; n > 0 {
-		r.Notes = append(r.Notes, fmt.Sprintf("%d operations were still in the backlog at the end and were not sent", n))
-	}
-}
-
-// buckets groups h by the bounds 1, 2, 5, 10, 20, 50 µs and so on, without empty buckets at either end.
-func buckets(h *hdrhistogram.Histogram) (out []Bucket) {
-	bars, steps := h.Distribution(), [...]int64{1, 2, 5}
-	for i, decade := 0, int64(1); len(bars) > 0; i++ {
-		b := Bucket{UpToUS: decade * steps[i%3]}
-		for ; len(bars) > 0 && bars[0].From <= b.UpToUS; bars = bars[1:] {
-			b.Count += bars[0].Count
-		}
-		if i%3 == 2 {
-			decade *= 10
-		}
-		out = append(out, b)
-	}
-	empty := func(b Bucket) bool { return b.Count == 0 }
-	for len(out) > 0 && empty(out[0]) {
-		out = out[1:]
-	}
-	for len(out) > 0 && empty(out[len(out)-1]) {
-		out = out[:len(out)-1]
-	}
-	return out
-}
-
-// ReadReport reads a report that was saved as JSON.
-func ReadReport(from io.Reader) (*Report, error) {
-	text, err := io.ReadAll(io.LimitReader(from, maxReportBytes+1))
-	if err != nil {
-		return nil, err
-	}
+// ParseReport parses a report that was saved as JSON.
+func ParseReport(text []byte) (*Report, error) {
 	if len(text) > maxReportBytes {
 		return nil, fmt.Errorf("the report is larger than %d bytes", maxReportBytes)
 	}
@@ -270,7 +201,7 @@ func Compare(earlier, now *Report) *Comparison {
 	c := &Comparison{EarlierStartedAt: earlier.StartedAt.Format("2006-01-02 15:04:05 MST"), Differences: differences(earlier, now)}
 	c.add("commits_per_second", earlier.Throughput.CommitsPerSecond, now.Throughput.CommitsPerSecond)
 	c.add("reads_per_second", earlier.Throughput.ReadsPerSecond, now.Throughput.ReadsPerSecond)
-	for _, name := range outcomeNames {
+	for _, name := range LatencyNames {
 		before, had := earlier.Latency[name]
 		after, has := now.Latency[name]
 		if !had || !has {

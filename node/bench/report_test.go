@@ -3,7 +3,7 @@ package bench
 import (
 	"bytes"
 	"encoding/json"
-	"io"
+	"fmt"
 	"reflect"
 	"slices"
 	"strings"
@@ -19,17 +19,12 @@ import (
 
 // results generates random results.
 var results = rapid.Custom(func(t *rapid.T) result {
-	r := result{
+	return result{
 		outcome: outcome(rapid.IntRange(0, int(outcomes)-1).Draw(t, "outcome")),
 		latency: time.Duration(rapid.Int64Range(-1, int64(2*longestLatency)).Draw(t, "latency")),
 		due:     rapid.Bool().Draw(t, "due"), ended: rapid.Bool().Draw(t, "ended"),
 		reason: rapid.SampledFrom([]string{"CONFLICT", "OVERLOADED"}).Draw(t, "reason"),
 	}
-	if r.outcome == failed {
-		r.unknown = rapid.Bool().Draw(t, "unknown")
-		r.read = !r.unknown && rapid.Bool().Draw(t, "read")
-	}
-	return r
 })
 
 // Every operation that was due in the measured time is in exactly one count.
@@ -43,8 +38,9 @@ func TestCountsAddUp(t *testing.T) {
 			}
 		}
 		report := Report{MeasuredSeconds: 1}
-		report.fill(s)
-		if report.Counts.Operations != due || sum(report.AbortsByReason) != report.Counts.Aborts {
+		s.fill(&report, 0)
+		n, aborts := report.Counts, report.AbortsByReason["CONFLICT"]+report.AbortsByReason["OVERLOADED"]
+		if n.Operations != due || n.Commits+n.Aborts+n.Refusals+n.Unknown+n.Reads+n.FailedReads+n.Overflow+n.Unsent != due || aborts != n.Aborts {
 			t.Fatalf("%d operations, want %d: %+v", report.Counts.Operations, due, report)
 		}
 		for name, l := range report.Latency {
@@ -72,7 +68,7 @@ func TestProgressCoversLastSecond(t *testing.T) {
 	for range 20 {
 		r.stats.add(result{outcome: committed, latency: time.Millisecond})
 	}
-	r.stats.add(result{outcome: failed, unknown: true})
+	r.stats.add(result{outcome: unknown})
 	if got, want := r.progress(2*time.Second), "s of 1h0m10s (warm-up): 10 commits/s, p50 1ms, p99 1ms, 3 in flight, 1 unknown"; !strings.HasSuffix(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -123,12 +119,12 @@ func TestCompare(t *testing.T) {
 	}
 }
 
-// ReadReport either rejects its input or returns a report that survives a round trip and can be compared.
-func FuzzReadReport(f *testing.F) {
+// ParseReport either rejects its input or returns a report that survives a round trip and can be compared.
+func FuzzParseReport(f *testing.F) {
 	r, busy := reportOf(5, 7), newStats()
 	busy.add(result{outcome: committed, latency: time.Millisecond, due: true, ended: true})
 	busy.add(result{outcome: aborted, latency: time.Second, due: true, reason: "CONFLICT"})
-	r.fill(busy)
+	busy.fill(r, 0)
 	r.Comparison = Compare(r, r)
 	text, err := json.Marshal(r)
 	if err != nil {
@@ -144,7 +140,7 @@ func FuzzReadReport(f *testing.F) {
 		f.Add([]byte(text))
 	}
 	f.Fuzz(func(t *testing.T, text []byte) {
-		got, err := ReadReport(bytes.NewReader(text))
+		got, err := ParseReport(text)
 		if err != nil {
 			if got != nil || !strings.Contains(err.Error(), "report") {
 				t.Errorf("read %+v, %v", got, err)
@@ -158,7 +154,7 @@ func FuzzReadReport(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		back, err := ReadReport(bytes.NewReader(again))
+		back, err := ParseReport(again)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -169,12 +165,6 @@ func FuzzReadReport(f *testing.F) {
 		now.Comparison = Compare(got, &now)
 		if _, err := json.Marshal(&now); err != nil {
 			t.Errorf("compared with %q, the report cannot be written: %v", text, err)
-		}
-		if err := now.WriteTable(io.Discard); err != nil {
-			t.Error(err)
-		}
-		if err := got.WriteTable(io.Discard); err != nil {
-			t.Error(err)
 		}
 	})
 }
@@ -231,30 +221,17 @@ func TestValidate(t *testing.T) {
 	}
 }
 
-func TestTable(t *testing.T) {
+func TestFill(t *testing.T) {
 	s := newStats()
 	s.add(result{outcome: committed, latency: 3 * time.Millisecond, due: true, ended: true})
 	s.add(result{outcome: wasRead, latency: 300 * time.Microsecond, due: true, ended: true})
 	s.add(result{outcome: aborted, latency: time.Second, due: true, reason: "TIMEOUT"})
-	s.add(result{outcome: failed, latency: 90 * time.Second, due: true, reason: "OVERLOADED"})
-	r := &Report{MeasuredSeconds: 2, Settings: Settings{Participants: []string{"a", "b"}, Branches: 2, RatePerSecond: 10, ReadShare: 0.5, Backlog: 7}}
-	r.Counts.Overflow = 4
-	r.fill(s)
-	r.addOpenLoop(7)
-	r.UnknownOutcomes = UnknownOutcomes{Total: 3, Committed: 1, Aborted: 1, Unresolved: 1, UnresolvedIDs: []Unresolved{{"u1", 9, "why\n\x1b[2J"}}}
-	r.Check = Check{Participants: []CheckCount{{"a", 5, 0, 4}}}
-	r.Comparison = Compare(reportOf(1, 1000), r)
-	var text strings.Builder
-	if err := r.WriteTable(&text); err != nil {
-		t.Fatal(err)
-	}
-	for _, want := range []string{
-		"open loop, 10/s", "0.5 commits/s", "1 TIMEOUT", "1 OVERLOADED", "never sent    4", "deepest backlog 7",
-		"<= 5ms", "<= 500us", "90s", "1 committed, 1 aborted, 1 still unknown", "unknown: u1 since 9: why  [2J\n",
-		"CHECK FAILED", "a: 5 commits (and 0 unknown), but the counters sum up to 4", "Note: 4 operations found", "WARNING: the runs differ: ",
-	} {
-		if !strings.Contains(text.String(), want) {
-			t.Errorf("the table lacks %q:\n%s", want, text.String())
-		}
+	s.add(result{outcome: refused, latency: 90 * time.Second, due: true, reason: "OVERLOADED"})
+	s.add(result{outcome: overflowed, due: true})
+	r := &Report{MeasuredSeconds: 2, Settings: Settings{RatePerSecond: 10, Backlog: 7}}
+	s.fill(r, 7)
+	got := fmt.Sprint(r.Throughput, *r.OpenLoop, r.AbortsByReason, r.RefusalsByReason, r.Latency["commit"].Histogram, r.Latency["read"].Histogram, r.Latency["failed"].MaxUS/1e6, r.Notes)
+	if want := "{0.5 0.5} {2.5 7} map[TIMEOUT:1] map[OVERLOADED:1] [{5000 1}] [{500 1}] 90 [1 operations found the backlog of 7 full"; !strings.HasPrefix(got, want) {
+		t.Errorf("got %s, want %s", got, want)
 	}
 }

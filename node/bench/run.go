@@ -2,8 +2,6 @@ package bench
 
 import (
 	"context"
-	"crypto/rand"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"runtime"
@@ -28,8 +26,6 @@ const (
 	checkTimeout     = 5 * time.Minute
 	// refusedPause is the shortest pause of a closed loop's caller after a refusal.
 	refusedPause = 20 * time.Millisecond
-	// reasonKeyMissing is the failure reason of a read that did not find its key.
-	reasonKeyMissing = "KEY_MISSING"
 	// maxUnresolvedIDs limits the ids listed in a report.
 	maxUnresolvedIDs = 20
 )
@@ -43,9 +39,8 @@ type run struct {
 	load     Load
 	stats    *stats
 
-	inFlight         atomic.Int64
-	missing          atomic.Int64 // reads that did not find their key
-	overflow, unsent atomic.Int64 // see Counts
+	inFlight atomic.Int64
+	missing  atomic.Int64 // reads that did not find their key
 	// commits and unresolved are counted for each participant over the whole run.
 	commits, unresolved []atomic.Int64
 
@@ -66,12 +61,19 @@ func Run(ctx context.Context, cfg Config) (*Report, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	r := &run{cfg: cfg, stats: newStats()}
+	r := newRun(cfg)
 	defer r.close()
 	if err := r.prepare(ctx); err != nil {
 		return nil, err
 	}
 	return r.measure(ctx), nil
+}
+
+func newRun(cfg Config) *run {
+	if cfg.Stage == nil {
+		cfg.Stage = func(string) {}
+	}
+	return &run{cfg: cfg, stats: newStats()}
 }
 
 func (r *run) close() {
@@ -94,22 +96,16 @@ func (r *run) prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	runID := make([]byte, runIDBytes)
-	_, _ = rand.Read(runID) // cannot fail
-	r.data = newData(hex.EncodeToString(runID), r.cfg, names)
+	r.data = newData(r.cfg, names)
 	r.commits, r.unresolved = make([]atomic.Int64, len(names)), make([]atomic.Int64, len(names))
 	r.workload = newWorkload(r.cfg, len(names))
 	r.load = Load{
 		Concurrency: r.cfg.Concurrency, Rate: r.cfg.Rate, Arrivals: r.cfg.Arrivals, Seed: r.cfg.Seed, Backlog: r.cfg.Backlog,
-		Do: r.do, Overflow: func(op Operation) { r.count(&r.overflow, op) },
+		Do: r.do, Overflow: func(op Operation) { r.record(op, result{outcome: overflowed}) },
 	}
-	r.stage(fmt.Sprintf("loading %d keys under %s in each of %d participants", r.cfg.Keys, r.data.prefix, len(names)))
+	r.cfg.Stage(fmt.Sprintf("loading %d keys under %s in each of %d participants", r.cfg.Keys, r.data.prefix, len(names)))
 	if err := r.data.load(ctx, r.clients[0]); err != nil {
-		err = fmt.Errorf("load the keys: %w", err)
-		if left := r.removeKeys(ctx); left != "" {
-			err = fmt.Errorf("%w; %s", err, left)
-		}
-		return err
+		return errors.Join(fmt.Errorf("load the keys: %w", err), r.removeKeys(ctx))
 	}
 	return nil
 }
@@ -129,15 +125,12 @@ func (r *run) participants(ctx context.Context) ([]string, error) {
 		}
 	}
 	for _, name := range r.cfg.Participants {
-		if slices.Contains(usable, name) {
-			continue
+		switch i := slices.IndexFunc(all, func(p *pb.ParticipantInfo) bool { return p.GetName() == name }); {
+		case i < 0:
+			return nil, fmt.Errorf("participants: %s is not registered (see 'concordat participants list')", name)
+		case !slices.Contains(usable, name):
+			return nil, fmt.Errorf("participants: %s has kind %s and is %s; bench needs active participants of kind kv", name, all[i].GetKind(), all[i].GetState())
 		}
-		for _, p := range all {
-			if p.GetName() == name {
-				return nil, fmt.Errorf("participants: %s has kind %s and is %s; bench needs active participants of kind kv", name, p.GetKind(), p.GetState())
-			}
-		}
-		return nil, fmt.Errorf("participants: %s is not registered (see 'concordat participants list')", name)
 	}
 	if len(usable) < r.cfg.Branches {
 		return nil, fmt.Errorf("branches: at most the number of active kv participants, and there are %d; got %d", len(usable), r.cfg.Branches)
@@ -149,12 +142,6 @@ func (r *run) participants(ctx context.Context) ([]string, error) {
 	return usable, nil
 }
 
-func (r *run) stage(text string) {
-	if r.cfg.Stage != nil {
-		r.cfg.Stage(text)
-	}
-}
-
 // measure runs the load and returns the report.
 func (r *run) measure(ctx context.Context) *Report {
 	r.generate(ctx)
@@ -163,25 +150,20 @@ func (r *run) measure(ctx context.Context) *Report {
 		Seed: r.cfg.Seed, Settings: settingsOf(r.cfg, r.data.names), KeyPrefix: r.data.prefix, Interrupted: ctx.Err() != nil,
 		MeasuredSeconds: max(0, (time.Duration(r.end.Load()) - r.cfg.Warmup).Seconds()), UnknownOutcomes: r.unknown,
 	}
-	report.Counts.Overflow, report.Counts.Unsent = r.overflow.Load(), r.unsent.Load()
-	report.fill(r.stats)
-	if r.cfg.Open() {
-		report.addOpenLoop(r.load.deepest)
-	}
-	r.stage("comparing the counters with the commits")
+	r.stats.fill(report, r.load.deepest)
+	r.cfg.Stage("comparing the counters with the commits")
 	report.Check = r.check(ctx)
-	if r.cfg.Keep {
-		report.KeysLeft = true
-		return report
-	}
-	note := "the keys under " + r.data.prefix + " were kept for inspection"
-	if report.Check.OK && report.UnknownOutcomes.Unresolved == 0 {
-		r.stage("removing the keys")
-		note = r.removeKeys(ctx)
-	}
-	if note != "" {
-		report.KeysLeft = true
-		report.Notes = append(report.Notes, note)
+	report.KeysLeft = true
+	switch {
+	case r.cfg.Keep:
+	case !report.Check.OK || report.UnknownOutcomes.Unresolved > 0:
+		report.Notes = append(report.Notes, "the keys under "+r.data.prefix+" were kept for inspection")
+	default:
+		r.cfg.Stage("removing the keys")
+		err := r.removeKeys(ctx)
+		if report.KeysLeft = err != nil; report.KeysLeft {
+			report.Notes = append(report.Notes, err.Error())
+		}
 	}
 	return report
 }
@@ -191,39 +173,58 @@ func (r *run) generate(ctx context.Context) {
 	r.runCtx = ctx
 	background := context.WithoutCancel(ctx)
 	duration := r.cfg.Warmup + r.cfg.Duration
-	loop, stop := context.WithTimeout(ctx, duration)
+	r.start = time.Now()
+	r.load.start = r.start
+	loop, stop := context.WithDeadline(ctx, r.start.Add(duration))
 	defer stop()
 	var cancelCalls, cancelResolving context.CancelFunc
 	r.callCtx, cancelCalls = context.WithCancel(background)
 	defer cancelCalls()
 	r.resolveCtx, cancelResolving = context.WithTimeout(background, duration+2*r.cfg.Deadline+resolveGrace)
 	defer cancelResolving()
-	r.start = time.Now()
 	r.end.Store(int64(duration))
-	defer context.AfterFunc(ctx, func() {
+	interrupt := sync.OnceFunc(func() {
 		r.end.Store(min(r.end.Load(), int64(time.Since(r.start))))
 		time.AfterFunc(interruptGrace, cancelCalls)
 		time.AfterFunc(interruptGrace+resolveGrace, cancelResolving)
-	})()
-	defer r.reportProgress()()
-	r.load.Run(loop)
+	})
+	stopWatching := context.AfterFunc(ctx, interrupt)
+	defer func() {
+		if !stopWatching() { // the report needs r.end, and the goroutine of AfterFunc may not have run yet
+			interrupt()
+		}
+	}()
+	running, ended := context.WithCancel(background)
+	go func() {
+		defer ended()
+		r.load.Run(loop)
+	}()
+	for last := r.start; ; last = time.Now() {
+		if sleep(running, time.Second); running.Err() != nil {
+			return
+		}
+		r.cfg.Stage(r.progress(time.Since(last)))
+	}
 }
 
-// do runs an operation. An open loop drops its backlog after an interruption, or Config.Deadline after the end
-// of the load.
-func (r *run) do(op Operation) (pause time.Duration) {
-	if r.cfg.Open() && (r.runCtx.Err() != nil || time.Since(r.start) > r.cfg.Warmup+r.cfg.Duration+r.cfg.Deadline) {
-		r.count(&r.unsent, op)
-		return 0
+// progress returns a line about the operations that completed since the previous line.
+func (r *run) progress(sinceLast time.Duration) string {
+	elapsed, phase := time.Since(r.start), ""
+	switch {
+	case int64(elapsed) > r.end.Load():
+		phase = " (ending)"
+	case elapsed < r.cfg.Warmup:
+		phase = " (warm-up)"
 	}
-	return r.perform(op)
+	return fmt.Sprintf("%s of %s%s: %s", elapsed.Round(time.Second), (r.cfg.Warmup + r.cfg.Duration).Round(time.Second), phase,
+		r.stats.progress(sinceLast, r.inFlight.Load(), r.load.waiting.Load()))
 }
 
-// count increments counter if op was due in the measured interval.
-func (r *run) count(counter *atomic.Int64, op Operation) {
-	if r.measured(op.Due) {
-		counter.Add(1)
-	}
+// record adds the result of an operation that ends now.
+func (r *run) record(op Operation, res result) {
+	now := time.Now()
+	res.latency, res.due, res.ended = now.Sub(op.Due), r.measured(op.Due), r.measured(now)
+	r.stats.add(res)
 }
 
 // measured reports whether at lies in the measured interval.
@@ -232,38 +233,42 @@ func (r *run) measured(at time.Time) bool {
 	return since >= r.cfg.Warmup && int64(since) < r.end.Load()
 }
 
-// perform runs one operation and returns how long its caller should pause.
-func (r *run) perform(op Operation) (pause time.Duration) {
+// do runs an operation and returns how long its caller should pause. An open loop drops its backlog after an
+// interruption, or Config.Deadline after the end of the load.
+func (r *run) do(op Operation) (pause time.Duration) {
+	if r.cfg.Open() && (r.runCtx.Err() != nil || time.Since(r.start) > r.cfg.Warmup+r.cfg.Duration+r.cfg.Deadline) {
+		r.record(op, result{outcome: unsent})
+		return 0
+	}
 	r.inFlight.Add(1)
 	defer r.inFlight.Add(-1)
 	ctx, cancel := context.WithTimeout(r.callCtx, r.cfg.Deadline)
 	defer cancel()
 	c, cl := r.workload.choose(op.Number), r.clients[op.Caller%len(r.clients)]
-	call := r.submit
+	call, failure := r.submit, refused
 	if c.read {
-		call = r.read
+		call, failure = r.read, readFailed
 	}
 	res, err := call(ctx, cl, c)
-	unknown, isUnknown := errors.AsType[*rpc.UnknownOutcome](err)
-	if err != nil {
-		refused := rpc.FromError(err)
-		res.outcome, res.unknown, res.reason = failed, isUnknown, refusalName(refused.Reason)
-		pause = max(refused.RetryAfter, refusedPause)
+	if err == nil {
+		r.record(op, res)
+		return 0
 	}
-	now := time.Now()
-	res.read, res.latency, res.due, res.ended = c.read, now.Sub(op.Due), r.measured(op.Due), r.measured(now)
-	r.stats.add(res)
-	if isUnknown {
-		r.resolve(cl, unknown, c)
+	e := rpc.FromError(err)
+	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
+		r.record(op, result{outcome: unknown})
+		r.resolve(cl, u, c)
+	} else {
+		r.record(op, result{outcome: failure, reason: refusalName(e.Reason)})
 	}
-	return pause
+	return max(e.RetryAfter, refusedPause)
 }
 
 func (r *run) read(ctx context.Context, cl *client.Client, c choice) (result, error) {
 	items, err := cl.ReadKV(ctx, r.data.names[c.participants[0]], r.data.readKey(c.keys[0]))
 	if err == nil && (len(items) != 1 || !items[0].GetExists()) {
 		r.missing.Add(1)
-		return result{outcome: failed, reason: reasonKeyMissing}, nil
+		return result{outcome: readFailed, reason: "KEY_MISSING"}, nil
 	}
 	return result{outcome: wasRead}, err
 }
@@ -342,12 +347,12 @@ func (r *run) check(ctx context.Context) Check {
 	return c
 }
 
-// removeKeys removes the keys. It returns a note for the report on failure, and "" on success.
-func (r *run) removeKeys(ctx context.Context) string {
+// removeKeys removes the keys, even if ctx is done.
+func (r *run) removeKeys(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), removeTimeout)
 	defer cancel()
 	if err := r.data.remove(ctx, r.clients[0]); err != nil {
-		return fmt.Sprintf("keys under %s were left behind: %v", r.data.prefix, err)
+		return fmt.Errorf("keys under %s were left behind: %v", r.data.prefix, err)
 	}
-	return ""
+	return nil
 }

@@ -3,11 +3,8 @@ package cli
 import (
 	"cmp"
 	"context"
-	"fmt"
-	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -27,43 +24,33 @@ func newAccessCommand(a *app) *cobra.Command {
 }
 
 func newAccessListCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.query(&cobra.Command{
 		Use:     "list",
 		Short:   "List the grants, tokens and revocations",
 		Example: "  concordat access list -o json",
-	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
 		p, err := c.GetPolicy(ctx, &pb.GetPolicyRequest{})
-		if err != nil {
-			return err
+		t := line("Trust domain: %s\n", dash(p.GetTrustDomain())).grants(p.GetGrants()...)
+		t.line("").header("TOKEN", "IDENTITY", "EXPIRES", "CREATOR")
+		for _, token := range p.GetTokens() {
+			t.row(token.GetId(), token.GetIdentity(), timeText(token.GetExpiresAt()), token.GetCreator())
 		}
-		return out.print(message{p}, func(w io.Writer) {
-			fmt.Fprintf(w, "Trust domain: %s\n\n", dash(p.GetTrustDomain()))
-			grantsTable(w, p.GetGrants()...)
-			fmt.Fprintln(w)
-			g := newGrid(w, "TOKEN", "IDENTITY", "EXPIRES", "CREATOR")
-			for _, t := range p.GetTokens() {
-				g.row(t.GetId(), t.GetIdentity(), t.GetExpiresAt().AsTime().Format(time.RFC3339), t.GetCreator())
-			}
-			g.flush()
-			fmt.Fprintf(w, "\nRevoked: %s\n", dash(strings.Join(p.GetRevoked(), ", ")))
-		})
+		return show(p, t.line("\nRevoked: %s", dash(strings.Join(p.GetRevoked(), ", ")))), err
 	})
 }
 
-func grantsTable(w io.Writer, grants ...*pb.Grant) {
-	g := newGrid(w, "IDENTITY", "ROLE", "PARTICIPANTS", "READ", "ID PREFIX")
-	for _, grant := range grants {
-		role, _, _ := strings.Cut(grant.GetIdentity(), "/")
-		g.row(grant.GetIdentity(), cmp.Or(grant.GetRole(), role),
-			dash(strings.Join(grant.GetParticipants(), ",")), dash(strings.Join(grant.GetRead(), ",")), dash(grant.GetIdPrefix()))
+// grants adds a table of grants.
+func (t *text) grants(list ...*pb.Grant) *text {
+	t.header("IDENTITY", "ROLE", "PARTICIPANTS", "READ", "ID PREFIX")
+	for _, g := range list {
+		role, _, _ := strings.Cut(g.GetIdentity(), "/")
+		t.row(g.GetIdentity(), cmp.Or(g.GetRole(), role), strings.Join(g.GetParticipants(), ","), strings.Join(g.GetRead(), ","), g.GetIdPrefix())
 	}
-	g.flush()
+	return t
 }
 
 func newAccessGrantCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "grant IDENTITY",
 		Short: "Set what a client may do, or lower the role of an operator",
 		Long: `Replace the grant of an identity. It applies to all of its certificates and tokens.
@@ -75,28 +62,25 @@ Without --id-prefix, a client can see and abort the transactions of all other cl
   concordat access grant operator/bob --role viewer
   concordat access grant client/shop --remove`,
 		Args: cobra.ExactArgs(1),
-	}
-	remote, out, req := a.auditedFlags(cmd), a.outputFlag(cmd), &pb.Grant{}
+	})
+	req := &pb.Grant{}
 	cmd.Flags().StringSliceVar(&req.Participants, "participant", nil, "participants that its transactions may use, or '*' for all")
 	cmd.Flags().StringSliceVar(&req.Read, "read", nil, "KV participants that it may read outside of transactions, or '*' for all")
 	cmd.Flags().StringVar(&req.IdPrefix, "id-prefix", "", "restrict it to the transactions whose ids begin with this text, of at most 12 bytes")
 	cmd.Flags().StringVar(&req.Role, "role", "", "lower the role of an operator to viewer or client")
 	remove := cmd.Flags().Bool("remove", false, "remove the grant; an operator gets its role back")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		if *remove == slices.ContainsFunc([]string{"participant", "read", "id-prefix", "role"}, cmd.Flags().Changed) {
-			return usageErrorf("specify either --remove, or at least one of --participant, --read, --id-prefix and --role")
+			return nil, usageErrorf("specify either --remove, or at least one of --participant, --read, --id-prefix and --role")
 		}
 		req.Identity = args[0]
 		grant, err := c.SetGrant(ctx, req)
-		if err != nil {
-			return err
-		}
-		return out.print(message{grant}, func(w io.Writer) { grantsTable(w, grant) })
+		return show(grant, new(text).grants(grant)), err
 	})
 }
 
 func newAccessRevokeCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "revoke IDENTITY | --serial NUMBER",
 		Short: "Revoke an identity or one certificate",
 		Long: `Revoke all certificates and tokens of an identity, including future ones, or with
@@ -107,35 +91,26 @@ the serial number of the old one. Revoking a node or a serial number cannot be u
 		Example: `  concordat access revoke operator/eve --reason 'left the company'
   concordat access revoke --serial 5f0c1d9e27b4a8c3`,
 		Args: cobra.MaximumNArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	})
 	serial := cmd.Flags().String("serial", "", "serial number of a certificate, in hexadecimal")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		if (len(args) == 1) == (*serial != "") {
-			return usageErrorf("specify either IDENTITY or --serial NUMBER")
+			return nil, usageErrorf("specify either IDENTITY or --serial NUMBER")
 		}
-		r, err := c.Revoke(ctx, &pb.Revocation{Identity: strings.Join(args, ""), Serial: *serial})
-		if err != nil {
-			return err
-		}
-		return out.print(message{r}, line("Revoked: %s", cmp.Or(r.GetIdentity(), "certificate "+r.GetSerial())))
+		r, err := c.Revoke(ctx, &pb.Revocation{Identity: optionalArg(args), Serial: *serial})
+		return show(r, line("Revoked: %s", cmp.Or(r.GetIdentity(), "certificate "+r.GetSerial()))), err
 	})
 }
 
 func newAccessReinstateCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.query(a.audited(&cobra.Command{
 		Use:     "reinstate IDENTITY",
 		Short:   "Undo the revocation of an identity other than a node",
 		Example: "  concordat access reinstate client/shop",
 		Args:    cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	}), func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		r, err := c.Reinstate(ctx, &pb.Revocation{Identity: args[0]})
-		if err != nil {
-			return err
-		}
-		return out.print(message{r}, line("Reinstated: %s", r.GetIdentity()))
+		return show(r, line("Reinstated: %s", r.GetIdentity())), err
 	})
 }
 
@@ -149,7 +124,7 @@ func newTokenCommand(a *app) *cobra.Command {
 }
 
 func newTokenCreateCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "create IDENTITY",
 		Short: "Create a token and print its secret",
 		Long: `Create a token for client/NAME, viewer/NAME or operator/NAME, and print its secret.
@@ -158,32 +133,23 @@ header 'Authorization: Bearer SECRET'. A client also needs 'concordat access gra
 		Example: `  concordat token create viewer/prometheus
   concordat token create client/shop --lifetime 24h`,
 		Args: cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	})
 	lifetime := cmd.Flags().Duration("lifetime", api.DefaultTokenLifetime, "how long the token is valid")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		resp, err := c.CreateToken(ctx, &pb.CreateTokenRequest{Identity: args[0], Lifetime: durationpb.New(*lifetime)})
-		if err != nil {
-			return err
-		}
-		return out.print(message{resp}, line("%s", resp.GetSecret()))
+		return show(resp, line("%s", resp.GetSecret())), err
 	})
 }
 
 func newTokenRevokeCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.query(a.audited(&cobra.Command{
 		Use:     "revoke ID",
 		Short:   "Revoke a token, by its id or its secret",
 		Example: "  concordat token revoke k3xq7mzp2bdr --reason 'found in a log'",
 		Args:    cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		t, err := c.RevokeToken(ctx, args[0])
-		if err != nil {
-			return err
-		}
-		return out.print(message{t}, line("Revoked: token %s of %s", t.GetId(), t.GetIdentity()))
+	}), func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		token, err := c.RevokeToken(ctx, args[0])
+		return show(token, line("Revoked: token %s of %s", token.GetId(), token.GetIdentity())), err
 	})
 }
 
@@ -197,26 +163,21 @@ node has failed; it may have taken effect. The cluster keeps the last 10,000 rec
 		Example: `  concordat audit
   concordat audit --limit 1000 -o jsonl`,
 	}
-	remote, out, req := a.clientFlags(cmd), a.outputFlag(cmd), &pb.ListAuditRequest{}
+	req := &pb.ListAuditRequest{}
 	cmd.Flags().Uint32Var(&req.Limit, "limit", 100, "maximum number of records, up to 1000")
 	cmd.Flags().Uint64Var(&req.Before, "before", 0, "only records with a lower number than this")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
 		resp, err := c.ListAudit(ctx, req)
-		if err != nil {
-			return err
-		}
 		records := resp.GetRecords()
-		if resp.GetMore() {
-			defer fmt.Fprintf(a.stderr, "For older records, add --before %d.\n", records[len(records)-1].GetNumber())
+		t := table("NUMBER", "TIME", "CALLER", "METHOD", "RESULT", "REASON", "RECORDER", "REQUEST")
+		for _, r := range records {
+			result, _, _ := strings.Cut(r.GetResult(), ":") // JSON has the message too
+			t.row(r.GetNumber(), timeText(r.GetTime()), r.GetCaller(), r.GetMethod(), cmp.Or(result, "unknown"), r.GetReason(), r.GetRecorder(), r.GetRequest())
 		}
-		return printList(out, message{resp}, messages(records), func(w io.Writer) {
-			g := newGrid(w, "NUMBER", "TIME", "CALLER", "METHOD", "RESULT", "REASON", "RECORDER", "REQUEST")
-			for _, r := range records {
-				result, _, _ := strings.Cut(r.GetResult(), ":") // JSON has the message too
-				g.row(fmt.Sprint(r.GetNumber()), r.GetTime().AsTime().Format(time.RFC3339), r.GetCaller(), r.GetMethod(),
-					cmp.Or(result, "unknown"), dash(r.GetReason()), r.GetRecorder(), dash(r.GetRequest()))
-			}
-			g.flush()
-		})
+		out := &output{value: resp, lines: values(records), text: t}
+		if resp.GetMore() {
+			out.note = line("For older records, add --before %d.", records[len(records)-1].GetNumber())
+		}
+		return out, err
 	})
 }

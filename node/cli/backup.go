@@ -3,8 +3,6 @@ package cli
 import (
 	"bytes"
 	"context"
-	"fmt"
-	"io"
 	"os"
 	"time"
 
@@ -16,7 +14,7 @@ import (
 )
 
 func newBackupCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "backup FILE",
 		Short: "Save the cluster's state to a file",
 		Long: `Save the cluster's state at one log index to a compressed file. Any node can serve the
@@ -25,41 +23,34 @@ replaces FILE. A backup does not contain the participants' data: see docs/backup
 		Example: `  concordat backup monday.backup
   concordat backup monday.backup --verify`,
 		Args: cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	})
+	a.clientFlags(cmd)
 	verify := cmd.Flags().Bool("verify", false, "only verify the existing FILE; needs no cluster")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	return a.printing(cmd, func(args []string) (*output, error) {
 		path := args[0]
 		if *verify {
 			_, sum, err := backup.ReadFile(path)
-			if err != nil {
-				return err
-			}
-			return out.backup(sum, path+" is intact.")
+			return show(sum, backupText(sum).line("%s is intact.", path)), err
 		}
 		if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
-			return usageErrorf("FILE: %s is not a regular file", path)
+			return nil, usageErrorf("FILE: %s is not a regular file", path)
 		}
-		return remote.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
 			file, err := c.Backup(ctx)
 			if err != nil {
-				return err
+				return nil, err
 			}
 			_, sum, err := backup.Read(bytes.NewReader(file))
-			if err != nil {
-				return err
+			if err == nil {
+				err = datadir.ReplaceFile(path, file)
 			}
-			if err := datadir.ReplaceFile(path, file); err != nil {
-				return err
-			}
-			return out.backup(sum, fmt.Sprintf("Verified and saved %s (%d bytes).", path, len(file)))
+			return show(sum, backupText(sum).line("Verified and saved %s (%d bytes).", path, len(file))), err
 		})
-	}
-	return cmd
+	})
 }
 
 func newRestoreCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "restore FILE --id ID --data-dir DIR",
 		Short: "Create the first node of a cluster from a backup",
 		Long: `Verify a backup and write it to an empty data directory, as a new generation of its
@@ -70,37 +61,27 @@ The restored cluster calls no participant until that participant registers with 
 Branches that the backup cannot decide stay prepared for an operator: see docs/backup.md.`,
 		Example: "  concordat restore monday.backup --id n1 --data-dir data/n1",
 		Args:    cobra.ExactArgs(1),
-	}
-	out := a.outputFlag(cmd)
+	})
 	id := cmd.Flags().String("id", "", "id of the node")
 	dir := cmd.Flags().String("data-dir", "", "the node's data directory; must be empty or not exist")
-	reason := cmd.Flags().String("reason", "", reasonUsage)
-	cmd.RunE = func(_ *cobra.Command, args []string) error {
+	return a.printing(cmd, func(args []string) (*output, error) {
 		if *id == "" || *dir == "" {
-			return usageErrorf("specify the node with --id and --data-dir")
+			return nil, usageErrorf("specify the node with --id and --data-dir")
 		}
-		sum, err := backup.Restore(args[0], *dir, *id, *reason)
-		if err != nil {
-			return err
-		}
-		return out.backup(sum, fmt.Sprintf(`Restored to %s as generation %d. To replace the original cluster:
+		sum, err := backup.Restore(args[0], *dir, *id, a.reason)
+		return show(sum, backupText(sum).line(`Restored to %s as generation %d. To replace the original cluster:
   1. Make sure that its nodes stay stopped.
   2. Start %s with 'concordat server', then the other nodes with empty data directories.
   3. Repeat the revocations and grants that you made after the backup.
   4. Restart every participant with these nodes in --nodes.
-  5. Run 'concordat alerts list' and settle the transactions that it names.`, *dir, sum.Generation+1, *id))
-	}
-	return cmd
+  5. Run 'concordat alerts list' and settle the transactions that it names.`, *dir, sum.Generation+1, *id)), err
+	})
 }
 
-// backup prints the summary of a backup, followed in a table by the result of the command.
-func (o *output) backup(s backup.Summary, result string) error {
-	return o.print(s, func(w io.Writer) {
-		fmt.Fprintf(w, "cluster     %s, generation %d\n", printable(s.ClusterID), s.Generation)
-		fmt.Fprintf(w, "created     %s\n", s.CreatedAt.Format(time.RFC3339))
-		fmt.Fprintf(w, "index       %d\n", s.Index)
-		fmt.Fprintf(w, "state hash  %s\n", s.StateHash)
-		fmt.Fprintf(w, "unfinished  %d transactions, %d of them undecided\n", s.Unfinished, s.Undecided)
-		fmt.Fprintln(w, result)
-	})
+func backupText(s backup.Summary) *text {
+	t := line("cluster     %s, generation %d", s.ClusterID, s.Generation)
+	t.line("created     %s", s.CreatedAt.Format(time.RFC3339))
+	t.line("index       %d", s.Index)
+	t.line("state hash  %s", s.StateHash)
+	return t.line("unfinished  %d transactions, %d of them undecided", s.Unfinished, s.Undecided)
 }

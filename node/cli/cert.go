@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"net"
 	"os"
 	"path/filepath"
@@ -102,7 +101,7 @@ func initCluster(dir auth.Directory, nodes []auth.Request) error {
 	for _, n := range nodes {
 		// Listen on all interfaces: a machine may resolve its own name to loopback, or be behind NAT.
 		host, bind := n.Hosts[0], ""
-		if host == "localhost" || net.ParseIP(host).IsLoopback() {
+		if isLoopback(host) {
 			bind = host
 		}
 		_, err := dir.Issue(n)
@@ -135,31 +134,26 @@ type certificate struct {
 
 // bindDirectory makes cmd call run with the directory of --credentials and print the files that run returns.
 func (a *app) bindDirectory(cmd *cobra.Command, run func(dir auth.Directory, args []string) ([]*auth.Credentials, error)) *cobra.Command {
-	out := a.outputFlag(cmd)
-	path := cmd.Flags().String("credentials", "", "`path` of the directory with the CA (default: concordat in the user's configuration directory)")
+	cmd.Flags().StringVar(&a.credentials, "credentials", "", "`path` of the directory with the CA (default: concordat in the user's configuration directory)")
 	setting(cmd.Flags(), "credentials")
-	cmd.RunE = func(_ *cobra.Command, args []string) error {
-		dir, err := auth.Locate(*path)
+	return a.printing(cmd, func(args []string) (*output, error) {
+		dir, err := auth.Locate(a.credentials)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		files, err := run(auth.Directory(dir), args)
 		if err != nil {
-			return err
+			return nil, err
 		}
-		list := []certificate{}
-		for _, c := range files {
-			list = append(list, certificate{c.Self().String(), c.Self().Serial(), c.Expires().Format(time.RFC3339), c.Path()})
+		var list []certificate
+		t := table("IDENTITY", "SERIAL", "EXPIRES", "FILE")
+		for _, file := range files {
+			c := certificate{file.Self().String(), file.Self().Serial(), file.Expires().Format(time.RFC3339), file.Path()}
+			list = append(list, c)
+			t.row(c.Identity, c.Serial, c.Expires, c.File)
 		}
-		return printList(out, object{"certificates": list}, list, func(w io.Writer) {
-			g := newGrid(w, "IDENTITY", "SERIAL", "EXPIRES", "FILE")
-			for _, c := range list {
-				g.row(c.Identity, c.Serial, c.Expires, c.File)
-			}
-			g.flush()
-		})
-	}
-	return cmd
+		return showList("certificates", list, t), nil
+	})
 }
 
 func newCertIssueCommand(a *app) *cobra.Command {
@@ -180,7 +174,7 @@ An earlier certificate of the identity stays valid until it expires or is revoke
 	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
 		r.Identity = auth.Role(args[0]).Named(args[1])
 		if err := r.Validate(); err != nil {
-			return nil, &usageError{err}
+			return nil, usageError(err)
 		}
 		if r.Validity < time.Second || r.Validity > auth.CAValidity {
 			return nil, usageErrorf("--validity: 1s to %s, got %s", auth.CAValidity, r.Validity)

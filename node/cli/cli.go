@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/codes"
@@ -18,32 +19,45 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// app holds the standard streams and the environment of all commands.
+// app holds the standard streams, the environment, and the flags that several commands share. Only one command
+// runs, so all commands bind their flags to the same fields.
 type app struct {
 	stdin  io.Reader
 	stdout io.Writer
 	stderr io.Writer
 	env    func(string) string // os.Getenv, except in tests
-	tls    tlsFlags            // of the command that runs
+
+	config      string
+	credentials string
+	insecure    bool
+	nodes       []string
+	deadline    time.Duration
+	reason      string
+	format      format
+	logLevel    string
+	logFormat   string
 }
 
 // Main runs the command in args, which excludes the program name, and returns its exit status. Canceling ctx
 // stops the command gracefully.
 func Main(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	a := &app{stdin: stdin, stdout: stdout, stderr: stderr, env: os.Getenv}
+	return a.execute(ctx, args)
+}
+
+func (a *app) execute(ctx context.Context, args []string) int {
 	root := newRootCommand(a)
 	root.SetArgs(args)
-	root.SetIn(stdin)
-	root.SetOut(stdout)
-	root.SetErr(stderr)
+	root.SetOut(a.stdout)
+	root.SetErr(a.stderr)
 	parsed := false
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		parsed = true
 		return a.configure(cmd)
 	}
 	cmd, err := root.ExecuteContextC(ctx)
-	if err != nil && !parsed { // wrong flags or a wrong number of arguments
-		err = &usageError{err}
+	if !parsed { // wrong flags or a wrong number of arguments
+		err = usageError(err)
 	}
 	return a.report(cmd, withSources(cmd, err))
 }
@@ -62,28 +76,18 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
   concordat participant kv --name seats --data-dir data/seats --listen 127.0.0.1:7301
   concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'`,
 	},
-		newDemoCommand(a),
-		newInitCommand(a),
-		newServerCommand(a),
-		newParticipantCommand(a),
-		newTxCommand(a),
-		newClusterCommand(a),
-		newParticipantsCommand(a),
-		newCertCommand(a),
-		newKVCommand(a),
-		newBackupCommand(a),
-		newRestoreCommand(a),
-		newAlertsCommand(a),
-		newAccessCommand(a),
-		newTokenCommand(a),
-		newAuditCommand(a),
-		newUICommand(a),
-		newDoctorCommand(a),
-		newConfigCommand(a),
-		newBenchCommand(a),
-		newVersionCommand(a),
+		newDemoCommand(a), newInitCommand(a), newServerCommand(a), newParticipantCommand(a),
+		newTxCommand(a), newKVCommand(a), newClusterCommand(a), newParticipantsCommand(a),
+		newCertCommand(a), newAccessCommand(a), newTokenCommand(a), newAuditCommand(a),
+		newBackupCommand(a), newRestoreCommand(a), newConfigCommand(a), newVersionCommand(a),
+		newAlertsCommand(a), newDoctorCommand(a), newUICommand(a), newBenchCommand(a),
 	)
-	addConfigFlags(root)
+	for _, cmd := range everyCommand(root) {
+		if len(settingsOf(cmd)) > 0 {
+			cmd.Flags().StringVar(&a.config, "config", "", configUsage)
+			setting(cmd.Flags(), "config")
+		}
+	}
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.CompletionOptions.SetDefaultShellCompDirective(cobra.ShellCompDirectiveNoFileComp)
 	return root
@@ -121,79 +125,89 @@ const (
 	exitUnavailable = 4 // the cluster is unavailable, or the outcome is unknown
 )
 
-// usageError reports an invalid command line.
-type usageError struct{ err error }
+// errReported ends a command with exitError and no message, because its output already describes the failure.
+var errReported = errors.New("see the output")
 
-func (e *usageError) Error() string { return e.err.Error() }
-func (e *usageError) Unwrap() error { return e.err }
-
-func usageErrorf(format string, args ...any) error {
-	return &usageError{fmt.Errorf(format, args...)}
+// statusError is an error with a specific exit status.
+type statusError struct {
+	error
+	status int
 }
 
-// statusError sets the exit status without printing a message.
-type statusError struct{ status int }
+func (e statusError) Unwrap() error { return e.error }
 
-func (e *statusError) Error() string { return fmt.Sprintf("exit status %d", e.status) }
+// usageError marks err as the result of an invalid command line. It returns nil for nil.
+func usageError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return statusError{err, exitUsage}
+}
 
-// report prints err on stderr and returns the corresponding exit status.
-func (a *app) report(cmd *cobra.Command, err error) int {
+func usageErrorf(format string, args ...any) error { return usageError(fmt.Errorf(format, args...)) }
+
+// prefixed puts a prefix before the message of err. It returns nil for nil.
+func prefixed(prefix string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s: %w", prefix, err)
+}
+
+// exitStatus returns the exit status of a command that returned err.
+func exitStatus(err error) int {
 	if err == nil {
 		return exitDone
 	}
-	if s, ok := errors.AsType[*statusError](err); ok {
+	if s, ok := errors.AsType[statusError](err); ok {
 		return s.status
 	}
+	if e, ok := errors.AsType[*rpc.Error](err); ok {
+		switch e.Reason.Code() {
+		case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled, codes.Unknown:
+			return exitUnavailable // a retry may succeed
+		}
+	}
+	return exitError
+}
+
+// report prints err on stderr and returns the corresponding exit status.
+func (a *app) report(cmd *cobra.Command, err error) int {
 	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
 		fmt.Fprintf(a.stderr, "concordat: the outcome of transaction %s is not known: %v\n"+
 			"It may still commit. To get the outcome, rerun the command with --id %s --since %d. To abort it, run 'concordat tx abort %s --since %d'.\n",
 			u.ID, u.Err, u.ID, u.Since, u.ID, u.Since)
 		return exitUnavailable
 	}
-	fmt.Fprintf(a.stderr, "concordat: %v\n", err)
-	if _, ok := errors.AsType[*usageError](err); ok {
+	if err != nil && err != errReported {
+		fmt.Fprintf(a.stderr, "concordat: %v\n", err)
+	}
+	status := exitStatus(err)
+	if status == exitUsage {
 		fmt.Fprintf(a.stderr, "Run '%s --help' for usage.\n", cmd.CommandPath())
-		return exitUsage
 	}
-	if e, ok := errors.AsType[*rpc.Error](err); ok && unavailable(e) {
-		return exitUnavailable
-	}
-	return exitError
-}
-
-// unavailable reports whether e is temporary, so that a retry may succeed.
-func unavailable(e *rpc.Error) bool {
-	switch e.Reason.Code() {
-	case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled, codes.Unknown:
-		return true
-	}
-	return false
+	return status
 }
 
 func newVersionCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.printing(&cobra.Command{
 		Use:     "version",
 		Short:   "Print the version of this program",
 		Example: "  concordat version -o json",
-	}
-	out := a.outputFlag(cmd)
-	cmd.RunE = func(*cobra.Command, []string) error {
+	}, func([]string) (*output, error) {
 		version, commit := node.Version(), commit()
-		return out.print(object{"version": version, "commit": commit, "go": runtime.Version(), "max_cluster_version": fsm.MaxVersion},
-			line("concordat %s (commit %s, %s, cluster versions up to %d)", version, dash(commit), runtime.Version(), fsm.MaxVersion))
-	}
-	return cmd
+		return show(object{"version": version, "commit": commit, "go": runtime.Version(), "max_cluster_version": fsm.MaxVersion},
+			line("concordat %s (commit %s, %s, cluster versions up to %d)", version, dash(commit), runtime.Version(), fsm.MaxVersion)), nil
+	})
 }
 
 // commit returns the VCS revision of the build, or "".
 func commit() string {
-	info, ok := debug.ReadBuildInfo()
-	if !ok {
-		return ""
-	}
-	for _, s := range info.Settings {
-		if s.Key == "vcs.revision" {
-			return s.Value
+	if info, ok := debug.ReadBuildInfo(); ok {
+		for _, s := range info.Settings {
+			if s.Key == "vcs.revision" {
+				return s.Value
+			}
 		}
 	}
 	return ""

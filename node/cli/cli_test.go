@@ -4,10 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net"
-	"net/http"
-	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -24,7 +21,7 @@ import (
 )
 
 func TestExitStatusOfErrors(t *testing.T) {
-	a := &app{stderr: io.Discard}
+	a := quietApp()
 	for reason, want := range map[rpc.ErrorReason]int{
 		rpc.ReasonInvalidArgument: exitError, rpc.ReasonIDReused: exitError, rpc.ReasonNotFound: exitError,
 		rpc.ReasonExpired: exitError, rpc.ReasonParticipantUnknown: exitError, rpc.ReasonInternal: exitError,
@@ -65,15 +62,8 @@ func startFakeNode(t *testing.T, l *fakeNode) {
 	s := rpc.NewServer(rpc.ServerOptions{Credentials: certs.For(auth.Node.Named("n1")), Logger: hclog.NewNullLogger()})
 	pb.RegisterCoordinatorServer(s, l)
 	pb.RegisterClusterServer(s, l)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		_ = s.Serve(listener)
-	}()
-	t.Cleanup(func() {
-		s.Stop()
-		<-done
-	})
+	go s.Serve(listener)
+	t.Cleanup(s.Stop)
 	t.Setenv(nodesVariable, listener.Addr().String())
 }
 
@@ -127,54 +117,18 @@ func TestStatusShowsMembersWithoutAddress(t *testing.T) {
 	}
 }
 
-func TestParticipantServesMetrics(t *testing.T) {
-	addr := freeAddress(t)
-	start(t, "participant", "kv", "--name", "seats", "--data-dir", t.TempDir(), "--listen", "127.0.0.1:0", "--metrics-listen", addr)
-	c := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: certs.TLSConfig()}}
-	cluster.Eventually(t, cluster.Patience, "metrics are served", func() bool {
-		resp, err := c.Get("https://" + addr + "/metrics")
-		if err != nil {
-			return false
-		}
-		defer func() { _ = resp.Body.Close() }()
-		text, err := io.ReadAll(resp.Body)
-		return err == nil && strings.Contains(string(text), `concordat_kv_locks{participant="seats"} 0`) &&
-			strings.Contains(string(text), "concordat_participant_prepared")
-	})
-}
-
 // A leader that only the other nodes can reach is still reported as the leader.
 func TestLeaderOutOfReach(t *testing.T) {
 	follower := client.NodeStatus{Address: "127.0.0.1:7001", Status: &pb.StatusResponse{
 		Node: "n1", Leader: "n2", Nodes: []*pb.NodeInfo{{Id: "n2", RpcAddress: "n2:7001"}},
 	}}
 	leader := client.NodeStatus{Address: "n2:7001", Err: rpc.Errorf(rpc.ReasonUnreachable, "n2:7001 cannot be reached: no such host")}
-	for _, test := range []struct {
-		known string // the leader that the follower reports
-		want  string
-	}{
-		{"n2", "n2 is the leader but cannot be reached"},
-		{"", "NO LEADER"},
-	} {
-		follower.Status.Leader = test.known
-		all := []client.NodeStatus{follower, leader}
-		var text strings.Builder
-		statusTable(&text, all, summaryOf(all))
-		if !strings.Contains(text.String(), test.want) || !strings.HasSuffix(text.String(), "\nn2:7001 cannot be reached: no such host\n") {
-			t.Errorf("%s\nwant %q and why n2 does not answer", text.String(), test.want)
+	for known, want := range map[string]string{"n2": "n2 is the leader but cannot be reached", "": "NO LEADER"} {
+		follower.Status.Leader = known
+		s, err := newClusterStatus([]client.NodeStatus{follower, leader})
+		if got := s.text().String(); err != nil || !strings.Contains(got, want) || !strings.HasSuffix(got, "\nn2:7001 cannot be reached: no such host\n") {
+			t.Errorf("%s%v\nwant %q and why n2 does not answer", got, err, want)
 		}
-	}
-}
-
-func TestBenchWithoutNodes(t *testing.T) {
-	t.Setenv(nodesVariable, freeAddress(t))
-	save := filepath.Join(t.TempDir(), "report.json")
-	cluster.Eventually(t, cluster.Patience, "the output shows the connection error", func() bool {
-		r := run(t, "bench", "--deadline", "200ms", "--save", save).want(t, exitUnavailable)
-		return strings.Contains(r.stderr, "connection refused")
-	})
-	if left, _ := filepath.Glob(filepath.Join(filepath.Dir(save), "*")); len(left) > 0 {
-		t.Errorf("left behind: %v", left)
 	}
 }
 
@@ -196,17 +150,9 @@ func TestBenchStatus(t *testing.T) {
 			exitUnavailable, "2 outcomes are still unknown",
 		},
 	} {
-		t.Run(name, func(t *testing.T) {
-			var stdout, stderr buffer
-			a := &app{stdout: &stdout, stderr: &stderr}
-			f := &benchFlags{}
-			err := f.show(&output{app: a, format: "table"}, &tc.report)
-			if got := a.report(nil, err); got != tc.status || !strings.Contains(stderr.String(), tc.stderr) {
-				t.Errorf("exit status %d, want %d; stderr %q, want %q", got, tc.status, stderr.String(), tc.stderr)
-			}
-			if !strings.Contains(stdout.String(), "throughput") {
-				t.Errorf("stdout: %s", stdout.String())
-			}
-		})
+		out := benchOutput(&tc.report)
+		if exitStatus(out.err) != tc.status || !strings.Contains(fmt.Sprint(out.err), tc.stderr) || !strings.Contains(out.text.String(), "throughput") {
+			t.Errorf("%s: %v, want exit status %d with %q\n%s", name, out.err, tc.status, tc.stderr, out.text)
+		}
 	}
 }

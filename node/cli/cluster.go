@@ -8,10 +8,13 @@ import (
 	"io"
 	"maps"
 	"slices"
-	"strconv"
+	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -27,8 +30,62 @@ func newClusterCommand(a *app) *cobra.Command {
 		newClusterJoinCommand(a), newClusterReplaceCommand(a), newClusterRemoveCommand(a), newClusterRecoverCommand(a))
 }
 
+// clusterStatus holds the status that each node reports, and what follows from them for the whole cluster.
+type clusterStatus struct {
+	nodes             []client.NodeStatus
+	best              *pb.StatusResponse // from the leader, else the most up-to-date node; nil if no node responded
+	leader            string             // of the highest term; empty if there is none
+	leaderUnreachable bool               // the leader did not respond, but another node named it
+	commitIndex       uint64             // the highest index that any node knows to be committed
+	alerts            int
+}
+
+// newClusterStatus combines the responses of the nodes. It also returns an error if no node responded.
+func newClusterStatus(nodes []client.NodeStatus) (*clusterStatus, error) {
+	s := &clusterStatus{nodes: nodes}
+	answered := map[string]bool{}
+	var errs []error
+	for _, n := range nodes {
+		if n.Err != nil {
+			errs = append(errs, n.Err)
+			continue
+		}
+		st := n.Status
+		answered[st.GetNode()] = true
+		s.alerts += len(st.GetAlerts())
+		s.commitIndex = max(s.commitIndex, st.GetCommitIndex(), st.GetAppliedIndex())
+		better := st.GetAppliedIndex() > s.best.GetAppliedIndex()
+		if st.GetReady() || s.best.GetReady() {
+			better = st.GetReady() && (!s.best.GetReady() || st.GetTerm() > s.best.GetTerm())
+		}
+		if s.best == nil || better {
+			s.best = st
+		}
+	}
+	if s.best == nil {
+		return s, rpc.Errorf(rpc.ReasonUnreachable, "no node responds; start one, or pass other addresses with --nodes: %w", errors.Join(errs...))
+	}
+	if s.best.GetReady() {
+		s.leader = s.best.GetNode()
+		return s, nil
+	}
+	for _, n := range nodes { // the leader may not be reachable from here
+		if leader := n.Status.GetLeader(); leader != "" && !answered[leader] {
+			s.leader, s.leaderUnreachable = leader, true
+		}
+	}
+	return s, nil
+}
+
+// lag returns the number of committed entries that a node has not applied.
+func (s *clusterStatus) lag(st *pb.StatusResponse) uint64 {
+	return s.commitIndex - st.GetAppliedIndex()
+}
+
+func (s *clusterStatus) unfinished() uint64 { return s.best.GetPreparing() + s.best.GetDeciding() }
+
 func newClusterStatusCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.query(&cobra.Command{
 		Use:   "status",
 		Short: "Show every node, the leader and the unfinished transactions",
 		Long: `Show the status that each node reports. One address is enough; the command discovers
@@ -38,181 +95,67 @@ PREPARING counts undecided transactions. DECIDED counts decided transactions tha
 participant has not applied yet. Exit status: 4 if no node responds.`,
 		Example: `  concordat cluster status
   concordat cluster status --nodes 127.0.0.1:7002 -o json`,
-	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
-		all := c.StatusAll(ctx)
-		sum := summaryOf(all)
-		nodes := nodeObjects(all, sum.commitIndex)
-		value := sum.object()
-		value["nodes"] = nodes
-		if err := printList(out, value, nodes, func(w io.Writer) { statusTable(w, all, sum) }); err != nil {
-			return err
+	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
+		s, err := newClusterStatus(c.StatusAll(ctx))
+		var nodes []any
+		for _, n := range s.nodes {
+			if n.Err != nil {
+				nodes = append(nodes, object{"address": n.Address, "error": errorInfoOf(n.Err)})
+			} else {
+				nodes = append(nodes, object{"address": n.Address, "status": message{n.Status}, "lag": count(s.lag(n.Status))})
+			}
 		}
-		return checkAnyReachable(all)
+		value := object{
+			"cluster_id": s.best.GetClusterId(), "generation": s.best.GetGeneration(), "leader": s.leader, "term": count(s.best.GetTerm()),
+			"in_doubt": count(s.unfinished()), "needs_operator": count(s.best.GetNeedsOperator()), "alerts": s.alerts, "nodes": nodes,
+		}
+		return &output{value: value, lines: nodes, text: s.text(), err: err}, nil
 	})
 }
 
-// summary is the status of the whole cluster.
-type summary struct {
-	best              *pb.StatusResponse // from the leader, else the most up-to-date node; nil if no node responded
-	leader            string             // of the highest term; empty if there is none
-	leaderUnreachable bool               // the leader did not respond, but another node named it
-	commitIndex       uint64
-	alerts            int
-}
-
-func summaryOf(all []client.NodeStatus) summary {
-	s := summary{commitIndex: maxCommitIndex(all)}
-	answered := make(map[string]bool)
-	for _, n := range all {
+func (s *clusterStatus) text() *text {
+	t := table("NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "PREPARING", "DECIDED", "FINISHED", "NEEDS OPERATOR", "ALERTS")
+	members, idAt := s.members(), map[string]string{}
+	for _, m := range members {
+		idAt[m.RPCAddress] = m.ID
+	}
+	for _, n := range s.nodes {
 		if n.Err != nil {
+			t.row(idAt[n.Address], n.Address, "no answer")
 			continue
 		}
-		st := n.Status
-		answered[st.GetNode()] = true
-		s.alerts += len(st.GetAlerts())
-		better := st.GetAppliedIndex() > s.best.GetAppliedIndex()
-		if st.GetReady() || s.best.GetReady() {
-			better = st.GetReady() && (!s.best.GetReady() || st.GetTerm() > s.best.GetTerm())
-		}
-		if s.best == nil || better {
-			s.best = st
-		}
-	}
-	if s.best.GetReady() {
-		s.leader = s.best.GetNode()
-		return s
-	}
-	for _, n := range all { // the leader may not be reachable from here
-		if leader := n.Status.GetLeader(); leader != "" && !answered[leader] {
-			s.leader, s.leaderUnreachable = leader, true
-		}
-	}
-	return s
-}
-
-func (s summary) inDoubt() uint64 { return s.best.GetPreparing() + s.best.GetDeciding() }
-
-func (s summary) object() object {
-	return object{
-		"cluster_id": s.best.GetClusterId(), "generation": s.best.GetGeneration(), "leader": s.leader, "term": count(s.best.GetTerm()),
-		"in_doubt": count(s.inDoubt()), "needs_operator": count(s.best.GetNeedsOperator()), "alerts": s.alerts,
-	}
-}
-
-// lines returns the footer of the status table.
-func (s summary) lines() []string {
-	if s.best == nil {
-		return nil
-	}
-	lines := []string{fmt.Sprintf("%d unfinished transactions (%d not decided, %d decided and not applied everywhere), %d need an operator, %d alerts",
-		s.inDoubt(), s.best.GetPreparing(), s.best.GetDeciding(), s.best.GetNeedsOperator(), s.alerts)}
-	switch {
-	case s.leader == "":
-		lines = append(lines, "NO LEADER: no transaction can be decided until a majority of the nodes can reach each other")
-	case s.leaderUnreachable:
-		lines = append(lines, s.leader+" is the leader but cannot be reached from here; the other nodes forward requests to it")
-	}
-	return lines
-}
-
-// checkAnyReachable returns an error if no node responded.
-func checkAnyReachable(all []client.NodeStatus) error {
-	var errs []error
-	for _, n := range all {
-		if n.Err == nil {
-			return nil
-		}
-		errs = append(errs, n.Err)
-	}
-	return rpc.Errorf(rpc.ReasonUnreachable, "no node responds; start one, or pass other addresses with --nodes: %w", errors.Join(errs...))
-}
-
-func nodeObjects(all []client.NodeStatus, commitIndex uint64) []object {
-	nodes := make([]object, 0, len(all))
-	for _, n := range all {
-		o := object{"address": n.Address}
-		if n.Err != nil {
-			o["error"] = errorInfoOf(n.Err)
-		} else {
-			o["status"], o["lag"] = message{n.Status}, count(lagOf(n.Status, commitIndex))
-		}
-		nodes = append(nodes, o)
-	}
-	return nodes
-}
-
-func statusTable(w io.Writer, all []client.NodeStatus, sum summary) {
-	members := membersOf(all)
-	g := newGrid(w, "NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "PREPARING", "DECIDED", "FINISHED", "NEEDS OPERATOR", "ALERTS")
-	for _, n := range all {
-		if n.Err != nil {
-			id := ""
-			if i := slices.IndexFunc(members, func(m *member) bool { return m.RPCAddress == n.Address }); i >= 0 {
-				id = members[i].ID
-			}
-			g.row(dash(id), n.Address, "no answer")
-			continue
-		}
-		st := n.Status
-		role := st.GetRole()
+		st, role := n.Status, n.Status.GetRole()
 		if st.GetReady() {
 			role += ", ready"
 		}
-		g.row(st.GetNode(), n.Address, role, count(st.GetTerm()), count(st.GetAppliedIndex()), count(lagOf(st, sum.commitIndex)),
-			count(st.GetPreparing()), count(st.GetDeciding()), count(st.GetFinished()), count(st.GetNeedsOperator()),
-			strconv.Itoa(len(st.GetAlerts())))
+		t.row(st.GetNode(), n.Address, role, st.GetTerm(), st.GetAppliedIndex(), s.lag(st),
+			st.GetPreparing(), st.GetDeciding(), st.GetFinished(), st.GetNeedsOperator(), len(st.GetAlerts()))
 	}
 	for _, m := range members {
 		if m.RPCAddress == "" {
-			g.row(m.ID, "-", "address not known")
+			t.row(m.ID, "", "address not known")
 		}
 	}
-	g.flush()
-	for _, line := range sum.lines() {
-		fmt.Fprintln(w, line)
+	if s.best == nil { // the error of the command says why
+		return t
 	}
-	for _, n := range all {
-		if n.Err != nil && sum.best != nil { // otherwise checkAnyReachable reports the errors
-			fmt.Fprintln(w, printable(rpc.FromError(n.Err).Message))
+	t.line("%d unfinished transactions (%d not decided, %d decided and not applied everywhere), %d need an operator, %d alerts",
+		s.unfinished(), s.best.GetPreparing(), s.best.GetDeciding(), s.best.GetNeedsOperator(), s.alerts)
+	switch {
+	case s.leader == "":
+		t.line("NO LEADER: no transaction can be decided until a majority of the nodes can reach each other")
+	case s.leaderUnreachable:
+		t.line("%s is the leader but cannot be reached from here; the other nodes forward requests to it", s.leader)
+	}
+	for _, n := range s.nodes {
+		if n.Err != nil {
+			t.line("%s", rpc.FromError(n.Err).Message)
 		}
-	}
-	for _, n := range all {
 		for _, alert := range n.Status.GetAlerts() {
-			fmt.Fprintf(w, "ALERT %s: %s\n", printable(n.Status.GetNode()), printable(alert))
+			t.line("ALERT %s: %s", n.Status.GetNode(), alert)
 		}
 	}
-}
-
-func count(n uint64) string { return strconv.FormatUint(n, 10) }
-
-func newClusterTransferCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "transfer [NODE]",
-		Short: "Transfer the leadership to another node",
-		Long: `Transfer the leadership to NODE, or by default to the most up-to-date node. That node
-catches up first, then continues the transactions in flight. New transactions wait
-briefly.`,
-		Example: `  concordat cluster transfer
-  concordat cluster transfer n2`,
-		Args: cobra.MaximumNArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		to := ""
-		if len(args) == 1 {
-			to = args[0]
-		}
-		resp, err := c.TransferLeadership(ctx, to)
-		if err != nil {
-			return err
-		}
-		if resp.GetLeader() == resp.GetFormer() {
-			return out.print(message{resp}, line("%s is already the leader.", resp.GetLeader()))
-		}
-		return out.print(message{resp}, line("%s is now the leader (was %s).", resp.GetLeader(), resp.GetFormer()))
-	})
+	return t
 }
 
 // member is a row of 'cluster members'. The field comments appear in docs/cli.md.
@@ -234,51 +177,14 @@ type member struct {
 	Error       *errorInfo `json:"error,omitempty"`     // Why the node did not respond.
 }
 
-// errorInfo is the JSON form of an error.
-type errorInfo struct {
-	Reason  rpc.ErrorReason `json:"reason"` // The typed reason, such as UNREACHABLE.
-	Message string          `json:"message"`
-}
-
-func errorInfoOf(err error) *errorInfo {
-	e := rpc.FromError(err)
-	return &errorInfo{e.Reason, e.Message}
-}
-
-func newClusterMembersCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "members",
-		Short: "List the nodes with their roles, addresses and replication lag",
-		Long: `List every node of the cluster with its role and advertised addresses. LAG is the
-number of committed log entries that the node has not applied, CONTACT the time since
-it last heard from the leader. Exit status: 4 if no node responds.`,
-		Example: `  concordat cluster members
-  concordat cluster members -o jsonl`,
-	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
-		all := c.StatusAll(ctx)
-		if err := checkAnyReachable(all); err != nil {
-			return err
-		}
-		members := membersOf(all)
-		return printList(out, object{"members": members}, members, func(w io.Writer) {
-			membersTable(w, members)
-			fmt.Fprintf(w, "cluster version %d\n", summaryOf(all).best.GetClusterVersion())
-		})
-	})
-}
-
-// membersOf merges the status responses into a list of members, sorted by id.
-func membersOf(all []client.NodeStatus) []*member {
-	byID := map[string]*member{}
+// members merges the responses of the nodes into a list of members, sorted by id.
+func (s *clusterStatus) members() []*member {
+	byID, errorAt := map[string]*member{}, map[string]*errorInfo{}
 	of := func(id string) *member {
-		if byID[id] == nil {
-			byID[id] = &member{ID: id}
-		}
+		byID[id] = cmp.Or(byID[id], &member{ID: id})
 		return byID[id]
 	}
-	for _, n := range all {
+	for _, n := range s.nodes {
 		for _, info := range n.Status.GetNodes() {
 			m := of(info.GetId())
 			m.Voter = m.Voter || info.GetVoter()
@@ -287,53 +193,169 @@ func membersOf(all []client.NodeStatus) []*member {
 			m.HTTPAddress = cmp.Or(m.HTTPAddress, info.GetHttpAddress())
 		}
 	}
-	commitIndex := maxCommitIndex(all)
-	for _, n := range all {
-		if n.Err == nil {
-			of(n.Status.GetNode()).setStatus(n, commitIndex)
+	for _, n := range s.nodes {
+		if n.Err != nil {
+			errorAt[n.Address] = errorInfoOf(n.Err)
+			continue
 		}
+		st, m := n.Status, of(n.Status.GetNode())
+		m.Reachable, m.Role, m.Ready, m.Term = true, st.GetRole(), st.GetReady(), st.GetTerm()
+		m.Applied, m.Lag = st.GetAppliedIndex(), s.lag(st)
+		m.Version, m.MaxVersion, m.Contact = st.GetVersion(), st.GetMaxClusterVersion(), st.GetContactSeconds()
+		m.RPCAddress = cmp.Or(m.RPCAddress, n.Address)
 	}
-	for _, n := range all {
-		for _, m := range byID {
-			if n.Err != nil && m.RPCAddress == n.Address && !m.Reachable {
-				m.Error = errorInfoOf(n.Err)
-			}
+	for _, m := range byID {
+		if !m.Reachable {
+			m.Error = errorAt[m.RPCAddress]
 		}
 	}
 	return slices.SortedFunc(maps.Values(byID), func(a, b *member) int { return cmp.Compare(a.ID, b.ID) })
 }
 
-// setStatus fills in the fields that the node reports about itself.
-func (m *member) setStatus(n client.NodeStatus, commitIndex uint64) {
-	st := n.Status
-	m.Reachable, m.Role, m.Ready, m.Term = true, st.GetRole(), st.GetReady(), st.GetTerm()
-	m.Applied, m.Lag = st.GetAppliedIndex(), lagOf(st, commitIndex)
-	m.Version, m.MaxVersion, m.Contact = st.GetVersion(), st.GetMaxClusterVersion(), st.GetContactSeconds()
-	m.RPCAddress = cmp.Or(m.RPCAddress, n.Address)
-}
-
-// maxCommitIndex returns the highest index that any node knows to be committed.
-func maxCommitIndex(all []client.NodeStatus) (index uint64) {
-	for _, n := range all {
-		index = max(index, n.Status.GetCommitIndex(), n.Status.GetAppliedIndex())
-	}
-	return index
-}
-
-func lagOf(st *pb.StatusResponse, commitIndex uint64) uint64 {
-	return commitIndex - min(commitIndex, st.GetAppliedIndex())
-}
-
-func membersTable(w io.Writer, members []*member) {
-	g := newGrid(w, "ID", "ROLE", "VOTER", "REACHABLE", "RPC", "RAFT", "HTTP", "APPLIED", "LAG", "CONTACT", "VERSION")
-	for _, m := range members {
-		applied, lag, contact := "-", "-", "-"
-		if m.Reachable {
-			applied, lag = count(m.Applied), count(m.Lag)
-			contact = explain.SecondsText(m.Contact)
+func newClusterMembersCommand(a *app) *cobra.Command {
+	return a.query(&cobra.Command{
+		Use:   "members",
+		Short: "List the nodes with their roles, addresses and replication lag",
+		Long: `List every node of the cluster with its role and advertised addresses. LAG is the
+number of committed log entries that the node has not applied, CONTACT the time since
+it last heard from the leader. Exit status: 4 if no node responds.`,
+		Example: `  concordat cluster members
+  concordat cluster members -o jsonl`,
+	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
+		s, err := newClusterStatus(c.StatusAll(ctx))
+		members := s.members()
+		t := table("ID", "ROLE", "VOTER", "REACHABLE", "RPC", "RAFT", "HTTP", "APPLIED", "LAG", "CONTACT", "VERSION")
+		for _, m := range members {
+			cells := []any{m.ID, m.Role, yesNo(m.Voter), yesNo(m.Reachable), m.RPCAddress, m.RaftAddress, m.HTTPAddress}
+			if m.Reachable {
+				cells = append(cells, m.Applied, m.Lag, explain.SecondsText(m.Contact), m.Version)
+			}
+			t.row(cells...)
 		}
-		g.row(m.ID, dash(m.Role), yesNo(m.Voter), yesNo(m.Reachable), dash(m.RPCAddress), dash(m.RaftAddress), dash(m.HTTPAddress),
-			applied, lag, contact, dash(m.Version))
+		return showList("members", members, t.line("cluster version %d", s.best.GetClusterVersion())), err
+	})
+}
+
+func newClusterTransferCommand(a *app) *cobra.Command {
+	return a.query(a.audited(&cobra.Command{
+		Use:   "transfer [NODE]",
+		Short: "Transfer the leadership to another node",
+		Long: `Transfer the leadership to NODE, or by default to the most up-to-date node. That node
+catches up first, then continues the transactions in flight. New transactions wait
+briefly.`,
+		Example: `  concordat cluster transfer
+  concordat cluster transfer n2`,
+		Args: cobra.MaximumNArgs(1),
+	}), func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		resp, err := c.TransferLeadership(ctx, optionalArg(args))
+		if resp.GetLeader() == resp.GetFormer() {
+			return show(resp, line("%s is already the leader.", resp.GetLeader())), err
+		}
+		return show(resp, line("%s is now the leader (was %s).", resp.GetLeader(), resp.GetFormer())), err
+	})
+}
+
+func newClusterRemoveCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "remove NODE",
+		Short: "Remove a node from the cluster",
+		Long: `Remove a running or lost node. A leader first transfers its leadership. A running node
+exits a few seconds later, and cannot return with its data.
+
+The cluster refuses unless a majority of the remaining voters responds. With --force it
+then stops deciding transactions until enough of them are back. If the quorum is already
+lost, see 'concordat cluster recover'.`,
+		Example: "  concordat cluster remove n3",
+		Args:    cobra.ExactArgs(1),
+	})
+	a.clientFlags(cmd)
+	force := cmd.Flags().Bool("force", false, "remove the node although the cluster loses its quorum; needs --reason")
+	cmd.RunE = func(_ *cobra.Command, args []string) error {
+		if *force && strings.TrimSpace(a.reason) == "" {
+			return usageErrorf("--force: explain with --reason why the cluster may lose its quorum")
+		}
+		return a.print(a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
+			s, err := newClusterStatus(c.StatusAll(ctx))
+			if err != nil {
+				return nil, err
+			}
+			id := args[0]
+			if !slices.ContainsFunc(s.best.GetNodes(), func(n *pb.NodeInfo) bool { return n.GetId() == id }) {
+				return nil, rpc.Errorf(rpc.ReasonNotFound, "%q is not a member: see 'concordat cluster members'", id)
+			}
+			resp, err := c.RemoveMember(ctx, &pb.RemoveMemberRequest{Node: id, Force: *force, JoinedBefore: s.best.GetLastIndex() + 1})
+			if resp.GetPending() {
+				return show(resp, line("The cluster has no quorum now. The removal of %s completes when a majority of the other voters runs.", id)), err
+			}
+			return show(resp, line("%s is removed. If you will never reuse its id, also run 'concordat access revoke node/%[1]s'.", id)), err
+		}))
 	}
-	g.flush()
+	return cmd
+}
+
+func newClusterRecoverCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "recover --data-dir DIR",
+		Short: "Make one stopped node a cluster again after the quorum is lost",
+		Long: `Use this only if a majority of the nodes has lost its data for good. It can lose
+acknowledged transactions. Stop all nodes, find the newest log with --dry-run (highest
+generation, then term, then index), and run the command on that node only.
+
+The node becomes the only member of a new generation. It refuses the former members, and
+so does every participant that it has called. The old files move to a subdirectory
+previous-TIME. Start the node as before, then start the others: an empty node joins, and
+one with old data prints the command that replaces it.`,
+		Example: `  concordat cluster recover --data-dir data/n1 --dry-run
+  concordat cluster recover --data-dir data/n1`,
+	})
+	dir := cmd.Flags().String("data-dir", "", "data directory of the stopped node")
+	dryRun := cmd.Flags().Bool("dry-run", false, "only show where the log ends and what may be lost")
+	generation := cmd.Flags().Uint32("generation", 0, "number of the new generation, if the alert history_lost names one (default: the next)")
+	cmd.RunE = func(*cobra.Command, []string) error {
+		if *dir == "" {
+			return usageErrorf("--data-dir: specify the data directory of the stopped node")
+		}
+		stored, err := cluster.ReadState(*dir)
+		if err != nil {
+			return err
+		}
+		describeLoss(a.stdout, stored)
+		if *dryRun {
+			return nil
+		}
+		cluster.AuditOffline(stored.Machine, stored.NodeID, "Recover", a.reason)
+		if err := cluster.StartGeneration(*dir, stored.NodeID, stored.Machine, *generation); err != nil {
+			return err
+		}
+		_, err = fmt.Fprintf(a.stdout, "\n%s is now the only member of generation %d. Start it as before, and the other nodes once it leads.\n"+
+			"Then 'concordat alerts list' names the transactions and branches that you must decide.\n", stored.NodeID, stored.Machine.Generation())
+		return err
+	}
+	return cmd
+}
+
+// describeLoss says what a recovery from s may lose.
+func describeLoss(w io.Writer, s *cluster.StoredState) {
+	var members, undecided []string
+	for _, m := range s.Members {
+		members = append(members, m.ID)
+	}
+	for _, t := range s.Machine.Unfinished() {
+		if t.State == fsm.Preparing {
+			undecided = append(undecided, t.ID)
+		}
+	}
+	fmt.Fprintf(w, "Node %s of cluster %s, with the members %s.\nIts log ends in generation %d, term %d, at index %d",
+		s.NodeID, s.Machine.ClusterID(), strings.Join(members, ", "), s.Machine.Generation(), s.LastTerm, s.LastIndex)
+	if !s.LastTime.IsZero() {
+		fmt.Fprintf(w, " (%s)", s.LastTime.UTC().Format(time.RFC3339))
+	}
+	fmt.Fprintf(w, `.
+
+What may be lost:
+- Everything that other nodes logged after that entry: transactions, registered participants, grants and revocations.
+  Participants keep what they have committed. Their prepared branches of lost transactions keep their locks.
+- The decisions of the %d transactions that are undecided in this log: %s
+- The %d decisions of the last entry, which a majority may not have accepted: %s
+`, len(undecided), dash(strings.Join(undecided, " ")), len(s.Uncertain), dash(strings.Join(s.Uncertain, " ")))
 }

@@ -100,16 +100,6 @@ func everyCommand(cmd *cobra.Command) []*cobra.Command {
 	return all
 }
 
-// addConfigFlags adds --config to every command that has settings.
-func addConfigFlags(root *cobra.Command) {
-	for _, cmd := range everyCommand(root) {
-		if len(settingsOf(cmd)) > 0 {
-			cmd.Flags().String("config", "", configUsage)
-			setting(cmd.Flags(), "config")
-		}
-	}
-}
-
 const configUsage = "YAML `file` with settings; see 'concordat config --help'"
 
 func variableOf(name string) string {
@@ -129,21 +119,17 @@ func (a *app) configure(cmd *cobra.Command) error {
 			errs = append(errs, set(flags, f, variableOf(f.Name), value))
 		}
 	}
-	if file, _ := flags.GetString("config"); file != "" {
-		errs = append(errs, applyFile(cmd, file))
+	if a.config != "" {
+		errs = append(errs, applyFile(cmd, a.config))
 	}
-	insecure, _ := flags.GetBool("insecure")
 	for _, f := range settings {
 		pattern := annotation(f, secretKey)
-		if pattern != "" && !insecure && sourceOf(f) == "flag" && regexp.MustCompile(pattern).MatchString(f.Value.String()) {
+		if pattern != "" && !a.insecure && sourceOf(f) == "flag" && regexp.MustCompile(pattern).MatchString(f.Value.String()) {
 			errs = append(errs, fmt.Errorf("--%s contains a secret, and every user of this machine can read a command line: "+
 				"set %s instead, or %q in the file of --config", f.Name, variableOf(f.Name), f.Name))
 		}
 	}
-	if err := errors.Join(errs...); err != nil {
-		return &usageError{err}
-	}
-	return nil
+	return usageError(errors.Join(errs...))
 }
 
 // typeHelp describes the values of a flag type.
@@ -180,8 +166,8 @@ func applyFile(cmd *cobra.Command, file string) error {
 	all, own := allSettings(cmd.Root()), settingsOf(cmd)
 	var errs []error
 	for _, key := range slices.Sorted(maps.Keys(entries)) {
-		node, f := entries[key], cmd.Flags().Lookup(key)
-		source := fmt.Sprintf("%s:%d", file, node.Line)
+		value, f := entries[key], cmd.Flags().Lookup(key)
+		source := fmt.Sprintf("%s:%d", file, value.Line)
 		switch ofClients, known := all[key]; {
 		case key == "config", !known && f != nil:
 			errs = append(errs, fmt.Errorf("%s: %s cannot be set in a file; use the flag --%s", source, key, key))
@@ -190,7 +176,7 @@ func applyFile(cmd *cobra.Command, file string) error {
 		case f == nil && isDaemon(cmd) && !ofClients:
 			errs = append(errs, fmt.Errorf("%s: %s is not a setting of '%s'", source, key, cmd.CommandPath()))
 		case slices.Contains(own, f) && !f.Changed:
-			errs = append(errs, setFromYAML(cmd.Flags(), f, source, filepath.Dir(file), &node))
+			errs = append(errs, setFromYAML(cmd.Flags(), f, source, filepath.Dir(file), &value))
 		}
 	}
 	return errors.Join(errs...)
@@ -202,7 +188,7 @@ func readConfig(file string) (entries map[string]yaml.Node, err error) {
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = r.Close() }()
+	defer r.Close()
 	var document yaml.Node
 	decoder := yaml.NewDecoder(r)
 	switch err := decoder.Decode(&document); {
@@ -213,17 +199,15 @@ func readConfig(file string) (entries map[string]yaml.Node, err error) {
 	case document.Content[0].Kind != yaml.MappingNode, decoder.Decode(new(yaml.Node)) != io.EOF:
 		return nil, fmt.Errorf("%s: must be one YAML document with lines such as 'data-dir: /var/lib/concordat'", file)
 	}
-	if err := document.Decode(&entries); err != nil {
-		return nil, fmt.Errorf("%s: %w", file, err)
-	}
-	return entries, nil
+	err = document.Decode(&entries)
+	return entries, prefixed(file, err)
 }
 
 // setFromYAML is set for a value of the file. A relative path starts at dir.
-func setFromYAML(flags *pflag.FlagSet, f *pflag.Flag, source, dir string, node *yaml.Node) error {
+func setFromYAML(flags *pflag.FlagSet, f *pflag.Flag, source, dir string, value *yaml.Node) error {
 	values := []string{""}
 	_, isList := f.Value.(pflag.SliceValue)
-	if node.ShortTag() != "!!null" && (node.Decode(&values[0]) == nil || isList && node.Decode(&values) == nil) {
+	if value.ShortTag() != "!!null" && (value.Decode(&values[0]) == nil || isList && value.Decode(&values) == nil) {
 		if !isList && pathSetting.MatchString(f.Name) && values[0] != "" && !filepath.IsAbs(values[0]) {
 			values[0] = filepath.Join(dir, values[0])
 		}
@@ -246,8 +230,7 @@ func (a *app) warnOfUnknownVariables(cmd *cobra.Command) {
 			continue
 		}
 		warning := fmt.Sprintf("the variable %s is unknown and has no effect; the nearest known one is %s", printable(name), nearest(name, known))
-		format, _ := cmd.Flags().GetString("log-format")
-		if log, err := (&logFlags{"warn", format}).logger(a.stderr); err == nil {
+		if log, err := a.logger("warn"); err == nil && isDaemon(cmd) {
 			log.Warn(warning)
 		} else {
 			fmt.Fprintln(a.stderr, "concordat: warning:", warning)
@@ -264,7 +247,7 @@ func nearest(name string, known []string) string {
 
 // withSources adds a line to a usage error for each flag that it names and that a variable or the file has set.
 func withSources(cmd *cobra.Command, err error) error {
-	if _, ok := errors.AsType[*usageError](err); !ok {
+	if exitStatus(err) != exitUsage {
 		return err
 	}
 	named := regexp.MustCompile(`--[a-z-]+`).FindAllString(err.Error(), -1)
@@ -289,7 +272,7 @@ Of the other commands, only the flags that say how to reach the cluster are sett
 }
 
 func newConfigCheckCommand(a *app) *cobra.Command {
-	return a.inspect(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:   "check [COMMAND [its flags]]",
 		Short: "Check the configuration of a command without running it",
 		Long: `Check the flags, environment variables and configuration file of COMMAND (default: server)
@@ -297,27 +280,28 @@ as it does when it starts. The check opens no port, data directory or database, 
 run next to the process. The exit status is 2 if the configuration is invalid.`,
 		Example: `  concordat config check server --config n1.yaml
   concordat config check participant postgres --config payments.yaml`,
-	}, func(target *cobra.Command, args []string) error {
-		if target.PreRunE != nil {
-			if err := target.PreRunE(target, args); err != nil {
-				return err
-			}
+	}
+	inspect := a.inspector(cmd)
+	cmd.RunE = func(_ *cobra.Command, args []string) error {
+		target, args, err := inspect(args)
+		if err == nil && target.PreRunE != nil {
+			err = target.PreRunE(target, args)
 		}
-		if err := errors.Join(checkAddresses(target), checkCredentials(target)); err != nil {
-			return &usageError{err}
+		if err == nil {
+			err = usageError(errors.Join(a.checkNodes(), checkListeners(target), prefixed("--credentials", a.checkCredentials(target))))
 		}
-		_, err := fmt.Fprintf(a.stdout, "The configuration of '%s' is valid.\n", target.CommandPath())
+		if err != nil {
+			return withSources(target, err)
+		}
+		_, err = fmt.Fprintf(a.stdout, "The configuration of '%s' is valid.\n", target.CommandPath())
 		return err
-	})
+	}
+	return cmd
 }
 
-// checkAddresses finds the errors that cmd would report only when it listens or dials.
-func checkAddresses(cmd *cobra.Command) error {
+// checkListeners finds the errors that cmd would report only when it listens.
+func checkListeners(cmd *cobra.Command) error {
 	var errs []error
-	nodes, _ := cmd.Flags().GetStringSlice("nodes")
-	for _, address := range nodes {
-		errs = append(errs, rpc.CheckAddress("--nodes", strings.TrimSpace(address)))
-	}
 	unregistered, _ := cmd.Flags().GetBool("no-register")
 	for _, f := range settingsOf(cmd) {
 		prefix, listens := strings.CutSuffix(f.Name, "listen")
@@ -339,22 +323,17 @@ func checkAddresses(cmd *cobra.Command) error {
 }
 
 // checkCredentials reads the credentials file of cmd, if it has one, and checks its expiry and identity.
-func checkCredentials(cmd *cobra.Command) error {
-	path, _ := cmd.Flags().GetString("credentials")
-	insecure, _ := cmd.Flags().GetBool("insecure")
-	if info, err := os.Stat(path); path == "" || insecure || err == nil && info.IsDir() {
+func (a *app) checkCredentials(cmd *cobra.Command) error {
+	if info, err := os.Stat(a.credentials); a.credentials == "" || a.insecure || err == nil && info.IsDir() {
 		return nil
 	}
-	_, err := auth.Find(path)
-	for flag, role := range map[string]auth.Role{"id": auth.Node, "name": auth.Participant} {
-		if name, _ := cmd.Flags().GetString(flag); name != "" && isDaemon(cmd) {
-			_, err = auth.FindServer(path, role.Named(name), nil, nil)
+	_, err := auth.Find(a.credentials)
+	for flagName, role := range map[string]auth.Role{"id": auth.Node, "name": auth.Participant} {
+		if name, _ := cmd.Flags().GetString(flagName); name != "" && isDaemon(cmd) {
+			_, err = auth.FindServer(a.credentials, role.Named(name), nil, nil)
 		}
 	}
-	if err != nil {
-		return fmt.Errorf("--credentials: %w", err)
-	}
-	return nil
+	return err
 }
 
 type printedSetting struct {
@@ -372,43 +351,41 @@ can contain a secret are redacted.`,
 		Example: `  concordat config print server --config n1.yaml
   concordat config print -o json cluster status`,
 	}
-	out := a.outputFlag(cmd)
-	return a.inspect(cmd, func(target *cobra.Command, _ []string) error {
+	inspect := a.inspector(cmd)
+	return a.printing(cmd, func(args []string) (*output, error) {
+		target, _, err := inspect(args)
+		if err != nil {
+			return nil, withSources(target, err)
+		}
 		var list []printedSetting
+		t := table("SETTING", "SOURCE", "VALUE")
 		for _, f := range settingsOf(target) {
-			value := f.Value.String()
-			if slice, ok := f.Value.(pflag.SliceValue); ok {
-				value = strings.Join(slice.GetSlice(), ",")
-			}
-			if value != "" && annotation(f, secretKey) != "" {
-				value = "(redacted)"
+			s := printedSetting{f.Name, flagValue(f), sourceOf(f)}
+			if s.Value != "" && annotation(f, secretKey) != "" {
+				s.Value = "(redacted)"
 			}
 			if f.Changed || !f.Hidden {
-				list = append(list, printedSetting{f.Name, value, sourceOf(f)})
+				list = append(list, s)
+				t.row(s.Name, s.Source, s.Value)
 			}
 		}
-		return printList(out, map[string]any{"settings": list}, list, func(w io.Writer) {
-			g := newGrid(w, "SETTING", "SOURCE", "VALUE")
-			for _, s := range list {
-				g.row(s.Name, s.Source, dash(s.Value))
-			}
-			g.flush()
-		})
+		return showList("settings", list, t), nil
 	})
 }
 
-// inspect makes cmd configure the command line in its arguments and pass that command to run. It returns cmd.
-func (a *app) inspect(cmd *cobra.Command, run func(target *cobra.Command, args []string) error) *cobra.Command {
+// inspector makes cmd accept a command line as its arguments. The function that it returns configures the command
+// of that line, and returns it with its arguments. The command is never nil.
+func (a *app) inspector(cmd *cobra.Command) func(args []string) (*cobra.Command, []string, error) {
 	file := cmd.Flags().String("config", "", configUsage)
 	cmd.Flags().SetInterspersed(false)
 	cmd.Args = cobra.ArbitraryArgs
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	return func(args []string) (*cobra.Command, []string, error) {
 		if len(args) == 0 {
 			args = []string{"server"}
 		}
 		target, rest, err := cmd.Root().Find(args)
 		if err != nil || len(settingsOf(target)) == 0 {
-			return usageErrorf("COMMAND: a command that has settings, such as 'server' or 'participant kv', got %q", args[0])
+			return cmd, nil, usageErrorf("COMMAND: a command that has settings, such as 'server' or 'participant kv', got %q", args[0])
 		}
 		if *file != "" {
 			rest = append([]string{"--config", *file}, rest...)
@@ -422,12 +399,8 @@ func (a *app) inspect(cmd *cobra.Command, run func(target *cobra.Command, args [
 			err = target.ValidateArgs(flags.Args())
 		}
 		if err != nil {
-			return &usageError{err}
+			return target, nil, usageError(err)
 		}
-		if err = a.configure(target); err == nil {
-			err = run(target, flags.Args())
-		}
-		return withSources(target, err)
+		return target, flags.Args(), a.configure(target)
 	}
-	return cmd
 }

@@ -2,12 +2,15 @@ package cli
 
 import (
 	"cmp"
+	"fmt"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 )
 
 func writeConfig(t *testing.T, text string) {
@@ -33,16 +36,19 @@ func TestEverySettingHasAVariableAndAKey(t *testing.T) {
 	t.Chdir(t.TempDir())
 	samples := map[string]string{"bool": "true", "duration": "7s", "stringSlice": "a,b"}
 	for _, cmd := range everyCommand(newRootCommand(quietApp())) {
-		for _, f := range settingsOf(cmd) {
-			if f.Name == "config" {
-				continue
-			}
-			value, variable := cmp.Or(samples[f.Value.Type()], "7"), variableOf(f.Name)
-			writeConfig(t, f.Name+": "+value)
-			for source, env := range map[string]map[string]string{variable: {variable: value}, "c.yaml:1": {"CONCORDAT_CONFIG": "c.yaml"}} {
-				got := configured(t, cmd.CommandPath(), env).Flag(f.Name)
-				if strings.Trim(got.Value.String(), "[]") != value || sourceOf(got) != source {
-					t.Errorf("%s --%s is %s from %s, want %s from %s", cmd.CommandPath(), f.Name, got.Value, sourceOf(got), value, source)
+		settings := slices.DeleteFunc(settingsOf(cmd), func(f *pflag.Flag) bool { return f.Name == "config" })
+		env, file := map[string]string{}, ""
+		for _, f := range settings {
+			env[variableOf(f.Name)] = cmp.Or(samples[f.Value.Type()], "7")
+			file += f.Name + ": " + env[variableOf(f.Name)] + "\n"
+		}
+		writeConfig(t, file)
+		fromEnv, fromFile := configured(t, cmd.CommandPath(), env), configured(t, cmd.CommandPath(), map[string]string{"CONCORDAT_CONFIG": "c.yaml"})
+		for i, f := range settings {
+			variable := variableOf(f.Name)
+			for source, got := range map[string]*pflag.Flag{variable: fromEnv.Flag(f.Name), fmt.Sprint("c.yaml:", i+1): fromFile.Flag(f.Name)} {
+				if flagValue(got) != env[variable] || sourceOf(got) != source {
+					t.Errorf("%s --%s is %s from %s, want %s from %s", cmd.CommandPath(), f.Name, got.Value, sourceOf(got), env[variable], source)
 				}
 			}
 			if serviceVariable.MatchString(variable + "=tcp://10.0.0.1:7001") {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -19,9 +18,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
-
-// serveOff is the value of --serve that skips the inquiry checks.
-const serveOff = "off"
 
 type conformFlags struct {
 	cfg     conformance.Config
@@ -62,8 +58,7 @@ not respond.`,
 		Args: cobra.ArbitraryArgs,
 	}
 	var f conformFlags
-	out := a.outputFlag(cmd)
-	a.tls.addTo(cmd)
+	a.tlsFlags(cmd)
 	flags := cmd.Flags()
 	flags.StringVar(&f.cfg.Endpoint, "endpoint", "", "address of the participant to test, host:port")
 	flags.StringVar(&f.cfg.Name, "name", "", "expected name of the participant (default: the name it reports)")
@@ -74,69 +69,61 @@ not respond.`,
 	flags.StringVar(&f.only, "run", "", "run only the checks whose names match this regular expression")
 	flags.DurationVar(&f.cfg.Patience, "patience", 10*time.Second, "how long to wait for the participant to act, for example to start or to send an inquiry")
 	flags.DurationVar(&f.cfg.Silence, "silence", 3*time.Second, "how long to withhold the outcome of an in-doubt branch, to check that it stays prepared")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	return a.printing(cmd, func(args []string) (*output, error) {
 		if dash := cmd.ArgsLenAtDash(); dash > 0 || dash < 0 && len(args) > 0 {
-			return usageErrorf("%q: the participant's command goes after --", args[0])
+			return nil, usageErrorf("%q: the participant's command goes after --", args[0])
 		}
-		return f.run(cmd.Context(), a, out, args)
-	}
-	return cmd
+		if err := f.complete(); err != nil {
+			return nil, usageError(err)
+		}
+		return f.run(cmd.Context(), a, args)
+	})
 }
 
-// run runs the checks and prints their results.
-func (f *conformFlags) run(ctx context.Context, a *app, out *output, command []string) (err error) {
+// run runs the checks. If command is not empty, it starts the participant.
+func (f *conformFlags) run(ctx context.Context, a *app, command []string) (*output, error) {
 	cfg := &f.cfg
-	if err := f.complete(); err != nil {
-		return err
-	}
-	env, err := f.secure(a.tls, len(command) > 0)
+	env, err := f.secure(a, len(command) > 0)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if f.serve != serveOff {
+	if f.serve != "off" {
 		if cfg.Listener, err = rpc.Listen("--serve", f.serve); err != nil {
-			return &usageError{err}
+			return nil, usageError(err)
 		}
+		env = append(env, nodesVariable+"="+cfg.Listener.Addr().String())
 	}
 	if len(command) > 0 {
 		dir, err := os.MkdirTemp("", "concordat-conform-")
 		if err != nil {
-			return err
+			return nil, err
 		}
-		defer func() { _ = os.RemoveAll(dir) }()
-		if cfg.Listener != nil {
-			env = append(env, nodesVariable+"="+cfg.Listener.Addr().String())
-		}
+		defer os.RemoveAll(dir)
 		cfg.Process = &childProcess{local.NewProcess("participant", command[0], dir, command[1:], env)}
 	}
-	if out.format == formatTable {
-		cfg.Progress = func(r conformance.Result) { showResult(a.stdout, r) }
+	if a.format == formatTable {
+		cfg.Progress = func(r conformance.Result) { fmt.Fprint(a.stdout, checkText(r)) }
 	}
-	report, err := conformance.Run(ctx, *cfg)
+	r, err := conformance.Run(ctx, *cfg)
+	if rpc.ReasonOf(err) == rpc.ReasonInvalidArgument {
+		err = usageError(err)
+	}
 	if err != nil {
-		if rpc.ReasonOf(err) == rpc.ReasonInvalidArgument {
-			return &usageError{err}
-		}
-		return err
+		return nil, err
 	}
-	if err := out.print(report, func(w io.Writer) {
-		fmt.Fprintf(w, "\nparticipant %s (%s) at %s: %d passed, %d failed, %d skipped\n",
-			printable(report.Name), printable(report.Kind), report.Endpoint, report.Passed, report.Failed, report.Skipped)
-	}); err != nil {
-		return err
+	out := show(r, line("\nparticipant %s (%s) at %s: %d passed, %d failed, %d skipped", r.Name, r.Kind, r.Endpoint, r.Passed, r.Failed, r.Skipped))
+	if r.Failed > 0 {
+		out.err = errReported
 	}
-	if report.Failed > 0 {
-		return &statusError{exitError}
-	}
-	return nil
+	return out, nil
 }
 
 // secure sets the credentials of the test, and returns the environment that gives a child its own.
-func (f *conformFlags) secure(flags tlsFlags, hasChild bool) (env []string, err error) {
-	if flags.insecure {
+func (f *conformFlags) secure(a *app, hasChild bool) (env []string, err error) {
+	if a.insecure {
 		return []string{"CONCORDAT_INSECURE=true"}, nil
 	}
-	if f.cfg.Credentials, err = auth.FindServer(flags.path, auth.Node.Named("conform"), []string{f.serve}, nil); err != nil {
+	if f.cfg.Credentials, err = auth.FindServer(a.credentials, auth.Node.Named("conform"), []string{f.serve}, nil); err != nil {
 		return nil, err
 	}
 	path := filepath.Dir(f.cfg.Credentials.Path())
@@ -153,35 +140,32 @@ func (f *conformFlags) secure(flags tlsFlags, hasChild bool) (env []string, err 
 // complete validates the flags and fills in f.cfg.
 func (f *conformFlags) complete() (err error) {
 	if f.cfg.Endpoint == "" {
-		return usageErrorf("--endpoint: specify the address of the participant, host:port")
+		return errors.New("--endpoint: specify the address of the participant, host:port")
 	}
 	if f.payload != "" {
 		b, err := os.ReadFile(f.payload)
 		if err != nil {
-			return usageErrorf("--payload: %w", err)
+			return fmt.Errorf("--payload: %w", err)
 		}
 		if f.cfg.Payload = strings.TrimSpace(string(b)); f.cfg.Payload == "" {
-			return usageErrorf("--payload: %s is empty", f.payload)
+			return fmt.Errorf("--payload: %s is empty", f.payload)
 		}
 	}
 	if f.only != "" {
-		if f.cfg.Only, err = regexp.Compile(f.only); err != nil {
-			return usageErrorf("--run: %w", err)
-		}
+		f.cfg.Only, err = regexp.Compile(f.only)
 	}
-	return nil
+	return prefixed("--run", err)
 }
 
-// showResult writes the result of one check, sanitizing text that came from the participant.
-func showResult(w io.Writer, r conformance.Result) {
-	fmt.Fprintf(w, "%-4s  %-3s  %s\n", r.Status, r.Rule, r.Check)
-	for _, line := range []struct{ head, text string }{
-		{"sent", r.Sent}, {"expected", r.Expected}, {"got", r.Got}, {"why", r.Why}, {"note", r.Note},
-	} {
-		if line.text != "" {
-			fmt.Fprintf(w, "           %-9s %s\n", line.head+":", printable(line.text))
+// checkText returns the result of one check.
+func checkText(r conformance.Result) *text {
+	t := line("%-4s  %-3s  %s", r.Status, r.Rule, r.Check)
+	for _, detail := range [][2]string{{"sent:", r.Sent}, {"expected:", r.Expected}, {"got:", r.Got}, {"why:", r.Why}, {"note:", r.Note}} {
+		if detail[1] != "" {
+			t.line("           %-9s %s", detail[0], detail[1])
 		}
 	}
+	return t
 }
 
 // childProcess is the participant under test.

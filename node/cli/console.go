@@ -24,21 +24,24 @@ uses any node that responds. See docs/console.md.`,
 		Example: `  concordat ui
   concordat ui --port 7200 --credentials viewer-ann.pem`,
 	}
-	remote := a.clientFlags(cmd)
+	a.clientFlags(cmd)
 	port := cmd.Flags().Uint16("port", 0, "port on 127.0.0.1 (default: any free port)")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
-		if _, err := c.Status(ctx, ""); err != nil {
-			return err
-		}
-		server, err := console.ServeLocal(console.LocalConfig{
-			Client: c, Port: *port, PrintLink: func(link string) { fmt.Fprintln(a.stdout, "Console:", link) },
-		})
-		if err != nil {
-			return err
-		}
-		<-cmd.Context().Done()
-		return server.Close()
-	})
+	cmd.RunE = func(*cobra.Command, []string) error {
+		return a.print(a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
+			if _, err := c.Status(ctx, ""); err != nil {
+				return nil, err
+			}
+			server, err := console.ServeLocal(console.LocalConfig{
+				Client: c, Port: *port, PrintLink: func(link string) { fmt.Fprintln(a.stdout, "Console:", link) },
+			})
+			if err != nil {
+				return nil, err
+			}
+			<-cmd.Context().Done()
+			return nil, server.Close()
+		}))
+	}
+	return cmd
 }
 
 func newDemoCommand(a *app) *cobra.Command {
@@ -75,10 +78,7 @@ Exit status: 0 all checks passed; 1 a check or another step failed.`,
 		defer stop()
 		// Handle SIGPIPE, so that the demo can clean up when its output pipe is closed.
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-		if err := demo.Run(ctx, a.stdout, o); err != nil {
-			return fmt.Errorf("demo: %w", err)
-		}
-		return nil
+		return prefixed("demo", demo.Run(ctx, a.stdout, o))
 	}
 	return cmd
 }

@@ -1,28 +1,27 @@
 // Package cli implements the commands of the concordat program. Results go to stdout, all other output to
 // stderr. Scripts may rely on that, on the exit statuses and on the JSON fields; tables can change.
 //
+// A command builds an output, which holds its result in every format, and returns it with the error of its last
+// call. If that error is not nil, the output is dropped. The getters of protobuf messages accept nil for this.
+//
 //	cli.go          Main, the root command, exit statuses, version
-//	flags.go        flags that several commands share
-//	config.go       settings from the environment and a file; config check, print
+//	flags.go        flags that several commands share; connecting to the cluster
 //	output.go       tables and JSON
-//	server.go       server
+//	config.go       settings from the environment and a file; config check, print
+//	server.go       server; cluster join, replace
 //	participant.go  participant kv, postgres, mysql, http
-//	cert.go         init; cert issue, list, renew, rotate-ca
 //	gc.go           garbage collector settings of servers and participants
 //	submit.go       tx submit
-//	tx.go           tx get, abort, resolve, retry
-//	list.go         tx list
-//	watch.go        tx watch
-//	explain.go      tx explain
-//	cluster.go      cluster status, members, transfer
-//	members.go      cluster join, replace, remove, recover
-//	registry.go     participants list, add, remove, census, accept-instance
+//	tx.go           tx get, abort, resolve, retry, explain
+//	list.go         tx list, watch
+//	cluster.go      cluster status, members, transfer, remove, recover
+//	registry.go     participants list, add, remove, accept-instance
+//	data.go         what participants store: kv get, participants census
 //	conform.go      participants conform
-//	kv.go           kv get
 //	backup.go       backup, restore
-//	alerts.go       alerts list
+//	cert.go         init; cert issue, list, renew, rotate-ca
 //	access.go       access, token, audit
-//	doctor.go       doctor
+//	doctor.go       doctor, alerts list
 //	bench.go        bench
 //	console.go      ui, demo
 package cli

@@ -1,11 +1,9 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -18,6 +16,60 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
+
+func newAlertsCommand(a *app) *cobra.Command {
+	return group(&cobra.Command{
+		Use:     "alerts",
+		Short:   "List problems that need attention",
+		Example: "  concordat alerts list",
+	}, newAlertsListCommand(a))
+}
+
+func newAlertsListCommand(a *app) *cobra.Command {
+	return a.query(&cobra.Command{
+		Use:   "list",
+		Short: "List the alerts of the cluster, its nodes and its participants",
+		Long: `List the active alerts. The leader reports those of the cluster; each node and each
+participant reports its own. Nodes and participants that do not respond within a
+second are named in the output.`,
+		Example: `  concordat alerts list
+  concordat alerts list -o json`,
+	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
+		resp, err := c.ListAlerts(ctx)
+		out := &output{value: resp, lines: values(resp.GetAlerts()), text: alertsText(resp.GetAlerts())}
+		if silent := resp.GetSilent(); len(silent) > 0 {
+			t := out.text
+			if a.format == formatLines { // stdout must contain only alerts
+				t = new(text)
+				out.note = t
+			}
+			t.line("no answer from %s: their alerts are not listed", strings.Join(silent, ", "))
+		}
+		return out, err
+	})
+}
+
+func alertsText(alerts []*pb.Alert) *text {
+	if len(alerts) == 0 {
+		return line("No alerts.")
+	}
+	t := table("SEVERITY", "ALERT", "SOURCE", "PARTICIPANT", "SINCE", "COUNT", "FAILED CALLS", "SUMMARY")
+	for _, al := range alerts {
+		t.row(strings.ToLower(al.GetSeverity().String()), al.GetName(), al.GetSource(), al.GetParticipant(),
+			timeText(al.GetStartsAt()), al.GetCount(), al.GetRetries(), al.GetSummary())
+	}
+	for _, al := range alerts {
+		t.line("\n%s, %s: %s", al.GetSource(), al.GetName(), al.GetAction())
+		ids, listed := strings.Join(al.GetTransactions(), ", "), uint64(len(al.GetTransactions()))
+		if al.GetCount() > listed {
+			ids += fmt.Sprintf(" and %d more", al.GetCount()-listed)
+		}
+		if listed > 0 {
+			t.line("  transactions, oldest first: %s", ids)
+		}
+	}
+	return t
+}
 
 // finding is the result of one check. The field comments appear in docs/cli.md.
 type finding struct {
@@ -49,49 +101,67 @@ Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 		Example: `  concordat doctor
   concordat doctor --all -o json`,
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	all := cmd.Flags().Bool("all", false, "also show the checks that passed")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
-		nodes := c.StatusAll(ctx)
-		if err := checkAnyReachable(nodes); err != nil {
-			return err
+	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
+		s, err := newClusterStatus(c.StatusAll(ctx))
+		if err != nil {
+			return nil, err
 		}
-		list := append(examineNodes(nodes), examineParticipants(ctx, c)...)
-		list = append(list, a.examineCredentials()...)
-		if err := out.findings(list, *all); err != nil {
-			return err
-		}
-		if slices.ContainsFunc(list, func(f finding) bool { return f.Level == levelBroken }) {
-			return &statusError{exitError}
-		}
-		return nil
+		return findingsOutput(slices.Concat(examineNodes(s), examineParticipants(ctx, c), []finding{a.examineCredentials()}), *all), nil
 	})
 }
 
+// findingsOutput lists the findings, most severe first. It omits FINE findings unless all is set.
+func findingsOutput(list []finding, all bool) *output {
+	out := &output{lines: []any{}, text: new(text)}
+	for _, level := range []string{levelBroken, levelAdvice, levelFine} {
+		for _, f := range list {
+			if f.Level != level || level == levelFine && !all {
+				continue
+			}
+			out.lines = append(out.lines, f)
+			out.text.line("%-6s  %s, %s: %s", f.Level, f.About, f.Subject, f.Message)
+			if f.Fix != "" {
+				out.text.line("        %s", f.Fix)
+			}
+			if level == levelBroken {
+				out.err = errReported
+			}
+		}
+	}
+	if len(out.lines) == 0 {
+		out.text.line("No problems found in %d checks.", len(list))
+	}
+	out.value = object{"findings": out.lines, "looked_at": len(list)}
+	return out
+}
+
 // examineCredentials checks the credentials of this command. Servers report theirs by alerts.
-func (a *app) examineCredentials() []finding {
-	if a.tls.insecure {
-		return []finding{{"cluster", levelAdvice, "TLS", auth.InsecureWarning, "create credentials with 'concordat init', and restart all processes without --insecure"}}
+func (a *app) examineCredentials() finding {
+	if a.insecure {
+		return finding{"cluster", levelAdvice, "TLS", auth.InsecureWarning, "create credentials with 'concordat init', and restart all processes without --insecure"}
 	}
-	creds, err := a.tls.client()
-	if err := cmp.Or(err, creds.Problem()); err != nil {
-		return []finding{{"cluster", levelAdvice, "credentials", err.Error(), auth.Remedy}}
+	creds, err := a.clientCredentials()
+	if err == nil {
+		err = creds.Problem()
 	}
-	return []finding{{"cluster", levelFine, "credentials", creds.Path() + " is valid until " + creds.Expires().Format(time.DateOnly), ""}}
+	if err != nil {
+		return finding{"cluster", levelAdvice, "credentials", err.Error(), auth.Remedy}
+	}
+	return finding{"cluster", levelFine, "credentials", creds.Path() + " is valid until " + creds.Expires().Format(time.DateOnly), ""}
 }
 
 // maxLag is the replication lag, in log entries, above which doctor warns.
 const maxLag = 1000
 
 // examineNodes checks that there is a leader and that the nodes are reachable and agree with each other.
-func examineNodes(all []client.NodeStatus) (list []finding) {
-	sum := summaryOf(all)
+func examineNodes(sum *clusterStatus) (list []finding) {
 	if sum.leader == "" {
 		list = append(list, finding{"cluster", levelBroken, "leader", "no leader is ready", "check that a majority of the nodes are running and can reach each other: concordat cluster status"})
 	} else {
 		list = append(list, finding{"cluster", levelFine, "leader", sum.leader + " is the leader", ""})
 	}
-	for _, n := range all {
+	for _, n := range sum.nodes {
 		if n.Err != nil {
 			list = append(list, finding{"node at " + n.Address, levelBroken, "reachable", n.Err.Error(), "start the node or fix its network"})
 			continue
@@ -102,7 +172,7 @@ func examineNodes(all []client.NodeStatus) (list []finding) {
 		if st.GetClusterId() != sum.best.GetClusterId() && st.GetClusterId() != "" {
 			list = append(list, finding{about, levelBroken, "cluster", "belongs to cluster " + st.GetClusterId() + ", the others to " + sum.best.GetClusterId(), "remove its address from --nodes, or, if it should be in this cluster, restart it with its own --data-dir"})
 		}
-		if lag := lagOf(st, sum.commitIndex); lag > maxLag {
+		if lag := sum.lag(st); lag > maxLag {
 			list = append(list, finding{about, levelAdvice, "lag", fmt.Sprintf("is %d log entries behind", lag), "check its disk and network; if it does not catch up, read its log"})
 		}
 		if st.GetVersion() != sum.best.GetVersion() {
@@ -180,27 +250,4 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 		list = append(list, finding{about, f.GetLevel().String(), f.GetSubject(), f.GetMessage(), f.GetMend()})
 	}
 	return list
-}
-
-// findings prints list, most severe first. It omits FINE findings unless all is set.
-func (o *output) findings(list []finding, all bool) error {
-	shown := []finding{}
-	for _, level := range []string{levelBroken, levelAdvice, levelFine} {
-		for _, f := range list {
-			if f.Level == level && (all || level != levelFine) {
-				shown = append(shown, f)
-			}
-		}
-	}
-	return printList(o, object{"findings": shown, "looked_at": len(list)}, shown, func(w io.Writer) {
-		for _, f := range shown {
-			fmt.Fprintf(w, "%-6s  %s, %s: %s\n", f.Level, printable(f.About), printable(f.Subject), printable(f.Message))
-			if f.Fix != "" {
-				fmt.Fprintf(w, "        %s\n", printable(f.Fix))
-			}
-		}
-		if len(shown) == 0 {
-			fmt.Fprintf(w, "No problems found in %d checks.\n", len(list))
-		}
-	})
 }

@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"errors"
-	"io"
 	"io/fs"
 	"os"
 	"os/signal"
@@ -29,120 +28,100 @@ const (
 	defaultNode = "127.0.0.1:7001"
 )
 
-// clientFlags are the flags of every command that talks to a cluster.
-type clientFlags struct {
-	app      *app
-	nodes    []string
-	deadline time.Duration
-	reason   string
+// query makes cmd print the output of run, which it calls through withClient. It returns cmd.
+func (a *app) query(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, args []string) (*output, error)) *cobra.Command {
+	a.clientFlags(cmd)
+	return a.printing(cmd, func(args []string) (*output, error) {
+		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) { return run(ctx, c, args) })
+	})
 }
 
-func (a *app) clientFlags(cmd *cobra.Command) *clientFlags {
-	f := &clientFlags{app: a}
-	a.nodesFlag(cmd, &f.nodes)
-	cmd.Flags().DurationVar(&f.deadline, "deadline", rpc.DefaultDeadline, "how long to wait for the cluster's response")
+// audited adds --reason to a command that the audit log records, and returns it.
+func (a *app) audited(cmd *cobra.Command) *cobra.Command {
+	cmd.Flags().StringVar(&a.reason, "reason", "", "why you do this, for the audit log")
+	return cmd
+}
+
+// clientFlags adds the flags that withClient uses.
+func (a *app) clientFlags(cmd *cobra.Command) {
+	a.nodesFlags(cmd)
+	cmd.Flags().DurationVar(&a.deadline, "deadline", rpc.DefaultDeadline, "how long to wait for the cluster's response")
 	setting(cmd.Flags(), "deadline")
-	return f
 }
 
-const reasonUsage = "why you do this, for the audit log"
-
-// auditedFlags is clientFlags for a command that the audit log records.
-func (a *app) auditedFlags(cmd *cobra.Command) *clientFlags {
-	f := a.clientFlags(cmd)
-	cmd.Flags().StringVar(&f.reason, "reason", "", reasonUsage)
-	return f
+// withClient calls run with a new client and a context that expires after --deadline.
+func (a *app) withClient(cmd *cobra.Command, run func(ctx context.Context, c *client.Client) (*output, error)) (*output, error) {
+	if a.deadline <= 0 {
+		return nil, usageErrorf("--deadline: must be more than 0, got %s", a.deadline)
+	}
+	creds, err := a.clientCredentials()
+	if err != nil {
+		return nil, err
+	}
+	c, err := client.New(a.addresses(), rpc.WithCredentials(creds))
+	if err != nil {
+		return nil, usageErrorf("--nodes (or %s): %w", nodesVariable, err)
+	}
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(cmd.Context(), a.deadline)
+	defer cancel()
+	return run(access.WithReason(ctx, a.reason), c)
 }
 
-// nodesFlag adds the flags that say how to reach the cluster.
-func (a *app) nodesFlag(cmd *cobra.Command, nodes *[]string) {
-	a.tls.addTo(cmd)
-	cmd.Flags().StringSliceVar(nodes, "nodes", nil,
+// nodesFlags adds the flags that say how to reach the cluster.
+func (a *app) nodesFlags(cmd *cobra.Command) {
+	a.tlsFlags(cmd)
+	cmd.Flags().StringSliceVar(&a.nodes, "nodes", nil,
 		"addresses of some or all nodes, host:port,… (default: $"+nodesVariable+", or "+defaultNode+")")
 	setting(cmd.Flags(), "nodes")
 }
 
-// nodesOr returns nodes or, if it is empty, defaultNode.
-func (a *app) nodesOr(nodes []string) []string {
-	if len(nodes) == 0 {
+// addresses returns --nodes or, if it is empty, defaultNode.
+func (a *app) addresses() (list []string) {
+	if len(a.nodes) == 0 {
 		return []string{defaultNode}
 	}
-	out := make([]string, 0, len(nodes))
-	for _, n := range nodes {
-		out = append(out, strings.TrimSpace(n))
+	for _, address := range a.nodes {
+		list = append(list, strings.TrimSpace(address))
 	}
-	return out
+	return list
 }
 
-// dial returns a client for nodes. An invalid address is a usage error.
-func (a *app) dial(nodes []string) (*client.Client, error) {
-	creds, err := a.tls.client()
-	if err != nil {
-		return nil, err
+// checkNodes validates the addresses of --nodes.
+func (a *app) checkNodes() (err error) {
+	for _, address := range a.addresses() {
+		err = errors.Join(err, rpc.CheckAddress("--nodes", address))
 	}
-	c, err := client.New(a.nodesOr(nodes), rpc.WithCredentials(creds))
-	if err != nil {
-		return nil, usageErrorf("--nodes (or %s): %w", nodesVariable, err)
-	}
-	return c, nil
+	return err
 }
 
-// withClient calls run with a new client and a context that expires after --deadline.
-func (f *clientFlags) withClient(ctx context.Context, run func(ctx context.Context, c *client.Client) error) error {
-	if f.deadline <= 0 {
-		return usageErrorf("--deadline: must be more than 0, got %s", f.deadline)
-	}
-	c, err := f.app.dial(f.nodes)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = c.Close() }()
-	ctx, cancel := context.WithTimeout(ctx, f.deadline)
-	defer cancel()
-	return run(access.WithReason(ctx, f.reason), c)
-}
-
-// bind makes cmd call run through withClient, and returns cmd.
-func (f *clientFlags) bind(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, args []string) error) *cobra.Command {
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return f.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error { return run(ctx, c, args) })
-	}
-	return cmd
-}
-
-// tlsFlags are --credentials and --insecure.
-type tlsFlags struct {
-	path     string
-	insecure bool
-}
-
-func (f *tlsFlags) addTo(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&f.path, "credentials", "", "`path` of a credentials file, or of a directory with a CA (default: concordat in the user's configuration directory)")
-	cmd.Flags().BoolVar(&f.insecure, "insecure", false, "turn TLS and access control off; all processes of a cluster must agree on this")
+func (a *app) tlsFlags(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&a.credentials, "credentials", "", "`path` of a credentials file, or of a directory with a CA (default: concordat in the user's configuration directory)")
+	cmd.Flags().BoolVar(&a.insecure, "insecure", false, "turn TLS and access control off; all processes of a cluster must agree on this")
 	setting(cmd.Flags(), "credentials", "insecure")
 }
 
-// client returns the credentials of a client command, or nil with --insecure.
-func (f *tlsFlags) client() (*auth.Credentials, error) {
-	if f.insecure {
+// clientCredentials returns the credentials of a client command, or nil with --insecure.
+func (a *app) clientCredentials() (*auth.Credentials, error) {
+	if a.insecure {
 		return nil, nil
 	}
 	// A server that was started just before may still be creating them.
 	for deadline := time.Now().Add(time.Second); ; time.Sleep(20 * time.Millisecond) {
-		if creds, err := auth.Find(f.path); !errors.Is(err, fs.ErrNotExist) || time.Now().After(deadline) {
+		if creds, err := auth.Find(a.credentials); !errors.Is(err, fs.ErrNotExist) || time.Now().After(deadline) {
 			return creds, err
 		}
 	}
 }
 
-// server returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them until ctx is
-// done. See auth.FindServer for the other arguments.
-func (f *tlsFlags) server(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
-	if f.insecure {
+// serverCredentials returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them
+// until ctx is done. See auth.FindServer for the other arguments.
+func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
+	if a.insecure {
 		signal.Ignore(syscall.SIGHUP)
 		return nil, nil
 	}
-	creds, err := auth.FindServer(f.path, id, own, nodes)
+	creds, err := auth.FindServer(a.credentials, id, own, nodes)
 	if err != nil {
 		return nil, err
 	}
@@ -166,25 +145,26 @@ func (f *tlsFlags) server(ctx context.Context, log hclog.Logger, id auth.Identit
 	return creds, nil
 }
 
-type logFlags struct{ level, format string }
-
-func newLogFlags(cmd *cobra.Command) *logFlags {
-	f := &logFlags{}
-	cmd.Flags().StringVar(&f.level, "log-level", "info", "minimum level to log: trace, debug, info, warn or error")
-	cmd.Flags().StringVar(&f.format, "log-format", "text", "log format: text, or json for one object per line")
-	return f
+// daemonFlags adds the flags for logs and alerts, which nodes and participants share.
+func (a *app) daemonFlags(cmd *cobra.Command, webhook *string, repeat *time.Duration) {
+	flags := cmd.Flags()
+	flags.StringVar(&a.logLevel, "log-level", "info", "minimum level to log: trace, debug, info, warn or error")
+	flags.StringVar(&a.logFormat, "log-format", "text", "log format: text, or json for one object per line")
+	flags.StringVar(webhook, "alert-webhook", "", "URL to post alerts to in Alertmanager's format, such as http://host:9093/api/v2/alerts")
+	flags.DurationVar(repeat, "alert-repeat", *repeat, "how often to resend an active alert to --alert-webhook; it expires after four missed intervals")
+	secret(flags, "alert-webhook", withPassword)
 }
 
-// logger validates the flags and returns a logger that writes to w.
-func (f *logFlags) logger(w io.Writer) (hclog.Logger, error) {
-	level := hclog.LevelFromString(f.level)
+// logger returns a logger that writes to stderr in the format of --log-format.
+func (a *app) logger(levelName string) (hclog.Logger, error) {
+	level := hclog.LevelFromString(levelName)
 	if level == hclog.NoLevel || level == hclog.Off {
-		return nil, usageErrorf("--log-level: trace, debug, info, warn or error, got %q", f.level)
+		return nil, usageErrorf("--log-level: trace, debug, info, warn or error, got %q", levelName)
 	}
-	if f.format != "text" && f.format != "json" {
-		return nil, usageErrorf("--log-format: text or json, got %q", f.format)
+	if a.logFormat != "text" && a.logFormat != "json" {
+		return nil, usageErrorf("--log-format: text or json, got %q", a.logFormat)
 	}
-	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: w, JSONFormat: f.format == "json"}), nil
+	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: a.stderr, JSONFormat: a.logFormat == "json"}), nil
 }
 
 // hide omits flags from the help.
@@ -193,3 +173,14 @@ func hide(flags *pflag.FlagSet, names ...string) {
 		flags.Lookup(name).Hidden = true
 	}
 }
+
+// flagValue returns the value of f as it is written on a command line.
+func flagValue(f *pflag.Flag) string {
+	if list, ok := f.Value.(pflag.SliceValue); ok {
+		return strings.Join(list.GetSlice(), ",")
+	}
+	return f.Value.String()
+}
+
+// optionalArg returns the only argument, or "" if there is none.
+func optionalArg(args []string) string { return strings.Join(args, "") }

@@ -16,10 +16,9 @@ const maxGCPercent = 1600
 
 // tuneGC adjusts the GC percentage after every collection (see gcPercent), unless GOGC is set.
 func tuneGC() {
-	if os.Getenv("GOGC") != "" {
-		return
+	if os.Getenv("GOGC") == "" {
+		afterCollection(setGCPercent(0))
 	}
-	afterCollection(setGCPercent(0))
 }
 
 // afterCollection arranges for setGCPercent to run after each future collection.
@@ -43,7 +42,7 @@ func setGCPercent(current int) int {
 
 // gcPercent returns the GC percentage for a heap of live bytes, of which the collector scans scanned bytes. The
 // allowed growth follows the scanned size, which determines the cost of a collection: finished transactions are
-// stored without pointers and are not scanned.
+// stored without pointers and are not scanned. The heap may always grow by half of minHeapGoal, and by an eighth.
 func gcPercent(live, scanned uint64) int {
 	garbage := max(scanned, minHeapGoal/2, live/8)
 	if live < minHeapGoal {

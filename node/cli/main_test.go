@@ -3,13 +3,17 @@ package cli
 import (
 	"bytes"
 	"context"
-	"path/filepath"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"testing"
 
 	"go.uber.org/goleak"
 
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -19,24 +23,6 @@ type tests struct{ *testing.M }
 
 func (t tests) Run() int { return cluster.Main(t.M, cluster.Build()) }
 
-// buffer is a bytes.Buffer that is safe for concurrent use.
-type buffer struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (b *buffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.Write(p)
-}
-
-func (b *buffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.String()
-}
-
 type result struct {
 	status         int
 	stdout, stderr string
@@ -45,8 +31,13 @@ type result struct {
 // run runs a command in this process and waits for it.
 func run(t *testing.T, args ...string) result {
 	t.Helper()
-	var stdout, stderr buffer
-	status := Main(cluster.Within(t, cluster.Patience), args, strings.NewReader(""), &stdout, &stderr)
+	return runWith(cluster.Within(t, cluster.Patience), os.Getenv, args)
+}
+
+func runWith(ctx context.Context, env func(string) string, args []string) result {
+	var stdout, stderr strings.Builder
+	a := &app{stdin: strings.NewReader(""), stdout: &stdout, stderr: &stderr, env: env}
+	status := a.execute(ctx, args)
 	return result{status, stdout.String(), stderr.String()}
 }
 
@@ -64,52 +55,43 @@ func (r result) want(t *testing.T, status int, stderr ...string) result {
 	return r
 }
 
-// start runs a server or participant in this process until stop, or until the test ends.
-func start(t *testing.T, args ...string) (stop func() int) {
-	t.Helper()
-	ctx, cancel := context.WithCancel(context.Background())
-	var stderr buffer
-	var running sync.WaitGroup
-	status := 0
-	running.Go(func() { status = Main(ctx, args, strings.NewReader(""), &stderr, &stderr) })
-	stop = func() int {
-		cancel()
-		running.Wait()
-		return status
-	}
-	t.Cleanup(func() {
-		stop()
-		if t.Failed() {
-			t.Logf("%s:\n%s", strings.Join(args, " "), stderr.String())
-		}
-	})
-	return stop
+var hosts atomic.Uint32
+
+// freeAddress returns an unused loopback address. The random network alone would repeat now and then.
+func freeAddress(t testing.TB) string {
+	return fmt.Sprintf("%s%d:7001", cluster.Network(t), 1+hosts.Add(1)%250)
 }
 
-// freeAddress returns an unused loopback address.
-func freeAddress(t testing.TB) string { return cluster.Network(t) + "1:7001" }
-
+// A server and a participant serve until their context ends, then exit with status 0. TestMain checks that they
+// leave no goroutine behind.
 func TestServicesStopGracefully(t *testing.T) {
-	dir, rpcAddr := t.TempDir(), freeAddress(t)
-	t.Setenv(nodesVariable, rpcAddr)
-	stopServer := start(t, "server", "--id", "n1", "--data-dir", filepath.Join(dir, "n1"), "--peers", "n1="+freeAddress(t),
-		"--listen", rpcAddr, "--http-listen", "127.0.0.1:0", "--wan", "--log-level", "warn", "--max-branches", "2")
-	stopSeats := start(t, "participant", "kv", "--name", "seats", "--data-dir", filepath.Join(dir, "seats"), "--listen", "127.0.0.1:0")
+	address, metrics := freeAddress(t), freeAddress(t)
+	t.Setenv(nodesVariable, address)
+	start := func(args ...string) {
+		ctx, cancel := context.WithCancel(context.Background())
+		status := make(chan int, 1)
+		args = append(args, "--data-dir", t.TempDir(), "--log-level", "warn")
+		go func() { status <- Main(ctx, args, nil, t.Output(), t.Output()) }()
+		t.Cleanup(func() {
+			cancel()
+			if status := <-status; status != exitDone {
+				t.Errorf("%s exited with %d", args[0], status)
+			}
+		})
+	}
+	start("server", "--id", "n1", "--peers", "n1="+freeAddress(t), "--listen", address, "--http-listen", "127.0.0.1:0", "--wan")
+	start("participant", "kv", "--name", "seats", "--listen", "127.0.0.1:0", "--metrics-listen", metrics)
 	cluster.Eventually(t, cluster.Patience, "seats is registered", func() bool {
-		return strings.Contains(run(t, "participants", "list", "--deadline", "5s").stdout, "seats")
+		return strings.Contains(run(t, "participants", "list").stdout, "seats")
 	})
-	// --max-branches is in effect.
-	run(t, "tx", "submit", "--branch", "a={}", "--branch", "b={}", "--branch", "c={}").want(t, exitError, "branches: 1 to 2, got 3")
-	// The data directory is in use.
-	run(t, "participant", "kv", "--name", "seats", "--data-dir", filepath.Join(dir, "seats"), "--listen", "127.0.0.1:0").
-		want(t, exitError, "in use")
-		// The port is in use.
-	run(t, "server", "--id", "n2", "--data-dir", filepath.Join(dir, "n2"), "--peers", "n2="+freeAddress(t),
-		"--listen", rpcAddr, "--http-listen", "127.0.0.1:0").want(t, exitError, "--listen", "the port is in use")
-	if status := stopSeats(); status != exitDone {
-		t.Errorf("the participant exited with %d", status)
-	}
-	if status := stopServer(); status != exitDone {
-		t.Errorf("the server exited with %d", status)
-	}
+	c := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: certs.TLSConfig()}}
+	cluster.Eventually(t, cluster.Patience, "seats serves its metrics", func() bool {
+		resp, err := c.Get("https://" + metrics + "/metrics")
+		if err != nil {
+			return false
+		}
+		defer resp.Body.Close()
+		body, _ := io.ReadAll(resp.Body)
+		return bytes.Contains(body, []byte(`concordat_kv_locks{participant="seats"} 0`)) && bytes.Contains(body, []byte("concordat_participant_prepared"))
+	})
 }

@@ -1,69 +1,95 @@
 package cli
 
 import (
-	"bufio"
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
-	"io"
 	"slices"
+	"strconv"
 	"strings"
 	"text/tabwriter"
+	"time"
 	"unicode"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/concordat-tx/concordat/node/explain"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Values of -o.
+// format is the pflag.Value of -o.
+type format string
+
 const (
-	formatTable = "table" // for people: not stable
-	formatJSON  = "json"  // one document, indented
-	formatLines = "jsonl" // one object per line
+	formatTable format = "table" // for people: not stable
+	formatJSON  format = "json"  // one document, indented
+	formatLines format = "jsonl" // one object per line
 )
 
-var formats = []string{formatTable, formatJSON, formatLines}
+func (f *format) String() string { return string(*f) }
+func (f *format) Type() string   { return "format" }
 
-// output prints results in the selected format. It is the pflag.Value of -o.
-type output struct {
-	app    *app
-	format string
-}
-
-func (a *app) outputFlag(cmd *cobra.Command) *output {
-	o := &output{app: a, format: formatTable}
-	cmd.Flags().VarP(o, "output", "o", "output format: table, json (one document) or jsonl (one object per line)")
-	return o
-}
-
-func (o *output) String() string { return o.format }
-
-func (o *output) Set(format string) error {
-	if !slices.Contains(formats, format) {
-		return fmt.Errorf("must be table, json or jsonl")
+func (f *format) Set(name string) error {
+	if *f = format(name); *f != formatTable && *f != formatJSON && *f != formatLines {
+		return errors.New("must be table, json or jsonl")
 	}
-	o.format = format
 	return nil
 }
 
-func (o *output) Type() string { return "format" }
-
-// isJSON reports whether the format is json or jsonl.
-func (o *output) isJSON() bool { return o.format != formatTable }
-
-// print writes value as JSON, or calls table, which need not check for write errors.
-func (o *output) print(value any, table func(io.Writer)) error {
-	if o.isJSON() {
-		return o.encode(value)
-	}
-	w := bufio.NewWriter(o.app.stdout)
-	table(w)
-	return w.Flush() // the first error of any write
+// output is the result of a command in every format.
+type output struct {
+	value any   // for json
+	lines []any // for jsonl
+	text  *text // for table
+	note  *text // if not nil, it is printed on stderr after the result
+	err   error // the command fails with this error after it has printed the result
 }
+
+// show returns the output of one value.
+func show(value any, t *text) *output { return &output{value: value, lines: []any{value}, text: t} }
+
+// showList returns the output of a list. Its JSON form is an object with the items under key.
+func showList[T any](key string, items []T, t *text) *output {
+	lines := values(items)
+	return &output{value: object{key: lines}, lines: lines, text: t}
+}
+
+// printing adds -o to cmd, makes it print the output of run, and returns it.
+func (a *app) printing(cmd *cobra.Command, run func(args []string) (*output, error)) *cobra.Command {
+	a.format = formatTable
+	cmd.Flags().VarP(&a.format, "output", "o", "output format: table, json (one document) or jsonl (one object per line)")
+	cmd.RunE = func(_ *cobra.Command, args []string) error { return a.print(run(args)) }
+	return cmd
+}
+
+// print writes o in the selected format and returns o.err. It writes nothing if o is nil or err is not.
+func (a *app) print(o *output, err error) error {
+	if o == nil || err != nil {
+		return err
+	}
+	enc := json.NewEncoder(a.stdout)
+	enc.SetEscapeHTML(false)
+	switch a.format {
+	case formatJSON:
+		enc.SetIndent("", "  ")
+		err = enc.Encode(jsonValue(o.value))
+	case formatLines:
+		for _, item := range o.lines {
+			err = cmp.Or(err, enc.Encode(jsonValue(item)))
+		}
+	default:
+		_, err = fmt.Fprint(a.stdout, o.text)
+	}
+	if o.note != nil {
+		fmt.Fprint(a.stderr, o.note)
+	}
+	return cmp.Or(err, o.err)
+}
+
+type object = jsonform.Object
 
 // message marshals to the same JSON as in the HTTP API.
 type message struct{ proto.Message }
@@ -76,68 +102,79 @@ func (m message) MarshalJSON() ([]byte, error) {
 	return o.Line()
 }
 
-func messages[M proto.Message](list []M) []message {
-	out := make([]message, len(list))
-	for i, m := range list {
-		out[i].Message = m
+// jsonValue wraps v if it is a protobuf message.
+func jsonValue(v any) any {
+	if m, ok := v.(proto.Message); ok {
+		return message{m}
 	}
-	return out
+	return v
 }
 
-// line returns a table function for print that writes one line of text.
-func line(format string, args ...any) func(io.Writer) {
-	return func(w io.Writer) { fmt.Fprintln(w, printable(fmt.Sprintf(format, args...))) }
+// values applies jsonValue to each item.
+func values[T any](items []T) []any {
+	list := make([]any, len(items))
+	for i, item := range items {
+		list[i] = jsonValue(item)
+	}
+	return list
 }
 
-// printList is like print, except that jsonl writes one line per item instead of value.
-func printList[T any](o *output, value any, items []T, table func(io.Writer)) error {
-	if o.format != formatLines {
-		return o.print(value, table)
-	}
-	for _, item := range items {
-		if err := o.encode(item); err != nil {
-			return err
+// errorInfo is the JSON form of an error.
+type errorInfo struct {
+	Reason  rpc.ErrorReason `json:"reason"` // The typed reason, such as UNREACHABLE.
+	Message string          `json:"message"`
+}
+
+func errorInfoOf(err error) *errorInfo {
+	e := rpc.FromError(err)
+	return &errorInfo{e.Reason, e.Message}
+}
+
+// text collects lines and table rows for a terminal. It applies printable to all strings that it is given, except
+// formats. Consecutive rows are aligned.
+type text struct {
+	content strings.Builder
+	columns int // of the last header
+}
+
+// line returns a text of one line.
+func line(format string, args ...any) *text { return new(text).line(format, args...) }
+
+// table returns a text that starts with a header.
+func table(names ...any) *text { return new(text).header(names...) }
+
+func (t *text) line(format string, args ...any) *text {
+	for i, arg := range args {
+		if s, ok := arg.(string); ok {
+			args[i] = printable(s)
 		}
 	}
-	return nil
+	fmt.Fprintf(&t.content, format+"\n", args...)
+	return t
 }
 
-// encode writes value as JSON, indented unless the format is jsonl.
-func (o *output) encode(value any) error {
-	enc := json.NewEncoder(o.app.stdout)
-	enc.SetEscapeHTML(false)
-	if o.format == formatJSON {
-		enc.SetIndent("", "  ")
+func (t *text) header(names ...any) *text {
+	t.columns = len(names)
+	t.row(names...)
+	return t
+}
+
+// row adds a row. An empty cell becomes a dash. So does a missing one, because tabwriter ends a column at a short row.
+func (t *text) row(cells ...any) {
+	texts := slices.Repeat([]string{"-"}, max(t.columns, len(cells)))
+	for i, cell := range cells {
+		texts[i] = dash(printable(fmt.Sprint(cell)))
 	}
-	return enc.Encode(value)
+	t.content.WriteString(strings.Join(texts, "\t") + "\n")
 }
 
-// grid writes aligned columns when it is flushed.
-type grid struct {
-	w       *tabwriter.Writer
-	columns int
+func (t *text) String() string {
+	var b strings.Builder
+	w := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
+	fmt.Fprint(w, t.content.String())
+	_ = w.Flush() // writing to a Builder cannot fail
+	return b.String()
 }
-
-func newGrid(w io.Writer, head ...string) *grid {
-	g := &grid{w: tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)}
-	if len(head) > 0 {
-		g.row(head...)
-	}
-	return g
-}
-
-// row adds a row. It fills missing cells with dashes, because tabwriter ends a column at a short row.
-func (g *grid) row(cells ...string) {
-	g.columns = max(g.columns, len(cells))
-	line := slices.Repeat([]string{"-"}, g.columns)
-	for i, c := range cells {
-		line[i] = printable(c)
-	}
-	_, _ = io.WriteString(g.w, strings.Join(line, "\t")+"\n") // see flush
-}
-
-// flush writes the rows. An error of the writer is returned by output.print.
-func (g *grid) flush() { _ = g.w.Flush() }
 
 // printable makes untrusted text safe for a terminal. It replaces control characters, line separators and
 // bidirectional marks with spaces.
@@ -150,8 +187,15 @@ func printable(s string) string {
 	}, s)
 }
 
-type object = jsonform.Object
-
-func settledName(s pb.Settled) string { return dash(explain.EnumName(s.String(), "SETTLED_")) }
-
 func dash(s string) string { return cmp.Or(s, "-") }
+
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
+}
+
+func count(n uint64) string { return strconv.FormatUint(n, 10) }
+
+func timeText(t *timestamppb.Timestamp) string { return t.AsTime().Format(time.RFC3339) }

@@ -1,55 +1,55 @@
 package cli
 
 import (
-	"bytes"
+	"strings"
 	"testing"
-	"time"
 
-	"github.com/concordat-tx/concordat/node/explain"
+	"github.com/concordat-tx/concordat/node/bench"
 )
 
-func TestGrid(t *testing.T) {
-	for name, tc := range map[string]struct {
-		rows [][]string
-		want string
-	}{
-		"columns are as wide as their widest cell": {
-			[][]string{{"A", "B"}, {"long one", "x"}, {"", "y"}},
-			"A         B\nlong one  x\n          y\n",
-		},
-		"control characters are replaced": {
-			[][]string{{"\x1b[2J", "\u009b31m", "a\nb", "x\u202ey", "\u2028", "\xff"}},
-			" [2J   31m  a b  x y     \ufffd\n",
-		},
-		"a short row keeps later rows aligned": {
-			[][]string{{"NODE", "B"}, {"n1"}, {"n2", "x"}},
-			"NODE  B\nn1    -\nn2    x\n",
-		},
+func TestTable(t *testing.T) {
+	for want, rows := range map[string][][]any{
+		"A         B\nlong one  7\n-         y\n": {{"A", "B"}, {"long one", 7}, {"", "y"}},
+		"NODE  B\nn1    -\nn2    x\n":             {{"NODE", "B"}, {"n1"}, {"n2", "x"}},
+		" [2J   31m  a b  x y     \ufffd\n":       {{"\x1b[2J", "\u009b31m", "a\nb", "x\u202ey", "\u2028", "\xff"}},
 	} {
-		t.Run(name, func(t *testing.T) {
-			var b bytes.Buffer
-			g := newGrid(&b)
-			for _, row := range tc.rows {
-				g.row(row...)
-			}
-			if g.flush(); b.String() != tc.want {
-				t.Errorf("got %q, want %q", b.String(), tc.want)
-			}
-		})
+		got := table(rows[0]...)
+		for _, row := range rows[1:] {
+			got.row(row...)
+		}
+		if got.String() != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
 	}
 }
 
-func TestDurationText(t *testing.T) {
-	for d, want := range map[time.Duration]string{
-		-time.Second:                          "0s",
-		1234 * time.Millisecond:               "1.23s",
-		12*time.Second + 300*time.Millisecond: "12s",
-		90 * time.Second:                      "1m30s",
-		25*time.Hour + 10*time.Minute + 30:    "25h10m",
-		80 * time.Hour:                        "3d",
+func TestBenchText(t *testing.T) {
+	latency := func(us int64) bench.Latency {
+		return bench.Latency{Count: 1, MaxUS: us, Histogram: []bench.Bucket{{UpToUS: us, Count: 1}}}
+	}
+	r := &bench.Report{
+		Settings:         bench.Settings{RatePerSecond: 10, ReadShare: 0.5},
+		Throughput:       bench.Throughput{CommitsPerSecond: 0.5},
+		Counts:           bench.Counts{Overflow: 4},
+		AbortsByReason:   map[string]int64{"TIMEOUT": 1},
+		RefusalsByReason: map[string]int64{"OVERLOADED": 1},
+		OpenLoop:         &bench.OpenLoop{BacklogDeepest: 7},
+		Latency:          map[string]bench.Latency{"commit": latency(5000), "read": latency(500), "failed": latency(90e6)},
+		UnknownOutcomes: bench.UnknownOutcomes{
+			Total: 3, Committed: 1, Aborted: 1, Unresolved: 1, UnresolvedIDs: []bench.Unresolved{{ID: "u1", Since: 9, Why: "why\n\x1b[2J"}},
+		},
+		Check: bench.Check{Participants: []bench.CheckCount{{Participant: "a", Commits: 5, Found: 4}}},
+		Notes: []string{"4 operations found"},
+	}
+	r.Comparison = bench.Compare(&bench.Report{Latency: map[string]bench.Latency{"commit": latency(0)}}, r)
+	got := benchText(r).String()
+	for _, want := range []string{
+		"open loop, 10/s", "0.5 commits/s", "1 TIMEOUT", "1 OVERLOADED", "never sent    4", "deepest backlog 7",
+		"<= 5ms", "<= 500us", "90s", "1 committed, 1 aborted, 1 still unknown", "unknown: u1 since 9: why  [2J\n",
+		"CHECK FAILED", "a: 5 commits (and 0 unknown), but the counters sum up to 4", "Note: 4 operations found", "WARNING: the runs differ: ",
 	} {
-		if got := explain.DurationText(d); got != want {
-			t.Errorf("%d: %q, want %q", d, got, want)
+		if !strings.Contains(got, want) {
+			t.Errorf("the table lacks %q:\n%s", want, got)
 		}
 	}
 }

@@ -73,11 +73,7 @@ func reference(t *testing.T) string {
 	for _, s := range shapes() {
 		fmt.Fprintf(&b, "\n### %s\n\n%s\n\n| field | type | |\n|---|---|---|\n", s.name, s.about)
 		for _, f := range s.fields {
-			about := f.about
-			if f.optional {
-				about = strings.TrimSpace(about + " *Optional.*")
-			}
-			fmt.Fprintf(&b, "| `%s` | %s | %s |\n", f.name, f.kind, about)
+			fmt.Fprintf(&b, "| `%s` | %s | %s |\n", f.name, f.kind, strings.TrimSpace(f.about))
 		}
 	}
 	return b.String()

@@ -7,7 +7,6 @@ import (
 	"io"
 	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -17,8 +16,13 @@ import (
 	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// Participant states in the registry.
+const (
+	stateDraining = "draining"
+	stateRemoved  = "removed"
 )
 
 func newParticipantsCommand(a *app) *cobra.Command {
@@ -32,7 +36,7 @@ func newParticipantsCommand(a *app) *cobra.Command {
 }
 
 func newParticipantsListCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.query(&cobra.Command{
 		Use:   "list",
 		Short: "List the participants and whether the leader can reach them",
 		Long: `List the registered participants. REACHABLE is the result of the leader's last check,
@@ -41,93 +45,25 @@ long that has lasted. UNFINISHED counts the unfinished transactions with a branc
 participant; UNDELIVERED counts the decided ones whose last call to it failed.`,
 		Example: `  concordat participants list
   concordat participants list -o json`,
-	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, _ []string) error {
+	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
 		all, err := c.ListParticipants(ctx)
-		if err != nil {
-			return err
-		}
-		list := messages(all)
-		return printList(out, object{"participants": list}, list, func(w io.Writer) { participantsTable(w, all...) })
+		return showList("participants", all, participantsText(all...)), err
 	})
 }
 
-func newParticipantsAddCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "add NAME --endpoint host:port",
-		Short: "Register a participant, or change its endpoints",
-		Long: `Register a participant, or change its endpoints. The cluster verifies the identity of
-each endpoint, so all must be running and serve the same data. The endpoints replace
-the registered ones, unless --join is set.
-
-A participant that restarts with different data (restored or wiped) does not vote until
-an operator accepts the data with --accept-incarnation. In that case, omit --endpoint to
-keep the registered endpoints.`,
-		Example: `  concordat participants add seats --endpoint 127.0.0.1:7301
-  concordat participants add payments --endpoint 127.0.0.1:7312 --join
-  concordat participants add seats --accept-incarnation`,
-		Args: cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
-	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant, host:port (may be repeated)")
-	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data although it was restored or wiped since it registered")
-	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		if len(*endpoints) == 0 && !*accept {
-			return usageErrorf("--endpoint: specify the address of participant %s, host:port", args[0])
-		}
-		req := &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, AcceptIncarnation: *accept, Join: *join}
-		if len(req.GetEndpoints()) == 0 {
-			p, err := findParticipant(ctx, c, args[0])
-			if err != nil {
-				return err
-			}
-			if req.Endpoints = p.GetEndpoints(); len(req.Endpoints) == 0 {
-				return usageErrorf("--endpoint: the restored cluster has no address of participant %s; specify it, host:port", args[0])
-			}
-		}
-		p, err := c.AddParticipant(ctx, req)
-		if err != nil {
-			return err
-		}
-		return out.participant(p)
-	})
-}
-
-// findParticipant returns the registry entry with the given name.
-func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, error) {
-	all, err := c.ListParticipants(ctx)
-	if err != nil {
-		return nil, err
-	}
-	for _, p := range all {
-		if p.GetName() == name {
-			return p, nil
-		}
-	}
-	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
-}
-
-func (o *output) participant(p *pb.ParticipantInfo) error {
-	return o.print(message{p}, func(w io.Writer) { participantsTable(w, p) })
-}
-
-func participantsTable(w io.Writer, list ...*pb.ParticipantInfo) {
-	g := newGrid(w, "NAME", "KIND", "STATE", "REACHABLE", "UNFINISHED", "UNDELIVERED", "ENDPOINTS", "INCARNATION")
+func participantsText(list ...*pb.ParticipantInfo) *text {
+	t := table("NAME", "KIND", "STATE", "REACHABLE", "UNFINISHED", "UNDELIVERED", "ENDPOINTS", "INCARNATION")
 	for _, p := range list {
-		incarnation := p.GetIncarnation()
+		incarnation, reachable := p.GetIncarnation(), yesNo(p.GetReachable())
 		if p.GetPendingIncarnation() != "" {
 			incarnation += " (restarted with " + p.GetPendingIncarnation() + ")"
 		}
-		reachable := yesNo(p.GetReachable())
 		if p.GetState() == stateRemoved {
-			reachable = "-"
+			reachable = ""
 		}
-		g.row(p.GetName(), dash(p.GetKind()), p.GetState(), reachable,
-			strconv.Itoa(int(p.GetUnfinished())), strconv.Itoa(int(p.GetUndelivered())), dash(endpointsText(p)), dash(incarnation))
+		t.row(p.GetName(), p.GetKind(), p.GetState(), reachable, p.GetUnfinished(), p.GetUndelivered(), endpointsText(p), incarnation)
 	}
-	g.flush()
+	return t
 }
 
 // endpointsText lists the endpoints, each with the problem that the leader found there.
@@ -148,15 +84,59 @@ func problemText(e *pb.EndpointState) string {
 	return e.GetProblem() + ", for " + explain.SecondsText(e.GetProblemSeconds())
 }
 
-func yesNo(b bool) string {
-	if b {
-		return "yes"
+func newParticipantsAddCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "add NAME --endpoint host:port",
+		Short: "Register a participant, or change its endpoints",
+		Long: `Register a participant, or change its endpoints. The cluster verifies the identity of
+each endpoint, so all must be running and serve the same data. The endpoints replace
+the registered ones, unless --join is set.
+
+A participant that restarts with different data (restored or wiped) does not vote until
+an operator accepts the data with --accept-incarnation. In that case, omit --endpoint to
+keep the registered endpoints.`,
+		Example: `  concordat participants add seats --endpoint 127.0.0.1:7301
+  concordat participants add payments --endpoint 127.0.0.1:7312 --join
+  concordat participants add seats --accept-incarnation`,
+		Args: cobra.ExactArgs(1),
+	})
+	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant, host:port (may be repeated)")
+	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data although it was restored or wiped since it registered")
+	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		if len(*endpoints) == 0 && !*accept {
+			return nil, usageErrorf("--endpoint: specify the address of participant %s, host:port", args[0])
+		}
+		if len(*endpoints) == 0 {
+			p, err := findParticipant(ctx, c, args[0])
+			if err != nil {
+				return nil, err
+			}
+			if *endpoints = p.GetEndpoints(); len(*endpoints) == 0 {
+				return nil, usageErrorf("--endpoint: the restored cluster has no address of participant %s; specify it, host:port", args[0])
+			}
+		}
+		p, err := c.AddParticipant(ctx, &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, AcceptIncarnation: *accept, Join: *join})
+		return show(p, participantsText(p)), err
+	})
+}
+
+// findParticipant returns the registry entry with the given name.
+func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, error) {
+	all, err := c.ListParticipants(ctx)
+	if err != nil {
+		return nil, err
 	}
-	return "no"
+	for _, p := range all {
+		if p.GetName() == name {
+			return p, nil
+		}
+	}
+	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
 }
 
 func newParticipantsAcceptInstanceCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "accept-instance NAME",
 		Short: "Accept a participant's new database instance after a restore or failover",
 		Long: `Accept that a participant's database is a different instance, because a backup was
@@ -172,49 +152,25 @@ With --instance, the command fails if the instance has changed again since your 
 		Example: `  concordat participants accept-instance payments --reason 'standby promoted'
   concordat participants accept-instance payments --instance 7301934-2`,
 		Args: cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	})
 	instance := cmd.Flags().String("instance", "", "id of the database instance to accept (default: the one that the participant is connected to)")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		if *instance == "" {
 			d, err := c.DescribeParticipant(ctx, args[0])
 			if err != nil {
-				return err
+				return nil, err
 			}
 			*instance = d.GetInstance()
 		}
 		resp, err := c.AcceptInstance(ctx, args[0], &pb.AcceptInstanceRequest{Instance: *instance})
-		if err != nil {
-			return err
-		}
-		return out.print(message{resp}, func(w io.Writer) {
-			g := newGrid(w, "PARTICIPANT", "INSTANCE", "FORMER")
-			g.row(args[0], resp.GetInstance(), dash(resp.GetFormer()))
-			g.flush()
-		})
+		t := table("PARTICIPANT", "INSTANCE", "FORMER")
+		t.row(args[0], resp.GetInstance(), resp.GetFormer())
+		return show(resp, t), err
 	})
 }
 
-// Participant states in the registry.
-const (
-	stateDraining = "draining"
-	stateRemoved  = "removed"
-)
-
-const (
-	drainPollInterval = 300 * time.Millisecond
-	drainShown        = 5 // unfinished transactions to list during a drain
-)
-
-// removal holds the state of 'participants remove'.
-type removal struct {
-	req  *pb.RemoveParticipantRequest
-	yes  bool
-	wait time.Duration
-}
-
 func newParticipantsRemoveCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "remove NAME",
 		Short: "Drain and remove a participant",
 		Long: `Stop sending new transactions to a participant, and remove it once its last branch is
@@ -232,223 +188,108 @@ registered, and its last endpoint cannot be removed.`,
   concordat participants remove seats --give-up --reason 'disk lost' --yes
   concordat participants remove payments --endpoint 127.0.0.1:7312`,
 		Args: cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
-	r := &removal{req: &pb.RemoveParticipantRequest{}}
-	cmd.Flags().BoolVar(&r.req.GiveUp, "give-up", false, "stop waiting for the participant to acknowledge decisions; its data may become inconsistent")
-	cmd.Flags().BoolVar(&r.yes, "yes", false, "skip the confirmation prompt of --give-up")
-	cmd.Flags().DurationVar(&r.wait, "wait", 0, "how long to wait for the participant to drain (default: do not wait)")
-	cmd.Flags().StringSliceVar(&r.req.Endpoints, "endpoint", nil, "remove only this endpoint, host:port (may be repeated)")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		r.req.Name = args[0]
-		if err := r.check(a); err != nil {
-			return err
+	})
+	a.clientFlags(cmd)
+	giveUp := cmd.Flags().Bool("give-up", false, "stop waiting for the participant to acknowledge decisions; its data may become inconsistent")
+	yes := cmd.Flags().Bool("yes", false, "skip the confirmation prompt of --give-up")
+	wait := cmd.Flags().Duration("wait", 0, "how long to wait for the participant to drain (default: do not wait)")
+	endpoints := cmd.Flags().StringSlice("endpoint", nil, "remove only this endpoint, host:port (may be repeated)")
+	return a.printing(cmd, func(args []string) (*output, error) {
+		switch {
+		case *wait < 0:
+			return nil, usageErrorf("--wait: must be at least 0, got %s", *wait)
+		case len(*endpoints) > 0 && *giveUp:
+			return nil, usageErrorf("--endpoint and --give-up cannot be used together")
+		case *yes && !*giveUp:
+			return nil, usageErrorf("--yes: only with --give-up")
+		case *giveUp && !*yes:
+			if err := a.confirmGiveUp(args[0]); err != nil {
+				return nil, err
+			}
 		}
-		var p *pb.ParticipantInfo
-		err := remote.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) (err error) {
-			p, err = c.RemoveParticipant(ctx, r.req)
-			return err
+		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
+			p, err := c.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: args[0], GiveUp: *giveUp, Endpoints: *endpoints})
+			if p.GetState() == stateDraining {
+				p, err = a.awaitDrain(cmd.Context(), c, args[0], *wait)
+			}
+			out := show(p, participantsText(p))
+			if p.GetState() == stateDraining {
+				out.note = line("%s gets no new transactions and will be removed when these are settled. Use 'concordat tx explain ID' for details,\n"+
+					"'concordat tx retry --participant %[1]s' to retry now, or --give-up if it is permanently lost.", args[0])
+				if *wait > 0 {
+					out.err = rpc.Errorf(rpc.ReasonDeadline, "participant %s did not drain within %s", args[0], *wait)
+				}
+			}
+			return out, err
 		})
-		if err != nil {
-			return err
-		}
-		return r.drain(cmd.Context(), remote, out, p)
-	}
-	return cmd
+	})
 }
 
-// check validates the flags and asks for confirmation if needed.
-func (r *removal) check(a *app) error {
-	switch {
-	case r.wait < 0:
-		return usageErrorf("--wait: must be at least 0, got %s", r.wait)
-	case len(r.req.GetEndpoints()) > 0 && r.req.GetGiveUp():
-		return usageErrorf("--endpoint and --give-up cannot be used together")
-	case r.yes && !r.req.GetGiveUp():
-		return usageErrorf("--yes: only with --give-up")
-	case r.req.GetGiveUp() && !r.yes:
-		return r.confirm(a)
+// confirmGiveUp prompts the user to type the participant's name.
+func (a *app) confirmGiveUp(name string) error {
+	file, ok := a.stdin.(*os.File)
+	if !ok || !term.IsTerminal(int(file.Fd())) {
+		return usageErrorf("--yes: required without a terminal to give up the branches of %s; its data may become inconsistent", name)
+	}
+	fmt.Fprintf(a.stderr, "The cluster will stop waiting for %s to acknowledge decisions. Its data may become\n"+
+		"inconsistent. Type the name of the participant to continue: ", name)
+	typed, err := bufio.NewReader(file).ReadString('\n')
+	if err != nil && err != io.EOF {
+		return fmt.Errorf("read the answer: %w", err)
+	}
+	if typed = strings.TrimSpace(typed); typed != name {
+		return fmt.Errorf("not confirmed: %q is not %q; nothing was changed", typed, name)
 	}
 	return nil
 }
 
-// confirm prompts the user to type the participant's name.
-func (r *removal) confirm(a *app) error {
-	file, ok := a.stdin.(*os.File)
-	if !ok || !term.IsTerminal(int(file.Fd())) {
-		return usageErrorf("--yes: required without a terminal to give up the branches of %s; its data may become inconsistent", r.req.GetName())
-	}
-	fmt.Fprintf(a.stderr, "The cluster will stop waiting for %s to acknowledge decisions. Its data may become\n"+
-		"inconsistent. Type the name of the participant to continue: ", r.req.GetName())
-	typed, err := bufio.NewReader(file).ReadString('\n')
-	if strings.TrimSpace(typed) == r.req.GetName() {
-		return nil
-	}
-	if err != nil && err != io.EOF {
-		return fmt.Errorf("read the answer: %w", err)
-	}
-	return fmt.Errorf("not confirmed: %q is not %q; nothing was changed", printable(strings.TrimSpace(typed)), r.req.GetName())
-}
+const (
+	drainPollInterval = 300 * time.Millisecond
+	drainShown        = 5 // unfinished transactions to list during a drain
+)
 
-// drain prints the participant's unfinished transactions until it is removed or --wait expires.
-func (r *removal) drain(ctx context.Context, remote *clientFlags, out *output, p *pb.ParticipantInfo) error {
-	deadline := time.Now().Add(r.wait)
-	previous := ""
-	for p.GetState() == stateDraining {
-		var text string
-		err := remote.withClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-			if p, err = findParticipant(ctx, c, r.req.GetName()); err == nil {
-				text, err = drainStatus(ctx, c, p)
-			}
-			return err
-		})
-		if err != nil {
-			return err
+// awaitDrain prints the participant's unfinished transactions on stderr until it is removed or wait expires. It
+// returns the participant's last state.
+func (a *app) awaitDrain(ctx context.Context, c *client.Client, name string, wait time.Duration) (*pb.ParticipantInfo, error) {
+	for end, previous := time.Now().Add(wait), ""; ; {
+		pollCtx, cancel := context.WithTimeout(ctx, a.deadline)
+		p, status, err := drainStatus(pollCtx, c, name)
+		cancel()
+		if err != nil || p.GetState() != stateDraining {
+			return p, err
 		}
-		if p.GetState() == stateDraining && text != previous {
-			previous = text
-			fmt.Fprint(out.app.stderr, text)
+		if status != previous {
+			previous = status
+			fmt.Fprint(a.stderr, status)
 		}
-		if !time.Now().Before(deadline) {
-			break
+		if !time.Now().Before(end) {
+			return p, nil
 		}
 		select {
 		case <-time.After(drainPollInterval):
 		case <-ctx.Done():
-			return ctx.Err()
+			return nil, ctx.Err()
 		}
 	}
-	if err := out.participant(p); err != nil || p.GetState() != stateDraining {
-		return err
-	}
-	fmt.Fprintf(out.app.stderr, "%s gets no new transactions and will be removed when these are settled. Use 'concordat tx explain ID' for details,\n"+
-		"'concordat tx retry --participant %s' to retry now, or --give-up if it is permanently lost.\n", r.req.GetName(), r.req.GetName())
-	if r.wait > 0 {
-		return rpc.Errorf(rpc.ReasonDeadline, "participant %s did not drain within %s", r.req.GetName(), r.wait)
-	}
-	return nil
 }
 
-// drainStatus lists the oldest transactions that block a drain.
-func drainStatus(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (string, error) {
-	resp, err := c.List(ctx, &pb.ListRequest{Participant: p.GetName(), Unfinished: true, Order: pb.Order_OLDEST_FIRST, Limit: drainShown})
-	left := resp.GetTransactions()
-	var b strings.Builder
-	fmt.Fprintf(&b, "%s is draining: %d unfinished", printable(p.GetName()), p.GetUnfinished())
-	if !p.GetReachable() {
-		b.WriteString(", and it does not answer")
+// drainStatus returns a participant, and a text with the oldest transactions that block its drain.
+func drainStatus(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, string, error) {
+	p, err := findParticipant(ctx, c, name)
+	if err != nil {
+		return nil, "", err
 	}
-	b.WriteString("\n")
-	for _, t := range left {
-		fmt.Fprintf(&b, "  %s %s\n", printable(t.GetId()), explain.StateName(t.GetState()))
+	resp, err := c.List(ctx, &pb.ListRequest{Participant: name, Unfinished: true, Order: pb.Order_OLDEST_FIRST, Limit: drainShown})
+	left, problem := resp.GetTransactions(), ""
+	if !p.GetReachable() {
+		problem = ", and it does not answer"
+	}
+	t := line("%s is draining: %d unfinished%s", name, p.GetUnfinished(), problem)
+	for _, txn := range left {
+		t.line("  %s %s", txn.GetId(), explain.StateName(txn.GetState()))
 	}
 	if more := int(p.GetUnfinished()) - len(left); more > 0 && len(left) > 0 {
-		fmt.Fprintf(&b, "  and %d more\n", more)
+		t.line("  and %d more", more)
 	}
-	return b.String(), err
-}
-
-func newParticipantsCensusCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "census [NAME…]",
-		Short: "List the participants' open branches and the prepared transactions in their databases",
-		Long: `List all prepared transactions in the participants' databases, oldest first, including
-those of other programs. A prepared transaction holds locks, counts towards the database's
-limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks. OWNER is:
-
-  OURS               this participant; the cluster will settle the branch
-  OTHER_PARTICIPANT  another participant of this cluster
-  OTHER_CLUSTER      another Concordat cluster
-  FOREIGN            another program; Concordat never touches the transaction
-
-A second table lists the open branches of interactive transactions, which hold locks too.
-ENDPOINT owns the branch, and IDLE is the time since its last operation.
-
-Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
-		Example: `  concordat participants census
-  concordat participants census payments -o json`,
-		Args: cobra.ArbitraryArgs,
-	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		list, err := explain.CollectCensus(ctx, c, args)
-		if err != nil {
-			return err
-		}
-		if err := out.censuses(list); err != nil {
-			return err
-		}
-		failed := slices.IndexFunc(list, func(one explain.Census) bool { return one.Err != nil })
-		if failed >= 0 {
-			return fmt.Errorf("participant %s: %w", list[failed].Participant, list[failed].Err)
-		}
-		return nil
-	})
-}
-
-func (o *output) censuses(list []explain.Census) error {
-	var items []object
-	for _, one := range list {
-		item, err := jsonform.Of(one.Found)
-		if err != nil {
-			return err
-		}
-		open, err := jsonform.Of(&pb.ListOpenResponse{Branches: one.Open})
-		if err != nil {
-			return err
-		}
-		item["participant"], item["open"] = one.Participant, open["branches"]
-		if one.Err != nil {
-			item["error"] = errorInfoOf(one.Err)
-		}
-		items = append(items, item)
-	}
-	return printList(o, object{"censuses": items}, items, func(w io.Writer) { censusTable(w, list) })
-}
-
-func censusTable(w io.Writer, list []explain.Census) {
-	g := newGrid(w, "PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "DATABASE", "USER", "BLOCKS", "NAME")
-	rows := 0
-	for _, one := range list {
-		for _, p := range one.Found.GetPrepared() {
-			age := "-"
-			if p.GetAgeSeconds() >= 0 {
-				age = explain.SecondsText(p.GetAgeSeconds())
-			}
-			g.row(one.Participant, p.GetOwner().String(), dash(p.GetId()), age, dash(p.GetDatabase()), dash(p.GetUser()),
-				dash(strings.Join(p.GetBlocks(), ",")), p.GetName())
-			rows++
-		}
-	}
-	if rows == 0 {
-		fmt.Fprintln(w, "Nothing is prepared.")
-	} else {
-		g.flush()
-	}
-	if slices.ContainsFunc(list, func(one explain.Census) bool { return len(one.Open) > 0 }) {
-		g = newGrid(w, "PARTICIPANT", "OPEN TRANSACTION", "ENDPOINT", "AGE", "IDLE", "BLOCKS")
-		for _, one := range list {
-			for _, b := range one.Open {
-				g.row(one.Participant, b.GetId(), b.GetOwner(), explain.SecondsText(b.GetAgeSeconds()), explain.SecondsText(b.GetIdleSeconds()), dash(strings.Join(b.GetBlocks(), ",")))
-			}
-		}
-		g.flush()
-	}
-	for _, one := range list {
-		line := strconv.Itoa(len(one.Found.GetPrepared())) + " prepared"
-		if n := one.Found.GetCapacity(); n > 0 {
-			line += fmt.Sprintf(" of %d slots", n)
-		}
-		if one.Found == nil {
-			line = "no database"
-		}
-		line += fmt.Sprintf("; %d open", len(one.Open))
-		if h := one.Found.GetHorizon(); h != "" {
-			line += "; " + h
-		}
-		if one.Err != nil {
-			line = "no answer: " + one.Err.Error()
-		}
-		fmt.Fprintf(w, "%s: %s\n", printable(one.Participant), printable(line))
-	}
+	return p, t.String(), err
 }

@@ -153,35 +153,56 @@ func (s *fixture) claim(ts *testscript.TestScript, name string) {
 func exits(ts *testscript.TestScript, args []string) {
 	want, err := strconv.Atoi(args[0])
 	ts.Check(err)
-	if got := statusOf(ts, args[1:]); got != want {
-		ts.Fatalf("exit status %d, want %d", got, want)
+	r := runProgram(ts, args[1:])
+	r.publish(ts)
+	if r.status != want {
+		ts.Fatalf("exit status %d, want %d", r.status, want)
 	}
-	checkJSON(ts, want, args[1:])
+	checkJSON(ts, r, args[1:])
 }
 
-func statusOf(ts *testscript.TestScript, args []string) int {
-	err := ts.Exec(args[0], args[1:]...)
-	if err == nil {
-		return 0
+// runProgram runs a program. It runs concordat in this process, which is much cheaper. A command that needs the
+// script's directory or standard input must be written as 'env concordat'.
+func runProgram(ts *testscript.TestScript, args []string) result {
+	if args[0] == "concordat" {
+		return runWith(within(ts), ts.Getenv, args[1:])
 	}
-	exit, ok := errors.AsType[*exec.ExitError](err)
-	if !ok {
-		ts.Fatalf("%s: %v", args[0], err)
+	status, err := 0, ts.Exec(args[0], args[1:]...)
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		status, err = exit.ExitCode(), nil
 	}
-	return exit.ExitCode()
+	ts.Check(err)
+	return result{status, ts.ReadFile("stdout"), ts.ReadFile("stderr")}
 }
 
-// until repeats a program until its output matches a pattern.
+// publish makes r the output that the next lines of the script check.
+func (r result) publish(ts *testscript.TestScript) {
+	fmt.Fprint(ts.Stdout(), r.stdout)
+	fmt.Fprint(ts.Stderr(), r.stderr)
+}
+
+// pollInterval is the pause before a command is repeated.
+const pollInterval = 100 * time.Millisecond
+
+// until repeats a program until its output matches a pattern. A number before the pattern is the exit status to
+// wait for as well. Use it instead of exits for commands that give a node or participant only a moment to answer.
 func until(ts *testscript.TestScript, args []string) {
+	want, err := strconv.Atoi(args[0])
+	anyStatus := err != nil
+	if !anyStatus {
+		args = args[1:]
+	}
 	pattern, err := regexp.Compile("(?m)" + args[0])
 	ts.Check(err)
-	for deadline := time.Now().Add(cluster.Patience); ; time.Sleep(50 * time.Millisecond) {
-		statusOf(ts, args[1:])
-		if pattern.MatchString(ts.ReadFile("stdout") + ts.ReadFile("stderr")) {
+	for deadline := time.Now().Add(cluster.Patience); ; time.Sleep(pollInterval) {
+		r := runProgram(ts, args[1:])
+		if pattern.MatchString(r.stdout+r.stderr) && (anyStatus || r.status == want) {
+			r.publish(ts)
+			checkJSON(ts, r, args[1:])
 			return
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("timed out after %s waiting for %q", cluster.Patience, args[0])
+			ts.Fatalf("timed out after %s waiting for %q in:\n%s%s", cluster.Patience, args[0], r.stdout, r.stderr)
 		}
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"github.com/rogpeppe/go-internal/testscript"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -29,12 +30,12 @@ import (
 
 // field is one field of an object that is printed as JSON.
 type field struct {
-	name     string
-	kind     string // JSON type, as shown in the reference
-	about    string
-	shape    string // name of the nested object or list element
-	optional bool
+	name  string
+	kind  string // the JSON type, the name of a shape, or "list of" one of these
+	about string // ends in optional if the field can be absent
 }
+
+const optional = " *Optional.*"
 
 // shape is a kind of object that is printed as JSON.
 type shape struct {
@@ -98,105 +99,103 @@ const (
 var shapes = sync.OnceValue(func() []shape {
 	d := &describer{names: map[reflect.Type]string{}, comments: map[string]map[string]string{}}
 	all := []struct {
-		shape
-		value any // a pointer to the struct that is printed; nil: the fields are given
+		name, about string
+		value       any // a pointer to the struct that is printed, or a []field
 	}{
-		{shape{"Transaction", "The state of a transaction.", nil}, &pb.TransactionResponse{}},
-		{shape{"Branch", "One participant's part of a transaction.", nil}, &pb.BranchStatus{}},
-		{shape{"Reason", "Why a transaction or a branch aborted.", nil}, &pb.Reason{}},
-		{shape{"Attempt", "One execution of a transaction. Attempts are ordered by these fields, in this order.", nil}, &pb.Attempt{}},
-		{shape{"Transactions", "A page of a list.", []field{
-			{"transactions", "list of Transaction", "", "Transaction", false},
-			{"more", "boolean", "Whether there is another page.", "", false},
-			{"next", "string", "--after of the next page; empty if there is none.", "", false},
-			{"index", decimal, "The log index that the node had applied.", "", false},
-		}}, nil},
-		{shape{"Event", "A transaction entered a state, or was in it when the watch began.", []field{
-			{"kind", "string", "CHANGED or EXISTING.", "", false},
-			{"token", "string", "The value for --resume to continue after this event; empty if EXISTING.", "", false},
-			{"transaction", "Transaction", "As of the event, without results.", "Transaction", false},
-		}}, nil},
-		{shape{"Explanation", "The history of a transaction, with suggested actions.", nil}, &explain.Explanation{}},
-		{shape{"Moment", "An entry of the timeline.", nil}, &explain.Moment{}},
-		{shape{"Waiting", "A branch that has yet to vote or to acknowledge.", nil}, &explain.PendingBranch{}},
-		{shape{"Blocked", "A transaction, or a session at a participant, that waits for a lock.", nil}, &explain.Blocked{}},
-		{shape{"Advice", "A suggested action.", nil}, &explain.Advice{}},
-		{shape{"Settings", "The configuration of a command.", []field{{"settings", "list of Setting", "", "Setting", false}}}, nil},
-		{shape{"Setting", "One setting of a command.", nil}, &printedSetting{}},
-		{shape{"Certificates", "Credentials files.", []field{{"certificates", "list of Certificate", "", "Certificate", false}}}, nil},
-		{shape{"Certificate", "One credentials file.", nil}, &certificate{}},
-		{shape{"Policy", "The grants, tokens and revocations.", nil}, &pb.Policy{}},
-		{shape{"Grant", "What an identity may do.", nil}, &pb.Grant{}},
-		{shape{"Revocation", "An identity or a certificate.", nil}, &pb.Revocation{}},
-		{shape{"NewToken", "A token with its secret.", nil}, &pb.CreateTokenResponse{}},
-		{shape{"Token", "A bearer token.", nil}, &pb.Token{}},
-		{shape{"AuditRecords", "A page of the audit log.", nil}, &pb.ListAuditResponse{}},
-		{shape{"AuditRecord", "One action of an operator.", nil}, &pb.AuditRecord{}},
-		{shape{"Retried", "The result of a retry.", nil}, &pb.RetryResponse{}},
-		{shape{"Cluster", "The status of the cluster according to the leader, or else the most up-to-date node.", []field{
-			{"cluster_id", "string", "", "", false}, {"generation", "number", "", "", false},
-			{"leader", "string", "The id of the leader; empty if no leader is ready.", "", false},
-			{"term", decimal, "", "", false},
-			{"in_doubt", decimal, "Transactions that are not finished.", "", false},
-			{"needs_operator", decimal, "Transactions that need an operator.", "", false},
-			{"alerts", "number", "Alerts of all nodes that answered.", "", false},
-			{"nodes", "list of Node", "", "Node", false},
-		}}, nil},
-		{shape{"Node", "The response of one node.", []field{
-			{"address", "string", "The address that was queried.", "", false},
-			{"status", "Status", "Absent if the node did not respond.", "Status", true},
-			{"lag", decimal, "Committed log entries that the node has not applied.", "", true},
-			{"error", "Error", "Why the node did not respond.", "Error", true},
-		}}, nil},
-		{shape{"Status", "The status that a node reports.", nil}, &pb.StatusResponse{}},
-		{shape{"NodeInfo", "A member of the cluster, as known to the reporting node.", nil}, &pb.NodeInfo{}},
-		{shape{"Error", "The error of a failed request.", nil}, &errorInfo{}},
-		{shape{"Members", "Every node that the cluster knows of.", []field{{"members", "list of Member", "", "Member", false}}}, nil},
-		{shape{"Member", "One node.", nil}, &member{}},
-		{shape{"Transferred", "The result of a leadership transfer.", nil}, &pb.TransferLeadershipResponse{}},
-		{shape{"Participants", "The registry.", []field{{"participants", "list of Participant", "", "Participant", false}}}, nil},
-		{shape{"Participant", "One participant.", nil}, &pb.ParticipantInfo{}},
-		{shape{"EndpointState", "The result of the leader's last check of an endpoint.", nil}, &pb.EndpointState{}},
-		{shape{"Censuses", "The prepared transactions in the participants' databases.", []field{{"censuses", "list of Census", "", "Census", false}}}, nil},
-		{shape{"Census", "The prepared transactions in one participant's database.", []field{
-			{"participant", "string", "", "", false},
-			{"capacity", "number", "How many prepared transactions the database can hold; 0 if unlimited.", "", false},
-			{"horizon", "string", "The cleanup that the oldest prepared transaction holds back; empty if none.", "", false},
-			{"prepared", "list of PreparedTransaction", "The oldest first.", "PreparedTransaction", false},
-			{"open", "list of OpenBranch", "The oldest first.", "OpenBranch", false},
-			{"error", "Error", "Why the participant did not answer.", "Error", true},
-		}}, nil},
-		{shape{"PreparedTransaction", "A prepared transaction in a database.", nil}, &pb.PreparedTransaction{}},
-		{shape{"OpenBranch", "The work of an interactive transaction before its vote.", nil}, &pb.OpenBranch{}},
-		{shape{"Findings", "The results of all checks.", []field{
-			{"findings", "list of Finding", "Most severe first. FINE findings appear only with --all.", "Finding", false},
-			{"looked_at", "number", "The number of checks.", "", false},
-		}}, nil},
-		{shape{"Finding", "The result of one check.", nil}, &finding{}},
-		{shape{"Accepted", "An instance of a database that was accepted.", nil}, &pb.AcceptInstanceResponse{}},
-		{shape{"Backup", "The contents of a backup.", nil}, &backup.Summary{}},
-		{shape{"Items", "Keys of a KV participant.", []field{{"items", "list of Item", "", "Item", false}}}, nil},
-		{shape{"Item", "One key.", []field{
-			{"key", "string", "", "", false}, {"exists", "boolean", "", "", false},
-			{"value", "any JSON", "Absent if the key does not exist.", "", true},
-		}}, nil},
-		{shape{"Version", "This program.", []field{
-			{"version", "string", "", "", false}, {"commit", "string", "", "", false}, {"go", "string", "", "", false},
-			{"max_cluster_version", "number", "The highest cluster version that it supports.", "", false},
-		}}, nil},
-		{shape{"Alerts", "The active alerts.", nil}, &pb.ListAlertsResponse{}},
-		{shape{"Alert", "A problem that needs attention.", nil}, &pb.Alert{}},
-		{shape{"BenchReport", "The results of a benchmark run.", nil}, &bench.Report{}},
-		{shape{"ConformReport", "The results of a conformance test.", nil}, &conformance.Report{}},
+		{"Transaction", "The state of a transaction.", &pb.TransactionResponse{}},
+		{"Branch", "One participant's part of a transaction.", &pb.BranchStatus{}},
+		{"Reason", "Why a transaction or a branch aborted.", &pb.Reason{}},
+		{"Attempt", "One execution of a transaction. Attempts are ordered by these fields, in this order.", &pb.Attempt{}},
+		{"Transactions", "A page of a list.", []field{
+			{"transactions", "list of Transaction", ""},
+			{"more", "boolean", "Whether there is another page."},
+			{"next", "string", "--after of the next page; empty if there is none."},
+			{"index", decimal, "The log index that the node had applied."},
+		}},
+		{"Event", "A transaction entered a state, or was in it when the watch began.", []field{
+			{"kind", "string", "CHANGED or EXISTING."},
+			{"token", "string", "The value for --resume to continue after this event; empty if EXISTING."},
+			{"transaction", "Transaction", "As of the event, without results."},
+		}},
+		{"Explanation", "The history of a transaction, with suggested actions.", &explain.Explanation{}},
+		{"Moment", "An entry of the timeline.", &explain.Moment{}},
+		{"Waiting", "A branch that has yet to vote or to acknowledge.", &explain.PendingBranch{}},
+		{"Blocked", "A transaction, or a session at a participant, that waits for a lock.", &explain.Blocked{}},
+		{"Advice", "A suggested action.", &explain.Advice{}},
+		{"Settings", "The configuration of a command.", []field{{"settings", "list of Setting", ""}}},
+		{"Setting", "One setting of a command.", &printedSetting{}},
+		{"Certificates", "Credentials files.", []field{{"certificates", "list of Certificate", ""}}},
+		{"Certificate", "One credentials file.", &certificate{}},
+		{"Policy", "The grants, tokens and revocations.", &pb.Policy{}},
+		{"Grant", "What an identity may do.", &pb.Grant{}},
+		{"Revocation", "An identity or a certificate.", &pb.Revocation{}},
+		{"NewToken", "A token with its secret.", &pb.CreateTokenResponse{}},
+		{"Token", "A bearer token.", &pb.Token{}},
+		{"AuditRecords", "A page of the audit log.", &pb.ListAuditResponse{}},
+		{"AuditRecord", "One action of an operator.", &pb.AuditRecord{}},
+		{"Retried", "The result of a retry.", &pb.RetryResponse{}},
+		{"Cluster", "The status of the cluster according to the leader, or else the most up-to-date node.", []field{
+			{"cluster_id", "string", ""}, {"generation", "number", ""},
+			{"leader", "string", "The id of the leader; empty if no leader is ready."},
+			{"term", decimal, ""},
+			{"in_doubt", decimal, "Transactions that are not finished."},
+			{"needs_operator", decimal, "Transactions that need an operator."},
+			{"alerts", "number", "Alerts of all nodes that answered."},
+			{"nodes", "list of Node", ""},
+		}},
+		{"Node", "The response of one node.", []field{
+			{"address", "string", "The address that was queried."},
+			{"status", "Status", "Absent if the node did not respond." + optional},
+			{"lag", decimal, "Committed log entries that the node has not applied." + optional},
+			{"error", "Error", "Why the node did not respond." + optional},
+		}},
+		{"Status", "The status that a node reports.", &pb.StatusResponse{}},
+		{"NodeInfo", "A member of the cluster, as known to the reporting node.", &pb.NodeInfo{}},
+		{"Error", "The error of a failed request.", &errorInfo{}},
+		{"Members", "Every node that the cluster knows of.", []field{{"members", "list of Member", ""}}},
+		{"Member", "One node.", &member{}},
+		{"Transferred", "The result of a leadership transfer.", &pb.TransferLeadershipResponse{}},
+		{"Participants", "The registry.", []field{{"participants", "list of Participant", ""}}},
+		{"Participant", "One participant.", &pb.ParticipantInfo{}},
+		{"EndpointState", "The result of the leader's last check of an endpoint.", &pb.EndpointState{}},
+		{"Censuses", "The prepared transactions in the participants' databases.", []field{{"censuses", "list of Census", ""}}},
+		{"Census", "The prepared transactions in one participant's database.", []field{
+			{"participant", "string", ""},
+			{"capacity", "number", "How many prepared transactions the database can hold; 0 if unlimited."},
+			{"horizon", "string", "The cleanup that the oldest prepared transaction holds back; empty if none."},
+			{"prepared", "list of PreparedTransaction", "The oldest first."},
+			{"open", "list of OpenBranch", "The oldest first."},
+			{"error", "Error", "Why the participant did not answer." + optional},
+		}},
+		{"PreparedTransaction", "A prepared transaction in a database.", &pb.PreparedTransaction{}},
+		{"OpenBranch", "The work of an interactive transaction before its vote.", &pb.OpenBranch{}},
+		{"Findings", "The results of all checks.", []field{
+			{"findings", "list of Finding", "Most severe first. FINE findings appear only with --all."},
+			{"looked_at", "number", "The number of checks."},
+		}},
+		{"Finding", "The result of one check.", &finding{}},
+		{"Accepted", "An instance of a database that was accepted.", &pb.AcceptInstanceResponse{}},
+		{"Backup", "The contents of a backup.", &backup.Summary{}},
+		{"Items", "Keys of a KV participant.", []field{{"items", "list of Item", ""}}},
+		{"Item", "One key.", []field{
+			{"key", "string", ""}, {"exists", "boolean", ""},
+			{"value", "any JSON", "Absent if the key does not exist." + optional},
+		}},
+		{"Version", "This program.", []field{
+			{"version", "string", ""}, {"commit", "string", ""}, {"go", "string", ""},
+			{"max_cluster_version", "number", "The highest cluster version that it supports."},
+		}},
+		{"Alerts", "The active alerts.", &pb.ListAlertsResponse{}},
+		{"Alert", "A problem that needs attention.", &pb.Alert{}},
+		{"BenchReport", "The results of a benchmark run.", &bench.Report{}},
+		{"ConformReport", "The results of a conformance test.", &conformance.Report{}},
 	}
 	for _, s := range all {
-		if s.value != nil {
-			d.names[reflect.TypeOf(s.value).Elem()] = s.name
-		}
+		d.names[reflect.TypeOf(s.value).Elem()] = s.name
 	}
 	for _, s := range all {
-		if s.value == nil {
-			d.shapes = append(d.shapes, s.shape)
+		if fields, ok := s.value.([]field); ok {
+			d.shapes = append(d.shapes, shape{s.name, s.about, fields})
 		} else {
 			d.add(reflect.TypeOf(s.value).Elem(), s.about)
 		}
@@ -229,64 +228,63 @@ func (d *describer) add(t reflect.Type, about string) {
 		case name == "" || name == "-":
 			continue
 		case isMessage && f.Type == reflect.TypeFor[[]byte]():
-			s.fields = append(s.fields, field{name, "any JSON", "What the branch read, if that is JSON.", "", true},
-				field{name + "_base64", "string, base64", "What the branch read, if that is not JSON.", "", true})
+			s.fields = append(s.fields, field{name, "any JSON", "What the branch read, if that is JSON." + optional},
+				field{name + "_base64", "string, base64", "What the branch read, if that is not JSON." + optional})
 			continue
 		}
-		kind, nested := d.kind(f.Type)
+		kind, about := d.kind(f.Type), d.comment(t, "."+f.Name)
 		if options == "string" || isMessage && kind == "number" && f.Type.Size() == 8 && f.Type.Kind() != reflect.Float64 {
 			kind = decimal
 		}
-		pointer, optional := f.Type.Kind() == reflect.Pointer, options == "omitempty"
-		if isMessage {
-			optional = pointer
-		} else if pointer && !optional {
+		if pointer := f.Type.Kind() == reflect.Pointer; isMessage && pointer || !isMessage && options == "omitempty" {
+			about += optional
+		} else if pointer {
 			kind += " or null"
 		}
-		s.fields = append(s.fields, field{name, kind, d.comment(t, "."+f.Name), nested, optional})
+		s.fields = append(s.fields, field{name, kind, about})
 	}
 	d.shapes[at] = s
 }
 
-// kind returns the JSON type of t for the reference, and the name of its nested shape, if any.
-func (d *describer) kind(t reflect.Type) (kind, nested string) {
+// kind returns the JSON type of t for the reference.
+func (d *describer) kind(t reflect.Type) string {
 	if enum, ok := reflect.Zero(t).Interface().(protoreflect.Enum); ok {
 		var names []string
 		for i := range enum.Descriptor().Values().Len() {
 			names = append(names, string(enum.Descriptor().Values().Get(i).Name()))
 		}
-		return "one of " + strings.Join(names, ", "), ""
+		return "one of " + strings.Join(names, ", ")
 	}
 	switch t.Kind() {
 	case reflect.Pointer:
 		return d.kind(t.Elem())
 	case reflect.Slice, reflect.Map:
-		kind, nested = d.kind(t.Elem())
-		if nested == "" {
+		kind := d.kind(t.Elem())
+		if unicode.IsLower(rune(kind[0])) { // not a shape
 			kind += "s"
 		}
 		if t.Kind() == reflect.Map {
-			return "object of " + kind, ""
+			return "object of " + kind
 		}
-		return "list of " + kind, nested
+		return "list of " + kind
 	case reflect.Struct:
 		switch t {
 		case reflect.TypeFor[time.Time](), reflect.TypeFor[timestamppb.Timestamp]():
-			return timeKind, ""
+			return timeKind
 		case reflect.TypeFor[durationpb.Duration]():
-			return `string, seconds such as "1.5s"`, ""
+			return `string, seconds such as "1.5s"`
 		}
 		if d.names[t] == "" {
 			d.names[t] = map[string]string{"bench": "Bench", "conformance": "Conform"}[filepath.Base(t.PkgPath())] + t.Name()
 			d.add(t, d.comment(t, ""))
 		}
-		return d.names[t], d.names[t]
+		return d.names[t]
 	case reflect.Bool:
-		return "boolean", ""
+		return "boolean"
 	case reflect.String:
-		return "string", ""
+		return "string"
 	}
-	return "number", ""
+	return "number"
 }
 
 // structComments returns the comments of a package's types and fields, each joined into one line.
@@ -323,7 +321,10 @@ func structComments(dir string) map[string]string {
 }
 
 // checkJSON checks that the output of -o json or jsonl has exactly the documented fields.
-func checkJSON(ts *testscript.TestScript, status int, args []string) {
+func checkJSON(ts *testscript.TestScript, r result, args []string) {
+	if args[0] == "env" {
+		args = args[1:]
+	}
 	i := slices.Index(args, "-o")
 	if i < 0 || args[0] != "concordat" {
 		return
@@ -335,12 +336,11 @@ func checkJSON(ts *testscript.TestScript, status int, args []string) {
 	if !ok {
 		ts.Fatalf("%q prints JSON that is not documented", args)
 	}
-	name, lines := p.shape, args[i+1] == formatLines
+	name, lines := p.shape, format(args[i+1]) == formatLines
 	if lines && p.lines != "" {
 		name = p.lines
 	}
-	text := ts.ReadFile("stdout")
-	n, dec := 0, json.NewDecoder(strings.NewReader(text))
+	n, dec := 0, json.NewDecoder(strings.NewReader(r.stdout))
 	for ; ; n++ {
 		var value any
 		if err := dec.Decode(&value); errors.Is(err, io.EOF) {
@@ -350,7 +350,7 @@ func checkJSON(ts *testscript.TestScript, status int, args []string) {
 		}
 		ts.Check(checkShape(name, value))
 	}
-	if rows := strings.Count(text, "\n"); lines && n != rows || !lines && status == 0 && n != 1 {
+	if rows := strings.Count(r.stdout, "\n"); lines && n != rows || !lines && r.status == 0 && n != 1 {
 		ts.Fatalf("%d objects on %d lines", n, rows)
 	}
 }
@@ -374,23 +374,21 @@ func checkShape(name string, value any) error {
 	if !ok {
 		return fmt.Errorf("%s: not an object: %v", name, value)
 	}
-	known := map[string]bool{}
 	for _, f := range list[i].fields {
-		known[f.name] = true
 		v, present := got[f.name]
+		delete(got, f.name)
+		nested := strings.TrimSuffix(strings.TrimPrefix(f.kind, "list of "), " or null")
 		switch {
-		case !present && !f.optional:
-			return fmt.Errorf("%s has no %s: %v", name, f.name, got)
-		case present && f.shape != "" && v != nil:
-			if err := checkShape(f.shape, v); err != nil {
+		case !present && !strings.HasSuffix(f.about, optional):
+			return fmt.Errorf("%s has no %s", name, f.name)
+		case v != nil && unicode.IsUpper(rune(nested[0])):
+			if err := checkShape(nested, v); err != nil {
 				return fmt.Errorf("%s.%s: %w", name, f.name, err)
 			}
 		}
 	}
-	for key := range got {
-		if !known[key] {
-			return fmt.Errorf("%s has a field %s that is not documented", name, key)
-		}
+	if len(got) > 0 {
+		return fmt.Errorf("%s has fields that are not documented: %v", name, got)
 	}
 	return nil
 }

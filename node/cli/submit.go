@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -22,9 +21,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
-
-// maxFileBytes limits the size of --file.
-const maxFileBytes = rpc.MaxRequestBytes
 
 const waitUsage = "when a submit returns: decided (the outcome is final) or completed (all participants have applied it)"
 
@@ -58,32 +54,39 @@ FILE has the same format as a request to the HTTP API:
   concordat tx submit -f booking.json --id booking-42 --wait completed
   concordat tx submit -f - -o json < booking.json`,
 	}
-	var f submitFlags
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
-	flags := cmd.Flags()
+	a.clientFlags(cmd)
+	f, flags := &submitFlags{}, cmd.Flags()
 	flags.StringArrayVar(&f.branches, "branch", nil, "a participant and its payload, NAME=JSON (may be repeated)")
 	flags.StringVarP(&f.file, "file", "f", "", "read the transaction from a file, or - for standard input")
 	flags.StringVar(&f.id, "id", "", "the transaction's id (default: a random one)")
 	flags.DurationVar(&f.timeout, "timeout", fsm.DefaultTimeout, "time that participants have to vote, 50ms to 60s")
 	flags.StringVar(&f.wait, "wait", "decided", waitUsage)
-	flags.Uint64Var(&f.since, "since", 0, "log index printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten since")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		req, err := a.submitRequest(cmd, f)
+	flags.Uint64Var(&f.since, "since", 0, sinceUsage)
+	return a.printing(cmd, func([]string) (*output, error) {
+		req, err := f.request(a.stdin, flags.Changed)
 		if err != nil {
-			return err
+			return nil, err
 		}
-		return remote.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-			if err := checkOperations(ctx, c, req); err != nil {
-				return err
-			}
-			t, err := c.SubmitProto(ctx, req)
-			if err := out.transaction(t, err); err != nil {
-				return err
-			}
-			return a.submitStatus(req, t)
-		})
+		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) { return submit(ctx, c, req) })
+	})
+}
+
+func submit(ctx context.Context, c *client.Client, req *pb.SubmitRequest) (*output, error) {
+	if err := checkOperations(ctx, c, req); err != nil {
+		return nil, err
 	}
-	return cmd
+	txn, err := c.SubmitProto(ctx, req)
+	out := transactionOutput(txn)
+	switch {
+	case txn.GetOutcome() == pb.Outcome_ABORT:
+		out.err = abortError(txn)
+	case txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE: // a branch did not follow the decision
+		out.err = fmt.Errorf("transaction %s was decided COMMIT, but some branches may not have committed (%s): see 'concordat tx explain %[1]s'",
+			txn.GetId(), explain.HeuristicName(txn.GetHeuristic()))
+	case req.GetWait() == pb.Wait_COMPLETED && len(txn.GetPending()) > 0:
+		out.note = line("Transaction %s is committed; pending at: %s. The cluster will finish it automatically.", txn.GetId(), strings.Join(txn.GetPending(), ", "))
+	}
+	return out, err
 }
 
 // checkOperations rejects invalid operations for KV participants. It looks up the kind in the registry, because
@@ -102,53 +105,25 @@ func checkOperations(ctx context.Context, c *client.Client, req *pb.SubmitReques
 	return nil
 }
 
-// submitStatus returns the error that determines the exit status of 'tx submit'.
-func (a *app) submitStatus(req *pb.SubmitRequest, t *pb.TransactionResponse) error {
-	switch {
-	case t.GetOutcome() == pb.Outcome_ABORT:
-		return a.reportAbort(t)
-	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE: // a branch did not follow the decision
-		fmt.Fprintf(a.stderr, "concordat: transaction %s was decided COMMIT, but some branches may not have committed (%s): see 'concordat tx explain %s'\n",
-			t.GetId(), explain.HeuristicName(t.GetHeuristic()), t.GetId())
-		return &statusError{exitError}
-	case req.GetWait() == pb.Wait_COMPLETED && len(t.GetPending()) > 0:
-		fmt.Fprintf(a.stderr, "Transaction %s is committed; pending at: %s. The cluster will finish it automatically.\n",
-			t.GetId(), printable(strings.Join(t.GetPending(), ", ")))
-	}
-	return nil
+func abortError(txn *pb.TransactionResponse) error {
+	return statusError{fmt.Errorf("transaction %s aborted: %s", printable(txn.GetId()), printable(explain.ReasonText(txn.GetReason()))), exitAborted}
 }
 
-// reportAbort prints the reason of an abort and returns an error with status exitAborted.
-func (a *app) reportAbort(t *pb.TransactionResponse) error {
-	fmt.Fprintf(a.stderr, "concordat: transaction %s aborted: %s\n", printable(t.GetId()), printable(explain.ReasonText(t.GetReason())))
-	return &statusError{exitAborted}
-}
-
-// submitRequest builds the request from the flags, which override the fields of --file.
-func (a *app) submitRequest(cmd *cobra.Command, f submitFlags) (*pb.SubmitRequest, error) {
-	req := &pb.SubmitRequest{}
+// request builds the request from the flags, which override the fields of --file.
+func (f *submitFlags) request(stdin io.Reader, changed func(flag string) bool) (req *pb.SubmitRequest, err error) {
 	switch {
 	case f.file != "" && len(f.branches) > 0:
-		return nil, usageErrorf("--branch and --file cannot be used together")
+		err = usageErrorf("--branch and --file cannot be used together")
 	case f.file != "":
-		text, err := a.readFile(f.file)
-		if err != nil {
-			return nil, err
-		}
-		if req, err = jsonform.ParseSubmit(text); err != nil {
-			return nil, usageErrorf("--file %s: %w", f.file, err)
-		}
-	case len(f.branches) == 0:
-		return nil, usageErrorf("--branch or --file is required")
+		req, err = readRequest(f.file, stdin)
+	case len(f.branches) > 0:
+		req, err = parseBranches(f.branches)
+	default:
+		err = usageErrorf("--branch or --file is required")
 	}
-	for _, text := range f.branches {
-		b, err := parseBranch(text)
-		if err != nil {
-			return nil, err
-		}
-		req.Branches = append(req.Branches, b)
+	if err != nil {
+		return nil, err
 	}
-	changed := cmd.Flags().Changed
 	if changed("id") {
 		req.Id = &f.id
 	}
@@ -156,16 +131,12 @@ func (a *app) submitRequest(cmd *cobra.Command, f submitFlags) (*pb.SubmitReques
 		req.Timeout = durationpb.New(f.timeout)
 	}
 	if changed("since") {
-		req.Since = proto.Uint64(f.since)
+		req.Since = &f.since
 	}
 	if changed("wait") {
-		wait, err := parseWait(f.wait)
-		if err != nil {
-			return nil, err
-		}
-		req.Wait = wait
+		req.Wait, err = parseWait(f.wait)
 	}
-	return req, nil
+	return req, err
 }
 
 func parseWait(text string) (pb.Wait, error) {
@@ -176,42 +147,42 @@ func parseWait(text string) (pb.Wait, error) {
 	return pb.Wait(wait), nil
 }
 
-// parseBranch parses NAME=JSON. The JSON becomes the payload byte for byte.
-func parseBranch(text string) (*pb.Branch, error) {
-	name, payload, found := strings.Cut(text, "=")
-	if !found || name == "" {
-		return nil, usageErrorf("--branch %s: must be NAME=JSON", shorten(text))
+// parseBranches parses entries of the form NAME=JSON. The JSON becomes the payload byte for byte.
+func parseBranches(entries []string) (*pb.SubmitRequest, error) {
+	req := &pb.SubmitRequest{}
+	for _, entry := range entries {
+		name, payload, found := strings.Cut(entry, "=")
+		if len(entry) > 60 { // for the errors
+			entry = entry[:60] + "…"
+		}
+		if !found || name == "" {
+			return nil, usageErrorf("--branch %s: must be NAME=JSON", entry)
+		}
+		if err := strictjson.Check("payload", []byte(payload)); err != nil {
+			return nil, usageErrorf("--branch %s: %w", entry, err)
+		}
+		req.Branches = append(req.Branches, &pb.Branch{Participant: name, Payload: []byte(payload)})
 	}
-	if err := strictjson.Check("payload", []byte(payload)); err != nil {
-		return nil, usageErrorf("--branch %s: %w", shorten(text), err)
-	}
-	return &pb.Branch{Participant: name, Payload: []byte(payload)}, nil
+	return req, nil
 }
 
-// shorten truncates text for an error message.
-func shorten(text string) string {
-	if len(text) > 60 {
-		return text[:60] + "…"
-	}
-	return text
-}
-
-func (a *app) readFile(name string) ([]byte, error) {
-	var r io.Reader = a.stdin
+// readRequest reads the named file, or r if the name is "-".
+func readRequest(name string, r io.Reader) (*pb.SubmitRequest, error) {
 	if name != "-" {
 		file, err := os.Open(name)
 		if err != nil {
 			return nil, usageErrorf("--file: %w", err)
 		}
-		defer func() { _ = file.Close() }()
+		defer file.Close()
 		r = file
 	}
-	text, err := io.ReadAll(io.LimitReader(r, maxFileBytes+1))
+	content, err := io.ReadAll(io.LimitReader(r, rpc.MaxRequestBytes+1))
 	if err != nil {
 		return nil, fmt.Errorf("--file %s: read: %w", name, err)
 	}
-	if len(text) > maxFileBytes {
-		return nil, usageErrorf("--file %s: at most %d bytes", name, maxFileBytes)
+	if len(content) > rpc.MaxRequestBytes {
+		return nil, usageErrorf("--file %s: at most %d bytes", name, rpc.MaxRequestBytes)
 	}
-	return text, nil
+	req, err := jsonform.ParseSubmit(content)
+	return req, usageError(prefixed("--file "+name, err))
 }

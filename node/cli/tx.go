@@ -3,13 +3,11 @@ package cli
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/node/explain"
@@ -38,15 +36,17 @@ the transaction; 'concordat tx abort ID' prevents that.`,
   concordat tx get booking-42 --stale -o json`,
 		Args: cobra.ExactArgs(1),
 	}
-	remote, out := a.clientFlags(cmd), a.outputFlag(cmd)
 	stale := cmd.Flags().Bool("stale", false, "read from one node's replica, which may lag, instead of from the leader")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		return out.transaction(c.Get(ctx, &pb.GetRequest{Id: args[0], Stale: *stale}))
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		txn, err := c.Get(ctx, &pb.GetRequest{Id: args[0], Stale: *stale})
+		return transactionOutput(txn), err
 	})
 }
 
+const sinceUsage = "log index printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten since"
+
 func newTxAbortCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "abort ID",
 		Short: "Abort a transaction that is undecided or has not begun yet",
 		Long: `Abort an undecided transaction. If the id is unknown, record it as aborted so that a
@@ -56,33 +56,30 @@ After a submit with an unknown outcome, pass the --since value that it printed.`
 		Example: `  concordat tx abort booking-42 --message 'customer left'
   concordat tx abort booking-42 --since 1201`,
 		Args: cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	})
 	message := cmd.Flags().String("message", "", "text to record as the reason for the abort")
-	since := cmd.Flags().Uint64("since", 0, "log index printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten since")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
+	since := cmd.Flags().Uint64("since", 0, sinceUsage)
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		req := &pb.AbortRequest{Id: args[0], Message: *message}
 		if cmd.Flags().Changed("since") {
-			req.Since = proto.Uint64(*since)
+			req.Since = since
 		}
-		t, err := c.Abort(ctx, req)
-		if err := out.transaction(t, err); err != nil {
-			return err
+		txn, err := c.Abort(ctx, req)
+		out := transactionOutput(txn)
+		if txn.GetOutcome() == pb.Outcome_COMMIT {
+			out.err = rpc.Errorf(rpc.ReasonConflictingState,
+				"transaction %s is committed already and cannot be aborted; undo it with another transaction", txn.GetId())
 		}
-		if t.GetOutcome() == pb.Outcome_COMMIT {
-			return rpc.Errorf(rpc.ReasonConflictingState,
-				"transaction %s is committed already and cannot be aborted; undo it with another transaction", t.GetId())
-		}
-		return nil
+		return out, err
 	})
 }
 
 func newTxResolveCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "resolve ID",
 		Short: "Give up branches, acknowledge a heuristic outcome, or replace a lost decision",
 		Long: `With --give-up, stop waiting for the named participants to acknowledge the decision.
-Their data may then disagree with it.
+Their data may then disagree with it. It is safe to repeat the command.
 
 With --acknowledge, confirm that you have checked the data of a finished transaction with
 heuristic or given-up branches. The cluster retains its record until then.
@@ -93,30 +90,28 @@ participant show its effects.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'
   concordat tx resolve booking-42 --acknowledge`,
 		Args: cobra.ExactArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
+	})
 	giveUp := cmd.Flags().StringSlice("give-up", nil, "stop waiting for these participants to acknowledge the decision")
 	acknowledge := cmd.Flags().Bool("acknowledge", false, "confirm that the participants' data was checked, so that the transaction's record can expire")
 	commit := cmd.Flags().Bool("commit", false, "commit a transaction whose decision was lost")
 	abort := cmd.Flags().Bool("abort", false, "abort a transaction whose decision was lost")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		decision := pb.Outcome_OUTCOME_UNSPECIFIED
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		req := &pb.ResolveRequest{Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge}
 		switch given := []bool{len(*giveUp) > 0, *acknowledge, *commit, *abort}; {
 		case len(slices.DeleteFunc(given, func(set bool) bool { return !set })) != 1:
-			return usageErrorf("specify either --give-up NAME, --acknowledge, --commit or --abort")
+			return nil, usageErrorf("specify either --give-up NAME, --acknowledge, --commit or --abort")
 		case *commit:
-			decision = pb.Outcome_COMMIT
+			req.Decision = pb.Outcome_COMMIT
 		case *abort:
-			decision = pb.Outcome_ABORT
+			req.Decision = pb.Outcome_ABORT
 		}
-		return out.transaction(c.Resolve(ctx, &pb.ResolveRequest{
-			Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge, Decision: decision,
-		}))
+		txn, err := c.Resolve(ctx, req)
+		return transactionOutput(txn), err
 	})
 }
 
 func newTxRetryCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.audited(&cobra.Command{
 		Use:   "retry ID | --participant NAME",
 		Short: "Retry failed calls to participants immediately",
 		Long: `Make the leader immediately retry the failed calls of one transaction, or all failed
@@ -124,98 +119,159 @@ calls to one participant. This is always safe: the leader would retry within 2 s
 		Example: `  concordat tx retry booking-42
   concordat tx retry --participant seats -o json`,
 		Args: cobra.MaximumNArgs(1),
-	}
-	remote, out := a.auditedFlags(cmd), a.outputFlag(cmd)
-	req := &pb.RetryRequest{}
-	cmd.Flags().StringVar(&req.Participant, "participant", "", "retry all branches at this participant")
-	return remote.bind(cmd, func(ctx context.Context, c *client.Client, args []string) error {
-		if (len(args) == 1) == (req.GetParticipant() != "") {
-			return usageErrorf("specify either ID or --participant NAME")
+	})
+	name := cmd.Flags().String("participant", "", "retry all branches at this participant")
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		if (len(args) == 1) == (*name != "") {
+			return nil, usageErrorf("specify either ID or --participant NAME")
 		}
-		if len(args) == 1 {
-			req.Id = args[0]
-		}
-		resp, err := c.Retry(ctx, req)
-		if err != nil {
-			return err
-		}
-		return out.print(message{resp}, line("Transactions retried: %d", resp.GetTransactions()))
+		resp, err := c.Retry(ctx, &pb.RetryRequest{Id: optionalArg(args), Participant: *name})
+		return show(resp, line("Transactions retried: %d", resp.GetTransactions())), err
 	})
 }
 
-// transaction prints t, or returns err if it is not nil.
-func (o *output) transaction(t *pb.TransactionResponse, err error) error {
-	if err != nil {
-		return err
-	}
-	return o.print(message{t}, func(w io.Writer) { transactionTable(w, t) })
-}
-
-func transactionTable(w io.Writer, t *pb.TransactionResponse) {
-	head := newGrid(w)
-	head.row("ID", t.GetId())
-	head.row("STATE", explain.StateName(t.GetState()))
-	head.row("OUTCOME", explain.OutcomeName(t.GetOutcome()))
-	if t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE {
-		head.row("HEURISTIC", explain.HeuristicName(t.GetHeuristic())+": not every branch ended as decided")
-	}
-	if t.GetReason() != nil {
-		head.row("REASON", explain.ReasonText(t.GetReason()))
-	}
-	if t.GetOutcomeOnly() {
-		head.row("DETAILS", "no longer kept")
-	}
-	if t.GetAttempt() != nil {
-		head.row("ATTEMPT", rpc.AttemptFrom(t.GetAttempt()).String())
-	}
-	for _, moment := range []struct {
-		name string
-		at   *timestamppb.Timestamp
-	}{{"BEGUN", t.GetBegunAt()}, {"DECIDED", t.GetDecidedAt()}, {"FINISHED", t.GetFinishedAt()}} {
-		if moment.at != nil {
-			head.row(moment.name, moment.at.AsTime().Local().Format("2006-01-02 15:04:05.000 MST"))
+func transactionOutput(txn *pb.TransactionResponse) *output {
+	t := new(text)
+	field := func(name string, present bool, value any) {
+		if present {
+			t.row(name, value)
 		}
 	}
-	if len(t.GetPending()) > 0 {
-		head.row("PENDING", strings.Join(t.GetPending(), ", "))
+	moment := func(name string, at *timestamppb.Timestamp) {
+		field(name, at != nil, at.AsTime().Local().Format("2006-01-02 15:04:05.000 MST"))
 	}
-	if t.GetNeedsOperator() {
-		head.row("NEEDS OPERATOR", "yes: see 'concordat tx explain "+t.GetId()+"'")
+	t.row("ID", txn.GetId())
+	t.row("STATE", explain.StateName(txn.GetState()))
+	t.row("OUTCOME", explain.OutcomeName(txn.GetOutcome()))
+	field("HEURISTIC", txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, explain.HeuristicName(txn.GetHeuristic())+": not every branch ended as decided")
+	field("REASON", txn.GetReason() != nil, explain.ReasonText(txn.GetReason()))
+	field("DETAILS", txn.GetOutcomeOnly(), "no longer kept")
+	field("ATTEMPT", txn.GetAttempt() != nil, rpc.AttemptFrom(txn.GetAttempt()))
+	moment("BEGUN", txn.GetBegunAt())
+	moment("DECIDED", txn.GetDecidedAt())
+	moment("FINISHED", txn.GetFinishedAt())
+	field("PENDING", len(txn.GetPending()) > 0, strings.Join(txn.GetPending(), ", "))
+	field("NEEDS OPERATOR", txn.GetNeedsOperator(), "yes: see 'concordat tx explain "+txn.GetId()+"'")
+
+	names := []any{"PARTICIPANT", "VOTE", "SETTLED", "RESULT", "REASON", "TRIES", "NEXT TRY", "LAST ERROR"}
+	if explain.Finished(txn) { // there are no retries
+		names = names[:5]
 	}
-	head.flush()
-	if len(t.GetBranches()) > 0 {
-		fmt.Fprintln(w)
-		branchesTable(w, t)
+	if len(txn.GetBranches()) > 0 {
+		t.line("").header(names...)
 	}
+	for _, b := range txn.GetBranches() {
+		cells := []any{
+			b.GetParticipant(), explain.EnumName(b.GetVote().String(), "VOTE_"), explain.EnumName(b.GetSettled().String(), "SETTLED_"),
+			explain.ResultText(b), explain.ReasonText(b.GetReason()), triesText(b.GetTries()), nextTryText(b.GetNextTry()), b.GetLastError(),
+		}
+		t.row(cells[:len(names)]...)
+	}
+	return show(txn, t)
 }
 
-// branchesTable prints one row per branch, with retry details if t is unfinished.
-func branchesTable(w io.Writer, t *pb.TransactionResponse) {
-	var calls []string
-	if !explain.Finished(t) {
-		calls = []string{"TRIES", "NEXT TRY", "LAST ERROR"}
+func triesText(n uint32) string {
+	if n == 0 {
+		return ""
 	}
-	g := newGrid(w, append([]string{"PARTICIPANT", "VOTE", "SETTLED", "RESULT", "REASON"}, calls...)...)
-	for _, b := range t.GetBranches() {
-		cells := []string{
-			b.GetParticipant(), dash(explain.EnumName(b.GetVote().String(), "VOTE_")), settledName(b.GetSettled()), explain.ResultText(b), dash(explain.ReasonText(b.GetReason())),
-		}
-		if calls != nil {
-			cells = append(cells, triesText(b.GetTries()), nextText(b), dash(b.GetLastError()))
-		}
-		g.row(cells...)
-	}
-	g.flush()
+	return fmt.Sprint(n)
 }
 
-// nextText formats the time until the next retry of a branch.
-func nextText(b *pb.BranchStatus) string {
-	if b.GetNextTry() == nil {
-		return "-"
-	}
-	d := b.GetNextTry().AsDuration()
-	if d <= 0 {
+func nextTryText(d *durationpb.Duration) string {
+	switch {
+	case d == nil:
+		return ""
+	case d.AsDuration() <= 0:
 		return "now"
 	}
-	return "in " + explain.DurationText(d.Round(time.Millisecond))
+	return "in " + explain.DurationText(d.AsDuration())
+}
+
+func newTxExplainCommand(a *app) *cobra.Command {
+	return a.query(&cobra.Command{
+		Use:   "explain ID",
+		Short: "Explain a transaction's history, what it is waiting for and what to do",
+		Long: `Explain a transaction in plain words: when it began, how each participant voted, which
+participants it is waiting for, and why calls to them failed. The output ends with
+commands that an operator can run. For an id that no node knows, it asks the participants
+for open branches.
+
+Exit status: 1 if the id is unknown; the output then lists the possible causes.`,
+		Example: `  concordat tx explain booking-42
+  concordat tx explain booking-42 -o json`,
+		Args: cobra.ExactArgs(1),
+	}, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		e, err := explain.Transaction(ctx, c, args[0], true)
+		if err != nil {
+			return nil, err
+		}
+		out := show(e, explanationText(e))
+		if e.State == explain.Unknown {
+			out.err = errReported
+		}
+		return out, nil
+	})
+}
+
+func explanationText(e *explain.Explanation) *text {
+	t := line("%s: %s", e.ID, e.Summary)
+	heading := func(title string, items int) {
+		if items > 0 {
+			t.line("\n%s", title)
+		}
+	}
+	heading("What happened", len(e.Timeline))
+	for _, m := range e.Timeline {
+		at := ""
+		if m.Time != nil {
+			at = m.Time.Local().Format("2006-01-02 15:04:05.000")
+		}
+		t.row("  "+at, m.Text)
+	}
+	heading("What it waits for", len(e.Waiting))
+	for _, m := range e.Waiting {
+		t.line("  %s", waitingText(m))
+	}
+	if len(e.Waiting) > 0 && e.BlockedBy != "" {
+		t.line("  a lock of transaction %s", e.BlockedBy)
+	}
+	heading("What it blocks", len(e.Blocks))
+	for _, b := range e.Blocks {
+		if b.Transaction != "" {
+			t.line("  transaction %s", b.Transaction)
+		} else {
+			t.line("  %s at %s", b.Session, b.Participant)
+		}
+	}
+	heading("What can be done", len(e.Advice))
+	for _, advice := range e.Advice {
+		t.line("  %s", advice.Text)
+		if advice.Command != "" {
+			t.line("    %s", advice.Command)
+		}
+	}
+	return t
+}
+
+func waitingText(m explain.PendingBranch) string {
+	text := fmt.Sprintf("the %s of %s", m.For, m.Participant)
+	switch {
+	case m.Tries == 1:
+		text += ", called once"
+	case m.Tries > 1:
+		text += fmt.Sprintf(", called %d times", m.Tries)
+	}
+	if m.LastError != "" {
+		text += "; the last call failed: " + m.LastError
+	}
+	switch {
+	case m.NextTry != nil && *m.NextTry > 0:
+		text += fmt.Sprintf("; next retry in %s", explain.SecondsText(*m.NextTry))
+	case m.NextTry != nil:
+		text += "; retrying now"
+	}
+	if m.Reachable != nil && !*m.Reachable {
+		text += "; the leader cannot reach it"
+	}
+	return text
 }

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -74,27 +75,26 @@ func (s *AlertSet) List() []*pb.Alert {
 
 // condition collects the transactions that cause one alert.
 type condition struct {
-	transactions []*fsm.Txn
-	failed       uint64 // number of failed calls
-	lastError    error
+	count     uint64
+	oldest    []*fsm.Txn // at most alerting.MaxTransactions, oldest first
+	failed    uint64     // number of failed calls
+	lastError error
+}
+
+// with returns the condition with one more transaction, whose branch b causes it.
+func (c condition) with(rec *fsm.Txn, b twophase.Branch) condition {
+	i, _ := slices.BinarySearchFunc(c.oldest, rec, func(x, y *fsm.Txn) int { return x.Attempt.Compare(y.Attempt) })
+	oldest := slices.Insert(c.oldest, i, rec)
+	return condition{c.count + 1, oldest[:min(len(oldest), alerting.MaxTransactions)], c.failed + uint64(b.Failed), cmp.Or(b.Err, c.lastError)}
 }
 
 // evaluateAlerts returns an alert for each participant that blocks transactions for longer than AlertAfter (P11),
 // and for everything that needs an operator.
 func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
-	found := map[alertKey]*condition{}
+	found := map[alertKey]condition{}
 	add := func(name, participant string, rec *fsm.Txn, b twophase.Branch) {
 		key := alertKey{name, participant}
-		c := found[key]
-		if c == nil {
-			c = &condition{}
-			found[key] = c
-		}
-		c.transactions = append(c.transactions, rec)
-		c.failed += uint64(b.Failed)
-		if b.Err != nil {
-			c.lastError = b.Err
-		}
+		found[key] = found[key].with(rec, b)
 	}
 	for _, t := range l.all() {
 		rec, _, _ := t.state()
@@ -168,13 +168,12 @@ func lostBranches(d *pb.DescribeResponse) *pb.Alert {
 	return nil
 }
 
-func (c *condition) alert(key alertKey, after string) *pb.Alert {
+func (c condition) alert(key alertKey, after string) *pb.Alert {
 	a := &pb.Alert{
 		Name: key.name, Severity: pb.Alert_WARNING, Source: "cluster", Participant: key.participant,
-		Count: uint64(len(c.transactions)), Retries: c.failed,
+		Count: c.count, Retries: c.failed,
 	}
-	slices.SortFunc(c.transactions, func(a, b *fsm.Txn) int { return a.Attempt.Compare(b.Attempt) })
-	for _, rec := range c.transactions[:min(len(c.transactions), alerting.MaxTransactions)] {
+	for _, rec := range c.oldest {
 		a.Transactions = append(a.Transactions, rec.ID)
 	}
 	switch {

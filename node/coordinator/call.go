@@ -166,9 +166,9 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 
 // settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.
 func (t *transaction) settle(i int, op twophase.Op) {
-	c, settled := t.settleCall(t.d.Record(), i, op)
+	c, ref, response := t.settleCall(t.d.Record(), i, op)
 	c.done = func(err error) {
-		ack, err := settled(err)
+		ack, err := t.l.readAck(ref, response, err)
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect { return t.d.OnAck(now, i, ack) })
 	}
 	t.send(i, c)
@@ -176,15 +176,15 @@ func (t *transaction) settle(i int, op twophase.Op) {
 
 // rollbackOldAttempt sends branch i one Rollback for the attempt before a restart. It is not retried.
 func (t *transaction) rollbackOldAttempt(i int, old *fsm.Txn) {
-	c, settled := t.settleCall(old, i, twophase.Rollback)
-	c.done = func(err error) { _, _ = settled(err) } // only to report a heuristic outcome
+	c, ref, response := t.settleCall(old, i, twophase.Rollback)
+	c.done = func(err error) { _, _ = t.l.readAck(ref, response, err) } // only to report a heuristic outcome
 	t.branches[i].start(c)
 }
 
-// settleCall returns a Commit or Rollback call, and a function that validates its response.
-func (t *transaction) settleCall(rec *fsm.Txn, i int, op twophase.Op) (c *call, settled func(error) (fsm.Settled, error)) {
+// settleCall returns a Commit or Rollback call for branch i of rec.
+func (t *transaction) settleCall(rec *fsm.Txn, i int, op twophase.Op) (*call, *pb.BranchRef, *pb.SettleResponse) {
 	ref, response := branchRef(rec, i), &pb.SettleResponse{}
-	c = &call{op: op, timeout: t.l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
+	c := &call{op: op, timeout: t.l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
 	if op == twophase.Commit {
 		c.method = pb.Participant_Commit_FullMethodName
 	}
@@ -197,20 +197,23 @@ func (t *transaction) settleCall(rec *fsm.Txn, i int, op twophase.Op) (c *call, 
 		}
 		return &pb.RollbackRequest{Fence: fence, Branch: ref}
 	}
-	return c, func(err error) (fsm.Settled, error) {
-		ack := fsm.Settled(response.GetSettled())
-		switch {
-		case err != nil:
-			return 0, err
-		case !sameBranch(ref, response.GetBranch()):
-			return 0, errBranchMismatch
-		case ack == fsm.Unsettled || ack > fsm.GivenUp:
-			return 0, fmt.Errorf("the participant returned unknown acknowledgement %d", response.GetSettled())
-		case ack.NeedsOperator():
-			go t.l.reportHeuristic(ref, response)
-		}
-		return ack, nil
+	return c, ref, response
+}
+
+// readAck converts the result of a Commit or Rollback to an acknowledgement, and reports a heuristic outcome.
+func (l *Leadership) readAck(ref *pb.BranchRef, r *pb.SettleResponse, err error) (fsm.Settled, error) {
+	ack := fsm.Settled(r.GetSettled())
+	switch {
+	case err != nil:
+		return 0, err
+	case !sameBranch(ref, r.GetBranch()):
+		return 0, errBranchMismatch
+	case ack == fsm.Unsettled || ack > fsm.GivenUp:
+		return 0, fmt.Errorf("the participant returned unknown acknowledgement %d", r.GetSettled())
+	case ack.NeedsOperator():
+		go l.reportHeuristic(ref, r)
 	}
+	return ack, nil
 }
 
 // reportHeuristic logs and counts a heuristic outcome if this node still leads. On a deposed leader it could be a

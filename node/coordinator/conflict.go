@@ -103,3 +103,34 @@ func (t *transaction) releaseWaiters() {
 	}
 	go next.post(func(now time.Duration) []twophase.Effect { return next.d.OnUnblocked(now) })
 }
+
+// maxBlocks limits the list that Conflicts returns.
+const maxBlocks = 20
+
+// Conflicts returns the running transaction that blocks transaction id, if any, and up to 20 that it blocks.
+func (l *Leadership) Conflicts(id string) (blockedBy string, blocks []string) {
+	t := l.transaction(id)
+	if t == nil {
+		return "", nil
+	}
+	if holder := t.blocker(); l.transaction(holder) != nil {
+		blockedBy = holder
+	}
+	for _, other := range l.all() {
+		if other.blocker() == id {
+			blocks = append(blocks, other.id)
+		}
+	}
+	slices.Sort(blocks)
+	return blockedBy, blocks[:min(len(blocks), maxBlocks)]
+}
+
+// blocker returns the lock holder in t's last conflict, or "" if t is decided.
+func (t *transaction) blocker() string {
+	if isClosed(t.decided) {
+		return ""
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.blockedBy
+}

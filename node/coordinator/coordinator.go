@@ -78,9 +78,7 @@ type Coordinator struct {
 
 // New returns a Coordinator. Pass its Lead method to cluster.Replica.RunLeadership.
 func New(d Deps) *Coordinator {
-	c := &Coordinator{Deps: d, metrics: newMetrics(d.Metrics)}
-	d.Metrics.MustRegister(collector{c})
-	return c
+	return &Coordinator{Deps: d, metrics: newMetrics(d.Metrics)}
 }
 
 // Leadership returns the current leadership, or nil if this node is not ready to serve as leader.
@@ -115,7 +113,9 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 	defer l.end()
 	l.Log.Info("leading", "term", l.Term, "generation", l.generation, "index", won.Index)
 	resumed := l.resume()
-	l.compareWithParticipants()
+	// If all nodes were restored from older copies, only the participants' fences reveal it (P14). A participant
+	// receives no calls until it has answered a probe.
+	l.awaitProbes(l.ctx, compareTimeout, l.registered())
 	if l.ctx.Err() == nil {
 		c.current.Store(l)
 		c.metrics.leaderships.Inc()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
@@ -124,6 +125,29 @@ func TestNothingIsSentToAParticipantThatIsDown(t *testing.T) {
 	p.dispatch()
 	if pending := p.calls.pending(); pending != 0 || len(errs) != 2 || dials != 0 || !errors.Is(errors.Join(errs...), twophase.ErrDown) {
 		t.Errorf("%d are pending after %d dials; errors: %v", pending, dials, errs)
+	}
+}
+
+// A call raises the participant's fence, which would hide that the log has lost history (P14). So an endpoint gets
+// no calls until a probe has read its identity and fence. Later, an error response does not make it count as down.
+func TestFailedProbeDoesNotMakeAnEndpointHealthy(t *testing.T) {
+	for _, reason := range []rpc.ErrorReason{rpc.ReasonOverloaded, rpc.ReasonInternal, rpc.ReasonPermissionDenied} {
+		fail := func(context.Context, string, any, any, *grpc.ClientConn, grpc.UnaryInvoker, ...grpc.CallOption) error {
+			return rpc.Errorf(reason, "not now")
+		}
+		p := newTestLeadership(t.Context(), rpc.Dialer(nil, rpc.WithInterceptor(fail))).client("p")
+		e := endpoint{address: "127.0.0.1:1", problem: errNotProbed, timeout: time.Hour}
+		p.endpoints = []endpoint{e}
+		if e.problem = p.probe(t.Context(), e); e.describeProblem() != "fails the probe: not now" {
+			t.Errorf("%s at the first probe: problem %q", reason, e.describeProblem())
+		}
+		e.problem = nil
+		if err := p.probe(t.Context(), e); err != nil {
+			t.Errorf("%s from a healthy endpoint: %v", reason, err)
+		}
+		if err := p.spare[e.address].Close(); err != nil { // it was kept for the next probe
+			t.Error(err)
+		}
 	}
 }
 

@@ -18,12 +18,10 @@
 //	resume.go        resumption after a failover
 //	history.go       detection of a log restored from an older copy
 //	inquiry.go       the leader's part in answering participants in doubt
-//	operator.go      Abort, Retry and Resolve
+//	operator.go      Abort, Retry, Resolve, changes of the policy, and audit records
 //	registry.go      registration of participants and node addresses
-//	access.go        changes of the policy, and audit records
 //	housekeeping.go  periodic alert evaluation and retention
 //	alerts.go        cluster alerts
-//	inspection.go    statistics and lock conflicts, for the console
-//	metrics.go       leader metrics
+//	metrics.go       leader metrics and statistics
 //	errors.go        errors returned to clients
 package coordinator

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"errors"
 	"time"
 
@@ -13,6 +14,12 @@ import (
 func txnErrorf(id string, reason rpc.ErrorReason, format string, args ...any) *rpc.Error {
 	e := rpc.Errorf(reason, format, args...)
 	e.Txn = id
+	return e
+}
+
+func participantErrorf(name string, reason rpc.ErrorReason, format string, args ...any) *rpc.Error {
+	e := rpc.Errorf(reason, format, args...)
+	e.Participant = name
 	return e
 }
 
@@ -112,9 +119,5 @@ func rejectionError(r *fsm.Rejection, id string) *rpc.Error {
 	if r.Kind == fsm.KindExpired {
 		return expired(id)
 	}
-	reason, ok := rejections[r.Kind]
-	if !ok {
-		reason = rpc.ReasonConflictingState
-	}
-	return txnErrorf(id, reason, "%w", r)
+	return txnErrorf(id, cmp.Or(rejections[r.Kind], rpc.ReasonConflictingState), "%w", r)
 }

@@ -16,15 +16,12 @@ import (
 // compareTimeout is how long a new leader waits for the first probe of each participant.
 const compareTimeout = 250 * time.Millisecond
 
+// presumeAbortAfter is how long a new leader waits for the remaining participants before it answers ABORT about an
+// attempt that is not in its log.
+const presumeAbortAfter = 2 * time.Second
+
 // maxGenerationStep keeps a participant from exhausting the generation numbers with one false report.
 const maxGenerationStep = 1000
-
-// compareWithParticipants probes every participant before this leadership serves requests. If all nodes were
-// restored from older copies, only the participants' fences reveal it (P14). A participant receives no calls
-// until it has answered a probe.
-func (l *Leadership) compareWithParticipants() {
-	l.awaitProbes(l.ctx, compareTimeout, l.registered())
-}
 
 // awaitProbes waits up to timeout for the first probe of each participant.
 func (l *Leadership) awaitProbes(ctx context.Context, timeout time.Duration, participants []*fsm.Participant) {
@@ -40,6 +37,14 @@ func (l *Leadership) awaitProbes(ctx context.Context, timeout time.Duration, par
 		case <-ctx.Done():
 		}
 	}
+}
+
+// historyUnchecked reports whether a participant has shown that the log is old, or this leader still waits for one
+// that may show it.
+func (l *Leadership) historyUnchecked() bool {
+	return l.ending.Load() || l.now() < presumeAbortAfter && slices.ContainsFunc(l.registered(), func(p *fsm.Participant) bool {
+		return !p.Detached() && !l.client(p.Name).compared.Load()
+	})
 }
 
 // compareHistory checks the log against the fence that a participant has stored. If the log is older, it starts a

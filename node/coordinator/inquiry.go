@@ -21,8 +21,14 @@ func (l *Leadership) Inquire(ctx context.Context, participant string, branches [
 		return nil, fsm.Attempt{}, false
 	}
 	floor = l.attempts.Floor()
-	for _, b := range branches {
-		views = append(views, l.attempts.View(rpc.AttemptFrom(b.GetAttempt())))
+	views = make([]twophase.LeaderView, len(branches))
+	unchecked := l.historyUnchecked()
+	for i, b := range branches {
+		attempt := rpc.AttemptFrom(b.GetAttempt())
+		if unchecked && attempt.Generation == l.generation && attempt.Term < l.Term {
+			continue // with an empty view, an attempt that is not in the log gets no answer
+		}
+		views[i] = l.attempts.View(attempt)
 	}
 	return views, floor, true
 }

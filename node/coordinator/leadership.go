@@ -60,7 +60,7 @@ func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership)
 		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, prepareInOrderUntil: map[string]time.Duration{},
 	}
-	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder}
+	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder, Backlog: l.inactive.Load}
 	c.Replica.View(func(m *fsm.Machine) { l.ClusterID, l.generation = m.ClusterID(), m.Generation() })
 	return l
 }
@@ -89,14 +89,8 @@ func (l *Leadership) participant(name string) (p *fsm.Participant) {
 
 // registered returns the participants that are not removed.
 func (l *Leadership) registered() (list []*fsm.Participant) {
-	l.Replica.View(func(m *fsm.Machine) {
-		for _, p := range m.Participants() {
-			if p.State != fsm.ParticipantRemoved {
-				list = append(list, p)
-			}
-		}
-	})
-	return list
+	l.Replica.View(func(m *fsm.Machine) { list = m.Participants() })
+	return slices.DeleteFunc(list, func(p *fsm.Participant) bool { return p.State == fsm.ParticipantRemoved })
 }
 
 // addLocked adds a transaction with branches at the named participants. The caller holds l.mu and has checked

@@ -5,6 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+	dto "github.com/prometheus/client_model/go"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
@@ -126,37 +127,77 @@ func (m *metrics) phaseEnded(t *transaction, phase string) {
 	t.phaseStart = after
 }
 
-// collector computes the leader's gauges at scrape time.
-type collector struct{ c *Coordinator }
+// GaugeFunc reports the current value of a gauge. name lacks the prefix "concordat_". labels are pairs of a name
+// and a value.
+type GaugeFunc func(name, help string, value float64, labels ...string)
 
-// Describe implements prometheus.Collector.
-func (c collector) Describe(chan<- *prometheus.Desc) {}
-
-// Collect implements prometheus.Collector.
-func (c collector) Collect(ch chan<- prometheus.Metric) {
-	gauge := func(name, help string, value float64) {
-		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc("concordat_"+name, help, nil, nil), prometheus.GaugeValue, value)
-	}
-	at := func(participant, name, help string, value float64) {
-		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc("concordat_participant_"+name, help, []string{"participant"}, nil),
-			prometheus.GaugeValue, value, participant)
-	}
-	var oldest time.Duration
-	undecided, inDoubt := 0, 0
-	l := c.c.Leadership()
-	if l != nil {
-		undecided, inDoubt, oldest = l.countUnfinished()
-		for _, r := range l.registered() {
-			p, reachable := l.client(r.Name), 1.0
-			if p.down() != nil {
-				reachable = 0
-			}
-			at(r.Name, "reachable", "At the leader: 1 if the participant is reachable, otherwise 0.", reachable)
-			at(r.Name, "undelivered", "At the leader: branches of the participant whose last call failed.", float64(p.undelivered.Load()))
-			at(r.Name, "active", "At the leader: transactions with a branch at the participant that count against --max-active-at-one.", float64(p.active.Load()))
-		}
-	}
+// Gauges reports the gauges that are computed at scrape time.
+func (c *Coordinator) Gauges(gauge GaugeFunc) {
+	undecided, inDoubt, oldest := c.countUnfinished()
 	gauge("preparing", "At the leader: undecided transactions.", float64(undecided))
 	gauge("in_doubt", "At the leader: transactions that are decided but not yet applied by every branch.", float64(inDoubt))
 	gauge("in_doubt_oldest_seconds", "At the leader: age of the oldest transaction that is decided but not yet applied by every branch.", oldest.Seconds())
+	l := c.Leadership()
+	if l == nil {
+		return
+	}
+	for _, r := range l.registered() {
+		p, label, reachable := l.client(r.Name), []string{"participant", r.Name}, 1.0
+		if p.down() != nil {
+			reachable = 0
+		}
+		gauge("participant_reachable", "At the leader: 1 if the participant is reachable, otherwise 0.", reachable, label...)
+		gauge("participant_undelivered", "At the leader: branches of the participant whose last call failed.", float64(p.undelivered.Load()), label...)
+		gauge("participant_active", "At the leader: transactions with a branch at the participant that count against --max-active-at-one.", float64(p.active.Load()), label...)
+	}
+}
+
+// Statistics returns a response with the fields that count transactions.
+func (c *Coordinator) Statistics() *pb.StatisticsResponse {
+	read := func(m prometheus.Metric) *dto.Metric {
+		value := &dto.Metric{}
+		_ = m.Write(value) // counters and histograms do not fail
+		return value
+	}
+	count := func(outcome pb.Outcome, reason string) uint64 {
+		return uint64(read(c.metrics.transactions.WithLabelValues(outcome.String(), reason)).GetCounter().GetValue())
+	}
+	latency := func(outcome pb.Outcome) *dto.Histogram {
+		return read(c.metrics.decided.WithLabelValues(outcome.String()).(prometheus.Metric)).GetHistogram()
+	}
+	out := &pb.StatisticsResponse{Commits: count(pb.Outcome_COMMIT, ""), Aborts: map[string]uint64{}}
+	for code, name := range pb.Reason_Code_name {
+		if n := count(pb.Outcome_ABORT, reasonLabel(fsm.ReasonCode(code))); n > 0 {
+			out.Aborts[name] = n
+		}
+	}
+	commits, aborts := latency(pb.Outcome_COMMIT), latency(pb.Outcome_ABORT)
+	for i, b := range commits.GetBucket() {
+		out.Latency = append(out.Latency, &pb.LatencyBucket{
+			Seconds: b.GetUpperBound(), Count: b.GetCumulativeCount() + aborts.GetBucket()[i].GetCumulativeCount(),
+		})
+	}
+	out.Latency[len(out.Latency)-1].Count = commits.GetSampleCount() + aborts.GetSampleCount()
+	undecided, inDoubt, oldest := c.countUnfinished()
+	out.Preparing, out.InDoubt, out.InDoubtOldestSeconds = uint32(undecided), uint32(inDoubt), oldest.Seconds()
+	return out
+}
+
+// countUnfinished counts the running transactions. oldest is the highest age of those in doubt.
+func (c *Coordinator) countUnfinished() (undecided, inDoubt int, oldest time.Duration) {
+	l := c.Leadership()
+	if l == nil {
+		return 0, 0, 0
+	}
+	for _, t := range l.all() {
+		switch rec, _, _ := t.state(); {
+		case rec == nil || rec.State.Finished():
+		case rec.State == fsm.Preparing:
+			undecided++
+		default:
+			inDoubt++
+			oldest = max(oldest, t.totalAge())
+		}
+	}
+	return undecided, inDoubt, oldest
 }

@@ -1,7 +1,10 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -58,9 +61,7 @@ func (l *Leadership) abort(ctx context.Context, t *transaction, message string) 
 		return TransactionView{}, txnErrorf(t.id, rpc.ReasonConflictingState,
 			"transaction %s may have committed in a history that the cluster has lost; an operator must %s", t.id, decideByHand(t.id))
 	}
-	if message == "" {
-		message = "a client asked for the abort"
-	}
+	message = cmp.Or(message, "a client asked for the abort")
 	t.post(func(now time.Duration) []twophase.Effect {
 		return t.d.OnAbort(now, &fsm.Reason{Code: fsm.ReasonRequested, Message: message})
 	})
@@ -72,9 +73,7 @@ func (l *Leadership) abort(ctx context.Context, t *transaction, message string) 
 func (l *Leadership) Retry(id, participant string) (uint32, error) {
 	if participant != "" {
 		if l.participant(participant) == nil {
-			e := rpc.Errorf(rpc.ReasonParticipantUnknown, "the registry has no participant %q", participant)
-			e.Participant = participant
-			return 0, e
+			return 0, participantErrorf(participant, rpc.ReasonParticipantUnknown, "the registry has no participant %q", participant)
 		}
 		l.client(participant).requestProbe() // in case it is marked down
 		return l.wake(participant), nil
@@ -109,6 +108,13 @@ func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (Trans
 	return l.resolve(ctx, req, rec)
 }
 
+// givenUp reports whether every named participant, at least one, is given up in rec. rec may be nil.
+func givenUp(rec *fsm.Txn, participants []string) bool {
+	return rec != nil && len(participants) > 0 && !slices.ContainsFunc(participants, func(name string) bool {
+		return rec.Branches[rec.BranchOf(name)].Settled != fsm.GivenUp
+	})
+}
+
 // resolve logs a Resolve for the attempt in rec, so that it cannot affect a later transaction that reuses the id
 // (P3). rec may be nil.
 func (l *Leadership) resolve(ctx context.Context, req *pb.ResolveRequest, rec *fsm.Txn) (TransactionView, error) {
@@ -118,6 +124,9 @@ func (l *Leadership) resolve(ctx context.Context, req *pb.ResolveRequest, rec *f
 	}
 	var rejected *fsm.Result // do not log a command that would be rejected
 	l.Replica.View(func(m *fsm.Machine) { _, _, rejected = m.CheckResolve(c) })
+	if rejected != nil && givenUp(rec, req.GetGiveUp()) { // an earlier try did it, and the transaction has finished since
+		return TransactionView{Record: rec}, nil
+	}
 	if rejected != nil {
 		return TransactionView{}, rejectionError(rejected.Rejection, req.GetId())
 	}
@@ -135,4 +144,37 @@ func (l *Leadership) reread(id string) {
 	if t := l.transaction(id); t != nil {
 		t.reread()
 	}
+}
+
+// revocationReserve is the part of fsm.MaxPolicyBytes that only revocations may use.
+const revocationReserve = fsm.MaxPolicyBytes / 8
+
+// ChangePolicy logs the policy that results from change, without the tokens that expired before nowMS. It returns
+// NOT_READY if another change was logged first.
+func (l *Leadership) ChangePolicy(ctx context.Context, nowMS int64, change func(*fsm.Policy) error) error {
+	var old *fsm.Policy
+	l.Replica.View(func(m *fsm.Machine) { old = m.Policy() })
+	p := old.Clone()
+	if err := change(p); err != nil {
+		return err
+	}
+	maps.DeleteFunc(p.Tokens, func(_ string, t *fsm.Token) bool { return t.ExpiresMS < nowMS })
+	encoded, limit := p.Encode(), fsm.MaxPolicyBytes
+	if len(p.Revoked) == len(old.Revoked) {
+		limit = max(limit-revocationReserve, len(old.Encode()))
+	}
+	if len(encoded) > limit {
+		return rpc.Errorf(rpc.ReasonConflictingState, "grants, tokens and revocations would take %d bytes, and the limit is %d; remove some that are unused", len(encoded), limit)
+	}
+	_, err := l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_SetPolicy{SetPolicy: &fsmpb.SetPolicy{Policy: encoded}}})
+	return err
+}
+
+// RecordAudit logs a record of the audit log, or its result.
+func (l *Leadership) RecordAudit(ctx context.Context, r *pb.AuditRecord) error {
+	_, err := l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_Audit{Audit: &fsmpb.Audit{
+		Id: r.GetId(), Recorder: r.GetRecorder(), Caller: r.GetCaller(), Credential: r.GetCredential(),
+		Method: r.GetMethod(), Request: r.GetRequest(), Reason: r.GetReason(), Result: r.GetResult(),
+	}}})
+	return err
 }

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -11,6 +12,7 @@ import (
 
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -116,12 +118,9 @@ func (p *participantClient) connection() (*rpc.Conn, error) {
 	if p.conn != nil || p.problem != nil {
 		return p.conn, p.problem
 	}
-	conn, err := p.dial(p.inUse)
-	if err != nil {
-		return nil, err
-	}
-	p.conn = conn
-	return conn, nil
+	var err error
+	p.conn, err = p.dial(p.inUse)
+	return p.conn, err
 }
 
 // dial takes the spare connection to address, or creates one. The caller holds p.mu.
@@ -136,16 +135,19 @@ func (p *participantClient) dial(address string) (*rpc.Conn, error) {
 // release makes the connection of a probe the spare one if keep is set and there is none, and otherwise closes it.
 func (p *participantClient) release(address string, conn *rpc.Conn, keep bool) {
 	p.mu.Lock()
-	if keep && p.spare[address] == nil && p.hasEndpoint(address) && p.l.ctx.Err() == nil {
+	if keep && p.spare[address] == nil && p.endpoint(address) != nil && p.l.ctx.Err() == nil {
 		p.spare[address], conn = conn, nil
 	}
 	p.mu.Unlock()
 	closeConn(conn)
 }
 
-// hasEndpoint reports whether address is registered. The caller holds p.mu.
-func (p *participantClient) hasEndpoint(address string) bool {
-	return slices.ContainsFunc(p.endpoints, func(e endpoint) bool { return e.address == address })
+// endpoint returns the registered endpoint with the address, or nil. The caller holds p.mu.
+func (p *participantClient) endpoint(address string) *endpoint {
+	if i := slices.IndexFunc(p.endpoints, func(e endpoint) bool { return e.address == address }); i >= 0 {
+		return &p.endpoints[i]
+	}
+	return nil
 }
 
 // run probes the participant periodically and on request, until ctx is done.
@@ -199,15 +201,15 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 		p.adaptTimeout(address, time.Since(start))
 	}
 	if !shared {
-		p.release(address, conn, err == nil || connecting && rpc.ReasonOf(err) == rpc.ReasonDeadline)
+		p.release(address, conn, !IsUnreachable(err) || connecting && rpc.ReasonOf(err) == rpc.ReasonDeadline)
 	}
 	switch {
-	case IsUnreachable(err):
-		return err
-	case err != nil: // reachable, although it does not identify itself
+	case err == nil:
+		return p.identify(d)
+	case e.problem == nil && !IsUnreachable(err): // it was identified before, and it still responds
 		return nil
 	}
-	return p.identify(d)
+	return err
 }
 
 // adaptTimeout gives the next probe twice the time that the last one took. It applies after a response, and to an
@@ -215,10 +217,8 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 func (p *participantClient) adaptTimeout(address string, took time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for i, e := range p.endpoints {
-		if e.address == address {
-			p.endpoints[i].timeout = min(max(2*took, probeTimeout), maxProbeTimeout)
-		}
+	if e := p.endpoint(address); e != nil {
+		e.timeout = min(max(2*took, probeTimeout), maxProbeTimeout)
 	}
 }
 
@@ -242,11 +242,10 @@ func (p *participantClient) identify(d *pb.DescribeResponse) error {
 func (p *participantClient) recordProbe(address string, err error) {
 	timedOut := rpc.ReasonOf(err) == rpc.ReasonDeadline
 	p.update(func() {
-		i := slices.IndexFunc(p.endpoints, func(e endpoint) bool { return e.address == address })
-		if i < 0 {
+		e := p.endpoint(address)
+		if e == nil {
 			return // removed during the probe
 		}
-		e := &p.endpoints[i]
 		// Tolerate a first timeout, and any timeout while calls still succeed. Timeouts are common on a busy
 		// machine, and reconnecting fails every call in flight.
 		last := time.Duration(p.lastResponse.Load())
@@ -264,20 +263,14 @@ func (p *participantClient) recordProbe(address string, err error) {
 
 // refresh reloads the endpoints from the registry, keeping their probe results.
 func (p *participantClient) refresh() {
-	registered := p.l.participant(p.name)
+	registered := cmp.Or(p.l.participant(p.name), &fsm.Participant{})
 	p.update(func() {
-		old := p.endpoints
-		p.endpoints = nil
-		if registered == nil {
-			return
-		}
+		var list []endpoint
 		for _, address := range registered.Endpoints {
-			e := endpoint{address: address, problem: errNotProbed, since: time.Now(), timeout: probeTimeout}
-			if i := slices.IndexFunc(old, func(o endpoint) bool { return o.address == address }); i >= 0 {
-				e = old[i]
-			}
-			p.endpoints = append(p.endpoints, e)
+			added := &endpoint{address: address, problem: errNotProbed, since: time.Now(), timeout: probeTimeout}
+			list = append(list, *cmp.Or(p.endpoint(address), added))
 		}
+		p.endpoints = list
 	})
 }
 
@@ -287,16 +280,15 @@ func (p *participantClient) update(change func()) {
 	p.mu.Lock()
 	change()
 	for address, conn := range p.spare {
-		if !p.hasEndpoint(address) {
+		if p.endpoint(address) == nil {
 			delete(p.spare, address)
 			defer closeConn(conn)
 		}
 	}
-	healthy := func(e endpoint) bool { return e.problem == nil }
 	var old *rpc.Conn
-	if !slices.ContainsFunc(p.endpoints, func(e endpoint) bool { return e.address == p.inUse && healthy(e) }) {
+	if e := p.endpoint(p.inUse); e == nil || e.problem != nil {
 		old, p.conn, p.inUse = p.conn, nil, ""
-		if i := slices.IndexFunc(p.endpoints, healthy); i >= 0 {
+		if i := slices.IndexFunc(p.endpoints, func(e endpoint) bool { return e.problem == nil }); i >= 0 {
 			p.inUse = p.endpoints[i].address
 		}
 	}
@@ -346,6 +338,8 @@ func (e *endpoint) describeProblem() string {
 		return "is not a participant"
 	case e.timedOut:
 		return "does not answer"
+	case !IsUnreachable(e.problem):
+		return "fails the probe: " + rpc.FromError(e.problem).Message
 	}
 	return "cannot be reached"
 }

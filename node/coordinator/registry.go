@@ -50,18 +50,6 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 	return info
 }
 
-// describeAt calls Describe at an endpoint over a temporary connection. It waits at most describeTimeout.
-func (l *Leadership) describeAt(ctx context.Context, name, endpoint string) (*pb.DescribeResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, describeTimeout)
-	defer cancel()
-	conn, err := l.Dial(endpoint, auth.Participant.Named(name))
-	if err != nil {
-		return nil, err
-	}
-	defer closeConn(conn)
-	return describe(ctx, conn)
-}
-
 // describe calls Describe. If the endpoint has the wrong certificate, the error says whose it is.
 func describe(ctx context.Context, conn *rpc.Conn) (*pb.DescribeResponse, error) {
 	d, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
@@ -86,15 +74,12 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 	for i, endpoint := range req.GetEndpoints() {
 		field := fmt.Sprintf("endpoints[%d]", i)
 		d, err := l.describeNew(ctx, name, endpoint)
-		if wrongEndpoint(err) {
-			return nil, rpc.FieldErrorf(field, "an endpoint of participant "+name, "%s, which %s", endpoint, rpc.FromError(err).Message)
-		}
-		if err != nil {
-			e := rpc.Errorf(rpc.ReasonParticipantUnavailable, "%s: no process answers at %s: %s; start the participant first", field, endpoint, rpc.FromError(err).Message)
-			e.Participant = name
-			return nil, e
-		}
 		switch {
+		case wrongEndpoint(err):
+			return nil, rpc.FieldErrorf(field, "an endpoint of participant "+name, "%s, which %s", endpoint, rpc.FromError(err).Message)
+		case err != nil:
+			return nil, participantErrorf(name, rpc.ReasonParticipantUnavailable,
+				"%s: no process answers at %s: %s; start the participant first", field, endpoint, rpc.FromError(err).Message)
 		case d.GetName() != name:
 			return nil, rpc.FieldErrorf(field, "an endpoint of participant "+name, "%s, which is participant %q", endpoint, d.GetName())
 		case d.GetClusterId() != "" && d.GetClusterId() != l.ClusterID:
@@ -128,14 +113,19 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 
 // describeNew calls Describe at an endpoint that is being registered. A participant learns neither the cause nor the
 // duration of a failure, so that it cannot use the leader to scan ports.
-func (l *Leadership) describeNew(ctx context.Context, name, endpoint string) (*pb.DescribeResponse, error) {
-	end := time.Now().Add(describeTimeout)
-	d, err := l.describeAt(ctx, name, endpoint)
+func (l *Leadership) describeNew(ctx context.Context, name, endpoint string) (d *pb.DescribeResponse, err error) {
+	ctx, cancel := context.WithTimeout(ctx, describeTimeout)
+	defer cancel()
+	conn, err := l.Dial(endpoint, auth.Participant.Named(name))
+	if err == nil {
+		d, err = describe(ctx, conn)
+		closeConn(conn)
+	}
 	if err == nil || access.CallerOf(ctx).Role != auth.Participant {
 		return d, err
 	}
 	l.Log.Warn("a participant tried to register an endpoint at which it does not answer", "participant", name, "endpoint", endpoint, "error", err)
-	Pause(ctx, time.Until(end))
+	<-ctx.Done()
 	return nil, errors.New("the leader's log has the cause")
 }
 

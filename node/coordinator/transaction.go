@@ -224,21 +224,19 @@ func (t *transaction) begin(req *pb.SubmitRequest, digests []fsm.Digest) {
 	t.l.Replica.ProposeThen(begin, shareDelay, func(r fsm.Result, err error) {
 		t.postUrgent(func(now time.Duration) []twophase.Effect { return t.onBegin(now, attempt, r, err) })
 	})
-	t.start(twophase.Pending(req, attempt, t.digest, digests))
+	t.start(twophase.Provisional(req, attempt, t.digest, digests))
 }
 
 // start creates the driver unless it exists.
 func (t *transaction) start(rec *fsm.Txn) {
-	t.postUrgent(func(now time.Duration) []twophase.Effect {
-		if t.d != nil {
-			return nil
-		}
-		return t.newDriver(now, rec)
-	})
+	t.postUrgent(func(now time.Duration) []twophase.Effect { return t.newDriver(now, rec) })
 }
 
+// newDriver creates the driver and returns its first effects. It does nothing if the driver exists.
 func (t *transaction) newDriver(now time.Duration, rec *fsm.Txn) (effects []twophase.Effect) {
-	t.d, effects = twophase.New(&t.l.driver, rec, now)
+	if t.d == nil {
+		t.d, effects = twophase.New(&t.l.driver, rec, now)
+	}
 	return effects
 }
 
@@ -261,7 +259,7 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 			t.fail(rejectionError(r.Rejection, t.id))
 			break
 		}
-		// An Abort's Refuse was logged first. No other command creates a record (P10).
+		// A client aborted this id before the Begin was logged. Only that creates a record without a Begin (P10).
 		t.rec = r.Txn
 		closeOnce(t.decided)
 		closeOnce(t.completed)

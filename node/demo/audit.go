@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -21,7 +22,7 @@ func (c *Cluster) Audit(ctx context.Context, results []Result) ([]Invariant, err
 	if err := c.awaitIdle(ctx); err != nil {
 		return nil, err
 	}
-	data, err := c.readStores(func(s store) (*contents, error) { return s.read(ctx) })
+	data, err := c.readStores(ctx, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -32,11 +33,11 @@ func (c *Cluster) Audit(ctx context.Context, results []Result) ([]Invariant, err
 	return []Invariant{checkAtomicity(data), checkBalances(data, initialBalances), checkOutcomes(data, results), checkReplicas(hashes)}, nil
 }
 
-// readStores calls read for the store of each participant.
-func (c *Cluster) readStores(read func(store) (*contents, error)) (map[string]*contents, error) {
+// readStores returns the data of each participant. See store.read for ids.
+func (c *Cluster) readStores(ctx context.Context, ids []string) (map[string]*contents, error) {
 	data := map[string]*contents{}
 	for _, name := range participants {
-		found, err := read(c.stores[name])
+		found, err := c.stores[name].read(ctx, ids)
 		if err != nil {
 			return nil, fmt.Errorf("read %s: %w", name, err)
 		}
@@ -52,7 +53,7 @@ func (c *Cluster) awaitIdle(ctx context.Context) error {
 		return err
 	}
 	var open uint64
-	err = poll(ctx, func() bool {
+	err = local.Poll(ctx, func() bool {
 		st, err := c.client.Status(ctx, leader.RPC)
 		open = st.GetPreparing() + st.GetDeciding()
 		return err == nil && open == 0

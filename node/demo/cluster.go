@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"sync/atomic"
-	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -71,14 +70,21 @@ func (c *Cluster) start(ctx context.Context, cfg Config) (err error) {
 	if c.client, err = c.nodes.Client(); err != nil {
 		return err
 	}
-	c.listProcesses()
+	for _, n := range c.nodes.Nodes {
+		c.Processes = append(c.Processes, &Process{process: n.Process, Name: n.ID, Address: n.RPC, cluster: c.nodes})
+	}
 	for _, name := range participants {
+		p := c.nodes.Participants[name]
+		c.Processes = append(c.Processes, &Process{process: p.Process, Name: name, Address: p.Endpoint, cluster: c.nodes})
 		if c.stores[name] == nil {
 			c.stores[name] = &kvStore{participant: name, client: c.client}
 		}
 		if err := c.stores[name].load(ctx, initialBalances(name)); err != nil {
 			return fmt.Errorf("load %s: %w", name, err)
 		}
+	}
+	for _, s := range c.databases {
+		c.Processes = append(c.Processes, &Process{process: s.server, Name: s.name, Address: s.server.Address()})
 	}
 	return nil
 }
@@ -110,54 +116,18 @@ func (c *Cluster) Leader(ctx context.Context) (*Process, error) {
 	return c.Process(n.ID)
 }
 
-func (c *Cluster) listProcesses() {
-	add := func(name, address string, p *local.Process) {
-		start := func(context.Context) error { return p.Start() }
-		c.Processes = append(c.Processes, &Process{process: p, Name: name, Address: address, start: start, cluster: c.nodes})
-	}
-	for _, n := range c.nodes.Nodes {
-		add(n.ID, n.RPC, n.Process)
-	}
-	for _, name := range participants {
-		add(name, c.nodes.Participants[name].Endpoint, c.nodes.Participants[name].Process)
-	}
-	for _, s := range c.databases {
-		c.Processes = append(c.Processes, &Process{process: s.server, Name: s.name, Address: s.server.Address(), start: s.server.Restart})
-	}
-}
-
-// sleep waits for d. It returns an error if ctx is done first.
-func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-time.After(d):
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
-
-// poll waits until done returns true. It returns an error if ctx is done first.
-func poll(ctx context.Context, done func() bool) error {
-	for !done() {
-		if err := sleep(ctx, 2*time.Millisecond); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // Process is a node, a participant or a database server. Its methods inject faults.
 type Process struct {
 	process
 	Name, Address string
 
-	start   func(context.Context) error
 	cluster *local.Cluster // nil for a database server
 }
 
 type process interface {
 	PID() int
 	Running() bool
+	Start() error
 	// Kill sends SIGKILL and returns when the process has exited.
 	Kill() error
 	// Pause sends SIGSTOP: connections stay open, but the process does not respond.
@@ -178,10 +148,13 @@ func (c *Cluster) Process(name string) (*Process, error) {
 
 // Restart starts a killed process on its data and returns when it accepts connections.
 func (p *Process) Restart(ctx context.Context) error {
-	if err := p.start(ctx); err != nil {
+	if server, ok := p.process.(databaseServer); ok {
+		return server.Restart(ctx)
+	}
+	if err := p.Start(); err != nil {
 		return err
 	}
-	return poll(ctx, func() bool {
+	return local.Poll(ctx, func() bool {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", p.Address)
 		return err == nil && conn.Close() == nil
 	})

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node/console"
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
 )
 
@@ -41,7 +42,7 @@ func (c *controls) start(ctx context.Context) {
 	ctx, c.cancel = context.WithCancel(ctx)
 	repeat := func(pause time.Duration, task func(context.Context)) {
 		c.tasks.Go(func() {
-			for sleep(ctx, pause) == nil {
+			for local.Sleep(ctx, pause) == nil {
 				if c.opened.Load() {
 					task(ctx)
 				}

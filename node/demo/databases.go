@@ -17,17 +17,19 @@ import (
 	"github.com/concordat-tx/concordat/node/local/database"
 )
 
+type databaseServer interface {
+	process
+	Address() string
+	Restart(context.Context) error
+	Close() error
+}
+
 // sqlStore is a database on a private server.
 type sqlStore struct {
 	name        string // of the server
 	participant string
-	server      interface {
-		process
-		Address() string
-		Restart(context.Context) error
-		Close() error
-	}
-	db *sql.DB
+	server      databaseServer
+	db          *sql.DB
 	// kind is the subcommand of 'concordat participant'; dsn is its connection string.
 	kind, dsn string
 	shell     string // a command that shows some bookings
@@ -118,19 +120,16 @@ func (s *sqlStore) branch(b Booking) []byte {
 	return bytes.ReplaceAll(payload, []byte(`\u003e`), []byte(">")) // --keep prints the payload
 }
 
-func (s *sqlStore) read(ctx context.Context) (*contents, error) { return s.readWhere(ctx, "TRUE") }
-
-func (s *sqlStore) readSome(ctx context.Context, ids []string) (*contents, error) {
-	return s.readWhere(ctx, "id IN ('"+strings.Join(ids, "', '")+"')") // newBooking has made the ids
-}
-
-// readWhere returns all balances, and the bookings that meet an SQL condition.
-func (s *sqlStore) readWhere(ctx context.Context, condition string) (*contents, error) {
+func (s *sqlStore) read(ctx context.Context, ids []string) (*contents, error) {
+	query := "SELECT id, details FROM booking"
+	if ids != nil {
+		query += " WHERE id IN ('" + strings.Join(ids, "', '") + "')" // bookingID has made the ids
+	}
 	balances, err := readTable[int64](ctx, s.db, "SELECT name, amount FROM balance")
 	if err != nil {
 		return nil, err
 	}
-	bookings, err := readTable[string](ctx, s.db, "SELECT id, details FROM booking WHERE "+condition)
+	bookings, err := readTable[string](ctx, s.db, query)
 	return &contents{balances, bookings}, err
 }
 

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node/console"
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -19,7 +20,9 @@ const (
 	clients = 8
 	// bookFor is how long the clients book before the leader is killed, and again after it was restarted.
 	bookFor = 3 * time.Second
-	// stepTimeout bounds the start, the failover and the audit.
+	// startTimeout allows for the initialization of two database servers on a busy machine.
+	startTimeout = 3 * time.Minute
+	// stepTimeout bounds the failover and the audit.
 	stepTimeout = time.Minute
 	// downtime is how long a process that the user has killed stays down.
 	downtime = 10 * time.Second
@@ -72,7 +75,7 @@ func Run(ctx context.Context, out io.Writer, o Options) error {
 
 func (s *scenario) run(ctx context.Context, dir string) (err error) {
 	s.printf("Starting three coordinator nodes and three participants, each in its own process.")
-	start, cancel := context.WithTimeout(ctx, stepTimeout)
+	start, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	s.Cluster, err = Start(start, Config{Binary: s.Binary, Dir: dir, Databases: s.Databases, Relays: canCutOff})
 	if err != nil {
@@ -128,26 +131,20 @@ func (s *scenario) failover(ctx context.Context) ([]Result, error) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 	load := s.StartLoad(ctx, clients)
-	if err := sleep(ctx, bookFor); err != nil {
+	if err := local.Sleep(ctx, bookFor); err != nil {
 		return nil, err
 	}
 	s.printf("After %s: %s.", bookFor, summarize(load.Results()))
 
-	f, err := s.KillLeader(ctx, load)
+	killed, err := s.killLeader(ctx, load)
 	if err != nil {
 		return nil, err
 	}
-	s.printf("\nThe leader, %s, is killed with kill -9 while %d bookings are in progress:", f.Killed.Name, len(f.InFlight))
-	for _, e := range f.Events {
-		s.printf("  %6d ms  %s", e.After.Milliseconds(), e.Text)
-	}
-	s.printf("For %d ms no booking could commit. Bookings in progress at the kill: %s.", f.Outage.Milliseconds(), summarize(f.InFlight))
-
-	if err := f.Killed.Restart(ctx); err != nil {
+	if err := killed.Restart(ctx); err != nil {
 		return nil, err
 	}
-	s.printf("\n%s has been restarted. The clients book for another %s.", f.Killed.Name, bookFor)
-	if err := sleep(ctx, bookFor); err != nil {
+	s.printf("\n%s has been restarted. The clients book for another %s.", killed.Name, bookFor)
+	if err := local.Sleep(ctx, bookFor); err != nil {
 		return nil, err
 	}
 	results := load.Stop()
@@ -239,13 +236,13 @@ func (s *scenario) printCommands(ctx context.Context) error {
 
 // supervise restarts processes that exit, until ctx is done. Those that the console has killed stay down.
 func (s *scenario) supervise(ctx context.Context) error {
-	for {
+	for local.Sleep(ctx, time.Second) == nil {
 		for _, p := range s.Processes {
 			if !s.controls.exited(p) {
 				continue
 			}
 			s.printf("%s has exited. Restarting it in %s.", p.Name, downtime)
-			if sleep(ctx, downtime) != nil {
+			if local.Sleep(ctx, downtime) != nil {
 				return nil
 			}
 			if err := p.Restart(ctx); err != nil {
@@ -253,8 +250,6 @@ func (s *scenario) supervise(ctx context.Context) error {
 			}
 			s.printf("%s has been restarted as pid %d.", p.Name, p.PID())
 		}
-		if sleep(ctx, time.Second) != nil {
-			return nil
-		}
 	}
+	return nil
 }

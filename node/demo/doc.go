@@ -1,5 +1,5 @@
 // Package demo implements 'concordat demo', which shows that a failover loses no transaction. Start,
-// StartLoad, KillLeader, Audit and the methods of Process can also be used without Run.
+// StartLoad, Audit and the methods of Process can also be used without Run.
 //
 //	demo.go       Run: the steps of the demo and their output
 //	cluster.go    starting the processes and injecting faults

@@ -1,6 +1,7 @@
 package demo
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node/console"
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -38,11 +40,11 @@ func (a *liveAudit) run(ctx context.Context) {
 	a.gate.Lock()
 	defer a.gate.Unlock()
 	if a.verified != nil {
-		var ids []string
+		ids := []string{} // not nil, which would read all bookings
 		for n := a.number + 1; n <= a.cluster.bookings.Load(); n++ {
 			ids = append(ids, bookingID(n))
 		}
-		data, err := a.readIdle(ctx, auditTimeout, func(ctx context.Context, s store) (*contents, error) { return s.readSome(ctx, ids) })
+		data, err := a.readIdle(ctx, auditTimeout, ids)
 		if err != nil {
 			return
 		}
@@ -52,22 +54,16 @@ func (a *liveAudit) run(ctx context.Context) {
 		}
 		// The user may have booked on the command line, so only all data can show a violation.
 	}
-	if data, err := a.readIdle(ctx, stepTimeout, func(ctx context.Context, s store) (*contents, error) { return s.read(ctx) }); err == nil {
+	if data, err := a.readIdle(ctx, stepTimeout, nil); err == nil {
 		a.latest.Store(a.check(data, initialBalances))
 	}
 }
 
 // check checks data. If it passes, the next audit continues from it; otherwise the next audit reads everything.
 func (a *liveAudit) check(data map[string]*contents, before func(string) map[string]int64) *console.DemoChecks {
-	first := func(v Invariant) string {
-		if len(v.Violations) == 0 {
-			return ""
-		}
-		return v.Violations[0]
-	}
 	checks := &console.DemoChecks{
 		Time: time.Now(), Bookings: a.stored + len(data[seats].bookings),
-		Atomicity: first(checkAtomicity(data)), Balances: first(checkBalances(data, before)),
+		Atomicity: cmp.Or(checkAtomicity(data).Violations...), Balances: cmp.Or(checkBalances(data, before).Violations...),
 	}
 	if checks.Atomicity == "" && checks.Balances == "" {
 		a.verified, a.number, a.stored = data, a.cluster.bookings.Load(), checks.Bookings
@@ -78,14 +74,14 @@ func (a *liveAudit) check(data map[string]*contents, before func(string) map[str
 }
 
 // readIdle reads all stores within timeout. It fails unless no transaction commits meanwhile.
-func (a *liveAudit) readIdle(ctx context.Context, timeout time.Duration, read func(context.Context, store) (*contents, error)) (map[string]*contents, error) {
+func (a *liveAudit) readIdle(ctx context.Context, timeout time.Duration, ids []string) (map[string]*contents, error) {
 	before, err := a.idleLeader(ctx)
 	if err != nil {
 		return nil, err
 	}
 	reading, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	data, err := a.cluster.readStores(func(s store) (*contents, error) { return read(reading, s) })
+	data, err := a.cluster.readStores(reading, ids)
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +96,7 @@ func (a *liveAudit) readIdle(ctx context.Context, timeout time.Duration, read fu
 func (a *liveAudit) idleLeader(ctx context.Context) (leader *pb.StatisticsResponse, err error) {
 	ctx, cancel := context.WithTimeout(ctx, auditTimeout)
 	defer cancel()
-	err = poll(ctx, func() bool {
+	err = local.Poll(ctx, func() bool {
 		leader, _ = a.cluster.client.Statistics(ctx, a.cluster.client.Nodes()[0]) // after an error, it is not ready
 		return leader.GetStatus().GetReady() && leader.GetPreparing()+leader.GetInDoubt() == 0
 	})

@@ -19,10 +19,9 @@ type store interface {
 	load(ctx context.Context, balances map[string]int64) error
 	// branch returns the payload for the participant's part of a booking.
 	branch(b Booking) []byte
-	// read returns all data. No transaction may be running.
-	read(ctx context.Context) (*contents, error)
-	// readSome is like read, but omits the bookings that are not in ids.
-	readSome(ctx context.Context, ids []string) (*contents, error)
+	// read returns all balances, and the bookings with the given ids, or all bookings if ids is nil. No
+	// transaction may be running.
+	read(ctx context.Context, ids []string) (*contents, error)
 }
 
 // contents are a participant's data: balances by name, details of bookings by id.
@@ -62,7 +61,10 @@ func (s *kvStore) branch(b Booking) []byte {
 	})
 }
 
-func (s *kvStore) read(ctx context.Context) (*contents, error) {
+func (s *kvStore) read(ctx context.Context, ids []string) (*contents, error) {
+	if ids != nil {
+		return s.readSome(ctx, ids)
+	}
 	found := &contents{map[string]int64{}, map[string]string{}}
 	for last, more := "", true; more; {
 		page, err := s.client.ScanKV(ctx, s.participant, &pb.ScanRequest{After: last, Limit: 5000})

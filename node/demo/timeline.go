@@ -6,56 +6,59 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Failover records the events around the kill of a leader.
-type Failover struct {
-	Killed *Process
-	At     time.Time
-	Leader string // the new leader
-	Events []Event
-	// Outage is the longest time between two commits.
-	Outage time.Duration
-	// InFlight holds the results of the bookings that were in flight at the kill.
-	InFlight []Result
+// timeline records the events around the kill of a leader.
+type timeline struct {
+	kill   time.Time
+	events []event
 }
 
-// Event is a step of a failover. After counts from the kill and may be negative.
-type Event struct {
-	After time.Duration
-	Text  string
+type event struct {
+	at   time.Time
+	text string
 }
 
-// KillLeader kills the leader under load. It returns once a new leader has committed a booking that was
-// submitted after the kill.
-func (c *Cluster) KillLeader(ctx context.Context, l *Load) (*Failover, error) {
-	leader, err := c.Leader(ctx)
+func (t *timeline) add(at time.Time, format string, args ...any) {
+	t.events = append(t.events, event{at, fmt.Sprintf(format, args...)})
+}
+
+// killLeader kills the leader under load, and returns it. It prints the timeline once a new leader has committed
+// a booking that was submitted after the kill.
+func (s *scenario) killLeader(ctx context.Context, l *Load) (*Process, error) {
+	leader, err := s.Leader(ctx)
 	if err != nil {
 		return nil, err
 	}
-	f := &Failover{Killed: leader, At: time.Now()}
-	f.add(f.At, "%s is killed", leader.Name)
+	t := &timeline{kill: time.Now()}
+	t.add(t.kill, "%s is killed", leader.Name)
 	if err := leader.Kill(); err != nil {
 		return nil, err
 	}
-	if err := poll(ctx, func() bool { return c.observe(ctx, f) }); err != nil {
-		return nil, fmt.Errorf("no node took over from %s: %w", leader.Name, err)
+	var successor string
+	for ; successor == ""; successor = s.observe(ctx, t) {
+		if err := local.Sleep(ctx, 2*time.Millisecond); err != nil { // the resolution of the timeline
+			return nil, fmt.Errorf("no node took over from %s: %w", leader.Name, err)
+		}
 	}
-	committed := func(r Result) bool { return r.Outcome == pb.Outcome_COMMIT && r.Began.After(f.At) }
-	if err := poll(ctx, func() bool { return slices.ContainsFunc(l.Results(), committed) }); err != nil {
-		return nil, fmt.Errorf("no booking was committed after %s took over: %w", f.Leader, err)
+	committed := func(r Result) bool { return r.Outcome == pb.Outcome_COMMIT && r.Began.After(t.kill) }
+	if err := local.Poll(ctx, func() bool { return slices.ContainsFunc(l.Results(), committed) }); err != nil {
+		return nil, fmt.Errorf("no booking was committed after %s took over: %w", successor, err)
 	}
-	f.measure(l.Results())
-	return f, nil
+	outage := t.addOutage(l.Results())
+	inFlight := slices.DeleteFunc(l.Results(), func(r Result) bool { return r.Began.After(t.kill) || r.Ended.Before(t.kill) })
+	s.printf("\nThe leader, %s, is killed with kill -9 while %d bookings are in progress:", leader.Name, len(inFlight))
+	for _, e := range t.events {
+		s.printf("  %6d ms  %s", e.at.Sub(t.kill).Milliseconds(), e.text)
+	}
+	s.printf("For %d ms no booking could commit. Bookings in progress at the kill: %s.", outage.Milliseconds(), summarize(inFlight))
+	return leader, nil
 }
 
-func (f *Failover) add(at time.Time, format string, args ...any) {
-	f.Events = append(f.Events, Event{at.Sub(f.At), fmt.Sprintf(format, args...)})
-}
-
-// observe polls the surviving nodes, adds events to f and reports whether there is a new leader.
-func (c *Cluster) observe(ctx context.Context, f *Failover) bool {
+// observe asks the surviving nodes once and adds events to t. It returns the new leader, or "".
+func (c *Cluster) observe(ctx context.Context, t *timeline) (leader string) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	for _, n := range c.nodes.Nodes {
@@ -63,41 +66,38 @@ func (c *Cluster) observe(ctx context.Context, f *Failover) bool {
 			continue
 		}
 		st, err := c.client.Status(ctx, n.RPC)
-		if err != nil {
-			continue
-		}
-		if st.GetLeader() == "" && len(f.Events) == 1 {
-			f.add(time.Now(), "%s notices that the leader is gone", n.ID)
+		if err == nil && st.GetLeader() == "" && len(t.events) == 1 {
+			t.add(time.Now(), "%s notices that the leader is gone", n.ID)
 		}
 		if st.GetRole() == "Leader" {
-			f.Leader = n.ID
-			f.add(time.Now(), "%s is elected leader in term %d", n.ID, st.GetTerm())
-			return true
+			t.add(time.Now(), "%s is elected leader in term %d", n.ID, st.GetTerm())
+			return n.ID
 		}
 	}
-	return false
+	return ""
 }
 
-// measure sets Outage and InFlight, and adds the commits around the outage to Events.
-func (f *Failover) measure(results []Result) {
-	last := f.At
+// addOutage adds the two commits with the longest time between them since the kill, and returns that time. It
+// sorts the events.
+func (t *timeline) addOutage(results []Result) time.Duration {
+	last := t.kill
 	var from, to time.Time
 	for _, r := range results {
-		if r.Began.Before(f.At) && r.Ended.After(f.At) {
-			f.InFlight = append(f.InFlight, r)
-		}
 		if r.Outcome != pb.Outcome_COMMIT {
 			continue
 		}
-		if r.Ended.After(f.At) && r.Ended.Sub(last) > f.Outage {
-			from, to, f.Outage = last, r.Ended, r.Ended.Sub(last)
+		if r.Ended.After(t.kill) && r.Ended.Sub(last) > to.Sub(from) {
+			from, to = last, r.Ended
 		}
 		last = r.Ended
 	}
-	f.add(from, "last commit")
-	f.add(to, "next commit")
-	for i := range f.Events { // polling may observe the election only after the next commit
-		f.Events[i].After = min(f.Events[i].After, to.Sub(f.At))
+	t.add(from, "last commit")
+	t.add(to, "next commit")
+	for i, e := range t.events {
+		if e.at.After(to) { // polling may observe the election only after the next commit
+			t.events[i].at = to
+		}
 	}
-	slices.SortStableFunc(f.Events, func(a, b Event) int { return int(a.After - b.After) })
+	slices.SortStableFunc(t.events, func(a, b event) int { return a.at.Compare(b.at) })
+	return to.Sub(from)
 }

@@ -16,3 +16,18 @@ func TestExplainOlderGeneration(t *testing.T) {
 		}
 	}
 }
+
+func TestDurationText(t *testing.T) {
+	for d, want := range map[time.Duration]string{
+		-time.Second:                          "0s",
+		1234 * time.Millisecond:               "1.23s",
+		12*time.Second + 300*time.Millisecond: "12s",
+		90 * time.Second:                      "1m30s",
+		25*time.Hour + 10*time.Minute + 30:    "25h10m",
+		80 * time.Hour:                        "3d",
+	} {
+		if got := DurationText(d); got != want {
+			t.Errorf("%d: %q, want %q", d, got, want)
+		}
+	}
+}

@@ -46,7 +46,9 @@ func collectFacts(ctx context.Context, c *client.Client, t *pb.TransactionRespon
 		f.registry[p.GetName()] = p
 	}
 	if t.GetState() == pb.State_STATE_PREPARING {
-		for _, n := range c.StatusAll(ctx) {
+		soon, cancel := context.WithTimeout(ctx, 2*time.Second) // the console waits for this
+		defer cancel()
+		for _, n := range c.StatusAll(soon) {
 			f.generation = max(f.generation, n.Status.GetGeneration())
 		}
 	}

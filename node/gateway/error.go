@@ -21,8 +21,8 @@ import (
 const (
 	// statusClientClosed is nginx's status for a client that has disconnected.
 	statusClientClosed = 499
-	// retryAfter is the default Retry-After.
-	retryAfter = time.Second
+	// minRetryAfter is the lowest value of the header Retry-After.
+	minRetryAfter = time.Second
 	// deadlineSlack allows for the gRPC server's deadline expiring slightly before the gateway's.
 	deadlineSlack = 100 * time.Millisecond
 )
@@ -91,16 +91,9 @@ func newWireError(e *rpc.Error) wireError {
 	return wireError{code.Code(e.Reason.Code()).String(), strings.ToValidUTF8(e.Message, "\uFFFD"), details}
 }
 
-// fail writes an error response. c is nil if the request was not parsed.
-func (g *Gateway) fail(w http.ResponseWriter, r *http.Request, c *call, err error) {
-	e := *rpc.FromError(err)
-	if c != nil && c.annotate(r.Context(), &e) {
-		err = &e
-	}
-	status := StatusOf(err)
-	if e.Reason == rpc.ReasonInternal {
-		g.log.Error("internal error; please report it", "method", r.Method, "path", r.URL.Path, "error", err)
-	}
+// writeError writes an error response.
+func writeError(w http.ResponseWriter, err error) {
+	e, status := rpc.FromError(err), StatusOf(err)
 	h := w.Header()
 	h.Set("Content-Type", contentJSON)
 	h.Set("X-Content-Type-Options", "nosniff")
@@ -108,23 +101,20 @@ func (g *Gateway) fail(w http.ResponseWriter, r *http.Request, c *call, err erro
 	case http.StatusUnauthorized:
 		h.Set("WWW-Authenticate", "Bearer")
 	case http.StatusServiceUnavailable, http.StatusTooManyRequests:
-		after := retryAfter
-		if e.RetryAfter > 0 {
-			after = e.RetryAfter
-		}
-		h.Set("Retry-After", strconv.Itoa(int(math.Ceil(after.Seconds()))))
+		h.Set("Retry-After", strconv.Itoa(int(math.Ceil(max(e.RetryAfter, minRetryAfter).Seconds()))))
 	}
-	line, _ := json.Marshal(newWireError(&e)) // strings cannot fail
+	line, _ := json.Marshal(newWireError(e)) // strings cannot fail
 	h.Set("Content-Length", strconv.Itoa(len(line)+1))
 	w.WriteHeader(status)
 	_, _ = w.Write(append(line, '\n')) // fails only if the client has gone
 }
 
-func (g *Gateway) wrongMethod(w http.ResponseWriter, r *http.Request, methods []string) {
+// wrongMethod sets the header Allow and returns an error with status 405.
+func wrongMethod(w http.ResponseWriter, r *http.Request, methods ...string) error {
 	allowed := strings.Join(methods, ", ")
 	w.Header().Set("Allow", allowed)
 	e := rpc.Errorf(rpc.ReasonUnimplemented, "%s takes %s, got %s", printable(r.URL.Path), allowed, printable(r.Method))
-	g.fail(w, r, nil, &httpError{e, http.StatusMethodNotAllowed})
+	return &httpError{e, http.StatusMethodNotAllowed}
 }
 
 // printable escapes and truncates client input for use in an error message.
@@ -138,16 +128,19 @@ func printable(text string) string {
 	return quoted
 }
 
-// annotate adds to e the id and since that the client needs to learn the outcome, and turns errors caused by the
-// request's timeout into DEADLINE. It reports whether it replaced e.Reason.
-func (c *call) annotate(ctx context.Context, e *rpc.Error) (changed bool) {
+// annotate adds to the error of a call the id and since that the client needs to learn the outcome. It turns errors
+// caused by the request's timeout into DEADLINE. err may be nil.
+func (c *call) annotate(ctx context.Context, err error) error {
+	if err == nil {
+		return nil
+	}
+	e := *rpc.FromError(err)
 	if c.generatedID && !e.Definite() && !errors.Is(ctx.Err(), context.Canceled) { // Canceled: the client disconnected
-		*e = *rpc.FromError(&rpc.UnknownOutcome{ID: c.id, Since: *c.since, Err: errors.New(e.Message)})
-		return true
+		return &rpc.UnknownOutcome{ID: c.id, Since: *c.since, Err: errors.New(e.Message)}
 	}
 	deadline, ok := ctx.Deadline()
 	if ok && time.Until(deadline) < deadlineSlack && (e.Reason == rpc.ReasonOutcomeUnknown || e.Reason == rpc.ReasonCancelled || e.Reason == rpc.ReasonDeadline) {
-		changed, e.Reason = true, rpc.ReasonDeadline
+		e.Reason = rpc.ReasonDeadline
 		e.Message = fmt.Sprintf("no answer within %s (%s)", c.timeout, timeoutHeader)
 		if c.mutates && c.id != "" {
 			e.Message += fmt.Sprintf("; transaction %s continues: get it, or repeat the request with the same id, to learn its outcome", c.id)
@@ -161,5 +154,5 @@ func (c *call) annotate(ctx context.Context, e *rpc.Error) (changed bool) {
 		maps.Copy(details, e.Details)
 		e.Details = details
 	}
-	return changed
+	return &e
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	_ "embed"
 	"errors"
-	"fmt"
 	"net"
 	"net/http"
 	"net/netip"
@@ -32,8 +31,6 @@ const (
 	maxIncompleteBytes = 16 << 20
 	// maxWatches bounds the event streams in progress.
 	maxWatches = 128
-	// heartbeatEvery is the interval between keep-alive comments on an event stream.
-	heartbeatEvery = 15 * time.Second
 
 	// pipeBytes is the buffer size of the in-memory connection, per direction.
 	pipeBytes = 1 << 20
@@ -69,7 +66,6 @@ type Config struct {
 // Gateway is an http.Handler that translates requests to gRPC calls.
 type Gateway struct {
 	cfg      Config
-	log      hclog.Logger
 	listener *bufconn.Listener
 	conn     *rpc.Conn
 	calls    chan struct{}
@@ -84,17 +80,14 @@ type Gateway struct {
 // New returns a Gateway. The caller must serve gRPC on its Listener, and Close it.
 func New(cfg Config) (*Gateway, error) {
 	g := &Gateway{
-		cfg: cfg, log: cfg.Logger, listener: bufconn.Listen(pipeBytes),
+		cfg: cfg, listener: bufconn.Listen(pipeBytes),
 		calls: make(chan struct{}, maxCalls), watches: make(chan struct{}, maxWatches),
 		lists: limit.NewThrottle(cfg.Index), bodies: limit.Budget{Capacity: maxIncompleteBytes},
 	}
 	g.ending, g.end = context.WithCancel(context.Background())
 	var err error
 	g.conn, err = rpc.Dial("in-process:1", g.InMemory())
-	if err != nil {
-		return nil, fmt.Errorf("connect the gateway: %w", err)
-	}
-	return g, nil
+	return g, err
 }
 
 // Listener returns the in-memory listener that the node's gRPC server must serve.
@@ -111,56 +104,52 @@ func (g *Gateway) EndStreams() { g.end() }
 // Close ends the calls and streams in progress.
 func (g *Gateway) Close() error {
 	g.end()
-	if err := errors.Join(g.conn.Close(), g.listener.Close()); err != nil {
-		return fmt.Errorf("close the gateway: %w", err)
-	}
-	return nil
+	return errors.Join(g.conn.Close(), g.listener.Close())
 }
 
 // ServeHTTP implements http.Handler.
 func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if !g.allowsHost(r.Host) {
-		g.fail(w, r, nil, httpErrorf(http.StatusMisdirectedRequest, "Host", "an address, localhost or a name that the node advertises", "%s", printable(r.Host)))
+	err := g.dispatch(w, r)
+	if err == nil {
 		return
+	}
+	if rpc.ReasonOf(err) == rpc.ReasonInternal {
+		g.cfg.Logger.Error("internal error; please report it", "method", r.Method, "path", r.URL.Path, "error", err)
+	}
+	writeError(w, err)
+}
+
+// dispatch serves the console, a page or a route. If it returns an error, it has not started a response.
+func (g *Gateway) dispatch(w http.ResponseWriter, r *http.Request) error {
+	if !g.allowsHost(r.Host) {
+		return httpErrorf(http.StatusMisdirectedRequest, "Host", "an address, localhost or a name that the node advertises", "%s", printable(r.Host))
 	}
 	if g.cfg.Console != nil && strings.HasPrefix(r.URL.Path+"/", ConsolePath) {
 		g.cfg.Console.ServeHTTP(w, r)
-		return
+		return nil
 	}
 	if page := g.page(r.URL.Path); page != nil {
 		if r.Method != http.MethodGet && r.Method != http.MethodHead {
-			g.wrongMethod(w, r, []string{http.MethodGet})
-			return
+			return wrongMethod(w, r, http.MethodGet)
 		}
-		if _, err := g.cfg.Guard.AdmitHTTP(r, r.URL.Path); err != nil {
-			g.fail(w, r, nil, err)
-			return
+		_, err := g.cfg.Guard.AdmitHTTP(r, r.URL.Path)
+		if err == nil {
+			page(w, r)
 		}
-		page(w, r)
-		return
+		return err
 	}
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	w.Header().Set("Cache-Control", "no-store")
 	route, path, others := findRoute(r.Method, r.URL.Path)
 	switch {
 	case route != nil:
-		ctx, err := g.cfg.Guard.AdmitHTTP(r, route.rpc)
-		if err != nil {
-			if r.ContentLength != 0 {
-				w.Header().Set("Connection", "close") // instead of reading the body
-			}
-			g.fail(w, r, nil, err)
-			return
-		}
-		ctx = access.WithReason(access.Forward(ctx), r.Header.Get(reasonHeader))
-		g.serve(w, r.WithContext(ctx), route, path)
+		return g.serve(w, r, route, path)
 	case others != nil:
-		g.wrongMethod(w, r, others)
+		return wrongMethod(w, r, others...)
 	case !strings.HasPrefix(r.URL.Path, "/"):
-		g.fail(w, r, nil, httpErrorf(http.StatusBadRequest, "path", "a path that begins with a slash", "%q", r.URL.Path))
-	default:
-		g.fail(w, r, nil, rpc.Errorf(rpc.ReasonNotFound, "there is no %s; GET / lists the paths", printable(r.URL.Path)))
+		return rpc.FieldErrorf("path", "a path that begins with a slash", "%q", r.URL.Path)
 	}
+	return rpc.Errorf(rpc.ReasonNotFound, "there is no %s; GET / lists the paths", printable(r.URL.Path))
 }
 
 // page returns the handler for a path outside the API, or nil.
@@ -201,64 +190,66 @@ func (g *Gateway) allowsHost(host string) bool {
 	return name == "localhost" || slices.Contains(g.cfg.Hosts, name)
 }
 
-// serve makes the gRPC call of a request.
-func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, path map[string]string) {
-	c, err := g.read(w, r, route, path)
+// serve authorizes and reads a request, and makes its gRPC call.
+func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, path map[string]string) error {
+	ctx, err := g.cfg.Guard.AdmitHTTP(r, route.rpc)
 	if err != nil {
-		g.fail(w, r, nil, err)
-		return
+		if r.ContentLength != 0 {
+			w.Header().Set("Connection", "close") // instead of reading the body
+		}
+		return err
 	}
-	ctx, slots := r.Context(), g.calls
-	if route.stream {
-		slots = g.watches
+	ctx = access.WithReason(access.Forward(ctx), r.Header.Get(reasonHeader))
+	c, err := g.read(w, r, route, path, access.CallerOf(ctx))
+	if err != nil {
+		return err
 	}
-	if !route.stream || hasTimeout(r.Header) {
+	if c.timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.timeout)
 		defer cancel()
-		r = r.WithContext(ctx)
-		_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(c.timeout + writeGrace)) // unsupported by httptest's recorder
+		_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(c.timeout + writeGrace))
+	}
+	slots, respond := g.calls, g.invoke
+	if route.stream {
+		slots, respond = g.watches, g.watch
 	}
 	select {
 	case slots <- struct{}{}:
 		defer func() { <-slots }()
+		err = respond(w, r.WithContext(ctx), c)
 	default:
-		e := rpc.Errorf(rpc.ReasonOverloaded, "this node has reached its limit of %d concurrent requests of this kind; try again later, or at another node", cap(slots))
-		e.RetryAfter = retryAfter
-		g.fail(w, r, c, e)
-		return
+		err = rpc.Errorf(rpc.ReasonOverloaded, "this node has reached its limit of %d concurrent requests of this kind; try again later, or at another node", cap(slots))
 	}
-	if route.stream {
-		g.watch(w, r, c)
-		return
-	}
-	line, err := g.invoke(tracing.Outgoing(tracing.Extract(ctx, r.Header.Values)), route, c.message)
-	if err != nil {
-		g.fail(w, r, c, err)
-		return
-	}
-	w.Header().Set("Content-Type", contentJSON)
-	w.Header().Set("Content-Length", strconv.Itoa(len(line)))
-	limit.WriteBody(w, r, access.CallerOf(ctx).String(), line)
+	return c.annotate(ctx, err)
 }
 
-// invoke makes a unary call and returns the response as JSON. It throttles lists, whose encoding is expensive.
-func (g *Gateway) invoke(ctx context.Context, route *route, request proto.Message) (line []byte, err error) {
+// invoke makes a unary call and writes the response as JSON. It throttles lists, whose encoding is expensive.
+func (g *Gateway) invoke(w http.ResponseWriter, r *http.Request, c *call) (err error) {
+	ctx := tracing.Outgoing(tracing.Extract(r.Context(), r.Header.Values))
+	caller := access.CallerOf(ctx).String()
+	var line []byte
 	call := func() (encoding time.Duration, err error) {
-		response := route.response.New().Interface()
-		if err := g.conn.Invoke(ctx, route.rpc, request, response); err != nil {
+		response := c.route.response.New().Interface()
+		if err := g.conn.Invoke(ctx, c.route.rpc, c.message, response); err != nil {
 			return 0, err
 		}
 		start := time.Now()
 		line, err = jsonLine(response)
 		return time.Since(start), err
 	}
-	if route.rpc == pb.Coordinator_List_FullMethodName {
-		err = g.lists.Do(ctx, access.CallerOf(ctx).String(), call)
+	if c.route.rpc == pb.Coordinator_List_FullMethodName {
+		err = g.lists.Do(ctx, caller, call)
 	} else {
 		_, err = call()
 	}
-	return line, err
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", contentJSON)
+	w.Header().Set("Content-Length", strconv.Itoa(len(line)))
+	limit.WriteBody(w, r, caller, line)
+	return nil
 }
 
 // jsonLine encodes m as one line of JSON.

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 )
 
@@ -22,7 +23,7 @@ func TestTimeouts(t *testing.T) {
 		want      time.Duration
 		field     string
 	}{
-		"none":                {nil, nil, rpc.DefaultDeadline, ""},
+		"none":                {nil, nil, 0, ""},
 		"a duration":          {[]string{"1m30s"}, nil, 90 * time.Second, ""},
 		"minimum":             {[]string{"1ms"}, nil, time.Millisecond, ""},
 		"gRPC's":              {nil, []string{"250m"}, 250 * time.Millisecond, ""},
@@ -51,6 +52,17 @@ func TestTimeouts(t *testing.T) {
 				t.Errorf("got %v, %v", got, err)
 			}
 		})
+	}
+}
+
+// Without a timeout header, a call gets the default deadline and a stream gets none.
+func TestDefaultTimeout(t *testing.T) {
+	for path, want := range map[string]time.Duration{"/v1/cluster": rpc.DefaultDeadline, "/v1/transactions:watch": 0} {
+		route, _, _ := findRoute(http.MethodGet, path)
+		c, err := new(Gateway).read(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, path, nil), route, nil, access.CallerOf(t.Context()))
+		if err != nil || c.timeout != want {
+			t.Errorf("%s: %+v, %v", path, c, err)
+		}
 	}
 }
 

@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
@@ -29,19 +30,23 @@ const MaxBodyBytes = fsm.MaxTransactionBytes + 32<<10
 
 // call is one request in progress.
 type call struct {
+	route       *route
 	message     proto.Message
-	timeout     time.Duration
-	id          string  // transaction id, if the request has one
-	generatedID bool    // the gateway generated id, so the client cannot retry until it learns it
-	since       *uint64 // the request's since, if any
-	mutates     bool    // the request may take effect even if the client stops waiting
+	timeout     time.Duration // 0 for a stream without a timeout
+	id          string        // transaction id, if the request has one
+	generatedID bool          // the gateway generated id, so the client cannot retry until it learns it
+	since       *uint64       // the request's since, if any
+	mutates     bool          // the request may take effect even if the client stops waiting
 }
 
 // read checks a request and reads its query or body.
-func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, path map[string]string) (c *call, err error) {
-	c = &call{message: route.request.New().Interface()}
+func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, path map[string]string, caller *access.Caller) (c *call, err error) {
+	c = &call{route: route, message: route.request.New().Interface(), id: path["id"]}
 	if c.timeout, err = timeoutOf(r.Header); err != nil {
 		return nil, err
+	}
+	if c.timeout == 0 && !route.stream {
+		c.timeout = rpc.DefaultDeadline
 	}
 	fromPath := route.fromPath
 	if route.rpc == pb.Coordinator_Retry_FullMethodName {
@@ -56,7 +61,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 		err = rpc.FieldErrorf("query", "no parameters in a POST", "%s", printable(r.URL.RawQuery))
 	default:
 		var text []byte
-		if text, err = g.readBody(w, r); err == nil && !(len(text) == 0 && route.bodyless) {
+		if text, err = g.readBody(w, r, caller); err == nil && !(len(text) == 0 && route.bodyless) {
 			err = jsonform.Parse(text, c.message, fromPath...)
 		}
 	}
@@ -71,11 +76,11 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 		m.Set(m.Descriptor().Fields().ByName(protoreflect.Name(name)), protoreflect.ValueOfString(value))
 	}
 	// Clear the read deadline, which would otherwise cancel a long call.
-	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // unsupported by httptest's recorder
-	return c, g.identify(c, path, r.Header, access.CallerOf(r.Context()).IDPrefix())
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
+	return c, g.identify(c, r.Header, caller.IDPrefix())
 }
 
-func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request) ([]byte, error) {
+func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request, caller *access.Caller) ([]byte, error) {
 	if err := CheckContent(r.Header); err != nil {
 		return nil, err
 	}
@@ -85,7 +90,7 @@ func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request) ([]byte, erro
 		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "%d bytes", r.ContentLength)
 	}
 	evicted := make(chan struct{})
-	share := g.bodies.Take(access.CallerOf(r.Context()).String(), 0, func() {
+	share := g.bodies.Take(caller.String(), 0, func() {
 		_ = http.NewResponseController(w).SetReadDeadline(time.Now())
 		close(evicted)
 	})
@@ -99,7 +104,7 @@ func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request) ([]byte, erro
 		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "more")
 	}
 	if err != nil {
-		return nil, httpErrorf(http.StatusBadRequest, "request", "a whole body", "one that ended early: %v", err)
+		return nil, rpc.FieldErrorf("request", "a whole body", "one that ended early: %v", err)
 	}
 	return text, nil
 }
@@ -139,8 +144,7 @@ func CheckContent(h http.Header) error {
 
 // identify sets c.id and the related fields. A Submit takes its id from the body or the idempotency key. If it
 // has neither, the gateway generates one, so that an error response can include it.
-func (g *Gateway) identify(c *call, path map[string]string, h http.Header, idPrefix string) error {
-	c.id = path["id"]
+func (g *Gateway) identify(c *call, h http.Header, idPrefix string) error {
 	switch m := c.message.(type) {
 	case *pb.SubmitRequest:
 		id, err := idOfKey(h, idPrefix)
@@ -150,9 +154,7 @@ func (g *Gateway) identify(c *call, path map[string]string, h http.Header, idPre
 		if id != nil && m.Id != nil && m.GetId() != *id {
 			return rpc.FieldErrorf("id", "the id of the "+keyHeader+" header, "+*id+", or none", "%s", printable(m.GetId()))
 		}
-		if id != nil {
-			m.Id = id
-		}
+		m.Id = cmp.Or(id, m.Id)
 		if m.Id == nil && len(m.GetReceipts()) == 0 { // receipts are valid only with their own id
 			c.generatedID, m.Id = true, proto.String(idPrefix+uuid.Must(uuid.NewV7()).String())
 			if m.Since == nil {
@@ -202,52 +204,44 @@ const (
 
 	minTimeout = time.Millisecond
 	maxTimeout = time.Hour
-
-	timeoutLimit     = "a duration of 1ms to 1h, such as 5s"
-	grpcTimeoutLimit = "at most 8 digits and a unit of H, M, S, m, u or n, in all 1ms to 1h, such as 5S"
 )
 
 var grpcUnits = map[byte]time.Duration{
 	'H': time.Hour, 'M': time.Minute, 'S': time.Second, 'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond,
 }
 
-// hasTimeout reports whether the request has a timeout header. Streams have no timeout otherwise.
-func hasTimeout(h http.Header) bool {
-	return len(h.Values(timeoutHeader))+len(h.Values(grpcTimeoutHeader)) > 0
-}
-
-// timeoutOf returns how long the client waits. This does not limit the transaction, which has its own timeout.
+// timeoutOf returns how long the client waits, or 0 if it does not say. This does not limit the transaction, which
+// has its own timeout.
 func timeoutOf(h http.Header) (time.Duration, error) {
 	own, grpc := h.Values(timeoutHeader), h.Values(grpcTimeoutHeader)
 	switch {
-	case len(own)+len(grpc) == 0:
-		return rpc.DefaultDeadline, nil
 	case len(own) > 0 && len(grpc) > 0:
 		return 0, rpc.FieldErrorf(timeoutHeader, "either this or "+grpcTimeoutHeader, "both")
 	case len(own)+len(grpc) > 1:
 		return 0, rpc.FieldErrorf(timeoutHeader, "at most once", "it twice")
 	case len(own) == 1:
-		d, err := time.ParseDuration(own[0])
-		if err != nil || d < minTimeout || d > maxTimeout {
-			return 0, rpc.FieldErrorf(timeoutHeader, timeoutLimit, "%s", printable(own[0]))
+		if d, err := time.ParseDuration(own[0]); err == nil && d >= minTimeout && d <= maxTimeout {
+			return d, nil
 		}
-		return d, nil
+		return 0, rpc.FieldErrorf(timeoutHeader, "a duration of 1ms to 1h, such as 5s", "%s", printable(own[0]))
+	case len(grpc) == 1:
+		if d := grpcTimeout(grpc[0]); d >= minTimeout {
+			return d, nil
+		}
+		return 0, rpc.FieldErrorf(grpcTimeoutHeader, "at most 8 digits and a unit of H, M, S, m, u or n, in all 1ms to 1h, such as 5S", "%s", printable(grpc[0]))
 	}
-	d, ok := grpcTimeout(grpc[0])
-	if !ok || d < minTimeout || d > maxTimeout {
-		return 0, rpc.FieldErrorf(grpcTimeoutHeader, grpcTimeoutLimit, "%s", printable(grpc[0]))
-	}
-	return d, nil
+	return 0, nil
 }
 
-func grpcTimeout(text string) (time.Duration, bool) {
+// grpcTimeout parses gRPC's form of a timeout. It returns 0 if text is invalid or above maxTimeout.
+func grpcTimeout(text string) time.Duration {
 	if len(text) < 2 || len(text) > 9 {
-		return 0, false
+		return 0
 	}
 	unit, ok := grpcUnits[text[len(text)-1]]
 	n, err := strconv.ParseUint(text[:len(text)-1], 10, 32)
 	if !ok || err != nil || time.Duration(n) > maxTimeout/unit {
-		return 0, false
+		return 0
 	}
-	return time.Duration(n) * unit, true
+	return time.Duration(n) * unit
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"path/filepath"
@@ -85,8 +87,8 @@ type Cluster struct {
 	// Credentials holds the CA and the credentials of all children. It is empty if Config.Insecure is set.
 	Credentials  auth.Directory
 	cfg          Config
-	relays       *relays // unused unless Relayed
-	reservations reservations
+	relays       *relays     // unused unless Relayed
+	reservations []io.Closer // of the ports
 }
 
 // Start starts the nodes and participants and waits until they are ready or ctx is done. On error it stops all
@@ -127,66 +129,56 @@ func Plan(cfg Config) (*Cluster, error) {
 		}
 	}
 	cfg.Env = append([]string{auth.Variable + "=" + string(creds)}, cfg.Env...)
-	free, reserved, err := reserveAddresses(3*cfg.Nodes + len(cfg.Participants))
-	if err != nil {
-		return nil, err
-	}
-	next := func(child, port string) (address string) {
-		if cfg.Place != nil {
-			return net.JoinHostPort(cfg.Place(child).Host, port)
-		}
-		address, free = free[0], free[1:]
-		return address
-	}
-	c := &Cluster{Participants: map[string]*Participant{}, Credentials: creds, cfg: cfg, reservations: reserved}
-	for i := range cfg.Nodes {
-		id := fmt.Sprintf("n%d", i+1)
-		c.Nodes = append(c.Nodes, &Node{ID: id, RPC: next(id, "7001"), HTTP: next(id, "7201"), Raft: next(id, "7101")})
-	}
-	for _, name := range cfg.Participants {
-		c.Participants[name] = &Participant{Endpoint: next(name, "7301"), Data: filepath.Join(cfg.Dir, name)}
-	}
-	c.relays = newRelays(c.originOf)
-	err = c.commandLines()
-	close(c.relays.planned)
-	if err != nil {
-		reserved.close()
-		return nil, errors.Join(err, c.relays.close())
+	c := &Cluster{Participants: map[string]*Participant{}, Credentials: creds, cfg: cfg}
+	planned := make(chan struct{}) // relays listen before the processes exist
+	c.relays = newRelays(func(conn net.Conn) string { <-planned; return c.originOf(conn) })
+	err := c.createProcesses()
+	if close(planned); err != nil {
+		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil
 }
 
-// commandLines creates the Process of each child and, if Relayed, a relay for each advertised address.
-func (c *Cluster) commandLines() error {
-	front := func(child, address string) (string, error) {
-		if !c.cfg.Relayed {
-			return address, nil
+// createProcesses creates the Process of each child, even if it returns an error.
+func (c *Cluster) createProcesses() (failed error) {
+	address := func(child, port string) (listen string) {
+		if c.cfg.Place != nil {
+			return net.JoinHostPort(c.cfg.Place(child).Host, port)
 		}
-		return c.relays.listen(child, address)
+		free, reservation, err := ReservePort()
+		if failed = errors.Join(failed, err); err == nil {
+			c.reservations = append(c.reservations, reservation)
+		}
+		return fmt.Sprint("127.0.0.1:", free)
+	}
+	advertised := func(child, listen string) string {
+		if !c.cfg.Relayed {
+			return listen
+		}
+		relay, err := c.relays.listen(child, listen)
+		failed = errors.Join(failed, err)
+		return relay
 	}
 	var peers []string
-	for _, n := range c.Nodes {
-		raft, err := front(n.ID, n.Raft)
-		if err != nil {
-			return err
-		}
-		peers = append(peers, n.ID+"="+raft)
-		if n.Front, err = front(n.ID, n.RPC); err != nil {
-			return err
-		}
+	for i := range c.cfg.Nodes {
+		id := fmt.Sprintf("n%d", i+1)
+		n := &Node{ID: id, RPC: address(id, "7001"), HTTP: address(id, "7201"), Raft: address(id, "7101")}
+		n.Front = advertised(id, n.RPC)
+		c.Nodes, peers = append(c.Nodes, n), append(peers, id+"="+advertised(id, n.Raft))
 	}
 	for _, n := range c.Nodes {
 		args := []string{
 			"server", "--id", n.ID, "--data-dir", filepath.Join(c.cfg.Dir, n.ID), "--peers", strings.Join(peers, ","),
 			"--listen", n.RPC, "--raft-listen", n.Raft, "--http-listen", n.HTTP,
 		}
-		if n.Front != n.RPC {
+		if c.cfg.Relayed {
 			args = append(args, "--advertise", n.Front)
 		}
 		n.Process = c.process(n.ID, append(args, c.cfg.ServerArgs...))
 	}
 	for _, name := range c.cfg.Participants {
-		p := c.Participants[name]
+		p := &Participant{Endpoint: address(name, "7301"), Data: filepath.Join(c.cfg.Dir, name)}
+		c.Participants[name] = p
 		db, hasDatabase := c.cfg.Databases[name]
 		if !hasDatabase {
 			db = Database{Kind: "kv", Args: []string{"--data-dir", p.Data}}
@@ -194,19 +186,15 @@ func (c *Cluster) commandLines() error {
 		args := append([]string{
 			"participant", db.Kind, "--name", name, "--listen", p.Endpoint, "--nodes", strings.Join(c.Addresses(), ","),
 		}, db.Args...)
-		address, err := front(name, p.Endpoint)
-		if err != nil {
-			return err
-		}
-		if address != p.Endpoint {
-			args = append(args, "--advertise", address)
+		if c.cfg.Relayed {
+			args = append(args, "--advertise", advertised(name, p.Endpoint))
 		}
 		p.Process = c.process(name, append(args, c.cfg.ParticipantArgs...))
 		if hasDatabase {
 			p.env = append(slices.Clip(p.env), "CONCORDAT_DSN="+db.DSN) // not a flag: other users can read the command line
 		}
 	}
-	return nil
+	return failed
 }
 
 // process returns the Process of a child, with Config.Place applied.
@@ -224,15 +212,13 @@ func (c *Cluster) process(name string, args []string) *Process {
 
 // originOf returns the name of the child that opened conn, or "" if no child did.
 func (c *Cluster) originOf(conn net.Conn) string {
-	var pids []int
 	names := map[int]string{}
 	for _, p := range c.Processes() {
 		if pid := p.PID(); pid != 0 {
-			pids = append(pids, pid)
 			names[pid] = p.Name
 		}
 	}
-	return names[originPID(conn, pids)]
+	return names[originPID(conn, slices.Collect(maps.Keys(names)))]
 }
 
 // Cut partitions a child from the other children and from all clients that use a relay. Its listen addresses
@@ -251,37 +237,22 @@ func (c *Cluster) Heal(child string) { c.relays.heal(child) }
 // Ports lie below the ephemeral range, so that no outgoing connection uses the port of a child that is down.
 const lowestPort, highestPort = 10_000, 32_000
 
-// reservations are UDP sockets that stop other clusters from choosing the same port numbers.
-type reservations []net.PacketConn
-
-func (r reservations) close() {
-	for _, port := range r {
-		_ = port.Close()
-	}
-}
-
-// reserveAddresses returns n free loopback addresses. The children cannot choose their own, because each needs
-// all addresses at startup. Holding the UDP port of the same number reserves an address while its child is not
-// listening.
-func reserveAddresses(n int) (addresses []string, reserved reservations, err error) {
-	for tries := 0; len(addresses) < n; tries++ {
-		address := fmt.Sprintf("127.0.0.1:%d", lowestPort+rand.N(highestPort-lowestPort))
-		reservation, err := net.ListenPacket("udp", address)
-		if err == nil {
-			var l net.Listener
-			if l, err = net.Listen("tcp", address); err == nil {
-				_ = l.Close()
-				addresses, reserved = append(addresses, address), append(reserved, reservation)
-				continue
-			}
-			_ = reservation.Close()
+// ReservePort returns a free TCP port on loopback. Until the caller closes the reservation, no other call in any
+// process returns that port, even while nothing listens on it. The reservation is the UDP port of the same number.
+func ReservePort() (port int, reservation io.Closer, err error) {
+	for range 1000 {
+		port = lowestPort + rand.N(highestPort-lowestPort)
+		address := fmt.Sprint("127.0.0.1:", port)
+		if reservation, err = net.ListenPacket("udp", address); err != nil {
+			continue
 		}
-		if tries > 100*n {
-			reserved.close()
-			return nil, nil, fmt.Errorf("find a free port: %w", err)
+		var l net.Listener
+		if l, err = net.Listen("tcp", address); err == nil {
+			return port, reservation, l.Close()
 		}
+		_ = reservation.Close()
 	}
-	return addresses, reserved, nil
+	return 0, nil, fmt.Errorf("find a free port: %w", err)
 }
 
 // Addresses returns the advertised gRPC addresses of the nodes.
@@ -318,47 +289,51 @@ func (c *Cluster) Client() (*client.Client, error) {
 	return client.New(c.Addresses(), rpc.WithCredentials(creds))
 }
 
-// Ready waits until a leader is serving and every participant is registered.
+// Ready waits until a leader is serving and every participant is registered. Its error names what is missing.
 func (c *Cluster) Ready(ctx context.Context) error {
+	missing := "no leader has responded"
+	err := c.waitUntil(ctx, "the cluster and its participants are ready", func(ctx context.Context, cl *client.Client) bool {
+		list, err := cl.ListParticipants(ctx)
+		if err != nil {
+			return false
+		}
+		inactive := slices.Clone(c.cfg.Participants)
+		for _, p := range list {
+			inactive = slices.DeleteFunc(inactive, func(name string) bool { return name == p.GetName() && p.GetState() == "active" })
+		}
+		missing = "not registered: " + strings.Join(inactive, ", ")
+		return len(inactive) == 0
+	})
+	if err != nil && ctx.Err() != nil {
+		return fmt.Errorf("%w (%s)", err, missing)
+	}
+	return err
+}
+
+// waitUntil polls with one client until ok returns true or ctx is done. It fails immediately if a child has
+// crashed.
+func (c *Cluster) waitUntil(ctx context.Context, what string, ok func(context.Context, *client.Client) bool) error {
 	cl, err := c.Client()
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
-	return c.waitUntil(ctx, "the cluster and its participants are ready", func(ctx context.Context) bool {
-		list, err := cl.ListParticipants(ctx)
-		active := 0
-		for _, p := range list {
-			if _, ours := c.Participants[p.GetName()]; ours && p.GetState() == "active" {
-				active++
-			}
-		}
-		return err == nil && active == len(c.Participants)
-	})
-}
-
-// waitUntil polls until ok returns true or ctx is done. It fails immediately if a child has crashed.
-func (c *Cluster) waitUntil(ctx context.Context, what string, ok func(context.Context) bool) error {
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for {
+	var crashed error
+	err = Poll(ctx, func() bool {
 		try, cancel := context.WithTimeout(ctx, time.Second)
-		done := ok(try)
-		cancel()
-		if done {
-			return nil
+		defer cancel()
+		if ok(try, cl) {
+			return true
 		}
 		for _, p := range c.Processes() {
-			if err := p.Crashed(); err != nil {
-				return err
-			}
+			crashed = errors.Join(crashed, p.Crashed())
 		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("waiting until %s: %w", what, ctx.Err())
-		case <-tick.C:
-		}
+		return crashed != nil
+	})
+	if err != nil {
+		return fmt.Errorf("waiting until %s: %w", what, err)
 	}
+	return crashed
 }
 
 // Processes returns the nodes, followed by the participants.
@@ -383,6 +358,11 @@ func (c *Cluster) Leader(ctx context.Context) *Node {
 		return nil
 	}
 	defer cl.Close()
+	return c.AskForLeader(ctx, cl)
+}
+
+// AskForLeader is like Leader, but uses the connections of cl. Use it in loops, to save the TLS handshakes.
+func (c *Cluster) AskForLeader(ctx context.Context, cl *client.Client) *Node {
 	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
 	defer cancel()
 	statuses := make([]*pb.StatusResponse, len(c.Nodes))
@@ -406,8 +386,8 @@ func (c *Cluster) Leader(ctx context.Context) *Node {
 // AwaitLeader waits until a leader is ready and returns it.
 func (c *Cluster) AwaitLeader(ctx context.Context) (*Node, error) {
 	var leader *Node
-	err := c.waitUntil(ctx, "a leader is ready", func(ctx context.Context) bool {
-		leader = c.Leader(ctx)
+	err := c.waitUntil(ctx, "a leader is ready", func(ctx context.Context, cl *client.Client) bool {
+		leader = c.AskForLeader(ctx, cl)
 		return leader != nil
 	})
 	return leader, err
@@ -415,14 +395,8 @@ func (c *Cluster) AwaitLeader(ctx context.Context) (*Node, error) {
 
 // StateHashes returns the state hash of every running node. It retries until all report the same index, so the
 // cluster must be idle.
-func (c *Cluster) StateHashes(ctx context.Context) (map[string]*pb.StateHashResponse, error) {
-	cl, err := c.Client()
-	if err != nil {
-		return nil, err
-	}
-	defer cl.Close()
-	var hashes map[string]*pb.StateHashResponse
-	err = c.waitUntil(ctx, "all nodes have applied the same index", func(ctx context.Context) bool {
+func (c *Cluster) StateHashes(ctx context.Context) (hashes map[string]*pb.StateHashResponse, err error) {
+	err = c.waitUntil(ctx, "all nodes have applied the same index", func(ctx context.Context, cl *client.Client) bool {
 		hashes = map[string]*pb.StateHashResponse{}
 		index := uint64(0)
 		for _, n := range c.Nodes { // a node that has just started reports index 0
@@ -450,6 +424,9 @@ func (c *Cluster) Close() error {
 		wg.Go(func() { errs[i] = p.Stop(stopGrace) })
 	}
 	wg.Wait()
-	c.reservations.close()
-	return errors.Join(append(errs, c.relays.close())...)
+	c.relays.close()
+	for _, reservation := range c.reservations {
+		_ = reservation.Close()
+	}
+	return errors.Join(errs...)
 }

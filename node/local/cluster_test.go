@@ -1,6 +1,9 @@
 package local_test
 
 import (
+	"context"
+	"errors"
+	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/node/local"
@@ -10,7 +13,7 @@ import (
 func TestClustersShareNoAddress(t *testing.T) {
 	taken := map[string]bool{}
 	for range 80 {
-		c, err := local.Plan(local.Config{Dir: t.TempDir(), Binary: "concordat", Nodes: 3, Participants: []string{"p1"}})
+		c, err := local.Plan(local.Config{Dir: t.TempDir(), Binary: "concordat", Insecure: true, Nodes: 3, Participants: []string{"p1"}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -23,5 +26,18 @@ func TestClustersShareNoAddress(t *testing.T) {
 				taken[address] = true
 			}
 		}
+	}
+}
+
+func TestReadySaysWhatIsMissing(t *testing.T) {
+	c, err := local.Plan(local.Config{Dir: t.TempDir(), Nodes: 1, Insecure: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), 0)
+	defer cancel()
+	if err := c.Ready(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "no leader has responded") {
+		t.Errorf("Ready of a cluster that was not started: %v", err)
 	}
 }

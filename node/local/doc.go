@@ -4,4 +4,5 @@
 //	cluster.go  ports, command lines and waiting for a leader
 //	process.go  starting, killing, pausing and stopping one child
 //	relay.go    TCP proxies that simulate network partitions
+//	poll.go     waiting for a condition
 package local

@@ -2,6 +2,7 @@ package local
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -26,6 +27,8 @@ type Process struct {
 	Name string
 	// Log is the path of the file that collects stdout and stderr of all runs.
 	Log string
+	// Configure, if set, changes the command before each start.
+	Configure func(*exec.Cmd)
 
 	binary string
 	args   []string
@@ -89,6 +92,9 @@ func (p *Process) StartWith(env ...string) error {
 	cmd.ExtraFiles = []*os.File{theirs} // descriptor 3
 	cmd.Env = slices.Concat(os.Environ(), p.env, env, []string{ExitWithEnv + "=3"})
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // only the parent receives Ctrl-C
+	if p.Configure != nil {
+		p.Configure(cmd)
+	}
 	if err := cmd.Start(); err != nil {
 		_ = ours.Close()
 		return fmt.Errorf("start %s: %w", p.Name, err)
@@ -116,11 +122,16 @@ func (p *Process) Crashed() error {
 	if p.latest.running() || p.exitExpected {
 		return nil
 	}
-	out, err := os.ReadFile(p.Log)
+	return fmt.Errorf("%s exited: %s\n%s", p.Name, p.latest.cmd.ProcessState, p.Tail(2000))
+}
+
+// Tail returns the last n bytes of the log, or the text of the error if the log cannot be read.
+func (p *Process) Tail(n int) string {
+	text, err := os.ReadFile(p.Log)
 	if err != nil {
-		return errors.Join(p.latest.err, err)
+		return err.Error()
 	}
-	return fmt.Errorf("%s exited: %s\n%s", p.Name, p.latest.cmd.ProcessState, out[max(0, len(out)-2000):])
+	return string(text[max(0, len(text)-n):])
 }
 
 // Running reports whether the child is running or paused.
@@ -161,13 +172,15 @@ func (p *Process) Pause() error {
 	if err := p.Signal(syscall.SIGSTOP); err != nil {
 		return err
 	}
-	for p.Running() && !Stopped(p.PID()) {
-		time.Sleep(time.Millisecond)
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	if Poll(ctx, func() bool { return !p.Running() || Stopped(p.PID()) }) != nil {
+		return fmt.Errorf("%s has not stopped a minute after SIGSTOP", p.Name)
 	}
 	return nil
 }
 
-// Stopped reports whether /proc shows no running thread of a process.
+// Stopped reports whether /proc shows no running thread of a process: it is paused or has exited.
 func Stopped(pid int) bool {
 	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", pid))
 	return !slices.ContainsFunc(threads, func(path string) bool {
@@ -202,10 +215,8 @@ func (p *Process) Stop(grace time.Duration) error {
 		}
 		return fmt.Errorf("%s did not exit within %s and was killed; see its log for a goroutine dump", p.Name, grace)
 	}
-	if exit, ok := errors.AsType[*exec.ExitError](r.err); ok {
-		if st, ok := exit.Sys().(syscall.WaitStatus); ok && st.Signaled() && st.Signal() == syscall.SIGTERM {
-			return nil // it had not installed its signal handler yet
-		}
+	if r.cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() == syscall.SIGTERM {
+		return nil // it had not installed its signal handler yet
 	}
 	return r.err
 }

@@ -1,8 +1,8 @@
 package local
 
 import (
-	"bufio"
-	"errors"
+	"context"
+	"encoding/binary"
 	"fmt"
 	"net"
 	"os"
@@ -19,19 +19,24 @@ const originDelay = 200 * time.Millisecond
 type relays struct {
 	// origin returns the name of the child that opened an accepted connection, or "".
 	origin func(net.Conn) string
-	// planned is closed once all children are known and origin is safe to call.
-	planned chan struct{}
+	// ctx ends at close. This closes all listeners and connections, and heals all cuts.
+	ctx     context.Context
+	cancel  context.CancelFunc
 	running sync.WaitGroup
 
-	mu        sync.Mutex // guards what follows
-	listeners []net.Listener
-	conns     map[net.Conn]bool
-	cuts      map[string]chan struct{} // by child; closed when the cut is healed
-	closed    bool
+	mu   sync.Mutex               // guards cuts
+	cuts map[string]chan struct{} // by child; closed when the cut is healed
 }
 
 func newRelays(origin func(net.Conn) string) *relays {
-	return &relays{origin: origin, planned: make(chan struct{}), conns: map[net.Conn]bool{}, cuts: map[string]chan struct{}{}}
+	r := &relays{origin: origin, cuts: map[string]chan struct{}{}}
+	r.ctx, r.cancel = context.WithCancel(context.Background())
+	return r
+}
+
+func (r *relays) close() {
+	r.cancel()
+	r.running.Wait()
 }
 
 // listen starts a relay to target, an address of child, and returns the relay's address.
@@ -40,21 +45,14 @@ func (r *relays) listen(child, target string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	r.mu.Lock()
-	r.listeners = append(r.listeners, l)
-	r.mu.Unlock()
+	context.AfterFunc(r.ctx, func() { _ = l.Close() })
 	r.running.Go(func() {
-		<-r.planned
-		for {
-			inbound, err := l.Accept()
-			if errors.Is(err, net.ErrClosed) {
-				return
+		for r.ctx.Err() == nil {
+			if inbound, err := l.Accept(); err == nil {
+				r.running.Go(func() { r.forward(inbound, child, target) })
+			} else { // for example, out of file descriptors
+				_ = Sleep(r.ctx, 10*time.Millisecond)
 			}
-			if err != nil { // for example, out of file descriptors
-				time.Sleep(10 * time.Millisecond)
-				continue
-			}
-			r.running.Go(func() { r.forward(inbound, child, target) })
 		}
 	})
 	return l.Addr().String(), nil
@@ -73,15 +71,14 @@ func (r *relays) forward(inbound net.Conn, child, target string) {
 	if err != nil {
 		return
 	}
-	defer outbound.Close()
-	if !r.add(inbound, outbound) {
-		return
+	closeBoth := func() {
+		_ = inbound.Close()
+		_ = outbound.Close()
 	}
-	defer r.remove(inbound, outbound)
+	defer context.AfterFunc(r.ctx, closeBoth)()
 	defer time.AfterFunc(originDelay, func() { origin() }).Stop()
 	copyTo := func(to, source net.Conn) {
-		defer inbound.Close()
-		defer outbound.Close()
+		defer closeBoth()
 		buffer := make([]byte, 32<<10)
 		for {
 			n, err := source.Read(buffer)
@@ -93,28 +90,8 @@ func (r *relays) forward(inbound net.Conn, child, target string) {
 			}
 		}
 	}
-	var both sync.WaitGroup
-	both.Go(func() { copyTo(outbound, inbound) })
-	both.Go(func() { copyTo(inbound, outbound) })
-	both.Wait()
-}
-
-// add registers connections for close. It returns false if the relays are already closed.
-func (r *relays) add(conns ...net.Conn) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, c := range conns {
-		r.conns[c] = true
-	}
-	return !r.closed
-}
-
-func (r *relays) remove(conns ...net.Conn) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, c := range conns {
-		delete(r.conns, c)
-	}
+	r.running.Go(func() { copyTo(outbound, inbound) })
+	copyTo(inbound, outbound)
 }
 
 func (r *relays) anyCut() bool {
@@ -130,7 +107,10 @@ func (r *relays) waitHealed(children ...string) (blocked bool) {
 		healed := r.cuts[child]
 		r.mu.Unlock()
 		if healed != nil {
-			<-healed
+			select {
+			case <-healed:
+			case <-r.ctx.Done():
+			}
 			blocked = true
 		}
 	}
@@ -154,34 +134,10 @@ func (r *relays) heal(child string) {
 	}
 }
 
-// close closes all listeners and connections and waits for their goroutines.
-func (r *relays) close() error {
-	r.mu.Lock()
-	r.closed = true
-	var errs []error
-	for _, l := range r.listeners {
-		errs = append(errs, l.Close())
-	}
-	for c := range r.conns {
-		_ = c.Close() // it may be closed already
-	}
-	for _, healed := range r.cuts {
-		close(healed)
-	}
-	r.cuts = nil
-	r.mu.Unlock()
-	r.running.Wait()
-	return errors.Join(errs...)
-}
-
 // originPID returns the process among pids that opened the accepted local IPv4 connection c, or 0. It searches
 // their file descriptors in /proc for the socket's inode, so it works only on Linux.
 func originPID(c net.Conn, pids []int) int {
-	inode := socketInode(c)
-	if inode == "" {
-		return 0
-	}
-	socket := "socket:[" + inode + "]"
+	socket := "socket:[" + socketInode(c) + "]"
 	for _, pid := range pids {
 		dir := fmt.Sprintf("/proc/%d/fd", pid)
 		entries, _ := os.ReadDir(dir) // empty if the process has exited
@@ -198,16 +154,9 @@ func originPID(c net.Conn, pids []int) int {
 // because several connections can share either one.
 func socketInode(c net.Conn) string {
 	local, remote := kernelAddress(c.RemoteAddr()), kernelAddress(c.LocalAddr())
-	if local == "" || remote == "" {
-		return ""
-	}
-	file, err := os.Open("/proc/net/tcp")
-	if err != nil {
-		return ""
-	}
-	defer file.Close()
-	for lines := bufio.NewScanner(file); lines.Scan(); {
-		fields := strings.Fields(lines.Text())
+	table, _ := os.ReadFile("/proc/net/tcp") // empty on other systems
+	for line := range strings.Lines(string(table)) {
+		fields := strings.Fields(line)
 		if len(fields) > 9 && fields[1] == local && fields[2] == remote {
 			return fields[9]
 		}
@@ -215,12 +164,8 @@ func socketInode(c net.Conn) string {
 	return ""
 }
 
-// kernelAddress formats a as in /proc/net/tcp on a little-endian machine. It returns "" unless a is IPv4.
+// kernelAddress formats a TCP address over IPv4 as in /proc/net/tcp on a little-endian machine.
 func kernelAddress(a net.Addr) string {
-	tcp, ok := a.(*net.TCPAddr)
-	if !ok || tcp.IP.To4() == nil {
-		return ""
-	}
-	ip := tcp.IP.To4()
-	return fmt.Sprintf("%02X%02X%02X%02X:%04X", ip[3], ip[2], ip[1], ip[0], tcp.Port)
+	tcp := a.(*net.TCPAddr)
+	return fmt.Sprintf("%08X:%04X", binary.LittleEndian.Uint32(tcp.IP.To4()), tcp.Port)
 }

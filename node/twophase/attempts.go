@@ -17,12 +17,43 @@ type Attempts struct {
 	unfinished attemptList // open, or decided and not yet finished
 }
 
-// attemptList is in ascending order.
-type attemptList []fsm.Attempt
+// attemptList is a set of attempts that are added in ascending order. It deletes lazily, because closing each gap
+// at once would take quadratic time for a large backlog.
+type attemptList struct {
+	entries []attemptEntry // neither the first nor the last one is removed
+	size    int            // entries that are not removed
+}
+
+type attemptEntry struct {
+	fsm.Attempt
+	removed bool
+}
+
+func (l *attemptList) add(a fsm.Attempt) {
+	l.entries = append(l.entries, attemptEntry{Attempt: a})
+	l.size++
+}
+
+func (l *attemptList) find(a fsm.Attempt) (i int, found bool) {
+	i, found = slices.BinarySearchFunc(l.entries, a, attemptEntry.Compare)
+	return i, found && !l.entries[i].removed
+}
 
 func (l *attemptList) remove(a fsm.Attempt) {
-	if i, found := slices.BinarySearchFunc(*l, a, fsm.Attempt.Compare); found {
-		*l = slices.Delete(*l, i, i+1)
+	i, found := l.find(a)
+	if !found {
+		return
+	}
+	l.entries[i].removed = true
+	if l.size--; l.size <= len(l.entries)/2 {
+		l.entries = slices.DeleteFunc(l.entries, func(e attemptEntry) bool { return e.removed })
+		return
+	}
+	for l.entries[0].removed {
+		l.entries = l.entries[1:]
+	}
+	for l.entries[len(l.entries)-1].removed {
+		l.entries = l.entries[:len(l.entries)-1]
 	}
 }
 
@@ -31,9 +62,9 @@ func (l *attemptList) remove(a fsm.Attempt) {
 func NewAttempts(last fsm.Attempt, live []*fsm.Txn) *Attempts {
 	a := &Attempts{last: last, begun: fsm.Attempt{Generation: last.Generation, Term: last.Term}}
 	for _, t := range live {
-		a.unfinished = append(a.unfinished, t.Attempt)
+		a.unfinished.add(t.Attempt)
 		if t.State == fsm.Preparing {
-			a.open = append(a.open, t.Attempt)
+			a.open.add(t.Attempt)
 		}
 	}
 	return a
@@ -44,7 +75,8 @@ func (a *Attempts) Allocate() fsm.Attempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.last.Sequence++
-	a.open, a.unfinished = append(a.open, a.last), append(a.unfinished, a.last)
+	a.open.add(a.last)
+	a.unfinished.add(a.last)
 	return a.last
 }
 
@@ -108,8 +140,8 @@ func (a *Attempts) lowest(list *attemptList) fsm.Attempt {
 	lowest, proven := a.last, a.begun
 	lowest.Sequence++
 	proven.Sequence++
-	if len(*list) > 0 {
-		lowest = (*list)[0]
+	if list.size > 0 {
+		lowest = list.entries[0].Attempt
 	}
 	if proven.Less(lowest) {
 		return proven
@@ -121,7 +153,7 @@ func (a *Attempts) lowest(list *attemptList) fsm.Attempt {
 func (a *Attempts) Status(q fsm.Attempt) (allocated, open bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	_, open = slices.BinarySearchFunc(a.open, q, fsm.Attempt.Compare)
+	_, open = a.open.find(q)
 	return q.Compare(a.last) <= 0, open
 }
 

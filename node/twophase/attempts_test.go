@@ -1,6 +1,7 @@
 package twophase
 
 import (
+	"math/rand/v2"
 	"slices"
 	"testing"
 
@@ -101,4 +102,19 @@ func TestAttempts(t *testing.T) {
 			floor, below = a.Floor(), a.FinishedBelow()
 		}
 	})
+}
+
+// BenchmarkBacklog finishes 100,000 resumed attempts in random order.
+func BenchmarkBacklog(b *testing.B) {
+	live := make([]*fsm.Txn, 100_000)
+	for i := range live {
+		live[i] = &fsm.Txn{Attempt: fsm.Attempt{Generation: 1, Term: 1, Sequence: uint64(i + 1)}, State: fsm.Aborting}
+	}
+	order := rand.Perm(len(live))
+	for b.Loop() {
+		a := NewAttempts(fsm.Attempt{Generation: 1, Term: 2}, live)
+		for _, i := range order {
+			a.Finished(live[i].Attempt)
+		}
+	}
 }

@@ -34,9 +34,9 @@ func BeginCommand(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, dige
 	return c
 }
 
-// Pending returns the record that the BeginCommand with the same arguments will create, except for its log index
+// Provisional returns the record that the BeginCommand with the same arguments will create, except for its log index
 // and time. The leader drives this record while the Begin is being logged (P2).
-func Pending(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, digests []fsm.Digest) *fsm.Txn {
+func Provisional(req *pb.SubmitRequest, a fsm.Attempt, content fsm.Digest, digests []fsm.Digest) *fsm.Txn {
 	t := &fsm.Txn{
 		ID: req.GetId(), Attempt: a, State: fsm.Preparing, TimeoutMS: timeoutMS(req),
 		Branches: make([]fsm.Branch, len(req.GetBranches())),

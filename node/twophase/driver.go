@@ -46,10 +46,23 @@ type Config struct {
 	Jitter func(time.Duration) time.Duration
 	// InOrder reports whether to prepare a record's branches sequentially (P12). It may be nil.
 	InOrder func(*fsm.Txn) bool
+	// Backlog returns the number of transactions that wait for a retry. It may be nil. While a participant is down,
+	// a large backlog is retried less often than every RetryMax.
+	Backlog func() int64
 }
 
 // ErrDown is the error of a call that was not sent because the participant is known to be down.
 var ErrDown = errors.New("the participant does not answer")
+
+// downDelay returns the delay after ErrDown. It can be long, because OnReachable signals the participant's return.
+// It grows with the backlog: otherwise the timers of 100,000 waiting transactions keep a processor busy.
+func (c *Config) downDelay() time.Duration {
+	const perRetryMax = 5000 // retries of the whole backlog
+	if c.Backlog == nil {
+		return c.RetryMax
+	}
+	return c.RetryMax * time.Duration(1+c.Backlog()/perRetryMax)
+}
 
 // Branch is the progress of a branch in the current phase. It exists only in the leader's memory.
 type Branch struct {
@@ -144,8 +157,7 @@ func (d *Driver) OnAck(now time.Duration, i int, s fsm.Settled) []Effect {
 	return d.step(now)
 }
 
-// OnFailed schedules a retry of a failed call. After ErrDown it uses the maximum backoff, because OnReachable
-// signals the participant's return. Failures from an earlier phase are ignored.
+// OnFailed schedules a retry of a failed call. Failures from an earlier phase are ignored.
 func (d *Driver) OnFailed(now time.Duration, i int, op Op, err error) []Effect {
 	if op != d.nextCall(i) {
 		return nil
@@ -154,7 +166,7 @@ func (d *Driver) OnFailed(now time.Duration, i int, op Op, err error) []Effect {
 	b.inFlight, b.Err = false, err
 	b.Failed++
 	if b.RetryAt = now + d.backoff(b.Failed); errors.Is(err, ErrDown) {
-		b.RetryAt = now + d.cfg.Jitter(d.cfg.RetryMax)
+		b.RetryAt = now + d.cfg.Jitter(d.cfg.downDelay())
 	}
 	return d.step(now)
 }

@@ -42,12 +42,8 @@ func (t *checkRun) concurrently(n int, f func(i int)) {
 	var wg sync.WaitGroup
 	for i := range n {
 		wg.Go(func() {
-			defer func() {
-				if end := recover(); end != nil {
-					first.CompareAndSwap(nil, end.(*failure))
-				}
-			}()
-			f(i)
+			failed, _ := catch(func() { f(i) })
+			first.CompareAndSwap(nil, failed)
 		})
 	}
 	wg.Wait()

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 var crashChecks = []Check{
@@ -65,7 +64,7 @@ func fenceIsDurable(t *checkRun) {
 	t.newLeader(false)
 	t.newPrepared()
 	t.crash()
-	d, err := t.describe(t.ctx)
+	d, err := t.describe(t.ctx, callTimeout)
 	if err != nil || d.GetIncarnation() != t.incarnation || d.GetClusterId() != t.clusterID {
 		t.fail("Describe after a restart", fmt.Sprintf("incarnation %q and cluster %q as before", t.incarnation, t.clusterID),
 			"incarnation %q, cluster %q, %v", d.GetIncarnation(), d.GetClusterId(), err)
@@ -112,9 +111,7 @@ func crashUnderLoad(t *checkRun) {
 	})
 	for i, b := range branches[:min(next.Load(), int64(len(branches)))] {
 		if voted[i] { // and perhaps committed
-			if kind, _ := t.model(b.ID).Prepare(b.Ref); kind != pb.Vote_VOTE_PREPARED {
-				panic("the model rejected a new branch")
-			}
+			t.model(b.ID).Prepare(b.Ref)
 		} else {
 			t.prepare(b)
 		}

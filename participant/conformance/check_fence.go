@@ -2,7 +2,6 @@ package conformance
 
 import (
 	"fmt"
-	"time"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
@@ -111,18 +110,14 @@ func (t *checkRun) finishBelow(floor rpc.Attempt, finished ...participant.Ref) {
 
 // awaitForgetting waits until the participant has learned that b is finished and had time to forget it.
 func (t *checkRun) awaitForgetting(b branch) {
-	if !t.cluster.await(t.ctx, func() bool { return t.cluster.asked[inquiry{b.Ref, true}] > 0 }) {
+	if !t.await(func() bool { return t.cluster.count(inquiry{b.Ref, true}) > 0 }) {
 		if t.cfg.Harness != nil { // the Go runtime always asks
 			t.fail("a floor above "+b.String(), "an inquiry whether it is finished", "none within %s", t.cfg.Patience)
 		}
 		panic(skip(fmt.Sprintf("the participant did not ask within %s which branches it may forget; this is safe, but its journal grows without bound", t.cfg.Patience)))
 	}
 	// A Commit of a forgotten branch returns HEURISTIC_HAZARD. Keeping the branch is also allowed.
-	for end := time.Now().Add(time.Second); time.Now().Before(end) && t.ctx.Err() == nil; t.sleep(pollEvery) {
-		if a := t.ack(t.fence(), b, true); a.settled == pb.Settled_HEURISTIC_HAZARD {
-			return
-		}
-	}
+	t.await(func() bool { return t.ack(t.fence(), b, true).settled == pb.Settled_HEURISTIC_HAZARD })
 }
 
 var generationChecks = []Check{

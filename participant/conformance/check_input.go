@@ -34,8 +34,7 @@ var inputChecks = []Check{
 			b.ID = strings.Repeat("i", fsm.MaxIDBytes-len(b.ID)) + b.ID
 			// Leading whitespace does not change the JSON, but must be transmitted and hashed.
 			b = b.withPayload(b.key, append(bytes.Repeat([]byte(" "), fsm.MaxPayloadBytes-len(b.Payload)), b.Payload...))
-			t.prepare(b)
-			t.commit(b)
+			t.transact(b)
 		}},
 	{"ids/hostile", "P16", 0,
 		"storage keys derived from ids must not collide, even if one id is a prefix of another", hostileIDs},

@@ -2,6 +2,7 @@ package conformance
 
 import (
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -72,7 +73,7 @@ func keepsBranch(answer pb.BranchOutcome_Answer) func(t *checkRun) {
 
 // awaitInquiry waits until the cluster has received n inquiries about b.
 func (t *checkRun) awaitInquiry(b branch, n int) {
-	if !t.cluster.await(t.ctx, func() bool { return t.cluster.asked[inquiry{b.Ref, false}] >= n }) {
+	if !t.await(func() bool { return t.cluster.inquiries(b) >= n }) {
 		t.fail("nothing after the vote PREPARED for "+b.String(),
 			fmt.Sprintf("%d inquiries within %s (by default the first is sent 500 ms after the vote)", n, t.cfg.Patience),
 			"%d inquiries", t.cluster.inquiries(b))
@@ -81,12 +82,9 @@ func (t *checkRun) awaitInquiry(b branch, n int) {
 
 // awaitSettled waits until b is settled, which shows as a SUPERSEDED vote on a repeated Prepare.
 func (t *checkRun) awaitSettled(b branch, decision pb.BranchOutcome_Answer) {
-	deadline := time.Now().Add(t.cfg.Patience)
-	for v := t.vote(b); !v.aborted(pb.Reason_SUPERSEDED); v = t.vote(b) {
-		if time.Now().After(deadline) || t.ctx.Err() != nil {
-			t.fail(fmt.Sprintf("the answer %s about %s", decision, b), "a settled branch, for which Prepare returns VOTE_ABORTED(SUPERSEDED)", "%s", v)
-		}
-		t.sleep(5 * pollEvery)
+	var v vote
+	if !t.await(func() bool { v = t.vote(b); return v.aborted(pb.Reason_SUPERSEDED) }) {
+		t.fail(fmt.Sprintf("the answer %s about %s", decision, b), "a settled branch, for which Prepare returns VOTE_ABORTED(SUPERSEDED)", "%s", v)
 	}
 	t.settleModel(b, decision == answerCommit)
 }
@@ -123,7 +121,8 @@ func answerForAttempt(t *checkRun) {
 	older := t.newBranch()
 	newer := older.at(t.nextAttempt())
 	t.cluster.setAnswer(older, answerAbort)
-	release := t.cluster.delayAnswers()
+	t.cluster.delay.Lock()
+	release := sync.OnceFunc(t.cluster.delay.Unlock)
 	defer release()
 	t.prepare(older)
 	t.awaitInquiry(older, 1)
@@ -142,10 +141,7 @@ func batches(t *checkRun) {
 	for _, b := range branches {
 		t.awaitInquiry(b, 1)
 	}
-	t.cluster.mu.Lock()
-	largest := t.cluster.largest
-	t.cluster.mu.Unlock()
-	if largest < 2 {
+	if largest, _ := t.cluster.observed(); largest < 2 {
 		t.fail(fmt.Sprintf("%d branches that stay prepared", len(branches)), "inquiries that name several branches each", "inquiries about one branch each")
 	}
 }
@@ -153,9 +149,9 @@ func batches(t *checkRun) {
 func wellFormed(t *checkRun) {
 	b := t.newPrepared()
 	var malformed string
-	t.cluster.await(t.ctx, func() bool {
-		malformed = t.cluster.malformed
-		return malformed != "" || t.cluster.asked[inquiry{b.Ref, false}] > 0
+	t.await(func() bool {
+		_, malformed = t.cluster.observed()
+		return malformed != "" || t.cluster.inquiries(b) > 0
 	})
 	if malformed != "" {
 		t.fail("nothing: the participant sent an inquiry", "the cluster_id, participant and branch reference of the Prepare", "%s", malformed)

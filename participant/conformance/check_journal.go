@@ -14,7 +14,7 @@ var describeChecks = []Check{
 	{"describe/counts prepared branches", "P7", 0,
 		"operators use this count to find in-doubt branches", func(t *checkRun) {
 			t.newPrepared()
-			if d, err := t.describe(t.ctx); err != nil || d.GetPrepared() == 0 {
+			if d, err := t.describe(t.ctx, callTimeout); err != nil || d.GetPrepared() == 0 {
 				t.fail("Describe while a branch is prepared", "prepared of 1 or more", "%d, %v", d.GetPrepared(), err)
 			}
 		}},
@@ -25,7 +25,7 @@ func describe(t *checkRun) {
 		t.fail("Describe without a fence", "a response: a node sends this before it registers a participant", "%v", err)
 	}
 	t.newPrepared() // binds the data to the cluster
-	d, err := t.describe(t.ctx)
+	d, err := t.describe(t.ctx, callTimeout)
 	if err != nil {
 		t.fail("Describe", "a response", "%v", err)
 	}
@@ -51,9 +51,7 @@ var journalChecks = []Check{
 			first := t.newPrepared()
 			t.expectConflict(t.branchOn(first.key))
 			t.commit(first)
-			next := t.branchOn(first.key)
-			t.prepare(next)
-			t.commit(next)
+			t.transact(t.branchOn(first.key))
 		}},
 	{"prepare/abort leaves nothing", "P5", effects,
 		"a branch that votes ABORTED may never get a Rollback, so it must leave no changes or locks", abortLeavesNothing},
@@ -130,9 +128,7 @@ func abortLeavesNothing(t *checkRun) {
 	}
 	t.rollback(b)
 	t.prepare(b)
-	next := t.branchOn(b.key)
-	t.prepare(next)
-	t.commit(next)
+	t.transact(t.branchOn(b.key))
 }
 
 // withinBudget checks that a lock wait ends with the budget. The limit allows for a slow machine.

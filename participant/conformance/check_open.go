@@ -116,11 +116,7 @@ func (r *openRun) release(run string) {
 	}
 }
 
-func (r *openRun) commit() {
-	b := r.branch()
-	r.t.prepare(b)
-	r.t.commit(b)
-}
+func (r *openRun) commit() { r.t.transact(r.branch()) }
 
 func (r *openRun) votesLost() {
 	if v := r.t.vote(r.branch()); !v.aborted(pb.Reason_LOST) {
@@ -129,11 +125,7 @@ func (r *openRun) votesLost() {
 }
 
 // leftNothing checks that another transaction can lock the key. At the end, checkEffects expects only its increment.
-func (r *openRun) leftNothing() {
-	b := r.t.branchOn(r.key)
-	r.t.prepare(b)
-	r.t.commit(b)
-}
+func (r *openRun) leftNothing() { r.t.transact(r.t.branchOn(r.key)) }
 
 func openCommits(t *checkRun) {
 	r := t.begin(t.unique("k")).do().do().do()

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"time"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
@@ -25,6 +24,7 @@ func crashAroundWrites(t *checkRun) {
 		panic(skip("the harness has no CrashAtWrite"))
 	}
 	const maxWrites = 4 // per request; more than a resource manager should need
+	// a1 and a2 are attempts of one id; a1' is a1 with another payload.
 	for _, c := range []struct{ before, verb, branch, after string }{
 		{"", "prepare", "a2", "commit a2"},
 		{"prepare a1", "prepare", "a2", "commit a2"},                 // takes over
@@ -80,11 +80,7 @@ func (t *checkRun) checkAtomic(verb string, b branch, unwritten bool) {
 	if verb != "commit" {
 		return
 	}
-	held, err := t.local.rm.Held(t.ctx)
-	if err != nil {
-		t.fail("Held", "a list", "%v", err)
-	}
-	if !slices.ContainsFunc(held, func(h participant.PreparedBranch) bool { return h.Ref == b.Ref }) {
+	if !slices.Contains(t.held(b.ID), b.Ref) {
 		t.checkEffect(b.key, 1)
 	} else if !t.cfg.Harness.Outside {
 		t.checkEffect(b.key, 0)
@@ -113,7 +109,8 @@ func randomSchedules(t *checkRun) {
 		for range scheduleAttempts {
 			r.attempts = append(r.attempts, t.nextAttempt())
 		}
-		for range 1 + i*i*scheduleSteps/(n*n) {
+		steps := 1 + i*i*scheduleSteps/(n*n) // grows quadratically up to scheduleSteps
+		for range steps {
 			r.step()
 			r.checkEffects()
 		}
@@ -163,10 +160,8 @@ func (r *schedule) forget() {
 	}
 	r.messages = append(r.messages, "forget finished branches below "+floor.String())
 	r.cluster.finish(floor, refs...)
-	for end := time.Now().Add(r.cfg.Patience); slices.ContainsFunc(r.finished(), below); r.sleep(2 * time.Millisecond) {
-		if time.Now().After(end) {
-			r.fail("finished branches below the floor "+floor.String(), "none of them in the journal", "%v", r.finished())
-		}
+	if !r.await(func() bool { return !slices.ContainsFunc(r.finished(), below) }) {
+		r.fail("finished branches below the floor "+floor.String(), "none of them in the journal", "%v", r.finished())
 	}
 	r.cluster.finish(floor) // a late Rollback leaves a new tombstone, which stays
 	r.raiseFloor(floor)

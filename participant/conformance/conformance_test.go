@@ -61,7 +61,7 @@ func setUp(t *testing.T) (*localProcess, Config) {
 			t.Error(err)
 		}
 	})
-	return p, Config{Endpoint: p.endpoint, Listener: l, Process: p, Silence: 200 * time.Millisecond}
+	return p, Config{Endpoint: p.endpoint, Listener: l, Process: p, Silence: 200 * time.Millisecond, Patience: time.Minute}
 }
 
 func run(t *testing.T, cfg Config) *Report {
@@ -78,7 +78,7 @@ func run(t *testing.T, cfg Config) *Report {
 
 // A correct participant passes every check, and its data can be reused for a second run.
 func TestGoodParticipant(t *testing.T) {
-	p, cfg := setUp(t)
+	_, cfg := setUp(t)
 	reported := 0
 	cfg.Progress = func(Result) { reported++ }
 	r := run(t, cfg)
@@ -90,11 +90,8 @@ func TestGoodParticipant(t *testing.T) {
 	if len(r.Checks) != len(Checks()) || reported != len(r.Checks) || r.Name != "seats" || r.Kind != "kv" || r.Incarnation == "" {
 		t.Errorf("%d results, %d reported, %+v", len(r.Checks), reported, r)
 	}
-	_, again := setUp(t)
-	_ = again.Listener.Close()
-	again.Listener, again.Endpoint, again.Process = nil, p.endpoint, p
-	again.Only = regexp.MustCompile(`^(fence|floor|commit)/`)
-	if r := run(t, again); r.Passed == 0 || r.Passed != len(r.Checks) {
+	cfg.Listener, cfg.Only = nil, regexp.MustCompile(`^(fence|floor|commit)/`)
+	if r := run(t, cfg); r.Passed == 0 || r.Passed != len(r.Checks) {
 		t.Errorf("with data of an earlier run: %+v", r)
 	}
 }
@@ -130,37 +127,14 @@ type unreachable struct{ participant.Cluster }
 
 func (unreachable) Nodes() []string { return nil }
 
-// responseFilter modifies a participant's responses.
-type responseFilter struct {
-	pb.ParticipantServer
-	vote   func(*pb.PrepareResponse, error) (*pb.PrepareResponse, error)
-	settle func(*pb.SettleResponse, error) (*pb.SettleResponse, error)
-}
-
-func (a *responseFilter) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
-	r, err := a.ParticipantServer.Prepare(ctx, req)
-	if a.vote != nil {
-		return a.vote(r, err)
-	}
-	return r, err
-}
-
-func (a *responseFilter) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.SettleResponse, error) {
-	r, err := a.ParticipantServer.Commit(ctx, req)
-	if a.settle != nil {
-		return a.settle(r, err)
-	}
-	return r, err
-}
-
-func alterVotes(change func(*pb.PrepareResponse)) func(pb.ParticipantServer) pb.ParticipantServer {
-	return func(s pb.ParticipantServer) pb.ParticipantServer {
-		return &responseFilter{ParticipantServer: s, vote: func(r *pb.PrepareResponse, err error) (*pb.PrepareResponse, error) {
-			if err == nil {
+// alter returns a fault that changes every response of type T.
+func alter[T any](change func(*T)) func(*localProcess, *Config) {
+	return func(p *localProcess, _ *Config) {
+		p.alter = func(resp any, err *error) {
+			if r, ok := resp.(*T); ok && *err == nil {
 				change(r)
 			}
-			return r, err
-		}}
+		}
 	}
 }
 
@@ -188,43 +162,21 @@ func TestSuiteFindsFaults(t *testing.T) {
 		check string
 		seed  func(p *localProcess, c *Config)
 	}{
-		"votes for another branch": {"prepare/twice", func(p *localProcess, _ *Config) {
-			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Branch.Attempt.Sequence++ })
-		}},
-		"votes without its incarnation": {"prepare/twice", func(p *localProcess, _ *Config) {
-			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Incarnation = "" })
-		}},
-		"votes without the result": {"prepare/holds locks", func(p *localProcess, _ *Config) {
-			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Result = nil })
-		}},
-		"reports a conflict as FAILED": {"prepare/holds locks", func(p *localProcess, _ *Config) {
-			p.wrap = alterVotes(func(r *pb.PrepareResponse) {
-				if r.GetReason().GetCode() == pb.Reason_CONFLICT {
-					r.Reason.Code = pb.Reason_FAILED
-				}
-			})
-		}},
-		"votes READ_ONLY though it wrote": {"commit/twice", func(p *localProcess, _ *Config) {
-			p.wrap = alterVotes(func(r *pb.PrepareResponse) { r.Vote = pb.Vote_VOTE_READ_ONLY })
-		}},
-		"acknowledges an unknown commit": {"commit/unknown branch", func(p *localProcess, _ *Config) {
-			p.wrap = func(s pb.ParticipantServer) pb.ParticipantServer {
-				return &responseFilter{ParticipantServer: s, settle: func(r *pb.SettleResponse, err error) (*pb.SettleResponse, error) {
-					if err == nil {
-						r.Settled = pb.Settled_SETTLED_DONE
-					}
-					return r, err
-				}}
+		"votes for another branch":        {"prepare/twice", alter(func(r *pb.PrepareResponse) { r.Branch.Attempt.Sequence++ })},
+		"votes without its incarnation":   {"prepare/twice", alter(func(r *pb.PrepareResponse) { r.Incarnation = "" })},
+		"votes without the result":        {"prepare/holds locks", alter(func(r *pb.PrepareResponse) { r.Result = nil })},
+		"votes READ_ONLY though it wrote": {"commit/twice", alter(func(r *pb.PrepareResponse) { r.Vote = pb.Vote_VOTE_READ_ONLY })},
+		"acknowledges an unknown commit":  {"commit/unknown branch", alter(func(r *pb.SettleResponse) { r.Settled = done })},
+		"reports a conflict as FAILED": {"prepare/holds locks", alter(func(r *pb.PrepareResponse) {
+			if r.GetReason().GetCode() == pb.Reason_CONFLICT {
+				r.Reason.Code = pb.Reason_FAILED
 			}
-		}},
+		})},
 		"hides the reason of an error": {"fence/stale term", func(p *localProcess, _ *Config) {
-			p.wrap = func(s pb.ParticipantServer) pb.ParticipantServer {
-				return &responseFilter{ParticipantServer: s, vote: func(r *pb.PrepareResponse, err error) (*pb.PrepareResponse, error) {
-					if err != nil {
-						err = rpc.Errorf(rpc.ReasonInternal, "something went wrong")
-					}
-					return r, err
-				}}
+			p.alter = func(_ any, err *error) {
+				if *err != nil {
+					*err = rpc.Errorf(rpc.ReasonInternal, "something went wrong")
+				}
 			}
 		}},
 		"sends no inquiries": {"inquiry/COMMIT settles", func(p *localProcess, _ *Config) { p.cluster = unreachable{} }},
@@ -235,7 +187,7 @@ func TestSuiteFindsFaults(t *testing.T) {
 		"exits unexpectedly": {"commit/twice", func(p *localProcess, c *Config) {
 			m := &exitingProcess{localProcess: p}
 			c.Process = m
-			p.wrap = alterVotes(func(*pb.PrepareResponse) { m.ended.Store(true) })
+			alter(func(*pb.PrepareResponse) { m.ended.Store(true) })(p, c)
 		}},
 	}
 	for name, test := range tests {

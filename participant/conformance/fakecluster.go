@@ -21,8 +21,7 @@ type fakeCluster struct {
 	session *session
 	delay   sync.RWMutex // held for writing while answers are delayed
 
-	mu        sync.Mutex    // guards all below
-	changed   chan struct{} // closed and replaced at every inquiry
+	mu        sync.Mutex // guards all below
 	answers   map[participant.Ref]pb.BranchOutcome_Answer
 	finished  []participant.Ref
 	floor     rpc.Attempt
@@ -37,58 +36,34 @@ type inquiry struct {
 	finished bool
 }
 
-func newFakeCluster(s *session) *fakeCluster {
-	return &fakeCluster{
-		session: s, changed: make(chan struct{}), answers: map[participant.Ref]pb.BranchOutcome_Answer{}, asked: map[inquiry]int{},
-	}
-}
-
 func (c *fakeCluster) setAnswer(b branch, a pb.BranchOutcome_Answer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.answers[b.Ref] = a
 }
 
-// delayAnswers delays all answers until release is called.
-func (c *fakeCluster) delayAnswers() (release func()) {
-	c.delay.Lock()
-	return sync.OnceFunc(c.delay.Unlock)
-}
-
 // finish raises the floor and replaces the list of finished branches.
 func (c *fakeCluster) finish(floor rpc.Attempt, list ...participant.Ref) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.floor.Less(floor) {
-		c.floor = floor
-	}
-	c.finished = list
+	c.floor, c.finished = participant.Newer(c.floor, floor), list
 }
 
-// await reports whether ok became true within Patience. It calls ok with c.mu held, after every inquiry.
-func (c *fakeCluster) await(ctx context.Context, ok func() bool) bool {
-	ctx, cancel := context.WithTimeout(ctx, c.session.cfg.Patience)
-	defer cancel()
-	for {
-		c.mu.Lock()
-		done, changed := ok(), c.changed
-		c.mu.Unlock()
-		if done {
-			return true
-		}
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return false
-		}
-	}
+// count returns how often the participant has asked q.
+func (c *fakeCluster) count(q inquiry) int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.asked[q]
 }
 
 // inquiries returns the number of inquiries about the outcome of b.
-func (c *fakeCluster) inquiries(b branch) int {
+func (c *fakeCluster) inquiries(b branch) int { return c.count(inquiry{ref: b.Ref}) }
+
+// observed returns the fields largest and malformed.
+func (c *fakeCluster) observed() (largest int, malformed string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.asked[inquiry{b.Ref, false}]
+	return c.largest, c.malformed
 }
 
 // Nodes implements participant.Cluster.
@@ -132,8 +107,6 @@ func (c *fakeCluster) record(req *pb.OutcomesRequest) error {
 	if !req.GetFinished() {
 		c.largest = max(c.largest, len(req.GetBranches()))
 	}
-	close(c.changed)
-	c.changed = make(chan struct{})
 	return nil
 }
 

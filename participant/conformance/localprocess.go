@@ -21,7 +21,7 @@ type localProcess struct {
 	cluster  participant.Cluster
 	endpoint string
 	close    func() error
-	wrap     func(pb.ParticipantServer) pb.ParticipantServer // for tests of the suite; may be nil
+	alter    func(resp any, err *error) // lets tests of the suite change responses; may be nil
 
 	rm     participant.ResourceManager
 	server *participant.Server
@@ -62,9 +62,6 @@ func (p *localProcess) Start() (err error) {
 	defer p.mu.Unlock()
 	p.ctx, p.kill = context.WithCancel(context.Background())
 	p.ParticipantServer = p.server
-	if p.wrap != nil {
-		p.ParticipantServer = p.wrap(p.server)
-	}
 	return nil
 }
 
@@ -100,6 +97,9 @@ func (p *localProcess) intercept(ctx context.Context, req any, _ *grpc.UnaryServ
 	resp, err := next(ctx, req)
 	if p.ctx.Err() != nil {
 		return nil, errKilled
+	}
+	if p.alter != nil {
+		p.alter(resp, &err)
 	}
 	return resp, err
 }

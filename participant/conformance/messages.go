@@ -171,15 +171,12 @@ func (t *checkRun) mayBePrepared(b branch) {
 }
 
 // retryVote retries a Prepare on CONFLICT: a participant may release locks just after it acknowledges.
-func (t *checkRun) retryVote(b branch, changes ...func(*pb.PrepareRequest)) vote {
-	deadline := time.Now().Add(t.cfg.Patience)
-	for {
-		v := t.vote(b, changes...)
-		if !v.aborted(pb.Reason_CONFLICT) || time.Now().After(deadline) {
-			return v
-		}
-		t.sleep(pollEvery)
-	}
+func (t *checkRun) retryVote(b branch, changes ...func(*pb.PrepareRequest)) (v vote) {
+	t.await(func() bool {
+		v = t.vote(b, changes...)
+		return !v.aborted(pb.Reason_CONFLICT)
+	})
+	return v
 }
 
 // prepare sends a Prepare and compares the vote with the Model. A retry must return the original result.
@@ -214,6 +211,12 @@ func (t *checkRun) newPrepared() branch {
 	b := t.newBranch()
 	t.prepare(b)
 	return b
+}
+
+// transact prepares and commits b.
+func (t *checkRun) transact(b branch) {
+	t.prepare(b)
+	t.commit(b)
 }
 
 const done = pb.Settled_SETTLED_DONE
@@ -332,24 +335,29 @@ func (t *checkRun) compareHeld(id string) {
 	if t.local == nil {
 		return
 	}
-	held, err := t.local.rm.Held(t.ctx)
-	if err != nil {
-		t.fail("Held", "a list", "%v", err)
-	}
-	var got, want []participant.Ref
-	for _, h := range held {
-		if h.ID == id {
-			got = append(got, h.Ref)
-		}
-	}
+	var want []participant.Ref
 	t.mu.Lock()
 	if m := t.model(id); m.Held != nil {
 		want = append(want, *m.Held)
 	}
 	t.mu.Unlock()
-	if !slices.Equal(got, want) {
+	if got := t.held(id); !slices.Equal(got, want) {
 		t.fail("Held, about "+id, fmt.Sprint(want), "%v", got)
 	}
+}
+
+// held returns the prepared branches of id. It requires a Harness.
+func (t *checkRun) held(id string) (refs []participant.Ref) {
+	held, err := t.local.rm.Held(t.ctx)
+	if err != nil {
+		t.fail("Held", "a list", "%v", err)
+	}
+	for _, h := range held {
+		if h.ID == id {
+			refs = append(refs, h.Ref)
+		}
+	}
+	return refs
 }
 
 // finished returns the finished branches in the journal. It requires a Harness.
@@ -379,6 +387,9 @@ func (t *checkRun) expectError(sent string, err error, reason rpc.ErrorReason) {
 	}
 	t.fail(sent, fmt.Sprintf("the error %s (%s)", reason, reason.Code()), "%s", got)
 }
+
+// await reports whether ok becomes true within Patience.
+func (t *checkRun) await(ok func() bool) bool { return await(t.ctx, t.cfg.Patience, ok) }
 
 func (t *checkRun) sleep(d time.Duration) { _ = participant.Sleep(t.ctx, d) }
 

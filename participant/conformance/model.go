@@ -51,7 +51,7 @@ func (m *Model) Commit(r participant.Ref) pb.Settled {
 	case m.Held != nil && *m.Held == r:
 		m.Held = nil
 		m.Committed = append(m.Committed, r)
-		m.remember(r)
+		m.Newest = participant.Newer(m.Newest, r.Attempt)
 		return pb.Settled_SETTLED_DONE
 	case m.Held != nil:
 		return pb.Settled_SETTLED_UNSPECIFIED
@@ -81,20 +81,12 @@ func (m *Model) Forget(floor rpc.Attempt, refs []participant.Ref) {
 	drop := func(r participant.Ref) bool { return r.Attempt.Less(floor) && slices.Contains(refs, r) }
 	m.Committed = slices.DeleteFunc(m.Committed, drop)
 	m.Refused = slices.DeleteFunc(m.Refused, drop)
-	if m.Floor.Less(floor) {
-		m.Floor = floor
-	}
+	m.Floor = participant.Newer(m.Floor, floor)
 }
 
 func (m *Model) refuse(r participant.Ref) {
 	if !slices.Contains(m.Refused, r) {
 		m.Refused = append(m.Refused, r)
 	}
-	m.remember(r)
-}
-
-func (m *Model) remember(r participant.Ref) {
-	if m.Newest.Less(r.Attempt) {
-		m.Newest = r.Attempt
-	}
+	m.Newest = participant.Newer(m.Newest, r.Attempt)
 }

@@ -2,7 +2,9 @@ package conformance
 
 import (
 	"context"
+	"errors"
 	"testing"
+	"time"
 )
 
 // Status is the verdict of a check.
@@ -68,7 +70,7 @@ func Run(ctx context.Context, cfg Config) (report *Report, err error) {
 // Test runs each check as a subtest against a resource manager. The checks share one store.
 func Test(t *testing.T, h Harness) {
 	t.Helper()
-	s, err := start(t.Context(), Config{Harness: &h})
+	s, err := start(t.Context(), Config{Harness: &h, Patience: time.Minute})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -101,8 +103,8 @@ func (s *session) runCheck(ctx context.Context, c Check) Result {
 		c.run(t)
 		t.finish()
 	})
-	if ended := s.restartIfExited(ctx); ended != nil {
-		f = &failure{"the messages of this check", "a running participant", "it exited: " + ended.Error()}
+	if ended := s.exited(); ended != nil {
+		f = &failure{"the messages of this check", "a running participant", "it exited: " + errors.Join(ended, s.restart(ctx)).Error()}
 	}
 	switch {
 	case f != nil:

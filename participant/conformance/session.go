@@ -7,11 +7,16 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -22,7 +27,8 @@ const (
 	clusterPrefix = "conform-"
 	// firstGeneration is 2 so that checks can send an older generation.
 	firstGeneration = 2
-	pollEvery       = 20 * time.Millisecond
+	// probeTimeout limits a Describe of a participant that may not be running.
+	probeTimeout = 2 * time.Second
 	// startTimeout can be generous, because the exit of a child process is detected immediately.
 	startTimeout = 30 * time.Second
 )
@@ -36,14 +42,14 @@ type session struct {
 	closers []func() error
 
 	name, kind, clusterID, incarnation string
-	run                                string // random; makes ids and keys unique across runs
+	run                                string       // random; makes ids and keys unique across runs
+	serial                             atomic.Int64 // counter for unique
 
 	mu         sync.Mutex // guards all below
 	generation uint32
 	term       uint64
 	sequence   uint64
 	floor      rpc.Attempt // highest floor sent to the participant
-	serial     int         // counter for unique
 }
 
 // newLeader starts a new term and, if restored is set, a new generation.
@@ -75,9 +81,7 @@ func (s *session) fence() *pb.Fence {
 func (s *session) raiseFloor(floor rpc.Attempt) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.floor.Less(floor) {
-		s.floor = floor
-	}
+	s.floor = participant.Newer(s.floor, floor)
 }
 
 func (s *session) highestFloor() rpc.Attempt {
@@ -88,17 +92,14 @@ func (s *session) highestFloor() rpc.Attempt {
 
 // unique returns a name that is unique across runs.
 func (s *session) unique(prefix string) string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.serial++
-	return fmt.Sprintf("%s-%s-%d", prefix, s.run, s.serial)
+	return fmt.Sprintf("%s-%s-%d", prefix, s.run, s.serial.Add(1))
 }
 
 // start starts the Process or Harness, if any, and connects to the participant. It serves the fake cluster last,
 // because a participant must be able to start without a cluster.
 func start(ctx context.Context, cfg Config) (_ *session, err error) {
 	s := &session{cfg: cfg, run: strings.ToLower(rand.Text()[:8])}
-	s.cluster = newFakeCluster(s)
+	s.cluster = &fakeCluster{session: s, answers: map[participant.Ref]pb.BranchOutcome_Answer{}, asked: map[inquiry]int{}}
 	if cfg.Listener != nil {
 		s.closers = append(s.closers, func() error { _ = cfg.Listener.Close(); return nil }) // the server may have closed it
 	}
@@ -118,14 +119,15 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 	if err := s.cfg.validate(); err != nil {
 		return nil, err
 	}
-	conn, err := rpc.Dial(s.cfg.Endpoint, rpc.WithCredentials(cfg.Credentials), rpc.WithPeer(auth.Identity{Role: auth.Participant}))
+	conn, err := rpc.Dial(s.cfg.Endpoint, rpc.WithCredentials(cfg.Credentials), rpc.WithPeer(auth.Identity{Role: auth.Participant}),
+		rpc.WithInterceptor(retryNotReady))
 	if err != nil {
 		return nil, err
 	}
 	s.closers = append(s.closers, conn.Close)
 	s.client, s.name = pb.NewParticipantClient(conn), s.cfg.Name
 	if p := s.cfg.Process; p != nil {
-		if d, err := s.describe(ctx); err == nil {
+		if d, err := s.describe(ctx, probeTimeout); err == nil {
 			return nil, fmt.Errorf("participant %q is already listening on %s: stop it or omit the command", d.GetName(), cfg.Endpoint)
 		}
 		if err := p.Start(); err != nil {
@@ -146,6 +148,15 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 	return s, nil
 }
 
+// retryNotReady repeats a call as a leader would: a participant may need longer to reach the cluster than one call allows.
+func retryNotReady(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	for try := 1; ; try++ {
+		if err := call(ctx, method, req, resp, conn, opts...); rpc.ReasonOf(err) != rpc.ReasonNotReady || try == 10 {
+			return err
+		}
+	}
+}
+
 // serve serves l until stop is called.
 func serve(server *rpc.Server, l net.Listener) (stop func() error) {
 	var serving sync.WaitGroup
@@ -159,8 +170,8 @@ func serve(server *rpc.Server, l net.Listener) (stop func() error) {
 
 // close releases the session's resources and joins any errors to err.
 func (s *session) close(err error) error {
-	for i := len(s.closers) - 1; i >= 0; i-- {
-		if failed := s.closers[i](); failed != nil {
+	for _, closer := range slices.Backward(s.closers) {
+		if failed := closer(); failed != nil {
 			err = errors.Join(err, failed)
 		}
 	}
@@ -197,35 +208,37 @@ func (s *session) identify(ctx context.Context) error {
 }
 
 // awaitServing waits until Describe succeeds.
-func (s *session) awaitServing(ctx context.Context) (*pb.DescribeResponse, error) {
+func (s *session) awaitServing(ctx context.Context) (d *pb.DescribeResponse, err error) {
 	patience := s.cfg.Patience
 	if s.cfg.Process != nil {
 		patience = max(patience, startTimeout)
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
-	tick := time.NewTicker(pollEvery)
-	defer tick.Stop()
-	for {
-		d, err := s.describe(ctx)
-		if err == nil {
-			return d, nil
-		}
-		if s.cfg.Process != nil {
-			if ended := s.cfg.Process.Ended(); ended != nil {
-				return nil, rpc.Errorf(rpc.ReasonUnreachable, "the participant exited: %w", ended)
-			}
-		}
-		select {
-		case <-ctx.Done():
-			return nil, rpc.Errorf(rpc.ReasonUnreachable, "no response to Describe from %s within %s: %w", s.cfg.Endpoint, patience, err)
-		case <-tick.C:
-		}
+	await(ctx, patience, func() bool {
+		d, err = s.describe(ctx, min(patience, probeTimeout))
+		return err == nil || s.exited() != nil
+	})
+	switch {
+	case err == nil:
+		return d, nil
+	case s.exited() != nil:
+		return nil, rpc.Errorf(rpc.ReasonUnreachable, "the participant exited: %w", s.exited())
 	}
+	return nil, rpc.Errorf(rpc.ReasonUnreachable, "no response to Describe from %s within %s: %w", s.cfg.Endpoint, patience, err)
 }
 
-func (s *session) describe(ctx context.Context) (*pb.DescribeResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+// await polls ok, and reports whether it became true before limit passed or ctx ended.
+func await(ctx context.Context, limit time.Duration, ok func() bool) bool {
+	end := time.Now().Add(limit)
+	for pause := time.Millisecond; !ok(); pause = min(2*pause, 50*time.Millisecond) {
+		if time.Now().After(end) || participant.Sleep(ctx, pause) != nil {
+			return false
+		}
+	}
+	return true
+}
+
+func (s *session) describe(ctx context.Context, timeout time.Duration) (*pb.DescribeResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return s.client.Describe(ctx, &pb.DescribeRequest{Fence: s.fence()})
 }
@@ -242,13 +255,10 @@ func (s *session) restart(ctx context.Context) error {
 	return err
 }
 
-// restartIfExited restarts a participant that exited unexpectedly and returns its exit error.
-func (s *session) restartIfExited(ctx context.Context) (ended error) {
+// exited returns the exit error of a Process that ended unexpectedly, or nil.
+func (s *session) exited() error {
 	if s.cfg.Process == nil {
 		return nil
 	}
-	if ended = s.cfg.Process.Ended(); ended == nil {
-		return nil
-	}
-	return errors.Join(ended, s.restart(ctx))
+	return s.cfg.Process.Ended()
 }

@@ -17,7 +17,9 @@ import (
 func BenchmarkBranch(b *testing.B) {
 	for _, callers := range []int{1, 64} {
 		b.Run(fmt.Sprint(callers), func(b *testing.B) {
-			s := testStore(b, newPath(b))
+			s, err := Open(newPath(b), Options{})
+			must(b, err)
+			defer s.Close()
 			ctx := context.Background()
 			var next atomic.Uint64
 			var all sync.WaitGroup

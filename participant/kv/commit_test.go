@@ -1,11 +1,9 @@
 package kv
 
 import (
-	"context"
 	"errors"
 	"testing"
-
-	"go.uber.org/goleak"
+	"testing/synctest"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/store"
@@ -13,7 +11,7 @@ import (
 )
 
 func TestDuplicateRequestsDoNotSync(t *testing.T) {
-	s := testStore(t, newPath(t))
+	s := newStore(t, Options{})
 	w := work("t", 1, ops(add("k", 1)))
 	runTx(t, s, w)
 	before := s.Stats().Syncs
@@ -27,7 +25,7 @@ func TestDuplicateRequestsDoNotSync(t *testing.T) {
 // A commit of an older generation makes Prepare skip the Handler. If Forget drops that commit before the
 // committer rechecks the journal, there is no work to save, and Prepare must be retried.
 func TestForgetBetweenCheckAndWrite(t *testing.T) {
-	s := testStore(t, newPath(t))
+	s := newStore(t, Options{})
 	w := work("t", 1, ops(add("k", 1)))
 	runTx(t, s, w)
 	old := w.Ref
@@ -41,41 +39,34 @@ func TestForgetBetweenCheckAndWrite(t *testing.T) {
 	}
 }
 
+// synctest also checks that Close leaves no goroutine.
 func TestCloseEndsWaiting(t *testing.T) {
-	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	s, err := Open(newPath(t), Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	mustPrepare(t, s, work("young", 5, ops(add("k", 1))))
-	out := make(chan error, 2)
-	go func() { _, err := s.Prepare(context.Background(), work("old", 1, ops(add("k", 1)))); out <- err }()
-	go func() { _, err := s.Read(context.Background(), &pb.ReadRequest{Keys: []string{"k"}}); out <- err }()
-	eventually(t, "both wait", func() bool { return s.locks.queued("k") == 1 && s.locks.readsWaiting("k") == 1 })
-	if err := s.Close(); err != nil {
-		t.Fatal(err)
-	}
-	for range 2 {
-		if err := <-out; err == nil {
-			t.Error("a call that waited succeeded after Close")
+	synctest.Test(t, func(t *testing.T) {
+		s, young := newStore(t, Options{}), work("young", 5, ops(add("k", 1)))
+		mustPrepare(t, s, young)
+		prepared := async(func() error { return errorOf(s.Prepare(t.Context(), work("old", 1, ops(add("k", 1))))) })
+		read := async(func() error { return errorOf(s.Read(t.Context(), &pb.ReadRequest{Keys: []string{"k"}})) })
+		must(t, s.Close())
+		for call, err := range map[string]error{
+			"a Prepare that waited": <-prepared,
+			"a Read that waited":    <-read,
+			"a late Prepare":        errorOf(s.Prepare(t.Context(), work("late", 9, ops(add("j", 1))))),
+			"a late Commit":         errorOf(s.Commit(t.Context(), young.Ref)),
+		} {
+			if !errors.Is(err, store.ErrClosed) {
+				t.Errorf("%s: %v", call, err)
+			}
 		}
-	}
-	if _, err := s.Prepare(t.Context(), work("late", 9, ops(add("j", 1)))); !errors.Is(err, store.ErrClosed) {
-		t.Errorf("prepare after Close: %v", err)
-	}
-	if _, err := s.Commit(t.Context(), work("young", 5, ops(add("k", 1))).Ref); !errors.Is(err, store.ErrClosed) {
-		t.Errorf("commit after Close: %v", err)
-	}
+	})
 }
 
 func TestTombstoneRejectsLatePrepare(t *testing.T) {
-	s := testStore(t, newPath(t))
+	s := newStore(t, Options{})
 	w := work("t", 3, ops(add("k", 1)))
 	rollback(t, s, w)
 	mustAbort(t, s, w, pb.Reason_SUPERSEDED)
-	newer := work("t", 4, ops(add("k", 1)))
-	runTx(t, s, newer)
-	if got, err := s.Commit(testContext(t), participant.Ref{ID: "t", Attempt: attempt(3), Digest: w.Digest}); err != nil || got.Settled != pb.Settled_HEURISTIC_ROLLBACK {
+	runTx(t, s, work("t", 4, ops(add("k", 1))))
+	if got, err := s.Commit(t.Context(), w.Ref); err != nil || got.Settled != pb.Settled_HEURISTIC_ROLLBACK {
 		t.Errorf("commit of a rolled-back attempt: %v %v", got, err)
 	}
 }

@@ -42,7 +42,7 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 	return conformance.Harness{
 		Open: func(context.Context) (_ participant.ResourceManager, err error) {
 			store, err = Open(path, Options{
-				Sync: around,
+				Sync: around, MemTableBytes: smallMemTable,
 				Fatal: func(err error) {
 					if !errors.Is(err, errKilled) {
 						t.Errorf("fatal: %v", err)
@@ -54,7 +54,7 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 		Crash: func() error { return store.kill() },
 		Work:  func(key string) []byte { return []byte(ops(add(key, 1))) },
 		Refused: func(key string) []byte {
-			return []byte(ops(add(key, 1) + `,{"op":"check","key":"never","exists":true}`))
+			return []byte(ops(add(key, 1), `{"op":"check","key":"never","exists":true}`))
 		},
 		Effect: func(ctx context.Context, key string) (int64, error) {
 			r, err := store.Read(ctx, &pb.ReadRequest{Keys: []string{key}, Stale: true})

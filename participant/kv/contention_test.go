@@ -6,7 +6,6 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -21,35 +20,26 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// patience limits a call, so that a deadlock fails the test.
+const patience = 2 * time.Minute
+
 // driver is a minimal coordinator. After a CONFLICT it pauses briefly and retries with the original priority.
 type driver struct {
 	t         testing.TB
 	stores    []*Store
-	seq       sequence
+	attempts  atomic.Uint64
 	conflicts atomic.Int64
 }
 
 // submit runs payloads[i] on store i, skipping empty ones, until the transaction commits or aborts for a reason
 // other than CONFLICT. It returns the votes and whether it committed.
 func (d *driver) submit(payloads []string) ([]participant.Vote, bool) {
-	var priority rpc.Attempt
-	for {
-		own := d.seq.next()
-		if priority.IsZero() {
-			priority = own
-		}
+	priority := attempt(d.attempts.Add(1))
+	for own := priority; ; own = attempt(d.attempts.Add(1)) {
 		votes, committed := d.try(own, priority, payloads)
-		if committed {
-			return votes, true
-		}
-		conflict := false
-		for _, v := range votes {
-			if v.Kind != pb.Vote_VOTE_ABORTED {
-				continue
-			}
-			if conflict = v.Code == pb.Reason_CONFLICT; !conflict {
-				return votes, false
-			}
+		final := func(v participant.Vote) bool { return v.Kind == pb.Vote_VOTE_ABORTED && v.Code != pb.Reason_CONFLICT }
+		if committed || slices.ContainsFunc(votes, final) {
+			return votes, committed
 		}
 		d.conflicts.Add(1)
 		<-time.After(time.Duration(1+rand.IntN(10)) * time.Millisecond)
@@ -83,7 +73,7 @@ func (d *driver) try(own, priority rpc.Attempt, payloads []string) ([]participan
 }
 
 func (d *driver) each(payloads []string, f func(context.Context, int)) {
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	var wg sync.WaitGroup
 	for i := range d.stores {
@@ -102,33 +92,29 @@ func TestLostUpdateAndDirtyRead(t *testing.T) {
 	if testing.Short() {
 		rounds = 2
 	}
-	d := &driver{t: t, stores: []*Store{testStore(t, newPath(t)), testStore(t, newPath(t))}}
+	d := &driver{t: t, stores: []*Store{newStore(t, Options{}), newStore(t, Options{})}}
 	var wg sync.WaitGroup
-	var committed, timeouts atomic.Int64
+	var committed atomic.Int64
 	for client := range clients {
 		wg.Go(func() {
 			r := rand.New(rand.NewPCG(1, uint64(client)))
 			for round := range rounds {
 				key := fmt.Sprintf("k%d", r.IntN(keys))
 				// a and b change together. Only transactions that abort at the other store add odd numbers.
-				left := ops(add("a/"+key, 2) + `,` + add("b/"+key, 2))
-				right := ops(add(key, -2) + `,` + get(key))
+				left := ops(add("a/"+key, 2), add("b/"+key, 2))
+				right := ops(add(key, -2), get(key))
 				bad := r.IntN(4) == 0
 				if bad {
-					left = ops(add("a/"+key, 1) + `,` + add("b/"+key, 1))
-					right = ops(add(key, -1) + `,{"op":"check","key":"never","exists":true}`)
+					left = ops(add("a/"+key, 1), add("b/"+key, 1))
+					right = ops(add(key, -1), `{"op":"check","key":"never","exists":true}`)
 				}
 				votes, ok := d.submit([]string{left, right})
-				if ok == bad {
+				timedOut := func(v participant.Vote) bool { return v.Code == pb.Reason_TIMEOUT }
+				if ok == bad || slices.ContainsFunc(votes, timedOut) {
 					t.Errorf("client %d, round %d: committed %t: %+v", client, round, ok, votes)
 				}
 				if ok {
 					committed.Add(1)
-				}
-				for _, v := range votes {
-					if v.Code == pb.Reason_TIMEOUT {
-						timeouts.Add(1)
-					}
 				}
 				readPair(t, d.stores[0], "a/"+key, "b/"+key)
 			}
@@ -137,10 +123,8 @@ func TestLostUpdateAndDirtyRead(t *testing.T) {
 	wg.Wait()
 	var sums [2]int64
 	for i, s := range d.stores {
-		scan, err := s.Scan(testContext(t), &pb.ScanRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		scan, err := s.Scan(t.Context(), &pb.ScanRequest{})
+		must(t, err)
 		for _, item := range scan.Items {
 			sums[i] += number(t, item)
 		}
@@ -151,15 +135,12 @@ func TestLostUpdateAndDirtyRead(t *testing.T) {
 	if sums[0] != 4*committed.Load() || sums[1] != -2*committed.Load() {
 		t.Errorf("sums %v after %d commits", sums, committed.Load())
 	}
-	if timeouts.Load() != 0 {
-		t.Errorf("%d lock waits ended in a time-out", timeouts.Load())
-	}
 	t.Logf("%d commits, %d conflicts, %+v", committed.Load(), d.conflicts.Load(), d.stores[0].Stats())
 }
 
 // readPair reads two keys that always change together.
 func readPair(t *testing.T, s *Store, a, b string) {
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	r, err := s.Read(ctx, &pb.ReadRequest{Keys: []string{a, b}})
 	if err != nil {
@@ -188,11 +169,13 @@ func (d *driver) load(clients int, payloads func(client int) []string) (stop fun
 
 // A read of two keys completes although writers keep one of them locked nearly all the time.
 func TestReadsAreNotStarved(t *testing.T) {
-	d := &driver{t: t, stores: []*Store{testStore(t, newPath(t))}}
+	d := &driver{t: t, stores: []*Store{newStore(t, Options{})}}
 	stop := d.load(8, func(client int) []string { return []string{ops(add(fmt.Sprintf("k%d", client%2), 1))} })
 	defer stop()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
 	for range 50 {
-		if _, err := d.stores[0].Read(testContext(t), &pb.ReadRequest{Keys: []string{"k0", "k1"}}); err != nil {
+		if _, err := d.stores[0].Read(ctx, &pb.ReadRequest{Keys: []string{"k0", "k1"}}); err != nil {
 			t.Errorf("read: %v", err)
 		}
 	}
@@ -200,13 +183,13 @@ func TestReadsAreNotStarved(t *testing.T) {
 
 // A transaction that keeps its priority commits despite a stream of younger ones.
 func TestOldestIsNotStarved(t *testing.T) {
-	d := &driver{t: t, stores: []*Store{testStore(t, newPath(t)), testStore(t, newPath(t))}}
+	d := &driver{t: t, stores: []*Store{newStore(t, Options{}), newStore(t, Options{})}}
 	stop := d.load(12, func(client int) []string {
 		one := ops(add(string(rune('a'+client%3)), 1))
 		return []string{one, one}
 	})
 	defer stop()
-	all := ops(add("a", 1) + `,` + add("b", 1) + `,` + add("c", 1))
+	all := ops(add("a", 1), add("b", 1), add("c", 1))
 	for range 10 {
 		if _, ok := d.submit([]string{all, all}); !ok {
 			t.Error("did not commit")
@@ -229,7 +212,7 @@ func (b *listBranch) payload() string {
 	for _, k := range b.writes {
 		list = append(list, fmt.Sprintf(`{"op":"append","key":%q,"value":%d}`, k, b.number))
 	}
-	return ops(strings.Join(list, ","))
+	return ops(list...)
 }
 
 // serializable reports whether some serial order of branches yields their observed reads and the final state end.
@@ -277,11 +260,8 @@ func TestSerializabilityCheckFindsLostUpdate(t *testing.T) {
 // Random concurrent branches must be equivalent to some serial order.
 func TestSerializable(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		s, err := Open(newPath(t), Options{Fatal: func(err error) { rt.Errorf("fatal: %v", err) }})
-		if err != nil {
-			rt.Fatal(err)
-		}
-		defer func() { _ = s.Close() }()
+		s := newStore(t, Options{MemTableBytes: smallMemTable})
+		defer s.Close()
 		d := &driver{t: t, stores: []*Store{s}}
 		keys := rapid.SampledFrom([]string{"x", "y", "z"})
 		branches := make([]*listBranch, rapid.IntRange(2, 8).Draw(rt, "branches"))

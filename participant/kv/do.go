@@ -55,7 +55,7 @@ func (s *Store) doLocal(ctx context.Context, name string, fn func(tx *Tx) error)
 	if len(redo) == 0 {
 		return nil
 	}
-	return s.update(func(tx storeTx) error { return tx.apply(redo) }, func() {})
+	return s.db.Update(func(tx *store.Tx) error { return applyRedo(tx, redo) }, nil)
 }
 
 // OpenBranches implements participant.Interactive.
@@ -63,15 +63,10 @@ func (s *Store) OpenBranches() *participant.OpenBranches { return s.open }
 
 // Begin implements participant.Interactive. Applications call Do.
 func (s *Store) Begin(_ context.Context, t interactive.Transaction) (participant.Session, error) {
-	err := s.latest(func(tx storeTx) error {
-		r, err := tx.record(t.ID)
-		if err == nil && !r.entry.IsZero() {
-			return participant.ErrInUse
-		}
-		return err
-	})
-	if err != nil {
+	if entry, err := s.entry(t.ID); err != nil {
 		return nil, operationError(err)
+	} else if !entry.IsZero() {
+		return nil, participant.ErrInUse
 	}
 	return s.newSession(t.ID, t.Priority), nil
 }

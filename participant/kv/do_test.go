@@ -34,16 +34,12 @@ func (served) Outcomes(context.Context, string, *pb.OutcomesRequest) (*pb.Outcom
 // withServed runs test in virtual time.
 func withServed(t *testing.T, test func(t *testing.T, s served)) {
 	synctest.Test(t, func(t *testing.T) {
-		store, err := Open(newPath(t), Options{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer store.Close()
+		store := newStore(t, Options{})
 		s, cfg := served{Store: store, t: t, metrics: prometheus.NewRegistry()}, participant.DefaultConfig()
 		cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Metrics = "seats", store, s, s.metrics
-		if s.server, err = participant.Open(t.Context(), cfg); err != nil {
-			t.Fatal(err)
-		}
+		var err error
+		s.server, err = participant.Open(t.Context(), cfg)
+		must(t, err)
 		defer s.server.Close()
 		s.server.Advertise("seats:7301")
 		test(t, s)

@@ -9,7 +9,7 @@
 //
 // Files:
 //
-//	store.go       Store and Options
+//	store.go       Store, Options and metrics
 //	open.go        Open and the recovery of prepared branches
 //	prepare.go     Prepare
 //	do.go          Do: open branches and local transactions
@@ -21,5 +21,4 @@
 //	grant.go       granting locks and aborting waiters
 //	read.go        consistent reads outside transactions
 //	serve.go       the gRPC methods Read and Scan
-//	metrics.go     metrics
 package kv

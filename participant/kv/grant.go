@@ -26,8 +26,12 @@ func (t *LockTable) processQueue(key string) {
 	for l.abortYounger() {
 		t.grantHeads(l) // the new head may be grantable
 	}
+	t.deleteIfUnused(l)
+}
+
+func (t *LockTable) deleteIfUnused(l *lock) {
 	if len(l.holders) == 0 && len(l.queue) == 0 && len(l.reads) == 0 {
-		delete(t.keys, key)
+		delete(t.keys, l.key)
 	}
 }
 
@@ -36,8 +40,8 @@ func (t *LockTable) grantHeads(l *lock) {
 	for len(l.queue) > 0 && l.compatible(l.queue[0]) {
 		r := l.queue[0]
 		l.drop(r)
-		if holder, ok := t.claimed(l, r); ok {
-			r.outcome <- &conflictError{key: l.key, holder: holder, read: true}
+		if holder := t.claimed(l, r); holder != nil {
+			r.outcome <- &conflictError{key: l.key, holder: holder.txn, read: true}
 			continue
 		}
 		t.grant(l, r.owner, r.mode)
@@ -116,11 +120,13 @@ func (l *lock) blocker(o *LockOwner) string {
 	return "unknown"
 }
 
-// writer returns the holder of the exclusive lock, or nil.
-func (l *lock) writer() *LockOwner {
-	for _, h := range l.holders {
-		if h.held[l.key] == Exclusive {
-			return h
+// writer returns the holder of the exclusive lock on key, or nil.
+func (t *LockTable) writer(key string) *LockOwner {
+	if l := t.keys[key]; l != nil {
+		for _, h := range l.holders {
+			if h.held[key] == Exclusive {
+				return h
+			}
 		}
 	}
 	return nil

@@ -26,12 +26,8 @@ func seats(tx *Tx, payload []byte) ([]byte, error) {
 	return fmt.Appendf(nil, "seat %d", seat), nil
 }
 
-func handlerStore(t *testing.T, h Handler) *Store {
-	return openWith(t, newPath(t), Options{Handler: h, Kind: "seats", Fatal: func(err error) { t.Errorf("fatal: %v", err) }})
-}
-
 func TestHandler(t *testing.T) {
-	s := handlerStore(t, seats)
+	s := newStore(t, Options{Handler: seats})
 	for i := range 12 {
 		v := runTx(t, s, work(fmt.Sprintf("t%d", i), uint64(i+1), "LH1"))
 		if want := fmt.Sprintf("seat %d", i+1); string(v.Result) != want {
@@ -50,7 +46,7 @@ func TestHandler(t *testing.T) {
 // Nodes parse the payloads for kind "kv", so a store with a custom Handler must report another kind.
 func TestStoreWithAHandlerIsOfAnotherKind(t *testing.T) {
 	for want, options := range map[string]Options{"kv": {}, "service": {Handler: seats}, "seats": {Handler: seats, Kind: "seats"}} {
-		id, err := openWith(t, newPath(t), options).Identity(t.Context())
+		id, err := newStore(t, options).Identity(t.Context())
 		if err != nil || id.Kind != want {
 			t.Errorf("of kind %q, %v, want %q", id.Kind, err, want)
 		}
@@ -94,8 +90,8 @@ func TestHandlerErrors(t *testing.T) {
 	}
 	for i, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			s := handlerStore(t, tt.handler)
-			v, err := s.Prepare(testContext(t), work("t", uint64(i+1), "x"))
+			s := newStore(t, Options{Handler: tt.handler})
+			v, err := s.Prepare(t.Context(), work("t", uint64(i+1), "x"))
 			switch {
 			case tt.transient:
 				if !participant.IsTransient(err) {
@@ -116,14 +112,14 @@ func TestHandlerErrors(t *testing.T) {
 
 // A Handler that reads a key before writing it never loses an update.
 func TestHandlerUpgradesItsLocks(t *testing.T) {
-	s := handlerStore(t, func(tx *Tx, _ []byte) ([]byte, error) {
+	s := newStore(t, Options{Handler: func(tx *Tx, _ []byte) ([]byte, error) {
 		v, _, err := tx.Get("n")
 		if err != nil {
 			return nil, err
 		}
 		n, _ := v.Number()
 		return nil, tx.Put("n", kvop.Number(n+1))
-	})
+	}})
 	d := &driver{t: t, stores: []*Store{s}}
 	var wg sync.WaitGroup
 	const workers, rounds = 8, 10

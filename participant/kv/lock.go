@@ -135,9 +135,7 @@ func NewLockTable(openSnapshot snapshotFunc) *LockTable {
 func (t *LockTable) observe(a rpc.Attempt) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.newest.Less(a) {
-		t.newest = a
-	}
+	t.newest = participant.Newer(t.newest, a)
 }
 
 // acquire locks key for o. It returns a conflictError if L1 or L2 aborts o or o.waitUntil passes, a lockTimeoutError
@@ -153,9 +151,7 @@ func (t *LockTable) acquire(ctx context.Context, o *LockOwner, key string, m Loc
 	}
 	var tooLong <-chan time.Time
 	if !o.waitUntil.IsZero() {
-		timer := time.NewTimer(time.Until(o.waitUntil))
-		defer timer.Stop()
-		tooLong = timer.C
+		tooLong = time.After(time.Until(o.waitUntil))
 	}
 	select {
 	case err := <-r.outcome:
@@ -255,8 +251,10 @@ func (t *LockTable) close() {
 			r.outcome <- store.ErrClosed
 		}
 		l.queue = nil
+		for _, r := range slices.Clone(l.reads) {
+			t.endRead(r, nil, store.ErrClosed)
+		}
 	}
-	t.closeReads()
 }
 
 // Held returns the number of locks held.

@@ -1,8 +1,10 @@
 package kv
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"runtime"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -30,21 +32,14 @@ func (b *lockFixture) owner(txn string, age uint64) *LockOwner {
 	return NewLockOwner(participant.Work{Ref: participant.Ref{ID: txn, Attempt: attempt(age)}, Priority: attempt(age)})
 }
 
-// request calls acquire in a goroutine and returns its result channel once it has completed or is queued.
+// request returns the channel that receives the outcome of a request.
 func (b *lockFixture) request(o *LockOwner, key string, m LockMode) <-chan error {
-	b.Helper()
-	out := make(chan error, 1)
-	before := b.table.queued(key)
-	go func() { out <- b.table.acquire(testContext(b.T), o, key, m) }()
-	eventually(b.T, "the request is queued", func() bool { return len(out) == 1 || b.table.queued(key) > before })
-	return out
+	return b.table.Request(o, key, m).outcome
 }
 
 func (b *lockFixture) wantGranted(c <-chan error) {
 	b.Helper()
-	if err := <-c; err != nil {
-		b.Fatalf("not granted: %v", err)
-	}
+	must(b, <-c)
 }
 
 func (b *lockFixture) wantConflict(c <-chan error, holder string) {
@@ -57,10 +52,8 @@ func (b *lockFixture) wantConflict(c <-chan error, holder string) {
 
 func (b *lockFixture) wantWaiting(c <-chan error) {
 	b.Helper()
-	select {
-	case err := <-c:
-		b.Fatalf("does not wait: %v", err)
-	default:
+	if len(c) > 0 {
+		b.Fatalf("does not wait: %v", <-c)
 	}
 }
 
@@ -151,9 +144,7 @@ func TestWaitsForSeveralKeysEndTogether(t *testing.T) {
 		start := time.Now()
 		for i, key := range []string{"a", "b", "c"} {
 			holder := b.owner("holder-"+key, uint64(i+2))
-			if err := b.table.acquire(t.Context(), holder, key, Exclusive); err != nil {
-				t.Fatal(err)
-			}
+			must(t, b.table.acquire(t.Context(), holder, key, Exclusive))
 			time.AfterFunc(1500*time.Millisecond, func() { b.table.Release(holder) })
 			err := b.table.acquire(t.Context(), waiter, key, Exclusive)
 			if conflict := (*conflictError)(nil); key == "c" != errors.As(err, &conflict) {
@@ -192,13 +183,32 @@ func TestTakenOverHolderGetsOlder(t *testing.T) {
 	b.wantConflict(c, "holder")
 }
 
-func (b *lockFixture) read(keys ...string) <-chan error {
-	b.Helper()
+// read starts a plain read, and returns its result channel once it waits.
+func (b *lockFixture) read(ctx context.Context, keys ...string) <-chan error {
 	out := make(chan error, 1)
 	before := b.table.readsWaiting(keys[0])
-	go func() { _, err := b.table.snapshot(testContext(b.T), keys); out <- err }()
-	eventually(b.T, "the read is queued", func() bool { return len(out) == 1 || b.table.readsWaiting(keys[0]) > before })
+	go func() { out <- errorOf(b.table.snapshot(ctx, keys)) }()
+	eventually(b, "the read waits", func() bool { return len(out) == 1 || b.table.readsWaiting(keys[0]) > before })
 	return out
+}
+
+func (t *LockTable) readsWaiting(key string) int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if l := t.keys[key]; l != nil {
+		return len(l.reads)
+	}
+	return 0
+}
+
+// eventually polls a condition until it holds.
+func eventually(t testing.TB, what string, f func() bool) {
+	t.Helper()
+	for end := time.Now().Add(2 * time.Minute); !f(); time.Sleep(time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("timed out waiting for: %s", what)
+		}
+	}
 }
 
 func TestReadsAreServedBeforeTheNextLock(t *testing.T) {
@@ -206,7 +216,7 @@ func TestReadsAreServedBeforeTheNextLock(t *testing.T) {
 	writer, next := b.owner("writer", 2), b.owner("next", 1)
 	b.wantGranted(b.request(writer, "k", Exclusive))
 	waiter := b.request(next, "k", Exclusive)
-	r := b.read("k", "k", "free")
+	r := b.read(t.Context(), "k", "k", "free")
 	b.wantWaiting(r)
 	b.table.Release(writer)
 	b.wantGranted(r)
@@ -224,7 +234,7 @@ func TestClaims(t *testing.T) {
 	old, late := b.owner("old", 1), b.owner("late", 12)
 	b.table.observe(attempt(10)) // the read's age
 	b.wantGranted(b.request(old, "a", Exclusive))
-	r := b.read("a", "b")
+	r := b.read(t.Context(), "a", "b")
 	// An older writer blocks the read, so it claims nothing yet.
 	b.wantGranted(b.request(late, "b", Exclusive))
 	b.table.Release(old)
@@ -247,7 +257,7 @@ func TestOlderBranchPassesAClaim(t *testing.T) {
 	b.table.observe(attempt(10))
 	late, older := b.owner("late", 12), b.owner("older", 9)
 	b.wantGranted(b.request(late, "a", Exclusive))
-	r := b.read("a", "b")
+	r := b.read(t.Context(), "a", "b")
 	b.wantGranted(b.request(older, "b", Exclusive))
 	b.table.Release(late)
 	b.wantWaiting(r)
@@ -257,22 +267,50 @@ func TestOlderBranchPassesAClaim(t *testing.T) {
 }
 
 func TestPreparedBranchIsNeverTheVictim(t *testing.T) {
-	s := testStore(t, newPath(t))
-	young := work("young", 5, ops(add("k", 1)))
-	mustPrepare(t, s, young)
-	if v := mustAbort(t, s, work("younger", 6, ops(add("k", 1))), pb.Reason_CONFLICT); !strings.Contains(v.Message, `"k"`) || v.BlockedBy != "young" {
-		t.Errorf("message %q, blocked by %s", v.Message, v.BlockedBy)
+	synctest.Test(t, func(t *testing.T) {
+		s := newStore(t, Options{})
+		young := work("young", 5, ops(add("k", 1)))
+		mustPrepare(t, s, young)
+		if v := mustAbort(t, s, work("younger", 6, ops(add("k", 1))), pb.Reason_CONFLICT); !strings.Contains(v.Message, `"k"`) || v.BlockedBy != "young" {
+			t.Errorf("message %q, blocked by %s", v.Message, v.BlockedBy)
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		// The older branch gives up before its budget ends, and the leader tries again.
+		v, err := s.Prepare(ctx, work("old", 1, ops(add("j", 1), add("k", 1))))
+		if err != nil || v.Code != pb.Reason_CONFLICT || !strings.Contains(v.Message, "young") || v.BlockedBy != "young" || s.Locks() != 1 {
+			t.Fatalf("got %v, %v; %d locks", v, err, s.Locks())
+		}
+		commit(t, s, young)
+	})
+}
+
+// running reports whether a goroutine is inside a function.
+func running(function string) bool {
+	stacks := make([]byte, 1<<20)
+	return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte(function))
+}
+
+// If the last writer releases its lock while a cancelled read waits for the mutex, the read is served.
+func TestReadCancelledWhileBeingServed(t *testing.T) {
+	b := newLockFixture(t)
+	second, cancel := context.WithCancel(t.Context())
+	b.table.openSnapshot = func() (*store.Snapshot, error) { // the mutex is held
+		if b.snapshots++; b.snapshots == 1 {
+			cancel()
+			eventually(t, "the second read is cancelled", func() bool { return running("abandonRead") })
+		}
+		return nil, nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
-	defer cancel()
-	v, err := s.Prepare(ctx, work("old", 1, ops(add("j", 1)+`,`+add("k", 1))))
-	// It gives up before its budget ends, and the leader tries again.
-	late := v.Code == pb.Reason_TIMEOUT // on a busy machine
-	if err != nil || v.Code != pb.Reason_CONFLICT && !late || !strings.Contains(v.Message, "young") || v.BlockedBy != "young" && !late {
-		t.Fatalf("got %v %v", v, err)
+	writer := b.owner("writer", 1)
+	b.wantGranted(b.request(writer, "k", Exclusive))
+	first := b.read(t.Context(), "k")
+	served := b.read(second, "k")
+	b.table.Release(writer)
+	b.wantGranted(first)
+	b.wantGranted(served)
+	if b.snapshots != 2 {
+		t.Errorf("%d snapshots", b.snapshots)
 	}
-	if n := s.Locks(); n != 1 {
-		t.Errorf("%d locks after a wait was abandoned, want those of the prepared branch", n)
-	}
-	commit(t, s, young)
+	b.wantEmpty()
 }

@@ -156,12 +156,11 @@ func modelSum(old kvop.Value, exists bool, op kvop.Op) (int64, bool) {
 func (n *model) settle(r participant.Ref, commit bool) pb.Settled {
 	m := n.id(r.ID)
 	before := m.Held
-	settled := pb.Settled_SETTLED_UNSPECIFIED
+	settle := m.Rollback
 	if commit {
-		settled = m.Commit(r)
-	} else {
-		settled = m.Rollback(r)
+		settle = m.Commit
 	}
+	settled := settle(r)
 	if before != nil && m.Held == nil {
 		if commit {
 			for key, v := range n.held[r.ID].changes {
@@ -178,9 +177,7 @@ func (n *model) settle(r participant.Ref, commit bool) pb.Settled {
 }
 
 func (n *model) forget(floor rpc.Attempt, refs []participant.Ref) {
-	if n.floor.Less(floor) {
-		n.floor = floor
-	}
+	n.floor = participant.Newer(n.floor, floor)
 	for id := range n.ids {
 		n.id(id).Forget(floor, refs)
 	}

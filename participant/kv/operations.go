@@ -18,7 +18,10 @@ func Operations(tx *Tx, payload []byte) ([]byte, error) {
 	// Lock each key up front in its strongest mode, because a later upgrade could conflict.
 	modes := make(map[string]LockMode, len(ops))
 	for _, op := range ops {
-		modes[op.Key] = max(modes[op.Key], modeOf(op))
+		modes[op.Key] = max(modes[op.Key], Shared)
+		if op.Kind.Writes() {
+			modes[op.Key] = Exclusive
+		}
 	}
 	if err := tx.lock(modes); err != nil {
 		return nil, err
@@ -38,13 +41,6 @@ func Operations(tx *Tx, payload []byte) ([]byte, error) {
 		}
 	}
 	return encodeResults(results)
-}
-
-func modeOf(op kvop.Op) LockMode {
-	if op.Kind.Writes() {
-		return Exclusive
-	}
-	return Shared
 }
 
 func run(tx *Tx, op kvop.Op) error {

@@ -1,6 +1,7 @@
 package kv
 
 import (
+	"fmt"
 	"math"
 	"strconv"
 	"strings"
@@ -10,7 +11,7 @@ import (
 )
 
 func TestOperations(t *testing.T) {
-	s := testStore(t, newPath(t))
+	s := newStore(t, Options{})
 	runTx(t, s, work("seed", 1, ops(put("text", `"x"`)+`,`+put("number", `5`)+`,`+put("list", `[1,"a"]`))))
 	maxInt, minInt := strconv.Itoa(math.MaxInt64), strconv.Itoa(math.MinInt64)
 	tests := []struct {
@@ -63,21 +64,12 @@ func TestOperations(t *testing.T) {
 }
 
 func TestListGrowsToItsLimitOnly(t *testing.T) {
-	s := testStore(t, newPath(t))
+	s := newStore(t, Options{})
 	chunk := `{"op":"append","key":"list","value":"` + strings.Repeat("v", 16000) + `"}`
-	n := uint64(0)
-	for {
-		n++
-		w := work("t"+strconv.FormatUint(n, 10), n, ops(chunk))
-		if v := vote(t, s, w); v.Kind == pb.Vote_VOTE_ABORTED {
-			if v.Code != pb.Reason_CONDITION || !strings.Contains(v.Message, "262144 bytes") {
-				t.Errorf("got %v %s", v.Code, v.Message)
-			}
-			break
-		}
-		commit(t, s, w)
+	for n := range uint64(16) {
+		runTx(t, s, work(fmt.Sprint("t", n), n+1, ops(chunk)))
 	}
-	if n != 17 {
-		t.Errorf("append %d was refused, want 17", n)
+	if v := mustAbort(t, s, work("last", 17, ops(chunk)), pb.Reason_CONDITION); !strings.Contains(v.Message, "262144 bytes") {
+		t.Errorf("message %q", v.Message)
 	}
 }

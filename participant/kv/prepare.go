@@ -7,6 +7,8 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/store"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -36,19 +38,25 @@ func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vo
 	case execute:
 		return s.execute(ctx, w)
 	}
-	// Repeat, TakeOver and Reject need no locks, but must be rechecked in the committer (I2).
+	// Repeat, TakeOver and Reject need no locks, but must be checked again inside store.Update (I2 in doc.go).
 	return s.savePrepared(ctx, w, nil)
 }
 
 // mustExecute reports whether the journal requires w to be executed. It acquires no locks.
-func (s *Store) mustExecute(w participant.Work) (execute bool, err error) {
+func (s *Store) mustExecute(w participant.Work) (bool, error) {
 	floor := s.db.Binding().Floor
-	err = s.latest(func(tx storeTx) error {
-		r, err := tx.record(w.ID)
-		execute = r.entry.OnPrepare(w.Ref, floor).Step == participant.Execute
+	entry, err := s.entry(w.ID)
+	return entry.OnPrepare(w.Ref, floor).Step == participant.Execute, err
+}
+
+// entry returns the journal entry of id, which may not be synced yet (I2).
+func (s *Store) entry(id string) (entry participant.JournalEntry, err error) {
+	err = s.db.Latest(func(tx *store.Tx) error {
+		r, err := tx.Record(id)
+		entry = r.Entry
 		return err
 	})
-	return execute, err
+	return entry, err
 }
 
 // execute runs the Handler and saves the result. It releases the locks unless the branch becomes prepared.
@@ -84,45 +92,36 @@ func (s *Store) savePrepared(ctx context.Context, w participant.Work, x *executi
 	if ctx.Err() != nil {
 		return participant.Aborted(pb.Reason_TIMEOUT, "the prepare budget expired before the branch could be made durable"), nil
 	}
-	var vote participant.Vote
-	var synced func()
-	apply := func(tx storeTx) error {
-		r, err := tx.record(w.ID)
+	var v participant.PrepareVerdict
+	apply := func(tx *store.Tx) error {
+		r, err := getRecord(tx, w.ID)
 		if err != nil {
 			return err
 		}
-		v := r.entry.OnPrepare(w.Ref, tx.Binding().Floor)
+		switch v = r.entry.OnPrepare(w.Ref, tx.Binding().Floor); {
+		case v.Step == participant.Execute && x == nil: // Forget has dropped the reason to refuse since mustExecute
+			return participant.Transient(errors.New("the journal changed during Prepare"))
+		case v.Step == participant.Execute:
+			v.Entry, r.tail = v.Entry.Hold(w, x.result), x.tail
+		case v.Step == participant.TakeOver:
+			v.Entry = v.Entry.Inherit(w.Priority)
+		case !v.MustSave:
+			return nil
+		}
+		return putRecord(tx, w.ID, record{v.Entry, r.tail})
+	}
+	err := s.db.Update(apply, func() {
 		switch v.Step {
 		case participant.Execute:
-			if x == nil { // Forget has dropped the reason to refuse since mustExecute
-				return participant.Transient(errors.New("the journal changed during Prepare"))
-			}
-			vote = participant.Prepared(x.result)
-			synced = func() { s.trackPrepared(w, x) }
-			return tx.putRecord(w.ID, record{entry: v.Entry.Hold(w, x.result), tail: x.tail})
-		case participant.Repeat:
-			vote = participant.Prepared(r.entry.Held.Result)
-			return nil
+			s.trackPrepared(w, x)
 		case participant.TakeOver:
-			vote = participant.Prepared(r.entry.Held.Result)
-			r.entry = v.Entry.Inherit(w.Priority)
-			held := *r.entry.Held
-			synced = func() { s.takeOver(w, held) }
-			return tx.putRecord(w.ID, r)
-		}
-		vote = participant.Aborted(v.Code, v.Reason)
-		if !v.Store {
-			return nil
-		}
-		r.entry = v.Entry
-		return tx.putRecord(w.ID, r)
-	}
-	err := s.update(apply, func() {
-		if synced != nil {
-			synced()
+			s.takeOver(w, v.Entry.Held.Priority)
 		}
 	})
-	return vote, err
+	if err != nil {
+		return participant.Vote{}, err
+	}
+	return v.Vote(), nil
 }
 
 // trackPrepared adds a newly prepared branch to s.held. It runs in the committer.
@@ -134,10 +133,10 @@ func (s *Store) trackPrepared(w participant.Work, x *execution) {
 }
 
 // takeOver transfers the held branch to a newer attempt. It runs in the committer.
-func (s *Store) takeOver(w participant.Work, held participant.HeldBranch) {
+func (s *Store) takeOver(w participant.Work, priority rpc.Attempt) {
 	s.mu.Lock()
 	b := s.held[w.ID]
-	b.held.Ref, b.held.Priority = w.Ref, held.Priority
+	b.held.Ref, b.held.Priority = w.Ref, priority
 	s.mu.Unlock()
-	s.locks.SetPriority(b.owner, held.Priority, held.Attempt)
+	s.locks.SetPriority(b.owner, priority, w.Attempt)
 }

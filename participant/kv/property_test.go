@@ -8,6 +8,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -37,14 +38,12 @@ type modelChecker struct {
 }
 
 func (p *modelChecker) open(t *rapid.T) {
-	s, err := Open("/store", Options{fs: p.fs, Fatal: func(err error) {
+	s, err := Open(testPath, Options{fs: p.fs, MemTableBytes: smallMemTable, Fatal: func(err error) {
 		if !errors.Is(err, errKilled) {
 			t.Errorf("fatal: %v", err)
 		}
 	}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	p.store = s
 }
 
@@ -71,8 +70,7 @@ func drawOp(t *rapid.T) kvop.Op {
 		if yes := rapid.Bool().Draw(t, "exists"); rapid.Bool().Draw(t, "existence") {
 			op.Exists = &yes
 		} else {
-			v := drawValue(t)
-			op.Equals = &v
+			op.Equals = new(drawValue(t))
 		}
 	}
 	return op
@@ -104,19 +102,13 @@ func compareRefs(a, b participant.Ref) int {
 func TestStoreFollowsNaiveModel(t *testing.T) {
 	if seed := flag.Lookup("rapid.seed").Value; testing.Short() && seed.String() == "0" { // a short run reaches all cases only with some seeds
 		defer func() { _ = seed.Set("0") }()
-		if err := seed.Set("3"); err != nil {
-			t.Fatal(err)
-		}
+		must(t, seed.Set("3"))
 	}
 	votes, waits := map[string]int{}, 0
 	rapid.Check(t, func(t *rapid.T) {
 		p := &modelChecker{fs: vfs.NewMem(), model: newModel(), works: map[participant.Ref]bool{}}
 		p.open(t)
-		defer func() {
-			if err := p.store.Close(); err != nil {
-				t.Errorf("close: %v", err)
-			}
-		}()
+		defer func() { must(t, p.store.Close()) }()
 		t.Repeat(map[string]func(*rapid.T){
 			"": p.check,
 			"prepare": func(t *rapid.T) {
@@ -140,16 +132,12 @@ func TestStoreFollowsNaiveModel(t *testing.T) {
 				refs := p.model.finished()
 				slices.SortFunc(refs, compareRefs)
 				refs = refs[:rapid.IntRange(0, len(refs)).Draw(t, "forgotten")]
-				if err := p.store.Forget(context.Background(), floor, refs); err != nil {
-					t.Fatal(err)
-				}
+				must(t, p.store.Forget(context.Background(), floor, refs))
 				p.model.forget(floor, refs)
 			},
 			"crash": func(t *rapid.T) { _ = p.store.kill(); p.open(t) },
 			"restart": func(t *rapid.T) {
-				if err := p.store.Close(); err != nil {
-					t.Fatal(err)
-				}
+				must(t, p.store.Close())
 				p.open(t)
 			},
 		})
@@ -205,12 +193,10 @@ func (p *modelChecker) prepare(t *rapid.T, ops []kvop.Op) (modelVote, int) {
 		p.compare(t, w, got, err, want)
 		return want, 1
 	}
-	type answer struct {
-		vote participant.Vote
-		err  error
-	}
-	answered := make(chan answer, 1)
-	go func() { v, err := p.store.Prepare(context.Background(), w); answered <- answer{v, err} }()
+	var got participant.Vote
+	var err error
+	var prepare sync.WaitGroup
+	prepare.Go(func() { got, err = p.store.Prepare(context.Background(), w) })
 	for len(want.waitsFor) > 0 {
 		slices.Sort(want.waitsFor)
 		for _, id := range want.waitsFor {
@@ -218,8 +204,8 @@ func (p *modelChecker) prepare(t *rapid.T, ops []kvop.Op) (modelVote, int) {
 		}
 		want = p.model.prepare(w, ops)
 	}
-	a := <-answered
-	p.compare(t, w, a.vote, a.err, want)
+	prepare.Wait()
+	p.compare(t, w, got, err, want)
 	return want, 1
 }
 
@@ -261,9 +247,7 @@ func (p *modelChecker) read(t *rapid.T) {
 		}
 		return
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	p.compareData(t, got)
 }
 

@@ -54,38 +54,30 @@ func (t *LockTable) snapshot(ctx context.Context, keys []string) (*store.Snapsho
 	}
 	t.mu.Unlock()
 
-	select {
-	case s := <-r.served:
-		return s.Snapshot, s.err
-	case <-ctx.Done():
-		return t.abandonRead(ctx, r)
-	}
+	defer context.AfterFunc(ctx, func() { t.abandonRead(ctx, r) })()
+	s := <-r.served
+	return s.Snapshot, s.err
 }
 
-// abandonRead ends the wait of r, unless it was served meanwhile.
-func (t *LockTable) abandonRead(ctx context.Context, r *read) (*store.Snapshot, error) {
+// abandonRead ends the wait of r, unless it has ended meanwhile.
+func (t *LockTable) abandonRead(ctx context.Context, r *read) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	select {
-	case s := <-r.served:
-		return s.Snapshot, s.err
-	default:
+	if l := t.keys[r.keys[0]]; l == nil || !slices.Contains(l.reads, r) {
+		return
 	}
 	key, writer := t.blockerOf(r) // not nil, or r would have been served
-	t.removeRead(r)
+	t.endRead(r, nil, &lockTimeoutError{key: key, holder: writer.txn, cause: ctx.Err()})
 	for _, k := range r.keys {
 		t.processQueue(k)
 	}
-	return nil, &lockTimeoutError{key: key, holder: writer.txn, cause: ctx.Err()}
 }
 
 // blockerOf returns a key of r and its writer, or nil if r can be served.
 func (t *LockTable) blockerOf(r *read) (string, *LockOwner) {
 	for _, key := range r.keys {
-		if l := t.keys[key]; l != nil {
-			if w := l.writer(); w != nil {
-				return key, w
-			}
+		if w := t.writer(key); w != nil {
+			return key, w
 		}
 	}
 	return "", nil
@@ -94,65 +86,39 @@ func (t *LockTable) blockerOf(r *read) (string, *LockOwner) {
 // serveReads opens a snapshot for each read that waits for key and is no longer blocked.
 func (t *LockTable) serveReads(key string) {
 	l := t.keys[key]
-	if l == nil || l.writer() != nil {
+	if l == nil || len(l.reads) == 0 || t.writer(key) != nil {
 		return
 	}
 	for _, r := range slices.Clone(l.reads) {
 		if _, writer := t.blockerOf(r); writer == nil {
-			t.removeRead(r)
 			s, err := t.openSnapshot()
-			r.served <- snapshotResult{s, err}
+			t.endRead(r, s, err)
 		}
 	}
 }
 
-// removeRead removes r from the entries of its keys and deletes those that become unused.
-func (t *LockTable) removeRead(r *read) {
+// endRead removes r from the entries of its keys and sends its result.
+func (t *LockTable) endRead(r *read, s *store.Snapshot, err error) {
 	for _, key := range r.keys {
-		if l := t.keys[key]; l != nil {
-			l.reads = slices.DeleteFunc(l.reads, func(q *read) bool { return q == r })
-			if len(l.holders) == 0 && len(l.queue) == 0 && len(l.reads) == 0 {
-				delete(t.keys, key)
-			}
-		}
+		l := t.keys[key]
+		l.reads = slices.DeleteFunc(l.reads, func(q *read) bool { return q == r })
+		t.deleteIfUnused(l)
 	}
+	r.served <- snapshotResult{s, err}
 }
 
-func (t *LockTable) closeReads() {
-	for _, l := range t.keys {
-		for _, r := range slices.Clone(l.reads) {
-			t.removeRead(r)
-			r.served <- snapshotResult{err: store.ErrClosed}
-		}
-	}
-}
-
-// claimed reports whether an older read's claim rejects r (L2), and returns the writer that blocks that read.
-func (t *LockTable) claimed(l *lock, r *LockRequest) (string, bool) {
-	if r.mode != Exclusive {
-		return "", false
-	}
+// claimed returns nil unless the claim of an older read rejects r (L2). Then it returns a writer that blocks that read.
+func (t *LockTable) claimed(l *lock, r *LockRequest) *LockOwner {
 	for _, q := range l.reads {
-		if q.age.Less(r.owner.priority) {
-			if holder, ok := t.claims(q); ok {
-				return holder, true
+		olderWriter := func(key string) bool {
+			w := t.writer(key)
+			return w != nil && !q.age.Less(w.priority)
+		}
+		if r.mode == Exclusive && q.age.Less(r.owner.priority) && !slices.ContainsFunc(q.keys, olderWriter) {
+			if _, writer := t.blockerOf(q); writer != nil {
+				return writer
 			}
 		}
 	}
-	return "", false
-}
-
-// claims reports whether all writers that block r are younger than r, and returns one of them.
-func (t *LockTable) claims(r *read) (holder string, ok bool) {
-	for _, key := range r.keys {
-		if l := t.keys[key]; l != nil {
-			if w := l.writer(); w != nil {
-				if !r.age.Less(w.priority) {
-					return "", false
-				}
-				holder = w.txn
-			}
-		}
-	}
-	return holder, holder != ""
+	return nil
 }

@@ -36,12 +36,21 @@ func codeTail(c *codec.Coder, t *tail) {
 	})
 }
 
-func decodeRecord(j store.Record) (r record, err error) {
+func decodeRecord(tx *store.Tx, id string, j store.Record) (r record, err error) {
 	r.entry = j.Entry
 	if j.Entry.Held != nil {
 		err = codec.Decode(j.Tail, &r.tail, codeTail)
 	}
-	return r, err
+	return r, tx.CorruptRecord(id, err)
+}
+
+// getRecord returns the record of id, or the zero record if there is none.
+func getRecord(tx *store.Tx, id string) (record, error) {
+	j, err := tx.Record(id)
+	if err != nil {
+		return record{}, err
+	}
+	return decodeRecord(tx, id, j)
 }
 
 func parseValue(b []byte) (kvop.Value, error) { return kvop.ParseValue(b, maxJSONBytes) }
@@ -51,24 +60,8 @@ func checkValue(b []byte) error {
 	return err
 }
 
-// storeTx adds typed access to records and values to a store.Tx.
-type storeTx struct{ *store.Tx }
-
-// record returns the record of id, or the zero record if there is none.
-func (tx storeTx) record(id string) (record, error) {
-	j, err := tx.Record(id)
-	if err != nil {
-		return record{}, err
-	}
-	r, err := decodeRecord(j)
-	if err != nil {
-		return record{}, tx.CorruptRecord(id, err)
-	}
-	return r, nil
-}
-
 // putRecord stores r, or deletes the record of id if r is empty.
-func (tx storeTx) putRecord(id string, r record) error {
+func putRecord(tx *store.Tx, id string, r record) error {
 	j := store.Record{Entry: r.entry}
 	if r.entry.Held != nil {
 		j.Tail = codec.Encode(&r.tail, codeTail)
@@ -76,21 +69,8 @@ func (tx storeTx) putRecord(id string, r record) error {
 	return tx.PutRecord(id, j)
 }
 
-// value returns the value of key, or the zero Value if it does not exist.
-func (tx storeTx) value(key string) (kvop.Value, error) {
-	b, err := tx.Get(key)
-	if err != nil || b == nil {
-		return kvop.Value{}, err
-	}
-	v, err := parseValue(b)
-	if err != nil {
-		return kvop.Value{}, tx.Corrupt(key, err)
-	}
-	return v, nil
-}
-
-// apply writes a branch's changes to the data.
-func (tx storeTx) apply(redo []effect) error {
+// applyRedo writes a branch's changes to the data.
+func applyRedo(tx *store.Tx, redo []effect) error {
 	for _, f := range redo {
 		var err error
 		if f.Value == nil {

@@ -41,7 +41,7 @@ func (s *Store) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadResp
 		}
 	}
 	response := &pb.ReadResponse{Items: make([]*pb.KeyValue, 0, len(keys))}
-	read := func(tx storeTx) error {
+	read := func(tx *store.Tx) error {
 		size := 0
 		for _, key := range keys {
 			value, err := tx.Get(key)
@@ -57,7 +57,7 @@ func (s *Store) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadResp
 	}
 	var err error
 	if request.GetStale() {
-		err = s.view(read)
+		err = s.db.View(read)
 	} else {
 		err = s.readLocked(ctx, keys, read)
 	}
@@ -67,17 +67,20 @@ func (s *Store) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadResp
 	return response, nil
 }
 
-func (s *Store) readLocked(ctx context.Context, keys []string, read func(storeTx) error) error {
+func (s *Store) readLocked(ctx context.Context, keys []string, read func(*store.Tx) error) error {
 	if err := s.db.Failure(); err != nil {
 		return err
 	}
-	waiting, cancel := beforeDeadline(ctx)
-	defer cancel()
-	snapshot, err := s.locks.snapshot(waiting, keys)
+	if deadline, ok := ctx.Deadline(); ok { // stop waiting early enough for a LOCKED error to reach the client
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, 50*time.Millisecond)))
+		defer cancel()
+	}
+	snapshot, err := s.locks.snapshot(ctx, keys)
 	if err != nil {
 		return err
 	}
-	return snapshot.View(func(tx *store.Tx) error { return read(storeTx{tx}) })
+	return snapshot.View(read)
 }
 
 // checkName rejects a read addressed to another participant, as happens with a wrong registry endpoint (P14).
@@ -89,22 +92,12 @@ func (s *Store) checkName(participant string) error {
 	return nil
 }
 
-// beforeDeadline returns a context that expires shortly before ctx, so that a LOCKED error reaches the client.
-func beforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		return context.WithCancel(ctx)
-	}
-	margin := min(time.Until(deadline)/10, 50*time.Millisecond)
-	return context.WithDeadline(ctx, deadline.Add(-margin))
-}
-
 func readError(ctx context.Context, err error) error {
-	var locked *lockTimeoutError
+	locked, _ := errors.AsType[*lockTimeoutError](err)
 	switch {
-	case errors.As(err, &locked) && errors.Is(ctx.Err(), context.Canceled):
+	case locked != nil && errors.Is(ctx.Err(), context.Canceled):
 		return rpc.FromError(ctx.Err())
-	case errors.As(err, &locked):
+	case locked != nil:
 		e := rpc.Errorf(rpc.ReasonLocked, "%w: try again, or read stale", err)
 		e.Txn = locked.holder
 		return e
@@ -132,7 +125,7 @@ func (s *Store) Scan(_ context.Context, request *pb.ScanRequest) (*pb.ScanRespon
 	// Count the locks first: if there are none, the snapshot includes all earlier commits.
 	response := &pb.ScanResponse{Locks: uint32(s.Locks())}
 	prefix := request.GetPrefix()
-	err := s.view(func(tx storeTx) error {
+	err := s.db.View(func(tx *store.Tx) error {
 		from := prefix
 		if after := request.GetAfter(); after >= prefix && after != "" {
 			from = after + "\x00"

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -15,55 +16,40 @@ import (
 )
 
 func TestReadWaitsForThePreparedWriter(t *testing.T) {
-	s := testStore(t, newPath(t))
-	runTx(t, s, work("seed", 1, ops(put("a", `1`)+`,`+put("b", `"x"`))))
-	w := work("writer", 2, ops(add("a", 1)+`,`+put("b", `["y"]`)))
-	mustPrepare(t, s, w)
+	synctest.Test(t, func(t *testing.T) {
+		s := newStore(t, Options{})
+		runTx(t, s, work("seed", 1, ops(put("a", `1`), put("b", `"x"`))))
+		w := work("writer", 2, ops(add("a", 1), put("b", `["y"]`)))
+		mustPrepare(t, s, w)
 
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
-	defer cancel()
-	_, err := s.Read(ctx, &pb.ReadRequest{Keys: []string{"free", "b"}})
-	if e := rpc.FromError(err); status.Code(err) != codes.Unavailable || e.Reason != rpc.ReasonLocked || e.Txn != "writer" || !strings.Contains(e.Message, `"b"`) {
-		t.Errorf("got %v", err)
-	}
-	if n := s.locks.readsWaiting("b"); n != 0 {
-		t.Errorf("%d reads are left waiting", n)
-	}
-	stale, err := s.Read(t.Context(), &pb.ReadRequest{Keys: []string{"b", "nothing", "a"}, Stale: true})
-	if err != nil || len(stale.Items) != 3 || string(stale.Items[0].ValueJson) != `"x"` || stale.Items[1].Exists || string(stale.Items[2].ValueJson) != "1" {
-		t.Errorf("stale read: %v, %v", stale, err)
-	}
-
-	got := make(chan *pb.ReadResponse, 1)
-	go func() {
-		r, err := s.Read(testContext(t), &pb.ReadRequest{Keys: []string{"a", "b"}})
-		if err != nil {
-			t.Errorf("read: %v", err)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		_, err := s.Read(ctx, &pb.ReadRequest{Keys: []string{"free", "b"}})
+		if e := rpc.FromError(err); status.Code(err) != codes.Unavailable || e.Reason != rpc.ReasonLocked || e.Txn != "writer" || !strings.Contains(e.Message, `"b"`) {
+			t.Errorf("got %v", err)
 		}
-		got <- r
-	}()
-	eventually(t, "the read waits", func() bool { return s.locks.readsWaiting("a") == 1 })
-	commit(t, s, w)
-	if r := <-got; string(r.GetItems()[0].GetValueJson()) != "2" || string(r.GetItems()[1].GetValueJson()) != `["y"]` {
-		t.Errorf("after the commit: %v", r)
-	}
-}
+		cancelled := async(func() error { return errorOf(s.Read(ctx, &pb.ReadRequest{Keys: []string{"b"}})) })
+		cancel()
+		if err := <-cancelled; rpc.ReasonOf(err) != rpc.ReasonCancelled || s.locks.readsWaiting("b") != 0 {
+			t.Errorf("a cancelled read: %v; %d reads are left waiting", err, s.locks.readsWaiting("b"))
+		}
+		stale, err := s.Read(t.Context(), &pb.ReadRequest{Keys: []string{"b", "nothing", "a"}, Stale: true})
+		if err != nil || len(stale.Items) != 3 || string(stale.Items[0].ValueJson) != `"x"` || stale.Items[1].Exists || string(stale.Items[2].ValueJson) != "1" {
+			t.Errorf("stale read: %v, %v", stale, err)
+		}
 
-func TestReadIsCancelled(t *testing.T) {
-	s := testStore(t, newPath(t))
-	mustPrepare(t, s, work("writer", 2, ops(add("a", 1))))
-	ctx, cancel := context.WithCancel(t.Context())
-	out := make(chan error, 1)
-	go func() { _, err := s.Read(ctx, &pb.ReadRequest{Keys: []string{"a"}}); out <- err }()
-	eventually(t, "the read waits", func() bool { return s.locks.readsWaiting("a") == 1 })
-	cancel()
-	if err := <-out; rpc.ReasonOf(err) != rpc.ReasonCancelled {
-		t.Errorf("got %v", err)
-	}
+		got := async(func() []*pb.KeyValue {
+			r, _ := s.Read(t.Context(), &pb.ReadRequest{Keys: []string{"a", "b"}})
+			return r.GetItems()
+		})
+		commit(t, s, w)
+		if items := <-got; len(items) != 2 || string(items[0].ValueJson) != "2" || string(items[1].ValueJson) != `["y"]` {
+			t.Errorf("after the commit: %v", items)
+		}
+	})
 }
 
 func TestReadRefuses(t *testing.T) {
-	s := testStore(t, newPath(t))
+	s := newStore(t, Options{})
 	for name, keys := range map[string][]string{
 		"no keys": {}, "too many": make([]string, maxReadKeys+1), "empty key": {"a", ""},
 		"long key": {strings.Repeat("k", 1025)}, "bad UTF-8": {"\xff"},
@@ -82,21 +68,19 @@ func TestReadRefuses(t *testing.T) {
 }
 
 func TestScanPages(t *testing.T) {
-	s := testStore(t, newPath(t))
+	s := newStore(t, Options{})
 	var list []string
 	for i := range 25 {
 		list = append(list, put(fmt.Sprintf("p/%02d", i), fmt.Sprint(i)))
 	}
 	list = append(list, put("a", `0`), put("q", `0`), put("p", `0`))
-	runTx(t, s, work("seed", 1, ops(strings.Join(list, ","))))
-	mustPrepare(t, s, work("held", 2, ops(add("p/00", 100)+`,`+get("a"))))
+	runTx(t, s, work("seed", 1, ops(list...)))
+	mustPrepare(t, s, work("held", 2, ops(add("p/00", 100), get("a"))))
 	var keys []string
 	after := ""
 	for page := 0; ; page++ {
 		r, err := s.Scan(t.Context(), &pb.ScanRequest{Prefix: "p/", After: after, Limit: 10})
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		if r.Locks != 2 {
 			t.Errorf("%d locks", r.Locks)
 		}
@@ -118,7 +102,7 @@ func TestScanPages(t *testing.T) {
 
 // A wrong endpoint must not return another participant's data (found by test/sim).
 func TestReadForAnotherParticipantIsRefused(t *testing.T) {
-	s := openWith(t, newPath(t), Options{Name: "seats"})
+	s := newStore(t, Options{Name: "seats"})
 	for name, want := range map[string]rpc.ErrorReason{"payments": rpc.ReasonWrongParticipant, "seats": "", "": ""} {
 		_, err := s.Read(t.Context(), &pb.ReadRequest{Keys: []string{"a"}, Participant: name})
 		_, scanErr := s.Scan(t.Context(), &pb.ScanRequest{Participant: name})

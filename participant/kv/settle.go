@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/store"
 )
 
 // Commit applies the changes of a prepared branch and releases its locks.
@@ -20,8 +21,8 @@ func (s *Store) Rollback(_ context.Context, ref participant.Ref) (participant.Se
 func (s *Store) settle(ref participant.Ref, commit bool) (participant.Settlement, error) {
 	s.markDecided(ref)
 	var v participant.SettleVerdict
-	apply := func(tx storeTx) error {
-		r, err := tx.record(ref.ID)
+	apply := func(tx *store.Tx) error {
+		r, err := getRecord(tx, ref.ID)
 		if err != nil {
 			return err
 		}
@@ -32,14 +33,13 @@ func (s *Store) settle(ref participant.Ref, commit bool) (participant.Settlement
 			return nil
 		}
 		if v.Step == participant.Apply && commit {
-			if err := tx.apply(r.Redo); err != nil {
+			if err := applyRedo(tx, r.Redo); err != nil {
 				return err
 			}
 		}
-		r.entry = v.Entry
-		return tx.putRecord(ref.ID, r)
+		return putRecord(tx, ref.ID, record{v.Entry, r.tail})
 	}
-	err := s.update(apply, func() {
+	err := s.db.Update(apply, func() {
 		if v.Step == participant.Apply {
 			s.release(ref.ID)
 		}

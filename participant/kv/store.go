@@ -1,12 +1,12 @@
 package kv
 
 import (
-	"cmp"
 	"sync"
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/hashicorp/go-hclog"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/store"
@@ -34,15 +34,6 @@ type Options struct {
 	fs vfs.FS // set by tests
 }
 
-func (o Options) withDefaults() Options {
-	kind := "service"
-	if o.Handler == nil {
-		kind, o.Handler = "kv", Operations
-	}
-	o.Kind = cmp.Or(o.Kind, kind)
-	return o
-}
-
 // Store implements participant.ResourceManager and pb.KVServer. It is safe for concurrent use.
 type Store struct {
 	pb.UnimplementedKVServer
@@ -51,7 +42,7 @@ type Store struct {
 	options Options
 	db      *store.Store
 	locks   *LockTable
-	metrics *metrics
+	seconds []prometheus.Collector // histograms
 	open    *participant.OpenBranches
 	locals  atomic.Uint64 // the number of local transactions begun
 
@@ -82,23 +73,16 @@ func (s *Store) Stats() Stats {
 // Locks returns the number of locks held, one per branch and key.
 func (s *Store) Locks() int { return s.locks.Held() }
 
-// view calls f with a snapshot, which may include unsynced writes (I2).
-func (s *Store) view(f func(storeTx) error) error {
-	return s.db.View(func(tx *store.Tx) error { return f(storeTx{tx}) })
-}
-
-// latest is a cheaper view for a single read.
-func (s *Store) latest(f func(storeTx) error) error {
-	return s.db.Latest(func(tx *store.Tx) error { return f(storeTx{tx}) })
-}
-
-// update is store.Store.Update with a storeTx.
-func (s *Store) update(apply func(storeTx) error, synced func()) error {
-	return s.db.Update(func(tx *store.Tx) error { return apply(storeTx{tx}) }, synced)
-}
-
 // Close fails all lock waits, syncs the queued updates and closes the store. Prepared branches stay prepared.
 func (s *Store) Close() error {
 	s.locks.close()
 	return s.db.Close()
+}
+
+// Collectors returns the store's metrics. The caller adds the participant label, as participant.Serve does.
+func (s *Store) Collectors() []prometheus.Collector {
+	locks := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Namespace: "concordat", Subsystem: "kv", Name: "locks", Help: "Locks held, one per branch and key.",
+	}, func() float64 { return float64(s.Locks()) })
+	return append(append(s.db.Collectors("kv"), s.seconds...), locks)
 }

@@ -1,51 +1,63 @@
 package kv
 
 import (
-	"context"
+	"cmp"
+	"flag"
 	"fmt"
-	"os"
 	"path/filepath"
-	"sync/atomic"
+	"strconv"
+	"strings"
 	"testing"
-	"time"
+	"testing/synctest"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"pgregory.net/rapid"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
-// testStore opens a store whose fatal errors fail the test.
-func testStore(t testing.TB, path string) *Store {
-	t.Helper()
-	return openWith(t, path, Options{Fatal: func(err error) { t.Errorf("fatal: %v", err) }})
+func TestMain(m *testing.M) {
+	flag.Parse()
+	if flag.Lookup("test.bench").Value.String() == "" { // the benchmark measures real syncs
+		ramdisk.Use()
+	}
+	m.Run()
 }
 
-func openWith(t testing.TB, path string, o Options) *Store {
+// newStore returns a store on a simulated disk. Unless o sets Fatal, its fatal errors fail the test.
+func newStore(t testing.TB, o Options) *Store {
 	t.Helper()
-	s, err := Open(path, o)
-	if err != nil {
-		t.Fatal(err)
+	o.fs = cmp.Or[vfs.FS](o.fs, vfs.NewCrashableMem())
+	if o.Fatal == nil {
+		o.Fatal = func(err error) { t.Errorf("fatal: %v", err) }
 	}
-	t.Cleanup(func() {
-		if err := s.Close(); err != nil {
-			t.Errorf("close: %v", err)
-		}
-	})
+	s, err := Open(testPath, o)
+	must(t, err)
+	t.Cleanup(func() { must(t, s.Close()) })
 	return s
 }
 
+const (
+	testPath = "/store"
+	// smallMemTable makes Open cheap, for tests that open many stores.
+	smallMemTable = 32 << 10
+)
+
+// afterCrash returns a copy of the disk of s, as a power loss would leave it. s keeps running.
+func afterCrash(s *Store) vfs.FS { return s.options.fs.(*vfs.MemFS).CrashClone(vfs.CrashCloneCfg{}) }
+
+// newPath returns a path on the real file system.
 func newPath(t testing.TB) string { return filepath.Join(t.TempDir(), "store") }
 
-// crashCopy copies the store's files as a crash would leave them, and returns the new path.
-func crashCopy(t testing.TB, path string) string {
+func must(t rapid.TB, err error) {
 	t.Helper()
-	to := newPath(t)
-	if err := os.CopyFS(to, os.DirFS(path)); err != nil {
+	if err != nil {
 		t.Fatal(err)
 	}
-	return to
 }
 
 func attempt(n uint64) rpc.Attempt { return rpc.Attempt{Generation: 1, Term: 1, Sequence: n} }
@@ -58,7 +70,7 @@ func work(id string, n uint64, payload string) participant.Work {
 	}
 }
 
-func ops(list string) string { return `{"ops":[` + list + `]}` }
+func ops(list ...string) string { return `{"ops":[` + strings.Join(list, ",") + `]}` }
 
 func add(key string, n int) string { return fmt.Sprintf(`{"op":"add","key":%q,"delta":%d}`, key, n) }
 func get(key string) string        { return fmt.Sprintf(`{"op":"get","key":%q}`, key) }
@@ -66,51 +78,35 @@ func put(key, value string) string {
 	return fmt.Sprintf(`{"op":"put","key":%q,"value":%s}`, key, value)
 }
 
-// testContext returns a context with a generous timeout.
-func testContext(t testing.TB) context.Context {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-	t.Cleanup(cancel)
-	return ctx
-}
-
-func vote(t testing.TB, s *Store, w participant.Work) participant.Vote {
-	t.Helper()
-	v, err := s.Prepare(testContext(t), w)
-	if err != nil {
-		t.Fatalf("prepare %s: %v", w.ID, err)
-	}
-	return v
-}
-
 func mustPrepare(t testing.TB, s *Store, w participant.Work) participant.Vote {
 	t.Helper()
-	v := vote(t, s, w)
-	if v.Kind != pb.Vote_VOTE_PREPARED {
-		t.Fatalf("prepare %s: %v %v %s", w.ID, v.Kind, v.Code, v.Message)
-	}
-	return v
+	return wantVote(t, s, w, pb.Vote_VOTE_PREPARED, 0)
 }
 
 func mustAbort(t testing.TB, s *Store, w participant.Work, code pb.Reason_Code) participant.Vote {
 	t.Helper()
-	v := vote(t, s, w)
-	if v.Kind != pb.Vote_VOTE_ABORTED || v.Code != code {
-		t.Fatalf("prepare %s: %v %v %s, want ABORTED(%v)", w.ID, v.Kind, v.Code, v.Message, code)
+	return wantVote(t, s, w, pb.Vote_VOTE_ABORTED, code)
+}
+
+func wantVote(t testing.TB, s *Store, w participant.Work, kind pb.Vote, code pb.Reason_Code) participant.Vote {
+	t.Helper()
+	v, err := s.Prepare(t.Context(), w)
+	if err != nil || v.Kind != kind || v.Code != code {
+		t.Fatalf("prepare %s: %+v, %v; want %v (%v)", w.ID, v, err, kind, code)
 	}
 	return v
 }
 
 func commit(t testing.TB, s *Store, w participant.Work) {
 	t.Helper()
-	if got, err := s.Commit(testContext(t), w.Ref); err != nil || got != participant.Done {
+	if got, err := s.Commit(t.Context(), w.Ref); err != nil || got != participant.Done {
 		t.Fatalf("commit %s: %v, %v", w.ID, got, err)
 	}
 }
 
 func rollback(t testing.TB, s *Store, w participant.Work) {
 	t.Helper()
-	if got, err := s.Rollback(testContext(t), w.Ref); err != nil || got != participant.Done {
+	if got, err := s.Rollback(t.Context(), w.Ref); err != nil || got != participant.Done {
 		t.Fatalf("rollback %s: %v, %v", w.ID, got, err)
 	}
 }
@@ -126,60 +122,28 @@ func runTx(t testing.TB, s *Store, w participant.Work) participant.Vote {
 // value returns the committed value as JSON, or "" if there is none.
 func value(t testing.TB, s *Store, key string) string {
 	t.Helper()
-	r, err := s.Read(testContext(t), &pb.ReadRequest{Keys: []string{key}, Stale: true})
-	if err != nil {
-		t.Fatalf("read %q: %v", key, err)
-	}
+	r, err := s.Read(t.Context(), &pb.ReadRequest{Keys: []string{key}, Stale: true})
+	must(t, err)
 	return string(r.Items[0].ValueJson)
 }
 
+// number returns the integer of item, or 0 if it does not exist.
 func number(t testing.TB, item *pb.KeyValue) int64 {
 	t.Helper()
-	if !item.GetExists() {
-		return 0
-	}
-	v, err := kvop.ParseValue(item.GetValueJson(), 1<<20)
-	if err != nil {
-		t.Fatal(err)
-	}
-	n, ok := v.Number()
-	if !ok {
-		t.Fatalf("%s is not an integer", item.GetValueJson())
+	n, err := strconv.ParseInt(string(item.GetValueJson()), 10, 64)
+	if err != nil && item.GetExists() {
+		t.Error(err)
 	}
 	return n
 }
 
-// eventually polls a condition until it holds.
-func eventually(t testing.TB, what string, f func() bool) {
-	t.Helper()
-	for end := time.Now().Add(2 * time.Minute); !f(); {
-		if time.Now().After(end) {
-			t.Fatalf("timed out waiting for: %s", what)
-		}
-		time.Sleep(200 * time.Microsecond)
-	}
+// async calls f in a goroutine, and returns once all goroutines are blocked. It needs virtual time.
+func async[T any](f func() T) <-chan T {
+	result := make(chan T, 1)
+	go func() { result <- f() }()
+	synctest.Wait()
+	return result
 }
 
-// queued returns the number of branches waiting for key.
-func (t *LockTable) queued(key string) int {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if l := t.keys[key]; l != nil {
-		return len(l.queue)
-	}
-	return 0
-}
-
-func (t *LockTable) readsWaiting(key string) int {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if l := t.keys[key]; l != nil {
-		return len(l.reads)
-	}
-	return 0
-}
-
-// sequence hands out attempts.
-type sequence struct{ n atomic.Uint64 }
-
-func (s *sequence) next() rpc.Attempt { return attempt(s.n.Add(1)) }
+// errorOf returns the error of a call.
+func errorOf(_ any, err error) error { return err }

@@ -76,38 +76,33 @@ func (tx *Tx) Lock(keys ...string) error {
 
 // lock acquires locks in key order.
 func (tx *Tx) lock(modes map[string]LockMode) error {
-	if tx.err != nil {
-		return tx.err
-	}
 	for _, key := range slices.Sorted(maps.Keys(modes)) {
-		if err := kvop.CheckKey("key", key); err != nil {
-			return tx.fail(participant.Abort(pb.Reason_INVALID, "%v", err))
-		}
-		c := tx.cells[key]
-		if c == nil {
-			c = &cell{}
-			tx.cells[key] = c
-		}
-		if len(tx.cells) > MaxBranchKeys {
-			return tx.fail(participant.Abort(pb.Reason_INVALID, "the branch touches more than %d keys", MaxBranchKeys))
-		}
-		if err := tx.store.locks.acquire(tx.ctx, tx.owner, key, modes[key]); err != nil {
-			return tx.fail(err)
-		}
-		c.mode = max(c.mode, modes[key])
+		_, _ = tx.cell(key, modes[key]) // the first error is sticky
 	}
-	return nil
+	return tx.err
 }
 
 // cell locks key and returns its cell without loading the value.
 func (tx *Tx) cell(key string, m LockMode) (*cell, error) {
-	if c := tx.cells[key]; c != nil && c.mode >= m && tx.err == nil {
-		return c, nil
+	c := tx.cells[key]
+	if tx.err != nil || c != nil && c.mode >= m {
+		return c, tx.err
 	}
-	if err := tx.lock(map[string]LockMode{key: m}); err != nil {
-		return nil, err
+	if err := kvop.CheckKey("key", key); err != nil {
+		return nil, tx.fail(participant.Abort(pb.Reason_INVALID, "%v", err))
 	}
-	return tx.cells[key], nil
+	if c == nil {
+		c = &cell{}
+		tx.cells[key] = c
+	}
+	if len(tx.cells) > MaxBranchKeys {
+		return nil, tx.fail(participant.Abort(pb.Reason_INVALID, "the branch touches more than %d keys", MaxBranchKeys))
+	}
+	if err := tx.store.locks.acquire(tx.ctx, tx.owner, key, m); err != nil {
+		return nil, tx.fail(err)
+	}
+	c.mode = m
+	return c, nil
 }
 
 // read locks key and loads its value, which is durable because earlier writers sync before they unlock (I1).
@@ -116,9 +111,13 @@ func (tx *Tx) read(key string, m LockMode) (*cell, error) {
 	if err != nil || c.known {
 		return c, err
 	}
-	err = tx.store.latest(func(s storeTx) (err error) {
-		c.value, err = s.value(key)
-		return err
+	err = tx.store.db.Latest(func(data *store.Tx) error {
+		b, err := data.Get(key)
+		if err != nil || b == nil {
+			return err
+		}
+		c.value, err = parseValue(b)
+		return data.Corrupt(key, err)
 	})
 	if err != nil {
 		return nil, tx.fail(err)
@@ -233,21 +232,16 @@ func (tx *Tx) redo() []effect {
 
 // voteForError converts a Handler's error to an ABORTED vote. It passes on transient errors and store failures.
 func voteForError(err error) (participant.Vote, error) {
-	var (
-		abort    *participant.Refusal
-		conflict *conflictError
-		timeout  *lockTimeoutError
-	)
-	switch {
-	case errors.As(err, &conflict):
-		vote := participant.Aborted(pb.Reason_CONFLICT, conflict.Error())
-		vote.BlockedBy = conflict.holder
-		return vote, nil
-	case errors.As(err, &timeout):
+	if conflict, ok := errors.AsType[*conflictError](err); ok {
+		return participant.Vote{Kind: pb.Vote_VOTE_ABORTED, Code: pb.Reason_CONFLICT, Message: conflict.Error(), BlockedBy: conflict.holder}, nil
+	}
+	if timeout, ok := errors.AsType[*lockTimeoutError](err); ok {
 		return participant.Aborted(pb.Reason_TIMEOUT, timeout.Error()), nil
-	case errors.As(err, &abort):
-		return participant.Aborted(abort.Code, abort.Message), nil
-	case store.IsFatal(err), errors.Is(err, store.ErrClosed), participant.IsTransient(err):
+	}
+	if refusal, ok := errors.AsType[*participant.Refusal](err); ok {
+		return participant.Aborted(refusal.Code, refusal.Message), nil
+	}
+	if store.IsFatal(err) || errors.Is(err, store.ErrClosed) || participant.IsTransient(err) {
 		return participant.Vote{}, err
 	}
 	return participant.Aborted(pb.Reason_FAILED, err.Error()), nil

@@ -14,7 +14,7 @@ import (
 // checkStatement rejects a statement that cannot be part of a branch.
 func (m *Manager) checkStatement(query string) error {
 	if err := statements.Check("the statement", query); err != nil {
-		return participant.Abort(pb.Reason_UNSUPPORTED, "%v", err)
+		return err
 	}
 	if mentions(query, userLocks) != "" {
 		return participant.Abort(pb.Reason_UNSUPPORTED, "user-level locks outlive the branch: lock rows with SELECT … FOR UPDATE")
@@ -81,25 +81,15 @@ func (m *Manager) refreshUnsafeTables(ctx context.Context) (map[string]string, e
 }
 
 func (m *Manager) readUnsafeTables(ctx context.Context) (map[string]string, error) {
-	names := map[string]string{}
-	err := m.eachPair(ctx, "SELECT table_name, CONCAT('table ', table_schema, '.', table_name, ' has the engine ', engine) FROM information_schema.tables"+
+	names, err := m.pairs(ctx, "SELECT table_name, CONCAT('table ', table_schema, '.', table_name, ' has the engine ', engine) FROM information_schema.tables"+
 		" WHERE table_type = 'BASE TABLE' AND engine NOT IN (SELECT engine FROM information_schema.engines WHERE transactions = 'YES' AND xa = 'YES')"+
-		" AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')",
-		func(name, table string) error {
-			names[strings.ToLower(name)] = table
-			return nil
-		})
+		" AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')")
 	if err != nil || len(names) == 0 {
 		return names, err
 	}
-	bodies := map[string]string{} // definitions of views, triggers and routines
-	err = m.eachPair(ctx, "SELECT table_name, view_definition FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')"+
+	bodies, err := m.pairs(ctx, "SELECT table_name, view_definition FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')"+
 		" UNION ALL SELECT event_object_table, action_statement FROM information_schema.triggers"+
-		" UNION ALL SELECT routine_name, COALESCE(routine_definition, '') FROM information_schema.routines WHERE routine_schema NOT IN ('mysql', 'sys')",
-		func(name, body string) error {
-			bodies[strings.ToLower(name)] += " " + body
-			return nil
-		})
+		" UNION ALL SELECT routine_name, COALESCE(routine_definition, '') FROM information_schema.routines WHERE routine_schema NOT IN ('mysql', 'sys')")
 	for found := true; found; {
 		found = false
 		for name, body := range bodies {

@@ -2,7 +2,6 @@ package mysql
 
 import (
 	"context"
-	"database/sql"
 	"slices"
 	"strconv"
 	"sync"
@@ -73,12 +72,11 @@ func (m *Manager) readLockWaits(ctx context.Context) (waits []lockWait, err erro
 		return nil, err
 	}
 	defer func() { l.read = time.Now() }()
-	err = each(ctx, m.control, func(rows *sql.Rows) error {
-		var w lockWait
-		err := rows.Scan(&w.session, &w.blocker, &w.owner)
+	var w lockWait
+	err = each(ctx, m.control, m.server.lockWaits(), []any{&w.session, &w.blocker, &w.owner}, func() error {
 		waits = append(waits, w)
-		return err
-	}, m.server.lockWaits())
+		return nil
+	})
 	if errorNumber(err) != 0 {
 		return nil, nil // Diagnose reports the missing privilege
 	}
@@ -100,7 +98,7 @@ func (m *Manager) blocks(ctx context.Context, list []xaBranch) ([][]uint64, erro
 			foreign = append(foreign, i)
 			continue
 		}
-		owner, err := m.sessionOf(ctx, p.ref)
+		owner, err := m.holderOf(ctx, m.lockName(p.ref))
 		if err != nil {
 			return nil, err
 		}

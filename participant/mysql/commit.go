@@ -24,7 +24,7 @@ func (m *Manager) Rollback(ctx context.Context, ref participant.Ref) (participan
 func (m *Manager) settle(ctx context.Context, verb string, ref participant.Ref,
 	try func(context.Context, participant.Ref) (participant.Settlement, error),
 ) (st participant.Settlement, err error) {
-	if _, known := m.sessions.lookup(ref.ID); known {
+	if _, known := m.known.Get(ref.ID); known {
 		defer m.limiter.TrackSettlement()()
 	}
 	err = withRetry(ctx, func() (err error) {
@@ -32,7 +32,7 @@ func (m *Manager) settle(ctx context.Context, verb string, ref participant.Ref,
 		return err
 	})
 	if err == nil && st.Settled == pb.Settled_SETTLED_DONE {
-		m.sessions.forget(ref.ID)
+		m.known.Remove(ref)
 	}
 	return st, wrap(verb+" "+ref.ID, err)
 }
@@ -42,10 +42,10 @@ func (m *Manager) tryCommit(ctx context.Context, ref participant.Ref) (st partic
 	if err != nil {
 		return st, err
 	}
-	v := s.merged.Entry.OnCommit(ref)
+	v := s.Entry.OnCommit(ref)
 	switch v.Step {
 	case participant.Apply:
-		return m.commitPrepared(ctx, s.merged.Branch)
+		return m.commitPrepared(ctx, s.Branch)
 	case participant.HeuristicFound:
 		return m.commitMissing(ctx, ref)
 	}
@@ -64,11 +64,11 @@ func (m *Manager) commitPrepared(ctx context.Context, branch participant.Ref) (s
 	if err != nil {
 		return st, err
 	}
-	if !sqlbranch.ProvesCommit(s.found.Entry, branch) {
+	if !s.ProvesCommit(branch) {
 		return st, errAgain
 	}
-	if s.merged.NeedsFold || s.result > maxResultKept {
-		err = m.update(ctx, branch.ID, func(s snapshot) (participant.JournalEntry, bool) { return s.merged.Entry, true })
+	if s.NeedsFold || s.result > maxResultKept {
+		err = m.update(ctx, branch.ID, func(s sqlbranch.View) (participant.JournalEntry, bool) { return s.Entry, true })
 	}
 	return participant.Done, err
 }
@@ -80,8 +80,8 @@ func (m *Manager) commitMissing(ctx context.Context, ref participant.Ref) (st pa
 		return st, err
 	}
 	var v participant.SettleVerdict
-	err = m.update(ctx, ref.ID, func(s snapshot) (participant.JournalEntry, bool) {
-		v = s.merged.Entry.OnCommit(ref)
+	err = m.update(ctx, ref.ID, func(s sqlbranch.View) (participant.JournalEntry, bool) {
+		v = s.Entry.OnCommit(ref)
 		return participant.JournalEntry{}, false
 	})
 	if errorNumber(err) == errLockTimeout {
@@ -95,17 +95,14 @@ func (m *Manager) commitMissing(ctx context.Context, ref participant.Ref) (st pa
 		return st, err
 	}
 	st = participant.Settlement{Settled: v.Settled, Message: v.Message}
-	if known, _ := m.sessions.lookup(ref.ID); v.Settled != pb.Settled_HEURISTIC_HAZARD || known != ref {
+	if known, _ := m.known.Get(ref.ID); v.Settled != pb.Settled_HEURISTIC_HAZARD || known.Ref != ref {
 		return st, nil
 	}
 	// Below the floor another process may have committed the branch and forgotten it.
 	if id, err := m.Identity(ctx); err != nil || ref.Attempt.Less(id.Binding.Floor) {
 		return st, err
 	}
-	return participant.Settlement{
-		Settled: pb.Settled_HEURISTIC_ROLLBACK,
-		Message: "the branch was prepared here and then rolled back manually",
-	}, nil
+	return sqlbranch.ManualRollback, nil
 }
 
 func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st participant.Settlement, err error) {
@@ -113,7 +110,7 @@ func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st part
 	if err != nil {
 		return st, err
 	}
-	v := s.merged.Entry.OnRollback(ref)
+	v := s.Entry.OnRollback(ref)
 	if v.Step == participant.Apply || v.Step == participant.Tombstone {
 		if err := m.checkInstance(ctx); err != nil {
 			return st, err
@@ -122,13 +119,13 @@ func (m *Manager) tryRollback(ctx context.Context, ref participant.Ref) (st part
 	switch v.Step {
 	case participant.Apply:
 		// Store the intent first, to distinguish this rollback from a manual one after a crash.
-		if err := m.changeOverlay(ctx, s, s.merged.Branch, sqlbranch.Overlay.StartRollback); err != nil {
+		if err := m.replaceOverlay(ctx, s.Overlay, s.BranchOverlay().StartRollback()); err != nil {
 			return st, err
 		}
-		return participant.Done, m.undo(ctx, s.merged.Branch)
+		return participant.Done, m.undo(ctx, s.Branch)
 	case participant.Tombstone:
-		err := m.update(ctx, ref.ID, func(s snapshot) (participant.JournalEntry, bool) {
-			v = s.merged.Entry.OnRollback(ref)
+		err := m.update(ctx, ref.ID, func(s sqlbranch.View) (participant.JournalEntry, bool) {
+			v = s.Entry.OnRollback(ref)
 			return v.Entry, v.Step == participant.Tombstone
 		})
 		if errorNumber(err) == errLockTimeout { // the branch may still be running
@@ -154,7 +151,7 @@ func (m *Manager) undo(ctx context.Context, branch participant.Ref) error {
 
 // finish runs XA COMMIT or XA ROLLBACK, on the branch's own session if possible. The caller must verify it (I1).
 func (m *Manager) finish(ctx context.Context, branch participant.Ref, verb string) error {
-	return m.options.around(func() error { return m.finishNow(ctx, branch, verb) })
+	return m.options.writeHook(func() error { return m.finishNow(ctx, branch, verb) })
 }
 
 func (m *Manager) finishNow(ctx context.Context, branch participant.Ref, verb string) error {
@@ -164,7 +161,7 @@ func (m *Manager) finishNow(ctx context.Context, branch participant.Ref, verb st
 			s.destroy()
 			return nil
 		}
-		m.log.Debug("settling failed on the branch's session, using another", "txn", branch.ID, "attempt", branch.Attempt, "error", err)
+		m.options.Logger.Debug("settling failed on the branch's session, using another", "txn", branch.ID, "attempt", branch.Attempt, "error", err)
 		s.kill()
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)

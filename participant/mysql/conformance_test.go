@@ -13,8 +13,9 @@ import (
 
 var errKilled = errors.New("killed by the test")
 
-// conformanceHarness simulates a crash of the agent by closing all its connections.
-func conformanceHarness(t testing.TB) conformance.Harness {
+// The harness simulates a crash of the agent by closing all its connections.
+func TestConformance(t *testing.T) {
+	t.Parallel()
 	dsn, db := newDatabase(t)
 	var m *Manager
 	var countdown atomic.Int64
@@ -36,9 +37,9 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 			_ = m.Close()
 		}
 	})
-	return conformance.Harness{
+	conformance.Test(t, conformance.Harness{
 		Open: func(ctx context.Context) (_ participant.ResourceManager, err error) {
-			m, err = Open(ctx, Options{Name: "suite", DSN: dsn, Work: count, around: around})
+			m, err = Open(ctx, Options{Name: "suite", DSN: dsn, Work: count, writeHook: around})
 			return m, err
 		},
 		Crash:   func() error { return m.Close() },
@@ -59,10 +60,5 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 		},
 		Exclusive: true,
 		Schedules: 10, // each crash costs new connections
-	}
-}
-
-func TestConformance(t *testing.T) {
-	t.Parallel()
-	conformance.Test(t, conformanceHarness(t))
+	})
 }

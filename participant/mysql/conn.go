@@ -10,14 +10,15 @@ import (
 	"sync"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // connector wraps the driver's connections in conn.
 type connector struct {
 	driver.Connector
-	instance *instance
-	oneUse   bool // the pool closes a connection after its first use
+	instances *sqlbranch.Instances
+	oneUse    bool // the pool closes a connection after its first use
 }
 
 func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
@@ -34,7 +35,7 @@ func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
 		_, err = c.ExecContext(ctx, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED", nil)
 	}
 	if err == nil {
-		c.session, err = k.instance.identify(ctx, c)
+		c.session, err = c.identify(ctx, k.instances)
 	}
 	if err != nil {
 		return nil, errors.Join(err, plain.Close())

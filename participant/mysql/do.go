@@ -14,12 +14,10 @@ import (
 	"github.com/go-sql-driver/mysql"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/interactive"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
-
-// idleGrace is how long after its idle timeout the server ends an open branch, in case this process hangs.
-const idleGrace = 5 * time.Second
 
 var _ participant.Interactive = (*Manager)(nil)
 
@@ -70,7 +68,7 @@ func (m *Manager) Begin(ctx context.Context, t interactive.Transaction) (partici
 	}
 	s, err := m.connect(ctx, m.application)
 	if err != nil {
-		return nil, sessionLost(err)
+		return nil, sqlbranch.SessionLost(err)
 	}
 	s.nonce = 1 + rand.Uint64N(1<<62)
 	s.xid, s.lock = m.openXID(t.ID, s.nonce), fmt.Sprintf("concordat-open:%x", m.owner.Load().OpenLockKey(t.ID))
@@ -82,29 +80,25 @@ func (m *Manager) Begin(ctx context.Context, t interactive.Transaction) (partici
 		return nil, participant.ErrInUse
 	}
 	if err == nil {
-		err = s.exec(ctx, fmt.Sprintf("SET wait_timeout = %d", (t.IdleTimeout+idleGrace)/time.Second), "XA START "+s.xid,
+		err = s.exec(ctx, fmt.Sprintf("SET wait_timeout = %d", (t.IdleTimeout+sqlbranch.IdleGrace)/time.Second), "XA START "+s.xid,
 			fmt.Sprintf("INSERT INTO concordat_open VALUES ('%s', %d, '%s', %d)", m.options.Name, t.Priority, t.ID, s.nonce))
 	}
 	if err != nil {
 		s.destroy()
-		return nil, sessionLost(err)
+		return nil, sqlbranch.SessionLost(err)
 	}
 	return &openSession{session: s, priority: t.Priority}, nil
-}
-
-func sessionLost(cause error) error {
-	return participant.Abort(pb.Reason_LOST, "the branch has no database session: %v", cause)
 }
 
 func (b *openSession) Run(ctx context.Context, operation func() error) (err error) {
 	interrupt := context.AfterFunc(ctx, b.terminate)
 	defer func() {
 		if !interrupt() {
-			err = errors.Join(sessionLost(context.Cause(ctx)), err)
+			err = errors.Join(sqlbranch.SessionLost(context.Cause(ctx)), err)
 		}
 	}()
 	if err := errors.Join(b.setLockWait(ctx), b.exec(ctx, "SAVEPOINT concordat")); err != nil {
-		return sessionLost(err)
+		return sqlbranch.SessionLost(err)
 	}
 	b.raw.startWork(b.m.checkStatement)
 	err = operation()
@@ -117,7 +111,7 @@ func (b *openSession) Run(ctx context.Context, operation func() error) (err erro
 	}
 	if err = cmp.Or(err, failed); err != nil {
 		if undo := b.exec(ctx, "ROLLBACK TO concordat"); undo != nil {
-			return sessionLost(errors.Join(err, undo))
+			return sqlbranch.SessionLost(errors.Join(err, undo))
 		}
 	}
 	return err

@@ -12,6 +12,7 @@ import (
 	"github.com/go-sql-driver/mysql"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -34,7 +35,7 @@ const (
 )
 
 const (
-	retry   = "a retry can help"
+	retry   = sqlbranch.RetryHint
 	noRetry = "a retry does not help"
 	grant   = "GRANT the missing privilege to the participant's user"
 )

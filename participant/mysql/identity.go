@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"sync"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/sqlbranch"
@@ -23,7 +22,7 @@ func (m *Manager) enroll(ctx context.Context) error {
 		err = sqlbranch.CheckNewName(ctx, m.options.Name, func() (map[string]string, error) { return m.branchesOfOthers(ctx) })
 	}
 	if err == nil && (missing || m.options.NewIncarnation) {
-		err = m.options.around(func() error {
+		err = m.options.writeHook(func() error {
 			_, err := m.control.ExecContext(ctx, "INSERT INTO concordat_participant (name, incarnation) VALUES (?, ?)"+
 				" ON DUPLICATE KEY UPDATE incarnation = IF(?, VALUES(incarnation), incarnation)",
 				m.options.Name, rand.Text(), m.options.NewIncarnation)
@@ -37,31 +36,35 @@ func (m *Manager) enroll(ctx context.Context) error {
 // branchesOfOthers maps the prepared branches of the database's other participants to their participant's name.
 func (m *Manager) branchesOfOthers(ctx context.Context) (map[string]string, error) {
 	branches := map[string]string{}
-	err := m.eachPair(ctx, "SELECT name, cluster_id FROM concordat_participant", func(name, cluster string) error {
+	clusters, err := m.pairs(ctx, "SELECT name, cluster_id FROM concordat_participant")
+	for name, cluster := range clusters {
 		all, err := m.xaRecover(ctx, m.ownerOf(name, cluster))
+		if err != nil {
+			return nil, err
+		}
 		for _, p := range all {
 			if p.owner == sqlbranch.Ours {
 				branches[p.name] = name
 			}
 		}
-		return err
-	})
+	}
 	return branches, err
 }
 
 // Identity reads the participant's row.
 func (m *Manager) Identity(ctx context.Context) (participant.Identity, error) {
-	id := participant.Identity{Kind: m.server.kind()}
-	err := readIdentity(m.control.QueryRowContext(ctx, selectIdentity, m.options.Name), &id)
+	id, err := m.readIdentity(ctx, m.control, "")
 	return id, wrap("identity", err)
 }
 
-const selectIdentity = "SELECT incarnation, cluster_id, generation, term, floor_generation, floor_term, floor_sequence" +
-	" FROM concordat_participant WHERE name = ?"
-
-func readIdentity(row *sql.Row, id *participant.Identity) error {
+// readIdentity reads the participant's row; lock may be FOR UPDATE.
+func (m *Manager) readIdentity(ctx context.Context, db querier, lock string) (participant.Identity, error) {
+	id := participant.Identity{Kind: m.server.kind()}
 	b := &id.Binding
-	return row.Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &b.Term, &b.Floor.Generation, &b.Floor.Term, &b.Floor.Sequence)
+	err := db.QueryRowContext(ctx, "SELECT incarnation, cluster_id, generation, term, floor_generation, floor_term, floor_sequence"+
+		" FROM concordat_participant WHERE name = ? "+lock, m.options.Name).
+		Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &b.Term, &b.Floor.Generation, &b.Floor.Term, &b.Floor.Sequence)
+	return id, err
 }
 
 // Bind makes a newer binding durable.
@@ -75,25 +78,17 @@ func (m *Manager) Bind(ctx context.Context, b participant.Binding) error {
 
 // bind is Bind in a transaction.
 func (m *Manager) bind(ctx context.Context, tx *sql.Tx, b participant.Binding) error {
-	var id participant.Identity
-	if err := readIdentity(tx.QueryRowContext(ctx, selectIdentity+" FOR UPDATE", m.options.Name), &id); err != nil {
+	id, err := m.readIdentity(ctx, tx, "FOR UPDATE")
+	if err != nil {
 		return err
 	}
-	b, err := id.Binding.Raise(b)
-	if err != nil {
+	if b, err = id.Binding.Raise(b); err != nil {
 		return err
 	}
 	_, err = tx.ExecContext(ctx, "UPDATE concordat_participant SET cluster_id = ?, generation = ?, term = ?,"+
 		" floor_generation = ?, floor_term = ?, floor_sequence = ? WHERE name = ?",
 		b.ClusterID, b.Generation, b.Term, b.Floor.Generation, b.Floor.Term, b.Floor.Sequence, m.options.Name)
 	return err
-}
-
-// instance holds the server that the newest connection reached and the one that the data is bound to. A restored
-// or promoted server may have lost writes, so until an operator accepts it, it only commits prepared branches.
-type instance struct {
-	mu         sync.Mutex // guards the fields below
-	now, bound string
 }
 
 // sqlIdentify returns the session id and a value that distinguishes this server's data from a copy. MySQL has
@@ -104,7 +99,7 @@ const sqlIdentify = "/*M! SET STATEMENT time_zone = '+00:00' FOR */ SELECT CONCA
 	" /*!50700 , @@server_uuid */)"
 
 // identify returns the session id of c and records which server it reached.
-func (i *instance) identify(ctx context.Context, c *conn) (session uint64, err error) {
+func (c *conn) identify(ctx context.Context, instances *sqlbranch.Instances) (session uint64, err error) {
 	rows, err := c.QueryContext(ctx, sqlIdentify, nil)
 	if err != nil {
 		return 0, fmt.Errorf("identify the server: %w", err)
@@ -115,9 +110,7 @@ func (i *instance) identify(ctx context.Context, c *conn) (session uint64, err e
 		return 0, fmt.Errorf("identify the server: %w", err)
 	}
 	id, server, _ := strings.Cut(fmt.Sprintf("%s", text[0]), " ")
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	i.now = server
+	instances.Store(server, "")
 	return strconv.ParseUint(id, 10, 64)
 }
 
@@ -129,7 +122,7 @@ func (m *Manager) bindInstance(ctx context.Context) error {
 	}
 	defer c.Close()
 	// Identify again: the table may not have existed when the connection was opened.
-	if _, err := m.instance.identify(ctx, rawConn(c)); err != nil {
+	if _, err := rawConn(c).identify(ctx, &m.instances); err != nil {
 		return err
 	}
 	if err := m.readBoundInstance(ctx); err != nil {
@@ -145,45 +138,25 @@ func (m *Manager) readBoundInstance(ctx context.Context) error {
 	var bound string
 	err := m.control.QueryRowContext(ctx, "SELECT instance FROM concordat_participant WHERE name = ?", m.options.Name).Scan(&bound)
 	if err == nil {
-		m.instance.mu.Lock()
-		defer m.instance.mu.Unlock()
-		m.instance.bound = bound
+		m.instances.Store("", bound)
 	}
 	return err
 }
 
 // checkInstance returns an error while the server is not accepted.
 func (m *Manager) checkInstance(ctx context.Context) error {
-	if now, bound := m.Instance(); now == bound {
-		return nil
-	}
-	// Another process or a command may have accepted it.
-	if err := m.readBoundInstance(ctx); err != nil {
-		return participant.Transient(err)
-	}
-	now, bound := m.Instance()
-	if now == bound {
-		return nil
-	}
-	return participant.Transient(fmt.Errorf("the database instance changed (restore or failover) and may have lost writes. "+
-		"Check that its data is complete; then an operator must accept it with "+
-		"'concordat participants accept-instance %s --reason TEXT' (before: %s; now: %s)", m.options.Name, bound, now))
+	return m.instances.Check(m.options.Name, func() error { return m.readBoundInstance(ctx) })
 }
 
 // Instance returns the server that the newest connection reached and the one that the data is bound to.
-func (m *Manager) Instance() (now, bound string) {
-	i := &m.instance
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	return i.now, i.bound
-}
+func (m *Manager) Instance() (now, bound string) { return m.instances.Load() }
 
 // AcceptInstance binds the data to instance. It returns participant.ErrInstance unless that is the current one.
 func (m *Manager) AcceptInstance(ctx context.Context, instance string) error {
 	if now, _ := m.Instance(); instance != now {
 		return participant.ErrInstance
 	}
-	err := m.options.around(func() error {
+	err := m.options.writeHook(func() error {
 		_, err := m.control.ExecContext(ctx, "UPDATE concordat_participant SET instance = ? WHERE name = ?", instance, m.options.Name)
 		return err
 	})

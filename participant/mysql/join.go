@@ -13,6 +13,7 @@ import (
 	"github.com/go-sql-driver/mysql"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -115,7 +116,7 @@ func doRemote(ctx context.Context, owner net.Conn, fn func(*sql.Conn) error) err
 		return err
 	}
 	if err = fn(conn); remote.broken != nil {
-		return sessionLost(remote.broken)
+		return sqlbranch.SessionLost(remote.broken)
 	}
 	return err
 }

@@ -1,6 +1,7 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -78,37 +79,40 @@ func (m *Manager) createTables(ctx context.Context) error {
 // querier is a *sql.DB or a *sql.Tx.
 type querier interface {
 	QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error)
+	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
 }
 
-// each calls f with every row of a query.
-func each(ctx context.Context, db querier, f func(rows *sql.Rows) error, query string, args ...any) error {
+// each scans every row of a query into dest and then calls f.
+func each(ctx context.Context, db querier, query string, dest []any, f func() error, args ...any) error {
 	rows, err := db.QueryContext(ctx, query, args...)
 	if err != nil {
 		return err
 	}
 	defer rows.Close()
-	for rows.Next() {
-		if err := f(rows); err != nil {
-			return err
+	for err == nil && rows.Next() {
+		if err = rows.Scan(dest...); err == nil {
+			err = f()
 		}
 	}
-	return rows.Err()
+	return cmp.Or(err, rows.Err())
 }
 
-// eachPair calls f with every row of a query for two columns.
-func (m *Manager) eachPair(ctx context.Context, query string, f func(name, value string) error) error {
-	return each(ctx, m.control, func(rows *sql.Rows) error {
-		var name, value string
-		if err := rows.Scan(&name, &value); err != nil {
-			return err
+// pairs maps the first column of a query, in lower case, to the second. It joins the values of equal names.
+func (m *Manager) pairs(ctx context.Context, query string) (map[string]string, error) {
+	found := map[string]string{}
+	var name, value string
+	return found, each(ctx, m.control, query, []any{&name, &value}, func() error {
+		if name = strings.ToLower(name); found[name] != "" {
+			found[name] += ", "
 		}
-		return f(name, value)
-	}, query)
+		found[name] += value
+		return nil
+	})
 }
 
 // write runs f in a transaction on a control connection.
 func (m *Manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
-	return m.options.around(func() error {
+	return m.options.writeHook(func() error {
 		tx, err := m.control.BeginTx(ctx, nil)
 		if err != nil {
 			return err
@@ -121,10 +125,9 @@ func (m *Manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
 	})
 }
 
-// snapshot is the stored and the merged state of one id.
+// snapshot is the state of one id, as one query has read it.
 type snapshot struct {
-	found  sqlbranch.State
-	merged sqlbranch.View
+	sqlbranch.View
 	floor  rpc.Attempt
 	result int // the size of the result in the row
 }
@@ -137,7 +140,7 @@ func (m *Manager) loadState(ctx context.Context, ref participant.Ref) (s snapsho
 		held := []participant.Ref{ref}
 		if !m.sessions.has(ref) {
 			// The list comes first: the entry proves a commit that happens in between.
-			if held, err = m.list(ctx, ref.ID); err != nil {
+			if held, err = m.ownRefs(ctx, ref.ID); err != nil {
 				return s, err
 			}
 		}
@@ -145,9 +148,9 @@ func (m *Manager) loadState(ctx context.Context, ref participant.Ref) (s snapsho
 			return s, err
 		}
 		switch {
-		case s.merged.RollbackStarted:
-			err = m.undo(ctx, s.merged.Branch)
-		case s.merged.NeedsFold:
+		case s.RollbackStarted:
+			err = m.undo(ctx, s.Branch)
+		case s.NeedsFold:
 			err = m.fold(ctx, ref.ID)
 		default:
 			return s, nil
@@ -167,47 +170,38 @@ func (m *Manager) read(ctx context.Context, id string, held []participant.Ref) (
 		" LEFT JOIN concordat_overlay o ON o.participant = p.name AND o.id = ?"+
 		" WHERE p.name = ?", id, id, m.options.Name).
 		Scan(&s.floor.Generation, &s.floor.Term, &s.floor.Sequence, &entry, &s.result, &overlay)
-	if err != nil {
-		return s, err
+	if err == nil {
+		s.View, err = sqlbranch.Decode(id, entry, overlay, held...)
 	}
-	return s, s.decode(id, entry, overlay, held)
-}
-
-func (s *snapshot) decode(id string, entry, overlay []byte, held []participant.Ref) error {
-	s.found.Held = held
-	if err := s.found.Decode(id, entry, overlay); err != nil {
-		return err
-	}
-	s.merged = sqlbranch.Merge(s.found)
-	return nil
+	return s, err
 }
 
 // update locks the entry of id and calls change. If that returns true, it stores the entry and deletes the
 // overlay.
-func (m *Manager) update(ctx context.Context, id string, change func(s snapshot) (participant.JournalEntry, bool)) error {
+func (m *Manager) update(ctx context.Context, id string, change func(s sqlbranch.View) (participant.JournalEntry, bool)) error {
 	return m.write(ctx, func(tx *sql.Tx) error { return m.updateIn(ctx, tx, id, change) })
 }
 
-func (m *Manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change func(s snapshot) (participant.JournalEntry, bool)) error {
+func (m *Manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change func(s sqlbranch.View) (participant.JournalEntry, bool)) error {
 	// Insert first, because FOR UPDATE does not lock a missing row.
 	_, err := tx.ExecContext(ctx, "INSERT INTO concordat_entry (participant, id, body) VALUES (?, ?, '') ON DUPLICATE KEY UPDATE id = VALUES(id)",
 		m.options.Name, id)
 	if err != nil {
 		return err
 	}
-	var s snapshot
 	var entry, overlay []byte
 	err = tx.QueryRowContext(ctx, "SELECT e.body, o.body FROM concordat_entry e LEFT JOIN concordat_overlay o USING (participant, id)"+
 		" WHERE e.participant = ? AND e.id = ? FOR UPDATE", m.options.Name, id).Scan(&entry, &overlay)
 	if err != nil {
 		return err
 	}
-	if err := s.decode(id, entry, overlay, nil); err != nil {
+	s, err := sqlbranch.Decode(id, entry, overlay)
+	if err != nil {
 		return err
 	}
 	next, changed := change(s)
 	if !changed {
-		next = s.found.Entry
+		next = s.Row
 	}
 	if next.IsZero() {
 		_, err = tx.ExecContext(ctx, "DELETE FROM concordat_entry WHERE participant = ? AND id = ?", m.options.Name, id)
@@ -215,7 +209,7 @@ func (m *Manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change fu
 		_, err = tx.ExecContext(ctx, "UPDATE concordat_entry SET body = ?, result = NULL WHERE participant = ? AND id = ?",
 			sqlbranch.EncodeEntry(next), m.options.Name, id)
 	}
-	if err != nil || !changed || s.found.Overlay == nil {
+	if err != nil || !changed || s.Overlay == nil {
 		return err
 	}
 	_, err = tx.ExecContext(ctx, "DELETE FROM concordat_overlay WHERE participant = ? AND id = ?", m.options.Name, id)
@@ -224,27 +218,26 @@ func (m *Manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change fu
 
 // fold merges the overlay into the entry. It gets the entry lock only if the branch is gone.
 func (m *Manager) fold(ctx context.Context, id string) error {
-	return m.update(ctx, id, func(s snapshot) (participant.JournalEntry, bool) { return s.merged.Entry, s.merged.NeedsFold })
+	return m.update(ctx, id, func(s sqlbranch.View) (participant.JournalEntry, bool) { return s.Entry, s.NeedsFold })
 }
 
 var errChanged = participant.Transient(errors.New("another process changed the branch concurrently"))
 
-// changeOverlay updates the overlay of a prepared branch. It returns errChanged if s is out of date.
-func (m *Manager) changeOverlay(ctx context.Context, s snapshot, branch participant.Ref, change func(sqlbranch.Overlay) sqlbranch.Overlay) error {
-	return m.write(ctx, func(tx *sql.Tx) error { return m.changeOverlayIn(ctx, tx, s, branch, change) })
+// replaceOverlay stores the overlay of a prepared branch. It returns errChanged unless the stored one is still old.
+func (m *Manager) replaceOverlay(ctx context.Context, old *sqlbranch.Overlay, next sqlbranch.Overlay) error {
+	return m.write(ctx, func(tx *sql.Tx) error { return m.replaceOverlayIn(ctx, tx, old, next) })
 }
 
-func (m *Manager) changeOverlayIn(ctx context.Context, tx *sql.Tx, s snapshot, branch participant.Ref, change func(sqlbranch.Overlay) sqlbranch.Overlay) error {
-	next := change(sqlbranch.OverlayFor(s.found.Overlay, branch)).Encode()
-	if s.found.Overlay == nil {
-		_, err := tx.ExecContext(ctx, "INSERT INTO concordat_overlay (participant, id, body) VALUES (?, ?, ?)", m.options.Name, branch.ID, next)
+func (m *Manager) replaceOverlayIn(ctx context.Context, tx *sql.Tx, old *sqlbranch.Overlay, next sqlbranch.Overlay) error {
+	if old == nil {
+		_, err := tx.ExecContext(ctx, "INSERT INTO concordat_overlay (participant, id, body) VALUES (?, ?, ?)", m.options.Name, next.Branch.ID, next.Encode())
 		if errorNumber(err) == errDuplicateKey {
 			return errChanged
 		}
 		return err
 	}
 	r, err := tx.ExecContext(ctx, "UPDATE concordat_overlay SET body = ? WHERE participant = ? AND id = ? AND body = ?",
-		next, m.options.Name, branch.ID, s.found.Overlay.Encode())
+		next.Encode(), m.options.Name, next.Branch.ID, old.Encode())
 	if err != nil {
 		return err
 	}

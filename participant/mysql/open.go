@@ -12,7 +12,6 @@ import (
 	"github.com/go-sql-driver/mysql"
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/sqlbranch"
 )
@@ -46,14 +45,13 @@ type Options struct {
 	NewIncarnation bool
 	// Logger may be nil.
 	Logger hclog.Logger
-	// around wraps every durable write, so that tests can inject crashes.
-	around func(write func() error) error
+	// writeHook wraps every durable write, so that tests can inject crashes.
+	writeHook func(write func() error) error
 }
 
 // Manager is a participant.ResourceManager over a MariaDB or MySQL database. It is safe for concurrent use.
 type Manager struct {
 	options Options
-	log     hclog.Logger
 	server  server
 	owner   atomic.Pointer[sqlbranch.Owner]
 
@@ -62,51 +60,38 @@ type Manager struct {
 	branches, application, control *sql.DB
 
 	limiter      *sqlbranch.Limiter
-	sessions     *sessions
+	sessions     sessions
+	known        sqlbranch.PreparedSet // under their current attempts
 	openBranches *participant.OpenBranches
 	transactions transactionList
 	unsafeTables unsafeTables
-	instance     instance
+	instances    sqlbranch.Instances
+	finished     sqlbranch.Cursor
 	firstSeen    firstSeen
 
 	stranded, detached atomic.Int64 // see Collectors
-	finishedAfter      atomic.Value // string: the id after which the next Finished starts
 }
 
 var _ participant.ResourceManager = (*Manager)(nil)
 
 // Open connects, rejects a server that could lose a vote, and creates missing tables.
 func Open(ctx context.Context, options Options) (_ *Manager, err error) {
-	if options.MaxBranches, err = sqlbranch.CheckMaxBranches(options.MaxBranches); err != nil {
+	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
 	if options.Logger == nil {
 		options.Logger = hclog.NewNullLogger()
 	}
-	if options.around == nil {
-		options.around = func(write func() error) error { return write() }
-	}
-	if err := fsm.CheckParticipant("Name", options.Name); err != nil {
-		return nil, fmt.Errorf("mysql: %w", err)
+	if options.writeHook == nil {
+		options.writeHook = func(write func() error) error { return write() }
 	}
 	cfg, err := parseDSN(options.DSN)
 	if err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
 	options.DSN = "" // do not retain the password
-	if options.Password != nil {
-		err := cfg.Apply(mysql.BeforeConnect(func(ctx context.Context, c *mysql.Config) (err error) {
-			c.Passwd, err = options.Password(ctx)
-			return err
-		}))
-		if err != nil {
-			return nil, fmt.Errorf("mysql: %w", err)
-		}
-	}
-	m := &Manager{
-		options: options, log: options.Logger, sessions: newSessions(keptPerBranch * options.MaxBranches),
-		limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections),
-	}
+	m := &Manager{options: options, limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections)}
+	m.sessions.limit = keptPerBranch * options.MaxBranches
 	m.openBranches = participant.NewOpenBranches(m, options.MaxBranches)
 	if err := m.open(ctx, cfg); err != nil {
 		if _, unknown := errors.AsType[net.UnknownNetworkError](err); unknown {
@@ -120,12 +105,19 @@ func Open(ctx context.Context, options Options) (_ *Manager, err error) {
 func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 	ctx, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
+	if m.options.Password != nil {
+		err := cfg.Apply(mysql.BeforeConnect(func(ctx context.Context, c *mysql.Config) (err error) {
+			c.Passwd, err = m.options.Password(ctx)
+			return err
+		}))
+		if err != nil {
+			return err
+		}
+	}
 	unchanged, err := mysql.NewConnector(cfg)
 	if err != nil {
 		return ErrDSN
 	}
-	m.application = sql.OpenDB(&connector{Connector: unchanged, instance: &m.instance, oneUse: true})
-	m.application.SetMaxOpenConns(m.branchConnections())
 	if m.options.Work == nil {
 		m.options.Work = Statements
 		cfg.ParseTime = false // results keep the database's time format
@@ -134,12 +126,14 @@ func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 	if err != nil {
 		return ErrDSN
 	}
-	m.control = sql.OpenDB(&connector{Connector: plain, instance: &m.instance})
+	m.control = sql.OpenDB(&connector{Connector: plain, instances: &m.instances})
 	m.control.SetMaxOpenConns(controlConnections)
 	m.control.SetMaxIdleConns(controlConnections)
 	// The work keeps the isolation level that the database or the DSN gives it.
-	m.branches = sql.OpenDB(&connector{Connector: plain, instance: &m.instance, oneUse: true})
+	m.branches = sql.OpenDB(&connector{Connector: plain, instances: &m.instances, oneUse: true})
 	m.branches.SetMaxOpenConns(m.branchConnections())
+	m.application = sql.OpenDB(&connector{Connector: unchanged, instances: &m.instances, oneUse: true})
+	m.application.SetMaxOpenConns(m.branchConnections())
 	if err := m.checkServer(ctx); err != nil {
 		return err
 	}

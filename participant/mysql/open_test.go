@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // Open explains each misconfiguration and never reveals the password. Only an unreachable server is transient.
@@ -51,11 +52,8 @@ func TestOpenRefuses(t *testing.T) {
 		"no socket yet":    {"x:" + secret + "@unix(/nowhere/socket)/bank", "no such file", true},
 	} {
 		var log strings.Builder
-		m, err := Open(t.Context(), Options{Name: "p", DSN: test.dsn, Logger: hclog.New(&hclog.LoggerOptions{Output: &log, Level: hclog.Trace})})
-		if err == nil {
-			t.Errorf("%s: opened", what)
-			_ = m.Close()
-		} else if !strings.Contains(err.Error(), test.wantText) || strings.Contains(err.Error()+log.String(), secret) || participant.IsTransient(err) != test.transient {
+		err := tryOpen(t, Options{Name: "p", DSN: test.dsn, Logger: hclog.New(&hclog.LoggerOptions{Output: &log, Level: hclog.Trace})})
+		if err == nil || !strings.Contains(err.Error(), test.wantText) || strings.Contains(err.Error()+log.String(), secret) || participant.IsTransient(err) != test.transient {
 			t.Errorf("%s: transient %v, %v\n%s", what, participant.IsTransient(err), err, log.String())
 		}
 	}
@@ -133,26 +131,15 @@ func TestNewNameWaitsForPreparedBranches(t *testing.T) {
 	former := open(t, Options{Name: "payments", DSN: dsn, Work: count})
 	w := work("t", 1, "a")
 	mustPrepare(t, former, w)
-	rename := func() error {
-		renamed, err := Open(t.Context(), Options{Name: "billing", DSN: dsn, Work: count})
-		if err == nil {
-			err = renamed.Close()
-		}
-		return err
-	}
-	if err := rename(); !participant.IsTransient(err) || !strings.Contains(err.Error(), "start an agent with the name payments as well") {
-		t.Fatalf("while a branch is prepared: %v", err)
-	}
+	renamed := Options{Name: "billing", DSN: dsn, Work: count}
+	branchtest.MustBeTransient(t, tryOpen(t, renamed), "start an agent with the name payments as well")
 	mustSettle(t, former.Commit, w, done)
-	if err := rename(); err != nil {
-		t.Errorf("when it is settled: %v", err)
-	}
+	must(t, tryOpen(t, renamed))
 }
 
 // A restored copy only commits prepared branches until an operator accepts it.
 func TestRestoredCopyMustBeAccepted(t *testing.T) {
-	t.Parallel()
-	server, dsn := privateServer(t)
+	dsn, _ := newDatabase(t)
 	options := Options{Name: "p", DSN: dsn + "?time_zone=%27%2B05%3A30%27"} // must not affect the instance
 	m := open(t, options)
 	made := time.Now().Unix()
@@ -161,13 +148,9 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 	mustPrepare(t, m, doomed)
 	restart := func(before func()) {
 		t.Helper()
-		if err := errors.Join(m.Close(), server.Stop()); err != nil {
-			t.Fatal(err)
-		}
+		must(t, errors.Join(m.Close(), mariaDB.Stop()))
 		before()
-		if err := server.Restart(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		must(t, mariaDB.Restart(t.Context()))
 		m = open(t, options)
 	}
 	restart(func() {})
@@ -175,12 +158,13 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 		t.Fatalf("a restart changed the instance from %q to %q", bound, now)
 	}
 	restart(func() {
-		for time.Now().Unix() == made { // creation times have a resolution of one second
-			if err := participant.Sleep(t.Context(), pollEvery); err != nil {
-				t.Fatal(err)
+		eventually(t, func() error { // creation times have a resolution of one second
+			if time.Now().Unix() == made {
+				return errors.New("the tables were created in this second")
 			}
-		}
-		if out, err := exec.Command("sh", "-c", "cp -a $0 $0.copy && mv $0 $0.old && mv $0.copy $0", server.Dir()).CombinedOutput(); err != nil {
+			return nil
+		})
+		if out, err := exec.Command("sh", "-c", "cp -a $0 $0.copy && rm -r $0 && mv $0.copy $0", mariaDB.Dir()).CombinedOutput(); err != nil {
 			t.Fatalf("%v: %s", err, out)
 		}
 	})
@@ -188,27 +172,17 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 		t.Fatal("a copy of the data has the same instance as the original")
 	}
 	mustSettle(t, m.Commit, committed, done)
-	for what, call := range map[string]func() (participant.Settlement, error){
-		"rollback of a held one":    func() (participant.Settlement, error) { return m.Rollback(t.Context(), doomed.Ref) },
-		"rollback of a missing one": func() (participant.Settlement, error) { return m.Rollback(t.Context(), missing.Ref) },
-		"commit of a missing one":   func() (participant.Settlement, error) { return m.Commit(t.Context(), missing.Ref) },
-	} {
-		if st, err := call(); err == nil || !participant.IsTransient(err) || !strings.Contains(err.Error(), "an operator must accept it") {
-			t.Errorf("%s: %+v, %v", what, st, err)
-		}
+	_, errRollback := m.Rollback(t.Context(), doomed.Ref)
+	_, errTombstone := m.Rollback(t.Context(), missing.Ref)
+	_, errCommit := m.Commit(t.Context(), missing.Ref)
+	for _, err := range []error{errRollback, errTombstone, errCommit} {
+		branchtest.MustBeTransient(t, err, "an operator must accept it")
 	}
 	mustAbort(t, m, sqlWork("d", 4, plain("SELECT 1")), pb.Reason_INCARNATION, "an operator must accept it")
-	mustHold(t, m, 1)
-	second := open(t, options)
-	now, bound := second.Instance()
-	if err := second.AcceptInstance(t.Context(), bound); !errors.Is(err, participant.ErrInstance) {
-		t.Errorf("AcceptInstance of the old instance: %v, want ErrInstance", err)
-	}
-	if err := second.AcceptInstance(t.Context(), now); err != nil { // in another process
-		t.Fatal(err)
-	}
+	mustHold(t, m, doomed)
+	branchtest.Accept(t, open(t, options)) // in another process
 	mustSettle(t, m.Rollback, doomed, done)
-	if v := mustPrepare(t, m, sqlWork("d", 4, plain("SELECT @@session.time_zone"))); !strings.Contains(string(v.Result), "+05:30") {
-		t.Errorf("the session's time zone: %s", v.Result)
+	if v := mustPrepare(t, m, sqlWork("d", 4, plain("SELECT @@session.time_zone"))); !strings.Contains(v, "+05:30") {
+		t.Errorf("the session's time zone: %s", v)
 	}
 }

@@ -39,7 +39,7 @@ func (m *Manager) Prepare(ctx context.Context, w participant.Work) (vote partici
 		return vote, err
 	}
 	// Most ids are new, so the first try skips reading the journal. lockEntry detects an id that is not.
-	_, known := m.sessions.lookup(w.ID)
+	_, known := m.known.Get(w.ID)
 	err = withRetry(ctx, func() (err error) {
 		if known || w.Interactive {
 			vote, err = m.tryPrepare(ctx, w)
@@ -57,23 +57,21 @@ func (m *Manager) tryPrepare(ctx context.Context, w participant.Work) (vote part
 	if err != nil {
 		return vote, err
 	}
-	v := s.merged.Entry.OnPrepare(w.Ref, s.floor)
-	switch {
-	case v.Step == participant.Execute:
-		return m.execute(ctx, w)
-	case v.Step == participant.Repeat:
-		return m.repeatVote(ctx, s.merged.Branch)
-	case v.Step == participant.TakeOver:
-		err = m.changeOverlay(ctx, s, s.merged.Branch, func(o sqlbranch.Overlay) sqlbranch.Overlay { return o.TakeOver(w.Attempt) })
-		if err != nil {
+	v, overlay := s.OnPrepare(w.Ref, s.floor)
+	if v.MustSave {
+		if err := m.replaceOverlay(ctx, s.Overlay, overlay); err != nil {
 			return vote, err
 		}
-		m.sessions.record(w.Ref)
-		return m.repeatVote(ctx, s.merged.Branch)
-	case v.Store:
-		err = m.changeOverlay(ctx, s, s.merged.Branch, func(o sqlbranch.Overlay) sqlbranch.Overlay { return o.Refuse(w.Ref) })
 	}
-	return participant.Aborted(v.Code, v.Reason), err
+	switch v.Step {
+	case participant.Execute:
+		return m.execute(ctx, w)
+	case participant.Reject:
+		return participant.Aborted(v.Code, v.Reason), nil
+	case participant.TakeOver:
+		m.known.Add(sqlbranch.Prepared{Ref: w.Ref})
+	}
+	return m.repeatVote(ctx, s.Branch)
 }
 
 // repeatVote returns the vote of a prepared branch, with the result from its entry row.
@@ -94,20 +92,13 @@ func (m *Manager) execute(ctx context.Context, w participant.Work) (vote partici
 	if err := m.checkInstance(ctx); err != nil {
 		return participant.Aborted(pb.Reason_INCARNATION, err.Error()), nil
 	}
-	switch err := m.limiter.Acquire(ctx, w); {
-	case errors.Is(err, sqlbranch.ErrCapacity):
-		return participant.Aborted(pb.Reason_EXHAUSTED, err.Error()+"; "+retry), nil
-	case errors.Is(err, sqlbranch.ErrContended):
-		return participant.Aborted(pb.Reason_CONFLICT, err.Error()), nil
-	case err != nil:
-		return participant.Aborted(pb.Reason_TIMEOUT, "the branch exceeded its time budget while waiting for a slot; "+retry), nil
-	}
-	defer func() { m.limiter.Release(vote.Code == pb.Reason_CONFLICT) }()
-	result, err := m.executeBranch(ctx, w)
-	if err != nil {
-		return voteFor(ctx, err)
-	}
-	return participant.Prepared(result), nil
+	return m.limiter.Run(ctx, w, func() (participant.Vote, error) {
+		result, err := m.executeBranch(ctx, w)
+		if err != nil {
+			return voteFor(ctx, err)
+		}
+		return participant.Prepared(result), nil
+	})
 }
 
 // executeBranch runs the branch on a new session and prepares it.
@@ -133,7 +124,7 @@ func (m *Manager) prepareSession(ctx context.Context, s *session, w participant.
 	if result, err = m.workOn(ctx, s, w); err != nil {
 		return nil, err
 	}
-	err = m.options.around(func() (err error) {
+	err = m.options.writeHook(func() (err error) {
 		sent, err = s.prepare(ctx)
 		return err
 	})
@@ -145,7 +136,7 @@ func (m *Manager) prepareSession(ctx context.Context, s *session, w participant.
 	if err != nil {
 		return nil, err
 	}
-	m.sessions.record(w.Ref)
+	m.known.Add(sqlbranch.Prepared{Ref: w.Ref})
 	if m.server.detaches {
 		s.destroy()
 	} else {
@@ -171,7 +162,7 @@ func (m *Manager) workOn(ctx context.Context, s *session, w participant.Work) ([
 	}
 	// Qualify the table: a procedure may have changed the default database.
 	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("UPDATE `%s`.concordat_entry SET body = X'%x', result = X'%x' WHERE %s",
-		strings.ReplaceAll(m.server.schema, "`", "``"), sqlbranch.EncodeEntry(sqlbranch.AfterCommit(before, w.Ref)), result, m.whereID(w.ID)))
+		strings.ReplaceAll(m.server.schema, "`", "``"), sqlbranch.AfterCommit(before, w.Ref), result, m.whereID(w.ID)))
 	return result, err
 }
 
@@ -206,7 +197,7 @@ func (m *Manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("INSERT INTO concordat_entry (participant, id, body, branch, nonce, session) VALUES ("+
 		"'%s', '%s', X'%x', X'%x', %d, IF(GET_LOCK('%s', 0) = 1, CONNECTION_ID(), NULL))"+
 		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), nonce = VALUES(nonce), session = VALUES(session), result = NULL",
-		m.options.Name, w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(e, w.Ref)), m.branchName(w.Ref), s.nonce, m.lockName(w.Ref)))
+		m.options.Name, w.ID, sqlbranch.AfterCommit(e, w.Ref), m.branchName(w.Ref), s.nonce, m.lockName(w.Ref)))
 	if n := errorNumber(err); n == errNotNull || n == errLockTimeout { // another session has the branch, or the row
 		s.abandon()
 		return e, m.unblock(ctx, w.Ref)
@@ -219,10 +210,10 @@ func (m *Manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	if err != nil {
 		return e, err
 	}
-	if seen.found.Overlay != nil {
+	if seen.Overlay != nil {
 		return e, errAgain // loadState folds the leftover overlay on the retry
 	}
-	e = seen.merged.Entry
+	e = seen.Entry
 	if v := e.OnPrepare(w.Ref, seen.floor); v.Step != participant.Execute {
 		return e, participant.Abort(v.Code, "%s", v.Reason)
 	}
@@ -241,7 +232,7 @@ func (m *Manager) unblock(ctx context.Context, ref participant.Ref) error {
 	if err != nil || row.branch == (participant.Ref{}) || ref.Attempt.Less(row.branch.Attempt) {
 		return errors.Join(errAgain, err)
 	}
-	prepared, err := m.list(ctx, ref.ID)
+	prepared, err := m.ownRefs(ctx, ref.ID)
 	if err == nil && len(prepared) == 0 {
 		err = m.endOwner(ctx, row.branch)
 	}

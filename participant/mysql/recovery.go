@@ -20,19 +20,16 @@ type xaBranch struct {
 	name  string // the XID as an SQL literal
 	owner pb.PreparedTransaction_Owner
 	ref   participant.Ref // if it is ours
-	nonce uint64          // if it is ours and interactive
+	nonce uint64          // if it is ours and interactive; see sqlbranch.Owner.OpenXID
 	since time.Time       // when this process first saw it; the server reports no age
 }
 
 // xaRecover lists all prepared branches of the server, classified relative to owner.
 func (m *Manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list []xaBranch, err error) {
-	err = each(ctx, m.control, func(rows *sql.Rows) error {
-		var format int64
-		var global, branch int
-		var data []byte
-		if err := rows.Scan(&format, &global, &branch, &data); err != nil {
-			return err
-		}
+	var format int64
+	var global, branch int
+	var data []byte
+	err = each(ctx, m.control, "XA RECOVER", []any{&format, &global, &branch, &data}, func() error {
 		if global < 0 || branch < 0 || global+branch != len(data) {
 			return fmt.Errorf("XA RECOVER returned an XID of %d bytes with part lengths %d and %d", len(data), global, branch)
 		}
@@ -44,7 +41,7 @@ func (m *Manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list [
 		}
 		list = append(list, p)
 		return nil
-	}, "XA RECOVER")
+	})
 	if err == nil {
 		m.firstSeen.fill(list)
 	}
@@ -96,8 +93,8 @@ func (f *firstSeen) fill(list []xaBranch) {
 	f.at = next
 }
 
-// list returns the prepared branches of the participant with this id.
-func (m *Manager) list(ctx context.Context, id string) ([]participant.Ref, error) {
+// ownRefs returns this participant's prepared branches of a transaction id.
+func (m *Manager) ownRefs(ctx context.Context, id string) ([]participant.Ref, error) {
 	all, err := m.prepared(ctx, id)
 	var refs []participant.Ref
 	for _, p := range all {
@@ -109,32 +106,40 @@ func (m *Manager) list(ctx context.Context, id string) ([]participant.Ref, error
 }
 
 // Held lists the prepared branches under their current attempts, oldest attempt first.
-func (m *Manager) Held(ctx context.Context) ([]participant.PreparedBranch, error) {
+func (m *Manager) Held(ctx context.Context) (held []participant.PreparedBranch, err error) {
 	kept := m.sessions.branches()
-	all, err := m.prepared(ctx, "")
-	if err != nil {
-		return nil, wrap("held", err)
-	}
-	overlays := map[string]*sqlbranch.Overlay{} // there are few
-	err = m.eachPair(ctx, "SELECT id, body FROM concordat_overlay WHERE participant = '"+m.options.Name+"'", func(id, body string) (err error) {
-		overlays[id], err = sqlbranch.DecodeOverlay(id, []byte(body))
-		return err
+	err = m.known.Refresh(func(add func(sqlbranch.Prepared)) error {
+		all, err := m.prepared(ctx, "")
+		if err != nil {
+			return err
+		}
+		overlays := map[string][]byte{} // there are few
+		var id string
+		var body []byte
+		err = each(ctx, m.control, "SELECT id, body FROM concordat_overlay WHERE participant = ?", []any{&id, &body}, func() error {
+			overlays[id] = body
+			return nil
+		}, m.options.Name)
+		if err != nil {
+			return err
+		}
+		for _, p := range all {
+			if p.owner != sqlbranch.Ours {
+				continue
+			}
+			kept = slices.DeleteFunc(kept, func(ref participant.Ref) bool { return ref == p.ref })
+			view, err := sqlbranch.Decode(p.ref.ID, nil, overlays[p.ref.ID], p.ref)
+			if err != nil {
+				return err
+			}
+			ref := view.BranchOverlay().Current()
+			held = append(held, participant.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: p.since, Interactive: p.nonce != 0})
+			add(sqlbranch.Prepared{Ref: ref})
+		}
+		return nil
 	})
 	if err != nil {
 		return nil, wrap("held", err)
-	}
-	held := []participant.PreparedBranch{}
-	for _, p := range all {
-		if p.owner != sqlbranch.Ours {
-			continue
-		}
-		kept = slices.DeleteFunc(kept, func(ref participant.Ref) bool { return ref == p.ref })
-		ref := p.ref
-		if o := overlays[ref.ID]; o != nil && o.Branch == ref {
-			ref = o.Current()
-		}
-		held = append(held, participant.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: p.since, Interactive: p.nonce != 0})
-		m.sessions.record(ref)
 	}
 	for _, ref := range kept { // settled by other processes
 		m.sessions.drop(ref)
@@ -144,47 +149,29 @@ func (m *Manager) Held(ctx context.Context) ([]participant.PreparedBranch, error
 }
 
 // Finished lists up to limit finished references. Successive calls cycle through the journal.
-func (m *Manager) Finished(ctx context.Context, limit int) (refs []participant.Ref, err error) {
-	after, _ := m.finishedAfter.Load().(string)
-	n, last := 0, after
-	err = each(ctx, m.control, func(rows *sql.Rows) error {
-		n++
+func (m *Manager) Finished(ctx context.Context, limit int) ([]participant.Ref, error) {
+	const page = "SELECT e.id, e.body, o.body FROM concordat_entry e LEFT JOIN concordat_overlay o USING (participant, id)" +
+		" WHERE e.participant = ? AND e.id > ? ORDER BY e.id LIMIT ?"
+	return m.finished.Finished(limit, func(after string, add func(string, sqlbranch.View)) error {
+		var id string
 		var entry, overlay []byte
-		if err := rows.Scan(&last, &entry, &overlay); err != nil {
-			return err
-		}
-		var s snapshot
-		if err := s.decode(last, entry, overlay, nil); err != nil {
-			return err
-		}
-		if o := s.found.Overlay; o != nil && !sqlbranch.ProvesCommit(s.found.Entry, o.Branch) {
-			// Assume that the branch is still prepared, to avoid an XA RECOVER.
-			s.found.Held = []participant.Ref{o.Branch}
-			s.merged = sqlbranch.Merge(s.found)
-		}
-		refs = append(refs, s.merged.Entry.Finished()...)
-		return nil
-	}, "SELECT e.id, e.body, o.body FROM concordat_entry e LEFT JOIN concordat_overlay o USING (participant, id)"+
-		" WHERE e.participant = ? AND e.id > ? ORDER BY e.id LIMIT ?", m.options.Name, after, limit)
-	if err != nil {
-		return nil, wrap("finished", err)
-	}
-	if n < limit {
-		last = "" // wrap around
-	}
-	m.finishedAfter.Store(last)
-	if n == 0 && after != "" {
-		return m.Finished(ctx, limit)
-	}
-	return refs[:min(len(refs), limit)], nil
+		return wrap("finished", each(ctx, m.control, page, []any{&id, &entry, &overlay}, func() error {
+			view, err := sqlbranch.Decode(id, entry, overlay)
+			if err != nil {
+				return err
+			}
+			if o := view.Overlay; o != nil { // assume that its branch is still listed, to avoid an XA RECOVER
+				view = sqlbranch.Merge(view.Row, o, o.Branch)
+			}
+			add(id, view)
+			return nil
+		}, m.options.Name, after, limit))
+	})
 }
 
 // Forget drops finished references below floor and raises the floor, in one write.
 func (m *Manager) Forget(ctx context.Context, floor rpc.Attempt, refs []participant.Ref) error {
-	byID := map[string][]participant.Ref{}
-	for _, r := range refs {
-		byID[r.ID] = append(byID[r.ID], r)
-	}
+	byID := sqlbranch.ByID(refs)
 	branches, err := m.prepared(ctx, "")
 	if err != nil {
 		return wrap("forget", err)
@@ -196,8 +183,8 @@ func (m *Manager) Forget(ctx context.Context, floor rpc.Attempt, refs []particip
 			}
 		}
 		// Raise the floor last, to hold the lock on the participant's row only briefly.
-		var id participant.Identity
-		if err := readIdentity(tx.QueryRowContext(ctx, selectIdentity, m.options.Name), &id); err != nil {
+		id, err := m.readIdentity(ctx, tx, "")
+		if err != nil {
 			return err
 		}
 		id.Binding.Floor = floor
@@ -214,8 +201,10 @@ func (m *Manager) forgetID(ctx context.Context, tx *sql.Tx, id string, branches 
 			if err != nil {
 				return err
 			}
-			return m.changeOverlayIn(ctx, tx, s, b.ref, func(o sqlbranch.Overlay) sqlbranch.Overlay { return o.Forget(floor, refs) })
+			if s.Entry.Held != nil { // not committed since it was listed
+				return m.replaceOverlayIn(ctx, tx, s.Overlay, s.BranchOverlay().Forget(floor, refs))
+			}
 		}
 	}
-	return m.updateIn(ctx, tx, id, func(s snapshot) (participant.JournalEntry, bool) { return s.merged.Entry.Forget(floor, refs), true })
+	return m.updateIn(ctx, tx, id, func(s sqlbranch.View) (participant.JournalEntry, bool) { return s.Entry.Forget(floor, refs), true })
 }

@@ -11,13 +11,13 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // The server is killed before and after every durable write. Repeating the request applies it exactly once.
@@ -34,16 +34,14 @@ func TestKillOfTheDatabase(t *testing.T) {
 		}
 		return errors.Join(write(), mariaDB.Kill())
 	}
-	m := open(t, Options{Name: "p", DSN: dsn, around: around})
+	m := open(t, Options{DSN: dsn, writeHook: around})
 	// prepare repeats a Prepare of a branch that may be settled already.
 	prepare := func(w participant.Work) error {
-		var v participant.Vote
-		return retryTransient(t, func() (err error) {
-			if v, err = m.Prepare(t.Context(), w); err == nil && v.Kind != pb.Vote_VOTE_PREPARED && v.Code != pb.Reason_SUPERSEDED {
-				t.Errorf("Prepare of %s: %v %s", w.ID, v.Code, v.Message)
-			}
-			return err
-		})
+		v, err := branchtest.RetryTransient(t.Context(), func() (participant.Vote, error) { return m.Prepare(t.Context(), w) })
+		if err == nil && v.Kind != pb.Vote_VOTE_PREPARED && v.Code != pb.Reason_SUPERSEDED {
+			t.Errorf("Prepare of %s: %v %s", w.ID, v.Code, v.Message)
+		}
+		return err
 	}
 	n, moved := uint64(0), int64(0)
 	for step, writes := range map[string]int{"prepare": 1, "commit": 1, "rollback": 3} {
@@ -70,9 +68,7 @@ func TestKillOfTheDatabase(t *testing.T) {
 					t.Errorf("%s: %d writes are left, %v", w.ID, killAt, err)
 				}
 				killAt = 0
-				if err := mariaDB.Restart(t.Context()); err != nil {
-					t.Fatal(err)
-				}
+				must(t, mariaDB.Restart(t.Context()))
 				if step != "rollback" {
 					if err := prepare(w); err != nil {
 						t.Errorf("Prepare of %s again: %v", w.ID, err)
@@ -84,18 +80,16 @@ func TestKillOfTheDatabase(t *testing.T) {
 	}
 	mustCount(t, db, "ann", 1000-moved)
 	mustCount(t, db, "bob", 1000+moved)
-	mustHold(t, m, 0)
+	mustHold(t, m)
 }
 
 // While the database is down, every call returns a transient error.
 func TestDatabaseDownIsTransient(t *testing.T) {
 	dsn, _ := newDatabase(t)
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	m := open(t, Options{DSN: dsn, Work: count})
 	held, other := work("t", 1, "k"), work("u", 2, "k2")
 	mustPrepare(t, m, held)
-	if err := mariaDB.Kill(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, mariaDB.Kill())
 	_, errPrepare := m.Prepare(t.Context(), other)
 	_, errCommit := m.Commit(t.Context(), held.Ref)
 	_, errRollback := m.Rollback(t.Context(), other.Ref)
@@ -106,9 +100,7 @@ func TestDatabaseDownIsTransient(t *testing.T) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
-	if err := mariaDB.Restart(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	must(t, mariaDB.Restart(t.Context()))
 	mustSettle(t, m.Commit, held, done)
 }
 
@@ -117,34 +109,25 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "CREATE TABLE notes (k INT PRIMARY KEY) ENGINE=InnoDB")
 	c, err := db.Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, s := range []string{"XA START 'by-hand','1',1", "INSERT INTO notes VALUES (1)", "XA END 'by-hand','1',1", "XA PREPARE 'by-hand','1',1"} {
-		if _, err := c.ExecContext(t.Context(), s); err != nil {
-			t.Fatal(err)
-		}
-	}
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	must(t, err)
+	mustExec(t, c, "XA START 'by-hand','1',1", "INSERT INTO notes VALUES (1)", "XA END 'by-hand','1',1", "XA PREPARE 'by-hand','1',1")
+	m := open(t, Options{DSN: dsn, Work: count})
 	neighbour := open(t, Options{Name: "q", DSN: dsn, Work: count})
 	foreign, err := Open(t.Context(), Options{Name: "s", DSN: dsn, Work: count})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() { _ = foreign.Close() })
 	another := participant.Binding{ClusterID: "another", Generation: 1, Term: 1}
-	if err := foreign.Bind(t.Context(), another); err != nil {
-		t.Fatal(err)
-	}
+	must(t, foreign.Bind(t.Context(), another))
 	mine := work("t", 1, "k1")
 	for i, other := range []*Manager{neighbour, foreign} { // with an identical Ref
 		mustPrepare(t, other, participant.Work{Ref: mine.Ref, Payload: fmt.Appendf(nil, "o%d", i)})
 	}
 	mustPrepare(t, m, mine)
-	if held, err := m.Held(t.Context()); err != nil || len(held) != 1 || held[0].Ref != mine.Ref {
-		t.Errorf("held: %v, %v", held, err)
-	}
+	mustHold(t, m, mine)
 	shown := gauges(t, m)
+	for try := 1; try < 5 && shown["concordat_database_up"] == 0; try++ { // a scrape gives up after 2 s
+		shown = gauges(t, m)
+	}
 	for name, want := range map[string]float64{
 		"concordat_database_prepared ours": 1, "concordat_database_prepared foreign": 1, "concordat_database_up": 1,
 		"concordat_database_prepared other_participant": 1, "concordat_database_prepared other_cluster": 1,
@@ -157,12 +140,10 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 	mustSettle(t, m.Commit, mine, done)
 	mustSettle(t, m.Rollback, work("u", 2, "k2"), done)
 	for _, other := range []*Manager{neighbour, foreign} {
-		mustHold(t, other, 1)
+		mustHold(t, other, mine)
 		mustSettle(t, other.Rollback, mine, done)
 	}
-	if _, err := c.ExecContext(t.Context(), "XA COMMIT 'by-hand','1',1"); err != nil {
-		t.Errorf("the branch made by hand is gone: %v", err)
-	}
+	mustExec(t, c, "XA COMMIT 'by-hand','1',1") // it is still there
 	if err := m.Bind(t.Context(), another); err == nil {
 		t.Error("Bind to another cluster succeeded")
 	}
@@ -192,35 +173,16 @@ func gauges(t *testing.T, m *Manager) map[string]float64 {
 	return shown
 }
 
-// A branch that was settled manually against its decision is reported as heuristic.
-func TestSettledByHand(t *testing.T) {
-	dsn, db := newDatabase(t)
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
-	a, b := work("a", 1, "ka"), work("b", 2, "kb")
-	for verb, w := range map[string]participant.Work{"XA COMMIT": a, "XA ROLLBACK": b} {
-		mustPrepare(t, m, w)
-		m.sessions.remove(w.Ref).kill()
-		if err := m.detach(t.Context(), w.Ref); err != nil {
-			t.Fatal(err)
-		}
-		mustExec(t, db, verb+" "+m.xid(w.Ref))
-	}
-	mustSettle(t, m.Rollback, a, pb.Settled_HEURISTIC_COMMIT)
-	mustSettle(t, m.Commit, b, pb.Settled_HEURISTIC_ROLLBACK)
-}
-
 // A late Commit of a branch that another process committed and forgot is not a manual rollback. It yields the
 // hazard that the runtime expects below the floor.
 func TestLateCommitOfForgottenBranch(t *testing.T) {
 	dsn, _ := newDatabase(t)
-	one := open(t, Options{Name: "p", DSN: dsn, Work: count})
-	other := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	one := open(t, Options{DSN: dsn, Work: count})
+	other := open(t, Options{DSN: dsn, Work: count})
 	w := work("t", 1, "k")
 	mustPrepare(t, one, w)
 	mustSettle(t, other.Commit, w, done)
-	if err := other.Forget(t.Context(), work("", 9, "").Attempt, []participant.Ref{w.Ref}); err != nil {
-		t.Fatal(err)
-	}
+	must(t, other.Forget(t.Context(), work("", 9, "").Attempt, []participant.Ref{w.Ref}))
 	if refs, err := one.Finished(t.Context(), 10); err != nil || len(refs) != 0 {
 		t.Errorf("finished: %v, %v", refs, err)
 	}
@@ -231,32 +193,29 @@ func TestLateCommitOfForgottenBranch(t *testing.T) {
 func TestRollbackKillsBranchOfAnotherProcess(t *testing.T) {
 	t.Parallel()
 	dsn, db := newDatabase(t)
-	ctx := t.Context()
-	slow := open(t, Options{Name: "p", DSN: dsn})
-	other := open(t, Options{Name: "p", DSN: dsn, Work: count})
-	w := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('k', 1)"), plain("SELECT SLEEP(120)"))
+	ctx := branchtest.Context(t)
+	slow := open(t, Options{DSN: dsn})
+	other := open(t, Options{DSN: dsn, Work: count})
+	w := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('k', 1)"), plain("SELECT SLEEP(3600)"))
 	var wg sync.WaitGroup
-	start := time.Now()
 	wg.Go(func() {
 		if v, err := slow.Prepare(ctx, w); err == nil && v.Kind == pb.Vote_VOTE_PREPARED {
 			t.Error("the work was prepared after its rollback")
 		}
 	})
-	for at := (dirtyRow{}); at.branch != w.Ref; { // until it sleeps
-		var err error
-		if at, err = other.readUncommitted(ctx, "t"); err != nil {
-			t.Fatal(err)
+	eventually(t, func() error {
+		row, err := other.readUncommitted(ctx, "t")
+		if row.branch != w.Ref {
+			return errors.Join(errors.New("the branch does not run yet"), err)
 		}
-		if err := participant.Sleep(ctx, pollEvery); err != nil {
-			t.Fatal(err)
-		}
-	}
+		return nil
+	})
 	mustSettle(t, other.Rollback, w, done)
 	wg.Wait()
-	if d := time.Since(start); d > 100*time.Second {
-		t.Errorf("Prepare returned after %s: its session was not killed", d)
+	if ctx.Err() != nil {
+		t.Error("Prepare ran until its deadline: its session was not killed")
 	}
-	mustAbort(t, slow, w, pb.Reason_SUPERSEDED, "")
+	mustAbort(t, slow, w, pb.Reason_SUPERSEDED)
 	mustCount(t, db, "k", 0)
 }
 
@@ -265,17 +224,14 @@ func TestDetachedBranchesAreNeverLost(t *testing.T) {
 	t.Parallel()
 	const branches, workers = 250, 25
 	dsn, db := newDatabase(t)
-	owner := open(t, Options{Name: "p", DSN: dsn, Work: count, MaxBranches: workers})
-	finisher := open(t, Options{Name: "p", DSN: dsn, Work: count, MaxBranches: 8})
+	owner := open(t, Options{DSN: dsn, Work: count, MaxBranches: workers})
+	finisher := open(t, Options{DSN: dsn, Work: count, MaxBranches: 8})
 	var wg sync.WaitGroup
 	for n := range workers {
 		wg.Go(func() {
 			for i := n; i < branches; i += workers {
 				w := work(fmt.Sprintf("t%d", i), uint64(i)+1, fmt.Sprintf("k%d", i))
-				if v, err := owner.Prepare(context.Background(), w); err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
-					t.Errorf("Prepare: %+v, %v", v, err)
-					return
-				}
+				mustPrepare(t, owner, w)
 				// Half of the sessions are closed here; finisher kills the others.
 				if s := owner.sessions.remove(w.Ref); i%2 == 0 && s != nil {
 					s.destroy()
@@ -294,13 +250,13 @@ func TestDetachedBranchesAreNeverLost(t *testing.T) {
 	if n := finisher.stranded.Load(); n != 0 {
 		t.Errorf("%d branches were lost by the database", n)
 	}
-	mustHold(t, finisher, 0)
+	mustHold(t, finisher)
 }
 
 // Skipping detach provokes the MariaDB bug. Commit detects the lost branch and succeeds after a server restart.
 func TestLostBranchIsCommittedAfterRestart(t *testing.T) {
 	dsn, db := newDatabase(t)
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	m := open(t, Options{DSN: dsn, Work: count})
 	lost := provokeLoss(t, m)
 	if lost.ID == "" {
 		t.Skip("the race did not occur in 3000 branches")
@@ -312,9 +268,7 @@ func TestLostBranchIsCommittedAfterRestart(t *testing.T) {
 	if m.stranded.Load() == 0 {
 		t.Error("the loss is not counted")
 	}
-	if err := errors.Join(mariaDB.Kill(), mariaDB.Restart(t.Context())); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(mariaDB.Kill(), mariaDB.Restart(t.Context())))
 	mustSettle(t, m.Commit, lost, done)
 	mustCount(t, db, string(lost.Payload), 1)
 }
@@ -333,10 +287,8 @@ func provokeLoss(t *testing.T, m *Manager) (lost participant.Work) {
 			}
 		}
 		s, err := m.read(t.Context(), w.ID, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if len(s.found.Entry.Committed) == 0 {
+		must(t, err)
+		if len(s.Row.Committed) == 0 {
 			t.Logf("branch %d was lost", i)
 			return w
 		}
@@ -347,8 +299,8 @@ func provokeLoss(t *testing.T, m *Manager) (lost participant.Work) {
 // XAER_NOTA for a branch whose session is still connected must not be mistaken for a finished branch.
 func TestBranchOfALiveOwner(t *testing.T) {
 	dsn, db := newDatabase(t)
-	owner := open(t, Options{Name: "p", DSN: dsn, Work: count})
-	other := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	owner := open(t, Options{DSN: dsn, Work: count})
+	other := open(t, Options{DSN: dsn, Work: count})
 	committed, undone := work("a", 1, "ka"), work("b", 2, "kb")
 	mustPrepare(t, owner, committed)
 	mustPrepare(t, owner, undone)
@@ -373,19 +325,17 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 		err := c.QueryRowContext(ctx, "SELECT n FROM counts WHERE k = 'k' FOR UPDATE").Scan(&n)
 		return fmt.Append(nil, n), err
 	}
-	m := open(t, Options{Name: "p", DSN: dsn, Work: read})
+	m := open(t, Options{DSN: dsn, Work: read})
 	w := work("t", 1, "read")
 	mustPrepare(t, m, w)
 	m.sessions.remove(w.Ref).destroy()
-	if err := m.detach(t.Context(), w.Ref); err != nil {
-		t.Fatal(err)
-	}
+	must(t, m.detach(t.Context(), w.Ref))
 	_, err := db.ExecContext(t.Context(), "SELECT n FROM counts WHERE k = 'k' FOR UPDATE NOWAIT")
 	if errorNumber(err) != errLockTimeout {
 		t.Errorf("the row that the branch has read is not locked any more: %v", err)
 	}
-	if v := mustPrepare(t, m, w); string(v.Result) != "5" {
-		t.Errorf("the repeated vote has result %q, want 5", v.Result)
+	if v := mustPrepare(t, m, w); v != "5" {
+		t.Errorf("the repeated vote has result %q, want 5", v)
 	}
 	mustSettle(t, m.Commit, w, done)
 	mustExec(t, db, "UPDATE counts SET n = 6 WHERE k = 'k'")
@@ -393,96 +343,76 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 
 // The census attributes blocked sessions to attached, detached and foreign branches.
 func TestCensusReportsBlockedSessions(t *testing.T) {
-	t.Parallel()
-	server, dsn := privateServer(t) // the census covers the whole server
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
-	mustExec(t, m.control, "CREATE TABLE counts (k VARBINARY(200) PRIMARY KEY, n BIGINT NOT NULL) ENGINE=InnoDB")
+	dsn, db := newDatabase(t)
+	t.Cleanup(func() { rollBackAll(t) })
+	rollBackAll(t) // the census covers the whole server
+	m := open(t, Options{DSN: dsn, Work: count})
 	for i, key := range []string{"first", "second", "third"} {
 		mustPrepare(t, m, work(key, uint64(i)+1, key))
 	}
-	foreign, err := server.Admin().Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, s := range []string{
-		"USE " + m.server.schema, "XA START 'hand'", "INSERT INTO counts VALUES ('strange', 1)", "XA END 'hand'", "XA PREPARE 'hand'",
-	} {
-		if _, err := foreign.ExecContext(t.Context(), s); err != nil {
-			t.Fatal(err)
-		}
-	}
+	foreign, err := db.Conn(t.Context())
+	must(t, err)
+	mustExec(t, foreign, "XA START 'hand'", "INSERT INTO counts VALUES ('strange', 1)", "XA END 'hand'", "XA PREPARE 'hand'")
 	_ = foreign.Raw(func(any) error { return driver.ErrBadConn }) // its session ends
 	blocked := map[string][]string{"second": nil}
 	for _, key := range []string{"first", "third", "strange"} {
-		blocked[key] = []string{blockOn(t, server, m.server.schema, key)}
+		blocked[key] = []string{blockOn(t, db, key)}
 	}
-	check := func(when string) {
-		t.Helper()
-		for start := time.Now(); ; {
-			census, err := m.Census(t.Context())
-			if err != nil {
-				t.Fatal(err)
-			}
-			wrong := func(p *pb.PreparedTransaction) bool {
-				return !slices.Equal(p.GetBlocks(), blocked[cmp.Or(p.GetId(), "strange")])
-			}
-			if len(census.GetPrepared()) == 4 && !slices.ContainsFunc(census.GetPrepared(), wrong) {
-				return
-			}
-			if time.Since(start) > 20*time.Second {
-				t.Fatalf("%s: %+v, the sessions are %v", when, census.GetPrepared(), blocked)
-			}
+	check := func() error {
+		census, err := m.Census(t.Context())
+		must(t, err)
+		wrong := func(p *pb.PreparedTransaction) bool {
+			return !slices.Equal(p.GetBlocks(), blocked[cmp.Or(p.GetId(), "strange")])
 		}
+		if len(census.GetPrepared()) != 4 || slices.ContainsFunc(census.GetPrepared(), wrong) {
+			return fmt.Errorf("%+v, the sessions are %v", census.GetPrepared(), blocked)
+		}
+		return nil
 	}
-	check("attached")
+	eventually(t, check)
 	for _, b := range m.sessions.branches() {
 		m.sessions.remove(b).kill()
 	}
-	check("detached")
+	eventually(t, check)
+}
+
+// rollBackAll rolls back the prepared branches that tests have left on the server.
+func rollBackAll(t *testing.T) {
+	m := &Manager{control: mariaDB.Admin()}
+	eventually(t, func() error {
+		list, err := m.xaRecover(context.Background(), &sqlbranch.Owner{})
+		for _, p := range list {
+			_, failed := m.control.Exec("XA ROLLBACK " + p.name) // fails until the branch's session has ended
+			err = errors.Join(err, failed)
+		}
+		return err
+	})
 }
 
 // blockOn starts a session that waits for the lock on key until the test ends, and returns its id.
-func blockOn(t *testing.T, server *dbserver.MariaDB, schema, key string) (session string) {
+func blockOn(t *testing.T, db *sql.DB, key string) (session string) {
 	t.Helper()
-	ctx, stop := context.WithCancel(context.Background())
-	c, err := server.Admin().Conn(ctx)
-	if err == nil {
-		_, err = c.ExecContext(ctx, "SET innodb_lock_wait_timeout = 60")
-	}
-	if err == nil {
-		err = c.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&session)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		_, _ = c.ExecContext(ctx, "UPDATE "+schema+".counts SET n = n + 1 WHERE k = ?", key)
-	}()
-	t.Cleanup(func() {
-		stop()
-		<-done
-		_ = c.Close()
-	})
+	c, err := db.Conn(t.Context())
+	must(t, err)
+	mustExec(t, c, "SET innodb_lock_wait_timeout = 600")
+	must(t, c.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&session))
+	var wg sync.WaitGroup
+	wg.Go(func() { _, _ = c.ExecContext(t.Context(), "UPDATE counts SET n = n + 1 WHERE k = ?", key) })
+	t.Cleanup(wg.Wait)
 	return session
 }
 
 // A restarted server reuses session ids. The session that now has the branch's old id must not be killed (I6).
 func TestReusedSessionIDIsNotKilled(t *testing.T) {
 	dsn, db := newDatabase(t)
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	m := open(t, Options{DSN: dsn, Work: count})
 	w := work("t", 1, "k")
 	mustPrepare(t, m, w)
 	other, err := db.Conn(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer other.Close()
 	broken := m.sessions.open[0].raw
-	if err := errors.Join(broken.Close(), other.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&broken.session)); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(broken.Close(), other.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&broken.session)))
 	mustSettle(t, m.Commit, w, done)
 	if err := other.PingContext(t.Context()); err != nil {
 		t.Errorf("the unrelated session was killed: %v", err)

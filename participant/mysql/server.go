@@ -67,13 +67,13 @@ func (m *Manager) checkServer(ctx context.Context) error {
 	}
 	s.schema, s.detaches = schema, isOn(v["xa_detach_on_prepare"])
 	m.server = s
-	findings, err := m.diagnose(ctx)
+	findings, err := m.diagnose(ctx, v)
 	for _, f := range findings {
 		switch f.GetLevel() {
 		case pb.Finding_BROKEN:
 			return fmt.Errorf("%s: %s; %s", f.GetSubject(), f.GetMessage(), f.GetMend())
 		case pb.Finding_ADVICE:
-			m.log.Warn(f.GetSubject()+": "+f.GetMessage()+"; "+f.GetMend(), "participant", m.options.Name)
+			m.options.Logger.Warn(f.GetSubject()+": "+f.GetMessage()+"; "+f.GetMend(), "participant", m.options.Name)
 		}
 	}
 	return err
@@ -81,15 +81,16 @@ func (m *Manager) checkServer(ctx context.Context) error {
 
 // Diagnose checks the server's version, settings and table engines, and the user's privileges.
 func (m *Manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
-	findings, err := m.diagnose(ctx)
+	v, err := m.variables(ctx)
+	if err != nil {
+		return nil, wrap("diagnose", err)
+	}
+	findings, err := m.diagnose(ctx, v)
 	return findings, wrap("diagnose", err)
 }
 
-func (m *Manager) diagnose(ctx context.Context) ([]*pb.Finding, error) {
-	v, err := m.variables(ctx)
-	if err != nil {
-		return nil, err
-	}
+// diagnose is Diagnose, given the server's variables.
+func (m *Manager) diagnose(ctx context.Context, v map[string]string) ([]*pb.Finding, error) {
 	findings := m.diagnoseSettings(v)
 	for _, p := range []struct {
 		level                  pb.Finding_Level
@@ -144,10 +145,5 @@ func isOn(value string) bool { return value == "ON" || value == "1" }
 
 // variables returns the server's global variables, by name.
 func (m *Manager) variables(ctx context.Context) (map[string]string, error) {
-	found := map[string]string{}
-	err := m.eachPair(ctx, "SHOW GLOBAL VARIABLES", func(name, value string) error {
-		found[strings.ToLower(name)] = value
-		return nil
-	})
-	return found, err
+	return m.pairs(ctx, "SHOW GLOBAL VARIABLES")
 }

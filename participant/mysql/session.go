@@ -166,19 +166,11 @@ func (s *session) destroy() {
 	go func() { _ = s.conn.Close() }()
 }
 
-// maxKnown is far above the number of undelivered decisions that a participant can have.
-const maxKnown = 1 << 16
-
-// sessions tracks the prepared branches known to this process, and the open sessions of the ones it prepared.
+// sessions holds the open sessions of the branches that this process has prepared.
 type sessions struct {
-	mu    sync.Mutex                 // guards the fields below
-	limit int                        // maximum len(open)
-	open  []*session                 // the oldest first
-	known map[string]participant.Ref // the current attempt, by id
-}
-
-func newSessions(limit int) *sessions {
-	return &sessions{limit: limit, known: map[string]participant.Ref{}}
+	mu    sync.Mutex // guards the fields below
+	limit int        // maximum len(open)
+	open  []*session // the oldest first
 }
 
 // keep stores the session of a prepared branch. Above the limit it closes the oldest session, so that in-doubt
@@ -232,34 +224,6 @@ func (s *sessions) branches() []participant.Ref {
 		refs[i] = o.branch
 	}
 	return refs
-}
-
-// record notes that ref is prepared.
-func (s *sessions) record(ref participant.Ref) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.known[ref.ID] = ref
-	for id := range s.known {
-		if len(s.known) <= maxKnown {
-			break
-		}
-		delete(s.known, id) // most are settled by other processes
-	}
-}
-
-// forget is called when the branch of an id is settled.
-func (s *sessions) forget(id string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.known, id)
-}
-
-// lookup returns the current attempt of the prepared branch of id.
-func (s *sessions) lookup(id string) (ref participant.Ref, known bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	ref, known = s.known[id]
-	return ref, known
 }
 
 func (s *sessions) close() {

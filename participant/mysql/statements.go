@@ -1,14 +1,15 @@
 package mysql
 
 import (
+	"bytes"
 	"context"
 	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/statements"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -18,49 +19,41 @@ import (
 func Statements(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, error) {
 	list, err := statements.Parse(w.Payload)
 	if err != nil {
-		return nil, payloadError(err)
+		return nil, err
 	}
 	var results statements.Results
 	for i, s := range list {
 		n, err := execute(ctx, conn, i, s, &results)
+		if err != nil && errorNumber(err) == 0 && strings.Contains(err.Error(), "sql: expected ") { // wrong argument count
+			return nil, participant.Abort(pb.Reason_INVALID, "statements[%d]: %v", i, err)
+		}
 		if err != nil {
-			return nil, payloadError(fmt.Errorf("statements[%d]: %w", i, err))
+			return nil, fmt.Errorf("statements[%d]: %w", i, err)
 		}
-		if s.Rows != nil && n != *s.Rows {
-			return nil, participant.Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *s.Rows, n)
+		if err := s.CheckRows(i, n); err != nil {
+			return nil, err
 		}
 	}
-	result, err := results.Encode()
-	return result, payloadError(err)
-}
-
-// payloadError converts an error about the payload to a refusal, and returns other errors unchanged.
-func payloadError(err error) error {
-	if err == nil || errorNumber(err) != 0 {
-		return err
-	}
-	if _, ok := errors.AsType[*statements.UnsupportedError](err); ok {
-		return participant.Abort(pb.Reason_UNSUPPORTED, "%v", err)
-	}
-	if _, ok := errors.AsType[*fsm.FieldError](err); ok || strings.Contains(err.Error(), "sql: expected ") { // wrong argument count
-		return participant.Abort(pb.Reason_INVALID, "%v", err)
-	}
-	return err
+	return results.Encode()
 }
 
 // execute runs one statement and returns the number of rows affected or returned.
 func execute(ctx context.Context, conn *sql.Conn, i int, s statements.Statement, results *statements.Results) (n int64, err error) {
+	args := make([]any, len(s.Args))
+	for j, arg := range s.Args {
+		args[j] = arg.Value
+	}
 	word, _ := statements.FirstWord(s.SQL)
 	returnsRows := slices.Contains([]string{"SELECT", "VALUES", "TABLE", "WITH", "CALL"}, word) ||
 		strings.Contains(strings.ToUpper(s.SQL), "RETURNING")
 	if !returnsRows {
-		r, err := conn.ExecContext(ctx, s.SQL, s.Args...)
+		r, err := conn.ExecContext(ctx, s.SQL, args...)
 		if err != nil {
 			return 0, err
 		}
 		return r.RowsAffected()
 	}
-	rows, err := conn.QueryContext(ctx, s.SQL, s.Args...)
+	rows, err := conn.QueryContext(ctx, s.SQL, args...)
 	if err != nil {
 		return 0, err
 	}
@@ -112,17 +105,17 @@ func read(i int, rows *sql.Rows, columns []*sql.ColumnType, results *statements.
 // valueOf encodes integer and BIT columns as numbers, binary columns as bytes, and all others as text.
 func valueOf(kind string, raw sql.RawBytes) statements.Value {
 	if raw == nil {
-		return statements.Null()
+		return nil
 	}
 	switch strings.TrimPrefix(kind, "UNSIGNED ") {
 	case "TINYINT", "SMALLINT", "MEDIUMINT", "INT", "BIGINT", "YEAR":
-		return statements.Value(append([]byte(nil), raw...))
+		return bytes.Clone(raw)
 	case "BIT":
 		var n uint64
 		for _, b := range raw { // at most 8
 			n = n<<8 | uint64(b)
 		}
-		return statements.Uint(n)
+		return strconv.AppendUint(nil, n, 10)
 	case "BINARY", "VARBINARY", "TINYBLOB", "BLOB", "MEDIUMBLOB", "LONGBLOB", "GEOMETRY":
 		return statements.Bytes(raw)
 	}

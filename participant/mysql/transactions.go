@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -23,8 +24,6 @@ const (
 	detachGrace = 20 * time.Millisecond
 	// endedWait bounds the wait for the session named in an entry; a restarted server may have reused its id.
 	endedWait = time.Second
-	// maxLockWait equals innodb_lock_wait_timeout, which has a resolution of one second (P12).
-	maxLockWait = time.Second
 )
 
 // transactionList caches which sessions have an InnoDB transaction.
@@ -72,15 +71,14 @@ func (m *Manager) readTransactions(ctx context.Context) (waiting map[uint64]bool
 	}
 	query := fmt.Sprintf("SELECT /* concordat %d */ trx_mysql_thread_id, trx_state = 'LOCK WAIT', trx_query FROM information_schema.innodb_trx", rand.Uint64())
 	waiting = map[uint64]bool{}
-	err = each(ctx, tx, func(rows *sql.Rows) error {
-		var session uint64
-		var waits bool
-		var text sql.NullString
-		err := rows.Scan(&session, &waits, &text)
+	var session uint64
+	var waits bool
+	var text sql.NullString
+	err = each(ctx, tx, query, []any{&session, &waits, &text}, func() error {
 		waiting[session] = waits
 		fresh = fresh || text.String == query
-		return err
-	}, query)
+		return nil
+	})
 	return waiting, fresh, err
 }
 
@@ -126,11 +124,7 @@ func (m *Manager) awaitEnd(ctx context.Context, session uint64) error {
 	}
 }
 
-// sessionOf returns the id of the session that holds the user-level lock of branch, or 0 if there is none.
-func (m *Manager) sessionOf(ctx context.Context, branch participant.Ref) (id uint64, err error) {
-	return m.holderOf(ctx, m.lockName(branch))
-}
-
+// holderOf returns the id of the session that holds a user-level lock, or 0 if there is none.
 func (m *Manager) holderOf(ctx context.Context, lock string) (id uint64, err error) {
 	err = m.control.QueryRowContext(ctx, "SELECT COALESCE(IS_USED_LOCK(?), 0)", lock).Scan(&id)
 	return id, err
@@ -138,7 +132,7 @@ func (m *Manager) holderOf(ctx context.Context, lock string) (id uint64, err err
 
 // endOwner kills the session that owns branch, if any.
 func (m *Manager) endOwner(ctx context.Context, branch participant.Ref) error {
-	owner, err := m.sessionOf(ctx, branch)
+	owner, err := m.holderOf(ctx, m.lockName(branch))
 	if err != nil || owner == 0 {
 		return err
 	}
@@ -172,9 +166,8 @@ func (m *Manager) detach(ctx context.Context, branch participant.Ref) error {
 // limitLockWaits kills a statement of the session that waits for a lock for more than a quarter of the budget
 // (P12). stop ends the monitoring and returns a CONFLICT error if a statement was killed.
 func (m *Manager) limitLockWaits(ctx context.Context, session uint64) (stop func() error) {
-	deadline, bounded := ctx.Deadline()
-	limit := time.Until(deadline) / 4
-	if !bounded || limit >= maxLockWait || limit <= 0 {
+	limit := sqlbranch.LockWait(sqlbranch.Budget(ctx))
+	if limit == sqlbranch.MaxLockWait { // innodb_lock_wait_timeout applies; its resolution is one second
 		return func() error { return nil }
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -195,7 +188,7 @@ func (m *Manager) endLockWait(ctx context.Context, session uint64, limit time.Du
 		}
 		if waited && waitsForLock[session] {
 			// Not canceled by stop: a KILL that comes late would end the next statement.
-			within, cancel := context.WithTimeout(context.WithoutCancel(ctx), maxLockWait)
+			within, cancel := context.WithTimeout(context.WithoutCancel(ctx), sqlbranch.MaxLockWait)
 			defer cancel()
 			if _, err := m.control.ExecContext(within, fmt.Sprintf("KILL QUERY %d", session)); err != nil {
 				return nil

@@ -3,11 +3,11 @@ package mysql
 import (
 	"context"
 	"database/sql"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // A rejected or failed statement becomes an ABORTED vote and has no effect. test/databases has more cases.
@@ -30,17 +31,16 @@ func TestErrorsAreVotes(t *testing.T) {
 		"CREATE TABLE traced (id INT PRIMARY KEY) ENGINE=InnoDB",
 		"CREATE TRIGGER trace AFTER INSERT ON traced FOR EACH ROW INSERT INTO oldlog VALUES ('x')",
 		"CREATE PROCEDURE sneaky() BEGIN INSERT INTO acct VALUES ('eve', 1); COMMIT; END")
-	m := open(t, Options{Name: "p", DSN: dsn})
+	m := open(t, Options{DSN: dsn})
 	debit := plain("UPDATE acct SET balance = balance - 1 WHERE id = 'ann'")
-	n := uint64(0)
 	for name, test := range map[string]struct {
-		statement string
+		statement branchtest.Statement
 		code      pb.Reason_Code
 		wantText  string
 	}{
 		"check":              {plain("UPDATE acct SET balance = balance - 500 WHERE id = 'bob'"), pb.Reason_CONSTRAINT, "4025"},
 		"unique":             {plain("INSERT INTO acct VALUES ('bob', 1)"), pb.Reason_CONSTRAINT, "1062"},
-		"rows":               {`{"sql":"UPDATE acct SET balance = 1 WHERE id = 'nobody'","rows":1}`, pb.Reason_CONDITION, "statements[1].rows: 1 expected, 0 found"},
+		"rows":               {branchtest.Rows(1, "UPDATE acct SET balance = 1 WHERE id = 'eve'"), pb.Reason_CONDITION, "statements[1].rows: 1 expected, 0 found"},
 		"too few arguments":  {plain("UPDATE acct SET balance = ? WHERE id = ?", 1), pb.Reason_INVALID, "expected 2 arguments"},
 		"an injection":       {plain("SELECT '?' , ?", "'; DELETE FROM acct; -- ", 2), pb.Reason_INVALID, "expected 1 arguments"},
 		"a quoted name":      {plain("SELECT `a?` , ?", 1, 2), pb.Reason_INVALID, "Unknown column 'a?'"},
@@ -60,9 +60,8 @@ func TestErrorsAreVotes(t *testing.T) {
 		"too large a result": {plain("SELECT REPEAT('x', 70000)"), pb.Reason_INVALID, "at most 65536 bytes"},
 		"another's tables":   {plain("SELECT * FROM mysql.user"), pb.Reason_FAILED, "1142"},
 	} {
-		n++
 		t.Run(name, func(t *testing.T) {
-			w := sqlWork(fmt.Sprintf("t%d", n), n, debit, test.statement)
+			w := next(debit, test.statement)
 			mustAbort(t, m, w, test.code, test.wantText)
 			mustAbort(t, m, w, test.code, test.wantText) // same vote again, so no lock is left
 		})
@@ -71,17 +70,16 @@ func TestErrorsAreVotes(t *testing.T) {
 	if err := db.QueryRow("SELECT (SELECT balance FROM acct WHERE id = 'ann'), (SELECT COUNT(*) FROM oldlog)").Scan(&ann, &rows); err != nil || ann != 100 || rows != 0 {
 		t.Errorf("ann has %d, the MyISAM table %d rows, %v", ann, rows, err)
 	}
-	mustHold(t, m, 0)
+	mustHold(t, m)
 }
 
 // A read-only server, as during a failover, causes a transient error instead of a vote.
 func TestReadOnlyServerIsTransient(t *testing.T) {
 	dsn, _ := newDatabase(t)
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	m := open(t, Options{DSN: dsn, Work: count})
 	mustExec(t, mariaDB.Admin(), "SET GLOBAL read_only = ON")
-	if v, err := m.Prepare(t.Context(), work("t", 1, "k")); !participant.IsTransient(err) || !strings.Contains(err.Error(), "read-only") {
-		t.Errorf("%+v, %v", v, err)
-	}
+	_, err := m.Prepare(t.Context(), work("t", 1, "k"))
+	branchtest.MustBeTransient(t, err, "read-only")
 	mustExec(t, mariaDB.Admin(), "SET GLOBAL read_only = OFF")
 	mustPrepare(t, m, work("t", 1, "k"))
 }
@@ -90,25 +88,21 @@ func TestResultRows(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "CREATE TABLE v (i INT, u BIGINT UNSIGNED, z INT(5) ZEROFILL, d DECIMAL(30,10), f DOUBLE, s VARCHAR(20), b VARBINARY(20), t DATETIME(6), y YEAR, j JSON, x INT)",
 		"INSERT INTO counts VALUES ('q', 1)")
-	m := open(t, Options{Name: "p", DSN: dsn})
+	m := open(t, Options{DSN: dsn})
 	insert := plain("INSERT INTO v VALUES (?, ?, 42, ?, 0.5, ?, X'00ff', '2026-11-25 21:00:00.000001', 2026, '{}', NULL)",
 		-7, "18446744073709551615", "12345678901234567890.0123456789", "ä'\"<")
 	const want = `{"results":[{"statement":1,"columns":["i","u","z","d","f","s","b","t","y","j","x"],"rows":[` +
 		`[-7,18446744073709551615,42,"12345678901234567890.0123456789","0.5","ä'\"<",{"base64":"AP8="},"2026-11-25 21:00:00.000001",2026,"{}",null]]}]}`
-	for i, query := range []string{plain("SELECT * FROM v"), plain("SELECT * FROM v WHERE i = ?", -7)} {
-		w := sqlWork(fmt.Sprintf("t%d", i), uint64(i)+1, insert, query)
-		if v := mustPrepare(t, m, w); string(v.Result) != want {
-			t.Errorf("result %s\nwant   %s", v.Result, want)
+	for _, query := range []branchtest.Statement{plain("SELECT * FROM v"), plain("SELECT * FROM v WHERE i = ?", -7)} {
+		w := next(insert, query)
+		if result := mustPrepare(t, m, w); result != want {
+			t.Errorf("result %s\nwant   %s", result, want)
 		}
 		mustSettle(t, m.Rollback, w, done)
 	}
-	for i, s := range []string{
-		`{"sql":"INSERT INTO counts VALUES ('r', 1), ('s', 2) RETURNING n","rows":2}`,
-		`{"sql":"UPDATE counts SET n = n WHERE k = 'q'","rows":1}`,
-		`{"sql":"WITH c AS (SELECT 1 AS one) SELECT one FROM c","rows":1}`,
-	} {
-		mustPrepare(t, m, sqlWork(fmt.Sprintf("r%d", i), 10, s))
-	}
+	mustRun(t, m, next(branchtest.Rows(2, "INSERT INTO counts VALUES ('r', 1), ('s', 2) RETURNING n")))
+	mustRun(t, m, next(branchtest.Rows(1, "UPDATE counts SET n = n WHERE k = 'q'")))
+	mustRun(t, m, next(branchtest.Rows(1, "WITH c AS (SELECT 1 AS one) SELECT one FROM c")))
 }
 
 // A lock timeout aborts the branch even if the Work ignores it (I4).
@@ -133,25 +127,17 @@ func TestFailedStatementDoomsTheBranch(t *testing.T) {
 		}
 		return nil, nil
 	}
-	m := open(t, Options{Name: "p", DSN: dsn, Work: careless})
+	m := open(t, Options{DSN: dsn, Work: careless})
 	blocker, err := db.BeginTx(t.Context(), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer func() { _ = blocker.Rollback() }()
-	if _, err := blocker.ExecContext(t.Context(), "SELECT * FROM counts WHERE k = 'b' FOR UPDATE"); err != nil {
-		t.Fatal(err)
-	}
+	mustExec(t, blocker, "SELECT * FROM counts WHERE k = 'b' FOR UPDATE")
 	for i, how := range []string{"exec", "stmt", "query"} {
 		mustAbort(t, m, work("t-"+how, uint64(i)+1, how), pb.Reason_CONFLICT, "a retry can help")
 	}
 	mustCount(t, db, "a", 0)
-	if err := blocker.Rollback(); err != nil {
-		t.Fatal(err)
-	}
-	again := work("t-exec", 1, "exec")
-	mustPrepare(t, m, again)
-	mustSettle(t, m.Commit, again, done)
+	must(t, blocker.Rollback())
+	mustRun(t, m, work("t-exec", 1, "exec"))
 }
 
 // A connection is never reused, however its branch fails (I5).
@@ -182,13 +168,12 @@ func TestConnectionOfAFailedBranchIsDestroyed(t *testing.T) {
 		}
 		return nil, nil
 	}
-	m := open(t, Options{Name: "p", DSN: dsn, Work: fail, MaxBranches: 1})
+	m := open(t, Options{DSN: dsn, Work: fail, MaxBranches: 1})
 	seen := map[uint64]bool{}
 	for i, how := range []string{"error", "statement", "close", "rows", "panic", "good", "error"} {
 		w := work("t-"+how+fmt.Sprint(i), uint64(i)+1, how)
 		if how == "good" {
-			mustPrepare(t, m, w)
-			mustSettle(t, m.Commit, w, done)
+			mustRun(t, m, w)
 		} else {
 			func() {
 				defer func() { _ = recover() }()
@@ -223,7 +208,7 @@ const leaveState = `CREATE PROCEDURE leave_state() SQL SECURITY INVOKER BEGIN
 END`
 
 // sessionState reads what leaveState changes, and every other variable of the session.
-var sessionState = []string{
+var sessionState = []branchtest.Statement{
 	plain("SELECT variable_name, session_value FROM information_schema.system_variables WHERE session_value IS NOT NULL" +
 		" AND variable_name NOT IN ('TIMESTAMP', 'RAND_SEED1', 'RAND_SEED2', 'PSEUDO_THREAD_ID') ORDER BY variable_name"),
 	plain("SELECT @customer, LAST_INSERT_ID(), IS_USED_LOCK('left'), CURRENT_ROLE(), DATABASE(), NOW() > '2020-01-01', (SELECT COUNT(*) FROM item)"),
@@ -247,54 +232,27 @@ func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 		_, err := c.ExecContext(ctx, "CALL leave_state()")
 		return nil, err
 	}
-	n := uint64(0)
 	for form, test := range map[string]struct {
 		work  Work
 		leave string
 	}{
-		"agent":   {nil, `{"statements":[` + plain("CALL leave_state()") + "," + plain("SELECT 1") + `]}`},
+		"agent":   {nil, string(branchtest.Payload(plain("CALL leave_state()"), plain("SELECT 1")))},
 		"library": {library, "leave"},
 	} {
 		t.Run(form, func(t *testing.T) {
 			m := open(t, Options{Name: form, DSN: dsn + "?time_zone=%27%2B03:00%27", Work: test.work, MaxBranches: 1})
-			branch := func(payload string) string {
-				n++
-				w := work(fmt.Sprint(form, n), n, payload)
-				v := mustPrepare(t, m, w)
-				mustSettle(t, m.Commit, w, done)
-				return string(v.Result)
-			}
-			read := `{"statements":[` + strings.Join(sessionState, ",") + `]}`
-			before := branch(read)
-			branch(test.leave)
-			if after := branch(read); after != before {
-				t.Errorf("session state was left: %s", difference(t, before, after))
+			before := mustRun(t, m, next(sessionState...))
+			mustRun(t, m, branchtest.NextRaw(test.leave))
+			if after := mustRun(t, m, next(sessionState...)); after != before {
+				left := slices.DeleteFunc(strings.Split(after, "],["), func(row string) bool { return strings.Contains(before, row) })
+				t.Errorf("session state was left: %s", left)
 			}
 			if !strings.Contains(before, `["TIME_ZONE","+03:00"]`) {
 				t.Error("the DSN's time zone is not set")
 			}
-			mustAbort(t, m, sqlWork(form, n+1, plain("CALL execute_left_over()")), pb.Reason_FAILED, "1243")
+			mustAbort(t, m, next(plain("CALL execute_left_over()")), pb.Reason_FAILED, "1243")
 		})
 	}
-}
-
-// difference returns the rows of after that are not in before.
-func difference(t *testing.T, before, after string) (changed []string) {
-	t.Helper()
-	var result struct {
-		Results []struct{ Rows []json.RawMessage }
-	}
-	if err := json.Unmarshal([]byte(after), &result); err != nil {
-		t.Fatal(err)
-	}
-	for _, r := range result.Results {
-		for _, row := range r.Rows {
-			if !strings.Contains(before, string(row)) {
-				changed = append(changed, string(row))
-			}
-		}
-	}
-	return changed
 }
 
 // A connection for each branch must not use up the machine's ports.
@@ -309,12 +267,10 @@ func TestClosedConnectionsFreeTheirPorts(t *testing.T) {
 		return strings.Count(string(table), fmt.Sprintf(":%04X 06 ", address.Port()))
 	}
 	dsn, _ := newDatabase(t)
-	m := open(t, Options{Name: "p", DSN: dsn, Work: count})
+	m := open(t, Options{DSN: dsn, Work: count})
 	before := inTimeWait()
 	for i := range uint64(branches) {
-		w := work(fmt.Sprint("t", i), i+1, "k")
-		mustPrepare(t, m, w)
-		mustSettle(t, m.Commit, w, done)
+		mustRun(t, m, work(fmt.Sprint("t", i), i+1, "k"))
 	}
 	if n := inTimeWait() - before; n > branches/2 {
 		t.Errorf("%d local ports are in TIME_WAIT after %d branches", n, branches)
@@ -327,7 +283,7 @@ func TestLockWaitIsAQuarterOfTheBudget(t *testing.T) {
 	const budget = 2 * time.Second
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "INSERT INTO counts VALUES ('k', 0)")
-	m := open(t, Options{Name: "p", DSN: dsn})
+	m := open(t, Options{DSN: dsn})
 	mustPrepare(t, m, sqlWork("t", 1, plain("UPDATE counts SET n = n + 1 WHERE k = 'k'")))
 	// Retry if a loaded machine lets the server's 1 s limit or the whole budget expire first.
 	n := uint64(1)
@@ -338,9 +294,8 @@ func TestLockWaitIsAQuarterOfTheBudget(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), budget)
 			start := time.Now()
 			var err error
-			if v, err = m.Prepare(ctx, sqlWork(fmt.Sprint("u", n), n, plain(statement))); err != nil {
-				t.Fatal(err)
-			}
+			v, err = m.Prepare(ctx, sqlWork(fmt.Sprint("u", n), n, plain(statement)))
+			must(t, err)
 			took = time.Since(start)
 			cancel()
 		}
@@ -370,7 +325,7 @@ func TestLocksOfAPreparedBranch(t *testing.T) {
 			}
 			return err == nil
 		}
-		m := open(t, Options{Name: "p", DSN: dsn, Work: func(ctx context.Context, c *sql.Conn, _ participant.Work) ([]byte, error) {
+		m := open(t, Options{DSN: dsn, Work: func(ctx context.Context, c *sql.Conn, _ participant.Work) ([]byte, error) {
 			_, err := c.ExecContext(ctx, "SELECT n FROM counts WHERE k = 'a' "+lock)
 			if free() {
 				t.Errorf("%s does not lock", lock)
@@ -387,7 +342,7 @@ func TestLocksOfAPreparedBranch(t *testing.T) {
 // BenchmarkBranch measures Prepare and Commit of one branch.
 func BenchmarkBranch(b *testing.B) {
 	dsn, _ := newDatabase(b)
-	m := open(b, Options{Name: "p", DSN: dsn, Work: count})
+	m := open(b, Options{DSN: dsn, Work: count})
 	for _, clients := range []int{1, 16} {
 		b.Run(fmt.Sprintf("clients=%d", clients), func(b *testing.B) {
 			var n atomic.Int64
@@ -395,9 +350,7 @@ func BenchmarkBranch(b *testing.B) {
 			b.RunParallel(func(p *testing.PB) {
 				for p.Next() {
 					i := n.Add(1)
-					w := work(fmt.Sprintf("%d-%d-%d", clients, b.N, i), uint64(i), fmt.Sprintf("k%d-%d-%d", clients, b.N, i))
-					mustPrepare(b, m, w)
-					mustSettle(b, m.Commit, w, done)
+					mustRun(b, m, work(fmt.Sprintf("%d-%d-%d", clients, b.N, i), uint64(i), fmt.Sprintf("k%d-%d-%d", clients, b.N, i)))
 				}
 			})
 		})

@@ -108,7 +108,7 @@ func (s *Store) commitBatch(refs map[string]participant.Ref) (confirmed map[part
 		drop := &pgx.Batch{}
 		drop.Queue(sqlNoWait)
 		s.queueDropResults(drop, results)
-		return committed, s.options.around(func() error { return conn.SendBatch(ctx, drop).Close() })
+		return committed, s.options.writeHook(func() error { return conn.SendBatch(ctx, drop).Close() })
 	})
 }
 
@@ -159,11 +159,11 @@ func (s *Store) runBatch(d decision, do func(context.Context, *pgx.Conn) (map[pa
 		return err
 	})
 	if err != nil {
-		s.log.Debug("batch failed, settling its branches individually", "participant", s.options.Name, "decision", d, "error", err)
+		s.options.Logger.Debug("batch failed, settling its branches individually", "participant", s.options.Name, "decision", d, "error", err)
 		return nil
 	}
 	for ref := range confirmed {
-		s.prepared.remove(ref)
+		s.prepared.Remove(ref)
 	}
 	return confirmed
 }
@@ -176,11 +176,11 @@ func (s *Store) readResults(ctx context.Context, conn *pgx.Conn, batch *pgx.Batc
 		return nil, fmt.Errorf("read the overlays of a batch: %w", err)
 	}
 	for id, body := range results {
-		o, err := sqlbranch.DecodeOverlay(id, body)
+		view, err := sqlbranch.Decode(id, nil, body)
 		if err != nil {
-			return nil, fmt.Errorf("concordat.overlay of %s: %w", id, err)
+			return nil, err
 		}
-		if o != nil && (o.Branch != refs[id] || !o.IsPlain()) {
+		if o := view.Overlay; o != nil && (o.Branch != refs[id] || !o.IsPlain()) {
 			delete(refs, id)
 			delete(results, id)
 		}
@@ -209,7 +209,7 @@ func (s *Store) finishAll(ctx context.Context, refs map[string]participant.Ref, 
 			s.settlers.Reset() // the other connections are probably broken too
 		}
 	}
-	err = s.options.around(func() error {
+	err = s.options.writeHook(func() error {
 		for _, ref := range refs {
 			all.Go(func() { finish(ref) })
 		}
@@ -237,7 +237,7 @@ func (s *Store) writeTombstones(
 	batch.Queue(sqlInsertEntries, s.options.Name, ids, bodies).Query(collect(&inserted))
 	batch.Queue(sqlNoOverlays, s.options.Name, ids)
 	batch.Queue(sqlUnlock)
-	err = s.options.around(func() error { return conn.SendBatch(ctx, batch).Close() })
+	err = s.options.writeHook(func() error { return conn.SendBatch(ctx, batch).Close() })
 	if err != nil {
 		return nil, fmt.Errorf("write tombstones: %w", err)
 	}

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -14,24 +15,34 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
-// prepareMany prepares n branches.
-func (b *fixture) prepareMany(s *Store, n int) (list []participant.Work, refs map[string]participant.Ref) {
-	b.t.Helper()
+// prepareMany prepares n branches. Each increments the key that equals its id.
+func prepareMany(t *testing.T, s *Store, prefix string, n int) (list []participant.Work, refs map[string]participant.Ref) {
+	t.Helper()
 	refs = map[string]participant.Ref{}
 	for i := range n {
-		w := b.work(fmt.Sprintf("t%d", i), uint64(i)+1, addOne("k"+fmt.Sprint(i)))
-		b.mustPrepare(s, w)
-		list, refs[w.ID] = append(list, w), w.Ref
+		id := fmt.Sprint(prefix, i)
+		w := work(id, uint64(i)+1, addOne(id))
+		mustPrepare(t, s, w)
+		list, refs[id] = append(list, w), w.Ref
 	}
 	return list, refs
+}
+
+// deciding returns the method and the batches of s for d.
+func deciding(s *Store, d decision) (branchtest.Settle, *batcher) {
+	if d == commit {
+		return s.Commit, &s.commits
+	}
+	return s.Rollback, &s.rollbacks
 }
 
 // A batch confirms ordinary branches and leaves the others to settle: branches that were settled manually,
 // taken over by a newer attempt and, for a rollback, locked by another endpoint or prepared after a tombstone.
 func TestBatchSkipsUnusualBranches(t *testing.T) {
-	const done, rolledBack, committed, other = pb.Settled_SETTLED_DONE, pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_COMMIT, pb.Settled_SETTLED_UNSPECIFIED
+	const rolledBack, committed, other = pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_COMMIT, pb.Settled_SETTLED_UNSPECIFIED
 	for _, c := range []struct {
 		d         decision
 		confirmed []bool
@@ -43,38 +54,34 @@ func TestBatchSkipsUnusualBranches(t *testing.T) {
 	} {
 		t.Run(string(c.d), func(t *testing.T) {
 			b, s := openStore(t, Options{})
-			list, refs := b.prepareMany(s, 6)
-			direct := connect(t, b.dsn)
-			do(t, direct, "ROLLBACK PREPARED '"+s.owner().GID(list[0].Ref)+"'", "COMMIT PREPARED '"+s.owner().GID(list[1].Ref)+"'",
+			list, refs := prepareMany(t, s, "t", 6)
+			b.do("ROLLBACK PREPARED '"+s.owner().GID(list[0].Ref)+"'", "COMMIT PREPARED '"+s.owner().GID(list[1].Ref)+"'",
 				fmt.Sprintf("SELECT pg_advisory_lock(%d)", s.owner().LockKey(list[3].ID)))
-			newer := b.work(list[4].ID, 100, addOne("k4"))
-			b.mustPrepare(b.second(), newer)
-			refused, again := b.work("t6", 50, addOne("k6")), b.work("t6", 51, addOne("k6"))
-			b.mustSettle(s.Rollback(within(t, testTimeout), refused.Ref))
-			b.mustPrepare(s, again)
+			newer := work(list[4].ID, 100, addOne("t4"))
+			mustPrepare(t, b.second(), newer)
+			refused, again := work("t6", 50, addOne("t6")), work("t6", 51, addOne("t6"))
+			mustSettle(t, s.Rollback, refused, done)
+			mustPrepare(t, s, again)
 			list, refs["t6"] = append(list, again), again.Ref
 
-			confirmed := s.batcherOf(c.d).run(refs)
-			do(t, direct, "SELECT pg_advisory_unlock_all()")
+			settle, batches := deciding(s, c.d)
+			confirmed := batches.run(refs)
+			b.do("SELECT pg_advisory_unlock_all()")
 			for i, w := range list {
 				if confirmed[w.Ref] != c.confirmed[i] {
 					t.Errorf("%s is confirmed: %v, want %v", w.ID, confirmed[w.Ref], c.confirmed[i])
 				}
-				if st, err := s.settle(within(t, testTimeout), w.Ref, c.d); err != nil || st.Settled != c.settled[i] {
-					t.Errorf("%s: %v, %v; want %v", w.ID, st, err, c.settled[i])
-				}
-				b.mustCount("k"+fmt.Sprint(i), c.counts[i])
+				mustSettle(t, settle, w, c.settled[i])
+				b.mustCount(w.ID, c.counts[i])
 				if i != 4 {
-					b.mustAbort(s, w, pb.Reason_SUPERSEDED)
+					mustAbort(t, s, w, pb.Reason_SUPERSEDED)
 				}
 			}
-			b.mustSettle(s.Commit(within(t, testTimeout), newer.Ref))
-			b.mustCount("k4", 1)
-			var locks, overlays int
-			if err := direct.QueryRow(within(t, testTimeout), `SELECT (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'
-				AND database = (SELECT oid FROM pg_database WHERE datname = current_database())), (SELECT count(*) FROM concordat.overlay)`,
-			).Scan(&locks, &overlays); err != nil || locks != 0 || overlays != 0 {
-				t.Errorf("%d locks and %d overlays are left, %v", locks, overlays, err)
+			mustSettle(t, s.Commit, newer, done)
+			b.mustCount("t4", 1)
+			locks := number(t, b.direct(), "SELECT count(*) FROM pg_locks JOIN pg_database d ON d.oid = database WHERE locktype = 'advisory' AND datname = $1", b.name)
+			if overlays := number(t, b.direct(), "SELECT count(*) FROM concordat.overlay"); locks != 0 || overlays != 0 {
+				t.Errorf("%d locks and %d overlays are left", locks, overlays)
 			}
 		})
 	}
@@ -82,31 +89,26 @@ func TestBatchSkipsUnusualBranches(t *testing.T) {
 
 // After a crash before or after any write of a batch, nothing is confirmed and repeating the decisions succeeds.
 func TestCrashDuringBatch(t *testing.T) {
-	for _, d := range []decision{commit, rollBack} {
-		for _, when := range []conformance.When{conformance.Before, conformance.After} {
+	b, _ := openStore(t, Options{})
+	for d, count := range map[decision]int64{commit: 1, rollBack: 0} {
+		for _, b.when = range []conformance.When{conformance.Before, conformance.After} {
 			for write := range int64(2) {
-				t.Run(fmt.Sprintf("%s %v write %d", d, when, write+1), func(t *testing.T) {
-					b, s := openStore(t, Options{})
-					list, refs := b.prepareMany(s, 4)
-					b.when = when
-					b.countdown.Store(write + 1)
-					if confirmed := s.batcherOf(d).run(refs); len(confirmed) > 0 {
-						t.Errorf("confirmed %v, want none", confirmed)
-					}
-					b.countdown.Store(0)
-					if err := b.crash(); err != nil {
-						t.Fatal(err)
-					}
-					s, err := b.open(within(t, testTimeout), Options{})
-					if err != nil {
-						t.Fatal(err)
-					}
-					for i, w := range list {
-						b.mustSettle(s.settle(within(t, testTimeout), w.Ref, d))
-						b.mustCount("k"+fmt.Sprint(i), map[decision]int64{commit: 1}[d])
-					}
-					b.mustHold(s)
-				})
+				name := fmt.Sprintf("%s-%v-write-%d.", d, b.when, write+1)
+				list, refs := prepareMany(t, b.store, name, 4)
+				b.countdown.Store(write + 1)
+				if _, batches := deciding(b.store, d); len(batches.run(refs)) > 0 {
+					t.Errorf("%s confirmed a branch", name)
+				}
+				b.countdown.Store(0)
+				b.crash()
+				s, err := b.open(within(t), Options{})
+				must(t, err)
+				settle, _ := deciding(s, d)
+				for _, w := range list {
+					mustSettle(t, settle, w, done)
+					b.mustCount(w.ID, count)
+				}
+				mustHold(t, s)
 			}
 		}
 	}
@@ -116,9 +118,9 @@ func TestCrashDuringBatch(t *testing.T) {
 func TestDecisionsShareBatches(t *testing.T) {
 	b, s := openStore(t, Options{})
 	const n = 40
-	list, _ := b.prepareMany(s, n)
+	list, _ := prepareMany(t, s, "t", n)
 	for i := range n { // never prepared
-		list = append(list, b.work(fmt.Sprintf("u%d", i), uint64(i)+1, addOne("k")))
+		list = append(list, work(fmt.Sprintf("u%d", i), uint64(i)+1, addOne("k")))
 	}
 	var batches atomic.Int64
 	for _, kind := range []*batcher{&s.commits, &s.rollbacks, &s.tombstones} {
@@ -131,24 +133,18 @@ func TestDecisionsShareBatches(t *testing.T) {
 	}
 	var wg sync.WaitGroup
 	for i, w := range list {
-		wg.Go(func() {
-			d := commit
-			if i >= n/2 {
-				d = rollBack
-			}
-			if err := b.checkDone(s.settle(context.Background(), w.Ref, d)); err != nil {
-				t.Error(err)
-			}
-		})
+		settle := s.Commit
+		if i >= n/2 {
+			settle = s.Rollback
+		}
+		wg.Go(func() { mustSettle(t, settle, w, done) })
 	}
 	wg.Wait()
 	for i, w := range list {
-		if i < n {
-			b.mustCount("k"+fmt.Sprint(i), map[bool]int64{i < n/2: 1}[true])
-		}
-		b.mustAbort(s, w, pb.Reason_SUPERSEDED)
+		b.mustCount(w.ID, map[bool]int64{true: 1}[i < n/2])
+		mustAbort(t, s, w, pb.Reason_SUPERSEDED)
 	}
-	b.mustHold(s)
+	mustHold(t, s)
 	if batches.Load() > n {
 		t.Errorf("%d batches for %d decisions", batches.Load(), len(list))
 	}
@@ -157,28 +153,27 @@ func TestDecisionsShareBatches(t *testing.T) {
 // A batch writes tombstones only for unknown ids. A branch prepared by another endpoint fails the whole batch.
 func TestTombstoneBatch(t *testing.T) {
 	b, s := openStore(t, Options{})
-	committed, held := b.work("a", 1, addOne("a")), b.work("b", 2, addOne("b"))
-	b.mustPrepare(s, committed)
-	b.mustSettle(s.Commit(within(t, testTimeout), committed.Ref))
-	never, other := b.work("c", 3, addOne("c")), b.work("d", 4, addOne("d"))
+	committed, held := work("a", 1, addOne("a")), work("b", 2, addOne("b"))
+	mustRun(t, s, committed)
+	never, other := work("c", 3, addOne("c")), work("d", 4, addOne("d"))
 	if c := s.refuseBatch(map[string]participant.Ref{"a": committed.Ref, "c": never.Ref}); c[committed.Ref] || !c[never.Ref] {
 		t.Errorf("tombstones: %v", c)
 	}
-	b.mustPrepare(b.second(), held)
+	mustPrepare(t, b.second(), held)
 	if c := s.refuseBatch(map[string]participant.Ref{"b": held.Ref, "d": other.Ref}); len(c) != 0 {
 		t.Errorf("a batch with a prepared branch confirmed %v, want none", c)
 	}
-	b.mustHold(s, held)
-	if st, err := s.Rollback(within(t, testTimeout), committed.Ref); err != nil || st.Settled != pb.Settled_HEURISTIC_COMMIT {
-		t.Errorf("Rollback of a committed branch: %v, %v", st, err)
-	}
-	b.mustSettle(s.Rollback(within(t, testTimeout), held.Ref))
-	b.mustAbort(s, never, pb.Reason_SUPERSEDED)
+	mustHold(t, s, held)
+	mustSettle(t, s.Rollback, committed, pb.Settled_HEURISTIC_COMMIT)
+	mustSettle(t, s.Rollback, held, done)
+	mustAbort(t, s, never, pb.Reason_SUPERSEDED)
 	b.mustCount("b", 0)
 }
 
 // A canceled call does not affect its batch, and batches respect their maximum size.
-func TestBatcher(t *testing.T) {
+func TestBatcher(t *testing.T) { synctest.Test(t, testBatcher) }
+
+func testBatcher(t *testing.T) {
 	started, resume := make(chan int, 10), make(chan struct{})
 	b := &batcher{maxSize: 3, parallel: 1, run: func(refs map[string]participant.Ref) map[participant.Ref]bool {
 		started <- len(refs)
@@ -207,14 +202,7 @@ func TestBatcher(t *testing.T) {
 	for i := range 3 {
 		settle(fmt.Sprint(i))
 	}
-	(&fixture{t: t}).eventually(func() error {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		if len(b.waiting) != 4 {
-			return fmt.Errorf("%d calls are waiting, want 4", len(b.waiting))
-		}
-		return nil
-	})
+	synctest.Wait()
 	close(resume)
 	wg.Wait()
 	if n, last := <-started, <-started; n != 3 || last != 1 {
@@ -225,7 +213,7 @@ func TestBatcher(t *testing.T) {
 // A query for many ids reads only their rows, although it was planned while the table was empty.
 func TestQueriesForManyIDsUseTheIndex(t *testing.T) {
 	_, s := openStore(t, Options{})
-	ctx := within(t, testTimeout)
+	ctx := within(t)
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
 		do(t, conn, "VACUUM ANALYZE concordat.entry, concordat.overlay")
 		for _, query := range []string{sqlLockEntries, sqlOverlays, sqlNoOverlays, sqlDeleteEntries, sqlDeleteOverlays} {
@@ -241,22 +229,16 @@ func TestQueriesForManyIDsUseTheIndex(t *testing.T) {
 		}
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 }
 
 // Branches that another endpoint settles stop counting against the limit.
 func TestSettlementElsewhereFreesCapacity(t *testing.T) {
 	b, s := openStore(t, Options{})
-	other := b.second()
-	maxSize := s.maxPrepared()
-	for i := range maxSize {
-		b.mustPrepare(s, b.work(fmt.Sprintf("t%d", i), uint64(i)+1, addOne(fmt.Sprint(i))))
+	list, _ := prepareMany(t, s, "t", s.maxPrepared())
+	if n := s.prepared.Count(); n != len(list) {
+		t.Fatalf("%d branches count as prepared, want %d", n, len(list))
 	}
-	if n := s.prepared.count(); n != maxSize {
-		t.Fatalf("%d branches count as prepared, want %d", n, maxSize)
-	}
-	b.mustSettle(other.Commit(within(t, testTimeout), b.work("t0", 1, addOne("0")).Ref))
-	b.mustPrepare(s, b.work("more", uint64(maxSize)+1, addOne("more")))
+	mustSettle(t, b.second().Commit, list[0], done)
+	mustPrepare(t, s, next(addOne("more")))
 }

@@ -1,7 +1,6 @@
 package postgres
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -11,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
@@ -23,22 +22,9 @@ func BenchmarkBranch(b *testing.B) {
 	}
 }
 
+// benchmarkBranch divides b.N branches among the clients and reports the CPU time of this process and the server.
 func benchmarkBranch(b *testing.B, p *dbserver.Postgres, clients int) {
-	f, s := openStoreOn(b, p, Options{MaxBranches: clients})
-	runClients(b, p, clients, func(client int, n uint64) error {
-		st := sql("INSERT INTO counts VALUES ($1, 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1", fmt.Sprintf("k%d", client))
-		st.Rows = one()
-		w := f.work(fmt.Sprintf("t%d", n), n, st)
-		v, err := s.Prepare(context.Background(), w)
-		if err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
-			return fmt.Errorf("%v, %w", v, err)
-		}
-		return f.checkDone(s.Commit(context.Background(), w.Ref))
-	})
-}
-
-// runClients divides b.N calls of do among the clients and reports the CPU time of this process and the server.
-func runClients(b *testing.B, p *dbserver.Postgres, clients int, do func(client int, n uint64) error) {
+	_, s := openStoreOn(b, p, Options{MaxBranches: clients})
 	var next atomic.Uint64
 	var wg sync.WaitGroup
 	// Warm up sessions and plans.
@@ -47,8 +33,10 @@ func runClients(b *testing.B, p *dbserver.Postgres, clients int, do func(client 
 		for client := range clients {
 			wg.Go(func() {
 				for n := next.Add(1); n <= until; n = next.Add(1) {
-					if err := do(client, n); err != nil {
-						b.Error(err)
+					w := work(fmt.Sprint("t", n), n, addOneNoResult(fmt.Sprint("k", client)))
+					v, err := s.Prepare(b.Context(), w)
+					if st, errCommit := s.Commit(b.Context(), w.Ref); errors.Join(err, errCommit) != nil || st != participant.Done {
+						b.Error(v, err, st, errCommit)
 						return
 					}
 				}

@@ -23,7 +23,7 @@ FROM pg_catalog.pg_prepared_xacts p ORDER BY p.prepared, p.gid LIMIT 10000`
 // Census lists the server's prepared transactions, oldest first. Branches in other databases count as another
 // participant's, because this Store cannot settle them.
 func (s *Store) Census(ctx context.Context) (*pb.CensusResponse, error) {
-	out := &pb.CensusResponse{Capacity: uint32(s.Capacity())}
+	out := &pb.CensusResponse{Capacity: uint32(s.capacity)}
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
 		rows, _ := conn.Query(ctx, sqlCensus) // ForEachRow returns the error
 		var gid, database, user string

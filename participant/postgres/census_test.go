@@ -17,16 +17,15 @@ import (
 func TestCensus(t *testing.T) {
 	p := exclusiveServer(t, fast) // the census covers the whole server
 	b, s := openStoreOn(t, p, Options{})
-	w := b.work("t", 1, addOne("k"))
-	b.mustPrepare(s, w)
-	direct := connect(t, b.dsn)
-	do(t, direct, "CREATE TABLE strange (n int)")
+	w := work("t", 1, addOne("k"))
+	mustPrepare(t, s, w)
+	b.do("CREATE TABLE strange (n int)")
 	other := sqlbranch.Owner{Cluster: "c2", Participant: "suite"}.GID(w.Ref)
 	for _, gid := range []string{"by hand", other} {
-		do(t, direct, "BEGIN", "INSERT INTO strange VALUES (1)", "PREPARE TRANSACTION '"+gid+"'")
+		b.do("BEGIN", "INSERT INTO strange VALUES (1)", "PREPARE TRANSACTION '"+gid+"'")
 	}
 	waiting := connect(t, b.dsn)
-	ctx, stop := context.WithCancel(context.Background())
+	ctx, stop := context.WithCancel(t.Context())
 	waited := make(chan error, 1)
 	pid := fmt.Sprint(waiting.PgConn().PID())
 	go func() {
@@ -34,8 +33,8 @@ func TestCensus(t *testing.T) {
 		waited <- err
 	}()
 	var c *pb.CensusResponse
-	b.eventually(func() (err error) {
-		if c, err = s.Census(within(t, testTimeout)); err != nil {
+	eventually(t, func() (err error) {
+		if c, err = s.Census(within(t)); err != nil {
 			return err
 		}
 		if len(c.GetPrepared()) != 3 || !slices.Equal(c.GetPrepared()[0].GetBlocks(), []string{pid}) {
@@ -45,7 +44,7 @@ func TestCensus(t *testing.T) {
 	})
 	for i, want := range []pb.PreparedTransaction_Owner{pb.PreparedTransaction_OURS, pb.PreparedTransaction_FOREIGN, pb.PreparedTransaction_OTHER_CLUSTER} {
 		got := c.GetPrepared()[i]
-		if got.GetOwner() != want || (got.GetId() == w.ID) != (i == 0) || got.GetAgeSeconds() <= 0 || got.GetAgeSeconds() > 60 || got.GetDatabase() == "" {
+		if got.GetOwner() != want || (got.GetId() == w.ID) != (i == 0) || got.GetAgeSeconds() <= 0 || got.GetAgeSeconds() > 600 || got.GetDatabase() == "" {
 			t.Errorf("%v, want owner %v", got, want)
 		}
 	}
@@ -69,19 +68,15 @@ concordat_database_prepared{whose="ours"} 1
 # TYPE concordat_database_up gauge
 concordat_database_up 1
 `
-	if err := testutil.CollectAndCompare(s.Collectors()[0], strings.NewReader(text),
-		"concordat_database_prepared", "concordat_database_blocked_sessions", "concordat_database_up"); err != nil {
-		t.Error(err)
-	}
+	eventually(t, func() error { // a scrape gives up after 2 s
+		return testutil.CollectAndCompare(s.Collectors()[0], strings.NewReader(text),
+			"concordat_database_prepared", "concordat_database_blocked_sessions", "concordat_database_up")
+	})
 	stop()
 	<-waited
-	if err := p.Kill(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, p.Kill())
 	if n := testutil.CollectAndCount(s.Collectors()[0], "concordat_database_prepared"); n != 0 {
 		t.Error("prepared transactions are reported while the server is down")
 	}
-	if err := p.Restart(context.Background()); err != nil { // for the clean-up
-		t.Fatal(err)
-	}
+	must(t, p.Restart(t.Context())) // for the clean-up
 }

@@ -8,9 +8,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // sessionState defines session_state(), which returns all session state that can outlive a transaction.
@@ -41,6 +41,8 @@ var leftovers = map[string]bool{
 
 // No session state leaks to the next branch on the same connection, on any execution path.
 func TestNextBranchHasACleanSession(t *testing.T) {
+	name, _ := newDatabase(t, server)
+	do(t, connect(t, server.AdminDSN(name)), sessionState)
 	for path, test := range map[string]struct {
 		o      Options
 		branch string // with the statement in place of %
@@ -51,68 +53,29 @@ func TestNextBranchHasACleanSession(t *testing.T) {
 		"transaction ended inside": {Options{Work: execute}, "COMMIT; %; BEGIN"},
 	} {
 		t.Run(path, func(t *testing.T) {
-			b, s := openStoreAsAdmin(t, test.o)
-			before := b.sessionState(s, 0)
-			n := uint64(0)
+			test.o.DSN, test.o.MaxBranches = server.AdminDSN(name), 1 // a superuser with a single session
+			s := mustOpen(t, test.o)
+			branchtest.Bind(t, s)
+			branch := func(template, text string) participant.Work {
+				if test.o.Work != nil {
+					return branchtest.NextRaw(strings.Replace(template, "%", text, 1))
+				}
+				return next(sql(strings.Replace(template, "%", strings.ReplaceAll(text, "'", "''"), 1)))
+			}
+			state := func() string { return mustRun(t, s, branch("%", "SELECT session_state()")) }
+			before := state()
 			for stmt, refused := range leftovers {
-				n += 2
-				if test.o.Work == nil {
-					stmt = strings.ReplaceAll(stmt, "'", "''")
+				if w := branch(test.branch, stmt); !refused && path != "transaction ended inside" {
+					mustRun(t, s, w)
+				} else if v := branchtest.Vote(t, s, w); v.Kind != pb.Vote_VOTE_ABORTED {
+					t.Errorf("%s: voted %v", stmt, v.Kind)
 				}
-				w := b.raw(s, strings.Replace(test.branch, "%", stmt, 1), n)
-				v := b.vote(s, w)
-				wantPrepared := !refused && path != "transaction ended inside"
-				if prepared := v.Kind == pb.Vote_VOTE_PREPARED; prepared != wantPrepared {
-					t.Errorf("%s: voted %v (%s)", stmt, v.Kind, v.Message)
-				} else if prepared {
-					b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
-				}
-				if after := b.sessionState(s, n+1); after != before {
+				if after := state(); after != before {
 					t.Errorf("%s: a new session has\n%s\nthe next branch has\n%s", stmt, before, after)
 				}
 			}
 		})
 	}
-}
-
-// openStoreAsAdmin opens a Store as superuser, with a single session for branches.
-func openStoreAsAdmin(t *testing.T, o Options) (*fixture, *Store) {
-	name, _ := newDatabase(t, server)
-	do(t, connect(t, server.AdminDSN(name)), sessionState)
-	o.Name, o.DSN, o.MaxBranches = "a", server.AdminDSN(name), 1
-	s, err := Open(within(t, testTimeout), o)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(s.Close)
-	bind(t, s, "c1")
-	return &fixture{t: t}, s
-}
-
-// raw returns a one-statement branch: a JSON payload, or plain SQL if the Store has a Work.
-func (b *fixture) raw(s *Store, text string, n uint64) participant.Work {
-	w := b.work(fmt.Sprintf("t%d", n), n+1, sql(text))
-	if s.options.Work != nil {
-		w.Payload, w.Digest = []byte(text), fsm.DigestOf([]byte(text))
-	}
-	return w
-}
-
-// execute is a Work that executes the payload, and returns its one value if there is one.
-func execute(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
-	results, err := tx.Conn().PgConn().Exec(ctx, string(w.Payload)).ReadAll()
-	if err != nil || len(results) != 1 || len(results[0].Rows) != 1 {
-		return nil, err
-	}
-	return results[0].Rows[0][0], nil
-}
-
-func (b *fixture) sessionState(s *Store, n uint64) string {
-	b.t.Helper()
-	w := b.raw(s, "SELECT session_state()", n)
-	v := b.mustPrepare(s, w)
-	b.mustSettle(s.Commit(within(b.t, testTimeout), w.Ref))
-	return strings.ReplaceAll(string(v.Result), `\n`, "\n")
 }
 
 // Rotating login users (as Vault creates them) share a role through ALTER ROLE … SET role. A new user can commit
@@ -124,38 +87,23 @@ func TestRotatingLoginUsers(t *testing.T) {
 		t.Helper()
 		do(t, admin, fmt.Sprintf("CREATE ROLE %s%s LOGIN PASSWORD '%s' IN ROLE %s", name, n, server.Password(), name),
 			fmt.Sprintf("ALTER ROLE %s%s SET role = %s", name, n, name))
-		s, err := Open(within(t, testTimeout), Options{Name: "a", DSN: server.DSN(name+n, name), MaxBranches: 1})
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(s.Close)
-		bind(t, s, "c1")
+		s := mustOpen(t, Options{Name: "a", DSN: server.DSN(name+n, name), MaxBranches: 1})
+		branchtest.Bind(t, s)
 		return s
 	}
 	do(t, admin, "GRANT pg_signal_backend TO "+name)
-	b := &fixture{t: t}
 	first := login("first")
-	one, two := b.work("one", 1, sql("SELECT 1")), b.work("two", 2, sql("SELECT 1"))
-	b.mustPrepare(first, one)
-	b.mustPrepare(first, two) // on the same session, after it was cleaned
+	one, two := work("one", 1, sql("SELECT 1")), work("two", 2, sql("SELECT 1"))
+	mustPrepare(t, first, one)
+	mustPrepare(t, first, two) // on the same session, after it was cleaned
 	second := login("second")
-	b.mustSettle(second.Commit(within(t, testTimeout), one.Ref))
-	b.mustSettle(second.Commit(within(t, testTimeout), two.Ref))
+	mustSettle(t, second.Commit, one, done)
+	mustSettle(t, second.Commit, two, done)
 
-	late := b.work("late", 3, sql("SELECT pg_sleep(60)"))
-	ended := make(chan participant.Vote, 1)
-	go func() {
-		v, _ := first.Prepare(within(t, testTimeout), late)
-		ended <- v
-	}()
-	b.eventually(func() error {
-		var n int
-		if err := admin.QueryRow(within(t, testTimeout), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND usename = $1", name+"first").Scan(&n); err != nil || n != 1 {
-			return fmt.Errorf("%d sessions sleep, %w", n, err)
-		}
-		return nil
-	})
-	b.mustSettle(second.Rollback(within(t, testTimeout), late.Ref))
+	late := work("late", 3, sql("SELECT pg_sleep(60)"))
+	ended := startPrepare(within(t), first, late)
+	waitFor(t, admin, 1, "wait_event = 'PgSleep'")
+	mustSettle(t, second.Rollback, late, done)
 	if v := <-ended; v.Kind == pb.Vote_VOTE_PREPARED {
 		t.Error("a branch was prepared after its rollback")
 	}
@@ -163,7 +111,7 @@ func TestRotatingLoginUsers(t *testing.T) {
 
 // Successive branches on one session may reuse the name of a prepared statement.
 func TestWorkPreparesByName(t *testing.T) {
-	b, s := openStore(t, Options{MaxBranches: 1, Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
+	_, s := openStore(t, Options{MaxBranches: 1, Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 		if _, err := tx.Prepare(ctx, "mine", "SELECT '"+w.ID+"'"); err != nil {
 			return nil, err
 		}
@@ -172,8 +120,8 @@ func TestWorkPreparesByName(t *testing.T) {
 		return []byte(id), err
 	}})
 	for n, id := range []string{"one", "two", "three"} {
-		if v := b.mustPrepare(s, b.work(id, uint64(n+1), sql("SELECT 1"))); string(v.Result) != id {
-			t.Errorf("%s: %s", id, v.Result)
+		if v := mustPrepare(t, s, work(id, uint64(n+1), sql("SELECT 1"))); v != id {
+			t.Errorf("%s: %s", id, v)
 		}
 	}
 }

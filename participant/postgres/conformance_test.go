@@ -2,191 +2,28 @@ package postgres
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"math/rand/v2"
-	"net"
 	"regexp"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
-	"github.com/concordat-tx/concordat/participant/statements"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
-
-var errKilled = errors.New("killed by the test")
-
-// process simulates the process of a Store: kill closes its connections and prevents new ones.
-type process struct {
-	mu    sync.Mutex // guards the fields below
-	dead  bool
-	conns []net.Conn
-}
-
-func (m *process) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	conn, err := (&net.Dialer{}).DialContext(ctx, network, address)
-	if err != nil {
-		return nil, err
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.dead {
-		return nil, errors.Join(errKilled, conn.Close())
-	}
-	m.conns = append(m.conns, conn)
-	return conn, nil
-}
-
-func (m *process) kill() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.dead = true
-	for _, conn := range m.conns {
-		_ = conn.Close()
-	}
-}
-
-// fixture is a database with a counts table, and a Store on it.
-type fixture struct {
-	t     testing.TB
-	dsn   string
-	conn  *pgx.Conn // independent of the Store
-	proc  *process
-	store *Store
-
-	countdown atomic.Int64
-	when      conformance.When
-}
-
-func newFixture(t testing.TB, p *dbserver.Postgres) *fixture {
-	name, dsn := newDatabase(t, p)
-	do(t, connect(t, p.DSN(name, name)), "CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
-	b := &fixture{t: t, dsn: dsn}
-	t.Cleanup(func() {
-		if b.store != nil {
-			b.proc.kill()
-			b.store.Close()
-		}
-		rollBackAll(t, p, name)
-	})
-	return b
-}
-
-// rollBackAll rolls back a database's prepared transactions, whose GIDs would collide with later tests.
-func rollBackAll(t testing.TB, p *dbserver.Postgres, name string) {
-	conn := connect(t, p.AdminDSN(name))
-	defer conn.Close(context.Background())
-	found, err := conn.Query(within(t, testTimeout), "SELECT gid FROM pg_prepared_xacts WHERE database = $1", name)
-	if err != nil {
-		t.Error(err)
-		return
-	}
-	gids, err := pgx.CollectRows(found, pgx.RowTo[string])
-	if err != nil {
-		t.Error(err)
-	}
-	for _, gid := range gids {
-		if _, err := conn.Exec(within(t, testTimeout), "ROLLBACK PREPARED '"+gid+"'"); err != nil && !isCode(err, "42704") {
-			t.Error(err)
-		}
-	}
-}
-
-func (b *fixture) open(ctx context.Context, o Options) (*Store, error) {
-	b.proc = &process{}
-	store, err := b.openIn(ctx, b.proc, o)
-	if err == nil {
-		b.store = store
-	}
-	return store, err
-}
-
-// openIn opens a Store in a process.
-func (b *fixture) openIn(ctx context.Context, proc *process, o Options) (*Store, error) {
-	o.Name, o.DSN, o.dial = "suite", b.dsn, proc.dial
-	o.around = func(write func() error) error {
-		if b.countdown.Add(-1) != 0 {
-			return write()
-		}
-		if b.when == conformance.After {
-			if err := write(); err != nil {
-				b.countdown.Store(1) // nothing was written
-				return err
-			}
-		}
-		proc.kill()
-		return errKilled
-	}
-	return Open(ctx, o)
-}
-
-func (b *fixture) crash() error {
-	b.proc.kill()
-	b.store.Close()
-	return nil
-}
-
-// effect reads a committed count. It reconnects once, because the server may have been killed.
-func (b *fixture) effect(ctx context.Context, key string) (n int64, err error) {
-	for range 2 {
-		if b.conn == nil {
-			if b.conn, err = pgx.Connect(ctx, b.dsn); err != nil {
-				return 0, err
-			}
-			conn := b.conn
-			b.t.Cleanup(func() { _ = conn.Close(context.Background()) })
-		}
-		err = b.conn.QueryRow(ctx, "SELECT coalesce((SELECT n FROM counts WHERE key = $1), 0)", key).Scan(&n)
-		if err == nil {
-			return n, nil
-		}
-		_ = b.conn.Close(ctx)
-		b.conn = nil
-	}
-	return 0, err
-}
-
-func one() *int64 { n := int64(1); return &n }
-
-func addOne(key string) statements.Statement {
-	return statements.Statement{
-		SQL:  "INSERT INTO counts (key, n) VALUES ($1, 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1 RETURNING key",
-		Args: []any{key}, Rows: one(),
-	}
-}
-
-func payload(t testing.TB, list ...statements.Statement) []byte {
-	t.Helper()
-	type statement struct {
-		SQL  string `json:"sql"`
-		Args []any  `json:"args,omitempty"`
-		Rows *int64 `json:"rows,omitempty"`
-	}
-	p := map[string][]statement{"statements": nil}
-	for _, st := range list {
-		p["statements"] = append(p["statements"], statement(st))
-	}
-	text, err := json.Marshal(p)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return text
-}
 
 func (b *fixture) harness() conformance.Harness {
 	return conformance.Harness{
 		Open:  func(ctx context.Context) (participant.ResourceManager, error) { return b.open(ctx, Options{}) },
-		Crash: b.crash,
-		Work:  func(key string) []byte { return payload(b.t, addOne(key)) },
+		Crash: func() error { b.crash(); return nil },
+		Work:  func(key string) []byte { return branchtest.Payload(addOne(key)) },
 		Refused: func(key string) []byte {
-			return payload(b.t, addOne(key), statements.Statement{SQL: "SELECT FROM counts WHERE key = 'never'", Rows: one()})
+			return branchtest.Payload(addOne(key), rows(1, "SELECT FROM counts WHERE key = 'never'"))
 		},
 		Effect: b.effect,
 		Do: func(ctx context.Context, key string, then func() error) error {
@@ -215,22 +52,13 @@ func TestConformance(t *testing.T) {
 func checkJournalConformance(t *testing.T, h conformance.Harness) {
 	t.Helper()
 	only := regexp.MustCompile(`^(prepare|commit|rollback|attempt|concurrent|crash|schedule|floor|forget)/`)
-	r, err := conformance.Run(t.Context(), conformance.Config{Harness: &h, Only: only})
-	if err != nil {
-		t.Fatal(err)
-	}
+	r, err := conformance.Run(t.Context(), conformance.Config{Harness: &h, Only: only, Patience: branchtest.Patience})
+	must(t, err)
 	for _, c := range r.Checks {
 		if c.Status == conformance.Fail {
 			t.Errorf("%+v", c)
 		}
 	}
-}
-
-// addOneNoResult is addOne without RETURNING, so that it can be prepared in one round trip.
-func addOneNoResult(key string) statements.Statement {
-	st := addOne(key)
-	st.SQL = strings.TrimSuffix(st.SQL, " RETURNING key")
-	return st
 }
 
 // oneTripHarness returns a harness whose branches are prepared in one round trip.
@@ -240,9 +68,9 @@ func (b *fixture) oneTripHarness() conformance.Harness {
 	h.Open = func(ctx context.Context) (participant.ResourceManager, error) {
 		return b.open(ctx, Options{prepareAtOnce: true})
 	}
-	h.Work = func(key string) []byte { return payload(b.t, addOneNoResult(key)) }
+	h.Work = func(key string) []byte { return branchtest.Payload(addOneNoResult(key)) }
 	h.Refused = func(key string) []byte {
-		return payload(b.t, addOneNoResult(key), statements.Statement{SQL: "UPDATE counts SET n = 0 WHERE key = 'never'", Rows: one()})
+		return branchtest.Payload(addOneNoResult(key), rows(1, "UPDATE counts SET n = 0 WHERE key = 'never'"))
 	}
 	return h
 }
@@ -252,31 +80,25 @@ func TestConformanceInOneRoundTrip(t *testing.T) {
 	checkJournalConformance(t, newFixture(t, server).oneTripHarness())
 }
 
-// funcHarness returns a harness with a Work function that has no result, and thus no overlay.
-func (b *fixture) funcHarness() conformance.Harness {
+// This Work function has no result, and thus no overlay.
+func TestConformanceOfAFunction(t *testing.T) {
+	t.Parallel()
+	b := newFixture(t, server)
 	h := b.harness()
 	h.CrashAtWrite, h.Schedules = nil, 3 // TestConformance runs more
 	h.Open = func(ctx context.Context) (participant.ResourceManager, error) {
 		return b.open(ctx, Options{Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
-			var key string
-			if err := json.Unmarshal(w.Payload, &key); err != nil {
-				return nil, err
-			}
-			_, err := tx.Exec(ctx, "INSERT INTO counts (key, n) VALUES ($1, 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1", strings.TrimPrefix(key, "!"))
-			if err == nil && key[0] == '!' {
-				err = participant.Abort(1, "refused")
+			key, refused := strings.CutPrefix(string(w.Payload), "refuse:")
+			_, err := tx.Exec(ctx, addOneNoResult(key).SQL, key)
+			if err == nil && refused {
+				err = participant.Abort(pb.Reason_CONDITION, "refused")
 			}
 			return nil, err
 		}})
 	}
-	h.Work = func(key string) []byte { return []byte(`"` + key + `"`) }
-	h.Refused = func(key string) []byte { return []byte(`"!` + key + `"`) }
-	return h
-}
-
-func TestConformanceOfAFunction(t *testing.T) {
-	t.Parallel()
-	checkJournalConformance(t, newFixture(t, server).funcHarness())
+	h.Work = func(key string) []byte { return []byte(key) }
+	h.Refused = func(key string) []byte { return []byte("refuse:" + key) }
+	checkJournalConformance(t, h)
 }
 
 // endpointPair sends each call to one of two Stores at random.
@@ -338,9 +160,9 @@ func TestConformanceOfTwoEndpoints(t *testing.T) {
 		return endpointPair{first, second}, err
 	}
 	h.Crash = func() error {
-		b.proc.kill()
+		b.crash()
 		second.Close()
-		return b.crash()
+		return nil
 	}
 	checkJournalConformance(t, h)
 }
@@ -354,11 +176,10 @@ func TestConformanceWhenTheServerIsKilled(t *testing.T) {
 	h.CrashAtWrite = nil
 	h.Crash = func() error {
 		b.proc.kill()
-		if err := p.Kill(); err != nil {
-			return err
-		}
+		err := p.Kill()
 		b.store.Close()
-		return p.Restart(context.Background())
+		b.conn = nil
+		return errors.Join(err, p.Restart(t.Context()))
 	}
 	checkJournalConformance(t, h)
 }

@@ -83,7 +83,7 @@ func (s *Store) Diagnose(ctx context.Context) (list []*pb.Finding, err error) {
 			fmt.Sprintf("ALTER SYSTEM SET max_prepared_transactions = %d, then restart the server", max(200, 4*s.options.MaxBranches)))
 		report(!super, pb.Finding_ADVICE, "privileges", "the role is not a superuser", "the role is a superuser, so the statements of branches run as superuser",
 			"create a role for the participant with only the privileges it needs")
-		report(idle == 0 || idle > idleGrace.Seconds(), pb.Finding_ADVICE, "idle_in_transaction_session_timeout", fmt.Sprintf("%.0f s (0: none)", idle),
+		report(idle == 0 || idle > sqlbranch.IdleGrace.Seconds(), pb.Finding_ADVICE, "idle_in_transaction_session_timeout", fmt.Sprintf("%.0f s (0: none)", idle),
 			fmt.Sprintf("%.1f s: the server may terminate a branch between two statements", idle), "ALTER ROLE … SET idle_in_transaction_session_timeout = 0")
 		return nil
 	})

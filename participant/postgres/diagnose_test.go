@@ -11,12 +11,12 @@ import (
 // Diagnose reports a missing synchronous standby, which blocks every PREPARE.
 func TestMissingStandbyIsFound(t *testing.T) {
 	p := exclusiveServer(t, fast)
-	b, s := openStoreOn(t, p, Options{})
+	_, s := openStoreOn(t, p, Options{})
 	admin := connect(t, p.AdminDSN("postgres"))
 	for names, missing := range map[string]string{"": "", "nobody": "0 of 1", "ANY 2 (a, b, c)": "0 of 2"} {
 		do(t, admin, fmt.Sprintf("ALTER SYSTEM SET synchronous_standby_names = '%s'", names), "SELECT pg_reload_conf()")
-		b.eventually(func() error {
-			list, err := s.Diagnose(within(t, testTimeout))
+		eventually(t, func() error {
+			list, err := s.Diagnose(within(t))
 			if err != nil {
 				return err
 			}

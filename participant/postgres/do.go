@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/interactive"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -49,7 +50,7 @@ func callOperation(tx pgx.Tx, fn func(pgx.Tx) error) error {
 	e, isPgError := errors.AsType[*pgconn.PgError](err)
 	switch conn := tx.Conn().PgConn(); {
 	case conn.IsClosed():
-		return sessionLost(err)
+		return sqlbranch.SessionLost(err)
 	case conn.IsBusy():
 		return fmt.Errorf("%w: it did not close its pgx.Rows", participant.ErrBroken)
 	case conn.TxStatus() == 'I':
@@ -60,10 +61,6 @@ func callOperation(tx pgx.Tx, fn func(pgx.Tx) error) error {
 		return errors.New("a statement failed, and the function passed to Do ignored the error")
 	}
 	return err
-}
-
-func sessionLost(cause error) error {
-	return participant.Abort(pb.Reason_LOST, "the branch has no database session: %v", cause)
 }
 
 // openSession is the transaction of an open branch. It writes the entry row only in Prepare, when the attempt is
@@ -83,21 +80,21 @@ func (s *Store) OpenBranches() *participant.OpenBranches { return s.branches }
 func (s *Store) Begin(ctx context.Context, t interactive.Transaction) (participant.Session, error) {
 	conn, err := s.acquire(ctx, s.interactive)
 	if err != nil {
-		return nil, sessionLost(connectError(err))
+		return nil, sqlbranch.SessionLost(connectError(err))
 	}
 	b := &openSession{execution: execution{s: s, conn: conn, seed: strconv.FormatInt(rand.Int64(), 10)}}
 	var free bool
 	batch := &pgx.Batch{}
 	batch.Queue("BEGIN")
-	batch.Queue(sqlOpen, s.options.Name, t.ID, s.owner().OpenLockKey(t.ID), openName(t), milliseconds(t.IdleTimeout+idleGrace)).
+	batch.Queue(sqlOpen, s.options.Name, t.ID, s.owner().OpenLockKey(t.ID), openName(t), milliseconds(t.IdleTimeout+sqlbranch.IdleGrace)).
 		QueryRow(func(row pgx.Row) error { return row.Scan(&free, &b.pid, &b.name, nil) })
-	batch.Queue(sqlSetSeal, milliseconds(maxLockWait), b.seed)
+	batch.Queue(sqlSetSeal, milliseconds(sqlbranch.MaxLockWait), b.seed)
 	switch err = conn.SendBatch(ctx, batch).Close(); {
 	case err != nil:
 		if ctx.Err() == nil {
 			s.interactive.Reset() // the other connections are probably broken too
 		}
-		err = sessionLost(err)
+		err = sqlbranch.SessionLost(err)
 	case !free:
 		err = participant.ErrInUse
 	default:
@@ -121,11 +118,11 @@ func (b *openSession) Run(ctx context.Context, operation func() error) (err erro
 	defer func() {
 		if !interrupt() {
 			_ = socket.Close() // before the connection returns to its pool
-			err = errors.Join(sessionLost(context.Cause(ctx)), err)
+			err = errors.Join(sqlbranch.SessionLost(context.Cause(ctx)), err)
 		}
 	}()
 	if b.tx, err = b.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "SAVEPOINT concordat", CommitQuery: "RELEASE concordat"}); err != nil {
-		return sessionLost(err)
+		return sqlbranch.SessionLost(err)
 	}
 	if err = b.waitOrDie(ctx, operation); participant.EndsBranch(err) {
 		if b.joined {
@@ -144,7 +141,7 @@ func (b *openSession) Run(ctx context.Context, operation func() error) (err erro
 	case isCode(failed, "3B001"): // the savepoint is gone
 		return fmt.Errorf("%w: %w", participant.ErrBroken, errEnded)
 	case failed != nil:
-		return sessionLost(failed)
+		return sqlbranch.SessionLost(failed)
 	}
 	return err
 }
@@ -186,10 +183,10 @@ func (b *openSession) Prepare(ctx context.Context, w participant.Work) (particip
 	sealAt := len(roleResets)
 	prepareAt := sealAt + 1 + claimStatements
 	if err := errors.Join(b.queue(ctx, batch, sqlCheckSeal, []byte(b.seed)), b.queueClaim(ctx, batch)); err != nil {
-		return b.s.voteOn(ctx, sessionLost(err))
+		return b.s.voteOn(ctx, sqlbranch.SessionLost(err))
 	}
 	batch.ExecParams(b.sqlPrepare(), nil, nil, nil, nil)
-	err := b.s.options.around(func() error {
+	err := b.s.options.writeHook(func() error {
 		at, err := b.run(ctx, batch, func(at int, result *pgconn.ResultReader) error {
 			switch at {
 			case sealAt:

@@ -8,7 +8,7 @@
 //     tag.
 //   - A PREPARE may complete long after its client died, so settleAbsent locks the entry row first.
 //   - Error 42704 from COMMIT PREPARED only says that the branch is gone. The entry row shows a commit, and the
-//     status of its xid a manual rollback (preparedSet).
+//     status of its xid a manual rollback (sqlbranch.PreparedSet).
 //
 // The pipeline and the batches are fast paths. They fall back to runStepwise and settleOnce in every unusual case
 // (ADR 0022). Several processes may serve one participant; a session-level advisory lock per id serializes them.
@@ -30,7 +30,6 @@
 //	options.go     Options and the DSN
 //	pipeline.go    pipelined execution
 //	prepare.go     Prepare, stepwise execution and the vote (start here)
-//	prepared.go    the xids of prepared branches
 //	session.go     session reset and statement cache
 //	settle.go      Commit and Rollback
 //	sql.go         schema and queries

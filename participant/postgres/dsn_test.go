@@ -40,9 +40,7 @@ func TestPasswordChanges(t *testing.T) {
 	change := func(to string) {
 		t.Helper()
 		password.Store(to)
-		if err := os.WriteFile(passfile, []byte("*:*:*:*:"+to+"\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(passfile, []byte("*:*:*:*:"+to+"\n"), 0o600))
 		do(t, admin, fmt.Sprintf("ALTER ROLE %s PASSWORD '%s'", name, to))
 	}
 	change("first")
@@ -54,15 +52,11 @@ func TestPasswordChanges(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			o.Name = "a"
 			change("first")
-			s, err := Open(within(t, testTimeout), o)
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer s.Close()
+			s := mustOpen(t, o)
 			change("second")
 			do(t, admin, fmt.Sprintf("SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = '%s'", name))
-			(&fixture{t: t}).eventually(func() error { // each terminated session fails once
-				_, err := s.Identity(within(t, testTimeout))
+			eventually(t, func() error { // each terminated session fails once
+				_, err := s.Identity(within(t))
 				return err
 			})
 		})

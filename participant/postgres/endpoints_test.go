@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // hang returns a Work that executes the payload, signals reached, and blocks until on is closed.
@@ -22,111 +23,115 @@ func hang(reached chan<- struct{}, on <-chan struct{}) Work {
 	}
 }
 
-// second opens another endpoint of the same participant.
-func (b *fixture) second() *Store {
-	b.t.Helper()
-	s, err := Open(within(b.t, testTimeout), Options{Name: "suite", DSN: b.dsn})
-	if err != nil {
-		b.t.Fatal(err)
-	}
-	b.t.Cleanup(s.Close)
-	return s
-}
-
 // Two endpoints never execute the same id concurrently.
 func TestEndpointsDoNotExecuteSameID(t *testing.T) {
 	reached, on := make(chan struct{}), make(chan struct{})
 	b, one := openStore(t, Options{Work: hang(reached, on)})
 	two := b.second()
-	w := b.work("t", 1, addOne("k"))
-	ended := make(chan participant.Vote)
-	go func() { ended <- b.vote(one, w) }()
+	w := work("t", 1, addOne("k"))
+	ended := startPrepare(within(t), one, w)
 	<-reached
-	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
-	defer cancel()
-	if v, err := two.Prepare(ctx, w); !participant.IsTransient(err) {
-		t.Errorf("second endpoint: %v, %v; want a transient error", v, err)
-	}
+	_, err := two.Prepare(within(t), w)
+	branchtest.MustBeTransient(t, err, "")
 	close(on)
 	if v := <-ended; v.Kind != pb.Vote_VOTE_PREPARED {
 		t.Errorf("first endpoint: %v %s, want PREPARED", v.Kind, v.Message)
 	}
-	b.mustPrepare(two, w)
-	b.mustSettle(two.Commit(ctx, w.Ref))
+	mustRun(t, two, w)
 	b.mustCount("k", 1)
 }
 
 // When Rollback and Prepare race at two endpoints, the branch is never prepared after the acknowledged Rollback.
 func TestRollbackAgainstPrepare(t *testing.T) {
-	b, one := openStore(t, Options{})
-	two := b.second()
-	race(t, func(i int) error {
-		key := fmt.Sprintf("k%d", i)
-		w := b.work(key, uint64(i)+1, addOne(key))
-		ctx, cancel := context.WithTimeout(context.Background(), 2*testTimeout)
-		defer cancel()
-		var wg sync.WaitGroup
-		wg.Go(func() { _, _ = one.Prepare(ctx, w) }) // any vote, or an error, will do
-		err := b.checkDone(two.Rollback(ctx, w.Ref))
-		if err != nil {
-			err = fmt.Errorf("rollback of %s: %w", key, err)
-		}
-		wg.Wait()
-		if v, err2 := two.Prepare(ctx, w); err2 != nil || v.Code != pb.Reason_SUPERSEDED {
-			err = fmt.Errorf("%s after the rollback: %v (%s), %v", key, v.Kind, v.Message, err2)
-		}
-		return err
+	race(t, 0, func(one, two *Store, w participant.Work) {
+		ended := startPrepare(within(t), one, w) // any vote, or an error, will do
+		branchtest.MustSettleSoon(t, two.Rollback, w, done)
+		<-ended
+		mustAbort(t, two, w, pb.Reason_SUPERSEDED)
 	})
-	b.mustHold(one)
-	for i := range races {
-		b.mustCount(fmt.Sprintf("k%d", i), 0)
-	}
 }
 
 // When a Rollback races with a takeover by a newer attempt, the newer attempt can commit in either order.
 func TestRollbackAgainstTakeOver(t *testing.T) {
-	b, one := openStore(t, Options{})
-	two := b.second()
-	race(t, func(i int) error {
-		key := fmt.Sprintf("k%d", i)
-		w, newer := b.work(key, uint64(i)+1, addOne(key)), b.work(key, uint64(i)+1000, addOne(key))
-		ctx, cancel := context.WithTimeout(context.Background(), 2*testTimeout)
-		defer cancel()
-		if v, err := one.Prepare(ctx, w); err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
-			return fmt.Errorf("%s: %v, %v", key, v.Kind, err)
-		}
+	race(t, 1, func(one, two *Store, w participant.Work) {
+		newer := branchtest.Raw(w.ID, w.Attempt.Sequence+1000, string(w.Payload))
+		mustPrepare(t, one, w)
 		var wg sync.WaitGroup
-		wg.Go(func() { _, _ = two.Rollback(ctx, w.Ref) })
-		v, err := one.Prepare(ctx, newer)
+		wg.Go(func() { _, _ = two.Rollback(within(t), w.Ref) })
+		mustPrepare(t, one, newer)
 		wg.Wait()
-		if err != nil || v.Kind != pb.Vote_VOTE_PREPARED {
-			return fmt.Errorf("%s, the newer attempt: %v (%s), %v", key, v.Kind, v.Message, err)
-		}
-		if err := b.checkDone(two.Commit(ctx, newer.Ref)); err != nil {
-			return fmt.Errorf("%s: commit of the newer attempt: %w", key, err)
-		}
-		return nil
+		mustSettle(t, two.Commit, newer, done)
 	})
-	b.mustHold(one)
-	for i := range races {
-		b.mustCount(fmt.Sprintf("k%d", i), 1)
-	}
 }
 
-const races = 40
-
-// race runs try for several i at a time.
-func race(t *testing.T, try func(i int) error) {
+// race calls try for 40 branches, four at a time, and checks that each has the given effect.
+func race(t *testing.T, effect int64, try func(one, two *Store, w participant.Work)) {
+	const branches, workers = 40, 4
+	b, one := openStore(t, Options{})
+	two := b.second()
 	var wg sync.WaitGroup
-	slots := make(chan struct{}, 4)
-	for i := range races {
+	for first := range workers {
 		wg.Go(func() {
-			slots <- struct{}{}
-			defer func() { <-slots }()
-			if err := try(i); err != nil {
-				t.Error(err)
+			for i := first; i < branches; i += workers {
+				try(one, two, next(addOne(fmt.Sprint("k", i))))
 			}
 		})
 	}
 	wg.Wait()
+	mustHold(t, one)
+	for i := range branches {
+		b.mustCount(fmt.Sprint("k", i), effect)
+	}
+}
+
+// A process dies while the server executes its PREPARE. A Rollback at another endpoint must not return DONE
+// while the branch can still become prepared.
+func TestLatePrepareLeavesNoOrphan(t *testing.T) {
+	const preparing = "state = 'active' AND query LIKE 'PREPARE TRANSACTION%'"
+	for name, oneTrip := range map[string]bool{"separate PREPARE": false, "pipelined PREPARE": true} {
+		t.Run(name, func(t *testing.T) {
+			b, s := openStore(t, Options{})
+			b.do(
+				"CREATE TABLE slow (n int)",
+				"CREATE FUNCTION sleep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(100); RETURN NULL; END $$",
+				"CREATE CONSTRAINT TRIGGER sleeps AFTER INSERT ON slow DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION sleep()")
+			proc := &process{}
+			dies, err := b.openIn(within(t), proc, Options{prepareAtOnce: oneTrip})
+			must(t, err)
+			defer dies.Close()
+			w := work("late", 1, sql("INSERT INTO slow VALUES (1)"), addOneNoResult("k"))
+			ended := startPrepare(context.Background(), dies, w)
+			waitFor(t, b.direct(), 1, preparing)
+			proc.kill()
+			if v := <-ended; v.Kind != 0 {
+				t.Errorf("the dead process voted %v", v)
+			}
+			mustHold(t, s) // not listed yet, although PREPARE is running
+			mustSettle(t, s.Rollback, w, done)
+			waitFor(t, b.direct(), 0, preparing)
+			mustHold(t, s)
+			mustAbort(t, s, w, pb.Reason_SUPERSEDED)
+			// Its locks are released.
+			mustPrepare(t, s, work("next", 2, addOne("k")))
+			b.mustCount("k", 0)
+		})
+	}
+}
+
+// A Rollback terminates the session of a process that hangs in the middle of a branch.
+func TestRollbackTerminatesHungBranch(t *testing.T) {
+	reached, resume := make(chan struct{}), make(chan struct{})
+	b, s := openStore(t, Options{Work: Statements})
+	stuck := mustOpen(t, Options{Name: "suite", DSN: b.dsn, Work: hang(reached, resume)})
+	w := work("t", 1, addOne("k"))
+	ended := startPrepare(context.Background(), stuck, w)
+	<-reached
+	mustSettle(t, s.Rollback, w, done)
+	close(resume)
+	if v := <-ended; v.Kind == pb.Vote_VOTE_PREPARED {
+		t.Error("the branch was prepared after its rollback")
+	}
+	mustHold(t, s)
+	mustAbort(t, s, w, pb.Reason_SUPERSEDED)
+	b.mustCount("k", 0)
 }

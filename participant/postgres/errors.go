@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 
@@ -10,11 +11,14 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/statements"
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-const retryHint = "; a retry can help"
+// duplicateGID is the SQLSTATE of PREPARE TRANSACTION for an identifier that is in use.
+const duplicateGID = "42710"
+
+const retryHint = "; " + sqlbranch.RetryHint
 
 // class describes how an SQLSTATE affects a branch.
 type class struct {
@@ -29,7 +33,6 @@ var classes = map[string]class{
 	"40P01": {code: pb.Reason_CONFLICT, retry: true},  // deadlock_detected
 	"55P03": {code: pb.Reason_CONFLICT, retry: true},  // lock_not_available: lock_timeout
 	"23":    {code: pb.Reason_CONSTRAINT},             // unique, foreign key, check, not null
-	"42710": {code: pb.Reason_FAILED},                 // duplicate_object: see execution.recoverVote
 	"44":    {code: pb.Reason_CONSTRAINT},             // with_check_option_violation
 	"53":    {code: pb.Reason_EXHAUSTED, retry: true}, // connections, memory, disk, max_prepared_transactions
 	"57014": {code: pb.Reason_TIMEOUT, retry: true},   // query_canceled: statement_timeout
@@ -38,6 +41,7 @@ var classes = map[string]class{
 	"2D000": {code: pb.Reason_UNSUPPORTED}, // COMMIT in a function
 	"25":    {code: pb.Reason_UNSUPPORTED},
 	"3B":    {code: pb.Reason_UNSUPPORTED}, // savepoints
+	"42710": {code: pb.Reason_FAILED},      // duplicate_object: see execution.recoverVote
 	"42501": {code: pb.Reason_FAILED},      // insufficient_privilege
 	"42":    {code: pb.Reason_INVALID},     // syntax, names
 	"22":    {code: pb.Reason_INVALID},     // data
@@ -83,23 +87,19 @@ func (s *Store) markTransient(err error) error {
 	if err == nil || participant.IsTransient(err) {
 		return err
 	}
-	if e, ok := errors.AsType[*pgconn.PgError](err); ok {
+	switch e, isPgError := errors.AsType[*pgconn.PgError](err); {
+	case isPgError:
 		// 55000: another session is committing the branch, or rolling it back.
-		if c := classOf(e); c.server || c.retry || e.Code == "55000" {
-			return participant.Transient(err)
+		if c := classOf(e); !c.server && !c.retry && e.Code != "55000" {
+			return err
 		}
+	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
+	case !isConnLost(err):
 		return err
+	case s.control != nil:
+		s.control.Reset() // the other connections are probably broken too
 	}
-	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
-		return participant.Transient(err)
-	}
-	if isConnLost(err) {
-		if s.control != nil {
-			s.control.Reset() // the other connections are probably broken too
-		}
-		return participant.Transient(err)
-	}
-	return err
+	return participant.Transient(err)
 }
 
 // fatal reports whether the server has ended the session.
@@ -136,9 +136,6 @@ func (s *Store) voteOn(ctx context.Context, err error) (participant.Vote, error)
 	if abort, ok := errors.AsType[*participant.Refusal](err); ok {
 		return participant.Aborted(abort.Code, abort.Message), nil
 	}
-	if e, ok := errors.AsType[*statements.UnsupportedError](err); ok {
-		return participant.Aborted(pb.Reason_UNSUPPORTED, e.Error()), nil
-	}
 	if e, ok := errors.AsType[*fsm.FieldError](err); ok {
 		return participant.Aborted(pb.Reason_INVALID, e.Error()), nil
 	}
@@ -163,4 +160,12 @@ func (s *Store) voteOn(ctx context.Context, err error) (participant.Vote, error)
 		return participant.Vote{}, participant.Transient(err)
 	}
 	return participant.Vote{}, err
+}
+
+// wrap prefixes err, if it is not nil, with the operation that failed.
+func wrap(what string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s: %w", what, err)
 }

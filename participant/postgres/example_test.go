@@ -38,7 +38,8 @@ func Example() {
 	defer store.Close()
 	err = participant.Serve(ctx, participant.Service{
 		Config: participant.Config{Name: "seats", ResourceManager: store},
-		Nodes:  []string{"n1.example:7001", "n2.example:7001", "n3.example:7001"}, Listen: ":7302",
+		Nodes:  []string{"n1.example:7001", "n2.example:7001", "n3.example:7001"},
+		Listen: ":7302", Advertise: "service.example:7302",
 	})
 	if err != nil {
 		log.Fatal(err)

@@ -1,25 +1,89 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
-	"fmt"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
 	"testing"
-	"time"
 
-	"github.com/concordat-tx/concordat/fsm"
+	"github.com/jackc/pgx/v5"
+
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/statements"
-	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/participant/conformance"
+	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-const testTimeout = 2 * time.Minute // generous, for loaded machines
+var errKilled = errors.New("killed by the test")
 
-func bind(t testing.TB, s *Store, cluster string) {
-	t.Helper()
-	if err := s.Bind(within(t, testTimeout), participant.Binding{ClusterID: cluster, Generation: 1, Term: 1}); err != nil {
-		t.Fatal(err)
+// process simulates the process of a Store: kill closes its connections and prevents new ones.
+type process struct {
+	mu    sync.Mutex // guards the fields below
+	dead  bool
+	conns []net.Conn
+}
+
+// dial does not reach the server after kill, because each connection makes it fork.
+func (m *process) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.dead {
+		return nil, &net.OpError{Op: "dial", Net: network, Err: errKilled}
+	}
+	conn, err := (&net.Dialer{}).DialContext(ctx, network, address)
+	if err == nil {
+		m.conns = append(m.conns, conn)
+	}
+	return conn, err
+}
+
+func (m *process) kill() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.dead = true
+	for _, conn := range m.conns {
+		_ = conn.Close()
+	}
+}
+
+// fixture is a database with a counts table, and a Store on it.
+type fixture struct {
+	t     testing.TB
+	name  string // of the database and its owner
+	dsn   string
+	conn  *pgx.Conn // see direct
+	proc  *process
+	store *Store
+
+	countdown atomic.Int64
+	when      conformance.When
+}
+
+func newFixture(t testing.TB, p *dbserver.Postgres) *fixture {
+	b := &fixture{t: t}
+	b.name, b.dsn = newDatabase(t, p)
+	b.do("CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
+	t.Cleanup(func() {
+		if b.store != nil {
+			b.crash()
+		}
+		rollBackAll(t, p, b.name)
+	})
+	return b
+}
+
+// rollBackAll rolls back a database's prepared transactions, whose GIDs would collide with later tests.
+func rollBackAll(t testing.TB, p *dbserver.Postgres, name string) {
+	conn := connect(t, p.AdminDSN(name))
+	var gids []string
+	must(t, conn.QueryRow(within(t), "SELECT ARRAY(SELECT gid FROM pg_prepared_xacts WHERE database = $1)", name).Scan(&gids))
+	for _, gid := range gids {
+		if _, err := conn.Exec(within(t), "ROLLBACK PREPARED '"+gid+"'"); err != nil && !isCode(err, "42704") {
+			t.Error(err)
+		}
 	}
 }
 
@@ -32,114 +96,116 @@ func openStore(t testing.TB, o Options) (*fixture, *Store) {
 func openStoreOn(t testing.TB, p *dbserver.Postgres, o Options) (*fixture, *Store) {
 	t.Helper()
 	b := newFixture(t, p)
-	s, err := b.open(within(t, testTimeout), o)
-	if err != nil {
-		t.Fatal(err)
-	}
-	bind(t, s, "c1")
+	s, err := b.open(within(t), o)
+	must(t, err)
+	branchtest.Bind(t, s)
 	return b, s
 }
 
-// work returns a branch with attempt 1.1.n.
-func (b *fixture) work(id string, n uint64, list ...statements.Statement) participant.Work {
-	b.t.Helper()
-	p := payload(b.t, list...)
-	a := rpc.Attempt{Generation: 1, Term: 1, Sequence: n}
-	return participant.Work{Ref: participant.Ref{ID: id, Attempt: a, Digest: fsm.DigestOf(p)}, Priority: a, Payload: p}
+// mustOpen opens a Store until the test ends. The default name is that of a fixture's participant.
+func mustOpen(t testing.TB, o Options) *Store {
+	t.Helper()
+	o.Name = cmp.Or(o.Name, "suite")
+	s, err := Open(within(t), o)
+	must(t, err)
+	t.Cleanup(s.Close)
+	return s
 }
 
-func sql(text string, args ...any) statements.Statement {
-	return statements.Statement{SQL: text, Args: args}
-}
-
-func (b *fixture) vote(s *Store, w participant.Work) participant.Vote {
-	b.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
-	defer cancel()
-	v, err := s.Prepare(ctx, w)
-	if err != nil {
-		b.t.Fatalf("Prepare of %s: %v", w.ID, err)
-	}
-	return v
-}
-
-func (b *fixture) mustPrepare(s *Store, w participant.Work) participant.Vote {
-	b.t.Helper()
-	v := b.vote(s, w)
-	if v.Kind != pb.Vote_VOTE_PREPARED {
-		b.t.Fatalf("Prepare of %s voted %v (%v: %s)", w.ID, v.Kind, v.Code, v.Message)
-	}
-	return v
-}
-
-func (b *fixture) mustAbort(s *Store, w participant.Work, code pb.Reason_Code) participant.Vote {
-	b.t.Helper()
-	v := b.vote(s, w)
-	if v.Kind != pb.Vote_VOTE_ABORTED || v.Code != code {
-		b.t.Fatalf("Prepare of %s voted %v (%v: %s), want ABORTED(%v)", w.ID, v.Kind, v.Code, v.Message, code)
-	}
-	return v
-}
-
-// checkDone returns an error unless the settlement is DONE.
-func (b *fixture) checkDone(st participant.Settlement, err error) error {
-	if err == nil && st.Settled != pb.Settled_SETTLED_DONE {
-		err = fmt.Errorf("settled as %v: %s", st.Settled, st.Message)
+// tryOpen returns the error of Open.
+func tryOpen(t testing.TB, o Options) error {
+	s, err := Open(within(t), o)
+	if err == nil {
+		s.Close()
 	}
 	return err
 }
 
-func (b *fixture) mustSettle(st participant.Settlement, err error) {
-	b.t.Helper()
-	if err := b.checkDone(st, err); err != nil {
-		b.t.Fatal(err)
+// second opens another endpoint of the same participant.
+func (b *fixture) second() *Store { return mustOpen(b.t, Options{DSN: b.dsn}) }
+
+func (b *fixture) open(ctx context.Context, o Options) (*Store, error) {
+	b.proc = &process{}
+	store, err := b.openIn(ctx, b.proc, o)
+	if err == nil {
+		b.store = store
 	}
+	return store, err
 }
 
-// eventually retries try until it succeeds.
-func (b *fixture) eventually(try func() error) {
-	b.t.Helper()
-	for end := time.Now().Add(3 * testTimeout); ; time.Sleep(20 * time.Millisecond) {
-		err := try()
-		if err == nil {
-			return
+// openIn opens a Store in a process.
+func (b *fixture) openIn(ctx context.Context, proc *process, o Options) (*Store, error) {
+	o.Name, o.DSN, o.dial = "suite", b.dsn, proc.dial
+	o.writeHook = func(write func() error) error {
+		if b.countdown.Add(-1) != 0 {
+			return write()
 		}
-		if time.Now().After(end) {
-			b.t.Fatal(err)
+		if b.when == conformance.After {
+			if err := write(); err != nil {
+				b.countdown.Store(1) // nothing was written
+				return err
+			}
 		}
+		proc.kill()
+		return errKilled
 	}
+	return Open(ctx, o)
+}
+
+func (b *fixture) crash() {
+	b.proc.kill()
+	b.store.Close()
+}
+
+// direct returns a connection that is independent of the Store. A test that kills the server sets b.conn to nil.
+func (b *fixture) direct() *pgx.Conn {
+	if b.conn == nil {
+		b.conn = connect(b.t, b.dsn)
+	}
+	return b.conn
+}
+
+func (b *fixture) do(statements ...string) {
+	b.t.Helper()
+	do(b.t, b.direct(), statements...)
+}
+
+// effect reads a committed count.
+func (b *fixture) effect(ctx context.Context, key string) (n int64, err error) {
+	err = b.direct().QueryRow(ctx, "SELECT coalesce((SELECT n FROM counts WHERE key = $1), 0)", key).Scan(&n)
+	return n, err
 }
 
 func (b *fixture) mustCount(key string, want int64) {
 	b.t.Helper()
-	if got, err := b.effect(within(b.t, testTimeout), key); err != nil || got != want {
-		b.t.Fatalf("the count of %s is %d, %v; want %d", key, got, err, want)
+	if got, err := b.effect(within(b.t), key); err != nil || got != want {
+		b.t.Errorf("the count of %s is %d, %v; want %d", key, got, err, want)
 	}
 }
 
-func (b *fixture) mustHold(s *Store, want ...participant.Work) {
-	b.t.Helper()
-	got, err := s.Held(within(b.t, testTimeout))
-	if err != nil || len(got) != len(want) {
-		b.t.Fatalf("Held = %v, %v; want %d branches", got, err, len(want))
-	}
-	for i, w := range want {
-		if got[i].Ref != w.Ref {
-			b.t.Fatalf("Held returned %v, want %v", got[i].Ref, w.Ref)
-		}
-	}
+// addOneNoResult increments a count. It can be prepared in one round trip.
+func addOneNoResult(key string) statement {
+	return rows(1, "INSERT INTO counts (key, n) VALUES ($1, 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1", key)
 }
 
-// waitFor waits until exactly want other sessions match a condition on pg_stat_activity.
-func (b *fixture) waitFor(want int, condition string) {
-	b.t.Helper()
-	conn := connect(b.t, b.dsn)
-	b.eventually(func() error {
-		var n int
-		err := conn.QueryRow(within(b.t, testTimeout), "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() AND "+condition).Scan(&n)
-		if err == nil && n != want {
-			err = fmt.Errorf("%d sessions with %s, want %d", n, condition, want)
-		}
-		return err
-	})
+// addOne is addOneNoResult with a result, and thus an overlay.
+func addOne(key string) statement { return rows(1, addOneNoResult(key).SQL+" RETURNING key", key) }
+
+// execute is a Work that executes the payload as SQL, and returns its one value if there is one.
+func execute(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
+	results, err := tx.Conn().PgConn().Exec(ctx, string(w.Payload)).ReadAll()
+	if err != nil || len(results) != 1 || len(results[0].Rows) != 1 {
+		return nil, err
+	}
+	return results[0].Rows[0][0], nil
+}
+
+// startPrepare calls Prepare in the background. The channel receives its vote, which is zero after an error.
+func startPrepare(ctx context.Context, s *Store, w participant.Work) <-chan participant.Vote {
+	ended := make(chan participant.Vote, 1)
+	go func() {
+		v, _ := s.Prepare(ctx, w)
+		ended <- v
+	}()
+	return ended
 }

@@ -14,55 +14,45 @@ import (
 
 const sqlIdentity = `SELECT incarnation, cluster_id, generation, term::text, floor FROM concordat.participant WHERE name = $1`
 
-// instances holds the server instance that the data is bound to and the one that the newest connection reached.
-type instances struct{ known, found string }
-
 // Identity returns the stored incarnation and binding.
-func (s *Store) Identity(ctx context.Context) (participant.Identity, error) {
-	id := participant.Identity{Kind: "postgres"}
-	err := s.withControl(ctx, func(conn *pgx.Conn) (err error) {
-		id.Incarnation, id.Binding, err = s.binding(ctx, conn, "")
+func (s *Store) Identity(ctx context.Context) (id participant.Identity, err error) {
+	err = s.withControl(ctx, func(conn *pgx.Conn) (err error) {
+		id, err = s.readIdentity(ctx, conn, "")
 		return err
 	})
-	if err != nil {
-		return participant.Identity{}, err
-	}
-	if c := id.Binding.ClusterID; c != "" {
+	if c := id.Binding.ClusterID; err == nil && c != "" {
 		s.cluster.Store(&c)
 	}
-	return id, nil
+	return id, err
 }
 
-// binding reads the participant's row; lock may be FOR UPDATE.
-func (s *Store) binding(ctx context.Context, q querier, lock string) (incarnation string, b participant.Binding, err error) {
-	var generation int64
-	var term string
+// readIdentity reads the participant's row; lock may be FOR UPDATE.
+func (s *Store) readIdentity(ctx context.Context, q querier, lock string) (participant.Identity, error) {
+	id := participant.Identity{Kind: "postgres"}
+	b := &id.Binding
+	var term string // it may exceed bigint
 	var floor []byte
-	err = q.QueryRow(ctx, sqlIdentity+" "+lock, s.options.Name).Scan(&incarnation, &b.ClusterID, &generation, &term, &floor)
+	err := q.QueryRow(ctx, sqlIdentity+" "+lock, s.options.Name).Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &term, &floor)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return "", b, fmt.Errorf("the row of participant %s was deleted from concordat.participant", s.options.Name)
+		return id, fmt.Errorf("the row of participant %s was deleted from concordat.participant", s.options.Name)
 	}
-	if err != nil {
-		return "", b, fmt.Errorf("read the participant's row: %w", err)
+	if err == nil {
+		b.Term, err = strconv.ParseUint(term, 10, 64)
 	}
-	b.Generation = uint32(generation)
-	if b.Term, err = strconv.ParseUint(term, 10, 64); err != nil {
-		return "", b, fmt.Errorf("the participant's row: term %q: %w", term, err)
+	if err == nil {
+		b.Floor, err = sqlbranch.DecodeAttempt(floor)
 	}
-	if b.Floor, err = sqlbranch.DecodeAttempt(floor); err != nil {
-		return "", b, fmt.Errorf("the participant's row: floor %x: %w", floor, err)
-	}
-	return incarnation, b, nil
+	return id, wrap("read the participant's row", err)
 }
 
 // Bind makes a new Binding durable.
 func (s *Store) Bind(ctx context.Context, b participant.Binding) error {
 	bind := func(tx pgx.Tx) error {
-		_, old, err := s.binding(ctx, tx, "FOR UPDATE")
+		old, err := s.readIdentity(ctx, tx, "FOR UPDATE")
 		if err != nil {
 			return err
 		}
-		if b, err = old.Raise(b); err != nil {
+		if b, err = old.Binding.Raise(b); err != nil {
 			return err
 		}
 		_, err = tx.Exec(ctx, `UPDATE concordat.participant SET cluster_id = $2, generation = $3, term = $4::text::numeric, floor = $5 WHERE name = $1`,
@@ -70,7 +60,7 @@ func (s *Store) Bind(ctx context.Context, b participant.Binding) error {
 		return err
 	}
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
-		err := s.options.around(func() error { return pgx.BeginFunc(ctx, conn, bind) })
+		err := s.options.writeHook(func() error { return pgx.BeginFunc(ctx, conn, bind) })
 		if err == nil {
 			s.cluster.Store(&b.ClusterID)
 		}
@@ -85,13 +75,13 @@ func (s *Store) readInstance(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return fmt.Errorf("identify the database instance: %w", err)
 	}
-	was := s.instances.Swap(&instances{known, found})
+	changed := s.instances.Store(found, known)
 	if known == found {
 		return nil
 	}
-	s.prepared.clear()
-	if was == nil || *was != (instances{known, found}) {
-		s.log.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
+	s.prepared.Clear() // the xids belong to the other instance
+	if changed {
+		s.options.Logger.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
 			"but new branches and rollbacks are rejected until an operator accepts the instance",
 			"participant", s.options.Name, "known", known, "found", found)
 	}
@@ -99,17 +89,12 @@ func (s *Store) readInstance(ctx context.Context, conn *pgx.Conn) error {
 }
 
 // Instance returns the instance that the newest connection reached and the one that the data is bound to.
-func (s *Store) Instance() (now, bound string) {
-	if i := s.instances.Load(); i != nil {
-		return i.found, i.known
-	}
-	return "", "" // no connection yet
-}
+func (s *Store) Instance() (now, bound string) { return s.instances.Load() }
 
 // AcceptInstance binds the data to instance. It returns participant.ErrInstance unless that is the current one.
 func (s *Store) AcceptInstance(ctx context.Context, instance string) error {
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
-		return s.options.around(func() error {
+		return s.options.writeHook(func() error {
 			tag, err := conn.Exec(ctx, `UPDATE concordat.participant SET instance = $2 WHERE name = $1 AND $2 = `+sqlInstance, s.options.Name, instance)
 			switch {
 			case err != nil:
@@ -117,7 +102,7 @@ func (s *Store) AcceptInstance(ctx context.Context, instance string) error {
 			case tag.RowsAffected() == 0:
 				return participant.ErrInstance
 			}
-			s.instances.Store(&instances{instance, instance})
+			s.instances.Store(instance, instance)
 			return nil
 		})
 	})
@@ -125,19 +110,7 @@ func (s *Store) AcceptInstance(ctx context.Context, instance string) error {
 
 // checkInstance returns a transient error if the instance changed and has not been accepted.
 func (s *Store) checkInstance() error {
-	if found, known := s.Instance(); found == known {
-		return nil
-	}
-	// The operator may have accepted it at another endpoint.
-	ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
-	defer cancel()
-	if err := s.withControl(ctx, func(conn *pgx.Conn) error { return s.readInstance(ctx, conn) }); err != nil {
-		return participant.Transient(err)
-	}
-	found, known := s.Instance()
-	if found == known {
-		return nil
-	}
-	return participant.Transient(fmt.Errorf("the database is instance %s instead of %s: it was restored, or another server took over. "+
-		"Check that its data is complete, then accept it with 'concordat participants accept-instance %s'", found, known, s.options.Name))
+	return s.instances.Check(s.options.Name, func() error {
+		return s.withControlTimeout(s.readInstance)
+	})
 }

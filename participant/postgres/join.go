@@ -11,6 +11,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgproto3"
+
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 )
 
 // Serve acts as a pooler for another endpoint: it answers the startup message and then relays bytes.
@@ -58,11 +60,11 @@ func (s *Store) doRemote(ctx context.Context, owner net.Conn, fn func(pgx.Tx) er
 	}
 	conn, err := pgx.ConnectConfig(ctx, config) // never closed: that would terminate the owner's session
 	if err != nil {
-		return sessionLost(err)
+		return sqlbranch.SessionLost(err)
 	}
 	tx, err := conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: ";"}) // the owner has set the savepoint
 	if err != nil {
-		return sessionLost(err)
+		return sqlbranch.SessionLost(err)
 	}
 	return callOperation(tx, fn)
 }

@@ -16,35 +16,35 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// preparedXact is a branch in pg_prepared_xacts. age is measured by the database's clock.
-type preparedXact struct {
-	branch participant.Ref
-	age    time.Duration
+// sqlList returns gid, age by the database's clock, 32-bit xid, and a recent full xid for widen.
+const sqlList = `SELECT gid, extract(epoch FROM clock_timestamp() - prepared)::float8, transaction::text::bigint,
+	pg_snapshot_xmax(pg_current_snapshot())::text::bigint FROM pg_catalog.pg_prepared_xact()
+WHERE starts_with(gid, $1) AND dbid = ` + sqlThisDatabase
+
+// list returns this participant's prepared branches under the names they were prepared with, and updates s.prepared.
+func (s *Store) list(ctx context.Context, conn *pgx.Conn) (list []participant.PreparedBranch, err error) {
+	owner := s.owner()
+	err = s.prepared.Refresh(func(add func(sqlbranch.Prepared)) error {
+		var gid string
+		var seconds float64
+		var xid, next uint64
+		rows, _ := conn.Query(ctx, sqlList, owner.GIDPrefix())
+		_, err := pgx.ForEachRow(rows, []any{&gid, &seconds, &xid, &next}, func() error {
+			if ref, whose := owner.ParseGID(gid); whose == sqlbranch.Ours {
+				add(sqlbranch.Prepared{Ref: ref, XID: widen(uint32(xid), next)})
+				age := max(0, time.Duration(seconds*float64(time.Second)))
+				list = append(list, participant.PreparedBranch{Ref: ref, Since: time.Now().Add(-age)})
+			}
+			return nil
+		})
+		return err
+	})
+	return list, wrap("list the prepared transactions", err)
 }
 
-// list returns this participant's prepared branches and updates s.prepared.
-func (s *Store) list(ctx context.Context, conn *pgx.Conn) (list []preparedXact, err error) {
-	owner, missing := s.owner(), s.prepared.ids()
-	rows, _ := conn.Query(ctx, `SELECT gid, extract(epoch FROM clock_timestamp() - prepared)::float8, transaction::text::bigint,
-	pg_snapshot_xmax(pg_current_snapshot())::text::bigint FROM pg_catalog.pg_prepared_xact()
-WHERE starts_with(gid, $1) AND dbid = `+sqlThisDatabase, owner.GIDPrefix())
-	var gid string
-	var seconds float64
-	var xid, next uint64
-	found := map[string]bool{}
-	_, err = pgx.ForEachRow(rows, []any{&gid, &seconds, &xid, &next}, func() error {
-		if ref, whose := owner.ParseGID(gid); whose == sqlbranch.Ours {
-			s.prepared.add(ref, widen(uint32(xid), next))
-			found[ref.ID] = true
-			list = append(list, preparedXact{ref, max(0, time.Duration(seconds*float64(time.Second)))})
-		}
-		return nil
-	})
-	if err != nil {
-		return nil, fmt.Errorf("list the prepared transactions: %w", err)
-	}
-	s.prepared.markGone(slices.DeleteFunc(missing, func(id string) bool { return found[id] }))
-	return list, nil
+// widen extends a 32-bit xid to 64 bits, given a full xid less than 2^31 away.
+func widen(low uint32, near uint64) uint64 {
+	return near + uint64(int64(int32(low-uint32(near))))
 }
 
 // Held lists every prepared branch that is not settled, oldest first.
@@ -56,7 +56,7 @@ func (s *Store) Held(ctx context.Context) (held []participant.PreparedBranch, er
 		}
 		var ids []string
 		for _, p := range list {
-			ids = append(ids, p.branch.ID)
+			ids = append(ids, p.ID)
 		}
 		batch := &pgx.Batch{}
 		overlays := s.queueBodies(batch, sqlOverlays, ids)
@@ -65,22 +65,19 @@ func (s *Store) Held(ctx context.Context) (held []participant.PreparedBranch, er
 		if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 			return fmt.Errorf("read overlays: %w", err)
 		}
-		now := time.Now()
 		for _, p := range list {
-			f := sqlbranch.State{Held: []participant.Ref{p.branch}}
-			if err := f.Decode(p.branch.ID, nil, overlays[p.branch.ID]); err != nil {
+			view, err := sqlbranch.Decode(p.ID, nil, overlays[p.ID], p.Ref)
+			if err != nil {
 				return err
 			}
-			ref := p.branch
-			ref.Attempt = sqlbranch.Merge(f).Entry.Held.Attempt
-			held = append(held, participant.PreparedBranch{
-				Ref: ref, Priority: ref.Attempt, Since: now.Add(-p.age), Interactive: slices.Contains(locks, s.owner().OpenLockKey(ref.ID)),
-			})
+			p.Attempt, p.Priority = view.Entry.Held.Attempt, view.Entry.Held.Attempt
+			p.Interactive = slices.Contains(locks, s.owner().OpenLockKey(p.ID))
+			held = append(held, p)
 		}
-		slices.SortFunc(held, func(a, b participant.PreparedBranch) int {
-			return cmp.Or(a.Attempt.Compare(b.Attempt), strings.Compare(a.ID, b.ID))
-		})
 		return nil
+	})
+	slices.SortFunc(held, func(a, b participant.PreparedBranch) int {
+		return cmp.Or(a.Attempt.Compare(b.Attempt), strings.Compare(a.ID, b.ID))
 	})
 	return held, err
 }
@@ -92,56 +89,39 @@ FULL JOIN (SELECT id, body FROM concordat.overlay WHERE participant = $1 AND id 
 ORDER BY id LIMIT $3`
 
 // Finished lists up to limit finished references. Successive calls cycle through the journal.
-func (s *Store) Finished(ctx context.Context, limit int) (refs []participant.Ref, err error) {
-	s.finishedMu.Lock()
-	defer s.finishedMu.Unlock()
-	err = s.withControl(ctx, func(conn *pgx.Conn) error {
-		list, err := s.list(ctx, conn)
-		if err != nil {
-			return err
-		}
-		held := map[string][]participant.Ref{}
-		for _, p := range list {
-			held[p.branch.ID] = append(held[p.branch.ID], p.branch)
-		}
-		for again := s.finishedAfter != ""; ; again = false {
-			rows, _ := conn.Query(ctx, sqlPage, s.options.Name, s.finishedAfter, limit)
-			page, err := pgx.CollectRows(rows, pgx.RowToStructByPos[struct {
-				ID             string
-				Entry, Overlay []byte
-			}])
+func (s *Store) Finished(ctx context.Context, limit int) ([]participant.Ref, error) {
+	return s.finished.Finished(limit, func(after string, add func(string, sqlbranch.View)) error {
+		return s.withControl(ctx, func(conn *pgx.Conn) error {
+			list, err := s.list(ctx, conn)
 			if err != nil {
-				return fmt.Errorf("read the journal: %w", err)
+				return err
 			}
-			for _, r := range page {
-				f := sqlbranch.State{Held: held[r.ID]}
-				if err := f.Decode(r.ID, r.Entry, r.Overlay); err != nil {
-					return err
+			held := map[string][]participant.Ref{}
+			for _, p := range list {
+				held[p.ID] = append(held[p.ID], p.Ref)
+			}
+			var id string
+			var entry, overlay []byte
+			rows, _ := conn.Query(ctx, sqlPage, s.options.Name, after, limit)
+			_, err = pgx.ForEachRow(rows, []any{&id, &entry, &overlay}, func() error {
+				view, err := sqlbranch.Decode(id, entry, overlay, held[id]...)
+				if err == nil {
+					add(id, view)
 				}
-				refs = append(refs, sqlbranch.Merge(f).Entry.Finished()...)
-				s.finishedAfter = r.ID
-			}
-			if len(page) < limit {
-				s.finishedAfter = "" // wrap around
-			}
-			if len(page) > 0 || !again {
-				return nil
-			}
-		}
+				return err
+			})
+			return wrap("read the journal", err)
+		})
 	})
-	return refs[:min(len(refs), limit)], err
 }
 
 // Forget drops finished references below floor and raises the floor, in one transaction. If a prepared branch
 // has the entry locked, the references are recorded in its overlay afterwards.
 func (s *Store) Forget(ctx context.Context, floor rpc.Attempt, refs []participant.Ref) error {
-	byID := map[string][]participant.Ref{}
-	for _, r := range refs {
-		byID[r.ID] = append(byID[r.ID], r)
-	}
-	var held []preparedXact
+	byID := sqlbranch.ByID(refs)
+	var held []participant.PreparedBranch
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
-		err := s.options.around(func() error {
+		err := s.options.writeHook(func() error {
 			return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error { return s.forgetFree(ctx, tx, floor, byID) })
 		})
 		if err == nil && len(byID) > 0 {
@@ -150,8 +130,8 @@ func (s *Store) Forget(ctx context.Context, floor rpc.Attempt, refs []participan
 		return err
 	})
 	for _, p := range held {
-		if err == nil && byID[p.branch.ID] != nil {
-			err = s.forgetHeld(ctx, floor, p.branch.ID, byID[p.branch.ID])
+		if err == nil && byID[p.ID] != nil {
+			err = s.forgetHeld(ctx, floor, p.ID, byID[p.ID])
 		}
 	}
 	return err
@@ -170,16 +150,16 @@ func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 	batch := &pgx.Batch{}
 	var gone, folded []string
 	for id, entry := range entries {
-		var f sqlbranch.State
-		if err := f.Decode(id, entry, overlays[id]); err != nil {
+		view, err := sqlbranch.Decode(id, entry, overlays[id])
+		if err != nil {
 			return err
 		}
-		if e := sqlbranch.Merge(f).Entry.Forget(floor, byID[id]); e.IsZero() {
+		if e := view.Entry.Forget(floor, byID[id]); e.IsZero() {
 			gone = append(gone, id)
 		} else {
 			batch.Queue(sqlUpdateEntry, name, id, sqlbranch.EncodeEntry(e))
 		}
-		if f.Overlay != nil {
+		if view.Overlay != nil {
 			folded = append(folded, id)
 		}
 		delete(byID, id)
@@ -195,11 +175,10 @@ func (s *Store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 
 // forgetHeld records forgotten references in the overlay of a prepared branch.
 func (s *Store) forgetHeld(ctx context.Context, floor rpc.Attempt, id string, refs []participant.Ref) error {
-	return s.withID(ctx, id, func(conn *pgx.Conn, f sqlbranch.State) error {
-		m := sqlbranch.Merge(f)
-		if m.Entry.Held == nil {
+	return s.withID(ctx, id, func(conn *pgx.Conn, view sqlbranch.View) error {
+		if view.Entry.Held == nil {
 			return nil // settled concurrently; Finished will list the references again
 		}
-		return s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).Forget(floor, refs))
+		return s.putOverlay(ctx, conn, view.BranchOverlay().Forget(floor, refs))
 	})
 }

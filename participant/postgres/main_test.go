@@ -7,10 +7,11 @@ import (
 	"fmt"
 	"os"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
@@ -18,11 +19,21 @@ import (
 // server is shared, with one database per test. second is used by exclusiveServer.
 var server, second *dbserver.Postgres
 
+// Short names for the helpers.
+var (
+	within, must, eventually           = branchtest.Context, branchtest.Must, branchtest.Eventually
+	sql, rows, work, next              = branchtest.SQL, branchtest.Rows, branchtest.Work, branchtest.Next
+	mustPrepare, mustAbort, mustSettle = branchtest.MustPrepare, branchtest.MustAbort, branchtest.MustSettle
+	mustRun, mustHold                  = branchtest.MustRun, branchtest.MustHold
+)
+
+type statement = branchtest.Statement
+
+const done = pb.Settled_SETTLED_DONE
+
 func TestMain(m *testing.M) {
 	flag.Parse()
-	if err := flag.Set("test.parallel", "5"); err != nil { // the tests mostly wait
-		panic(err)
-	}
+	_ = flag.Set("test.parallel", "5") // the tests mostly wait
 	os.Exit(runAll(m))
 }
 
@@ -50,44 +61,31 @@ func exclusiveServer(t testing.TB, settings map[string]string) *dbserver.Postgre
 	t.Helper()
 	var err error
 	if second == nil {
-		if second, err = dbserver.StartPostgres(fast); err != nil {
-			t.Fatal(err)
-		}
+		second, err = dbserver.StartPostgres(fast)
+		must(t, err)
 	}
 	admin := connect(t, second.AdminDSN("postgres"))
 	do(t, admin, "ALTER SYSTEM RESET ALL")
 	for name, value := range settings {
 		do(t, admin, "ALTER SYSTEM SET "+name+" = "+value)
 	}
-	if err := errors.Join(second.Stop(), second.Restart(within(t, time.Minute))); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(second.Stop(), second.Restart(within(t))))
 	return second
-}
-
-func within(t testing.TB, d time.Duration) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), d)
-	t.Cleanup(cancel)
-	return ctx
 }
 
 // newDatabase creates an empty database in p.
 func newDatabase(t testing.TB, p *dbserver.Postgres) (name, dsn string) {
 	t.Helper()
-	name, err := p.NewDatabase(within(t, 20*time.Second))
-	if err != nil {
-		t.Fatal(err)
-	}
+	name, err := p.NewDatabase(within(t))
+	must(t, err)
 	return name, p.DSN(name, name)
 }
 
 // connect opens a connection that is closed when the test ends.
 func connect(t testing.TB, dsn string) *pgx.Conn {
 	t.Helper()
-	conn, err := pgx.Connect(within(t, 20*time.Second), dsn)
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn, err := pgx.Connect(within(t), dsn)
+	must(t, err)
 	t.Cleanup(func() { _ = conn.Close(context.Background()) })
 	return conn
 }
@@ -96,8 +94,26 @@ func connect(t testing.TB, dsn string) *pgx.Conn {
 func do(t testing.TB, conn *pgx.Conn, statements ...string) {
 	t.Helper()
 	for _, sql := range statements {
-		if _, err := conn.Exec(within(t, 20*time.Second), sql); err != nil {
+		if _, err := conn.Exec(within(t), sql); err != nil {
 			t.Fatalf("%s: %v", sql, err)
 		}
 	}
+}
+
+// number returns the integer that query selects.
+func number(t testing.TB, conn *pgx.Conn, query string, args ...any) (n int) {
+	t.Helper()
+	must(t, conn.QueryRow(within(t), query, args...).Scan(&n))
+	return n
+}
+
+// waitFor waits until exactly want other sessions of conn's database match a condition on pg_stat_activity.
+func waitFor(t testing.TB, conn *pgx.Conn, want int, condition string) {
+	t.Helper()
+	eventually(t, func() error {
+		if n := number(t, conn, "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() AND "+condition); n != want {
+			return fmt.Errorf("%d sessions with %s, want %d", n, condition, want)
+		}
+		return nil
+	})
 }

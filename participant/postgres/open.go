@@ -30,7 +30,7 @@ func Open(ctx context.Context, options Options) (*Store, error) {
 		return nil, fmt.Errorf("postgres: %w", err)
 	}
 	s := &Store{
-		options: o, log: o.Logger,
+		options:    o,
 		limiter:    sqlbranch.NewLimiter(o.MaxBranches, maxCommits),
 		tombstones: batcher{maxSize: maxTombstones, parallel: 1},
 		rollbacks:  batcher{maxSize: maxRollbacks, parallel: 1},
@@ -57,7 +57,9 @@ func (s *Store) open(ctx context.Context) error {
 	if err := s.check(ctx, config.ConnConfig); err != nil {
 		return err
 	}
-	s.limiter.LimitPrepared(sqlbranch.PreparedLimit{Max: s.maxPrepared(), Count: s.prepared.count, Recount: s.recount})
+	s.limiter.LimitPrepared(sqlbranch.PreparedLimit{
+		Max: s.maxPrepared(), Setting: fmt.Sprint("max_prepared_transactions is ", s.capacity), Count: s.prepared.Count, Recount: s.recount,
+	})
 	config.BeforeConnect, config.AfterConnect = s.refresh, s.initSession
 	for _, p := range []struct {
 		pool    **pgxpool.Pool
@@ -122,24 +124,23 @@ func (s *Store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	if err := checkPooler(ctx, conn); err != nil {
 		return err
 	}
-	var version, prepared int
+	var version int
 	var standby, hasSchema bool
 	err = conn.QueryRow(ctx, `SELECT current_setting('server_version_num')::int, current_setting('max_prepared_transactions')::int,
-		pg_is_in_recovery()`).Scan(&version, &prepared, &standby)
+		pg_is_in_recovery()`).Scan(&version, &s.capacity, &standby)
 	if err != nil {
 		return fmt.Errorf("read the server's settings: %w", err)
 	}
-	if err := checkSettings(version, prepared, standby); err != nil {
+	if err := checkSettings(version, s.capacity, standby); err != nil {
 		return err
 	}
-	s.capacity.Store(int64(prepared))
 	if _, err := conn.Exec(ctx, sqlSessionSettings); err != nil {
 		return fmt.Errorf("set up the session: %w", err)
 	}
 	if missing, err := missingStandbys(ctx, conn); err != nil {
 		return err
 	} else if missing != "" {
-		s.log.Warn(missing, "participant", s.options.Name)
+		s.options.Logger.Warn(missing, "participant", s.options.Name)
 	}
 	if err := conn.QueryRow(ctx, sqlHasSchema).Scan(&hasSchema); err != nil {
 		return fmt.Errorf("check the schema concordat: %w", err)
@@ -174,10 +175,7 @@ func createSchema(ctx context.Context, conn *pgx.Conn) error {
 		return fmt.Errorf("the schema concordat is missing or may not be used by this role (%s): let the database's owner run "+
 			"'concordat participant postgres --print-schema' in it, and grant the role USAGE on the schema and all on its tables", e.Message)
 	}
-	if err != nil {
-		return fmt.Errorf("create the schema concordat: %w", err)
-	}
-	return nil
+	return wrap("create the schema concordat", err)
 }
 
 // schemaLock is the advisory lock key of createSchema.
@@ -192,31 +190,25 @@ func (s *Store) enroll(ctx context.Context, conn *pgx.Conn) error {
 	if s.options.NewIncarnation {
 		write = strings.Replace(write, "DO NOTHING", "(name) DO UPDATE SET incarnation = excluded.incarnation, instance = excluded.instance", 1)
 	}
-	err := s.options.around(func() error {
+	err := s.options.writeHook(func() error {
 		_, err := conn.Exec(ctx, write, s.options.Name, rand.Text())
 		return err
 	})
-	if err != nil {
-		return fmt.Errorf("create the participant's row: %w", err)
-	}
-	return nil
+	return wrap("create the participant's row", err)
 }
 
 // checkName rejects a name that is new to the database while branches of other names stay prepared.
 func (s *Store) checkName(ctx context.Context, conn *pgx.Conn) error {
 	return sqlbranch.CheckNewName(ctx, s.options.Name, func() (map[string]string, error) {
-		rows, err := conn.Query(ctx, `SELECT gid, name FROM pg_catalog.pg_prepared_xact() JOIN concordat.participant ON name = split_part(gid, ':', 3)
+		rows, _ := conn.Query(ctx, `SELECT gid, name FROM pg_catalog.pg_prepared_xact() JOIN concordat.participant ON name = split_part(gid, ':', 3)
 WHERE starts_with(gid, 'concordat:') AND dbid = `+sqlThisDatabase+` AND NOT EXISTS (SELECT FROM concordat.participant WHERE name = $1)`, s.options.Name)
-		if err != nil {
-			return nil, fmt.Errorf("list the prepared transactions: %w", err)
-		}
 		branches := map[string]string{}
 		var gid, name string
-		_, err = pgx.ForEachRow(rows, []any{&gid, &name}, func() error {
+		_, err := pgx.ForEachRow(rows, []any{&gid, &name}, func() error {
 			branches[gid] = name
 			return nil
 		})
-		return branches, err
+		return branches, wrap("list the prepared transactions", err)
 	})
 }
 

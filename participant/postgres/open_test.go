@@ -3,18 +3,16 @@ package postgres
 import (
 	"bytes"
 	"cmp"
-	"context"
-	"errors"
 	"fmt"
 	"net/url"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // Open explains each misconfiguration and never reveals the password.
@@ -26,9 +24,7 @@ func TestOpenRefuses(t *testing.T) {
 	do(t, connect(t, server.AdminDSN("postgres")), fmt.Sprintf("CREATE ROLE %s LOGIN PASSWORD '%s'", guest, server.Password()))
 	locked := strings.Replace(dsn, server.Password(), "wrong-password", 1)
 	u, err := url.Parse(dsn)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	u.Host = "127.0.0.1:1"
 	tests := map[string]struct {
 		o         Options
@@ -54,10 +50,7 @@ func TestOpenRefuses(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			var log bytes.Buffer
 			test.o.Logger = hclog.New(&hclog.LoggerOptions{Output: &log, Level: hclog.Trace})
-			s, err := Open(within(t, testTimeout), test.o)
-			if err == nil {
-				s.Close()
-			}
+			err := tryOpen(t, test.o)
 			if err == nil || !strings.Contains(err.Error(), test.wantText) || participant.IsTransient(err) != test.transient {
 				t.Errorf("%v (transient: %v), want an error containing %q", err, participant.IsTransient(err), test.wantText)
 			}
@@ -87,16 +80,9 @@ func TestSchemaMadeByTheOwner(t *testing.T) {
 	do(t, connect(t, dsn), append(Schema,
 		"GRANT USAGE ON SCHEMA concordat TO "+guest,
 		"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA concordat TO "+guest)...)
-	s, err := Open(within(t, testTimeout), Options{Name: "a", DSN: server.DSN(guest, name)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close()
-	bind(t, s, "c1")
-	b := &fixture{t: t}
-	w := b.work("t", 1, sql("SELECT 1"))
-	b.mustPrepare(s, w)
-	b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
+	s := mustOpen(t, Options{Name: "a", DSN: server.DSN(guest, name)})
+	branchtest.Bind(t, s)
+	mustRun(t, s, next(sql("SELECT 1")))
 }
 
 func TestIncarnations(t *testing.T) {
@@ -104,15 +90,9 @@ func TestIncarnations(t *testing.T) {
 	open := func(o Options) participant.Identity {
 		t.Helper()
 		o.Name, o.DSN = cmp.Or(o.Name, "a"), dsn
-		s, err := Open(within(t, testTimeout), o)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer s.Close()
-		id, err := s.Identity(within(t, testTimeout))
-		if err != nil {
-			t.Fatal(err)
-		}
+		s := mustOpen(t, o)
+		id, err := s.Identity(within(t))
+		must(t, err)
 		return id
 	}
 	first, again := open(Options{}), open(Options{})
@@ -129,12 +109,10 @@ func TestIncarnations(t *testing.T) {
 
 func TestBindNeverLowers(t *testing.T) {
 	b, s := openStore(t, Options{})
-	ctx := within(t, testTimeout)
-	high := participant.Binding{ClusterID: "c1", Generation: 2, Term: 1<<64 - 1, Floor: b.work("a", 9).Attempt}
+	ctx := within(t)
+	high := participant.Binding{ClusterID: "c1", Generation: 2, Term: 1<<64 - 1, Floor: work("a", 9).Attempt}
 	for _, next := range []participant.Binding{high, {ClusterID: "c1", Generation: 1, Term: 7}, {ClusterID: "c1", Generation: 2, Term: 3}} {
-		if err := s.Bind(ctx, next); err != nil {
-			t.Fatal(err)
-		}
+		must(t, s.Bind(ctx, next))
 		if id, err := b.second().Identity(ctx); err != nil || id.Binding != high {
 			t.Errorf("after %+v: %+v, %v", next, id.Binding, err)
 		}
@@ -147,68 +125,41 @@ func TestBindNeverLowers(t *testing.T) {
 // On a changed instance, only commits of prepared branches and repeated votes succeed until it is accepted.
 func TestAnotherInstance(t *testing.T) {
 	b, first := openStore(t, Options{})
-	ctx := within(t, time.Minute)
-	held, doomed := b.work("held", 1, addOne("a")), b.work("doomed", 2, addOne("b"))
-	b.mustPrepare(first, held)
-	b.mustPrepare(first, doomed)
-	do(t, connect(t, b.dsn), "UPDATE concordat.participant SET instance = '7/00000001'")
+	ctx := within(t)
+	held, doomed := work("held", 1, addOne("a")), work("doomed", 2, addOne("b"))
+	mustPrepare(t, first, held)
+	mustPrepare(t, first, doomed)
+	b.do("UPDATE concordat.participant SET instance = '7/00000001'")
 	s := b.second()
 	if found, known := s.Instance(); known != "7/00000001" || found == known {
 		t.Fatalf("%s, %s", known, found)
 	}
-	b.mustSettle(s.Commit(ctx, held.Ref))
-	b.mustSettle(s.Commit(ctx, held.Ref))
-	for name, call := range map[string]func(context.Context, participant.Ref) (participant.Settlement, error){"rollback": s.Rollback, "commit": s.Commit} {
-		ref := doomed.Ref
-		if name == "commit" {
-			ref = b.work("lost", 3, addOne("b")).Ref
-		}
-		if st, err := call(ctx, ref); !participant.IsTransient(err) || !strings.Contains(err.Error(), "accept-instance suite") {
-			t.Errorf("%s: %v, %v", name, st, err)
-		}
+	mustSettle(t, s.Commit, held, done)
+	mustSettle(t, s.Commit, held, done)
+	_, errRollback := s.Rollback(ctx, doomed.Ref)
+	_, errCommit := s.Commit(ctx, work("lost", 3, addOne("b")).Ref)
+	_, errTombstone := s.Rollback(ctx, work("never", 4, addOne("b")).Ref)
+	for _, err := range []error{errRollback, errCommit, errTombstone} {
+		branchtest.MustBeTransient(t, err, "accept-instance suite")
 	}
-	if st, err := s.Rollback(ctx, b.work("never", 4, addOne("b")).Ref); !participant.IsTransient(err) {
-		t.Errorf("a tombstone: %v, %v", st, err)
-	}
-	b.mustAbort(s, b.work("new", 5, addOne("b")), pb.Reason_FAILED)
-	b.mustPrepare(s, doomed) // an earlier vote is repeated
-	b.mustHold(s, doomed)
-	if err := acceptCurrent(ctx, s); err != nil {
-		t.Fatal(err)
-	}
-	b.mustSettle(s.Rollback(ctx, doomed.Ref))
-	b.mustPrepare(s, b.work("new", 5, addOne("b")))
+	mustAbort(t, s, work("new", 5, addOne("b")), pb.Reason_FAILED)
+	mustPrepare(t, s, doomed) // an earlier vote is repeated
+	mustHold(t, s, doomed)
+	branchtest.Accept(t, s)
+	mustSettle(t, s.Rollback, doomed, done)
+	mustPrepare(t, s, work("new", 5, addOne("b")))
 	if found, known := b.second().Instance(); found != known {
 		t.Error("the accepted instance was not stored")
 	}
 }
 
-// acceptCurrent checks that the old instance cannot be accepted, and accepts the current one.
-func acceptCurrent(ctx context.Context, s *Store) error {
-	now, bound := s.Instance()
-	if err := s.AcceptInstance(ctx, bound); !errors.Is(err, participant.ErrInstance) {
-		return fmt.Errorf("AcceptInstance of the old instance: %v, want ErrInstance", err)
-	}
-	return s.AcceptInstance(ctx, now)
-}
-
 // Open rejects a new name while a branch of another name stays prepared.
 func TestNewNameWaitsForPreparedBranches(t *testing.T) {
 	b, s := openStore(t, Options{})
-	w := b.work("t", 1, addOne("k"))
-	b.mustPrepare(s, w)
-	open := func() error {
-		renamed, err := Open(within(t, testTimeout), Options{Name: "renamed", DSN: b.dsn})
-		if err == nil {
-			renamed.Close()
-		}
-		return err
-	}
-	if err := open(); !participant.IsTransient(err) || !strings.Contains(err.Error(), "start an agent with the name suite as well") {
-		t.Fatalf("while a branch is prepared: %v", err)
-	}
-	b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
-	if err := open(); err != nil {
-		t.Errorf("when it is settled: %v", err)
-	}
+	w := work("t", 1, addOne("k"))
+	mustPrepare(t, s, w)
+	renamed := Options{Name: "renamed", DSN: b.dsn}
+	branchtest.MustBeTransient(t, tryOpen(t, renamed), "start an agent with the name suite as well")
+	mustSettle(t, s.Commit, w, done)
+	must(t, tryOpen(t, renamed))
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/sqlbranch"
 )
@@ -42,16 +41,13 @@ type Options struct {
 	Logger hclog.Logger
 
 	// Test hooks.
-	around        func(write func() error) error // wraps every durable write
+	writeHook     func(write func() error) error // wraps every durable write, so that tests can inject crashes
 	prepareAtOnce bool                           // prepares a statement on its first use
 	dial          pgconn.DialFunc
 }
 
 func (o Options) withDefaults() (_ Options, err error) {
-	if err := fsm.CheckParticipant("Name", o.Name); err != nil {
-		return o, err
-	}
-	if o.MaxBranches, err = sqlbranch.CheckMaxBranches(o.MaxBranches); err != nil {
+	if o.MaxBranches, err = sqlbranch.CheckOptions(o.Name, o.MaxBranches); err != nil {
 		return o, err
 	}
 	if o.DSN == "" {
@@ -60,8 +56,8 @@ func (o Options) withDefaults() (_ Options, err error) {
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()
 	}
-	if o.around == nil {
-		o.around = func(write func() error) error { return write() }
+	if o.writeHook == nil {
+		o.writeHook = func(write func() error) error { return write() }
 	}
 	return o, nil
 }

@@ -67,7 +67,7 @@ func (x *execution) runPipelined(ctx context.Context) (participant.Vote, error) 
 		return x.prepareError(at-end, err)
 	}
 	if selfChecking {
-		err = x.s.options.around(send)
+		err = x.s.options.writeHook(send)
 		if e, isPgError := errors.AsType[*pgconn.PgError](err); !isPgError || fatal(e) || at >= end {
 			return x.voteOnPrepare(ctx, nil, err)
 		}
@@ -125,13 +125,13 @@ func (x *execution) queue(ctx context.Context, batch *pgconn.Batch, sql string, 
 
 // queueClaim adds the statements that write the entry row. They fail unless the id is new.
 func (x *execution) queueClaim(ctx context.Context, batch *pgconn.Batch) error {
-	left, name, id := budget(ctx), []byte(x.s.options.Name), []byte(x.w.ID)
-	entry := sqlbranch.EncodeEntry(sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref))
+	left, name, id := sqlbranch.Budget(ctx), []byte(x.s.options.Name), []byte(x.w.ID)
+	entry := sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref)
 	return errors.Join(
 		x.queue(ctx, batch, sqlClaim, name, id, hexBytes(entry), []byte(milliseconds(min(entryWait, left))), []byte(milliseconds(left)),
-			[]byte(milliseconds(left+idleGrace)), []byte(x.owner.SessionName(x.w.Ref))),
+			[]byte(milliseconds(left+sqlbranch.IdleGrace)), []byte(x.owner.SessionName(x.w.Ref))),
 		x.queue(ctx, batch, sqlAllow, name, id, []byte(x.owner.Cluster), hexBytes(sqlbranch.EncodeAttempt(x.w.Attempt)),
-			[]byte(milliseconds(min(maxLockWait, left/lockWaitDivisor))), []byte(x.seed)),
+			[]byte(milliseconds(sqlbranch.LockWait(left))), []byte(x.seed)),
 	)
 }
 

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/debian"
 )
@@ -19,35 +20,25 @@ import (
 // pgbouncer starts pgbouncer, configured as in docs/postgres.md, for a new database and returns its DSN.
 func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	t.Helper()
-	if err := debian.Need("pgbouncer", "pgbouncer"); err != nil {
-		t.Fatal(err)
-	}
+	must(t, debian.Need("pgbouncer", "pgbouncer"))
 	port, err := dbserver.FreePort()
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	name, dsn := newDatabase(t, server)
 	u, err := url.Parse(dsn)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	file := filepath.Join(dbserver.OpenTemp(t), "pgbouncer.ini")
 	text := fmt.Sprintf("[databases]\n%s = host=%s port=%s user=%s password=%s pool_mode=%s pool_size=40\n"+
 		"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %d\nauth_type = any\nunix_socket_dir =\n%s\n",
 		name, u.Hostname(), u.Port(), name, server.Password(), mode, port, strings.Join(settings, "\n"))
-	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	must(t, os.WriteFile(file, []byte(text), 0o644))
 	cmd := exec.Command("pgbouncer", file)
 	if os.Geteuid() == 0 { // pgbouncer refuses to run as root
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	address := fmt.Sprintf("127.0.0.1:%d", port)
-	(&fixture{t: t}).eventually(func() error {
+	eventually(t, func() error {
 		c, err := net.Dial("tcp", address)
 		if err == nil {
 			_ = c.Close()
@@ -60,32 +51,22 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 // Session mode needs no further pgbouncer settings.
 func TestPgbouncerInSessionMode(t *testing.T) {
 	dsn := pgbouncer(t, "session")
-	s, err := Open(within(t, testTimeout), Options{Name: "a", DSN: dsn})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close()
-	if _, err := Open(within(t, testTimeout), Options{Name: "a", DSN: strings.Replace(dsn, "?", "none?", 1)}); err == nil || participant.IsTransient(err) {
+	s := mustOpen(t, Options{Name: "a", DSN: dsn})
+	if err := tryOpen(t, Options{Name: "a", DSN: strings.Replace(dsn, "?", "none?", 1)}); err == nil || participant.IsTransient(err) {
 		t.Errorf("a database that pgbouncer does not know: %v", err)
 	}
-	bind(t, s, "c1")
-	b := &fixture{t: t}
-	for n := range uint64(5) {
-		w := b.work(fmt.Sprintf("t%d", n), n+1, sql("SELECT $1::bytea", `\x00ff`))
-		if v := b.mustPrepare(s, w); !strings.Contains(string(v.Result), `"AP8="`) {
-			t.Errorf("%s", v.Result)
+	branchtest.Bind(t, s)
+	for range 5 {
+		if result := mustRun(t, s, next(sql("SELECT $1::bytea", `\x00ff`))); !strings.Contains(result, `"AP8="`) {
+			t.Error(result)
 		}
-		b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
 	}
 }
 
 // Open rejects transaction mode and names the setting, in whichever order the pooler reuses sessions.
 func TestPgbouncerInTransactionMode(t *testing.T) {
 	for _, order := range []string{"server_round_robin = 0", "server_round_robin = 1"} {
-		s, err := Open(within(t, testTimeout), Options{Name: "a", DSN: pgbouncer(t, "transaction", order)})
-		if err == nil {
-			s.Close()
-		}
+		err := tryOpen(t, Options{Name: "a", DSN: pgbouncer(t, "transaction", order)})
 		if err == nil || !strings.Contains(err.Error(), "pool_mode = session") || participant.IsTransient(err) {
 			t.Errorf("%s: %v", order, err)
 		}

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,19 +21,15 @@ import (
 )
 
 const (
-	// A lock wait ends after min(maxLockWait, budget/lockWaitDivisor): PostgreSQL ignores our priorities (P12).
-	maxLockWait     = time.Second
-	lockWaitDivisor = 4
 	// entryWait is the lock timeout for the branch's entry. The holder is usually the same branch, already
 	// prepared.
 	entryWait      = 50 * time.Millisecond
 	recoverTimeout = 5 * time.Second // bounds recoverVote
-	idleGrace      = 5 * time.Second // the server terminates an idle branch this long after its budget
 )
 
-// Internal errors that select how Prepare continues.
+// Internal errors that select how a call continues.
 var (
-	errRetry    = errors.New("execute the branch again")
+	errRetry    = errors.New("read the state of the id again")
 	errInUse    = errors.New("the id has a prepared branch, an overlay, or an active session")
 	errStepwise = errors.New("execute the branch statement by statement")
 )
@@ -43,7 +40,7 @@ func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vo
 		return participant.Aborted(pb.Reason_INVALID, err.Error()), nil
 	}
 	for range maxRounds {
-		vote, err := s.execute(ctx, w)
+		vote, err := s.limiter.Run(ctx, w, func() (participant.Vote, error) { return s.execute(ctx, w) })
 		if err == errInUse {
 			vote, err = s.prepareHeld(ctx, w)
 		}
@@ -56,41 +53,32 @@ func (s *Store) Prepare(ctx context.Context, w participant.Work) (participant.Vo
 
 // prepareHeld handles a Prepare whose id is in use. It returns errRetry if the branch should be executed.
 func (s *Store) prepareHeld(ctx context.Context, w participant.Work) (vote participant.Vote, err error) {
-	next := error(nil)
-	err = s.withID(ctx, w.ID, func(conn *pgx.Conn, f sqlbranch.State) error {
-		m := sqlbranch.Merge(f)
-		if m.NeedsFold {
-			next = errRetry
-			return s.fold(ctx, conn, w.ID)
+	err = s.withID(ctx, w.ID, func(conn *pgx.Conn, view sqlbranch.View) error {
+		if view.NeedsFold {
+			return cmp.Or(s.fold(ctx, conn, w.ID), errRetry)
 		}
-		_, bound, err := s.binding(ctx, conn, "")
+		id, err := s.readIdentity(ctx, conn, "")
 		if err != nil {
 			return err
 		}
-		v := m.Entry.OnPrepare(w.Ref, bound.Floor)
+		v, overlay := view.OnPrepare(w.Ref, id.Binding.Floor)
 		switch v.Step {
 		case participant.Execute:
 			// Nothing is prepared. An unaccepted instance repeats earlier votes but executes no new branch.
-			next = errRetry
-			if err := s.checkInstance(); err != nil {
-				next, vote = nil, participant.Aborted(pb.Reason_FAILED, err.Error())
+			if err = s.checkInstance(); err == nil {
+				return errRetry
 			}
-			return nil
-		case participant.TakeOver:
-			err = s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).TakeOver(w.Attempt))
+			vote = participant.Aborted(pb.Reason_FAILED, err.Error())
 		case participant.Reject:
 			vote = participant.Aborted(v.Code, v.Reason)
-			if v.Store {
-				err = s.putOverlay(ctx, conn, sqlbranch.OverlayFor(f.Overlay, m.Branch).Refuse(w.Ref))
-			}
-			return err
+		default:
+			vote = participant.Prepared(overlay.Result)
 		}
-		vote = participant.Prepared(m.Entry.Held.Result)
-		return err
+		if v.MustSave {
+			return s.putOverlay(ctx, conn, overlay)
+		}
+		return nil
 	})
-	if err == nil {
-		err = next
-	}
 	return vote, err
 }
 
@@ -106,17 +94,8 @@ type execution struct {
 	prepared, clean bool
 }
 
-// execute waits for a slot and a connection, and runs the branch.
-func (s *Store) execute(ctx context.Context, w participant.Work) (vote participant.Vote, err error) {
-	switch err := s.limiter.Acquire(ctx, w); {
-	case errors.Is(err, sqlbranch.ErrCapacity):
-		return participant.Aborted(pb.Reason_EXHAUSTED, fmt.Sprintf("%v (max_prepared_transactions is %d)", err, s.Capacity())+retryHint), nil
-	case errors.Is(err, sqlbranch.ErrContended):
-		return participant.Aborted(pb.Reason_CONFLICT, err.Error()), nil
-	case err != nil:
-		return participant.Aborted(pb.Reason_TIMEOUT, "the branch exceeded its time budget while waiting for a slot"), nil
-	}
-	defer func() { s.limiter.Release(vote.Code == pb.Reason_CONFLICT) }()
+// execute waits for a connection and runs the branch.
+func (s *Store) execute(ctx context.Context, w participant.Work) (participant.Vote, error) {
 	conn, err := s.acquire(ctx, s.work)
 	if err != nil {
 		return s.voteOn(ctx, connectError(err))
@@ -163,10 +142,10 @@ func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 	if err == nil {
 		err = x.check(result)
 	}
-	if err != nil {
-		return x.s.voteOnWork(ctx, err)
+	if err == nil {
+		_, err = x.conn.Exec(ctx, sqlResetRole)
 	}
-	if _, err := x.conn.Exec(ctx, sqlResetRole); err != nil {
+	if err != nil {
 		return x.s.voteOnWork(ctx, err)
 	}
 	batch := &pgconn.Batch{}
@@ -177,15 +156,15 @@ func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 
 // lockEntry locks the entry and writes its post-commit version. It returns a vote only if the branch must abort.
 func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.Vote, err error) {
-	name, left := x.s.options.Name, budget(ctx)
+	name, left := x.s.options.Name, sqlbranch.Budget(ctx)
 	var inserted int64
 	var cluster string
 	var entry, floor, overlay []byte
 	batch := &pgx.Batch{}
 	batch.Queue(`SELECT set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true),
 		set_config('idle_in_transaction_session_timeout', $3, true), set_config('application_name', $4, true)`,
-		milliseconds(min(entryWait, left)), milliseconds(left), milliseconds(left+idleGrace), x.owner.SessionName(x.w.Ref))
-	batch.Queue(sqlInsertEntry, name, x.w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref))).
+		milliseconds(min(entryWait, left)), milliseconds(left), milliseconds(left+sqlbranch.IdleGrace), x.owner.SessionName(x.w.Ref))
+	batch.Queue(sqlInsertEntry, name, x.w.ID, sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref)).
 		Exec(func(tag pgconn.CommandTag) error { inserted = tag.RowsAffected(); return nil })
 	batch.Queue(sqlLockEntry, name, x.w.ID).QueryRow(func(row pgx.Row) error { return row.Scan(&entry) })
 	// Read the floor under the lock: Forget deletes entries and raises the floor atomically (P8).
@@ -211,7 +190,7 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.
 	if inserted > 0 {
 		entry = nil
 	}
-	e, err := sqlbranch.DecodeEntry(x.w.ID, entry)
+	view, err := sqlbranch.Decode(x.w.ID, entry, nil)
 	if err != nil {
 		return vote, err
 	}
@@ -219,15 +198,15 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.
 	if err != nil {
 		return vote, err
 	}
-	v := e.OnPrepare(x.w.Ref, low)
+	v := view.Entry.OnPrepare(x.w.Ref, low)
 	if v.Step != participant.Execute {
 		return participant.Aborted(v.Code, v.Reason), nil
 	}
 	batch = &pgx.Batch{}
 	if inserted == 0 {
-		batch.Queue(sqlUpdateEntry, name, x.w.ID, sqlbranch.EncodeEntry(sqlbranch.AfterCommit(v.Entry, x.w.Ref)))
+		batch.Queue(sqlUpdateEntry, name, x.w.ID, sqlbranch.AfterCommit(v.Entry, x.w.Ref))
 	}
-	batch.Queue(sqlSetSeal, milliseconds(min(maxLockWait, left/lockWaitDivisor)), x.seed)
+	batch.Queue(sqlSetSeal, milliseconds(sqlbranch.LockWait(left)), x.seed)
 	if err := tx.SendBatch(ctx, batch).Close(); err != nil {
 		return x.s.voteOn(ctx, err)
 	}
@@ -263,7 +242,7 @@ func (x *execution) prepare(ctx context.Context, batch *pgconn.Batch, result []b
 			return x.s.voteOn(ctx, err)
 		}
 	}
-	err := x.s.options.around(func() error {
+	err := x.s.options.writeHook(func() error {
 		at, err := x.run(ctx, batch, x.readPrepare)
 		return x.prepareError(at, err)
 	})
@@ -281,7 +260,7 @@ func (x *execution) storeResult(ctx context.Context, result []byte) error {
 		return nil
 	})
 	return x.s.withControl(ctx, func(conn *pgx.Conn) error {
-		return x.s.options.around(func() error { return conn.SendBatch(ctx, batch).Close() })
+		return x.s.options.writeHook(func() error { return conn.SendBatch(ctx, batch).Close() })
 	})
 }
 
@@ -335,9 +314,9 @@ func (x *execution) voteOnPrepare(ctx context.Context, result []byte, err error)
 	_, refused := errors.AsType[*participant.Refusal](err)
 	switch {
 	case err == nil:
-		x.s.prepared.add(x.w.Ref, x.xid)
+		x.s.prepared.Add(sqlbranch.Prepared{Ref: x.w.Ref, XID: x.xid})
 		return participant.Prepared(result), nil
-	case refused, isPgError && !fatal(e) && !x.conn.Conn().IsClosed() && e.Code != "42710":
+	case refused, isPgError && !fatal(e) && !x.conn.Conn().IsClosed() && e.Code != duplicateGID:
 		return x.s.voteOn(ctx, err) // the database has rolled it back
 	}
 	return x.recoverVote(ctx, result, err)
@@ -349,12 +328,12 @@ func (x *execution) recoverVote(ctx context.Context, result []byte, cause error)
 	lookup, cancel := context.WithTimeout(context.WithoutCancel(ctx), recoverTimeout)
 	defer cancel()
 	held := false
-	err := x.s.withID(lookup, x.w.ID, func(conn *pgx.Conn, _ sqlbranch.State) error {
+	err := x.s.withID(lookup, x.w.ID, func(conn *pgx.Conn, _ sqlbranch.View) error {
 		if err := x.s.endSessions(lookup, conn, x.w.Ref); err != nil {
 			return err
 		}
 		list, err := x.s.list(lookup, conn)
-		held = slices.ContainsFunc(list, func(p preparedXact) bool { return p.branch == x.w.Ref })
+		held = slices.ContainsFunc(list, func(p participant.PreparedBranch) bool { return p.Ref == x.w.Ref })
 		return err
 	})
 	switch {
@@ -365,18 +344,10 @@ func (x *execution) recoverVote(ctx context.Context, result []byte, cause error)
 	case held:
 		return participant.Vote{}, fmt.Errorf("the branch is prepared but exceeded its time budget: %w", cause)
 	}
-	if isCode(cause, "42710") {
+	if isCode(cause, duplicateGID) {
 		// GIDs are unique per server, not per database.
 		cause = participant.Abort(pb.Reason_FAILED, "%v: another database of this server has a prepared branch of the same participant, "+
 			"cluster, attempt and id; if one database is a copy of the other, rename one participant", cause)
 	}
 	return x.s.voteOn(ctx, cause)
-}
-
-// budget returns the time remaining for a Prepare, at least 1 ms.
-func budget(ctx context.Context) time.Duration {
-	if end, ok := ctx.Deadline(); ok {
-		return max(time.Until(end), time.Millisecond)
-	}
-	return fsm.MaxTimeout
 }

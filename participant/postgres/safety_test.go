@@ -5,150 +5,169 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
-// The Work ignores a failed statement. PREPARE TRANSACTION would silently roll back.
-func TestAFailedStatementIsNeverPrepared(t *testing.T) {
-	ignores := func(ctx context.Context, tx pgx.Tx, _ participant.Work) ([]byte, error) {
-		_, _ = tx.Exec(ctx, "INSERT INTO counts VALUES ('k', NULL)")
+// A Work bypasses the checks of a payload. The branch aborts if the Work ends its transaction, holds a cursor, or
+// ignores a failed statement, after which PREPARE TRANSACTION would silently roll back.
+func TestWorkCannotBreakItsTransaction(t *testing.T) {
+	b, s := openStore(t, Options{Work: func(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
+		if string(w.Payload) == "tx.Commit" {
+			return nil, tx.Commit(ctx)
+		}
+		_, _ = execute(ctx, tx, w)
 		return nil, nil
+	}})
+	for payload, text := range map[string]string{
+		"INSERT INTO counts VALUES ('k', NULL)": "ignored the error",
+		"COMMIT":                                "ended the transaction",
+		"ROLLBACK":                              "ended the transaction",
+		"ROLLBACK; BEGIN; INSERT INTO counts VALUES ('k', 1)": "ended the transaction",
+		"tx.Commit": "do not call Commit",
+	} {
+		mustAbort(t, s, branchtest.NextRaw(payload), pb.Reason_FAILED, text)
 	}
-	b, s := openStore(t, Options{Work: ignores})
-	v := b.mustAbort(s, b.work("t", 1, addOne("k")), pb.Reason_FAILED)
-	if !strings.Contains(v.Message, "ignored the error") {
-		t.Error(v.Message)
-	}
-	b.mustHold(s)
-}
-
-// If the Work ends its transaction, the branch aborts instead of preparing a different transaction.
-func TestWorkCannotEndItsTransaction(t *testing.T) {
-	for name, end := range map[string]string{"COMMIT": "COMMIT", "ROLLBACK": "ROLLBACK", "a new one": "ROLLBACK; BEGIN; INSERT INTO counts VALUES ('other', 1)"} {
-		t.Run(name, func(t *testing.T) {
-			b, s := openStore(t, Options{Work: func(ctx context.Context, tx pgx.Tx, _ participant.Work) ([]byte, error) {
-				_, err := tx.Conn().PgConn().Exec(ctx, end).ReadAll()
-				return nil, err
-			}})
-			v := b.mustAbort(s, b.work("t", 1, addOne("k")), pb.Reason_FAILED)
-			if !strings.Contains(v.Message, "ended the transaction") {
-				t.Error(v.Message)
-			}
-			b.mustHold(s)
-			b.mustCount("other", 0)
-		})
-	}
-	b, s := openStore(t, Options{Work: func(ctx context.Context, tx pgx.Tx, _ participant.Work) ([]byte, error) { return nil, tx.Commit(ctx) }})
-	b.mustAbort(s, b.work("t", 1, addOne("k")), pb.Reason_FAILED)
+	mustAbort(t, s, branchtest.NextRaw("DECLARE c CURSOR WITH HOLD FOR SELECT 1"), pb.Reason_UNSUPPORTED, "0A000")
+	mustHold(t, s)
+	b.mustCount("k", 0)
 }
 
 // A branch that writes to the journal aborts, even if the write is indirect or undone.
 func TestWorkCannotWriteTheJournal(t *testing.T) {
-	for name, touch := range map[string]string{
-		"its own entry":       "UPDATE concordat.entry SET body = ''",
-		"an entry deleted":    "DELETE FROM concordat.entry WHERE id = 'old'",
-		"truncate":            "TRUNCATE concordat.entry",
-		"the participant":     "UPDATE concordat.participant SET floor = ''",
-		"an overlay":          "INSERT INTO concordat.overlay VALUES ('suite', 'other', '')",
-		"in a function":       "SELECT meddle()",
-		"undone by savepoint": "SAVEPOINT s; DELETE FROM concordat.entry WHERE id = 'old'; ROLLBACK TO s",
-		"undone by exception": "DO $$ BEGIN DELETE FROM concordat.entry WHERE id = 'old'; RAISE 'x'; EXCEPTION WHEN OTHERS THEN END $$",
+	const add = "INSERT INTO counts VALUES ('k', 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1"
+	b, s := openStore(t, Options{MaxBranches: 1, Work: execute})
+	b.do(`CREATE FUNCTION meddle() RETURNS void LANGUAGE sql AS $$ DELETE FROM concordat.entry WHERE id = 'old' $$`)
+	mustRun(t, s, branchtest.Raw("old", 1, add))
+	for i, touch := range []string{
+		"UPDATE concordat.entry SET body = ''",
+		"DELETE FROM concordat.entry WHERE id = 'old'",
+		"TRUNCATE concordat.entry",
+		"UPDATE concordat.participant SET floor = ''",
+		"INSERT INTO concordat.overlay VALUES ('suite', 'other', '')",
+		"SELECT meddle()",
+		"SAVEPOINT s; DELETE FROM concordat.entry WHERE id = 'old'; ROLLBACK TO s",
+		"DO $$ BEGIN DELETE FROM concordat.entry WHERE id = 'old'; RAISE 'x'; EXCEPTION WHEN OTHERS THEN END $$",
 	} {
-		t.Run(name, func(t *testing.T) {
-			touches := true
-			b, s := openStore(t, Options{MaxBranches: 1, Work: func(ctx context.Context, tx pgx.Tx, _ participant.Work) ([]byte, error) {
-				if touches {
-					if _, err := tx.Conn().PgConn().Exec(ctx, touch).ReadAll(); err != nil {
-						return nil, err
-					}
-				}
-				_, err := tx.Exec(ctx, "INSERT INTO counts VALUES ('k', 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1")
-				return nil, err
-			}})
-			do(t, connect(t, b.dsn), `CREATE FUNCTION meddle() RETURNS void LANGUAGE sql AS $$ DELETE FROM concordat.entry WHERE id = 'old' $$`)
-			touches = false // these branches leave unflushed write counts in the session
-			for n := range uint64(3) {
-				w := b.work([]string{"old", "older", "oldest"}[n], n+1)
-				b.mustPrepare(s, w)
-				b.mustSettle(s.Commit(within(t, testTimeout), w.Ref))
-			}
-			again := b.work("again", 4) // the Store itself updates this existing entry
-			b.mustSettle(s.Rollback(within(t, testTimeout), again.Ref))
-			again = b.work("again", 5)
-			b.mustPrepare(s, again)
-			b.mustSettle(s.Commit(within(t, testTimeout), again.Ref))
-			touches = true
-			v := b.mustAbort(s, b.work("t", 6), pb.Reason_UNSUPPORTED)
-			if !strings.Contains(v.Message, "journal") {
-				t.Error(v.Message)
-			}
-			b.mustHold(s)
-			b.mustCount("k", 4)
-			touches = false
-			b.mustPrepare(s, b.work("u", 7))
-		})
+		// These branches leave unflushed write counts in the session. For the second, the Store updates an existing entry.
+		mustRun(t, s, branchtest.NextRaw(add))
+		again := fmt.Sprint("again", i)
+		mustSettle(t, s.Rollback, branchtest.Raw(again, 1, add), done)
+		mustRun(t, s, branchtest.Raw(again, 2, add))
+		mustAbort(t, s, branchtest.NextRaw(touch+"; "+add), pb.Reason_UNSUPPORTED, "journal")
+		mustHold(t, s)
+		b.mustCount("k", int64(2*i+3))
 	}
+	mustRun(t, s, branchtest.NextRaw(add))
 }
 
 // Prepared transactions that are not ours are neither listed nor touched.
 func TestForeignTransactionsAreNotTouched(t *testing.T) {
 	b, s := openStore(t, Options{})
-	ctx := within(t, time.Minute)
-	w := b.work("t", 1, addOne("k"))
+	ctx := within(t)
+	w := work("t", 1, addOne("k"))
 	others := []string{
 		"by hand", "concordat", "concordat:", sqlbranch.Owner{Cluster: "c2", Participant: "suite"}.GID(w.Ref),
 		sqlbranch.Owner{Cluster: "c1", Participant: "suite2"}.GID(w.Ref), s.owner().GID(w.Ref) + ":x", strings.ToUpper(s.owner().GID(w.Ref)),
 	}
-	direct := connect(t, b.dsn)
-	do(t, direct, "CREATE TABLE strange (n int)")
+	b.do("CREATE TABLE strange (n int)")
 	for i, gid := range others {
-		do(t, direct, "BEGIN", fmt.Sprintf("INSERT INTO strange VALUES (%d)", i), "PREPARE TRANSACTION '"+gid+"'")
+		b.do("BEGIN", fmt.Sprintf("INSERT INTO strange VALUES (%d)", i), "PREPARE TRANSACTION '"+gid+"'")
 	}
-	b.mustHold(s)
-	b.mustPrepare(s, w)
-	b.mustHold(s, w)
-	b.mustSettle(s.Commit(ctx, w.Ref))
-	never := b.work("u", 2, addOne("k"))
-	b.mustSettle(s.Rollback(ctx, never.Ref))
+	mustHold(t, s)
+	mustPrepare(t, s, w)
+	mustHold(t, s, w)
+	mustSettle(t, s.Commit, w, done)
+	never := work("u", 2, addOne("k"))
+	mustSettle(t, s.Rollback, never, done)
 	if _, err := s.Finished(ctx, 100); err != nil {
 		t.Fatal(err)
 	}
 	for _, gid := range others {
-		do(t, direct, "COMMIT PREPARED '"+gid+"'") // it is still there
+		b.do("COMMIT PREPARED '" + gid + "'") // it is still there
 	}
 	b.mustCount("k", 1)
 }
 
 // GIDs are server-wide, so the same participant in two databases collides. The vote explains that.
 func TestACopyOnTheSameServer(t *testing.T) {
-	b, s := openStore(t, Options{})
-	c, copied := openStore(t, Options{})
-	w := b.work("t", 1, addOne("k"))
-	b.mustPrepare(s, w)
-	if v := c.mustAbort(copied, w, pb.Reason_FAILED); !strings.Contains(v.Message, "another database of this server") {
-		t.Error(v.Message)
-	}
-	c.mustHold(copied)
-	// The copy does not see the original's branch.
-	if st, err := copied.Commit(within(t, testTimeout), w.Ref); err != nil || st.Settled != pb.Settled_HEURISTIC_HAZARD {
-		t.Errorf("%v (%s), %v", st.Settled, st.Message, err)
-	}
-	b.mustHold(s, w)
+	_, s := openStore(t, Options{})
+	_, copied := openStore(t, Options{})
+	w := work("t", 1, addOne("k"))
+	mustPrepare(t, s, w)
+	mustAbort(t, copied, w, pb.Reason_FAILED, "another database of this server")
+	mustHold(t, copied)
+	mustSettle(t, copied.Commit, w, pb.Settled_HEURISTIC_HAZARD) // the copy does not see the original's branch
+	mustHold(t, s, w)
 }
 
 // A comment that PostgreSQL ends elsewhere than MariaDB must not hide a COMMIT from the payload check.
 func TestCommentCannotHideCommit(t *testing.T) {
 	b, s := openStore(t, Options{})
-	for i, text := range []string{"--\rCOMMIT /*\nSELECT */", "/* /*/ SELECT */ */ COMMIT"} {
-		if v := b.vote(s, b.work(fmt.Sprint("t", i), 1, addOne("k"), sql(text))); v.Code != pb.Reason_UNSUPPORTED {
-			t.Errorf("%q: voted %v (%s), want UNSUPPORTED", text, v.Code, v.Message)
+	for _, text := range []string{"--\rCOMMIT /*\nSELECT */", "/* /*/ SELECT */ */ COMMIT"} {
+		mustAbort(t, s, next(addOne("k"), sql(text)), pb.Reason_UNSUPPORTED)
+	}
+	b.mustCount("k", 0)
+}
+
+// A process that prepared or listed a branch detects its manual rollback and records that for the others.
+func TestRolledBackByHand(t *testing.T) {
+	b, preparer := openStore(t, Options{})
+	lister, unaware := b.second(), b.second()
+	for name, c := range map[string]struct {
+		first *Store // gets the Commit before unaware
+		want  pb.Settled
+	}{
+		"prepared": {preparer, pb.Settled_HEURISTIC_ROLLBACK},
+		"listed":   {lister, pb.Settled_HEURISTIC_ROLLBACK},
+		"unaware":  {unaware, pb.Settled_HEURISTIC_HAZARD},
+	} {
+		for i, st := range []statement{addOneNoResult("k"), addOne("k")} {
+			for _, takenOver := range []bool{false, true} {
+				w := work(fmt.Sprintf("%s-%d-%v", name, i, takenOver), 1, st)
+				mustPrepare(t, preparer, w)
+				gid := preparer.owner().GID(w.Ref)
+				if takenOver {
+					w = work(w.ID, 2, st)
+					mustPrepare(t, preparer, w)
+				}
+				mustHold(t, lister, w)
+				b.do("ROLLBACK PREPARED '" + gid + "'")
+				mustSettle(t, c.first.Commit, w, c.want)
+				mustSettle(t, unaware.Commit, w, c.want)
+			}
 		}
 	}
 	b.mustCount("k", 0)
+}
+
+// A missing branch is a hazard unless its xid is known to be aborted.
+func TestUnknownXIDStatusIsHazard(t *testing.T) {
+	_, s := openStore(t, Options{})
+	w := work("t", 1, addOne("k"))
+	for _, xid := range []uint64{1 << 62, 3} { // in the future; too old or not aborted
+		s.prepared.Add(sqlbranch.Prepared{Ref: w.Ref, XID: xid})
+		mustSettle(t, s.Commit, w, pb.Settled_HEURISTIC_HAZARD)
+	}
+}
+
+func TestWiden(t *testing.T) {
+	for _, c := range []struct {
+		low        uint32
+		near, want uint64
+	}{
+		{1000, 1005, 1000},
+		{1005, 1000, 1005},
+		{0xffff_fff0, 5<<32 + 10, 4<<32 + 0xffff_fff0},
+		{10, 4<<32 + 0xffff_fff0, 5<<32 + 10},
+	} {
+		if got := widen(c.low, c.near); got != c.want {
+			t.Errorf("%#x near %#x is %#x, want %#x", c.low, c.near, got, c.want)
+		}
+	}
 }

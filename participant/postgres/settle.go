@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -57,68 +58,58 @@ func (s *Store) settle(ctx context.Context, ref participant.Ref, d decision) (st
 	if err := fsm.CheckID("id", ref.ID); err != nil {
 		return st, err
 	}
-	branch, known := s.prepared.get(ref.ID)
+	branch, known := s.prepared.Get(ref.ID)
 	if known {
 		defer s.limiter.TrackSettlement()()
 	}
 	batches := &s.tombstones
-	if known {
-		batches = s.batcherOf(d)
+	if known && d == commit {
+		batches = &s.commits
+	} else if known {
+		batches = &s.rollbacks
 	}
-	if (known && branch.ref == ref || !known && d == rollBack) && batches.do(ctx, ref) {
+	if (known && branch.Ref == ref || !known && d == rollBack) && batches.do(ctx, ref) {
 		return participant.Done, nil
 	}
 	for range maxRounds {
-		again := false
-		err := s.withID(ctx, ref.ID, func(conn *pgx.Conn, f sqlbranch.State) (err error) {
-			st, again, err = s.settleOnce(ctx, conn, f, ref, d)
+		err = s.withID(ctx, ref.ID, func(conn *pgx.Conn, view sqlbranch.View) (err error) {
+			st, err = s.settleOnce(ctx, conn, view, ref, d)
 			return err
 		})
-		if err != nil {
-			return participant.Settlement{}, err
+		if err == nil && st.Settled != pb.Settled_SETTLED_UNSPECIFIED {
+			s.prepared.Remove(ref)
 		}
-		if !again {
-			if st.Settled != pb.Settled_SETTLED_UNSPECIFIED {
-				s.prepared.remove(ref)
-			}
-			return st, nil
+		if err != errRetry {
+			return st, err
 		}
 	}
 	return participant.Settlement{}, errBusy
 }
 
-func (s *Store) batcherOf(d decision) *batcher {
-	if d == commit {
-		return &s.commits
-	}
-	return &s.rollbacks
-}
-
-// settleOnce takes the next step for state f. If again is true, the caller must reread the state and repeat.
-func (s *Store) settleOnce(
-	ctx context.Context, conn *pgx.Conn, f sqlbranch.State, ref participant.Ref, d decision,
-) (st participant.Settlement, again bool, err error) {
-	m := sqlbranch.Merge(f)
-	v := d.on(m.Entry, ref)
+// settleOnce takes the next step. After errRetry, the caller must read the state again and repeat.
+func (s *Store) settleOnce(ctx context.Context, conn *pgx.Conn, view sqlbranch.View, ref participant.Ref, d decision) (st participant.Settlement, err error) {
+	v := d.on(view.Entry, ref)
 	if v.Step == participant.Tombstone || v.Step == participant.Apply && d == rollBack || isHazard(v) {
 		if err := s.checkInstance(); err != nil {
-			return st, false, err
+			return st, err
 		}
 	}
 	switch {
 	case v.Step == participant.Apply: // the next round verifies the result
-		return st, true, s.finish(ctx, conn, d, m.Branch)
+		return st, cmp.Or(s.finish(ctx, conn, d, view.Branch), errRetry)
 	case v.Step == participant.Tombstone, isHazard(v):
 		branch := ref
-		if o := f.Overlay; o != nil && o.Current() == ref {
+		if o := view.Overlay; o != nil && o.Current() == ref {
 			branch = o.Branch
 		}
 		return s.settleAbsent(ctx, conn, branch, ref, d)
-	case m.NeedsFold:
+	case view.NeedsFold:
 		// Cleanup only: entry and overlay together already make the result durable.
-		err = s.fold(ctx, conn, ref.ID)
+		if err := s.fold(ctx, conn, ref.ID); err != nil {
+			return st, err
+		}
 	}
-	return participant.Settlement{Settled: v.Settled, Message: v.Message}, false, err
+	return participant.Settlement{Settled: v.Settled, Message: v.Message}, nil
 }
 
 // isHazard reports whether the journal has no trace of the branch.
@@ -129,7 +120,7 @@ func isHazard(v participant.SettleVerdict) bool {
 // finish runs COMMIT PREPARED or ROLLBACK PREPARED. A missing branch is not an error; the caller checks the
 // entry.
 func (s *Store) finish(ctx context.Context, conn *pgx.Conn, d decision, branch participant.Ref) error {
-	err := s.options.around(func() error {
+	err := s.options.writeHook(func() error {
 		_, err := conn.Exec(ctx, string(d)+" PREPARED "+quoteGID(s.owner(), branch), pgx.QueryExecModeSimpleProtocol)
 		return err
 	})
@@ -144,16 +135,16 @@ func (s *Store) finish(ctx context.Context, conn *pgx.Conn, d decision, branch p
 
 // fold writes the merged entry of an id to its row and deletes the overlay, if nothing is prepared.
 func (s *Store) fold(ctx context.Context, conn *pgx.Conn, id string) error {
-	_, err := s.withEntryLock(ctx, conn, id, func(_ pgx.Tx, m sqlbranch.View) (participant.JournalEntry, error) { return m.Entry, nil })
+	_, err := s.withEntryLock(ctx, conn, id, func(_ pgx.Tx, view sqlbranch.View) (participant.JournalEntry, error) { return view.Entry, nil })
 	return err
 }
 
 // withEntryLock locks the entry of id, replaces it with the result of change, and deletes the overlay. busy
 // reports that a running or prepared branch holds the lock.
 func (s *Store) withEntryLock(
-	ctx context.Context, conn *pgx.Conn, id string, change func(tx pgx.Tx, m sqlbranch.View) (participant.JournalEntry, error),
+	ctx context.Context, conn *pgx.Conn, id string, change func(tx pgx.Tx, view sqlbranch.View) (participant.JournalEntry, error),
 ) (busy bool, err error) {
-	err = s.options.around(func() error {
+	err = s.options.writeHook(func() error {
 		return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 			lock := &pgx.Batch{}
 			lock.Queue(sqlLockTimeout, milliseconds(fenceWait))
@@ -162,11 +153,11 @@ func (s *Store) withEntryLock(
 			if err := tx.SendBatch(ctx, lock).Close(); err != nil {
 				return fmt.Errorf("lock the entry of %s: %w", id, err)
 			}
-			f, err := s.readState(ctx, tx, &pgx.Batch{}, id) // in statements after the lock
+			view, err := s.readState(ctx, tx, &pgx.Batch{}, id) // in statements after the lock
 			if err != nil {
 				return err
 			}
-			e, err := change(tx, sqlbranch.Merge(f))
+			e, err := change(tx, view)
 			if err != nil {
 				return err
 			}
@@ -188,41 +179,39 @@ func (s *Store) withEntryLock(
 
 // settleAbsent settles a branch that appears neither prepared nor finished. Only the entry lock makes that
 // certain, because the session of a dead client may still prepare it. branch is ref before any takeover.
-func (s *Store) settleAbsent(ctx context.Context, conn *pgx.Conn, branch, ref participant.Ref, d decision) (st participant.Settlement, again bool, err error) {
-	busy, err := s.withEntryLock(ctx, conn, ref.ID, func(tx pgx.Tx, m sqlbranch.View) (participant.JournalEntry, error) {
-		v := d.on(m.Entry, ref)
-		if isHazard(v) {
-			manual, err := s.rolledBackManually(ctx, tx, branch)
-			if err != nil {
-				return participant.JournalEntry{}, err
-			}
-			if tombstone := m.Entry.OnRollback(ref); manual && tombstone.Step == participant.Tombstone {
-				v = tombstone // so that other endpoints report it too
-				v.Settled, v.Message = pb.Settled_HEURISTIC_ROLLBACK, "the branch was prepared here and then rolled back manually"
-			}
+func (s *Store) settleAbsent(ctx context.Context, conn *pgx.Conn, branch, ref participant.Ref, d decision) (participant.Settlement, error) {
+	var v participant.SettleVerdict
+	busy, err := s.withEntryLock(ctx, conn, ref.ID, func(tx pgx.Tx, view sqlbranch.View) (_ participant.JournalEntry, err error) {
+		manual := false
+		if v = d.on(view.Entry, ref); isHazard(v) {
+			manual, err = s.rolledBackManually(ctx, tx, branch)
 		}
-		st = participant.Settlement{Settled: v.Settled, Message: v.Message}
-		again = v.Step != participant.Tombstone && !isHazard(v)
-		return v.Entry, nil
+		if tombstone := view.Entry.OnRollback(ref); manual && tombstone.Step == participant.Tombstone {
+			v = tombstone // so that other endpoints report it too
+			v.Settled, v.Message = sqlbranch.ManualRollback.Settled, sqlbranch.ManualRollback.Message
+		}
+		return v.Entry, err
 	})
-	if err != nil || !busy {
-		return st, again, err
+	switch {
+	case busy: // another session is still executing the branch, although it is decided
+		return participant.Settlement{}, cmp.Or(s.endSessions(ctx, conn, ref), errRetry)
+	case err != nil, v.Step != participant.Tombstone && !isHazard(v):
+		return participant.Settlement{}, cmp.Or(err, errRetry)
 	}
-	// Another session is still executing the branch. It is already decided, so terminate that session.
-	return st, true, s.endSessions(ctx, conn, ref)
+	return participant.Settlement{Settled: v.Settled, Message: v.Message}, nil
 }
 
 // rolledBackManually reports whether PostgreSQL shows the branch's xid as aborted, and false if the xid is
 // unknown or too old. The caller has found no tombstone, which our own rollback would have left.
 func (s *Store) rolledBackManually(ctx context.Context, tx pgx.Tx, ref participant.Ref) (bool, error) {
-	branch, known := s.prepared.get(ref.ID)
-	if !known || branch.ref != ref {
+	branch, known := s.prepared.Get(ref.ID)
+	if !known || branch.Ref != ref {
 		return false, nil
 	}
 	var aborted bool
 	// An xid in the future belongs to another copy of the data.
 	err := tx.QueryRow(ctx, `SELECT coalesce(CASE WHEN x < pg_snapshot_xmax(pg_current_snapshot()) THEN pg_xact_status(x) END = 'aborted', false)
-FROM (SELECT $1::text::xid8 AS x) branch`, strconv.FormatUint(branch.xid, 10)).Scan(&aborted)
+FROM (SELECT $1::text::xid8 AS x) branch`, strconv.FormatUint(branch.XID, 10)).Scan(&aborted)
 	if err != nil {
 		return false, fmt.Errorf("read the transaction status of branch %s: %w", ref.ID, err)
 	}

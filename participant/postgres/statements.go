@@ -1,6 +1,8 @@
 package postgres
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"encoding/hex"
 	"fmt"
@@ -45,7 +47,7 @@ func (e *statementError) Unwrap() error { return e.err }
 func arguments(st statements.Statement) [][]byte {
 	args := make([][]byte, len(st.Args))
 	for j, arg := range st.Args {
-		switch arg := arg.(type) {
+		switch arg := arg.Value.(type) {
 		case string:
 			args[j] = []byte(arg)
 		case int64:
@@ -65,18 +67,11 @@ func arguments(st statements.Statement) [][]byte {
 func readResult(reader *pgconn.ResultReader, i int, st statements.Statement, results *statements.Results) error {
 	err := read(reader, i, results)
 	tag, end := reader.Close()
-	switch {
-	case end != nil: // the database's error takes precedence
-		return end
-	case err != nil:
-		return err
-	case st.Rows != nil && tag.RowsAffected() != *st.Rows:
-		return participant.Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *st.Rows, tag.RowsAffected())
-	}
-	return nil
+	// The database's error takes precedence.
+	return cmp.Or(end, err, st.CheckRows(i, tag.RowsAffected()))
 }
 
-func read(reader *pgconn.ResultReader, i int, results *statements.Results) error {
+func read(reader *pgconn.ResultReader, i int, results *statements.Results) (err error) {
 	fields := reader.FieldDescriptions()
 	if len(fields) == 0 {
 		return nil
@@ -89,11 +84,9 @@ func read(reader *pgconn.ResultReader, i int, results *statements.Results) error
 	row := make([]statements.Value, len(fields))
 	for reader.NextRow() {
 		for j, text := range reader.Values() {
-			v, err := value(fields[j].DataTypeOID, text)
-			if err != nil {
+			if row[j], err = value(fields[j].DataTypeOID, text); err != nil {
 				return err
 			}
-			row[j] = v
 		}
 		if err := results.Row(row); err != nil {
 			return err
@@ -105,17 +98,13 @@ func read(reader *pgconn.ResultReader, i int, results *statements.Results) error
 // value converts a column value from PostgreSQL's text format.
 func value(oid uint32, text []byte) (statements.Value, error) {
 	if text == nil {
-		return statements.Null(), nil
+		return nil, nil
 	}
 	switch oid {
-	case pgtype.Int2OID, pgtype.Int4OID, pgtype.Int8OID:
-		n, err := strconv.ParseInt(string(text), 10, 64)
-		return statements.Int(n), err
-	case pgtype.OIDOID, pgtype.XIDOID:
-		n, err := strconv.ParseUint(string(text), 10, 64)
-		return statements.Uint(n), err
+	case pgtype.Int2OID, pgtype.Int4OID, pgtype.Int8OID, pgtype.OIDOID, pgtype.XIDOID:
+		return bytes.Clone(text), nil
 	case pgtype.BoolOID:
-		return statements.Bool(string(text) == "t"), nil
+		return strconv.AppendBool(nil, string(text) == "t"), nil
 	case pgtype.ByteaOID:
 		if len(text) < 2 || string(text[:2]) != `\x` {
 			return nil, participant.Abort(pb.Reason_FAILED, "bytea_output must be hex")

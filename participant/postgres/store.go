@@ -9,7 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/hashicorp/go-hclog"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -21,14 +20,13 @@ import (
 // Store is a PostgreSQL participant. It may be used concurrently.
 type Store struct {
 	options Options
-	log     hclog.Logger
 	// work executes branches, settlers runs batched COMMIT PREPARED and ROLLBACK PREPARED, and control everything
 	// else. Separate pools keep a branch that needs a second session from waiting for another branch.
 	work, control, settlers *pgxpool.Pool
 	dials                   dialLimit
-	capacity                atomic.Int64 // max_prepared_transactions
+	capacity                int // max_prepared_transactions
 	limiter                 *sqlbranch.Limiter
-	prepared                preparedSet
+	prepared                sqlbranch.PreparedSet
 
 	// Open branches have their own pool, so that idle callers cannot starve submitted branches.
 	branches    *participant.OpenBranches
@@ -38,11 +36,9 @@ type Store struct {
 	// Commits and Rollbacks of branches that this process has prepared, and Rollbacks of unknown ones.
 	commits, rollbacks, tombstones batcher
 
-	cluster   atomic.Pointer[string]    // id of the bound cluster; nil if unknown
-	instances atomic.Pointer[instances] // nil before the first connection
-
-	finishedMu    sync.Mutex // guards finishedAfter
-	finishedAfter string     // the next Finished starts after this id
+	cluster   atomic.Pointer[string] // id of the bound cluster; nil if unknown
+	instances sqlbranch.Instances
+	finished  sqlbranch.Cursor
 }
 
 var _ participant.ResourceManager = (*Store)(nil)
@@ -60,21 +56,16 @@ func (s *Store) Close() {
 	}
 }
 
-// Capacity returns the server's max_prepared_transactions.
-func (s *Store) Capacity() int { return int(s.capacity.Load()) }
-
 // maxPrepared returns this process's limit on prepared branches. It leaves half of the capacity to another
 // database on the server, which may hold the other branches of the same transactions.
 func (s *Store) maxPrepared() int {
-	return max(s.Capacity()/2, min(s.Capacity(), s.options.MaxBranches))
+	return max(s.capacity/2, min(s.capacity, s.options.MaxBranches))
 }
 
 // recount refreshes s.prepared, because other endpoints settle branches too.
 func (s *Store) recount() {
-	ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
-	defer cancel()
 	// On failure the limiter schedules another recount.
-	_ = s.withControl(ctx, func(conn *pgx.Conn) error {
+	_ = s.withControlTimeout(func(ctx context.Context, conn *pgx.Conn) error {
 		_, err := s.list(ctx, conn)
 		return err
 	})
@@ -136,21 +127,28 @@ func (s *Store) withControl(ctx context.Context, do func(conn *pgx.Conn) error) 
 	return s.markTransient(do(conn.Conn()))
 }
 
+// withControlTimeout is like withControl, with a timeout of its own instead of a caller's deadline.
+func (s *Store) withControlTimeout(do func(context.Context, *pgx.Conn) error) error {
+	ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
+	defer cancel()
+	return s.withControl(ctx, func(conn *pgx.Conn) error { return do(ctx, conn) })
+}
+
 const sqlUnlock = `SELECT pg_advisory_unlock_all()`
 
 // withID runs do with the state of id, under the advisory lock that serializes the participant's endpoints. This
 // lock does not keep a branch from being prepared; the entry's row lock does.
-func (s *Store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, f sqlbranch.State) error) error {
+func (s *Store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, view sqlbranch.View) error) error {
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
 		batch := &pgx.Batch{}
 		batch.Queue("SELECT pg_advisory_lock($1)", s.owner().LockKey(id))
 		// The following statements see everything committed before the lock was acquired.
-		f, err := s.readState(ctx, conn, batch, id)
+		view, err := s.readState(ctx, conn, batch, id)
 		if isCode(err, "55P03") {
 			return fmt.Errorf("another endpoint is working on transaction %s: %w", id, err)
 		}
 		if err == nil {
-			err = do(conn, f)
+			err = do(conn, view)
 		}
 		unlock, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanTimeout)
 		defer cancel()
@@ -169,37 +167,35 @@ type querier interface {
 
 // readState appends queries for the state of id to batch and sends it. It reads the list of prepared
 // transactions before the rows, as sqlbranch.Merge requires.
-func (s *Store) readState(ctx context.Context, q querier, batch *pgx.Batch, id string) (f sqlbranch.State, err error) {
+func (s *Store) readState(ctx context.Context, q querier, batch *pgx.Batch, id string) (view sqlbranch.View, err error) {
 	owner := s.owner()
+	var held []participant.Ref
 	var entry, overlay, result []byte
 	batch.Queue(`SELECT gid FROM pg_catalog.pg_prepared_xact()
 WHERE starts_with(gid, $1) AND right(gid, $2) = $3 AND dbid = `+sqlThisDatabase, owner.GIDPrefix(), len(id)+1, ":"+id).Query(func(rows pgx.Rows) error {
 		gids, err := pgx.CollectRows(rows, pgx.RowTo[string])
 		for _, gid := range gids {
 			if ref, whose := owner.ParseGID(gid); whose == sqlbranch.Ours && ref.ID == id {
-				f.Held = append(f.Held, ref)
+				held = append(held, ref)
 			}
 		}
 		return err
 	})
 	batch.Queue(sqlRows, s.options.Name, id).QueryRow(func(row pgx.Row) error { return row.Scan(&entry, &overlay, &result) })
 	if err := q.SendBatch(ctx, batch).Close(); err != nil {
-		return f, fmt.Errorf("read the state of transaction %s: %w", id, err)
+		return view, fmt.Errorf("read the state of transaction %s: %w", id, err)
 	}
-	if err := f.Decode(id, entry, overlay); err != nil {
-		return f, err
+	if len(held) > 1 {
+		return view, fmt.Errorf("the database has %d prepared branches of transaction %s instead of at most one: its entry was changed externally", len(held), id)
 	}
-	if f.Overlay != nil {
-		f.Overlay.Result = result
+	if view, err = sqlbranch.Decode(id, entry, overlay, held...); view.Overlay != nil {
+		view.Overlay.Result = result
 	}
-	if len(f.Held) > 1 {
-		return f, fmt.Errorf("the database has %d prepared branches of transaction %s instead of at most one: its entry was changed externally", len(f.Held), id)
-	}
-	return f, nil
+	return view, err
 }
 
 func (s *Store) putOverlay(ctx context.Context, conn *pgx.Conn, o sqlbranch.Overlay) error {
-	return s.options.around(func() error {
+	return s.options.writeHook(func() error {
 		_, err := conn.Exec(ctx, sqlPutOverlay, s.options.Name, o.Branch.ID, o.Encode(), o.Result)
 		return err
 	})

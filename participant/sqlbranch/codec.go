@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
 )
@@ -11,10 +12,13 @@ import (
 // formatVersion is the first byte of every encoded row.
 const formatVersion = 1
 
-// ErrFormat is returned for a journal row that cannot be decoded.
-var ErrFormat = errors.New("cannot decode the journal row (written by a newer version or edited manually?)")
+// errFormat is returned for a journal row that cannot be decoded.
+var errFormat = errors.New("cannot decode the journal row (written by a newer version or edited manually?)")
 
-const refBytes = 20 + len(rpc.Digest{})
+const (
+	attemptBytes = 20
+	refBytes     = attemptBytes + fsm.DigestBytes
+)
 
 func appendAttempt(b []byte, a rpc.Attempt) []byte {
 	b = binary.BigEndian.AppendUint32(b, a.Generation)
@@ -34,25 +38,16 @@ func appendRef(b []byte, r participant.Ref) []byte {
 	return append(appendAttempt(b, r.Attempt), r.Digest[:]...)
 }
 
-// reader decodes one row. After the first error, bad is set and all reads return zero values.
+// reader decodes one row. A read beyond the end of the row sets bad and returns zeros.
 type reader struct {
 	id  string
 	b   []byte
 	bad bool
 }
 
-func newReader(id string, b []byte) *reader {
-	r := &reader{id: id, b: b}
-	if v := r.next(1); len(v) != 1 || v[0] != formatVersion {
-		r.bad = true
-	}
-	return r
-}
-
 func (r *reader) next(n int) []byte {
-	if r.bad || n > len(r.b) {
-		r.bad, r.b = true, nil
-		return nil
+	if n > len(r.b) {
+		r.bad, r.b = true, make([]byte, n)
 	}
 	v := r.b[:n]
 	r.b = r.b[n:]
@@ -60,13 +55,39 @@ func (r *reader) next(n int) []byte {
 }
 
 func (r *reader) attempt() rpc.Attempt {
-	v := r.next(20)
-	if v == nil {
-		return rpc.Attempt{}
+	v := r.next(attemptBytes)
+	return rpc.Attempt{Generation: binary.BigEndian.Uint32(v), Term: binary.BigEndian.Uint64(v[4:]), Sequence: binary.BigEndian.Uint64(v[12:])}
+}
+
+func (r *reader) ref() participant.Ref {
+	return participant.Ref{ID: r.id, Attempt: r.attempt(), Digest: rpc.Digest(r.next(fsm.DigestBytes))}
+}
+
+func (r *reader) refs() (refs []participant.Ref) {
+	n, size := binary.Uvarint(r.b)
+	if size <= 0 || n > uint64(len(r.b)/refBytes) || size != len(binary.AppendUvarint(nil, n)) {
+		r.bad = true
+		return nil
 	}
-	return rpc.Attempt{
-		Generation: binary.BigEndian.Uint32(v), Term: binary.BigEndian.Uint64(v[4:]), Sequence: binary.BigEndian.Uint64(v[12:]),
+	r.next(size)
+	for range n {
+		refs = append(refs, r.ref())
 	}
+	return refs
+}
+
+func (r *reader) flag() bool {
+	v := r.next(1)[0]
+	r.bad = r.bad || v > 1
+	return v == 1
+}
+
+// end returns errFormat if a read failed or input remains.
+func (r *reader) end() error {
+	if r.bad || len(r.b) != 0 {
+		return errFormat
+	}
+	return nil
 }
 
 // EncodeAttempt returns 20 bytes that sort in attempt order.
@@ -81,57 +102,37 @@ func DecodeAttempt(b []byte) (rpc.Attempt, error) {
 	return r.attempt(), r.end()
 }
 
-func (r *reader) ref() participant.Ref {
-	ref := participant.Ref{ID: r.id, Attempt: r.attempt()}
-	copy(ref.Digest[:], r.next(len(ref.Digest)))
-	return ref
-}
-
-func (r *reader) refs() []participant.Ref {
-	n, size := binary.Uvarint(r.b)
-	if size <= 0 || n > uint64(len(r.b)/refBytes) || size != len(binary.AppendUvarint(nil, n)) {
-		r.bad, r.b = true, nil
-		return nil
-	}
-	r.next(size)
-	var refs []participant.Ref
-	for range n {
-		refs = append(refs, r.ref())
-	}
-	return refs
-}
-
-func (r *reader) flag() bool {
-	v := r.next(1)
-	if len(v) == 1 && v[0] > 1 {
-		r.bad = true
-	}
-	return len(v) == 1 && v[0] == 1
-}
-
-// end returns ErrFormat if a read failed or input remains.
-func (r *reader) end() error {
-	if r.bad || len(r.b) != 0 {
-		return ErrFormat
-	}
-	return nil
-}
-
 // EncodeEntry returns the body of an entry row. It omits e.Held.
 func EncodeEntry(e participant.JournalEntry) []byte {
 	b := appendAttempt([]byte{formatVersion}, e.Max)
 	return appendRefs(appendRefs(b, e.Committed), e.Refused)
 }
 
-// DecodeEntry reverses EncodeEntry. An empty body yields the zero entry.
-func DecodeEntry(id string, body []byte) (participant.JournalEntry, error) {
+// decodeEntry reverses EncodeEntry. An empty body yields the zero entry.
+func decodeEntry(id string, body []byte) (participant.JournalEntry, error) {
 	if len(body) == 0 {
 		return participant.JournalEntry{}, nil
 	}
-	r := newReader(id, body)
-	e := participant.JournalEntry{Max: r.attempt(), Committed: r.refs(), Refused: r.refs()}
-	if err := r.end(); err != nil {
-		return participant.JournalEntry{}, err
+	r := &reader{id: id, b: body[1:], bad: body[0] != formatVersion}
+	return participant.JournalEntry{Max: r.attempt(), Committed: r.refs(), Refused: r.refs()}, r.end()
+}
+
+// Encode returns the body of the overlay row.
+func (o Overlay) Encode() []byte {
+	b := appendAttempt(appendRef([]byte{formatVersion}, o.Branch), o.Attempt)
+	flag := byte(0)
+	if o.RollbackStarted {
+		flag = 1
 	}
-	return e, nil
+	b = appendRefs(append(b, flag), o.Refused)
+	return appendAttempt(appendRefs(b, o.Forgotten), o.Floor)
+}
+
+// decodeOverlay reverses Encode. An empty body yields nil.
+func decodeOverlay(id string, body []byte) (*Overlay, error) {
+	if len(body) == 0 {
+		return nil, nil
+	}
+	r := &reader{id: id, b: body[1:], bad: body[0] != formatVersion}
+	return &Overlay{Branch: r.ref(), Attempt: r.attempt(), RollbackStarted: r.flag(), Refused: r.refs(), Forgotten: r.refs(), Floor: r.attempt()}, r.end()
 }

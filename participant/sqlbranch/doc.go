@@ -15,10 +15,13 @@
 //
 // Files:
 //
-//	checks.go   the check for a renamed participant; findings of Diagnose
-//	codec.go    binary encoding of rows
-//	limiter.go  adaptive limit on concurrent branches
-//	merge.go    Merge and the proof of a commit
-//	name.go     names of prepared transactions, locks and sessions
-//	overlay.go  the overlay row
+//	branch.go    time limits and results that both participants use
+//	checks.go    options, renamed participants, server instances; findings of Diagnose
+//	codec.go     binary encoding of rows
+//	forget.go    helpers of Finished and Forget
+//	limiter.go   adaptive limit on concurrent branches
+//	merge.go     View, Merge and the proof of a commit
+//	name.go      names of prepared transactions, locks and sessions
+//	overlay.go   the overlay row
+//	prepared.go  the prepared branches that this process knows
 package sqlbranch

@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 const (
@@ -23,20 +23,12 @@ const (
 	recountAfter = 100 * time.Millisecond
 )
 
-// ErrCapacity means that a branch was not executed because too many branches are prepared, and none was settled
+// errCapacity means that a branch was not executed because too many branches are prepared, and none was settled
 // while it waited.
-var ErrCapacity = errors.New("too many branches are prepared in the database")
+var errCapacity = errors.New("too many branches are prepared in the database")
 
-// ErrContended means that a branch was not executed because other branches held all slots for too long.
-var ErrContended = errors.New("timed out waiting for other transactions to release their locks or connections")
-
-// CheckMaxBranches validates the MaxBranches option (1 to 10000) and returns it, or 16 if it is 0.
-func CheckMaxBranches(n int) (int, error) {
-	if n < 0 || n > 10_000 {
-		return 0, &fsm.FieldError{Field: "MaxBranches", Limit: "1 to 10000", Got: fmt.Sprint(n)}
-	}
-	return cmp.Or(n, 16), nil
-}
+// errContended means that a branch was not executed because other branches held all slots for too long.
+var errContended = errors.New("timed out waiting for other transactions to release their locks or connections")
 
 // Limiter limits how many branches execute concurrently. Branches can deadlock across databases, and only the
 // lock timeout resolves that (P12), so high concurrency lowers throughput on hot rows. A conflict therefore
@@ -62,6 +54,7 @@ type Limiter struct {
 // PreparedLimit bounds the number of prepared, unsettled branches of this process.
 type PreparedLimit struct {
 	Max     int        // 0 means no limit
+	Setting string     // the server's setting from which Max follows, for messages
 	Count   func() int // returns the last known number
 	Recount func()     // refreshes Count, because other processes settle branches too
 }
@@ -96,12 +89,23 @@ func (l *Limiter) TrackSettlement() (done func()) {
 	}
 }
 
-// Acquire waits for a slot. If it gets none in time, it returns ErrCapacity, ErrContended or the cause of ctx.
-func (l *Limiter) Acquire(ctx context.Context, w participant.Work) error {
-	left := fsm.MaxTimeout
-	if end, ok := ctx.Deadline(); ok {
-		left = time.Until(end)
+// Run waits for a slot and calls execute in it. If it gets no slot in time, it votes ABORTED.
+func (l *Limiter) Run(ctx context.Context, w participant.Work, execute func() (participant.Vote, error)) (vote participant.Vote, _ error) {
+	switch err := l.acquire(ctx, w); {
+	case errors.Is(err, errCapacity):
+		return participant.Aborted(pb.Reason_EXHAUSTED, fmt.Sprintf("%v (%s); %s", err, l.prepared.Setting, RetryHint)), nil
+	case errors.Is(err, errContended):
+		return participant.Aborted(pb.Reason_CONFLICT, err.Error()), nil
+	case err != nil:
+		return participant.Aborted(pb.Reason_TIMEOUT, "the branch exceeded its time budget while waiting for a slot; "+RetryHint), nil
 	}
+	defer func() { l.release(vote.Code == pb.Reason_CONFLICT) }()
+	return execute()
+}
+
+// acquire waits for a slot. If it gets none in time, it returns errCapacity, errContended or the cause of ctx.
+func (l *Limiter) acquire(ctx context.Context, w participant.Work) error {
+	left := Budget(ctx)
 	t := &waiter{Work: w, admitted: make(chan error, 1), overdue: time.Now().Add(left / shedDivisor)}
 	l.enqueue(t)
 	late := time.NewTimer(left - left/reserveDivisor)
@@ -118,9 +122,9 @@ func (l *Limiter) Acquire(ctx context.Context, w participant.Work) error {
 	defer l.mu.Unlock()
 	if at := slices.Index(l.waiting, t); at >= 0 {
 		if cause == nil {
-			cause = ErrContended
+			cause = errContended
 			if l.exhausted(t) {
-				cause = ErrCapacity
+				cause = errCapacity
 			}
 		}
 		l.remove(at, cause)
@@ -148,7 +152,7 @@ func (l *Limiter) enqueue(t *waiter) {
 	l.waiting, t.admissions = slices.Insert(l.waiting, at, t), l.admissions
 	l.grant()
 	if len(l.waiting) > 0 && time.Now().After(l.waiting[0].overdue) && !l.exhausted(l.waiting[0]) {
-		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), ErrContended)
+		l.remove(slices.Index(l.waiting, slices.MinFunc(l.waiting, compareVictims)), errContended)
 	}
 }
 
@@ -163,8 +167,8 @@ func compareVictims(a, b *waiter) int {
 	return cmp.Compare(hash(a), hash(b))
 }
 
-// Release frees a slot. conflict reports whether the branch failed to get its locks.
-func (l *Limiter) Release(conflict bool) {
+// release frees a slot. conflict reports whether the branch failed to get its locks.
+func (l *Limiter) release(conflict bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.active--

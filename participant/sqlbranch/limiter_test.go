@@ -27,10 +27,10 @@ func (c *Limiter) queue() int {
 	return len(c.waiting)
 }
 
-// acquireAsync starts Acquire and returns when it has blocked or finished.
+// acquireAsync starts acquire and returns when it has blocked or finished.
 func (c *Limiter) acquireAsync(ctx context.Context, w participant.Work) (admitted chan error) {
 	admitted = make(chan error, 1)
-	go func() { admitted <- c.Acquire(ctx, w) }()
+	go func() { admitted <- c.acquire(ctx, w) }()
 	synctest.Wait()
 	return admitted
 }
@@ -39,10 +39,10 @@ func TestLimiterAdaptsToConflicts(t *testing.T) {
 	c := NewLimiter(16, 8)
 	work := func(conflict bool, want int) {
 		t.Helper()
-		if err := c.Acquire(t.Context(), priority(1)); err != nil {
+		if err := c.acquire(t.Context(), priority(1)); err != nil {
 			t.Fatal(err)
 		}
-		if c.Release(conflict); c.limit != want {
+		if c.release(conflict); c.limit != want {
 			t.Fatalf("limit %d, want %d", c.limit, want)
 		}
 	}
@@ -67,7 +67,7 @@ func TestLimiterAdmitsByPriority(t *testing.T) {
 		results := make(chan uint64, 4)
 		for _, n := range []uint64{5, 3, 9, 1} {
 			go func() {
-				if err := c.Acquire(t.Context(), priority(n)); err != nil {
+				if err := c.acquire(t.Context(), priority(n)); err != nil {
 					t.Error(err)
 				}
 				results <- n
@@ -78,18 +78,18 @@ func TestLimiterAdmitsByPriority(t *testing.T) {
 		left := c.acquireAsync(ctx, priority(2))
 		cancel(gone)
 		if err := <-left; !errors.Is(err, gone) {
-			t.Errorf("canceled Acquire = %v, want the context's cause", err)
+			t.Errorf("canceled acquire = %v, want the context's cause", err)
 		}
 		var order []uint64
 		for range 4 {
-			c.Release(false)
+			c.release(false)
 			order = append(order, <-results)
 		}
 		if !slices.IsSorted(order) {
 			t.Errorf("admitted in order %v, want ascending", order)
 		}
-		c.Release(false)
-		if err := c.Acquire(t.Context(), priority(7)); err != nil || c.queue() != 0 {
+		c.release(false)
+		if err := c.acquire(t.Context(), priority(7)); err != nil || c.queue() != 0 {
 			t.Errorf("a slot leaked: %v, %d waiting", err, c.queue())
 		}
 	})
@@ -111,7 +111,7 @@ func TestLimiterWaitsForSettlements(t *testing.T) {
 			d()
 		}
 		if err := <-admitted; err != nil || c.settling != 0 {
-			t.Errorf("Acquire = %v with %d pending settlements, want nil and 0", err, c.settling)
+			t.Errorf("acquire = %v with %d pending settlements, want nil and 0", err, c.settling)
 		}
 	})
 }
@@ -127,8 +127,8 @@ func TestPreparedLimit(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		start := time.Now()
-		if err := c.Acquire(ctx, priority(1)); !errors.Is(err, ErrCapacity) || time.Since(start) != timeout/2 {
-			t.Fatalf("Acquire = %v after %s, want ErrCapacity after half of %s", err, time.Since(start), timeout)
+		if err := c.acquire(ctx, priority(1)); !errors.Is(err, errCapacity) || time.Since(start) != timeout/2 {
+			t.Fatalf("acquire = %v after %s, want errCapacity after half of %s", err, time.Since(start), timeout)
 		}
 		admitted := c.acquireAsync(t.Context(), priority(2))
 		actual.Store(1) // another process has settled one
@@ -139,7 +139,7 @@ func TestPreparedLimit(t *testing.T) {
 		if c.queue() != 1 {
 			t.Fatal("the branch was admitted")
 		}
-		c.Release(false)
+		c.release(false)
 		if err := <-admitted; err != nil {
 			t.Fatal(err)
 		}
@@ -147,7 +147,7 @@ func TestPreparedLimit(t *testing.T) {
 }
 
 // A database that has just started is slow: it opens connections and reads its catalog. Many clients then wait at the
-// PreparedLimit. None gets ErrCapacity, because that would abort its transaction.
+// PreparedLimit. None gets errCapacity, because that would abort its transaction.
 func TestSlowStartIsNotExhaustion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := newFakeDB(1)
@@ -160,7 +160,7 @@ func TestSlowStartIsNotExhaustion(t *testing.T) {
 				for time.Since(start) < 2*timeout {
 					ctx, cancel := context.WithTimeout(t.Context(), timeout)
 					err := db.prepare(ctx, priority(sequence.Add(1)))
-					if cancel(); errors.Is(err, ErrCapacity) {
+					if cancel(); errors.Is(err, errCapacity) {
 						t.Errorf("after %v: %v", time.Since(start), err)
 						return
 					} else if err == nil {
@@ -186,11 +186,11 @@ func TestRestartedBranchIsShedLast(t *testing.T) {
 		results := c.acquireAsync(ctx, restarted)
 		time.Sleep(timeout/shedDivisor + 1)
 		for n := uint64(200); n < 300; n++ {
-			if err := c.Acquire(ctx, priority(n)); !errors.Is(err, ErrContended) {
-				t.Fatalf("Acquire = %v, want ErrContended", err)
+			if err := c.acquire(ctx, priority(n)); !errors.Is(err, errContended) {
+				t.Fatalf("acquire = %v, want errContended", err)
 			}
 		}
-		c.Release(false)
+		c.release(false)
 		if err := <-results; err != nil {
 			t.Error(err)
 		}

@@ -5,63 +5,86 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc"
 )
 
-// State is the stored state of one transaction id.
-type State struct {
-	Entry   participant.JournalEntry // the committed version of the entry row
-	Held    []participant.Ref        // the prepared branches of the id: at most one
-	Overlay *Overlay                 // nil if there is none
-}
-
-// Decode sets s.Entry and s.Overlay from the bodies of their rows.
-func (s *State) Decode(id string, entry, overlay []byte) (err error) {
-	if s.Entry, err = DecodeEntry(id, entry); err != nil {
-		return fmt.Errorf("entry of %s: %w", id, err)
-	}
-	if s.Overlay, err = DecodeOverlay(id, overlay); err != nil {
-		return fmt.Errorf("overlay of %s: %w", id, err)
-	}
-	return nil
-}
-
-// View is the result of Merge.
+// View is the state of one transaction id.
 type View struct {
-	Entry           participant.JournalEntry
-	Branch          participant.Ref // the name under which Entry.Held was prepared
-	RollbackStarted bool            // a rollback of Branch has started; the caller must complete it first
-	NeedsFold       bool            // there is an overlay but no prepared branch
+	Row     participant.JournalEntry // the committed version of the entry row
+	Overlay *Overlay                 // nil if there is none
+
+	Entry           participant.JournalEntry // row, overlay and prepared branch, merged
+	Branch          participant.Ref          // the name under which Entry.Held was prepared
+	RollbackStarted bool                     // a rollback of Branch has started; the caller must complete it first
+	NeedsFold       bool                     // there is an overlay but no prepared branch
 }
 
-// Merge combines entry, prepared branch and overlay. Merging an already folded overlay again changes nothing.
-func Merge(stored State) View {
-	e := stored.Entry
-	e.Held = nil
-	o := stored.Overlay
+// Decode is Merge for the bodies of the rows. The body of a missing row is empty.
+func Decode(id string, entry, overlay []byte, prepared ...participant.Ref) (View, error) {
+	row, err := decodeEntry(id, entry)
+	if err != nil {
+		return View{}, fmt.Errorf("entry of %s: %w", id, err)
+	}
+	o, err := decodeOverlay(id, overlay)
+	if err != nil {
+		return View{}, fmt.Errorf("overlay of %s: %w", id, err)
+	}
+	return Merge(row, o, prepared...), nil
+}
+
+// Merge combines entry row, overlay and at most one prepared branch. The caller must list the prepared branches
+// before it reads the rows. Merging an already folded overlay again changes nothing.
+func Merge(row participant.JournalEntry, o *Overlay, prepared ...participant.Ref) View {
+	view, e := View{Row: row, Overlay: o}, row
 	if o != nil {
 		e = e.Forget(o.Floor, o.Forgotten)
 	}
-	var view View
-	for _, branch := range stored.Held {
-		// The list is read before the row: the branch may have been committed in between.
-		if !slices.Contains(stored.Entry.Committed, branch) {
+	for _, branch := range prepared {
+		if !view.ProvesCommit(branch) { // it may have been committed since it was listed
 			view.Branch = branch
-			e.Held = &participant.HeldBranch{Attempt: branch.Attempt, Digest: branch.Digest, Priority: branch.Attempt}
+			e.Held = &participant.HeldBranch{Attempt: branch.Attempt, Digest: branch.Digest}
 		}
 	}
 	switch {
 	case o == nil:
 	case e.Held != nil && o.Branch == view.Branch: // the overlay belongs to the prepared branch
-		held := *e.Held
-		held.Attempt, held.Priority, held.Result = o.Attempt, o.Attempt, o.Result
 		e = refuse(e, o.Refused)
-		e.Held, view.RollbackStarted = &held, o.RollbackStarted
+		e.Held.Attempt, view.RollbackStarted = o.Attempt, o.RollbackStarted
 	default: // the overlay was left by an earlier branch
 		e = foldOverlay(e, *o)
 		view.NeedsFold = e.Held == nil
 	}
 	view.Entry = e
 	return view
+}
+
+// ProvesCommit reports whether the entry row records the commit of branch.
+func (v View) ProvesCommit(branch participant.Ref) bool {
+	return slices.Contains(v.Row.Committed, branch)
+}
+
+// BranchOverlay returns the overlay for the prepared branch. From the overlay of an earlier branch it keeps only the
+// refused and forgotten attempts.
+func (v View) BranchOverlay() Overlay {
+	o := NewOverlay(v.Branch, nil)
+	if v.Overlay != nil && v.Overlay.Branch == v.Branch {
+		o = *v.Overlay
+	} else if v.Overlay != nil {
+		o.Refused, o.Forgotten, o.Floor = v.Overlay.Refused, v.Overlay.Forgotten, v.Overlay.Floor
+	}
+	return o
+}
+
+// OnPrepare returns the journal's verdict on a Prepare of ref. If its Store is set, the caller must make the returned
+// overlay durable before it votes.
+func (v View) OnPrepare(ref participant.Ref, floor rpc.Attempt) (participant.PrepareVerdict, Overlay) {
+	verdict, o := v.Entry.OnPrepare(ref, floor), v.BranchOverlay()
+	if verdict.Step == participant.TakeOver {
+		o.Attempt = ref.Attempt
+	} else if verdict.MustSave && !slices.Contains(o.Refused, ref) {
+		o.Refused = append(slices.Clip(o.Refused), ref)
+	}
+	return verdict, o
 }
 
 // foldOverlay applies the overlay of a branch that is no longer prepared.
@@ -93,12 +116,8 @@ func refuse(e participant.JournalEntry, refs []participant.Ref) participant.Jour
 	return e
 }
 
-// AfterCommit returns e as it will be after ref commits. e.OnPrepare must have returned Execute for ref.
-func AfterCommit(e participant.JournalEntry, ref participant.Ref) participant.JournalEntry {
-	return e.Hold(participant.Work{Ref: ref, Priority: ref.Attempt}, nil).OnCommit(ref).Entry
-}
-
-// ProvesCommit reports whether the committed version of the entry row records the commit of branch.
-func ProvesCommit(visible participant.JournalEntry, branch participant.Ref) bool {
-	return slices.Contains(visible.Committed, branch)
+// AfterCommit returns the body of the entry row for the time after ref commits. e.OnPrepare must have returned Execute
+// for ref.
+func AfterCommit(e participant.JournalEntry, ref participant.Ref) []byte {
+	return EncodeEntry(e.Hold(participant.Work{Ref: ref}, nil).OnCommit(ref).Entry)
 }

@@ -33,47 +33,43 @@ func (d *database) write(change func()) error {
 	return nil
 }
 
-func (d *database) found(t *rapid.T) State {
-	e, err := DecodeEntry("t", d.entry)
+// listed returns the prepared branch, if there is one.
+func (d *database) listed() []participant.Ref {
+	if d.branch == nil {
+		return nil
+	}
+	return []participant.Ref{*d.branch}
+}
+
+func (d *database) view(t *rapid.T) View {
+	m, err := Decode("t", d.entry, d.overlay, d.listed()...)
 	if err != nil {
-		t.Fatalf("entry: %v", err)
+		t.Fatal(err)
 	}
-	o, err := DecodeOverlay("t", d.overlay)
-	if err != nil {
-		t.Fatalf("overlay: %v", err)
-	}
-	f := State{Entry: e, Overlay: o}
-	if d.branch != nil {
-		f.Held = []participant.Ref{*d.branch}
-	}
-	return f
+	return m
 }
 
 // ready completes an interrupted rollback or fold and returns the state.
-func (d *database) ready(t *rapid.T) (State, View, error) {
-	f := d.found(t)
-	m := Merge(f)
-	if m.RollbackStarted {
-		if err := d.write(func() { d.branch = nil }); err != nil {
-			return f, m, err
+func (d *database) ready(t *rapid.T) (m View, err error) {
+	for m = d.view(t); err == nil && (m.RollbackStarted || m.NeedsFold); m = d.view(t) {
+		if m.RollbackStarted {
+			err = d.write(func() { d.branch = nil })
+		} else {
+			err = d.write(func() { d.entry, d.overlay = EncodeEntry(m.Entry), nil })
 		}
-		return d.ready(t)
 	}
-	if m.NeedsFold {
-		if err := d.write(func() { d.entry, d.overlay = EncodeEntry(m.Entry), nil }); err != nil {
-			return f, m, err
-		}
-		return d.ready(t)
-	}
-	return f, m, nil
+	return m, err
 }
 
 func (d *database) prepare(t *rapid.T, ref participant.Ref, floor rpc.Attempt, result bool) (pb.Vote, pb.Reason_Code, error) {
-	f, m, err := d.ready(t)
+	m, err := d.ready(t)
 	if err != nil {
 		return 0, 0, err
 	}
-	v := m.Entry.OnPrepare(ref, floor)
+	v, overlay := m.OnPrepare(ref, floor)
+	if v.MustSave {
+		err = d.write(func() { d.overlay = overlay.Encode() })
+	}
 	switch v.Step {
 	case participant.Execute:
 		if result {
@@ -81,21 +77,15 @@ func (d *database) prepare(t *rapid.T, ref participant.Ref, floor rpc.Attempt, r
 				return 0, 0, err
 			}
 		}
-		after := EncodeEntry(AfterCommit(m.Entry, ref))
-		err = d.write(func() { d.branch, d.prepared = &ref, after })
-	case participant.TakeOver:
-		err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).TakeOver(ref.Attempt).Encode() })
+		err = d.write(func() { d.branch, d.prepared = &ref, AfterCommit(m.Entry, ref) })
 	case participant.Reject:
-		if v.Store {
-			err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).Refuse(ref).Encode() })
-		}
 		return pb.Vote_VOTE_ABORTED, v.Code, err
 	}
 	return pb.Vote_VOTE_PREPARED, 0, err
 }
 
 func (d *database) settle(t *rapid.T, ref participant.Ref, commit bool) (pb.Settled, error) {
-	f, m, err := d.ready(t)
+	m, err := d.ready(t)
 	if err != nil {
 		return 0, err
 	}
@@ -103,7 +93,7 @@ func (d *database) settle(t *rapid.T, ref participant.Ref, commit bool) (pb.Sett
 		v := m.Entry.OnCommit(ref)
 		if v.Step == participant.Apply {
 			err = d.write(func() { d.entry, d.branch = d.prepared, nil })
-			if err == nil && !ProvesCommit(d.found(t).Entry, m.Branch) {
+			if err == nil && !d.view(t).ProvesCommit(m.Branch) {
 				t.Fatalf("a commit of %s shows no proof", m.Branch.Attempt)
 			}
 		}
@@ -112,7 +102,7 @@ func (d *database) settle(t *rapid.T, ref participant.Ref, commit bool) (pb.Sett
 	v := m.Entry.OnRollback(ref)
 	switch v.Step {
 	case participant.Apply:
-		if err = d.write(func() { d.overlay = OverlayFor(f.Overlay, m.Branch).StartRollback().Encode() }); err == nil {
+		if err = d.write(func() { d.overlay = m.BranchOverlay().StartRollback().Encode() }); err == nil {
 			err = d.write(func() { d.branch = nil })
 		}
 	case participant.Tombstone:
@@ -122,13 +112,13 @@ func (d *database) settle(t *rapid.T, ref participant.Ref, commit bool) (pb.Sett
 }
 
 func (d *database) forget(t *rapid.T, floor rpc.Attempt, refs []participant.Ref) error {
-	f, m, err := d.ready(t)
+	m, err := d.ready(t)
 	if err != nil {
 		return err
 	}
 	return d.write(func() {
 		if m.Entry.Held != nil {
-			d.overlay = OverlayFor(f.Overlay, m.Branch).Forget(floor, refs).Encode()
+			d.overlay = m.BranchOverlay().Forget(floor, refs).Encode()
 			return
 		}
 		d.entry = EncodeEntry(m.Entry.Forget(floor, refs))
@@ -149,7 +139,7 @@ func (w *oracle) prepare(ref participant.Ref) (pb.Vote, pb.Reason_Code) {
 	case participant.TakeOver:
 		w.e = v.Entry
 	case participant.Reject:
-		if v.Store {
+		if v.MustSave {
 			w.e = v.Entry
 		}
 		return pb.Vote_VOTE_ABORTED, v.Code
@@ -216,7 +206,7 @@ func TestMergeMatchesSingleEntry(t *testing.T) {
 			d.writes = stop
 			answer, err := call()
 			d.writes = -1
-			stopped := probes(Merge(d.found(t)).Entry, w.floor)
+			stopped := probes(d.view(t).Entry, w.floor)
 			want := ""
 			switch kind {
 			case "prepare":
@@ -245,23 +235,21 @@ func TestMergeMatchesSingleEntry(t *testing.T) {
 }
 
 func compare(t *rapid.T, d *database, w *oracle) {
-	f := d.found(t)
-	m := Merge(f)
+	m := d.view(t)
 	if got, want := probes(m.Entry, w.floor), probes(w.e, w.floor); got != want {
 		t.Fatalf("the merged entry answers\n%swant\n%s", got, want)
 	}
-	if m.NeedsFold != (f.Overlay != nil && len(f.Held) == 0) {
+	if m.NeedsFold != (m.Overlay != nil && d.branch == nil) {
 		t.Fatalf("NeedsFold is %v", m.NeedsFold)
 	}
 	// Neither dropping a plain overlay nor folding twice changes the entry.
-	if m.NeedsFold && f.Overlay.IsPlain() {
-		if got, want := probes(f.Entry, w.floor), probes(w.e, w.floor); got != want {
+	if m.NeedsFold && m.Overlay.IsPlain() {
+		if got, want := probes(m.Row, w.floor), probes(w.e, w.floor); got != want {
 			t.Fatalf("without its plain overlay it answers\n%swant\n%s", got, want)
 		}
 	}
 	if m.NeedsFold {
-		f.Entry = m.Entry
-		if got, want := probes(Merge(f).Entry, w.floor), probes(w.e, w.floor); got != want {
+		if got, want := probes(Merge(m.Entry, m.Overlay).Entry, w.floor), probes(w.e, w.floor); got != want {
 			t.Fatalf("folded twice it answers\n%swant\n%s", got, want)
 		}
 	}
@@ -269,10 +257,10 @@ func compare(t *rapid.T, d *database, w *oracle) {
 
 func TestMergeAfterManualSettlement(t *testing.T) {
 	a, b := refOf(1, 1), refOf(2, 1)
-	taken := NewOverlay(a, nil).TakeOver(b.Attempt)
-	committed := AfterCommit(participant.JournalEntry{}, a)
+	taken := Overlay{Branch: a, Attempt: b.Attempt}
+	committed := participant.JournalEntry{Max: a.Attempt, Committed: []participant.Ref{a}}
 
-	byHand := Merge(State{Entry: committed, Overlay: &taken}).Entry
+	byHand := Merge(committed, &taken).Entry
 	if v := byHand.OnRollback(b); v.Settled != pb.Settled_HEURISTIC_COMMIT {
 		t.Errorf("committed by hand, decided ABORT: %v", v.Settled)
 	}
@@ -280,15 +268,15 @@ func TestMergeAfterManualSettlement(t *testing.T) {
 		t.Errorf("committed by hand, decided COMMIT: %v", v.Step)
 	}
 	undone := taken.StartRollback()
-	if v := Merge(State{Entry: committed, Overlay: &undone}).Entry.OnRollback(b); v.Settled != pb.Settled_HEURISTIC_COMMIT {
+	if v := Merge(committed, &undone).Entry.OnRollback(b); v.Settled != pb.Settled_HEURISTIC_COMMIT {
 		t.Errorf("committed by hand while we rolled back: %v", v.Settled)
 	}
-	gone := Merge(State{Overlay: &taken}).Entry
+	gone := Merge(participant.JournalEntry{}, &taken).Entry
 	if v := gone.OnCommit(b); v.Settled != pb.Settled_HEURISTIC_HAZARD {
 		t.Errorf("rolled back by hand, decided COMMIT: %v", v.Settled)
 	}
 	// The list was read before the row.
-	if m := Merge(State{Entry: committed, Held: []participant.Ref{a}}); m.Entry.Held != nil || !slices.Contains(m.Entry.Committed, a) {
+	if m := Merge(committed, nil, a); m.Entry.Held != nil || !slices.Contains(m.Entry.Committed, a) {
 		t.Errorf("a branch that is listed and proven is %+v", m)
 	}
 }

@@ -36,8 +36,7 @@ const (
 	tagBytes   = 9 // 12 characters in a gid
 	xidCluster = 12
 	xidName    = 16
-	xidAttempt = 20
-	bqualBytes = len(xidMagic) + xidCluster + xidName + xidAttempt
+	bqualBytes = len(xidMagic) + xidCluster + xidName + attemptBytes
 	base36     = 36
 )
 
@@ -93,11 +92,11 @@ func (o Owner) ParseGID(gid string) (participant.Ref, pb.PreparedTransaction_Own
 // XID returns the branch's XA name: gtrid holds id and digest (at most 64 bytes), bqual owner and attempt (52).
 func (o Owner) XID(ref participant.Ref) (gtrid, bqual []byte) {
 	gtrid = append([]byte(ref.ID), ref.Digest[:]...)
-	return gtrid, appendAttempt(o.BqualPrefix(), ref.Attempt)
+	return gtrid, appendAttempt(o.bqualPrefix(), ref.Attempt)
 }
 
-// BqualPrefix returns the prefix that identifies the owner's branch qualifiers.
-func (o Owner) BqualPrefix() []byte {
+// bqualPrefix returns the prefix that identifies the owner's branch qualifiers.
+func (o Owner) bqualPrefix() []byte {
 	cluster, name := o.clusterHash(), o.nameHash()
 	b := make([]byte, 0, bqualBytes)
 	return append(append(append(b, xidMagic...), cluster[:xidCluster]...), name[:xidName]...)
@@ -109,14 +108,14 @@ func (o Owner) ParseXID(gtrid, bqual []byte) (participant.Ref, pb.PreparedTransa
 	if len(bqual) != bqualBytes || !bytes.HasPrefix(bqual, []byte(xidMagic)) || at < 1 || fsm.CheckID("", string(gtrid[:at])) != nil {
 		return participant.Ref{}, Foreign
 	}
-	mine, owner := o.BqualPrefix(), bqual[:bqualBytes-xidAttempt]
+	mine, owner := o.bqualPrefix(), bqual[:bqualBytes-attemptBytes]
 	switch cluster := len(xidMagic) + xidCluster; {
 	case !bytes.Equal(owner[:cluster], mine[:cluster]):
 		return participant.Ref{}, OtherCluster
 	case !bytes.Equal(owner, mine):
 		return participant.Ref{}, OtherParticipant
 	}
-	attempt, _ := DecodeAttempt(bqual[bqualBytes-xidAttempt:]) // the length was checked
+	attempt, _ := DecodeAttempt(bqual[bqualBytes-attemptBytes:]) // the length was checked
 	return participant.Ref{ID: string(gtrid[:at]), Digest: rpc.Digest(gtrid[at:]), Attempt: attempt}, Ours
 }
 

@@ -52,8 +52,8 @@ func TestNamesReadBack(t *testing.T) {
 		if got, owner := mine.ParseXID(gtrid, bqual); owner != want || owner == Ours && got != ref {
 			t.Fatalf("%x %x reads back as %+v, %d; want %d", gtrid, bqual, got, owner, want)
 		}
-		if ours := bytes.HasPrefix(bqual, mine.BqualPrefix()); ours != (want == Ours) {
-			t.Fatalf("%x begins with %x: %v", bqual, mine.BqualPrefix(), ours)
+		if ours := bytes.HasPrefix(bqual, mine.bqualPrefix()); ours != (want == Ours) {
+			t.Fatalf("%x begins with %x: %v", bqual, mine.bqualPrefix(), ours)
 		}
 	})
 }

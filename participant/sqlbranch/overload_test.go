@@ -52,10 +52,10 @@ func (d *fakeDB) count(n int) {
 }
 
 func (d *fakeDB) prepare(ctx context.Context, w participant.Work) error {
-	if err := d.Acquire(ctx, w); err != nil {
+	if err := d.acquire(ctx, w); err != nil {
 		return err
 	}
-	defer d.Release(false)
+	defer d.release(false)
 	d.pause(branchTime)
 	d.count(1)
 	return nil

@@ -3,20 +3,16 @@ package statements
 import (
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
-// UnsupportedError reports a statement that cannot be part of a branch.
-type UnsupportedError struct {
-	Field string
-	Word  string // the offending keyword or table
-	Hint  string // what to do instead
-}
-
-func (e *UnsupportedError) Error() string {
-	return fmt.Sprintf("%s: %s cannot be part of a branch: %s", e.Field, e.Word, e.Hint)
+func unsupported(field, what, hint string) error {
+	return participant.Abort(pb.Reason_UNSUPPORTED, "%s: %s cannot be part of a branch: %s", field, what, hint)
 }
 
 const (
@@ -28,46 +24,40 @@ const (
 	hintComment = "PostgreSQL and MariaDB parse it differently, so remove it"
 )
 
-// hints maps allowed keywords to "" and common forbidden ones to a hint. Unlisted keywords are rejected too.
-var hints = map[string]string{}
+var allowed = strings.Fields("SELECT INSERT UPDATE DELETE MERGE REPLACE VALUES TABLE WITH CALL")
 
-func init() {
-	for hint, words := range map[string]string{
-		"":          "SELECT INSERT UPDATE DELETE MERGE REPLACE VALUES TABLE WITH CALL",
-		hintControl: "BEGIN START COMMIT END ROLLBACK ABORT SAVEPOINT RELEASE PREPARE XA",
-		hintSchema:  "CREATE ALTER DROP TRUNCATE RENAME GRANT REVOKE REINDEX VACUUM ANALYZE OPTIMIZE COMMENT",
-		hintLock:    "LOCK UNLOCK",
-		hintSession: "SET RESET DISCARD USE LISTEN NOTIFY UNLISTEN",
-	} {
-		for _, word := range strings.Fields(words) {
-			hints[word] = hint
-		}
-	}
+// forbidden lists common forbidden keywords by their hint. All others get hintOther.
+var forbidden = map[string]string{
+	hintControl: "BEGIN START COMMIT END ROLLBACK ABORT SAVEPOINT RELEASE PREPARE XA",
+	hintSchema:  "CREATE ALTER DROP TRUNCATE RENAME GRANT REVOKE REINDEX VACUUM ANALYZE OPTIMIZE COMMENT",
+	hintLock:    "LOCK UNLOCK",
+	hintSession: "SET RESET DISCARD USE LISTEN NOTIFY UNLISTEN",
 }
 
 // journal matches the journal's tables. The check catches mistakes; it is not a security boundary.
 var journal = regexp.MustCompile("(?i)\\bconcordat[\"`]?\\s*\\.\\s*[\"`]?(participant|entry|overlay)\\b|\\bconcordat_(participant|entry|overlay|open)\\b")
 
-// Check returns an *UnsupportedError if a statement cannot be part of a branch. field names the statement.
+// Check returns a *participant.Refusal if a statement cannot be part of a branch. field names the statement.
 func Check(field, sql string) error {
 	if name := journal.FindString(sql); name != "" {
-		return &UnsupportedError{field, name, "the table belongs to Concordat's journal"}
+		return unsupported(field, name, "the table belongs to Concordat's journal")
 	}
 	word, ambiguous := FirstWord(sql)
 	if ambiguous {
-		return &UnsupportedError{field, "the leading comment", hintComment}
+		return unsupported(field, "the leading comment", hintComment)
 	}
-	hint, known := hints[word]
-	switch {
-	case known && hint == "":
+	if slices.Contains(allowed, word) {
 		return nil
-	case !known:
-		hint = hintOther
+	}
+	for hint, words := range forbidden {
+		if slices.Contains(strings.Fields(words), word) {
+			return unsupported(field, word, hint)
+		}
 	}
 	if word == "" {
 		word = "a statement starting with " + strictjson.Clip(fmt.Sprintf("%q", strings.TrimSpace(sql)))
 	}
-	return &UnsupportedError{field, word, hint}
+	return unsupported(field, word, hintOther)
 }
 
 // FirstWord returns the first keyword of sql in upper case, skipping white space, comments and parentheses.

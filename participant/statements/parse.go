@@ -9,6 +9,8 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
@@ -21,92 +23,87 @@ const (
 
 // Statement is one statement of a branch.
 type Statement struct {
-	SQL  string
-	Args []any  // string, int64, uint64 (above the range of int64), bool, []byte or nil
-	Rows *int64 // the number of rows it must affect or return; nil means any
-}
-
-type payload struct {
-	Statements []statement `json:"statements"`
-}
-
-// statement is a Statement as JSON.
-type statement struct {
 	SQL  string `json:"sql"`
-	Args []arg  `json:"args"`
-	Rows *int64 `json:"rows"`
+	Args []Arg  `json:"args"`
+	Rows *int64 `json:"rows"` // the number of rows it must affect or return; nil means any
 }
 
-// Parse decodes and validates a payload. An error is a *fsm.FieldError or an *UnsupportedError.
+// Parse decodes and validates a payload. An error is a *participant.Refusal.
 func Parse(text []byte) ([]Statement, error) {
-	var p payload
+	var p struct {
+		Statements []Statement `json:"statements"`
+	}
 	if err := strictjson.Unmarshal("payload", text, fsm.MaxPayloadBytes, &p); err != nil {
-		return nil, err
+		return nil, participant.Abort(pb.Reason_INVALID, "%v", err)
 	}
 	if n := len(p.Statements); n == 0 || n > MaxStatements {
-		return nil, &fsm.FieldError{Field: "statements", Limit: fmt.Sprintf("1 to %d statements", MaxStatements), Got: fmt.Sprint(n)}
+		return nil, invalid("statements", fmt.Sprintf("1 to %d statements", MaxStatements), n)
 	}
-	list := make([]Statement, len(p.Statements))
 	for i, s := range p.Statements {
-		path := fmt.Sprintf("statements[%d].", i)
-		switch {
-		case len(s.Args) > MaxArgs:
-			return nil, &fsm.FieldError{Field: path + "args", Limit: fmt.Sprintf("at most %d arguments per statement", MaxArgs), Got: fmt.Sprint(len(s.Args))}
-		case s.Rows != nil && *s.Rows < 0:
-			return nil, &fsm.FieldError{Field: path + "rows", Limit: "0 or more", Got: fmt.Sprint(*s.Rows)}
-		}
-		if err := checkSQL(path+"sql", s.SQL); err != nil {
+		if err := s.validate(fmt.Sprintf("statements[%d].", i)); err != nil {
 			return nil, err
 		}
-		list[i] = Statement{SQL: s.SQL, Rows: s.Rows}
-		for _, a := range s.Args {
-			list[i].Args = append(list[i].Args, a.value)
-		}
 	}
-	return list, nil
+	return p.Statements, nil
 }
 
-func checkSQL(field, sql string) error {
+func (s Statement) validate(path string) error {
 	switch {
-	case sql == "" || len(sql) > MaxSQLBytes:
-		return &fsm.FieldError{Field: field, Limit: fmt.Sprintf("1 to %d bytes", MaxSQLBytes), Got: fmt.Sprintf("%d bytes", len(sql))}
-	case strings.ContainsRune(sql, 0):
-		return &fsm.FieldError{Field: field, Limit: "no zero byte", Got: "one"}
+	case len(s.Args) > MaxArgs:
+		return invalid(path+"args", fmt.Sprintf("at most %d arguments per statement", MaxArgs), len(s.Args))
+	case s.Rows != nil && *s.Rows < 0:
+		return invalid(path+"rows", "0 or more", *s.Rows)
+	case s.SQL == "" || len(s.SQL) > MaxSQLBytes:
+		return invalid(path+"sql", fmt.Sprintf("1 to %d bytes", MaxSQLBytes), fmt.Sprint(len(s.SQL), " bytes"))
+	case strings.ContainsRune(s.SQL, 0):
+		return invalid(path+"sql", "no zero byte", "one")
 	}
-	return Check(field, sql)
+	return Check(path+"sql", s.SQL)
 }
 
-// arg is an argument as JSON.
-type arg struct{ value any }
+func invalid(field, limit string, got any) error {
+	return participant.Abort(pb.Reason_INVALID, "%v", &fsm.FieldError{Field: field, Limit: limit, Got: fmt.Sprint(got)})
+}
+
+// CheckRows returns a *participant.Refusal unless s, the statement with index i, allows n affected or returned rows.
+func (s Statement) CheckRows(i int, n int64) error {
+	if s.Rows != nil && n != *s.Rows {
+		return participant.Abort(pb.Reason_CONDITION, "statements[%d].rows: %d expected, %d found", i, *s.Rows, n)
+	}
+	return nil
+}
+
+// Arg is an argument: a string, int64, uint64 (above the range of int64), bool, []byte or nil.
+type Arg struct{ Value any }
 
 // JSONLimit describes the valid arguments in error messages.
-func (arg) JSONLimit() string {
+func (Arg) JSONLimit() string {
 	return `a string, a 64-bit integer (write a decimal as a string), true, false, null or {"base64": "…"}`
 }
 
 // UnmarshalJSONFrom reads an argument.
-func (a *arg) UnmarshalJSONFrom(d *jsontext.Decoder) (err error) {
+func (a *Arg) UnmarshalJSONFrom(d *jsontext.Decoder) (err error) {
 	switch kind := d.PeekKind(); kind {
 	case '{':
-		var bytes struct {
+		var object struct {
 			Base64 *[]byte `json:"base64"`
 		}
-		if err := json.UnmarshalDecode(d, &bytes); err != nil {
+		if err := json.UnmarshalDecode(d, &object); err != nil {
 			return err
 		}
-		if bytes.Base64 == nil {
+		if object.Base64 == nil {
 			return &json.SemanticError{JSONKind: kind}
 		}
-		a.value = *bytes.Base64
+		a.Value = *object.Base64
 	case '0':
 		number, err := d.ReadValue()
 		if err != nil {
 			return err
 		}
-		if a.value, err = strconv.ParseInt(string(number), 10, 64); err == nil {
+		if a.Value, err = strconv.ParseInt(string(number), 10, 64); err == nil {
 			return nil
 		}
-		if a.value, err = strconv.ParseUint(string(number), 10, 64); err != nil {
+		if a.Value, err = strconv.ParseUint(string(number), 10, 64); err != nil {
 			return &json.SemanticError{JSONKind: kind, JSONValue: number.Clone()}
 		}
 	case '[':
@@ -114,7 +111,7 @@ func (a *arg) UnmarshalJSONFrom(d *jsontext.Decoder) (err error) {
 	case 'n':
 		return d.SkipValue()
 	default: // a string, true or false
-		return json.UnmarshalDecode(d, &a.value)
+		return json.UnmarshalDecode(d, &a.Value)
 	}
 	return nil
 }

@@ -4,7 +4,6 @@ import (
 	"encoding/base64"
 	"fmt"
 	"slices"
-	"strconv"
 	"unicode/utf8"
 
 	"github.com/go-json-experiment/json"
@@ -13,20 +12,8 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// Value is one value of a result, as JSON.
+// Value is one value of a result, as JSON. nil stands for NULL.
 type Value = jsontext.Value
-
-// Null encodes NULL.
-func Null() Value { return Value("null") }
-
-// Int encodes a signed integer.
-func Int(n int64) Value { return strconv.AppendInt(nil, n, 10) }
-
-// Uint encodes an unsigned integer.
-func Uint(n uint64) Value { return strconv.AppendUint(nil, n, 10) }
-
-// Bool encodes a boolean.
-func Bool(b bool) Value { return strconv.AppendBool(nil, b) }
 
 // Text encodes s as a string, or like Bytes if it is not valid UTF-8.
 func Text(s string) Value {
@@ -40,7 +27,7 @@ func Text(s string) Value {
 // Bytes encodes b as {"base64": "…"}.
 func Bytes(b []byte) Value { return Value(`{"base64":"` + base64.StdEncoding.EncodeToString(b) + `"}`) }
 
-// Results builds the result of a branch. The zero value is ready.
+// Results builds the result of a branch. Its errors are of type *participant.Refusal. The zero value is ready.
 type Results struct {
 	list  []result
 	bytes int // of all values
@@ -53,9 +40,7 @@ type result struct {
 	Rows      [][]Value `json:"rows"`
 }
 
-var errTooLarge = &fsm.FieldError{
-	Field: "result", Limit: fmt.Sprintf("at most %d bytes, select fewer rows or columns", fsm.MaxResultBytes), Got: "more",
-}
+var tooLarge = fmt.Sprintf("at most %d bytes, select fewer rows or columns", fsm.MaxResultBytes)
 
 // Open starts the result set of the statement with the given index.
 func (r *Results) Open(statement int, columns []string) {
@@ -67,10 +52,10 @@ func (r *Results) Row(values []Value) error {
 	last := &r.list[len(r.list)-1]
 	last.Rows = append(last.Rows, slices.Clone(values))
 	for _, v := range values {
-		r.bytes += len(v)
+		r.bytes += max(1, len(v))
 	}
 	if r.bytes > fsm.MaxResultBytes {
-		return errTooLarge
+		return invalid(fmt.Sprintf("statements[%d]: result", last.Statement), tooLarge, "more")
 	}
 	return nil
 }
@@ -82,7 +67,7 @@ func (r *Results) Encode() ([]byte, error) {
 	}
 	b, err := json.Marshal(map[string][]result{"results": r.list})
 	if err == nil && len(b) > fsm.MaxResultBytes {
-		return nil, errTooLarge
+		return nil, invalid("result", tooLarge, "more")
 	}
 	return b, err
 }

@@ -9,18 +9,28 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 func TestParse(t *testing.T) {
 	got, err := Parse([]byte(` {"statements": [{"rows": 1, "sql": "update a set b = $1", "args": ["x", -9223372036854775808, 18446744073709551615, {"base64": "AP8="}, {"base64": ""}, true, null, "\u0000"]}, {"sql": "SELECT 1", "args": []}]} `))
 	one := int64(1)
 	want := []Statement{
-		{SQL: "update a set b = $1", Args: []any{"x", int64(-1 << 63), uint64(1<<64 - 1), []byte{0, 255}, []byte{}, true, nil, "\x00"}, Rows: &one},
-		{SQL: "SELECT 1"},
+		{SQL: "update a set b = $1", Args: []Arg{{"x"}, {int64(-1 << 63)}, {uint64(1<<64 - 1)}, {[]byte{0, 255}}, {[]byte{}}, {true}, {nil}, {"\x00"}}, Rows: &one},
+		{SQL: "SELECT 1", Args: []Arg{}},
 	}
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v, %v", got, err)
 	}
+}
+
+// refusal returns the message of err if that is a refusal with this code.
+func refusal(err error, code pb.Reason_Code) string {
+	if r, ok := errors.AsType[*participant.Refusal](err); ok && r.Code == code {
+		return r.Message
+	}
+	return ""
 }
 
 func TestParseRefuses(t *testing.T) {
@@ -59,8 +69,7 @@ func TestParseRefuses(t *testing.T) {
 	}
 	for name, test := range tests {
 		_, err := Parse([]byte(test.payload))
-		fe, ok := errors.AsType[*fsm.FieldError](err)
-		if !ok || fe.Field != test.field {
+		if !strings.HasPrefix(refusal(err, pb.Reason_INVALID), test.field+": ") {
 			t.Errorf("%s: %v, want an error about %s", name, err, test.field)
 		}
 	}
@@ -79,8 +88,7 @@ func TestFirstWord(t *testing.T) {
 		"/*!50000 COMMIT */": hintComment, "/* /* */ SET a= -- */\nVALUES(1)": hintComment, "/* a /* b */ */ DELETE FROM a": hintComment, "/* a */ /*M!100 COMMIT */ SELECT 1": hintComment,
 	} {
 		err := Check("f", sql)
-		u, _ := errors.AsType[*UnsupportedError](err)
-		if (err == nil) != (hint == "") || hint != "" && (u == nil || u.Hint != hint || !strings.Contains(err.Error(), hint)) {
+		if (err == nil) != (hint == "") || !strings.HasSuffix(refusal(err, pb.Reason_UNSUPPORTED), hint) {
 			t.Errorf("%q: %v, want %q", sql, err, hint)
 		}
 	}
@@ -94,15 +102,15 @@ func TestResults(t *testing.T) {
 	var r Results
 	r.Open(0, []string{"id", `a "b" <c>`})
 	for _, err := range []error{
-		r.Row([]Value{Int(-1 << 63), Text("x\n<席>\"")}),
-		r.Row([]Value{Uint(1<<64 - 1), Null()}),
+		r.Row([]Value{Value("-9223372036854775808"), Text("x\n<席>\"")}),
+		r.Row([]Value{Value("18446744073709551615"), nil}),
 	} {
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
 	r.Open(2, nil)
-	if err := r.Row([]Value{Bool(true), Bytes([]byte{0, 255}), Text("1.50")}); err != nil {
+	if err := r.Row([]Value{Value("true"), Bytes([]byte{0, 255}), Text("1.50")}); err != nil {
 		t.Fatal(err)
 	}
 	got, err := r.Encode()
@@ -119,7 +127,7 @@ func TestResultsAreLimited(t *testing.T) {
 	row := []Value{Text(strings.Repeat("x", 1000))}
 	for n := 0; ; n++ {
 		err := r.Row(row)
-		if fe, ok := errors.AsType[*fsm.FieldError](err); ok && fe.Field == "result" && n >= 60 {
+		if strings.HasPrefix(refusal(err, pb.Reason_INVALID), "statements[0]: result: ") && n >= 60 {
 			break
 		}
 		if err != nil || n > 70 {
@@ -151,8 +159,7 @@ func TestJournalTablesAreRejected(t *testing.T) {
 		"DELETE FROM concordat.entry", `SELECT * FROM "concordat" . "participant"`, "update Concordat.Overlay set body = null",
 		"DELETE FROM concordat_entry", "SELECT * FROM bank.`concordat_overlay`", "WITH x AS (SELECT 1) DELETE FROM concordat.entry",
 	} {
-		var unsupported *UnsupportedError
-		if err := Check("sql", sql); !errors.As(err, &unsupported) {
+		if err := Check("sql", sql); refusal(err, pb.Reason_UNSUPPORTED) == "" {
 			t.Errorf("%s: %v", sql, err)
 		}
 	}

@@ -64,7 +64,7 @@ func TestPowerLoss(t *testing.T) {
 		mu.Lock()
 		after, armed = strings.Join(all, " "), true
 		mu.Unlock()
-		mustPut(t, s, batch...)
+		must(t, put(s, batch...))
 		mu.Lock()
 		before = after
 		mu.Unlock()
@@ -84,7 +84,7 @@ func TestPowerLoss(t *testing.T) {
 				t.Fatalf("%s %s, crash %d: %.300s, want %.300s or %.300s", c.op.Path, opName(c.op), crash, got, c.before, c.after)
 			}
 			next := c.disk.CrashClone(vfs.CrashCloneCfg{})
-			mustClose(t, s)
+			must(t, s.Close())
 			c.disk = next
 		}
 	}
@@ -115,9 +115,7 @@ func TestFailedWriteIsFinal(t *testing.T) {
 		})))
 		o.Fatal = func(err error) { fatal <- err; select {} } // the process is dead
 		s, err := Open(dir, o)
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		inject.Store(n)
 		var acked atomic.Int32
 		go func() {
@@ -147,7 +145,7 @@ func TestFailedWriteIsFinal(t *testing.T) {
 				t.Errorf("write %d: change %d is lost", n, i)
 			}
 		}
-		mustClose(t, again)
+		must(t, again.Close())
 	}
 }
 
@@ -157,29 +155,26 @@ func killedStore(t *testing.T) (*vfs.MemFS, string) {
 	disk := initDisk(t, vfs.NewCrashableMem())
 	s := mustOpen(t, testOptions(disk))
 	for i := range 30 {
-		mustPut(t, s, fmt.Sprintf("k%d=%s", i%10, strings.Repeat("v", 1000+i)))
+		must(t, put(s, fmt.Sprintf("k%d=%s", i%10, strings.Repeat("v", 1000+i))))
 	}
-	return disk.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))}), contents(t, s)
+	return cloneAll(disk), contents(t, s)
 }
 
-// copyWith copies disk, passing each file through change. If change returns nil, the file is omitted.
-func copyWith(t *testing.T, disk *vfs.MemFS, change func(name string, b []byte) []byte) *vfs.MemFS {
+// cloneAll copies disk with its unsynced data.
+func cloneAll(disk *vfs.MemFS) *vfs.MemFS {
+	return disk.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))})
+}
+
+// copyWith copies disk, passing one file through change. If change returns nil, the file is omitted.
+func copyWith(t *testing.T, disk *vfs.MemFS, name string, change func(b []byte) []byte) *vfs.MemFS {
 	t.Helper()
-	copied := initDisk(t, vfs.NewMem())
-	list, err := disk.List(dir)
-	if err = errors.Join(err, copied.MkdirAll(dir, 0o700)); err != nil {
-		t.Fatal(err)
-	}
-	for _, name := range list {
-		if b := change(name, readFile(t, disk, name)); b != nil {
-			f, err := copied.Create(dir+"/"+name, vfs.WriteCategoryUnspecified)
-			if err == nil {
-				_, err = f.Write(b)
-			}
-			if err = errors.Join(err, f.Close()); err != nil {
-				t.Fatal(err)
-			}
-		}
+	copied, path := cloneAll(disk), dir+"/"+name
+	must(t, copied.Remove(path))
+	if b := change(readFile(t, disk, name)); b != nil {
+		f, err := copied.Create(path, vfs.WriteCategoryUnspecified)
+		must(t, err)
+		_, err = f.Write(b)
+		must(t, errors.Join(err, f.Close()))
 	}
 	return copied
 }
@@ -187,13 +182,9 @@ func copyWith(t *testing.T, disk *vfs.MemFS, change func(name string, b []byte) 
 func readFile(t *testing.T, disk *vfs.MemFS, name string) []byte {
 	t.Helper()
 	f, err := disk.Open(dir + "/" + name)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	b, err := io.ReadAll(f)
-	if err = errors.Join(err, f.Close()); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(err, f.Close()))
 	return b
 }
 
@@ -218,19 +209,12 @@ func isHarmless(t *testing.T, disk *vfs.MemFS, want, what string) bool {
 func TestEveryFlippedBitIsNoticedOrHarmless(t *testing.T) {
 	disk, want := killedStore(t)
 	list, err := disk.List(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	for _, name := range list {
 		used := len(bytes.TrimRight(readFile(t, disk, name), "\x00"))
 		detected := 0
 		for at := 0; at < used; at += 1 + used/60 {
-			copied := copyWith(t, disk, func(other string, b []byte) []byte {
-				if other == name {
-					b[at] ^= 1 << (at % 8)
-				}
-				return b
-			})
+			copied := copyWith(t, disk, name, func(b []byte) []byte { b[at] ^= 1 << (at % 8); return b })
 			if !isHarmless(t, copied, want, fmt.Sprintf("%s, bit %d of byte %d", name, at%8, at)) {
 				detected++
 			}
@@ -243,23 +227,18 @@ func TestEveryFlippedBitIsNoticedOrHarmless(t *testing.T) {
 func TestTruncatedFile(t *testing.T) {
 	disk, want := killedStore(t)
 	list, err := disk.List(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	detected := map[string]int{} // by kind of file; some are obsolete
 	for _, name := range list {
 		used := len(bytes.TrimRight(readFile(t, disk, name), "\x00"))
 		for _, size := range []int{-1, 0, used / 2, used - 1} {
-			harmless := isHarmless(t, copyWith(t, disk, func(other string, b []byte) []byte {
-				switch {
-				case other != name || size >= len(b):
-					return b
-				case size < 0:
+			copied := copyWith(t, disk, name, func(b []byte) []byte {
+				if size < 0 {
 					return nil
 				}
-				return b[:size]
-			}), want, fmt.Sprintf("%s with %d bytes", name, size))
-			if !harmless {
+				return b[:min(size, len(b))]
+			})
+			if !isHarmless(t, copied, want, fmt.Sprintf("%s with %d bytes", name, size)) {
 				detected[strings.Trim(name, "0123456789")]++
 			}
 		}

@@ -25,6 +25,7 @@ type disk struct {
 	vfs.FS
 	failed func(path string, err error)
 	marks  vfs.File
+	ahead  int64 // how many zeros a log is extended by
 
 	mu    sync.Mutex // guards names
 	names []string   // file name for each slot of SYNCED; empty if the slot is free
@@ -33,7 +34,7 @@ type disk struct {
 const (
 	marksName = "SYNCED"
 	markBytes = 64 // length (8), checksum (4), padded file name (48), checksum of the mark (4)
-	// zeroBytes are written ahead of a log. Syncing allocated blocks needs no file system journal commit.
+	// zeroBytes are written ahead of a log, at most. Syncing allocated blocks needs no file system journal commit.
 	zeroBytes = 256 << 10
 )
 
@@ -151,7 +152,7 @@ func (f *file) Preallocate(offset, length int64) error {
 
 func (f *file) Write(b []byte) (int, error) {
 	if end := f.written + int64(len(b)); f.isLog && end > f.size {
-		zeros := make([]byte, end-f.size+zeroBytes)
+		zeros := make([]byte, end-f.size+f.disk.ahead)
 		if _, err := f.WriteAt(zeros, f.size); f.disk.failIfFatal(f.path, err) != nil {
 			return 0, err
 		}
@@ -182,14 +183,14 @@ func (f *file) afterSync(err error) error {
 	return f.disk.failIfFatal(f.path, err)
 }
 
-// openDisk opens SYNCED in dir and verifies the files against their marks.
-func openDisk(fs vfs.FS, dir string, failed func(path string, err error)) (*disk, error) {
+// openDisk opens SYNCED in dir and verifies the files against their marks. A log has about logBytes.
+func openDisk(fs vfs.FS, dir string, logBytes int64, failed func(path string, err error)) (*disk, error) {
 	path := fs.PathJoin(dir, marksName)
 	marks, err := fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, err
 	}
-	d := &disk{FS: fs, marks: marks, failed: failed}
+	d := &disk{FS: fs, marks: marks, failed: failed, ahead: min(zeroBytes, logBytes)}
 	if err := d.verifyMarks(dir, path); err != nil {
 		return nil, errors.Join(err, marks.Close())
 	}

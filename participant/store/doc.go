@@ -14,7 +14,7 @@
 //	tx.go       reads, writes and snapshots
 //	record.go   journal records and their encoding
 //	journal.go  the ResourceManager methods that kv and tcc share
-//	meta.go     incarnation, binding and name; verification in Open
+//	meta.go     verification in Open; incarnation, binding and name
 //	disk.go     the file system wrapper that detects failed writes and truncated logs
 //	errors.go   errors and stopping the store
 package store

@@ -81,6 +81,4 @@ func (l logger) Errorf(format string, args ...any) {
 	l.options.Logger.Error(fmt.Sprintf(format, args...))
 }
 
-func (l logger) Fatalf(format string, args ...any) {
-	_ = l.failIfFatal(&WriteError{File: l.dir, Err: fmt.Errorf(format, args...)})
-}
+func (l logger) Fatalf(format string, args ...any) { l.Fail(fmt.Errorf(format, args...)) }

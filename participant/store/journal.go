@@ -39,32 +39,26 @@ func (j Journal) Finished(_ context.Context, limit int) ([]participant.Ref, erro
 	s.finishedMu.Lock()
 	defer s.finishedMu.Unlock()
 	var refs []participant.Ref
+	// collect adds the branches of the ids after s.finishedAfter, up to the id last unless that is empty.
+	collect := func(tx *Tx, last string) error {
+		return tx.scan(spaceJournal, s.finishedAfter+"\x00", func(id string, b []byte) (bool, error) {
+			if len(refs) >= limit || last != "" && id > last {
+				return false, nil
+			}
+			r, err := tx.decodeRecord(id, b)
+			refs, s.finishedAfter = append(refs, r.Entry.Finished()...), id
+			return true, err
+		})
+	}
 	err := s.View(func(tx *Tx) error {
 		start := s.finishedAfter
-		err := tx.collectFinished(&refs, &s.finishedAfter, "", limit)
-		if err == nil && len(refs) < limit && start != "" {
-			s.finishedAfter = ""
-			err = tx.collectFinished(&refs, &s.finishedAfter, start, limit)
+		if err := collect(tx, ""); err != nil || len(refs) >= limit || start == "" {
+			return err
 		}
-		return err
+		s.finishedAfter = ""
+		return collect(tx, start)
 	})
 	return refs[:min(len(refs), max(limit, 0))], err
-}
-
-// collectFinished appends the finished branches of the ids in (*after, upTo] to refs, until refs has limit
-// elements, and advances *after. An empty upTo means no upper bound.
-func (tx *Tx) collectFinished(refs *[]participant.Ref, after *string, upTo string, limit int) error {
-	return tx.scan(spaceJournal, *after+"\x00", func(id string, b []byte) (bool, error) {
-		if len(*refs) >= limit || upTo != "" && id > upTo {
-			return false, nil
-		}
-		r, err := tx.decodeRecord(id, b)
-		if err != nil {
-			return false, err
-		}
-		*refs, *after = append(*refs, r.Entry.Finished()...), id
-		return true, nil
-	})
 }
 
 // Forget drops finished references below floor and raises the floor, in one write.
@@ -80,9 +74,7 @@ func (j Journal) Forget(_ context.Context, floor rpc.Attempt, refs []participant
 				return b, err
 			}
 		}
-		if b.Floor.Less(floor) {
-			b.Floor = floor
-		}
+		b.Floor = participant.Newer(b.Floor, floor)
 		return b, nil
 	})
 }

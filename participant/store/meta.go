@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
@@ -20,74 +21,52 @@ const (
 	keyName        = "name" // of the participant that used the data last
 )
 
-// verify reads and checks every record.
-func (s *Store) verify() (isNew bool, err error) {
-	tx, isNew := &Tx{store: s, reader: s.db}, true
-	err = tx.EachRecord(func(id string, _ Record) error {
-		isNew = false
+// load checks every record and value, and reads the meta records. A new store gets an incarnation.
+func (s *Store) load() error {
+	tx, empty, prepared := &Tx{store: s, reader: s.db}, true, 0
+	err := tx.EachRecord(func(id string, r Record) error {
+		empty = false
+		if r.Entry.Held != nil {
+			prepared++
+		}
 		s.records.store(id, nil)
 		return nil
 	})
 	if err != nil {
-		return false, err
+		return err
 	}
 	err = tx.Scan("", func(key string, value []byte) (bool, error) {
-		isNew = false
-		if err := s.options.CheckValue(value); err != nil {
-			return false, tx.Corrupt(key, err)
-		}
-		return true, nil
+		empty = false
+		return true, tx.Corrupt(key, s.options.CheckValue(value))
 	})
 	if err != nil {
-		return false, err
-	}
-	incarnation, err := tx.get(spaceMeta, keyIncarnation)
-	return isNew && incarnation == nil, err
-}
-
-// openMeta loads the incarnation and the binding, creating the incarnation if necessary, and checks the name.
-func (s *Store) openMeta(isNew bool) error {
-	tx := &Tx{store: s, reader: s.db}
-	if isNew || s.options.NewIncarnation {
-		if err := s.newIncarnation(); err != nil {
-			return err
-		}
-	}
-	b, err := tx.get(spaceMeta, keyIncarnation)
-	if err != nil {
 		return err
 	}
-	if s.incarnation = string(b); s.incarnation == "" {
-		return s.corrupt(spaceMeta, keyIncarnation, errors.New("it is missing"))
+	incarnation, err1 := tx.get(spaceMeta, keyIncarnation)
+	binding, err2 := tx.get(spaceMeta, keyBinding)
+	name, err3 := tx.get(spaceMeta, keyName)
+	s.incarnation, err = string(incarnation), cmp.Or(err1, err2, err3)
+	if err == nil && (s.options.NewIncarnation || empty && incarnation == nil) {
+		err = s.newIncarnation()
 	}
-	if b, err = tx.get(spaceMeta, keyBinding); err != nil {
-		return err
-	} else if b != nil {
-		if err := codec.Decode(b, &s.binding, codeBinding); err != nil {
-			return s.corrupt(spaceMeta, keyBinding, err)
-		}
+	if err == nil && binding != nil {
+		err = s.corrupt(spaceMeta, keyBinding, codec.Decode(binding, &s.binding, codeBinding))
 	}
 	s.next = s.binding
-	return s.checkName(tx)
-}
-
-// checkName stores Options.Name. It fails if branches were prepared under a different name.
-func (s *Store) checkName(tx *Tx) error {
-	b, err := tx.get(spaceMeta, keyName)
-	former := string(b)
-	if err != nil || s.options.Name == "" || former == s.options.Name {
-		return err
-	}
-	prepared := 0
-	err = tx.EachRecord(func(_ string, r Record) error {
-		if r.Entry.Held != nil {
-			prepared++
-		}
-		return nil
-	})
 	switch {
 	case err != nil:
 		return err
+	case s.incarnation == "":
+		return s.corrupt(spaceMeta, keyIncarnation, errors.New("it is missing"))
+	}
+	return s.rename(string(name), prepared)
+}
+
+// rename stores Options.Name. It fails if branches were prepared under a different name.
+func (s *Store) rename(former string, prepared int) error {
+	switch {
+	case s.options.Name == "" || former == s.options.Name:
+		return nil
 	case prepared > 0 && former != "":
 		return fmt.Errorf("the data were used as participant %q and have %d prepared branches, which the cluster settles under that name only: "+
 			"start it with the name %s until 'concordat tx list --participant %s --unfinished' is empty, then with the name %s",
@@ -108,15 +87,34 @@ func (s *Store) putMeta(key string, value []byte) error {
 func (s *Store) newIncarnation() error {
 	var b [16]byte
 	_, _ = rand.Read(b[:]) // never returns an error
-	return s.putMeta(keyIncarnation, []byte(hex.EncodeToString(b[:])))
+	s.incarnation = hex.EncodeToString(b[:])
+	return s.putMeta(keyIncarnation, []byte(s.incarnation))
 }
 
 // Binding returns the binding as of the current batch. It is valid only within Update.
 func (tx *Tx) Binding() participant.Binding { return tx.store.next }
 
-func (tx *Tx) putBinding(b participant.Binding) error {
-	tx.store.next = b
-	return tx.put(spaceMeta, keyBinding, codec.Encode(&b, codeBinding))
+// bind runs change as an update and stores the binding that it returns in the same batch.
+func (s *Store) bind(change func(*Tx) (participant.Binding, error)) error {
+	var b participant.Binding
+	return s.Update(func(tx *Tx) (err error) {
+		if b, err = change(tx); err != nil || b == tx.Binding() {
+			return err
+		}
+		s.next = b
+		return tx.put(spaceMeta, keyBinding, codec.Encode(&b, codeBinding))
+	}, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.binding = b
+	})
+}
+
+// Binding returns the durable binding.
+func (s *Store) Binding() participant.Binding {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.binding
 }
 
 func codeBinding(c *codec.Coder, b *participant.Binding) {

@@ -52,13 +52,11 @@ func (tx *Tx) Record(id string) (Record, error) {
 }
 
 func (tx *Tx) decodeRecord(id string, b []byte) (r Record, err error) {
-	if err = codec.Decode(b, &r, codeRecord); err != nil {
-		return Record{}, tx.CorruptRecord(id, err)
-	}
-	return r, nil
+	err = codec.Decode(b, &r, codeRecord)
+	return r, tx.CorruptRecord(id, err)
 }
 
-// CorruptRecord returns the CorruptError for an undecodable record of id.
+// CorruptRecord returns the CorruptError for an undecodable record of id, or nil if err is nil.
 func (tx *Tx) CorruptRecord(id string, err error) error {
 	return tx.store.corrupt(spaceJournal, id, err)
 }

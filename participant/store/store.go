@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
@@ -43,9 +44,7 @@ type Options struct {
 }
 
 func (o Options) withDefaults() Options {
-	if o.Logger == nil {
-		o.Logger = hclog.Default()
-	}
+	o.Logger = cmp.Or(o.Logger, hclog.Default())
 	if o.Fatal == nil {
 		o.Fatal = func(err error) {
 			o.Logger.Error("the store has failed", "error", err)
@@ -71,12 +70,11 @@ type Store struct {
 	lock    *pebble.Lock
 	db      *pebble.DB
 
-	wake      chan struct{} // signals that queue or closed has changed
-	stopped   chan struct{} // closed when the committer has ended
-	writes    atomic.Uint64
-	syncs     atomic.Uint64
-	closeOnce sync.Once
-	closeErr  error
+	wake    chan struct{} // signals that queue or closed has changed
+	stopped chan struct{} // closed when the committer has ended
+	writes  atomic.Uint64
+	syncs   atomic.Uint64
+	close   func() error // runs once
 	// inUse is read-locked by readers. Close write-locks it and never unlocks it.
 	inUse sync.RWMutex
 
@@ -102,7 +100,7 @@ type Store struct {
 // error, or a *CorruptError, which it also passes to Options.Fatal.
 func Open(dir string, options Options) (*Store, error) {
 	s := &Store{dir: dir, options: options.withDefaults(), wake: make(chan struct{}, 1), stopped: make(chan struct{})}
-	s.records.byID = map[string][]byte{}
+	s.records.byID, s.close = map[string][]byte{}, sync.OnceValue(s.stop)
 	if err := s.open(); err != nil {
 		return nil, s.failIfFatal(errors.Join(fmt.Errorf("open %s: %w", dir, err), s.closeFiles()))
 	}
@@ -122,17 +120,14 @@ func (s *Store) open() error {
 	if s.lock, err = pebble.LockDirectory(s.dir, fs); err != nil {
 		return fmt.Errorf("%w (%w)", ErrInUse, err)
 	}
-	if s.disk, err = openDisk(fs, s.dir, func(path string, err error) { _ = s.failIfFatal(&WriteError{File: path, Err: err}) }); err != nil {
+	failed := func(path string, err error) { _ = s.failIfFatal(&WriteError{File: path, Err: err}) }
+	if s.disk, err = openDisk(fs, s.dir, int64(s.options.MemTableBytes), failed); err != nil {
 		return err
 	}
 	if err := s.openPebble(); err != nil {
 		return err
 	}
-	isNew, err := s.verify()
-	if err != nil {
-		return err
-	}
-	return s.openMeta(isNew)
+	return s.load()
 }
 
 func (s *Store) openPebble() (err error) {
@@ -142,7 +137,7 @@ func (s *Store) openPebble() (err error) {
 		FS: s.disk, Lock: s.lock, Logger: logger{s}, Cache: cache, MemTableSize: s.options.MemTableBytes, MaxManifestFileSize: 1 << 20,
 		FormatMajorVersion: pebble.FormatNewest,
 		EventListener: &pebble.EventListener{
-			BackgroundError: func(err error) { _ = s.failIfFatal(&WriteError{File: s.dir, Err: err}) },
+			BackgroundError: s.Fail,
 			DataCorruption: func(i pebble.DataCorruptionInfo) {
 				_ = s.failIfFatal(&CorruptError{File: i.Path, Reason: i.Details.Error()})
 			},
@@ -158,15 +153,11 @@ func (s *Store) openPebble() (err error) {
 	o.Levels[0].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
 	o.Levels[0].FilterPolicy = bloom.FilterPolicy(10)
 	s.db, err = pebble.Open(s.dir, o)
-	var errno syscall.Errno
-	if err == nil || errors.As(err, &errno) && errno != syscall.ENOENT { // not corruption, but for example EACCES or ENOSPC
+	if errno, ok := errors.AsType[syscall.Errno](err); err == nil || ok && errno != syscall.ENOENT { // not corruption, but for example EACCES or ENOSPC
 		return err
 	}
 	return s.readError(err)
 }
-
-// Path returns the store's directory.
-func (s *Store) Path() string { return s.dir }
 
 // Writes returns the number of updates in the batches synced since Open.
 func (s *Store) Writes() uint64 { return s.writes.Load() }
@@ -181,6 +172,14 @@ func (s *Store) Bytes() int64 {
 	}
 	defer s.inUse.RUnlock()
 	return int64(s.db.Metrics().DiskSpaceUsage())
+}
+
+// SecondsOpts returns the options of a histogram of durations from 0.1 ms to 13 s.
+func SecondsOpts(name, help string) prometheus.HistogramOpts {
+	return prometheus.HistogramOpts{
+		Namespace: "concordat", Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(0.0001, 2, 18),
+		NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour,
+	}
 }
 
 // Collectors returns Writes, Syncs and Bytes as metrics of the given subsystem.
@@ -198,42 +197,20 @@ func (s *Store) Collectors(subsystem string) []prometheus.Collector {
 	}
 }
 
-// bind runs change as an update and stores the binding that it returns in the same batch.
-func (s *Store) bind(change func(*Tx) (participant.Binding, error)) error {
-	var b participant.Binding
-	return s.Update(func(tx *Tx) (err error) {
-		if b, err = change(tx); err != nil || b == tx.Binding() {
-			return err
-		}
-		return tx.putBinding(b)
-	}, func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.binding = b
-	})
-}
-
-// Binding returns the durable binding.
-func (s *Store) Binding() participant.Binding {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.binding
-}
-
 // Close syncs the queued updates, waits for open snapshots and closes the store.
-func (s *Store) Close() error {
-	s.closeOnce.Do(func() {
-		s.mu.Lock()
-		s.closed = true
-		s.mu.Unlock()
-		s.signal()
-		<-s.stopped
-		s.inUse.Lock()
-		if err := s.closeFiles(); err != nil {
-			s.closeErr = fmt.Errorf("close %s: %w", s.dir, err)
-		}
-	})
-	return s.closeErr
+func (s *Store) Close() error { return s.close() }
+
+func (s *Store) stop() error {
+	s.mu.Lock()
+	s.closed = true
+	s.mu.Unlock()
+	s.signal()
+	<-s.stopped
+	s.inUse.Lock()
+	if err := s.closeFiles(); err != nil {
+		return fmt.Errorf("close %s: %w", s.dir, err)
+	}
+	return nil
 }
 
 func (s *Store) closeFiles() (err error) {

@@ -3,7 +3,9 @@ package store
 import (
 	"errors"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -24,30 +26,24 @@ func testOptions(fs vfs.FS) Options {
 func initDisk(t *testing.T, fs *vfs.MemFS) *vfs.MemFS {
 	t.Helper()
 	root, err := fs.OpenDir("/")
-	if err = errors.Join(err, fs.MkdirAll("/data", 0o700)); err != nil {
-		t.Fatal(err)
-	}
-	if err := errors.Join(root.Sync(), root.Close()); err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
+	must(t, errors.Join(fs.MkdirAll("/data", 0o700), root.Sync(), root.Close()))
 	return fs
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
 }
 
 func mustOpen(t *testing.T, o Options) *Store {
 	t.Helper()
 	s, err := Open(dir, o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() { _ = s.Close() }) // Close fails after a fatal error
 	return s
-}
-
-func mustClose(t *testing.T, s *Store) {
-	t.Helper()
-	if err := s.Close(); err != nil {
-		t.Fatal(err)
-	}
 }
 
 // put stores records in one batch: "a=1" is record a with the tail 1, "a" drops it.
@@ -63,13 +59,6 @@ func put(s *Store, records ...string) error {
 	}, nil)
 }
 
-func mustPut(t *testing.T, s *Store, records ...string) {
-	t.Helper()
-	if err := put(s, records...); err != nil {
-		t.Fatal(err)
-	}
-}
-
 // contents returns all records in the format of put.
 func contents(t *testing.T, s *Store) string {
 	t.Helper()
@@ -80,95 +69,48 @@ func contents(t *testing.T, s *Store) string {
 			return nil
 		})
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return strings.Join(all, " ")
-}
-
-// gate blocks syncs until pass is closed.
-type gate struct{ reached, pass chan struct{} }
-
-func newGate() *gate { return &gate{make(chan struct{}, 10), make(chan struct{})} }
-
-func (g *gate) sync(sync func() error) error {
-	g.reached <- struct{}{}
-	<-g.pass
-	return sync()
-}
-
-// updateInOneBatch queues changes during a blocked sync and returns their results.
-func updateInOneBatch(t *testing.T, s *Store, g *gate, changes ...func(*Tx) error) (results []error) {
-	t.Helper()
-	first := make(chan error, 1)
-	go func() { first <- put(s, "first=1") }()
-	<-g.reached
-	all := make([]chan error, len(changes))
-	for i, change := range changes {
-		all[i] = make(chan error, 1)
-		go func() { all[i] <- s.Update(change, nil) }()
-		for deadline := time.Now().Add(time.Minute); ; time.Sleep(time.Millisecond) {
-			s.mu.Lock()
-			n := len(s.queue)
-			s.mu.Unlock()
-			if n == i+1 {
-				break
-			} else if time.Now().After(deadline) {
-				t.Fatal("the change is not queued")
-			}
-		}
-	}
-	close(g.pass)
-	if err := <-first; err != nil {
-		t.Fatal(err)
-	}
-	for _, c := range all {
-		results = append(results, <-c)
-	}
-	return results
 }
 
 // Updates that arrive during a sync share the next one. Each sees the earlier ones, and each fails independently.
 func TestGroupCommit(t *testing.T) {
-	g := newGate()
-	o := testOptions(initDisk(t, vfs.NewMem()))
-	o.Sync = g.sync
-	s := mustOpen(t, o)
-	failed := errors.New("update failed")
-	results := updateInOneBatch(t, s, g,
-		func(tx *Tx) error { return tx.PutRecord("a", Record{Tail: []byte("1")}) },
-		func(*Tx) error { return failed },
-		func(tx *Tx) error {
+	synctest.Test(t, func(t *testing.T) {
+		o, gate := testOptions(initDisk(t, vfs.NewMem())), make(chan struct{})
+		o.Sync = func(sync func() error) error { <-gate; return sync() }
+		s, failed := mustOpen(t, o), errors.New("update failed")
+		var updates sync.WaitGroup
+		queue := func(want error, update func(*Tx) error) {
+			updates.Go(func() {
+				if err := s.Update(update, nil); !errors.Is(err, want) {
+					t.Errorf("got %v, want %v", err, want)
+				}
+			})
+			synctest.Wait()
+		}
+		queue(nil, func(tx *Tx) error { return tx.PutRecord("first", Record{Tail: []byte("1")}) })
+		queue(nil, func(tx *Tx) error { return tx.PutRecord("a", Record{Tail: []byte("1")}) })
+		queue(failed, func(*Tx) error { return failed })
+		queue(nil, func(tx *Tx) error {
 			r, err := tx.Record("a")
 			return errors.Join(err, tx.PutRecord("b", Record{Tail: append(r.Tail, '2')}))
 		})
-	if results[0] != nil || !errors.Is(results[1], failed) || results[2] != nil {
-		t.Errorf("results %v", results)
-	}
-	if got, want := contents(t, s), "a=1 b=12 first=1"; got != want {
-		t.Errorf("%s, want %s", got, want)
-	}
-	if s.Writes() != 4 || s.Syncs() != 2 {
-		t.Errorf("%d changes in %d syncs, want 4 in 2", s.Writes(), s.Syncs())
-	}
+		close(gate)
+		updates.Wait()
+		if got, want := contents(t, s), "a=1 b=12 first=1"; got != want || s.Writes() != 4 || s.Syncs() != 2 {
+			t.Errorf("%s after %d updates in %d syncs, want %s after 4 in 2", got, s.Writes(), s.Syncs(), want)
+		}
+	})
 }
 
 func TestClosedStore(t *testing.T) {
 	s := mustOpen(t, testOptions(initDisk(t, vfs.NewMem())))
 	v, err := s.Snapshot()
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	done := make(chan error, 1)
 	go func() { done <- s.Close() }()
-	for { // until Close waits for the snapshot
-		if other, err := s.Snapshot(); errors.Is(err, ErrClosed) {
-			break
-		} else if err != nil {
-			t.Fatal(err)
-		} else {
-			other.Close()
-		}
+	for !errors.Is(s.View(func(*Tx) error { return nil }), ErrClosed) { // until Close waits for the snapshot
+		time.Sleep(time.Millisecond)
 	}
 	if err := v.View(func(tx *Tx) error { _, err := tx.Get("k"); return err }); err != nil {
 		t.Errorf("a snapshot that was open: %v", err)
@@ -190,8 +132,8 @@ func TestStoreInUse(t *testing.T) {
 	if _, err := Open(dir, o); !errors.Is(err, ErrInUse) {
 		t.Errorf("got %v", err)
 	}
-	mustPut(t, s, "a=1")
-	mustClose(t, s)
+	must(t, put(s, "a=1"))
+	must(t, s.Close())
 	if got := contents(t, mustOpen(t, o)); got != "a=1" {
 		t.Errorf("after Close: %s", got)
 	}

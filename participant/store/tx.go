@@ -77,15 +77,18 @@ func (tx *Tx) scan(space byte, from string, f func(key string, value []byte) (bo
 // readError converts a failed read to a CorruptError.
 func (s *Store) readError(err error) error { return &CorruptError{File: s.dir, Reason: err.Error()} }
 
-// Corrupt returns the CorruptError for an invalid value of key.
+// Corrupt returns the CorruptError for an invalid value of key, or nil if err is nil.
 func (tx *Tx) Corrupt(key string, err error) error { return tx.store.corrupt(spaceData, key, err) }
 
 func (s *Store) corrupt(space byte, key string, err error) error {
+	if err == nil {
+		return nil
+	}
 	name := map[byte]string{spaceData: "data", spaceJournal: "journal", spaceMeta: "meta"}[space]
 	return &CorruptError{File: s.dir, Record: fmt.Sprintf("%s %q", name, key), Reason: err.Error()}
 }
 
-// Snapshot is a point-in-time view of the store. Release it with either View or Close.
+// Snapshot is a point-in-time view of the store. Call View exactly once to release it.
 type Snapshot struct {
 	store  *Store
 	pebble *pebble.Snapshot
@@ -101,17 +104,12 @@ func (s *Store) Snapshot() (*Snapshot, error) {
 
 // View calls f and closes the snapshot.
 func (v *Snapshot) View(f func(*Tx) error) error {
-	defer v.Close()
+	defer v.store.inUse.RUnlock()
+	defer v.pebble.Close() // fails only if already closed
 	if err := v.store.Failure(); err != nil {
 		return err
 	}
 	return v.store.failIfFatal(f(&Tx{store: v.store, reader: v.pebble}))
-}
-
-// Close releases the snapshot.
-func (v *Snapshot) Close() {
-	_ = v.pebble.Close() // fails only if already closed
-	v.store.inUse.RUnlock()
 }
 
 // Latest is View for one read, without the cost of a snapshot: a second read may show a later state.
@@ -128,9 +126,6 @@ func (s *Store) Latest(f func(*Tx) error) error {
 
 // View calls f with a new snapshot, which may include a batch that is not yet synced (I1).
 func (s *Store) View(f func(*Tx) error) error {
-	if err := s.Failure(); err != nil {
-		return err
-	}
 	v, err := s.Snapshot()
 	if err != nil {
 		return err

@@ -1,19 +1,22 @@
 package tcc
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/store"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/ramdisk"
@@ -24,39 +27,37 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
+// smallMemTable makes Open cheap.
+const smallMemTable = 32 << 10
+
 // agent is a Manager that can be killed and opened again.
 type agent struct {
 	*Manager
 	t       testing.TB
-	path    string
 	options Options
 }
 
-func newAgent(t testing.TB, s *service, change func(*Options)) *agent {
+// newAgent returns a new service and an agent for it. The journal is on a simulated disk.
+func newAgent(t testing.TB, changes ...func(*Options)) (*service, *agent) {
 	t.Helper()
-	a := &agent{t: t, path: filepath.Join(t.TempDir(), "journal.db"), options: Options{
-		Name: "seats", URL: s.server.URL, Secret: testSecret, Fatal: func(error) {},
+	s := newService(t)
+	a := &agent{t: t, options: Options{
+		Name: "seats", URL: s.server.URL, Secret: testSecret, Fatal: func(error) {}, fs: vfs.NewMem(), memTableBytes: smallMemTable,
 	}}
-	if change != nil {
+	for _, change := range changes {
 		change(&a.options)
-	}
-	if a.options.fs != nil {
-		a.path = "/journal"
 	}
 	a.start()
 	t.Cleanup(func() { _ = a.Close() })
-	if err := a.Bind(testContext(t), participant.Binding{ClusterID: "c1", Generation: 1, Term: 1}); err != nil {
-		t.Fatal(err)
-	}
-	return a
+	must(t, a.Bind(t.Context(), participant.Binding{ClusterID: "c1", Generation: 1, Term: 1}))
+	return s, a
 }
 
 func (a *agent) start() {
 	a.t.Helper()
-	var err error
-	if a.Manager, err = Open(a.path, a.options); err != nil {
-		a.t.Fatal(err)
-	}
+	m, err := Open("/journal", a.options)
+	must(a.t, err)
+	a.Manager = m
 }
 
 // crash kills the Manager and reopens its journal.
@@ -66,10 +67,11 @@ func (a *agent) crash() {
 	a.start()
 }
 
-func testContext(t testing.TB) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	t.Cleanup(cancel)
-	return ctx
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
 }
 
 func eventually(t testing.TB, what string, ok func() bool) {
@@ -92,7 +94,7 @@ func work(id string, sequence uint64) participant.Work {
 
 func (a *agent) wantVote(w participant.Work, kind pb.Vote, code pb.Reason_Code) participant.Vote {
 	a.t.Helper()
-	v, err := a.Prepare(testContext(a.t), w)
+	v, err := a.Prepare(a.t.Context(), w)
 	if err != nil || v.Kind != kind || v.Code != code {
 		a.t.Fatalf("Prepare of %s %s: %+v, %v; want %v (%v)", w.ID, w.Attempt, v, err, kind, code)
 	}
@@ -104,33 +106,49 @@ func (a *agent) mustPrepare(w participant.Work) participant.Vote {
 	return a.wantVote(w, pb.Vote_VOTE_PREPARED, 0)
 }
 
-// wantTransient requires Prepare to fail with a transient error.
-func (a *agent) wantTransient(w participant.Work) error {
+// wantTransient requires Prepare to fail with a transient error that contains all texts.
+func (a *agent) wantTransient(w participant.Work, texts ...string) error {
 	a.t.Helper()
-	v, err := a.Prepare(testContext(a.t), w)
-	if !participant.IsTransient(err) {
-		a.t.Fatalf("Prepare of %s: %+v, %v; want a transient error", w.ID, v, err)
-	}
+	v, err := a.Prepare(a.t.Context(), w)
+	a.wantTransientError(v, err, texts)
 	return err
+}
+
+func (a *agent) settle(w participant.Work, commit bool) (participant.Settlement, error) {
+	if commit {
+		return a.Commit(a.t.Context(), w.Ref)
+	}
+	return a.Rollback(a.t.Context(), w.Ref)
 }
 
 func (a *agent) wantSettled(w participant.Work, commit bool, want pb.Settled) string {
 	a.t.Helper()
-	settle := a.Rollback
-	if commit {
-		settle = a.Commit
-	}
-	st, err := settle(testContext(a.t), w.Ref)
+	st, err := a.settle(w, commit)
 	if err != nil || st.Settled != want {
 		a.t.Fatalf("settle %s %s (commit: %t): %+v, %v; want %v", w.ID, w.Attempt, commit, st, err, want)
 	}
 	return st.Message
 }
 
-func (a *agent) wantNoneOpen() {
+// wantUnsettled requires a Commit or Rollback to fail with a transient error that contains all texts.
+func (a *agent) wantUnsettled(w participant.Work, commit bool, texts ...string) {
 	a.t.Helper()
-	if n := a.openCount(); n != 0 {
-		a.t.Errorf("%d reservations are open", n)
+	st, err := a.settle(w, commit)
+	a.wantTransientError(st, err, texts)
+}
+
+func (a *agent) wantTransientError(result any, err error, texts []string) {
+	a.t.Helper()
+	if !participant.IsTransient(err) || slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(err.Error(), text) }) {
+		a.t.Fatalf("got %+v, %v; want a transient error with %q", result, err, texts)
+	}
+}
+
+// wantOpen requires n open reservations and no prepared branch.
+func (a *agent) wantOpen(n int) {
+	a.t.Helper()
+	if held, err := a.Held(a.t.Context()); err != nil || len(held) != 0 || a.openCount() != n {
+		a.t.Errorf("held %v, %v; %d reservations are open, want %d", held, err, a.openCount(), n)
 	}
 }
 
@@ -153,12 +171,12 @@ func (s *service) wantEvents(w participant.Work, want ...string) {
 	}
 }
 
-// dropCalls returns a hook that closes the connection for the first n calls named name.
+// dropCalls returns a hook that closes the connection for the first n calls named name, or of any name if it is empty.
 func dropCalls(name string, n int64) hook {
 	var left atomic.Int64
 	left.Store(n)
 	return func(call, _ string, _ http.ResponseWriter) bool {
-		if call != name || left.Add(-1) < 0 {
+		if name != "" && call != name || left.Add(-1) < 0 {
 			return false
 		}
 		panic(http.ErrAbortHandler)
@@ -166,8 +184,7 @@ func dropCalls(name string, n int64) hook {
 }
 
 func TestBarrier(t *testing.T) {
-	s := newService(t)
-	a := newAgent(t, s, nil)
+	s, a := newAgent(t)
 
 	empty := work("empty", 1) // a rollback before any prepare, and a late prepare
 	a.wantSettled(empty, false, done)
@@ -207,31 +224,34 @@ func TestBarrier(t *testing.T) {
 	}
 	a.wantSettled(full, false, done) // nothing to cancel
 	s.wantEvents(full)
-	a.wantNoneOpen()
+	a.wantOpen(0)
 	s.checkSettled(false)
 }
 
 // A try whose response is lost is not voted PREPARED. Its reservation is cancelled unless a retry succeeds.
 func TestUnansweredTry(t *testing.T) {
-	lost := func(t *testing.T, change func(*Options)) (*service, *agent, participant.Work) {
-		s := newService(t)
-		a := newAgent(t, s, change)
-		w := work("t", 1)
+	w := work("t", 1)
+	// lost sends the try. If abandonAfter is set, the sweeper may cancel the reservation at any time.
+	lost := func(t *testing.T, abandonAfter time.Duration) (*service, *agent) {
+		s, a := newAgent(t, func(o *Options) { o.abandonAfter = cmp.Or(abandonAfter, time.Hour) })
 		s.setHooks(nil, dropCalls(callTry, 1))
 		a.wantTransient(w)
-		if held, err := a.Held(testContext(t)); err != nil || len(held) != 0 || a.openCount() != 1 {
-			t.Fatalf("held %v, %v; %d open", held, err, a.openCount())
+		if abandonAfter == 0 {
+			a.wantOpen(1)
+			s.wantEvents(w, "try 200")
 		}
-		s.wantEvents(w, "try 200")
-		return s, a, w
+		return s, a
+	}
+	awaitCancel := func(s *service, a *agent) {
+		eventually(a.t, "it is cancelled", func() bool { return slices.Equal(s.events(w), []string{"try 200", "cancel 200"}) && a.openCount() == 0 })
 	}
 	t.Run("rollback", func(t *testing.T) {
-		s, a, w := lost(t, nil)
+		s, a := lost(t, 0)
 		a.wantSettled(w, false, done)
 		s.wantEvents(w, "try 200", "cancel 200")
 	})
 	t.Run("crash and rollback", func(t *testing.T) {
-		s, a, w := lost(t, nil)
+		s, a := lost(t, 0)
 		a.crash()
 		a.wantSettled(w, true, pb.Settled_HEURISTIC_HAZARD) // the branch was never prepared
 		a.wantSettled(w, false, done)
@@ -239,24 +259,26 @@ func TestUnansweredTry(t *testing.T) {
 		s.wantEvents(w, "try 200", "cancel 200")
 	})
 	t.Run("no decision", func(t *testing.T) {
-		s, a, w := lost(t, func(o *Options) { o.abandonAfter = 50 * time.Millisecond })
+		s, a := lost(t, 0)
+		a.options.abandonAfter = 20 * time.Millisecond
 		a.crash()
-		eventually(t, "it is cancelled", func() bool { return slices.Equal(s.events(w), []string{"try 200", "cancel 200"}) && a.openCount() == 0 })
+		awaitCancel(s, a)
 		a.wantVote(w, pb.Vote_VOTE_ABORTED, pb.Reason_SUPERSEDED)
 		a.wantSettled(w, false, done) // late
 		s.wantEvents(w, "try 200", "cancel 200")
 	})
 	t.Run("no decision, and the service is down", func(t *testing.T) {
-		s, a, w := lost(t, func(o *Options) { o.abandonAfter = 20 * time.Millisecond })
+		s, a := lost(t, 0)
+		a.options.abandonAfter = 20 * time.Millisecond
 		s.setHooks(dropCalls(callCancel, 2), nil)
 		a.crash()
-		eventually(t, "it is cancelled", func() bool { return slices.Equal(s.events(w), []string{"try 200", "cancel 200"}) && a.openCount() == 0 })
+		awaitCancel(s, a)
 	})
 	t.Run("no decision, and a newer attempt is held", func(t *testing.T) {
-		s, a, w := lost(t, func(o *Options) { o.abandonAfter = 50 * time.Millisecond })
+		s, a := lost(t, 50*time.Millisecond)
 		newer := payload("t", 2, `{"flight":"other","seats":1}`)
 		a.mustPrepare(newer)
-		eventually(t, "the older one is cancelled", func() bool { return slices.Equal(s.events(w), []string{"try 200", "cancel 200"}) && a.openCount() == 0 })
+		awaitCancel(s, a)
 		a.wantSettled(w, false, pb.Settled_SETTLED_UNSPECIFIED) // the newer one is held
 		a.wantVote(w, pb.Vote_VOTE_ABORTED, pb.Reason_SUPERSEDED)
 		a.wantSettled(newer, true, done)
@@ -265,13 +287,13 @@ func TestUnansweredTry(t *testing.T) {
 		s.wantEvents(w, "try 200", "cancel 200")
 	})
 	t.Run("retried", func(t *testing.T) {
-		s, a, w := lost(t, nil)
+		s, a := lost(t, 0)
 		a.mustPrepare(w)
 		a.wantSettled(w, true, done)
 		s.wantEvents(w, "try 200", "try 200", "confirm 200")
 	})
 	t.Run("retried for a newer attempt", func(t *testing.T) {
-		s, a, w := lost(t, nil)
+		s, a := lost(t, 0)
 		newer := work("t", 2)
 		a.mustPrepare(newer)
 		a.wantVote(w, pb.Vote_VOTE_ABORTED, pb.Reason_SUPERSEDED)
@@ -282,7 +304,7 @@ func TestUnansweredTry(t *testing.T) {
 		}
 	})
 	t.Run("an older attempt comes late", func(t *testing.T) {
-		s, a, _ := lost(t, nil)
+		s, a := lost(t, 0)
 		newer := payload("t", 2, `{"flight":"other","seats":1}`)
 		s.setHooks(nil, dropCalls(callTry, 1))
 		a.wantTransient(newer)
@@ -296,8 +318,7 @@ func TestUnansweredTry(t *testing.T) {
 
 // The budget expires during a try, and the cancel overtakes it. The service must then reject the try.
 func TestTryOutlastsItsBudget(t *testing.T) {
-	s := newService(t)
-	a := newAgent(t, s, nil)
+	s, a := newAgent(t)
 	w := work("t", 1)
 	reached, resume := make(chan struct{}), make(chan struct{})
 	s.setHooks(func(call, _ string, _ http.ResponseWriter) bool {
@@ -307,7 +328,7 @@ func TestTryOutlastsItsBudget(t *testing.T) {
 		}
 		return false
 	}, nil)
-	ctx, cancel := context.WithCancel(testContext(t))
+	ctx, cancel := context.WithCancel(t.Context())
 	out := make(chan error, 1)
 	go func() { _, err := a.Prepare(ctx, w); out <- err }()
 	<-reached
@@ -320,38 +341,28 @@ func TestTryOutlastsItsBudget(t *testing.T) {
 	close(resume)
 	eventually(t, "the try has arrived", func() bool { return len(s.events(w)) == 2 })
 	s.wantEvents(w, "cancel 200", "try 409")
-	a.wantNoneOpen()
+	a.wantOpen(0)
 }
 
 func TestUnreachableServiceNeedsNoCancel(t *testing.T) {
-	s := newService(t)
-	a := newAgent(t, s, nil)
+	s, a := newAgent(t)
 	s.server.Close()
 	w := work("t", 1)
-	if err := a.wantTransient(w); !strings.Contains(err.Error(), "connection refused") {
-		t.Errorf("error %v", err)
-	}
-	a.wantNoneOpen()
+	a.wantTransient(w, "connection refused")
+	a.wantOpen(0)
 	a.wantSettled(w, false, done)
 }
 
 // Confirm and cancel are repeated until the service responds.
 func TestLostCallsAreRetried(t *testing.T) {
-	s := newService(t)
-	a := newAgent(t, s, nil)
-	for _, commit := range []bool{true, false} {
-		name := map[bool]string{true: callConfirm, false: callCancel}[commit]
+	s, a := newAgent(t)
+	for name, commit := range map[string]bool{callConfirm: true, callCancel: false} {
 		w := work(name, 1)
 		a.mustPrepare(w)
-		settle := map[bool]func(context.Context, participant.Ref) (participant.Settlement, error){true: a.Commit, false: a.Rollback}[commit]
 		s.setHooks(dropCalls(name, 1), nil)
-		if st, err := settle(testContext(t), w.Ref); !participant.IsTransient(err) {
-			t.Fatalf("%+v, %v", st, err)
-		}
+		a.wantUnsettled(w, commit)
 		s.setHooks(nil, dropCalls(name, 1))
-		if st, err := settle(testContext(t), w.Ref); !participant.IsTransient(err) {
-			t.Fatalf("%+v, %v", st, err)
-		}
+		a.wantUnsettled(w, commit)
 		a.wantSettled(w, commit, done)
 		a.wantSettled(w, commit, done)
 		s.wantEvents(w, "try 200", name+" 200", name+" 200")
@@ -363,48 +374,32 @@ func TestKilledInACall(t *testing.T) {
 	for _, name := range []string{callTry, callConfirm, callCancel} {
 		for _, side := range []string{"before", "after"} {
 			t.Run(name+" "+side, func(t *testing.T) {
-				s := newService(t)
-				a := newAgent(t, s, nil)
+				s, a := newAgent(t)
 				w := work("t", 1)
 				if name != callTry {
 					a.mustPrepare(w)
 				}
-				reached, resume := make(chan struct{}), make(chan struct{})
-				stop := func(call, _ string, _ http.ResponseWriter) bool {
-					if call == name {
-						close(reached)
-						<-resume
-						s.setHooks(nil, nil)
-					}
+				db, commit := a.db, name == callConfirm
+				kill := func(string, string, http.ResponseWriter) bool {
+					db.Fail(errKilled) // nothing is written any more
 					return false
 				}
 				if side == "before" {
-					s.setHooks(stop, nil)
+					s.setHooks(kill, nil)
 				} else {
-					s.setHooks(nil, stop)
+					s.setHooks(nil, kill)
 				}
-				out := make(chan error, 1)
-				old := a.Manager
-				go func() {
-					var err error
-					switch name {
-					case callTry:
-						_, err = old.Prepare(testContext(t), w)
-					case callConfirm:
-						_, err = old.Commit(testContext(t), w.Ref)
-					default:
-						_, err = old.Rollback(testContext(t), w.Ref)
-					}
-					out <- err
-				}()
-				<-reached
-				old.db.Fail(errKilled) // nothing is written any more
-				close(resume)
-				if err := <-out; err == nil {
+				var err error
+				if name == callTry {
+					_, err = a.Prepare(t.Context(), w)
+				} else {
+					_, err = a.settle(w, commit)
+				}
+				if err == nil {
 					t.Fatal("a dead agent has answered")
 				}
+				s.setHooks(nil, nil)
 				a.crash()
-				commit := name == callConfirm
 				a.wantSettled(w, commit, done)
 				a.wantSettled(w, commit, done)
 				s.checkSettled(true)
@@ -418,10 +413,9 @@ func TestKilledInACall(t *testing.T) {
 
 // If the service settled against the decision, its message is returned, also for duplicate requests.
 func TestHeuristics(t *testing.T) {
-	s := newService(t)
-	a := newAgent(t, s, nil)
 	for _, commit := range []bool{true, false} {
-		w := work(fmt.Sprintf("commit-%t", commit), 1)
+		s, a := newAgent(t)
+		w := work("t", 1)
 		a.mustPrepare(w)
 		// Settle directly in the service.
 		call, want, wantMessage := callCancel, pb.Settled_HEURISTIC_ROLLBACK, "it is cancelled here"
@@ -438,23 +432,16 @@ func TestHeuristics(t *testing.T) {
 			}
 		}
 		a.wantVote(w, pb.Vote_VOTE_ABORTED, pb.Reason_SUPERSEDED)
-		if held, err := a.Held(testContext(t)); err != nil || len(held) != 0 || a.openCount() != 0 {
-			t.Errorf("held %v, %v; %d open", held, err, a.openCount())
-		}
+		a.wantOpen(0)
 		// Forget also drops the message.
-		refs, err := a.Finished(testContext(t), 100)
+		refs, err := a.Finished(t.Context(), 100)
 		if err != nil || len(refs) != 1 {
 			t.Fatalf("%v, %v", refs, err)
 		}
-		if err := a.Forget(testContext(t), rpc.Attempt{Generation: 1, Term: 1, Sequence: 1}, refs); err != nil {
-			t.Fatal(err)
-		}
-		if err := a.Forget(testContext(t), rpc.Attempt{Generation: 1, Term: 2, Sequence: 1}, refs); err != nil {
-			t.Fatal(err)
-		}
-		if n := a.records(); n != 0 {
-			t.Errorf("%d records are left", n)
-		}
-		a = newAgent(t, s, nil) // the floor is above our attempts
+		must(t, a.Forget(t.Context(), rpc.Attempt{Generation: 1, Term: 1, Sequence: 1}, refs))
+		must(t, a.Forget(t.Context(), rpc.Attempt{Generation: 1, Term: 2, Sequence: 1}, refs))
+		must(t, a.db.View(func(tx *store.Tx) error {
+			return tx.EachRecord(func(id string, _ store.Record) error { return fmt.Errorf("the record of %s is left", id) })
+		}))
 	}
 }

@@ -36,14 +36,14 @@ const (
 	maxQuotedBytes = 200
 )
 
-// answer classifies the result of a call.
-type answer int
+// answer classifies the result of a call. It is a label of the metrics.
+type answer string
 
 const (
-	unknown answer = iota // no response, or an unexpected status: the call may have had an effect
-	ok                    // a status from 200 to 299 other than 202
-	refused               // 409
-	unsent                // no connection was established
+	unknown answer = "unknown" // no response, or an unexpected status: the call may have had an effect
+	ok      answer = "ok"      // a status from 200 to 299 other than 202
+	refused answer = "refused" // 409
+	unsent  answer = "unsent"  // no connection was established
 )
 
 // reply is the result of a call. err is set if answer is unknown or unsent.
@@ -89,7 +89,8 @@ func (m *Manager) call(ctx context.Context, name, key string, body []byte) reply
 	if r.err != nil {
 		r.err = fmt.Errorf("%s: %w", name, r.err)
 	}
-	m.metrics.observeCall(name, r.answer, time.Since(start))
+	m.metrics.calls.WithLabelValues(name, string(r.answer)).Inc()
+	m.metrics.seconds.WithLabelValues(name).Observe(time.Since(start).Seconds())
 	return r
 }
 

@@ -20,20 +20,8 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/store"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
-
-func (a *agent) records() (n int) {
-	a.t.Helper()
-	err := a.db.View(func(p *store.Tx) error {
-		return p.EachRecord(func(string, store.Record) error { n++; return nil })
-	})
-	if err != nil {
-		a.t.Fatal(err)
-	}
-	return n
-}
 
 // An unexpected status is a transient error that gives the likely cause. Redirects are not followed.
 func TestOtherAnswersAreRetried(t *testing.T) {
@@ -44,8 +32,7 @@ func TestOtherAnswersAreRetried(t *testing.T) {
 		401: "its clock is 1h0m", 400: "", 404: "", 429: "", 500: "", 503: "",
 	} {
 		t.Run(fmt.Sprint(status), func(t *testing.T) {
-			s := newService(t)
-			a := newAgent(t, s, nil)
+			s, a := newAgent(t)
 			w := work("t", 1)
 			odd := func(_, _ string, w http.ResponseWriter) bool {
 				w.Header().Set("Location", elsewhere.URL)
@@ -55,32 +42,27 @@ func TestOtherAnswersAreRetried(t *testing.T) {
 				return true
 			}
 			s.setHooks(odd, nil)
-			err := a.wantTransient(w)
-			if !strings.Contains(err.Error(), fmt.Sprintf("try: the service answered %d", status)) || !strings.Contains(err.Error(), `"odd words"`) || !strings.Contains(err.Error(), hint) {
-				t.Errorf("error %v", err)
-			}
+			a.wantTransient(w, fmt.Sprint("try: the service answered ", status), `"odd words"`, hint)
 			s.setHooks(nil, nil)
 			a.mustPrepare(w)
 			s.setHooks(odd, nil)
-			_, err = a.Commit(testContext(t), w.Ref)
-			if !participant.IsTransient(err) || !strings.Contains(err.Error(), fmt.Sprint("confirm: the service answered ", status)) {
-				t.Errorf("error %v", err)
-			}
+			a.wantUnsettled(w, true, fmt.Sprint("confirm: the service answered ", status))
 			s.setHooks(nil, nil)
 			a.wantSettled(w, true, done)
 		})
 	}
 }
 
+// respond returns a hook that responds with status.
+func respond(status int) hook {
+	return func(_, _ string, w http.ResponseWriter) bool { w.WriteHeader(status); return true }
+}
+
 // Web frameworks often respond with 201 or 204.
 func TestSuccessStatuses(t *testing.T) {
 	for _, status := range []int{201, 204} {
-		s := newService(t)
-		a := newAgent(t, s, nil)
-		s.setHooks(nil, func(_, _ string, w http.ResponseWriter) bool {
-			w.WriteHeader(status)
-			return true
-		})
+		s, a := newAgent(t)
+		s.setHooks(nil, respond(status))
 		confirmed, cancelled := work("t", 1), work("u", 2)
 		a.mustPrepare(confirmed)
 		a.wantSettled(confirmed, true, done)
@@ -93,24 +75,20 @@ func TestSuccessStatuses(t *testing.T) {
 
 // 404 completes a cancel only if every try failed. Otherwise the reservation may exist, or still be created.
 func TestCancelOfAnUnknownKey(t *testing.T) {
-	answer := func(status int) hook {
-		return func(_, _ string, w http.ResponseWriter) bool { w.WriteHeader(status); return true }
-	}
 	lose := func(string, string, http.ResponseWriter) bool { panic(http.ErrAbortHandler) }
 	for name, test := range map[string]struct {
 		tries []hook
 		ends  bool
 	}{
-		"the payload is not valid":         {tries: []hook{answer(422)}, ends: true},
-		"the service fails":                {tries: []hook{answer(500), answer(500)}, ends: true},
-		"a proxy loses the service":        {tries: []hook{answer(502)}},
-		"a try is not answered":            {tries: []hook{lose, answer(500)}},
-		"a try is not answered at the end": {tries: []hook{answer(500), lose}},
-		"the try succeeds":                 {tries: []hook{answer(500), nil}},
+		"the payload is not valid":         {tries: []hook{respond(422)}, ends: true},
+		"the service fails":                {tries: []hook{respond(500), respond(500)}, ends: true},
+		"a proxy loses the service":        {tries: []hook{respond(502)}},
+		"a try is not answered":            {tries: []hook{lose, respond(500)}},
+		"a try is not answered at the end": {tries: []hook{respond(500), lose}},
+		"the try succeeds":                 {tries: []hook{respond(500), nil}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newService(t)
-			a := newAgent(t, s, nil)
+			s, a := newAgent(t)
 			w := work("t", 1)
 			for _, try := range test.tries {
 				s.setHooks(try, nil)
@@ -121,12 +99,11 @@ func TestCancelOfAnUnknownKey(t *testing.T) {
 				}
 			}
 			a.crash()
-			s.setHooks(answer(404), nil)
+			s.setHooks(respond(404), nil)
 			if test.ends {
 				a.wantSettled(w, false, done)
-			} else if _, err := a.Rollback(testContext(t), w.Ref); !participant.IsTransient(err) || !strings.Contains(err.Error(), "404 Not Found") ||
-				!strings.Contains(err.Error(), "its try had succeeded, or was not answered") {
-				t.Errorf("error %v", err)
+			} else {
+				a.wantUnsettled(w, false, "404 Not Found", "its try had succeeded, or was not answered")
 			}
 			if open := a.openCount() != 0; open == test.ends {
 				t.Errorf("open: %t", open)
@@ -137,16 +114,13 @@ func TestCancelOfAnUnknownKey(t *testing.T) {
 
 // Prepare retries while the service refuses connections, and succeeds once it is back.
 func TestServiceRestartsWithinTheBudget(t *testing.T) {
-	s := newService(t)
-	a := newAgent(t, s, nil)
+	s, a := newAgent(t)
 	address := s.server.Listener.Addr().String()
 	s.server.Close()
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Cluster = "seats", a.Manager, noCluster{}
-	server, err := participant.Open(testContext(t), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	server, err := participant.Open(t.Context(), cfg)
+	must(t, err)
 	defer server.Close()
 	w := work("t", 1)
 	vote := make(chan pb.Vote, 1)
@@ -160,12 +134,10 @@ func TestServiceRestartsWithinTheBudget(t *testing.T) {
 		}
 		vote <- r.GetVote()
 	}()
-	refused := a.metrics.calls.WithLabelValues(callTry, unsent.String())
+	refused := a.metrics.calls.WithLabelValues(callTry, string(unsent))
 	eventually(t, "the service was tried more often than other errors allow", func() bool { return testutil.ToFloat64(refused) > 3 })
 	listener, err := net.Listen("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	s.server = &httptest.Server{Listener: listener, Config: &http.Server{Handler: s}}
 	s.server.Start()
 	if v := <-vote; v != pb.Vote_VOTE_PREPARED {
@@ -197,8 +169,7 @@ func TestResults(t *testing.T) {
 		"binary":        {"\xff\x00", pb.Reason_INVALID},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newService(t)
-			a := newAgent(t, s, nil)
+			s, a := newAgent(t)
 			w := work("t", 1)
 			s.setHooks(nil, func(call, _ string, w http.ResponseWriter) bool {
 				if call == callTry {
@@ -248,7 +219,7 @@ func TestPayloadIsPassedThrough(t *testing.T) {
 		got, kind, path, key = body, r.Header.Get("Content-Type"), r.URL.Path, r.Header.Get(HeaderBranch)
 	}))
 	defer s.Close()
-	a := newAgent(t, &service{server: &httptest.Server{URL: s.URL + "/a%20b/v1/"}}, nil)
+	_, a := newAgent(t, func(o *Options) { o.URL = s.URL + "/a%20b/v1/" })
 	for i, test := range []struct{ body, kind string }{
 		{"{\"n\": 1.000000000000000000001,\n \"n\": 2}", "application/json"},
 		{"\x00\xff not JSON", "application/octet-stream"},
@@ -297,15 +268,11 @@ func TestSecretsAreNotShown(t *testing.T) {
 	const hidden = "hidden-hidden-hidden"
 	secret := mustSecret(hidden)
 	var log bytes.Buffer
-	s := newService(t)
-	a := newAgent(t, s, func(o *Options) {
+	_, a := newAgent(t, func(o *Options) {
 		o.Secret = secret
 		o.Logger = hclog.New(&hclog.LoggerOptions{Output: &log, Level: hclog.Trace})
 	})
-	err := a.wantTransient(work("t", 1)) // 401: the service has another secret
-	if !strings.Contains(err.Error(), "401") {
-		t.Errorf("error %v", err)
-	}
+	err := a.wantTransient(work("t", 1), "401") // the service has another secret
 	a.log.Error("everything", "options", a.options, "manager", secret)
 	text := fmt.Sprintf("%v %+v %#v %s %q %x\n%v\n%s", secret, a.options, a.options, secret, secret, secret, err, log.String())
 	for _, form := range []string{hidden, fmt.Sprintf("%x", hidden), fmt.Sprint([]byte(hidden))} {
@@ -321,9 +288,7 @@ func TestSecrets(t *testing.T) {
 		strings.Repeat("x", 15): false, strings.Repeat("x", 16): true, strings.Repeat("x", 15) + "\n": false,
 		strings.Repeat("x", 16) + "\r\n": true, strings.Repeat("x", 5000): false,
 	} {
-		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(path, []byte(text), 0o600))
 		if _, err := ReadSecret(path); (err == nil) != ok || err != nil && strings.Contains(err.Error(), "xxx") {
 			t.Errorf("%q: %v", text, err)
 		}

@@ -46,7 +46,7 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 	return conformance.Harness{
 		Open: func(context.Context) (_ participant.ResourceManager, err error) {
 			m, err = Open(path, Options{
-				Name: "suite", URL: s.server.URL, Secret: testSecret, sync: around,
+				Name: "suite", URL: s.server.URL, Secret: testSecret, sync: around, memTableBytes: smallMemTable,
 				Fatal: func(err error) {
 					if !errors.Is(err, errKilled) {
 						t.Errorf("fatal: %v", err)

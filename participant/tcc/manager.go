@@ -18,7 +18,6 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/store"
-	"github.com/concordat-tx/concordat/rpc"
 )
 
 // Options configures a Manager. Name, URL and Secret are required.
@@ -33,9 +32,10 @@ type Options struct {
 	Fatal          func(error)
 
 	// These fields are set by tests.
-	sync         func(sync func() error) error
-	fs           vfs.FS
-	abandonAfter time.Duration
+	sync          func(sync func() error) error
+	fs            vfs.FS
+	memTableBytes uint64
+	abandonAfter  time.Duration
 }
 
 // Validate returns an error for the first missing or invalid field.
@@ -80,27 +80,21 @@ func Open(path string, o Options) (*Manager, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
 	}
-	u, err := checkURL(o.URL)
-	if err != nil {
-		return nil, err
-	}
-	if o.Logger == nil {
-		o.Logger = hclog.Default()
-	}
+	u, _ := checkURL(o.URL) // Validate has checked it
 	m := &Manager{
-		name: o.Name, url: u, secret: o.Secret, log: o.Logger, client: newClient(), metrics: newMetrics(),
+		name: o.Name, url: u, secret: o.Secret, log: cmp.Or(o.Logger, hclog.Default()), client: newClient(), metrics: newMetrics(),
 		held: map[string]participant.PreparedBranch{}, opens: map[string]*sweepEntry{},
 		abandonAfter: cmp.Or(o.abandonAfter, abandonAfter),
 	}
-	m.db, err = store.Open(path, store.Options{
+	db, err := store.Open(path, store.Options{
 		Kind: "http", Name: o.Name, Trim: trim, NewIncarnation: o.NewIncarnation,
-		Logger: o.Logger, Fatal: o.Fatal, Sync: o.sync, FS: o.fs, SyncSeconds: m.metrics.sync,
+		Logger: o.Logger, Fatal: o.Fatal, Sync: o.sync, FS: o.fs, MemTableBytes: o.memTableBytes, SyncSeconds: m.metrics.sync,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("journal: %w", err)
 	}
-	m.Journal = m.db.Journal()
-	if err := m.restore(); err != nil {
+	m.db, m.Journal = db, db.Journal()
+	if err := db.View(m.restore); err != nil {
 		return nil, errors.Join(fmt.Errorf("journal %s: %w", path, err), m.db.Close())
 	}
 	lifetime, stop := context.WithCancel(context.Background())
@@ -110,16 +104,11 @@ func Open(path string, o Options) (*Manager, error) {
 }
 
 // restore loads the prepared branches and open reservations from the journal.
-func (m *Manager) restore() error {
-	return m.db.View(func(tx *store.Tx) error {
-		return tx.EachRecord(func(id string, j store.Record) error {
-			r, err := decodeRecord(j)
-			if err != nil {
-				return tx.CorruptRecord(id, err)
-			}
-			m.track(id, r)
-			return nil
-		})
+func (m *Manager) restore(tx *store.Tx) error {
+	return tx.EachRecord(func(id string, j store.Record) error {
+		r, err := decodeRecord(j)
+		m.track(id, r)
+		return tx.CorruptRecord(id, err)
 	})
 }
 
@@ -128,15 +117,12 @@ func (m *Manager) track(id string, r record) {
 	now := time.Now()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if h := r.entry.Held; h == nil {
+	if before, was := m.held[id]; r.entry.Held == nil {
 		delete(m.held, id)
+	} else if was {
+		m.held[id] = r.entry.Held.Branch(id, before.Since)
 	} else {
-		since := now
-		if before, was := m.held[id]; was {
-			since = before.Since
-		}
-		ref := participant.Ref{ID: id, Attempt: h.Attempt, Digest: h.Digest}
-		m.held[id] = participant.PreparedBranch{Ref: ref, Priority: h.Priority, Since: since}
+		m.held[id] = r.entry.Held.Branch(id, now)
 	}
 	if len(r.Open) == 0 {
 		delete(m.opens, id)
@@ -145,8 +131,8 @@ func (m *Manager) track(id string, r record) {
 	m.opens[id] = &sweepEntry{count: len(r.Open), due: now.Add(m.abandonAfter)}
 }
 
-// update passes the record of id to f, and stores it durably if f returns true and no error.
-func (m *Manager) update(id string, f func(r *record, floor rpc.Attempt) (store bool, err error)) error {
+// update passes the record of id to f, and stores it durably if f returns true.
+func (m *Manager) update(id string, f func(r *record) (changed bool)) error {
 	var r record
 	stored := false
 	return m.db.Update(func(tx *store.Tx) error {
@@ -157,8 +143,9 @@ func (m *Manager) update(id string, f func(r *record, floor rpc.Attempt) (store 
 		if r, err = decodeRecord(j); err != nil {
 			return tx.CorruptRecord(id, err)
 		}
-		if stored, err = f(&r, tx.Binding().Floor); err != nil || !stored {
-			return err
+		r.floor = tx.Binding().Floor
+		if stored = f(&r); !stored {
+			return nil
 		}
 		return tx.PutRecord(id, r.encode())
 	}, func() {
@@ -175,9 +162,7 @@ func (m *Manager) Held(context.Context) ([]participant.PreparedBranch, error) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	held := slices.Collect(maps.Values(m.held))
-	slices.SortFunc(held, func(a, b participant.PreparedBranch) int { return a.Attempt.Compare(b.Attempt) })
-	return held, nil
+	return slices.SortedFunc(maps.Values(m.held), func(a, b participant.PreparedBranch) int { return a.Attempt.Compare(b.Attempt) }), nil
 }
 
 // openCount returns the number of open reservations.

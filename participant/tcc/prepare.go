@@ -1,15 +1,14 @@
 package tcc
 
 import (
+	"cmp"
 	"context"
-	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"net/url"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -25,18 +24,14 @@ func (m *Manager) Prepare(ctx context.Context, w participant.Work) (participant.
 		return vote, err
 	}
 	r := m.call(ctx, callTry, t.key, w.Payload)
-	switch r.answer {
-	case ok:
-		if vote, valid := checkResult(r); !valid {
-			return vote, nil
-		}
+	if r.answer == ok {
 		return m.savePrepared(ctx, w, r.body)
-	case refused:
-		return participant.Aborted(pb.Reason_APPLICATION, r.message()), m.recordFailedTry(w.Ref, t, r)
-	case unknown, unsent:
 	}
 	if err := m.recordFailedTry(w.Ref, t, r); err != nil {
 		return participant.Vote{}, err
+	}
+	if r.answer == refused {
+		return participant.Aborted(pb.Reason_APPLICATION, r.message()), nil
 	}
 	if r.unavailable() {
 		return participant.Vote{}, participant.Unavailable(r.err)
@@ -51,9 +46,9 @@ func (m *Manager) recordFailedTry(ref participant.Ref, t pendingTry, r reply) er
 	case t.first && (r.answer == unsent || r.answer == refused):
 		return m.drop(ref)
 	case t.noneInFlight && (r.answer == unsent || r.reservedNothing()):
-		return m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
+		return m.update(ref.ID, func(r *record) bool {
 			r.findOpen(ref).Failed = true
-			return true, nil
+			return true
 		})
 	}
 	return nil
@@ -69,24 +64,18 @@ type pendingTry struct {
 // openReservation durably records the key for w's try (I1). If no try is needed, it returns the vote instead.
 func (m *Manager) openReservation(w participant.Work) (t pendingTry, vote participant.Vote, err error) {
 	cluster := m.db.Binding().ClusterID
-	err = m.update(w.ID, func(r *record, floor rpc.Attempt) (bool, error) {
-		v := r.entry.OnPrepare(w.Ref, floor)
+	err = m.update(w.ID, func(r *record) bool {
+		v := r.entry.OnPrepare(w.Ref, r.floor)
 		switch v.Step {
 		case participant.Execute:
 			var changed bool
 			t, vote, changed = r.openReservation(w, m.key(cluster, w.Ref))
-			return changed, nil
-		case participant.Repeat:
-			vote = participant.Prepared(r.entry.Held.Result)
-			return false, nil
+			return changed
 		case participant.TakeOver:
-			vote = participant.Prepared(r.entry.Held.Result)
-			r.entry = v.Entry.Inherit(w.Priority)
-			return true, nil
+			v.Entry = v.Entry.Inherit(w.Priority)
 		}
-		vote = participant.Aborted(v.Code, v.Reason)
-		r.entry = v.Entry
-		return v.Store, nil
+		r.entry, vote = v.Entry, v.Vote()
+		return v.MustSave
 	})
 	return t, vote, err
 }
@@ -113,50 +102,42 @@ func (r *record) openReservation(w participant.Work, key string) (t pendingTry, 
 
 // key returns the reservation key of ref. It is unique across clusters and participants (P16).
 func (m *Manager) key(cluster string, ref participant.Ref) string {
-	return fmt.Sprintf("%s/%s/%s/%s/%s", url.PathEscape(cluster), m.name, url.PathEscape(ref.ID), ref.Attempt, hex.EncodeToString(ref.Digest[:]))
+	return fmt.Sprintf("%s/%s/%s/%s/%x", url.PathEscape(cluster), m.name, url.PathEscape(ref.ID), ref.Attempt, ref.Digest[:])
 }
 
-// checkResult reports whether the body of a successful try is a valid result. If not, it returns an ABORTED
-// vote, and the reservation stays open until it is cancelled.
-func checkResult(r reply) (vote participant.Vote, valid bool) {
+// savePrepared makes the vote durable. It calls OnPrepare inside the write that prepares the branch (P6). If it
+// votes ABORTED, the reservation stays open until it is cancelled.
+func (m *Manager) savePrepared(ctx context.Context, w participant.Work, result []byte) (vote participant.Vote, err error) {
 	switch {
-	case len(r.body) > fsm.MaxResultBytes:
-		return participant.Aborted(pb.Reason_INVALID, fmt.Sprintf("the service's answer to try: at most %d bytes", fsm.MaxResultBytes)), false
-	case len(r.body) > 0 && !json.Valid(r.body):
-		return participant.Aborted(pb.Reason_INVALID, fmt.Sprintf("the service's answer to try is not JSON: %q; answer without a body if there is no result", sanitize(r.body, maxQuotedBytes))), false
-	}
-	return vote, true
-}
-
-// savePrepared makes the vote durable. It calls OnPrepare inside the write that prepares the branch (P6).
-func (m *Manager) savePrepared(ctx context.Context, w participant.Work, result []byte) (participant.Vote, error) {
-	if ctx.Err() != nil {
+	case len(result) > fsm.MaxResultBytes:
+		return participant.Aborted(pb.Reason_INVALID, fmt.Sprintf("the service's answer to try: at most %d bytes", fsm.MaxResultBytes)), nil
+	case len(result) > 0 && !json.Valid(result):
+		return participant.Aborted(pb.Reason_INVALID, fmt.Sprintf("the service's answer to try is not JSON: %q; answer without a body if there is no result", sanitize(result, maxQuotedBytes))), nil
+	case ctx.Err() != nil:
 		return participant.Aborted(pb.Reason_TIMEOUT, "the prepare budget expired before the reservation could be recorded"), nil
 	}
-	var vote participant.Vote
-	err := m.update(w.ID, func(r *record, floor rpc.Attempt) (bool, error) {
-		v := r.entry.OnPrepare(w.Ref, floor)
-		o := r.findOpen(w.Ref)
+	var gone error
+	err = m.update(w.ID, func(r *record) bool {
+		v, o := r.entry.OnPrepare(w.Ref, r.floor), r.findOpen(w.Ref)
 		switch {
 		case v.Step != participant.Execute:
 			vote = participant.Aborted(v.Code, v.Reason)
-			return false, nil
+			return false
 		case o == nil || o.Cancelled:
-			return false, fmt.Errorf("transaction %s attempt %s: its open reservation is gone", w.ID, w.Attempt)
+			gone = fmt.Errorf("transaction %s attempt %s: its open reservation is gone", w.ID, w.Attempt)
+			return false
 		}
-		vote = participant.Prepared(result)
-		r.Key = o.Key
+		r.entry, r.Key, vote = v.Entry.Hold(w, result), o.Key, participant.Prepared(result)
 		r.removeOpen(w.Ref)
-		r.entry = v.Entry.Hold(w, result)
-		return true, nil
+		return true
 	})
-	return vote, err
+	return vote, cmp.Or(err, gone)
 }
 
 // drop removes an open reservation that the service is known not to have.
 func (m *Manager) drop(ref participant.Ref) error {
-	return m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
+	return m.update(ref.ID, func(r *record) bool {
 		r.removeOpen(ref)
-		return true, nil
+		return true
 	})
 }

@@ -6,12 +6,14 @@ import (
 	"github.com/concordat-tx/concordat/fsm/codec"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/store"
+	"github.com/concordat-tx/concordat/rpc"
 )
 
 // record is a decoded store.Record.
 type record struct {
 	entry participant.JournalEntry
 	tail
+	floor rpc.Attempt // of the store, as of the running update; not part of the record
 }
 
 // tail is the decoded store.Record.Tail.
@@ -94,12 +96,11 @@ func (r *record) removeOpen(ref participant.Ref) {
 	r.Open = slices.DeleteFunc(r.Open, func(o reservation) bool { return o.Ref == ref })
 }
 
-// message returns the service's message for a heuristic branch, or "".
-func (r *record) message(ref participant.Ref) string {
-	for _, h := range r.Heuristics {
-		if h.Ref == ref {
-			return h.Message
-		}
+// settlement converts the verdict about ref to a Settlement. For a heuristic, it prefers the service's message.
+func (r *record) settlement(ref participant.Ref, v participant.SettleVerdict) participant.Settlement {
+	i := slices.IndexFunc(r.Heuristics, func(h heuristic) bool { return h.Ref == ref })
+	if i >= 0 && v.Step == participant.HeuristicFound {
+		v.Message = r.Heuristics[i].Message
 	}
-	return ""
+	return participant.Settlement{Settled: v.Settled, Message: v.Message}
 }

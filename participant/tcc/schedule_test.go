@@ -3,12 +3,9 @@ package tcc
 import (
 	"context"
 	"fmt"
-	"net/http"
-	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"pgregory.net/rapid"
 
 	"github.com/concordat-tx/concordat/participant"
@@ -30,7 +27,6 @@ type schedule struct {
 	s        *service
 	a        *agent
 	attempts []*attemptState
-	pending  atomic.Int64 // calls that the service will lose
 	lost     int
 }
 
@@ -64,14 +60,10 @@ func (p *schedule) prepare(f *attemptState) {
 }
 
 func (p *schedule) settle(f *attemptState) {
-	settle := p.a.Rollback
-	switch {
-	case f.commit:
-		settle = p.a.Commit
-	case !f.abort:
+	if !f.commit && !f.abort {
 		return
 	}
-	st, err := settle(context.Background(), f.work.Ref)
+	st, err := p.a.settle(f.work, f.commit)
 	switch {
 	case participant.IsTransient(err):
 	case err != nil:
@@ -85,14 +77,8 @@ func (p *schedule) settle(f *attemptState) {
 
 // lose drops the next few requests or responses.
 func (p *schedule) lose() {
-	p.pending.Store(int64(rapid.IntRange(1, 3).Draw(p.T, "calls")))
 	p.lost++
-	hook := func(_, _ string, _ http.ResponseWriter) bool {
-		if p.pending.Add(-1) < 0 {
-			return false
-		}
-		panic(http.ErrAbortHandler)
-	}
+	hook := dropCalls("", rapid.Int64Range(1, 3).Draw(p.T, "calls"))
 	if rapid.Bool().Draw(p.T, "drop requests") {
 		p.s.setHooks(hook, nil)
 	} else {
@@ -153,8 +139,9 @@ func (p *schedule) finish() {
 func TestAnySchedule(t *testing.T) {
 	var committed, aborted, lost int
 	rapid.Check(t, func(r *rapid.T) {
-		s := newService(t)
-		a := newAgent(t, s, func(o *Options) { o.fs = vfs.NewMem() })
+		s, a := newAgent(t)
+		defer s.server.Close()
+		defer func() { _ = a.Close() }()
 		p := &schedule{T: r, s: s, a: a}
 		p.begin()
 		r.Repeat(map[string]func(*rapid.T){

@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -19,33 +18,32 @@ func (m *Manager) Commit(ctx context.Context, ref participant.Ref) (participant.
 	}
 	defer unlock()
 	var v participant.SettleVerdict
-	var key, message string
+	var before record
 	// Read through update, because View could return unsynced data.
-	err = m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
-		v, key, message = r.entry.OnCommit(ref), r.Key, r.message(ref)
-		return false, nil
+	err = m.update(ref.ID, func(r *record) bool {
+		v, before = r.entry.OnCommit(ref), *r
+		return false
 	})
 	if err != nil || v.Step != participant.Apply {
-		return settlement(v, message), err
+		return before.settlement(ref, v), err
 	}
-	r := m.settleCall(ctx, callConfirm, key)
+	r := m.settleCall(ctx, callConfirm, before.Key)
 	switch r.answer {
 	case ok:
-		err := m.update(ref.ID, func(r *record, _ rpc.Attempt) (bool, error) {
+		err := m.update(ref.ID, func(r *record) bool {
 			r.entry, r.Key = r.entry.OnCommit(ref).Entry, ""
-			return true, nil
+			return true
 		})
 		return participant.Done, err
 	case refused:
 		m.log.Error("the service refused to confirm a reservation: an operator must check its data",
 			"txn", ref.ID, "attempt", ref.Attempt, "response", r.message())
-		err := m.update(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
+		err := m.update(ref.ID, func(rec *record) bool {
 			rec.entry, rec.Key = rec.entry.OnRollback(ref).Entry, ""
 			rec.Heuristics = append(rec.Heuristics, heuristic{ref, r.message()})
-			return true, nil
+			return true
 		})
 		return participant.Settlement{Settled: pb.Settled_HEURISTIC_ROLLBACK, Message: r.message()}, err
-	case unknown, unsent:
 	}
 	return participant.Settlement{}, participant.Transient(r.err)
 }
@@ -57,15 +55,16 @@ func (m *Manager) Rollback(ctx context.Context, ref participant.Ref) (participan
 		return participant.Settlement{}, participant.Transient(err)
 	}
 	defer unlock()
-	var v participant.SettleVerdict
-	var key, message string
-	err = m.update(ref.ID, func(r *record, _ rpc.Attempt) (store bool, _ error) {
-		v, message = r.entry.OnRollback(ref), r.message(ref)
+	var st participant.Settlement
+	var key string
+	err = m.update(ref.ID, func(r *record) (store bool) {
+		v := r.entry.OnRollback(ref)
+		st = r.settlement(ref, v)
 		key, store = r.markCancelled(ref, v)
-		return store, nil
+		return store
 	})
 	if err != nil || key == "" {
-		return settlement(v, message), err
+		return st, err
 	}
 	return m.cancel(ctx, ref, key)
 }
@@ -102,15 +101,14 @@ func (m *Manager) cancel(ctx context.Context, ref participant.Ref, key string) (
 		return participant.Done, m.drop(ref)
 	case refused:
 		m.log.Error("the service refused to cancel: an operator must check its data", "txn", ref.ID, "attempt", ref.Attempt, "response", r.message())
-		err := m.update(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
+		err := m.update(ref.ID, func(rec *record) bool {
 			rec.removeOpen(ref)
 			rec.entry.Refused = slices.DeleteFunc(slices.Clone(rec.entry.Refused), func(o participant.Ref) bool { return o == ref })
 			rec.entry.Committed = append(slices.Clip(rec.entry.Committed), ref)
 			rec.Heuristics = append(rec.Heuristics, heuristic{ref, r.message()})
-			return true, nil
+			return true
 		})
 		return participant.Settlement{Settled: pb.Settled_HEURISTIC_COMMIT, Message: r.message()}, err
-	case unknown, unsent:
 	}
 	if r.status != http.StatusNotFound && r.status != http.StatusGone {
 		return participant.Settlement{}, participant.Transient(r.err)
@@ -121,18 +119,15 @@ func (m *Manager) cancel(ctx context.Context, ref participant.Ref, key string) (
 // cancelUnknown handles a 404 or 410 response to a cancel. That counts as success only if every try failed.
 func (m *Manager) cancelUnknown(ref participant.Ref, r reply) (participant.Settlement, error) {
 	failed := false
-	err := m.update(ref.ID, func(rec *record, _ rpc.Attempt) (bool, error) {
+	err := m.update(ref.ID, func(rec *record) bool {
 		if o := rec.findOpen(ref); o != nil && o.Failed {
 			failed = true
 			rec.removeOpen(ref)
 		}
-		return failed, nil
+		return failed
 	})
-	switch {
-	case err != nil:
-		return participant.Settlement{}, err
-	case failed:
-		return participant.Done, nil
+	if err != nil || failed {
+		return participant.Done, err
 	}
 	return participant.Settlement{}, participant.Transient(fmt.Errorf("%w; but its try had succeeded, or was not answered: "+
 		"the service must answer 200 once nothing is reserved under this key and no try of it can follow", r.err))
@@ -143,12 +138,4 @@ func (m *Manager) settleCall(ctx context.Context, name, key string) reply {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return m.call(ctx, name, key, nil)
-}
-
-// settlement converts v to a Settlement. For a heuristic, it prefers the service's message.
-func settlement(v participant.SettleVerdict, message string) participant.Settlement {
-	if message != "" && v.Step == participant.HeuristicFound {
-		return participant.Settlement{Settled: v.Settled, Message: message}
-	}
-	return participant.Settlement{Settled: v.Settled, Message: v.Message}
 }

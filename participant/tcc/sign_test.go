@@ -12,9 +12,7 @@ var signedAt = time.Unix(1_800_000_000, 0)
 func signed(t *testing.T, body string) *http.Request {
 	t.Helper()
 	r, err := http.NewRequest(http.MethodPost, "http://127.0.0.1:8080/booking/try", strings.NewReader(body))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	testSecret.sign(r, "c1/seats/booking-42/1.3.17/00112233445566778899aabbccddeeff", []byte(body), signedAt)
 	return r
 }
@@ -30,9 +28,7 @@ func TestSignatureIsStable(t *testing.T) {
 // Any change to a request invalidates its signature.
 func TestVerify(t *testing.T) {
 	const body = `{"seats": 1}`
-	if err := testSecret.Verify(signed(t, body), []byte(body), signedAt.Add(MaxSkew)); err != nil {
-		t.Fatal(err)
-	}
+	must(t, testSecret.Verify(signed(t, body), []byte(body), signedAt.Add(MaxSkew)))
 	tests := map[string]struct {
 		change func(*http.Request)
 		body   string

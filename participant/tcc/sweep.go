@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/rpc"
 )
 
 // abandonAfter is how long a reservation may stay open without a request, as happens if its attempt never
@@ -20,14 +19,7 @@ type sweepEntry struct {
 
 // sweep cancels reservations without a decision, until ctx ends (I3).
 func (m *Manager) sweep(ctx context.Context) {
-	ticker := time.NewTicker(m.abandonAfter / 4)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
+	for participant.Sleep(ctx, m.abandonAfter/4) == nil {
 		for _, id := range m.dueIDs(time.Now()) {
 			if err := m.abandon(ctx, id); err != nil {
 				if ctx.Err() == nil {
@@ -70,7 +62,7 @@ func (m *Manager) abandon(ctx context.Context, id string) error {
 		return nil
 	}
 	var open []reservation
-	err = m.update(id, func(r *record, _ rpc.Attempt) (store bool, _ error) {
+	err = m.update(id, func(r *record) (store bool) {
 		for i := range r.Open {
 			o := &r.Open[i]
 			if !o.Cancelled {
@@ -82,7 +74,7 @@ func (m *Manager) abandon(ctx context.Context, id string) error {
 			}
 		}
 		open = append(open, r.Open...)
-		return store, nil
+		return store
 	})
 	for _, o := range open {
 		if err != nil {

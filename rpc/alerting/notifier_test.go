@@ -53,16 +53,15 @@ func newReceiver(t *testing.T) *receiver {
 	return r
 }
 
+// start runs the notifier until stop is called or the test ends.
 func (r *receiver) start() (stop func()) {
 	ctx, cancel := context.WithCancel(r.t.Context())
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		r.run(ctx, r)
-	}()
+	var running sync.WaitGroup
+	running.Go(func() { r.run(ctx, r) })
+	synctest.Wait()
 	return func() {
 		cancel()
-		<-done
+		running.Wait()
 	}
 }
 
@@ -129,7 +128,7 @@ func undelivered(participant string, ids ...string) *pb.Alert {
 func TestPostedRepeatedAndResolved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newReceiver(t)
-		defer r.start()()
+		r.start()
 		time.Sleep(10 * time.Second)
 		r.wants()
 		r.set(http.StatusOK, undelivered("seats", "a"))
@@ -161,8 +160,7 @@ func TestBody(t *testing.T) {
 			Summary: "the disk has 1 % left", Action: "free disk space",
 		}
 		r.set(http.StatusOK, undelivered("seats", "b-1", "b-2"), disk)
-		defer r.start()()
-		synctest.Wait()
+		r.start()
 		const want = `[{"labels":{"alertname":"ConcordatUndelivered","cluster":"c1","kind":"undelivered","participant":"seats","severity":"warning"},` +
 			`"annotations":{"action":"start it","count":"2",` +
 			`"description":"participant seats has not applied decisions. Transactions: 2, the oldest are b-1, b-2. What to do: start it.",` +
@@ -184,7 +182,7 @@ func TestReceiverFailsAndRecovers(t *testing.T) {
 		t.Run(fmt.Sprint(status), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newReceiver(t)
-				defer r.start()()
+				r.start()
 				r.set(status, undelivered("seats", "a"), undelivered("payments", "a"))
 				time.Sleep(10*time.Minute + checkEvery/2)
 				r.set(status, undelivered("seats", "a"))
@@ -207,11 +205,10 @@ func TestReceiverFailsAndRecovers(t *testing.T) {
 func TestReceiverFailsUntilTheAlertExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newReceiver(t)
-		defer r.start()()
 		r.set(http.StatusOK, undelivered("seats", "a"))
-		time.Sleep(checkEvery)
+		r.start()
 		r.set(http.StatusServiceUnavailable)
-		time.Sleep(expiry * DefaultRepeat)
+		time.Sleep(expiry*DefaultRepeat + checkEvery)
 		r.set(http.StatusOK)
 		time.Sleep(time.Hour)
 		r.wants("undelivered seats firing")
@@ -224,12 +221,11 @@ func TestNextNotifierContinues(t *testing.T) {
 		r := newReceiver(t)
 		r.set(http.StatusOK, undelivered("seats", "a"))
 		stop := r.start()
-		synctest.Wait()
 		stop()
 		r.wants("undelivered seats firing")
 		time.Sleep(time.Minute)
 		r.set(http.StatusOK, undelivered("seats", "a", "b"))
-		defer r.start()()
+		r.start()
 		r.wants("undelivered seats firing", "undelivered seats firing")
 		labels := func(body string) string { return body[:strings.Index(body, `"annotations"`)] }
 		if labels(r.bodies[0]) != labels(r.bodies[1]) {
@@ -243,7 +239,6 @@ func TestRunExitsDuringBlockedPost(t *testing.T) {
 		r := newReceiver(t)
 		r.set(0, undelivered("seats", "a"))
 		stop := r.start()
-		synctest.Wait()
 		began := time.Now()
 		stop()
 		if took := time.Since(began); took != 0 || r.logs.Len() != 0 {
@@ -260,8 +255,7 @@ func TestManyAlertsInSeveralPosts(t *testing.T) {
 			alerts = append(alerts, undelivered(fmt.Sprint("p-", i)))
 		}
 		r.set(http.StatusOK, alerts...)
-		defer r.start()()
-		synctest.Wait()
+		r.start()
 		if len(r.bodies) != 3 || len(r.history) != 250 {
 			t.Errorf("%d alerts in %d POSTs", len(r.history), len(r.bodies))
 		}
@@ -280,11 +274,8 @@ func TestRunOverHTTP(t *testing.T) {
 	defer s.Close()
 	r.URL = strings.Replace(s.URL, "http://", "http://ann:secret@", 1) + "/hook?key=secret"
 	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		r.Run(ctx)
-	}()
+	var running sync.WaitGroup
+	running.Go(func() { r.Run(ctx) })
 	req := <-got
 	if user, password, _ := req.BasicAuth(); req.Method != http.MethodPost || user != "ann" || password != "secret" || req.URL.RawQuery != "key=secret" {
 		t.Errorf("%s %s of %s", req.Method, req.URL, user)
@@ -293,7 +284,7 @@ func TestRunOverHTTP(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	cancel()
-	<-done
+	running.Wait()
 	if len(got) != 0 || strings.Contains(r.logs.String(), "secret") {
 		t.Errorf("%d extra requests; logged\n%s", len(got), &r.logs)
 	}

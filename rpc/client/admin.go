@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"io"
 	"slices"
 	"strings"
@@ -12,9 +13,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// statusTimeout limits the wait for each node when several are queried, so that a dead one does not block the
-// rest.
-const statusTimeout = time.Second
+const (
+	// statusTimeout limits the wait for each node when several are queried, so that a dead one does not block the
+	// rest.
+	statusTimeout = time.Second
+	// statusAllTimeout is the limit in StatusAll. Its callers report a silent node as down, so it allows for a slow link.
+	statusAllTimeout = 3 * time.Second
+)
 
 // NodeStatus is the result of a status request to Address: either Status or Err is set.
 type NodeStatus struct {
@@ -42,15 +47,15 @@ func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, e
 	return resp, nil
 }
 
-// StatusAll queries all known nodes and the nodes that they list, each for at most one second. The result is
-// sorted by address. A node that has several addresses appears once.
+// StatusAll queries all known nodes and the nodes that they list, each for at most three seconds and half of the
+// time that ctx has left. The result is sorted by address. A node that has several addresses appears once.
 func (c *Client) StatusAll(ctx context.Context) []NodeStatus {
 	var all []NodeStatus
 	queried := func(addr string) bool {
 		return slices.ContainsFunc(all, func(n NodeStatus) bool { return n.Address == addr })
 	}
 	for nodes := c.Nodes(); len(nodes) > 0; nodes = slices.DeleteFunc(c.Nodes(), queried) {
-		all = append(all, c.statusOf(ctx, nodes)...)
+		all = append(all, queryAll(ctx, nodes, c.awaitStatus)...)
 	}
 	current := c.Nodes() // without former members
 	all = withoutAliases(slices.DeleteFunc(all, func(n NodeStatus) bool { return !slices.Contains(current, n.Address) }))
@@ -83,15 +88,35 @@ func withoutAliases(all []NodeStatus) []NodeStatus {
 	return unique
 }
 
-// statusOf queries the nodes concurrently.
+// awaitStatus is Status for one node, but also waits for a slow connection.
+func (c *Client) awaitStatus(ctx context.Context, node string) (*pb.StatusResponse, error) {
+	timeout := statusAllTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = min(timeout, time.Until(deadline)/2)
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for {
+		if st, err := c.Status(ctx, node); !errors.Is(err, rpc.ErrConnecting) {
+			return st, err
+		}
+	}
+}
+
+// statusOf queries the nodes for at most statusTimeout.
 func (c *Client) statusOf(ctx context.Context, nodes []string) []NodeStatus {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
+	return queryAll(ctx, nodes, c.Status)
+}
+
+// queryAll calls status for all nodes concurrently.
+func queryAll(ctx context.Context, nodes []string, status func(context.Context, string) (*pb.StatusResponse, error)) []NodeStatus {
 	out := make([]NodeStatus, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
 		wg.Go(func() {
-			st, err := c.Status(ctx, n)
+			st, err := status(ctx, n)
 			out[i] = NodeStatus{Address: n, Status: st, Err: err}
 		})
 	}

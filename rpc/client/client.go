@@ -5,7 +5,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"google.golang.org/grpc"
 
@@ -23,8 +22,7 @@ type Client struct {
 	cluster    atomic.Pointer[string] // the cluster's id, once known
 	index      atomic.Uint64          // highest log index in any response; the since of new ids
 	idPrefix   atomic.Value           // string; what the client's grant requires of ids
-	probeAfter time.Duration
-	stop       context.CancelFunc // ends the background work
+	stop       context.CancelFunc     // ends the background work
 	background sync.WaitGroup
 }
 
@@ -50,7 +48,7 @@ func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	c := &Client{pool: rpc.NewPool(rpc.Dialer(creds, opts...)), router: newRouter(nodes), listed: nodes, probeAfter: probeAfter, stop: stop}
+	c := &Client{pool: rpc.NewPool(rpc.Dialer(creds, opts...)), router: newRouter(nodes), listed: nodes, stop: stop}
 	c.background.Go(func() { creds.Watch(ctx) })
 	c.background.Go(func() { c.refreshLoop(ctx) })
 	return c, nil
@@ -105,7 +103,7 @@ func (c *Client) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.Transacti
 	return mutate(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Abort, req)
 }
 
-// Resolve records an operator's manual resolution of a decided transaction.
+// Resolve gives up branches, acknowledges a heuristic outcome, or replaces a lost decision.
 func (c *Client) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.TransactionResponse, error) {
 	return mutate(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Resolve, req)
 }
@@ -117,6 +115,7 @@ func (c *Client) Outcomes(ctx context.Context, node string, req *pb.OutcomesRequ
 }
 
 // mutate is like invokeAny, but first identifies the cluster so that the call cannot modify the wrong one.
+// If a retry is refused after a try with an unknown result, the error says that the change may have been made.
 func mutate[Service, Req, Resp any](
 	ctx context.Context, c *Client, service func(grpc.ClientConnInterface) Service,
 	method func(Service, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
@@ -124,7 +123,17 @@ func mutate[Service, Req, Resp any](
 	if err := c.identify(ctx); err != nil {
 		return resp, err
 	}
-	return invokeAny(ctx, c, service, method, req)
+	uncertain := false
+	resp, err = invokeAny(ctx, c, service, func(s Service, ctx context.Context, req Req, _ ...grpc.CallOption) (Resp, error) {
+		resp, err := method(s, ctx, req)
+		uncertain = uncertain || err != nil && !rpc.ReasonOf(err).Definite()
+		return resp, err
+	}, req)
+	if e := rpc.FromError(err); uncertain && e != nil && (e.Reason == rpc.ReasonNotFound || e.Reason == rpc.ReasonConflictingState) {
+		e.Message += "; an earlier try of this call got no answer and may have made the change"
+		return resp, e
+	}
+	return resp, err
 }
 
 // invokeAny calls a method at any node, with retries.

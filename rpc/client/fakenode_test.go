@@ -1,13 +1,19 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"net"
+	"slices"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"testing"
+	"time"
 
-	"github.com/hashicorp/go-hclog"
 	"go.uber.org/goleak"
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -15,142 +21,26 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// script handles the nth Submit of a fakeNode, counting from 1.
-type script func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error)
+// The tests use an in-memory network, so that they can run in virtual time.
+var (
+	listeners sync.Map // *bufconn.Listener by address
+	hosts     atomic.Int64
+)
 
-// fakeNode is a node with scripted responses, served by a real gRPC server over real sockets.
-type fakeNode struct {
-	pb.UnimplementedCoordinatorServer
-	pb.UnimplementedClusterServer
+// newAddress returns an address where no server listens yet.
+func newAddress() string { return fmt.Sprintf("host%d:7001", hosts.Add(1)) }
 
-	t      *testing.T
-	addr   string
-	server *rpc.Server
-	done   chan struct{}
-	freeze sync.RWMutex
-
-	mu           sync.Mutex
-	submits      []*pb.SubmitRequest
-	statuses     int
-	submit       script
-	status       *pb.StatusResponse
-	participants []*pb.ParticipantInfo
-}
-
-// startNode serves a node on a free port until the test ends.
-func startNode(t *testing.T) *fakeNode {
-	t.Helper()
-	n := &fakeNode{t: t, status: &pb.StatusResponse{ClusterId: "c", AppliedIndex: 100}, submit: respond(pb.Outcome_COMMIT)}
-	n.start("127.0.0.1:0")
-	t.Cleanup(n.stop)
-	return n
-}
-
-func (n *fakeNode) start(addr string) {
-	n.t.Helper()
-	l, err := net.Listen("tcp", addr)
-	if err != nil {
-		n.t.Fatal(err)
+func dial(ctx context.Context, address string) (net.Conn, error) {
+	if l, ok := listeners.Load(address); ok {
+		return l.(*bufconn.Listener).DialContext(ctx)
 	}
-	n.addr = l.Addr().String()
-	n.server = rpc.NewServer(rpc.ServerOptions{Logger: hclog.NewNullLogger()})
-	pb.RegisterCoordinatorServer(n.server, n)
-	pb.RegisterClusterServer(n.server, n)
-	n.done = make(chan struct{})
-	go func(s *rpc.Server, done chan struct{}) {
-		defer close(done)
-		_ = s.Serve(&frozenListener{l, &n.freeze})
-	}(n.server, n.done)
+	return nil, syscall.ECONNREFUSED
 }
 
-// stop closes all connections, like a crash.
-func (n *fakeNode) stop() {
-	n.server.Stop()
-	<-n.done
-}
-
-func (n *fakeNode) script(f script) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.submit = f
-}
-
-func (n *fakeNode) requests() []*pb.SubmitRequest {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return append([]*pb.SubmitRequest(nil), n.submits...)
-}
-
-// setStatus sets the node's status response. The cluster id defaults to "c".
-func (n *fakeNode) setStatus(st *pb.StatusResponse) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if st.ClusterId == "" {
-		st.ClusterId = "c"
-	}
-	n.status = st
-}
-
-func (n *fakeNode) statusCalls() int {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.statuses
-}
-
-func (n *fakeNode) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
-	n.mu.Lock()
-	n.submits = append(n.submits, req)
-	f, count := n.submit, len(n.submits)
-	n.mu.Unlock()
-	return f(ctx, req, count)
-}
-
-func (n *fakeNode) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.statuses++
-	return n.status, nil
-}
-
-func (n *fakeNode) Get(_ context.Context, req *pb.GetRequest) (*pb.TransactionResponse, error) {
-	return &pb.TransactionResponse{Id: req.GetId(), Index: 300}, nil
-}
-
-func (n *fakeNode) Outcomes(_ context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
-	return &pb.OutcomesResponse{Term: uint64(len(req.GetBranches()))}, nil
-}
-
-func (n *fakeNode) ListParticipants(context.Context, *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return &pb.ListParticipantsResponse{Participants: n.participants}, nil
-}
-
-// respond returns a script that always responds with outcome o.
-func respond(o pb.Outcome) script {
-	return func(_ context.Context, req *pb.SubmitRequest, _ int) (*pb.TransactionResponse, error) {
-		return &pb.TransactionResponse{Id: req.GetId(), Outcome: o, Index: 200}, nil
-	}
-}
-
-// reject returns a script that always fails with e.
-func reject(e *rpc.Error) script {
-	return func(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) { return nil, e }
-}
-
-// newTestClient returns a client that is closed when the test ends.
-func newTestClient(t *testing.T, nodes ...*fakeNode) *Client {
-	t.Helper()
-	var addrs []string
-	for _, n := range nodes {
-		addrs = append(addrs, n.addr)
-	}
-	return clientOf(t, addrs...)
-}
-
+// clientOf returns a client that is closed when the test ends.
 func clientOf(t *testing.T, addresses ...string) *Client {
 	t.Helper()
-	c, err := New(addresses, rpc.WithCredentials(nil))
+	c, err := New(addresses, rpc.WithCredentials(nil), rpc.WithDialer(dial))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -162,49 +52,178 @@ func clientOf(t *testing.T, addresses ...string) *Client {
 	return c
 }
 
-// deadAddress returns an address where no process listens.
-func deadAddress(t *testing.T) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
+// within returns a context that expires after d.
+func within(t *testing.T, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), d)
+	t.Cleanup(cancel)
+	return ctx
 }
 
-// frozenListener simulates a paused process while freeze is locked: the kernel still accepts connections and
-// acknowledges data, but the server neither reads nor writes.
-type frozenListener struct {
+// A reply handles one Submit.
+type reply func(context.Context, *pb.SubmitRequest) (*pb.TransactionResponse, error)
+
+// respond returns a reply with an outcome that the named leader has decided.
+func respond(o pb.Outcome, leader string) reply {
+	return func(_ context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+		return &pb.TransactionResponse{Id: req.GetId(), Outcome: o, Index: 200, Node: leader}, nil
+	}
+}
+
+var commit = respond(pb.Outcome_COMMIT, "")
+
+func fail(e *rpc.Error) reply {
+	return func(context.Context, *pb.SubmitRequest) (*pb.TransactionResponse, error) { return nil, e }
+}
+
+func reject(reason rpc.ErrorReason) reply { return fail(rpc.Errorf(reason, "no")) }
+
+func hang(ctx context.Context, _ *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+// fakeNode is a gRPC server with scripted responses. It also serves as a KV participant.
+type fakeNode struct {
+	pb.UnimplementedCoordinatorServer
+	pb.UnimplementedClusterServer
+	pb.UnimplementedKVServer
+
+	t            *testing.T
+	addr         string
+	server       *rpc.Server
+	replies      []reply // to successive Submits; the last one is repeated
+	participants []*pb.ParticipantInfo
+	status       atomic.Pointer[pb.StatusResponse]
+	statusCalls  atomic.Int64
+	acceptDelay  atomic.Int64 // a time.Duration
+	paused       atomic.Bool  // connections are still accepted, but the server neither reads nor writes
+
+	mu      sync.Mutex
+	submits []*pb.SubmitRequest
+}
+
+// startNode serves a node until the test ends.
+func startNode(t *testing.T, replies ...reply) *fakeNode {
+	n := &fakeNode{t: t, addr: newAddress(), replies: replies}
+	n.setStatus(&pb.StatusResponse{AppliedIndex: 100})
+	n.start()
+	return n
+}
+
+func (n *fakeNode) start() {
+	l, s := bufconn.Listen(16<<10), rpc.NewServer(rpc.ServerOptions{})
+	pb.RegisterCoordinatorServer(s, n)
+	pb.RegisterClusterServer(s, n)
+	pb.RegisterKVServer(s, n)
+	n.server = s
+	n.t.Cleanup(s.Stop)
+	listeners.Store(n.addr, l)
+	go s.Serve(pausableListener{l, n})
+}
+
+// setStatus sets the node's status response. The cluster id defaults to "c".
+func (n *fakeNode) setStatus(st *pb.StatusResponse) {
+	st.ClusterId = cmp.Or(st.ClusterId, "c")
+	n.status.Store(st)
+}
+
+// members returns the nodes n1, n2, ... with the given addresses.
+func members(addresses ...string) (list []*pb.NodeInfo) {
+	for i, address := range addresses {
+		list = append(list, &pb.NodeInfo{Id: fmt.Sprint("n", i+1), RpcAddress: address})
+	}
+	return list
+}
+
+func (n *fakeNode) requests() []*pb.SubmitRequest {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return slices.Clone(n.submits)
+}
+
+func (n *fakeNode) expectTries(want int) {
+	n.t.Helper()
+	if got := n.requests(); len(got) != want {
+		n.t.Fatalf("the node got %v, want %d tries", got, want)
+	}
+}
+
+func (n *fakeNode) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+	n.mu.Lock()
+	n.submits = append(n.submits, req)
+	reply := n.replies[min(len(n.submits), len(n.replies))-1]
+	n.mu.Unlock()
+	return reply(ctx, req)
+}
+
+// RemoveParticipant returns the error of the next reply.
+func (n *fakeNode) RemoveParticipant(ctx context.Context, _ *pb.RemoveParticipantRequest) (*pb.ParticipantInfo, error) {
+	_, err := n.Submit(ctx, &pb.SubmitRequest{})
+	return nil, err
+}
+
+func (n *fakeNode) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	n.statusCalls.Add(1)
+	return n.status.Load(), nil
+}
+
+func (n *fakeNode) Get(_ context.Context, req *pb.GetRequest) (*pb.TransactionResponse, error) {
+	return &pb.TransactionResponse{Id: req.GetId(), Index: 300}, nil
+}
+
+func (n *fakeNode) Outcomes(_ context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
+	return &pb.OutcomesResponse{Term: uint64(len(req.GetBranches()))}, nil
+}
+
+func (n *fakeNode) ListParticipants(context.Context, *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
+	return &pb.ListParticipantsResponse{Participants: n.participants}, nil
+}
+
+// Read returns the keys without values. The participant "locked" has only locked keys, and "gone" cannot be relayed to.
+func (n *fakeNode) Read(_ context.Context, req *pb.ReadRequest) (*pb.ReadResponse, error) {
+	switch req.GetParticipant() {
+	case "locked":
+		return nil, &rpc.Error{Reason: rpc.ReasonLocked, Txn: "booking-42"}
+	case "gone":
+		return nil, &rpc.Error{Reason: rpc.ReasonUnimplemented}
+	}
+	var resp pb.ReadResponse
+	for _, key := range req.GetKeys() {
+		resp.Items = append(resp.Items, &pb.KeyValue{Key: key})
+	}
+	return &resp, nil
+}
+
+type pausableListener struct {
 	net.Listener
-	freeze *sync.RWMutex
+	node *fakeNode
 }
 
-func (l *frozenListener) Accept() (net.Conn, error) {
+func (l pausableListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
-	if err != nil {
-		return nil, err
+	if err == nil {
+		_ = sleep(l.node.t.Context(), time.Duration(l.node.acceptDelay.Load())) // in virtual time
 	}
-	return &frozenConn{c, l.freeze}, nil
+	return pausableConn{c, l.node}, err
 }
 
-type frozenConn struct {
+type pausableConn struct {
 	net.Conn
-	freeze *sync.RWMutex
+	node *fakeNode
 }
 
-func (c *frozenConn) Read(p []byte) (int, error) {
-	n, err := c.Conn.Read(p)
-	c.wait()
-	return n, err
+func (c pausableConn) Read(p []byte) (int, error) {
+	defer c.waitIfPaused()
+	return c.Conn.Read(p)
 }
 
-func (c *frozenConn) Write(p []byte) (int, error) {
-	c.wait()
+func (c pausableConn) Write(p []byte) (int, error) {
+	c.waitIfPaused()
 	return c.Conn.Write(p)
 }
 
-func (c *frozenConn) wait() {
-	c.freeze.RLock()
-	defer c.freeze.RUnlock()
+func (c pausableConn) waitIfPaused() {
+	if c.node.paused.Load() {
+		<-c.node.t.Context().Done()
+	}
 }

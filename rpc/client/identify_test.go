@@ -2,7 +2,7 @@ package client
 
 import (
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -10,21 +10,22 @@ import (
 
 // startForeign serves a node of another cluster.
 func startForeign(t *testing.T) *fakeNode {
-	n := startNode(t)
+	n := startNode(t, commit)
 	n.setStatus(&pb.StatusResponse{ClusterId: "staging", AppliedIndex: 9000})
 	return n
 }
 
 // The client neither submits to a node of another cluster nor adopts its log index.
 func TestNodeOfAnotherClusterIsNotUsed(t *testing.T) {
-	foreign, a, b := startForeign(t), startNode(t), startNode(t)
-	c := newTestClient(t, foreign, a, b)
-	for range 5 {
-		mustSubmit(t, c)
-	}
-	if len(foreign.requests()) != 0 || c.Index() != 200 {
-		t.Errorf("staging got %v; index %d, want 200", foreign.requests(), c.Index())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		foreign := startForeign(t)
+		c := clientOf(t, foreign.addr, startNode(t, commit).addr, startNode(t, commit).addr)
+		mustCommit(t, c, 5)
+		foreign.expectTries(0)
+		if c.Index() != 200 {
+			t.Errorf("index %d, want 200", c.Index())
+		}
+	})
 }
 
 // A response from an unlisted address does not identify the cluster.
@@ -39,22 +40,14 @@ func TestAnswerOfAnUnlistedNode(t *testing.T) {
 	}
 }
 
-// If only a minority of the listed nodes responds, it may belong to the wrong cluster.
-func TestMinorityDoesNotIdentifyCluster(t *testing.T) {
-	foreign := startForeign(t)
-	c := clientOf(t, deadAddress(t), deadAddress(t), foreign.addr)
-	_, err := c.SubmitProto(within(t, time.Second), booking())
-	if rpc.ReasonOf(err) != rpc.ReasonUnreachable || len(foreign.requests()) != 0 {
-		t.Errorf("got %v after %v", err, foreign.requests())
-	}
-}
-
-func TestNodesOfTwoClusters(t *testing.T) {
-	ours, foreign := startNode(t), startForeign(t)
-	for _, nodes := range [][]*fakeNode{{ours, foreign}, {foreign, ours}} {
-		_, err := newTestClient(t, nodes...).SubmitProto(within(t, 10*time.Second), booking())
-		if rpc.ReasonOf(err) != rpc.ReasonWrongCluster || !rpc.FromError(err).Definite() || len(ours.requests())+len(foreign.requests()) != 0 {
-			t.Errorf("got %v after %v, %v", err, ours.requests(), foreign.requests())
-		}
-	}
+// A minority of the listed nodes may belong to the wrong cluster, and so may either half.
+func TestClusterCannotBeIdentified(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ours, foreign := startNode(t, commit), startForeign(t)
+		mustRefuse(t, clientOf(t, newAddress(), newAddress(), foreign.addr), booking(), rpc.ReasonUnreachable)
+		mustRefuse(t, clientOf(t, ours.addr, foreign.addr), booking(), rpc.ReasonWrongCluster)
+		mustRefuse(t, clientOf(t, foreign.addr, ours.addr), booking(), rpc.ReasonWrongCluster)
+		ours.expectTries(0)
+		foreign.expectTries(0)
+	})
 }

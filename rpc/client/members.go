@@ -12,18 +12,14 @@ import (
 // so even an idle client learns the new members before the last one that it knows has left.
 const RefreshInterval = 2 * time.Second
 
-// refreshLoop refreshes the members until ctx is done.
+// refreshLoop refreshes the members until ctx is done. It asks all nodes only if the first one knows no leader.
 func (c *Client) refreshLoop(ctx context.Context) {
 	for sleep(ctx, RefreshInterval) == nil {
-		c.refresh(ctx)
-	}
-}
-
-func (c *Client) refresh(ctx context.Context) {
-	if c.cluster.Load() == nil {
-		_ = c.tryIdentify(ctx) // a mutating call reports the error
-	} else if c.statusOf(ctx, []string{c.router.pick()})[0].Status.GetLeader() == "" {
-		c.statusOf(ctx, distinct(slices.Concat(c.Nodes(), c.listed)))
+		if c.cluster.Load() == nil {
+			_ = c.tryIdentify(ctx) // a mutating call reports the error
+		} else if c.statusOf(ctx, []string{c.router.pick()})[0].Status.GetLeader() == "" {
+			c.statusOf(ctx, distinct(slices.Concat(c.Nodes(), c.listed)))
+		}
 	}
 }
 

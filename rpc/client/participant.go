@@ -73,8 +73,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 		return rpc.FromError(err)
 	}
 	for _, addr := range endpoints {
-		e = rpc.FromError(c.try(ctx, addr, auth.Participant.Named(name), call))
-		if e == nil {
+		if e = c.try(ctx, addr, auth.Participant.Named(name), call); e == nil {
 			return nil
 		}
 		e.Participant = name

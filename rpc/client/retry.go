@@ -87,10 +87,8 @@ func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 
 // sleep waits for d. It returns ctx's error if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
 	select {
-	case <-t.C:
+	case <-time.After(d):
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
@@ -134,8 +132,8 @@ func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
 		ctx, cancel := withDefaultDeadline(ctx)
 		defer cancel()
-		if err := c.try(ctx, node, auth.AnyNode, call); err != nil {
-			return rpc.FromError(err)
+		if e := c.try(ctx, node, auth.AnyNode, call); e != nil {
+			return e
 		}
 		return nil
 	}
@@ -144,51 +142,31 @@ func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 // tryNext tries a call once at the node that the router picks, and reports a failure to the router.
 func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redirected bool) {
 	addr := c.router.pick()
-	if e = rpc.FromError(c.try(c.withCluster(ctx), addr, auth.AnyNode, call)); e == nil {
+	if e = c.try(c.withCluster(ctx), addr, auth.AnyNode, call); e == nil {
 		return nil, false
 	}
 	return e, c.router.failed(addr, e)
 }
 
-// try sends a call to addr once. While the call is pending, it probes the server every probeAfter. If a probe
-// fails (the server is paused or partitioned), it returns CONNECTION_LOST. UNREACHABLE means nothing was sent.
-func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call callFunc) error {
-	probe := probeNode
-	if peer.Role == auth.Participant {
-		probe = probeParticipant
-	}
+// try sends a call to addr once. If a probe fails while the call is pending (the server is paused or partitioned),
+// it returns CONNECTION_LOST. UNREACHABLE means nothing was sent.
+func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call callFunc) *rpc.Error {
 	conn, err := c.pool.Ready(ctx, addr, peer)
 	if err != nil && peer == auth.AnyNode && c.rejectsAllNodes() {
 		return rpc.Errorf(rpc.ReasonUnauthenticated, "%s; check --nodes and --credentials", rpc.FromError(err).Message)
 	}
 	if err != nil {
-		return err
+		return rpc.FromError(err)
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	done := make(chan error, 1)
-	go func() { done <- call(ctx, conn) }()
-	timer := time.NewTimer(c.probeAfter)
-	defer timer.Stop()
-	for {
-		select {
-		case err := <-done:
-			return err
-		case <-timer.C:
-		}
-		probeCtx, stop := context.WithTimeout(ctx, probeTimeout)
-		err := probe(probeCtx, conn)
-		stop()
-		if err != nil && ctx.Err() == nil {
-			cancel()
-			// The response may have arrived before the cancellation.
-			if err := <-done; err == nil || rpc.ReasonOf(err) != rpc.ReasonCancelled {
-				return err
-			}
-			return rpc.Errorf(rpc.ReasonConnectionLost, "%s did not respond within %s and failed a probe: %w", addr, c.probeAfter, err)
-		}
-		timer.Reset(c.probeAfter)
+	callCtx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	probing := time.AfterFunc(probeAfter, func() { cancel(probeUntilFailure(callCtx, conn, peer.Role)) })
+	defer probing.Stop()
+	e := rpc.FromError(call(callCtx, conn))
+	if failure := context.Cause(callCtx); e != nil && e.Reason == rpc.ReasonCancelled && failure != nil && ctx.Err() == nil {
+		return rpc.Errorf(rpc.ReasonConnectionLost, "%s did not respond within %s and failed a probe: %w", addr, probeAfter, failure)
 	}
+	return e
 }
 
 // rejectsAllNodes reports whether the latest handshake with every known node rejected a certificate. A retry
@@ -200,12 +178,23 @@ func (c *Client) rejectsAllNodes() bool {
 	})
 }
 
-func probeNode(ctx context.Context, conn *rpc.Conn) error {
-	_, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
+// probeUntilFailure probes a server every probeAfter. It returns the error of a probe or of ctx.
+func probeUntilFailure(ctx context.Context, conn *rpc.Conn, role auth.Role) (err error) {
+	for err == nil {
+		if err = probe(ctx, conn, role); err == nil {
+			err = sleep(ctx, probeAfter)
+		}
+	}
 	return err
 }
 
-func probeParticipant(ctx context.Context, conn *rpc.Conn) error {
+func probe(ctx context.Context, conn *rpc.Conn, role auth.Role) error {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	if role == auth.Node {
+		_, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
+		return err
+	}
 	_, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
 	if rpc.ReasonOf(err) == rpc.ReasonPermissionDenied {
 		return nil // a client may read but not describe

@@ -26,22 +26,20 @@ func TestRetrierSelectsError(t *testing.T) {
 		"only a deadline":            {[]rpc.ErrorReason{expired}, expired},
 		"not retryable":              {[]rpc.ErrorReason{leaderless, refused}, refused},
 	} {
-		t.Run(name, func(t *testing.T) {
-			r := retrier{nodes: 3}
-			var got *rpc.Error
-			for _, reason := range tc.errors {
-				got = r.observe(context.Background(), rpc.FromError(rpc.Errorf(reason, "%s", reason)))
-			}
-			if got.Reason != tc.want {
-				t.Errorf("got %s, want %s", got.Reason, tc.want)
-			}
-		})
+		r := retrier{nodes: 3}
+		var got *rpc.Error
+		for _, reason := range tc.errors {
+			got = r.observe(t.Context(), &rpc.Error{Reason: reason})
+		}
+		if got.Reason != tc.want {
+			t.Errorf("%s: got %s, want %s", name, got.Reason, tc.want)
+		}
 	}
 	ended, cancel := context.WithCancel(context.Background())
 	r := retrier{nodes: 1}
-	r.observe(ended, rpc.FromError(rpc.Errorf(leaderless, "no leader")))
+	r.observe(ended, &rpc.Error{Reason: leaderless})
 	cancel()
-	if got := r.observe(ended, rpc.FromError(rpc.Errorf(dead, "cut"))); got.Reason != leaderless {
+	if got := r.observe(ended, &rpc.Error{Reason: dead}); got.Reason != leaderless {
 		t.Errorf("after cancellation: got %s", got.Reason)
 	}
 }

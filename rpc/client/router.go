@@ -30,12 +30,7 @@ type router struct {
 }
 
 func newRouter(nodes []string) *router {
-	return &router{
-		nodes:       slices.Clone(nodes),
-		listed:      nodes,
-		addresses:   make(map[string]string),
-		unreachable: make(map[string]time.Time),
-	}
+	return &router{nodes: slices.Clone(nodes), listed: nodes, addresses: map[string]string{}, unreachable: map[string]time.Time{}}
 }
 
 // reset replaces the known nodes and forgets the leader.
@@ -130,7 +125,8 @@ func (r *router) setLeader(id string) {
 func (r *router) update(st *pb.StatusResponse) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil && st.GetAppliedIndex() >= r.index {
+	hasLeader := rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil
+	if hasLeader && st.GetAppliedIndex() >= r.index {
 		r.dropFormerMembers(st)
 	}
 	for _, n := range st.GetNodes() {
@@ -139,7 +135,7 @@ func (r *router) update(st *pb.StatusResponse) {
 			r.add(n.GetRpcAddress())
 		}
 	}
-	if rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil {
+	if hasLeader {
 		r.prefer(st.GetLeaderRpcAddress())
 	}
 }

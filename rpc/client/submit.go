@@ -15,11 +15,13 @@ import (
 )
 
 // SubmitOption configures one SubmitProto.
-type SubmitOption func(*submission)
+type SubmitOption func(*submitOptions)
+
+type submitOptions struct{ overloadRetry bool }
 
 // WithOverloadRetry sets whether OVERLOADED is retried until the deadline (the default) or returned immediately.
 func WithOverloadRetry(on bool) SubmitOption {
-	return func(s *submission) { s.overloadRetry = on }
+	return func(o *submitOptions) { o.overloadRetry = on }
 }
 
 // NewID returns a random, time-ordered transaction id of 32 hexadecimal digits.
@@ -50,113 +52,91 @@ func (c *Client) newID(ctx context.Context) (string, error) {
 //   - an *rpc.UnknownOutcome: the transaction may have begun, and ctx expired or a node
 //     rejected a retry before the outcome was known.
 //
-// If req has no id or since, Submit generates them and sends the same values on every try (P10). It does not
+// If req has no id or since, SubmitProto generates them and sends the same values on every try (P10). It does not
 // modify req. The deadline of ctx (by default rpc.DefaultDeadline) limits only the caller's wait. The transaction
 // continues without the caller, and req.Timeout limits its prepare phase.
 func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ...SubmitOption) (*pb.TransactionResponse, error) {
 	ctx, cancel := withDefaultDeadline(ctx)
 	defer cancel()
-	s := &submission{client: c, overloadRetry: true, ownSince: req.Since == nil, req: &pb.SubmitRequest{
-		Id: req.Id, Since: req.Since, Branches: req.GetBranches(), Wait: req.GetWait(), Timeout: req.GetTimeout(),
-		Receipts: req.GetReceipts(),
-	}}
+	o := submitOptions{overloadRetry: true}
 	for _, opt := range opts {
-		opt(s)
+		opt(&o)
 	}
-	if err := s.init(ctx); err != nil {
+	ownSince := req.Since == nil // the client may replace its own since while no try can have had an effect
+	req, err := c.completeRequest(ctx, req)
+	if err != nil {
 		return nil, err
 	}
-	resp, sent, e := s.retry(tracing.Outgoing(ctx))
-	switch {
-	case e == nil:
-		return resp, nil
-	case sent:
-		return nil, &rpc.UnknownOutcome{ID: s.req.GetId(), Since: s.req.GetSince(), Err: e}
-	}
-	return nil, e
-}
-
-// submission is the state of one Submit.
-type submission struct {
-	client        *Client
-	overloadRetry bool
-	req           *pb.SubmitRequest // a shallow copy
-	// ownSince is true if the client chose since. It may then replace it while no try can have had an effect.
-	ownSince bool
-}
-
-// init validates the request and fills in its id and since.
-func (s *submission) init(ctx context.Context) error {
-	if s.req.Id == nil {
-		id, err := s.client.newID(ctx)
-		if err != nil {
-			return err
-		}
-		s.req.Id = &id
-	}
-	if err := fsm.CheckID("id", s.req.GetId()); err != nil {
-		return rpc.FromError(err)
-	}
-	if size := proto.Size(s.req); size > rpc.MaxRequestBytes {
-		return rpc.FieldErrorf("branches", fmt.Sprintf("at most %d bytes of request", rpc.MaxRequestBytes), "%d", size)
-	}
-	if err := s.client.identify(ctx); err != nil {
-		return err
-	}
-	if s.ownSince {
-		s.req.Since = proto.Uint64(s.client.Index())
-	}
-	return nil
-}
-
-// retry sends the request until it succeeds, fails with a non-retryable error, or ctx is done. sent reports
-// whether any try may have begun the transaction.
-func (s *submission) retry(ctx context.Context) (resp *pb.TransactionResponse, sent bool, e *rpc.Error) {
-	r := retrier{nodes: len(s.client.router.known())}
+	ctx = tracing.Outgoing(ctx)
+	r := retrier{nodes: len(c.router.known())}
+	mayHaveBegun := false
 	for {
-		var redirected bool
-		if resp, e, redirected = s.try(ctx); e == nil {
-			return resp, true, nil
+		resp, e, redirected := c.trySubmit(ctx, req)
+		if e == nil {
+			return resp, nil
 		}
-		sent = sent || !e.Definite()
-		if e.Reason == rpc.ReasonExpired && !sent && s.refreshSince(ctx) {
+		mayHaveBegun = mayHaveBegun || !e.Definite()
+		if e.Reason == rpc.ReasonExpired && !mayHaveBegun && ownSince && c.refreshSince(ctx, req) {
 			continue
 		}
-		if e.Reason == rpc.ReasonOverloaded && !sent && !s.overloadRetry {
-			return nil, false, e
+		if e.Reason == rpc.ReasonOverloaded && !mayHaveBegun && !o.overloadRetry {
+			return nil, e
 		}
-		if final := r.next(ctx, e, redirected); final != nil {
-			return nil, sent, final
+		if final := r.next(ctx, e, redirected); final != nil && mayHaveBegun {
+			return nil, &rpc.UnknownOutcome{ID: req.GetId(), Since: req.GetSince(), Err: final}
+		} else if final != nil {
+			return nil, final
 		}
 	}
 }
 
-func (s *submission) try(ctx context.Context) (*pb.TransactionResponse, *rpc.Error, bool) {
-	var resp *pb.TransactionResponse
-	e, redirected := s.client.tryNext(ctx, func(ctx context.Context, conn *rpc.Conn) (err error) {
-		resp, err = pb.NewCoordinatorClient(conn).Submit(ctx, s.req)
+// completeRequest validates a request and returns a shallow copy that has an id and a since.
+func (c *Client) completeRequest(ctx context.Context, in *pb.SubmitRequest) (*pb.SubmitRequest, error) {
+	req := &pb.SubmitRequest{Id: in.Id, Since: in.Since, Branches: in.Branches, Wait: in.Wait, Timeout: in.Timeout, Receipts: in.Receipts}
+	if req.Id == nil {
+		id, err := c.newID(ctx)
+		if err != nil {
+			return nil, err
+		}
+		req.Id = &id
+	}
+	if err := fsm.CheckID("id", req.GetId()); err != nil {
+		return nil, rpc.FromError(err)
+	}
+	if size := proto.Size(req); size > rpc.MaxRequestBytes {
+		return nil, rpc.FieldErrorf("branches", fmt.Sprintf("at most %d bytes of request", rpc.MaxRequestBytes), "%d", size)
+	}
+	if err := c.identify(ctx); err != nil {
+		return nil, err
+	}
+	if req.Since == nil {
+		req.Since = new(c.Index())
+	}
+	return req, nil
+}
+
+// trySubmit sends req once, like tryNext.
+func (c *Client) trySubmit(ctx context.Context, req *pb.SubmitRequest) (resp *pb.TransactionResponse, e *rpc.Error, redirected bool) {
+	e, redirected = c.tryNext(ctx, func(ctx context.Context, conn *rpc.Conn) (err error) {
+		resp, err = pb.NewCoordinatorClient(conn).Submit(ctx, req)
 		if err == nil && resp.GetOutcome() == pb.Outcome_OUTCOME_UNSPECIFIED {
 			return rpc.Errorf(rpc.ReasonOutcomeUnknown, "%s answered before the decision", conn.Target())
 		}
 		return err
 	})
-	if e != nil {
-		return nil, e, redirected
+	if e == nil {
+		c.observeIndex(resp.GetIndex())
+		c.router.setLeader(resp.GetNode())
 	}
-	s.client.observeIndex(resp.GetIndex())
-	s.client.router.setLeader(resp.GetNode())
-	return resp, nil, false
+	return resp, e, redirected
 }
 
-// refreshSince replaces an expired since that the client chose, and reports whether it found a newer one. It
-// queries all nodes because a lagging node may return an old index again.
-func (s *submission) refreshSince(ctx context.Context) bool {
-	if !s.ownSince {
-		return false
-	}
-	s.client.StatusAll(ctx)
-	if index := s.client.Index(); index > s.req.GetSince() {
-		s.req.Since = proto.Uint64(index)
+// refreshSince replaces the expired since of req, and reports whether it found a newer one. It queries all nodes
+// because a lagging node may return an old index again.
+func (c *Client) refreshSince(ctx context.Context, req *pb.SubmitRequest) bool {
+	c.statusOf(ctx, c.Nodes())
+	if index := c.Index(); index > req.GetSince() {
+		req.Since = &index
 		return true
 	}
 	return false

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -17,347 +19,274 @@ func booking() *pb.SubmitRequest {
 	return &pb.SubmitRequest{Branches: []*pb.Branch{{Participant: "seats", Payload: []byte(`{}`)}}}
 }
 
-func mustSubmit(t *testing.T, c *Client) {
+func mustCommit(t *testing.T, c *Client, times int) {
 	t.Helper()
-	resp, err := c.SubmitProto(within(t, 30*time.Second), booking())
-	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
-		t.Fatalf("got %v, %v", resp, err)
+	for range times {
+		if resp, err := c.SubmitProto(t.Context(), booking()); err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
+			t.Errorf("got %v, %v", resp, err)
+		}
 	}
 }
 
-// within returns a context that expires after d.
-func within(t *testing.T, d time.Duration) context.Context {
+// mustRefuse checks that a request fails for a reason that shows that it had no effect.
+func mustRefuse(t *testing.T, c *Client, req *pb.SubmitRequest, want rpc.ErrorReason, opts ...SubmitOption) *rpc.Error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), d)
-	t.Cleanup(cancel)
-	return ctx
+	_, err := c.SubmitProto(within(t, time.Second), req, opts...)
+	e, ok := err.(*rpc.Error)
+	if !ok || e.Reason != want || !e.Definite() {
+		t.Fatalf("got %v, want %s", err, want)
+	}
+	return e
 }
 
 // checkSameRequest checks that all requests are equal and have an id and a since.
 func checkSameRequest(t *testing.T, requests ...*pb.SubmitRequest) {
 	t.Helper()
 	for _, r := range requests {
-		if r.GetId() == "" || r.Since == nil {
-			t.Errorf("a try without id or since: %v", r)
-		}
-		if !proto.Equal(r, requests[0]) {
-			t.Errorf("tries differ:\n%v\n%v", requests[0], r)
+		if r.GetId() == "" || r.Since == nil || !proto.Equal(r, requests[0]) {
+			t.Errorf("the tries differ, or lack id or since:\n%v\n%v", requests[0], r)
 		}
 	}
 }
 
 func TestSubmitReturnsCommitAndAbort(t *testing.T) {
-	for _, outcome := range []pb.Outcome{pb.Outcome_COMMIT, pb.Outcome_ABORT} {
-		n := startNode(t)
-		n.script(respond(outcome))
-		req := booking()
-		resp, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), req)
-		if err != nil || resp.GetOutcome() != outcome {
-			t.Fatalf("got %v, %v", resp, err)
+	synctest.Test(t, func(t *testing.T) {
+		for _, outcome := range []pb.Outcome{pb.Outcome_COMMIT, pb.Outcome_ABORT} {
+			n, req := startNode(t, respond(outcome, "")), booking()
+			resp, err := clientOf(t, n.addr).SubmitProto(t.Context(), req)
+			if err != nil || resp.GetOutcome() != outcome {
+				t.Fatalf("got %v, %v", resp, err)
+			}
+			if got := n.requests()[0]; got.GetSince() != 100 || len(got.GetId()) != 32 || resp.GetId() != got.GetId() {
+				t.Errorf("sent %v", got)
+			}
+			if req.Id != nil || req.Since != nil {
+				t.Errorf("the caller's request was changed: %v", req)
+			}
 		}
-		if got := n.requests()[0]; got.GetSince() != 100 || len(got.GetId()) != 32 || resp.GetId() != got.GetId() {
-			t.Errorf("sent %v", got)
-		}
-		if req.Id != nil || req.Since != nil {
-			t.Errorf("the caller's request was changed: %v", req)
-		}
-	}
+	})
 }
 
 func TestSubmitFollowsTheLeader(t *testing.T) {
-	follower, leader := startNode(t), startNode(t)
-	follower.script(reject(&rpc.Error{Reason: rpc.ReasonNotLeader, Message: "ask n2", LeaderAddress: leader.addr}))
-	c := newTestClient(t, follower) // the leader's address is learned
-	for range 3 {
-		mustSubmit(t, c)
-	}
-	if f, l := len(follower.requests()), len(leader.requests()); f != 1 || l != 3 {
-		t.Errorf("the follower was asked %d times, the leader %d times; want 1 and 3", f, l)
-	}
-	checkSameRequest(t, follower.requests()[0], leader.requests()[0])
-	if got := c.Nodes()[0]; got != leader.addr {
-		t.Errorf("the leader is remembered as %s, want %s", got, leader.addr)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		leader := startNode(t, commit)
+		follower := startNode(t, fail(&rpc.Error{Reason: rpc.ReasonNotLeader, LeaderAddress: leader.addr}))
+		c := clientOf(t, follower.addr)
+		mustCommit(t, c, 3)
+		follower.expectTries(1)
+		leader.expectTries(3)
+		checkSameRequest(t, follower.requests()[0], leader.requests()[0])
+		if got := c.Nodes()[0]; got != leader.addr {
+			t.Errorf("the leader is remembered as %s, want %s", got, leader.addr)
+		}
+	})
 }
 
 func TestSubmitLearnsLeaderFromResponse(t *testing.T) {
-	follower, leader := startNode(t), startNode(t)
-	follower.setStatus(&pb.StatusResponse{AppliedIndex: 5, Nodes: []*pb.NodeInfo{
-		{Id: "n1", RpcAddress: follower.addr}, {Id: "n2", RpcAddress: leader.addr},
-	}})
-	follower.script(func(_ context.Context, req *pb.SubmitRequest, _ int) (*pb.TransactionResponse, error) {
-		return &pb.TransactionResponse{Id: req.GetId(), Outcome: pb.Outcome_COMMIT, Node: "n2"}, nil // forwarded
+	synctest.Test(t, func(t *testing.T) {
+		follower, leader := startNode(t, respond(pb.Outcome_COMMIT, "n2")), startNode(t, commit)
+		follower.setStatus(&pb.StatusResponse{Nodes: members(follower.addr, leader.addr)})
+		mustCommit(t, clientOf(t, follower.addr), 2)
+		follower.expectTries(1)
+		leader.expectTries(1)
 	})
-	c := newTestClient(t, follower)
-	for range 2 {
-		mustSubmit(t, c)
-	}
-	if f, l := len(follower.requests()), len(leader.requests()); f != 1 || l != 1 {
-		t.Errorf("the follower was asked %d times, the leader %d times; want 1 and 1", f, l)
+}
+
+// The client must not try an unreachable leader on every call.
+func TestUnreachableLeaderIsNotPreferredAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		follower, dead := startNode(t, respond(pb.Outcome_COMMIT, "n2")), newAddress()
+		follower.setStatus(&pb.StatusResponse{LeaderRpcAddress: dead, Nodes: members(follower.addr, dead)})
+		c := clientOf(t, follower.addr)
+		mustCommit(t, c, 3)
+		if got := c.router.pick(); got != follower.addr {
+			t.Errorf("the next call would go to %s", got)
+		}
+	})
+}
+
+func TestSubmitSurvivesANodeThatFailsInMidCall(t *testing.T) {
+	for name, fault := range map[string]func(*fakeNode){
+		"crash": func(n *fakeNode) { n.server.Stop() },
+		"pause": func(n *fakeNode) { n.paused.Store(true) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				failing, other, start := startNode(t, hang), startNode(t, commit), time.Now()
+				time.AfterFunc(time.Second, func() { fault(failing) })
+				mustCommit(t, clientOf(t, failing.addr, other.addr), 1)
+				if took := time.Since(start); took > probeAfter+probeTimeout+retryMax {
+					t.Errorf("the client waited %s", took)
+				}
+				other.expectTries(1)
+				checkSameRequest(t, failing.requests()[0], other.requests()[0])
+				start = time.Now()
+				mustCommit(t, clientOf(t, failing.addr, other.addr), 1)
+				if took := time.Since(start); took > 2*statusTimeout {
+					t.Errorf("a new client waited %s", took)
+				}
+				failing.expectTries(1)
+			})
+		})
 	}
 }
 
-func TestSubmitSurvivesANodeThatDiesInMidCall(t *testing.T) {
-	dying, other := startNode(t), startNode(t)
-	dying.script(func(ctx context.Context, _ *pb.SubmitRequest, _ int) (*pb.TransactionResponse, error) {
-		go dying.server.Stop()
-		<-ctx.Done()
-		return nil, ctx.Err()
+func TestConcurrentCallsWhileANodeDies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dying, other := startNode(t, commit), startNode(t, commit)
+		c := clientOf(t, dying.addr, other.addr)
+		var callers sync.WaitGroup
+		for range 64 {
+			callers.Go(func() { mustCommit(t, c, 5) })
+		}
+		mustCommit(t, c, 1)
+		dying.server.Stop()
+		callers.Wait()
+		ids := map[string]bool{}
+		for _, r := range append(dying.requests(), other.requests()...) {
+			ids[r.GetId()] = true
+		}
+		if want := 64*5 + 1; len(ids) != want {
+			t.Errorf("%d ids for %d transactions", len(ids), want)
+		}
 	})
-	mustSubmit(t, newTestClient(t, dying, other))
-	checkSameRequest(t, append(dying.requests(), other.requests()...)...)
-	if len(dying.requests()) != 1 || len(other.requests()) != 1 {
-		t.Errorf("tries: %d and %d, want 1 and 1", len(dying.requests()), len(other.requests()))
-	}
-}
-
-func TestSubmitAbandonsAStoppedNode(t *testing.T) {
-	stopped, other := startNode(t), startNode(t)
-	stopped.script(func(ctx context.Context, _ *pb.SubmitRequest, _ int) (*pb.TransactionResponse, error) {
-		stopped.freeze.Lock()
-		t.Cleanup(stopped.freeze.Unlock)
-		<-ctx.Done()
-		return nil, ctx.Err()
-	})
-	c := newTestClient(t, stopped, other)
-	c.probeAfter = 50 * time.Millisecond
-	mustSubmit(t, c)
-	checkSameRequest(t, append(stopped.requests(), other.requests()...)...)
-	// A new client does not wait for the paused node either.
-	again := newTestClient(t, stopped, other)
-	mustSubmit(t, again)
-	if len(stopped.requests()) != 1 {
-		t.Errorf("the stopped node got %d tries", len(stopped.requests()))
-	}
 }
 
 func TestSubmitWaitsForASlowButHealthyNode(t *testing.T) {
-	slow, other := startNode(t), startNode(t)
-	probed := func() bool { return slow.statusCalls() >= 4 } // one for since, then the probes
-	slow.script(func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
-		for !probed() {
-			if err := sleep(ctx, time.Millisecond); err != nil {
-				return nil, err
-			}
+	synctest.Test(t, func(t *testing.T) {
+		slow, other := startNode(t, func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
+			time.Sleep(10 * probeAfter)
+			return commit(ctx, req)
+		}), startNode(t, commit)
+		c := clientOf(t, slow.addr, other.addr)
+		c.stop() // the refresh of the members would also call Status
+		mustCommit(t, c, 1)
+		slow.expectTries(1)
+		other.expectTries(0)
+		if n := slow.statusCalls.Load(); n < 10 {
+			t.Errorf("the node got only %d status requests and probes", n)
 		}
-		return respond(pb.Outcome_COMMIT)(ctx, req, n)
 	})
-	c := newTestClient(t, slow, other)
-	c.probeAfter = 10 * time.Millisecond
-	mustSubmit(t, c)
-	if s, o := len(slow.requests()), len(other.requests()); s != 1 || o != 0 {
-		t.Errorf("tries: %d and %d, want 1 and 0", s, o)
-	}
 }
 
 func TestSubmitReconnectsAfterRestart(t *testing.T) {
-	n := startNode(t)
-	restarted := make(chan struct{})
-	n.script(func(ctx context.Context, req *pb.SubmitRequest, count int) (*pb.TransactionResponse, error) {
-		if count > 1 {
-			return respond(pb.Outcome_COMMIT)(ctx, req, count)
-		}
-		go func() {
-			defer close(restarted)
-			n.stop()
-			n.start(n.addr)
-		}()
-		<-ctx.Done()
-		return nil, ctx.Err()
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, hang, commit)
+		time.AfterFunc(time.Second, func() {
+			n.server.Stop()
+			n.start()
+		})
+		mustCommit(t, clientOf(t, n.addr), 1)
+		checkSameRequest(t, n.requests()...)
 	})
-	resp, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking())
-	<-restarted
-	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
-		t.Fatalf("got %v, %v", resp, err)
-	}
-	checkSameRequest(t, n.requests()...)
-}
-
-// interrupted is a script that fails with OUTCOME_UNKNOWN.
-func interrupted(context.Context, *pb.SubmitRequest, int) (*pb.TransactionResponse, error) {
-	return nil, rpc.Errorf(rpc.ReasonOutcomeUnknown, "leadership was lost")
 }
 
 func TestSubmitUnknownOutcome(t *testing.T) {
-	hang := func(ctx context.Context, _ *pb.SubmitRequest, _ int) (*pb.TransactionResponse, error) {
-		<-ctx.Done()
-		return nil, ctx.Err()
-	}
-	thenRefuse := func(e *rpc.Error) script {
-		return func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
-			if n == 1 {
-				return interrupted(ctx, req, n)
-			}
-			return nil, e
-		}
-	}
-	undecided := func(_ context.Context, req *pb.SubmitRequest, _ int) (*pb.TransactionResponse, error) {
-		return &pb.TransactionResponse{Id: req.GetId(), State: pb.State_STATE_PREPARING}, nil
-	}
+	interrupted := reject(rpc.ReasonOutcomeUnknown)
 	for name, tc := range map[string]struct {
-		script script
-		cause  rpc.ErrorReason
+		replies []reply
+		cause   rpc.ErrorReason
 	}{
-		"no answer until the deadline": {hang, rpc.ReasonDeadline},
-		"unknown until the deadline":   {interrupted, rpc.ReasonOutcomeUnknown},
-		"an answer without a decision": {undecided, rpc.ReasonOutcomeUnknown},
-		"refused after a try":          {thenRefuse(rpc.Errorf(rpc.ReasonParticipantUnknown, "x")), rpc.ReasonParticipantUnknown},
-		"expired after a try":          {thenRefuse(rpc.Errorf(rpc.ReasonExpired, "x")), rpc.ReasonExpired},
-		"overloaded after a try":       {thenRefuse(rpc.Errorf(rpc.ReasonOverloaded, "x")), rpc.ReasonOverloaded},
-		"internal error":               {reject(rpc.Errorf(rpc.ReasonInternal, "x")), rpc.ReasonInternal},
+		"no answer until the deadline": {[]reply{hang}, rpc.ReasonDeadline},
+		"unknown until the deadline":   {[]reply{interrupted}, rpc.ReasonOutcomeUnknown},
+		"an answer without a decision": {[]reply{respond(pb.Outcome_OUTCOME_UNSPECIFIED, "")}, rpc.ReasonOutcomeUnknown},
+		"refused after a try":          {[]reply{interrupted, reject(rpc.ReasonParticipantUnknown)}, rpc.ReasonParticipantUnknown},
+		"expired after a try":          {[]reply{interrupted, reject(rpc.ReasonExpired)}, rpc.ReasonExpired},
+		"overloaded after a try":       {[]reply{interrupted, reject(rpc.ReasonOverloaded)}, rpc.ReasonOverloaded},
+		"internal error":               {[]reply{reject(rpc.ReasonInternal)}, rpc.ReasonInternal},
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel() // most of them last as long as their deadline
-			n := startNode(t)
-			n.script(tc.script)
-			_, err := newTestClient(t, n).SubmitProto(within(t, 2*time.Second), booking(), WithOverloadRetry(false))
+		synctest.Test(t, func(t *testing.T) {
+			n := startNode(t, tc.replies...)
+			_, err := clientOf(t, n.addr).SubmitProto(within(t, 2*time.Second), booking(), WithOverloadRetry(false))
 			u, ok := errors.AsType[*rpc.UnknownOutcome](err)
-			if !ok {
-				t.Fatalf("got %v, want an unknown outcome", err)
+			if !ok || rpc.ReasonOf(err) != rpc.ReasonOutcomeUnknown || rpc.ReasonOf(u.Err) != tc.cause {
+				t.Fatalf("%s: got %v, want an unknown outcome because of %s", name, err, tc.cause)
 			}
 			sent := n.requests()
 			checkSameRequest(t, sent...)
 			if u.ID != sent[0].GetId() || u.Since != sent[0].GetSince() {
-				t.Errorf("got id %s since %d, sent %v", u.ID, u.Since, sent[0])
-			}
-			if rpc.ReasonOf(err) != rpc.ReasonOutcomeUnknown || rpc.ReasonOf(u.Err) != tc.cause {
-				t.Errorf("reason %s because of %s, want OUTCOME_UNKNOWN because of %s", rpc.ReasonOf(err), rpc.ReasonOf(u.Err), tc.cause)
+				t.Errorf("%s: got id %s since %d, sent %v", name, u.ID, u.Since, sent[0])
 			}
 		})
 	}
 }
 
-func TestSubmitIsDefiniteWhenNothingWasSent(t *testing.T) {
-	c := clientOf(t, deadAddress(t), deadAddress(t))
-	req := booking()
-	for _, since := range []*uint64{nil, proto.Uint64(7)} {
-		req.Since = since
-		_, err := c.SubmitProto(within(t, time.Second), req)
-		e, ok := errors.AsType[*rpc.Error](err)
-		if !ok || !e.Definite() || e.Reason != rpc.ReasonUnreachable {
-			t.Fatalf("got %v", err)
+func TestSubmitEndsWithItsContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(time.Second, cancel)
+		_, err := clientOf(t, startNode(t, hang).addr).SubmitProto(ctx, booking())
+		if u, ok := errors.AsType[*rpc.UnknownOutcome](err); !ok || !errors.Is(u, context.Canceled) {
+			t.Errorf("got %v", err)
 		}
-		if !strings.Contains(e.Message, "connection refused") {
-			t.Errorf("%q does not say why", e.Message)
-		}
-	}
+	})
 }
 
-func TestSubmitDefiniteRefusals(t *testing.T) {
-	for _, reason := range []rpc.ErrorReason{
-		rpc.ReasonInvalidArgument, rpc.ReasonIDReused, rpc.ReasonParticipantUnknown, rpc.ReasonParticipantUnavailable,
-		rpc.ReasonParticipantDraining, rpc.ReasonDiskReserve,
-	} {
-		n := startNode(t)
-		n.script(reject(rpc.Errorf(reason, "no")))
-		_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking())
-		if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Reason != reason || len(n.requests()) != 1 {
-			t.Errorf("%s: got %v after %d tries", reason, err, len(n.requests()))
+func TestSubmitIsDefiniteWhenNothingWasSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, req := clientOf(t, newAddress(), newAddress()), booking()
+		for _, req.Since = range []*uint64{nil, proto.Uint64(7)} {
+			if e := mustRefuse(t, c, req, rpc.ReasonUnreachable); !strings.Contains(e.Message, "connection refused") {
+				t.Errorf("%q does not say why", e.Message)
+			}
 		}
-	}
+	})
+}
+
+// EXPIRED is among them, because the node has no newer since to offer.
+func TestSubmitDefiniteRefusals(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, reason := range []rpc.ErrorReason{
+			rpc.ReasonInvalidArgument, rpc.ReasonIDReused, rpc.ReasonParticipantUnknown, rpc.ReasonParticipantUnavailable,
+			rpc.ReasonParticipantDraining, rpc.ReasonDiskReserve, rpc.ReasonExpired,
+		} {
+			n := startNode(t, reject(reason))
+			mustRefuse(t, clientOf(t, n.addr), booking(), reason)
+			n.expectTries(1)
+		}
+	})
 }
 
 func TestSubmitRefusesBadRequestsBeforeSending(t *testing.T) {
-	n := startNode(t)
-	c := newTestClient(t, n)
-	long := booking()
-	long.Id = proto.String(strings.Repeat("x", 49))
-	huge := booking()
-	huge.Branches[0].Payload = make([]byte, rpc.MaxRequestBytes)
-	for _, req := range []*pb.SubmitRequest{long, huge} {
-		_, err := c.SubmitProto(within(t, 10*time.Second), req)
-		if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Field == "" || e.Limit == "" {
-			t.Errorf("got %v", err)
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, commit)
+		for _, req := range []*pb.SubmitRequest{{Id: new(strings.Repeat("x", 49))}, {Branches: []*pb.Branch{{Payload: make([]byte, rpc.MaxRequestBytes)}}}} {
+			if e := mustRefuse(t, clientOf(t, n.addr), req, rpc.ReasonInvalidArgument); e.Field == "" || e.Limit == "" {
+				t.Errorf("%v names no field and limit", e)
+			}
 		}
-	}
-	if len(n.requests()) != 0 {
-		t.Error("something was sent")
-	}
+		n.expectTries(0)
+	})
 }
 
+// The client replaces an expired since that it has chosen, but never the caller's.
 func TestSubmitExpired(t *testing.T) {
-	expireBelow := func(floor uint64) script {
-		return func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
-			if req.GetSince() < floor {
-				return nil, rpc.Errorf(rpc.ReasonExpired, "since %d is below %d", req.GetSince(), floor)
-			}
-			return respond(pb.Outcome_COMMIT)(ctx, req, n)
-		}
-	}
-	t.Run("a cached since is refreshed", func(t *testing.T) {
-		n := startNode(t)
-		c := newTestClient(t, n)
-		mustSubmit(t, c)
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, commit, reject(rpc.ReasonExpired), commit, reject(rpc.ReasonExpired), commit)
+		c := clientOf(t, n.addr)
+		mustCommit(t, c, 1)
 		n.setStatus(&pb.StatusResponse{AppliedIndex: 5000})
-		n.script(expireBelow(4000))
-		mustSubmit(t, c)
-		tries := n.requests()[1:]
-		if len(tries) != 2 || tries[0].GetSince() != 200 || tries[1].GetSince() != 5000 || tries[0].GetId() != tries[1].GetId() {
+		mustCommit(t, c, 1)
+		mustRefuse(t, c, &pb.SubmitRequest{Since: proto.Uint64(0)}, rpc.ReasonExpired)
+		n.expectTries(4)
+		tries := n.requests()
+		cached, refreshed, callers := tries[1], tries[2], tries[3]
+		if cached.GetSince() != 200 || refreshed.GetSince() != 5000 || cached.GetId() != refreshed.GetId() || callers.Since == nil || *callers.Since != 0 {
 			t.Errorf("tries %v", tries)
-		}
-	})
-	t.Run("a fresh since is not retried", func(t *testing.T) {
-		n := startNode(t)
-		n.script(expireBelow(4000))
-		_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking())
-		if rpc.ReasonOf(err) != rpc.ReasonExpired || len(n.requests()) != 1 {
-			t.Errorf("got %v after %d tries", err, len(n.requests()))
-		}
-	})
-	t.Run("the caller's since is never replaced", func(t *testing.T) {
-		n := startNode(t)
-		n.setStatus(&pb.StatusResponse{AppliedIndex: 5000})
-		n.script(expireBelow(4000))
-		req := booking()
-		req.Since = proto.Uint64(0)
-		_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), req)
-		if rpc.ReasonOf(err) != rpc.ReasonExpired || len(n.requests()) != 1 || n.requests()[0].Since == nil {
-			t.Errorf("got %v after %v", err, n.requests())
 		}
 	})
 }
 
 func TestSubmitOverloaded(t *testing.T) {
-	busyOnce := func(ctx context.Context, req *pb.SubmitRequest, n int) (*pb.TransactionResponse, error) {
-		if n == 1 {
-			return nil, &rpc.Error{Reason: rpc.ReasonOverloaded, Message: "queue full", RetryAfter: 150 * time.Millisecond}
+	synctest.Test(t, func(t *testing.T) {
+		const hint = 150 * time.Millisecond
+		busy := fail(&rpc.Error{Reason: rpc.ReasonOverloaded, RetryAfter: hint})
+		c, start := clientOf(t, startNode(t, busy, commit, busy, commit).addr), time.Now()
+		if mustCommit(t, c, 1); time.Since(start) < hint {
+			t.Errorf("tried again after %s, the hint was %s", time.Since(start), hint)
 		}
-		return respond(pb.Outcome_COMMIT)(ctx, req, n)
-	}
-	n := startNode(t)
-	n.script(busyOnce)
-	start := time.Now()
-	if _, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking()); err != nil {
-		t.Fatal(err)
-	}
-	if took := time.Since(start); took < 150*time.Millisecond {
-		t.Errorf("tried again after %v, the hint was 150ms", took)
-	}
-	n = startNode(t)
-	n.script(busyOnce)
-	_, err := newTestClient(t, n).SubmitProto(within(t, 10*time.Second), booking(), WithOverloadRetry(false))
-	if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Reason != rpc.ReasonOverloaded || e.RetryAfter != 150*time.Millisecond {
-		t.Errorf("got %v", err)
-	}
-}
-
-func TestSubmitEndsWithItsContext(t *testing.T) {
-	n := startNode(t)
-	entered := make(chan struct{})
-	n.script(func(ctx context.Context, _ *pb.SubmitRequest, count int) (*pb.TransactionResponse, error) {
-		if count == 1 {
-			close(entered)
+		if e := mustRefuse(t, c, booking(), rpc.ReasonOverloaded, WithOverloadRetry(false)); e.RetryAfter != hint {
+			t.Errorf("the hint is %s, want %s", e.RetryAfter, hint)
 		}
-		<-ctx.Done()
-		return nil, ctx.Err()
 	})
-	ctx, cancel := context.WithCancel(within(t, 10*time.Second))
-	go func() {
-		<-entered
-		cancel()
-	}()
-	_, err := newTestClient(t, n).SubmitProto(ctx, booking())
-	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); !ok || !errors.Is(u, context.Canceled) {
-		t.Errorf("got %v", err)
-	}
 }

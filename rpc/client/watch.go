@@ -28,7 +28,6 @@ const (
 // EXPIRED means that some events after req.Resume are no longer retained.
 func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.WatchEvent) error) error {
 	w := &watch{client: c, req: proto.CloneOf(req), f: f, lastEvent: time.Now()}
-	var r retrier
 	for {
 		addr := c.router.pick()
 		err := w.run(ctx, addr)
@@ -39,9 +38,6 @@ func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.Wat
 			return rpc.FromError(ctx.Err())
 		}
 		e := rpc.FromError(err)
-		if w.progressed {
-			w.progressed, r = false, retrier{}
-		}
 		redirected := c.router.failed(addr, e)
 		// CANCELLED, which is retryable, means here that run cancelled an idle stream.
 		if !e.Retryable() || time.Since(w.lastEvent) > watchRetryTimeout {
@@ -49,7 +45,7 @@ func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.Wat
 		}
 		// Another node may be able to serve the stream.
 		c.router.skip(addr)
-		if err := r.pause(ctx, e, redirected); err != nil {
+		if err := w.retrier.pause(ctx, e, redirected); err != nil {
 			return e
 		}
 	}
@@ -61,10 +57,10 @@ type watch struct {
 	req    *pb.WatchRequest
 	f      func(*pb.WatchEvent) error
 	// existing buffers events until the first one with a token arrives.
-	existing   []*pb.WatchEvent
-	lastEvent  time.Time
-	progressed bool  // an event arrived since the last failure
-	err        error // the error from f
+	existing  []*pb.WatchEvent
+	lastEvent time.Time
+	retrier   retrier // each event resets it
+	err       error   // the error from f
 }
 
 // run reads one stream until it fails.
@@ -94,7 +90,7 @@ func (w *watch) run(ctx context.Context, addr string) error {
 
 // deliver passes an event to f and records its token for resuming.
 func (w *watch) deliver(event *pb.WatchEvent) error {
-	w.lastEvent, w.progressed = time.Now(), true
+	w.lastEvent, w.retrier = time.Now(), retrier{}
 	if event.GetToken() == "" {
 		w.existing = append(w.existing, event)
 		return nil

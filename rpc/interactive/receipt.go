@@ -135,9 +135,9 @@ func (r *Report) add(receipt Receipt) {
 	}
 }
 
-// failed returns the report of a call that failed. If the call has left work, the run cannot commit (H2).
-func (r Report) failed() Report {
-	if len(r.Receipts) > 0 {
+// ofCall returns r as the report of a call. If the call has failed and left work, the run cannot commit (H2).
+func (r Report) ofCall(succeeded bool) Report {
+	if !succeeded && len(r.Receipts) > 0 {
 		r.Failure = max(r.Failure, RollbackOnly)
 	}
 	return r

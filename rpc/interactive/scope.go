@@ -110,13 +110,12 @@ func (s *Scope) fail(f Failure, cause string) {
 // receipt: work without a submitted receipt never commits (H1).
 func (s *Scope) finishCall(call string, values []string, succeeded bool) (Report, error) {
 	report, err := ParseReport(ReceiptHeader, values)
-	if !succeeded {
-		report = report.failed()
-	} else if err != nil || len(values) == 0 {
+	if succeeded && (err != nil || len(values) == 0) {
 		err = fmt.Errorf("%s: %w", call, ErrMissingReceipt)
 		s.Finish(Report{Failure: MissingReceipt}, err.Error())
 		return Report{}, err
 	}
+	report = report.ofCall(succeeded)
 	s.Finish(report, call+" reported "+report.Failure.String())
 	return report, nil
 }
@@ -132,10 +131,7 @@ func (s *Scope) Nest(ctx context.Context, fn func(context.Context) error) error 
 	s.mu.Unlock()
 	defer func() {
 		report, cause := inner.End()
-		if !succeeded {
-			report = report.failed()
-		}
-		s.Finish(report, cmp.Or(cause, "a nested transaction failed"))
+		s.Finish(report.ofCall(succeeded), cmp.Or(cause, "a nested transaction failed"))
 	}()
 	err := fn(NewContext(ctx, inner))
 	succeeded = err == nil
@@ -156,10 +152,7 @@ func (s *Scope) End() (report Report, cause string) {
 // respond ends the scope of a request and returns the value of its ReceiptHeader.
 func (s *Scope) respond(succeeded bool) string {
 	report, _ := s.End()
-	if !succeeded {
-		report = report.failed()
-	}
-	return report.String()
+	return report.ofCall(succeeded).String()
 }
 
 // FailureOf returns the retryable failure that corresponds to an abort reason, or 0.

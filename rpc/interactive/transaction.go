@@ -16,7 +16,7 @@ import (
 const (
 	TransactionHeader = "concordat-transaction" // request: ID/RUN
 	OptionsHeader     = "concordat-options"     // request, optional: priority=N, idle-timeout-ms=N
-	OwnersHeader      = "concordat-owners"      // request, optional: PARTICIPANT=OWNER, ...
+	OwnersHeader      = "concordat-owners"      // request, optional: PARTICIPANT=OWNER, ...; OWNER names the endpoint with the open branch
 	ReceiptHeader     = "concordat-receipt"     // response: a Report
 )
 

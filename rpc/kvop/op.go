@@ -55,14 +55,7 @@ const (
 
 // Encode returns the payload for ops without validating them. It is the inverse of Parse.
 func Encode(ops []Op) []byte {
-	b := []byte(`{"ops":[`)
-	for i, op := range ops {
-		if i > 0 {
-			b = append(b, ',')
-		}
-		b = op.appendJSON(b)
-	}
-	return append(b, "]}"...)
+	return append(appendList([]byte(`{"ops":`), ops, Op.appendJSON), '}')
 }
 
 func (op Op) appendJSON(b []byte) []byte {
@@ -73,7 +66,7 @@ func (op Op) appendJSON(b []byte) []byte {
 	case Put:
 		b = op.Value.AppendJSON(append(b, `,"value":`...))
 	case Append:
-		b = Value{typ: List, list: op.Values}.AppendJSON(append(b, `,"values":`...))
+		b = appendList(append(b, `,"values":`...), op.Values, Value.AppendJSON)
 	case Add:
 		b = strconv.AppendInt(append(b, `,"delta":`...), op.Delta, 10)
 		if op.Min != nil {

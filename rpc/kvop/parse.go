@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"unicode/utf8"
 
 	"github.com/go-json-experiment/json"
@@ -12,9 +13,6 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
-
-// Whole is the field name in errors that concern the entire payload.
-const Whole = "payload"
 
 // operation is an Op as JSON. Fields that are absent are nil.
 type operation struct {
@@ -35,7 +33,7 @@ func Parse(payload []byte) ([]Op, error) {
 	var p struct {
 		Ops []operation `json:"ops"`
 	}
-	if err := strictjson.Unmarshal(Whole, payload, fsm.MaxPayloadBytes, &p); err != nil {
+	if err := strictjson.Unmarshal("payload", payload, fsm.MaxPayloadBytes, &p); err != nil {
 		return nil, err
 	}
 	if len(p.Ops) == 0 || len(p.Ops) > MaxOps {
@@ -45,11 +43,7 @@ func Parse(payload []byte) ([]Op, error) {
 	for i := range p.Ops {
 		op, err := p.Ops[i].check()
 		if fe, ok := errors.AsType[*fsm.FieldError](err); ok {
-			path := fmt.Sprintf("ops[%d]", i)
-			if fe.Field != "" {
-				path += "." + fe.Field
-			}
-			return nil, badField(path, fe.Limit, fe.Got)
+			return nil, badField(strings.TrimSuffix(fmt.Sprintf("ops[%d].%s", i, fe.Field), "."), fe.Limit, fe.Got)
 		}
 		ops[i] = op
 	}

@@ -21,19 +21,16 @@ func EncodeResults(results []Result) []byte {
 	if len(results) == 0 {
 		return nil
 	}
-	b := []byte(`{"results":[`)
-	for i, r := range results {
-		if i > 0 {
-			b = append(b, ',')
-		}
-		b = appendString(append(b, `{"key":`...), r.Key)
-		b = strconv.AppendBool(append(b, `,"exists":`...), r.Exists)
-		if r.Exists {
-			b = r.Value.AppendJSON(append(b, `,"value":`...))
-		}
-		b = append(b, '}')
+	return append(appendList([]byte(`{"results":`), results, Result.appendJSON), '}')
+}
+
+func (r Result) appendJSON(b []byte) []byte {
+	b = appendString(append(b, `{"key":`...), r.Key)
+	b = strconv.AppendBool(append(b, `,"exists":`...), r.Exists)
+	if r.Exists {
+		b = r.Value.AppendJSON(append(b, `,"value":`...))
 	}
-	return append(b, "]}"...)
+	return append(b, '}')
 }
 
 // ParseResults is the inverse of EncodeResults. Errors are of type *fsm.FieldError.

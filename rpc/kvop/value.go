@@ -1,6 +1,7 @@
 package kvop
 
 import (
+	"cmp"
 	"slices"
 	"strconv"
 
@@ -17,18 +18,10 @@ const (
 	List
 )
 
+var typeNames = map[Type]string{String: "string", Int: "integer", List: "list"}
+
 // String returns the type's name in messages.
-func (t Type) String() string {
-	switch t {
-	case String:
-		return "string"
-	case Int:
-		return "integer"
-	case List:
-		return "list"
-	}
-	return "nothing"
-}
+func (t Type) String() string { return cmp.Or(typeNames[t], "nothing") }
 
 // Value is an immutable string, 64-bit integer or list of them. The zero Value represents an absent value.
 type Value struct {
@@ -93,20 +86,25 @@ func (v Value) AppendJSON(b []byte) []byte {
 	case Int:
 		return strconv.AppendInt(b, v.num, 10)
 	case List:
-		b = append(b, '[')
-		for i, e := range v.list {
-			if i > 0 {
-				b = append(b, ',')
-			}
-			b = e.AppendJSON(b)
-		}
-		return append(b, ']')
+		return appendList(b, v.list, Value.AppendJSON)
 	}
 	return append(b, "null"...)
 }
 
 // String returns the value as JSON.
 func (v Value) String() string { return string(v.AppendJSON(nil)) }
+
+// appendList appends elements as a JSON array.
+func appendList[T any](b []byte, elements []T, appendJSON func(T, []byte) []byte) []byte {
+	b = append(b, '[')
+	for i, e := range elements {
+		if i > 0 {
+			b = append(b, ',')
+		}
+		b = appendJSON(e, b)
+	}
+	return append(b, ']')
+}
 
 // appendString appends s as a JSON string. Unlike encoding/json, it does not escape <, > and &.
 func appendString(b []byte, s string) []byte {

@@ -104,7 +104,8 @@ func (c *Client) stream(cc *grpc.ClientConn) *clientStream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.current == nil || c.current.closed() {
-		c.current = c.newStream(cc)
+		c.current = &clientStream{client: c, out: newSendQueue(), pending: map[uint64]pendingCall{}}
+		go c.current.run(cc)
 	}
 	return c.current
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"io"
 	"sync"
-	"sync/atomic"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
@@ -41,18 +40,12 @@ func (c pendingCall) complete(a *carriedAnswer) {
 type clientStream struct {
 	client    *Client
 	out       *sendQueue
-	responded atomic.Bool // a response has arrived, so the server implements Carry
+	responded bool // a response has arrived, so the server implements Carry; only run uses it
 
 	mu      sync.Mutex // guards the fields below
 	last    uint64
 	pending map[uint64]pendingCall // the goroutine that removes a call must call its done
 	err     error                  // why the stream closed
-}
-
-func (c *Client) newStream(cc *grpc.ClientConn) *clientStream {
-	s := &clientStream{client: c, out: newSendQueue(), pending: map[uint64]pendingCall{}}
-	go s.run(cc)
-	return s
 }
 
 // run sends and receives until the stream fails or the connection closes.
@@ -81,16 +74,16 @@ func (s *clientStream) receive(stream grpc.ClientStream) error {
 	for {
 		frame := &inFrame{}
 		err := stream.RecvMsg(frame)
-		if err == nil {
-			answers, err = readAnswers(frame.bytes, answers[:0])
+		if err == io.EOF {
+			return status.Error(codes.Unavailable, "the server closed the multiplexed stream")
 		}
 		if err != nil {
-			if err == io.EOF {
-				err = status.Error(codes.Unavailable, "the server closed the multiplexed stream")
-			}
 			return err
 		}
-		s.responded.Store(true)
+		if answers, err = readItems(frame.bytes, answers[:0], readAnswer); err != nil {
+			return err
+		}
+		s.responded = true
 		for i := range answers {
 			if call, ok := s.remove(answers[i].number); ok {
 				call.complete(&answers[i])
@@ -151,7 +144,7 @@ func (s *clientStream) cancel(number uint64) bool {
 // executed none of them, and they fail with errUnsupported.
 func (s *clientStream) close(err error) {
 	s.mu.Lock()
-	if status.Code(err) == codes.Unimplemented && !s.responded.Load() {
+	if status.Code(err) == codes.Unimplemented && !s.responded {
 		err = errUnsupported
 		s.client.unsupported.Store(true)
 	} else {

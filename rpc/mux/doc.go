@@ -8,5 +8,4 @@
 //	server.go        Server: the server's end of a stream
 //	frame.go         frame encoding and decoding
 //	sendqueue.go     batches calls or responses into frames
-//	workerpool.go    reusable goroutines for handlers
 package mux

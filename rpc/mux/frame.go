@@ -61,37 +61,33 @@ type callHeader struct {
 	metadata  []string
 }
 
-// size returns the encoded size of the call, given the size of its request.
-func (c *callHeader) size(request int) int {
-	n := sizeVarint(callNumber, c.number) + sizeBytes(callMethod, len(c.method)) + sizeBytes(callRequest, request) + sizeVarint(callTimeout, c.timeoutUs)
-	for _, s := range c.metadata {
-		n += protowire.SizeTag(callMetadata) + protowire.SizeBytes(len(s))
-	}
-	return n
-}
-
 // appendCall appends a call to a frame. request may be nil; see appendMessage for size.
 func appendCall(b []byte, c *callHeader, request proto.Message, size int) ([]byte, error) {
-	b = appendVarint(appendItem(b, c.size(size)), callNumber, c.number)
+	total := sizeVarint(callNumber, c.number) + sizeBytes(callMethod, len(c.method)) + sizeBytes(callRequest, size) + sizeVarint(callTimeout, c.timeoutUs)
+	for _, s := range c.metadata {
+		total += protowire.SizeTag(callMetadata) + protowire.SizeBytes(len(s))
+	}
+	b = appendVarint(appendLength(b, frameItems, total), callNumber, c.number)
 	if c.method != "" {
-		b = protowire.AppendString(protowire.AppendTag(b, callMethod, protowire.BytesType), c.method)
+		b = append(appendLength(b, callMethod, len(c.method)), c.method...)
 	}
 	b, err := appendMessage(b, callRequest, request, size)
 	b = appendVarint(b, callTimeout, c.timeoutUs)
 	for _, s := range c.metadata {
-		b = protowire.AppendString(protowire.AppendTag(b, callMetadata, protowire.BytesType), s)
+		b = append(appendLength(b, callMetadata, len(s)), s...)
 	}
 	return b, err
 }
 
 // appendAnswer appends a response or a status, depending on field, to a frame.
 func appendAnswer(b []byte, number uint64, field protowire.Number, message proto.Message, size int) ([]byte, error) {
-	b = appendItem(b, sizeVarint(answerNumber, number)+sizeBytes(field, size))
+	b = appendLength(b, frameItems, sizeVarint(answerNumber, number)+sizeBytes(field, size))
 	return appendMessage(appendVarint(b, answerNumber, number), field, message, size)
 }
 
-func appendItem(b []byte, size int) []byte {
-	return protowire.AppendVarint(protowire.AppendTag(b, frameItems, protowire.BytesType), uint64(size))
+// appendLength starts a length-delimited field of size bytes.
+func appendLength(b []byte, field protowire.Number, size int) []byte {
+	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(size))
 }
 
 // appendMessage appends a message field. It uses cached sizes, so size must come from a fresh proto.Size call.
@@ -99,7 +95,7 @@ func appendMessage(b []byte, field protowire.Number, message proto.Message, size
 	if size == 0 {
 		return b, nil
 	}
-	b = protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(size))
+	b = appendLength(b, field, size)
 	start := len(b)
 	b, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b, message)
 	if err == nil && len(b)-start != size {
@@ -129,17 +125,17 @@ func sizeBytes(field protowire.Number, n int) int {
 	return protowire.SizeTag(field) + protowire.SizeBytes(n)
 }
 
-// readCalls appends the calls of a CallFrame to calls.
-func readCalls(frame []byte, calls []carriedCall) ([]carriedCall, error) {
-	err := readFields(frame, func(field protowire.Number, item []byte, _ uint64) error {
-		if field != frameItems || item == nil {
+// readItems decodes each call or answer of a frame with read, and appends it to items.
+func readItems[T any](frame []byte, items []T, read func(item []byte) (T, error)) ([]T, error) {
+	err := readFields(frame, func(field protowire.Number, bytes []byte, _ uint64) error {
+		if field != frameItems || bytes == nil {
 			return nil
 		}
-		call, err := readCall(item)
-		calls = append(calls, call)
+		item, err := read(bytes)
+		items = append(items, item)
 		return err
 	})
-	return calls, err
+	return items, err
 }
 
 func readCall(item []byte) (c carriedCall, err error) {
@@ -163,28 +159,19 @@ func readCall(item []byte) (c carriedCall, err error) {
 	return c, err
 }
 
-// readAnswers appends the answers of an AnswerFrame to answers.
-func readAnswers(frame []byte, answers []carriedAnswer) ([]carriedAnswer, error) {
-	err := readFields(frame, func(field protowire.Number, item []byte, _ uint64) error {
-		if field != frameItems || item == nil {
-			return nil
+func readAnswer(item []byte) (a carriedAnswer, err error) {
+	err = readFields(item, func(field protowire.Number, bytes []byte, v uint64) error {
+		switch {
+		case field == answerNumber && bytes == nil:
+			a.number = v
+		case field == answerResponse && bytes != nil:
+			a.response = bytes
+		case field == answerStatus && bytes != nil:
+			a.status = bytes
 		}
-		a := carriedAnswer{}
-		err := readFields(item, func(field protowire.Number, bytes []byte, v uint64) error {
-			switch {
-			case field == answerNumber && bytes == nil:
-				a.number = v
-			case field == answerResponse && bytes != nil:
-				a.response = bytes
-			case field == answerStatus && bytes != nil:
-				a.status = bytes
-			}
-			return nil
-		})
-		answers = append(answers, a)
-		return err
+		return nil
 	})
-	return answers, err
+	return a, err
 }
 
 // readFields calls each for every varint field (bytes is nil) and length-delimited field (bytes is not nil) of a
@@ -196,7 +183,7 @@ func readFields(message []byte, each func(field protowire.Number, bytes []byte, 
 			return protowire.ParseError(n)
 		}
 		if field > protowire.MaxValidNumber {
-			return errFieldNumber
+			return errors.New("field number out of range")
 		}
 		message = message[n:]
 		var bytes []byte
@@ -223,14 +210,9 @@ func readFields(message []byte, each func(field protowire.Number, bytes []byte, 
 	return nil
 }
 
-var (
-	errFieldNumber = errors.New("field number out of range")
-	errInvalidUTF8 = errors.New("string is not valid UTF-8")
-)
-
 func checkUTF8(b []byte) error {
 	if !utf8.Valid(b) {
-		return errInvalidUTF8
+		return errors.New("string is not valid UTF-8")
 	}
 	return nil
 }

@@ -40,7 +40,7 @@ func TestCallFrameMatchesProtobuf(t *testing.T) {
 		if err != nil || !bytes.Equal(byHand, want) {
 			t.Fatalf("by hand  %x\nprotobuf %x, %v", byHand, want, err)
 		}
-		sameCalls(t, want)
+		checkDecoding(t, want)
 	})
 }
 
@@ -68,56 +68,29 @@ func TestAnswerFrameMatchesProtobuf(t *testing.T) {
 		if err != nil || !bytes.Equal(byHand, want) {
 			t.Fatalf("by hand  %x\nprotobuf %x, %v", byHand, want, err)
 		}
-		sameAnswers(t, want)
+		checkDecoding(t, want)
 	})
 }
 
-type failer interface {
-	Fatalf(string, ...any)
-}
-
-// sameCalls checks that readCalls and proto.Unmarshal agree on arbitrary data.
-func sameCalls(t failer, data []byte) {
-	frame := &pb.CallFrame{}
-	want := proto.Unmarshal(data, frame)
-	calls, err := readCalls(data, nil)
-	if (want == nil) != (err == nil) {
-		t.Fatalf("%x: got error %v, protobuf returns %v", data, err, want)
-	}
-	if err != nil {
-		return
-	}
-	if len(calls) != len(frame.GetCalls()) {
-		t.Fatalf("%x: %d calls, want %d", data, len(calls), len(frame.GetCalls()))
-	}
-	for i, w := range frame.GetCalls() {
-		c := calls[i]
-		if c.number != w.GetNumber() || string(c.method) != w.GetMethod() || !bytes.Equal(c.request, w.GetRequest()) ||
-			c.timeoutUs != w.GetTimeoutUs() || !slices.Equal(c.metadata, w.GetMetadata()) {
-			t.Fatalf("%x: call %d is %+v, want %v", data, i, c, w)
+// checkDecoding checks that readItems and proto.Unmarshal agree on arbitrary data, as calls and as answers.
+func checkDecoding(t rapid.TB, data []byte) {
+	compare := func(got proto.Message, err error) {
+		want := got.ProtoReflect().New().Interface()
+		wantErr := proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(data, want)
+		if (err == nil) != (wantErr == nil) || err == nil && !proto.Equal(got, want) {
+			t.Fatalf("%x: got %v, %v; protobuf returns %v, %v", data, got, err, want, wantErr)
 		}
 	}
-}
-
-func sameAnswers(t failer, data []byte) {
-	frame := &pb.AnswerFrame{}
-	want := proto.Unmarshal(data, frame)
-	answers, err := readAnswers(data, nil)
-	if (want == nil) != (err == nil) {
-		t.Fatalf("%x: got error %v, protobuf returns %v", data, err, want)
-	}
-	if err != nil {
-		return
-	}
-	if len(answers) != len(frame.GetAnswers()) {
-		t.Fatalf("%x: %d answers, want %d", data, len(answers), len(frame.GetAnswers()))
-	}
-	for i, w := range frame.GetAnswers() {
-		a := answers[i]
-		if a.number != w.GetNumber() || !bytes.Equal(a.response, w.GetResponse()) || !bytes.Equal(a.status, w.GetStatus()) {
-			t.Fatalf("%x: answer %d is %+v, want %v", data, i, a, w)
-		}
-	}
+	calls, err := readItems(data, nil, func(item []byte) (*pb.CarriedCall, error) {
+		c, err := readCall(item)
+		return &pb.CarriedCall{Number: c.number, Method: string(c.method), Request: c.request, TimeoutUs: c.timeoutUs, Metadata: c.metadata}, err
+	})
+	compare(&pb.CallFrame{Calls: calls}, err)
+	answers, err := readItems(data, nil, func(item []byte) (*pb.CarriedAnswer, error) {
+		a, err := readAnswer(item)
+		return &pb.CarriedAnswer{Number: a.number, Response: a.response, Status: a.status}, err
+	})
+	compare(&pb.AnswerFrame{Answers: answers}, err)
 }
 
 func FuzzFrames(f *testing.F) {
@@ -137,8 +110,5 @@ func FuzzFrames(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
-	f.Fuzz(func(t *testing.T, data []byte) {
-		sameCalls(t, data)
-		sameAnswers(t, data)
-	})
+	f.Fuzz(func(t *testing.T, data []byte) { checkDecoding(t, data) })
 }

@@ -6,6 +6,7 @@ import (
 	"io"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -14,6 +15,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -26,8 +28,6 @@ type Server struct {
 	Stopping         <-chan struct{} // once it is closed, streams reject new calls and drain
 	// Errorf creates the Server's own errors. Unavailable means shutdown, ResourceExhausted too many calls.
 	Errorf func(code codes.Code, format string, args ...any) error
-	// OnQueued receives the encoded size of each response that a stream has queued.
-	OnQueued func(stream context.Context, bytes int)
 
 	methods map[string]*method
 	total   atomic.Int64 // calls in flight on all streams
@@ -48,8 +48,13 @@ func (c *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
-// maxFullStreams times MaxCalls limits the calls in flight on all streams. A connection normally has one stream.
-const maxFullStreams = 64
+const (
+	// maxFullStreams times MaxCalls limits the calls in flight on all streams. A connection normally has one stream.
+	maxFullStreams = 64
+	// idleInterval is how often a stream stops its idle workers. Otherwise the workers of a burst would live as long
+	// as the stream.
+	idleInterval = 5 * time.Second
+)
 
 // Carry serves one stream until it closes or the server stops, then waits for the calls in flight. If the stream
 // fails, their contexts are cancelled.
@@ -57,22 +62,15 @@ func (c *Server) Carry(stream pb.Calls_CarryServer) error {
 	if err := stream.SendHeader(nil); err != nil { // the client waits for it
 		return err
 	}
-	s := &serverStream{Server: c, stream: stream, out: newSendQueue(), calls: map[uint64]*serverCall{}, workers: &workerPool{work: make(chan *serverCall)}}
+	s := &serverStream{Server: c, stream: stream, out: newSendQueue(), calls: map[uint64]*serverCall{}, work: make(chan *serverCall)}
 	var sending sync.WaitGroup
 	sending.Go(func() { s.out.send(stream) })
-	recvErr := make(chan error, 1)
-	go func() { recvErr <- s.receive() }()
-	var err error
-	select {
-	case err = <-recvErr:
-	case <-c.Stopping:
-		err = s.Errorf(codes.Unavailable, "the server is shutting down")
-	}
+	err := s.serve()
 	s.mu.Lock()
 	s.closed = true
 	s.mu.Unlock()
 	s.inFlight.Wait()
-	s.workers.close()
+	close(s.work)
 	s.out.close()
 	sending.Wait()
 	return err
@@ -82,12 +80,29 @@ type serverStream struct {
 	*Server
 	stream   grpc.ServerStream
 	out      *sendQueue
-	workers  *workerPool
 	inFlight sync.WaitGroup
+	work     chan *serverCall // to an idle worker; nil stops it
 
 	mu     sync.Mutex // guards the fields below
 	calls  map[uint64]*serverCall
 	closed bool // new calls are rejected
+}
+
+// serve receives calls until the stream closes or the server stops.
+func (s *serverStream) serve() error {
+	recvErr := make(chan error, 1)
+	go func() { recvErr <- s.receive() }()
+	for tick := time.Tick(idleInterval); ; {
+		select {
+		case err := <-recvErr:
+			return err
+		case <-s.Stopping:
+			return s.Errorf(codes.Unavailable, "the server is shutting down")
+		case <-tick:
+			for s.sendToIdleWorker(nil) { // stop all idle workers
+			}
+		}
+	}
 }
 
 func (s *serverStream) receive() error {
@@ -98,13 +113,11 @@ func (s *serverStream) receive() error {
 		if err == io.EOF {
 			return nil
 		}
-		if err == nil {
-			if calls, err = readCalls(frame.bytes, calls[:0]); err != nil {
-				err = s.Errorf(codes.InvalidArgument, "cannot decode a frame of calls: %w", err)
-			}
-		}
 		if err != nil {
 			return err
+		}
+		if calls, err = readItems(frame.bytes, calls[:0], readCall); err != nil {
+			return s.Errorf(codes.InvalidArgument, "cannot decode a frame of calls: %w", err)
 		}
 		for i := range calls {
 			s.out.waitNotFull() // backpressure on a client that does not read responses
@@ -127,13 +140,32 @@ func (s *serverStream) dispatch(call *carriedCall, frame *inFrame) {
 	}
 	in := &serverCall{method: m, owner: s, number: call.number, request: call.request, frame: frame}
 	in.ctx, in.cancel = context.WithTimeout(s.context(call), call.timeout())
-	if err := s.register(in.number, in); err != nil {
+	if err := s.register(in); err != nil {
 		in.cancel()
 		s.respond(call.number, nil, err)
 		return
 	}
 	frame.refs.Add(1)
-	s.workers.do(in)
+	if !s.sendToIdleWorker(in) {
+		go s.worker(in)
+	}
+}
+
+// sendToIdleWorker returns false if no worker is idle.
+func (s *serverStream) sendToIdleWorker(c *serverCall) bool {
+	select {
+	case s.work <- c:
+		return true
+	default:
+		return false
+	}
+}
+
+// worker runs c and further calls. Goroutines are reused because growing a new stack is much of the cost of a small call.
+func (s *serverStream) worker(c *serverCall) {
+	for ; c != nil; c = <-s.work {
+		c.run()
+	}
 }
 
 // context returns the stream's context with the call's metadata.
@@ -145,21 +177,21 @@ func (s *serverStream) context(call *carriedCall) context.Context {
 }
 
 // register records a call as in flight, or returns the reason to reject it.
-func (s *serverStream) register(number uint64, c *serverCall) error {
+func (s *serverStream) register(c *serverCall) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch _, known := s.calls[number]; {
+	switch _, known := s.calls[c.number]; {
 	case s.closed:
 		return s.Errorf(codes.Unavailable, "the server is shutting down")
 	case known:
-		return s.Errorf(codes.InvalidArgument, "call %d is already in flight", number)
+		return s.Errorf(codes.InvalidArgument, "call %d is already in flight", c.number)
 	case len(s.calls) >= s.MaxCalls:
 		return s.Errorf(codes.ResourceExhausted, "%d calls are in flight on this connection", len(s.calls))
 	case s.total.Load() >= maxFullStreams*int64(s.MaxCalls):
 		return s.Errorf(codes.ResourceExhausted, "%d calls are in flight on this server", s.total.Load())
 	}
 	s.total.Add(1)
-	s.calls[number] = c
+	s.calls[c.number] = c
 	s.inFlight.Add(1)
 	return nil
 }
@@ -202,7 +234,7 @@ func (s *serverStream) send(number uint64, field protowire.Number, message proto
 		}
 		longer, err := appendAnswer(frame, number, field, message, size)
 		if err == nil {
-			s.OnQueued(s.stream.Context(), len(longer)-len(frame))
+			limit.ChargeResponse(s.stream.Context(), len(longer)-len(frame))
 		}
 		return longer, err
 	})

@@ -134,6 +134,7 @@ func (e env) accepts(address string, c *auth.Credentials) bool {
 func (e env) revoke(c *auth.Credentials) {
 	e.must(e.Client.Revoke(e.ctx(), &pb.Revocation{Serial: c.Self().Serial()}))
 	e.eventually("the revocation has arrived", func() bool {
+		time.Sleep(100 * time.Millisecond) // paces the TLS handshakes
 		accepts := func(n *local.Node) bool { return n.ID != c.Self().Name && e.accepts(n.RPC, c) }
 		return !e.accepts(e.Participants["seats"].Endpoint, c) && !slices.ContainsFunc(e.Nodes, accepts)
 	})
@@ -145,7 +146,7 @@ func revokedStreams(t *testing.T, e env) {
 	watch, err := pb.NewCoordinatorClient(e.dial(e.Follower().RPC, c)).Watch(e.ctx(), &pb.WatchRequest{})
 	e.must(watch, err)
 	e.must(watch.Recv())
-	events, err := e.open(nil, token, "GET", e.URL(e.Follower())+"/v1/transactions:watch", "")
+	events, err := e.open(e.transport(nil), token, "GET", e.URL(e.Follower())+"/v1/transactions:watch", "")
 	e.must(events, err)
 	defer events.Body.Close()
 	e.must(e.Client.RevokeToken(e.ctx(), token))
@@ -238,7 +239,7 @@ func TestRevokedLeader(t *testing.T) {
 	if e.accepts(survivor.RPC, stolen) {
 		t.Error("the restarted node accepts the revoked certificate")
 	}
-	resp, err := e.open(nil, token, "GET", e.URL(survivor)+"/metrics", "")
+	resp, err := e.open(e.transport(nil), token, "GET", e.URL(survivor)+"/metrics", "")
 	e.must(resp, err)
 	if _ = resp.Body.Close(); resp.StatusCode == http.StatusOK {
 		t.Error("the restarted node accepts the revoked token")

@@ -52,7 +52,7 @@ func (e env) eventually(what string, ok func() bool) {
 }
 
 func (e env) dial(address string, c *auth.Credentials, opts ...rpc.DialOption) *rpc.Conn {
-	conn, err := rpc.Dialer(c, opts...)(address, auth.Identity{})
+	conn, err := rpc.Dialer(c, append(opts, certs.NoDialTimeout())...)(address, auth.Identity{})
 	e.must(conn, err)
 	e.T.Cleanup(func() { _ = conn.Close() })
 	return conn
@@ -81,8 +81,15 @@ func presenting(c *auth.Credentials) *tls.Config {
 	}}
 }
 
-// open sends an HTTP request with a certificate, a token or neither. header holds names and values.
-func (e env) open(c *auth.Credentials, token, method, url, body string, header ...string) (*http.Response, error) {
+// transport returns an HTTP transport that presents c, if it is not nil.
+func (e env) transport(c *auth.Credentials) *http.Transport {
+	t := &http.Transport{TLSClientConfig: presenting(c)}
+	e.T.Cleanup(t.CloseIdleConnections)
+	return t
+}
+
+// open sends an HTTP request, with a token unless that is empty. header holds names and values.
+func (e env) open(via *http.Transport, token, method, url, body string, header ...string) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(e.ctx(), method, url, strings.NewReader(body))
 	e.must(req, err)
 	req.Header.Set("Content-Type", "application/json")
@@ -92,12 +99,12 @@ func (e env) open(c *auth.Credentials, token, method, url, body string, header .
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Set(header[i], header[i+1])
 	}
-	return (&http.Transport{TLSClientConfig: presenting(c), DisableKeepAlives: true}).RoundTrip(req)
+	return via.RoundTrip(req)
 }
 
 // send sends a request with a token to a follower.
 func (e env) send(token, method, path, body string, header ...string) cluster.Response {
-	resp, err := e.open(nil, token, method, e.URL(e.Follower())+path, body, header...)
+	resp, err := e.open(e.transport(nil), token, method, e.URL(e.Follower())+path, body, header...)
 	e.must(resp, err)
 	defer resp.Body.Close()
 	text, err := io.ReadAll(resp.Body)

@@ -56,6 +56,7 @@ type caller struct {
 	id          auth.Identity // zero if the credential is invalid
 	certificate *auth.Credentials
 	token       string
+	transport   *http.Transport
 }
 
 // The verdicts of a server.
@@ -65,6 +66,9 @@ const (
 	unknown  = "unauthenticated" // UNAUTHENTICATED or 401
 	rejected = "rejected"        // by TLS
 )
+
+// noVerdict is in the error of a server that needs the leader's policy to decide, and did not get it in time.
+const noVerdict = "cannot get the grants"
 
 // matrix compares the servers with the table in the documentation.
 type matrix struct {
@@ -133,6 +137,9 @@ func (m *matrix) addCallers() {
 		caller{name: "token of a revoked identity", token: m.token(eve)},
 		caller{name: "revoked token", token: leaked},
 		caller{name: "expired token", token: short.GetSecret()})
+	for i, c := range m.callers {
+		m.callers[i].transport = m.transport(c.certificate)
+	}
 	m.must(m.Client.SetGrant(m.ctx(), &pb.Grant{Identity: bob.String(), Role: "viewer"}))
 	m.must(m.Client.RevokeToken(m.ctx(), leaked))
 	m.must(m.Client.Revoke(m.ctx(), &pb.Revocation{Identity: eve.String()}))
@@ -140,8 +147,10 @@ func (m *matrix) addCallers() {
 	m.eventually("the token has expired", func() bool { return time.Now().After(short.GetToken().GetExpiresAt().AsTime()) })
 }
 
-// check compares one verdict with the table.
-func (m *matrix) check(method, where string, c caller, got string) {
+// check asks until it gets a verdict, and compares that with the table.
+func (m *matrix) check(method, where string, c caller, ask func() string) {
+	var got string
+	m.eventually(where+" gets the policy", func() bool { got = ask(); return got != noVerdict })
 	cells, want := m.table[method], denied
 	if cells == nil {
 		m.T.Fatalf("%s is served and has no row", method)
@@ -204,7 +213,7 @@ func (m *matrix) checkGRPC(address string) {
 				if strings.HasPrefix(name, "Participant.") && requests[name] == "" && address != m.Participants["seats"].Endpoint && c.name == owners[auth.Participant] {
 					continue // a node does not implement the method, and an empty request names no participant
 				}
-				m.check(name, where, c, m.call(conn, d, strings.ReplaceAll(requests[name], "OWNER", owners[c.id.Role])))
+				m.check(name, where, c, func() string { return m.call(conn, d, strings.ReplaceAll(requests[name], "OWNER", owners[c.id.Role])) })
 			}
 		}
 		_ = stock.Close()
@@ -225,6 +234,9 @@ func (m *matrix) call(conn grpc.ClientConnInterface, d protoreflect.MethodDescri
 		if err = stream.RecvMsg(resp); err == io.EOF {
 			err = nil
 		}
+	}
+	if err != nil && strings.Contains(err.Error(), noVerdict) {
+		return noVerdict
 	}
 	switch rpc.ReasonOf(err) {
 	case rpc.ReasonPermissionDenied:
@@ -268,12 +280,19 @@ func (m *matrix) checkRoutes(node string) {
 func (m *matrix) checkHTTP(method, verb, url, body string) {
 	verdicts := map[int]string{http.StatusUnauthorized: unknown, http.StatusForbidden: denied, http.StatusInternalServerError: "500"}
 	for _, c := range m.callers {
-		verdict := rejected
-		// The gateway must not pass the forged header on.
-		if resp, err := m.open(c.certificate, c.token, verb, url, body, "Concordat-Caller", "operator/ann certificate:1 99999999999999"); err == nil {
-			verdict = cmp.Or(verdicts[resp.StatusCode], passed)
-			_ = resp.Body.Close()
-		}
-		m.check(method, url, c, verdict)
+		m.check(method, url, c, func() string {
+			// The gateway must not pass the forged header on.
+			resp, err := m.open(c.transport, c.token, verb, url, body, "Concordat-Caller", "operator/ann certificate:1 99999999999999")
+			if err != nil {
+				return rejected
+			}
+			defer resp.Body.Close()
+			if resp.ContentLength >= 0 { // not a stream, so the connection can be reused
+				if text, _ := io.ReadAll(resp.Body); strings.Contains(string(text), noVerdict) {
+					return noVerdict
+				}
+			}
+			return cmp.Or(verdicts[resp.StatusCode], passed)
+		})
 	}
 }

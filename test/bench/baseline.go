@@ -2,73 +2,33 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"os"
 	"strings"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/bench/baseline"
 )
 
-func none() []int { return nil }
-
-// dialBaseline makes a client of a process of the baseline.
-func (s *testbed) dialBaseline(address string) (baseline.Client, error) {
-	client, err := baseline.Dial(address, connections)
-	if err == nil {
-		s.atEnd(client.Close)
-	}
-	return client, err
-}
-
-// startBaseline starts three reference systems: minimal two-phase commit, a Raft command and a gRPC call.
-func startBaseline(ctx context.Context, s *testbed) ([]*system, error) {
-	f, err := s.startBaselineNodes(ctx)
-	if err != nil {
-		return nil, err
-	}
-	call := func(method string) func(context.Context, int, uint64) error {
-		return func(ctx context.Context, caller int, number uint64) error {
-			return f.clients[f.leader].Call(ctx, method, caller/callersPerConnection, number)
-		}
-	}
-	echo, err := s.dialBaseline(f.participants[0])
-	if err != nil {
-		return nil, err
-	}
-	return []*system{
-		{name: "grpc", nodes: pids(f.others[0]), others: none, do: func(ctx context.Context, caller int, number uint64) error {
-			return echo.Call(ctx, "Echo", caller/callersPerConnection, number)
-		}},
-		{name: "raft", nodes: pids(f.nodes...), others: none, findLeader: f.findLeader, do: call("Put")},
-		{name: "baseline", nodes: pids(f.nodes...), others: pids(f.others...), findLeader: f.findLeader, do: call("Submit"),
-			unfinished: func(ctx context.Context) (int, error) {
-				state, err := f.clients[f.leader].State(ctx)
-				return state.Unfinished, err
-			}},
-	}, nil
-}
-
 // baselineNodes are three nodes and two participants of the baseline.
 type baselineNodes struct {
 	nodes, others []*local.Process
-	participants  []string // addresses
-	clients       []baseline.Client
+	clients       []baseline.Client // by node
+	echo          baseline.Client   // of the first participant
 	leader        int
 }
 
-func (s *testbed) startBaselineNodes(ctx context.Context) (*baselineNodes, error) {
-	free, err := freeAddresses(2*nodes + 2)
-	if err != nil {
-		return nil, err
+func (s *testbed) startBaseline(ctx context.Context) *baselineNodes {
+	dial := func(address string) baseline.Client {
+		c := must(baseline.Dial(address, connections))
+		s.atEnd(c.Close)
+		return c
 	}
-	f := &baselineNodes{participants: free[2*nodes:]}
-	for i, address := range f.participants {
-		p, err := s.startSelf(fmt.Sprintf("p%d", i+1), baseline.Role, "-listen", address)
-		if err != nil {
-			return nil, err
-		}
-		f.others = append(f.others, p)
+	self, free := must(os.Executable()), s.freeAddresses(2*nodes+2)
+	participants := free[2*nodes:]
+	f := &baselineNodes{}
+	for i, address := range participants {
+		f.others = append(f.others, s.start(fmt.Sprintf("p%d", i+1), self, baseline.Role, "-listen", address))
 	}
 	var peers []string
 	for i := range nodes {
@@ -76,31 +36,38 @@ func (s *testbed) startBaselineNodes(ctx context.Context) (*baselineNodes, error
 	}
 	for i := range nodes {
 		name, listen := fmt.Sprintf("n%d", i+1), free[nodes+i]
-		p, err := s.startSelf(name, baseline.Role, "-name", name, "-dir", s.dir+"/"+name, "-listen", listen,
-			"-peers", strings.Join(peers, ","), "-participants", strings.Join(f.participants, ","))
-		if err != nil {
-			return nil, err
-		}
-		client, err := s.dialBaseline(listen)
-		if err != nil {
-			return nil, err
-		}
-		f.nodes, f.clients = append(f.nodes, p), append(f.clients, client)
+		f.nodes = append(f.nodes, s.start(name, self, baseline.Role, "-name", name, "-dir", s.dir+"/"+name, "-listen", listen,
+			"-peers", strings.Join(peers, ","), "-participants", strings.Join(participants, ",")))
+		f.clients = append(f.clients, dial(listen))
 	}
-	return f, f.findLeader(ctx)
+	f.echo = dial(participants[0])
+	f.findLeader(ctx)
+	return f
 }
 
-func (f *baselineNodes) findLeader(ctx context.Context) error {
-	return until(ctx, "a node of the baseline leads", func(ctx context.Context) (bool, error) {
-		var errs []error
-		for i, c := range f.clients {
-			state, err := c.State(ctx)
-			if err == nil && state.Leader {
-				f.leader = i
-				return true, nil
-			}
-			errs = append(errs, err)
+// systems returns three reference systems: a gRPC call, a Raft command and minimal two-phase commit.
+func (f *baselineNodes) systems() []*system {
+	call := func(method string) func(context.Context, int, uint64) error {
+		return func(ctx context.Context, caller int, number uint64) error {
+			return f.clients[f.leader].Call(ctx, method, caller/callersPerConnection, number)
 		}
-		return false, errors.Join(errs...)
+	}
+	return []*system{
+		{name: "grpc", nodes: pids(f.others[0]), others: pids(), do: func(ctx context.Context, caller int, number uint64) error {
+			return f.echo.Call(ctx, "Echo", caller/callersPerConnection, number)
+		}},
+		{name: "raft", nodes: pids(f.nodes...), others: pids(), findLeader: f.findLeader, do: call("Put")},
+		{name: "baseline", nodes: pids(f.nodes...), others: pids(f.others...), findLeader: f.findLeader, do: call("Submit"),
+			unfinished: func(ctx context.Context) (int, error) {
+				state, err := f.clients[f.leader].State(ctx)
+				return state.Unfinished, err
+			}},
+	}
+}
+
+func (f *baselineNodes) findLeader(ctx context.Context) {
+	f.leader = findLeader(ctx, "the baseline", func(ctx context.Context, node int) (bool, error) {
+		state, err := f.clients[node].State(ctx)
+		return state.Leader, err
 	})
 }

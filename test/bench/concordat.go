@@ -10,7 +10,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -29,61 +28,49 @@ const (
 // cluster is three nodes with clients of each.
 type cluster struct {
 	*local.Cluster
-	clients [][]*client.Client // by node
-	leader  int                // index of the node that leads
-	others  []*local.Process
+	bed           *testbed
+	clients       [][]*client.Client // by node
+	leader        int                // index of the node that leads
+	nodes, others []*local.Process   // others are the participants of its configuration
 }
 
-// startCluster starts nodes and KV participants.
-func (s *testbed) startCluster(ctx context.Context, participants []string, serverArgs ...string) (*cluster, error) {
+// startCluster starts three nodes and the participants of cfg.
+func (s *testbed) startCluster(ctx context.Context, cfg local.Config) *cluster {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	certs.CopyCA(local.CredentialsIn(s.dir))
-	started, err := local.Start(ctx, local.Config{
-		Insecure: s.insecure,
-		Binary:   s.binary, Dir: s.dir, Nodes: nodes, Participants: participants, ServerArgs: append([]string{"--pprof"}, serverArgs...),
-	})
-	if err != nil {
-		return nil, err
-	}
-	s.atEnd(started.Close)
-	c := &cluster{Cluster: started}
-	for _, p := range started.Participants {
+	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.binary, s.dir, nodes, s.insecure
+	cfg.ServerArgs = append(cfg.ServerArgs, "--pprof")
+	c := &cluster{Cluster: must(local.Start(ctx, cfg)), bed: s}
+	s.atEnd(c.Close)
+	for _, p := range c.Participants {
 		c.others = append(c.others, p.Process)
 	}
 	for _, n := range c.Nodes {
-		clients, err := s.connect([]string{n.RPC}, n.RPC)
-		if err != nil {
-			return nil, err
+		only := func(ctx context.Context, _ string) (net.Conn, error) {
+			return (&net.Dialer{}).DialContext(ctx, "tcp", n.RPC)
 		}
-		c.clients = append(c.clients, clients)
+		c.nodes, c.clients = append(c.nodes, n.Process), append(c.clients, s.connect([]string{n.RPC}, rpc.WithDialer(only)))
 	}
-	return c, c.findLeader(ctx)
+	c.findLeader(ctx)
+	c.awaitReachable(ctx, cfg.Participants...)
+	return c
 }
 
-// connect makes clients of some nodes. If only is set, they call no other node.
-func (s *testbed) connect(addresses []string, only string) (list []*client.Client, err error) {
-	var options []rpc.DialOption
+// connect makes clients of some nodes.
+func (s *testbed) connect(addresses []string, options ...rpc.DialOption) (list []*client.Client) {
 	if s.insecure {
 		options = append(options, rpc.WithCredentials(nil))
 	}
 	if s.base != "" {
 		options = append(options, rpc.WithInterceptor(unaryOnly))
 	}
-	if only != "" {
-		options = append(options, rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-			return (&net.Dialer{}).DialContext(ctx, "tcp", only)
-		}))
-	}
 	for range connections {
-		c, err := client.New(addresses, options...)
-		if err != nil {
-			return nil, err
-		}
+		c := must(client.New(addresses, options...))
 		s.atEnd(c.Close)
 		list = append(list, c)
 	}
-	return list, nil
+	return list
 }
 
 // unaryOnly disables multiplexing, whose protocol may differ in another tree. A call with an option is never multiplexed.
@@ -91,32 +78,33 @@ func unaryOnly(ctx context.Context, method string, req, reply any, cc *grpc.Clie
 	return invoke(ctx, method, req, reply, cc, append(opts, grpc.EmptyCallOption{})...)
 }
 
-func (c *cluster) findLeader(ctx context.Context) error {
-	leader, err := c.AwaitLeader(ctx)
-	c.leader = slices.Index(c.Nodes, leader)
-	return err
+func (c *cluster) findLeader(ctx context.Context) {
+	cl := must(c.Client())
+	defer cl.Close()
+	until(ctx, "a node leads", func(ctx context.Context) (bool, error) { // polls more often than AwaitLeader
+		c.leader = slices.Index(c.Nodes, c.AskForLeader(ctx, cl))
+		return c.leader >= 0, nil
+	})
 }
 
 func (c *cluster) atLeader() []*client.Client   { return c.clients[c.leader] }
 func (c *cluster) atFollower() []*client.Client { return c.clients[(c.leader+1)%nodes] }
 
-// startNoops starts a process with no-op participants, and waits until the
-// cluster reaches them.
-func (s *testbed) startNoops(ctx context.Context, c *cluster, names ...string) (*local.Process, error) {
-	free, err := freeAddresses(len(names))
-	if err != nil {
-		return nil, err
-	}
-	p, err := s.startSelf(names[0], noop.Role, "-name", strings.Join(names, ","), "-listen", strings.Join(free, ","),
-		"-nodes", strings.Join(c.Addresses(), ","), fmt.Sprint("-insecure=", s.insecure))
-	if err != nil {
-		return nil, err
-	}
-	return p, c.awaitReachable(ctx, names...)
+// startNoops starts a process with no-op participants, and waits until the cluster reaches them.
+func (c *cluster) startNoops(ctx context.Context, names ...string) *local.Process {
+	p := c.bed.start(names[0], c.bed.noop, noop.Role, "-name", strings.Join(names, ","), "-listen", strings.Join(c.bed.freeAddresses(len(names)), ","),
+		"-nodes", strings.Join(c.Addresses(), ","), fmt.Sprint("-insecure=", c.bed.insecure))
+	c.awaitReachable(ctx, names...)
+	return p
 }
 
-func (c *cluster) awaitReachable(ctx context.Context, names ...string) error {
-	return until(ctx, "the participants are reachable", func(ctx context.Context) (bool, error) {
+// startNoopPair starts the participants of noopPair, each in its own process.
+func (c *cluster) startNoopPair(ctx context.Context) []*local.Process {
+	return []*local.Process{c.startNoops(ctx, noopPair[0]), c.startNoops(ctx, noopPair[1])}
+}
+
+func (c *cluster) awaitReachable(ctx context.Context, names ...string) {
+	until(ctx, "the participants are reachable", func(ctx context.Context) (bool, error) {
 		list, err := c.atLeader()[0].ListParticipants(ctx)
 		reached := 0
 		for _, p := range list {
@@ -136,12 +124,8 @@ func (c *cluster) unfinished(ctx context.Context) (int, error) {
 
 // system submits transactions whose branches depend on the caller and the number.
 func (c *cluster) system(name string, clients func() []*client.Client, others func() []int, branches func(caller int, number uint64) []*pb.Branch) *system {
-	var processes []*local.Process
-	for _, n := range c.Nodes {
-		processes = append(processes, n.Process)
-	}
 	return &system{
-		name: name, nodes: pids(processes...), others: others, findLeader: c.findLeader, unfinished: c.unfinished,
+		name: name, nodes: pids(c.nodes...), others: others, findLeader: c.findLeader, unfinished: c.unfinished,
 		do: func(ctx context.Context, caller int, number uint64) error {
 			list := clients()
 			r, err := list[caller/callersPerConnection%len(list)].SubmitProto(ctx, &pb.SubmitRequest{Branches: branches(caller, number)})
@@ -165,20 +149,10 @@ func noopBranches(names []string, size int) func(int, uint64) []*pb.Branch {
 var noopPair = []string{"noop-1", "noop-2"}
 
 // startConcordat starts one cluster with no-op participants and KV participants.
-func startConcordat(ctx context.Context, s *testbed) ([]*system, error) {
-	kv := [2]string{"accounts", "payments"}
-	c, err := s.startCluster(ctx, kv[:])
-	if err != nil {
-		return nil, err
-	}
-	var noops []*local.Process
-	for _, name := range noopPair {
-		p, err := s.startNoops(ctx, c, name)
-		if err != nil {
-			return nil, err
-		}
-		noops = append(noops, p)
-	}
+func (s *testbed) startConcordat(ctx context.Context) []*system {
+	kv := []string{"accounts", "payments"}
+	c := s.startCluster(ctx, local.Config{Participants: kv})
+	noops := c.startNoopPair(ctx)
 	transfer := func(key string) []*pb.Branch {
 		add := func(name string, delta int64) *pb.Branch {
 			return &pb.Branch{Participant: name, Payload: kvop.Encode([]kvop.Op{{Kind: kvop.Add, Key: key, Delta: delta}})}
@@ -196,29 +170,5 @@ func startConcordat(ctx context.Context, s *testbed) ([]*system, error) {
 		c.system("concordat-follower", c.atFollower, pids(noops...), noopBranches(noopPair, payloadBytes)),
 		c.system("concordat-kv", c.atLeader, pids(c.others...), distinct),
 		own, contended,
-	}, nil
-}
-
-// startScale starts one cluster with 64 no-op participants. Its systems are
-// transactions with more branches, and with larger payloads.
-func startScale(ctx context.Context, s *testbed) (systems []*system, err error) {
-	c, err := s.startCluster(ctx, nil)
-	if err != nil {
-		return nil, err
 	}
-	var names []string
-	for i := range fsm.MaxBranches {
-		names = append(names, fmt.Sprintf("noop-%02d", i+1))
-	}
-	p, err := s.startNoops(ctx, c, names...)
-	if err != nil {
-		return nil, err
-	}
-	for branches := 2; branches <= fsm.MaxBranches; branches *= 2 {
-		systems = append(systems, c.system(fmt.Sprintf("%d branches of 64 B", branches), c.atLeader, pids(p), noopBranches(names[:branches], payloadBytes)))
-	}
-	for size := 256; size <= fsm.MaxPayloadBytes; size *= 4 {
-		systems = append(systems, c.system(fmt.Sprintf("2 branches of %d B", size), c.atLeader, pids(p), noopBranches(names[:2], size)))
-	}
-	return systems, nil
 }

@@ -15,54 +15,86 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/postgres"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 const (
-	sessions = 64   // of the loop by hand in each database
+	sessions = 64   // per database, for the baseline: two-phase commit by hand, without a coordinator
 	accounts = 4096 // used in turn, so that no transaction waits for a row
 )
+
+// ledgers are the names of the two databases as participants.
+var ledgers = [2]string{"ledger-1", "ledger-2"}
 
 // work is the statement of a transfer in each of the two databases.
 var work = [2]string{"UPDATE acct SET balance = balance - 1 WHERE id = ", "UPDATE acct SET balance = balance + 1 WHERE id = "}
 
-func postgresCost(ctx context.Context, b *bench) error { return b.measureDatabases(ctx, startPostgres) }
-func mariaDBCost(ctx context.Context, b *bench) error  { return b.measureDatabases(ctx, startMariaDB) }
+// postgresCost compares transfers between two PostgreSQL databases: by hand, through agents, and with embedded participants.
+func postgresCost(ctx context.Context, b *bench) {
+	db, names := b.postgres(), [2]string{"embedded-1", "embedded-2"}
+	c, systems := b.newTestbed("postgres").startAgents(ctx, db)
+	c.serveLedgers(ctx, db, names)
+	b.measureDatabases(ctx, append(systems, c.system("concordat-postgres-embedded", c.atLeader, db.processes, db.transfer(names))))
+}
+
+func mariaDBCost(ctx context.Context, b *bench) {
+	_, systems := b.newTestbed("mariadb").startAgents(ctx, b.mariaDB(ctx))
+	b.measureDatabases(ctx, systems)
+}
 
 // measureDatabases measures a transfer between two databases of one server, with each system in turn.
-func (b *bench) measureDatabases(ctx context.Context, start func(context.Context, *testbed) ([]*system, error)) error {
-	s, err := b.newTestbed("databases")
-	if err != nil {
-		return err
-	}
-	defer b.closeTestbed(s)
-	systems, err := start(ctx, s)
-	if err != nil {
-		return err
-	}
-	for _, system := range systems { // connections open, and heaps grow to their working size
-		l := startLoad(ctx, system, sessions, 0)
+func (b *bench) measureDatabases(ctx context.Context, systems []*system) {
+	for _, s := range systems { // connections open, and heaps grow to their working size
+		l := startLoad(ctx, s, sessions, 0)
 		sleep(ctx, 3*b.duration)
-		l.stop()
-		if err := errors.Join(l.err, system.drain(ctx)); err != nil {
-			return fmt.Errorf("%s, just after its start: %w", system.name, err)
+		if l.stop(); l.err != nil {
+			check(fmt.Errorf("%s, just after its start: %w", s.name, l.err))
 		}
+		s.drain(ctx)
 	}
+	b.measureInTurn(ctx, systems, b.rounds, slices.DeleteFunc(slices.Clone(b.callers), func(n int) bool { return n > sessions }))
+}
+
+// The nodes batch more at a higher rate, so interactiveCost compares both forms at the same one.
+const steadyRate = 100
+
+var steadyCondition = fmt.Sprintf("%d a second", steadyRate)
+
+// interactiveCost compares interactive and submitted transactions with the same statements.
+func interactiveCost(ctx context.Context, b *bench) {
+	db, c := b.postgres(), b.newTestbed("interactive").startCluster(ctx, local.Config{})
+	stores := c.serveLedgers(ctx, db, ledgers)
+	submitted, interactive := c.system("submitted", nil, db.processes, nil), c.system("interactive", nil, db.processes, nil)
+	submitted.begin = func(_ context.Context, number uint64) (func(context.Context) error, error) {
+		var req client.Request
+		for i, name := range ledgers {
+			req.Branches = append(req.Branches, client.Branch{Participant: name, Payload: db.payload(i, number)})
+		}
+		return func(ctx context.Context) error {
+			_, err := c.atLeader()[0].Submit(ctx, req)
+			return err
+		}, nil
+	}
+	interactive.begin = func(ctx context.Context, number uint64) (func(context.Context) error, error) {
+		tx, err := c.atLeader()[0].Begin(ctx)
+		for i := 0; i < len(stores) && err == nil; i++ {
+			err = stores[i].Do(tx.Context(ctx), func(tx pgx.Tx) error {
+				_, err := tx.Exec(ctx, work[i]+"$1", number%accounts)
+				return err
+			})
+		}
+		return tx.Commit, err
+	}
+	systems := []*system{submitted, interactive}
 	for range b.rounds {
-		for _, n := range b.callers {
-			for _, system := range systems {
-				if n > sessions {
-					continue
-				}
-				if err := b.measure(ctx, system, clients(n), n, 0); err != nil {
-					return err
-				}
-			}
+		for _, s := range systems {
+			b.measureClosed(ctx, s, 1)
+			b.measure(ctx, s, steadyCondition, 4, steadyRate)
 		}
 		slices.Reverse(systems)
 	}
-	return nil
 }
 
 // session executes statements on one connection, in one round trip.
@@ -75,17 +107,14 @@ type server struct {
 	prepare, commit string // formats that take a transaction's name; prepare also takes its statement
 	processes       func() []int
 	create          func(context.Context) (dsn string, err error)
-	connect         func(ctx context.Context, dsn string) (session, error)
+	connect         func(ctx context.Context, dsn string) session
 }
 
-func (s *testbed) postgres() (*server, error) {
-	p, err := dbserver.StartPostgres(map[string]string{
+func (b *bench) postgres() *server {
+	p := must(dbserver.StartPostgres(map[string]string{
 		"max_connections": strconv.Itoa(5 * sessions), "max_prepared_transactions": strconv.Itoa(5 * sessions), "shared_buffers": "'256MB'",
-	})
-	if err != nil {
-		return nil, err
-	}
-	s.atEnd(p.Close)
+	}))
+	b.atEnd(p.Close)
 	return &server{
 		name: "postgres", agent: "postgres", parameter: "$1", processes: p.Processes,
 		prepare: "BEGIN; %[2]s; PREPARE TRANSACTION %[1]s", commit: "COMMIT PREPARED %s",
@@ -93,117 +122,52 @@ func (s *testbed) postgres() (*server, error) {
 			db, err := p.NewDatabase(ctx)
 			return p.DSN(db, db), err
 		},
-		connect: func(ctx context.Context, dsn string) (session, error) {
-			conn, err := pgx.Connect(ctx, dsn)
-			if err != nil {
-				return nil, err
-			}
-			s.atEnd(func() error { return conn.Close(context.Background()) })
+		connect: func(ctx context.Context, dsn string) session {
+			conn := must(pgx.Connect(ctx, dsn))
+			b.atEnd(func() error { return conn.Close(context.Background()) })
 			return func(ctx context.Context, statements string) error {
 				_, err := conn.Exec(ctx, statements, pgx.QueryExecModeSimpleProtocol)
 				return err
-			}, nil
+			}
 		},
-	}, nil
+	}
 }
 
-func (s *testbed) mariaDB(ctx context.Context) (*server, error) {
-	m, err := dbserver.StartMariaDB(ctx)
-	if err != nil {
-		return nil, err
-	}
-	s.atEnd(m.Close)
+func (b *bench) mariaDB(ctx context.Context) *server {
+	m := must(dbserver.StartMariaDB(ctx))
+	b.atEnd(m.Close)
 	return &server{
 		name: "mariadb", agent: "mysql", parameter: "?", processes: m.Processes, create: m.Create,
 		prepare: "XA START %[1]s; %[2]s; XA END %[1]s; XA PREPARE %[1]s", commit: "XA COMMIT %s",
-		connect: func(ctx context.Context, dsn string) (session, error) {
-			db, err := sql.Open("mysql", dsn+"?multiStatements=true")
-			if err != nil {
-				return nil, err
-			}
-			s.atEnd(db.Close)
+		connect: func(ctx context.Context, dsn string) session {
+			db := must(sql.Open("mysql", dsn+"?multiStatements=true"))
+			b.atEnd(db.Close)
 			db.SetMaxOpenConns(1) // a prepared branch stays with its connection
+			check(db.PingContext(ctx))
 			return func(ctx context.Context, statements string) error {
 				_, err := db.ExecContext(ctx, statements)
 				return err
-			}, db.PingContext(ctx)
+			}
 		},
-	}, nil
-}
-
-// startPostgres returns the loop by hand, Concordat with agents, and Concordat with embedded participants.
-func startPostgres(ctx context.Context, s *testbed) ([]*system, error) {
-	db, err := s.postgres()
-	if err != nil {
-		return nil, err
 	}
-	c, systems, err := s.startAgents(ctx, db)
-	if err != nil || s.base != "" { // another tree's nodes may not understand this tree's participants
-		return systems, err
-	}
-	names := [2]string{"embedded-1", "embedded-2"}
-	if _, err := s.serveLedgers(ctx, c, db, names); err != nil {
-		return nil, err
-	}
-	return append(systems, c.system("concordat-postgres-embedded", c.atLeader, db.processes, db.transfer(names))), nil
-}
-
-// startMariaDB returns the loop by hand and Concordat with agents.
-func startMariaDB(ctx context.Context, s *testbed) ([]*system, error) {
-	db, err := s.mariaDB(ctx)
-	if err != nil {
-		return nil, err
-	}
-	_, systems, err := s.startAgents(ctx, db)
-	return systems, err
 }
 
 // startAgents starts a cluster and two databases with an agent each. It returns the loop by hand and Concordat, which use
 // these databases in turn.
-func (s *testbed) startAgents(ctx context.Context, db *server) (*cluster, []*system, error) {
-	c, err := s.startCluster(ctx, nil)
-	if err != nil {
-		return nil, nil, err
-	}
-	var dsns [2]string
-	var agents []*local.Process
-	names := [2]string{"ledger-1", "ledger-2"}
-	free, err := freeAddresses(len(names))
-	if err != nil {
-		return nil, nil, err
-	}
-	for i, name := range names {
-		if dsns[i], err = db.createLedger(ctx); err != nil {
-			return nil, nil, err
-		}
-		p, err := s.start(name, s.binary, []string{
-			"participant", db.agent, "--name", name, "--listen", free[i], "--nodes", strings.Join(c.Addresses(), ","),
-		}, []string{"CONCORDAT_DSN=" + dsns[i]})
-		if err != nil {
-			return nil, nil, err
-		}
-		agents = append(agents, p)
-	}
-	if err := c.awaitReachable(ctx, names[:]...); err != nil {
-		return nil, nil, err
-	}
-	byHand, err := db.byHand(ctx, dsns)
-	others := func() []int { return append(db.processes(), pids(agents...)()...) }
-	return c, []*system{byHand, c.system("concordat-"+db.name, c.atLeader, others, db.transfer(names))}, err
+func (s *testbed) startAgents(ctx context.Context, db *server) (*cluster, []*system) {
+	dsns := [2]string{db.createLedger(ctx), db.createLedger(ctx)}
+	c := s.startCluster(ctx, local.Config{Participants: ledgers[:], Databases: map[string]local.Database{
+		ledgers[0]: {Kind: db.agent, DSN: dsns[0]}, ledgers[1]: {Kind: db.agent, DSN: dsns[1]},
+	}})
+	others := func() []int { return append(db.processes(), pids(c.others...)()...) }
+	return c, []*system{db.byHand(ctx, dsns), c.system("concordat-"+db.name, c.atLeader, others, db.transfer(ledgers))}
 }
 
 // serveLedgers serves two new PostgreSQL databases as participants in this process.
-func (s *testbed) serveLedgers(ctx context.Context, c *cluster, db *server, names [2]string) (stores [2]*postgres.Store, err error) {
-	for i, name := range names {
-		dsn, err := db.createLedger(ctx)
-		if err != nil {
-			return stores, err
-		}
-		store, err := postgres.Open(ctx, postgres.Options{Name: name, DSN: dsn})
-		if err != nil {
-			return stores, err
-		}
-		stores[i] = store
+func (c *cluster) serveLedgers(ctx context.Context, db *server, names [2]string) (stores []*postgres.Store) {
+	for _, name := range names {
+		store := must(postgres.Open(ctx, postgres.Options{Name: name, DSN: db.createLedger(ctx)}))
+		stores = append(stores, store)
 		serving, stop := context.WithCancel(ctx)
 		served := make(chan error)
 		go func() {
@@ -211,29 +175,25 @@ func (s *testbed) serveLedgers(ctx context.Context, c *cluster, db *server, name
 				Config: participant.Config{Name: name, ResourceManager: store}, Nodes: c.Addresses(), Listen: "127.0.0.1:0",
 			})
 		}()
-		s.atEnd(func() error {
+		c.bed.atEnd(func() error {
 			defer store.Close()
 			stop()
 			return <-served
 		})
 	}
-	return stores, c.awaitReachable(ctx, names[:]...)
+	c.awaitReachable(ctx, names[:]...)
+	return stores
 }
 
 // createLedger creates a database with accounts.
-func (db *server) createLedger(ctx context.Context) (dsn string, err error) {
-	if dsn, err = db.create(ctx); err != nil {
-		return "", err
-	}
-	exec, err := db.connect(ctx, dsn)
-	if err != nil {
-		return "", err
-	}
+func (db *server) createLedger(ctx context.Context) (dsn string) {
 	rows := make([]string, accounts)
 	for id := range rows {
 		rows[id] = fmt.Sprintf("(%d, 0)", id)
 	}
-	return dsn, exec(ctx, "CREATE TABLE acct (id int PRIMARY KEY, balance bigint NOT NULL); INSERT INTO acct VALUES "+strings.Join(rows, ","))
+	dsn = must(db.create(ctx))
+	check(db.connect(ctx, dsn)(ctx, "CREATE TABLE acct (id int PRIMARY KEY, balance bigint NOT NULL); INSERT INTO acct VALUES "+strings.Join(rows, ",")))
+	return dsn
 }
 
 // transfer returns the branches of a transfer between two participants.
@@ -253,18 +213,12 @@ func (db *server) payload(i int, number uint64) []byte {
 
 // byHand returns a system that prepares in both databases concurrently and then commits in both, each in one round
 // trip. It has no crash recovery.
-func (db *server) byHand(ctx context.Context, dsns [2]string) (_ *system, err error) {
+func (db *server) byHand(ctx context.Context, dsns [2]string) *system {
 	free := make(chan [2]session, sessions)
 	for range sessions {
-		var pair [2]session
-		for i, dsn := range dsns {
-			if pair[i], err = db.connect(ctx, dsn); err != nil {
-				return nil, err
-			}
-		}
-		free <- pair
+		free <- [2]session{db.connect(ctx, dsns[0]), db.connect(ctx, dsns[1])}
 	}
-	return &system{name: db.name + "-by-hand", nodes: none, others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
+	return &system{name: db.name + "-by-hand", nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
 		pair := <-free
 		defer func() { free <- pair }()
 		both := func(statements func(i int) string) error {
@@ -277,5 +231,5 @@ func (db *server) byHand(ctx context.Context, dsns [2]string) (_ *system, err er
 			return err
 		}
 		return both(func(i int) string { return fmt.Sprintf(db.commit, name(i)) })
-	}}, nil
+	}}
 }

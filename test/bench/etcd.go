@@ -2,9 +2,9 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"path/filepath"
@@ -35,25 +35,9 @@ type etcd struct {
 }
 
 // startEtcd starts Debian's etcd with its default settings.
-func startEtcd(ctx context.Context, s *testbed) ([]*system, error) {
-	e, err := s.startMembers(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return []*system{{name: "etcd", nodes: pids(e.members...), others: none, findLeader: e.findLeader,
-		do: func(ctx context.Context, caller int, number uint64) error {
-			return e.put(ctx, e.leader, caller, number)
-		}}}, nil
-}
-
-func (s *testbed) startMembers(ctx context.Context) (*etcd, error) {
-	if err := debian.Need("etcd", "etcd-server"); err != nil {
-		return nil, err
-	}
-	free, err := freeAddresses(2 * nodes)
-	if err != nil {
-		return nil, err
-	}
+func (s *testbed) startEtcd(ctx context.Context) *etcd {
+	check(debian.Need("etcd", "etcd-server"))
+	free := s.freeAddresses(2 * nodes)
 	var all []string
 	for i := range nodes {
 		all = append(all, fmt.Sprintf("e%d=http://%s", i+1, free[i]))
@@ -61,29 +45,23 @@ func (s *testbed) startMembers(ctx context.Context) (*etcd, error) {
 	e := &etcd{value: bytes.Repeat([]byte{'x'}, valueBytes)}
 	for i := range nodes {
 		name, peer, client := fmt.Sprintf("e%d", i+1), "http://"+free[i], "http://"+free[nodes+i]
-		p, err := s.start(name, "etcd", []string{
+		p := s.start(name, "etcd",
 			"--name", name, "--data-dir", filepath.Join(s.dir, name), "--logger", "zap", "--log-level", "warn",
 			"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-			"--listen-client-urls", client, "--advertise-client-urls", client, "--initial-cluster", strings.Join(all, ","),
-		}, nil)
-		if err != nil {
-			return nil, err
-		}
+			"--listen-client-urls", client, "--advertise-client-urls", client, "--initial-cluster", strings.Join(all, ","))
 		e.members, e.conns = append(e.members, p), append(e.conns, nil)
 		for range connections {
-			conn, err := grpc.NewClient(free[nodes+i], grpc.WithTransportCredentials(insecure.NewCredentials()),
+			conn := must(grpc.NewClient(free[nodes+i], grpc.WithTransportCredentials(insecure.NewCredentials()),
 				grpc.WithConnectParams(grpc.ConnectParams{
 					Backoff: backoff.Config{BaseDelay: redialAfter, Multiplier: 1, MaxDelay: redialAfter}, MinConnectTimeout: time.Second,
 				}),
-				grpc.WithDefaultCallOptions(grpc.ForceCodec(encoded{})))
-			if err != nil {
-				return nil, err
-			}
+				grpc.WithDefaultCallOptions(grpc.ForceCodec(encoded{}))))
 			s.atEnd(conn.Close)
 			e.conns[i] = append(e.conns[i], conn)
 		}
 	}
-	return e, e.findLeader(ctx)
+	e.findLeader(ctx)
+	return e
 }
 
 // put calls etcdserverpb.KV/Put. PutRequest has key = 1 and value = 2.
@@ -94,11 +72,15 @@ func (e *etcd) put(ctx context.Context, member, caller int, number uint64) error
 	return e.conns[member][caller/callersPerConnection%connections].Invoke(ctx, "/etcdserverpb.KV/Put", &req, &answer)
 }
 
+func (e *etcd) putAtLeader(ctx context.Context, caller int, number uint64) error {
+	return e.put(ctx, e.leader, caller, number)
+}
+
 // putAnywhere tries one member after the other.
 func (e *etcd) putAnywhere(ctx context.Context, caller int, number uint64) error {
-	for try := uint64(0); ; try++ {
+	for member := number; ; member++ {
 		attempt, cancel := context.WithTimeout(ctx, time.Second)
-		err := e.put(attempt, int((number+try)%nodes), caller, number)
+		err := e.put(attempt, int(member%nodes), caller, number)
 		cancel()
 		if err == nil || ctx.Err() != nil {
 			return err
@@ -108,27 +90,17 @@ func (e *etcd) putAnywhere(ctx context.Context, caller int, number uint64) error
 }
 
 // findLeader asks each member, over HTTP, whether it leads.
-func (e *etcd) findLeader(ctx context.Context) error {
-	return until(ctx, "a member of etcd leads", func(ctx context.Context) (bool, error) {
-		var errs []error
-		for i, conns := range e.conns {
-			var status struct {
-				Header struct {
-					Member string `json:"member_id"`
-				}
-				Leader string
+func (e *etcd) findLeader(ctx context.Context) {
+	e.leader = findLeader(ctx, "etcd", func(ctx context.Context, member int) (bool, error) {
+		var status struct {
+			Header struct {
+				Member string `json:"member_id"`
 			}
-			text, err := request(ctx, http.MethodPost, "http://"+conns[0].Target()+"/v3/maintenance/status", "{}")
-			if err == nil {
-				err = json.Unmarshal(text, &status)
-			}
-			if status.Leader != "" && status.Leader == status.Header.Member {
-				e.leader = i
-				return true, nil
-			}
-			errs = append(errs, err)
+			Leader string
 		}
-		return false, errors.Join(errs...)
+		text, err := request(ctx, http.MethodPost, "http://"+e.conns[member][0].Target()+"/v3/maintenance/status", "{}")
+		err = cmp.Or(err, json.Unmarshal(text, &status))
+		return status.Leader != "" && status.Leader == status.Header.Member, err
 	})
 }
 

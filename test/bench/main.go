@@ -30,7 +30,7 @@ import (
 	"github.com/concordat-tx/concordat/test/certs"
 )
 
-// bench is one run.
+// bench is one run. Its steps return no errors: they call check or must, which end the experiment.
 type bench struct {
 	binary, dir, json, docs, base string
 	only                          []string
@@ -39,11 +39,12 @@ type bench struct {
 	inDoubt, outcomes             int
 	warmup, duration              time.Duration
 	results                       results
+	cleanup                       []func() error // of the running experiment
 }
 
 var experiments = []struct {
 	name string
-	run  func(context.Context, *bench) error
+	run  func(context.Context, *bench)
 }{
 	{"throughput", throughput}, {"postgres", postgresCost}, {"mariadb", mariaDBCost}, {"tls", tlsCost}, {"scale", scale}, {"interactive", interactiveCost},
 	{"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
@@ -76,7 +77,7 @@ func run(ctx context.Context, args []string) error {
 	}
 	defer certs.Setup()()
 	if b.base != "" {
-		err = b.compareTrees(ctx)
+		err = b.experiment("base", func() { b.compareTrees(ctx) })
 	} else {
 		err = b.runExperiments(ctx)
 	}
@@ -95,9 +96,9 @@ func (b *bench) runExperiments(ctx context.Context) error {
 	b.results.describe(b)
 	for _, e := range experiments {
 		if slices.Contains(b.only, e.name) {
-			if err := e.run(ctx, b); err != nil {
+			if err := b.experiment(e.name, func() { e.run(ctx, b) }); err != nil {
 				fmt.Print(b.results.page()) // what was measured before
-				return fmt.Errorf("%s: %w", e.name, err)
+				return err
 			}
 		}
 	}
@@ -159,76 +160,4 @@ func parse(args []string) (*bench, error) {
 
 func (b *bench) logf(format string, args ...any) {
 	fmt.Fprintf(os.Stderr, time.Now().Format("15:04:05 ")+format+"\n", args...)
-}
-
-func (b *bench) closeTestbed(s *testbed) {
-	if err := s.close(); err != nil {
-		b.logf("%s: %v", s.dir, err)
-	}
-}
-
-func openCondition(share float64) string { return fmt.Sprintf("%.0f %% of its peak", 100*share) }
-
-// throughput measures all systems in turn with each number of clients, and then with
-// requests at a steady rate.
-func throughput(ctx context.Context, b *bench) error {
-	var systems []*system
-	for i, start := range []func(context.Context, *testbed) ([]*system, error){startBaseline, startConcordat, startEtcd} {
-		s, err := b.newTestbed(fmt.Sprintf("throughput-%d", i+1))
-		if err != nil {
-			return err
-		}
-		defer b.closeTestbed(s)
-		started, err := start(ctx, s)
-		if err != nil {
-			return err
-		}
-		systems = append(systems, started...)
-	}
-	for range b.rounds {
-		peaks := map[*system]float64{}
-		for _, callers := range b.callers {
-			for _, s := range systems {
-				n := s.clientCount(callers)
-				if n == 0 {
-					continue
-				}
-				if err := b.measure(ctx, s, clients(n), n, 0); err != nil {
-					return err
-				}
-				rates := b.results.values(s.name, clients(n), perSecond)
-				peaks[s] = max(peaks[s], rates[len(rates)-1])
-			}
-		}
-		for _, share := range []float64{0.5, 0.8} {
-			for _, s := range systems {
-				if peaks[s] == 0 || s.fixedClients > 0 {
-					continue
-				}
-				if err := b.measure(ctx, s, openCondition(share), connections*callersPerConnection, share*peaks[s]); err != nil {
-					return err
-				}
-			}
-		}
-	}
-	return nil
-}
-
-// scale measures transactions with more branches and with larger payloads.
-func scale(ctx context.Context, b *bench) error {
-	s, err := b.newTestbed("scale")
-	if err != nil {
-		return err
-	}
-	defer b.closeTestbed(s)
-	systems, err := startScale(ctx, s)
-	if err != nil {
-		return err
-	}
-	for _, system := range systems {
-		if err := b.measure(ctx, system, clients(64), 64, 0); err != nil {
-			return err
-		}
-	}
-	return nil
 }

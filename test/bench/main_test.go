@@ -4,19 +4,15 @@ import (
 	"context"
 	"encoding/xml"
 	"errors"
-	"fmt"
 	"io"
 	"os"
-	"os/exec"
-	"os/signal"
 	"path/filepath"
 	"strings"
-	"sync"
-	"syscall"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/bench/baseline"
 	"github.com/concordat-tx/concordat/test/bench/noop"
+	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 // binary is the concordat program, built once.
@@ -24,37 +20,21 @@ var binary string
 
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && (os.Args[1] == baseline.Role || os.Args[1] == noop.Role) { // this program also runs the baseline and no-op servers
-		ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
-		defer stop()
-		if err := run(ctx, os.Args[1:]); err != nil {
-			fmt.Fprintln(os.Stderr, err)
-			os.Exit(1)
-		}
+		main()
 		return
 	}
-	os.Exit(runTests(m))
-}
-
-func runTests(m *testing.M) int {
-	dir, err := os.MkdirTemp("", "concordat-bench-test-")
-	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
+	dir := must(os.MkdirTemp("", "concordat-bench-test-"))
 	defer os.RemoveAll(dir)
 	binary = filepath.Join(dir, "concordat")
-	build := exec.Command("go", "build", "-o", binary, ".")
-	build.Dir = "../.."
-	if out, err := build.CombinedOutput(); err != nil {
-		fmt.Fprintf(os.Stderr, "build: %v\n%s", err, out)
-		return 1
-	}
-	return m.Run()
+	must(output(context.Background(), "../..", "go", "build", "-ldflags=-w", "-o", binary, "."))
+	ramdisk.Use() // the tests check that there are figures, not their values
+	m.Run()
 }
 
 // TestQuickRun runs every experiment briefly. Each system must answer, and each figure of
 // the report must be measured.
 func TestQuickRun(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	page := filepath.Join(dir, "performance.md")
 	err := run(t.Context(), []string{
@@ -107,57 +87,32 @@ func checkXML(t *testing.T, path string) {
 // TestBaselineIsReplicatedAndSynced: every transaction has three commands on all nodes, and
 // they are there after all nodes were killed.
 func TestBaselineIsReplicatedAndSynced(t *testing.T) {
-	s, err := (&bench{dir: t.TempDir()}).newTestbed("baseline")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() {
-		if err := s.close(); err != nil {
-			t.Error(err)
-		}
-	}()
-	f, err := s.startBaselineNodes(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	const callers, each = 4, 25
-	var running sync.WaitGroup
-	for caller := range callers {
-		running.Go(func() {
-			for i := range each {
-				if err := f.clients[f.leader].Call(t.Context(), "Submit", caller, uint64(caller*each+i)); err != nil {
-					t.Error(err)
-				}
-			}
-		})
-	}
-	running.Wait()
-	replicated := func() {
-		t.Helper()
-		err := until(t.Context(), "all nodes have applied every command", func(ctx context.Context) (bool, error) {
+	t.Parallel()
+	b, ctx := &bench{dir: t.TempDir()}, t.Context()
+	err := b.experiment("baseline", func() {
+		f := b.newTestbed("baseline").startBaseline(ctx)
+		const transactions = 100
+		repeat(ctx, transactions, func(caller, number int) error { return f.clients[f.leader].Call(ctx, "Submit", caller, uint64(number)) })
+		replicated := func() {
 			for _, c := range f.clients {
-				if state, err := c.State(ctx); err != nil || state.Commands != 3*callers*each {
-					return false, err
-				}
+				until(ctx, "a node has applied every command", func(ctx context.Context) (bool, error) {
+					state, err := c.State(ctx)
+					return state.Commands == 3*transactions, err
+				})
 			}
-			return true, nil
-		})
-		if err != nil {
-			t.Fatal(err)
 		}
-	}
-	replicated()
-	for _, p := range f.nodes {
-		if err := p.Kill(); err != nil {
-			t.Fatal(err)
+		replicated()
+		for _, p := range f.nodes {
+			check(p.Kill())
 		}
-	}
-	for _, p := range f.nodes {
-		if err := p.Start(); err != nil {
-			t.Fatal(err)
+		for _, p := range f.nodes {
+			check(p.Start())
 		}
+		replicated()
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
-	replicated()
 }
 
 // Ratios are made within a round: a machine that is slow for a round slows both systems.

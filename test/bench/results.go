@@ -24,6 +24,7 @@ const (
 	serverCPU      = "CPU of servers us"
 	otherCPU       = "CPU of others us"
 	machineCPU     = "CPU of the machine us"
+	idleCPU        = "% of a CPU, per node"
 	diskWritten    = "disk KiB a node"
 	memory         = "MiB of a node"
 	untilAnswer    = "ms until an answer"

@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
@@ -34,111 +34,129 @@ type system struct {
 	// nodes are the replicas; others are the processes that they need: participants, databases.
 	nodes, others func() []int
 	// findLeader is called before each measurement, since calls go to the leader; may be nil.
-	findLeader func(context.Context) error
+	findLeader func(context.Context)
 	// unfinished returns the number of transactions that are still in phase 2; may be nil.
 	unfinished func(context.Context) (int, error)
 }
 
-// clientCount returns the number of clients to use when the other systems have others, or 0 to skip s.
-func (s *system) clientCount(others int) int {
-	switch {
-	case s.fixedClients > 0 && others == 64:
-		return s.fixedClients
-	case s.fixedClients > 0:
-		return 0
-	}
-	return others
-}
-
 // drain waits until the system has finished all transactions.
-func (s *system) drain(ctx context.Context) error {
-	if s.unfinished == nil {
-		return nil
+func (s *system) drain(ctx context.Context) {
+	if s.unfinished != nil {
+		until(ctx, s.name+" has finished all transactions", func(ctx context.Context) (bool, error) {
+			n, err := s.unfinished(ctx)
+			return n == 0, err
+		})
 	}
-	return until(ctx, s.name+" has finished all transactions", func(ctx context.Context) (bool, error) {
-		n, err := s.unfinished(ctx)
-		return n == 0, err
-	})
 }
 
-// testbed owns the processes and the directory of one experiment.
+// failure is the panic of check.
+type failure struct{ error }
+
+// check ends the enclosing try if there is an error. Only the goroutine that called try may use it.
+func check(err error) {
+	if err != nil {
+		panic(failure{err})
+	}
+}
+
+// must is check for a call with a result.
+func must[T any](v T, err error) T {
+	check(err)
+	return v
+}
+
+// try calls f and returns the error of its first check that fails.
+func try(f func()) (err error) {
+	defer func() {
+		switch p := recover().(type) {
+		case nil:
+		case failure:
+			err = p.error
+		default:
+			panic(p)
+		}
+	}()
+	f()
+	return nil
+}
+
+// experiment calls f and stops the processes that it started. It deletes their directories unless there is an error.
+func (b *bench) experiment(name string, f func()) error {
+	err := try(f)
+	for _, stop := range slices.Backward(b.cleanup) {
+		err = errors.Join(err, stop())
+	}
+	if b.cleanup = nil; err != nil {
+		return fmt.Errorf("%s: %w", name, err)
+	}
+	return errors.Join(os.RemoveAll(b.dir), os.Mkdir(b.dir, 0o700))
+}
+
+// atEnd makes the experiment call stop at its end.
+func (b *bench) atEnd(stop func() error) { b.cleanup = append(b.cleanup, stop) }
+
+// testbed is a directory for the processes of one cluster.
 type testbed struct {
 	*bench
 	binary   string // the concordat program
+	noop     string // the program that serves no-op participants
 	dir      string
-	insecure bool           // Concordat runs without TLS and access control
-	cleanup  []func() error // in reverse order
+	insecure bool // Concordat runs without TLS and access control
 }
 
-func (b *bench) newTestbed(name string) (*testbed, error) {
-	s := &testbed{bench: b, binary: b.binary, dir: filepath.Join(b.dir, name)}
-	return s, os.Mkdir(s.dir, 0o700)
+func (b *bench) newTestbed(name string) *testbed {
+	s := &testbed{bench: b, binary: b.binary, noop: must(os.Executable()), dir: filepath.Join(b.dir, name)}
+	check(os.Mkdir(s.dir, 0o700))
+	return s
 }
 
-func (s *testbed) atEnd(f func() error) { s.cleanup = append(s.cleanup, f) }
-
-// close stops the processes and deletes the directory.
-func (s *testbed) close() error {
-	var errs []error
-	for i := len(s.cleanup) - 1; i >= 0; i-- {
-		errs = append(errs, s.cleanup[i]())
-	}
-	if err := errors.Join(errs...); err != nil {
-		return err
-	}
-	return os.RemoveAll(s.dir)
+func (s *testbed) start(name, program string, args ...string) *local.Process {
+	p := local.NewProcess(name, program, s.dir, args, nil)
+	check(p.Start())
+	s.atEnd(func() error { return p.Stop(10 * time.Second) })
+	return p
 }
 
-func (s *testbed) start(name, program string, args, env []string) (*local.Process, error) {
-	p := local.NewProcess(name, program, s.dir, args, env)
-	if err := p.Start(); err != nil {
-		return nil, err
-	}
-	s.atEnd(func() error {
-		_ = p.Resume() // a paused process cannot end
-		return p.Stop(10 * time.Second)
-	})
-	return p, nil
-}
-
-// startSelf starts this program in a role.
-func (s *testbed) startSelf(name, role string, args ...string) (*local.Process, error) {
-	self, err := os.Executable()
-	if err != nil {
-		return nil, err
-	}
-	return s.start(name, self, append([]string{role}, args...), nil)
-}
-
-// freeAddresses returns loopback addresses where no process listens.
-func freeAddresses(n int) (found []string, err error) {
+// freeAddresses returns loopback addresses that are reserved until the experiment ends.
+func (b *bench) freeAddresses(n int) (found []string) {
 	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer l.Close() // when all are found
-		found = append(found, l.Addr().String())
+		port, reservation, err := local.ReservePort()
+		check(err)
+		b.atEnd(reservation.Close)
+		found = append(found, fmt.Sprint("127.0.0.1:", port))
 	}
-	return found, nil
+	return found
 }
 
-// until polls ok until it returns true or startTimeout expires.
-func until(ctx context.Context, what string, ok func(context.Context) (bool, error)) error {
+// until polls ok until it returns true. It fails after startTimeout.
+func until(ctx context.Context, what string, ok func(context.Context) (bool, error)) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
-		try, cancelTry := context.WithTimeout(ctx, pollTimeout)
-		done, err := ok(try)
-		cancelTry()
-		if done && err == nil {
-			return nil
+		poll, cancelPoll := context.WithTimeout(ctx, pollTimeout)
+		done, err := ok(poll)
+		if cancelPoll(); done && err == nil {
+			return
 		}
 		if ctx.Err() != nil {
-			return fmt.Errorf("waiting until %s: %w", what, errors.Join(ctx.Err(), err))
+			check(fmt.Errorf("waiting until %s: %w", what, errors.Join(ctx.Err(), err)))
 		}
 		sleep(ctx, 10*time.Millisecond)
 	}
+}
+
+// findLeader waits until a node of a system leads, and returns its index.
+func findLeader(ctx context.Context, system string, leads func(ctx context.Context, node int) (bool, error)) int {
+	node := 0
+	until(ctx, "a node of "+system+" leads", func(ctx context.Context) (ok bool, err error) {
+		for node = range nodes {
+			if ok, err = leads(ctx, node); ok {
+				break
+			}
+		}
+		return ok, err
+	})
+	return node
 }
 
 // sleep waits for d or until ctx ends.

@@ -3,7 +3,9 @@
 package certs
 
 import (
+	"context"
 	"crypto/tls"
+	"net"
 	"net/http"
 	"os"
 
@@ -51,7 +53,13 @@ func TLSConfig() *tls.Config {
 
 // Dial connects to any node or participant with the identity as.
 func Dial(address string, as auth.Identity) (*rpc.Conn, error) {
-	return rpc.Dial(address, rpc.WithCredentials(For(as)), rpc.WithPeer(auth.Identity{}))
+	return rpc.Dial(address, rpc.WithCredentials(For(as)), rpc.WithPeer(auth.Identity{}), NoDialTimeout())
+}
+
+// NoDialTimeout is for connections whose calls a test does not retry. A loopback dial succeeds or fails at once,
+// so its timeout could only expire because the test process waited for a processor.
+func NoDialTimeout() rpc.DialOption {
+	return rpc.WithDialer(func(_ context.Context, address string) (net.Conn, error) { return net.Dial("tcp", address) })
 }
 
 func must(err error) {

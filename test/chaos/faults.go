@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -17,16 +16,17 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
+	"github.com/concordat-tx/concordat/test/cluster"
 )
 
 // kind is one kind of fault.
 type kind struct {
 	name string
 	on   role
-	// from and to bound its duration, in milliseconds.
-	from, to int
-	short    bool // it is part of the short run
-	inject   func(context.Context, *testbed, *Fault) error
+	// minMS and maxMS bound its duration.
+	minMS, maxMS int
+	short        bool // it is part of the short run
+	inject       func(*testbed, *fault)
 }
 
 // role selects the targets of a fault.
@@ -41,17 +41,8 @@ const (
 	all         role = "all nodes and participants"
 )
 
-// side returns node or participant, or "" if r is neither or both.
-func (r role) side() role {
-	switch r {
-	case leader, follower, node:
-		return node
-	case participant:
-		return participant
-	case anyClient, all:
-	}
-	return ""
-}
+// sides says which roles select only nodes or only participants.
+var sides = map[role]role{leader: node, follower: node, node: node, participant: participant}
 
 var kinds = []kind{
 	// SIGKILL: memory is lost; written data survives, synced or not.
@@ -101,243 +92,214 @@ var kinds = []kind{
 }
 
 // choose returns the targets for a role, waiting for a leader if necessary.
-func (c *testbed) choose(ctx context.Context, on role, r *rand.Rand) ([]string, error) {
+func (c *testbed) choose(on role, r *rand.Rand) []string {
+	oneOf := func(names []string) []string { return []string{names[r.IntN(len(names))]} }
 	switch on {
 	case all:
-		return c.children(), nil
+		return children
 	case participant:
-		return []string{participants[r.IntN(len(participants))]}, nil
+		return oneOf(participants)
 	case node:
-		return []string{c.Nodes[r.IntN(nodes)].ID}, nil
-	case anyClient:
-		return nil, nil // killClient chooses
-	case leader, follower:
+		return oneOf(nodes)
+	case leader:
+		return []string{c.awaitLeader()}
+	case follower:
+		return oneOf(nodesExcept(c.awaitLeader()))
 	}
+	return nil // killClient chooses
+}
+
+func nodesExcept(id string) []string {
+	return slices.DeleteFunc(slices.Clone(nodes), func(n string) bool { return n == id })
+}
+
+// awaitLeader is like MustLead, but tolerates processes that have exited.
+func (c *testbed) awaitLeader() string {
 	var leads *local.Node
-	err := poll(ctx, recoveryTimeout, func(ctx context.Context) error { // AwaitLeader fails if any process has exited
-		if leads = c.Leader(ctx); leads == nil {
-			return errors.New("no leader")
-		}
-		return nil
+	cluster.Eventually(c.T, recoveryTimeout, "a node leads", func() bool {
+		leads = c.AskForLeader(c.T.Context(), c.Client)
+		return leads != nil
 	})
-	if err != nil {
-		return nil, err
-	}
-	if on == leader {
-		return []string{leads.ID}, nil
-	}
-	others := slices.DeleteFunc(c.nodeNames(), func(n string) bool { return n == leads.ID })
-	return []string{others[r.IntN(len(others))]}, nil
-}
-
-func kill(_ context.Context, c *testbed, f *Fault) error {
-	for _, target := range f.targets {
-		c.expectExit(target)
-		if err := c.process(target).Kill(); err != nil {
-			return err
-		}
-	}
-	f.setEffect("killed")
-	f.heal = func(context.Context) error { return c.restartExited(f.targets) }
-	return nil
-}
-
-// killClient kills a client with calls in flight and replaces it. completeRecord resolves their outcomes.
-func killClient(_ context.Context, c *testbed, f *Fault) error {
-	i := f.random.IntN(len(c.clients))
-	killed := c.clients[i]
-	f.Target = killed.process.Name
-	f.observe = func(context.Context) (string, error) {
-		record, err := load.Replay(killed.journal)
-		if err != nil || len(record.Unanswered()) == 0 {
-			return "", err
-		}
-		return fmt.Sprintf("%d calls have no response", len(record.Unanswered())), nil
-	}
-	f.heal = func(context.Context) error { return c.startClient(i) }
-	return killed.process.Kill()
-}
-
-func pause(_ context.Context, c *testbed, f *Fault) error {
-	p := c.process(f.Target)
-	f.setEffect("the process is stopped")
-	if f.kind.on == leader {
-		f.observe = c.replaced(f.Target)
-	}
-	f.heal = func(context.Context) error { return p.Resume() }
-	return p.Pause()
+	return leads.ID
 }
 
 // replaced returns an observer that detects a leader other than old.
-func (c *testbed) replaced(old string) func(context.Context) (string, error) {
-	return func(ctx context.Context) (string, error) {
-		if l := c.Leader(ctx); l != nil && l.ID != old {
-			return l.ID + " leads instead", nil
+func (c *testbed) replaced(old string) func() string {
+	return func() string {
+		if l := c.AskForLeader(c.T.Context(), c.Client); l != nil && l.ID != old {
+			return l.ID + " leads instead"
 		}
-		return "", nil
+		return ""
 	}
 }
 
-func restart(_ context.Context, c *testbed, f *Fault) error {
-	c.expectExit(f.Target)
-	f.setEffect("exited with status 0")
-	f.heal = func(context.Context) error { return c.restartExited(f.targets) }
-	return c.process(f.Target).Stop(stopGrace)
+// mayExit allows the targets to exit during the fault. Healing restarts them.
+func (c *testbed) mayExit(f *fault) {
+	c.expectExit(f.targets...)
+	f.heal = func() { c.restartExited(f.targets...) }
 }
 
-func transfer(ctx context.Context, c *testbed, f *Fault) error {
-	f.observe = c.replaced(f.Target)
-	f.heal = func(context.Context) error { return nil }
-	return poll(ctx, recoveryTimeout, func(ctx context.Context) error { // retry until a follower has caught up
+func kill(c *testbed, f *fault) {
+	c.mayExit(f)
+	for _, target := range f.targets {
+		c.Kill(c.process(target))
+	}
+	f.effect = "killed"
+}
+
+// killClient kills a client with calls in flight and replaces it. completeRecord resolves their outcomes.
+func killClient(c *testbed, f *fault) {
+	i := f.random.IntN(len(c.clients))
+	c.Kill(c.clients[i])
+	f.target = c.clients[i].Name
+	if n := c.replay(f.target).Unanswered(); n > 0 {
+		f.effect = fmt.Sprintf("%d calls have no response", n)
+	}
+	f.observe = func() string { return "" }
+	f.heal = func() { c.clients[i] = c.startClient() }
+}
+
+func pause(c *testbed, f *fault) {
+	must(c.T, c.process(f.target).Pause())
+	if f.on == leader {
+		f.observe = c.replaced(f.target)
+	} else {
+		f.effect = "the process is stopped"
+	}
+	f.heal = func() { must(c.T, c.process(f.target).Resume()) }
+}
+
+func restart(c *testbed, f *fault) {
+	c.mayExit(f)
+	must(c.T, c.process(f.target).Stop(stopGrace))
+	f.effect = "exited with status 0"
+}
+
+func transfer(c *testbed, f *fault) {
+	c.await("a follower has caught up and takes over", recoveryTimeout, func(ctx context.Context) error {
 		_, err := c.Client.TransferLeadership(ctx, "")
 		return err
 	})
+	f.observe, f.heal = c.replaced(f.target), func() {}
 }
 
 // cut returns a fault that drops packets between the target and the processes of role from.
-func cut(from role, directions ...sandbox.Direction) func(context.Context, *testbed, *Fault) error {
-	return func(ctx context.Context, c *testbed, f *Fault) error {
+func cut(from role, directions ...sandbox.Direction) func(*testbed, *fault) {
+	return func(c *testbed, f *fault) {
 		c.trackPackets(f)
 		others := []string{""} // all hosts
 		switch from {
 		case node: // isolates the leader, so expect an election
-			others = slices.DeleteFunc(c.nodeNames(), func(n string) bool { return n == f.Target })
-			f.observe = c.replaced(f.Target)
+			others, f.observe = nodesExcept(f.target), c.replaced(f.target)
 		case leader:
-			var err error
-			if others, err = c.choose(ctx, leader, nil); err != nil {
-				return err
-			}
+			others = []string{c.awaitLeader()}
 		}
 		for _, other := range others {
 			for _, d := range directions {
-				if err := c.network.Drop(f.Target, d, other); err != nil {
-					return err
-				}
+				must(c.T, c.network.Drop(f.target, d, other))
 			}
 		}
-		return nil
 	}
 }
 
-func reset(_ context.Context, c *testbed, f *Fault) error {
+func reset(c *testbed, f *fault) {
 	c.trackPackets(f)
-	return c.network.Reset(f.Target)
+	must(c.T, c.network.Reset(f.target))
 }
 
-func slow(_ context.Context, c *testbed, f *Fault) error {
+func slow(c *testbed, f *fault) {
 	c.trackPackets(f)
-	return c.network.Slow(f.Target, "400kbit", "300ms")
+	must(c.T, c.network.Slow(f.target, "400kbit", "300ms"))
 }
 
 // trackPackets sets the observe and heal functions of a network fault.
-func (c *testbed) trackPackets(f *Fault) {
-	f.observe = func(context.Context) (string, error) {
-		hits, err := c.network.Hits(f.Target)
-		if err != nil || hits == 0 {
-			return "", err
+func (c *testbed) trackPackets(f *fault) {
+	f.observe = func() string {
+		hits, err := c.network.Hits(f.target)
+		if must(c.T, err); hits == 0 {
+			return ""
 		}
-		return fmt.Sprintf("%d packets dropped, rejected or delayed", hits), nil
+		return fmt.Sprintf("%d packets dropped, rejected or delayed", hits)
 	}
-	f.heal = func(context.Context) error { return c.network.Heal(f.Target) }
+	f.heal = func() { must(c.T, c.network.Heal(f.target)) }
 }
 
 // fill fills the target's disk. A node rejects new transactions, or exits if a required write fails; a
 // participant exits. Neither retries a failed write (P15).
-func fill(ctx context.Context, c *testbed, f *Fault) error {
-	rejections := func(ctx context.Context) (float64, error) {
-		return c.metric(ctx, f.Target, "concordat_admission_rejected_total", `reason="disk"`)
+func fill(c *testbed, f *fault) {
+	const rejections = `concordat_admission_rejected_total{reason="disk"}`
+	var before float64
+	if f.on == node {
+		c.await(f.target+" serves metrics", cluster.Patience, func(ctx context.Context) (err error) {
+			before, err = c.metric(ctx, f.target, rejections)
+			return err
+		})
 	}
-	isNode := f.kind.on == node
-	before, err := 0.0, error(nil)
-	if isNode {
-		before, err = rejections(ctx)
-	}
-	logged := c.logOf(f.Target)
-	if err != nil {
-		return err
-	}
-	f.observe = func(ctx context.Context) (string, error) {
-		if !c.process(f.Target).Running() {
-			if text := c.logOf(f.Target)[len(logged):]; !strings.Contains(text, syscall.ENOSPC.Error()) {
-				return "", fmt.Errorf("%s exited on a full disk without logging the cause: %s", f.Target, text)
+	logged := len(c.logOf(f.target))
+	c.expectExit(f.target)
+	must(c.T, c.disks[f.target].Fill())
+	f.observe = func() string {
+		ctx := cluster.Within(c.T, 500*time.Millisecond)
+		if !c.process(f.target).Running() {
+			if text := c.logOf(f.target)[logged:]; !strings.Contains(text, syscall.ENOSPC.Error()) {
+				c.problem("%s exited on a full disk without logging the cause: %s", f.target, text)
 			}
-			return "exited because of the full disk", nil
+			return "exited because of the full disk"
 		}
-		if !isNode { // force the store to grow; it might otherwise reuse space
-			ctx, cancel := context.WithTimeout(ctx, 500*time.Millisecond)
-			defer cancel()
-			c.runner.Transact(ctx, load.Bulk, load.BulkOps(f.Target, load.Now()))
-			return "", nil
+		if f.on == participant { // force the store to grow; it might otherwise reuse space
+			c.runner.Transact(ctx, load.Bulk, load.BulkOps(f.target, load.Now()))
+		} else if now, _ := c.metric(ctx, f.target, rejections); now > before { // after an error, it may be exiting
+			return fmt.Sprintf("rejected %.0f transactions", now-before)
 		}
-		now, err := rejections(ctx)
-		if err != nil || now <= before {
-			return "", nil // it may be exiting
-		}
-		return fmt.Sprintf("rejected %.0f transactions", now-before), nil
+		return ""
 	}
-	f.heal = func(context.Context) error {
-		return errors.Join(c.disks[f.Target].Free(), c.restartExited(f.targets))
+	f.heal = func() {
+		must(c.T, c.disks[f.target].Free())
+		c.restartExited(f.target)
 	}
-	c.expectExit(f.Target)
-	return c.disks[f.Target].Fill()
 }
 
 // cutPower kills the targets and discards their unsynced data.
-func cutPower(_ context.Context, c *testbed, f *Fault) error {
+func cutPower(c *testbed, f *fault) {
+	c.mayExit(f)
 	for _, target := range f.targets {
-		c.expectExit(target)
-		if err := c.disks[target].CutPower(); err != nil {
-			return err
-		}
+		must(c.T, c.disks[target].CutPower())
 	}
 	for _, target := range f.targets {
-		if p := c.process(target); p.Running() { // it may already have exited on a write error
-			if err := p.Kill(); err != nil && p.Running() {
-				return err
-			}
-		}
-		if err := c.disks[target].Restore(); err != nil {
-			return err
-		}
+		_ = c.process(target).Kill() // it may already have exited on a write error
+		must(c.T, c.disks[target].Restore())
 	}
-	f.setEffect("a file that was not synced is lost")
-	f.heal = func(context.Context) error { return c.restartExited(f.targets) }
-	return nil
+	f.effect = "a file that was not synced is lost"
 }
 
 // maxNthSync bounds n when a thread's nth sync is broken. A thread syncs a few times per second.
 const maxNthSync = 6
 
-func breakSync(how string) func(context.Context, *testbed, *Fault) error {
-	return func(_ context.Context, c *testbed, f *Fault) error {
-		c.expectExit(f.Target)
-		p, nth := c.process(f.Target), 1+f.random.IntN(maxNthSync)
-		trace, err := sandbox.TraceSyncs(p.PID(), fmt.Sprintf(how, nth), filepath.Join(c.dir, fmt.Sprintf("%s.%d.strace", f.Target, p.PID())))
-		if err != nil {
-			return err
-		}
-		f.observe = func(context.Context) (string, error) {
+func breakSync(how string) func(*testbed, *fault) {
+	return func(c *testbed, f *fault) {
+		c.expectExit(f.target)
+		p, nth := c.process(f.target), 1+f.random.IntN(maxNthSync)
+		trace, err := sandbox.TraceSyncs(p, fmt.Sprintf(how, nth))
+		must(c.T, err)
+		f.observe = func() string {
 			if p.Running() {
-				return "", nil
+				return ""
 			}
 			if how == sandbox.KillNthSync {
-				exit, is := errors.AsType[*exec.ExitError](p.Wait())
-				if !is || exit.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
-					return "", fmt.Errorf("%s was not killed in its sync: %w", f.Target, p.Wait())
+				if exit, ok := errors.AsType[*exec.ExitError](p.Wait()); !ok || exit.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
+					c.problem("%s was not killed in its sync: %v", f.target, p.Wait())
 				}
-				return fmt.Sprintf("killed in sync %d of a thread", nth), nil
+				return fmt.Sprintf("killed in sync %d of a thread", nth)
 			}
-			injected, err := trace.Injected()
-			if err != nil || injected == 0 {
-				return "", errors.Join(err, fmt.Errorf("%s exited although no sync failed: %w", f.Target, p.Wait()))
+			injected := trace.Detach()
+			if injected == 0 {
+				c.problem("%s exited although no sync failed: %v", f.target, p.Wait())
 			}
-			return fmt.Sprintf("exited after %d failed syncs: %v", injected, p.Wait()), nil
+			return fmt.Sprintf("exited after %d failed syncs: %v", injected, p.Wait())
 		}
-		f.heal = func(context.Context) error {
+		f.heal = func() {
 			trace.Detach()
-			return c.restartExited(f.targets)
+			c.restartExited(f.target)
 		}
-		return nil
 	}
 }

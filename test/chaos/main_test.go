@@ -14,17 +14,15 @@ import (
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 var (
 	duration = flag.Duration("duration", 0, "how long to inject faults of all kinds (0: each cheap kind once)")
-	seed     = flag.Uint64("seed", 0, "seed of the schedule (0: random with -duration, otherwise fixed)")
+	seedFlag = flag.Uint64("seed", 0, "seed of the schedule (0: random with -duration, otherwise fixed)")
 	only     = flag.String("kinds", "", "comma-separated kinds of fault to inject (empty: all)")
-	program  = flag.String("binary", "", "path of the concordat binary (empty: build it)")
+	binary   = flag.String("binary", "", "path of the concordat binary (empty: build it)")
 )
-
-// binary is the program under test.
-var binary string
 
 func TestMain(m *testing.M) {
 	load.Main()
@@ -40,7 +38,10 @@ func TestMain(m *testing.M) {
 // runTests builds the binary and installs the tools while the host's network is reachable, then runs the tests
 // in new namespaces.
 func runTests(m *testing.M) (status int, err error) {
-	if binary = *program; sandbox.Inside() {
+	if sandbox.Inside() {
+		if *duration == 0 { // long runs also have the latency of a real disk
+			ramdisk.Use()
+		}
 		defer certs.Setup()()
 		return m.Run(), nil
 	}
@@ -49,8 +50,8 @@ func runTests(m *testing.M) (status int, err error) {
 		return 1, err
 	}
 	defer os.RemoveAll(dir)
-	if binary == "" {
-		binary = filepath.Join(dir, "concordat")
+	if *binary == "" {
+		*binary = filepath.Join(dir, "concordat")
 		if err := cluster.Build()(dir); err != nil {
 			return 1, err
 		}
@@ -63,5 +64,5 @@ func runTests(m *testing.M) (status int, err error) {
 			return 1, err
 		}
 	}
-	return sandbox.Reexec("-binary", binary)
+	return sandbox.Reexec("-binary", *binary)
 }

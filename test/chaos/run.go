@@ -5,25 +5,14 @@ package chaos
 import (
 	"context"
 	"errors"
-	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/test/chaos/load"
+	"github.com/concordat-tx/concordat/test/cluster"
 )
-
-// Config describes a run.
-type Config struct {
-	// Binary is the program under test, Dir an existing empty folder.
-	Binary, Dir string
-	Seed        uint64
-	Kinds       []kind
-	// Duration is how long to inject faults. If zero, each kind is injected once.
-	Duration time.Duration
-	Log      func(format string, args ...any)
-}
 
 const (
 	// recoveryTimeout bounds the time from the end of a fault until transactions commit.
@@ -31,128 +20,123 @@ const (
 	freshCommits    = 20 // commits that show recovery
 	// effectTimeout is how long a fault may be extended while it has had no effect.
 	effectTimeout = 10 * time.Second
+	// maxRepeats is how often a kind is repeated at the end of a run while none of its faults was effective.
+	maxRepeats = 3
 )
 
-// Fault is one injected fault.
-type Fault struct {
-	Kind   string
-	Target string
-	// Effect describes the observed effect, or is empty if there was none.
-	Effect  string
-	Open    int // transactions open when it started
-	Seconds float64
-
-	kind    kind
+// fault is one injected fault.
+type fault struct {
+	kind
 	targets []string
-	random  *rand.Rand
-	at      int64 // start time, from load.Now
-	// observe returns the effect, or "" if there is none yet. heal ends the fault.
-	observe func(context.Context) (string, error)
-	heal    func(context.Context) error
+	target  string     // the name of the only target, or all names
+	random  *rand.Rand // for the choices of inject
+	at      int64      // start time, from load.Now
+
+	// inject sets heal, and either effect or observe.
+	heal    func()        // ends the fault
+	effect  string        // what the fault did; empty if it has had no effect
+	observe func() string // returns the effect, or "" if there is none yet
 }
 
-// setEffect is for faults whose effect is certain.
-func (f *Fault) setEffect(effect string) {
-	f.observe = func(context.Context) (string, error) { return effect, nil }
+// step is one fault or two concurrent faults.
+type step struct {
+	kinds  []kind
+	pause  time.Duration // before the faults
+	hold   time.Duration // how long the faults last at least
+	random *rand.Rand
 }
 
-// run injects and heals faults, then checks the cluster. It returns an error only if the run itself failed;
-// problems of the cluster go into r.
-func (r *Report) run(ctx context.Context, c *testbed) error {
-	before, err := c.measureResources(ctx)
-	if err != nil {
-		return err
+// newStep returns a step with a fault of kind k. Half of the time, it pairs a node fault with a participant
+// fault from kinds. Faults at two nodes would stop all commits.
+func newStep(random *rand.Rand, k kind, kinds []kind) step {
+	st := step{
+		kinds:  []kind{k},
+		hold:   time.Duration(k.minMS+random.IntN(k.maxMS-k.minMS)) * time.Millisecond,
+		pause:  time.Duration(random.IntN(600)) * time.Millisecond,
+		random: rand.New(rand.NewPCG(random.Uint64(), 4)),
 	}
-	if err := c.startClients(); err != nil {
-		return err
+	other := kinds[random.IntN(len(kinds))]
+	if a, b := sides[k.on], sides[other.on]; random.IntN(2) == 0 && a != b && a != "" && b != "" {
+		st.kinds = append(st.kinds, other)
 	}
-	plan := newSchedule(c.Seed, c.Kinds)
-	for r.awaitCommits(ctx, c) {
-		enough := time.Since(r.began) > c.Duration
-		if enough && c.Duration > 0 && plan.extra == 0 {
-			plan.deck = nil
-		}
-		if !plan.more(enough, r.seen) {
-			break
-		}
-		if err := r.inject(ctx, c, plan.next()); err != nil {
-			return err
-		}
-	}
-	r.check(ctx, c, before)
-	return ctx.Err()
+	return st
 }
 
-// awaitCommits waits for new commits. On timeout it records a problem and returns false.
-func (r *Report) awaitCommits(ctx context.Context, c *testbed) bool {
-	began, fresh := time.Now(), 0
-	_, _ = c.commits(r.journalsRead) // skip earlier commits
-	err := poll(ctx, recoveryTimeout, func(context.Context) error {
-		n, err := c.commits(r.journalsRead)
-		if fresh += n; err == nil && fresh < freshCommits {
-			err = fmt.Errorf("%d commits within %s", fresh, recoveryTimeout)
+// run injects rounds of faults for duration. A round has every kind once, in an order that the seed determines.
+// If duration is 0, there is one round, without pauses.
+func (c *testbed) run(kinds []kind, duration time.Duration) {
+	began, random := time.Now(), rand.New(rand.NewPCG(c.seed, 3))
+	over := func() bool { return c.T.Failed() || duration > 0 && time.Since(began) > duration }
+	inject := func(k kind) {
+		st := newStep(random, k, kinds)
+		if duration == 0 {
+			st.pause = 0
+		}
+		c.runStep(st)
+	}
+	must(c.T, c.awaitCommits(freshCommits, cluster.Patience))
+	for round := 0; round == 0 || duration > 0 && !over(); round++ {
+		for _, i := range random.Perm(len(kinds)) {
+			if !over() {
+				inject(kinds[i])
+			}
+		}
+	}
+	for repeat := 0; !c.T.Failed(); repeat++ {
+		left := c.ineffective(kinds)
+		if len(left) == 0 {
+			return
+		}
+		for _, k := range left {
+			if repeat < maxRepeats {
+				inject(k)
+			} else {
+				c.problem("%s: no effect was seen, or no transaction was open", k.name)
+			}
+		}
+	}
+}
+
+// ineffective returns the kinds of which no fault both had an effect and began while a transaction was open.
+func (c *testbed) ineffective(kinds []kind) []kind {
+	record := c.replay("*")
+	return slices.DeleteFunc(slices.Clone(kinds), func(k kind) bool {
+		return slices.ContainsFunc(c.faults, func(f *fault) bool { return f.name == k.name && f.effect != "" && record.AnyOpen(f.at) })
+	})
+}
+
+// runStep injects the faults of a step, waits for their effects, heals them and waits for commits.
+func (c *testbed) runStep(st step) {
+	time.Sleep(st.pause)
+	began := time.Now()
+	var active []*fault
+	for _, k := range st.kinds {
+		f := &fault{kind: k, random: st.random, targets: c.choose(k.on, st.random)}
+		f.target, f.at = strings.Join(f.targets, " "), load.Now()
+		c.faults, active = append(c.faults, f), append(active, f)
+		k.inject(c, f)
+	}
+	_ = c.poll(st.hold+effectTimeout, func(context.Context) (err error) { // run repeats a kind without an effect
+		for _, f := range active {
+			if f.effect == "" {
+				f.effect = f.observe()
+			}
+			if f.effect == "" {
+				err = errors.New("no effect")
+			}
 		}
 		return err
 	})
-	if err != nil {
-		r.problem("after %s: %v", r.last(), err)
-		return false
-	}
-	r.Recovery = max(r.Recovery, time.Since(began).Seconds())
-	return true
-}
-
-// inject injects the faults of a step, waits for their effects and heals them.
-func (r *Report) inject(ctx context.Context, c *testbed, st step) (err error) {
-	if sleep(ctx, st.pause) != nil {
-		return nil // the run is over
-	}
-	began := time.Now()
-	var active []*Fault
-	for _, k := range st.kinds {
-		f := &Fault{Kind: k.name, kind: k, random: st.random, at: load.Now()}
-		r.Faults = append(r.Faults, f)
-		if f.targets, err = c.choose(ctx, k.on, st.random); err == nil {
-			f.Target = strings.Join(f.targets, " ")
-			err = k.inject(ctx, c, f)
-		}
-		if err != nil {
-			err = fmt.Errorf("%s of %s: %w", k.name, f.Target, err)
-			break
-		}
-		active = append(active, f)
-	}
-	if err == nil {
-		r.awaitEffects(ctx, active, began, st.hold)
-	}
+	time.Sleep(st.hold - time.Since(began))
 	for _, f := range slices.Backward(active) {
-		if healErr := f.heal(ctx); healErr != nil {
-			err = errors.Join(err, fmt.Errorf("heal %s of %s: %w", f.Kind, f.Target, healErr))
-		}
-		f.Seconds = time.Since(began).Seconds()
-		c.Log("%6.1fs %-28s %-12s %.1fs  %s", time.Since(r.began).Seconds(), f.Kind, f.Target, f.Seconds, f.Effect)
+		f.heal()
 	}
-	return err
-}
-
-// awaitEffects waits for hold, and then up to effectTimeout until every fault has had an effect.
-func (r *Report) awaitEffects(ctx context.Context, faults []*Fault, began time.Time, hold time.Duration) {
-	for {
-		unseen := false
-		for _, f := range faults {
-			if f.Effect != "" {
-				continue
-			}
-			effect, err := f.observe(ctx)
-			if err != nil {
-				r.problem("%s of %s: %v", f.Kind, f.Target, err)
-				return
-			}
-			f.Effect, unseen = effect, unseen || effect == ""
-		}
-		took := time.Since(began)
-		if took > hold && !unseen || took > hold+effectTimeout || sleep(ctx, pollInterval) != nil {
-			return
-		}
+	healed := time.Now()
+	if err := c.awaitCommits(freshCommits, recoveryTimeout); err != nil {
+		c.problem("after %s of %s: %v", active[0].name, active[0].target, err)
+	}
+	for _, f := range active {
+		c.T.Logf("%6.1fs %-28s %-12s lasted %.1fs, recovery %.1fs  %s", float64(f.at-c.start)/1e9, f.name, f.target,
+			healed.Sub(began).Seconds(), time.Since(healed).Seconds(), f.effect)
 	}
 }

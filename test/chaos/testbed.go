@@ -8,9 +8,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -23,196 +26,160 @@ import (
 )
 
 const (
-	nodes         = 3
-	clients       = 2
+	clientCount   = 2
 	workersEach   = 8
 	diskMegabytes = 640 // for an hour of transactions, their log and three snapshots
-	// budget is the clients' transaction timeout. It is below quiescenceLimit, so that transactions in flight at
-	// the end of the last fault are decided in time.
-	budget       = 3 * time.Second
-	readyTimeout = 60 * time.Second
-	stopGrace    = 10 * time.Second
-	pollInterval = 20 * time.Millisecond
+	// exitGrace is how long after a fault a process may still exit because of it.
+	exitGrace = 2 * time.Second
+	stopGrace = 10 * time.Second
 )
 
-var participants = []string{"p1", "p2", "p3"}
+var (
+	nodes        = []string{"n1", "n2", "n3"}
+	participants = []string{"p1", "p2", "p3"}
+	children     = slices.Concat(nodes, participants)
+)
 
-// testbed is a test cluster whose processes each have their own network namespace and disk, plus the client
-// processes.
+// testbed is a cluster under load whose processes each have their own network namespace and disk. Its methods end
+// the test if the run cannot continue.
 type testbed struct {
 	*cluster.Cluster
-	Config
-	dir            string
-	start          int64
+	binary string
+	seed   uint64
+	// problem reports that the cluster has broken a promise. The run continues.
+	problem func(format string, args ...any)
+
+	start          int64 // from load.Now
 	network        *sandbox.Network
 	disks          map[string]*sandbox.Disk
-	runner         *load.Client // funds the accounts and does the final reads
-	clients        []clientProcess
+	runner         *load.Client     // funds the accounts and does the final reads
+	clients        []*local.Process // generate the load
 	clientsStarted int
+	journalsRead   map[string]int64     // the offset of newCommits in each journal
+	initial        map[string]resources // before the load, by process
+	faults         []*fault
 
 	mu           sync.Mutex
 	mayExitUntil map[string]time.Time // by process
-	problems     []string             // found by watch
 }
 
-// clientProcess generates load and writes a journal of it.
-type clientProcess struct {
-	process *local.Process
-	journal string
-}
-
-// startTestbed starts everything but the clients. It is torn down when the test ends.
-func startTestbed(t *testing.T, cfg Config) *testbed {
-	t.Helper()
-	c := &testbed{Config: cfg, dir: cfg.Dir, start: load.Now(), disks: map[string]*sandbox.Disk{}, mayExitUntil: map[string]time.Time{}}
+// startTestbed starts the cluster and the load in dir. They are torn down when the test ends.
+func startTestbed(t *testing.T, binary, dir string, seed uint64, problem func(string, ...any)) *testbed {
+	c := &testbed{
+		binary: binary, seed: seed, problem: problem, start: load.Now(),
+		disks: map[string]*sandbox.Disk{}, journalsRead: map[string]int64{}, mayExitUntil: map[string]time.Time{},
+	}
 	var err error
-	c.network, err = sandbox.NewNetwork(c.children())
+	c.network, err = sandbox.NewNetwork(children)
 	must(t, err)
-	cleanup(t, c.network.Close)
-	for _, child := range c.children() {
-		c.disks[child], err = sandbox.NewDisk(filepath.Join(c.dir, child), diskMegabytes)
+	t.Cleanup(func() { must(t, c.network.Close()) })
+	for _, child := range children {
+		c.disks[child], err = sandbox.NewDisk(filepath.Join(dir, child), diskMegabytes)
 		must(t, err)
-		cleanup(t, c.disks[child].Close)
+		t.Cleanup(func() { must(t, c.disks[child].Close()) })
 	}
-	c.Cluster = cluster.Start(t, local.Config{
-		Binary: cfg.Binary, Dir: c.dir, Nodes: nodes, Participants: participants,
-		Place: func(child string) local.Place {
-			p := local.Place{Host: c.network.Host(child), Prefix: c.network.Prefix(child)}
-			if child[0] == 'p' {
-				p.Args = []string{"--metrics-listen", c.metricsAddress(child)}
-			}
-			return p
-		},
-	})
-	journal, err := load.OpenJournal(filepath.Join(c.dir, "runner.journal"))
-	must(t, err)
-	cleanup(t, journal.Close)
-	ctx, cancel := context.WithTimeout(t.Context(), readyTimeout)
-	defer cancel()
-	c.runner, err = load.NewClient(ctx, "runner", c.Addresses(), journal, budget)
-	must(t, err)
-	cleanup(t, c.runner.Close)
-	cleanup(t, c.killClients)
+	c.Cluster = cluster.Start(t, local.Config{Binary: binary, Dir: dir, Participants: participants, Place: c.place})
 	var watcher sync.WaitGroup
-	watcher.Go(func() { c.watch(t.Context()) })
+	watcher.Go(c.watch)
 	t.Cleanup(watcher.Wait)
-	var ops []load.Op
-	for _, p := range participants {
-		for n := range load.Accounts {
-			ops = append(ops, load.Op{Participant: p, Do: "put", Key: load.Account(n), Value: load.InitialBalance})
+
+	c.runner, err = load.NewClient(cluster.Within(t, cluster.Patience), "runner", c.Addresses(), c.journal("runner"))
+	must(t, err)
+	t.Cleanup(func() { must(t, c.runner.Close()) })
+	c.await("the accounts are funded", cluster.Patience, func(ctx context.Context) error {
+		if a := c.runner.Transact(ctx, load.Fund, load.AccountOps("put", load.InitialBalance, participants...)); a.Outcome != load.Commit {
+			return fmt.Errorf("%s %s", a.Outcome, a.Reason)
 		}
-	}
-	if _, a := c.runner.Transact(ctx, load.Fund, ops); a.Outcome != load.Commit {
-		t.Fatalf("fund the accounts: %s %s", a.Outcome, a.Reason)
+		return nil
+	})
+	c.initial = c.measureResources()
+	for range clientCount {
+		c.clients = append(c.clients, c.startClient())
 	}
 	return c
 }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
+func (c *testbed) place(child string) local.Place {
+	p := local.Place{Host: c.network.Host(child), Prefix: c.network.Prefix(child)}
+	if slices.Contains(participants, child) {
+		p.Args = []string{"--metrics-listen", c.metricsAddress(child)}
 	}
+	return p
 }
-
-// cleanup is like t.Cleanup but fails the test if f returns an error.
-func cleanup(t *testing.T, f func() error) {
-	t.Cleanup(func() {
-		if err := f(); err != nil {
-			t.Error(err)
-		}
-	})
-}
-
-func (c *testbed) nodeNames() (names []string) {
-	for i := range nodes {
-		names = append(names, fmt.Sprintf("n%d", i+1))
-	}
-	return names
-}
-
-// children returns the names of the nodes and participants.
-func (c *testbed) children() []string { return append(c.nodeNames(), participants...) }
 
 func (c *testbed) process(child string) *local.Process {
-	for _, n := range c.Nodes {
-		if n.ID == child {
-			return n.Process
-		}
-	}
-	return c.Participants[child].Process
+	return c.Processes()[slices.Index(children, child)]
 }
 
-func (c *testbed) startClients() error {
-	c.clients = make([]clientProcess, clients)
-	var errs []error
-	for i := range c.clients {
-		errs = append(errs, c.startClient(i))
-	}
-	return errors.Join(errs...)
-}
-
-func (c *testbed) killClients() (err error) {
-	for _, cl := range c.clients {
-		if cl.process.Running() {
-			err = errors.Join(err, cl.process.Kill())
-		}
-	}
-	return err
+// startExtra starts a process that is not part of the cluster's plan, and kills it when the test ends.
+func (c *testbed) startExtra(name string, commandLine []string, env ...string) *local.Process {
+	p := local.NewProcess(name, commandLine[0], c.Dir, commandLine[1:], env)
+	c.Restart(p)
+	c.T.Cleanup(func() { _ = p.Kill() }) // it may have exited
+	return p
 }
 
 // startClient starts a client with a new name and a new journal.
-func (c *testbed) startClient(i int) error {
+func (c *testbed) startClient() *local.Process {
 	c.clientsStarted++
-	name := fmt.Sprintf("c%d", c.clientsStarted)
-	self, err := os.Executable()
-	if err != nil {
-		return err
-	}
-	journal := filepath.Join(c.dir, name+".journal")
-	env, err := load.Environment(load.Config{
-		Name: name, Nodes: c.Addresses(), Participants: participants, Journal: journal, Workers: workersEach, Budget: budget,
-		Seed: c.Seed + uint64(c.clientsStarted), Number: int64(c.clientsStarted), Start: c.start,
-	})
-	if err != nil {
-		return err
-	}
-	c.clients[i] = clientProcess{local.NewProcess(name, self, c.dir, nil, []string{env}), journal}
-	return c.clients[i].process.Start()
+	name := fmt.Sprint("c", c.clientsStarted)
+	return c.startExtra(name, []string{"/proc/self/exe"}, load.Environment(load.Config{
+		Name: name, Nodes: c.Addresses(), Participants: participants, Journal: c.journal(name), Workers: workersEach,
+		Seed: c.seed + uint64(c.clientsStarted), Number: int64(c.clientsStarted), Start: c.start,
+	}))
 }
 
-// replay reads the journals of all clients.
-func (c *testbed) replay() (*load.Record, error) {
-	paths, err := filepath.Glob(filepath.Join(c.dir, "*.journal"))
-	if err != nil {
-		return nil, err
-	}
-	return load.Replay(paths...)
-}
-
-// commits counts the new commits in the journals, and advances each journal's offset in read.
-func (c *testbed) commits(read map[string]int64) (n int, err error) {
-	paths, err := filepath.Glob(filepath.Join(c.dir, "*.journal"))
-	for _, path := range paths {
-		f, openErr := os.Open(path)
-		if openErr != nil {
-			return n, openErr
+func (c *testbed) stopClients() {
+	for _, p := range c.clients {
+		if err := p.Stop(stopGrace); err != nil {
+			c.problem("client %s did not exit cleanly: %v", p.Name, err)
 		}
-		text, readErr := io.ReadAll(io.NewSectionReader(f, read[path], 1<<40))
-		_ = f.Close() // read-only
-		err = errors.Join(err, readErr)
+	}
+}
+
+func (c *testbed) journal(client string) string { return filepath.Join(c.Dir, client+".journal") }
+
+// replay reads the journals of the clients whose names match a pattern.
+func (c *testbed) replay(pattern string) *load.Record {
+	paths, _ := filepath.Glob(c.journal(pattern))
+	record, err := load.Replay(paths...)
+	must(c.T, err)
+	return record
+}
+
+// newCommits counts the commits that the journals have gained since the previous call.
+func (c *testbed) newCommits() (n int) {
+	paths, _ := filepath.Glob(c.journal("*"))
+	for _, path := range paths {
+		f, err := os.Open(path)
+		must(c.T, err)
+		text, err := io.ReadAll(io.NewSectionReader(f, c.journalsRead[path], 1<<40))
+		must(c.T, errors.Join(err, f.Close()))
 		text = text[:bytes.LastIndexByte(text, '\n')+1]
-		read[path] += int64(len(text))
+		c.journalsRead[path] += int64(len(text))
 		n += bytes.Count(text, []byte(`"outcome":"COMMIT"`))
 	}
-	return n, err
+	return n
 }
 
-// exitGrace is how long after a fault a process may still exit because of it.
-const exitGrace = 2 * time.Second
+// awaitCommits waits for n new commits. It returns an error after timeout.
+func (c *testbed) awaitCommits(n int, timeout time.Duration) error {
+	c.newCommits() // skip earlier commits
+	fresh := 0
+	return c.poll(timeout, func(context.Context) error {
+		if fresh += c.newCommits(); fresh < n {
+			return fmt.Errorf("%d commits within %s", fresh, timeout)
+		}
+		return nil
+	})
+}
 
-// expectExit allows a process to exit until the next restartExited.
-func (c *testbed) expectExit(child string) { c.allowExit(child, 24*time.Hour) }
+// expectExit allows processes to exit until the next restartExited.
+func (c *testbed) expectExit(targets ...string) {
+	for _, target := range targets {
+		c.allowExit(target, 24*time.Hour)
+	}
+}
 
 func (c *testbed) allowExit(child string, d time.Duration) {
 	c.mu.Lock()
@@ -221,115 +188,84 @@ func (c *testbed) allowExit(child string, d time.Duration) {
 }
 
 // restartExited restarts the targets that have exited. Any later exit is a problem.
-func (c *testbed) restartExited(targets []string) error {
-	var errs []error
+func (c *testbed) restartExited(targets ...string) {
 	for _, target := range targets {
 		if c.process(target).Running() {
 			c.allowExit(target, exitGrace)
 			continue
 		}
-		errs = append(errs, c.process(target).Start())
+		c.Restart(c.process(target))
 		c.allowExit(target, 0)
 	}
-	return errors.Join(errs...)
 }
 
-// watch reports and restarts processes that exit unexpectedly.
-func (c *testbed) watch(ctx context.Context) {
-	for sleep(ctx, 50*time.Millisecond) == nil {
-		for _, child := range c.children() {
-			p := c.process(child)
+// watch reports and restarts processes that exit unexpectedly, until the test ends.
+func (c *testbed) watch() {
+	for local.Sleep(c.T.Context(), 50*time.Millisecond) == nil {
+		for _, p := range c.Processes() {
 			if p.Running() {
 				continue
 			}
 			c.mu.Lock()
-			left := time.Until(c.mayExitUntil[child])
+			left := time.Until(c.mayExitUntil[p.Name])
 			c.mu.Unlock()
 			if left > exitGrace || p.Running() { // healing a fault may have just restarted it
 				continue
 			}
 			if left <= 0 {
-				log := c.logOf(child)
-				c.problem("%s exited unexpectedly (%v): %s", child, p.Wait(), log[max(0, len(log)-1500):])
+				c.problem("%s exited unexpectedly (%v): %s", p.Name, p.Wait(), p.Tail(1500))
 			}
 			if err := p.Start(); err != nil {
-				c.problem("restart %s: %v", child, err)
-				c.expectExit(child)
+				c.problem("restart %s: %v", p.Name, err)
+				c.expectExit(p.Name)
 			}
 		}
 	}
 }
 
-func (c *testbed) problem(format string, args ...any) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.problems = append(c.problems, fmt.Sprintf(format, args...))
-}
-
-// logOf returns the log of a process.
-func (c *testbed) logOf(child string) string {
-	text, err := os.ReadFile(c.process(child).Log)
-	if err != nil {
-		return err.Error()
-	}
-	return string(text)
-}
+func (c *testbed) logOf(child string) string { return c.process(child).Tail(math.MaxInt) }
 
 func (c *testbed) metricsAddress(child string) string { return c.network.Host(child) + ":7201" }
 
-// metric sums the samples of a process's metric whose label set contains labels.
-func (c *testbed) metric(ctx context.Context, child, name, labels string) (sum float64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+c.metricsAddress(child)+"/metrics", nil)
-	if err != nil {
-		return 0, err
-	}
-	req.Close = true // an idle connection would look like a leak
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		return 0, fmt.Errorf("metrics of %s: %w", child, err)
-	}
-	defer resp.Body.Close()
-	text, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return 0, fmt.Errorf("metrics of %s: %w", child, err)
-	}
-	err = fmt.Errorf("%s has no metric %s{%s}", child, name, labels)
-	for line := range strings.Lines(string(text)) {
-		rest, found := strings.CutPrefix(line, name)
-		if !found || rest[0] != ' ' && rest[0] != '{' || !strings.Contains(rest, labels) {
-			continue
+// metric returns the sum of the samples that start with prefix in the metrics of a process.
+func (c *testbed) metric(ctx context.Context, child, prefix string) (sum float64, err error) {
+	header := http.Header{"Connection": {"close"}} // an idle connection would look like a leak
+	r := cluster.Request(ctx, http.MethodGet, "https://"+c.metricsAddress(child)+"/metrics", header, "")
+	err = fmt.Errorf("%s has no metric %s: status %d, %v", child, prefix, r.Status, r.Err)
+	for line := range strings.SplitSeq(r.Body, "\n") {
+		if strings.HasPrefix(line, prefix) {
+			var value float64
+			value, err = strconv.ParseFloat(line[strings.LastIndexByte(line, ' ')+1:], 64)
+			sum += value
 		}
-		value := 0.0
-		if _, err := fmt.Sscan(rest[strings.LastIndexByte(rest, ' ')+1:], &value); err != nil {
-			return 0, fmt.Errorf("metrics of %s: %q: %w", child, line, err)
-		}
-		sum, err = sum+value, nil
 	}
 	return sum, err
 }
 
-// sleep waits for d or until ctx is done.
-func sleep(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-timer.C:
-		return nil
+// poll calls try until it returns nil. After timeout it returns the last error that the timeout did not cause.
+func (c *testbed) poll(timeout time.Duration, try func(context.Context) error) (last error) {
+	ctx, cancel := context.WithTimeout(c.T.Context(), timeout)
+	defer cancel()
+	_ = local.Poll(ctx, func() bool {
+		if err := try(ctx); err == nil || last == nil || ctx.Err() == nil {
+			last = err
+		}
+		return last == nil
+	})
+	return last
+}
+
+// await is like poll, but ends the test after timeout.
+func (c *testbed) await(what string, timeout time.Duration, try func(context.Context) error) {
+	c.T.Helper()
+	if err := c.poll(timeout, try); err != nil {
+		c.T.Fatalf("waiting until %s: %v", what, err)
 	}
 }
 
-// poll calls ok until it returns nil. On timeout it returns the last error.
-func poll(ctx context.Context, timeout time.Duration, ok func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	for {
-		err := ok(ctx)
-		if err == nil || sleep(ctx, pollInterval) != nil {
-			return err
-		}
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
 }

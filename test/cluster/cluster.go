@@ -77,12 +77,21 @@ func Main(m *testing.M, build func(dir string) error) (status int) {
 // Build returns a function for Main that builds concordat and the given main packages.
 func Build(packages ...string) func(dir string) error {
 	return func(dir string) error {
-		args := append([]string{"build", "-ldflags=-w", "-o", dir + "/", "github.com/concordat-tx/concordat"}, packages...)
-		if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
-			return fmt.Errorf("build: %w\n%s", err, out)
+		// Unlike 'go build', 'go run' keeps the linked program in the build cache, so the test packages share one link.
+		// With -exec, it passes the program's path to cp instead of running the program.
+		err := runGo("run", "-buildvcs=true", "-exec", "cp", "github.com/concordat-tx/concordat", filepath.Join(dir, "concordat"))
+		if err != nil || len(packages) == 0 {
+			return err
 		}
-		return nil
+		return runGo(append([]string{"build", "-ldflags=-w", "-o", dir + "/"}, packages...)...)
 	}
+}
+
+func runGo(args ...string) error {
+	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
+		return fmt.Errorf("build: %w\n%s", err, out)
+	}
+	return nil
 }
 
 // Cluster is a running cluster with a client.
@@ -101,6 +110,7 @@ func Start(t testing.TB, cfg local.Config) *Cluster {
 		c.Restart(p)
 	}
 	must(t, c.Ready(Within(t, Patience)))
+	c.CatchUp() // a majority is ready even if one node has not started yet
 	return c
 }
 
@@ -140,9 +150,10 @@ func Shared(t testing.TB, cfg local.Config) *Cluster {
 		c, err := local.Start(Within(t, Patience), cfg)
 		must(t, err)
 		shared.Cluster, shared.Dir = c, dir
-		if shared.Client, err = c.Client(); err != nil {
-			t.Fatal(err)
-		}
+		shared.Client, err = c.Client()
+		must(t, err)
+		_, err = c.StateHashes(Within(t, Patience)) // waits for all nodes, as Start does
+		must(t, err)
 	}
 	return shared.For(t)
 }
@@ -164,8 +175,7 @@ func (c *Cluster) showLogs() {
 }
 
 func showLog(t testing.TB, p *local.Process) {
-	text, err := os.ReadFile(p.Log)
-	t.Logf("---- %s %q ----\n%s%v", p.Name, p.Args(), text[max(0, len(text)-logTailBytes):], err)
+	t.Logf("---- %s %q ----\n%s", p.Name, p.Args(), p.Tail(logTailBytes))
 }
 
 // Kill sends SIGKILL to p and waits for it to exit.
@@ -186,6 +196,13 @@ func (c *Cluster) MustLead() *local.Node {
 	leader, err := c.AwaitLeader(Within(c.T, Patience))
 	must(c.T, err)
 	return leader
+}
+
+// CatchUp waits until all running nodes have applied the same index.
+func (c *Cluster) CatchUp() {
+	c.T.Helper()
+	_, err := c.StateHashes(Within(c.T, Patience))
+	must(c.T, err)
 }
 
 // Follower returns a node other than the leader.
@@ -289,10 +306,10 @@ func Within(t testing.TB, d time.Duration) context.Context {
 // Eventually polls until ok returns true, and fails the test after limit.
 func Eventually(t testing.TB, limit time.Duration, what string, ok func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(limit); !ok(); time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("timed out after %s waiting until: %s", limit, what)
-		}
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	defer cancel()
+	if local.Poll(ctx, ok) != nil {
+		t.Fatalf("timed out after %s waiting until: %s", limit, what)
 	}
 }
 

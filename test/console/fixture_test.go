@@ -68,7 +68,7 @@ func put(participant, key string) *pb.Branch {
 
 // run runs a transaction to its end.
 func (f fixture) run(id string, branches ...*pb.Branch) {
-	_, err := f.Client.SubmitProto(f.t.Context(), &pb.SubmitRequest{Id: &id, Branches: branches, Wait: pb.Wait_COMPLETED})
+	_, err := f.Client.SubmitProto(f.t.Context(), &pb.SubmitRequest{Id: &id, Branches: branches, Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(time.Minute)})
 	must(f.t, err)
 }
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/failpoint"
 )
 
@@ -31,7 +32,7 @@ func TestPointsAreComplete(t *testing.T) {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	before := h.newestSnapshot("n1")
-	for deadline := time.Now().Add(time.Minute); h.newestSnapshot("n1") == before && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(3 * cluster.Patience); h.newestSnapshot("n1") == before && time.Now().Before(deadline); {
 		h.workload()
 	}
 	// Run a few transactions sequentially, so that the trace has unbatched messages of each kind and the steps
@@ -84,6 +85,13 @@ func newChecker(h *harness, log string, traces map[string][]systemCall) *checker
 				if step, ok := strings.CutSuffix(e.point, ".before"); ok {
 					c.seen[step]++
 				}
+			}
+		}
+		// A trace may begin in the middle of a step, after its "before" point.
+		events := c.threads[thread]
+		if i := slices.IndexFunc(events, func(e event) bool { return e.point != "" }); i >= 0 {
+			if step, ok := strings.CutSuffix(events[i].point, ".after"); ok {
+				c.threads[thread] = slices.Insert(events, 0, event{point: step + ".before"})
 			}
 		}
 	}

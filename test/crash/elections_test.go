@@ -25,7 +25,7 @@ func (h *harness) election(point string) []*tx {
 	}
 	h.Kill(leader.Process)
 	h.awaitCrash(point, others...)
-	h.disarm(others)
+	h.disarm(others...)
 	for _, p := range others {
 		if at := h.crashedAt(p); at != "" && at != point {
 			h.T.Errorf("%s died at %s, not at %s", p.Name, at, point)
@@ -81,7 +81,7 @@ func (h *harness) handshake(c testCase) []*tx {
 	case c.role == "leader" && dials:
 		h.arm(leader.Process, c.point)
 		h.Restart(other.Process)
-		return h.untilCrash(leader.Process, c.point, h.workload)
+		return h.untilCrash(leader.Process, c.point, h.keepRole(leader.Process, c.role, h.workload))
 	case c.role == "follower" && !dials:
 		h.Restart(other.Process, armedAt(c.point))
 		return h.untilCrash(other.Process, c.point, h.workload)
@@ -102,13 +102,13 @@ func TestCrashWhileAStartIsRecorded(t *testing.T) {
 	h := startHarness(t)
 	for _, step := range []string{"node.identity.write", "node.peers.write", "node.file.rename"} {
 		for _, point := range []string{step + ".before", step + ".after"} {
-			leader := h.MustLead().Process
-			n := h.Follower().Process
+			leader := h.MustLead()
+			n := h.others(leader)[0].Process
 			h.Kill(n)
 			if step == "node.peers.write" {
-				h.arm(leader, point)
+				h.arm(leader.Process, point)
 				h.Restart(n)
-				h.awaitCrash(point, leader)
+				h.awaitCrash(point, leader.Process)
 			} else {
 				for range 3 { // repeated crashes must be harmless too
 					h.Restart(n, armedAt(point))
@@ -138,9 +138,9 @@ func TestVoteIsNeverTorn(t *testing.T) {
 			slices.Reverse(others)
 		}
 		leader, candidate := others[0], others[1] // the voter's last vote was not for this candidate
-		for deadline := time.Now().Add(crashTimeout); voter.Running() && time.Now().Before(deadline); {
+		for deadline := time.Now().Add(cluster.Patience); voter.Running() && time.Now().Before(deadline); {
 			_ = h.tryArm(voter.Process, "") // do not crash while voting for leader
-			cluster.Eventually(t, crashTimeout, leader.ID+" leads", func() bool {
+			cluster.Eventually(t, cluster.Patience, leader.ID+" leads", func() bool {
 				now := h.MustLead()
 				if now != leader {
 					h.transfer(leader.ID)

@@ -30,10 +30,11 @@ func TestMain(m *testing.M) {
 const (
 	// The participants of every transaction.
 	seats, payments = "seats", "payments"
-	// recoveryTimeout bounds recovery once all processes are running again.
-	recoveryTimeout = 20 * time.Second
-	// crashTimeout bounds the wait for a process to reach its crash point.
-	crashTimeout = 30 * time.Second
+	// pollInterval is how often the harness looks at its processes.
+	pollInterval = 5 * time.Millisecond
+	// stepPause separates the steps of a scenario, so that they do not use a whole processor while they wait for
+	// a timer or a restart.
+	stepPause = 25 * time.Millisecond
 )
 
 // harness adds crash point control to a test cluster.
@@ -111,7 +112,7 @@ func (h *harness) arm(p *local.Process, point string) {
 }
 
 // disarm clears the crash points of the processes. A process may still crash before it is disarmed.
-func (h *harness) disarm(list []*local.Process) {
+func (h *harness) disarm(list ...*local.Process) {
 	for _, p := range list {
 		_ = h.tryArm(p, "")
 	}
@@ -122,16 +123,16 @@ func (h *harness) tryArm(p *local.Process, point string) error {
 	if err := errors.Join(os.WriteFile(name+".new", []byte(point), 0o600), os.Rename(name+".new", name)); err != nil {
 		return err
 	}
-	for n, deadline := 0, time.Now().Add(10*time.Second); time.Now().Before(deadline); n++ {
-		if !p.Running() {
-			return fmt.Errorf("%s exited while being armed", p.Name)
-		}
-		if n%100 == 0 && catches(p.PID(), syscall.SIGUSR2) { // a new process has no handler yet
-			_ = p.Signal(syscall.SIGUSR2)
-		}
-		time.Sleep(200 * time.Microsecond)
+	for deadline := time.Now().Add(cluster.Patience); time.Now().Before(deadline); time.Sleep(pollInterval) {
+		running := p.Running() // asked first, because p may crash right after its acknowledgement
 		if _, err := os.Stat(name); errors.Is(err, os.ErrNotExist) {
 			return nil
+		}
+		if !running {
+			return fmt.Errorf("%s exited while being armed", p.Name)
+		}
+		if catches(p.PID(), syscall.SIGUSR2) { // a new process has no handler yet
+			_ = p.Signal(syscall.SIGUSR2)
 		}
 	}
 	return fmt.Errorf("%s did not read its crash point", p.Name)
@@ -162,7 +163,7 @@ func (h *harness) crashedAt(p *local.Process) string {
 // awaitCrash waits until one of the victims has crashed at point, and returns it.
 func (h *harness) awaitCrash(point string, victims ...*local.Process) *local.Process {
 	h.T.Helper()
-	for deadline := time.Now().Add(crashTimeout); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+	for deadline := time.Now().Add(cluster.Patience); time.Now().Before(deadline); time.Sleep(pollInterval) {
 		for _, p := range victims {
 			if at := h.crashedAt(p); at == point {
 				return p

@@ -3,6 +3,7 @@ package crash
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -86,16 +87,14 @@ func (h *harness) pair(a, b testCase) (died int) {
 		}
 	}
 	var txs []*tx
-	for deadline := time.Now().Add(pairWait); txs == nil || len(victims) > 0 && time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+	for deadline := time.Now().Add(pairWait); txs == nil || len(victims) > 0 && time.Now().Before(deadline); time.Sleep(pollInterval) {
 		restartExited()
 		select {
 		case txs = <-done:
 		default:
 		}
 	}
-	for p := range victims {
-		h.disarm([]*local.Process{p})
-	}
+	h.disarm(slices.Collect(maps.Keys(victims))...)
 	restartExited()
 	h.audit(txs, false)
 	if h.T.Failed() {

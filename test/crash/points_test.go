@@ -1,7 +1,6 @@
 package crash
 
 import (
-	"context"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -9,6 +8,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -105,8 +105,8 @@ func (h *harness) runCase(c testCase) []*tx {
 	}
 	victim := h.victim(c.role)
 	via := victim.Name // the node to call
-	if !c.at("node.") {
-		via = h.Follower().ID
+	if !c.at("node.") && c.role != "follower" {
+		via = h.Nodes[slices.IndexFunc(h.Nodes, func(n *local.Node) bool { return n.Process != victim })].ID
 	}
 	step := h.workload
 	switch {
@@ -117,7 +117,23 @@ func (h *harness) runCase(c testCase) []*tx {
 	case c.at("node.register.", "follower.forward.register.", "leader.forward.register.", "leader.describe.", "participant.describe."):
 		step = func() []*tx { h.registerAt(via); return nil }
 	}
-	return h.crashAt(victim, c.point, step)
+	return h.crashAt(victim, c.point, h.keepRole(victim, c.role, step))
+}
+
+// keepRole extends step: if an election has taken the role from victim before its crash, it gets the role back.
+func (h *harness) keepRole(victim *local.Process, role string, step func() []*tx) func() []*tx {
+	pid := victim.PID()
+	return func() []*tx {
+		txs := step()
+		switch leader := h.AskForLeader(h.T.Context(), h.Client); {
+		case leader == nil || !victim.Running() || victim.PID() != pid:
+		case role == "leader" && leader.Process != victim:
+			h.transfer(victim.Name)
+		case role == "follower" && leader.Process == victim:
+			h.transfer(h.others(leader)[0].ID)
+		}
+		return txs
+	}
 }
 
 // victim returns a process that has the role.
@@ -149,18 +165,20 @@ func (h *harness) untilCrash(victim *local.Process, point string, step func() []
 
 // during repeats step, at least once, while f runs. It returns the transactions of all steps.
 func (h *harness) during(step func() []*tx, f func()) (txs []*tx) {
-	var over atomic.Bool
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		for again := true; again; again = !over.Load() {
+	over := make(chan struct{})
+	var task sync.WaitGroup
+	task.Go(func() {
+		for {
 			txs = append(txs, step()...)
+			select {
+			case <-over:
+				return
+			case <-time.After(stepPause):
+			}
 		}
-	}()
-	defer func() { // runs even if f calls Fatal
-		over.Store(true)
-		<-done
-	}()
+	})
+	defer task.Wait() // runs even if f calls Fatal
+	defer close(over)
 	f()
 	return // txs is complete after the deferred wait
 }
@@ -199,17 +217,11 @@ func submitArgs(x *tx) []string {
 
 // transfer tries to make a node the leader.
 func (h *harness) transfer(to string) {
-	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-	defer cancel()
-	_, _ = h.Client.TransferLeadership(ctx, to) // the node that serves the call may crash
+	_, _ = h.Client.TransferLeadership(cluster.Within(h.T, 3*time.Second), to) // the node that serves the call may crash
 }
 
 // leaderNow returns the leader or nil. Unlike MustLead, it may be called from any goroutine.
-func (h *harness) leaderNow() *local.Node {
-	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-	defer cancel()
-	return h.Leader(ctx)
-}
+func (h *harness) leaderNow() *local.Node { return h.Leader(cluster.Within(h.T, 3*time.Second)) }
 
 // followerNow returns the id of a running follower, or "" if there is none.
 func (h *harness) followerNow() string {
@@ -222,8 +234,7 @@ func (h *harness) followerNow() string {
 
 // inquireAt sends a participant's inquiry to node.
 func (h *harness) inquireAt(node string) {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-	defer cancel()
+	ctx := cluster.Within(h.T, time.Second)
 	_, _ = pb.NewCoordinatorClient(h.direct[node]).Outcomes(ctx, &pb.OutcomesRequest{Participant: seats, Branches: []*pb.BranchRef{{
 		Id: "never-begun", Attempt: &pb.Attempt{Term: 1, Sequence: 1 << 40}, Participant: seats, Digest: make([]byte, 16),
 	}}})
@@ -231,8 +242,7 @@ func (h *harness) inquireAt(node string) {
 
 // registerAt repeats a participant's registration at node.
 func (h *harness) registerAt(node string) {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-	defer cancel()
+	ctx := cluster.Within(h.T, time.Second)
 	_, _ = pb.NewClusterClient(h.direct[node]).AddParticipant(ctx, &pb.AddParticipantRequest{Name: seats, Endpoints: []string{h.Participants[seats].Endpoint}})
 }
 

@@ -1,6 +1,7 @@
 package crash
 
 import (
+	"cmp"
 	"fmt"
 	"path/filepath"
 	"strings"
@@ -45,7 +46,7 @@ func (h *harness) firstStart(c testCase) {
 		h.Restart(dead, armedAt(c.point))
 		h.awaitCrash(c.point, dead)
 	}
-	h.disarm(armed)
+	h.disarm(armed...)
 	h.restartExited()
 	h.ready()
 	h.audit(h.workload(), true)
@@ -58,7 +59,7 @@ func (h *harness) clearSnapshot(point string) []*tx {
 	const half = "node.snapshot.write.after"
 	h.arm(p, half)
 	var txs []*tx
-	for deadline := time.Now().Add(crashTimeout); p.Running() && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(cluster.Patience); p.Running() && time.Now().Before(deadline); {
 		txs = append(txs, h.workload()...)
 	}
 	h.awaitCrash(half, p)
@@ -71,14 +72,16 @@ func (h *harness) clearSnapshot(point string) []*tx {
 // install restarts a follower that is so far behind that it needs a snapshot.
 func (h *harness) install(c testCase) (txs []*tx) {
 	h.T.Helper()
-	leader, behind := h.MustLead(), h.Follower()
+	leader := h.MustLead()
+	behind := h.others(leader)[0]
 	h.Kill(behind.Process)
-	st, err := h.Client.Status(cluster.Within(h.T, 5*time.Second), leader.RPC)
+	st, err := h.Client.Status(cluster.Within(h.T, cluster.Patience), "")
 	if err != nil {
 		h.T.Fatal(err)
 	}
 	for need := st.GetLastIndex() + 30; h.newestSnapshot(leader.ID) < need; {
 		txs = append(txs, h.workload()...)
+		leader = cmp.Or(h.AskForLeader(h.T.Context(), h.Client), leader) // there may have been an election
 	}
 	victim := behind.Process
 	if c.role == "leader" {
@@ -121,7 +124,7 @@ func (h *harness) newParticipant(c testCase) []*tx {
 	p := local.NewProcess(name, cluster.Program("concordat"), h.Dir, args, env)
 	if restored {
 		h.Restart(p)
-		cluster.Eventually(h.T, recoveryTimeout, name+" is registered", func() bool {
+		cluster.Eventually(h.T, cluster.Patience, name+" is registered", func() bool {
 			list, err := h.Client.ListParticipants(cluster.Within(h.T, 2*time.Second))
 			return err == nil && strings.Contains(fmt.Sprint(list), name)
 		})
@@ -132,7 +135,7 @@ func (h *harness) newParticipant(c testCase) []*tx {
 	h.Restart(p, armedAt(c.point))
 	h.awaitCrash(c.point, p)
 	h.Restart(p)
-	cluster.Eventually(h.T, recoveryTimeout, name+" is registered", func() bool {
+	cluster.Eventually(h.T, cluster.Patience, name+" is registered", func() bool {
 		_, err := h.Client.AddParticipant(cluster.Within(h.T, 2*time.Second), &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, AcceptIncarnation: restored})
 		return err == nil
 	})

@@ -111,14 +111,16 @@ func (tr *tracer) stop() map[string][]systemCall {
 }
 
 var (
-	callLine   = regexp.MustCompile(`^(\w+)\((.*)\) += (-?\d+)`)
+	callResult = regexp.MustCompile(`^\) += (-?\d+)`)
 	descriptor = regexp.MustCompile(`^\d+<(.*?)>(, |$)`)
-	quoted     = regexp.MustCompile(`"([^"]*)"(\.\.\.)?`)
 )
 
-// parse parses a line of strace output. It returns false unless the line is a complete call.
+// parse parses a line of strace output. It returns false unless the line is a complete call. Strings are
+// hexadecimal, so they contain no quotes or parentheses. They are long, and regular expressions would be slow on them.
 func (tr *tracer) parse(line string) (c systemCall, ok bool) {
-	m := callLine.FindStringSubmatch(line)
+	name, rest, _ := strings.Cut(line, "(")
+	end := strings.LastIndex(rest[:max(0, strings.LastIndex(rest, " = "))], ")")
+	m := callResult.FindStringSubmatch(rest[max(0, end):])
 	if m == nil {
 		return c, false
 	}
@@ -129,16 +131,18 @@ func (tr *tracer) parse(line string) (c systemCall, ok bool) {
 		}
 		return text
 	}
-	c.name, c.args = m[1], m[2]
-	c.result, _ = strconv.ParseInt(m[3], 10, 64)
+	c.name, c.args = name, rest[:end]
+	c.result, _ = strconv.ParseInt(m[1], 10, 64)
 	if fd := descriptor.FindStringSubmatch(c.args); fd != nil {
 		c.file = plain(fd[1])
 	}
-	for _, s := range quoted.FindAllStringSubmatch(c.args, -1) {
-		if s[2] != "" {
-			tr.t.Fatalf("strace truncated the data of a call: %.200s", line)
+	if strings.Contains(c.args, `"...`) {
+		tr.t.Fatalf("strace truncated the data of a call: %.200s", line)
+	}
+	for i, part := range strings.Split(c.args, `"`) {
+		if i%2 == 1 {
+			c.texts = append(c.texts, plain(part))
 		}
-		c.texts = append(c.texts, plain(s[1]))
 	}
 	return c, true
 }

@@ -125,7 +125,7 @@ func (h *harness) recordOutcome(x *tx, r *pb.TransactionResponse) {
 // are failures too (P9).
 func (h *harness) audit(txs []*tx, nodesOnly bool) {
 	h.T.Helper()
-	cluster.Eventually(h.T, recoveryTimeout, "a later transaction commits", func() bool { // a participant may still be starting
+	cluster.Eventually(h.T, cluster.Patience, "a later transaction commits", func() bool { // a participant may still be starting
 		h.round++
 		later := h.transaction("later", "", "")
 		h.run(later)
@@ -141,12 +141,12 @@ func (h *harness) audit(txs []*tx, nodesOnly bool) {
 		}
 	}
 	for _, name := range []string{seats, payments} {
-		cluster.Eventually(h.T, recoveryTimeout, "no branch is in doubt at "+name, func() bool {
+		cluster.Eventually(h.T, cluster.Patience, "no branch is in doubt at "+name, func() bool {
 			d, err := h.Client.DescribeParticipant(cluster.Within(h.T, 2*time.Second), name)
 			return err == nil && d.GetPrepared() == 0
 		})
 	}
-	h.Settled(recoveryTimeout)
+	h.Settled(cluster.Patience)
 	for _, name := range []string{seats, payments} {
 		marks, counted := h.Scan(name, "t/"), 0
 		for key := range marks {
@@ -174,7 +174,7 @@ func (h *harness) confirmOutcome(x *tx) {
 	}
 	var r *pb.TransactionResponse
 	var err error
-	if ctx := cluster.Within(h.T, recoveryTimeout); x.kind == "refuse" && x.outcome == pb.Outcome_OUTCOME_UNSPECIFIED {
+	if ctx := cluster.Within(h.T, cluster.Patience); x.kind == "refuse" && x.outcome == pb.Outcome_OUTCOME_UNSPECIFIED {
 		r, err = h.Client.Abort(ctx, &pb.AbortRequest{Id: x.req.GetId()})
 	} else { // Submit is idempotent
 		r, err = h.Client.SubmitProto(ctx, x.req)

@@ -22,7 +22,7 @@ type submission struct {
 
 func (w *fixture) submit(c *client.Client, id string, branches ...*pb.Branch) *submission {
 	s := &submission{done: make(chan struct{})}
-	ctx := cluster.Within(w.T, cluster.Patience)
+	ctx := within(w.T)
 	go func() {
 		defer close(s.done)
 		s.r, s.err = c.SubmitProto(ctx, &pb.SubmitRequest{
@@ -41,12 +41,10 @@ func (s *submission) wait(t testing.TB) *pb.TransactionResponse {
 	return s.r
 }
 
-// undecided pauses the KV store, submits a transaction, and returns once both databases have prepared it.
+// undecided pauses the KV store, submits a transaction, and returns once the leader has the votes of both databases.
 func (w *fixture) undecided(id string, branches ...*pb.Branch) *submission {
 	w.T.Helper()
-	if err := w.Participants[kv].Pause(); err != nil {
-		w.T.Fatal(err)
-	}
+	must(w.T, w.Participants[kv].Pause())
 	s := w.submit(w.Client, id, branches...)
 	for _, kind := range databases {
 		cluster.Eventually(w.T, cluster.Patience, "a branch is prepared in "+kind, func() bool {
@@ -56,7 +54,10 @@ func (w *fixture) undecided(id string, branches ...*pb.Branch) *submission {
 				w.T.Fatalf("%s is decided already: %v, %v", id, s.r, s.err)
 			default:
 			}
-			return len(w.preparedOf(kind, id)) == 1
+			r, _ := w.Client.Get(within(w.T), &pb.GetRequest{Id: id})
+			return slices.ContainsFunc(r.GetBranches(), func(b *pb.BranchStatus) bool {
+				return b.GetParticipant() == kind && b.GetVote() == pb.Vote_VOTE_PREPARED
+			})
 		})
 	}
 	return s
@@ -65,9 +66,7 @@ func (w *fixture) undecided(id string, branches ...*pb.Branch) *submission {
 // decide lets the KV vote.
 func (w *fixture) decide() {
 	w.T.Helper()
-	if err := w.Participants[kv].Resume(); err != nil {
-		w.T.Fatal(err)
-	}
+	must(w.T, w.Participants[kv].Resume())
 }
 
 // lastVote returns a KV branch whose vote causes the given outcome.
@@ -94,7 +93,7 @@ func TestSeveralAgents(t *testing.T) {
 	w.changeLeader()
 	endpoints := func(want int) {
 		cluster.Eventually(t, cluster.Patience, "every database has the expected number of agents", func() bool {
-			list, err := w.Client.ListParticipants(cluster.Within(t, 5*time.Second))
+			list, err := w.Client.ListParticipants(within(t))
 			for _, p := range list {
 				if p.GetName() != kv && len(p.GetEndpoints()) != want {
 					return false
@@ -119,13 +118,13 @@ func TestSeveralAgents(t *testing.T) {
 			t.Errorf("%s: unexpected result %v", id, r)
 		}
 		t.Logf("%v, settled by the other agents %v after the kill", outcome, time.Since(killed).Round(time.Millisecond))
-		w.nothingPrepared(settleTimeout)
+		w.nothingPrepared(*settleLimit)
 		for i, kind := range databases {
 			if found := w.contents(kind); found.marks[id] != (outcome == pb.Outcome_COMMIT) {
 				t.Errorf("%s: the mark of %s: %v", kind, id, found.marks)
 			}
 			w.Restart(w.Participants[kind].Process)
-			if err := others[i].Stop(settleTimeout); err != nil { // deregisters its endpoint
+			if err := others[i].Stop(*settleLimit); err != nil { // deregisters its endpoint
 				t.Error(err)
 			}
 		}

@@ -3,20 +3,16 @@ package databases
 import (
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// settleTimeout is how long a branch may stay prepared once all processes are running again.
-const settleTimeout = 10 * time.Second
-
 // audit waits until nothing is prepared, then compares the participants' data with the reported outcomes.
 func (l *load) audit() {
 	t := l.w.T
 	t.Helper()
-	l.w.nothingPrepared(settleTimeout)
+	l.w.nothingPrepared(*settleLimit)
 	for mark, u := range l.unknown {
 		r, err := l.resolveUnknown(u)
 		if err != nil {
@@ -24,16 +20,16 @@ func (l *load) audit() {
 		}
 		l.outcomes[mark] = r.GetOutcome()
 	}
-	l.w.nothingPrepared(settleTimeout)
-	cluster.Eventually(t, settleTimeout, "no lock is left in the KV", func() bool {
-		r, err := l.w.Client.ScanKV(cluster.Within(t, 5*time.Second), kv, &pb.ScanRequest{Limit: 1})
+	l.w.nothingPrepared(*settleLimit)
+	cluster.Eventually(t, *settleLimit, "no lock is left in the KV", func() bool {
+		r, err := l.w.Client.ScanKV(within(t), kv, &pb.ScanRequest{Limit: 1})
 		return err == nil && r.GetLocks() == 0
 	})
 	t.Logf("%d transfers: %d committed, %d initially unknown, aborted by reason %v; %d sums read in transactions, %d plain reads, %d increments",
 		len(l.postings), l.commits.Load(), len(l.unknown), l.aborts, l.audits.Load(), l.reads.Load(), l.bumps.Load())
 	l.compare()
 	for _, kind := range databases {
-		if n, err := dbs[kind].number(cluster.Within(t, cluster.Patience), "SELECT n FROM counter"); err != nil || n != l.bumps.Load() {
+		if n, err := dbs[kind].number(within(t), "SELECT n FROM counter"); err != nil || n != l.bumps.Load() {
 			t.Errorf("%s: the counter is %d, %v; want %d", kind, n, err, l.bumps.Load())
 		}
 	}
@@ -89,7 +85,7 @@ func (w *fixture) contents(kind string) contents {
 			}
 		}
 	} else {
-		ctx := cluster.Within(w.T, cluster.Patience)
+		ctx := within(w.T)
 		var err1, err2 error
 		marks, err1 = dbs[kind].text(ctx, "SELECT id FROM mark")
 		balances, err2 = dbs[kind].text(ctx, "SELECT CONCAT(id, ' ', balance) FROM acct")

@@ -9,20 +9,20 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // Clients lock two rows of both databases in opposite order. Neither database detects these deadlocks, but the
 // lock timeout resolves them: every transaction finishes and some commit.
 func TestOppositeOrder(t *testing.T) {
-	const clients, enough, limit = 32, 20, 30 * time.Second
+	const clients, enough = 32, 20
 	w := newFixture(t)
 	l := newLoad(w)
 	start := time.Now()
 	var wg sync.WaitGroup
 	for client := range clients {
 		wg.Go(func() {
-			for n := 0; l.commits.Load() < enough && time.Since(start) < cluster.Patience; n++ {
+			for n := 0; l.commits.Load() < enough && time.Since(start) < branchtest.Patience; n++ {
 				id := fmt.Sprintf("opposite-%d-%d", client, n)
 				var postings []posting
 				var branches []*pb.Branch
@@ -32,9 +32,9 @@ func TestOppositeOrder(t *testing.T) {
 					if (client>>i)%2 == 1 { // covers all four combinations of orders
 						first, second = second, first
 					}
-					branches = append(branches, sqlBranch(kind, first, second, one(marking(kind), id)))
+					branches = append(branches, sqlBranch(kind, first, second, marking(kind, id)))
 				}
-				r, err := w.Client.SubmitProto(cluster.Within(t, limit), &pb.SubmitRequest{
+				r, err := w.Client.SubmitProto(within(t), &pb.SubmitRequest{
 					Id: &id, Branches: branches, Timeout: durationpb.New(time.Second), Wait: pb.Wait_COMPLETED,
 				})
 				if err != nil {
@@ -45,7 +45,7 @@ func TestOppositeOrder(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	w.nothingPrepared(settleTimeout)
+	w.nothingPrepared(*settleLimit)
 	t.Logf("%d clients for %v: %d commits, aborted by reason %v", clients, time.Since(start).Round(time.Millisecond), l.commits.Load(), l.aborts)
 	l.compare()
 	if n := l.aborts[pb.Reason_EXHAUSTED]; n > 0 {

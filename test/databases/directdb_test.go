@@ -10,12 +10,13 @@ import (
 	"time"
 
 	"github.com/go-sql-driver/mysql"
-	_ "github.com/jackc/pgx/v5/stdlib" // the driver pgx
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
 
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// directDB accesses a database without an agent. It keeps no idle connections, because tests kill the server.
+// directDB accesses a database without an agent.
 type directDB struct {
 	*sql.DB
 	dsn string
@@ -34,21 +35,17 @@ var schema = []string{
 // newDirectDB creates a database with the given number of empty accounts.
 func newDirectDB(t testing.TB, kind string, accounts int) (v *directDB) {
 	t.Helper()
-	ctx := cluster.Within(t, cluster.Patience)
+	ctx := within(t)
 	if kind == pg {
 		name, err := postgres.NewDatabase(ctx)
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		v = connect(t, pg, postgres.DSN(name, name))
 		v.prepared = func(ctx context.Context) ([]string, error) {
 			return v.text(ctx, "SELECT gid FROM pg_prepared_xacts ORDER BY prepared")
 		}
 	} else {
 		dsn, err := mariaDB.Create(ctx)
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		v = connect(t, maria, dsn)
 		v.prepared = xaRecover
 	}
@@ -60,20 +57,25 @@ func newDirectDB(t testing.TB, kind string, accounts int) (v *directDB) {
 	return v
 }
 
+// connect returns a pool that checks each connection before it reuses it, because tests kill the server.
 func connect(t testing.TB, kind, dsn string) *directDB {
 	t.Helper()
-	driver, address := "pgx", dsn+"?default_query_exec_mode=simple_protocol" // supports every statement
 	if kind == maria {
-		driver, address = "mysql", dsn
 		_ = mysql.SetLogger(&mysql.NopLogger{}) // it logs every connection that a kill ends
+		db, err := sql.Open("mysql", dsn)
+		must(t, err)
+		db.SetMaxIdleConns(idleConnections)
+		return &directDB{DB: db, dsn: dsn}
 	}
-	db, err := sql.Open(driver, address)
-	if err != nil {
-		t.Fatal(err)
-	}
-	db.SetMaxIdleConns(0)
+	config, err := pgx.ParseConfig(dsn + "?default_query_exec_mode=simple_protocol") // supports every statement
+	must(t, err)
+	db := stdlib.OpenDB(*config, stdlib.OptionShouldPing(func(context.Context, stdlib.ShouldPingParams) bool { return true }))
+	db.SetMaxIdleConns(idleConnections)
 	return &directDB{DB: db, dsn: dsn}
 }
+
+// idleConnections lets all concurrent readers of a database keep theirs. A new one costs far more than a query.
+const idleConnections = 6
 
 // xaRecover lists MariaDB's prepared branches as SQL literals.
 func xaRecover(ctx context.Context) ([]string, error) {
@@ -98,7 +100,7 @@ func xaRecover(ctx context.Context) ([]string, error) {
 func (v *directDB) execute(t testing.TB, statements ...string) {
 	t.Helper()
 	for _, s := range statements {
-		if _, err := v.ExecContext(cluster.Within(t, cluster.Patience), s); err != nil {
+		if _, err := v.ExecContext(within(t), s); err != nil {
 			t.Fatalf("%s: %v", s, err)
 		}
 	}
@@ -130,10 +132,8 @@ func (v *directDB) text(ctx context.Context, query string) (list []string, err e
 // preparedOf returns the prepared branches of a transaction in one database.
 func (w *fixture) preparedOf(kind, id string) (found []string) {
 	w.T.Helper()
-	list, err := dbs[kind].prepared(cluster.Within(w.T, cluster.Patience))
-	if err != nil {
-		w.T.Fatal(err)
-	}
+	list, err := dbs[kind].prepared(within(w.T))
+	must(w.T, err)
 	for _, name := range list {
 		if strings.Contains(name, id) || strings.Contains(name, fmt.Sprintf("%x", id)) {
 			found = append(found, name)
@@ -147,7 +147,7 @@ func (w *fixture) nothingPrepared(limit time.Duration) {
 	w.T.Helper()
 	for _, kind := range databases {
 		cluster.Eventually(w.T, limit, "nothing is prepared in "+kind, func() bool {
-			list, err := dbs[kind].prepared(cluster.Within(w.T, 5*time.Second))
+			list, err := dbs[kind].prepared(within(w.T))
 			return err == nil && len(list) == 0
 		})
 	}

@@ -2,5 +2,5 @@
 // node and agent processes. It checks the results directly in the databases.
 //
 //	go test ./test/databases -run TestKilled -rounds 10
-//	go test ./test/databases -run TestWindows -v      # also how soon branches are settled after a kill
+//	make settlement   # also how soon branches are settled after a kill
 package databases

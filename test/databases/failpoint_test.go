@@ -19,9 +19,7 @@ func (w *fixture) hold(kind, point string) {
 	if err == nil {
 		err = w.Participants[kind].Signal(syscall.SIGUSR2)
 	}
-	if err != nil {
-		w.T.Fatal(err)
-	}
+	must(w.T, err)
 	cluster.Eventually(w.T, cluster.Patience, "the agent has read its failpoint", func() bool { return !w.has(kind, "arm") })
 }
 

@@ -4,8 +4,8 @@ import (
 	"context"
 	"database/sql"
 	"testing"
-	"time"
 
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -34,7 +34,7 @@ func (b slowTrigger) close(t testing.TB) {
 func (b slowTrigger) open(t testing.TB) { dbs[pg].execute(t, "DELETE FROM gate") }
 
 func (b slowTrigger) waits(t testing.TB) bool {
-	n, err := dbs[pg].number(cluster.Within(t, cluster.Patience), `SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND wait_event = 'PgSleep'
+	n, err := dbs[pg].number(within(t), `SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND wait_event = 'PgSleep'
 		AND query LIKE 'PREPARE TRANSACTION%'`)
 	return err == nil && n == 1
 }
@@ -45,19 +45,21 @@ type missingStandby struct{ admin *directDB }
 func (b missingStandby) close(t testing.TB) {
 	t.Helper()
 	b.admin.execute(t, "ALTER SYSTEM SET synchronous_standby_names = 'missing'", "SELECT pg_reload_conf()")
-	// The setting is active once a commit blocks.
-	cluster.Eventually(t, cluster.Patience, "PostgreSQL waits for its standby", func() bool {
-		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-		defer cancel()
-		_, err := b.admin.ExecContext(ctx, "SELECT pg_logical_emit_message(true, 'test', '')")
-		return err != nil
-	})
+	// The setting is active once the server shows a blocked commit.
+	const write = "SELECT pg_logical_emit_message(true, 'test', '')"
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	go func() {
+		_ = local.Poll(ctx, func() bool { _, _ = b.admin.ExecContext(ctx, write); return false })
+	}()
+	cluster.Eventually(t, cluster.Patience, "PostgreSQL waits for its standby", func() bool { return b.blocked(t, "SELECT") > 0 })
 }
 
-func (b missingStandby) waits(t testing.TB) bool {
-	n, err := b.admin.number(cluster.Within(t, cluster.Patience), `SELECT count(*) FROM pg_stat_activity
-		WHERE wait_event = 'SyncRep' AND query LIKE 'COMMIT PREPARED%'`)
-	return err == nil && n == 1
+func (b missingStandby) waits(t testing.TB) bool { return b.blocked(t, "COMMIT PREPARED") == 1 }
+
+func (b missingStandby) blocked(t testing.TB, verb string) int64 {
+	n, _ := b.admin.number(within(t), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '"+verb+"%'")
+	return n
 }
 
 func (b missingStandby) open(t testing.TB) {
@@ -74,11 +76,10 @@ type backupLock struct {
 func (b *backupLock) close(t testing.TB) {
 	t.Helper()
 	var err error
-	if b.conn, err = mariaDB.Admin().Conn(cluster.Within(t, cluster.Patience)); err != nil {
-		t.Fatal(err)
-	}
+	b.conn, err = mariaDB.Admin().Conn(within(t))
+	must(t, err)
 	for _, stage := range []string{"START", "BLOCK_COMMIT"} {
-		if _, err := b.conn.ExecContext(cluster.Within(t, cluster.Patience), "BACKUP STAGE "+stage); err != nil {
+		if _, err := b.conn.ExecContext(within(t), "BACKUP STAGE "+stage); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -86,13 +87,13 @@ func (b *backupLock) close(t testing.TB) {
 
 func (b *backupLock) waits(t testing.TB) bool {
 	var n int
-	err := mariaDB.Admin().QueryRowContext(cluster.Within(t, cluster.Patience), `SELECT COUNT(*) FROM information_schema.processlist
+	err := mariaDB.Admin().QueryRowContext(within(t), `SELECT COUNT(*) FROM information_schema.processlist
 		WHERE state = 'Waiting for backup lock' AND info LIKE ?`, b.verb+"%").Scan(&n)
 	return err == nil && n == 1
 }
 
 func (b *backupLock) open(t testing.TB) {
 	// This fails harmlessly if the server was killed.
-	_, _ = b.conn.ExecContext(cluster.Within(t, cluster.Patience), "BACKUP STAGE END")
+	_, _ = b.conn.ExecContext(within(t), "BACKUP STAGE END")
 	_ = b.conn.Close()
 }

@@ -128,7 +128,7 @@ func (s *services) killedClient(t *testing.T) {
 	for _, kind := range databases {
 		s.expect(t, kind, account, 0)
 	}
-	if items, err := s.Client.ReadKV(cluster.Within(t, cluster.Patience), kv, fmt.Sprint(account)); err != nil || items[0].GetExists() {
+	if items, err := s.Client.ReadKV(within(t), kv, fmt.Sprint(account)); err != nil || items[0].GetExists() {
 		t.Errorf("the store has %v, %v", items, err)
 	}
 	t.Logf("with an idle timeout of 2s, all locks were free %v after the kill", time.Since(killed).Round(time.Millisecond))
@@ -142,7 +142,7 @@ func (s *services) killedClient(t *testing.T) {
 }
 
 func (s *services) begin(t *testing.T) (*client.Tx, context.Context) {
-	ctx := cluster.Within(t, cluster.Patience)
+	ctx := within(t)
 	tx, err := s.Client.Begin(ctx, client.WithIdleTimeout(time.Minute), client.WithWaitCompleted())
 	must(t, err)
 	t.Cleanup(func() { _ = tx.Rollback(ctx) })
@@ -209,7 +209,7 @@ func (s *services) misuse(t *testing.T, kind string) {
 				continue // harmless: the owner has read all rows
 			}
 			runs := 0
-			err := s.Client.Transaction(cluster.Within(t, cluster.Patience), func(ctx context.Context) error {
+			err := s.Client.Transaction(within(t), func(ctx context.Context) error {
 				runs++
 				defer func() { _ = recover() }()
 				must(t, s.endpoints[kind][0].add(ctx, account, 1))
@@ -257,7 +257,7 @@ func (s *services) blocks(t *testing.T, kind string) {
 func (s *services) ownerStops(t *testing.T, kind string) {
 	const account = 5
 	at := 1
-	must(t, s.Client.Transaction(cluster.Within(t, cluster.Patience), func(ctx context.Context) error {
+	must(t, s.Client.Transaction(within(t), func(ctx context.Context) error {
 		err := s.endpoints[kind][at].add(ctx, account, int64(1+at))
 		s.endpoints[kind][1].stop()
 		at = 0

@@ -44,12 +44,12 @@ func (w *fixture) victims() []*victim {
 		{name: "server of " + maria, databases: []string{maria}, kill: mariaDB.Kill, restart: func() error { return mariaDB.Restart(ctx) }},
 		agent(pg), agent(maria),
 		{name: "leader", databases: databases, kill: func() (err error) {
-			if leader, err = w.AwaitLeader(cluster.Within(w.T, cluster.Patience)); err != nil {
+			if leader, err = w.AwaitLeader(within(w.T)); err != nil {
 				return err
 			}
 			return leader.Kill()
 		}, restart: func() error {
-			_, err := w.AwaitLeader(cluster.Within(w.T, cluster.Patience))
+			_, err := w.AwaitLeader(within(w.T))
 			return errors.Join(err, leader.Start())
 		}},
 	}
@@ -92,21 +92,16 @@ func TestKilled(t *testing.T) {
 // killAndRestart restarts v and checks that the branches it left prepared are settled in time.
 func (w *fixture) killAndRestart(v *victim) {
 	w.T.Helper()
-	if err := v.kill(); err != nil {
-		w.T.Fatal(err)
-	}
+	must(w.T, v.kill())
 	left, err := w.held(v.databases)
 	down := err != nil // the victim is a database server
-	if err := v.restart(); err != nil {
-		w.T.Fatal(err)
-	}
+	must(w.T, v.restart())
 	returned := time.Now()
 	if down {
-		if left, err = w.held(v.databases); err != nil {
-			w.T.Fatal(err)
-		}
+		left, err = w.held(v.databases)
+		must(w.T, err)
 	}
-	cluster.Eventually(w.T, settleTimeout, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
+	cluster.Eventually(w.T, *settleLimit, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
 		now, err := w.held(v.databases)
 		return err == nil && !slices.ContainsFunc(left, func(name string) bool { return slices.Contains(now, name) })
 	})
@@ -118,9 +113,7 @@ func (w *fixture) killAndRestart(v *victim) {
 func (w *fixture) held(databases []string) ([]string, error) {
 	var list []string
 	for _, kind := range databases {
-		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-		names, err := dbs[kind].prepared(ctx)
-		cancel()
+		names, err := dbs[kind].prepared(within(w.T))
 		if err != nil {
 			return nil, err
 		}

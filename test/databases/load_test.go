@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -153,9 +152,8 @@ func (l *load) record(mark string, postings []posting, r *pb.TransactionResponse
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.postings[mark] = postings
-	var unknown *rpc.UnknownOutcome
-	switch {
-	case errors.As(err, &unknown):
+	switch unknown, isUnknown := errors.AsType[*rpc.UnknownOutcome](err); {
+	case isUnknown:
 		l.unknown[mark] = unknown
 	case err != nil:
 		l.outcomes[mark] = pb.Outcome_ABORT // rejected before it began
@@ -179,7 +177,7 @@ func (l *load) bump(c *client.Client) {
 		if err != nil {
 			return // the server is down
 		}
-		branches = append(branches, sqlBranch(kind, one(dialect(kind, "UPDATE counter SET n = %s WHERE n = %s"), n+1, n)))
+		branches = append(branches, sqlBranch(kind, one(kind, "UPDATE counter SET n = ? WHERE n = ?", n+1, n)))
 	}
 	r, err := submit(c, &pb.SubmitRequest{Branches: branches})
 	var unknown *rpc.UnknownOutcome
@@ -224,35 +222,19 @@ func (l *load) sum(c *client.Client) {
 // addUp returns the sum of all numbers in a branch's result.
 func addUp(result []byte) (sum int, err error) {
 	var found struct {
-		Results []json.RawMessage `json:"results"`
+		Results []struct {
+			Rows  [][1]int // of a database
+			Value int      // of the KV store; 0 for a key that is not there yet
+		}
 	}
-	if err := json.Unmarshal(result, &found); err != nil {
-		return 0, err
-	}
+	err = json.Unmarshal(result, &found)
 	for _, r := range found.Results {
-		var rows struct {
-			Rows  [][]json.Number `json:"rows"`
-			Value json.Number     `json:"value"`
-		}
-		if err := json.Unmarshal(r, &rows); err != nil {
-			return 0, err
-		}
-		cells := []json.Number{rows.Value}
-		for _, row := range rows.Rows {
-			cells = append(cells, row...)
-		}
-		for _, cell := range cells {
-			if cell == "" {
-				continue // a key that is not there yet
-			}
-			n, err := strconv.Atoi(cell.String())
-			if err != nil {
-				return 0, err
-			}
-			sum += n
+		sum += r.Value
+		for _, row := range r.Rows {
+			sum += row[0]
 		}
 	}
-	return sum, nil
+	return sum, err
 }
 
 // checkNoDirtyRead reads the database directly and fails if it sees poison.
@@ -271,7 +253,5 @@ func (l *load) checkNoDirtyRead(ctx context.Context, v *directDB) {
 
 // resolveUnknown aborts the transaction if it is undecided, and returns its outcome.
 func (l *load) resolveUnknown(u *rpc.UnknownOutcome) (*pb.TransactionResponse, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-	defer cancel()
-	return l.w.Client.Abort(ctx, &pb.AbortRequest{Id: u.ID, Since: &u.Since})
+	return l.w.Client.Abort(within(l.w.T), &pb.AbortRequest{Id: u.ID, Since: &u.Since})
 }

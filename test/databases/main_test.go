@@ -8,8 +8,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/failpoint"
@@ -22,7 +24,12 @@ var (
 	mariaDB  *dbserver.MariaDB
 )
 
-var rounds = flag.Int("rounds", 1, "how often each process is killed under load")
+var (
+	rounds      = flag.Int("rounds", 1, "how often each process is killed under load")
+	settleLimit = flag.Duration("settle", 20*time.Second, "how long a branch may stay prepared once all processes run again; 10s on an idle machine")
+)
+
+var within, must = branchtest.Context, branchtest.Must
 
 func TestMain(m *testing.M) {
 	if args := os.Getenv(callerVariable); args != "" {

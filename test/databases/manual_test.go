@@ -1,6 +1,8 @@
 package databases
 
 import (
+	"database/sql"
+	"errors"
 	"fmt"
 	"os/exec"
 	"slices"
@@ -31,9 +33,9 @@ func TestSettledByHand(t *testing.T) {
 			w.contradictDecision(id, tc.decided, tc.kind)
 			t.Parallel() // the rest mostly waits for alerts
 			var r *pb.TransactionResponse
-			cluster.Eventually(t, settleTimeout, "the heuristic outcome is recorded", func() bool {
+			cluster.Eventually(t, *settleLimit, "the heuristic outcome is recorded", func() bool {
 				var err error
-				r, err = w.Client.Get(cluster.Within(t, 5*time.Second), &pb.GetRequest{Id: id})
+				r, err = w.Client.Get(within(t), &pb.GetRequest{Id: id})
 				return err == nil && len(r.GetPending()) == 0 && r.GetState() >= pb.State_STATE_COMMITTED
 			})
 			if r.GetHeuristic() != pb.Heuristic_HEURISTIC_MIXED || !r.GetNeedsOperator() {
@@ -45,7 +47,7 @@ func TestSettledByHand(t *testing.T) {
 				}
 			}
 			w.checkAndAcknowledge(id)
-			w.nothingPrepared(settleTimeout)
+			w.nothingPrepared(*settleLimit)
 		})
 	}
 }
@@ -82,7 +84,7 @@ func (w *fixture) settleManually(kind, id, verb string) {
 	detach(w.T, id)
 	// Just after the session ends, MariaDB may return XAER_NOTA, or succeed without effect.
 	cluster.Eventually(w.T, cluster.Patience, "the branch is settled by hand", func() bool {
-		if _, err := dbs[maria].ExecContext(cluster.Within(w.T, cluster.Patience), "XA "+verb+" "+list[0]); err != nil && !strings.Contains(err.Error(), "XAER_NOTA") {
+		if _, err := dbs[maria].ExecContext(within(w.T), "XA "+verb+" "+list[0]); err != nil && !strings.Contains(err.Error(), "XAER_NOTA") {
 			w.T.Fatal(err)
 		}
 		return len(w.preparedOf(kind, id)) == 0
@@ -92,27 +94,16 @@ func (w *fixture) settleManually(kind, id, verb string) {
 // detach kills the session of a prepared branch and waits until another session can safely settle the branch.
 func detach(t testing.TB, id string) {
 	t.Helper()
-	ctx := cluster.Within(t, cluster.Patience)
+	ctx := within(t)
 	var session int64
-	dsn := dbs[maria].dsn
-	conn, err := mariaDB.Admin().Conn(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-	// The branch's entry row is not committed yet.
-	_, err = conn.ExecContext(ctx, "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
-	if err == nil {
-		err = conn.QueryRowContext(ctx, "SELECT session FROM "+dsn[strings.LastIndex(dsn, "/")+1:]+".concordat_entry WHERE id = ?", id).Scan(&session)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, _ = conn.ExecContext(ctx, fmt.Sprintf("KILL %d", session)) // it may have gone with its agent
+	tx, err := dbs[maria].BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted}) // the entry row is not committed yet
+	must(t, err)
+	must(t, errors.Join(tx.QueryRowContext(ctx, "SELECT session FROM concordat_entry WHERE id = ?", id).Scan(&session), tx.Rollback()))
+	_, _ = mariaDB.Admin().ExecContext(ctx, fmt.Sprintf("KILL %d", session)) // it may have gone with its agent
 	gone := func(query string) func() bool {
 		return func() bool {
 			var n int
-			err := conn.QueryRowContext(ctx, "SELECT COUNT(*) FROM information_schema."+query, session).Scan(&n)
+			err := mariaDB.Admin().QueryRowContext(ctx, "SELECT COUNT(*) FROM information_schema."+query, session).Scan(&n)
 			return err == nil && n == 0
 		}
 	}
@@ -129,11 +120,11 @@ func (w *fixture) checkAndAcknowledge(id string) {
 	t.Helper()
 	tx := func(args ...string) (out string, ok bool) {
 		args = append([]string{"tx", "--nodes=" + strings.Join(w.Addresses(), ",")}, args...)
-		b, err := exec.CommandContext(cluster.Within(t, cluster.Patience), cluster.Program("concordat"), args...).CombinedOutput()
+		b, err := exec.CommandContext(within(t), cluster.Program("concordat"), args...).CombinedOutput()
 		return string(b), err == nil
 	}
 	alerted := func() bool {
-		r, err := w.Client.ListAlerts(cluster.Within(t, 5*time.Second))
+		r, err := w.Client.ListAlerts(within(t))
 		return err != nil || slices.ContainsFunc(r.GetAlerts(), func(a *pb.Alert) bool {
 			return a.GetName() == "needs_operator" && slices.Contains(a.GetTransactions(), id)
 		})
@@ -143,9 +134,7 @@ func (w *fixture) checkAndAcknowledge(id string) {
 		return ok && strings.Contains(out, id)
 	}
 	cluster.Eventually(t, cluster.Patience, "the heuristic is alerted", alerted)
-	if !listed() {
-		t.Error("tx list --state heuristic does not show it")
-	}
+	cluster.Eventually(t, cluster.Patience, "tx list --state heuristic shows it", listed) // a follower may lag
 	if out, _ := tx("get", id); !strings.Contains(out, "HEURISTIC") {
 		t.Errorf("tx get does not show it: %s", out)
 	}
@@ -153,7 +142,7 @@ func (w *fixture) checkAndAcknowledge(id string) {
 		t.Errorf("acknowledge: %s", out)
 	}
 	cluster.Eventually(t, cluster.Patience, "the alert is resolved", func() bool { return !alerted() })
-	r, err := w.Client.Get(cluster.Within(t, 5*time.Second), &pb.GetRequest{Id: id})
+	r, err := w.Client.Get(within(t), &pb.GetRequest{Id: id})
 	if err != nil || r.GetNeedsOperator() || r.GetHeuristic() == pb.Heuristic_HEURISTIC_NONE || !listed() {
 		t.Errorf("after the acknowledgement: %v, %v", r, err)
 	}

@@ -2,87 +2,33 @@ package databases
 
 import (
 	"encoding/json"
-	"fmt"
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/mysql"
 	pgagent "github.com/concordat-tx/concordat/participant/postgres"
-	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // server is one of the databases with its participant, without a cluster.
 type server struct {
 	participant.ResourceManager
 	*directDB
-	t        testing.TB
-	branches uint64
 }
 
-func newServers(t testing.TB) map[string]*server {
+func newServers(t testing.TB) map[string]server {
 	pgv, mv := newDirectDB(t, pg, 1), newDirectDB(t, maria, 1)
-	store, err := pgagent.Open(cluster.Within(t, cluster.Patience), pgagent.Options{Name: "p", DSN: pgv.dsn})
-	if err != nil {
-		t.Fatal(err)
-	}
+	store, err := pgagent.Open(within(t), pgagent.Options{Name: "p", DSN: pgv.dsn})
+	must(t, err)
 	t.Cleanup(store.Close)
-	manager, err := mysql.Open(cluster.Within(t, cluster.Patience), mysql.Options{Name: "p", DSN: mv.dsn})
-	if err != nil {
-		t.Fatal(err)
-	}
+	manager, err := mysql.Open(within(t), mysql.Options{Name: "p", DSN: mv.dsn})
+	must(t, err)
 	t.Cleanup(func() { _ = manager.Close() }) // it only closes connections
-	servers := map[string]*server{pg: {ResourceManager: store, directDB: pgv, t: t}, maria: {ResourceManager: manager, directDB: mv, t: t}}
-	for _, s := range servers {
-		if err := s.Bind(cluster.Within(t, cluster.Patience), participant.Binding{ClusterID: "c1", Generation: 1, Term: 1}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	return servers
-}
-
-// work returns a new branch with the given statements.
-func (s *server) work(list ...statement) participant.Work {
-	s.branches++
-	payload := marshal(map[string]any{"statements": list})
-	a := rpc.Attempt{Generation: 1, Term: 1, Sequence: s.branches}
-	ref := participant.Ref{ID: fmt.Sprint("t", s.branches), Attempt: a, Digest: fsm.DigestOf(payload)}
-	return participant.Work{Ref: ref, Priority: a, Payload: payload}
-}
-
-func (s *server) prepare(list ...statement) (participant.Ref, participant.Vote) {
-	s.t.Helper()
-	w := s.work(list...)
-	v, err := s.Prepare(cluster.Within(s.t, cluster.Patience), w)
-	if err != nil {
-		s.t.Fatalf("%s: %v", w.Payload, err)
-	}
-	return w.Ref, v
-}
-
-// commit executes a branch and returns the first value of its result.
-func (s *server) commit(list ...statement) json.RawMessage {
-	s.t.Helper()
-	ref, v := s.prepare(list...)
-	if v.Kind != pb.Vote_VOTE_PREPARED {
-		s.t.Fatalf("%+v: %v %s", list, v.Code, v.Message)
-	}
-	if st, err := s.Commit(cluster.Within(s.t, cluster.Patience), ref); err != nil || st.Settled != pb.Settled_SETTLED_DONE {
-		s.t.Fatalf("commit: %+v, %v", st, err)
-	}
-	if v.Result == nil {
-		return nil
-	}
-	var result struct {
-		Results []struct{ Rows [][]json.RawMessage }
-	}
-	if err := json.Unmarshal(v.Result, &result); err != nil {
-		s.t.Fatal(err)
-	}
-	return result.Results[0].Rows[0][0]
+	branchtest.Bind(t, store)
+	branchtest.Bind(t, manager)
+	return map[string]server{pg: {store, pgv}, maria: {manager, mv}}
 }
 
 // Every value in a result can be passed back unchanged as an argument.
@@ -102,14 +48,17 @@ func TestValuesReturnAsArguments(t *testing.T) {
 			"ENUM('a','b')": {"'b'"}, "SET('a','b')": {"'a,b'"}, "POINT": {"POINT(1, 2)"}, "UUID": {"UUID()"}, "INET6": {"'::1'"},
 		},
 	} {
-		s, place := servers[kind], map[string]string{pg: "$1", maria: "?"}[kind]
+		s := servers[kind]
 		for typ, list := range values {
 			for _, literal := range list {
 				t.Run(kind+" "+typ+" "+literal, func(t *testing.T) {
-					s.t = t
 					s.execute(t, "DROP TABLE IF EXISTS v", "CREATE TABLE v (id INT PRIMARY KEY, x "+typ+")", "INSERT INTO v VALUES (1, "+literal+")")
-					value := s.commit(statement{SQL: "SELECT x FROM v"})
-					s.commit(one("INSERT INTO v VALUES (2, "+place+")", value))
+					var result struct {
+						Results []struct{ Rows [][]json.RawMessage }
+					}
+					must(t, json.Unmarshal([]byte(branchtest.MustRun(t, s, branchtest.Next(statement{SQL: "SELECT x FROM v"}))), &result))
+					value := result.Results[0].Rows[0][0]
+					branchtest.MustRun(t, s, branchtest.Next(one(kind, "INSERT INTO v VALUES (2, ?)", value)))
 					if n, err := s.number(t.Context(), "SELECT COUNT(*) FROM v a, v b WHERE a.id = 1 AND b.id = 2 AND a.x = b.x"); err != nil || n != 1 {
 						t.Errorf("%s became another value, %v", value, err)
 					}
@@ -163,7 +112,7 @@ func TestSameMistakeSameReason(t *testing.T) {
 			if test.sql == "" {
 				list[1] = statement{SQL: "SELECT 1", Args: []any{1}}
 			}
-			_, v := s.prepare(list...)
+			v := branchtest.Vote(t, s, branchtest.Next(list...))
 			if v.Code != test.code || kind == maria && !strings.HasPrefix(v.Message, "statements[1]") {
 				t.Errorf("%s, %s: %v %q, want %v and the statement", kind, mistake, v.Code, v.Message, test.code)
 			}
@@ -177,11 +126,11 @@ func TestSameConflictSameReason(t *testing.T) {
 	for kind, s := range newServers(t) {
 		s.execute(t, "INSERT INTO acct VALUES (1, 0)")
 		first, second := change(kind, 0, 1), change(kind, 1, 1)
-		works := []participant.Work{s.work(first, pause[kind], second), s.work(second, pause[kind], first)}
+		works := []participant.Work{branchtest.Next(first, pause[kind], second), branchtest.Next(second, pause[kind], first)}
 		votes := make(chan participant.Vote, len(works))
 		for _, w := range works {
 			go func() {
-				v, err := s.Prepare(cluster.Within(t, cluster.Patience), w)
+				v, err := s.Prepare(within(t), w)
 				if err != nil {
 					t.Errorf("%s: %v", kind, err)
 				}
@@ -200,9 +149,7 @@ func TestSameConflictSameReason(t *testing.T) {
 			t.Errorf("%s: both are prepared", kind)
 		}
 		for _, w := range works {
-			if _, err := s.Rollback(cluster.Within(t, cluster.Patience), w.Ref); err != nil {
-				t.Errorf("%s: %v", kind, err)
-			}
+			branchtest.MustSettle(t, s.Rollback, w, pb.Settled_SETTLED_DONE)
 		}
 	}
 }

@@ -3,47 +3,31 @@ package databases
 import (
 	"encoding/json"
 	"fmt"
+	"strings"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
-// statement is a statement in an SQL agent's payload.
-type statement struct {
-	SQL  string `json:"sql"`
-	Args []any  `json:"args,omitempty"`
-	Rows *int   `json:"rows,omitempty"`
-}
+type statement = branchtest.Statement
 
-// one returns a statement that must affect exactly one row.
-func one(sql string, args ...any) statement {
-	n := 1
-	return statement{sql, args, &n}
-}
-
-// dialect fills format with the database's first two placeholders.
-func dialect(kind, format string) string {
-	if kind == maria {
-		return fmt.Sprintf(format, "?", "?")
+// one returns a statement that must affect exactly one row. It converts the placeholders ? for PostgreSQL.
+func one(kind, sql string, args ...any) statement {
+	for i := 1; kind == pg && i <= len(args); i++ {
+		sql = strings.Replace(sql, "?", fmt.Sprint("$", i), 1)
 	}
-	return fmt.Sprintf(format, "$1", "$2")
+	return branchtest.Rows(1, sql, args...)
 }
 
 func sqlBranch(kind string, list ...statement) *pb.Branch {
-	return &pb.Branch{Participant: kind, Payload: marshal(map[string]any{"statements": list})}
+	return &pb.Branch{Participant: kind, Payload: branchtest.Payload(list...)}
 }
 
 type operation map[string]any
 
 func ops(list ...operation) *pb.Branch {
-	return &pb.Branch{Participant: kv, Payload: marshal(map[string]any{"ops": list})}
-}
-
-func marshal(v any) []byte {
-	b, err := json.Marshal(v)
-	if err != nil {
-		panic(err) // strings and numbers
-	}
-	return b
+	payload, _ := json.Marshal(map[string]any{"ops": list}) // strings and numbers
+	return &pb.Branch{Participant: kv, Payload: payload}
 }
 
 // entry returns a branch that changes an account and stores the transaction's mark.
@@ -51,7 +35,7 @@ func entry(kind, mark string, account, delta int) *pb.Branch {
 	if kind == kv {
 		return ops(operation{"op": "add", "key": fmt.Sprintf("acct/%d", account), "delta": delta}, operation{"op": "put", "key": "mark/" + mark, "value": 1})
 	}
-	return sqlBranch(kind, change(kind, account, delta), one(marking(kind), mark))
+	return sqlBranch(kind, change(kind, account, delta), marking(kind, mark))
 }
 
 // refused is like entry, but its last condition always fails.
@@ -59,16 +43,11 @@ func refused(kind, mark string, account, delta int) *pb.Branch {
 	if kind == kv {
 		return ops(operation{"op": "add", "key": fmt.Sprintf("acct/%d", account), "delta": delta}, operation{"op": "check", "key": "never", "exists": true})
 	}
-	return sqlBranch(kind, change(kind, account, delta), one(marking(kind), mark), change(kind, -1, 0))
+	return sqlBranch(kind, change(kind, account, delta), marking(kind, mark), change(kind, -1, 0))
 }
 
 func change(kind string, account, delta int) statement {
-	return one(dialect(kind, "UPDATE acct SET balance = balance + %s WHERE id = %s"), delta, account)
+	return one(kind, "UPDATE acct SET balance = balance + ? WHERE id = ?", delta, account)
 }
 
-func marking(kind string) string {
-	if kind == maria {
-		return "INSERT INTO mark VALUES (?)"
-	}
-	return "INSERT INTO mark VALUES ($1)"
-}
+func marking(kind, mark string) statement { return one(kind, "INSERT INTO mark VALUES (?)", mark) }

@@ -86,13 +86,6 @@ func (s *services) serve(kind string) {
 	})
 }
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // add changes an account in one operation.
 func (e *endpoint) add(ctx context.Context, account int, delta int64) error {
 	if store, ok := e.rm.(*kvstore.Store); ok {
@@ -137,7 +130,7 @@ func (e *endpoint) do(ctx context.Context, fn func(sqlConn) error) error {
 // expect waits for the account's lock and checks its balance.
 func (s *services) expect(t testing.TB, kind string, account int, want int64) {
 	t.Helper()
-	got, err := s.dbs[kind].number(cluster.Within(t, cluster.Patience), fmt.Sprintf("SELECT balance FROM acct WHERE id = %d FOR UPDATE", account))
+	got, err := s.dbs[kind].number(within(t), fmt.Sprintf("SELECT balance FROM acct WHERE id = %d FOR UPDATE", account))
 	if err != nil || got != want {
 		t.Errorf("account %d in %s has %d, %v; want %d", account, kind, got, err, want)
 	}

@@ -92,15 +92,13 @@ func (win window) reach(w *fixture, id string, branches []*pb.Branch) (s *submis
 }
 
 // Both databases, both agents or the leader are killed in every window. The data matches the reported outcomes,
-// and everything is settled within settleTimeout of the restart.
+// and everything is settled within settleLimit of the restart.
 func TestWindows(t *testing.T) {
 	w := newFixture(t)
 	w.changeLeader()
 	dbs[pg].execute(t, gateSchema...)
 	other, err := w.Cluster.Cluster.Client()
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	t.Cleanup(func() { _ = other.Close() })
 	l := newLoad(w)
 	settled := map[string][]time.Duration{}
@@ -137,9 +135,7 @@ func (l *load) killIn(win window, kind string, clients []*client.Client) time.Du
 	second := w.submit(clients[1], ids[1], l.entries(ids[1], 1)...)
 	victims := slices.DeleteFunc(w.victims(), func(v *victim) bool { return !strings.HasPrefix(v.name, kind) })
 	for _, v := range victims {
-		if err := v.kill(); err != nil {
-			w.T.Fatal(err)
-		}
+		must(w.T, v.kill())
 	}
 	afterKill()
 	// Let a blocked commit complete while the agent is down, but a blocked prepare only after its restart.
@@ -148,24 +144,22 @@ func (l *load) killIn(win window, kind string, clients []*client.Client) time.Du
 		open()
 	}
 	for _, v := range victims {
-		if err := v.restart(); err != nil {
-			w.T.Fatal(err)
-		}
+		must(w.T, v.restart())
 	}
 	if !early {
 		open()
 	}
 	back := time.Now()
-	w.nothingPrepared(settleTimeout)
+	w.nothingPrepared(*settleLimit)
 	for i, s := range []*submission{first, second} {
 		l.outcomes[ids[i]] = l.outcomeOf(ids[i], s)
-		cluster.Eventually(w.T, settleTimeout-time.Since(back), ids[i]+" is settled", func() bool {
-			r, err := clients[1-i].Get(cluster.Within(w.T, 5*time.Second), &pb.GetRequest{Id: ids[i]})
+		cluster.Eventually(w.T, *settleLimit-time.Since(back), ids[i]+" is settled", func() bool {
+			r, err := clients[1-i].Get(within(w.T), &pb.GetRequest{Id: ids[i]})
 			return err == nil && (r.GetState() == pb.State_STATE_COMMITTED || r.GetState() == pb.State_STATE_ABORTED) &&
 				len(r.GetPending()) == 0 && r.GetOutcome() == l.outcomes[ids[i]] && !r.GetNeedsOperator()
 		})
 	}
-	w.nothingPrepared(settleTimeout - time.Since(back))
+	w.nothingPrepared(*settleLimit - time.Since(back))
 	took := time.Since(back).Round(time.Millisecond)
 	w.T.Logf("%v and %v, settled %v after the restart; %v in all", l.outcomes[ids[0]], l.outcomes[ids[1]], took, time.Since(start).Round(time.Millisecond))
 	if o := l.outcomes[ids[0]]; (win.decided || kind == "leader") && o != pb.Outcome_COMMIT {

@@ -6,12 +6,16 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
+
+	"github.com/concordat-tx/concordat/test/branchtest"
 )
 
 // Committed data survives a kill, a stop, and a stop while paused. A paused server responds only after Resume.
@@ -26,29 +30,20 @@ func TestCommittedDataSurvivesRestart(t *testing.T) {
 		Close() error
 	}
 	postgres, err := StartPostgres(nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	branchtest.Must(t, err)
 	pool, err := sql.Open("pgx", postgres.AdminDSN("postgres"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	branchtest.Must(t, err)
 	defer pool.Close()
 	mariaDB, err := StartMariaDB(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	branchtest.Must(t, err)
+	t.Run("MariaDB asks for a password", func(t *testing.T) { checkPasswords(t, mariaDB) })
 	for name, test := range map[string]struct {
 		server
 		db     *sql.DB
 		schema string
 	}{"PostgreSQL": {postgres, pool, "public"}, "MariaDB": {mariaDB, mariaDB.Admin(), "mysql"}} {
 		t.Run(name, func(t *testing.T) {
-			defer func() {
-				if err := test.Close(); err != nil {
-					t.Error(err)
-				}
-			}()
+			defer func() { branchtest.Must(t, test.Close()) }()
 			answers := func(within time.Duration) bool {
 				ctx, cancel := context.WithTimeout(t.Context(), within)
 				defer cancel()
@@ -69,15 +64,40 @@ func TestCommittedDataSurvivesRestart(t *testing.T) {
 				if err := end(); err != nil || test.Running() || answers(time.Second) {
 					t.Fatalf("%s: the server is still running, %v", how, err)
 				}
-				if err := test.Restart(t.Context()); err != nil {
-					t.Fatal(err)
-				}
+				branchtest.Must(t, test.Restart(t.Context()))
 				var n int
 				if err := test.db.QueryRowContext(t.Context(), "SELECT n FROM "+test.schema+".a").Scan(&n); err != nil || n != 7 {
 					t.Errorf("%s: read %d, %v after the restart, want 7", how, n, err)
 				}
 			}
 		})
+	}
+}
+
+// Shared memory outlives a killed process, and a machine has only 4,096 System V segments by default.
+func TestKilledPostgresLeavesNoSharedMemory(t *testing.T) {
+	p, err := StartPostgres(nil)
+	branchtest.Must(t, err)
+	db, err := sql.Open("pgx", p.AdminDSN("postgres"))
+	branchtest.Must(t, err)
+	var mapped string
+	err = db.QueryRowContext(t.Context(), "SELECT pg_read_file('/proc/self/maps')").Scan(&mapped)
+	branchtest.Must(t, errors.Join(err, db.Close(), p.Close()))
+	// The first group is the inode, which for a System V segment is its id.
+	shared := regexp.MustCompile(`(?m) rw-s \S+ \S+ (\d+) +(\S+)`).FindAllStringSubmatch(mapped, -1)
+	if len(shared) == 0 {
+		t.Fatalf("no shared memory in %s", mapped)
+	}
+	segments, err := os.ReadFile("/proc/sysvipc/shm")
+	branchtest.Must(t, err)
+	for _, m := range shared {
+		id, path := m[1], m[2]
+		if _, err := os.Stat(path); err == nil && path != "/dev/zero" {
+			t.Errorf("the file %s is left", path)
+		}
+		if strings.HasPrefix(path, "/SYSV") && regexp.MustCompile(`(?m)^ *\S+ +`+id+` `).Match(segments) {
+			t.Errorf("the segment %s is left", id)
+		}
 	}
 }
 
@@ -95,18 +115,11 @@ func TestCanceledStartLeavesNoFiles(t *testing.T) {
 }
 
 // Any local user can reach MariaDB's port and socket, so every account needs a password.
-func TestMariaDBAsksForAPassword(t *testing.T) {
-	m, err := StartMariaDB(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer m.Close()
+func checkPasswords(t *testing.T, m *MariaDB) {
 	for _, user := range []string{"root", "", "mysql", "mariadb.sys"} {
 		for _, address := range []string{"tcp(" + m.Address() + ")", "unix(" + filepath.Join(m.Dir(), "socket") + ")"} {
 			db, err := sql.Open("mysql", user+"@"+address+"/mysql")
-			if err != nil {
-				t.Fatal(err)
-			}
+			branchtest.Must(t, err)
 			err = db.PingContext(t.Context())
 			// Access denied, host not allowed, or account locked.
 			if refused, _ := errors.AsType[*mysql.MySQLError](err); refused == nil || !slices.Contains([]uint16{1045, 1130, 1698, 4151}, refused.Number) {

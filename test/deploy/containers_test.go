@@ -43,13 +43,9 @@ func readDockerfile(t *testing.T) (build, image stage) {
 
 // The image contains a static binary, built with a supported Go version, and runs it as a non-root user.
 func TestImage(t *testing.T) {
+	t.Parallel()
 	build, image := readDockerfile(t)
-	copied := set{}
-	for _, words := range build["COPY"] {
-		for _, source := range words {
-			copied[source] = true
-		}
-	}
+	copied := setOf(slices.Concat(build["COPY"]...)...)
 	list := exec.CommandContext(t.Context(), "go", "list", "-deps", "-f", "{{with .Module}}{{if .Main}}{{$.ImportPath}}{{end}}{{end}}", ".")
 	packages, err := list.Output()
 	if err != nil || len(packages) == 0 {
@@ -129,6 +125,7 @@ func (s *service) isConcordat() bool { return s.Image == "concordat:local" }
 
 // All commands in compose.yaml are valid, and all services, ports and volumes that it refers to exist.
 func TestCompose(t *testing.T) {
+	t.Parallel()
 	f := readCompose(t)
 	_, image := readDockerfile(t)
 	published, mounted, builder := set{}, set{}, ""
@@ -244,15 +241,13 @@ func TestComposeRunsACluster(t *testing.T) {
 		roots := x509.NewCertPool()
 		roots.AppendCertsFromPEM([]byte(readFile(t, files[0])))
 		certificate, err := tls.LoadX509KeyPair(files[1], files[2])
-		if err != nil {
-			t.Fatal(err)
-		}
+		must(t, err)
 		for _, static := range job.Static {
 			for _, address := range static.Targets {
 				targets++
 				host, _, _ := strings.Cut(address, ":")
 				config := &tls.Config{ServerName: host, RootCAs: roots, Certificates: []tls.Certificate{certificate}}
-				found, err := scrape(t, job.Scheme+"://"+localize("prometheus", address)[0], config)
+				found, err := scrape(job.Scheme+"://"+localize("prometheus", address)[0], config)
 				want := map[string]string{"concordat-node": "concordat_leader", "concordat-participant": "concordat_participant_prepared"}[job.Job]
 				if err != nil || found[want] == nil {
 					t.Errorf("%s of job %s does not export %q: %v", address, job.Job, want, err)

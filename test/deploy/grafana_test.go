@@ -35,9 +35,7 @@ type dashboard struct {
 func readDashboard(t *testing.T) *dashboard {
 	t.Helper()
 	d := &dashboard{}
-	if err := json.Unmarshal([]byte(readFile(t, "docs/deploy/grafana/concordat.json")), d); err != nil {
-		t.Fatal(err)
-	}
+	must(t, json.Unmarshal([]byte(readFile(t, "docs/deploy/grafana/concordat.json")), d))
 	return d
 }
 

@@ -13,9 +13,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"go.yaml.in/yaml/v3"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -44,17 +44,15 @@ func setOf(names ...string) set {
 
 func (s set) String() string { return strings.Join(slices.Sorted(maps.Keys(s)), ", ") }
 
-func readFile(t *testing.T, path string) string {
+func readFile(t testing.TB, path string) string {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	return string(b)
 }
 
 // decodeStrictly decodes a YAML file and rejects unknown keys.
-func decodeStrictly(t *testing.T, path string, into any) {
+func decodeStrictly(t testing.TB, path string, into any) {
 	t.Helper()
 	d := yaml.NewDecoder(strings.NewReader(readFile(t, path)))
 	d.KnownFields(true)
@@ -85,6 +83,7 @@ func checkCommand(t *testing.T, words []string) error {
 }
 
 func TestCheckCommand(t *testing.T) {
+	t.Parallel()
 	for line, ok := range map[string]bool{
 		"tx list --state PREPARING": true, "tx resolve ID --acknowledge": true,
 		"tx enumerate": false, "orders list": false, "server --identity n1": false, "server --max-undelivered many": false,
@@ -144,9 +143,7 @@ func setUp(t *testing.T, text string) (dir string) {
 // writeFile creates a read-only file and its directory.
 func writeFile(t *testing.T, path, text string) {
 	t.Helper()
-	if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(text), 0o440)); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(text), 0o440)))
 }
 
 // run runs the binary until the test ends.
@@ -159,24 +156,27 @@ func run(t *testing.T, name string, args, env []string) {
 func expectCommit(t *testing.T, dir, node string, participants ...string) {
 	t.Helper()
 	admin, err := auth.Find(filepath.Join(dir, "credentials"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	c, err := client.New([]string{node}, rpc.WithCredentials(admin))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	defer c.Close()
-	req := &pb.SubmitRequest{Wait: pb.Wait_COMPLETED}
+	req := &pb.SubmitRequest{Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(cluster.Patience)}
 	for _, name := range participants {
 		req.Branches = append(req.Branches, cluster.Branch(name, `{"op":"put","key":"k","value":1}`))
 	}
 	cluster.Eventually(t, cluster.Patience, "all participants are registered", func() bool {
-		list, err := c.ListParticipants(cluster.Within(t, time.Second))
+		list, err := c.ListParticipants(cluster.Within(t, cluster.Patience))
 		return err == nil && len(list) == len(participants)
 	})
 	resp, err := c.SubmitProto(cluster.Within(t, cluster.Patience), req)
 	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
 		t.Errorf("Submit = %v, %v; want COMMIT", resp, err)
+	}
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
 }

@@ -152,9 +152,7 @@ func checkTable(t *testing.T, c catalog) {
 	case !ok || !closed:
 		t.Fatalf("%s must have the lines %q and %q around its table", path, tableBegins, tableEnds)
 	case *update:
-		if err := os.WriteFile(path, []byte(before+tableBegins+table+tableEnds+after), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(path, []byte(before+tableBegins+table+tableEnds+after), 0o644))
 	case got != table:
 		t.Errorf("%s is out of date (run with -update); want:\n%s", path, table)
 	}
@@ -172,7 +170,6 @@ var (
 // fixture is a running cluster whose nodes and participants serve metrics.
 type fixture struct {
 	*cluster.Cluster
-	t            *testing.T
 	participants map[string]*local.Process
 	targets      map[string]string // addresses of metrics, by process
 	n            int
@@ -195,12 +192,10 @@ func newFixture(t *testing.T) (fx *fixture, bankDSN string) {
 	ctx := cluster.Within(t, cluster.Patience)
 	name, err := postgres.NewDatabase(ctx)
 	ledgerDSN, errLedger := mariaDB.Create(ctx)
-	if err := errors.Join(err, errLedger); err != nil {
-		t.Fatal(err)
-	}
+	must(t, errors.Join(err, errLedger))
 	service := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})) // always returns 200
 	t.Cleanup(service.Close)
-	fx = &fixture{Cluster: cluster.Start(t, local.Config{}), t: t, participants: map[string]*local.Process{}, targets: map[string]string{}}
+	fx = &fixture{Cluster: cluster.Start(t, local.Config{}), participants: map[string]*local.Process{}, targets: map[string]string{}}
 	for _, n := range fx.Nodes {
 		fx.targets[n.ID] = n.HTTP
 	}
@@ -215,9 +210,7 @@ func newFixture(t *testing.T) (fx *fixture, bankDSN string) {
 		start(name, nil, "kv", "--data-dir", filepath.Join(fx.Dir, name))
 	}
 	secret := filepath.Join(fx.Dir, "secret")
-	if err := os.WriteFile(secret, []byte("a sufficiently long secret"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	must(t, os.WriteFile(secret, []byte("a sufficiently long secret"), 0o600))
 	bankDSN = postgres.DSN(name, name)
 	start("bank", []string{"CONCORDAT_DSN=" + bankDSN}, "postgres")
 	start("ledger", []string{"CONCORDAT_DSN=" + ledgerDSN}, "mysql")
@@ -228,13 +221,13 @@ func newFixture(t *testing.T) (fx *fixture, bankDSN string) {
 
 // submit runs a transaction and checks its outcome.
 func (fx *fixture) submit(budget time.Duration, want pb.Outcome, branches ...*pb.Branch) {
-	fx.t.Helper()
+	fx.T.Helper()
 	fx.n++
-	resp, err := fx.Client.SubmitProto(cluster.Within(fx.t, cluster.Patience), &pb.SubmitRequest{
+	resp, err := fx.Client.SubmitProto(cluster.Within(fx.T, cluster.Patience), &pb.SubmitRequest{
 		Id: proto.String(fmt.Sprintf("%s-%d", idMark, fx.n)), Timeout: durationpb.New(budget), Branches: branches,
 	})
 	if err != nil || resp.GetOutcome() != want {
-		fx.t.Fatalf("%v, %v; want %v", resp, err, want)
+		fx.T.Fatalf("%v, %v; want %v", resp, err, want)
 	}
 }
 
@@ -264,15 +257,16 @@ func runScenario(t *testing.T) catalog {
 	fx.Kill(profiles)
 	fx.submit(2*time.Second, pb.Outcome_ABORT, branchesAt(add, "seats", "profiles")...)
 	fx.eventually("the leader reports profiles as unreachable", func() bool {
-		return fx.sum("concordat_participant_reachable", "participant=profiles") == 0 && fx.sum("concordat_participant_reachable", "participant=seats") == 1
+		all := fx.scrapes()
+		return all.sum("concordat_participant_reachable", "participant=profiles") == 0 && all.sum("concordat_participant_reachable", "participant=seats") == 1
 	})
 	fx.scrapeAll(metrics)
 	fx.checkFirstLeader()
 
 	fx.Kill(leader)
 	fx.submit(20*time.Second, pb.Outcome_COMMIT, branchesAt(add, "seats", "payments")...)
-	fx.eventually("exactly one node reports that it is the leader", func() bool { return fx.sum("concordat_leader") == 1 })
-	if n := fx.sum("concordat_leader_changes_total"); n < 4 { // two nodes saw both leaders
+	fx.eventually("exactly one node reports that it is the leader", func() bool { return fx.scrapes().sum("concordat_leader") == 1 })
+	if n := fx.scrapes().sum("concordat_leader_changes_total"); n < 4 { // two nodes saw both leaders
 		t.Errorf("leader changes after a failover: %v", n)
 	}
 	fx.Restart(leader)
@@ -284,45 +278,43 @@ func runScenario(t *testing.T) catalog {
 }
 
 func (fx *fixture) eventually(what string, ok func() bool) {
-	fx.t.Helper()
-	cluster.Eventually(fx.t, cluster.Patience, what, ok)
+	fx.T.Helper()
+	cluster.Eventually(fx.T, cluster.Patience, what, ok)
 }
 
 // checkKinds checks the metrics of the SQL and HTTP participants, with a foreign prepared transaction in
 // PostgreSQL.
 func (fx *fixture) checkKinds(bankDSN string) {
-	fx.t.Helper()
+	fx.T.Helper()
 	statement := []byte(`{"statements":[{"sql":"SELECT 1"}]}`)
 	fx.submit(20*time.Second, pb.Outcome_COMMIT, &pb.Branch{Participant: "bank", Payload: statement},
 		&pb.Branch{Participant: "ledger", Payload: statement}, &pb.Branch{Participant: "hotel", Payload: []byte(`{}`)})
-	ctx := cluster.Within(fx.t, cluster.Patience)
+	ctx := cluster.Within(fx.T, cluster.Patience)
 	conn, err := pgx.Connect(ctx, bankDSN)
-	for _, sql := range []string{"BEGIN", "CREATE TABLE stray (id int)", "PREPARE TRANSACTION 'stray'"} {
-		if err == nil {
-			_, err = conn.Exec(ctx, sql)
-		}
-	}
-	if err != nil {
-		fx.t.Fatal(err)
-	}
+	must(fx.T, err)
 	defer conn.Close(ctx)
+	_, err = conn.Exec(ctx, "BEGIN; CREATE TABLE stray (id int); PREPARE TRANSACTION 'stray'")
+	must(fx.T, err)
+	var all snapshot
+	fx.eventually("bank and ledger report that their databases are up", func() bool { // a slow census counts as down
+		all = fx.scrapes()
+		return all.sum("concordat_database_up", "participant=bank") == 1 && all.sum("concordat_database_up", "participant=ledger") == 1
+	})
 	for name, foreign := range map[string]float64{"bank": 1, "ledger": 0} {
-		if up := fx.sum("concordat_database_up", "participant="+name); up != 1 {
-			fx.t.Errorf("%s does not report that its database is up", name)
-		}
-		if got := fx.sum("concordat_database_prepared", "participant="+name, "whose=foreign"); got != foreign {
-			fx.t.Errorf("%s shows %v foreign prepared transactions, want %v", name, got, foreign)
+		if got := all.sum("concordat_database_prepared", "participant="+name, "whose=foreign"); got != foreign {
+			fx.T.Errorf("%s shows %v foreign prepared transactions, want %v", name, got, foreign)
 		}
 	}
 	for _, call := range []string{"try", "confirm"} {
-		fx.eventually("the service's "+call+" is counted", func() bool { return fx.sum("concordat_http_calls_total", "op="+call, "answer=ok") == 1 })
+		fx.eventually("the service's "+call+" is counted", func() bool { return fx.scrapes().sum("concordat_http_calls_total", "op="+call, "answer=ok") == 1 })
 	}
 }
 
 // checkFirstLeader compares the metric values with the transactions run so far.
 func (fx *fixture) checkFirstLeader() {
-	fx.t.Helper()
-	decided := fx.sum("concordat_transactions_total")
+	fx.T.Helper()
+	all := fx.scrapes()
+	decided := all.sum("concordat_transactions_total")
 	for _, test := range []struct {
 		want   float64
 		sample string // a name with labels
@@ -350,8 +342,8 @@ func (fx *fixture) checkFirstLeader() {
 		{float64(len(fx.Nodes) * len(fx.participants)), "concordat_registry_participants state=active", false},
 	} {
 		words := strings.Fields(test.sample)
-		if got := fx.sum(words[0], words[1:]...); got < test.want || got > test.want && !test.more {
-			fx.t.Errorf("%s is %v, want %v; may be more: %v", test.sample, got, test.want, test.more)
+		if got := all.sum(words[0], words[1:]...); got < test.want || got > test.want && !test.more {
+			fx.T.Errorf("%s is %v, want %v; may be more: %v", test.sample, got, test.want, test.more)
 		}
 	}
 }
@@ -360,14 +352,13 @@ func (fx *fixture) checkFirstLeader() {
 type families map[string]*dto.MetricFamily
 
 // scrape requests protobuf, the format that includes native histograms.
-func scrape(t *testing.T, server string, config *tls.Config) (families, error) {
-	ctx := cluster.Within(t, cluster.Patience)
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, server+"/metrics", nil)
+func scrape(server string, config *tls.Config) (families, error) {
+	req, err := http.NewRequest(http.MethodGet, server+"/metrics", nil)
 	if err != nil {
 		return nil, err
 	}
 	req.Header.Set("Accept", string(expfmt.NewFormat(expfmt.TypeProtoDelim)))
-	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: config}}
+	client := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: config}}
 	resp, err := client.Do(req)
 	if err != nil {
 		return nil, err
@@ -385,20 +376,22 @@ func scrape(t *testing.T, server string, config *tls.Config) (families, error) {
 	}
 }
 
-// scrapes returns the metrics of every reachable process, by process name.
-func (fx *fixture) scrapes() map[string]families {
-	all := map[string]families{}
+// snapshot has the metrics of every reachable process, by process name.
+type snapshot map[string]families
+
+func (fx *fixture) scrapes() snapshot {
+	all := snapshot{}
 	for name, address := range fx.targets {
-		if found, err := scrape(fx.t, "https://"+address, certs.TLSConfig()); err == nil {
+		if found, err := scrape("https://"+address, certs.TLSConfig()); err == nil {
 			all[name] = found
 		}
 	}
 	return all
 }
 
-// sum adds up the samples with these labels across all reachable processes.
-func (fx *fixture) sum(name string, labels ...string) (sum float64) {
-	for _, found := range fx.scrapes() {
+// sum adds up the samples with these labels across all processes.
+func (all snapshot) sum(name string, labels ...string) (sum float64) {
+	for _, found := range all {
 		for _, s := range found[name].GetMetric() {
 			missing := slices.ContainsFunc(labels, func(want string) bool {
 				return !slices.ContainsFunc(s.GetLabel(), func(l *dto.LabelPair) bool { return l.GetName()+"="+l.GetValue() == want })
@@ -413,15 +406,15 @@ func (fx *fixture) sum(name string, labels ...string) (sum float64) {
 
 // scrapeAll adds the metrics of every reachable process, with its target labels from prometheus.yml.
 func (fx *fixture) scrapeAll(metrics catalog) {
-	fx.t.Helper()
-	cfg, all := readPrometheus(fx.t), fx.scrapes()
+	fx.T.Helper()
+	cfg, all := readPrometheus(fx.T), fx.scrapes()
 	for name, found := range all {
 		if slices.Contains(others, name) { // compose.yaml has KV participants only
 			name = stores[0]
 		}
 		job, labels := cfg.target(name)
 		if job == "" {
-			fx.t.Fatalf("prometheus.yml has no target for %s", name)
+			fx.T.Fatalf("prometheus.yml has no target for %s", name)
 		}
 		metrics.family("up", "gauge", "").addLabels(labels)
 		for _, f := range found {
@@ -429,6 +422,6 @@ func (fx *fixture) scrapeAll(metrics catalog) {
 		}
 	}
 	if len(all) < len(fx.targets)-1 {
-		fx.t.Errorf("only %d processes were scraped", len(all))
+		fx.T.Errorf("only %d processes were scraped", len(all))
 	}
 }

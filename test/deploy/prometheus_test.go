@@ -33,7 +33,7 @@ type scrapeConfig struct {
 	} `yaml:"scrape_configs"`
 }
 
-func readPrometheus(t *testing.T) *scrapeConfig {
+func readPrometheus(t testing.TB) *scrapeConfig {
 	t.Helper()
 	cfg := &scrapeConfig{}
 	decodeStrictly(t, "docs/deploy/prometheus/prometheus.yml", cfg)
@@ -165,9 +165,8 @@ func expand(text string, labels set) (string, error) {
 }
 
 func TestRulesFire(t *testing.T) {
-	if err := debian.Need("promtool", "prometheus"); err != nil {
-		t.Fatal(err)
-	}
+	t.Parallel()
+	must(t, debian.Need("promtool", "prometheus"))
 	cmd := exec.CommandContext(t.Context(), "promtool", "test", "rules", "rules_test.yml")
 	cmd.Dir = "docs/deploy/prometheus"
 	if out, err := cmd.CombinedOutput(); err != nil {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -163,10 +164,7 @@ func (l *linter) selector(e *parser.VectorSelector, function string) set {
 	case function == "histogram_quantile":
 		l.errorf("%s: buckets are counters", e.Name)
 	}
-	labels := set{}
-	for name := range m.labels {
-		labels[name] = true
-	}
+	labels := setOf(slices.Collect(maps.Keys(m.labels))...)
 	for _, matcher := range e.LabelMatchers {
 		values := strings.Split(matcher.Value, "|")
 		if matcher.Name != model.MetricNameLabel && !labels[matcher.Name] {

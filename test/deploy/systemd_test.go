@@ -24,9 +24,7 @@ var (
 func readUnit(t *testing.T, path, instance string) map[string][]string {
 	t.Helper()
 	list, err := unit.DeserializeOptions(strings.NewReader(strings.ReplaceAll(readFile(t, path), "%i", instance)))
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	options := map[string][]string{}
 	for _, o := range list {
 		key := o.Section + " " + o.Name

@@ -23,16 +23,16 @@ import (
 // certificates. Its operator aborts a transaction that is prepared in the original, which still commits it.
 func TestBackupRestoredElsewhere(t *testing.T) {
 	t.Parallel()
-	original := cluster.Start(t, local.Config{
-		Participants: []string{"seats", "payments", "slow"},
+	original := startAudited(t, local.Config{
+		Participants: []string{"slow"},
 		ServerArgs:   []string{"--snapshot-threshold", "1000000"}, // hashAt needs the whole log
 	})
-	load := original.StartLoad("seats", "payments")
-	load.AwaitProgress()
+	load := startLoad(t, 4, func(int) { original.submit(original.Client) })
+	load.awaitProgress()
 	must(t, original.Participants["slow"].Pause())
 	const put = `={"ops":[{"op":"put","key":"open","value":1}]}`
 	submit := []string{"tx", "submit", "--id", "open", "--timeout", "60s", "--branch", "seats" + put, "--branch", "slow" + put}
-	cluster.Eventually(t, cluster.Patience, "the transaction has begun", func() bool {
+	await(t, "the transaction has begun", func() bool {
 		command(t, "concordat", append(submit, "--nodes", original.Nodes[0].RPC, "--deadline", "500ms")...)
 		txn, _ := original.Client.Get(t.Context(), &pb.GetRequest{Id: "open"})
 		return txn.GetState() == pb.State_STATE_PREPARING
@@ -66,8 +66,9 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 	if got := original.Scan("seats", "open"); got["open"] != "1" {
 		t.Errorf("after the commit, seats has %v", got)
 	}
-	load.AwaitProgress()
-	load.Finish()
+	load.awaitProgress()
+	load.stop()
+	original.audit()
 
 	for _, n := range restored.Nodes[1:] {
 		restored.Restart(n.Process)
@@ -88,19 +89,9 @@ func abortInCopy(t *testing.T, restored *cluster.Cluster, seats string) {
 	expectFailure(t, 4, []string{"tx", "submit", nodes, "--branch", "seats={}"}, "restored from a backup")
 	outputOf(t, "tx", "resolve", "open", "--abort", nodes)
 	outputOf(t, "participants", "add", "seats", "--endpoint", seats, nodes)
-	cluster.Eventually(t, cluster.Patience, "seats refuses the restored cluster", func() bool {
+	await(t, "seats refuses the restored cluster", func() bool {
 		return strings.Contains(outputOf(t, "tx", "explain", "open", nodes), "none confirmed")
 	})
-}
-
-// outputOf runs concordat, which must succeed, and returns its standard output.
-func outputOf(t *testing.T, args ...string) string {
-	t.Helper()
-	status, stdout, stderr := command(t, "concordat", args...)
-	if status != 0 {
-		t.Fatalf("%q: exit status %d\n%s%s", args, status, stdout, stderr)
-	}
-	return stdout
 }
 
 func summaryOf(t *testing.T, args ...string) (s backup.Summary) {

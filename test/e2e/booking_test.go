@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"context"
 	"database/sql"
 	"encoding/json"
 	"errors"
@@ -18,7 +17,6 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 const (
@@ -60,17 +58,7 @@ func TestBookings(t *testing.T) {
 	b.fill()
 	b.Reachable(3)
 
-	booking, stop := context.WithCancel(context.Background())
-	var all sync.WaitGroup
-	for range clients {
-		all.Go(func() {
-			for booking.Err() == nil {
-				b.book(b.next.Add(1))
-			}
-		})
-	}
-	defer all.Wait()
-	defer stop()
+	load := startLoad(t, clients, func(int) { b.book(b.next.Add(1)) })
 	killsWhilePrepared := 0
 	victims := append(services, b.MustLead().Process)
 	// Kill each process once, then continue until a kill has interrupted a prepared booking.
@@ -88,8 +76,7 @@ func TestBookings(t *testing.T) {
 	b.awaitProgress("before the kill of PostgreSQL")
 	must(t, errors.Join(postgres.Kill(), postgres.Restart(t.Context())))
 	b.awaitProgress("at the end")
-	stop()
-	all.Wait()
+	load.stop()
 	b.audit()
 	if killsWhilePrepared == 0 {
 		t.Error("no kill happened while a branch was prepared")
@@ -122,14 +109,12 @@ func execute(t testing.TB, db *sql.DB, statement string) {
 // service starts one of the example's programs.
 func (b *bookings) service(name string, args []string, env ...string) *local.Process {
 	b.T.Helper()
-	port, err := dbserver.FreePort()
-	must(b.T, err)
-	api := cluster.Network(b.T) + "1:7401"
-	b.apis = append(b.apis, "-"+name, api)
+	host := cluster.Network(b.T) + "1"
+	b.apis = append(b.apis, "-"+name, host+":7401")
 	// The example services do not call local.ExitWithParent, so setpriv kills them when the test exits.
 	args = append([]string{
-		"--pdeathsig", "KILL", cluster.Program(name), "-http", api,
-		"-listen", fmt.Sprintf("127.0.0.1:%d", port), "-nodes", strings.Join(b.Addresses(), ","),
+		"--pdeathsig", "KILL", cluster.Program(name), "-http", host + ":7401",
+		"-listen", host + ":7301", "-nodes", strings.Join(b.Addresses(), ","),
 	}, args...)
 	return cluster.Run(b.T, name, "setpriv", args, env...)
 }
@@ -184,7 +169,7 @@ func (b *bookings) book(n int64) {
 func (b *bookings) awaitProgress(when string) {
 	b.T.Helper()
 	before := b.count.Load()
-	cluster.Eventually(b.T, cluster.Patience, "flights are booked, "+when, func() bool { return b.count.Load() >= before+10 })
+	await(b.T, "flights are booked, "+when, func() bool { return b.count.Load() >= before+10 })
 }
 
 // queryValue returns the single value that a query selects.
@@ -201,7 +186,7 @@ func queryValue(t testing.TB, db *sql.DB, query string) (value string) {
 func (b *bookings) audit() {
 	b.T.Helper()
 	for _, name := range []string{"seats", "payments", "profiles"} {
-		cluster.Eventually(b.T, cluster.Patience, "nothing is prepared at "+name, func() bool {
+		await(b.T, "nothing is prepared at "+name, func() bool {
 			d, err := b.Client.DescribeParticipant(cluster.Within(b.T, 5*time.Second), name)
 			return err == nil && d.GetPrepared() == 0
 		})

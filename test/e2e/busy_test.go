@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"flag"
+	"os"
 	"os/exec"
 	"syscall"
 	"testing"
@@ -10,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
 var busyFor = flag.Duration("busy", 0, "duration of TestBusyMachine; 0 skips it")
@@ -18,6 +20,9 @@ var busyFor = flag.Duration("busy", 0, "duration of TestBusyMachine; 0 skips it"
 func TestBusyMachine(t *testing.T) {
 	if *busyFor == 0 {
 		t.Skip("would disturb other tests; run 'make busy'")
+	}
+	if ramdisk.InMemory(os.TempDir()) {
+		t.Fatalf("%s is in memory, where syncs cost nothing; set TMPDIR to a directory on a disk", os.TempDir())
 	}
 	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
 	ctx := cluster.Within(t, *busyFor+5*time.Minute)

@@ -10,7 +10,6 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/node/local"
-	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -47,13 +46,10 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := c.For(t)
-			r, err := c.Client.SubmitProto(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
-				Wait:     pb.Wait_COMPLETED,
-				Branches: []*pb.Branch{cluster.Branch("seats", `{"op":"put","key":"k","value":"`+marker+`"}`)},
-			})
-			if err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
-				t.Fatalf("%v, %v", r, err)
+			if !commit(t, c.Client, cluster.Branch("seats", `{"op":"put","key":"k","value":"`+marker+`"}`)) {
+				t.FailNow()
 			}
+			c.CatchUp() // a follower may not have the marker yet
 			processes := c.Processes()
 			p := processes[slices.IndexFunc(processes, func(p *local.Process) bool { return p.Name == test.process })]
 			c.Kill(p)
@@ -66,7 +62,7 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 			writeFile(t, path, damaged)
 			before := len(readFile(t, p.Log))
 			c.Restart(p)
-			cluster.Eventually(t, cluster.Patience, p.Name+" stops", func() bool { return !p.Running() })
+			await(t, p.Name+" stops", func() bool { return !p.Running() })
 			if err := p.Wait(); err == nil || err.Error() != "exit status 1" {
 				t.Errorf("%s exited with %v, want exit status 1", p.Name, err)
 			}

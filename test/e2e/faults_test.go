@@ -20,11 +20,11 @@ func TestDemoCutOffAndPause(t *testing.T) {
 	c, err := demo.Start(ctx, demo.Config{Binary: cluster.Program("concordat"), Dir: dir, Relays: true})
 	must(t, err)
 	defer func() { must(t, c.Close()) }()
-	load := c.StartLoad(ctx, 4)
+	load := c.StartLoad(ctx, 2)
 	awaitCommit := func(when string) {
 		since := time.Now()
 		committed := func(r demo.Result) bool { return r.Outcome == pb.Outcome_COMMIT && r.Began.After(since) }
-		cluster.Eventually(t, cluster.Patience, "a booking commits "+when, func() bool {
+		await(t, "a booking commits "+when, func() bool {
 			return slices.ContainsFunc(load.Results(), committed)
 		})
 	}
@@ -33,7 +33,7 @@ func TestDemoCutOffAndPause(t *testing.T) {
 	old, err := c.Leader(ctx)
 	must(t, err)
 	must(t, old.CutOff())
-	cluster.Eventually(t, cluster.Patience, "another node leads", func() bool {
+	await(t, "another node leads", func() bool {
 		leader, err := c.Leader(ctx)
 		return err == nil && leader != old
 	})

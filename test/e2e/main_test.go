@@ -9,7 +9,10 @@ import (
 	"os"
 	"os/exec"
 	"testing"
+	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -40,6 +43,34 @@ func expectFailure(t *testing.T, status int, args []string, words ...string) {
 		t.Errorf("%v: exit status %d, want %d\n%s", args, got, status, stderr)
 	}
 	expectAll(t, stderr, words...)
+}
+
+// outputOf runs concordat, which must succeed, and returns its standard output.
+func outputOf(t *testing.T, args ...string) string {
+	t.Helper()
+	status, stdout, stderr := command(t, "concordat", args...)
+	if status != 0 {
+		t.Fatalf("%q: exit status %d\n%s%s", args, status, stdout, stderr)
+	}
+	return stdout
+}
+
+// await waits until ok returns true. It polls slowly, because most conditions need a connection or a process.
+func await(t testing.TB, what string, ok func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(2 * cluster.Patience); !ok(); time.Sleep(50 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatal("timed out waiting until:", what)
+		}
+	}
+}
+
+// newClient returns a client that is closed at the end of the test.
+func newClient(t *testing.T, addresses []string, options ...rpc.DialOption) *client.Client {
+	c, err := client.New(addresses, options...)
+	must(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	return c
 }
 
 func must(t testing.TB, err error) {

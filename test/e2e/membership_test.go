@@ -1,14 +1,11 @@
 package e2e
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
 
 	"github.com/concordat-tx/concordat/node/local"
@@ -19,50 +16,15 @@ import (
 
 // changing is a cluster whose members change. Its client and its participants are given only the first addresses.
 type changing struct {
-	*cluster.Cluster
-	t       *testing.T
+	*audited
 	network string
-	commits atomic.Int64
 }
 
 func startChanging(t *testing.T) *changing {
 	t.Parallel()
-	return &changing{t: t, network: cluster.Network(t), Cluster: cluster.Start(t, local.Config{
-		Participants: []string{"seats", "payments"},
-		ServerArgs:   []string{"--snapshot-threshold", "64", "--snapshot-interval", "1s", "--trailing-logs", "256"},
+	return &changing{network: cluster.Network(t), audited: startAudited(t, local.Config{
+		ServerArgs: []string{"--snapshot-threshold", "64", "--snapshot-interval", "1s", "--trailing-logs", "32"},
 	})}
-}
-
-// submit runs a transaction that adds 1 to a new key at both participants. Any result but COMMIT fails the test.
-func (c *changing) submit(through *client.Client) {
-	id, _ := client.NewID()
-	op := `{"op":"add","key":"` + id + `","delta":1}`
-	ctx, cancel := context.WithTimeout(context.Background(), cluster.Patience)
-	defer cancel()
-	r, err := through.SubmitProto(ctx, &pb.SubmitRequest{
-		Branches: []*pb.Branch{cluster.Branch("seats", op), cluster.Branch("payments", op)}, Wait: pb.Wait_COMPLETED,
-	})
-	if err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
-		c.t.Errorf("%v, %v", r, err)
-	}
-	c.commits.Add(1)
-}
-
-// audit checks that every transaction was applied once at both participants, and that the nodes agree.
-func (c *changing) audit() {
-	c.t.Helper()
-	c.Settled(cluster.Patience)
-	for name := range c.Participants {
-		once := int64(0)
-		for _, value := range c.Scan(name, "") {
-			if value == "1" {
-				once++
-			}
-		}
-		if once != c.commits.Load() {
-			c.t.Errorf("%s has applied %d of %d transactions once", name, once, c.commits.Load())
-		}
-	}
 }
 
 // run starts a node with a shell command.
@@ -88,7 +50,7 @@ func (c *changing) add(id, subcommand string) {
 // awaitExit waits until a removed node has exited with status 0.
 func (c *changing) awaitExit(n *local.Node) {
 	c.t.Helper()
-	cluster.Eventually(c.t, cluster.Patience, n.ID+" exits", func() bool { return !n.Running() })
+	await(c.t, n.ID+" exits", func() bool { return !n.Running() })
 	must(c.t, n.Wait())
 	c.Nodes = slices.DeleteFunc(c.Nodes, func(other *local.Node) bool { return other == n })
 }
@@ -97,7 +59,7 @@ func (c *changing) awaitExit(n *local.Node) {
 func (c *changing) awaitMembers() {
 	c.t.Helper()
 	for _, n := range c.Nodes {
-		cluster.Eventually(c.t, cluster.Patience, n.ID+" knows the members", func() bool {
+		await(c.t, n.ID+" knows the members", func() bool {
 			must(c.t, n.Crashed())
 			observer, err := client.New([]string{n.RPC}) // c.Client must find the members by itself
 			must(c.t, err)
@@ -129,23 +91,17 @@ func (c *changing) followAdvice(n *local.Node, args []string, words ...string) {
 
 func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
 	c := startChanging(t)
-	idle, err := client.New(c.Addresses())
-	must(t, err)
-	defer idle.Close()
-	ctx, stop := context.WithCancel(t.Context())
-	var load sync.WaitGroup
-	defer load.Wait()
-	defer stop()
-	for range 8 {
-		load.Go(func() {
-			for ctx.Err() == nil && !t.Failed() {
-				c.submit(c.Client)
-			}
-		})
+	idle := newClient(t, c.Addresses())
+	load := startLoad(t, 8, func(int) { c.submit(c.Client) })
+	for _, n := range c.Nodes { // then the first new node needs a snapshot, from any leader
+		await(t, n.ID+" has truncated its log", func() bool { return strings.Contains(n.Tail(1<<20), "compacting logs") })
 	}
 	for i, old := range slices.Clone(c.Nodes) {
 		c.add(fmt.Sprint("n", 4+i), "replace "+old.ID)
 		c.awaitExit(old)
+	}
+	if !slices.ContainsFunc(c.Nodes, func(n *local.Node) bool { return strings.Contains(n.Tail(1<<20), "Installed remote snapshot") }) {
+		t.Error("no node has joined from a snapshot")
 	}
 	c.add("n7", "join")
 	c.add("n8", "join")
@@ -153,16 +109,13 @@ func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
 	leaving := []*local.Node{c.MustLead()}
 	leaving = append(leaving, c.Nodes[(slices.Index(c.Nodes, leaving[0])+1)%5])
 	for _, n := range leaving {
-		if status, _, stderr := command(t, "concordat", "cluster", "remove", n.ID, "--nodes", n.RPC); status != 0 {
-			t.Fatal(stderr)
-		}
+		outputOf(t, "cluster", "remove", n.ID, "--nodes", n.RPC)
 	}
 	for _, n := range leaving {
 		c.awaitExit(n)
 	}
 	c.awaitMembers()
-	stop()
-	load.Wait()
+	load.stop()
 	c.submit(idle)
 	c.audit()
 	// A participant calls the cluster when it stops.
@@ -170,7 +123,7 @@ func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
 	if log, _ := os.ReadFile(c.Participants["seats"].Log); strings.Contains(string(log), "the cluster did not answer") {
 		t.Error("the participant has not followed the members")
 	}
-	t.Logf("%d transactions", c.commits.Load())
+	t.Logf("%d transactions", c.submitted.Load())
 }
 
 // The errors for an older copy, a wiped directory and a damaged one end in a command that works.
@@ -215,9 +168,8 @@ func TestForcedRemoval(t *testing.T) {
 	expectFailure(t, 1, remove, "start or remove n3 first", "--force --reason")
 	_, err := c.Client.RemoveMember(t.Context(), &pb.RemoveMemberRequest{Node: "n2", Force: true})
 	expectAll(t, fmt.Sprint(err), "required with force")
-	_, stdout, stderr := command(t, "concordat", append(remove, "--force", "--reason", "n2 is compromised")...)
-	expectAll(t, stdout+stderr, "no quorum now")
-	c.Kill(n2.Process)
+	expectAll(t, outputOf(t, append(remove, "--force", "--reason", "n2 is compromised")...), "no quorum now")
+	_ = n2.Kill() // if n2 has learned of its removal, it may have exited already
 	c.Nodes = slices.Delete(c.Nodes, 1, 2)
 	c.Restart(n3.Process)
 	c.awaitMembers()
@@ -234,11 +186,8 @@ func TestAllAddressesChange(t *testing.T) {
 		c.run(n, fmt.Sprintf("concordat server --peers n1=%[1]s1:7101,n2=%[1]s2:7101,n3=%[1]s3:7101", c.network)+c.place(n))
 	}
 	c.awaitMembers()
-	moved, err := client.New(c.Addresses())
-	must(t, err)
-	defer moved.Close()
-	c.Client = moved
-	c.submit(moved)
+	c.Client = newClient(t, c.Addresses())
+	c.submit(c.Client)
 	c.audit()
 }
 
@@ -252,23 +201,20 @@ func TestRecoveryFencesOffTheOldMembers(t *testing.T) {
 	for _, n := range c.Nodes {
 		c.Kill(n.Process)
 	}
-	_, stdout, stderr := command(t, "concordat", "cluster", "recover", "--data-dir", filepath.Join(c.Dir, "n1"))
-	expectAll(t, stdout+stderr, "What may be lost", "n1 is now the only member of generation 2")
+	expectAll(t, outputOf(t, "cluster", "recover", "--data-dir", filepath.Join(c.Dir, "n1")), "What may be lost", "n1 is now the only member of generation 2")
 	c.Restart(n1.Process)
-	fresh, err := client.New(c.Addresses()) // only one of its three addresses answers
-	must(t, err)
-	defer fresh.Close()
+	fresh := newClient(t, c.Addresses()) // only one of its three addresses answers
 	c.submit(fresh)
 
 	c.Kill(n1.Process)
 	c.Restart(n2.Process)
 	c.Restart(n3.Process)
-	cluster.Eventually(t, cluster.Patience, "the old members report that they are fenced off", func() bool {
+	await(t, "the old members report that they are fenced off", func() bool {
 		alerts, _ := fresh.ListAlerts(t.Context())
 		return strings.Contains(alerts.String(), "follows generation 2 and refuses these nodes of generation 1")
 	})
 	c.Restart(n1.Process)
-	cluster.Eventually(t, cluster.Patience, "the old members exit", func() bool { return !n2.Running() && !n3.Running() })
+	await(t, "the old members exit", func() bool { return !n2.Running() && !n3.Running() })
 	c.followAdvice(n2, n2.Args(), "recovered without it")
 	must(t, os.RemoveAll(filepath.Join(c.Dir, "n3")))
 	c.Restart(n3.Process) // an empty node joins by itself

@@ -84,7 +84,9 @@ func TestREADMEQuickStart(t *testing.T) {
 	// curl exits with 0 for any HTTP status, so make it print the status.
 	// Retry on 503: a busy machine may briefly have no leader.
 	curl := "curl() { command curl --retry 9 -w '%{stderr}== HTTP %{http_code} %{url_effective}\\n' \"$@\"; }\n"
-	output := runDocuments(t, []string{"JSON='Content-Type", curl + "JSON='Content-Type"}, "README.md", "docs/http.md")
+	// The watch lasts three seconds. If it has ended before the transaction, resume it.
+	resume := `; grep -q watched-1 events || curl -K $K -sN $HTTP/v1/transactions:watch -H "Last-Event-$(grep -m1 ^id: events)" | grep -m1 -A2 watched-1`
+	output := runDocuments(t, []string{"JSON='Content-Type", curl + "JSON='Content-Type", "cat events", "cat events" + resume}, "README.md", "docs/http.md")
 	if failed := regexp.MustCompile(`(?m)^== HTTP [45].*/v1/.*$`).FindAllString(output, -1); len(failed) != 1 {
 		t.Errorf("rejected requests: %q, want exactly one", failed)
 	}
@@ -105,7 +107,7 @@ func TestBookingREADME(t *testing.T) {
 		"--port=3306", "--port=" + port, "127.0.0.1:3306", "127.0.0.1:" + port,
 	}, "docs/examples/booking/README.md")
 	const last = "booking b-3: booked\n  seats     seat 12B on LH1\n  payments  ann has 260 left\n  profiles  trip 2 of ann\n"
-	expectAll(t, output, last, "booking b-4: not booked: flight LH1 is full (APPLICATION)\n  seats     refused: flight LH1 is full\n",
+	expectAll(t, output, last, "booking b-4: not booked: flight LH1 is full (APPLICATION)\n  seats     refused\n",
 		"LH1    | 12A  | ann       | b-1", "LH1    | 12B  | ann       | b-3",
 		"| airline |     240 |", "| ann     |     260 |", "| bob     |     100 |", `["b-1","b-3"]`, "ann/trips", `"LH1"`)
 	expectAll(t, output, `"outcome":"COMMIT"`, "LH2    | 1A   | eve       | b-5", "| eve     |      80 |", `["b-5"]`) // with curl

@@ -8,7 +8,6 @@ import (
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -44,18 +43,12 @@ func TestOlderCopyOfADataDirectory(t *testing.T) {
 	c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
 	n1, n3 := c.Nodes[0], c.Nodes[2]
 	add := func() {
-		t.Helper()
-		r, err := c.Client.SubmitProto(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{
-			Branches: []*pb.Branch{cluster.Branch("seats", `{"op":"add","key":"k","delta":1}`)}, Wait: pb.Wait_COMPLETED,
-		})
-		if err != nil || r.GetOutcome() != pb.Outcome_COMMIT {
-			t.Fatalf("%v, %v", r, err)
+		if !commit(t, c.Client, cluster.Branch("seats", `{"op":"add","key":"k","delta":1}`)) {
+			t.FailNow()
 		}
 	}
-	converge := func() { // waits until all running nodes have applied the same index
-		t.Helper()
-		_, err := c.StateHashes(cluster.Within(t, cluster.Patience))
-		must(t, err)
+	converge := func() {
+		c.CatchUp()
 		c.MustLead()
 	}
 	data, older, current := filepath.Join(c.Dir, "n3"), filepath.Join(c.Dir, "older"), filepath.Join(c.Dir, "current")

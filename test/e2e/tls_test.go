@@ -1,23 +1,18 @@
 package e2e
 
 import (
-	"context"
 	"crypto/tls"
 	"fmt"
 	"io"
 	"net/http"
 	"os"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -52,38 +47,21 @@ func submitOverHTTP(creds *auth.Credentials, url, body string) error {
 
 // All certificates and then the CA are replaced, one process at a time, and no call fails.
 func TestRotationUnderLoad(t *testing.T) {
-	c := cluster.Start(t, local.Config{Participants: []string{"seats", "payments"}, ServerArgs: []string{"--wan"}})
+	c := startAudited(t, local.Config{ServerArgs: []string{"--wan"}})
 	c.Reachable(2)
 	creds, err := c.Admin()
 	must(t, err)
-	cl, err := client.New(c.Addresses(), rpc.WithCredentials(creds))
-	must(t, err)
-	defer cl.Close()
-
-	var calls atomic.Int64
-	var callers sync.WaitGroup
-	running, stop := context.WithCancel(t.Context())
-	defer callers.Wait()
-	defer stop()
-	for i := range 8 { // three over HTTP, one at each node
-		callers.Go(func() {
-			for n := 0; running.Err() == nil; n++ {
-				op := fmt.Sprintf(`{"op":"put","key":"%d/%d","value":1}`, i, n)
-				branches := []*pb.Branch{cluster.Branch("seats", op), cluster.Branch("payments", op)}
-				if i < len(c.Nodes) {
-					if err := submitOverHTTP(creds, c.URL(c.Nodes[i]), cluster.Body("", branches...)); err != nil {
-						t.Errorf("HTTP: %v", err)
-					}
-				} else if r, err := cl.SubmitProto(t.Context(), &pb.SubmitRequest{Branches: branches}); r.GetOutcome() != pb.Outcome_COMMIT {
-					t.Errorf("gRPC: %v, %v", r, err)
-				}
-				calls.Add(1)
-			}
-		})
-	}
+	c.Client = newClient(t, c.Addresses(), rpc.WithCredentials(creds))
+	load := startLoad(t, 8, func(i int) { // three callers use HTTP, one at each node
+		if i >= len(c.Nodes) {
+			c.submit(c.Client)
+		} else if err := submitOverHTTP(creds, c.URL(c.Nodes[i]), cluster.Body("", c.branches()...)); err != nil {
+			t.Errorf("HTTP: %v", err)
+		}
+	})
 	var old *auth.Credentials // signed by the old CA, and trusts both
 	for i, step := range []string{"renew", "rotate-ca add", "rotate-ca switch", "rotate-ca remove"} {
-		certCommand(t, c, step)
+		outputOf(t, append(strings.Fields("cert "+step), "--credentials", string(c.Credentials))...)
 		creds.Reload()
 		if step == "rotate-ca add" {
 			old, err = c.Admin()
@@ -91,30 +69,16 @@ func TestRotationUnderLoad(t *testing.T) {
 		}
 		for _, p := range c.Processes() {
 			must(t, p.Signal(syscall.SIGHUP))
-			cluster.Eventually(t, cluster.Patience, p.Name+" reloads after "+step, func() bool {
+			await(t, p.Name+" reloads after "+step, func() bool {
 				return strings.Count(string(readFile(t, p.Log)), "credentials reloaded") > i
 			})
-			before := calls.Load()
-			cluster.Eventually(t, cluster.Patience, "the load continues", func() bool { return calls.Load() > before+50 })
+			load.awaitProgress()
 		}
 	}
-	stop()
-	callers.Wait()
-	t.Logf("%d calls", calls.Load())
-	c.Client = cl
-	c.Settled(cluster.Patience)
-	if n := len(c.Scan("seats", "")); n != int(calls.Load()) {
-		t.Errorf("%d keys after %d calls", n, calls.Load())
-	}
+	load.stop()
+	c.audit()
 	if submitOverHTTP(old, c.URL(c.Nodes[0]), cluster.Body("", cluster.Branch("seats", `{"op":"get","key":"k"}`))) == nil {
 		t.Error("a certificate of the old CA is still accepted")
-	}
-}
-
-func certCommand(t *testing.T, c *cluster.Cluster, args string) {
-	t.Helper()
-	if status, _, stderr := command(t, "concordat", append(strings.Fields("cert "+args), "--credentials", string(c.Credentials))...); status != 0 {
-		t.Fatal(stderr)
 	}
 }
 
@@ -126,11 +90,11 @@ func TestDamagedCredentials(t *testing.T) {
 	reload := func(failed int) {
 		for i, url := range []string{c.URL(c.Nodes[0]), "https://" + metrics} {
 			must(t, c.Processes()[i].Signal(syscall.SIGHUP))
-			cluster.Eventually(t, cluster.Patience, "the metric of "+url+" changes", func() bool {
+			await(t, "the metric of "+url+" changes", func() bool {
 				return strings.Contains(cluster.Request(t.Context(), "GET", url+"/metrics", nil, "").Body, fmt.Sprint("\nconcordat_certificate_reload_failed ", failed))
 			})
 		}
-		cluster.Eventually(t, cluster.Patience, "doctor reports the alerts", func() bool {
+		await(t, "doctor reports the alerts", func() bool {
 			status, stdout, _ := command(t, "concordat", "doctor", "--nodes", c.Nodes[0].RPC)
 			return status == 0 && strings.Count(stdout, "certificate node/n1") == failed && strings.Count(stdout, "seats needs new credentials") == failed
 		})
@@ -143,10 +107,13 @@ func TestDamagedCredentials(t *testing.T) {
 	}
 	reload(1)
 	for path, data := range files {
-		must(t, os.WriteFile(path, data, 0o600))
+		writeFile(t, path, data)
 	}
 	reload(0)
-	expectFailure(t, 4, []string{"cluster", "status", "--insecure", "--nodes", c.Nodes[0].RPC}, "--insecure")
+	await(t, "the error names --insecure", func() bool { // the command does not retry
+		status, _, stderr := command(t, "concordat", "cluster", "status", "--insecure", "--nodes", c.Nodes[0].RPC)
+		return status == 4 && strings.Contains(stderr, "--insecure")
+	})
 }
 
 func TestInsecureSaysSo(t *testing.T) {
@@ -155,7 +122,9 @@ func TestInsecureSaysSo(t *testing.T) {
 	for _, p := range c.Processes() {
 		expectAll(t, string(readFile(t, p.Log)), auth.InsecureWarning)
 	}
-	_, stdout, _ := command(t, "concordat", "doctor", "--insecure", "--nodes", c.Nodes[0].RPC)
-	expectAll(t, stdout, auth.InsecureWarning)
+	await(t, "doctor warns", func() bool { // it does not retry
+		_, stdout, _ := command(t, "concordat", "doctor", "--insecure", "--nodes", c.Nodes[0].RPC)
+		return strings.Contains(stdout, auth.InsecureWarning)
+	})
 	expectFailure(t, 1, []string{"tx", "get", "x", "--nodes", c.Nodes[0].RPC}, "does not use TLS")
 }

@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/getkin/kin-openapi/openapi3"
@@ -26,10 +27,16 @@ type description struct {
 
 var pathParameter = regexp.MustCompile(`\{([a-z_]+)\}`)
 
-// newEnv loads a cluster's OpenAPI document. It makes the schemas strict, so that undocumented response fields
-// fail the test.
-func newEnv(t *testing.T, c *cluster.Cluster) *testEnv {
+// loaded caches the result of loadDescription. All clusters run the same program.
+var loaded atomic.Pointer[description]
+
+// loadDescription loads a cluster's OpenAPI document. It makes the schemas strict, so that undocumented response
+// fields fail the test.
+func loadDescription(t *testing.T, c *cluster.Cluster) *description {
 	t.Helper()
+	if d := loaded.Load(); d != nil {
+		return d
+	}
 	r := cluster.Request(context.Background(), http.MethodGet, "https://"+c.Nodes[0].HTTP+"/openapi.json", nil, "")
 	doc, err := openapi3.NewLoader().LoadFromData([]byte(r.Body))
 	if err == nil {
@@ -47,7 +54,8 @@ func newEnv(t *testing.T, c *cluster.Cluster) *testEnv {
 	for path := range doc.Paths.Map() {
 		d.paths[path] = regexp.MustCompile("^" + pathParameter.ReplaceAllString(path, "(?P<$1>[^/:]+)") + "$")
 	}
-	return &testEnv{Cluster: c, t: t, doc: d}
+	loaded.Store(d)
+	return d
 }
 
 // input pairs a request with its OpenAPI operation.

@@ -17,7 +17,7 @@ import (
 )
 
 var (
-	fuzzTime = flag.Duration("fuzz-time", 5*time.Second, "how long TestFuzz runs")
+	fuzzTime = flag.Duration("fuzz-time", 0, "how long TestFuzz runs; it runs at least one round")
 	seed     = flag.Uint64("seed", 0, "seed of TestFuzz; 0 picks a random seed")
 )
 
@@ -170,12 +170,12 @@ func TestFuzz(t *testing.T) {
 		*seed = rand.Uint64()
 	}
 	t.Logf("repeat with: go test ./test/http -run '^TestFuzz$' -seed %d -fuzz-time %s", *seed, *fuzzTime)
-	env := fresh(t)
+	env := fresh(t, participants...)
 	answers := map[int]int{}
 	end := time.Now().Add(*fuzzTime)
-	for first := uint64(0); time.Now().Before(end) && !t.Failed(); first += fuzzRound {
+	for first := uint64(0); first == 0 || time.Now().Before(end) && !t.Failed(); first += fuzzRound {
 		var rejected []rejection
-		var mu sync.Mutex // guards refused and answers
+		var mu sync.Mutex // guards rejected and answers
 		var all sync.WaitGroup
 		for c := range uint64(fuzzClients) {
 			all.Go(func() {

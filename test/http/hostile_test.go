@@ -3,7 +3,6 @@ package http
 import (
 	"fmt"
 	"net/http"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -212,19 +211,13 @@ func (env *testEnv) logSizes() (m logSizes, idle bool) {
 	idle = true
 	for _, n := range env.Nodes {
 		s, err := env.Client.Status(cluster.Within(env.t, cluster.Patience), n.RPC)
-		if err != nil {
-			env.t.Fatal(err)
-		}
 		m.entries += s.GetLastIndex()
-		idle = idle && s.GetPreparing()+s.GetDeciding() == 0
+		idle = idle && err == nil && s.GetPreparing()+s.GetDeciding() == 0 // a busy node may not connect in time
 	}
 	for _, p := range env.Processes() {
-		text, err := os.ReadFile(p.Log)
-		if err != nil {
-			env.t.Fatal(err)
-		}
+		text := env.logOf(p)
 		m.logged += uint64(len(text))
-		for _, line := range auditLine.FindAll(text, -1) {
+		for _, line := range auditLine.FindAllString(text, -1) {
 			m.logged -= uint64(len(line))
 			m.entries -= 2 * uint64(len(env.Nodes))
 		}
@@ -307,11 +300,7 @@ func TestIsDefect(t *testing.T) {
 func (env *testEnv) defects() (found []string) {
 	env.t.Helper()
 	for _, p := range env.Processes() {
-		text, err := os.ReadFile(p.Log)
-		if err != nil {
-			env.t.Fatal(err)
-		}
-		for line := range strings.Lines(string(text)) {
+		for line := range strings.Lines(env.logOf(p)) {
 			if isDefect(line) {
 				found = append(found, fmt.Sprintf("%s: %s", p.Name, line))
 			}

@@ -1,3 +1,6 @@
+// The tests make many TLS handshakes, so they use the cheaper key exchange.
+//go:debug tlsmlkem=0
+
 // Package http tests the HTTP interface of a real cluster. Every exchange is compared
 // with the OpenAPI document that the nodes serve.
 package http
@@ -29,7 +32,7 @@ func TestMain(m *testing.M) {
 	os.Exit(cluster.Main(m, cluster.Build()))
 }
 
-// participants of every cluster; spare is there to be removed.
+// participants of the shared cluster and of TestFuzz; spare is there to be removed.
 var participants = []string{"seats", "payments", "spare"}
 
 // testEnv is a cluster with its OpenAPI document.
@@ -37,6 +40,8 @@ type testEnv struct {
 	*cluster.Cluster
 	t   *testing.T
 	doc *description
+	// idle holds the connections that exchange can reuse, by node.
+	idle [3]chan *tls.Conn
 }
 
 // shared returns a cluster shared between tests, which must leave it healthy.
@@ -46,9 +51,23 @@ func shared(t *testing.T) *testEnv {
 }
 
 // fresh starts a cluster for this test alone.
-func fresh(t *testing.T) *testEnv {
+func fresh(t *testing.T, participants ...string) *testEnv {
 	t.Helper()
 	return newEnv(t, cluster.Start(t, local.Config{Participants: participants}))
+}
+
+func newEnv(t *testing.T, c *cluster.Cluster) *testEnv {
+	t.Helper()
+	env := &testEnv{Cluster: c, t: t, doc: loadDescription(t, c)}
+	for i := range env.idle {
+		env.idle[i] = make(chan *tls.Conn, fuzzClients)
+		t.Cleanup(func() {
+			for len(env.idle[i]) > 0 {
+				(<-env.idle[i]).Close()
+			}
+		})
+	}
+	return env
 }
 
 // leader returns the index of the leader in Nodes.
@@ -120,6 +139,15 @@ func (env *testEnv) hold(participant string) (release func()) {
 	return release
 }
 
+// logOf returns the log of a process.
+func (env *testEnv) logOf(p *local.Process) string {
+	text, err := os.ReadFile(p.Log)
+	if err != nil {
+		env.t.Fatal(err)
+	}
+	return string(text)
+}
+
 // beginHeld submits transaction "held" to a paused participant, and returns once the node has applied its Begin.
 func (env *testEnv) beginHeld(node int, branch string) {
 	env.t.Helper()
@@ -140,12 +168,23 @@ func parse(t testing.TB, r cluster.Response) (o map[string]any) {
 	return o
 }
 
-// exchange sends raw bytes on a new connection and reads one response, or only the header of an event stream. If
-// cut is set, it half-closes the connection after sending.
-func (env *testEnv) exchange(node int, method, text string, cut bool, timeout time.Duration) (r cluster.Response) {
-	conn, err := tls.Dial("tcp", env.Nodes[node].HTTP, certs.TLSConfig())
-	if err != nil {
-		return cluster.Response{Err: err}
+var tlsConfig = sync.OnceValue(certs.TLSConfig)
+
+// exchange sends raw bytes and reads one response, or only the header of an event stream. If cut is set, it
+// uses a new connection and half-closes it after sending. Otherwise it reuses connections, as a browser would.
+func (env *testEnv) exchange(node int, method, text string, cut bool, timeout time.Duration) cluster.Response {
+	var conn *tls.Conn
+	var err error
+	idle := env.idle[node]
+	if cut { // net/http skips empty lines after a POST, so the answer to malformed text depends on earlier requests
+		idle = nil
+	}
+	select {
+	case conn = <-idle:
+	default:
+		if conn, err = tls.Dial("tcp", env.Nodes[node].HTTP, tlsConfig()); err != nil {
+			return cluster.Response{Err: err}
+		}
 	}
 	_ = conn.SetDeadline(time.Now().Add(timeout))
 	var sending sync.WaitGroup
@@ -154,19 +193,31 @@ func (env *testEnv) exchange(node int, method, text string, cut bool, timeout ti
 			_ = conn.CloseWrite()
 		}
 	})
-	defer sending.Wait()
-	defer conn.Close()
+	r, reusable := readResponse(conn, method)
+	if reusable {
+		sending.Wait()
+		select {
+		case idle <- conn:
+			return r
+		default:
+		}
+	}
+	conn.Close()
+	sending.Wait()
+	return r
+}
+
+// readResponse also reports whether the server keeps the connection open for another request.
+func readResponse(conn io.Reader, method string) (_ cluster.Response, reusable bool) {
 	resp, err := http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: method})
 	if err != nil {
-		return cluster.Response{Err: err}
+		return cluster.Response{Err: err}, false
 	}
-	r = cluster.Response{Status: resp.StatusCode, Header: resp.Header} // closing resp.Body would wait for a stream to end
-	if resp.Header.Get("Content-Type") != "text/event-stream" {
-		var body []byte
-		body, r.Err = io.ReadAll(resp.Body)
-		r.Body = string(body)
+	if resp.Header.Get("Content-Type") == "text/event-stream" { // closing resp.Body would wait for the stream to end
+		return cluster.Response{Status: resp.StatusCode, Header: resp.Header}, false
 	}
-	return r
+	body, err := io.ReadAll(resp.Body)
+	return cluster.Response{Status: resp.StatusCode, Header: resp.Header, Body: string(body), Err: err}, err == nil && !resp.Close
 }
 
 // request formats an HTTP request with a correct Content-Length. Each line of header ends in \n.

@@ -119,15 +119,14 @@ func TestEquivalentJSONIsTheSameContent(t *testing.T) {
 
 // A caller that continues right after each decision never conflicts with its own previous transaction.
 func TestOneRow(t *testing.T) {
-	t.Parallel()
-	env := fresh(t)
+	env := shared(t)
 	cluster.Contend(t, env.Nodes, 200, 0, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
 }
 
 // Callers that contend for the same keys all commit, and Get, List, Watch and a retried Submit agree.
 func TestTenCallersOnOneKey(t *testing.T) {
-	t.Parallel()
-	env := fresh(t)
+	env := shared(t)
+	env.awaitIdle()
 	const callers, each = 10, 20
 	ends := env.watch(0, "?state=committed&state=aborted")
 	var all sync.WaitGroup
@@ -170,7 +169,7 @@ func (env *testEnv) pages(t *testing.T, node int, query string) (ids []string, c
 			More         bool
 			Next         string
 		}
-		if err := json.Unmarshal([]byte(r.Body), &page); err != nil || r.Status != http.StatusOK || !page.More && page.Next != "" {
+		if err := json.Unmarshal([]byte(r.Body), &page); err != nil || r.Status != http.StatusOK || page.More != (page.Next != "") {
 			t.Fatalf("%s: %d %s %v", query, r.Status, r.Body, err)
 		}
 		for _, x := range page.Transactions {
@@ -185,7 +184,7 @@ func (env *testEnv) pages(t *testing.T, node int, query string) (ids []string, c
 
 func TestLists(t *testing.T) {
 	t.Parallel()
-	env := fresh(t)
+	env := fresh(t, "seats", "payments")
 	begun := time.Now()
 	var all, aborted, atPayments []string
 	for _, n := range []int{7, 3, 9, 1, 5, 8, 2} { // not in order of the ids
@@ -217,6 +216,7 @@ func TestLists(t *testing.T) {
 		"order=oldest&state=aborted": aborted, "state=preparing": {"held"}, "unfinished=true": {"held"}, "unfinished=false": sorted,
 		"order=oldest&participant=payments": atPayments, "participant=nobody": nil, "needs_operator=true": nil, "state=committing": nil,
 		"order=newest&state=aborted&participant=payments": {"t-2", "t-8"}, "after=t-7": {"t-8", "t-9"}, "min_age=1h": nil, "min_age=0s": sorted,
+		"min_age=0s&participant=payments": {"held", "t-2", "t-8"},
 	} {
 		for i := range env.Nodes {
 			if got, _ := env.pages(t, i, query); !slices.Equal(got, want) {
@@ -246,8 +246,8 @@ func TestLists(t *testing.T) {
 }
 
 func TestOperatorsRoutes(t *testing.T) {
-	t.Parallel()
-	env := fresh(t)
+	env := shared(t)
+	env.awaitIdle()
 	leader, i := env.leader(), env.follower()
 	env.Reachable(len(participants))
 	env.get(i, "/v1/cluster").Expect(t, http.StatusOK, `"role":"Follower"`, `"voter":true`)
@@ -261,6 +261,7 @@ func TestOperatorsRoutes(t *testing.T) {
 	env.post(i, "/v1/transactions/nothing:resolve", `{"acknowledge": true}`).Expect(t, http.StatusNotFound)
 	env.send(i, http.MethodDelete, "/v1/participants/spare", nil, "").Expect(t, http.StatusOK, `"state":"removed"`)
 	env.submit(i, "", `spare {"op": "get", "key": "a"}`).Expect(t, http.StatusConflict, `"participant":"spare"`)
+	env.post(i, "/v1/participants", `{"name": "spare", "endpoints": ["`+env.Participants["spare"].Endpoint+`"]}`).Expect(t, http.StatusOK, `"state":"active"`)
 	to := (leader + 1) % 3
 	// The response is lost if the forwarding node sees the new leader first. With from, a retry is safe.
 	env.eventually("the other one has announced itself and takes the leadership", func() bool {

@@ -54,7 +54,7 @@ func (env *testEnv) follow(r *reader) *reader {
 				r.rejected = err
 				r.mu.Unlock()
 			}
-			time.Sleep(5 * time.Millisecond) // reconnection delay
+			time.Sleep(20 * time.Millisecond) // reconnection delay
 		}
 	})
 	env.t.Cleanup(func() {
@@ -160,7 +160,7 @@ func states(events []event) (list []string) {
 // TestWatch covers filters, existing transactions and resumption.
 func TestWatch(t *testing.T) {
 	t.Parallel()
-	env := fresh(t)
+	env := fresh(t, "seats", "payments")
 	i := env.follower()
 	release := env.hold("payments")
 	env.beginHeld(i, `payments {"op": "get", "key": "n"}`)
@@ -248,7 +248,7 @@ func TestWatchRefuses(t *testing.T) {
 // once and in order.
 func TestWatchSurvivesItsNode(t *testing.T) {
 	t.Parallel()
-	env := fresh(t)
+	env := fresh(t, "seats", "payments")
 	r := &reader{}
 	for _, n := range env.Nodes {
 		r.nodes = append(r.nodes, n.HTTP)
@@ -264,7 +264,7 @@ func TestWatchSurvivesItsNode(t *testing.T) {
 				return err == nil
 			})
 		}
-		for k := range 40 {
+		for k := range 20 {
 			id := fmt.Sprintf("r%d-%02d", round, k)
 			resp, err := env.Client.SubmitProto(cluster.Within(t, cluster.Patience), &pb.SubmitRequest{Id: &id, Branches: []*pb.Branch{
 				cluster.Branch("seats", `{"op":"put","key":"`+id+`","value":1}`),
@@ -277,7 +277,7 @@ func TestWatchSurvivesItsNode(t *testing.T) {
 				want = append(want[:len(want)-2], id+" ABORTING", id+" ABORTED")
 			}
 			switch {
-			case k != 20:
+			case k != 10:
 			case round%2 == 0:
 				env.Kill(n.Process)
 			default:

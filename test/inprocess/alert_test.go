@@ -3,6 +3,7 @@ package inprocess
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -26,27 +27,26 @@ type postedAlert struct {
 	GeneratorURL string            `json:"generatorURL"`
 }
 
-// receiver is a fake Alertmanager that records alerts in order.
+// receiver is a fake Alertmanager that counts the posts of one alert.
 type receiver struct {
-	t      testing.TB
-	server *httptest.Server
-	down   atomic.Bool
+	t    testing.TB
+	url  string
+	down atomic.Bool
 	// ignored is a participant whose alerts are not recorded. Set it before the first post.
 	ignored string
 
-	mu       sync.Mutex // guards the fields below
-	alerts   []postedAlert
-	statuses []string // firing or resolved
+	mu               sync.Mutex // guards the fields below
+	first            postedAlert
+	firing, resolved int
 }
 
 func newReceiver(t testing.TB) *receiver {
 	r := &receiver{t: t}
-	r.server = httptest.NewServer(r)
-	t.Cleanup(r.server.Close)
+	server := httptest.NewServer(r)
+	t.Cleanup(server.Close)
+	r.url = server.URL + "/api/v2/alerts"
 	return r
 }
-
-func (r *receiver) url() string { return r.server.URL + "/api/v2/alerts" }
 
 func (r *receiver) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 	r.mu.Lock()
@@ -65,10 +65,16 @@ func (r *receiver) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 		if r.ignored != "" && a.Labels["participant"] == r.ignored {
 			continue
 		}
-		r.alerts = append(r.alerts, a)
-		r.statuses = append(r.statuses, map[bool]string{true: "firing", false: "resolved"}[a.EndsAt.After(time.Now())])
-		if a.EndsAt.Before(a.StartsAt) || fmt.Sprint(a.Labels) != fmt.Sprint(r.alerts[0].Labels) {
-			r.t.Errorf("posted %v, which ends before it starts or has different labels than %v", a, r.alerts[0])
+		if r.first.Labels == nil {
+			r.first = a
+		}
+		if a.EndsAt.After(time.Now()) {
+			r.firing++
+		} else {
+			r.resolved++
+		}
+		if a.EndsAt.Before(a.StartsAt) || !maps.Equal(a.Labels, r.first.Labels) {
+			r.t.Errorf("posted %v, which ends before it starts or has different labels than %v", a, r.first)
 		}
 	}
 }
@@ -80,17 +86,11 @@ func (env *testEnv) awaitPosts(r *receiver, firing, resolved int) (first postedA
 	env.eventually(fmt.Sprintf("%d firing and %d resolved notifications arrive", firing, resolved), func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		counts := map[string]int{}
-		for _, what := range r.statuses {
-			counts[what]++
+		if leaders := env.logs.count("info", `"leading"`, `"generation"`); r.firing > max(firing, leaders) || r.resolved > resolved {
+			env.t.Fatalf("%d firing and %d resolved notifications", r.firing, r.resolved)
 		}
-		if leaders := env.logs.count("info", `"leading"`, `"generation"`); counts["firing"] > max(firing, leaders) || counts["resolved"] > resolved {
-			env.t.Fatalf("unexpected notifications: %v", r.statuses)
-		}
-		if len(r.alerts) > 0 {
-			first = r.alerts[0]
-		}
-		return counts["firing"] >= firing && counts["resolved"] == resolved
+		first = r.first
+		return r.firing >= firing && r.resolved == resolved
 	})
 	return first
 }
@@ -99,9 +99,7 @@ func (env *testEnv) awaitPosts(r *receiver, firing, resolved int) (first postedA
 func (env *testEnv) alert(kind, participant string) *pb.Alert {
 	env.t.Helper()
 	list, err := env.client.ListAlerts(env.ctx())
-	if err != nil {
-		env.t.Fatal(err)
-	}
+	env.must(err)
 	for _, a := range list.GetAlerts() {
 		if a.GetName() == kind && a.GetParticipant() == participant && a.GetSource() == "cluster" {
 			return a
@@ -117,10 +115,10 @@ func TestDownAfterItsVote(t *testing.T) {
 	r := newReceiver(t)
 	r.ignored = "payments" // on a busy machine, its acknowledgements take longer than AlertAfter
 	r.down.Store(true)     // until all three are overdue
-	env := newEnv(t, options{nodes: 3, participants: []string{"seats", "payments"}, node: func(c *node.Config) {
+	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
 		// With AlertRepeat at one hour, a second post must come from another leader.
-		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 400*time.Millisecond, r.url(), time.Hour
-	}})
+		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 400*time.Millisecond, r.url, time.Hour
+	}}, "seats", "payments")
 	seats, payments := env.participants["seats"], env.participants["payments"]
 	seats.hold(commit, nil)
 	ids := []string{"b0", "b1", "b2"}
@@ -169,10 +167,10 @@ func TestDownAfterItsVote(t *testing.T) {
 // A transaction's age survives a failover, so the alert fires even if no leadership lasts as long as AlertAfter.
 func TestAlertAfterAFailover(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}, node: func(c *node.Config) {
+	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
 		c.AlertAfter = time.Hour
 		c.Cluster.Wall = func() time.Time { return time.Now().Add(-2 * time.Hour) } // backdates the transactions
-	}})
+	}}, "p")
 	gate := env.participants["p"].hold(commit, nil)
 	env.mustCommit(request("old", pb.Wait_DECIDED, branch("p", add("x", 1))))
 	env.crashLeader()
@@ -188,9 +186,9 @@ func TestAlertAfterAFailover(t *testing.T) {
 func TestParticipantAlertsAboutItsDoubt(t *testing.T) {
 	t.Parallel()
 	r := newReceiver(t)
-	env := newEnv(t, options{proxied: true, participants: []string{"open"}})
+	env := newEnv(t, options{}, "open")
 	p := env.addParticipant("doubtful", func(c *participant.Config) {
-		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 300*time.Millisecond, r.url(), time.Hour
+		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 300*time.Millisecond, r.url, time.Hour
 	})
 	_, open, end := env.inDoubt("d1")
 	p.setLinks(blackhole)
@@ -199,8 +197,7 @@ func TestParticipantAlertsAboutItsDoubt(t *testing.T) {
 		d, err := p.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
 		return err == nil && len(d.GetAlerts()) == 1 && slices.Equal(d.GetAlerts()[0].GetTransactions(), []string{"d1"}) && d.GetAlerts()[0].GetRetries() > 0
 	})
-	p.stop()
-	p.start()
+	p.restartAt(p.address)
 	a := env.awaitPosts(r, 2, 0)
 	if a.Labels["kind"] != "in_doubt" || a.Labels["cluster"] == "" || !strings.Contains(a.Annotations["transactions"], "d1") || a.Annotations["action"] == "" {
 		t.Errorf("posted %v", a)

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
-	"slices"
 	"testing"
 
 	"github.com/concordat-tx/concordat/node/backup"
@@ -16,15 +15,11 @@ import (
 func (env *testEnv) takeBackup() (restore func()) {
 	path, m := filepath.Join(env.dir, "backup"), env.members[0]
 	file, err := env.client.Backup(env.ctx())
-	if err = errors.Join(err, os.WriteFile(path, file, 0o600)); err != nil {
-		env.t.Fatal(err)
-	}
+	env.must(errors.Join(err, os.WriteFile(path, file, 0o600)))
 	return func() {
-		env.stopNodes()
+		env.crashNodes()
 		m.cfg.Cluster.DataDir = filepath.Join(env.dir, "restored")
-		if err := os.RemoveAll(m.cfg.Cluster.DataDir); err != nil {
-			env.t.Fatal(err)
-		}
+		env.must(os.RemoveAll(m.cfg.Cluster.DataDir))
 		if _, err := backup.Restore(path, m.cfg.Cluster.DataDir, m.id, "test"); err != nil {
 			env.t.Fatal(err)
 		}
@@ -47,7 +42,7 @@ func (env *testEnv) commitHalf(id string) *pb.SubmitRequest {
 // A restored cluster delivers the decisions in its backup, but only to participants that register with it.
 func TestRestoreDeliversItsDecisions(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"seats", "payments"}})
+	env := newEnv(t, options{}, "seats", "payments")
 	req := env.commitHalf("t")
 	env.takeBackup()()
 	env.mustCommit(req)
@@ -76,7 +71,7 @@ func TestRestoreDeliversItsDecisions(t *testing.T) {
 // to earlier restores of the same backup, whose generation is the same as the new one or higher.
 func TestRestoreKeepsLaterBranches(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"seats", "payments"}})
+	env := newEnv(t, options{}, "seats", "payments")
 	seats, payments := env.participants["seats"], env.participants["payments"]
 	restore := env.takeBackup()
 	for i, id := range []string{"original", "first-restore", "second-restore"} {
@@ -84,7 +79,7 @@ func TestRestoreKeepsLaterBranches(t *testing.T) {
 		since := env.client.Index()
 		restore()
 		for range i { // reach a later term than the previous restore, so that terms do not reveal the lost history
-			env.stopNodes()
+			env.crashNodes()
 			env.startNodes()
 			env.leader()
 		}
@@ -94,10 +89,7 @@ func TestRestoreKeepsLaterBranches(t *testing.T) {
 			t.Fatalf("after losing %s: generation %d, want %d", id, got, i+2)
 		}
 		env.register("seats", seats, false)
-		env.eventually("an alert names "+id, func() bool {
-			d, _ := payments.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
-			return slices.ContainsFunc(d.GetAlerts(), func(a *pb.Alert) bool { return slices.Contains(a.GetTransactions(), id) })
-		})
+		env.eventually("an alert names "+id, func() bool { return payments.alertAbout(id) != nil })
 		req.Since = &since
 		_, err := env.client.SubmitProto(env.ctx(), req)
 		env.wantError(err, rpc.ReasonExpired)

@@ -21,7 +21,7 @@ import (
 // Prepares are rejected.
 func TestOneVotesAborted(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"seats", "payments", "profiles"}})
+	env := newEnv(t, options{}, "seats", "payments", "profiles")
 	r := env.mustAbort(request("b1", pb.Wait_COMPLETED,
 		branch("seats", add("LH1", -1)), branch("payments", addMin("ann", -120, 0)), branch("profiles", put("last", "LH1"))),
 		pb.Reason_CONDITION, "payments")
@@ -55,7 +55,7 @@ func TestOneVotesAborted(t *testing.T) {
 // including that participant's once the network heals.
 func TestOneNeverAnswers(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{proxied: true, participants: []string{"seats", "silent"}})
+	env := newEnv(t, options{}, "seats", "silent")
 	seats, silent := env.participants["seats"], env.participants["silent"]
 	for id, voted := range map[string]bool{"silent before the vote": false, "its vote is lost": true} {
 		env.run(id, func(t *testing.T) {
@@ -64,10 +64,8 @@ func TestOneNeverAnswers(t *testing.T) {
 				silent.setLinks(blackhole)
 				return err
 			})
-			if !voted {
-				silent.setLinks(blackhole)
-			}
 			env.eventually("the work has reached silent, if it should", func() bool { // retry if the budget ended first
+				silent.setLinks(map[bool]linkMode{true: pass, false: blackhole}[voted])
 				began := time.Now()
 				env.mustTimeOut("silent", branch("seats", add("LH1", -1)), branch("silent", add("x", 1)))
 				if elapsed := time.Since(began); elapsed < time.Second {
@@ -92,7 +90,7 @@ func TestOneNeverAnswers(t *testing.T) {
 // aborts it. If the participant is stopped, the abort reason says so.
 func TestFailingWork(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"seats", "flaky"}})
+	env := newEnv(t, options{}, "seats", "flaky")
 	var tries atomic.Int32
 	flaky := env.participants["flaky"]
 	flaky.on(prepare, func(_ context.Context, next func() error) error {
@@ -126,7 +124,7 @@ func TestFailingWork(t *testing.T) {
 // At Limits.InFlight a new transaction is rejected with a retry hint, but a retry still attaches.
 func TestInFlightLimit(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}, node: func(c *node.Config) { c.Limits.InFlight = 4 }})
+	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) { c.Limits.InFlight = 4 }}, "p")
 	gate := env.participants["p"].hold(prepare, nil)
 	submit := func(i int) *pb.SubmitRequest {
 		return request(fmt.Sprintf("b%d", i), pb.Wait_DECIDED, branch("p", add(fmt.Sprintf("x%d", i), 1)))
@@ -153,9 +151,9 @@ func TestInFlightLimit(t *testing.T) {
 // An unhealthy participant exhausts only its own limits. Transactions at other participants continue.
 func TestUnhealthyParticipantIsContained(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"sick", "well"}, node: func(c *node.Config) {
+	env := newEnv(t, options{node: func(c *node.Config) {
 		c.Limits.Active, c.Limits.ActiveAtOne, c.Limits.Undelivered = 20, 10, 12
-	}})
+	}}, "sick", "well")
 	sick, number := env.participants["sick"], 0
 	submit := func(participants ...string) *pb.SubmitRequest {
 		number++

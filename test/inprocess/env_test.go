@@ -6,16 +6,18 @@ import (
 	"fmt"
 	"net"
 	"path/filepath"
-	"runtime"
 	"slices"
+	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/test/certs"
@@ -24,12 +26,9 @@ import (
 // waitTimeout bounds every condition and call. It is generous because the machine may be busy.
 const waitTimeout = 2 * time.Minute
 
-// options configures a testEnv. The zero value is one node without gRPC proxies.
+// options configures a testEnv. The zero value is one node.
 type options struct {
-	nodes        int
-	participants []string
-	// proxied puts a proxy into every gRPC connection.
-	proxied     bool
+	nodes       int
 	node        func(*node.Config)
 	participant func(*participant.Config)
 }
@@ -40,7 +39,7 @@ type testEnv struct {
 	options      options
 	dir          string
 	logs         *logBuffer
-	links        map[[2]int]*proxy // from a node to the Raft address of another
+	network      network
 	members      []*member
 	participants map[string]*testParticipant
 	client       *client.Client
@@ -48,167 +47,141 @@ type testEnv struct {
 
 // member is one node of the cluster, running or not.
 type member struct {
-	id      string
-	cfg     node.Config
-	node    *node.Node // nil while stopped
-	raft    string     // where it serves the other nodes
-	address string     // where it serves gRPC
-	front   *proxy     // nil unless proxied
-}
+	id            string
+	cfg           node.Config
+	raft, address string // where it serves the other nodes, and gRPC
 
-// announced returns the address that the node announces and clients use.
-func (m *member) announced() string {
-	if m.front != nil {
-		return m.front.address()
-	}
-	return m.address
+	// These are nil while it is stopped.
+	node *node.Node
+	conn *rpc.Conn // of an operator; it bypasses the network's faults
 }
 
 // newEnv starts the nodes, starts and registers the participants, and stops them all when the test ends.
-func newEnv(t testing.TB, o options) *testEnv {
+func newEnv(t testing.TB, o options, participants ...string) *testEnv {
 	t.Helper()
-	o.nodes = max(o.nodes, 1)
-	env := &testEnv{t: t, options: o, dir: t.TempDir(), logs: newLogBuffer(t), participants: map[string]*testParticipant{}, links: map[[2]int]*proxy{}}
-	listeners := make([]net.Listener, o.nodes)
+	env := &testEnv{t: t, options: o, dir: t.TempDir(), logs: newLogBuffer(t), participants: map[string]*testParticipant{}}
+	env.network = network{modes: map[link]linkMode{}, conns: map[*linkConn]bool{}}
 	var peers []cluster.Peer
-	for i := range listeners {
-		listeners[i] = listen(t, anyPort())
-		peers = append(peers, cluster.Peer{ID: fmt.Sprintf("n%d", i+1), Address: listeners[i].Addr().String()})
-		for j := range listeners {
-			if i != j {
-				env.links[[2]int{j, i}] = newProxy(t, peers[i].Address)
-			}
-		}
+	for i := range max(o.nodes, 1) {
+		peers = append(peers, cluster.Peer{ID: fmt.Sprintf("n%d", i+1), Address: env.freeAddress()})
 	}
-	for i, l := range listeners {
-		env.members = append(env.members, env.newMember(i, peers, l))
+	for _, p := range peers {
+		env.members = append(env.members, env.newMember(p, peers))
 	}
 	t.Cleanup(env.close)
 	env.startNodes()
-	env.client = env.newClient(env.addresses()...)
 	env.leader()
-	for _, name := range o.participants {
+	env.client = env.newClient(env.addresses()...)
+	for _, name := range participants {
 		env.addParticipant(name, nil)
 	}
 	return env
 }
 
-func (env *testEnv) newMember(i int, peers []cluster.Peer, raft net.Listener) *member {
-	m := &member{id: peers[i].ID, raft: peers[i].Address}
-	cfg := node.DefaultConfig()
-	cfg.Logger = env.logs.logger(m.id)
-	cfg.Cluster.Logger = cfg.Logger
-	cfg.Cluster.NodeID, cfg.Cluster.DataDir, cfg.Cluster.Peers = m.id, filepath.Join(env.dir, m.id), peers
-	cfg.Cluster.Listener = raft
-	cfg.Cluster.Dial = func(ctx context.Context, address string) (net.Conn, error) {
-		j := slices.IndexFunc(peers, func(p cluster.Peer) bool { return p.Address == address })
-		if i != j {
-			address = env.links[[2]int{i, j}].address()
-		}
-		return new(net.Dialer).DialContext(ctx, "tcp", address)
-	}
-	cfg.Cluster.Fatal = func(err error) { env.t.Errorf("node %s: fatal: %v", m.id, err) }
-	rpcListener := listen(env.t, anyPort())
-	m.address = rpcListener.Addr().String()
-	if env.options.proxied {
-		m.front = newProxy(env.t, m.address)
-	}
-	cfg.RPCListener, cfg.Advertise = rpcListener, m.announced()
-	cfg.HTTPListen = anyPort()
+func (env *testEnv) newMember(self cluster.Peer, peers []cluster.Peer) *member {
+	cfg, dial := node.DefaultConfig(), env.network.dialer(self.ID)
+	cfg.Logger, cfg.Dial, cfg.HTTPListen = env.logs.logger(self.ID), []rpc.DialOption{rpc.WithDialer(dial)}, env.freeAddress()
 	host, _, _ := net.SplitHostPort(cfg.HTTPListen)
-	cfg.Credentials = certs.For(auth.Node.Named(m.id), host)
+	cfg.Credentials = certs.For(auth.Node.Named(self.ID), host)
 	cfg.DrainTimeout = 2 * time.Second
+	c := &cfg.Cluster
+	c.NodeID, c.DataDir, c.Peers, c.Dial, c.Logger = self.ID, filepath.Join(env.dir, self.ID), peers, dial, cfg.Logger
+	c.Fatal = func(err error) { env.t.Errorf("node %s: fatal: %v", self.ID, err) }
 	if len(peers) > 1 {
-		cfg.Cluster.WideArea() // long timeouts: a busy machine should not lose its leader
+		c.WideArea() // long timeouts: a busy machine should not lose its leader
+	} else { // a single node cannot lose its quorum
+		c.Heartbeat, c.Election = 200*time.Millisecond, 200*time.Millisecond
 	}
 	if env.options.node != nil {
 		env.options.node(&cfg)
 	}
-	m.cfg = cfg
-	return m
+	return &member{id: self.ID, cfg: cfg, raft: self.Address, address: env.freeAddress()}
 }
 
 // startNodes starts all stopped nodes concurrently, because each one handshakes with the others.
 func (env *testEnv) startNodes() {
 	env.t.Helper()
+	stopped := slices.DeleteFunc(slices.Clone(env.members), func(m *member) bool { return m.node != nil })
+	for _, m := range stopped {
+		m.cfg.Cluster.Listener, m.cfg.RPCListener, m.cfg.HTTPListener = env.listen(m.raft), env.listen(m.address), env.listen(m.cfg.HTTPListen)
+		m.conn = env.dial(m.address, auth.Admin)
+	}
 	var all sync.WaitGroup
-	errs := make([]error, len(env.members))
-	for i, m := range env.members {
-		if m.node == nil {
-			all.Go(func() { errs[i] = m.start() })
-		}
+	errs := make([]error, len(stopped))
+	for i, m := range stopped {
+		all.Go(func() { m.node, errs[i] = node.Start(m.cfg) })
 	}
 	all.Wait()
-	if err := errors.Join(errs...); err != nil {
-		env.t.Fatal(err)
-	}
-}
-
-func (m *member) start() (err error) {
-	if m.cfg.RPCListener == nil { // a restart reuses the addresses
-		if m.cfg.RPCListener, err = listenAgain(m.address); err != nil {
-			return err
-		}
-		if m.cfg.Cluster.Listener, err = listenAgain(m.raft); err != nil {
-			return err
-		}
-	}
-	if m.node, err = node.Start(m.cfg); err != nil {
-		return fmt.Errorf("start %s: %w", m.id, err)
-	}
-	m.cfg.HTTPListen, m.cfg.RPCListener, m.cfg.Cluster.Listener = m.node.HTTPAddress(), nil, nil
-	return nil
+	env.must(errors.Join(errs...))
 }
 
 // stopNode shuts a node down gracefully.
 func (env *testEnv) stopNode(i int) {
-	env.t.Helper()
-	if err := env.members[i].node.Close(); err != nil {
-		env.t.Logf("stop %s: %v", env.members[i].id, err)
+	m := env.members[i]
+	if err := errors.Join(m.node.Close(), m.conn.Close()); err != nil {
+		env.t.Logf("stop %s: %v", m.id, err)
 	}
-	env.members[i].node = nil
+	m.node, m.conn = nil, nil
 }
 
-// crashNode isolates a node while stopping it, so that to the others it appears to crash.
+// crashNode closes a node's connections before it stops the node, so that to the others it appears to crash.
 func (env *testEnv) crashNode(i int) {
-	env.t.Helper()
-	front := env.members[i].front
-	env.isolate(i, blackhole)
-	if front != nil {
-		front.set(refuse)
-	}
+	env.cutOff(i, refuse)
 	env.stopNode(i)
-	env.isolate(i, pass)
-	if front != nil {
-		front.set(pass)
+	env.cutOff(i, pass)
+}
+
+// crashNodes crashes every node that runs.
+func (env *testEnv) crashNodes() {
+	for i := range env.members {
+		env.cutOff(i, refuse) // first all, so that no node is elected meanwhile
+	}
+	for i, m := range env.members {
+		if m.node != nil {
+			env.stopNode(i)
+		}
+	}
+	for i := range env.members {
+		env.cutOff(i, pass)
 	}
 }
 
 // isolate sets the mode of all Raft links of a node.
 func (env *testEnv) isolate(i int, mode linkMode) {
-	for pair, link := range env.links {
-		if pair[0] == i || pair[1] == i {
-			link.set(mode)
+	for j, other := range env.members {
+		if j != i {
+			env.network.set(env.members[i].id, other.raft, mode)
+			env.network.set(other.id, env.members[i].raft, mode)
 		}
 	}
 }
 
-func (env *testEnv) addresses() []string {
-	var list []string
+// cutOff is isolate that also applies to the gRPC calls to the node.
+func (env *testEnv) cutOff(i int, mode linkMode) {
+	env.isolate(i, mode)
+	env.network.set(anyProcess, env.members[i].address, mode)
+}
+
+func (env *testEnv) addresses() (list []string) {
 	for _, m := range env.members {
-		list = append(list, m.announced())
+		list = append(list, m.address)
 	}
 	return list
 }
 
 func (env *testEnv) newClient(nodes ...string) *client.Client {
 	env.t.Helper()
-	c, err := client.New(nodes)
-	if err != nil {
-		env.t.Fatal(err)
-	}
+	c, err := client.New(nodes, rpc.WithDialer(env.network.dialer("client")))
+	env.must(err)
 	env.t.Cleanup(func() { _ = c.Close() })
 	return c
+}
+
+// dial returns a connection that bypasses the network's faults. The caller must close it.
+func (env *testEnv) dial(address string, as auth.Identity) *rpc.Conn {
+	conn, err := certs.Dial(address, as)
+	env.must(err)
+	return conn
 }
 
 // leader waits for a node that leads and is ready, other than those excluded.
@@ -248,14 +221,20 @@ func (env *testEnv) run(name string, f func(t *testing.T)) {
 	})
 }
 
-// eventually polls ok until it holds.
+// eventually polls ok until it holds. It polls less often the longer that takes.
 func (env *testEnv) eventually(what string, ok func() bool) {
 	env.t.Helper()
-	for deadline := time.Now().Add(waitTimeout); !ok(); {
-		if time.Now().After(deadline) {
+	for start := time.Now(); !ok(); time.Sleep(min(3*time.Millisecond+time.Since(start)/4, 100*time.Millisecond)) {
+		if time.Now().After(start.Add(waitTimeout)) {
 			env.t.Fatalf("not within %s: %s", waitTimeout, what)
 		}
-		time.Sleep(3 * time.Millisecond)
+	}
+}
+
+func (env *testEnv) must(err error) {
+	env.t.Helper()
+	if err != nil {
+		env.t.Fatal(err)
 	}
 }
 
@@ -272,52 +251,48 @@ func (env *testEnv) close() {
 			p.stop()
 		}
 	}
-	if env.client != nil {
-		_ = env.client.Close()
-	}
-	for i, m := range env.members {
-		if m.node != nil {
-			env.stopNode(i)
+	env.crashNodes()
+}
+
+// logBuffer collects all logs. Tests can search it, and it is printed on failure.
+type logBuffer struct {
+	mu    sync.Mutex
+	lines []string // JSON
+}
+
+func newLogBuffer(t testing.TB) *logBuffer {
+	b := &logBuffer{}
+	t.Cleanup(func() {
+		if t.Failed() {
+			b.mu.Lock()
+			defer b.mu.Unlock()
+			t.Log("log of all processes, INFO and above, the last 80 lines:\n" + strings.Join(b.lines[max(0, len(b.lines)-80):], ""))
+		}
+	})
+	return b
+}
+
+func (b *logBuffer) logger(name string) hclog.Logger {
+	return hclog.New(&hclog.LoggerOptions{Name: name, Level: hclog.Info, Output: b, JSONFormat: true})
+}
+
+// Write implements io.Writer: hclog writes one line per call.
+func (b *logBuffer) Write(line []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.lines = append(b.lines, string(line))
+	return len(line), nil
+}
+
+// count returns the number of JSON lines of a level that contain all parts.
+func (b *logBuffer) count(level string, parts ...string) (n int) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, line := range b.lines {
+		lacks := func(part string) bool { return !strings.Contains(line, part) }
+		if !lacks(`"@level":"`+level+`"`) && !slices.ContainsFunc(parts, lacks) {
+			n++
 		}
 	}
-}
-
-var hosts atomic.Uint32
-
-// anyPort returns a listen address with port 0. On Linux each call uses a new loopback IP, so that parallel tests
-// cannot take the port while a node restarts.
-func anyPort() string {
-	if runtime.GOOS != "linux" {
-		return "127.0.0.1:0"
-	}
-	n := hosts.Add(1)
-	return fmt.Sprintf("127.1.%d.%d:0", n/250, 1+n%250)
-}
-
-func listen(t testing.TB, address string) net.Listener {
-	t.Helper()
-	l, err := net.Listen("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return l
-}
-
-// listenAgain retries listening on a previous address, whose port an outgoing connection may be using.
-func listenAgain(address string) (net.Listener, error) {
-	for deadline := time.Now().Add(waitTimeout); ; {
-		l, err := net.Listen("tcp", address)
-		if err == nil || time.Now().After(deadline) {
-			return l, err
-		}
-		time.Sleep(10 * time.Millisecond)
-	}
-}
-
-// freeAddress returns an address where nothing listens now.
-func freeAddress(t testing.TB) string {
-	t.Helper()
-	l := listen(t, anyPort())
-	defer func() { _ = l.Close() }()
-	return l.Addr().String()
+	return n
 }

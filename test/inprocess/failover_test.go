@@ -1,21 +1,25 @@
 package inprocess
 
 import (
+	"context"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
 )
 
 // A new leader resumes transactions in every state, and the failover aborts none.
 func TestNewLeaderResumes(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"held", "other"}})
+	env := newEnv(t, options{nodes: 3}, "held", "other")
 	for i, s := range []struct {
 		state fsm.State
 		hold  string
@@ -33,14 +37,15 @@ func TestNewLeaderResumes(t *testing.T) {
 		id := fmt.Sprintf("b%d", i)
 		gate := env.participants["held"].hold(s.hold, nil)
 		end := env.submitAsync(request(id, pb.Wait_COMPLETED, branch("held", add("y", 1)), branch("other", s.other)))
-		leader := env.leader()
+		var leader, next int
 		env.eventually(fmt.Sprintf("%s is %s", id, s.state), func() bool { // a Prepare may arrive before its Begin is applied (P2)
+			leader = env.leader()
 			rec := env.state(leader, id)
 			return gate.occupied() && rec != nil && rec.State == s.state
 		})
 		s.lose(env, leader)
-		next := env.leader(leader)
 		env.eventually("the new leader reaches the same step", func() bool {
+			next = env.leader(leader)
 			return env.metric(next, "concordat_resumed_transactions", "") == 1 && gate.occupied()
 		})
 		aborted := env.metric(next, "concordat_transactions_total", `outcome="ABORT"`)
@@ -64,7 +69,7 @@ func TestNewLeaderResumes(t *testing.T) {
 // acknowledged commit is lost.
 func TestLeaderLostUnderLoad(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p", "q"}})
+	env := newEnv(t, options{nodes: 3}, "p", "q")
 	all := env.observe(&pb.WatchRequest{})
 	aborts := env.observe(&pb.WatchRequest{States: []pb.State{pb.State_STATE_ABORTED}, Participant: "q"})
 	start, alsoStart := all.awaitStart(), aborts.awaitStart()
@@ -114,14 +119,16 @@ func TestLeaderLostUnderLoad(t *testing.T) {
 	}))
 
 	l.start(8)
-	for _, lose := range []func(*testEnv, int){(*testEnv).crashNode, (*testEnv).stopNode} {
-		l.awaitCommits(50)
+	stopNodes := func() {
 		for i := range env.members {
-			lose(env, i)
+			env.stopNode(i)
 		}
+	}
+	for _, loseNodes := range []func(){env.crashNodes, stopNodes} {
+		l.awaitCommits(50)
+		loseNodes()
 		for _, p := range env.participants {
-			p.stop()
-			p.start()
+			p.restartAt(p.address)
 		}
 		env.startNodes()
 	}
@@ -132,7 +139,7 @@ func TestLeaderLostUnderLoad(t *testing.T) {
 // A transfer to an unknown or unresponsive node is rejected.
 func TestTransferLeadership(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}})
+	env := newEnv(t, options{nodes: 3}, "p")
 	env.eventually("a transfer of the leader to itself changes nothing", func() bool {
 		leader := env.members[env.leader()].id
 		a, err := env.client.TransferLeadership(env.ctx(), leader)
@@ -142,7 +149,7 @@ func TestTransferLeadership(t *testing.T) {
 	env.wantError(err, rpc.ReasonInvalidArgument, "node", "n9")
 	dead := env.follower()
 	env.crashNode(dead)
-	_, err = pb.NewClusterClient(env.dial(env.members[env.leader()].address)).TransferLeadership(env.ctx(), &pb.TransferLeadershipRequest{Node: env.members[dead].id})
+	_, err = pb.NewClusterClient(env.members[env.leader()].conn).TransferLeadership(env.ctx(), &pb.TransferLeadershipRequest{Node: env.members[dead].id})
 	env.wantError(err, rpc.ReasonNotReady, env.members[dead].id)
 	env.mustCommit(request("x", pb.Wait_COMPLETED, branch("p", add("n", 1))))
 	env.eventually("the leader hands over to any other node", func() bool { // once that one is up to date
@@ -154,11 +161,11 @@ func TestTransferLeadership(t *testing.T) {
 // A leader whose disk is nearly full transfers the leadership to a node with free space.
 func TestLeaderWithoutDiskSpace(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}, node: func(c *node.Config) {
+	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
 		if c.Cluster.NodeID != "n3" {
 			c.DiskReserve = 0.9999 // more than any disk has free
 		}
-	}})
+	}}, "p")
 	env.eventually("the node with free space leads, and a transaction commits", func() bool {
 		if !env.members[2].node.Leads() {
 			return false
@@ -175,7 +182,7 @@ func TestLeaderWithoutDiskSpace(t *testing.T) {
 // the error has the id and a status that clients do not retry automatically.
 func TestSubmitOutlivesItsLeader(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}})
+	env := newEnv(t, options{nodes: 3}, "p")
 	p := env.participants["p"]
 	for i, protocol := range []string{"gRPC", "HTTP", "gRPC", "HTTP"} {
 		leader, at := env.leader(), env.follower()
@@ -184,7 +191,7 @@ func TestSubmitOutlivesItsLeader(t *testing.T) {
 		}
 		gate := p.hold(prepare, nil)
 		end := make(chan error, 1)
-		go func() { end <- env.submitWithoutID(at, protocol, "1m") }()
+		go func() { end <- env.submitWithoutID(at, protocol, time.Minute) }()
 		env.eventually("the transaction runs", gate.occupied)
 		if at == leader { // depose the node without stopping it
 			env.isolate(leader, blackhole)
@@ -205,17 +212,38 @@ func TestSubmitOutlivesItsLeader(t *testing.T) {
 	gate := p.hold(prepare, nil)
 	// On a busy machine the transaction may not begin in time, or the client may time out first.
 	env.eventually("the answer over HTTP has the id", func() bool {
-		err := fmt.Sprint(env.submitWithoutID(env.follower(), "HTTP", "500ms"))
+		err := fmt.Sprint(env.submitWithoutID(env.follower(), "HTTP", 500*time.Millisecond))
 		return strings.Contains(err, `409, Retry-After ""`) && strings.Contains(err, `"reason":"OUTCOME_UNKNOWN"`) && strings.Contains(err, `"txn":"`)
 	})
 	var e *rpc.Error
 	env.eventually("an answer comes before the deadline", func() bool {
-		e = rpc.FromError(env.submitWithoutID(env.follower(), "gRPC", "1s"))
-		return e != nil && e.Reason == rpc.ReasonOutcomeUnknown
+		e = rpc.FromError(env.submitWithoutID(env.follower(), "gRPC", time.Second))
+		return e != nil && e.Reason == rpc.ReasonOutcomeUnknown && env.state(env.leader(), e.Txn) != nil
 	})
 	gate.release()
 	env.eventually("the id leads to the outcome", func() bool {
 		r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: e.Txn})
 		return err == nil && r.GetOutcome() == pb.Outcome_COMMIT
 	})
+}
+
+// submitWithoutID increments x at p through a node. It returns an error unless the transaction commits.
+func (env *testEnv) submitWithoutID(node int, protocol string, timeout time.Duration) error {
+	if protocol == "HTTP" {
+		r := cluster.Request(env.ctx(), http.MethodPost, "https://"+env.members[node].cfg.HTTPListen+"/v1/transactions",
+			http.Header{"Request-Timeout": {timeout.String()}}, `{"timeout": "1m", `+cluster.Body("", branch("p", add("x", 1)))[1:])
+		if !strings.Contains(r.Body, `"outcome":"COMMIT"`) {
+			return fmt.Errorf("%d, Retry-After %q: %s, %v", r.Status, r.Header.Get("Retry-After"), r.Body, r.Err)
+		}
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(env.ctx(), timeout)
+	defer cancel()
+	req := request("", pb.Wait_DECIDED, branch("p", add("x", 1)))
+	req.Id = nil
+	r, err := env.coordinator(node).Submit(ctx, req)
+	if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
+		return fmt.Errorf("want COMMIT, got %v", r)
+	}
+	return err
 }

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
@@ -23,7 +24,7 @@ import (
 // aborted, also after a failover.
 func TestOneOutcomeForAnID(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p", "q"}})
+	env := newEnv(t, options{nodes: 3}, "p", "q")
 	p, q := env.participants["p"], env.participants["q"]
 	both := func(id string) *pb.SubmitRequest {
 		return request(id, pb.Wait_COMPLETED, branch("p", add(id, 1)), branch("q", add(id, 1)))
@@ -36,9 +37,8 @@ func TestOneOutcomeForAnID(t *testing.T) {
 		gate := q.hold(prepare, nil)
 		var ends []<-chan submitResult
 		for i := range env.members {
-			c := env.coordinator(i)
 			for range 10 {
-				ends = append(ends, env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return c.Submit(ctx, both("b1")) }))
+				ends = append(ends, env.submitAt(i, both("b1")))
 			}
 		}
 		env.eventually("the transaction runs", gate.occupied)
@@ -62,13 +62,12 @@ func TestOneOutcomeForAnID(t *testing.T) {
 		leader := env.leader()
 		for n := range outcomes {
 			id := fmt.Sprintf("race-%d", n)
-			submit, abort := env.coordinator(n%3), env.coordinator((n+1)%3)
 			all.Go(func() {
-				submitted := env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return submit.Submit(ctx, both(id)) })
+				submitted := env.submitAt(n%3, both(id))
 				for end := time.Now().Add(time.Second); n%4 != 0 && env.state(leader, id) == nil && time.Now().Before(end); {
 					time.Sleep(time.Duration(n%4) * time.Millisecond) // three of four Aborts arrive after the Begin
 				}
-				a, err := abort.Abort(env.ctx(), &pb.AbortRequest{Id: id})
+				a, err := env.coordinator((n+1)%3).Abort(env.ctx(), &pb.AbortRequest{Id: id})
 				s := <-submitted
 				if err != nil || s.err != nil || a.GetOutcome() != s.GetOutcome() {
 					t.Errorf("%s: abort says %v, %v, submit says %v, %v", id, a, err, s.TransactionResponse, s.err)
@@ -107,12 +106,11 @@ func TestOneOutcomeForAnID(t *testing.T) {
 		env.mustCommit(both("left"))
 		p.wantValue("left", "1")
 	})
+	env.run("results after a failover", env.testResults)
 }
 
 // A result is either complete or marked unavailable, never silently empty.
-func TestResultsAfterAFailover(t *testing.T) {
-	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p", "q"}})
+func (env *testEnv) testResults(t *testing.T) {
 	long := strings.Repeat("v", 10_000)
 	env.mustCommit(request("fill", pb.Wait_COMPLETED, branch("p", put("small", "s"), put("large", long)), branch("q", put("small", "t"))))
 	small := request("small", pb.Wait_COMPLETED, branch("p", get("small")), branch("q", get("small"), get("none")))
@@ -175,11 +173,11 @@ func TestIDUsedAgain(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			env := newEnv(t, options{
-				nodes: 3, participants: []string{"p", "q"},
+				nodes: 3,
 				// Forget an id only after a later transaction, so that a retried Submit still gets its outcome.
 				node:        func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 1} },
 				participant: func(p *participant.Config) { p.ForgetEvery = c.forgetEvery },
-			})
+			}, "p", "q")
 			p, q, total := env.participants["p"], env.participants["q"], 0
 			// useID runs the id until p is prepared, calls meanwhile, and then lets it commit or abort.
 			useID := func(commits bool, delta int, meanwhile func()) {
@@ -281,17 +279,16 @@ func (env *testEnv) checkLagging(i int, first, second *pb.PrepareRequest, commit
 // FORGOTTEN, so it keeps the branch and raises an alert instead of rolling back.
 func TestForgottenBranchIsKept(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{
-		proxied: true, participants: []string{"open", "doubtful"},
-		node: func(c *node.Config) { c.Retention = node.Retention{} },
-	})
+	env := newEnv(t, options{node: func(c *node.Config) { c.Retention = node.Retention{} }}, "open", "doubtful")
 	_, open, end := env.inDoubt("b1")
 	doubtful := env.participants["doubtful"]
 	doubtful.setLinks(blackhole)
 	open.release()
 	env.awaitOutcome(end, pb.Outcome_COMMIT)
-	if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", GiveUp: []string{"doubtful"}}); err != nil {
-		t.Fatal(err)
+	for range 2 { // a client repeats the call if it loses the response
+		_, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", GiveUp: []string{"doubtful"}})
+		env.must(err)
+		env.eventually("it is finished", func() bool { return env.state(0, "b1").State == fsm.Committed })
 	}
 	env.eventually("an operator acknowledges it", func() bool {
 		r, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true})
@@ -310,7 +307,7 @@ func TestForgottenBranchIsKept(t *testing.T) {
 // An unknown id whose since predates the retained history may have run. It gets EXPIRED, and nothing is logged.
 func TestSinceExpires(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.Retention = node.Retention{} }})
+	env := newEnv(t, options{node: func(c *node.Config) { c.Retention = node.Retention{} }}, "p")
 	old := proto.Uint64(env.client.Index())
 	work := func(since *uint64) *pb.SubmitRequest {
 		r := request("b1", pb.Wait_COMPLETED, branch("p", add("x", 1)))
@@ -334,7 +331,7 @@ func TestSinceExpires(t *testing.T) {
 // metric report ids that are forgotten before Retention.Age.
 func TestOutcomeOutlivesTheRecord(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Outcomes: 2} }})
+	env := newEnv(t, options{node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Outcomes: 2} }}, "p")
 	old := proto.Uint64(env.client.Index())
 	first := request("first", pb.Wait_COMPLETED, branch("p", add("x", 1)))
 	first.Since = old

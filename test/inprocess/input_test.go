@@ -97,14 +97,14 @@ func badOthers(p, foreign *testParticipant) []badCall {
 		{"resolve both", "give_up", "either", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"p"}, Acknowledge: true}), ""},
 		{"give up another participant", "give_up", "participants of the transaction", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"q"}}), ""},
 		{"too many inquiries", "branches", "1000", call(pb.CoordinatorClient.Outcomes, &pb.OutcomesRequest{Participant: "p", Branches: make([]*pb.BranchRef, 1001)}), ""},
-		{"register an invalid name", "name", "1 to 64 bytes", register("P", p.endpoint()), ""},
+		{"register an invalid name", "name", "1 to 64 bytes", register("P", p.address), ""},
 		{"register no endpoint", "endpoints", "1 to 16", register("p"), ""},
 		{"register 17 endpoints", "endpoints", "1 to 16", register("p", make([]string, 17)...), ""},
 		{"register no port", "endpoints[0]", "host:port", register("p", "127.0.0.1"), ""},
 		{"register a long endpoint", "endpoints[0]", "256 bytes", register("p", strings.Repeat("h", 300)+":80"), ""},
-		{"register an endpoint twice", "endpoints[1]", "each endpoint once", register("p", p.endpoint(), p.endpoint()), ""},
-		{"register under another name", "endpoints[0]", `participant "p"`, register("other", p.endpoint()), ""},
-		{"register another cluster's data", "", "endpoints[0]", register("p", foreign.endpoint()), rpc.ReasonWrongCluster},
+		{"register an endpoint twice", "endpoints[1]", "each endpoint once", register("p", p.address, p.address), ""},
+		{"register under another name", "endpoints[0]", `participant "p"`, register("other", p.address), ""},
+		{"register another cluster's data", "", "endpoints[0]", register("p", foreign.address), rpc.ReasonWrongCluster},
 		{"register where no process answers", "", "endpoints[0]", register("p", "127.0.0.1:1"), rpc.ReasonParticipantUnavailable},
 	}
 }
@@ -113,16 +113,16 @@ func badOthers(p, foreign *testParticipant) []badCall {
 func TestBadInput(t *testing.T) {
 	t.Parallel()
 	quiet := func(c *participant.Config) { c.ForgetEvery = time.Hour }
-	other := newEnv(t, options{participants: []string{"p"}, participant: quiet})
+	other := newEnv(t, options{participant: quiet}, "p")
 	other.mustCommit(request("bind", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}, participant: quiet})
+	env := newEnv(t, options{nodes: 3, participant: quiet}, "p")
 	p := env.participants["p"]
 	env.mustCommit(request("used", pb.Wait_COMPLETED, branch("p", add("x", 1))))
 	var before, after uint64
 	env.wantNoLogEntries(func() {
 		before = p.data().Stats().Writes
 		for _, i := range []int{env.leader(), env.follower()} {
-			conn := env.dial(env.members[i].address)
+			conn := env.members[i].conn
 			to := clients{pb.NewCoordinatorClient(conn), pb.NewClusterClient(conn)}
 			for _, bad := range append(badSubmits(), badOthers(p, other.participants["p"])...) {
 				env.run(bad.name, func(t *testing.T) {

@@ -22,11 +22,16 @@ const (
 	poison = 1_000_000
 )
 
+// fullSpeedCommits keeps the load at full speed for the fault that follows awaitCommits.
+const fullSpeedCommits = 100
+
 // load runs clients that increment and read a few keys at participants p and q. Every increment must commit,
 // despite node failures.
 type load struct {
 	env       *testEnv
 	committed atomic.Int64
+	awaited   atomic.Int64     // the value of committed that the test last waited for
+	clients   []*client.Client // each starts at a different node
 	adders    []*adder
 	end       context.CancelFunc
 	running   sync.WaitGroup
@@ -49,25 +54,38 @@ func (l *load) start(n int) {
 		cancel()
 		l.running.Wait()
 	})
+	for nodes := l.env.addresses(); len(l.clients) < len(nodes); nodes = append(nodes[1:], nodes[0]) {
+		l.clients = append(l.clients, l.env.newClient(nodes...))
+	}
 	for range n {
 		c := len(l.adders)
-		nodes := l.env.addresses() // each client starts at a different node
-		at := c % len(nodes)
-		a := &adder{load: l, client: l.env.newClient(append(nodes[at:], nodes[:at]...)...), name: fmt.Sprintf("c%d", c)}
+		a := &adder{load: l, client: l.clients[c%len(l.clients)], name: fmt.Sprintf("c%d", c)}
 		l.adders = append(l.adders, a)
 		l.running.Go(func() {
 			for i := 0; ctx.Err() == nil || i < 3; i++ {
 				a.round(fmt.Sprintf("%s-%d", a.name, i), rand.IntN(keys))
+				l.pause(ctx)
 			}
 		})
+	}
+}
+
+// pause slows a client down once the load is well past the commits that the test waited for. At full speed,
+// the load would starve the other tests of this process during every election.
+func (l *load) pause(ctx context.Context) {
+	if l.committed.Load() > l.awaited.Load()+fullSpeedCommits {
+		select {
+		case <-ctx.Done():
+		case <-time.After(200 * time.Millisecond):
+		}
 	}
 }
 
 // awaitCommits waits until n more transactions have committed.
 func (l *load) awaitCommits(n int64) {
 	l.env.t.Helper()
-	before := l.committed.Load()
-	l.env.eventually("more transactions commit", func() bool { return l.committed.Load() >= before+n })
+	l.awaited.Store(l.committed.Load() + n)
+	l.env.eventually("more transactions commit", func() bool { return l.committed.Load() >= l.awaited.Load() })
 }
 
 // stop stops the clients and compares their acknowledged increments with the data.
@@ -162,7 +180,7 @@ func (a *adder) check(id string, k int, values ...string) {
 // committed, every client progresses, and no lock wait ends in a timeout.
 func TestManyClientsOnFewKeys(t *testing.T) {
 	t.Parallel()
-	l := load{env: newEnv(t, options{nodes: 3, participants: []string{"p", "q"}})}
+	l := load{env: newEnv(t, options{nodes: 3}, "p", "q")}
 	l.start(32)
 	l.stop()
 }

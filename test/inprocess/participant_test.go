@@ -1,10 +1,8 @@
 package inprocess
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"net"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -30,20 +28,16 @@ type testParticipant struct {
 	env     *testEnv
 	name    string
 	path    string
-	address string   // where it serves
-	front   *proxy   // for incoming calls; nil unless proxied
-	links   []*proxy // one per node; empty unless proxied
+	address string // where it serves
 	change  func(*participant.Config)
 	hooks   sync.Map     // by method
 	latency atomic.Int64 // added to every call, in nanoseconds
+	conn    *rpc.Conn    // of a node; it bypasses the network's faults
+	stop    func()       // cancels the calls in flight, closes the store and clears the hooks
 
 	mu       sync.Mutex // guards the fields below
 	received []message  // from the cluster, in order
 	store    *kv.Store  // nil while stopped
-	server   *participant.Server
-	nodes    *client.Client
-	grpc     *rpc.Server
-	done     chan struct{}
 }
 
 // message is a Prepare, Commit or Rollback.
@@ -68,11 +62,7 @@ var errNoTrace = errors.New("no trace of the branch")
 
 // on sets the hook of a method, or removes it if h is nil. It may be called at any time.
 func (p *testParticipant) on(method string, h hook) {
-	if h == nil {
-		p.hooks.Delete(method)
-	} else {
-		p.hooks.Store(method, h)
-	}
+	p.hooks.Store(method, h)
 }
 
 // hookedStore is a resource manager that runs hooks around a KV store.
@@ -82,8 +72,9 @@ type hookedStore struct {
 }
 
 func (r hookedStore) run(ctx context.Context, method string, next func() error) error {
-	if h, ok := r.p.hooks.Load(method); ok {
-		return h.(hook)(ctx, next)
+	value, _ := r.p.hooks.Load(method)
+	if h, _ := value.(hook); h != nil {
+		return h(ctx, next)
 	}
 	return next()
 }
@@ -143,109 +134,84 @@ func (env *testEnv) addParticipant(name string, change func(*participant.Config)
 func (env *testEnv) register(name string, p *testParticipant, join bool) {
 	env.t.Helper()
 	env.eventually(name+" is registered", func() bool {
-		_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: name, Endpoints: []string{p.endpoint()}, Join: join})
+		_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: name, Endpoints: []string{p.address}, Join: join})
 		return err == nil
 	})
 }
 
 // newParticipant returns a participant that is neither started nor registered.
 func (env *testEnv) newParticipant(name string, change func(*participant.Config)) *testParticipant {
-	env.t.Helper()
-	p := &testParticipant{env: env, name: name, path: filepath.Join(env.dir, name+".db"), address: freeAddress(env.t), change: change}
-	if env.options.proxied {
-		p.front = newProxy(env.t, p.address)
-		for _, m := range env.members {
-			p.links = append(p.links, newProxy(env.t, m.address))
-		}
-	}
+	p := &testParticipant{env: env, name: name, path: filepath.Join(env.dir, name+".db"), address: env.freeAddress(), change: change}
 	env.participants[name] = p
 	return p
 }
 
-// endpoint returns the address to register.
-func (p *testParticipant) endpoint() string {
-	if p.front != nil {
-		return p.front.address()
+// setLinks sets the mode of all links between the participant and the cluster.
+func (p *testParticipant) setLinks(mode linkMode) {
+	p.env.network.set(anyProcess, p.address, mode)
+	for i := range p.env.members {
+		p.setLinkTo(i, mode)
 	}
-	return p.address
 }
 
-// setLinks sets the mode of all proxies between the participant and the cluster.
-func (p *testParticipant) setLinks(mode linkMode) {
-	p.front.set(mode)
-	for _, link := range p.links {
-		link.set(mode)
-	}
+// setLinkTo sets the mode of the participant's calls to node i.
+func (p *testParticipant) setLinkTo(i int, mode linkMode) {
+	p.env.network.set(p.name, p.env.members[i].address, mode)
 }
 
 func (p *testParticipant) running() bool { return p.data() != nil }
 
 // start opens the store and serves.
 func (p *testParticipant) start() {
-	t := p.env.t
-	t.Helper()
-	log := p.env.logs.logger(p.name)
-	store, err := kv.Open(p.path, kv.Options{Logger: log, Fatal: func(err error) { t.Errorf("participant %s: fatal: %v", p.name, err) }})
-	if err != nil {
-		t.Fatal(err)
-	}
-	addresses := p.env.addresses()
-	// The client discovers the announced addresses, so only its dialer can keep it on the links.
-	throughLinks := rpc.WithDialer(func(ctx context.Context, address string) (net.Conn, error) {
-		if i := slices.Index(addresses, address); i >= 0 && i < len(p.links) {
-			address = p.links[i].address()
-		}
-		return new(net.Dialer).DialContext(ctx, "tcp", address)
-	})
+	env, log := p.env, p.env.logs.logger(p.name)
+	env.t.Helper()
+	store, err := kv.Open(p.path, kv.Options{Logger: log, Fatal: func(err error) { env.t.Errorf("participant %s: fatal: %v", p.name, err) }})
+	env.must(err)
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Logger = p.name, hookedStore{store, p}, log
 	cfg.Metrics = prometheus.NewRegistry()
-	for _, change := range []func(*participant.Config){p.env.options.participant, p.change} {
+	for _, change := range []func(*participant.Config){env.options.participant, p.change} {
 		if change != nil {
 			change(&cfg)
 		}
 	}
 	creds := certs.For(auth.Participant.Named(cfg.Name))
-	nodes, err := client.New(addresses, rpc.WithCredentials(creds), throughLinks)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cfg.Credentials, cfg.Cluster = creds, cmp.Or[participant.Cluster](cfg.Cluster, nodes)
+	nodes, err := client.New(env.addresses(), rpc.WithCredentials(creds), rpc.WithDialer(env.network.dialer(p.name)))
+	env.must(err)
+	cfg.Credentials, cfg.Cluster = creds, nodes
 	cfg.Guard = access.NewGuard(creds.Self().Identity, creds, log)
 	cfg.Guard.Leader = nodes // without its interceptor, so that tests can call a participant that restarts in a partition
-	server, err := participant.Open(p.env.ctx(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	l, err := listenAgain(p.address)
-	if err != nil {
-		t.Fatal(err)
-	}
-	serving, done := rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log, Interceptors: []grpc.UnaryServerInterceptor{p.record}}), make(chan struct{})
+	server, err := participant.Open(env.ctx(), cfg)
+	env.must(err)
+	serving := rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log, Interceptors: []grpc.UnaryServerInterceptor{p.record}})
 	pb.RegisterParticipantServer(serving, server)
 	pb.RegisterKVServer(serving, store)
-	go func() {
-		defer close(done)
-		_ = serving.Serve(l)
-	}()
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.store, p.nodes, p.server, p.grpc, p.done = store, nodes, server, serving, done
+	var served sync.WaitGroup
+	listener := env.listen(p.address)
+	served.Go(func() { _ = serving.Serve(listener) })
+	p.conn = env.dial(p.address, auth.Node.Named("n1"))
+	p.setData(store)
+	p.stop = func() {
+		serving.Stop()
+		served.Wait()
+		server.Close()
+		p.hooks.Clear() // only now: until Close, the server retries a held Commit by itself
+		p.setData(nil)
+		env.must(errors.Join(store.Close(), nodes.Close(), p.conn.Close()))
+	}
 }
 
-// stop cancels the calls in flight, closes the store and clears the hooks.
-func (p *testParticipant) stop() {
-	p.grpc.Stop()
-	<-p.done
-	p.server.Close()
-	p.hooks.Clear() // only now: until Close, the server retries a held Commit by itself
-	if err := p.store.Close(); err != nil {
-		p.env.t.Errorf("close %s: %v", p.name, err)
-	}
-	_ = p.nodes.Close()
+// restartAt restarts the participant at an address.
+func (p *testParticipant) restartAt(address string) {
+	p.stop()
+	p.address = address
+	p.start()
+}
+
+func (p *testParticipant) setData(store *kv.Store) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.store = nil
+	p.store = store
 }
 
 // data returns the store, or nil if the participant is stopped.
@@ -259,9 +225,7 @@ func (p *testParticipant) data() *kv.Store {
 func (p *testParticipant) value(key string) string {
 	p.env.t.Helper()
 	r, err := p.data().Read(p.env.ctx(), &pb.ReadRequest{Keys: []string{key}, Stale: true})
-	if err != nil {
-		p.env.t.Fatalf("read %s of %s: %v", key, p.name, err)
-	}
+	p.env.must(err)
 	return string(r.GetItems()[0].GetValueJson())
 }
 
@@ -275,19 +239,15 @@ func (p *testParticipant) wantValue(key, want string) {
 // held returns the number of prepared branches.
 func (p *testParticipant) held() int { return p.data().Stats().Held }
 
-// directClient returns a client that bypasses the proxies.
-func (p *testParticipant) directClient() pb.ParticipantClient {
-	return pb.NewParticipantClient(p.env.dialAs(p.address, auth.Node.Named("n1")))
-}
+func (p *testParticipant) directClient() pb.ParticipantClient { return pb.NewParticipantClient(p.conn) }
 
-func (env *testEnv) dial(address string) *rpc.Conn { return env.dialAs(address, auth.Admin) }
-
-func (env *testEnv) dialAs(address string, id auth.Identity) *rpc.Conn {
-	env.t.Helper()
-	c, err := certs.Dial(address, id)
-	if err != nil {
-		env.t.Fatal(err)
+// alertAbout returns the participant's alert, other than in_doubt, that names a transaction, or nil.
+func (p *testParticipant) alertAbout(id string) *pb.Alert {
+	d, _ := p.directClient().Describe(p.env.ctx(), &pb.DescribeRequest{})
+	for _, a := range d.GetAlerts() {
+		if a.GetName() != "in_doubt" && slices.Contains(a.GetTransactions(), id) {
+			return a
+		}
 	}
-	env.t.Cleanup(func() { _ = c.Close() })
-	return c
+	return nil
 }

@@ -17,7 +17,7 @@ import (
 // node that knows the outcome.
 func TestParticipantInDoubt(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, proxied: true, participants: []string{"open", "doubtful"}})
+	env := newEnv(t, options{nodes: 3}, "open", "doubtful")
 	doubtful := env.participants["doubtful"]
 	commitWithout := func(id string) (leader int) {
 		leader, open, end := env.inDoubt(id)
@@ -40,11 +40,8 @@ func TestParticipantInDoubt(t *testing.T) {
 			n++
 			id := fmt.Sprint("a", n)
 			leader := commitWithout(id)
-			for i, link := range doubtful.links {
-				if i != leader {
-					link.set(pass)
-				}
-			}
+			doubtful.setLinkTo((leader+1)%3, pass)
+			doubtful.setLinkTo((leader+2)%3, pass)
 			awaitSettled(id)
 			return env.leader() == leader
 		})
@@ -55,16 +52,15 @@ func TestParticipantInDoubt(t *testing.T) {
 		if doubtful.held() != 1 || doubtful.value("y-b") != "" {
 			t.Error("the branch was settled while it was cut off")
 		}
-		for _, link := range doubtful.links { // the nodes cannot call it yet
-			link.set(pass)
+		for i := range env.members { // the nodes cannot call it yet
+			doubtful.setLinkTo(i, pass)
 		}
 		awaitSettled("b")
 	})
 	env.run("it restarts", func(t *testing.T) {
 		commitWithout("c")
-		doubtful.stop()
-		doubtful.start()
-		reader := pb.NewKVClient(env.dial(doubtful.address))
+		doubtful.restartAt(doubtful.address)
+		reader := pb.NewKVClient(doubtful.conn)
 		env.eventually("a read says which transaction holds the lock", func() bool {
 			ctx, cancel := context.WithTimeout(env.ctx(), 500*time.Millisecond)
 			defer cancel()
@@ -101,15 +97,18 @@ func TestParticipantInDoubt(t *testing.T) {
 			a, b := env.state(survivor, "d"), env.state(survivor, "undecided")
 			return gate.occupied() && a != nil && a.State.Decided() && b != nil
 		})
-		env.crashNode(env.follower(survivor))
-		env.crashNode(env.leader(survivor))
+		for i := range env.members {
+			env.isolate(i, refuse) // before the first crash, so that the survivor is not elected
+		}
+		env.crashNode((survivor + 1) % 3)
+		env.crashNode((survivor + 2) % 3)
 		env.eventually("it answers about the decided one, as a follower", func() bool {
 			r, err := env.inquire(survivor, doubtful.messages("d")[0])
 			return err == nil && !r.GetLeader() && r.GetOutcomes()[0].GetAnswer() == pb.BranchOutcome_COMMIT
 		})
 		_, err := env.inquire(survivor, open.messages("undecided")[0])
 		env.wantError(err, rpc.ReasonNotLeader)
-		doubtful.links[survivor].set(pass)
+		doubtful.setLinkTo(survivor, pass)
 		env.eventually("it settles what is decided", func() bool { return doubtful.held() == 0 })
 		gate.release()
 		awaitSettled("d")
@@ -120,7 +119,7 @@ func TestParticipantInDoubt(t *testing.T) {
 // The leader is cut off from the other nodes, and is replaced.
 func TestLeaderCutOff(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, proxied: true, participants: []string{"p"}})
+	env := newEnv(t, options{nodes: 3}, "p")
 	p := env.participants["p"]
 	add1 := func(id string) *pb.SubmitRequest {
 		return request(id, pb.Wait_DECIDED, branch("p", add(id, 1)))
@@ -129,8 +128,7 @@ func TestLeaderCutOff(t *testing.T) {
 	rejoin := func(leader int, ids ...string) {
 		env.t.Helper()
 		env.eventually("the old leader steps down", func() bool { return !env.members[leader].node.Leads() })
-		env.members[leader].front.set(pass)
-		env.isolate(leader, pass)
+		env.cutOff(leader, pass)
 		env.awaitIdle()
 		for _, id := range ids {
 			p.wantValue(id, "1")
@@ -141,12 +139,9 @@ func TestLeaderCutOff(t *testing.T) {
 		env.isolate(old, blackhole)
 		var ends []<-chan submitResult
 		for i := range 5 {
-			ends = append(ends, env.async(func(ctx context.Context) (*pb.TransactionResponse, error) {
-				return env.coordinator(old).Submit(ctx, add1(fmt.Sprintf("cut-off-%d", i)))
-			}))
+			ends = append(ends, env.submitAt(old, add1(fmt.Sprintf("cut-off-%d", i))))
 		}
-		env.leader(old)
-		env.mustCommit(add1("elsewhere"))
+		env.awaitOutcome(env.submitAt(env.leader(old), add1("elsewhere")), pb.Outcome_COMMIT)
 		for _, end := range ends {
 			select {
 			case a := <-end:
@@ -167,12 +162,9 @@ func TestLeaderCutOff(t *testing.T) {
 	env.run("it hangs", func(t *testing.T) {
 		leader, follower := env.leader(), env.follower()
 		gate := p.hold(prepare, nil)
-		end := env.async(func(ctx context.Context) (*pb.TransactionResponse, error) {
-			return env.coordinator(follower).Submit(ctx, add1("forwarded"))
-		})
+		end := env.submitAt(follower, add1("forwarded"))
 		env.eventually("it runs", gate.occupied)
-		env.isolate(leader, blackhole)
-		env.members[leader].front.set(blackhole)
+		env.cutOff(leader, blackhole)
 		env.leader(leader)
 		gate.release()
 		env.awaitOutcome(end, pb.Outcome_COMMIT)
@@ -181,10 +173,10 @@ func TestLeaderCutOff(t *testing.T) {
 	// A deposed leader's Commit may reach a participant that has already committed and forgotten the branch. This
 	// must not be reported as a heuristic outcome.
 	env.run("it gets a late answer", func(t *testing.T) {
-		old := env.leader()
 		gate := p.hold(commit, errNoTrace)
 		env.mustCommit(add1("late"))
 		env.eventually("it is committing", gate.occupied)
+		old := env.leader()
 		env.isolate(old, blackhole)
 		p.on(commit, nil)
 		gate.release()
@@ -201,8 +193,9 @@ func TestLeaderCutOff(t *testing.T) {
 // A participant that needs longer for every call than the first timeout of a probe does not stay down.
 func TestSlowParticipantIsNotDown(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"slow"}})
+	env := newEnv(t, options{}, "slow")
 	env.participants["slow"].latency.Store(int64(700 * time.Millisecond))
-	env.crashLeader() // the next one sends no call before a probe has succeeded
+	env.crashNodes()
+	env.startNodes() // a new leader sends no call before a probe has succeeded
 	env.mustCommit(request("t", pb.Wait_DECIDED, branch("slow", add("x", 1))))
 }

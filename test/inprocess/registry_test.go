@@ -27,6 +27,16 @@ func (env *testEnv) info(name string) *pb.ParticipantInfo {
 	return list[i]
 }
 
+// tryRegister calls AddParticipant until the endpoints answer the leader in time, and returns the result.
+func (env *testEnv) tryRegister(req *pb.AddParticipantRequest) (info *pb.ParticipantInfo, err error) {
+	env.t.Helper()
+	env.eventually("the endpoints answer", func() bool {
+		info, err = env.client.AddParticipant(env.ctx(), req)
+		return rpc.ReasonOf(err) != rpc.ReasonParticipantUnavailable
+	})
+	return info, err
+}
+
 func (env *testEnv) awaitRemoved(name string) {
 	env.t.Helper()
 	env.eventually("it is removed", func() bool { return env.info(name).GetState() == "removed" })
@@ -45,7 +55,7 @@ func (env *testEnv) remove(name string, giveUp bool) *pb.ParticipantInfo {
 // settled. It can be registered again.
 func TestRemoveDrains(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"leaving", "q"}})
+	env := newEnv(t, options{}, "leaving", "q")
 	leaving := env.participants["leaving"]
 	gate := leaving.hold(prepare, nil)
 	end := env.submitAsync(request("b1", pb.Wait_COMPLETED, branch("leaving", add("x", 1)), branch("q", add("x", 1))))
@@ -78,7 +88,7 @@ func TestRemoveDrains(t *testing.T) {
 // acknowledged. If the participant returns after all, it still learns the decision.
 func TestGiveUp(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"lost", "q"}})
+	env := newEnv(t, options{nodes: 3}, "lost", "q")
 	lost := env.participants["lost"]
 	gate := lost.hold(commit, nil)
 	env.mustCommit(request("b1", pb.Wait_DECIDED, branch("lost", add("x", 1)), branch("q", add("x", 1))))
@@ -110,7 +120,7 @@ func TestGiveUp(t *testing.T) {
 // register or vote until an operator accepts it.
 func TestOtherIncarnation(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}})
+	env := newEnv(t, options{}, "p")
 	p, commits := env.participants["p"], 0
 	submit := func(wait pb.Wait) *pb.SubmitRequest {
 		commits++
@@ -121,7 +131,7 @@ func TestOtherIncarnation(t *testing.T) {
 	before := env.info("p")
 	wantRejected := func(at *testParticipant) {
 		env.t.Helper()
-		_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: "p", Endpoints: []string{at.endpoint()}})
+		_, err := env.tryRegister(&pb.AddParticipantRequest{Name: "p", Endpoints: []string{at.address}})
 		env.wantError(err, rpc.ReasonWrongIncarnation, "--accept-incarnation")
 		if now := env.info("p"); now.GetIncarnation() != before.GetIncarnation() || !slices.Equal(now.GetEndpoints(), before.GetEndpoints()) || now.GetPendingIncarnation() == "" {
 			t.Errorf("it is %v, was %v", now, before)
@@ -144,19 +154,15 @@ func TestOtherIncarnation(t *testing.T) {
 		env.awaitIdle()
 		p.stop()
 		restored, err := kv.Open(p.path, kv.Options{NewIncarnation: true})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := restored.Close(); err != nil {
-			t.Fatal(err)
-		}
+		env.must(err)
+		env.must(restored.Close())
 		p.start()
 		// Wait only for the decision: the Rollback cannot be delivered to the wrong incarnation.
 		env.mustAbort(submit(pb.Wait_DECIDED), pb.Reason_INCARNATION, "p")
 		wantRejected(p)
 		env.mustAbort(submit(pb.Wait_DECIDED), pb.Reason_INCARNATION, "p")
-		accept := &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.endpoint()}, AcceptIncarnation: true}
-		if now, err := env.client.AddParticipant(env.ctx(), accept); err != nil || now.GetIncarnation() == before.GetIncarnation() || now.GetPendingIncarnation() != "" {
+		accept := &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}, AcceptIncarnation: true}
+		if now, err := env.tryRegister(accept); err != nil || now.GetIncarnation() == before.GetIncarnation() || now.GetPendingIncarnation() != "" {
 			t.Errorf("it is %v, %v", now, err)
 		}
 		env.eventually("it gets work again", func() bool { // after the leader's next probe
@@ -182,7 +188,7 @@ func (env *testEnv) problemAt(endpoint string) string {
 // that endpoint and reports who serves it. While there is no other endpoint, transactions wait.
 func TestAddressGoesToAnotherParticipant(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, participants: []string{"p"}})
+	env := newEnv(t, options{nodes: 3}, "p")
 	p, stranger := env.participants["p"], env.newParticipant("q", nil)
 	p.stop()
 	stranger.address = p.address
@@ -192,25 +198,21 @@ func TestAddressGoesToAnotherParticipant(t *testing.T) {
 		r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b0"})
 		return err == nil && strings.Contains(fmt.Sprint(r), `is participant`)
 	})
-	p.address = freeAddress(t)
+	p.address = env.freeAddress()
 	p.start()
 	env.register("p", p, true)
 	env.awaitOutcome(end, pb.Outcome_COMMIT)
 	// Joining removed the stranger's address. Register it again by briefly running p there.
-	p.stop()
 	stranger.stop()
 	old := p.address
-	p.address = stranger.address
-	p.start()
+	p.restartAt(stranger.address)
 	env.register("p", p, true)
-	p.stop()
-	p.address = old
-	p.start()
+	p.restartAt(old)
 	stranger.start()
 	for i := range 2 {
 		env.mustCommit(request(fmt.Sprintf("b%d", i+1), pb.Wait_COMPLETED, branch("p", add("x", 1))))
-		env.eventually("the list names the stranger", func() bool { return env.problemAt(stranger.endpoint()) == `is participant "q"` })
-		env.eventually("p answers at its own address", func() bool { return env.info("p").GetReachable() && env.problemAt(p.endpoint()) == "" })
+		env.eventually("the list names the stranger", func() bool { return env.problemAt(stranger.address) == `is participant "q"` })
+		env.eventually("p answers at its own address", func() bool { return env.info("p").GetReachable() && env.problemAt(p.address) == "" })
 		env.crashLeader()
 		env.startNodes()
 	}
@@ -221,22 +223,24 @@ func TestAddressGoesToAnotherParticipant(t *testing.T) {
 // The leader skips an endpoint at which another process answers, and raises an alert until it is replaced.
 func TestStaleEndpoint(t *testing.T) {
 	t.Parallel()
-	for problem, newStranger := range map[string]func(t *testing.T) *testParticipant{
-		"is participant": func(t *testing.T) *testParticipant { return newEnv(t, options{}).newParticipant("q", nil) },
-		"has other data": func(t *testing.T) *testParticipant { return newEnv(t, options{}).newParticipant("p", nil) },
-		"belongs to cluster": func(t *testing.T) *testParticipant {
-			other := newEnv(t, options{participants: []string{"p"}})
+	for problem, newStranger := range map[string]func(*testEnv) *testParticipant{
+		"is participant": func(env *testEnv) *testParticipant { return env.newParticipant("q", nil) },
+		"has other data": func(env *testEnv) *testParticipant {
+			return env.newParticipant("impostor", func(c *participant.Config) { c.Name = "p" })
+		},
+		"belongs to cluster": func(env *testEnv) *testParticipant {
+			other := newEnv(env.t, options{}, "p")
 			other.mustCommit(request("bind", pb.Wait_COMPLETED, branch("p", add("y", 1))))
 			other.participants["p"].stop()
 			return other.participants["p"]
 		},
 	} {
 		t.Run(problem, func(t *testing.T) {
-			env := newEnv(t, options{participants: []string{"p"}, node: func(c *node.Config) { c.AlertAfter = 100 * time.Millisecond }})
-			p, stranger := env.participants["p"], newStranger(t)
-			p.stop()
-			stranger.address, p.address = p.address, freeAddress(t)
-			p.start()
+			t.Parallel()
+			env := newEnv(t, options{node: func(c *node.Config) { c.AlertAfter = 100 * time.Millisecond }}, "p")
+			p, stranger := env.participants["p"], newStranger(env)
+			stranger.address = p.address
+			p.restartAt(env.freeAddress())
 			env.register("p", p, true)
 			stranger.start()
 			env.eventually("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
@@ -251,14 +255,12 @@ func TestStaleEndpoint(t *testing.T) {
 // Killed agents leave their endpoints registered. These are pruned when the list is full.
 func TestDeadEndpointsArePruned(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"p"}})
+	env := newEnv(t, options{}, "p")
 	p := env.participants["p"]
 	for range fsm.MaxEndpoints + 2 {
-		p.stop()
-		p.address = freeAddress(t)
-		p.start()
+		p.restartAt(env.freeAddress())
 		env.eventually("it is registered", func() bool {
-			_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.endpoint()}, Join: true})
+			_, err := env.tryRegister(&pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}, Join: true})
 			if err != nil && !strings.Contains(err.Error(), "at most 16") {
 				t.Fatal(err)
 			}
@@ -282,12 +284,10 @@ func TestStoppedProcessLeavesTheRegistry(t *testing.T) {
 	t.Parallel()
 	env := newEnv(t, options{})
 	store, err := kv.Open(filepath.Join(t.TempDir(), "p.db"), kv.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	env.must(err)
 	defer store.Close()
 	serve := func() (endpoint string, stop func()) {
-		endpoint = freeAddress(t)
+		endpoint = env.freeAddress()
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error, 1)
 		go func() {
@@ -301,9 +301,7 @@ func TestStoppedProcessLeavesTheRegistry(t *testing.T) {
 		})
 		return endpoint, func() {
 			cancel()
-			if err := <-ended; err != nil {
-				t.Error(err)
-			}
+			env.must(<-ended)
 		}
 	}
 	deregister := func(endpoint string) { // in case the process timed out deregistering itself

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
@@ -12,35 +13,21 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// stopNodes stops every node that runs.
-func (env *testEnv) stopNodes() {
-	env.t.Helper()
-	for i, m := range env.members {
-		if m.node != nil {
-			env.crashNode(i)
-		}
-	}
-}
-
 // copyNodes stops all nodes, copies their data directories and starts them again. restore
 // stops them and puts the copies back.
 func (env *testEnv) copyNodes() (restore func()) {
 	env.t.Helper()
 	replace := func(to, from string) {
-		if err := os.RemoveAll(to); err != nil {
-			env.t.Fatal(err)
-		}
-		if err := os.CopyFS(to, os.DirFS(from)); err != nil {
-			env.t.Fatal(err)
-		}
+		env.must(os.RemoveAll(to))
+		env.must(os.CopyFS(to, os.DirFS(from)))
 	}
-	env.stopNodes()
+	env.crashNodes()
 	for _, m := range env.members {
 		replace(filepath.Join(env.dir, "copies", m.id), m.cfg.Cluster.DataDir)
 	}
 	env.startNodes()
 	return func() {
-		env.stopNodes()
+		env.crashNodes()
 		for _, m := range env.members {
 			replace(m.cfg.Cluster.DataDir, filepath.Join(env.dir, "copies", m.id))
 		}
@@ -50,7 +37,7 @@ func (env *testEnv) copyNodes() (restore func()) {
 // generation returns the leader's generation.
 func (env *testEnv) generation() (g uint32) {
 	env.t.Helper()
-	env.members[env.leader()].node.Replica().View(func(m *fsm.Machine) { g = m.Generation() })
+	env.view(env.leader(), func(m *fsm.Machine) { g = m.Generation() })
 	return g
 }
 
@@ -69,7 +56,8 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 		"a later term":         {nodes: 1, unseen: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			env := newEnv(t, options{nodes: c.nodes, proxied: true, participants: []string{"seats", "payments"}})
+			t.Parallel()
+			env := newEnv(t, options{nodes: c.nodes}, "seats", "payments")
 			seats, payments := env.participants["seats"], env.participants["payments"]
 			work := func(id, key string, wait pb.Wait) *pb.SubmitRequest {
 				return request(id, wait, branch("seats", add("s", 1)), branch("payments", add(key, 1)))
@@ -88,24 +76,27 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 				seats.setLinks(refuse)
 				env.startNodes()
 				env.leader()
-				env.stopNodes()
+				env.crashNodes()
 				seats.setLinks(pass)
 			}
 			env.startNodes()
-			payments.start()
+			if !c.unseen { // otherwise only seats knows that the log is old; see TestPresumedAbortWaitsForAllParticipants
+				payments.start()
+			}
 			env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
+			if c.unseen {
+				payments.start()
+			}
 			named := func() bool {
-				d, err := payments.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
-				return err == nil && slices.ContainsFunc(d.GetAlerts(), func(a *pb.Alert) bool {
-					return (a.GetName() == "generation" || a.GetName() == "forgotten") && slices.Contains(a.GetTransactions(), "doubt")
-				})
+				name := payments.alertAbout("doubt").GetName()
+				return name == "generation" || name == "forgotten"
 			}
 			env.eventually("an alert names the branch", named)
 			lost := func() []string { return env.alert("lost_decision", "payments").GetTransactions() }
 			env.eventually("the leader's alert names it too", func() bool { return slices.Contains(lost(), "doubt") })
 			env.awaitOutcome(env.submitAsync(doubt), pb.Outcome_ABORT)
 			env.mustCommit(work("after", "other", pb.Wait_COMPLETED))
-			env.stopNodes()
+			env.crashNodes()
 			env.startNodes()
 			env.mustCommit(work("later", "other", pb.Wait_COMPLETED))
 			if got := env.generation(); got != 2 || payments.held() != 1 || !named() {
@@ -116,9 +107,7 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 
 			// Commit the branch by hand, as the alert recommends.
 			held, err := payments.data().Held(env.ctx())
-			if err != nil {
-				t.Fatal(err)
-			}
+			env.must(err)
 			payments.stop()
 			payments.change = func(c *participant.Config) {
 				c.HeuristicCommit, c.HeuristicReason = []string{held[0].Ref.String()}, "seats has committed"
@@ -135,6 +124,25 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 	}
 }
 
+// A participant that is slow to answer may be the only one that knows that the log is old. So a new leader waits for
+// it before it tells others that an attempt never began. It waits only two seconds, because they hold locks.
+func TestPresumedAbortWaitsForAllParticipants(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{nodes: 1}, "seats", "payments")
+	notInLog := participant.Ref{ID: "t", Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: 1}}
+	env.crashNodes()
+	env.participants["seats"].setLinks(refuse)
+	began := time.Now()
+	env.startNodes()
+	env.eventually("the leader presumes an abort", func() bool {
+		r, err := env.coordinator(0).Outcomes(env.ctx(), &pb.OutcomesRequest{Participant: "payments", Branches: []*pb.BranchRef{notInLog.Proto("payments")}})
+		return err == nil && r.GetOutcomes()[0].GetAnswer() == pb.BranchOutcome_ABORT
+	})
+	if waited := time.Since(began); waited < 2*time.Second {
+		t.Errorf("the leader answered ABORT after %s, although seats had not answered", waited)
+	}
+}
+
 // A transaction is undecided in the older copies, but was later committed and applied by one participant. The
 // restored cluster must not abort it, even if its client asks. If the operator decides wrongly, that is reported.
 func TestUndecidedInAnOlderCopy(t *testing.T) {
@@ -145,7 +153,7 @@ func TestUndecidedInAnOlderCopy(t *testing.T) {
 
 func undecidedInAnOlderCopy(t *testing.T, decision, opposite pb.Outcome) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"open", "doubtful"}})
+	env := newEnv(t, options{}, "open", "doubtful")
 	open, doubtful := env.participants["open"], env.participants["doubtful"]
 	_, gate, end := env.inDoubt("t")
 	restore := env.copyNodes()
@@ -190,7 +198,7 @@ func undecidedInAnOlderCopy(t *testing.T, decision, opposite pb.Outcome) {
 // history.
 func TestRenamedParticipantBeginsNoGeneration(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"a"}})
+	env := newEnv(t, options{}, "a")
 	env.mustCommit(request("first", pb.Wait_COMPLETED, branch("a", add("x", 1))))
 	env.awaitIdle()
 	former := env.participants["a"]

@@ -2,9 +2,7 @@ package inprocess
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"strconv"
 	"strings"
@@ -16,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
 )
 
 // request returns a Submit with the maximum prepare budget, so that a busy machine causes no timeouts.
@@ -24,7 +23,7 @@ func request(id string, wait pb.Wait, branches ...*pb.Branch) *pb.SubmitRequest 
 }
 
 func branch(participant string, ops ...string) *pb.Branch {
-	return &pb.Branch{Participant: participant, Payload: []byte(`{"ops":[` + strings.Join(ops, ",") + `]}`)}
+	return cluster.Branch(participant, strings.Join(ops, ","))
 }
 
 func add(key string, delta int) string {
@@ -66,6 +65,12 @@ func (env *testEnv) submitAsync(r *pb.SubmitRequest) <-chan submitResult {
 	return env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return env.client.SubmitProto(ctx, r) })
 }
 
+// submitAt is submitAsync at node i, without the retries of the client.
+func (env *testEnv) submitAt(i int, r *pb.SubmitRequest) <-chan submitResult {
+	c := env.coordinator(i)
+	return env.async(func(ctx context.Context) (*pb.TransactionResponse, error) { return c.Submit(ctx, r) })
+}
+
 func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, error)) <-chan submitResult {
 	ctx, c := env.ctx(), make(chan submitResult, 1)
 	go func() {
@@ -75,53 +80,14 @@ func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, e
 	return c
 }
 
-// submitWithoutID increments x at p through a node. It returns an error unless the transaction commits.
-func (env *testEnv) submitWithoutID(node int, protocol, timeout string) error {
-	if protocol == "HTTP" {
-		req, err := http.NewRequestWithContext(env.ctx(), http.MethodPost, "https://"+env.members[node].node.HTTPAddress()+"/v1/transactions",
-			strings.NewReader(`{"timeout": "1m", "branches": [{"participant": "p", "payload": {"ops": [`+add("x", 1)+`]}}]}`))
-		if err != nil {
-			return err
-		}
-		req.Header = http.Header{"Content-Type": {"application/json"}, "Request-Timeout": {timeout}}
-		resp, err := http.DefaultClient.Do(req)
-		if err != nil {
-			return err
-		}
-		defer resp.Body.Close()
-		if text, err := io.ReadAll(resp.Body); err != nil || !strings.Contains(string(text), `"outcome":"COMMIT"`) {
-			return fmt.Errorf("%d, Retry-After %q: %s, %w", resp.StatusCode, resp.Header.Get("Retry-After"), text, err)
-		}
-		return nil
-	}
-	limit, err := time.ParseDuration(timeout)
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(env.ctx(), limit)
-	defer cancel()
-	req := request("", pb.Wait_DECIDED, branch("p", add("x", 1)))
-	req.Id = nil
-	r, err := env.coordinator(node).Submit(ctx, req)
-	if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
-		return fmt.Errorf("want COMMIT, got %v", r)
-	}
-	return err
-}
-
 // awaitOutcome waits for an asynchronous Submit and checks its outcome.
 func (env *testEnv) awaitOutcome(c <-chan submitResult, want pb.Outcome) *pb.TransactionResponse {
 	env.t.Helper()
-	select {
-	case a := <-c:
-		if a.err != nil || a.GetOutcome() != want {
-			env.t.Fatalf("want %v, got %v, %v", want, a.TransactionResponse, a.err)
-		}
-		return a.TransactionResponse
-	case <-time.After(waitTimeout):
-		env.t.Fatal("a submit did not end")
+	a := <-c
+	if a.err != nil || a.GetOutcome() != want {
+		env.t.Fatalf("want %v, got %v, %v", want, a.TransactionResponse, a.err)
 	}
-	return nil
+	return a.TransactionResponse
 }
 
 // wantError checks that err has the reason and contains all parts.
@@ -143,21 +109,29 @@ func (env *testEnv) wantError(err error, reason rpc.ErrorReason, parts ...string
 	return e
 }
 
+// view reads the state of node i.
+func (env *testEnv) view(i int, read func(*fsm.Machine)) { env.members[i].node.Replica().View(read) }
+
 // state returns node i's record of an id, or nil.
 func (env *testEnv) state(i int, id string) (t *fsm.Txn) {
-	env.members[i].node.Replica().View(func(m *fsm.Machine) { t = m.Txn(id) })
+	env.view(i, func(m *fsm.Machine) { t = m.Txn(id) })
 	return t
+}
+
+// awaitFinished waits until the leader has no unfinished transactions.
+func (env *testEnv) awaitFinished() {
+	env.t.Helper()
+	env.eventually("every transaction is finished", func() (done bool) {
+		env.view(env.leader(), func(m *fsm.Machine) { done = m.UnfinishedCount() == 0 })
+		return done
+	})
 }
 
 // awaitIdle waits until all transactions are finished, running participants hold no locks, and running nodes have
 // applied the same index. It checks that their state hashes match.
 func (env *testEnv) awaitIdle() {
 	env.t.Helper()
-	env.eventually("every transaction is finished", func() bool {
-		live := 0
-		env.members[env.leader()].node.Replica().View(func(m *fsm.Machine) { live = m.UnfinishedCount() })
-		return live == 0
-	})
+	env.awaitFinished()
 	for _, p := range env.participants {
 		if p.running() {
 			env.eventually("no lock is left at "+p.name, func() bool { return p.data().Locks() == 0 && p.held() == 0 })
@@ -182,31 +156,22 @@ func (env *testEnv) awaitIdle() {
 // metric sums a node's metric over the label sets that contain label.
 func (env *testEnv) metric(i int, name, label string) (sum float64) {
 	env.t.Helper()
-	r, err := http.Get("https://" + env.members[i].node.HTTPAddress() + "/metrics")
-	if err != nil {
-		env.t.Fatal(err)
-	}
-	text, err := io.ReadAll(r.Body)
-	if err := errors.Join(err, r.Body.Close()); err != nil {
-		env.t.Fatal(err)
-	}
-	for line := range strings.Lines(string(text)) {
+	r := cluster.Request(env.ctx(), http.MethodGet, "https://"+env.members[i].cfg.HTTPListen+"/metrics", nil, "")
+	env.must(r.Err)
+	for line := range strings.Lines(r.Body) {
 		sample, value, _ := strings.Cut(strings.TrimSpace(line), " ")
 		if sample != name && !strings.HasPrefix(sample, name+"{") || !strings.Contains(sample, label) {
 			continue
 		}
 		v, err := strconv.ParseFloat(value, 64)
-		if err != nil {
-			env.t.Fatalf("metric %s: %v", name, err)
-		}
+		env.must(err)
 		sum += v
 	}
 	return sum
 }
 
 func (env *testEnv) coordinator(i int) pb.CoordinatorClient {
-	env.t.Helper()
-	return pb.NewCoordinatorClient(env.dial(env.members[i].address))
+	return pb.NewCoordinatorClient(env.members[i].conn)
 }
 
 // inquire asks node i for the outcome of the branch in a recorded message.
@@ -250,9 +215,7 @@ func (env *testEnv) wantNoLogEntries(f func()) {
 func (env *testEnv) newestAudit() *pb.AuditRecord {
 	env.t.Helper()
 	resp, err := env.client.ListAudit(env.ctx(), &pb.ListAuditRequest{Limit: 1})
-	if err != nil {
-		env.t.Fatal(err)
-	}
+	env.must(err)
 	return append(resp.GetRecords(), nil)[0]
 }
 
@@ -260,13 +223,12 @@ func (env *testEnv) newestAudit() *pb.AuditRecord {
 func (env *testEnv) idleIndex() uint64 {
 	env.t.Helper()
 	env.awaitIdle()
-	leader := env.members[env.leader()].node
-	env.eventually("every node has announced itself", func() bool {
-		known := 0
-		leader.Replica().View(func(m *fsm.Machine) { known = len(m.Nodes()) })
-		return known == len(env.members)
+	leader := env.leader()
+	env.eventually("every node has announced itself", func() (all bool) {
+		env.view(leader, func(m *fsm.Machine) { all = len(m.Nodes()) == len(env.members) })
+		return all
 	})
-	return leader.Replica().Status().LastIndex
+	return env.members[leader].node.Replica().Status().LastIndex
 }
 
 // gate stops calls in the middle of a transaction until it opens.

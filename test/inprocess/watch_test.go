@@ -74,7 +74,7 @@ func (o *observer) awaitStart() (p fsm.Position) {
 func (o *observer) catchUp(i int) {
 	o.env.t.Helper()
 	var index uint64
-	o.env.members[i].node.Replica().View(func(m *fsm.Machine) { index = m.Index() })
+	o.env.view(i, func(m *fsm.Machine) { index = m.Index() })
 	o.env.eventually(fmt.Sprintf("the watch reaches entry %d", index), func() bool { return o.position().Index >= index })
 }
 
@@ -101,7 +101,7 @@ func (o *observer) wantChanges(i int, want []string) {
 // logged returns the tokens of the changes after a position in node i's state.
 func (env *testEnv) logged(i int, after fsm.Position) (list []string) {
 	env.t.Helper()
-	env.members[i].node.Replica().View(func(m *fsm.Machine) {
+	env.view(i, func(m *fsm.Machine) {
 		changes, more, err := m.Changes(after, 1_000_000)
 		if err != nil || more {
 			env.t.Fatalf("more %v, %v", more, err)
@@ -116,7 +116,7 @@ func (env *testEnv) logged(i int, after fsm.Position) (list []string) {
 // Each event shows the transaction as of that state. With Existing, unfinished transactions come first.
 func TestWatchOne(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"seats", "payments"}})
+	env := newEnv(t, options{}, "seats", "payments")
 	gate := env.participants["seats"].hold(commit, nil)
 	end := env.submitAsync(request("held", pb.Wait_COMPLETED, branch("seats", add("n", 1)), branch("payments", get("n"))))
 	env.eventually("it is committing", gate.occupied)
@@ -163,7 +163,7 @@ func TestWatchOne(t *testing.T) {
 // Watch rejects invalid requests, clients of another cluster, expired tokens, and watches above the limit.
 func TestWatchRefuses(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{participants: []string{"seats"}, node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 2} }})
+	env := newEnv(t, options{node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 2} }}, "seats")
 	token := env.observe(&pb.WatchRequest{}).awaitStart().String()
 	for i := range 5 {
 		env.mustCommit(request(fmt.Sprintf("t-%d", i), pb.Wait_COMPLETED, branch("seats", add("n", 1))))

@@ -91,25 +91,20 @@ func FuzzWire(f *testing.F) {
 }
 
 func newWireEnv(f *testing.F) *wireEnv {
-	env := &wireEnv{testEnv: newEnv(f, options{participants: []string{"p"}}), results: map[string]int{}}
+	env := &wireEnv{testEnv: newEnv(f, options{}, "p"), results: map[string]int{}}
 	solo := env.newParticipant("solo", nil)
 	solo.start()
 	identity, err := solo.data().Identity(env.ctx())
-	if err != nil {
-		f.Fatal(err)
+	env.must(err)
+	dial := func(address string, as auth.Identity) *grpc.ClientConn {
+		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(certs.For(as).GRPC(auth.Identity{})))
+		env.must(err)
+		f.Cleanup(func() { _ = conn.Close() })
+		return conn
 	}
-	for address, conn := range map[string]**grpc.ClientConn{env.members[0].address: &env.node, solo.address: &env.solo} {
-		caller := auth.Admin
-		if conn == &env.solo {
-			caller = auth.Node.Named("n1")
-		}
-		if *conn, err = grpc.NewClient(address, grpc.WithTransportCredentials(certs.For(caller).GRPC(auth.Identity{}))); err != nil {
-			f.Fatal(err)
-		}
-		f.Cleanup(func() { _ = (*conn).Close() })
-	}
-	env.members[0].node.Replica().View(func(m *fsm.Machine) { env.cluster = m.ClusterID() })
-	env.incarnation, env.endpoint = identity.Incarnation, env.participants["p"].endpoint()
+	env.node, env.solo = dial(env.members[0].address, auth.Admin), dial(solo.address, auth.Node.Named("n1"))
+	env.view(0, func(m *fsm.Machine) { env.cluster = m.ClusterID() })
+	env.incarnation, env.endpoint = identity.Incarnation, env.participants["p"].address
 	for _, file := range []protoreflect.FileDescriptor{pb.File_concordat_v1_coordinator_proto, pb.File_concordat_v1_participant_proto, pb.File_concordat_v1_kv_proto} {
 		for i := range file.Services().Len() {
 			methods := file.Services().Get(i).Methods()
@@ -167,7 +162,7 @@ func (env *wireEnv) send(c wireCall) rpc.ErrorReason {
 func (env *wireEnv) checkNotLogged(rejected []wireCall) {
 	env.t.Helper()
 	index := func() (index uint64) {
-		env.members[0].node.Replica().View(func(m *fsm.Machine) {
+		env.view(0, func(m *fsm.Machine) {
 			index = m.Index()
 			if newest, _ := m.Audit(0, 1); len(newest) > 0 {
 				index -= 2 * newest[0].Number
@@ -175,10 +170,7 @@ func (env *wireEnv) checkNotLogged(rejected []wireCall) {
 		})
 		return index
 	}
-	env.eventually("every transaction is finished", func() (done bool) {
-		env.members[0].node.Replica().View(func(m *fsm.Machine) { done = m.UnfinishedCount() == 0 })
-		return done
-	})
+	env.awaitFinished()
 	for _, c := range rejected {
 		env.eventually(c.String()+" leaves the log as it is", func() bool {
 			before := index() // an earlier call that timed out may still advance it

@@ -280,10 +280,13 @@ func TestSeededBugs(t *testing.T) {
 	for name := range bugs {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cmd := exec.Command(binary, "-test.run=TestAllOrNothing", "-duration=10s", "-kills=false")
-			cmd.Env = append(os.Environ(), mutants.Variable+"="+name)
-			out, _ := cmd.CombinedOutput()
-			found := regexp.MustCompile(violation + ".*\n.*").Find(out)
+			var out, found []byte
+			for try := 0; found == nil && try < 5; try++ { // the faults are random, so one run may miss the bug
+				cmd := exec.Command(binary, "-test.run=TestAllOrNothing", "-duration=10s", "-kills=false")
+				cmd.Env = append(os.Environ(), mutants.Variable+"="+name)
+				out, _ = cmd.CombinedOutput()
+				found = regexp.MustCompile(violation + ".*\n.*").Find(out)
+			}
 			if found == nil {
 				t.Fatalf("the bug was not found:\n%s", out)
 			}

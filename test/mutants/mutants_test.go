@@ -88,7 +88,7 @@ func writeOverlay(t *testing.T) string {
 
 const root = "../.."
 
-// TestBugs switches every bug on in turn.
+// TestBugs runs a suite with each bug.
 func TestBugs(t *testing.T) {
 	if !*prove {
 		t.Skip("only with -prove (make prove): it takes minutes")
@@ -101,6 +101,7 @@ func TestBugs(t *testing.T) {
 	}
 	for _, b := range bugs {
 		t.Run(b.name, func(t *testing.T) {
+			t.Parallel()
 			s, known := finders[b.name]
 			if !known {
 				s = sim
@@ -117,6 +118,7 @@ func TestBugs(t *testing.T) {
 	// Control: without a bug, the same binaries must pass the first seeds.
 	for _, s := range []suite{sim, coordinators, steps} {
 		t.Run("none "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
+			t.Parallel()
 			s.args = append(slices.Clone(s.args), s.args[0], "8")
 			if out, failed := run(t, s, binaries, ""); failed {
 				t.Errorf("the unbroken build fails on the same seeds:\n%s", summarize(out))
@@ -131,19 +133,16 @@ func summarize(out string) string {
 	return strings.Join(verdicts, "\n") + "\n...\n" + out[max(0, len(out)-4000):]
 }
 
-// run runs a suite with one bug, or none.
+// run runs a suite with one bug, or none. It runs one seed at a time, and stops at the first seed that fails.
 func run(t *testing.T, s suite, binaries, bug string) (out string, failed bool) {
 	t.Helper()
-	args := append([]string{"-test.run", s.test, "-test.failfast", "-test.timeout", "20m"}, s.args...)
+	args := append([]string{"-test.run", s.test, "-test.failfast", "-test.parallel", "1", "-test.timeout", "20m"}, s.args...)
 	cmd := exec.CommandContext(t.Context(), binaries+filepath.Base(s.pkg)+".test", args...)
 	cmd.Dir = filepath.Join(root, s.pkg)
 	cmd.Env = append(os.Environ(), Variable+"="+bug)
 	text, err := cmd.CombinedOutput()
-	if err == nil {
-		return string(text), false
-	}
-	if _, ok := errors.AsType[*exec.ExitError](err); !ok {
+	if _, exited := errors.AsType[*exec.ExitError](err); err != nil && !exited {
 		t.Fatalf("run %s: %v", s.pkg, err)
 	}
-	return string(text), true
+	return string(text), err != nil
 }

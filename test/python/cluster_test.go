@@ -27,13 +27,10 @@ func newFixture(t *testing.T, stores []string, script string, args ...string) *f
 	t.Helper()
 	f, endpoint := &fixture{Cluster: cluster.Start(t, local.Config{Participants: stores})}, freeAddress(t)
 	creds, err := f.Credentials.Issue(auth.Request{Identity: auth.Participant.Named("python")})
-	if err != nil {
-		t.Fatal(err)
-	}
-	f.python = local.NewProcess("python", python, f.Dir, append([]string{
-		filepath.Join(example, script), "--listen", endpoint, "--data", filepath.Join(f.Dir, "python.db"), "--nodes", strings.Join(f.Addresses(), ","),
-		"--credentials", creds.Path(),
-	}, args...), environment(t))
+	must(t, err)
+	line := command(filepath.Join(example, script),
+		"--listen", endpoint, "--data", filepath.Join(f.Dir, "python.db"), "--nodes", strings.Join(f.Addresses(), ","), "--credentials", creds.Path())
+	f.python = local.NewProcess("python", line[0], f.Dir, append(line[1:], args...), nil)
 	f.Restart(f.python)
 	t.Cleanup(func() { _ = f.python.Kill() }) // it may be dead already
 	f.eventually("python registers", func() bool {
@@ -108,34 +105,27 @@ func TestInACluster(t *testing.T) {
 func (f *fixture) killInDoubt(id, key, delta string, want pb.Outcome) {
 	f.T.Helper()
 	seats := f.Participants["seats"]
-	if err := seats.Pause(); err != nil { // delays the decision
-		f.T.Fatal(err)
-	}
-	type answer struct {
-		response *pb.TransactionResponse
-		err      error
-	}
-	answers := make(chan answer, 1)
+	must(f.T, seats.Pause()) // delays the decision
+	var response *pb.TransactionResponse
+	submitted := make(chan error, 1)
 	go func() {
-		r, err := f.submit(id, key, delta)
-		answers <- answer{r, err}
+		var err error
+		response, err = f.submit(id, key, delta)
+		submitted <- err
 	}()
 	f.eventually("the leader has python's vote", func() bool {
 		r, err := f.Client.Get(cluster.Within(f.T, 5*time.Second), &pb.GetRequest{Id: id})
 		return err == nil && slices.ContainsFunc(r.GetBranches(), func(b *pb.BranchStatus) bool { return b.GetVote() == pb.Vote_VOTE_PREPARED })
 	})
 	f.Kill(f.python)
-	if err := seats.Resume(); err != nil {
-		f.T.Fatal(err)
-	}
+	must(f.T, seats.Resume())
 	f.eventually(id+" is decided while python is down", func() bool {
 		r, err := f.Client.Get(cluster.Within(f.T, 5*time.Second), &pb.GetRequest{Id: id})
 		return err == nil && r.GetOutcome() == want
 	})
 	f.Restart(f.python)
-	a := <-answers
-	if a.err != nil || a.response.GetOutcome() != want || len(a.response.GetPending()) != 0 {
-		f.T.Fatalf("Submit = %v, %v; want %v", a.response, a.err, want)
+	if err := <-submitted; err != nil || response.GetOutcome() != want || len(response.GetPending()) != 0 {
+		f.T.Fatalf("Submit = %v, %v; want %v", response, err, want)
 	}
 	f.eventually("python has no prepared branches", func() bool {
 		d, err := f.Client.DescribeParticipant(cluster.Within(f.T, 5*time.Second), "python")

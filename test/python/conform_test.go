@@ -3,7 +3,6 @@ package python
 import (
 	"bytes"
 	"encoding/json"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -39,40 +38,57 @@ type participant func(endpoint, dir string) []string
 
 func script(file string) participant {
 	return func(endpoint, dir string) []string {
-		return []string{python, file, "--listen", endpoint, "--data", filepath.Join(dir, "python.db")}
+		return command(file, "--listen", endpoint, "--data", filepath.Join(dir, "python.db"))
 	}
 }
 
 // runSuite runs `concordat participants conform` with the checks that match only.
-func runSuite(t *testing.T, subject participant, patience, only string, env ...string) (c suiteResult, err error) {
+func runSuite(t *testing.T, subject participant, patience, only string, env ...string) (c suiteResult) {
 	t.Helper()
 	endpoint := freeAddress(t)
 	args := []string{"participants", "conform", "--name", "python", "--endpoint", endpoint, "--serve", "127.0.0.1:0", "--silence", "100ms", "--patience", patience, "--run", only, "-o", "json"}
-	command := subject(endpoint, t.TempDir())
-	if i := slices.Index(command, "--http"); i >= 0 {
-		args = append(args, "--operation", "http://"+command[i+1])
+	line := subject(endpoint, t.TempDir())
+	if i := slices.Index(line, "--http"); i >= 0 {
+		args = append(args, "--operation", "http://"+line[i+1])
 	}
-	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat"), slices.Concat(args, []string{"--"}, command)...)
-	cmd.Env = append(os.Environ(), environment(t, env...)...)
-	var stdout, stderr bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &stdout, &stderr
-	if err := cmd.Run(); err != nil && !cmd.ProcessState.Exited() {
-		return c, err
-	}
+	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), cluster.Program("concordat"), slices.Concat(args, []string{"--"}, line)...)
+	cmd.Env = append(os.Environ(), env...)
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
+	stdout, err := cmd.Output()
 	c.status, c.stderr = cmd.ProcessState.ExitCode(), stderr.String()
-	if err := json.Unmarshal(stdout.Bytes(), &c.report); err != nil {
-		return c, fmt.Errorf("status %d: %w\n%s\n%s", c.status, err, stdout.String(), c.stderr)
+	if c.status < 0 || json.Unmarshal(stdout, &c.report) != nil {
+		t.Fatalf("the suite ended without a report: %v\n%s\n%s", err, stdout, c.stderr)
 	}
-	return c, nil
+	return c
 }
 
-// The example and the KV participant pass every check, with no skips. Each group of checks gets a new process.
+// suiteSlots limits the concurrent runs of the suite. They mostly wait, so there are more slots than cores. With
+// many more, a busy machine could not start the participants within the suite's 30 s.
+var suiteSlots = make(chan struct{}, 6)
+
+// startSubtest runs a subtest in the background as soon as a slot is free.
+func startSubtest(t *testing.T, running *sync.WaitGroup, name string, test func(*testing.T)) {
+	running.Go(func() {
+		suiteSlots <- struct{}{}
+		defer func() { <-suiteSlots }()
+		t.Run(name, test)
+	})
+}
+
+// The example and the KV participant pass every check, with no skips. The groups of checks that wait
+// longest each get a process of their own.
 func TestConforms(t *testing.T) {
 	t.Parallel()
-	groups := map[string]int{}
+	var running sync.WaitGroup
+	defer running.Wait()
+	groups := map[string][]string{} // the patterns of the checks, by group
 	for _, check := range conformance.Checks() {
 		group, _, _ := strings.Cut(check.Name, "/")
-		groups[group]++
+		if !slices.Contains([]string{"inquiry", "crash", "forget"}, group) {
+			group = "others"
+		}
+		groups[group] = append(groups[group], regexp.QuoteMeta(check.Name))
 	}
 	for name, subject := range map[string]participant{
 		"the example": script(filepath.Join(example, "participant.py")),
@@ -80,13 +96,9 @@ func TestConforms(t *testing.T) {
 			return []string{cluster.Program("concordat"), "participant", "kv", "--name", "python", "--listen", endpoint, "--data-dir", dir}
 		},
 	} {
-		for group, n := range groups {
-			t.Run(name+"/"+group, func(t *testing.T) {
-				t.Parallel()
-				c, err := runSuite(t, subject, "1m", "^"+group+"/")
-				if err != nil {
-					t.Fatal(err)
-				}
+		for group, checks := range groups {
+			startSubtest(t, &running, name+"/"+group, func(t *testing.T) {
+				c, n := runSuite(t, subject, "1m", "^("+strings.Join(checks, "|")+")$"), len(checks)
 				if c.status != 0 || c.report.Passed != n || len(c.report.Checks) != n {
 					t.Errorf("status %d, %d of %d checks passed: %+v, %s", c.status, c.report.Passed, n, c.report.Checks, c.stderr)
 				}
@@ -97,11 +109,11 @@ func TestConforms(t *testing.T) {
 
 func TestServiceConforms(t *testing.T) {
 	t.Parallel()
-	c, err := runSuite(t, func(endpoint, dir string) []string {
+	c := runSuite(t, func(endpoint, dir string) []string {
 		return append(script(filepath.Join(example, "service.py"))(endpoint, dir), "--http", freeAddress(t))
 	}, "1m", "^open/")
-	if err != nil || c.status != 0 || c.report.Passed != 7 {
-		t.Errorf("status %d, %v: %+v, %s", c.status, err, c.report.Checks, c.stderr)
+	if c.status != 0 || c.report.Passed != 7 {
+		t.Errorf("status %d: %+v, %s", c.status, c.report.Checks, c.stderr)
 	}
 }
 
@@ -109,39 +121,25 @@ func TestServiceConforms(t *testing.T) {
 func TestSuiteFindsFaults(t *testing.T) {
 	t.Parallel()
 	source, err := os.ReadFile("faulty.py")
-	if err != nil {
-		t.Fatal(err)
-	}
+	must(t, err)
 	faults := regexp.MustCompile(`(?m)^@fault\("(.+)"\)\nclass (\w+)`).FindAllStringSubmatch(string(source), -1)
 	if n := bytes.Count(source, []byte("\n@fault")); len(faults) != n || n < 10 {
 		t.Fatalf("found %d of %d faults", len(faults), n)
 	}
-	// The runs mostly wait, so use more slots than cores.
-	slots := make(chan struct{}, 6)
-	var wg sync.WaitGroup
-	defer wg.Wait()
+	var running sync.WaitGroup
+	defer running.Wait()
 	for _, m := range faults {
 		check, fault := m[1], m[2]
-		wg.Go(func() {
-			slots <- struct{}{}
-			defer func() { <-slots }()
-			run := func() (suiteResult, error) {
-				return runSuite(t, script("faulty.py"), "10s", "^("+regexp.QuoteMeta(check)+"|(describe|input)/.*)$", "FAULT="+fault)
+		startSubtest(t, &running, fault, func(t *testing.T) {
+			var c suiteResult
+			for try := 0; try <= 20 && len(c.failures()) == 0; try++ { // some faults depend on a race
+				c = runSuite(t, script("faulty.py"), "10s", "^("+regexp.QuoteMeta(check)+"|(describe|input)/.*)$", "FAULT="+fault)
 			}
-			c, err := run()
-			for range 20 { // some faults depend on a race
-				if err != nil || len(c.failures()) > 0 {
-					break
-				}
-				c, err = run()
+			if c.status != 1 || !slices.Contains(c.failures(), check) {
+				t.Errorf("status %d; %q is not among the checks that failed: %q; %s", c.status, check, c.failures(), c.stderr)
 			}
-			switch {
-			case err != nil:
-				t.Errorf("%s: %v", fault, err)
-			case c.status != 1 || !slices.Contains(c.failures(), check):
-				t.Errorf("%s: status %d; %q is not among the checks that failed: %q; %s", fault, c.status, check, c.failures(), c.stderr)
-			case c.report.Passed == 0:
-				t.Errorf("%s: no check passed, so more than the seeded fault is broken", fault)
+			if c.report.Passed == 0 {
+				t.Error("no check passed, so more than the seeded fault is broken")
 			}
 		})
 	}

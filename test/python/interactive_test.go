@@ -24,9 +24,7 @@ import (
 // serveSeats runs "seats" as a Go service with the API of service.py. Its first call meets a conflict.
 func (f *fixture) serveSeats() (url string) {
 	store, err := kv.Open(f.T.TempDir(), kv.Options{Name: "seats"})
-	if err != nil {
-		f.T.Fatal(err)
-	}
+	must(f.T, err)
 	served := make(chan error)
 	go func() {
 		served <- runtime.Serve(f.T.Context(), runtime.Service{Config: runtime.Config{Name: "seats", ResourceManager: store}, Nodes: f.Addresses(), Listen: "127.0.0.1:0"})
@@ -67,7 +65,10 @@ func TestInteractive(t *testing.T) {
 	caller := func(want string, changes ...string) {
 		t.Helper()
 		nodes := "https://" + freeAddress(t) + ",https://" + f.Follower().HTTP // the first one is down
-		args := append([]string{filepath.Join(example, "caller.py"), "--nodes", nodes, "--credentials", f.Credentials.File(auth.Operator.Named("admin")), "k"}, changes...)
+		args := append([]string{
+			"-E", "-S", filepath.Join(example, "caller.py"), // it needs only the standard library
+			"--nodes", nodes, "--credentials", f.Credentials.File(auth.Operator.Named("admin")), "k",
+		}, changes...)
 		if out, err := exec.CommandContext(cluster.Within(t, cluster.Patience), python, args...).CombinedOutput(); !strings.Contains(string(out), want) {
 			t.Fatalf("caller.py %v: %v: %s, want %q", changes, err, out, want)
 		}

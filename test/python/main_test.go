@@ -19,41 +19,36 @@ import (
 
 const example = "../../docs/examples/python"
 
-// Paths of the interpreter and of the installed requirements.
-var python, libraries string
+// python is the path of the interpreter.
+var python string
 
 func TestMain(m *testing.M) {
-	os.Exit(cluster.Main(m, func(dir string) (err error) {
-		if python, err = interpreter(); err == nil {
-			libraries, err = install(dir)
-		}
-		return errors.Join(err, cluster.Build()(dir))
-	}))
+	os.Exit(cluster.Main(m, func(dir string) error { return errors.Join(setUpPython(dir), cluster.Build()(dir)) }))
 }
 
-// environment returns the variables that let Python import the example and its libraries.
-func environment(t *testing.T, more ...string) []string {
-	t.Helper()
-	dir, err := filepath.Abs(example)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return append([]string{
-		"PYTHONPATH=" + libraries + string(os.PathListSeparator) + dir,
-		"PYTHONDONTWRITEBYTECODE=1", // keeps __pycache__ out of the source tree
-	}, more...)
+// command returns the command line that runs a script. With -S, it imports only the pinned requirements.
+func command(script string, args ...string) []string {
+	return append([]string{python, "-S", script}, args...)
 }
 
 func freeAddress(t *testing.T) string { return cluster.Network(t) + "1:7301" }
 
-// interpreter returns the path of a python3 that has pip.
-func interpreter() (string, error) {
-	return debian.Program("python3 with pip", func() (string, error) {
-		if err := exec.Command("python3", "-m", "pip", "--version").Run(); err != nil {
-			return "", err
-		}
-		return exec.LookPath("python3")
+// setUpPython finds the interpreter, and sets the variables that let it import the example and its libraries.
+func setUpPython(dir string) (err error) {
+	// The python3 in $PATH may be a wrapper script that takes longer to start than the interpreter.
+	python, err = debian.Program("python3 with pip", func() (string, error) {
+		path, err := exec.Command("python3", "-c", "import pip, sys; print(sys.executable, end='')").Output()
+		return string(path), err
 	}, "python3", "python3-pip")
+	if err != nil {
+		return err
+	}
+	libraries, errInstall := install(dir)
+	source, errSource := filepath.Abs(example)
+	return errors.Join(errInstall, errSource,
+		os.Setenv("PYTHONPATH", libraries+string(os.PathListSeparator)+source),
+		os.Setenv("PYTHONDONTWRITEBYTECODE", "1"), // keeps __pycache__ out of the source tree
+	)
 }
 
 // install installs the pinned requirements in the user's cache directory, or in dir if there is none, and
@@ -98,4 +93,11 @@ func install(dir string) (string, error) {
 		return "", err
 	}
 	return target, nil
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
 }

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -49,9 +50,7 @@ func (c target) posingAs(identity string) context.Context {
 }
 
 func TestParticipantPort(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		cfg.Nodes = 1
-		c := newTarget(t, cfg)
+	onBothTargets(t, 1, func(t *testing.T, c target) {
 		p := c.forgedPrepare("write")
 		c.attack("write without the coordinator", func(a attacker) error {
 			_, err := c.seats(a).Prepare(c.posingAs("node/n1"), p)
@@ -78,6 +77,8 @@ func TestParticipantPort(t *testing.T) {
 	})
 }
 
+func TestFalseEndpoints(t *testing.T) { onBothTargets(t, 1, scanPorts, impersonateParticipant) }
+
 // impostor answers like a participant and stores nothing.
 type impostor struct {
 	pb.UnimplementedParticipantServer
@@ -98,27 +99,23 @@ func (impostor) Commit(_ context.Context, r *pb.CommitRequest) (*pb.SettleRespon
 
 // An attacker's server replaces a participant, so that a committed transaction has no effect. It is refused even if
 // an operator registers it.
-func TestImpersonateAParticipant(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		cfg.Nodes = 1
-		c := newTarget(t, cfg)
-		c.attack("replace the endpoint", func(a attacker) error {
-			listener, server := must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer(grpc.Creds(a.credentials()))
-			pb.RegisterParticipantServer(server, impostor{victim: c.describe()})
-			go server.Serve(listener)
-			t.Cleanup(server.Stop)
-			if err := c.register(a, "seats", listener.Addr().String()); err == nil {
-				return nil
-			}
-			return c.register(c.as(auth.Admin), "seats", listener.Addr().String())
-		})
-		c.commit()
-		kv := pb.NewKVClient(c.as(auth.Admin).grpc(t, c.Participants["seats"].Endpoint))
-		sold := must(kv.Scan(c.ctx(), &pb.ScanRequest{Participant: "seats"})).GetItems()[0].GetValueJson()
-		if (string(sold) != "2") != c.insecure {
-			t.Errorf("%s are sold after two commits", sold)
+func impersonateParticipant(t *testing.T, c target) {
+	c.attack("replace the endpoint", func(a attacker) error {
+		listener, server := must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer(grpc.Creds(a.credentials()))
+		pb.RegisterParticipantServer(server, impostor{victim: c.describe()})
+		go server.Serve(listener)
+		t.Cleanup(server.Stop)
+		if err := c.register(a, "seats", listener.Addr().String()); err == nil {
+			return nil
 		}
+		return c.register(c.as(auth.Admin), "seats", listener.Addr().String())
 	})
+	c.commit()
+	kv := pb.NewKVClient(c.as(auth.Admin).grpc(t, c.Participants["seats"].Endpoint))
+	sold := must(kv.Scan(c.ctx(), &pb.ScanRequest{Participant: "seats"})).GetItems()[0].GetValueJson()
+	if (string(sold) != "2") != c.insecure {
+		t.Errorf("%s are sold after two commits", sold)
+	}
 }
 
 func (c target) register(a attacker, name, endpoint string) error {
@@ -127,50 +124,46 @@ func (c target) register(a attacker, name, endpoint string) error {
 }
 
 // An attacker learns from the errors of a registration which ports the leader can reach.
-func TestScanPorts(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		cfg.Nodes = 1
-		c := newTarget(t, cfg)
-		c.attack("scan ports", func(a attacker) error {
-			probe := func(address string) string {
-				e := rpc.FromError(c.register(a, "mallory", address))
-				named := regexp.MustCompile(regexp.QuoteMeta(address) + `\b`) // not the node's own port, which may start alike
-				if !named.MatchString(e.Message) {
-					return "the request is refused"
-				}
-				return named.ReplaceAllString(e.Message, "ADDRESS")
+func scanPorts(_ *testing.T, c target) {
+	c.attack("scan ports", func(a attacker) error {
+		probe := func(address string) string {
+			e := rpc.FromError(c.register(a, "mallory", address))
+			named := regexp.MustCompile(regexp.QuoteMeta(address) + `\b`) // not the node's own port, which may start alike
+			if !named.MatchString(e.Message) {
+				return "the request is refused"
 			}
-			if closed := probe("127.0.0.1:1"); closed == probe(c.Participants["seats"].Endpoint) {
-				return errors.New(closed)
-			}
-			return nil
-		})
+			return named.ReplaceAllString(e.Message, "ADDRESS")
+		}
+		if closed := probe("127.0.0.1:1"); closed == probe(c.Participants["seats"].Endpoint) {
+			return errors.New(closed)
+		}
+		return nil
 	})
 }
 
-func TestNodePort(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		c := newTarget(t, cfg)
-		c.attack("ask for the outcomes of another participant", func(a attacker) error {
-			req := &pb.OutcomesRequest{Participant: "seats", Branches: []*pb.BranchRef{c.forgedPrepare("x").GetBranch()}}
-			_, err := pb.NewCoordinatorClient(a.grpc(t, c.MustLead().RPC)).Outcomes(c.posingAs("participant/seats"), req)
-			return err
-		})
-		const elsewhere = "127.0.0.1:1"
-		c.attack("redirect the calls to the leader", func(a attacker) error {
-			leader := c.MustLead()
-			req := &pb.AnnounceRequest{ClusterId: c.describe().GetClusterId(), Node: &pb.NodeInfo{Id: leader.ID, RpcAddress: elsewhere, HttpAddress: elsewhere}}
-			node := pb.NewClusterClient(a.grpc(t, leader.RPC))
-			for ctx := c.ctx(); ; { // the leader may announce its real address in between
-				if _, err := node.Announce(ctx, req); err != nil {
-					return err
-				}
-				if strings.Contains(fmt.Sprint(node.Status(ctx, &pb.StatusRequest{})), elsewhere) {
-					return nil
-				}
-			}
-		}, auth.Admin, auth.Node.Named("n9"))
+func TestNodePorts(t *testing.T) { onBothTargets(t, 3, forgeCalls, forgeVoteRequest) }
+
+// An attacker calls the leader in the name of a participant, and of the leader itself.
+func forgeCalls(t *testing.T, c target) {
+	c.attack("ask for the outcomes of another participant", func(a attacker) error {
+		req := &pb.OutcomesRequest{Participant: "seats", Branches: []*pb.BranchRef{c.forgedPrepare("x").GetBranch()}}
+		_, err := pb.NewCoordinatorClient(a.grpc(t, c.MustLead().RPC)).Outcomes(c.posingAs("participant/seats"), req)
+		return err
 	})
+	const elsewhere = "127.0.0.1:1"
+	c.attack("redirect the calls to the leader", func(a attacker) error {
+		leader := c.MustLead()
+		req := &pb.AnnounceRequest{ClusterId: c.describe().GetClusterId(), Node: &pb.NodeInfo{Id: leader.ID, RpcAddress: elsewhere, HttpAddress: elsewhere}}
+		node := pb.NewClusterClient(a.grpc(t, leader.RPC))
+		for ctx := c.ctx(); ; { // the leader may announce its real address in between
+			if _, err := node.Announce(ctx, req); err != nil {
+				return err
+			}
+			if strings.Contains(fmt.Sprint(node.Status(ctx, &pb.StatusRequest{})), elsewhere) {
+				return nil
+			}
+		}
+	}, auth.Admin, auth.Node.Named("n9"))
 }
 
 // The certificate of a node gives its rights only while the node is a member.
@@ -198,6 +191,9 @@ func TestCertificateOfARemovedNode(t *testing.T) {
 		t.Fatalf("of 5 calls, %d of a member and %d of another node are refused", member, stranger)
 	}
 	must(c.Client.RemoveMember(c.ctx(), &pb.RemoveMemberRequest{Node: removed.ID}))
-	cluster.Eventually(t, cluster.Patience, "all calls of the removed node are refused", func() bool { return refusals(removed.ID) == 5 })
+	cluster.Eventually(t, cluster.Patience, "all calls of the removed node are refused", func() bool {
+		time.Sleep(100 * time.Millisecond) // paces the TLS handshakes
+		return refusals(removed.ID) == 5
+	})
 	c.commit()
 }

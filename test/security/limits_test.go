@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -28,8 +29,7 @@ import (
 
 // Silent connections to all ports keep neither nodes nor clients from connecting.
 func TestSilentConnections(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		c := newTarget(t, cfg)
+	onBothTargets(t, 3, func(t *testing.T, c target) {
 		var opened atomic.Int64
 		hold := func(conn net.Conn) {
 			opened.Add(1)
@@ -94,9 +94,7 @@ func incompletePost(conn net.Conn) int {
 
 // A server drops the incomplete requests that exceed its limit, and serves complete ones.
 func TestIncompleteRequests(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		cfg.Nodes = 1
-		c := newTarget(t, cfg)
+	onBothTargets(t, 1, func(t *testing.T, c target) {
 		node, a := c.Nodes[0], c.as(mallory)
 		expectDropped := func(name string, sent, kept int, dropped func() bool) {
 			t.Run(name, func(t *testing.T) {
@@ -127,10 +125,22 @@ func TestIncompleteRequests(t *testing.T) {
 	})
 }
 
-// The limit on incomplete requests does not count those that a stream has delivered.
-func TestLongStream(t *testing.T) {
+func TestOversizedInput(t *testing.T) {
 	t.Parallel()
 	c := newTarget(t, local.Config{Nodes: 1})
+	slow := must(c.as(mallory).dial(t.Context(), c.Nodes[0].HTTP))
+	must(io.WriteString(slow, "GET / HTTP/1.1\r\nHost: localhost\r\n"))
+	t.Run("large requests", func(t *testing.T) { largeRequests(t, target{Cluster: c.For(t)}) })
+	t.Run("a long stream", func(t *testing.T) { longStream(t, target{Cluster: c.For(t)}) })
+	t.Run("expensive lists", func(t *testing.T) { expensiveLists(t, target{Cluster: c.For(t)}) })
+	_ = slow.SetDeadline(time.Now().Add(cluster.Patience))
+	if _, err := io.Copy(io.Discard, slow); err != nil {
+		t.Errorf("the node does not close a connection with incomplete headers: %v", err)
+	}
+}
+
+// The limit on incomplete requests does not count those that a stream has delivered.
+func longStream(t *testing.T, c target) {
 	stream := must(pb.NewCallsClient(c.as(mallory).grpc(t, c.Nodes[0].RPC)).Carry(c.ctx()))
 	for i := range 40 {
 		_ = stream.Send(&pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: "/none", Request: zeros[:1<<20]}}})
@@ -141,9 +151,7 @@ func TestLongStream(t *testing.T) {
 }
 
 // The lists of one identity wait for each other, and those of another identity pass them.
-func TestExpensiveLists(t *testing.T) {
-	t.Parallel()
-	c := newTarget(t, local.Config{Nodes: 1})
+func expensiveLists(t *testing.T, c target) {
 	c.fill(500)
 	const path = "/v1/transactions?limit=500"
 	list := func() { cluster.Request(c.ctx(), "GET", c.URL(c.Nodes[0])+path, nil, "").Expect(t, http.StatusOK) }
@@ -158,14 +166,8 @@ func TestExpensiveLists(t *testing.T) {
 	}
 }
 
-func TestOversizedInput(t *testing.T) {
-	t.Parallel()
-	c := newTarget(t, local.Config{Nodes: 1})
-	a := c.as(mallory)
-	slow := must(a.dial(c.ctx(), c.Nodes[0].HTTP))
-	must(io.WriteString(slow, "GET / HTTP/1.1\r\nHost: localhost\r\n"))
-
-	node := pb.NewCoordinatorClient(a.grpc(t, c.Nodes[0].RPC))
+func largeRequests(t *testing.T, c target) {
+	node := pb.NewCoordinatorClient(c.as(mallory).grpc(t, c.Nodes[0].RPC))
 	_, err := node.Get(c.ctx(), &pb.GetRequest{Id: strings.Repeat("x", 2*rpc.MaxRequestBytes)}, grpc.UseCompressor(gzip.Name))
 	if code := status.Code(err); code != codes.Unimplemented && code != codes.ResourceExhausted {
 		t.Errorf("a compression bomb: %v", err)
@@ -180,8 +182,5 @@ func TestOversizedInput(t *testing.T) {
 		} else if i == 30 {
 			t.Fatalf("a list grows without a limit: %v", r)
 		}
-	}
-	if _, err := io.Copy(io.Discard, slow); err != nil {
-		t.Errorf("the node does not close a connection with incomplete headers: %v", err)
 	}
 }

@@ -54,6 +54,17 @@ func inBothModes(t *testing.T, test func(t *testing.T, cfg local.Config)) {
 	t.Run("default", func(t *testing.T) { test(t, local.Config{}) })
 }
 
+// onBothTargets runs attacks in order on one new cluster for each mode.
+func onBothTargets(t *testing.T, nodes int, attacks ...func(*testing.T, target)) {
+	inBothModes(t, func(t *testing.T, cfg local.Config) {
+		cfg.Nodes = nodes
+		c := newTarget(t, cfg)
+		for _, attack := range attacks {
+			attack(t, c)
+		}
+	})
+}
+
 func (c target) ctx() context.Context { return cluster.Within(c.T, cluster.Patience) }
 
 func (c target) submit(ops string) (*pb.TransactionResponse, error) {

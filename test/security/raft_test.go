@@ -104,11 +104,10 @@ func (a attacker) eraseLog(ctx context.Context, victim, leader *local.Node, kept
 
 // An attacker at the Raft ports erases a committed transaction from a majority.
 func TestEraseTheLog(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		c := newTarget(t, cfg)
+	onBothTargets(t, 3, func(t *testing.T, c target) {
 		before := must(c.Client.Status(c.ctx(), c.MustLead().RPC))
 		id := c.commit().GetId()
-		must(c.StateHashes(c.ctx())) // waits until all nodes have it
+		c.CatchUp()
 		for _, p := range c.Processes() {
 			c.Kill(p)
 		}
@@ -130,32 +129,29 @@ func TestEraseTheLog(t *testing.T) {
 }
 
 // An attacker poses as a candidate with a high term and a long log. The leader steps down and votes for it.
-func TestForgeAVoteRequest(t *testing.T) {
-	inBothModes(t, func(t *testing.T, cfg local.Config) {
-		const term = 1000
-		c := newTarget(t, cfg)
-		victim := c.MustLead()
-		candidate := c.Nodes[(slices.Index(c.Nodes, victim)+1)%len(c.Nodes)]
-		c.attack("request a vote", func(a attacker) error {
-			transport, err := a.poseAs(c.ctx(), victim, candidate)
-			if err != nil {
-				return err
-			}
-			defer transport.Close()
-			req := &raft.RequestVoteRequest{
-				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(candidate.ID), Addr: []byte(candidate.ID)},
-				Term:      term, LastLogTerm: term - 1, LeadershipTransfer: true,
-			}
-			var resp raft.RequestVoteResponse
-			if err := transport.RequestVote("", "", req, &resp); err != nil || !resp.Granted {
-				return fmt.Errorf("RequestVote: %+v, %v", resp, err)
-			}
-			return nil
-		}, auth.Admin, auth.Node.Named("n9"))
-		if got := must(c.Client.Status(c.ctx(), victim.RPC)).GetTerm(); (got >= term) != c.insecure {
-			t.Errorf("the victim is in term %d", got)
+func forgeVoteRequest(t *testing.T, c target) {
+	const term = 1000
+	victim := c.MustLead()
+	candidate := c.Nodes[(slices.Index(c.Nodes, victim)+1)%len(c.Nodes)]
+	c.attack("request a vote", func(a attacker) error {
+		transport, err := a.poseAs(c.ctx(), victim, candidate)
+		if err != nil {
+			return err
 		}
-	})
+		defer transport.Close()
+		req := &raft.RequestVoteRequest{
+			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(candidate.ID), Addr: []byte(candidate.ID)},
+			Term:      term, LastLogTerm: term - 1, LeadershipTransfer: true,
+		}
+		var resp raft.RequestVoteResponse
+		if err := transport.RequestVote("", "", req, &resp); err != nil || !resp.Granted {
+			return fmt.Errorf("RequestVote: %+v, %v", resp, err)
+		}
+		return nil
+	}, auth.Admin, auth.Node.Named("n9"))
+	if got := must(c.Client.Status(c.ctx(), victim.RPC)).GetTerm(); (got >= term) != c.insecure {
+		t.Errorf("the victim is in term %d", got)
+	}
 }
 
 // startAlone starts n and waits until it serves.

@@ -1,11 +1,10 @@
 package sim
 
 import (
-	"context"
-	"encoding/json"
-	"fmt"
+	"cmp"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -14,23 +13,19 @@ import (
 	"github.com/concordat-tx/concordat/test/history"
 )
 
-// data is the final content of all participants.
-type data map[cell]string
-
-func (sim *simulation) readAll() data {
-	all := data{}
+// readAll returns the final content of all participants by host/key, or nil after a failure.
+func (sim *simulation) readAll() map[string]string {
+	all := map[string]string{}
 	for _, host := range sim.participantHosts {
 		for after, more := "", true; more; {
-			ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-			r, err := sim.client.ScanKV(ctx, host, &pb.ScanRequest{After: after, Limit: 5000})
-			cancel()
+			r, err := sim.client.ScanKV(sim.within(30*time.Second), host, &pb.ScanRequest{After: after, Limit: 5000})
 			if err != nil {
 				sim.fail("scan %s: %v", host, err)
 				return nil
 			}
 			for _, item := range r.GetItems() {
 				after = item.GetKey()
-				all[cell{host, after}] = string(item.GetValueJson())
+				all[host+"/"+after] = string(item.GetValueJson())
 			}
 			more = r.GetMore()
 		}
@@ -44,9 +39,7 @@ func (l *load) resolveUnknown() {
 		if t.outcome != pb.Outcome_OUTCOME_UNSPECIFIED || t.rejected {
 			continue
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-		r, err := l.sim.client.Abort(ctx, &pb.AbortRequest{Id: t.id, Since: &t.since})
-		cancel()
+		r, err := l.sim.client.Abort(l.sim.within(30*time.Second), &pb.AbortRequest{Id: t.id, Since: &t.since})
 		switch {
 		case rpc.ReasonOf(err) == rpc.ReasonExpired: // the cluster has forgotten it; audit infers the outcome from the data
 		case err != nil:
@@ -57,13 +50,14 @@ func (l *load) resolveUnknown() {
 	}
 }
 
-// audit compares the outcomes that clients received with the participants' data.
-func (l *load) audit(all data) {
+// audit compares the outcomes that clients received with the participants' data, and checks that all transactions,
+// plain reads and the final lists are strictly serializable.
+func (l *load) audit(all map[string]string) {
 	sim := l.sim
 	for _, t := range l.txns {
 		var has []string
 		for _, host := range t.participants {
-			switch v, ok := all[cell{host, t.mark()}]; {
+			switch v, ok := all[host+"/"+t.mark()]; {
 			case v == "1":
 				has = append(has, host)
 			case ok:
@@ -81,73 +75,40 @@ func (l *load) audit(all data) {
 			t.outcome = pb.Outcome_COMMIT // inferred from the data
 		}
 	}
-	sum, final := 0, map[cell][]int{}
-	for c, v := range all {
-		var err error
-		if strings.HasPrefix(c.key, "acct/") {
-			n := 0
-			if err = json.Unmarshal([]byte(v), &n); n < 0 {
-				err = fmt.Errorf("overdrawn")
+	sum, final := 0, &txn{id: "final read", outcome: pb.Outcome_COMMIT, began: time.Now(), ended: time.Now().Add(1)}
+	for _, key := range slices.Sorted(maps.Keys(all)) {
+		if strings.Contains(key, "/list/") {
+			l.recordRead(final, key, []byte(all[key]))
+		} else if strings.Contains(key, "/acct/") {
+			balance, err := strconv.Atoi(all[key])
+			if sum += balance; err != nil || balance < 0 {
+				sim.fail("the balance of %s is %s", key, all[key])
 			}
-			sum += n
-		} else if strings.HasPrefix(c.key, "list/") {
-			var list []int
-			err = json.Unmarshal([]byte(v), &list)
-			final[c] = list
-		}
-		if err != nil {
-			sim.fail("%v is %s: %v", c, v, err)
 		}
 	}
 	if want := len(sim.participantHosts) * accounts * initialBalance; sum != want {
 		sim.fail("total balance is %d, want %d", sum, want)
 	}
-	l.auditLists(final)
-}
-
-// auditLists checks that all transactions, plain reads and the final lists are strictly serializable.
-func (l *load) auditLists(final map[cell][]int) {
-	began := l.sim.began
 	var txns []*history.Txn
-	for _, t := range slices.Concat(l.txns, l.plainReads) {
-		txns = append(txns, t.history(began))
+	for _, t := range slices.Concat(l.txns, l.plainReads, []*txn{final}) {
+		txns = append(txns, t.history(sim.began))
 	}
-	end := &history.Txn{ID: "final read", Outcome: history.Committed, Call: int64(time.Since(began)), Return: int64(time.Since(began)) + 1, Ops: reads(final)}
-	found := history.CheckLists(append(txns, end))
-	for _, a := range found.Anomalies {
-		l.sim.fail("%s", a)
+	for _, a := range history.CheckLists(txns).Anomalies {
+		sim.fail("%s", a)
 	}
 }
 
-// history converts t for the checker. In each branch the append, if any, precedes the read.
+// history converts t for the checker of strict serializability.
 func (t *txn) history(began time.Time) *history.Txn {
-	h := &history.Txn{ID: t.id, Outcome: history.Unknown, Call: int64(t.began.Sub(began)), Return: int64(time.Since(began))}
+	h := &history.Txn{ID: t.id, Outcome: history.Unknown, Ops: t.ops}
+	h.Call, h.Return = int64(t.began.Sub(began)), int64(cmp.Or(t.ended, time.Now()).Sub(began))
 	switch {
 	case t.outcome == pb.Outcome_COMMIT:
 		h.Outcome = history.Committed
 	case t.outcome == pb.Outcome_ABORT || t.rejected:
 		h.Outcome = history.Aborted
 	}
-	if !t.ended.IsZero() {
-		h.Return = int64(t.ended.Sub(began))
-	}
-	for _, c := range t.appended {
-		h.Ops = append(h.Ops, history.Op{Key: c.String(), Append: true, Value: int64(t.n)})
-	}
-	h.Ops = append(h.Ops, reads(t.read)...)
 	return h
-}
-
-// reads converts lists to read operations, sorted by key.
-func reads(lists map[cell][]int) (ops []history.Op) {
-	for _, c := range slices.SortedFunc(maps.Keys(lists), func(a, b cell) int { return strings.Compare(a.String(), b.String()) }) {
-		list := make([]int64, len(lists[c]))
-		for i, n := range lists[c] {
-			list[i] = int64(n)
-		}
-		ops = append(ops, history.Op{Key: c.String(), List: list})
-	}
-	return ops
 }
 
 // auditAborts fails for each abort that was not caused by a condition, a conflict or a client's request (P9).

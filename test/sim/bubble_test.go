@@ -2,13 +2,17 @@ package sim
 
 import (
 	"bytes"
+	"context"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"regexp"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 )
 
 var bubble = regexp.MustCompile(`synctest bubble \d+`)
@@ -51,4 +55,38 @@ func openFiles(dir string) (list []string) {
 		}
 	}
 	return list
+}
+
+// sleep waits for d or until ctx is done.
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// poll waits for a condition in virtual time, and reports whether it holds.
+func poll(limit time.Duration, ok func() bool) bool {
+	for deadline := time.Now().Add(limit); !ok(); time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			return false
+		}
+	}
+	return true
+}
+
+// upTo returns a random duration below d.
+func upTo(random *rand.Rand, d time.Duration) time.Duration {
+	return time.Duration(random.Int64N(int64(d)))
+}
+
+// guard is a mutex for the fields that follow it.
+type guard struct{ mu sync.Mutex }
+
+func (g *guard) withLock(f func()) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	f()
 }

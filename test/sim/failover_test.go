@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -10,6 +9,7 @@ import (
 // TestFailoverTime measures, in virtual time, how long the cluster has no leader that serves. Each fault follows
 // as soon as the previous leader has restarted and caught up.
 func TestFailoverTime(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		name            string
 		closes          bool // the leader's connections close
@@ -22,12 +22,7 @@ func TestFailoverTime(t *testing.T) {
 			t.Parallel()
 			p := defaultProfile()
 			p.nodeDisk, p.latency, p.callFaultRate = 2*time.Millisecond, 200*time.Microsecond, 0
-			simulate(t, 1, p, func(sim *simulation) error {
-				_, stopLoad, err := sim.startLoad()
-				defer stopLoad()
-				if err != nil {
-					return err
-				}
+			simulate(t, 1, p, func(sim *simulation, _ *load) {
 				took := make([]time.Duration, 11)
 				for i := range took {
 					took[i] = sim.failover(c.closes)
@@ -35,9 +30,8 @@ func TestFailoverTime(t *testing.T) {
 				slices.Sort(took)
 				t.Log(took)
 				if took[len(took)/2] > c.median || took[len(took)-1] > c.longest {
-					return fmt.Errorf("failovers took %v; want a median of at most %v and none above %v", took, c.median, c.longest)
+					sim.fail("failovers took %v; want a median of at most %v and none above %v", took, c.median, c.longest)
 				}
-				return nil
 			})
 		})
 	}

@@ -1,16 +1,12 @@
 package sim
 
 import (
-	"path/filepath"
-
-	"errors"
-
-	"encoding/json"
-
 	"context"
+	"encoding/json"
+	"errors"
 	"math/rand/v2"
-	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -95,6 +91,11 @@ func follower(n *nemesis) string {
 	return n.pick(slices.DeleteFunc(slices.Clone(n.nodeHosts), func(host string) bool { return host == leader }))
 }
 
+// selectFaults returns the kinds that match, of those that the flag -faults allows.
+func selectFaults(match func(fault) bool) []fault {
+	return slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !match(f) || !strings.Contains(f.name, *only) })
+}
+
 // randomSubset returns all kinds or a random half of them, because one kind of fault can mask the effect of
 // another.
 func randomSubset(kinds []fault, seed uint64) []fault {
@@ -109,18 +110,20 @@ func randomSubset(kinds []fault, seed uint64) []fault {
 	return list
 }
 
-// wait sleeps for the random duration of a fault.
-func (n *nemesis) wait() {
+// duration returns the random duration of a fault.
+func (n *nemesis) duration() time.Duration {
 	limit := 2 * time.Second
 	if n.random.IntN(4) == 0 {
 		limit = 12 * time.Second
 	}
-	time.Sleep(50*time.Millisecond + time.Duration(n.random.Int64N(int64(limit)))) // paces the faults, in virtual time
+	return 50*time.Millisecond + upTo(n.random, limit)
 }
+
+func (n *nemesis) wait() { time.Sleep(n.duration()) } // paces the faults, in virtual time
 
 // run injects faults until ctx is done. No fault is active when it returns.
 func (n *nemesis) run(ctx context.Context, kinds []fault) {
-	for !n.failed() && sleep(ctx, time.Duration(n.random.Int64N(int64(n.profile.faultInterval)))) == nil {
+	for !n.failed() && sleep(ctx, upTo(n.random, n.profile.faultInterval)) == nil {
 		f := kinds[n.random.IntN(len(kinds))]
 		open, before := n.load.now()
 		n.tried++
@@ -178,9 +181,7 @@ func blackout(n *nemesis, _ string) bool {
 }
 
 func transferred(n *nemesis, to string) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-	defer cancel()
-	_, err := n.client.TransferLeadership(ctx, to)
+	_, err := n.client.TransferLeadership(n.within(5*time.Second), to)
 	return err == nil
 }
 
@@ -190,7 +191,7 @@ func isolated(inbound, outbound bool) func(n *nemesis, host string) bool {
 }
 
 func (n *nemesis) isolate(host string, others []string, inbound, outbound bool) bool {
-	before := n.dropped()
+	before := n.net.dropped.Load()
 	for _, other := range others {
 		if inbound && other != host {
 			n.net.cut(other, host)
@@ -203,31 +204,25 @@ func (n *nemesis) isolate(host string, others []string, inbound, outbound bool) 
 	for _, other := range others {
 		n.net.heal(other, host)
 	}
-	return n.dropped() > before
-}
-
-func (n *nemesis) dropped() (count int) {
-	n.net.withLock(func() { count = n.net.dropped })
-	return count
+	return n.net.dropped.Load() > before
 }
 
 // paused blocks a process's network and disk. Its clocks and goroutines keep running.
 func paused(n *nemesis, host string) bool {
-	_, _, d := n.processes[host].current()
+	d, until := n.processes[host].disk.Load(), time.Now().Add(n.duration())
 	n.net.freeze(host)
-	d.freeze()
-	n.wait()
-	d.thaw()
+	d.withLock(func() { d.pausedUntil = until })
+	time.Sleep(time.Until(until)) // paces the faults, in virtual time
 	n.net.thaw(host)
 	return true
 }
 
 func slowDisk(n *nemesis, host string) (seen bool) {
-	_, _, d := n.processes[host].current()
+	d := n.processes[host].disk.Load()
 	by := []time.Duration{20 * time.Millisecond, 150 * time.Millisecond, time.Second}[n.random.IntN(3)]
 	d.withLock(func() { d.slow = by })
 	n.wait()
-	d.withLock(func() { d.slow, seen = 0, d.slowed > 0 })
+	d.withLock(func() { d.slow, seen = 0, d.slowed })
 	return seen
 }
 
@@ -235,14 +230,14 @@ func slowDisk(n *nemesis, host string) (seen bool) {
 func failingDisk(err error) func(n *nemesis, host string) bool {
 	return func(n *nemesis, host string) (failed bool) {
 		p := n.processes[host]
-		_, _, d := p.current()
+		d := p.disk.Load()
 		d.withLock(func() { d.fail = err })
-		ended := n.poll(5*time.Second, p.exitRequested.Load)
-		d.withLock(func() { d.fail, failed = nil, d.failed > 0 })
+		ended := poll(5*time.Second, p.exitRequested.Load)
+		d.withLock(func() { d.fail, failed = nil, d.failed })
 		if !failed {
 			return false
 		}
-		if !ended && !n.poll(time.Second, p.exitRequested.Load) { // the write may still be in flight
+		if !ended && !poll(time.Second, p.exitRequested.Load) { // the write may still be in flight
 			n.fail("%s keeps running after a failed write: %v", host, err)
 		}
 		return killed(n, host)
@@ -253,7 +248,7 @@ func failingDisk(err error) func(n *nemesis, host string) bool {
 // test/model/steps.
 func clockJumps(n *nemesis, host string) bool {
 	p := n.processes[host]
-	p.skew.Store(n.random.Int64N(int64(48*time.Hour)) - int64(24*time.Hour))
+	p.skew.Store(int64(upTo(n.random, 48*time.Hour) - 24*time.Hour))
 	clockReads := p.clockReads.Load()
 	n.wait()
 	return p.clockReads.Load() > clockReads
@@ -277,9 +272,7 @@ func loseMessages(n *nemesis, _ string) bool {
 	n.messages.set(0.05 + 0.25*n.random.Float64())
 	n.wait()
 	n.messages.set(n.profile.callFaultRate)
-	n.messages.mu.Lock()
-	defer n.messages.mu.Unlock()
-	return n.messages.seen > 0
+	return n.messages.seen.Load()
 }
 
 // misrouted routes one participant's traffic to another participant.
@@ -288,22 +281,18 @@ func misrouted(n *nemesis, host string) bool {
 	if host == other {
 		return false
 	}
-	var before, after int
-	n.net.withLock(func() { n.net.alias[host], before = other, n.net.misrouted })
+	before := n.net.misrouted.Load()
+	n.net.withLock(func() { n.net.alias[host] = other })
 	n.net.reset(func(c *conn) bool { return c.to == host })
 	n.wait()
-	n.net.withLock(func() {
-		delete(n.net.alias, host)
-		after = n.net.misrouted
-	})
+	n.net.withLock(func() { delete(n.net.alias, host) })
 	n.net.reset(func(c *conn) bool { return c.to == other })
-	return after > before
+	return n.net.misrouted.Load() > before
 }
 
 // removed drains a participant under load, and registers it again (P18).
 func removed(n *nemesis, host string) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-	defer cancel()
+	ctx := n.within(30 * time.Second)
 	for {
 		p, err := n.client.RemoveParticipant(ctx, &pb.RemoveParticipantRequest{Name: host})
 		if err != nil {
@@ -330,11 +319,7 @@ func removed(n *nemesis, host string) bool {
 
 // checkNoOpenBranch fails if host has been removed while it has an open branch.
 func (n *nemesis) checkNoOpenBranch(host string) {
-	leader := n.leader()
-	if leader == "" {
-		return
-	}
-	n.processes[leader].view(func(m *fsm.Machine) {
+	n.viewLeader(func(m *fsm.Machine) {
 		if p := m.Participant(host); p == nil || p.State != fsm.ParticipantRemoved {
 			return
 		}
@@ -350,8 +335,7 @@ func (n *nemesis) checkNoOpenBranch(host string) {
 func (n *nemesis) copyData(host string) (dir, copied string) {
 	p := n.processes[host]
 	p.crash(true)
-	dir = p.clusterConfig(newDisk(n.random, 0)).DataDir
-	copied = dir + ".copy"
+	dir, copied = p.dir(), p.dir()+".copy"
 	n.check(os.CopyFS(copied, os.DirFS(dir)))
 	n.check(p.start())
 	return dir, copied
@@ -383,7 +367,7 @@ func olderCopy(n *nemesis, host string) bool {
 	dir, copied := n.copyData(host)
 	n.wait()
 	// A peer that missed the latest start would accept the copy and from then on reject the real data.
-	if !n.poll(10*time.Second, func() bool { return n.startRecordedByPeers(host) }) {
+	if !poll(10*time.Second, func() bool { return n.startRecordedByPeers(host) }) {
 		n.check(os.RemoveAll(copied))
 		return false
 	}
@@ -392,7 +376,7 @@ func olderCopy(n *nemesis, host string) bool {
 	n.check(os.Rename(dir, current))
 	n.check(os.Rename(copied, dir))
 	err := p.start()
-	if err == nil && !n.poll(10*time.Second, p.exitRequested.Load) || err != nil && !strings.Contains(err.Error(), "older copy") {
+	if err == nil && !poll(10*time.Second, p.exitRequested.Load) || err != nil && !strings.Contains(err.Error(), "older copy") {
 		n.fail("%s started on an older copy of its data: got error %v, want a rejection", host, err)
 	}
 	p.crash(true)
@@ -405,12 +389,10 @@ func olderCopy(n *nemesis, host string) bool {
 func cloned(n *nemesis, host string) bool {
 	_, copied := n.copyData(host)
 	defer os.RemoveAll(copied)
-	cfg := n.processes[host].clusterConfig(newDisk(rand.New(rand.NewPCG(n.draw(), 1)), 0))
-	var err error
-	cfg.Listener, err = n.net.listen("clone", raftAddress("clone"))
-	n.check(err)
+	cfg := n.processes[host].clusterConfig(newDisk(n.newRandom(), 0))
+	cfg.Listener = n.net.listen("clone:7101")
 	cfg.DataDir, cfg.Secure = copied, n.issue(auth.Node.Named(host)).SecureRaft
-	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return n.net.dial(ctx, "clone", addr) }
+	cfg.Dial = n.net.dialer("clone")
 	clone, err := cluster.Open(cfg)
 	if err == nil {
 		err = clone.Close(context.Background())

@@ -38,7 +38,7 @@ func (l *load) submitInteractively(ctx context.Context, c *client.Client, t *txn
 		if results[b.GetParticipant()], err = l.operate(ctx, scope, b, nil); err != nil {
 			return nil, err
 		}
-		switch delay := time.Duration(random.Int64N(int64(40 * time.Millisecond))); random.IntN(12) {
+		switch delay := upTo(random, 40*time.Millisecond); random.IntN(12) {
 		case 0:
 			_, _ = l.operate(ctx, scope, b, errOperation)
 		case 1: // a duplicate, whose response is dropped
@@ -48,7 +48,7 @@ func (l *load) submitInteractively(ctx context.Context, c *client.Client, t *txn
 				_, _ = l.operate(context.Background(), interactive.NewScope(scope.Transaction), b, nil)
 			})
 		}
-		_ = sleep(ctx, time.Duration(random.Int64N(int64(20*time.Millisecond))))
+		_ = sleep(ctx, upTo(random, 20*time.Millisecond))
 	}
 	if dies {
 		return nil, errCallerDied
@@ -61,7 +61,7 @@ func (l *load) submitInteractively(ctx context.Context, c *client.Client, t *txn
 
 // operate executes the payload of b in one operation, which then returns end.
 func (l *load) operate(ctx context.Context, scope *interactive.Scope, b *pb.Branch, end error) (result []byte, err error) {
-	_, store, _ := l.sim.processes[b.GetParticipant()].current()
+	store := l.sim.processes[b.GetParticipant()].store.Load()
 	if store == nil {
 		return nil, errCrashed
 	}
@@ -80,14 +80,9 @@ func (t *txn) mayBeLost() bool {
 // awaitAbandonedBranches waits for the branches that only a timeout of 10 s ends (H6, H7).
 func (sim *simulation) awaitAbandonedBranches() {
 	sim.mustPoll(interactive.DefaultIdleTimeout+quiescenceTimeout, "no interactive branch is left", func() bool {
-		return !slices.ContainsFunc(sim.participantHosts, func(host string) bool {
-			_, store, _ := sim.processes[host].current()
-			if store == nil {
-				return false
-			}
+		return !sim.anyStore(func(store *store) bool {
 			open, _ := store.server.ListOpen(context.Background(), nil)
-			held, _ := store.kv.Held(context.Background())
-			return len(open.GetBranches()) > 0 || slices.ContainsFunc(held, func(b participant.PreparedBranch) bool { return b.Interactive })
+			return len(open.GetBranches()) > 0 || slices.ContainsFunc(sim.held(store), func(b participant.PreparedBranch) bool { return b.Interactive })
 		})
 	})
 }

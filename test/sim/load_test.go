@@ -11,12 +11,11 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/history"
 )
 
 const (
@@ -39,9 +38,8 @@ type txn struct {
 	rejected     bool // definitely never begun
 	err          error
 	began, ended time.Time
-	appended     []cell         // the lists to which it appends n
-	read         map[cell][]int // the lists it read
-	gaveUp       bool           // its Submit ended without an outcome
+	ops          []history.Op // its appends of n, and then the lists that it read
+	gaveUp       bool         // its Submit ended without an outcome
 	// Of an interactive transaction: the results by participant, and whether an operation was delivered twice.
 	results    map[string][]byte
 	duplicated bool
@@ -50,21 +48,45 @@ type txn struct {
 // mark returns the key that counts the executions of t.
 func (t *txn) mark() string { return fmt.Sprintf("done/%06d", t.n) }
 
-// cell is a key of a participant.
-type cell struct{ participant, key string }
-
-func (c cell) String() string { return c.participant + "/" + c.key }
-
 // load runs the clients and records their results.
 type load struct {
-	sim *simulation
-	all sync.WaitGroup
+	sim    *simulation
+	all    sync.WaitGroup
+	cancel func() // tells the clients to stop
 
 	mu         sync.Mutex // guards the fields below
 	next       int
 	txns       []*txn
 	plainReads []*txn
 	open       int // transactions in flight
+}
+
+// start opens the accounts and starts the clients.
+func (l *load) start() error {
+	req := &pb.SubmitRequest{Id: new("opening"), Wait: pb.Wait_COMPLETED}
+	var ops []string
+	for k := range accounts {
+		ops = append(ops, fmt.Sprintf(`{"op":"put","key":"acct/%d","value":%d}`, k, initialBalance))
+	}
+	for _, host := range l.sim.participantHosts {
+		req.Branches = append(req.Branches, cluster.Branch(host, strings.Join(ops, ",")))
+	}
+	if r, err := l.sim.client.SubmitProto(l.sim.ctx, req); r.GetOutcome() != pb.Outcome_COMMIT {
+		return fmt.Errorf("open the accounts: %v, %v", r, err)
+	}
+	ctx, cancel := context.WithCancel(l.sim.ctx)
+	l.cancel = cancel
+	for i := range l.sim.profile.clients {
+		random := l.sim.newRandom()
+		l.all.Go(func() { l.client(ctx, fmt.Sprintf("c%d", i+1), random) })
+	}
+	return nil
+}
+
+// stop waits until the clients have ended their transactions.
+func (l *load) stop() {
+	l.cancel()
+	l.all.Wait()
 }
 
 // now returns the number of transactions in flight and the number begun so far.
@@ -74,28 +96,11 @@ func (l *load) now() (open, begun int) {
 	return l.open, l.next
 }
 
-// prepare opens the accounts.
-func (l *load) prepare(ctx context.Context) error {
-	req := &pb.SubmitRequest{Id: proto.String("opening"), Wait: pb.Wait_COMPLETED}
-	for _, host := range l.sim.participantHosts {
-		var ops []string
-		for k := range accounts {
-			ops = append(ops, fmt.Sprintf(`{"op":"put","key":"acct/%d","value":%d}`, k, initialBalance))
-		}
-		req.Branches = append(req.Branches, cluster.Branch(host, strings.Join(ops, ",")))
-	}
-	r, err := l.sim.client.SubmitProto(ctx, req)
-	if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
-		err = fmt.Errorf("creating the accounts aborted: %v", r.GetReason())
-	}
-	return err
-}
-
 // client runs transactions and plain reads until ctx is done.
 func (l *load) client(ctx context.Context, host string, random *rand.Rand) {
 	c := l.sim.newClient(host)
-	defer func() { _ = c.Close() }()
-	for sleep(ctx, time.Duration(random.Int64N(int64(l.sim.profile.pause)))) == nil {
+	defer c.Close()
+	for sleep(ctx, upTo(random, l.sim.profile.pause)) == nil {
 		if random.IntN(5) == 0 {
 			l.plainRead(c, random)
 		} else {
@@ -107,21 +112,19 @@ func (l *load) client(ctx context.Context, host string, random *rand.Rand) {
 // plainRead atomically reads the current lists of one participant outside a transaction (P13).
 func (l *load) plainRead(c *client.Client, random *rand.Rand) {
 	host := l.sim.participantHosts[random.IntN(len(l.sim.participantHosts))]
-	t := &txn{n: -1, id: "read", read: map[cell][]int{}, began: time.Now()}
+	t := &txn{id: "read", began: time.Now()}
 	_, begun := l.now()
 	var keys []string
 	for k := range lists {
 		keys = append(keys, fmt.Sprintf("list/%d/%d", begun/epoch, k))
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
-	defer cancel()
-	items, err := c.ReadKV(ctx, host, keys...)
+	items, err := c.ReadKV(l.sim.within(clientTimeout), host, keys...)
 	if err != nil {
 		return // a read may fail; only wrong results are violations
 	}
 	t.ended, t.outcome = time.Now(), pb.Outcome_COMMIT
 	for _, item := range items {
-		l.recordRead(t, host, item.GetKey(), item.GetValueJson())
+		l.recordRead(t, host+"/"+item.GetKey(), item.GetValueJson())
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -129,14 +132,12 @@ func (l *load) plainRead(c *client.Client, random *rand.Rand) {
 }
 
 // recordRead records a list that t read. A missing key is an empty list.
-func (l *load) recordRead(t *txn, host, key string, value []byte) {
-	list := []int{}
-	if len(value) > 0 {
-		if err := json.Unmarshal(value, &list); err != nil {
-			l.sim.fail("%s: %s of %s is %s: %v", t.id, key, host, value, err)
-		}
+func (l *load) recordRead(t *txn, key string, value []byte) {
+	list := []int64{}
+	if err := json.Unmarshal(value, &list); err != nil && len(value) > 0 {
+		l.sim.fail("%s: %s is %s: %v", t.id, key, value, err)
 	}
-	t.read[cell{host, key}] = list
+	t.ops = append(t.ops, history.Op{Key: key, List: list})
 }
 
 // checkNoneBegan fails if a transaction began at host after its removal started.
@@ -154,19 +155,19 @@ func (l *load) checkNoneBegan(host string, closed time.Time) {
 func (l *load) runTxn(c *client.Client, random *rand.Rand) {
 	l.mu.Lock()
 	l.next++
-	t := &txn{n: l.next, id: fmt.Sprintf("t-%d", l.next), read: map[cell][]int{}, began: time.Now()}
+	t := &txn{n: l.next, id: fmt.Sprintf("t-%d", l.next), began: time.Now()}
 	l.txns = append(l.txns, t)
 	l.open++
 	l.mu.Unlock()
 	req := l.request(t, random)
 	limit := clientTimeout
 	if random.IntN(20) == 0 {
-		limit = time.Duration(1 + random.Int64N(int64(50*time.Millisecond))) // simulates a client crash
+		limit = 1 + upTo(random, 50*time.Millisecond) // simulates a client crash
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	if random.IntN(25) == 0 { // race an Abort against the decision
-		after := time.Duration(random.Int64N(int64(300 * time.Millisecond)))
+		after := upTo(random, 300*time.Millisecond)
 		l.all.Go(func() {
 			if sleep(ctx, after) == nil {
 				_, _ = c.Abort(ctx, &pb.AbortRequest{Id: *req.Id}) // the audit checks the outcome
@@ -182,9 +183,7 @@ func (l *load) runTxn(c *client.Client, random *rand.Rand) {
 	}
 	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok { // resolve it by id (P10)
 		t.id, t.since, t.gaveUp = unknown.ID, unknown.Since, true
-		ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
-		defer cancel()
-		if r, err = c.Abort(ctx, &pb.AbortRequest{Id: t.id, Since: &t.since}); err != nil {
+		if r, err = c.Abort(l.sim.within(clientTimeout), &pb.AbortRequest{Id: t.id, Since: &t.since}); err != nil {
 			err = &rpc.UnknownOutcome{ID: t.id, Since: t.since, Err: err}
 		}
 	}
@@ -202,7 +201,7 @@ func (l *load) request(t *txn, random *rand.Rand) *pb.SubmitRequest {
 	hosts := slices.Clone(l.sim.participantHosts)
 	random.Shuffle(len(hosts), func(i, j int) { hosts[i], hosts[j] = hosts[j], hosts[i] })
 	t.participants = hosts[:1+random.IntN(len(hosts))]
-	req := &pb.SubmitRequest{Id: proto.String(t.id), Wait: pb.Wait(random.IntN(2))}
+	req := &pb.SubmitRequest{Id: new(t.id), Wait: pb.Wait(random.IntN(2))}
 	amount := 1 + random.IntN(30)
 	for i, host := range t.participants {
 		ops := fmt.Sprintf(`{"op":"add","key":%q,"delta":1}`, t.mark())
@@ -212,7 +211,7 @@ func (l *load) request(t *txn, random *rand.Rand) *pb.SubmitRequest {
 		key := fmt.Sprintf("list/%d/%d", t.n/epoch, random.IntN(lists))
 		if random.IntN(3) > 0 {
 			ops += fmt.Sprintf(`,{"op":"append","key":%q,"value":%d}`, key, t.n)
-			t.appended = append(t.appended, cell{host, key})
+			t.ops = append(t.ops, history.Op{Key: host + "/" + key, Append: true, Value: int64(t.n)})
 		}
 		req.Branches = append(req.Branches, cluster.Branch(host, ops+fmt.Sprintf(`,{"op":"get","key":%q}`, key)))
 	}
@@ -245,7 +244,7 @@ func (l *load) recordResponse(t *txn, r *pb.TransactionResponse, err error) {
 		}
 		for _, op := range result.Results {
 			if strings.HasPrefix(op.Key, "list/") {
-				l.recordRead(t, b.GetParticipant(), op.Key, op.Value)
+				l.recordRead(t, b.GetParticipant()+"/"+op.Key, op.Value)
 			}
 		}
 	}

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -20,7 +18,7 @@ const changeTimeout = 2 * time.Minute
 
 // TestSimMembership injects only membership changes. They must abort no transaction.
 func TestSimMembership(t *testing.T) {
-	runSeeds(t, time.Minute/2, slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !strings.HasPrefix(f.name, "membership") }))
+	runSeeds(t, time.Minute/2, func(f fault) bool { return strings.HasPrefix(f.name, "membership") })
 }
 
 // disturb runs change. Mostly, another node than host fails meanwhile, preferably the leader.
@@ -28,7 +26,7 @@ func (n *nemesis) disturb(host string, change func()) bool {
 	var changing sync.WaitGroup
 	changing.Go(change)
 	defer changing.Wait()
-	time.Sleep(time.Duration(n.random.Int64N(int64(50 * time.Millisecond << n.random.IntN(6))))) // paces the faults, in virtual time
+	time.Sleep(upTo(n.random, 50*time.Millisecond<<n.random.IntN(6))) // paces the faults, in virtual time
 	victim := n.leader()
 	if victim == "" || n.random.IntN(3) == 0 {
 		victim = anyNode(n)
@@ -55,7 +53,7 @@ func (sim *simulation) retry(what string, change func(context.Context) error) {
 // join starts p as a new member with an empty directory, and waits until its promotion is committed.
 func (p *process) join() {
 	sim := p.sim
-	sim.check(os.RemoveAll(filepath.Join(sim.dir, p.host)))
+	sim.check(os.RemoveAll(p.dir()))
 	sim.retry(p.host+" joins", func(ctx context.Context) error {
 		cfg := p.nodeConfig(nil)
 		cfg.Replaces = p.host
@@ -65,9 +63,8 @@ func (p *process) join() {
 		if err := p.start(); err != nil {
 			return err
 		}
-		running, _, _ := p.current()
 		sim.mustPoll(changeTimeout, p.host+" votes", func() bool {
-			st := running.Replica().Status()
+			st := p.node.Load().Replica().Status()
 			return st.Voter && st.CommitIndex == st.LastIndex
 		})
 		return nil
@@ -76,7 +73,7 @@ func (p *process) join() {
 
 // leave removes p and waits until it has noticed.
 func (p *process) leave() {
-	running, _, _ := p.current()
+	running := p.node.Load()
 	if running == nil {
 		return // its join has failed
 	}

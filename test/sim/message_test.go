@@ -4,6 +4,7 @@ import (
 	"context"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -15,19 +16,16 @@ import (
 // messages drops, delays, duplicates and reorders calls. TCP rules this out within a connection, but retries,
 // proxies and reconnects cause it.
 type messages struct {
-	mu     sync.Mutex // guards random, share and seen
+	ended context.Context
+	late  sync.WaitGroup // the duplicates
+	seen  atomic.Bool    // a call was affected
+
+	guard  // of the fields below
 	random *rand.Rand
 	share  float64 // fraction of calls to affect
-	seen   int     // calls affected so far
-	late   sync.WaitGroup
-	ended  context.Context
 }
 
-func (m *messages) set(share float64) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.share = share
-}
+func (m *messages) set(share float64) { m.withLock(func() { m.share = share }) }
 
 // callFault is the fault injected into one call.
 type callFault struct {
@@ -35,24 +33,17 @@ type callFault struct {
 	dropRequest, dropResponse bool
 }
 
-func (m *messages) draw() (x callFault) {
+func (m *messages) draw() callFault {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.random.Float64() >= m.share {
-		return x
+		return callFault{}
 	}
-	m.seen++
-	switch m.random.IntN(4) {
-	case 0:
-		x.dropRequest = true
-	case 1:
-		x.dropResponse = true
-	case 2:
-		x.delay = time.Duration(m.random.Int64N(int64(300 * time.Millisecond)))
-	case 3:
-		x.duplicateAfter = 1 + time.Duration(m.random.Int64N(int64(3*time.Second)))
-	}
-	return x
+	m.seen.Store(true)
+	return []callFault{
+		{dropRequest: true}, {dropResponse: true},
+		{delay: upTo(m.random, 300*time.Millisecond)}, {duplicateAfter: 1 + upTo(m.random, 3*time.Second)},
+	}[m.random.IntN(4)]
 }
 
 // intercept is a grpc.UnaryClientInterceptor.
@@ -64,12 +55,12 @@ func (m *messages) intercept(ctx context.Context, method string, req, reply any,
 	if x.dropRequest {
 		return status.Error(codes.Unavailable, "the request was lost")
 	}
-	// Clone the request for the duplicate: the client reuses the message with another id.
-	sent, fresh := proto.Clone(req.(proto.Message)), reply.(proto.Message).ProtoReflect().New().Interface()
 	err := call(ctx, method, req, reply, conn, opts...)
 	// Do not duplicate a rejected call; a proxy would not either. A Submit rejected during a participant's
 	// removal may legitimately begin if it arrives again later (P10).
 	if x.duplicateAfter > 0 && err == nil && m.ended.Err() == nil {
+		// Clone the request: the client reuses the message with another id.
+		sent, fresh := proto.Clone(req.(proto.Message)), reply.(proto.Message).ProtoReflect().New().Interface()
 		m.late.Go(func() {
 			if sleep(m.ended, x.duplicateAfter) == nil {
 				ctx, cancel := context.WithTimeout(m.ended, 5*time.Second)

@@ -1,13 +1,15 @@
 package sim
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
 	"os"
-	"sync"
+	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -21,7 +23,9 @@ type link struct{ from, to string }
 // network is a simulated TCP network with host:port addresses. A cut link silently drops data, and the sender's
 // connection fails after userTimeout.
 type network struct {
-	mu        sync.Mutex // guards the fields below and the connections
+	dropped, misrouted atomic.Int64 // the observed effects of faults
+
+	guard     // of the fields below and the connections
 	random    *rand.Rand
 	latency   time.Duration // a delay is between latency and 2*latency
 	slow      map[link]time.Duration
@@ -30,8 +34,6 @@ type network struct {
 	alias     map[string]string // redirects connections from one host to another
 	listeners map[string]*listener
 	conns     map[*conn]struct{}
-	// These count the observed effects of faults.
-	dropped, misrouted int
 }
 
 func newNetwork(random *rand.Rand, latency time.Duration) *network {
@@ -39,12 +41,6 @@ func newNetwork(random *rand.Rand, latency time.Duration) *network {
 		random: random, latency: latency, slow: map[link]time.Duration{}, cuts: map[link]bool{},
 		frozen: map[string]bool{}, alias: map[string]string{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{},
 	}
-}
-
-func (n *network) withLock(f func()) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	f()
 }
 
 // connected reports whether traffic flows both ways between a and b. The caller must hold n.mu.
@@ -99,8 +95,7 @@ func (n *network) reset(match func(*conn) bool) (found bool) {
 func (n *network) crash(host string, sendReset bool) {
 	n.withLock(func() {
 		for addr, l := range n.listeners {
-			if l.host == host {
-				delete(n.listeners, addr)
+			if strings.HasPrefix(addr, host+":") {
 				l.end()
 			}
 		}
@@ -116,16 +111,21 @@ func (n *network) crash(host string, sendReset bool) {
 	}
 }
 
-func (n *network) listen(host, address string) (net.Listener, error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.listeners[address] != nil {
-		return nil, fmt.Errorf("listen %s: %w", address, syscall.EADDRINUSE)
-	}
-	ended := make(chan struct{})
-	l := &listener{net: n, host: host, address: address, queue: make(chan *conn, 1024), ended: ended, end: sync.OnceFunc(func() { close(ended) })}
-	n.listeners[address] = l
-	return l, nil
+// listen panics if the address is in use: a process that stops or fails to start must close its listeners.
+func (n *network) listen(address string) net.Listener {
+	l := &listener{address: address, queue: make(chan *conn, 1024)}
+	l.open, l.end = context.WithCancel(context.Background())
+	n.withLock(func() {
+		if old := n.listeners[address]; old != nil && old.open.Err() == nil {
+			panic(address + " is in use")
+		}
+		n.listeners[address] = l
+	})
+	return l
+}
+
+func (n *network) dialer(from string) func(context.Context, string) (net.Conn, error) {
+	return func(ctx context.Context, address string) (net.Conn, error) { return n.dial(ctx, from, address) }
 }
 
 // dial waits until the hosts are connected, then takes one round trip to connect.
@@ -137,14 +137,14 @@ func (n *network) dial(ctx context.Context, from, address string) (net.Conn, err
 	for tries := 0; ; tries++ {
 		n.mu.Lock()
 		if other := n.alias[to]; other != "" && other != from {
-			n.misrouted++
+			n.misrouted.Add(1)
 			to, address = other, net.JoinHostPort(other, port)
 		}
 		connected, wait := n.connected(from, to), n.delay(from, to)+n.delay(to, from)
 		if !connected {
 			wait = 50 * time.Millisecond // retry interval
 			if tries == 0 {
-				n.dropped++
+				n.dropped.Add(1)
 			}
 		}
 		n.mu.Unlock()
@@ -161,11 +161,11 @@ func (n *network) connect(from, to, address string) (net.Conn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	l := n.listeners[address]
-	if l == nil || len(l.queue) == cap(l.queue) {
+	if l == nil || l.open.Err() != nil || len(l.queue) == cap(l.queue) {
 		return nil, fmt.Errorf("dial %s: %w", address, syscall.ECONNREFUSED)
 	}
-	near := &conn{net: n, from: from, to: to, wake: make(chan struct{}, 1)}
-	far := &conn{net: n, from: to, to: from, wake: make(chan struct{}, 1), peer: near}
+	near := &conn{net: n, from: from, to: to, wake: make(chan struct{}, 1), timer: time.NewTimer(0)}
+	far := &conn{net: n, from: to, to: from, wake: make(chan struct{}, 1), timer: time.NewTimer(0), peer: near}
 	near.peer = far
 	n.conns[near], n.conns[far] = struct{}{}, struct{}{}
 	l.queue <- far
@@ -174,48 +174,30 @@ func (n *network) connect(from, to, address string) (net.Conn, error) {
 
 // delay returns a random one-way delay. The caller must hold n.mu.
 func (n *network) delay(from, to string) time.Duration {
-	d := n.latency + time.Duration(n.random.Int64N(int64(n.latency)))
+	d := n.latency + upTo(n.random, n.latency)
 	if by := n.slow[link{from, to}]; by > 0 {
-		d += by/2 + time.Duration(n.random.Int64N(int64(by)))
+		d += by/2 + upTo(n.random, by)
 	}
 	return d
 }
 
-// sleep waits for d or until ctx is done.
-func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
 type listener struct {
-	net           *network
-	host, address string
-	queue         chan *conn
-	ended         chan struct{}
-	end           func() // closes ended
+	address string
+	queue   chan *conn
+	open    context.Context
+	end     func() // ends open
 }
 
 func (l *listener) Accept() (net.Conn, error) {
 	select {
 	case c := <-l.queue:
 		return c, nil
-	case <-l.ended:
+	case <-l.open.Done():
 		return nil, net.ErrClosed
 	}
 }
 
 func (l *listener) Close() error {
-	l.net.withLock(func() {
-		if l.net.listeners[l.address] == l {
-			delete(l.net.listeners, l.address)
-		}
-	})
 	l.end()
 	return nil
 }
@@ -234,6 +216,7 @@ type conn struct {
 	from, to string
 	peer     *conn
 	wake     chan struct{} // capacity 1
+	timer    *time.Timer   // of Read
 
 	// net.mu guards the fields below.
 	lost     bool    // data was dropped
@@ -245,7 +228,7 @@ type conn struct {
 }
 
 type chunk struct {
-	at   time.Time // when it arrives
+	at   time.Time // when it arrives, unless an earlier chunk arrives later
 	data []byte
 }
 
@@ -275,12 +258,11 @@ func (c *conn) Read(b []byte) (int, error) {
 		if n > 0 || err != nil {
 			return n, err
 		}
-		timer := time.NewTimer(wait)
+		c.timer.Reset(wait)
 		select {
 		case <-c.wake:
-		case <-timer.C:
+		case <-c.timer.C:
 		}
-		timer.Stop()
 	}
 }
 
@@ -323,7 +305,7 @@ func (c *conn) Write(b []byte) (int, error) {
 	}
 	if n.cuts[link{c.from, c.to}] && !n.frozen[c.from] {
 		c.lost, c.peer.lost = true, true
-		n.dropped++
+		n.dropped.Add(1)
 	}
 	if (c.lost || !n.connected(c.from, c.to)) && c.ackTimer == nil { // the data will not be acknowledged
 		c.ackTimer = time.AfterFunc(userTimeout, c.onAckTimeout)
@@ -331,12 +313,8 @@ func (c *conn) Write(b []byte) (int, error) {
 	if c.lost {
 		return len(b), nil
 	}
-	p, at := c.peer, time.Now().Add(n.delay(c.from, c.to))
-	if last := len(p.queue) - 1; last >= 0 && at.Before(p.queue[last].at) {
-		at = p.queue[last].at
-	}
-	p.queue = append(p.queue, chunk{at, append([]byte(nil), b...)})
-	p.notify()
+	c.peer.queue = append(c.peer.queue, chunk{time.Now().Add(n.delay(c.from, c.to)), bytes.Clone(b)})
+	c.peer.notify()
 	return len(b), nil
 }
 

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"net"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -14,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/cluster"
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
@@ -30,11 +27,10 @@ type process struct {
 	sim  *simulation
 	host string
 
-	mu            sync.Mutex // guards the fields below
-	disk          *disk
-	node          *node.Node
-	store         *store
-	exitRequested atomic.Bool // set by fatal
+	disk          atomic.Pointer[disk]
+	node          atomic.Pointer[node.Node] // nil unless it is a running node
+	store         atomic.Pointer[store]     // nil unless it is a running participant
+	exitRequested atomic.Bool               // set by fatal
 
 	// skew is the offset of the wall clock in nanoseconds; clockReads counts the calls of wall.
 	skew, clockReads atomic.Int64
@@ -58,17 +54,11 @@ type store struct {
 	served sync.WaitGroup
 }
 
-// current returns the running node or participant and its disk. The first two are nil if p is down.
-func (p *process) current() (*node.Node, *store, *disk) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.node, p.store, p.disk
-}
+func (p *process) running() bool { return p.node.Load() != nil || p.store.Load() != nil }
 
-func (p *process) running() bool {
-	n, s, _ := p.current()
-	return n != nil || s != nil
-}
+func (p *process) isNode() bool { return p.host[0] == 'n' }
+
+func (p *process) dir() string { return filepath.Join(p.sim.dir, p.host) }
 
 // fatal records that the process wants to exit (P15).
 func (p *process) fatal(err error) {
@@ -80,15 +70,11 @@ func (p *process) fatal(err error) {
 }
 
 func (p *process) dialOptions() []rpc.DialOption {
-	options := []rpc.DialOption{
-		rpc.WithDialer(func(ctx context.Context, addr string) (net.Conn, error) {
-			return p.sim.net.dial(ctx, p.host, addr)
-		}),
-	}
+	options := []rpc.DialOption{rpc.WithDialer(p.sim.net.dialer(p.host))}
 	if p.sim.profile.multiplexed {
 		options = append(options, rpc.AlwaysMultiplex())
 	}
-	if !p.sim.profile.multiplexed || !p.sim.isNode(p.host) {
+	if !p.sim.profile.multiplexed || !p.isNode() {
 		// An interceptor forces one goroutine per call. Multiplexing nodes run without it to cover the
 		// asynchronous path, so they lose calls only when a connection fails.
 		options = append(options, rpc.WithInterceptor(p.sim.messages.intercept))
@@ -96,32 +82,19 @@ func (p *process) dialOptions() []rpc.DialOption {
 	return options
 }
 
-func rpcAddress(host string) string  { return host + ":7001" }
-func raftAddress(host string) string { return host + ":7101" }
-func httpAddress(host string) string { return host + ":7201" }
+func rpcAddress(host string) string { return host + ":7001" }
 
 // start starts the process. Calls of start, crash and stop must not be concurrent.
 func (p *process) start() error {
-	latency := p.sim.profile.participantDisk
-	if p.sim.isNode(p.host) {
-		latency = p.sim.profile.nodeDisk
+	start, latency := p.startParticipant, p.sim.profile.participantDisk
+	if p.isNode() {
+		start, latency = p.startNode, p.sim.profile.nodeDisk
 	}
-	d := newDisk(rand.New(rand.NewPCG(p.sim.draw(), 1)), latency)
+	p.disk.Store(newDisk(p.sim.newRandom(), latency))
 	p.exitRequested.Store(false)
-	var n *node.Node
-	var s *store
-	var err error
-	if p.sim.isNode(p.host) {
-		n, err = p.startNode(d)
-	} else {
-		s, err = p.startParticipant(d)
-	}
-	if err != nil {
+	if err := start(); err != nil {
 		return fmt.Errorf("start %s: %w", p.host, err)
 	}
-	p.mu.Lock()
-	p.disk, p.node, p.store = d, n, s
-	p.mu.Unlock()
 	p.sim.trace(p.host, "started")
 	return nil
 }
@@ -130,14 +103,14 @@ func (p *process) clusterConfig(d *disk) cluster.Config {
 	sim := p.sim
 	cfg := cluster.DefaultConfig()
 	cfg.Logger = sim.logger(p.host)
-	cfg.NodeID, cfg.DataDir = p.host, filepath.Join(sim.dir, p.host)
+	cfg.NodeID, cfg.DataDir = p.host, p.dir()
 	for _, host := range sim.nodeHosts {
 		cfg.Peers = append(cfg.Peers, cluster.Peer{ID: host, Address: sim.processes[host].raftAddress()})
 	}
 	if sim.processes[p.host] == nil { // a temporary member
 		cfg.Peers, cfg.Address = nil, p.raftAddress()
 	}
-	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return sim.net.dial(ctx, p.host, addr) }
+	cfg.Dial = sim.net.dialer(p.host)
 	cfg.Disk, cfg.Fatal = d.around, p.fatal
 	cfg.Wall = p.wall
 	cfg.SnapshotThreshold, cfg.SnapshotInterval = sim.profile.snapshotEvery, 5*time.Second
@@ -156,61 +129,53 @@ func (p *process) nodeConfig(d *disk) node.Config {
 	return cfg
 }
 
-func (p *process) startNode(d *disk) (*node.Node, error) {
-	sim, cfg := p.sim, p.nodeConfig(d)
-	var err error
-	if cfg.RPCListener, err = sim.net.listen(p.host, rpcAddress(p.host)); err != nil {
-		return nil, err
+func (p *process) startNode() error {
+	cfg, listen := p.nodeConfig(p.disk.Load()), p.sim.net.listen
+	cfg.Advertise, cfg.HTTPAdvertise = rpcAddress(p.host), p.host+":7201"
+	cfg.RPCListener, cfg.HTTPListener, cfg.Cluster.Listener = listen(cfg.Advertise), listen(cfg.HTTPAdvertise), listen(p.raftAddress())
+	n, err := node.Start(cfg)
+	if err == nil {
+		p.node.Store(n)
 	}
-	if cfg.HTTPListener, err = sim.net.listen(p.host, httpAddress(p.host)); err != nil {
-		return nil, err
-	}
-	if cfg.Cluster.Listener, err = sim.net.listen(p.host, p.raftAddress()); err != nil {
-		return nil, err
-	}
-	cfg.Advertise, cfg.HTTPAdvertise = rpcAddress(p.host), httpAddress(p.host)
-	return node.Start(cfg)
+	return err
 }
 
-func (p *process) startParticipant(d *disk) (_ *store, err error) {
+func (p *process) startParticipant() (err error) {
 	sim := p.sim
 	log := sim.logger(p.host)
 	s := &store{}
-	s.kv, err = kv.Open(filepath.Join(sim.dir, p.host+".store"), kv.Options{Name: p.host, Logger: log, Fatal: p.fatal, Sync: d.write, MemTableBytes: memTableBytes})
+	s.kv, err = kv.Open(p.dir(), kv.Options{Name: p.host, Logger: log, Fatal: p.fatal, Sync: p.disk.Load().write, MemTableBytes: memTableBytes})
 	if err != nil {
-		return nil, err
+		return err
 	}
 	creds := sim.issue(auth.Participant.Named(p.host))
 	if s.nodes, err = client.New(sim.addresses(), append(p.dialOptions(), rpc.WithCredentials(creds))...); err != nil {
-		return nil, err
+		return err
 	}
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.host, s.kv, s.nodes, log
 	cfg.Credentials, cfg.Guard = creds, access.NewGuard(creds.Self().Identity, creds, log)
 	cfg.Guard.Leader = s.nodes
 	if s.server, err = participant.Open(context.Background(), cfg); err != nil {
-		return nil, err
+		return err
 	}
-	l, err := sim.net.listen(p.host, rpcAddress(p.host))
-	if err != nil {
-		return nil, err
-	}
+	l := sim.net.listen(rpcAddress(p.host))
 	s.grpc = rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log, Interceptors: []grpc.UnaryServerInterceptor{cfg.Guard.Unary}})
 	s.server.Advertise(rpcAddress(p.host))
 	pb.RegisterParticipantServer(s.grpc, s.server)
 	pb.RegisterKVServer(s.grpc, s.kv)
 	s.served.Go(func() { _ = s.grpc.Serve(l) })
-	return s, nil
+	p.store.Store(s)
+	return nil
 }
 
 // crash simulates kill -9 if sendReset is true, and otherwise a power loss, which peers do not notice.
 func (p *process) crash(sendReset bool) {
-	n, _, d := p.current()
 	if !p.running() {
 		return
 	}
-	d.kill()
-	if n != nil {
+	p.disk.Load().kill()
+	if n := p.node.Load(); n != nil {
 		n.Replica().Kill(errCrashed)
 	}
 	p.sim.net.crash(p.host, sendReset)
@@ -229,10 +194,7 @@ func (p *process) stop() {
 
 // close stops the node or participant and waits for its goroutines.
 func (p *process) close() {
-	p.mu.Lock()
-	n, s := p.node, p.store
-	p.node, p.store = nil, nil
-	p.mu.Unlock()
+	n, s := p.node.Swap(nil), p.store.Swap(nil)
 	var err error
 	if n != nil {
 		err = n.Close()
@@ -246,12 +208,5 @@ func (p *process) close() {
 	}
 	if err != nil {
 		p.sim.trace(p.host, "close: %v", err)
-	}
-}
-
-// view calls f with the node's state machine if the node is running.
-func (p *process) view(f func(*fsm.Machine)) {
-	if n, _, _ := p.current(); n != nil {
-		n.Replica().View(f)
 	}
 }

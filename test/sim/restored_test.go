@@ -3,36 +3,33 @@ package sim
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // TestNodesRestored restores all nodes, but no participant, from older backups under load. If one participant
 // has committed a transaction, every other one must have committed it or still hold it prepared.
 func TestNodesRestored(t *testing.T) {
+	t.Parallel()
 	for _, seed := range listSeeds() {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			simulate(t, seed, defaultProfile(), (*simulation).restoreUnderLoad)
+			simulate(t, seed, defaultProfile(), restoreUnderLoad)
 		})
 	}
 }
 
-func (sim *simulation) restoreUnderLoad() error {
-	l, stopLoad, err := sim.startLoad()
-	defer stopLoad()
-	if err != nil {
-		return err
-	}
-	random := rand.New(rand.NewPCG(sim.draw(), 8))
+func restoreUnderLoad(sim *simulation, l *load) {
+	random := sim.newRandom()
 	sleepRandom := func(least, spread time.Duration) {
-		time.Sleep(least + time.Duration(random.Int64N(int64(spread)))) // paces the faults, in virtual time
+		time.Sleep(least + upTo(random, spread)) // paces the faults, in virtual time
 	}
 	copies := filepath.Join(sim.dir, "copies")
 	sleepRandom(10*time.Second, 20*time.Second)
@@ -44,25 +41,18 @@ func (sim *simulation) restoreUnderLoad() error {
 	sim.copyNodes(copies, sim.dir)
 	sim.check(down.start())
 	sleepRandom(10*time.Second, 20*time.Second)
-	stopLoad()
+	l.stop()
 	sim.mustPoll(time.Minute, "a new generation", func() bool {
 		g := uint32(0)
-		if host := sim.leader(); host != "" {
-			sim.processes[host].view(func(m *fsm.Machine) { g = m.Generation() })
-		}
+		sim.viewLeader(func(m *fsm.Machine) { g = m.Generation() })
 		return g == 2
 	})
 	sim.mustPoll(time.Minute, "only branches of the older generation are held", func() bool {
-		for _, host := range sim.participantHosts {
-			for _, a := range sim.processes[host].heldAttempts() {
-				if a.Generation != 1 {
-					return false
-				}
-			}
-		}
-		return true
+		return !sim.anyStore(func(s *store) bool {
+			return slices.ContainsFunc(sim.held(s), func(b participant.PreparedBranch) bool { return b.Attempt.Generation != 1 })
+		})
 	})
-	return l.auditRestored()
+	l.auditRestored()
 }
 
 // copyNodes stops all nodes, copies their data directories, and starts them again.
@@ -79,36 +69,30 @@ func (sim *simulation) copyNodes(from, to string) {
 	}
 }
 
-// heldAttempts returns the attempts of a participant's prepared branches by transaction id.
-func (p *process) heldAttempts() map[string]fsm.Attempt {
-	held, err := p.store.kv.Held(context.Background())
-	p.sim.check(err)
-	attempts := map[string]fsm.Attempt{}
-	for _, h := range held {
-		attempts[h.ID] = h.Attempt
-	}
-	return attempts
+// held returns a participant's prepared branches.
+func (sim *simulation) held(s *store) []participant.PreparedBranch {
+	held, err := s.kv.Held(context.Background())
+	sim.check(err)
+	return held
 }
 
-func (l *load) auditRestored() error {
-	kept := 0
+func (l *load) auditRestored() {
 	for _, t := range l.txns {
 		var committed, missing []string
 		for _, host := range t.participants {
-			p := l.sim.processes[host]
-			r, err := p.store.kv.Read(context.Background(), &pb.ReadRequest{Keys: []string{t.mark()}, Stale: true})
+			s := l.sim.processes[host].store.Load()
+			r, err := s.kv.Read(context.Background(), &pb.ReadRequest{Keys: []string{t.mark()}, Stale: true})
 			if err != nil {
-				return err
+				l.sim.fail("read %s: %v", host, err)
+				return
 			}
-			held, none := p.heldAttempts(), fsm.Attempt{}
+			ofTxn := func(b participant.PreparedBranch) bool { return b.ID == t.id || b.ID == fmt.Sprintf("t-%d", t.n) }
 			switch value := string(r.GetItems()[0].GetValueJson()); {
 			case value == "1":
 				committed = append(committed, host)
 			case value != "":
 				l.sim.fail("%s was executed %s times at %s", t.id, value, host)
-			case held[t.id] != none || held[fmt.Sprintf("t-%d", t.n)] != none:
-				kept++
-			default:
+			case !slices.ContainsFunc(l.sim.held(s), ofTxn):
 				missing = append(missing, host)
 			}
 		}
@@ -116,6 +100,4 @@ func (l *load) auditRestored() error {
 			l.sim.fail("%s is committed at %v and rolled back at %v", t.id, committed, missing)
 		}
 	}
-	l.sim.trace("##", "%d transactions, %d branches are kept", len(l.txns), kept)
-	return nil
 }

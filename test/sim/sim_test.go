@@ -1,3 +1,6 @@
+// The post-quantum key exchange takes a part of the time of each handshake, and no test depends on it.
+//go:debug tlsmlkem=0
+
 package sim
 
 import (
@@ -31,17 +34,23 @@ const quiescenceTimeout = 5 * time.Second
 // counts holds a run's statistics: transactions by outcome, observed faults, failovers and virtual minutes.
 type counts map[string]int
 
+// TestMain trades memory for speed: most allocations are short-lived.
+func TestMain(m *testing.M) {
+	debug.SetGCPercent(400)
+	m.Run()
+}
+
 // TestSim injects every kind of fault.
-func TestSim(t *testing.T) { runSeeds(t, time.Minute, faults) }
+func TestSim(t *testing.T) { runSeeds(t, time.Minute, func(fault) bool { return true }) }
 
 // TestSimCoordinators checks that faults of the coordinators abort no transaction (P9).
 func TestSimCoordinators(t *testing.T) {
-	runSeeds(t, time.Minute, slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !f.nodesOnly }))
+	runSeeds(t, time.Minute, func(f fault) bool { return f.nodesOnly })
 }
 
 // TestSimCopies injects only the two faults that copy a data directory, which are rare in TestSim.
 func TestSimCopies(t *testing.T) {
-	runSeeds(t, time.Minute/4, slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return f.name != "node gets an older copy of its data" && f.name != "node cloned" }))
+	runSeeds(t, time.Minute/4, func(f fault) bool { return f.name == "node gets an older copy of its data" || f.name == "node cloned" })
 }
 
 // listSeeds returns the seeds that the flags select.
@@ -56,34 +65,25 @@ func listSeeds() (list []uint64) {
 	return list
 }
 
-// runSeeds injects faults into each seed's simulation for -minutes times minute.
-func runSeeds(t *testing.T, minute time.Duration, kinds []fault) {
-	// Trade memory for speed: most allocations are short-lived.
-	defer debug.SetGCPercent(debug.SetGCPercent(400))
-	kinds = slices.DeleteFunc(slices.Clone(kinds), func(f fault) bool { return !strings.Contains(f.name, *only) })
-	var mu sync.Mutex // guards failed and total
-	var failed bool
+// runSeeds injects the matching faults into each seed's simulation for -minutes times minute.
+func runSeeds(t *testing.T, minute time.Duration, match func(fault) bool) {
+	t.Parallel()
+	var mu sync.Mutex // guards total
 	total, began := counts{}, time.Now()
-	t.Run("seeds", func(t *testing.T) {
+	t.Run("seeds", func(all *testing.T) {
 		for _, seed := range listSeeds() {
-			t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			all.Run(fmt.Sprint(seed), func(t *testing.T) {
 				t.Parallel()
-				mu.Lock()
-				over := failed && flag.Lookup("test.failfast").Value.String() == "true"
-				mu.Unlock()
-				if over {
+				if all.Failed() && flag.Lookup("test.failfast").Value.String() == "true" {
 					t.Skip("another seed has failed")
 				}
-				p, kinds := defaultProfile(), kinds
+				p, kinds, seen := defaultProfile(), selectFaults(match), counts{}
 				if *swarm {
 					p, kinds = randomProfile(seed), randomSubset(kinds, seed)
 				}
-				p.faults = time.Duration(*minutes) * minute
-				seen := counts{}
-				simulate(t, seed, p, func(sim *simulation) error { return sim.run(kinds, seen) })
+				simulate(t, seed, p, func(sim *simulation, l *load) { sim.run(l, kinds, time.Duration(*minutes)*minute, seen) })
 				mu.Lock()
 				defer mu.Unlock()
-				failed = failed || t.Failed()
 				for what, n := range seen {
 					total[what] += n
 				}
@@ -91,13 +91,17 @@ func runSeeds(t *testing.T, minute time.Duration, kinds []fault) {
 		}
 	})
 	t.Logf("seen in %s: %v", time.Since(began).Round(time.Second), total)
-	if total["COMMIT"]*10 < total["transactions"]*7 && !t.Failed() {
-		t.Errorf("fewer than 70 %% of the transactions committed, too few for a meaningful run")
+	percent := 70
+	if total["transactions"] < 2000 { // a few long faults can dominate a short run
+		percent = 50
+	}
+	if total["COMMIT"]*100 < total["transactions"]*percent && !t.Failed() {
+		t.Errorf("fewer than %d %% of the transactions committed, too few for a meaningful run", percent)
 	}
 }
 
-// simulate runs f in a new simulation in virtual time and checks for leaked goroutines and files.
-func simulate(t *testing.T, seed uint64, p profile, f func(sim *simulation) error) {
+// simulate runs f on a new cluster under load, in virtual time, and checks for leaked goroutines and files.
+func simulate(t *testing.T, seed uint64, p profile, f func(*simulation, *load)) {
 	parent := "/dev/shm" // prefer a RAM disk
 	if _, err := os.Stat(parent); err != nil {
 		parent = t.TempDir()
@@ -111,7 +115,14 @@ func simulate(t *testing.T, seed uint64, p profile, f func(sim *simulation) erro
 	inBubble(t, func() {
 		sim = newSimulation(dir, seed, p)
 		defer sim.close()
-		sim.check(f(sim))
+		l := &load{sim: sim}
+		if sim.start(); !sim.failed() {
+			sim.check(l.start())
+		}
+		if !sim.failed() {
+			defer l.stop()
+			f(sim, l)
+		}
 	})
 	sim.report(t)
 	// A node that is killed while it writes a snapshot cannot close the file. The kernel would, for a real process.
@@ -121,50 +132,25 @@ func simulate(t *testing.T, seed uint64, p profile, f func(sim *simulation) erro
 	}
 }
 
-// startLoad starts the cluster and the clients. The clients run until stop is called.
-func (sim *simulation) startLoad() (l *load, stop func(), err error) {
-	l = &load{sim: sim}
-	ctx, cancel := context.WithCancel(context.Background())
-	stop = func() {
-		cancel()
-		l.all.Wait()
-	}
-	if err = sim.start(); err == nil {
-		err = l.prepare(ctx)
-	}
-	for i := range sim.profile.clients {
-		if random := rand.New(rand.NewPCG(sim.draw(), 5)); err == nil {
-			l.all.Go(func() { l.client(ctx, fmt.Sprintf("c%d", i+1), random) })
-		}
-	}
-	return l, stop, err
-}
-
-// run injects faults under load, waits for recovery and audits the result.
-func (sim *simulation) run(kinds []fault, seen counts) error {
-	began := time.Now()
-	l, stopLoad, err := sim.startLoad()
-	defer stopLoad()
-	if err != nil {
-		return err
-	}
+// run injects faults for some time, waits for recovery and audits the result.
+func (sim *simulation) run(l *load, kinds []fault, duration time.Duration, seen counts) {
 	coordinatorsOnly := !slices.ContainsFunc(kinds, func(f fault) bool { return !f.nodesOnly })
 	if !coordinatorsOnly { // a lost call may cause a vote timeout
 		sim.messages.set(sim.profile.callFaultRate)
 	}
-	n := &nemesis{simulation: sim, load: l, random: rand.New(rand.NewPCG(sim.draw(), 4)), done: seen}
-	faultCtx, cancel := context.WithTimeout(context.Background(), sim.profile.faults)
-	terms := map[uint64]bool{}
+	n := &nemesis{simulation: sim, load: l, random: sim.newRandom(), done: seen}
+	faultCtx, cancel := context.WithTimeout(sim.ctx, duration)
+	failovers := 0
 	var watching sync.WaitGroup
-	watching.Go(func() { sim.watchTerms(faultCtx, terms) })
+	watching.Go(func() { failovers = sim.watch(faultCtx) })
 	n.run(faultCtx, kinds)
 	cancel()
 	watching.Wait()
 	sim.messages.set(0)
-	stopLoad()
+	l.stop()
 	sim.awaitQuiescence()
 	if sim.failed() {
-		return nil // the audit needs a quiescent cluster
+		return // the audit needs a quiescent cluster
 	}
 	l.resolveUnknown()
 	sim.awaitQuiescence() // resolveUnknown may have aborted transactions
@@ -174,24 +160,24 @@ func (sim *simulation) run(kinds []fault, seen counts) error {
 	if coordinatorsOnly {
 		l.auditAborts()
 	}
-	seen["virtual minutes"], seen["faults tried"] = int(time.Since(began).Minutes()), n.tried
-	seen["failovers"], seen["transactions"] = max(len(terms)-1, 0), len(l.txns)
+	seen["virtual minutes"], seen["faults tried"] = int(time.Since(sim.began).Minutes()), n.tried
+	seen["failovers"], seen["transactions"] = failovers, len(l.txns)
 	for _, t := range l.txns {
 		seen[t.outcome.String()]++ // unspecified if rejected
 	}
-	return nil
 }
 
-// watchTerms records the terms that had a leader and periodically compares the nodes' states.
-func (sim *simulation) watchTerms(ctx context.Context, terms map[uint64]bool) {
+// watch periodically compares the nodes' states, and returns how often a node began to lead.
+func (sim *simulation) watch(ctx context.Context) (failovers int) {
+	last := sim.leader()
 	for round := 0; sleep(ctx, 100*time.Millisecond) == nil; round++ {
-		for _, host := range sim.nodeHosts {
-			if n, _, _ := sim.processes[host].current(); n != nil && n.Leads() {
-				terms[n.Replica().Status().Term] = true
-			}
+		leader := sim.leader()
+		if leader != last && leader != "" {
+			failovers++
 		}
-		if round%300 == 0 {
+		if last = leader; round%300 == 0 {
 			sim.compareStates()
 		}
 	}
+	return failovers
 }

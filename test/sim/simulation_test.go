@@ -2,7 +2,6 @@ package sim
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -24,7 +23,6 @@ import (
 
 // profile holds the parameters of a run. All durations are in virtual time.
 type profile struct {
-	faults    time.Duration // how long to inject faults
 	clients   int
 	pause     time.Duration // maximum pause between a client's transactions
 	retention time.Duration
@@ -52,9 +50,7 @@ func defaultProfile() profile {
 // randomProfile derives a profile from seed (swarm testing, Groce et al. 2012).
 func randomProfile(seed uint64) profile {
 	random := rand.New(rand.NewPCG(seed, 6))
-	between := func(low, high time.Duration) time.Duration {
-		return low + time.Duration(random.Int64N(int64(high-low)))
-	}
+	between := func(low, high time.Duration) time.Duration { return low + upTo(random, high-low) }
 	return profile{
 		clients: 1 + random.IntN(4), pause: between(time.Second, 8*time.Second), retention: between(10*time.Second, 5*time.Minute),
 		nodeDisk: between(time.Millisecond, 20*time.Millisecond), participantDisk: between(5*time.Millisecond, 100*time.Millisecond),
@@ -74,10 +70,11 @@ type simulation struct {
 	ca               *auth.CA
 	net              *network
 	messages         *messages
-	client           *client.Client // of the harness, on a host without faults
-	cancel           context.CancelFunc
+	client           *client.Client  // of the harness, on a host without faults
+	ctx              context.Context // done when the simulation ends
+	cancel           func()
 
-	mu         sync.Mutex // guards the fields below
+	guard      // of the fields below
 	random     *rand.Rand
 	lines      []string
 	violations []string
@@ -89,38 +86,43 @@ const traceLines = 4000
 
 func newSimulation(dir string, seed uint64, p profile) *simulation {
 	sim := &simulation{
-		profile: p, dir: dir, seed: seed, nodeHosts: []string{"n1", "n2", "n3"}, participantHosts: []string{"p1", "p2", "p3"},
+		profile: p, dir: dir, seed: seed, ca: must(auth.NewCA()), nodeHosts: []string{"n1", "n2", "n3"}, participantHosts: []string{"p1", "p2", "p3"},
 		processes: map[string]*process{}, random: rand.New(rand.NewPCG(seed, 0)), began: time.Now(),
 	}
-	var err error
-	if sim.ca, err = auth.NewCA(); err != nil {
-		panic(err)
-	}
-	sim.net = newNetwork(rand.New(rand.NewPCG(seed, 2)), p.latency)
-	ctx, cancel := context.WithCancel(context.Background())
-	sim.messages, sim.cancel = &messages{random: rand.New(rand.NewPCG(seed, 3)), ended: ctx}, cancel
+	sim.net = newNetwork(sim.newRandom(), p.latency)
+	sim.ctx, sim.cancel = context.WithCancel(context.Background())
+	sim.messages = &messages{random: sim.newRandom(), ended: sim.ctx}
 	for _, host := range slices.Concat(sim.nodeHosts, sim.participantHosts) {
 		sim.processes[host] = &process{sim: sim, host: host}
 	}
 	return sim
 }
 
-func (sim *simulation) isNode(host string) bool { return host[0] == 'n' }
+// must panics on an error that only a bug in this package can cause.
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// within returns a context that is done after d.
+func (sim *simulation) within(d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(sim.ctx, d)
+	_ = cancel // the end of the simulation releases it at the latest
+	return ctx
+}
 
 // issue returns new credentials that are valid in virtual time.
 func (sim *simulation) issue(id auth.Identity) *auth.Credentials {
-	creds, err := sim.ca.Issue(auth.Request{Identity: id})
-	if err != nil {
-		panic(err) // the identities are always valid
-	}
-	return creds
+	return must(sim.ca.Issue(auth.Request{Identity: id}))
 }
 
-// draw returns the next number from the seeded random source.
-func (sim *simulation) draw() uint64 {
+// newRandom derives another random source from the seed.
+func (sim *simulation) newRandom() *rand.Rand {
 	sim.mu.Lock()
 	defer sim.mu.Unlock()
-	return sim.random.Uint64()
+	return rand.New(rand.NewPCG(sim.random.Uint64(), 0))
 }
 
 func (sim *simulation) trace(host, format string, args ...any) {
@@ -136,9 +138,7 @@ func (sim *simulation) trace(host, format string, args ...any) {
 func (sim *simulation) fail(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	sim.trace("!!", "%s", text)
-	sim.mu.Lock()
-	defer sim.mu.Unlock()
-	sim.violations = append(sim.violations, text)
+	sim.withLock(func() { sim.violations = append(sim.violations, text) })
 }
 
 // check records a violation if err is not nil.
@@ -173,26 +173,22 @@ func (sim *simulation) logger(host string) hclog.Logger {
 }
 
 // start brings the cluster and its participants up.
-func (sim *simulation) start() error {
+func (sim *simulation) start() {
 	var all sync.WaitGroup
-	errs := make([]error, len(sim.nodeHosts))
-	for i, host := range sim.nodeHosts {
-		all.Go(func() { errs[i] = sim.processes[host].start() })
+	for _, host := range sim.nodeHosts {
+		all.Go(func() { sim.check(sim.processes[host].start()) })
 	}
 	all.Wait()
 	sim.client = sim.newClient("h")
 	for _, host := range sim.participantHosts {
-		if errs = append(errs, sim.processes[host].start()); errors.Join(errs...) == nil {
-			errs = append(errs, sim.register(host))
+		if sim.check(sim.processes[host].start()); !sim.failed() {
+			sim.check(sim.register(host))
 		}
 	}
-	return errors.Join(errs...)
 }
 
 func (sim *simulation) register(host string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	_, err := sim.client.AddParticipant(ctx, &pb.AddParticipantRequest{Name: host, Endpoints: []string{rpcAddress(host)}})
+	_, err := sim.client.AddParticipant(sim.within(time.Minute), &pb.AddParticipantRequest{Name: host, Endpoints: []string{rpcAddress(host)}})
 	return err
 }
 
@@ -210,11 +206,7 @@ func (sim *simulation) newClient(host string) *client.Client {
 	if host == "h" {
 		options = options[:1]
 	}
-	c, err := client.New(sim.addresses(), append(options, rpc.WithCredentials(sim.issue(auth.Operator.Named(host))))...)
-	if err != nil {
-		panic(err) // the addresses are always valid
-	}
-	return c
+	return must(client.New(sim.addresses(), append(options, rpc.WithCredentials(sim.issue(auth.Operator.Named(host))))...))
 }
 
 func (sim *simulation) close() {
@@ -224,25 +216,13 @@ func (sim *simulation) close() {
 		all.Go(p.stop)
 	}
 	all.Wait()
-	if sim.client != nil {
-		_ = sim.client.Close()
-	}
+	_ = sim.client.Close()
 	sim.messages.late.Wait()
-}
-
-// poll waits for a condition in virtual time, and reports whether it holds.
-func (sim *simulation) poll(limit time.Duration, ok func() bool) bool {
-	for deadline := time.Now().Add(limit); !ok(); time.Sleep(10 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			return false
-		}
-	}
-	return true
 }
 
 // mustPoll is like poll but records a violation on timeout.
 func (sim *simulation) mustPoll(limit time.Duration, what string, ok func() bool) {
-	if !sim.poll(limit, ok) {
+	if !poll(limit, ok) {
 		sim.fail("not within %s: %s", limit, what)
 	}
 }
@@ -250,11 +230,29 @@ func (sim *simulation) mustPoll(limit time.Duration, what string, ok func() bool
 // leader returns the leader's host, or "" if there is no leader.
 func (sim *simulation) leader() string {
 	for _, host := range sim.nodeHosts {
-		if n, _, _ := sim.processes[host].current(); n != nil && n.Leads() {
+		if n := sim.processes[host].node.Load(); n != nil && n.Leads() {
 			return host
 		}
 	}
 	return ""
+}
+
+// viewLeader calls f with the leader's state machine, if there is a leader.
+func (sim *simulation) viewLeader(f func(*fsm.Machine)) {
+	for _, host := range sim.nodeHosts {
+		if n := sim.processes[host].node.Load(); n != nil && n.Leads() {
+			n.Replica().View(f)
+			return
+		}
+	}
+}
+
+// anyStore reports whether f is true for a running participant.
+func (sim *simulation) anyStore(f func(*store) bool) bool {
+	return slices.ContainsFunc(sim.participantHosts, func(host string) bool {
+		s := sim.processes[host].store.Load()
+		return s != nil && f(s)
+	})
 }
 
 // report fails t if there were violations, and prints the trace and the command that reruns the seed.
@@ -281,21 +279,16 @@ func (sim *simulation) awaitQuiescence() {
 	left := func() time.Duration { return quiescenceTimeout - time.Since(began) }
 	sim.mustPoll(left(), "there is a leader and every transaction has finished", func() bool {
 		live := -1
-		if host := sim.leader(); host != "" {
-			sim.processes[host].view(func(m *fsm.Machine) {
-				live = m.UnfinishedCount()
-				if g := m.Generation(); g != 1 {
-					sim.fail("generation %d began although no node lost anything", g)
-				}
-			})
-		}
+		sim.viewLeader(func(m *fsm.Machine) {
+			live = m.UnfinishedCount()
+			if g := m.Generation(); g != 1 {
+				sim.fail("generation %d began although no node lost anything", g)
+			}
+		})
 		return live == 0
 	})
 	sim.mustPoll(left(), "no branch is held and no lock is left", func() bool {
-		return !slices.ContainsFunc(sim.participantHosts, func(host string) bool {
-			_, y, _ := sim.processes[host].current()
-			return y != nil && y.kv.Locks()+y.kv.Stats().Held > 0
-		})
+		return !sim.anyStore(func(s *store) bool { return s.kv.Locks()+s.kv.Stats().Held > 0 })
 	})
 	sim.mustPoll(left(), "all nodes have the same applied index", func() bool { return sim.compareStates() == 1 })
 }
@@ -305,7 +298,7 @@ func (sim *simulation) awaitQuiescence() {
 func (sim *simulation) compareStates() int {
 	hashes := map[uint64]string{}
 	for _, host := range sim.nodeHosts {
-		n, _, _ := sim.processes[host].current()
+		n := sim.processes[host].node.Load()
 		if n == nil {
 			hashes[0] = ""
 			continue

@@ -1,7 +1,6 @@
 package tcc
 
 import (
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,7 +11,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // minPassed is the number of checks that must pass. The rest cannot observe the effects of a custom payload.
@@ -25,13 +23,9 @@ func TestConforms(t *testing.T) {
 	if err := os.WriteFile(payload, []byte(`{"flight": "{key}", "seats": 1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	port, err := dbserver.FreePort()
-	if err != nil {
-		t.Fatal(err)
-	}
-	binary, endpoint := cluster.Program("concordat"), fmt.Sprintf("127.0.0.1:%d", port)
-	cmd := exec.CommandContext(cluster.Within(t, 3*time.Minute), binary, "participants", "conform", "--endpoint", endpoint,
-		"--serve", "127.0.0.1:0", "--payload", payload, "--silence", "100ms", "--",
+	binary, endpoint := cluster.Program("concordat"), cluster.Network(t)+"1:7301"
+	cmd := exec.CommandContext(cluster.Within(t, 10*time.Minute), binary, "participants", "conform", "--endpoint", endpoint,
+		"--serve", "127.0.0.1:0", "--payload", payload, "--silence", "100ms", "--patience", "1m", "--",
 		binary, "participant", "http", "--name", "subject", "--url", s.url, "--secret-file", s.secretFile,
 		"--data-dir", t.TempDir(), "--listen", endpoint)
 	out, err := cmd.CombinedOutput()

@@ -18,7 +18,6 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
@@ -39,11 +38,12 @@ func startService(t *testing.T) service {
 	dir := t.TempDir()
 	s := service{secretFile: filepath.Join(dir, "secret")}
 	script, err1 := filepath.Abs(example)
-	port, err2 := dbserver.FreePort()
+	port, reservation, err2 := local.ReservePort()
 	err3 := os.WriteFile(s.secretFile, []byte("only agent and service know it\n"), 0o600)
 	if err := errors.Join(err1, err2, err3); err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(func() { _ = reservation.Close() })
 	s.url = fmt.Sprintf("http://127.0.0.1:%d", port)
 	s.Process = cluster.Run(t, "service", "python3", []string{
 		script, "--port", fmt.Sprint(port), "--db", filepath.Join(dir, "seats.db"), "--secret-file", s.secretFile, "--capacity", "2000",
@@ -54,7 +54,7 @@ func startService(t *testing.T) service {
 
 // flight returns the service's seat counts for a flight, by state.
 func (s service) flight(name string) (map[string]int, error) {
-	client := http.Client{Timeout: 5 * time.Second}
+	client := http.Client{Timeout: cluster.Patience}
 	resp, err := client.Get(s.url + "/flights/" + name)
 	if err != nil {
 		return nil, err
@@ -96,7 +96,7 @@ func seats(flight string, n int) *pb.Branch {
 func (f *fixture) book(id, flight string, n int, account string, low int) (*pb.TransactionResponse, error) {
 	pay := cluster.Branch("payments", fmt.Sprintf(`{"op":"add","key":%q,"delta":-10,"min":%d}`, account, low))
 	return f.Client.SubmitProto(cluster.Within(f.T, cluster.Patience), &pb.SubmitRequest{
-		Id: &id, Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(5 * time.Second), Branches: []*pb.Branch{seats(flight, n), pay},
+		Id: &id, Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(30 * time.Second), Branches: []*pb.Branch{seats(flight, n), pay},
 	})
 }
 

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"os/user"
 	"strconv"
-	"strings"
 	"syscall"
 )
 
@@ -19,31 +18,21 @@ type account struct {
 }
 
 // unprivileged returns the current user, unless that is root, which the servers reject. Then it returns the
-// first of names that exists, or else the user "nobody".
-func unprivileged(names ...string) (account, error) {
+// user with the given name, or else the user "nobody".
+func unprivileged(name string) (account, error) {
 	if os.Geteuid() != 0 {
 		return account{uid: os.Geteuid(), gid: os.Getegid()}, nil
 	}
-	names = append(names, "nobody")
-	for _, name := range names {
-		u, err := user.Lookup(name)
-		if err != nil {
-			continue
-		}
-		uid, err1 := strconv.Atoi(u.Uid)
-		gid, err2 := strconv.Atoi(u.Gid)
-		return account{uid, gid, true}, errors.Join(err1, err2)
-	}
-	return account{}, fmt.Errorf("none of the users %s exists", strings.Join(names, ", "))
-}
-
-// directory creates a temporary directory that only the account can access.
-func (a account) directory(pattern string) (string, error) {
-	dir, err := os.MkdirTemp("", pattern)
+	u, err := user.Lookup(name)
 	if err != nil {
-		return "", err
+		u, err = user.Lookup("nobody")
 	}
-	return dir, os.Chown(dir, a.uid, a.gid)
+	if err != nil {
+		return account{}, fmt.Errorf(`a database server must not run as root, and neither the user %q nor the user "nobody" exists: create one of them`, name)
+	}
+	uid, errUID := strconv.Atoi(u.Uid)
+	gid, errGID := strconv.Atoi(u.Gid)
+	return account{uid, gid, true}, errors.Join(errUID, errGID)
 }
 
 // write creates a file that only the account can read.
@@ -51,25 +40,24 @@ func (a account) write(path, text string) error {
 	return errors.Join(os.WriteFile(path, []byte(text), 0o600), os.Chown(path, a.uid, a.gid))
 }
 
-// command returns a command that runs as the account, in its own process group so that it does not receive
-// Ctrl-C. It is killed when ctx is done or this process exits.
-func (a account) command(ctx context.Context, name string, args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, name, args...)
+// configure makes cmd run as the account, in its own process group so that it does not receive Ctrl-C. It is
+// killed when this process exits.
+func (a account) configure(cmd *exec.Cmd) {
 	cmd.Dir = "/"
 	cmd.Env = append(os.Environ(), "LC_ALL=C.UTF-8", "TZ=UTC")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	killWithParent(cmd.SysProcAttr)
 	if a.other {
 		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: uint32(a.uid), Gid: uint32(a.gid)}
 	}
-	return cmd
 }
 
 // run runs a command and waits for it. An error includes its output.
 func (a account) run(ctx context.Context, name string, args ...string) error {
-	out, err := a.command(ctx, name, args...).CombinedOutput()
-	if err != nil {
+	cmd := exec.CommandContext(ctx, name, args...)
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	a.configure(cmd)
+	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", name, errors.Join(context.Cause(ctx), err), out)
 	}
 	return nil

@@ -6,11 +6,9 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"syscall"
 
 	"github.com/go-sql-driver/mysql"
@@ -21,10 +19,7 @@ const mariaDBAdmin = "root"
 // MariaDB is a private MariaDB server.
 type MariaDB struct {
 	server
-	program   string
-	password  string
-	admin     *sql.DB
-	databases atomic.Int64 // number of databases created
+	admin *sql.DB
 }
 
 // StartMariaDB initializes and starts a server. It returns a *Missing if MariaDB is not installed.
@@ -33,19 +28,27 @@ func StartMariaDB(ctx context.Context) (*MariaDB, error) {
 	if err != nil {
 		return nil, err
 	}
-	m := &MariaDB{program: program, password: rand.Text()}
-	m.server.name, m.stop, m.command, m.probe = "MariaDB", syscall.SIGTERM, m.commandLine, m.ping
-	err = m.createDir("mysql")
-	if err == nil {
-		err = m.initialize(ctx, install)
+	m := &MariaDB{}
+	m.password, m.stop = rand.Text(), syscall.SIGTERM
+	if err := m.create("MariaDB", "mysql", program, m.args); err != nil {
+		return nil, err
 	}
-	if err != nil {
+	if err := m.initialize(ctx, install); err != nil {
 		return nil, errors.Join(err, m.Close())
 	}
 	return m, nil
 }
 
 func (m *MariaDB) initialize(ctx context.Context, install string) error {
+	cfg := mysql.NewConfig()
+	cfg.User, cfg.Passwd, cfg.Net, cfg.Addr, cfg.InterpolateParams = mariaDBAdmin, m.password, "tcp", m.Address(), true
+	cfg.Logger = &mysql.NopLogger{} // the driver would log every connection broken by Kill
+	connector, err := mysql.NewConnector(cfg)
+	if err != nil {
+		return err
+	}
+	m.admin = sql.OpenDB(connector)
+	m.probe = m.admin.PingContext
 	if err := m.user.run(ctx, install, "--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db",
 		"--datadir="+m.Dir(), "--tmpdir="+m.dir, "--innodb-log-file-size=16M"); err != nil {
 		return err
@@ -56,7 +59,7 @@ func (m *MariaDB) initialize(ctx context.Context, install string) error {
 	if err := m.Restart(ctx); err != nil {
 		return err
 	}
-	return os.Remove(m.accountsFile())
+	return m.user.write(m.accountsFile(), "") // later starts keep the accounts
 }
 
 func (m *MariaDB) accountsFile() string { return filepath.Join(m.dir, "accounts.sql") }
@@ -74,44 +77,15 @@ func (m *MariaDB) accountsSQL() string {
 	}, "\n") + "\n"
 }
 
-func (m *MariaDB) commandLine(first bool) []string {
-	commandLine := []string{
+func (m *MariaDB) args() []string {
+	return []string{
 		// Use a private tmpdir: on startup a server deletes the temporary files of other servers.
-		m.program, "--no-defaults", "--datadir=" + m.Dir(), "--tmpdir=" + m.dir,
+		"--no-defaults", "--datadir=" + m.Dir(), "--tmpdir=" + m.dir,
 		// Socket paths must be short, so this one is relative to the data directory.
 		"--socket=socket", "--pid-file=" + filepath.Join(m.dir, "pid"), "--bind-address=127.0.0.1", "--port=" + strconv.Itoa(m.port),
 		"--skip-name-resolve", "--innodb-log-file-size=16M", "--innodb-buffer-pool-size=64M", "--max-connections=300",
-		"--performance-schema=off",
+		"--performance-schema=off", "--init-file=" + m.accountsFile(),
 	}
-	if first {
-		commandLine = append(commandLine, "--init-file="+m.accountsFile())
-	}
-	return commandLine
-}
-
-// ping checks the server through the admin pool. It reopens the pool until the port is final.
-func (m *MariaDB) ping(ctx context.Context) error {
-	if m.admin == nil || !m.started {
-		if err := m.openAdmin(); err != nil {
-			return err
-		}
-	}
-	return m.admin.PingContext(ctx)
-}
-
-func (m *MariaDB) openAdmin() error {
-	if m.admin != nil { // the port may have changed
-		_ = m.admin.Close()
-	}
-	cfg := mysql.NewConfig()
-	cfg.User, cfg.Passwd, cfg.Net, cfg.Addr, cfg.InterpolateParams = mariaDBAdmin, m.password, "tcp", m.Address(), true
-	cfg.Logger = &mysql.NopLogger{} // the driver would log every connection broken by Kill
-	c, err := mysql.NewConnector(cfg)
-	if err != nil {
-		return err
-	}
-	m.admin = sql.OpenDB(c)
-	return nil
 }
 
 // Create creates an empty database and a user with the privileges of a participant, and returns the DSN.
@@ -129,9 +103,6 @@ func (m *MariaDB) Create(ctx context.Context) (string, error) {
 	}
 	return m.DSN(name, m.password, name), nil
 }
-
-// Password returns the password of all users. It must not appear in any log.
-func (m *MariaDB) Password() string { return m.password }
 
 // DSN returns the connection string for a user and a database.
 func (m *MariaDB) DSN(user, password, name string) string {

@@ -6,9 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"os"
 	"path/filepath"
 	"strconv"
-	"sync/atomic"
+	"strings"
 	"syscall"
 
 	"github.com/jackc/pgx/v5"
@@ -19,9 +20,7 @@ const postgresAdmin = "admin"
 // Postgres is a private PostgreSQL server.
 type Postgres struct {
 	server
-	bin       string
-	password  string
-	databases atomic.Int64 // number of databases created
+	bin string // the directory of its programs
 }
 
 // StartPostgres initializes and starts a server. settings override its configuration, in which
@@ -36,12 +35,12 @@ func StartPostgres(ctx context.Context, settings map[string]string) (*Postgres, 
 
 // newPostgres calls initialize to create the data directory, then starts the server.
 func newPostgres(ctx context.Context, bin, password string, initialize func(p *Postgres) error) (*Postgres, error) {
-	p := &Postgres{bin: bin, password: password}
-	p.server.name, p.stop, p.command, p.probe = "PostgreSQL", syscall.SIGINT, p.commandLine, p.ping
-	err := p.createDir("postgres")
-	if err == nil {
-		err = initialize(p)
+	p := &Postgres{bin: bin}
+	p.password, p.stop, p.probe = password, syscall.SIGINT, p.ping
+	if err := p.create("PostgreSQL", "postgres", filepath.Join(bin, "postgres"), p.args); err != nil {
+		return nil, err
 	}
+	err := initialize(p)
 	if err == nil {
 		err = p.Restart(ctx)
 	}
@@ -61,15 +60,33 @@ func (p *Postgres) initialize(ctx context.Context, settings map[string]string) e
 		return err
 	}
 	text := "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nmax_prepared_transactions = 200\nmax_connections = 150\nshared_buffers = '32MB'\n"
+	// mmap keeps dynamic shared memory in the data directory. With the default, a killed server leaves it in /dev/shm.
+	text += "dynamic_shared_memory_type = mmap\n"
 	for name, value := range settings { // later lines override earlier ones
 		text += name + " = " + value + "\n"
 	}
 	return p.user.write(filepath.Join(p.Dir(), "concordat.conf"), text)
 }
 
-func (p *Postgres) commandLine(bool) []string {
-	return []string{filepath.Join(p.bin, "postgres"), "-D", p.Dir(), "-p", strconv.Itoa(p.port),
-		"-c", "config_file=" + filepath.Join(p.Dir(), "concordat.conf")}
+// Restart starts the server on its existing data and port, and waits until it accepts queries.
+func (p *Postgres) Restart(ctx context.Context) error {
+	defer p.releaseSharedMemory(context.WithoutCancel(ctx))
+	return p.server.Restart(ctx)
+}
+
+// releaseSharedMemory marks the server's System V segment for removal, so that the kernel frees it even if the
+// server is killed. It ignores errors, because the server works either way.
+func (p *Postgres) releaseSharedMemory(ctx context.Context) {
+	text, _ := os.ReadFile(filepath.Join(p.Dir(), "postmaster.pid"))
+	if lines := strings.Split(string(text), "\n"); len(lines) > 6 {
+		if keyAndID := strings.Fields(lines[6]); len(keyAndID) == 2 {
+			_ = p.user.run(ctx, "ipcrm", "-m", keyAndID[1])
+		}
+	}
+}
+
+func (p *Postgres) args() []string {
+	return []string{"-D", p.Dir(), "-p", strconv.Itoa(p.port), "-c", "config_file=" + filepath.Join(p.Dir(), "concordat.conf")}
 }
 
 func (p *Postgres) ping(ctx context.Context) error {
@@ -88,9 +105,6 @@ func (p *Postgres) DSN(role, database string) string {
 
 // AdminDSN returns the superuser's connection string.
 func (p *Postgres) AdminDSN(database string) string { return p.DSN(postgresAdmin, database) }
-
-// Password returns the password of all roles. It must not appear in any log.
-func (p *Postgres) Password() string { return p.password }
 
 // NewDatabase creates an empty database owned by an unprivileged role of the same name, and returns the name.
 func (p *Postgres) NewDatabase(ctx context.Context) (name string, err error) {

@@ -1,6 +1,7 @@
 package database
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -24,23 +25,18 @@ func (m *Missing) Error() string {
 
 // Find returns a *Missing unless both PostgreSQL and MariaDB are installed.
 func Find() error {
-	var all Missing
 	_, errPostgres := findPostgres()
 	_, _, errMariaDB := findMariaDB()
-	for _, err := range []error{errPostgres, errMariaDB} {
-		m, ok := errors.AsType[*Missing](err)
-		if err != nil && !ok {
-			return err
-		}
-		if ok {
-			all.Servers, all.Packages = append(all.Servers, m.Servers...), append(all.Packages, m.Packages...)
-		}
+	postgres, noPostgres := errors.AsType[*Missing](errPostgres)
+	mariaDB, noMariaDB := errors.AsType[*Missing](errMariaDB)
+	if noPostgres && noMariaDB {
+		return &Missing{append(postgres.Servers, mariaDB.Servers...), append(postgres.Packages, mariaDB.Packages...)}
 	}
-	if len(all.Servers) == 0 {
-		return nil
-	}
-	return &all
+	return cmp.Or(errPostgres, errMariaDB)
 }
+
+// errUnsupported is the error on other systems: the package relies on /proc and the parent-death signal.
+var errUnsupported = errors.New("private database servers require Linux")
 
 // Directories to search in addition to $PATH.
 var (
@@ -50,8 +46,8 @@ var (
 
 // findPostgres returns the directory of the newest version's programs.
 func findPostgres() (best string, err error) {
-	if err := supported(); err != nil {
-		return "", err
+	if runtime.GOOS != "linux" {
+		return "", errUnsupported
 	}
 	dirs, _ := filepath.Glob(postgresDirs)
 	newest := -1
@@ -74,8 +70,8 @@ func isProgram(dir, name string) bool {
 
 // findMariaDB returns the paths of mariadbd and mariadb-install-db.
 func findMariaDB() (server, install string, err error) {
-	if err := supported(); err != nil {
-		return "", "", err
+	if runtime.GOOS != "linux" {
+		return "", "", errUnsupported
 	}
 	for _, dir := range append(filepath.SplitList(os.Getenv("PATH")), serverDirs...) {
 		if server == "" && isProgram(dir, "mariadbd") {
@@ -90,12 +86,4 @@ func findMariaDB() (server, install string, err error) {
 			[]string{"mariadb-server-core", "mariadb-client-core"}}
 	}
 	return server, install, nil
-}
-
-// supported returns an error except on Linux: the package relies on /proc and the parent-death signal.
-func supported() error {
-	if runtime.GOOS != "linux" {
-		return errors.New("private database servers require Linux")
-	}
-	return nil
 }

@@ -36,20 +36,18 @@ func Run(ctx context.Context, args []string) error {
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	ended := make(chan error, len(name))
+	errs := make([]error, len(name))
+	var serving sync.WaitGroup
 	for i := range name {
-		go func() {
+		serving.Go(func() {
 			defer cancel()
-			ended <- participant.Serve(ctx, participant.Service{
+			errs[i] = participant.Serve(ctx, participant.Service{
 				Config: participant.Config{Name: name[i], ResourceManager: newManager()},
 				Nodes:  strings.Split(nodes, ","), Listen: at[i], Insecure: *insecure,
 			})
-		}()
+		})
 	}
-	var errs []error
-	for range name {
-		errs = append(errs, <-ended)
-	}
+	serving.Wait()
 	return errors.Join(errs...)
 }
 
@@ -85,7 +83,7 @@ func (m *manager) Prepare(_ context.Context, w participant.Work) (participant.Vo
 	switch {
 	case v.Step == participant.Execute:
 		m.store(w.ID, e.Hold(w, nil))
-	case v.Store:
+	case v.MustSave:
 		m.store(w.ID, v.Entry)
 	}
 	if v.Step == participant.Reject {
@@ -104,14 +102,14 @@ func (m *manager) store(id string, e participant.JournalEntry) {
 }
 
 func (m *manager) Commit(_ context.Context, ref participant.Ref) (participant.Settlement, error) {
-	return m.drain(ref, participant.JournalEntry.OnCommit), nil
+	return m.settle(ref, participant.JournalEntry.OnCommit), nil
 }
 
 func (m *manager) Rollback(_ context.Context, ref participant.Ref) (participant.Settlement, error) {
-	return m.drain(ref, participant.JournalEntry.OnRollback), nil
+	return m.settle(ref, participant.JournalEntry.OnRollback), nil
 }
 
-func (m *manager) drain(ref participant.Ref, judge func(participant.JournalEntry, participant.Ref) participant.SettleVerdict) participant.Settlement {
+func (m *manager) settle(ref participant.Ref, judge func(participant.JournalEntry, participant.Ref) participant.SettleVerdict) participant.Settlement {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	v := judge(m.entries[ref.ID], ref)

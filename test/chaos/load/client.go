@@ -5,65 +5,79 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
+	"os"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/history"
 )
+
+// budget is the timeout of a transaction. It is below the 5 s in which a chaos run expects quiescence, so that
+// transactions in flight at the end of the last fault are decided in time.
+const budget = 3 * time.Second
 
 // Client calls the cluster and records each call and response in a journal.
 type Client struct {
 	name    string
 	rpc     *client.Client
-	journal *Journal
-	budget  time.Duration
+	journal *os.File
 	ids     atomic.Int64
 }
 
-// NewClient returns a client. name prefixes its transaction ids and must be unique; budget is the timeout of its
-// transactions.
-func NewClient(ctx context.Context, name string, nodes []string, journal *Journal, budget time.Duration) (*Client, error) {
-	c, err := client.New(nodes)
-	if err != nil {
+// NewClient returns a client and creates its journal. name prefixes its transaction ids and must be unique.
+func NewClient(ctx context.Context, name string, nodes []string, journal string) (c *Client, err error) {
+	c = &Client{name: name}
+	if c.journal, err = os.OpenFile(journal, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600); err != nil {
 		return nil, err
 	}
-	for c.Index() == 0 { // every call needs an index for Since
-		if _, err := c.Status(ctx, ""); err != nil && ctx.Err() != nil {
-			return nil, errors.Join(err, c.Close())
-		}
+	if c.rpc, err = client.New(nodes); err != nil {
+		return nil, err
 	}
-	return &Client{name: name, rpc: c, journal: journal, budget: budget}, nil
+	return c, local.Poll(ctx, func() bool {
+		_, _ = c.rpc.Status(ctx, "")
+		return c.rpc.Index() > 0 // every call needs an index for Since
+	})
 }
 
-// Close closes the connections, not the journal.
-func (c *Client) Close() error { return c.rpc.Close() }
+// Close closes the connections and the journal.
+func (c *Client) Close() error { return errors.Join(c.rpc.Close(), c.journal.Close()) }
 
-func (c *Client) newID() string { return fmt.Sprintf("%s-%d", c.name, c.ids.Add(1)) }
+func (c *Client) newCall(kind Kind, ops []Op) Call {
+	return Call{ID: fmt.Sprintf("%s-%d", c.name, c.ids.Add(1)), Kind: kind, At: Now(), Ops: ops, Since: c.rpc.Index()}
+}
 
 // Transact submits one transaction and records the response.
-func (c *Client) Transact(ctx context.Context, kind Kind, ops []Op) (Call, Response) {
-	call := Call{ID: c.newID(), Kind: kind, Ops: ops, Since: c.rpc.Index()}
-	return c.send(ctx, call)
+func (c *Client) Transact(ctx context.Context, kind Kind, ops []Op) Response {
+	return c.send(ctx, c.newCall(kind, ops))
 }
 
-func (c *Client) send(ctx context.Context, call Call) (Call, Response) {
-	call.At = Now()
-	c.journal.write(line{Call: &call})
+func (c *Client) send(ctx context.Context, call Call) Response {
+	c.write(line{Call: &call})
 	a := c.submit(ctx, call)
-	c.journal.write(line{Response: &a})
-	return call, a
+	c.write(line{Response: &a})
+	return a
 }
 
 func (c *Client) submit(ctx context.Context, call Call) Response {
-	req := request(call)
-	req.Timeout = durationpb.New(c.budget)
+	req := &pb.SubmitRequest{Id: &call.ID, Since: &call.Since, Timeout: durationpb.New(budget)}
+	var names []string // in the order of their first operation
+	ops := map[string][]kvop.Op{}
+	for _, op := range call.Ops {
+		if ops[op.Participant] == nil {
+			names = append(names, op.Participant)
+		}
+		ops[op.Participant] = append(ops[op.Participant], op.kvop())
+	}
+	for _, name := range names {
+		req.Branches = append(req.Branches, &pb.Branch{Participant: name, Payload: kvop.Encode(ops[name])})
+	}
 	if rand.IntN(4) == 0 {
 		req.Wait = pb.Wait_COMPLETED
 	}
@@ -92,38 +106,12 @@ func newResponse(call Call, resp *pb.TransactionResponse, err error) Response {
 	return a
 }
 
-func request(call Call) *pb.SubmitRequest {
-	req := &pb.SubmitRequest{Id: &call.ID, Since: proto.Uint64(call.Since)}
-	for _, name := range participantsOf(call.Ops) {
-		var ops []kvop.Op
-		for _, op := range call.Ops {
-			if op.Participant == name {
-				ops = append(ops, op.kvop())
-			}
-		}
-		req.Branches = append(req.Branches, &pb.Branch{Participant: name, Payload: kvop.Encode(ops)})
-	}
-	return req
-}
-
-// participantsOf returns the distinct participants of ops, in order.
-func participantsOf(ops []Op) []string {
-	var names []string
-	for _, op := range ops {
-		if !slices.Contains(names, op.Participant) {
-			names = append(names, op.Participant)
-		}
-	}
-	return names
-}
-
 func (op Op) kvop() kvop.Op {
 	switch op.Do {
 	case "append":
 		return kvop.Op{Kind: kvop.Append, Key: op.Key, Values: []kvop.Value{kvop.Number(op.Value)}}
 	case "add":
-		floor := int64(0)
-		return kvop.Op{Kind: kvop.Add, Key: op.Key, Delta: op.Value, Min: &floor}
+		return kvop.Op{Kind: kvop.Add, Key: op.Key, Delta: op.Value, Min: new(int64)}
 	case "put":
 		return kvop.Op{Kind: kvop.Put, Key: op.Key, Value: kvop.Number(op.Value)}
 	}
@@ -177,11 +165,11 @@ const maxValueBytes = 1 << 20
 
 // Read reads keys of one participant outside a transaction and records the response.
 func (c *Client) Read(ctx context.Context, kind Kind, participant string, keys ...string) Response {
-	call := Call{ID: c.newID(), Kind: kind, At: Now()}
+	call := c.newCall(kind, nil)
 	for _, key := range keys {
 		call.Ops = append(call.Ops, Op{Participant: participant, Do: "get", Key: key})
 	}
-	c.journal.write(line{Call: &call})
+	c.write(line{Call: &call})
 	items, err := c.rpc.ReadKV(ctx, participant, keys...)
 	a := Response{ID: call.ID, At: Now(), Outcome: Commit, Reads: [][]int64{}}
 	for _, item := range items {
@@ -196,7 +184,7 @@ func (c *Client) Read(ctx context.Context, kind Kind, participant string, keys .
 	if err != nil {
 		a.Outcome, a.Reason, a.Reads = Rejected, err.Error(), nil
 	}
-	c.journal.write(line{Response: &a})
+	c.write(line{Response: &a})
 	return a
 }
 
@@ -210,34 +198,29 @@ func (c *Client) watch(ctx context.Context, id string) {
 		case err == nil:
 			s.State = resp.GetState().String()
 		case rpc.ReasonOf(err) == rpc.ReasonNotFound:
-			s.State = notFound
+			s.State = string(history.StateNotFound)
 		default:
 			return // other errors reveal nothing about the state
 		}
-		c.journal.write(line{State: &s})
+		c.write(line{State: &s})
 		if resp.GetState() == pb.State_STATE_COMMITTED || resp.GetState() == pb.State_STATE_ABORTED {
 			return
 		}
-		time.Sleep(pollInterval)
+		time.Sleep(5 * time.Millisecond)
 	}
 }
-
-const (
-	notFound     = "NOT_FOUND"
-	pollInterval = 5 * time.Millisecond
-)
 
 // resolveTimeout bounds one try of Resolve.
 const resolveTimeout = 10 * time.Second
 
 // Resolve determines an unknown outcome. It alternates between resubmitting and aborting the id until it gets a
 // definite response or ctx is done.
-func (c *Client) Resolve(ctx context.Context, call Call) Response {
+func (c *Client) Resolve(ctx context.Context, call Call) {
 	for try := rand.IntN(2); ; try++ {
 		a := c.tryResolve(ctx, call, try%2 == 0)
 		if a.Outcome != Unknown || ctx.Err() != nil {
-			c.journal.write(line{Response: &a})
-			return a
+			c.write(line{Response: &a})
+			return
 		}
 	}
 }
@@ -249,7 +232,7 @@ func (c *Client) tryResolve(ctx context.Context, call Call, resubmit bool) Respo
 	if resubmit {
 		a = c.submit(ctx, call)
 	} else {
-		resp, err := c.rpc.Abort(ctx, &pb.AbortRequest{Id: call.ID, Since: proto.Uint64(call.Since)})
+		resp, err := c.rpc.Abort(ctx, &pb.AbortRequest{Id: call.ID, Since: &call.Since})
 		a = newResponse(call, resp, err)
 		a.Reads = nil // Abort returns only the decision
 	}

@@ -2,9 +2,6 @@ package load
 
 import (
 	"encoding/json"
-	"os"
-	"sync"
-	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -85,50 +82,19 @@ type line struct {
 	State    *State    `json:"state,omitempty"`
 }
 
-// Journal is an append-only file of JSON lines. Writes are unbuffered, so they survive a kill. They need no sync
-// because the file is not on a disk with faults.
-type Journal struct {
-	mu   sync.Mutex
-	file *os.File
-	err  error
-}
-
-// OpenJournal opens or creates a journal.
-func OpenJournal(path string) (*Journal, error) {
-	f, err := os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	if err != nil {
-		return nil, err
+// write appends a line of JSON to the client's journal with one system call, so the line survives a kill. It
+// needs no sync, because the file is not on a disk with faults.
+func (c *Client) write(l line) {
+	if err := json.NewEncoder(c.journal).Encode(l); err != nil {
+		panic(err) // the history would be incomplete
 	}
-	return &Journal{file: f}, nil
-}
-
-func (j *Journal) write(l line) {
-	b, err := json.Marshal(l)
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if err == nil {
-		_, err = j.file.Write(append(b, '\n'))
-	}
-	if j.err == nil {
-		j.err = err
-	}
-}
-
-// Close closes the file and returns the first write or close error.
-func (j *Journal) Close() error {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	if err := j.file.Close(); j.err == nil {
-		j.err = err
-	}
-	return j.err
 }
 
 // Now returns the machine's monotonic clock in nanoseconds.
 func Now() int64 {
 	var t unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &t); err != nil {
-		return time.Now().UnixNano() // unreachable on supported systems
+		panic(err) // all supported systems have this clock
 	}
 	return t.Nano()
 }

@@ -1,11 +1,10 @@
 package load
 
 import (
-	"bufio"
+	"bytes"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
+	"math"
 	"os"
 	"slices"
 	"strings"
@@ -19,30 +18,19 @@ type Txn struct {
 	Responses []Response
 }
 
-// definite returns the earliest response with a known outcome, or nil.
-func (t *Txn) definite() *Response {
-	var first *Response
-	for i := range t.Responses {
-		if a := &t.Responses[i]; a.Outcome != Unknown && (first == nil || a.At < first.At) {
+// Definite returns the earliest response with a known outcome. If there is none, the outcome is Unknown.
+func (t *Txn) Definite() Response {
+	first := Response{Outcome: Unknown, At: math.MaxInt64}
+	for _, a := range t.Responses {
+		if a.Outcome != Unknown && a.At < first.At {
 			first = a
 		}
 	}
 	return first
 }
 
-// Outcome returns the outcome as known to the clients.
-func (t *Txn) Outcome() Outcome {
-	if a := t.definite(); a != nil {
-		return a.Outcome
-	}
-	return Unknown
-}
-
 // Open reports whether t was in flight at the given time.
-func (t *Txn) Open(at int64) bool {
-	a := t.definite()
-	return t.Call.At <= at && (a == nil || a.At >= at)
-}
+func (t *Txn) Open(at int64) bool { return t.At <= at && at <= t.Definite().At }
 
 // Record is the merged content of all journals.
 type Record struct {
@@ -56,28 +44,19 @@ func Replay(paths ...string) (*Record, error) {
 	r := &Record{Txns: map[string]*Txn{}}
 	var responses []Response
 	for _, path := range paths {
-		f, err := os.Open(path)
+		text, err := os.ReadFile(path)
 		if err != nil {
 			return nil, err
 		}
-		defer f.Close()
-		in := bufio.NewReaderSize(f, 1<<20)
-		for n := 1; ; n++ {
-			text, err := in.ReadBytes('\n')
-			if errors.Is(err, io.EOF) {
-				break
-			}
+		for entry := range bytes.Lines(text[:bytes.LastIndexByte(text, '\n')+1]) {
 			var l line
-			if err == nil {
-				err = json.Unmarshal(text, &l)
-			}
-			if err != nil {
-				return nil, fmt.Errorf("%s:%d: %w", path, n, err)
+			if err := json.Unmarshal(entry, &l); err != nil {
+				return nil, fmt.Errorf("%s: %w: %s", path, err, entry)
 			}
 			switch {
 			case l.Call != nil:
 				if r.Txns[l.Call.ID] != nil {
-					return nil, fmt.Errorf("%s:%d: id %s was used before", path, n, l.Call.ID)
+					return nil, fmt.Errorf("%s: id %s was used before", path, l.Call.ID)
 				}
 				r.Txns[l.Call.ID] = &Txn{Call: *l.Call}
 			case l.Response != nil:
@@ -101,7 +80,7 @@ func Replay(paths ...string) (*Record, error) {
 func (r *Record) Unknown() []*Txn {
 	var list []*Txn
 	for _, t := range r.Txns {
-		if !t.Kind.Plain() && t.Outcome() == Unknown {
+		if !t.Kind.Plain() && t.Definite().Outcome == Unknown {
 			list = append(list, t)
 		}
 	}
@@ -109,14 +88,24 @@ func (r *Record) Unknown() []*Txn {
 	return list
 }
 
-// Unanswered returns the calls that have no response.
-func (r *Record) Unanswered() (list []*Txn) {
+// Unanswered returns the number of calls that have no response.
+func (r *Record) Unanswered() (n int) {
 	for _, t := range r.Txns {
 		if len(t.Responses) == 0 {
-			list = append(list, t)
+			n++
 		}
 	}
-	return list
+	return n
+}
+
+// AnyOpen reports whether a transaction was in flight at the given time.
+func (r *Record) AnyOpen(at int64) bool {
+	for _, t := range r.Txns {
+		if !t.Kind.Plain() && t.Open(at) {
+			return true
+		}
+	}
+	return false
 }
 
 // Contradictions describes the responses that are malformed or contradict another response to the same call.
@@ -157,12 +146,10 @@ func (r *Record) Lists() []*history.Txn {
 		if t.Kind != Lists && t.Kind != ReadLists {
 			continue
 		}
-		h := &history.Txn{ID: t.ID, Call: t.At, Outcome: outcomes[t.Outcome()]}
+		a := t.Definite()
+		h := &history.Txn{ID: t.ID, Call: t.At, Return: a.At, Outcome: outcomes[a.Outcome]}
 		if t.Kind == ReadLists && h.Outcome != history.Committed {
 			continue // a failed read has no effect
-		}
-		if a := t.definite(); a != nil {
-			h.Return = a.At
 		}
 		reads := t.reads()
 		for _, op := range t.Ops {
@@ -196,8 +183,8 @@ func (t *Txn) reads() [][]int64 {
 func (r *Record) Registers() []history.RegisterOp {
 	var ops []history.RegisterOp
 	for _, t := range r.Txns {
-		a := t.definite()
-		if t.Kind != Set && t.Kind != ReadRegister || a == nil || a.Outcome != Commit {
+		a := t.Definite()
+		if t.Kind != Set && t.Kind != ReadRegister || a.Outcome != Commit {
 			continue
 		}
 		op := history.RegisterOp{Key: t.Ops[0].Participant + "/" + t.Ops[0].Key, Set: t.Kind == Set, Call: t.At, Return: a.At}
@@ -230,7 +217,6 @@ func (r *Record) StateOps() []history.StateOp {
 				ops = append(ops, history.StateOp{ID: id, State: history.StateCommitting, AtLeast: true, Call: t.At, Return: a.At})
 			case Abort:
 				ops = append(ops, history.StateOp{ID: id, State: history.StateAborting, AtLeast: true, Call: t.At, Return: a.At})
-			case Rejected, Unknown:
 			}
 		}
 	}
@@ -241,17 +227,11 @@ func (r *Record) StateOps() []history.StateOp {
 func (r *Record) WrongSums(total int64) (audits int, wrong []string) {
 	for _, t := range r.Txns {
 		reads := t.reads()
-		if t.Kind != Audit || t.Outcome() != Commit || reads == nil {
+		if t.Kind != Audit || t.Definite().Outcome != Commit || reads == nil {
 			continue
 		}
 		audits++
-		sum := int64(0)
-		for _, balance := range reads {
-			for _, n := range balance {
-				sum += n
-			}
-		}
-		if sum != total {
+		if sum := Sum(reads); sum != total {
 			wrong = append(wrong, fmt.Sprintf("%s read a total of %d, want %d", t.ID, sum, total))
 		}
 	}
@@ -259,10 +239,10 @@ func (r *Record) WrongSums(total int64) (audits int, wrong []string) {
 	return audits, wrong
 }
 
-// Reason returns the reason in the first definite response.
-func (t *Txn) Reason() string {
-	if a := t.definite(); a != nil {
-		return a.Reason
+// Sum returns the sum of all numbers in the results of a call.
+func Sum(reads [][]int64) (sum int64) {
+	for _, n := range slices.Concat(reads...) {
+		sum += n
 	}
-	return ""
+	return sum
 }

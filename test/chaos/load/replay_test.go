@@ -10,7 +10,7 @@ import (
 )
 
 // journals writes each text as a journal and reads them all.
-func journals(t *testing.T, texts ...string) (*Record, error) {
+func journals(t *testing.T, texts ...string) *Record {
 	t.Helper()
 	var paths []string
 	for i, text := range texts {
@@ -20,7 +20,11 @@ func journals(t *testing.T, texts ...string) (*Record, error) {
 		}
 		paths = append(paths, path)
 	}
-	return Replay(paths...)
+	r, err := Replay(paths...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return r
 }
 
 const killed = `{"call":{"id":"t1","kind":"lists","at":10,"ops":[{"p":"p1","do":"append","k":"x","v":7},{"p":"p2","do":"get","k":"y"}],"since":3}}
@@ -30,10 +34,7 @@ const killed = `{"call":{"id":"t1","kind":"lists","at":10,"ops":[{"p":"p1","do":
 
 // A killed client leaves an unknown outcome, which a response in another journal resolves.
 func TestReplayOfAKilledClient(t *testing.T) {
-	r, err := journals(t, killed)
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := journals(t, killed)
 	unknown := r.Unknown()
 	if len(r.Txns) != 2 || len(unknown) != 1 || unknown[0].ID != "t1" || unknown[0].Since != 3 {
 		t.Fatalf("%d transactions, unknown: %v", len(r.Txns), unknown)
@@ -41,12 +42,9 @@ func TestReplayOfAKilledClient(t *testing.T) {
 	if h := r.Lists(); len(h) != 1 || h[0].Outcome != history.Unknown || len(h[0].Ops) != 1 {
 		t.Fatalf("history: %v", h)
 	}
-	r, err = journals(t, killed, `{"answer":{"id":"t1","at":30,"outcome":"COMMIT","reads":[[1,2]]}}`+"\n"+
+	r = journals(t, killed, `{"answer":{"id":"t1","at":30,"outcome":"COMMIT","reads":[[1,2]]}}`+"\n"+
 		`{"call":{"id":"t4","kind":"peek","at":13,"ops":[{"p":"p1","do":"get","k":"r"}]}}`+"\n"+
 		`{"answer":{"id":"t4","at":14,"outcome":"COMMIT","reads":[[5]]}}`+"\n")
-	if err != nil {
-		t.Fatal(err)
-	}
 	h := r.Lists()
 	if len(r.Unknown()) != 0 || len(h) != 1 || h[0].Return != 30 || !slices.Equal(h[0].Ops[1].List, []int64{1, 2}) || h[0].Ops[0].Key != "p1/x" {
 		t.Fatalf("history: %v", h)
@@ -75,10 +73,7 @@ func TestContradictions(t *testing.T) {
 		"results change":      {newResponse("COMMIT", `"reads":[[1]]`) + newResponse("COMMIT", `"reads":[[1,2]]`), 1},
 		"malformed results":   {newResponse("COMMIT", `"why":"p1 gave no result","reads":null`), 1},
 	} {
-		r, err := journals(t, call+test.text)
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := journals(t, call+test.text)
 		if got := r.Contradictions(); len(got) != test.want {
 			t.Errorf("%s: %v", name, got)
 		}
@@ -89,10 +84,7 @@ func TestWrongSums(t *testing.T) {
 	audit := func(id, reads string) string {
 		return `{"call":{"id":"` + id + `","kind":"audit","at":1,"ops":[]}}` + "\n" + `{"answer":{"id":"` + id + `","at":2,"outcome":"COMMIT","reads":` + reads + `}}` + "\n"
 	}
-	r, err := journals(t, audit("a", "[[3],[4]]")+audit("b", "[[3],[5]]")+audit("c", "null"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := journals(t, audit("a", "[[3],[4]]")+audit("b", "[[3],[5]]")+audit("c", "null"))
 	if audits, wrong := r.WrongSums(7); audits != 2 || len(wrong) != 1 {
 		t.Errorf("%d audits, wrong: %v", audits, wrong)
 	}

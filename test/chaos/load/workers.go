@@ -2,14 +2,19 @@ package load
 
 import (
 	"context"
-	"errors"
+	"encoding/json"
 	"fmt"
+	"log"
 	"math/rand/v2"
+	"os"
+	"os/signal"
 	"strings"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/node/bench"
+	"github.com/concordat-tx/concordat/node/local"
 )
 
 // Parameters of the load.
@@ -25,9 +30,7 @@ const (
 	epoch         = 3 * time.Second
 
 	// pace is a worker's pause between calls, so that the load does not saturate the machine.
-	pace = 8 * time.Millisecond
-	// maxValues bounds the number of values that one call writes.
-	maxValues    = 16
+	pace         = 8 * time.Millisecond
 	watchTimeout = 3 * time.Second
 )
 
@@ -38,7 +41,6 @@ type Config struct {
 	Participants []string
 	Journal      string
 	Workers      int
-	Budget       time.Duration
 	Seed         uint64
 	// Number must be unique among clients. It selects the range of values that this client writes.
 	Number int64
@@ -46,64 +48,82 @@ type Config struct {
 	Start int64
 }
 
-// Run keeps the workers busy until ctx ends.
-func Run(ctx context.Context, cfg Config) error {
-	journal, err := OpenJournal(cfg.Journal)
+// processVariable holds the Config of a client process.
+const processVariable = "CONCORDAT_CHAOS_CLIENT"
+
+// Environment returns the environment entry that makes Main run a client with cfg.
+func Environment(cfg Config) string {
+	text, _ := json.Marshal(cfg) // cannot fail
+	return processVariable + "=" + string(text)
+}
+
+// Main runs a client until SIGTERM and exits if the process was started with Environment. Otherwise it returns
+// immediately. Call it first in TestMain.
+func Main() {
+	if text := os.Getenv(processVariable); text != "" {
+		local.ExitWithParent()
+		if err := run(text); err != nil {
+			log.Fatal(err)
+		}
+		os.Exit(0)
+	}
+}
+
+func run(config string) error {
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	var cfg Config
+	if err := json.Unmarshal([]byte(config), &cfg); err != nil {
+		return err
+	}
+	client, err := NewClient(ctx, cfg.Name, cfg.Nodes, cfg.Journal)
+	if ctx.Err() != nil { // stopped before its first call
+		return nil
+	}
 	if err != nil {
 		return err
 	}
-	client, err := NewClient(ctx, cfg.Name, cfg.Nodes, journal, cfg.Budget)
-	if err != nil {
-		return err
-	}
-	var workers []*worker
+	var value atomic.Int64
+	value.Store(cfg.Number * 1_000_000_000)
+	var running sync.WaitGroup
 	for i := range cfg.Workers {
-		workers = append(workers, &worker{Config: cfg, client: client, random: rand.New(rand.NewPCG(cfg.Seed, uint64(i)))})
+		w := &worker{Config: cfg, client: client, value: &value, random: rand.New(rand.NewPCG(cfg.Seed, uint64(i))), running: &running}
+		running.Go(func() {
+			for local.Sleep(ctx, pace) == nil {
+				w.call(ctx)
+			}
+		})
 	}
-	value := cfg.Number * 1_000_000_000
-	load := bench.Load{Concurrency: cfg.Workers, Do: func(op bench.Operation) time.Duration {
-		workers[op.Caller].call(ctx, value+int64(op.Number)*maxValues)
-		return pace
-	}}
-	load.Run(ctx)
-	for _, w := range workers {
-		w.waiting.Wait()
-	}
-	return errors.Join(client.Close(), journal.Close())
+	running.Wait()
+	return client.Close()
 }
 
 type worker struct {
 	Config
 	client  *Client
-	value   int64 // last value written; values are globally unique
+	value   *atomic.Int64 // last value that the process has written; values are globally unique
 	random  *rand.Rand
-	waiting sync.WaitGroup
+	running *sync.WaitGroup // all goroutines of the process
 }
 
-// call makes one random call, which may use the maxValues values after next.
-func (w *worker) call(ctx context.Context, next int64) {
-	w.value = next
+// call makes one random call.
+func (w *worker) call(ctx context.Context) {
 	switch n := w.random.IntN(100); {
 	case n < 52:
-		w.transact(ctx, Lists, w.listOps())
+		w.transact(ctx, w.client.newCall(Lists, w.listOps()))
 	case n < 62:
 		w.readLists(ctx)
 	case n < 76:
-		w.transact(ctx, Transfer, w.transferOps())
+		w.transact(ctx, w.client.newCall(Transfer, w.transferOps()))
 	case n < 77:
-		w.transact(ctx, Audit, w.auditOps())
+		w.transact(ctx, w.client.newCall(Audit, AccountOps("get", 0, w.Participants...)))
 	case n < 86:
-		w.transact(ctx, Set, w.setOps())
+		w.transact(ctx, w.client.newCall(Set, w.setOps()))
 	case n < 94:
 		w.read(ctx, ReadRegister, w.key("register", registerSlots))
 	default:
 		w.transactWatched(ctx)
 	}
-}
-
-func (w *worker) nextValue() int64 {
-	w.value++
-	return w.value
 }
 
 // deadline returns a random timeout for a call.
@@ -112,30 +132,26 @@ func (w *worker) deadline() time.Duration {
 }
 
 // transact submits one transaction and resolves an unknown outcome in the background.
-func (w *worker) transact(ctx context.Context, kind Kind, ops []Op) {
-	c, cancel := context.WithTimeout(ctx, w.deadline())
+func (w *worker) transact(ctx context.Context, call Call) Outcome {
+	limited, cancel := context.WithTimeout(ctx, w.deadline())
 	defer cancel()
-	if call, a := w.client.Transact(c, kind, ops); a.Outcome == Unknown {
-		w.waiting.Go(func() { w.client.Resolve(ctx, call) })
+	a := w.client.send(limited, call)
+	if a.Outcome == Unknown {
+		w.running.Go(func() { w.client.Resolve(ctx, call) })
 	}
+	return a.Outcome
 }
 
 // transactWatched submits a transaction while two goroutines poll its state.
 func (w *worker) transactWatched(ctx context.Context) {
-	call := Call{ID: w.client.newID(), Kind: Lists, Ops: w.listOps(), Since: w.client.rpc.Index()}
+	call := w.client.newCall(Lists, w.listOps())
 	watchCtx, stop := context.WithTimeout(ctx, watchTimeout)
 	defer stop()
 	var watchers sync.WaitGroup
 	for range 2 {
 		watchers.Go(func() { w.client.watch(watchCtx, call.ID) })
 	}
-	c, cancel := context.WithTimeout(ctx, w.deadline())
-	defer cancel()
-	sent, a := w.client.send(c, call)
-	if a.Outcome == Unknown {
-		w.waiting.Go(func() { w.client.Resolve(ctx, sent) })
-	}
-	if a.Outcome == Rejected {
+	if w.transact(ctx, call) == Rejected {
 		stop() // the transaction will never exist
 	}
 	watchers.Wait()
@@ -156,7 +172,7 @@ func (w *worker) listOps() []Op {
 	for i := range keys {
 		p, key := w.Participants[names[i*len(names)/keys]], w.key("list", listSlots)
 		get := Op{Participant: p, Do: "get", Key: key}
-		put := func() Op { return Op{Participant: p, Do: "append", Key: key, Value: w.nextValue()} }
+		put := func() Op { return Op{Participant: p, Do: "append", Key: key, Value: w.value.Add(1)} }
 		switch w.random.IntN(12) {
 		case 0, 1, 2, 3:
 			ops = append(ops, get)
@@ -205,19 +221,18 @@ func (w *worker) transferOps() []Op {
 	}
 }
 
-// auditOps returns a read of every account.
-func (w *worker) auditOps() []Op {
-	var ops []Op
-	for _, p := range w.Participants {
+// AccountOps returns the same operation for every account.
+func AccountOps(do string, value int64, participants ...string) (ops []Op) {
+	for _, p := range participants {
 		for n := range Accounts {
-			ops = append(ops, Op{Participant: p, Do: "get", Key: Account(n)})
+			ops = append(ops, Op{Participant: p, Do: do, Key: Account(n), Value: value})
 		}
 	}
 	return ops
 }
 
 func (w *worker) setOps() []Op {
-	return []Op{{Participant: w.participant(), Do: "put", Key: w.key("register", registerSlots), Value: w.nextValue()}}
+	return []Op{{Participant: w.participant(), Do: "put", Key: w.key("register", registerSlots), Value: w.value.Add(1)}}
 }
 
 // A bulk transaction fills its payload with long keys.

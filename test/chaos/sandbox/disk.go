@@ -3,13 +3,17 @@
 package sandbox
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"syscall"
 	"time"
-	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/concordat-tx/concordat/node/local"
 )
 
 // Disk is an ext4 file system of fixed size in a file, mounted for one child.
@@ -23,7 +27,6 @@ const (
 	noLogFlush   = 2
 	// commitSeconds delays ext4's periodic commit, so that only synced data is durable.
 	commitSeconds = 300
-	mountWait     = 10 * time.Second
 )
 
 // NewDisk creates an empty disk and mounts it at dir.
@@ -50,18 +53,14 @@ func (d *Disk) mount() error {
 }
 
 // unmount waits for the last file to be closed.
-func (d *Disk) unmount() error {
-	deadline := time.Now().Add(mountWait)
-	for {
-		err := syscall.Unmount(d.dir, 0)
-		if err == nil {
-			return nil
-		}
-		if !errors.Is(err, syscall.EBUSY) || time.Now().After(deadline) {
-			return fmt.Errorf("unmount %s: %w", d.dir, err)
-		}
-		time.Sleep(5 * time.Millisecond)
-	}
+func (d *Disk) unmount() (err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	_ = local.Poll(ctx, func() bool {
+		err = syscall.Unmount(d.dir, 0)
+		return !errors.Is(err, syscall.EBUSY)
+	})
+	return os.NewSyscallError("unmount "+d.dir, err)
 }
 
 // Close unmounts the disk and removes it.
@@ -75,10 +74,7 @@ const (
 
 // CutPower discards all unsynced data and makes every access fail. Call Restore after the child has exited.
 func (d *Disk) CutPower() error {
-	if err := d.writeMarker(keptFile, true); err != nil {
-		return err
-	}
-	if err := d.writeMarker(lostFile, false); err != nil {
+	if err := errors.Join(d.writeMarker(keptFile, true), d.writeMarker(lostFile, false)); err != nil {
 		return err
 	}
 	f, err := os.Open(d.dir)
@@ -86,11 +82,7 @@ func (d *Disk) CutPower() error {
 		return err
 	}
 	defer f.Close()
-	flag := uint32(noLogFlush)
-	if _, _, errno := syscall.Syscall(syscall.SYS_IOCTL, f.Fd(), ext4Shutdown, uintptr(unsafe.Pointer(&flag))); errno != 0 {
-		return fmt.Errorf("shut down %s: %w", d.dir, errno)
-	}
-	return nil
+	return os.NewSyscallError("shut down "+d.dir, unix.IoctlSetPointerInt(int(f.Fd()), ext4Shutdown, noLogFlush))
 }
 
 func (d *Disk) writeMarker(name string, synced bool) error {
@@ -118,15 +110,10 @@ func (d *Disk) Restore() error {
 		return fmt.Errorf("synced file was lost: %w", err)
 	}
 	// The file may exist but be empty: a concurrent sync by the child also persists directory entries.
-	switch text, err := os.ReadFile(lost); {
-	case errors.Is(err, os.ErrNotExist):
-		return os.Remove(kept)
-	case err != nil:
-		return err
-	case len(text) > 0:
+	if text, _ := os.ReadFile(lost); len(text) > 0 {
 		return fmt.Errorf("%s was not synced and still has %q in it", lost, text)
 	}
-	return errors.Join(os.Remove(kept), os.Remove(lost))
+	return errors.Join(os.Remove(kept), os.RemoveAll(lost))
 }
 
 const fillFile = ".fill"

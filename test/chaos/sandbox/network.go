@@ -8,7 +8,6 @@ import (
 	"os"
 	"regexp"
 	"strconv"
-	"strings"
 	"syscall"
 )
 
@@ -36,44 +35,30 @@ func NewNetwork(children []string) (*Network, error) {
 	if err := syscall.Mount("none", namespaces, "tmpfs", 0, ""); err != nil {
 		return nil, fmt.Errorf("mount %s: %w", namespaces, err)
 	}
-	for _, line := range []string{
-		"link set lo up", "link add " + bridge + " type bridge", "addr add " + subnet + "1/24 dev " + bridge, "link set " + bridge + " up",
-	} {
-		if err := ip(line); err != nil {
-			return nil, err
-		}
-	}
 	n := &Network{hosts: map[string]string{}}
+	script := "ip link set lo up; ip link add " + bridge + " type bridge; ip addr add " + subnet + "1/24 dev " + bridge + "; ip link set " + bridge + " up"
 	for i, child := range children {
 		n.hosts[child] = subnet + strconv.Itoa(i+2)
-		for _, line := range []string{
-			"netns add " + child,
-			"link add veth-" + child + " type veth peer name eth0 netns " + child,
-			"link set veth-" + child + " master " + bridge + " up",
-			"-n " + child + " addr add " + n.hosts[child] + "/24 dev eth0",
-			"-n " + child + " link set eth0 up",
-			"-n " + child + " link set lo up",
-		} {
-			if err := ip(line); err != nil {
-				return nil, err
-			}
-		}
+		script += fmt.Sprintf(`
+			ip netns add %[1]s
+			ip link add veth-%[1]s type veth peer name eth0 netns %[1]s
+			ip link set veth-%[1]s master %[2]s up
+			ip -n %[1]s addr add %[3]s/24 dev eth0
+			ip -n %[1]s link set eth0 up
+			ip -n %[1]s link set lo up`, child, bridge, n.hosts[child])
 	}
-	return n, nil
+	_, err := run("sh", "-ec", script)
+	return n, err
 }
 
 // Close removes the namespaces and the bridge. All children must have exited.
 func (n *Network) Close() error {
-	errs := []error{ip("link del " + bridge)}
+	script := "ip link del " + bridge
 	for child := range n.hosts { // delete the link explicitly: the kernel destroys a namespace asynchronously
-		errs = append(errs, ip("link del veth-"+child), ip("netns del "+child))
+		script += "; ip link del veth-" + child + "; ip netns del " + child
 	}
-	return errors.Join(append(errs, syscall.Unmount(namespaces, 0))...)
-}
-
-func ip(line string) error {
-	_, err := run("ip", strings.Fields(line)...)
-	return err
+	_, err := run("sh", "-ec", script)
+	return errors.Join(err, syscall.Unmount(namespaces, 0))
 }
 
 // Host returns a child's IP address.
@@ -84,8 +69,9 @@ func (n *Network) Prefix(child string) []string {
 	return []string{"nsenter", "--net=" + namespaces + "/" + child, "--"}
 }
 
-func (n *Network) runIn(child string, line string) (string, error) {
-	words := append(n.Prefix(child), strings.Fields(line)...)
+// runIn runs shell commands in the child's namespace and returns their output.
+func (n *Network) runIn(child, script string) (string, error) {
+	words := append(n.Prefix(child), "sh", "-ec", script)
 	return run(words[0], words[1:]...)
 }
 
@@ -124,44 +110,21 @@ func (n *Network) Slow(child, rate, latency string) error {
 	return err
 }
 
-var overlimits = regexp.MustCompile(`overlimits (\d+)`)
+// counters matches the packet counts of the rules that iptables lists, and of the queue that Slow adds.
+var counters = regexp.MustCompile(`(?m)^ *(\d+) +\d+ +(?:DROP|REJECT) |overlimits (\d+)`)
 
 // Hits returns the number of packets affected by the child's active faults.
-func (n *Network) Hits(child string) (hits int64, err error) {
-	rules, err := n.runIn(child, "iptables -w -nvxL")
-	if err != nil {
-		return 0, err
-	}
-	for line := range strings.Lines(rules) {
-		fields := strings.Fields(line)
-		if len(fields) > 3 && (fields[2] == "DROP" || fields[2] == "REJECT") {
-			count, err := strconv.ParseInt(fields[0], 10, 64)
-			if err != nil {
-				return 0, fmt.Errorf("parse iptables output %q: %w", line, err)
-			}
-			hits += count
-		}
-	}
-	queue, err := n.runIn(child, "tc -s qdisc show dev eth0")
-	if err != nil {
-		return 0, err
-	}
-	if found := overlimits.FindStringSubmatch(queue); found != nil && strings.Contains(queue, "tbf") {
-		count, err := strconv.ParseInt(found[1], 10, 64)
-		if err != nil {
-			return 0, err
-		}
+func (n *Network) Hits(child string) (hits int, err error) {
+	out, err := n.runIn(child, "iptables -w -nvxL; tc -s qdisc show dev eth0")
+	for _, m := range counters.FindAllStringSubmatch(out, -1) {
+		count, _ := strconv.Atoi(m[1] + m[2]) // one group has digits, the other is empty
 		hits += count
 	}
-	return hits, nil
+	return hits, err
 }
 
 // Heal ends every fault of a child's network.
 func (n *Network) Heal(child string) error {
-	_, err := n.runIn(child, "iptables -w -F")
-	queue, e := n.runIn(child, "tc qdisc show dev eth0")
-	if err = errors.Join(err, e); err == nil && strings.Contains(queue, "tbf") {
-		_, err = n.runIn(child, "tc qdisc del dev eth0 root")
-	}
+	_, err := n.runIn(child, "iptables -w -F; if tc qdisc show dev eth0 | grep -q tbf; then tc qdisc del dev eth0 root; fi")
 	return err
 }

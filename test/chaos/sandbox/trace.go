@@ -3,22 +3,21 @@
 package sandbox
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
-	"os/exec"
+	"path/filepath"
 	"strconv"
 	"strings"
-	"syscall"
 	"time"
+
+	"github.com/concordat-tx/concordat/node/local"
 )
 
 // Trace is an strace process that injects faults into a child's system calls.
-type Trace struct {
-	cmd  *exec.Cmd
-	done chan struct{}
-	out  string
-}
+type Trace struct{ strace *local.Process }
 
 // Injections for TraceSyncs. strace counts syncs per thread.
 const (
@@ -28,39 +27,23 @@ const (
 	SkipSyncs = "retval=0"
 )
 
-const attachWait = 5 * time.Second
-
-// TraceSyncs attaches strace to a running process and writes the trace to the file out.
-func TraceSyncs(pid int, injection, out string) (*Trace, error) {
-	t := &Trace{done: make(chan struct{}), out: out}
-	t.cmd = exec.Command("strace", "-f", "-q", "-p", strconv.Itoa(pid), "-o", out,
-		"-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:"+injection)
-	t.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	if err := t.cmd.Start(); err != nil {
+// TraceSyncs attaches strace to a running child. The trace goes into a file beside the child's log.
+func TraceSyncs(child *local.Process, injection string) (*Trace, error) {
+	pid := child.PID()
+	args := []string{"-f", "-q", "-p", strconv.Itoa(pid), "-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:" + injection}
+	strace := local.NewProcess(fmt.Sprint(child.Name, ".", pid, ".strace"), "strace", filepath.Dir(child.Log), args, nil)
+	if err := strace.Start(); err != nil {
 		return nil, err
 	}
-	go func() {
-		defer close(t.done)
-		_ = t.cmd.Wait() // strace exits with the child or on Detach
-	}()
-	deadline := time.Now().Add(attachWait)
-	for !t.attached(pid) {
-		select {
-		case <-t.done:
-			return nil, fmt.Errorf("strace cannot attach to process %d: %s", pid, t.cmd.ProcessState)
-		default:
-		}
-		if time.Now().After(deadline) {
-			t.Detach()
-			return nil, fmt.Errorf("strace cannot attach to process %d", pid)
-		}
-		time.Sleep(2 * time.Millisecond)
+	_ = local.Poll(context.Background(), func() bool { return !strace.Running() || attached(pid) })
+	if !strace.Running() && !local.Stopped(pid) { // the injection may already have killed the child
+		return nil, fmt.Errorf("strace cannot attach to %s: %s", child.Name, strace.Tail(1000))
 	}
-	return t, nil
+	return &Trace{strace}, nil
 }
 
 // attached reports whether all threads are traced or the child has exited, possibly due to the injection.
-func (t *Trace) attached(pid int) bool {
+func attached(pid int) bool {
 	threads, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", pid))
 	if err != nil {
 		return errors.Is(err, os.ErrNotExist)
@@ -74,14 +57,8 @@ func (t *Trace) attached(pid int) bool {
 	return true
 }
 
-// Detach stops tracing.
-func (t *Trace) Detach() {
-	_ = t.cmd.Process.Signal(syscall.SIGTERM) // strace may have exited already
-	<-t.done
-}
-
-// Injected returns the number of calls into which a fault was injected.
-func (t *Trace) Injected() (int, error) {
-	text, err := os.ReadFile(t.out)
-	return strings.Count(string(text), "(INJECTED)"), err
+// Detach stops tracing, and returns the number of calls into which a fault was injected.
+func (t *Trace) Detach() (injected int) {
+	_ = t.strace.Stop(time.Minute) // it may have exited with the child
+	return strings.Count(t.strace.Tail(math.MaxInt), "(INJECTED)")
 }

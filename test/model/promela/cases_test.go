@@ -5,89 +5,74 @@ import (
 	"strings"
 )
 
-// check is a search and its expected result.
+// check is one search of the model checker and its expected result.
 type check struct {
-	search
-	want want
-	// full marks a long search that runs only with -full.
-	full bool
-	// scenario describes the counter-example of a disabled rule.
-	scenario string
+	model    string
+	switches []string // of the preprocessor, without -D
+	claim    string   // a liveness claim, checked under weak fairness; empty: assertions and end states
+	want     want
+	size     size
+	scenario string // describes the counter-example of a disabled rule
 }
 
-// want is the expected result of a search.
+// want is the expected result of a search. Except for holds, it is the error that pan must report.
 type want string
 
 const (
-	holds    want = "holds"
-	breaks   want = "breaks"   // an assertion fails
-	deadlock want = "deadlock" // an invalid end state
-	cycle    want = "cycle"    // a liveness claim fails
-	reaches  want = "reaches"  // a required state is reachable
+	holds    want = ""
+	breaks   want = "assertion violated"
+	deadlock want = "invalid end state"
+	cycle    want = "acceptance cycle"
+)
+
+// size says how long a search takes.
+type size int
+
+const (
+	small size = iota // it takes less time than an optimizing compiler would
+	large             // seconds; only with -all
+	huge              // minutes; only with -full, and its states are compressed
 )
 
 // name returns the name of the subtest.
 func (c check) name() string {
-	if bug := c.bug(); bug != "" && c.want != holds {
-		if c.claim != "" {
-			bug += "," + c.claim
-		}
-		return c.model + "/" + bug
+	parts := slices.Concat([]string{"holds", c.claim}, c.switches)
+	if c.scenario != "" {
+		parts = []string{c.bug(), c.claim}
+	} else if c.want != holds {
+		parts[0] = "reaches"
 	}
-	parts := []string{string(c.want)}
-	if c.claim != "" {
-		parts = append(parts, c.claim)
-	}
-	for _, flag := range c.flags {
-		parts = append(parts, strings.TrimPrefix(flag, "-D"))
-	}
-	return c.model + "/" + strings.Join(parts, ",")
+	return c.model + "/" + strings.Join(slices.DeleteFunc(parts, func(part string) bool { return part == "" }), ",")
 }
 
-// bug returns the check's BUG_ switch without the prefix, or "".
-func (c check) bug() string {
-	for _, flag := range c.flags {
-		if bug, ok := strings.CutPrefix(flag, "-DBUG_"); ok {
-			return bug
-		}
-	}
-	return ""
+// bug returns the BUG_ switch of a disabled rule, without the prefix.
+func (c check) bug() string { return strings.TrimPrefix(c.switches[0], "BUG_") }
+
+func must(model, switches string) check { return claim(model, "", switches) }
+
+func claim(model, claim, switches string) check {
+	return check{model: model, claim: claim, switches: strings.Fields(switches)}
 }
 
-func defines(flags string) []string {
-	list := strings.Fields(flags)
-	for i := range list {
-		list[i] = "-D" + list[i]
-	}
-	return list
+// reach returns a check that a state is reachable. The model asserts the opposite.
+func reach(model, switches string) check {
+	return check{model: model, switches: strings.Fields(switches), want: breaks}
 }
 
-func must(model, flags string) check {
-	return check{search: search{model: model, flags: defines(flags)}, want: holds}
-}
-
-func claim(model, claim, flags string) check {
-	return check{search: search{model: model, claim: claim, flags: defines(flags)}, want: holds}
-}
-
-func reach(model, flags string) check {
-	return check{search: search{model: model, flags: defines(flags), shortest: true}, want: reaches}
-}
-
-// without returns a check that disables a rule. The first flag names its BUG_ switch.
-func without(model, flags, scenario string) check {
-	return check{search: search{model: model, flags: defines("BUG_" + flags), shortest: true}, want: breaks, scenario: scenario}
+// without returns a check that disables a rule. The first switch is its BUG_ switch, without the prefix.
+func without(model, switches, scenario string) check {
+	return check{model: model, switches: strings.Fields("BUG_" + switches), want: breaks, scenario: scenario}
 }
 
 func (c check) claims(claim string) check { c.claim, c.want = claim, cycle; return c }
 
-func (c check) slow() check { c.large = true; return c }
+func (c check) slow() check { c.size = large; return c }
 
 func (c check) stuck() check { c.want = deadlock; return c }
 
 func long(list ...check) []check {
 	for i := range list {
-		list[i].full, list[i].large = true, true
+		list[i].size = huge
 	}
 	return list
 }

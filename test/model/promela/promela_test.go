@@ -18,10 +18,11 @@ var (
 // TestModels checks that the models hold, that the REACH states are reachable, and that each disabled rule
 // yields a counter-example.
 func TestModels(t *testing.T) {
+	t.Parallel()
 	sample := !*all && !*full && !strings.Contains(flag.Lookup("test.run").Value.String(), "/")
 	first := rand.IntN(8)
 	for i, c := range checks {
-		if c.full && !*full || sample && (c.large || i%8 != first) {
+		if c.size == huge && !*full || sample && (c.size == large || i%8 != first) {
 			continue
 		}
 		t.Run(c.name(), func(t *testing.T) {
@@ -32,49 +33,47 @@ func TestModels(t *testing.T) {
 }
 
 func (c check) test(t *testing.T) {
-	r := c.run(t)
+	w := newWorkspace(t, c.model, c.switches, c.want != holds)
+	out := w.search(c)
+	if found, err := parsePanOutput(out); err != nil || found != c.want {
+		t.Fatalf("found %q, want %q: %v:\n%s", found, c.want, err, out)
+	}
 	if c.want == holds {
-		if !r.holds() {
-			t.Fatalf("the model does not hold, or the search is incomplete (%s):\n%s", r.incomplete, r.output)
-		}
 		return
 	}
-	finds := map[want]string{
-		breaks: "assertion violated", reaches: "assertion violated", deadlock: "invalid end state", cycle: "acceptance cycle",
+	trail := w.simulate("-t") // replays pan's trail file
+	if len(trail) == 0 {
+		t.Fatalf("the trail has no events:\n%s", out)
 	}
-	if len(r.trail) == 0 || r.found != finds[c.want] {
-		t.Fatalf("found %q, want %q:\n%s", r.found, finds[c.want], r.output)
-	}
-	if c.want == reaches {
+	if c.scenario == "" {
 		return
 	}
 	t.Log(c.scenario)
-	for _, e := range r.trail {
+	for _, e := range trail {
 		t.Log(e)
 	}
 	if c.want == breaks && (c.model == "attempts" || c.model == "floor") { // the real code must survive the trail
-		replayOnCode(t, c.model, r.trail)
+		replayOnCode(t, c.model, trail)
 	}
 }
 
 // Only a complete search without errors counts as "holds".
 func TestParsePanOutput(t *testing.T) {
 	const end = "State-vector 92 byte, depth reached 112, errors: 0\n   405075 states, stored\n"
-	for out, want := range map[string]string{
-		end: "holds", "": "fails", "Depth=  112 States= 1e+06 Transitions= 1e+06\n": "fails", "errors: 0\n": "fails",
-		"error: max search depth too small\n" + end: "does not hold", "pan: out of memory\n" + end: "does not hold",
-		"Warning: Search not completed\n" + end: "does not hold", "pan: reached -DMEMLIM bound\n" + end: "does not hold",
-		"pan:1: assertion violated 0 (at depth 3)\n" + strings.Replace(end, "errors: 0", "errors: 1", 1): "does not hold",
+	if found, err := parsePanOutput(end); found != holds || err != nil {
+		t.Errorf("a complete search: found %q, %v", found, err)
+	}
+	failed := strings.Replace(end, "errors: 0", "errors: 1", 1)
+	if found, err := parsePanOutput("pan:1: assertion violated 0 (at depth 3)\n" + failed); found != breaks || err != nil {
+		t.Errorf("a violated assertion: found %q, %v", found, err)
+	}
+	for _, out := range []string{
+		"", "Depth=  112 States= 1e+06 Transitions= 1e+06\n", "errors: 0\n", failed,
+		"error: max search depth too small\n" + end, "pan: out of memory\n" + end,
+		"Warning: Search not completed\n" + end, "pan: reached -DMEMLIM bound\n" + end,
 	} {
-		r, err := parsePanOutput(out)
-		got := "does not hold"
-		if err != nil {
-			got = "fails"
-		} else if r.holds() {
-			got = "holds"
-		}
-		if got != want {
-			t.Errorf("%q: %s, want %s", out, got, want)
+		if _, err := parsePanOutput(out); err == nil {
+			t.Errorf("%q is accepted", out)
 		}
 	}
 }
@@ -83,8 +82,8 @@ func TestParsePanOutput(t *testing.T) {
 func TestEverySwitchIsUsed(t *testing.T) {
 	used := map[string]bool{}
 	for _, c := range checks {
-		for _, flag := range c.flags {
-			used[c.model+".pml "+strings.TrimPrefix(flag, "-D")] = true
+		for _, name := range c.switches {
+			used[c.model+".pml "+name] = true
 		}
 	}
 	files, _ := filepath.Glob("*.pml") // the pattern is valid
@@ -97,6 +96,29 @@ func TestEverySwitchIsUsed(t *testing.T) {
 			if !used[file+" "+name] {
 				t.Errorf("%s: nothing uses %s", file, name)
 			}
+		}
+	}
+}
+
+// The specification must name every BUG_ switch, and every subtest that it names must exist.
+func TestRulesInDocs(t *testing.T) {
+	text, tests := "", map[string]bool{}
+	for _, name := range []string{"protocol.md", "interactive-protocol.md"} {
+		raw, err := os.ReadFile("../../../docs/" + name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text += string(raw)
+	}
+	for _, c := range broken {
+		tests[c.name()] = true
+		if !strings.Contains(text, "`"+c.bug()+"`") {
+			t.Errorf("the specification does not name %s: %s", c.bug(), c.scenario)
+		}
+	}
+	for _, named := range regexp.MustCompile(`TestModels/([^$]*)\$`).FindAllStringSubmatch(text, -1) {
+		if !tests[named[1]] {
+			t.Errorf("the specification names the test %s, which does not exist", named[1])
 		}
 	}
 }

@@ -121,18 +121,19 @@ func replayOnCode(t *testing.T, model string, run []event) (decided []string) {
 
 // Until the first election, the product's code must make the same decisions as a random walk of a model.
 func TestWalksOnCode(t *testing.T) {
+	t.Parallel()
 	seeds := 40
 	if *all {
 		seeds = 400
 	}
 	seen, compared := map[string]int{}, 0
-	for _, s := range []search{
-		{model: "attempts", flags: defines("WALK MAXATT=3 MAXLATE=0")}, {model: "attempts", flags: defines("WALK CALM MAXATT=3 MAXLATE=0")},
-		{model: "attempts", flags: defines("WALK MAXATT=3 MAXLATE=1")}, {model: "floor", flags: defines("LIVE MAXATT=3")},
+	for _, s := range []check{
+		must("attempts", "WALK MAXATT=3 MAXLATE=0"), must("attempts", "WALK CALM MAXATT=3 MAXLATE=0"),
+		must("attempts", "WALK MAXATT=3 MAXLATE=1"), must("floor", "LIVE MAXATT=3"),
 	} {
-		w := newWorkspace(t, s.model, append(s.flags, "-DTRACE")...)
+		w := newWorkspace(t, s.model, s.switches, true)
 		for seed := 1; seed <= seeds; seed++ {
-			run := w.simulate(fmt.Sprintf("-n%d", seed), "-T", "-u4000")
+			run := w.simulate(fmt.Sprintf("-n%d", seed), "-u4000")
 			for _, e := range run {
 				seen[s.model+" "+e.kind()]++
 			}
@@ -141,7 +142,7 @@ func TestWalksOnCode(t *testing.T) {
 				if a < len(decided) { // else it was never made
 					compared++
 					if decided[a] != want {
-						t.Errorf("%s %v, seed %d: attempt %d is %s, and %s in the model\n%q", s.model, s.flags, seed, a, decided[a], want, run)
+						t.Errorf("%s %v, seed %d: attempt %d is %s, and %s in the model\n%q", s.model, s.switches, seed, a, decided[a], want, run)
 					}
 				}
 			}

@@ -2,12 +2,9 @@ package promela
 
 import (
 	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"regexp"
-	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -15,32 +12,36 @@ import (
 	"github.com/concordat-tx/concordat/test/debian"
 )
 
-// tools installs spin and gcc if they are missing.
+// tools installs spin and the C compilers if they are missing.
 var tools = sync.OnceValue(func() error {
-	return errors.Join(debian.Need("spin", "spin"), debian.Need("gcc", "gcc", "libc6-dev"))
+	return errors.Join(debian.Need("spin", "spin"), debian.Need("gcc", "gcc", "libc6-dev"), debian.Need("tcc", "tcc", "libc6-dev"))
 })
 
-// workspace is a temporary directory with a copy of one model.
+// workspace is a temporary directory with one model, preprocessed as model.pml.
 type workspace struct {
-	t     *testing.T
-	dir   string
-	model string // the file
-	flags []string
+	t   *testing.T
+	dir string
 }
 
-func newWorkspace(t *testing.T, model string, flags ...string) *workspace {
+// newWorkspace preprocesses a model with the switches. With trace, the model prints its events.
+func newWorkspace(t *testing.T, model string, switches []string, trace bool) *workspace {
 	t.Helper()
-	w := &workspace{t, t.TempDir(), model + ".pml", flags}
-	text, err := os.ReadFile(w.model)
-	if err = errors.Join(tools(), err, os.WriteFile(w.dir+"/"+w.model, text, 0o600)); err != nil {
+	w := &workspace{t, t.TempDir()}
+	text, err := os.ReadFile(model + ".pml")
+	if err = errors.Join(tools(), err, os.WriteFile(w.dir+"/source.pml", text, 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	// spin silently ignores a misspelled flag.
-	for _, flag := range flags {
-		if name, _, _ := strings.Cut(strings.TrimPrefix(flag, "-D"), "="); !strings.Contains(string(text), name) {
-			t.Fatalf("%s has no %s", w.model, name)
-		}
+	args := []string{"-std=gnu99", "-E", "-x", "c", "-o", "model.pml", "source.pml"} // as spin would
+	if trace {
+		args = append(args, "-DTRACE")
 	}
+	for _, s := range switches {
+		if name, _, _ := strings.Cut(s, "="); !strings.Contains(string(text), name) { // gcc ignores a misspelled switch
+			t.Fatalf("%s.pml has no %s", model, name)
+		}
+		args = append(args, "-D"+s)
+	}
+	w.build("gcc", args...)
 	return w
 }
 
@@ -52,15 +53,23 @@ func (w *workspace) run(name string, args ...string) string {
 	cmd.Dir = w.dir
 	out, err := cmd.CombinedOutput()
 	if exit, ok := errors.AsType[*exec.ExitError](err); err != nil && (!ok || !exit.Exited()) {
-		w.t.Fatalf("%s, %s %v: %v: %s", name, w.model, w.flags, err, out)
+		w.t.Fatalf("%s %v: %v: %s", name, args, err, out)
 	}
 	return string(out)
 }
 
-// simulate runs a simulation with spin and returns its events.
-func (w *workspace) simulate(args ...string) (list []event) {
+// build runs a compiler, which must report no error.
+func (w *workspace) build(name string, args ...string) {
 	w.t.Helper()
-	for line := range strings.Lines(w.run("spin", append(slices.Concat(args, w.flags), w.model)...)) {
+	if out := w.run(name, args...); strings.Contains(out, "rror:") {
+		w.t.Fatal(out)
+	}
+}
+
+// simulate runs a simulation with spin and returns its events.
+func (w *workspace) simulate(option ...string) (list []event) {
+	w.t.Helper()
+	for line := range strings.Lines(w.run("spin", append(option, "-Pcat", "-T", "model.pml")...)) {
 		line = strings.TrimSpace(line)
 		if text, ok := strings.CutPrefix(line, "EV "); ok {
 			list = append(list, event(text))
@@ -71,95 +80,60 @@ func (w *workspace) simulate(args ...string) (list []event) {
 	return list
 }
 
-// search is one run of the model checker.
-type search struct {
-	model string
-	flags []string
-	// claim is a liveness claim, checked under weak fairness; empty: assertions
-	// and end states.
-	claim string
-	// shortest requests a shortest counter-example (for a claim, a short one), which takes more memory.
-	shortest bool
-	// large compiles the verifier with optimization.
-	large bool
-}
-
-// result is the result of a search.
-type result struct {
-	output string
-	// errors is the number of errors; a search stops at the first.
-	errors int
-	// incomplete is the reason why the search was not exhaustive, or empty.
-	incomplete string
-	// found is the kind of violation.
-	found string
-	trail []event
-}
-
-// holds reports whether everything was searched and nothing found.
-func (r result) holds() bool { return r.errors == 0 && r.incomplete == "" }
-
-func (s search) run(t *testing.T) (r result) {
-	t.Helper()
-	flags := s.flags
-	if s.shortest {
-		flags = append([]string{"-DTRACE"}, flags...)
-	}
-	w := newWorkspace(t, s.model, flags...)
-	// Exceeding the depth limit makes a search incomplete. Claims are searched depth first, so increasing limits
-	// are used to get a short counter-example.
-	build, depths := []string{"-w", "-o", "pan", "pan.c", "-DCOLLAPSE", "-DMEMLIM=8192", "-O0"}, []string{"2000000"}
-	options := []string{"-w20"}
-	if s.large {
-		build = append(build, "-O2")
+// search builds and runs the verifier, and returns its output. A counter-example is a shortest one, or for a claim
+// a short one.
+func (w *workspace) search(c check) (out string) {
+	w.t.Helper()
+	compiler, compile := "gcc", []string{"-w", "-o", "pan", "pan.c", "-DMEMLIM=8192"}
+	options, depths := []string{"-n", "-w20"}, []string{"-m20000"} // a search that exceeds the depth is incomplete
+	switch c.size {
+	case small:
+		compiler = "tcc" // gcc would take longer than the search
+	case large:
+		compile, depths = append(compile, "-O1"), []string{"-m2000000"}
+	case huge:
+		compile, depths = append(compile, "-O2", "-DCOLLAPSE"), []string{"-m2000000"} // compressed states need less memory and more time
 	}
 	switch {
-	case s.claim != "":
-		build, options = append(build, "-DNFAIR=4"), append(options, "-a", "-f", "-N", s.claim)
-		if s.shortest {
-			depths = []string{"400", "4000"}
+	case c.claim != "":
+		compile, options = append(compile, "-DNFAIR=4"), append(options, "-a", "-f", "-N", c.claim)
+		if c.want != holds { // claims are searched depth first
+			depths = []string{"-m400", "-m4000"}
 		}
-	case s.shortest:
-		build = append(build, "-DSAFETY", "-DNOCLAIM", "-DBFS")
+	case c.want != holds:
+		compile = append(compile, "-DSAFETY", "-DNOCLAIM", "-DBFS")
 	default:
-		build = append(build, "-DSAFETY", "-DNOCLAIM")
+		compile = append(compile, "-DSAFETY", "-DNOCLAIM")
 	}
-	out := w.run("spin", append(append([]string{"-a"}, flags...), w.model)...) + w.run("gcc", build...)
-	if strings.Contains(out, "rror:") {
-		t.Fatal(out)
-	}
+	w.build("spin", "-a", "-Pcat", "model.pml")
+	w.build(compiler, compile...)
 	for _, depth := range depths {
-		var err error
-		if r, err = parsePanOutput(w.run("./pan", append([]string{"-m" + depth}, options...)...)); err != nil {
-			t.Fatal(err)
-		}
-		if r.errors > 0 {
+		if out = w.run("./pan", append(options, depth)...); foundLine.MatchString(out) {
 			break
 		}
 	}
-	if r.errors > 0 && s.shortest {
-		r.trail = w.simulate("-t", "-T") // replays pan's trail file
-	}
-	return r
+	return out
 }
 
 var (
 	endLines  = regexp.MustCompile(`(?s)errors: (\d+)\n.*\d+ states, stored`)
-	foundLine = regexp.MustCompile(`pan:1: (assertion violated|invalid end state|acceptance cycle|non-progress cycle)`)
+	foundLine = regexp.MustCompile(`pan:1: (assertion violated|invalid end state|acceptance cycle)`)
 	// pan's messages for an incomplete search.
-	incompleteLine = regexp.MustCompile(`(?i)max search depth too small|search not completed|out of memory|reached -DMEMLIM|hash table full|too small|aborting`)
+	incompleteLine = regexp.MustCompile(`(?i)search not completed|out of memory|reached -DMEMLIM|hash table full|too small|aborting`)
 )
 
-// parsePanOutput parses the verifier's output. It returns an error if the summary is missing.
-func parsePanOutput(out string) (r result, err error) {
-	end := endLines.FindStringSubmatch(out)
-	if end == nil {
-		return r, fmt.Errorf("pan's output has no summary: %s", out)
+// parsePanOutput returns the error that the verifier found, or holds after an exhaustive search without errors.
+func parsePanOutput(out string) (want, error) {
+	end, found := endLines.FindStringSubmatch(out), foundLine.FindStringSubmatch(out)
+	switch {
+	case end == nil:
+		return "", errors.New("pan's output has no summary")
+	case found != nil:
+		return want(found[1]), nil
+	case end[1] != "0":
+		return "", errors.New("pan reports an unknown kind of error")
+	case incompleteLine.MatchString(out):
+		return "", errors.New("the search is incomplete")
 	}
-	r = result{output: out, incomplete: incompleteLine.FindString(out)}
-	if m := foundLine.FindStringSubmatch(out); m != nil {
-		r.found = m[1]
-	}
-	r.errors, err = strconv.Atoi(end[1])
-	return r, err
+	return holds, nil
 }

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
@@ -34,14 +35,16 @@ const (
 	AttemptTwice        Bug = "attempt twice"          // an attempt whose Begin failed is reused although its Prepares were sent (P2, P3).
 )
 
-// bugCommitEarly sends Commit before the decision is logged.
-func (tx *transaction) bugCommitEarly() {
-	if !tx.l.sim.hasBug(CommitBeforeDecide) {
-		return
-	}
+// bugsOfDecide sends Commit before the decision is logged, or changes the votes that it logs.
+func (tx *transaction) bugsOfDecide(c *fsmpb.Decide) {
 	for i := range tx.calls {
-		if tx.driver.Branch(i).Answer.Vote == fsm.VotePrepared {
+		if tx.l.sim.hasBug(CommitBeforeDecide) && c.GetCommit() && tx.driver.Branch(i).Answer.Vote == fsm.VotePrepared {
 			tx.call(twophase.Effect{Op: twophase.Commit, Branch: i}, tx.driver.Record())
+		}
+	}
+	for _, v := range c.GetVotes() {
+		if tx.l.sim.hasBug(ReadOnlyAsPrepared) && v.GetVote() == uint32(fsm.VoteReadOnly) {
+			v.Vote = uint32(fsm.VotePrepared)
 		}
 	}
 }
@@ -49,7 +52,7 @@ func (tx *transaction) bugCommitEarly() {
 // bugOwnDecision overwrites the record's decision with the one that this leader proposed.
 func (tx *transaction) bugOwnDecision(rec *fsm.Txn) *fsm.Txn {
 	d := tx.driver.Decision()
-	if d == nil || !rec.State.Decided() || rec.State.Finished() || rec.State.Commit() == d.Commit {
+	if !tx.l.sim.hasBug(OwnDecisionUsed) || d == nil || !rec.State.Decided() || rec.State.Finished() || rec.State.Commit() == d.Commit {
 		return rec
 	}
 	t := *rec
@@ -69,15 +72,9 @@ func (tx *transaction) bugVoteOfOther(now time.Duration, i int, a twophase.Prepa
 }
 
 // bugAckAll counts one acknowledgement for all branches.
-func (tx *transaction) bugAckAll(now time.Duration) []twophase.Effect {
-	var effects []twophase.Effect
+func (tx *transaction) bugAckAll(now time.Duration) (effects []twophase.Effect) {
 	for i := range tx.calls {
 		effects = append(effects, tx.driver.OnAck(now, i, fsm.SettledDone)...)
 	}
 	return effects
-}
-
-// bugAborted returns the fake record that LostIsAbort reports.
-func bugAborted(tx *transaction) *fsm.Txn {
-	return &fsm.Txn{ID: tx.id, State: fsm.Aborted, Refused: true}
 }

@@ -57,11 +57,13 @@ func (tx *transaction) call(e twophase.Effect, rec *fsm.Txn) {
 	if l.sim.manual {
 		l.sim.archive = append(l.sim.archive, c)
 	}
-	if l.down[p.i] {
-		l.sim.after(0, "call ends", l.node.name, rec.ID, func() { c.end(response{err: errDown}) })
+	if l.down[p.addr] {
+		c.failAfter(0, errDown)
 		return
 	}
-	c.send()
+	if !p.up || !l.node.send(p.addr, c.arrival()) {
+		c.breakSoon()
+	}
 	if e.Op == twophase.Prepare {
 		l.after(slowCall, "probe", rec.ID, func() {
 			if !c.ended && tx.calls[e.Branch] == c {
@@ -69,31 +71,34 @@ func (tx *transaction) call(e twophase.Effect, rec *fsm.Txn) {
 			}
 		})
 	}
-	l.sim.after(limit, "call ends", l.node.name, rec.ID, func() { c.end(response{err: errDeadline}) })
+	c.failAfter(limit, errDeadline)
 }
 
-// send sends the request. The call fails soon if the participant is down or the request is lost.
-func (c *call) send() {
-	sim, x := c.l.sim, &c.l.sim.network
-	arrive := event{kind: "request", actor: c.participant.name, txn: c.work.ID, call: c, do: func() { c.participant.receive(c) }}
-	if !c.participant.up || !x.send(c.l.node.addr(), c.participant.addr(), arrive) {
-		sim.after(x.failureDelay(), "call ends", c.l.node.name, c.work.ID, func() { c.end(response{err: errBroken}) })
-	}
+// arrival returns the event in which the request reaches the participant.
+func (c *call) arrival() event {
+	return event{kind: "request", actor: c.participant.name, txn: c.work.ID, call: c, do: func() { c.participant.receive(c) }}
+}
+
+func (c *call) failAfter(d time.Duration, err error) {
+	c.l.sim.after(d, "call ends", c.l.node.name, c.work.ID, func() { c.end(response{err: err}) })
+}
+
+// breakSoon fails the call when the leader notices the broken connection.
+func (c *call) breakSoon() {
+	c.failAfter(c.l.sim.between(time.Millisecond, 200*time.Millisecond), errBroken)
 }
 
 // reply sends the participant's response to the leader.
 func (c *call) reply(a response) {
-	sim, x := c.l.sim, &c.l.sim.network
+	sim := c.l.sim
 	sim.tracef("%s of %s: %s", opNames[c.op], c.work.Attempt, a)
-	if c.ended {
-		return
+	switch {
+	case c.ended:
+	case sim.cut[c.participant.addr][c.l.node.addr] || sim.chance(sim.odds.lose):
+		c.breakSoon()
+	default:
+		sim.schedule(sim.delay(), event{kind: "reply", actor: c.l.node.name, txn: c.work.ID, call: c, do: func() { c.end(a) }})
 	}
-	back := event{kind: "reply", actor: c.l.node.name, txn: c.work.ID, call: c, do: func() { c.end(a) }}
-	if !x.up(c.participant.addr(), c.l.node.addr()) || sim.chance(sim.odds.lose) {
-		sim.after(x.failureDelay(), "call ends", c.l.node.name, c.work.ID, func() { c.end(response{err: errBroken}) })
-		return
-	}
-	sim.queue.add(sim.now+x.delay(), back)
 }
 
 // end passes the result of the call to the transaction.
@@ -104,7 +109,7 @@ func (c *call) end(a response) {
 	}
 	c.ended = true
 	tx.calls[c.branch] = nil
-	if a.err != nil && a.err != errDown && unreachable(a.err) {
+	if a.err == errBroken || a.err == errDeadline {
 		l.probe(c.participant)
 	}
 	if a.err != nil && c.op == twophase.Prepare {
@@ -119,7 +124,7 @@ func (c *call) end(a response) {
 			return nil // it was restarted meanwhile
 		case a.err == errDown:
 			effects := tx.driver.OnFailed(now, c.branch, c.op, twophase.ErrDown)
-			if !l.down[c.participant.i] {
+			if !l.down[c.participant.addr] {
 				effects = append(effects, tx.driver.OnReachable(now, c.branch)...)
 			}
 			return effects
@@ -156,8 +161,3 @@ var (
 	errBusy     error = rpc.Errorf(rpc.ReasonOutcomeUnknown, "not durable yet")
 	errOther    error = rpc.Errorf(rpc.ReasonOtherHeld, "another attempt is held")
 )
-
-func unreachable(err error) bool { return err == errBroken || err == errDeadline }
-
-// participant returns the participant with the given name.
-func (sim *simulator) participant(name string) *simParticipant { return sim.participants[name[1]-'1'] }

@@ -4,7 +4,6 @@ import (
 	"strconv"
 	"time"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -22,36 +21,10 @@ type client struct {
 	began   uint64 // oracle.leaderIndex when the transaction began
 	working bool
 	crashed bool // crashed, so it does not retry
-	fresh   bool // no other transaction uses the id
 	aborts  bool // it wants to abort
 	abortAt time.Duration
 	tries   int
-	submit  *pb.SubmitRequest
-	content fsm.Digest
-	digests []fsm.Digest
-	node    *node
-}
-
-// idSource generates fresh ids and keeps a pool of reused ids, which usually repeat their content.
-type idSource struct {
-	fresh int
-	pool  [poolIDs]pooled
-}
-
-type pooled struct {
-	id   string
-	last []*pb.Branch
-}
-
-func (sim *simulator) newClients() {
-	for i := range sim.ids.pool {
-		sim.ids.pool[i].id = "pool-" + strconv.Itoa(i)
-	}
-	for i := range clientCount {
-		c := &client{sim: sim, name: "c" + strconv.Itoa(i+1)}
-		sim.clients = append(sim.clients, c)
-		c.rest()
-	}
+	request request // the model for each try
 }
 
 // rest schedules the next transaction after a random pause.
@@ -68,32 +41,32 @@ func (c *client) rest() {
 func (c *client) begin() {
 	sim := c.sim
 	c.job++
-	c.began, c.working, c.crashed, c.aborts, c.tries, c.node = sim.oracle.leaderIndex, true, false, false, 0, nil
+	c.began, c.working, c.crashed, c.aborts, c.tries = sim.oracle.leaderIndex, true, false, false, 0
 	req := &pb.SubmitRequest{Timeout: durationpb.New(sim.odds.timeout)}
 	if sim.odds.shortTimeouts && sim.rng.IntN(2) == 0 {
 		req.Timeout = durationpb.New(300 * time.Millisecond)
 	}
-	c.fresh = sim.rng.IntN(10_000) >= sim.odds.reuse
-	switch {
-	case c.fresh:
-		req.Branches, req.Id = sim.branches(), proto.String(sim.newFreshID())
-	default:
-		slot := &sim.ids.pool[sim.rng.IntN(poolIDs)]
-		if slot.last == nil || sim.rng.IntN(8) == 0 {
-			slot.last = sim.branches()
+	fresh := sim.rng.IntN(10_000) >= sim.odds.reuse // no other transaction uses the id
+	if fresh {
+		req.Branches = sim.branches()
+		sim.freshIDs++
+		req.Id = new("t" + strconv.Itoa(sim.freshIDs))
+		sim.oracle.fresh[req.GetId()] = &freshID{}
+	} else {
+		i := sim.rng.IntN(poolIDs)
+		if sim.pool[i] == nil || sim.rng.IntN(8) == 0 { // a reused id usually repeats its content
+			sim.pool[i] = sim.branches()
 		}
-		req.Id, req.Branches = &slot.id, slot.last
+		req.Id, req.Branches = new("pool-"+strconv.Itoa(i)), sim.pool[i]
 		sim.counts["ids reused"]++
 	}
-	if c.fresh || sim.rng.IntN(10_000) >= sim.odds.withoutSince {
-		since := sim.anyIndex()
-		req.Since = &since
+	if fresh || sim.rng.IntN(10_000) >= sim.odds.withoutSince {
+		req.Since = new(uint64(0))
+		if n := sim.anyNode(); n.up {
+			*req.Since = n.machine.Index()
+		}
 	}
-	c.submit = req
-	if c.fresh {
-		sim.oracle.fresh[req.GetId()] = &freshID{}
-	}
-	c.content, c.digests = twophase.ContentDigest(req.GetBranches())
+	c.request = c.newRequest(req)
 	if sim.chance(sim.odds.abort) {
 		sim.counts["client aborts"]++
 		c.abortAt = sim.now + sim.between(0, 50*time.Millisecond)
@@ -102,17 +75,10 @@ func (c *client) begin() {
 	c.call()
 }
 
-func (sim *simulator) newFreshID() string {
-	sim.ids.fresh++
-	return "t" + strconv.Itoa(sim.ids.fresh)
-}
-
-// anyIndex returns the applied index of a random node, or 0 if that node is down.
-func (sim *simulator) anyIndex() uint64 {
-	if n := sim.nodes[sim.rng.IntN(nodeCount)]; n.up {
-		return n.machine.Index()
-	}
-	return 0
+func (c *client) newRequest(submit *pb.SubmitRequest) request {
+	r := request{client: c, job: c.job, submit: submit, open: true}
+	r.content, r.digests = twophase.ContentDigest(submit.GetBranches())
+	return r
 }
 
 // branches returns random work on a few keys at one to three participants.
@@ -130,8 +96,8 @@ func (sim *simulator) branches() []*pb.Branch {
 		key := sim.rng.IntN(sim.odds.keys)
 		for range 1 + sim.rng.IntN(2) {
 			if sim.cfg.Profile == Calm { // distinct keys avoid conflicts
-				sim.ids.fresh++
-				key = sim.ids.fresh % len(keyNames)
+				sim.freshIDs++
+				key = sim.freshIDs % len(keyNames)
 			}
 			payload = append(payload, byte(key>>8), byte(key), byte(min(sim.rng.IntN(4), 1)))
 			key = min(key+1+sim.rng.IntN(3), len(keyNames)-1) // ascending, as the KV locks them
@@ -141,21 +107,15 @@ func (sim *simulator) branches() []*pb.Branch {
 	return list
 }
 
-// call sends the request once.
+// call sends the request once, to a random node. Client calls are lost at random but never partitioned.
 func (c *client) call() {
-	sim := c.sim
-	if c.node == nil || !c.node.up || sim.rng.IntN(4) == 0 {
-		c.node = sim.nodes[sim.rng.IntN(nodeCount)]
-	}
+	sim, r := c.sim, new(c.request)
+	n, id := sim.anyNode(), r.submit.GetId()
 	c.tries++
-	r := &request{
-		client: c, job: c.job, submit: c.submit, content: c.content, digests: c.digests, open: true,
-		completed: sim.rng.IntN(4) == 0, abort: c.aborts && sim.now >= c.abortAt,
-	}
-	n, id := c.node, c.submit.GetId()
+	r.completed, r.abort = sim.rng.IntN(4) == 0, c.aborts && sim.now >= c.abortAt
 	wait := sim.between(300*time.Millisecond, 2*time.Second)
 	if n.up && !sim.chance(sim.odds.lose) {
-		sim.after(sim.network.delay(), "client call", n.name, id, func() {
+		sim.after(sim.delay(), "client call", n.name, id, func() {
 			if n.up {
 				n.serve(r)
 			}
@@ -188,16 +148,15 @@ func (c *client) retry(r *request) {
 		c.rest()
 		return
 	}
-	sim.after(sim.between(time.Millisecond, 30*time.Millisecond), "client", c.name, c.submit.GetId(), func() {
+	sim.after(sim.between(time.Millisecond, 30*time.Millisecond), "client", c.name, r.submit.GetId(), func() {
 		if r.job == c.job && c.working {
-			c.node = nil
 			c.call()
 		}
 	})
 }
 
 // onResponse handles a response if the client is still waiting for it.
-func (c *client) onResponse(r *request, rec *fsm.Txn, err failure, index uint64) {
+func (c *client) onResponse(r *request, rec *fsm.Txn, err failure) {
 	if r.onResult != nil && r.open && rec != nil {
 		r.onResult(rec)
 	}
@@ -215,8 +174,8 @@ func (c *client) onResponse(r *request, rec *fsm.Txn, err failure, index uint64)
 		sim.tracef("%s", err)
 		c.retry(r)
 	default:
-		sim.tracef("received %s for %s at index %d", rec.State, rec.Attempt, index)
-		sim.oracle.onClientResult(c, rec)
+		sim.tracef("received %s for %s", rec.State, rec.Attempt)
+		sim.oracle.onReported(rec.ID, rec.State.Commit())
 		c.rest()
 	}
 }

@@ -83,17 +83,8 @@ func (d *disk) put(id string, e participant.JournalEntry, keys []keyUse) {
 	}
 }
 
-// bind stores a binding but never lowers the floor.
-func (d *disk) bind(b participant.Binding) {
-	if b.Floor.Less(d.binding.Floor) {
-		b.Floor = d.binding.Floor
-	}
-	d.binding = b
-}
-
 // heldRecords returns the prepared branches, oldest attempt first.
-func (d *disk) heldRecords() []*record {
-	var held []*record
+func (d *disk) heldRecords() (held []*record) {
 	for _, r := range d.order {
 		if r.entry.Held != nil {
 			held = append(held, r)
@@ -110,8 +101,7 @@ func (d *disk) holds(ref participant.Ref) bool {
 }
 
 // finished lists up to limit references that could be forgotten.
-func (d *disk) finished(limit int) []participant.Ref {
-	var refs []participant.Ref
+func (d *disk) finished(limit int) (refs []participant.Ref) {
 	for _, r := range d.order {
 		if refs = append(refs, r.entry.Finished()...); len(refs) >= limit {
 			return refs[:limit]
@@ -127,19 +117,15 @@ func (d *disk) forget(floor rpc.Attempt, refs []participant.Ref) {
 			d.put(ref.ID, r.entry.Forget(floor, refs), r.keys)
 		}
 	}
-	if d.binding.Floor.Less(floor) {
-		d.binding.Floor = floor
-	}
+	raise(&d.binding.Floor, floor)
 }
 
 // write is one change of the disk. apply runs as part of an atomic batch, synced after the batch is durable.
-type write struct {
-	apply, synced func()
-}
+type write struct{ apply, synced func() }
 
 // write adds a change to the next batch.
-func (p *simParticipant) write(x write) {
-	p.batch = append(p.batch, x)
+func (p *simParticipant) write(apply, synced func()) {
+	p.batch = append(p.batch, write{apply, synced})
 	p.scheduleSync()
 }
 

@@ -4,16 +4,16 @@
 //
 // Everything that needs goroutines, files or sockets is modelled:
 //
+//	simulator.go                          the event queue, processes and the network
 //	raft.go, node.go                      the Raft log and the nodes that apply it
 //	leadership.go, transaction.go,
-//	call.go, submit.go, outcomes.go       node/coordinator
-//	participant.go, disk.go,
-//	prepare.go, settle.go, inquire.go     participant.Server and kv.Store
-//	network.go                            message loss, duplication, delay and partitions
+//	call.go, submit.go                    node/coordinator
+//	participant.go, branch.go, disk.go    participant.Server and kv.Store
+//	inquire.go                            both sides of an inquiry
 //	client.go, operator.go, fault.go      load, operator actions and faults
 //
-// An oracle (oracle.go, branches.go) observes every event and checks the invariants; check.go checks the final
-// state. A run (run.go) has a phase with faults, and then one without in which all work must finish.
+// An oracle (oracle.go, check.go) observes every event and checks the invariants and the final state. A run (run.go)
+// has a phase with faults, and then one without in which all work must finish.
 //
 // A Bug (bug.go) breaks one rule of the model to test the checks. Replay (replay.go, moves.go) follows a
 // schedule instead of a seed; test/model/promela uses it to replay the traces of its models.

@@ -13,7 +13,7 @@ func (sim *simulator) scheduleFault() {
 }
 
 func (sim *simulator) injectFault() {
-	n, p := sim.nodes[sim.rng.IntN(nodeCount)], sim.participants[sim.rng.IntN(participantCount)]
+	n, p := sim.anyNode(), sim.anyParticipant()
 	switch sim.rng.IntN(12) {
 	case 0:
 		sim.crashNode(n)
@@ -26,9 +26,9 @@ func (sim *simulator) injectFault() {
 			p.crashAndRestart("")
 		}
 	case 5, 6:
-		sim.cutLink(n.addr(), sim.rng.IntN(nodeCount+participantCount), sim.rng.IntN(2) == 0)
+		sim.cutLink(n, sim.rng.IntN(processCount), sim.rng.IntN(2) == 0)
 	case 7:
-		sim.isolate(n.addr(), sim.between(50*time.Millisecond, 2*time.Second))
+		sim.isolate(n.addr, sim.between(50*time.Millisecond, 2*time.Second))
 	case 8:
 		sim.jumpClock(n, p)
 	case 9, 10:
@@ -38,7 +38,7 @@ func (sim *simulator) injectFault() {
 		}
 	default:
 		if n.up {
-			n.install(sim.nodes[sim.rng.IntN(nodeCount)])
+			n.install(sim.anyNode())
 		}
 	}
 }
@@ -77,31 +77,32 @@ func (sim *simulator) reestablish() {
 	n.establish(sim.raft.term)
 }
 
-func (sim *simulator) cutLink(a, b int, oneWay bool) {
-	if a == b || !sim.network.connected(a, b) {
+func (sim *simulator) cutLink(n *node, b int, oneWay bool) {
+	a := n.addr
+	if a == b || !n.connected(b) {
 		return
 	}
-	sim.network.cut[a][b] = true
+	sim.cut[a][b] = true
 	if oneWay {
 		sim.counts["one-way cuts"]++
 	} else {
-		sim.network.cut[b][a] = true
+		sim.cut[b][a] = true
 		sim.counts["links cut"]++
 	}
 	sim.tracef("link from %d to %d is cut, one-way: %t", a, b, oneWay)
 	sim.after(sim.between(20*time.Millisecond, 3*time.Second), "recover", "-", "", func() {
-		sim.network.cut[a][b], sim.network.cut[b][a] = false, false
+		sim.cut[a][b], sim.cut[b][a] = false, false
 	})
 }
 
-// isolate cuts a node or a participant off from everything.
+// isolate cuts a node off from everything.
 func (sim *simulator) isolate(addr int, d time.Duration) {
 	sim.counts["links cut"]++
 	sim.tracef("%d is cut off", addr)
 	set := func(cut bool) {
-		for i := range nodeCount + participantCount {
+		for i := range processCount {
 			if i != addr {
-				sim.network.cut[i][addr], sim.network.cut[addr][i] = cut, cut
+				sim.cut[i][addr], sim.cut[addr][i] = cut, cut
 			}
 		}
 	}
@@ -120,7 +121,7 @@ func (sim *simulator) jumpClock(n *node, p *simParticipant) {
 		n.skew += sim.between(0, 2*time.Second)
 		if n.leadership != nil && !n.leadership.ended {
 			for _, tx := range n.leadership.order {
-				if tx.driver != nil && !tx.busy {
+				if !tx.busy {
 					tx.scheduleTimer()
 				}
 			}
@@ -134,7 +135,7 @@ func (sim *simulator) jumpClock(n *node, p *simParticipant) {
 // heal ends all faults.
 func (sim *simulator) heal() {
 	sim.healing = true
-	sim.network.cut = [nodeCount + participantCount][nodeCount + participantCount]bool{}
+	sim.cut = [processCount][processCount]bool{}
 	for _, n := range sim.nodes {
 		if !n.up {
 			n.start()

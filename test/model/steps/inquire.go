@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
@@ -16,16 +17,9 @@ const (
 	inquiryTimeout = 500 * time.Millisecond
 )
 
-// scheduleInquiry runs inquire periodically.
-func (p *simParticipant) scheduleInquiry() {
-	p.after(inquireEvery, "inquire", "", func() {
-		p.scheduleInquiry()
-		p.inquire()
-	})
-}
-
-// inquire asks about every branch that is due (P7).
+// inquire periodically asks about every branch that is due (P7).
 func (p *simParticipant) inquire() {
+	p.after(inquireEvery, "inquire", "", p.inquire)
 	if p.inquiring {
 		return
 	}
@@ -64,7 +58,7 @@ func (p *simParticipant) applyOutcome(ref participant.Ref, answer pb.BranchOutco
 		return
 	}
 	p.sim.tracef("%s of %s by inquiry", opNames[op], ref.Attempt)
-	p.settle(&job{p: p, op: op, work: participant.Work{Ref: ref}})
+	p.enqueue(&job{op: op, work: participant.Work{Ref: ref}})
 }
 
 // scheduleForget periodically removes finished branches from the journal (P8).
@@ -92,8 +86,8 @@ func (p *simParticipant) forget(floor rpc.Attempt, drop []participant.Ref) {
 	if len(drop) == 0 {
 		return
 	}
-	p.raiseFloor(floor) // before the write: no Prepare below it may pass meanwhile
-	p.write(write{apply: func() { p.disk.forget(p.floor, drop) }, synced: func() {}})
+	raise(&p.floor, floor) // before the write: no Prepare below it may pass meanwhile
+	p.write(func() { p.disk.forget(p.floor, drop) }, func() {})
 }
 
 // sendInquiry queries nodes concurrently, like participant.Server. It passes each response to handle, and calls
@@ -116,12 +110,12 @@ func (p *simParticipant) sendInquiry(nodes []*node, refs []participant.Ref, fini
 				done()
 			}
 		}
-		sim.network.send(p.addr(), n.addr(), event{kind: "inquiry", actor: n.name, do: func() {
+		p.send(n.addr, event{kind: "inquiry", actor: n.name, do: func() {
 			if !n.up {
 				return
 			}
 			n.outcomes(req, func(resp *pb.OutcomesResponse) {
-				sim.network.send(n.addr(), p.addr(), event{kind: "inquiry reply", actor: p.name, do: func() { receive(resp) }})
+				n.send(p.addr, event{kind: "inquiry reply", actor: p.name, do: func() { receive(resp) }})
 			})
 		}})
 		sim.after(inquiryTimeout, "inquiry ends", p.name, "", func() { receive(nil) })
@@ -163,4 +157,56 @@ func (p *simParticipant) inquireFinished(nodes []*node, refs []participant.Ref) 
 		p.forget(floor, drop)
 		return true
 	}, func() {})
+}
+
+// outcomes serves an inquiry and passes the response to then, or nil if this node cannot answer.
+func (n *node) outcomes(req *pb.OutcomesRequest, then func(*pb.OutcomesResponse)) {
+	l := n.leadership
+	switch epoch := n.epoch; {
+	case l == nil || !l.ready || l.ended:
+		then(n.outcomesBy(nil, req))
+	case n.sim.hasBug(HigherTermAnswered):
+		then(n.outcomesBy(l, req))
+	default:
+		l.verify(func(ok bool) {
+			if !ok {
+				l = nil
+			}
+			if n.epoch == epoch {
+				then(n.outcomesBy(l, req))
+			}
+		})
+	}
+}
+
+// outcomesBy returns the response of a verified leadership, or that of a follower if l is nil.
+func (n *node) outcomesBy(l *leadership, req *pb.OutcomesRequest) *pb.OutcomesResponse {
+	out := &pb.OutcomesResponse{}
+	if l != nil {
+		out.Leader, out.Term = true, l.term
+		out.Floor = rpc.AttemptProto(l.attempts.Floor())
+	}
+	for _, b := range req.GetBranches() {
+		var v twophase.LeaderView
+		if l != nil {
+			v = l.view(rpc.AttemptFrom(b.GetAttempt()))
+		}
+		o := twophase.Outcome(n.machine, b, req.GetParticipant(), l != nil, v)
+		n.sim.oracle.onOutcome(n, req, o)
+		out.Outcomes = append(out.Outcomes, o)
+	}
+	known := func(o *pb.BranchOutcome) bool { return o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED }
+	if l == nil && len(out.GetOutcomes()) > 0 && !slices.ContainsFunc(out.GetOutcomes(), known) {
+		return nil
+	}
+	return out
+}
+
+// view returns the leader's view of an attempt.
+func (l *leadership) view(a fsm.Attempt) twophase.LeaderView {
+	if l.sim.hasBug(HigherTermAnswered) && a.Term > l.term {
+		never := twophase.NewAttempts(fsm.Attempt{Generation: a.Generation, Term: a.Term + 1}, nil)
+		return never.View(a)
+	}
+	return l.attempts.View(a)
 }

@@ -17,7 +17,7 @@ type leadership struct {
 	sim             *simulator
 	node            *node
 	term            uint64
-	start           time.Duration
+	start           time.Time
 	ready           bool
 	ended           bool
 	deposed         bool   // a newer term exists, which the node may not know yet
@@ -26,9 +26,9 @@ type leadership struct {
 	config          twophase.Config
 
 	transactions map[string]*transaction
-	order        []*transaction         // in creation order
-	down         [participantCount]bool // unreachable participants
-	probing      [participantCount]bool // participants being probed
+	order        []*transaction     // in creation order
+	down         [processCount]bool // unreachable participants
+	probing      [processCount]bool // participants being probed
 
 	queue    []*proposal
 	lazy     []*proposal
@@ -43,7 +43,7 @@ const (
 )
 
 func newLeadership(n *node, term uint64) *leadership {
-	l := &leadership{sim: n.sim, node: n, term: term, start: n.clock(), transactions: map[string]*transaction{}}
+	l := &leadership{sim: n.sim, node: n, term: term, start: n.now(), transactions: map[string]*transaction{}}
 	l.config = twophase.Config{RetryMin: 20 * time.Millisecond, RetryMax: 2 * time.Second, Jitter: func(d time.Duration) time.Duration {
 		return d/2 + time.Duration(n.sim.rng.Int64N(int64(d/2+1)))
 	}, InOrder: func(*fsm.Txn) bool { return n.sim.chance(2500) }}
@@ -60,7 +60,7 @@ func (l *leadership) after(d time.Duration, kind, txn string, do func()) {
 }
 
 // now returns the leadership's clock. It is never 0, which means "no timer" to the driver.
-func (l *leadership) now() time.Duration { return l.node.clock() - l.start + 1 }
+func (l *leadership) now() time.Duration { return l.node.now().Sub(l.start) + 1 }
 
 func (l *leadership) machine() *fsm.Machine { return l.node.machine }
 
@@ -101,23 +101,24 @@ func (l *leadership) end() {
 	}
 }
 
-// crash ends the leadership without responding to any caller.
-func (l *leadership) crash() {
-	l.ended = true
-	for _, tx := range l.order {
-		tx.waiters = nil
-	}
-}
-
 // propose queues a command for the next log entry.
 func (l *leadership) propose(c *fsmpb.Command, done func(fsm.Result, proposalResult)) {
-	l.queue = append(l.queue, l.proposal(c, done))
-	l.scheduleFlush(l.sim.between(0, 500*time.Microsecond))
+	l.queue = append(l.queue, &proposal{c, done})
+	d := l.sim.between(0, 500*time.Microsecond)
+	if l.flushing {
+		return
+	}
+	l.flushing = true
+	l.after(d, "flush", "", func() {
+		if l.flushing = false; len(l.queue) > 0 {
+			l.flush()
+		}
+	})
 }
 
 // proposeLazily queues a command that waits up to 20 ms to share an entry.
 func (l *leadership) proposeLazily(c *fsmpb.Command, done func(fsm.Result, proposalResult)) {
-	l.lazy = append(l.lazy, l.proposal(c, done))
+	l.lazy = append(l.lazy, &proposal{c, done})
 	if len(l.lazy) > 1 {
 		return
 	}
@@ -128,60 +129,10 @@ func (l *leadership) proposeLazily(c *fsmpb.Command, done func(fsm.Result, propo
 	})
 }
 
-func (l *leadership) proposal(c *fsmpb.Command, done func(fsm.Result, proposalResult)) *proposal {
-	data, err := fsm.EncodeCommand(c)
-	if err != nil {
-		panic(err) // only invalid UTF-8 fails
-	}
-	return &proposal{command: data, name: commandName(c), done: done, forget: c.GetForget()}
-}
-
-// commandName returns the name by which schedules refer to c.
-func commandName(c *fsmpb.Command) string {
-	switch {
-	case c.GetBegin() != nil:
-		return "begin"
-	case c.GetRestart() != nil:
-		return "restart"
-	case c.GetDecide().GetCommit():
-		return "commit"
-	case c.GetDecide() != nil:
-		return "abort"
-	case c.GetFinish() != nil:
-		return "finish"
-	case c.GetForget() != nil:
-		return "forget"
-	}
-	return "other"
-}
-
-func (l *leadership) scheduleFlush(d time.Duration) {
-	if l.flushing {
-		return
-	}
-	l.flushing = true
-	l.after(d, "flush", "", func() {
-		l.flushing = false
-		if len(l.queue) > 0 {
-			l.flush()
-		}
-	})
-}
-
 func (l *leadership) flush() {
 	proposals := append(l.queue, l.lazy...)
 	l.queue, l.lazy = nil, nil
 	l.sim.raft.append(l, proposals)
-}
-
-// refuse reports to each proposer that its command was not logged.
-func (l *leadership) refuse(proposals []*proposal) {
-	if l.ended {
-		return
-	}
-	for _, p := range proposals {
-		p.done(fsm.Result{}, notApplied)
-	}
 }
 
 // verify checks the leadership with a majority and passes the result to then (P7).
@@ -197,7 +148,7 @@ func (l *leadership) verify(then func(ok bool)) {
 			return
 		}
 		// Simulate a stall after the confirmation.
-		l.node.after(l.sim.between(0, 500*time.Millisecond), "verified", func() { then(ok && !l.ended) })
+		l.node.after(l.sim.between(0, 500*time.Millisecond), "verified", "", func() { then(ok && !l.ended) })
 	})
 }
 
@@ -221,45 +172,38 @@ const (
 // scheduleRetention periodically proposes a Forget of old finished transactions (P8).
 func (l *leadership) scheduleRetention() {
 	l.after(retentionEvery, "retention", "", func() {
-		l.forget()
+		l.forget(l.sim.odds.keep)
 		l.scheduleRetention()
 	})
 }
 
-func (l *leadership) forget() {
-	m := l.machine()
-	keep := l.sim.odds.keep
-	if c, _ := l.retained.Forget(m, l.now(), retentionAge, keep-keep/2, keep/2); c != nil {
-		l.proposeLazily(&fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: c}}, func(fsm.Result, proposalResult) {})
+// forget proposes a Forget of the old transactions, and of all but the newest keep.
+func (l *leadership) forget(keep int) {
+	if c, _ := l.retained.Forget(l.machine(), l.now(), retentionAge, keep-keep/2, keep/2); c != nil {
+		l.proposeLazily(&fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: c}}, ignore)
 	}
 }
 
 // probe polls p until it is reachable.
 func (l *leadership) probe(p *simParticipant) {
-	if l.probing[p.i] {
+	if l.probing[p.addr] {
 		return
 	}
-	l.probing[p.i] = true
+	l.probing[p.addr] = true
 	var poll func()
 	poll = func() {
-		if p.up && l.sim.network.connected(l.node.addr(), p.addr()) {
-			l.probing[p.i] = false
-			if l.down[p.i] {
-				l.down[p.i] = false
-				for _, tx := range slices.Clone(l.order) {
-					if tx.driver == nil {
-						continue
-					}
-					if i := tx.driver.Record().BranchOf(p.name); i >= 0 {
-						tx.post(func() []twophase.Effect { return tx.driver.OnReachable(l.now(), i) })
-					}
-				}
-			}
+		wasDown := l.down[p.addr]
+		if l.down[p.addr] = !p.up || !l.node.connected(p.addr); l.down[p.addr] {
+			l.breakCalls(p) // the leader reconnects
+			l.after(l.sim.between(50*time.Millisecond, 150*time.Millisecond), "probe", "", poll)
 			return
 		}
-		l.down[p.i] = true
-		l.breakCalls(p) // the leader reconnects
-		l.after(l.sim.between(50*time.Millisecond, 150*time.Millisecond), "probe", "", poll)
+		l.probing[p.addr] = false
+		for _, tx := range slices.Clone(l.order) {
+			if i := tx.driver.Record().BranchOf(p.name); wasDown && i >= 0 {
+				tx.post(func() []twophase.Effect { return tx.driver.OnReachable(l.now(), i) })
+			}
+		}
 	}
 	l.after(l.sim.between(time.Millisecond, 5*time.Millisecond), "probe", "", poll)
 }
@@ -269,7 +213,7 @@ func (l *leadership) breakCalls(p *simParticipant) {
 	for _, tx := range l.order {
 		for _, c := range tx.calls {
 			if c != nil && c.participant == p {
-				l.sim.after(l.sim.network.failureDelay(), "call ends", l.node.name, tx.id, func() { c.end(response{err: errBroken}) })
+				c.breakSoon()
 			}
 		}
 	}

@@ -47,10 +47,7 @@ func (x *replay) do(move string) bool {
 	case "submit":
 		return x.submit(l, n[0], n[1], n[2])
 	case "deposed":
-		if x.deposed != nil && (x.deposed.ended || !x.deposed.ready) {
-			return false
-		}
-		return x.submit(x.deposed, n[0], n[1], n[2])
+		return x.deposed != nil && !x.deposed.ended && x.deposed.ready && x.submit(x.deposed, n[0], n[1], n[2])
 	case "abort":
 		return x.request(l, n[0], 0, true)
 	case "elect":
@@ -59,12 +56,8 @@ func (x *replay) do(move string) bool {
 		return x.notice()
 	case "apply":
 		return x.apply(rest)
-	case "prepare":
-		return x.deliver(twophase.Prepare, n[0], n[1])
-	case "commit":
-		return x.deliver(twophase.Commit, n[0], n[1])
-	case "rollback":
-		return x.deliver(twophase.Rollback, n[0], n[1])
+	case "prepare", "commit", "rollback":
+		return x.deliver(twophase.Op(slices.Index(opNames[:], word)), n[0], n[1])
 	case "vote", "ack":
 		return x.respond(l, n[0], n[1], word == "vote")
 	case "lose":
@@ -106,11 +99,10 @@ func (x *replay) request(l *leadership, id, content int, abort bool) bool {
 	}
 	c := x.client
 	c.job++
-	c.working = false // disables retries
 	c.began = x.sim.oracle.leaderIndex
 	req := &pb.SubmitRequest{Id: &ids[id&1], Branches: x.branches[id&1][content&1], Timeout: durationpb.New(time.Minute)}
-	r := &request{client: c, job: c.job, submit: req, open: true, abort: abort}
-	r.content, r.digests = twophase.ContentDigest(req.GetBranches())
+	r := new(c.newRequest(req))
+	r.abort = abort
 	r.onResult = func(rec *fsm.Txn) {
 		if r.onResult = nil; rec.State.Decided() {
 			x.results = append(x.results, rec.State.String())
@@ -124,7 +116,7 @@ func (x *replay) elect(keep int) bool {
 	r := &x.sim.raft
 	old := r.leader
 	for i := range nodeCount {
-		if n := x.sim.nodes[(old.i+1+i)%nodeCount]; n != old && n.leadership == nil {
+		if n := x.sim.nodes[(old.addr+1+i)%nodeCount]; n != old && n.leadership == nil {
 			x.deposed = old.leadership
 			r.elect(n, min(uint64(max(keep, 0)), r.last()-r.committed))
 			return true
@@ -146,7 +138,7 @@ func (x *replay) notice() bool {
 func (x *replay) apply(name string) bool {
 	r := &x.sim.raft
 	for index := r.leader.machine.Index() + 1; index <= r.last(); index++ {
-		if slices.ContainsFunc(r.at(index).proposals, func(p *proposal) bool { return name == "" || p.name == name }) {
+		if slices.ContainsFunc(r.at(index).proposals, func(p *proposal) bool { return name == "" || commandName(p.command) == name }) {
 			for r.leader.machine.Index() < index {
 				x.applyOne()
 			}
@@ -156,6 +148,20 @@ func (x *replay) apply(name string) bool {
 	return false
 }
 
+// commandName returns the name by which schedules refer to c.
+func commandName(c *fsmpb.Command) string {
+	switch {
+	case c.GetEstablish() != nil:
+		return "barrier"
+	case c.GetDecide().GetCommit():
+		return "commit"
+	case c.GetDecide() != nil:
+		return "abort"
+	}
+	m := c.ProtoReflect()
+	return string(m.WhichOneof(m.Descriptor().Oneofs().ByName("kind")).Name()) // begin, finish, forget, …
+}
+
 // applyOne commits the next entry and lets the leader and its followers apply it.
 func (x *replay) applyOne() {
 	r := &x.sim.raft
@@ -163,9 +169,7 @@ func (x *replay) applyOne() {
 	r.committed = max(r.committed, index, r.termStart)
 	for _, n := range slices.Concat([]*node{r.leader}, x.sim.nodes) {
 		if n == r.leader || n.leadership == nil {
-			for n.known = r.committed; n.machine.Index() < index; {
-				n.apply()
-			}
+			x.applyUpTo(n, index)
 		}
 	}
 }
@@ -181,14 +185,14 @@ func (x *replay) deliver(op twophase.Op, attempt, participant int) bool {
 		c.reply(response{vote: fsm.VoteAborted, reason: &fsm.Reason{Participant: c.participant.name}})
 		return true
 	}
-	return x.pick(func(e event) bool { return e.kind == "request" && is(e.call) }) || x.deliverAgain(is)
+	return x.pick(func(e *event) bool { return e.kind == "request" && is(e.call) }) || x.deliverAgain(is)
 }
 
 // calls returns a predicate for the calls of an attempt to a participant that satisfy also.
 func (x *replay) calls(attempt, participant int, also func(*call) bool) func(*call) bool {
 	a, known := x.named[attempt]
 	return func(c *call) bool {
-		return c != nil && known && c.participant.i == participant && c.work.Attempt == a && also(c)
+		return c != nil && known && c.participant == x.sim.participants[participant] && c.work.Attempt == a && also(c)
 	}
 }
 
@@ -206,7 +210,7 @@ func (x *replay) sent(matches func(*call) bool) *call {
 func (x *replay) deliverAgain(matches func(*call) bool) bool {
 	c := x.sent(matches)
 	if c != nil {
-		x.sim.run(event{kind: "request", actor: c.participant.name, txn: c.work.ID, call: c, do: func() { c.participant.receive(c) }})
+		x.sim.run(c.arrival())
 	}
 	return c != nil
 }
@@ -214,7 +218,7 @@ func (x *replay) deliverAgain(matches func(*call) bool) bool {
 // respond delivers a response to the leader. If none is in flight, it first delivers the pending request.
 func (x *replay) respond(l *leadership, attempt, participant int, vote bool) bool {
 	is := x.calls(attempt, participant, func(c *call) bool { return !c.ended && c.l == l && (c.op == twophase.Prepare) == vote })
-	reply := func(e event) bool { return e.kind == "reply" && is(e.call) }
+	reply := func(e *event) bool { return e.kind == "reply" && is(e.call) }
 	if x.pick(reply) {
 		return true
 	}
@@ -228,12 +232,11 @@ func (x *replay) respond(l *leadership, attempt, participant int, vote bool) boo
 func (x *replay) lose(attempt, participant int) (lost bool) {
 	is := x.calls(attempt, participant, func(*call) bool { return true })
 	for {
-		e, found := x.sim.queue.remove(func(e event) bool { return (e.kind == "request" || e.kind == "reply") && is(e.call) })
-		if !found {
+		e := x.take(func(e *event) bool { return is(e.call) })
+		if e == nil {
 			return lost
 		}
-		c := e.call
-		x.sim.after(0, "call ends", c.l.node.name, c.work.ID, func() { c.end(response{err: errBroken}) })
+		e.call.failAfter(0, errBroken)
 		lost = true
 	}
 }
@@ -256,7 +259,7 @@ func (x *replay) sendInquiry(l *leadership, p *simParticipant, finished bool) bo
 		p.inquireOutcomes(nodes, refs, func() {})
 	}
 	for _, kind := range []string{"inquiry", "verified", "inquiry reply"} {
-		x.pick(func(e event) bool { return e.kind == kind })
+		x.pick(func(e *event) bool { return e.kind == kind })
 	}
 	return true
 }
@@ -278,12 +281,9 @@ func (x *replay) forget(l *leadership) bool {
 		return false
 	}
 	if waiting := l.machine().NeedsOperator(); len(waiting) > 0 {
-		l.resolve(l.machine().Txn(waiting[0]), &fsmpb.Resolve{Id: waiting[0], Acknowledge: true, Operator: "op"})
-		return true
+		l.resolve(&fsmpb.Resolve{Id: waiting[0], Acknowledge: true})
+	} else {
+		l.forget(0)
 	}
-	keep := x.sim.odds.keep
-	x.sim.odds.keep = 0
-	l.forget()
-	x.sim.odds.keep = keep
 	return true
 }

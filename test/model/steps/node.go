@@ -10,12 +10,8 @@ import (
 
 // node is one coordinator process and its disk.
 type node struct {
-	sim  *simulator
-	i    int
-	name string
+	process
 
-	up    bool
-	epoch int // incremented by each crash
 	// Volatile state: the state machine, the known commit index and the presumed leader.
 	machine    *fsm.Machine
 	known      uint64
@@ -28,25 +24,8 @@ type node struct {
 	snapshot  []byte
 	snapIndex uint64
 
-	skew time.Duration // offset of the monotonic clock
 	wall time.Duration // offset of the wall clock
 }
-
-func newNode(sim *simulator, i int) *node {
-	return &node{sim: sim, i: i, name: name("n", i), up: true, machine: fsm.New()}
-}
-
-// after schedules an event that is dropped if the process crashes first.
-func (n *node) after(d time.Duration, kind string, do func()) {
-	epoch := n.epoch
-	n.sim.after(d, kind, n.name, "", func() {
-		if n.epoch == epoch {
-			do()
-		}
-	})
-}
-
-func (n *node) clock() time.Duration { return n.sim.now + n.skew }
 
 // wallClock returns the skewed wall time, on which correctness must not depend (P11).
 func (n *node) wallClock() int64 { return base.Add(n.sim.now + n.wall).UnixMilli() }
@@ -55,7 +34,7 @@ func (n *node) wallClock() int64 { return base.Add(n.sim.now + n.wall).UnixMilli
 func (n *node) majority() bool {
 	reached := 0
 	for _, o := range n.sim.nodes {
-		if o.up && (o == n || n.sim.network.connected(n.addr(), o.addr())) {
+		if o.up && (o == n || n.connected(o.addr)) {
 			reached++
 		}
 	}
@@ -64,7 +43,7 @@ func (n *node) majority() bool {
 
 // learn advances n's commit index after delay d.
 func (n *node) learn(index uint64, d time.Duration) {
-	n.after(d, "heartbeat", func() {
+	n.after(d, "heartbeat", "", func() {
 		if index > n.known {
 			n.known = index
 			n.scheduleApply()
@@ -81,7 +60,7 @@ func (n *node) scheduleApply() {
 	if n.sim.chance(20) { // an occasional stall
 		d = n.sim.between(time.Millisecond, 400*time.Millisecond)
 	}
-	n.after(d, "apply", func() {
+	n.after(d, "apply", "", func() {
 		n.applying = false
 		if n.machine.Index() >= n.known { // a snapshot was installed meanwhile
 			return
@@ -160,7 +139,7 @@ func (n *node) crash() {
 	n.up = false
 	n.epoch++
 	if n.leadership != nil {
-		n.leadership.crash()
+		n.leadership.ended = true // without a response to any caller
 	}
 	n.leadership, n.hint, n.machine, n.applying, n.newest = nil, nil, nil, false, fsm.Attempt{}
 	if n.sim.raft.leader == n {
@@ -182,13 +161,9 @@ const establishRetry = 50 * time.Millisecond
 func (n *node) establish(term uint64) {
 	l := newLeadership(n, term)
 	n.leadership = l
-	data, err := fsm.EncodeCommand(&fsmpb.Command{Kind: &fsmpb.Command_Establish{Establish: &fsmpb.Establish{
+	barrier := &proposal{command: &fsmpb.Command{Kind: &fsmpb.Command_Establish{Establish: &fsmpb.Establish{
 		ClusterId: clusterID, Node: &fsmpb.NodeAddress{Id: n.name, RpcAddress: n.name + ":1"},
-	}}})
-	if err != nil {
-		panic(err) // only invalid UTF-8 fails
-	}
-	barrier := &proposal{command: data, name: "barrier"}
+	}}}}
 	barrier.done = func(_ fsm.Result, f proposalResult) {
 		switch {
 		case f == applied && !l.ready:
@@ -219,7 +194,7 @@ func (n *node) heartbeat(l *leadership) {
 		switch {
 		case l.ended || n.leadership != l:
 			return
-		case !leads && (r.leader != nil && n.sim.network.connected(n.addr(), r.leader.addr()) && n.sim.rng.IntN(3) == 0 || lost > 8):
+		case !leads && (r.leader != nil && n.connected(r.leader.addr) && n.sim.rng.IntN(3) == 0 || lost > 8):
 			// It has seen the new term, or its lease has expired.
 			n.sim.tracef("learns that it is deposed")
 			l.end()
@@ -233,10 +208,10 @@ func (n *node) heartbeat(l *leadership) {
 			return
 		}
 		for _, o := range n.sim.nodes {
-			if leads && o != n && o.up && n.sim.network.connected(n.addr(), o.addr()) {
+			if leads && o != n && o.up && n.connected(o.addr) {
 				o.hint = n
 				if o.leadership == nil && o.known < r.committed {
-					o.learn(r.committed, n.sim.network.delay())
+					o.learn(r.committed, n.sim.delay())
 				}
 			}
 		}

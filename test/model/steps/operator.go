@@ -11,10 +11,8 @@ import (
 
 // leading returns the current leadership if it is past its barrier, or nil.
 func (sim *simulator) leading() *leadership {
-	for _, n := range sim.nodes {
-		if n.up && n.leadership != nil && n.leadership.ready && !n.leadership.ended && sim.raft.leader == n {
-			return n.leadership
-		}
+	if n := sim.raft.leader; n != nil && n.leadership != nil && n.leadership.ready && !n.leadership.ended {
+		return n.leadership
 	}
 	return nil
 }
@@ -30,13 +28,13 @@ func (sim *simulator) register() {
 		}
 		for _, p := range sim.participants {
 			if known := l.machine().Participant(p.name); known == nil || known.State == fsm.ParticipantRemoved {
-				c := &fsmpb.RegisterParticipant{Name: p.name, Endpoints: []string{p.name + ":1"}, Kind: "kv", Incarnation: p.incarnation}
+				c := &fsmpb.RegisterParticipant{Name: p.name, Endpoints: []string{p.name + ":1"}, Kind: "kv", Incarnation: p.incarnation()}
 				l.propose(&fsmpb.Command{Kind: &fsmpb.Command_RegisterParticipant{RegisterParticipant: c}}, ignore)
 			}
 		}
 		for _, id := range l.machine().NeedsOperator() {
-			if t := l.machine().Txn(id); t.State.Finished() {
-				l.resolve(t, &fsmpb.Resolve{Id: id, Acknowledge: true, Operator: "op"})
+			if l.machine().Txn(id).State.Finished() {
+				l.resolve(&fsmpb.Resolve{Id: id, Acknowledge: true})
 			}
 		}
 	})
@@ -44,9 +42,10 @@ func (sim *simulator) register() {
 
 func ignore(fsm.Result, proposalResult) {}
 
-func (l *leadership) resolve(t *fsm.Txn, c *fsmpb.Resolve) {
+func (l *leadership) resolve(c *fsmpb.Resolve) {
+	c.Operator = "op"
 	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Resolve{Resolve: c}}, func(fsm.Result, proposalResult) {
-		if tx := l.transactions[t.ID]; tx != nil && tx.driver != nil {
+		if tx := l.transactions[c.GetId()]; tx != nil {
 			tx.reread()
 		}
 	})
@@ -62,10 +61,12 @@ func (sim *simulator) operate() {
 			return
 		}
 		sim.operate()
-		p := sim.participants[sim.rng.IntN(participantCount)]
+		p := sim.anyParticipant()
 		switch sim.rng.IntN(16) {
 		case 0, 1, 2, 3:
-			p.byHand()
+			if held := p.disk.heldRecords(); p.up && len(held) > 0 {
+				p.settleByHand(held[sim.rng.IntN(len(held))].ref(), sim.rng.IntN(2) == 0, sim.rng.IntN(2) == 0)
+			}
 		case 4:
 			if l := sim.leading(); l != nil {
 				sim.counts["participants removed"]++
@@ -94,29 +95,22 @@ func (sim *simulator) giveUp(p *simParticipant) bool {
 					sim.oracle.branch(tried.attempt, p).gaveUp = true
 				}
 			}
-			l.resolve(t, &fsmpb.Resolve{Id: t.ID, GiveUp: []string{p.name}, Operator: "op"})
+			l.resolve(&fsmpb.Resolve{Id: t.ID, GiveUp: []string{p.name}})
 			return true
 		}
 	}
 	return false
 }
 
-// byHand commits or rolls back a random prepared branch, bypassing the protocol. A rollback may leave no journal
-// record.
-func (p *simParticipant) byHand() {
-	if held := p.disk.heldRecords(); p.up && len(held) > 0 {
-		p.settleByHand(held[p.sim.rng.IntN(len(held))].ref(), p.sim.rng.IntN(2) == 0, p.sim.rng.IntN(2) == 0)
-	}
-}
-
-func (p *simParticipant) settleByHand(ref participant.Ref, commits, trace bool) {
+// settleByHand commits or rolls back a prepared branch, bypassing the protocol. A rollback leaves a journal record
+// only if recorded is true.
+func (p *simParticipant) settleByHand(ref participant.Ref, commits, recorded bool) {
 	b := p.sim.oracle.branch(ref.Attempt, p)
 	if b == nil || p.busy[ref.ID] != nil {
 		return
 	}
 	p.sim.counts["settled by hand"]++
-	b.byHand = true
-	p.sim.oracle.byHand++
+	b.byHand, p.sim.oracle.byHand = true, true
 	keys, e := p.disk.get(ref.ID).keys, p.disk.get(ref.ID).entry
 	op := twophase.Rollback
 	if commits {
@@ -124,7 +118,7 @@ func (p *simParticipant) settleByHand(ref participant.Ref, commits, trace bool) 
 		b.committed++
 		p.append(ref, keys)
 		p.disk.put(ref.ID, e.OnCommit(ref).Entry, keys)
-	} else if trace {
+	} else if recorded {
 		p.disk.put(ref.ID, e.OnRollback(ref).Entry, nil)
 	} else {
 		e.Held = nil

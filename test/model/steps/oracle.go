@@ -1,6 +1,8 @@
 package steps
 
 import (
+	"slices"
+
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -18,7 +20,7 @@ type oracle struct {
 	ids         map[fsm.Attempt]string
 	fresh       map[string]*freshID // ids that only one client uses, with since
 	hashes      map[uint64]string   // of the state, at sampled indexes
-	byHand      int
+	byHand      bool                // an operator has settled a branch in the database
 	reads       []listRead
 }
 
@@ -32,6 +34,16 @@ const (
 )
 
 func (d decision) String() string { return [...]string{"undecided", "COMMIT", "ABORT"}[d] }
+
+func decisionOf(rec *fsm.Txn) decision {
+	switch {
+	case !rec.State.Decided():
+		return undecided
+	case rec.State.Commit():
+		return committed
+	}
+	return aborted
+}
 
 // attemptHistory is the oracle's record of an attempt that began.
 type attemptHistory struct {
@@ -67,9 +79,8 @@ type branchKey struct {
 
 // freshID is the oracle's record of an id that is used only once.
 type freshID struct {
-	commits            int
-	gotCommit, refused bool
-	gotAbort           bool
+	commits  int
+	gotAbort bool // a client received ABORT, or a Refuse was logged
 }
 
 // listRead is a committed read and the length of the list it saw.
@@ -80,8 +91,9 @@ type listRead struct {
 	seen        int
 }
 
-func newOracle() *oracle {
+func newOracle(sim *simulator) *oracle {
 	return &oracle{
+		sim:      sim,
 		attempts: map[fsm.Attempt]*attemptHistory{}, never: map[fsm.Attempt]bool{}, ended: map[branchKey]bool{}, ids: map[fsm.Attempt]string{},
 		fresh: map[string]*freshID{}, hashes: map[uint64]string{},
 	}
@@ -95,24 +107,25 @@ const (
 // onApply checks an entry that a node has applied.
 func (t *oracle) onApply(n *node, index uint64, e *entry, results []fsm.Result) {
 	first := index > t.index
-	if first {
-		t.index = index
-	}
+	t.index = max(t.index, index)
 	if t.sim.raft.leader == n {
 		t.leaderIndex = max(t.leaderIndex, index)
 	}
 	for i := range results {
-		if rec := results[i].Txn; rec != nil && rec.OutcomeOnly { // a rejection with only an outcome: nothing to record
-		} else if rec != nil && !rec.Refused {
+		switch rec := results[i].Txn; {
+		case rec == nil || rec.OutcomeOnly: // a rejection with only an outcome has nothing to record
+		case !rec.Refused:
 			t.record(rec, first)
-		} else if rec != nil && first && results[i].Rejection == nil {
-			t.refused(rec.ID)
+		case first && results[i].Rejection == nil:
+			t.onReported(rec.ID, false)
 		}
-		if c := e.proposals[i].forget; first && c != nil {
-			for _, h := range t.order {
-				if h.finished && !h.forgotten && n.machine.TxnOrOutcome(h.id) == nil {
-					t.forgotten(h.id)
-				}
+		if !first || e.proposals[i].command.GetForget() == nil {
+			continue
+		}
+		for _, h := range t.order {
+			if h.finished && !h.forgotten && n.machine.TxnOrOutcome(h.id) == nil {
+				t.sim.counts["forgotten"]++
+				h.forgotten, h.forgetIndex = true, index
 			}
 		}
 	}
@@ -153,14 +166,8 @@ func (t *oracle) record(rec *fsm.Txn, first bool) {
 			t.restarted(rec)
 		}
 	}
-	if !rec.State.Decided() {
-		return
-	}
-	d := aborted
-	if rec.State.Commit() {
-		d = committed
-	}
-	switch {
+	switch d := decisionOf(rec); {
+	case d == undecided:
 	case h.decision == undecided:
 		t.decided(h, rec, d)
 	case h.decision != d:
@@ -174,8 +181,7 @@ func (t *oracle) record(rec *fsm.Txn, first bool) {
 
 // restarted ends the earlier attempts of a record: they can never commit.
 func (t *oracle) restarted(rec *fsm.Txn) {
-	for i := len(t.order) - 1; i >= 0; i-- {
-		h := t.order[i]
+	for _, h := range slices.Backward(t.order) {
 		if h.id == rec.ID && h.attempt != rec.Attempt {
 			h.decision, h.finished = aborted, true
 		}
@@ -205,7 +211,7 @@ func (t *oracle) decided(h *attemptHistory, rec *fsm.Txn, d decision) {
 	if o.commits++; o.commits > 1 {
 		t.sim.fail("P10 an id runs once", "%s committed %d times", h.id, o.commits)
 	}
-	if o.gotAbort || o.refused {
+	if o.gotAbort {
 		t.sim.fail("P10 responses are correct", "%s was reported as ABORT but committed as %s", h.id, h.attempt)
 	}
 }
@@ -224,27 +230,6 @@ func (t *oracle) finish(h *attemptHistory, rec *fsm.Txn) {
 			t.sim.fail("P8 finished means acknowledged", "%s of %s is not committed at %s", h.attempt, h.id, b.participant.name)
 		case b.participant.disk.holds(participant.Ref{ID: h.id, Attempt: h.attempt, Digest: b.digest}):
 			t.sim.fail("P8 finished means acknowledged", "%s of %s is still prepared at %s", h.attempt, h.id, b.participant.name)
-		}
-	}
-}
-
-func (t *oracle) refused(id string) {
-	if o := t.fresh[id]; o != nil {
-		o.refused = true
-		if o.commits > 0 {
-			t.sim.fail("P10 responses are correct", "%s was refused after it committed", id)
-		}
-	}
-}
-
-func (t *oracle) forgotten(id string) {
-	for i := len(t.order) - 1; i >= 0; i-- {
-		if h := t.order[i]; h.id == id && h.finished {
-			if h.forgotten {
-				return
-			}
-			t.sim.counts["forgotten"]++
-			h.forgotten, h.forgetIndex = true, t.index
 		}
 	}
 }

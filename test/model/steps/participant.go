@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
@@ -14,15 +13,8 @@ import (
 
 // simParticipant models a participant.Server over a kv.Store.
 type simParticipant struct {
-	sim         *simulator
-	i           int
-	name        string
-	incarnation string
-	disk        disk
-
-	up    bool
-	epoch int // changes with each crash and start
-	skew  time.Duration
+	process
+	disk disk
 
 	// Volatile state.
 	floor         rpc.Attempt // the highest received
@@ -47,16 +39,13 @@ type jobQueue struct {
 
 // job is a request in progress.
 type job struct {
-	p        *simParticipant
 	c        *call // nil if the job results from an inquiry
 	op       twophase.Op
 	work     participant.Work
-	run      func()
 	want     *kv.LockRequest
 	branch   *kv.LockOwner
 	keys     []keyUse
 	waits    bool // for a lock
-	ended    bool // finished or cancelled
 	executed bool
 }
 
@@ -65,31 +54,13 @@ const (
 	forgetEvery  = 400 * time.Millisecond
 )
 
-func newParticipant(sim *simulator, i int) *simParticipant {
-	p := &simParticipant{sim: sim, i: i, name: name("p", i), incarnation: "data-" + name("p", i)}
-	p.disk = disk{journal: map[string]*record{}, data: map[uint16][]fsm.Attempt{}}
-	return p
-}
-
-// after schedules an event that is dropped if the process crashes first.
-func (p *simParticipant) after(d time.Duration, kind, txn string, do func()) {
-	epoch := p.epoch
-	p.sim.after(d, kind, p.name, txn, func() {
-		if p.epoch == epoch {
-			do()
-		}
-	})
-}
-
-func (p *simParticipant) now() time.Time { return base.Add(p.sim.now + p.skew) }
+func (p *simParticipant) incarnation() string { return "data-" + p.name }
 
 // start recovers from disk: it restores the locks of the prepared branches and schedules inquiries about them.
 func (p *simParticipant) start() {
 	p.up = true
-	p.epoch++
 	p.floor, p.finishedBelow = p.disk.binding.Floor, rpc.Attempt{}
 	p.locks, p.held = kv.NewLockTable(nil), map[string]*kv.LockOwner{}
-	p.waiting, p.batch, p.syncing, p.inquiring = nil, nil, false, false
 	p.busy = map[string]*jobQueue{}
 	p.inDoubt = participant.NewInDoubtSet(inquiryDelay)
 	for _, r := range p.disk.heldRecords() {
@@ -102,7 +73,7 @@ func (p *simParticipant) start() {
 		p.held[r.id] = b
 		p.inDoubt.Add(r.ref(), p.now(), p.now())
 	}
-	p.scheduleInquiry()
+	p.after(inquireEvery, "inquire", "", p.inquire)
 	p.scheduleForget()
 }
 
@@ -112,7 +83,7 @@ func (p *simParticipant) crash() {
 	p.epoch++
 	p.sim.counts["writes lost"] += len(p.batch)
 	p.sim.tracef("loses %d writes", len(p.batch))
-	p.batch, p.waiting, p.busy, p.syncing = nil, nil, nil, false
+	p.batch, p.waiting, p.busy, p.syncing, p.inquiring = nil, nil, nil, false, false
 	for _, n := range p.sim.nodes {
 		if n.leadership != nil {
 			n.leadership.breakCalls(p)
@@ -123,29 +94,22 @@ func (p *simParticipant) crash() {
 // receive handles the request of a call.
 func (p *simParticipant) receive(c *call) {
 	if !p.up {
-		p.sim.after(p.sim.network.failureDelay(), "call ends", c.l.node.name, c.work.ID, func() { c.end(response{err: errBroken}) })
+		c.breakSoon()
 		return
 	}
 	p.sim.tracef("%s of %s", opNames[c.op], c.work.Attempt)
 	p.admit(c, func() {
-		j := &job{p: p, c: c, op: c.op, work: c.work}
-		if c.op != twophase.Prepare {
-			p.settle(j)
-			return
+		j := &job{c: c, op: c.op, work: c.work}
+		if c.op == twophase.Prepare {
+			p.after(c.budget, "budget", c.work.ID, func() { p.cancelPrepare(j) })
 		}
-		j.run = func() { p.prepare(j) }
-		p.after(c.budget, "budget", c.work.ID, func() {
-			if !j.ended {
-				p.cancelPrepare(j)
-			}
-		})
 		p.enqueue(j)
 	})
 }
 
 // admit checks the fence of a request, persists any change of the binding, and calls then.
 func (p *simParticipant) admit(c *call, then func()) {
-	if err := participant.CheckFence(p.name, p.incarnation, c.fence); err != nil {
+	if err := participant.CheckFence(p.name, p.incarnation(), c.fence); err != nil {
 		c.reply(response{err: err})
 		return
 	}
@@ -155,40 +119,52 @@ func (p *simParticipant) admit(c *call, then func()) {
 		p.sim.counts["stale terms"]++
 		c.reply(response{err: err})
 	case changed:
-		p.write(write{apply: func() {
+		p.write(func() {
 			if still, _ := p.disk.binding.Admit(c.fence, false); still {
-				p.disk.bind(p.disk.binding.Adopt(c.fence, p.floor))
+				next := p.disk.binding.Adopt(c.fence, p.floor)
+				raise(&next.Floor, p.disk.binding.Floor)
+				p.disk.binding = next
 			}
-		}, synced: func() { p.admit(c, then) }})
+		}, func() { p.admit(c, then) })
 	default:
-		p.raiseFloor(rpc.AttemptFrom(c.fence.GetFloor()))
-		if below := participant.FinishedBelow(c.fence); p.finishedBelow.Less(below) {
-			p.finishedBelow = below
-		}
+		raise(&p.floor, rpc.AttemptFrom(c.fence.GetFloor()))
+		raise(&p.finishedBelow, participant.FinishedBelow(c.fence))
 		then()
 	}
 }
 
-func (p *simParticipant) raiseFloor(floor rpc.Attempt) {
-	if p.floor.Less(floor) {
-		p.floor = floor
+// raise sets a to the higher of both attempts.
+func raise(a *rpc.Attempt, to rpc.Attempt) {
+	if a.Less(to) {
+		*a = to
 	}
 }
 
-// enqueue runs j after all earlier jobs with the same id.
+// enqueue runs j after all earlier jobs with the same id. A Rollback first cancels the Prepares of its branch.
 func (p *simParticipant) enqueue(j *job) {
-	t := p.busy[j.work.ID]
-	if t == nil {
-		p.busy[j.work.ID] = &jobQueue{active: j}
-		j.run()
+	if t := p.busy[j.work.ID]; t != nil && j.op == twophase.Rollback {
+		if t.stopped = j.work.Ref; t.active.waits && t.active.work.Ref == t.stopped {
+			p.cancelPrepare(t.active)
+		}
+	}
+	if t := p.busy[j.work.ID]; t != nil {
+		t.next = append(t.next, j)
 		return
 	}
-	t.next = append(t.next, j)
+	p.busy[j.work.ID] = &jobQueue{active: j}
+	p.run(j)
+}
+
+func (p *simParticipant) run(j *job) {
+	if j.op == twophase.Prepare {
+		p.prepare(j)
+	} else {
+		p.settle(j)
+	}
 }
 
 // finish ends j and runs the next job with the same id.
 func (p *simParticipant) finish(j *job) {
-	j.ended = true
 	t := p.busy[j.work.ID]
 	if t == nil || t.active != j {
 		return
@@ -198,30 +174,17 @@ func (p *simParticipant) finish(j *job) {
 		return
 	}
 	t.active, t.next = t.next[0], t.next[1:]
-	t.active.run()
-}
-
-// stop cancels the waiting and queued Prepares of a branch when its Rollback arrives.
-func (p *simParticipant) stop(ref participant.Ref) {
-	t := p.busy[ref.ID]
-	if t == nil {
-		return
-	}
-	t.stopped = ref
-	if t.active.waits && t.active.work.Ref == ref {
-		p.cancelPrepare(t.active)
-	}
+	p.run(t.active)
 }
 
 // cancelPrepare cancels a Prepare that is queued or waits for a lock.
 func (p *simParticipant) cancelPrepare(j *job) {
 	if t := p.busy[j.work.ID]; t != nil && t.active != j {
 		t.next = slices.DeleteFunc(t.next, func(o *job) bool { return o == j })
-		j.ended = true
 		return
 	}
 	if !j.waits {
-		return // it is being made durable
+		return // it has ended, or is being made durable
 	}
 	j.waits = false
 	p.waiting = slices.DeleteFunc(p.waiting, func(o *job) bool { return o == j })

@@ -30,9 +30,7 @@ type entry struct {
 
 // proposal is one command with its proposer's callback.
 type proposal struct {
-	command []byte
-	name    string        // for Replay
-	forget  *fsmpb.Forget // for the oracle
+	command *fsmpb.Command
 	done    func(r fsm.Result, result proposalResult)
 }
 
@@ -51,21 +49,28 @@ func (r *raft) at(index uint64) *entry { return &r.entries[index-r.base-1] }
 
 // append adds an entry for l. The entry is lost if l has been deposed.
 func (r *raft) append(l *leadership, proposals []*proposal) {
-	commands := make([][]byte, len(proposals))
-	for i, p := range proposals {
-		commands[i] = p.command
+	refuse := func() {
+		l.after(r.sim.between(0, time.Millisecond), "flush", "", func() {
+			for _, p := range proposals {
+				p.done(fsm.Result{}, notApplied)
+			}
+		})
 	}
 	if r.leader != l.node || r.term != l.term {
 		if r.sim.rng.IntN(2) == 0 { // Raft has already noticed
-			r.sim.after(r.sim.between(0, time.Millisecond), "flush", l.node.name, "", func() { l.refuse(proposals) })
+			refuse()
 		}
 		r.sim.tracef("into the log of a deposed leader")
 		return
 	}
 	if r.sim.chance(r.sim.odds.refuse) { // as during a leadership transfer that fails
 		r.sim.counts["entries refused"]++
-		r.sim.after(r.sim.between(0, time.Millisecond), "flush", l.node.name, "", func() { l.refuse(proposals) })
+		refuse()
 		return
+	}
+	commands := make([][]byte, len(proposals))
+	for i, p := range proposals {
+		commands[i], _ = fsm.EncodeCommand(p.command) // only invalid UTF-8 fails
 	}
 	r.entries = append(r.entries, entry{
 		term: l.term, data: fsm.EncodeEntry(l.term, l.node.wallClock(), commands), leadership: l, proposals: proposals,
@@ -100,8 +105,8 @@ func (r *raft) commit() {
 	r.sim.tracef("up to %d", r.committed)
 	r.leader.learn(r.committed, 0)
 	for _, n := range r.sim.nodes {
-		if n != r.leader && n.up && r.sim.network.connected(n.addr(), r.leader.addr()) {
-			n.learn(r.committed, r.sim.network.delay())
+		if n != r.leader && n.up && n.connected(r.leader.addr) {
+			n.learn(r.committed, r.sim.delay())
 		}
 	}
 	if r.committed < r.last() {
@@ -112,9 +117,7 @@ func (r *raft) commit() {
 // elect makes n the leader of a new term and keeps the first kept uncommitted entries. The old leader is not
 // notified.
 func (r *raft) elect(n *node, kept uint64) {
-	if dropped := r.last() - r.committed - kept; dropped > 0 {
-		r.sim.counts["entries dropped"] += int(dropped)
-	}
+	r.sim.counts["entries dropped"] += int(r.last() - r.committed - kept)
 	r.entries = r.entries[:r.committed+kept-r.base]
 	if r.leader != nil && r.leader.leadership != nil {
 		r.leader.leadership.deposed, r.leader.leadership.commitAtDeposal = true, r.leader.known
@@ -137,10 +140,7 @@ func (r *raft) scheduleElection(d time.Duration) {
 	r.electing = true
 	r.sim.after(d, "election", "log", "", func() {
 		r.electing = false
-		if r.leader != nil && r.leader.up && r.leader.majority() {
-			return
-		}
-		if !r.electOne(nil) {
+		if works := r.leader != nil && r.leader.up && r.leader.majority(); !works && !r.electOne(nil) {
 			r.scheduleElection(r.sim.between(50*time.Millisecond, 300*time.Millisecond))
 		}
 	})
@@ -152,8 +152,7 @@ func (r *raft) electOne(except *node) bool {
 	for i := range nodeCount {
 		n := r.sim.nodes[(first+i)%nodeCount]
 		if n != except && n.up && n.majority() {
-			kept := r.sim.rng.Uint64N(r.last() - r.committed + 1)
-			r.elect(n, kept)
+			r.elect(n, r.sim.rng.Uint64N(r.last()-r.committed+1))
 			return true
 		}
 	}

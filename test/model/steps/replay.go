@@ -13,7 +13,7 @@ import (
 // replay drives a simulator by a schedule.
 type replay struct {
 	sim      *simulator
-	client   *client
+	client   *client // it is never working, so it does not retry
 	deposed  *leadership
 	next     int                 // the number of the next Submit
 	named    map[int]fsm.Attempt // attempts by their numbers
@@ -24,12 +24,12 @@ type replay struct {
 	// before and after hold attemptStates at the end of the schedule and at quiescence.
 	before, after []string
 	results       []string // outcomes that the client received, in order
-	violation     *Violation
+	violation     error
 }
 
 // Replay runs a schedule (see replay.do) in which each transaction has the given number of participants. It
 // returns the decision on each attempt and the first violation, if any.
-func Replay(participants int, schedule []string) (decisions []string, violation *Violation) {
+func Replay(participants int, schedule []string) (decisions []string, violation error) {
 	x := replayMoves(Config{Seed: 1}, participants, schedule)
 	for _, state := range x.after {
 		decisions = append(decisions, strings.Fields(state)[0])
@@ -93,17 +93,26 @@ func (x *replay) contents(participants int) {
 // drain runs the events that need no move.
 func (x *replay) drain() {
 	automatic := []string{"flush", "lazy", "synced", "verified", "client call", "client reply"}
-	for x.sim.err == nil && x.pick(func(e event) bool { return slices.Contains(automatic, e.kind) }) {
+	for x.sim.err == nil && x.pick(func(e *event) bool { return slices.Contains(automatic, e.kind) }) {
 	}
 }
 
-// pick runs the earliest event that matches.
-func (x *replay) pick(matches func(event) bool) bool {
-	e, ok := x.sim.queue.remove(matches)
-	if ok {
-		x.sim.run(e)
+// take removes and returns the earliest event that matches, or nil.
+func (x *replay) take(matches func(*event) bool) (e *event) {
+	if i := slices.IndexFunc(x.sim.queue, matches); i >= 0 {
+		e = x.sim.queue[i]
+		x.sim.queue = slices.Delete(x.sim.queue, i, i+1)
 	}
-	return ok
+	return e
+}
+
+// pick runs the earliest event that matches.
+func (x *replay) pick(matches func(*event) bool) bool {
+	e := x.take(matches)
+	if e != nil {
+		x.sim.run(*e)
+	}
+	return e != nil
 }
 
 // catchUp makes the deposed leader step down and all nodes apply the committed entries, because there may be no
@@ -111,9 +120,13 @@ func (x *replay) pick(matches func(event) bool) bool {
 func (x *replay) catchUp() {
 	x.notice()
 	for _, n := range x.sim.nodes {
-		for n.known = x.sim.raft.committed; n.machine.Index() < n.known; {
-			n.apply()
-		}
+		x.applyUpTo(n, x.sim.raft.committed)
+	}
+}
+
+func (x *replay) applyUpTo(n *node, index uint64) {
+	for n.known = x.sim.raft.committed; n.machine.Index() < index; {
+		n.apply()
 	}
 }
 

@@ -11,7 +11,7 @@ type Report struct {
 	Steps     int
 	Virtual   time.Duration
 	Seen      map[string]int // transactions, faults and rare events, by name
-	Violation *Violation     // nil if all invariants held
+	Violation error          // nil if all invariants held
 }
 
 // Run runs one simulation.
@@ -19,7 +19,10 @@ func Run(cfg Config) Report {
 	sim := newSimulator(cfg)
 	return sim.runAndReport(func() {
 		sim.start()
-		sim.newClients()
+		for i := range clientCount {
+			sim.clients = append(sim.clients, &client{sim: sim, name: fmt.Sprint("c", i+1)})
+			sim.clients[i].rest()
+		}
 		sim.scheduleFault()
 		sim.operate()
 		for sim.steps < cfg.Steps && sim.err == nil {
@@ -50,7 +53,7 @@ func (sim *simulator) start() {
 	for _, p := range sim.participants {
 		p.start()
 	}
-	sim.raft.elect(sim.nodes[sim.rng.IntN(nodeCount)], 0)
+	sim.raft.elect(sim.anyNode(), 0)
 	sim.register()
 }
 
@@ -67,7 +70,7 @@ func (sim *simulator) quiesce() {
 		}
 	}
 	if sim.err == nil {
-		sim.checkEnd()
+		sim.oracle.checkEnd()
 	}
 }
 
@@ -75,7 +78,7 @@ func (sim *simulator) quiesce() {
 func (sim *simulator) pendingWork() string {
 	for _, c := range sim.clients {
 		if c.working {
-			return c.name + " waits for an answer about " + c.submit.GetId()
+			return c.name + " waits for an answer about " + c.request.submit.GetId()
 		}
 	}
 	for _, n := range sim.nodes {
@@ -118,9 +121,7 @@ const (
 	profiles
 )
 
-var profileNames = [...]string{"standard", "calm", "rough", "quiet"}
-
-func (p Profile) String() string { return profileNames[p] }
+func (p Profile) String() string { return [...]string{"standard", "calm", "rough", "quiet"}[p] }
 
 // Config configures a run.
 type Config struct {
@@ -136,6 +137,7 @@ type Config struct {
 const (
 	nodeCount        = 3
 	participantCount = 3
+	processCount     = nodeCount + participantCount
 	clientCount      = 12
 	poolIDs          = 6 // number of reused ids
 	maxHealing       = 300_000

@@ -5,9 +5,11 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sort"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // simulator holds the state and the event queue of one run.
@@ -16,7 +18,7 @@ type simulator struct {
 	odds  odds
 	rng   *rand.Rand
 	now   time.Duration
-	queue queue
+	queue []*event // ordered by time, then by insertion
 
 	steps   int
 	details []string
@@ -24,50 +26,60 @@ type simulator struct {
 	// archive and made record all calls and all attempts, in order, for Replay.
 	archive []*call
 	made    []fsm.Attempt
-	healing bool // the faults have ended
-	err     *Violation
+	healing bool  // the faults have ended
+	err     error // the first violation
 
 	nodes        []*node
 	participants []*simParticipant
 	clients      []*client
 	raft         raft
-	network      network
+	cut          [processCount][processCount]bool // links, by sender and receiver
 	oracle       *oracle
-	ids          idSource
-	counts       map[string]int // faults and rare events, by name
-}
-
-// Violation is an invariant that did not hold.
-type Violation struct {
-	Invariant string
-	Detail    string
-	Step      int
-}
-
-func (v *Violation) Error() string {
-	return fmt.Sprintf("step %d: %s: %s", v.Step, v.Invariant, v.Detail)
+	freshIDs     int                   // the number of ids and keys that were made for one use
+	pool         [poolIDs][]*pb.Branch // the last content of each reused id
+	counts       map[string]int        // faults and rare events, by name
 }
 
 func newSimulator(cfg Config) *simulator {
-	sim := &simulator{
-		cfg: cfg, odds: cfg.Profile.odds(), rng: rand.New(rand.NewPCG(cfg.Seed, 0x636f6e636f726461)),
-		oracle: newOracle(), counts: map[string]int{},
-	}
-	sim.oracle.sim = sim
-	sim.network.sim = sim
-	sim.raft.sim = sim
+	sim := &simulator{cfg: cfg, odds: cfg.Profile.odds(), rng: rand.New(rand.NewPCG(cfg.Seed, 0x636f6e636f726461)), counts: map[string]int{}}
+	sim.oracle, sim.raft.sim = newOracle(sim), sim
 	for i := range nodeCount {
-		sim.nodes = append(sim.nodes, newNode(sim, i))
+		sim.nodes = append(sim.nodes, &node{process: process{sim: sim, name: fmt.Sprint("n", i+1), addr: i, up: true}, machine: fsm.New()})
 	}
 	for i := range participantCount {
-		sim.participants = append(sim.participants, newParticipant(sim, i))
+		p := &simParticipant{process: process{sim: sim, name: fmt.Sprint("p", i+1), addr: nodeCount + i}}
+		p.disk = disk{journal: map[string]*record{}, data: map[uint16][]fsm.Attempt{}}
+		sim.participants = append(sim.participants, p)
 	}
 	return sim
 }
 
-// after schedules an event.
+func (sim *simulator) anyNode() *node { return sim.nodes[sim.rng.IntN(nodeCount)] }
+
+func (sim *simulator) anyParticipant() *simParticipant {
+	return sim.participants[sim.rng.IntN(participantCount)]
+}
+
+// participant returns the participant with the given name.
+func (sim *simulator) participant(name string) *simParticipant { return sim.participants[name[1]-'1'] }
+
+// event is a scheduled action.
+type event struct {
+	kind, actor, txn string
+	call             *call // of a message, for schedules
+	do               func()
+	at               time.Duration
+}
+
+// schedule runs e after d.
+func (sim *simulator) schedule(d time.Duration, e event) {
+	e.at = sim.now + d
+	sim.queue = slices.Insert(sim.queue, sort.Search(len(sim.queue), func(i int) bool { return sim.queue[i].at > e.at }), &e)
+}
+
+// after schedules an event that is not a message.
 func (sim *simulator) after(d time.Duration, kind, actor, txn string, do func()) {
-	sim.queue.add(sim.now+d, event{kind: kind, actor: actor, txn: txn, do: do})
+	sim.schedule(d, event{kind: kind, actor: actor, txn: txn, do: do})
 }
 
 // step runs the next event.
@@ -83,14 +95,10 @@ func (sim *simulator) run(e event) {
 	sim.details = sim.details[:0]
 	e.do()
 	sim.steps++
-	if len(sim.details) == 0 {
-		return
+	if len(sim.details) > 0 {
+		fmt.Fprintf(sim.cfg.Trace, "%7d %12s %-3s %-12s %s; %s\n",
+			sim.steps, sim.now.Round(time.Microsecond), e.actor, e.kind, e.txn, strings.Join(sim.details, "; "))
 	}
-	fmt.Fprintf(sim.cfg.Trace, "%7d %12s %-3s %-12s %s", sim.steps, sim.now.Round(time.Microsecond), e.actor, e.kind, e.txn)
-	for _, d := range sim.details {
-		fmt.Fprintf(sim.cfg.Trace, "; %s", d)
-	}
-	fmt.Fprintln(sim.cfg.Trace)
 }
 
 // tracef adds a detail to the trace line of the current event.
@@ -103,8 +111,8 @@ func (sim *simulator) tracef(format string, args ...any) {
 // fail records the first violation, which ends the run.
 func (sim *simulator) fail(invariant, format string, args ...any) {
 	if sim.err == nil {
-		sim.err = &Violation{Invariant: invariant, Detail: fmt.Sprintf(format, args...), Step: sim.steps + 1}
-		sim.tracef("VIOLATION: %s: %s", invariant, sim.err.Detail)
+		sim.err = fmt.Errorf("step %d: %s: %s", sim.steps+1, invariant, fmt.Sprintf(format, args...))
+		sim.tracef("VIOLATION: %v", sim.err)
 	}
 }
 
@@ -120,37 +128,59 @@ func (sim *simulator) between(low, high time.Duration) time.Duration {
 
 func (sim *simulator) hasBug(b Bug) bool { return sim.cfg.Bug == b }
 
-// name returns a name such as p1 or n2.
-func name(letter string, i int) string { return letter + string(rune('1'+i)) }
+// process is what nodes and participants have in common.
+type process struct {
+	sim   *simulator
+	name  string
+	addr  int // in the network: nodes first, then participants
+	up    bool
+	epoch int           // changes with each crash
+	skew  time.Duration // offset of the monotonic clock
+}
 
 // base is the initial wall time.
 var base = time.Unix(1_700_000_000, 0)
 
-// event is a scheduled action.
-type event struct {
-	kind  string
-	actor string
-	txn   string
-	call  *call // of a message, for schedules
-	do    func()
-	at    time.Duration
+func (p *process) now() time.Time { return base.Add(p.sim.now + p.skew) }
+
+// after schedules an event that is dropped if the process crashes first.
+func (p *process) after(d time.Duration, kind, txn string, do func()) {
+	epoch := p.epoch
+	p.sim.after(d, kind, p.name, txn, func() {
+		if p.epoch == epoch {
+			do()
+		}
+	})
 }
 
-// queue holds events ordered by time, then by insertion.
-type queue []*event
-
-func (q *queue) add(at time.Duration, e event) {
-	e.at = at
-	*q = slices.Insert(*q, sort.Search(len(*q), func(i int) bool { return (*q)[i].at > at }), &e)
+// connected reports whether messages flow both ways between p and the process at addr.
+func (p *process) connected(addr int) bool {
+	return !p.sim.cut[p.addr][addr] && !p.sim.cut[addr][p.addr]
 }
 
-// remove removes and returns the earliest matching event.
-func (q *queue) remove(matches func(event) bool) (e event, found bool) {
-	i := slices.IndexFunc(*q, func(e *event) bool { return matches(*e) })
-	if i < 0 {
-		return e, false
+// send schedules the arrival e at addr, sometimes twice. It returns false if the message is lost.
+func (p *process) send(addr int, e event) bool {
+	sim := p.sim
+	if sim.cut[p.addr][addr] {
+		return false
 	}
-	e = *(*q)[i]
-	*q = slices.Delete(*q, i, i+1)
-	return e, true
+	if sim.chance(sim.odds.lose) {
+		sim.counts["messages lost"]++
+		return false
+	}
+	sim.schedule(sim.delay(), e)
+	if sim.chance(sim.odds.double) {
+		sim.counts["doubled"]++
+		sim.schedule(sim.between(0, 10*time.Second), e)
+	}
+	return true
+}
+
+// delay returns a random message delay, occasionally a very long one.
+func (sim *simulator) delay() time.Duration {
+	if sim.chance(sim.odds.delay) {
+		sim.counts["delayed"]++
+		return sim.between(time.Millisecond, 3*time.Second)
+	}
+	return sim.between(100*time.Microsecond, 2*time.Millisecond)
 }

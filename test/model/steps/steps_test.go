@@ -55,7 +55,7 @@ func explain(cfg Config) string {
 
 // TestSeeds runs random seeds with every profile, or the seeds that the flags select.
 func TestSeeds(t *testing.T) {
-	var seen [profiles]map[string]int
+	seen := [profiles]counts{{}, {}, {}, {}}
 	first := cmp.Or(*seedFlag, *firstFlag, rand.Uint64())
 	for i := range *runsFlag {
 		cfg := Config{Seed: first + uint64(i), Steps: *stepsFlag, Profile: Profile(i % int(profiles))}
@@ -66,7 +66,7 @@ func TestSeeds(t *testing.T) {
 			cfg.Trace = os.Stdout
 		}
 		r := check(t, cfg)
-		seen[cfg.Profile] = add(seen[cfg.Profile], r.Seen)
+		seen[cfg.Profile].add(r.Seen)
 		if *seedFlag != 0 || r.Violation != nil {
 			break
 		}
@@ -79,15 +79,12 @@ func TestSeeds(t *testing.T) {
 	}
 }
 
-// add adds event counts to total and returns it.
-func add(total, seen map[string]int) map[string]int {
-	if total == nil {
-		total = map[string]int{}
-	}
+type counts map[string]int
+
+func (total counts) add(seen map[string]int) {
 	for name, n := range seen {
 		total[name] += n
 	}
-	return total
 }
 
 // A seed must always produce the same run, with or without tracing.
@@ -122,13 +119,59 @@ var requiredEvents = []string{
 
 // TestEventCoverage checks that the runs exercise the situations that the invariants are about.
 func TestEventCoverage(t *testing.T) {
-	var total map[string]int
+	total := counts{}
 	for seed := range uint64(12) {
-		total = add(total, check(t, Config{Seed: seed + 1, Steps: 30_000, Profile: Profile(seed % uint64(profiles))}).Seen)
+		total.add(check(t, Config{Seed: seed + 1, Steps: 30_000, Profile: Profile(seed % uint64(profiles))}).Seen)
 	}
 	for _, name := range requiredEvents {
 		if total[name] == 0 {
 			t.Errorf("none in 12 runs: %s", name)
 		}
+	}
+}
+
+// bugBudgets gives the profile that exposes each bug soonest and the maximum number of seeds it may take.
+var bugBudgets = map[Bug]struct {
+	profile Profile
+	within  uint64
+}{
+	CommitBeforeDecide:  {Standard, 3},
+	VoteBeforeSync:      {Calm, 20},
+	AckBeforeSync:       {Calm, 3},
+	NoBarrier:           {Standard, 6},
+	OwnDecisionUsed:     {Rough, 6},
+	HigherTermAnswered:  {Calm, 20},
+	ResumeAborts:        {Calm, 3},
+	FinishAfterFirstAck: {Standard, 3},
+	VoteOfOther:         {Standard, 3},
+	ReadOnlyAsPrepared:  {Standard, 3},
+	UnknownIsSuccess:    {Rough, 20},
+	LostIsAbort:         {Standard, 3},
+	DecidesAlone:        {Calm, 3},
+	LocksForgotten:      {Rough, 20},
+	StaleAnswer:         {Rough, 20},
+	SinceIgnored:        {Standard, 20},
+	AttemptTwice:        {Standard, 20},
+}
+
+const bugSteps = 20_000
+
+// Each bug must violate an invariant within its budget, on a seed that passes without the bug.
+func TestBugsAreFound(t *testing.T) {
+	for b, f := range bugBudgets {
+		t.Run(string(b), func(t *testing.T) {
+			for seed := uint64(1); seed <= f.within; seed++ {
+				cfg := Config{Seed: seed, Steps: bugSteps, Profile: f.profile, Bug: b}
+				r := Run(cfg)
+				if r.Violation == nil {
+					continue
+				}
+				t.Logf("seed %d, %s: %v", seed, f.profile, r.Violation)
+				cfg.Bug = ""
+				check(t, cfg)
+				return
+			}
+			t.Errorf("not found in %d seeds of %s", f.within, f.profile)
+		})
 	}
 }

@@ -44,16 +44,15 @@ func (n *node) serve(r *request) {
 		n.leadership.abort(r)
 	case n.leadership != nil && n.leadership.ready:
 		n.leadership.submit(r)
-	case n.hint == nil || n.hint == n || r.forwarded || !n.hint.up || !n.sim.network.connected(n.addr(), n.hint.addr()):
+	case n.hint == nil || n.hint == n || r.forwarded || !n.hint.up || !n.connected(n.hint.addr):
 		n.reply(r, nil, errNotLeader)
 	default:
 		hop, to := *r, n.hint
 		hop.forwarded = true
-		n.sim.after(n.sim.network.delay(), "client call", to.name, r.submit.GetId(), func() {
-			if !to.up || !r.open {
-				return
+		n.sim.after(n.sim.delay(), "client call", to.name, r.submit.GetId(), func() {
+			if to.up && r.open {
+				to.serve(&hop)
 			}
-			to.serve(&hop)
 		})
 	}
 }
@@ -61,32 +60,40 @@ func (n *node) serve(r *request) {
 // submit begins the transaction, or attaches to the one of that id. The id is
 // looked up before any limit (P10).
 func (l *leadership) submit(r *request) {
-	id, m := r.submit.GetId(), l.machine()
-	if tx := l.transactions[id]; tx != nil {
-		if tx.digest != r.content {
-			l.node.reply(r, nil, errReused)
-			return
-		}
-		l.await(tx, waiter{r: r, attached: true})
-		return
-	}
-	if rec := m.TxnOrOutcome(id); rec != nil {
-		l.replyFinished(r, rec)
-		return
+	tx, finished := l.transactions[r.submit.GetId()], l.machine().TxnOrOutcome(r.submit.GetId())
+	closed := func(b *pb.Branch) bool {
+		p := l.machine().Participant(b.GetParticipant())
+		return p == nil || !p.Open()
 	}
 	switch {
-	case r.submit.Since != nil && r.submit.GetSince() < m.ForgottenFinish() && !l.sim.hasBug(SinceIgnored):
+	case tx != nil && tx.digest != r.content:
+		l.node.reply(r, nil, errReused)
+	case tx != nil:
+		tx.attach(r)
+	case finished != nil && !finished.HasContent(r.content):
+		l.replyVerified(r, nil, errReused)
+	case finished != nil:
+		l.replyVerified(r, finished, "")
+	case l.expired(r) && !l.sim.hasBug(SinceIgnored):
 		l.node.reply(r, nil, errExpired)
-		return
-	case !l.admits(r.submit.GetBranches()):
+	case slices.ContainsFunc(r.submit.GetBranches(), closed):
 		l.node.reply(r, nil, errRefused)
-		return
 	case len(l.transactions) >= inFlightLimit:
 		l.node.reply(r, nil, errOverloaded)
-		return
+	default:
+		l.begin(r)
 	}
+}
+
+// expired reports whether the cluster may have forgotten an earlier use of the request's id.
+func (l *leadership) expired(r *request) bool {
+	return r.submit.Since != nil && r.submit.GetSince() < l.machine().ForgottenFinish()
+}
+
+// begin proposes the Begin and immediately starts the driver on the pending record (P2).
+func (l *leadership) begin(r *request) {
 	attempt := l.attempts.Allocate()
-	tx := l.newTransaction(id, r.content)
+	tx := l.newTransaction(r.submit.GetId(), r.content)
 	tx.waiters = append(tx.waiters, waiter{r: r})
 	c := twophase.BeginCommand(r.submit, attempt, r.content, r.digests)
 	if l.sim.hasBug(SinceIgnored) {
@@ -96,75 +103,36 @@ func (l *leadership) submit(r *request) {
 		l.sim.made = append(l.sim.made, attempt)
 	}
 	l.sim.tracef("attempt %s", attempt)
-	tx.begin(attempt, c, twophase.Pending(r.submit, attempt, r.content, r.digests))
+	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: c}}, func(r fsm.Result, result proposalResult) { tx.begun(attempt, r, result) })
+	tx.run(twophase.Provisional(r.submit, attempt, r.content, r.digests))
 }
 
-func (l *leadership) admits(branches []*pb.Branch) bool {
-	for _, b := range branches {
-		if p := l.machine().Participant(b.GetParticipant()); p == nil || !p.Open() {
-			return false
-		}
-	}
-	return true
-}
-
-// replyFinished responds from the state machine after verifying the leadership.
-func (l *leadership) replyFinished(r *request, rec *fsm.Txn) {
-	respond := func(ok bool) {
-		switch {
-		case !ok:
-			l.node.reply(r, nil, errNotLeader)
-		case !rec.HasContent(r.content):
-			l.node.reply(r, nil, errReused)
-		default:
-			l.node.reply(r, rec, "")
-		}
-	}
+// replyVerified responds after verifying the leadership, because what a deposed leader knows may be about an
+// earlier use of the id.
+func (l *leadership) replyVerified(r *request, rec *fsm.Txn, err failure) {
 	if l.sim.hasBug(StaleAnswer) {
-		respond(true)
-		return
-	}
-	l.verify(respond)
-}
-
-func (l *leadership) await(tx *transaction, x waiter) {
-	tx.waiters = append(tx.waiters, x)
-	if tx.decided {
-		tx.notifyWaiters()
-	}
-}
-
-// replyToWaiter responds to a waiting call. An attached call needs verified leadership, because a deposed
-// leader's transaction may be an earlier use of the id.
-func (l *leadership) replyToWaiter(tx *transaction, x waiter) {
-	err, rec := tx.err, tx.rec
-	if err == errLost && l.sim.hasBug(LostIsAbort) && !x.r.abort {
-		rec, err = bugAborted(tx), ""
-	}
-	if err != "" || !x.attached || l.sim.hasBug(StaleAnswer) {
-		l.node.reply(x.r, rec, err)
+		l.node.reply(r, rec, err)
 		return
 	}
 	l.verify(func(ok bool) {
 		if !ok {
-			l.node.reply(x.r, nil, errNotLeader)
-			return
+			rec, err = nil, errNotLeader
 		}
-		l.node.reply(x.r, rec, "")
+		l.node.reply(r, rec, err)
 	})
 }
 
 // abort aborts an undecided transaction, or logs a Refuse for an unknown id (P10).
 func (l *leadership) abort(r *request) {
-	id, m := r.submit.GetId(), l.machine()
+	id := r.submit.GetId()
 	if tx := l.transactions[id]; tx != nil {
 		tx.post(func() []twophase.Effect {
 			return tx.driver.OnAbort(l.now(), &fsm.Reason{Code: fsm.ReasonRequested, Message: "a client asked for it"})
 		})
-		l.await(tx, waiter{r: r, attached: true})
+		tx.attach(r)
 		return
 	}
-	if r.submit.Since != nil && r.submit.GetSince() < m.ForgottenFinish() && m.TxnOrOutcome(id) == nil {
+	if l.expired(r) && l.machine().TxnOrOutcome(id) == nil {
 		l.node.reply(r, nil, errExpired)
 		return
 	}
@@ -210,9 +178,5 @@ func (n *node) reply(r *request, rec *fsm.Txn, err failure) {
 		sim.counts["messages lost"]++
 		return
 	}
-	var index uint64
-	if n.machine != nil {
-		index = n.machine.Index()
-	}
-	sim.after(sim.network.delay(), "client reply", r.client.name, r.submit.GetId(), func() { r.client.onResponse(r, rec, err, index) })
+	sim.after(sim.delay(), "client reply", r.client.name, r.submit.GetId(), func() { r.client.onResponse(r, rec, err) })
 }

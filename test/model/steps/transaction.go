@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/node/twophase"
 )
 
@@ -56,44 +55,38 @@ func (tx *transaction) remove() {
 	tx.l.order = slices.DeleteFunc(tx.l.order, func(o *transaction) bool { return o == tx })
 }
 
-// begin proposes the Begin and immediately starts the driver on the pending record (P2).
-func (tx *transaction) begin(attempt fsm.Attempt, c *fsmpb.Begin, pending *fsm.Txn) {
+// begun handles the result of the Begin.
+func (tx *transaction) begun(attempt fsm.Attempt, r fsm.Result, result proposalResult) {
 	l := tx.l
-	l.propose(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: c}}, func(r fsm.Result, result proposalResult) {
-		switch {
-		case tx.gone:
-		case result == notApplied:
-			if l.sim.hasBug(AttemptTwice) {
-				l.attempts.Reclaim(attempt)
-			} else { // a participant may hold it
-				l.attempts.Abandon(attempt)
+	switch {
+	case tx.gone:
+		return
+	case result == notApplied && l.sim.hasBug(AttemptTwice):
+		l.attempts.Reclaim(attempt)
+		tx.fail(errNotLeader)
+	case result == notApplied:
+		l.attempts.Abandon(attempt) // a participant may hold it
+		tx.fail(errNotLeader)
+	case result == unknown:
+		tx.fail(errLost) // it may yet be applied: the attempt stays open
+	case r.Rejection != nil && r.Txn != nil && r.Txn.State.Finished():
+		l.attempts.Abandon(attempt) // a Refuse was logged first
+		tx.rec, tx.decided, tx.completed = r.Txn, true, true
+		tx.notifyWaiters()
+	case r.Rejection != nil:
+		l.attempts.Abandon(attempt)
+		tx.fail(rejected(r.Rejection))
+	default:
+		tx.rec = r.Txn
+		tx.post(func() []twophase.Effect {
+			if tx.driver.Record().State != fsm.Preparing {
+				return nil // its Decide has been applied too
 			}
-			tx.fail(errNotLeader)
-			tx.remove()
-		case result == unknown:
-			tx.fail(errLost) // it may yet be applied: the attempt stays open
-			tx.remove()
-		case r.Rejection != nil && r.Txn != nil && r.Txn.State.Finished():
-			l.attempts.Abandon(attempt) // a Refuse was logged first
-			tx.rec = r.Txn
-			tx.markDecided()
-			tx.markCompleted()
-			tx.remove()
-		case r.Rejection != nil:
-			l.attempts.Abandon(attempt)
-			tx.fail(rejected(r.Rejection))
-			tx.remove()
-		default:
-			tx.rec = r.Txn
-			tx.post(func() []twophase.Effect {
-				if tx.driver.Record().State != fsm.Preparing {
-					return nil // its Decide has been applied too
-				}
-				return tx.driver.OnApplied(l.now(), r.Txn)
-			})
-		}
-	})
-	tx.run(pending)
+			return tx.driver.OnApplied(l.now(), r.Txn)
+		})
+		return
+	}
+	tx.remove()
 }
 
 func (tx *transaction) run(rec *fsm.Txn) {
@@ -107,7 +100,7 @@ func (tx *transaction) run(rec *fsm.Txn) {
 func (tx *transaction) post(ev func() []twophase.Effect) {
 	switch {
 	case tx.gone || tx.l.ended:
-	case tx.busy || tx.driver == nil:
+	case tx.busy:
 		tx.inbox = append(tx.inbox, ev)
 	default:
 		tx.execute(ev())
@@ -179,17 +172,8 @@ func (tx *transaction) do(e twophase.Effect) {
 		l.propose(twophase.RestartCommand(tx.driver, tx.next), tx.proposed)
 	case twophase.Decide:
 		clear(tx.calls) // no vote counts any more
-		if tx.driver.Decision().Commit {
-			tx.bugCommitEarly()
-		}
 		c := twophase.DecideCommand(tx.driver)
-		if l.sim.hasBug(ReadOnlyAsPrepared) {
-			for _, v := range c.GetDecide().GetVotes() {
-				if v.GetVote() == uint32(fsm.VoteReadOnly) {
-					v.Vote = uint32(fsm.VotePrepared)
-				}
-			}
-		}
+		tx.bugsOfDecide(c.GetDecide())
 		tx.busy = true
 		l.propose(c, tx.proposed)
 	case twophase.Finish:
@@ -197,10 +181,12 @@ func (tx *transaction) do(e twophase.Effect) {
 		l.proposeLazily(twophase.FinishCommand(tx.driver), tx.proposed)
 	case twophase.Decided:
 		l.attempts.Decided(tx.driver.Record().Attempt)
-		tx.markDecided()
+		tx.decided = true
+		tx.notifyWaiters()
 	case twophase.Completed:
 		tx.rec = twophase.Acknowledged(tx.driver.Record(), tx.driver.Settled)
-		tx.markCompleted()
+		tx.completed = true
+		tx.notifyWaiters()
 	}
 }
 
@@ -214,10 +200,7 @@ func (tx *transaction) proposed(r fsm.Result, result proposalResult) {
 		tx.execute(tx.driver.OnNotApplied(tx.l.now()))
 		return
 	}
-	rec := r.Txn
-	if tx.l.sim.hasBug(OwnDecisionUsed) {
-		rec = tx.bugOwnDecision(rec)
-	}
+	rec := tx.bugOwnDecision(r.Txn)
 	tx.rec = rec
 	if old := tx.driver.Record().Attempt; rec.Attempt != old {
 		tx.l.sim.counts["restarted"]++
@@ -239,17 +222,12 @@ func (tx *transaction) reread() {
 	})
 }
 
-func (tx *transaction) markDecided() {
+// attach makes another call wait for the outcome.
+func (tx *transaction) attach(r *request) {
+	tx.waiters = append(tx.waiters, waiter{r: r, attached: true})
 	if tx.decided {
-		return
+		tx.notifyWaiters()
 	}
-	tx.decided = true
-	tx.notifyWaiters()
-}
-
-func (tx *transaction) markCompleted() {
-	tx.completed = true
-	tx.notifyWaiters()
 }
 
 // fail returns err to all waiters unless the transaction is already decided.
@@ -266,10 +244,15 @@ func (tx *transaction) notifyWaiters() {
 	waiting := tx.waiters
 	tx.waiters = nil
 	for _, x := range waiting {
-		if tx.err == "" && x.r.completed && !tx.completed {
+		switch {
+		case tx.err == "" && x.r.completed && !tx.completed:
 			tx.waiters = append(tx.waiters, x)
-			continue
+		case tx.err == errLost && tx.l.sim.hasBug(LostIsAbort) && !x.r.abort:
+			tx.l.node.reply(x.r, &fsm.Txn{ID: tx.id, State: fsm.Aborted, Refused: true}, "")
+		case tx.err == "" && x.attached:
+			tx.l.replyVerified(x.r, tx.rec, "")
+		default:
+			tx.l.node.reply(x.r, tx.rec, tx.err)
 		}
-		tx.l.replyToWaiter(tx, x)
 	}
 }

@@ -72,7 +72,7 @@ func report(id string, resp *client.Response, err error) int {
 	if abort, ok := errors.AsType[*client.AbortError](err); ok {
 		fmt.Printf("booking %s: not booked: %s (%s)\n", id, abort.Message, abort.Reason)
 		if abort.Participant != "" {
-			fmt.Printf("  %-8s  refused: %s\n", abort.Participant, abort.Message)
+			fmt.Printf("  %-8s  refused\n", abort.Participant)
 		}
 		return 3
 	}

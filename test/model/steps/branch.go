@@ -1,7 +1,10 @@
 package steps
 
 import (
+	"time"
+
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -18,28 +21,33 @@ func (p *simParticipant) vote(j *job, v fsm.Vote, code pb.Reason_Code, message s
 	if v == fsm.VoteAborted {
 		a.reason = &fsm.Reason{Code: fsm.ReasonCode(code), Participant: p.name, Message: message}
 	}
-	j.c.reply(a)
+	p.respond(j, a)
+}
+
+// respond responds to the caller, if any, and finishes the job.
+func (p *simParticipant) respond(j *job, a response) {
+	if j.c != nil {
+		p.sim.oracle.onAck(p, j.c, a)
+		j.c.reply(a)
+	}
 	p.finish(j)
 }
 
 // prepare executes a branch and votes.
 func (p *simParticipant) prepare(j *job) {
-	t := p.busy[j.work.ID]
-	if t.stopped == j.work.Ref {
+	if p.busy[j.work.ID].stopped == j.work.Ref {
 		p.finish(j)
 		return
 	}
 	if err := j.work.BelowFloor(p.floor); err != nil {
 		p.sim.counts["below the floor"]++
-		j.c.reply(response{err: err})
-		p.finish(j)
+		p.respond(j, response{err: err})
 		return
 	}
 	if p.sim.chance(p.sim.odds.diskError) {
 		p.sim.counts["disk errors"]++
 		p.inDoubt.RequestRescan()
-		j.c.reply(response{err: errBusy})
-		p.finish(j)
+		p.respond(j, response{err: errBusy})
 		return
 	}
 	// Check the journal before taking locks. hold repeats the check within its write.
@@ -131,7 +139,7 @@ func (p *simParticipant) hold(j *job) {
 			}
 		case participant.Reject:
 			p.sim.counts["late prepares refused"]++
-			if v.Store {
+			if v.MustSave {
 				p.sim.counts["other content"]++
 				p.disk.put(id, v.Entry, p.disk.get(id).keys)
 			}
@@ -146,5 +154,87 @@ func (p *simParticipant) hold(j *job) {
 		p.held[id] = j.branch
 		j.c.reply(response{vote: fsm.VotePrepared})
 	}
-	p.write(write{apply, func() { synced() }})
+	p.write(apply, func() { synced() })
+}
+
+// settle applies a decision, from a request or an inquiry, to one branch.
+func (p *simParticipant) settle(j *job) {
+	if p.sim.chance(p.sim.odds.diskError) {
+		p.sim.counts["disk errors"]++
+		p.respond(j, response{err: errBusy})
+		p.after(p.sim.between(15*time.Millisecond, 100*time.Millisecond), "settle again", j.work.ID, func() {
+			p.enqueue(&job{op: j.op, work: j.work})
+		})
+		return
+	}
+	var v participant.SettleVerdict
+	ref := j.work.Ref
+	apply := func() {
+		v = p.verdict(j.op, ref)
+		if v.Step != participant.Apply && v.Step != participant.Tombstone {
+			return
+		}
+		keys := p.disk.get(ref.ID).keys
+		p.sim.oracle.onSettle(p, ref, j.op == twophase.Commit)
+		if v.Step == participant.Tombstone {
+			p.sim.counts["tombstones"]++
+		} else if j.op == twophase.Commit {
+			p.append(ref, keys)
+		}
+		p.disk.put(ref.ID, v.Entry, keys)
+	}
+	synced := func() {
+		if v.Step == participant.Apply {
+			p.locks.Release(p.held[ref.ID])
+			delete(p.held, ref.ID)
+		}
+		if v.Step == participant.HeuristicFound {
+			p.sim.counts["heuristics"]++
+		}
+		if v.Settled == pb.Settled_SETTLED_UNSPECIFIED {
+			p.inDoubt.AttemptConflict(ref, p.now())
+			p.respond(j, response{err: errOther})
+		} else {
+			p.inDoubt.Remove(ref)
+			p.respond(j, response{settled: fsm.Settled(v.Settled)})
+		}
+		p.poll()
+	}
+	if p.sim.hasBug(AckBeforeSync) && j.c != nil && p.verdict(j.op, ref).Step == participant.Apply {
+		j.c.reply(response{settled: fsm.SettledDone})
+		j.c = nil
+	}
+	p.write(apply, synced)
+}
+
+// verdict evaluates the journal's rules for a Commit or Rollback.
+func (p *simParticipant) verdict(op twophase.Op, ref participant.Ref) participant.SettleVerdict {
+	e := p.disk.get(ref.ID).entry
+	if op == twophase.Commit {
+		v := e.OnCommit(ref)
+		if p.sim.hasBug(UnknownIsSuccess) && v.Settled == pb.Settled_HEURISTIC_HAZARD {
+			v.Settled = pb.Settled_SETTLED_DONE
+		}
+		return v
+	}
+	if p.sim.hasBug(RollbackOfOther) && e.Held != nil {
+		ref = participant.Ref{ID: ref.ID, Attempt: e.Held.Attempt, Digest: e.Held.Digest}
+	}
+	return e.OnRollback(ref)
+}
+
+// append makes the effects of a branch final.
+func (p *simParticipant) append(ref participant.Ref, keys []keyUse) {
+	for _, k := range keys {
+		list := p.disk.data[k.key]
+		if len(list) != k.seen {
+			p.sim.fail("P13 isolation", "%s: %s of %s saw %d entries of %s, there are %d at its commit",
+				p.name, ref.Attempt, ref.ID, k.seen, k.name(), len(list))
+		}
+		if k.write {
+			p.disk.data[k.key] = append(list, ref.Attempt)
+		} else {
+			p.sim.oracle.reads = append(p.sim.oracle.reads, listRead{participant: p, attempt: ref.Attempt, key: k.key, seen: k.seen})
+		}
+	}
 }

@@ -4,80 +4,84 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
-// demoRun is a running 'concordat demo'. Its temporary directory identifies all of its processes.
+// demoRun is a running 'concordat demo'. Its temporary directory identifies all of its processes. The demo cannot
+// run ahead of the test: its output is a pipe that holds one write, so it blocks at the second unread line.
 type demoRun struct {
-	t    *testing.T
-	cmd  *exec.Cmd
-	temp string
-	done chan error
-
-	mu  sync.Mutex // guards out
-	out bytes.Buffer
-}
-
-func (r *demoRun) Write(p []byte) (int, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.out.Write(p)
-}
-
-func (r *demoRun) output() string {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.out.String()
+	t      *testing.T
+	cmd    *exec.Cmd
+	temp   string
+	pipe   *os.File
+	output string // read so far
 }
 
 func startDemo(t *testing.T, args ...string) *demoRun {
 	t.Helper()
 	t.Parallel()
 	must(t, dbserver.Installed())
-	r := &demoRun{t: t, cmd: exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...), temp: dbserver.OpenTemp(t), done: make(chan error, 1)}
-	r.cmd.Stdout, r.cmd.Stderr = r, r
-	r.cmd.Env = append(os.Environ(), "TMPDIR="+r.temp)
+	pipe, out, err := os.Pipe()
+	must(t, err)
+	defer out.Close()
+	_, errPackets := unix.FcntlInt(out.Fd(), unix.F_SETFL, unix.O_DIRECT) // each write takes a page
+	_, errSize := unix.FcntlInt(out.Fd(), unix.F_SETPIPE_SZ, os.Getpagesize())
+	must(t, errors.Join(errPackets, errSize, pipe.SetReadDeadline(time.Now().Add(4*cluster.Patience))))
+	r := &demoRun{t: t, cmd: exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...), temp: dbserver.OpenTemp(t), pipe: pipe}
+	r.cmd.Stdout, r.cmd.Stderr, r.cmd.Env = out, out, append(os.Environ(), "TMPDIR="+r.temp)
 	must(t, r.cmd.Start())
-	go func() { r.done <- r.cmd.Wait() }()
 	t.Cleanup(func() {
-		_ = r.cmd.Process.Kill() // already exited unless the test failed
+		_, _ = r.cmd.Process.Kill(), pipe.Close() // already exited unless the test failed
 		if t.Failed() {
-			t.Logf("output:\n%s", r.output())
+			t.Logf("output:\n%s", r.output)
 		}
 	})
 	return r
 }
 
-// awaitOutput waits until the demo has printed text.
-func (r *demoRun) awaitOutput(text string) {
-	r.t.Helper()
-	cluster.Eventually(r.t, 2*cluster.Patience, "the demo writes "+text, func() bool { return strings.Contains(r.output(), text) })
+// read adds one write of the demo to the output. It returns false after the last one.
+func (r *demoRun) read() bool {
+	page := make([]byte, os.Getpagesize()) // a shorter read would discard the rest
+	n, err := r.pipe.Read(page)
+	if r.output += string(page[:n]); err != io.EOF {
+		must(r.t, err)
+	}
+	return err == nil
 }
 
-// expectExit waits for the demo to exit. It checks the status, that no child survives, and the number of files
+// awaitOutput lets the demo run until it has printed text.
+func (r *demoRun) awaitOutput(text string) {
+	r.t.Helper()
+	for !strings.Contains(r.output, text) {
+		if !r.read() {
+			r.t.Fatalf("the demo has exited without printing %q", text)
+		}
+	}
+}
+
+// expectExit lets the demo run until it exits. It checks the status, that no child survives, and the number of files
 // left in the temporary directory.
 func (r *demoRun) expectExit(status, files int) {
 	r.t.Helper()
-	select {
-	case err := <-r.done:
-		if err != nil && !errors.As(err, new(*exec.ExitError)) || r.cmd.ProcessState.ExitCode() != status {
-			r.t.Errorf("%v, want exit status %d", err, status)
-		}
-	case <-time.After(3 * cluster.Patience):
-		r.t.Fatal("the demo did not exit")
+	for r.read() {
 	}
-	cluster.Eventually(r.t, cluster.Patience, "all processes have exited", func() bool { return r.processes() == 0 })
+	if err := r.cmd.Wait(); r.cmd.ProcessState.ExitCode() != status {
+		r.t.Errorf("%v, want exit status %d", err, status)
+	}
+	await(r.t, "all processes have exited", func() bool { return r.processes() == 0 })
 	if left, _ := os.ReadDir(r.temp); len(left) != files && status >= 0 {
 		r.t.Errorf("unexpected files left: %v", left)
 	}
@@ -98,20 +102,18 @@ func (r *demoRun) processes() (n int) {
 
 func TestDemo(t *testing.T) {
 	r := startDemo(t)
-	r.awaitOutput("clients book flights")
-	if n := r.processes(); n != 6 {
-		t.Errorf("%d processes, want three nodes and three participants", n)
-	}
+	r.awaitOutput("  n1 ")
+	await(t, "three nodes and three participants run", func() bool { return r.processes() == 6 })
 	r.expectExit(0, 0)
 	for _, pattern := range []string{
 		`(?m)^ +0 ms  n\d is killed$`, `n\d is elected leader in term \d+`, `For [1-9]\d* ms no booking could commit`,
 		`Each of the [1-9]\d+ bookings is in seats, payments and profiles`, `\nNo booking is half done\. The failover lost nothing\.\n$`,
 	} {
-		if !regexp.MustCompile(pattern).MatchString(r.output()) {
+		if !regexp.MustCompile(pattern).MatchString(r.output) {
 			t.Errorf("the output lacks %s", pattern)
 		}
 	}
-	if strings.Contains(r.output(), "WRONG") {
+	if strings.Contains(r.output, "WRONG") {
 		t.Error("an invariant does not hold")
 	}
 }
@@ -119,19 +121,17 @@ func TestDemo(t *testing.T) {
 // A balance changed outside of a booking fails the audit, and the demo keeps its data.
 func TestDemoCorruptedBalance(t *testing.T) {
 	r := startDemo(t)
-	r.awaitOutput("clients book flights")
+	r.awaitOutput("  n3 ") // the demo now waits in its list of processes
 	var nodes []string
-	for _, m := range regexp.MustCompile(`(?m)^  n\d .* (127\.0\.0\.1:\d+) `).FindAllStringSubmatch(r.output(), -1) {
+	for _, m := range regexp.MustCompile(`(?m)^  n\d .* (127\.0\.0\.1:\d+) `).FindAllStringSubmatch(r.output, -1) {
 		nodes = append(nodes, m[1])
 	}
 	creds, err := filepath.Glob(filepath.Join(r.temp, "*", "credentials"))
 	must(t, err)
-	status, _, stderr := command(t, "concordat", "tx", "submit", "--credentials", creds[0], "--nodes", strings.Join(nodes, ","), "--branch", `payments={"ops":[{"op":"add","key":"account/c001","delta":1}]}`)
-	if status != 0 {
-		t.Fatal(stderr)
-	}
+	outputOf(t, "tx", "submit", "--credentials", creds[0], "--nodes", strings.Join(nodes, ","), "--timeout", voteTimeout.String(),
+		"--branch", `payments={"ops":[{"op":"add","key":"account/c001","delta":1}]}`)
 	r.expectExit(1, 1)
-	expectAll(t, r.output(), "  WRONG  Seats, money and trips add up", "payments: account/c001 is ", "the audit found violations: 1")
+	expectAll(t, r.output, "  WRONG  Seats, money and trips add up", "payments: account/c001 is ", "the audit found violations: 1")
 }
 
 // The commands that --keep prints work verbatim, and Ctrl-C stops all processes.
@@ -142,7 +142,7 @@ func TestDemoKeep(t *testing.T) {
 		t.Run(args, func(t *testing.T) {
 			r := startDemo(t, strings.Fields(args)...)
 			r.awaitOutput("it is restarted after")
-			_, commands, _ := strings.Cut(r.output(), "Try in another terminal:")
+			_, commands, _ := strings.Cut(r.output, "Try in another terminal:")
 			out, err := exec.Command("sh", "-ec", commands).CombinedOutput()
 			if err != nil {
 				t.Fatalf("%v: %s\n%s", err, commands, out)

@@ -1,6 +1,7 @@
 package participant
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -31,3 +32,40 @@ func Conflict(format string, args ...any) error { return Abort(pb.Reason_CONFLIC
 func Abort(code pb.Reason_Code, format string, args ...any) error {
 	return &Refusal{Code: code, Message: fmt.Sprintf(format, args...)}
 }
+
+// Transient marks err as temporary, such as a lost connection or a busy database. The Server calls Prepare at
+// most three times for such errors. Transient(nil) is nil.
+func Transient(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &transientError{err: err}
+}
+
+// Unavailable is Transient for a backend that accepts no requests, for example during a restart. The Server
+// retries Prepare until the prepare budget is nearly spent.
+func Unavailable(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &transientError{err: err, unavailable: true}
+}
+
+// IsTransient reports whether err was marked by Transient or Unavailable.
+func IsTransient(err error) bool {
+	_, ok := errors.AsType[*transientError](err)
+	return ok
+}
+
+func isUnavailable(err error) bool {
+	t, ok := errors.AsType[*transientError](err)
+	return ok && t.unavailable
+}
+
+type transientError struct {
+	err         error
+	unavailable bool
+}
+
+func (e *transientError) Error() string { return e.err.Error() }
+func (e *transientError) Unwrap() error { return e.err }

@@ -12,8 +12,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Pending returns the record that the state machine creates, except for the log index and time.
-func TestPendingMatchesBegin(t *testing.T) {
+// Provisional returns the record that the state machine creates, except for the log index and time.
+func TestProvisionalMatchesBegin(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := fsm.New()
 		apply := func(index uint64, c ...*fsmpb.Command) []fsm.Result {
@@ -44,7 +44,7 @@ func TestPendingMatchesBegin(t *testing.T) {
 		content, digests := ContentDigest(req.GetBranches())
 		attempt := fsm.Attempt{Generation: m.Generation(), Term: 5, Sequence: 3}
 		begin := BeginCommand(req, attempt, content, digests)
-		pending := Pending(req, attempt, content, digests)
+		pending := Provisional(req, attempt, content, digests)
 		got := apply(index+1, &fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: begin}})[0]
 		if got.Rejection != nil {
 			t.Fatal(got.Rejection)

@@ -1,0 +1,143 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/concordat-tx/concordat/node/explain"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/jsonform"
+)
+
+func newKVCommand(a *app) *cobra.Command {
+	return group(&cobra.Command{
+		Use:     "kv",
+		Short:   "Read the data of embedded KV participants",
+		Example: "  concordat kv get seats flight/LH1",
+	}, newKVGetCommand(a))
+}
+
+func newKVGetCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "get NAME KEY…",
+		Short: "Read keys of a KV participant at one point in time",
+		Long: `Read keys of the KV participant NAME at one point in time. If a prepared transaction
+writes one of the keys, the read waits for it until --deadline; --stale returns the last
+committed values instead. If this machine cannot reach the participant, a node relays
+the read.`,
+		Example: `  concordat kv get seats flight/LH1
+  concordat kv get payments acct/ann acct/bob -o json
+  concordat kv get seats flight/LH1 --stale`,
+		Args: cobra.MinimumNArgs(2),
+	}
+	stale := cmd.Flags().Bool("stale", false, "read the last committed values without waiting for prepared transactions")
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		read := c.ReadKV
+		if *stale {
+			read = c.ReadKVStale
+		}
+		items, err := read(ctx, args[0], args[1:]...)
+		var objects []object
+		t := table("KEY", "VALUE")
+		for _, item := range items {
+			o := object{"key": item.GetKey(), "exists": item.GetExists()}
+			o.SetBytes("value", item.GetValueJson())
+			objects = append(objects, o)
+			t.row(item.GetKey(), cmp.Or(string(item.GetValueJson()), "(does not exist)"))
+		}
+		return showList("items", objects, t), err
+	})
+}
+
+func newParticipantsCensusCommand(a *app) *cobra.Command {
+	return a.query(&cobra.Command{
+		Use:   "census [NAME…]",
+		Short: "List the participants' open branches and the prepared transactions in their databases",
+		Long: `List all prepared transactions in the participants' databases, oldest first, including
+those of other programs. A prepared transaction holds locks, counts towards the database's
+limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks. OWNER is:
+
+  OURS               this participant; the cluster will settle the branch
+  OTHER_PARTICIPANT  another participant of this cluster
+  OTHER_CLUSTER      another Concordat cluster
+  FOREIGN            another program; Concordat never touches the transaction
+
+A second table lists the open branches of interactive transactions, which hold locks too.
+ENDPOINT owns the branch, and IDLE is the time since its last operation.
+
+Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
+		Example: `  concordat participants census
+  concordat participants census payments -o json`,
+		Args: cobra.ArbitraryArgs,
+	}, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		list, err := explain.CollectCensus(ctx, c, args)
+		var items []object
+		var failure error
+		for _, one := range list {
+			item, err := jsonform.Of(one.Found)
+			if err != nil {
+				return nil, err
+			}
+			item["participant"], item["open"] = one.Participant, values(one.Open)
+			if one.Err != nil {
+				item["error"] = errorInfoOf(one.Err)
+				failure = cmp.Or(failure, prefixed("participant "+one.Participant, one.Err))
+			}
+			items = append(items, item)
+		}
+		out := showList("censuses", items, censusText(list))
+		out.err = failure
+		return out, err
+	})
+}
+
+func censusText(list []explain.Census) *text {
+	t := line("Nothing is prepared.")
+	if slices.ContainsFunc(list, func(one explain.Census) bool { return len(one.Found.GetPrepared()) > 0 }) {
+		t = table("PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "DATABASE", "USER", "BLOCKS", "NAME")
+	}
+	for _, one := range list {
+		for _, p := range one.Found.GetPrepared() {
+			age := ""
+			if p.GetAgeSeconds() >= 0 {
+				age = explain.SecondsText(p.GetAgeSeconds())
+			}
+			t.row(one.Participant, p.GetOwner(), p.GetId(), age, p.GetDatabase(), p.GetUser(), strings.Join(p.GetBlocks(), ","), p.GetName())
+		}
+	}
+	if slices.ContainsFunc(list, func(one explain.Census) bool { return len(one.Open) > 0 }) {
+		t.line("").header("PARTICIPANT", "OPEN TRANSACTION", "ENDPOINT", "AGE", "IDLE", "BLOCKS")
+	}
+	for _, one := range list {
+		for _, b := range one.Open {
+			t.row(one.Participant, b.GetId(), b.GetOwner(), explain.SecondsText(b.GetAgeSeconds()), explain.SecondsText(b.GetIdleSeconds()), strings.Join(b.GetBlocks(), ","))
+		}
+	}
+	for _, one := range list {
+		t.line("%s: %s", one.Participant, censusSummary(one))
+	}
+	return t
+}
+
+func censusSummary(one explain.Census) string {
+	if one.Err != nil {
+		return "no answer: " + one.Err.Error()
+	}
+	summary := "no database"
+	if one.Found != nil {
+		summary = fmt.Sprintf("%d prepared", len(one.Found.GetPrepared()))
+	}
+	if n := one.Found.GetCapacity(); n > 0 {
+		summary += fmt.Sprintf(" of %d slots", n)
+	}
+	summary += fmt.Sprintf("; %d open", len(one.Open))
+	if h := one.Found.GetHorizon(); h != "" {
+		summary += "; " + h
+	}
+	return summary
+}
