@@ -90,6 +90,7 @@ func (t *checkRun) checkAtomic(verb string, b branch, unwritten bool) {
 // schedule is a random sequence of requests and crashes over two ids, two payloads and a few attempts.
 type schedule struct {
 	*checkRun
+	random   *rand.Rand
 	attempts []rpc.Attempt
 	ids      [2]string
 	sent     []branch // branches used so far
@@ -104,8 +105,10 @@ const (
 // randomSchedules runs short schedules first, so that a failure is easy to read.
 func randomSchedules(t *checkRun) {
 	n := cmp.Or(t.cfg.Harness.Schedules, defaultSchedules)
+	seed := cmp.Or(t.cfg.Harness.Seed, 1+rand.Uint64N(1e9))
 	for i := range n {
-		r := &schedule{checkRun: t.newRun(t.ctx), ids: [2]string{t.unique("s"), t.unique("s")}}
+		r := &schedule{checkRun: t.newRun(t.ctx), random: rand.New(rand.NewPCG(seed, uint64(i))), ids: [2]string{t.unique("s"), t.unique("s")}}
+		r.messages = append(r.messages, fmt.Sprintf("(schedule %d of seed %d)", i+1, seed))
 		for range scheduleAttempts {
 			r.attempts = append(r.attempts, t.nextAttempt())
 		}
@@ -119,36 +122,36 @@ func randomSchedules(t *checkRun) {
 }
 
 func (r *schedule) step() {
-	switch verb := pick("prepare", "prepare", "prepare", "commit", "commit", "rollback", "forget", "crash"); verb {
+	switch verb := pick(r.random, "prepare", "prepare", "prepare", "commit", "commit", "rollback", "forget", "crash"); verb {
 	case "crash":
 		r.play("crash")
 	case "forget":
 		r.forget()
 	default:
 		b := r.pickBranch()
-		if r.cfg.Harness.CrashAtWrite != nil && rand.IntN(3) == 0 {
-			r.crashIn(verb, b, 1, pick(Before, After))
+		if r.cfg.Harness.CrashAtWrite != nil && r.random.IntN(3) == 0 {
+			r.crashIn(verb, b, 1, pick(r.random, Before, After))
 		}
 		r.send(verb, b)
 	}
 }
 
-func pick[T any](list ...T) T { return list[rand.IntN(len(list))] }
+func pick[T any](random *rand.Rand, list ...T) T { return list[random.IntN(len(list))] }
 
 // pickBranch prefers recently used branches, because most bugs need several requests for one branch.
 func (r *schedule) pickBranch() branch {
-	if n := len(r.sent); n > 0 && rand.IntN(4) > 0 {
-		return r.sent[n-1-min(n-1, pick(0, 0, 1, 2, 3, 5, 8))]
+	if n := len(r.sent); n > 0 && r.random.IntN(4) > 0 {
+		return r.sent[n-1-min(n-1, pick(r.random, 0, 0, 1, 2, 3, 5, 8))]
 	}
-	id := pick(r.ids[:]...)
-	b := r.withID(id, id+pick("-x", "-x", "-x", "-y")).at(pick(r.attempts...))
+	id := pick(r.random, r.ids[:]...)
+	b := r.withID(id, id+pick(r.random, "-x", "-x", "-x", "-y")).at(pick(r.random, r.attempts...))
 	r.sent = append(r.sent, b)
 	return b
 }
 
 // forget raises the floor and waits until the participant has forgotten the finished branches below it.
 func (r *schedule) forget() {
-	floor := pick(r.attempts...)
+	floor := pick(r.random, r.attempts...)
 	var refs []participant.Ref
 	for _, m := range r.models {
 		refs = append(append(refs, m.Committed...), m.Refused...)

@@ -129,6 +129,8 @@ type Harness struct {
 	Outside bool
 	// Schedules is the number of random schedules. The default is 100.
 	Schedules int
+	// Seed selects the random schedules. The default, 0, picks a new seed for each run. A failure names its seed.
+	Seed uint64
 }
 
 // When places a crash before or after a durable write.
