@@ -48,10 +48,9 @@ var crashChecks = []Check{
 		"the participant may have missed the decision while it was down", func(t *checkRun) {
 			kept, undone := t.newPrepared(), t.newPrepared()
 			t.crash()
-			before := t.cluster.inquiries(kept)
+			t.awaitInquiry(kept, t.cluster.inquiries(kept)+1)
 			t.cluster.setAnswer(kept, answerCommit)
 			t.cluster.setAnswer(undone, answerAbort)
-			t.awaitInquiry(kept, before+1)
 			t.awaitSettled(kept, answerCommit)
 			t.awaitSettled(undone, answerAbort)
 		}},

@@ -156,6 +156,9 @@ func olderGeneration(t *checkRun) {
 	b := t.newPrepared()
 	t.newLeader(true)
 	t.newPrepared()
+	if t.cfg.skipReason(inquiries) == "" { // an earlier inquiry must not get the ABORT
+		t.awaitNextInquiries()
+	}
 	asked := t.cluster.inquiries(b)
 	t.cluster.setAnswer(b, pb.BranchOutcome_ABORT)
 	t.sleep(t.cfg.Silence)
