@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -56,10 +57,12 @@ func Example() {
 		log.Fatal(err)
 	}
 	defer os.RemoveAll(dir)
-	address, err := freeAddress()
+	port, reservation, err := local.ReservePort()
 	if err != nil {
 		log.Fatal(err)
 	}
+	defer reservation.Close()
+	address := fmt.Sprint("127.0.0.1:", port)
 	ctx, stop := context.WithCancel(context.Background())
 	served := make(chan error, 1)
 	nodes, stopLeader := certs.FakeLeader()

@@ -2,27 +2,20 @@ package participant_test
 
 import (
 	"context"
-	"net"
+	"fmt"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
 
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/certs"
 )
-
-func freeAddress() (string, error) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return "", err
-	}
-	return l.Addr().String(), l.Close()
-}
 
 // newService returns a valid Service.
 func newService(t *testing.T) participant.Service {
@@ -36,12 +29,13 @@ func newService(t *testing.T) participant.Service {
 			t.Errorf("close the store: %v", err)
 		}
 	})
-	address, err := freeAddress()
+	port, reservation, err := local.ReservePort()
 	if err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(func() { _ = reservation.Close() })
 	return participant.Service{
-		Config: participant.Config{Name: "seats", ResourceManager: store}, Nodes: []string{"127.0.0.1:1"}, Listen: address,
+		Config: participant.Config{Name: "seats", ResourceManager: store}, Nodes: []string{"127.0.0.1:1"}, Listen: fmt.Sprint("127.0.0.1:", port),
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/dbserver"
@@ -21,8 +22,9 @@ import (
 func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	t.Helper()
 	must(t, debian.Need("pgbouncer", "pgbouncer"))
-	port, err := dbserver.FreePort()
+	port, reservation, err := local.ReservePort()
 	must(t, err)
+	t.Cleanup(func() { _ = reservation.Close() })
 	name, dsn := newDatabase(t, server)
 	u, err := url.Parse(dsn)
 	must(t, err)

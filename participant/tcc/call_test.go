@@ -19,6 +19,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -114,8 +115,11 @@ func TestCancelOfAnUnknownKey(t *testing.T) {
 
 // Prepare retries while the service refuses connections, and succeeds once it is back.
 func TestServiceRestartsWithinTheBudget(t *testing.T) {
-	s, a := newAgent(t)
-	address := s.server.Listener.Addr().String()
+	port, reservation, err := local.ReservePort()
+	must(t, err)
+	defer reservation.Close()
+	address := fmt.Sprint("127.0.0.1:", port)
+	s, a := newAgent(t, func(o *Options) { o.URL = "http://" + address })
 	s.server.Close()
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Cluster = "seats", a.Manager, noCluster{}

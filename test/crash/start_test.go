@@ -10,7 +10,6 @@ import (
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/failpoint"
 )
 
@@ -111,10 +110,11 @@ func (h *harness) newParticipant(c testCase) []*tx {
 	h.T.Helper()
 	h.spares++
 	name, restored := fmt.Sprintf("spare-%d", h.spares), c.at("participant.incarnation.")
-	port, err := dbserver.FreePort()
+	port, reservation, err := local.ReservePort()
 	if err != nil {
 		h.T.Fatal(err)
 	}
+	h.T.Cleanup(func() { _ = reservation.Close() })
 	endpoint := fmt.Sprintf("127.0.0.1:%d", port)
 	args := []string{
 		"participant", "kv", "--name", name, "--listen", endpoint, "--data-dir", filepath.Join(h.Dir, name),

@@ -54,9 +54,6 @@ func StartMariaDB(ctx context.Context) (*MariaDB, error) {
 	return database.StartMariaDB(ctx)
 }
 
-// FreePort returns an unused loopback port.
-func FreePort() (int, error) { return database.FreePort() }
-
 // OpenTemp returns a world-readable temporary directory, because servers may run as another user.
 func OpenTemp(t testing.TB) string {
 	t.Helper()

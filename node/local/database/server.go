@@ -175,12 +175,3 @@ func stat(pid int) (state string, parent int) {
 	_, _ = fmt.Sscan(string(text[bytes.LastIndexByte(text, ')')+1:]), &state, &parent)
 	return state, parent
 }
-
-// FreePort returns an unused loopback port that no cluster or server has reserved.
-func FreePort() (int, error) {
-	port, reservation, err := local.ReservePort()
-	if err != nil {
-		return 0, err
-	}
-	return port, reservation.Close()
-}
