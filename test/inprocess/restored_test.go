@@ -5,7 +5,6 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
@@ -80,7 +79,7 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 				seats.setLinks(pass)
 			}
 			env.startNodes()
-			if !c.unseen { // otherwise only seats knows that the log is old; see TestPresumedAbortWaitsForAllParticipants
+			if !c.unseen { // otherwise only seats knows that the log is old; see TestPresumedAbort in test/sim
 				payments.start()
 			}
 			env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
@@ -121,25 +120,6 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 			env.mustCommit(work("free", "p", pb.Wait_COMPLETED))
 			env.eventually("the leader's alert ends", func() bool { return len(lost()) == 0 })
 		})
-	}
-}
-
-// A participant that is slow to answer may be the only one that knows that the log is old. So a new leader waits for
-// it before it tells others that an attempt never began. It waits only two seconds, because they hold locks.
-func TestPresumedAbortWaitsForAllParticipants(t *testing.T) {
-	t.Parallel()
-	env := newEnv(t, options{nodes: 1}, "seats", "payments")
-	notInLog := participant.Ref{ID: "t", Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: 1}}
-	env.crashNodes()
-	env.participants["seats"].setLinks(refuse)
-	began := time.Now()
-	env.startNodes()
-	env.eventually("the leader presumes an abort", func() bool {
-		r, err := env.coordinator(0).Outcomes(env.ctx(), &pb.OutcomesRequest{Participant: "payments", Branches: []*pb.BranchRef{notInLog.Proto("payments")}})
-		return err == nil && r.GetOutcomes()[0].GetAnswer() == pb.BranchOutcome_ABORT
-	})
-	if waited := time.Since(began); waited < 2*time.Second {
-		t.Errorf("the leader answered ABORT after %s, although seats had not answered", waited)
 	}
 }
 

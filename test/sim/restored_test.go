@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -53,6 +54,47 @@ func restoreUnderLoad(sim *simulation, l *load) {
 		})
 	})
 	l.auditRestored()
+}
+
+// A participant that is slow to answer may be the only one that knows that the log is old. So a new leader waits for
+// it before it tells others that an attempt never began. It waits only two seconds, because they hold locks.
+func TestPresumedAbort(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name             string
+		down             []string
+		earliest, latest time.Duration // after the new leader begins to serve
+	}{
+		{"all participants answer", nil, 0, 500 * time.Millisecond},
+		{"one is down", []string{"p3"}, 1500 * time.Millisecond, 2500 * time.Millisecond},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			p := defaultProfile()
+			p.nodeDisk, p.callFaultRate = 2*time.Millisecond, 0
+			simulate(t, 1, p, func(sim *simulation, _ *load) {
+				for _, host := range c.down {
+					sim.processes[host].crash(false)
+				}
+				sim.failover(true)
+				if took := sim.timeToPresumedAbort(); took < c.earliest || took > c.latest {
+					sim.fail("the leader answered ABORT after %v; want %v to %v", took, c.earliest, c.latest)
+				}
+			})
+		})
+	}
+}
+
+// timeToPresumedAbort asks the leader about an attempt of the first term that never began, until it answers ABORT.
+func (sim *simulation) timeToPresumedAbort() time.Duration {
+	notInLog := participant.Ref{ID: "never-began", Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: 1}}
+	request := &pb.OutcomesRequest{Participant: "p1", Branches: []*pb.BranchRef{notInLog.Proto("p1")}}
+	began := time.Now()
+	sim.mustPoll(time.Minute, "the leader presumes an abort", func() bool {
+		r, err := sim.client.Outcomes(sim.within(time.Second), rpcAddress(sim.leader()), request)
+		return err == nil && r.GetOutcomes()[0].GetAnswer() == pb.BranchOutcome_ABORT
+	})
+	return time.Since(began)
 }
 
 // copyNodes stops all nodes, copies their data directories, and starts them again.
