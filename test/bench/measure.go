@@ -125,8 +125,8 @@ func (b *bench) measureOnce(ctx context.Context, s *system, condition string, ca
 	if rate == 0 {
 		enough = callers
 	}
-	for range 40 { // a busy machine may need more time for one answer a client
-		if sleep(ctx, b.duration); l.answered(from) >= enough {
+	for range 40 { // a short run may need more time for one answer a client, or for one 10 ms tick of the nodes' CPU time
+		if sleep(ctx, b.duration); l.answered(from) >= enough && (before.nodes == 0 || usageOf(s).nodes > before.nodes) {
 			break
 		}
 	}
