@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"runtime"
 	"runtime/debug"
+	"runtime/metrics"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/cluster"
@@ -49,8 +50,9 @@ func TestTuneGC(t *testing.T) {
 		held := tc.hold()
 		cluster.Eventually(t, cluster.Patience, fmt.Sprintf("the heap holds %s: %d to %d %%", tc.what, tc.low, tc.high), func() bool {
 			runtime.GC()
-			percent := debug.SetGCPercent(100)
-			debug.SetGCPercent(percent)
+			sample := []metrics.Sample{{Name: "/gc/gogc:percent"}}
+			metrics.Read(sample)
+			percent := int(sample[0].Value.Uint64())
 			return percent >= tc.low && percent <= tc.high
 		})
 		runtime.KeepAlive(held)

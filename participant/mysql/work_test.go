@@ -243,6 +243,12 @@ func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 			m := open(t, Options{Name: form, DSN: dsn + "?time_zone=%27%2B03:00%27", Work: test.work, MaxBranches: 1})
 			before := mustRun(t, m, next(sessionState...))
 			mustRun(t, m, branchtest.NextRaw(test.leave))
+			branchtest.Eventually(t, func() error { // the server frees the lock just after the connection has closed
+				if session, err := m.holderOf(t.Context(), "left"); err != nil || session != 0 {
+					return fmt.Errorf("session %d holds the user-level lock (%v)", session, err)
+				}
+				return nil
+			})
 			if after := mustRun(t, m, next(sessionState...)); after != before {
 				left := slices.DeleteFunc(strings.Split(after, "],["), func(row string) bool { return strings.Contains(before, row) })
 				t.Errorf("session state was left: %s", left)

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
@@ -156,6 +157,10 @@ func killedStore(t *testing.T) (*vfs.MemFS, string) {
 	s := mustOpen(t, testOptions(disk))
 	for i := range 30 {
 		must(t, put(s, fmt.Sprintf("k%d=%s", i%10, strings.Repeat("v", 1000+i))))
+	}
+	// During a flush or compaction, the manifest may end in a record that has no mark yet.
+	for m := s.db.Metrics(); m.Flush.NumInProgress+m.Compact.NumInProgress > 0; m = s.db.Metrics() {
+		time.Sleep(time.Millisecond) // paces the polling
 	}
 	return cloneAll(disk), contents(t, s)
 }

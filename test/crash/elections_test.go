@@ -147,6 +147,7 @@ func TestVoteIsNeverTorn(t *testing.T) {
 				}
 				return now == leader
 			})
+			h.CatchUp()                        // then the voter refuses a late vote request of leader
 			_ = h.tryArm(voter.Process, point) // fails if the voter has just crashed
 			h.transfer(candidate.ID)
 		}

@@ -22,8 +22,8 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 	flip := func(file []byte) []byte {
 		return bytes.ReplaceAll(file, []byte(marker), []byte("a-Marker-that-stands-out"))
 	}
-	cut := func(size int) func([]byte) []byte {
-		return func(file []byte) []byte { return file[:min(size, len(file)/2)] }
+	cut := func(size int) func([]byte) []byte { // to less than half, because bbolt's second half may be unused
+		return func(file []byte) []byte { return file[:min(size, len(file)/2-1)] }
 	}
 	for _, test := range []struct {
 		name    string

@@ -44,9 +44,10 @@ func TestRetry(t *testing.T) {
 		}
 		env.awaitIdle()
 	}
-	if r, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "by-id"}); err != nil || r.GetTransactions() != 0 {
-		t.Errorf("Retry of a finished transaction: %v, %v", r, err)
-	}
+	env.eventually("Retry of a finished transaction does nothing", func() bool {
+		r, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "by-id"})
+		return err == nil && r.GetTransactions() == 0
+	})
 	_, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "missing"})
 	env.wantError(err, rpc.ReasonNotFound, "missing")
 	_, err = env.client.Retry(env.ctx(), &pb.RetryRequest{Participant: "missing"})

@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -159,10 +160,14 @@ func expensiveLists(t *testing.T, c target) {
 	var answered atomic.Int64
 	c.as(mallory).flood(t.Context(), c.Nodes[0].HTTP, 100, repeatHTTP(get(path), &answered))
 	cluster.Eventually(t, cluster.Patience, "lists are answered", func() bool { return answered.Load() >= 3 })
-	before := answered.Load()
-	list()
-	if n := answered.Load() - before; n > 30 {
-		t.Errorf("the operator's list waited for %d others", n)
+	passed := make([]int64, 5) // the smallest counts, because a pause of this process adds to a measurement
+	for i := range passed {
+		before := answered.Load()
+		list()
+		passed[i] = answered.Load() - before
+	}
+	if slices.Min(passed) > 30 {
+		t.Errorf("the operator's lists waited for %v others", passed)
 	}
 }
 
