@@ -156,10 +156,10 @@ func olderGeneration(t *checkRun) {
 	b := t.newPrepared()
 	t.newLeader(true)
 	t.newPrepared()
+	asked := t.cluster.inquiries(b)
 	if t.cfg.skipReason(inquiries) == "" { // an earlier inquiry must not get the ABORT
 		t.awaitNextInquiries()
 	}
-	asked := t.cluster.inquiries(b)
 	t.cluster.setAnswer(b, pb.BranchOutcome_ABORT)
 	t.sleep(t.cfg.Silence)
 	if now := t.cluster.inquiries(b); now > asked+1 { // one may have been in flight

@@ -108,7 +108,7 @@ func randomSchedules(t *checkRun) {
 	seed := cmp.Or(t.cfg.Harness.Seed, 1+rand.Uint64N(1e9))
 	for i := range n {
 		r := &schedule{checkRun: t.newRun(t.ctx), random: rand.New(rand.NewPCG(seed, uint64(i))), ids: [2]string{t.unique("s"), t.unique("s")}}
-		r.messages = append(r.messages, fmt.Sprintf("(schedule %d of seed %d)", i+1, seed))
+		r.messages = append(r.messages, fmt.Sprintf("(to repeat this, set Seed: %d, Schedules: %d in the Harness)", seed, n))
 		for range scheduleAttempts {
 			r.attempts = append(r.attempts, t.nextAttempt())
 		}

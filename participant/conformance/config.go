@@ -130,6 +130,7 @@ type Harness struct {
 	// Schedules is the number of random schedules. The default is 100.
 	Schedules int
 	// Seed selects the random schedules. The default, 0, picks a new seed for each run. A failure names its seed.
+	// The same Seed and Schedules repeat the requests and crashes, but not the timing of goroutines.
 	Seed uint64
 }
 
