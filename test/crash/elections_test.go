@@ -147,7 +147,10 @@ func TestVoteIsNeverTorn(t *testing.T) {
 				}
 				return now == leader
 			})
-			h.CatchUp()                        // then the voter refuses a late vote request of leader
+			// A voter that has caught up refuses a late vote request of leader.
+			if _, err := h.StateHashes(cluster.Within(t, cluster.Patience)); err != nil && voter.Running() {
+				t.Fatal(err)
+			}
 			_ = h.tryArm(voter.Process, point) // fails if the voter has just crashed
 			h.transfer(candidate.ID)
 		}

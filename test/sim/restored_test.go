@@ -66,7 +66,7 @@ func TestPresumedAbort(t *testing.T) {
 		earliest, latest time.Duration // after the new leader begins to serve
 	}{
 		{"all participants answer", nil, 0, 500 * time.Millisecond},
-		{"one is down", []string{"p3"}, 1500 * time.Millisecond, 2500 * time.Millisecond},
+		{"one is down", []string{"p3"}, 1700 * time.Millisecond, 2100 * time.Millisecond}, // the 2 s include up to 250 ms before it serves
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -77,7 +77,8 @@ func TestPresumedAbort(t *testing.T) {
 					sim.processes[host].crash(false)
 				}
 				sim.failover(true)
-				if took := sim.timeToPresumedAbort(); took < c.earliest || took > c.latest {
+				took := sim.timeToPresumedAbort()
+				if t.Log(took); took < c.earliest || took > c.latest {
 					sim.fail("the leader answered ABORT after %v; want %v to %v", took, c.earliest, c.latest)
 				}
 			})
