@@ -82,8 +82,8 @@ func decodeBegin(encoded string) (id string, beginIndex uint64) {
 
 // codeTxn defines the format of a record, in memory and in snapshots. decodeBegin relies on the first two fields.
 //
-// A record has no version. To add a field, replace a Bool with a Number of flags, which encodes 0 and 1 in the same
-// way, and append the field only if a new flag is set. Set that flag only from the new cluster version on (ADR 0041).
+// A record has no version. To add a field, encode Refused as bit 0 of a Number instead of as a Bool; old records
+// still decode. Let bit 1 mean that the new field follows. Set it only from the new cluster version on (ADR 0041).
 func codeTxn(c *codec.Coder, t *Txn) {
 	codec.Text(c, &t.ID)
 	codec.Number(c, &t.BeginIndex)
