@@ -7,7 +7,8 @@
 //	replica.go       Replica: propose and close
 //	config.go        Config, defaults and validation
 //	open.go          Open and its startup checks
-//	bootstrap.go     the first start, periodic handshakes
+//	bootstrap.go     the first start
+//	probe.go         periodic handshakes, and what a refusal means for this node
 //	members.go       the members and their addresses
 //	reconfigure.go   adds, promotes and removes members
 //	recover.go       reads a stopped node's state; starts a new generation from a state

@@ -1,0 +1,122 @@
+package cluster
+
+import (
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/cluster/transport"
+)
+
+// probeInterval is how often nodes exchange their commit indexes.
+const probeInterval = time.Minute
+
+// probeLoop probes the other members until all have recorded this start. Without it, two followers might not
+// connect for weeks, and could not detect each other's wiped or restored directory. It then keeps reporting this
+// node's commit index, which lets peers detect an older copy. A node without a leader also probes, to learn
+// whether it was removed.
+func (r *Replica) probeLoop() {
+	const first, last = 200 * time.Millisecond, time.Second
+	reported, led := time.Now(), time.Now()
+	for delay := first; !r.IsRemoved(); delay = min(2*delay, last) {
+		if r.leader() != "" {
+			led = time.Now()
+		}
+		force := time.Since(reported) > probeInterval || time.Since(led) >= 2*last || !r.isMember(r.self)
+		if force {
+			reported = time.Now()
+		}
+		if r.probeAll(force) {
+			if err := r.dir.PruneStarts(); err != nil {
+				r.fail.report(err)
+			}
+		}
+		if !r.sleep(delay) {
+			return
+		}
+	}
+}
+
+// probeAll probes the members that have not accepted this process yet, or all others if force is set. It reports
+// whether all have accepted it.
+func (r *Replica) probeAll(force bool) bool {
+	members, all := r.members(), true
+	for _, m := range members {
+		if m.ID == r.cfg.NodeID {
+			continue
+		}
+		_, accepted := r.accepted.Load(m.memberID())
+		if force || !accepted {
+			r.probe(m.memberID())
+			_, accepted = r.accepted.Load(m.memberID())
+		}
+		all = all && accepted
+	}
+	for _, p := range r.cfg.Peers { // they may have joined while this node was down
+		if _, known := find(members, p.ID); force && !known && r.leader() == "" {
+			r.probe(p.ID)
+		}
+	}
+	return all
+}
+
+// probe reports whether a handshake with a member succeeds.
+func (r *Replica) probe(id string) bool {
+	err := r.trans.Probe(id, transportTimeout)
+	if err != nil {
+		r.cfg.Logger.Debug("no handshake with a peer", "peer", id, "error", err)
+	}
+	return err == nil
+}
+
+// probeEach probes members concurrently and returns their errors. The error of this node is nil.
+func (r *Replica) probeEach(members []Member) []error {
+	errs := make([]error, len(members))
+	var probes sync.WaitGroup
+	for i, m := range members {
+		if m.ID != r.cfg.NodeID {
+			probes.Go(func() { errs[i] = r.trans.Probe(m.memberID(), transportTimeout) })
+		}
+	}
+	probes.Wait()
+	return errs
+}
+
+// onAccepted records that a peer has accepted this process and has therefore stored its start.
+func (r *Replica) onAccepted(peer string) {
+	if peer != r.self {
+		r.accepted.Store(peer, true)
+	}
+}
+
+func (r *Replica) isAccepted() (yes bool) {
+	r.accepted.Range(func(any, any) bool { yes = true; return false })
+	return yes
+}
+
+// onRefused stops this node if a peer's refusal shows that it must not run.
+func (r *Replica) onRefused(e *transport.RefusedError) {
+	switch _, last := r.logEnd(); {
+	case e.Code == transport.Removed && r.isAccepted() && e.Joined < last:
+		// This process was a member, and the peer is not of a later generation: an ordinary removal.
+		r.removed.Store(true)
+		return
+	case e.Code == transport.Removed, e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy, e.Code == transport.AlreadyRunning:
+	case e.Code == transport.OlderRelease:
+	case e.Code == transport.OtherCluster && !r.isAccepted():
+		// Once any peer has accepted this node, the refusing peer is more likely the one in the wrong cluster.
+	default:
+		return
+	}
+	r.fail.report(fmt.Errorf("node %q must not run: %w", r.cfg.NodeID, withAdvice(e)))
+}
+
+// withAdvice adds datadir.ErrReplace to a refusal of this node's data.
+func withAdvice(e *transport.RefusedError) error {
+	switch e.Code {
+	case transport.OtherIncarnation, transport.OlderCopy, transport.Removed:
+		return fmt.Errorf("%w; %w", e, datadir.ErrReplace)
+	}
+	return e
+}
