@@ -27,12 +27,14 @@ type Grant struct {
 	Identity, Role     string
 	Participants, Read []string
 	IDPrefix           string
+	AllIDs             bool
 }
 
 // Token is a bearer token without its secret.
 type Token struct {
 	ID, Identity, Creator string
 	Hash                  string // of the secret
+	PublicKey             string // Ed25519, 32 bytes; verifies the console's sessions
 	ExpiresMS             int64  // Unix time
 }
 
@@ -87,11 +89,12 @@ func codePolicy(c *codec.Coder, p *Policy) {
 	codec.Text(c, &p.TrustDomain)
 	codeMap(c, &p.Grants, func(g *Grant) string { return g.Identity }, func(c *codec.Coder, g *Grant) {
 		codeTexts(c, &g.Identity, &g.Role, &g.IDPrefix)
+		c.Bool(&g.AllIDs)
 		codec.List(c, &g.Participants, codec.Text[string])
 		codec.List(c, &g.Read, codec.Text[string])
 	})
 	codeMap(c, &p.Tokens, func(t *Token) string { return t.ID }, func(c *codec.Coder, t *Token) {
-		codeTexts(c, &t.ID, &t.Identity, &t.Creator, &t.Hash)
+		codeTexts(c, &t.ID, &t.Identity, &t.Creator, &t.Hash, &t.PublicKey)
 		codec.Number(c, &t.ExpiresMS)
 	})
 	codec.List(c, &p.Revoked, codec.Text[string])

@@ -58,9 +58,9 @@ func changePolicy[T any, P message[T]](ctx context.Context, s *Server, method st
 	})
 }
 
-// SetGrant replaces or removes the grant of an identity.
+// SetGrant replaces or removes the grant of an identity. It returns the grant with its id prefix.
 func (s *Server) SetGrant(ctx context.Context, req *pb.Grant) (*pb.Grant, error) {
-	if err := checkGrant(req); err != nil {
+	if err := completeGrant(req); err != nil {
 		return nil, err
 	}
 	if req.GetRole() != "" && req.GetIdentity() == access.CallerOf(ctx).String() {
@@ -68,6 +68,11 @@ func (s *Server) SetGrant(ctx context.Context, req *pb.Grant) (*pb.Grant, error)
 	}
 	return changePolicy(ctx, s, pb.Access_SetGrant_FullMethodName, req, func(p *fsm.Policy) (*pb.Grant, error) {
 		delete(p.Grants, req.GetIdentity())
+		for _, other := range p.Grants {
+			if a, b := req.GetIdPrefix(), other.IDPrefix; a != "" && b != "" && (strings.HasPrefix(a, b) || strings.HasPrefix(b, a)) {
+				return nil, rpc.Errorf(rpc.ReasonConflictingState, "the id prefix %q overlaps with %q of %s, so one client could see and abort the other's transactions; choose another --id-prefix", a, b, other.Identity)
+			}
+		}
 		if req.GetRole() != "" || hasScope(req) {
 			p.Grants[req.GetIdentity()] = access.GrantFrom(req)
 		}
@@ -78,11 +83,15 @@ func (s *Server) SetGrant(ctx context.Context, req *pb.Grant) (*pb.Grant, error)
 var errLockout error = rpc.Errorf(rpc.ReasonConflictingState, "this would lock you out; use other credentials of an operator")
 
 func hasScope(g *pb.Grant) bool {
-	return len(g.GetParticipants()) > 0 || len(g.GetRead()) > 0 || g.GetIdPrefix() != ""
+	return len(g.GetParticipants()) > 0 || len(g.GetRead()) > 0 || g.GetIdPrefix() != "" || g.GetAllIds()
 }
 
-func checkGrant(g *pb.Grant) error {
+// completeGrant checks a grant, and sets the default id prefix in that of a client.
+func completeGrant(g *pb.Grant) error {
 	id, err := parseIdentity(g.GetIdentity(), auth.Client, auth.Operator)
+	if (hasScope(g) || auth.Role(g.GetRole()) == auth.Client) && g.GetIdPrefix() == "" && !g.GetAllIds() {
+		g.IdPrefix = id.Name + "-"
+	}
 	role, prefix := auth.Role(g.GetRole()), g.GetIdPrefix()
 	switch {
 	case err != nil:
@@ -90,9 +99,11 @@ func checkGrant(g *pb.Grant) error {
 	case role != "" && (id.Role != auth.Operator || role != auth.Client && role != auth.Viewer):
 		return rpc.FieldErrorf("role", "viewer or client, and only for an operator", "%.64q for %s", role, id)
 	case hasScope(g) && cmp.Or(role, id.Role) != auth.Client:
-		return rpc.FieldErrorf("role", "client, if participants, read or id_prefix are set", "%s", cmp.Or(role, id.Role))
+		return rpc.FieldErrorf("role", "client, if participants, read, id_prefix or all_ids are set", "%s", cmp.Or(role, id.Role))
+	case prefix != "" && g.GetAllIds():
+		return rpc.FieldErrorf("id_prefix", "empty if all_ids is set", "%.64q", prefix)
 	case len(prefix) > maxIDPrefixBytes || fsm.CheckID("id_prefix", prefix+"0") != nil:
-		return rpc.FieldErrorf("id_prefix", fmt.Sprintf("0 to %d bytes of [A-Za-z0-9._-]", maxIDPrefixBytes), "%.64q", prefix)
+		return rpc.FieldErrorf("id_prefix", fmt.Sprintf("1 to %d bytes of [A-Za-z0-9._-]; choose one with --id-prefix if the default, NAME-, is longer", maxIDPrefixBytes), "%.64q", prefix)
 	}
 	return cmp.Or(checkGranted("participants", g.GetParticipants()), checkGranted("read", g.GetRead()))
 }

@@ -18,7 +18,7 @@ func newAccessCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "access",
 		Short: "Manage grants and revocations",
-		Example: `  concordat access grant client/shop --participant seats,payments --id-prefix shop-
+		Example: `  concordat access grant client/shop --participant seats,payments
   concordat access list`,
 	}, newAccessListCommand(a), newAccessGrantCommand(a), newAccessRevokeCommand(a), newAccessReinstateCommand(a))
 }
@@ -44,7 +44,11 @@ func (t *text) grants(list ...*pb.Grant) *text {
 	t.header("IDENTITY", "ROLE", "PARTICIPANTS", "READ", "ID PREFIX")
 	for _, g := range list {
 		role, _, _ := strings.Cut(g.GetIdentity(), "/")
-		t.row(g.GetIdentity(), cmp.Or(g.GetRole(), role), strings.Join(g.GetParticipants(), ","), strings.Join(g.GetRead(), ","), g.GetIdPrefix())
+		prefix := g.GetIdPrefix()
+		if g.GetAllIds() {
+			prefix = "(all ids)"
+		}
+		t.row(g.GetIdentity(), cmp.Or(g.GetRole(), role), strings.Join(g.GetParticipants(), ","), strings.Join(g.GetRead(), ","), prefix)
 	}
 	return t
 }
@@ -57,8 +61,9 @@ func newAccessGrantCommand(a *app) *cobra.Command {
 A client without a grant can use no participant and sees no transaction.
 
 A client that may use a SQL participant can run any statement that the participant allows.
-Without --id-prefix, a client can see and abort the transactions of all other clients.`,
-		Example: `  concordat access grant client/shop --participant seats,payments --read seats --id-prefix shop-
+The ids of the transactions of client/NAME begin with NAME-, unless you choose another prefix.
+No prefix may begin another one.`,
+		Example: `  concordat access grant client/shop --participant seats,payments --read seats
   concordat access grant operator/bob --role viewer
   concordat access grant client/shop --remove`,
 		Args: cobra.ExactArgs(1),
@@ -66,12 +71,13 @@ Without --id-prefix, a client can see and abort the transactions of all other cl
 	req := &pb.Grant{}
 	cmd.Flags().StringSliceVar(&req.Participants, "participant", nil, "participants that its transactions may use, or '*' for all")
 	cmd.Flags().StringSliceVar(&req.Read, "read", nil, "KV participants that it may read outside of transactions, or '*' for all")
-	cmd.Flags().StringVar(&req.IdPrefix, "id-prefix", "", "restrict it to the transactions whose ids begin with this text, of at most 12 bytes")
+	cmd.Flags().StringVar(&req.IdPrefix, "id-prefix", "", "restrict it to the transactions whose ids begin with this text, of at most 12 bytes (default NAME-)")
+	cmd.Flags().BoolVar(&req.AllIds, "all-ids", false, "instead of a prefix: let it see and abort the transactions of all clients")
 	cmd.Flags().StringVar(&req.Role, "role", "", "lower the role of an operator to viewer or client")
 	remove := cmd.Flags().Bool("remove", false, "remove the grant; an operator gets its role back")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		if *remove == slices.ContainsFunc([]string{"participant", "read", "id-prefix", "role"}, cmd.Flags().Changed) {
-			return nil, usageErrorf("specify either --remove, or at least one of --participant, --read, --id-prefix and --role")
+		if *remove == slices.ContainsFunc([]string{"participant", "read", "id-prefix", "all-ids", "role"}, cmd.Flags().Changed) {
+			return nil, usageErrorf("specify either --remove, or at least one of --participant, --read, --id-prefix, --all-ids and --role")
 		}
 		req.Identity = args[0]
 		grant, err := c.SetGrant(ctx, req)

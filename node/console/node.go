@@ -25,7 +25,7 @@ type NodeConfig struct {
 	DialSelf func() (*client.Client, error)
 }
 
-// Node is the console on a node's HTTP port. It keeps no sessions: the cookie is the user's token, sealed.
+// Node is the console on a node's HTTP port. It keeps no sessions: the user's token signs the cookie.
 type Node struct {
 	http.Handler
 	cfg NodeConfig
@@ -54,10 +54,12 @@ func (n *Node) Close() error {
 }
 
 func (n *Node) signIn(r *http.Request, token, key string) (string, error) {
-	if _, err := n.cfg.Guard.AdmitHTTP(withToken(r, token), access.ConsoleAPI); err != nil {
+	r = r.Clone(r.Context())
+	r.Header.Set("Authorization", "Bearer "+token)
+	if _, err := n.cfg.Guard.AdmitHTTP(r, access.ConsoleAPI); err != nil {
 		return "", err
 	}
-	return access.SealToken(token, key, time.Now().Add(sessionLifetime)), nil
+	return access.NewSession(token, key, time.Now().Add(sessionLifetime)), nil
 }
 
 // signOut has nothing to forget. Revoking the token ends all its sessions.
@@ -65,10 +67,7 @@ func (n *Node) signOut(_, _ string) {}
 
 // admit accepts a session, and otherwise a token or a certificate like the rest of the HTTP port.
 func (n *Node) admit(r *http.Request, session, key string) (context.Context, *client.Client, error) {
-	if token := n.cfg.Guard.OpenToken(session, key); token != "" {
-		r = withToken(r, token)
-	}
-	ctx, err := n.cfg.Guard.AdmitHTTP(r, access.ConsoleAPI)
+	ctx, err := n.cfg.Guard.AdmitSession(r, session, key)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -112,10 +111,4 @@ func (n *Node) clientFor(r *http.Request) (c *client.Client, err error) {
 		n.reads, err = n.cfg.DialCluster()
 	}
 	return n.reads, err
-}
-
-func withToken(r *http.Request, token string) *http.Request {
-	r = r.Clone(r.Context())
-	r.Header.Set("Authorization", "Bearer "+token)
-	return r
 }

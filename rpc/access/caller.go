@@ -116,7 +116,7 @@ func (c *Caller) IDPrefix() string {
 
 // SeesID reports whether a response to the caller may include the transaction.
 func (c *Caller) SeesID(id string) bool {
-	return !c.lacksGrant() && strings.HasPrefix(id, c.IDPrefix())
+	return c.role != auth.Client || c.grant != nil && (c.grant.AllIDs || c.grant.IDPrefix != "" && strings.HasPrefix(id, c.grant.IDPrefix))
 }
 
 // SeesParticipant reports whether a response to the caller may include the participant.

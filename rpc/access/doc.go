@@ -8,6 +8,6 @@
 //	member.go  a node has its rights only while it is a member
 //	policy.go  how a Guard keeps its policy current
 //	token.go   bearer tokens
-//	session.go tokens in the console's session cookies
+//	session.go the console's sessions, signed by their tokens
 //	audit.go   recording an action and its result
 package access

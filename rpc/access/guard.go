@@ -130,15 +130,23 @@ func (s *guardedStream) check() error {
 // AdmitHTTP authenticates a request by its token or else its certificate, and checks that the role may call method:
 // the path of a page, or the gRPC method of a route. It returns the request's context with the caller.
 func (g *Guard) AdmitHTTP(req *http.Request, method string) (context.Context, error) {
+	return g.admitHTTP(req, method, func(p *fsm.Policy) (*Caller, error) { return callerOfRequest(req, p) })
+}
+
+func callerOfRequest(req *http.Request, p *fsm.Policy) (*Caller, error) {
+	if header := req.Header.Get("Authorization"); header != "" {
+		return callerOfBearer(header, p)
+	}
+	if peer, ok := auth.PeerOfTLS(req.TLS); ok {
+		return callerOfPeer(peer), nil
+	}
+	return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "send a client certificate, or a token from 'concordat token create' in the header 'Authorization: Bearer TOKEN'")
+}
+
+func (g *Guard) admitHTTP(req *http.Request, method string, identify func(*fsm.Policy) (*Caller, error)) (context.Context, error) {
 	r := rowOf(method)
-	c, err := g.admit(req.Context(), r, func(p *fsm.Policy) (c *Caller, err error) {
-		if header := req.Header.Get("Authorization"); header != "" {
-			c, err = callerOfToken(header, p)
-		} else if peer, ok := auth.PeerOfTLS(req.TLS); ok {
-			c = callerOfPeer(peer)
-		} else {
-			err = rpc.Errorf(rpc.ReasonUnauthenticated, "send a client certificate, or a token from 'concordat token create' in the header 'Authorization: Bearer TOKEN'")
-		}
+	c, err := g.admit(req.Context(), r, func(p *fsm.Policy) (*Caller, error) {
+		c, err := identify(p)
 		if err == nil {
 			err = c.resolve(p)
 		}

@@ -105,7 +105,7 @@ func PolicyProto(p *fsm.Policy) *pb.Policy {
 	out := &pb.Policy{Version: p.Version, TrustDomain: p.TrustDomain, Revoked: p.Revoked}
 	for _, identity := range slices.Sorted(maps.Keys(p.Grants)) {
 		g := p.Grants[identity]
-		out.Grants = append(out.Grants, &pb.Grant{Identity: identity, Role: g.Role, Participants: g.Participants, Read: g.Read, IdPrefix: g.IDPrefix})
+		out.Grants = append(out.Grants, &pb.Grant{Identity: identity, Role: g.Role, Participants: g.Participants, Read: g.Read, IdPrefix: g.IDPrefix, AllIds: g.AllIDs})
 	}
 	for _, id := range slices.Sorted(maps.Keys(p.Tokens)) {
 		out.Tokens = append(out.Tokens, TokenProto(p.Tokens[id]))
@@ -115,12 +115,12 @@ func PolicyProto(p *fsm.Policy) *pb.Policy {
 
 // TokenProto converts a token to protobuf.
 func TokenProto(t *fsm.Token) *pb.Token {
-	return &pb.Token{Id: t.ID, Identity: t.Identity, Creator: t.Creator, Hash: t.Hash, ExpiresAt: timestamppb.New(time.UnixMilli(t.ExpiresMS))}
+	return &pb.Token{Id: t.ID, Identity: t.Identity, Creator: t.Creator, Hash: t.Hash, PublicKey: []byte(t.PublicKey), ExpiresAt: timestamppb.New(time.UnixMilli(t.ExpiresMS))}
 }
 
 // GrantFrom converts a grant from protobuf.
 func GrantFrom(g *pb.Grant) *fsm.Grant {
-	return &fsm.Grant{Identity: g.GetIdentity(), Role: g.GetRole(), Participants: g.GetParticipants(), Read: g.GetRead(), IDPrefix: g.GetIdPrefix()}
+	return &fsm.Grant{Identity: g.GetIdentity(), Role: g.GetRole(), Participants: g.GetParticipants(), Read: g.GetRead(), IDPrefix: g.GetIdPrefix(), AllIDs: g.GetAllIds()}
 }
 
 func policyFrom(p *pb.Policy) *fsm.Policy {
@@ -131,7 +131,8 @@ func policyFrom(p *pb.Policy) *fsm.Policy {
 	}
 	for _, t := range p.GetTokens() {
 		out.Tokens[t.GetId()] = &fsm.Token{
-			ID: t.GetId(), Identity: t.GetIdentity(), Creator: t.GetCreator(), Hash: t.GetHash(), ExpiresMS: t.GetExpiresAt().AsTime().UnixMilli(),
+			ID: t.GetId(), Identity: t.GetIdentity(), Creator: t.GetCreator(), Hash: t.GetHash(), PublicKey: string(t.GetPublicKey()),
+			ExpiresMS: t.GetExpiresAt().AsTime().UnixMilli(),
 		}
 	}
 	return out

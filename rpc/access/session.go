@@ -1,45 +1,52 @@
 package access
 
 import (
-	"crypto/aes"
-	"crypto/cipher"
+	"context"
+	"crypto/ed25519"
 	"crypto/sha256"
 	"encoding/base64"
+	"net/http"
 	"strings"
 	"time"
+
+	"github.com/concordat-tx/concordat/fsm"
 )
 
-// SealToken encrypts the secret of a token for a session cookie. The key derives from the token's hash in the
-// replicated state, so every node can open the result, and from binding, a random secret of the session. The hash
-// suffices neither to open a session nor to forge one.
-func SealToken(secret, binding string, expires time.Time) string {
-	sealed := sessionCipher(hashOf(secret), binding).Seal(nil, nil, []byte(expires.Format(time.RFC3339)+" "+secret), nil)
-	return TokenID(secret) + "." + base64.RawURLEncoding.EncodeToString(sealed)
+// NewSession returns a session of the console for the secret of a token: ID.EXPIRY.SIGNATURE. The signature also
+// covers binding, a random secret of the session. Every node can verify it with the token's public key. Neither the
+// session nor the replicated state reveals the private key, so they suffice neither to recover the token nor to
+// create or extend a session.
+func NewSession(secret, binding string, expires time.Time) string {
+	claim := TokenID(secret) + "." + expires.UTC().Format(time.RFC3339)
+	return claim + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(privateKey(secret), []byte(claim+"."+binding)))
 }
 
-// OpenToken is the inverse of SealToken. It returns "" if the session is invalid or has expired, or if the token is
-// unknown. The caller must still authenticate the secret.
-func (g *Guard) OpenToken(session, binding string) (secret string) {
-	id, encoded, _ := strings.Cut(session, ".")
-	token := g.policy.Load().Tokens[id]
-	sealed, err := base64.RawURLEncoding.DecodeString(encoded)
-	if token == nil || err != nil {
-		return ""
-	}
-	content, err := sessionCipher(token.Hash, binding).Open(nil, nil, sealed, nil)
-	if err != nil {
-		return ""
-	}
-	date, secret, _ := strings.Cut(string(content), " ")
-	if expires, err := time.Parse(time.RFC3339, date); err != nil || time.Now().After(expires) {
-		return ""
-	}
-	return secret
+// AdmitSession is like AdmitHTTP for ConsoleAPI, but first tries a session from NewSession.
+func (g *Guard) AdmitSession(req *http.Request, session, binding string) (context.Context, error) {
+	return g.admitHTTP(req, ConsoleAPI, func(p *fsm.Policy) (*Caller, error) {
+		if t := tokenOfSession(session, binding, p); t != nil {
+			return callerOfToken(t)
+		}
+		return callerOfRequest(req, p)
+	})
 }
 
-func sessionCipher(tokenHash, binding string) cipher.AEAD {
-	key := sha256.Sum256([]byte("concordat session " + tokenHash + " " + binding))
-	block, _ := aes.NewCipher(key[:])              // the key has a valid size
-	aead, _ := cipher.NewGCMWithRandomNonce(block) // the block is AES
-	return aead
+// tokenOfSession returns nil if the session is invalid or has expired, or if its token is unknown.
+func tokenOfSession(session, binding string, p *fsm.Policy) *fsm.Token {
+	id, rest, _ := strings.Cut(session, ".")
+	date, encoded, _ := strings.Cut(rest, ".")
+	t := p.Tokens[id]
+	expires, badDate := time.Parse(time.RFC3339, date)
+	signature, badSignature := base64.RawURLEncoding.DecodeString(encoded)
+	if t == nil || len(t.PublicKey) != ed25519.PublicKeySize || badDate != nil || badSignature != nil || time.Now().After(expires) ||
+		!ed25519.Verify(ed25519.PublicKey(t.PublicKey), []byte(id+"."+date+"."+binding), signature) {
+		return nil
+	}
+	return t
+}
+
+// privateKey derives a token's signing key from its secret. The label makes it independent of the stored hash.
+func privateKey(secret string) ed25519.PrivateKey {
+	seed := sha256.Sum256([]byte("concordat session key " + secret))
+	return ed25519.NewKeyFromSeed(seed[:])
 }

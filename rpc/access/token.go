@@ -1,6 +1,7 @@
 package access
 
 import (
+	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/subtle"
@@ -26,7 +27,8 @@ var errUnknownToken error = rpc.Errorf(rpc.ReasonUnauthenticated, "the token is 
 func NewToken(identity, creator string, expires time.Time) (_ *fsm.Token, secret string) {
 	id := strings.ToLower(rand.Text()[:tokenIDBytes])
 	secret = secretPrefix + id + "_" + rand.Text()
-	return &fsm.Token{ID: id, Identity: identity, Creator: creator, Hash: hashOf(secret), ExpiresMS: expires.UnixMilli()}, secret
+	public := privateKey(secret).Public().(ed25519.PublicKey)
+	return &fsm.Token{ID: id, Identity: identity, Creator: creator, Hash: hashOf(secret), PublicKey: string(public), ExpiresMS: expires.UnixMilli()}, secret
 }
 
 // TokenID returns the id of a token, given the id or the secret.
@@ -45,17 +47,20 @@ func hashOf(secret string) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// callerOfToken returns the caller that an Authorization header names.
-func callerOfToken(header string, p *fsm.Policy) (*Caller, error) {
+// callerOfBearer returns the caller that an Authorization header names.
+func callerOfBearer(header string, p *fsm.Policy) (*Caller, error) {
 	scheme, secret, _ := strings.Cut(header, " ")
 	if !strings.HasPrefix(secret, secretPrefix) || !strings.EqualFold(scheme, "Bearer") {
 		return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "the Authorization header must have the form 'Bearer %s...'", secretPrefix)
 	}
-	id := TokenID(secret)
-	t := p.Tokens[id]
+	t := p.Tokens[TokenID(secret)]
 	if t == nil || subtle.ConstantTimeCompare([]byte(hashOf(secret)), []byte(t.Hash)) != 1 {
 		return nil, errUnknownToken
 	}
+	return callerOfToken(t)
+}
+
+func callerOfToken(t *fsm.Token) (*Caller, error) {
 	identity, err := auth.ParseIdentity(t.Identity)
-	return &Caller{Identity: identity, credential: tokenPrefix + id, expires: time.UnixMilli(t.ExpiresMS)}, err
+	return &Caller{Identity: identity, credential: tokenPrefix + t.ID, expires: time.UnixMilli(t.ExpiresMS)}, err
 }

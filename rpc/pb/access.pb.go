@@ -169,8 +169,11 @@ type Grant struct {
 	Participants []string `protobuf:"bytes,3,rep,name=participants,proto3" json:"participants,omitempty"`
 	// The KV participants that it may read outside of transactions. "*" stands for all.
 	Read []string `protobuf:"bytes,4,rep,name=read,proto3" json:"read,omitempty"`
-	// It may submit, see and abort only transactions whose ids begin with this: 0 to 12 bytes of [A-Za-z0-9._-].
-	IdPrefix      string `protobuf:"bytes,5,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
+	// It may submit, see and abort only transactions whose ids begin with this: at most 12 bytes of [A-Za-z0-9._-].
+	// The default is NAME-. No prefix may begin another one.
+	IdPrefix string `protobuf:"bytes,5,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
+	// Instead of a prefix: it may see and abort the transactions of all clients, and take their ids.
+	AllIds        bool `protobuf:"varint,6,opt,name=all_ids,json=allIds,proto3" json:"all_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -240,6 +243,13 @@ func (x *Grant) GetIdPrefix() string {
 	return ""
 }
 
+func (x *Grant) GetAllIds() bool {
+	if x != nil {
+		return x.AllIds
+	}
+	return false
+}
+
 type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Identifies the token in lists and in the audit log. It is not secret.
@@ -250,7 +260,9 @@ type Token struct {
 	// The operator who created the token.
 	Creator string `protobuf:"bytes,4,opt,name=creator,proto3" json:"creator,omitempty"`
 	// The hexadecimal SHA-256 of the secret.
-	Hash          string `protobuf:"bytes,5,opt,name=hash,proto3" json:"hash,omitempty"`
+	Hash string `protobuf:"bytes,5,opt,name=hash,proto3" json:"hash,omitempty"`
+	// An Ed25519 key derived from the secret. It verifies the token's sessions in the console.
+	PublicKey     []byte `protobuf:"bytes,6,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -318,6 +330,13 @@ func (x *Token) GetHash() string {
 		return x.Hash
 	}
 	return ""
+}
+
+func (x *Token) GetPublicKey() []byte {
+	if x != nil {
+		return x.PublicKey
+	}
+	return nil
 }
 
 type CreateTokenRequest struct {
@@ -810,20 +829,23 @@ const file_concordat_v1_access_proto_rawDesc = "" +
 	"\x06grants\x18\x03 \x03(\v2\x13.concordat.v1.GrantR\x06grants\x12+\n" +
 	"\x06tokens\x18\x04 \x03(\v2\x13.concordat.v1.TokenR\x06tokens\x12\x18\n" +
 	"\arevoked\x18\x05 \x03(\tR\arevoked\x12\x18\n" +
-	"\amembers\x18\x06 \x03(\tR\amembers\"\x8c\x01\n" +
+	"\amembers\x18\x06 \x03(\tR\amembers\"\xa5\x01\n" +
 	"\x05Grant\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\"\n" +
 	"\fparticipants\x18\x03 \x03(\tR\fparticipants\x12\x12\n" +
 	"\x04read\x18\x04 \x03(\tR\x04read\x12\x1b\n" +
-	"\tid_prefix\x18\x05 \x01(\tR\bidPrefix\"\x9c\x01\n" +
+	"\tid_prefix\x18\x05 \x01(\tR\bidPrefix\x12\x17\n" +
+	"\aall_ids\x18\x06 \x01(\bR\x06allIds\"\xbb\x01\n" +
 	"\x05Token\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bidentity\x18\x02 \x01(\tR\bidentity\x129\n" +
 	"\n" +
 	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x18\n" +
 	"\acreator\x18\x04 \x01(\tR\acreator\x12\x12\n" +
-	"\x04hash\x18\x05 \x01(\tR\x04hash\"g\n" +
+	"\x04hash\x18\x05 \x01(\tR\x04hash\x12\x1d\n" +
+	"\n" +
+	"public_key\x18\x06 \x01(\fR\tpublicKey\"g\n" +
 	"\x12CreateTokenRequest\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x125\n" +
 	"\blifetime\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\blifetime\"X\n" +

@@ -42,7 +42,7 @@ func newTarget(t *testing.T, cfg local.Config) target {
 	cfg.Participants = []string{"seats"}
 	c := target{cluster.Start(t, cfg), cfg.Insecure}
 	if !c.insecure {
-		must(c.Client.SetGrant(c.ctx(), &pb.Grant{Identity: mallory.String(), Participants: cfg.Participants, Read: cfg.Participants}))
+		must(c.Client.SetGrant(c.ctx(), &pb.Grant{Identity: mallory.String(), Participants: cfg.Participants, Read: cfg.Participants, AllIds: true}))
 	}
 	c.commit()
 	return c
