@@ -16,6 +16,10 @@ PLATFORMS   := linux/amd64 linux/arm64 darwin/arm64
 # Tests are compiled like the released binary, so they test the same code and share its build cache.
 export CGO_ENABLED := 0
 export GOFLAGS     := $(shell $(GO) env GOFLAGS) -trimpath
+# All random choices of the tests follow from SEED: see test/seed.
+SEED ?= 1
+export CONCORDAT_SEED := $(SEED)
+export RAPID_SEED     := $(SEED)
 # `make lint` runs vet.
 GOTEST      := $(GO) test -count=1 -vet=off
 
@@ -24,7 +28,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-all test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement bench bench-micro clean
+.PHONY: help build demo test test-slow test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -37,13 +41,15 @@ demo: build ## book flights on three nodes, kill the leader, watch the failover
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
 # those that wait longest start first. Without build, each package in test/ would compile the program.
-# The pattern skips the tests whose names extend TestDemo and TestConformance, but not those two.
+QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,tcc,access,sim} ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{interactive,arch}
+# The tests whose names extend TestDemo and TestConformance, but not those two.
+VARIANTS := ^Test(Demo|Conformance)[^(]
 test: build ## unit, cluster, database and simulation tests
-	$(GOTEST) -p 4 -timeout 25m -skip '^Test(Demo|Conformance).' ./test/databases ./participant/... \
-		./test/{e2e,inprocess,http,tcc,access,sim} ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{interactive,arch}
+	$(GOTEST) -p 4 -timeout 25m -skip '$(VARIANTS)' $(QUICK)
 
-test-all: build ## also crashes, chaos, models, security, the Python example, deployment files, and variants of demo and conformance
-	$(GOTEST) -p 4 -timeout 25m ./test/databases ./participant/... ./test/... ./...
+test-slow: build ## what test leaves out: crashes, chaos, models, security, the Python example, deployment files, variants of demo and conformance
+	$(GOTEST) -p 4 -timeout 25m $$(comm -23 <($(GO) list ./... | sort) <($(GO) list $(QUICK) | sort))
+	$(GOTEST) -p 4 -timeout 25m -run '$(VARIANTS)' $$($(GO) list -f '{{.Dir}}' $(QUICK) | while read -r dir; do if grep -qsE '$(VARIANTS:^%=^func %)' "$$dir"/*_test.go; then echo "$$dir"; fi; done)
 	cd test/deploy && $(GOTEST) ./...
 
 test-bench: ## run every benchmark briefly, to check that it still works
@@ -67,14 +73,16 @@ race: ## the race detector, on the packages whose goroutines share memory
 	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -skip '^TestAddressesChange$$' -p 3 -timeout 25m ./cluster/... ./fsm ./node/coordinator ./node/api ./participant ./participant/kv ./participant/store ./rpc/...
 	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -parallel 4 -timeout 25m ./test/inprocess
 
-# This run multiplexes every call. `make test-all` covers unary calls.
+# This run multiplexes every call. `make test-slow` covers unary calls.
 crash-points: ## crash every process at every point of the protocol
 	CONCORDAT_CARRY=always $(GOTEST) -timeout 25m ./test/crash -v -run TestEveryPoint -all | grep -E '^(---|ok|FAIL|panic)|crashes|points'
 
-soak: ## HOURS of fresh seeds, pairs of crashes and chaos, one after the other
-	$(MAKE) --no-print-directory sim SEEDS=$$(( $(HOURS) * 360 ))
-	$(MAKE) --no-print-directory crash CRASH=$$(( $(HOURS) * 20 ))m
-	$(MAKE) --no-print-directory chaos DURATION=$$(( $(HOURS) * 20 ))m
+soak: NEW := SEED=$(if $(filter file,$(origin SEED)),$(shell echo $$(( 1 + RANDOM * 32768 + RANDOM ))),$(SEED))
+soak: ## the tests with a new seed, then HOURS of simulation, pairs of crashes and chaos; SEED=n repeats a run
+	$(MAKE) --no-print-directory $(NEW) test test-slow fuzz-http
+	$(MAKE) --no-print-directory $(NEW) sim SEEDS=$$(( $(HOURS) * 360 ))
+	$(MAKE) --no-print-directory $(NEW) crash CRASH=$$(( $(HOURS) * 20 ))m
+	$(MAKE) --no-print-directory $(NEW) chaos DURATION=$$(( $(HOURS) * 20 ))m
 
 models: ## check all models of the protocol (about an hour)
 	$(GOTEST) -timeout 3h ./test/model/promela -full -v
@@ -92,7 +100,7 @@ INTERACTIVE ?= 10m
 interactive: ## interactive transactions behind a faulty proxy, with kills, for INTERACTIVE: all or nothing
 	$(GOTEST) ./test/interactive -v -timeout 0 -run TestAllOrNothing -duration $(INTERACTIVE)
 
-check: lint test-all test-bench test-console upgrade race ## lint, every test suite, and a short run of the proofs; CI runs this
+check: demo test lint test-slow test-bench test-console upgrade race ## lint, every test suite, and a short run of the proofs; CI runs this
 	$(MAKE) --no-print-directory -j2 prove-all cross
 
 # Five simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash
@@ -172,8 +180,8 @@ fuzz: ## every fuzz target for FUZZTIME each
 	done
 
 HTTP_FUZZTIME ?= 60s
-fuzz-http: ## random requests to a cluster's HTTP interface, for HTTP_FUZZTIME (SEED=n repeats a run)
-	$(GOTEST) ./test/http -run '^TestFuzz$$' -v -fuzz-time $(HTTP_FUZZTIME) -seed $(or $(SEED),0)
+fuzz-http: ## random requests to a cluster's HTTP interface, for HTTP_FUZZTIME
+	$(GOTEST) ./test/http -run '^TestFuzz$$' -v -fuzz-time $(HTTP_FUZZTIME)
 
 # `make bench BASE=HEAD~1` compares that commit with this tree, in turn, and writes nothing.
 PERFORMANCE ?= docs/performance.md

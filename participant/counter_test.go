@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 // counter is a complete resource manager that keeps counts by key. A payload is "add KEY", or "refuse KEY" to
@@ -226,6 +227,7 @@ func (c *counter) entry(id string) (e participant.JournalEntry) {
 func counterHarness(hook func(c *counter, h *hooked)) conformance.Harness {
 	c := &counter{disk: newDisk()}
 	return conformance.Harness{
+		Seed: seed.Value,
 		Open: func(context.Context) (participant.ResourceManager, error) {
 			c = &counter{disk: c.disk}
 			h := newHooked(c)

@@ -1,13 +1,13 @@
 package twophase
 
 import (
-	"math/rand/v2"
 	"slices"
 	"testing"
 
 	"pgregory.net/rapid"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 func at(sequence uint64) fsm.Attempt { return fsm.Attempt{Generation: 1, Term: 5, Sequence: sequence} }
@@ -110,7 +110,7 @@ func BenchmarkBacklog(b *testing.B) {
 	for i := range live {
 		live[i] = &fsm.Txn{Attempt: fsm.Attempt{Generation: 1, Term: 1, Sequence: uint64(i + 1)}, State: fsm.Aborting}
 	}
-	order := rand.Perm(len(live))
+	order := seed.Rand.Perm(len(live))
 	for b.Loop() {
 		a := NewAttempts(fsm.Attempt{Generation: 1, Term: 2}, live)
 		for _, i := range order {

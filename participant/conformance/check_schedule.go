@@ -105,7 +105,7 @@ const (
 // randomSchedules runs short schedules first, so that a failure is easy to read.
 func randomSchedules(t *checkRun) {
 	n := cmp.Or(t.cfg.Harness.Schedules, defaultSchedules)
-	seed := cmp.Or(t.cfg.Harness.Seed, 1+rand.Uint64N(1e9))
+	seed := t.cfg.Harness.Seed
 	for i := range n {
 		r := &schedule{checkRun: t.newRun(t.ctx), random: rand.New(rand.NewPCG(seed, uint64(i))), ids: [2]string{t.unique("s"), t.unique("s")}}
 		r.messages = append(r.messages, fmt.Sprintf("(to repeat this, set Seed: %d, Schedules: %d in the Harness)", seed, n))

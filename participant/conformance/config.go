@@ -129,7 +129,7 @@ type Harness struct {
 	Outside bool
 	// Schedules is the number of random schedules. The default is 100.
 	Schedules int
-	// Seed selects the random schedules. The default, 0, picks a new seed for each run. A failure names its seed.
+	// Seed selects the random schedules. A failure names its seed.
 	// The same Seed and Schedules repeat the requests and crashes, but not the timing of goroutines.
 	Seed uint64
 }

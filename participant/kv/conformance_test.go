@@ -9,6 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var errKilled = errors.New("killed by the test")
@@ -40,6 +41,7 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 		}
 	})
 	return conformance.Harness{
+		Seed: seed.Value,
 		Open: func(context.Context) (_ participant.ResourceManager, err error) {
 			store, err = Open(path, Options{
 				Sync: around, MemTableBytes: smallMemTable,

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 // patience limits a call, so that a deadlock fails the test.
@@ -42,7 +43,7 @@ func (d *driver) submit(payloads []string) ([]participant.Vote, bool) {
 			return votes, committed
 		}
 		d.conflicts.Add(1)
-		<-time.After(time.Duration(1+rand.IntN(10)) * time.Millisecond)
+		<-time.After(time.Duration(1+seed.Rand.IntN(10)) * time.Millisecond)
 	}
 }
 

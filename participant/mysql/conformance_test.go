@@ -9,6 +9,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var errKilled = errors.New("killed by the test")
@@ -38,6 +39,7 @@ func TestConformance(t *testing.T) {
 		}
 	})
 	conformance.Test(t, conformance.Harness{
+		Seed: seed.Value,
 		Open: func(ctx context.Context) (_ participant.ResourceManager, err error) {
 			m, err = Open(ctx, Options{Name: "suite", DSN: dsn, Work: count, writeHook: around})
 			return m, err

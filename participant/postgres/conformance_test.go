@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"regexp"
 	"strings"
 	"testing"
@@ -15,10 +14,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 func (b *fixture) harness() conformance.Harness {
 	return conformance.Harness{
+		Seed:  seed.Value,
 		Open:  func(ctx context.Context) (participant.ResourceManager, error) { return b.open(ctx, Options{}) },
 		Crash: func() error { b.crash(); return nil },
 		Work:  func(key string) []byte { return branchtest.Payload(addOne(key)) },
@@ -104,7 +105,7 @@ func TestConformanceOfAFunction(t *testing.T) {
 // endpointPair sends each call to one of two Stores at random.
 type endpointPair [2]*Store
 
-func (e endpointPair) one() *Store { return e[rand.IntN(2)] }
+func (e endpointPair) one() *Store { return e[seed.Rand.IntN(2)] }
 
 func (e endpointPair) Identity(ctx context.Context) (participant.Identity, error) {
 	id, err := e[0].Identity(ctx)

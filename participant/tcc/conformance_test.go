@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var errKilled = errors.New("killed by the test")
@@ -44,6 +45,7 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 		s.checkSettledOrPrepared()
 	})
 	return conformance.Harness{
+		Seed: seed.Value,
 		Open: func(context.Context) (_ participant.ResourceManager, err error) {
 			m, err = Open(path, Options{
 				Name: "suite", URL: s.server.URL, Secret: testSecret, sync: around, memTableBytes: smallMemTable,

@@ -83,6 +83,12 @@ var checks = map[string]struct {
 	"too long":                   {tooLong, "a.go", "package a\nfunc f() {\n" + strings.Repeat("\tf()\n", 70) + "}"},
 	"sleeps instead of waiting":  {sleeps, "a_test.go", "package a\nimport \"time\"\nfunc f() { for { time.Sleep(1) } }"},
 	"measured by the wall clock": {wallClock, "node/a.go", "package a\nimport \"time\"\nvar _ = time.Now().UnixNano()"},
+	"random without test/seed": {func(s *source) []string {
+		if !s.test() && !strings.HasPrefix(s.path, "test/") || strings.HasPrefix(s.path, "test/bench/") || s.path == "test/cluster/cluster.go" { // addresses must differ between processes
+			return nil
+		}
+		return regexp.MustCompile(`\brand\.(N|Int\w*|Uint\w*|Float\d+|Perm|Shuffle)\(`).FindAllString(s.text, 1)
+	}, "a_test.go", "package a\nvar _ = rand." + "IntN(2)"},
 	"does not belong at the top": {func(s *source) []string {
 		top := strings.Fields("main.go main_test.go cluster docs fsm node participant rpc test go.mod go.sum Makefile README.md CHANGELOG.md LICENSE")
 		if name, _, _ := strings.Cut(s.path, "/"); !strings.HasPrefix(name, ".") && !slices.Contains(top, name) {

@@ -3,10 +3,8 @@
 package chaos
 
 import (
-	"cmp"
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"slices"
 	"strings"
@@ -17,10 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/history"
+	"github.com/concordat-tx/concordat/test/seed"
 )
-
-// shortSeed is the default seed of the short run.
-const shortSeed = 1
 
 // TestChaos injects each cheap kind of fault once. With -duration it injects all kinds repeatedly.
 func TestChaos(t *testing.T) {
@@ -33,11 +29,8 @@ func TestChaos(t *testing.T) {
 	if len(selected) == 0 {
 		t.Fatalf("-kinds: unknown kind %q", *only)
 	}
-	seed, dir := cmp.Or(*seedFlag, shortSeed), t.TempDir()
-	if *seedFlag == 0 && *duration > 0 {
-		seed = 1 + rand.Uint64N(1_000_000)
-	}
-	repeat := fmt.Sprintf("to repeat this schedule: go test ./test/chaos -count=1 -timeout 0 -v -run TestChaos -seed %d -duration %s -kinds=%s", seed, *duration, *only)
+	dir := t.TempDir()
+	repeat := fmt.Sprintf("to repeat this schedule: CONCORDAT_SEED=%d go test ./test/chaos -count=1 -timeout 0 -v -run TestChaos -duration %s -kinds=%s", seed.Value, *duration, *only)
 	t.Log(repeat)
 	var firstProblem sync.Once
 	var summary string
@@ -53,7 +46,7 @@ func TestChaos(t *testing.T) {
 			t.Logf("logs and journals are in %s\n%s%s", to, repeat, summary)
 		}
 	})
-	c := startTestbed(t, *binary, dir, seed, func(format string, args ...any) {
+	c := startTestbed(t, *binary, dir, seed.Value, func(format string, args ...any) {
 		t.Helper()
 		t.Errorf(format, args...)
 		firstProblem.Do(func() { summary = "\nthe first problem was: " + fmt.Sprintf(format, args...) })
@@ -96,7 +89,7 @@ func TestLyingDisksAreNoticed(t *testing.T) {
 
 // loseSyncedData runs a load while the targets' syncs are skipped, cuts their power and restarts them.
 func loseSyncedData(t *testing.T, targets ...string) *testbed {
-	c := startTestbed(t, *binary, t.TempDir(), shortSeed, t.Logf)
+	c := startTestbed(t, *binary, t.TempDir(), seed.Value, t.Logf)
 	must(t, c.awaitCommits(3*freshCommits, cluster.Patience))
 	var traces []*sandbox.Trace
 	for _, target := range targets {

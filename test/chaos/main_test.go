@@ -19,7 +19,6 @@ import (
 
 var (
 	duration = flag.Duration("duration", 0, "how long to inject faults of all kinds (0: each cheap kind once)")
-	seedFlag = flag.Uint64("seed", 0, "seed of the schedule (0: random with -duration, otherwise fixed)")
 	only     = flag.String("kinds", "", "comma-separated kinds of fault to inject (empty: all)")
 	binary   = flag.String("binary", "", "path of the concordat binary (empty: build it)")
 )

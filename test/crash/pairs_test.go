@@ -4,12 +4,12 @@ import (
 	"flag"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var (
@@ -30,7 +30,7 @@ func TestPairs(t *testing.T) {
 	h := startHarness(t)
 	rounds, deaths, double := 0, 0, 0
 	for end := time.Now().Add(*duration); time.Now().Before(end) && !t.Failed(); rounds++ {
-		died := h.pair(cases[rand.IntN(len(cases))], cases[rand.IntN(len(cases))])
+		died := h.pair(cases[seed.Rand.IntN(len(cases))], cases[seed.Rand.IntN(len(cases))])
 		deaths += died
 		if died == 2 {
 			double++
@@ -54,19 +54,19 @@ func (h *harness) pair(a, b testCase) (died int) {
 	victims := map[*local.Process]string{}
 	for _, c := range []testCase{a, b} {
 		p := h.victim(c.role)
-		if c.role == "participant" && rand.IntN(2) == 0 {
+		if c.role == "participant" && seed.Rand.IntN(2) == 0 {
 			p = h.Participants[payments].Process
 		}
 		if victims[p] == "" {
 			victims[p] = c.point
-			h.arm(p, fmt.Sprintf("%s:%d", c.point, 1+rand.IntN(2)))
+			h.arm(p, fmt.Sprintf("%s:%d", c.point, 1+seed.Rand.IntN(2)))
 		}
 	}
 	done := make(chan []*tx, 1)
 	go func() {
 		txs := h.workload()
 		// Reach the rare points with leadership transfers and calls to a follower, in either order.
-		if first := rand.IntN(2) == 0; first {
+		if first := seed.Rand.IntN(2) == 0; first {
 			h.transfer(h.followerNow())
 		}
 		h.registerAt(h.followerNow())

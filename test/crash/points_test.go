@@ -3,7 +3,6 @@ package crash
 import (
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"slices"
@@ -17,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/failpoint"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var (
@@ -45,7 +45,7 @@ func allCases() (list []testCase) {
 			list = append(list, testCase{role, p.Name})
 		}
 	}
-	rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
+	seed.Rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
 	return list
 }
 

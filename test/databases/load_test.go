@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 const (
@@ -102,19 +102,19 @@ func (l *load) transfer(c *client.Client) {
 	n := l.next.Add(1)
 	mark := fmt.Sprintf("t-%d", n)
 	kinds := []string{pg, maria, kv}
-	rand.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
+	seed.Rand.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
 	poisoned := n%8 == 0
 	if n%3 == 0 && !poisoned {
 		kinds = kinds[:2]
 	}
-	amount := 1 + rand.IntN(100)
+	amount := 1 + seed.Rand.IntN(100)
 	if poisoned {
 		amount = poison
 	}
 	var postings []posting
 	var branches []*pb.Branch
 	for i, kind := range kinds {
-		p := posting{kind, rand.IntN(accounts), amount}
+		p := posting{kind, seed.Rand.IntN(accounts), amount}
 		if i == 0 {
 			p.delta = -amount * (len(kinds) - 1)
 		}

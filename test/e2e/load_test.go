@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -17,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 // thinkTime is the pause between the transactions of one caller. Without it, a load uses all processors.
@@ -84,7 +84,7 @@ func startLoad(t *testing.T, callers int, call func(caller int)) *load {
 	l := &load{t: t, calls: make([]atomic.Int64, callers)}
 	for i := range callers {
 		l.callers.Go(func() {
-			for ; !l.stopped.Load() && !t.Failed(); time.Sleep(rand.N(2 * thinkTime)) { // paces the load
+			for ; !l.stopped.Load() && !t.Failed(); time.Sleep(time.Duration(seed.Rand.Int64N(int64(2 * thinkTime)))) { // paces the load
 				call(i)
 				l.calls[i].Add(1)
 			}

@@ -14,11 +14,11 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var (
 	fuzzTime = flag.Duration("fuzz-time", 0, "how long TestFuzz runs; it runs at least one round")
-	seed     = flag.Uint64("seed", 0, "seed of TestFuzz; 0 picks a random seed")
 )
 
 const (
@@ -166,10 +166,7 @@ func (env *testEnv) sendGenerated(g fuzzRequest) cluster.Response {
 // OpenAPI document, and the gateway's only 5xx statuses are 503 and 504. Rejected requests must add nothing to
 // the Raft log or the process logs.
 func TestFuzz(t *testing.T) {
-	if *seed == 0 {
-		*seed = rand.Uint64()
-	}
-	t.Logf("repeat with: go test ./test/http -run '^TestFuzz$' -seed %d -fuzz-time %s", *seed, *fuzzTime)
+	t.Logf("repeat with: CONCORDAT_SEED=%d go test ./test/http -run '^TestFuzz$' -fuzz-time %s", seed.Value, *fuzzTime)
 	env := fresh(t, participants...)
 	answers := map[int]int{}
 	end := time.Now().Add(*fuzzTime)
@@ -180,7 +177,7 @@ func TestFuzz(t *testing.T) {
 		for c := range uint64(fuzzClients) {
 			all.Go(func() {
 				for number := first + c; number < first+fuzzRound; number += fuzzClients {
-					g := env.generate(*seed, number)
+					g := env.generate(seed.Value, number)
 					r := env.sendGenerated(g)
 					if err := env.checkFuzzResponse(g, r); err != nil {
 						t.Errorf("%v: %s", err, g)

@@ -3,7 +3,6 @@ package inprocess
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -13,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 const (
@@ -63,7 +63,7 @@ func (l *load) start(n int) {
 		l.adders = append(l.adders, a)
 		l.running.Go(func() {
 			for i := 0; ctx.Err() == nil || i < 3; i++ {
-				a.round(fmt.Sprintf("%s-%d", a.name, i), rand.IntN(keys))
+				a.round(fmt.Sprintf("%s-%d", a.name, i), seed.Rand.IntN(keys))
 				l.pause(ctx)
 			}
 		})
@@ -112,7 +112,7 @@ func (a *adder) submit(id string, branches ...*pb.Branch) *pb.TransactionRespons
 	defer cancel()
 	for {
 		began := time.Now()
-		r, err := a.client.SubmitProto(ctx, request(id, pb.Wait(rand.IntN(2)), branches...))
+		r, err := a.client.SubmitProto(ctx, request(id, pb.Wait(seed.Rand.IntN(2)), branches...))
 		if r.GetReason().GetCode() == pb.Reason_CONFLICT && time.Since(began) > rpc.DefaultDeadline/2 {
 			id += "_" // on a busy machine conflicts may outlast the deadline
 			continue
@@ -133,7 +133,7 @@ func (a *adder) round(id string, k int) {
 	}
 	a.added[k]++
 	a.committed.Add(1)
-	switch rand.IntN(4) {
+	switch seed.Rand.IntN(4) {
 	case 0: // a plain read is consistent and includes this client's commits
 		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 		defer cancel()

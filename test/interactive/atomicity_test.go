@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -31,6 +30,7 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/mutants"
 	"github.com/concordat-tx/concordat/test/overlay"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 const (
@@ -149,12 +149,12 @@ func (b *testbed) awaitCommits() {
 func randomCalls(prefix string, n int) []call {
 	calls := make([]call, n)
 	for i := range calls {
-		c := call{counter: counter{pick(services), fmt.Sprint(prefix, ".", i)}, GRPC: rand.N(2) == 0, FailInDo: rand.N(30) == 0, FailLast: rand.N(30) == 0, Optional: rand.N(2) == 0}
-		if rand.N(3) == 0 {
+		c := call{counter: counter{pick(services), fmt.Sprint(prefix, ".", i)}, GRPC: seed.Rand.IntN(2) == 0, FailInDo: seed.Rand.IntN(30) == 0, FailLast: seed.Rand.IntN(30) == 0, Optional: seed.Rand.IntN(2) == 0}
+		if seed.Rand.IntN(3) == 0 {
 			c.Nested = randomCalls(c.Key, 1)
 		}
-		if rand.N(20) == 0 {
-			c.Key = fmt.Sprint("shared-", rand.N(4))
+		if seed.Rand.IntN(20) == 0 {
+			c.Key = fmt.Sprint("shared-", seed.Rand.IntN(4))
 		}
 		calls[i] = c
 	}
@@ -164,11 +164,11 @@ func randomCalls(prefix string, n int) []call {
 // transact runs one transaction and records its outcome.
 func (b *testbed) transact() {
 	limit, id := deadline, ""
-	switch rand.N(10) {
+	switch seed.Rand.IntN(10) {
 	case 0:
-		limit = rand.N(100 * time.Millisecond) // may end during a call or the commit
+		limit = time.Duration(seed.Rand.IntN(100_000)) * time.Microsecond // may end during a call or the commit
 	case 1, 2:
-		id = fmt.Sprint("chosen-", rand.Uint64())
+		id = fmt.Sprint("chosen-", seed.Rand.Uint64())
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
@@ -176,7 +176,7 @@ func (b *testbed) transact() {
 	err := b.Client.Transaction(ctx, func(ctx context.Context) (err error) {
 		b.outcomes.add("runs")
 		s := interactive.FromContext(ctx)
-		confirmed, err = b.callAll(ctx, randomCalls(s.ID+"/"+s.Run[:8], 2+rand.N(2)))
+		confirmed, err = b.callAll(ctx, randomCalls(s.ID+"/"+s.Run[:8], 2+seed.Rand.IntN(2)))
 		return err
 	}, client.WithIdleTimeout(idleTimeout), client.WithID(id))
 	if unknown, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {

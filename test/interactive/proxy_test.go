@@ -5,7 +5,6 @@ import (
 	"context"
 	"io"
 	"maps"
-	"math/rand/v2"
 	"net/http"
 	"slices"
 	"strings"
@@ -13,6 +12,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/interactive"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 // faultRate is the share of calls that get a fault.
@@ -43,7 +43,7 @@ type response struct {
 }
 
 // pause waits for 1 ms to 2 s, usually briefly. The longest pauses exceed the idle timeout.
-func pause() { <-time.After(time.Millisecond << rand.N(12)) }
+func pause() { <-time.After(time.Millisecond << seed.Rand.IntN(12)) }
 
 var faults = map[string]func(exchange) *response{
 	"drop the request":        func(x exchange) *response { return nil },
@@ -80,7 +80,7 @@ func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		panic(http.ErrAbortHandler)
 	}
 	handle := exchange.forward
-	if rand.Float64() < faultRate {
+	if seed.Rand.Float64() < faultRate {
 		name := pick(faultNames)
 		p.injected.add(name)
 		handle = faults[name]
@@ -141,7 +141,7 @@ func (r *response) with(change func(*response)) *response {
 	return changed
 }
 
-func pick[T any](list []T) T { return list[rand.N(len(list))] }
+func pick[T any](list []T) T { return list[seed.Rand.IntN(len(list))] }
 
 // tally counts events by name. It is safe for concurrent use.
 type tally struct {

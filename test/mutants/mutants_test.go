@@ -18,7 +18,7 @@ import (
 
 var prove = flag.Bool("prove", false, "build the bugs in and run the suites on each (minutes)")
 
-// suite is a test that must find bugs, starting at seed 1.
+// suite is a test that must find bugs, starting at seed.Value.
 type suite struct {
 	pkg, test string
 	args      []string
@@ -29,9 +29,9 @@ type suite struct {
 // Each suite runs many short simulations and stops at the first failure.
 var (
 	simulated    = regexp.MustCompile(`seed \d+: \d+ violations, first: .*|panic: (fsm: invariant broken: .*|runtime error: .*)`)
-	sim          = suite{"./test/sim", "TestSim$", []string{"-seeds", "160", "-minutes", "1", "-first", "1"}, simulated}
+	sim          = suite{"./test/sim", "TestSim$", []string{"-seeds", "160", "-minutes", "1"}, simulated}
 	coordinators = suite{"./test/sim", "TestSimCoordinators$", sim.args, simulated}
-	steps        = suite{"./test/model/steps", "TestSeeds$", []string{"-runs", "16", "-first", "1"}, regexp.MustCompile(`seed \d+, profile \w+: (step .*)`)}
+	steps        = suite{"./test/model/steps", "TestSeeds$", []string{"-runs", "16"}, regexp.MustCompile(`seed \d+, profile \w+: (step .*)`)}
 	takeover     = suite{"./participant/kv", "TestConformance$/open/takeover", nil, regexp.MustCompile(`--- FAIL: TestConformance/open/takeover`)}
 )
 

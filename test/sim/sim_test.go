@@ -4,11 +4,9 @@
 package sim
 
 import (
-	"cmp"
 	"context"
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"runtime/debug"
 	"slices"
@@ -16,11 +14,12 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var (
 	seeds   = flag.Int("seeds", 1, "number of seeds to run")
-	first   = flag.Uint64("first", 0, "first seed (0: random)")
 	oneSeed = flag.Uint64("seed", 0, "run only this seed")
 	minutes = flag.Int("minutes", 2, "virtual minutes of faults per seed")
 	swarm   = flag.Bool("swarm", false, "randomize the profile and the kinds of fault for each seed")
@@ -58,9 +57,8 @@ func listSeeds() (list []uint64) {
 	if *oneSeed != 0 {
 		return []uint64{*oneSeed}
 	}
-	from := cmp.Or(*first, rand.Uint64()>>32)
 	for i := range *seeds {
-		list = append(list, from+uint64(i))
+		list = append(list, seed.Value+uint64(i))
 	}
 	return list
 }

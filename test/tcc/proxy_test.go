@@ -3,13 +3,14 @@ package tcc
 import (
 	"bytes"
 	"io"
-	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"path"
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 // phase is the point at which the proxy pauses a call.
@@ -86,7 +87,7 @@ func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	resp, answer, err := p.forward(r, body)
 	p.pause(call, afterService)
 	p.replays.Go(func() {
-		<-time.After(time.Duration(rand.IntN(300)) * time.Millisecond)
+		<-time.After(time.Duration(seed.Rand.IntN(300)) * time.Millisecond)
 		_, _, _ = p.forward(r, body)
 	})
 	if err != nil {

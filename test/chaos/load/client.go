@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"sync/atomic"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/history"
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 // budget is the timeout of a transaction. It is below the 5 s in which a chaos run expects quiescence, so that
@@ -78,7 +78,7 @@ func (c *Client) submit(ctx context.Context, call Call) Response {
 	for _, name := range names {
 		req.Branches = append(req.Branches, &pb.Branch{Participant: name, Payload: kvop.Encode(ops[name])})
 	}
-	if rand.IntN(4) == 0 {
+	if seed.Rand.IntN(4) == 0 {
 		req.Wait = pb.Wait_COMPLETED
 	}
 	resp, err := c.rpc.SubmitProto(ctx, req)
@@ -216,7 +216,7 @@ const resolveTimeout = 10 * time.Second
 // Resolve determines an unknown outcome. It alternates between resubmitting and aborting the id until it gets a
 // definite response or ctx is done.
 func (c *Client) Resolve(ctx context.Context, call Call) {
-	for try := rand.IntN(2); ; try++ {
+	for try := seed.Rand.IntN(2); ; try++ {
 		a := c.tryResolve(ctx, call, try%2 == 0)
 		if a.Outcome != Unknown || ctx.Err() != nil {
 			c.write(line{Response: &a})

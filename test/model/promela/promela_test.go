@@ -2,12 +2,13 @@ package promela
 
 import (
 	"flag"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var (
@@ -20,7 +21,7 @@ var (
 func TestModels(t *testing.T) {
 	t.Parallel()
 	sample := !*all && !*full && !strings.Contains(flag.Lookup("test.run").Value.String(), "/")
-	first := rand.IntN(8)
+	first := seed.Rand.IntN(8)
 	for i, c := range checks {
 		if c.size == huge && !*full || sample && (c.size == large || i%8 != first) {
 			continue

@@ -6,17 +6,17 @@ import (
 	"flag"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"runtime/debug"
 	"strings"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/seed"
 )
 
 var (
 	seedFlag    = flag.Uint64("seed", 0, "run this seed only")
-	firstFlag   = flag.Uint64("first", 0, "first seed (0: random)")
 	profileFlag = flag.Int("profile", -1, "run this profile only: 0 standard, 1 calm, 2 rough, 3 quiet")
 	stepsFlag   = flag.Int("steps", 60_000, "number of steps with faults per run")
 	runsFlag    = flag.Int("runs", 8, "number of runs")
@@ -53,10 +53,10 @@ func explain(cfg Config) string {
 		cfg.Seed, cfg.Profile, r.Violation, len(lines), path, strings.Join(lines[max(0, len(lines)-120):], "\n"), cfg.Seed, cfg.Profile, cfg.Steps)
 }
 
-// TestSeeds runs random seeds with every profile, or the seeds that the flags select.
+// TestSeeds runs consecutive seeds with every profile, or the seeds that the flags select.
 func TestSeeds(t *testing.T) {
 	seen := [profiles]counts{{}, {}, {}, {}}
-	first := cmp.Or(*seedFlag, *firstFlag, rand.Uint64())
+	first := cmp.Or(*seedFlag, seed.Value)
 	for i := range *runsFlag {
 		cfg := Config{Seed: first + uint64(i), Steps: *stepsFlag, Profile: Profile(i % int(profiles))}
 		if *profileFlag >= 0 {
@@ -90,7 +90,7 @@ func (total counts) add(seen map[string]int) {
 // A seed must always produce the same run, with or without tracing.
 func TestDeterministic(t *testing.T) {
 	for p := range profiles {
-		cfg := Config{Seed: rand.Uint64(), Steps: 15_000, Profile: p}
+		cfg := Config{Seed: seed.Value, Steps: 15_000, Profile: p}
 		untraced := Run(cfg)
 		var a, b bytes.Buffer
 		cfg.Trace = &a
