@@ -20,7 +20,7 @@ import (
 // newService returns a valid Service.
 func newService(t *testing.T) participant.Service {
 	t.Helper()
-	store, err := kv.Open(filepath.Join(t.TempDir(), "seats.db"), kv.Options{Name: "seats"})
+	store, err := kv.Open(filepath.Join(t.TempDir(), "seats.db"), kv.Options{Kind: "kv", Handler: kv.Operations, Name: "seats"})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -25,6 +25,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Help texts that several commands share.
@@ -32,6 +33,12 @@ const (
 	backupHelp  = "To make a backup, stop the participant and copy the whole --data-dir.\n"
 	restoreHelp = `After restoring a backup, start the participant once with --new-incarnation, then run
 'concordat participants add NAME --accept-incarnation'. Until then it does not vote.`
+	allowSQLHelp = `The participant executes statements only with --allow-sql. Every client whose grant names the
+participant can then do whatever the database user can. Run one participant with its own
+user for each party that you trust separately. Without the flag, it only settles the
+branches that are already prepared.
+
+`
 )
 
 func newParticipantCommand(a *app) *cobra.Command {
@@ -182,7 +189,9 @@ with the cluster at --nodes, retrying until that succeeds.
 	f := newParticipantFlags(a, cmd)
 	f.dataDirFlag(cmd)
 	f.open = func(context.Context) (resource, error) {
-		return kv.Open(filepath.Join(*f.dataDir, "kv"), kv.Options{Name: f.Name, NewIncarnation: f.newIncarnation, Logger: f.Logger.Named("kv")})
+		return kv.Open(filepath.Join(*f.dataDir, "kv"), kv.Options{
+			Name: f.Name, Kind: "kv", Handler: kv.Operations, NewIncarnation: f.newIncarnation, Logger: f.Logger.Named("kv"),
+		})
 	}
 	return cmd
 }
@@ -193,6 +202,7 @@ type sqlFlags struct {
 	dsn          string
 	passwordFile string
 	maxBranches  int
+	allowSQL     bool
 	password     func(context.Context) (string, error) // nil without a password file
 }
 
@@ -204,6 +214,7 @@ func newSQLFlags(a *app, cmd *cobra.Command, example string, schema []string) *s
 	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
 	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
 	flags.IntVar(&f.maxBranches, "max-branches", 16, "maximum number of branches to execute concurrently, each on its own database connection")
+	flags.BoolVar(&f.allowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
 	printSchema := flags.Bool("print-schema", false, "print the SQL that creates the participant's tables, for an administrator to run, and exit")
 	secret(flags, "dsn", withPassword)
 	commandLineOnly(flags, "print-schema")
@@ -222,6 +233,16 @@ func newSQLFlags(a *app, cmd *cobra.Command, example string, schema []string) *s
 		return serve(cmd, args)
 	}
 	return f
+}
+
+// sqlWork returns statements if --allow-sql is set, and otherwise a Work that refuses every payload.
+func sqlWork[C any, W ~func(context.Context, C, participant.Work) ([]byte, error)](f *sqlFlags, statements W) W {
+	if f.allowSQL {
+		return statements
+	}
+	return func(context.Context, C, participant.Work) ([]byte, error) {
+		return nil, participant.Abort(pb.Reason_UNSUPPORTED, "this participant executes no statements: its agent was started without --allow-sql")
+	}
 }
 
 // checkDatabase validates the flags and sets f.password.
@@ -262,19 +283,20 @@ above 0). The payload of a branch lists SQL statements. "rows" is the number of 
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - $1 WHERE id = $2", "args": [30, "ann"], "rows": 1}]}
 
-The participant records committed branches in tables that it creates in the schema
+` + allowSQLHelp + `The participant records committed branches in tables that it creates in the schema
 concordat. All endpoints of a participant must use the same role. Connect to PostgreSQL
 directly, or through a pooler in session mode.
 
 ` + restoreHelp,
 		Example: `  CONCORDAT_DSN=postgres://bank:secret@127.0.0.1:5432/bank concordat participant postgres --name payments \
-      --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+      --allow-sql --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   concordat participant postgres --print-schema`,
 	}
 	f := newSQLFlags(a, cmd, "postgres://USER:PASSWORD@HOST:PORT/DATABASE", postgres.Schema)
 	f.open = func(ctx context.Context) (resource, error) {
 		store, err := postgres.Open(ctx, postgres.Options{
 			Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: f.Logger.Named("postgres"),
+			Work: sqlWork(f, postgres.Statements),
 		})
 		return postgresResource{store}, err
 	}
@@ -298,20 +320,21 @@ database. The payload of a branch lists SQL statements. "rows" is the number of 
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - ? WHERE id = ?", "args": [30, "ann"], "rows": 1}]}
 
-The participant records its branches in four tables named concordat_…. Its user
+` + allowSQLHelp + `The participant records its branches in four tables named concordat_…. Its user
 needs the privileges to create and write them, and PROCESS. All endpoints of a participant
 must use the same user. Do not connect through a pooler: on MariaDB a prepared branch keeps
 its connection until it is settled. Branches cannot use non-transactional engines like MyISAM.
 
 ` + restoreHelp,
 		Example: `  CONCORDAT_DSN='bank:secret@tcp(127.0.0.1:3306)/bank' concordat participant mysql --name payments \
-      --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+      --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   concordat participant mysql --print-schema`,
 	}
 	f := newSQLFlags(a, cmd, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE", mysql.Schema)
 	f.open = func(ctx context.Context) (resource, error) {
 		return mysql.Open(ctx, mysql.Options{
 			Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: f.Logger.Named("mysql"),
+			Work: sqlWork(f, mysql.Statements),
 		})
 	}
 	return cmd

@@ -258,7 +258,7 @@ func (s *fixture) failing(ts *testscript.TestScript, args []string) {
 		resources(ts)[name].(*failing).recovered.Store(true)
 		return
 	}
-	store, err := kv.Open(filepath.Join(ts.Getenv("WORK"), name), kv.Options{Name: name, Logger: hclog.NewNullLogger()})
+	store, err := kv.Open(filepath.Join(ts.Getenv("WORK"), name), kv.Options{Kind: "kv", Handler: kv.Operations, Name: name, Logger: hclog.NewNullLogger()})
 	ts.Check(err)
 	p := &failing{Store: store}
 	resources(ts)[name] = p

@@ -186,6 +186,9 @@ func (c *Cluster) createProcesses() (failed error) {
 		args := append([]string{
 			"participant", db.Kind, "--name", name, "--listen", p.Endpoint, "--nodes", strings.Join(c.Addresses(), ","),
 		}, db.Args...)
+		if db.Kind == "postgres" || db.Kind == "mysql" {
+			args = append(args, "--allow-sql")
+		}
 		if c.cfg.Relayed {
 			args = append(args, "--advertise", advertised(name, p.Endpoint))
 		}

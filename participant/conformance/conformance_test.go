@@ -33,7 +33,7 @@ func kvHarness(path func() string) *Harness {
 	var store *kv.Store
 	return &Harness{
 		Open: func(context.Context) (_ participant.ResourceManager, err error) {
-			store, err = kv.Open(path(), kv.Options{})
+			store, err = kv.Open(path(), kv.Options{Kind: "kv", Handler: kv.Operations})
 			return store, err
 		},
 		Crash: func() error { return store.Close() }, // acknowledged writes are already durable

@@ -17,7 +17,7 @@ import (
 func BenchmarkBranch(b *testing.B) {
 	for _, callers := range []int{1, 64} {
 		b.Run(fmt.Sprint(callers), func(b *testing.B) {
-			s, err := Open(newPath(b), Options{})
+			s, err := Open(newPath(b), Options{Handler: Operations})
 			must(b, err)
 			defer s.Close()
 			ctx := context.Background()

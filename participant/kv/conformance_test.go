@@ -44,7 +44,8 @@ func conformanceHarness(t testing.TB) conformance.Harness {
 		Seed: seed.Value,
 		Open: func(context.Context) (_ participant.ResourceManager, err error) {
 			store, err = Open(path, Options{
-				Sync: around, MemTableBytes: smallMemTable,
+				Handler: Operations,
+				Sync:    around, MemTableBytes: smallMemTable,
 				Fatal: func(err error) {
 					if !errors.Is(err, errKilled) {
 						t.Errorf("fatal: %v", err)

@@ -15,7 +15,7 @@
 //	do.go          Do: open branches and local transactions
 //	settle.go      Commit, Rollback and Held
 //	tx.go          Handler and Tx, the API of a branch
-//	operations.go  the default Handler
+//	operations.go  the Handler for rpc/kvop
 //	record.go      journal records: redo and locks
 //	lock.go        LockTable, and why it cannot deadlock
 //	grant.go       granting locks and aborting waiters

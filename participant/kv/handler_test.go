@@ -43,7 +43,16 @@ func TestHandler(t *testing.T) {
 	}
 }
 
-// Nodes parse the payloads for kind "kv", so a store with a custom Handler must report another kind.
+func TestWithoutHandler(t *testing.T) {
+	s, err := Open(newPath(t), Options{})
+	must(t, err)
+	defer s.Close()
+	if v := mustAbort(t, s, work("t", 1, ops(add("k", 1))), pb.Reason_UNSUPPORTED); !strings.Contains(v.Message, "Options.Handler") {
+		t.Errorf("the vote does not name the option: %s", v.Message)
+	}
+}
+
+// Commands parse the payloads for kind "kv", so a store with a custom Handler must report another kind.
 func TestStoreWithAHandlerIsOfAnotherKind(t *testing.T) {
 	for want, options := range map[string]Options{"kv": {}, "service": {Handler: seats}, "seats": {Handler: seats, Kind: "seats"}} {
 		id, err := newStore(t, options).Identity(t.Context())

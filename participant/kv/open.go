@@ -9,18 +9,18 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/store"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Open opens or creates the store at path and restores the locks of prepared branches. See store.Open for errors.
 func Open(path string, options Options) (*Store, error) {
-	kind := "service"
 	if options.Handler == nil {
-		kind, options.Handler = "kv", Operations
+		options.Handler = refusePayload
 	}
 	waits := prometheus.NewHistogram(store.SecondsOpts("lock_wait_seconds", "Time that branches waited for a contended lock, whether or not it was granted."))
 	syncs := prometheus.NewHistogram(store.SecondsOpts("kv_sync_seconds", "Time to write and sync one batch of updates."))
 	db, err := store.Open(path, store.Options{
-		Kind: cmp.Or(options.Kind, kind), Name: options.Name, CheckValue: checkValue,
+		Kind: cmp.Or(options.Kind, "service"), Name: options.Name, CheckValue: checkValue,
 		NewIncarnation: options.NewIncarnation, Logger: options.Logger, Fatal: options.Fatal,
 		Sync: options.Sync, SyncSeconds: syncs, MemTableBytes: options.MemTableBytes, FS: options.fs,
 	})
@@ -37,6 +37,10 @@ func Open(path string, options Options) (*Store, error) {
 		return nil, fmt.Errorf("kv: open %s: %w", path, err)
 	}
 	return s, nil
+}
+
+func refusePayload(*Tx, []byte) ([]byte, error) {
+	return nil, participant.Abort(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its service has not set Options.Handler")
 }
 
 // restore loads the prepared branches and their locks from the journal.

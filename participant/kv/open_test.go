@@ -50,7 +50,7 @@ func TestIdentity(t *testing.T) {
 func TestFlippedBitStopsOpen(t *testing.T) {
 	for _, text := range []string{"a value in the data", "a value in the journal"} {
 		path := newPath(t)
-		s, err := Open(path, Options{})
+		s, err := Open(path, Options{Handler: Operations})
 		must(t, err)
 		runTx(t, s, work("seed", 1, ops(put("k", `"a value in the data"`))))
 		mustPrepare(t, s, work("held", 2, ops(put("k", `"a value in the journal"`))))

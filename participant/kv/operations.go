@@ -9,7 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Operations is the default Handler. It runs the rpc/kvop operations in payload, in order.
+// Operations is a Handler that runs the rpc/kvop operations in payload, in order. With it, every caller that may use
+// the participant can read and change every key.
 func Operations(tx *Tx, payload []byte) ([]byte, error) {
 	ops, err := kvop.Parse(payload)
 	if err != nil {

@@ -38,7 +38,7 @@ type modelChecker struct {
 }
 
 func (p *modelChecker) open(t *rapid.T) {
-	s, err := Open(testPath, Options{fs: p.fs, MemTableBytes: smallMemTable, Fatal: func(err error) {
+	s, err := Open(testPath, Options{Handler: Operations, fs: p.fs, MemTableBytes: smallMemTable, Fatal: func(err error) {
 		if !errors.Is(err, errKilled) {
 			t.Errorf("fatal: %v", err)
 		}

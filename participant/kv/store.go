@@ -13,15 +13,15 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Options configures a Store. The zero value gives the standard KV participant.
+// Options configures a Store.
 type Options struct {
-	// Handler executes each branch. If nil, Operations is used.
+	// Handler executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Handler Handler
 	// Name is the participant's name. If set, reads addressed to another name are rejected (P14), and Open
 	// rejects data with branches prepared under another name.
 	Name string
-	// Kind is reported by Identity. The default is "kv", or "service" if Handler is set. For kind "kv", the
-	// nodes reject payloads that are not rpc/kvop operations.
+	// Kind is reported by Identity. The default is "service". Use "kv" only with the Handler Operations:
+	// the commands assume that this kind takes rpc/kvop operations.
 	Kind string
 
 	// These fields are documented in store.Options.

@@ -32,6 +32,9 @@ func TestMain(m *testing.M) {
 func newStore(t testing.TB, o Options) *Store {
 	t.Helper()
 	o.fs = cmp.Or[vfs.FS](o.fs, vfs.NewCrashableMem())
+	if o.Handler == nil {
+		o.Handler, o.Kind = Operations, "kv"
+	}
 	if o.Fatal == nil {
 		o.Fatal = func(err error) { t.Errorf("fatal: %v", err) }
 	}

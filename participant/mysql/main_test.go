@@ -103,6 +103,9 @@ func mustCount(t testing.TB, db *sql.DB, key string, want int64) {
 func open(t testing.TB, options Options) *Manager {
 	t.Helper()
 	options.Name = cmp.Or(options.Name, "p")
+	if options.Work == nil {
+		options.Work = Statements
+	}
 	m, err := Open(t.Context(), options)
 	must(t, err)
 	t.Cleanup(func() { _ = m.Close() })

@@ -36,7 +36,7 @@ type Options struct {
 	DSN string
 	// Password is called for each new connection. If nil, the password in the DSN is used.
 	Password func(context.Context) (string, error)
-	// Work executes a branch. If nil, Statements is used.
+	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Work Work
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16. On
 	// MariaDB up to twice as many prepared branches also keep their connections. As many again may be open (see Manager.Do).
@@ -119,7 +119,9 @@ func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 		return ErrDSN
 	}
 	if m.options.Work == nil {
-		m.options.Work = Statements
+		m.options.Work = sqlbranch.RefusePayload
+	}
+	if sqlbranch.SameFunc(m.options.Work, Statements) {
 		cfg.ParseTime = false // results keep the database's time format
 	}
 	plain, err := mysql.NewConnector(cfg)

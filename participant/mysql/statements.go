@@ -15,7 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Statements is the default Work: it executes the payload's statements in order and returns their rows.
+// Statements is a Work that executes the SQL statements in the payload, in order, and returns their rows. With it, every
+// caller that may use the participant can do whatever the database user can.
 func Statements(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, error) {
 	list, err := statements.Parse(w.Payload)
 	if err != nil {

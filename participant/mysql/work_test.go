@@ -84,6 +84,15 @@ func TestReadOnlyServerIsTransient(t *testing.T) {
 	mustPrepare(t, m, work("t", 1, "k"))
 }
 
+func TestWithoutWork(t *testing.T) {
+	dsn, _ := newDatabase(t)
+	m, err := Open(t.Context(), Options{Name: "p", DSN: dsn})
+	must(t, err)
+	defer m.Close()
+	branchtest.Bind(t, m)
+	mustAbort(t, m, next(plain("SELECT 1")), pb.Reason_UNSUPPORTED, "Options.Work")
+}
+
 func TestResultRows(t *testing.T) {
 	dsn, db := newDatabase(t)
 	mustExec(t, db, "CREATE TABLE v (i INT, u BIGINT UNSIGNED, z INT(5) ZEROFILL, d DECIMAL(30,10), f DOUBLE, s VARCHAR(20), b VARBINARY(20), t DATETIME(6), y YEAR, j JSON, x INT)",

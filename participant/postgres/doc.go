@@ -1,5 +1,5 @@
-// Package postgres makes a PostgreSQL database a participant, using PREPARE TRANSACTION. A branch is either the
-// statements in its payload or a function over pgx.Tx (Options.Work).
+// Package postgres makes a PostgreSQL database a participant, using PREPARE TRANSACTION. A branch is a function over
+// pgx.Tx (Options.Work): the application's own, or Statements, which executes the caller's SQL.
 //
 // The journal lives in the schema concordat and follows package sqlbranch. The server's responses alone are not
 // enough to know the state of a branch:

@@ -121,7 +121,7 @@ func TestLatePrepareLeavesNoOrphan(t *testing.T) {
 // A Rollback terminates the session of a process that hangs in the middle of a branch.
 func TestRollbackTerminatesHungBranch(t *testing.T) {
 	reached, resume := make(chan struct{}), make(chan struct{})
-	b, s := openStore(t, Options{Work: Statements})
+	b, s := openStore(t, Options{Work: stepwise})
 	stuck := mustOpen(t, Options{Name: "suite", DSN: b.dsn, Work: hang(reached, resume)})
 	w := work("t", 1, addOne("k"))
 	ended := startPrepare(context.Background(), stuck, w)

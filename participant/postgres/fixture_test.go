@@ -106,7 +106,7 @@ func openStoreOn(t testing.TB, p *dbserver.Postgres, o Options) (*fixture, *Stor
 func mustOpen(t testing.TB, o Options) *Store {
 	t.Helper()
 	o.Name = cmp.Or(o.Name, "suite")
-	s, err := Open(within(t), o)
+	s, err := Open(within(t), withStatements(o))
 	must(t, err)
 	t.Cleanup(s.Close)
 	return s
@@ -149,7 +149,20 @@ func (b *fixture) openIn(ctx context.Context, proc *process, o Options) (*Store,
 		proc.kill()
 		return errKilled
 	}
-	return Open(ctx, o)
+	return Open(ctx, withStatements(o))
+}
+
+// withStatements makes Statements the Work, unless o has one.
+func withStatements(o Options) Options {
+	if o.Work == nil {
+		o.Work = Statements
+	}
+	return o
+}
+
+// stepwise is Statements without the pipeline.
+func stepwise(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
+	return Statements(ctx, tx, w)
 }
 
 func (b *fixture) crash() {

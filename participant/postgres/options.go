@@ -30,7 +30,7 @@ type Options struct {
 	DSN string
 	// Password is called for each new connection. If nil, the DSN or the libpq password file supplies it.
 	Password func(context.Context) (string, error)
-	// Work executes a branch. If nil, the statements in the payload are executed.
+	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Work Work
 	// NewIncarnation marks the data as restored from a backup (P14). An operator must then accept it.
 	NewIncarnation bool
@@ -52,6 +52,9 @@ func (o Options) withDefaults() (_ Options, err error) {
 	}
 	if o.DSN == "" {
 		return o, errors.New("DSN: required, in the form postgres://USER:PASSWORD@HOST:PORT/DATABASE")
+	}
+	if o.Work == nil {
+		o.Work = sqlbranch.RefusePayload
 	}
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()

@@ -105,7 +105,7 @@ func (s *Store) execute(ctx context.Context, w participant.Work) (participant.Vo
 	if s.checkInstance() != nil { // after acquire: a new connection may reach another instance
 		return participant.Vote{}, errInUse
 	}
-	if s.options.Work == nil && !w.Interactive {
+	if sqlbranch.SameFunc(s.options.Work, Statements) && !w.Interactive {
 		if vote, err := x.runPipelined(ctx); err != errStepwise {
 			return vote, err
 		}
@@ -134,11 +134,7 @@ func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 	if x.w.Interactive {
 		return x.s.voteOn(ctx, participant.ErrLost)
 	}
-	work := x.s.options.Work
-	if work == nil {
-		work = Statements
-	}
-	result, err := work(ctx, branchTx{tx}, x.w)
+	result, err := x.s.options.Work(ctx, branchTx{tx}, x.w)
 	if err == nil {
 		err = x.check(result)
 	}

@@ -17,7 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Statements is the default Work: it executes the payload's statements in order, sending arguments as text.
+// Statements is a Work that executes the SQL statements in the payload, in order, and returns their rows. With it, every
+// caller that may use the participant can do whatever the database role can.
 func Statements(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 	list, err := statements.Parse(w.Payload)
 	if err != nil {

@@ -2,6 +2,7 @@ package sqlbranch
 
 import (
 	"context"
+	"reflect"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -38,4 +39,14 @@ func LockWait(budget time.Duration) time.Duration { return min(MaxLockWait, budg
 // SessionLost returns the refusal of an open branch whose session has ended.
 func SessionLost(cause error) error {
 	return participant.Abort(pb.Reason_LOST, "the branch has no database session: %v", cause)
+}
+
+// RefusePayload is the Work of a store whose application has set none. C is the store's connection type.
+func RefusePayload[C any](context.Context, C, participant.Work) ([]byte, error) {
+	return nil, participant.Abort(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its service has not set Options.Work")
+}
+
+// SameFunc reports whether f is the top-level function g.
+func SameFunc[F any](f, g F) bool {
+	return reflect.ValueOf(f).Pointer() == reflect.ValueOf(g).Pointer()
 }

@@ -166,7 +166,7 @@ func (s *testbed) startAgents(ctx context.Context, db *server) (*cluster, []*sys
 // serveLedgers serves two new PostgreSQL databases as participants in this process.
 func (c *cluster) serveLedgers(ctx context.Context, db *server, names [2]string) (stores []*postgres.Store) {
 	for _, name := range names {
-		store := must(postgres.Open(ctx, postgres.Options{Name: name, DSN: db.createLedger(ctx)}))
+		store := must(postgres.Open(ctx, postgres.Options{Name: name, DSN: db.createLedger(ctx), Work: postgres.Statements}))
 		stores = append(stores, store)
 		serving, stop := context.WithCancel(ctx)
 		served := make(chan error)

@@ -119,7 +119,7 @@ func TestLocks(t *testing.T) {
 	f := start(t, local.Config{
 		Nodes: 1, Participants: []string{"ledger"}, Databases: map[string]local.Database{"ledger": {Kind: "postgres", DSN: server.DSN(name, name)}},
 	})
-	store, err := kv.Open(t.TempDir(), kv.Options{Name: "profiles"})
+	store, err := kv.Open(t.TempDir(), kv.Options{Kind: "kv", Handler: kv.Operations, Name: "profiles"})
 	must(t, err)
 	t.Cleanup(func() {
 		background.Wait()

@@ -20,10 +20,10 @@ type server struct {
 
 func newServers(t testing.TB) map[string]server {
 	pgv, mv := newDirectDB(t, pg, 1), newDirectDB(t, maria, 1)
-	store, err := pgagent.Open(within(t), pgagent.Options{Name: "p", DSN: pgv.dsn})
+	store, err := pgagent.Open(within(t), pgagent.Options{Name: "p", DSN: pgv.dsn, Work: pgagent.Statements})
 	must(t, err)
 	t.Cleanup(store.Close)
-	manager, err := mysql.Open(within(t), mysql.Options{Name: "p", DSN: mv.dsn})
+	manager, err := mysql.Open(within(t), mysql.Options{Name: "p", DSN: mv.dsn, Work: mysql.Statements})
 	must(t, err)
 	t.Cleanup(func() { _ = manager.Close() }) // it only closes connections
 	branchtest.Bind(t, store)

@@ -56,11 +56,11 @@ func (s *services) serve(kind string) {
 	must(t, err)
 	switch kind {
 	case pg:
-		e.rm, err = pgstore.Open(ctx, pgstore.Options{Name: kind, DSN: s.dbs[kind].dsn})
+		e.rm, err = pgstore.Open(ctx, pgstore.Options{Name: kind, DSN: s.dbs[kind].dsn, Work: pgstore.Statements})
 	case maria:
-		e.rm, err = mysqlstore.Open(ctx, mysqlstore.Options{Name: kind, DSN: s.dbs[kind].dsn + "?parseTime=true"})
+		e.rm, err = mysqlstore.Open(ctx, mysqlstore.Options{Name: kind, DSN: s.dbs[kind].dsn + "?parseTime=true", Work: mysqlstore.Statements})
 	default:
-		e.rm, err = kvstore.Open(t.TempDir()+"/kv", kvstore.Options{})
+		e.rm, err = kvstore.Open(t.TempDir()+"/kv", kvstore.Options{Kind: "kv", Handler: kvstore.Operations})
 	}
 	must(t, err)
 	served := make(chan error, 1)

@@ -212,8 +212,8 @@ func newFixture(t *testing.T) (fx *fixture, bankDSN string) {
 	secret := filepath.Join(fx.Dir, "secret")
 	must(t, os.WriteFile(secret, []byte("a sufficiently long secret"), 0o600))
 	bankDSN = postgres.DSN(name, name)
-	start("bank", []string{"CONCORDAT_DSN=" + bankDSN}, "postgres")
-	start("ledger", []string{"CONCORDAT_DSN=" + ledgerDSN}, "mysql")
+	start("bank", []string{"CONCORDAT_DSN=" + bankDSN}, "postgres", "--allow-sql")
+	start("ledger", []string{"CONCORDAT_DSN=" + ledgerDSN}, "mysql", "--allow-sql")
 	start("hotel", nil, "http", "--url", service.URL, "--secret-file", secret, "--data-dir", filepath.Join(fx.Dir, "hotel"))
 	fx.Reachable(len(fx.participants))
 	return fx, bankDSN

@@ -165,7 +165,7 @@ func (p *testParticipant) running() bool { return p.data() != nil }
 func (p *testParticipant) start() {
 	env, log := p.env, p.env.logs.logger(p.name)
 	env.t.Helper()
-	store, err := kv.Open(p.path, kv.Options{Logger: log, Fatal: func(err error) { env.t.Errorf("participant %s: fatal: %v", p.name, err) }})
+	store, err := kv.Open(p.path, kv.Options{Kind: "kv", Handler: kv.Operations, Logger: log, Fatal: func(err error) { env.t.Errorf("participant %s: fatal: %v", p.name, err) }})
 	env.must(err)
 	cfg := participant.DefaultConfig()
 	cfg.Name, cfg.ResourceManager, cfg.Logger = p.name, hookedStore{store, p}, log

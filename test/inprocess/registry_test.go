@@ -153,7 +153,7 @@ func TestOtherIncarnation(t *testing.T) {
 	env.run("restored", func(t *testing.T) {
 		env.awaitIdle()
 		p.stop()
-		restored, err := kv.Open(p.path, kv.Options{NewIncarnation: true})
+		restored, err := kv.Open(p.path, kv.Options{Kind: "kv", Handler: kv.Operations, NewIncarnation: true})
 		env.must(err)
 		env.must(restored.Close())
 		p.start()
@@ -283,7 +283,7 @@ func (sharedStore) AcceptInstance(context.Context, string) error       { return 
 func TestStoppedProcessLeavesTheRegistry(t *testing.T) {
 	t.Parallel()
 	env := newEnv(t, options{})
-	store, err := kv.Open(filepath.Join(t.TempDir(), "p.db"), kv.Options{})
+	store, err := kv.Open(filepath.Join(t.TempDir(), "p.db"), kv.Options{Kind: "kv", Handler: kv.Operations})
 	env.must(err)
 	defer store.Close()
 	serve := func() (endpoint string, stop func()) {

@@ -39,7 +39,7 @@ func TestCaller(t *testing.T) {
 	f := fixture{collector: newCollector(t)}
 	f.Cluster = cluster.Start(t, local.Config{ServerArgs: []string{"--otlp-endpoint", f.collector.URL}, Env: []string{"OTEL_BSP_SCHEDULE_DELAY=20"}})
 	for name, s := range map[string]*service{"a": &f.a, "b": &f.b} {
-		store, err := kv.Open(t.TempDir(), kv.Options{Name: name})
+		store, err := kv.Open(t.TempDir(), kv.Options{Kind: "kv", Handler: kv.Operations, Name: name})
 		must(t, err)
 		s.store = store
 		served := make(chan error)

@@ -185,11 +185,11 @@ func runService(ctx context.Context, args []string) (err error) {
 	}
 	switch name {
 	case pg:
-		s.store, err = postgres.Open(ctx, postgres.Options{Name: name, DSN: data})
+		s.store, err = postgres.Open(ctx, postgres.Options{Name: name, DSN: data, Work: postgres.Statements})
 	case maria:
-		s.store, err = mysql.Open(ctx, mysql.Options{Name: name, DSN: data})
+		s.store, err = mysql.Open(ctx, mysql.Options{Name: name, DSN: data, Work: mysql.Statements})
 	default:
-		s.store, err = kv.Open(data, kv.Options{Name: name})
+		s.store, err = kv.Open(data, kv.Options{Kind: "kv", Handler: kv.Operations, Name: name})
 	}
 	if err != nil {
 		return err

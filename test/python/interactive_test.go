@@ -23,7 +23,7 @@ import (
 
 // serveSeats runs "seats" as a Go service with the API of service.py. Its first call meets a conflict.
 func (f *fixture) serveSeats() (url string) {
-	store, err := kv.Open(f.T.TempDir(), kv.Options{Name: "seats"})
+	store, err := kv.Open(f.T.TempDir(), kv.Options{Kind: "kv", Handler: kv.Operations, Name: "seats"})
 	must(f.T, err)
 	served := make(chan error)
 	go func() {

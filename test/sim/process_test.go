@@ -144,7 +144,7 @@ func (p *process) startParticipant() (err error) {
 	sim := p.sim
 	log := sim.logger(p.host)
 	s := &store{}
-	s.kv, err = kv.Open(p.dir(), kv.Options{Name: p.host, Logger: log, Fatal: p.fatal, Sync: p.disk.Load().write, MemTableBytes: memTableBytes})
+	s.kv, err = kv.Open(p.dir(), kv.Options{Kind: "kv", Handler: kv.Operations, Name: p.host, Logger: log, Fatal: p.fatal, Sync: p.disk.Load().write, MemTableBytes: memTableBytes})
 	if err != nil {
 		return err
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/mysql"
 )
 
-// submitted executes the payload of a submitted transaction. Interactive transactions do not need it.
+// submitted executes the payload of a submitted transaction. Without it, the store refuses payloads.
 func submitted(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, error) {
 	result, err := pay(ctx, conn, w.Payload)
 	return []byte(result), err

@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/kv"
 )
 
-// submitted executes the payload of a submitted transaction. Interactive transactions do not need it.
+// submitted executes the payload of a submitted transaction. Without it, the store refuses payloads.
 func submitted(tx *kv.Tx, payload []byte) ([]byte, error) {
 	result, err := recordTrip(tx, payload)
 	return []byte(result), err

@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/postgres"
 )
 
-// submitted executes the payload of a submitted transaction. Interactive transactions do not need it.
+// submitted executes the payload of a submitted transaction. Without it, the store refuses payloads.
 func submitted(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 	result, err := reserveSeat(ctx, tx, w.Payload)
 	return []byte("seat " + result.Name + " on " + result.Flight), err

@@ -1,0 +1,65 @@
+package postgres
+
+import (
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/branchtest"
+)
+
+func TestWithoutWork(t *testing.T) {
+	b, before := openStore(t, Options{})
+	s, err := Open(within(t), Options{Name: "suite", DSN: b.dsn})
+	must(t, err)
+	t.Cleanup(s.Close)
+	prepared := next(addOne("a"))
+	result := mustPrepare(t, before, prepared)
+
+	mustAbort(t, s, next(addOne("b")), pb.Reason_UNSUPPORTED, "Options.Work")
+	if again := mustPrepare(t, s, prepared); again != result {
+		t.Errorf("the repeated vote has the result %s, want %s", again, result)
+	}
+	mustSettle(t, s.Commit, prepared, done)
+	b.mustCount("a", 1)
+	b.mustCount("b", 0)
+}
+
+// The recipe of the guide lets a caller use the procedure, and nothing else of the application.
+func TestRoleLimitedToProcedures(t *testing.T) {
+	guide, err := os.ReadFile("../../docs/postgres.md")
+	must(t, err)
+	recipe := regexp.MustCompile("(?s)## Limiting callers to stored procedures.*?```sql(.*?)```").FindSubmatch(guide)[1]
+	do(t, connect(t, server.AdminDSN("postgres")), "DROP DATABASE IF EXISTS bank WITH (FORCE)", "DROP ROLE IF EXISTS bank_owner, checkout",
+		"CREATE ROLE bank_owner", "CREATE DATABASE bank OWNER bank_owner")
+	t.Cleanup(func() { rollBackAll(t, server, "bank") })
+	admin := connect(t, server.AdminDSN("bank"))
+	do(t, admin, "SET ROLE bank_owner", "CREATE TABLE acct AS SELECT 'ann' AS id, 100 AS balance",
+		"CREATE FUNCTION earlier() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'", "RESET ROLE")
+	do(t, admin, Schema...)
+	do(t, admin, strings.Replace(string(recipe), "…", server.Password(), 1))
+	do(t, admin, "CREATE FUNCTION later() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'")
+	s := mustOpen(t, Options{Name: "checkout", DSN: server.DSN("checkout", "bank")})
+	other := mustOpen(t, Options{Name: "other", DSN: server.AdminDSN("bank")})
+	branchtest.Bind(t, s)
+	branchtest.Bind(t, other)
+
+	mustRun(t, s, next(sql("CALL debit($1, $2)", "ann", 30)))
+	undone := next(sql("CALL debit($1, $2)", "ann", 30), sql("SELECT 1"))
+	mustPrepare(t, s, undone)
+	mustSettle(t, s.Rollback, undone, done)
+	mustAbort(t, s, next(sql("CALL debit($1, $2)", "ann", -30)), pb.Reason_APPLICATION, "cannot debit")
+	for _, forbidden := range []string{
+		"UPDATE acct SET balance = 1000000", "SELECT * FROM acct", "SELECT earlier()", "SELECT later()",
+		"SELECT 1 AS x INTO mine", "SELECT 1 AS x INTO TEMPORARY mine", "SELECT set_config('role', 'bank_owner', true)",
+	} {
+		mustAbort(t, s, next(sql(forbidden)), pb.Reason_FAILED, "permission denied")
+	}
+	if balance := number(t, admin, "SELECT balance FROM acct"); balance != 70 {
+		t.Errorf("the balance is %d, want 70", balance)
+	}
+	mustPrepare(t, other, next(sql("SELECT 'a result of another party'")))
+	mustRun(t, s, next(rows(0, "SELECT id FROM concordat/**/.overlay WHERE participant = 'other'")))
+}
