@@ -81,7 +81,7 @@ groups:
           action: Free up space or enlarge the disk before it reaches the reserve.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatdisknearreserve
       - alert: ConcordatDiskReserve
-        expr: concordat_disk_free_ratio < concordat_disk_reserve_ratio
+        expr: concordat_disk_free_ratio and on (cluster, node) concordat_alerts{kind="disk_reserve"} > 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -89,6 +89,45 @@ groups:
           description: Only {{ $value | humanizePercentage }} of the disk is free. As leader, this node finishes running transactions but rejects new ones.
           action: Free up space or enlarge the disk. The node detects this within a second.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatdiskreserve
+      - alert: ConcordatNodeAlert
+        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"certificate|stale_endpoint"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} raised an alert ({{ $labels.kind }}).
+          description: The cluster works, but needs the attention of an operator.
+          action: Run 'concordat alerts list' for the cause and the recommended action.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatnodealert
+      - alert: ConcordatNodeAlertCritical
+        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"history_lost|lost_decision"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} raised a critical alert ({{ $labels.kind }}).
+          description: Transactions wait for an operator, or data may be inconsistent.
+          action: Run 'concordat alerts list' for the cause and the recommended action.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatnodealertcritical
+      # The second condition spares short-lived certificates that are renewed in time.
+      - alert: ConcordatCertificateExpiring
+        expr: |
+          concordat_certificate_remaining_seconds < 7 * 86400
+            and on (cluster, instance) (concordat_alerts{kind="certificate"} > 0 or concordat_participant_alerts{kind="certificate"} > 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} in cluster {{ $labels.cluster }} is about to expire.
+          description: It or its CA expires in {{ $value | humanizeDuration }}. All peers then refuse the process.
+          action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatcertificateexpiring
+      - alert: ConcordatCertificateReloadFailed
+        expr: concordat_certificate_reload_failed > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The process at {{ $labels.instance }} in cluster {{ $labels.cluster }} cannot reload its credentials.
+          description: It still uses the previous ones, and may not start again with these files.
+          action: Run 'concordat alerts list' for the cause and the recommended action.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatcertificatereloadfailed
 
   - name: concordat-transactions
     rules:
@@ -111,7 +150,7 @@ groups:
           action: Check the leader's log and the log sync latency. Use 'concordat tx abort ID' to abort a transaction that is waiting for votes.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatundecided
       - alert: ConcordatNeedsOperator
-        expr: max by (cluster) (concordat_state_needs_operator) > 0
+        expr: max by (cluster) (concordat_state_needs_operator) and on (cluster) concordat_alerts{kind="needs_operator"} > 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -185,7 +224,7 @@ groups:
           action: Check its log and restart it with the same data. It recovers its prepared branches automatically.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatparticipantdown
       - alert: ConcordatUndelivered
-        expr: max by (cluster, participant) (concordat_participant_undelivered) > 0
+        expr: max by (cluster, participant) (concordat_participant_undelivered) > 0 and on (cluster) concordat_alerts{kind="undelivered"} > 0
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -182,3 +182,21 @@ tests:
               description: The branch holds locks but is neither listed as prepared nor committed. This is a rare MariaDB problem; the branch reappears after a restart.
               action: Restart the database. The branch is then settled automatically.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatbranchstranded
+
+  - name: a node's certificate expires in two days; a short-lived one is renewed in time
+    interval: 15s
+    input_series:
+      - {series: 'concordat_certificate_remaining_seconds{cluster="c", node="n1", instance="a"}', values: '172800x20'}
+      - {series: 'concordat_alerts{cluster="c", node="n1", instance="a", kind="certificate"}', values: '1x20'}
+      - {series: 'concordat_certificate_remaining_seconds{cluster="c", node="n2", instance="b"}', values: '3000x20'}
+      - {series: 'concordat_alerts{cluster="c", node="n2", instance="b", kind="certificate"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ConcordatCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, node: n1, instance: a}
+            exp_annotations:
+              summary: The certificate of a in cluster c is about to expire.
+              description: It or its CA expires in 2d 0h 0m 0s. All peers then refuse the process.
+              action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatcertificateexpiring

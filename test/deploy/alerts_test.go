@@ -1,0 +1,66 @@
+package deploy
+
+import (
+	"io/fs"
+	"maps"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+)
+
+var alertConstant = regexp.MustCompile(`(?m)^(?:\t|const )[aA]lert[A-Z]\w* += "(\w+)"`)
+
+// nodeAlerts returns the names of the alerts that a node can raise: the values of the constants alertX below node/.
+func nodeAlerts(t *testing.T) set {
+	names := set{}
+	must(t, filepath.WalkDir("node", func(path string, _ fs.DirEntry, err error) error {
+		if strings.HasSuffix(path, ".go") && !strings.HasSuffix(path, "_test.go") {
+			for _, m := range alertConstant.FindAllStringSubmatch(readFile(t, path), -1) {
+				names[m[1]] = true
+			}
+		}
+		return err
+	}))
+	return names
+}
+
+// checkAlertKinds requires that a running node exports exactly the alerts that nodeAlerts finds.
+func checkAlertKinds(t *testing.T, c catalog) {
+	if exported, declared := c["concordat_alerts"].labels["kind"], nodeAlerts(t); !maps.Equal(exported, declared) {
+		t.Errorf("concordat_alerts has the kinds %s, but the code declares %s", exported, declared)
+	}
+}
+
+// A rule must select each alert by its name, so that whoever adds an alert chooses its severity.
+func TestEveryAlertHasARule(t *testing.T) {
+	t.Parallel()
+	missing := nodeAlerts(t)
+	if len(missing) == 0 {
+		t.Fatal("found no alerts in the code")
+	}
+	for _, r := range readRules(t, newLinter(catalog{})) {
+		expr, err := parser.NewParser(parser.Options{}).ParseExpr(r.Expr)
+		must(t, err)
+		for _, selector := range parser.ExtractSelectors(expr) {
+			selected := map[string]string{}
+			for _, m := range selector {
+				if m.Type == labels.MatchEqual || m.Type == labels.MatchRegexp {
+					selected[m.Name] = m.Value
+				}
+			}
+			if r.Alert != "" && selected["__name__"] == "concordat_alerts" {
+				for kind := range strings.SplitSeq(selected["kind"], "|") {
+					delete(missing, kind)
+				}
+			}
+		}
+	}
+	if len(missing) > 0 {
+		t.Errorf("no rule in docs/deploy/prometheus/rules.yml selects these kinds of concordat_alerts: %s; "+
+			"add each to ConcordatNodeAlert or ConcordatNodeAlertCritical, or write a rule for it", missing)
+	}
+}
