@@ -2,8 +2,14 @@ package cluster
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -11,57 +17,310 @@ import (
 	"github.com/concordat-tx/concordat/cluster/transport"
 )
 
-// ErrMustJoin means that the data directory is empty and Config.Peers already form a cluster without this node.
-// Open returns it together with the *transport.RefusedError of a member.
-var ErrMustJoin = errors.New("the node must join its cluster")
+// A node with an empty data directory waits, and only Bootstrap creates a cluster (ADR 0047). It takes effect with
+// one write at the first of the peers: a cluster id, and the incarnation of every initial member. Each other
+// member fetches these from any peer that has them.
 
-// bootstrap writes the initial Raft configuration if the store is empty. All nodes write the same one.
-func (r *Replica) bootstrap() error {
-	exists, err := raft.HasExistingState(r.logs, r.store, r.snaps)
-	if err != nil {
-		return fmt.Errorf("check for existing state: %w", err)
-	}
-	switch self := r.dir.Identity(); {
-	case self.Joined > 0:
-		return nil // the leader sends the configuration
-	case exists:
-		return r.dir.SetBootstrapped()
-	case self.Bootstrapped || self.ClusterID != "":
-		return r.lostLog()
-	case len(r.cfg.Peers) == 0:
-		return fmt.Errorf("%s is empty: start a new cluster with --peers, or add this node to one with 'concordat cluster join'; "+
-			"if the node is a member, %w", r.cfg.DataDir, datadir.ErrReplace)
-	}
-	if err := r.checkPeers(); err != nil {
-		return err
-	}
-	var servers []raft.Server
-	for _, m := range r.members() { // sorted
-		servers = append(servers, m.server())
-	}
-	// The transport is used by older protocol versions only.
-	err = raft.BootstrapCluster(r.cfg.raftConfig(r.self), r.logs, r.store, r.snaps, nil, raft.Configuration{Servers: servers})
-	if err != nil {
-		return fmt.Errorf("bootstrap: %w", err)
-	}
-	r.cfg.Logger.Info("bootstrapped", "node", r.cfg.NodeID, "peers", peerList(r.cfg.Peers))
-	return r.dir.SetBootstrapped()
+const (
+	// askInterval is how often a waiting node asks its peers whether they belong to a cluster.
+	askInterval = time.Second
+	// claimLifetime is how long a claim counts. The members of a running cluster renew it about every second.
+	claimLifetime = 15 * time.Second
+)
+
+var (
+	// ErrMustJoin means that the data directory is empty and Config.Peers already form a cluster without this node.
+	// Open or MustJoin returns it together with the *transport.RefusedError of a member.
+	ErrMustJoin = errors.New("the node must join its cluster")
+	// ErrBootstrapRefused means that Bootstrap has changed nothing, and that waiting does not help.
+	ErrBootstrapRefused = errors.New("no cluster was created")
+)
+
+// NotFirstError means that Bootstrap must be called on another node: the peer with the lowest id. Concurrent calls
+// on several nodes thus create one cluster.
+type NotFirstError struct{ ID, RPCAddress string }
+
+func (e *NotFirstError) Error() string {
+	return fmt.Sprintf("node %s creates the cluster, and this command must reach it at %s", e.ID, e.RPCAddress)
 }
 
-// checkPeers probes all peers before this empty node can vote. A peer that has recorded another incarnation of
-// this node refuses it.
-func (r *Replica) checkPeers() error {
-	var first error
-	peers := r.members()
-	for i, err := range r.probeEach(peers) {
-		switch refused, ok := errors.AsType[*transport.RefusedError](err); {
-		case ok && refused.Code == transport.Removed:
-			return fmt.Errorf("%w: %w", ErrMustJoin, refused)
-		case ok && refused.Code != transport.NotReady:
-			first = cmp.Or(first, fmt.Errorf("node %q with the empty data directory %s must not start: %w", r.cfg.NodeID, r.cfg.DataDir, withAdvice(refused)))
-		case err != nil:
-			r.cfg.Logger.Info("peer is not reachable yet", "peer", peers[i].ID, "error", err)
+// waitState is the state of a node with an empty data directory.
+type waitState struct {
+	asking   sync.Mutex             // held from asking the peers until their answers have been acted on
+	called   chan struct{}          // holds at most one request to ask now
+	advice   atomic.Pointer[string] // see Waiting
+	mustJoin atomic.Pointer[error]
+	claim    atomic.Pointer[claim] // the latest
+}
+
+// claim is the call of a node that knows this one as a member with other data. Only so does a node learn of its
+// cluster if its Config.Peers names no member. The caller may be anybody, so the node keeps running.
+type claim struct {
+	by *transport.RefusedError
+	at time.Time
+}
+
+// claimed returns the advice for a recent claim, or "".
+func (r *Replica) claimed() string {
+	c := r.wait.claim.Load()
+	if c == nil || time.Since(c.at) > claimLifetime {
+		return ""
+	}
+	return fmt.Sprintf("%s; restart the node with the data directory that it used last, if that is intact; otherwise stop it, and run "+
+		"'concordat cluster replace %s %s' with its flags", c.by.Message, r.cfg.NodeID, c.by.RPCAddress)
+}
+
+// Waiting says what a node with an empty data directory waits for. It returns "" if the node belongs to a cluster.
+func (r *Replica) Waiting() string {
+	if advice := r.wait.advice.Load(); advice != nil && r.dir.Identity().Waits() {
+		return *advice
+	}
+	return ""
+}
+
+// MustJoin returns ErrMustJoin once a waiting node has found a cluster that it can join. The caller should then
+// close the replica.
+func (r *Replica) MustJoin() error {
+	if err := r.wait.mustJoin.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+// Bootstrap creates a cluster of Config.Peers, if all of them wait and list the same peers. The peers must include
+// nodes. If this node belongs to a cluster already, Bootstrap changes nothing.
+//
+// It returns nil once all members have entered the cluster. Call it again after any error but
+// ErrBootstrapRefused: at another node after a *NotFirstError.
+func (r *Replica) Bootstrap(nodes []string) error {
+	if err := r.create(nodes); err != nil {
+		return err
+	}
+	members, id := r.members(), r.dir.Identity().ClusterID
+	for _, node := range nodes {
+		if _, ok := find(members, node); !ok {
+			return fmt.Errorf("%w: node %s belongs to cluster %s, and %s is not a member of it", ErrBootstrapRefused, r.cfg.NodeID, id, node)
+		}
+	}
+	for i, err := range r.probeEach(members) {
+		if err != nil {
+			return fmt.Errorf("node %s belongs to cluster %s, which lacks node %s: start that node, and follow its advice if it exits: %w", r.cfg.NodeID, id, members[i].ID, err)
+		}
+	}
+	return nil
+}
+
+// create makes a waiting node the first member of a new cluster.
+func (r *Replica) create(nodes []string) error {
+	r.wait.asking.Lock()
+	defer r.wait.asking.Unlock()
+	if !r.dir.Identity().Waits() {
+		return nil
+	}
+	answers := r.askPeers()
+	if entered, err := r.enterIfNamed(answers); entered {
+		return err
+	}
+	if err := r.checkBootstrap(nodes, answers); err != nil {
+		return err
+	}
+	members := []datadir.InitialMember{{ID: r.cfg.NodeID, Address: r.cfg.RaftAddress(), Incarnation: r.dir.Identity().Incarnation}}
+	for _, a := range answers {
+		if a.ID < r.cfg.NodeID {
+			return &NotFirstError{a.ID, a.Refusal.RPCAddress}
+		}
+		members = append(members, datadir.InitialMember{ID: a.ID, Address: a.Address, Incarnation: a.Incarnation})
+	}
+	return r.enter(datadir.RandomID(), members)
+}
+
+// checkBootstrap returns the reason not to create a cluster. It prefers one that waiting cannot remove.
+func (r *Replica) checkBootstrap(nodes []string, answers []answer) (silent error) {
+	self, own := r.cfg.NodeID, r.cfg.peerIDs()
+	if len(own) == 0 {
+		return fmt.Errorf("%w: node %s has no --peers", ErrBootstrapRefused, self)
+	}
+	if claimed := r.claimed(); claimed != "" {
+		return fmt.Errorf("%w: %s", ErrBootstrapRefused, claimed)
+	}
+	for _, node := range nodes {
+		if !slices.Contains(own, node) {
+			return fmt.Errorf("%w: the --peers of node %s lack %s: start all nodes with the same --peers", ErrBootstrapRefused, self, node)
+		}
+	}
+	for _, a := range answers {
+		switch {
+		case errors.As(a.err, new(*transport.RefusedError)):
+			return fmt.Errorf("%w: %w", ErrBootstrapRefused, a.err)
+		case a.err != nil:
+			silent = cmp.Or(silent, fmt.Errorf("no cluster was created: all peers must run, and node %s gets no answer from %s: %w", self, a.ID, a.err))
+		case a.ClusterID != "":
+			return fmt.Errorf("%w: node %s belongs to cluster %s already: see 'concordat cluster status'", ErrBootstrapRefused, a.ID, a.ClusterID)
+		case a.Refusal.Code != transport.Waiting:
+			return fmt.Errorf("%w: %w", ErrBootstrapRefused, a.Refusal)
+		case !slices.Equal(a.Peers, own):
+			return fmt.Errorf("%w: the --peers of node %s are [%s], those of %s are [%s]: start all nodes with the same --peers",
+				ErrBootstrapRefused, self, strings.Join(own, ","), a.ID, strings.Join(a.Peers, ","))
+		}
+	}
+	return silent
+}
+
+// answer is the result of asking a peer.
+type answer struct {
+	Peer
+	transport.Answer
+	err error
+}
+
+// askPeers asks the other nodes of Config.Peers concurrently. The result is sorted by id.
+func (r *Replica) askPeers() []answer {
+	ids := slices.DeleteFunc(r.cfg.peerIDs(), func(id string) bool { return id == r.cfg.NodeID })
+	answers := make([]answer, len(ids))
+	var asks sync.WaitGroup
+	for i, id := range ids {
+		asks.Go(func() {
+			a, err := r.trans.Ask(id, transportTimeout)
+			answers[i] = answer{Peer{id, r.cfg.peerAddress(id)}, a, err}
+		})
+	}
+	asks.Wait()
+	return answers
+}
+
+// enterIfNamed enters the cluster whose bootstrap has named this node's incarnation, if a peer offers that. It does
+// not while another peer objects to this node.
+func (r *Replica) enterIfNamed(answers []answer) (entered bool, err error) {
+	if r.objection(answers) != nil {
+		return false, nil
+	}
+	self := r.dir.Identity()
+	for _, a := range answers {
+		if slices.ContainsFunc(a.InitialMembers, func(m datadir.InitialMember) bool { return m.ID == self.ID && m.Incarnation == self.Incarnation }) {
+			return true, r.enter(a.ClusterID, a.InitialMembers)
+		}
+	}
+	return false, nil
+}
+
+// enter makes this node an initial member of a cluster. A failure stops the node, and its next start continues.
+func (r *Replica) enter(clusterID string, members []datadir.InitialMember) error {
+	var servers []raft.Server
+	for _, m := range members {
+		servers = append(servers, Member{Peer: Peer{m.ID, m.Address}, Voter: true}.server())
+	}
+	err := r.dir.SetInitialMembers(clusterID, members)
+	if err == nil {
+		err = r.await(context.Background(), func() error {
+			return r.raft.Load().BootstrapCluster(raft.Configuration{Servers: servers}).Error()
+		})
+	}
+	if err == nil {
+		err = r.dir.SetBootstrapped()
+	}
+	if err != nil {
+		err = fmt.Errorf("bootstrap: %w", err)
+		if !errors.Is(err, raft.ErrRaftShutdown) && !errors.Is(err, ErrAbandoned) {
+			r.fail.report(err)
+		}
+		return err
+	}
+	r.cfg.Logger.Info("bootstrapped", "node", r.cfg.NodeID, "cluster", clusterID, "members", strings.Join(r.MemberNodes(), ","))
+	trySend(r.wait.called, struct{}{}) // ends awaitCluster
+	return nil
+}
+
+// objection returns the error of a node for which a peer has no place as an initial member: ErrMustJoin, or the
+// advice to replace it.
+func (r *Replica) objection(answers []answer) (first error) {
+	for _, a := range answers {
+		switch {
+		case a.err != nil:
+		case a.Refusal.Code == transport.Removed:
+			return fmt.Errorf("%w: %w", ErrMustJoin, a.Refusal)
+		case a.Refusal.Code == transport.OtherIncarnation:
+			first = cmp.Or(first, fmt.Errorf("node %q must not run with %s: %w; %w", r.cfg.NodeID, r.cfg.DataDir, a.Refusal, datadir.ErrReplace))
 		}
 	}
 	return first
+}
+
+// lookForCluster asks the peers of a waiting node once. It returns an error if the node cannot continue.
+func (r *Replica) lookForCluster() error {
+	r.wait.asking.Lock()
+	defer r.wait.asking.Unlock()
+	switch self := r.dir.Identity(); {
+	case !self.Waits():
+		return nil
+	case self.ClusterID != "": // the previous process has crashed in enter
+		return r.enter(self.ClusterID, self.InitialMembers)
+	}
+	answers := r.askPeers()
+	if entered, err := r.enterIfNamed(answers); entered {
+		return err
+	}
+	if err := r.objection(answers); err != nil {
+		return err
+	}
+	if advice := r.advice(answers); advice != r.Waiting() {
+		r.wait.advice.Store(&advice)
+		r.cfg.Logger.Warn(advice)
+	}
+	return nil
+}
+
+func (r *Replica) advice(answers []answer) string {
+	waits := fmt.Sprintf("node %s has an empty data directory and waits", r.cfg.NodeID)
+	if claimed := r.claimed(); claimed != "" {
+		return waits + ": " + claimed
+	}
+	if i := slices.IndexFunc(answers, func(a answer) bool { return a.ClusterID != "" }); i >= 0 {
+		return fmt.Sprintf("%s for a leader of cluster %s, to which node %s belongs; it then joins", waits, answers[i].ClusterID, answers[i].ID)
+	}
+	const join = "add a running member to its --peers, or stop it and run 'concordat cluster join'"
+	switch {
+	case len(r.cfg.Peers) == 0:
+		return waits + "; it has no --peers to find its cluster: " + join
+	case len(answers) > 0:
+		return waits + ": if the cluster is new, run 'concordat cluster bootstrap' once; if it exists, start a member that is in this node's --peers, or " + join
+	}
+	return waits + ": if the cluster is new, run 'concordat cluster bootstrap' once; if it exists, " + join
+}
+
+// awaitCluster returns true once this node belongs to a cluster, or false if it must stop or join.
+func (r *Replica) awaitCluster() bool {
+	for r.dir.Identity().Waits() {
+		select {
+		case <-time.After(askInterval):
+		case <-r.wait.called:
+		case <-r.closing:
+			return false
+		}
+		switch err := r.lookForCluster(); {
+		case errors.Is(err, ErrMustJoin):
+			r.wait.mustJoin.Store(&err)
+			return false
+		case errors.Is(err, datadir.ErrReplace):
+			r.fail.report(err)
+			return false
+		case err != nil:
+			return false // see enter
+		}
+	}
+	return true
+}
+
+// onCalled handles the call of a member to this waiting node. lost is set if the member knows it with other data.
+func (r *Replica) onCalled(lost *transport.RefusedError) {
+	if lost != nil {
+		r.wait.claim.Store(&claim{lost, time.Now()})
+	}
+	trySend(r.wait.called, struct{}{})
+}
+
+// onAnyRefusal passes a refusal to onRefused, unless it is an answer that askPeers returns.
+func (r *Replica) onAnyRefusal(e *transport.RefusedError) {
+	if !r.dir.Identity().Waits() || e.Code == transport.AlreadyRunning {
+		r.onRefused(e)
+	}
 }

@@ -83,10 +83,17 @@ func (c *testCluster) form(adjust func(*Config)) {
 	c.t.Helper()
 	c.adjust = adjust
 	c.start(c.nodes...)
+	c.bootstrap()
 	c.replicate("x")
 	for _, node := range c.nodes {
 		c.recorded(node)
 	}
+}
+
+// bootstrap creates the cluster. All nodes must run.
+func (c *testCluster) bootstrap() {
+	c.t.Helper()
+	eventually(c.t, "the bootstrap", func() bool { return c.nodes[0].replica.Bootstrap(nil) == nil })
 }
 
 // config returns the configuration for a node's next start.

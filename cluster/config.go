@@ -28,10 +28,10 @@ type Config struct {
 	NodeID string
 	// DataDir holds this node's log, snapshots and identity, and nothing else.
 	DataDir string
-	// Peers lists the initial members, including this node. They must be the same on all nodes of a new
-	// cluster. Later the log determines the members, and Peers only supplies addresses.
+	// Peers lists the nodes that Bootstrap makes a cluster, including this node. Later the log determines the
+	// members, and Peers only supplies addresses.
 	Peers []Peer
-	// Address is this node's Raft address if Peers is empty. The node then cannot start a new cluster.
+	// Address is this node's Raft address if Peers is empty. The node then cannot be an initial member.
 	Address string
 	// RPCAddress and HTTPAddress are announced to the cluster when this node becomes leader.
 	RPCAddress, HTTPAddress string
@@ -175,6 +175,15 @@ func peerList(peers []Peer) string {
 
 // RaftAddress returns this node's advertised Raft address.
 func (c Config) RaftAddress() string { return cmp.Or(c.peerAddress(c.NodeID), c.Address) }
+
+// peerIDs returns the sorted ids of Peers.
+func (c Config) peerIDs() (ids []string) {
+	for _, p := range c.Peers {
+		ids = append(ids, p.ID)
+	}
+	slices.Sort(ids)
+	return ids
+}
 
 // peerAddress returns a node's address in Peers, or "".
 func (c Config) peerAddress(node string) string {

@@ -207,8 +207,7 @@ func TestPartialLogIsRecreated(t *testing.T) {
 		dir, err := datadir.Open(node.dir, node.id)
 		check(t, err)
 		check(t, errors.Join(dir.Close(), os.WriteFile(dir.File(datadir.LogFile), make([]byte, 100), 0o600)))
-		c.start(node)
-		c.announce("it works")
+		c.form(nil)
 	})
 }
 

@@ -7,7 +7,7 @@
 //	replica.go       Replica: propose and close
 //	config.go        Config, defaults and validation
 //	open.go          Open and its startup checks
-//	bootstrap.go     the first start
+//	bootstrap.go     a node with an empty directory waits; Bootstrap creates the cluster
 //	probe.go         periodic handshakes, and what a refusal means for this node
 //	members.go       the members and their addresses
 //	reconfigure.go   adds, promotes and removes members

@@ -45,8 +45,9 @@ func TestHeartbeatsWhileFollowersSync(t *testing.T) {
 func TestTimeoutsGrow(t *testing.T) {
 	withNodes(t, 3, func(t *testing.T, c *testCluster) {
 		const short = 10 * time.Millisecond // shorter than the leader's heartbeat interval
+		c.form(nil)
+		c.kill(c.nodes[2])
 		c.nodes[2].config = func(cfg *Config) { cfg.Heartbeat, cfg.Election = short, short }
-		c.start(c.nodes[0], c.nodes[1])
 		c.announce("a leader")
 		c.start(c.nodes[2])
 		running := c.nodes[2].replica.raft.Load()

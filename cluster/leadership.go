@@ -9,7 +9,6 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
@@ -96,8 +95,7 @@ func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leade
 func (r *Replica) establish(ctx context.Context) (Leadership, error) {
 	node := &fsmpb.NodeAddress{Id: r.cfg.NodeID, RpcAddress: r.cfg.RPCAddress, HttpAddress: r.cfg.HTTPAddress}
 	entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{{Kind: &fsmpb.Command_Establish{
-		// Only the cluster's first Establish sets the cluster id; later ids are ignored.
-		Establish: &fsmpb.Establish{ClusterId: datadir.RandomID(), Node: node, TrustDomain: r.cfg.TrustDomain},
+		Establish: &fsmpb.Establish{ClusterId: r.dir.Identity().ClusterID, Node: node, TrustDomain: r.cfg.TrustDomain},
 	}}})
 	if err != nil {
 		return Leadership{}, fmt.Errorf("establish leadership: %w", err)

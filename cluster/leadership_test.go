@@ -40,6 +40,7 @@ func TestLeadershipsNeverOverlap(t *testing.T) {
 		r, err := Open(c.config(node))
 		check(t, err)
 		defer r.Close(limited(t))
+		check(t, r.Bootstrap(nil))
 		changes := make(chan bool, 1)
 		go func() { changes <- <-r.raft.Load().LeaderCh() }()
 		r.changes = changes

@@ -22,7 +22,7 @@ const closeGrace = 5 * time.Second
 
 // Open starts a replica. It fails if the data directory is in use, is damaged, belongs to another node, or is
 // known to the peers under another incarnation. The node takes part in elections immediately, but accepts
-// proposals only while RunLeadership runs.
+// proposals only while RunLeadership runs. A node with an empty data directory waits: see Bootstrap and MustJoin.
 func Open(cfg Config) (_ *Replica, err error) {
 	defer func() {
 		if err != nil {
@@ -41,6 +41,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics(),
 		changing: make(chan struct{}, 1), verifying: make(chan struct{}, 1), revocations: make(chan struct{}, 1),
 		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), stopped: make(chan struct{}),
+		wait: waitState{called: make(chan struct{}, 1)},
 	}
 	if err := r.open(); err != nil {
 		close(r.closing)
@@ -53,7 +54,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 
 func (r *Replica) open() error {
 	openFiles := func() error { return r.openFiles(diskDeadline) }
-	for _, step := range []func() error{openFiles, r.dir.AddStart, r.openNetwork, r.bootstrap, r.startRaft, r.fail.serve} {
+	for _, step := range []func() error{openFiles, r.dir.AddStart, r.openNetwork, r.startRaft, r.lookForCluster, r.fail.serve} {
 		// A failure reported by another goroutine also aborts startup.
 		if err := cmp.Or(step(), r.fail.error()); err != nil {
 			return err
@@ -68,7 +69,11 @@ func (r *Replica) open() error {
 		}
 	}
 	r.proposer = newProposer(r.cfg.Wall, r.submitBatch)
-	r.tasks.Go(r.probeLoop)
+	r.tasks.Go(func() {
+		if r.awaitCluster() {
+			r.probeLoop()
+		}
+	})
 	r.tasks.Go(r.maintainMembers)
 	r.tasks.Go(r.negotiateVersion)
 	r.tasks.Go(r.watchLostPeers)
@@ -81,8 +86,8 @@ func (r *Replica) open() error {
 func (r *Replica) openFiles(deadline time.Duration) error {
 	watchdog := &logstore.Watchdog{Deadline: deadline, Hook: r.cfg.Disk, Fail: r.fail.stop}
 	path := r.dir.File(datadir.LogFile)
-	if self := r.dir.Identity(); !self.Bootstrapped && self.ClusterID == "" {
-		// A crash during the first start may have left a partial file. Raft has never used it.
+	if r.dir.Identity().Waits() {
+		// A crash during the first start or the bootstrap may have left a partial file. It holds no vote for another node.
 		if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("remove the incomplete log: %w", err)
 		}
@@ -145,7 +150,8 @@ func (r *Replica) openNetwork() error {
 		Secure: r.cfg.Secure, Timeout: transportTimeout, Logger: r.cfg.Logger.Named("transport"),
 		IsMember: r.isMember, IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
 		Version: r.Version, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
-		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
+		Peers: r.cfg.peerIDs(), OnCalled: r.onCalled,
+		OnRefused: r.onAnyRefusal, OnAccepted: r.onAccepted, OnLost: r.onLost,
 	})
 	r.probe(r.self)
 	if err := r.fail.error(); err != nil { // see onRefused

@@ -55,6 +55,8 @@ type Replica struct {
 	removed     atomic.Bool
 	revocations chan struct{} // holds at most one request to snapshotRevocations
 
+	wait waitState
+
 	closeOnce sync.Once
 	closeErr  error
 

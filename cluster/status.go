@@ -8,7 +8,6 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/fsm"
 )
 
 // Status is a replica's view of itself and its cluster.
@@ -17,7 +16,7 @@ type Status struct {
 	// Joined is this node's Member.Joined. Voter is false while it is a learner, and after its removal.
 	Joined uint64
 	Voter  bool
-	// ClusterID is empty until this node has applied the first Establish.
+	// ClusterID is empty while the node waits with an empty data directory.
 	ClusterID string
 	// Role is Follower, Candidate, Leader or Shutdown.
 	Role string
@@ -49,7 +48,7 @@ func (r *Replica) Status() Status {
 	running := r.raft.Load()
 	self, applied := r.dir.Identity(), r.applied()
 	s := Status{
-		NodeID: self.ID, Incarnation: self.Incarnation, Joined: self.Joined, Voter: contains(r.voters(), r.self),
+		NodeID: self.ID, Incarnation: self.Incarnation, ClusterID: self.ClusterID, Joined: self.Joined, Voter: contains(r.voters(), r.self),
 		Role: running.State().String(), Term: running.CurrentTerm(),
 		LeaderID: r.LeaderID(), Leading: r.leading.Load(),
 		LastIndex: running.LastIndex(), CommitIndex: running.CommitIndex(), AppliedIndex: applied, SnapshotIndex: snapshotIndex(running),
@@ -57,7 +56,6 @@ func (r *Replica) Status() Status {
 		Members:          r.members(),
 		QueuedCommands:   r.proposer.queued(),
 	}
-	r.View(func(m *fsm.Machine) { s.ClusterID = m.ClusterID() })
 	switch contact := running.LastContact(); {
 	case running.State() == raft.Leader:
 	case contact.IsZero():

@@ -81,6 +81,8 @@ func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case n.draining.Load():
 		http.Error(w, "shutting down", http.StatusServiceUnavailable)
+	case n.replica.Waiting() != "":
+		http.Error(w, n.replica.Waiting(), http.StatusServiceUnavailable)
 	case leads:
 		fmt.Fprintln(w, "ok: leader")
 	case r.URL.Query().Get("leader") == "1":

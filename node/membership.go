@@ -64,11 +64,15 @@ func (c Config) client(nodes []string) (*client.Client, error) {
 	return client.New(nodes, append(slices.Clip(c.Dial), rpc.WithCredentials(c.Credentials))...)
 }
 
-// followMembership completes this node's join, and makes it exit after its removal.
+// followMembership completes this node's join, and makes Run return after its removal or if it must join.
 func (n *Node) followMembership(ctx context.Context) {
 	joining, reported := n.replica.Status().Joined > 0, time.Now()
 	for ; !n.replica.IsRemoved(); coordinator.Pause(ctx, membershipEvery) {
 		if ctx.Err() != nil {
+			return
+		}
+		if err := n.replica.MustJoin(); err != nil {
+			n.requestExit(err)
 			return
 		}
 		if !joining {

@@ -62,7 +62,8 @@ type Node struct {
 	exit chan error
 }
 
-// Run runs a node until ctx is done, the cluster removes it or a component fails, then closes it.
+// Run runs a node until ctx is done, the cluster removes it or a component fails, then closes it. It returns
+// cluster.ErrMustJoin if the data directory is empty and the peers form a cluster without this node.
 func Run(ctx context.Context, cfg Config) error {
 	n, err := Start(cfg)
 	if err != nil {

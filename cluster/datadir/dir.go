@@ -43,12 +43,24 @@ type Identity struct {
 	// Incarnation is chosen at random when the directory is created. A wiped directory, which has lost its
 	// Raft votes, therefore has a different one.
 	Incarnation string `json:"incarnation"`
-	// ClusterID is empty until this node has applied the first Establish.
+	// ClusterID is empty until a bootstrap has named this node, or it has joined.
 	ClusterID string `json:"cluster_id,omitempty"`
+	// InitialMembers are the nodes that the bootstrap has named. It is empty if this node has joined.
+	InitialMembers []InitialMember `json:"initial_members,omitempty"`
 	// Bootstrapped is set once the log contains a Raft configuration.
 	Bootstrapped bool   `json:"bootstrapped"`
 	Starts       Starts `json:"starts"`
 }
+
+// InitialMember is a node, with its Raft address and its incarnation at the time of the bootstrap.
+type InitialMember struct {
+	ID          string `json:"id"`
+	Address     string `json:"address"`
+	Incarnation string `json:"incarnation"`
+}
+
+// Waits reports whether the node has yet to join a cluster or to complete a bootstrap. It has then never voted.
+func (i Identity) Waits() bool { return i.Joined == 0 && !i.Bootstrapped }
 
 // MemberID returns the id of a node in Raft: "n3" for an initial member, "n3#812" for one that joined at index
 // 812. A node that joins again under its old name is thus another member (ADR 0039).
@@ -216,6 +228,11 @@ func (d *Dir) SetClusterID(id string) error {
 		i.ClusterID = id
 		return nil
 	})
+}
+
+// SetInitialMembers records the cluster that a bootstrap has created.
+func (d *Dir) SetInitialMembers(clusterID string, members []InitialMember) error {
+	return d.update(func(i *Identity) error { i.ClusterID, i.InitialMembers = clusterID, members; return nil })
 }
 
 // SetBootstrapped sets Identity.Bootstrapped.

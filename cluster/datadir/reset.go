@@ -60,7 +60,7 @@ func (d *Dir) completeReset() error {
 	}
 	var old Identity
 	if found, _ := readJSON(filepath.Join(d.File(previous), NodeFile), &old); found && !old.Bootstrapped {
-		return os.RemoveAll(d.File(previous)) // the files of a refused first start
+		return os.RemoveAll(d.File(previous)) // the files of a node that only waited
 	}
 	_ = os.Remove(d.File(previous)) // if it is empty
 	return nil

@@ -5,4 +5,5 @@
 //	heartbeat.go  incoming RPCs; answers heartbeats while Raft is busy
 //	stream.go     dials, accepts and tracks connections
 //	handshake.go  the handshake and the reasons to refuse a peer
+//	waiting.go    handshakes with a node whose data directory is empty
 package transport

@@ -35,7 +35,7 @@ type hello struct {
 	// Address and RPCAddress are the sender's current Raft and gRPC addresses.
 	Address    string `json:"address,omitempty"`
 	RPCAddress string `json:"rpc_address,omitempty"`
-	// ClusterID is empty while the node has not learned it.
+	// ClusterID is empty if the sender belongs to no cluster.
 	ClusterID string `json:"cluster_id,omitempty"`
 	// Committed and Last are the sender's commit index and last log index.
 	Committed uint64 `json:"committed,omitempty"`
@@ -44,6 +44,10 @@ type hello struct {
 	MaxVersion uint32 `json:"max_version,omitempty"`
 	// Known is the sender's record of the receiver.
 	Known datadir.Peer `json:"known"`
+	// Waits means that the sender has an empty data directory. See Answer for the next two fields.
+	Waits          bool                    `json:"waits,omitempty"`
+	Peers          []string                `json:"peers,omitempty"`
+	InitialMembers []datadir.InitialMember `json:"initial_members,omitempty"`
 	// Probe means that the connection closes after the verdict.
 	Probe   bool     `json:"probe,omitempty"`
 	Refusal *refusal `json:"refusal,omitempty"`
@@ -66,6 +70,7 @@ const (
 	OtherVersion     RefusalCode = "OTHER_VERSION"
 	OlderRelease     RefusalCode = "OLDER_RELEASE"
 	NotReady         RefusalCode = "NOT_READY"
+	Waiting          RefusalCode = "WAITING"
 )
 
 type refusal struct {
@@ -82,6 +87,7 @@ type RefusedError struct {
 
 	peer  string // id, or address if the peer sent no id
 	local bool   // this node refused the peer
+	by    hello  // of the peer that refused this node
 }
 
 func (e *RefusedError) Error() string {
@@ -151,11 +157,11 @@ func (hs *handshaker) latestHello(id string) hello {
 func (hs *handshaker) hello(to string, probe bool) hello {
 	self := hs.Dir.Identity()
 	committed, last := hs.LogEnd()
-	return hello{
+	return hs.addBootstrap(hello{
 		Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, ClusterID: self.ClusterID,
 		Joined: self.Joined, Address: hs.Address, RPCAddress: hs.RPCAddress,
 		Committed: committed, Last: last, Known: hs.Dir.Peer(to), Probe: probe, MaxVersion: fsm.MaxVersion,
-	}
+	}, self)
 }
 
 // check returns the reason to refuse a peer, or durably records the peer and returns nil. expected is the id of
@@ -175,19 +181,19 @@ func (hs *handshaker) check(h hello, expected string) *refusal {
 	case id == hs.self:
 		return &refusal{AlreadyRunning, fmt.Sprintf("another process runs as node %q; it answers at %s: "+
 			"run only one of the two, and give every node its own --id", h.Node, hs.Address)}
+	case self.Waits():
+		return hs.refuseWhileWaiting(h, self)
 	case self.ClusterID != "" && h.ClusterID != "" && h.ClusterID != self.ClusterID:
 		return &refusal{OtherCluster, fmt.Sprintf("node %q belongs to cluster %s, node %q to cluster %s: correct --peers or --data-dir",
 			h.Node, h.ClusterID, self.ID, self.ClusterID)}
 	case hs.IsRemoved(id):
 		return &refusal{Removed, fmt.Sprintf("the data directory of %q is not that of a member: the node was removed, replaced or wiped, "+
 			"or the cluster was recovered without it", h.Node)}
-	case !hs.IsMember(id) && (h.ClusterID == "" || h.Joined+self.Joined == 0 && h.ClusterID != self.ClusterID):
+	case !hs.IsMember(id) && h.ClusterID == "":
 		// Any other unknown node may be a member in a part of the log that this node has yet to receive.
-		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %q: the nodes of a new cluster need the same --peers, "+
-			"and a node can join only while the cluster has a leader", self.ID, h.Node)}
-	case self.Joined > 0 && h.ClusterID == "" && hs.Dir.Peer(id).Incarnation == "":
-		// The nodes that knew this initial member's incarnation may all have left.
-		return &refusal{OtherIncarnation, fmt.Sprintf("the data directory of %q has no data of the cluster: it may have been wiped or replaced", h.Node)}
+		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %q, and a node can join only while the cluster has a leader", self.ID, h.Node)}
+	case h.Waits:
+		return hs.refuseWaiting(h, self)
 	case h.MaxVersion < hs.Version():
 		return &refusal{OlderRelease, fmt.Sprintf("the cluster version is %d, but node %q supports at most %d: %v",
 			hs.Version(), h.Node, h.MaxVersion, fsm.ErrUnsupportedVersion)}
@@ -304,7 +310,7 @@ func (hs *handshaker) acceptHandshake(conn *trackedConn) (hello, error) {
 }
 
 func (hs *handshaker) reportRefusal(by hello, address string) error {
-	e := &RefusedError{refusal: *by.Refusal, RPCAddress: by.RPCAddress, Joined: by.Joined, peer: cmp.Or(by.Node, address)}
+	e := &RefusedError{refusal: *by.Refusal, RPCAddress: by.RPCAddress, Joined: by.Joined, peer: cmp.Or(by.Node, address), by: by}
 	hs.OnRefused(e)
 	return e
 }

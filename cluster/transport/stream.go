@@ -131,7 +131,7 @@ func (l *streamLayer) logRefusal(err error, address string) {
 	switch {
 	case errors.As(err, &refused) && refused.Code == Removed:
 		l.Logger.Info("refused a node that is not a member", "peer", refused.peer, "address", address)
-	case refused != nil:
+	case refused != nil && refused.Code != Waiting && refused.Code != UnknownNode: // a waiting node asks every second
 		l.Logger.Error("connection between nodes refused", "peer", refused.peer, "address", address, "code", refused.Code, "error", err)
 	case err != nil:
 		l.Logger.Debug("handshake failed", "address", address, "error", err)

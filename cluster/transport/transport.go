@@ -19,6 +19,7 @@ type Config struct {
 	Dir        *datadir.Dir
 	Address    string       // advertised address of this node
 	RPCAddress string       // told to refused nodes, which can join through it
+	Peers      []string     // sorted node ids with which this node may create a cluster
 	Listener   net.Listener // closed by Transport.Close
 	Dial       func(ctx context.Context, address string) (net.Conn, error)
 	Secure     SecureFunc    // nil without TLS
@@ -34,9 +35,10 @@ type Config struct {
 	Leads     func(term uint64) bool                       // whether this node leads in term
 	Follows   func(leader raft.ServerID, term uint64) bool // whether this node follows leader in term
 
-	OnRefused  func(*RefusedError) // a peer refused this node
-	OnAccepted func(id string)     // a handshake with the peer succeeded
-	OnLost     func(id string)     // the last incoming connection from the peer closed
+	OnRefused  func(*RefusedError)      // a peer refused this node
+	OnCalled   func(lost *RefusedError) // a member dialed this waiting node; lost is set if it knows the node with other data
+	OnAccepted func(id string)          // a handshake with the peer succeeded
+	OnLost     func(id string)          // the last incoming connection from the peer closed
 }
 
 // SecureFunc performs the TLS handshake of a dialed or accepted connection, and returns the node id in the peer's

@@ -45,6 +45,7 @@ func newEndpoint(t *testing.T, id string) *endpoint {
 	t.Helper()
 	dir, err := datadir.Open(t.TempDir(), id)
 	check(t, err)
+	check(t, dir.SetBootstrapped())
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
 	newest.Store(t, ln.Addr().String())

@@ -12,6 +12,7 @@
 //	status.go        Status, Statistics, StateHash, ListAlerts
 //	access.go        grants, tokens, revocations and the audit log
 //	transfer.go      TransferLeadership
+//	bootstrap.go     Bootstrap
 //	membership.go    AddMember and RemoveMember
 //	backup.go        Create: streams a backup
 //	proxy.go         Read, Scan and Describe, proxied to participants

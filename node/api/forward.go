@@ -24,6 +24,8 @@ const (
 	// retryMin and retryMax bound the backoff between retries.
 	retryMin = 5 * time.Millisecond
 	retryMax = 100 * time.Millisecond
+	// answerTime is how long before its deadline a call stops waiting for a leader.
+	answerTime = 250 * time.Millisecond
 	// electionRounds is how many election timeouts a call waits for a leader. On a busy machine the first
 	// elections may fail.
 	electionRounds = 6
@@ -47,6 +49,8 @@ func atLeader[T any, P message[T]](ctx context.Context, s *Server, method string
 func retryAtLeader[T any, P message[T]](ctx context.Context, s *Server, clientRetries bool, method string, req proto.Message, local func(*coordinator.Leadership) (P, error)) (P, error) {
 	maybeApplied := false // an earlier try may have taken effect
 	electionEnds := time.Now().Add(s.Cluster.Heartbeat + s.Cluster.Election)
+	deadline, limited := ctx.Deadline()
+	answerBy := deadline.Add(-min(time.Until(deadline)/4, answerTime))
 	for wait := retryMin; ; wait = min(2*wait, retryMax) {
 		r, err := atLeaderOnce(ctx, s, method, req, local)
 		if err == nil || isForwarded(ctx) { // the forwarding node retries
@@ -56,6 +60,9 @@ func retryAtLeader[T any, P message[T]](ctx context.Context, s *Server, clientRe
 		maybeApplied = maybeApplied || !e.Definite()
 		if e.Reason == rpc.ReasonUnreachable && !maybeApplied && time.Now().After(electionEnds) {
 			return r, err // no election took place, so other nodes may still reach the leader
+		}
+		if e.Reason == rpc.ReasonNoLeader && !maybeApplied && limited && time.Until(answerBy) < wait {
+			return r, err // the caller learns why, instead of only that its deadline has passed
 		}
 		if isLeaderLost(e.Reason) && ctx.Err() == nil && s.shouldRetry(maybeApplied && !clientRetries) {
 			coordinator.Pause(ctx, wait/2+rand.N(wait/2))
@@ -93,6 +100,8 @@ func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method st
 	}
 	id, leaderCtx := s.leader.follow(s.Replica)
 	switch {
+	case id == "" && s.Replica.Waiting() != "":
+		return nil, rpc.Errorf(rpc.ReasonNoLeader, "%s", s.Replica.Waiting())
 	case id == "":
 		return nil, rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is in progress, or no quorum answers", s.Cluster.NodeID)
 	case id == s.Cluster.NodeID:

@@ -35,6 +35,7 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		Node: st.NodeID, Role: st.Role, Term: st.Term, Leader: st.LeaderID, Ready: s.Coordinator.Leadership() != nil,
 		AppliedIndex: st.AppliedIndex, CommitIndex: st.CommitIndex, LastIndex: st.LastIndex,
 		Version: s.Version, ContactSeconds: st.LastContact.Seconds(), DiskLow: s.DiskLow(),
+		Waiting:        s.Replica.Waiting(),
 		IdPrefix:       access.CallerOf(ctx).IDPrefix(),
 		ClusterVersion: s.Replica.Version(), MaxClusterVersion: fsm.MaxVersion,
 	}

@@ -48,7 +48,7 @@ A cluster on one machine needs no init.`,
 		for _, n := range nodes {
 			fmt.Fprintf(a.stdout, "Copy node-%[1]s.pem and node-%[1]s.yaml to %[2]s and run there:\n  concordat server --config node-%[1]s.yaml --data-dir DIR\n", n.Name, n.Hosts[0])
 		}
-		_, err = fmt.Fprintf(a.stdout, "\nThen, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
+		_, err = fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster bootstrap\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
 		return err
 	}
 	return cmd

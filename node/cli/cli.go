@@ -73,6 +73,7 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 4 the cluster is unavailable, or the outcome is unknown (the transaction id is printed).`,
 		Example: `  concordat demo
   concordat server --id n1 --data-dir data/n1 --peers n1=127.0.0.1:7101
+  concordat cluster bootstrap
   concordat participant kv --name seats --data-dir data/seats --listen 127.0.0.1:7301
   concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'`,
 	},

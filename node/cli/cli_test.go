@@ -112,7 +112,7 @@ func TestResultsThatAreNotJSONAreMarked(t *testing.T) {
 
 func TestStatusShowsMembersWithoutAddress(t *testing.T) {
 	startFakeNode(t, &fakeNode{})
-	if r := run(t, "cluster", "status").want(t, exitDone); !strings.Contains(r.stdout, "n2") {
+	if r := run(t, "cluster", "status").want(t, exitUnavailable); !strings.Contains(r.stdout, "n2") {
 		t.Errorf("got %s", r.stdout)
 	}
 }
@@ -123,10 +123,10 @@ func TestLeaderOutOfReach(t *testing.T) {
 		Node: "n1", Leader: "n2", Nodes: []*pb.NodeInfo{{Id: "n2", RpcAddress: "n2:7001"}},
 	}}
 	leader := client.NodeStatus{Address: "n2:7001", Err: rpc.Errorf(rpc.ReasonUnreachable, "n2:7001 cannot be reached: no such host")}
-	for known, want := range map[string]string{"n2": "n2 is the leader but cannot be reached", "": "NO LEADER"} {
+	for known, want := range map[string]string{"n2": "n2 is the leader but cannot be reached", "": "NO_LEADER"} {
 		follower.Status.Leader = known
 		s, err := newClusterStatus([]client.NodeStatus{follower, leader})
-		if got := s.text().String(); err != nil || !strings.Contains(got, want) || !strings.HasSuffix(got, "\nn2:7001 cannot be reached: no such host\n") {
+		if got := s.text().String(); err != nil || !strings.Contains(got+fmt.Sprint(s.problem()), want) || !strings.HasSuffix(got, "\nn2:7001 cannot be reached: no such host\n") {
 			t.Errorf("%s%v\nwant %q and why n2 does not answer", got, err, want)
 		}
 	}

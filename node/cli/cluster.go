@@ -24,10 +24,28 @@ import (
 func newClusterCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:     "cluster",
-		Short:   "Inspect the cluster, change its members and transfer its leadership",
+		Short:   "Create and inspect the cluster, change its members and transfer its leadership",
 		Example: "  concordat cluster status\n  concordat cluster members",
-	}, newClusterStatusCommand(a), newClusterMembersCommand(a), newClusterTransferCommand(a),
+	}, newClusterBootstrapCommand(a), newClusterStatusCommand(a), newClusterMembersCommand(a), newClusterTransferCommand(a),
 		newClusterJoinCommand(a), newClusterReplaceCommand(a), newClusterRemoveCommand(a), newClusterRecoverCommand(a))
+}
+
+func newClusterBootstrapCommand(a *app) *cobra.Command {
+	return a.query(a.audited(&cobra.Command{
+		Use:   "bootstrap",
+		Short: "Create a new cluster, once",
+		Long: `Make the waiting nodes a cluster. Start them first, with empty data directories and the
+same --peers. The command waits up to --deadline for all of them, and for a leader.
+
+It changes nothing if a node in --nodes or --peers does not answer, or belongs to a
+cluster. If it is interrupted, run it again. Do not let a supervisor run it: if all
+nodes had lost their data, it would create an empty cluster in the place of yours.`,
+		Example: `  concordat cluster bootstrap
+  concordat cluster bootstrap --config concordat-cluster/admin.yaml --deadline 5m`,
+	}), func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
+		resp, err := c.Bootstrap(ctx)
+		return show(resp, line("Created cluster %s with the members %s.", resp.GetClusterId(), strings.Join(resp.GetMembers(), ", "))), err
+	})
 }
 
 // clusterStatus holds the status that each node reports, and what follows from them for the whole cluster.
@@ -51,10 +69,10 @@ func newClusterStatus(nodes []client.NodeStatus) (*clusterStatus, error) {
 			continue
 		}
 		st := n.Status
-		answered[st.GetNode()] = true
+		answered[st.GetNode()] = st.GetWaiting() == ""
 		s.alerts += len(st.GetAlerts())
 		s.commitIndex = max(s.commitIndex, st.GetCommitIndex(), st.GetAppliedIndex())
-		better := st.GetAppliedIndex() > s.best.GetAppliedIndex()
+		better := st.GetAppliedIndex() > s.best.GetAppliedIndex() || s.best.GetWaiting() != ""
 		if st.GetReady() || s.best.GetReady() {
 			better = st.GetReady() && (!s.best.GetReady() || st.GetTerm() > s.best.GetTerm())
 		}
@@ -77,6 +95,29 @@ func newClusterStatus(nodes []client.NodeStatus) (*clusterStatus, error) {
 	return s, nil
 }
 
+// problem returns an error unless the nodes are one cluster with a leader.
+func (s *clusterStatus) problem() error {
+	nodesOf := map[string][]string{}
+	for _, n := range s.nodes {
+		if id := n.Status.GetClusterId(); id != "" {
+			nodesOf[id] = append(nodesOf[id], n.Status.GetNode()+" at "+n.Address)
+		}
+	}
+	var clusters []string
+	for _, id := range slices.Sorted(maps.Keys(nodesOf)) {
+		clusters = append(clusters, fmt.Sprintf("%s to cluster %s", strings.Join(nodesOf[id], ", "), id))
+	}
+	switch {
+	case len(clusters) > 1:
+		return rpc.Errorf(rpc.ReasonWrongCluster, "the nodes belong to different clusters: %s; remove the nodes of the wrong one from --nodes", strings.Join(clusters, "; "))
+	case s.best.GetWaiting() != "":
+		return rpc.Errorf(rpc.ReasonNoLeader, "no node that responds belongs to a cluster")
+	case s.leader == "":
+		return rpc.Errorf(rpc.ReasonNoLeader, "no transaction can be decided until a majority of the nodes can reach each other")
+	}
+	return nil
+}
+
 // lag returns the number of committed entries that a node has not applied.
 func (s *clusterStatus) lag(st *pb.StatusResponse) uint64 {
 	return s.commitIndex - st.GetAppliedIndex()
@@ -92,11 +133,17 @@ func newClusterStatusCommand(a *app) *cobra.Command {
 the others. LAG is the number of committed log entries that a node has not applied.
 
 PREPARING counts undecided transactions. DECIDED counts decided transactions that some
-participant has not applied yet. Exit status: 4 if no node responds.`,
+participant has not applied yet.
+
+Exit status: 4 if no node responds or no leader is known; 1 if the nodes belong to
+different clusters.`,
 		Example: `  concordat cluster status
   concordat cluster status --nodes 127.0.0.1:7002 -o json`,
 	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
 		s, err := newClusterStatus(c.StatusAll(ctx))
+		if err == nil {
+			err = s.problem()
+		}
 		var nodes []any
 		for _, n := range s.nodes {
 			if n.Err != nil {
@@ -128,6 +175,10 @@ func (s *clusterStatus) text() *text {
 		if st.GetReady() {
 			role += ", ready"
 		}
+		if st.GetWaiting() != "" {
+			t.row(st.GetNode(), n.Address, "waiting")
+			continue
+		}
 		t.row(st.GetNode(), n.Address, role, st.GetTerm(), st.GetAppliedIndex(), s.lag(st),
 			st.GetPreparing(), st.GetDeciding(), st.GetFinished(), st.GetNeedsOperator(), len(st.GetAlerts()))
 	}
@@ -141,15 +192,15 @@ func (s *clusterStatus) text() *text {
 	}
 	t.line("%d unfinished transactions (%d not decided, %d decided and not applied everywhere), %d need an operator, %d alerts",
 		s.unfinished(), s.best.GetPreparing(), s.best.GetDeciding(), s.best.GetNeedsOperator(), s.alerts)
-	switch {
-	case s.leader == "":
-		t.line("NO LEADER: no transaction can be decided until a majority of the nodes can reach each other")
-	case s.leaderUnreachable:
+	if s.leaderUnreachable {
 		t.line("%s is the leader but cannot be reached from here; the other nodes forward requests to it", s.leader)
 	}
 	for _, n := range s.nodes {
 		if n.Err != nil {
 			t.line("%s", rpc.FromError(n.Err).Message)
+		}
+		if waiting := n.Status.GetWaiting(); waiting != "" {
+			t.line("%s", waiting)
 		}
 		for _, alert := range n.Status.GetAlerts() {
 			t.line("ALERT %s: %s", n.Status.GetNode(), alert)
@@ -184,7 +235,11 @@ func (s *clusterStatus) members() []*member {
 		byID[id] = cmp.Or(byID[id], &member{ID: id})
 		return byID[id]
 	}
-	for _, n := range s.nodes {
+	stranger := func(st *pb.StatusResponse) bool {
+		return st.GetWaiting() != "" || st.GetClusterId() != "" && st.GetClusterId() != s.best.GetClusterId()
+	}
+	nodes := slices.DeleteFunc(slices.Clone(s.nodes), func(n client.NodeStatus) bool { return stranger(n.Status) })
+	for _, n := range nodes {
 		for _, info := range n.Status.GetNodes() {
 			m := of(info.GetId())
 			m.Voter = m.Voter || info.GetVoter()
@@ -193,7 +248,7 @@ func (s *clusterStatus) members() []*member {
 			m.HTTPAddress = cmp.Or(m.HTTPAddress, info.GetHttpAddress())
 		}
 	}
-	for _, n := range s.nodes {
+	for _, n := range nodes {
 		if n.Err != nil {
 			errorAt[n.Address] = errorInfoOf(n.Err)
 			continue

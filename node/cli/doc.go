@@ -14,7 +14,7 @@
 //	submit.go       tx submit
 //	tx.go           tx get, abort, resolve, retry, explain
 //	list.go         tx list, watch
-//	cluster.go      cluster status, members, transfer, remove, recover
+//	cluster.go      cluster bootstrap, status, members, transfer, remove, recover
 //	registry.go     participants list, add, remove, accept-instance
 //	data.go         what participants store: kv get, participants census
 //	conform.go      participants conform

@@ -169,6 +169,10 @@ func examineNodes(sum *clusterStatus) (list []finding) {
 		st := n.Status
 		about := "node/" + st.GetNode()
 		list = append(list, finding{about, levelFine, "reachable", "answers at " + n.Address, ""})
+		if st.GetWaiting() != "" {
+			list = append(list, finding{about, levelBroken, "cluster", "belongs to no cluster", st.GetWaiting()})
+			continue
+		}
 		if st.GetClusterId() != sum.best.GetClusterId() && st.GetClusterId() != "" {
 			list = append(list, finding{about, levelBroken, "cluster", "belongs to cluster " + st.GetClusterId() + ", the others to " + sum.best.GetClusterId(), "remove its address from --nodes, or, if it should be in this cluster, restart it with its own --data-dir"})
 		}

@@ -28,11 +28,11 @@ func newServerCommand(a *app) *cobra.Command {
 	return a.nodeCommand(&cobra.Command{
 		Use:   "server --id ID --data-dir DIR --peers ID=host:port,…",
 		Short: "Run one coordinator node",
-		Long: `Run one coordinator node. Start the nodes of a new cluster with the same --peers;
---id selects this node's entry. Later, --peers only says where the nodes are now, and an
-empty node that is not a member joins them. A cluster of three nodes tolerates the
-loss of one. On Ctrl-C or SIGTERM the node transfers its leadership and
-shuts down gracefully.
+		Long: `Run one coordinator node. Start the nodes of a new cluster with the same --peers, and
+run 'concordat cluster bootstrap' once; until then they wait. --id selects this node's
+entry. Later, --peers only says where the nodes are now, and an empty node that is not a
+member joins them. A cluster of three nodes tolerates the loss of one. On Ctrl-C or
+SIGTERM the node transfers its leadership and shuts down gracefully.
 
 All ports use TLS. If all nodes run on this machine, they create their credentials in the
 user's configuration directory. For several machines, see 'concordat init'.`,

@@ -89,6 +89,7 @@ type Cluster struct {
 	cfg          Config
 	relays       *relays     // unused unless Relayed
 	reservations []io.Closer // of the ports
+	created      bool        // Ready has run the bootstrap
 }
 
 // Start starts the nodes and participants and waits until they are ready or ctx is done. On error it stops all
@@ -292,10 +293,18 @@ func (c *Cluster) Client() (*client.Client, error) {
 	return client.New(c.Addresses(), rpc.WithCredentials(creds))
 }
 
-// Ready waits until a leader is serving and every participant is registered. Its error names what is missing.
+// Ready waits until a leader is serving and every participant is registered. Its first call creates the cluster,
+// unless the nodes' data directories hold one. Its error names what is missing.
 func (c *Cluster) Ready(ctx context.Context) error {
 	missing := "no leader has responded"
 	err := c.waitUntil(ctx, "the cluster and its participants are ready", func(ctx context.Context, cl *client.Client) bool {
+		if !c.created {
+			_, err := cl.Bootstrap(ctx)
+			if c.created = err == nil || rpc.ReasonOf(err) == rpc.ReasonConflictingState; !c.created {
+				missing = "no leader has responded: " + err.Error()
+				return false
+			}
+		}
 		list, err := cl.ListParticipants(ctx)
 		if err != nil {
 			return false

@@ -47,7 +47,33 @@ func (g *Guard) auditCall(ctx context.Context, r *row, req any, handler func() e
 		return rpc.FieldErrorf("reason", "required with force", "none")
 	}
 	record := &pb.AuditRecord{Caller: c.String(), Credential: c.credentialName(), Method: r.name(), Request: requestText(req), Reason: reason}
+	if r.CreatesLog {
+		return g.auditAfter(ctx, record, handler)
+	}
 	return g.Audit(ctx, record, handler)
+}
+
+// auditAfter runs action and, if it succeeds, adds record to the audit log.
+func (g *Guard) auditAfter(ctx context.Context, record *pb.AuditRecord, action func() error) error {
+	if err := g.complete(record); err != nil {
+		return err
+	}
+	if err := action(); err != nil {
+		return err
+	}
+	_ = g.runAndLog(record, func() error { return nil })
+	_, err := g.Leader.RecordAudit(ownContext{ctx}, record)
+	return err
+}
+
+// complete checks and redacts the reason of a record, and sets its id and recorder.
+func (g *Guard) complete(record *pb.AuditRecord) error {
+	reason := record.GetReason()
+	if len(reason) > fsm.MaxReasonBytes || !utf8.ValidString(reason) {
+		return rpc.FieldErrorf("reason", fmt.Sprintf("at most %d bytes of UTF-8", fsm.MaxReasonBytes), "%d bytes", len(reason))
+	}
+	record.Id, record.Recorder, record.Reason = rand.Text(), g.self.String(), redact(reason)
+	return nil
 }
 
 // forwardedByNode reports whether another node has received and audited the call.
@@ -59,12 +85,10 @@ func (g *Guard) forwardedByNode(ctx context.Context) bool {
 // Audit adds record to the audit log, runs action, records its result and returns it. If the record cannot be added
 // before ctx is done, Audit does not run action. It sets the record's id, recorder and result, and redacts its reason.
 func (g *Guard) Audit(ctx context.Context, record *pb.AuditRecord, action func() error) error {
-	reason := record.GetReason()
-	if len(reason) > fsm.MaxReasonBytes || !utf8.ValidString(reason) {
-		return rpc.FieldErrorf("reason", fmt.Sprintf("at most %d bytes of UTF-8", fsm.MaxReasonBytes), "%d bytes", len(reason))
+	if err := g.complete(record); err != nil {
+		return err
 	}
 	ctx = ownContext{ctx}
-	record.Id, record.Recorder, record.Reason = rand.Text(), g.self.String(), redact(reason)
 	if _, err := g.Leader.RecordAudit(ctx, record); err != nil {
 		e := *rpc.FromError(err)
 		if !e.Definite() {

@@ -235,7 +235,7 @@ func TestNoActionWithoutARecord(t *testing.T) {
 	f := newFixture(t, "node/n1")
 	f.down = rpc.Errorf(rpc.ReasonOutcomeUnknown, "the leader was lost")
 	for _, r := range table {
-		if r.Audited && r.Operator != nil {
+		if r.Audited && !r.CreatesLog && r.Operator != nil {
 			f.call(f.from("operator/ann"), strings.TrimPrefix(r.Method, "/concordat.v1."), nil, rpc.ReasonNotReady)
 		}
 	}

@@ -24,6 +24,8 @@ type row struct {
 	NonMembers bool
 	// Audited methods run for an operator or a node only after the audit log has a record of the call.
 	Audited bool
+	// CreatesLog means that no audit log exists before the method has succeeded. Its record is added then.
+	CreatesLog bool
 }
 
 // table has a row for every method. After a change, run 'go test ./rpc/access -update' for docs/security.md.
@@ -46,6 +48,7 @@ var table = []row{
 	{Method: pb.Cluster_RemoveParticipant_FullMethodName, Participant: removesOwnEndpoints, Operator: yes, Audited: true},
 	{Method: pb.Cluster_TransferLeadership_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_Announce_FullMethodName, Node: announcesItself},
+	{Method: pb.Membership_Bootstrap_FullMethodName, Operator: yes, Audited: true, CreatesLog: true},
 	{Method: pb.Membership_AddMember_FullMethodName, Node: addsItself, Audited: true, NonMembers: true},
 	{Method: pb.Membership_RemoveMember_FullMethodName, Node: yes, Operator: yes, Audited: true},
 	{Method: pb.Backups_Create_FullMethodName, Operator: yes, Audited: true},

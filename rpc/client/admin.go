@@ -58,15 +58,25 @@ func (c *Client) StatusAll(ctx context.Context) []NodeStatus {
 		all = append(all, queryAll(ctx, nodes, c.awaitStatus)...)
 	}
 	current := c.Nodes() // without former members
-	all = withoutAliases(slices.DeleteFunc(all, func(n NodeStatus) bool { return !slices.Contains(current, n.Address) }))
+	all = withoutAliases(slices.DeleteFunc(all, func(n NodeStatus) bool { return !slices.Contains(current, n.Address) && !isStranger(n, all) }))
 	slices.SortFunc(all, func(a, b NodeStatus) int { return strings.Compare(a.Address, b.Address) })
 	return all
+}
+
+// isStranger reports whether a node waits with an empty data directory, or another node is of another cluster. Its
+// address may be that of a former member.
+func isStranger(n NodeStatus, all []NodeStatus) bool {
+	id := n.Status.GetClusterId()
+	return n.Status.GetWaiting() != "" || id != "" && slices.ContainsFunc(all, func(other NodeStatus) bool {
+		return other.Status.GetClusterId() != "" && other.Status.GetClusterId() != id
+	})
 }
 
 // withoutAliases keeps one entry for each node that responded. The address that a node announces may differ from
 // the one at which the client reached it.
 func withoutAliases(all []NodeStatus) []NodeStatus {
 	responded := make(map[string]bool) // by id
+	seen := make(map[[2]string]bool)   // by cluster and id
 	announced := make(map[string]string)
 	for _, n := range all {
 		for _, info := range n.Status.GetNodes() {
@@ -75,8 +85,8 @@ func withoutAliases(all []NodeStatus) []NodeStatus {
 	}
 	var unique []NodeStatus
 	for _, n := range all {
-		if id := n.Status.GetNode(); n.Err == nil && !responded[id] {
-			responded[id] = true
+		if key := [2]string{n.Status.GetClusterId(), n.Status.GetNode()}; n.Err == nil && !seen[key] {
+			seen[key], responded[n.Status.GetNode()] = true, true
 			unique = append(unique, n)
 		}
 	}

@@ -11,7 +11,7 @@
 //	identify.go     determines the cluster that the configured nodes belong to
 //	retry.go        backoff, liveness probes, and the choice of the error to return
 //	router.go       tracks the known nodes and the leader
-//	members.go      follows and changes the members
+//	members.go      creates the cluster; follows and changes the members
 //
 // Calls fail with an *rpc.Error. A transaction can also fail with an *AbortError or an *rpc.UnknownOutcome.
 package client

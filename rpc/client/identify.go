@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -73,7 +74,7 @@ func clusterOf(listed []string, statuses []NodeStatus, atLeast int) (string, *rp
 			continue
 		}
 		if id == "" {
-			failure = rpc.Errorf(rpc.ReasonNotReady, "%s has not joined its cluster yet", a.Address)
+			failure = rpc.Errorf(rpc.ReasonNotReady, "%s: %s", a.Address, cmp.Or(a.Status.GetWaiting(), "the node has not heard from a leader yet"))
 			continue
 		}
 		named := slices.Concat(members[id], []string{a.Address}, a.Status.GetFormerAddresses())

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -21,6 +23,37 @@ func (c *Client) refreshLoop(ctx context.Context) {
 			c.statusOf(ctx, distinct(slices.Concat(c.Nodes(), c.listed)))
 		}
 	}
+}
+
+// Bootstrap creates the cluster, or completes an interrupted bootstrap, and waits until ctx is done for nodes that
+// are starting. All nodes that were passed to New, and all their peers, must answer. It fails with CONFLICTING_STATE
+// if one of them belongs to a complete cluster, or if they have different peers.
+func (c *Client) Bootstrap(ctx context.Context) (resp *pb.BootstrapResponse, err error) {
+	err = retry(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) {
+		req, member := &pb.BootstrapRequest{}, ""
+		var silent *rpc.Error
+		for _, n := range queryAll(ctx, c.listed, c.awaitStatus) {
+			if e := rpc.FromError(n.Err); e != nil {
+				silent = rpc.Errorf(e.Reason, "a bootstrap needs all nodes, and %s gives no status: %s", n.Address, e.Message)
+				continue
+			}
+			if req.Nodes = append(req.Nodes, n.Status.GetNode()); n.Status.GetWaiting() == "" {
+				member = n.Address
+			}
+		}
+		call := func(ctx context.Context, conn *rpc.Conn) (err error) {
+			resp, err = pb.NewMembershipClient(conn).Bootstrap(ctx, req)
+			return err
+		}
+		switch {
+		case member != "": // an empty node may not have it among its peers
+			return c.try(ctx, member, auth.AnyNode, call), false
+		case silent != nil:
+			return silent, false
+		}
+		return c.tryNext(ctx, call)
+	})
+	return resp, err
 }
 
 // AddMember adds the calling node to the cluster as a learner.

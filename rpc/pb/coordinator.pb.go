@@ -2057,6 +2057,8 @@ type StatusResponse struct {
 	ContactSeconds float64 `protobuf:"fixed64,19,opt,name=contact_seconds,json=contactSeconds,proto3" json:"contact_seconds,omitempty"`
 	// This node's disk has less free space than its reserve, so it should not lead.
 	DiskLow bool `protobuf:"varint,20,opt,name=disk_low,json=diskLow,proto3" json:"disk_low,omitempty"`
+	// Set while this node has an empty data directory: what it waits for.
+	Waiting string `protobuf:"bytes,47,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	// The gRPC addresses of former members. A client that lists one of them need not call it.
 	FormerAddresses []string `protobuf:"bytes,22,rep,name=former_addresses,json=formerAddresses,proto3" json:"former_addresses,omitempty"`
 	// The prefix that the caller's grant requires of its transaction ids.
@@ -2247,6 +2249,13 @@ func (x *StatusResponse) GetDiskLow() bool {
 		return x.DiskLow
 	}
 	return false
+}
+
+func (x *StatusResponse) GetWaiting() string {
+	if x != nil {
+		return x.Waiting
+	}
+	return ""
 }
 
 func (x *StatusResponse) GetFormerAddresses() []string {
@@ -2985,7 +2994,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\x90\x06\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xaa\x06\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -3013,7 +3022,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x0fcluster_version\x18\x1a \x01(\rR\x0eclusterVersion\x12.\n" +
 	"\x13max_cluster_version\x18\x1b \x01(\rR\x11maxClusterVersion\x12'\n" +
 	"\x0fcontact_seconds\x18\x13 \x01(\x01R\x0econtactSeconds\x12\x19\n" +
-	"\bdisk_low\x18\x14 \x01(\bR\adiskLow\x12)\n" +
+	"\bdisk_low\x18\x14 \x01(\bR\adiskLow\x12\x18\n" +
+	"\awaiting\x18/ \x01(\tR\awaiting\x12)\n" +
 	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\x12\x1b\n" +
 	"\tid_prefix\x18& \x01(\tR\bidPrefix\"\xe6\x02\n" +
 	"\x0fParticipantInfo\x12\x12\n" +

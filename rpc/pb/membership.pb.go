@@ -21,6 +21,103 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type BootstrapRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ids of up to 32 nodes that must be among the members.
+	Nodes         []string `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BootstrapRequest) Reset() {
+	*x = BootstrapRequest{}
+	mi := &file_concordat_v1_membership_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BootstrapRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BootstrapRequest) ProtoMessage() {}
+
+func (x *BootstrapRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_membership_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BootstrapRequest.ProtoReflect.Descriptor instead.
+func (*BootstrapRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *BootstrapRequest) GetNodes() []string {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+type BootstrapResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Members       []string               `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BootstrapResponse) Reset() {
+	*x = BootstrapResponse{}
+	mi := &file_concordat_v1_membership_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BootstrapResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BootstrapResponse) ProtoMessage() {}
+
+func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_membership_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BootstrapResponse.ProtoReflect.Descriptor instead.
+func (*BootstrapResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *BootstrapResponse) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *BootstrapResponse) GetMembers() []string {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
 type AddMemberRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -37,7 +134,7 @@ type AddMemberRequest struct {
 
 func (x *AddMemberRequest) Reset() {
 	*x = AddMemberRequest{}
-	mi := &file_concordat_v1_membership_proto_msgTypes[0]
+	mi := &file_concordat_v1_membership_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -49,7 +146,7 @@ func (x *AddMemberRequest) String() string {
 func (*AddMemberRequest) ProtoMessage() {}
 
 func (x *AddMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_membership_proto_msgTypes[0]
+	mi := &file_concordat_v1_membership_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -62,7 +159,7 @@ func (x *AddMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddMemberRequest.ProtoReflect.Descriptor instead.
 func (*AddMemberRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{0}
+	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *AddMemberRequest) GetNode() string {
@@ -104,7 +201,7 @@ type AddMemberResponse struct {
 
 func (x *AddMemberResponse) Reset() {
 	*x = AddMemberResponse{}
-	mi := &file_concordat_v1_membership_proto_msgTypes[1]
+	mi := &file_concordat_v1_membership_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -116,7 +213,7 @@ func (x *AddMemberResponse) String() string {
 func (*AddMemberResponse) ProtoMessage() {}
 
 func (x *AddMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_membership_proto_msgTypes[1]
+	mi := &file_concordat_v1_membership_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -129,7 +226,7 @@ func (x *AddMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddMemberResponse.ProtoReflect.Descriptor instead.
 func (*AddMemberResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{1}
+	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *AddMemberResponse) GetClusterId() string {
@@ -160,7 +257,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_concordat_v1_membership_proto_msgTypes[2]
+	mi := &file_concordat_v1_membership_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -172,7 +269,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_membership_proto_msgTypes[2]
+	mi := &file_concordat_v1_membership_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -185,7 +282,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{2}
+	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RemoveMemberRequest) GetNode() string {
@@ -219,7 +316,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_concordat_v1_membership_proto_msgTypes[3]
+	mi := &file_concordat_v1_membership_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -231,7 +328,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_membership_proto_msgTypes[3]
+	mi := &file_concordat_v1_membership_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -244,7 +341,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{3}
+	return file_concordat_v1_membership_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RemoveMemberResponse) GetPending() bool {
@@ -258,7 +355,13 @@ var File_concordat_v1_membership_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_membership_proto_rawDesc = "" +
 	"\n" +
-	"\x1dconcordat/v1/membership.proto\x12\fconcordat.v1\"\x84\x01\n" +
+	"\x1dconcordat/v1/membership.proto\x12\fconcordat.v1\"(\n" +
+	"\x10BootstrapRequest\x12\x14\n" +
+	"\x05nodes\x18\x01 \x03(\tR\x05nodes\"L\n" +
+	"\x11BootstrapResponse\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
+	"\amembers\x18\x02 \x03(\tR\amembers\"\x84\x01\n" +
 	"\x10AddMemberRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12!\n" +
 	"\fraft_address\x18\x02 \x01(\tR\vraftAddress\x12\x1a\n" +
@@ -274,9 +377,10 @@ const file_concordat_v1_membership_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12#\n" +
 	"\rjoined_before\x18\x03 \x01(\x04R\fjoinedBefore\"0\n" +
 	"\x14RemoveMemberResponse\x12\x18\n" +
-	"\apending\x18\x01 \x01(\bR\apending2\xb1\x01\n" +
+	"\apending\x18\x01 \x01(\bR\apending2\xff\x01\n" +
 	"\n" +
 	"Membership\x12L\n" +
+	"\tBootstrap\x12\x1e.concordat.v1.BootstrapRequest\x1a\x1f.concordat.v1.BootstrapResponse\x12L\n" +
 	"\tAddMember\x12\x1e.concordat.v1.AddMemberRequest\x1a\x1f.concordat.v1.AddMemberResponse\x12U\n" +
 	"\fRemoveMember\x12!.concordat.v1.RemoveMemberRequest\x1a\".concordat.v1.RemoveMemberResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
 
@@ -292,20 +396,24 @@ func file_concordat_v1_membership_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_membership_proto_rawDescData
 }
 
-var file_concordat_v1_membership_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_concordat_v1_membership_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_concordat_v1_membership_proto_goTypes = []any{
-	(*AddMemberRequest)(nil),     // 0: concordat.v1.AddMemberRequest
-	(*AddMemberResponse)(nil),    // 1: concordat.v1.AddMemberResponse
-	(*RemoveMemberRequest)(nil),  // 2: concordat.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil), // 3: concordat.v1.RemoveMemberResponse
+	(*BootstrapRequest)(nil),     // 0: concordat.v1.BootstrapRequest
+	(*BootstrapResponse)(nil),    // 1: concordat.v1.BootstrapResponse
+	(*AddMemberRequest)(nil),     // 2: concordat.v1.AddMemberRequest
+	(*AddMemberResponse)(nil),    // 3: concordat.v1.AddMemberResponse
+	(*RemoveMemberRequest)(nil),  // 4: concordat.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil), // 5: concordat.v1.RemoveMemberResponse
 }
 var file_concordat_v1_membership_proto_depIdxs = []int32{
-	0, // 0: concordat.v1.Membership.AddMember:input_type -> concordat.v1.AddMemberRequest
-	2, // 1: concordat.v1.Membership.RemoveMember:input_type -> concordat.v1.RemoveMemberRequest
-	1, // 2: concordat.v1.Membership.AddMember:output_type -> concordat.v1.AddMemberResponse
-	3, // 3: concordat.v1.Membership.RemoveMember:output_type -> concordat.v1.RemoveMemberResponse
-	2, // [2:4] is the sub-list for method output_type
-	0, // [0:2] is the sub-list for method input_type
+	0, // 0: concordat.v1.Membership.Bootstrap:input_type -> concordat.v1.BootstrapRequest
+	2, // 1: concordat.v1.Membership.AddMember:input_type -> concordat.v1.AddMemberRequest
+	4, // 2: concordat.v1.Membership.RemoveMember:input_type -> concordat.v1.RemoveMemberRequest
+	1, // 3: concordat.v1.Membership.Bootstrap:output_type -> concordat.v1.BootstrapResponse
+	3, // 4: concordat.v1.Membership.AddMember:output_type -> concordat.v1.AddMemberResponse
+	5, // 5: concordat.v1.Membership.RemoveMember:output_type -> concordat.v1.RemoveMemberResponse
+	3, // [3:6] is the sub-list for method output_type
+	0, // [0:3] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
@@ -322,7 +430,7 @@ func file_concordat_v1_membership_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_membership_proto_rawDesc), len(file_concordat_v1_membership_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

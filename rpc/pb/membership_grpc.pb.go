@@ -19,6 +19,7 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
+	Membership_Bootstrap_FullMethodName    = "/concordat.v1.Membership/Bootstrap"
 	Membership_AddMember_FullMethodName    = "/concordat.v1.Membership/AddMember"
 	Membership_RemoveMember_FullMethodName = "/concordat.v1.Membership/RemoveMember"
 )
@@ -27,9 +28,13 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Membership changes the nodes of the cluster (docs/membership.md). Any node forwards the calls to the leader.
+// Membership creates the cluster and changes its nodes (docs/membership.md). Any node forwards a change to the leader.
 // An unsafe change fails with CONFLICTING_STATE.
 type MembershipClient interface {
+	// Bootstrap creates a cluster of the called node's peers, or completes an interrupted bootstrap. It fails with
+	// CONFLICTING_STATE if a peer belongs to a complete cluster or lists other peers. Repeat it after NOT_READY, and
+	// after NOT_LEADER at the node that the error names.
+	Bootstrap(ctx context.Context, in *BootstrapRequest, opts ...grpc.CallOption) (*BootstrapResponse, error)
 	// AddMember adds the calling node as a learner, before it starts with an empty log. It fails with ID_REUSED if a
 	// voter that does not respond has the id, unless the request replaces that voter.
 	AddMember(ctx context.Context, in *AddMemberRequest, opts ...grpc.CallOption) (*AddMemberResponse, error)
@@ -43,6 +48,16 @@ type membershipClient struct {
 
 func NewMembershipClient(cc grpc.ClientConnInterface) MembershipClient {
 	return &membershipClient{cc}
+}
+
+func (c *membershipClient) Bootstrap(ctx context.Context, in *BootstrapRequest, opts ...grpc.CallOption) (*BootstrapResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BootstrapResponse)
+	err := c.cc.Invoke(ctx, Membership_Bootstrap_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func (c *membershipClient) AddMember(ctx context.Context, in *AddMemberRequest, opts ...grpc.CallOption) (*AddMemberResponse, error) {
@@ -69,9 +84,13 @@ func (c *membershipClient) RemoveMember(ctx context.Context, in *RemoveMemberReq
 // All implementations must embed UnimplementedMembershipServer
 // for forward compatibility.
 //
-// Membership changes the nodes of the cluster (docs/membership.md). Any node forwards the calls to the leader.
+// Membership creates the cluster and changes its nodes (docs/membership.md). Any node forwards a change to the leader.
 // An unsafe change fails with CONFLICTING_STATE.
 type MembershipServer interface {
+	// Bootstrap creates a cluster of the called node's peers, or completes an interrupted bootstrap. It fails with
+	// CONFLICTING_STATE if a peer belongs to a complete cluster or lists other peers. Repeat it after NOT_READY, and
+	// after NOT_LEADER at the node that the error names.
+	Bootstrap(context.Context, *BootstrapRequest) (*BootstrapResponse, error)
 	// AddMember adds the calling node as a learner, before it starts with an empty log. It fails with ID_REUSED if a
 	// voter that does not respond has the id, unless the request replaces that voter.
 	AddMember(context.Context, *AddMemberRequest) (*AddMemberResponse, error)
@@ -87,6 +106,9 @@ type MembershipServer interface {
 // pointer dereference when methods are called.
 type UnimplementedMembershipServer struct{}
 
+func (UnimplementedMembershipServer) Bootstrap(context.Context, *BootstrapRequest) (*BootstrapResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Bootstrap not implemented")
+}
 func (UnimplementedMembershipServer) AddMember(context.Context, *AddMemberRequest) (*AddMemberResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AddMember not implemented")
 }
@@ -112,6 +134,24 @@ func RegisterMembershipServer(s grpc.ServiceRegistrar, srv MembershipServer) {
 		t.testEmbeddedByValue()
 	}
 	s.RegisterService(&Membership_ServiceDesc, srv)
+}
+
+func _Membership_Bootstrap_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BootstrapRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MembershipServer).Bootstrap(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Membership_Bootstrap_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MembershipServer).Bootstrap(ctx, req.(*BootstrapRequest))
+	}
+	return interceptor(ctx, in, info, handler)
 }
 
 func _Membership_AddMember_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
@@ -157,6 +197,10 @@ var Membership_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "concordat.v1.Membership",
 	HandlerType: (*MembershipServer)(nil),
 	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Bootstrap",
+			Handler:    _Membership_Bootstrap_Handler,
+		},
 		{
 			MethodName: "AddMember",
 			Handler:    _Membership_AddMember_Handler,

@@ -2,9 +2,11 @@ package crash
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"path/filepath"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
@@ -40,7 +42,13 @@ func (h *harness) firstStart(c testCase) {
 			h.Restart(p)
 		}
 	}
+	ctx, cancel := context.WithTimeout(h.T.Context(), cluster.Patience)
+	var bootstrap sync.WaitGroup
+	bootstrap.Go(func() { _, _ = h.Client.Bootstrap(ctx) }) // the crash interrupts it, and ready completes it
+	defer bootstrap.Wait()
+	defer cancel()
 	dead := h.awaitCrash(first, armed...)
+	cancel()
 	if first != c.point {
 		h.Restart(dead, armedAt(c.point))
 		h.awaitCrash(c.point, dead)

@@ -96,7 +96,7 @@ type service struct {
 	Image, Restart, User string
 	Build                struct{ Context, Dockerfile string }
 	Command, Ports       []string
-	Volumes              []string
+	Volumes, Profiles    []string
 	Secrets              []struct{ Source, Target string }
 	DependsOn            []string `yaml:"depends_on"`
 	Environment          map[string]string
@@ -175,7 +175,9 @@ func TestCompose(t *testing.T) {
 		if err := checkCommand(t, s.Command); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
-		if s.User != image["USER"][0][0] || !s.ReadOnly || s.Restart != "always" || s.StopGracePeriod != "15s" {
+		supervised := s.Restart == "always" && s.StopGracePeriod == "15s"
+		byHand := s.Restart == "no" && len(s.Profiles) > 0
+		if once := slices.Contains(s.Command, "bootstrap"); s.User != image["USER"][0][0] || !s.ReadOnly || once && !byHand || !once && !supervised {
 			t.Errorf("%s: %+v", name, s)
 		}
 		if name != builder && !slices.Contains(s.DependsOn, builder) { // one service builds the image
@@ -213,7 +215,7 @@ func TestComposeRunsACluster(t *testing.T) {
 			}
 			writeFile(t, localize(name, "/run/secrets/"+secret.Target)[0], readFile(t, source))
 		}
-		if !s.isConcordat() {
+		if !s.isConcordat() || len(s.Profiles) > 0 {
 			continue
 		}
 		for variable, value := range s.Environment {
@@ -226,14 +228,19 @@ func TestComposeRunsACluster(t *testing.T) {
 		}
 		run(t, name, localize(name, s.Command...), env[name])
 	}
+	checkHealth := func(name string) ([]byte, error) {
+		cmd := exec.CommandContext(t.Context(), cluster.Program("concordat"), localize(name, f.Services[name].Healthcheck.Test[2:]...)...)
+		cmd.Env = env[name]
+		return cmd.CombinedOutput()
+	}
+	cluster.Eventually(t, cluster.Patience, "a node is unhealthy while it waits", func() bool {
+		out, err := checkHealth(nodes[0])
+		return err != nil && strings.Contains(string(out), "concordat cluster bootstrap")
+	})
+	shell(t, dir, "concordat "+strings.Join(localize("bootstrap", f.Services["bootstrap"].Command...), " "))
 	expectCommit(t, dir, h.ip(nodes[0])+":7001", participants...)
 	for _, name := range nodes {
-		check := localize(name, f.Services[name].Healthcheck.Test[2:]...)
-		cluster.Eventually(t, cluster.Patience, name+" is healthy", func() bool {
-			cmd := exec.CommandContext(t.Context(), cluster.Program("concordat"), check...)
-			cmd.Env = env[name]
-			return cmd.Run() == nil
-		})
+		cluster.Eventually(t, cluster.Patience, name+" is healthy", func() bool { _, err := checkHealth(name); return err == nil })
 	}
 	targets := 0
 	for _, job := range readPrometheus(t).Scrape {

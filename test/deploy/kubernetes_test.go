@@ -77,10 +77,15 @@ func (p podSpec) mountPath(t *testing.T, volume string) string {
 	return ""
 }
 
-// readManifests returns the objects of a kind by name.
+// readManifests returns the objects of a kind in manifestFile, by name.
 func readManifests(t *testing.T, kind string) map[string]manifest {
+	return readManifestsOf(t, "concordat.yaml", kind)
+}
+
+// readManifestsOf is like readManifests, for another file of the same directory.
+func readManifestsOf(t *testing.T, file, kind string) map[string]manifest {
 	found := map[string]manifest{}
-	for d := yaml.NewDecoder(strings.NewReader(readFile(t, manifestFile))); ; {
+	for d := yaml.NewDecoder(strings.NewReader(readFile(t, filepath.Join(filepath.Dir(manifestFile), file)))); ; {
 		var m manifest
 		if err := d.Decode(&m); errors.Is(err, io.EOF) {
 			return found
@@ -135,6 +140,13 @@ func TestKubernetesRunsACluster(t *testing.T) {
 		}
 	}
 	h, data := newHosts(t), t.TempDir()
+	mountSecrets := func(host string, pod podSpec) {
+		for _, v := range pod.Volumes {
+			for _, file := range secrets[v.Secret["secretName"]] {
+				writeFile(t, filepath.Join(data, host, pod.mountPath(t, v.Name), filepath.Base(file)), readFile(t, filepath.Join(dir, file)))
+			}
+		}
+	}
 	var probes []string
 	for host, pod := range pods {
 		name, _, _ := strings.Cut(host, ".")
@@ -142,11 +154,7 @@ func TestKubernetesRunsACluster(t *testing.T) {
 			words = strings.Split(strings.ReplaceAll(strings.Join(words, "\n"), "$(POD_NAME)", name), "\n")
 			return h.localize(host, data, slices.Collect(maps.Keys(pods)), words)
 		}
-		for _, v := range pod.Volumes {
-			for _, file := range secrets[v.Secret["secretName"]] {
-				writeFile(t, filepath.Join(data, host, pod.mountPath(t, v.Name), filepath.Base(file)), readFile(t, filepath.Join(dir, file)))
-			}
-		}
+		mountSecrets(host, pod)
 		c := pod.Containers[0]
 		env := []string{"CONCORDAT_PORT=tcp://10.0.0.1:7001", "CONCORDAT_SERVICE_HOST=10.0.0.1", "CONCORDAT_SERVICE_PORT_GRPC=7001"}
 		for _, e := range c.Env {
@@ -157,6 +165,13 @@ func TestKubernetesRunsACluster(t *testing.T) {
 			probes = append(probes, fmt.Sprintf("%s://%s:%s%s", p.HTTPGet.Scheme, h.ip(host), p.HTTPGet.Port, p.HTTPGet.Path))
 		}
 	}
+	job, unnamed := readManifestsOf(t, "bootstrap.yaml", "Job")[""]
+	if !unnamed || len(readManifests(t, "Job")) > 0 {
+		t.Fatal("'kubectl apply' must not be able to run the bootstrap")
+	}
+	mountSecrets("job", job.Spec.Template.Spec)
+	args := h.localize("job", data, slices.Collect(maps.Keys(pods)), job.Spec.Template.Spec.Containers[0].Args)
+	shell(t, dir, "concordat "+strings.Join(args, " "))
 	expectCommit(t, dir, h.ip("concordat-0.concordat")+":7001", "seats")
 	// The kubelet has no certificate and does not verify the server's.
 	kubelet := http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}

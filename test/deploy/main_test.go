@@ -124,20 +124,26 @@ func (h *hosts) localize(host, data string, hosts, words []string) (list []strin
 	return list
 }
 
-var setupCommand = regexp.MustCompile(`(?m)^#   ((concordat|chmod) .*)$`)
+var setupCommand = regexp.MustCompile(`(?m)^#   ((concordat init|concordat cert|chmod) .*)$`)
 
 // setUp runs the commands in the comments of a deployment file that create its credentials, in a new directory.
 func setUp(t *testing.T, text string) (dir string) {
 	t.Helper()
 	dir = t.TempDir()
 	for _, m := range setupCommand.FindAllStringSubmatch(text, -1) {
-		cmd := exec.CommandContext(t.Context(), "sh", "-c", m[1])
-		cmd.Dir, cmd.Env = dir, append(os.Environ(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"))
-		if out, err := cmd.CombinedOutput(); err != nil {
-			t.Fatalf("%s: %v\n%s", m[1], err, out)
-		}
+		shell(t, dir, m[1])
 	}
 	return dir
+}
+
+// shell runs a command line in dir, and expects it to succeed.
+func shell(t *testing.T, dir, line string) {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), "sh", "-c", line)
+	cmd.Dir, cmd.Env = dir, append(os.Environ(), "CONCORDAT_CREDENTIALS=", "PATH="+cluster.Program("")+":"+os.Getenv("PATH"))
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("%s: %v\n%s", line, err, out)
+	}
 }
 
 // writeFile creates a read-only file and its directory.

@@ -74,5 +74,6 @@ func TestUnitsRunACluster(t *testing.T) {
 		command := strings.NewReplacer("%S", state, "${CREDENTIALS_DIRECTORY}", loaded).Replace(u["Service ExecStart"][0])
 		run(t, instance, strings.Fields(command)[1:], []string{"CONCORDAT_CREDENTIALS="}) // unset the test binary's
 	}
+	shell(t, dir, regexp.MustCompile(`concordat cluster bootstrap .*`).FindString(text))
 	expectCommit(t, dir, hosts.ip("10.0.0.1")+":7001", "seats")
 }

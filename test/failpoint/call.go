@@ -106,6 +106,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.KV/Read", "a read"},
 	{"/concordat.v1.KV/Scan", "a read"},
 	{"/concordat.v1.Membership/AddMember", "log entries, covered by the log's points"},
+	{"/concordat.v1.Membership/Bootstrap", "operator command: writes of node.json and the log, covered by their points"},
 	{"/concordat.v1.Membership/RemoveMember", "operator command: log entries, covered by the log's points"},
 	{"/concordat.v1.Participant/AcceptInstance", "operator command: one atomic write to the participant's database"},
 	{"/concordat.v1.Participant/Census", "a read"},

@@ -70,8 +70,10 @@ func newEnv(t testing.TB, o options, participants ...string) *testEnv {
 	}
 	t.Cleanup(env.close)
 	env.startNodes()
-	env.leader()
 	env.client = env.newClient(env.addresses()...)
+	_, err := env.client.Bootstrap(env.ctx())
+	env.must(err)
+	env.leader()
 	for _, name := range participants {
 		env.addParticipant(name, nil)
 	}

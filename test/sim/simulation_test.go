@@ -180,6 +180,8 @@ func (sim *simulation) start() {
 	}
 	all.Wait()
 	sim.client = sim.newClient("h")
+	_, err := sim.client.Bootstrap(sim.within(time.Minute))
+	sim.check(err)
 	for _, host := range sim.participantHosts {
 		if sim.check(sim.processes[host].start()); !sim.failed() {
 			sim.check(sim.register(host))

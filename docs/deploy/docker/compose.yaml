@@ -5,9 +5,11 @@
 #   concordat cert issue participant payments --hosts payments --credentials credentials
 #   concordat cert issue participant profiles --hosts profiles --credentials credentials
 #   concordat cert issue viewer prometheus --credentials credentials
-#   chmod a+r credentials/node-*.pem credentials/participant-*.pem credentials/viewer-*.pem credentials/ca.pem
-#   docker compose up --build
+#   chmod a+r credentials/node-*.pem credentials/participant-*.pem credentials/viewer-*.pem credentials/operator-*.pem credentials/ca.pem
+#   docker compose up --build --detach
+#   docker compose run --rm bootstrap
 #
+# The last command creates the cluster, so run it only the first time. The nodes are unhealthy until then.
 # The containers run as other users and need the chmod; the directory stays private. Ports are published on
 # 127.0.0.1 only.
 name: concordat
@@ -72,6 +74,18 @@ services:
     volumes: ["n3:/data"]
     secrets: [{source: n3, target: credentials}]
 
+  bootstrap:
+    profiles: [bootstrap] # keeps it out of 'docker compose up'
+    image: concordat:local
+    restart: "no"
+    user: "65532:65532"
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    depends_on: [n1, n2, n3]
+    command: ["cluster", "bootstrap", "--credentials", "/run/secrets/credentials", "--nodes", "n1:7001,n2:7001,n3:7001"]
+    secrets: [{source: admin, target: credentials}]
+
   seats:
     <<: *participant
     command: ["participant", "kv", "--name", "seats", "--data-dir", "/data/seats", "--listen", "0.0.0.0:7301",
@@ -132,6 +146,7 @@ secrets:
   n1: {file: credentials/node-n1.pem}
   n2: {file: credentials/node-n2.pem}
   n3: {file: credentials/node-n3.pem}
+  admin: {file: credentials/operator-admin.pem}
   seats: {file: credentials/participant-seats.pem}
   payments: {file: credentials/participant-payments.pem}
   profiles: {file: credentials/participant-profiles.pem}

@@ -5,6 +5,14 @@
 #   kubectl create secret generic concordat --from-file=credentials/node-concordat-0.pem --from-file=credentials/node-concordat-1.pem --from-file=credentials/node-concordat-2.pem
 #   kubectl create secret generic seats --from-file=credentials/participant-seats.pem
 #   kubectl apply -f concordat.yaml
+#
+# The nodes then wait. Create the cluster, once, and take the operator's credentials out of Kubernetes again:
+#
+#   kubectl create secret generic concordat-bootstrap --from-file=credentials/operator-admin.pem
+#   kubectl create -f bootstrap.yaml
+#   kubectl wait job -l app=concordat-bootstrap --for=condition=complete --timeout=10m
+#   kubectl delete job -l app=concordat-bootstrap
+#   kubectl delete secret concordat-bootstrap
 apiVersion: v1
 kind: Service
 metadata: {name: concordat}
