@@ -1,4 +1,4 @@
-// Package dbserver starts private PostgreSQL and MariaDB servers for tests, using node/local/database. It
+// Package dbserver starts private PostgreSQL, MariaDB and MySQL servers for tests, using node/local/database. It
 // installs missing programs or returns an error that names the package; tests fail rather than skip.
 package dbserver
 
@@ -17,7 +17,7 @@ import (
 // Postgres is a private PostgreSQL server.
 type Postgres = database.Postgres
 
-// MariaDB is a private MariaDB server.
+// MariaDB is a private MariaDB or MySQL server.
 type MariaDB = database.MariaDB
 
 // Installed installs both servers if they are missing.

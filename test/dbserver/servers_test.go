@@ -129,3 +129,20 @@ func checkPasswords(t *testing.T, m *MariaDB) {
 		}
 	}
 }
+
+// MariaDB's mysqld is not MySQL. Without MySQL and micromamba, the error says what to install.
+func TestFindMySQL(t *testing.T) {
+	t.Setenv("PATH", t.TempDir())
+	var dirs []string
+	for _, version := range []string{"10.11.14-MariaDB-0+deb12u2", "8.4.2"} {
+		dir := t.TempDir()
+		branchtest.Must(t, os.WriteFile(filepath.Join(dir, "mysqld"), []byte("#!/bin/sh\necho mysqld Ver "+version), 0o755))
+		dirs = append(dirs, dir)
+	}
+	if found, err := findMySQL(t.Context(), dirs); err != nil || filepath.Dir(found) != dirs[1] {
+		t.Errorf("found %q, %v; want the one in %s", found, err, dirs[1])
+	}
+	if _, err := findMySQL(t.Context(), dirs[:1]); err == nil || !strings.Contains(err.Error(), "install MySQL 8.4") {
+		t.Errorf("with only MariaDB: %v", err)
+	}
+}
