@@ -28,7 +28,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo test test-slow test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement bench bench-micro clean
+.PHONY: help build demo test test-slow test-mysql test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement bench bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -51,6 +51,9 @@ test-slow: build ## what test leaves out: crashes, chaos, models, security, the 
 	$(GOTEST) -p 4 -timeout 25m $$(comm -23 <($(GO) list ./... | sort) <($(GO) list $(QUICK) | sort))
 	$(GOTEST) -p 4 -timeout 25m -run '$(VARIANTS)' $$($(GO) list -f '{{.Dir}}' $(QUICK) | while read -r dir; do if grep -qsE '$(VARIANTS:^%=^func %)' "$$dir"/*_test.go; then echo "$$dir"; fi; done)
 	cd test/deploy && $(GOTEST) ./...
+
+test-mysql: build ## the database tests with MySQL instead of MariaDB (uses an installed mysqld, or installs 8.4 with micromamba)
+	$(GOTEST) -timeout 15m ./participant/mysql ./test/databases -mysql
 
 test-bench: ## run every benchmark briefly, to check that it still works
 	cd test/bench && $(GOTEST) -timeout 25m ./...
@@ -100,7 +103,7 @@ INTERACTIVE ?= 10m
 interactive: ## interactive transactions behind a faulty proxy, with kills, for INTERACTIVE: all or nothing
 	$(GOTEST) ./test/interactive -v -timeout 0 -run TestAllOrNothing -duration $(INTERACTIVE)
 
-check: demo test lint test-slow test-bench test-console upgrade race ## lint, every test suite, and a short run of the proofs; CI runs this
+check: demo test lint test-slow test-mysql test-bench test-console upgrade race ## lint, every test suite, and a short run of the proofs; CI runs this
 	$(MAKE) --no-print-directory -j2 prove-all cross
 
 # Five simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash

@@ -315,15 +315,16 @@ func newParticipantMySQLCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mysql --name NAME --dsn DSN --listen host:port",
 		Short: "Run a participant for a MariaDB or MySQL database",
-		Long: `Run a participant for a MariaDB (10.5 or newer, without Galera) or MySQL (5.7.7 or newer)
+		Long: `Run a participant for a MariaDB (10.5 or newer, without Galera) or MySQL (8.0.30 or newer)
 database. The payload of a branch lists SQL statements. "rows" is the number of rows that
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - ? WHERE id = ?", "args": [30, "ann"], "rows": 1}]}
 
-` + allowSQLHelp + `The participant records its branches in four tables named concordat_…. Its user
-needs the privileges to create and write them, and PROCESS. All endpoints of a participant
-must use the same user. Do not connect through a pooler: on MariaDB a prepared branch keeps
-its connection until it is settled. Branches cannot use non-transactional engines like MyISAM.
+` + allowSQLHelp + `The participant records its branches in a second database, concordat_DATABASE, which it
+uses through a role of that name. If they are missing, it prints the statements that create
+them. All endpoints of a participant must use the same user. Do not connect through a
+pooler: a prepared branch keeps its connection until it is settled. Branches cannot use
+non-transactional engines like MyISAM.
 
 ` + restoreHelp,
 		Example: `  CONCORDAT_DSN='bank:secret@tcp(127.0.0.1:3306)/bank' concordat participant mysql --name payments \

@@ -1,6 +1,7 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"strings"
 	"sync"
@@ -40,7 +41,8 @@ func mentions(statement string, names map[string]string) string {
 		return r != '_' && r != '$' && r < 0x80 && (r < '0' || r > '9') && (r < 'a' || r > 'z')
 	})
 	for _, w := range words {
-		if value := names[w]; value != "" {
+		// The server executes /*!50000name*/.
+		if value := cmp.Or(names[w], names[strings.TrimLeft(w, "0123456789")]); value != "" {
 			return value
 		}
 	}
@@ -81,13 +83,18 @@ func (m *Manager) refreshUnsafeTables(ctx context.Context) (map[string]string, e
 }
 
 func (m *Manager) readUnsafeTables(ctx context.Context) (map[string]string, error) {
-	names, err := m.pairs(ctx, "SELECT table_name, CONCAT('table ', table_schema, '.', table_name, ' has the engine ', engine) FROM information_schema.tables"+
+	s, err := m.workSession(ctx) // the server lists only what a session has privileges for
+	if err != nil {
+		return nil, err
+	}
+	defer s.destroy()
+	names, err := pairs(ctx, s.conn, "SELECT table_name, CONCAT('table ', table_schema, '.', table_name, ' has the engine ', engine) FROM information_schema.tables"+
 		" WHERE table_type = 'BASE TABLE' AND engine NOT IN (SELECT engine FROM information_schema.engines WHERE transactions = 'YES' AND xa = 'YES')"+
 		" AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')")
 	if err != nil || len(names) == 0 {
 		return names, err
 	}
-	bodies, err := m.pairs(ctx, "SELECT table_name, view_definition FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')"+
+	bodies, err := pairs(ctx, s.conn, "SELECT table_name, view_definition FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')"+
 		" UNION ALL SELECT event_object_table, action_statement FROM information_schema.triggers"+
 		" UNION ALL SELECT routine_name, COALESCE(routine_definition, '') FROM information_schema.routines WHERE routine_schema NOT IN ('mysql', 'sys')")
 	for found := true; found; {

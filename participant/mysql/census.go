@@ -2,9 +2,7 @@ package mysql
 
 import (
 	"context"
-	"slices"
 	"strconv"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -15,10 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-const (
-	maxCensus = 10_000 // branches
-	maxProbes = 4      // concurrent sessions of probe
-)
+const maxCensus = 10_000 // branches
 
 // Census lists the server's prepared branches and the sessions they block. Ages count from the first listing.
 func (m *Manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
@@ -45,21 +40,16 @@ func (m *Manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
 	return census, nil
 }
 
-// lockWait records that session waits for the transaction blocker. owner is the blocker's session, 0 if
-// detached.
-type lockWait struct {
-	session uint64
-	blocker string
-	owner   uint64
-}
+// lockWait records that session waits for a transaction of the session owner. owner is 0 for a detached branch.
+type lockWait struct{ session, owner uint64 }
 
 // lockWaits returns the query that lists lock waits.
 func (s server) lockWaits() string {
 	waits := "(SELECT requesting_trx_id AS waiter, blocking_trx_id AS blocker FROM information_schema.innodb_lock_waits)"
-	if !s.mariaDB && s.atLeast(8) { // according to MySQL's documentation
+	if !s.mariaDB {
 		waits = "(SELECT requesting_engine_transaction_id AS waiter, blocking_engine_transaction_id AS blocker FROM performance_schema.data_lock_waits)"
 	}
-	return "SELECT DISTINCT w.trx_mysql_thread_id, b.trx_id, b.trx_mysql_thread_id FROM " + waits + " x" +
+	return "SELECT DISTINCT w.trx_mysql_thread_id, b.trx_mysql_thread_id FROM " + waits + " x" +
 		" JOIN information_schema.innodb_trx w ON w.trx_id = x.waiter JOIN information_schema.innodb_trx b ON b.trx_id = x.blocker" +
 		" ORDER BY w.trx_mysql_thread_id"
 }
@@ -73,7 +63,7 @@ func (m *Manager) readLockWaits(ctx context.Context) (waits []lockWait, err erro
 	}
 	defer func() { l.read = time.Now() }()
 	var w lockWait
-	err = each(ctx, m.control, m.server.lockWaits(), []any{&w.session, &w.blocker, &w.owner}, func() error {
+	err = each(ctx, m.control, m.server.lockWaits(), []any{&w.session, &w.owner}, func() error {
 		waits = append(waits, w)
 		return nil
 	})
@@ -83,87 +73,30 @@ func (m *Manager) readLockWaits(ctx context.Context) (waits []lockWait, err erro
 	return waits, err
 }
 
-// blocks returns the sessions that wait for each branch in list. The server reports lock waits by InnoDB
-// transaction id and branches by XID, so the two are matched by the owning session or by a probe.
+// blocks returns the sessions that wait for each branch in list. The server reports lock waits by session and
+// branches by XID, so a branch without a known session can be matched only if it is the only one.
 func (m *Manager) blocks(ctx context.Context, list []xaBranch) ([][]uint64, error) {
 	blocks := make([][]uint64, len(list))
 	waits, err := m.readLockWaits(ctx)
 	if err != nil || len(waits) == 0 {
 		return blocks, err
 	}
-	branch := map[string]int{} // InnoDB transaction id to index in list
-	var detached, foreign []int
+	owned := map[uint64][]int{} // session to indexes in list
 	for i, p := range list {
-		if p.owner != sqlbranch.Ours {
-			foreign = append(foreign, i)
-			continue
-		}
-		owner, err := m.holderOf(ctx, m.lockName(p.ref))
-		if err != nil {
-			return nil, err
-		}
-		if owner == 0 {
-			detached = append(detached, i)
-		}
-		for _, w := range waits {
-			if owner != 0 && w.owner == owner {
-				branch[w.blocker] = i
-			}
-		}
-	}
-	unknown := func() (blockers []string) {
-		for _, w := range waits {
-			if _, known := branch[w.blocker]; !known && w.owner == 0 && !slices.Contains(blockers, w.blocker) {
-				blockers = append(blockers, w.blocker)
-			}
-		}
-		return blockers
-	}
-	for indexes := range slices.Chunk(detached, maxProbes) {
-		if len(unknown()) > 0 {
-			if err := m.probe(ctx, list, indexes, branch); err != nil {
+		var owner uint64
+		if p.owner == sqlbranch.Ours && !m.server.detaches {
+			if owner, err = m.holderOf(ctx, m.lockName(p.ref)); err != nil {
 				return nil, err
 			}
 		}
-	}
-	// A foreign branch can only be matched by elimination.
-	if left := unknown(); len(left) == 1 && len(foreign) == 1 {
-		branch[left[0]] = foreign[0]
+		owned[owner] = append(owned[owner], i)
 	}
 	for _, w := range waits {
-		if i, known := branch[w.blocker]; known {
-			blocks[i] = append(blocks[i], w.session)
+		if i := owned[w.owner]; len(i) == 1 {
+			blocks[i[0]] = append(blocks[i[0]], w.session)
 		}
 	}
 	return blocks, nil
-}
-
-// probe finds the InnoDB transactions of detached branches by requesting their entry locks and reading the
-// blockers.
-func (m *Manager) probe(ctx context.Context, list []xaBranch, indexes []int, branch map[string]int) error {
-	ctx, cancel := context.WithCancel(ctx)
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	defer cancel()
-	probes := map[uint64]int{}
-	for _, i := range indexes {
-		c, err := m.control.Conn(ctx)
-		if err != nil {
-			return err
-		}
-		probes[rawConn(c).session] = i
-		wg.Go(func() {
-			_, _ = c.ExecContext(ctx, "SELECT 1 FROM concordat_entry WHERE "+m.whereID(list[i].ref.ID)+" FOR UPDATE")
-			_ = c.Close()
-		})
-	}
-	waits, err := m.readLockWaits(ctx) // its initial sleep gives the probes time to block
-	for _, w := range waits {
-		if i, probing := probes[w.session]; probing && w.owner == 0 {
-			branch[w.blocker] = i
-		}
-	}
-	return err
 }
 
 // Collectors returns the Manager's metrics. The caller adds the participant label.

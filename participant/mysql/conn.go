@@ -6,19 +6,17 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 	"sync"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// connector wraps the driver's connections in conn.
+// connector wraps the driver's connections in conn. They start in the journal's role.
 type connector struct {
 	driver.Connector
-	instances *sqlbranch.Instances
-	oneUse    bool // the pool closes a connection after its first use
+	m      *Manager
+	oneUse bool // the connections are for branches, and the pool closes each after its first use
 }
 
 func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
@@ -31,16 +29,33 @@ func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
 		return nil, errors.Join(fmt.Errorf("the driver's connection %T lacks a required interface", plain), plain.Close())
 	}
 	c := &conn{driverConn: full, oneUse: k.oneUse}
-	if !k.oneUse {
-		_, err = c.ExecContext(ctx, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED", nil)
-	}
-	if err == nil {
-		c.session, err = c.identify(ctx, k.instances)
-	}
-	if err != nil {
+	if err := k.setUp(ctx, c); err != nil {
 		return nil, errors.Join(err, plain.Close())
 	}
 	return c, nil
+}
+
+func (k *connector) setUp(ctx context.Context, c *conn) (err error) {
+	server := k.m.server
+	statements := []string{"SET ROLE " + server.journal}
+	if k.oneUse {
+		current, err := c.queryText(ctx, "SELECT COALESCE(CURRENT_ROLE(), '')")
+		if err != nil {
+			return err
+		}
+		c.workRoles = server.workRoles(current)
+	} else {
+		statements = append(statements, "USE "+server.journal, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+	}
+	for _, statement := range statements {
+		if _, err := c.ExecContext(ctx, statement, nil); isDenied(err) {
+			return fmt.Errorf("the journal needs a database and a role named %s (%w); %s", server.journal, err, server.setupAdvice())
+		} else if err != nil {
+			return err
+		}
+	}
+	c.session, err = k.m.identify(ctx, c)
+	return err
 }
 
 // driverConn lists the interfaces that the driver's connections implement.
@@ -56,16 +71,30 @@ type driverConn interface {
 	driver.NamedValueChecker
 }
 
-// conn checks every statement of a Work and records the first error, even if the Work ignores it (I4).
+// conn checks every statement of a Work. It records the first error, even if the Work ignores it, and then refuses
+// all further statements (I4).
 type conn struct {
 	driverConn
-	oneUse  bool
-	session uint64 // CONNECTION_ID()
+	oneUse    bool
+	session   uint64 // CONNECTION_ID()
+	workRoles string // see server.workRoles
 
-	mu       sync.Mutex               // guards the fields below
-	check    func(query string) error // nil unless a Work is running
-	failed   error
-	openRows int
+	mu         sync.Mutex               // guards the fields below
+	check      func(query string) error // nil unless a Work is running
+	failed     error
+	unfinished int // statements that are running, and rows that are open; they may yet fail
+}
+
+// queryText returns the first value that query selects.
+func (c *conn) queryText(ctx context.Context, query string) (string, error) {
+	rows, err := c.QueryContext(ctx, query, nil)
+	if err != nil {
+		return "", err
+	}
+	defer rows.Close()
+	row := make([]driver.Value, 1)
+	err = rows.Next(row)
+	return fmt.Sprintf("%s", row[0]), err
 }
 
 // startWork applies check to all statements until endWork.
@@ -80,16 +109,16 @@ func (c *conn) endWork() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.check = nil
-	if c.failed == nil && c.openRows > 0 {
-		return participant.Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows")
+	if c.failed == nil && c.unfinished > 0 {
+		return participant.Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows, or returned while a statement was running")
 	}
 	return c.failed
 }
 
-func (c *conn) hasOpenRows() bool {
+func (c *conn) isBusy() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.openRows > 0
+	return c.unfinished > 0
 }
 
 var errNestedBegin = participant.Abort(pb.Reason_UNSUPPORTED, "the connection is already in a transaction: do not call BeginTx")
@@ -102,51 +131,68 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 	return c.driverConn.BeginTx(ctx, options)
 }
 
-// statement checks query, calls f to execute it, and records the error.
-func statement[T any](c *conn, query string, f func() (T, error)) (result T, err error) {
-	c.mu.Lock()
-	check := c.check
-	c.mu.Unlock()
-	if check != nil {
-		err = check(query)
-	}
-	if err == nil {
-		result, err = f()
-	}
-	c.recordError(err)
-	return result, err
-}
+var errOpenRows = participant.Abort(pb.Reason_APPLICATION, "a statement began while sql.Rows were open: close them first")
 
-func (c *conn) recordError(err error) {
+// admit returns an error if a Work may not run query now.
+func (c *conn) admit(query string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// ErrSkip only makes database/sql fall back to a prepared statement.
-	if c.check != nil && err != nil && c.failed == nil && !errors.Is(err, driver.ErrSkip) {
+	switch {
+	case c.check == nil:
+		return nil
+	case c.failed != nil: // after a deadlock there may be no transaction left, and the statement would commit by itself
+		return fmt.Errorf("not executed, because an earlier statement failed: %w", c.failed)
+	case c.unfinished > 0: // the driver would fail, and database/sql would then wait for the rows
+		return errOpenRows
+	}
+	return c.check(query)
+}
+
+// begin counts a statement or its rows as unfinished until the first call of end.
+func (c *conn) begin() (end func()) {
+	add := func(n int) {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.unfinished += n
+	}
+	add(1)
+	return sync.OnceFunc(func() { add(-1) })
+}
+
+// record returns err, and keeps it if it is the first failure of a Work.
+func (c *conn) record(err error) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	// The driver returns both values unwrapped: EOF ends rows, and ErrSkip asks for a prepared statement.
+	if c.check != nil && c.failed == nil && err != io.EOF && err != driver.ErrSkip {
 		c.failed = err
 	}
+	return err
+}
+
+// statement checks query, calls f to execute it, and records the error.
+func statement[T any](c *conn, query string, f func() (T, error)) (result T, err error) {
+	if err = c.admit(query); err == nil {
+		defer c.begin()()
+		result, err = f()
+	}
+	return result, c.record(err)
 }
 
 // IsValid reports whether the pool may reuse the connection.
 func (c *conn) IsValid() bool { return !c.oneUse && c.driverConn.IsValid() }
 
-// canInterpolate reports whether the driver may inline the arguments. It replaces every question mark, so query
-// must have no string, quoted name or comment that could contain one.
-func canInterpolate(query string, args []driver.NamedValue) bool {
-	return len(args) == 0 || !strings.ContainsAny(query, "'\"`#/\\") && !strings.Contains(query, "--")
+// CheckNamedValue converts an argument. If that fails, so does its statement.
+func (c *conn) CheckNamedValue(v *driver.NamedValue) error {
+	return c.record(c.driverConn.CheckNamedValue(v))
 }
 
 func (c *conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
-	if !canInterpolate(query, args) {
-		return nil, driver.ErrSkip
-	}
 	return statement(c, query, func() (driver.Result, error) { return c.driverConn.ExecContext(ctx, query, args) })
 }
 
 func (c *conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	if !canInterpolate(query, args) {
-		return nil, driver.ErrSkip
-	}
-	return c.rows(statement(c, query, func() (driver.Rows, error) { return c.driverConn.QueryContext(ctx, query, args) }))
+	return statement(c, query, func() (driver.Rows, error) { return c.rows(c.driverConn.QueryContext(ctx, query, args)) })
 }
 
 func (c *conn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
@@ -164,16 +210,34 @@ type stmt struct {
 	query string
 }
 
+var errArguments = errors.New("wrong number of arguments")
+
+// NumInput keeps database/sql from counting the arguments, because conn would not see its error.
+func (s *stmt) NumInput() int { return -1 }
+
+func (s *stmt) checkArguments(args []driver.NamedValue) error {
+	if want := s.Stmt.NumInput(); len(args) != want {
+		return fmt.Errorf("%w: expected %d arguments, got %d", errArguments, want, len(args))
+	}
+	return nil
+}
+
 func (s *stmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
-	return statement(s.c, s.query, func() (driver.Result, error) { return s.Stmt.(driver.StmtExecContext).ExecContext(ctx, args) })
+	return statement(s.c, s.query, func() (driver.Result, error) {
+		if err := s.checkArguments(args); err != nil {
+			return nil, err
+		}
+		return s.Stmt.(driver.StmtExecContext).ExecContext(ctx, args)
+	})
 }
 
 func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
-	return s.c.rows(statement(s.c, s.query, func() (driver.Rows, error) { return s.Stmt.(driver.StmtQueryContext).QueryContext(ctx, args) }))
-}
-
-func (s *stmt) CheckNamedValue(v *driver.NamedValue) error {
-	return s.Stmt.(driver.NamedValueChecker).CheckNamedValue(v)
+	return statement(s.c, s.query, func() (driver.Rows, error) {
+		if err := s.checkArguments(args); err != nil {
+			return nil, err
+		}
+		return s.c.rows(s.Stmt.(driver.StmtQueryContext).QueryContext(ctx, args))
+	})
 }
 
 // driverRows lists the interfaces that the driver's rows implement.
@@ -186,36 +250,25 @@ type driverRows interface {
 	driver.RowsColumnTypeScanType
 }
 
-// rows records errors during iteration, such as a lock timeout between two rows.
+// rows records the errors that follow the first row or result set, as when a procedure fails after a SELECT.
 type rows struct {
 	driverRows
-	c     *conn
-	close func() // decrements openRows once
+	c   *conn
+	end func()
 }
 
 func (c *conn) rows(r driver.Rows, err error) (driver.Rows, error) {
-	full, ok := r.(driverRows)
-	if err != nil || !ok {
-		return r, err
+	if err != nil {
+		return nil, err
 	}
-	count := func(n int) {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.openRows += n
-	}
-	count(1)
-	return &rows{full, c, sync.OnceFunc(func() { count(-1) })}, nil
+	return &rows{r.(driverRows), c, c.begin()}, nil
 }
 
+func (r *rows) Next(dest []driver.Value) error { return r.c.record(r.driverRows.Next(dest)) }
+func (r *rows) NextResultSet() error           { return r.c.record(r.driverRows.NextResultSet()) }
+
+// Close reads the rest of the response.
 func (r *rows) Close() error {
-	r.close()
-	return r.driverRows.Close()
-}
-
-func (r *rows) Next(dest []driver.Value) error {
-	err := r.driverRows.Next(dest)
-	if !errors.Is(err, io.EOF) {
-		r.c.recordError(err)
-	}
-	return err
+	defer r.end()
+	return r.c.record(r.driverRows.Close())
 }

@@ -39,7 +39,7 @@ func (m *Manager) Do(ctx context.Context, fn func(conn *sql.Conn) error) error {
 		return err
 	}
 	defer s.destroy() // rolls back
-	if err := s.exec(ctx, "BEGIN"); err != nil {
+	if err := cmp.Or(s.useWorkRoles(ctx), s.exec(ctx, "BEGIN")); err != nil {
 		return err
 	}
 	s.raw.startWork(m.checkStatement)
@@ -74,14 +74,17 @@ func (m *Manager) Begin(ctx context.Context, t interactive.Transaction) (partici
 	s.xid, s.lock = m.openXID(t.ID, s.nonce), fmt.Sprintf("concordat-open:%x", m.owner.Load().OpenLockKey(t.ID))
 	var free bool
 	// This read precedes XA START so that it does not fix the branch's snapshot.
-	err = s.conn.QueryRowContext(ctx, "SELECT NOT EXISTS (SELECT 1 FROM concordat_entry WHERE "+m.whereID(t.ID)+") AND GET_LOCK('"+s.lock+"', 0)").Scan(&free)
+	err = s.conn.QueryRowContext(ctx, "SELECT NOT EXISTS (SELECT 1 FROM "+m.server.journal+".concordat_entry WHERE "+m.whereID(t.ID)+") AND GET_LOCK('"+s.lock+"', 0)").Scan(&free)
 	if err == nil && !free {
 		s.destroy()
 		return nil, participant.ErrInUse
 	}
 	if err == nil {
 		err = s.exec(ctx, fmt.Sprintf("SET wait_timeout = %d", (t.IdleTimeout+sqlbranch.IdleGrace)/time.Second), "XA START "+s.xid,
-			fmt.Sprintf("INSERT INTO concordat_open VALUES ('%s', %d, '%s', %d)", m.options.Name, t.Priority, t.ID, s.nonce))
+			fmt.Sprintf("INSERT INTO %s.concordat_open VALUES ('%s', %d, '%s', %d)", m.server.journal, m.options.Name, t.Priority, t.ID, s.nonce))
+	}
+	if err == nil {
+		err = s.useWorkRoles(ctx)
 	}
 	if err != nil {
 		s.destroy()
@@ -103,7 +106,7 @@ func (b *openSession) Run(ctx context.Context, operation func() error) (err erro
 	b.raw.startWork(b.m.checkStatement)
 	err = operation()
 	failed := b.raw.endWork()
-	if b.raw.hasOpenRows() {
+	if b.raw.isBusy() {
 		return fmt.Errorf("%w: it did not close its sql.Rows", participant.ErrBroken)
 	}
 	if e, ok := errors.AsType[*mysql.MySQLError](failed); ok && classOf(e).code == pb.Reason_CONFLICT {
@@ -137,7 +140,8 @@ func (b *openSession) setLockWait(ctx context.Context) error {
 
 // Prepare returns only transient errors, so that the retry votes from the journal.
 func (b *openSession) Prepare(ctx context.Context, w participant.Work) (participant.Vote, error) {
-	err := b.exec(ctx, fmt.Sprintf("DELETE FROM concordat_open WHERE %s AND priority = %d AND nonce = %d", b.m.whereID(w.ID), b.priority, b.nonce))
+	err := cmp.Or(b.useJournalRole(ctx), b.exec(ctx, fmt.Sprintf("DELETE FROM %s.concordat_open WHERE %s AND priority = %d AND nonce = %d",
+		b.m.server.journal, b.m.whereID(w.ID), b.priority, b.nonce)))
 	if err != nil {
 		return participant.Vote{}, participant.Transient(err)
 	}

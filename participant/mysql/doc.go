@@ -1,8 +1,8 @@
 // Package mysql makes a MariaDB or MySQL database a participant, using XA transactions.
 //
-// The journal lives in the same database and follows package sqlbranch. A branch also writes its name, session
-// and result to its entry row. Other sessions read them with READ UNCOMMITTED, so most branches need no overlay.
-// Several processes may serve one participant and settle each other's branches. The invariants are:
+// The journal lives in a second database of the server and follows package sqlbranch. A branch also writes its name,
+// session and result to its entry row. Other sessions read them with READ UNCOMMITTED, so most branches need no
+// overlay. Several processes may serve one participant and settle each other's branches. The invariants are:
 //
 //   - I1: a branch counts as committed only when another session reads its entry. MariaDB may acknowledge XA
 //     COMMIT and commit nothing if the branch's session has just ended.
@@ -14,6 +14,8 @@
 //     MariaDB would prepare the branch without that statement.
 //   - I5: a connection serves one branch, so no session state leaks and no later statement joins a branch.
 //   - I6: only a branch's own session is ever killed. It holds a user-level lock named after the branch.
+//   - I7: only a role may use the journal and see other users' sessions. A branch's session drops that role while
+//     the Work runs, and a Work cannot take it back, because SET is not among the statements that it may use.
 //
 // Files:
 //
@@ -29,6 +31,7 @@
 //	open.go          Options, Manager, Open and the DSN
 //	prepare.go       Prepare (start here)
 //	recovery.go      XA RECOVER, Held, Finished and Forget
+//	role.go          the journal's database and role; checks of callers' privileges
 //	server.go        checks of version and settings
 //	session.go       the connection of a branch
 //	statements.go    executes a payload

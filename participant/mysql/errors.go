@@ -21,6 +21,7 @@ const (
 	errTooManyConnections = 1040
 	errDatabaseDenied     = 1044
 	errNotNull            = 1048
+	errNoSuchDatabase     = 1049
 	errTableExists        = 1050
 	errDuplicateKey       = 1062
 	errNoSuchThread       = 1094
@@ -29,9 +30,12 @@ const (
 	errNoSuchTable        = 1146
 	errLockTimeout        = 1205
 	errDeadlock           = 1213
+	errPrivilegeDenied    = 1227
 	errUnknownXID         = 1397 // XAER_NOTA
 	errXARolledBack       = 1402 // XA_RBROLLBACK
 	errDuplicateXID       = 1440 // XAER_DUPID
+	errInvalidRole        = 1959 // MariaDB
+	errRoleNotGranted     = 3530 // MySQL
 )
 
 const (
@@ -71,7 +75,7 @@ var classes = []struct {
 	{class{pb.Reason_UNSUPPORTED, "this statement does not support arguments; " + noRetry}, []uint16{1295}},
 	{class{pb.Reason_UNSUPPORTED, "DDL, COMMIT, ROLLBACK, BEGIN and LOCK TABLES would end the branch's transaction; " + noRetry},
 		[]uint16{1399, 1400, 1422}},
-	{class{pb.Reason_FAILED, grant}, []uint16{errDatabaseDenied, errTableDenied, 1143, 1227, 1370}},
+	{class{pb.Reason_FAILED, grant}, []uint16{errDatabaseDenied, errTableDenied, 1143, errPrivilegeDenied, 1370}},
 	{class{pb.Reason_INVALID, noRetry}, []uint16{1052, 1265, 1366, 1411}}, // an ambiguous column; not a value of the type
 }
 
@@ -100,6 +104,11 @@ func errorNumber(err error) uint16 {
 		return e.Number
 	}
 	return 0
+}
+
+// isDenied reports whether err says that a privilege, role or database is missing.
+func isDenied(err error) bool {
+	return slices.Contains([]uint16{errDatabaseDenied, errNoSuchDatabase, errTableDenied, errPrivilegeDenied, errInvalidRole, errRoleNotGranted}, errorNumber(err))
 }
 
 // voteFor returns the ABORTED vote for a failed, unprepared branch, or an error if the branch should be retried.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/rand"
 	"database/sql"
-	"database/sql/driver"
 	"errors"
 	"fmt"
 	"strconv"
@@ -36,7 +35,7 @@ func (m *Manager) enroll(ctx context.Context) error {
 // branchesOfOthers maps the prepared branches of the database's other participants to their participant's name.
 func (m *Manager) branchesOfOthers(ctx context.Context) (map[string]string, error) {
 	branches := map[string]string{}
-	clusters, err := m.pairs(ctx, "SELECT name, cluster_id FROM concordat_participant")
+	clusters, err := pairs(ctx, m.control, "SELECT name, cluster_id FROM concordat_participant")
 	for name, cluster := range clusters {
 		all, err := m.xaRecover(ctx, m.ownerOf(name, cluster))
 		if err != nil {
@@ -93,24 +92,19 @@ func (m *Manager) bind(ctx context.Context, tx *sql.Tx, b participant.Binding) e
 
 // sqlIdentify returns the session id and a value that distinguishes this server's data from a copy. MySQL has
 // @@server_uuid, which backups omit. MariaDB's @@server_uid depends only on machine and port, so the query adds
-// the creation time of a table file, in UTC. Only MariaDB executes /*M! … */, and only MySQL /*!50700 … */.
+// the creation time of a table file, in UTC. Only MariaDB executes /*M! … */, and only MySQL /*!80000 … */.
 const sqlIdentify = "/*M! SET STATEMENT time_zone = '+00:00' FOR */ SELECT CONCAT_WS(' ', CONNECTION_ID() /*M!101101 , @@server_uid */" +
-	" /*M! , @@datadir, (SELECT create_time FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'concordat_participant') */" +
-	" /*!50700 , @@server_uuid */)"
+	" /*M! , @@datadir, (SELECT create_time FROM information_schema.tables WHERE table_schema = '%s' AND table_name = 'concordat_participant') */" +
+	" /*!80000 , @@server_uuid */)"
 
 // identify returns the session id of c and records which server it reached.
-func (c *conn) identify(ctx context.Context, instances *sqlbranch.Instances) (session uint64, err error) {
-	rows, err := c.QueryContext(ctx, sqlIdentify, nil)
+func (m *Manager) identify(ctx context.Context, c *conn) (session uint64, err error) {
+	text, err := c.queryText(ctx, fmt.Sprintf(sqlIdentify, m.server.journal))
 	if err != nil {
 		return 0, fmt.Errorf("identify the server: %w", err)
 	}
-	defer rows.Close()
-	text := make([]driver.Value, 1)
-	if err := rows.Next(text); err != nil {
-		return 0, fmt.Errorf("identify the server: %w", err)
-	}
-	id, server, _ := strings.Cut(fmt.Sprintf("%s", text[0]), " ")
-	instances.Store(server, "")
+	id, server, _ := strings.Cut(text, " ")
+	m.instances.Store(server, "")
 	return strconv.ParseUint(id, 10, 64)
 }
 
@@ -122,7 +116,7 @@ func (m *Manager) bindInstance(ctx context.Context) error {
 	}
 	defer c.Close()
 	// Identify again: the table may not have existed when the connection was opened.
-	if _, err := rawConn(c).identify(ctx, &m.instances); err != nil {
+	if _, err := m.identify(ctx, rawConn(c)); err != nil {
 		return err
 	}
 	if err := m.readBoundInstance(ctx); err != nil {

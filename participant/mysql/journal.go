@@ -15,7 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Schema lists the statements that create the journal's tables. Open executes them for missing tables.
+// Schema lists the statements that create the journal's tables, in the journal's database. Open executes them for
+// missing tables.
 var Schema = []string{
 	`CREATE TABLE concordat_participant (
   name VARBINARY(64) NOT NULL PRIMARY KEY,
@@ -63,8 +64,8 @@ func (m *Manager) createTables(ctx context.Context) error {
 			_, err = m.control.ExecContext(ctx, statement)
 			switch errorNumber(err) {
 			case errTableDenied, errDatabaseDenied:
-				return fmt.Errorf("table %s is missing and the user may not create it: GRANT CREATE on the database, "+
-					"or create the tables manually (concordat participant mysql --print-schema): %w", table, err)
+				return fmt.Errorf("table %s is missing and the role may not create it: GRANT CREATE ON %[2]s.* TO %[2]s, "+
+					"or create the tables in that database manually (concordat participant mysql --print-schema): %[3]w", table, m.server.journal, err)
 			case errTableExists: // another process was faster
 				err = nil
 			}
@@ -76,7 +77,7 @@ func (m *Manager) createTables(ctx context.Context) error {
 	return nil
 }
 
-// querier is a *sql.DB or a *sql.Tx.
+// querier is a *sql.DB, *sql.Conn or *sql.Tx.
 type querier interface {
 	QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error)
 	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
@@ -98,10 +99,10 @@ func each(ctx context.Context, db querier, query string, dest []any, f func() er
 }
 
 // pairs maps the first column of a query, in lower case, to the second. It joins the values of equal names.
-func (m *Manager) pairs(ctx context.Context, query string) (map[string]string, error) {
+func pairs(ctx context.Context, db querier, query string) (map[string]string, error) {
 	found := map[string]string{}
 	var name, value string
-	return found, each(ctx, m.control, query, []any{&name, &value}, func() error {
+	return found, each(ctx, db, query, []any{&name, &value}, func() error {
 		if name = strings.ToLower(name); found[name] != "" {
 			found[name] += ", "
 		}

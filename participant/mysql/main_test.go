@@ -20,6 +20,8 @@ import (
 // mariaDB is shared, with one database per test. Tests that kill or reconfigure it are not parallel.
 var mariaDB *dbserver.MariaDB
 
+var useMySQL = flag.Bool("mysql", false, "test with MySQL instead of MariaDB")
+
 // Short names for the helpers.
 var (
 	must, eventually                 = branchtest.Must, branchtest.Eventually
@@ -36,14 +38,28 @@ func run(m *testing.M) int {
 	flag.Parse()
 	_ = flag.Set("test.parallel", "9") // the tests mostly wait
 	ramdisk.Use()
+	start := dbserver.StartMariaDB
+	if *useMySQL {
+		start = dbserver.StartMySQL
+	}
 	var err error
-	if mariaDB, err = dbserver.StartMariaDB(context.Background()); err != nil {
+	if mariaDB, err = start(context.Background()); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
 	defer mariaDB.Close()
 	return m.Run()
 }
+
+// either returns the value for the server under test.
+func either[T any](forMariaDB, forMySQL T) T {
+	if mariaDB.IsMySQL() {
+		return forMySQL
+	}
+	return forMariaDB
+}
+
+func databaseOf(dsn string) string { return dsn[strings.LastIndex(dsn, "/")+1:] }
 
 // newDatabase creates a database with an empty counts table.
 func newDatabase(t testing.TB) (dsn string, db *sql.DB) {
@@ -115,6 +131,9 @@ func open(t testing.TB, options Options) *Manager {
 
 // tryOpen returns the error of Open.
 func tryOpen(t testing.TB, options Options) error {
+	if options.Work == nil {
+		options.Work = Statements
+	}
 	m, err := Open(t.Context(), options)
 	if err != nil {
 		return err

@@ -25,21 +25,26 @@ const (
 )
 
 // Work executes one branch on conn and returns its result. A returned error or any failed statement, even an
-// ignored one, aborts the branch. Use participant.Refuse or participant.Conflict to choose the reason.
+// ignored one, aborts the branch, and no statement runs after the first that failed. Use participant.Refuse or
+// participant.Conflict to choose the reason. Work must close its sql.Rows before the next statement and before it returns.
+//
+// conn has the isolation level, roles, variables and driver flags of a new connection to Options.DSN, except that
+// autocommit is on and innodb_lock_wait_timeout is 1 s.
 type Work func(ctx context.Context, conn *sql.Conn, w participant.Work) (result []byte, err error)
 
 // Options configures a Manager. Name and DSN are required.
 type Options struct {
 	// Name is the participant's name. Several participants may share a database.
 	Name string
-	// DSN is the address: user:password@tcp(host:port)/database.
+	// DSN is the address: user:password@tcp(host:port)/database. The journal is in the database concordat_<database>,
+	// and the user must have the role of that name. If not, the error of Open lists the statements that create both.
 	DSN string
 	// Password is called for each new connection. If nil, the password in the DSN is used.
 	Password func(context.Context) (string, error)
 	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Work Work
-	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16. On
-	// MariaDB up to twice as many prepared branches also keep their connections. As many again may be open (see Manager.Do).
+	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16. Up
+	// to twice as many prepared branches also keep their connections. As many again may be open (see Manager.Do).
 	MaxBranches int
 	// NewIncarnation marks the data as restored from a backup (P14). An operator must then accept it.
 	NewIncarnation bool
@@ -51,9 +56,10 @@ type Options struct {
 
 // Manager is a participant.ResourceManager over a MariaDB or MySQL database. It is safe for concurrent use.
 type Manager struct {
-	options Options
-	server  server
-	owner   atomic.Pointer[sqlbranch.Owner]
+	options   Options
+	allowsSQL bool // branches execute their callers' statements
+	server    server
+	owner     atomic.Pointer[sqlbranch.Owner]
 
 	// branches supplies a new connection for each submitted branch, and application for Do. control is for
 	// everything else.
@@ -114,28 +120,39 @@ func (m *Manager) open(ctx context.Context, cfg *mysql.Config) error {
 			return err
 		}
 	}
-	unchanged, err := mysql.NewConnector(cfg)
-	if err != nil {
-		return ErrDSN
+	control, branches := cfg.Clone(), cfg.Clone()
+	control.ClientFoundRows, control.InterpolateParams = true, true
+	if err := control.Apply(mysql.Charset("utf8mb4", "")); err != nil { // interpolation is unsafe in some others
+		return err
 	}
 	if m.options.Work == nil {
 		m.options.Work = sqlbranch.RefusePayload
 	}
-	if sqlbranch.SameFunc(m.options.Work, Statements) {
-		cfg.ParseTime = false // results keep the database's time format
+	if m.allowsSQL = sqlbranch.SameFunc(m.options.Work, Statements); m.allowsSQL {
+		// As in PostgreSQL, rows counts the rows that match, and results have the database's time format.
+		branches.ClientFoundRows, branches.ParseTime = true, false
 	}
 	plain, err := mysql.NewConnector(cfg)
 	if err != nil {
 		return ErrDSN
 	}
-	m.control = sql.OpenDB(&connector{Connector: plain, instances: &m.instances})
-	m.control.SetMaxOpenConns(controlConnections)
-	m.control.SetMaxIdleConns(controlConnections)
-	// The work keeps the isolation level that the database or the DSN gives it.
-	m.branches = sql.OpenDB(&connector{Connector: plain, instances: &m.instances, oneUse: true})
-	m.branches.SetMaxOpenConns(m.branchConnections())
-	m.application = sql.OpenDB(&connector{Connector: unchanged, instances: &m.instances, oneUse: true})
-	m.application.SetMaxOpenConns(m.branchConnections())
+	if m.server, err = readServer(ctx, plain); err != nil {
+		return err
+	}
+	pool := func(cfg *mysql.Config, size int, oneUse bool) *sql.DB {
+		plain, invalid := mysql.NewConnector(cfg)
+		err = errors.Join(err, invalid)
+		db := sql.OpenDB(&connector{Connector: plain, m: m, oneUse: oneUse})
+		db.SetMaxOpenConns(size)
+		db.SetMaxIdleConns(size)
+		return db
+	}
+	m.control = pool(control, controlConnections, false)
+	m.branches = pool(branches, m.branchConnections(), true)
+	m.application = pool(cfg, m.branchConnections(), true)
+	if err != nil {
+		return ErrDSN
+	}
 	if err := m.checkServer(ctx); err != nil {
 		return err
 	}
@@ -204,10 +221,8 @@ func parseDSN(dsn string) (*mysql.Config, error) {
 	if cfg.Params == nil {
 		cfg.Params = map[string]string{}
 	}
+	// XA START fails in an implicit transaction, and lock waits must be short (P12).
 	cfg.Params["autocommit"], cfg.Params["innodb_lock_wait_timeout"] = "1", "1"
-	// Count matched rather than changed rows, as PostgreSQL does.
-	cfg.ClientFoundRows = true
-	cfg.InterpolateParams = true    // half the round trips; see canInterpolate
 	cfg.Logger = &mysql.NopLogger{} // its messages duplicate the returned errors
 	return cfg, nil
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -21,13 +22,12 @@ func TestOpenRefuses(t *testing.T) {
 	dsn, _ := newDatabase(t)
 	db, secret := mariaDB.Admin(), mariaDB.Password()
 	server := "@tcp(" + mariaDB.Address() + ")"
-	name := dsn[strings.LastIndex(dsn, "/")+1:]
-	user := func(n string, grants ...string) string {
-		mustExec(t, db, "CREATE USER "+n+"@'127.0.0.1' IDENTIFIED BY '"+secret+"'")
-		for _, g := range grants {
-			mustExec(t, db, "GRANT "+g+" TO "+n+"@'127.0.0.1'")
-		}
-		return mariaDB.DSN(n, secret, name)
+	name := databaseOf(dsn)
+	// without returns the DSN of a new database whose journal's role lacks a privilege.
+	without := func(privilege string) string {
+		dsn, _ := newDatabase(t)
+		mustExec(t, db, strings.ReplaceAll("REVOKE "+privilege+" FROM {}", "{}", journalName(databaseOf(dsn))))
+		return dsn
 	}
 	for what, test := range map[string]struct {
 		dsn, wantText string
@@ -42,12 +42,12 @@ func TestOpenRefuses(t *testing.T) {
 		"bad option":       {dsn + "?parseTime=" + secret, "must have the form", false},
 		"many statements":  {dsn + "?multiStatements=true", "multiStatements", false},
 		"wrong password":   {strings.Replace(dsn, server, "x"+server, 1), "1045", false},
-		"unknown user":     {"ann:" + secret + server + "/" + name, "1045", false},
+		"unknown user":     {"ann:" + secret + server + "/" + name, either("1045", "Error 1"), false}, // MySQL feigns a random login method
 		"unknown database": {mariaDB.DSN(name, secret, "nowhere"), "104", false},
 		"unknown variable": {dsn + "?colour=1", "1193", false},
-		"no TLS there":     {dsn + "?tls=true", "TLS", false},
-		"no PROCESS":       {user(name+"a", "ALL ON "+name+".*"), "GRANT PROCESS", false},
-		"no CREATE":        {user(name+"b", "PROCESS ON *.*", "SELECT, INSERT ON "+name+".*"), "GRANT CREATE", false},
+		"no TLS there":     {dsn + "?tls=true", either("TLS", "certificate"), false},
+		"no PROCESS":       {without("PROCESS ON *.*"), "GRANT PROCESS", false},
+		"no CREATE":        {without("CREATE ON {}.*"), "GRANT CREATE", false},
 		"refused":          {"x:" + secret + "@tcp(127.0.0.1:1)/db", "refused", true},
 		"no socket yet":    {"x:" + secret + "@unix(/nowhere/socket)/bank", "no such file", true},
 	} {
@@ -73,14 +73,25 @@ func TestOpenRefuses(t *testing.T) {
 func TestSupportedVersions(t *testing.T) {
 	for version, supported := range map[string]bool{
 		"10.4.32-MariaDB": false, "5.5.5-10.3.1-MariaDB-log": false, "10.5.0-MariaDB": true, "10.11.19-MariaDB-0+deb12u1": true, "11.4.2-MariaDB": true,
-		"5.7.6": false, "5.6.51-log": false, "5.7.7": true, "8.0.36": true, "8.4.0-commercial": true,
+		"5.7.44-log": false, "8.0.29": false, "8.0.30": true, "8.4.0-commercial": true,
 	} {
-		if s, err := readVersion(version); err != nil || s.supported() != supported {
-			t.Errorf("version %s: %v, %v; want supported %v", version, s.supported(), err, supported)
+		if _, err := readVersion(version); (err == nil) != supported {
+			t.Errorf("version %s: %v; want supported %v", version, err, supported)
 		}
 	}
 	if _, err := readVersion("ten"); err == nil {
 		t.Error("an invalid version was accepted")
+	}
+}
+
+func TestDiagnoseWarnsOfMySQL9(t *testing.T) {
+	for version, want := range map[string]bool{"8.4.2": false, "9.6.0": true, "11.4.2-MariaDB": false} {
+		s, err := readVersion(version)
+		must(t, err)
+		warns := func(f *pb.Finding) bool { return strings.Contains(f.GetMessage(), "XA RECOVER") }
+		if got := slices.ContainsFunc((&Manager{server: s}).diagnoseSettings(nil), warns); got != want {
+			t.Errorf("%s: warns %v, want %v", version, got, want)
+		}
 	}
 }
 
@@ -113,7 +124,7 @@ func TestPasswordChanges(t *testing.T) {
 	var password atomic.Value
 	change := func(to string) {
 		password.Store(to)
-		mustExec(t, mariaDB.Admin(), "SET PASSWORD FOR "+user+"@'127.0.0.1' = PASSWORD('"+to+"')")
+		mustExec(t, mariaDB.Admin(), "ALTER USER "+user+"@'127.0.0.1' IDENTIFIED BY '"+to+"'")
 	}
 	change("first")
 	m := open(t, Options{Name: "a", DSN: dsn, Password: func(context.Context) (string, error) { return password.Load().(string), nil }})
@@ -164,7 +175,8 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 			}
 			return nil
 		})
-		if out, err := exec.Command("sh", "-c", "cp -a $0 $0.copy && rm -r $0 && mv $0.copy $0", mariaDB.Dir()).CombinedOutput(); err != nil {
+		// MySQL keeps its server_uuid in auto.cnf, which backups omit.
+		if out, err := exec.Command("sh", "-c", "cp -a $0 $0.copy && rm -r $0 && mv $0.copy $0 && rm -f $0/auto.cnf", mariaDB.Dir()).CombinedOutput(); err != nil {
 			t.Fatalf("%v: %s", err, out)
 		}
 	})

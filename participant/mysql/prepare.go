@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -137,11 +136,7 @@ func (m *Manager) prepareSession(ctx context.Context, s *session, w participant.
 		return nil, err
 	}
 	m.known.Add(sqlbranch.Prepared{Ref: w.Ref})
-	if m.server.detaches {
-		s.destroy()
-	} else {
-		m.sessions.keep(s)
-	}
+	m.sessions.keep(s)
 	return result, nil
 }
 
@@ -160,14 +155,18 @@ func (m *Manager) workOn(ctx context.Context, s *session, w participant.Work) ([
 	if err != nil || before.IsZero() && len(result) == 0 { // lockEntry already wrote the right entry
 		return nil, err
 	}
-	// Qualify the table: a procedure may have changed the default database.
-	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("UPDATE `%s`.concordat_entry SET body = X'%x', result = X'%x' WHERE %s",
-		strings.ReplaceAll(m.server.schema, "`", "``"), sqlbranch.AfterCommit(before, w.Ref), result, m.whereID(w.ID)))
-	return result, err
+	if err := s.useJournalRole(ctx); err != nil {
+		return nil, err
+	}
+	return result, s.exec(ctx, fmt.Sprintf("UPDATE %s.concordat_entry SET body = X'%x', result = X'%x' WHERE %s",
+		m.server.journal, sqlbranch.AfterCommit(before, w.Ref), result, m.whereID(w.ID)))
 }
 
 // callWork calls Options.Work. It also returns statement errors that the Work ignored (I4).
 func (m *Manager) callWork(ctx context.Context, s *session, w participant.Work) ([]byte, error) {
+	if err := s.useWorkRoles(ctx); err != nil {
+		return nil, err
+	}
 	ctx, cancel := context.WithCancel(ctx) // closes rows that the Work left open
 	defer cancel()
 	stop := m.limitLockWaits(ctx, s.raw.session)
@@ -194,10 +193,10 @@ func (m *Manager) callWork(ctx context.Context, s *session, w participant.Work) 
 // run. The same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds
 // it.
 func (m *Manager) lockEntry(ctx context.Context, s *session, w participant.Work) (e participant.JournalEntry, err error) {
-	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("INSERT INTO concordat_entry (participant, id, body, branch, nonce, session) VALUES ("+
+	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("INSERT INTO %s.concordat_entry (participant, id, body, branch, nonce, session) VALUES ("+
 		"'%s', '%s', X'%x', X'%x', %d, IF(GET_LOCK('%s', 0) = 1, CONNECTION_ID(), NULL))"+
 		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), nonce = VALUES(nonce), session = VALUES(session), result = NULL",
-		m.options.Name, w.ID, sqlbranch.AfterCommit(e, w.Ref), m.branchName(w.Ref), s.nonce, m.lockName(w.Ref)))
+		m.server.journal, m.options.Name, w.ID, sqlbranch.AfterCommit(e, w.Ref), m.branchName(w.Ref), s.nonce, m.lockName(w.Ref)))
 	if n := errorNumber(err); n == errNotNull || n == errLockTimeout { // another session has the branch, or the row
 		s.abandon()
 		return e, m.unblock(ctx, w.Ref)

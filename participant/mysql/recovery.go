@@ -95,6 +95,10 @@ func (f *firstSeen) fill(list []xaBranch) {
 
 // ownRefs returns this participant's prepared branches of a transaction id.
 func (m *Manager) ownRefs(ctx context.Context, id string) ([]participant.Ref, error) {
+	// A prepared branch has written its entry row. So most rollbacks need no XA RECOVER, which can crash MySQL 9.
+	if row, err := m.readUncommitted(ctx, id); err != nil || row.branch == (participant.Ref{}) {
+		return nil, err
+	}
 	all, err := m.prepared(ctx, id)
 	var refs []participant.Ref
 	for _, p := range all {

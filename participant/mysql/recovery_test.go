@@ -255,6 +255,9 @@ func TestDetachedBranchesAreNeverLost(t *testing.T) {
 
 // Skipping detach provokes the MariaDB bug. Commit detects the lost branch and succeeds after a server restart.
 func TestLostBranchIsCommittedAfterRestart(t *testing.T) {
+	if mariaDB.IsMySQL() {
+		t.Skip("MySQL detaches a branch in XA PREPARE")
+	}
 	dsn, db := newDatabase(t)
 	m := open(t, Options{DSN: dsn, Work: count})
 	lost := provokeLoss(t, m)
@@ -298,6 +301,10 @@ func provokeLoss(t *testing.T, m *Manager) (lost participant.Work) {
 
 // XAER_NOTA for a branch whose session is still connected must not be mistaken for a finished branch.
 func TestBranchOfALiveOwner(t *testing.T) {
+	if mariaDB.IsMySQL() { // make it behave like MariaDB
+		mustExec(t, mariaDB.Admin(), "SET GLOBAL xa_detach_on_prepare = OFF")
+		defer mustExec(t, mariaDB.Admin(), "SET GLOBAL xa_detach_on_prepare = ON")
+	}
 	dsn, db := newDatabase(t)
 	owner := open(t, Options{DSN: dsn, Work: count})
 	other := open(t, Options{DSN: dsn, Work: count})
@@ -331,7 +338,7 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 	m.sessions.remove(w.Ref).destroy()
 	must(t, m.detach(t.Context(), w.Ref))
 	_, err := db.ExecContext(t.Context(), "SELECT n FROM counts WHERE k = 'k' FOR UPDATE NOWAIT")
-	if errorNumber(err) != errLockTimeout {
+	if !isLocked(err) {
 		t.Errorf("the row that the branch has read is not locked any more: %v", err)
 	}
 	if v := mustPrepare(t, m, w); v != "5" {
@@ -341,39 +348,61 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 	mustExec(t, db, "UPDATE counts SET n = 6 WHERE k = 'k'")
 }
 
-// The census attributes blocked sessions to attached, detached and foreign branches.
+// The census attributes blocked sessions to attached branches, and to a detached branch if it is the only one.
 func TestCensusReportsBlockedSessions(t *testing.T) {
 	dsn, db := newDatabase(t)
 	t.Cleanup(func() { rollBackAll(t) })
 	rollBackAll(t) // the census covers the whole server
 	m := open(t, Options{DSN: dsn, Work: count})
-	for i, key := range []string{"first", "second", "third"} {
-		mustPrepare(t, m, work(key, uint64(i)+1, key))
-	}
 	foreign, err := db.Conn(t.Context())
 	must(t, err)
 	mustExec(t, foreign, "XA START 'hand'", "INSERT INTO counts VALUES ('strange', 1)", "XA END 'hand'", "XA PREPARE 'hand'")
 	_ = foreign.Raw(func(any) error { return driver.ErrBadConn }) // its session ends
-	blocked := map[string][]string{"second": nil}
-	for _, key := range []string{"first", "third", "strange"} {
-		blocked[key] = []string{blockOn(t, db, key)}
-	}
+	blocked := map[string][]string{"strange": {blockOn(t, db, "strange")}}
 	check := func() error {
 		census, err := m.Census(t.Context())
 		must(t, err)
 		wrong := func(p *pb.PreparedTransaction) bool {
 			return !slices.Equal(p.GetBlocks(), blocked[cmp.Or(p.GetId(), "strange")])
 		}
-		if len(census.GetPrepared()) != 4 || slices.ContainsFunc(census.GetPrepared(), wrong) {
+		if len(census.GetPrepared()) != len(blocked) || slices.ContainsFunc(census.GetPrepared(), wrong) {
 			return fmt.Errorf("%+v, the sessions are %v", census.GetPrepared(), blocked)
 		}
 		return nil
 	}
 	eventually(t, check)
+	mustPrepare(t, m, work("first", 1, "first"))
+	mustPrepare(t, m, work("second", 2, "second"))
+	blocked["first"], blocked["second"] = []string{blockOn(t, db, "first")}, nil
+	if !m.server.detaches {
+		eventually(t, check)
+	}
 	for _, b := range m.sessions.branches() {
 		m.sessions.remove(b).kill()
 	}
+	blocked["first"], blocked["strange"] = nil, nil
 	eventually(t, check)
+}
+
+// XA RECOVER has crashed MySQL 9.6 under load, so a transaction that runs at one process does not cause it.
+func TestTransactionsNeedNoXARecover(t *testing.T) {
+	dsn, _ := newDatabase(t)
+	m := open(t, Options{DSN: dsn, Work: count})
+	recovers := func() string {
+		status, err := pairs(t.Context(), mariaDB.Admin(), "SHOW GLOBAL STATUS LIKE 'Com_xa_recover'")
+		must(t, err)
+		return status["com_xa_recover"]
+	}
+	before := recovers()
+	committed, undone, refused := work("a", 1, "a"), work("b", 2, "b"), work("c", 3, "refuse:c")
+	mustRun(t, m, committed)
+	mustPrepare(t, m, undone)
+	mustAbort(t, m, refused, pb.Reason_CONDITION)
+	mustSettle(t, m.Rollback, undone, done)
+	mustSettle(t, m.Rollback, refused, done)
+	if after := recovers(); after != before || after == "" {
+		t.Errorf("Com_xa_recover went from %q to %q", before, after)
+	}
 }
 
 // rollBackAll rolls back the prepared branches that tests have left on the server.

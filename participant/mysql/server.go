@@ -2,6 +2,9 @@ package mysql
 
 import (
 	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -20,12 +23,15 @@ var _ participant.Database = (*Manager)(nil)
 type server struct {
 	version  string
 	schema   string // the database, as the server names it
+	journal  string // see journalName
+	user     string // CURRENT_USER()
 	mariaDB  bool
 	numbers  [3]int
-	detaches bool // XA PREPARE detaches a branch from its session (MySQL 8.0.29 and later)
+	detaches bool // XA PREPARE detaches a branch from its session (MySQL's default)
 }
 
-// readVersion parses VERSION(), such as 10.11.19-MariaDB-…, 5.5.5-10.11.19-MariaDB or 8.0.36.
+// readVersion parses VERSION(), such as 10.11.19-MariaDB-…, 5.5.5-10.11.19-MariaDB or 8.4.2. It rejects old servers:
+// MariaDB rolled a prepared branch back when its session ended, and XA in MySQL was not safe against crashes.
 func readVersion(version string) (server, error) {
 	s := server{version: version, mariaDB: strings.Contains(strings.ToLower(version), "mariadb")}
 	if s.mariaDB {
@@ -34,15 +40,13 @@ func readVersion(version string) (server, error) {
 	if _, err := fmt.Sscanf(version, "%d.%d.%d", &s.numbers[0], &s.numbers[1], &s.numbers[2]); err != nil {
 		return s, fmt.Errorf("cannot parse the server version %q", s.version)
 	}
+	if s.mariaDB && !s.atLeast(10, 5) || !s.mariaDB && !s.atLeast(8, 0, 30) {
+		return s, fmt.Errorf("version %s may lose prepared branches: upgrade the server to MariaDB 10.5 or MySQL 8.0.30, or newer", s.version)
+	}
 	return s, nil
 }
 
 func (s server) atLeast(numbers ...int) bool { return slices.Compare(s.numbers[:], numbers) >= 0 }
-
-// supported reports whether prepared branches survive the end of their session.
-func (s server) supported() bool {
-	return s.mariaDB && s.atLeast(10, 5, 0) || !s.mariaDB && s.atLeast(5, 7, 7)
-}
 
 func (s server) kind() string {
 	if s.mariaDB {
@@ -51,29 +55,33 @@ func (s server) kind() string {
 	return "mysql"
 }
 
-// checkServer rejects a server that could lose a vote (P5), and logs the other findings of Diagnose.
-func (m *Manager) checkServer(ctx context.Context) error {
-	var version, schema string
-	if err := m.control.QueryRowContext(ctx, "SELECT VERSION(), DATABASE()").Scan(&version, &schema); err != nil {
-		return err
+// readServer describes the server that connector reaches, and rejects an old one. It needs no privileges.
+func readServer(ctx context.Context, connector driver.Connector) (server, error) {
+	db := sql.OpenDB(connector)
+	defer db.Close()
+	var version, schema, user string
+	if err := db.QueryRowContext(ctx, "SELECT VERSION(), DATABASE(), CURRENT_USER()").Scan(&version, &schema, &user); err != nil {
+		return server{}, err
 	}
 	s, err := readVersion(version)
 	if err != nil {
-		return err
+		return s, err
 	}
-	v, err := m.variables(ctx)
-	if err != nil {
-		return err
-	}
-	s.schema, s.detaches = schema, isOn(v["xa_detach_on_prepare"])
-	m.server = s
-	findings, err := m.diagnose(ctx, v)
+	v, err := variables(ctx, db)
+	s.schema, s.journal, s.user, s.detaches = schema, journalName(schema), user, isOn(v["xa_detach_on_prepare"])
+	return s, err
+}
+
+// checkServer returns the findings of Diagnose that forbid a start, and logs the others.
+func (m *Manager) checkServer(ctx context.Context) error {
+	findings, err := m.diagnose(ctx)
 	for _, f := range findings {
+		text := f.GetSubject() + ": " + f.GetMessage() + "; " + f.GetMend()
 		switch f.GetLevel() {
 		case pb.Finding_BROKEN:
-			return fmt.Errorf("%s: %s; %s", f.GetSubject(), f.GetMessage(), f.GetMend())
+			err = errors.Join(err, errors.New(text))
 		case pb.Finding_ADVICE:
-			m.options.Logger.Warn(f.GetSubject()+": "+f.GetMessage()+"; "+f.GetMend(), "participant", m.options.Name)
+			m.options.Logger.Warn(text, "participant", m.options.Name)
 		}
 	}
 	return err
@@ -81,31 +89,36 @@ func (m *Manager) checkServer(ctx context.Context) error {
 
 // Diagnose checks the server's version, settings and table engines, and the user's privileges.
 func (m *Manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
-	v, err := m.variables(ctx)
-	if err != nil {
-		return nil, wrap("diagnose", err)
-	}
-	findings, err := m.diagnose(ctx, v)
+	findings, err := m.diagnose(ctx)
 	return findings, wrap("diagnose", err)
 }
 
-// diagnose is Diagnose, given the server's variables.
-func (m *Manager) diagnose(ctx context.Context, v map[string]string) ([]*pb.Finding, error) {
+func (m *Manager) diagnose(ctx context.Context) ([]*pb.Finding, error) {
+	v, err := variables(ctx, m.control)
+	if err != nil {
+		return nil, err
+	}
 	findings := m.diagnoseSettings(v)
 	for _, p := range []struct {
-		level                  pb.Finding_Level
-		subject, query, grants string
+		level          pb.Finding_Level
+		subject, query string
 	}{
-		{pb.Finding_BROKEN, "transactions", "SELECT COUNT(*) FROM information_schema.innodb_trx", "PROCESS ON *.*"},
-		{pb.Finding_BROKEN, "prepared branches", "XA RECOVER", "XA_RECOVER_ADMIN ON *.*"},
-		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits(), "SELECT ON performance_schema.*"}, // for the census
+		{pb.Finding_BROKEN, "transactions", "SELECT COUNT(*) FROM information_schema.innodb_trx"},
+		{pb.Finding_BROKEN, "prepared branches", "XA RECOVER"},
+		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits()}, // for the census
 	} {
 		_, err := m.control.ExecContext(ctx, p.query)
 		if err != nil && errorNumber(err) == 0 {
 			return nil, err
 		}
-		findings = append(findings, sqlbranch.Finding(err == nil, p.level, p.subject, "readable",
-			fmt.Sprint("not readable: ", err), "GRANT "+p.grants+" TO the participant's user"))
+		findings = append(findings, sqlbranch.Finding(err == nil, p.level, p.subject, "readable", fmt.Sprint("not readable: ", err), m.server.setupAdvice()))
+	}
+	if m.allowsSQL {
+		callers, err := m.diagnoseCallers(ctx)
+		if err != nil {
+			return nil, err
+		}
+		findings = append(findings, callers...)
 	}
 	unsafe, err := m.refreshUnsafeTables(ctx)
 	if err != nil {
@@ -125,7 +138,8 @@ func (m *Manager) diagnoseSettings(v map[string]string) []*pb.Finding {
 	need := m.branchConnections() + controlConnections + reserve
 	wait, _ := strconv.Atoi(v["wait_timeout"])
 	return []*pb.Finding{
-		sqlbranch.Finding(s.supported(), broken, "version", s.version, s.version+" loses prepared branches with their sessions", "upgrade the server"),
+		sqlbranch.Finding(s.mariaDB || !s.atLeast(9), advice, "version", s.version,
+			s.version+": XA RECOVER, which the participant runs every few seconds, has crashed MySQL 9.6.0 under load", "use MySQL 8.4"),
 		sqlbranch.Finding(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera"),
 		sqlbranch.Finding(!isOn(v["read_only"]) && !isOn(v["super_read_only"]), broken, "read_only", "writable",
 			"the server is read-only (a replica?)", "use the DSN of the primary"),
@@ -144,6 +158,6 @@ func (m *Manager) diagnoseSettings(v map[string]string) []*pb.Finding {
 func isOn(value string) bool { return value == "ON" || value == "1" }
 
 // variables returns the server's global variables, by name.
-func (m *Manager) variables(ctx context.Context) (map[string]string, error) {
-	return m.pairs(ctx, "SHOW GLOBAL VARIABLES")
+func variables(ctx context.Context, db querier) (map[string]string, error) {
+	return pairs(ctx, db, "SHOW GLOBAL VARIABLES")
 }

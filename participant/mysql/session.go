@@ -54,11 +54,16 @@ type session struct {
 	destroyed bool
 }
 
-// connect opens a connection.
+// connect opens a session for a branch.
 func (m *Manager) connect(ctx context.Context, pool *sql.DB) (*session, error) {
 	if _, err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
 		return nil, err
 	}
+	return m.newSession(ctx, pool)
+}
+
+// newSession opens a connection, in the journal's role.
+func (m *Manager) newSession(ctx context.Context, pool *sql.DB) (*session, error) {
 	c, err := pool.Conn(ctx)
 	if err != nil {
 		return nil, err
@@ -123,8 +128,8 @@ func (s *session) abandon() {
 	if s.destroyed {
 		return
 	}
-	_ = s.raw.endWork()      // the Work may have panicked
-	if s.raw.hasOpenRows() { // the next statement would fail and then wait for them
+	_ = s.raw.endWork() // the Work may have panicked
+	if s.raw.isBusy() { // the next statement would fail or wait
 		s.kill()
 		return
 	}
@@ -166,7 +171,8 @@ func (s *session) destroy() {
 	go func() { _ = s.conn.Close() }()
 }
 
-// sessions holds the open sessions of the branches that this process has prepared.
+// sessions holds the open sessions of the branches that this process has prepared. Settling such a branch needs no
+// XA RECOVER, so they are kept even if the server has detached the branch.
 type sessions struct {
 	mu    sync.Mutex // guards the fields below
 	limit int        // maximum len(open)

@@ -17,6 +17,9 @@ import (
 
 // Statements is a Work that executes the SQL statements in the payload, in order, and returns their rows. With it, every
 // caller that may use the participant can do whatever the database user can.
+//
+// If Options.Work is Statements itself, Open rejects a user who could reach the journal or see other users' sessions,
+// sets the driver's clientFoundRows and clears parseTime. It does none of this for a function that calls Statements.
 func Statements(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, error) {
 	list, err := statements.Parse(w.Payload)
 	if err != nil {
@@ -25,7 +28,7 @@ func Statements(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte
 	var results statements.Results
 	for i, s := range list {
 		n, err := execute(ctx, conn, i, s, &results)
-		if err != nil && errorNumber(err) == 0 && strings.Contains(err.Error(), "sql: expected ") { // wrong argument count
+		if errors.Is(err, errArguments) {
 			return nil, participant.Abort(pb.Reason_INVALID, "statements[%d]: %v", i, err)
 		}
 		if err != nil {

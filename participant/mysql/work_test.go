@@ -38,7 +38,7 @@ func TestErrorsAreVotes(t *testing.T) {
 		code      pb.Reason_Code
 		wantText  string
 	}{
-		"check":              {plain("UPDATE acct SET balance = balance - 500 WHERE id = 'bob'"), pb.Reason_CONSTRAINT, "4025"},
+		"check":              {plain("UPDATE acct SET balance = balance - 500 WHERE id = 'bob'"), pb.Reason_CONSTRAINT, either("4025", "3819")},
 		"unique":             {plain("INSERT INTO acct VALUES ('bob', 1)"), pb.Reason_CONSTRAINT, "1062"},
 		"rows":               {branchtest.Rows(1, "UPDATE acct SET balance = 1 WHERE id = 'eve'"), pb.Reason_CONDITION, "statements[1].rows: 1 expected, 0 found"},
 		"too few arguments":  {plain("UPDATE acct SET balance = ? WHERE id = ?", 1), pb.Reason_INVALID, "expected 2 arguments"},
@@ -109,7 +109,7 @@ func TestResultRows(t *testing.T) {
 		}
 		mustSettle(t, m.Rollback, w, done)
 	}
-	mustRun(t, m, next(branchtest.Rows(2, "INSERT INTO counts VALUES ('r', 1), ('s', 2) RETURNING n")))
+	mustRun(t, m, next(branchtest.Rows(2, "INSERT INTO counts VALUES ('r', 1), ('s', 2)"+either(" RETURNING n", ""))))
 	mustRun(t, m, next(branchtest.Rows(1, "UPDATE counts SET n = n WHERE k = 'q'")))
 	mustRun(t, m, next(branchtest.Rows(1, "WITH c AS (SELECT 1 AS one) SELECT one FROM c")))
 }
@@ -204,33 +204,39 @@ func TestConnectionOfAFailedBranchIsDestroyed(t *testing.T) {
 // leaveState changes every documented kind of session state that a branch can change.
 const leaveState = `CREATE PROCEDURE leave_state() SQL SECURITY INVOKER BEGIN
 	SET foreign_key_checks = 0, unique_checks = 0, sql_mode = '', time_zone = '+05:00', group_concat_max_len = 4, sql_select_limit = 1,
-		lc_time_names = 'de_DE', auto_increment_increment = 7, tx_isolation = 'READ-UNCOMMITTED', innodb_lock_wait_timeout = 50, timestamp = 1;
+		lc_time_names = 'de_DE', auto_increment_increment = 7, innodb_lock_wait_timeout = 50, timestamp = 1;
 	SET NAMES latin1;
 	SET @customer = 'ann';
-	CREATE TEMPORARY TABLE item (id INT);
-	INSERT INTO item VALUES (1);
 	INSERT INTO ids VALUES (NULL);
 	DO GET_LOCK('left', 0);
 	PREPARE left_over FROM 'SELECT 1';
 	SET ROLE %s;
-	EXECUTE IMMEDIATE 'USE information_schema';
+	%s
 END`
 
+// leaveInMariaDB changes state that MySQL does not let a branch change.
+const leaveInMariaDB = `SET tx_isolation = 'READ-UNCOMMITTED';
+	CREATE TEMPORARY TABLE item (id INT);
+	INSERT INTO item VALUES (1);
+	EXECUTE IMMEDIATE 'USE information_schema';`
+
 // sessionState reads what leaveState changes, and every other variable of the session.
-var sessionState = []branchtest.Statement{
-	plain("SELECT variable_name, session_value FROM information_schema.system_variables WHERE session_value IS NOT NULL" +
-		" AND variable_name NOT IN ('TIMESTAMP', 'RAND_SEED1', 'RAND_SEED2', 'PSEUDO_THREAD_ID') ORDER BY variable_name"),
-	plain("SELECT @customer, LAST_INSERT_ID(), IS_USED_LOCK('left'), CURRENT_ROLE(), DATABASE(), NOW() > '2020-01-01', (SELECT COUNT(*) FROM item)"),
+func sessionState() []branchtest.Statement {
+	return []branchtest.Statement{
+		plain("SELECT UPPER(variable_name), variable_value FROM " + either("information_schema", "performance_schema") + ".session_variables" +
+			" WHERE variable_name NOT IN ('TIMESTAMP', 'RAND_SEED1', 'RAND_SEED2', 'PSEUDO_THREAD_ID', 'STATEMENT_ID') AND variable_name NOT LIKE '%GTID%' ORDER BY variable_name"),
+		plain("SELECT @customer, LAST_INSERT_ID(), IS_USED_LOCK('left'), CURRENT_ROLE(), DATABASE(), NOW() > '2020-01-01', (SELECT COUNT(*) FROM item)"),
+	}
 }
 
 // No session state leaks to a later branch, from a payload or a Work function. The DSN's settings still apply.
 func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 	dsn, db := newDatabase(t)
-	name := dsn[strings.LastIndex(dsn, "/")+1:]
+	name := databaseOf(dsn)
 	role := name + "_role"
 	mustExec(t, mariaDB.Admin(), "CREATE ROLE "+role, "GRANT "+role+" TO "+name+"@'127.0.0.1'")
 	mustExec(t, db, "CREATE TABLE item (id INT PRIMARY KEY)", "CREATE TABLE ids (id INT AUTO_INCREMENT PRIMARY KEY)",
-		fmt.Sprintf(leaveState, role), "CREATE PROCEDURE execute_left_over() EXECUTE left_over")
+		fmt.Sprintf(leaveState, role, either(leaveInMariaDB, "")), "CREATE PROCEDURE execute_left_over() EXECUTE left_over")
 	library := func(ctx context.Context, c *sql.Conn, w participant.Work) ([]byte, error) {
 		if string(w.Payload) != "leave" {
 			return Statements(ctx, c, w)
@@ -250,7 +256,7 @@ func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 	} {
 		t.Run(form, func(t *testing.T) {
 			m := open(t, Options{Name: form, DSN: dsn + "?time_zone=%27%2B03:00%27", Work: test.work, MaxBranches: 1})
-			before := mustRun(t, m, next(sessionState...))
+			before := mustRun(t, m, next(sessionState()...))
 			mustRun(t, m, branchtest.NextRaw(test.leave))
 			branchtest.Eventually(t, func() error { // the server frees the lock just after the connection has closed
 				if session, err := m.holderOf(t.Context(), "left"); err != nil || session != 0 {
@@ -258,7 +264,7 @@ func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 				}
 				return nil
 			})
-			if after := mustRun(t, m, next(sessionState...)); after != before {
+			if after := mustRun(t, m, next(sessionState()...)); after != before {
 				left := slices.DeleteFunc(strings.Split(after, "],["), func(row string) bool { return strings.Contains(before, row) })
 				t.Errorf("session state was left: %s", left)
 			}
@@ -328,14 +334,14 @@ func TestLockWaitIsAQuarterOfTheBudget(t *testing.T) {
 	}
 }
 
-// XA PREPARE keeps FOR UPDATE locks but releases shared locks, as docs/mysql.md says.
+// XA PREPARE keeps FOR UPDATE locks, but MariaDB releases shared locks, as docs/mysql.md says.
 func TestLocksOfAPreparedBranch(t *testing.T) {
-	for lock, kept := range map[string]bool{"LOCK IN SHARE MODE": false, "FOR UPDATE": true} {
+	for lock, kept := range map[string]bool{"LOCK IN SHARE MODE": mariaDB.IsMySQL(), "FOR UPDATE": true} {
 		dsn, db := newDatabase(t)
 		mustExec(t, db, "INSERT INTO counts VALUES ('a', 1), ('b', 1)")
 		free := func() bool {
 			_, err := db.Exec("SELECT n FROM counts WHERE k = 'a' FOR UPDATE NOWAIT")
-			if err != nil && errorNumber(err) != errLockTimeout {
+			if err != nil && !isLocked(err) {
 				t.Fatal(err)
 			}
 			return err == nil
@@ -353,6 +359,9 @@ func TestLocksOfAPreparedBranch(t *testing.T) {
 		}
 	}
 }
+
+// isLocked reports whether err is the error of NOWAIT.
+func isLocked(err error) bool { return errorNumber(err) == either[uint16](errLockTimeout, 3572) }
 
 // BenchmarkBranch measures Prepare and Commit of one branch.
 func BenchmarkBranch(b *testing.B) {

@@ -78,8 +78,8 @@ func (b *backupLock) close(t testing.TB) {
 	var err error
 	b.conn, err = mariaDB.Admin().Conn(within(t))
 	must(t, err)
-	for _, stage := range []string{"START", "BLOCK_COMMIT"} {
-		if _, err := b.conn.ExecContext(within(t), "BACKUP STAGE "+stage); err != nil {
+	for _, lock := range either([]string{"BACKUP STAGE START", "BACKUP STAGE BLOCK_COMMIT"}, []string{"FLUSH TABLES WITH READ LOCK"}) {
+		if _, err := b.conn.ExecContext(within(t), lock); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -88,12 +88,12 @@ func (b *backupLock) close(t testing.TB) {
 func (b *backupLock) waits(t testing.TB) bool {
 	var n int
 	err := mariaDB.Admin().QueryRowContext(within(t), `SELECT COUNT(*) FROM information_schema.processlist
-		WHERE state = 'Waiting for backup lock' AND info LIKE ?`, b.verb+"%").Scan(&n)
+		WHERE state IN ('Waiting for backup lock', 'Waiting for commit lock') AND info LIKE ?`, b.verb+"%").Scan(&n)
 	return err == nil && n == 1
 }
 
 func (b *backupLock) open(t testing.TB) {
 	// This fails harmlessly if the server was killed.
-	_, _ = b.conn.ExecContext(within(t), "BACKUP STAGE END")
+	_, _ = b.conn.ExecContext(within(t), either("BACKUP STAGE END", "UNLOCK TABLES"))
 	_ = b.conn.Close()
 }

@@ -25,6 +25,7 @@ var (
 )
 
 var (
+	useMySQL    = flag.Bool("mysql", false, "test with MySQL instead of MariaDB")
 	rounds      = flag.Int("rounds", 1, "how often each process is killed under load")
 	settleLimit = flag.Duration("settle", 20*time.Second, "how long a branch may stay prepared once all processes run again; 10s on an idle machine")
 )
@@ -55,9 +56,21 @@ func run(m *testing.M) int {
 		if postgres, err = dbserver.StartPostgres(map[string]string{"max_connections": "300", "fsync": "off"}); err != nil {
 			return err
 		}
-		mariaDB, err = dbserver.StartMariaDB(context.Background())
+		start := dbserver.StartMariaDB
+		if *useMySQL {
+			start = dbserver.StartMySQL
+		}
+		mariaDB, err = start(context.Background())
 		return err
 	})
+}
+
+// either returns the value for the server under test.
+func either[T any](forMariaDB, forMySQL T) T {
+	if mariaDB.IsMySQL() {
+		return forMySQL
+	}
+	return forMariaDB
 }
 
 // The participants' names.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os/exec"
+	"path"
 	"slices"
 	"strings"
 	"testing"
@@ -96,9 +97,10 @@ func detach(t testing.TB, id string) {
 	t.Helper()
 	ctx := within(t)
 	var session int64
-	tx, err := dbs[maria].BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted}) // the entry row is not committed yet
+	tx, err := mariaDB.Admin().BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted}) // the entry row is not committed yet
 	must(t, err)
-	must(t, errors.Join(tx.QueryRowContext(ctx, "SELECT session FROM concordat_entry WHERE id = ?", id).Scan(&session), tx.Rollback()))
+	journal := "concordat_" + path.Base(dbs[maria].dsn)
+	must(t, errors.Join(tx.QueryRowContext(ctx, "SELECT session FROM "+journal+".concordat_entry WHERE id = ?", id).Scan(&session), tx.Rollback()))
 	_, _ = mariaDB.Admin().ExecContext(ctx, fmt.Sprintf("KILL %d", session)) // it may have gone with its agent
 	gone := func(query string) func() bool {
 		return func() bool {

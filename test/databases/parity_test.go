@@ -45,7 +45,8 @@ func TestValuesReturnAsArguments(t *testing.T) {
 			"BIGINT UNSIGNED": {"18446744073709551615", "9223372036854775808"}, "DECIMAL(60,30)": {"123456789012345678901234567890.000000000000000000000000000001"},
 			"DOUBLE": {"0.1", "1.7976931348623157e308"}, "BOOLEAN": {"true"}, "TEXT": {`'é😀\\ \'\n'`, `'a\0b'`}, "VARCHAR(9) CHARACTER SET latin1": {"'äö€'"},
 			"JSON": {`'{"a": [1, null]}'`}, "DATETIME(6)": {"'2026-12-31 23:59:59.999999'"}, "TIMESTAMP(6)": {"'2026-12-31 23:59:59.999999'"}, "TIME": {"'-838:59:59'"}, "YEAR": {"2026"},
-			"ENUM('a','b')": {"'b'"}, "SET('a','b')": {"'a,b'"}, "POINT": {"POINT(1, 2)"}, "UUID": {"UUID()"}, "INET6": {"'::1'"},
+			"ENUM('a','b')": {"'b'"}, "SET('a','b')": {"'a,b'"}, "POINT": {"POINT(1, 2)"},
+			"UUID": either([]string{"UUID()"}, nil), "INET6": either([]string{"'::1'"}, nil),
 		},
 	} {
 		s := servers[kind]
