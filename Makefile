@@ -163,8 +163,8 @@ contention: ## 1,000 transactions on one row of each kind of participant, from o
 	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
 	$(GOTEST) ./test/databases -v -run '^TestInteractive$$/opposite' -opposite 20s
 
-settlement: ## after a kill, every branch in a database is settled within 10 s of the restart (needs an idle machine)
-	$(GOTEST) ./test/databases -v -run '^(TestWindows|TestKilled)' -settle 10s
+settlement: ## after a kill, every branch in a database is settled within 10 s of the restart, and commits continue within 5 s of a promotion (needs an idle machine)
+	$(GOTEST) ./test/databases -v -run '^(TestWindows|TestKilled|TestFailover)' -settle 10s -resume 5s
 
 floods: ## throughput, memory and failover time under each attack on resources (about 5 minutes; needs an idle machine)
 	TMPDIR=$${TMPDIR:-/tmp} $(GOTEST) -timeout 20m ./test/security -v -run TestFloods -floods 5s | grep -E 'flood_test.go|^ *(--- |FAIL|ok|panic)'

@@ -207,6 +207,7 @@ var badUsage = map[string]string{
 	"participant postgres --name a":                                                             "CONCORDAT_DSN",
 	"participant postgres --name a --max-branches 0":                                            "--max-branches",
 	"participant postgres --name a --dsn x --password-file none":                                "--password-file.*none: no such file",
+	"participant mysql --name a --dsn x --synchronous-replication":                              "semi-synchronous.*accept-instance",
 	"participant mysql --name Bank":                                                             "--name",
 	"participant mysql --name a":                                                                "CONCORDAT_DSN",
 	"participant mysql --name a --max-branches 0":                                               "--max-branches",

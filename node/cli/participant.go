@@ -293,10 +293,12 @@ directly, or through a pooler in session mode.
   concordat participant postgres --print-schema`,
 	}
 	f := newSQLFlags(a, cmd, "postgres://USER:PASSWORD@HOST:PORT/DATABASE", postgres.Schema)
+	synchronous := cmd.Flags().Bool("synchronous-replication", false,
+		"declare that every standby that may be promoted has all acknowledged writes, so that a failover needs no 'participants accept-instance'")
 	f.open = func(ctx context.Context) (resource, error) {
 		store, err := postgres.Open(ctx, postgres.Options{
 			Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: f.Logger.Named("postgres"),
-			Work: sqlWork(f, postgres.Statements),
+			Work: sqlWork(f, postgres.Statements), SynchronousReplication: *synchronous,
 		})
 		return postgresResource{store}, err
 	}
@@ -332,6 +334,15 @@ non-transactional engines like MyISAM.
   concordat participant mysql --print-schema`,
 	}
 	f := newSQLFlags(a, cmd, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE", mysql.Schema)
+	synchronous := cmd.Flags().Bool("synchronous-replication", false, "") // exists to explain why it cannot be used
+	hide(cmd.Flags(), "synchronous-replication")
+	f.checkKind = func() error {
+		if *synchronous {
+			return errors.New("--synchronous-replication: not available for MariaDB and MySQL, where a promoted semi-synchronous replica " +
+				"may lack acknowledged writes; after a failover, check the data and run 'concordat participants accept-instance NAME'")
+		}
+		return f.checkDatabase()
+	}
 	f.open = func(ctx context.Context) (resource, error) {
 		return mysql.Open(ctx, mysql.Options{
 			Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: f.Logger.Named("mysql"),

@@ -102,6 +102,15 @@ func TestConformanceOfAFunction(t *testing.T) {
 	checkJournalConformance(t, h)
 }
 
+func TestConformanceWhenSerializable(t *testing.T) {
+	t.Parallel()
+	b := newFixture(t, server)
+	b.dsn += serializable
+	h := b.harness()
+	h.CrashAtWrite, h.Schedules = nil, 2 // TestConformance runs more
+	checkJournalConformance(t, h)
+}
+
 // endpointPair sends each call to one of two Stores at random.
 type endpointPair [2]*Store
 

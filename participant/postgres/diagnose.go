@@ -32,22 +32,26 @@ const sqlStandbys = `SELECT current_setting('synchronous_standby_names'), curren
 // standbysRequired matches the number in FIRST 2 (a, b, c), ANY 2 (a, b, c) and 2 (a, b, c).
 var standbysRequired = regexp.MustCompile(`^\s*(?:(?i:FIRST|ANY)\s+)?(\d+)\s*\(`)
 
-// missingStandbys returns a warning if too few synchronous standbys are connected, and "" otherwise.
-func missingStandbys(ctx context.Context, conn *pgx.Conn) (string, error) {
+// checkStandbys checks that the synchronous standbys are connected, and that there are any if the operator says so.
+func (s *Store) checkStandbys(ctx context.Context, conn *pgx.Conn) (*pb.Finding, error) {
 	var names string
 	var local bool
 	var connected int
 	if err := conn.QueryRow(ctx, sqlStandbys).Scan(&names, &local, &connected); err != nil {
-		return "", fmt.Errorf("count synchronous standbys: %w", err)
+		return nil, fmt.Errorf("count synchronous standbys: %w", err)
 	}
 	need := 1
 	if n := standbysRequired.FindStringSubmatch(names); n != nil {
 		need, _ = strconv.Atoi(n[1]) // digits
 	}
-	if names == "" || local || connected >= need {
-		return "", nil
+	ok := names == "" || local || connected >= need
+	problem := fmt.Sprintf("synchronous_standby_names is %q, but only %d of %d standbys are connected: every prepare and commit blocks", names, connected, need)
+	hint := "start the standby, or stop requiring it: ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_reload_conf()"
+	if names == "" && s.options.SynchronousReplication {
+		ok, problem = false, "replication is declared synchronous, but synchronous_standby_names is empty: a failover may lose commits"
+		hint = "start a standby and name it in synchronous_standby_names, or remove --synchronous-replication"
 	}
-	return fmt.Sprintf("synchronous_standby_names is %q, but only %d of %d standbys are connected: every prepare and commit blocks", names, connected, need), nil
+	return sqlbranch.Finding(ok, pb.Finding_BROKEN, "synchronous standbys", "none is missing", problem, hint), nil
 }
 
 // Diagnose checks the server's version and settings, the role, and the prepared transactions.
@@ -68,14 +72,13 @@ func (s *Store) Diagnose(ctx context.Context) (list []*pb.Finding, err error) {
 			"use the primary's address, or list several hosts with target_session_attrs=read-write")
 		report(fsync && pages, pb.Finding_BROKEN, "fsync", "prepared transactions are durable", "fsync or full_page_writes is off: a machine crash may lose prepared branches",
 			"ALTER SYSTEM SET fsync = on; ALTER SYSTEM SET full_page_writes = on; SELECT pg_reload_conf()")
-		report(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its own sessions",
+		report(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
 			"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_reload_conf()")
-		missing, err := missingStandbys(ctx, conn)
+		standbys, err := s.checkStandbys(ctx, conn)
 		if err != nil {
 			return err
 		}
-		report(missing == "", pb.Finding_BROKEN, "synchronous standbys", "none is missing", missing,
-			"start the standby, or stop requiring it: ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_reload_conf()")
+		list = append(list, standbys)
 		report(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",
 			"GRANT pg_signal_backend TO the participant's role")
 		report(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "max_prepared_transactions", fmt.Sprint(capacity),

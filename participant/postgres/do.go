@@ -23,12 +23,13 @@ const firstLockCheck, lastLockCheck = 5 * time.Millisecond, 80 * time.Millisecon
 
 var _ participant.Interactive = (*Store)(nil)
 
-// Do calls fn in a READ COMMITTED transaction. If fn returns an error or ignores a failed statement, Do undoes its
+// Do calls fn in a transaction. If fn returns an error or ignores a failed statement, Do undoes its
 // changes and returns an error. fn must not end tx, and must not wait for another call of Do.
 //
 // If ctx carries an interactive transaction, fn joins it: it sees the earlier changes of that transaction, and its
-// own commit with it. The Store must be served (participant.Serve). After a lock conflict or the loss of the session,
-// Do returns a *participant.Refusal, and the caller's transaction runs again. Without such a transaction, Do commits.
+// own commit with it, in READ COMMITTED. The Store must be served (participant.Serve). After a lock conflict or the
+// loss of the session, Do returns a *participant.Refusal, and the caller's transaction runs again. Without such a
+// transaction, Do commits, at the configured isolation level.
 func (s *Store) Do(ctx context.Context, fn func(tx pgx.Tx) error) error {
 	if interactive.FromContext(ctx) != nil {
 		return s.branches.Do(ctx, participant.Operation{
@@ -40,7 +41,7 @@ func (s *Store) Do(ctx context.Context, fn func(tx pgx.Tx) error) error {
 	if err != nil {
 		return connectError(err)
 	}
-	defer release(conn, false)
+	defer s.release(conn, false)
 	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error { return fn(branchTx{tx}) })
 }
 
@@ -85,7 +86,7 @@ func (s *Store) Begin(ctx context.Context, t interactive.Transaction) (participa
 	b := &openSession{execution: execution{s: s, conn: conn, seed: strconv.FormatInt(rand.Int64(), 10)}}
 	var free bool
 	batch := &pgx.Batch{}
-	batch.Queue("BEGIN")
+	batch.Queue("BEGIN ISOLATION LEVEL READ COMMITTED")
 	batch.Queue(sqlOpen, s.options.Name, t.ID, s.owner().OpenLockKey(t.ID), openName(t), milliseconds(t.IdleTimeout+sqlbranch.IdleGrace)).
 		QueryRow(func(row pgx.Row) error { return row.Scan(&free, &b.pid, &b.name, nil) })
 	batch.Queue(sqlSetSeal, milliseconds(sqlbranch.MaxLockWait), b.seed)
@@ -182,7 +183,7 @@ func (b *openSession) Prepare(ctx context.Context, w participant.Work) (particip
 	// The seal is checked before the entry is written, so the claim comes between the results of readPrepare.
 	sealAt := len(roleResets)
 	prepareAt := sealAt + 1 + claimStatements
-	if err := errors.Join(b.queue(ctx, batch, sqlCheckSeal, []byte(b.seed)), b.queueClaim(ctx, batch)); err != nil {
+	if err := errors.Join(b.queue(ctx, batch, sqlCheckSeal, b.sealArguments()...), b.queueClaim(ctx, batch)); err != nil {
 		return b.s.voteOn(ctx, sqlbranch.SessionLost(err))
 	}
 	batch.ExecParams(b.sqlPrepare(), nil, nil, nil, nil)
@@ -214,7 +215,7 @@ func (b *openSession) Close() {
 	if rollback(ctx, b.conn.Conn()); b.joined {
 		dropStatements(ctx, b.conn.Conn()) // pgx does not know the ones that another endpoint prepared
 	}
-	release(b.conn, false)
+	b.s.release(b.conn, false)
 }
 
 // Waiters implements participant.Interactive. It returns process ids.

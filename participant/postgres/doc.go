@@ -13,6 +13,9 @@
 // The pipeline and the batches are fast paths. They fall back to runStepwise and settleOnce in every unusual case
 // (ADR 0022). Several processes may serve one participant; a session-level advisory lock per id serializes them.
 //
+// A branch runs at the application's isolation level, and all other sessions in READ COMMITTED. Above that level the
+// branch only inserts into the journal, and another session reads it (ADR 0052).
+//
 // PREPARE TRANSACTION, COMMIT PREPARED and ROLLBACK PREPARED always sync the WAL, including all earlier writes.
 // Writes that need not be durable before then use synchronous_commit = off.
 //
@@ -23,6 +26,7 @@
 //	diagnose.go    checks for concordat doctor
 //	do.go          Do: open branches and local transactions
 //	errors.go      maps errors to votes
+//	failover.go    synchronous standbys; servers that have lost writes
 //	identity.go    incarnation, binding and server instance
 //	join.go        operations in another endpoint's session
 //	journal.go     Held, Finished and Forget
@@ -30,9 +34,10 @@
 //	options.go     Options and the DSN
 //	pipeline.go    pipelined execution
 //	prepare.go     Prepare, stepwise execution and the vote (start here)
-//	session.go     session reset and statement cache
+//	session.go     session settings, reset and statement cache
 //	settle.go      Commit and Rollback
 //	sql.go         schema and queries
 //	statements.go  executes a payload
 //	store.go       Store, its pools and the lock per id
+//	work.go        calls a Work and notices its failed statements
 package postgres

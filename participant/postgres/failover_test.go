@@ -3,11 +3,20 @@ package postgres
 import (
 	"context"
 	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/dbserver"
 )
 
 // A promoted standby commits prepared branches, but rejects rollbacks and new branches until it is accepted.
@@ -15,9 +24,7 @@ func TestStandbyPromotion(t *testing.T) {
 	primary := exclusiveServer(t, fast)
 	b, s := openStoreOn(t, primary, Options{})
 	ctx := within(t)
-	standby, err := primary.Standby(t.Context())
-	must(t, err)
-	t.Cleanup(func() { must(t, standby.Close()) })
+	standby := newStandby(t, primary)
 	committed, doomed := work("a", 1, addOne("a")), work("b", 2, addOne("b"))
 	mustPrepare(t, s, committed)
 	mustPrepare(t, s, doomed)
@@ -34,7 +41,7 @@ func TestStandbyPromotion(t *testing.T) {
 	do(t, connect(t, standby.AdminDSN("postgres")), "SELECT pg_promote()")
 	b.crash()
 	b.dsn, b.conn = moved, nil
-	s, err = b.open(ctx, Options{})
+	s, err := b.open(ctx, Options{})
 	must(t, err)
 	if found, known := s.Instance(); found == known || known[:strings.IndexByte(known, '/')] != found[:strings.IndexByte(found, '/')] {
 		t.Errorf("instance %s, bound to %s; want another timeline of the same system", found, known)
@@ -50,4 +57,210 @@ func TestStandbyPromotion(t *testing.T) {
 	mustPrepare(t, s, work("c", 3, addOne("b")))
 	mustSettle(t, s.Rollback, work("c", 3, addOne("b")), done)
 	must(t, primary.Restart(context.Background())) // for the clean-up
+}
+
+// router sends the connections of a Store to one server after another.
+type router struct {
+	mu      sync.Mutex // guards the fields below
+	address string
+	proc    *process
+}
+
+func (r *router) dial(ctx context.Context, network, _ string) (net.Conn, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.proc.dial(ctx, network, r.address)
+}
+
+// to closes all connections and sends new ones to p.
+func (r *router) to(p *dbserver.Postgres) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.proc != nil {
+		r.proc.kill()
+	}
+	r.address, r.proc = p.Address(), &process{}
+}
+
+func newStandby(t *testing.T, primary *dbserver.Postgres) *dbserver.Postgres {
+	standby, err := primary.Standby(t.Context())
+	must(t, err)
+	t.Cleanup(func() { must(t, standby.Close()) })
+	return standby
+}
+
+// requireStandbys sets synchronous_standby_names and waits until commits obey it.
+func requireStandbys(t *testing.T, p *dbserver.Postgres, names string) {
+	do(t, connect(t, p.AdminDSN("postgres")), "ALTER SYSTEM SET synchronous_standby_names = '"+names+"'")
+	must(t, errors.Join(p.Stop(), p.Restart(within(t))))
+	do(t, connect(t, p.AdminDSN("postgres")), "CHECKPOINT") // the checkpointer publishes the setting when it starts
+}
+
+// With SynchronousReplication, a Store continues on a promoted synchronous standby, and on no other server.
+func TestSynchronousReplication(t *testing.T) {
+	t.Parallel()
+	primary, err := dbserver.StartPostgres(fast)
+	must(t, err)
+	t.Cleanup(func() { must(t, primary.Close()) })
+	name, dsn := newDatabase(t, primary)
+	do(t, connect(t, dsn), "CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
+	var route router
+	var log lockedBuffer
+	route.to(primary)
+	open := func() *Store {
+		return mustOpen(t, Options{DSN: dsn, SynchronousReplication: true, dial: route.dial, Logger: hclog.New(&hclog.LoggerOptions{Output: &log})})
+	}
+	// run prepares and commits a branch. It repeats while the Store finds that its connections are closed.
+	run := func(s *Store) (w participant.Work) {
+		eventually(t, func() error {
+			w = next(addOneNoResult("k"))
+			v, err := s.Prepare(within(t), w)
+			if err == nil && v.Kind != pb.Vote_VOTE_PREPARED {
+				t.Fatalf("voted %v", v)
+			}
+			return err
+		})
+		branchtest.MustSettleSoon(t, s.Commit, w, done)
+		return w
+	}
+	// refused checks that s, once it has reached p, prepares nothing and gives the reason.
+	refused := func(s *Store, p *dbserver.Postgres, reason string) {
+		t.Helper()
+		route.to(p)
+		eventually(t, func() error {
+			v, err := s.Prepare(within(t), next(addOneNoResult("k")))
+			if v.Kind == pb.Vote_VOTE_PREPARED {
+				t.Fatalf("a branch is prepared on a server of which the Store should say %q", reason)
+			}
+			if said := fmt.Sprint(err, log.String()); !strings.Contains(said, reason) {
+				return fmt.Errorf("want %q in %s", reason, said)
+			}
+			return nil
+		})
+	}
+	promote := func(p *dbserver.Postgres) { do(t, connect(t, p.AdminDSN("postgres")), "SELECT pg_promote()") }
+	// copyNow returns a stopped standby that receives nothing more.
+	copyNow := func() *dbserver.Postgres {
+		p := newStandby(t, primary)
+		do(t, connect(t, p.AdminDSN("postgres")), "ALTER SYSTEM SET primary_conninfo = 'host=127.0.0.1 port=1'", "ALTER SYSTEM SET restore_command = 'false'")
+		must(t, p.Stop())
+		return p
+	}
+
+	asynchronous := open()
+	if !strings.Contains(log.String(), "synchronous_standby_names is empty") {
+		t.Errorf("no warning about the declaration at the start: %s", log.String())
+	}
+	branchtest.Bind(t, asynchronous)
+	run(asynchronous)
+	complete, lagging, archived, copied := copyNow(), copyNow(), copyNow(), copyNow()
+	recovered := newStandby(t, primary)
+	do(t, connect(t, recovered.AdminDSN("postgres")), "ALTER SYSTEM SET recovery_target_name = 'monday'", "ALTER SYSTEM SET recovery_target_action = 'promote'")
+	must(t, recovered.Stop())
+	must(t, os.Rename(filepath.Join(archived.Dir(), "standby.signal"), filepath.Join(archived.Dir(), "recovery.signal")))
+	must(t, os.Remove(filepath.Join(copied.Dir(), "standby.signal")))
+	for _, p := range []*dbserver.Postgres{complete, lagging, archived, copied, recovered} {
+		must(t, p.Restart(within(t)))
+	}
+	promote(complete)
+	promote(lagging)
+	do(t, connect(t, primary.AdminDSN("postgres")), "SELECT pg_create_restore_point('monday')", "CHECKPOINT")
+	recovering := connect(t, recovered.AdminDSN("postgres"))
+	eventually(t, func() error { // until it has ended its recovery
+		_, err := recovering.Exec(within(t), "SELECT pg_current_wal_lsn()")
+		return err
+	})
+	refused(asynchronous, complete, "synchronous_standby_names was empty")
+
+	standby := newStandby(t, primary)
+	requireStandbys(t, primary, "*")
+	route.to(primary)
+	s, other := open(), open()
+	run(other)
+	run(s)
+	committed, doomed := next(addOne("a")), next(addOne("b"))
+	mustPrepare(t, s, committed)
+	mustPrepare(t, s, doomed)
+	refused(other, copied, "its WAL ends before")
+	refused(s, archived, "restored from an archive")
+	refused(s, recovered, "recovery target")
+	refused(s, lagging, "it lacks a branch")
+	if now, bound := open().Instance(); now == bound {
+		t.Error("a restart has made the Store accept a standby that it had refused")
+	}
+
+	must(t, primary.Kill())
+	promote(standby)
+	route.to(standby)
+	run(s)
+	mustSettle(t, s.Commit, committed, done)
+	mustSettle(t, s.Rollback, doomed, done)
+	if n := number(t, connect(t, standby.DSN(name, name)), "SELECT sum(n) FROM counts"); n != 5 {
+		t.Errorf("the new primary has %d commits, want 5", n)
+	}
+
+	must(t, primary.Restart(within(t)))
+	refused(s, primary, "a former primary")
+}
+
+// lockedBuffer is a log that a test reads while it is written.
+type lockedBuffer struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (b *lockedBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(p)
+}
+
+func (b *lockedBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.String()
+}
+
+// PostgreSQL has several ways to report a write that no standby has. None of them leads to a vote or an acknowledgement.
+func TestNoAnswerBeforeTheStandby(t *testing.T) {
+	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_commit": "local", "client_min_messages": "error"})
+	options := Options{SynchronousReplication: true, Work: execute}
+	b, first := openStoreOn(t, p, options)
+	committed := branchtest.NextRaw("INSERT INTO counts VALUES ('committed', 1)")
+	mustPrepare(t, first, committed)
+	options.DSN = b.dsn
+	s := mustOpen(t, options)
+	mustHold(t, s, committed)
+	admin := connect(t, p.AdminDSN(b.name))
+	do(t, admin, "ALTER SYSTEM SET synchronous_standby_names = 'nobody'", "SELECT pg_reload_conf()", "CHECKPOINT")
+	t.Cleanup(func() { do(t, admin, "ALTER SYSTEM RESET synchronous_standby_names", "SELECT pg_reload_conf()") })
+
+	// cancelWaits cancels the wait of call's statement and then that of awaitStandby. call must not answer.
+	cancelWaits := func(statement string, call func(context.Context) (answered bool)) {
+		t.Helper()
+		ctx, answer := within(t), make(chan bool, 1)
+		go func() { answer <- call(ctx) }()
+		for _, waiting := range []string{statement, "KEY SHARE"} {
+			eventually(t, func() error {
+				if len(answer) == 0 && number(t, admin, "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query ~ $1", waiting) == 0 {
+					return fmt.Errorf("no %s waits", waiting)
+				}
+				return nil
+			})
+		}
+		if <-answer {
+			t.Errorf("%s: the Store has answered, although no standby has the write", statement)
+		}
+	}
+	w := branchtest.NextRaw("SET synchronous_commit = off; INSERT INTO counts VALUES ('k', 1)")
+	prepare := func(ctx context.Context) bool {
+		_, err := s.Prepare(ctx, w)
+		return err == nil
+	}
+	cancelWaits("PREPARE TRANSACTION", prepare)
+	cancelWaits("KEY SHARE", prepare) // the repeated Prepare finds the branch prepared
+	cancelWaits("COMMIT PREPARED", func(ctx context.Context) bool {
+		_, err := s.Commit(ctx, committed.Ref)
+		return err == nil
+	})
 }

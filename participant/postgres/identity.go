@@ -68,24 +68,49 @@ func (s *Store) Bind(ctx context.Context, b participant.Binding) error {
 	})
 }
 
-// readInstance records which instance conn reached, and logs an error if it is not the bound one.
+// readInstance records which instance conn reached. If that is not the bound one and cannot be accepted without an
+// operator, it logs an error.
 func (s *Store) readInstance(ctx context.Context, conn *pgx.Conn) error {
+	seen := s.witness.load() // before the query, so that the row is at least as new
 	var known, found string
 	err := conn.QueryRow(ctx, `SELECT instance, `+sqlInstance+` FROM concordat.participant WHERE name = $1`, s.options.Name).Scan(&known, &found)
 	if err != nil {
 		return fmt.Errorf("identify the database instance: %w", err)
 	}
-	changed := s.instances.Store(found, known)
 	if known == found {
+		s.setInstances(found, known)
 		return nil
 	}
-	s.prepared.Clear() // the xids belong to the other instance
-	if changed {
-		s.options.Logger.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
-			"but new branches and rollbacks are rejected until an operator accepts the instance",
-			"participant", s.options.Name, "known", known, "found", found)
+	doubt := "replication is not declared synchronous"
+	if s.options.SynchronousReplication {
+		if doubt, err = s.acceptPromotion(ctx, conn, seen, known, found); err != nil {
+			return fmt.Errorf("accept a promoted standby: %w", err)
+		}
+	}
+	log := s.options.Logger.With("participant", s.options.Name, "known", known, "found", found)
+	if doubt == "" && s.setInstances(found, found) {
+		log.Warn("accepted a promoted standby, because replication is declared synchronous")
+	} else if doubt != "" && s.setInstances(found, known) {
+		log.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
+			"but new branches and rollbacks are rejected until an operator accepts the instance", "reason", doubt)
 	}
 	return nil
+}
+
+// setInstances records the current and the bound instance. After a change, it drops the xids and the connections of
+// the former instance, which may still be running.
+func (s *Store) setInstances(now, bound string) (changed bool) {
+	if now == bound {
+		s.witness.bound(now)
+	}
+	former, _ := s.instances.Load()
+	if changed = s.instances.Store(now, bound); changed && former != "" {
+		s.prepared.Clear()
+		for _, pool := range s.pools() {
+			pool.Reset()
+		}
+	}
+	return changed
 }
 
 // Instance returns the instance that the newest connection reached and the one that the data is bound to.
@@ -102,7 +127,7 @@ func (s *Store) AcceptInstance(ctx context.Context, instance string) error {
 			case tag.RowsAffected() == 0:
 				return participant.ErrInstance
 			}
-			s.instances.Store(instance, instance)
+			s.setInstances(instance, instance)
 			return nil
 		})
 	})

@@ -17,6 +17,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/sqlbranch"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // minVersion is the oldest supported major version.
@@ -36,6 +37,9 @@ func Open(ctx context.Context, options Options) (*Store, error) {
 		rollbacks:  batcher{maxSize: maxRollbacks, parallel: 1},
 		commits:    batcher{maxSize: maxCommits, parallel: commitBatches},
 	}
+	if o.SynchronousReplication {
+		s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return o.writeHook(write) }) }
+	}
 	s.branches = participant.NewOpenBranches(s, o.MaxBranches)
 	s.commits.run, s.rollbacks.run, s.tombstones.run = s.commitBatch, s.rollbackBatch, s.refuseBatch
 	if err := s.open(ctx); err != nil {
@@ -54,22 +58,26 @@ func (s *Store) open(ctx context.Context) error {
 	if s.remote, err = pgx.ParseConfig(remoteSettings); err != nil {
 		return err
 	}
-	if err := s.check(ctx, config.ConnConfig); err != nil {
+	// Branches get the DSN's way of executing queries. The journal's queries need typed parameters.
+	journal := config.Copy()
+	journal.ConnConfig.DefaultQueryExecMode, journal.ConnConfig.StatementCacheCapacity = pgx.QueryExecModeCacheStatement, maxStatements
+	if err := s.check(ctx, journal.ConnConfig); err != nil {
 		return err
 	}
 	s.limiter.LimitPrepared(sqlbranch.PreparedLimit{
 		Max: s.maxPrepared(), Setting: fmt.Sprint("max_prepared_transactions is ", s.capacity), Count: s.prepared.Count, Recount: s.recount,
 	})
-	config.BeforeConnect, config.AfterConnect = s.refresh, s.initSession
+	config.AfterConnect, journal.AfterConnect = s.initBranchSession, s.initJournalSession
 	for _, p := range []struct {
 		pool    **pgxpool.Pool
+		config  *pgxpool.Config
 		maxSize int
-	}{{&s.work, s.options.MaxBranches}, {&s.interactive, s.options.MaxBranches}, {&s.control, controlConnections}, {&s.settlers, settleConnections}} {
-		c := config.Copy()
-		c.MaxConns = int32(p.maxSize)
-		if p.pool == &s.control {
-			c.AfterConnect = s.initControlSession
-		}
+	}{
+		{&s.work, config, s.options.MaxBranches}, {&s.interactive, config, s.options.MaxBranches},
+		{&s.control, journal, controlConnections}, {&s.settlers, journal, settleConnections},
+	} {
+		c := p.config.Copy()
+		c.MaxConns, c.BeforeConnect = int32(p.maxSize), s.beforeConnect
 		if *p.pool, err = pgxpool.NewWithConfig(ctx, c); err != nil {
 			return err
 		}
@@ -78,23 +86,19 @@ func (s *Store) open(ctx context.Context) error {
 	return err
 }
 
-// initControlSession sets up a control connection. It forces index scans: the journal tables change size faster
-// than they are analyzed, and a plan made for an empty table would scan all rows.
-func (s *Store) initControlSession(ctx context.Context, conn *pgx.Conn) error {
-	// Keepalives release the session's locks if this machine disappears.
-	if _, err := conn.Exec(ctx, "SET enable_seqscan = off; SET enable_bitmapscan = off; SET plan_cache_mode = force_generic_plan; "+
-		"SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 3"); err != nil {
-		return err
+// beforeConnect completes the configuration of one connection of a pool.
+func (s *Store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
+	c.Tracer = &failures{}
+	targetSessionAttrs := c.ValidateConnect
+	c.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
+		if targetSessionAttrs != nil {
+			if err := targetSessionAttrs(ctx, conn); err != nil {
+				return err
+			}
+		}
+		return s.rejectOutdated(ctx, conn)
 	}
-	return s.initSession(ctx, conn)
-}
-
-// initSession sets up a new connection.
-func (s *Store) initSession(ctx context.Context, conn *pgx.Conn) error {
-	if _, err := conn.Exec(ctx, sqlSessionSettings); err != nil {
-		return fmt.Errorf("set up the session: %w", err)
-	}
-	return s.readInstance(ctx, conn)
+	return s.refresh(ctx, c)
 }
 
 // configure sets the startup parameters of connections.
@@ -102,7 +106,7 @@ func (s *Store) configure(config *pgxpool.Config) {
 	c := config.ConnConfig
 	name := "concordat:" + s.options.Name
 	c.RuntimeParams["application_name"] = name[:min(len(name), 63)]
-	c.OnNotice = func(*pgconn.PgConn, *pgconn.Notice) {}
+	c.OnNotice = s.onNotice
 	if c.ConnectTimeout == 0 {
 		c.ConnectTimeout = 5 * time.Second
 	}
@@ -134,13 +138,13 @@ func (s *Store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	if err := checkSettings(version, s.capacity, standby); err != nil {
 		return err
 	}
-	if _, err := conn.Exec(ctx, sqlSessionSettings); err != nil {
-		return fmt.Errorf("set up the session: %w", err)
-	}
-	if missing, err := missingStandbys(ctx, conn); err != nil {
+	if err := s.setJournalSettings(ctx, conn); err != nil {
 		return err
-	} else if missing != "" {
-		s.options.Logger.Warn(missing, "participant", s.options.Name)
+	}
+	if f, err := s.checkStandbys(ctx, conn); err != nil {
+		return err
+	} else if f.GetLevel() != pb.Finding_FINE {
+		s.options.Logger.Warn(f.GetMessage()+"; "+f.GetMend(), "participant", s.options.Name)
 	}
 	if err := conn.QueryRow(ctx, sqlHasSchema).Scan(&hasSchema); err != nil {
 		return fmt.Errorf("check the schema concordat: %w", err)

@@ -19,7 +19,12 @@ import (
 // votes ABORTED, with the code of a participant.Refusal, the code for the SQLSTATE, or FAILED. A participant.Transient
 // error causes a retry instead.
 //
-// tx is READ COMMITTED. A lock wait is limited to one second or a quarter of the budget, whichever is less.
+// tx has the isolation level, the query mode and the other settings that the DSN, the role or the database gives it.
+// Its timeouts are at most the budget, and for a lock wait at most one second or a quarter of the budget.
+//
+// A failed statement aborts the branch even if Work ignores the error, unless Work rolls back to a savepoint after an
+// error of the server. After a serialization failure, a deadlock or a lock timeout, the vote is CONFLICT and the
+// transaction restarts, unless Work returns a participant.Refusal.
 type Work func(ctx context.Context, tx pgx.Tx, w participant.Work) (result []byte, err error)
 
 // Options configures a Store. Name and DSN are required.
@@ -34,6 +39,10 @@ type Options struct {
 	Work Work
 	// NewIncarnation marks the data as restored from a backup (P14). An operator must then accept it.
 	NewIncarnation bool
+	// SynchronousReplication declares that every standby that may be promoted has all acknowledged writes. The Store
+	// then continues on a promoted standby without an operator, unless it sees a sign of lost writes. If the
+	// declaration is false, a failover may undo one branch of a committed transaction unnoticed.
+	SynchronousReplication bool
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
 	// As many again may be open (see Store.Do).
 	MaxBranches int
@@ -41,7 +50,7 @@ type Options struct {
 	Logger hclog.Logger
 
 	// Test hooks.
-	writeHook     func(write func() error) error // wraps every durable write, so that tests can inject crashes
+	writeHook     func(write func() error) error // wraps every durable write, so that tests can inject crashes; Open adds Store.replicated
 	prepareAtOnce bool                           // prepares a statement on its first use
 	dial          pgconn.DialFunc
 }

@@ -100,7 +100,7 @@ func (x *execution) pipelineFailed(ctx context.Context, at int, cached []*pgconn
 	case !isPgError:
 	case at == 1 && e.Code == "55P03": // another session is executing the id or has prepared it
 		return vote, errInUse
-	case at == 1 && e.Code == "23505", at == 2 && e.Code == "22P02": // the id is not new
+	case at == 1 && e.Code == "23505", at == 2 && e.Code == "22P02": // see sqlClaim and sqlAllow
 		return vote, errStepwise
 	case e.Code == "26000", own && cached[i] != nil && mayBeStale(e):
 		rollback(ctx, x.conn.Conn())
@@ -125,19 +125,19 @@ func (x *execution) queue(ctx context.Context, batch *pgconn.Batch, sql string, 
 
 // queueClaim adds the statements that write the entry row. They fail unless the id is new.
 func (x *execution) queueClaim(ctx context.Context, batch *pgconn.Batch) error {
-	left, name, id := sqlbranch.Budget(ctx), []byte(x.s.options.Name), []byte(x.w.ID)
+	limits, name, id := x.s.timeouts(ctx), []byte(x.s.options.Name), []byte(x.w.ID)
 	entry := sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref)
 	return errors.Join(
-		x.queue(ctx, batch, sqlClaim, name, id, hexBytes(entry), []byte(milliseconds(min(entryWait, left))), []byte(milliseconds(left)),
-			[]byte(milliseconds(left+sqlbranch.IdleGrace)), []byte(x.owner.SessionName(x.w.Ref))),
+		x.queue(ctx, batch, sqlClaim, name, id, hexBytes(entry), []byte(limits.entry), []byte(limits.statement),
+			[]byte(limits.idle), []byte(x.owner.SessionName(x.w.Ref))),
 		x.queue(ctx, batch, sqlAllow, name, id, []byte(x.owner.Cluster), hexBytes(sqlbranch.EncodeAttempt(x.w.Attempt)),
-			[]byte(milliseconds(sqlbranch.LockWait(left))), []byte(x.seed)),
+			[]byte(limits.lock), []byte(x.seed)),
 	)
 }
 
 // queuePrepare adds the seal check, PREPARE TRANSACTION and the session reset. readPrepare reads their results.
 func (x *execution) queuePrepare(ctx context.Context, batch *pgconn.Batch) (err error) {
-	err = x.queue(ctx, batch, sqlCheckSeal, []byte(x.seed))
+	err = x.queue(ctx, batch, sqlCheckSeal, x.sealArguments()...)
 	batch.ExecParams(x.sqlPrepare(), nil, nil, nil, nil)
 	for _, clean := range cleans {
 		err = errors.Join(err, x.queue(ctx, batch, clean))

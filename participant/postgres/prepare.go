@@ -90,6 +90,9 @@ type execution struct {
 	conn  *pgxpool.Conn
 	seed  string // see sqlSeal
 	xid   uint64 // PostgreSQL's transaction id
+	// The server's state just before PREPARE TRANSACTION; see history.
+	position uint64
+	alone    bool
 	// Whether PREPARE TRANSACTION and the session reset after it succeeded.
 	prepared, clean bool
 }
@@ -101,11 +104,11 @@ func (s *Store) execute(ctx context.Context, w participant.Work) (participant.Vo
 		return s.voteOn(ctx, connectError(err))
 	}
 	x := &execution{s: s, w: w, owner: s.owner(), conn: conn, seed: strconv.FormatInt(rand.Int64(), 10)}
-	defer func() { release(conn, x.clean) }()
+	defer func() { s.release(conn, x.clean) }()
 	if s.checkInstance() != nil { // after acquire: a new connection may reach another instance
 		return participant.Vote{}, errInUse
 	}
-	if sqlbranch.SameFunc(s.options.Work, Statements) && !w.Interactive {
+	if sqlbranch.SameFunc(s.options.Work, Statements) && s.configured.Load().readCommitted && !w.Interactive {
 		if vote, err := x.runPipelined(ctx); err != errStepwise {
 			return vote, err
 		}
@@ -113,17 +116,9 @@ func (s *Store) execute(ctx context.Context, w participant.Work) (participant.Vo
 	return x.runStepwise(ctx)
 }
 
-// branchTx is the pgx.Tx passed to a Work. It rejects Commit and Rollback.
-type branchTx struct{ pgx.Tx }
-
-var errTxControl = errors.New("only the coordinator ends a branch: do not call Commit or Rollback; return an error to abort")
-
-func (branchTx) Commit(context.Context) error   { return errTxControl }
-func (branchTx) Rollback(context.Context) error { return errTxControl }
-
 // runStepwise executes the branch and checks each response before it continues.
 func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
-	tx, err := x.conn.BeginTx(ctx, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite})
+	tx, err := x.conn.Begin(ctx)
 	if err != nil {
 		return x.s.voteOn(ctx, err)
 	}
@@ -134,10 +129,7 @@ func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 	if x.w.Interactive {
 		return x.s.voteOn(ctx, participant.ErrLost)
 	}
-	result, err := x.s.options.Work(ctx, branchTx{tx}, x.w)
-	if err == nil {
-		err = x.check(result)
-	}
+	result, err := x.callWork(ctx, tx)
 	if err == nil {
 		_, err = x.conn.Exec(ctx, sqlResetRole)
 	}
@@ -145,46 +137,45 @@ func (x *execution) runStepwise(ctx context.Context) (participant.Vote, error) {
 		return x.s.voteOnWork(ctx, err)
 	}
 	batch := &pgconn.Batch{}
-	batch.ExecParams(sqlCheckSeal, [][]byte{[]byte(x.seed)}, nil, nil, nil)
+	batch.ExecParams(sqlCheckSeal, x.sealArguments(), nil, nil, nil)
 	batch.ExecParams(x.sqlPrepare(), nil, nil, nil, nil)
 	return x.prepare(ctx, batch, result)
 }
 
 // lockEntry locks the entry and writes its post-commit version. It returns a vote only if the branch must abort.
 func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.Vote, err error) {
-	name, left := x.s.options.Name, sqlbranch.Budget(ctx)
-	var inserted int64
+	name, limits := x.s.options.Name, x.s.timeouts(ctx)
 	var cluster string
-	var entry, floor, overlay []byte
+	var entry, floor []byte
+	var overlay, readCommitted bool
+	admission := func(row pgx.Row) error { return row.Scan(&cluster, &floor, &overlay, &readCommitted) }
 	batch := &pgx.Batch{}
 	batch.Queue(`SELECT set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true),
 		set_config('idle_in_transaction_session_timeout', $3, true), set_config('application_name', $4, true)`,
-		milliseconds(min(entryWait, left)), milliseconds(left), milliseconds(left+sqlbranch.IdleGrace), x.owner.SessionName(x.w.Ref))
-	batch.Queue(sqlInsertEntry, name, x.w.ID, sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref)).
-		Exec(func(tag pgconn.CommandTag) error { inserted = tag.RowsAffected(); return nil })
-	batch.Queue(sqlLockEntry, name, x.w.ID).QueryRow(func(row pgx.Row) error { return row.Scan(&entry) })
+		limits.entry, limits.statement, limits.idle, x.owner.SessionName(x.w.Ref))
+	batch.Queue(sqlTakeEntry, name, x.w.ID, sqlbranch.AfterCommit(participant.JournalEntry{}, x.w.Ref)).
+		QueryRow(func(row pgx.Row) error { return row.Scan(&entry) })
 	// Read the floor under the lock: Forget deletes entries and raises the floor atomically (P8).
-	batch.Queue(`SELECT p.cluster_id, p.floor, (SELECT body FROM concordat.overlay WHERE participant = p.name AND id = $2)
-		FROM concordat.participant p WHERE p.name = $1`, name, x.w.ID).
-		QueryRow(func(row pgx.Row) error { return row.Scan(&cluster, &floor, &overlay) })
-	switch err := tx.SendBatch(ctx, batch).Close(); {
+	batch.Queue(sqlAdmission, name, x.w.ID).QueryRow(admission)
+	err = tx.SendBatch(ctx, batch).Close()
+	if err == nil && !readCommitted { // the transaction's snapshot is older than the lock
+		err = x.s.withControl(ctx, func(conn *pgx.Conn) error { return admission(conn.QueryRow(ctx, sqlAdmission, name, x.w.ID)) })
+	}
+	switch {
 	case isCode(err, "55P03"):
 		return vote, errInUse
 	case isCode(err, "26000"): // a function deallocated the session's prepared statements
 		rollback(ctx, x.conn.Conn())
 		dropStatements(ctx, x.conn.Conn())
 		return vote, errRetry
-	case errors.Is(err, pgx.ErrNoRows): // deleted between the two statements
+	case isCode(err, "40001"): // the entry is newer than the snapshot
 		return vote, errRetry
 	case err != nil:
 		return x.s.voteOn(ctx, err)
-	case overlay != nil:
+	case overlay:
 		return vote, errInUse // I1 of package sqlbranch
 	case cluster != x.owner.Cluster:
 		return vote, fmt.Errorf("the data belong to cluster %q, not to %q", cluster, x.owner.Cluster)
-	}
-	if inserted > 0 {
-		entry = nil
 	}
 	view, err := sqlbranch.Decode(x.w.ID, entry, nil)
 	if err != nil {
@@ -199,10 +190,10 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.
 		return participant.Aborted(v.Code, v.Reason), nil
 	}
 	batch = &pgx.Batch{}
-	if inserted == 0 {
-		batch.Queue(sqlUpdateEntry, name, x.w.ID, sqlbranch.AfterCommit(v.Entry, x.w.Ref))
+	if entry != nil {
+		batch.Queue(sqlPutEntry, name, x.w.ID, sqlbranch.AfterCommit(v.Entry, x.w.Ref))
 	}
-	batch.Queue(sqlSetSeal, milliseconds(sqlbranch.LockWait(left)), x.seed)
+	batch.Queue(sqlSetSeal, limits.lock, x.seed)
 	if err := tx.SendBatch(ctx, batch).Close(); err != nil {
 		return x.s.voteOn(ctx, err)
 	}
@@ -212,6 +203,7 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote participant.
 var (
 	errEnded   = participant.Abort(pb.Reason_FAILED, "the branch ended the transaction, which only the coordinator may do")
 	errJournal = participant.Abort(pb.Reason_UNSUPPORTED, "the branch wrote to the journal (the tables in the schema concordat)")
+	errIgnored = participant.Abort(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
 	errUndone  = participant.Abort(pb.Reason_FAILED, "the database rolled the branch back instead of preparing it")
 )
 
@@ -219,7 +211,7 @@ var (
 func (x *execution) check(result []byte) error {
 	switch x.conn.Conn().PgConn().TxStatus() {
 	case 'E':
-		return participant.Abort(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
+		return errIgnored
 	case 'I':
 		return errEnded
 	}
@@ -227,6 +219,11 @@ func (x *execution) check(result []byte) error {
 		return participant.Abort(pb.Reason_INVALID, "result: at most %d bytes, got %d", fsm.MaxResultBytes, len(result))
 	}
 	return nil
+}
+
+// sealArguments returns the arguments of sqlCheckSeal.
+func (x *execution) sealArguments() [][]byte {
+	return [][]byte{[]byte(x.seed), []byte(x.s.unreplicated())}
 }
 
 func (x *execution) sqlPrepare() string { return "PREPARE TRANSACTION " + quoteGID(x.owner, x.w.Ref) }
@@ -279,7 +276,11 @@ func (x *execution) run(ctx context.Context, batch *pgconn.Batch, read func(i in
 // command tag shows that the branch is prepared, and thus that the vote is durable.
 func (x *execution) readPrepare(i int, result *pgconn.ResultReader) (err error) {
 	if i == 0 && result.NextRow() {
-		x.xid, err = strconv.ParseUint(string(result.Values()[0]), 10, 64)
+		row := result.Values()
+		if x.xid, err = strconv.ParseUint(string(row[0]), 10, 64); err == nil {
+			x.position, err = strconv.ParseUint(string(row[1]), 10, 64)
+		}
+		x.alone = string(row[2]) == "t"
 	}
 	tag, end := result.Close()
 	if err = errors.Join(err, end); err == nil && i == 1 {
@@ -311,6 +312,7 @@ func (x *execution) voteOnPrepare(ctx context.Context, result []byte, err error)
 	switch {
 	case err == nil:
 		x.s.prepared.Add(sqlbranch.Prepared{Ref: x.w.Ref, XID: x.xid})
+		x.s.witness.reached(x.position, x.alone)
 		return participant.Prepared(result), nil
 	case refused, isPgError && !fatal(e) && !x.conn.Conn().IsClosed() && e.Code != duplicateGID:
 		return x.s.voteOn(ctx, err) // the database has rolled it back

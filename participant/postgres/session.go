@@ -1,38 +1,113 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/concordat-tx/concordat/participant/sqlbranch"
 )
 
-// Between two branches a session is reset as by DISCARD ALL, except that cached prepared statements are kept.
+// Settings of sessions, as lists of expressions. They are made after connecting, because pgbouncer rejects unknown
+// startup parameters.
 const (
-	// sqlResetRole restores the agent's role before PREPARE, because only the preparing role may commit. RESET
-	// ROLE comes last: it returns to the role set by ALTER ROLE … SET role.
-	sqlResetRole = "RESET SESSION AUTHORIZATION; RESET ROLE"
-
-	// sqlReset, completed below, divides by zero if the branch left a statement created by SQL PREPARE.
-	sqlReset = "RESET ALL; DISCARD SEQUENCES; " + sqlSessionSettings + `, pg_advisory_unlock_all(),
-	1 / (NOT EXISTS (SELECT FROM pg_prepared_statement() WHERE from_sql`
-
-	// sqlCleanPrepared suffices after PREPARE TRANSACTION, which rejects temporary tables, held cursors and
-	// LISTEN.
-	sqlCleanPrepared = sqlReset + "))::int"
-
-	// sqlClean is the full reset. It also detects named statements of a Work; cached ones are named by a hash.
-	sqlClean = "CLOSE ALL; UNLISTEN *; DISCARD TEMP; " + sqlResetRole + "; " + sqlReset + " OR name !~ '^stmt(cache)?_[0-9a-f]{48}$'))::int"
+	// workSettings is all that changes in a session of the application's Work. A dead client then loses its locks.
+	workSettings = `set_config('client_connection_check_interval', '1s', false)`
+	// textSettings is for sessions whose values this package converts, and whose statements it prepares.
+	textSettings = workSettings + `, set_config('client_encoding', 'UTF8', false), set_config('bytea_output', 'hex', false),
+	set_config('lock_timeout', '2s', false)`
+	// journalSettings is for sessions that run no branch. The journal tables change size faster than they are analyzed,
+	// so index scans are forced. Keepalives release the session's locks if this machine disappears.
+	journalSettings = textSettings + `,
+	set_config('default_transaction_read_only', 'off', false), set_config('default_transaction_isolation', 'read committed', false),
+	set_config('enable_seqscan', 'off', false), set_config('enable_bitmapscan', 'off', false), set_config('plan_cache_mode', 'force_generic_plan', false),
+	set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)`
 )
 
-// The individual statements of sqlResetRole and sqlCleanPrepared, for pipelines.
+// sqlResetRole restores the agent's role before PREPARE, because only the preparing role may commit. RESET ROLE comes
+// last: it returns to the role set by ALTER ROLE … SET role.
+const sqlResetRole = "RESET SESSION AUTHORIZATION; RESET ROLE"
+
+// sqlReset resets a session and applies settings. It divides by zero if a prepared statement matches leftover.
+func sqlReset(settings, leftover string) string {
+	return "RESET ALL; DISCARD SEQUENCES; SELECT " + settings + `, pg_advisory_unlock_all(),
+	1 / (NOT EXISTS (SELECT FROM pg_prepared_statement() WHERE ` + leftover + "))::int"
+}
+
+// sqlClean resets a session between two branches as DISCARD ALL does, but keeps the cached prepared statements. Those
+// are named by a hash.
+func sqlClean(settings string) string {
+	return "CLOSE ALL; UNLISTEN *; DISCARD TEMP; " + sqlResetRole + "; " + sqlReset(settings, "from_sql OR name !~ '^stmt(cache)?_[0-9a-f]{48}$'")
+}
+
+// Individual statements for pipelines. cleans suffices after PREPARE TRANSACTION, which rejects temporary tables, held
+// cursors and LISTEN.
 var (
 	roleResets = strings.Split(sqlResetRole, "; ")
-	cleans     = strings.Split(sqlCleanPrepared, "; ")
+	cleans     = strings.Split(sqlReset(textSettings, "from_sql"), "; ")
 )
+
+// configured is what the DSN, the role or the database sets for new sessions.
+type configured struct {
+	readCommitted         bool
+	lock, statement, idle time.Duration // timeouts; 0 is none
+}
+
+const sqlConfigured = `SELECT ` + sqlReadCommitted + `, current_setting('lock_timeout')::interval,
+	current_setting('statement_timeout')::interval, current_setting('idle_in_transaction_session_timeout')::interval`
+
+// initBranchSession sets up a new connection for branches.
+func (s *Store) initBranchSession(ctx context.Context, conn *pgx.Conn) error {
+	var c configured
+	if err := conn.QueryRow(ctx, sqlConfigured).Scan(&c.readCommitted, &c.lock, &c.statement, &c.idle); err != nil {
+		return fmt.Errorf("read the session's settings: %w", err)
+	}
+	s.configured.Store(&c)
+	if _, err := conn.Exec(ctx, "SELECT "+s.branchSettings()); err != nil {
+		return fmt.Errorf("set up the session: %w", err)
+	}
+	return s.readInstance(ctx, conn)
+}
+
+func (s *Store) branchSettings() string {
+	if sqlbranch.SameFunc(s.options.Work, Statements) {
+		return textSettings
+	}
+	return workSettings
+}
+
+// initJournalSession sets up a new connection that runs no branch.
+func (s *Store) initJournalSession(ctx context.Context, conn *pgx.Conn) error {
+	if err := s.setJournalSettings(ctx, conn); err != nil {
+		return err
+	}
+	return s.readInstance(ctx, conn)
+}
+
+func (s *Store) setJournalSettings(ctx context.Context, conn *pgx.Conn) error {
+	_, err := conn.Exec(ctx, "SELECT "+journalSettings+", "+sqlDurable("$1", "false"), s.unreplicated())
+	return wrap("set up the session", err)
+}
+
+// timeouts are the limits of a branch, in milliseconds.
+type timeouts struct{ entry, lock, statement, idle string }
+
+// timeouts returns the limits for the budget of ctx, or the configured ones where those are shorter.
+func (s *Store) timeouts(ctx context.Context) timeouts {
+	c, left := s.configured.Load(), sqlbranch.Budget(ctx)
+	shorter := func(configured, own time.Duration) string { return milliseconds(min(cmp.Or(configured, own), own)) }
+	return timeouts{
+		entry: milliseconds(min(entryWait, left)), lock: shorter(c.lock, sqlbranch.LockWait(left)),
+		statement: shorter(c.statement, left), idle: shorter(c.idle, left+sqlbranch.IdleGrace),
+	}
+}
 
 const (
 	// Limits of a session's statement cache: the number of texts and the size of each.
@@ -41,7 +116,7 @@ const (
 )
 
 // release returns a branch's session to the pool. Unless isClean, it first resets it in the background.
-func release(conn *pgxpool.Conn, isClean bool) {
+func (s *Store) release(conn *pgxpool.Conn, isClean bool) {
 	if isClean {
 		conn.Release()
 		return
@@ -51,10 +126,11 @@ func release(conn *pgxpool.Conn, isClean bool) {
 		ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
 		defer cancel()
 		if conn.Conn().PgConn().TxStatus() == 'I' {
-			_, err := conn.Exec(ctx, sqlClean)
+			clean := sqlClean(s.branchSettings())
+			_, err := conn.Exec(ctx, clean)
 			if isCode(err, divisionByZero) { // the branch has left a prepared statement
 				dropStatements(ctx, conn.Conn())
-				_, err = conn.Exec(ctx, sqlClean)
+				_, err = conn.Exec(ctx, clean)
 			}
 			if err == nil {
 				return

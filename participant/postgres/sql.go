@@ -47,11 +47,8 @@ const (
 	// sqlInstance is system identifier and timeline. It changes on failover and point-in-time recovery.
 	sqlInstance = `(SELECT system_identifier::text FROM pg_catalog.pg_control_system())
 	|| '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)`
-	// sqlSessionSettings runs after connecting, because pgbouncer rejects unknown startup parameters.
-	sqlSessionSettings = `SELECT set_config('client_encoding', 'UTF8', false), set_config('bytea_output', 'hex', false),
-	set_config('default_transaction_read_only', 'off', false), set_config('default_transaction_isolation', 'read committed', false),
-	set_config('lock_timeout', '2s', false), set_config('client_connection_check_interval', '1s', false),
-	set_config('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'off' THEN 'on' ELSE current_setting('synchronous_commit') END, false)`
+	// sqlReadCommitted reports whether each statement of the transaction sees all earlier commits.
+	sqlReadCommitted = `starts_with(current_setting('transaction_isolation'), 'read ')`
 	// sqlNoWait skips the WAL sync for the current transaction, which may be a batch's implicit one.
 	sqlNoWait      = `SELECT set_config('synchronous_commit', 'off', true)`
 	sqlLockTimeout = `SELECT set_config('lock_timeout', $1, true)`
@@ -65,7 +62,16 @@ const (
 	sqlInsertEntry = `INSERT INTO concordat.entry (participant, id, body) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING`
 	sqlLockEntry   = `SELECT body FROM concordat.entry WHERE participant = $1 AND id = $2 FOR UPDATE`
 	sqlUpdateEntry = `UPDATE concordat.entry SET body = $3 WHERE participant = $1 AND id = $2`
-	sqlPutOverlay  = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4)
+	// sqlTakeEntry locks the entry, and returns it or NULL. A missing one is inserted with the body $3. Unlike a SELECT
+	// or an UPDATE, an INSERT takes no predicate lock, with which all SERIALIZABLE branches would conflict.
+	sqlTakeEntry = `INSERT INTO concordat.entry AS e (participant, id, body) VALUES ($1, $2, $3)
+ON CONFLICT (participant, id) DO UPDATE SET body = e.body RETURNING CASE WHEN xmax <> 0 THEN body END`
+	sqlPutEntry = `INSERT INTO concordat.entry (participant, id, body) VALUES ($1, $2, $3)
+ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body`
+	// sqlAdmission reads what else decides whether a branch may execute.
+	sqlAdmission = `SELECT cluster_id, floor, EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = $2),
+	` + sqlReadCommitted + ` FROM concordat.participant WHERE name = $1`
+	sqlPutOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4)
 ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body, result = excluded.result`
 	sqlNewOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING`
 )
@@ -114,17 +120,27 @@ var (
 WHERE num_nonnulls(set_config('lock_timeout', $4, true), set_config('statement_timeout', $5, true),
 	set_config('idle_in_transaction_session_timeout', $6, true), set_config('application_name', $7, true)) = 4`
 	// sqlAllow fails if the cluster differs, the attempt is below the floor, or the id has an overlay. It runs
-	// after sqlClaim, under the lock: Forget deletes entries and raises the floor atomically (P8).
-	sqlAllow = `SELECT CASE WHEN EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND cluster_id = $3 AND floor <= $4)
+	// after sqlClaim, under the lock: Forget deletes entries and raises the floor atomically (P8). It also fails above
+	// READ COMMITTED, where it would read a snapshot from before the lock.
+	sqlAllow = `SELECT CASE WHEN ` + sqlReadCommitted + `
+	AND EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND cluster_id = $3 AND floor <= $4)
 	AND NOT EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = $2)
 	THEN '1' ELSE 'concordat: stepwise execution needed for transaction ' || $2 END::int,
 	set_config('lock_timeout', $5, true), set_config('concordat.seal', ` + sqlSeal("$6") + `, true)`
 	sqlSetSeal = `SELECT set_config('lock_timeout', $1, true), set_config('concordat.seal', ` + sqlSeal("$2") + `, true)`
 	// sqlCheckSeal divides by zero if the branch ended the sealed transaction, and takes the square root of -1 if
-	// the branch wrote to the journal.
-	sqlCheckSeal = `SELECT pg_current_xact_id(), 1 / (coalesce(current_setting('concordat.seal', true), '') <> '')::int,
-	sqrt((current_setting('concordat.seal', true) = ` + sqlSeal("$1") + `)::int - 1)`
+	// the branch wrote to the journal. Its first three columns are for readPrepare.
+	sqlCheckSeal = `SELECT pg_current_xact_id(), pg_current_wal_insert_lsn() - '0/0', current_setting('synchronous_standby_names') = '',
+	1 / (coalesce(current_setting('concordat.seal', true), '') <> '')::int,
+	sqrt((current_setting('concordat.seal', true) = ` + sqlSeal("$1") + `)::int - 1), ` + sqlDurable("$2", "true")
 )
+
+// sqlDurable returns expressions that make writes wait for the disk and the synchronous standbys, and let onNotice see
+// a canceled wait. level is Store.unreplicated; local is the last argument of set_config.
+func sqlDurable(level, local string) string {
+	return `set_config('synchronous_commit', CASE WHEN current_setting('synchronous_commit') IN ('off', ` + level + `) THEN 'on'
+	ELSE current_setting('synchronous_commit') END, ` + local + `), set_config('client_min_messages', 'warning', ` + local + `)`
+}
 
 // sqlSeal returns an expression that hashes the xid and the session's count of journal row writes, with a seed
 // unknown to the branch. Statistics are flushed only between transactions, so any write within one, even by a

@@ -39,6 +39,10 @@ type Store struct {
 	cluster   atomic.Pointer[string] // id of the bound cluster; nil if unknown
 	instances sqlbranch.Instances
 	finished  sqlbranch.Cursor
+
+	configured    atomic.Pointer[configured] // as of the newest session for branches
+	witness       witness
+	canceledWaits atomic.Uint64 // see onNotice
 }
 
 var _ participant.ResourceManager = (*Store)(nil)
@@ -49,11 +53,15 @@ const cleanTimeout = 2 * time.Second
 // Close closes all connections. Prepared branches stay prepared.
 func (s *Store) Close() {
 	s.branches.Close()
-	for _, pool := range []*pgxpool.Pool{s.work, s.interactive, s.control, s.settlers} {
+	for _, pool := range s.pools() {
 		if pool != nil {
 			pool.Close()
 		}
 	}
+}
+
+func (s *Store) pools() []*pgxpool.Pool {
+	return []*pgxpool.Pool{s.work, s.interactive, s.control, s.settlers}
 }
 
 // maxPrepared returns this process's limit on prepared branches. It leaves half of the capacity to another
@@ -149,6 +157,9 @@ func (s *Store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, v
 		}
 		if err == nil {
 			err = do(conn, view)
+		}
+		if err == nil && s.options.SynchronousReplication {
+			err = s.awaitStandby(ctx, conn)
 		}
 		unlock, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanTimeout)
 		defer cancel()

@@ -1,0 +1,169 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+	"sync"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/concordat-tx/concordat/participant"
+)
+
+// history is what this process has seen of its database. Unlike the journal, a restore does not take it back.
+type history struct {
+	instance string // the last one that the data was bound to
+	position uint64 // the WAL position just before the last PREPARE TRANSACTION on instance
+	alone    bool   // that PREPARE TRANSACTION had no synchronous standby to wait for
+}
+
+// witness holds a history for concurrent use.
+type witness struct {
+	mu   sync.Mutex // guards seen
+	seen history
+}
+
+func (w *witness) load() history {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.seen
+}
+
+// bound records that the data is bound to instance.
+func (w *witness) bound(instance string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.seen.instance != instance {
+		w.seen = history{instance: instance}
+	}
+}
+
+// reached records a WAL position that the data must include from now on.
+func (w *witness) reached(position uint64, alone bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if position > w.seen.position {
+		w.seen.position, w.seen.alone = position, alone
+	}
+}
+
+// precedes reports whether instance a is an earlier timeline of the same system as instance b. See sqlInstance.
+func precedes(a, b string) bool {
+	systemA, timelineA, _ := strings.Cut(a, "/")
+	systemB, timelineB, _ := strings.Cut(b, "/")
+	return systemA == systemB && timelineA < timelineB
+}
+
+// rejectOutdated fails if conn has reached a former primary or a restored copy, so that pgx tries the next host of the
+// DSN. The journal cannot show this: on such a server, the data is bound to that same server.
+func (s *Store) rejectOutdated(ctx context.Context, conn *pgconn.PgConn) error {
+	seen := s.witness.load() // before the query, so that the server's position is the later one
+	results, err := conn.Exec(ctx, "SELECT "+sqlInstance+", pg_current_wal_lsn() - '0/0'").ReadAll()
+	if err != nil {
+		return err
+	}
+	found := string(results[0].Rows[0][0])
+	position, err := strconv.ParseUint(string(results[0].Rows[0][1]), 10, 64)
+	const advice = "Stop that server. If it has the only data that is left, restart this participant with --new-incarnation"
+	switch {
+	case err != nil:
+		return err
+	case precedes(found, seen.instance):
+		return fmt.Errorf("the server is a former primary or an older copy: it is instance %s, and the data has moved on to %s. %s", found, seen.instance, advice)
+	case found == seen.instance && position < seen.position:
+		s.witness.reached(math.MaxUint64, false) // other programs' writes would soon hide the gap
+		return fmt.Errorf("the server is an older copy: its WAL ends before a branch that this participant has prepared. %s", advice)
+	}
+	return nil
+}
+
+// sqlRecovery describes the recovery that ended with the server's promotion. The server forgets it at a restart.
+const sqlRecovery = `SELECT pg_last_wal_receive_lsn() IS NOT NULL, coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::bigint,
+	EXISTS (SELECT FROM unnest(ARRAY['', '_lsn', '_name', '_time', '_xid']) kind WHERE current_setting('recovery_target' || kind) <> '')`
+
+// doubted is put before the bound instance once its successor has been refused. Other endpoints, and this one after
+// a restart, have not seen the same history and could accept it.
+const doubted = "doubted/"
+
+// acceptPromotion binds the data to the instance found, unless there is a sign that it was not a synchronous standby of
+// the instance known. In that case, doubt names the sign.
+func (s *Store) acceptPromotion(ctx context.Context, conn *pgx.Conn, seen history, known, found string) (doubt string, err error) {
+	var streamed, target bool
+	var replayed uint64
+	if err := conn.QueryRow(ctx, sqlRecovery).Scan(&streamed, &replayed, &target); err != nil {
+		return "", err
+	}
+	switch {
+	case strings.HasPrefix(known, doubted):
+		return "an endpoint has refused it before", nil
+	case !precedes(known, found):
+		return "it is not a later timeline of the last primary", nil
+	case precedes(known, seen.instance):
+		doubt = "it has missed an earlier failover"
+	case target:
+		doubt = "it has a recovery target, as for a point-in-time recovery"
+	case !streamed:
+		doubt = "it was restored from an archive, or restarted after its promotion"
+	case seen.alone:
+		doubt = "synchronous_standby_names was empty on the last primary"
+	case replayed <= seen.position:
+		doubt = "it lacks a branch that this participant has prepared"
+	}
+	bound := found
+	if doubt != "" {
+		bound = doubted + known
+	}
+	// conn may be a branch's session, with the application's settings. The new primary may have no standby yet.
+	var stored string
+	err = pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
+		return tx.QueryRow(ctx, `UPDATE concordat.participant SET instance = CASE instance WHEN $2 THEN $3 ELSE instance END
+WHERE name = $1 RETURNING instance, set_config('synchronous_commit', 'local', true)`, s.options.Name, known, bound).Scan(&stored, nil)
+	})
+	if stored != found {
+		doubt = cmp.Or(doubt, "another endpoint has refused it")
+	}
+	return doubt, err
+}
+
+// unreplicated is the level of synchronous_commit that the Store raises to on, in addition to off.
+func (s *Store) unreplicated() string {
+	if s.options.SynchronousReplication {
+		return "local"
+	}
+	return "off"
+}
+
+// onNotice counts canceled waits for a standby. PostgreSQL reports them with a warning, and the statement succeeds.
+func (s *Store) onNotice(_ *pgconn.PgConn, n *pgconn.Notice) {
+	if n.Routine == "SyncRepWaitForLSN" {
+		s.canceledWaits.Add(1)
+	}
+}
+
+var errUnreplicated = participant.Transient(errors.New("the wait for the synchronous standby was canceled"))
+
+// replicated calls write, and fails if a wait for a standby was canceled meanwhile. If that was another session's
+// wait, the cost is a retry.
+func (s *Store) replicated(write func() error) error {
+	before := s.canceledWaits.Load()
+	if err := write(); err != nil || s.canceledWaits.Load() == before {
+		return err
+	}
+	return errUnreplicated
+}
+
+// awaitStandby waits until the synchronous standby has everything that conn has read. A primary shows a prepared
+// transaction before that, and after a canceled wait or a restart also a commit.
+func (s *Store) awaitStandby(ctx context.Context, conn *pgx.Conn) error {
+	return s.replicated(func() error {
+		// A row lock is the smallest write whose commit waits.
+		_, err := conn.Exec(ctx, `SELECT FROM concordat.participant WHERE name = $1 FOR KEY SHARE`, s.options.Name)
+		return wrap("wait for the synchronous standby", err)
+	})
+}
