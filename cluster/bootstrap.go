@@ -46,7 +46,7 @@ func (e *NotFirstError) Error() string {
 
 // waitState is the state of a node with an empty data directory.
 type waitState struct {
-	asking   sync.Mutex             // held from asking the peers until their answers have been acted on
+	asking   chan struct{}          // held from asking the peers until their answers have been acted on
 	called   chan struct{}          // holds at most one request to ask now
 	advice   atomic.Pointer[string] // see Waiting
 	mustJoin atomic.Pointer[error]
@@ -112,8 +112,8 @@ func (r *Replica) Bootstrap(nodes []string) error {
 
 // create makes a waiting node the first member of a new cluster.
 func (r *Replica) create(nodes []string) error {
-	r.wait.asking.Lock()
-	defer r.wait.asking.Unlock()
+	r.wait.asking <- struct{}{}
+	defer func() { <-r.wait.asking }()
 	if !r.dir.Identity().Waits() {
 		return nil
 	}
@@ -247,8 +247,8 @@ func (r *Replica) objection(answers []answer) (first error) {
 
 // lookForCluster asks the peers of a waiting node once. It returns an error if the node cannot continue.
 func (r *Replica) lookForCluster() error {
-	r.wait.asking.Lock()
-	defer r.wait.asking.Unlock()
+	r.wait.asking <- struct{}{}
+	defer func() { <-r.wait.asking }()
 	switch self := r.dir.Identity(); {
 	case !self.Waits():
 		return nil

@@ -41,7 +41,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics(),
 		changing: make(chan struct{}, 1), verifying: make(chan struct{}, 1), revocations: make(chan struct{}, 1),
 		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), stopped: make(chan struct{}),
-		wait: waitState{called: make(chan struct{}, 1)},
+		wait: waitState{asking: make(chan struct{}, 1), called: make(chan struct{}, 1)},
 	}
 	if err := r.open(); err != nil {
 		close(r.closing)

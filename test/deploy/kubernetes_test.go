@@ -39,6 +39,7 @@ type manifest struct {
 			Spec     podSpec
 		}
 		VolumeClaimTemplates []struct{ Metadata metadata } `yaml:"volumeClaimTemplates"`
+		Containers           []struct{ Args []string }     // of a Pod
 	}
 }
 
@@ -181,4 +182,12 @@ func TestKubernetesRunsACluster(t *testing.T) {
 			return err == nil && resp.Body.Close() == nil && resp.StatusCode == http.StatusOK
 		})
 	}
+	// The pods for a restore and a recovery work on one volume.
+	commandOf := func(pod string) string {
+		args := readManifestsOf(t, pod+".yaml", "Pod")[pod].Spec.Containers[0].Args
+		return "concordat " + strings.Join(h.localize("volume", data, nil, args), " ")
+	}
+	shell(t, dir, "concordat backup monday.backup --credentials credentials --nodes "+h.ip("concordat-0.concordat")+":7001")
+	shell(t, dir, "cat monday.backup | "+commandOf("restore"))
+	shell(t, dir, commandOf("recover"))
 }
