@@ -92,18 +92,18 @@ const sqlRecovery = `SELECT pg_last_wal_receive_lsn() IS NOT NULL, coalesce(pg_l
 const doubted = "doubted/"
 
 // acceptPromotion binds the data to the instance found, unless there is a sign that it was not a synchronous standby of
-// the instance known. In that case, doubt names the sign.
-func (s *Store) acceptPromotion(ctx context.Context, conn *pgx.Conn, seen history, known, found string) (doubt string, err error) {
+// the instance known. It returns the bound instance and, for the case that this is not found, the reason.
+func (s *Store) acceptPromotion(ctx context.Context, conn *pgx.Conn, seen history, known, found string) (bound, doubt string, err error) {
 	var streamed, target bool
 	var replayed uint64
 	if err := conn.QueryRow(ctx, sqlRecovery).Scan(&streamed, &replayed, &target); err != nil {
-		return "", err
+		return "", "", err
 	}
 	switch {
 	case strings.HasPrefix(known, doubted):
-		return "an endpoint has refused it before", nil
+		return known, "an endpoint has refused it before", nil
 	case !precedes(known, found):
-		return "it is not a later timeline of the last primary", nil
+		return known, "it is not a later timeline of the last primary", nil
 	case precedes(known, seen.instance):
 		doubt = "it has missed an earlier failover"
 	case target:
@@ -115,20 +115,16 @@ func (s *Store) acceptPromotion(ctx context.Context, conn *pgx.Conn, seen histor
 	case replayed <= seen.position:
 		doubt = "it lacks a branch that this participant has prepared"
 	}
-	bound := found
+	wanted := found
 	if doubt != "" {
-		bound = doubted + known
+		wanted = doubted + known
 	}
 	// conn may be a branch's session, with the application's settings. The new primary may have no standby yet.
-	var stored string
 	err = pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
 		return tx.QueryRow(ctx, `UPDATE concordat.participant SET instance = CASE instance WHEN $2 THEN $3 ELSE instance END
-WHERE name = $1 RETURNING instance, set_config('synchronous_commit', 'local', true)`, s.options.Name, known, bound).Scan(&stored, nil)
+WHERE name = $1 RETURNING instance, set_config('synchronous_commit', 'local', true)`, s.options.Name, known, wanted).Scan(&bound, nil)
 	})
-	if stored != found {
-		doubt = cmp.Or(doubt, "another endpoint has refused it")
-	}
-	return doubt, err
+	return bound, cmp.Or(doubt, "another endpoint has refused it"), err
 }
 
 // unreplicated is the level of synchronous_commit that the Store raises to on, in addition to off.

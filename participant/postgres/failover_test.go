@@ -91,9 +91,13 @@ func newStandby(t *testing.T, primary *dbserver.Postgres) *dbserver.Postgres {
 
 // requireStandbys sets synchronous_standby_names and waits until commits obey it.
 func requireStandbys(t *testing.T, p *dbserver.Postgres, names string) {
-	do(t, connect(t, p.AdminDSN("postgres")), "ALTER SYSTEM SET synchronous_standby_names = '"+names+"'")
-	must(t, errors.Join(p.Stop(), p.Restart(within(t))))
-	do(t, connect(t, p.AdminDSN("postgres")), "CHECKPOINT") // the checkpointer publishes the setting when it starts
+	admin := connect(t, p.AdminDSN("postgres"))
+	do(t, admin, "ALTER SYSTEM SET synchronous_standby_names = '"+names+"'", "SELECT pg_reload_conf()")
+	eventually(t, func() error {
+		_, err := admin.Exec(within(t), "SELECT 1 / (current_setting('synchronous_standby_names') = $1)::int", names)
+		return err
+	})
+	do(t, admin, "CHECKPOINT") // the checkpointer publishes the setting
 }
 
 // With SynchronousReplication, a Store continues on a promoted synchronous standby, and on no other server.
@@ -232,8 +236,8 @@ func TestNoAnswerBeforeTheStandby(t *testing.T) {
 	s := mustOpen(t, options)
 	mustHold(t, s, committed)
 	admin := connect(t, p.AdminDSN(b.name))
-	do(t, admin, "ALTER SYSTEM SET synchronous_standby_names = 'nobody'", "SELECT pg_reload_conf()", "CHECKPOINT")
-	t.Cleanup(func() { do(t, admin, "ALTER SYSTEM RESET synchronous_standby_names", "SELECT pg_reload_conf()") })
+	requireStandbys(t, p, "nobody")
+	defer requireStandbys(t, p, "")
 
 	// cancelWaits cancels the wait of call's statement and then that of awaitStandby. call must not answer.
 	cancelWaits := func(statement string, call func(context.Context) (answered bool)) {

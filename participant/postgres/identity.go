@@ -77,22 +77,20 @@ func (s *Store) readInstance(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return fmt.Errorf("identify the database instance: %w", err)
 	}
-	if known == found {
-		s.setInstances(found, known)
-		return nil
-	}
-	doubt := "replication is not declared synchronous"
-	if s.options.SynchronousReplication {
-		if doubt, err = s.acceptPromotion(ctx, conn, seen, known, found); err != nil {
+	bound, doubt := known, "replication is not declared synchronous"
+	if known != found && s.options.SynchronousReplication {
+		if bound, doubt, err = s.acceptPromotion(ctx, conn, seen, known, found); err != nil {
 			return fmt.Errorf("accept a promoted standby: %w", err)
 		}
 	}
-	log := s.options.Logger.With("participant", s.options.Name, "known", known, "found", found)
-	if doubt == "" && s.setInstances(found, found) {
-		log.Warn("accepted a promoted standby, because replication is declared synchronous")
-	} else if doubt != "" && s.setInstances(found, known) {
-		log.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
-			"but new branches and rollbacks are rejected until an operator accepts the instance", "reason", doubt)
+	switch changed := s.setInstances(found, bound); {
+	case bound != found && (changed || bound != known):
+		s.options.Logger.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
+			"but new branches and rollbacks are rejected until an operator accepts the instance",
+			"participant", s.options.Name, "known", known, "found", found, "reason", doubt)
+	case bound != known && changed:
+		s.options.Logger.Warn("accepted a promoted standby, because replication is declared synchronous",
+			"participant", s.options.Name, "known", known, "found", found)
 	}
 	return nil
 }
