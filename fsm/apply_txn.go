@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -24,6 +25,7 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	t := &Txn{
 		ID: id, Attempt: attempt, State: to,
 		TimeoutMS: c.GetTimeoutMs(), BeginIndex: index, BegunMS: m.entryMS, Branches: branches,
+		MayRepeatLost: m.idsLost && !ProvesNewID(c.GetHasSince(), c.GetSince()),
 	}
 	if logged, ok := DigestFrom(c.GetDigest()); ok {
 		t.SetDigest(logged)
@@ -39,8 +41,8 @@ func (m *Machine) checkNewID(id string, event Event, hasSince bool, since uint64
 	switch {
 	case kind != kindNone:
 		return Unknown, m.reject(id, kind, "")
-	case hasSince && since < m.forgottenFinish:
-		return Unknown, m.reject(id, KindExpired, fmt.Sprintf("since %d is below the highest forgotten Finish %d", since, m.forgottenFinish))
+	case hasSince && m.Expired(since):
+		return Unknown, m.reject(id, KindExpired, fmt.Sprintf("since %d is of another generation or below the highest forgotten Finish %d", since, m.forgottenFinish))
 	}
 	return to, Result{}
 }
@@ -152,6 +154,10 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	t.State, t.DecideIndex, t.DecidedAfterMS = to, index, old.sinceBegin(m.entryMS)
 	if !c.GetCommit() {
 		t.Reason = reasonFrom(c.GetReason())
+		if t.MayRepeatLost {
+			t.Reason = cmp.Or(t.Reason, &Reason{})
+			t.Reason.Code = ReasonMayHaveCommitted
+		}
 	}
 	budget := MaxLoggedResultBytes
 	for i := range t.Branches {
@@ -213,7 +219,7 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 	return Result{Txn: t}
 }
 
-// applyRefuse records an unknown id as aborted, so that it cannot begin later.
+// applyRefuse records an unknown id as aborted, or as an operator has decided it, so that it cannot begin later.
 func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 	id := c.GetId()
 	if err := CheckID("id", id); err != nil {
@@ -223,9 +229,15 @@ func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 	if rejected.Rejection != nil {
 		return rejected
 	}
+	if m.idsLost && !c.GetResolved() && !ProvesNewID(c.GetHasSince(), c.GetSince()) {
+		return m.reject(id, KindExpired, "the id may be older than the generation")
+	}
 	t := &Txn{
-		ID: id, State: to, Refused: true, BeginIndex: index, DecideIndex: index, FinishIndex: index, BegunMS: m.entryMS,
+		ID: id, State: to, Refused: true, Acknowledged: c.GetResolved(), BeginIndex: index, DecideIndex: index, FinishIndex: index, BegunMS: m.entryMS,
 		Reason: &Reason{Code: ReasonRequested, Message: Truncate(c.GetMessage(), MaxReasonBytes)},
+	}
+	if c.GetResolved() && c.GetCommit() {
+		t.State, t.Reason = Committed, nil
 	}
 	m.store(nil, t)
 	return Result{Txn: t}
@@ -281,8 +293,11 @@ func (m *Machine) applyResolve(c *fsmpb.Resolve) Result {
 	return Result{Txn: t}
 }
 
-// ReasonRequested is the code of an abort requested by a client.
-const ReasonRequested ReasonCode = 6
+// The codes that the state machine sets itself.
+const (
+	ReasonRequested        ReasonCode = 6  // a client requested the abort
+	ReasonMayHaveCommitted ReasonCode = 15 // see Txn.MayHaveCommitted
+)
 
 func reasonFrom(p *fsmpb.Reason) *Reason {
 	if p == nil {

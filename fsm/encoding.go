@@ -94,6 +94,7 @@ func codeTxn(c *codec.Coder, t *Txn) {
 	codec.Number(c, &t.State)
 	c.Bool(&t.Refused)
 	c.Bool(&t.Acknowledged)
+	c.Bool(&t.MayRepeatLost)
 	codec.Number(c, &t.TimeoutMS)
 	codec.Optional(c, &t.Reason, codeReason)
 	codec.Number(c, &t.BegunMS)

@@ -20,7 +20,7 @@ func (m *Machine) applyEstablish(index, term uint64, c *fsmpb.Establish) Result 
 	}
 	if g := c.GetGeneration(); g > m.generation {
 		// Any id first submitted before this entry may have run in the lost part of the log (P10).
-		m.generation, m.forgottenFinish = g, index
+		m.generation, m.forgottenFinish, m.idsLost = g, index, true
 	}
 	m.term, m.leaderID = term, c.GetNode().GetId()
 	m.announce(c.GetNode())
@@ -51,6 +51,7 @@ func (m *Machine) announce(n *fsmpb.NodeAddress) {
 // index. Every since and watch position below index expires.
 func (m *Machine) StartGeneration(generation uint32, index uint64) {
 	m.generation, m.index, m.forgottenFinish, m.leaderID = generation, index, index, ""
+	m.idsLost = true
 	// A client of a restored copy must not discover the original nodes. Their addresses move to keys that are
 	// no node ids, where they only help to identify the cluster.
 	former := map[string]*NodeAddress{}

@@ -191,6 +191,7 @@ func (m *Machine) NextForget(upTo uint64, records, outcomes int) (c *fsmpb.Forge
 
 // applyForget drops the oldest records and outcomes (P8). Dropping an outcome also drops its record.
 func (m *Machine) applyForget(c *fsmpb.Forget) {
+	m.idsLost = m.idsLost && c.GetLostIdsBefore() != m.generation
 	f := &m.finished
 	for f.records.len() > 0 && f.records.first < max(c.GetRecordsBefore(), c.GetOutcomesBefore()) {
 		f.forgottenRecord = f.records.at(f.records.first).position

@@ -16,6 +16,7 @@ type state struct {
 	leaderID   string // of the last Establish
 	// forgottenFinish is the highest Finish index of any transaction whose outcome was dropped (P8, P10).
 	forgottenFinish uint64
+	idsLost         bool // see IDsLost
 	nodes           map[string]*NodeAddress
 	participants    map[string]*Participant
 	txns            map[string]*Txn // not finished, or waiting for an operator

@@ -58,6 +58,7 @@ func codeState(c *codec.Coder, s *state) {
 	codec.Number(c, &s.term)
 	codec.Text(c, &s.leaderID)
 	codec.Number(c, &s.forgottenFinish)
+	c.Bool(&s.idsLost)
 	codeMap(c, &s.nodes, func(n *NodeAddress) string { return n.ID }, codeNode)
 	codeMap(c, &s.participants, func(p *Participant) string { return p.Name }, codeParticipant)
 	pointerTo(codePolicy)(c, &s.policy)

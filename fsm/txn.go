@@ -92,10 +92,12 @@ type Txn struct {
 	// First is the first attempt; nil if the transaction was never restarted.
 	First *Attempt
 	State State
-	// Refused means that a client aborted the id before it began. There are no branches.
+	// Refused means that a client aborted the id before it began, or that it is Resolved. There are no branches.
 	Refused bool
 	// Acknowledged means that an operator has acknowledged the heuristic or given-up branches.
 	Acknowledged bool
+	// MayRepeatLost means that the transaction began while IDsLost held, and nothing showed that its id was new.
+	MayRepeatLost bool
 	// OutcomeOnly means that the full record was dropped. Only ID, State, Refused, FinishIndex, Reason.Code,
 	// Heuristic and HasContent are valid.
 	OutcomeOnly bool

@@ -45,8 +45,8 @@ var alertTexts = map[string]struct{ summary, action string }{
 	},
 }
 
-const settleByHand = "they stay prepared: find out how the transactions were decided, and start the participant once with " +
-	"--heuristic-commit or --heuristic-rollback BRANCHES, and with --reason TEXT for the audit log"
+const settleByHand = "they stay prepared, and may have committed at other participants: list them all with 'concordat participants census NAME --needs-operator', " +
+	"find out how each was decided, and run 'concordat tx resolve ID' with --commit or --abort"
 
 // branchAlerts are the kinds that resolve when the branch is settled.
 var branchAlerts = []string{alertInDoubt, alertForgotten, alertMismatch, alertGeneration}
@@ -159,16 +159,13 @@ func (a *alerts) list() (list []*pb.Alert) {
 		case alertInDoubt:
 			alert.Severity, alert.Retries = pb.Alert_WARNING, a.doubt.countInquiries(a.active[kind])
 		}
-		var named []string
 		for i, b := range branches {
 			alert.Retries += b.failed
 			if i < alerting.MaxTransactions && b.ref.ID != "" {
 				alert.Transactions = append(alert.Transactions, b.ref.ID)
-				named = append(named, b.ref.String())
 			}
 		}
 		alert.StartsAt = timestamppb.New(slices.MinFunc(branches, func(x, y *alertedBranch) int { return x.since.Compare(y.since) }).since)
-		alert.Action = strings.ReplaceAll(alert.Action, "BRANCHES", strings.Join(named, ","))
 		list = append(list, alert)
 	}
 	return list

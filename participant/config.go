@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -36,8 +35,8 @@ type Config struct {
 	// Credentials must name this participant. If they are nil, Serve finds them like the command line: in the file
 	// that CONCORDAT_CREDENTIALS names, or else in the user's configuration directory.
 	Credentials *auth.Credentials
-	// Guard, if set, must intercept the Server's calls. The Server keeps its policy current, audits HeuristicCommit
-	// and HeuristicRollback, and confirms new fences with Cluster, which must then be the Go client. Serve sets it.
+	// Guard, if set, must intercept the Server's calls. The Server keeps its policy current, and confirms new fences
+	// with Cluster, which must then be the Go client. Serve sets it.
 	Guard *access.Guard
 	// Metrics, if set, registers the collectors. They are labelled with Name, so participants can share it.
 	Metrics prometheus.Registerer
@@ -51,11 +50,6 @@ type Config struct {
 	AlertRepeat time.Duration
 	// ForgetEvery is how often finished branches are dropped from the journal (P8). 10 ms to 1 h.
 	ForgetEvery time.Duration
-	// HeuristicCommit and HeuristicRollback list prepared branches, as ID@ATTEMPT, that Open commits or rolls
-	// back. Operators use them for branches whose transactions the cluster has lost.
-	HeuristicCommit, HeuristicRollback []string
-	// HeuristicReason says why, for the audit log: at most 512 bytes of UTF-8.
-	HeuristicReason string
 }
 
 // DefaultConfig returns the default durations. The caller must set Name, ResourceManager and Cluster.
@@ -93,11 +87,6 @@ func (c Config) Validate() error {
 	within("InquiryDelay", c.InquiryDelay, time.Millisecond, time.Minute)
 	within("AlertAfter", c.AlertAfter, 10*time.Millisecond, time.Hour)
 	within("ForgetEvery", c.ForgetEvery, 10*time.Millisecond, time.Hour)
-	for _, branch := range c.HeuristicCommit {
-		if slices.Contains(c.HeuristicRollback, branch) {
-			reject("HeuristicRollback", "must not overlap with HeuristicCommit", branch)
-		}
-	}
 	if c.AlertWebhook != "" {
 		errs = append(errs, alerting.CheckWebhook("AlertWebhook", c.AlertWebhook))
 		errs = append(errs, alerting.CheckRepeat("AlertRepeat", c.AlertRepeat))

@@ -1,6 +1,8 @@
 package participant
 
 import (
+	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -176,6 +178,22 @@ func (d *InDoubtSet) countInquiries(ids map[string]*alertedBranch) (n uint64) {
 		}
 	}
 	return n
+}
+
+// list returns the branches with an id greater than after, sorted by id. If only is set, it looks up just that id.
+func (d *InDoubtSet) list(only, after string) (list []inDoubtBranch) {
+	d.mu.Lock()
+	if only == "" {
+		for _, b := range d.branches {
+			list = append(list, *b)
+		}
+	} else if b := d.branches[only]; b != nil {
+		list = append(list, *b)
+	}
+	d.mu.Unlock()
+	list = slices.DeleteFunc(list, func(b inDoubtBranch) bool { return b.ref.ID <= after })
+	slices.SortFunc(list, func(a, b inDoubtBranch) int { return strings.Compare(a.ref.ID, b.ref.ID) })
+	return list
 }
 
 // oldest returns the number of branches and the age of the oldest.

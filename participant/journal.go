@@ -81,18 +81,20 @@ func (e JournalEntry) OnPrepare(w Ref, floor rpc.Attempt) PrepareVerdict {
 		return refuse(pb.Reason_SUPERSEDED, "the attempt is below the floor "+floor.String())
 	case slices.ContainsFunc(e.Committed, func(r Ref) bool { return r.Attempt.Generation < w.Attempt.Generation }):
 		// If the cluster's log still had this commit, the branch would have been forgotten by now (P14).
-		return refuse(pb.Reason_SUPERSEDED, "this id was committed here as attempt "+e.Committed[0].Attempt.String()+
+		return refuse(pb.Reason_MAY_HAVE_COMMITTED, "this id was committed here as attempt "+e.Committed[0].Attempt.String()+
 			" before the cluster lost its history: the work is not done again")
+	case e.Held != nil && e.Held.Attempt.Generation < w.Attempt.Generation:
+		v := refuse(pb.Reason_MAY_HAVE_COMMITTED, "attempt "+e.Held.Attempt.String()+" was prepared before the cluster lost its history: an operator must settle it")
+		if e.Max.Less(w.Attempt) {
+			v.Entry, v.MustSave = e.withRefused(w), true
+		}
+		return v
 	case e.isFinished(w.Attempt), !e.Max.Less(w.Attempt):
 		return refuse(pb.Reason_SUPERSEDED, "attempt "+e.Max.String()+" of this id is finished or refused here")
 	case e.Held == nil:
 		return PrepareVerdict{Step: Execute, Entry: e}
 	case w.Attempt.Less(e.Held.Attempt):
 		return refuse(pb.Reason_SUPERSEDED, "the newer attempt "+e.Held.Attempt.String()+" is held")
-	case e.Held.Attempt.Generation < w.Attempt.Generation:
-		v := refuse(pb.Reason_SUPERSEDED, "attempt "+e.Held.Attempt.String()+" was prepared before the cluster lost its history: an operator must settle it")
-		v.Entry, v.MustSave = e.withRefused(w), true
-		return v
 	case e.Held.Digest != w.Digest:
 		v := refuse(pb.Reason_MISMATCH, "attempt "+e.Held.Attempt.String()+" is held with other content")
 		v.Entry, v.MustSave = e.withRefused(w), true

@@ -185,7 +185,7 @@ func TestEntryOfAnOlderGeneration(t *testing.T) {
 				j.settle(ref(7, 'x'), true)
 			}
 			for range 2 {
-				if v := j.prepare(again); v.Step != participant.Reject || v.Code != pb.Reason_SUPERSEDED {
+				if v := j.prepare(again); v.Step != participant.Reject || v.Code != pb.Reason_MAY_HAVE_COMMITTED {
 					t.Fatalf("step %d, %v", v.Step, v.Code)
 				}
 			}

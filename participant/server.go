@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,7 +16,6 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
-	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -62,7 +60,6 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	}
 	cfg.Metrics = cmp.Or[prometheus.Registerer](cfg.Metrics, prometheus.NewRegistry())
 	log := cmp.Or(cfg.Logger, hclog.NewNullLogger()).With("participant", cfg.Name)
-	held = cfg.settleHeuristically(ctx, log, held)
 	s := &Server{
 		cfg: cfg, log: log, rm: cfg.ResourceManager,
 		fence:     newFence(cfg, id),
@@ -118,44 +115,6 @@ func (c Config) load(ctx context.Context) (id Identity, held []PreparedBranch, e
 		return id, nil, fmt.Errorf("list its prepared branches: %w", err)
 	}
 	return id, held, nil
-}
-
-// settleHeuristically applies HeuristicCommit and HeuristicRollback and returns the branches still prepared.
-func (c Config) settleHeuristically(ctx context.Context, log hclog.Logger, held []PreparedBranch) (left []PreparedBranch) {
-	for _, h := range held {
-		settle, method := c.ResourceManager.Commit, "Participant.HeuristicCommit"
-		if slices.Contains(c.HeuristicRollback, h.Ref.String()) {
-			settle, method = c.ResourceManager.Rollback, "Participant.HeuristicRollback"
-		} else if !slices.Contains(c.HeuristicCommit, h.Ref.String()) {
-			left = append(left, h)
-			continue
-		}
-		err := c.audit(ctx, method, h.Ref, func() error {
-			st, err := settle(ctx, h.Ref)
-			if err == nil && st.Settled != pb.Settled_SETTLED_DONE {
-				return rpc.Errorf(rpc.ReasonConflictingState, "found %s: %s", st.Settled, st.Message)
-			}
-			return err
-		})
-		if err != nil {
-			log.Error("the branch cannot be settled as the operator decided", "branch", h.Ref, "error", err)
-			left = append(left, h)
-			continue
-		}
-		log.Warn("the branch was settled as the operator decided", "branch", h.Ref)
-	}
-	return left
-}
-
-// audit runs an action from the command line. Its operator has shown only the participant's credentials.
-func (c Config) audit(ctx context.Context, method string, ref Ref, action func() error) error {
-	if c.Guard == nil {
-		return action()
-	}
-	record := &pb.AuditRecord{
-		Caller: auth.Participant.Named(c.Name).String(), Method: method, Request: fmt.Sprintf(`{"branch":%q}`, ref), Reason: c.HeuristicReason,
-	}
-	return c.Guard.Audit(ctx, record, action)
 }
 
 // Close stops the background work and waits for it. Call it after stopping the gRPC server and before closing
@@ -258,6 +217,20 @@ func (s *Server) Describe(context.Context, *pb.DescribeRequest) (*pb.DescribeRes
 		ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: rpc.AttemptProto(*s.fence.floor.Load()),
 		Prepared: uint32(prepared), OldestPreparedSeconds: oldest.Seconds(), Alerts: s.alerts.list(),
 	}, nil
+}
+
+// ListPrepared returns one page of the prepared branches. It does not call the resource manager, so a branch that
+// another process has just prepared or settled may be missing or still listed for a few seconds.
+func (s *Server) ListPrepared(_ context.Context, req *pb.ListPreparedRequest) (*pb.ListPreparedResponse, error) {
+	if req.GetParticipant() != s.cfg.Name {
+		return nil, rpc.Errorf(rpc.ReasonWrongParticipant, "the request is for participant %.64q, this is %q", req.GetParticipant(), s.cfg.Name)
+	}
+	list := s.doubt.list(req.GetId(), req.GetAfter())
+	page := &pb.ListPreparedResponse{More: len(list) > rpc.MaxPreparedPage}
+	for _, b := range list[:min(len(list), rpc.MaxPreparedPage)] {
+		page.Branches = append(page.Branches, &pb.PreparedBranch{Branch: b.ref.Proto(s.cfg.Name), AgeSeconds: time.Since(b.since).Seconds()})
+	}
+	return page, nil
 }
 
 // budget returns how long a Prepare may take. If ms is 0, the call's own deadline applies;

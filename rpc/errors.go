@@ -192,7 +192,8 @@ func ReasonOf(err error) ErrorReason {
 
 // UnknownOutcome is the error of a Submit whose transaction may be committed, aborted, running or never begun
 // (P10). To learn the outcome, repeat the Submit with the same id, since and content, or call Abort with that id
-// and since. NOT_FOUND from Get is not conclusive.
+// and since. NOT_FOUND from Get is not conclusive. If the reason of Err is MAY_HAVE_COMMITTED, only an operator
+// can find the outcome.
 type UnknownOutcome struct {
 	ID    string // as sent
 	Since uint64 // as sent
@@ -200,6 +201,9 @@ type UnknownOutcome struct {
 }
 
 func (u *UnknownOutcome) Error() string {
+	if ReasonOf(u.Err) == ReasonMayHaveCommitted {
+		return u.Err.Error() // neither a retry nor an abort helps
+	}
 	return fmt.Sprintf("the outcome of transaction %s is not known (%v); submit it again with the same id, "+
 		"since %d and content, or abort the id", u.ID, u.Err, u.Since)
 }
@@ -210,6 +214,9 @@ func (u *UnknownOutcome) Unwrap() error { return u.Err }
 func (u *UnknownOutcome) GRPCStatus() *status.Status { return u.wire().GRPCStatus() }
 
 func (u *UnknownOutcome) wire() *Error {
+	if ReasonOf(u.Err) == ReasonMayHaveCommitted {
+		return FromError(u.Err)
+	}
 	return &Error{
 		Reason: ReasonOutcomeUnknown, Message: u.Error(), Txn: u.ID,
 		Details: map[string]string{"since": fmt.Sprint(u.Since)}, cause: u.Err,

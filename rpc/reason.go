@@ -21,8 +21,11 @@ const (
 	ReasonIDReused ErrorReason = "ID_REUSED"
 	// ReasonNotFound: the id or name is unknown. A delayed Submit may still begin it (P10).
 	ReasonNotFound ErrorReason = "NOT_FOUND"
-	// ReasonExpired: the id is unknown, but it may have run and passed out of retention (P10).
+	// ReasonExpired: the id is unknown, but it may have run since the request's since, and been forgotten or lost (P10).
 	ReasonExpired ErrorReason = "EXPIRED"
+	// ReasonMayHaveCommitted: the id may have committed in a history that the cluster has lost. A retry does not
+	// help, and a new id may run the work twice. See DetailPreparedAt (P10).
+	ReasonMayHaveCommitted ErrorReason = "MAY_HAVE_COMMITTED"
 	// ReasonNotLeader: retry at the leader; LeaderAddress is set if the leader is known.
 	ReasonNotLeader ErrorReason = "NOT_LEADER"
 	// ReasonNoLeader: the node knows no leader, or cannot reach it.
@@ -81,6 +84,12 @@ const (
 	ReasonInternal ErrorReason = "INTERNAL"
 )
 
+// Keys of Error.Details for MAY_HAVE_COMMITTED and EXPIRED. Each value is a list of participants, separated by commas.
+const (
+	DetailPreparedAt = "prepared_at" // they hold a branch of the id for an operator
+	DetailSilent     = "silent"      // they did not answer, and may hold one
+)
+
 type reasonInfo struct {
 	code     codes.Code
 	definite bool // the call had no effect
@@ -94,6 +103,7 @@ var reasons = map[ErrorReason]reasonInfo{
 	ReasonIDReused:               {codes.AlreadyExists, true, false},
 	ReasonNotFound:               {codes.NotFound, true, false},
 	ReasonExpired:                {codes.FailedPrecondition, true, false},
+	ReasonMayHaveCommitted:       {codes.Unknown, false, false},
 	ReasonNotLeader:              {codes.Unavailable, true, true},
 	ReasonNoLeader:               {codes.Unavailable, true, true},
 	ReasonNotReady:               {codes.Unavailable, true, true},

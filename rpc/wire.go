@@ -29,3 +29,6 @@ func AttemptFrom(p *pb.Attempt) Attempt {
 func AttemptProto(a Attempt) *pb.Attempt {
 	return &pb.Attempt{Generation: a.Generation, Term: a.Term, Sequence: a.Sequence}
 }
+
+// MaxPreparedPage is the most branches in a response of ListPrepared.
+const MaxPreparedPage = 1000

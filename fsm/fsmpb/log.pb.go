@@ -1136,8 +1136,10 @@ type Forget struct {
 	RecordsBefore uint64 `protobuf:"varint,1,opt,name=records_before,json=recordsBefore,proto3" json:"records_before,omitempty"`
 	// Records and outcomes below this number are dropped.
 	OutcomesBefore uint64 `protobuf:"varint,2,opt,name=outcomes_before,json=outcomesBefore,proto3" json:"outcomes_before,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// If this is the current generation, the ids that earlier ones may have committed count as forgotten.
+	LostIdsBefore uint32 `protobuf:"varint,9,opt,name=lost_ids_before,json=lostIdsBefore,proto3" json:"lost_ids_before,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Forget) Reset() {
@@ -1184,13 +1186,23 @@ func (x *Forget) GetOutcomesBefore() uint64 {
 	return 0
 }
 
-// Refuse aborts an id that has not begun.
+func (x *Forget) GetLostIdsBefore() uint32 {
+	if x != nil {
+		return x.LostIdsBefore
+	}
+	return 0
+}
+
+// Refuse gives an outcome to an id that is not in the log, so that it cannot begin.
 type Refuse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Since         uint64                 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`
-	HasSince      bool                   `protobuf:"varint,3,opt,name=has_since,json=hasSince,proto3" json:"has_since,omitempty"`
-	Message       string                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Id       string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Since    uint64                 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`
+	HasSince bool                   `protobuf:"varint,3,opt,name=has_since,json=hasSince,proto3" json:"has_since,omitempty"`
+	Message  string                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	// resolved: the outcome is an operator's decision about a lost transaction. Only then may it be commit.
+	Resolved      bool `protobuf:"varint,9,opt,name=resolved,proto3" json:"resolved,omitempty"`
+	Commit        bool `protobuf:"varint,10,opt,name=commit,proto3" json:"commit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1251,6 +1263,20 @@ func (x *Refuse) GetMessage() string {
 		return x.Message
 	}
 	return ""
+}
+
+func (x *Refuse) GetResolved() bool {
+	if x != nil {
+		return x.Resolved
+	}
+	return false
+}
+
+func (x *Refuse) GetCommit() bool {
+	if x != nil {
+		return x.Commit
+	}
+	return false
 }
 
 // Resolve records an operator's manual resolution of a decided transaction.
@@ -1705,15 +1731,19 @@ const file_log_proto_rawDesc = "" +
 	"\x06Finish\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x18\n" +
-	"\asettled\x18\x03 \x03(\rR\asettled\"X\n" +
+	"\asettled\x18\x03 \x03(\rR\asettled\"\x80\x01\n" +
 	"\x06Forget\x12%\n" +
 	"\x0erecords_before\x18\x01 \x01(\x04R\rrecordsBefore\x12'\n" +
-	"\x0foutcomes_before\x18\x02 \x01(\x04R\x0eoutcomesBefore\"e\n" +
+	"\x0foutcomes_before\x18\x02 \x01(\x04R\x0eoutcomesBefore\x12&\n" +
+	"\x0flost_ids_before\x18\t \x01(\rR\rlostIdsBefore\"\x99\x01\n" +
 	"\x06Refuse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x04R\x05since\x12\x1b\n" +
 	"\thas_since\x18\x03 \x01(\bR\bhasSince\x12\x18\n" +
-	"\amessage\x18\x04 \x01(\tR\amessage\"\xa5\x01\n" +
+	"\amessage\x18\x04 \x01(\tR\amessage\x12\x1a\n" +
+	"\bresolved\x18\t \x01(\bR\bresolved\x12\x16\n" +
+	"\x06commit\x18\n" +
+	" \x01(\bR\x06commit\"\xa5\x01\n" +
 	"\aResolve\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x17\n" +

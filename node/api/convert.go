@@ -1,6 +1,7 @@
 package api
 
 import (
+	"context"
 	"slices"
 	"time"
 
@@ -22,12 +23,33 @@ func reasonProto(r *fsm.Reason) *pb.Reason {
 	return &pb.Reason{Code: pb.Reason_Code(r.Code), Participant: r.Participant, Message: r.Message}
 }
 
+// outcomeResponse is leaderResponse for Submit, Get and Abort. Their callers act on the outcome, so a transaction
+// that may have committed is an error, which says where it is prepared (P10).
+func (s *Server) outcomeResponse(ctx context.Context, l *coordinator.Leadership, a coordinator.TransactionView, err error) (*pb.TransactionResponse, error) {
+	switch {
+	case rpc.ReasonOf(err) == rpc.ReasonExpired:
+		e := *rpc.FromError(err) // several callers may share the error
+		return nil, l.Locate(ctx, &e)
+	case err == nil && a.Record.MayHaveCommitted():
+		return nil, l.Locate(ctx, coordinator.MayHaveCommitted(a.Record.ID, a.Record))
+	}
+	return s.leaderResponse(a, err)
+}
+
+// shownState returns a state of t as callers see it.
+func shownState(t *fsm.Txn, state fsm.State) pb.State {
+	if state.Decided() && t.MayHaveCommitted() {
+		return pb.State_STATE_MAY_HAVE_COMMITTED
+	}
+	return pb.State(state)
+}
+
 // leaderResponse converts the leader's view of a transaction, with its complete results, to a response.
 func (s *Server) leaderResponse(a coordinator.TransactionView, err error) (*pb.TransactionResponse, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := s.response(a.Record, s.AppliedIndex())
+	r := s.response(a.Record, s.Since())
 	if a.Results == nil {
 		return r, nil
 	}
@@ -41,7 +63,7 @@ func (s *Server) leaderResponse(a coordinator.TransactionView, err error) (*pb.T
 // response converts a record to a response. Results that were too large for the log are marked unavailable.
 func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 	r := &pb.TransactionResponse{
-		Id: t.ID, State: pb.State(t.State), Outcome: coordinator.OutcomeOf(t.State), Index: index, Node: s.Cluster.NodeID,
+		Id: t.ID, State: shownState(t, t.State), Outcome: coordinator.OutcomeOf(t.State), Index: index, Node: s.Cluster.NodeID,
 		Results: pb.Results_RESULTS_COMPLETE, NeedsOperator: t.NeedsOperator(),
 		Heuristic: pb.Heuristic(t.Heuristic()),
 		Branches:  make([]*pb.BranchStatus, len(t.Branches)),
@@ -53,6 +75,9 @@ func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 	}
 	if r.GetOutcome() == pb.Outcome_ABORT {
 		r.Reason = reasonProto(t.Reason)
+	}
+	if t.MayHaveCommitted() {
+		r.Outcome = pb.Outcome_OUTCOME_UNSPECIFIED
 	}
 	addTimes(r, t)
 	for i := range t.Branches {

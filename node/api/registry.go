@@ -22,6 +22,16 @@ func (s *Server) ListParticipants(ctx context.Context, req *pb.ListParticipantsR
 	})
 }
 
+// ListPrepared returns one page of a participant's prepared branches.
+func (s *Server) ListPrepared(ctx context.Context, req *pb.ListPreparedRequest) (*pb.ListPreparedResponse, error) {
+	if err := cmp.Or(fsm.CheckParticipant("participant", req.GetParticipant()),
+		checkBytes("id", len(req.GetId()), fsm.MaxIDBytes), checkBytes("after", len(req.GetAfter()), fsm.MaxIDBytes)); err != nil {
+		return nil, err
+	}
+	return atLeader(ctx, s, pb.Cluster_ListPrepared_FullMethodName, req,
+		func(l *coordinator.Leadership) (*pb.ListPreparedResponse, error) { return l.ListPrepared(ctx, req) })
+}
+
 // AddParticipant registers a participant, or changes its endpoints.
 func (s *Server) AddParticipant(ctx context.Context, req *pb.AddParticipantRequest) (*pb.ParticipantInfo, error) {
 	if err := fsm.CheckParticipant("name", req.GetName()); err != nil {

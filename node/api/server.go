@@ -159,6 +159,12 @@ func (s *Server) ClusterID() (id string) {
 	return id
 }
 
+// Since returns this node's position in the cluster's history: the index of its responses.
+func (s *Server) Since() (since uint64) {
+	s.Replica.View(func(m *fsm.Machine) { since = fsm.Since(m.Generation(), m.Index()) })
+	return since
+}
+
 // AppliedIndex returns the last log index that this node has applied.
 func (s *Server) AppliedIndex() (index uint64) {
 	s.Replica.View(func(m *fsm.Machine) { index = m.Index() })

@@ -36,6 +36,7 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		AppliedIndex: st.AppliedIndex, CommitIndex: st.CommitIndex, LastIndex: st.LastIndex,
 		Version: s.Version, ContactSeconds: st.LastContact.Seconds(), DiskLow: s.DiskLow(),
 		Waiting:        s.Replica.Waiting(),
+		Index:          s.Since(),
 		IdPrefix:       access.CallerOf(ctx).IDPrefix(),
 		ClusterVersion: s.Replica.Version(), MaxClusterVersion: fsm.MaxVersion,
 	}

@@ -34,7 +34,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 		defer cancel()
 		req.Id = proto.String(access.CallerOf(ctx).IDPrefix() + uuid.Must(uuid.NewV7()).String())
 		if req.Since == nil {
-			req.Since = proto.Uint64(s.AppliedIndex())
+			req.Since = proto.Uint64(s.Since())
 		}
 	}
 	// A client that sends the cluster id knows the other nodes and can retry there.
@@ -42,7 +42,8 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "submit", req.GetId())
 	resp, err := retryAtLeader(tracing.Outgoing(ctx), s, hasID && knowsPeers, pb.Coordinator_Submit_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-			return s.leaderResponse(l.Submit(ctx, req))
+			a, err := l.Submit(ctx, req)
+			return s.outcomeResponse(ctx, l, a, err)
 		})
 	if span.Recording() && err == nil {
 		span.Set("outcome", resp.GetOutcome().String())

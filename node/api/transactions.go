@@ -38,9 +38,12 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 		}
 		a, err := l.Get(ctx, req.GetId())
 		if err == nil && a.Record == nil {
-			return s.getLocal(req.GetId())
+			s.Replica.View(func(m *fsm.Machine) { a.Record = m.TxnOrOutcome(req.GetId()) })
 		}
-		r, err := s.leaderResponse(a, err)
+		if err == nil && a.Record == nil {
+			return nil, cmp.Or(l.CheckUnknown(ctx, req.GetId()), notFound(req.GetId()))
+		}
+		r, err := s.outcomeResponse(ctx, l, a, err)
 		if err == nil {
 			s.addProgress(r)
 		}
@@ -51,13 +54,21 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 // getLocal returns a transaction from this node's state, which may be stale.
 func (s *Server) getLocal(id string) (*pb.TransactionResponse, error) {
 	var rec *fsm.Txn
-	s.Replica.View(func(m *fsm.Machine) { rec = m.TxnOrOutcome(id) })
-	if rec == nil {
-		e := rpc.Errorf(rpc.ReasonNotFound, "transaction %s was not found. A delayed request may still start it; to prevent that, abort the id", id)
-		e.Txn = id
-		return nil, e
+	var idsLost bool
+	s.Replica.View(func(m *fsm.Machine) { rec, idsLost = m.TxnOrOutcome(id), m.IDsLost() })
+	switch {
+	case rec == nil && idsLost, rec.MayHaveCommitted():
+		return nil, coordinator.MayHaveCommitted(id, rec)
+	case rec == nil:
+		return nil, notFound(id)
 	}
-	return s.response(rec, s.AppliedIndex()), nil
+	return s.response(rec, s.Since()), nil
+}
+
+func notFound(id string) error {
+	e := rpc.Errorf(rpc.ReasonNotFound, "transaction %s was not found. A delayed request may still start it; to prevent that, abort the id", id)
+	e.Txn = id
+	return e
 }
 
 // List returns one page of transactions from this node's state, which may be stale.
@@ -85,12 +96,13 @@ func (s *Server) scan(ctx context.Context, work func() error) error {
 
 func (s *Server) list(query fsm.ListQuery) (*pb.ListResponse, error) {
 	var snapshot *fsm.Snapshot
-	s.Replica.View(func(m *fsm.Machine) { snapshot = m.Snapshot() })
+	var since uint64
+	s.Replica.View(func(m *fsm.Machine) { snapshot, since = m.Snapshot(), fsm.Since(m.Generation(), m.Index()) })
 	list, more, err := snapshot.List(query)
 	if err != nil {
 		return nil, err
 	}
-	out := &pb.ListResponse{More: more, Index: snapshot.Index()}
+	out := &pb.ListResponse{More: more, Index: since}
 	for _, t := range list {
 		r := s.response(t, out.GetIndex())
 		s.addProgress(r)
@@ -135,7 +147,7 @@ func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) (fsm.L
 		}
 		youngest = now.Add(-age).UnixMilli()
 	}
-	finished := func(s pb.State) bool { return fsm.State(s).Finished() }
+	finished := func(s pb.State) bool { return fsm.State(s).Finished() || s == pb.State_STATE_MAY_HAVE_COMMITTED }
 	q.OnlyLive = req.GetUnfinished() || req.GetNeedsOperator() || len(req.GetStates()) > 0 && !slices.ContainsFunc(req.GetStates(), finished)
 	q.Match = func(t *fsm.Txn) bool {
 		return caller.SeesID(t.ID) && matches(req, t, t.State) &&
@@ -166,7 +178,7 @@ func checkFilter(f filter) error {
 
 // matches reports whether t, in the given state, passes the filter.
 func matches(f filter, t *fsm.Txn, state fsm.State) bool {
-	return (len(f.GetStates()) == 0 || slices.Contains(f.GetStates(), pb.State(state))) &&
+	return (len(f.GetStates()) == 0 || slices.Contains(f.GetStates(), shownState(t, state))) &&
 		(f.GetParticipant() == "" || t.BranchOf(f.GetParticipant()) >= 0)
 }
 
@@ -176,7 +188,8 @@ func (s *Server) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.Transacti
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Coordinator_Abort_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-		return s.leaderResponse(l.Abort(ctx, req))
+		a, err := l.Abort(ctx, req)
+		return s.outcomeResponse(ctx, l, a, err)
 	})
 }
 

@@ -36,11 +36,12 @@ const (
 // watcher serves one Watch. It stores only a position, so a slow client needs no buffer and a client can resume
 // at any node.
 type watcher struct {
-	s        *Server
-	req      *pb.WatchRequest
-	out      grpc.ServerStreamingServer[pb.WatchEvent]
-	at       fsm.Position
-	lastSent time.Time
+	s          *Server
+	req        *pb.WatchRequest
+	out        grpc.ServerStreamingServer[pb.WatchEvent]
+	at         fsm.Position
+	lastSent   time.Time
+	generation uint32 // of the state that was read last
 }
 
 // Watch streams the state changes of transactions as this node applies them.
@@ -77,7 +78,7 @@ func (w *watcher) start(ctx context.Context) error {
 	}
 	var existing []*fsm.Txn
 	w.s.Replica.View(func(m *fsm.Machine) {
-		w.at = fsm.Position{Index: m.Index()}
+		w.at, w.generation = fsm.Position{Index: m.Index()}, m.Generation()
 		switch t := m.TxnOrOutcome(w.req.GetId()); {
 		case !w.req.GetExisting():
 		case w.req.GetId() == "":
@@ -146,6 +147,7 @@ func (w *watcher) poll() (more bool, err error) {
 		if m.Index() == w.at.Index && w.at.ID == "" {
 			return
 		}
+		w.generation = m.Generation()
 		changes, more, err = m.Changes(w.at, watchPage)
 		if !more {
 			end = fsm.Position{Index: m.Index()}
@@ -204,7 +206,7 @@ func (w *watcher) send(event *pb.WatchEvent) error {
 
 // render returns t as it was when it entered state, without results.
 func (w *watcher) render(t *fsm.Txn, state fsm.State, index uint64) *pb.TransactionResponse {
-	r := w.s.response(asOf(t, state), index)
+	r := w.s.response(asOf(t, state), fsm.Since(w.generation, index))
 	r.Results = pb.Results_RESULTS_UNSPECIFIED
 	for _, b := range r.GetBranches() {
 		b.Result, b.ResultUnavailable = nil, false

@@ -174,7 +174,7 @@ func exitStatus(err error) int {
 
 // report prints err on stderr and returns the corresponding exit status.
 func (a *app) report(cmd *cobra.Command, err error) int {
-	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
+	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok && rpc.ReasonOf(u.Err) != rpc.ReasonMayHaveCommitted {
 		fmt.Fprintf(a.stderr, "concordat: the outcome of transaction %s is not known: %v\n"+
 			"It may still commit. To get the outcome, rerun the command with --id %s --since %d. To abort it, run 'concordat tx abort %s --since %d'.\n",
 			u.ID, u.Err, u.ID, u.Since, u.ID, u.Since)

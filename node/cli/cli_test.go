@@ -46,7 +46,7 @@ type fakeNode struct {
 }
 
 func (l *fakeNode) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
-	return &pb.StatusResponse{ClusterId: "c", AppliedIndex: 7, Node: "n1", Nodes: []*pb.NodeInfo{{Id: "n1"}, {Id: "n2"}}}, nil
+	return &pb.StatusResponse{ClusterId: "c", AppliedIndex: 7, Index: 7, Node: "n1", Nodes: []*pb.NodeInfo{{Id: "n1"}, {Id: "n2"}}}, nil
 }
 
 func (l *fakeNode) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {

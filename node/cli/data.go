@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 func newKVCommand(a *app) *cobra.Command {
@@ -55,14 +56,16 @@ the read.`,
 }
 
 func newParticipantsCensusCommand(a *app) *cobra.Command {
-	return a.query(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:   "census [NAME…]",
-		Short: "List the participants' open branches and the prepared transactions in their databases",
-		Long: `List all prepared transactions in the participants' databases, oldest first, including
-those of other programs. A prepared transaction holds locks, counts towards the database's
-limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks. OWNER is:
+		Short: "List the participants' prepared and open branches, and which of them need an operator",
+		Long: `List all prepared branches of the participants, and the transactions that other programs
+have prepared in their databases. A prepared transaction holds locks, counts towards the
+database's limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks.
+A branch NEEDS OPERATOR if the cluster has lost its decision: see 'concordat tx resolve'.
+OWNER is:
 
-  OURS               this participant; the cluster will settle the branch
+  OURS               this participant
   OTHER_PARTICIPANT  another participant of this cluster
   OTHER_CLUSTER      another Concordat cluster
   FOREIGN            another program; Concordat never touches the transaction
@@ -72,10 +75,21 @@ ENDPOINT owns the branch, and IDLE is the time since its last operation.
 
 Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 		Example: `  concordat participants census
+  concordat participants census --needs-operator
   concordat participants census payments -o json`,
 		Args: cobra.ArbitraryArgs,
-	}, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+	}
+	onlyWaiting := cmd.Flags().Bool("needs-operator", false, "list only the branches that wait for 'concordat tx resolve'")
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		list, err := explain.CollectCensus(ctx, c, args)
+		var summaries []string
+		for i, one := range list {
+			summaries = append(summaries, one.Participant+": "+censusSummary(one))
+			if *onlyWaiting {
+				waiting := slices.DeleteFunc(one.Found.GetPrepared(), func(p *pb.PreparedTransaction) bool { return !p.GetNeedsOperator() })
+				list[i].Found, list[i].Open = &pb.CensusResponse{Prepared: waiting}, nil
+			}
+		}
 		var items []object
 		var failure error
 		for _, one := range list {
@@ -90,16 +104,26 @@ Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 			}
 			items = append(items, item)
 		}
-		out := showList("censuses", items, censusText(list))
+		t := censusText(list, *onlyWaiting)
+		for _, summary := range summaries {
+			t.line("%s", summary)
+		}
+		out := showList("censuses", items, t)
 		out.err = failure
 		return out, err
 	})
 }
 
-func censusText(list []explain.Census) *text {
+func censusText(list []explain.Census, onlyWaiting bool) *text {
 	t := line("Nothing is prepared.")
+	switch {
+	case slices.ContainsFunc(list, func(one explain.Census) bool { return one.Err != nil }):
+		t = new(text)
+	case onlyWaiting:
+		t = line("No branch needs an operator.")
+	}
 	if slices.ContainsFunc(list, func(one explain.Census) bool { return len(one.Found.GetPrepared()) > 0 }) {
-		t = table("PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "DATABASE", "USER", "BLOCKS", "NAME")
+		t = table("PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "NEEDS OPERATOR", "DATABASE", "USER", "BLOCKS", "NAME")
 	}
 	for _, one := range list {
 		for _, p := range one.Found.GetPrepared() {
@@ -107,7 +131,7 @@ func censusText(list []explain.Census) *text {
 			if p.GetAgeSeconds() >= 0 {
 				age = explain.SecondsText(p.GetAgeSeconds())
 			}
-			t.row(one.Participant, p.GetOwner(), p.GetId(), age, p.GetDatabase(), p.GetUser(), strings.Join(p.GetBlocks(), ","), p.GetName())
+			t.row(one.Participant, p.GetOwner(), p.GetId(), age, yesNo(p.GetNeedsOperator()), p.GetDatabase(), p.GetUser(), strings.Join(p.GetBlocks(), ","), p.GetName())
 		}
 	}
 	if slices.ContainsFunc(list, func(one explain.Census) bool { return len(one.Open) > 0 }) {
@@ -118,9 +142,6 @@ func censusText(list []explain.Census) *text {
 			t.row(one.Participant, b.GetId(), b.GetOwner(), explain.SecondsText(b.GetAgeSeconds()), explain.SecondsText(b.GetIdleSeconds()), strings.Join(b.GetBlocks(), ","))
 		}
 	}
-	for _, one := range list {
-		t.line("%s: %s", one.Participant, censusSummary(one))
-	}
 	return t
 }
 
@@ -128,10 +149,7 @@ func censusSummary(one explain.Census) string {
 	if one.Err != nil {
 		return "no answer: " + one.Err.Error()
 	}
-	summary := "no database"
-	if one.Found != nil {
-		summary = fmt.Sprintf("%d prepared", len(one.Found.GetPrepared()))
-	}
+	summary := fmt.Sprintf("%d prepared", len(one.Found.GetPrepared()))
 	if n := one.Found.GetCapacity(); n > 0 {
 		summary += fmt.Sprintf(" of %d slots", n)
 	}

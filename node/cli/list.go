@@ -194,6 +194,11 @@ jsonl, each event is a separate object.`,
 			if _, err := c.Status(ctx, ""); err != nil { // fail within --deadline if no node is reachable
 				return nil, err
 			}
+			if req.GetId() != "" { // the watch itself would only stay silent
+				if _, err := c.Get(ctx, &pb.GetRequest{Id: req.GetId(), Stale: true}); rpc.ReasonOf(err) == rpc.ReasonMayHaveCommitted {
+					fmt.Fprint(a.stderr, line("concordat: warning: %s", err.Error()))
+				}
+			}
 			return nil, w.run(cmd.Context(), c, req)
 		})
 	})
@@ -228,10 +233,13 @@ func (w *watch) run(parent context.Context, c *client.Client, req *pb.WatchReque
 		err = c.Watch(ctx, req, w.handleEvent)
 	}
 	if explain.Finished(w.last) && w.untilFinished {
-		if w.last.GetOutcome() == pb.Outcome_COMMIT {
+		switch w.last.GetOutcome() {
+		case pb.Outcome_COMMIT:
 			return nil
+		case pb.Outcome_ABORT:
+			return abortError(w.last)
 		}
-		return abortError(w.last)
+		return rpc.Errorf(rpc.ReasonMayHaveCommitted, "transaction %s may have committed in a lost history; see 'concordat tx explain %[1]s'", req.GetId())
 	}
 	if w.token != "" {
 		fmt.Fprint(w.app.stderr, line("To continue from here: --resume %s", w.token))

@@ -80,13 +80,10 @@ func newParticipantFlags(a *app, cmd *cobra.Command) *participantFlags {
 	flags.BoolVar(&f.NoRegister, "no-register", false, "do not register this participant with the cluster")
 	flags.DurationVar(&f.AlertAfter, "alert-after", f.AlertAfter, "raise an alert when a branch stays prepared, or fails to settle, for this long")
 	flags.BoolVar(&f.newIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until 'participants add --accept-incarnation'")
-	flags.StringSliceVar(&f.HeuristicCommit, "heuristic-commit", nil, "at startup, commit these prepared branches whose outcome the cluster no longer knows: ID@ATTEMPT, as shown in the alert")
-	flags.StringSliceVar(&f.HeuristicRollback, "heuristic-rollback", nil, "at startup, roll back these prepared branches whose outcome the cluster no longer knows: ID@ATTEMPT, as shown in the alert")
-	flags.StringVar(&f.HeuristicReason, "reason", "", "why you use --heuristic-commit or --heuristic-rollback, for the audit log")
 	flags.Bool("register", true, "") // accepted and ignored: registering is the default
 	flags.DurationVar(&f.ForgetEvery, "forget-every", f.ForgetEvery, "how often to ask the cluster which journal entries can be deleted (for tests)")
 	hide(flags, "register", "forget-every")
-	commandLineOnly(flags, "register", "new-incarnation", "heuristic-commit", "heuristic-rollback", "reason")
+	commandLineOnly(flags, "register", "new-incarnation")
 	cmd.PreRunE = func(*cobra.Command, []string) error { return usageError(f.check(a)) }
 	cmd.RunE = func(*cobra.Command, []string) error { return prefixed("participant "+f.Name, f.run(cmd.Context(), a)) }
 	return f

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -31,7 +32,8 @@ func newTxGetCommand(a *app) *cobra.Command {
 		Use:   "get ID",
 		Short: "Show the state of a transaction",
 		Long: `Show the state of a transaction. If the id is unknown, a delayed submit may still begin
-the transaction; 'concordat tx abort ID' prevents that.`,
+the transaction; 'concordat tx abort ID' prevents that. After a restore or recovery, an
+unknown id may have committed: the error says so, and where the id is prepared.`,
 		Example: `  concordat tx get booking-42
   concordat tx get booking-42 --stale -o json`,
 		Args: cobra.ExactArgs(1),
@@ -43,7 +45,7 @@ the transaction; 'concordat tx abort ID' prevents that.`,
 	})
 }
 
-const sinceUsage = "log index printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten since"
+const sinceUsage = "value printed by an earlier submit of this id whose outcome was unknown; fail with EXPIRED if the id may have been forgotten or lost since"
 
 func newTxAbortCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
@@ -52,7 +54,9 @@ func newTxAbortCommand(a *app) *cobra.Command {
 		Long: `Abort an undecided transaction. If the id is unknown, record it as aborted so that a
 delayed submit cannot run. A committed transaction stays committed; the exit status is 1.
 
-After a submit with an unknown outcome, pass the --since value that it printed.`,
+After a submit with an unknown outcome, pass the --since value that it printed. After a
+restore or recovery, an unknown id may have committed. It is then aborted only if --since
+shows that it was first submitted afterwards.`,
 		Example: `  concordat tx abort booking-42 --message 'customer left'
   concordat tx abort booking-42 --since 1201`,
 		Args: cobra.ExactArgs(1),
@@ -76,7 +80,7 @@ After a submit with an unknown outcome, pass the --since value that it printed.`
 
 func newTxResolveCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
-		Use:   "resolve ID",
+		Use:   "resolve ID…",
 		Short: "Give up branches, acknowledge a heuristic outcome, or replace a lost decision",
 		Long: `With --give-up, stop waiting for the named participants to acknowledge the decision.
 Their data may then disagree with it. It is safe to repeat the command.
@@ -84,19 +88,24 @@ Their data may then disagree with it. It is safe to repeat the command.
 With --acknowledge, confirm that you have checked the data of a finished transaction with
 heuristic or given-up branches. The cluster retains its record until then.
 
-With --commit or --abort, decide a transaction that was undecided when the cluster was
-restored or recovered. Commit it if its client was told COMMIT or the data of any
-participant show its effects.`,
+With --commit or --abort, replace a decision that the cluster has lost or forgotten, and
+settle the transaction's prepared branches at all participants. 'concordat participants
+census --needs-operator' lists them. Commit a transaction if its client was told COMMIT or
+the data of any participant show its effects. The decision is final. If a participant does
+not answer, repeat the command when it is back.
+
+Several IDs are resolved one after the other, until the first error.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'
-  concordat tx resolve booking-42 --acknowledge`,
-		Args: cobra.ExactArgs(1),
+  concordat tx resolve booking-42 --acknowledge
+  concordat tx resolve booking-43 booking-44 --commit --reason 'seats has them'`,
+		Args: cobra.MinimumNArgs(1),
 	})
 	giveUp := cmd.Flags().StringSlice("give-up", nil, "stop waiting for these participants to acknowledge the decision")
 	acknowledge := cmd.Flags().Bool("acknowledge", false, "confirm that the participants' data was checked, so that the transaction's record can expire")
 	commit := cmd.Flags().Bool("commit", false, "commit a transaction whose decision was lost")
 	abort := cmd.Flags().Bool("abort", false, "abort a transaction whose decision was lost")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		req := &pb.ResolveRequest{Id: args[0], GiveUp: *giveUp, Acknowledge: *acknowledge}
+		req := &pb.ResolveRequest{GiveUp: *giveUp, Acknowledge: *acknowledge}
 		switch given := []bool{len(*giveUp) > 0, *acknowledge, *commit, *abort}; {
 		case len(slices.DeleteFunc(given, func(set bool) bool { return !set })) != 1:
 			return nil, usageErrorf("specify either --give-up NAME, --acknowledge, --commit or --abort")
@@ -105,8 +114,22 @@ participant show its effects.`,
 		case *abort:
 			req.Decision = pb.Outcome_ABORT
 		}
-		txn, err := c.Resolve(ctx, req)
-		return transactionOutput(txn), err
+		for _, id := range args {
+			if err := fsm.CheckID("ID", id); err != nil {
+				return nil, rpc.FromError(err)
+			}
+		}
+		for _, req.Id = range args {
+			txn, err := c.Resolve(ctx, req)
+			out := transactionOutput(txn)
+			if txn.GetAttempt() == nil && len(txn.GetPending()) > 0 {
+				out.note = line("%s did not answer and may hold a branch of %s: repeat the command later.", strings.Join(txn.GetPending(), ", "), txn.GetId())
+			}
+			if err := a.print(out, err); err != nil {
+				return nil, err
+			}
+		}
+		return nil, nil
 	})
 }
 
@@ -196,7 +219,7 @@ participants it is waiting for, and why calls to them failed. The output ends wi
 commands that an operator can run. For an id that no node knows, it asks the participants
 for open branches.
 
-Exit status: 1 if the id is unknown; the output then lists the possible causes.`,
+Exit status: 1 if the id is unknown or may have committed in a lost history.`,
 		Example: `  concordat tx explain booking-42
   concordat tx explain booking-42 -o json`,
 		Args: cobra.ExactArgs(1),
@@ -206,7 +229,7 @@ Exit status: 1 if the id is unknown; the output then lists the possible causes.`
 			return nil, err
 		}
 		out := show(e, explanationText(e))
-		if e.State == explain.Unknown {
+		if e.State == explain.Unknown || e.State == pb.State_STATE_MAY_HAVE_COMMITTED.String() {
 			out.err = errReported
 		}
 		return out, nil

@@ -163,9 +163,6 @@ func readCensus(ctx context.Context, c *client.Client, r *http.Request) (any, er
 		return nil, err
 	}
 	census, blocked := list[0], 0
-	if rpc.ReasonOf(census.Err) == rpc.ReasonUnimplemented {
-		census.Err = nil // it has neither a database nor open branches
-	}
 	for _, p := range census.Found.GetPrepared() {
 		blocked += len(p.GetBlocks())
 	}
@@ -173,7 +170,7 @@ func readCensus(ctx context.Context, c *client.Client, r *http.Request) (any, er
 		blocked += len(b.GetBlocks())
 	}
 	return object{
-		"database": census.Found != nil, "capacity": census.Found.GetCapacity(), "horizon": census.Found.GetHorizon(),
+		"database": census.Database, "capacity": census.Found.GetCapacity(), "horizon": census.Found.GetHorizon(),
 		"prepared": firstPage(census.Found.GetPrepared()), "prepared_count": len(census.Found.GetPrepared()),
 		"open": firstPage(census.Open), "open_count": len(census.Open), "blocked": blocked, "error": errorText(census.Err),
 	}, nil

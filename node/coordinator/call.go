@@ -166,7 +166,8 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 
 // settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.
 func (t *transaction) settle(i int, op twophase.Op) {
-	c, ref, response := t.settleCall(t.d.Record(), i, op)
+	ref := branchRef(t.d.Record(), i)
+	c, response := t.l.settleCall(ref, op)
 	c.done = func(err error) {
 		ack, err := t.l.readAck(ref, response, err)
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect { return t.d.OnAck(now, i, ack) })
@@ -176,28 +177,29 @@ func (t *transaction) settle(i int, op twophase.Op) {
 
 // rollbackOldAttempt sends branch i one Rollback for the attempt before a restart. It is not retried.
 func (t *transaction) rollbackOldAttempt(i int, old *fsm.Txn) {
-	c, ref, response := t.settleCall(old, i, twophase.Rollback)
+	ref := branchRef(old, i)
+	c, response := t.l.settleCall(ref, twophase.Rollback)
 	c.done = func(err error) { _, _ = t.l.readAck(ref, response, err) } // only to report a heuristic outcome
 	t.branches[i].start(c)
 }
 
-// settleCall returns a Commit or Rollback call for branch i of rec.
-func (t *transaction) settleCall(rec *fsm.Txn, i int, op twophase.Op) (*call, *pb.BranchRef, *pb.SettleResponse) {
-	ref, response := branchRef(rec, i), &pb.SettleResponse{}
-	c := &call{op: op, timeout: t.l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
+// settleCall returns a Commit or Rollback call for a branch.
+func (l *Leadership) settleCall(ref *pb.BranchRef, op twophase.Op) (*call, *pb.SettleResponse) {
+	response := &pb.SettleResponse{}
+	c := &call{op: op, timeout: l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
 	if op == twophase.Commit {
 		c.method = pb.Participant_Commit_FullMethodName
 	}
 	c.request = func() proto.Message {
-		below := t.l.attempts.FinishedBelow() // read before the floor, so that it cannot exceed the floor
-		fence := t.l.fence(ref.GetParticipant())
+		below := l.attempts.FinishedBelow() // read before the floor, so that it cannot exceed the floor
+		fence := l.fence(ref.GetParticipant())
 		fence.FinishedBelow = rpc.AttemptProto(below)
 		if op == twophase.Commit {
 			return &pb.CommitRequest{Fence: fence, Branch: ref}
 		}
 		return &pb.RollbackRequest{Fence: fence, Branch: ref}
 	}
-	return c, ref, response
+	return c, response
 }
 
 // readAck converts the result of a Commit or Rollback to an acknowledgement, and reports a heuristic outcome.

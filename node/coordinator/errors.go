@@ -51,7 +51,9 @@ func AddressOf(r *cluster.Replica, node string) (address string) {
 // would run it twice.
 func idReused(id string, rec *fsm.Txn) error {
 	state := fsm.Preparing
-	if rec != nil {
+	if rec.MayHaveCommitted() {
+		return MayHaveCommitted(id, rec)
+	} else if rec != nil {
 		state = rec.State
 	}
 	e := txnErrorf(id, rpc.ReasonIDReused, "id %s was already used by a transaction with different content, which is %s; this request was not run. "+
@@ -73,7 +75,7 @@ func OutcomeOf(s fsm.State) pb.Outcome {
 
 func expired(id string) *rpc.Error {
 	return txnErrorf(id, rpc.ReasonExpired,
-		"transaction %s may have run and been forgotten since its first try: check the data before you submit it under a new id", id)
+		"transaction %s may have committed since its first try, and been forgotten or lost in a restore: check the data before you submit it under a new id", id)
 }
 
 // lostLeadership returns the error for callers of a deposed leader. The outcome is unknown, not ABORT (P10).

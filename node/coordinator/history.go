@@ -152,15 +152,9 @@ func decideByHand(id string) string {
 }
 
 // decideLost logs an operator's decision for a transaction of an older generation and starts to deliver it. It
-// sends no Prepare, because a participant may have committed and forgotten its branch. rec may be nil.
+// sends no Prepare, because a participant may have committed and forgotten its branch.
 func (l *Leadership) decideLost(req *pb.ResolveRequest, rec *fsm.Txn) (TransactionView, error) {
 	id, commit := req.GetId(), req.GetDecision() == pb.Outcome_COMMIT
-	switch {
-	case rec == nil:
-		return TransactionView{}, rejectionError(&fsm.Rejection{Kind: fsm.KindNotFound}, id)
-	case !l.older(rec):
-		return TransactionView{}, rpc.Errorf(rpc.ReasonConflictingState, "transaction %s began in the current generation, so the cluster decides it", id)
-	}
 	// Ignore the caller's deadline: a logged decision needs a driver.
 	r, err := l.Replica.Propose(l.ctx, twophase.OperatorDecideCommand(rec, commit))
 	if err != nil {
@@ -179,6 +173,5 @@ func (l *Leadership) decideLost(req *pb.ResolveRequest, rec *fsm.Txn) (Transacti
 			return t.newDriver(now, r.Txn)
 		})
 	}
-	l.Log.Warn("an operator decided a transaction", "txn", id, "decision", req.GetDecision().String())
 	return TransactionView{Record: r.Txn}, nil
 }

@@ -17,6 +17,7 @@ func (l *Leadership) housekeep() {
 	tick := time.NewTicker(housekeepEvery)
 	defer tick.Stop()
 	r, warned := twophase.Retention{}, false
+	var waited time.Duration
 	for {
 		select {
 		case <-l.ctx.Done():
@@ -24,6 +25,7 @@ func (l *Leadership) housekeep() {
 		case <-tick.C:
 			l.alerts.Replace(l.evaluateAlerts())
 			l.forget(&r, &warned)
+			l.forgetLostIDs(&waited)
 		}
 	}
 }

@@ -28,14 +28,8 @@ func (l *Leadership) Abort(ctx context.Context, req *pb.AbortRequest) (Transacti
 			Pause(ctx, time.Millisecond) // its Begin was rejected; wait for its removal
 			continue
 		}
-		// If the id may have been forgotten, reject the request without a log entry. This needs no Verify,
-		// because no leader can recover a forgotten outcome.
-		var forgotten bool
-		l.Replica.View(func(m *fsm.Machine) {
-			forgotten = req.Since != nil && req.GetSince() < m.ForgottenFinish() && m.TxnOrOutcome(id) == nil
-		})
-		if forgotten {
-			return TransactionView{}, expired(id)
+		if err := l.checkRefuse(ctx, req); err != nil {
+			return TransactionView{}, err
 		}
 		r, err := l.Replica.Propose(ctx, &fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: &fsmpb.Refuse{
 			Id: id, Since: req.GetSince(), HasSince: req.Since != nil, Message: req.GetMessage(),
@@ -56,10 +50,30 @@ func (l *Leadership) Abort(ctx context.Context, req *pb.AbortRequest) (Transacti
 	return TransactionView{}, NotLeader(l.Replica)
 }
 
+// checkRefuse returns an error if the id is unknown and may have committed. It needs no Verify, because no leader
+// can recover an outcome that was forgotten or lost.
+func (l *Leadership) checkRefuse(ctx context.Context, req *pb.AbortRequest) error {
+	var known, tooOld bool
+	l.Replica.View(func(m *fsm.Machine) {
+		known, tooOld = m.TxnOrOutcome(req.GetId()) != nil, req.Since != nil && m.Expired(req.GetSince())
+	})
+	switch {
+	case known:
+		return nil
+	case tooOld:
+		return expired(req.GetId())
+	case l.historyUnchecked():
+		return txnErrorf(req.GetId(), rpc.ReasonNotReady, "the leader is checking with the participants whether its log is complete; try again")
+	case fsm.ProvesNewID(req.Since != nil, req.GetSince()):
+		return nil
+	}
+	return l.CheckUnknown(ctx, req.GetId())
+}
+
 func (l *Leadership) abort(ctx context.Context, t *transaction, message string) (TransactionView, error) {
 	if rec, _, _ := t.state(); l.decisionLost(rec) {
-		return TransactionView{}, txnErrorf(t.id, rpc.ReasonConflictingState,
-			"transaction %s may have committed in a history that the cluster has lost; an operator must %s", t.id, decideByHand(t.id))
+		return TransactionView{}, l.Locate(ctx, txnErrorf(t.id, rpc.ReasonMayHaveCommitted,
+			"transaction %s may have committed in a history that the cluster has lost; an operator must %s", t.id, decideByHand(t.id)))
 	}
 	message = cmp.Or(message, "a client asked for the abort")
 	t.post(func(now time.Duration) []twophase.Effect {
@@ -103,7 +117,7 @@ func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (Trans
 		return TransactionView{}, err
 	}
 	if req.GetDecision() != pb.Outcome_OUTCOME_UNSPECIFIED {
-		return l.decideLost(req, rec)
+		return l.resolveLost(ctx, req, rec)
 	}
 	return l.resolve(ctx, req, rec)
 }

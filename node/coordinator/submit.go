@@ -73,11 +73,11 @@ func (l *Leadership) lookUp(req *pb.SubmitRequest, content fsm.Digest) (t *trans
 	}
 	names := make([]string, len(req.GetBranches()))
 	participants := make([]*fsm.Participant, len(names))
-	var forgotten uint64
+	var tooOld bool
 	// A transaction is removed from the map only after its record is finished, so with l.mu held it cannot be
 	// missed in both places.
 	l.Replica.View(func(m *fsm.Machine) {
-		finished, forgotten = m.TxnOrOutcome(id), m.ForgottenFinish()
+		finished, tooOld = m.TxnOrOutcome(id), req.Since != nil && m.Expired(req.GetSince())
 		for i, b := range req.GetBranches() {
 			names[i] = b.GetParticipant()
 			participants[i] = m.Participant(names[i])
@@ -86,7 +86,7 @@ func (l *Leadership) lookUp(req *pb.SubmitRequest, content fsm.Digest) (t *trans
 	switch {
 	case finished != nil:
 		return nil, finished, false, nil
-	case req.Since != nil && req.GetSince() < forgotten:
+	case tooOld:
 		return nil, nil, false, expired(id)
 	}
 	bytes, err := l.admit(req, participants)
@@ -110,7 +110,7 @@ func (l *Leadership) await(ctx context.Context, t *transaction, wait pb.Wait) (T
 			"the call ended before transaction %s was decided; it continues: submit it again with the same id, or get it, to learn its outcome", t.id)
 	}
 	rec, results, err := t.state()
-	if err == nil && wait == pb.Wait_COMPLETED {
+	if err == nil && wait == pb.Wait_COMPLETED && !rec.MayHaveCommitted() { // its Rollback may wait for an operator
 		early, cancel := BeforeDeadline(ctx)
 		defer cancel()
 		select {

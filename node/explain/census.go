@@ -1,6 +1,7 @@
 package explain
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -11,15 +12,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Census lists the prepared transactions in one participant's database.
+// Census lists the prepared branches of one participant and, if it has a database, the other prepared transactions there.
 type Census struct {
 	Participant string
-	Found       *pb.CensusResponse // nil without a database
+	Database    bool
+	Found       *pb.CensusResponse // nil without a database and without prepared branches
 	Open        []*pb.OpenBranch
 	Err         error
 }
 
-// CollectCensus queries the named participants or, if names is empty, all that have a database or open branches.
+// CollectCensus queries the named participants or, if names is empty, all that have a database or branches.
 func CollectCensus(ctx context.Context, c *client.Client, names []string) ([]Census, error) {
 	all := len(names) == 0
 	if all {
@@ -37,19 +39,40 @@ func CollectCensus(ctx context.Context, c *client.Client, names []string) ([]Cen
 	Concurrently(names, func(i int, name string) {
 		try, cancel := context.WithTimeout(ctx, ParticipantTimeout)
 		defer cancel()
+		prepared, listErr := c.ListPrepared(try, name)
 		open, openErr := c.ListOpen(try, name)
 		found, err := c.Census(try, name)
 		if err == nil || rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
 			err = openErr
 		}
-		if found != nil && rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
+		if rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
 			err = nil
 		}
-		list[i] = Census{name, found, open, err}
+		list[i] = Census{Participant: name, Database: found != nil, Found: found, Open: open, Err: cmp.Or(err, listErr)}
+		list[i].addPrepared(prepared)
 	})
 	return slices.DeleteFunc(list, func(one Census) bool {
-		return all && one.Found == nil && len(one.Open) == 0 && (one.Err == nil || rpc.ReasonOf(one.Err) == rpc.ReasonUnimplemented)
+		return all && one.Found == nil && len(one.Open) == 0 && one.Err == nil
 	}), nil
+}
+
+// addPrepared marks the branches that wait for an operator, and adds those that no database has listed.
+func (c *Census) addPrepared(branches []*pb.PreparedBranch) {
+	listed := map[string]*pb.PreparedTransaction{}
+	for _, p := range c.Found.GetPrepared() {
+		listed[p.GetId()] = p
+	}
+	for _, b := range branches {
+		ref := b.GetBranch()
+		if p := listed[ref.GetId()]; p != nil {
+			p.NeedsOperator = b.GetNeedsOperator()
+		} else if !c.Database || b.GetNeedsOperator() { // a database has the newer list, but limits its length
+			c.Found = cmp.Or(c.Found, &pb.CensusResponse{})
+			c.Found.Prepared = append(c.Found.Prepared, &pb.PreparedTransaction{
+				Owner: pb.PreparedTransaction_OURS, Id: ref.GetId(), Attempt: ref.GetAttempt(), AgeSeconds: b.GetAgeSeconds(), NeedsOperator: b.GetNeedsOperator(),
+			})
+		}
+	}
 }
 
 // ParticipantTimeout bounds the queries to one participant, so that it cannot hold up the others' results.

@@ -21,10 +21,12 @@ type Explanation struct {
 	Waiting  []PendingBranch `json:"waiting"` // The branches that have yet to vote or to acknowledge.
 	Advice   []Advice        `json:"advice"`  // Suggested actions.
 
+	PreparedAt []string `json:"prepared_at,omitempty"` // The participants that hold a branch of a transaction that the cluster has lost.
+
 	BlockedBy string    `json:"blocked_by,omitempty"` // The transaction that holds a lock which this one needs.
 	Blocks    []Blocked `json:"blocks,omitempty"`     // What waits for the locks of this transaction.
 
-	Transaction *pb.TransactionResponse `json:"-"` // nil if the state is OPEN or UNKNOWN
+	Transaction *pb.TransactionResponse `json:"-"` // nil if the state is OPEN, UNKNOWN or MAY_HAVE_COMMITTED
 }
 
 // Unknown is the State of an id that no node and no participant knows.
@@ -97,21 +99,54 @@ func explainUnknown(id string) *Explanation {
 	}
 }
 
+// explainLost explains an id for which the leader returned MAY_HAVE_COMMITTED.
+func explainLost(id string, err *rpc.Error) *Explanation {
+	e := &Explanation{
+		ID: id, State: pb.State_STATE_MAY_HAVE_COMMITTED.String(), Timeline: []Moment{}, Waiting: []PendingBranch{},
+		Summary: "the outcome is unknown. It may have committed in a history that the cluster no longer has.",
+	}
+	e.advise("", "Look for its effects in the data of its participants. Until then, do not submit its work under a new id: it could be applied twice.")
+	if silent := err.Details[rpc.DetailSilent]; silent != "" {
+		e.advise("concordat participants list", "It may be prepared at %s, which did not answer. To see why:", strings.ReplaceAll(silent, ",", ", "))
+	}
+	holders := err.Details[rpc.DetailPreparedAt]
+	if holders == "" {
+		e.Summary += " No participant that answered holds a prepared branch of it."
+		return e
+	}
+	e.Summary += " It is prepared at " + strings.ReplaceAll(holders, ",", ", ") + " and waits for an operator."
+	for name := range strings.SplitSeq(holders, ",") {
+		e.PreparedAt = append(e.PreparedAt, name)
+		e.addEvent("vote", nil, "%s prepared a branch, which keeps its locks", name)
+	}
+	e.offerDecision()
+	return e
+}
+
+// offerDecision adds the two ways to replace a lost decision.
+func (e *Explanation) offerDecision() {
+	e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If its client was told COMMIT, or the data of any participant show its effects:")
+	e.offer("decide-abort", "concordat tx resolve "+e.ID+" --abort", "Otherwise, after checking all participants:")
+}
+
 // explain builds the explanation of t.
 func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 	e := &Explanation{ID: t.GetId(), State: t.GetState().String(), Timeline: []Moment{}, Waiting: []PendingBranch{}, Advice: []Advice{}, Transaction: t}
 	switch {
 	case t.GetOutcomeOnly():
 		e.Summary = StateName(t.GetState()) + ". It finished so long ago that only its outcome is retained: " + OutcomeName(t.GetOutcome()) + "."
+	case t.GetState() == pb.State_STATE_COMMITTED && t.GetAttempt() == nil:
+		e.Summary = "COMMITTED by an operator, after the cluster lost its record of the transaction."
+		e.addEvent("decision", t.GetDecidedAt(), "an operator decided: COMMIT")
+		e.advise("concordat participants census --needs-operator", "To check that none of its branches still waits:")
 	case t.GetState() == pb.State_STATE_ABORTED && t.GetAttempt() == nil:
-		e.Summary = "ABORTED: the id was aborted before a transaction began, and cannot be used."
-		e.addEvent("decision", t.GetDecidedAt(), "aborted before it began: %s", ReasonText(t.GetReason()))
+		e.Summary = "ABORTED: the id was aborted while the log had no transaction with it, and cannot be used."
+		e.addEvent("decision", t.GetDecidedAt(), "aborted: %s", ReasonText(t.GetReason()))
 		e.adviseFinished(t)
 	case t.GetState() == pb.State_STATE_PREPARING && t.GetAttempt().GetGeneration() < f.generation:
 		e.describePast(t, f.details)
-		e.Summary = "PREPARING in a restored log. Its decision may have been lost, so it waits for an operator."
-		e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If its client was told COMMIT, or the data of any participant show its effects:")
-		e.offer("decide-abort", "concordat tx resolve "+e.ID+" --abort", "Otherwise, after checking all participants:")
+		e.Summary = "PREPARING in a restored log. It may have committed in the lost history, so it waits for an operator."
+		e.offerDecision()
 	default:
 		e.describePast(t, f.details)
 		if Finished(t) {

@@ -24,14 +24,18 @@ func Transaction(ctx context.Context, c *client.Client, id string, census bool) 
 	if err == nil {
 		return explain(t, collectFacts(ctx, c, t, census), time.Now()), nil
 	}
-	if rpc.ReasonOf(err) != rpc.ReasonNotFound {
+	e := rpc.FromError(err)
+	if e.Reason != rpc.ReasonNotFound && e.Reason != rpc.ReasonMayHaveCommitted {
 		return nil, err
 	}
-	if census {
+	if census && e.Details[rpc.DetailPreparedAt] == "" {
 		list, _ := CollectCensus(ctx, c, nil) // without it, the id is explained as unknown
-		if e := explainOpen(id, list, time.Now()); len(e.Timeline) > 0 {
-			return e, nil
+		if open := explainOpen(id, list, time.Now()); len(open.Timeline) > 0 {
+			return open, nil
 		}
+	}
+	if e.Reason == rpc.ReasonMayHaveCommitted {
+		return explainLost(id, e), nil
 	}
 	return explainUnknown(id), nil
 }

@@ -91,9 +91,9 @@ func SecondsText(seconds float64) string {
 	return DurationText(time.Duration(seconds * float64(time.Second)))
 }
 
-// Finished reports whether t is COMMITTED or ABORTED.
+// Finished reports whether t is COMMITTED, ABORTED or MAY_HAVE_COMMITTED.
 func Finished(t *pb.TransactionResponse) bool {
-	return t.GetState() == pb.State_STATE_COMMITTED || t.GetState() == pb.State_STATE_ABORTED
+	return t.GetState() == pb.State_STATE_COMMITTED || t.GetState() == pb.State_STATE_ABORTED || t.GetState() == pb.State_STATE_MAY_HAVE_COMMITTED
 }
 
 // StateSince returns when t entered its current state, or the best available estimate.

@@ -59,7 +59,7 @@ type Config struct {
 	// Hosts lists the accepted Host headers, in addition to IP addresses and localhost. If nil, all are accepted.
 	// This prevents DNS rebinding, in which a browser sends the attacker's host name.
 	Hosts []string
-	// Index returns the node's applied log index, which is the `since` of ids that the gateway generates.
+	// Index returns the node's position in the cluster's history, which is the `since` of ids that the gateway generates.
 	Index func() uint64
 }
 

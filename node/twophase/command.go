@@ -84,6 +84,9 @@ func RestartCommand(d *Driver, next fsm.Attempt) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Restart{Restart: c}}
 }
 
+// OperatorAbortMessage is the reason of an abort that replaces a lost decision.
+const OperatorAbortMessage = "an operator aborted it after the cluster lost its decision"
+
 // OperatorDecideCommand returns the command with which an operator replaces the lost decision of rec (P14). A
 // commit implies that every branch voted PREPARED. The results of the votes are lost.
 func OperatorDecideCommand(rec *fsm.Txn, commit bool) *fsmpb.Command {
@@ -91,7 +94,7 @@ func OperatorDecideCommand(rec *fsm.Txn, commit bool) *fsmpb.Command {
 	vote := &fsmpb.BranchVote{Vote: uint32(fsm.VotePrepared), Truncated: true}
 	if !commit {
 		vote = &fsmpb.BranchVote{}
-		c.Reason = reasonLog(&fsm.Reason{Code: fsm.ReasonRequested, Message: "an operator aborted it after the cluster lost its history"})
+		c.Reason = reasonLog(&fsm.Reason{Code: fsm.ReasonRequested, Message: OperatorAbortMessage})
 	}
 	for range rec.Branches {
 		c.Votes = append(c.Votes, vote)

@@ -27,13 +27,19 @@ func (m *Model) Prepare(w participant.Ref) (pb.Vote, pb.Reason_Code) {
 		}
 		return yes, 0
 	}
-	newer := m.Newest.Less(w.Attempt) && !w.Attempt.Less(m.Floor)
+	newer := m.Newest.Less(w.Attempt)
 	olderGeneration := func(r participant.Ref) bool { return r.Attempt.Generation < w.Attempt.Generation }
 	switch {
-	case !newer || m.Held != nil && w.Attempt.Less(m.Held.Attempt), slices.ContainsFunc(m.Committed, olderGeneration):
+	case w.Attempt.Less(m.Floor):
 		return no, pb.Reason_SUPERSEDED
+	case slices.ContainsFunc(m.Committed, olderGeneration):
+		return no, pb.Reason_MAY_HAVE_COMMITTED
 	case m.Held != nil && olderGeneration(*m.Held):
-		m.refuse(w)
+		if newer {
+			m.refuse(w)
+		}
+		return no, pb.Reason_MAY_HAVE_COMMITTED
+	case !newer || m.Held != nil && w.Attempt.Less(m.Held.Attempt):
 		return no, pb.Reason_SUPERSEDED
 	case m.Held != nil && m.Held.Digest != w.Digest:
 		m.refuse(w)

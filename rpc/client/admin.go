@@ -40,7 +40,7 @@ func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, e
 		return nil, err
 	}
 	if id := c.cluster.Load(); id == nil || *id == resp.GetClusterId() {
-		c.observeIndex(resp.GetAppliedIndex())
+		c.observeIndex(resp.GetIndex())
 		c.idPrefix.Store(resp.GetIdPrefix())
 		c.router.update(resp)
 	}

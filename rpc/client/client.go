@@ -75,7 +75,7 @@ func (c *Client) Close() error {
 // Nodes returns the addresses of every known node, the leader first if it is known.
 func (c *Client) Nodes() []string { return c.router.known() }
 
-// Index returns the highest log index seen in any response, or 0.
+// Index returns the highest index seen in any response, or 0. It serves as the since of an id that was never submitted.
 func (c *Client) Index() uint64 { return c.index.Load() }
 
 func (c *Client) observeIndex(index uint64) {
@@ -98,7 +98,8 @@ func (c *Client) List(ctx context.Context, req *pb.ListRequest) (*pb.ListRespons
 }
 
 // Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
-// returns the outcome, which may be COMMIT. To resolve an rpc.UnknownOutcome, pass its ID and Since.
+// returns the outcome, which may be COMMIT. To resolve an rpc.UnknownOutcome, pass its ID and Since. After the
+// cluster has lost history, an unknown id without a since gets the error MAY_HAVE_COMMITTED, as it does from Get.
 func (c *Client) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.TransactionResponse, error) {
 	return mutate(ctx, c, pb.NewCoordinatorClient, pb.CoordinatorClient.Abort, req)
 }

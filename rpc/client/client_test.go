@@ -22,7 +22,7 @@ func TestNewChecksAddresses(t *testing.T) {
 func TestCallsSkipDeadNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n, dead := startNode(t), newAddress()
-		n.setStatus(&pb.StatusResponse{AppliedIndex: 100, Nodes: members(dead)})
+		n.setStatus(&pb.StatusResponse{Index: 100, Nodes: members(dead)})
 		c := clientOf(t, dead, n.addr, newAddress())
 		if resp, err := c.Get(t.Context(), &pb.GetRequest{Id: "a"}); err != nil || resp.GetId() != "a" || c.Index() != 300 {
 			t.Errorf("got %v, %v; the highest index seen is %d", resp, err, c.Index())

@@ -105,7 +105,7 @@ type fakeNode struct {
 // startNode serves a node until the test ends.
 func startNode(t *testing.T, replies ...reply) *fakeNode {
 	n := &fakeNode{t: t, addr: newAddress(), replies: replies}
-	n.setStatus(&pb.StatusResponse{AppliedIndex: 100})
+	n.setStatus(&pb.StatusResponse{Index: 100})
 	n.start()
 	return n
 }

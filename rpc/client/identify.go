@@ -54,7 +54,7 @@ func (c *Client) bind(id string, statuses []NodeStatus) {
 	c.router.reset(nodes)
 	for _, a := range statuses {
 		if a.Status.GetClusterId() == id {
-			c.index.Store(a.Status.GetAppliedIndex())
+			c.index.Store(a.Status.GetIndex())
 			c.router.update(a.Status)
 		}
 	}

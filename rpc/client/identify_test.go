@@ -11,7 +11,7 @@ import (
 // startForeign serves a node of another cluster.
 func startForeign(t *testing.T) *fakeNode {
 	n := startNode(t, commit)
-	n.setStatus(&pb.StatusResponse{ClusterId: "staging", AppliedIndex: 9000})
+	n.setStatus(&pb.StatusResponse{ClusterId: "staging", Index: 9000})
 	return n
 }
 

@@ -18,6 +18,17 @@ func (c *Client) Census(ctx context.Context, participant string) (*pb.CensusResp
 	return invoke(ctx, c.onParticipant(participant), pb.NewParticipantClient, pb.ParticipantClient.Census, &pb.CensusRequest{})
 }
 
+// ListPrepared returns all prepared branches of a participant, in the order of their ids. It reads them page by
+// page through the leader, which marks those that wait for an operator.
+func (c *Client) ListPrepared(ctx context.Context, participant string) (list []*pb.PreparedBranch, err error) {
+	for req := (&pb.ListPreparedRequest{Participant: participant}); ; req.After = list[len(list)-1].GetBranch().GetId() {
+		page, err := invokeAny(ctx, c, pb.NewClusterClient, pb.ClusterClient.ListPrepared, req)
+		if list = append(list, page.GetBranches()...); !page.GetMore() {
+			return list, err
+		}
+	}
+}
+
 // Diagnose checks the settings of a participant's database. It returns UNIMPLEMENTED if there is no database.
 func (c *Client) Diagnose(ctx context.Context, participant string) ([]*pb.Finding, error) {
 	resp, err := invoke(ctx, c.onParticipant(participant), pb.NewParticipantClient, pb.ParticipantClient.Diagnose, &pb.DiagnoseRequest{})

@@ -25,6 +25,8 @@ type Request struct {
 	// WaitCompleted makes Submit wait until every participant has applied the decision, or until the deadline.
 	WaitCompleted bool
 	// Since is 0 on the first try. To repeat a request after an *rpc.UnknownOutcome, copy its ID and Since.
+	// If you know that ID was never submitted, you may set it to Client.Index: then an abort is reported as such
+	// even after the cluster has lost history.
 	Since uint64
 }
 
@@ -83,7 +85,8 @@ var errInTransaction = errors.New("the context already carries a transaction: us
 //
 //   - *AbortError: the transaction was aborted.
 //   - *rpc.UnknownOutcome: it may still commit. Repeat the request, or call ForceOutcome.
-//   - any other: this call did not begin the transaction.
+//     With the reason MAY_HAVE_COMMITTED, the cluster has lost history, and only an operator can find the outcome.
+//   - any other: this call did not begin the transaction. After EXPIRED, an earlier call may have committed it.
 func (c *Client) Submit(ctx context.Context, r Request) (*Response, error) {
 	if interactive.FromContext(ctx) != nil {
 		return nil, errInTransaction

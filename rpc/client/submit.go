@@ -17,7 +17,18 @@ import (
 // SubmitOption configures one SubmitProto.
 type SubmitOption func(*submitOptions)
 
-type submitOptions struct{ overloadRetry bool }
+type submitOptions struct {
+	overloadRetry bool
+	newID         bool // the client has generated the id, so no earlier call has submitted it
+}
+
+// since returns the since of a request that has none. index is from a response before its first try.
+func (o submitOptions) since(index uint64) *uint64 {
+	if o.newID {
+		return &index
+	}
+	return new(fsm.SinceOfCall(index))
+}
 
 // WithOverloadRetry sets whether OVERLOADED is retried until the deadline (the default) or returned immediately.
 func WithOverloadRetry(on bool) SubmitOption {
@@ -50,7 +61,7 @@ func (c *Client) newID(ctx context.Context) (string, error) {
 //   - an *rpc.Error: this call did not begin the transaction. EXPIRED means
 //     that an earlier call with the same id and since may have begun the transaction.
 //   - an *rpc.UnknownOutcome: the transaction may have begun, and ctx expired or a node
-//     rejected a retry before the outcome was known.
+//     rejected a retry before the outcome was known. Or the id may have committed in a lost history.
 //
 // If req has no id or since, SubmitProto generates them and sends the same values on every try (P10). It does not
 // modify req. The deadline of ctx (by default rpc.DefaultDeadline) limits only the caller's wait. The transaction
@@ -58,7 +69,7 @@ func (c *Client) newID(ctx context.Context) (string, error) {
 func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ...SubmitOption) (*pb.TransactionResponse, error) {
 	ctx, cancel := withDefaultDeadline(ctx)
 	defer cancel()
-	o := submitOptions{overloadRetry: true}
+	o := submitOptions{overloadRetry: true, newID: req.Id == nil}
 	for _, opt := range opts {
 		opt(&o)
 	}
@@ -66,6 +77,10 @@ func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ..
 	req, err := c.completeRequest(ctx, req)
 	if err != nil {
 		return nil, err
+	}
+	index := c.Index()
+	if ownSince {
+		req.Since = o.since(index)
 	}
 	ctx = tracing.Outgoing(ctx)
 	r := retrier{nodes: len(c.router.known())}
@@ -76,7 +91,8 @@ func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ..
 			return resp, nil
 		}
 		mayHaveBegun = mayHaveBegun || !e.Definite()
-		if e.Reason == rpc.ReasonExpired && !mayHaveBegun && ownSince && c.refreshSince(ctx, req) {
+		if e.Reason == rpc.ReasonExpired && !mayHaveBegun && ownSince && c.refreshIndex(ctx, &index) {
+			req.Since = o.since(index)
 			continue
 		}
 		if e.Reason == rpc.ReasonOverloaded && !mayHaveBegun && !o.overloadRetry {
@@ -90,7 +106,7 @@ func (c *Client) SubmitProto(ctx context.Context, req *pb.SubmitRequest, opts ..
 	}
 }
 
-// completeRequest validates a request and returns a shallow copy that has an id and a since.
+// completeRequest validates a request and returns a shallow copy that has an id.
 func (c *Client) completeRequest(ctx context.Context, in *pb.SubmitRequest) (*pb.SubmitRequest, error) {
 	req := &pb.SubmitRequest{Id: in.Id, Since: in.Since, Branches: in.Branches, Wait: in.Wait, Timeout: in.Timeout, Receipts: in.Receipts}
 	if req.Id == nil {
@@ -108,9 +124,6 @@ func (c *Client) completeRequest(ctx context.Context, in *pb.SubmitRequest) (*pb
 	}
 	if err := c.identify(ctx); err != nil {
 		return nil, err
-	}
-	if req.Since == nil {
-		req.Since = new(c.Index())
 	}
 	return req, nil
 }
@@ -131,13 +144,11 @@ func (c *Client) trySubmit(ctx context.Context, req *pb.SubmitRequest) (resp *pb
 	return resp, e, redirected
 }
 
-// refreshSince replaces the expired since of req, and reports whether it found a newer one. It queries all nodes
+// refreshIndex replaces an expired index, and reports whether it found a newer one. It queries all nodes
 // because a lagging node may return an old index again.
-func (c *Client) refreshSince(ctx context.Context, req *pb.SubmitRequest) bool {
+func (c *Client) refreshIndex(ctx context.Context, index *uint64) bool {
 	c.statusOf(ctx, c.Nodes())
-	if index := c.Index(); index > req.GetSince() {
-		req.Since = &index
-		return true
-	}
-	return false
+	old := *index
+	*index = c.Index()
+	return *index > old
 }

@@ -265,7 +265,7 @@ func TestSubmitExpired(t *testing.T) {
 		n := startNode(t, commit, reject(rpc.ReasonExpired), commit, reject(rpc.ReasonExpired), commit)
 		c := clientOf(t, n.addr)
 		mustCommit(t, c, 1)
-		n.setStatus(&pb.StatusResponse{AppliedIndex: 5000})
+		n.setStatus(&pb.StatusResponse{Index: 5000})
 		mustCommit(t, c, 1)
 		mustRefuse(t, c, &pb.SubmitRequest{Since: proto.Uint64(0)}, rpc.ReasonExpired)
 		n.expectTries(4)

@@ -113,6 +113,7 @@ type Tx struct {
 	client *Client
 	scope  *interactive.Scope
 	wait   pb.Wait
+	newID  bool // the client has generated the id
 	done   atomic.Bool
 }
 
@@ -142,7 +143,7 @@ func (c *Client) begin(ctx context.Context, o txOptions) (*Tx, error) {
 	if err := t.Check(); err != nil {
 		return nil, err
 	}
-	return &Tx{client: c, scope: interactive.NewScope(t), wait: o.wait}, nil
+	return &Tx{client: c, scope: interactive.NewScope(t), wait: o.wait, newID: o.id == ""}, nil
 }
 
 // checkUnused returns nil if the cluster does not know the id. Otherwise it waits for the decision and returns
@@ -153,6 +154,11 @@ func (c *Client) checkUnused(ctx context.Context, id string) error {
 		switch {
 		case rpc.ReasonOf(err) == rpc.ReasonNotFound:
 			return nil
+		case rpc.ReasonOf(err) == rpc.ReasonMayHaveCommitted:
+			if rpc.FromError(err).Details[rpc.DetailPreparedAt] == "" {
+				return nil // as Submit runs an id that the log lacks
+			}
+			return &rpc.UnknownOutcome{ID: id, Err: err}
 		case resp.GetOutcome() == pb.Outcome_COMMIT:
 			return ErrAlreadyCommitted
 		case err != nil || resp.GetOutcome() == pb.Outcome_ABORT:
@@ -194,7 +200,8 @@ func (tx *Tx) submit(ctx context.Context) error {
 	if err := ctx.Err(); err != nil || len(report.Receipts) == 0 {
 		return err
 	}
-	resp, err := tx.client.SubmitProto(ctx, &pb.SubmitRequest{Id: new(tx.ID()), Wait: tx.wait, Receipts: []string{report.String()}})
+	resp, err := tx.client.SubmitProto(ctx, &pb.SubmitRequest{Id: new(tx.ID()), Wait: tx.wait, Receipts: []string{report.String()}},
+		func(o *submitOptions) { o.newID = tx.newID })
 	if e, ok := errors.AsType[*rpc.Error](err); ok && e.Reason == rpc.ReasonIDReused { // another run was submitted first
 		if used := tx.client.checkUnused(ctx, tx.ID()); used != nil {
 			return used

@@ -15,12 +15,13 @@ import (
 
 // States maps the short state names of a query to states. Queries also accept the full enum names.
 var States = map[string][]pb.State{
-	"preparing":  {pb.State_STATE_PREPARING},
-	"committing": {pb.State_STATE_COMMITTING},
-	"aborting":   {pb.State_STATE_ABORTING},
-	"committed":  {pb.State_STATE_COMMITTED},
-	"aborted":    {pb.State_STATE_ABORTED},
-	"unfinished": {pb.State_STATE_PREPARING, pb.State_STATE_COMMITTING, pb.State_STATE_ABORTING},
+	"preparing":          {pb.State_STATE_PREPARING},
+	"committing":         {pb.State_STATE_COMMITTING},
+	"aborting":           {pb.State_STATE_ABORTING},
+	"committed":          {pb.State_STATE_COMMITTED},
+	"aborted":            {pb.State_STATE_ABORTED},
+	"may-have-committed": {pb.State_STATE_MAY_HAVE_COMMITTED},
+	"unfinished":         {pb.State_STATE_PREPARING, pb.State_STATE_COMMITTING, pb.State_STATE_ABORTING},
 }
 
 // Orders maps the short order names of a query to orders. Queries also accept the full enum names.
@@ -92,7 +93,7 @@ func setStates(m protoreflect.Message, values []string) error {
 				states, ok = []pb.State{pb.State(full)}, true
 			}
 			if !ok {
-				return badField("state", "preparing, committing, aborting, committed, aborted or unfinished", excerpt(text))
+				return badField("state", "preparing, committing, aborting, committed, aborted, may-have-committed or unfinished", excerpt(text))
 			}
 			for _, s := range states {
 				list.Append(protoreflect.ValueOfEnum(s.Number()))

@@ -416,8 +416,8 @@ type SubmitRequest struct {
 	// The timeout of the prepare phase: 50 ms to 60 s, 5 s if unset. It is independent of the call's deadline, which
 	// limits how long the caller waits.
 	Timeout *durationpb.Duration `protobuf:"bytes,4,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// A log index that a node returned before the first try of this id. If it is set and the transaction may have
-	// passed out of retention, a retry fails with EXPIRED instead of running again.
+	// The index of a response that a node returned before the first try of this id. If it is set and the transaction
+	// may have passed out of retention or been lost in a restore, a retry fails with EXPIRED instead of running again.
 	Since *uint64 `protobuf:"varint,6,opt,name=since,proto3,oneof" json:"since,omitempty"`
 	// The concordat-receipt header of every response in an interactive transaction, as received. The receipts of one
 	// participant become one branch. id must be the id in the concordat-transaction header.
@@ -723,8 +723,8 @@ type ResolveRequest struct {
 	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	GiveUp      []string               `protobuf:"bytes,2,rep,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
 	Acknowledge bool                   `protobuf:"varint,3,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
-	// The decision of a transaction that was undecided when the cluster lost its history (P14). Set exactly one of
-	// give_up, acknowledge and decision.
+	// The decision of a transaction whose own decision the cluster has lost (P14). The leader sends it to every branch
+	// of the id that waits for an operator. Set exactly one of give_up, acknowledge and decision.
 	Decision      Outcome `protobuf:"varint,26,opt,name=decision,proto3,enum=concordat.v1.Outcome" json:"decision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -912,7 +912,8 @@ type TransactionResponse struct {
 	Results  Results         `protobuf:"varint,6,opt,name=results,proto3,enum=concordat.v1.Results" json:"results,omitempty"`
 	Attempt  *Attempt        `protobuf:"bytes,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Priority *Attempt        `protobuf:"bytes,8,opt,name=priority,proto3" json:"priority,omitempty"`
-	// The applied index of the responding node. It can serve as `since` for a new id.
+	// The responding node's position in the cluster's history, to serve as `since` for a new id. It is the applied
+	// log index only in the first generation.
 	Index uint64 `protobuf:"varint,9,opt,name=index,proto3" json:"index,omitempty"`
 	// Some branch was settled heuristically or given up, and no operator has acknowledged it.
 	NeedsOperator bool `protobuf:"varint,10,opt,name=needs_operator,json=needsOperator,proto3" json:"needs_operator,omitempty"`
@@ -2062,7 +2063,9 @@ type StatusResponse struct {
 	// The gRPC addresses of former members. A client that lists one of them need not call it.
 	FormerAddresses []string `protobuf:"bytes,22,rep,name=former_addresses,json=formerAddresses,proto3" json:"former_addresses,omitempty"`
 	// The prefix that the caller's grant requires of its transaction ids.
-	IdPrefix      string `protobuf:"bytes,38,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
+	IdPrefix string `protobuf:"bytes,38,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
+	// As in TransactionResponse.
+	Index         uint64 `protobuf:"varint,49,opt,name=index,proto3" json:"index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2270,6 +2273,13 @@ func (x *StatusResponse) GetIdPrefix() string {
 		return x.IdPrefix
 	}
 	return ""
+}
+
+func (x *StatusResponse) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
 }
 
 type ParticipantInfo struct {
@@ -2994,7 +3004,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xaa\x06\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xc0\x06\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -3025,7 +3035,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\bdisk_low\x18\x14 \x01(\bR\adiskLow\x12\x18\n" +
 	"\awaiting\x18/ \x01(\tR\awaiting\x12)\n" +
 	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\x12\x1b\n" +
-	"\tid_prefix\x18& \x01(\tR\bidPrefix\"\xe6\x02\n" +
+	"\tid_prefix\x18& \x01(\tR\bidPrefix\x12\x14\n" +
+	"\x05index\x181 \x01(\x04R\x05index\"\xe6\x02\n" +
 	"\x0fParticipantInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -3090,10 +3101,11 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aRelease\x12\x1c.concordat.v1.ReleaseRequest\x1a\x1d.concordat.v1.ReleaseResponse\x12J\n" +
 	"\aResolve\x12\x1c.concordat.v1.ResolveRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
 	"\x05Retry\x12\x1a.concordat.v1.RetryRequest\x1a\x1b.concordat.v1.RetryResponse\x12I\n" +
-	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse2\xb6\x05\n" +
+	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse2\x8d\x06\n" +
 	"\aCluster\x12C\n" +
 	"\x06Status\x12\x1b.concordat.v1.StatusRequest\x1a\x1c.concordat.v1.StatusResponse\x12a\n" +
-	"\x10ListParticipants\x12%.concordat.v1.ListParticipantsRequest\x1a&.concordat.v1.ListParticipantsResponse\x12T\n" +
+	"\x10ListParticipants\x12%.concordat.v1.ListParticipantsRequest\x1a&.concordat.v1.ListParticipantsResponse\x12U\n" +
+	"\fListPrepared\x12!.concordat.v1.ListPreparedRequest\x1a\".concordat.v1.ListPreparedResponse\x12T\n" +
 	"\x0eAddParticipant\x12#.concordat.v1.AddParticipantRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12Z\n" +
 	"\x11RemoveParticipant\x12&.concordat.v1.RemoveParticipantRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12L\n" +
 	"\tStateHash\x12\x1e.concordat.v1.StateHashRequest\x1a\x1f.concordat.v1.StateHashResponse\x12O\n" +
@@ -3168,6 +3180,8 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*timestamppb.Timestamp)(nil),      // 48: google.protobuf.Timestamp
 	(*Alert)(nil),                      // 49: concordat.v1.Alert
 	(*BranchRef)(nil),                  // 50: concordat.v1.BranchRef
+	(*ListPreparedRequest)(nil),        // 51: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),       // 52: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	6,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
@@ -3217,31 +3231,33 @@ var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	25, // 44: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
 	28, // 45: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
 	33, // 46: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	35, // 47: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	36, // 48: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	37, // 49: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	21, // 50: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	23, // 51: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	39, // 52: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	14, // 53: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	14, // 54: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	16, // 55: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	18, // 56: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	14, // 57: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	9,  // 58: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 59: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	20, // 60: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	27, // 61: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	30, // 62: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	34, // 63: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	31, // 64: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	31, // 65: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	38, // 66: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	22, // 67: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	24, // 68: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	40, // 69: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	53, // [53:70] is the sub-list for method output_type
-	36, // [36:53] is the sub-list for method input_type
+	51, // 47: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	35, // 48: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	36, // 49: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	37, // 50: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	21, // 51: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	23, // 52: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	39, // 53: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	14, // 54: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	14, // 55: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	16, // 56: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	18, // 57: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	14, // 58: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	9,  // 59: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 60: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	20, // 61: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	27, // 62: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	30, // 63: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	34, // 64: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	52, // 65: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	31, // 66: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	31, // 67: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	38, // 68: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	22, // 69: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	24, // 70: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	40, // 71: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	54, // [54:72] is the sub-list for method output_type
+	36, // [36:54] is the sub-list for method input_type
 	36, // [36:36] is the sub-list for extension type_name
 	36, // [36:36] is the sub-list for extension extendee
 	0,  // [0:36] is the sub-list for field type_name

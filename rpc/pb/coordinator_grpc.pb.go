@@ -39,7 +39,8 @@ type CoordinatorClient interface {
 	// Submit runs a transaction. An abort is a normal response, not an error. A retry with the same id and content
 	// returns the outcome of the original transaction.
 	Submit(ctx context.Context, in *SubmitRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
-	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it.
+	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it. After the
+	// cluster has lost history, an unknown id gets the error MAY_HAVE_COMMITTED instead.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
 	// List returns one page of transactions from this node's local state.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
@@ -47,7 +48,7 @@ type CoordinatorClient interface {
 	// stream at any node, without gaps or duplicates. EXPIRED means that the token is older than the retention.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchEvent], error)
 	// Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
-	// returns the outcome.
+	// returns the outcome. After the cluster has lost history, an unknown id needs a since.
 	Abort(ctx context.Context, in *AbortRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
 	// Release rolls back the open branches of an interactive transaction that will not be submitted. It logs nothing
 	// and never affects a prepared branch. A branch that it cannot reach ends at its idle timeout.
@@ -176,7 +177,8 @@ type CoordinatorServer interface {
 	// Submit runs a transaction. An abort is a normal response, not an error. A retry with the same id and content
 	// returns the outcome of the original transaction.
 	Submit(context.Context, *SubmitRequest) (*TransactionResponse, error)
-	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it.
+	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it. After the
+	// cluster has lost history, an unknown id gets the error MAY_HAVE_COMMITTED instead.
 	Get(context.Context, *GetRequest) (*TransactionResponse, error)
 	// List returns one page of transactions from this node's local state.
 	List(context.Context, *ListRequest) (*ListResponse, error)
@@ -184,7 +186,7 @@ type CoordinatorServer interface {
 	// stream at any node, without gaps or duplicates. EXPIRED means that the token is older than the retention.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchEvent]) error
 	// Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
-	// returns the outcome.
+	// returns the outcome. After the cluster has lost history, an unknown id needs a since.
 	Abort(context.Context, *AbortRequest) (*TransactionResponse, error)
 	// Release rolls back the open branches of an interactive transaction that will not be submitted. It logs nothing
 	// and never affects a prepared branch. A branch that it cannot reach ends at its idle timeout.
@@ -463,6 +465,7 @@ var Coordinator_ServiceDesc = grpc.ServiceDesc{
 const (
 	Cluster_Status_FullMethodName             = "/concordat.v1.Cluster/Status"
 	Cluster_ListParticipants_FullMethodName   = "/concordat.v1.Cluster/ListParticipants"
+	Cluster_ListPrepared_FullMethodName       = "/concordat.v1.Cluster/ListPrepared"
 	Cluster_AddParticipant_FullMethodName     = "/concordat.v1.Cluster/AddParticipant"
 	Cluster_RemoveParticipant_FullMethodName  = "/concordat.v1.Cluster/RemoveParticipant"
 	Cluster_StateHash_FullMethodName          = "/concordat.v1.Cluster/StateHash"
@@ -477,6 +480,8 @@ const (
 type ClusterClient interface {
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
 	ListParticipants(ctx context.Context, in *ListParticipantsRequest, opts ...grpc.CallOption) (*ListParticipantsResponse, error)
+	// ListPrepared returns one page of a participant's prepared branches, and marks those that wait for an operator.
+	ListPrepared(ctx context.Context, in *ListPreparedRequest, opts ...grpc.CallOption) (*ListPreparedResponse, error)
 	// AddParticipant registers or updates a participant, after verifying the identity of every endpoint.
 	AddParticipant(ctx context.Context, in *AddParticipantRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
 	// RemoveParticipant first drains the participant, so that new transactions cannot use it. The participant is not
@@ -514,6 +519,16 @@ func (c *clusterClient) ListParticipants(ctx context.Context, in *ListParticipan
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListParticipantsResponse)
 	err := c.cc.Invoke(ctx, Cluster_ListParticipants_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) ListPrepared(ctx context.Context, in *ListPreparedRequest, opts ...grpc.CallOption) (*ListPreparedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListPreparedResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListPrepared_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -586,6 +601,8 @@ func (c *clusterClient) Announce(ctx context.Context, in *AnnounceRequest, opts 
 type ClusterServer interface {
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
 	ListParticipants(context.Context, *ListParticipantsRequest) (*ListParticipantsResponse, error)
+	// ListPrepared returns one page of a participant's prepared branches, and marks those that wait for an operator.
+	ListPrepared(context.Context, *ListPreparedRequest) (*ListPreparedResponse, error)
 	// AddParticipant registers or updates a participant, after verifying the identity of every endpoint.
 	AddParticipant(context.Context, *AddParticipantRequest) (*ParticipantInfo, error)
 	// RemoveParticipant first drains the participant, so that new transactions cannot use it. The participant is not
@@ -614,6 +631,9 @@ func (UnimplementedClusterServer) Status(context.Context, *StatusRequest) (*Stat
 }
 func (UnimplementedClusterServer) ListParticipants(context.Context, *ListParticipantsRequest) (*ListParticipantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListParticipants not implemented")
+}
+func (UnimplementedClusterServer) ListPrepared(context.Context, *ListPreparedRequest) (*ListPreparedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListPrepared not implemented")
 }
 func (UnimplementedClusterServer) AddParticipant(context.Context, *AddParticipantRequest) (*ParticipantInfo, error) {
 	return nil, status.Error(codes.Unimplemented, "method AddParticipant not implemented")
@@ -686,6 +706,24 @@ func _Cluster_ListParticipants_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServer).ListParticipants(ctx, req.(*ListParticipantsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_ListPrepared_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListPreparedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListPrepared(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListPrepared_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListPrepared(ctx, req.(*ListPreparedRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -812,6 +850,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListParticipants",
 			Handler:    _Cluster_ListParticipants_Handler,
+		},
+		{
+			MethodName: "ListPrepared",
+			Handler:    _Cluster_ListPrepared_Handler,
 		},
 		{
 			MethodName: "AddParticipant",

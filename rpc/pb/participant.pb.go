@@ -70,7 +70,7 @@ func (x JoinRequest_Result) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use JoinRequest_Result.Descriptor instead.
 func (JoinRequest_Result) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{5, 0}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{8, 0}
 }
 
 type PreparedTransaction_Owner int32
@@ -129,7 +129,7 @@ func (x PreparedTransaction_Owner) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PreparedTransaction_Owner.Descriptor instead.
 func (PreparedTransaction_Owner) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{8, 0}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{11, 0}
 }
 
 type Finding_Level int32
@@ -183,7 +183,186 @@ func (x Finding_Level) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Level.Descriptor instead.
 func (Finding_Level) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{11, 0}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14, 0}
+}
+
+type ListPreparedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participant whose branches to list.
+	Participant string `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// If set, only the branch of this transaction.
+	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	// Only branches with a greater id: the last id of the previous page.
+	After         string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListPreparedRequest) Reset() {
+	*x = ListPreparedRequest{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListPreparedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListPreparedRequest) ProtoMessage() {}
+
+func (x *ListPreparedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListPreparedRequest.ProtoReflect.Descriptor instead.
+func (*ListPreparedRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *ListPreparedRequest) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *ListPreparedRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ListPreparedRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+type ListPreparedResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000, in ascending byte order of their ids.
+	Branches      []*PreparedBranch `protobuf:"bytes,1,rep,name=branches,proto3" json:"branches,omitempty"`
+	More          bool              `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListPreparedResponse) Reset() {
+	*x = ListPreparedResponse{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListPreparedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListPreparedResponse) ProtoMessage() {}
+
+func (x *ListPreparedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListPreparedResponse.ProtoReflect.Descriptor instead.
+func (*ListPreparedResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ListPreparedResponse) GetBranches() []*PreparedBranch {
+	if x != nil {
+		return x.Branches
+	}
+	return nil
+}
+
+func (x *ListPreparedResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+// PreparedBranch is a branch that waits for its decision.
+type PreparedBranch struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Branch *BranchRef             `protobuf:"bytes,1,opt,name=branch,proto3" json:"branch,omitempty"`
+	// For how long the participant's process has known the branch; 0 if it does not say.
+	AgeSeconds float64 `protobuf:"fixed64,2,opt,name=age_seconds,json=ageSeconds,proto3" json:"age_seconds,omitempty"`
+	// Only Coordinator.Resolve can settle the branch. The leader sets this.
+	NeedsOperator bool `protobuf:"varint,3,opt,name=needs_operator,json=needsOperator,proto3" json:"needs_operator,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreparedBranch) Reset() {
+	*x = PreparedBranch{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreparedBranch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreparedBranch) ProtoMessage() {}
+
+func (x *PreparedBranch) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreparedBranch.ProtoReflect.Descriptor instead.
+func (*PreparedBranch) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *PreparedBranch) GetBranch() *BranchRef {
+	if x != nil {
+		return x.Branch
+	}
+	return nil
+}
+
+func (x *PreparedBranch) GetAgeSeconds() float64 {
+	if x != nil {
+		return x.AgeSeconds
+	}
+	return 0
+}
+
+func (x *PreparedBranch) GetNeedsOperator() bool {
+	if x != nil {
+		return x.NeedsOperator
+	}
+	return false
 }
 
 type ReleaseBranchRequest struct {
@@ -201,7 +380,7 @@ type ReleaseBranchRequest struct {
 
 func (x *ReleaseBranchRequest) Reset() {
 	*x = ReleaseBranchRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[0]
+	mi := &file_concordat_v1_participant_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -213,7 +392,7 @@ func (x *ReleaseBranchRequest) String() string {
 func (*ReleaseBranchRequest) ProtoMessage() {}
 
 func (x *ReleaseBranchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[0]
+	mi := &file_concordat_v1_participant_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -226,7 +405,7 @@ func (x *ReleaseBranchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseBranchRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseBranchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{0}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ReleaseBranchRequest) GetParticipant() string {
@@ -265,7 +444,7 @@ type ReleaseBranchResponse struct {
 
 func (x *ReleaseBranchResponse) Reset() {
 	*x = ReleaseBranchResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[1]
+	mi := &file_concordat_v1_participant_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -277,7 +456,7 @@ func (x *ReleaseBranchResponse) String() string {
 func (*ReleaseBranchResponse) ProtoMessage() {}
 
 func (x *ReleaseBranchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[1]
+	mi := &file_concordat_v1_participant_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -290,7 +469,7 @@ func (x *ReleaseBranchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseBranchResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseBranchResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{1}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{4}
 }
 
 type ListOpenRequest struct {
@@ -301,7 +480,7 @@ type ListOpenRequest struct {
 
 func (x *ListOpenRequest) Reset() {
 	*x = ListOpenRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[2]
+	mi := &file_concordat_v1_participant_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -313,7 +492,7 @@ func (x *ListOpenRequest) String() string {
 func (*ListOpenRequest) ProtoMessage() {}
 
 func (x *ListOpenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[2]
+	mi := &file_concordat_v1_participant_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -326,7 +505,7 @@ func (x *ListOpenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOpenRequest.ProtoReflect.Descriptor instead.
 func (*ListOpenRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{2}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{5}
 }
 
 type ListOpenResponse struct {
@@ -339,7 +518,7 @@ type ListOpenResponse struct {
 
 func (x *ListOpenResponse) Reset() {
 	*x = ListOpenResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[3]
+	mi := &file_concordat_v1_participant_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -351,7 +530,7 @@ func (x *ListOpenResponse) String() string {
 func (*ListOpenResponse) ProtoMessage() {}
 
 func (x *ListOpenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[3]
+	mi := &file_concordat_v1_participant_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -364,7 +543,7 @@ func (x *ListOpenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOpenResponse.ProtoReflect.Descriptor instead.
 func (*ListOpenResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{3}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListOpenResponse) GetBranches() []*OpenBranch {
@@ -393,7 +572,7 @@ type OpenBranch struct {
 
 func (x *OpenBranch) Reset() {
 	*x = OpenBranch{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[4]
+	mi := &file_concordat_v1_participant_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -405,7 +584,7 @@ func (x *OpenBranch) String() string {
 func (*OpenBranch) ProtoMessage() {}
 
 func (x *OpenBranch) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[4]
+	mi := &file_concordat_v1_participant_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -418,7 +597,7 @@ func (x *OpenBranch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenBranch.ProtoReflect.Descriptor instead.
 func (*OpenBranch) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{4}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *OpenBranch) GetId() string {
@@ -478,7 +657,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[5]
+	mi := &file_concordat_v1_participant_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -490,7 +669,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[5]
+	mi := &file_concordat_v1_participant_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -503,7 +682,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{5}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *JoinRequest) GetParticipant() string {
@@ -556,7 +735,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[6]
+	mi := &file_concordat_v1_participant_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +747,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[6]
+	mi := &file_concordat_v1_participant_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +760,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{6}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *JoinResponse) GetData() []byte {
@@ -620,7 +799,7 @@ type CensusRequest struct {
 
 func (x *CensusRequest) Reset() {
 	*x = CensusRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[7]
+	mi := &file_concordat_v1_participant_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -632,7 +811,7 @@ func (x *CensusRequest) String() string {
 func (*CensusRequest) ProtoMessage() {}
 
 func (x *CensusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[7]
+	mi := &file_concordat_v1_participant_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -645,7 +824,7 @@ func (x *CensusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CensusRequest.ProtoReflect.Descriptor instead.
 func (*CensusRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{7}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{10}
 }
 
 // PreparedTransaction is a prepared transaction in the database.
@@ -663,14 +842,16 @@ type PreparedTransaction struct {
 	Database string `protobuf:"bytes,6,opt,name=database,proto3" json:"database,omitempty"`
 	User     string `protobuf:"bytes,7,opt,name=user,proto3" json:"user,omitempty"`
 	// The database's identifiers of at most 20 sessions that wait for its locks.
-	Blocks        []string `protobuf:"bytes,8,rep,name=blocks,proto3" json:"blocks,omitempty"`
+	Blocks []string `protobuf:"bytes,8,rep,name=blocks,proto3" json:"blocks,omitempty"`
+	// The branch waits for 'concordat tx resolve'. The caller of Census fills this in from Cluster.ListPrepared.
+	NeedsOperator bool `protobuf:"varint,9,opt,name=needs_operator,json=needsOperator,proto3" json:"needs_operator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PreparedTransaction) Reset() {
 	*x = PreparedTransaction{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[8]
+	mi := &file_concordat_v1_participant_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -682,7 +863,7 @@ func (x *PreparedTransaction) String() string {
 func (*PreparedTransaction) ProtoMessage() {}
 
 func (x *PreparedTransaction) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[8]
+	mi := &file_concordat_v1_participant_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -695,7 +876,7 @@ func (x *PreparedTransaction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreparedTransaction.ProtoReflect.Descriptor instead.
 func (*PreparedTransaction) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{8}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PreparedTransaction) GetName() string {
@@ -754,6 +935,13 @@ func (x *PreparedTransaction) GetBlocks() []string {
 	return nil
 }
 
+func (x *PreparedTransaction) GetNeedsOperator() bool {
+	if x != nil {
+		return x.NeedsOperator
+	}
+	return false
+}
+
 type CensusResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// At most 10,000.
@@ -768,7 +956,7 @@ type CensusResponse struct {
 
 func (x *CensusResponse) Reset() {
 	*x = CensusResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[9]
+	mi := &file_concordat_v1_participant_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -780,7 +968,7 @@ func (x *CensusResponse) String() string {
 func (*CensusResponse) ProtoMessage() {}
 
 func (x *CensusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[9]
+	mi := &file_concordat_v1_participant_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -793,7 +981,7 @@ func (x *CensusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CensusResponse.ProtoReflect.Descriptor instead.
 func (*CensusResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{9}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CensusResponse) GetPrepared() []*PreparedTransaction {
@@ -825,7 +1013,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[10]
+	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -837,7 +1025,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[10]
+	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -850,7 +1038,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{13}
 }
 
 // Finding is the result of one check.
@@ -869,7 +1057,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[11]
+	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -881,7 +1069,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[11]
+	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -894,7 +1082,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{11}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Finding) GetLevel() Finding_Level {
@@ -934,7 +1122,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -946,7 +1134,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -959,7 +1147,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiagnoseResponse) GetFindings() []*Finding {
@@ -979,7 +1167,7 @@ type AcceptInstanceRequest struct {
 
 func (x *AcceptInstanceRequest) Reset() {
 	*x = AcceptInstanceRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[13]
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -991,7 +1179,7 @@ func (x *AcceptInstanceRequest) String() string {
 func (*AcceptInstanceRequest) ProtoMessage() {}
 
 func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[13]
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1004,7 +1192,7 @@ func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptInstanceRequest.ProtoReflect.Descriptor instead.
 func (*AcceptInstanceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AcceptInstanceRequest) GetInstance() string {
@@ -1024,7 +1212,7 @@ type AcceptInstanceResponse struct {
 
 func (x *AcceptInstanceResponse) Reset() {
 	*x = AcceptInstanceResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[14]
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1036,7 +1224,7 @@ func (x *AcceptInstanceResponse) String() string {
 func (*AcceptInstanceResponse) ProtoMessage() {}
 
 func (x *AcceptInstanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[14]
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1049,7 +1237,7 @@ func (x *AcceptInstanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptInstanceResponse.ProtoReflect.Descriptor instead.
 func (*AcceptInstanceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AcceptInstanceResponse) GetInstance() string {
@@ -1088,7 +1276,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1100,7 +1288,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1113,7 +1301,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Fence) GetClusterId() string {
@@ -1181,7 +1369,7 @@ type BranchRef struct {
 
 func (x *BranchRef) Reset() {
 	*x = BranchRef{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1193,7 +1381,7 @@ func (x *BranchRef) String() string {
 func (*BranchRef) ProtoMessage() {}
 
 func (x *BranchRef) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1206,7 +1394,7 @@ func (x *BranchRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchRef.ProtoReflect.Descriptor instead.
 func (*BranchRef) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BranchRef) GetId() string {
@@ -1252,7 +1440,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1264,7 +1452,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1277,7 +1465,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PrepareRequest) GetFence() *Fence {
@@ -1333,7 +1521,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1345,7 +1533,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1358,7 +1546,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PrepareResponse) GetBranch() *BranchRef {
@@ -1413,7 +1601,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1425,7 +1613,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1438,7 +1626,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CommitRequest) GetFence() *Fence {
@@ -1465,7 +1653,7 @@ type RollbackRequest struct {
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1477,7 +1665,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1490,7 +1678,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RollbackRequest) GetFence() *Fence {
@@ -1519,7 +1707,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1531,7 +1719,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1544,7 +1732,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SettleResponse) GetBranch() *BranchRef {
@@ -1577,7 +1765,7 @@ type DescribeRequest struct {
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1589,7 +1777,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1602,7 +1790,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DescribeRequest) GetFence() *Fence {
@@ -1640,7 +1828,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1840,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1853,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DescribeResponse) GetName() string {
@@ -1756,7 +1944,19 @@ var File_concordat_v1_participant_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
-	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\"p\n" +
+	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\"]\n" +
+	"\x13ListPreparedRequest\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\tR\x05after\"d\n" +
+	"\x14ListPreparedResponse\x128\n" +
+	"\bbranches\x18\x01 \x03(\v2\x1c.concordat.v1.PreparedBranchR\bbranches\x12\x12\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\x89\x01\n" +
+	"\x0ePreparedBranch\x12/\n" +
+	"\x06branch\x18\x01 \x01(\v2\x17.concordat.v1.BranchRefR\x06branch\x12\x1f\n" +
+	"\vage_seconds\x18\x02 \x01(\x01R\n" +
+	"ageSeconds\x12%\n" +
+	"\x0eneeds_operator\x18\x03 \x01(\bR\rneedsOperator\"p\n" +
 	"\x14ReleaseBranchRequest\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x10\n" +
@@ -1793,7 +1993,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x04last\x18\x02 \x01(\bR\x04last\x12\x1c\n" +
 	"\toperation\x18\x03 \x01(\x06R\toperation\x12,\n" +
 	"\x06reason\x18\x04 \x01(\v2\x14.concordat.v1.ReasonR\x06reason\"\x0f\n" +
-	"\rCensusRequest\"\xf3\x02\n" +
+	"\rCensusRequest\"\x9a\x03\n" +
 	"\x13PreparedTransaction\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12=\n" +
 	"\x05owner\x18\x02 \x01(\x0e2'.concordat.v1.PreparedTransaction.OwnerR\x05owner\x12\x0e\n" +
@@ -1803,7 +2003,8 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"ageSeconds\x12\x1a\n" +
 	"\bdatabase\x18\x06 \x01(\tR\bdatabase\x12\x12\n" +
 	"\x04user\x18\a \x01(\tR\x04user\x12\x16\n" +
-	"\x06blocks\x18\b \x03(\tR\x06blocks\"_\n" +
+	"\x06blocks\x18\b \x03(\tR\x06blocks\x12%\n" +
+	"\x0eneeds_operator\x18\t \x01(\bR\rneedsOperator\"_\n" +
 	"\x05Owner\x12\x15\n" +
 	"\x11OWNER_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04OURS\x10\x01\x12\x15\n" +
@@ -1892,12 +2093,13 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\binstance\x18\n" +
 	" \x01(\tR\binstance\x12%\n" +
 	"\x0ebound_instance\x18\v \x01(\tR\rboundInstance\x12+\n" +
-	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor2\xfd\x05\n" +
+	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor2\xd4\x06\n" +
 	"\vParticipant\x12F\n" +
 	"\aPrepare\x12\x1c.concordat.v1.PrepareRequest\x1a\x1d.concordat.v1.PrepareResponse\x12C\n" +
 	"\x06Commit\x12\x1b.concordat.v1.CommitRequest\x1a\x1c.concordat.v1.SettleResponse\x12G\n" +
 	"\bRollback\x12\x1d.concordat.v1.RollbackRequest\x1a\x1c.concordat.v1.SettleResponse\x12I\n" +
-	"\bDescribe\x12\x1d.concordat.v1.DescribeRequest\x1a\x1e.concordat.v1.DescribeResponse\x12R\n" +
+	"\bDescribe\x12\x1d.concordat.v1.DescribeRequest\x1a\x1e.concordat.v1.DescribeResponse\x12U\n" +
+	"\fListPrepared\x12!.concordat.v1.ListPreparedRequest\x1a\".concordat.v1.ListPreparedResponse\x12R\n" +
 	"\aRelease\x12\".concordat.v1.ReleaseBranchRequest\x1a#.concordat.v1.ReleaseBranchResponse\x12I\n" +
 	"\bListOpen\x12\x1d.concordat.v1.ListOpenRequest\x1a\x1e.concordat.v1.ListOpenResponse\x12A\n" +
 	"\x04Join\x12\x19.concordat.v1.JoinRequest\x1a\x1a.concordat.v1.JoinResponse(\x010\x01\x12C\n" +
@@ -1918,93 +2120,100 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(JoinRequest_Result)(0),        // 0: concordat.v1.JoinRequest.Result
 	(PreparedTransaction_Owner)(0), // 1: concordat.v1.PreparedTransaction.Owner
 	(Finding_Level)(0),             // 2: concordat.v1.Finding.Level
-	(*ReleaseBranchRequest)(nil),   // 3: concordat.v1.ReleaseBranchRequest
-	(*ReleaseBranchResponse)(nil),  // 4: concordat.v1.ReleaseBranchResponse
-	(*ListOpenRequest)(nil),        // 5: concordat.v1.ListOpenRequest
-	(*ListOpenResponse)(nil),       // 6: concordat.v1.ListOpenResponse
-	(*OpenBranch)(nil),             // 7: concordat.v1.OpenBranch
-	(*JoinRequest)(nil),            // 8: concordat.v1.JoinRequest
-	(*JoinResponse)(nil),           // 9: concordat.v1.JoinResponse
-	(*CensusRequest)(nil),          // 10: concordat.v1.CensusRequest
-	(*PreparedTransaction)(nil),    // 11: concordat.v1.PreparedTransaction
-	(*CensusResponse)(nil),         // 12: concordat.v1.CensusResponse
-	(*DiagnoseRequest)(nil),        // 13: concordat.v1.DiagnoseRequest
-	(*Finding)(nil),                // 14: concordat.v1.Finding
-	(*DiagnoseResponse)(nil),       // 15: concordat.v1.DiagnoseResponse
-	(*AcceptInstanceRequest)(nil),  // 16: concordat.v1.AcceptInstanceRequest
-	(*AcceptInstanceResponse)(nil), // 17: concordat.v1.AcceptInstanceResponse
-	(*Fence)(nil),                  // 18: concordat.v1.Fence
-	(*BranchRef)(nil),              // 19: concordat.v1.BranchRef
-	(*PrepareRequest)(nil),         // 20: concordat.v1.PrepareRequest
-	(*PrepareResponse)(nil),        // 21: concordat.v1.PrepareResponse
-	(*CommitRequest)(nil),          // 22: concordat.v1.CommitRequest
-	(*RollbackRequest)(nil),        // 23: concordat.v1.RollbackRequest
-	(*SettleResponse)(nil),         // 24: concordat.v1.SettleResponse
-	(*DescribeRequest)(nil),        // 25: concordat.v1.DescribeRequest
-	(*DescribeResponse)(nil),       // 26: concordat.v1.DescribeResponse
-	(*Reason)(nil),                 // 27: concordat.v1.Reason
-	(*Attempt)(nil),                // 28: concordat.v1.Attempt
-	(Vote)(0),                      // 29: concordat.v1.Vote
-	(Settled)(0),                   // 30: concordat.v1.Settled
-	(*Alert)(nil),                  // 31: concordat.v1.Alert
+	(*ListPreparedRequest)(nil),    // 3: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),   // 4: concordat.v1.ListPreparedResponse
+	(*PreparedBranch)(nil),         // 5: concordat.v1.PreparedBranch
+	(*ReleaseBranchRequest)(nil),   // 6: concordat.v1.ReleaseBranchRequest
+	(*ReleaseBranchResponse)(nil),  // 7: concordat.v1.ReleaseBranchResponse
+	(*ListOpenRequest)(nil),        // 8: concordat.v1.ListOpenRequest
+	(*ListOpenResponse)(nil),       // 9: concordat.v1.ListOpenResponse
+	(*OpenBranch)(nil),             // 10: concordat.v1.OpenBranch
+	(*JoinRequest)(nil),            // 11: concordat.v1.JoinRequest
+	(*JoinResponse)(nil),           // 12: concordat.v1.JoinResponse
+	(*CensusRequest)(nil),          // 13: concordat.v1.CensusRequest
+	(*PreparedTransaction)(nil),    // 14: concordat.v1.PreparedTransaction
+	(*CensusResponse)(nil),         // 15: concordat.v1.CensusResponse
+	(*DiagnoseRequest)(nil),        // 16: concordat.v1.DiagnoseRequest
+	(*Finding)(nil),                // 17: concordat.v1.Finding
+	(*DiagnoseResponse)(nil),       // 18: concordat.v1.DiagnoseResponse
+	(*AcceptInstanceRequest)(nil),  // 19: concordat.v1.AcceptInstanceRequest
+	(*AcceptInstanceResponse)(nil), // 20: concordat.v1.AcceptInstanceResponse
+	(*Fence)(nil),                  // 21: concordat.v1.Fence
+	(*BranchRef)(nil),              // 22: concordat.v1.BranchRef
+	(*PrepareRequest)(nil),         // 23: concordat.v1.PrepareRequest
+	(*PrepareResponse)(nil),        // 24: concordat.v1.PrepareResponse
+	(*CommitRequest)(nil),          // 25: concordat.v1.CommitRequest
+	(*RollbackRequest)(nil),        // 26: concordat.v1.RollbackRequest
+	(*SettleResponse)(nil),         // 27: concordat.v1.SettleResponse
+	(*DescribeRequest)(nil),        // 28: concordat.v1.DescribeRequest
+	(*DescribeResponse)(nil),       // 29: concordat.v1.DescribeResponse
+	(*Reason)(nil),                 // 30: concordat.v1.Reason
+	(*Attempt)(nil),                // 31: concordat.v1.Attempt
+	(Vote)(0),                      // 32: concordat.v1.Vote
+	(Settled)(0),                   // 33: concordat.v1.Settled
+	(*Alert)(nil),                  // 34: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
-	7,  // 0: concordat.v1.ListOpenResponse.branches:type_name -> concordat.v1.OpenBranch
-	0,  // 1: concordat.v1.JoinRequest.result:type_name -> concordat.v1.JoinRequest.Result
-	27, // 2: concordat.v1.JoinResponse.reason:type_name -> concordat.v1.Reason
-	1,  // 3: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	28, // 4: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
-	11, // 5: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
-	2,  // 6: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
-	14, // 7: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
-	28, // 8: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	28, // 9: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	28, // 10: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
-	18, // 11: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
-	19, // 12: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	28, // 13: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
-	19, // 14: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	29, // 15: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	27, // 16: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
-	18, // 17: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
-	19, // 18: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
-	18, // 19: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
-	19, // 20: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
-	19, // 21: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	30, // 22: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
-	18, // 23: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	31, // 24: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	28, // 25: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	20, // 26: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	22, // 27: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	23, // 28: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	25, // 29: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	3,  // 30: concordat.v1.Participant.Release:input_type -> concordat.v1.ReleaseBranchRequest
-	5,  // 31: concordat.v1.Participant.ListOpen:input_type -> concordat.v1.ListOpenRequest
-	8,  // 32: concordat.v1.Participant.Join:input_type -> concordat.v1.JoinRequest
-	10, // 33: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	13, // 34: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	16, // 35: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	21, // 36: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	24, // 37: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	24, // 38: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	26, // 39: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	4,  // 40: concordat.v1.Participant.Release:output_type -> concordat.v1.ReleaseBranchResponse
-	6,  // 41: concordat.v1.Participant.ListOpen:output_type -> concordat.v1.ListOpenResponse
-	9,  // 42: concordat.v1.Participant.Join:output_type -> concordat.v1.JoinResponse
-	12, // 43: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	15, // 44: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	17, // 45: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
-	36, // [36:46] is the sub-list for method output_type
-	26, // [26:36] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	5,  // 0: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
+	22, // 1: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
+	10, // 2: concordat.v1.ListOpenResponse.branches:type_name -> concordat.v1.OpenBranch
+	0,  // 3: concordat.v1.JoinRequest.result:type_name -> concordat.v1.JoinRequest.Result
+	30, // 4: concordat.v1.JoinResponse.reason:type_name -> concordat.v1.Reason
+	1,  // 5: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
+	31, // 6: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	14, // 7: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
+	2,  // 8: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
+	17, // 9: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
+	31, // 10: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	31, // 11: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	31, // 12: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	21, // 13: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
+	22, // 14: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
+	31, // 15: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	22, // 16: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
+	32, // 17: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	30, // 18: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	21, // 19: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
+	22, // 20: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
+	21, // 21: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
+	22, // 22: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
+	22, // 23: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
+	33, // 24: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	21, // 25: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
+	34, // 26: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	31, // 27: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	23, // 28: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	25, // 29: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	26, // 30: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	28, // 31: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	3,  // 32: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	6,  // 33: concordat.v1.Participant.Release:input_type -> concordat.v1.ReleaseBranchRequest
+	8,  // 34: concordat.v1.Participant.ListOpen:input_type -> concordat.v1.ListOpenRequest
+	11, // 35: concordat.v1.Participant.Join:input_type -> concordat.v1.JoinRequest
+	13, // 36: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	16, // 37: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	19, // 38: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	24, // 39: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	27, // 40: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	27, // 41: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	29, // 42: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	4,  // 43: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	7,  // 44: concordat.v1.Participant.Release:output_type -> concordat.v1.ReleaseBranchResponse
+	9,  // 45: concordat.v1.Participant.ListOpen:output_type -> concordat.v1.ListOpenResponse
+	12, // 46: concordat.v1.Participant.Join:output_type -> concordat.v1.JoinResponse
+	15, // 47: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	18, // 48: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	20, // 49: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
+	39, // [39:50] is the sub-list for method output_type
+	28, // [28:39] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -2019,7 +2228,7 @@ func file_concordat_v1_participant_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   24,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,6 +26,7 @@ const (
 	Participant_Commit_FullMethodName         = "/concordat.v1.Participant/Commit"
 	Participant_Rollback_FullMethodName       = "/concordat.v1.Participant/Rollback"
 	Participant_Describe_FullMethodName       = "/concordat.v1.Participant/Describe"
+	Participant_ListPrepared_FullMethodName   = "/concordat.v1.Participant/ListPrepared"
 	Participant_Release_FullMethodName        = "/concordat.v1.Participant/Release"
 	Participant_ListOpen_FullMethodName       = "/concordat.v1.Participant/ListOpen"
 	Participant_Join_FullMethodName           = "/concordat.v1.Participant/Join"
@@ -46,6 +47,9 @@ type ParticipantClient interface {
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 	// Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
 	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (*DescribeResponse, error)
+	// ListPrepared returns one page of the prepared branches. It changes nothing. After the cluster has lost history,
+	// the leader needs it to find the branches that an operator must decide.
+	ListPrepared(ctx context.Context, in *ListPreparedRequest, opts ...grpc.CallOption) (*ListPreparedResponse, error)
 	// The next three methods are optional and serve interactive transactions (docs/interactive-protocol.md).
 	//
 	// Release rolls back an open branch. It never changes a branch that was asked to prepare (H6).
@@ -108,6 +112,16 @@ func (c *participantClient) Describe(ctx context.Context, in *DescribeRequest, o
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DescribeResponse)
 	err := c.cc.Invoke(ctx, Participant_Describe_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *participantClient) ListPrepared(ctx context.Context, in *ListPreparedRequest, opts ...grpc.CallOption) (*ListPreparedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListPreparedResponse)
+	err := c.cc.Invoke(ctx, Participant_ListPrepared_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -189,6 +203,9 @@ type ParticipantServer interface {
 	Rollback(context.Context, *RollbackRequest) (*SettleResponse, error)
 	// Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
 	Describe(context.Context, *DescribeRequest) (*DescribeResponse, error)
+	// ListPrepared returns one page of the prepared branches. It changes nothing. After the cluster has lost history,
+	// the leader needs it to find the branches that an operator must decide.
+	ListPrepared(context.Context, *ListPreparedRequest) (*ListPreparedResponse, error)
 	// The next three methods are optional and serve interactive transactions (docs/interactive-protocol.md).
 	//
 	// Release rolls back an open branch. It never changes a branch that was asked to prepare (H6).
@@ -228,6 +245,9 @@ func (UnimplementedParticipantServer) Rollback(context.Context, *RollbackRequest
 }
 func (UnimplementedParticipantServer) Describe(context.Context, *DescribeRequest) (*DescribeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Describe not implemented")
+}
+func (UnimplementedParticipantServer) ListPrepared(context.Context, *ListPreparedRequest) (*ListPreparedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListPrepared not implemented")
 }
 func (UnimplementedParticipantServer) Release(context.Context, *ReleaseBranchRequest) (*ReleaseBranchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
@@ -336,6 +356,24 @@ func _Participant_Describe_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ParticipantServer).Describe(ctx, req.(*DescribeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Participant_ListPrepared_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListPreparedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).ListPrepared(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_ListPrepared_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).ListPrepared(ctx, req.(*ListPreparedRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -459,6 +497,10 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Describe",
 			Handler:    _Participant_Describe_Handler,
+		},
+		{
+			MethodName: "ListPrepared",
+			Handler:    _Participant_ListPrepared_Handler,
 		},
 		{
 			MethodName: "Release",

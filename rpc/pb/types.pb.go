@@ -87,6 +87,8 @@ const (
 	State_STATE_ABORTING    State = 3
 	State_STATE_COMMITTED   State = 4
 	State_STATE_ABORTED     State = 5
+	// This try was aborted, but the id may have committed in a history that the cluster has lost. It has no outcome.
+	State_STATE_MAY_HAVE_COMMITTED State = 6
 )
 
 // Enum value maps for State.
@@ -98,14 +100,16 @@ var (
 		3: "STATE_ABORTING",
 		4: "STATE_COMMITTED",
 		5: "STATE_ABORTED",
+		6: "STATE_MAY_HAVE_COMMITTED",
 	}
 	State_value = map[string]int32{
-		"STATE_UNSPECIFIED": 0,
-		"STATE_PREPARING":   1,
-		"STATE_COMMITTING":  2,
-		"STATE_ABORTING":    3,
-		"STATE_COMMITTED":   4,
-		"STATE_ABORTED":     5,
+		"STATE_UNSPECIFIED":        0,
+		"STATE_PREPARING":          1,
+		"STATE_COMMITTING":         2,
+		"STATE_ABORTING":           3,
+		"STATE_COMMITTED":          4,
+		"STATE_ABORTED":            5,
+		"STATE_MAY_HAVE_COMMITTED": 6,
 	}
 )
 
@@ -281,6 +285,9 @@ const (
 	Reason_APPLICATION Reason_Code = 13
 	// The open branch of an interactive transaction has ended, or its operations do not match the receipts.
 	Reason_LOST Reason_Code = 14
+	// The participant holds or has committed the id in an older generation, or nothing shows that the id is younger
+	// than the lost history. Callers get the error or the state of this name, never the outcome ABORT.
+	Reason_MAY_HAVE_COMMITTED Reason_Code = 15
 )
 
 // Enum value maps for Reason_Code.
@@ -301,23 +308,25 @@ var (
 		12: "UNSUPPORTED",
 		13: "APPLICATION",
 		14: "LOST",
+		15: "MAY_HAVE_COMMITTED",
 	}
 	Reason_Code_value = map[string]int32{
-		"CODE_UNSPECIFIED": 0,
-		"CONDITION":        1,
-		"CONFLICT":         2,
-		"TIMEOUT":          3,
-		"FAILED":           4,
-		"INVALID":          5,
-		"REQUESTED":        6,
-		"MISMATCH":         7,
-		"SUPERSEDED":       8,
-		"INCARNATION":      9,
-		"EXHAUSTED":        10,
-		"CONSTRAINT":       11,
-		"UNSUPPORTED":      12,
-		"APPLICATION":      13,
-		"LOST":             14,
+		"CODE_UNSPECIFIED":   0,
+		"CONDITION":          1,
+		"CONFLICT":           2,
+		"TIMEOUT":            3,
+		"FAILED":             4,
+		"INVALID":            5,
+		"REQUESTED":          6,
+		"MISMATCH":           7,
+		"SUPERSEDED":         8,
+		"INCARNATION":        9,
+		"EXHAUSTED":          10,
+		"CONSTRAINT":         11,
+		"UNSUPPORTED":        12,
+		"APPLICATION":        13,
+		"LOST":               14,
+		"MAY_HAVE_COMMITTED": 15,
 	}
 )
 
@@ -658,11 +667,11 @@ const file_concordat_v1_types_proto_rawDesc = "" +
 	"generation\x18\x01 \x01(\rR\n" +
 	"generation\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\xde\x02\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\xf6\x02\n" +
 	"\x06Reason\x12-\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x19.concordat.v1.Reason.CodeR\x04code\x12 \n" +
 	"\vparticipant\x18\x02 \x01(\tR\vparticipant\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"\xe8\x01\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\x80\x02\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tCONDITION\x10\x01\x12\f\n" +
@@ -682,7 +691,8 @@ const file_concordat_v1_types_proto_rawDesc = "" +
 	"CONSTRAINT\x10\v\x12\x0f\n" +
 	"\vUNSUPPORTED\x10\f\x12\x0f\n" +
 	"\vAPPLICATION\x10\r\x12\b\n" +
-	"\x04LOST\x10\x0e\"\x8f\x03\n" +
+	"\x04LOST\x10\x0e\x12\x16\n" +
+	"\x12MAY_HAVE_COMMITTED\x10\x0f\"\x8f\x03\n" +
 	"\x05Alert\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x128\n" +
 	"\bseverity\x18\x02 \x01(\x0e2\x1c.concordat.v1.Alert.SeverityR\bseverity\x12\x16\n" +
@@ -703,14 +713,15 @@ const file_concordat_v1_types_proto_rawDesc = "" +
 	"\x10VOTE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rVOTE_PREPARED\x10\x01\x12\x12\n" +
 	"\x0eVOTE_READ_ONLY\x10\x02\x12\x10\n" +
-	"\fVOTE_ABORTED\x10\x03*\x85\x01\n" +
+	"\fVOTE_ABORTED\x10\x03*\xa3\x01\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fSTATE_PREPARING\x10\x01\x12\x14\n" +
 	"\x10STATE_COMMITTING\x10\x02\x12\x12\n" +
 	"\x0eSTATE_ABORTING\x10\x03\x12\x13\n" +
 	"\x0fSTATE_COMMITTED\x10\x04\x12\x11\n" +
-	"\rSTATE_ABORTED\x10\x05*9\n" +
+	"\rSTATE_ABORTED\x10\x05\x12\x1c\n" +
+	"\x18STATE_MAY_HAVE_COMMITTED\x10\x06*9\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +

@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -93,7 +93,8 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 			env.eventually("an alert names the branch", named)
 			lost := func() []string { return env.alert("lost_decision", "payments").GetTransactions() }
 			env.eventually("the leader's alert names it too", func() bool { return slices.Contains(lost(), "doubt") })
-			env.awaitOutcome(env.submitAsync(doubt), pb.Outcome_ABORT)
+			_, err := env.client.SubmitProto(env.ctx(), doubt)
+			env.wantError(err, rpc.ReasonMayHaveCommitted, "prepared at payments")
 			env.mustCommit(work("after", "other", pb.Wait_COMPLETED))
 			env.crashNodes()
 			env.startNodes()
@@ -105,16 +106,10 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 			payments.wantValue("p", "2")
 
 			// Commit the branch by hand, as the alert recommends.
-			held, err := payments.data().Held(env.ctx())
+			_, err = env.client.Resolve(access.WithReason(env.ctx(), "seats has committed"), &pb.ResolveRequest{Id: "doubt", Decision: pb.Outcome_COMMIT})
 			env.must(err)
-			payments.stop()
-			payments.change = func(c *participant.Config) {
-				c.HeuristicCommit, c.HeuristicReason = []string{held[0].Ref.String()}, "seats has committed"
-			}
-			payments.start()
 			payments.wantValue("p", "3")
-			if r := env.newestAudit(); r.GetMethod() != "Participant.HeuristicCommit" || r.GetResult() != "OK" ||
-				r.GetCaller() != "participant/payments" || r.GetReason() != "seats has committed" {
+			if r := env.newestAudit(); r.GetMethod() != "Coordinator.Resolve" || r.GetResult() != "OK" || r.GetReason() != "seats has committed" {
 				t.Errorf("the newest audit record is %v", r)
 			}
 			env.mustCommit(work("free", "p", pb.Wait_COMPLETED))
@@ -153,7 +148,7 @@ func undecidedInAnOlderCopy(t *testing.T, decision, opposite pb.Outcome) {
 	}
 	env.eventually("an alert names it", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
 	_, err := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t"})
-	env.wantError(err, rpc.ReasonConflictingState, "concordat tx resolve t")
+	env.wantError(err, rpc.ReasonMayHaveCommitted, "concordat tx resolve t", "prepared at doubtful")
 	_, err = env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "after", Decision: decision})
 	env.wantError(err, rpc.ReasonConflictingState, "current generation")
 	for range 2 { // a retry gets the same answer

@@ -32,7 +32,7 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
     @contextlib.contextmanager
     def write(self, context=None):  # an atomic write that is durable before the response is sent
         if context and not any(re.match(b"concordat://[^/]+/node/", name) for name in context.peer_identities()):
-            context.abort(grpc.StatusCode.PERMISSION_DENIED, "only a node may prepare, commit and roll back")
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, "only a node may call this method")
         try:
             with self.lock, self.db:
                 self.db.execute("BEGIN IMMEDIATE")
@@ -52,6 +52,17 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
         generation, term = struct.unpack(">IQ", term or bytes(12))
         return participant_pb2.DescribeResponse(name=self.name, kind="python", incarnation=self.incarnation,
                                                 cluster_id=cluster, generation=generation, term=term, prepared=held)
+
+    def ListPrepared(self, request, context):
+        with self.write(context):
+            held = self.rows("SELECT id, attempt, digest FROM held WHERE id > ? AND ? IN ('', id) ORDER BY id LIMIT 1001",
+                             request.after, request.id)
+        return participant_pb2.ListPreparedResponse(branches=[{"branch": self.branch(*r)} for r in held[:1000]],
+                                                    more=len(held) > 1000)
+
+    def branch(self, id, attempt, digest):  # the inverse of ref
+        attempt = dict(zip(("generation", "term", "sequence"), struct.unpack(">IQQ", attempt)))
+        return {"id": id, "attempt": attempt, "participant": self.name, "digest": digest}
 
     def Prepare(self, request, context):
         response = participant_pb2.PrepareResponse(branch=request.branch, incarnation=self.incarnation)
@@ -103,11 +114,15 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
         if attempt < floor:
             raise Refused("BELOW_FLOOR", "the attempt is decided or can never begin")
         done = self.rows("SELECT 1 FROM ended WHERE id = ? AND committed AND attempt < ?", id, attempt[:4])  # P14
-        if done or attempt <= max(older, newest or b""):
-            raise Abort(types_pb2.Reason.SUPERSEDED, "the id is done, or a newer attempt is finished, refused or held")
-        if (lost := held and older < attempt[:4]) or content != digest:  # lost: held since an older generation (P14)
+        if (lost := held and older < attempt[:4]) and attempt > (newest or b""):  # held since an older generation (P14)
             self.db.execute(END, [id, attempt, digest, False])
-            raise Abort(types_pb2.Reason.SUPERSEDED if lost else types_pb2.Reason.MISMATCH, "an older attempt is held")
+        if done or lost:
+            raise Abort(types_pb2.Reason.MAY_HAVE_COMMITTED, "the id is committed or held since an older generation")
+        if attempt <= max(older, newest or b""):
+            raise Abort(types_pb2.Reason.SUPERSEDED, "this or a newer attempt is finished, refused or held")
+        if content != digest:
+            self.db.execute(END, [id, attempt, digest, False])
+            raise Abort(types_pb2.Reason.MISMATCH, "an older attempt is held with other content")
         effects, result = (effects, result) if held else self.work(payload)
         self.db.execute("REPLACE INTO held VALUES (?, ?, ?, ?, ?)", [id, attempt, digest, result, effects])
         return result  # new, or taken over from an older attempt
@@ -147,12 +162,11 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
         return json.dumps(effects), json.dumps({"results": results}).encode()
 
     def outcomes(self, refs, finished):  # sends batched inquiries to each node in turn until a leader responds (P7)
-        ((cluster,),), names = self.rows("SELECT cluster FROM meta"), ("generation", "term", "sequence")
+        (cluster,), = self.rows("SELECT cluster FROM meta")
         for start in range(0, len(refs), 1000):
             request = coordinator_pb2.OutcomesRequest(cluster_id=cluster, participant=self.name, finished=finished)
-            for id, attempt, digest in refs[start:start + 1000]:
-                attempt = dict(zip(names, struct.unpack(">IQQ", attempt)))
-                request.branches.add(id=id, attempt=attempt, participant=self.name, digest=digest)
+            for r in refs[start:start + 1000]:
+                request.branches.add(**self.branch(*r))
             for node in self.nodes:
                 with contextlib.suppress(grpc.RpcError):
                     response = node.Outcomes(request, timeout=0.5)

@@ -80,9 +80,9 @@ function census(info, description) {
   const age = ['Age', 'number', (b) => format.duration(b.age_seconds)];
   return loaded(query('census', { name: info.name }, pollSeconds), (found) => [
     found.error ? notice('warn', found.error) : card('Locks and vacuum', '', risks(found, description)),
-    found.database && card('Prepared in the database', `${format.number(found.prepared_count)} in all, oldest first`, table([
+    (found.database || found.prepared_count > 0) && card(found.database ? 'Prepared in the database' : 'Prepared branches', `${format.number(found.prepared_count)} in all`, table([
       ['Transaction', '', (b) => b.id ? transactionLink(b.id) : h('span.mono', b.name)],
-      ['Owner', 'medium', (b) => format.words(b.owner)],
+      ['Owner', 'medium', (b) => b.needs_operator ? 'Needs an operator' : format.words(b.owner)],
       blocks,
       age,
     ], found.prepared, 'Nothing is prepared.')),

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from concordat.v1 import coordinator_pb2 as concordat_dot_v1_dot_coordinator__pb2
+from concordat.v1 import participant_pb2 as concordat_dot_v1_dot_participant__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -93,7 +94,8 @@ class CoordinatorServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it.
+        """Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it. After the
+        cluster has lost history, an unknown id gets the error MAY_HAVE_COMMITTED instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -116,7 +118,7 @@ class CoordinatorServicer:
 
     def Abort(self, request, context):
         """Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
-        returns the outcome.
+        returns the outcome. After the cluster has lost history, an unknown id needs a since.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -475,6 +477,11 @@ class ClusterStub:
                 request_serializer=concordat_dot_v1_dot_coordinator__pb2.ListParticipantsRequest.SerializeToString,
                 response_deserializer=concordat_dot_v1_dot_coordinator__pb2.ListParticipantsResponse.FromString,
                 _registered_method=True)
+        self.ListPrepared = channel.unary_unary(
+                '/concordat.v1.Cluster/ListPrepared',
+                request_serializer=concordat_dot_v1_dot_participant__pb2.ListPreparedRequest.SerializeToString,
+                response_deserializer=concordat_dot_v1_dot_participant__pb2.ListPreparedResponse.FromString,
+                _registered_method=True)
         self.AddParticipant = channel.unary_unary(
                 '/concordat.v1.Cluster/AddParticipant',
                 request_serializer=concordat_dot_v1_dot_coordinator__pb2.AddParticipantRequest.SerializeToString,
@@ -518,6 +525,13 @@ class ClusterServicer:
 
     def ListParticipants(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPrepared(self, request, context):
+        """ListPrepared returns one page of a participant's prepared branches, and marks those that wait for an operator.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -577,6 +591,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.ListParticipants,
                     request_deserializer=concordat_dot_v1_dot_coordinator__pb2.ListParticipantsRequest.FromString,
                     response_serializer=concordat_dot_v1_dot_coordinator__pb2.ListParticipantsResponse.SerializeToString,
+            ),
+            'ListPrepared': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPrepared,
+                    request_deserializer=concordat_dot_v1_dot_participant__pb2.ListPreparedRequest.FromString,
+                    response_serializer=concordat_dot_v1_dot_participant__pb2.ListPreparedResponse.SerializeToString,
             ),
             'AddParticipant': grpc.unary_unary_rpc_method_handler(
                     servicer.AddParticipant,
@@ -663,6 +682,33 @@ class Cluster:
             '/concordat.v1.Cluster/ListParticipants',
             concordat_dot_v1_dot_coordinator__pb2.ListParticipantsRequest.SerializeToString,
             concordat_dot_v1_dot_coordinator__pb2.ListParticipantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPrepared(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/concordat.v1.Cluster/ListPrepared',
+            concordat_dot_v1_dot_participant__pb2.ListPreparedRequest.SerializeToString,
+            concordat_dot_v1_dot_participant__pb2.ListPreparedResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,6 +54,11 @@ class ParticipantStub:
                 request_serializer=concordat_dot_v1_dot_participant__pb2.DescribeRequest.SerializeToString,
                 response_deserializer=concordat_dot_v1_dot_participant__pb2.DescribeResponse.FromString,
                 _registered_method=True)
+        self.ListPrepared = channel.unary_unary(
+                '/concordat.v1.Participant/ListPrepared',
+                request_serializer=concordat_dot_v1_dot_participant__pb2.ListPreparedRequest.SerializeToString,
+                response_deserializer=concordat_dot_v1_dot_participant__pb2.ListPreparedResponse.FromString,
+                _registered_method=True)
         self.Release = channel.unary_unary(
                 '/concordat.v1.Participant/Release',
                 request_serializer=concordat_dot_v1_dot_participant__pb2.ReleaseBranchRequest.SerializeToString,
@@ -112,6 +117,14 @@ class ParticipantServicer:
 
     def Describe(self, request, context):
         """Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPrepared(self, request, context):
+        """ListPrepared returns one page of the prepared branches. It changes nothing. After the cluster has lost history,
+        the leader needs it to find the branches that an operator must decide.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -187,6 +200,11 @@ def add_ParticipantServicer_to_server(servicer, server):
                     servicer.Describe,
                     request_deserializer=concordat_dot_v1_dot_participant__pb2.DescribeRequest.FromString,
                     response_serializer=concordat_dot_v1_dot_participant__pb2.DescribeResponse.SerializeToString,
+            ),
+            'ListPrepared': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPrepared,
+                    request_deserializer=concordat_dot_v1_dot_participant__pb2.ListPreparedRequest.FromString,
+                    response_serializer=concordat_dot_v1_dot_participant__pb2.ListPreparedResponse.SerializeToString,
             ),
             'Release': grpc.unary_unary_rpc_method_handler(
                     servicer.Release,
@@ -327,6 +345,33 @@ class Participant:
             '/concordat.v1.Participant/Describe',
             concordat_dot_v1_dot_participant__pb2.DescribeRequest.SerializeToString,
             concordat_dot_v1_dot_participant__pb2.DescribeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPrepared(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/concordat.v1.Participant/ListPrepared',
+            concordat_dot_v1_dot_participant__pb2.ListPreparedRequest.SerializeToString,
+            concordat_dot_v1_dot_participant__pb2.ListPreparedResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,0 +1,326 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/node/twophase"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// This file handles the ids and the prepared branches whose outcome the log does not know (ADR 0049).
+
+// listTimeout limits one ListPrepared, so that a silent participant does not hold up an answer.
+const listTimeout = time.Second
+
+// ListPrepared returns one page of a participant's prepared branches, and marks those that wait for an operator.
+func (l *Leadership) ListPrepared(ctx context.Context, req *pb.ListPreparedRequest) (*pb.ListPreparedResponse, error) {
+	name := req.GetParticipant()
+	switch p := l.participant(name); {
+	case p == nil || p.State == fsm.ParticipantRemoved:
+		return nil, participantErrorf(name, rpc.ReasonParticipantUnknown, "the registry has no participant %q", name)
+	case p.Detached():
+		return nil, rpc.DetachedError(name)
+	}
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	defer cancel()
+	var page *pb.ListPreparedResponse
+	conn, err := l.client(name).connection()
+	if err == nil {
+		page, err = pb.NewParticipantClient(conn).ListPrepared(ctx, req)
+	}
+	if err == nil {
+		err = checkPage(req, page)
+	}
+	if err != nil {
+		return nil, participantErrorf(name, rpc.ReasonParticipantUnavailable, "participant %s does not list its prepared branches: %q",
+			name, fsm.Truncate(rpc.FromError(err).Message, fsm.MaxReasonBytes))
+	}
+	for _, b := range page.GetBranches() {
+		_, b.NeedsOperator = l.statusOf(b.GetBranch())
+	}
+	return page, nil
+}
+
+// checkPage returns an error unless a participant has listed only what req asks for.
+func checkPage(req *pb.ListPreparedRequest, page *pb.ListPreparedResponse) error {
+	if n := len(page.GetBranches()); n > rpc.MaxPreparedPage || n == 0 && page.GetMore() {
+		return fmt.Errorf("it sent a page of %d branches", n)
+	}
+	after := req.GetAfter()
+	for _, b := range page.GetBranches() {
+		ref := b.GetBranch()
+		if fsm.CheckID("id", ref.GetId()) != nil || ref.GetId() <= after || req.GetId() != "" && ref.GetId() != req.GetId() ||
+			ref.GetParticipant() != req.GetParticipant() || len(ref.GetDigest()) != fsm.DigestBytes {
+			return errors.New("it sent a branch that is invalid, out of order or not asked for")
+		}
+		after = ref.GetId()
+	}
+	return nil
+}
+
+// statusOf returns what the log says about a prepared branch, and whether only an operator can settle the branch:
+// the leader does not deliver a decision, and no inquiry yields one (P7, P14).
+func (l *Leadership) statusOf(ref *pb.BranchRef) (status fsm.BranchStatus, needsOperator bool) {
+	attempt, finished := rpc.AttemptFrom(ref.GetAttempt()), false
+	digest, _ := fsm.DigestFrom(ref.GetDigest())
+	l.Replica.View(func(m *fsm.Machine) {
+		status, finished = m.BranchStatus(ref.GetId(), attempt, ref.GetParticipant(), digest)
+	})
+	older := attempt.Generation < l.generation
+	switch status {
+	case fsm.Forgotten, fsm.Mismatched:
+		return status, true
+	case fsm.DecidedCommit, fsm.DecidedAbort:
+		return status, older && finished
+	}
+	return status, older
+}
+
+// findWaiting returns the branches of an id that wait for an operator, and the participants that did not answer. It
+// asks only the participants that the caller may see.
+func (l *Leadership) findWaiting(ctx context.Context, id string) (waiting []*pb.BranchRef, silent []string) {
+	asked := slices.DeleteFunc(l.registered(), func(p *fsm.Participant) bool { return !access.CallerOf(ctx).SeesParticipant(p.Name) })
+	ctx, cancel := BeforeDeadline(ctx)
+	defer cancel()
+	pages := make([]*pb.ListPreparedResponse, len(asked))
+	var calls sync.WaitGroup
+	for i, p := range asked {
+		calls.Go(func() { pages[i], _ = l.ListPrepared(ctx, &pb.ListPreparedRequest{Participant: p.Name, Id: id}) })
+	}
+	calls.Wait()
+	for i, page := range pages {
+		if page == nil {
+			silent = append(silent, asked[i].Name)
+		}
+		for _, b := range page.GetBranches() {
+			if b.GetNeedsOperator() {
+				waiting = append(waiting, b.GetBranch())
+			}
+		}
+	}
+	return waiting, silent
+}
+
+// MayHaveCommitted returns the error for an id that may have committed in a lost history. rec is the record of an
+// aborted try since then, or nil.
+func MayHaveCommitted(id string, rec *fsm.Txn) *rpc.Error {
+	e := txnErrorf(id, rpc.ReasonMayHaveCommitted, "transaction %s may have committed in a history that the cluster no longer has. "+
+		"Do not submit its work under a new id before you have checked the participants' data", id)
+	if rec != nil {
+		e.Message += ". Its latest try was aborted"
+		if text := rec.Reason.Message; text != "" {
+			e.Message += ": " + text
+		}
+	}
+	return e
+}
+
+func (l *Leadership) idsLost() (lost bool) {
+	l.Replica.View(func(m *fsm.Machine) { lost = m.IDsLost() })
+	return lost
+}
+
+// mayHoldLostBranches reports whether it is worth asking the participants about an unknown id.
+func (l *Leadership) mayHoldLostBranches() bool {
+	return l.idsLost() || slices.ContainsFunc(l.alerts.List(), func(a *pb.Alert) bool { return a.GetName() == alertLost })
+}
+
+// Locate adds to an error about an id where that id is prepared. It returns e.
+func (l *Leadership) Locate(ctx context.Context, e *rpc.Error) *rpc.Error {
+	if !l.mayHoldLostBranches() {
+		return e
+	}
+	waiting, silent := l.findWaiting(ctx, e.Txn)
+	var holders []string
+	for _, ref := range waiting {
+		holders = append(holders, ref.GetParticipant())
+	}
+	e.Details = map[string]string{}
+	if len(holders) > 0 {
+		e.Details[rpc.DetailPreparedAt] = strings.Join(holders, ",")
+		e.Message += ". It is prepared at " + strings.Join(holders, ", ") + " and waits for an operator: see 'concordat tx explain " + e.Txn + "'"
+	}
+	if len(silent) > 0 {
+		e.Details[rpc.DetailSilent] = strings.Join(silent, ",")
+		e.Message += ". It may be prepared at " + strings.Join(silent, ", ") + ", which did not answer"
+	}
+	return e
+}
+
+// CheckUnknown returns MAY_HAVE_COMMITTED for an id that is not in the log, if the log has lost ids or a participant
+// holds a branch of it for an operator.
+func (l *Leadership) CheckUnknown(ctx context.Context, id string) error {
+	if e := l.Locate(ctx, MayHaveCommitted(id, nil)); l.idsLost() || e.Details[rpc.DetailPreparedAt] != "" {
+		return e
+	}
+	return nil
+}
+
+// forgetLostIDs ends fsm.Machine.IDsLost once nothing has waited for an operator during the retention. The lost ids
+// would then be forgotten in any case (P8). waited is the last time at which something waited.
+func (l *Leadership) forgetLostIDs(waited *time.Duration) {
+	if !l.idsLost() {
+		return
+	}
+	waits := func(a *pb.Alert) bool { return a.GetName() == alertLost }
+	if slices.ContainsFunc(l.alerts.List(), waits) || slices.ContainsFunc(l.registered(), (*fsm.Participant).Detached) {
+		*waited = l.now()
+	}
+	// A participant that is down, or that reports no alerts, may still hold a lost branch.
+	if l.now()-*waited < l.Config.Retention.Age || slices.ContainsFunc(l.registered(), l.mayHoldWaiting) {
+		return
+	}
+	if _, err := l.Replica.Propose(l.ctx, &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: &fsmpb.Forget{LostIdsBefore: l.generation}}}); err == nil {
+		l.Log.Info("the ids of the lost history have passed out of retention; an unknown id counts as new again")
+	}
+}
+
+// mayHoldWaiting reports whether p has a branch that waits for an operator, or does not list all its branches in time.
+func (l *Leadership) mayHoldWaiting(p *fsm.Participant) bool {
+	ctx, cancel := context.WithTimeout(l.ctx, listTimeout)
+	defer cancel()
+	for req := (&pb.ListPreparedRequest{Participant: p.Name}); ; {
+		page, err := l.ListPrepared(ctx, req)
+		if err != nil || slices.ContainsFunc(page.GetBranches(), (*pb.PreparedBranch).GetNeedsOperator) {
+			return true
+		}
+		if !page.GetMore() {
+			return false
+		}
+		req.After = page.GetBranches()[len(page.GetBranches())-1].GetBranch().GetId()
+	}
+}
+
+// resolveLost applies an operator's decision to an id: it logs the decision, unless the log has another transaction
+// with that id, and settles the branches that wait for an operator. It is safe to repeat. rec may be nil.
+func (l *Leadership) resolveLost(ctx context.Context, req *pb.ResolveRequest, rec *fsm.Txn) (view TransactionView, err error) {
+	id, commit := req.GetId(), req.GetDecision() == pb.Outcome_COMMIT
+	waiting, silent := l.findWaiting(ctx, id)
+	if err := l.checkAttempts(waiting); commit && err != nil {
+		return view, err
+	}
+	if rec == nil && len(waiting) > 0 {
+		r, err := l.Replica.Propose(ctx, &fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: &fsmpb.Refuse{
+			Id: id, Resolved: true, Commit: commit, Message: twophase.OperatorAbortMessage,
+		}}})
+		if err != nil {
+			return view, proposeError(err, id)
+		}
+		rec = r.Txn
+	}
+	switch {
+	case rec != nil && rec.Resolved():
+		if rec.State.Commit() != commit {
+			return view, txnErrorf(id, rpc.ReasonConflictingState, "an operator has already decided %s for transaction %s, and that is final", OutcomeOf(rec.State), id)
+		}
+	case rec != nil && !rec.Refused && !rec.OutcomeOnly && l.older(rec) && !rec.MayHaveCommitted():
+		if view, err = l.decideLost(req, rec); err != nil {
+			return view, err
+		}
+	case len(waiting) == 0:
+		return view, nothingToResolve(id, rec, silent)
+	}
+	if view.Record == nil {
+		view.Record = resolution(id, commit, waiting, silent)
+	}
+	l.Log.Warn("an operator decided a transaction", "txn", id, "decision", req.GetDecision().String(), "branches", len(waiting))
+	for _, ref := range waiting {
+		err = errors.Join(err, l.settleWaiting(ctx, ref, commit))
+	}
+	if err != nil {
+		return TransactionView{}, txnErrorf(id, rpc.ReasonConflictingState, "not every branch of %s is settled; fix the cause and repeat the request: %v", id, err)
+	}
+	return view, nil
+}
+
+// checkAttempts returns an error if the branches cannot be of one committed transaction. Every participant has
+// prepared the attempt that commits, and holds at most one attempt (P6).
+func (l *Leadership) checkAttempts(waiting []*pb.BranchRef) error {
+	var first *pb.BranchRef
+	for _, ref := range waiting {
+		switch status, _ := l.statusOf(ref); {
+		case status == fsm.DecidedAbort: // it is rolled back in any case
+		case first == nil:
+			first = ref
+		case !proto.Equal(first.GetAttempt(), ref.GetAttempt()):
+			return txnErrorf(ref.GetId(), rpc.ReasonConflictingState, "transaction %s cannot have committed, because %s and %s hold different attempts of it: abort it",
+				ref.GetId(), first.GetParticipant(), ref.GetParticipant())
+		}
+	}
+	return nil
+}
+
+func nothingToResolve(id string, rec *fsm.Txn, silent []string) error {
+	e := txnErrorf(id, rpc.ReasonNotFound, "no branch of transaction %s waits for an operator", id)
+	if rec != nil && !rec.Refused && !rec.MayHaveCommitted() {
+		e.Reason, e.Message = rpc.ReasonConflictingState, e.Message+", and the cluster decides the transactions of its current generation"
+	}
+	if len(silent) > 0 {
+		e.Message += "; " + strings.Join(silent, ", ") + " did not answer"
+	}
+	return e
+}
+
+// resolution returns the answer to an operator's decision about branches that the log has no record of. The silent
+// participants are pending, because they may hold a branch.
+func resolution(id string, commit bool, settled []*pb.BranchRef, silent []string) *fsm.Txn {
+	t := &fsm.Txn{ID: id, Refused: true, State: fsm.Aborted}
+	switch {
+	case commit && len(silent) > 0:
+		t.State = fsm.Committing
+	case commit:
+		t.State = fsm.Committed
+	case len(silent) > 0:
+		t.State = fsm.Aborting
+	}
+	for _, ref := range settled {
+		t.Branches = append(t.Branches, fsm.Branch{Participant: ref.GetParticipant(), Vote: fsm.VotePrepared, Settled: fsm.SettledDone})
+	}
+	for _, name := range silent {
+		t.Branches = append(t.Branches, fsm.Branch{Participant: name})
+	}
+	return t
+}
+
+// settleWaiting sends a branch one ordinary Commit or Rollback. A decision that the log has for the branch's attempt
+// takes precedence over commit.
+func (l *Leadership) settleWaiting(ctx context.Context, ref *pb.BranchRef, commit bool) error {
+	switch status, waits := l.statusOf(ref); {
+	case !waits:
+		return nil // decideLost has given it to a driver
+	case status == fsm.DecidedCommit, status == fsm.DecidedAbort:
+		commit = status == fsm.DecidedCommit
+	}
+	op := twophase.Rollback
+	if commit {
+		op = twophase.Commit
+	}
+	c, response := l.settleCall(ref, op)
+	done := make(chan error, 1)
+	c.done = func(err error) { done <- err }
+	l.client(ref.GetParticipant()).start(c)
+	select {
+	case err := <-done:
+		if err != nil {
+			return fmt.Errorf("%s: %q", ref.GetParticipant(), fsm.Truncate(rpc.FromError(err).Message, fsm.MaxReasonBytes))
+		}
+	case <-ctx.Done():
+		return fmt.Errorf("%s: %w", ref.GetParticipant(), ctx.Err())
+	}
+	if found := response.GetSettled(); found != pb.Settled_SETTLED_DONE {
+		return fmt.Errorf("%s reports %s: check its data", ref.GetParticipant(), found)
+	}
+	return nil
+}
