@@ -19,6 +19,9 @@ import (
 // offlineDeadline replaces diskDeadline while the node is stopped.
 const offlineDeadline = time.Hour
 
+// ErrNoState means that a data directory belongs to a node that has never received the state of a cluster.
+var ErrNoState = errors.New("no data of a cluster")
+
 // StoredState is the content of a stopped node's data directory.
 type StoredState struct {
 	NodeID  string
@@ -58,7 +61,7 @@ func ReadState(dataDir string) (s *StoredState, err error) {
 		return nil, fmt.Errorf("%s: %w", r.dir.File(datadir.LogFile), err)
 	}
 	if s.Machine.ClusterID() == "" {
-		return nil, fmt.Errorf("%s has no data of a cluster: use the directory of another node, or a backup", dataDir)
+		return nil, fmt.Errorf("%s has %w: use the directory of another node, or a backup", dataDir, ErrNoState)
 	}
 	return s, nil
 }
@@ -134,6 +137,10 @@ func AuditOffline(state *fsm.Machine, nodeID, method, reason string) {
 func StartGeneration(dataDir, nodeID string, state *fsm.Machine, generation uint32) error {
 	if err := fsm.CheckNodeID("id", nodeID); err != nil {
 		return err
+	}
+	if state.Policy().IsRevoked("node/" + nodeID) {
+		return fmt.Errorf("node/%s is revoked in this cluster, so no node or participant would accept it: "+
+			"use a node that is not, or a new id with a certificate from 'concordat cert issue node ID'", nodeID)
 	}
 	if generation == 0 {
 		generation = state.Generation() + 1

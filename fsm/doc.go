@@ -10,6 +10,7 @@
 //	rejection.go   reasons to reject a command
 //	attempt.go     Attempt and the set of attempts that began
 //	establish.go   leaders, generations and node addresses
+//	since.go       positions that clients hold, and ids that a lost history may have committed
 //	registry.go    registered participants
 //	policy.go      grants, tokens and revocations
 //	audit.go       the audit log

@@ -11,6 +11,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -89,21 +90,30 @@ func ReadFile(path string) (*fsm.Machine, Summary, error) {
 	return m, summary, nil
 }
 
-// Restore creates a data directory from the backup at path. Node nodeID is the only member of the restored cluster,
-// which has the next generation and knows no participant's address. Restore fails if dataDir holds a node's data.
-// reason goes into the audit log.
-func Restore(path, dataDir, nodeID, reason string) (Summary, error) {
-	for _, name := range []string{datadir.NodeFile, datadir.LogFile, datadir.SnapshotsDir} {
-		if _, err := os.Lstat(filepath.Join(dataDir, name)); err == nil {
-			return Summary{}, fmt.Errorf("%s holds the data of a node, which may be newer than the backup: "+
-				"use 'concordat cluster recover' to continue from them, or restore to an empty directory", dataDir)
-		}
-	}
-	m, summary, err := ReadFile(path)
-	if err != nil {
-		return Summary{}, err
+// Restore creates a data directory from the state m of a backup. Node nodeID is the only member of the restored cluster,
+// which has the next generation and knows no participant's address. Restore fails if dataDir holds a cluster's data,
+// or if the backup has revoked nodeID. reason goes into the audit log.
+func Restore(m *fsm.Machine, dataDir, nodeID, reason string) error {
+	if err := checkUnused(dataDir); err != nil {
+		return err
 	}
 	m.DetachParticipants()
 	cluster.AuditOffline(m, nodeID, "Restore", reason)
-	return summary, cluster.StartGeneration(dataDir, nodeID, m, 0)
+	return cluster.StartGeneration(dataDir, nodeID, m, 0)
+}
+
+// checkUnused returns nil if dataDir has no files of a node, or only those of a node that never got a cluster's state.
+func checkUnused(dataDir string) error {
+	exists := func(name string) bool { _, err := os.Lstat(filepath.Join(dataDir, name)); return err == nil }
+	if !slices.ContainsFunc([]string{datadir.NodeFile, datadir.LogFile, datadir.SnapshotsDir}, exists) {
+		return nil
+	}
+	switch _, err := cluster.ReadState(dataDir); {
+	case errors.Is(err, cluster.ErrNoState):
+		return nil
+	case err != nil:
+		return fmt.Errorf("%s is not empty, and its data cannot be checked; restore to an empty directory, or fix this: %w", dataDir, err)
+	}
+	return fmt.Errorf("%s holds the data of a node, which may be newer than the backup: "+
+		"use 'concordat cluster recover' to continue from them, or restore to an empty directory", dataDir)
 }

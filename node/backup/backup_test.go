@@ -4,11 +4,16 @@ import (
 	"bytes"
 	"compress/gzip"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"io"
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
@@ -65,5 +70,44 @@ func TestDamageIsDetected(t *testing.T) {
 		if _, _, err := Read(bytes.NewReader(damaged)); err == nil {
 			t.Errorf("accepted a flipped bit in byte %d of %d", i, len(file))
 		}
+	}
+}
+
+// A node that was started before the restore has an identity, but nothing to lose.
+func TestRestoreAfterAStartWithoutACluster(t *testing.T) {
+	file, _ := example(t)
+	path := t.TempDir()
+	dir, err := datadir.Open(path, "n1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	m, _, err := Read(bytes.NewReader(file))
+	if err = errors.Join(err, dir.Close(), Restore(m, path, "n1", "")); err != nil {
+		t.Fatal(err)
+	}
+	if err := Restore(m, path, "n1", ""); err == nil || !strings.Contains(err.Error(), "holds the data of a node") {
+		t.Errorf("a second restore: %v", err)
+	}
+}
+
+func TestRestoreRefusesARevokedNode(t *testing.T) {
+	file, _ := example(t)
+	m, _, err := Read(bytes.NewReader(file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	policy := m.Policy().Clone()
+	policy.Revoked = []string{"node/n1"}
+	entry, err := fsm.EncodeBatch(1, []*fsmpb.Command{{Kind: &fsmpb.Command_SetPolicy{SetPolicy: &fsmpb.SetPolicy{Policy: policy.Encode()}}}})
+	if _, applyErr := m.Apply(8, 1, entry); err != nil || applyErr != nil {
+		t.Fatal(err, applyErr)
+	}
+	path := filepath.Join(t.TempDir(), "data")
+	err = Restore(m, path, "n1", "")
+	if _, missing := os.Stat(path); err == nil || !strings.Contains(err.Error(), "node/n1 is revoked") || missing == nil {
+		t.Errorf("Restore: %v; its directory: %v", err, missing)
+	}
+	if err := Restore(m, path, "n2", ""); err != nil {
+		t.Error(err)
 	}
 }

@@ -160,7 +160,7 @@ func newCertIssueCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "issue ROLE NAME",
 		Short: "Create the credentials file of an identity",
-		Long: `Create a credentials file with a new key. ROLE is node, participant, client, viewer or
+		Long: `Create a credentials file with a new key. ROLE is node, participant, client, viewer, backup or
 operator. NAME is the --id of a node, the --name of a participant, or any name otherwise.
 An earlier certificate of the identity stays valid until it expires or is revoked.`,
 		Example: `  concordat cert issue participant seats

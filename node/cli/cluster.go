@@ -359,11 +359,15 @@ generation, then term, then index), and run the command on that node only.
 The node becomes the only member of a new generation. It refuses the former members, and
 so does every participant that it has called. The old files move to a subdirectory
 previous-TIME. Start the node as before, then start the others: an empty node joins, and
-one with old data prints the command that replaces it.`,
+one with old data prints the command that replaces it.
+
+--config takes the node's file. If root runs the command, the new files get the owner of
+the directory.`,
 		Example: `  concordat cluster recover --data-dir data/n1 --dry-run
   concordat cluster recover --data-dir data/n1`,
 	})
 	dir := cmd.Flags().String("data-dir", "", "data directory of the stopped node")
+	nodeSetting(cmd.Flags(), "data-dir")
 	dryRun := cmd.Flags().Bool("dry-run", false, "only show where the log ends and what may be lost")
 	generation := cmd.Flags().Uint32("generation", 0, "number of the new generation, if the alert history_lost names one (default: the next)")
 	cmd.RunE = func(*cobra.Command, []string) error {
@@ -383,7 +387,7 @@ one with old data prints the command that replaces it.`,
 			return err
 		}
 		_, err = fmt.Fprintf(a.stdout, "\n%s is now the only member of generation %d. Start it as before, and the other nodes once it leads.\n"+
-			"Then 'concordat alerts list' names the transactions and branches that you must decide.\n", stored.NodeID, stored.Machine.Generation())
+			"Then 'concordat participants census --needs-operator' and 'concordat tx list --state preparing' list what you must decide.\n", stored.NodeID, stored.Machine.Generation())
 		return err
 	}
 	return cmd

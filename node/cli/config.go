@@ -26,7 +26,7 @@ import (
 // A setting is a flag that an environment variable or the configuration file can also set. The flag definitions
 // are the only schema (ADR 0037). These annotations of a flag complete it.
 const (
-	settingKey = "setting" // "true" or "false"; without it, only the flags of daemons are settings
+	settingKey = "setting" // "true", "false" or "node"; without it, only the flags of daemons are settings
 	secretKey  = "secret"  // a pattern that matches the values that contain a secret
 	sourceKey  = "source"  // the variable or FILE:LINE that set the flag
 )
@@ -46,6 +46,11 @@ var pathSetting = regexp.MustCompile(`-dir$|-file$|^credentials$`)
 // setting makes flags of a client command settings. Its other flags are not: the CONCORDAT_ID of a node must not
 // become the --id of 'tx submit'.
 func setting(flags *pflag.FlagSet, names ...string) { annotate(flags, settingKey, "true", names...) }
+
+// nodeSetting makes flags of a command that works on a stopped node read that node's settings.
+func nodeSetting(flags *pflag.FlagSet, names ...string) {
+	annotate(flags, settingKey, "node", names...)
+}
 
 // commandLineOnly marks flags of a daemon that request a one-time action. A setting would repeat it at every start.
 func commandLineOnly(flags *pflag.FlagSet, names ...string) {
@@ -73,7 +78,7 @@ func isDaemon(cmd *cobra.Command) bool {
 // settingsOf returns the settings of cmd, sorted by name.
 func settingsOf(cmd *cobra.Command) (settings []*pflag.Flag) {
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
-		if mark := annotation(f, settingKey); mark == "true" || mark == "" && isDaemon(cmd) && f.Name != "help" {
+		if mark := annotation(f, settingKey); mark == "true" || mark == "node" || mark == "" && isDaemon(cmd) && f.Name != "help" {
 			settings = append(settings, f)
 		}
 	})
@@ -85,7 +90,7 @@ func allSettings(root *cobra.Command) map[string]bool {
 	all := map[string]bool{}
 	for _, cmd := range everyCommand(root) {
 		for _, f := range settingsOf(cmd) {
-			all[f.Name] = all[f.Name] || !isDaemon(cmd)
+			all[f.Name] = all[f.Name] || !isDaemon(cmd) && annotation(f, settingKey) != "node"
 		}
 	}
 	return all
@@ -266,7 +271,8 @@ func newConfigCommand(a *app) *cobra.Command {
 		Long: `A setting such as --data-dir comes from the first of: the flag, the environment variable
 CONCORDAT_DATA_DIR, the key data-dir in the YAML file of --config (or CONCORDAT_CONFIG),
 the default. The flags of 'server' and 'participant' are settings, except one-time actions.
-Of the other commands, only the flags that say how to reach the cluster are settings.`,
+Of the other commands, only the flags that say how to reach the cluster are settings,
+and --id and --data-dir of 'restore' and 'cluster recover'.`,
 		Example: "  concordat config check server --config n1.yaml",
 	}, newConfigCheckCommand(a), newConfigPrintCommand(a))
 }

@@ -17,6 +17,7 @@
 //	conflict.go      restarts after a conflict, and lock queues
 //	resume.go        resumption after a failover
 //	history.go       detection of a log restored from an older copy
+//	lost.go          ids and prepared branches whose outcome the log does not know
 //	inquiry.go       the leader's part in answering participants in doubt
 //	operator.go      Abort, Retry, Resolve, changes of the policy, and audit records
 //	registry.go      registration of participants and node addresses

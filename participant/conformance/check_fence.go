@@ -1,7 +1,9 @@
 package conformance
 
 import (
+	"context"
 	"fmt"
+	"slices"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc"
@@ -123,6 +125,8 @@ func (t *checkRun) awaitForgetting(b branch) {
 var generationChecks = []Check{
 	{"generation/older branches are kept", "P14", 0,
 		"a new generation may have lost history, so its answers about older branches are unreliable", olderGeneration},
+	{"generation/older branches are listed", "P14", 0,
+		"an operator can settle only the branches that the leader finds", olderListed},
 	{"generation/older branches are not taken over", "P14", 0,
 		"the lost history may have committed the branch elsewhere, and the new attempt may abort", func(t *checkRun) {
 			b := t.newPrepared()
@@ -149,6 +153,30 @@ var generationChecks = []Check{
 			t.expectError("Prepare of an older generation", t.vote(b, withFence(old)).err, rpc.ReasonWrongGeneration)
 			t.expectError("Commit of an older generation", t.ack(old, b, true).err, rpc.ReasonWrongGeneration)
 		}},
+}
+
+// olderListed checks that ListPrepared shows a branch of an older generation until it is settled.
+func olderListed(t *checkRun) {
+	b := t.newPrepared()
+	t.newLeader(true)
+	t.newPrepared()
+	expect := func(req *pb.ListPreparedRequest, want ...participant.Ref) {
+		ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
+		defer cancel()
+		req.Participant = t.name
+		page, err := t.client.ListPrepared(ctx, req)
+		var got []participant.Ref
+		for _, p := range page.GetBranches() {
+			got = append(got, participant.RefFrom(p.GetBranch()))
+		}
+		if err != nil || !slices.Equal(got, want) {
+			t.fail(fmt.Sprintf("ListPrepared with {%v}", req), fmt.Sprint("the branches ", want), "%v, error %v", got, err)
+		}
+	}
+	expect(&pb.ListPreparedRequest{Id: b.ID}, b.Ref)
+	expect(&pb.ListPreparedRequest{Id: b.ID, After: b.ID})
+	t.commit(b)
+	expect(&pb.ListPreparedRequest{Id: b.ID})
 }
 
 // olderGeneration starts a new generation and checks that a prepared branch is kept without inquiries.

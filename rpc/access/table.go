@@ -16,8 +16,8 @@ import (
 
 // row says which roles may call a method. A role without a condition may not.
 type row struct {
-	Method                                      string // full gRPC name, or HTTP path
-	Node, Participant, Client, Viewer, Operator *condition
+	Method                                              string // full gRPC name, or HTTP path
+	Node, Participant, Client, Viewer, Operator, Backup *condition
 	// Open methods need no identity.
 	Open bool
 	// NonMembers means that Node also applies to a node that has not joined yet, or was removed.
@@ -40,7 +40,7 @@ var table = []row{
 	{Method: pb.Coordinator_Retry_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Coordinator_Outcomes_FullMethodName, Participant: sameParticipant, Operator: yes},
 
-	{Method: pb.Cluster_Status_FullMethodName, Node: yes, Participant: yes, Client: yes, Viewer: yes, Operator: yes, NonMembers: true},
+	{Method: pb.Cluster_Status_FullMethodName, Node: yes, Participant: yes, Client: yes, Viewer: yes, Operator: yes, Backup: yes, NonMembers: true},
 	{Method: pb.Cluster_StateHash_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Cluster_ListAlerts_FullMethodName, Node: yes, Client: filtered, Viewer: yes, Operator: yes},
 	{Method: pb.Cluster_ListParticipants_FullMethodName, Participant: filtered, Client: filtered, Viewer: yes, Operator: yes},
@@ -52,7 +52,7 @@ var table = []row{
 	{Method: pb.Membership_Bootstrap_FullMethodName, Operator: yes, Audited: true, CreatesLog: true},
 	{Method: pb.Membership_AddMember_FullMethodName, Node: addsItself, Audited: true, NonMembers: true},
 	{Method: pb.Membership_RemoveMember_FullMethodName, Node: yes, Operator: yes, Audited: true},
-	{Method: pb.Backups_Create_FullMethodName, Operator: yes, Audited: true},
+	{Method: pb.Backups_Create_FullMethodName, Operator: yes, Backup: yes, Audited: true},
 	{Method: pb.Inspection_Statistics_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Inspection_Details_FullMethodName, Viewer: yes, Operator: yes},
 
@@ -201,6 +201,8 @@ func (r *row) cell(role auth.Role) *condition {
 		return r.Viewer
 	case auth.Operator:
 		return r.Operator
+	case auth.Backup:
+		return r.Backup
 	}
 	return nil
 }

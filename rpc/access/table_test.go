@@ -40,7 +40,7 @@ func TestTableInDocs(t *testing.T) {
 		begin = "<!-- generated from rpc/access/table.go: go test ./rpc/access -update -->\n"
 		end   = "<!-- end of the generated table -->\n"
 	)
-	want := "| method | node | participant | client | viewer | operator | audited |\n|---|---|---|---|---|---|---|\n"
+	want := "| method | node | participant | client | viewer | operator | backup | audited |\n|---|---|---|---|---|---|---|---|\n"
 	for _, r := range table {
 		want += "| `" + r.name() + "` |"
 		for _, role := range auth.Roles {

@@ -26,10 +26,11 @@ const (
 	Client      Role = "client"
 	Viewer      Role = "viewer"
 	Operator    Role = "operator"
+	Backup      Role = "backup" // may only take backups
 )
 
 // Roles lists all roles.
-var Roles = []Role{Node, Participant, Client, Viewer, Operator}
+var Roles = []Role{Node, Participant, Client, Viewer, Operator, Backup}
 
 // Named returns the identity with this role and the given name.
 func (r Role) Named(name string) Identity { return Identity{Role: r, Name: name} }
@@ -59,7 +60,7 @@ func (id Identity) String() string { return string(id.Role) + "/" + id.Name }
 func (id Identity) Validate() error {
 	switch {
 	case !slices.Contains(Roles, id.Role):
-		return &fsm.FieldError{Field: "role", Limit: "node, participant, client, viewer or operator", Got: fmt.Sprintf("%q", id.Role)}
+		return &fsm.FieldError{Field: "role", Limit: "node, participant, client, viewer, operator or backup", Got: fmt.Sprintf("%q", id.Role)}
 	case id.Role == Participant:
 		return fsm.CheckParticipant("name", id.Name)
 	}

@@ -111,10 +111,10 @@ func (m *matrix) addCallers() {
 	short, err := m.Client.CreateToken(m.ctx(), &pb.CreateTokenRequest{Identity: "operator/ann", Lifetime: durationpb.New(time.Second)})
 	m.must(short, err)
 	m.must(m.Client.SetGrant(m.ctx(), &pb.Grant{Identity: "client/bank", Participants: []string{"payments"}, IdPrefix: "bank-"}))
-	for _, name := range strings.Fields("node/n1 node/n2 participant/seats participant/payments client/shop client/bank client/ungranted viewer/v operator/ann") {
+	for _, name := range strings.Fields("node/n1 node/n2 participant/seats participant/payments client/shop client/bank client/ungranted viewer/v operator/ann backup/b") {
 		id, _ := auth.ParseIdentity(name)
 		m.callers = append(m.callers, caller{name: name, id: id, certificate: certs.For(id)})
-		if id.Role != auth.Node && id.Role != auth.Participant {
+		if id.Role != auth.Node && id.Role != auth.Participant && id.Role != auth.Backup {
 			m.callers = append(m.callers, caller{name: "token of " + name, id: id, token: m.token(id)})
 		}
 	}

@@ -1,7 +1,7 @@
 package inprocess
 
 import (
-	"errors"
+	"bytes"
 	"os"
 	"path/filepath"
 	"testing"
@@ -13,16 +13,16 @@ import (
 
 // takeBackup takes a backup of a cluster of one node. restore replaces the node's data with it.
 func (env *testEnv) takeBackup() (restore func()) {
-	path, m := filepath.Join(env.dir, "backup"), env.members[0]
+	m := env.members[0]
 	file, err := env.client.Backup(env.ctx())
-	env.must(errors.Join(err, os.WriteFile(path, file, 0o600)))
+	env.must(err)
 	return func() {
 		env.crashNodes()
 		m.cfg.Cluster.DataDir = filepath.Join(env.dir, "restored")
 		env.must(os.RemoveAll(m.cfg.Cluster.DataDir))
-		if _, err := backup.Restore(path, m.cfg.Cluster.DataDir, m.id, "test"); err != nil {
-			env.t.Fatal(err)
-		}
+		state, _, err := backup.Read(bytes.NewReader(file))
+		env.must(err)
+		env.must(backup.Restore(state, m.cfg.Cluster.DataDir, m.id, "test"))
 		env.startNodes()
 		env.leader()
 	}
