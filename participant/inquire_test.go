@@ -3,6 +3,7 @@ package participant_test
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 	"time"
 
@@ -260,5 +261,26 @@ func TestSettledWhileListed(t *testing.T) {
 		f.wantKey(1, 1, false)
 		f.wantMetric(0, "inquiries_total", "answer=COMMIT")
 		f.wantMetric(0, "prepared")
+	})
+}
+
+func TestListPreparedInPages(t *testing.T) {
+	run(t, func(f *fixture) {
+		const prepared = rpc.MaxPreparedPage + 5
+		f.openWithPrepared(prepared)
+		var ids []string
+		for req, more := (&pb.ListPreparedRequest{Participant: "p"}), true; more; req.After = ids[len(ids)-1] {
+			page, err := f.server.ListPrepared(f.Context(), req)
+			f.must(err)
+			if more = page.GetMore(); more && len(page.GetBranches()) != rpc.MaxPreparedPage {
+				f.Fatalf("a page has %d branches", len(page.GetBranches()))
+			}
+			for _, b := range page.GetBranches() {
+				ids = append(ids, b.GetBranch().GetId())
+			}
+		}
+		if len(ids) != prepared || !slices.IsSorted(ids) || len(slices.Compact(ids)) != prepared {
+			f.Errorf("listed %d of %d branches, or not in order", len(ids), prepared)
+		}
 	})
 }
