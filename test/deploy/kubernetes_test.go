@@ -166,6 +166,17 @@ func TestKubernetesRunsACluster(t *testing.T) {
 			probes = append(probes, fmt.Sprintf("%s://%s:%s%s", p.HTTPGet.Scheme, h.ip(host), p.HTTPGet.Port, p.HTTPGet.Path))
 		}
 	}
+	// The kubelet has no certificate and does not verify the server's.
+	kubelet := http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
+	cluster.Eventually(t, cluster.Patience, "a node is not ready, and says what it waits for", func() bool {
+		resp, err := kubelet.Get("https://" + h.ip("concordat-0.concordat") + ":7201/readyz")
+		if err != nil {
+			return false
+		}
+		defer resp.Body.Close()
+		body, _ := io.ReadAll(resp.Body)
+		return resp.StatusCode == http.StatusServiceUnavailable && strings.Contains(string(body), "concordat cluster bootstrap")
+	})
 	job, unnamed := readManifestsOf(t, "bootstrap.yaml", "Job")[""]
 	if !unnamed || len(readManifests(t, "Job")) > 0 {
 		t.Fatal("'kubectl apply' must not be able to run the bootstrap")
@@ -174,15 +185,17 @@ func TestKubernetesRunsACluster(t *testing.T) {
 	args := h.localize("job", data, slices.Collect(maps.Keys(pods)), job.Spec.Template.Spec.Containers[0].Args)
 	shell(t, dir, "concordat "+strings.Join(args, " "))
 	expectCommit(t, dir, h.ip("concordat-0.concordat")+":7001", "seats")
-	// The kubelet has no certificate and does not verify the server's.
-	kubelet := http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
 	for _, url := range probes {
 		cluster.Eventually(t, cluster.Patience, url+" returns 200", func() bool {
 			resp, err := kubelet.Get(url)
 			return err == nil && resp.Body.Close() == nil && resp.StatusCode == http.StatusOK
 		})
 	}
-	// The pods for a restore and a recovery work on one volume.
+	restoreAndRecover(t, h, dir, data)
+}
+
+// restoreAndRecover takes a backup, and runs the commands of restore.yaml and recover.yaml on one new volume.
+func restoreAndRecover(t *testing.T, h *hosts, dir, data string) {
 	commandOf := func(pod string) string {
 		args := readManifestsOf(t, pod+".yaml", "Pod")[pod].Spec.Containers[0].Args
 		return "concordat " + strings.Join(h.localize("volume", data, nil, args), " ")

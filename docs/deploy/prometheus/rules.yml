@@ -44,6 +44,15 @@ groups:
           description: Scrapes of {{ $labels.instance }} have failed for one minute. A three-node cluster cannot tolerate another failure.
           action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatnodedown
+      - alert: ConcordatNodeWaiting
+        expr: concordat_raft_term == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} runs, but has no data.
+          description: The node has waited with an empty data directory for five minutes, so it does not count for the quorum.
+          action: Read what it waits for in its log or at /readyz. Run 'concordat cluster bootstrap' only if the cluster has never existed.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatnodewaiting
       - alert: ConcordatLeaderChanges
         expr: max by (cluster) (increase(concordat_leader_changes_total[15m])) > 4
         for: 1m
