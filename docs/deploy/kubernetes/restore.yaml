@@ -13,7 +13,7 @@ spec:
   containers:
     - name: restore
       image: concordat:local
-      args: ["restore", "/dev/stdin", "--id", "concordat-0", "--data-dir", "/data/node"]
+      args: ["restore", "-", "--id", "concordat-0", "--data-dir", "/data/node"]
       stdin: true
       stdinOnce: true
       securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
