@@ -23,7 +23,7 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	}
 	m.attempts.add(attempt)
 	t := &Txn{
-		ID: id, Attempt: attempt, State: to,
+		ID: id, Submitter: c.GetSubmitter(), Attempt: attempt, State: to,
 		TimeoutMS: c.GetTimeoutMs(), BeginIndex: index, BegunMS: m.entryMS, Branches: branches,
 		MayRepeatLost: m.idsLost && !ProvesNewID(c.GetHasSince(), c.GetSince()),
 	}
@@ -233,7 +233,8 @@ func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 		return m.reject(id, KindExpired, "the id may be older than the generation")
 	}
 	t := &Txn{
-		ID: id, State: to, Refused: true, Acknowledged: c.GetResolved(), BeginIndex: index, DecideIndex: index, FinishIndex: index, BegunMS: m.entryMS,
+		ID: id, Submitter: c.GetSubmitter(), State: to, Refused: true, Acknowledged: c.GetResolved(),
+		BeginIndex: index, DecideIndex: index, FinishIndex: index, BegunMS: m.entryMS,
 		Reason: &Reason{Code: ReasonRequested, Message: Truncate(c.GetMessage(), MaxReasonBytes)},
 	}
 	if c.GetResolved() && c.GetCommit() {

@@ -78,12 +78,12 @@ func finish(id string, a Attempt, settled ...Settled) *fsmpb.Command {
 }
 
 // forget drops the records and the outcomes before these numbers.
-func forget(records, outcomes uint64) *fsmpb.Command {
-	return &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: &fsmpb.Forget{RecordsBefore: records, OutcomesBefore: outcomes}}}
+func forget(upTo, records, outcomes uint64) *fsmpb.Command {
+	return &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: &fsmpb.Forget{Retention: &fsmpb.Retention{UpTo: upTo, Records: records, Outcomes: outcomes}}}}
 }
 
 // forgetAll drops all finished transactions that need no operator.
-func forgetAll() *fsmpb.Command { return forget(math.MaxUint64, math.MaxUint64) }
+func forgetAll() *fsmpb.Command { return forget(math.MaxUint64, 0, 0) }
 
 func refuse(id string) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: &fsmpb.Refuse{Id: id, Message: "asked to"}}}

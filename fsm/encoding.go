@@ -80,13 +80,23 @@ func decodeBegin(encoded string) (id string, beginIndex uint64) {
 	return id, beginIndex
 }
 
-// codeTxn defines the format of a record, in memory and in snapshots. decodeBegin relies on the first two fields.
+// decodeSubmitter decodes only the third field of a record.
+func decodeSubmitter(encoded string) string {
+	c, t := codec.Coder{Buf: []byte(encoded), Reading: true}, Txn{}
+	codec.Text(&c, &t.ID)
+	codec.Number(&c, &t.BeginIndex)
+	codec.Text(&c, &t.Submitter)
+	return t.Submitter
+}
+
+// codeTxn defines the format of a record, in memory and in snapshots. decodeBegin and decodeSubmitter rely on the first three fields.
 //
 // A record has no version. To add a field, encode Refused as bit 0 of a Number instead of as a Bool; old records
 // still decode. Let bit 1 mean that the new field follows. Set it only from the new cluster version on (ADR 0041).
 func codeTxn(c *codec.Coder, t *Txn) {
 	codec.Text(c, &t.ID)
 	codec.Number(c, &t.BeginIndex)
+	codec.Text(c, &t.Submitter)
 	codec.Number(c, &t.DecideIndex)
 	codec.Number(c, &t.FinishIndex)
 	CodeAttempt(c, &t.Attempt)

@@ -24,7 +24,7 @@ func sample() []*fsmpb.Command {
 	return []*fsmpb.Command{
 		establish("n1"), announce("n2"), register("seats"),
 		beginWith("t-1", a, func(c *fsmpb.Begin) { c.Since, c.HasSince = 5, true }, "seats", "payments"),
-		d, abort("t-2", a, VoteNone), finish("t-1", a, SettledDone, HeuristicHazard), forget(3, 2),
+		d, abort("t-2", a, VoteNone), finish("t-1", a, SettledDone, HeuristicHazard), forget(1, 3, 2),
 		refuseSince("t-3", 9), giveUp("t-1", a, "seats"), acknowledge("t-1", a), remove("seats"),
 		setPolicy(samplePolicy(&Policy{})), audit("node/n1", "a", "OK"),
 	}

@@ -3,18 +3,44 @@ package fsm
 import (
 	"crypto/sha256"
 	"encoding/binary"
+	"slices"
+	"strings"
 
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// finishedTxns holds the finished transactions that need no operator, in insertion order. Each has an outcome,
-// which is enough to recognize a repeated id (P8). The newest also have a full record with the same number.
+// finishedTxns holds the finished transactions that need no operator. Each has an outcome, which is enough to
+// recognize a repeated id (P8). The newest are in records. When a record is dropped, its outcome moves to the queue
+// of its submitter, so that one submitter's outcomes can be dropped without those of another (ADR 0051).
 // There can be millions, so both forms are compact and cheap for the garbage collector.
 type finishedTxns struct {
-	outcomes queue[outcome]
-	records  queue[record]
+	records    queue[record]
+	submitters []submitterOutcomes // sorted by submitter; none is empty
 	// forgottenRecord is the highest position of a record that was dropped.
 	forgottenRecord uint64
+}
+
+type submitterOutcomes struct {
+	submitter string
+	queue[outcome]
+}
+
+func (f finishedTxns) clone() finishedTxns {
+	f.records, f.submitters = f.records.clone(), slices.Clone(f.submitters)
+	for i := range f.submitters {
+		f.submitters[i].queue = f.submitters[i].clone()
+	}
+	return f
+}
+
+// largest returns the submitter with the most outcomes, or nil.
+func (f *finishedTxns) largest() (largest *submitterOutcomes) {
+	for i := range f.submitters {
+		if o := &f.submitters[i]; largest == nil || o.len() > largest.len() {
+			largest = o
+		}
+	}
+	return largest
 }
 
 // record is a transaction encoded by encodeTxn.
@@ -23,6 +49,7 @@ type record struct {
 	// that waited for an operator is inserted out of Finish order.
 	position uint64
 	encoded  string
+	outcome
 }
 
 // outcome is the summary of a transaction that outlives its record.
@@ -89,8 +116,8 @@ func (t *Txn) HasContent(d Digest) bool {
 	return t.Refused || t.Digest() == d
 }
 
-// outcomeIndex maps id hashes to outcome numbers modulo 2^32. It uses the first 4 bytes of the hash as the key,
-// and the whole hash if that prefix is already in use.
+// outcomeIndex maps id hashes to their numbers in a queue, modulo 2^32. It uses the first 4 bytes of the hash as the
+// key, and the whole hash if that prefix is already in use. To save memory, it does not say in which queue.
 type outcomeIndex struct {
 	byPrefix map[uint32]uint32
 	byHash   map[idHash]uint32
@@ -110,33 +137,27 @@ func (x *outcomeIndex) add(id idHash, number uint64) {
 	}
 }
 
-func (x *outcomeIndex) remove(id idHash, number uint64) {
-	if at, ok := x.byPrefix[id.prefix()]; ok && at == uint32(number) {
-		delete(x.byPrefix, id.prefix())
-	} else {
+// remove removes an id that was added.
+func (x *outcomeIndex) remove(id idHash) {
+	if _, ok := x.byHash[id]; ok {
 		delete(x.byHash, id)
+	} else {
+		delete(x.byPrefix, id.prefix())
 	}
 }
 
-// findFinished returns the number of a finished transaction.
-func (m *Machine) findFinished(id string) (number uint64, ok bool) {
-	hash, first := hashID(id), m.finished.outcomes.first
-	if at, ok := m.byID.byPrefix[hash.prefix()]; ok {
-		number = first + uint64(at-uint32(first))
-		if m.finished.outcomes.at(number).id == hash {
-			return number, true
-		}
+// find returns the number of an id. If the id is unknown, it may return that of another.
+func (x *outcomeIndex) find(id idHash) (number uint32, ok bool) {
+	if number, ok = x.byHash[id]; !ok {
+		number, ok = x.byPrefix[id.prefix()]
 	}
-	at, ok := m.byID.byHash[hash]
-	return first + uint64(at-uint32(first)), ok
+	return number, ok
 }
 
 func (m *Machine) addFinished(t *Txn) {
 	f := &m.finished
-	r := record{position: max(t.FinishIndex, f.lastPosition()), encoded: encodeTxn(t)}
-	o := newOutcome(t)
-	m.byID.add(o.id, f.outcomes.end)
-	f.outcomes.add(o)
+	r := record{position: max(t.FinishIndex, f.lastPosition()), encoded: encodeTxn(t), outcome: newOutcome(t)}
+	m.byID.add(r.id, f.records.end)
 	f.records.add(r)
 }
 
@@ -153,54 +174,91 @@ func (m *Machine) TxnOrOutcome(id string) *Txn {
 	if t := m.txns[id]; t != nil {
 		return t
 	}
-	n, ok := m.findFinished(id)
-	switch {
-	case !ok:
+	hash := hashID(id)
+	number, ok := m.byID.find(hash)
+	if !ok {
 		return nil
-	case n < m.finished.records.first:
-		return m.finished.outcomes.at(n).txn(id)
 	}
-	return decodeTxn(m.finished.records.at(n).encoded)
+	if r := m.finished.records.find(number); r != nil && r.id == hash {
+		return decodeTxn(r.encoded)
+	}
+	for i := range m.finished.submitters {
+		if o := m.finished.submitters[i].find(number); o != nil && o.id == hash {
+			return o.txn(id)
+		}
+	}
+	return nil
 }
 
-// forgetBatch limits the transactions that one Forget drops, to a few milliseconds of work.
+// forgetBatch limits the records, and the outcomes, that one Forget drops, to a few milliseconds of work.
 const forgetBatch = 4096
 
 // NextForget returns the next command that enforces retention, or nil if there is nothing to drop. It drops
 // transactions that finished at or before index upTo, and retains at most the given number of full records plus
 // the given number of older outcomes. full reports that the batch is full, so another may be needed.
 func (m *Machine) NextForget(upTo uint64, records, outcomes int) (c *fsmpb.Forget, full bool) {
-	f := &m.finished
-	c = &fsmpb.Forget{OutcomesBefore: f.outcomes.first, RecordsBefore: f.records.first}
-	for n := 0; c.OutcomesBefore < f.outcomes.end && n < forgetBatch; n++ {
-		kept := int(f.outcomes.end - c.OutcomesBefore)
-		if f.outcomes.at(c.OutcomesBefore).finishIndex() > upTo && kept <= records+outcomes {
-			break
+	f, old := &m.finished, 0
+	for n := f.records.first; n < f.records.end && old < forgetBatch && f.records.at(n).finishIndex() <= upTo; n++ {
+		old++
+	}
+	for _, o := range f.submitters {
+		for n := o.first; n < o.end && old < forgetBatch && o.at(n).finishIndex() <= upTo; n++ {
+			old++
 		}
-		c.OutcomesBefore++
 	}
-	if excess := f.records.len() - records; excess > 0 {
-		c.RecordsBefore += uint64(min(excess, forgetBatch))
-	}
-	dropped := max(c.OutcomesBefore-f.outcomes.first, c.RecordsBefore-f.records.first)
-	if dropped == 0 {
+	due := old + max(0, f.records.len()-records) + max(0, m.OutcomeCount()-outcomes)
+	if due == 0 {
 		return nil, false
 	}
-	return c, dropped == forgetBatch
+	return &fsmpb.Forget{Retention: &fsmpb.Retention{UpTo: upTo, Records: uint64(records), Outcomes: uint64(outcomes)}}, due >= forgetBatch
 }
 
-// applyForget drops the oldest records and outcomes (P8). Dropping an outcome also drops its record.
-func (m *Machine) applyForget(c *fsmpb.Forget) {
-	m.idsLost = m.idsLost && c.GetLostIdsBefore() != m.generation
+// applyForget drops the oldest records, and then outcomes: first the old ones, then those of the largest submitter (P8).
+// So a submitter loses a young outcome only while no other submitter has more.
+func (m *Machine) applyForget(forget *fsmpb.Forget) {
+	m.idsLost = m.idsLost && forget.GetLostIdsBefore() != m.generation
+	f, c := &m.finished, forget.GetRetention()
+	if c == nil {
+		return
+	}
+	for n := 0; n < forgetBatch && f.records.len() > 0; n++ {
+		if uint64(f.records.len()) <= c.GetRecords() && f.records.at(f.records.first).finishIndex() > c.GetUpTo() {
+			break
+		}
+		m.dropRecord()
+	}
+	batch := forgetBatch
+	for i := range f.submitters {
+		for o := &f.submitters[i]; batch > 0 && o.len() > 0 && o.at(o.first).finishIndex() <= c.GetUpTo(); batch-- {
+			m.dropOutcome(o)
+		}
+	}
+	for count := uint64(m.OutcomeCount()); batch > 0 && count > c.GetOutcomes(); batch, count = batch-1, count-1 {
+		m.dropOutcome(f.largest())
+	}
+	f.submitters = slices.DeleteFunc(f.submitters, func(o submitterOutcomes) bool { return o.len() == 0 })
+}
+
+// dropRecord drops the oldest record and gives its outcome to its submitter.
+func (m *Machine) dropRecord() {
 	f := &m.finished
-	for f.records.len() > 0 && f.records.first < max(c.GetRecordsBefore(), c.GetOutcomesBefore()) {
-		f.forgottenRecord = f.records.at(f.records.first).position
-		f.records.drop()
+	r := f.records.at(f.records.first)
+	submitter := decodeSubmitter(r.encoded)
+	i, found := slices.BinarySearchFunc(f.submitters, submitter, func(o submitterOutcomes, submitter string) int { return strings.Compare(o.submitter, submitter) })
+	if !found {
+		f.submitters = slices.Insert(f.submitters, i, submitterOutcomes{submitter: submitter})
 	}
-	for f.outcomes.len() > 0 && f.outcomes.first < c.GetOutcomesBefore() {
-		o := f.outcomes.at(f.outcomes.first)
-		m.forgottenFinish = max(m.forgottenFinish, o.finishIndex())
-		m.byID.remove(o.id, f.outcomes.first)
-		f.outcomes.drop()
-	}
+	m.byID.remove(r.id)
+	m.byID.add(r.id, f.submitters[i].end)
+	f.submitters[i].add(r.outcome)
+	f.forgottenRecord = r.position
+	f.records.drop()
+}
+
+// dropOutcome drops the oldest outcome of a submitter.
+func (m *Machine) dropOutcome(of *submitterOutcomes) {
+	o := of.at(of.first)
+	m.forgottenFinish = max(m.forgottenFinish, o.finishIndex())
+	m.byID.remove(o.id)
+	of.drop()
 }

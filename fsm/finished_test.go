@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
 // After a record is dropped, its id, content and outcome are still recognized until the outcome is dropped too.
@@ -22,7 +24,8 @@ func TestFinishedAreForgotten(t *testing.T) {
 		records[id] = f.m.Txn(id)
 	}
 	finish := records["committed"].FinishIndex
-	f.accept(forget(4, 0))
+	f.accept(forget(0, 0, 4))
+	f.accept(&fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: &fsmpb.Forget{}}}) // drops nothing
 	check := func() {
 		t.Helper()
 		for id, want := range records {
@@ -53,7 +56,7 @@ func TestFinishedAreForgotten(t *testing.T) {
 	f.m = roundTrip(t, f.m)
 	check()
 
-	f.accept(forget(0, 1))
+	f.accept(forget(0, 0, 3))
 	if f.m.TxnOrOutcome("committed") != nil || f.m.ForgottenFinish() != finish {
 		t.Error("a dropped outcome is still known")
 	}
@@ -72,28 +75,27 @@ func TestNextForget(t *testing.T) {
 		index = append(index, f.m.Txn(id).FinishIndex)
 	}
 	for _, test := range []struct {
-		upTo                          uint64
-		records, outcomes             int
-		recordsBefore, outcomesBefore uint64
-		recordsLeft, allLeft          int
+		upTo                 uint64
+		records, outcomes    int
+		recordsLeft, allLeft int
 	}{
-		{0, 5, 0, 0, 0, 5, 5},
-		{0, 9, 9, 0, 0, 5, 5},
-		{index[1], 9, 9, 0, 2, 3, 3},
-		{0, 2, 9, 3, 0, 2, 5},
-		{0, 2, 1, 3, 2, 2, 3},
-		{0, 2, 0, 3, 3, 2, 2},
-		{index[3], 3, 9, 2, 4, 1, 1},
-		{index[4], 0, 0, 5, 5, 0, 0},
+		{0, 5, 0, 5, 5},
+		{0, 9, 9, 5, 5},
+		{index[1], 9, 9, 3, 3},
+		{0, 2, 9, 2, 5},
+		{0, 2, 1, 2, 3},
+		{0, 2, 0, 2, 2},
+		{index[3], 3, 9, 1, 1},
+		{index[4], 0, 0, 0, 0},
 	} {
 		t.Run(fmt.Sprint(test.upTo, test.records, test.outcomes), func(t *testing.T) {
 			c, full := f.m.NextForget(test.upTo, test.records, test.outcomes)
-			if c.GetRecordsBefore() != test.recordsBefore || c.GetOutcomesBefore() != test.outcomesBefore || full {
+			if (c == nil) != (test.recordsLeft == 5) || full {
 				t.Errorf("%v, %v", c, full)
 			}
 			m := roundTrip(t, f.m)
 			for range 2 { // it may be applied twice
-				if _, err := m.Apply(f.index+1, 1, encode(t, 1, forget(c.GetRecordsBefore(), c.GetOutcomesBefore()))); err != nil {
+				if _, err := m.Apply(f.index+1, 1, encode(t, 1, forget(test.upTo, uint64(test.records), uint64(test.outcomes)))); err != nil {
 					t.Fatal(err)
 				}
 				if err := checkDerived(m); err != nil || m.FinishedCount() != test.recordsLeft || m.FinishedCount()+m.OutcomeCount() != test.allLeft {
@@ -125,11 +127,58 @@ func TestManyFinished(t *testing.T) {
 				t.Fatalf("%d dropped, %d is %v", dropped, i, x)
 			}
 		}
-		c, full := m.NextForget(uint64(dropped+n/3), n, n)
-		for ; full; c, full = m.NextForget(uint64(dropped+n/3), n, n) {
+		enforce(m, uint64(dropped+n/3), n/6, n)
+	}
+}
+
+// enforce applies Forget commands as a leader does.
+func enforce(m *Machine, upTo uint64, records, outcomes int) {
+	for more := true; more; {
+		var c *fsmpb.Forget
+		if c, more = m.NextForget(upTo, records, outcomes); c != nil {
 			m.applyForget(c)
 		}
-		m.applyForget(c)
+	}
+}
+
+// A submitter alone may use all outcomes. It loses a young one only while no other submitter has more, whoever came first.
+func TestSubmittersShareTheOutcomes(t *testing.T) {
+	const records, outcomes = 10, 100
+	f, count := newFixture(t), map[string]int{}
+	add := func(submitter string, n int) {
+		for range n {
+			c := refuse(fmt.Sprint(submitter, count[submitter]))
+			c.GetRefuse().Submitter = submitter
+			f.accept(c)
+			count[submitter]++
+		}
+		enforce(f.m, 0, records, outcomes)
+		f.m = roundTrip(t, f.m)
+		must(t, checkDerived(f.m))
+	}
+	expect := func(submitter string, newest int) {
+		t.Helper()
+		for i := range count[submitter] {
+			if known := f.m.TxnOrOutcome(fmt.Sprint(submitter, i)) != nil; known != (i >= count[submitter]-newest) {
+				t.Fatalf("id %d of %s, of which the newest %d should be known: known is %t", i, submitter, newest, known)
+			}
+		}
+	}
+	add("ann", 300)
+	expect("ann", records+outcomes)
+	add("bob", 40)
+	expect("bob", 40)
+	add("ann", 1000)
+	expect("bob", 40)
+	expect("ann", records+outcomes-40)
+	if f.m.LargestSubmitter() != "ann" {
+		t.Errorf("the largest submitter is %q", f.m.LargestSubmitter())
+	}
+	add("bob", 1000)
+	expect("ann", outcomes/2)
+	expect("bob", records+outcomes/2)
+	if enforce(f.m, f.index, records, outcomes); len(f.m.finished.submitters) > 0 {
+		t.Error("submitters without outcomes are kept")
 	}
 }
 

@@ -252,20 +252,24 @@ func checkDerived(m *Machine) error {
 
 // checkFinished checks that outcomes, their index and records agree, and that positions never decrease.
 func checkFinished(m *Machine) error {
-	o, r := &m.finished.outcomes, &m.finished.records
-	if o.end != r.end || o.first > r.first || len(m.byID.byPrefix)+len(m.byID.byHash) != o.len() {
-		return fmt.Errorf("outcomes %d to %d, records %d to %d, %d in the index", o.first, o.end, r.first, r.end, len(m.byID.byPrefix)+len(m.byID.byHash))
+	r := &m.finished.records
+	if indexed := len(m.byID.byPrefix) + len(m.byID.byHash); indexed != r.len()+m.OutcomeCount() {
+		return fmt.Errorf("%d outcomes, %d records, %d in the index", m.OutcomeCount(), r.len(), indexed)
 	}
-	for n := o.first; n < o.end; n++ {
-		id := o.at(n).id
-		if at, ok := m.byID.byHash[id]; (!ok || at != uint32(n)) && m.byID.byPrefix[id.prefix()] != uint32(n) {
-			return fmt.Errorf("outcome %d is not in the index", n)
+	for i, o := range m.finished.submitters {
+		if o.len() == 0 || i > 0 && m.finished.submitters[i-1].submitter >= o.submitter {
+			return fmt.Errorf("submitter %q is empty or out of order", o.submitter)
+		}
+		for n := o.first; n < o.end; n++ {
+			if at, ok := m.byID.find(o.at(n).id); !ok || at != uint32(n) {
+				return fmt.Errorf("outcome %d of %q is not in the index", n, o.submitter)
+			}
 		}
 	}
 	last := m.finished.forgottenRecord
 	for n := r.first; n < r.end; n++ {
 		x := decodeTxn(r.at(n).encoded)
-		if position := r.at(n).position; position < last || position < x.FinishIndex || o.at(n).id != hashID(x.ID) || x.NeedsOperator() {
+		if position := r.at(n).position; position < last || position < x.FinishIndex || r.at(n).id != hashID(x.ID) || x.NeedsOperator() {
 			return fmt.Errorf("record %d at position %d after %d: %+v", n, position, last, x)
 		}
 		last = r.at(n).position

@@ -22,7 +22,7 @@ func FuzzApply(f *testing.F) {
 		f.Add(encode(f, 2,
 			commit(id, x.Attempt, make([]Vote, n)...), abort(id, x.Attempt, make([]Vote, n)...),
 			giveUp(id, x.Attempt, "a"), finish(id, x.Attempt, []Settled{1, 2, 3}[:n]...),
-			acknowledge(id, x.Attempt), forget(1, 2), begin(id, Attempt{1, 2, 9}, "a"),
+			acknowledge(id, x.Attempt), forget(0, 1, 2), begin(id, Attempt{1, 2, 9}, "a"),
 		)[entryHeader:])
 	}
 	f.Add(encode(f, 2, remove("a"), begin("new", Attempt{1, 2, 7}, "a"), register("a"), refuse("new"))[entryHeader:])

@@ -37,7 +37,7 @@ func TestSnapshotListPages(t *testing.T) {
 			if !live {
 				delete(s.txns, id)
 				finish := txn.BeginIndex + rapid.Uint64Range(0, 2).Draw(t, "duration")
-				s.finished.records.add(record{max(finish, s.finished.lastPosition()), encodeTxn(txn)})
+				s.finished.records.add(record{position: max(finish, s.finished.lastPosition()), encoded: encodeTxn(txn)})
 			}
 			if txn.Refused && (live || !onlyLive) {
 				want = append(want, txn)
@@ -76,7 +76,7 @@ func TestSnapshotListPages(t *testing.T) {
 func TestSnapshotListStopsEarly(t *testing.T) {
 	s := &Snapshot{}
 	for i := range uint64(10_000) {
-		s.finished.records.add(record{i + 1, encodeTxn(&Txn{ID: fmt.Sprint("t-", i), BeginIndex: i})})
+		s.finished.records.add(record{position: i + 1, encoded: encodeTxn(&Txn{ID: fmt.Sprint("t-", i), BeginIndex: i})})
 	}
 	query := ListQuery{Order: NewestFirst, Limit: 5, Match: func(*Txn) bool { return true }}
 	if n := testing.AllocsPerRun(1, func() { _, _, _ = s.List(query) }); n > 1000 {

@@ -55,8 +55,13 @@ func New() *Machine {
 // newMachine builds the indexes and counts for s.
 func newMachine(s state) *Machine {
 	m := &Machine{state: s, byID: newOutcomeIndex(), unsettled: map[string]int{}}
-	for n := s.finished.outcomes.first; n < s.finished.outcomes.end; n++ {
-		m.byID.add(s.finished.outcomes.at(n).id, n)
+	for n := s.finished.records.first; n < s.finished.records.end; n++ {
+		m.byID.add(s.finished.records.at(n).id, n)
+	}
+	for _, o := range s.finished.submitters {
+		for n := o.first; n < o.end; n++ {
+			m.byID.add(o.at(n).id, n)
+		}
 	}
 	for _, t := range s.txns {
 		m.count(t, 1)

@@ -102,7 +102,7 @@ func drawForget(t *rapid.T, m *Machine) *fsmpb.Command {
 	if c, _ := m.NextForget(rapid.Uint64Range(0, m.Index()).Draw(t, "up to"), rapid.IntRange(0, 3).Draw(t, "records"), rapid.IntRange(0, 3).Draw(t, "outcomes")); c != nil {
 		return &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: c}}
 	}
-	return forget(rapid.Uint64Range(0, 5).Draw(t, "records before"), rapid.Uint64Range(0, 5).Draw(t, "outcomes before"))
+	return forget(0, rapid.Uint64Range(0, 5).Draw(t, "records"), rapid.Uint64Range(0, 5).Draw(t, "outcomes"))
 }
 
 // replicas are three machines that apply the same log. The third is sometimes restored from its snapshot.

@@ -69,7 +69,20 @@ func (m *Machine) FinishedCount() int {
 }
 
 // OutcomeCount counts finished transactions of which only the outcome is retained.
-func (m *Machine) OutcomeCount() int { return m.finished.outcomes.len() - m.finished.records.len() }
+func (m *Machine) OutcomeCount() (count int) {
+	for i := range m.finished.submitters {
+		count += m.finished.submitters[i].len()
+	}
+	return count
+}
+
+// LargestSubmitter returns the submitter that has the most of them, or "".
+func (m *Machine) LargestSubmitter() string {
+	if o := m.finished.largest(); o != nil {
+		return o.submitter
+	}
+	return ""
+}
 
 // LastFinish returns the Finish index of the newest finished transaction, forgotten or not.
 func (m *Machine) LastFinish() uint64 { return max(m.finished.lastPosition(), m.forgottenFinish) }

@@ -18,6 +18,14 @@ func (q *queue[T]) at(number uint64) *T {
 	return &q.blocks[number/blockLen-q.first/blockLen][number%blockLen]
 }
 
+// find returns the element with the given number modulo 2^32, or nil.
+func (q *queue[T]) find(number uint32) *T {
+	if n := q.first + uint64(number-uint32(q.first)); n < q.end {
+		return q.at(n)
+	}
+	return nil
+}
+
 func (q *queue[T]) add(v T) {
 	if len(q.blocks) == 0 || q.end%blockLen == 0 {
 		q.blocks = append(q.blocks, make([]T, q.end%blockLen))

@@ -36,7 +36,7 @@ type Snapshot struct{ state }
 func (m *Machine) Snapshot() *Snapshot {
 	s := m.state
 	s.nodes, s.participants, s.txns = maps.Clone(m.nodes), maps.Clone(m.participants), maps.Clone(m.txns)
-	s.finished.outcomes, s.finished.records = m.finished.outcomes.clone(), m.finished.records.clone()
+	s.finished = m.finished.clone()
 	s.attempts, s.audit = m.attempts.clone(), slices.Clone(m.audit)
 	return &Snapshot{s}
 }
@@ -66,7 +66,7 @@ func codeState(c *codec.Coder, s *state) {
 	codec.List(c, &s.attempts.terms, codeAttempts)
 	codeMap(c, &s.txns, func(t *Txn) string { return t.ID }, codeTxn)
 	codec.Number(c, &s.finished.forgottenRecord)
-	codeQueue(c, &s.finished.outcomes, codeOutcome)
+	codec.List(c, &s.finished.submitters, codeSubmitter)
 	codeQueue(c, &s.finished.records, codeRecord)
 }
 
@@ -89,6 +89,11 @@ func codeAttempts(c *codec.Coder, t *termAttempts) {
 	})
 }
 
+func codeSubmitter(c *codec.Coder, o *submitterOutcomes) {
+	codec.Text(c, &o.submitter)
+	codeQueue(c, &o.queue, codeOutcome)
+}
+
 func codeOutcome(c *codec.Coder, o *outcome) {
 	c.Raw(o.id[:])
 	c.Raw(o.content[:])
@@ -99,6 +104,7 @@ func codeOutcome(c *codec.Coder, o *outcome) {
 func codeRecord(c *codec.Coder, r *record) {
 	codec.Number(c, &r.position)
 	codec.Text(c, &r.encoded)
+	codeOutcome(c, &r.outcome)
 }
 
 // WriteTo streams the snapshot.

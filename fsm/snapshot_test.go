@@ -28,7 +28,7 @@ func full(t testing.TB) *fixture {
 	f.accept(c)
 	f.accept(giveUp("x-results", a, "c"))
 	f.accept(finish("x-hazard", f.advance("x-hazard", Committing), HeuristicHazard, SettledDone))
-	f.accept(forget(2, 1))
+	f.accept(forget(0, 2, 1))
 	f.accept(remove("b")) // drains
 	f.apply(registerWith("c", incarnation("c-2")))
 	f.accept(setPolicy(samplePolicy(f.m.Policy())))

@@ -87,8 +87,10 @@ type Reason struct {
 
 // Txn is the record of a transaction. It is immutable once stored (I5).
 type Txn struct {
-	ID      string
-	Attempt Attempt
+	ID string
+	// Submitter is the identity that first submitted or aborted the id. The transaction counts against its shares (ADR 0051).
+	Submitter string
+	Attempt   Attempt
 	// First is the first attempt; nil if the transaction was never restarted.
 	First *Attempt
 	State State

@@ -84,7 +84,7 @@ func Serve(ctx context.Context, s Service) (err error) {
 	defer server.Close()
 	g := rpc.NewServer(rpc.ServerOptions{
 		Credentials: s.Credentials, Logger: s.Logger.Named("rpc"),
-		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, s.Guard.Unary},
+		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, s.Guard.Unary, access.Quotas()},
 		StreamInterceptors: []grpc.StreamServerInterceptor{s.Guard.Stream},
 	})
 	pb.RegisterParticipantServer(g, server)

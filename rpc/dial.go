@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	// MaxRequestBytes limits a request. It is well above the 256 KiB of payload that a transaction may have.
-	MaxRequestBytes = 4 << 20
+	// MaxRequestBytes limits a request. The largest valid one reads 1,000 keys of 1 KiB.
+	MaxRequestBytes = 1 << 20
 	// MaxResponseBytes limits a response. It is well above 64 results of 64 KiB.
 	MaxResponseBytes = 8 << 20
 

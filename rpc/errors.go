@@ -53,6 +53,13 @@ func FieldErrorf(field, limit, format string, args ...any) *Error {
 	return fieldError(&fsm.FieldError{Field: field, Limit: limit, Got: fmt.Sprintf(format, args...)})
 }
 
+// QuotaError returns the OVERLOADED error for the refusal of a limit.Quota.
+func QuotaError(refusal error) *Error {
+	e := Errorf(ReasonOverloaded, "%w; try again later, with fewer at a time", refusal)
+	e.RetryAfter = 250 * time.Millisecond
+	return e
+}
+
 func fieldError(fe *fsm.FieldError) *Error {
 	return &Error{Reason: ReasonInvalidArgument, Message: fe.Error(), Field: fe.Field, Limit: fe.Limit, cause: fe}
 }

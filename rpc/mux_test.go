@@ -228,10 +228,10 @@ func TestSlowReaderGetsBackpressure(t *testing.T) {
 		return int64(m.HeapAlloc)
 	}
 	withServer(t, func(f *fixture) {
-		const frames = 128 // of 1 MiB; each response repeats the unknown method
+		const frames = 128 // of 512 KiB; each response repeats the unknown method
 		stream, before, sent := f.openStream(), heap(), new(atomic.Int64)
 		go func() {
-			frame := &pb.CallFrame{Calls: slices.Repeat([]*pb.CarriedCall{{Number: 1 << 21, Method: strings.Repeat("x", 1<<10)}}, 1<<10)}
+			frame := &pb.CallFrame{Calls: slices.Repeat([]*pb.CarriedCall{{Number: 1 << 21, Method: strings.Repeat("x", 128)}}, 4<<10)}
 			for sent.Load() < frames && stream.Send(frame) == nil {
 				sent.Add(1)
 			}
@@ -286,11 +286,10 @@ func TestMalformedFrame(t *testing.T) {
 		stream, frame := f.openStream(), &pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: pb.Participant_Prepare_FullMethodName}}}
 		frame.ProtoReflect().SetUnknown([]byte{0x0a, 0x02, 0x08}) // a truncated second call
 		f.expectCode(stream.Send(frame), codes.OK)
-		_, err := stream.Recv()
+		_, err := stream.Recv() // the response to the first call
+		f.expectCode(err, codes.OK)
+		_, err = stream.Recv()
 		f.expectCode(err, codes.InvalidArgument)
-		if f.multiplexed.Load() != 1 {
-			f.Error("a call of the truncated frame was served")
-		}
 	})
 }
 

@@ -40,7 +40,7 @@ const (
 	ReasonParticipantUnknown ErrorReason = "PARTICIPANT_UNKNOWN"
 	// ReasonParticipantDraining: the participant is being removed and accepts no new branches.
 	ReasonParticipantDraining ErrorReason = "PARTICIPANT_DRAINING"
-	// ReasonOverloaded: a queue or limit is full; RetryAfter is a hint.
+	// ReasonOverloaded: a queue is full, or the caller has reached its share of a limit; RetryAfter is a hint.
 	ReasonOverloaded ErrorReason = "OVERLOADED"
 	// ReasonDiskReserve: the disk is nearly full; new work is rejected until space is freed.
 	ReasonDiskReserve ErrorReason = "DISK_RESERVE"

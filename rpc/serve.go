@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/mux"
@@ -57,13 +58,12 @@ func NewServer(o ServerOptions) *Server {
 		o.Health = health.NewServer()
 	}
 	interceptor := chain(recoverUnary(o.Logger), o.Interceptors...)
-	opts := append(limit.GRPC(o.Credentials.GRPC(auth.Identity{})),
+	opts := append(limit.GRPC(o.Credentials.GRPC(auth.Identity{}), mux.Codec),
 		grpc.MaxConcurrentStreams(DefaultMaxStreams),
 		grpc.MaxRecvMsgSize(MaxRequestBytes),
 		grpc.MaxSendMsgSize(MaxResponseBytes),
 		grpc.StaticStreamWindowSize(windowBytes),
 		grpc.StaticConnWindowSize(windowBytes),
-		grpc.ForceServerCodecV2(mux.Codec),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: clientPingInterval, PermitWithoutStream: true,
 		}),
@@ -85,7 +85,7 @@ func NewServer(o ServerOptions) *Server {
 
 // RegisterService implements grpc.ServiceRegistrar. Call it before Serve.
 func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	s.Server.RegisterService(desc, impl)
+	s.Server.RegisterService(limit.Service(*desc), impl)
 	s.mux.RegisterService(desc, impl)
 }
 
@@ -133,12 +133,17 @@ func recoverStream(log hclog.Logger) grpc.StreamServerInterceptor {
 	}
 }
 
-// wireError is like FromError, but returns an untyped nil for nil.
+// maxMessageBytes limits the message of an error, which may quote a request.
+const maxMessageBytes = 8 << 10
+
+// wireError is like FromError, but returns an untyped nil for nil, and truncates the message.
 func wireError(err error) error {
 	if err == nil {
 		return nil
 	}
-	return FromError(err)
+	e := *FromError(err)
+	e.Message = fsm.Truncate(e.Message, maxMessageBytes)
+	return &e
 }
 
 func recoverPanic(log hclog.Logger, method string, err *error) {

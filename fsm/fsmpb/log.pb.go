@@ -712,11 +712,13 @@ type Begin struct {
 	Id      string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Attempt *Attempt               `protobuf:"bytes,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// digest is the content digest. If empty, it is computed from the branches.
-	Digest        []byte         `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"`
-	Since         uint64         `protobuf:"varint,5,opt,name=since,proto3" json:"since,omitempty"`
-	HasSince      bool           `protobuf:"varint,6,opt,name=has_since,json=hasSince,proto3" json:"has_since,omitempty"`
-	TimeoutMs     uint32         `protobuf:"varint,7,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	Branches      []*BeginBranch `protobuf:"bytes,8,rep,name=branches,proto3" json:"branches,omitempty"`
+	Digest    []byte         `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"`
+	Since     uint64         `protobuf:"varint,5,opt,name=since,proto3" json:"since,omitempty"`
+	HasSince  bool           `protobuf:"varint,6,opt,name=has_since,json=hasSince,proto3" json:"has_since,omitempty"`
+	TimeoutMs uint32         `protobuf:"varint,7,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	Branches  []*BeginBranch `protobuf:"bytes,8,rep,name=branches,proto3" json:"branches,omitempty"`
+	// submitter is the identity that submitted the transaction.
+	Submitter     string `protobuf:"bytes,9,opt,name=submitter,proto3" json:"submitter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -798,6 +800,13 @@ func (x *Begin) GetBranches() []*BeginBranch {
 		return x.Branches
 	}
 	return nil
+}
+
+func (x *Begin) GetSubmitter() string {
+	if x != nil {
+		return x.Submitter
+	}
+	return ""
 }
 
 // Restart gives an undecided transaction a new attempt after a conflict (P12).
@@ -1129,13 +1138,11 @@ func (x *Finish) GetSettled() []uint32 {
 	return nil
 }
 
-// Forget drops finished transactions, which are numbered in the order in which they finished.
+// Forget drops one batch of the finished transactions that the retention does not cover.
 type Forget struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Full records below this number are dropped; their outcomes remain.
-	RecordsBefore uint64 `protobuf:"varint,1,opt,name=records_before,json=recordsBefore,proto3" json:"records_before,omitempty"`
-	// Records and outcomes below this number are dropped.
-	OutcomesBefore uint64 `protobuf:"varint,2,opt,name=outcomes_before,json=outcomesBefore,proto3" json:"outcomes_before,omitempty"`
+	// If it is unset, no transaction is dropped.
+	Retention *Retention `protobuf:"bytes,1,opt,name=retention,proto3" json:"retention,omitempty"`
 	// If this is the current generation, the ids that earlier ones may have committed count as forgotten.
 	LostIdsBefore uint32 `protobuf:"varint,9,opt,name=lost_ids_before,json=lostIdsBefore,proto3" json:"lost_ids_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1172,23 +1179,79 @@ func (*Forget) Descriptor() ([]byte, []int) {
 	return file_log_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *Forget) GetRecordsBefore() uint64 {
+func (x *Forget) GetRetention() *Retention {
 	if x != nil {
-		return x.RecordsBefore
+		return x.Retention
 	}
-	return 0
-}
-
-func (x *Forget) GetOutcomesBefore() uint64 {
-	if x != nil {
-		return x.OutcomesBefore
-	}
-	return 0
+	return nil
 }
 
 func (x *Forget) GetLostIdsBefore() uint32 {
 	if x != nil {
 		return x.LostIdsBefore
+	}
+	return 0
+}
+
+type Retention struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Transactions that finished at or before this index are dropped.
+	UpTo uint64 `protobuf:"varint,1,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
+	// Of the others, this many keep their full record.
+	Records uint64 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
+	// This many more keep their outcome. The submitter that has the most loses its oldest.
+	Outcomes      uint64 `protobuf:"varint,3,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Retention) Reset() {
+	*x = Retention{}
+	mi := &file_log_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Retention) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Retention) ProtoMessage() {}
+
+func (x *Retention) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Retention.ProtoReflect.Descriptor instead.
+func (*Retention) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Retention) GetUpTo() uint64 {
+	if x != nil {
+		return x.UpTo
+	}
+	return 0
+}
+
+func (x *Retention) GetRecords() uint64 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
+func (x *Retention) GetOutcomes() uint64 {
+	if x != nil {
+		return x.Outcomes
 	}
 	return 0
 }
@@ -1201,15 +1264,17 @@ type Refuse struct {
 	HasSince bool                   `protobuf:"varint,3,opt,name=has_since,json=hasSince,proto3" json:"has_since,omitempty"`
 	Message  string                 `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	// resolved: the outcome is an operator's decision about a lost transaction. Only then may it be commit.
-	Resolved      bool `protobuf:"varint,9,opt,name=resolved,proto3" json:"resolved,omitempty"`
-	Commit        bool `protobuf:"varint,10,opt,name=commit,proto3" json:"commit,omitempty"`
+	Resolved bool `protobuf:"varint,9,opt,name=resolved,proto3" json:"resolved,omitempty"`
+	Commit   bool `protobuf:"varint,10,opt,name=commit,proto3" json:"commit,omitempty"`
+	// submitter is the identity that aborted the id.
+	Submitter     string `protobuf:"bytes,15,opt,name=submitter,proto3" json:"submitter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Refuse) Reset() {
 	*x = Refuse{}
-	mi := &file_log_proto_msgTypes[15]
+	mi := &file_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1221,7 +1286,7 @@ func (x *Refuse) String() string {
 func (*Refuse) ProtoMessage() {}
 
 func (x *Refuse) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[15]
+	mi := &file_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1234,7 +1299,7 @@ func (x *Refuse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refuse.ProtoReflect.Descriptor instead.
 func (*Refuse) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{15}
+	return file_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Refuse) GetId() string {
@@ -1279,6 +1344,13 @@ func (x *Refuse) GetCommit() bool {
 	return false
 }
 
+func (x *Refuse) GetSubmitter() string {
+	if x != nil {
+		return x.Submitter
+	}
+	return ""
+}
+
 // Resolve records an operator's manual resolution of a decided transaction.
 type Resolve struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -1295,7 +1367,7 @@ type Resolve struct {
 
 func (x *Resolve) Reset() {
 	*x = Resolve{}
-	mi := &file_log_proto_msgTypes[16]
+	mi := &file_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1307,7 +1379,7 @@ func (x *Resolve) String() string {
 func (*Resolve) ProtoMessage() {}
 
 func (x *Resolve) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[16]
+	mi := &file_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1320,7 +1392,7 @@ func (x *Resolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolve.ProtoReflect.Descriptor instead.
 func (*Resolve) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{16}
+	return file_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Resolve) GetId() string {
@@ -1369,7 +1441,7 @@ type SetPolicy struct {
 
 func (x *SetPolicy) Reset() {
 	*x = SetPolicy{}
-	mi := &file_log_proto_msgTypes[17]
+	mi := &file_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1381,7 +1453,7 @@ func (x *SetPolicy) String() string {
 func (*SetPolicy) ProtoMessage() {}
 
 func (x *SetPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[17]
+	mi := &file_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1394,7 +1466,7 @@ func (x *SetPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicy.ProtoReflect.Descriptor instead.
 func (*SetPolicy) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{17}
+	return file_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SetPolicy) GetPolicy() []byte {
@@ -1421,7 +1493,7 @@ type Audit struct {
 
 func (x *Audit) Reset() {
 	*x = Audit{}
-	mi := &file_log_proto_msgTypes[18]
+	mi := &file_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1433,7 +1505,7 @@ func (x *Audit) String() string {
 func (*Audit) ProtoMessage() {}
 
 func (x *Audit) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[18]
+	mi := &file_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1446,7 +1518,7 @@ func (x *Audit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Audit.ProtoReflect.Descriptor instead.
 func (*Audit) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{18}
+	return file_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Audit) GetId() string {
@@ -1521,7 +1593,7 @@ type RegisterParticipant struct {
 
 func (x *RegisterParticipant) Reset() {
 	*x = RegisterParticipant{}
-	mi := &file_log_proto_msgTypes[19]
+	mi := &file_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1533,7 +1605,7 @@ func (x *RegisterParticipant) String() string {
 func (*RegisterParticipant) ProtoMessage() {}
 
 func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[19]
+	mi := &file_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1546,7 +1618,7 @@ func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterParticipant.ProtoReflect.Descriptor instead.
 func (*RegisterParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{19}
+	return file_log_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RegisterParticipant) GetName() string {
@@ -1603,7 +1675,7 @@ type RemoveParticipant struct {
 
 func (x *RemoveParticipant) Reset() {
 	*x = RemoveParticipant{}
-	mi := &file_log_proto_msgTypes[20]
+	mi := &file_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1615,7 +1687,7 @@ func (x *RemoveParticipant) String() string {
 func (*RemoveParticipant) ProtoMessage() {}
 
 func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[20]
+	mi := &file_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1628,7 +1700,7 @@ func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipant.ProtoReflect.Descriptor instead.
 func (*RemoveParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{20}
+	return file_log_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RemoveParticipant) GetName() string {
@@ -1698,7 +1770,7 @@ const file_log_proto_rawDesc = "" +
 	"\fAnnounceNode\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.concordat.log.v1.NodeAddressR\x04node\"(\n" +
 	"\fRaiseVersion\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\rR\aversion\"\xf1\x01\n" +
+	"\aversion\x18\x01 \x01(\rR\aversion\"\x8f\x02\n" +
 	"\x05Begin\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x16\n" +
@@ -1707,7 +1779,8 @@ const file_log_proto_rawDesc = "" +
 	"\thas_since\x18\x06 \x01(\bR\bhasSince\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\a \x01(\rR\ttimeoutMs\x129\n" +
-	"\bbranches\x18\b \x03(\v2\x1d.concordat.log.v1.BeginBranchR\bbranches\"}\n" +
+	"\bbranches\x18\b \x03(\v2\x1d.concordat.log.v1.BeginBranchR\bbranches\x12\x1c\n" +
+	"\tsubmitter\x18\t \x01(\tR\tsubmitter\"}\n" +
 	"\aRestart\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12-\n" +
@@ -1731,11 +1804,14 @@ const file_log_proto_rawDesc = "" +
 	"\x06Finish\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x18\n" +
-	"\asettled\x18\x03 \x03(\rR\asettled\"\x80\x01\n" +
-	"\x06Forget\x12%\n" +
-	"\x0erecords_before\x18\x01 \x01(\x04R\rrecordsBefore\x12'\n" +
-	"\x0foutcomes_before\x18\x02 \x01(\x04R\x0eoutcomesBefore\x12&\n" +
-	"\x0flost_ids_before\x18\t \x01(\rR\rlostIdsBefore\"\x99\x01\n" +
+	"\asettled\x18\x03 \x03(\rR\asettled\"k\n" +
+	"\x06Forget\x129\n" +
+	"\tretention\x18\x01 \x01(\v2\x1b.concordat.log.v1.RetentionR\tretention\x12&\n" +
+	"\x0flost_ids_before\x18\t \x01(\rR\rlostIdsBefore\"V\n" +
+	"\tRetention\x12\x13\n" +
+	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x18\n" +
+	"\arecords\x18\x02 \x01(\x04R\arecords\x12\x1a\n" +
+	"\boutcomes\x18\x03 \x01(\x04R\boutcomes\"\xb7\x01\n" +
 	"\x06Refuse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x04R\x05since\x12\x1b\n" +
@@ -1743,7 +1819,8 @@ const file_log_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\tR\amessage\x12\x1a\n" +
 	"\bresolved\x18\t \x01(\bR\bresolved\x12\x16\n" +
 	"\x06commit\x18\n" +
-	" \x01(\bR\x06commit\"\xa5\x01\n" +
+	" \x01(\bR\x06commit\x12\x1c\n" +
+	"\tsubmitter\x18\x0f \x01(\tR\tsubmitter\"\xa5\x01\n" +
 	"\aResolve\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x17\n" +
@@ -1786,7 +1863,7 @@ func file_log_proto_rawDescGZIP() []byte {
 	return file_log_proto_rawDescData
 }
 
-var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_log_proto_goTypes = []any{
 	(*Batch)(nil),               // 0: concordat.log.v1.Batch
 	(*Command)(nil),             // 1: concordat.log.v1.Command
@@ -1803,12 +1880,13 @@ var file_log_proto_goTypes = []any{
 	(*BranchVote)(nil),          // 12: concordat.log.v1.BranchVote
 	(*Finish)(nil),              // 13: concordat.log.v1.Finish
 	(*Forget)(nil),              // 14: concordat.log.v1.Forget
-	(*Refuse)(nil),              // 15: concordat.log.v1.Refuse
-	(*Resolve)(nil),             // 16: concordat.log.v1.Resolve
-	(*SetPolicy)(nil),           // 17: concordat.log.v1.SetPolicy
-	(*Audit)(nil),               // 18: concordat.log.v1.Audit
-	(*RegisterParticipant)(nil), // 19: concordat.log.v1.RegisterParticipant
-	(*RemoveParticipant)(nil),   // 20: concordat.log.v1.RemoveParticipant
+	(*Retention)(nil),           // 15: concordat.log.v1.Retention
+	(*Refuse)(nil),              // 16: concordat.log.v1.Refuse
+	(*Resolve)(nil),             // 17: concordat.log.v1.Resolve
+	(*SetPolicy)(nil),           // 18: concordat.log.v1.SetPolicy
+	(*Audit)(nil),               // 19: concordat.log.v1.Audit
+	(*RegisterParticipant)(nil), // 20: concordat.log.v1.RegisterParticipant
+	(*RemoveParticipant)(nil),   // 21: concordat.log.v1.RemoveParticipant
 }
 var file_log_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Batch.commands:type_name -> concordat.log.v1.Command
@@ -1817,15 +1895,15 @@ var file_log_proto_depIdxs = []int32{
 	11, // 3: concordat.log.v1.Command.decide:type_name -> concordat.log.v1.Decide
 	13, // 4: concordat.log.v1.Command.finish:type_name -> concordat.log.v1.Finish
 	14, // 5: concordat.log.v1.Command.forget:type_name -> concordat.log.v1.Forget
-	15, // 6: concordat.log.v1.Command.refuse:type_name -> concordat.log.v1.Refuse
-	16, // 7: concordat.log.v1.Command.resolve:type_name -> concordat.log.v1.Resolve
-	19, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
-	20, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
+	16, // 6: concordat.log.v1.Command.refuse:type_name -> concordat.log.v1.Refuse
+	17, // 7: concordat.log.v1.Command.resolve:type_name -> concordat.log.v1.Resolve
+	20, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
+	21, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
 	6,  // 10: concordat.log.v1.Command.announce_node:type_name -> concordat.log.v1.AnnounceNode
 	7,  // 11: concordat.log.v1.Command.raise_version:type_name -> concordat.log.v1.RaiseVersion
 	9,  // 12: concordat.log.v1.Command.restart:type_name -> concordat.log.v1.Restart
-	17, // 13: concordat.log.v1.Command.set_policy:type_name -> concordat.log.v1.SetPolicy
-	18, // 14: concordat.log.v1.Command.audit:type_name -> concordat.log.v1.Audit
+	18, // 13: concordat.log.v1.Command.set_policy:type_name -> concordat.log.v1.SetPolicy
+	19, // 14: concordat.log.v1.Command.audit:type_name -> concordat.log.v1.Audit
 	5,  // 15: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
 	5,  // 16: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
 	2,  // 17: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
@@ -1837,12 +1915,13 @@ var file_log_proto_depIdxs = []int32{
 	12, // 23: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
 	3,  // 24: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
 	2,  // 25: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
-	2,  // 26: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
-	27, // [27:27] is the sub-list for method output_type
-	27, // [27:27] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	15, // 26: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
+	2,  // 27: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
+	28, // [28:28] is the sub-list for method output_type
+	28, // [28:28] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_log_proto_init() }
@@ -1872,7 +1951,7 @@ func file_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_log_proto_rawDesc), len(file_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -17,7 +17,6 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -53,10 +52,9 @@ type Server struct {
 	forwarded  prometheus.Counter
 	inquiries  *prometheus.CounterVec // answer
 	leader     leaderSession
-	priority   *limit.Priority
 	scans      *limit.Throttle
 	largeReads sync.Map // see proxyLarge
-	watchers   atomic.Int64
+	watchers   limit.Quota
 	stopping   atomic.Bool // Stop was called
 	draining   atomic.Bool // EndForwarded was called
 	peers      *rpc.Pool   // connections to the other nodes
@@ -66,7 +64,8 @@ type Server struct {
 func New(d Deps) *Server {
 	auto := promauto.With(d.Metrics)
 	s := &Server{
-		Deps: d, started: time.Now(), priority: limit.NewPriority(), peers: rpc.NewPool(d.Dial),
+		Deps: d, started: time.Now(), peers: rpc.NewPool(d.Dial),
+		watchers:  limit.Quota{Capacity: maxWatchers, Of: "watches of this node"},
 		forwarded: auto.NewCounter(prometheus.CounterOpts{Name: "concordat_forwarded_total", Help: "Calls forwarded to the leader."}),
 		inquiries: auto.NewCounterVec(prometheus.CounterOpts{Name: "concordat_inquiries_total", Help: "Branches that participants asked about."}, []string{"answer"}),
 	}
@@ -118,19 +117,6 @@ func (s *Server) peer(id string) (*rpc.Conn, error) {
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has not announced its address yet; try again", id)
 	}
 	return s.peers.Get(address, auth.Node.Named(id))
-}
-
-// Prioritize is an interceptor that slows callers with hundreds of concurrent calls in favor of the others. It must
-// follow the access control. Nodes and participants are exempt, because transactions need their calls to finish.
-func (s *Server) Prioritize(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (resp any, err error) {
-	caller := access.CallerOf(ctx)
-	if caller.Anonymous() || caller.Role == auth.Node || caller.Role == auth.Participant {
-		return next(ctx, req)
-	}
-	if expired := s.priority.Do(ctx, caller.String(), func() { resp, err = next(ctx, req) }); expired != nil {
-		return nil, expired
-	}
-	return resp, err
 }
 
 // CheckCluster is an interceptor that rejects calls whose metadata names a different cluster.

@@ -60,10 +60,11 @@ func (s *Server) Watch(req *pb.WatchRequest, out grpc.ServerStreamingServer[pb.W
 	if req.GetResume() != "" && req.GetExisting() {
 		return rpc.FieldErrorf("existing", "not together with resume", "both")
 	}
-	defer s.watchers.Add(-1)
-	if s.watchers.Add(1) > maxWatchers {
-		return rpc.Errorf(rpc.ReasonOverloaded, "this node has %d watches, the limit; watch another node", maxWatchers)
+	caller := access.CallerOf(out.Context()).String()
+	if err := s.watchers.Take(caller, 1); err != nil {
+		return rpc.QuotaError(err)
 	}
+	defer s.watchers.Add(caller, -1)
 	w := &watcher{s: s, req: req, out: out}
 	if err := w.start(out.Context()); err != nil {
 		return err

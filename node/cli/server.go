@@ -90,7 +90,7 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 	flags.BoolVar(&f.wan, "wan", false, "use longer Raft timeouts, for nodes connected by a wide-area network")
 	secret(flags, "otlp-endpoint", withPassword)
 
-	flags.IntVar(&l.InFlight, "max-in-flight", l.InFlight, "maximum number of unfinished transactions")
+	flags.IntVar(&l.InFlight, "max-in-flight", l.InFlight, "maximum number of unfinished transactions; one identity gets at most 94 % of this and of the other load limits")
 	flags.IntVar(&l.InFlightBytes, "max-in-flight-bytes", l.InFlightBytes, "maximum payload of all unfinished transactions, in bytes")
 	flags.IntVar(&l.Active, "max-active", l.Active, "maximum number of unfinished transactions, excluding those that wait for an unreachable participant")
 	flags.IntVar(&l.ActiveAtOne, "max-active-at-one", l.ActiveAtOne, "maximum number of unfinished transactions per participant, excluding those that wait for an unreachable participant")

@@ -1,22 +1,34 @@
 package coordinator
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// admit checks a new transaction against the limits and returns the size of its payloads. The caller holds l.mu,
-// so admit must not block.
-func (l *Leadership) admit(req *pb.SubmitRequest, participants []*fsm.Participant) (bytes int, err error) {
+// quotas divides the Limits of the whole cluster among the identities that submit transactions (ADR 0051).
+type quotas struct{ unfinished, bytes, active limit.Quota }
+
+func newQuotas(l Limits) quotas {
+	return quotas{
+		unfinished: limit.Quota{Capacity: l.InFlight, Of: "unfinished transactions (--max-in-flight)"},
+		bytes:      limit.Quota{Capacity: l.InFlightBytes, Of: "bytes of unfinished transactions (--max-in-flight-bytes)"},
+		active:     limit.Quota{Capacity: l.Active, Of: "active transactions (--max-active)"},
+	}
+}
+
+// admit checks a new transaction against its submitter's share of the limits, and returns the size of its payloads. The
+// caller holds l.mu, so admit must not block.
+func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, participants []*fsm.Participant) (bytes int, err error) {
 	reject := func(reason string, e *rpc.Error) (int, error) {
 		l.metrics.rejected.WithLabelValues(reason).Inc()
 		return 0, e
 	}
-	lim := l.Config.Limits
 	for i, b := range req.GetBranches() {
 		name := b.GetParticipant()
 		if err := checkOpen(participants[i], name, fmt.Sprintf("branches[%d]", i)); err != nil {
@@ -28,23 +40,21 @@ func (l *Leadership) admit(req *pb.SubmitRequest, participants []*fsm.Participan
 			continue
 		}
 		// These limits apply only to transactions with a branch at this participant.
-		if n := p.undelivered.Load(); n >= int64(lim.Undelivered) {
+		if p.undelivered.Check(submitter, 1) != nil {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable,
-				"participant %s does not answer and already has %d undelivered branches; restart it or give them up", name, n)
+				"participant %s does not answer and already has %d undelivered branches; restart it or give them up", name, p.undelivered.Used())
 			e.Participant, e.RetryAfter = name, time.Second
 			return reject("participant", e)
 		}
-		if n := p.active.Load(); n >= int64(lim.ActiveAtOne) {
-			e := overloaded("participant %s has %d active branches (limit %d)", name, n, lim.ActiveAtOne)
+		if err := p.active.Check(submitter, 1); err != nil {
+			e := rpc.QuotaError(err)
 			e.Participant = name
 			return reject("load", e)
 		}
 	}
-	if len(l.transactions) >= lim.InFlight || l.bytes+bytes > lim.InFlightBytes {
-		return reject("load", overloaded("%d transactions with %d bytes are in flight (limits %d and %d)", len(l.transactions), l.bytes, lim.InFlight, lim.InFlightBytes))
-	}
-	if active := len(l.transactions) - int(l.inactive.Load()); active >= lim.Active {
-		return reject("load", overloaded("%d transactions are active (limit %d)", active, lim.Active))
+	q := &l.quotas
+	if err := cmp.Or(q.unfinished.Check(submitter, 1), q.bytes.Check(submitter, bytes), q.active.Check(submitter, 1)); err != nil {
+		return reject("load", rpc.QuotaError(err))
 	}
 	if l.DiskLow() {
 		return reject("disk", rpc.Errorf(rpc.ReasonDiskReserve, "the disk of this node is nearly full: new transactions are rejected until space is freed; running ones continue"))
@@ -74,5 +84,5 @@ func (l *Leadership) addBytes(t *transaction, bytes int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	t.bytes += bytes
-	l.bytes += bytes
+	l.quotas.bytes.Add(t.submitter, bytes)
 }

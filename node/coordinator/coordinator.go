@@ -26,7 +26,7 @@ type Config struct {
 	CallTimeout time.Duration
 }
 
-// Limits bounds the load that a leader admits.
+// Limits bounds the load that a leader admits. Each identity gets a share of the first five; see limit.Quota.
 type Limits struct {
 	// InFlight limits the number of unfinished transactions, InFlightBytes their payloads and results.
 	InFlight      int
@@ -41,8 +41,8 @@ type Limits struct {
 	Branches, PayloadBytes, TransactionBytes int
 }
 
-// Retention sets how long the id of a finished transaction is recognized (P8): for Age, or until Count + Outcomes
-// later transactions have finished, whichever comes first.
+// Retention sets how long the id of a finished transaction is recognized (P8): for Age, unless Count + Outcomes
+// is exceeded. Then the identity with the most outcomes loses its oldest.
 type Retention struct {
 	Age time.Duration
 	// The newest Count transactions keep their full record; the next Outcomes keep only their outcome.

@@ -43,7 +43,7 @@ func (l *Leadership) add(id string, state fsm.State, participants ...string) *tr
 	for _, name := range participants {
 		rec.Branches = append(rec.Branches, fsm.Branch{Participant: name, Vote: fsm.VotePrepared})
 	}
-	t := newTransaction(l, id, fsm.Digest{}, len(participants))
+	t := newTransaction(l, id, "client/ann", fsm.Digest{}, len(participants))
 	t.rec = rec
 	l.addLocked(t, participants)
 	return t
@@ -207,7 +207,7 @@ func TestLateVoteLeavesTheCommitAlone(t *testing.T) {
 	commit := &call{op: twophase.Commit}
 	txn.branches[0].inFlight = commit
 	txn.onResponse(0, &call{op: twophase.Prepare}, errors.New("late"), nil)
-	if txn.branches[0].inFlight != commit || txn.branches[0].undelivered.Load() != 0 || l.inactive.Load() != 0 {
+	if txn.branches[0].inFlight != commit || txn.branches[0].undelivered.Used() != 0 || l.inactive.Load() != 0 {
 		t.Errorf("Commit in flight: %v; %d inactive transactions", txn.branches[0].inFlight == commit, l.inactive.Load())
 	}
 }
@@ -302,7 +302,7 @@ func TestBacklogIsNotActive(t *testing.T) {
 	txn.setInactive(true)
 	txn.d, _ = twophase.New(&l.driver, txn.rec, 1)
 	txn.updateCounters()
-	if active := txn.branches[0].active.Load(); active != 0 || l.inactive.Load() != 1 {
+	if active := txn.branches[0].active.Used(); active != 0 || l.inactive.Load() != 1 {
 		t.Errorf("%d are active, %d inactive", active, l.inactive.Load())
 	}
 	txn.retired = true

@@ -84,12 +84,6 @@ func lostLeadership(id string) error {
 		"this node lost the leadership while transaction %s was in progress; submit the same id and content again, or abort the id, to learn its outcome", id)
 }
 
-func overloaded(format string, args ...any) *rpc.Error {
-	e := rpc.Errorf(rpc.ReasonOverloaded, format+"; try again later", args...)
-	e.RetryAfter = 250 * time.Millisecond
-	return e
-}
-
 // proposeError converts the error of a proposal to an error for the client.
 func proposeError(err error, id string) error {
 	switch {
@@ -97,7 +91,9 @@ func proposeError(err error, id string) error {
 		return txnErrorf(id, rpc.ReasonOutcomeUnknown,
 			"it is unknown whether transaction %s began; submit the same id and content again, or abort the id: %w", id, err)
 	case errors.Is(err, cluster.ErrQueueFull):
-		return overloaded("the log's queue is full")
+		e := rpc.Errorf(rpc.ReasonOverloaded, "the log's queue is full; try again later")
+		e.RetryAfter = 250 * time.Millisecond
+		return e
 	case errors.Is(err, cluster.ErrTooLarge), errors.Is(err, cluster.ErrUnencodable):
 		return rpc.Errorf(rpc.ReasonInvalidArgument, "this request cannot be logged: %w", err)
 	}

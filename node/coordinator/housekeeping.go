@@ -37,16 +37,17 @@ func (l *Leadership) forget(r *twophase.Retention, warned *bool) {
 	for more := true; more && l.ctx.Err() == nil; {
 		now, age := l.now(), time.Duration(0)
 		var c *fsmpb.Forget
+		var largest string
 		l.Replica.View(func(m *fsm.Machine) {
 			c, more = r.Forget(m, now, keep.Age, keep.Count, keep.Outcomes)
-			age = r.Age(now, m.ForgottenFinish())
+			age, largest = r.Age(now, m.ForgottenFinish()), m.LargestSubmitter()
 		})
 		short := keep.Age - min(keep.Age, age)
 		l.metrics.idsShort.Set(short.Seconds())
 		if short > 0 && !*warned {
 			*warned = true
-			l.Log.Warn("too many finished transactions: ids are recognized for a shorter time than --retention, and a Submit retried after that time runs again; raise --retention-outcomes",
-				"retention", keep.Age, "recognized_for", age, "retention_outcomes", keep.Outcomes)
+			l.Log.Warn("too many finished transactions: the ids of the identity with the most are recognized for a shorter time than --retention, and a Submit retried after that time runs again; raise --retention-outcomes",
+				"identity", largest, "retention", keep.Age, "recognized_for", age, "retention_outcomes", keep.Outcomes)
 		}
 		if c == nil {
 			return

@@ -39,6 +39,7 @@ type Leadership struct {
 
 	// inactive counts the transactions that are exempt from Limits.Active; see transaction.setInactive.
 	inactive atomic.Int64
+	quotas   quotas
 
 	alerts AlertSet // of the cluster
 
@@ -48,7 +49,6 @@ type Leadership struct {
 
 	mu           sync.Mutex // guards the fields below
 	transactions map[string]*transaction
-	bytes        int // of payloads and results in flight
 	clients      map[string]*participantClient
 	closed       bool
 }
@@ -57,7 +57,7 @@ func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership)
 	ctx, end := context.WithCancel(ctx)
 	l := &Leadership{
 		Deps: c.Deps, coordinator: c, metrics: c.metrics, alerts: AlertSet{Log: c.Log},
-		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(),
+		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), quotas: newQuotas(c.Config.Limits),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, prepareInOrderUntil: map[string]time.Duration{},
 	}
 	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder, Backlog: l.inactive.Load}
@@ -97,22 +97,22 @@ func (l *Leadership) registered() (list []*fsm.Participant) {
 // that the id is unused.
 func (l *Leadership) addLocked(t *transaction, participants []string) {
 	l.transactions[t.id] = t
-	l.bytes += t.bytes
+	l.quotas.unfinished.Add(t.submitter, 1)
+	l.quotas.bytes.Add(t.submitter, t.bytes)
 	for i, name := range participants {
 		t.branches[i].participantClient = l.clientLocked(name)
-		t.branches[i].active.Add(1)
 	}
+	t.countActive(1)
 }
 
 // remove undoes addLocked.
 func (l *Leadership) remove(t *transaction) {
 	l.mu.Lock()
 	delete(l.transactions, t.id)
-	l.bytes -= t.bytes
+	l.quotas.unfinished.Add(t.submitter, -1)
+	l.quotas.bytes.Add(t.submitter, -t.bytes)
 	l.mu.Unlock()
-	for i := range t.branches {
-		t.branches[i].active.Add(-1)
-	}
+	t.countActive(-1)
 	if t.resumed && l.ctx.Err() == nil {
 		l.metrics.resumedOpen.Dec()
 		l.metrics.resumedSettled.Set(time.Since(l.start).Seconds())

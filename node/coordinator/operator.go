@@ -32,7 +32,7 @@ func (l *Leadership) Abort(ctx context.Context, req *pb.AbortRequest) (Transacti
 			return TransactionView{}, err
 		}
 		r, err := l.Replica.Propose(ctx, &fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: &fsmpb.Refuse{
-			Id: id, Since: req.GetSince(), HasSince: req.Since != nil, Message: req.GetMessage(),
+			Id: id, Since: req.GetSince(), HasSince: req.Since != nil, Message: req.GetMessage(), Submitter: access.CallerOf(ctx).String(),
 		}}})
 		switch {
 		case err != nil:

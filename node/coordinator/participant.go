@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -53,8 +54,8 @@ type participantClient struct {
 	probeNow chan struct{} // holds at most one probe request
 	probed   chan struct{} // closed once a probe has succeeded or every endpoint has failed one
 
-	active       atomic.Int64 // active transactions with a branch here; see Limits.ActiveAtOne
-	undelivered  atomic.Int64 // branches whose last call failed; see Limits.Undelivered
+	active       limit.Quota  // active transactions with a branch here; see Limits.ActiveAtOne
+	undelivered  limit.Quota  // branches whose last call failed; see Limits.Undelivered
 	lastResponse atomic.Int64 // Leadership.now at the last successful call, or 0
 	calls        callQueue
 }
@@ -73,7 +74,9 @@ var errNotProbed error = rpc.Errorf(rpc.ReasonUnreachable, "%w yet", twophase.Er
 func newParticipantClient(l *Leadership, name string) *participantClient {
 	l.metrics.addParticipant(name)
 	return &participantClient{
-		l: l, name: name, createdBeforeReady: l.coordinator.Leadership() != l, problem: errNotProbed,
+		active:      limit.Quota{Capacity: l.Config.Limits.ActiveAtOne, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
+		undelivered: limit.Quota{Capacity: l.Config.Limits.Undelivered},
+		l:           l, name: name, createdBeforeReady: l.coordinator.Leadership() != l, problem: errNotProbed,
 		probeNow: make(chan struct{}, 1), probed: make(chan struct{}), spare: map[string]*rpc.Conn{},
 	}
 }

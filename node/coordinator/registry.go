@@ -39,7 +39,7 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 		return info
 	}
 	p := l.client(r.Name)
-	info.Reachable, info.Undelivered = p.down() == nil, uint32(max(0, p.undelivered.Load()))
+	info.Reachable, info.Undelivered = p.down() == nil, uint32(p.undelivered.Used())
 	for _, e := range p.snapshot() {
 		state := &pb.EndpointState{Address: e.address, Problem: e.describeProblem()}
 		if e.problem != nil {

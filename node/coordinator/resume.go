@@ -33,7 +33,7 @@ func (l *Leadership) resume() []*transaction {
 	l.metrics.resumedSettled.Set(0)
 	resumed, now := make([]*transaction, len(live)), time.Now()
 	for i, rec := range live {
-		t := newTransaction(l, rec.ID, rec.Digest(), len(rec.Branches))
+		t := newTransaction(l, rec.ID, rec.Submitter, rec.Digest(), len(rec.Branches))
 		t.resumed, t.rec, t.priorAge = true, rec, ageOf(rec, now)
 		names := make([]string, len(rec.Branches))
 		for k := range rec.Branches {

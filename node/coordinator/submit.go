@@ -7,6 +7,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/tracing"
 )
@@ -26,7 +27,7 @@ type TransactionView struct {
 // OUTCOME_UNKNOWN if ctx or the leadership ends before the decision. The caller must have validated req.
 func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (TransactionView, error) {
 	content, digests := twophase.ContentDigest(req.GetBranches())
-	t, finished, attached, err := l.lookUp(req, content)
+	t, finished, attached, err := l.lookUp(access.CallerOf(ctx).String(), req, content)
 	switch {
 	case err != nil:
 		return TransactionView{}, err
@@ -61,7 +62,7 @@ func (l *Leadership) awaitVerified(ctx context.Context, t *transaction, wait pb.
 
 // lookUp returns the running transaction with the request's id (attached), or its finished record, or else a new
 // transaction that the caller must begin. Limits apply only to new ids, so they never reject a retry (P10).
-func (l *Leadership) lookUp(req *pb.SubmitRequest, content fsm.Digest) (t *transaction, finished *fsm.Txn, attached bool, err error) {
+func (l *Leadership) lookUp(submitter string, req *pb.SubmitRequest, content fsm.Digest) (t *transaction, finished *fsm.Txn, attached bool, err error) {
 	id := req.GetId()
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -89,11 +90,11 @@ func (l *Leadership) lookUp(req *pb.SubmitRequest, content fsm.Digest) (t *trans
 	case tooOld:
 		return nil, nil, false, expired(id)
 	}
-	bytes, err := l.admit(req, participants)
+	bytes, err := l.admit(submitter, req, participants)
 	if err != nil {
 		return nil, nil, false, err
 	}
-	t = newTransaction(l, id, content, len(names))
+	t = newTransaction(l, id, submitter, content, len(names))
 	t.bytes = bytes
 	l.addLocked(t, names)
 	return t, nil, false, nil

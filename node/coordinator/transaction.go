@@ -22,15 +22,16 @@ const shareDelay = 20 * time.Millisecond
 // It has no goroutine of its own (ADR 0019). The goroutine that posts an event (a response, an applied command, a
 // timer, a client request) handles it too, unless another one is already handling events. Handlers never block.
 type transaction struct {
-	l        *Leadership
-	id       string
-	digest   fsm.Digest
-	begun    time.Duration // Leadership.now when it was created
-	resumed  bool          // an earlier leader began it
-	priorAge time.Duration // its age when this leader resumed it
-	backlog  bool          // an earlier leader decided it, so it is never active
-	span     tracing.Span  // of the Submit that began it; zero after a failover
-	bytes    int           // of payloads and results; guarded by Leadership.mu
+	l         *Leadership
+	id        string
+	submitter string // see fsm.Txn.Submitter
+	digest    fsm.Digest
+	begun     time.Duration // Leadership.now when it was created
+	resumed   bool          // an earlier leader began it
+	priorAge  time.Duration // its age when this leader resumed it
+	backlog   bool          // an earlier leader decided it, so it is never active
+	span      tracing.Span  // of the Submit that began it; zero after a failover
+	bytes     int           // of payloads and results; guarded by Leadership.mu
 
 	// Guarded by Leadership.queueMu.
 	priority  fsm.Attempt    // the lower one runs first
@@ -80,9 +81,9 @@ type event struct {
 	urgent bool                                      // see postUrgent
 }
 
-func newTransaction(l *Leadership, id string, digest fsm.Digest, branches int) *transaction {
+func newTransaction(l *Leadership, id, submitter string, digest fsm.Digest, branches int) *transaction {
 	return &transaction{
-		l: l, id: id, digest: digest, begun: l.now(), branches: make([]branchState, branches),
+		l: l, id: id, submitter: submitter, digest: digest, begun: l.now(), branches: make([]branchState, branches),
 		decided: make(chan struct{}), completed: make(chan struct{}),
 	}
 }
@@ -189,7 +190,7 @@ func (t *transaction) updateCounters() {
 		failing := !t.retired && t.d.Branch(i).Err != nil
 		if failing != b.failing {
 			b.failing = failing
-			b.undelivered.Add(plusOrMinusOne(failing))
+			b.undelivered.Add(t.submitter, plusOrMinusOne(failing))
 		}
 		inactive = inactive || failing
 	}
@@ -203,14 +204,20 @@ func (t *transaction) setInactive(inactive bool) {
 		return
 	}
 	t.inactive = inactive
-	t.l.inactive.Add(plusOrMinusOne(inactive))
-	// Update all branches, so that a participant that is down does not use up the capacity of the others.
+	t.l.inactive.Add(int64(plusOrMinusOne(inactive)))
+	t.countActive(plusOrMinusOne(!inactive))
+}
+
+// countActive adds n to the active transactions of t's submitter. It updates all branches, so that a participant that is
+// down does not use up the capacity of the others.
+func (t *transaction) countActive(n int) {
+	t.l.quotas.active.Add(t.submitter, n)
 	for i := range t.branches {
-		t.branches[i].active.Add(plusOrMinusOne(!inactive))
+		t.branches[i].active.Add(t.submitter, n)
 	}
 }
 
-func plusOrMinusOne(up bool) int64 {
+func plusOrMinusOne(up bool) int {
 	if up {
 		return 1
 	}
@@ -220,8 +227,9 @@ func plusOrMinusOne(up bool) int64 {
 // begin proposes the Begin and sends the Prepares without waiting for it to be logged (P2).
 func (t *transaction) begin(req *pb.SubmitRequest, digests []fsm.Digest) {
 	attempt := t.l.attempts.Allocate()
-	begin := &fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: twophase.BeginCommand(req, attempt, t.digest, digests)}}
-	t.l.Replica.ProposeThen(begin, shareDelay, func(r fsm.Result, err error) {
+	begin := twophase.BeginCommand(req, attempt, t.digest, digests)
+	begin.Submitter = t.submitter
+	t.l.Replica.ProposeThen(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: begin}}, shareDelay, func(r fsm.Result, err error) {
 		t.postUrgent(func(now time.Duration) []twophase.Effect { return t.onBegin(now, attempt, r, err) })
 	})
 	t.start(twophase.Provisional(req, attempt, t.digest, digests))

@@ -29,8 +29,6 @@ const (
 	maxCalls = 1024
 	// maxIncompleteBytes limits the request bodies that have not arrived completely, in total.
 	maxIncompleteBytes = 16 << 20
-	// maxWatches bounds the event streams in progress.
-	maxWatches = 128
 
 	// pipeBytes is the buffer size of the in-memory connection, per direction.
 	pipeBytes = 1 << 20
@@ -68,8 +66,7 @@ type Gateway struct {
 	cfg      Config
 	listener *bufconn.Listener
 	conn     *rpc.Conn
-	calls    chan struct{}
-	watches  chan struct{}
+	calls    limit.Quota
 	bodies   limit.Budget
 	lists    *limit.Throttle
 
@@ -81,7 +78,7 @@ type Gateway struct {
 func New(cfg Config) (*Gateway, error) {
 	g := &Gateway{
 		cfg: cfg, listener: bufconn.Listen(pipeBytes),
-		calls: make(chan struct{}, maxCalls), watches: make(chan struct{}, maxWatches),
+		calls: limit.Quota{Capacity: maxCalls, Of: "concurrent HTTP requests of this node"},
 		lists: limit.NewThrottle(cfg.Index), bodies: limit.Budget{Capacity: maxIncompleteBytes},
 	}
 	g.ending, g.end = context.WithCancel(context.Background())
@@ -210,18 +207,15 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 		defer cancel()
 		_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(c.timeout + writeGrace))
 	}
-	slots, respond := g.calls, g.invoke
+	respond, caller := g.invoke, access.CallerOf(ctx).String()
 	if route.stream {
-		slots, respond = g.watches, g.watch
+		respond = g.watch
 	}
-	select {
-	case slots <- struct{}{}:
-		defer func() { <-slots }()
-		err = respond(w, r.WithContext(ctx), c)
-	default:
-		err = rpc.Errorf(rpc.ReasonOverloaded, "this node has reached its limit of %d concurrent requests of this kind; try again later, or at another node", cap(slots))
+	if err := g.calls.Take(caller, 1); err != nil {
+		return c.annotate(ctx, rpc.QuotaError(err))
 	}
-	return c.annotate(ctx, err)
+	defer g.calls.Add(caller, -1)
+	return c.annotate(ctx, respond(w, r.WithContext(ctx), c))
 }
 
 // invoke makes a unary call and writes the response as JSON. It throttles lists, whose encoding is expensive.

@@ -3,6 +3,7 @@
 // install the interceptors of a Guard, so handlers only filter their responses. See docs/security.md.
 //
 //	table.go   the table of methods and roles, and authorize
+//	quota.go   each identity's share of the calls in progress
 //	caller.go  Caller: who sent a request, also across the gateway and forwarding
 //	guard.go   Guard: the checks of gRPC calls, streams and HTTP requests
 //	member.go  a node has its rights only while it is a member

@@ -193,6 +193,9 @@ func probe(ctx context.Context, conn *rpc.Conn, role auth.Role) error {
 	defer cancel()
 	if role == auth.Node {
 		_, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
+		if rpc.ReasonOf(err) == rpc.ReasonOverloaded {
+			return nil // the node has answered
+		}
 		return err
 	}
 	_, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})

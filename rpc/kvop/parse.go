@@ -1,6 +1,7 @@
 package kvop
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -39,13 +40,18 @@ func Parse(payload []byte) ([]Op, error) {
 	if len(p.Ops) == 0 || len(p.Ops) > MaxOps {
 		return nil, badField("ops", fmt.Sprintf("1 to %d operations", MaxOps), fmt.Sprint(len(p.Ops)))
 	}
-	ops := make([]Op, len(p.Ops))
+	ops, elements := make([]Op, len(p.Ops)), 0
 	for i := range p.Ops {
 		op, err := p.Ops[i].check()
 		if fe, ok := errors.AsType[*fsm.FieldError](err); ok {
 			return nil, badField(strings.TrimSuffix(fmt.Sprintf("ops[%d].%s", i, fe.Field), "."), fe.Limit, fe.Got)
 		}
 		ops[i] = op
+		elements += len(op.Value.list) + len(op.Values) + len(cmp.Or(op.Equals, &Value{}).list)
+	}
+	// A branch keeps its operations while it waits for a lock, and an element of 2 bytes takes about 60 in memory.
+	if most := 700 + len(payload)/8; elements > most {
+		return nil, badField("ops", fmt.Sprintf("at most %d list elements (700, plus one for every 8 bytes of the payload)", most), fmt.Sprint(elements))
 	}
 	return ops, nil
 }

@@ -62,7 +62,7 @@ func (s *Share) Add(n int) {
 	}
 	var evicted []*Share
 	for b.used > b.Capacity {
-		victim := b.largest().shares.Front().Value.(*Share)
+		victim := b.largest().oldest()
 		victim.remove()
 		evicted = append(evicted, victim)
 	}
@@ -84,13 +84,6 @@ func (s *Share) Release() bool {
 	return held
 }
 
-// ownerUses returns the total size of the shares that have the same owner as s.
-func (s *Share) ownerUses() int {
-	s.budget.mu.Lock()
-	defer s.budget.mu.Unlock()
-	return s.account.used
-}
-
 func (s *Share) resize(n int) {
 	s.size += n
 	s.account.used += n
@@ -104,6 +97,15 @@ func (s *Share) remove() {
 	if s.account.shares.Len() == 0 {
 		delete(s.budget.accounts, s.account.owner)
 	}
+}
+
+// oldest returns the least recently used share that is not empty. a must use something.
+func (a *account) oldest() *Share {
+	e := a.shares.Front()
+	for e.Value.(*Share).size <= 0 {
+		e = e.Next()
+	}
+	return e.Value.(*Share)
 }
 
 func (b *Budget) largest() (largest *account) {

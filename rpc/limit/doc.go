@@ -1,12 +1,12 @@
-// Package limit bounds the memory and processor time that the peers of a server can use (ADR 0038).
+// Package limit keeps one peer of a server from taking what the others need (ADR 0038, ADR 0051).
 //
-//	budget.go      Budget: a capacity that evicts from its largest owner when it is exceeded
+//	quota.go       Quota: a capacity of which each owner gets a share, and is refused beyond it
+//	budget.go      Budget: a capacity that evicts from its largest owner, for what cannot be refused
+//	turns.go       Turns: an owner with many concurrent calls waits while others are busy
+//	throttle.go    Throttle: expensive requests run one at a time, with pauses
 //	conns.go       Conns: the incoming connections of a port
 //	handshakes.go  the rate of abandoned TLS handshakes
-//	grpc.go        gRPC requests that have not arrived completely
-//	responses.go   responses that the client has not read
-//	http.go        HTTP servers and their request rates
-//	adaptive.go    a rate limit that falls while the process lacks processor time
-//	priority.go    Priority: callers with hundreds of concurrent calls yield to the others
-//	throttle.go    Throttle: expensive requests run one at a time, with pauses
+//	grpc.go        the memory of a gRPC connection: streams, incomplete requests and unread responses
+//	decode.go      the memory of a decoded request
+//	http.go        HTTP servers, their unread responses and the rate of anonymous requests
 package limit

@@ -1,18 +1,19 @@
 package limit
 
 import (
-	"bufio"
 	"context"
-	"encoding/binary"
 	"net"
+	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
-	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/proto"
 
@@ -20,47 +21,56 @@ import (
 )
 
 const (
-	// maxIncompleteBytes limits the memory of a gRPC server's incomplete requests and open streams.
-	maxIncompleteBytes = 32 << 20
-	// streamBytes is the estimated memory of an HTTP/2 stream with its goroutine.
-	streamBytes = 8 << 10
-	// maxHeaderBytes limits the headers of a gRPC or HTTP request.
-	maxHeaderBytes = 16 << 10
+	// maxBufferedBytes limits the streams, incomplete requests and unread responses of a gRPC server.
+	maxBufferedBytes = 64 << 20
+	// StreamBytes is the estimated memory of a stream or a multiplexed call, with its goroutine.
+	StreamBytes = 8 << 10
+	// maxUndeliveredBytes is the most that gRPC buffers for a stream: a request, the next one and the window.
+	maxUndeliveredBytes = 3 << 20
+	// maxLongStreams limits the streams that pass AdmitLongStream.
+	maxLongStreams = 64
+	// MaxHeaderBytes limits the headers of a gRPC or HTTP request.
+	MaxHeaderBytes = 16 << 10
 	// handshakeTimeout limits the handshakes of TLS and HTTP/2 together.
 	handshakeTimeout = 10 * time.Second
-
-	frameHeaderBytes   = 9 // of HTTP/2
-	messageHeaderBytes = 5 // of gRPC
 )
 
-// GRPC returns the options of a server that uses creds and limits its connections, incomplete requests and unread
-// responses. They must precede the options that chain other interceptors.
+// GRPC returns the options of a server that uses creds and codec, and limits its connections and their memory. They
+// must precede the options that chain other interceptors, and every service must pass through Service.
 //
-// gRPC buffers a message until its last byte arrives, and has no limit on the sum of these buffers. So a stream is
-// charged for the bytes of its DATA frames until its handler gets the message. An evicted stream is cancelled.
-func GRPC(creds credentials.TransportCredentials) []grpc.ServerOption {
+// gRPC has no limit on the sum of its buffers. So each connection is charged for them, and closed if it is evicted.
+// Connections of nodes and those without TLS are exempt, because they may carry the calls of many clients.
+func GRPC(creds credentials.TransportCredentials, codec encoding.CodecV2) []grpc.ServerOption {
 	return []grpc.ServerOption{
-		grpc.Creds(serverCredentials{creds, NewConns(), &Budget{Capacity: maxIncompleteBytes}}),
+		grpc.Creds(serverCredentials{creds, NewConns(), &Budget{Capacity: maxBufferedBytes}, &Quota{Capacity: maxLongStreams}}),
 		grpc.ConnectionTimeout(handshakeTimeout),
-		grpc.MaxHeaderListSize(maxHeaderBytes),
-		grpc.ReadBufferSize(0), // see openStream; frameConn buffers instead
+		grpc.MaxHeaderListSize(MaxHeaderBytes),
+		grpc.ReadBufferSize(4 << 10), // the default of 32 KiB would double the memory of an idle connection
+		grpc.ForceServerCodecV2(chargingCodec{codec}),
 		grpc.InTapHandle(openStream),
-		grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-			shareOf(ctx).Release()
-			resp, err := next(ctx, req)
-			ChargeResponse(ctx, streamBytes+protoSize(resp))
-			return resp, err
-		}),
-		grpc.ChainStreamInterceptor(func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-			return next(srv, chargedStream{stream, shareOf(stream.Context())})
+		grpc.ChainStreamInterceptor(func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+			return next(srv, chargedStream{stream, !info.IsClientStream})
 		}),
 	}
 }
 
+// Service returns desc with the limits on its unary methods. An interceptor would get a request only after it is decoded.
+func Service(desc grpc.ServiceDesc) *grpc.ServiceDesc {
+	desc.Methods = slices.Clone(desc.Methods)
+	for i, m := range desc.Methods {
+		desc.Methods[i].Handler = func(srv any, ctx context.Context, recv func(any) error, interceptor grpc.UnaryServerInterceptor) (any, error) {
+			resp, err := m.Handler(srv, ctx, func(req any) error { return receive(ctx, recv, req, true) }, interceptor)
+			return charged(ctx, resp), err
+		}
+	}
+	return &desc
+}
+
 type serverCredentials struct {
 	credentials.TransportCredentials
-	conns    *Conns
-	requests *Budget
+	conns       *Conns
+	buffers     *Budget
+	longStreams *Quota
 }
 
 func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
@@ -70,123 +80,205 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 		_ = tracked.Close()
 		return nil, nil, err
 	}
-	c := &frameConn{Conn: conn, reader: bufio.NewReader(conn), owner: hostOf(raw), requests: s.requests, unread: len(http2.ClientPreface)}
+	owner := hostOf(raw)
 	if secured, ok := info.(credentials.TLSInfo); ok {
 		p, _ := auth.PeerOfTLS(&secured.State)
-		if c.owner = p.Identity.String(); p.Role != auth.Node {
-			c.client = tracked
+		if owner = p.Identity.String(); p.Role != auth.Node {
+			conn = &chargedConn{Conn: conn, owner: owner, longStreams: s.longStreams, share: s.buffers.Take(owner, 0, func() { _ = tracked.Close() })}
 		}
 	}
-	tracked.Authenticate(c.owner)
-	return c, info, nil
+	tracked.Authenticate(owner)
+	return conn, info, nil
 }
 
-// frameConn follows the HTTP/2 frames that gRPC reads and writes.
-type frameConn struct {
+// chargedConn is a gRPC connection that is charged for its memory.
+type chargedConn struct {
 	net.Conn
-	owner    string
-	requests *Budget
-	shares   sync.Map // the *Share of each open stream, by id
+	owner       string
+	share       *Share
+	longStreams *Quota
 
-	// client is set if responses are charged. They are not if the peer may be a node or the gateway, whose connections
-	// carry the calls of many clients.
-	client    *Conn
-	responses sync.Map // like shares
-	closed    atomic.Bool
-
-	// Only gRPC's writing goroutine uses these.
-	header    []byte // the written part of a frame header
-	unwritten int    // bytes of the current frame's payload
-
-	// Only gRPC's reading goroutine uses these.
-	reader *bufio.Reader
-	stream uint32 // of the current frame
-	unread int    // bytes of the current frame
+	mu        sync.Mutex // guards the fields below
+	receiving int        // streams whose request is incomplete
+	// undelivered is what was read and has not reached a handler. It overestimates the incomplete requests by the
+	// framing of HTTP/2 and by cancelled requests, until no stream is receiving.
+	undelivered int
 }
 
-func (c *frameConn) Read(p []byte) (int, error) {
-	if c.unread == 0 {
-		header, err := c.reader.Peek(frameHeaderBytes)
-		if err != nil {
-			return 0, err
-		}
-		f := parseFrameHeader(header)
-		c.unread, c.stream = frameHeaderBytes+int(f.Length), f.StreamID
-		if f.Type == http2.FrameRSTStream {
-			c.releaseResponses(c.stream)
-		} else if share, ok := c.shares.Load(c.stream); ok && f.Type == http2.FrameData {
-			share.(*Share).Add(int(f.Length))
-		}
-	}
-	n, err := c.reader.Read(p[:min(len(p), c.unread)])
-	c.unread -= n
+func (c *chargedConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	c.update(0, n)
 	return n, err
 }
 
-func parseFrameHeader(b []byte) http2.FrameHeader {
-	return http2.FrameHeader{
-		Length: binary.BigEndian.Uint32(b) >> 8, Type: http2.FrameType(b[3]), Flags: http2.Flags(b[4]), StreamID: binary.BigEndian.Uint32(b[5:]) & (1<<31 - 1),
+// update adds to c.receiving and c.undelivered.
+func (c *chargedConn) update(streams, bytes int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	before := c.undelivered
+	c.receiving += streams
+	if c.undelivered = min(max(before+bytes, 0), c.receiving*maxUndeliveredBytes); c.undelivered != before {
+		c.share.Add(c.undelivered - before)
 	}
 }
 
+func (c *chargedConn) Close() error {
+	c.share.Release()
+	return c.Conn.Close()
+}
+
 // LocalAddr returns an address from which openStream gets the connection.
-func (c *frameConn) LocalAddr() net.Addr { return connAddr{c.Conn.LocalAddr(), c} }
+func (c *chargedConn) LocalAddr() net.Addr { return connAddr{c.Conn.LocalAddr(), c} }
 
 type connAddr struct {
 	net.Addr
-	conn *frameConn
+	conn *chargedConn
 }
 
-type shareKey struct{}
+// stream is a stream of a chargedConn.
+type stream struct {
+	*chargedConn
+	received func() // removes it from chargedConn.receiving, once
+}
 
-func shareOf(ctx context.Context) *Share { return ctx.Value(shareKey{}).(*Share) }
+type streamKey struct{}
 
-// openStream gives a new stream its Share. gRPC calls it in the reading goroutine and has not read ahead, so the
-// current frame is the one with the stream's headers.
-func openStream(stream context.Context, info *tap.Info) (context.Context, error) {
-	p, _ := peer.FromContext(stream)
-	c := p.LocalAddr.(connAddr).conn
-	id, size := c.stream, streamBytes
+// streamOf returns nil if the connection is exempt.
+func streamOf(ctx context.Context) *stream {
+	s, _ := ctx.Value(streamKey{}).(*stream)
+	return s
+}
+
+func openStream(ctx context.Context, info *tap.Info) (context.Context, error) {
+	p, _ := peer.FromContext(ctx)
+	address, ok := p.LocalAddr.(connAddr)
+	if !ok {
+		return ctx, nil
+	}
+	c, size := address.conn, StreamBytes
 	for name, values := range info.Header {
 		for _, value := range values {
 			size += len(name) + len(value)
 		}
 	}
-	ctx, cancel := context.WithCancel(stream)
-	share := c.requests.Take(c.owner, size, cancel)
-	c.shares.Store(id, share)
-	context.AfterFunc(stream, func() {
-		c.shares.Delete(id)
-		share.Release()
+	s := &stream{c, sync.OnceFunc(func() { c.update(-1, 0) })}
+	c.update(1, 0)
+	c.share.Add(size)
+	context.AfterFunc(ctx, func() {
+		s.received()
+		c.share.Add(-size)
 	})
-	return context.WithValue(c.openResponses(ctx, id), shareKey{}, share), nil
+	return context.WithValue(ctx, streamKey{}, s), nil
+}
+
+// AdmitLongStream reports whether a stream may receive messages for as long as it likes. The estimate of its incomplete
+// requests would only grow, so the number of such streams is limited instead.
+func AdmitLongStream(ctx context.Context) bool {
+	s := streamOf(ctx)
+	if s == nil {
+		return true
+	}
+	if s.longStreams.Take(s.owner, 1) != nil {
+		return false
+	}
+	context.AfterFunc(ctx, func() { s.longStreams.Add(s.owner, -1) })
+	s.received()
+	return true
+}
+
+// Charger returns a function that charges the connection of a stream for bytes that its handler holds, or refunds them.
+func Charger(ctx context.Context) func(bytes int) {
+	if s := streamOf(ctx); s != nil {
+		return s.share.Add
+	}
+	return func(int) {}
 }
 
 type chargedStream struct {
 	grpc.ServerStream
-	share *Share
+	oneRequest bool
 }
 
-func (s chargedStream) SendMsg(m any) error {
-	ChargeResponse(s.Context(), messageHeaderBytes+protoSize(m))
-	return s.ServerStream.SendMsg(m)
-}
+func (s chargedStream) SendMsg(m any) error { return s.ServerStream.SendMsg(charged(s.Context(), m)) }
 
-// protoSize returns the encoded size of m, or 0 if it is not a protobuf message.
-func protoSize(m any) int {
-	message, _ := m.(proto.Message)
-	return proto.Size(message)
-}
-
-// RecvMsg refunds the bytes of the message. m is a protobuf message or has the method Size.
 func (s chargedStream) RecvMsg(m any) error {
-	if err := s.ServerStream.RecvMsg(m); err != nil {
+	return receive(s.Context(), s.ServerStream.RecvMsg, m, s.oneRequest)
+}
+
+// request is a message that chargingCodec decodes.
+type request struct {
+	message any
+	size    int
+	err     error // gRPC would report an error of the codec as INTERNAL
+}
+
+// receive reads a message with recv, and refunds its bytes. last means that the stream has no further message.
+func receive(ctx context.Context, recv func(any) error, message any, last bool) error {
+	// Importing a compressor anywhere in the program enables it for every server.
+	if name := grpc.ServerTransportStreamFromContext(ctx).(interface{ RecvCompress() string }).RecvCompress(); name != "" && name != encoding.Identity {
+		return status.Error(codes.Unimplemented, "this server accepts no compressed requests; turn compression off")
+	}
+	r := &request{message: message}
+	if err := recv(r); err != nil {
 		return err
 	}
-	if message, ok := m.(proto.Message); ok {
-		s.share.Add(-messageHeaderBytes - proto.Size(message))
-	} else {
-		s.share.Add(-messageHeaderBytes - m.(interface{ Size() int }).Size())
+	if s := streamOf(ctx); s != nil {
+		if s.update(0, -r.size); last {
+			s.received()
+		}
+	}
+	if r.err != nil {
+		return status.Errorf(codes.InvalidArgument, "cannot decode the request: %v", r.err)
 	}
 	return nil
+}
+
+// response is a message that is charged from its encoding until gRPC has written or dropped it. As a mem.BufferPool,
+// it learns when that is.
+type response struct {
+	message any
+	share   *Share
+}
+
+func charged(ctx context.Context, message any) any {
+	if s := streamOf(ctx); s != nil {
+		return &response{message, s.share}
+	}
+	return message
+}
+
+func (r *response) Get(size int) *[]byte {
+	const pooled = 1<<10 + 1 // gRPC does not return smaller buffers
+	b := make([]byte, size, max(size, pooled))
+	r.share.Add(StreamBytes + cap(b)) // gRPC keeps the stream after its context has ended
+	return &b
+}
+
+func (r *response) Put(b *[]byte) { r.share.Add(-StreamBytes - cap(*b)) }
+
+type chargingCodec struct{ encoding.CodecV2 }
+
+func (c chargingCodec) Marshal(v any) (mem.BufferSlice, error) {
+	r, ok := v.(*response)
+	if !ok {
+		return c.CodecV2.Marshal(v)
+	}
+	data, err := c.CodecV2.Marshal(r.message)
+	if err != nil {
+		return nil, err
+	}
+	defer data.Free()
+	b := r.Get(data.Len())
+	data.CopyTo(*b)
+	return mem.BufferSlice{mem.NewBuffer(b, r)}, nil
+}
+
+func (c chargingCodec) Unmarshal(data mem.BufferSlice, v any) error {
+	r := v.(*request)
+	r.size = data.Len()
+	if m, ok := r.message.(proto.Message); ok {
+		r.err = Unmarshal(data.Materialize(), m)
+		return nil
+	}
+	return c.CodecV2.Unmarshal(data, r.message)
 }

@@ -13,33 +13,33 @@ import (
 // connection never waits, so health probes and new clients pass during an attack.
 const anonymousRate = 200
 
+// maxUnreadBytes limits the responses that wait for the clients of an HTTP port to read them. An eviction closes the
+// connection, because a response that is partly sent cannot be withdrawn.
+const maxUnreadBytes = 24 << 20
+
 // HTTPServer returns a server with limits on headers, read times and request rates. Its connections must come
 // from a Listener, with or without TLS on top.
 func HTTPServer(h http.Handler) *http.Server {
-	anonymous, heavyReads := rate.NewLimiter(anonymousRate, anonymousRate), newAdaptiveRate(new(schedStat).starved)
+	anonymous := rate.NewLimiter(anonymousRate, anonymousRate)
 	return &http.Server{
-		ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 30 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: maxHeaderBytes,
+		ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 30 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: MaxHeaderBytes,
 		ConnContext: connContext,
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			// A wait fails only if the client has gone.
-			switch reusedAnonymous, heavy := r.Context().Value(connKey{}).(*Conn).nextRequest(); {
-			case reusedAnonymous:
-				_ = anonymous.Wait(r.Context())
-			case heavy && r.Method != http.MethodPost: // most reads end too soon for a Priority to see them overlap
-				_ = heavyReads.wait(r.Context())
+			if r.Context().Value(connKey{}).(*Conn).nextRequest() {
+				_ = anonymous.Wait(r.Context()) // fails only if the client has gone
 			}
 			h.ServeHTTP(w, r)
 		}),
 	}
 }
 
-// nextRequest records a request and reports which rate limit applies to it.
-func (c *Conn) nextRequest() (reusedAnonymous, heavy bool) {
+// nextRequest records a request and reports whether anonymousRate applies to it.
+func (c *Conn) nextRequest() (reusedAnonymous bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.charge(min(c.charged, handshakeBytes+maxHeaderBytes)) // earlier requests no longer use memory
+	c.charge(min(c.charged, handshakeBytes+MaxHeaderBytes)) // earlier requests no longer use memory
 	reusedAnonymous, c.reused = c.reused && !c.authenticated, true
-	return reusedAnonymous, c.authenticated && c.share.ownerUses() > maxLight
+	return reusedAnonymous
 }
 
 // Authenticate calls Conn.Authenticate for the connection of r, if an HTTPServer has received r.
@@ -47,6 +47,14 @@ func Authenticate(r *http.Request, identity string) {
 	if c, ok := r.Context().Value(connKey{}).(*Conn); ok {
 		c.Authenticate(identity)
 	}
+}
+
+// WriteBody writes the body of a response, and charges owner for it meanwhile if an HTTPServer has received r.
+func WriteBody(w http.ResponseWriter, r *http.Request, owner string, body []byte) {
+	if c, ok := r.Context().Value(connKey{}).(*Conn); ok {
+		defer c.port.responses.Take(owner, len(body), func() { _ = c.Close() }).Release()
+	}
+	_, _ = w.Write(body) // fails only if the client has gone
 }
 
 type connKey struct{}

@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 // frameOverhead is the maximum number of bytes that a frame adds to a request or a response.
@@ -76,13 +78,18 @@ func (c *Client) call(ctx context.Context, method string, req, reply proto.Messa
 		call.timeoutUs = uint64(max(time.Until(deadline).Microseconds(), 1))
 	}
 	if md, ok := metadata.FromOutgoingContext(ctx); ok {
+		size := 0
 		for name, values := range md {
 			for _, value := range values {
 				if !utf8.ValidString(value) {
 					return errUnsupported // a protobuf string must be UTF-8
 				}
 				call.metadata = append(call.metadata, name, value)
+				size += len(name) + len(value) + 32
 			}
+		}
+		if size > limit.MaxHeaderBytes {
+			return errUnsupported // the server would end the stream; a unary call fails alone
 		}
 	}
 	done := make(chan error, 1)

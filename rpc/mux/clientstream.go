@@ -70,7 +70,6 @@ func (s *clientStream) run(cc *grpc.ClientConn) {
 }
 
 func (s *clientStream) receive(stream grpc.ClientStream) error {
-	var answers []carriedAnswer
 	for {
 		frame := &inFrame{}
 		err := stream.RecvMsg(frame)
@@ -80,14 +79,14 @@ func (s *clientStream) receive(stream grpc.ClientStream) error {
 		if err != nil {
 			return err
 		}
-		if answers, err = readItems(frame.bytes, answers[:0], readAnswer); err != nil {
-			return err
-		}
-		s.responded = true
-		for i := range answers {
-			if call, ok := s.remove(answers[i].number); ok {
-				call.complete(&answers[i])
+		err = readItems(frame.bytes, readAnswer, func(a carriedAnswer) {
+			s.responded = true
+			if call, ok := s.remove(a.number); ok {
+				call.complete(&a)
 			}
+		})
+		if err != nil {
+			return err
 		}
 		frame.free()
 	}

@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
 // Field numbers from calls.proto. Frames are encoded by hand so that a message is serialized once, directly into
@@ -125,20 +127,23 @@ func sizeBytes(field protowire.Number, n int) int {
 	return protowire.SizeTag(field) + protowire.SizeBytes(n)
 }
 
-// readItems decodes each call or answer of a frame with read, and appends it to items.
-func readItems[T any](frame []byte, items []T, read func(item []byte) (T, error)) ([]T, error) {
-	err := readFields(frame, func(field protowire.Number, bytes []byte, _ uint64) error {
+// readItems decodes each call or answer of a frame with read, and passes it to use before it decodes the next one. A
+// list of all items could take 40 times the size of the frame.
+func readItems[T any](frame []byte, read func(item []byte) (T, error), use func(T)) error {
+	return readFields(frame, func(field protowire.Number, bytes []byte, _ uint64) error {
 		if field != frameItems || bytes == nil {
 			return nil
 		}
 		item, err := read(bytes)
-		items = append(items, item)
+		if err == nil {
+			use(item)
+		}
 		return err
 	})
-	return items, err
 }
 
 func readCall(item []byte) (c carriedCall, err error) {
+	metadataBytes := 0
 	err = readFields(item, func(field protowire.Number, bytes []byte, v uint64) error {
 		switch {
 		case field == callNumber && bytes == nil:
@@ -151,6 +156,9 @@ func readCall(item []byte) (c carriedCall, err error) {
 		case field == callTimeout && bytes == nil:
 			c.timeoutUs = v
 		case field == callMetadata && bytes != nil:
+			if metadataBytes += len(bytes) + 16; metadataBytes > limit.MaxHeaderBytes { // HTTP/2 adds 32 to a name and its value
+				return fmt.Errorf("the metadata of a call may have at most %d bytes", limit.MaxHeaderBytes)
+			}
 			c.metadata = append(c.metadata, string(bytes))
 			return checkUTF8(bytes)
 		}
@@ -227,9 +235,6 @@ type inFrame struct {
 	refs  atomic.Int64 // reference count
 }
 
-// Size returns the length of the frame, for the accounting of package limit.
-func (f *inFrame) Size() int { return len(f.bytes) }
-
 // free drops one reference. The last one releases the buffer.
 func (f *inFrame) free() {
 	if f.refs.Add(-1) == 0 {
@@ -237,6 +242,9 @@ func (f *inFrame) free() {
 		f.buf.Free()
 	}
 }
+
+// inFramePool has buffers of at most twice the size that is needed. gRPC's default pool would take 1 MiB for 33 KiB.
+var inFramePool = mem.NewTieredBufferPool(2<<10, 4<<10, 8<<10, 16<<10, 32<<10, 64<<10, 128<<10, 256<<10, 512<<10, 1<<20)
 
 type frameCodec struct{ encoding.CodecV2 }
 
@@ -252,7 +260,7 @@ func (c frameCodec) Marshal(v any) (mem.BufferSlice, error) {
 
 func (c frameCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	if f, ok := v.(*inFrame); ok {
-		f.buf = data.MaterializeToBuffer(mem.DefaultBufferPool())
+		f.buf = data.MaterializeToBuffer(inFramePool)
 		f.bytes = f.buf.ReadOnlyData()
 		f.refs.Store(1)
 		return nil

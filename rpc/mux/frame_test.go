@@ -3,6 +3,7 @@ package mux
 import (
 	"bytes"
 	"slices"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -81,16 +82,16 @@ func checkDecoding(t rapid.TB, data []byte) {
 			t.Fatalf("%x: got %v, %v; protobuf returns %v, %v", data, got, err, want, wantErr)
 		}
 	}
-	calls, err := readItems(data, nil, func(item []byte) (*pb.CarriedCall, error) {
-		c, err := readCall(item)
-		return &pb.CarriedCall{Number: c.number, Method: string(c.method), Request: c.request, TimeoutUs: c.timeoutUs, Metadata: c.metadata}, err
+	calls, answers := &pb.CallFrame{}, &pb.AnswerFrame{}
+	err := readItems(data, readCall, func(c carriedCall) {
+		calls.Calls = append(calls.Calls, &pb.CarriedCall{Number: c.number, Method: string(c.method), Request: c.request, TimeoutUs: c.timeoutUs, Metadata: c.metadata})
 	})
-	compare(&pb.CallFrame{Calls: calls}, err)
-	answers, err := readItems(data, nil, func(item []byte) (*pb.CarriedAnswer, error) {
-		a, err := readAnswer(item)
-		return &pb.CarriedAnswer{Number: a.number, Response: a.response, Status: a.status}, err
-	})
-	compare(&pb.AnswerFrame{Answers: answers}, err)
+	if err == nil || !strings.Contains(err.Error(), "metadata") { // protobuf has no such limit
+		compare(calls, err)
+	}
+	compare(answers, readItems(data, readAnswer, func(a carriedAnswer) {
+		answers.Answers = append(answers.Answers, &pb.CarriedAnswer{Number: a.number, Response: a.response, Status: a.status})
+	}))
 }
 
 func FuzzFrames(f *testing.F) {

@@ -14,11 +14,13 @@ const (
 	smallFrame = 4 << 10               // initial capacity of a buffer
 	largeFrame = maxFrame + smallFrame // larger buffers are not pooled
 	// maxQueuedFrames is the queue length at which the server stops reading requests.
-	maxQueuedFrames = 64
+	maxQueuedFrames = 8
 )
 
 // sendQueue batches messages into the next frame while the previous one is being sent.
 type sendQueue struct {
+	charge func(bytes int) // is told how the size of the queue changes
+
 	mu      sync.Mutex // guards the fields below
 	changed *sync.Cond
 	frames  []*[]byte // the last one is being filled
@@ -26,7 +28,7 @@ type sendQueue struct {
 }
 
 func newSendQueue() *sendQueue {
-	q := &sendQueue{}
+	q := &sendQueue{charge: func(int) {}}
 	q.changed = sync.NewCond(&q.mu)
 	return q
 }
@@ -42,6 +44,7 @@ func (q *sendQueue) add(size int, encode func(frame []byte) ([]byte, error)) err
 	frame := q.frames[len(q.frames)-1]
 	b, err := encode(*frame)
 	if err == nil {
+		q.charge(len(b) - len(*frame))
 		*frame = b
 	}
 	return err
@@ -62,6 +65,16 @@ func (q *sendQueue) close() {
 	defer q.mu.Unlock()
 	q.closed = true
 	q.changed.Broadcast()
+}
+
+// drop discards the frames that send has left.
+func (q *sendQueue) drop() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, frame := range q.frames {
+		q.charge(-len(*frame))
+	}
+	q.frames = nil
 }
 
 // send sends frames until the queue is closed or the stream fails. RecvMsg reports the stream's error.
@@ -90,6 +103,7 @@ func (q *sendQueue) next() *[]byte {
 	q.mu.Lock()
 	frame := q.frames[0]
 	q.frames = slices.Delete(q.frames, 0, 1)
+	q.charge(-len(*frame))
 	if len(q.frames) == maxQueuedFrames-1 {
 		q.changed.Broadcast()
 	}

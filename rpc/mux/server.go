@@ -59,10 +59,15 @@ const (
 // Carry serves one stream until it closes or the server stops, then waits for the calls in flight. If the stream
 // fails, their contexts are cancelled.
 func (c *Server) Carry(stream pb.Calls_CarryServer) error {
+	if !limit.AdmitLongStream(stream.Context()) {
+		return c.Errorf(codes.Unimplemented, "this server multiplexes no further connection of this identity; make unary calls")
+	}
 	if err := stream.SendHeader(nil); err != nil { // the client waits for it
 		return err
 	}
 	s := &serverStream{Server: c, stream: stream, out: newSendQueue(), calls: map[uint64]*serverCall{}, work: make(chan *serverCall)}
+	s.charge = limit.Charger(stream.Context())
+	s.out.charge = s.charge
 	var sending sync.WaitGroup
 	sending.Go(func() { s.out.send(stream) })
 	err := s.serve()
@@ -73,6 +78,7 @@ func (c *Server) Carry(stream pb.Calls_CarryServer) error {
 	close(s.work)
 	s.out.close()
 	sending.Wait()
+	s.out.drop()
 	return err
 }
 
@@ -80,6 +86,7 @@ type serverStream struct {
 	*Server
 	stream   grpc.ServerStream
 	out      *sendQueue
+	charge   func(bytes int) // see limit.Charger
 	inFlight sync.WaitGroup
 	work     chan *serverCall // to an idle worker; nil stops it
 
@@ -106,7 +113,6 @@ func (s *serverStream) serve() error {
 }
 
 func (s *serverStream) receive() error {
-	var calls []carriedCall
 	for {
 		frame := &inFrame{}
 		err := s.stream.RecvMsg(frame)
@@ -116,12 +122,12 @@ func (s *serverStream) receive() error {
 		if err != nil {
 			return err
 		}
-		if calls, err = readItems(frame.bytes, calls[:0], readCall); err != nil {
-			return s.Errorf(codes.InvalidArgument, "cannot decode a frame of calls: %w", err)
-		}
-		for i := range calls {
+		err = readItems(frame.bytes, readCall, func(call carriedCall) {
 			s.out.waitNotFull() // backpressure on a client that does not read responses
-			s.dispatch(&calls[i], frame)
+			s.dispatch(&call, frame)
+		})
+		if err != nil {
+			return s.Errorf(codes.InvalidArgument, "cannot decode a frame of calls: %w", err)
 		}
 		frame.free()
 	}
@@ -135,7 +141,7 @@ func (s *serverStream) dispatch(call *carriedCall, frame *inFrame) {
 	}
 	m, ok := s.methods[string(call.method)]
 	if !ok {
-		s.respond(call.number, nil, s.Errorf(codes.Unimplemented, "%s is not served here", call.method))
+		s.respond(call.number, nil, s.Errorf(codes.Unimplemented, "%.200s is not served here", call.method))
 		return
 	}
 	in := &serverCall{method: m, owner: s, number: call.number, request: call.request, frame: frame}
@@ -163,6 +169,8 @@ func (s *serverStream) sendToIdleWorker(c *serverCall) bool {
 
 // worker runs c and further calls. Goroutines are reused because growing a new stack is much of the cost of a small call.
 func (s *serverStream) worker(c *serverCall) {
+	s.charge(limit.StreamBytes)
+	defer s.charge(-limit.StreamBytes)
 	for ; c != nil; c = <-s.work {
 		c.run()
 	}
@@ -232,11 +240,7 @@ func (s *serverStream) send(number uint64, field protowire.Number, message proto
 		if err := s.stream.Context().Err(); err != nil { // nothing empties the queue any more
 			return nil, err
 		}
-		longer, err := appendAnswer(frame, number, field, message, size)
-		if err == nil {
-			limit.ChargeResponse(s.stream.Context(), len(longer)-len(frame))
-		}
-		return longer, err
+		return appendAnswer(frame, number, field, message, size)
 	})
 }
 
@@ -261,7 +265,7 @@ func (c *serverCall) run() {
 
 func (c *serverCall) decode(into any) error {
 	defer c.releaseFrame()
-	if err := proto.Unmarshal(c.request, into.(proto.Message)); err != nil {
+	if err := limit.Unmarshal(c.request, into.(proto.Message)); err != nil {
 		return c.owner.Errorf(codes.InvalidArgument, "cannot decode the request: %w", err)
 	}
 	return nil

@@ -121,7 +121,7 @@ func (c *cluster) awaitCaughtUp(ctx context.Context) {
 // inDoubt stops a participant until many transactions wait for it, and then kills the
 // leader and resumes the participant.
 func inDoubt(ctx context.Context, b *bench) {
-	limit := fmt.Sprint(b.inDoubt + 10_000)
+	limit := fmt.Sprint(2*b.inDoubt + 10_000)
 	c := b.newTestbed("in-doubt").startCluster(ctx, local.Config{
 		ServerArgs: []string{"--max-in-flight", limit, "--max-undelivered", limit, "--max-in-flight-bytes", fmt.Sprint(1 << 30)},
 	})

@@ -3,6 +3,7 @@ package security
 import (
 	"bufio"
 	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"flag"
 	"fmt"
@@ -20,6 +21,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
@@ -81,14 +84,37 @@ func grpcOver(conn net.Conn) *grpc.ClientConn {
 		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return conn, nil })))
 }
 
-func repeatSubmit(conn net.Conn) {
-	client := grpcOver(conn)
-	defer client.Close()
-	for ; ; progress.Add(1) {
-		if _, err := pb.NewCoordinatorClient(client).Submit(context.Background(), &pb.SubmitRequest{Branches: []*pb.Branch{read}}); err != nil {
-			return
+// repeatCalls makes calls from many callers without any backoff, until the connection fails.
+func repeatCalls(callers int, call func(context.Context, pb.CoordinatorClient) error) func(net.Conn) {
+	return func(conn net.Conn) {
+		client := grpcOver(conn)
+		defer client.Close()
+		var all sync.WaitGroup
+		for range callers {
+			all.Go(func() {
+				for rpc.ReasonOf(call(context.Background(), pb.NewCoordinatorClient(client))) != rpc.ReasonConnectionLost && client.GetState() == connectivity.Ready {
+					progress.Add(1)
+				}
+			})
 		}
+		all.Wait()
 	}
+}
+
+func submitRead(ctx context.Context, c pb.CoordinatorClient) error {
+	_, err := c.Submit(ctx, &pb.SubmitRequest{Branches: []*pb.Branch{read}})
+	return err
+}
+
+// submitStuck submits a transaction for the participant stuck, which is paused.
+func submitStuck(ctx context.Context, c pb.CoordinatorClient) error {
+	_, err := c.Submit(ctx, &pb.SubmitRequest{Branches: []*pb.Branch{cluster.Branch("stuck", `{"op":"get","key":"k"}`)}, Timeout: durationpb.New(time.Minute)})
+	return err
+}
+
+func abortUnknown(ctx context.Context, c pb.CoordinatorClient) error {
+	_, err := c.Abort(ctx, &pb.AbortRequest{Id: rand.Text()})
+	return err
 }
 
 func repeatIncompleteCalls(streams, size int) func(net.Conn) {
@@ -145,7 +171,10 @@ var floods = []flood{
 	{"incomplete HTTP requests", "certificate", "http", 900, func(c net.Conn) { incompletePost(c) }},
 	{"status requests", "certificate", "http", 167, repeatHTTP(get("/v1/cluster"), &progress)},
 	{"HTTP transactions", "certificate", "http", 167, repeatHTTP(post(len(cluster.Body("", read)))+cluster.Body("", read), &progress)},
-	{"gRPC transactions", "certificate", "grpc", 167, repeatSubmit},
+	{"gRPC transactions", "certificate", "grpc", 167, repeatCalls(1, submitRead)},
+	{"more calls than its share", "certificate", "grpc", 2, repeatCalls(1000, submitRead)},
+	{"transactions that never end", "certificate", "grpc", 2, repeatCalls(500, submitStuck)},
+	{"aborts of unknown ids", "certificate", "grpc", 2, repeatCalls(100, abortUnknown)},
 	{"unread gRPC responses", "certificate", "grpc", 5, unreadScans(100, false)},
 	{"unread multiplexed responses", "certificate", "grpc", 5, unreadScans(100, true)},
 	{"unread HTTP responses", "certificate", "http", 167, unreadPages},
@@ -220,8 +249,12 @@ func TestFloods(t *testing.T) {
 	}
 	for _, f := range floods {
 		t.Run(f.name, func(t *testing.T) {
-			c := newTarget(t, local.Config{})
-			if f.name == "lists without a match" {
+			c := newTarget(t, local.Config{Participants: []string{"stuck"}})
+			if f.name == "transactions that never end" {
+				if err := c.Participants["stuck"].Pause(); err != nil {
+					t.Fatal(err)
+				}
+			} else if f.name == "lists without a match" {
 				c.fill(200_000)
 			} else if strings.HasPrefix(f.name, "unread") {
 				c.storeLargeValues()

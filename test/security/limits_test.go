@@ -24,7 +24,9 @@ import (
 	"github.com/concordat-tx/concordat/node/gateway"
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -95,35 +97,35 @@ func incompletePost(conn net.Conn) int {
 
 // A server drops the incomplete requests that exceed its limit, and serves complete ones.
 func TestIncompleteRequests(t *testing.T) {
-	onBothTargets(t, 1, func(t *testing.T, c target) {
-		node, a := c.Nodes[0], c.as(mallory)
-		expectDropped := func(name string, sent, kept int, dropped func() bool) {
-			t.Run(name, func(t *testing.T) {
-				var count atomic.Int64
-				for range sent {
-					go func() {
-						if dropped() {
-							count.Add(1)
-						}
-					}()
-				}
-				cluster.Eventually(t, cluster.Patience, fmt.Sprintf("at most %d requests are left", kept), func() bool { return sent-int(count.Load()) <= kept })
-			})
-			c.commit()
-		}
-		for address, method := range map[string]string{node.RPC: pb.Coordinator_Submit_FullMethodName, c.Participants["seats"].Endpoint: pb.Calls_Carry_FullMethodName} {
-			conn := must(http2Client(must(a.dial(t.Context(), address))))
-			expectDropped(method, 12, 8, func() bool { return incompleteCall(conn, method, rpc.MaxRequestBytes) == nil })
-		}
-		expectDropped("HTTP", 100, 60, func() bool {
-			conn, err := a.dial(t.Context(), node.HTTP)
-			return err == nil && incompletePost(conn) == http.StatusTooManyRequests
+	t.Parallel()
+	c := newTarget(t, local.Config{Nodes: 1})
+	node, a := c.Nodes[0], c.as(mallory)
+	expectDropped := func(name string, sent, kept int, dropped func() bool) {
+		t.Run(name, func(t *testing.T) {
+			var count atomic.Int64
+			for range sent {
+				go func() {
+					if dropped() {
+						count.Add(1)
+					}
+				}()
+			}
+			cluster.Eventually(t, cluster.Patience, fmt.Sprintf("at most %d requests are left", kept), func() bool { return sent-int(count.Load()) <= kept })
 		})
-		cluster.Request(c.ctx(), "POST", c.URL(node)+"/v1/transactions", nil, cluster.Body("", cluster.Branch("seats", `{"op":"get","key":"k"}`))).Expect(t, http.StatusOK)
-		if r := cluster.Request(c.ctx(), "GET", c.URL(node)+"/metrics", nil, ""); !strings.Contains(r.Body, "\nconcordat_evictions_total ") || strings.Contains(r.Body, "evictions_total 0") {
-			t.Error("the metrics show no evictions")
-		}
+		c.commit()
+	}
+	for address, method := range map[string]string{node.RPC: pb.Coordinator_Submit_FullMethodName, c.Participants["seats"].Endpoint: pb.KV_Read_FullMethodName} {
+		conn := must(http2Client(must(a.dial(t.Context(), address))))
+		expectDropped(method, 70, 64, func() bool { return incompleteCall(conn, method, rpc.MaxRequestBytes) != nil })
+	}
+	expectDropped("HTTP", 100, 60, func() bool {
+		conn, err := a.dial(t.Context(), node.HTTP)
+		return err == nil && incompletePost(conn) == http.StatusTooManyRequests
 	})
+	cluster.Request(c.ctx(), "POST", c.URL(node)+"/v1/transactions", nil, cluster.Body("", cluster.Branch("seats", `{"op":"get","key":"k"}`))).Expect(t, http.StatusOK)
+	if r := cluster.Request(c.ctx(), "GET", c.URL(node)+"/metrics", nil, ""); !strings.Contains(r.Body, "\nconcordat_evictions_total ") || strings.Contains(r.Body, "evictions_total 0") {
+		t.Error("the metrics show no evictions")
+	}
 }
 
 func TestOversizedInput(t *testing.T) {
@@ -132,7 +134,8 @@ func TestOversizedInput(t *testing.T) {
 	slow := must(c.as(mallory).dial(t.Context(), c.Nodes[0].HTTP))
 	must(io.WriteString(slow, "GET / HTTP/1.1\r\nHost: localhost\r\n"))
 	t.Run("large requests", func(t *testing.T) { largeRequests(t, target{Cluster: c.For(t)}) })
-	t.Run("a long stream", func(t *testing.T) { longStream(t, target{Cluster: c.For(t)}) })
+	t.Run("complete requests", func(t *testing.T) { completeRequests(t, target{Cluster: c.For(t)}) })
+	t.Run("many streams", func(t *testing.T) { manyStreams(t, target{Cluster: c.For(t)}) })
 	t.Run("expensive lists", func(t *testing.T) { expensiveLists(t, target{Cluster: c.For(t)}) })
 	_ = slow.SetDeadline(time.Now().Add(cluster.Patience))
 	if _, err := io.Copy(io.Discard, slow); err != nil {
@@ -140,15 +143,41 @@ func TestOversizedInput(t *testing.T) {
 	}
 }
 
-// The limit on incomplete requests does not count those that a stream has delivered.
-func longStream(t *testing.T, c target) {
-	stream := must(pb.NewCallsClient(c.as(mallory).grpc(t, c.Nodes[0].RPC)).Carry(c.ctx()))
-	for i := range 40 {
-		_ = stream.Send(&pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: "/none", Request: zeros[:1<<20]}}})
+// The limit on incomplete requests does not count those that were delivered, even while another stays incomplete.
+func completeRequests(t *testing.T, c target) {
+	conn := c.as(mallory).grpc(t, c.Nodes[0].RPC)
+	stream := must(pb.NewCallsClient(conn).Carry(c.ctx()))
+	for range 30 {
+		must(conn.NewStream(c.ctx(), &grpc.StreamDesc{}, pb.Coordinator_Get_FullMethodName))
+	}
+	for i := range 70 {
+		_ = stream.Send(&pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: "/none", Request: zeros[:1_000_000]}}})
 		if _, err := stream.Recv(); err != nil {
-			t.Fatalf("after %d MiB: %v", i, err)
+			t.Fatalf("after %d MB: %v", i, err)
 		}
 	}
+}
+
+// An identity gets its share of the multiplexed streams. Its further connections make unary calls.
+func manyStreams(t *testing.T, c target) {
+	node := c.Nodes[0].RPC
+	carry := func(conn *grpc.ClientConn) error {
+		stream := must(pb.NewCallsClient(conn).Carry(cluster.Within(t, cluster.Patience)))
+		_ = stream.Send(&pb.CallFrame{Calls: []*pb.CarriedCall{{Number: 1, Method: "/none"}}})
+		_, err := stream.Recv()
+		return err
+	}
+	for conn, n := c.as(mallory).grpc(t, node), 0; status.Code(carry(conn)) != codes.Unimplemented; n++ {
+		if n == 64 {
+			t.Fatal("there is no limit")
+		}
+	}
+	if err := carry(c.as(auth.Admin).grpc(t, node)); err != nil {
+		t.Errorf("another identity: %v", err)
+	}
+	conn := must(rpc.Dial(node, rpc.WithCredentials(certs.For(mallory)), rpc.AlwaysMultiplex()))
+	defer conn.Close()
+	must(pb.NewClusterClient(conn).Status(c.ctx(), &pb.StatusRequest{}))
 }
 
 // The lists of one identity wait for each other, and those of another identity pass them.

@@ -39,7 +39,7 @@ type target struct {
 }
 
 func newTarget(t *testing.T, cfg local.Config) target {
-	cfg.Participants = []string{"seats"}
+	cfg.Participants = append(cfg.Participants, "seats")
 	c := target{cluster.Start(t, cfg), cfg.Insecure}
 	if !c.insecure {
 		must(c.Client.SetGrant(c.ctx(), &pb.Grant{Identity: mallory.String(), Participants: cfg.Participants, Read: cfg.Participants, AllIds: true}))

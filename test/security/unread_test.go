@@ -87,16 +87,18 @@ func TestUnreadResponses(t *testing.T) {
 	client := grpcOver(must(a.dial(t.Context(), node.RPC)))
 	defer client.Close()
 	carry := must(pb.NewCallsClient(client).Carry(t.Context()))
-	for range 10 {
+	for range 25 { // of each kind, more than the limit
 		must(pb.NewKVClient(client).Scan(c.ctx(), largeScan))
 		_ = carry.Send(scanFrame(1))
 		must(carry.Recv())
-		cluster.Request(c.ctx(), "GET", c.URL(node)+largePath, nil, "").Expect(t, http.StatusOK)
 		ctx, cancel := context.WithCancel(c.ctx())
 		call := must(client.NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Scan_FullMethodName))
 		_ = call.SendMsg(largeScan)
 		must(call.Header())
 		cancel()
+	}
+	for range 15 {
+		cluster.Request(c.ctx(), "GET", c.URL(node)+largePath, nil, "").Expect(t, http.StatusOK)
 	}
 	if n := evictions(); n != "0" {
 		t.Fatalf("%s evictions without an attack", n)
@@ -109,8 +111,8 @@ func TestUnreadResponses(t *testing.T) {
 		}
 		cluster.Eventually(t, cluster.Patience, name+": a connection is evicted", func() bool { return closed.Load() && evictions() != before })
 	}
-	expectClosed("unary", node.RPC, 1, unreadScans(10, false))
-	expectClosed("multiplexed", node.RPC, 1, unreadScans(10, true))
+	expectClosed("unary", node.RPC, 1, unreadScans(25, false))
+	expectClosed("multiplexed", node.RPC, 1, unreadScans(25, true))
 	expectClosed("HTTP", node.HTTP, 16, unreadPages)
 	c.commit()
 }

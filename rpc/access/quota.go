@@ -1,0 +1,49 @@
+package access
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/limit"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// callBytes is what a call is charged in addition to its request.
+const callBytes = 64 << 10
+
+// Quotas returns an interceptor that gives each identity its share of the calls in progress, and its turns. It must
+// follow Guard.Unary. The calls of nodes are exempt, and those of participants need no turn: transactions need them
+// to finish. Without access control, nothing tells these from the calls of clients, so all are exempt.
+func Quotas() grpc.UnaryServerInterceptor {
+	// All calls together fit into the one connection over which a node forwards them.
+	memory := &limit.Quota{Capacity: rpc.DefaultMaxStreams * callBytes, Of: "bytes for calls in progress (each takes 64 KiB plus its request)"}
+	turns := &limit.Turns{}
+	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		c := CallerOf(ctx)
+		if c.Anonymous() || c.Role == auth.Node {
+			return next(ctx, req)
+		}
+		owner, size := c.String(), callBytes+proto.Size(req.(proto.Message))
+		if err := memory.Take(owner, size); err != nil {
+			return nil, rpc.QuotaError(err)
+		}
+		defer memory.Add(owner, -size)
+		if c.Role == auth.Participant || info.FullMethod == pb.Cluster_Status_FullMethodName { // a client takes a slow Status for a dead node
+			return next(ctx, req)
+		}
+		endTurn, err := turns.Wait(ctx, owner)
+		if err != nil {
+			return nil, err
+		}
+		resp, err := next(ctx, req)
+		// A refusal uses its whole turn, which slows a caller that does not back off. So does a call whose work goes on.
+		if reason := rpc.ReasonOf(err); err == nil || reason.Definite() && reason != rpc.ReasonOverloaded {
+			endTurn()
+		}
+		return resp, err
+	}
+}

@@ -1,0 +1,75 @@
+package limit
+
+import (
+	"fmt"
+	"sync"
+)
+
+// alpha sets the share of an owner. Alone it gets alpha/(alpha+1) of a Quota, which is 94 %.
+const alpha = 16
+
+// Quota divides a capacity among owners by the dynamic threshold of Choudhury and Hahne: an owner may take more only
+// while it holds less than alpha times what is still free. So one owner leaves a reserve for the next, and owners
+// that all want more end up with equal shares. A Quota is safe for concurrent use.
+type Quota struct {
+	Capacity int
+	// Of names the resource in errors, in the plural.
+	Of string
+
+	mu      sync.Mutex // guards the fields below
+	held    map[string]int
+	used    int
+	counted int // like used, but without what an owner holds beyond the largest share
+}
+
+// Check returns an error for the owner unless it may take n more.
+func (q *Quota) Check(owner string, n int) error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.check(owner, n)
+}
+
+// Take is Check and, if that succeeds, Add.
+func (q *Quota) Take(owner string, n int) error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	err := q.check(owner, n)
+	if err == nil {
+		q.add(owner, n)
+	}
+	return err
+}
+
+// Add changes what the owner holds by n, even beyond its share. That does not reduce the reserve of the others.
+func (q *Quota) Add(owner string, n int) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.add(owner, n)
+}
+
+// Used returns what all owners hold.
+func (q *Quota) Used() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.used
+}
+
+func (q *Quota) check(owner string, n int) error {
+	held, free := q.held[owner], q.Capacity-q.counted
+	if n <= free && held < alpha*free {
+		return nil
+	}
+	return fmt.Errorf("%s has reached its share of the %d %s: it holds %d, and other identities hold %d", owner, q.Capacity, q.Of, held, q.used-held)
+}
+
+func (q *Quota) add(owner string, n int) {
+	if q.held == nil {
+		q.held = map[string]int{}
+	}
+	held, largest := q.held[owner], q.Capacity-q.Capacity/(alpha+1)
+	q.used += n
+	q.counted += min(held+n, largest) - min(held, largest)
+	if q.held[owner] = held + n; held+n == 0 {
+		delete(q.held, owner)
+	}
+}
