@@ -29,6 +29,9 @@ func Quotas() grpc.UnaryServerInterceptor {
 		}
 		owner, size := c.String(), callBytes+proto.Size(req.(proto.Message))
 		if err := memory.Take(owner, size); err != nil {
+			if size < callBytes+limit.StreamBytes { // a larger request must not wait outside the quota
+				_, _ = turns.Wait(ctx, owner)
+			}
 			return nil, rpc.QuotaError(err)
 		}
 		defer memory.Add(owner, -size)
@@ -40,7 +43,8 @@ func Quotas() grpc.UnaryServerInterceptor {
 			return nil, err
 		}
 		resp, err := next(ctx, req)
-		// A refusal uses its whole turn, which slows a caller that does not back off. So does a call whose work goes on.
+		// Like the refusal above, one of the handler uses its whole turn, which slows a caller that does not back off.
+		// So does a call whose work may go on.
 		if reason := rpc.ReasonOf(err); err == nil || reason.Definite() && reason != rpc.ReasonOverloaded {
 			endTurn()
 		}

@@ -60,7 +60,7 @@ func Service(desc grpc.ServiceDesc) *grpc.ServiceDesc {
 	for i, m := range desc.Methods {
 		desc.Methods[i].Handler = func(srv any, ctx context.Context, recv func(any) error, interceptor grpc.UnaryServerInterceptor) (any, error) {
 			resp, err := m.Handler(srv, ctx, func(req any) error { return receive(ctx, recv, req, true) }, interceptor)
-			return charged(ctx, resp), err
+			return charged(ctx, resp, StreamBytes), err // gRPC keeps the stream until its response is read
 		}
 	}
 	return &desc
@@ -199,7 +199,9 @@ type chargedStream struct {
 	oneRequest bool
 }
 
-func (s chargedStream) SendMsg(m any) error { return s.ServerStream.SendMsg(charged(s.Context(), m)) }
+func (s chargedStream) SendMsg(m any) error {
+	return s.ServerStream.SendMsg(charged(s.Context(), m, 0))
+}
 
 func (s chargedStream) RecvMsg(m any) error {
 	return receive(s.Context(), s.ServerStream.RecvMsg, m, s.oneRequest)
@@ -238,11 +240,12 @@ func receive(ctx context.Context, recv func(any) error, message any, last bool) 
 type response struct {
 	message any
 	share   *Share
+	extra   int // bytes that are charged with it
 }
 
-func charged(ctx context.Context, message any) any {
+func charged(ctx context.Context, message any, extra int) any {
 	if s := streamOf(ctx); s != nil {
-		return &response{message, s.share}
+		return &response{message, s.share, extra}
 	}
 	return message
 }
@@ -250,11 +253,11 @@ func charged(ctx context.Context, message any) any {
 func (r *response) Get(size int) *[]byte {
 	const pooled = 1<<10 + 1 // gRPC does not return smaller buffers
 	b := make([]byte, size, max(size, pooled))
-	r.share.Add(StreamBytes + cap(b)) // gRPC keeps the stream after its context has ended
+	r.share.Add(r.extra + cap(b))
 	return &b
 }
 
-func (r *response) Put(b *[]byte) { r.share.Add(-StreamBytes - cap(*b)) }
+func (r *response) Put(b *[]byte) { r.share.Add(-r.extra - cap(*b)) }
 
 type chargingCodec struct{ encoding.CodecV2 }
 

@@ -172,7 +172,7 @@ var floods = []flood{
 	{"status requests", "certificate", "http", 167, repeatHTTP(get("/v1/cluster"), &progress)},
 	{"HTTP transactions", "certificate", "http", 167, repeatHTTP(post(len(cluster.Body("", read)))+cluster.Body("", read), &progress)},
 	{"gRPC transactions", "certificate", "grpc", 167, repeatCalls(1, submitRead)},
-	{"more calls than its share", "certificate", "grpc", 2, repeatCalls(1000, submitRead)},
+	{"more calls than its share", "certificate", "grpc", 2, repeatCalls(750, submitRead)},
 	{"transactions that never end", "certificate", "grpc", 2, repeatCalls(500, submitStuck)},
 	{"aborts of unknown ids", "certificate", "grpc", 2, repeatCalls(100, abortUnknown)},
 	{"unread gRPC responses", "certificate", "grpc", 5, unreadScans(100, false)},

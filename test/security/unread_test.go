@@ -100,6 +100,15 @@ func TestUnreadResponses(t *testing.T) {
 	for range 15 {
 		cluster.Request(c.ctx(), "GET", c.URL(node)+largePath, nil, "").Expect(t, http.StatusOK)
 	}
+	var small sync.WaitGroup
+	for range 16 {
+		small.Go(func() {
+			for range 500 { // empty responses, for which the streams together would exceed the limit
+				must(pb.NewClusterClient(client).ListAlerts(c.ctx(), &pb.ListAlertsRequest{Local: true}))
+			}
+		})
+	}
+	small.Wait()
 	if n := evictions(); n != "0" {
 		t.Fatalf("%s evictions without an attack", n)
 	}
