@@ -317,10 +317,3 @@ func (r *Replica) onCalled(lost *transport.RefusedError) {
 	}
 	trySend(r.wait.called, struct{}{})
 }
-
-// onAnyRefusal passes a refusal to onRefused, unless it is an answer that askPeers returns.
-func (r *Replica) onAnyRefusal(e *transport.RefusedError) {
-	if !r.dir.Identity().Waits() || e.Code == transport.AlreadyRunning {
-		r.onRefused(e)
-	}
-}

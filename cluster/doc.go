@@ -10,7 +10,7 @@
 //	bootstrap.go     a node with an empty directory waits; Bootstrap creates the cluster
 //	probe.go         periodic handshakes, and what a refusal means for this node
 //	members.go       the members and their addresses
-//	reconfigure.go   adds, promotes and removes members
+//	reconfigure.go   adds, promotes, removes and revokes members
 //	recover.go       reads a stopped node's state; starts a new generation from a state
 //	version.go       raises the cluster version once all members support it
 //	propose.go       batches commands into log entries

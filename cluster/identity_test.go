@@ -57,7 +57,10 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 		stray := c.nodes[0]
 		c.kill(stray)
 		stray.dir = first[stray.id]
-		c.mustNotRun(stray, `node "n1" must not run`, "belongs to cluster", "correct --peers or --data-dir")
+		c.start(stray)
+		for _, node := range c.nodes {
+			c.reports(node, "belongs to cluster", "correct --peers or --data-dir")
+		}
 		c.announce("the majority continues")
 		for _, node := range c.nodes[1:] {
 			if len(node.fatal) > 0 {

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/fsm"
 )
 
 // Member is a node in Raft's configuration.
@@ -91,6 +92,54 @@ func (r *Replica) anyVoter() string {
 
 func (r *Replica) isMember(id string) bool { return contains(r.members(), id) }
 
+// knowsMembers is false while Raft loads the configuration of a node that has one.
+func (r *Replica) knowsMembers() bool {
+	self := r.dir.Identity()
+	return r.raft.Load() != nil || !self.Bootstrapped && self.Joined == 0
+}
+
+// isJoining reports whether the log has yet to reach this node's own join. Until then, its configuration and its
+// policy are empty or outdated.
+func (r *Replica) isJoining() bool {
+	_, joined := datadir.ParseMemberID(r.self)
+	return joined > 0 && !r.isMember(r.self) && !r.isRemoved(r.self)
+}
+
+// memberIDs returns the members of the latest configuration, except those that are known to have left since.
+func (r *Replica) memberIDs() (ids []string) {
+	joining := r.isJoining()
+	for _, m := range r.members() {
+		if !joining || !r.isRevoked(m.ID) {
+			ids = append(ids, m.memberID())
+		}
+	}
+	return ids
+}
+
+// settledLeader returns the leader, or "" if there is none or this node does not know the current members.
+func (r *Replica) settledLeader() string {
+	if r.raft.Load() == nil || r.isJoining() {
+		return ""
+	}
+	return r.leader()
+}
+
+// isRevoked reports whether the identity of a node is revoked.
+func (r *Replica) isRevoked(node string) bool {
+	if r.isJoining() {
+		return slices.Contains(r.dir.Identity().Revoked, node)
+	}
+	return slices.Contains(r.RevokedNodes(), node)
+}
+
+// RevokedNodes returns the ids of the nodes whose identity is revoked. Without TLS there are none.
+func (r *Replica) RevokedNodes() (ids []string) {
+	if r.cfg.TrustDomain != "" {
+		r.View(func(m *fsm.Machine) { ids = m.Policy().RevokedNodes() })
+	}
+	return ids
+}
+
 // addresses returns the addresses at which to dial a member. An outdated one is harmless, because the handshake
 // checks who answers. A node that has moved reports its address when it probes the others.
 func (r *Replica) addresses(id string) []string {
@@ -127,9 +176,12 @@ func (r *Replica) setCommitted(index uint64, c raft.Configuration) {
 		r.fail.stop(err)
 	}
 	r.committed.mu.Lock()
-	defer r.committed.mu.Unlock()
 	if index > r.committed.newest.index {
 		r.committed.newest = configuration{index, membersOf(c)}
+	}
+	r.committed.mu.Unlock()
+	if r.raft.Load() != nil {
+		r.trans.DropStrangers()
 	}
 }
 

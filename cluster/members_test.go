@@ -28,7 +28,7 @@ func (c *testCluster) addLearner(node *testNode) {
 		return datadir.Reset(node.dir, func(string) (datadir.Identity, error) {
 			leader := c.leader().replica
 			joined, err := leader.AddLearner(limited(c.t), Peer{node.id, node.address}, datadir.RandomID(), true)
-			return datadir.Identity{ID: node.id, Joined: joined, ClusterID: leader.Status().ClusterID}, err
+			return datadir.Identity{ID: node.id, Joined: joined, ClusterID: leader.Status().ClusterID, Timeline: leader.Timeline(), Revoked: leader.RevokedNodes()}, err
 		}) == nil
 	})
 }

@@ -38,7 +38,8 @@ func Open(cfg Config) (_ *Replica, err error) {
 		return nil, err
 	}
 	r := &Replica{
-		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics(),
+		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), timeline: dir.Identity().Timeline,
+		fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics(),
 		changing: make(chan struct{}, 1), verifying: make(chan struct{}, 1), revocations: make(chan struct{}, 1),
 		lost: make(chan string, lostPeerQueue), closing: make(chan struct{}), stopped: make(chan struct{}),
 		wait: waitState{asking: make(chan struct{}, 1), called: make(chan struct{}, 1)},
@@ -148,10 +149,11 @@ func (r *Replica) openNetwork() error {
 	r.trans = transport.New(transport.Config{
 		Dir: r.dir, Address: r.cfg.RaftAddress(), RPCAddress: r.cfg.RPCAddress, Listener: r.cfg.Listener, Dial: r.cfg.Dial,
 		Secure: r.cfg.Secure, Timeout: transportTimeout, Logger: r.cfg.Logger.Named("transport"),
-		IsMember: r.isMember, IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
+		Ready: r.knowsMembers, Members: r.memberIDs, Leader: r.settledLeader, IsRevoked: r.isRevoked,
+		IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
 		Version: r.Version, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
 		Peers: r.cfg.peerIDs(), OnCalled: r.onCalled,
-		OnRefused: r.onAnyRefusal, OnAccepted: r.onAccepted, OnLost: r.onLost,
+		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
 	})
 	r.probe(r.self)
 	if err := r.fail.error(); err != nil { // see onRefused

@@ -27,6 +27,7 @@ func (r *Replica) probeLoop() {
 		if force {
 			reported = time.Now()
 		}
+		r.trans.DropStrangers()
 		if r.probeAll(force) {
 			if err := r.dir.PruneStarts(); err != nil {
 				r.fail.report(err)
@@ -84,33 +85,27 @@ func (r *Replica) probeEach(members []Member) []error {
 }
 
 // onAccepted records that a peer has accepted this process and has therefore stored its start.
-func (r *Replica) onAccepted(peer string) {
-	if peer != r.self {
-		r.accepted.Store(peer, true)
-	}
-}
+func (r *Replica) onAccepted(peer string) { r.accepted.Store(peer, true) }
 
 func (r *Replica) isAccepted() (yes bool) {
 	r.accepted.Range(func(any, any) bool { yes = true; return false })
 	return yes
 }
 
-// onRefused stops this node if a peer's refusal shows that it must not run.
+// onRefused stops this node if a member's refusal shows that it must not run.
 func (r *Replica) onRefused(e *transport.RefusedError) {
-	switch _, last := r.logEnd(); {
-	case e.Code == transport.Removed && r.isAccepted() && e.Joined < last:
-		// This process was a member, and the peer is not of a later generation: an ordinary removal.
-		r.removed.Store(true)
-		return
-	case e.Code == transport.Removed, e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy, e.Code == transport.AlreadyRunning:
-	case e.Code == transport.OlderRelease:
-	case e.Code == transport.OtherCluster && !r.isAccepted():
-		// Once any peer has accepted this node, the refusing peer is more likely the one in the wrong cluster.
-	default:
-		return
+	switch e.Code {
+	case transport.Removed, transport.OtherIncarnation, transport.OlderCopy, transport.AlreadyRunning, transport.OlderRelease:
+		if e.Code == transport.Removed && r.isAccepted() {
+			r.removed.Store(true) // this process was a member: an ordinary removal
+			return
+		}
+		r.fail.report(fmt.Errorf("node %q must not run: %w", r.cfg.NodeID, withAdvice(e)))
 	}
-	r.fail.report(fmt.Errorf("node %q must not run: %w", r.cfg.NodeID, withAdvice(e)))
 }
+
+// Refusals describes the recent handshakes in which this node refused a peer, or was refused.
+func (r *Replica) Refusals() []string { return r.trans.Refusals() }
 
 // withAdvice adds datadir.ErrReplace to a refusal of this node's data.
 func withAdvice(e *transport.RefusedError) error {

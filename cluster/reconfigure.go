@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
 const (
@@ -39,6 +40,8 @@ var (
 func (r *Replica) AddLearner(ctx context.Context, p Peer, request string, replace bool) (joined uint64, err error) {
 	err = r.reconfigure(ctx, func(c configuration, _ uint64) error {
 		switch old, ok := find(c.members, p.ID); {
+		case r.isRevoked(p.ID):
+			return fmt.Errorf("%w: node/%s is revoked: give the node another --id, or run 'concordat access reinstate node/%[2]s'", ErrChangeRefused, p.ID)
 		case !ok:
 			return nil
 		case old.request == request:
@@ -56,8 +59,8 @@ func (r *Replica) AddLearner(ctx context.Context, p Peer, request string, replac
 		return joined, err
 	}
 	err = r.reconfigure(ctx, func(c configuration, index uint64) error {
-		if _, ok := find(c.members, p.ID); ok {
-			return fmt.Errorf("another request has just added node %s", p.ID)
+		if _, ok := find(c.members, p.ID); ok || r.isRevoked(p.ID) {
+			return fmt.Errorf("another request has just added or revoked node %s", p.ID)
 		}
 		if len(c.members) >= maxMembers {
 			return fmt.Errorf("%w: a cluster has at most %d members: remove one first", ErrChangeRefused, maxMembers)
@@ -68,8 +71,8 @@ func (r *Replica) AddLearner(ctx context.Context, p Peer, request string, replac
 	return joined, err
 }
 
-// RemoveMember removes a node, if it is a member that joined before the given index. Unless force is set, a
-// majority of the remaining voters must respond.
+// RemoveMember removes a node and revokes its identity, if it is a member that joined before the given index.
+// Unless force is set, a majority of the remaining voters must respond.
 func (r *Replica) RemoveMember(ctx context.Context, id string, before uint64, force bool) error {
 	return r.reconfigure(ctx, func(c configuration, _ uint64) error {
 		m, ok := find(c.members, id)
@@ -88,6 +91,9 @@ func (r *Replica) RemoveMember(ctx context.Context, id string, before uint64, fo
 		case id == r.cfg.NodeID:
 			return ErrRemovesLeader
 		}
+		if err := r.revoke(ctx, id); err != nil {
+			return err
+		}
 		err := r.remove(ctx, c, m)
 		if losesQuorum && errors.Is(err, raft.ErrLeadershipLost) {
 			return ErrRemovalPending
@@ -99,6 +105,22 @@ func (r *Replica) RemoveMember(ctx context.Context, id string, before uint64, fo
 		}
 		return err
 	})
+}
+
+// revoke revokes the identity of a member. That takes effect with its removal, so no crash can leave a removed node
+// with rights, or a member without them.
+func (r *Replica) revoke(ctx context.Context, node string) error {
+	if r.cfg.TrustDomain == "" {
+		return nil // without TLS, nobody could reinstate it
+	}
+	var p *fsm.Policy
+	r.View(func(m *fsm.Machine) { p = m.Policy().Clone() })
+	p.Revoked = append(p.Revoked, fsm.NodePrefix+node)
+	result, err := r.Propose(ctx, &fsmpb.Command{Kind: &fsmpb.Command_SetPolicy{SetPolicy: &fsmpb.SetPolicy{Policy: p.Encode()}}})
+	if err == nil && result.Rejection != nil {
+		return fmt.Errorf("revoke node/%s: %v", node, result.Rejection)
+	}
+	return err
 }
 
 // probeVoters returns the number of voters other than the given node, and the ids of those that do not respond.

@@ -154,7 +154,7 @@ func StartGeneration(dataDir, nodeID string, state *fsm.Machine, generation uint
 	state.StartGeneration(generation, index)
 	self := Member{Peer: Peer{ID: nodeID}, Joined: index - 1, Voter: true} // it logs its address when it leads
 	return datadir.Reset(dataDir, func(staging string) (datadir.Identity, error) {
-		return datadir.Identity{ID: nodeID, Joined: self.Joined, ClusterID: state.ClusterID(), Bootstrapped: true}, writeState(staging, self, state)
+		return datadir.Identity{ID: nodeID, Joined: self.Joined, ClusterID: state.ClusterID(), Timeline: datadir.RandomID(), Bootstrapped: true}, writeState(staging, self, state)
 	})
 }
 

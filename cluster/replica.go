@@ -20,15 +20,16 @@ import (
 
 // Replica is one node's copy of the replicated log and state machine. It is safe for concurrent use.
 type Replica struct {
-	cfg     Config
-	self    string // member id
-	fail    *failure
-	dir     *datadir.Dir
-	store   *logstore.Store
-	logs    *raft.LogCache
-	snaps   *snapshotStore
-	trans   *transport.Transport
-	machine *machine
+	cfg      Config
+	self     string // member id
+	timeline string
+	fail     *failure
+	dir      *datadir.Dir
+	store    *logstore.Store
+	logs     *raft.LogCache
+	snaps    *snapshotStore
+	trans    *transport.Transport
+	machine  *machine
 	// raft is nil until Raft has started. Handshakes can run before that.
 	raft      atomic.Pointer[raft.Raft]
 	proposer  *proposer

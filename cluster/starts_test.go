@@ -119,7 +119,9 @@ func TestAllNodesFromCopies(t *testing.T) {
 		c.recoverFrom(newest)
 		c.start(newest)
 		for _, node := range []*testNode{n1, n2} {
-			c.mustNotRun(node, "recovered without it")
+			c.start(node)
+			c.reports(node, "different timelines")
+			c.kill(node)
 			c.join(node)
 			c.replicate("after the return of " + node.id)
 		}

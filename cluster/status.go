@@ -16,6 +16,8 @@ type Status struct {
 	// Joined is this node's Member.Joined. Voter is false while it is a learner, and after its removal.
 	Joined uint64
 	Voter  bool
+	// Replaces is the member that this node has joined to replace. It is empty once that member is removed.
+	Replaces string
 	// ClusterID is empty while the node waits with an empty data directory.
 	ClusterID string
 	// Role is Follower, Candidate, Leader or Shutdown.
@@ -56,6 +58,9 @@ func (r *Replica) Status() Status {
 		Members:          r.members(),
 		QueuedCommands:   r.proposer.queued(),
 	}
+	if old, ok := find(s.Members, self.Replaces); ok && old.Joined < self.Joined {
+		s.Replaces = old.ID
+	}
 	switch contact := running.LastContact(); {
 	case running.State() == raft.Leader:
 	case contact.IsZero():
@@ -65,6 +70,9 @@ func (r *Replica) Status() Status {
 	}
 	return s
 }
+
+// Timeline returns datadir.Identity.Timeline.
+func (r *Replica) Timeline() string { return r.timeline }
 
 // LeaderID returns the id of the leader known to this node, or "".
 func (r *Replica) LeaderID() string {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/concordat-tx/concordat/fsm/codec"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
@@ -54,6 +55,19 @@ func (p *Policy) Clone() *Policy {
 func (p *Policy) IsRevoked(identityOrSerial string) bool {
 	_, found := slices.BinarySearch(p.Revoked, identityOrSerial)
 	return found
+}
+
+// NodePrefix starts the identity of a node. The node's id follows.
+const NodePrefix = "node/"
+
+// RevokedNodes returns the ids of the nodes whose identity is revoked.
+func (p *Policy) RevokedNodes() (ids []string) {
+	for _, subject := range p.Revoked {
+		if id, ok := strings.CutPrefix(subject, NodePrefix); ok {
+			ids = append(ids, id)
+		}
+	}
+	return ids
 }
 
 // Encode returns p in the format of the command SetPolicy.

@@ -15,6 +15,8 @@ const (
 	alertDisk        = "disk_reserve" // free disk space is below the reserve
 	alertHistory     = "history_lost" // the log was older than what a participant has recorded
 	alertCertificate = "certificate"  // it expires soon, or its file cannot be reloaded
+	alertStranger    = "stranger"     // this node has refused another, or was refused
+	alertJoin        = "join"         // a learner does not catch up, or a replaced member is not removed
 )
 
 // monitorEvery is how often a node evaluates its own alerts.
@@ -38,6 +40,7 @@ func (n *Node) notify(ctx context.Context, alerts func() []*pb.Alert) {
 func (n *Node) monitor(ctx context.Context) {
 	tick := time.NewTicker(monitorEvery)
 	defer tick.Stop()
+	joining := map[string]time.Time{}
 	for ctx.Err() == nil {
 		var alerts []*pb.Alert
 		add := func(name, summary, action string) {
@@ -58,6 +61,11 @@ func (n *Node) monitor(ctx context.Context) {
 		}
 		if err := n.cfg.Credentials.Problem(); err != nil {
 			add(alertCertificate, err.Error(), auth.Remedy)
+		}
+		for _, a := range []*pb.Alert{n.strangerAlert(), n.joinAlert(joining)} {
+			if a != nil {
+				alerts = append(alerts, a)
+			}
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {

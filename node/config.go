@@ -33,7 +33,7 @@ type Config struct {
 	// Dial changes how the node connects to participants and to other nodes.
 	Dial []rpc.DialOption
 
-	// Replaces names the member whose place this node takes, if any. See Join.
+	// Replaces names the member whose place this node takes, if any. Only Join reads it.
 	Replaces string
 
 	// Config applies while the node leads.

@@ -1,13 +1,17 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -26,13 +30,21 @@ const (
 // Join makes the node in cfg a learner of the cluster that has a member at one of the given gRPC addresses. Start
 // it next. Join does nothing if the data directory has a log, unless cfg.Replaces is the node's own id: then the
 // cluster removes the old member, and only after that the old data moves to a subdirectory. A node that replaces
-// another id removes that member once it votes.
+// another id removes that member once it votes, even after a restart. Join changes nothing if the cluster refuses.
 func Join(ctx context.Context, cfg Config, members []string) error {
 	id, path := cfg.Cluster.NodeID, cfg.Cluster.DataDir
 	switch dir, err := datadir.Open(path, id); {
 	case err == nil:
-		if err := dir.Close(); err != nil || dir.Identity().Bootstrapped && cfg.Replaces != id {
+		self := dir.Identity()
+		if err := dir.Close(); err != nil {
 			return err
+		}
+		switch {
+		case !self.Bootstrapped || cfg.Replaces == id:
+		case cfg.Replaces == "" || cfg.Replaces == self.Replaces:
+			return nil
+		default:
+			return fmt.Errorf("node %q has already joined with %s: start it with 'concordat server', and run 'concordat cluster remove %s'", id, path, cfg.Replaces)
 		}
 	case cfg.Replaces != id || !errors.Is(err, datadir.ErrReplace):
 		return err
@@ -45,7 +57,7 @@ func Join(ctx context.Context, cfg Config, members []string) error {
 	cfg.Logger.Info("joining the cluster", "node", id, "through", members)
 	return datadir.Reset(path, func(string) (datadir.Identity, error) {
 		resp, err := c.AddMember(ctx, &pb.AddMemberRequest{
-			Node: id, RaftAddress: cfg.Cluster.RaftAddress(), Replaces: cfg.Replaces, RequestId: datadir.RandomID(),
+			Node: id, RaftAddress: cfg.Cluster.RaftAddress(), Replaces: cfg.Replaces, RequestId: datadir.RandomID(), MaxClusterVersion: fsm.MaxVersion,
 		})
 		switch {
 		case err == nil:
@@ -55,7 +67,9 @@ func Join(ctx context.Context, cfg Config, members []string) error {
 			err = fmt.Errorf("%w; joining needs the gRPC address (--listen) of a member, and a quorum; "+
 				"if a majority of the nodes is lost for good, see 'concordat cluster recover --help'", err)
 		}
-		return datadir.Identity{ID: id, Joined: resp.GetJoined(), ClusterID: resp.GetClusterId()}, err
+		return datadir.Identity{
+			ID: id, Joined: resp.GetJoined(), ClusterID: resp.GetClusterId(), Timeline: resp.GetTimeline(), Replaces: cfg.Replaces, Revoked: resp.GetRevoked(),
+		}, err
 	})
 }
 
@@ -97,17 +111,61 @@ func (n *Node) completeJoin(ctx context.Context) error {
 		return fmt.Errorf("no leader contacts this node: check that the cluster has one, and that it can reach %s", n.cfg.Cluster.RaftAddress())
 	case !st.Voter:
 		return fmt.Errorf("this node is a learner and has received the log up to index %d", st.LastIndex)
-	case n.cfg.Replaces != "" && n.cfg.Replaces != st.NodeID:
+	case st.Replaces != "":
 		c, err := n.cfg.client([]string{n.cfg.Cluster.RPCAddress}) // through the API, so that it is audited
 		if err != nil {
 			return err
 		}
 		defer func() { _ = c.Close() }()
-		if _, err := c.RemoveMember(ctx, &pb.RemoveMemberRequest{Node: n.cfg.Replaces, JoinedBefore: st.Joined}); err != nil {
+		if _, err := c.RemoveMember(ctx, &pb.RemoveMemberRequest{Node: st.Replaces, JoinedBefore: st.Joined}); err != nil {
 			coordinator.Pause(ctx, time.Second)
-			return fmt.Errorf("remove %s: %w", n.cfg.Replaces, err)
+			return fmt.Errorf("remove %s: %w", st.Replaces, err)
 		}
 	}
 	n.log.Info("this node is a voting member", "node", st.NodeID)
 	return nil
+}
+
+// strangerAlert returns the alert about refused handshakes, or nil.
+func (n *Node) strangerAlert() *pb.Alert {
+	const shown = 3
+	refusals := n.replica.Refusals()
+	if len(refusals) == 0 {
+		return nil
+	}
+	return &pb.Alert{
+		Name: alertStranger, Severity: pb.Alert_WARNING, Source: "node/" + n.cfg.Cluster.NodeID, Count: uint64(len(refusals)),
+		Summary: "a connection between nodes was refused: " + strings.Join(refusals[:min(len(refusals), shown)], "; "),
+		Action: "stop a node that was removed; give a restored copy or another cluster its own --peers; " +
+			"stop a node that a recovery has left behind, and run 'concordat cluster replace' with its flags",
+	}
+}
+
+// joinAlert returns the alert about joins that have not completed within AlertAfter, or nil. The leader reports
+// learners, and a new voter the member that it has yet to remove. since holds when each problem was first seen.
+func (n *Node) joinAlert(since map[string]time.Time) *pb.Alert {
+	var problems, overdue []string
+	st := n.replica.Status()
+	if st.Voter && st.Replaces != "" {
+		problems = append(problems, fmt.Sprintf("%s votes, but has not removed %s", st.NodeID, st.Replaces))
+	}
+	for _, m := range st.Members {
+		if !m.Voter && st.Leading != nil {
+			problems = append(problems, fmt.Sprintf("the learner %s at %s has not caught up", m.ID, m.Address))
+		}
+	}
+	maps.DeleteFunc(since, func(problem string, _ time.Time) bool { return !slices.Contains(problems, problem) })
+	for _, problem := range problems {
+		if since[problem] = cmp.Or(since[problem], time.Now()); time.Since(since[problem]) > n.cfg.AlertAfter {
+			overdue = append(overdue, problem)
+		}
+	}
+	if len(overdue) == 0 {
+		return nil
+	}
+	return &pb.Alert{
+		Name: alertJoin, Severity: pb.Alert_WARNING, Source: "node/" + st.NodeID, Count: uint64(len(overdue)),
+		Summary: fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
+		Action:  "the new node logs the reason as 'still joining'; to give a learner up, run 'concordat cluster remove NODE'",
+	}
 }

@@ -73,7 +73,11 @@ func Run(ctx context.Context, cfg Config) error {
 	case <-ctx.Done():
 	case err = <-n.exit:
 	}
-	return errors.Join(err, n.Close())
+	err = errors.Join(err, n.Close())
+	if n.replica.IsRemoved() {
+		n.log.Warn("this node has stopped because it was removed from the cluster", "node", cfg.Cluster.NodeID)
+	}
+	return err
 }
 
 // Start starts a node. It opens the listeners first, so that it can announce their actual ports.
@@ -112,16 +116,10 @@ func (n *Node) listen() (err error) {
 }
 
 func (n *Node) open() (err error) {
+	if err := n.completeConfig(); err != nil {
+		return err
+	}
 	c := &n.cfg.Cluster
-	if c.RPCAddress, err = advertised("advertise", n.cfg.Advertise, n.rpcListener); err != nil {
-		return err
-	}
-	if c.HTTPAddress, err = advertised("http-advertise", n.cfg.HTTPAdvertise, n.httpListener); err != nil {
-		return err
-	}
-	if err := n.cfg.Validate(); err != nil {
-		return err
-	}
 	n.guard = access.NewGuard(auth.Node.Named(c.NodeID), n.cfg.Credentials, n.log)
 	c.Metrics, c.OnPolicy = n.metrics, n.guard.SetPolicy
 	if creds := n.cfg.Credentials; creds != nil {
@@ -152,6 +150,33 @@ func (n *Node) open() (err error) {
 		return errors.Join(err, n.replica.Close(context.Background()))
 	}
 	return nil
+}
+
+// completeConfig sets the addresses that depend on the listeners, and validates the configuration.
+func (n *Node) completeConfig() (err error) {
+	c := &n.cfg.Cluster
+	if c.RPCAddress, err = advertised("advertise", n.cfg.Advertise, n.rpcListener); err != nil {
+		return err
+	}
+	if c.HTTPAddress, err = advertised("http-advertise", n.cfg.HTTPAdvertise, n.httpListener); err != nil {
+		return err
+	}
+	return n.cfg.Validate()
+}
+
+// CheckListeners returns the error that Start would return for the addresses in cfg, which must have no listeners,
+// or that listening on the Raft address would. Call it before Join, which changes the cluster and the data directory.
+func CheckListeners(cfg Config, raft string) error {
+	listener, err := rpc.Listen("--raft-listen", raft)
+	if err != nil {
+		return err
+	}
+	defer listener.Close()
+	n := &Node{cfg: cfg}
+	if err := n.listen(); err != nil {
+		return err
+	}
+	return errors.Join(n.completeConfig(), n.rpcListener.Close(), n.httpListener.Close())
 }
 
 // advertised returns the given address or, if that is empty, the listener's.

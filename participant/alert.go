@@ -27,6 +27,7 @@ const (
 	alertGeneration  = "generation"  // prepared under an older generation of the cluster
 	alertInstance    = "instance"    // the database instance has changed
 	alertCertificate = "certificate" // it expires soon, or its file cannot be reloaded
+	alertNodes       = "nodes"       // a leader calls, but the participant has reached no node since its start
 	alertOpen        = "open_branch" // open longer than AlertAfter
 )
 
@@ -38,6 +39,7 @@ var alertTexts = map[string]struct{ summary, action string }{
 	alertMismatch:    {" has prepared branches whose content differs from the cluster's record", settleByHand},
 	alertGeneration:  {" has prepared branches of an older generation of the cluster", settleByHand},
 	alertOpen:        {" has branches that stay open", "run 'concordat participants census NAME' and check their callers; a branch is rolled back 5 minutes after it opened"},
+	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster members' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},
 	alertInstance: {
 		" has a new database instance (restored or failed over): rollbacks are suspended, and a missing branch does not count as settled",

@@ -21,6 +21,7 @@
 //	server.go      Server and its gRPC methods
 //	request.go     request validation
 //	fence.go       rejecting requests from old leaders and other clusters (P14)
+//	nodes.go       finding the cluster after its nodes have moved
 //	keyedmutex.go  one call at a time per transaction id
 //	vote.go        Prepare with retries
 //	settle.go      Commit and Rollback with retries

@@ -35,6 +35,7 @@ type Server struct {
 	settler settler
 	open    *OpenBranches // stays empty unless rm is Interactive
 	peers   *peers
+	offers  chan map[string]string // capacity 1; see offerNodes
 
 	settledSince atomic.Int64  // branches settled since the last round of forgetLoop
 	forgetNow    chan struct{} // capacity 1; starts a round early
@@ -65,6 +66,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		fence:     newFence(cfg, id),
 		doubt:     NewInDoubtSet(cfg.InquiryDelay),
 		forgetNow: make(chan struct{}, 1),
+		offers:    make(chan map[string]string, 1),
 		open:      NewOpenBranches(nil, 0), peers: newPeers(cfg),
 	}
 	if rm, ok := s.rm.(Interactive); ok {
@@ -95,6 +97,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	if db, ok := s.rm.(Database); ok {
 		s.loops.Go(func() { s.watchInstance(lifetime, db) })
 	}
+	s.loops.Go(func() { s.followOffers(lifetime) })
 	s.loops.Go(func() { s.watchOpen(lifetime) })
 	if cfg.Guard != nil {
 		s.loops.Go(func() { cfg.Guard.Follow(lifetime) })
@@ -204,7 +207,8 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 
 // Describe returns the participant's identity and state. It checks no fence, because a node calls it before the
 // participant is registered.
-func (s *Server) Describe(context.Context, *pb.DescribeRequest) (*pb.DescribeResponse, error) {
+func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.DescribeResponse, error) {
+	s.offerNodes(ctx, req.GetNodes())
 	b := s.fence.binding.Load()
 	prepared, oldest := s.doubt.oldest()
 	var now, bound string

@@ -10,9 +10,13 @@ import (
 // DefaultDeadline is the timeout of a call whose context has no deadline.
 const DefaultDeadline = 30 * time.Second
 
-// ClusterKey is the metadata key under which a client sends its cluster's id. A node of another cluster rejects
-// the call. The key also signals that the caller knows several nodes and retries at another one by itself.
+// ClusterKey is the metadata key under which a client sends its cluster's id, or better its ClusterValue. A node of
+// another cluster or timeline rejects the call. The key also signals that the caller knows several nodes and
+// retries at another one by itself.
 const ClusterKey = "concordat-cluster"
+
+// ClusterValue returns the value of ClusterKey that names one timeline of a cluster.
+func ClusterValue(clusterID, timeline string) string { return clusterID + "/" + timeline }
 
 // Attempt is one try to run a transaction (P3).
 type Attempt = fsm.Attempt

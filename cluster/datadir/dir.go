@@ -47,6 +47,13 @@ type Identity struct {
 	ClusterID string `json:"cluster_id,omitempty"`
 	// InitialMembers are the nodes that the bootstrap has named. It is empty if this node has joined.
 	InitialMembers []InitialMember `json:"initial_members,omitempty"`
+	// Timeline is empty in a new cluster. Each restore and each recovery starts a log with a random timeline, which
+	// the nodes that join inherit. Nodes of different timelines refuse each other (ADR 0048).
+	Timeline string `json:"timeline,omitempty"`
+	// Replaces is the node that this one has joined to replace, if that has another id.
+	Replaces string `json:"replaces,omitempty"`
+	// Revoked lists the nodes that were revoked when this one joined. It applies until the log has arrived.
+	Revoked []string `json:"revoked,omitempty"`
 	// Bootstrapped is set once the log contains a Raft configuration.
 	Bootstrapped bool   `json:"bootstrapped"`
 	Starts       Starts `json:"starts"`

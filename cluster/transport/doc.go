@@ -6,4 +6,5 @@
 //	stream.go     dials, accepts and tracks connections
 //	handshake.go  the handshake and the reasons to refuse a peer
 //	waiting.go    handshakes with a node whose data directory is empty
+//	strangers.go  which peers a node admits and believes; the record of refusals
 package transport

@@ -7,8 +7,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
@@ -24,6 +26,8 @@ const (
 	helloMagic   = "CCDR"
 	helloVersion = 1
 	maxHello     = 8 << 10
+	// maxText limits each text in a hello, in bytes.
+	maxText = 512
 )
 
 // hello describes the sending node. In a verdict, only Refusal is set.
@@ -37,6 +41,9 @@ type hello struct {
 	RPCAddress string `json:"rpc_address,omitempty"`
 	// ClusterID is empty if the sender belongs to no cluster.
 	ClusterID string `json:"cluster_id,omitempty"`
+	Timeline  string `json:"timeline,omitempty"`
+	// Members are the member ids in the sender's configuration.
+	Members []string `json:"members,omitempty"`
 	// Committed and Last are the sender's commit index and last log index.
 	Committed uint64 `json:"committed,omitempty"`
 	Last      uint64 `json:"last,omitempty"`
@@ -55,6 +62,26 @@ type hello struct {
 
 func (h hello) memberID() string { return datadir.MemberID(h.Node, h.Joined) }
 
+func (h hello) valid() bool {
+	return fsm.CheckNodeID("node", h.Node) == nil && h.Incarnation != "" && len(h.Incarnation) <= 64 && h.Starts.Valid()
+}
+
+// sanitize makes the texts of a received hello safe to log.
+func (h *hello) sanitize() {
+	texts := []*string{&h.Node, &h.Incarnation, &h.Address, &h.RPCAddress, &h.ClusterID}
+	if h.Refusal != nil {
+		texts = append(texts, (*string)(&h.Refusal.Code), &h.Refusal.Message)
+	}
+	for _, text := range texts {
+		*text = fsm.Truncate(strings.Map(func(r rune) rune {
+			if unicode.IsPrint(r) {
+				return r
+			}
+			return '?'
+		}, *text), maxText)
+	}
+}
+
 // RefusalCode is the reason why a node refuses a peer.
 type RefusalCode string
 
@@ -64,6 +91,7 @@ const (
 	OlderCopy        RefusalCode = "OLDER_COPY"
 	AlreadyRunning   RefusalCode = "RUNS_ALREADY"
 	OtherCluster     RefusalCode = "OTHER_CLUSTER"
+	OtherTimeline    RefusalCode = "OTHER_TIMELINE"
 	UnknownNode      RefusalCode = "UNKNOWN_NODE"
 	Removed          RefusalCode = "REMOVED"
 	WrongNode        RefusalCode = "WRONG_NODE"
@@ -81,9 +109,8 @@ type refusal struct {
 // RefusedError is the error of a handshake in which either node refused the other.
 type RefusedError struct {
 	refusal
-	// RPCAddress and Joined describe the peer that refused this node.
+	// RPCAddress is that of the peer that refused this node.
 	RPCAddress string
-	Joined     uint64
 
 	peer  string // id, or address if the peer sent no id
 	local bool   // this node refused the peer
@@ -137,6 +164,7 @@ func readHello(r io.Reader) (hello, error) {
 	if err := json.Unmarshal(body, &h); err != nil {
 		return hello{}, fmt.Errorf("receive hello: %w", err)
 	}
+	h.sanitize()
 	return h, nil
 }
 
@@ -144,7 +172,9 @@ func readHello(r io.Reader) (hello, error) {
 type handshaker struct {
 	Config
 	self   string   // member id
-	hellos sync.Map // the latest hello of each accepted peer, by member id
+	hellos sync.Map // the latest hello of each accepted member, by member id
+
+	refusals refusals
 }
 
 // latestHello returns the latest accepted hello of a member, or the zero value.
@@ -159,21 +189,27 @@ func (hs *handshaker) hello(to string, probe bool) hello {
 	committed, last := hs.LogEnd()
 	return hs.addBootstrap(hello{
 		Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, ClusterID: self.ClusterID,
-		Joined: self.Joined, Address: hs.Address, RPCAddress: hs.RPCAddress,
+		Timeline: self.Timeline, Members: hs.Members(), Joined: self.Joined, Address: hs.Address, RPCAddress: hs.RPCAddress,
 		Committed: committed, Last: last, Known: hs.Dir.Peer(to), Probe: probe, MaxVersion: fsm.MaxVersion,
 	}, self)
 }
 
-// check returns the reason to refuse a peer, or durably records the peer and returns nil. expected is the id of
-// the dialed member, or "" on the listening side.
+// check returns the reason to refuse a peer, or nil. It durably records a member that it accepts. expected is the
+// id of the dialed member, or "" on the listening side.
 func (hs *handshaker) check(h hello, expected string) *refusal {
 	self, id := hs.Dir.Identity(), h.memberID()
 	expectedNode, _ := datadir.ParseMemberID(expected)
 	switch {
-	case h.Node == "" || len(h.Node) > 64 || h.Incarnation == "" || len(h.Incarnation) > 64 || !h.Starts.Valid():
+	case !h.valid():
 		return &refusal{NotReady, "its hello has no valid identity"}
 	case expected != "" && h.Node != expectedNode:
 		return &refusal{WrongNode, fmt.Sprintf("node %q answers at the address of %q: correct the addresses in --peers", h.Node, expectedNode)}
+	case self.ClusterID != "" && h.ClusterID != "" && h.ClusterID != self.ClusterID:
+		return &refusal{OtherCluster, fmt.Sprintf("node %q belongs to cluster %s, node %q to cluster %s: correct --peers or --data-dir",
+			h.Node, h.ClusterID, self.ID, self.ClusterID)}
+	case self.ClusterID != "" && h.ClusterID != "" && h.Timeline != self.Timeline:
+		return &refusal{OtherTimeline, fmt.Sprintf("node %q at %s and node %q at %s have different timelines: "+
+			"one of them was restored from a backup, or recovered without the other", h.Node, h.Address, self.ID, hs.Address)}
 	case expected != "" && id != expected:
 		return &refusal{NotReady, fmt.Sprintf("member %s answers at the address of member %s", id, expected)}
 	case id == hs.self && h.Starts.Last() == self.Starts.Last():
@@ -183,21 +219,24 @@ func (hs *handshaker) check(h hello, expected string) *refusal {
 			"run only one of the two, and give every node its own --id", h.Node, hs.Address)}
 	case self.Waits():
 		return hs.refuseWhileWaiting(h, self)
-	case self.ClusterID != "" && h.ClusterID != "" && h.ClusterID != self.ClusterID:
-		return &refusal{OtherCluster, fmt.Sprintf("node %q belongs to cluster %s, node %q to cluster %s: correct --peers or --data-dir",
-			h.Node, h.ClusterID, self.ID, self.ClusterID)}
+	case !hs.Ready():
+		return &refusal{NotReady, fmt.Sprintf("node %q is starting", self.ID)}
 	case hs.IsRemoved(id):
 		return &refusal{Removed, fmt.Sprintf("the data directory of %q is not that of a member: the node was removed, replaced or wiped, "+
 			"or the cluster was recovered without it", h.Node)}
-	case !hs.IsMember(id) && h.ClusterID == "":
-		// Any other unknown node may be a member in a part of the log that this node has yet to receive.
+	case !hs.isMember(id) && h.ClusterID == "":
 		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %q, and a node can join only while the cluster has a leader", self.ID, h.Node)}
 	case h.Waits:
 		return hs.refuseWaiting(h, self)
+	case !hs.admits(id):
+		// Not Removed: if this node's log is behind, that would stop a member.
+		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %s as a member, and no member names it", self.ID, id)}
 	case h.MaxVersion < hs.Version():
 		return &refusal{OlderRelease, fmt.Sprintf("the cluster version is %d, but node %q supports at most %d: %v",
 			hs.Version(), h.Node, h.MaxVersion, fsm.ErrUnsupportedVersion)}
-	case hs.lostEntries(h):
+	case !hs.isMember(id):
+		return nil // it is recorded once the log shows that it is a member
+	case hs.believes(h) && hs.lostEntries(h):
 		return &refusal{NotReady, fmt.Sprintf("the data directory of node %q is an older copy", self.ID)}
 	}
 	return hs.recordPeer(h)
@@ -206,18 +245,8 @@ func (hs *handshaker) check(h hello, expected string) *refusal {
 // recordPeer stores a peer's identity, or refuses the peer if its data directory was replaced or is an older
 // copy. Only probes record the commit index, so that the connections that an election needs cause no write.
 func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
-	self := hs.Dir.Identity().ID
 	err := hs.Dir.UpdatePeer(h.memberID(), func(p datadir.Peer) datadir.Peer {
-		switch known := p.Incarnation != ""; {
-		case known && h.Incarnation != p.Incarnation:
-			refused = &refusal{OtherIncarnation, fmt.Sprintf("node %q knows %q by incarnation %s, not %s: the data directory of %q was wiped or replaced",
-				self, h.Node, p.Incarnation, h.Incarnation, h.Node)}
-		case known && !h.Starts.Contains(p.Start, p.StartID):
-			refused = &refusal{OlderCopy, fmt.Sprintf("the data directory of %q is an older copy, or two processes run on copies of it: "+
-				"node %q has recorded start %d (%s) of %q, and the directory has no such start", h.Node, self, p.Start, p.StartID, h.Node)}
-		case h.Starts.Last() != p.StartID && h.Last < p.Committed:
-			refused = shortLog(h.Node, h.Last, self, p.Committed)
-		default:
+		if refused = hs.contradiction(h, p); refused == nil {
 			p.Incarnation, p.Start, p.StartID = h.Incarnation, h.Starts.Count, h.Starts.Last()
 			hs.hellos.Store(h.memberID(), h)
 			if h.Probe {
@@ -227,9 +256,25 @@ func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
 		return p
 	})
 	if err != nil {
-		return &refusal{NotReady, fmt.Sprintf("node %q cannot record its peer: %v", self, err)}
+		return &refusal{NotReady, fmt.Sprintf("node %q cannot record its peer: %v", hs.Dir.Identity().ID, err)}
 	}
 	return refused
+}
+
+// contradiction returns a refusal if h does not continue p, the record of its sender.
+func (hs *handshaker) contradiction(h hello, p datadir.Peer) *refusal {
+	self, _ := datadir.ParseMemberID(hs.self)
+	switch known := p.Incarnation != ""; {
+	case known && h.Incarnation != p.Incarnation:
+		return &refusal{OtherIncarnation, fmt.Sprintf("node %q knows %q by incarnation %s, not %s: the data directory of %q was wiped or replaced",
+			self, h.Node, p.Incarnation, h.Incarnation, h.Node)}
+	case known && !h.Starts.Contains(p.Start, p.StartID):
+		return &refusal{OlderCopy, fmt.Sprintf("the data directory of %q is an older copy, or two processes run on copies of it: "+
+			"node %q has recorded start %d (%s) of %q, and the directory has no such start", h.Node, self, p.Start, p.StartID, h.Node)}
+	case h.Starts.Last() != p.StartID && h.Last < p.Committed:
+		return shortLog(h.Node, h.Last, self, p.Committed)
+	}
+	return nil
 }
 
 // lostEntries reports whether this node's log ends before the commit index that the peer has recorded for it,
@@ -263,7 +308,10 @@ func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string,
 	if theirs.Refusal != nil {
 		if node, _ := datadir.ParseMemberID(expected); theirs.Node != node {
 			// The address is outdated. The node that has it now must not make this one exit.
-			return &RefusedError{refusal: *hs.check(theirs, expected), peer: theirs.Node, local: true}
+			return hs.refuse(hs.check(theirs, expected), theirs, address)
+		}
+		if expected == hs.self && theirs.memberID() == hs.self && theirs.Refusal.Code == AlreadyRunning {
+			hs.OnRefused(refusedBy(theirs, address)) // this node has started at the address of its twin
 		}
 		return hs.reportRefusal(theirs, address)
 	}
@@ -273,9 +321,9 @@ func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string,
 		return err
 	}
 	if verdict.Refusal != nil {
-		return &RefusedError{refusal: *verdict.Refusal, peer: theirs.Node, local: true}
+		return hs.refuse(verdict.Refusal, theirs, address)
 	}
-	hs.OnAccepted(theirs.memberID())
+	hs.accept(conn, theirs)
 	return conn.SetDeadline(time.Time{})
 }
 
@@ -295,7 +343,7 @@ func (hs *handshaker) acceptHandshake(conn *trackedConn) (hello, error) {
 		return hello{}, err
 	}
 	if ours.Refusal != nil {
-		return hello{}, &RefusedError{refusal: *ours.Refusal, peer: theirs.Node, local: true}
+		return hello{}, hs.refuse(ours.Refusal, theirs, conn.RemoteAddr().String())
 	}
 	verdict, err := readHello(conn)
 	if err != nil {
@@ -305,12 +353,34 @@ func (hs *handshaker) acceptHandshake(conn *trackedConn) (hello, error) {
 		theirs.Refusal = verdict.Refusal
 		return hello{}, hs.reportRefusal(theirs, conn.RemoteAddr().String())
 	}
-	hs.OnAccepted(theirs.memberID())
+	hs.accept(conn, theirs)
 	return theirs, conn.SetDeadline(time.Time{})
 }
 
+// accept completes a handshake in which neither side has refused the other.
+func (hs *handshaker) accept(conn *trackedConn, peer hello) {
+	id := peer.memberID()
+	conn.layer.identify(conn, id)
+	if id != hs.self && hs.isMember(id) {
+		hs.refusals.forget(peer.Node)
+		hs.OnAccepted(id)
+	}
+}
+
+// refuse returns the error of a handshake in which this node has refused peer.
+func (hs *handshaker) refuse(r *refusal, peer hello, address string) error {
+	return hs.noteRefusal(&RefusedError{refusal: *r, peer: cmp.Or(peer.Node, address), local: true}, peer, address)
+}
+
+// reportRefusal returns the error of a handshake in which a peer has refused this node.
 func (hs *handshaker) reportRefusal(by hello, address string) error {
-	e := &RefusedError{refusal: *by.Refusal, RPCAddress: by.RPCAddress, Joined: by.Joined, peer: cmp.Or(by.Node, address), by: by}
-	hs.OnRefused(e)
-	return e
+	e := refusedBy(by, address)
+	if hs.believes(by) {
+		hs.OnRefused(e)
+	}
+	return hs.noteRefusal(e, by, address)
+}
+
+func refusedBy(peer hello, address string) *RefusedError {
+	return &RefusedError{refusal: *peer.Refusal, RPCAddress: peer.RPCAddress, peer: cmp.Or(peer.Node, address), by: peer}
 }

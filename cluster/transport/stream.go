@@ -31,9 +31,9 @@ type streamLayer struct {
 	tasks  sync.WaitGroup
 	limits *limit.Conns
 
-	mu       sync.Mutex // guards the fields below
-	conns    map[net.Conn]struct{}
-	incoming map[string]int // number of incoming connections, by peer
+	mu       sync.Mutex          // guards the fields below
+	conns    map[net.Conn]string // the peer's member id; "" during the handshake
+	incoming map[string]int      // number of incoming connections, by peer
 	closed   bool
 }
 
@@ -49,8 +49,9 @@ func newStreamLayer(cfg Config) *streamLayer {
 	ctx, cancel := context.WithCancel(context.Background())
 	l := &streamLayer{
 		handshaker: handshaker{Config: cfg, self: cfg.Dir.Identity().MemberID()}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
-		limits: limit.NewConns(), conns: map[net.Conn]struct{}{}, incoming: map[string]int{},
+		limits: limit.NewConns(), conns: map[net.Conn]string{}, incoming: map[string]int{},
 	}
+	l.refusals.byPeer = map[refusedPeer]refusalRecord{}
 	l.tasks.Go(l.listen)
 	return l
 }
@@ -79,12 +80,12 @@ func (l *streamLayer) handleIncoming(raw net.Conn) {
 	limited := l.limits.Track(raw)
 	conn, err := l.secure(limited, false, time.Now().Add(l.Timeout))
 	if err != nil {
-		l.logRefusal(err, raw.RemoteAddr().String())
+		l.logFailure(err, raw.RemoteAddr().String())
 		return
 	}
 	peer, err := l.acceptHandshake(conn)
 	if err != nil || peer.Probe {
-		l.logRefusal(err, raw.RemoteAddr().String())
+		l.logFailure(err, raw.RemoteAddr().String())
 		conn.Close() //nolint:errcheck // carried no RPC
 		return
 	}
@@ -94,6 +95,15 @@ func (l *streamLayer) handleIncoming(raw net.Conn) {
 	case l.accepted <- conn:
 	case <-l.ctx.Done():
 		conn.Close() //nolint:errcheck // carried no RPC
+	}
+}
+
+// identify records the peer of an open connection.
+func (l *streamLayer) identify(conn *trackedConn, peer string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if _, open := l.conns[conn]; open {
+		l.conns[conn] = peer
 	}
 }
 
@@ -125,15 +135,8 @@ func (l *streamLayer) untrack(conn *trackedConn) (open bool, lost string) {
 	return true, conn.peer
 }
 
-// logRefusal logs a refusal as an error, because it needs an operator, and other failures at debug level.
-func (l *streamLayer) logRefusal(err error, address string) {
-	var refused *RefusedError
-	switch {
-	case errors.As(err, &refused) && refused.Code == Removed:
-		l.Logger.Info("refused a node that is not a member", "peer", refused.peer, "address", address)
-	case refused != nil && refused.Code != Waiting && refused.Code != UnknownNode: // a waiting node asks every second
-		l.Logger.Error("connection between nodes refused", "peer", refused.peer, "address", address, "code", refused.Code, "error", err)
-	case err != nil:
+func (l *streamLayer) logFailure(err error, address string) {
+	if err != nil {
 		l.Logger.Debug("handshake failed", "address", address, "error", err)
 	}
 }
@@ -230,7 +233,7 @@ func (l *streamLayer) track(raw net.Conn, certified string) (*trackedConn, error
 		return nil, errors.Join(net.ErrClosed, raw.Close())
 	}
 	conn := &trackedConn{Conn: raw, layer: l, certified: certified}
-	l.conns[conn] = struct{}{}
+	l.conns[conn] = ""
 	return conn, nil
 }
 

@@ -26,7 +26,10 @@ type Config struct {
 	Timeout    time.Duration // of one RPC or handshake
 	Logger     hclog.Logger
 
-	IsMember  func(id string) bool                         // in the latest configuration
+	Ready     func() bool                                  // the next four functions know what the data directory holds
+	Members   func() (ids []string)                        // of the latest configuration
+	Leader    func() (id string)                           // "" if any peer may be a new leader
+	IsRevoked func(node string) bool                       // takes a node id
 	IsRemoved func(id string) bool                         // a committed configuration shows that id can never be a member again
 	AnyVoter  func() (id string)                           // of the latest configuration; "" if there is none
 	Addresses func(id string) []string                     // where to dial, in order
@@ -35,9 +38,9 @@ type Config struct {
 	Leads     func(term uint64) bool                       // whether this node leads in term
 	Follows   func(leader raft.ServerID, term uint64) bool // whether this node follows leader in term
 
-	OnRefused  func(*RefusedError)      // a peer refused this node
+	OnRefused  func(*RefusedError)      // a current member, or a twin at this node's address, refused this node
 	OnCalled   func(lost *RefusedError) // a member dialed this waiting node; lost is set if it knows the node with other data
-	OnAccepted func(id string)          // a handshake with the peer succeeded
+	OnAccepted func(id string)          // a handshake with another member succeeded
 	OnLost     func(id string)          // the last incoming connection from the peer closed
 }
 
@@ -107,7 +110,7 @@ func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {}
 func (t *Transport) AppendEntries(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	for delay := 5 * time.Millisecond; ; delay = min(2*delay, maxRetryDelay) {
 		err := t.appendOnce(id, address, req, resp)
-		if err == nil || isHeartbeat(req) || !t.layer.Leads(req.Term) || !t.layer.IsMember(string(id)) {
+		if err == nil || isHeartbeat(req) || !t.layer.Leads(req.Term) || !t.layer.isMember(string(id)) {
 			return err
 		}
 		select {

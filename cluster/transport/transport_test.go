@@ -32,9 +32,10 @@ const timeout = time.Minute
 // endpoint is a Transport without Raft. It behaves as a follower of n1 in term 5.
 type endpoint struct {
 	*Transport
-	dir     *datadir.Dir
-	refused chan *RefusedError
-	version atomic.Uint32
+	dir             *datadir.Dir
+	refused         chan *RefusedError
+	version         atomic.Uint32
+	members, leader atomic.Value
 }
 
 // newest holds the address of the newest endpoint of each test.
@@ -50,9 +51,14 @@ func newEndpoint(t *testing.T, id string) *endpoint {
 	check(t, err)
 	newest.Store(t, ln.Addr().String())
 	e := &endpoint{dir: dir, refused: make(chan *RefusedError, 16)}
+	e.members.Store([]string{"n1", "n2", "n3"})
+	e.leader.Store("")
 	e.Transport = New(Config{
 		Dir: dir, Address: ln.Addr().String(), Listener: ln, Dial: dialTCP, Timeout: timeout, Logger: hclog.NewNullLogger(),
-		IsMember:   func(id string) bool { return id != "unknown" },
+		Ready:      func() bool { return true },
+		Members:    func() []string { return e.members.Load().([]string) },
+		Leader:     func() string { return e.leader.Load().(string) },
+		IsRevoked:  func(node string) bool { return node == "revoked" },
 		IsRemoved:  func(id string) bool { return id == "removed" },
 		AnyVoter:   func() string { return "n2" },
 		Addresses:  func(string) []string { address, _ := newest.Load(t); return []string{address.(string)} },
@@ -242,7 +248,11 @@ func TestRefusals(t *testing.T) {
 			if !errors.As(err, &refused) || refused.Code != tc.code || refused.local != tc.byDialer {
 				t.Fatalf("Probe = %v, want code %s", err, tc.code)
 			}
-			if r := receive(t, peer.refused); r.Code != tc.code || r.Message == "" {
+			if tc.code == OtherCluster {
+				if len(peer.refused) > 0 {
+					t.Error("a node of another cluster is believed")
+				}
+			} else if r := receive(t, peer.refused); r.Code != tc.code || r.Message == "" {
 				t.Errorf("OnRefused got %+v, want code %s", r, tc.code)
 			}
 		})

@@ -157,8 +157,8 @@ func (s *Server) RevokeToken(ctx context.Context, req *pb.RevokeTokenRequest) (*
 	})
 }
 
-// Revoke revokes an identity or a certificate. It does not revoke the identity of a member: no new certificate
-// could bring that node back, so the cluster could lose its quorum permanently.
+// Revoke revokes an identity or a certificate. It does not revoke the identity of a member, because that would
+// have no effect; RemoveMember does.
 func (s *Server) Revoke(ctx context.Context, req *pb.Revocation) (*pb.Revocation, error) {
 	subject, err := subjectOf(req)
 	if err != nil {
@@ -170,7 +170,7 @@ func (s *Server) Revoke(ctx context.Context, req *pb.Revocation) (*pb.Revocation
 	return changePolicy(ctx, s, pb.Access_Revoke_FullMethodName, req, func(p *fsm.Policy) (*pb.Revocation, error) {
 		for _, member := range s.Replica.Status().Members {
 			if subject == auth.Node.Named(member.ID).String() {
-				return nil, rpc.Errorf(rpc.ReasonConflictingState, "%s is a member: remove it from the cluster first, or revoke the serial number of its certificate", subject)
+				return nil, rpc.Errorf(rpc.ReasonConflictingState, "%s is a member: remove it from the cluster, which also revokes it, or revoke the serial number of its certificate", subject)
 			}
 		}
 		p.Revoked = append(p.Revoked, subject)
@@ -178,15 +178,15 @@ func (s *Server) Revoke(ctx context.Context, req *pb.Revocation) (*pb.Revocation
 	})
 }
 
-// Reinstate undoes the Revoke of an identity. Revocations of nodes and of serial numbers, which may be a node's, are
-// final: a lagging follower would apply the revocation and disconnect the leader that has the reinstatement.
+// Reinstate undoes the Revoke of an identity. Revocations of serial numbers, which may be a node's, are final:
+// a lagging follower would apply the revocation and disconnect the leader that has the reinstatement.
 func (s *Server) Reinstate(ctx context.Context, req *pb.Revocation) (*pb.Revocation, error) {
 	subject, err := subjectOf(req)
 	if err != nil {
 		return nil, err
 	}
-	if id, _ := auth.ParseIdentity(subject); req.GetSerial() != "" || id.Role == auth.Node {
-		return nil, rpc.Errorf(rpc.ReasonConflictingState, "the revocation of a node or a serial number is final; use another node id, or issue a new certificate")
+	if req.GetSerial() != "" {
+		return nil, rpc.Errorf(rpc.ReasonConflictingState, "the revocation of a serial number is final; issue a new certificate")
 	}
 	return changePolicy(ctx, s, pb.Access_Reinstate_FullMethodName, req, func(p *fsm.Policy) (*pb.Revocation, error) {
 		i := slices.Index(p.Revoked, subject)

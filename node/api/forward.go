@@ -117,7 +117,7 @@ func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method st
 		return nil, rpc.Errorf(rpc.ReasonUnreachable, "leader %s cannot be reached", id)
 	}
 	s.forwarded.Inc()
-	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(access.Forward(ctx), hopKey, "1"))
+	ctx, cancel := context.WithCancel(s.toPeer(access.Forward(ctx)))
 	defer cancel()
 	defer context.AfterFunc(leaderCtx, cancel)()
 	r := P(new(T))

@@ -30,12 +30,18 @@ func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.A
 		if old != "" && old != node.ID && !s.IsMember(old) {
 			return nil, rpc.FieldErrorf("replaces", "a node that 'concordat cluster members' lists", "%.64q", old)
 		}
+		if version := s.Replica.Version(); req.GetMaxClusterVersion() < version {
+			return nil, rpc.Errorf(rpc.ReasonConflictingState, "the cluster version is %d, but node %s supports at most %d: run the release of the other nodes",
+				version, node.ID, req.GetMaxClusterVersion())
+		}
 		joined, err := s.Replica.AddLearner(ctx, node, req.GetRequestId(), old == node.ID)
-		return &pb.AddMemberResponse{ClusterId: l.ClusterID, Joined: joined}, membershipError(err)
+		return &pb.AddMemberResponse{
+			ClusterId: l.ClusterID, Joined: joined, Timeline: s.Replica.Timeline(), Revoked: s.Replica.RevokedNodes(),
+		}, membershipError(err)
 	})
 }
 
-// RemoveMember removes a node. If that node leads, it first transfers the leadership.
+// RemoveMember removes a node and revokes its identity. If that node leads, it first transfers the leadership.
 func (s *Server) RemoveMember(ctx context.Context, req *pb.RemoveMemberRequest) (*pb.RemoveMemberResponse, error) {
 	if err := fsm.CheckNodeID("node", req.GetNode()); err != nil {
 		return nil, err

@@ -90,7 +90,7 @@ func (s *Server) announce(ctx context.Context) {
 		}
 		conn, err := s.peer(leader)
 		if err == nil {
-			call, cancel := context.WithTimeout(ctx, announceEvery)
+			call, cancel := context.WithTimeout(s.toPeer(ctx), announceEvery)
 			_, err = pb.NewClusterClient(conn).Announce(call, req)
 			cancel()
 		}

@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -110,7 +111,7 @@ func (s *Server) EndForwarded() {
 // Close closes the connections to other nodes.
 func (s *Server) Close() { _ = s.peers.Close() }
 
-// peer returns the connection to another node.
+// peer returns the connection to another node. Calls on it need the context of toPeer.
 func (s *Server) peer(id string) (*rpc.Conn, error) {
 	address := coordinator.AddressOf(s.Replica, id)
 	if address == "" {
@@ -133,10 +134,20 @@ func (s *Server) checkCluster(ctx context.Context) error {
 		return nil
 	}
 	id := s.ClusterID()
-	if id == "" || id == want[0] {
-		return nil
+	switch cluster, timeline, hasTimeline := strings.Cut(want[0], "/"); {
+	case id != "" && cluster != id:
+		return rpc.Errorf(rpc.ReasonNotLeader, "node %s belongs to cluster %s, not to %.64s as the client's other nodes: remove its address from the client's list", s.Cluster.NodeID, id, cluster)
+	case id != "" && hasTimeline && timeline != s.Replica.Timeline():
+		return rpc.Errorf(rpc.ReasonNotLeader, "node %s at %s has another timeline than the caller's other nodes, because one side was restored or recovered: "+
+			"correct --nodes, or --advertise of the restored nodes", s.Cluster.NodeID, s.Cluster.RPCAddress)
 	}
-	return rpc.Errorf(rpc.ReasonNotLeader, "node %s belongs to cluster %s, not to %s as the client's other nodes: remove its address from the client's list", s.Cluster.NodeID, id, want[0])
+	return nil
+}
+
+// toPeer returns the context for a call to another node. That address may belong to a copy of this cluster, or to
+// its original, which then rejects the call.
+func (s *Server) toPeer(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, hopKey, "1", rpc.ClusterKey, rpc.ClusterValue(s.ClusterID(), s.Replica.Timeline()))
 }
 
 // ClusterID returns the cluster's id, or "" if this node does not know it yet.

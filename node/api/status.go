@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -38,6 +37,7 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		Waiting:        s.Replica.Waiting(),
 		Index:          s.Since(),
 		IdPrefix:       access.CallerOf(ctx).IDPrefix(),
+		Timeline:       s.Replica.Timeline(),
 		ClusterVersion: s.Replica.Version(), MaxClusterVersion: fsm.MaxVersion,
 	}
 	for _, a := range visibleAlerts(ctx, s.allAlerts()) {
@@ -186,7 +186,7 @@ func (s *Server) alertsOfNode(ctx context.Context, id string) ([]*pb.Alert, erro
 	if err != nil {
 		return nil, err
 	}
-	resp, err := pb.NewClusterClient(conn).ListAlerts(metadata.AppendToOutgoingContext(ctx, hopKey, "1"), &pb.ListAlertsRequest{Local: true})
+	resp, err := pb.NewClusterClient(conn).ListAlerts(s.toPeer(ctx), &pb.ListAlertsRequest{Local: true})
 	return resp.GetAlerts(), err
 }
 

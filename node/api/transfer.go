@@ -103,7 +103,7 @@ func (s *Server) statusOf(ctx context.Context, id string) (*pb.StatusResponse, e
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, transferProbe)
+	ctx, cancel := context.WithTimeout(s.toPeer(ctx), transferProbe)
 	defer cancel()
 	return pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
 }

@@ -93,7 +93,7 @@ func newAccessRevokeCommand(a *app) *cobra.Command {
 --serial one certificate. Nodes and participants close its connections and reject it.
 
 To replace a stolen key without an outage, install a new certificate first, then revoke
-the serial number of the old one. Revoking a node or a serial number cannot be undone.`,
+the serial number of the old one. Revoking a serial number cannot be undone.`,
 		Example: `  concordat access revoke operator/eve --reason 'left the company'
   concordat access revoke --serial 5f0c1d9e27b4a8c3`,
 		Args: cobra.MaximumNArgs(1),
@@ -111,7 +111,7 @@ the serial number of the old one. Revoking a node or a serial number cannot be u
 func newAccessReinstateCommand(a *app) *cobra.Command {
 	return a.query(a.audited(&cobra.Command{
 		Use:     "reinstate IDENTITY",
-		Short:   "Undo the revocation of an identity other than a node",
+		Short:   "Undo the revocation of an identity",
 		Example: "  concordat access reinstate client/shop",
 		Args:    cobra.ExactArgs(1),
 	}), func(ctx context.Context, c *client.Client, args []string) (*output, error) {

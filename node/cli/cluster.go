@@ -315,7 +315,8 @@ func newClusterRemoveCommand(a *app) *cobra.Command {
 		Use:   "remove NODE",
 		Short: "Remove a node from the cluster",
 		Long: `Remove a running or lost node. A leader first transfers its leadership. A running node
-exits a few seconds later, and cannot return with its data.
+exits a few seconds later, and cannot return with its data. The removal also revokes
+node/NODE, so none of its certificates can join again until 'concordat access reinstate'.
 
 The cluster refuses unless a majority of the remaining voters responds. With --force it
 then stops deciding transactions until enough of them are back. If the quorum is already
@@ -342,7 +343,11 @@ lost, see 'concordat cluster recover'.`,
 			if resp.GetPending() {
 				return show(resp, line("The cluster has no quorum now. The removal of %s completes when a majority of the other voters runs.", id)), err
 			}
-			return show(resp, line("%s is removed. If you will never reuse its id, also run 'concordat access revoke node/%[1]s'.", id)), err
+			t := line("%s is removed. Take its address out of every --nodes, also in admin.yaml.", id)
+			if !a.insecure {
+				t.line("Its certificates are revoked. To use the id again, run 'concordat access reinstate node/%s'.", id)
+			}
+			return show(resp, t), err
 		}))
 	}
 	return cmd
@@ -359,7 +364,7 @@ generation, then term, then index), and run the command on that node only.
 The node becomes the only member of a new generation. It refuses the former members, and
 so does every participant that it has called. The old files move to a subdirectory
 previous-TIME. Start the node as before, then start the others: an empty node joins, and
-one with old data prints the command that replaces it.
+one with old data needs 'concordat cluster replace'.
 
 --config takes the node's file. If root runs the command, the new files get the owner of
 the directory.`,

@@ -161,6 +161,12 @@ func examineNodes(sum *clusterStatus) (list []finding) {
 	} else {
 		list = append(list, finding{"cluster", levelFine, "leader", sum.leader + " is the leader", ""})
 	}
+	for _, n := range sum.best.GetNodes() {
+		if !n.GetVoter() {
+			list = append(list, finding{"node/" + n.GetId(), levelAdvice, "learner", "has not caught up, and does not vote",
+				"if this lasts, read its log and check that the leader can reach " + n.GetRaftAddress() + ", or run: concordat cluster remove " + n.GetId()})
+		}
+	}
 	for _, n := range sum.nodes {
 		if n.Err != nil {
 			list = append(list, finding{"node at " + n.Address, levelBroken, "reachable", n.Err.Error(), "start the node or fix its network"})
@@ -213,6 +219,11 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 		list = append(list, finding{about, levelAdvice, "undelivered", fmt.Sprintf("has not acknowledged %d decisions", p.GetUndelivered()), "concordat tx list --participant " + p.GetName() + " --unfinished"})
 	}
 	d, err := c.DescribeParticipant(ctx, p.GetName())
+	for _, alert := range d.GetAlerts() {
+		if alert.GetName() == "nodes" { // every other check would fail for this reason
+			return append(list, finding{about, levelBroken, "nodes", alert.GetSummary(), alert.GetAction()})
+		}
+	}
 	if err == nil && !p.GetReachable() {
 		err = errors.New("does not answer at " + endpointsText(p))
 	}

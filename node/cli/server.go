@@ -59,11 +59,13 @@ func newClusterReplaceCommand(a *app) *cobra.Command {
 		Use:   "replace NODE ADDRESS --id ID --data-dir DIR --raft-listen host:port",
 		Short: "Run a new node in the place of a member",
 		Long: `Like 'concordat cluster join', but also remove the member NODE. To restart the new node,
-use 'concordat server'.
+use 'concordat server'; it completes an interrupted replacement.
 
 If --id is NODE, the old process must be stopped. Use this when its data is lost, damaged
-or outdated. Existing data moves to a subdirectory previous-TIME of --data-dir.
-With another --id, NODE is removed as soon as the new node votes, and then exits.`,
+or outdated. Existing data moves to a subdirectory previous-TIME of --data-dir. The
+certificates of NODE stay valid: if the old one may be in other hands, issue a new one
+and revoke the old serial number.
+With another --id, NODE is removed and revoked as soon as the new node votes, and exits.`,
 		Example: `  concordat cluster replace n3 127.0.0.1:7001 --id n3 --data-dir data/n3 \
       --listen 127.0.0.1:7003 --raft-listen 127.0.0.1:7103 --http-listen 127.0.0.1:7203`,
 		Args: cobra.ExactArgs(2),
@@ -223,6 +225,9 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 // joinAndRun runs a node that serves Raft on the given address. If member is not empty, the node first joins.
 func joinAndRun(ctx context.Context, cfg node.Config, raft, member string) (err error) {
 	if member != "" {
+		if err := node.CheckListeners(cfg, raft); err != nil {
+			return err
+		}
 		if err := node.Join(ctx, cfg, []string{member}); err != nil {
 			return err
 		}

@@ -199,7 +199,7 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 	connecting := conn.GetState() != connectivity.Ready
 	ctx, cancel := context.WithTimeout(ctx, e.timeout)
 	defer cancel()
-	d, err := describe(ctx, conn)
+	d, err := p.l.describe(ctx, conn)
 	if err == nil || e.problem != nil && conn.GetState() == connectivity.Ready {
 		p.adaptTimeout(address, time.Since(start))
 	}
@@ -208,11 +208,22 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 	}
 	switch {
 	case err == nil:
-		return p.identify(d)
+		return cmp.Or(p.identify(d), checkNodes(d))
 	case e.problem == nil && !IsUnreachable(err): // it was identified before, and it still responds
 		return nil
 	}
 	return err
+}
+
+// errNoNodes is the problem of an endpoint that answers probes and nothing else.
+var errNoNodes error = rpc.Errorf(rpc.ReasonNotReady, "reaches none of its --nodes")
+
+// checkNodes returns errNoNodes if the participant has raised the alert for that.
+func checkNodes(d *pb.DescribeResponse) error {
+	if slices.ContainsFunc(d.GetAlerts(), func(a *pb.Alert) bool { return a.GetName() == "nodes" }) {
+		return errNoNodes
+	}
+	return nil
 }
 
 // adaptTimeout gives the next probe twice the time that the last one took. It applies after a response, and to an
@@ -335,7 +346,7 @@ func (e *endpoint) describeProblem() string {
 	switch {
 	case e.problem == nil:
 		return ""
-	case wrongEndpoint(e.problem), errors.As(e.problem, new(*auth.CertificateError)):
+	case wrongEndpoint(e.problem), e.problem == errNoNodes, errors.As(e.problem, new(*auth.CertificateError)):
 		return rpc.FromError(e.problem).Message
 	case rpc.ReasonOf(e.problem) == rpc.ReasonUnimplemented:
 		return "is not a participant"

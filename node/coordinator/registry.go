@@ -51,8 +51,14 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 }
 
 // describe calls Describe. If the endpoint has the wrong certificate, the error says whose it is.
-func describe(ctx context.Context, conn *rpc.Conn) (*pb.DescribeResponse, error) {
-	d, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
+func (l *Leadership) describe(ctx context.Context, conn *rpc.Conn) (*pb.DescribeResponse, error) {
+	req := &pb.DescribeRequest{Nodes: map[string]string{}}
+	for _, id := range l.Replica.MemberNodes() {
+		if address := AddressOf(l.Replica, id); address != "" {
+			req.Nodes[id] = address
+		}
+	}
+	d, err := pb.NewParticipantClient(conn).Describe(ctx, req)
 	switch rejected := conn.Rejected(); {
 	case err == nil || rejected == nil:
 		return d, err
@@ -118,7 +124,7 @@ func (l *Leadership) describeNew(ctx context.Context, name, endpoint string) (d 
 	defer cancel()
 	conn, err := l.Dial(endpoint, auth.Participant.Named(name))
 	if err == nil {
-		d, err = describe(ctx, conn)
+		d, err = l.describe(ctx, conn)
 		closeConn(conn)
 	}
 	if err == nil || access.CallerOf(ctx).Role != auth.Participant {

@@ -79,9 +79,10 @@ func (c *Caller) credentialName() string {
 	return c.credential
 }
 
-// RevokedBy reports whether p revokes the caller's identity or certificate.
+// RevokedBy reports whether p revokes the caller's identity or certificate. For the identity of a node, see
+// Guard.isRevokedNode instead.
 func (c *Caller) RevokedBy(p *fsm.Policy) bool {
-	return len(p.Revoked) > 0 && (p.IsRevoked(c.String()) || p.IsRevoked(strings.TrimPrefix(c.credentialName(), certificatePrefix)))
+	return len(p.Revoked) > 0 && (c.Role != auth.Node && p.IsRevoked(c.String()) || p.IsRevoked(strings.TrimPrefix(c.credentialName(), certificatePrefix)))
 }
 
 // resolve checks that the credential is still valid, and looks up the caller's role and grant.

@@ -54,7 +54,8 @@ func NewGuard(self auth.Identity, credentials *auth.Credentials, log hclog.Logge
 	g.IsMember = g.isFetchedMember
 	if g.Enforces() {
 		credentials.SetRevoked(func(p auth.Peer) error {
-			if c := callerOfPeer(p); c.RevokedBy(g.policy.Load()) {
+			// A node lets a revoked node connect, so that it learns of its removal.
+			if c := callerOfPeer(p); c.RevokedBy(g.policy.Load()) || self.Role != auth.Node && g.isRevokedNode(p.Identity) {
 				return g.logDenial("TLS", c.revokedError())
 			}
 			return nil
@@ -196,7 +197,7 @@ func (g *Guard) admitCall(ctx context.Context, r *row, req any) (*Caller, error)
 	if err != nil {
 		return nil, err
 	}
-	return c, g.checkMember(ctx, r)
+	return c, g.checkMember(ctx, r, c)
 }
 
 // admit runs check with the current policy. If the result may be due to a token or grant that this process has not

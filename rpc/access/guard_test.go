@@ -57,7 +57,9 @@ func newFixture(t *testing.T, self string) *fixture {
 }
 
 func (f *fixture) GetPolicy(context.Context, *pb.GetPolicyRequest) (*pb.Policy, error) {
-	return PolicyProto(f.policy), f.down
+	p := PolicyProto(f.policy)
+	p.Members = []string{"n1", "n2"}
+	return p, f.down
 }
 
 func (f *fixture) RecordAudit(_ context.Context, r *pb.AuditRecord) (*pb.RecordAuditResponse, error) {
@@ -150,9 +152,29 @@ func TestOnlyANodeMayNameTheCaller(t *testing.T) {
 	if len(f.records) != 2 || f.records[0].GetCaller() != "operator/eve" {
 		t.Errorf("records %v, want only those of eve's call", f.records)
 	}
-	for _, revoked := range []string{"node/n2", "operator/ann", "1f"} {
+	for _, revoked := range []string{"operator/ann", "1f"} {
 		f.guard.SetPolicy(f.change(func(p *fsm.Policy) { p.Revoked = []string{revoked} }))
 		f.call(f.from("node/n2", callerKey, ann), "Coordinator/Retry", nil, unauthenticated)
+	}
+}
+
+func TestRevokedNodeLosesItsRightsWithItsMembership(t *testing.T) {
+	f, member := newFixture(t, "node/n1"), false
+	f.guard.IsMember = func(node string) bool { return node == "n1" || member }
+	join := &pb.AddMemberRequest{Node: "n2"}
+	forwarded := f.from("node/n1", callerKey, "node/n2 certificate:1f 99999999999999") // as by the HTTP gateway
+	f.call(f.from("node/n2"), "Membership/AddMember", join, allowed)
+	f.call(forwarded, "Membership/RemoveMember", &pb.RemoveMemberRequest{}, rpc.ReasonNotReady)
+
+	member = true
+	f.guard.SetPolicy(f.change(func(p *fsm.Policy) { p.Revoked = []string{"node/n2"} }))
+	f.call(f.from("node/n2"), "Access/GetPolicy", nil, allowed)
+
+	member = false
+	for _, ctx := range []context.Context{f.from("node/n2"), forwarded} {
+		f.call(ctx, "Access/GetPolicy", nil, rpc.ReasonNotReady)
+		f.call(ctx, "Cluster/Status", nil, denied)
+		f.call(ctx, "Membership/AddMember", join, denied)
 	}
 }
 
@@ -226,7 +248,7 @@ func TestParticipantNeedsAPolicy(t *testing.T) {
 	f.call(f.from("node/n3"), "Participant/Commit", nil, rpc.ReasonNotReady)
 	f.call(f.from("node/n1"), "Participant/Describe", nil, allowed)
 	f.down = nil
-	f.call(f.from("node/n3"), "Participant/Commit", nil, unauthenticated)
+	f.call(f.from("node/n3"), "Participant/Commit", nil, rpc.ReasonNotReady)
 	f.down = rpc.Errorf(rpc.ReasonNoLeader, "election")
 	f.call(f.from("node/n1"), "Participant/Commit", nil, allowed)
 }

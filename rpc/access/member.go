@@ -8,24 +8,42 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// checkMember refuses a peer that has a node's certificate but is not a member, unless it calls a method for
-// NonMembers in its own name. The error is retryable, because a node that was just removed passes it to its clients.
-func (g *Guard) checkMember(ctx context.Context, r *row) error {
+// checkMember refuses a call that a node has sent or forwarded, unless that node is a member. Other nodes may call
+// the methods for NonMembers in their own name.
+func (g *Guard) checkMember(ctx context.Context, r *row, c *Caller) error {
 	peer, _ := auth.PeerOf(ctx)
-	if r.Open || peer.Role != auth.Node || g.IsMember(peer.Name) || r.NonMembers && len(metadata.ValueFromIncomingContext(ctx, callerKey)) == 0 {
+	switch {
+	case r.Open:
 		return nil
+	case len(metadata.ValueFromIncomingContext(ctx, callerKey)) > 0 && !g.isMemberOrNoNode(ctx, peer.Identity):
+		return g.logDenial(r.name(), NotMemberError(peer.Identity))
+	case r.NonMembers && !g.isRevokedNode(c.Identity), r.Method == pb.Access_RecordAudit_FullMethodName: // see its handler
+		return nil
+	case g.isMemberOrNoNode(ctx, c.Identity):
+		return nil
+	case r.NonMembers:
+		return g.logDenial(r.name(), rpc.Errorf(rpc.ReasonPermissionDenied, "%s was removed from the cluster or revoked: "+
+			"give this node another --id and certificate, or let an operator run 'concordat access reinstate %[1]s'", c.Identity))
 	}
-	if g.self.Role == auth.Participant { // the node may have joined since the last fetch
-		if err := g.fetch(ctx); err != nil || g.IsMember(peer.Name) {
-			return err
-		}
-	}
-	return g.logDenial(r.name(), NotMemberError(peer.Identity))
+	return g.logDenial(r.name(), NotMemberError(c.Identity))
 }
 
-// NotMemberError is the error for a call of a node that is not a member.
+func (g *Guard) isMemberOrNoNode(ctx context.Context, id auth.Identity) bool {
+	return id.Role != auth.Node || g.IsMember(id.Name) ||
+		g.self.Role == auth.Participant && g.fetch(ctx) == nil && g.IsMember(id.Name) // it may have joined since the last fetch
+}
+
+// isRevokedNode reports whether id is a node without any rights. A removal first revokes the node and then changes
+// the members, so the revocation of a member does not count yet.
+func (g *Guard) isRevokedNode(id auth.Identity) bool {
+	return id.Role == auth.Node && g.policy.Load().IsRevoked(id.String()) && !g.IsMember(id.Name)
+}
+
+// NotMemberError is the error for a call of a node that is not a member. It is retryable, because a node that was
+// just removed passes it to its clients.
 func NotMemberError(node auth.Identity) error {
 	return rpc.Errorf(rpc.ReasonNotReady, "%s is not a member of the cluster; use another node", node)
 }

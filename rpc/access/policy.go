@@ -52,10 +52,14 @@ func (g *Guard) Follow(ctx context.Context) {
 	}
 }
 
+// LacksPolicy reports whether a participant still refuses all calls but Describe, because no leader has sent it the
+// policy.
+func (g *Guard) LacksPolicy() bool { return g.Enforces() && g.policy.Load() == noPolicy }
+
 // awaitPolicy keeps a participant that has just started from serving a revoked caller. Describe is exempt, because
 // a new leader calls it before it answers any request (P14).
 func (g *Guard) awaitPolicy(ctx context.Context, r *row) error {
-	if g.policy.Load() != noPolicy || !g.Enforces() || g.self.Role == auth.Node || r.Open || r.Method == pb.Participant_Describe_FullMethodName {
+	if !g.LacksPolicy() || g.self.Role == auth.Node || r.Open || r.Method == pb.Participant_Describe_FullMethodName {
 		return nil
 	}
 	return g.fetch(ctx)
@@ -87,10 +91,12 @@ func (g *Guard) fetch(ctx context.Context) error {
 	if err != nil {
 		return failed(err)
 	}
+	before, _ := g.members.Swap(p.GetMembers()).([]string)
 	if known == noPolicy || p.GetVersion() != known.Version {
 		g.store(policyFrom(p), known)
+	} else if !slices.Equal(before, p.GetMembers()) {
+		g.credentials.CloseInvalid() // see isRevokedNode
 	}
-	g.members.Store(p.GetMembers())
 	g.fetched = number
 	return nil
 }

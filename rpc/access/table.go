@@ -20,7 +20,7 @@ type row struct {
 	Node, Participant, Client, Viewer, Operator, Backup *condition
 	// Open methods need no identity.
 	Open bool
-	// NonMembers means that Node also applies to a node that has not joined yet, or was removed.
+	// NonMembers means that Node also applies to a node that has not joined yet, unless it is revoked.
 	NonMembers bool
 	// Audited methods run for an operator or a node only after the audit log has a record of the call.
 	Audited bool

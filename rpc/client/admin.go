@@ -39,10 +39,9 @@ func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, e
 	if err != nil {
 		return nil, err
 	}
-	if id := c.cluster.Load(); id == nil || *id == resp.GetClusterId() {
+	if c.router.update(resp) {
 		c.observeIndex(resp.GetIndex())
 		c.idPrefix.Store(resp.GetIdPrefix())
-		c.router.update(resp)
 	}
 	return resp, nil
 }

@@ -18,11 +18,11 @@ import (
 type Client struct {
 	pool       *rpc.Pool
 	router     *router
-	listed     []string               // the addresses passed to New
-	cluster    atomic.Pointer[string] // the cluster's id, once known
-	index      atomic.Uint64          // highest log index in any response; the since of new ids
-	idPrefix   atomic.Value           // string; what the client's grant requires of ids
-	stop       context.CancelFunc     // ends the background work
+	listed     []string           // the addresses passed to New
+	identified atomic.Bool        // the router's cluster is that of most listed nodes
+	index      atomic.Uint64      // highest log index in any response; the since of new ids
+	idPrefix   atomic.Value       // string; what the client's grant requires of ids
+	stop       context.CancelFunc // ends the background work
 	background sync.WaitGroup
 }
 
@@ -30,6 +30,9 @@ type Client struct {
 // first use, and every RefreshInterval to follow changes of the members.
 // If the nodes belong to different clusters, the client uses the cluster with the most; on a tie,
 // mutating calls fail. The caller must close the client.
+//
+// The client uses a discovered address only for the timeline in which it discovered it, so it never passes from a
+// restored copy to the original, or back. It follows a restore or recovery only through the given nodes.
 //
 // Without rpc.WithCredentials, the client finds its credentials like the command line: in the file that
 // CONCORDAT_CREDENTIALS names, or else in the user's configuration directory. It reloads the file every 10 s.

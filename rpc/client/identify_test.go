@@ -35,7 +35,7 @@ func TestAnswerOfAnUnlistedNode(t *testing.T) {
 		t.Errorf("the cluster is %q", id)
 	}
 	statuses[0].Address = "localhost:7001"
-	if id, err := clusterOf([]string{"localhost:7001"}, statuses, 1); err != nil || id != "c" {
+	if id, err := clusterOf([]string{"localhost:7001"}, statuses, 1); err != nil || id != rpc.ClusterValue("c", "") {
 		t.Errorf("got %q, %v", id, err)
 	}
 }
@@ -49,5 +49,51 @@ func TestClusterCannotBeIdentified(t *testing.T) {
 		mustRefuse(t, clientOf(t, foreign.addr, ours.addr), booking(), rpc.ReasonWrongCluster)
 		ours.expectTries(0)
 		foreign.expectTries(0)
+	})
+}
+
+// A client follows a recovery through a listed address, but not through one that it has only discovered.
+func TestFollowsAnotherTimelineOnlyIfListed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		first, second := startNode(t, commit), startNode(t, commit)
+		for _, n := range []*fakeNode{first, second} {
+			n.setStatus(&pb.StatusResponse{Leader: "n1", LeaderRpcAddress: first.addr, Nodes: members(first.addr, second.addr)})
+		}
+		listing, discovering := clientOf(t, first.addr, second.addr), clientOf(t, first.addr)
+		await := func(listed, discovered string) {
+			t.Helper()
+			_ = sleep(t.Context(), 5*RefreshInterval)
+			if a, b := listing.router.clusterValue(), discovering.router.clusterValue(); a != listed || b != discovered {
+				t.Fatalf("the clients use %q and %q, want %q and %q", a, b, listed, discovered)
+			}
+		}
+		await("c/", "c/")
+		second.setStatus(&pb.StatusResponse{Timeline: "t", Leader: "n2", LeaderRpcAddress: second.addr})
+		await("c/", "c/")
+		first.server.Stop()
+		await("c/t", "c/")
+	})
+}
+
+func TestDiscover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b, listed := startNode(t, commit), startNode(t, commit), startNode(t, commit)
+		both, c := map[string]string{"n1": a.addr, "n2": b.addr}, clientOf(t, listed.addr)
+		for _, n := range []*fakeNode{a, b} {
+			n.setStatus(&pb.StatusResponse{Generation: 1, Nodes: members(a.addr, b.addr)})
+		}
+		if c.Discover(t.Context(), both, "c", 1) {
+			t.Fatal("the client leaves a listed node that responds")
+		}
+		listed.server.Stop()
+		if c.Discover(t.Context(), both, "d", 1) || c.Discover(t.Context(), both, "c", 2) || c.Discover(t.Context(), map[string]string{"n1": a.addr}, "c", 1) {
+			t.Fatal("the client follows another cluster, another generation or a single node")
+		}
+		if !c.Discover(t.Context(), both, "c", 1) {
+			t.Fatal("the client does not follow its cluster")
+		}
+		if _, err := c.Get(t.Context(), &pb.GetRequest{}); err != nil {
+			t.Error(err)
+		}
 	})
 }

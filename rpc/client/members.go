@@ -1,10 +1,13 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -17,10 +20,19 @@ const RefreshInterval = 2 * time.Second
 // refreshLoop refreshes the members until ctx is done. It asks all nodes only if the first one knows no leader.
 func (c *Client) refreshLoop(ctx context.Context) {
 	for sleep(ctx, RefreshInterval) == nil {
-		if c.cluster.Load() == nil {
+		if !c.identified.Load() {
 			_ = c.tryIdentify(ctx) // a mutating call reports the error
-		} else if c.statusOf(ctx, []string{c.router.pick()})[0].Status.GetLeader() == "" {
-			c.statusOf(ctx, distinct(slices.Concat(c.Nodes(), c.listed)))
+			continue
+		}
+		own := c.router.clusterValue()
+		if st := c.statusOf(ctx, []string{c.router.pick()})[0].Status; st.GetLeader() != "" && clusterValueOf(st) == own {
+			continue
+		}
+		statuses := slices.DeleteFunc(c.statusOf(ctx, distinct(slices.Concat(c.Nodes(), c.listed))), func(a NodeStatus) bool {
+			return clusterValueOf(a.Status) != own && !slices.Contains(c.listed, a.Address)
+		})
+		if next := successorOf(statuses, own); next != "" {
+			c.bind(next, statuses)
 		}
 	}
 }
@@ -56,12 +68,53 @@ func (c *Client) Bootstrap(ctx context.Context) (resp *pb.BootstrapResponse, err
 	return resp, err
 }
 
+// Discover finds the cluster again if no known node responds. nodes are gRPC addresses by node id, from a source
+// that need not be trusted: the client uses them only if two of them prove their id and report the given cluster and
+// generation, so the certificate of one removed node cannot mislead it. Discover reports whether it now uses them.
+func (c *Client) Discover(ctx context.Context, nodes map[string]string, clusterID string, generation uint32) bool {
+	known, idAt := distinct(slices.Concat(c.Nodes(), c.listed)), map[string]string{}
+	for id, address := range nodes {
+		idAt[address] = id
+	}
+	offered := slices.Sorted(maps.Keys(idAt))
+	isNew := func(address string) bool { return !slices.Contains(known, address) }
+	inCluster := func(a NodeStatus) bool { return a.Status.GetClusterId() == clusterID }
+	if clusterID == "" || len(offered) > maxKnownNodes || !slices.ContainsFunc(offered, isNew) || slices.ContainsFunc(c.statusOf(ctx, known), inCluster) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	statuses := queryAll(ctx, offered, func(ctx context.Context, address string) (st *pb.StatusResponse, err error) {
+		if err := cmp.Or(rpc.CheckAddress("nodes", address), fsm.CheckNodeID("nodes", idAt[address])); err != nil {
+			return nil, err
+		}
+		if e := c.try(ctx, address, auth.Node.Named(idAt[address]), func(ctx context.Context, conn *rpc.Conn) error {
+			st, err = pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
+			return err
+		}); e != nil {
+			return nil, e
+		}
+		return st, nil
+	})
+	statuses = slices.DeleteFunc(statuses, func(a NodeStatus) bool { return !inCluster(a) || a.Status.GetGeneration() != generation })
+	if len(statuses) < 2 {
+		return false
+	}
+	id := cmp.Or(c.router.clusterValue(), clusterValueOf(statuses[0].Status))
+	if slices.ContainsFunc(statuses, func(a NodeStatus) bool { return clusterValueOf(a.Status) != id }) {
+		return false
+	}
+	c.bind(id, statuses)
+	return true
+}
+
 // AddMember adds the calling node to the cluster as a learner.
 func (c *Client) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.AddMemberResponse, error) {
 	return mutate(ctx, c, pb.NewMembershipClient, pb.MembershipClient.AddMember, req)
 }
 
-// RemoveMember removes a node from the cluster. It fails with CONFLICTING_STATE if that would lose the quorum.
+// RemoveMember removes a node from the cluster and revokes its identity. It fails with CONFLICTING_STATE if that
+// would lose the quorum.
 func (c *Client) RemoveMember(ctx context.Context, req *pb.RemoveMemberRequest) (*pb.RemoveMemberResponse, error) {
 	return mutate(ctx, c, pb.NewMembershipClient, pb.MembershipClient.RemoveMember, req)
 }

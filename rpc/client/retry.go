@@ -127,11 +127,14 @@ func (c *Client) onAnyNode(ctx context.Context, call callFunc) error {
 	return retry(ctx, len(c.router.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, call) })
 }
 
-// onNode returns a function that tries a call once at node.
+// onNode returns a function that tries a call once at node. A discovered address must still be of the client's cluster.
 func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
 		ctx, cancel := withDefaultDeadline(ctx)
 		defer cancel()
+		if c.router.discovered(node) {
+			ctx = c.withCluster(ctx)
+		}
 		if e := c.try(ctx, node, auth.AnyNode, call); e != nil {
 			return e
 		}

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"slices"
 	"sync"
 	"time"
@@ -20,6 +21,7 @@ const (
 // router tracks the known nodes and the leader.
 type router struct {
 	mu          sync.Mutex // guards the fields below
+	cluster     string     // the rpc.ClusterValue of the nodes; empty until one has reported it
 	nodes       []string
 	listed      []string          // the nodes that were not discovered
 	index       uint64            // applied index of the newest status
@@ -33,12 +35,25 @@ func newRouter(nodes []string) *router {
 	return &router{nodes: slices.Clone(nodes), listed: nodes, addresses: map[string]string{}, unreachable: map[string]time.Time{}}
 }
 
-// reset replaces the known nodes and forgets the leader.
-func (r *router) reset(nodes []string) {
+// reset replaces the cluster and the known nodes, and forgets the leader.
+func (r *router) reset(cluster string, nodes []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.nodes, r.listed, r.leader, r.index = slices.Clone(nodes), nodes, "", 0
+	r.cluster, r.nodes, r.listed, r.leader, r.index = cluster, slices.Clone(nodes), nodes, "", 0
 	clear(r.addresses)
+}
+
+func (r *router) clusterValue() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.cluster
+}
+
+// discovered reports whether addr is known only because a node has named it.
+func (r *router) discovered(addr string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Contains(r.nodes, addr) && !slices.Contains(r.listed, addr)
 }
 
 // pick returns the node to call: the leader if it is known, otherwise the current node of the rotation.
@@ -66,7 +81,8 @@ func (r *router) known() []string {
 func (r *router) failed(addr string, e *rpc.Error) (redirected bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if hint := e.LeaderAddress; hint != "" && hint != addr && rpc.CheckAddress("leader", hint) == nil {
+	hint := e.LeaderAddress
+	if checkable := r.cluster != "" || slices.Contains(r.listed, hint); checkable && hint != addr && rpc.CheckAddress("leader", hint) == nil {
 		r.skipLocked(addr) // if the hint is stale, do not return to addr
 		r.add(hint)
 		r.leader = hint
@@ -121,10 +137,14 @@ func (r *router) setLeader(id string) {
 	}
 }
 
-// update records the nodes and the leader from a status response.
-func (r *router) update(st *pb.StatusResponse) {
+// update records the nodes and the leader from a status response. It ignores the status of another cluster or
+// timeline than the first, and then returns false.
+func (r *router) update(st *pb.StatusResponse) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.cluster = cmp.Or(r.cluster, clusterValueOf(st)); r.cluster != clusterValueOf(st) {
+		return false
+	}
 	hasLeader := rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil
 	if hasLeader && st.GetAppliedIndex() >= r.index {
 		r.dropFormerMembers(st)
@@ -138,6 +158,7 @@ func (r *router) update(st *pb.StatusResponse) {
 	if hasLeader {
 		r.prefer(st.GetLeaderRpcAddress())
 	}
+	return true
 }
 
 // dropFormerMembers forgets the nodes that have left or moved. A listed address may be another name of a member,

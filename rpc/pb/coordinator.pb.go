@@ -2065,7 +2065,10 @@ type StatusResponse struct {
 	// The prefix that the caller's grant requires of its transaction ids.
 	IdPrefix string `protobuf:"bytes,38,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
 	// As in TransactionResponse.
-	Index         uint64 `protobuf:"varint,49,opt,name=index,proto3" json:"index,omitempty"`
+	Index uint64 `protobuf:"varint,49,opt,name=index,proto3" json:"index,omitempty"`
+	// Tells a restored copy from its original, which has the same cluster id. It is empty in a new cluster, and
+	// random after each restore or recovery.
+	Timeline      string `protobuf:"bytes,48,opt,name=timeline,proto3" json:"timeline,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2280,6 +2283,13 @@ func (x *StatusResponse) GetIndex() uint64 {
 		return x.Index
 	}
 	return 0
+}
+
+func (x *StatusResponse) GetTimeline() string {
+	if x != nil {
+		return x.Timeline
+	}
+	return ""
 }
 
 type ParticipantInfo struct {
@@ -3004,7 +3014,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xc0\x06\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xdc\x06\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -3036,7 +3046,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\awaiting\x18/ \x01(\tR\awaiting\x12)\n" +
 	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\x12\x1b\n" +
 	"\tid_prefix\x18& \x01(\tR\bidPrefix\x12\x14\n" +
-	"\x05index\x181 \x01(\x04R\x05index\"\xe6\x02\n" +
+	"\x05index\x181 \x01(\x04R\x05index\x12\x1a\n" +
+	"\btimeline\x180 \x01(\tR\btimeline\"\xe6\x02\n" +
 	"\x0fParticipantInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +

@@ -127,9 +127,11 @@ type AddMemberRequest struct {
 	// the caller removes it after its own promotion.
 	Replaces string `protobuf:"bytes,3,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	// A random id of 1 to 48 bytes of [A-Za-z0-9._-]. A repeated call with the same id has the same response.
-	RequestId     string `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RequestId string `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// The highest cluster version that the node supports.
+	MaxClusterVersion uint32 `protobuf:"varint,5,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *AddMemberRequest) Reset() {
@@ -190,11 +192,22 @@ func (x *AddMemberRequest) GetRequestId() string {
 	return ""
 }
 
+func (x *AddMemberRequest) GetMaxClusterVersion() uint32 {
+	if x != nil {
+		return x.MaxClusterVersion
+	}
+	return 0
+}
+
 type AddMemberResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The log index that distinguishes the new member from earlier members with its id.
-	Joined        uint64 `protobuf:"varint,2,opt,name=joined,proto3" json:"joined,omitempty"`
+	Joined uint64 `protobuf:"varint,2,opt,name=joined,proto3" json:"joined,omitempty"`
+	// See StatusResponse.timeline.
+	Timeline string `protobuf:"bytes,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	// The ids of the revoked nodes. The new member refuses them while its log is incomplete.
+	Revoked       []string `protobuf:"bytes,4,rep,name=revoked,proto3" json:"revoked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -241,6 +254,20 @@ func (x *AddMemberResponse) GetJoined() uint64 {
 		return x.Joined
 	}
 	return 0
+}
+
+func (x *AddMemberResponse) GetTimeline() string {
+	if x != nil {
+		return x.Timeline
+	}
+	return ""
+}
+
+func (x *AddMemberResponse) GetRevoked() []string {
+	if x != nil {
+		return x.Revoked
+	}
+	return nil
 }
 
 type RemoveMemberRequest struct {
@@ -361,17 +388,20 @@ const file_concordat_v1_membership_proto_rawDesc = "" +
 	"\x11BootstrapResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
-	"\amembers\x18\x02 \x03(\tR\amembers\"\x84\x01\n" +
+	"\amembers\x18\x02 \x03(\tR\amembers\"\xb4\x01\n" +
 	"\x10AddMemberRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12!\n" +
 	"\fraft_address\x18\x02 \x01(\tR\vraftAddress\x12\x1a\n" +
 	"\breplaces\x18\x03 \x01(\tR\breplaces\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x04 \x01(\tR\trequestId\"J\n" +
+	"request_id\x18\x04 \x01(\tR\trequestId\x12.\n" +
+	"\x13max_cluster_version\x18\x05 \x01(\rR\x11maxClusterVersion\"\x80\x01\n" +
 	"\x11AddMemberResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x16\n" +
-	"\x06joined\x18\x02 \x01(\x04R\x06joined\"d\n" +
+	"\x06joined\x18\x02 \x01(\x04R\x06joined\x12\x1a\n" +
+	"\btimeline\x18\x03 \x01(\tR\btimeline\x12\x18\n" +
+	"\arevoked\x18\x04 \x03(\tR\arevoked\"d\n" +
 	"\x13RemoveMemberRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12#\n" +

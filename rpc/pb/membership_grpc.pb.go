@@ -38,7 +38,7 @@ type MembershipClient interface {
 	// AddMember adds the calling node as a learner, before it starts with an empty log. It fails with ID_REUSED if a
 	// voter that does not respond has the id, unless the request replaces that voter.
 	AddMember(ctx context.Context, in *AddMemberRequest, opts ...grpc.CallOption) (*AddMemberResponse, error)
-	// RemoveMember removes a node. It succeeds if the node is not a member.
+	// RemoveMember removes a node and revokes its identity. It succeeds if the node is not a member.
 	RemoveMember(ctx context.Context, in *RemoveMemberRequest, opts ...grpc.CallOption) (*RemoveMemberResponse, error)
 }
 
@@ -94,7 +94,7 @@ type MembershipServer interface {
 	// AddMember adds the calling node as a learner, before it starts with an empty log. It fails with ID_REUSED if a
 	// voter that does not respond has the id, unless the request replaces that voter.
 	AddMember(context.Context, *AddMemberRequest) (*AddMemberResponse, error)
-	// RemoveMember removes a node. It succeeds if the node is not a member.
+	// RemoveMember removes a node and revokes its identity. It succeeds if the node is not a member.
 	RemoveMember(context.Context, *RemoveMemberRequest) (*RemoveMemberResponse, error)
 	mustEmbedUnimplementedMembershipServer()
 }

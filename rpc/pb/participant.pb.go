@@ -1757,8 +1757,10 @@ func (x *SettleResponse) GetMessage() string {
 }
 
 type DescribeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Fence         *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Fence *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
+	// The gRPC addresses of the members, by node id, if a leader calls. A participant may ignore them.
+	Nodes         map[string]string `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1796,6 +1798,13 @@ func (*DescribeRequest) Descriptor() ([]byte, []int) {
 func (x *DescribeRequest) GetFence() *Fence {
 	if x != nil {
 		return x.Fence
+	}
+	return nil
+}
+
+func (x *DescribeRequest) GetNodes() map[string]string {
+	if x != nil {
+		return x.Nodes
 	}
 	return nil
 }
@@ -2074,9 +2083,14 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x0eSettleResponse\x12/\n" +
 	"\x06branch\x18\x01 \x01(\v2\x17.concordat.v1.BranchRefR\x06branch\x12/\n" +
 	"\asettled\x18\x02 \x01(\x0e2\x15.concordat.v1.SettledR\asettled\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"<\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\xb6\x01\n" +
 	"\x0fDescribeRequest\x12)\n" +
-	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\"\xa0\x03\n" +
+	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12>\n" +
+	"\x05nodes\x18\x02 \x03(\v2(.concordat.v1.DescribeRequest.NodesEntryR\x05nodes\x1a8\n" +
+	"\n" +
+	"NodesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa0\x03\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12 \n" +
@@ -2120,7 +2134,7 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(JoinRequest_Result)(0),        // 0: concordat.v1.JoinRequest.Result
 	(PreparedTransaction_Owner)(0), // 1: concordat.v1.PreparedTransaction.Owner
@@ -2152,68 +2166,70 @@ var file_concordat_v1_participant_proto_goTypes = []any{
 	(*SettleResponse)(nil),         // 27: concordat.v1.SettleResponse
 	(*DescribeRequest)(nil),        // 28: concordat.v1.DescribeRequest
 	(*DescribeResponse)(nil),       // 29: concordat.v1.DescribeResponse
-	(*Reason)(nil),                 // 30: concordat.v1.Reason
-	(*Attempt)(nil),                // 31: concordat.v1.Attempt
-	(Vote)(0),                      // 32: concordat.v1.Vote
-	(Settled)(0),                   // 33: concordat.v1.Settled
-	(*Alert)(nil),                  // 34: concordat.v1.Alert
+	nil,                            // 30: concordat.v1.DescribeRequest.NodesEntry
+	(*Reason)(nil),                 // 31: concordat.v1.Reason
+	(*Attempt)(nil),                // 32: concordat.v1.Attempt
+	(Vote)(0),                      // 33: concordat.v1.Vote
+	(Settled)(0),                   // 34: concordat.v1.Settled
+	(*Alert)(nil),                  // 35: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
 	5,  // 0: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
 	22, // 1: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
 	10, // 2: concordat.v1.ListOpenResponse.branches:type_name -> concordat.v1.OpenBranch
 	0,  // 3: concordat.v1.JoinRequest.result:type_name -> concordat.v1.JoinRequest.Result
-	30, // 4: concordat.v1.JoinResponse.reason:type_name -> concordat.v1.Reason
+	31, // 4: concordat.v1.JoinResponse.reason:type_name -> concordat.v1.Reason
 	1,  // 5: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	31, // 6: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	32, // 6: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
 	14, // 7: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
 	2,  // 8: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
 	17, // 9: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
-	31, // 10: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	31, // 11: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	31, // 12: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	32, // 10: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	32, // 11: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	32, // 12: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
 	21, // 13: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
 	22, // 14: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	31, // 15: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	32, // 15: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
 	22, // 16: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	32, // 17: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	30, // 18: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	33, // 17: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	31, // 18: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
 	21, // 19: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
 	22, // 20: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
 	21, // 21: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
 	22, // 22: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
 	22, // 23: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	33, // 24: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	34, // 24: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
 	21, // 25: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	34, // 26: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	31, // 27: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	23, // 28: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	25, // 29: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	26, // 30: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	28, // 31: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	3,  // 32: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	6,  // 33: concordat.v1.Participant.Release:input_type -> concordat.v1.ReleaseBranchRequest
-	8,  // 34: concordat.v1.Participant.ListOpen:input_type -> concordat.v1.ListOpenRequest
-	11, // 35: concordat.v1.Participant.Join:input_type -> concordat.v1.JoinRequest
-	13, // 36: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	16, // 37: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	19, // 38: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	24, // 39: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	27, // 40: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	27, // 41: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	29, // 42: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	4,  // 43: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	7,  // 44: concordat.v1.Participant.Release:output_type -> concordat.v1.ReleaseBranchResponse
-	9,  // 45: concordat.v1.Participant.ListOpen:output_type -> concordat.v1.ListOpenResponse
-	12, // 46: concordat.v1.Participant.Join:output_type -> concordat.v1.JoinResponse
-	15, // 47: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	18, // 48: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	20, // 49: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
-	39, // [39:50] is the sub-list for method output_type
-	28, // [28:39] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	30, // 26: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
+	35, // 27: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	32, // 28: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	23, // 29: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	25, // 30: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	26, // 31: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	28, // 32: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	3,  // 33: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	6,  // 34: concordat.v1.Participant.Release:input_type -> concordat.v1.ReleaseBranchRequest
+	8,  // 35: concordat.v1.Participant.ListOpen:input_type -> concordat.v1.ListOpenRequest
+	11, // 36: concordat.v1.Participant.Join:input_type -> concordat.v1.JoinRequest
+	13, // 37: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	16, // 38: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	19, // 39: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	24, // 40: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	27, // 41: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	27, // 42: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	29, // 43: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	4,  // 44: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	7,  // 45: concordat.v1.Participant.Release:output_type -> concordat.v1.ReleaseBranchResponse
+	9,  // 46: concordat.v1.Participant.ListOpen:output_type -> concordat.v1.ListOpenResponse
+	12, // 47: concordat.v1.Participant.Join:output_type -> concordat.v1.JoinResponse
+	15, // 48: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	18, // 49: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	20, // 50: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
+	40, // [40:51] is the sub-list for method output_type
+	29, // [29:40] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -2228,7 +2244,7 @@ func file_concordat_v1_participant_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

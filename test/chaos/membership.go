@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/node/local"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -78,6 +79,12 @@ func (c *testbed) removeMember(id string) {
 	c.await(id+" is removed", cluster.Patience, func(ctx context.Context) error { // refused while another node is still starting
 		_, err := c.Client.RemoveMember(ctx, &pb.RemoveMemberRequest{Node: id})
 		return err
+	})
+	c.await(id+" may return", cluster.Patience, func(ctx context.Context) error {
+		if _, err := c.Client.Reinstate(ctx, &pb.Revocation{Identity: "node/" + id}); rpc.ReasonOf(err) != rpc.ReasonNotFound {
+			return err
+		}
+		return nil // an earlier try has succeeded
 	})
 }
 

@@ -52,6 +52,8 @@ func (c *changing) awaitExit(n *local.Node) {
 	c.t.Helper()
 	await(c.t, n.ID+" exits", func() bool { return !n.Running() })
 	must(c.t, n.Wait())
+	lines := strings.Split(strings.TrimSpace(n.Tail(1<<20)), "\n")
+	expectAll(c.t, lines[len(lines)-1], "removed from the cluster")
 	c.Nodes = slices.DeleteFunc(c.Nodes, func(other *local.Node) bool { return other == n })
 }
 
@@ -188,7 +190,50 @@ func TestAllAddressesChange(t *testing.T) {
 	c.awaitMembers()
 	c.Client = newClient(t, c.Addresses())
 	c.submit(c.Client)
+	seats := c.Participants["seats"]
+	c.Kill(seats.Process)
+	c.Restart(seats.Process) // with the old --nodes
+	await(t, "seats serves again", func() bool {
+		_, err := c.Client.ScanKV(t.Context(), "seats", &pb.ScanRequest{})
+		return err == nil
+	})
+	c.submit(c.Client)
 	c.audit()
+}
+
+// A replacement changes nothing if its flags are wrong, is reported while it is stuck, and survives a restart.
+func TestInterruptedReplace(t *testing.T) {
+	t.Parallel()
+	c := &changing{network: cluster.Network(t), audited: startAudited(t, local.Config{ServerArgs: []string{"--alert-after", "1s"}})}
+	n1, n3, n4 := c.Nodes[0], c.Nodes[2], &local.Node{ID: "n4"}
+	c.awaitMembers()
+	c.Kill(n3.Process)
+	replace := append([]string{"cluster", "replace", "n3", n1.RPC}, n3.Args()[1:]...)
+	expectFailure(t, 2, append(replace, "--http-listen", "0.0.0.0:0"), "http-advertise")
+	expectFailure(t, 1, append(replace, "--raft-listen", c.Nodes[1].RPC), "--raft-listen")
+	c.Restart(n3.Process) // its data and its membership are intact
+	c.awaitMembers()
+
+	flags, nodes := c.place(n4), "--nodes="+c.Nodes[1].RPC
+	c.run(n4, "concordat cluster replace n1 "+n1.RPC+flags+" --peers n4="+c.network+"4:7102") // nothing listens there
+	await(t, "an alert names the learner", func() bool {
+		alerts, _ := c.Client.ListAlerts(t.Context())
+		return strings.Contains(alerts.String(), "the learner n4")
+	})
+	_, findings, _ := command(t, "concordat", "doctor", nodes)
+	expectAll(t, findings, "node/n4, learner")
+	c.Kill(n4.Process)
+	c.run(n4, "concordat server --peers n2="+c.Nodes[1].Raft+",n4="+n4.Raft+flags)
+	c.Nodes = append(c.Nodes, n4)
+	c.awaitExit(n1)
+	c.awaitMembers()
+
+	again := strings.Fields("cluster replace n1 " + n3.RPC + c.place(n1))
+	expectFailure(t, 1, again, "concordat access reinstate node/n1")
+	outputOf(t, "access", "reinstate", "node/n1", nodes)
+	c.run(n1, "concordat "+strings.Join(again, " "))
+	c.Nodes = slices.Insert(c.Nodes, 0, n1)
+	c.awaitMembers()
 }
 
 // n1 is recovered although n2 and n3 still have their data and return as a majority.
@@ -214,8 +259,10 @@ func TestRecoveryFencesOffTheOldMembers(t *testing.T) {
 		return strings.Contains(alerts.String(), "follows generation 2 and refuses these nodes of generation 1")
 	})
 	c.Restart(n1.Process)
-	await(t, "the old members exit", func() bool { return !n2.Running() && !n3.Running() })
-	c.followAdvice(n2, n2.Args(), "recovered without it")
+	c.Kill(n3.Process)
+	await(t, "an old member says what to do", func() bool { return strings.Contains(n2.Tail(1<<20), "recovered without the other") })
+	c.Kill(n2.Process)
+	c.run(n2, "concordat cluster replace n2 "+n1.RPC+" "+strings.Join(n2.Args()[1:], " "))
 	must(t, os.RemoveAll(filepath.Join(c.Dir, "n3")))
 	c.Restart(n3.Process) // an empty node joins by itself
 	c.awaitMembers()

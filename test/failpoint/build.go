@@ -29,7 +29,7 @@ var messages = []overlay.Edit{
 	around(Verdict.At(SendBefore), Verdict.At(SendAfter), "cluster/transport/handshake.go", `if err := writeHello(conn, verdict)`),
 	around(Hello.At(ReceiveBefore), Hello.At(ReceiveAfter), "cluster/transport/handshake.go", `ours.Refusal = hs.check(`),
 	around(Hello.At(AnswerBefore), Hello.At(AnswerAfter), "cluster/transport/handshake.go", `if err := writeHello(conn, ours)`),
-	around(Verdict.At(ReceiveBefore), Verdict.At(ReceiveAfter), "cluster/transport/handshake.go", "hs.OnAccepted(theirs.memberID())\n\treturn theirs"),
+	around(Verdict.At(ReceiveBefore), Verdict.At(ReceiveAfter), "cluster/transport/handshake.go", "hs.accept(conn, theirs)\n\treturn theirs"),
 }
 
 func hit(point string) string { return "failpoint.Hit(" + strconv.Quote(point) + ")" }

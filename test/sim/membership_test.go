@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -71,7 +72,7 @@ func (p *process) join() {
 	})
 }
 
-// leave removes p and waits until it has noticed.
+// leave removes p, waits until it has noticed, and allows it to return.
 func (p *process) leave() {
 	running := p.node.Load()
 	if running == nil {
@@ -84,6 +85,12 @@ func (p *process) leave() {
 	})
 	p.sim.mustPoll(changeTimeout, p.host+" learns of its removal", func() bool { return running.Replica().IsRemoved() || p.exitRequested.Load() })
 	p.crash(true)
+	p.sim.retry("reinstate "+p.host, func(ctx context.Context) error {
+		if _, err := p.sim.client.Reinstate(ctx, &pb.Revocation{Identity: "node/" + p.host}); rpc.ReasonOf(err) != rpc.ReasonNotFound {
+			return err
+		}
+		return nil // an earlier try has succeeded
+	})
 }
 
 func replaced(n *nemesis, host string) bool {

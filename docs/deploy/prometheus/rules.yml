@@ -99,7 +99,7 @@ groups:
           action: Free up space or enlarge the disk. The node detects this within a second.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/runbook.md#concordatdiskreserve
       - alert: ConcordatNodeAlert
-        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"certificate|stale_endpoint"}) > 0
+        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"certificate|stale_endpoint|stranger|join"}) > 0
         for: 30s
         labels: {severity: warning}
         annotations:

@@ -1,0 +1,175 @@
+package transport
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/fsm"
+)
+
+// newMember returns n1 of the cluster "c".
+func newMember(t *testing.T) *endpoint {
+	e := newEndpoint(t, "n1")
+	check(t, e.dir.SetClusterID("c"))
+	return e
+}
+
+func helloOf(node string, joined uint64) hello {
+	return hello{Node: node, Joined: joined, ClusterID: "c", Incarnation: "i", Starts: datadir.Starts{Count: 1, IDs: []string{"s"}}, MaxVersion: fsm.MaxVersion}
+}
+
+// greet sends a hello to e and, if e accepts it, a verdict.
+func (e *endpoint) greet(t *testing.T, h hello, verdict *refusal) (net.Conn, *refusal) {
+	t.Helper()
+	conn, err := dialTCP(t.Context(), e.address())
+	check(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	check(t, conn.SetDeadline(time.Now().Add(timeout)))
+	check(t, writeHello(conn, h))
+	answer, err := readHello(conn)
+	check(t, err)
+	if answer.Refusal == nil {
+		check(t, writeHello(conn, hello{Refusal: verdict}))
+	}
+	return conn, answer.Refusal
+}
+
+func awaitClose(t *testing.T, conn net.Conn) {
+	t.Helper()
+	_, err := io.Copy(io.Discard, conn)
+	check(t, err)
+}
+
+// A peer has three ways to tell a node to stop: its verdict, its answer, and its record of the node's log.
+func TestOnlyAMemberIsBelieved(t *testing.T) {
+	for name, change := range map[string]func(*hello){
+		"member":          func(*hello) {},
+		"invented member": func(h *hello) { h.Joined = 999999 },
+		"other cluster":   func(h *hello) { h.ClusterID = "d" },
+		"no cluster":      func(h *hello) { h.ClusterID = "" },
+		"restored copy":   func(h *hello) { h.Timeline = "t" },
+		"other data":      func(h *hello) { h.Incarnation = "j" },
+		"older copy":      func(h *hello) { h.Starts.IDs = []string{"r"} },
+	} {
+		t.Run(name, func(t *testing.T) {
+			e, h, stop := newMember(t), helloOf("n2", 0), &refusal{OtherIncarnation, "stop"}
+			e.record(t, h)
+			change(&h)
+
+			conn, _ := e.greet(t, h, stop)
+			awaitClose(t, conn)
+
+			claim := h
+			claim.Known = datadir.Peer{Incarnation: e.dir.Identity().Incarnation, Committed: 5}
+			conn, _ = e.greet(t, claim, &refusal{NotReady, ""})
+			awaitClose(t, conn)
+
+			listener, err := net.Listen("tcp", "127.0.0.1:0")
+			check(t, err)
+			defer listener.Close()
+			newest.Store(t, listener.Addr().String())
+			h.Refusal = stop
+			go func() {
+				if conn, err := listener.Accept(); err == nil {
+					_, _ = readHello(conn)
+					_ = writeHello(conn, h)
+					_ = conn.Close()
+				}
+			}()
+			if e.Probe("n2", timeout) == nil {
+				t.Error("the probe has succeeded")
+			}
+			if got, want := len(e.refused), map[string]int{"member": 3}[name]; got != want {
+				t.Errorf("%d refusals are believed, want %d", got, want)
+			}
+		})
+	}
+}
+
+func TestAdmissionOfUnknownNodes(t *testing.T) {
+	for _, tc := range []struct {
+		node, leader     string
+		vouched, refused bool
+	}{
+		{node: "n4"},
+		{node: "n4", leader: "n4#7"},
+		{node: "n4", leader: "n2", refused: true},
+		{node: "n4", leader: "n2", vouched: true},
+		{node: "revoked", refused: true},
+		{node: "revoked", vouched: true},
+	} {
+		e, h := newMember(t), helloOf(tc.node, 7)
+		h.Members = []string{h.memberID()}
+		e.leader.Store(tc.leader)
+		if tc.vouched {
+			member := helloOf("n2", 0)
+			member.Members = h.Members
+			e.record(t, member)
+		}
+		if _, refused := e.greet(t, h, nil); (refused != nil) != tc.refused {
+			t.Errorf("%+v: %v", tc, refused)
+		}
+		if record := e.dir.Peer(h.memberID()); record != (datadir.Peer{}) {
+			t.Errorf("%+v: recorded as %v", tc, record)
+		}
+	}
+}
+
+// A connection that a node has opened as a member does not outlast its removal.
+func TestDropStrangers(t *testing.T) {
+	e := newMember(t)
+	e.members.Store([]string{"n1", "revoked"})
+	peer := newEndpoint(t, "revoked")
+	check(t, peer.dir.SetClusterID("c"))
+	newest.Store(t, e.address())
+	request := func() error {
+		return peer.RequestVote("n1", "", &raft.RequestVoteRequest{RPCHeader: anonymous}, &raft.RequestVoteResponse{})
+	}
+	e.respond(func(any) any { return &raft.RequestVoteResponse{} })
+	check(t, request())
+	e.members.Store([]string{"n1"})
+	e.DropStrangers()
+	failed := make(chan error, 1)
+	go func() { failed <- request() }() // on the pooled connection
+	select {
+	case <-e.Consumer():
+		t.Error("Raft has received the request")
+	case <-failed:
+	}
+}
+
+func TestRefusalsAreBoundedAndPrintable(t *testing.T) {
+	e := newMember(t)
+	for i := range 2 * maxRefusals {
+		h := helloOf(fmt.Sprint("x", i), 7)
+		text := "\n\x1b[2J" + strings.Repeat("a", 3000)
+		if i%2 == 0 {
+			h.ClusterID = text
+		}
+		conn, _ := e.greet(t, h, &refusal{OlderCopy, text})
+		awaitClose(t, conn)
+	}
+	r := &e.layer.refusals
+	r.mu.Lock()
+	for peer, record := range r.byPeer {
+		record.first = record.first.Add(-refusalDelay)
+		r.byPeer[peer] = record
+	}
+	r.mu.Unlock()
+	list := e.Refusals()
+	if len(list) != maxRefusals {
+		t.Errorf("%d refusals", len(list))
+	}
+	for _, text := range list {
+		if len(text) > 2*maxText || strings.ContainsAny(text, "\n\x1b") {
+			t.Errorf("%q", text)
+		}
+	}
+}
