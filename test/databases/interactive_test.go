@@ -37,12 +37,13 @@ func TestInteractive(t *testing.T) {
 	}
 }
 
-// 64 clients lock a row in each database, half of them in the opposite order (H8).
+// Many clients lock a row in each database, half of them in the opposite order (H8).
 func (s *services) oppositeOrder(t *testing.T, endpoints int) {
-	const clients, deadline = 64, 30 * time.Second
+	const deadline = 30 * time.Second
+	clients := either(64, 6) // in MySQL each deadlock lasts until the lock timeout of 1 s
 	account, delta := 10+endpoints, map[string]int64{pg: 1, maria: -1}
 	var commits, runs atomic.Int64
-	var slowest [clients]time.Duration
+	slowest := make([]time.Duration, clients)
 	var wg sync.WaitGroup
 	start := time.Now()
 	for c := range clients {
@@ -71,7 +72,7 @@ func (s *services) oppositeOrder(t *testing.T, endpoints int) {
 	}
 	wg.Wait()
 	rate := float64(commits.Load()) / time.Since(start).Seconds()
-	t.Logf("%d commits in %d runs, %.0f a second; the slowest took %v", commits.Load(), runs.Load(), rate, slices.Max(slowest[:]))
+	t.Logf("%d commits in %d runs, %.0f a second; the slowest took %v", commits.Load(), runs.Load(), rate, slices.Max(slowest))
 	if *opposite > 0 && rate < 10 {
 		t.Error("want at least 10 commits a second")
 	}

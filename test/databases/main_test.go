@@ -41,6 +41,7 @@ func TestMain(m *testing.M) {
 }
 
 func run(m *testing.M) int {
+	flag.Parse() // for useMySQL
 	defer func() {
 		if postgres != nil {
 			_ = postgres.Close()
