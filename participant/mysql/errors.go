@@ -41,7 +41,7 @@ const (
 const (
 	retry   = sqlbranch.RetryHint
 	noRetry = "a retry does not help"
-	grant   = "GRANT the missing privilege to the participant's user"
+	denied  = "the participant's user lacks the privilege; GRANT it only if every branch may use it"
 )
 
 // class is the reason code and advice for a database error.
@@ -75,7 +75,7 @@ var classes = []struct {
 	{class{pb.Reason_UNSUPPORTED, "this statement does not support arguments; " + noRetry}, []uint16{1295}},
 	{class{pb.Reason_UNSUPPORTED, "DDL, COMMIT, ROLLBACK, BEGIN and LOCK TABLES would end the branch's transaction; " + noRetry},
 		[]uint16{1399, 1400, 1422}},
-	{class{pb.Reason_FAILED, grant}, []uint16{errDatabaseDenied, errTableDenied, 1143, errPrivilegeDenied, 1370}},
+	{class{pb.Reason_FAILED, denied}, []uint16{errDatabaseDenied, errTableDenied, 1143, errPrivilegeDenied, 1370}},
 	{class{pb.Reason_INVALID, noRetry}, []uint16{1052, 1265, 1366, 1411}}, // an ambiguous column; not a value of the type
 }
 
