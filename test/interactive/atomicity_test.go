@@ -11,6 +11,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -95,8 +96,9 @@ func newTestbed(t *testing.T) *testbed {
 	data := map[string]string{pg: postgres.DSN(database, database), embedded: t.TempDir()}
 	data[maria], err = mariaDB.Create(t.Context())
 	must(t, err)
+	direct := map[string]string{pg: data[pg], maria: mariaDB.DSN("root", mariaDB.Password(), path.Base(data[maria]))} // audit needs PROCESS
 	for name, driver := range map[string]string{pg: "pgx", maria: "mysql"} {
-		db, err := sql.Open(driver, data[name])
+		db, err := sql.Open(driver, direct[name])
 		must(t, err)
 		t.Cleanup(func() { _ = db.Close() })
 		db.SetMaxIdleConns(0) // a kill would break them
