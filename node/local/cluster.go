@@ -293,19 +293,25 @@ func (c *Cluster) Client() (*client.Client, error) {
 	return client.New(c.Addresses(), rpc.WithCredentials(creds))
 }
 
+// bootstrapTry is how long Ready waits for a bootstrap before it looks for crashed children. A bootstrap takes a
+// dozen round trips.
+const bootstrapTry = 5 * time.Second
+
 // Ready waits until a leader is serving and every participant is registered. Its first call creates the cluster,
 // unless the nodes' data directories hold one. Its error names what is missing.
 func (c *Cluster) Ready(ctx context.Context) error {
 	missing := "no leader has responded"
-	err := c.waitUntil(ctx, "the cluster and its participants are ready", func(ctx context.Context, cl *client.Client) bool {
+	err := c.waitUntil(ctx, "the cluster and its participants are ready", func(try context.Context, cl *client.Client) bool {
 		if !c.created {
+			ctx, cancel := context.WithTimeout(ctx, bootstrapTry)
+			defer cancel()
 			_, err := cl.Bootstrap(ctx)
 			if c.created = err == nil || rpc.ReasonOf(err) == rpc.ReasonConflictingState; !c.created {
 				missing = "no leader has responded: " + err.Error()
 				return false
 			}
 		}
-		list, err := cl.ListParticipants(ctx)
+		list, err := cl.ListParticipants(try)
 		if err != nil {
 			return false
 		}
