@@ -143,7 +143,7 @@ func (n *Node) open() (err error) {
 	})
 	n.api = api.New(api.Deps{
 		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: dial, Metrics: n.metrics, Log: n.log,
-		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List,
+		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List, Credentials: n.cfg.Credentials,
 	})
 	n.guard.Leader, n.guard.IsMember = n.api, n.api.IsMember
 	if err := n.openGateway(); err != nil {
@@ -209,7 +209,7 @@ func (n *Node) serve() {
 	n.wg.Go(func() { n.fail("gRPC", n.rpcServer.Serve(n.rpcListener)) })
 	n.wg.Go(func() { n.fail("gRPC in memory", n.rpcServer.Serve(n.gateway.Listener())) })
 	n.wg.Go(func() {
-		n.fail("HTTP", n.httpServer.Serve(n.cfg.Credentials.HTTPListener(limit.Listener(n.httpListener))))
+		n.fail("HTTP", n.cfg.Credentials.Serve(n.httpServer, limit.Listener(n.httpListener)))
 	})
 	n.wg.Go(func() { n.fail("leadership", n.replica.RunLeadership(ctx, n.coordinator.Lead)) })
 	n.wg.Go(func() { n.api.Run(ctx) })

@@ -161,7 +161,7 @@ func (s *Service) serve(ctx context.Context, server *Server, g *rpc.Server, c *c
 		pages := s.metricsServer(registry)
 		defer pages.Close()
 		wg.Go(func() {
-			failed <- fmt.Errorf("--metrics-listen: %w", pages.Serve(s.Credentials.HTTPListener(limit.Listener(l))))
+			failed <- fmt.Errorf("--metrics-listen: %w", s.Credentials.Serve(pages, limit.Listener(l)))
 		})
 	}
 	server.Advertise(endpoint)

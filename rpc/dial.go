@@ -2,11 +2,9 @@ package rpc
 
 import (
 	"context"
-	"errors"
 	"net"
 	"slices"
 	"strconv"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -46,25 +44,12 @@ const (
 // Conn is a connection to one process. Generated gRPC clients can use it.
 type Conn struct {
 	*grpc.ClientConn
-	mux        *mux.Client
-	handshakes *handshakeRecorder
+	mux       *mux.Client
+	transport credentials.TransportCredentials
 }
 
-// Rejected returns the error of the latest TLS handshake if it rejected a certificate, and otherwise nil.
-func (c *Conn) Rejected() *auth.CertificateError { return c.handshakes.rejected.Load() }
-
-// handshakeRecorder keeps the error of a handshake, of which gRPC reports only the text.
-type handshakeRecorder struct {
-	credentials.TransportCredentials
-	rejected atomic.Pointer[auth.CertificateError]
-}
-
-func (r *handshakeRecorder) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	conn, info, err := r.TransportCredentials.ClientHandshake(ctx, authority, raw)
-	rejected, _ := errors.AsType[*auth.CertificateError](err)
-	r.rejected.Store(rejected)
-	return conn, info, err
-}
+// Rejected returns the error of the latest attempt to connect if either side rejected a certificate, and otherwise nil.
+func (c *Conn) Rejected() *auth.CertificateError { return auth.Rejected(c.transport) }
 
 // DialFunc returns a connection to the process at addr, which must have the identity peer.
 type DialFunc func(addr string, peer auth.Identity) (*Conn, error)
@@ -142,9 +127,9 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 		return nil, err
 	}
 	cfg := newDialConfig(opts)
-	handshakes := &handshakeRecorder{TransportCredentials: cfg.credentials.GRPC(cfg.peer)}
+	transport := cfg.credentials.GRPC(cfg.peer)
 	grpcOpts := []grpc.DialOption{
-		grpc.WithTransportCredentials(handshakes),
+		grpc.WithTransportCredentials(transport),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
 				BaseDelay: dialBackoffBase, Multiplier: 1.6, Jitter: 0.2, MaxDelay: dialBackoffMax,
@@ -178,7 +163,7 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	if err != nil {
 		return nil, Errorf(ReasonInvalidArgument, "cannot dial %q: %w", addr, err)
 	}
-	return &Conn{ClientConn: conn, mux: m, handshakes: handshakes}, nil
+	return &Conn{ClientConn: conn, mux: m, transport: transport}, nil
 }
 
 func dialTCP(ctx context.Context, addr string) (net.Conn, error) {

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -113,6 +114,9 @@ func (p *Pool) Ready(ctx context.Context, addr string, peer auth.Identity) (*Con
 // dialFailure returns the error of the last dial. gRPC reveals it only by failing a call, which it does not send.
 func dialFailure(ctx context.Context, conn *Conn) error {
 	if _, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}); err != nil {
+		if rejected := conn.Rejected(); rejected != nil {
+			return fmt.Errorf("TLS handshake: %w", rejected)
+		}
 		return errors.New(dialCause(status.Convert(err).Message()))
 	}
 	return errors.New("the connection failed and has since recovered")

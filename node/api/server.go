@@ -38,6 +38,8 @@ type Deps struct {
 	DiskLow func() bool
 	// Alerts returns this node's own alerts.
 	Alerts func() []*pb.Alert
+	// Credentials are nil with --insecure.
+	Credentials *auth.Credentials
 }
 
 // Server serves pb.Coordinator and pb.Cluster, and proxies reads of pb.KV and pb.Participant.

@@ -78,6 +78,11 @@ func (s *Server) Statistics(ctx context.Context, _ *pb.StatisticsRequest) (out *
 	if disk, err := s.Replica.DiskSpace(); err == nil {
 		out.DiskFreeRatio = new(disk.FreePercent() / 100)
 	}
+	if caller.MayOperate() {
+		for _, t := range s.Credentials.Trusts() {
+			out.Trusts = append(out.Trusts, &pb.Trust{Identity: t.String(), Cas: t.CAs, Issuer: t.Issuer})
+		}
+	}
 	out.Status, err = s.Status(ctx, &pb.StatusRequest{})
 	return out, err
 }

@@ -29,6 +29,7 @@ A cluster on one machine needs no init.`,
 	}
 	list := cmd.Flags().StringSlice("nodes", nil, "id and DNS name or IP address of every node, ID=host,…")
 	dir := cmd.Flags().String("dir", "concordat-cluster", "directory to create")
+	loadCA := caFlag(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		nodes, err := parseInitNodes(*list)
 		if err != nil {
@@ -41,7 +42,11 @@ A cluster on one machine needs no init.`,
 		if entries, _ := os.ReadDir(path); len(entries) > 0 {
 			return fmt.Errorf("--dir: %s is not empty; choose another directory, or add identities with 'concordat cert issue'", path)
 		}
-		if err := initCluster(auth.Directory(path), nodes); err != nil {
+		ca, err := loadCA()
+		if err != nil {
+			return err
+		}
+		if err := initCluster(auth.Directory(path), ca, nodes); err != nil {
 			return err
 		}
 		fmt.Fprintf(a.stdout, "Created %s. Keep it private and back it up.\n\n", path)
@@ -52,6 +57,17 @@ A cluster on one machine needs no init.`,
 		return err
 	}
 	return cmd
+}
+
+// caFlag adds --ca. The result loads that CA, or returns nil without the flag.
+func caFlag(cmd *cobra.Command) func() (*auth.CA, error) {
+	path := cmd.Flags().String("ca", "", "PEM `file` with a subordinate of your own CA, the CAs above it and its key (default: create a CA)")
+	return func() (*auth.CA, error) {
+		if *path == "" {
+			return nil, nil
+		}
+		return auth.LoadCA(*path)
+	}
 }
 
 // parseInitNodes parses entries of the form ID=host. The host is the first of a request's hosts.
@@ -78,7 +94,6 @@ func parseInitNodes(list []string) (nodes []auth.Request, err error) {
 
 const nodeConfig = `id: %q
 credentials: %q
-peers: %q
 listen: %q
 raft-listen: %q
 http-listen: %q
@@ -86,12 +101,24 @@ advertise: %q
 http-advertise: %q
 `
 
-func initCluster(dir auth.Directory, nodes []auth.Request) error {
-	if err := dir.Create(); err != nil {
-		return err
+// writeNodeConfig writes the configuration file of a node at its first host, followed by extra, unless the file exists.
+func writeNodeConfig(dir auth.Directory, n auth.Request, extra string) (path string, err error) {
+	path = filepath.Join(string(dir), "node-"+n.Name+".yaml")
+	if _, err := os.Stat(path); err == nil {
+		return "", nil
 	}
-	write := func(name, format string, args ...any) error {
-		return os.WriteFile(filepath.Join(string(dir), name+".yaml"), fmt.Appendf(nil, format, args...), 0o600)
+	// Listen on all interfaces: a machine may resolve its own name to loopback, or be behind NAT.
+	host, bind, at := n.Hosts[0], "", net.JoinHostPort
+	if isLoopback(host) {
+		bind = host
+	}
+	return path, os.WriteFile(path, fmt.Appendf(nil, nodeConfig+"%s", n.Name, filepath.Base(dir.File(n.Identity)),
+		at(bind, "7001"), at(bind, "7101"), at(bind, "7201"), at(host, "7001"), at(host, "7201"), extra), 0o600)
+}
+
+func initCluster(dir auth.Directory, ca *auth.CA, nodes []auth.Request) error {
+	if err := dir.CreateWith(ca); err != nil {
+		return err
 	}
 	at := net.JoinHostPort
 	var peers, addresses []string
@@ -99,18 +126,14 @@ func initCluster(dir auth.Directory, nodes []auth.Request) error {
 		peers, addresses = append(peers, n.Name+"="+at(n.Hosts[0], "7101")), append(addresses, at(n.Hosts[0], "7001"))
 	}
 	for _, n := range nodes {
-		// Listen on all interfaces: a machine may resolve its own name to loopback, or be behind NAT.
-		host, bind := n.Hosts[0], ""
-		if isLoopback(host) {
-			bind = host
+		if _, err := dir.Issue(n); err != nil {
+			return err
 		}
-		_, err := dir.Issue(n)
-		if err := cmp.Or(err, write("node-"+n.Name, nodeConfig, n.Name, filepath.Base(dir.File(n.Identity)), strings.Join(peers, ","),
-			at(bind, "7001"), at(bind, "7101"), at(bind, "7201"), at(host, "7001"), at(host, "7201"))); err != nil {
+		if _, err := writeNodeConfig(dir, n, fmt.Sprintf("peers: %q\n", strings.Join(peers, ","))); err != nil {
 			return err
 		}
 	}
-	return write("admin", "nodes: %q\ncredentials: .\n", strings.Join(addresses, ","))
+	return os.WriteFile(filepath.Join(string(dir), "admin.yaml"), fmt.Appendf(nil, "nodes: %q\ncredentials: .\n", strings.Join(addresses, ",")), 0o600)
 }
 
 func newCertCommand(a *app) *cobra.Command {
@@ -126,10 +149,11 @@ process loads a changed file within 10 seconds; a server also does so on SIGHUP.
 
 // certificate describes a credentials file. The field comments appear in docs/cli.md.
 type certificate struct {
-	Identity string `json:"identity"` // ROLE/NAME.
-	Serial   string `json:"serial"`   // The serial number, in hexadecimal.
-	Expires  string `json:"expires"`  // When the certificate or its CA expires, in RFC 3339 format.
-	File     string `json:"file"`     // The path of the credentials file.
+	Identity string   `json:"identity"` // ROLE/NAME.
+	Serial   string   `json:"serial"`   // The serial number, in hexadecimal.
+	Expires  string   `json:"expires"`  // When the certificate or its CA expires, in RFC 3339 format.
+	Hosts    []string `json:"hosts"`    // The DNS names and IP addresses of a node or participant.
+	File     string   `json:"file"`     // The path of the credentials file.
 }
 
 // bindDirectory makes cmd call run with the directory of --credentials and print the files that run returns.
@@ -146,11 +170,11 @@ func (a *app) bindDirectory(cmd *cobra.Command, run func(dir auth.Directory, arg
 			return nil, err
 		}
 		var list []certificate
-		t := table("IDENTITY", "SERIAL", "EXPIRES", "FILE")
+		t := table("IDENTITY", "SERIAL", "EXPIRES", "HOSTS", "FILE")
 		for _, file := range files {
-			c := certificate{file.Self().String(), file.Self().Serial(), file.Expires().Format(time.RFC3339), file.Path()}
+			c := certificate{file.Self().String(), file.Self().Serial(), file.Expires().Format(time.RFC3339), append([]string{}, file.Self().Hosts()...), file.Path()}
 			list = append(list, c)
-			t.row(c.Identity, c.Serial, c.Expires, c.File)
+			t.row(c.Identity, c.Serial, c.Expires, strings.Join(c.Hosts, ","), c.File)
 		}
 		return showList("certificates", list, t), nil
 	})
@@ -162,7 +186,10 @@ func newCertIssueCommand(a *app) *cobra.Command {
 		Short: "Create the credentials file of an identity",
 		Long: `Create a credentials file with a new key. ROLE is node, participant, client, viewer, backup or
 operator. NAME is the --id of a node, the --name of a participant, or any name otherwise.
-An earlier certificate of the identity stays valid until it expires or is revoked.`,
+An earlier certificate of the identity stays valid until it expires or is revoked.
+
+The new certificate keeps the hosts of the previous file; to drop them, delete that first.
+A new node with --hosts also gets a configuration file, which advertises the first host.`,
 		Example: `  concordat cert issue participant seats
   concordat cert issue operator ann --validity 720h
   concordat cert issue node n4 --hosts 10.0.0.4,db4.example.com`,
@@ -176,12 +203,36 @@ An earlier certificate of the identity stays valid until it expires or is revoke
 		if err := r.Validate(); err != nil {
 			return nil, usageError(err)
 		}
-		if r.Validity < time.Second || r.Validity > auth.CAValidity {
-			return nil, usageErrorf("--validity: 1s to %s, got %s", auth.CAValidity, r.Validity)
+		if err := checkValidity(r.Validity); err != nil {
+			return nil, err
 		}
 		c, err := dir.Issue(r)
+		if err != nil || r.Role != auth.Node || len(r.Hosts) == 0 {
+			return []*auth.Credentials{c}, err
+		}
+		config, err := writeNodeConfig(dir, r, "")
+		if err == nil && config != "" {
+			fmt.Fprintf(a.stderr, "Copy %s and %s to %s and run there, with the address of a member:\n  concordat cluster join ADDRESS --config %s --data-dir DIR\n",
+				c.Path(), config, r.Hosts[0], filepath.Base(config))
+		}
 		return []*auth.Credentials{c}, err
 	})
+}
+
+func checkValidity(validity time.Duration) error {
+	if validity < time.Second || validity > auth.CAValidity {
+		return usageErrorf("--validity: 1s to %s, got %s", auth.CAValidity, validity)
+	}
+	return nil
+}
+
+// noteMissing names the identities that a command on all files of dir does not cover.
+func (a *app) noteMissing(dir auth.Directory) error {
+	missing, err := dir.Missing()
+	for _, id := range missing {
+		fmt.Fprintf(a.stderr, "%s is not included: it has a certificate, but no file in this directory. If it is still in use, run 'concordat cert issue %s %s' and copy the file.\n", id, id.Role, id.Name)
+	}
+	return err
 }
 
 func newCertListCommand(a *app) *cobra.Command {
@@ -191,8 +242,8 @@ func newCertListCommand(a *app) *cobra.Command {
 		Example: `  concordat cert list
   concordat cert list --credentials node-n1.pem`,
 	}, func(dir auth.Directory, _ []string) ([]*auth.Credentials, error) {
-		if info, err := os.Stat(string(dir)); err == nil && info.IsDir() {
-			return dir.List()
+		if files, err := dir.List(); len(files) > 0 || dir.HasCA() {
+			return files, cmp.Or(err, a.noteMissing(dir))
 		}
 		c, err := auth.Load(string(dir))
 		return []*auth.Credentials{c}, err
@@ -200,13 +251,18 @@ func newCertListCommand(a *app) *cobra.Command {
 }
 
 func newCertRenewCommand(a *app) *cobra.Command {
-	return a.bindDirectory(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:   "renew [ROLE/NAME…]",
 		Short: "Replace the keys and certificates of some identities, or of all",
 		Example: `  concordat cert renew
   concordat cert renew node/n1 participant/seats`,
 		Args: cobra.ArbitraryArgs,
-	}, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
+	}
+	validity := cmd.Flags().Duration("validity", 0, "how long the certificates are valid (default: as long as the previous ones were)")
+	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
+		if err := checkValidity(*validity); err != nil && cmd.Flags().Changed("validity") {
+			return nil, err
+		}
 		var ids []auth.Identity
 		for _, text := range args {
 			id, err := auth.ParseIdentity(text)
@@ -215,37 +271,51 @@ func newCertRenewCommand(a *app) *cobra.Command {
 			}
 			ids = append(ids, id)
 		}
-		return dir.Renew(ids...)
+		files, err := dir.Renew(*validity, ids...)
+		if err != nil || len(ids) > 0 {
+			return files, err
+		}
+		return files, a.noteMissing(dir)
 	})
 }
 
 func newCertRotateCommand(a *app) *cobra.Command {
+	var ca *auth.CA
 	steps := map[string]struct {
 		run  func(auth.Directory) error
 		next string
 	}{
-		"add":    {auth.Directory.AddCA, "run 'concordat cert rotate-ca switch'"},
-		"switch": {auth.Directory.SwitchCA, "run 'concordat cert rotate-ca remove'"},
+		"add":    {func(dir auth.Directory) error { return dir.AddCA(ca) }, "check with 'concordat doctor' that no process is behind, and run 'concordat cert rotate-ca switch'"},
+		"switch": {auth.Directory.SwitchCA, "check with 'concordat doctor' that no process is behind, and run 'concordat cert rotate-ca remove'"},
 		"remove": {auth.Directory.RemoveCA, "the old CA is no longer accepted"},
 	}
-	return a.bindDirectory(&cobra.Command{
+	cmd := &cobra.Command{
 		Use:   "rotate-ca add|switch|remove",
 		Short: "Replace the CA without downtime, in three steps",
 		Long: `Replace the CA in three steps. Each step rewrites all credentials files and ca.pem. Copy
-them to every server and client, and wait 10 seconds before the next step.
+them to every server and client, and wait 10 seconds. Before the next step, run
+'concordat doctor': it names the processes that are behind.
 
-  add     creates the new CA; all files trust both CAs
+  add     creates the new CA, or takes that of --ca; all files trust both CAs
   switch  issues all certificates again, by the new CA
   remove  stops trusting the old CA`,
 		Example:   "  concordat cert rotate-ca add",
 		ValidArgs: []string{"add", "switch", "remove"},
 		Args:      cobra.ExactArgs(1),
-	}, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
+	}
+	loadCA := caFlag(cmd)
+	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) (_ []*auth.Credentials, err error) {
 		step, ok := steps[args[0]]
 		if !ok {
 			return nil, usageErrorf("the step: add, switch or remove, got %q", args[0])
 		}
-		if err := step.run(dir); err != nil {
+		if args[0] != "add" && cmd.Flags().Changed("ca") {
+			return nil, usageErrorf("--ca: only for the step add")
+		}
+		if ca, err = loadCA(); err != nil {
+			return nil, err
+		}
+		if err := cmp.Or(step.run(dir), a.noteMissing(dir)); err != nil {
 			return nil, err
 		}
 		fmt.Fprintf(a.stderr, "Copy these files and %s to where they are used, and wait %s. Then %s.\n", dir.CAFile(), auth.ReloadInterval, step.next)

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -79,6 +80,9 @@ func newClusterStatus(nodes []client.NodeStatus) (*clusterStatus, error) {
 		if s.best == nil || better {
 			s.best = st
 		}
+	}
+	if rejected, ok := errors.AsType[*auth.CertificateError](errors.Join(errs...)); s.best == nil && ok {
+		return s, rpc.Errorf(rpc.ReasonUnauthenticated, "%w; check --nodes and --credentials", rejected)
 	}
 	if s.best == nil {
 		return s, rpc.Errorf(rpc.ReasonUnreachable, "no node responds; start one, or pass other addresses with --nodes: %w", errors.Join(errs...))

@@ -1,9 +1,12 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -73,7 +76,7 @@ func alertsText(alerts []*pb.Alert) *text {
 
 // finding is the result of one check. The field comments appear in docs/cli.md.
 type finding struct {
-	About   string `json:"about"`   // cluster, node/ID or participant/NAME.
+	About   string `json:"about"`   // cluster, or ROLE/NAME.
 	Level   string `json:"level"`   // FINE, ADVICE or BROKEN.
 	Subject string `json:"subject"` // What was checked.
 	Message string `json:"message"` // What was found.
@@ -107,7 +110,7 @@ Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 		if err != nil {
 			return nil, err
 		}
-		return findingsOutput(slices.Concat(examineNodes(s), examineParticipants(ctx, c), []finding{a.examineCredentials()}), *all), nil
+		return findingsOutput(slices.Concat(examineNodes(s), examineParticipants(ctx, c), []finding{a.examineCredentials()}, a.examineTrust(ctx, c, s)), *all), nil
 	})
 }
 
@@ -151,6 +154,48 @@ func (a *app) examineCredentials() finding {
 	return finding{"cluster", levelFine, "credentials", creds.Path() + " is valid until " + creds.Expires().Format(time.DateOnly), ""}
 }
 
+// examineTrust names the processes that are behind this command's credentials in a change of CAs.
+func (a *app) examineTrust(ctx context.Context, c *client.Client, s *clusterStatus) (list []finding) {
+	creds, err := a.clientCredentials()
+	if creds == nil || err != nil {
+		return nil
+	}
+	trusts := make([][]*pb.Trust, len(s.nodes))
+	explain.Concurrently(s.nodes, func(i int, n client.NodeStatus) {
+		if n.Err == nil {
+			stats, _ := c.Statistics(ctx, n.Address) // a node that does not answer counts as unknown below
+			trusts[i] = stats.GetTrusts()
+		}
+	})
+	behind, known := map[string]string{}, map[string]bool{}
+	for _, t := range slices.Concat(trusts...) {
+		id := t.GetIdentity()
+		behind[id] = cmp.Or(behind[id], creds.Lag(auth.Trust{CAs: t.GetCas(), Issuer: t.GetIssuer()}))
+		known[id] = known[id] || len(t.GetCas()) > 0
+	}
+	if creds.Rotating() {
+		// The CA's directory has the identities that are not connected, also those without a file.
+		dir := auth.Directory(filepath.Dir(creds.Path()))
+		issued, _ := dir.Missing()
+		files, _ := dir.List()
+		for _, file := range files {
+			issued = append(issued, file.Self().Identity)
+		}
+		for _, id := range issued {
+			behind[id.String()] += ""
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(behind)) {
+		if behind[id] != "" {
+			list = append(list, finding{id, levelAdvice, "CA", behind[id], "install its current credentials before the next step of the CA's replacement"})
+		} else if creds.Rotating() && !known[id] {
+			list = append(list, finding{id, levelAdvice, "CA", "was not checked: it is not connected, or does not say which CAs it trusts",
+				"make sure that it has its current credentials before the next step of 'concordat cert rotate-ca'"})
+		}
+	}
+	return list
+}
+
 // maxLag is the replication lag, in log entries, above which doctor warns.
 const maxLag = 1000
 
@@ -168,6 +213,10 @@ func examineNodes(sum *clusterStatus) (list []finding) {
 		}
 	}
 	for _, n := range sum.nodes {
+		if errors.As(n.Err, new(*auth.CertificateError)) {
+			list = append(list, finding{"node at " + n.Address, levelBroken, "credentials", n.Err.Error(), "install current credentials in the process that the message names"})
+			continue
+		}
 		if n.Err != nil {
 			list = append(list, finding{"node at " + n.Address, levelBroken, "reachable", n.Err.Error(), "start the node or fix its network"})
 			continue
@@ -226,6 +275,9 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	}
 	if err == nil && !p.GetReachable() {
 		err = errors.New("does not answer at " + endpointsText(p))
+	}
+	if endpoints := endpointsText(p); !p.GetReachable() && strings.Contains(endpoints, "TLS handshake") {
+		return append(list, finding{about, levelBroken, "credentials", endpoints, "install current credentials in the process that the message names"})
 	}
 	if err != nil {
 		return append(list, finding{about, levelBroken, "reachable", err.Error(), "start it, or register its new address: concordat participants add " + p.GetName() + " --endpoint HOST:PORT"})

@@ -96,7 +96,7 @@ func (a *app) checkNodes() (err error) {
 }
 
 func (a *app) tlsFlags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&a.credentials, "credentials", "", "`path` of a credentials file, or of a directory with a CA (default: concordat in the user's configuration directory)")
+	cmd.Flags().StringVar(&a.credentials, "credentials", "", "`path` of a credentials file, of a directory with tls.crt, tls.key and ca.crt, or of one with a CA (default: concordat in the user's configuration directory)")
 	cmd.Flags().BoolVar(&a.insecure, "insecure", false, "turn TLS and access control off; all processes of a cluster must agree on this")
 	setting(cmd.Flags(), "credentials", "insecure")
 }

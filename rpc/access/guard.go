@@ -2,6 +2,7 @@ package access
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"sync"
 	"sync/atomic"
@@ -56,7 +57,7 @@ func NewGuard(self auth.Identity, credentials *auth.Credentials, log hclog.Logge
 		credentials.SetRevoked(func(p auth.Peer) error {
 			// A node lets a revoked node connect, so that it learns of its removal.
 			if c := callerOfPeer(p); c.RevokedBy(g.policy.Load()) || self.Role != auth.Node && g.isRevokedNode(p.Identity) {
-				return g.logDenial("TLS", c.revokedError())
+				return g.logDenial("TLS", errors.New(rpc.FromError(c.revokedError()).Message))
 			}
 			return nil
 		})
@@ -140,6 +141,9 @@ func callerOfRequest(req *http.Request, p *fsm.Policy) (*Caller, error) {
 	}
 	if peer, ok := auth.PeerOfTLS(req.TLS); ok {
 		return callerOfPeer(peer), nil
+	}
+	if rejection := auth.Rejection(req); rejection != nil {
+		return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "%w", rejection)
 	}
 	return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "send a client certificate, or a token from 'concordat token create' in the header 'Authorization: Bearer TOKEN'")
 }

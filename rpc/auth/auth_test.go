@@ -53,14 +53,26 @@ func connect(dialer, server *Credentials, want Identity, change func(*tls.Config
 	l := bufconn.Listen(1 << 16)
 	accepted := make(chan error)
 	go func() {
-		accepted <- tls.Server(server.configure(must(l.Accept()), false, Identity{}, "h2")).Handshake()
+		conn, _, err := server.accept(must(l.Accept()), Identity{}, "h2", raftHandshake(tls.Server))
+		if err == nil {
+			_, err = io.WriteString(conn, "x")
+		}
+		accepted <- err
 	}()
-	raw, config := dialer.configure(must(l.Dial()), true, want, "h2")
-	if change != nil {
-		change(config)
+	raw := must(l.Dial())
+	conn, _, err := dialer.dial(raw, want, "h2", raftHandshake(func(conn net.Conn, config *tls.Config) *tls.Conn {
+		if change != nil {
+			change(config)
+		}
+		return tls.Client(conn, config)
+	}), func(*CertificateError) {})
+	if err == nil {
+		_, err = conn.Read(make([]byte, 1))
 	}
-	conn := tls.Client(raw, config)
-	return conn, errors.Join(conn.Handshake(), <-accepted)
+	if err != nil {
+		_ = raw.Close()
+	}
+	return conn, errors.Join(err, <-accepted)
 }
 
 func isOpen(conn net.Conn) bool {
@@ -135,12 +147,12 @@ func TestExpiryAndRenewal(t *testing.T) {
 		go renewed.Watch(t.Context())
 		before, expiring := must(connect(renewed, server, n1, nil)), must(connect(neglected, server, n1, nil))
 		inbound := must(connect(server, renewed, n2, nil))
-		<-time.After(39 * time.Minute)
+		<-time.After(44 * time.Minute)
 		wantError(t, renewed.Problem(), "")
 		<-time.After(2 * time.Minute)
 		wantError(t, renewed.Problem(), "node/n2 expires at")
 
-		must(d.Renew(n2))
+		must(d.Renew(0, n2))
 		if !strings.Contains(string(must(os.ReadFile(d.path(issuedFile)))), "node/n2 "+neglected.Self().Serial()) {
 			t.Error("the serial number of the replaced certificate is lost")
 		}
@@ -150,7 +162,7 @@ func TestExpiryAndRenewal(t *testing.T) {
 			t.Error("a renewal must close only the connections that the process dialed")
 		}
 		after := must(connect(renewed, server, n1, nil))
-		<-time.After(20 * time.Minute)
+		<-time.After(15 * time.Minute)
 		if isOpen(expiring) || isOpen(inbound) || !isOpen(after) {
 			t.Error("an expiry must close only the connections with that certificate")
 		}
@@ -162,8 +174,8 @@ func TestRotation(t *testing.T) {
 	d := newDirectory(t, n1)
 	server, previous := must(Load(d.File(n1))), must(Load(d.File(n1)))
 	var old *Credentials
-	conn := must(connect(previous, server, n1, nil))
-	for i, step := range []func() error{d.AddCA, d.SwitchCA, d.RemoveCA} {
+	conn := must(connect(must(Load(d.File(n1))), server, n1, nil))
+	for i, step := range []func() error{func() error { return d.AddCA(nil) }, d.SwitchCA, d.RemoveCA} {
 		check(errors.Join(step(), step()))
 		server.Reload()
 		must(connect(previous, server, n1, nil))
@@ -177,6 +189,53 @@ func TestRotation(t *testing.T) {
 	}
 	_, err := connect(old, server, n1, nil)
 	wantError(t, err, "unknown authority")
+}
+
+// A renewal cannot help when the CA has expired, so every error names the rotation, which does.
+func TestExpiredCA(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDirectory(t, n1)
+		<-time.After(CAValidity + time.Hour)
+		_, err := Find(string(d))
+		wantError(t, err, "the CA of operator/admin expired at 2009-12-29T00:00:00Z; replace it with the three steps of 'concordat cert rotate-ca'")
+		_, err = d.Renew(0)
+		wantError(t, err, "rotate-ca")
+		check(errors.Join(d.AddCA(nil), d.SwitchCA(), d.RemoveCA()))
+		must(connect(must(Find(string(d))), must(Load(d.File(n1))), n1, nil))
+	})
+}
+
+// A server knows which of its peers lack a step of a rotation.
+func TestLag(t *testing.T) {
+	d := newDirectory(t, n1, seats)
+	server, peer := must(Load(d.File(n1))), must(Load(d.File(seats)))
+	lags := func() (text string) {
+		defer must(connect(peer, server, n1, nil)).Close()
+		defer server.conns.Clear() // no server reads here and notices the Close
+		for _, trust := range server.Trusts() {
+			if lag := must(Find(string(d))).Lag(trust); lag != "" {
+				text += trust.String() + " " + lag
+			}
+		}
+		return text
+	}
+	for _, step := range []struct {
+		run  func() error
+		want string
+	}{
+		{func() error { return d.AddCA(nil) }, "participant/seats does not trust the CA CN=Concordat CA"},
+		{d.SwitchCA, "participant/seats has a certificate of another CA"},
+		{d.RemoveCA, "participant/seats trusts a CA that"},
+	} {
+		check(step.run())
+		server.Reload()
+		if got := lags(); !strings.HasPrefix(got, step.want) || strings.Contains(got, "n1") {
+			t.Errorf("got %q, want %q", got, step.want)
+		}
+		if peer.Reload(); lags() != "" {
+			t.Errorf("after the reload: %s", lags())
+		}
+	}
 }
 
 // Servers that start together create one CA in a private directory, and a client finds it.

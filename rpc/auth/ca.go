@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -33,6 +34,7 @@ const (
 type CA struct {
 	signer  tls.Certificate
 	trusted []*x509.Certificate // includes the signer's; two during a rotation, the older one first
+	parents []*x509.Certificate // the CAs above a subordinate
 }
 
 // NewCA returns a CA for a new trust domain. It exists only in memory; a Directory stores one.
@@ -42,7 +44,7 @@ func newCA(domain string) (*CA, error) {
 	signer, err := sign(&x509.Certificate{
 		// OpenSSL finds an issuer by its subject, so the CAs of a rotation need different ones.
 		Subject: pkix.Name{CommonName: "Concordat CA " + randomName()},
-		URIs:    []*url.URL{{Scheme: uriScheme, Host: domain}},
+		URIs:    []*url.URL{uriOf(domain)},
 		IsCA:    true, MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign,
 	}, CAValidity, nil)
 	return &CA{signer: signer, trusted: []*x509.Certificate{signer.Leaf}}, err
@@ -50,7 +52,50 @@ func newCA(domain string) (*CA, error) {
 
 func randomName() string { return strings.ToLower(rand.Text()[:12]) }
 
-func (ca *CA) domain() string { return ca.signer.Leaf.URIs[0].Host }
+func (ca *CA) domain() string { return spiffeID(ca.signer.Leaf) }
+
+// certificates returns the trusted CAs and those above them.
+func (ca *CA) certificates() []*x509.Certificate {
+	return slices.Concat(ca.trusted, reachable(ca.trusted, ca.parents, isSignedBy))
+}
+
+// LoadCA reads a subordinate CA from a PEM file: its certificate, those above it and its key. The certificate needs
+// the URI spiffe://DOMAIN. LoadCA fails unless the CA can issue a valid certificate for a node.
+func LoadCA(path string) (*CA, error) {
+	ca, err := readCA(path)
+	if err != nil {
+		return nil, err
+	}
+	if len(ca.trusted) > 1 {
+		return nil, fmt.Errorf("%s: only the first certificate may have the URI %s", path, uriOf(ca.domain()))
+	}
+	trial, err := ca.Issue(Request{Identity: Node.Named("n1")})
+	if err == nil {
+		err = trial.current.Load().check()
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s cannot issue valid certificates: %w", path, err)
+	}
+	return ca, nil
+}
+
+func readCA(path string) (*CA, error) {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	signer, cas, err := decode(data)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	if !signer.Leaf.IsCA || spiffeID(signer.Leaf) == "" {
+		return nil, fmt.Errorf("%s: the first certificate needs CA:TRUE and exactly one URI, spiffe://DOMAIN", path)
+	}
+	if !slices.ContainsFunc(cas, signer.Leaf.Equal) {
+		cas = append(cas, signer.Leaf)
+	}
+	return &CA{signer: signer, trusted: casOf(spiffeID(signer.Leaf), cas), parents: cas}, nil
+}
 
 // Request describes a certificate to issue.
 type Request struct {
@@ -64,12 +109,7 @@ type Request struct {
 
 // requestOf returns the request that renews a certificate.
 func requestOf(p Peer) Request {
-	cert := p.Certificate
-	hosts := slices.Clone(cert.DNSNames)
-	for _, ip := range cert.IPAddresses {
-		hosts = append(hosts, ip.String())
-	}
-	return Request{Identity: p.Identity, Hosts: hosts, Validity: cert.NotAfter.Sub(cert.NotBefore) - backdate}
+	return Request{Identity: p.Identity, Hosts: p.Hosts(), Validity: p.Certificate.NotAfter.Sub(p.Certificate.NotBefore) - backdate}
 }
 
 var hostName = regexp.MustCompile(`^(\*\.)?[\w-]+(\.[\w-]+)*$`)
@@ -87,16 +127,17 @@ func (r Request) Validate() error {
 	return r.Identity.Validate()
 }
 
-func (r Request) isServer() bool { return r.Role == Node || r.Role == Participant }
-
 // Issue returns credentials with a new key. An invalid request causes a *fsm.FieldError.
 func (ca *CA) Issue(r Request) (*Credentials, error) {
 	if err := r.Validate(); err != nil {
 		return nil, err
 	}
+	if end := earlier(ca.signer.Leaf.NotAfter, issuersExpire(ca.signer.Leaf, ca.parents)); time.Now().After(end) {
+		return nil, fmt.Errorf("the CA expired at %s; replace it with the three steps of 'concordat cert rotate-ca'", timeText(end))
+	}
 	template := &x509.Certificate{
 		Subject:  pkix.Name{OrganizationalUnit: []string{string(r.Role)}, Organization: []string{r.Name}},
-		URIs:     []*url.URL{r.uri(ca.domain())},
+		URIs:     []*url.URL{uriOf(ca.domain() + "/" + r.String())},
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}
 	hosts := slices.Clone(r.Hosts)
@@ -116,7 +157,7 @@ func (ca *CA) Issue(r Request) (*Credentials, error) {
 	if err != nil {
 		return nil, err
 	}
-	return newCredentials(encode(pair, ca.trusted), "")
+	return newCredentials(source{pair: string(encode(pair, ca.certificates()))}, "")
 }
 
 // sign creates a key and its certificate. If issuer is nil, the certificate is self-signed. The key is ECDSA P-256
@@ -139,11 +180,11 @@ func sign(template *x509.Certificate, validity time.Duration, issuer *tls.Certif
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, err
 }
 
-// encode returns the PEM blocks of a certificate, the trusted CAs and the certificate's key. The key is last, so
+// encode returns the PEM blocks of a certificate, CA certificates and the certificate's key. The key is last, so
 // that a partly written file is invalid.
-func encode(pair tls.Certificate, trusted []*x509.Certificate) []byte {
+func encode(pair tls.Certificate, cas []*x509.Certificate) []byte {
 	key, _ := x509.MarshalPKCS8PrivateKey(pair.PrivateKey) // supports every key that sign and decode return
-	return slices.Concat(encodeCertificates(pair.Leaf), encodeCertificates(trusted...), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}))
+	return slices.Concat(encodeCertificates(pair.Leaf), encodeCertificates(cas...), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}))
 }
 
 func encodeCertificates(certs ...*x509.Certificate) (data []byte) {
@@ -154,11 +195,11 @@ func encodeCertificates(certs ...*x509.Certificate) (data []byte) {
 }
 
 // decode is the inverse of encode.
-func decode(data []byte) (pair tls.Certificate, trusted []*x509.Certificate, err error) {
+func decode(data []byte) (pair tls.Certificate, cas []*x509.Certificate, err error) {
 	if pair, err = tls.X509KeyPair(data, data); err != nil {
 		return pair, nil, fmt.Errorf("expected a certificate, its CA and its key in PEM format: %w", err)
 	}
-	trusted, err = x509.ParseCertificates(slices.Concat(pair.Certificate[1:]...))
+	cas, err = x509.ParseCertificates(slices.Concat(pair.Certificate[1:]...))
 	pair.Certificate = pair.Certificate[:1]
-	return pair, trusted, err
+	return pair, cas, err
 }

@@ -1,20 +1,14 @@
 package auth
 
 import (
-	"bytes"
 	"context"
-	"crypto/sha256"
-	"crypto/tls"
-	"crypto/x509"
-	"errors"
 	"fmt"
-	"os"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"golang.org/x/time/rate"
 )
 
 const (
@@ -32,99 +26,77 @@ type Credentials struct {
 	revoked atomic.Pointer[func(Peer) error]
 	conns   sync.Map // of *conn: the open connections whose peer has sent a certificate
 
-	mu        sync.Mutex // serializes Reload and guards the fields below
-	log       hclog.Logger
+	log        atomic.Pointer[hclog.Logger]
+	rejections rate.Sometimes // paces logRejection
+
+	mu        sync.Mutex // serializes Reload and guards reloadErr
 	reloadErr error
 }
 
-// bundle is the immutable content of a credentials file.
-type bundle struct {
-	Peer
-	pem      []byte
-	pair     tls.Certificate
-	roots    *x509.CertPool
-	caHashes []string  // of roots, as ALPN names; see conn.admit
-	expires  time.Time // of the certificate or its CA, whichever is earlier
-}
-
-func parseBundle(data []byte) (*bundle, error) {
-	pair, trusted, err := decode(data)
-	if err != nil {
-		return nil, err
-	}
-	self, err := parsePeer(pair.Leaf)
-	if err != nil {
-		return nil, err
-	}
-	issuer := slices.IndexFunc(trusted, func(ca *x509.Certificate) bool { return pair.Leaf.CheckSignatureFrom(ca) == nil })
-	if issuer < 0 {
-		return nil, errors.New("the certificate must be followed by the CA that signed it")
-	}
-	b := &bundle{Peer: self, pem: data, pair: pair, roots: x509.NewCertPool(), expires: pair.Leaf.NotAfter}
-	if end := trusted[issuer].NotAfter; end.Before(b.expires) {
-		b.expires = end
-	}
-	for _, ca := range trusted {
-		b.roots.AddCert(ca)
-		b.caHashes = append(b.caHashes, fmt.Sprintf("concordat-ca-%.16x", sha256.Sum256(ca.Raw)))
-	}
-	return b, nil
-}
-
-func (b *bundle) checkExpiry() error {
-	if time.Now().After(b.expires) {
-		return fmt.Errorf("the certificate of %s expired at %s; renew it with 'concordat cert renew'", b.Identity, b.expires.Format(time.RFC3339))
-	}
-	return nil
-}
-
-func newCredentials(data []byte, path string) (*Credentials, error) {
-	b, err := parseBundle(data)
+func newCredentials(s source, path string) (*Credentials, error) {
+	b, err := parseBundle(s)
 	if err != nil {
 		return nil, fmt.Errorf("credentials %s: %w", path, err)
 	}
-	c := &Credentials{path: path, log: hclog.NewNullLogger()}
+	c := &Credentials{path: path, rejections: rate.Sometimes{Interval: ReloadInterval}}
 	c.current.Store(b)
+	c.SetLogger(hclog.NewNullLogger())
 	return c, nil
 }
 
-// Load reads a credentials file: a certificate, one or more CA certificates and the key, in PEM format. Unlike
-// Find, it accepts an expired certificate.
+// Load reads credentials in PEM format. path is a file with a certificate, CA certificates and the key, or a
+// directory with tls.crt, tls.key and ca.crt. Unlike Find, it accepts a certificate that peers will reject, such as
+// an expired one.
 func Load(path string) (*Credentials, error) {
-	data, err := os.ReadFile(path)
+	s, err := readSource(path)
 	if err != nil {
 		return nil, fmt.Errorf("credentials: %w", err)
 	}
-	return newCredentials(data, path)
+	return newCredentials(s, path)
+}
+
+// check returns why peers will reject the credentials, as far as this process can tell.
+func (c *Credentials) check() error {
+	if err := c.current.Load().check(); err != nil {
+		return fmt.Errorf("credentials %s: %w", c.path, err)
+	}
+	return nil
 }
 
 // Self returns the identity and its current certificate.
 func (c *Credentials) Self() Peer { return c.current.Load().Peer }
 
-// Path returns the credentials file, or "" if there is none.
+// Path returns the file or directory of the credentials, or "" if there is none.
 func (c *Credentials) Path() string { return c.path }
 
-// PEM returns the content of the credentials file, which includes the private key.
-func (c *Credentials) PEM() []byte { return slices.Clone(c.current.Load().pem) }
+// PEM returns the certificate, the CA certificates and the private key.
+func (c *Credentials) PEM() []byte {
+	s := c.current.Load().source
+	return []byte(s.pair + s.roots)
+}
 
 // Expires returns when the certificate or its CA expires, whichever is earlier.
 func (c *Credentials) Expires() time.Time { return c.current.Load().expires }
 
-// ExpiresSoon reports whether less than 30 days and less than a third of the certificate's validity are left.
+// ExpiresSoon reports whether less than 30 days and less than a quarter of the certificate's validity are left.
+// cert-manager renews when a third is left.
 func (c *Credentials) ExpiresSoon() bool {
-	return time.Until(c.Expires()) < max(0, min(expiryWarning, requestOf(c.Self()).Validity/3))
+	b := c.current.Load()
+	validity := b.Certificate.NotAfter.Sub(b.Certificate.NotBefore)
+	if b.managed {
+		validity -= backdate
+	}
+	return time.Until(b.expires) < max(0, min(expiryWarning, validity/4))
 }
 
 // SetRevoked installs a check that returns an error for a revoked peer. It applies to every handshake, in both
 // directions, and to CloseInvalid.
 func (c *Credentials) SetRevoked(check func(Peer) error) { c.revoked.Store(&check) }
 
-// SetLogger makes Reload log changes and errors.
-func (c *Credentials) SetLogger(log hclog.Logger) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.log = log
-}
+// SetLogger sets where reloads and rejected certificates are logged.
+func (c *Credentials) SetLogger(log hclog.Logger) { c.log.Store(&log) }
+
+func (c *Credentials) logger() hclog.Logger { return *c.log.Load() }
 
 // Watch calls Reload now and every ReloadInterval until ctx is done. It returns immediately if c is nil.
 func (c *Credentials) Watch(ctx context.Context) {
@@ -138,7 +110,7 @@ func (c *Credentials) Watch(ctx context.Context) {
 	}
 }
 
-// Reload reads the file again and calls CloseInvalid. If the file is unreadable, has expired or names another
+// Reload reads the file again and calls CloseInvalid. If the file is unreadable, is not valid now or names another
 // identity, the previous credentials stay in use and ReloadError returns the cause.
 func (c *Credentials) Reload() {
 	defer c.CloseInvalid()
@@ -149,29 +121,29 @@ func (c *Credentials) Reload() {
 	defer c.mu.Unlock()
 	err := c.reload()
 	if err != nil && c.reloadErr == nil {
-		c.log.Error("cannot reload the credentials; the previous ones stay in use", "file", c.path, "error", err)
+		c.logger().Error("cannot reload the credentials; the previous ones stay in use", "file", c.path, "error", err)
 	}
 	c.reloadErr = err
 }
 
 func (c *Credentials) reload() error {
 	old := c.current.Load()
-	data, err := os.ReadFile(c.path)
-	if err != nil || bytes.Equal(data, old.pem) {
+	s, err := readSource(c.path)
+	if err != nil || s == old.source {
 		return err
 	}
-	b, err := parseBundle(data)
+	b, err := parseBundle(s)
 	if err != nil {
 		return err
 	}
 	if b.Identity != old.Identity || b.Domain() != old.Domain() {
-		return fmt.Errorf("the file names %s, but this process is %s", b.uri(b.Domain()), old.uri(old.Domain()))
+		return fmt.Errorf("the file names %s, but this process is %s", b.Certificate.URIs[0], old.Certificate.URIs[0])
 	}
-	if err := b.verify(b.Peer, x509.ExtKeyUsageClientAuth); err != nil {
+	if err := b.check(); err != nil {
 		return err
 	}
 	c.current.Store(b)
-	c.log.Info("credentials reloaded", "file", c.path, "serial", b.Serial(), "expires", b.expires)
+	c.logger().Info("credentials reloaded", "file", c.path, "serial", b.Serial(), "expires", b.expires)
 	return nil
 }
 
@@ -182,8 +154,8 @@ func (c *Credentials) ReloadError() error {
 	return c.reloadErr
 }
 
-// Remedy says how to end a Problem.
-const Remedy = "run 'concordat cert renew' where the CA is, and copy the new file over the old one"
+// Remedy says how to end a Problem, whose text says where to get new credentials.
+const Remedy = "get valid credentials as the message says, and copy them over the old ones"
 
 // Problem returns why the credentials need an operator: the file cannot be reloaded, or the certificate expires
 // soon. It returns nil if c is nil.
@@ -194,12 +166,8 @@ func (c *Credentials) Problem() error {
 	if err := c.ReloadError(); err != nil {
 		return fmt.Errorf("%s cannot be reloaded: %w", c.path, err)
 	}
-	switch b := c.current.Load(); {
-	case !c.ExpiresSoon():
-		return nil
-	case b.expires.Before(b.Certificate.NotAfter):
-		return fmt.Errorf("the CA expires at %s; replace it with 'concordat cert rotate-ca'", b.expires.Format(time.RFC3339))
-	default:
-		return fmt.Errorf("the certificate of %s expires at %s", b.Identity, b.expires.Format(time.RFC3339))
+	if c.ExpiresSoon() {
+		return c.current.Load().expiryError("expires")
 	}
+	return nil
 }

@@ -1,11 +1,14 @@
 package auth
 
 import (
+	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -54,16 +57,19 @@ func (d Directory) HasCA() bool {
 }
 
 // CA reads the directory's CA.
-func (d Directory) CA() (*CA, error) { return d.loadCA(caKeyFile) }
+func (d Directory) CA() (*CA, error) { return readCA(d.CAKeyFile()) }
 
 // Create creates the directory with mode 0700, a CA and the credentials of Admin, unless the CA exists.
-func (d Directory) Create() error {
+func (d Directory) Create() error { return d.CreateWith(nil) }
+
+// CreateWith is like Create, but stores ca instead of a new CA, unless ca is nil.
+func (d Directory) CreateWith(ca *CA) error {
 	if err := os.MkdirAll(string(d), 0o700); err != nil {
 		return err
 	}
 	return d.locked(func() error {
 		if !d.HasCA() {
-			if err := d.createCA(); err != nil {
+			if err := d.createCA(ca); err != nil {
 				return err
 			}
 		}
@@ -74,13 +80,14 @@ func (d Directory) Create() error {
 	})
 }
 
-func (d Directory) createCA() error {
+func (d Directory) createCA(ca *CA) (err error) {
 	if err := os.Chmod(string(d), 0o700); err != nil {
 		return err
 	}
-	ca, err := NewCA()
-	if err != nil {
-		return err
+	if ca == nil {
+		if ca, err = NewCA(); err != nil {
+			return err
+		}
 	}
 	return d.saveCA(caKeyFile, ca)
 }
@@ -94,7 +101,7 @@ func (d Directory) createAdmin() error {
 	if _, err := d.issue(ca, Request{Identity: Admin}); err != nil {
 		return err
 	}
-	if err := writeFile(d.CAFile(), encodeCertificates(ca.trusted...)); err != nil {
+	if err := writeFile(d.CAFile(), encodeCertificates(ca.certificates()...)); err != nil {
 		return err
 	}
 	abs, err := filepath.Abs(string(d))
@@ -105,7 +112,8 @@ func (d Directory) createAdmin() error {
 	return writeFile(d.CurlFile(), fmt.Appendf(nil, "cacert = %q\ncert = %q\nproto-default = https\n", Directory(abs).CAFile(), cert))
 }
 
-// Issue writes credentials with a new key to File(r.Identity), replacing any previous ones.
+// Issue writes credentials with a new key to File(r.Identity), replacing any previous ones. The certificate keeps
+// their hosts.
 func (d Directory) Issue(r Request) (c *Credentials, err error) {
 	err = d.withCA(func(ca *CA) error {
 		c, err = d.issue(ca, r)
@@ -114,12 +122,15 @@ func (d Directory) Issue(r Request) (c *Credentials, err error) {
 	return c, err
 }
 
-// Renew is like Issue, with the hosts and the validity of the previous certificates. Without ids it renews all.
-func (d Directory) Renew(ids ...Identity) (renewed []*Credentials, err error) {
+// Renew is like Issue, for identities that have a file. Without ids it renews all. If validity is 0, each certificate
+// is valid for as long as the previous one was.
+func (d Directory) Renew(validity time.Duration, ids ...Identity) (renewed []*Credentials, err error) {
 	err = d.withCA(func(ca *CA) error {
 		list, err := d.load(ids)
 		for _, old := range list {
-			c, err := d.issue(ca, requestOf(old.Self()))
+			r := requestOf(old.Self())
+			r.Validity = cmp.Or(validity, r.Validity)
+			c, err := d.issue(ca, r)
 			if err != nil {
 				return err
 			}
@@ -131,6 +142,9 @@ func (d Directory) Renew(ids ...Identity) (renewed []*Credentials, err error) {
 }
 
 func (d Directory) issue(ca *CA, r Request) (*Credentials, error) {
+	if old, err := Load(d.File(r.Identity)); err == nil && r.isServer() {
+		r.Hosts = slices.Concat(r.Hosts, old.Self().Hosts())
+	}
 	c, err := ca.Issue(r)
 	if err != nil {
 		return nil, err
@@ -150,6 +164,26 @@ func (d Directory) record(c *Credentials) error {
 	}
 	_, err = fmt.Fprintln(f, c.Self().Identity, c.Self().Serial(), c.Expires().Format(time.RFC3339))
 	return errors.Join(err, f.Sync(), f.Close())
+}
+
+// Missing returns the identities that have an unexpired certificate but no file. Renew and a rotation cannot include them.
+func (d Directory) Missing() (missing []Identity, err error) {
+	log, err := os.ReadFile(d.path(issuedFile))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	for line := range strings.Lines(string(log)) {
+		var name, serial, expiry string
+		_, _ = fmt.Sscan(line, &name, &serial, &expiry) // a crash may have torn the line
+		id, invalid := ParseIdentity(name)
+		if end, torn := time.Parse(time.RFC3339, expiry); invalid != nil || torn == nil && time.Now().After(end) || slices.Contains(missing, id) {
+			continue
+		}
+		if _, err := os.Stat(d.File(id)); err != nil {
+			missing = append(missing, id)
+		}
+	}
+	return missing, err
 }
 
 // List returns the credentials in the directory, ordered by role and name.
@@ -182,20 +216,30 @@ func (d Directory) load(ids []Identity) (list []*Credentials, err error) {
 // A CA is rotated in three steps. Each rewrites all credentials, and every process must have loaded its file before
 // the next step. Files of two successive steps accept each other. An interrupted step can be repeated.
 
-// AddCA is the first step of a rotation: it creates the next CA and makes all credentials trust it too.
-func (d Directory) AddCA() error {
-	return d.rotate(func(ca *CA) error {
+// AddCA is the first step of a rotation: it makes all credentials trust the next CA too. If next is nil, AddCA creates
+// it, unless the current CA is a subordinate.
+func (d Directory) AddCA(next *CA) error {
+	return d.rotate(func(ca *CA) (err error) {
 		if !ca.signer.Leaf.Equal(ca.trusted[0]) {
 			return errors.New("the previous rotation is not finished; run 'concordat cert rotate-ca remove' first")
 		}
-		if len(ca.trusted) > 1 {
+		switch {
+		case len(ca.trusted) > 1 && (next == nil || next.signer.Leaf.Equal(ca.trusted[1])):
 			return nil
+		case len(ca.trusted) > 1:
+			return errors.New("another CA was added before; finish that rotation first, with 'concordat cert rotate-ca switch' and 'remove'")
+		case next == nil && !isRoot(ca.signer.Leaf):
+			return errors.New("the CA is a subordinate; get the next one from the CA above it, and name its file with --ca")
+		case next == nil:
+			if next, err = newCA(ca.domain()); err != nil {
+				return err
+			}
+		case next.domain() != ca.domain():
+			return fmt.Errorf("the next CA needs the URI %s, but has %s", uriOf(ca.domain()), uriOf(next.domain()))
+		case bytes.Equal(next.signer.Leaf.RawSubjectPublicKeyInfo, ca.signer.Leaf.RawSubjectPublicKeyInfo):
+			return errors.New("the next CA needs a new key")
 		}
-		next, err := newCA(ca.domain())
-		if err != nil {
-			return err
-		}
-		ca.trusted = append(ca.trusted, next.signer.Leaf)
+		ca.trusted, ca.parents = append(ca.trusted, next.signer.Leaf), append(ca.parents, next.parents...)
 		return d.saveCA(nextCAKeyFile, next)
 	})
 }
@@ -209,7 +253,7 @@ func (d Directory) SwitchCA() error {
 		if ca.signer.Leaf.Equal(ca.trusted[1]) {
 			return nil
 		}
-		next, err := d.loadCA(nextCAKeyFile)
+		next, err := readCA(d.path(nextCAKeyFile))
 		if err == nil {
 			ca.signer = next.signer
 		}
@@ -242,7 +286,7 @@ func (d Directory) rotate(change func(*CA) error) error {
 		}
 		for _, c := range list {
 			if b := c.current.Load(); b.Certificate.CheckSignatureFrom(ca.signer.Leaf) == nil {
-				err = writeFile(c.path, encode(b.pair, ca.trusted))
+				err = writeFile(c.path, encode(b.pair, ca.certificates()))
 			} else {
 				_, err = d.issue(ca, requestOf(b.Peer))
 			}
@@ -250,7 +294,7 @@ func (d Directory) rotate(change func(*CA) error) error {
 				return err
 			}
 		}
-		return writeFile(d.CAFile(), encodeCertificates(ca.trusted...))
+		return writeFile(d.CAFile(), encodeCertificates(ca.certificates()...))
 	})
 }
 
@@ -278,23 +322,8 @@ func (d Directory) locked(run func() error) error {
 	return errors.Join(run(), lock.Unlock())
 }
 
-func (d Directory) loadCA(name string) (*CA, error) {
-	data, err := os.ReadFile(d.path(name))
-	if err != nil {
-		return nil, err
-	}
-	signer, trusted, err := decode(data)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", d.path(name), err)
-	}
-	if !signer.Leaf.IsCA || len(signer.Leaf.URIs) != 1 || len(trusted) == 0 {
-		return nil, fmt.Errorf("%s is not a CA that Concordat created", d.path(name))
-	}
-	return &CA{signer: signer, trusted: trusted}, nil
-}
-
 func (d Directory) saveCA(name string, ca *CA) error {
-	return writeFile(d.path(name), encode(ca.signer, ca.trusted))
+	return writeFile(d.path(name), encode(ca.signer, ca.certificates()))
 }
 
 // writeFile replaces a file atomically and durably. The file gets mode 0600.

@@ -11,7 +11,7 @@ import (
 	"slices"
 )
 
-// Variable is the environment variable that names a credentials file or a Directory.
+// Variable is the environment variable that names what Load reads, or a Directory.
 const Variable = "CONCORDAT_CREDENTIALS"
 
 // InsecureWarning is what a server logs when it starts without credentials.
@@ -30,14 +30,14 @@ func Locate(path string) (string, error) {
 	return filepath.Join(config, "concordat"), nil
 }
 
-// Find returns the credentials of a client: the file at Locate(path) or, if that is a directory, the file of Admin.
-// The error wraps fs.ErrNotExist if there is no such file.
+// Find returns the credentials of a client: those at Locate(path) or, if that is a Directory, the file of Admin. It
+// fails if the certificate is not valid now. The error wraps fs.ErrNotExist if there is no such file.
 func Find(path string) (*Credentials, error) {
 	path, err := Locate(path)
 	if err != nil {
 		return nil, err
 	}
-	if isDirectory(path) {
+	if isDirectory(path) && !isSecret(path) {
 		path = Directory(path).File(Admin)
 	}
 	c, err := Load(path)
@@ -46,7 +46,7 @@ func Find(path string) (*Credentials, error) {
 	} else if err != nil {
 		return nil, err
 	}
-	return c, c.current.Load().checkExpiry()
+	return c, c.check()
 }
 
 // FindServer returns the credentials of a node or participant from Locate(path). A file must name id. In a
@@ -69,7 +69,7 @@ func FindServer(path string, id Identity, own, nodes []string) (*Credentials, er
 	if err != nil {
 		return nil, err
 	}
-	if d := Directory(path); automatic || isDirectory(path) {
+	if d := Directory(path); (automatic || isDirectory(path)) && !isSecret(path) {
 		if err := d.ensure(Request{Identity: id, Hosts: hostsOf(own)}, remote < 0); err != nil {
 			return nil, fmt.Errorf("credentials: %w", err)
 		}
@@ -80,10 +80,10 @@ func FindServer(path string, id Identity, own, nodes []string) (*Credentials, er
 		return nil, err
 	}
 	if got := c.Self().Identity; got != id {
-		return nil, fmt.Errorf("credentials %s: the file names %s, but this process is %s; create its file with 'concordat cert issue %s %s'",
-			path, got, id, id.Role, id.Name)
+		return nil, fmt.Errorf("credentials %s: the certificate names %s, but this process is %s; get one for %s, as with 'concordat cert issue %s %s'",
+			path, got, id, uriOf(c.Self().Domain()+"/"+id.String()), id.Role, id.Name)
 	}
-	return c, c.current.Load().checkExpiry()
+	return c, c.check()
 }
 
 // ensure issues a certificate unless the existing one satisfies r or the directory has no CA to replace it.
@@ -98,11 +98,8 @@ func (d Directory) ensure(r Request, mayCreateCA bool) error {
 		return err
 	}
 	return d.withCA(func(ca *CA) error {
-		if old, err := Load(d.File(r.Identity)); err == nil {
-			if old.satisfies(r) {
-				return nil
-			}
-			r.Hosts = append(r.Hosts, requestOf(old.Self()).Hosts...)
+		if old, err := Load(d.File(r.Identity)); err == nil && old.satisfies(r) {
+			return nil
 		}
 		_, err := d.issue(ca, r)
 		return err

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log"
 	"net"
+	"net/http"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -21,39 +22,23 @@ import (
 // raftProtocol is the ALPN name of connections between Raft peers.
 const raftProtocol = "concordat-raft"
 
-// CertificateError is the error of a handshake in which this process rejected a certificate, or got none.
-type CertificateError struct {
-	Err error
-	// Other is the identity of a certificate that is valid but not the expected one.
-	Other Identity
-}
-
-func (e *CertificateError) Error() string { return e.Err.Error() }
-func (e *CertificateError) Unwrap() error { return e.Err }
-
-// ErrOtherDomain means that a certificate is of another trust domain.
-var ErrOtherDomain = errors.New("belongs to another cluster than these credentials")
-
-// verify checks that p's certificate is valid now and that a trusted CA of this trust domain has signed it.
-func (b *bundle) verify(p Peer, usage x509.ExtKeyUsage) error {
-	if p.Domain() != b.Domain() {
-		return fmt.Errorf("%s %w: its trust domain is %s, not %s", p.Identity, ErrOtherDomain, p.Domain(), b.Domain())
-	}
-	if _, err := p.Certificate.Verify(x509.VerifyOptions{Roots: b.roots, KeyUsages: []x509.ExtKeyUsage{usage}}); err != nil {
-		return fmt.Errorf("the certificate of %s: %w", p.Identity, err)
-	}
-	return nil
-}
-
 // conn is the connection below TLS. It is in Credentials.conns from the peer's certificate until Close.
 type conn struct {
 	net.Conn
-	owner    *Credentials
-	dialed   bool
-	own      *bundle // at the handshake
-	peer     Peer
-	verified atomic.Pointer[bundle] // the latest with which peer was verified
-	closed   atomic.Bool
+	owner     *Credentials
+	dialed    bool
+	own       *bundle  // at the handshake
+	announced []string // the hashes of the CAs that a dialing peer has named
+	peer      Peer
+	chain     []*x509.Certificate // as the peer sent it
+	verified  atomic.Pointer[verification]
+	closed    atomic.Bool
+}
+
+// verification is the latest success in verifying a peer's chain.
+type verification struct {
+	with  *bundle
+	until time.Time
 }
 
 func (c *conn) Close() error {
@@ -69,15 +54,16 @@ func (c *conn) NetConn() net.Conn { return c.Conn }
 
 // checkPeer returns an error unless the peer's certificate is trusted, unexpired and not revoked.
 func (c *conn) checkPeer() error {
-	if b := c.owner.current.Load(); b != c.verified.Load() || time.Now().After(c.peer.Certificate.NotAfter) {
+	if b, v := c.owner.current.Load(), c.verified.Load(); v == nil || v.with != b || time.Now().After(v.until) {
 		usage := x509.ExtKeyUsageClientAuth
 		if c.dialed {
 			usage = x509.ExtKeyUsageServerAuth
 		}
-		if err := b.verify(c.peer, usage); err != nil {
+		until, err := b.verify(c.chain, usage)
+		if err != nil {
 			return err
 		}
-		c.verified.Store(b)
+		c.verified.Store(&verification{b, until})
 	}
 	if revoked := c.owner.revoked.Load(); revoked != nil {
 		return (*revoked)(c.peer)
@@ -86,23 +72,24 @@ func (c *conn) checkPeer() error {
 }
 
 // CloseInvalid closes the connections whose peer's certificate has expired, is revoked or is no longer trusted. It
-// also closes those that this process dialed with a previous certificate, so that servers see the current one.
+// also closes those that this process dialed with previous credentials, so that servers see the current ones.
 func (c *Credentials) CloseInvalid() {
 	for key := range c.conns.Range {
 		conn := key.(*conn)
-		if conn.checkPeer() != nil || conn.dialed && !conn.own.Certificate.Equal(c.Self().Certificate) {
+		if conn.checkPeer() != nil || conn.dialed && conn.own != c.current.Load() {
 			_ = conn.Close()
 		}
 	}
 }
 
-// configure returns the connection and the configuration for one TLS handshake. The peer must have the role and the
-// name of want, unless they are empty.
-func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protocol string) (net.Conn, *tls.Config) {
+// configure returns the connection and the configuration for one TLS handshake. A dialed peer must have the role
+// and the name of want, unless they are empty. A server's handshake accepts any certificate: the server must then call
+// conn.authenticate, so that it can explain a rejection.
+func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protocol string) (*conn, *tls.Config) {
 	conn := &conn{Conn: raw, owner: c, dialed: dialed, own: c.current.Load()}
 	protocols, completed := []string{protocol}, func() {}
 	if dialed {
-		protocols = append(protocols, conn.own.caHashes...)
+		protocols = append(protocols, conn.own.announced...)
 	}
 	return conn, &tls.Config{
 		MinVersion: tls.VersionTLS13, NextProtos: protocols, Certificates: []tls.Certificate{conn.own.pair},
@@ -115,27 +102,33 @@ func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protoc
 		InsecureSkipVerify: true, ClientAuth: tls.RequireAnyClientCert,
 		VerifyConnection: func(state tls.ConnectionState) error {
 			completed()
-			if !dialed && len(state.PeerCertificates) == 0 {
-				return nil // ClientAuth has allowed it
+			if !dialed {
+				return nil
 			}
-			return conn.authenticate(state.PeerCertificates[0], want)
+			return conn.authenticate(state.PeerCertificates, want)
 		},
 	}
 }
 
 // admit applies the limit on handshakes, if the underlying connection is a limit.Conn. A client that offers the hash
-// of a trusted CA certificate is exempt, so that a flood from its address does not delay an election. Servers never
+// of a root certificate is exempt, so that a flood from its address does not delay an election. Servers never
 // send that certificate. The hash grants nothing else (ADR 0038).
 func (c *conn) admit(hello *tls.ClientHelloInfo) (completed func(), err error) {
+	for _, name := range hello.SupportedProtos {
+		if strings.HasPrefix(name, hashPrefix) && len(name) == len(c.own.announced[0]) && len(c.announced) < maxAnnounced {
+			c.announced = append(c.announced, name)
+		}
+	}
 	limited, ok := c.Conn.(interface{ AdmitHandshake() (func(), error) })
-	if !ok || slices.ContainsFunc(c.own.caHashes, func(hash string) bool { return slices.Contains(hello.SupportedProtos, hash) }) {
+	if !ok || slices.ContainsFunc(c.own.unsent, func(hash string) bool { return slices.Contains(c.announced, hash) }) {
 		return func() {}, nil
 	}
 	return limited.AdmitHandshake()
 }
 
-func (c *conn) authenticate(cert *x509.Certificate, want Identity) (err error) {
-	if c.peer, err = parsePeer(cert); err == nil {
+func (c *conn) authenticate(chain []*x509.Certificate, want Identity) (err error) {
+	c.chain = chain
+	if c.peer, err = parsePeer(chain[0]); err == nil {
 		err = c.checkPeer()
 	}
 	switch {
@@ -153,19 +146,73 @@ func (c *conn) authenticate(cert *x509.Certificate, want Identity) (err error) {
 	return nil
 }
 
+// handshakeFunc performs a TLS handshake over conn. It returns the secured connection and the peer's certificates.
+type handshakeFunc func(conn net.Conn, config *tls.Config) (net.Conn, []*x509.Certificate, error)
+
+// dial secures a connection that this process has opened. It calls result with the rejection of either certificate,
+// or with nil once it is clear that there is none. That may be as late as the first Read.
+func (c *Credentials) dial(raw net.Conn, want Identity, protocol string, handshake handshakeFunc, result func(*CertificateError)) (net.Conn, Peer, error) {
+	report := func(rejected *CertificateError) {
+		result(rejected)
+		c.logRejection(raw, rejected)
+	}
+	conn, config := c.configure(raw, true, want, protocol)
+	if err := conn.own.checkExpiry(); err != nil { // first, because the certificates of a cluster tend to expire together
+		rejected := &CertificateError{Err: err}
+		report(rejected)
+		return nil, Peer{}, rejected
+	}
+	secured, _, err := handshake(conn, config)
+	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
+		err = &CertificateError{Err: errors.New("the server does not use TLS; if it runs with --insecure, its clients need --insecure too")}
+	}
+	if err != nil {
+		rejected, _ := errors.AsType[*CertificateError](err)
+		report(rejected)
+		return nil, Peer{}, err
+	}
+	return &dialedConn{Conn: secured, server: conn.peer.Identity, answered: report}, conn.peer, nil
+}
+
+// accept secures a connection that a peer has opened. It tells the peer why its certificate is rejected.
+func (c *Credentials) accept(raw net.Conn, want Identity, protocol string, handshake handshakeFunc) (net.Conn, Peer, error) {
+	conn, config := c.configure(raw, false, want, protocol)
+	secured, chain, err := handshake(conn, config)
+	if err != nil {
+		return nil, Peer{}, err
+	}
+	if err := conn.authenticate(chain, want); err != nil {
+		reject(secured, err)
+		return nil, Peer{}, err
+	}
+	return secured, conn.peer, nil
+}
+
 // SecureRaft performs the TLS handshake of a connection between nodes and returns the id of the other node. The
-// caller sets the deadline of raw. On error, raw is closed.
-func (c *Credentials) SecureRaft(raw net.Conn, dialed bool) (_ net.Conn, node string, err error) {
-	side := tls.Server
+// caller sets the deadline of raw. On error, raw is closed. If the other node rejects a dialer's certificate, the
+// first Read returns a *CertificateError.
+func (c *Credentials) SecureRaft(raw net.Conn, dialed bool) (secured net.Conn, node string, err error) {
+	var peer Peer
 	if dialed {
-		side = tls.Client
+		secured, peer, err = c.dial(raw, AnyNode, raftProtocol, raftHandshake(tls.Client), func(*CertificateError) {})
+	} else {
+		secured, peer, err = c.accept(raw, AnyNode, raftProtocol, raftHandshake(tls.Server))
 	}
-	secured := raftConn{side(c.configure(raw, dialed, AnyNode, raftProtocol))}
-	if err := secured.Handshake(); err != nil {
-		_ = secured.Close()
-		return nil, "", err
+	if err != nil {
+		_ = raw.Close()
 	}
-	return secured, secured.NetConn().(*conn).peer.Name, nil
+	return secured, peer.Name, err
+}
+
+func raftHandshake(side func(net.Conn, *tls.Config) *tls.Conn) handshakeFunc {
+	return func(conn net.Conn, config *tls.Config) (net.Conn, []*x509.Certificate, error) {
+		secured := raftConn{side(conn, config)}
+		if err := secured.Handshake(); err != nil {
+			_ = secured.Close()
+			return nil, nil, err
+		}
+		return secured, secured.ConnectionState().PeerCertificates, nil
+	}
 }
 
 // raftConn closes without TLS's close_notify, which can block for seconds in a partition. Raft's encoding detects a
@@ -174,13 +221,47 @@ type raftConn struct{ *tls.Conn }
 
 func (c raftConn) Close() error { return c.NetConn().Close() }
 
-// HTTPListener returns a TLS listener for an HTTP/1.1 server, or l if c is nil. A client certificate is optional,
-// but must be valid if it is sent.
-func (c *Credentials) HTTPListener(l net.Listener) net.Listener {
+// Serve runs an HTTP/1.1 server on l, with TLS unless c is nil. A client certificate is optional. The handler does not
+// see one that is rejected; it gets the reason from Rejection. Serve changes the server's Handler and ConnContext.
+func (c *Credentials) Serve(server *http.Server, l net.Listener) error {
 	if c == nil {
-		return l
+		return server.Serve(l)
 	}
-	return httpListener{l, c}
+	next, connContext := server.Handler, server.ConnContext
+	server.ConnContext = func(ctx context.Context, secured net.Conn) context.Context {
+		if connContext != nil {
+			ctx = connContext(ctx, secured)
+		}
+		return context.WithValue(ctx, httpConnKey{}, &httpConn{conn: secured.(*tls.Conn).NetConn().(*conn)})
+	}
+	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		hc := req.Context().Value(httpConnKey{}).(*httpConn)
+		if hc.chain == nil && len(req.TLS.PeerCertificates) > 0 {
+			hc.rejection = hc.authenticate(req.TLS.PeerCertificates, Identity{})
+		}
+		if hc.rejection != nil {
+			req.TLS.PeerCertificates = nil
+			w.Header().Set("Connection", "close") // the next connection is judged again
+		}
+		next.ServeHTTP(w, req)
+	})
+	return server.Serve(httpListener{l, c})
+}
+
+type httpConnKey struct{}
+
+// httpConn is authenticated at its first request. HTTP/1.1 serves one request at a time.
+type httpConn struct {
+	*conn
+	rejection error
+}
+
+// Rejection returns why Serve has rejected the client certificate of a request, or nil.
+func Rejection(req *http.Request) error {
+	if hc, ok := req.Context().Value(httpConnKey{}).(*httpConn); ok {
+		return hc.rejection
+	}
+	return nil
 }
 
 type httpListener struct {
@@ -195,7 +276,7 @@ func (l httpListener) Accept() (net.Conn, error) {
 	}
 	conn, config := l.owner.configure(raw, false, Identity{}, "http/1.1")
 	// ClientCAs keeps browsers from offering unrelated certificates.
-	config.ClientAuth, config.ClientCAs = tls.RequestClientCert, l.owner.current.Load().roots
+	config.ClientAuth, config.ClientCAs = tls.RequestClientCert, conn.own.pool
 	return tls.Server(conn, config), nil
 }
 
@@ -218,7 +299,11 @@ func (l httpErrorLog) Write(line []byte) (int, error) {
 // not change when the credentials are reloaded.
 func (c *Credentials) TLSConfig() *tls.Config {
 	b := c.current.Load()
-	return &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: b.roots, Certificates: []tls.Certificate{b.pair}}
+	return &tls.Config{
+		MinVersion: tls.VersionTLS13, RootCAs: b.pool, Certificates: []tls.Certificate{b.pair},
+		// By default, Go withholds a certificate whose CA the server does not list, and nobody says why.
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &b.pair, nil },
+	}
 }
 
 // GRPC returns transport credentials for a gRPC client or server, without TLS if c is nil. The other end must have
@@ -227,33 +312,43 @@ func (c *Credentials) GRPC(peer Identity) credentials.TransportCredentials {
 	if c == nil {
 		return insecure.NewCredentials()
 	}
-	return grpcCredentials{credentials.NewTLS(nil), c, peer}
+	return &grpcCredentials{TransportCredentials: credentials.NewTLS(nil), owner: c, peer: peer}
 }
 
 type grpcCredentials struct {
 	credentials.TransportCredentials // for Info
 	owner                            *Credentials
 	peer                             Identity
+	rejected                         atomic.Pointer[CertificateError]
 }
 
-func (g grpcCredentials) Clone() credentials.TransportCredentials { return g }
+// Rejected returns the error of the latest connection that was dialed with the result of GRPC, if either side rejected
+// a certificate, and otherwise nil. gRPC reports only the text.
+func Rejected(transport credentials.TransportCredentials) *CertificateError {
+	if g, ok := transport.(*grpcCredentials); ok {
+		return g.rejected.Load()
+	}
+	return nil
+}
 
-func (g grpcCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	if err := g.owner.current.Load().checkExpiry(); err != nil {
-		return nil, nil, &CertificateError{Err: err} // the server would only say "bad certificate"
-	}
-	conn, config := g.owner.configure(raw, true, g.peer, "h2")
-	secured, info, err := credentials.NewTLS(config).ClientHandshake(ctx, authority, conn)
-	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
-		err = &CertificateError{Err: errors.New("the server does not use TLS; if it runs with --insecure, its clients need --insecure too")}
-	}
+func (g *grpcCredentials) Clone() credentials.TransportCredentials { return g }
+
+func (g *grpcCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (secured net.Conn, info credentials.AuthInfo, err error) {
+	secured, _, err = g.owner.dial(raw, g.peer, "h2", func(conn net.Conn, config *tls.Config) (_ net.Conn, _ []*x509.Certificate, err error) {
+		conn, info, err = credentials.NewTLS(config).ClientHandshake(ctx, authority, conn)
+		return conn, nil, err
+	}, g.rejected.Store)
 	return secured, info, err
 }
 
-func (g grpcCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (g *grpcCredentials) ServerHandshake(raw net.Conn) (secured net.Conn, info credentials.AuthInfo, err error) {
 	if raw.LocalAddr().Network() == inMemoryNetwork {
 		return insecure.NewCredentials().ServerHandshake(raw)
 	}
-	conn, config := g.owner.configure(raw, false, g.peer, "h2")
-	return credentials.NewTLS(config).ServerHandshake(conn)
+	secured, _, err = g.owner.accept(raw, g.peer, "h2", func(conn net.Conn, config *tls.Config) (_ net.Conn, _ []*x509.Certificate, err error) {
+		conn, info, err = credentials.NewTLS(config).ServerHandshake(conn)
+		state, _ := info.(credentials.TLSInfo)
+		return conn, state.State.PeerCertificates, err
+	})
+	return secured, info, err
 }

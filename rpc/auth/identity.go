@@ -35,8 +35,8 @@ var Roles = []Role{Node, Participant, Client, Viewer, Operator, Backup}
 // Named returns the identity with this role and the given name.
 func (r Role) Named(name string) Identity { return Identity{Role: r, Name: name} }
 
-// Identity names a process or a person. A certificate holds it as the URI concordat://DOMAIN/ROLE/NAME. DOMAIN is
-// the trust domain, a random name that all certificates of a cluster share.
+// Identity names a process or a person. A certificate holds it as the URI spiffe://DOMAIN/ROLE/NAME. All
+// certificates of a cluster, and no others, have the same DOMAIN: a trust domain, which a path may follow.
 type Identity struct {
 	Role Role
 	Name string
@@ -67,10 +67,31 @@ func (id Identity) Validate() error {
 	return fsm.CheckNodeID("name", id.Name)
 }
 
-const uriScheme = "concordat"
+func (id Identity) isServer() bool { return id.Role == Node || id.Role == Participant }
 
-func (id Identity) uri(domain string) *url.URL {
-	return &url.URL{Scheme: uriScheme, Host: domain, Path: "/" + id.String()}
+const uriScheme = "spiffe"
+
+func uriOf(id string) *url.URL {
+	host, _, _ := strings.Cut(id, "/")
+	return &url.URL{Scheme: uriScheme, Host: host, Path: id[len(host):]}
+}
+
+// spiffeID returns the only URI of a certificate without its scheme, or "" if that is not a SPIFFE ID.
+func spiffeID(cert *x509.Certificate) string {
+	if len(cert.URIs) != 1 {
+		return ""
+	}
+	u := cert.URIs[0]
+	if *u != (url.URL{Scheme: uriScheme, Host: u.Host, Path: u.Path}) || u.Host == "" { // no user, query or escapes
+		return ""
+	}
+	return u.Host + u.Path
+}
+
+// cutIdentity splits DOMAIN/ROLE/NAME.
+func cutIdentity(id string) (domain, identity string) {
+	i := strings.LastIndexByte(id[:max(0, strings.LastIndexByte(id, '/'))], '/')
+	return id[:max(0, i)], id[i+1:]
 }
 
 // Peer is an identity and the certificate that names it.
@@ -79,20 +100,33 @@ type Peer struct {
 	Certificate *x509.Certificate
 }
 
-// Domain returns the trust domain of the certificate.
-func (p Peer) Domain() string { return p.Certificate.URIs[0].Host }
+// Domain returns the trust domain of the certificate, with the path that precedes the role.
+func (p Peer) Domain() string {
+	domain, _ := cutIdentity(spiffeID(p.Certificate))
+	return domain
+}
 
 // Serial returns the serial number of the certificate in lowercase hexadecimal.
 func (p Peer) Serial() string { return p.Certificate.SerialNumber.Text(16) }
 
+// Hosts returns the DNS names and IP addresses of the certificate.
+func (p Peer) Hosts() []string {
+	hosts := slices.Clone(p.Certificate.DNSNames)
+	for _, ip := range p.Certificate.IPAddresses {
+		hosts = append(hosts, ip.String())
+	}
+	return hosts
+}
+
 // parsePeer reads the identity of a certificate. It does not verify the certificate.
 func parsePeer(cert *x509.Certificate) (Peer, error) {
-	if len(cert.URIs) != 1 || cert.URIs[0].Scheme != uriScheme {
-		return Peer{}, errors.New("the certificate must have exactly one URI, concordat://DOMAIN/ROLE/NAME")
+	domain, identity := cutIdentity(spiffeID(cert))
+	if domain == "" {
+		return Peer{}, errors.New("the certificate has no identity: it needs exactly one URI, spiffe://DOMAIN/ROLE/NAME")
 	}
-	id, err := ParseIdentity(strings.TrimPrefix(cert.URIs[0].Path, "/"))
+	id, err := ParseIdentity(identity)
 	if err != nil {
-		return Peer{}, fmt.Errorf("the certificate's URI: %w", err)
+		return Peer{}, fmt.Errorf("the certificate has no identity: %.100q is not spiffe://DOMAIN/ROLE/NAME: %.200s", cert.URIs[0], err)
 	}
 	return Peer{id, cert}, nil
 }

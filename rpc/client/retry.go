@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -29,7 +30,8 @@ const (
 type retrier struct {
 	nodes       int // UNREACHABLE replaces best after this many such tries in a row
 	best        *rpc.Error
-	unreachable int // consecutive tries that reached no node
+	unreachable int        // consecutive tries that reached no node
+	rejected    *rpc.Error // the latest of those that failed because of a certificate
 
 	backoff    time.Duration
 	overloaded time.Duration // backoff after OVERLOADED
@@ -38,7 +40,8 @@ type retrier struct {
 
 // next handles a try that failed with e. It returns nil after the backoff, or the call's final error.
 func (r *retrier) next(ctx context.Context, e *rpc.Error, redirected bool) *rpc.Error {
-	final := r.observe(ctx, e)
+	r.noteRejection(e)
+	final := r.preferRejection(r.observe(ctx, e))
 	if !e.Retryable() || r.pause(ctx, e, redirected) != nil {
 		return final
 	}
@@ -62,6 +65,23 @@ func (r *retrier) observe(ctx context.Context, e *rpc.Error) *rpc.Error {
 	}
 	r.best = e
 	return e
+}
+
+// noteRejection remembers a try that failed because of a certificate, until a try reaches a server.
+func (r *retrier) noteRejection(e *rpc.Error) {
+	if errors.As(e, new(*auth.CertificateError)) {
+		r.rejected = e
+	} else if e.Reason != rpc.ReasonUnreachable && e.Reason != rpc.ReasonDeadline && e.Reason != rpc.ReasonCancelled {
+		r.rejected = nil
+	}
+}
+
+// preferRejection returns the final error of a call. A server that is down must not hide that another has rejected it.
+func (r *retrier) preferRejection(final *rpc.Error) *rpc.Error {
+	if final.Reason == rpc.ReasonUnreachable && r.rejected != nil {
+		return unauthenticated(r.rejected)
+	}
+	return final
 }
 
 // pause backs off exponentially from 10 to 100 ms, or after OVERLOADED from the server's hint to 4 s. It follows a
@@ -154,10 +174,7 @@ func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redi
 // try sends a call to addr once. If a probe fails while the call is pending (the server is paused or partitioned),
 // it returns CONNECTION_LOST. UNREACHABLE means nothing was sent.
 func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call callFunc) *rpc.Error {
-	conn, err := c.pool.Ready(ctx, addr, peer)
-	if err != nil && peer == auth.AnyNode && c.rejectsAllNodes() {
-		return rpc.Errorf(rpc.ReasonUnauthenticated, "%s; check --nodes and --credentials", rpc.FromError(err).Message)
-	}
+	conn, err := c.connect(ctx, addr, peer)
 	if err != nil {
 		return rpc.FromError(err)
 	}
@@ -172,7 +189,23 @@ func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call 
 	return e
 }
 
-// rejectsAllNodes reports whether the latest handshake with every known node rejected a certificate. A retry
+// connect returns an established connection, UNREACHABLE, or UNAUTHENTICATED if no node is worth a retry.
+func (c *Client) connect(ctx context.Context, addr string, peer auth.Identity) (*rpc.Conn, error) {
+	conn, err := c.pool.Ready(ctx, addr, peer)
+	if err != nil && errors.As(err, new(*auth.CertificateError)) && peer == auth.AnyNode && c.rejectsAllNodes() {
+		return nil, unauthenticated(rpc.FromError(err))
+	}
+	return conn, err
+}
+
+// unauthenticated returns the final error of a call whose try failed with e because of a certificate.
+func unauthenticated(e *rpc.Error) *rpc.Error {
+	final := *e
+	final.Reason, final.Message = rpc.ReasonUnauthenticated, e.Message+"; check --nodes and --credentials"
+	return &final
+}
+
+// rejectsAllNodes reports whether the latest handshake with every known node failed because of a certificate. A retry
 // cannot succeed then.
 func (c *Client) rejectsAllNodes() bool {
 	return !slices.ContainsFunc(c.router.known(), func(addr string) bool {

@@ -38,10 +38,11 @@ func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.Wat
 			return rpc.FromError(ctx.Err())
 		}
 		e := rpc.FromError(err)
+		w.retrier.noteRejection(e)
 		redirected := c.router.failed(addr, e)
 		// CANCELLED, which is retryable, means here that run cancelled an idle stream.
 		if !e.Retryable() || time.Since(w.lastEvent) > watchRetryTimeout {
-			return e
+			return w.retrier.preferRejection(e)
 		}
 		// Another node may be able to serve the stream.
 		c.router.skip(addr)
@@ -65,7 +66,7 @@ type watch struct {
 
 // run reads one stream until it fails.
 func (w *watch) run(ctx context.Context, addr string) error {
-	conn, err := w.client.pool.Ready(ctx, addr, auth.AnyNode)
+	conn, err := w.client.connect(ctx, addr, auth.AnyNode)
 	if err != nil {
 		return err
 	}

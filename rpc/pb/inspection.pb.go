@@ -59,6 +59,70 @@ func (*StatisticsRequest) Descriptor() ([]byte, []int) {
 	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{0}
 }
 
+// Trust says how far a process has come in a change of CAs.
+type Trust struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ROLE/NAME.
+	Identity string `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
+	// Hashes of the CA certificates that it has. Only Concordat's processes and Go clients name them.
+	Cas []string `protobuf:"bytes,2,rep,name=cas,proto3" json:"cas,omitempty"`
+	// The authority key identifier of its certificate, in hexadecimal.
+	Issuer        string `protobuf:"bytes,3,opt,name=issuer,proto3" json:"issuer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Trust) Reset() {
+	*x = Trust{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Trust) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Trust) ProtoMessage() {}
+
+func (x *Trust) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Trust.ProtoReflect.Descriptor instead.
+func (*Trust) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Trust) GetIdentity() string {
+	if x != nil {
+		return x.Identity
+	}
+	return ""
+}
+
+func (x *Trust) GetCas() []string {
+	if x != nil {
+		return x.Cas
+	}
+	return nil
+}
+
+func (x *Trust) GetIssuer() string {
+	if x != nil {
+		return x.Issuer
+	}
+	return ""
+}
+
 type StatisticsResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Status *StatusResponse        `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
@@ -75,6 +139,8 @@ type StatisticsResponse struct {
 	Aborts map[string]uint64 `protobuf:"bytes,7,rep,name=aborts,proto3" json:"aborts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The time from Submit to the decision, in ascending buckets. The last bucket also counts all longer times.
 	Latency []*LatencyBucket `protobuf:"bytes,8,rep,name=latency,proto3" json:"latency,omitempty"`
+	// For an operator: this node, and the processes that are connected to it.
+	Trusts []*Trust `protobuf:"bytes,12,rep,name=trusts,proto3" json:"trusts,omitempty"`
 	// Only the leader sets the remaining fields.
 	//
 	// The number of undecided transactions.
@@ -88,7 +154,7 @@ type StatisticsResponse struct {
 
 func (x *StatisticsResponse) Reset() {
 	*x = StatisticsResponse{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[1]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -100,7 +166,7 @@ func (x *StatisticsResponse) String() string {
 func (*StatisticsResponse) ProtoMessage() {}
 
 func (x *StatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[1]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -113,7 +179,7 @@ func (x *StatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsResponse.ProtoReflect.Descriptor instead.
 func (*StatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{1}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *StatisticsResponse) GetStatus() *StatusResponse {
@@ -172,6 +238,13 @@ func (x *StatisticsResponse) GetLatency() []*LatencyBucket {
 	return nil
 }
 
+func (x *StatisticsResponse) GetTrusts() []*Trust {
+	if x != nil {
+		return x.Trusts
+	}
+	return nil
+}
+
 func (x *StatisticsResponse) GetPreparing() uint32 {
 	if x != nil {
 		return x.Preparing
@@ -204,7 +277,7 @@ type LatencyBucket struct {
 
 func (x *LatencyBucket) Reset() {
 	*x = LatencyBucket{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[2]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -216,7 +289,7 @@ func (x *LatencyBucket) String() string {
 func (*LatencyBucket) ProtoMessage() {}
 
 func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[2]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -229,7 +302,7 @@ func (x *LatencyBucket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyBucket.ProtoReflect.Descriptor instead.
 func (*LatencyBucket) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{2}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *LatencyBucket) GetSeconds() float64 {
@@ -255,7 +328,7 @@ type DetailsRequest struct {
 
 func (x *DetailsRequest) Reset() {
 	*x = DetailsRequest{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[3]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -267,7 +340,7 @@ func (x *DetailsRequest) String() string {
 func (*DetailsRequest) ProtoMessage() {}
 
 func (x *DetailsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[3]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -280,7 +353,7 @@ func (x *DetailsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetailsRequest.ProtoReflect.Descriptor instead.
 func (*DetailsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{3}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DetailsRequest) GetId() string {
@@ -306,7 +379,7 @@ type DetailsResponse struct {
 
 func (x *DetailsResponse) Reset() {
 	*x = DetailsResponse{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -318,7 +391,7 @@ func (x *DetailsResponse) String() string {
 func (*DetailsResponse) ProtoMessage() {}
 
 func (x *DetailsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -331,7 +404,7 @@ func (x *DetailsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetailsResponse.ProtoReflect.Descriptor instead.
 func (*DetailsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{4}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DetailsResponse) GetDecisionIndex() uint64 {
@@ -367,7 +440,11 @@ var File_concordat_v1_inspection_proto protoreflect.FileDescriptor
 const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\n" +
 	"\x1dconcordat/v1/inspection.proto\x12\fconcordat.v1\x1a\x1econcordat/v1/coordinator.proto\"\x13\n" +
-	"\x11StatisticsRequest\"\xa8\x04\n" +
+	"\x11StatisticsRequest\"M\n" +
+	"\x05Trust\x12\x1a\n" +
+	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x10\n" +
+	"\x03cas\x18\x02 \x03(\tR\x03cas\x12\x16\n" +
+	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\xd5\x04\n" +
 	"\x12StatisticsResponse\x124\n" +
 	"\x06status\x18\x01 \x01(\v2\x1c.concordat.v1.StatusResponseR\x06status\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x1a\n" +
@@ -376,7 +453,8 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x0euptime_seconds\x18\x05 \x01(\x01R\ruptimeSeconds\x12\x18\n" +
 	"\acommits\x18\x06 \x01(\x04R\acommits\x12D\n" +
 	"\x06aborts\x18\a \x03(\v2,.concordat.v1.StatisticsResponse.AbortsEntryR\x06aborts\x125\n" +
-	"\alatency\x18\b \x03(\v2\x1b.concordat.v1.LatencyBucketR\alatency\x12\x1c\n" +
+	"\alatency\x18\b \x03(\v2\x1b.concordat.v1.LatencyBucketR\alatency\x12+\n" +
+	"\x06trusts\x18\f \x03(\v2\x13.concordat.v1.TrustR\x06trusts\x12\x1c\n" +
 	"\tpreparing\x18\t \x01(\rR\tpreparing\x12\x19\n" +
 	"\bin_doubt\x18\n" +
 	" \x01(\rR\ainDoubt\x125\n" +
@@ -414,29 +492,31 @@ func file_concordat_v1_inspection_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_inspection_proto_rawDescData
 }
 
-var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_concordat_v1_inspection_proto_goTypes = []any{
 	(*StatisticsRequest)(nil),  // 0: concordat.v1.StatisticsRequest
-	(*StatisticsResponse)(nil), // 1: concordat.v1.StatisticsResponse
-	(*LatencyBucket)(nil),      // 2: concordat.v1.LatencyBucket
-	(*DetailsRequest)(nil),     // 3: concordat.v1.DetailsRequest
-	(*DetailsResponse)(nil),    // 4: concordat.v1.DetailsResponse
-	nil,                        // 5: concordat.v1.StatisticsResponse.AbortsEntry
-	(*StatusResponse)(nil),     // 6: concordat.v1.StatusResponse
+	(*Trust)(nil),              // 1: concordat.v1.Trust
+	(*StatisticsResponse)(nil), // 2: concordat.v1.StatisticsResponse
+	(*LatencyBucket)(nil),      // 3: concordat.v1.LatencyBucket
+	(*DetailsRequest)(nil),     // 4: concordat.v1.DetailsRequest
+	(*DetailsResponse)(nil),    // 5: concordat.v1.DetailsResponse
+	nil,                        // 6: concordat.v1.StatisticsResponse.AbortsEntry
+	(*StatusResponse)(nil),     // 7: concordat.v1.StatusResponse
 }
 var file_concordat_v1_inspection_proto_depIdxs = []int32{
-	6, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
-	5, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
-	2, // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
-	0, // 3: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
-	3, // 4: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
-	1, // 5: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
-	4, // 6: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
-	5, // [5:7] is the sub-list for method output_type
-	3, // [3:5] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	7, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
+	6, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
+	3, // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
+	1, // 3: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
+	0, // 4: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
+	4, // 5: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
+	2, // 6: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
+	5, // 7: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
+	6, // [6:8] is the sub-list for method output_type
+	4, // [4:6] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_inspection_proto_init() }
@@ -445,14 +525,14 @@ func file_concordat_v1_inspection_proto_init() {
 		return
 	}
 	file_concordat_v1_coordinator_proto_init()
-	file_concordat_v1_inspection_proto_msgTypes[1].OneofWrappers = []any{}
+	file_concordat_v1_inspection_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_inspection_proto_rawDesc), len(file_concordat_v1_inspection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -245,7 +245,7 @@ func TestRevokedLeader(t *testing.T) {
 		t.Error("the restarted node accepts the revoked token")
 	}
 
-	e.must(e.Credentials.Renew(id))
+	e.must(e.Credentials.Renew(0, id))
 	e.Restart(old.Process)
 	e.commit(e.Client)
 }

@@ -156,8 +156,10 @@ func (m *matrix) check(method, where string, c caller, ask func() string) {
 		m.T.Fatalf("%s is served and has no row", method)
 	}
 	switch cell := cells[max(0, slices.Index(auth.Roles, c.id.Role))]; {
-	case c.id.Role == "" && (c.certificate != nil || !strings.HasPrefix(where, "https:")):
-		want = rejected
+	case c.id.Role == "" && !strings.HasPrefix(where, "https:"):
+		if want = unknown; c.certificate == nil {
+			want = rejected
+		}
 	case cell == "open":
 		want = passed
 	case c.id.Role == "":

@@ -1,7 +1,7 @@
 package e2e
 
 import (
-	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -9,10 +9,12 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/node/local"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
@@ -28,12 +30,64 @@ func TestSeveralMachines(t *testing.T) {
 	expectAll(t, output, `"cluster_id"`)
 }
 
+// TestOwnCA runs the commands of docs/own-ca.md.
+func TestOwnCA(t *testing.T) {
+	t.Parallel()
+	output := runShell(t, t.TempDir(), []string{
+		"127.0.0.1:7", cluster.Network(t) + "1:7",
+		"mkdir pki", "cd; PATH=" + cluster.Program("") + ":$PATH; mkdir pki",
+	}, "docs/own-ca.md")
+	expectAll(t, output, "of operator/bob is revoked; check")
+}
+
+// The owner of a revoked certificate learns that, also while another node is down.
+func TestRejectionIsExplained(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"seats"}})
+	ctx, node := cluster.Within(t, cluster.Patience), c.Nodes[0]
+	ann, err := c.Credentials.Issue(auth.Request{Identity: auth.Operator.Named("ann")})
+	must(t, err)
+	for _, id := range []string{"operator/ann", "participant/seats"} {
+		_, err = c.Client.Revoke(ctx, &pb.Revocation{Identity: id})
+		must(t, err)
+	}
+	const want = "of operator/ann is revoked"
+	for _, line := range []string{"tx list", "tx watch", "cluster status", "doctor"} {
+		expectFailure(t, 1, append(strings.Fields(line), "--nodes", node.RPC, "--credentials", ann.Path()), want)
+	}
+	withDead := []string{node.RPC, "127.0.0.1:1"}
+	expectFailure(t, 1, []string{"cluster", "status", "--nodes", strings.Join(withDead, ","), "--credentials", ann.Path()}, want)
+	client := newClient(t, withDead, rpc.WithCredentials(ann))
+	await(t, "a call lasts long enough for a handshake", func() bool {
+		_, err := client.Status(cluster.Within(t, time.Second), "")
+		return rpc.ReasonOf(err) == rpc.ReasonUnauthenticated && strings.Contains(err.Error(), want)
+	})
+	expectAll(t, fmt.Sprint(submitOverHTTP(ann, c.URL(node), "{}")), "401", want)
+	await(t, "the participant logs the reason", func() bool {
+		return strings.Contains(string(readFile(t, c.Participants["seats"].Log)), "of participant/seats is revoked")
+	})
+}
+
+// Before the second step of a rotation, doctor names the processes that lack the first.
+func TestDoctorNamesWhoIsBehind(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, local.Config{Nodes: 1, Participants: []string{"seats"}})
+	dir, n1, shop := auth.Directory(t.TempDir()), auth.Node.Named("n1"), auth.Client.Named("shop")
+	must(t, os.CopyFS(string(dir), os.DirFS(string(c.Credentials))))
+	_, err := dir.Issue(auth.Request{Identity: shop})
+	must(t, errors.Join(err, os.Remove(dir.File(shop)), dir.AddCA(nil)))
+	writeFile(t, c.Credentials.File(n1), readFile(t, dir.File(n1)))
+	must(t, c.Nodes[0].Signal(syscall.SIGHUP))
+	await(t, "doctor names seats and shop, but not n1", func() bool {
+		_, stdout, _ := command(t, "concordat", "doctor", "--nodes", c.Nodes[0].RPC, "--credentials", string(dir))
+		return strings.Contains(stdout, "participant/seats, CA: does not trust") && strings.Contains(stdout, "client/shop, CA: was not checked") &&
+			!strings.Contains(stdout, "node/n1, CA")
+	})
+}
+
 // submitOverHTTP submits once, over a new connection like curl, and does not retry.
 func submitOverHTTP(creds *auth.Credentials, url, body string) error {
-	config := creds.TLSConfig()
-	// By default, Go withholds a certificate whose CA the server does not list.
-	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &config.Certificates[0], nil }
-	c := http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}}
+	c := http.Client{Transport: &http.Transport{TLSClientConfig: creds.TLSConfig(), DisableKeepAlives: true}}
 	resp, err := c.Post(url+"/v1/transactions", "application/json", strings.NewReader(body))
 	if err != nil {
 		return err

@@ -1,5 +1,5 @@
 """A Concordat participant that stores integer counters in a SQLite file."""
-import argparse, concurrent.futures, contextlib, hashlib, json, logging, os, re, sqlite3, struct, threading, time
+import argparse, base64, concurrent.futures, contextlib, hashlib, json, logging, os, re, sqlite3, struct, threading, time
 import grpc, grpc_status.rpc_status
 from google.rpc import error_details_pb2, status_pb2
 from concordat.v1 import coordinator_pb2, coordinator_pb2_grpc, participant_pb2, participant_pb2_grpc, types_pb2
@@ -31,7 +31,7 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
 
     @contextlib.contextmanager
     def write(self, context=None):  # an atomic write that is durable before the response is sent
-        if context and not any(re.match(b"concordat://[^/]+/node/", name) for name in context.peer_identities()):
+        if context and not any(name.rpartition(b"/")[0] == self.domain + b"/node" for name in context.peer_identities()):
             context.abort(grpc.StatusCode.PERMISSION_DENIED, "only a node may call this method")
         try:
             with self.lock, self.db:
@@ -201,6 +201,7 @@ def main(kind=Participant):
     pem = args.credentials.read().encode()  # the certificate, the CAs and the key
     tls = grpc.ssl_channel_credentials(pem, pem, pem), [("grpc.ssl_target_name_override", "node.concordat.internal")]
     participant = kind(args.name, args.data, [grpc.secure_channel(node, *tls) for node in args.nodes.split(",")])
+    participant.domain = re.search(rb"(spiffe://[\w./-]+)/participant/", base64.b64decode(pem.split(b"-----")[2]))[1]
     server = grpc.server(concurrent.futures.ThreadPoolExecutor(16), options=[("grpc.so_reuseport", 0)])
     participant_pb2_grpc.add_ParticipantServicer_to_server(participant, server)
     server.add_secure_port(args.listen, grpc.ssl_server_credentials([(pem, pem)], pem, require_client_auth=True))
@@ -209,5 +210,4 @@ def main(kind=Participant):
         participant.inquire()
         participant.forget()
         time.sleep(0.5)
-
 if __name__ == "__main__": main()
