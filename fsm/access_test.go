@@ -76,6 +76,17 @@ func TestAuditResultIsSetOnce(t *testing.T) {
 	}
 }
 
+func TestParticipantEvictsOnlyItsOwnRecords(t *testing.T) {
+	f := newFixture(t)
+	f.accept(audit("participant/honest", "first", "OK"))
+	for i := range MaxParticipantAuditRecords + 1 {
+		f.accept(audit("participant/p", strconv.Itoa(i), "OK"))
+	}
+	if records, _ := f.m.Audit(4, 3); len(records) != 2 || records[0].ID != "1" || records[1].ID != "first" {
+		t.Errorf("%d of the first three records are left, the oldest is %+v", len(records), records[len(records)-1])
+	}
+}
+
 func TestAuditIsBounded(t *testing.T) {
 	f := newFixture(t)
 	for i := range uint64(MaxAuditRecords) {

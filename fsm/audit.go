@@ -8,8 +8,8 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Limits of the audit log. The records from participants have a limit of their own, so that a participant cannot
-// displace the records from nodes.
+// Limits of the audit log. The nodes share one limit. Each participant has its own, so that it can displace only
+// its own records.
 const (
 	MaxAuditRecords            = 10_000
 	MaxParticipantAuditRecords = 1_000
@@ -62,7 +62,7 @@ func (m *Machine) AddAudit(unixMS int64, c *fsmpb.Audit) {
 			}
 			return
 		}
-		if old.fromParticipant() == r.fromParticipant() {
+		if old.Recorder == r.Recorder || !old.fromParticipant() && !r.fromParticipant() {
 			oldest, count = i, count+1
 		}
 		r.Number = max(r.Number, old.Number+1)

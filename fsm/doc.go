@@ -9,6 +9,7 @@
 //	apply_txn.go   commands that change a transaction
 //	rejection.go   reasons to reject a command
 //	attempt.go     Attempt and the set of attempts that began
+//	claim.go       claims of lost history: new generations and quarantine
 //	establish.go   leaders, generations and node addresses
 //	since.go       positions that clients hold, and ids that a lost history may have committed
 //	registry.go    registered participants

@@ -9,18 +9,13 @@ type NodeAddress struct {
 	HTTPAddress string
 }
 
-// applyEstablish records a new leader and its addresses. The first Establish also sets the cluster id. A later
-// one may start a new generation (P14).
+// applyEstablish records a new leader and its addresses. The first Establish also sets the cluster id.
 func (m *Machine) applyEstablish(index, term uint64, c *fsmpb.Establish) Result {
 	if len(c.GetClusterId()) > MaxNodeIDBytes || !withinLimits(c.GetNode()) {
 		return malformed("establish: cluster id of at most 64 bytes, node id of 64, addresses of 256")
 	}
 	if m.clusterID == "" {
 		m.clusterID, m.generation = c.GetClusterId(), 1
-	}
-	if g := c.GetGeneration(); g > m.generation {
-		// Any id first submitted before this entry may have run in the lost part of the log (P10).
-		m.generation, m.forgottenFinish, m.idsLost = g, index, true
 	}
 	m.term, m.leaderID = term, c.GetNode().GetId()
 	m.announce(c.GetNode())

@@ -299,9 +299,7 @@ func TestNewGeneration(t *testing.T) {
 		t.Fatalf("the newest begun attempt is %s, want %s", got, old)
 	}
 	before := f.m.Index()
-	c := establish("n1")
-	c.GetEstablish().Generation = 2
-	f.accept(c)
+	f.accept(claim("a", 1, 1))
 	f.reject(beginWith("x", Attempt{2, f.term, 1}, since(before), "a"), KindExpired)
 	f.reject(begin("x", f.attempt(), "a"), KindWrongTerm)
 	f.accept(begin("x", Attempt{2, f.term, 1}, "a"))

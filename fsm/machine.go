@@ -126,6 +126,10 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		return m.applyRegister(k.RegisterParticipant), nil
 	case *fsmpb.Command_RemoveParticipant:
 		return m.applyRemove(k.RemoveParticipant), nil
+	case *fsmpb.Command_Claim:
+		return m.applyClaim(index, term, k.Claim), nil
+	case *fsmpb.Command_AcknowledgeClaim:
+		return m.applyAcknowledgeClaim(index, k.AcknowledgeClaim), nil
 	case *fsmpb.Command_AnnounceNode:
 		return m.applyAnnounce(k.AnnounceNode.GetNode()), nil
 	}

@@ -36,6 +36,11 @@ type Participant struct {
 	State              ParticipantState
 	// Stopped means that the last process has unregistered. Its endpoint stays listed until another one joins.
 	Stopped bool
+	// Claim describes the participant's claim of lost history that started a generation. Only an operator's
+	// acknowledgement clears it.
+	Claim string
+	// Quarantine is set by a second claim, until an operator lifts it or the participant is removed.
+	Quarantine *Quarantine
 }
 
 // Open reports whether p accepts new transactions.
@@ -72,8 +77,13 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 		Name: c.GetName(), Endpoints: slices.Clone(c.GetEndpoints()), Kind: c.GetKind(),
 		Incarnation: c.GetIncarnation(), State: ParticipantActive,
 	}
+	if old != nil {
+		p.Claim, p.Quarantine = old.Claim, old.Quarantine
+	}
 	switch {
-	case old == nil, old.State == ParticipantRemoved:
+	case old == nil, old.State == ParticipantRemoved && !c.GetByParticipant():
+	case old.State == ParticipantRemoved:
+		return rejection(KindParticipantClosed, old.Name+" was removed")
 	case old.Incarnation == "" || c.GetIncarnation() == "" || old.Incarnation == c.GetIncarnation() || c.GetAccept():
 		p.Name, p.Incarnation = old.Name, cmp.Or(p.Incarnation, old.Incarnation)
 		if c.GetJoin() && !old.Stopped {
@@ -121,7 +131,7 @@ func (m *Machine) applyRemove(c *fsmpb.RemoveParticipant) Result {
 		}
 		next.Endpoints = remaining
 	} else if m.unsettled[old.Name] == 0 {
-		next.State = ParticipantRemoved
+		next.State, next.Quarantine = ParticipantRemoved, nil
 	} else {
 		next.State = ParticipantDraining
 	}
@@ -140,7 +150,7 @@ func (m *Machine) countSettled(participant string) {
 	delete(m.unsettled, participant)
 	if p := m.participants[participant]; p != nil && p.State == ParticipantDraining {
 		next := *p
-		next.State = ParticipantRemoved
+		next.State, next.Quarantine = ParticipantRemoved, nil
 		m.participants[participant] = &next
 	}
 }

@@ -30,8 +30,10 @@ const (
 	KindExpired RejectionKind = "expired"
 	// KindParticipantUnknown: a branch names a participant that is not registered.
 	KindParticipantUnknown RejectionKind = "participant unknown"
-	// KindParticipantClosed: a branch names a participant that is draining or removed.
+	// KindParticipantClosed: a branch names a participant that is draining or removed, or a removed one registers itself.
 	KindParticipantClosed RejectionKind = "participant closed"
+	// KindQuarantined: the participant is quarantined, and the command does not lift that.
+	KindQuarantined RejectionKind = "participant quarantined"
 	// KindVotes: the votes are invalid, or a COMMIT lacks a yes vote from some branch.
 	KindVotes RejectionKind = "votes missing"
 	// KindUnacknowledged: a Finish lacks the settlement of some branch.

@@ -78,6 +78,11 @@ func codeParticipant(c *codec.Coder, p *Participant) {
 	codeTexts(c, &p.Kind, &p.Incarnation, &p.PendingIncarnation)
 	codec.Number(c, &p.State)
 	c.Bool(&p.Stopped)
+	codec.Text(c, &p.Claim)
+	codec.Optional(c, &p.Quarantine, func(c *codec.Coder, q *Quarantine) {
+		codec.Text(c, &q.Claim)
+		CodeAttempt(c, &q.Since)
+	})
 }
 
 func codeAttempts(c *codec.Coder, t *termAttempts) {

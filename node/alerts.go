@@ -13,7 +13,6 @@ import (
 // The names of the alerts of a node.
 const (
 	alertDisk        = "disk_reserve" // free disk space is below the reserve
-	alertHistory     = "history_lost" // the log was older than what a participant has recorded
 	alertCertificate = "certificate"  // it expires soon, or its file cannot be reloaded
 	alertStranger    = "stranger"     // this node has refused another, or was refused
 	alertJoin        = "join"         // a learner does not catch up, or a replaced member is not removed
@@ -54,10 +53,6 @@ func (n *Node) monitor(ctx context.Context) {
 		if low {
 			add(alertDisk, fmt.Sprintf("the disk of %s has %.1f %% left, the reserve is %.1f %%: no new transactions",
 				n.cfg.Cluster.DataDir, disk.FreePercent(), n.cfg.DiskReserve*100), "free disk space")
-		}
-		if lost := n.coordinator.LostHistory(); lost != "" {
-			add(alertHistory, lost, "compare the participants' data for transactions since the copies were made; "+
-				"the alert lost_decision names the transactions that are still open; restart this node to end this alert")
 		}
 		if err := n.cfg.Credentials.Problem(); err != nil {
 			add(alertCertificate, err.Error(), auth.Remedy)

@@ -30,7 +30,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	c.n.coordinator.Gauges(gauge)
 	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(c.n.replica.Status().SnapshotInstalls))
 
-	alerts := map[string]int{alertDisk: 0, alertHistory: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0}
+	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0}
 	for _, name := range coordinator.AlertNames {
 		alerts[name] = 0
 	}

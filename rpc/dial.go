@@ -5,6 +5,7 @@ import (
 	"net"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -44,8 +45,9 @@ const (
 // Conn is a connection to one process. Generated gRPC clients can use it.
 type Conn struct {
 	*grpc.ClientConn
-	mux       *mux.Client
-	transport credentials.TransportCredentials
+	mux         *mux.Client
+	transport   credentials.TransportCredentials
+	participant string // the name of the peer, if it is a participant; see sanitize
 }
 
 // Rejected returns the error of the latest attempt to connect if either side rejected a certificate, and otherwise nil.
@@ -56,7 +58,10 @@ type DialFunc func(addr string, peer auth.Identity) (*Conn, error)
 
 // InvokeAsync starts a unary call and returns immediately. See [mux.Client.InvokeAsync] for the contract.
 func (c *Conn) InvokeAsync(method string, req, reply proto.Message, timeout time.Duration, done func(error)) (cancel func()) {
-	return c.mux.InvokeAsync(c.ClientConn, method, req, reply, timeout, done)
+	if c.participant == "" {
+		return c.mux.InvokeAsync(c.ClientConn, method, req, reply, timeout, done)
+	}
+	return c.mux.InvokeAsync(c.ClientConn, method, req, reply, timeout, func(err error) { done(sanitize(c.participant, reply, err)) })
 }
 
 // DialOption changes how Dial connects.
@@ -94,6 +99,7 @@ func FindCredentials(opts []DialOption) (*auth.Credentials, error) {
 }
 
 // WithPeer sets the identity that the server must have. An empty role or name matches any. The default is any node.
+// If peer names a participant, the texts in its responses and errors are escaped and truncated.
 func WithPeer(peer auth.Identity) DialOption {
 	return func(d *dialConfig) { d.peer = peer }
 }
@@ -158,23 +164,29 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	if cfg.interceptor != nil {
 		grpcOpts = append(grpcOpts, grpc.WithUnaryInterceptor(cfg.interceptor))
 	}
+	var participant string
+	if cfg.peer.Role == auth.Participant {
+		participant, grpcOpts = cfg.peer.Name, append(grpcOpts, grpc.WithMaxHeaderListSize(maxHeaderBytes))
+	}
 	// passthrough: an address is one process, and a scheme such as unix: has no meaning here.
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpcOpts...)
 	if err != nil {
 		return nil, Errorf(ReasonInvalidArgument, "cannot dial %q: %w", addr, err)
 	}
-	return &Conn{ClientConn: conn, mux: m, transport: transport}, nil
+	return &Conn{ClientConn: conn, mux: m, transport: transport, participant: participant}, nil
 }
 
 func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
 	return (&net.Dialer{}).DialContext(ctx, "tcp", addr)
 }
 
-// CheckAddress checks that addr is host:port with a host and a port of 1 to 65535.
+// CheckAddress checks that addr is host:port with a host of visible ASCII characters and a port of 1 to 65535.
 func CheckAddress(field, addr string) error {
 	host, port, _ := net.SplitHostPort(addr) // both are empty on error
-	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" {
-		return FieldErrorf(field, "host:port with a port of 1 to 65535", "%q", addr)
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" || strings.ContainsFunc(host, notInHost) {
+		return FieldErrorf(field, "host:port with a port of 1 to 65535", "%.300q", addr)
 	}
 	return nil
 }
+
+func notInHost(r rune) bool { return r <= ' ' || r > '~' }

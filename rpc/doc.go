@@ -7,5 +7,6 @@
 //	serve.go   NewServer: the settings of every gRPC server
 //	errors.go  Error and its conversion to and from a gRPC status
 //	reason.go  the error reasons: gRPC code, whether the call had no effect, whether to retry
+//	untrusted.go  bounds and escapes what a participant answers
 //	wire.go    constants and conversions that clients and servers share
 package rpc

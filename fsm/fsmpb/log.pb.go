@@ -109,6 +109,8 @@ type Command struct {
 	//	*Command_Restart
 	//	*Command_SetPolicy
 	//	*Command_Audit
+	//	*Command_Claim
+	//	*Command_AcknowledgeClaim
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -277,6 +279,24 @@ func (x *Command) GetAudit() *Audit {
 	return nil
 }
 
+func (x *Command) GetClaim() *Claim {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Claim); ok {
+			return x.Claim
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetAcknowledgeClaim() *AcknowledgeClaim {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_AcknowledgeClaim); ok {
+			return x.AcknowledgeClaim
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -337,6 +357,14 @@ type Command_Audit struct {
 	Audit *Audit `protobuf:"bytes,14,opt,name=audit,proto3,oneof"`
 }
 
+type Command_Claim struct {
+	Claim *Claim `protobuf:"bytes,20,opt,name=claim,proto3,oneof"`
+}
+
+type Command_AcknowledgeClaim struct {
+	AcknowledgeClaim *AcknowledgeClaim `protobuf:"bytes,21,opt,name=acknowledge_claim,json=acknowledgeClaim,proto3,oneof"`
+}
+
 func (*Command_Establish) isCommand_Kind() {}
 
 func (*Command_Begin) isCommand_Kind() {}
@@ -364,6 +392,10 @@ func (*Command_Restart) isCommand_Kind() {}
 func (*Command_SetPolicy) isCommand_Kind() {}
 
 func (*Command_Audit) isCommand_Kind() {}
+
+func (*Command_Claim) isCommand_Kind() {}
+
+func (*Command_AcknowledgeClaim) isCommand_Kind() {}
 
 type Attempt struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -486,14 +518,11 @@ func (x *Reason) GetMessage() string {
 }
 
 // Establish is the first command of every leadership. It serves as the barrier and announces the leader's
-// addresses; the cluster's first Establish also sets the cluster id. A leader that finds its history incomplete
-// proposes another Establish to start a new generation.
+// addresses; the cluster's first Establish also sets the cluster id.
 type Establish struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Node      *NodeAddress           `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
-	// The new generation (P14); ignored unless it is higher than the current one.
-	Generation uint32 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The trust domain of the leader's certificate; empty with --insecure.
 	TrustDomain   string `protobuf:"bytes,4,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -542,13 +571,6 @@ func (x *Establish) GetNode() *NodeAddress {
 		return x.Node
 	}
 	return nil
-}
-
-func (x *Establish) GetGeneration() uint32 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
 }
 
 func (x *Establish) GetTrustDomain() string {
@@ -1586,7 +1608,9 @@ type RegisterParticipant struct {
 	// accept: an operator accepts an incarnation that differs from the registered one.
 	Accept bool `protobuf:"varint,5,opt,name=accept,proto3" json:"accept,omitempty"`
 	// join adds the endpoints to the registered ones instead of replacing them.
-	Join          bool `protobuf:"varint,6,opt,name=join,proto3" json:"join,omitempty"`
+	Join bool `protobuf:"varint,6,opt,name=join,proto3" json:"join,omitempty"`
+	// by_participant: the participant registers itself, which cannot undo its removal.
+	ByParticipant bool `protobuf:"varint,7,opt,name=by_participant,json=byParticipant,proto3" json:"by_participant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1663,6 +1687,13 @@ func (x *RegisterParticipant) GetJoin() bool {
 	return false
 }
 
+func (x *RegisterParticipant) GetByParticipant() bool {
+	if x != nil {
+		return x.ByParticipant
+	}
+	return false
+}
+
 type RemoveParticipant struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1717,6 +1748,133 @@ func (x *RemoveParticipant) GetEndpoints() []string {
 	return nil
 }
 
+// Claim records that a participant has seen history that the log lacks (P14). Its first claim starts a generation.
+// A second one, before AcknowledgeClaim, quarantines it.
+type Claim struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// What the participant reported, for alerts.
+	Description string `protobuf:"bytes,2,opt,name=description,proto3" json:"description,omitempty"`
+	// The generation of the leader that found it. In a later generation the command has no effect.
+	Generation uint32 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The generation that the participant reported. The new one is above both.
+	SeenGeneration uint32 `protobuf:"varint,4,opt,name=seen_generation,json=seenGeneration,proto3" json:"seen_generation,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Claim) Reset() {
+	*x = Claim{}
+	mi := &file_log_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Claim) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Claim) ProtoMessage() {}
+
+func (x *Claim) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Claim.ProtoReflect.Descriptor instead.
+func (*Claim) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *Claim) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *Claim) GetDescription() string {
+	if x != nil {
+		return x.Description
+	}
+	return ""
+}
+
+func (x *Claim) GetGeneration() uint32 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *Claim) GetSeenGeneration() uint32 {
+	if x != nil {
+		return x.SeenGeneration
+	}
+	return 0
+}
+
+// AcknowledgeClaim records that an operator has dealt with a participant's claims.
+type AcknowledgeClaim struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// Required for a quarantined participant. It starts the generation that the second claim did not start.
+	LiftQuarantine bool `protobuf:"varint,2,opt,name=lift_quarantine,json=liftQuarantine,proto3" json:"lift_quarantine,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *AcknowledgeClaim) Reset() {
+	*x = AcknowledgeClaim{}
+	mi := &file_log_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeClaim) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeClaim) ProtoMessage() {}
+
+func (x *AcknowledgeClaim) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeClaim.ProtoReflect.Descriptor instead.
+func (*AcknowledgeClaim) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *AcknowledgeClaim) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *AcknowledgeClaim) GetLiftQuarantine() bool {
+	if x != nil {
+		return x.LiftQuarantine
+	}
+	return false
+}
+
 var File_log_proto protoreflect.FileDescriptor
 
 const file_log_proto_rawDesc = "" +
@@ -1725,7 +1883,7 @@ const file_log_proto_rawDesc = "" +
 	"\x05Batch\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x125\n" +
 	"\bcommands\x18\x02 \x03(\v2\x19.concordat.log.v1.CommandR\bcommands\x12\x17\n" +
-	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xec\x06\n" +
+	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xf0\a\n" +
 	"\aCommand\x12;\n" +
 	"\testablish\x18\x01 \x01(\v2\x1b.concordat.log.v1.EstablishH\x00R\testablish\x12/\n" +
 	"\x05begin\x18\x02 \x01(\v2\x17.concordat.log.v1.BeginH\x00R\x05begin\x122\n" +
@@ -1742,7 +1900,9 @@ const file_log_proto_rawDesc = "" +
 	"\arestart\x18\f \x01(\v2\x19.concordat.log.v1.RestartH\x00R\arestart\x12<\n" +
 	"\n" +
 	"set_policy\x18\r \x01(\v2\x1b.concordat.log.v1.SetPolicyH\x00R\tsetPolicy\x12/\n" +
-	"\x05audit\x18\x0e \x01(\v2\x17.concordat.log.v1.AuditH\x00R\x05auditB\x06\n" +
+	"\x05audit\x18\x0e \x01(\v2\x17.concordat.log.v1.AuditH\x00R\x05audit\x12/\n" +
+	"\x05claim\x18\x14 \x01(\v2\x17.concordat.log.v1.ClaimH\x00R\x05claim\x12Q\n" +
+	"\x11acknowledge_claim\x18\x15 \x01(\v2\".concordat.log.v1.AcknowledgeClaimH\x00R\x10acknowledgeClaimB\x06\n" +
 	"\x04kind\"Y\n" +
 	"\aAttempt\x12\x1e\n" +
 	"\n" +
@@ -1753,14 +1913,11 @@ const file_log_proto_rawDesc = "" +
 	"\x06Reason\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12 \n" +
 	"\vparticipant\x18\x02 \x01(\tR\vparticipant\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"\xa0\x01\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\x80\x01\n" +
 	"\tEstablish\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x121\n" +
-	"\x04node\x18\x02 \x01(\v2\x1d.concordat.log.v1.NodeAddressR\x04node\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x03 \x01(\rR\n" +
-	"generation\x12!\n" +
+	"\x04node\x18\x02 \x01(\v2\x1d.concordat.log.v1.NodeAddressR\x04node\x12!\n" +
 	"\ftrust_domain\x18\x04 \x01(\tR\vtrustDomain\"a\n" +
 	"\vNodeAddress\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1f\n" +
@@ -1839,17 +1996,28 @@ const file_log_proto_rawDesc = "" +
 	"\x06method\x18\x05 \x01(\tR\x06method\x12\x18\n" +
 	"\arequest\x18\x06 \x01(\tR\arequest\x12\x16\n" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x16\n" +
-	"\x06result\x18\b \x01(\tR\x06result\"\xa9\x01\n" +
+	"\x06result\x18\b \x01(\tR\x06result\"\xd0\x01\n" +
 	"\x13RegisterParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
 	"\x04kind\x18\x03 \x01(\tR\x04kind\x12 \n" +
 	"\vincarnation\x18\x04 \x01(\tR\vincarnation\x12\x16\n" +
 	"\x06accept\x18\x05 \x01(\bR\x06accept\x12\x12\n" +
-	"\x04join\x18\x06 \x01(\bR\x04join\"E\n" +
+	"\x04join\x18\x06 \x01(\bR\x04join\x12%\n" +
+	"\x0eby_participant\x18\a \x01(\bR\rbyParticipant\"E\n" +
 	"\x11RemoveParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
-	"\tendpoints\x18\x02 \x03(\tR\tendpointsB-Z+github.com/concordat-tx/concordat/fsm/fsmpbb\x06proto3"
+	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x94\x01\n" +
+	"\x05Claim\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12 \n" +
+	"\vdescription\x18\x02 \x01(\tR\vdescription\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\rR\n" +
+	"generation\x12'\n" +
+	"\x0fseen_generation\x18\x04 \x01(\rR\x0eseenGeneration\"]\n" +
+	"\x10AcknowledgeClaim\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12'\n" +
+	"\x0flift_quarantine\x18\x02 \x01(\bR\x0eliftQuarantineB-Z+github.com/concordat-tx/concordat/fsm/fsmpbb\x06proto3"
 
 var (
 	file_log_proto_rawDescOnce sync.Once
@@ -1863,7 +2031,7 @@ func file_log_proto_rawDescGZIP() []byte {
 	return file_log_proto_rawDescData
 }
 
-var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_log_proto_goTypes = []any{
 	(*Batch)(nil),               // 0: concordat.log.v1.Batch
 	(*Command)(nil),             // 1: concordat.log.v1.Command
@@ -1887,6 +2055,8 @@ var file_log_proto_goTypes = []any{
 	(*Audit)(nil),               // 19: concordat.log.v1.Audit
 	(*RegisterParticipant)(nil), // 20: concordat.log.v1.RegisterParticipant
 	(*RemoveParticipant)(nil),   // 21: concordat.log.v1.RemoveParticipant
+	(*Claim)(nil),               // 22: concordat.log.v1.Claim
+	(*AcknowledgeClaim)(nil),    // 23: concordat.log.v1.AcknowledgeClaim
 }
 var file_log_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Batch.commands:type_name -> concordat.log.v1.Command
@@ -1904,24 +2074,26 @@ var file_log_proto_depIdxs = []int32{
 	9,  // 12: concordat.log.v1.Command.restart:type_name -> concordat.log.v1.Restart
 	18, // 13: concordat.log.v1.Command.set_policy:type_name -> concordat.log.v1.SetPolicy
 	19, // 14: concordat.log.v1.Command.audit:type_name -> concordat.log.v1.Audit
-	5,  // 15: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
-	5,  // 16: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
-	2,  // 17: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
-	10, // 18: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
-	2,  // 19: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
-	2,  // 20: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
-	2,  // 21: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
-	3,  // 22: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
-	12, // 23: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
-	3,  // 24: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
-	2,  // 25: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
-	15, // 26: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
-	2,  // 27: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
-	28, // [28:28] is the sub-list for method output_type
-	28, // [28:28] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	22, // 15: concordat.log.v1.Command.claim:type_name -> concordat.log.v1.Claim
+	23, // 16: concordat.log.v1.Command.acknowledge_claim:type_name -> concordat.log.v1.AcknowledgeClaim
+	5,  // 17: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
+	5,  // 18: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
+	2,  // 19: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
+	10, // 20: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
+	2,  // 21: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
+	2,  // 22: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
+	2,  // 23: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
+	3,  // 24: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
+	12, // 25: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
+	3,  // 26: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
+	2,  // 27: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
+	15, // 28: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
+	2,  // 29: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_log_proto_init() }
@@ -1944,6 +2116,8 @@ func file_log_proto_init() {
 		(*Command_Restart)(nil),
 		(*Command_SetPolicy)(nil),
 		(*Command_Audit)(nil),
+		(*Command_Claim)(nil),
+		(*Command_AcknowledgeClaim)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1951,7 +2125,7 @@ func file_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_log_proto_rawDesc), len(file_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -16,7 +16,7 @@ const maxInquiry = 1000
 
 // Outcomes answers participants in doubt (P7). Decisions are final, so any replica may report them, even without
 // a quorum. WAIT, FORGOTTEN, and ABORT for an attempt that never began require a leader that has verified its
-// leadership for this call. Outcomes writes nothing to the log.
+// leadership for this call. Outcomes writes nothing to any log: the participant raises the alerts.
 func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error) {
 	if k := len(req.GetBranches()); k > maxInquiry {
 		return nil, rpc.FieldErrorf("branches", "at most 1000", "%d", k)
@@ -48,11 +48,6 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	}
 	for _, o := range out.GetOutcomes() {
 		s.inquiries.WithLabelValues(o.GetAnswer().String()).Inc()
-		if a := o.GetAnswer(); a == pb.BranchOutcome_FORGOTTEN && !req.GetFinished() || a == pb.BranchOutcome_MISMATCH {
-			s.Log.Error("a participant holds a branch that cannot be settled by the log; inspect its data",
-				"txn", o.GetBranch().GetId(), "participant", req.GetParticipant(), "attempt",
-				rpc.AttemptFrom(o.GetBranch().GetAttempt()).String(), "answer", a.String())
-		}
 	}
 	return out, nil
 }

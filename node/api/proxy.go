@@ -79,6 +79,9 @@ func (s *Server) proxy(ctx context.Context, participant, method string, req, r p
 	if p == nil {
 		return rpc.Errorf(rpc.ReasonParticipantUnknown, "the registry has no participant %q; register it first", participant)
 	}
+	if p.Quarantine != nil {
+		return rpc.QuarantinedError(participant)
+	}
 	if p.Detached() {
 		return rpc.DetachedError(participant)
 	}

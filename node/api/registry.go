@@ -37,29 +37,45 @@ func (s *Server) AddParticipant(ctx context.Context, req *pb.AddParticipantReque
 	if err := fsm.CheckParticipant("name", req.GetName()); err != nil {
 		return nil, err
 	}
-	if k := len(req.GetEndpoints()); k == 0 || k > fsm.MaxEndpoints {
-		return nil, rpc.FieldErrorf("endpoints", fmt.Sprintf("1 to %d", fsm.MaxEndpoints), "%d", k)
-	}
-	for i, e := range req.GetEndpoints() {
-		field := fmt.Sprintf("endpoints[%d]", i)
-		if err := cmp.Or(rpc.CheckAddress(field, e), checkBytes(field, len(e), fsm.MaxEndpointBytes)); err != nil {
-			return nil, err
-		}
-		if slices.Contains(req.GetEndpoints()[:i], e) {
-			return nil, rpc.FieldErrorf(field, "each endpoint once", "%q again", e)
-		}
+	if err := checkEndpoints(req.GetEndpoints(), 1); err != nil {
+		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_AddParticipant_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AddParticipant(ctx, req) })
 }
 
+func checkEndpoints(endpoints []string, least int) error {
+	if k := len(endpoints); k < least || k > fsm.MaxEndpoints {
+		return rpc.FieldErrorf("endpoints", fmt.Sprintf("%d to %d", least, fsm.MaxEndpoints), "%d", k)
+	}
+	for i, e := range endpoints {
+		field := fmt.Sprintf("endpoints[%d]", i)
+		if err := cmp.Or(rpc.CheckAddress(field, e), checkBytes(field, len(e), fsm.MaxEndpointBytes)); err != nil {
+			return err
+		}
+		if slices.Contains(endpoints[:i], e) {
+			return rpc.FieldErrorf(field, "each endpoint once", "%q again", e)
+		}
+	}
+	return nil
+}
+
 // RemoveParticipant removes a participant, or some of its endpoints.
 func (s *Server) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipantRequest) (*pb.ParticipantInfo, error) {
-	if err := fsm.CheckParticipant("name", req.GetName()); err != nil {
+	if err := cmp.Or(fsm.CheckParticipant("name", req.GetName()), checkEndpoints(req.GetEndpoints(), 0)); err != nil {
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_RemoveParticipant_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.RemoveParticipant(ctx, req) })
+}
+
+// AcknowledgeClaim clears a participant's claims of lost history.
+func (s *Server) AcknowledgeClaim(ctx context.Context, req *pb.AcknowledgeClaimRequest) (*pb.ParticipantInfo, error) {
+	if err := fsm.CheckParticipant("name", req.GetName()); err != nil {
+		return nil, err
+	}
+	return atLeader(ctx, s, pb.Cluster_AcknowledgeClaim_FullMethodName, req,
+		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AcknowledgeClaim(ctx, req) })
 }
 
 // Announce logs the addresses of another node, so that clients can discover them.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -13,19 +14,14 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/coordinator"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
-	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-const (
-	// gatherTimeout is how long nodes and participants have to answer with their alerts.
-	gatherTimeout = time.Second
-	// Limits on the alerts of one participant: their number, and the bytes of each text.
-	maxParticipantAlerts = 32
-	maxAlertText         = 1024
-)
+// gatherTimeout is how long nodes and participants have to answer with their alerts.
+const gatherTimeout = time.Second
 
 // Status returns this node's own view of the cluster.
 func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
@@ -131,15 +127,21 @@ func (s *Server) ListAlerts(ctx context.Context, req *pb.ListAlertsRequest) (*pb
 func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
-	var mu sync.Mutex                // guards alerts and answered
+	var mu sync.Mutex                // guards the maps
 	alerts := map[string]*pb.Alert{} // by source, name and participant
 	answered := map[string]bool{}    // by source
+	count := map[string]int{}        // of the alerts of a participant's endpoints together, by source
 	add := func(source string, list []*pb.Alert, err error) {
 		mu.Lock()
 		defer mu.Unlock()
 		answered[source] = answered[source] || err == nil
 		for _, a := range visibleAlerts(ctx, list) {
 			key := a.GetSource() + " " + a.GetName() + " " + a.GetParticipant()
+			if alerts[key] == nil && strings.HasPrefix(source, "participant/") {
+				if count[source]++; count[source] > rpc.MaxParticipantAlerts {
+					continue
+				}
+			}
 			// Several endpoints of a participant may report the same alert. Keep the highest count.
 			if alerts[key].GetCount() <= a.GetCount() {
 				alerts[key] = a
@@ -159,7 +161,7 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 	var participants []*fsm.Participant
 	s.Replica.View(func(m *fsm.Machine) { participants = m.Participants() })
 	for _, p := range participants {
-		if p.State == fsm.ParticipantRemoved || !access.CallerOf(ctx).SeesParticipant(p.Name) {
+		if p.State == fsm.ParticipantRemoved || p.Quarantine != nil || !access.CallerOf(ctx).SeesParticipant(p.Name) {
 			continue
 		}
 		for _, endpoint := range p.Endpoints {
@@ -169,7 +171,7 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 				if err == nil {
 					d, err = pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
 				}
-				add("participant/"+p.Name, sanitizeAlerts(d.GetAlerts(), p.Name), err)
+				add("participant/"+p.Name, d.GetAlerts(), err)
 			})
 		}
 	}
@@ -193,20 +195,4 @@ func (s *Server) alertsOfNode(ctx context.Context, id string) ([]*pb.Alert, erro
 	}
 	resp, err := pb.NewClusterClient(conn).ListAlerts(s.toPeer(ctx), &pb.ListAlertsRequest{Local: true})
 	return resp.GetAlerts(), err
-}
-
-// sanitizeAlerts truncates a participant's alerts, which are untrusted input, and sets their source.
-func sanitizeAlerts(alerts []*pb.Alert, name string) []*pb.Alert {
-	alerts = alerts[:min(len(alerts), maxParticipantAlerts)]
-	for _, a := range alerts {
-		a.Source, a.Participant = "participant/"+name, name
-		for _, text := range []*string{&a.Name, &a.Summary, &a.Action} {
-			*text = fsm.Truncate(*text, maxAlertText)
-		}
-		a.Transactions = a.Transactions[:min(len(a.GetTransactions()), alerting.MaxTransactions)]
-		for i, id := range a.GetTransactions() {
-			a.Transactions[i] = fsm.Truncate(id, fsm.MaxIDBytes)
-		}
-	}
-	return alerts
 }

@@ -260,6 +260,9 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	about := "participant/" + p.GetName()
 	ctx, cancel := context.WithTimeout(ctx, explain.ParticipantTimeout)
 	defer cancel()
+	if p.GetState() == stateQuarantined {
+		return []finding{{about, levelBroken, "quarantine", "claimed twice that the cluster has lost history, and is not used", "see 'concordat participants acknowledge --help'"}}
+	}
 	if p.GetPendingIncarnation() != "" {
 		list = append(list, finding{about, levelBroken, "incarnation", "restarted with different data (" + p.GetPendingIncarnation() + ") and is excluded from transactions",
 			"check that its data is complete, then run: concordat participants add " + p.GetName() + " --accept-incarnation"})

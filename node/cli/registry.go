@@ -21,8 +21,9 @@ import (
 
 // Participant states in the registry.
 const (
-	stateDraining = "draining"
-	stateRemoved  = "removed"
+	stateQuarantined = "quarantined"
+	stateDraining    = "draining"
+	stateRemoved     = "removed"
 )
 
 func newParticipantsCommand(a *app) *cobra.Command {
@@ -31,7 +32,7 @@ func newParticipantsCommand(a *app) *cobra.Command {
 		Short: "Show and change the registry of participants",
 		Example: `  concordat participants list
   concordat participants add seats --endpoint 127.0.0.1:7301`,
-	}, newParticipantsListCommand(a), newParticipantsAddCommand(a), newParticipantsRemoveCommand(a),
+	}, newParticipantsListCommand(a), newParticipantsAddCommand(a), newParticipantsRemoveCommand(a), newParticipantsAcknowledgeCommand(a),
 		newParticipantsCensusCommand(a), newParticipantsAcceptInstanceCommand(a), newParticipantsConformCommand(a))
 }
 
@@ -135,6 +136,29 @@ func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.Pa
 	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
 }
 
+func newParticipantsAcknowledgeCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "acknowledge NAME",
+		Short: "Acknowledge a participant's claim of lost history, or lift its quarantine",
+		Long: `A participant that has recorded more than the nodes' logs have claims that the cluster
+has lost history. Its first claim starts a new generation and raises the alert
+history_lost. Once you know the cause, end that alert with this command.
+
+A second claim before that quarantines the participant. If the nodes really were restored
+from older data again, use --lift-quarantine. It starts a new generation, so you must
+decide the transactions that are undecided at that moment. If they were not, the
+participant is faulty or compromised: revoke and remove it instead.`,
+		Example: `  concordat participants acknowledge seats --reason 'nodes restored from snapshots'
+  concordat participants acknowledge seats --lift-quarantine --reason 'restored again'`,
+		Args: cobra.ExactArgs(1),
+	})
+	lift := cmd.Flags().Bool("lift-quarantine", false, "believe the second claim: start a new generation and use the participant again")
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		p, err := c.AcknowledgeClaim(ctx, &pb.AcknowledgeClaimRequest{Name: args[0], LiftQuarantine: *lift})
+		return show(p, line("Acknowledged. Participant %s is %s.", p.GetName(), p.GetState())), err
+	})
+}
+
 func newParticipantsAcceptInstanceCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "accept-instance NAME",
@@ -176,10 +200,12 @@ func newParticipantsRemoveCommand(a *app) *cobra.Command {
 		Long: `Stop sending new transactions to a participant, and remove it once its last branch is
 settled. Until then its state is draining, and the command lists its unfinished
 transactions. If --wait expires first, the exit status is 4 and the drain continues.
+A removed participant cannot register itself again; 'concordat participants add' can.
 
---give-up stops waiting for the participant to acknowledge decisions. Its data may then
-disagree with that of other participants, and an operator must acknowledge each affected
-transaction. Confirm by typing the participant's name, or with --yes.
+--give-up aborts the participant's undecided transactions, and stops waiting for it to
+acknowledge decisions. Its data may then disagree with that of other participants, and
+an operator must acknowledge each affected transaction.
+Confirm by typing the participant's name, or with --yes.
 
 --endpoint removes only an address that is no longer used. The participant stays
 registered, and its last endpoint cannot be removed.`,

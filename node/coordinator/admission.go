@@ -68,6 +68,8 @@ func checkOpen(p *fsm.Participant, name, field string) error {
 	switch {
 	case p == nil:
 		e = rpc.Errorf(rpc.ReasonParticipantUnknown, "%s: participant %q is not registered; add it with 'concordat participants add'", field, name)
+	case p.Open() && p.Quarantine != nil:
+		e = rpc.QuarantinedError(name)
 	case p.Open() && p.Detached():
 		e = rpc.DetachedError(name)
 	case p.Open():

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -26,10 +27,12 @@ const (
 	alertOperator    = "needs_operator" // heuristic or given-up branches are not acknowledged
 	alertEndpoint    = "stale_endpoint" // another process has answered at an endpoint for longer than AlertAfter
 	alertLost        = "lost_decision"  // the decision of a transaction may have been lost with the history (ADR 0028)
+	alertHistory     = "history_lost"   // a participant has recorded more than the log has, and no operator has acknowledged it
+	alertQuarantined = "quarantined"    // a participant has claimed that a second time (ADR 0050)
 )
 
 // AlertNames are the names of a leader's alerts.
-var AlertNames = []string{alertUndelivered, alertPreparing, alertOperator, alertEndpoint, alertLost}
+var AlertNames = []string{alertUndelivered, alertPreparing, alertOperator, alertEndpoint, alertLost, alertHistory, alertQuarantined}
 
 // alertKey identifies an alert of one source.
 type alertKey struct{ name, participant string }
@@ -132,25 +135,38 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	for key, c := range found {
 		alerts = append(alerts, c.alert(key, l.Config.AlertAfter.String()))
 	}
-	for _, p := range l.registered() {
-		alerts = append(alerts, l.client(p.Name).alerts()...)
+	var participants []*fsm.Participant
+	l.Replica.View(func(m *fsm.Machine) { participants = m.Participants() })
+	for _, p := range participants {
+		alerts = append(alerts, claimAlerts(p)...)
+		if callable(p) { // its history_lost replaces that of a claim
+			alerts = append(alerts, l.client(p.Name).alerts()...)
+		}
 	}
 	return alerts
 }
 
-// alerts returns the alerts that follow from the participant's probes.
+func criticalAlert(name, participant, summary, action string) *pb.Alert {
+	return &pb.Alert{Name: name, Severity: pb.Alert_CRITICAL, Source: "cluster", Participant: participant, Summary: summary, Action: action}
+}
+
+// alerts returns the alerts that follow from the participant's probes. Their source is the cluster, so they contain
+// the participant's words only as a quotation.
 func (p *participantClient) alerts() (alerts []*pb.Alert) {
-	if a := p.lostBranches.Load(); a != nil {
-		alerts = append(alerts, &pb.Alert{
-			Name: alertLost, Severity: pb.Alert_CRITICAL, Source: "cluster", Participant: p.name,
-			Summary: a.GetSummary(), Action: a.GetAction(), Count: a.GetCount(), Transactions: a.GetTransactions(),
-		})
+	if reported := p.lostBranches.Load(); reported != nil {
+		a := criticalAlert(alertLost, p.name, "participant "+p.name+" reports prepared branches whose decision is not in the log",
+			"list them with 'concordat participants census "+p.name+" --needs-operator'; for each, "+decideByHand("ID"))
+		a.Count, a.Transactions = reported.GetCount(), reported.GetTransactions()
+		alerts = append(alerts, a)
 	}
 	for _, e := range p.snapshot() {
+		if superseded, ok := errors.AsType[supersededError](e.problem); ok {
+			return append(alerts, criticalAlert(alertHistory, p.name, "participant "+p.name+" "+superseded.Error(), superseded.advice()))
+		}
 		if wrongEndpoint(e.problem) && time.Since(e.since) > p.l.Config.AlertAfter {
 			return append(alerts, &pb.Alert{
 				Name: alertEndpoint, Severity: pb.Alert_WARNING, Source: "cluster", Participant: p.name,
-				Summary: fmt.Sprintf("endpoint %s of participant %s is skipped: it %s", e.address, p.name, rpc.FromError(e.problem).Message),
+				Summary: fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.address, p.name, rpc.FromError(e.problem).Message),
 				Action:  "if the participant has moved, replace its endpoints with 'concordat participants add " + p.name + " --endpoint HOST:PORT'",
 			})
 		}
@@ -198,7 +214,7 @@ func (c condition) alert(key alertKey, after string) *pb.Alert {
 		a.Action = "check why it does not respond; abort undecided transactions with 'concordat tx abort'"
 	}
 	if c.lastError != nil {
-		a.Summary += fmt.Sprintf("; the last call failed: %s", fsm.Truncate(rpc.FromError(c.lastError).Message, 200))
+		a.Summary += fmt.Sprintf("; the last call failed: %.200q", rpc.FromError(c.lastError).Message)
 	}
 	return a
 }

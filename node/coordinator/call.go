@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -115,6 +116,7 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 			t.l.metrics.votes.WithLabelValues(participant, pb.Vote(vote.Vote).String()).Inc()
 			t.l.addBytes(t, len(vote.Result))
 			if vote.Reason != nil && vote.Reason.Code == twophase.ReasonConflict {
+				t.blockedAt = participant
 				t.sameBlocker++
 				if t.blockedBy != response.GetBlockedBy() {
 					t.blockedBy, t.sameBlocker = response.GetBlockedBy(), 0
@@ -138,6 +140,7 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 		if reason == nil || wrongEndpoint(err) && !errors.Is(err, twophase.ErrDown) {
 			return twophase.PrepareResult{}, err
 		}
+		reason.Participant = ref.GetParticipant()
 		return abort(reason)
 	}
 	if !sameBranch(ref, r.GetBranch()) {
@@ -210,7 +213,7 @@ func (l *Leadership) readAck(ref *pb.BranchRef, r *pb.SettleResponse, err error)
 		return 0, err
 	case !sameBranch(ref, r.GetBranch()):
 		return 0, errBranchMismatch
-	case ack == fsm.Unsettled || ack > fsm.GivenUp:
+	case ack == fsm.Unsettled || ack >= fsm.GivenUp: // only an operator gives up
 		return 0, fmt.Errorf("the participant returned unknown acknowledgement %d", r.GetSettled())
 	case ack.NeedsOperator():
 		go l.reportHeuristic(ref, r)
@@ -229,7 +232,7 @@ func (l *Leadership) reportHeuristic(ref *pb.BranchRef, response *pb.SettleRespo
 	if l.Verify(l.ctx) != nil {
 		return
 	}
-	l.Log.Error("heuristic: a branch was settled outside the protocol, or its commit cannot be proven; inspect it, repair the data, then acknowledge it with 'concordat tx resolve'",
-		"txn", ref.GetId(), "participant", ref.GetParticipant(), "found", response.GetSettled().String(), "detail", response.GetMessage())
+	l.logAbout(ref.GetParticipant(), hclog.Error, "heuristic: a branch was settled outside the protocol, or its commit cannot be proven; inspect it, repair the data, then acknowledge it with 'concordat tx resolve'",
+		"txn", ref.GetId(), "found", response.GetSettled().String(), "detail", response.GetMessage())
 	l.metrics.heuristics.WithLabelValues(ref.GetParticipant(), response.GetSettled().String()).Inc()
 }

@@ -57,7 +57,8 @@ func (t *transaction) restart() {
 	t.releaseWaiters()
 	if t.blockedBy == "" {
 		t.l.markInOrder(t.l.now(), t.d.Record())
-	} else if t.waitFor(t.l.transaction(t.blockedBy)) {
+	} else if holder := t.l.transaction(t.blockedBy); holder != nil && holder.branchAt(t.blockedAt) >= 0 && t.waitFor(holder) {
+		// A participant can name only its own transactions. In another's lock queue, t would delay those behind it.
 		t.d.PauseAfterRestart(jitter(maxBlocked))
 	} else {
 		// The holder is decided or unknown here, so its lock is probably free by now. Back off only while the same

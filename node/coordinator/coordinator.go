@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -72,8 +73,8 @@ type Coordinator struct {
 	current atomic.Pointer[Leadership]
 	// newest is the last attempt that this process allocated. A second leadership in the same term continues from
 	// it (P3). Only Lead uses it.
-	newest      fsm.Attempt
-	lostHistory atomic.Pointer[string]
+	newest     fsm.Attempt
+	allowances sync.Map // *allowance by participant
 }
 
 // New returns a Coordinator. Pass its Lead method to cluster.Replica.RunLeadership.
@@ -83,14 +84,6 @@ func New(d Deps) *Coordinator {
 
 // Leadership returns the current leadership, or nil if this node is not ready to serve as leader.
 func (c *Coordinator) Leadership() *Leadership { return c.current.Load() }
-
-// LostHistory describes the evidence that the log was older than a participant's records, or returns "".
-func (c *Coordinator) LostHistory() string {
-	if lost := c.lostHistory.Load(); lost != nil {
-		return *lost
-	}
-	return ""
-}
 
 // Alerts returns the cluster's alerts, or nil if this node does not lead.
 func (c *Coordinator) Alerts() []*pb.Alert {

@@ -18,6 +18,8 @@
 //	resume.go        resumption after a failover
 //	history.go       detection of a log restored from an older copy
 //	lost.go          ids and prepared branches whose outcome the log does not know
+//	claim.go         new generations and quarantine after such a detection
+//	allowance.go     limits on the log entries and log lines that one participant causes
 //	inquiry.go       the leader's part in answering participants in doubt
 //	operator.go      Abort, Retry, Resolve, changes of the policy, and audit records
 //	registry.go      registration of participants and node addresses

@@ -114,8 +114,11 @@ var rejections = map[fsm.RejectionKind]rpc.ErrorReason{
 }
 
 func rejectionError(r *fsm.Rejection, id string) *rpc.Error {
-	if r.Kind == fsm.KindExpired {
+	switch r.Kind {
+	case fsm.KindExpired:
 		return expired(id)
+	case fsm.KindQuarantined:
+		return participantErrorf(r.Detail, rpc.ReasonConflictingState, "%s", rpc.QuarantinedError(r.Detail).Message)
 	}
 	return txnErrorf(id, cmp.Or(rejections[r.Kind], rpc.ReasonConflictingState), "%w", r)
 }

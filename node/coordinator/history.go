@@ -2,12 +2,10 @@ package coordinator
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -43,13 +41,16 @@ func (l *Leadership) awaitProbes(ctx context.Context, timeout time.Duration, par
 // that may show it.
 func (l *Leadership) historyUnchecked() bool {
 	return l.ending.Load() || l.now() < presumeAbortAfter && slices.ContainsFunc(l.registered(), func(p *fsm.Participant) bool {
-		return !p.Detached() && !l.client(p.Name).compared.Load()
+		return !p.Detached() && p.Quarantine == nil && !l.client(p.Name).compared.Load()
 	})
 }
 
-// compareHistory checks the log against the fence that a participant has stored. If the log is older, it starts a
-// new generation, which ends this leadership, and returns an error.
+// compareHistory checks the log against the fence that a participant has stored. If the log is older, it logs the
+// participant's claim and returns an error.
 func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) error {
+	if l.outdated() {
+		return NotLeader(l.Replica)
+	}
 	l.mu.Lock()
 	p := l.clients[participant]
 	l.mu.Unlock()
@@ -70,21 +71,9 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 		if p != nil {
 			p.compared.Store(false)
 		}
-		return l.superseded(participant, d.GetGeneration())
+		return rpc.Errorf(rpc.ReasonWrongGeneration, "%w", supersededError{d.GetGeneration(), l.generation})
 	}
-	if l.ending.CompareAndSwap(false, true) {
-		l.startGeneration(participant, d)
-	}
-	return NotLeader(l.Replica)
-}
-
-// superseded reports that a participant follows a newer generation. The cluster may have been recovered without
-// these nodes, so they must not start a still newer one and take the participant back.
-func (l *Leadership) superseded(participant string, generation uint32) error {
-	lost := fmt.Sprintf("participant %s follows generation %d and refuses these nodes of generation %d: if the cluster was recovered or restored elsewhere, stop them; "+
-		"if they have the newest data, stop them and run 'concordat cluster recover --generation %d' on one", participant, generation, l.generation, generation+1)
-	l.coordinator.lostHistory.Store(&lost)
-	return rpc.Errorf(rpc.ReasonWrongGeneration, "follows generation %d, and these nodes are of generation %d", generation, l.generation)
+	return l.logClaim(participant, d)
 }
 
 // logIsOlderThan reports whether a participant has seen history that this leader's log lacks. first is true if
@@ -121,30 +110,10 @@ func (l *Leadership) hasRegistered(d *pb.DescribeResponse) (found bool) {
 	return found
 }
 
-// startGeneration logs a new generation and ends this leadership; Lead immediately starts the next. New attempts
-// then sort above all that participants have seen. Branches of older generations are left to an operator.
-func (l *Leadership) startGeneration(participant string, d *pb.DescribeResponse) {
-	generation := max(l.generation, d.GetGeneration()) + 1
-	lost := fmt.Sprintf("the nodes' logs are older than what participant %s has recorded (term %d, attempts below %s): the nodes were restored from older copies; generation %d begins",
-		participant, d.GetTerm(), rpc.AttemptFrom(d.GetFloor()), generation)
-	l.coordinator.lostHistory.Store(&lost)
-	var self fsm.NodeAddress
-	l.Replica.View(func(m *fsm.Machine) { self, _ = m.Leader() })
-	_, err := l.Replica.Propose(l.ctx, &fsmpb.Command{Kind: &fsmpb.Command_Establish{Establish: &fsmpb.Establish{
-		Generation: generation,
-		Node:       &fsmpb.NodeAddress{Id: self.ID, RpcAddress: self.RPCAddress, HttpAddress: self.HTTPAddress},
-	}}})
-	if err != nil {
-		l.Log.Warn("could not log the new generation; retrying", "generation", generation, "error", err)
-		Pause(l.ctx, probePause)
-	}
-	l.end()
-}
-
-// decisionLost reports whether rec is undecided and of an older generation. The lost history may have decided
-// it, so it has no driver and waits for an operator. rec may be nil.
+// decisionLost reports whether rec is undecided, and of an older generation or disputed. The lost history may have
+// decided it, so it has no driver and waits for an operator. rec may be nil.
 func (l *Leadership) decisionLost(rec *fsm.Txn) bool {
-	return rec != nil && rec.State == fsm.Preparing && l.older(rec)
+	return rec != nil && rec.State == fsm.Preparing && (l.older(rec) || l.disputed(rec))
 }
 
 func decideByHand(id string) string {

@@ -14,7 +14,7 @@ import (
 // fence.
 func (l *Leadership) Inquire(ctx context.Context, participant string, branches []*pb.BranchRef) (views []twophase.LeaderView, floor fsm.Attempt, ok bool) {
 	// A removed participant is not probed.
-	if p := l.participant(participant); p == nil || p.Detached() || p.State != fsm.ParticipantRemoved && !l.client(participant).compared.Load() {
+	if p := l.participant(participant); p == nil || p.Detached() || p.Quarantine != nil || p.State != fsm.ParticipantRemoved && !l.client(participant).compared.Load() {
 		return nil, fsm.Attempt{}, false
 	}
 	if l.Verify(ctx) != nil {
@@ -22,10 +22,13 @@ func (l *Leadership) Inquire(ctx context.Context, participant string, branches [
 	}
 	floor = l.attempts.Floor()
 	views = make([]twophase.LeaderView, len(branches))
-	unchecked := l.historyUnchecked()
+	unknownBelow := l.disputedBelow()
+	if l.historyUnchecked() {
+		unknownBelow = fsm.Attempt{Generation: l.generation, Term: l.Term}
+	}
 	for i, b := range branches {
 		attempt := rpc.AttemptFrom(b.GetAttempt())
-		if unchecked && attempt.Generation == l.generation && attempt.Term < l.Term {
+		if attempt.Generation == l.generation && attempt.Less(unknownBelow) {
 			continue // with an empty view, an attempt that is not in the log gets no answer
 		}
 		views[i] = l.attempts.View(attempt)

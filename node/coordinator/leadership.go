@@ -19,18 +19,19 @@ import (
 // Leadership holds the leader's in-memory state for one term and generation. It is safe for concurrent use.
 type Leadership struct {
 	Deps
-	coordinator *Coordinator
-	metrics     *metrics
-	ctx         context.Context
-	end         context.CancelFunc // cancels ctx
-	ending      atomic.Bool        // a new generation is being logged
-	Term        uint64
-	continued   bool // this process has led in the same term before
-	ClusterID   string
-	generation  uint32
-	start       time.Time
-	attempts    *twophase.Attempts
-	driver      twophase.Config
+	coordinator  *Coordinator
+	metrics      *metrics
+	ctx          context.Context
+	end          context.CancelFunc // cancels ctx
+	ending       atomic.Bool        // a new generation is being logged
+	generationMu sync.Mutex         // held by proposeGeneration
+	Term         uint64
+	continued    bool // this process has led in the same term before
+	ClusterID    string
+	generation   uint32
+	start        time.Time
+	attempts     *twophase.Attempts
+	driver       twophase.Config
 
 	wg sync.WaitGroup // background goroutines
 	// handlers is read-locked while a transaction handles events. close locks it permanently, which waits for

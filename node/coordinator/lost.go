@@ -30,6 +30,8 @@ func (l *Leadership) ListPrepared(ctx context.Context, req *pb.ListPreparedReque
 	switch p := l.participant(name); {
 	case p == nil || p.State == fsm.ParticipantRemoved:
 		return nil, participantErrorf(name, rpc.ReasonParticipantUnknown, "the registry has no participant %q", name)
+	case p.Quarantine != nil:
+		return nil, rpc.QuarantinedError(name)
 	case p.Detached():
 		return nil, rpc.DetachedError(name)
 	}
@@ -225,7 +227,7 @@ func (l *Leadership) resolveLost(ctx context.Context, req *pb.ResolveRequest, re
 		if rec.State.Commit() != commit {
 			return view, txnErrorf(id, rpc.ReasonConflictingState, "an operator has already decided %s for transaction %s, and that is final", OutcomeOf(rec.State), id)
 		}
-	case rec != nil && !rec.Refused && !rec.OutcomeOnly && l.older(rec) && !rec.MayHaveCommitted():
+	case rec != nil && !rec.Refused && !rec.OutcomeOnly && (l.older(rec) || l.disputed(rec)) && !rec.MayHaveCommitted():
 		if view, err = l.decideLost(req, rec); err != nil {
 			return view, err
 		}

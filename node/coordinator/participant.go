@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"google.golang.org/grpc/connectivity"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -29,6 +30,8 @@ const (
 	maxProbeTimeout = 4 * time.Second
 	// checkEvery is the probe interval for a reachable participant.
 	checkEvery = 5 * time.Second
+	// maxDownBytes bounds why a participant is down. A list of transactions repeats that for each of its branches.
+	maxDownBytes = 1 << 10
 )
 
 // participantClient is the leader's connection to one participant. All endpoints of a participant serve the same
@@ -244,7 +247,10 @@ func (p *participantClient) identify(d *pb.DescribeResponse) error {
 	case d.GetClusterId() != "" && d.GetClusterId() != p.l.ClusterID:
 		return rpc.Errorf(rpc.ReasonWrongCluster, "belongs to cluster %s", d.GetClusterId())
 	}
-	if r := p.l.participant(p.name); r != nil && r.Incarnation != "" && d.GetIncarnation() != r.Incarnation {
+	switch r := p.l.participant(p.name); {
+	case !callable(r): // since the probe began
+		return twophase.ErrDown
+	case r.Incarnation != "" && d.GetIncarnation() != r.Incarnation:
 		return rpc.Errorf(rpc.ReasonWrongIncarnation, "has other data (incarnation %s) than the registered ones (%s): an operator must accept them",
 			d.GetIncarnation(), r.Incarnation)
 	}
@@ -275,12 +281,20 @@ func (p *participantClient) recordProbe(address string, err error) {
 	})
 }
 
+// callable reports whether the leader calls and believes the participant with the record r, which may be nil.
+func callable(r *fsm.Participant) bool {
+	return r != nil && r.State != fsm.ParticipantRemoved && r.Quarantine == nil
+}
+
 // refresh reloads the endpoints from the registry, keeping their probe results.
 func (p *participantClient) refresh() {
-	registered := cmp.Or(p.l.participant(p.name), &fsm.Participant{})
+	var addresses []string
+	if r := p.l.participant(p.name); callable(r) {
+		addresses = r.Endpoints
+	}
 	p.update(func() {
 		var list []endpoint
-		for _, address := range registered.Endpoints {
+		for _, address := range addresses {
 			added := &endpoint{address: address, problem: errNotProbed, since: time.Now(), timeout: probeTimeout}
 			list = append(list, *cmp.Or(p.endpoint(address), added))
 		}
@@ -319,11 +333,11 @@ func (p *participantClient) update(change func()) {
 	case p.l.ctx.Err() != nil:
 	case now == nil && before != nil:
 		if before != errNotProbed {
-			p.l.Log.Info("participant answers again", "participant", p.name)
+			p.l.logAbout(p.name, hclog.Info, "participant answers again")
 		}
 		p.l.wake(p.name)
-	case now != nil && now != errNotProbed && (before == nil || before == errNotProbed):
-		p.l.Log.Warn("participant does not answer; its branches wait", "participant", p.name, "error", now)
+	case now != nil && now != errNotProbed && now != twophase.ErrDown && (before == nil || before == errNotProbed):
+		p.l.logAbout(p.name, hclog.Warn, "participant does not answer; its branches wait", "error", now)
 		p.requestProbe() // run may be in its long wait
 	}
 }
@@ -375,5 +389,5 @@ func describeDown(endpoints []endpoint) error {
 	if len(found) == 0 {
 		return twophase.ErrDown
 	}
-	return rpc.Errorf(reason, "%w: %s", twophase.ErrDown, strings.Join(found, "; "))
+	return rpc.Errorf(reason, "%w: %s", twophase.ErrDown, fsm.Truncate(strings.Join(found, "; "), maxDownBytes))
 }

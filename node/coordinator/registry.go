@@ -1,11 +1,15 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
+
+	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
@@ -33,6 +37,9 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 	info := &pb.ParticipantInfo{
 		Name: r.Name, Endpoints: r.Endpoints, Kind: r.Kind, Incarnation: r.Incarnation,
 		State: r.State.String(), PendingIncarnation: r.PendingIncarnation,
+	}
+	if r.Open() && r.Quarantine != nil {
+		info.State = "quarantined"
 	}
 	l.Replica.View(func(m *fsm.Machine) { info.Unfinished = uint32(m.UnsettledBranches(r.Name)) })
 	if r.State == fsm.ParticipantRemoved {
@@ -76,7 +83,13 @@ func (l *Leadership) describe(ctx context.Context, conn *rpc.Conn) (*pb.Describe
 // AddParticipant checks that all endpoints serve the same participant and data, then logs the registration.
 func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantRequest) (*pb.ParticipantInfo, error) {
 	name := req.GetName()
-	c := &fsmpb.RegisterParticipant{Name: name, Endpoints: req.GetEndpoints(), Accept: req.GetAcceptIncarnation(), Join: req.GetJoin()}
+	c := &fsmpb.RegisterParticipant{
+		Name: name, Endpoints: req.GetEndpoints(), Accept: req.GetAcceptIncarnation(), Join: req.GetJoin(),
+		ByParticipant: access.CallerOf(ctx).Role == auth.Participant,
+	}
+	if err := cmp.Or(l.pace(ctx), l.mayRegister(c)); err != nil {
+		return nil, err
+	}
 	for i, endpoint := range req.GetEndpoints() {
 		field := fmt.Sprintf("endpoints[%d]", i)
 		d, err := l.describeNew(ctx, name, endpoint)
@@ -93,8 +106,11 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 		case i > 0 && d.GetIncarnation() != c.GetIncarnation():
 			return nil, rpc.FieldErrorf(field, "endpoints that share one set of data", "%s with data %s, endpoints[0] has %s", endpoint, d.GetIncarnation(), c.GetIncarnation())
 		}
-		if err := l.compareHistory(name, d); err != nil {
+		if err := l.mayRegister(c); err != nil { // the participant can delay its answer until it is removed
 			return nil, err
+		}
+		if err := l.compareHistory(name, d); err != nil {
+			return nil, withAdvice(name, err)
 		}
 		c.Kind, c.Incarnation = d.GetKind(), d.GetIncarnation()
 	}
@@ -113,8 +129,21 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 		return nil, e
 	}
 	l.client(name).probeAll(ctx)
-	l.Log.Info("participant registered", "participant", r.Participant.Name, "endpoints", r.Participant.Endpoints, "kind", r.Participant.Kind)
+	l.logAbout(name, hclog.Info, "participant registered", "endpoints", r.Participant.Endpoints, "kind", r.Participant.Kind)
 	return l.participantInfo(r.Participant), nil
+}
+
+// mayRegister returns an error if the participant is quarantined, or was removed and registers itself.
+func (l *Leadership) mayRegister(c *fsmpb.RegisterParticipant) error {
+	switch old := l.participant(c.GetName()); {
+	case old == nil:
+	case old.Quarantine != nil:
+		return rpc.QuarantinedError(old.Name)
+	case old.State == fsm.ParticipantRemoved && c.GetByParticipant():
+		return participantErrorf(old.Name, rpc.ReasonParticipantDraining,
+			"participant %s was removed; only an operator can add it again, with 'concordat participants add %[1]s --endpoint HOST:PORT'", old.Name)
+	}
+	return nil
 }
 
 // describeNew calls Describe at an endpoint that is being registered. A participant learns neither the cause nor the
@@ -130,7 +159,7 @@ func (l *Leadership) describeNew(ctx context.Context, name, endpoint string) (d 
 	if err == nil || access.CallerOf(ctx).Role != auth.Participant {
 		return d, err
 	}
-	l.Log.Warn("a participant tried to register an endpoint at which it does not answer", "participant", name, "endpoint", endpoint, "error", err)
+	l.logAbout(name, hclog.Warn, "a participant tried to register an endpoint at which it does not answer", "endpoint", endpoint, "error", err)
 	<-ctx.Done()
 	return nil, errors.New("the leader's log has the cause")
 }
@@ -159,6 +188,9 @@ func (l *Leadership) pruneEndpoints(ctx context.Context, r *fsm.Participant, joi
 // RemoveParticipant closes a participant to new transactions. It is removed once its last branch is settled or
 // given up. If the request lists endpoints, only those are removed.
 func (l *Leadership) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipantRequest) (*pb.ParticipantInfo, error) {
+	if err := l.pace(ctx); err != nil {
+		return nil, err
+	}
 	if err := l.Verify(ctx); err != nil {
 		return nil, err
 	}
@@ -174,7 +206,7 @@ func (l *Leadership) RemoveParticipant(ctx context.Context, req *pb.RemovePartic
 	}
 	if len(only) > 0 {
 		l.client(name).refresh()
-		l.Log.Info("endpoints removed", "participant", name, "removed", only, "left", r.Participant.Endpoints)
+		l.logAbout(name, hclog.Info, "endpoints removed", "removed", only, "left", r.Participant.Endpoints)
 		return l.participantInfo(r.Participant), nil
 	}
 	l.Log.Warn("participant closed to new transactions", "participant", name, "state", r.Participant.State.String())
@@ -186,9 +218,17 @@ func (l *Leadership) RemoveParticipant(ctx context.Context, req *pb.RemovePartic
 	return l.participantInfo(l.participant(name)), nil
 }
 
-// giveUp gives up all unacknowledged branches of a participant in decided transactions. Undecided transactions
-// abort at their deadline; the operator can then repeat the command.
+// giveUp aborts a participant's undecided transactions, and gives up all its unacknowledged branches. It skips
+// transactions that only an operator can decide.
 func (l *Leadership) giveUp(ctx context.Context, name string) error {
+	var aborts sync.WaitGroup
+	for _, t := range l.all() {
+		if t.branchAt(name) >= 0 && !isClosed(t.decided) {
+			// After a failure the transaction stays undecided, and the response shows the participant as draining.
+			aborts.Go(func() { _, _ = l.abort(ctx, t, "an operator gave up participant "+name) })
+		}
+	}
+	aborts.Wait()
 	var live []*fsm.Txn
 	l.Replica.View(func(m *fsm.Machine) { live = m.Unfinished() })
 	for _, rec := range live {

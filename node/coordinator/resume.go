@@ -78,7 +78,7 @@ func (l *Leadership) startResumed(resumed []*transaction) {
 		for _, t := range chunk {
 			rec, _, _ := t.state()
 			if l.decisionLost(rec) {
-				l.Log.Error("an undecided transaction is of an older generation, whose log may have decided it: "+
+				l.Log.Error("a transaction is undecided, but lost history may have decided it: "+
 					decideByHand(t.id), "txn", t.id, "attempt", rec.Attempt)
 				continue
 			}

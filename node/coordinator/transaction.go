@@ -46,6 +46,7 @@ type transaction struct {
 	inactive    bool          // see setInactive
 	nextAttempt fsm.Attempt   // attempt of the pending Restart, or zero
 	blockedBy   string        // id of the lock holder in the last conflict, if known
+	blockedAt   string        // the participant that named it
 	sameBlocker int           // earlier conflicts in a row with that holder
 	phaseStart  time.Duration // age at which the current phase started
 	decideSpan  tracing.Span  // of the Decide in flight
@@ -376,13 +377,21 @@ func (t *transaction) reread() {
 
 // wake ends the backoff of t's branch at a participant. It reports whether t has such a branch.
 func (t *transaction) wake(participant string) bool {
+	i := t.branchAt(participant)
+	if i >= 0 {
+		t.post(func(now time.Duration) []twophase.Effect { return t.d.OnReachable(now, i) })
+	}
+	return i >= 0
+}
+
+// branchAt returns the index of t's branch at a participant, or -1.
+func (t *transaction) branchAt(participant string) int {
 	for i := range t.branches {
 		if t.branches[i].name == participant {
-			t.post(func(now time.Duration) []twophase.Effect { return t.d.OnReachable(now, i) })
-			return true
+			return i
 		}
 	}
-	return false
+	return -1
 }
 
 // retire removes a transaction that has finished, or failed to begin, from the leader's memory. Later requests

@@ -47,6 +47,7 @@ var table = []row{
 	{Method: pb.Cluster_ListPrepared_FullMethodName, Operator: yes},
 	{Method: pb.Cluster_AddParticipant_FullMethodName, Participant: addsOwnEndpoints, Operator: yes, Audited: true},
 	{Method: pb.Cluster_RemoveParticipant_FullMethodName, Participant: removesOwnEndpoints, Operator: yes, Audited: true},
+	{Method: pb.Cluster_AcknowledgeClaim_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_TransferLeadership_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_Announce_FullMethodName, Node: announcesItself},
 	{Method: pb.Membership_Bootstrap_FullMethodName, Operator: yes, Audited: true, CreatesLog: true},

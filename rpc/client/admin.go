@@ -205,6 +205,12 @@ func (c *Client) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipan
 	return mutate(ctx, c, pb.NewClusterClient, pb.ClusterClient.RemoveParticipant, req)
 }
 
+// AcknowledgeClaim records that an operator has dealt with a participant's claim of lost history. For a
+// quarantined participant it returns CONFLICTING_STATE, unless the request lifts the quarantine.
+func (c *Client) AcknowledgeClaim(ctx context.Context, req *pb.AcknowledgeClaimRequest) (*pb.ParticipantInfo, error) {
+	return mutate(ctx, c, pb.NewClusterClient, pb.ClusterClient.AcknowledgeClaim, req)
+}
+
 // ListAlerts returns the active alerts of the cluster, nodes and participants, and the sources that did not
 // respond.
 func (c *Client) ListAlerts(ctx context.Context) (*pb.ListAlertsResponse, error) {

@@ -20,8 +20,15 @@ type pendingCall struct {
 	done  func(error) // called once, with reply filled or an error; it must not block
 }
 
+// maxStatusBytes limits an error. Decoded, a list of empty details takes fifty times its size.
+const maxStatusBytes = 256 << 10
+
 // complete decodes the response and calls done.
 func (c pendingCall) complete(a *carriedAnswer) {
+	if len(a.status) > maxStatusBytes {
+		c.done(status.Errorf(codes.Internal, "the server's error has %d bytes, at most %d are allowed", len(a.status), maxStatusBytes))
+		return
+	}
 	err := proto.Unmarshal(a.response, c.reply)
 	if len(a.status) > 0 {
 		st := &spb.Status{}

@@ -556,9 +556,10 @@ type AuditRecord struct {
 	Time   *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=time,proto3" json:"time,omitempty"`
 	// The node or participant that received the request.
 	Recorder string `protobuf:"bytes,4,opt,name=recorder,proto3" json:"recorder,omitempty"`
-	// The operator's identity, or "anonymous" with --insecure.
+	// The operator's identity, or "anonymous" with --insecure. The cluster cannot verify what a participant records,
+	// so its records have "participant/NAME", or "participant/NAME on behalf of CALLER".
 	Caller string `protobuf:"bytes,5,opt,name=caller,proto3" json:"caller,omitempty"`
-	// "certificate:SERIAL" or "token:ID".
+	// "certificate:SERIAL" or "token:ID"; in a participant's record with the prefix "reported:".
 	Credential string `protobuf:"bytes,6,opt,name=credential,proto3" json:"credential,omitempty"`
 	// Such as Coordinator.Resolve.
 	Method string `protobuf:"bytes,7,opt,name=method,proto3" json:"method,omitempty"`

@@ -2298,7 +2298,7 @@ type ParticipantInfo struct {
 	Endpoints   []string               `protobuf:"bytes,2,rep,name=endpoints,proto3" json:"endpoints,omitempty"`
 	Kind        string                 `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
 	Incarnation string                 `protobuf:"bytes,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// "active", "draining" or "removed".
+	// "active", "quarantined", "draining" or "removed".
 	State string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
 	// A different incarnation that appeared under this name. It is not used until an operator accepts it.
 	PendingIncarnation string `protobuf:"bytes,6,opt,name=pending_incarnation,json=pendingIncarnation,proto3" json:"pending_incarnation,omitempty"`
@@ -2690,6 +2690,61 @@ func (x *RemoveParticipantRequest) GetEndpoints() []string {
 	return nil
 }
 
+type AcknowledgeClaimRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participant.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Believe the claim for which the participant is quarantined, and start a generation. Without this, the call
+	// fails for a quarantined participant.
+	LiftQuarantine bool `protobuf:"varint,2,opt,name=lift_quarantine,json=liftQuarantine,proto3" json:"lift_quarantine,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *AcknowledgeClaimRequest) Reset() {
+	*x = AcknowledgeClaimRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeClaimRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeClaimRequest) ProtoMessage() {}
+
+func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeClaimRequest.ProtoReflect.Descriptor instead.
+func (*AcknowledgeClaimRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *AcknowledgeClaimRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AcknowledgeClaimRequest) GetLiftQuarantine() bool {
+	if x != nil {
+		return x.LiftQuarantine
+	}
+	return false
+}
+
 type StateHashRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2698,7 +2753,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2710,7 +2765,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2723,7 +2778,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
 }
 
 type StateHashResponse struct {
@@ -2736,7 +2791,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2748,7 +2803,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2761,7 +2816,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -2788,7 +2843,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2800,7 +2855,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2813,7 +2868,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -2838,7 +2893,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2850,7 +2905,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2863,7 +2918,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
 }
 
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
@@ -3076,7 +3131,10 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x18RemoveParticipantRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n" +
 	"\agive_up\x18\x02 \x01(\bR\x06giveUp\x12\x1c\n" +
-	"\tendpoints\x18\x04 \x03(\tR\tendpoints\"\x12\n" +
+	"\tendpoints\x18\x04 \x03(\tR\tendpoints\"V\n" +
+	"\x17AcknowledgeClaimRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
+	"\x0flift_quarantine\x18\x02 \x01(\bR\x0eliftQuarantine\"\x12\n" +
 	"\x10StateHashRequest\"=\n" +
 	"\x11StateHashResponse\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
@@ -3112,13 +3170,14 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aRelease\x12\x1c.concordat.v1.ReleaseRequest\x1a\x1d.concordat.v1.ReleaseResponse\x12J\n" +
 	"\aResolve\x12\x1c.concordat.v1.ResolveRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
 	"\x05Retry\x12\x1a.concordat.v1.RetryRequest\x1a\x1b.concordat.v1.RetryResponse\x12I\n" +
-	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse2\x8d\x06\n" +
+	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse2\xe7\x06\n" +
 	"\aCluster\x12C\n" +
 	"\x06Status\x12\x1b.concordat.v1.StatusRequest\x1a\x1c.concordat.v1.StatusResponse\x12a\n" +
 	"\x10ListParticipants\x12%.concordat.v1.ListParticipantsRequest\x1a&.concordat.v1.ListParticipantsResponse\x12U\n" +
 	"\fListPrepared\x12!.concordat.v1.ListPreparedRequest\x1a\".concordat.v1.ListPreparedResponse\x12T\n" +
 	"\x0eAddParticipant\x12#.concordat.v1.AddParticipantRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12Z\n" +
-	"\x11RemoveParticipant\x12&.concordat.v1.RemoveParticipantRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12L\n" +
+	"\x11RemoveParticipant\x12&.concordat.v1.RemoveParticipantRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12X\n" +
+	"\x10AcknowledgeClaim\x12%.concordat.v1.AcknowledgeClaimRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12L\n" +
 	"\tStateHash\x12\x1e.concordat.v1.StateHashRequest\x1a\x1f.concordat.v1.StateHashResponse\x12O\n" +
 	"\n" +
 	"ListAlerts\x12\x1f.concordat.v1.ListAlertsRequest\x1a .concordat.v1.ListAlertsResponse\x12g\n" +
@@ -3138,7 +3197,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                          // 0: concordat.v1.Wait
 	(Results)(0),                       // 1: concordat.v1.Results
@@ -3177,56 +3236,57 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*ListParticipantsResponse)(nil),   // 34: concordat.v1.ListParticipantsResponse
 	(*AddParticipantRequest)(nil),      // 35: concordat.v1.AddParticipantRequest
 	(*RemoveParticipantRequest)(nil),   // 36: concordat.v1.RemoveParticipantRequest
-	(*StateHashRequest)(nil),           // 37: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),          // 38: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),            // 39: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),           // 40: concordat.v1.AnnounceResponse
-	(*durationpb.Duration)(nil),        // 41: google.protobuf.Duration
-	(Outcome)(0),                       // 42: concordat.v1.Outcome
-	(Vote)(0),                          // 43: concordat.v1.Vote
-	(*Reason)(nil),                     // 44: concordat.v1.Reason
-	(Settled)(0),                       // 45: concordat.v1.Settled
-	(State)(0),                         // 46: concordat.v1.State
-	(*Attempt)(nil),                    // 47: concordat.v1.Attempt
-	(*timestamppb.Timestamp)(nil),      // 48: google.protobuf.Timestamp
-	(*Alert)(nil),                      // 49: concordat.v1.Alert
-	(*BranchRef)(nil),                  // 50: concordat.v1.BranchRef
-	(*ListPreparedRequest)(nil),        // 51: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),       // 52: concordat.v1.ListPreparedResponse
+	(*AcknowledgeClaimRequest)(nil),    // 37: concordat.v1.AcknowledgeClaimRequest
+	(*StateHashRequest)(nil),           // 38: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),          // 39: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),            // 40: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),           // 41: concordat.v1.AnnounceResponse
+	(*durationpb.Duration)(nil),        // 42: google.protobuf.Duration
+	(Outcome)(0),                       // 43: concordat.v1.Outcome
+	(Vote)(0),                          // 44: concordat.v1.Vote
+	(*Reason)(nil),                     // 45: concordat.v1.Reason
+	(Settled)(0),                       // 46: concordat.v1.Settled
+	(State)(0),                         // 47: concordat.v1.State
+	(*Attempt)(nil),                    // 48: concordat.v1.Attempt
+	(*timestamppb.Timestamp)(nil),      // 49: google.protobuf.Timestamp
+	(*Alert)(nil),                      // 50: concordat.v1.Alert
+	(*BranchRef)(nil),                  // 51: concordat.v1.BranchRef
+	(*ListPreparedRequest)(nil),        // 52: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),       // 53: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	6,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	41, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
-	42, // 3: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	43, // 4: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	44, // 5: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	45, // 6: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	41, // 7: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	46, // 8: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	42, // 9: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	44, // 10: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	42, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	43, // 3: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	44, // 4: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	45, // 5: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	46, // 6: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	42, // 7: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	47, // 8: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	43, // 9: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	45, // 10: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
 	13, // 11: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
 	1,  // 12: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	47, // 13: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	47, // 14: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	48, // 15: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	48, // 16: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	48, // 17: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	48, // 13: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	48, // 14: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	49, // 15: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	49, // 16: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	49, // 17: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
 	2,  // 18: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	46, // 19: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	47, // 19: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
 	3,  // 20: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	41, // 21: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	42, // 21: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
 	14, // 22: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	46, // 23: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	47, // 23: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
 	4,  // 24: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
 	14, // 25: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	49, // 26: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	50, // 27: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	50, // 28: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	50, // 26: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	51, // 27: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	51, // 28: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
 	5,  // 29: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
 	26, // 30: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	47, // 31: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	48, // 31: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
 	29, // 32: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
 	32, // 33: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
 	31, // 34: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
@@ -3242,33 +3302,35 @@ var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	25, // 44: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
 	28, // 45: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
 	33, // 46: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	51, // 47: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	52, // 47: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
 	35, // 48: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
 	36, // 49: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	37, // 50: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	21, // 51: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	23, // 52: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	39, // 53: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	14, // 54: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	14, // 55: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	16, // 56: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	18, // 57: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	14, // 58: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	9,  // 59: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 60: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	20, // 61: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	27, // 62: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	30, // 63: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	34, // 64: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	52, // 65: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	31, // 66: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	31, // 67: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	38, // 68: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	22, // 69: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	24, // 70: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	40, // 71: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	54, // [54:72] is the sub-list for method output_type
-	36, // [36:54] is the sub-list for method input_type
+	37, // 50: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	38, // 51: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	21, // 52: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	23, // 53: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	40, // 54: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	14, // 55: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	14, // 56: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	16, // 57: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	18, // 58: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	14, // 59: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	9,  // 60: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 61: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	20, // 62: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	27, // 63: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	30, // 64: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	34, // 65: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	53, // 66: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	31, // 67: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	31, // 68: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	31, // 69: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	39, // 70: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	22, // 71: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	24, // 72: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	41, // 73: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	55, // [55:74] is the sub-list for method output_type
+	36, // [36:55] is the sub-list for method input_type
 	36, // [36:36] is the sub-list for extension type_name
 	36, // [36:36] is the sub-list for extension extendee
 	0,  // [0:36] is the sub-list for field type_name
@@ -3289,7 +3351,7 @@ func file_concordat_v1_coordinator_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   35,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

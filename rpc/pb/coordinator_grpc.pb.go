@@ -468,6 +468,7 @@ const (
 	Cluster_ListPrepared_FullMethodName       = "/concordat.v1.Cluster/ListPrepared"
 	Cluster_AddParticipant_FullMethodName     = "/concordat.v1.Cluster/AddParticipant"
 	Cluster_RemoveParticipant_FullMethodName  = "/concordat.v1.Cluster/RemoveParticipant"
+	Cluster_AcknowledgeClaim_FullMethodName   = "/concordat.v1.Cluster/AcknowledgeClaim"
 	Cluster_StateHash_FullMethodName          = "/concordat.v1.Cluster/StateHash"
 	Cluster_ListAlerts_FullMethodName         = "/concordat.v1.Cluster/ListAlerts"
 	Cluster_TransferLeadership_FullMethodName = "/concordat.v1.Cluster/TransferLeadership"
@@ -487,6 +488,9 @@ type ClusterClient interface {
 	// RemoveParticipant first drains the participant, so that new transactions cannot use it. The participant is not
 	// removed while it has unfinished branches.
 	RemoveParticipant(ctx context.Context, in *RemoveParticipantRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
+	// AcknowledgeClaim records that an operator has dealt with a participant's claim of lost history. That ends the
+	// alert history_lost, and the participant's next claim starts a generation again. Without a claim it does nothing.
+	AcknowledgeClaim(ctx context.Context, in *AcknowledgeClaimRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
 	// StateHash returns a hash of this node's current replicated state.
 	StateHash(ctx context.Context, in *StateHashRequest, opts ...grpc.CallOption) (*StateHashResponse, error)
 	// ListAlerts returns the active alerts of the cluster, nodes and participants. The leader collects them.
@@ -555,6 +559,16 @@ func (c *clusterClient) RemoveParticipant(ctx context.Context, in *RemovePartici
 	return out, nil
 }
 
+func (c *clusterClient) AcknowledgeClaim(ctx context.Context, in *AcknowledgeClaimRequest, opts ...grpc.CallOption) (*ParticipantInfo, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ParticipantInfo)
+	err := c.cc.Invoke(ctx, Cluster_AcknowledgeClaim_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) StateHash(ctx context.Context, in *StateHashRequest, opts ...grpc.CallOption) (*StateHashResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StateHashResponse)
@@ -608,6 +622,9 @@ type ClusterServer interface {
 	// RemoveParticipant first drains the participant, so that new transactions cannot use it. The participant is not
 	// removed while it has unfinished branches.
 	RemoveParticipant(context.Context, *RemoveParticipantRequest) (*ParticipantInfo, error)
+	// AcknowledgeClaim records that an operator has dealt with a participant's claim of lost history. That ends the
+	// alert history_lost, and the participant's next claim starts a generation again. Without a claim it does nothing.
+	AcknowledgeClaim(context.Context, *AcknowledgeClaimRequest) (*ParticipantInfo, error)
 	// StateHash returns a hash of this node's current replicated state.
 	StateHash(context.Context, *StateHashRequest) (*StateHashResponse, error)
 	// ListAlerts returns the active alerts of the cluster, nodes and participants. The leader collects them.
@@ -640,6 +657,9 @@ func (UnimplementedClusterServer) AddParticipant(context.Context, *AddParticipan
 }
 func (UnimplementedClusterServer) RemoveParticipant(context.Context, *RemoveParticipantRequest) (*ParticipantInfo, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveParticipant not implemented")
+}
+func (UnimplementedClusterServer) AcknowledgeClaim(context.Context, *AcknowledgeClaimRequest) (*ParticipantInfo, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcknowledgeClaim not implemented")
 }
 func (UnimplementedClusterServer) StateHash(context.Context, *StateHashRequest) (*StateHashResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method StateHash not implemented")
@@ -764,6 +784,24 @@ func _Cluster_RemoveParticipant_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_AcknowledgeClaim_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcknowledgeClaimRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).AcknowledgeClaim(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_AcknowledgeClaim_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).AcknowledgeClaim(ctx, req.(*AcknowledgeClaimRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_StateHash_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(StateHashRequest)
 	if err := dec(in); err != nil {
@@ -862,6 +900,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveParticipant",
 			Handler:    _Cluster_RemoveParticipant_Handler,
+		},
+		{
+			MethodName: "AcknowledgeClaim",
+			Handler:    _Cluster_AcknowledgeClaim_Handler,
 		},
 		{
 			MethodName: "StateHash",

@@ -92,6 +92,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Backups/Create", "a read"},
 	{"/concordat.v1.Cluster/ListAlerts", "a read"},
 	{"/concordat.v1.Cluster/ListParticipants", "a read"},
+	{"/concordat.v1.Cluster/AcknowledgeClaim", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Cluster/RemoveParticipant", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Cluster/StateHash", "a read"},
 	{"/concordat.v1.Cluster/Status", "a read"},

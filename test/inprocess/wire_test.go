@@ -92,6 +92,7 @@ func FuzzWire(f *testing.F) {
 
 func newWireEnv(f *testing.F) *wireEnv {
 	env := &wireEnv{testEnv: newEnv(f, options{}, "p"), results: map[string]int{}}
+	env.mustCommit(request("d", pb.Wait_COMPLETED, branch("p", add("x", 1)))) // random calls may abort all other ids first
 	solo := env.newParticipant("solo", nil)
 	solo.start()
 	identity, err := solo.data().Identity(env.ctx())

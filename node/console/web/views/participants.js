@@ -30,6 +30,7 @@ export function participants() {
 
 function healthBadge(info) {
   if (info.state === 'removed') return badge('quiet', 'Removed');
+  if (info.state === 'quarantined') return badge('bad', 'Quarantined');
   if (info.pending_incarnation) return badge('bad', 'Data replaced');
   if (!info.reachable) return badge('bad', 'Unreachable');
   if (info.state === 'draining') return badge('warn', 'Draining');

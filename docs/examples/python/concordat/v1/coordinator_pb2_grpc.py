@@ -492,6 +492,11 @@ class ClusterStub:
                 request_serializer=concordat_dot_v1_dot_coordinator__pb2.RemoveParticipantRequest.SerializeToString,
                 response_deserializer=concordat_dot_v1_dot_coordinator__pb2.ParticipantInfo.FromString,
                 _registered_method=True)
+        self.AcknowledgeClaim = channel.unary_unary(
+                '/concordat.v1.Cluster/AcknowledgeClaim',
+                request_serializer=concordat_dot_v1_dot_coordinator__pb2.AcknowledgeClaimRequest.SerializeToString,
+                response_deserializer=concordat_dot_v1_dot_coordinator__pb2.ParticipantInfo.FromString,
+                _registered_method=True)
         self.StateHash = channel.unary_unary(
                 '/concordat.v1.Cluster/StateHash',
                 request_serializer=concordat_dot_v1_dot_coordinator__pb2.StateHashRequest.SerializeToString,
@@ -551,6 +556,14 @@ class ClusterServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcknowledgeClaim(self, request, context):
+        """AcknowledgeClaim records that an operator has dealt with a participant's claim of lost history. That ends the
+        alert history_lost, and the participant's next claim starts a generation again. Without a claim it does nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StateHash(self, request, context):
         """StateHash returns a hash of this node's current replicated state.
         """
@@ -605,6 +618,11 @@ def add_ClusterServicer_to_server(servicer, server):
             'RemoveParticipant': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveParticipant,
                     request_deserializer=concordat_dot_v1_dot_coordinator__pb2.RemoveParticipantRequest.FromString,
+                    response_serializer=concordat_dot_v1_dot_coordinator__pb2.ParticipantInfo.SerializeToString,
+            ),
+            'AcknowledgeClaim': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcknowledgeClaim,
+                    request_deserializer=concordat_dot_v1_dot_coordinator__pb2.AcknowledgeClaimRequest.FromString,
                     response_serializer=concordat_dot_v1_dot_coordinator__pb2.ParticipantInfo.SerializeToString,
             ),
             'StateHash': grpc.unary_unary_rpc_method_handler(
@@ -762,6 +780,33 @@ class Cluster:
             target,
             '/concordat.v1.Cluster/RemoveParticipant',
             concordat_dot_v1_dot_coordinator__pb2.RemoveParticipantRequest.SerializeToString,
+            concordat_dot_v1_dot_coordinator__pb2.ParticipantInfo.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcknowledgeClaim(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/concordat.v1.Cluster/AcknowledgeClaim',
+            concordat_dot_v1_dot_coordinator__pb2.AcknowledgeClaimRequest.SerializeToString,
             concordat_dot_v1_dot_coordinator__pb2.ParticipantInfo.FromString,
             options,
             channel_credentials,

@@ -1,0 +1,165 @@
+package rpc
+
+import (
+	"context"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// A participant may be compromised, so a connection to a named participant bounds and escapes every response and
+// error (ADR 0050). Code above it may log and show them. Results, keys and values are data and stay unchanged.
+
+// MaxParticipantAlerts is the number of alerts that one participant can have.
+const MaxParticipantAlerts = 32
+
+const (
+	maxTextBytes     = 2 << 10   // of one text in a response
+	maxErrorBytes    = 1 << 10   // of an error's message
+	maxDescribeBytes = 256 << 10 // of the response to a probe
+	maxHeaderBytes   = 256 << 10 // of the HTTP/2 headers of a response, which carry its error
+	// maxFields limits the fields of a response before it is decoded. An empty element of a list takes two bytes
+	// on the wire and a hundred times that in memory.
+	maxFields = 20_000
+	// maxInnerList limits a list within an element of a list, such as the transactions of an alert.
+	maxInnerList = 20
+)
+
+// Escape returns text as one line of at most limit bytes that is safe for logs and terminals. It writes characters
+// that are not graphic as Go escapes, such as \n and \x1b.
+func Escape(text string, limit int) string {
+	var b strings.Builder
+	for _, r := range text {
+		part := string(r)
+		if !strconv.IsGraphic(r) {
+			part = strings.Trim(strconv.QuoteRuneToGraphic(r), "'")
+		}
+		if b.Len()+len(part) > limit {
+			break
+		}
+		b.WriteString(part)
+	}
+	return b.String()
+}
+
+// Invoke makes a unary call. It implements grpc.ClientConnInterface.
+func (c *Conn) Invoke(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
+	response, ok := reply.(proto.Message)
+	if !ok || c.participant == "" {
+		return c.ClientConn.Invoke(ctx, method, req, reply, opts...)
+	}
+	raw := &emptypb.Empty{} // keeps all fields undecoded
+	err := c.ClientConn.Invoke(ctx, method, req, raw, opts...)
+	if err == nil {
+		err = decodeBounded(raw.ProtoReflect().GetUnknown(), response)
+	}
+	return sanitize(c.participant, response, err)
+}
+
+func decodeBounded(encoded []byte, response proto.Message) error {
+	if _, ok := response.(*pb.DescribeResponse); ok && len(encoded) > maxDescribeBytes {
+		return Errorf(ReasonInternal, "the response has %d bytes, at most %d are allowed", len(encoded), maxDescribeBytes)
+	}
+	for rest, fields := encoded, 0; len(rest) > 0; fields++ {
+		_, _, n := protowire.ConsumeField(rest)
+		if n < 0 || fields == maxFields {
+			return Errorf(ReasonInternal, "the response is malformed or has more than %d fields", maxFields)
+		}
+		rest = rest[n:]
+	}
+	return proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(encoded, response)
+}
+
+// sanitize cleans a participant's response in place, and returns its cleaned error.
+func sanitize(participant string, response proto.Message, err error) error {
+	if err != nil {
+		return sanitizeError(participant, FromError(err))
+	}
+	switch r := response.(type) {
+	case *pb.ReadResponse, *pb.ScanResponse:
+	case *pb.PrepareResponse: // this case and the next are part of every transaction, so they avoid reflection
+		r.BlockedBy = Escape(r.GetBlockedBy(), fsm.MaxIDBytes)
+		if reason := r.GetReason(); reason != nil {
+			reason.Participant, reason.Message = participant, Escape(reason.GetMessage(), fsm.MaxReasonBytes)
+		}
+	case *pb.SettleResponse:
+		r.Message = Escape(r.GetMessage(), fsm.MaxReasonBytes)
+	case *pb.DescribeResponse:
+		r.Alerts = r.GetAlerts()[:min(len(r.GetAlerts()), MaxParticipantAlerts)]
+		sanitizeFields(r.ProtoReflect(), maxFields)
+		for _, a := range r.GetAlerts() {
+			a.Source, a.Participant = auth.Participant.Named(participant).String(), participant
+			a.Name = fsm.Truncate(a.GetName(), fsm.MaxKindBytes)
+			a.Transactions = slices.DeleteFunc(a.Transactions, func(id string) bool { return fsm.CheckID("", id) != nil })
+			if !a.GetStartsAt().IsValid() { // JSON could not express it
+				a.StartsAt = nil
+			}
+		}
+	default:
+		sanitizeFields(response.ProtoReflect(), maxFields)
+	}
+	return nil
+}
+
+// sanitizeFields escapes all texts in m, and shortens its lists to maxList elements.
+func sanitizeFields(m protoreflect.Message, maxList int) {
+	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		if !field.IsList() {
+			m.Set(field, sanitizeValue(v))
+			return true
+		}
+		list := v.List()
+		list.Truncate(min(list.Len(), maxList))
+		for i := range list.Len() {
+			list.Set(i, sanitizeValue(list.Get(i)))
+		}
+		return true
+	})
+}
+
+func sanitizeValue(v protoreflect.Value) protoreflect.Value {
+	switch x := v.Interface().(type) {
+	case string:
+		return protoreflect.ValueOfString(Escape(x, maxTextBytes))
+	case float64:
+		if math.IsNaN(x) || math.IsInf(x, 0) {
+			return protoreflect.ValueOfFloat64(0)
+		}
+	case protoreflect.Message:
+		sanitizeFields(x, maxInnerList)
+	}
+	return v
+}
+
+// sanitizeError drops the leader that e names: a client would follow it, also if a node has relayed the error.
+func sanitizeError(participant string, e *Error) *Error {
+	clean := &Error{
+		Reason: e.Reason, Message: Escape(e.Message, maxErrorBytes), Participant: participant,
+		Field: Escape(e.Field, maxErrorBytes), Limit: Escape(e.Limit, maxErrorBytes), Txn: Escape(e.Txn, fsm.MaxIDBytes),
+		RetryAfter: min(e.RetryAfter, time.Minute), cause: e.cause,
+	}
+	if _, known := reasons[e.Reason]; !known {
+		clean.Reason = ReasonInternal
+	}
+	return clean
+}
+
+// QuarantinedError returns the error for a call that needs a quarantined participant.
+func QuarantinedError(name string) *Error {
+	e := Errorf(ReasonParticipantUnavailable, "participant %s is quarantined, because it claimed a second time that the cluster has lost history; "+
+		"if the nodes were restored, an operator runs 'concordat participants acknowledge %[1]s --lift-quarantine', and otherwise 'concordat participants remove %[1]s'", name)
+	e.Participant = name
+	return e
+}
