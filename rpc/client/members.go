@@ -63,7 +63,14 @@ func (c *Client) Bootstrap(ctx context.Context) (resp *pb.BootstrapResponse, err
 		case silent != nil:
 			return silent, false
 		}
-		return c.tryNext(ctx, call)
+		e, _ := c.tryNext(ctx, call)
+		if e != nil && e.Reason == rpc.ReasonNotLeader && rpc.CheckAddress("leader", e.LeaderAddress) == nil {
+			// The router follows no address before a cluster exists.
+			if first := c.try(ctx, e.LeaderAddress, auth.Node.Named(e.LeaderID), call); first == nil || first.Reason != rpc.ReasonUnreachable {
+				return first, false
+			}
+		}
+		return e, false
 	})
 	return resp, err
 }
