@@ -26,7 +26,7 @@ error. A backup does not contain the participants' data: see docs/backup.md.
 It needs the credentials of an operator, or of the role backup, which can do nothing else.`,
 		Example: `  concordat backup monday.backup
   concordat backup monday.backup --verify
-  concordat backup - --credentials backup-nightly.pem > monday.backup`,
+  concordat backup - --credentials backup-nightly.pem`,
 		Args: cobra.ExactArgs(1),
 	})
 	a.clientFlags(cmd)

@@ -174,7 +174,7 @@ var badUsage = map[string]string{
 	"tx list --order random":     "--order: id, oldest or newest",
 	"tx list --older-than -1s":   "--older-than",
 	"tx watch --nodes x":         "--nodes",
-	"tx watch --state heuristic": `--state: must be one of .*committing, preparing, unfinished, got "heuristic"`,
+	"tx watch --state heuristic": `--state: must be one of .*committing, may-have-committed, preparing, unfinished, got "heuristic"`,
 	"tx watch --until-finished":  "--until-finished",
 	"tx watch a --timeout -1s":   "--timeout",
 
