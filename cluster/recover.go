@@ -138,7 +138,7 @@ func StartGeneration(dataDir, nodeID string, state *fsm.Machine, generation uint
 	if err := fsm.CheckNodeID("id", nodeID); err != nil {
 		return err
 	}
-	if state.Policy().IsRevoked("node/" + nodeID) {
+	if state.Policy().IsRevoked(fsm.NodePrefix + nodeID) {
 		return fmt.Errorf("node/%s is revoked in this cluster, so no node or participant would accept it: "+
 			"use a node that is not, or a new id with a certificate from 'concordat cert issue node ID'", nodeID)
 	}
