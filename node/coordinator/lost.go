@@ -134,6 +134,14 @@ func (l *Leadership) idsLost() (lost bool) {
 	return lost
 }
 
+// lossClaimed reports whether a quarantined participant that the caller may use says that the log is incomplete. No
+// generation has begun for that claim, so no since shows that an id is new. Other callers are not affected (ADR 0050).
+func (l *Leadership) lossClaimed(ctx context.Context) bool {
+	return slices.ContainsFunc(l.registered(), func(p *fsm.Participant) bool {
+		return p.Quarantine != nil && access.CallerOf(ctx).SeesParticipant(p.Name)
+	})
+}
+
 // mayHoldLostBranches reports whether it is worth asking the participants about an unknown id.
 func (l *Leadership) mayHoldLostBranches() bool {
 	return l.idsLost() || slices.ContainsFunc(l.alerts.List(), func(a *pb.Alert) bool { return a.GetName() == alertLost })
@@ -161,10 +169,10 @@ func (l *Leadership) Locate(ctx context.Context, e *rpc.Error) *rpc.Error {
 	return e
 }
 
-// CheckUnknown returns MAY_HAVE_COMMITTED for an id that is not in the log, if the log has lost ids or a participant
+// CheckUnknown returns MAY_HAVE_COMMITTED for an id that is not in the log, if the log may have lost ids or a participant
 // holds a branch of it for an operator.
 func (l *Leadership) CheckUnknown(ctx context.Context, id string) error {
-	if e := l.Locate(ctx, MayHaveCommitted(id, nil)); l.idsLost() || e.Details[rpc.DetailPreparedAt] != "" {
+	if e := l.Locate(ctx, MayHaveCommitted(id, nil)); l.idsLost() || l.lossClaimed(ctx) || e.Details[rpc.DetailPreparedAt] != "" {
 		return e
 	}
 	return nil

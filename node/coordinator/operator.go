@@ -65,7 +65,7 @@ func (l *Leadership) checkRefuse(ctx context.Context, req *pb.AbortRequest) erro
 		return expired(req.GetId())
 	case l.historyUnchecked():
 		return txnErrorf(req.GetId(), rpc.ReasonNotReady, "the leader is checking with the participants whether its log is complete; try again")
-	case fsm.ProvesNewID(req.Since != nil, req.GetSince()):
+	case fsm.ProvesNewID(req.Since != nil, req.GetSince()) && !l.lossClaimed(ctx):
 		return nil
 	}
 	return l.CheckUnknown(ctx, req.GetId())

@@ -98,4 +98,9 @@ func TestRestoreKeepsLaterBranches(t *testing.T) {
 		}
 		seats.wantValue(id, "1")
 	}
+	// payments had seen a later generation than the backup's. That alert ends without a restart.
+	env.awaitAlert("history_lost", "payments")
+	_, err := env.client.AcknowledgeClaim(env.ctx(), &pb.AcknowledgeClaimRequest{Name: "payments"})
+	env.must(err)
+	env.eventually("the alert ends", func() bool { return env.alert("history_lost", "payments") == nil })
 }

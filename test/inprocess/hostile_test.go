@@ -194,6 +194,8 @@ func TestRealSecondRestore(t *testing.T) {
 	if r, err := env.inquire(0, unknown); err != nil || r.GetOutcomes()[0].GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED {
 		t.Errorf("an attempt that the log lacks: %v, %v", r, err)
 	}
+	_, refused := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "lost-again", Since: new(env.client.Index())})
+	env.wantError(refused, rpc.ReasonMayHaveCommitted)
 	// The leader has stopped driving t, so no timeout aborts it, and it delivers the decision of an operator.
 	_, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t", Decision: pb.Outcome_COMMIT})
 	env.must(err)

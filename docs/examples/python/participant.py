@@ -55,8 +55,8 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
 
     def ListPrepared(self, request, context):
         with self.write(context):
-            held = self.rows("SELECT id, attempt, digest FROM held WHERE id > ? AND ? IN ('', id) ORDER BY id LIMIT 1001",
-                             request.after, request.id)
+            held = self.rows("SELECT id, attempt, digest FROM held WHERE id > ? AND ? IN ('', id) "
+                             "ORDER BY id LIMIT 1001", request.after, request.id)
         return participant_pb2.ListPreparedResponse(branches=[{"branch": self.branch(*r)} for r in held[:1000]],
                                                     more=len(held) > 1000)
 
