@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -96,7 +97,9 @@ func badOthers(p, foreign *testParticipant) []badCall {
 		{"resolve nothing", "give_up", "either", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used"}), ""},
 		{"resolve both", "give_up", "either", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"p"}, Acknowledge: true}), ""},
 		{"give up another participant", "give_up", "participants of the transaction", call(pb.CoordinatorClient.Resolve, &pb.ResolveRequest{Id: "used", GiveUp: []string{"q"}}), ""},
-		{"too many inquiries", "branches", "1000", call(pb.CoordinatorClient.Outcomes, &pb.OutcomesRequest{Participant: "p", Branches: make([]*pb.BranchRef, 1001)}), ""},
+		{"too many inquiries", "branches", "1000", call(pb.CoordinatorClient.Outcomes, &pb.OutcomesRequest{
+			Participant: "p", Branches: slices.Repeat([]*pb.BranchRef{{Id: "a", Digest: make([]byte, 16)}}, 1001),
+		}), ""},
 		{"register an invalid name", "name", "1 to 64 bytes", register("P", p.address), ""},
 		{"register no endpoint", "endpoints", "1 to 16", register("p"), ""},
 		{"register 17 endpoints", "endpoints", "1 to 16", register("p", make([]string, 17)...), ""},
