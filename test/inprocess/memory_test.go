@@ -89,7 +89,7 @@ func longLists(message protoreflect.MessageDescriptor, count int, content []byte
 				}
 			}
 		}
-		if field.IsList() {
+		if field.IsList() || field.IsMap() {
 			requests[string(field.Name())] = bytes.Repeat(bytesField(field.Number(), element), count)
 		}
 	}

@@ -253,6 +253,9 @@ func (m *wireGenerator) fill(msg protoreflect.Message, depth int) {
 		field, n := fields.Get(i), int(m.byte())
 		switch {
 		case n < 24 || depth > 4:
+		case field.IsMap():
+			entries := msg.Mutable(field).Map()
+			entries.Set(m.value(field.MapKey(), protoreflect.Value{}, depth).MapKey(), m.value(field.MapValue(), entries.NewValue(), depth))
 		case field.IsList():
 			if n %= 4; n == 3 && m.byte() > 200 {
 				n = 70 // more than a client may send
