@@ -219,7 +219,7 @@ func (m *wireGenerator) call() wireCall {
 	case *pb.SubmitRequest:
 		r.Id, r.Wait = proto.String(m.pick("a", "b", "c", "d", "")), pb.Wait(m.byte()%2)
 		r.Timeout = durationpb.New(time.Duration(50+m.byte()) * time.Millisecond)
-		r.Branches = []*pb.Branch{{Participant: "p", Payload: m.payload()}}
+		r.Branches, r.Receipts = []*pb.Branch{{Participant: "p", Payload: m.payload()}}, nil
 	case *pb.ResolveRequest:
 		r.Id, r.GiveUp, r.Acknowledge = m.pick("a", "b"), nil, true
 	case *pb.PrepareRequest:
