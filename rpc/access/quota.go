@@ -45,7 +45,7 @@ func Quotas() grpc.UnaryServerInterceptor {
 		resp, err := next(ctx, req)
 		// Like the refusal above, one of the handler uses its whole turn, which slows a caller that does not back off.
 		// So does a call whose work may go on.
-		if reason := rpc.ReasonOf(err); err == nil || reason.Definite() && reason != rpc.ReasonOverloaded {
+		if e := rpc.FromError(err); e == nil || e.Definite() && e.RetryAfter == 0 {
 			endTurn()
 		}
 		return resp, err
