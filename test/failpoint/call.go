@@ -6,7 +6,7 @@ import "strings"
 type Call struct {
 	// Method is the full name of a gRPC method, or empty for a message on a Raft connection.
 	Method string
-	// Forwarded is true for a call that a node forwards to the leader.
+	// Forwarded is true for a call from one node to another, which has the hop header.
 	Forwarded bool
 	// From names the caller, To the receiver and Name the call in the names of the points.
 	From, To, Name string
@@ -75,7 +75,7 @@ var Calls = []*Call{
 	{Method: "/concordat.v1.Coordinator/Abort", Forwarded: true, From: "follower", To: "leader", Name: "forward.abort", Description: "a client's Abort, forwarded"},
 	{Method: "/concordat.v1.Cluster/AddParticipant", From: "participant", To: "node", Name: "register", Description: "registration of a participant"},
 	{Method: "/concordat.v1.Cluster/AddParticipant", Forwarded: true, From: "follower", To: "leader", Name: "forward.register", Description: "a registration, forwarded"},
-	{Method: "/concordat.v1.Cluster/Announce", From: "follower", To: "leader", Name: "announce", Description: "announcement of a node's addresses"},
+	{Method: "/concordat.v1.Cluster/Announce", Forwarded: true, From: "follower", To: "leader", Name: "announce", Description: "announcement of a node's addresses"},
 	Append, Heartbeat, Vote, PreVote, Install, Succeed,
 }
 
