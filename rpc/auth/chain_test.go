@@ -265,7 +265,12 @@ func TestSubordinate(t *testing.T) {
 	check(d.CreateWith(first))
 	server := must(d.Issue(Request{Identity: n1}))
 	company := must(Load(east.issue(production+"/operator/eve", nil).mount(t.TempDir(), root)))
+	var log bytes.Buffer
+	server.SetLogger(hclog.New(&hclog.LoggerOptions{Output: &log}))
 	_, err = connect(company, server, n1, nil)
+	if !strings.Contains(log.String(), "an unknown authority for node/n1") {
+		t.Errorf("the server's log: %q", &log)
+	}
 	wantError(t, err, "node/n1 rejects these credentials") // so it has accepted the server's chain
 
 	wantError(t, d.AddCA(nil), "--ca")

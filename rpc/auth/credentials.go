@@ -28,6 +28,7 @@ type Credentials struct {
 
 	log        atomic.Pointer[hclog.Logger]
 	rejections rate.Sometimes // paces logRejection
+	refusals   rate.Sometimes // paces logRefused
 
 	mu        sync.Mutex // serializes Reload and guards reloadErr
 	reloadErr error
@@ -38,7 +39,7 @@ func newCredentials(s source, path string) (*Credentials, error) {
 	if err != nil {
 		return nil, fmt.Errorf("credentials %s: %w", path, err)
 	}
-	c := &Credentials{path: path, rejections: rate.Sometimes{Interval: ReloadInterval}}
+	c := &Credentials{path: path, rejections: rate.Sometimes{Interval: ReloadInterval}, refusals: rate.Sometimes{Interval: ReloadInterval}}
 	c.current.Store(b)
 	c.SetLogger(hclog.NewNullLogger())
 	return c, nil

@@ -182,6 +182,7 @@ func (c *Credentials) accept(raw net.Conn, want Identity, protocol string, hands
 		return nil, Peer{}, err
 	}
 	if err := conn.authenticate(chain, want); err != nil {
+		conn.logRefused(err)
 		reject(secured, err)
 		return nil, Peer{}, err
 	}

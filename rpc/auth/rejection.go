@@ -62,13 +62,13 @@ func reject(secured net.Conn, cause error) {
 	_, _ = io.Copy(io.Discard, in)
 }
 
-// failFirstCall answers the first gRPC call with UNAUTHENTICATED. It decodes neither headers nor messages. If a write
-// fails, the next read fails too.
+// failFirstCall answers the first gRPC call, stream 1, with UNAUTHENTICATED. It decodes neither headers nor messages. It
+// waits until the request begins, because grpc-go may lose a status that arrives earlier.
 func failFirstCall(f *http2.Framer, reason string) {
 	f.SetMaxReadFrameSize(maxFrame)
 	_ = f.WriteSettingsAck() // of the SETTINGS with which every client begins
 	for frame, err := f.ReadFrame(); err == nil; frame, err = f.ReadFrame() {
-		if h := frame.Header(); h.Type == http2.FrameHeaders {
+		if h := frame.Header(); h.Type == http2.FrameData && h.StreamID == 1 {
 			var block bytes.Buffer
 			fields := hpack.NewEncoder(&block)
 			for _, field := range [][2]string{{":status", "200"}, {"content-type", "application/grpc"}, {"grpc-status", "16"}, {"grpc-message", url.PathEscape(reason)}} {
@@ -126,6 +126,16 @@ func printable(text []byte) string {
 		}
 		return r
 	}, string(text))
+}
+
+// logRefused logs that this server has rejected a certificate with its own domain. Anybody can forge one, so it logs at
+// most once in ReloadInterval.
+func (c *conn) logRefused(err error) {
+	if c.peer.Certificate != nil && c.peer.Domain() == c.own.Domain() {
+		c.owner.refusals.Do(func() {
+			c.owner.logger().Warn("a peer's certificate was rejected", "address", c.RemoteAddr(), "error", err)
+		})
+	}
 }
 
 // logRejection logs why a dial failed, at most once in ReloadInterval. An unexpected identity is the caller's to report.
