@@ -176,7 +176,7 @@ func TestCertificateOfARemovedNode(t *testing.T) {
 		a := c.as(auth.Node.Named(node))
 		conn := a.grpc(t, other.RPC)
 		note := func(_ any, err error) {
-			if err != nil && strings.Contains(err.Error(), "node/"+node+" is not a member") {
+			if text := fmt.Sprint(err); strings.Contains(text, "node/"+node+" is not a member") || strings.Contains(text, "node/"+node+" is revoked") {
 				count++
 			}
 		}
@@ -195,5 +195,10 @@ func TestCertificateOfARemovedNode(t *testing.T) {
 		time.Sleep(100 * time.Millisecond) // paces the TLS handshakes
 		return refusals(removed.ID) == 5
 	})
+	join := &pb.AddMemberRequest{Node: removed.ID, RaftAddress: removed.Raft, RequestId: "r", MaxClusterVersion: 1000}
+	_, err := pb.NewMembershipClient(c.as(auth.Node.Named(removed.ID)).grpc(t, other.RPC)).AddMember(c.ctx(), join)
+	if rpc.ReasonOf(err) != rpc.ReasonPermissionDenied {
+		t.Errorf("the removed node asks to join: %v", err)
+	}
 	c.commit()
 }
