@@ -1,5 +1,6 @@
 """A Concordat participant that stores integer counters in a SQLite file."""
-import argparse, base64, concurrent.futures, contextlib, hashlib, json, logging, os, re, sqlite3, struct, threading, time
+import argparse, base64, concurrent.futures, contextlib, hashlib, json, logging, os, re, sqlite3, struct
+import threading, time
 import grpc, grpc_status.rpc_status
 from google.rpc import error_details_pb2, status_pb2
 from concordat.v1 import coordinator_pb2, coordinator_pb2_grpc, participant_pb2, participant_pb2_grpc, types_pb2
@@ -31,7 +32,7 @@ class Participant(participant_pb2_grpc.ParticipantServicer):
 
     @contextlib.contextmanager
     def write(self, context=None):  # an atomic write that is durable before the response is sent
-        if context and not any(name.rpartition(b"/")[0] == self.domain + b"/node" for name in context.peer_identities()):
+        if context and not any(uri.rpartition(b"/")[0] == self.domain + b"/node" for uri in context.peer_identities()):
             context.abort(grpc.StatusCode.PERMISSION_DENIED, "only a node may call this method")
         try:
             with self.lock, self.db:
