@@ -189,7 +189,7 @@ func auditLog(t *testing.T, e env) {
 		}, " "))
 	}
 	if want := []string{
-		`participant operator/ann certificate Participant.AcceptInstance {"instance":"7"} restored UNIMPLEMENTED`,
+		`participant participant/seats on behalf of operator/ann reported Participant.AcceptInstance {"instance":"7"} restored UNIMPLEMENTED`,
 		`node operator/ann token Coordinator.Retry {"participant":"seats"} Störung OK`,
 		`node operator/admin certificate Access.CreateToken {"identity":"operator/ann"}  OK`,
 	}; !slices.Equal(got, want) {
