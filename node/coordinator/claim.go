@@ -71,8 +71,8 @@ func (l *Leadership) AcknowledgeClaim(ctx context.Context, req *pb.AcknowledgeCl
 // proposeGeneration logs a command that may start a generation. If it does, this leadership ends, and Lead starts
 // the next. No caller can cancel it, because the leadership must not outlive its generation.
 func (l *Leadership) proposeGeneration(c *fsmpb.Command) (fsm.Result, error) {
-	l.generationMu.Lock()
-	defer l.generationMu.Unlock()
+	l.claiming <- struct{}{}
+	defer func() { <-l.claiming }()
 	l.ending.Store(true)
 	for ; l.ctx.Err() == nil; Pause(l.ctx, probePause) {
 		r, err := l.Replica.Propose(l.ctx, c)

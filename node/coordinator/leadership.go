@@ -19,19 +19,19 @@ import (
 // Leadership holds the leader's in-memory state for one term and generation. It is safe for concurrent use.
 type Leadership struct {
 	Deps
-	coordinator  *Coordinator
-	metrics      *metrics
-	ctx          context.Context
-	end          context.CancelFunc // cancels ctx
-	ending       atomic.Bool        // a new generation is being logged
-	generationMu sync.Mutex         // held by proposeGeneration
-	Term         uint64
-	continued    bool // this process has led in the same term before
-	ClusterID    string
-	generation   uint32
-	start        time.Time
-	attempts     *twophase.Attempts
-	driver       twophase.Config
+	coordinator *Coordinator
+	metrics     *metrics
+	ctx         context.Context
+	end         context.CancelFunc // cancels ctx
+	ending      atomic.Bool        // a new generation is being logged
+	claiming    chan struct{}      // a mutex that proposeGeneration holds while it waits for the log
+	Term        uint64
+	continued   bool // this process has led in the same term before
+	ClusterID   string
+	generation  uint32
+	start       time.Time
+	attempts    *twophase.Attempts
+	driver      twophase.Config
 
 	wg sync.WaitGroup // background goroutines
 	// handlers is read-locked while a transaction handles events. close locks it permanently, which waits for
@@ -58,7 +58,7 @@ func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership)
 	ctx, end := context.WithCancel(ctx)
 	l := &Leadership{
 		Deps: c.Deps, coordinator: c, metrics: c.metrics, alerts: AlertSet{Log: c.Log},
-		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), quotas: newQuotas(c.Config.Limits),
+		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), claiming: make(chan struct{}, 1), quotas: newQuotas(c.Config.Limits),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, prepareInOrderUntil: map[string]time.Duration{},
 	}
 	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder, Backlog: l.inactive.Load}
