@@ -69,7 +69,9 @@ func checkCommand(t *testing.T, words []string) error {
 		if strings.HasPrefix(w, "-") || w != strings.ToLower(w) || strings.ContainsAny(w, ".0123456789") { // a flag or an argument
 			break
 		}
-		path += " " + w
+		if path += " " + w; path == "concordat cert issue" { // its arguments look like subcommands
+			break
+		}
 	}
 	out, err := exec.CommandContext(t.Context(), cluster.Program("concordat"), append(slices.Clip(words), "--help")...).CombinedOutput()
 	if err != nil {
