@@ -12,8 +12,8 @@ import (
 
 // messages are the edits that add the crash points of messages and let tests control multiplexing.
 var messages = []overlay.Edit{
-	overlay.Replace("rpc/dial.go", `grpc.WithTransportCredentials(handshakes),`,
-		`grpc.WithTransportCredentials(failpoint.Credentials(handshakes)), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
+	overlay.Replace("rpc/dial.go", `grpc.WithTransportCredentials(transport),`,
+		`grpc.WithTransportCredentials(failpoint.Credentials(transport)), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
 	overlay.Replace("rpc/dial.go", `threshold: muxThreshold}`, `threshold: failpoint.CarryFrom(muxThreshold)}`),
 	overlay.Replace("rpc/mux/client.go", `!c.unsupported.Load()`, `!c.unsupported.Load() && !failpoint.CarryNothing()`),
 	overlay.Before("rpc/mux/async.go", "a.finish(err)\n}\n\nfunc (a *asyncCall) finish(", `if err == nil { failpoint.Returned(a.method) }`),

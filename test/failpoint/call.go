@@ -92,6 +92,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Backups/Create", "a read"},
 	{"/concordat.v1.Cluster/ListAlerts", "a read"},
 	{"/concordat.v1.Cluster/ListParticipants", "a read"},
+	{"/concordat.v1.Cluster/ListPrepared", "a read"},
 	{"/concordat.v1.Cluster/AcknowledgeClaim", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Cluster/RemoveParticipant", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Cluster/StateHash", "a read"},
@@ -114,6 +115,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Participant/Diagnose", "a read"},
 	{"/concordat.v1.Participant/Join", "it changes only an open branch, which is not durable"},
 	{"/concordat.v1.Participant/ListOpen", "a read"},
+	{"/concordat.v1.Participant/ListPrepared", "a read"},
 	{"/concordat.v1.Participant/Release", "it writes nothing; the idle timeout covers its loss"},
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 )
 
-// firstCommit is the first commit that negotiates versions. It defines cluster version 1.
-const firstCommit = "6a08681bbbdec3d418aaaed7d7454471be0d5323"
+// firstCommit defines cluster version 1. Until the first release, it moves whenever a format changes.
+const firstCommit = "06054cd0446514fe704473e0837208f61c3e9b4e"
 
 var enabled = flag.Bool("upgrade", false, "run the upgrade tests")
 
