@@ -194,6 +194,14 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 	if resp := s.peers.forwardDecision(ctx, f, b, d); resp != nil {
 		return resp, nil
 	}
+	// The leader repeats more calls at once than a slow database finishes within their timeout. Each would be cancelled
+	// halfway, with its connection, and take time from the settler. So they share the settler's slots.
+	if s.settler.isSettling(ref) {
+		if !s.settler.slots.TryAcquire(1) {
+			return nil, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s will be retried: the participant is busy with %d other retries", d, maxSettling)
+		}
+		defer s.settler.slots.Release(1)
+	}
 	st, err := s.settle(ctx, ref, d)
 	if err != nil {
 		if rpc.ReasonOf(err) != rpc.ReasonOtherHeld {

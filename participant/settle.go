@@ -97,7 +97,7 @@ const (
 	// maxRetried limits the branches in the settler, to twice the number that the cluster can leave
 	// unacknowledged here. Further branches rely on the leader's retries.
 	maxRetried = 4096
-	// maxSettling limits the settler's concurrent calls to the resource manager.
+	// maxSettling limits the concurrent retries, by the settler and by the leader.
 	maxSettling = 64
 )
 

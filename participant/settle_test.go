@@ -171,3 +171,34 @@ func TestCallsOfOneIDAreSerialised(t *testing.T) {
 		wantRange(f, "commits", f.c.count("k2"), 0, 1)
 	})
 }
+
+// The leader's retries of a backlog add no calls to those of the settler, which a slow database can finish in time.
+func TestRetriesOfTheLeaderAreBounded(t *testing.T) {
+	const branches, calls = 256, 64
+	run(t, func(f *fixture) {
+		var slow atomic.Bool
+		var retries concurrency
+		f.rm.rollback = func(ctx context.Context, ref participant.Ref) (participant.Settlement, error) {
+			if !slow.Load() {
+				return participant.Settlement{}, errBusy
+			}
+			retries.call(time.Second)
+			return f.c.Rollback(ctx, ref)
+		}
+		f.open()
+		for n := 1; n <= branches; n++ {
+			f.fails(rpc.ReasonOutcomeUnknown)(f.rollback(nth(n)))
+		}
+		slow.Store(true)
+		var leader sync.WaitGroup
+		for n := 1; n <= branches; n++ {
+			leader.Go(func() { _, _ = f.rollback(nth(n)) }) // checked below
+		}
+		leader.Wait()
+		advance(time.Minute)
+		want(f, "concurrent retries", retries.peak, calls)
+		for n := 1; n <= branches; n++ {
+			f.mustSettle(f.rollback(nth(n)))
+		}
+	})
+}
