@@ -198,7 +198,7 @@ func (n *Node) serve() {
 	n.metrics.MustRegister(meter.Process(Version())...)
 	n.metrics.MustRegister(meter.Credentials(n.cfg.Credentials)...)
 	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
-		Credentials: n.cfg.Credentials, Logger: n.log, Health: n.health,
+		Credentials: n.cfg.Credentials, IsRevokedNode: n.guard.IsRevokedNode, Logger: n.log, Health: n.health,
 		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, access.Quotas()},
 		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
 	})

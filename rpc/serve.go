@@ -32,6 +32,8 @@ const (
 type ServerOptions struct {
 	// Credentials, if set, make the server require TLS and a client certificate.
 	Credentials *auth.Credentials
+	// IsRevokedNode, if set, names the nodes that can still connect but have the resource limits of a client.
+	IsRevokedNode func(auth.Identity) bool
 	// Logger logs panics. If nil, hclog's default logger is used.
 	Logger hclog.Logger
 	// Health is the health service. If nil, the server always reports SERVING.
@@ -58,7 +60,7 @@ func NewServer(o ServerOptions) *Server {
 		o.Health = health.NewServer()
 	}
 	interceptor := chain(recoverUnary(o.Logger), o.Interceptors...)
-	opts := append(limit.GRPC(o.Credentials.GRPC(auth.Identity{}), mux.Codec),
+	opts := append(limit.GRPC(o.Credentials.GRPC(auth.Identity{}), mux.Codec, o.IsRevokedNode),
 		grpc.MaxConcurrentStreams(DefaultMaxStreams),
 		grpc.MaxRecvMsgSize(MaxRequestBytes),
 		grpc.MaxSendMsgSize(MaxResponseBytes),

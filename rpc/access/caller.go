@@ -80,7 +80,7 @@ func (c *Caller) credentialName() string {
 }
 
 // RevokedBy reports whether p revokes the caller's identity or certificate. For the identity of a node, see
-// Guard.isRevokedNode instead.
+// Guard.IsRevokedNode instead.
 func (c *Caller) RevokedBy(p *fsm.Policy) bool {
 	return len(p.Revoked) > 0 && (c.Role != auth.Node && p.IsRevoked(c.String()) || p.IsRevoked(strings.TrimPrefix(c.credentialName(), certificatePrefix)))
 }

@@ -56,7 +56,7 @@ func NewGuard(self auth.Identity, credentials *auth.Credentials, log hclog.Logge
 	if g.Enforces() {
 		credentials.SetRevoked(func(p auth.Peer) error {
 			// A node lets a revoked node connect, so that it learns of its removal.
-			if c := callerOfPeer(p); c.RevokedBy(g.policy.Load()) || self.Role != auth.Node && g.isRevokedNode(p.Identity) {
+			if c := callerOfPeer(p); c.RevokedBy(g.policy.Load()) || self.Role != auth.Node && g.IsRevokedNode(p.Identity) {
 				return g.logDenial("TLS", errors.New(rpc.FromError(c.revokedError()).Message))
 			}
 			return nil

@@ -20,7 +20,7 @@ func (g *Guard) checkMember(ctx context.Context, r *row, c *Caller) error {
 		return nil
 	case len(metadata.ValueFromIncomingContext(ctx, callerKey)) > 0 && !g.isMemberOrNoNode(ctx, peer.Identity):
 		return g.logDenial(r.name(), NotMemberError(peer.Identity))
-	case r.NonMembers && !g.isRevokedNode(c.Identity), r.Method == pb.Access_RecordAudit_FullMethodName: // see its handler
+	case r.NonMembers && !g.IsRevokedNode(c.Identity), r.Method == pb.Access_RecordAudit_FullMethodName: // see its handler
 		return nil
 	case g.isMemberOrNoNode(ctx, c.Identity):
 		return nil
@@ -36,9 +36,9 @@ func (g *Guard) isMemberOrNoNode(ctx context.Context, id auth.Identity) bool {
 		g.self.Role == auth.Participant && g.fetch(ctx) == nil && g.IsMember(id.Name) // it may have joined since the last fetch
 }
 
-// isRevokedNode reports whether id is a node without any rights. A removal first revokes the node and then changes
+// IsRevokedNode reports whether id is a node without any rights. A removal first revokes the node and then changes
 // the members, so the revocation of a member does not count yet.
-func (g *Guard) isRevokedNode(id auth.Identity) bool {
+func (g *Guard) IsRevokedNode(id auth.Identity) bool {
 	return id.Role == auth.Node && g.policy.Load().IsRevoked(id.String()) && !g.IsMember(id.Name)
 }
 

@@ -95,7 +95,7 @@ func (g *Guard) fetch(ctx context.Context) error {
 	if known == noPolicy || p.GetVersion() != known.Version {
 		g.store(policyFrom(p), known)
 	} else if !slices.Equal(before, p.GetMembers()) {
-		g.credentials.CloseInvalid() // see isRevokedNode
+		g.credentials.CloseInvalid() // see IsRevokedNode
 	}
 	g.fetched = number
 	return nil

@@ -39,15 +39,18 @@ const (
 // must precede the options that chain other interceptors, and every service must pass through Service.
 //
 // gRPC has no limit on the sum of its buffers. So each connection is charged for them, and closed if it is evicted.
-// Connections of nodes and those without TLS are exempt, because they may carry the calls of many clients.
-func GRPC(creds credentials.TransportCredentials, codec encoding.CodecV2) []grpc.ServerOption {
+// Connections of nodes and those without TLS are exempt, because they may carry the calls of many clients. The new
+// streams of a node are not exempt if revoked, which may be nil, returns true for it.
+func GRPC(creds credentials.TransportCredentials, codec encoding.CodecV2, revoked func(auth.Identity) bool) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.Creds(serverCredentials{creds, NewConns(), &Budget{Capacity: maxBufferedBytes}, &Quota{Capacity: maxLongStreams}}),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.MaxHeaderListSize(MaxHeaderBytes),
 		grpc.ReadBufferSize(4 << 10), // the default of 32 KiB would double the memory of an idle connection
 		grpc.ForceServerCodecV2(chargingCodec{codec}),
-		grpc.InTapHandle(openStream),
+		grpc.InTapHandle(func(ctx context.Context, info *tap.Info) (context.Context, error) {
+			return openStream(ctx, info, revoked), nil
+		}),
 		grpc.ChainStreamInterceptor(func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 			return next(srv, chargedStream{stream, !info.IsClientStream})
 		}),
@@ -83,9 +86,8 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	owner := hostOf(raw)
 	if secured, ok := info.(credentials.TLSInfo); ok {
 		p, _ := auth.PeerOfTLS(&secured.State)
-		if owner = p.Identity.String(); p.Role != auth.Node {
-			conn = &chargedConn{Conn: conn, owner: owner, longStreams: s.longStreams, share: s.buffers.Take(owner, 0, func() { _ = tracked.Close() })}
-		}
+		owner = p.Identity.String()
+		conn = &chargedConn{Conn: conn, owner: p.Identity, longStreams: s.longStreams, share: s.buffers.Take(owner, 0, func() { _ = tracked.Close() })}
 	}
 	tracked.Authenticate(owner)
 	return conn, info, nil
@@ -94,7 +96,7 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 // chargedConn is a gRPC connection that is charged for its memory.
 type chargedConn struct {
 	net.Conn
-	owner       string
+	owner       auth.Identity
 	share       *Share
 	longStreams *Quota
 
@@ -143,17 +145,17 @@ type stream struct {
 
 type streamKey struct{}
 
-// streamOf returns nil if the connection is exempt.
+// streamOf returns nil if the stream is exempt.
 func streamOf(ctx context.Context) *stream {
 	s, _ := ctx.Value(streamKey{}).(*stream)
 	return s
 }
 
-func openStream(ctx context.Context, info *tap.Info) (context.Context, error) {
+func openStream(ctx context.Context, info *tap.Info, revoked func(auth.Identity) bool) context.Context {
 	p, _ := peer.FromContext(ctx)
 	address, ok := p.LocalAddr.(connAddr)
-	if !ok {
-		return ctx, nil
+	if !ok || address.conn.owner.Role == auth.Node && (revoked == nil || !revoked(address.conn.owner)) {
+		return ctx
 	}
 	c, size := address.conn, StreamBytes
 	for name, values := range info.Header {
@@ -168,7 +170,7 @@ func openStream(ctx context.Context, info *tap.Info) (context.Context, error) {
 		s.received()
 		c.share.Add(-size)
 	})
-	return context.WithValue(ctx, streamKey{}, s), nil
+	return context.WithValue(ctx, streamKey{}, s)
 }
 
 // AdmitLongStream reports whether a stream may receive messages for as long as it likes. The estimate of its incomplete
@@ -178,10 +180,10 @@ func AdmitLongStream(ctx context.Context) bool {
 	if s == nil {
 		return true
 	}
-	if s.longStreams.Take(s.owner, 1) != nil {
+	if s.longStreams.Take(s.owner.String(), 1) != nil {
 		return false
 	}
-	context.AfterFunc(ctx, func() { s.longStreams.Add(s.owner, -1) })
+	context.AfterFunc(ctx, func() { s.longStreams.Add(s.owner.String(), -1) })
 	s.received()
 	return true
 }
@@ -204,7 +206,14 @@ func (s chargedStream) SendMsg(m any) error {
 }
 
 func (s chargedStream) RecvMsg(m any) error {
-	return receive(s.Context(), s.ServerStream.RecvMsg, m, s.oneRequest)
+	ctx := s.Context()
+	err := receive(ctx, s.ServerStream.RecvMsg, m, s.oneRequest)
+	if request, ok := m.(proto.Message); ok && s.oneRequest { // the handler keeps it, and no quota of calls covers a stream
+		charge, size := Charger(ctx), proto.Size(request)
+		charge(size)
+		context.AfterFunc(ctx, func() { charge(-size) })
+	}
+	return err
 }
 
 // request is a message that chargingCodec decodes.

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding/gzip"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -118,6 +119,19 @@ func TestIncompleteRequests(t *testing.T) {
 		conn := must(http2Client(must(a.dial(t.Context(), address))))
 		expectDropped(method, 70, 64, func() bool { return incompleteCall(conn, method, rpc.MaxRequestBytes) != nil })
 	}
+	watches := healthpb.NewHealthClient(a.grpc(t, node.RPC))
+	expectDropped("the request of an open stream", 70, 67, func() bool {
+		stream, err := watches.Watch(t.Context(), &healthpb.HealthCheckRequest{Service: string(zeros[:1_000_000])})
+		for err == nil {
+			_, err = stream.Recv()
+		}
+		return true
+	})
+	must(c.Client.Revoke(c.ctx(), &pb.Revocation{Identity: "node/n9"}))
+	revoked := must(http2Client(must(c.as(auth.Node.Named("n9")).dial(t.Context(), node.RPC))))
+	expectDropped("a revoked node", 70, 64, func() bool {
+		return incompleteCall(revoked, pb.Coordinator_Submit_FullMethodName, rpc.MaxRequestBytes) != nil
+	})
 	expectDropped("HTTP", 100, 60, func() bool {
 		conn, err := a.dial(t.Context(), node.HTTP)
 		return err == nil && incompletePost(conn) == http.StatusTooManyRequests
