@@ -191,6 +191,7 @@ func TestCompanyCertificates(t *testing.T) {
 		"two URIs":             {west.issue(id+" spiffe://example.com/web", nil), "no identity"},
 		"another scheme":       {west.issue("https://example.com/concordat/production/node/n2", nil), "no identity"},
 		"escaped slashes":      {west.issue("spiffe://example.com/concordat%2Fproduction%2Fnode%2Fn2", nil), "no identity"},
+		"an escape sequence":   {west.issue("spiffe://example.com/%1B%0A/node/n2", nil), "no identity"},
 		"a query":              {west.issue(id+"?x", nil), "no identity"},
 	} {
 		for port, request := range requests {

@@ -82,7 +82,7 @@ func spiffeID(cert *x509.Certificate) string {
 		return ""
 	}
 	u := cert.URIs[0]
-	if *u != (url.URL{Scheme: uriScheme, Host: u.Host, Path: u.Path}) || u.Host == "" { // no user, query or escapes
+	if *u != (url.URL{Scheme: uriScheme, Host: u.Host, Path: u.Path}) || u.Host == "" || u.EscapedPath() != u.Path { // no user, query or escapes
 		return ""
 	}
 	return u.Host + u.Path
