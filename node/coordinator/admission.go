@@ -46,6 +46,10 @@ func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, participants
 			e.Participant, e.RetryAfter = name, time.Second
 			return reject("participant", e)
 		}
+		if n := p.unacknowledged.Load(); n >= uint64(l.Config.Limits.InFlight) { // every node keeps their records
+			return reject("participant", participantErrorf(name, rpc.ReasonParticipantUnavailable,
+				"participant %s has %d heuristic or given-up branches, and --max-in-flight limits them; an operator must acknowledge them with 'concordat tx resolve'", name, n))
+		}
 		if err := p.active.Check(submitter, 1); err != nil {
 			e := rpc.QuotaError(err)
 			e.Participant = name

@@ -140,7 +140,9 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	for _, p := range participants {
 		alerts = append(alerts, claimAlerts(p)...)
 		if callable(p) { // its history_lost replaces that of a claim
-			alerts = append(alerts, l.client(p.Name).alerts()...)
+			c := l.client(p.Name)
+			c.unacknowledged.Store(found[alertKey{alertOperator, p.Name}].count)
+			alerts = append(alerts, c.alerts()...)
 		}
 	}
 	return alerts

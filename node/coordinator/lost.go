@@ -265,7 +265,8 @@ func (l *Leadership) checkAttempts(waiting []*pb.BranchRef) error {
 		case first == nil:
 			first = ref
 		case !proto.Equal(first.GetAttempt(), ref.GetAttempt()):
-			return txnErrorf(ref.GetId(), rpc.ReasonConflictingState, "transaction %s cannot have committed, because %s and %s hold different attempts of it: abort it",
+			return txnErrorf(ref.GetId(), rpc.ReasonConflictingState, "transaction %s cannot have committed, because %s and %s hold different attempts of it: abort it. "+
+				"If you know that it has committed, one of them reports a false branch: revoke and remove that participant, and repeat the request",
 				ref.GetId(), first.GetParticipant(), ref.GetParticipant())
 		}
 	}

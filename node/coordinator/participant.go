@@ -61,6 +61,8 @@ type participantClient struct {
 	undelivered  limit.Quota  // branches whose last call failed; see Limits.Undelivered
 	lastResponse atomic.Int64 // Leadership.now at the last successful call, or 0
 	calls        callQueue
+
+	unacknowledged atomic.Uint64 // its heuristic and given-up branches, as of the last evaluation of the alerts
 }
 
 // endpoint is a registered address of a participant and the result of its last probe.

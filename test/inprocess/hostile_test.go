@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -311,6 +312,31 @@ func TestAnswersOfALiar(t *testing.T) {
 	if wantClean("a relayed error", e.Message); e.LeaderAddress != "" || e.Participant != "liar" {
 		t.Errorf("the relayed error names the leader %q and the participant %q", e.LeaderAddress, e.Participant)
 	}
+}
+
+// A participant that calls every outcome heuristic cannot make the nodes keep records without end.
+func TestHeuristicsOfALiar(t *testing.T) {
+	t.Parallel()
+	const limit = 4
+	env := newEnv(t, options{node: func(c *node.Config) { c.Limits.InFlight = limit }}, "seats")
+	env.addLiar().answers(func(_ context.Context, response proto.Message) error {
+		if r, ok := response.(*pb.SettleResponse); ok {
+			r.Settled = pb.Settled_HEURISTIC_HAZARD
+		}
+		return nil
+	})
+	for i := range limit {
+		env.mustCommit(request(fmt.Sprint("t", i), pb.Wait_COMPLETED, branch("liar")))
+	}
+	env.eventually("the alert counts all", func() bool { return env.alert("needs_operator", "liar").GetCount() == limit })
+	more := request("more", pb.Wait_DECIDED, branch("liar"))
+	_, err := env.coordinator(0).Submit(env.ctx(), more)
+	env.wantError(err, rpc.ReasonParticipantUnavailable, "acknowledge")
+	env.mustCommit(request("other", pb.Wait_COMPLETED, branch("seats", add("x", 1))))
+	_, err = env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t0", Acknowledge: true})
+	env.must(err)
+	env.eventually("the alert counts one less", func() bool { return env.alert("needs_operator", "liar").GetCount() == limit-1 })
+	env.mustCommit(more)
 }
 
 // A participant's requests cannot forge a record or fill the log.
