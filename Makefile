@@ -18,8 +18,8 @@ export CGO_ENABLED := 0
 export GOFLAGS     := $(shell $(GO) env GOFLAGS) -trimpath
 # All random choices of the tests follow from SEED: see test/seed.
 SEED ?= 1
-export CONCORDAT_SEED := $(SEED)
-export RAPID_SEED     := $(SEED)
+export TEST_SEED  := $(SEED)
+export RAPID_SEED := $(SEED)
 # `make lint` runs vet.
 GOTEST      := $(GO) test -count=1 -vet=off
 

@@ -4,7 +4,7 @@
 //
 //	go test ./test/chaos      each cheap kind of fault once
 //	make chaos DURATION=3m    all kinds, repeatedly
-//	CONCORDAT_SEED=42 go test ./test/chaos -run Chaos -kinds kill-leader,power-node -duration 30s -v
+//	TEST_SEED=42 go test ./test/chaos -run Chaos -kinds kill-leader,power-node -duration 30s -v
 //
 // A fault counts only if a transaction was open when it started and it had an observable effect, such as a
 // dropped packet. After the last fault, check.go verifies that:

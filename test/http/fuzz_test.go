@@ -166,7 +166,7 @@ func (env *testEnv) sendGenerated(g fuzzRequest) cluster.Response {
 // OpenAPI document, and the gateway's only 5xx statuses are 503 and 504. Rejected requests must add nothing to
 // the Raft log or the process logs.
 func TestFuzz(t *testing.T) {
-	t.Logf("repeat with: CONCORDAT_SEED=%d go test ./test/http -run '^TestFuzz$' -fuzz-time %s", seed.Value, *fuzzTime)
+	t.Logf("repeat with: TEST_SEED=%d go test ./test/http -run '^TestFuzz$' -fuzz-time %s", seed.Value, *fuzzTime)
 	env := fresh(t, participants...)
 	answers := map[int]int{}
 	end := time.Now().Add(*fuzzTime)

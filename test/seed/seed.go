@@ -10,11 +10,11 @@ import (
 	"sync"
 )
 
-// Value is $CONCORDAT_SEED, or 1. 'make test SEED=7' sets it, and 'make soak' chooses a new one.
+// Value is $TEST_SEED, or 1. 'make test SEED=7' sets it, and 'make soak' chooses a new one.
 var Value = func() uint64 {
-	v, err := strconv.ParseUint(cmp.Or(os.Getenv("CONCORDAT_SEED"), "1"), 10, 64)
+	v, err := strconv.ParseUint(cmp.Or(os.Getenv("TEST_SEED"), "1"), 10, 64)
 	if err != nil {
-		panic("CONCORDAT_SEED: " + err.Error())
+		panic("TEST_SEED: " + err.Error())
 	}
 	return v
 }()
