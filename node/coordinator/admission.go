@@ -39,6 +39,10 @@ func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, participants
 		if p == nil {
 			continue
 		}
+		if p.superseded.Load() { // the transaction could only abort, although the newer generation may have committed its id
+			return 0, participantErrorf(name, rpc.ReasonParticipantUnavailable,
+				"participant %s follows a newer generation than these nodes, which may have committed this id: see the alert history_lost", name)
+		}
 		// These limits apply only to transactions with a branch at this participant.
 		if p.undelivered.Check(submitter, 1) != nil {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable,

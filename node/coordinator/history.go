@@ -59,6 +59,7 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 	if !l.logIsOlderThan(d, first) {
 		if p != nil {
 			p.compared.Store(true)
+			p.superseded.Store(false)
 		}
 		return nil
 	}
@@ -70,6 +71,7 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 	if r := l.participant(participant); d.GetGeneration() > l.generation && (r == nil || !r.Detached() || d.GetGeneration()-l.generation > maxGenerationStep) {
 		if p != nil {
 			p.compared.Store(false)
+			p.superseded.Store(true)
 		}
 		return rpc.Errorf(rpc.ReasonWrongGeneration, "%w", supersededError{d.GetGeneration(), l.generation})
 	}

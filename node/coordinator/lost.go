@@ -75,10 +75,12 @@ func checkPage(req *pb.ListPreparedRequest, page *pb.ListPreparedResponse) error
 // statusOf returns what the log says about a prepared branch, and whether only an operator can settle the branch:
 // the leader does not deliver a decision, and no inquiry yields one (P7, P14).
 func (l *Leadership) statusOf(ref *pb.BranchRef) (status fsm.BranchStatus, needsOperator bool) {
+	var rec *fsm.Txn
 	attempt, finished := rpc.AttemptFrom(ref.GetAttempt()), false
 	digest, _ := fsm.DigestFrom(ref.GetDigest())
 	l.Replica.View(func(m *fsm.Machine) {
 		status, finished = m.BranchStatus(ref.GetId(), attempt, ref.GetParticipant(), digest)
+		rec = m.Txn(ref.GetId())
 	})
 	older := attempt.Generation < l.generation
 	switch status {
@@ -86,6 +88,8 @@ func (l *Leadership) statusOf(ref *pb.BranchRef) (status fsm.BranchStatus, needs
 		return status, true
 	case fsm.DecidedCommit, fsm.DecidedAbort:
 		return status, older && finished
+	case fsm.Undecided:
+		return status, l.decisionLost(rec)
 	}
 	return status, older
 }
@@ -134,11 +138,12 @@ func (l *Leadership) idsLost() (lost bool) {
 	return lost
 }
 
-// lossClaimed reports whether a quarantined participant that the caller may use says that the log is incomplete. No
-// generation has begun for that claim, so no since shows that an id is new. Other callers are not affected (ADR 0050).
+// lossClaimed reports whether a participant that the caller may use says that the log is incomplete: it is quarantined,
+// or follows a newer generation. These nodes have begun no generation for that, so no since shows that an id is new.
+// Other callers are not affected (ADR 0050).
 func (l *Leadership) lossClaimed(ctx context.Context) bool {
 	return slices.ContainsFunc(l.registered(), func(p *fsm.Participant) bool {
-		return p.Quarantine != nil && access.CallerOf(ctx).SeesParticipant(p.Name)
+		return (p.Quarantine != nil || l.client(p.Name).superseded.Load()) && access.CallerOf(ctx).SeesParticipant(p.Name)
 	})
 }
 

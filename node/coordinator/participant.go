@@ -43,6 +43,7 @@ type participantClient struct {
 	createdBeforeReady bool                     // the participant was already registered when this leadership started
 	sent               atomic.Bool              // this leadership has sent it a Prepare, Commit or Rollback
 	compared           atomic.Bool              // compareHistory has succeeded
+	superseded         atomic.Bool              // the last compareHistory found a newer generation
 	lostBranches       atomic.Pointer[pb.Alert] // from the last successful probe
 
 	mu        sync.Mutex // guards the fields below

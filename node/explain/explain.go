@@ -143,7 +143,7 @@ func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 		e.Summary = "ABORTED: the id was aborted while the log had no transaction with it, and cannot be used."
 		e.addEvent("decision", t.GetDecidedAt(), "aborted: %s", ReasonText(t.GetReason()))
 		e.adviseFinished(t)
-	case t.GetState() == pb.State_STATE_PREPARING && t.GetAttempt().GetGeneration() < f.generation:
+	case t.GetState() == pb.State_STATE_PREPARING && f.mayLackDecision(t):
 		e.describePast(t, f.details)
 		e.Summary = "PREPARING in a restored log. It may have committed in the lost history, so it waits for an operator."
 		e.offerDecision()

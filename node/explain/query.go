@@ -2,6 +2,7 @@ package explain
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
@@ -15,6 +16,14 @@ type facts struct {
 	registry   map[string]*pb.ParticipantInfo
 	generation uint32 // of the cluster
 	censuses   []Census
+}
+
+// mayLackDecision reports whether the undecided t is of an older generation, or has a branch at a participant that is
+// quarantined for saying that the log is incomplete.
+func (f facts) mayLackDecision(t *pb.TransactionResponse) bool {
+	return t.GetAttempt().GetGeneration() < f.generation || slices.ContainsFunc(t.GetBranches(), func(b *pb.BranchStatus) bool {
+		return f.registry[b.GetParticipant()].GetState() == "quarantined"
+	})
 }
 
 // Transaction explains the transaction with the given id. An unknown id is not an error. With census, it also asks

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/node/explain"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -197,6 +198,12 @@ func TestRealSecondRestore(t *testing.T) {
 	}
 	_, refused := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "lost-again", Since: new(env.client.Index())})
 	env.wantError(refused, rpc.ReasonMayHaveCommitted)
+	if list, err := env.client.ListPrepared(env.ctx(), "doubtful"); len(list) != 1 || !list[0].GetNeedsOperator() {
+		t.Errorf("the branch of t: %v, %v", list, err)
+	}
+	if e, err := explain.Transaction(env.ctx(), env.client, "t", false); err != nil || !strings.Contains(e.Summary, "may have committed") {
+		t.Errorf("the explanation of t: %+v, %v", e, err)
+	}
 	// The leader has stopped driving t, so no timeout aborts it, and it delivers the decision of an operator.
 	_, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t", Decision: pb.Outcome_COMMIT})
 	env.must(err)
@@ -210,6 +217,26 @@ func TestRealSecondRestore(t *testing.T) {
 	if g := env.generation(); g != 3 || env.alert("quarantined", "open") != nil || env.alert("history_lost", "open") != nil {
 		t.Errorf("generation %d, alerts %v", g, env.status().GetAlerts())
 	}
+}
+
+// Nodes that a recovery has left behind, or that run on copies from before it, lack what it has committed.
+func TestSupersededNodesAbortNoUnknownID(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{}, "seats")
+	l, clusterID := env.addLiar(), env.status().GetClusterId()
+	l.describes(func(d *pb.DescribeResponse) { d.ClusterId, d.Generation = clusterID, 2 })
+	env.awaitAlert("history_lost", "liar")
+	_, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "t"})
+	env.wantError(err, rpc.ReasonMayHaveCommitted)
+	_, err = env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t", Since: new(env.client.Index())})
+	env.wantError(err, rpc.ReasonMayHaveCommitted)
+	_, err = env.client.SubmitProto(env.ctx(), request("t", pb.Wait_DECIDED, branch("liar")))
+	env.wantError(err, rpc.ReasonParticipantUnavailable, "newer generation")
+	env.mustCommit(request("other", pb.Wait_COMPLETED, branch("seats", add("x", 1))))
+
+	l.describes(func(*pb.DescribeResponse) {}) // its journal is repaired
+	env.eventually("the alert ends", func() bool { return env.alert("history_lost", "liar") == nil })
+	env.mustCommit(request("t", pb.Wait_COMPLETED, branch("liar")))
 }
 
 func TestClaimOfTheLastGeneration(t *testing.T) {
