@@ -100,9 +100,10 @@ func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method st
 	}
 	id, leaderCtx := s.leader.follow(s.Replica)
 	switch {
-	case id == "" && s.Replica.Waiting() != "":
-		return nil, rpc.Errorf(rpc.ReasonNoLeader, "%s", s.Replica.Waiting())
 	case id == "":
+		if err := s.checkHasState(); err != nil {
+			return nil, err
+		}
 		return nil, rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is in progress, or no quorum answers", s.Cluster.NodeID)
 	case id == s.Cluster.NodeID:
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s was just elected and is resuming; try again", id)

@@ -55,6 +55,9 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 func (s *Server) getLocal(id string) (*pb.TransactionResponse, error) {
 	var rec *fsm.Txn
 	var idsLost bool
+	if err := s.checkHasState(); err != nil {
+		return nil, err
+	}
 	s.Replica.View(func(m *fsm.Machine) { rec, idsLost = m.TxnOrOutcome(id), m.IDsLost() })
 	switch {
 	case rec == nil && idsLost, rec.MayHaveCommitted():
@@ -63,6 +66,14 @@ func (s *Server) getLocal(id string) (*pb.TransactionResponse, error) {
 		return nil, notFound(id)
 	}
 	return s.response(rec, s.Since()), nil
+}
+
+// checkHasState returns NO_LEADER if this node waits for a cluster. Its empty state would deny every transaction.
+func (s *Server) checkHasState() error {
+	if waiting := s.Replica.Waiting(); waiting != "" {
+		return rpc.Errorf(rpc.ReasonNoLeader, "%s", waiting)
+	}
+	return nil
 }
 
 func notFound(id string) error {
@@ -74,7 +85,7 @@ func notFound(id string) error {
 // List returns one page of transactions from this node's state, which may be stale.
 func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
 	query, err := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall())
-	if err != nil {
+	if err := cmp.Or(err, s.checkHasState()); err != nil {
 		return nil, err
 	}
 	var out *pb.ListResponse
