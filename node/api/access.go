@@ -224,8 +224,11 @@ func (s *Server) RecordAudit(ctx context.Context, req *pb.AuditRecord) (*pb.Reco
 	if c := access.CallerOf(ctx); c.Role == auth.Node && !s.IsMember(c.Name) {
 		var recent []*fsm.AuditRecord
 		s.Replica.View(func(m *fsm.Machine) { recent, _ = m.Audit(0, maxList) })
-		if !slices.ContainsFunc(recent, func(r *fsm.AuditRecord) bool { return r.ID == req.GetId() && r.Recorder == req.GetRecorder() }) {
+		switch i := slices.IndexFunc(recent, func(r *fsm.AuditRecord) bool { return r.ID == req.GetId() && r.Recorder == req.GetRecorder() }); {
+		case i < 0:
 			return nil, access.NotMemberError(c.Identity)
+		case recent[i].Result != "" || req.GetResult() == "": // it would change nothing, and only fill the Raft log
+			return &pb.RecordAuditResponse{}, nil
 		}
 	}
 	return atLeader(ctx, s, pb.Access_RecordAudit_FullMethodName, req, func(l *coordinator.Leadership) (*pb.RecordAuditResponse, error) {

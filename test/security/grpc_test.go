@@ -190,6 +190,9 @@ func TestCertificateOfARemovedNode(t *testing.T) {
 	if member, stranger := refusals(removed.ID), refusals("n9"); member != 0 || stranger != 5 {
 		t.Fatalf("of 5 calls, %d of a member and %d of another node are refused", member, stranger)
 	}
+	audit := pb.NewAccessClient(c.as(auth.Node.Named(removed.ID)).grpc(t, other.RPC))
+	record := &pb.AuditRecord{Id: rand.Text(), Recorder: "node/" + removed.ID, Result: "OK"}
+	must(audit.RecordAudit(c.ctx(), record))
 	must(c.Client.RemoveMember(c.ctx(), &pb.RemoveMemberRequest{Node: removed.ID}))
 	cluster.Eventually(t, cluster.Patience, "all calls of the removed node are refused", func() bool {
 		time.Sleep(100 * time.Millisecond) // paces the TLS handshakes
@@ -199,6 +202,15 @@ func TestCertificateOfARemovedNode(t *testing.T) {
 	_, err := pb.NewMembershipClient(c.as(auth.Node.Named(removed.ID)).grpc(t, other.RPC)).AddMember(c.ctx(), join)
 	if rpc.ReasonOf(err) != rpc.ReasonPermissionDenied {
 		t.Errorf("the removed node asks to join: %v", err)
+	}
+	const repeats = 100
+	lastIndex := func() uint64 { return must(c.Client.Status(c.ctx(), other.RPC)).GetLastIndex() }
+	before := lastIndex()
+	for range repeats {
+		must(audit.RecordAudit(c.ctx(), record))
+	}
+	if n := lastIndex() - before; n >= repeats/2 {
+		t.Errorf("the removed node has added %d log entries by repeating its audit record", n)
 	}
 	c.commit()
 }
