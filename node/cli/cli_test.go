@@ -132,6 +132,17 @@ func TestLeaderOutOfReach(t *testing.T) {
 	}
 }
 
+// The nodes that a recovery has left behind can have a leader of their own.
+func TestStatusOfTwoTimelines(t *testing.T) {
+	s, err := newClusterStatus([]client.NodeStatus{
+		{Address: "a:1", Status: &pb.StatusResponse{Node: "n1", ClusterId: "c", Timeline: "t", Ready: true}},
+		{Address: "b:1", Status: &pb.StatusResponse{Node: "n2", ClusterId: "c", Ready: true}},
+	})
+	if problem := s.problem(); err != nil || !strings.Contains(fmt.Sprint(problem), "n1 at a:1 to cluster c as restored or recovered") {
+		t.Errorf("got %v, %v", problem, err)
+	}
+}
+
 func TestBenchStatus(t *testing.T) {
 	fine, ok := bench.Counts{Commits: 5}, bench.Check{OK: true}
 	for name, tc := range map[string]struct {

@@ -104,6 +104,9 @@ func (s *clusterStatus) problem() error {
 	nodesOf := map[string][]string{}
 	for _, n := range s.nodes {
 		if id := n.Status.GetClusterId(); id != "" {
+			if n.Status.GetTimeline() != "" { // a restore or recovery keeps the cluster id
+				id += fmt.Sprintf(" as restored or recovered (timeline %s)", n.Status.GetTimeline())
+			}
 			nodesOf[id] = append(nodesOf[id], n.Status.GetNode()+" at "+n.Address)
 		}
 	}
