@@ -13,15 +13,16 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
+	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
-// newTestLeadership returns a leadership that has no replica and does not probe participants.
+// newTestLeadership returns a leadership whose replica does not run, and that does not probe participants.
 func newTestLeadership(ctx context.Context, dial func(string, auth.Identity) (*rpc.Conn, error)) *Leadership {
-	c := &Coordinator{Deps: Deps{Log: hclog.NewNullLogger(), Dial: dial, Config: Config{CallTimeout: time.Hour}}, metrics: newMetrics(prometheus.NewRegistry())}
+	c := &Coordinator{Deps: Deps{Replica: &cluster.Replica{}, Log: hclog.NewNullLogger(), Dial: dial, Config: Config{CallTimeout: time.Hour}}, metrics: newMetrics(prometheus.NewRegistry())}
 	l := &Leadership{
 		Deps: c.Deps, coordinator: c, metrics: c.metrics, ctx: ctx, start: time.Now(), closed: true,
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, prepareInOrderUntil: map[string]time.Duration{},

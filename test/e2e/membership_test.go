@@ -256,7 +256,7 @@ func TestRecoveryFencesOffTheOldMembers(t *testing.T) {
 	c.Restart(n3.Process)
 	await(t, "the old members report that they are fenced off", func() bool {
 		alerts, _ := fresh.ListAlerts(t.Context())
-		return strings.Contains(alerts.String(), "follows generation 2 and refuses these nodes of generation 1")
+		return strings.Contains(alerts.String(), "follows generation 2, and these nodes are of generation 1")
 	})
 	c.Restart(n1.Process)
 	c.Kill(n3.Process)
