@@ -154,7 +154,7 @@ func (l *Leadership) mayHoldLostBranches() bool {
 
 // Locate adds to an error about an id where that id is prepared. It returns e.
 func (l *Leadership) Locate(ctx context.Context, e *rpc.Error) *rpc.Error {
-	if !l.mayHoldLostBranches() {
+	if !l.mayHoldLostBranches() && !l.lossClaimed(ctx) {
 		return e
 	}
 	waiting, silent := l.findWaiting(ctx, e.Txn)

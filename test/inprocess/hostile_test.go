@@ -227,7 +227,7 @@ func TestSupersededNodesAbortNoUnknownID(t *testing.T) {
 	l.describes(func(d *pb.DescribeResponse) { d.ClusterId, d.Generation = clusterID, 2 })
 	env.awaitAlert("history_lost", "liar")
 	_, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "t"})
-	env.wantError(err, rpc.ReasonMayHaveCommitted)
+	env.wantError(err, rpc.ReasonMayHaveCommitted, "may be prepared at liar")
 	_, err = env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t", Since: new(env.client.Index())})
 	env.wantError(err, rpc.ReasonMayHaveCommitted)
 	_, err = env.client.SubmitProto(env.ctx(), request("t", pb.Wait_DECIDED, branch("liar")))
