@@ -108,7 +108,7 @@ func (n *Node) completeJoin(ctx context.Context) error {
 	st := n.replica.Status()
 	switch {
 	case st.LeaderID == "":
-		return fmt.Errorf("no leader contacts this node: check that the cluster has one, and that it can reach %s", n.cfg.Cluster.RaftAddress())
+		return fmt.Errorf("no leader contacts this node: check that the cluster has one, and that it can reach %s; if that address has changed, list all members in --peers", n.cfg.Cluster.RaftAddress())
 	case !st.Voter:
 		return fmt.Errorf("this node is a learner and has received the log up to index %d", st.LastIndex)
 	case st.Replaces != "":

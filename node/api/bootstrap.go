@@ -3,6 +3,9 @@ package api
 import (
 	"context"
 	"errors"
+	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
@@ -14,7 +17,8 @@ import (
 const maxBootstrapNodes = 32
 
 // Bootstrap creates the cluster, or completes its creation. The last step of a bootstrap is its audit record,
-// which the access.Guard adds. So a cluster with any audit record is complete.
+// which the access.Guard adds. So a cluster with any audit record is complete, and refuses all but a retry of the
+// request that completed it.
 func (s *Server) Bootstrap(ctx context.Context, req *pb.BootstrapRequest) (*pb.BootstrapResponse, error) {
 	if len(req.GetNodes()) > maxBootstrapNodes {
 		return nil, rpc.FieldErrorf("nodes", "at most 32 ids", "%d", len(req.GetNodes()))
@@ -24,18 +28,25 @@ func (s *Server) Bootstrap(ctx context.Context, req *pb.BootstrapRequest) (*pb.B
 			return nil, err
 		}
 	}
+	if err := checkBytes("request_id", len(req.GetRequestId()), 64); err != nil {
+		return nil, err
+	}
+	isRetryOf := func(request string) bool {
+		return req.GetRequestId() != "" && strings.Contains(request, strconv.Quote(req.GetRequestId()))
+	}
 	var records []*fsm.AuditRecord
-	if s.Replica.View(func(m *fsm.Machine) { records, _ = m.Audit(0, 1) }); len(records) > 0 {
+	s.Replica.View(func(m *fsm.Machine) { records, _ = m.Audit(0, defaultList) })
+	if len(records) > 0 && !slices.ContainsFunc(records, func(r *fsm.AuditRecord) bool { return isRetryOf(r.Request) }) {
 		return nil, s.existsError()
 	}
 	if err := s.Replica.Bootstrap(req.GetNodes()); err != nil {
 		return nil, bootstrapError(err)
 	}
 	// This node's state may be behind.
-	switch log, err := s.ListAudit(ctx, &pb.ListAuditRequest{Limit: 1}); {
+	switch log, err := s.ListAudit(ctx, &pb.ListAuditRequest{}); {
 	case err != nil:
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "the cluster exists, but no leader answers yet: %s", rpc.FromError(err).Message)
-	case len(log.GetRecords()) > 0:
+	case len(log.GetRecords()) > 0 && !slices.ContainsFunc(log.GetRecords(), func(r *pb.AuditRecord) bool { return isRetryOf(r.GetRequest()) }):
 		return nil, s.existsError()
 	}
 	return &pb.BootstrapResponse{ClusterId: s.Replica.Status().ClusterID, Members: s.Replica.MemberNodes()}, nil

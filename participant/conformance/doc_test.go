@@ -58,7 +58,7 @@ func protoNames() []string {
 	seen := map[string]bool{}
 	var message func(protoreflect.MessageDescriptor)
 	message = func(m protoreflect.MessageDescriptor) {
-		if m == nil || seen[string(m.Name())] || m.ParentFile().Package() != "concordat.v1" {
+		if m == nil || m.IsMapEntry() || seen[string(m.Name())] || m.ParentFile().Package() != "concordat.v1" {
 			return
 		}
 		seen[string(m.Name())] = true

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/concordat-tx/concordat/rpc"
@@ -162,9 +163,13 @@ func (n *fakeNode) RemoveParticipant(ctx context.Context, _ *pb.RemoveParticipan
 	return nil, err
 }
 
-func (n *fakeNode) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+func (n *fakeNode) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	n.statusCalls.Add(1)
-	return n.status.Load(), nil
+	st := n.status.Load()
+	if want := metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey); len(want) > 0 && want[0] != clusterValueOf(st) {
+		return nil, rpc.Errorf(rpc.ReasonWrongCluster, "this node is not of %s", want[0])
+	}
+	return st, nil
 }
 
 func (n *fakeNode) Get(_ context.Context, req *pb.GetRequest) (*pb.TransactionResponse, error) {

@@ -75,6 +75,25 @@ func TestFollowsAnotherTimelineOnlyIfListed(t *testing.T) {
 	})
 }
 
+// A listed node stays listed although it still waited for the bootstrap when the client identified the cluster.
+func TestFollowsANodeThatJoinedLate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		first, late := startNode(t, commit), startNode(t, commit)
+		first.setStatus(&pb.StatusResponse{Nodes: members(first.addr, late.addr)})
+		late.status.Store(&pb.StatusResponse{Waiting: "for a bootstrap"})
+		c := clientOf(t, first.addr, late.addr)
+		if err := c.identify(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		first.server.Stop()
+		late.setStatus(&pb.StatusResponse{Timeline: "t", Leader: "n2", LeaderRpcAddress: late.addr})
+		_ = sleep(t.Context(), 5*RefreshInterval)
+		if got := c.router.clusterValue(); got != "c/t" {
+			t.Errorf("the client uses %q after the recovery, want c/t", got)
+		}
+	})
+}
+
 func TestDiscover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, listed := startNode(t, commit), startNode(t, commit), startNode(t, commit)

@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"maps"
 	"slices"
 	"time"
@@ -41,8 +42,9 @@ func (c *Client) refreshLoop(ctx context.Context) {
 // are starting. All nodes that were passed to New, and all their peers, must answer. It fails with CONFLICTING_STATE
 // if one of them belongs to a complete cluster, or if they have different peers.
 func (c *Client) Bootstrap(ctx context.Context) (resp *pb.BootstrapResponse, err error) {
+	id := rand.Text()
 	err = retry(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) {
-		req, member := &pb.BootstrapRequest{}, ""
+		req, member := &pb.BootstrapRequest{RequestId: id}, ""
 		var silent *rpc.Error
 		for _, n := range queryAll(ctx, c.listed, c.awaitStatus) {
 			if e := rpc.FromError(n.Err); e != nil {

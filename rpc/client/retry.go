@@ -152,7 +152,7 @@ func (c *Client) onNode(node string) func(context.Context, callFunc) error {
 	return func(ctx context.Context, call callFunc) error {
 		ctx, cancel := withDefaultDeadline(ctx)
 		defer cancel()
-		if c.router.discovered(node) {
+		if !slices.Contains(c.listed, node) && slices.Contains(c.router.known(), node) {
 			ctx = c.withCluster(ctx)
 		}
 		if e := c.try(ctx, node, auth.AnyNode, call); e != nil {

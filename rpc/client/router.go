@@ -49,13 +49,6 @@ func (r *router) clusterValue() string {
 	return r.cluster
 }
 
-// discovered reports whether addr is known only because a node has named it.
-func (r *router) discovered(addr string) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return slices.Contains(r.nodes, addr) && !slices.Contains(r.listed, addr)
-}
-
 // pick returns the node to call: the leader if it is known, otherwise the current node of the rotation.
 func (r *router) pick() string {
 	r.mu.Lock()

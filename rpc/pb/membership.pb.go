@@ -24,7 +24,9 @@ const (
 type BootstrapRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ids of up to 32 nodes that must be among the members.
-	Nodes         []string `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Nodes []string `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	// Chosen at random by the caller, at most 64 bytes. A retry with the same id succeeds if the first try did.
+	RequestId     string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -64,6 +66,13 @@ func (x *BootstrapRequest) GetNodes() []string {
 		return x.Nodes
 	}
 	return nil
+}
+
+func (x *BootstrapRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 type BootstrapResponse struct {
@@ -382,9 +391,11 @@ var File_concordat_v1_membership_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_membership_proto_rawDesc = "" +
 	"\n" +
-	"\x1dconcordat/v1/membership.proto\x12\fconcordat.v1\"(\n" +
+	"\x1dconcordat/v1/membership.proto\x12\fconcordat.v1\"G\n" +
 	"\x10BootstrapRequest\x12\x14\n" +
-	"\x05nodes\x18\x01 \x03(\tR\x05nodes\"L\n" +
+	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\"L\n" +
 	"\x11BootstrapResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +

@@ -223,7 +223,7 @@ func TestInterruptedReplace(t *testing.T) {
 	_, findings, _ := command(t, "concordat", "doctor", nodes)
 	expectAll(t, findings, "node/n4, learner")
 	c.Kill(n4.Process)
-	c.run(n4, "concordat server --peers n2="+c.Nodes[1].Raft+",n4="+n4.Raft+flags)
+	c.run(n4, "concordat server --peers n1="+n1.Raft+",n2="+c.Nodes[1].Raft+",n3="+n3.Raft+",n4="+n4.Raft+flags) // the leader learns the address from it
 	c.Nodes = append(c.Nodes, n4)
 	c.awaitExit(n1)
 	c.awaitMembers()

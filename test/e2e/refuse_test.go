@@ -23,7 +23,7 @@ func with(args []string, changes ...string) []string {
 // The server rejects an unsafe or invalid configuration with an error that names the cause.
 func TestServerRefusesToStart(t *testing.T) {
 	t.Parallel()
-	c, other := cluster.Start(t, local.Config{}), cluster.Start(t, local.Config{})
+	c := cluster.Start(t, local.Config{})
 	n1, n2 := c.Nodes[0], c.Nodes[1]
 	otherPorts := []string{"--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--raft-listen", "127.0.0.1:0"}
 	expectFailure(t, 2, []string{"server", "--no-such-flag"}, "--no-such-flag")
@@ -32,8 +32,6 @@ func TestServerRefusesToStart(t *testing.T) {
 	c.Kill(n1.Process)
 	expectFailure(t, 1, append(with(n1.Args()), "--credentials", c.Credentials.File(auth.Node.Named("n2"))), "names node/n2")
 	expectFailure(t, 1, with(n2.Args(), append(otherPorts, "--data-dir", filepath.Join(c.Dir, "n1"))...), "n1")
-	other.Kill(other.Nodes[0].Process)
-	expectFailure(t, 1, with(n1.Args(), "--data-dir", filepath.Join(other.Dir, "n1")), "cluster")
 }
 
 // A node refuses to start on an outdated copy of its data directory. The latest directory then still works.

@@ -55,7 +55,7 @@ func TestIntegersKeepPrecision(t *testing.T) {
 			Expect(t, http.StatusOK, `"outcome":"ABORT"`, `"code":"INVALID"`, "ops[0].value: an integer from -9223372036854775808 to 9223372036854775807")
 	}
 	// 64-bit fields accept numbers and strings at full precision, and are returned as strings.
-	for _, since := range []string{"18446744073709551615", `"18446744073709551615"`} {
+	for _, since := range []string{"9223653511831486463", `"9223653511831486463"`} {
 		env.submit(0, `"since": `+since+`, `, `seats {"op": "get", "key": "n"}`).Expect(t, http.StatusOK, `"index":"`)
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // A command that ends after the cluster was created, but before its audit record, is completed by the next one.
@@ -17,8 +19,12 @@ func TestRepeatedBootstrap(t *testing.T) {
 	replica, c := env.members[0].node.Replica(), env.newClient(env.addresses()...)
 	env.must(replica.Bootstrap(nil))
 	created := replica.Status().ClusterID
-	if resp, err := c.Bootstrap(env.ctx()); err != nil || resp.GetClusterId() != created {
-		t.Fatalf("got %v, %v; want the cluster %s", resp, err, created)
+	node := pb.NewMembershipClient(env.dial(env.addresses()[0], auth.Operator.Named("admin")))
+	env.leader()
+	for range 2 { // the response to the first try is lost
+		if resp, err := node.Bootstrap(env.ctx(), &pb.BootstrapRequest{RequestId: "first"}); err != nil || resp.GetClusterId() != created {
+			t.Fatalf("got %v, %v; want the cluster %s", resp, err, created)
+		}
 	}
 	if _, err := c.Bootstrap(env.ctx()); rpc.ReasonOf(err) != rpc.ReasonConflictingState {
 		t.Errorf("a bootstrap of the complete cluster: %v", err)
