@@ -74,6 +74,9 @@ func (s *Server) proxyLarge(ctx context.Context, participant, method string, req
 
 // proxy sends the call to the participant's first reachable endpoint.
 func (s *Server) proxy(ctx context.Context, participant, method string, req, r proto.Message) error {
+	if err := s.checkHasState(); err != nil {
+		return err
+	}
 	var p *fsm.Participant
 	s.Replica.View(func(m *fsm.Machine) { p = m.Participant(participant) })
 	if p == nil {

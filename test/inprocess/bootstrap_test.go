@@ -30,3 +30,14 @@ func TestRepeatedBootstrap(t *testing.T) {
 		t.Errorf("a bootstrap of the complete cluster: %v", err)
 	}
 }
+
+// A node that has lost its disk must not call a participant unknown, because the cluster may exist.
+func TestWaitingNodeDeniesNoParticipant(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{})
+	env.stopNode(0)
+	env.must(os.RemoveAll(env.members[0].cfg.Cluster.DataDir))
+	env.startNodes()
+	_, err := pb.NewKVClient(env.members[0].conn).Read(env.ctx(), &pb.ReadRequest{Participant: "seats", Keys: []string{"k"}})
+	env.wantError(err, rpc.ReasonNoLeader, "empty data directory")
+}
