@@ -103,7 +103,7 @@ func completeGrant(g *pb.Grant) error {
 	case prefix != "" && g.GetAllIds():
 		return rpc.FieldErrorf("id_prefix", "empty if all_ids is set", "%.64q", prefix)
 	case len(prefix) > maxIDPrefixBytes || fsm.CheckID("id_prefix", prefix+"0") != nil:
-		return rpc.FieldErrorf("id_prefix", fmt.Sprintf("1 to %d bytes of [A-Za-z0-9._-]; choose one with --id-prefix if the default, NAME-, is longer", maxIDPrefixBytes), "%.64q", prefix)
+		return rpc.FieldErrorf("id_prefix", fmt.Sprintf("1 to %d bytes of [A-Za-z0-9._-] (set it with --id-prefix; the default is NAME-)", maxIDPrefixBytes), "%.64q", prefix)
 	}
 	return cmp.Or(checkGranted("participants", g.GetParticipants()), checkGranted("read", g.GetRead()))
 }

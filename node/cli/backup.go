@@ -100,7 +100,7 @@ Branches that the backup cannot decide stay prepared for an operator: see docs/b
   2. Start %s with 'concordat server', then the other nodes with empty data directories.
   3. Repeat the revocations and grants that you made after the backup. Revoke the nodes that will not return.
   4. Restart every participant with these nodes in --nodes.
-  5. Run 'concordat participants census --needs-operator' and 'concordat tx list --state preparing',
+  5. Run 'concordat participants census --needs-operator' and 'concordat tx list --state preparing --all',
      and decide what they list with 'concordat tx resolve'.`, *dir, sum.Generation+1, *id)), err
 	})
 }

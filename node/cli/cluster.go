@@ -399,7 +399,7 @@ the directory.`,
 			return err
 		}
 		_, err = fmt.Fprintf(a.stdout, "\n%s is now the only member of generation %d. Start it as before, and the other nodes once it leads.\n"+
-			"Then 'concordat participants census --needs-operator' and 'concordat tx list --state preparing' list what you must decide.\n", stored.NodeID, stored.Machine.Generation())
+			"Then 'concordat participants census --needs-operator' and 'concordat tx list --state preparing --all' list what you must decide.\n", stored.NodeID, stored.Machine.Generation())
 		return err
 	}
 	return cmd

@@ -253,9 +253,9 @@ func replaceAdvice(cmd *cobra.Command, id, member string, err error) string {
 	if refused, ok := errors.AsType[*transport.RefusedError](err); ok {
 		member = refused.RPCAddress
 	}
-	intro := "To replace it, run:"
+	intro := "To replace this node, run:"
 	if member == "" {
-		intro, member = "To replace it, run this with the gRPC address of another member:", "ADDRESS"
+		intro, member = "To replace this node, run this with the gRPC address of another member:", "ADDRESS"
 	}
 	words := []string{"concordat cluster replace", id, shellQuote(printable(member))}
 	cmd.Flags().Visit(func(f *pflag.Flag) { // only those of the command line

@@ -230,6 +230,9 @@ func (d *describer) add(t reflect.Type, about string) {
 		switch {
 		case name == "" || name == "-":
 			continue
+		case isMessage && name == "public_key": // never JSON
+			s.fields = append(s.fields, field{name + "_base64", "string, base64", d.comment(t, "."+f.Name)})
+			continue
 		case isMessage && f.Type == reflect.TypeFor[[]byte]():
 			s.fields = append(s.fields, field{name, "any JSON", "What the branch read, if that is JSON." + optional},
 				field{name + "_base64", "string, base64", "What the branch read, if that is not JSON." + optional})

@@ -125,7 +125,7 @@ func claimAlerts(p *fsm.Participant) (alerts []*pb.Alert) {
 		alerts = append(alerts, criticalAlert(alertQuarantined, p.Name,
 			"participant "+p.Name+" claimed a second time that the nodes' logs lack history ("+p.Quarantine.Claim+"); it is not called, and its transactions are refused",
 			"if the nodes were restored from older data again, run 'concordat participants acknowledge "+p.Name+" --lift-quarantine' at once; "+
-				"if not, run 'concordat access revoke participant/"+p.Name+"' and 'concordat participants remove "+p.Name+"'"))
+				"if not, run 'concordat access revoke participant/"+p.Name+"' and 'concordat participants remove "+p.Name+" --give-up'"))
 	}
 	return alerts
 }
