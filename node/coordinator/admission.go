@@ -64,10 +64,25 @@ func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, participants
 	if err := cmp.Or(q.unfinished.Check(submitter, 1), q.bytes.Check(submitter, bytes), q.active.Check(submitter, 1)); err != nil {
 		return reject("load", rpc.QuotaError(err))
 	}
+	if e := l.checkShareOfIDs(submitter, req.Since != nil); e != nil {
+		return reject("load", e)
+	}
 	if l.DiskLow() {
 		return reject("disk", rpc.Errorf(rpc.ReasonDiskReserve, "the disk of this node is nearly full: new transactions are rejected until space is freed; running ones continue"))
 	}
 	return bytes, nil
+}
+
+// checkShareOfIDs refuses a new id of the identity that has the most, once the retention is full: the id would be
+// forgotten early, and a late retry would run again. A retry with a since cannot, because it gets EXPIRED.
+func (l *Leadership) checkShareOfIDs(submitter string, hasSince bool) *rpc.Error {
+	if hasSince || l.mostIDs.Load() != submitter {
+		return nil
+	}
+	e := rpc.Errorf(rpc.ReasonOverloaded, "the cluster remembers %d ids (--retention-outcomes), and %s has the most; "+
+		"send the field since, or try again when its older ids have passed --retention", l.Config.Retention.Outcomes, submitter)
+	e.RetryAfter = time.Second
+	return e
 }
 
 // checkOpen returns an error unless p is registered and accepts new transactions.

@@ -41,6 +41,11 @@ func (l *Leadership) forget(r *twophase.Retention, warned *bool) {
 		l.Replica.View(func(m *fsm.Machine) {
 			c, more = r.Forget(m, now, keep.Age, keep.Count, keep.Outcomes)
 			age, largest = r.Age(now, m.ForgottenFinish()), m.LargestSubmitter()
+			if m.OutcomeCount() < keep.Outcomes {
+				l.mostIDs.Store("")
+			} else {
+				l.mostIDs.Store(largest)
+			}
 		})
 		short := keep.Age - min(keep.Age, age)
 		l.metrics.idsShort.Set(short.Seconds())

@@ -23,6 +23,7 @@ type Leadership struct {
 	metrics     *metrics
 	ctx         context.Context
 	end         context.CancelFunc // cancels ctx
+	mostIDs     atomic.Value       // string: the identity with the most ids while Retention.Outcomes is reached, or ""
 	ending      atomic.Bool        // a new generation is being logged
 	claiming    chan struct{}      // a mutex that proposeGeneration holds while it waits for the log
 	Term        uint64

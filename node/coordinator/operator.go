@@ -58,9 +58,11 @@ func (l *Leadership) checkRefuse(ctx context.Context, req *pb.AbortRequest) erro
 	l.Replica.View(func(m *fsm.Machine) {
 		known, tooOld = m.TxnOrOutcome(req.GetId()) != nil, req.Since != nil && m.Expired(req.GetSince())
 	})
-	switch {
+	switch full := l.checkShareOfIDs(access.CallerOf(ctx).String(), req.Since != nil); {
 	case known:
 		return nil
+	case full != nil:
+		return full
 	case tooOld:
 		return expired(req.GetId())
 	case l.historyUnchecked():

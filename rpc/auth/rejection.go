@@ -20,9 +20,10 @@ import (
 // extension frame with the reason, which Concordat's dialers look for. Other gRPC libraries ignore that frame, and get
 // UNAUTHENTICATED for their first call. A GOAWAY alone would make them reconnect without a pause.
 
+const rejectionFrame http2.FrameType = 0xcc
+
 const (
-	rejectionFrame http2.FrameType = 0xcc
-	maxReason                      = 512
+	maxReason = 512
 	// maxDiscarded exceeds what HTTP/2 lets a client send before it reads.
 	maxDiscarded = 128 << 10
 	// maxFrame is HTTP/2's default limit on the size of a frame.

@@ -119,10 +119,19 @@ func TestShareOfIDs(t *testing.T) {
 	pay()
 	_, err := bob.Abort(env.ctx(), &pb.AbortRequest{Id: "bob-2"})
 	env.must(err)
+	aborts := 0
+	env.eventually("ann has used her share", func() bool {
+		aborts++
+		_, err = ann.Abort(env.ctx(), &pb.AbortRequest{Id: fmt.Sprint("ann-a", aborts)})
+		return rpc.ReasonOf(err) == rpc.ReasonOverloaded
+	})
 	for i := range 15 {
-		_, err = ann.Abort(env.ctx(), &pb.AbortRequest{Id: fmt.Sprint("ann-a", i)})
-		env.must(err)
-		_, err = ann.Submit(env.ctx(), request(fmt.Sprint("ann-s", i), pb.Wait_COMPLETED, branch("p", add("x", 1))))
+		req := request(fmt.Sprint("ann-s", i), pb.Wait_COMPLETED, branch("p", add("x", 1)))
+		if _, err = ann.Submit(env.ctx(), req); rpc.ReasonOf(err) != rpc.ReasonOverloaded {
+			t.Fatalf("a new id beyond the share: %v", err)
+		}
+		env.view(0, func(m *fsm.Machine) { req.Since = new(m.Index()) }) // a retry with it cannot run twice
+		_, err = ann.Submit(env.ctx(), req)
 		env.must(err)
 	}
 	env.eventually("the retention is enforced", func() (done bool) {
@@ -132,5 +141,7 @@ func TestShareOfIDs(t *testing.T) {
 	pay()
 	env.participants["p"].wantValue("paid", "100")
 	_, err = bob.Get(env.ctx(), &pb.GetRequest{Id: "bob-2"})
+	env.must(err)
+	_, err = bob.Abort(env.ctx(), &pb.AbortRequest{Id: "bob-3"})
 	env.must(err)
 }
