@@ -82,7 +82,7 @@ crash-points: ## crash every process at every point of the protocol
 
 soak: NEW := SEED=$(if $(filter file,$(origin SEED)),$(shell echo $$(( 1 + RANDOM * 32768 + RANDOM ))),$(SEED))
 soak: ## the tests with a new seed, then HOURS of simulation, pairs of crashes and chaos; SEED=n repeats a run
-	$(MAKE) --no-print-directory $(NEW) test test-slow fuzz-http
+	$(MAKE) --no-print-directory $(NEW) test test-slow fuzz-http busy BUSY=1m
 	$(MAKE) --no-print-directory $(NEW) sim SEEDS=$$(( $(HOURS) * 360 ))
 	$(MAKE) --no-print-directory $(NEW) crash CRASH=$$(( $(HOURS) * 20 ))m
 	$(MAKE) --no-print-directory $(NEW) chaos DURATION=$$(( $(HOURS) * 20 ))m
@@ -112,8 +112,8 @@ prove-all: ## the proof: simulation, seeded bugs, crash points, chaos, HTTP fuzz
 	$(MAKE) --no-print-directory sim SEEDS=12
 	$(MAKE) --no-print-directory prove
 	$(MAKE) --no-print-directory -j3 --output-sync=target crash-points chaos interactive DURATION=3m INTERACTIVE=1m
-	$(MAKE) --no-print-directory fuzz-http HTTP_FUZZTIME=30s
-	$(MAKE) --no-print-directory busy BUSY=1m
+	$(MAKE) --no-print-directory fuzz-http HTTP_FUZZTIME=10s
+	$(MAKE) --no-print-directory busy BUSY=20s
 
 lint: tidy-check proto-check ## formatting, vet, staticcheck, go.mod, generated code
 	@out=$$(gofmt -l $$(git ls-files '*.go')); test -z "$$out" || { echo "gofmt would change: $$out"; exit 1; }

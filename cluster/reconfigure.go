@@ -111,7 +111,7 @@ func (r *Replica) RemoveMember(ctx context.Context, id string, before uint64, fo
 // with rights, or a member without them.
 func (r *Replica) revoke(ctx context.Context, node string) error {
 	if r.cfg.TrustDomain == "" {
-		return nil // without TLS, nobody could reinstate it
+		return nil // without TLS, no operator could reinstate it
 	}
 	var p *fsm.Policy
 	r.View(func(m *fsm.Machine) { p = m.Policy().Clone() })

@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// No Raft connection starts or ends at a node that waits for its cluster (datadir.Identity.Waits), and nobody
+// No Raft connection starts or ends at a node that waits for its cluster (datadir.Identity.Waits), and no peer
 // records it. Its handshakes end in a refusal, and only tell each side who the other is (ADR 0047).
 
 // Answer is what a peer tells a waiting node.
