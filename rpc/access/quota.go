@@ -2,7 +2,10 @@ package access
 
 import (
 	"context"
+	"fmt"
+	"sync"
 
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -15,6 +18,10 @@ import (
 // callBytes is what a call is charged in addition to its request.
 const callBytes = 64 << 10
 
+// statusRate is how many Status requests over HTTP a node answers for one identity in a second. They take no turns,
+// and a follower cannot see that other clients are busy.
+const statusRate = 300
+
 // Quotas returns an interceptor that gives each identity its share of the calls in progress, and its turns. It must
 // follow Guard.Unary. The calls of nodes are exempt, and those of participants need no turn: transactions need them
 // to finish. Without access control, nothing tells these from the calls of clients, so all are exempt.
@@ -22,6 +29,7 @@ func Quotas() grpc.UnaryServerInterceptor {
 	// All calls together fit into the one connection over which a node forwards them.
 	memory := &limit.Quota{Capacity: rpc.DefaultMaxStreams * callBytes, Of: "bytes for calls in progress (each takes 64 KiB plus its request)"}
 	turns := &limit.Turns{}
+	var statusLimiters sync.Map // by identity
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		c := CallerOf(ctx)
 		if c.Anonymous() || c.Role == auth.Node {
@@ -35,6 +43,12 @@ func Quotas() grpc.UnaryServerInterceptor {
 			return nil, rpc.QuotaError(err)
 		}
 		defer memory.Add(owner, -size)
+		if info.FullMethod == pb.Cluster_Status_FullMethodName && auth.InMemory(ctx) {
+			limiter, _ := statusLimiters.LoadOrStore(owner, rate.NewLimiter(statusRate, statusRate))
+			if err := limiter.(*rate.Limiter).Wait(ctx); err != nil {
+				return nil, rpc.QuotaError(fmt.Errorf("%s may ask for the status %d times a second", owner, statusRate))
+			}
+		}
 		if c.Role == auth.Participant || info.FullMethod == pb.Cluster_Status_FullMethodName { // a client takes a slow Status for a dead node
 			return next(ctx, req)
 		}

@@ -57,9 +57,10 @@ func TestTurns(t *testing.T) {
 		want, otherWant       int
 	}{
 		"alone":                {500, 0, false, full, 0},
-		"a flood":              {500, 64, false, full * 4 / 10, full * 45 / 100},
-		"two floods":           {500, 300, false, full * 4 / 10, full * 4 / 10},
-		"slow calls":           {500, 8, true, 500 * 5, full / 8},
+		"a flood":              {500, 64, false, full * 15 / 100, full * 7 / 10},
+		"equals":               {64, 64, false, full * 45 / 100, full * 45 / 100},
+		"two floods":           {500, 300, false, full * 2 / 10, full * 4 / 10},
+		"slow calls":           {500, 8, true, 300 * 5, full / 8},
 		"an occasional caller": {3000, 1, true, 3000 * 6, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -95,8 +96,8 @@ func TestTurns(t *testing.T) {
 			if all.Wait(); int(first.Load()) < test.want || int(other.Load()) < test.otherWant {
 				t.Errorf("%s: %d and %d calls, want at least %d and %d", name, first.Load(), other.Load(), test.want, test.otherWant)
 			}
-			if turns.all.turns != 0 {
-				t.Errorf("%s: %d turns are left", name, turns.all.turns)
+			if turns.all.inFlight != 0 {
+				t.Errorf("%s: %d turns are left", name, turns.all.inFlight)
 			}
 		})
 	}

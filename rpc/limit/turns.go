@@ -9,17 +9,20 @@ import (
 
 const (
 	// minTurns is how many turns an owner may always have at once.
-	minTurns = 64
+	minTurns = 16
+	// freeCalls is how many calls an owner may always have in flight without waiting.
+	freeCalls = 64
 	// turnTime ends the turn of a slow call, which waits for something other than this server. So an owner can always
-	// start 640 calls a second.
-	turnTime = 100 * time.Millisecond
+	// start 320 calls a second.
+	turnTime = 50 * time.Millisecond
 	// The other owners are busy if they have started busyCalls calls in this second or the one before.
 	busyCalls = 100
 )
 
 // Turns keeps an owner with hundreds of concurrent calls from crowding out the others: a saturated server divides
 // its throughput in proportion to the calls in flight. While the other owners are busy, a call needs a turn. An owner
-// gets minTurns of them, or as many as the others have together. The zero value is usable.
+// does not wait while it has at most freeCalls in flight, or as many as the others together. With k times as many, it
+// gets a kth of that number, because its calls may cost far more than those of the others. The zero value is usable.
 type Turns struct {
 	mu     sync.Mutex // guards the fields below and each lane
 	lanes  map[string]*lane
@@ -28,7 +31,7 @@ type Turns struct {
 }
 
 type usage struct {
-	turns             int
+	turns, inFlight   int // inFlight includes the calls that wait
 	calls, callsEarly int // started in this second, and in the one before
 }
 
@@ -47,18 +50,23 @@ func (t *Turns) Wait(ctx context.Context, owner string) (end func(), err error) 
 	}
 	granted := make(chan struct{})
 	place := l.waiting.PushBack(granted)
+	l.inFlight++
+	t.all.inFlight++
 	t.grant(l)
 	t.mu.Unlock()
 	select {
 	case <-granted:
 	case <-ctx.Done():
 		t.mu.Lock()
-		l.waiting.Remove(place)
-		t.mu.Unlock()
 		select {
 		case <-granted:
+			t.mu.Unlock()
 			t.release(l)
 		default:
+			l.waiting.Remove(place)
+			l.inFlight--
+			t.all.inFlight--
+			t.mu.Unlock()
 		}
 		return nil, ctx.Err()
 	}
@@ -96,9 +104,9 @@ func (t *Turns) count(owner string) *lane {
 // next returns u for a new second, which begins age after the last one.
 func (u usage) next(age time.Duration) usage {
 	if age >= 2*time.Second {
-		return usage{turns: u.turns}
+		return usage{turns: u.turns, inFlight: u.inFlight}
 	}
-	return usage{turns: u.turns, callsEarly: u.calls}
+	return usage{turns: u.turns, inFlight: u.inFlight, callsEarly: u.calls}
 }
 
 func (t *Turns) othersBusy(l *lane) bool {
@@ -106,10 +114,10 @@ func (t *Turns) othersBusy(l *lane) bool {
 }
 
 func (t *Turns) grant(l *lane) {
-	for l.waiting.Len() > 0 && (l.turns < minTurns || l.turns <= t.all.turns-l.turns || !t.othersBusy(l)) {
+	free := max(freeCalls, t.all.inFlight-l.inFlight)
+	for l.waiting.Len() > 0 && (l.turns < max(minTurns, free*free/l.inFlight) || !t.othersBusy(l)) {
 		close(l.waiting.Remove(l.waiting.Front()).(chan struct{}))
 		l.turns++
-		t.all.turns++
 	}
 }
 
@@ -117,6 +125,7 @@ func (t *Turns) release(l *lane) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	l.turns--
-	t.all.turns--
+	l.inFlight--
+	t.all.inFlight--
 	t.grant(l)
 }
