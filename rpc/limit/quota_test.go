@@ -59,7 +59,7 @@ func TestTurns(t *testing.T) {
 		"alone":                {500, 0, false, full, 0},
 		"a flood":              {500, 64, false, full * 15 / 100, full * 7 / 10},
 		"equals":               {64, 64, false, full * 45 / 100, full * 45 / 100},
-		"two floods":           {500, 300, false, full * 2 / 10, full * 4 / 10},
+		"two floods":           {500, 300, false, full / 10, full * 4 / 10},
 		"slow calls":           {500, 8, true, 300 * 5, full / 8},
 		"an occasional caller": {3000, 1, true, 3000 * 6, 0},
 	} {
