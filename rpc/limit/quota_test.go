@@ -96,6 +96,7 @@ func TestTurns(t *testing.T) {
 			if all.Wait(); int(first.Load()) < test.want || int(other.Load()) < test.otherWant {
 				t.Errorf("%s: %d and %d calls, want at least %d and %d", name, first.Load(), other.Load(), test.want, test.otherWant)
 			}
+			synctest.Wait() // for the timers that end turns
 			if turns.all.inFlight != 0 {
 				t.Errorf("%s: %d turns are left", name, turns.all.inFlight)
 			}
