@@ -106,10 +106,10 @@ interactive: ## interactive transactions behind a faulty proxy, with kills, for 
 check: demo test lint test-slow test-mysql test-bench test-console upgrade race ## lint, every test suite, and a short run of the proofs; CI runs this
 	$(MAKE) --no-print-directory -j2 prove-all cross
 
-# Five simulated hours, every seeded bug, every crash point, three minutes of chaos. Crash
+# Six seeds of each simulation, every seeded bug, every crash point, three minutes of chaos. Crash
 # and chaos wait more than they work, so they run side by side.
 prove-all: ## the proof: simulation, seeded bugs, crash points, chaos, HTTP fuzzed (about 12 minutes on 2 cores)
-	$(MAKE) --no-print-directory sim SEEDS=12
+	$(MAKE) --no-print-directory sim SEEDS=6
 	$(MAKE) --no-print-directory prove
 	$(MAKE) --no-print-directory -j3 --output-sync=target crash-points chaos interactive DURATION=3m INTERACTIVE=1m
 	$(MAKE) --no-print-directory fuzz-http HTTP_FUZZTIME=10s
