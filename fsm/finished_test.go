@@ -141,7 +141,7 @@ func enforce(m *Machine, upTo uint64, records, outcomes int) {
 	}
 }
 
-// A submitter alone may use all outcomes. It loses a young one only while no other submitter has more, whoever came first.
+// A submitter alone may use all outcomes. It loses a young one only while no other submitter has more, even if another came first.
 func TestSubmittersShareTheOutcomes(t *testing.T) {
 	const records, outcomes = 10, 100
 	f, count := newFixture(t), map[string]int{}
