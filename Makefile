@@ -29,7 +29,7 @@ SHELL       := /bin/bash
 .SHELLFLAGS := -e -o pipefail -c
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo example test test-slow test-mysql test-sdk test-python test-java test-typescript test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement dev-start bench bench-java bench-typescript bench-python bench-micro clean
+.PHONY: help build demo example test test-slow test-mysql test-sdk test-python test-java test-typescript test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement dev-start bench bench-retention bench-java bench-typescript bench-python bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -231,11 +231,17 @@ HTTP_FUZZTIME ?= 60s
 fuzz-http: ## random requests to a cluster's HTTP interface, for HTTP_FUZZTIME
 	$(GOTEST) ./test/http -run '^TestFuzz$$' -v -fuzz-time $(HTTP_FUZZTIME)
 
-# `make bench BASE=HEAD~1` compares that commit with this tree, in turn, and writes nothing.
+# BENCH has more flags (bin/bench -h). The figures stay in bin/, so `make bench BENCH='-only failover'` repeats one
+# experiment and rewrites the page. With BASE, the page is written only with BENCH='-docs FILE'.
 PERFORMANCE ?= docs/reference/performance.md
-bench: build ## measure Concordat beside other systems and write docs/reference/performance.md (about an hour); with BASE=commit compare with that commit (about 10)
-	cd test/bench && $(GO) build -o $(CURDIR)/bin/bench .
-	bin/bench $(if $(BASE),-base $(BASE),-binary $(BIN) -docs $(PERFORMANCE)) $(BENCH)
+bench: bin/bench ## measure Concordat beside other systems and write docs/reference/performance.md (about 18 minutes); with BASE=commit,… compare with those (about 10)
+	bin/bench $(if $(BASE),-base $(BASE) -duration 700ms -json bin/bench-base.json,-docs $(PERFORMANCE) -json bin/bench.json) $(BENCH)
+
+bench-retention: bin/bench ## fill the retention, check that a node needs at most 300 MiB, and write that section of the page
+	bin/bench -only retention -docs $(PERFORMANCE) $(BENCH)
+
+bin/bench: build
+	cd test/bench && $(GO) build -o $(CURDIR)/$@ .
 
 # The packages on the path of a transaction. Both trees are built first and then run in turn,
 # so that other load on the machine affects both.

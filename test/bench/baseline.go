@@ -46,23 +46,22 @@ func (s *testbed) startBaseline(ctx context.Context) *baselineNodes {
 }
 
 // systems returns three reference systems: a gRPC call, a Raft command and minimal two-phase commit.
-func (f *baselineNodes) systems() []*system {
+func (f *baselineNodes) systems() (echo, raft, twoPhase *system) {
 	call := func(method string) func(context.Context, int, uint64) error {
 		return func(ctx context.Context, caller int, number uint64) error {
 			return f.clients[f.leader].Call(ctx, method, caller/callersPerConnection, number)
 		}
 	}
-	return []*system{
-		{name: "grpc", nodes: pids(f.others[0]), others: pids(), do: func(ctx context.Context, caller int, number uint64) error {
-			return f.echo.Call(ctx, "Echo", caller/callersPerConnection, number)
-		}},
-		{name: "raft", nodes: pids(f.nodes...), others: pids(), findLeader: f.findLeader, do: call("Put")},
-		{name: "baseline", nodes: pids(f.nodes...), others: pids(f.others...), findLeader: f.findLeader, do: call("Submit"),
-			unfinished: func(ctx context.Context) (int, error) {
-				state, err := f.clients[f.leader].State(ctx)
-				return state.Unfinished, err
-			}},
+	echo = &system{name: "grpc", nodes: pids(f.others[0]), others: pids(), do: func(ctx context.Context, caller int, number uint64) error {
+		return f.echo.Call(ctx, "Echo", caller/callersPerConnection, number)
+	}}
+	raft = &system{name: "raft", nodes: pids(f.nodes...), others: pids(), findLeader: f.findLeader, do: call("Put")}
+	twoPhase = &system{name: "baseline", nodes: pids(f.nodes...), others: pids(f.others...), findLeader: f.findLeader, do: call("Submit")}
+	twoPhase.unfinished = func(ctx context.Context) (int, error) {
+		state, err := f.clients[f.leader].State(ctx)
+		return state.Unfinished, err
 	}
+	return echo, raft, twoPhase
 }
 
 func (f *baselineNodes) findLeader(ctx context.Context) {

@@ -3,18 +3,19 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"net"
+	"os"
 	"slices"
 	"strings"
 
-	"google.golang.org/grpc"
-
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/bench/noop"
 	"github.com/concordat-tx/concordat/test/certs"
 )
@@ -39,7 +40,7 @@ func (s *testbed) startCluster(ctx context.Context, cfg local.Config) *cluster {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	certs.CopyCA(local.CredentialsIn(s.dir))
-	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.binary, s.dir, nodes, s.insecure
+	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.Binary, s.dir, nodes, s.insecure
 	cfg.ServerArgs = append(cfg.ServerArgs, "--pprof")
 	c := &cluster{Cluster: must(local.Start(ctx, cfg)), bed: s}
 	s.atEnd(c.Close)
@@ -62,20 +63,12 @@ func (s *testbed) connect(addresses []string, options ...rpc.DialOption) (list [
 	if s.insecure {
 		options = append(options, rpc.WithCredentials(nil))
 	}
-	if s.base != "" {
-		options = append(options, rpc.WithInterceptor(unaryOnly))
-	}
 	for range connections {
 		c := must(client.New(addresses, options...))
 		s.atEnd(c.Close)
 		list = append(list, c)
 	}
 	return list
-}
-
-// unaryOnly disables multiplexing, whose protocol may differ in another tree. A call with an option is never multiplexed.
-func unaryOnly(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	return invoke(ctx, method, req, reply, cc, append(opts, grpc.EmptyCallOption{})...)
 }
 
 func (c *cluster) findLeader(ctx context.Context) {
@@ -92,8 +85,8 @@ func (c *cluster) atFollower() []*client.Client { return c.clients[(c.leader+1)%
 
 // startNoops starts a process with no-op participants, and waits until the cluster reaches them.
 func (c *cluster) startNoops(ctx context.Context, names ...string) *local.Process {
-	p := c.bed.start(names[0], c.bed.noop, noop.Role, "-name", strings.Join(names, ","), "-listen", strings.Join(c.bed.freeAddresses(len(names)), ","),
-		"-nodes", strings.Join(c.Addresses(), ","), fmt.Sprint("-insecure=", c.bed.insecure))
+	p := c.bed.start(names[0], must(os.Executable()), noop.Role, "-listen", strings.Join(c.bed.freeAddresses(len(names)), ","),
+		"-name", strings.Join(names, ","), "-dir", c.bed.dir, "-nodes", strings.Join(c.Addresses(), ","), fmt.Sprint("-insecure=", c.bed.insecure))
 	c.awaitReachable(ctx, names...)
 	return p
 }
@@ -118,8 +111,15 @@ func (c *cluster) awaitReachable(ctx context.Context, names ...string) {
 
 // unfinished returns how many transactions the leader has not finished.
 func (c *cluster) unfinished(ctx context.Context) (int, error) {
-	st, err := c.atLeader()[0].Status(ctx, c.Nodes[c.leader].RPC)
-	return int(st.GetPreparing() + st.GetDeciding()), err
+	for i, n := range c.Nodes {
+		if !n.Running() {
+			continue
+		}
+		if st, err := c.clients[i][0].Status(ctx, n.RPC); err == nil && st.GetReady() {
+			return int(st.GetPreparing() + st.GetDeciding()), nil
+		}
+	}
+	return 0, errors.New("no node leads")
 }
 
 // system submits transactions whose branches depend on the caller and the number.
@@ -148,27 +148,28 @@ func noopBranches(names []string, size int) func(int, uint64) []*pb.Branch {
 
 var noopPair = []string{"noop-1", "noop-2"}
 
-// startConcordat starts one cluster with no-op participants and KV participants.
-func (s *testbed) startConcordat(ctx context.Context) []*system {
-	kv := []string{"accounts", "payments"}
-	c := s.startCluster(ctx, local.Config{Participants: kv})
-	noops := c.startNoopPair(ctx)
-	transfer := func(key string) []*pb.Branch {
-		add := func(name string, delta int64) *pb.Branch {
-			return &pb.Branch{Participant: name, Payload: kvop.Encode([]kvop.Op{{Kind: kvop.Add, Key: key, Delta: delta}})}
-		}
-		return []*pb.Branch{add(kv[0], 1), add(kv[1], -1)}
+// library returns a client of sdk/go.
+func (c *cluster) library(nodes ...*local.Node) *concordat.Client {
+	config := concordat.Config{Credentials: local.CredentialsIn(c.bed.dir).File(auth.Admin)}
+	for _, n := range nodes {
+		config.Nodes = append(config.Nodes, c.URL(n))
 	}
-	distinct := func(_ int, number uint64) []*pb.Branch {
-		return transfer(fmt.Sprintf("account/%06d", number%distinctKeys))
+	client := must(concordat.NewClient(config))
+	c.bed.atEnd(func() error { client.Close(); return nil })
+	return client
+}
+
+// overHTTP submits to the leader through sdk/go, with branches for noopPair.
+func (c *cluster) overHTTP(name string, others func() []int) *system {
+	var clients []*concordat.Client // by node
+	for _, n := range c.Nodes {
+		clients = append(clients, c.library(n))
 	}
-	hot := func(caller int, _ uint64) []*pb.Branch { return transfer(fmt.Sprintf("hot/%d", caller%hotKeys)) }
-	own, contended := c.system("concordat-kv-own", c.atLeader, pids(c.others...), hot), c.system("concordat-kv-hot", c.atLeader, pids(c.others...), hot)
-	own.fixedClients, contended.fixedClients = hotKeys, 64
-	return []*system{
-		c.system("concordat", c.atLeader, pids(noops...), noopBranches(noopPair, payloadBytes)),
-		c.system("concordat-follower", c.atFollower, pids(noops...), noopBranches(noopPair, payloadBytes)),
-		c.system("concordat-kv", c.atLeader, pids(c.others...), distinct),
-		own, contended,
+	payload := strings.Repeat("x", payloadBytes-len(`""`))
+	s := c.system(name, nil, others, nil)
+	s.do = func(ctx context.Context, _ int, _ uint64) error {
+		_, err := clients[c.leader].Submit(ctx, []concordat.Branch{{Participant: noopPair[0], Payload: payload}, {Participant: noopPair[1], Payload: payload}})
+		return err
 	}
+	return s
 }

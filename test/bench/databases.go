@@ -6,16 +6,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/participant/agent"
-	"github.com/concordat-tx/concordat/participant/postgres"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/dbserver"
 )
@@ -31,35 +27,15 @@ var ledgers = [2]string{"ledger-1", "ledger-2"}
 // work is the statement of a transfer in each of the two databases.
 var work = [2]string{"UPDATE acct SET balance = balance - 1 WHERE id = ", "UPDATE acct SET balance = balance + 1 WHERE id = "}
 
-// postgresCost compares transfers between two PostgreSQL databases: by hand, through agents, and with embedded participants.
+// postgresCost compares submitted transfers between two PostgreSQL databases with the loop by hand.
 func postgresCost(ctx context.Context, b *bench) {
-	db, names := b.postgres(), [2]string{"embedded-1", "embedded-2"}
-	c, systems := b.newTestbed("postgres").startAgents(ctx, db)
-	c.serveLedgers(ctx, db, names)
-	b.measureDatabases(ctx, append(systems, c.system("concordat-postgres-embedded", c.atLeader, db.processes, db.transfer(names))))
+	submitted, byHand := b.startTransfers(ctx, b.postgres())
+	b.measureRows(ctx, row{byHand, 1, false}, row{submitted, 1, true}, row{submitted, 64, true}, row{byHand, 64, false})
 }
 
 func mariaDBCost(ctx context.Context, b *bench) {
-	_, systems := b.newTestbed("mariadb").startAgents(ctx, b.mariaDB(ctx))
-	b.measureDatabases(ctx, systems)
-}
-
-// measureDatabases measures a transfer between two databases of one server, with each system in turn.
-func (b *bench) measureDatabases(ctx context.Context, systems []*system) {
-	for _, s := range systems { // connections open, and heaps grow to their working size
-		b.warmUp(ctx, s, sessions, 3*b.duration)
-	}
-	b.measureInTurn(ctx, systems, b.rounds, slices.DeleteFunc(slices.Clone(b.callers), func(n int) bool { return n > sessions }))
-}
-
-// warmUp runs a closed loop that is not measured.
-func (b *bench) warmUp(ctx context.Context, s *system, callers int, d time.Duration) {
-	l := startLoad(ctx, s, callers, 0)
-	sleep(ctx, d)
-	if l.stop(); l.err != nil {
-		check(fmt.Errorf("%s, just after its start: %w", s.name, l.err))
-	}
-	s.drain(ctx)
+	submitted, byHand := b.startTransfers(ctx, b.mariaDB(ctx))
+	b.measureRows(ctx, row{submitted, 16, true}, row{submitted, 64, true}, row{byHand, 64, false})
 }
 
 // session executes statements on one connection, in one round trip.
@@ -128,31 +104,13 @@ func (s *testbed) startLedgers(ctx context.Context, db *server) (_ *cluster, dsn
 	}}), dsns
 }
 
-// startAgents returns the loop by hand and Concordat, which use two new ledgers in turn.
-func (s *testbed) startAgents(ctx context.Context, db *server) (*cluster, []*system) {
-	c, dsns := s.startLedgers(ctx, db)
-	others := func() []int { return append(db.processes(), pids(c.others...)()...) }
-	return c, []*system{db.byHand(ctx, dsns), c.system("concordat-"+db.name, c.atLeader, others, db.transfer(ledgers))}
-}
-
-// serveLedgers serves two new PostgreSQL databases as participants in this process.
-func (c *cluster) serveLedgers(ctx context.Context, db *server, names [2]string) {
-	for _, name := range names {
-		store := must(postgres.Open(ctx, postgres.Options{Name: name, DSN: db.createLedger(ctx), Work: postgres.Statements}))
-		serving, stop := context.WithCancel(ctx)
-		served := make(chan error)
-		go func() {
-			served <- agent.Serve(serving, agent.Service{
-				Config: agent.Config{Name: name, ResourceManager: store}, Nodes: c.Addresses(), Listen: "127.0.0.1:0",
-			})
-		}()
-		c.bed.atEnd(func() error {
-			defer store.Close()
-			stop()
-			return <-served
-		})
+// startTransfers returns Concordat and, unless the run is brief, the loop by hand. They use two new ledgers in turn.
+func (b *bench) startTransfers(ctx context.Context, db *server) (submitted, byHand *system) {
+	c, dsns := b.newTestbed(db.name).startLedgers(ctx, db)
+	if !b.Brief {
+		byHand = db.byHand(ctx, dsns, sessions)
 	}
-	c.awaitReachable(ctx, names[:]...)
+	return c.transfers(db), byHand
 }
 
 // createLedger creates a database with accounts.
@@ -166,11 +124,12 @@ func (db *server) createLedger(ctx context.Context) (dsn string) {
 	return dsn
 }
 
-// transfer returns the branches of a transfer between two participants.
-func (db *server) transfer(names [2]string) func(int, uint64) []*pb.Branch {
-	return func(_ int, number uint64) []*pb.Branch {
-		return []*pb.Branch{{Participant: names[0], Payload: db.payload(0, number)}, {Participant: names[1], Payload: db.payload(1, number)}}
-	}
+// transfers submits transfers between the ledgers.
+func (c *cluster) transfers(db *server) *system {
+	others := func() []int { return append(db.processes(), pids(c.others...)()...) }
+	return c.system(db.name+"-submitted", c.atLeader, others, func(_ int, number uint64) []*pb.Branch {
+		return []*pb.Branch{{Participant: ledgers[0], Payload: db.payload(0, number)}, {Participant: ledgers[1], Payload: db.payload(1, number)}}
+	})
 }
 
 // payload returns work[i] as the payload of a branch.
@@ -183,9 +142,9 @@ func (db *server) payload(i int, number uint64) []byte {
 
 // byHand returns a system that prepares in both databases concurrently and then commits in both, each in one round
 // trip. It has no crash recovery.
-func (db *server) byHand(ctx context.Context, dsns [2]string) *system {
-	free := make(chan [2]session, sessions)
-	for range sessions {
+func (db *server) byHand(ctx context.Context, dsns [2]string, callers int) *system {
+	free := make(chan [2]session, callers)
+	for range callers {
 		free <- [2]session{db.connect(ctx, dsns[0]), db.connect(ctx, dsns[1])}
 	}
 	return &system{name: db.name + "-by-hand", nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {

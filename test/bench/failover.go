@@ -6,12 +6,9 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
-
-	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
@@ -34,7 +31,7 @@ type victim struct {
 	restarted func(context.Context)
 }
 
-// failover kills the leaders of Concordat and etcd in turn, under load.
+// failover kills the leaders of Concordat and etcd under load.
 func failover(ctx context.Context, b *bench) {
 	c := b.newTestbed("concordat").startCluster(ctx, local.Config{})
 	c.startNoops(ctx, noopPair...)
@@ -43,27 +40,36 @@ func failover(ctx context.Context, b *bench) {
 		system: c.system("concordat", func() []*client.Client { return clients }, pids(), noopBranches(noopPair, payloadBytes)),
 		leader: func() *local.Process { return c.nodes[c.leader] }, restarted: c.awaitCaughtUp,
 	}
-	e := b.newTestbed("etcd").startEtcd(ctx)
-	etcd := victim{
-		system: &system{name: "etcd", do: e.putAnywhere, findLeader: e.findLeader},
-		leader: func() *local.Process { return e.members[e.leader] },
-		restarted: func(ctx context.Context) {
-			until(ctx, "the member of etcd accepts puts again", func(ctx context.Context) (bool, error) { return true, e.putAtLeader(ctx, 0, 0) })
-		},
-	}
-	for range b.kills {
+	for round := range 2 * b.Rounds { // the election's timeouts are random
+		b.turn(round)
 		b.killUnderLoad(ctx, concordat)
-		b.killUnderLoad(ctx, etcd)
+	}
+	for round := range b.Rounds {
+		b.turn(round)
 		b.killInFlight(ctx, concordat)
+	}
+	if b.Brief {
+		return
+	}
+	b.turn(0)
+	e := b.newTestbed("etcd").startEtcd(ctx)
+	for range b.Rounds {
+		b.killUnderLoad(ctx, victim{
+			system: &system{name: "etcd", do: e.putAnywhere, findLeader: e.findLeader},
+			leader: func() *local.Process { return e.members[e.leader] },
+			restarted: func(ctx context.Context) {
+				until(ctx, "the member of etcd accepts puts again", func(ctx context.Context) (bool, error) { return true, e.putAtLeader(ctx, 0, 0) })
+			},
+		})
 	}
 }
 
 // kill starts a load, kills the leader, calls after, and restarts the killed node.
-func (v victim) kill(ctx context.Context, callers int, rate float64, after func(l *load, killed time.Time)) {
+func (b *bench) kill(ctx context.Context, v victim, callers int, rate float64, after func(l *load, killed time.Time)) {
 	v.findLeader(ctx)
 	l := startLoad(ctx, v.system, callers, rate)
 	defer l.stop()
-	sleep(ctx, 500*time.Millisecond)
+	sleep(ctx, 2*b.Warmup)
 	leader, killed := v.leader(), time.Now()
 	check(leader.Kill())
 	after(l, killed)
@@ -74,7 +80,7 @@ func (v victim) kill(ctx context.Context, callers int, rate float64, after func(
 // killUnderLoad measures the time from the kill to the first response to a request that was due
 // after the kill.
 func (b *bench) killUnderLoad(ctx context.Context, v victim) {
-	v.kill(ctx, connections*callersPerConnection, killRate, func(l *load, killed time.Time) {
+	b.kill(ctx, v, connections*callersPerConnection, killRate, func(l *load, killed time.Time) {
 		at, took := killed.Sub(l.began), time.Duration(0)
 		until(ctx, v.name+" answers after the kill", func(context.Context) (bool, error) {
 			l.mu.Lock()
@@ -86,20 +92,18 @@ func (b *bench) killUnderLoad(ctx context.Context, v victim) {
 			}
 			return took > 0, nil
 		})
-		b.results.add(v.name, afterKill, untilAnswer, milliseconds(took))
-		b.logf("%s answers %.0f ms after the kill", v.name, milliseconds(took))
+		b.addTime(v.name, afterKill, untilAnswer, took)
 	})
 }
 
 // killInFlight measures the time from the kill until every waiting caller is answered and
 // nothing is unfinished. The callers send nothing after the kill.
 func (b *bench) killInFlight(ctx context.Context, v victim) {
-	v.kill(ctx, inFlight, 0, func(l *load, killed time.Time) {
+	b.kill(ctx, v, inFlight, 0, func(l *load, killed time.Time) {
 		l.stop()
 		check(l.err)
-		v.findLeader(ctx)
 		v.drain(ctx)
-		b.results.add(v.name, fmt.Sprintf("%d callers wait at the kill", inFlight), untilSettled, milliseconds(time.Since(killed)))
+		b.addTime(v.name, callersWait, untilSettled, time.Since(killed))
 	})
 }
 
@@ -116,57 +120,6 @@ func (c *cluster) awaitCaughtUp(ctx context.Context) {
 		}
 		return high-low <= caughtUpLag, nil
 	})
-}
-
-// inDoubt stops a participant until many transactions wait for it, and then kills the
-// leader and resumes the participant.
-func inDoubt(ctx context.Context, b *bench) {
-	limit := fmt.Sprint(2*b.inDoubt + 10_000)
-	c := b.newTestbed("in-doubt").startCluster(ctx, local.Config{
-		ServerArgs: []string{"--max-in-flight", limit, "--max-undelivered", limit, "--max-in-flight-bytes", fmt.Sprint(1 << 30)},
-	})
-	stopped, branches := c.startNoopPair(ctx)[0], noopBranches(noopPair, payloadBytes)(0, 0)
-	idle := liveHeap(ctx, c.Nodes[c.leader])
-	check(stopped.Pause())
-	repeat(ctx, b.inDoubt, func(caller, _ int) error {
-		r, err := c.atLeader()[caller%connections].Submit(ctx, &pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(fsm.MinTimeout)})
-		if err == nil && r.GetOutcome() != pb.Outcome_ABORT {
-			err = fmt.Errorf("%v although a participant does not vote", r.GetOutcome())
-		}
-		return err
-	})
-	c.findLeader(ctx) // so many transactions may have caused an election
-	open := must(c.unfinished(ctx))
-	if open < b.inDoubt {
-		check(fmt.Errorf("%d of %d transactions are unfinished", open, b.inDoubt))
-	}
-	condition := fmt.Sprintf("%d in doubt", b.inDoubt)
-	b.results.add("concordat", condition, "KiB of heap each", (liveHeap(ctx, c.Nodes[c.leader])-idle)/1024/float64(open))
-	killed := time.Now()
-	check(errors.Join(c.Nodes[c.leader].Kill(), stopped.Resume()))
-	c.findLeader(ctx)
-	c.system("concordat", nil, nil, nil).drain(ctx)
-	b.results.add("concordat", condition, untilSettled, milliseconds(time.Since(killed)))
-}
-
-// liveHeap is a node's heap in bytes after two garbage collections: the second one frees
-// what the first one left to finalizers and pools.
-func liveHeap(ctx context.Context, n *local.Node) float64 {
-	for range 2 {
-		must(request(ctx, http.MethodGet, "https://"+n.HTTP+"/debug/pprof/heap?gc=1", ""))
-	}
-	return must(metric(ctx, n, "go_memstats_heap_alloc_bytes"))
-}
-
-// metric adds up a node's metric over its labels.
-func metric(ctx context.Context, n *local.Node, name string) (sum float64, err error) {
-	err = fmt.Errorf("there is no metric %s", name)
-	for line := range strings.Lines(string(must(request(ctx, http.MethodGet, "https://"+n.HTTP+"/metrics", "")))) {
-		if strings.HasPrefix(line, name+" ") || strings.HasPrefix(line, name+"{") {
-			sum, err = sum+must(strconv.ParseFloat(strings.TrimSpace(line[strings.LastIndexByte(line, ' '):]), 64)), nil
-		}
-	}
-	return sum, err
 }
 
 func request(ctx context.Context, method, url, body string) ([]byte, error) {
@@ -189,18 +142,18 @@ func request(ctx context.Context, method, url, body string) ([]byte, error) {
 // retention measures memory, latency and the restart of nodes that keep as many finished
 // transactions and outcomes as their limits allow.
 func retention(ctx context.Context, b *bench) {
-	c := b.newTestbed("retention").startCluster(ctx, local.Config{ServerArgs: []string{"--retention-outcomes", fmt.Sprint(b.outcomes)}})
+	c := b.newTestbed("retention").startCluster(ctx, local.Config{ServerArgs: []string{"--retention-outcomes", fmt.Sprint(b.Outcomes)}})
 	c.startNoops(ctx, noopPair...)
 	submits := c.system("concordat", c.atLeader, pids(), noopBranches(noopPair, payloadBytes))
-	b.measure(ctx, submits, "nothing kept", 64, 0)
+	b.measure(ctx, submits, "nothing kept", 64, 3*b.Duration)
 	// An outcome of a refused id takes as much memory as any other, and less time to make.
-	repeat(ctx, b.outcomes, func(caller, number int) error {
+	repeat(ctx, b.Outcomes, func(caller, number int) error {
 		_, err := c.atLeader()[caller%connections].Abort(ctx, &pb.AbortRequest{Id: fmt.Sprintf("refused-%d", number)})
 		return err
 	})
-	repeat(ctx, min(b.outcomes, fsm.DefaultRetentionCount), func(caller, number int) error { return submits.do(ctx, caller, uint64(number)) })
-	condition := fmt.Sprintf("%d outcomes kept", b.outcomes)
-	b.measure(ctx, submits, condition, 64, 0)
+	repeat(ctx, min(b.Outcomes, fsm.DefaultRetentionCount), func(caller, number int) error { return submits.do(ctx, caller, uint64(number)) })
+	condition := fmt.Sprintf("%d outcomes kept", b.Outcomes)
+	b.measure(ctx, submits, condition, 64, 3*b.Duration)
 	for range 3 {
 		c.findLeader(ctx)
 		follower := c.Nodes[(c.leader+1)%nodes]
@@ -208,13 +161,13 @@ func retention(ctx context.Context, b *bench) {
 		killed := time.Now()
 		check(follower.Start())
 		c.awaitCaughtUp(ctx)
-		b.results.add("concordat", condition, untilRestarted, time.Since(killed).Seconds())
+		b.add("concordat", condition, untilRestarted, time.Since(killed).Seconds())
 	}
 }
 
 // repeat calls do for each number below n, from many goroutines.
 func repeat(ctx context.Context, n int, do func(caller, number int) error) {
-	errs := make([]error, connections*callersPerConnection)
+	errs := make([]error, min(n, 1024))
 	var callers sync.WaitGroup
 	for caller := range errs {
 		callers.Go(func() {

@@ -11,8 +11,6 @@ import (
 
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver pgx
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/rpc/auth"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
@@ -20,17 +18,21 @@ import (
 const inSteps, ownDatabases, twoServices = "-by-hand-in-steps", "-interactive", "-interactive-services"
 
 // interactiveCost compares interactive transactions through sdk/go with a loop that sends the same statements by hand.
-// All systems use the same driver and pools.
-func interactiveCost(ctx context.Context, b *bench, db *server) {
+func interactiveCost(ctx context.Context, b *bench, db *server, callers ...int) {
 	c, dsns := b.newTestbed("interactive").startLedgers(ctx, db)
-	config := concordat.Config{Credentials: local.CredentialsIn(c.bed.dir).File(auth.Admin)}
-	for _, n := range c.Nodes {
-		config.Nodes = append(config.Nodes, c.URL(n))
+	pools, own, services := c.interactive(db, dsns)
+	byHand := db.byHandInSteps(pools)
+	var rows []row
+	for _, n := range callers {
+		rows = append(rows, row{byHand, n, false}, row{own, n, true})
 	}
-	client := must(concordat.NewClient(config))
-	b.atEnd(func() error { client.Close(); return nil })
+	b.measureRows(ctx, append(rows, row{services, 64, false})...)
+	transferred(ctx, pools)
+}
 
-	var pools [2]*sql.DB
+// interactive returns transfers over the caller's own pools, and through two services with the same pools.
+func (c *cluster) interactive(db *server, dsns [2]string) (pools [2]*sql.DB, own, services *system) {
+	b, client := c.bed, c.library(c.Nodes...)
 	var updates, calls [2]step
 	for i, dsn := range dsns {
 		pools[i] = must(sql.Open(db.driver, dsn))
@@ -56,15 +58,7 @@ func interactiveCost(ctx context.Context, b *bench, db *server) {
 		}
 		return s
 	}
-	b.measureInShortRounds(ctx, db.byHandInSteps(pools), transfer(ownDatabases, updates), transfer(twoServices, calls))
-	transferred(ctx, pools)
-}
-
-// measureInShortRounds is measureDatabases with three times as many rounds of a third of the time, because the host's speed drifts.
-func (b *bench) measureInShortRounds(ctx context.Context, systems ...*system) {
-	defer func(whole bench) { b.rounds, b.duration = whole.rounds, whole.duration }(*b)
-	b.rounds, b.duration = 3*b.rounds, b.duration/3
-	b.measureDatabases(ctx, systems)
+	return pools, transfer(ownDatabases, updates), transfer(twoServices, calls)
 }
 
 // transferred returns the number of transfers. It checks that there are some, and that both databases have the same number.

@@ -1,12 +1,12 @@
 // Command bench measures Concordat beside other systems on this machine and writes
-// docs/reference/performance.md. With -base it compares this tree with another commit.
+// docs/reference/performance.md. With -base it compares this tree with other commits.
 //
 //	make bench
 //	make bench BASE=HEAD~1
-//	go run . -binary ../../bin/concordat -only throughput -clients 64 -rounds 1
+//	make bench BENCH='-only failover'
 //
-// It is a module of its own, so that the program's go.mod does not list what only
-// benchmarks need.
+// Each experiment runs in a worker process for each tree, and the workers take turns (trees.go).
+// It is a module of its own, so that the program's go.mod does not list what only benchmarks need.
 package main
 
 import (
@@ -18,7 +18,6 @@ import (
 	"os/signal"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -27,139 +26,143 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/bench/baseline"
 	"github.com/concordat-tx/concordat/test/bench/noop"
-	"github.com/concordat-tx/concordat/test/certs"
 )
 
-// bench is one run. Its steps return no errors: they call check or must, which end the experiment.
-type bench struct {
-	binary, dir, json, docs, base string
-	only                          []string
-	callers                       []int
-	rounds, kills                 int
-	inDoubt, outcomes             int
-	warmup, duration              time.Duration
-	results                       results
-	cleanup                       []func() error // of the running experiment
+// experiment is a part of the benchmark that can run alone.
+type experiment struct {
+	name     string
+	run      func(context.Context, *bench)
+	compared bool // a base runs it too
 }
 
-var experiments = []struct {
-	name string
-	run  func(context.Context, *bench)
-}{
-	{"throughput", throughput}, {"postgres", postgresCost}, {"mariadb", mariaDBCost}, {"tls", tlsCost}, {"scale", scale},
-	{"interactive-postgres", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.postgres()) }},
-	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx)) }},
-	{"narayana", narayana}, {"failover", failover}, {"in-doubt", inDoubt}, {"retention", retention},
+var experiments = []experiment{
+	{"submit", submit, true}, {"idle", idle, true}, {"failover", failover, true}, {"backlog", backlog, true},
+	{"postgres", postgresCost, true}, {"mariadb", mariaDBCost, true},
+	{"interactive-postgres", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.postgres(), 1, 16, 64) }, true},
+	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
+	{"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
+	{"retention", retention, false}, // only by name
 }
+
+// settings are what a worker needs to know.
+type settings struct {
+	Experiment, Tree  string
+	Binary, Dir       string
+	Brief             bool // measure only what trees are compared by
+	Rounds            int
+	InDoubt, Outcomes int
+	Warmup, Duration  time.Duration
+}
+
+// options are those of the command line.
+type options struct {
+	settings
+	json, docs string
+	bases      []string
+	only       []experiment
+}
+
+// roles are the child processes that this program also is, by their first argument.
+var roles = map[string]func(context.Context, []string) error{workerRole: runWorker, baseline.Role: baseline.Run, noop.Role: noop.Run}
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the process at once
-	err := run(ctx, os.Args[1:])
-	if err != nil && !errors.Is(err, flag.ErrHelp) {
+	run, args := run, os.Args[1:]
+	if len(args) > 0 && roles[args[0]] != nil {
+		local.ExitWithParent()
+		run, args = roles[args[0]], args[1:]
+	}
+	if err := run(ctx, args); err != nil && !errors.Is(err, flag.ErrHelp) {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)
 	}
 }
 
-func run(ctx context.Context, args []string) error {
-	if len(args) > 0 && (args[0] == baseline.Role || args[0] == noop.Role) { // this program also runs the baseline and no-op servers
-		local.ExitWithParent()
-		if args[0] == noop.Role {
-			return noop.Run(ctx, args[1:])
-		}
-		return baseline.Run(ctx, args[1:])
-	}
-	b, err := parse(args)
+func run(ctx context.Context, args []string) (failed error) {
+	o, err := parse(args)
 	if err != nil {
 		return err
 	}
-	if b.dir, err = os.MkdirTemp(b.dir, "concordat-bench-"); err != nil {
+	var all results
+	if err := all.read(o.json); err != nil {
 		return err
 	}
-	defer certs.Setup()()
-	if b.base != "" {
-		err = b.experiment("base", func() { b.compareTrees(ctx) })
-	} else {
-		err = b.runExperiments(ctx)
+	if o.Dir, err = os.MkdirTemp(o.Dir, "concordat-bench-"); err != nil {
+		return err
 	}
-	if err != nil {
-		return fmt.Errorf("%w; data and logs are in %s", err, b.dir)
+	trees := []tree{{here, o.Binary, must(os.Executable())}}
+	for _, base := range o.bases {
+		if err := try(func() { trees = append(trees, buildBase(ctx, base, o.Dir)) }); err != nil {
+			return errors.Join(err, os.RemoveAll(o.Dir))
+		}
 	}
-	return os.RemoveAll(b.dir)
+	began, times := time.Now(), ""
+	for _, e := range o.only {
+		start := time.Now()
+		r, err := o.runInTurn(ctx, e, trees)
+		fmt.Printf("\n## %s\n\n%s\n", e.name, r.summary())
+		if err != nil {
+			logf("%v", err)
+		}
+		all.replace(e.name, r)
+		failed = errors.Join(failed, err, all.write(o.json))
+		times += fmt.Sprintf("%s %s, ", e.name, time.Since(start).Round(time.Second))
+		if logf("%sin all %s", times, time.Since(began).Round(time.Second)); ctx.Err() != nil {
+			return fmt.Errorf("interrupted; data and logs are in %s", o.Dir)
+		}
+	}
+	fmt.Printf("\n## All experiments\n\n%s%s", all.goalTable(measured), all.comparison())
+	if o.docs != "" {
+		failed = errors.Join(failed, all.writePage(o.docs))
+	}
+	if failed != nil {
+		return fmt.Errorf("%w\ndata and logs are in %s", failed, o.Dir)
+	}
+	return os.RemoveAll(o.Dir)
 }
 
-func (b *bench) runExperiments(ctx context.Context) error {
-	if b.json != "" {
-		if err := b.results.read(b.json); err != nil {
-			return err
-		}
-	}
-	b.results.describe(b)
-	for _, e := range experiments {
-		if slices.Contains(b.only, e.name) {
-			if err := b.experiment(e.name, func() { e.run(ctx, b) }); err != nil {
-				fmt.Print(b.results.page()) // what was measured before
-				return err
-			}
-		}
-	}
-	if b.json != "" {
-		if err := b.results.write(b.json); err != nil {
-			return err
-		}
-	}
-	if b.docs != "" {
-		return b.results.writePage(b.docs)
-	}
-	fmt.Print(b.results.page())
-	return nil
-}
-
-func parse(args []string) (*bench, error) {
-	b := &bench{}
+func parse(args []string) (o options, err error) {
 	var names []string
 	for _, e := range experiments {
 		names = append(names, e.name)
 	}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
-	flags.StringVar(&b.binary, "binary", "", "the concordat program (not with -base)")
-	flags.StringVar(&b.base, "base", "", "compare this tree with this commit, and measure nothing else")
-	flags.StringVar(&b.dir, "dir", "", "where to make the data directories (default: the system's place for temporary files)")
-	flags.StringVar(&b.json, "json", "", "a file with the figures: those of earlier runs are kept, those of this run are added")
-	flags.StringVar(&b.docs, "docs", "", "write the report to this file (default: to standard output)")
-	only := flags.String("only", strings.Join(names, ","), "the experiments to run")
-	callers := flags.String("clients", "1,16,64,256,1024", "numbers of clients; with -base always 1, 2, 16, 64 and 256")
-	flags.IntVar(&b.rounds, "rounds", 3, "how often throughput is measured; with -base how often everything is")
-	flags.IntVar(&b.kills, "kills", 10, "how often leaders are killed")
-	flags.IntVar(&b.inDoubt, "in-doubt", 100_000, "transactions in doubt when a leader is killed")
-	flags.IntVar(&b.outcomes, "outcomes", fsm.DefaultRetentionOutcomes, "outcomes that the nodes keep when one is restarted")
-	flags.DurationVar(&b.warmup, "warmup", 600*time.Millisecond, "warm-up time before each measurement")
-	flags.DurationVar(&b.duration, "duration", 3*time.Second, "length of each measurement")
+	flags.StringVar(&o.Binary, "binary", "bin/concordat", "the concordat program")
+	bases := flags.String("base", "", "commits to compare with, a,b,…, or directories with the programs concordat and bench; implies -brief without -docs")
+	only := flags.String("only", "", "the experiments to run, of "+strings.Join(names, ",")+", or none (default: all but retention)")
+	flags.BoolVar(&o.Brief, "brief", false, "measure only what trees are compared by: no other systems, no loop by hand")
+	flags.StringVar(&o.Dir, "dir", "", "where to make the data directories (default: the system's place for temporary files)")
+	flags.StringVar(&o.json, "json", "", "a file that keeps the figures; each experiment replaces its own")
+	flags.StringVar(&o.docs, "docs", "", "write the page to this file")
+	flags.IntVar(&o.Rounds, "rounds", 9, "how often everything is measured")
+	flags.IntVar(&o.InDoubt, "in-doubt", 100_000, "transactions in the backlog")
+	flags.IntVar(&o.Outcomes, "outcomes", fsm.DefaultRetentionOutcomes, "outcomes that the nodes keep in the experiment retention")
+	flags.DurationVar(&o.Warmup, "warmup", 250*time.Millisecond, "warm-up time before each measurement")
+	flags.DurationVar(&o.Duration, "duration", time.Second, "length of each measurement")
 	if err := flags.Parse(args); err != nil {
-		return nil, err
+		return o, err
 	}
-	for _, n := range strings.Split(*callers, ",") {
-		count, err := strconv.Atoi(n)
-		if err != nil || count < 1 {
-			return nil, fmt.Errorf("-clients: %q is not a number of clients", n)
+	if flags.NArg() > 0 {
+		return o, fmt.Errorf("unexpected argument %q", flags.Arg(0))
+	}
+	if *bases != "" {
+		o.bases, o.Brief = strings.Split(*bases, ","), o.Brief || o.docs == ""
+	}
+	if *only == "" {
+		o.only = slices.DeleteFunc(slices.Clone(experiments), func(e experiment) bool { return e.name == "retention" || o.Brief && !e.compared })
+	} else if *only != "none" {
+		for name := range strings.SplitSeq(*only, ",") {
+			if !slices.Contains(names, name) {
+				return o, fmt.Errorf("-only: %q is not one of %s", name, strings.Join(names, ", "))
+			}
+			o.only = append(o.only, experiments[slices.Index(names, name)])
 		}
-		b.callers = append(b.callers, count)
 	}
-	b.only = strings.Split(*only, ",")
-	for _, name := range b.only {
-		if !slices.Contains(names, name) {
-			return nil, fmt.Errorf("-only: %q is not one of %s", name, strings.Join(names, ", "))
-		}
-	}
-	if flags.NArg() > 0 || b.binary == "" && b.base == "" {
-		return nil, errors.New("use -binary with the concordat program, or -base with a commit, and no other arguments")
-	}
-	var err error
-	b.binary, err = filepath.Abs(b.binary)
-	return b, err
+	o.Binary, err = filepath.Abs(o.Binary)
+	return o, err
 }
 
-func (b *bench) logf(format string, args ...any) {
+func logf(format string, args ...any) {
 	fmt.Fprintf(os.Stderr, time.Now().Format("15:04:05 ")+format+"\n", args...)
 }

@@ -2,16 +2,14 @@ package main
 
 import (
 	"context"
-	"encoding/xml"
 	"errors"
-	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/bench/baseline"
-	"github.com/concordat-tx/concordat/test/bench/noop"
 	"github.com/concordat-tx/concordat/test/ramdisk"
 )
 
@@ -19,7 +17,7 @@ import (
 var binary string
 
 func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && (os.Args[1] == baseline.Role || os.Args[1] == noop.Role) { // this program also runs the baseline and no-op servers
+	if len(os.Args) > 1 && roles[os.Args[1]] != nil {
 		main()
 		return
 	}
@@ -31,74 +29,54 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// TestQuickRun briefly runs every experiment but narayana, which needs Java and takes minutes. Each system must
-// answer, and each figure of the report must be measured.
+// TestQuickRun briefly runs every experiment but narayana, which needs Java and takes minutes. Each figure of
+// the page must be measured. The base, for which this tree stands in, runs what its goals need.
 func TestQuickRun(t *testing.T) {
-	t.Parallel()
 	dir := t.TempDir()
-	page := filepath.Join(dir, "performance.md")
-	var only []string
-	for _, e := range experiments {
-		if e.name != "narayana" {
-			only = append(only, e.name)
+	base := filepath.Join(dir, before)
+	check(errors.Join(os.Mkdir(base, 0o700), os.Symlink(binary, filepath.Join(base, "concordat")), os.Symlink(must(os.Executable()), filepath.Join(base, "bench"))))
+	var all results
+	var mu sync.Mutex
+	t.Run("experiment", func(t *testing.T) {
+		for _, e := range experiments {
+			if e.name == "narayana" {
+				continue
+			}
+			t.Run(e.name, func(t *testing.T) {
+				t.Parallel()
+				figures := filepath.Join(dir, e.name+".json")
+				args := []string{
+					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name, "-docs", filepath.Join(dir, e.name+".md"),
+					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-in-doubt", "200", "-outcomes", "500",
+				}
+				if slices.Contains([]string{"submit", "idle", "backlog"}, e.name) {
+					args = append(args, "-base", base)
+				}
+				var r results
+				if err := errors.Join(run(t.Context(), args), r.read(figures)); err != nil {
+					t.Fatal(err)
+				}
+				mu.Lock()
+				defer mu.Unlock()
+				all.replace(e.name, r)
+			})
 		}
-	}
-	err := run(t.Context(), []string{
-		"-binary", binary, "-dir", dir, "-docs", page, "-json", filepath.Join(dir, "figures.json"), "-rounds", "1", "-clients", "1,16,64,256",
-		"-warmup", "20ms", "-duration", "100ms", "-kills", "1", "-in-doubt", "200", "-outcomes", "500", "-only", strings.Join(only, ","),
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	text, err := os.ReadFile(page)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, system := range []string{
-		"grpc", "raft", "baseline", "concordat", "concordat-follower", "concordat-kv", "concordat-kv-own", "concordat-kv-hot",
-		"concordat-postgres", "concordat-postgres-embedded", "postgres-by-hand", "concordat-mariadb", "mariadb-by-hand",
-		"postgres-interactive", "postgres-interactive-services", "mariadb-interactive", "mariadb-interactive-services",
-		"etcd", "64 branches of 64 B", "2 branches of 65536 B",
-	} {
-		if !strings.Contains(string(text), "\n| "+system+" | ") {
-			t.Errorf("the page has no row of %s", system)
-		}
-	}
-	for line := range strings.Lines(string(text)) {
-		if strings.Contains(line, "not measured") && !strings.Contains(line, "Spring") || strings.Contains(line, "NaN") {
+	for line := range strings.Lines(all.page() + all.retention() + all.comparison()) {
+		if (strings.Contains(line, "not measured") || strings.Contains(line, "NaN")) && !strings.Contains(line, "Spring") {
 			t.Errorf("something was not measured: %s", line)
 		}
-	}
-	for _, plot := range []string{"throughput.svg", "latency-1.svg", "latency-64.svg", "latency-open.svg"} {
-		checkXML(t, filepath.Join(dir, "performance", plot))
 	}
 	if left, err := filepath.Glob(filepath.Join(dir, "concordat-bench-*")); err != nil || len(left) > 0 {
 		t.Errorf("left behind: %v, %v", left, err)
 	}
 }
 
-func checkXML(t *testing.T, path string) {
-	t.Helper()
-	f, err := os.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	for d, n := xml.NewDecoder(f), 0; ; n++ {
-		if _, err := d.Token(); errors.Is(err, io.EOF) && n > 50 {
-			return
-		} else if err != nil {
-			t.Fatalf("%s has %d parts: %v", path, n, err)
-		}
-	}
-}
-
 // TestBaselineIsReplicatedAndSynced: every transaction has three commands on all nodes, and
 // they are there after all nodes were killed.
 func TestBaselineIsReplicatedAndSynced(t *testing.T) {
-	t.Parallel()
-	b, ctx := &bench{dir: t.TempDir()}, t.Context()
-	err := b.experiment("baseline", func() {
+	b, ctx := &bench{settings: settings{Dir: t.TempDir()}}, t.Context()
+	err := b.experiment(func() {
 		f := b.newTestbed("baseline").startBaseline(ctx)
 		const transactions = 100
 		repeat(ctx, transactions, func(caller, number int) error { return f.clients[f.leader].Call(ctx, "Submit", caller, uint64(number)) })
@@ -124,44 +102,58 @@ func TestBaselineIsReplicatedAndSynced(t *testing.T) {
 	}
 }
 
+func (r *results) addRounds(tree, system, condition, name string, values ...float64) {
+	for _, v := range values {
+		r.Figures = append(r.Figures, figure{"submit", tree, system, condition, name, v})
+	}
+}
+
 // Ratios are made within a round: a machine that is slow for a round slows both systems.
 func TestGoalsCompareFiguresOfOneRound(t *testing.T) {
-	r := &results{}
-	for round, baseline := range []float64{50, 200, 10} {
-		r.add("baseline", clients(64), perSecond, baseline)
-		r.add("concordat", clients(64), perSecond, []float64{100, 300, 20}[round])
-	}
-	table := r.goalTable()
+	var r results
+	r.addRounds(here, "baseline", clients(64), perSecond, 50, 200, 10)
+	r.addRounds(here, "concordat", clients(64), perSecond, 100, 300, 20)
 	for _, want := range []string{"| concordat / baseline, 64 clients | ≥ 1.50 | 2 (1.50–2) | met |", "| concordat / baseline, 256 clients | ≥ 1.50 |  | not measured |"} {
-		if !strings.Contains(table, want) {
-			t.Errorf("the table lacks %q:\n%s", want, table)
+		if !strings.Contains(r.page(), want) {
+			t.Errorf("the page lacks %q:\n%s", want, r.page())
 		}
 	}
 }
 
-func TestComparisonMarksWhatIsSlower(t *testing.T) {
-	r := &results{}
+func TestComparisonTellsDifferencesFromNoise(t *testing.T) {
 	for _, c := range []struct {
-		condition, name string
-		base, here      []float64
-		marked          bool
+		name, want string
+		ratios     []float64
 	}{
-		{"fewer", perSecond, []float64{100, 101, 99}, []float64{90, 91, 89}, true},
-		{"fewer, but the values overlap", perSecond, []float64{100, 101, 80}, []float64{90, 91, 89}, false},
-		{"a little fewer", perSecond, []float64{100, 101, 99}, []float64{96, 97, 96}, false},
-		{"more", perSecond, []float64{100, 101, 99}, []float64{200, 201, 199}, false},
-		{"fewer, in one round", perSecond, []float64{100}, []float64{50}, false},
-		{"longer", quantileName(50), []float64{10, 11, 10}, []float64{12, 13, 12}, true},
-		{"shorter", untilAnswer, []float64{12, 13, 12}, []float64{10, 11, 10}, false},
+		{perSecond, "**worse**", []float64{.9, .9, .9, .9, .9, .9, .9, .9, 1.1}},
+		{perSecond, "within noise", []float64{.9, .9, .9, .9, .9, .9, .9, 1.1, 1.1}},
+		{perSecond, "within noise", []float64{.5, .5, .5, .5, .5}},
+		{perSecond, "worse by less than 5 %", []float64{.97, .97, .97, .97, .97, .97}},
+		{perSecond, "better", []float64{2, 2, 2, 2, 2, 2}},
+		{untilAnswer, "**worse**", []float64{2, 2, 2, 2, 2, 2}},
+		{untilAnswer, "better", []float64{.5, .5, .5, .5, .5, .5}},
 	} {
-		for i := range c.base {
-			r.add("base", c.condition, c.name, c.base[i])
-			r.add("here", c.condition, c.name, c.here[i])
+		var r results
+		for round, ratio := range c.ratios { // the machine's speed differs more than the trees do
+			r.addRounds("base", "concordat", clients(1), c.name, float64(1+round))
+			r.addRounds(here, "concordat", clients(1), c.name, float64(1+round)*ratio)
 		}
-		for line := range strings.Lines(r.comparison()) {
-			if strings.HasPrefix(line, "| "+c.condition+" |") && strings.Contains(line, "slower") != c.marked {
-				t.Errorf("marked should be %v: %s", c.marked, line)
-			}
+		if !strings.HasSuffix(r.comparison(), "| "+c.want+" |\n") {
+			t.Errorf("%v, want %q:%s", c.ratios, c.want, r.comparison())
+		}
+	}
+}
+
+// make bench and make bench-retention each leave the other's part of the page alone.
+func TestPageKeepsWhatWasNotMeasured(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "performance.md")
+	var submit, retention results
+	submit.addRounds(here, "concordat", clients(1), perSecond, 123)
+	retention.Figures = []figure{{"retention", here, "concordat", "kept", untilRestarted, 4.56}}
+	for i, r := range []results{submit, retention, submit, retention} {
+		check(r.writePage(path))
+		if got, want := string(must(os.ReadFile(path))), submit.page()+retention.retention(); i > 0 && got != want {
+			t.Fatalf("after %d runs, the page is:\n%s", i+1, got)
 		}
 	}
 }

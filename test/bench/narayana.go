@@ -42,36 +42,39 @@ func narayana(ctx context.Context, b *bench) {
 	}
 	for _, a := range apps {
 		b.warmUpCompiler(ctx, a)
-		b.warmUp(ctx, a.system, sessions, 5*b.duration) // every session of the database fills its caches
+		b.warmUp(ctx, a.system, sessions, 10*b.Duration) // every session of the database fills its caches
 	}
 	start, compiled := time.Now(), []time.Duration{apps[0].compileTime(ctx), apps[1].compileTime(ctx)}
-	b.measureInShortRounds(ctx, apps[0].system, apps[1].system)
+	var rows []row
+	for _, n := range []int{1, 16, 64} {
+		rows = append(rows, row{apps[0].system, n, false}, row{apps[1].system, n, false})
+	}
+	b.measureRows(ctx, rows...)
 	for i, a := range apps {
-		b.logf("%s: the JIT compiler took %s before the rounds, and %s in their %s",
+		logf("%s: the JIT compiler took %s before the rounds, and %s in their %s",
 			a.name, compiled[i], a.compileTime(ctx)-compiled[i], time.Since(start).Round(time.Second))
 		if moved := transferred(ctx, a.ledgers); moved < a.committed.Load() || moved > a.tried.Load() {
 			check(fmt.Errorf("%s committed %d of %d transfers, but the databases have %d", a.name, a.committed.Load(), a.tried.Load(), moved))
 		}
 	}
 	for _, a := range apps {
-		b.measureLocks(ctx, a)
-	}
-	if len(b.results.values(withConcordat, afterApplicationKill, untilUnlocked)) == 0 {
-		check(fmt.Errorf("%s: rows are still locked %s after the kill", withConcordat, lockObservation))
+		if locked := b.measureLocks(ctx, a); locked > 0 && a.name == withConcordat {
+			check(fmt.Errorf("%s: rows are still locked %s after the kill", withConcordat, lockObservation))
+		}
 	}
 	transferred(ctx, apps[0].ledgers) // the kill has split no transfer
 }
 
 // warmUpCompiler runs the application until its JIT compiler works less than a fifth of the time, but at most 10 times.
 func (b *bench) warmUpCompiler(ctx context.Context, a *springApp) {
-	b.warmUp(ctx, a.system, 2, b.duration) // classes load
+	b.warmUp(ctx, a.system, 2, 3*b.Duration) // classes load
 	for range 10 {
-		b.warmUp(ctx, a.system, 16, b.duration/6)       // so that not all TLS handshakes come at once
-		b.warmUp(ctx, a.system, sessions, b.duration/6) // the compiler sees the code that only contention reaches
+		b.warmUp(ctx, a.system, 16, b.Duration/2)       // so that not all TLS handshakes come at once
+		b.warmUp(ctx, a.system, sessions, b.Duration/2) // the compiler sees the code that only contention reaches
 		before := a.compileTime(ctx)
-		b.warmUp(ctx, a.system, 2, 2*b.duration) // more clients would starve the compiler
-		busy := float64(a.compileTime(ctx)-before) / float64(2*b.duration)
-		if b.logf("%s: after %d transfers, the JIT compiler works %.0f %% of the time", a.name, a.committed.Load(), 100*busy); busy < 0.2 {
+		b.warmUp(ctx, a.system, 2, 6*b.Duration) // more clients would starve the compiler
+		busy := float64(a.compileTime(ctx)-before) / float64(6*b.Duration)
+		if logf("%s: after %d transfers, the JIT compiler works %.0f %% of the time", a.name, a.committed.Load(), 100*busy); busy < 0.2 {
 			return
 		}
 	}
@@ -86,7 +89,7 @@ func (b *bench) buildSpring(ctx context.Context) string {
 			check(fmt.Errorf("%w\n%s", err, out))
 		}
 	}
-	jars := must(filepath.Abs(filepath.Join(b.dir, "jars")))
+	jars := must(filepath.Abs(filepath.Join(b.Dir, "jars")))
 	maven("sdk/java", "install", "-Dmaven.test.skip")
 	maven("test/bench/spring", "compile", "dependency:build-classpath", "-Dmdep.outputFile="+jars)
 	classPath := filepath.Join(root, "test/bench/spring/target/classes") + ":" + string(must(os.ReadFile(jars)))
@@ -179,7 +182,7 @@ func (a *springApp) ask(ctx context.Context, thread int, request any) (answer st
 }
 
 // measureLocks kills the application under load while it has prepared branches, and waits until no row is locked.
-func (b *bench) measureLocks(ctx context.Context, a *springApp) {
+func (b *bench) measureLocks(ctx context.Context, a *springApp) (locked float64) {
 	count := func(query string) (n float64) {
 		values := inBoth(ctx, a.ledgers, query)
 		return float64(values[0] + values[1])
@@ -188,22 +191,22 @@ func (b *bench) measureLocks(ctx context.Context, a *springApp) {
 	var prepared float64
 	until(ctx, a.name+" has prepared branches", func(context.Context) (bool, error) {
 		check(a.process.Resume())
-		sleep(ctx, b.warmup)
+		sleep(ctx, b.Warmup)
 		check(a.process.Pause())
 		prepared = count("SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()")
 		return prepared > 0, nil
 	})
 	killed := time.Now()
 	check(a.process.Kill())
-	b.results.add(a.name, afterApplicationKill, preparedAtKill, prepared)
+	b.add(a.name, afterApplicationKill, preparedAtKill, prepared)
 	for ; ; sleep(ctx, 50*time.Millisecond) {
-		locked := 2*accounts - count("SELECT count(*) FROM (SELECT FROM acct FOR UPDATE SKIP LOCKED) AS free")
+		locked = 2*accounts - count("SELECT count(*) FROM (SELECT FROM acct FOR UPDATE SKIP LOCKED) AS free")
 		if locked == 0 {
-			b.results.add(a.name, afterApplicationKill, untilUnlocked, time.Since(killed).Seconds())
+			b.add(a.name, afterApplicationKill, untilUnlocked, time.Since(killed).Seconds())
 		}
 		if locked == 0 || time.Since(killed) >= lockObservation {
-			b.results.add(a.name, afterApplicationKill, stillLocked, locked)
-			return
+			b.add(a.name, afterApplicationKill, stillLocked, locked)
+			return locked
 		}
 	}
 }

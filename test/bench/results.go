@@ -16,34 +16,38 @@ import (
 	"time"
 )
 
-// Names of figures. Latencies are named by quantileName.
+// Names of figures and conditions.
 const (
 	perSecond      = "a second"
+	p50, p99       = "p50 ms", "p99 ms"
+	longest        = "longest ms"
 	longestGap     = "longest gap ms"
 	nodeCPU        = "CPU of nodes us"
-	serverCPU      = "CPU of servers us"
 	otherCPU       = "CPU of others us"
-	machineCPU     = "CPU of the machine us"
-	idleCPU        = "% of a CPU, per node"
+	idleCPU        = "% of a core, three nodes"
 	diskWritten    = "disk KiB a node"
 	memory         = "MiB of a node"
 	untilAnswer    = "ms until an answer"
 	untilSettled   = "ms until all is settled"
+	untilDrained   = "ms until the backlog is finished"
 	untilRestarted = "s until a killed node has caught up"
 	preparedAtKill = "prepared branches"
 	untilUnlocked  = "s until no row is locked"
 	stillLocked    = "rows that stay locked"
 
 	afterKill            = "leader killed"
+	callersWait          = "256 callers wait at the kill"
 	afterApplicationKill = "application killed"
 )
 
 // figure is one measured value. The rounds of a figure follow each other.
 type figure struct {
-	System    string  `json:"system"`
-	Condition string  `json:"condition"`
-	Name      string  `json:"name"`
-	Value     float64 `json:"value"`
+	Experiment string  `json:"experiment"`
+	Tree       string  `json:"tree"`
+	System     string  `json:"system"`
+	Condition  string  `json:"condition"`
+	Name       string  `json:"name"`
+	Value      float64 `json:"value"`
 }
 
 // results are all figures of a run, in the order in which they were measured.
@@ -55,32 +59,38 @@ type results struct {
 	Figures  []figure `json:"figures"`
 }
 
-func (r *results) add(system, condition, name string, value float64) {
-	r.Figures = append(r.Figures, figure{system, condition, name, value})
+// replace replaces the figures of an experiment.
+func (r *results) replace(experiment string, with results) {
+	with.Figures = append(slices.DeleteFunc(r.Figures, func(f figure) bool { return f.Experiment == experiment }), with.Figures...)
+	with.Programs = slices.Compact(slices.Sorted(slices.Values(append(with.Programs, r.Programs...))))
+	*r = with
 }
 
-// values returns a figure's values, one for each round.
-func (r *results) values(system, condition, name string) (list []float64) {
+// valuesOf returns a figure's values in a tree, one for each round.
+func (r *results) valuesOf(tree, system, condition, name string) (list []float64) {
 	for _, f := range r.Figures {
-		if f.System == system && f.Condition == condition && f.Name == name {
+		if f.Tree == tree && f.System == system && f.Condition == condition && f.Name == name {
 			list = append(list, f.Value)
 		}
 	}
 	return list
 }
 
-// conditions lists the systems and conditions under which a figure was measured.
-func (r *results) conditions(name string) (list []figure) {
+func (r *results) values(system, condition, name string) []float64 {
+	return r.valuesOf(here, system, condition, name)
+}
+
+// conditions lists the trees, systems and conditions for which one of the named figures was measured.
+func (r *results) conditions(names ...string) (list []figure) {
 	for _, f := range r.Figures {
-		f = figure{System: f.System, Condition: f.Condition, Name: f.Name}
-		if f.Name == name && !slices.Contains(list, f) {
+		if f.Value = 0; slices.Contains(names, f.Name) && !slices.Contains(list, f) {
 			list = append(list, f)
 		}
 	}
 	return list
 }
 
-// read adds the figures of an earlier run.
+// read reads the figures of earlier runs, if there are any.
 func (r *results) read(path string) error {
 	text, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -90,12 +100,15 @@ func (r *results) read(path string) error {
 }
 
 func (r *results) write(path string) error {
-	text, err := json.MarshalIndent(r, "", " ")
-	return cmp.Or(err, os.WriteFile(path, append(text, '\n'), 0o644))
+	text, err := json.Marshal(r)
+	if err != nil || path == "" {
+		return err
+	}
+	return os.WriteFile(path, text, 0o644)
 }
 
 // describe fills in the machine and the method.
-func (r *results) describe(b *bench) {
+func (r *results) describe(s settings) {
 	cpu, kernel := "an unknown processor", ""
 	info, _ := os.ReadFile("/proc/cpuinfo") // only shown
 	for line := range strings.Lines(string(info)) {
@@ -109,7 +122,7 @@ func (r *results) describe(b *bench) {
 	}
 	r.Started = time.Now().Format("2 January 2006")
 	r.Machine = fmt.Sprintf("%d CPUs (%s), %s%s/%s", runtime.NumCPU(), cpu, kernel, runtime.GOOS, runtime.GOARCH)
-	r.Method = fmt.Sprintf("%d rounds, each figure for %s after %s of warm-up", b.rounds, b.duration, b.warmup)
+	r.Method = fmt.Sprintf("%d rounds, each figure for %s after %s of warm-up", s.Rounds, s.Duration, s.Warmup)
 	r.Programs = []string{runtime.Version()}
 	for _, command := range [][]string{{"etcd", "--version"}, {"psql", "--version"}} {
 		if out, err := exec.Command(command[0], command[1:]...).Output(); err == nil {
@@ -119,11 +132,17 @@ func (r *results) describe(b *bench) {
 	}
 }
 
-// table has a row for each system and condition under which the first figure was measured.
+// table has a row for each system and condition under which the first figure was measured in this tree.
 func (r *results) table(names ...string) string {
+	if len(r.conditions(names[0])) == 0 {
+		return ""
+	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "| system | | %s |\n|---|---|%s\n", strings.Join(names, " | "), strings.Repeat("---:|", len(names)))
 	for _, f := range r.conditions(names[0]) {
+		if f.Tree != here {
+			continue
+		}
 		fmt.Fprintf(&b, "| %s | %s |", f.System, f.Condition)
 		for _, name := range names {
 			fmt.Fprintf(&b, " %s |", spread(r.values(f.System, f.Condition, name)))
@@ -131,6 +150,52 @@ func (r *results) table(names ...string) string {
 		b.WriteByte('\n')
 	}
 	return b.String()
+}
+
+// comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
+func (r *results) comparison() (table string) {
+	for _, f := range r.conditions(perSecond, p50, nodeCPU, idleCPU, untilAnswer, untilSettled, untilDrained) {
+		if f.Tree == here || f.Name == p50 && f.Condition != clients(1) {
+			continue
+		}
+		base, now := r.valuesOf(f.Tree, f.System, f.Condition, f.Name), r.values(f.System, f.Condition, f.Name)
+		ratios := ratio(now, base)
+		low, high := confidence(ratios)
+		gain := median(ratios)
+		if f.Name != perSecond {
+			gain = 1 / gain
+		}
+		verdict := "within noise"
+		switch {
+		case low <= 1 && high >= 1:
+		case gain > 1:
+			verdict = "better"
+		case gain < 0.95:
+			verdict = "**worse**"
+		default:
+			verdict = "worse by less than 5 %"
+		}
+		table += fmt.Sprintf("| %s, %s | %s | %s | %s | %s | %.2f (%.2f–%.2f) | %s |\n",
+			f.System, f.Condition, f.Name, f.Tree, number(median(base)), number(median(now)), median(ratios), low, high, verdict)
+	}
+	if table == "" {
+		return ""
+	}
+	return "\n| | | base | there | here | here/there (95 % confidence) | |\n|---|---|---|---:|---:|---:|---|\n" + table
+}
+
+// confidence returns an interval that holds the true median with a probability of at least 95 %, by the sign test:
+// of 9 values, from the second to the eighth. With fewer than 6 values there is no bound.
+func confidence(values []float64) (low, high float64) {
+	sorted, n := slices.Sorted(slices.Values(values)), len(values)
+	low, high = 0, math.Inf(1)
+	exactly := math.Pow(0.5, float64(n)) // the probability that k values lie below the median
+	for k, atMost := 0, exactly; atMost <= 0.025; k++ {
+		low, high = sorted[k], sorted[n-1-k]
+		exactly *= float64(n-k) / float64(k+1)
+		atMost += exactly
+	}
+	return low, high
 }
 
 // median returns NaN if there are no values.

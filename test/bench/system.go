@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
@@ -25,8 +24,6 @@ const (
 // system is a system under test.
 type system struct {
 	name string
-	// fixedClients, if not 0, is the only number of clients to measure it with. It runs when the others have 64.
-	fixedClients int
 	// do runs one operation. Each operation has a unique number.
 	do func(ctx context.Context, caller int, number uint64) error
 	// nodes are the replicas; others are the processes that they need: participants, databases.
@@ -78,32 +75,15 @@ func try(f func()) (err error) {
 	return nil
 }
 
-// experiment calls f and stops the processes that it started. It deletes their directories unless there is an error.
-func (b *bench) experiment(name string, f func()) error {
-	err := try(f)
-	for _, stop := range slices.Backward(b.cleanup) {
-		err = errors.Join(err, stop())
-	}
-	if b.cleanup = nil; err != nil {
-		return fmt.Errorf("%s: %w", name, err)
-	}
-	return errors.Join(os.RemoveAll(b.dir), os.Mkdir(b.dir, 0o700))
-}
-
-// atEnd makes the experiment call stop at its end.
-func (b *bench) atEnd(stop func() error) { b.cleanup = append(b.cleanup, stop) }
-
 // testbed is a directory for the processes of one cluster.
 type testbed struct {
 	*bench
-	binary   string // the concordat program
-	noop     string // the program that serves no-op participants
 	dir      string
 	insecure bool // Concordat runs without TLS and access control
 }
 
 func (b *bench) newTestbed(name string) *testbed {
-	s := &testbed{bench: b, binary: b.binary, noop: must(os.Executable()), dir: filepath.Join(b.dir, name)}
+	s := &testbed{bench: b, dir: filepath.Join(b.Dir, name)}
 	check(os.Mkdir(s.dir, 0o700))
 	return s
 }

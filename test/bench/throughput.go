@@ -3,42 +3,62 @@ package main
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/kvop"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// throughput measures all systems in turn with each number of clients, and then with requests at a steady rate.
-func throughput(ctx context.Context, b *bench) {
-	systems := slices.Concat(b.newTestbed("baseline").startBaseline(ctx).systems(), b.newTestbed("concordat").startConcordat(ctx))
-	e := b.newTestbed("etcd").startEtcd(ctx)
-	systems = append(systems, &system{name: "etcd", nodes: pids(e.members...), others: pids(), findLeader: e.findLeader, do: e.putAtLeader})
-	for range b.rounds {
-		peaks := map[*system]float64{}
-		for _, n := range b.callers {
-			for _, s := range systems {
-				if s.fixedClients == 0 {
-					peaks[s] = max(peaks[s], b.measureClosed(ctx, s, n))
-				} else if n == 64 {
-					b.measureClosed(ctx, s, s.fixedClients)
-				}
+var kvPair = []string{"accounts", "payments"}
+
+// submit measures submitted transactions over no-op and KV participants, beside the reference systems.
+func submit(ctx context.Context, b *bench) {
+	c := b.newTestbed("concordat").startCluster(ctx, local.Config{Participants: kvPair})
+	noops := pids(c.startNoopPair(ctx)...)
+	kv := func(name string, key func(caller int, number uint64) uint64) *system {
+		return c.system(name, c.atLeader, pids(c.others...), func(caller int, number uint64) []*pb.Branch {
+			add := func(delta int64) []byte {
+				return kvop.Encode([]kvop.Op{{Kind: kvop.Add, Key: fmt.Sprintf("account/%06d", key(caller, number)), Delta: delta}})
 			}
-		}
-		for _, share := range []float64{0.5, 0.8} {
-			for _, s := range systems {
-				if peaks[s] > 0 {
-					b.measure(ctx, s, openCondition(share), connections*callersPerConnection, share*peaks[s])
-				}
-			}
-		}
+			return []*pb.Branch{{Participant: kvPair[0], Payload: add(1)}, {Participant: kvPair[1], Payload: add(-1)}}
+		})
+	}
+	hot := func(caller int, _ uint64) uint64 { return uint64(caller % hotKeys) }
+	grpc, http := c.system("concordat", c.atLeader, noops, noopBranches(noopPair, payloadBytes)), c.overHTTP("concordat-http", noops)
+	rows := []row{
+		{grpc, 1, true}, {http, 1, false}, {grpc, 64, true}, {http, 64, true},
+		{c.system("concordat-follower", c.atFollower, noops, noopBranches(noopPair, payloadBytes)), 64, false},
+		{kv("concordat-kv", func(_ int, number uint64) uint64 { return number % distinctKeys }), 64, true},
+		{kv("concordat-kv-hot", hot), 64, true}, {kv("concordat-kv-own", hot), hotKeys, false}, {grpc, 256, false},
+	}
+	if !b.Brief {
+		echo, raft, baseline := b.newTestbed("baseline").startBaseline(ctx).systems()
+		e := b.newTestbed("etcd").startEtcd(ctx)
+		etcd := &system{name: "etcd", nodes: pids(e.members...), others: pids(), findLeader: e.findLeader, do: e.putAtLeader}
+		rows = append(rows, row{baseline, 256, false}, row{raft, 256, false}, row{baseline, 64, false}, row{raft, 64, false},
+			row{etcd, 64, false}, row{etcd, 1, false}, row{raft, 1, false}, row{echo, 1, false})
+	}
+	b.measureRows(ctx, rows...)
+}
+
+// idle measures three nodes with four participants, after some transactions.
+func idle(ctx context.Context, b *bench) {
+	c := b.newTestbed("idle").startCluster(ctx, local.Config{Participants: kvPair})
+	s := c.system("concordat", c.atLeader, pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes))
+	b.warmUp(ctx, s, 1, b.Warmup)
+	b.turn(0)
+	sleep(ctx, 2*b.Duration)
+	for round := range b.Rounds {
+		start, before := time.Now(), usageOf(s)
+		b.turn(round) // the other trees are idle too, so their turns count
+		sleep(ctx, b.Duration)
+		b.add(s.name, "idle", idleCPU, 100*(usageOf(s).nodes-before.nodes).Seconds()/time.Since(start).Seconds())
 	}
 }
 
-func openCondition(share float64) string { return fmt.Sprintf("%.0f %% of its peak", 100*share) }
-
-// scale measures transactions with more branches and with larger payloads, over 64 no-op participants.
+// scale measures transactions with more branches and with larger payloads, once each.
 func scale(ctx context.Context, b *bench) {
 	c := b.newTestbed("scale").startCluster(ctx, local.Config{})
 	var names []string
@@ -46,39 +66,23 @@ func scale(ctx context.Context, b *bench) {
 		names = append(names, fmt.Sprintf("noop-%02d", i+1))
 	}
 	p := c.startNoops(ctx, names...)
-	measure := func(branches, size int) {
-		b.measureClosed(ctx, c.system(fmt.Sprintf("%d branches of %d B", branches, size), c.atLeader, pids(p), noopBranches(names[:branches], size)), 64)
-	}
-	for branches := 2; branches <= fsm.MaxBranches; branches *= 2 {
-		measure(branches, payloadBytes)
-	}
-	for size := 256; size <= fsm.MaxPayloadBytes; size *= 4 {
-		measure(2, size)
+	for _, shape := range [][2]int{{2, payloadBytes}, {8, payloadBytes}, {fsm.MaxBranches, payloadBytes}, {2, 4096}, {2, fsm.MaxPayloadBytes}} {
+		s := c.system(fmt.Sprintf("%d branches of %d B", shape[0], shape[1]), c.atLeader, pids(p), noopBranches(names[:shape[0]], shape[1]))
+		b.measure(ctx, s, clients(64), 64, 3*b.Duration)
 	}
 }
 
 // The systems of tlsCost.
 const withTLS, withoutTLS = "with TLS", "without TLS"
 
-// tlsClients are the numbers of clients with which tlsCost measures.
-var tlsClients = []int{1, 64}
-
-// tlsCost compares two clusters that differ only in --insecure: first idle, then under load in turn.
+// tlsCost compares two clusters that differ only in --insecure.
 func tlsCost(ctx context.Context, b *bench) {
-	var systems []*system
-	for _, name := range []string{withTLS, withoutTLS} {
+	start := func(name string) *system {
 		bed := b.newTestbed(name)
 		bed.insecure = name == withoutTLS
-		s := bed.startConcordat(ctx)[0]
-		s.name, systems = name, append(systems, s)
+		c := bed.startCluster(ctx, local.Config{})
+		return c.system(name, c.atLeader, pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes))
 	}
-	for _, s := range systems {
-		start, before := time.Now(), usageOf(s)
-		sleep(ctx, 7*b.duration) // /proc counts in steps of 10 ms
-		after := usageOf(s)
-		b.results.add(s.name, "idle", idleCPU, 100*(after.nodes-before.nodes).Seconds()/time.Since(start).Seconds()/nodes)
-		b.results.add(s.name, "idle", memory, after.memory/mebibyte)
-	}
-	slices.Reverse(systems)
-	b.measureInTurn(ctx, systems, 3*b.rounds, tlsClients) // the difference is small, so it needs more rounds
+	with, without := start(withTLS), start(withoutTLS)
+	b.measureRows(ctx, row{with, 1, false}, row{without, 1, false}, row{with, 64, false}, row{without, 64, false})
 }

@@ -6,9 +6,12 @@ package noop
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 
@@ -22,11 +25,12 @@ const Role = "noop-participant"
 
 // Run serves participants until ctx ends, as concordat agent does.
 func Run(ctx context.Context, args []string) error {
-	var names, listen, nodes string
+	var names, listen, nodes, dir string
 	flags := flag.NewFlagSet(Role, flag.ContinueOnError)
 	flags.StringVar(&names, "name", "", "in the registry, a,b,…: as many participants, in this process")
 	flags.StringVar(&listen, "listen", "", "where nodes are served, for each name")
 	flags.StringVar(&nodes, "nodes", "", "addresses of the cluster")
+	flags.StringVar(&dir, "dir", "", "where each participant keeps its identity")
 	insecure := flags.Bool("insecure", false, "turn TLS off")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -42,8 +46,12 @@ func Run(ctx context.Context, args []string) error {
 	for i := range name {
 		serving.Go(func() {
 			defer cancel()
+			var m *manager
+			if m, errs[i] = newManager(dir, name[i]); errs[i] != nil {
+				return
+			}
 			errs[i] = agent.Serve(ctx, agent.Service{
-				Config: agent.Config{Name: name[i], ResourceManager: newManager(name[i])},
+				Config: agent.Config{Name: name[i], ResourceManager: m},
 				Nodes:  strings.Split(nodes, ","), Listen: at[i], Insecure: *insecure,
 			})
 		})
@@ -55,14 +63,19 @@ func Run(ctx context.Context, args []string) error {
 // manager is the resource manager.
 type manager struct {
 	name string
+	file string // keeps the identity, so that the cluster accepts the participant after a restart
 
 	mu       sync.Mutex // guards the fields below
 	identity resource.Identity
 	entries  map[string]resource.JournalEntry // by id
 }
 
-func newManager(name string) *manager {
-	return &manager{name: name, identity: resource.Identity{Kind: "noop", Incarnation: rand.Text()}, entries: map[string]resource.JournalEntry{}}
+func newManager(dir, name string) (*manager, error) {
+	m := &manager{name: name, file: filepath.Join(dir, name+".identity"), entries: map[string]resource.JournalEntry{}}
+	if text, err := os.ReadFile(m.file); err != nil || json.Unmarshal(text, &m.identity) != nil {
+		m.identity = resource.Identity{Kind: "noop", Incarnation: rand.Text()}
+	}
+	return m, m.save()
 }
 
 func (m *manager) Name() string { return m.name }
@@ -77,7 +90,13 @@ func (m *manager) Bind(_ context.Context, b resource.Binding) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.identity.Binding = b
-	return nil
+	return m.save()
+}
+
+// save writes the identity. Caller holds mu.
+func (m *manager) save() error {
+	text, err := json.Marshal(m.identity)
+	return errors.Join(err, os.WriteFile(m.file, text, 0o600))
 }
 
 func (m *manager) Prepare(_ context.Context, w resource.Work) (resource.Vote, error) {

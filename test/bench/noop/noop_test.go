@@ -1,7 +1,6 @@
 package noop
 
 import (
-	"context"
 	"slices"
 	"testing"
 
@@ -12,7 +11,11 @@ import (
 
 // The no-op participant follows the protocol while it runs, and forgets finished branches.
 func TestBranchIsHeldSettledAndForgotten(t *testing.T) {
-	m, ctx := newManager("suite"), context.Background()
+	ctx := t.Context()
+	m, err := newManager(t.TempDir(), "suite")
+	if err != nil {
+		t.Fatal(err)
+	}
 	attempt := func(n uint64) rpc.Attempt { return rpc.Attempt{Generation: 1, Term: 1, Sequence: n} }
 	var refs []resource.Ref
 	for i, id := range []string{"a", "b"} {
