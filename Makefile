@@ -62,11 +62,11 @@ test-mysql: build ## the database tests with MySQL instead of MariaDB (uses an i
 	$(GOTEST) -timeout 15m ./participant/mysql ./test/databases -mysql
 	cd test/sdk && $(GOTEST) . -mysql -all && $(GOTEST) ./pools -mysql
 
-test-sdk: ## what test leaves out of the suite for libraries: more drivers and ORMs, pgbouncer, seeded faults
+test-sdk: ## what test leaves out of the suite for libraries: more drivers and ORMs, pgbouncer, seeded faults, the tutorial
 	cd test/sdk && $(GOTEST) . -rest && $(GOTEST) ./pools
 
 # The suite installs Java and Maven if they are missing. Only a clean build is sure to pass through Error Prone.
-JAVA_TARGETS := $(if $(ALL),TestSuite/java,TestSuite/java/jdbc.servlet/mariadb|TestSuite/java/jpa/postgres)
+JAVA_TARGETS := TestTutorial|$(if $(ALL),TestSuite/java,TestSuite/java/jdbc.servlet/mariadb|TestSuite/java/jpa/postgres)
 QUICK_MVN    := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
 test-java: build ## the Java library: the suite, format, lint and unit tests; ALL=1 for every variant and MySQL
 	cd test/sdk && $(GOTEST) -timeout 25m . -languages java -all -run '$(JAVA_TARGETS)'
@@ -79,7 +79,7 @@ bench-java: build ## what the Spring Boot starter costs a request without a tran
 
 test-typescript: ## the TypeScript library: Biome, tsc, unit tests and the suite for libraries; with ALL=1 every driver and ORM, also on MySQL
 	$(MAKE) --no-print-directory -C sdk/typescript $(if $(ALL),prisma) check
-	cd test/sdk && $(GOTEST) -timeout 25m . -run '^TestSuite$$' -languages typescript $(if $(ALL),-all)
+	cd test/sdk && $(GOTEST) -timeout 25m . -run '^Test(Suite|Tutorial)$$' -languages typescript $(if $(ALL),-all)
 	$(if $(ALL),cd test/sdk && $(GOTEST) -timeout 25m . -run '^TestSuite$$' -languages typescript -all -mysql)
 
 bench-typescript: ## what the TypeScript library costs a request without a transaction (needs an idle machine)
@@ -89,7 +89,7 @@ bench-typescript: ## what the TypeScript library costs a request without a trans
 # The all-or-nothing test runs SQLAlchemy on PostgreSQL, so the short form leaves that out.
 test-python: ## the Python library: ruff, mypy, pytest and the suite for libraries; with ALL=1 every driver and framework, also on MySQL
 	$(MAKE) --no-print-directory -C sdk/python check
-	cd test/sdk && $(GOTEST) -timeout 25m . -run '^TestSuite$$' -languages python $(if $(ALL),-all,-skip TestSuite/python/sqlalchemy/postgres)
+	cd test/sdk && $(GOTEST) -timeout 25m . -run '^Test(Suite|Tutorial)$$' -languages python $(if $(ALL),-all,-skip TestSuite/python/sqlalchemy/postgres)
 	$(if $(ALL),cd test/sdk && $(GOTEST) -timeout 25m . -run '^TestSuite$$' -languages python -all -mysql)
 
 bench-python: ## what the Python library costs a request without a transaction (needs an idle machine)

@@ -3,7 +3,8 @@
 //
 // # Start
 //
-// The module is not published yet. Add it to yours from a clone of the repository:
+// The repository has a tutorial, docs/start/go.md. The module is not published yet.
+// Add it to yours from a clone of the repository:
 //
 //	go mod edit -replace github.com/concordat-tx/concordat/sdk/go=CLONE/sdk/go
 //	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.0.0

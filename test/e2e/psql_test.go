@@ -4,12 +4,12 @@ import (
 	"database/sql"
 	"fmt"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/document"
 )
 
 // transfer is the setting of the section "With psql and curl" in sdk/README.md.
@@ -40,13 +40,12 @@ CREATE ROLE %[1]s LOGIN PASSWORD '%[2]s'; GRANT ALL ON accounts TO %[1]s; GRANT 
 		return db
 	}
 	x.bank, x.shop = open("bank"), open("shop")
-	_, section, _ := strings.Cut(string(readFile(t, filepath.Join(root, "sdk/README.md"))), "## With psql and curl")
-	blocks := block.FindAllStringSubmatch(section, -1)
+	blocks := document.Blocks(t, root, nil, "sdk/README.md")
 	if len(blocks) != 2 {
 		t.Fatalf("found %d blocks, want one that commits and one that rolls back", len(blocks))
 	}
-	last := strings.LastIndex(blocks[0][2], "\ncluster ")
-	x.prepare, x.submit, x.release = blocks[0][2][:last], blocks[0][2][last:], blocks[1][2]
+	last := strings.LastIndex(blocks[0].Commands, "\ncluster ")
+	x.prepare, x.submit, x.release = blocks[0].Commands[:last], blocks[0].Commands[last:], blocks[1].Commands
 	return x
 }
 

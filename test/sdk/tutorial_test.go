@@ -1,0 +1,158 @@
+package sdk
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/http/cookiejar"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/document"
+)
+
+// TestTutorial follows the tutorial of each language, and looks into the console where the reader does.
+func TestTutorial(t *testing.T) {
+	t.Parallel()
+	if testsGo() {
+		thorough(t)
+	}
+	for _, language := range languageNames() {
+		if !*onMySQL {
+			t.Run(language, func(t *testing.T) {
+				t.Parallel()
+				followTutorial(t, language)
+			})
+		}
+	}
+}
+
+func followTutorial(t *testing.T, language string) {
+	must(t, dbserver.Installed())
+	// This installs the language's tools. It also keeps the suite from building the library while the tutorial does.
+	_, err := build(language)
+	must(t, err)
+	dir := dbserver.OpenTemp(t)
+	must(t, os.Chmod(dir, 0o777|os.ModeSticky)) // it stands in for /tmp
+	t.Cleanup(func() { stopPostgres(filepath.Join(dir, "tutorial-postgres")) })
+
+	// Only the directory and the addresses differ from the pages, and the program is built already.
+	pages := []string{"docs/start/setup.md", "docs/start/" + language + ".md"}
+	blocks := document.Blocks(t, Root(), []string{
+		"/tmp/", dir + "/", "127.0.0.1", cluster.Network(t) + "1", "concordat dev", "concordat dev --port 0",
+		"make build\n", "", "$PWD/bin:", cluster.Program("") + ":",
+	}, pages...)
+	for _, page := range pages {
+		text, err := os.ReadFile(filepath.Join(Root(), page))
+		must(t, err)
+		if len(regexp.MustCompile("(?m)^```[a-z]").FindAll(text, -1)) != strings.Count(string(text), "<!-- quickstart") {
+			t.Errorf("%s has code that is not marked, and so is not run", page)
+		}
+	}
+	// The variables choose the versions that the library's checks use, and save time.
+	terminal := document.Open(t, Root(), "PIP_CONSTRAINT="+filepath.Join(Root(), "sdk/python/requirements-dev.txt"), "PIP_COMPILE=false",
+		"PYTHONDONTWRITEBYTECODE=", "npm_config_prefer_offline=true", "npm_config_audit=false", "JDK_JAVA_OPTIONS="+strings.Join(quickJVM, " "))
+
+	var c *console
+	crashed := false
+	for _, b := range blocks {
+		if !strings.Contains(strings.ToLower(b.Commands), "crash=") {
+			if terminal.Run(b, nil); strings.Contains(b.Commands, "concordat dev") {
+				c = signIn(t, terminal.Output())
+				c.shows("participants", "[{{payments active true}} {{seats active true}}]", &[]struct {
+					Info struct {
+						Name, State string
+						Reachable   bool
+					}
+				}{})
+			}
+			continue
+		}
+		c.shows("transactions", "{[{STATE_COMMITTED [payments seats]}]}", &struct {
+			Rows []struct {
+				State        string
+				Participants []string
+			}
+		}{})
+		var census struct {
+			Prepared int `json:"prepared_count"`
+			Blocked  int
+		}
+		terminal.Run(b, func() { c.shows("census?name=payments", "{1 1}", &census) })
+		c.shows("census?name=payments", "{0 0}", &census)
+		crashed = true
+	}
+	if !crashed {
+		t.Error("the tutorial kills no caller")
+	}
+}
+
+// stopPostgres ends the server of a tutorial that has failed. pg_ctl has detached it from the terminal.
+func stopPostgres(dir string) {
+	text, _ := os.ReadFile(filepath.Join(dir, "postmaster.pid"))
+	first, _, _ := strings.Cut(string(text), "\n")
+	if pid, _ := strconv.Atoi(first); pid > 0 {
+		_ = syscall.Kill(pid, syscall.SIGQUIT)
+	}
+}
+
+// console calls the API of the web console as its page does.
+type console struct {
+	t        *testing.T
+	client   http.Client
+	url, key string
+}
+
+// signIn opens the link that 'concordat dev' has printed.
+func signIn(t *testing.T, output string) *console {
+	t.Helper()
+	link := regexp.MustCompile(`# Console: (\S+)#code=(\S+)`).FindStringSubmatch(output)
+	if link == nil {
+		t.Fatal("the terminal shows no link to the console")
+	}
+	jar, err := cookiejar.New(nil)
+	must(t, err)
+	c := &console{t: t, client: http.Client{Jar: jar}, url: link[1]}
+	var session struct{ Key string }
+	must(t, c.call("POST", "sign-in", fmt.Sprintf(`{"secret": %q}`, link[2]), &session))
+	c.key = session.Key
+	return c
+}
+
+func (c *console) call(method, path, body string, result any) error {
+	req, err := http.NewRequestWithContext(c.t.Context(), method, c.url+path, strings.NewReader(body))
+	if err != nil {
+		return err
+	}
+	req.Header = http.Header{"Content-Type": {"application/json"}, "Sec-Fetch-Site": {"same-origin"}, "Concordat-Session-Key": {c.key}}
+	resp, err := c.client.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %s", path, resp.Status)
+	}
+	return json.NewDecoder(resp.Body).Decode(result)
+}
+
+// shows waits until the response of an endpoint, decoded into the pointer fields, prints as want.
+func (c *console) shows(endpoint, want string, fields any) {
+	c.t.Helper()
+	var last string
+	cluster.Eventually(c.t, cluster.Patience, "the console's "+endpoint+" is "+want, func() bool {
+		err := c.call("GET", "api/"+endpoint, "", fields)
+		if got := fmt.Sprint(fields, err); got != last {
+			last = got
+			c.t.Log(endpoint, got)
+		}
+		return err == nil && fmt.Sprint(fields) == "&"+want
+	})
+}
