@@ -1,6 +1,7 @@
 package arch
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path"
@@ -13,6 +14,8 @@ import (
 var (
 	codeBlock = regexp.MustCompile("(?ms)^ *```.*?^ *```$")
 	link      = regexp.MustCompile(`\]\(([^)\s]+)\)`)
+	// otherLink matches the other ways to write a link: with a title, as a reference, and in HTML.
+	otherLink = regexp.MustCompile(`(?m)(?:\]\(([^)\s]+) +["']|^ *\[[^\]^]+\]: +(\S+)|\b(?:href|src)="([^"]+)")`)
 	heading   = regexp.MustCompile(`(?m)^#+ (.*)$`)
 	notInSlug = regexp.MustCompile(`[^\pL\pN _-]`)
 	// namedPage matches a page in a comment, a message, a path of a test, or a URL of this repository.
@@ -25,11 +28,11 @@ func links(s *source) (list []string) {
 		return nil
 	}
 	prose := codeSpan.ReplaceAllString(codeBlock.ReplaceAllString(s.text, ""), "")
-	for _, m := range link.FindAllStringSubmatch(prose, -1) {
-		if strings.HasPrefix(m[1], "#") {
-			list = append(list, s.path+m[1])
-		} else if !strings.Contains(m[1], ":") {
-			list = append(list, path.Join(path.Dir(s.path), m[1]))
+	for _, m := range append(link.FindAllStringSubmatch(prose, -1), otherLink.FindAllStringSubmatch(prose, -1)...) {
+		if target := cmp.Or(m[1:]...); strings.HasPrefix(target, "#") {
+			list = append(list, s.path+target)
+		} else if !strings.Contains(target, ":") {
+			list = append(list, path.Join(path.Dir(s.path), target))
 		}
 	}
 	return list
@@ -79,6 +82,9 @@ func TestLinks(t *testing.T) {
 		{path: "README.md", text: "[a](#quick-start) [b](#gone)"},
 		{path: "test/README.md", text: "[a](arch) [b](gone) `[c](code)` [d](https://example.com/gone.md)"},
 		{path: "test/README.md", text: "[a](../README.md#quick-start) [b](../README.md#gone)"},
+		{path: "README.md", text: `[a](gone "title")`},
+		{path: "README.md", text: "[a][b]\n\n[b]: gone"},
+		{path: "README.md", text: `<img src="gone.png">`},
 		{path: "a.txt", text: "See " + docs + "/README.md and ../../" + docs + "/gone.md."},
 		{path: "a.yml", text: "https://github.com/concordat-tx/concordat/blob/main/" + docs + "/README.md#gone"},
 	} {
