@@ -24,9 +24,8 @@ export RAPID_SEED := $(SEED)
 # `make lint` runs vet.
 GOTEST      := $(GO) test -count=1 -vet=off
 
-# A test that fails must fail the target, whatever its output is piped through.
-SHELL       := /bin/bash
-.SHELLFLAGS := -e -o pipefail -c
+# A test that fails must fail the target, whatever its output is piped through. The make of macOS has no .SHELLFLAGS.
+SHELL       := /bin/bash -e -o pipefail
 
 .DEFAULT_GOAL := help
 .PHONY: help build demo example test test-slow test-mysql test-sdk test-python test-java test-typescript test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement dev-start bench bench-retention bench-java bench-typescript bench-python bench-micro clean
@@ -45,13 +44,18 @@ example: build ## book flights over services in Spring, FastAPI, Express and Go;
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
 # those that wait longest start first. Without build, each package in test/ would compile the program.
-QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,tcc,access,sim} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/arch
+QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,tcc,access,sim} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,skip}
 # The tests whose names extend TestDemo and TestConformance, but not those two.
 VARIANTS := ^Test(Demo|Conformance)[^(]
-test: build ## unit, cluster, database and simulation tests
+# A test that this machine cannot run is listed in SKIPPED: see test/skip. With SKIPPED= it fails, as in other targets.
+SKIPPED  := $(CURDIR)/bin/skipped
+test: export TEST_SKIPPED := $(SKIPPED)
+test: build ## unit, cluster, database and simulation tests; lists those that this machine cannot run
+	@$(if $(SKIPPED),: >'$(SKIPPED)')
 	$(GOTEST) -p 4 -timeout 25m -skip '$(VARIANTS)' $(QUICK)
 	for module in $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
 	cd test/sdk && $(GOTEST) .
+	@$(if $(SKIPPED),$(GO) run ./test/skip/report '$(SKIPPED)')
 
 test-slow: build ## what test leaves out: crashes, chaos, models, security, the Python example, deployment files, variants of demo and conformance
 	$(GOTEST) -p 4 -timeout 25m $$(comm -23 <($(GO) list ./... | sort) <($(GO) list $(QUICK) | sort))

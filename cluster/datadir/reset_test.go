@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // After a crash at any step of Reset, Open finds all of the new files, and the old ones are kept.
@@ -39,10 +41,11 @@ func TestInterruptedReset(t *testing.T) {
 
 // The service must be able to open a directory that root has reset.
 func TestResetKeepsTheOwner(t *testing.T) {
+	skip.IfMissing(t, skip.NeedsRoot("give a file away"))
 	const owner = 1234
 	dir := t.TempDir()
 	if err := os.Chown(dir, owner, owner); err != nil {
-		t.Skipf("only root can give a file away: %v", err)
+		t.Fatal(err)
 	}
 	err := Reset(dir, func(staging string) (Identity, error) {
 		return Identity{ID: "n1"}, os.MkdirAll(filepath.Join(staging, SnapshotsDir, "1"), 0o700)

@@ -58,7 +58,7 @@ It also prints a link to the web console. If you open it, the demo continues unt
 and the page has buttons that kill, pause or cut off a process while clients book.
 
 With --databases, seats are stored in PostgreSQL and payments in MariaDB, on temporary
-servers. This requires Linux, and both databases must be installed.
+servers. Both databases must be installed.
 
 Exit status: 0 all checks passed; 1 a check or another step failed.`,
 		Example: `  concordat demo

@@ -8,11 +8,11 @@ import (
 	"net/http"
 	"os"
 	"strings"
-	"sync/atomic"
 	"testing"
 
 	"go.uber.org/goleak"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/cluster"
 )
@@ -55,11 +55,14 @@ func (r result) want(t *testing.T, status int, stderr ...string) result {
 	return r
 }
 
-var hosts atomic.Uint32
-
-// freeAddress returns an unused loopback address. The random network alone would repeat now and then.
+// freeAddress returns an address that is reserved for the test.
 func freeAddress(t testing.TB) string {
-	return fmt.Sprintf("%s%d:7001", cluster.Network(t), 1+hosts.Add(1)%250)
+	port, reservation, err := local.ReservePort()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = reservation.Close() })
+	return fmt.Sprint("127.0.0.1:", port)
 }
 
 // A server and a participant serve until their context ends, then exit with status 0. TestMain checks that they

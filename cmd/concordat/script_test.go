@@ -31,6 +31,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // TestScript runs the scripts against two clusters, each with three nodes and the participants seats and
@@ -127,9 +128,16 @@ func (s *fixture) params(dir string) testscript.Params {
 			env.Setenv(auth.Variable, string(s.Credentials))
 			env.Setenv("PATH", filepath.Dir(cluster.Program("concordat"))+string(os.PathListSeparator)+env.Getenv("PATH"))
 			env.Values["resources"] = map[string]any{}
+			env.Values["t"] = env.T()
 			return nil
 		},
 	}
+}
+
+// servers returns the database servers. If they are not installed, only this script is skipped.
+func (s *fixture) servers(ts *testscript.TestScript) (*dbserver.Postgres, *dbserver.MariaDB) {
+	skip.IfMissing(ts.Value("t").(testing.TB), dbserver.Installed())
+	return s.databases()
 }
 
 // resources returns the participants and services that a script has started, by name.
@@ -350,7 +358,7 @@ var createAccounts = []string{
 
 // postgres creates a database with a table of accounts. Its address is in $NAME.
 func (s *fixture) postgres(ts *testscript.TestScript, args []string) {
-	server, _ := s.databases()
+	server, _ := s.servers(ts)
 	name, err := server.NewDatabase(within(ts))
 	ts.Check(err)
 	ts.Setenv(args[0], server.DSN(name, name))
@@ -360,7 +368,7 @@ func (s *fixture) postgres(ts *testscript.TestScript, args []string) {
 
 // mariaDB is like postgres, and also creates a non-transactional table.
 func (s *fixture) mariaDB(ts *testscript.TestScript, args []string) {
-	_, server := s.databases()
+	_, server := s.servers(ts)
 	dsn, err := server.Create(within(ts))
 	ts.Check(err)
 	ts.Setenv(args[0], dsn)

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/ramdisk"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // mariaDB is shared, with one database per test. Tests that kill or reconfigure it are not parallel.
@@ -45,8 +46,7 @@ func run(m *testing.M) int {
 	}
 	var err error
 	if mariaDB, err = start(context.Background()); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
+		return skip.Status(err)
 	}
 	defer mariaDB.Close()
 	return m.Run()

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // A rejected or failed statement becomes an ABORTED vote and has no effect. test/databases has more cases.
@@ -284,7 +285,7 @@ func TestClosedConnectionsFreeTheirPorts(t *testing.T) {
 	inTimeWait := func() int {
 		table, err := os.ReadFile("/proc/self/net/tcp")
 		if err != nil {
-			t.Skip("needs Linux: ", err)
+			skip.IfMissing(t, skip.NeedsLinux("/proc"))
 		}
 		return strings.Count(string(table), fmt.Sprintf(":%04X 06 ", address.Port()))
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/ramdisk"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // server is shared, with one database per test. second is used by exclusiveServer.
@@ -44,8 +45,7 @@ func runAll(m *testing.M) int {
 	ramdisk.Use()
 	var err error
 	if server, err = dbserver.StartPostgres(fast); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
+		return skip.Status(err)
 	}
 	defer server.Close()
 	defer func() {

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/test/branchtest"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // pgbouncer starts pgbouncer, configured as in docs/guides/postgres.md, for a new database and returns its DSN.
@@ -28,7 +29,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 // pgbouncerFor is like pgbouncer, for a database that exists.
 func pgbouncerFor(t *testing.T, name, mode string, settings ...string) string {
 	t.Helper()
-	must(t, debian.Need("pgbouncer", "pgbouncer"))
+	skip.IfMissing(t, debian.Need("pgbouncer", "pgbouncer"))
 	port, reservation, err := local.ReservePort()
 	must(t, err)
 	t.Cleanup(func() { _ = reservation.Close() })

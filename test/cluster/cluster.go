@@ -33,6 +33,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/certs"
 	"github.com/concordat-tx/concordat/test/ramdisk"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 const (
@@ -50,7 +51,8 @@ var programs string
 // Program returns the path of a program that Main has built.
 func Program(name string) string { return filepath.Join(programs, name) }
 
-// Main builds programs into a temporary directory, runs the tests and returns their exit status.
+// Main builds programs into a temporary directory, runs the tests and returns their exit status. build may
+// return a *skip.Missing.
 func Main(m *testing.M, build func(dir string) error) (status int) {
 	defer certs.Setup()()
 	dir, err := os.MkdirTemp("", "concordat-test-")
@@ -69,8 +71,7 @@ func Main(m *testing.M, build func(dir string) error) (status int) {
 		err = errors.Join(shared.Close(), os.RemoveAll(shared.Dir))
 	}
 	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
+		return skip.Status(err)
 	}
 	return status
 }
@@ -286,7 +287,7 @@ func Network(t testing.TB) string {
 	network := fmt.Sprintf("127.%d.%d.", 1+rand.IntN(254), rand.IntN(256))
 	l, err := net.Listen("tcp", network+"1:0")
 	if err != nil {
-		t.Skipf("this system has one loopback address: %v", err)
+		skip.IfMissing(t, skip.NeedsLinux("more loopback addresses than 127.0.0.1"))
 	}
 	_ = l.Close()
 	return network

@@ -4,11 +4,13 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // Databases runs private PostgreSQL and MariaDB servers until the test ends.
 func Databases(t testing.TB) (*dbserver.Postgres, *dbserver.MariaDB) {
 	t.Helper()
+	skip.IfMissing(t, dbserver.Installed())
 	postgres, err := dbserver.StartPostgres(nil)
 	must(t, err)
 	t.Cleanup(func() {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // systemCall is one call of a trace.
@@ -45,11 +46,9 @@ var straceFlags = []string{"-ff", "-yy", "-xx", "-s", "1048576", "-e", "signal=n
 func newTracer(t *testing.T) *tracer {
 	t.Helper()
 	if runtime.GOOS != "linux" {
-		t.Skip("SKIPPED: the completeness check needs Linux")
+		skip.IfMissing(t, skip.NeedsLinux("strace"))
 	}
-	if err := debian.Need("strace", "strace"); err != nil {
-		t.Fatal(err)
-	}
+	skip.IfMissing(t, debian.Need("strace", "strace"))
 	return &tracer{t: t, dir: t.TempDir()}
 }
 

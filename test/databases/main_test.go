@@ -44,6 +44,9 @@ func run(m *testing.M) int {
 		}
 	}()
 	return cluster.Main(m, func(dir string) (err error) {
+		if err = dbserver.Installed(); err != nil {
+			return err
+		}
 		if err = failpoint.Build("../..", filepath.Join(dir, "concordat")); err != nil {
 			return err
 		}

@@ -17,7 +17,7 @@ const mySQLVersion = "8.4"
 
 // StartMySQL starts a new server. It uses the machine's MySQL, or else installs conda-forge's, since Debian has none.
 func StartMySQL(ctx context.Context) (*MariaDB, error) {
-	mysqld, err := findMySQL(ctx, append(filepath.SplitList(os.Getenv("PATH")), "/usr/sbin", "/usr/local/sbin"))
+	mysqld, err := findMySQL(ctx, database.Dirs())
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,6 @@
 // Package dbserver starts private PostgreSQL, MariaDB and MySQL servers for tests, using cmd/concordat/local/database.
-// It is not public: its API may change in any release. It installs missing programs or returns an error that names the
-// package; tests fail rather than skip.
+// It is not public: its API may change in any release. It installs missing programs as package debian does, or
+// returns a *skip.Missing.
 package dbserver
 
 import (
@@ -8,11 +8,14 @@ import (
 	"errors"
 	"maps"
 	"os"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
 	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // Postgres is a private PostgreSQL server.
@@ -21,8 +24,10 @@ type Postgres = database.Postgres
 // MariaDB is a private MariaDB or MySQL server.
 type MariaDB = database.MariaDB
 
-// Installed installs both servers if they are missing.
+// Installed installs both servers if they are missing. It adds their directories to $PATH, so that tests find the
+// clients and pgbouncer.
 func Installed() error {
+	defer extendPath()
 	err := database.Find()
 	missing, ok := errors.AsType[*database.Missing](err)
 	if !ok {
@@ -32,10 +37,21 @@ func Installed() error {
 	return err
 }
 
+var extendPath = sync.OnceFunc(func() { _ = os.Setenv("PATH", strings.Join(database.Dirs(), ":")) })
+
+// installed is Installed for a test that needs only the server in the given package.
+func installed(pkg string) error {
+	err := Installed()
+	if missing, ok := errors.AsType[*skip.Missing](err); ok && !slices.Contains(missing.Packages, pkg) {
+		return nil
+	}
+	return err
+}
+
 // StartPostgres starts a new server. settings go into postgresql.conf; max_prepared_transactions defaults to
 // 200.
 func StartPostgres(settings map[string]string) (*Postgres, error) {
-	if err := Installed(); err != nil {
+	if err := installed("postgresql"); err != nil {
 		return nil, err
 	}
 	// The server has no TLS. Without this, every client would first try TLS on an extra connection.
@@ -49,7 +65,7 @@ func StartPostgres(settings map[string]string) (*Postgres, error) {
 
 // StartMariaDB starts a new server.
 func StartMariaDB(ctx context.Context) (*MariaDB, error) {
-	if err := Installed(); err != nil {
+	if err := installed("mariadb-server-core"); err != nil {
 		return nil, err
 	}
 	return database.StartMariaDB(ctx)

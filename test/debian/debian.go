@@ -10,19 +10,21 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // Program returns the path that find returns, installing packages first if necessary. name describes the program
-// in errors. Callers should fail on an error, not skip the test.
+// in errors. For another user than root, or without apt-get, it installs nothing and returns a *skip.Missing.
 func Program(name string, find func() (string, error), packages ...string) (string, error) {
 	found, err := find()
 	if err == nil {
 		return found, nil
 	}
-	command := "apt-get install --no-install-recommends " + strings.Join(packages, " ")
-	if os.Geteuid() != 0 {
-		return "", fmt.Errorf("%s is missing, and the tests need it (%w): as root, %s", name, err, command)
+	if _, err := exec.LookPath("apt-get"); err != nil || os.Geteuid() != 0 {
+		return "", &skip.Missing{What: name, Packages: packages}
 	}
+	command := "apt-get install --no-install-recommends " + strings.Join(packages, " ")
 	if err := install(find, packages); err != nil {
 		return "", fmt.Errorf("%s is missing, and the tests need it: %s: %w", name, command, err)
 	}

@@ -1,23 +1,26 @@
 package debian
 
 import (
+	"errors"
 	"os/exec"
-	"strings"
+	"slices"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 func TestMissingProgramNamesThePackages(t *testing.T) {
 	t.Setenv("PATH", t.TempDir()) // no apt-get here
 	nowhere := func() (string, error) { return exec.LookPath("no-such-server") }
 	_, err := Program("The server", nowhere, "one-package", "another")
-	if err == nil || !strings.Contains(err.Error(), "apt-get install --no-install-recommends one-package another") {
+	if missing, ok := errors.AsType[*skip.Missing](err); !ok || !slices.Equal(missing.Packages, []string{"one-package", "another"}) {
 		t.Errorf("got %v", err)
 	}
 }
 
 // The first call finds the program after taking the lock, the second immediately.
 func TestExistingProgramIsNotInstalled(t *testing.T) {
-	t.Setenv("PATH", t.TempDir())
+	skip.IfMissing(t, skip.NeedsRoot("install programs"))
 	calls := 0
 	late := func() (string, error) {
 		if calls++; calls == 1 {

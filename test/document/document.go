@@ -21,6 +21,8 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // patience is how long a block may take. It may download and compile dependencies.
@@ -106,6 +108,7 @@ func Open(t testing.TB, dir string, env ...string) *Terminal {
 // Run runs a block, and checks its status and output. It calls meanwhile, unless that is nil, while the block runs.
 func (term *Terminal) Run(b Block, meanwhile func()) {
 	term.t.Helper()
+	NeedPrograms(term.t, b.Commands)
 	commands, statusFile, before := filepath.Join(term.dir, "commands"), filepath.Join(term.dir, "status"), len(term.Output())
 	term.must(os.WriteFile(commands, []byte(b.Commands), 0o600))
 	term.must(os.WriteFile(statusFile, nil, 0o600))
@@ -131,6 +134,16 @@ func (term *Terminal) Run(b Block, meanwhile func()) {
 	}
 	if got := trailingSpace.ReplaceAllString(term.Output()[before:], ""); !strings.Contains(got, strings.TrimSuffix(b.output, "\n")) {
 		term.t.Fatalf("the commands\n%s\nprint\n%s\nbut the page shows\n%s", b.Commands, got, b.output)
+	}
+}
+
+// NeedPrograms provides those programs of the commands that a machine may lack, or skips the test.
+func NeedPrograms(t testing.TB, commands string) {
+	t.Helper()
+	for _, program := range []string{"curl", "openssl"} {
+		if strings.Contains(commands, program+" ") {
+			skip.IfMissing(t, debian.Need(program, program))
+		}
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // demoRun is a running 'concordat demo'. Its temporary directory identifies all of its processes. The demo cannot
@@ -33,7 +35,9 @@ type demoRun struct {
 func startDemo(t *testing.T, args ...string) *demoRun {
 	t.Helper()
 	t.Parallel()
-	must(t, dbserver.Installed())
+	if slices.Contains(args, "--databases") {
+		skip.IfMissing(t, dbserver.Installed())
+	}
 	pipe, out, err := os.Pipe()
 	must(t, err)
 	defer out.Close()

@@ -19,6 +19,8 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/document"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 var devStart = flag.Duration("dev-start", cluster.Patience, "how long 'concordat dev' may take to be ready")
@@ -102,6 +104,7 @@ func (d *dev) variables() (list []string) {
 // shell runs a script with the variables of an application, and returns its output.
 func (d *dev) shell(script string, env ...string) string {
 	d.t.Helper()
+	document.NeedPrograms(d.t, script)
 	cmd := exec.CommandContext(cluster.Within(d.t, cluster.Patience), "bash", "-euo", "pipefail", "-c", script)
 	cmd.Env = slices.Concat(os.Environ(), env, d.variables(), []string{"PATH=" + cluster.Program("") + ":" + os.Getenv("PATH")})
 	out, err := cmd.CombinedOutput()
@@ -242,6 +245,7 @@ func TestDevPrintsLinesForAShell(t *testing.T) {
 // Starting from servers that are stopped and not set up at all, following each advice to the letter leads to a start.
 func TestDevSaysHowToSetUpADatabase(t *testing.T) {
 	t.Parallel()
+	skip.IfMissing(t, dbserver.Installed())
 	postgres, err := dbserver.StartPostgres(map[string]string{"max_prepared_transactions": "0"})
 	must(t, err)
 	t.Cleanup(func() { must(t, postgres.Close()) })

@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/document"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // transfer is the setting of the section "With psql and curl" in sdk/README.md.
@@ -25,7 +26,7 @@ type transfer struct {
 
 func newTransfer(t *testing.T) *transfer {
 	postgres, err := dbserver.StartPostgres(nil)
-	must(t, err)
+	skip.IfMissing(t, err)
 	t.Cleanup(func() { must(t, postgres.Close()) })
 	x := &transfer{t: t, postgres: postgres, dir: t.TempDir()}
 	open := func(participant string) *sql.DB {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/dbserver"
 	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 // Engine is a kind of database server.
@@ -59,7 +60,7 @@ func StartServer(t testing.TB, engine Engine) *Server {
 	default:
 		err = fmt.Errorf("%s is no server", engine)
 	}
-	must(t, err)
+	skip.IfMissing(t, err)
 	t.Cleanup(func() { must(t, s.Process.Close()) })
 	if m, ok := s.Process.(*dbserver.MariaDB); ok {
 		_, err = m.Admin().Exec("SET GLOBAL max_connections = " + maxConnections)
@@ -200,7 +201,7 @@ func (d *Database) Pool(size int) Pool {
 // Pooled runs pgbouncer in transaction mode until the test ends, and returns pools that connect through it.
 func (p Pools) Pooled(t testing.TB) Pools {
 	t.Helper()
-	must(t, debian.Need("pgbouncer", "pgbouncer"))
+	skip.IfMissing(t, debian.Need("pgbouncer", "pgbouncer"))
 	port := freePort(t)
 	text := fmt.Sprintf("[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %d\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"+
 		"server_round_robin = 1\nmax_client_conn = %s\ndefault_pool_size = 100\nignore_startup_parameters = extra_float_digits\n"+

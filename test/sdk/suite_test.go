@@ -13,6 +13,8 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 var (
@@ -50,6 +52,7 @@ type installation struct {
 }
 
 func install(t *testing.T, nodes int, engines ...Engine) installation {
+	skip.IfMissing(t, dbserver.Installed())
 	in := installation{databases: map[Engine][2]*Database{}}
 	started := make([]*Server, len(engines))
 	Concurrently(len(engines), func(i int) { started[i] = StartServer(t, engines[i]) })
@@ -127,6 +130,7 @@ func TestSuite(t *testing.T) {
 	t.Parallel()
 	engines := servers()
 	names := languageNames()
+	skip.IfMissing(t, dbserver.Installed())
 	for _, language := range names {
 		go build(language) // while the servers start; StartApp reports the error
 	}

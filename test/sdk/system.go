@@ -153,7 +153,7 @@ func (a *App) Post(ctx context.Context, path string, header http.Header, steps .
 func newProcess(t testing.TB, name string, command, env []string, asNobody bool) *local.Process {
 	p := local.NewProcess(name, command[0], t.TempDir(), command[1:], env)
 	p.Configure = func(cmd *exec.Cmd) {
-		cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
+		local.KillWithParent(cmd.SysProcAttr)
 		if asNobody {
 			cmd.SysProcAttr.Credential = &syscall.Credential{Uid: 65534, Gid: 65534}
 		}

@@ -4,6 +4,7 @@
 package tcc
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -24,7 +25,7 @@ import (
 const example = "../../docs/examples/http/seats.py"
 
 func TestMain(m *testing.M) {
-	os.Exit(cluster.Main(m, func(dir string) error { return errors.Join(debian.Need("python3", "python3"), cluster.Build()(dir)) }))
+	os.Exit(cluster.Main(m, func(dir string) error { return cmp.Or(cluster.Build()(dir), debian.Need("python3", "python3")) }))
 }
 
 // service is the example as a process.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/overlay"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 const root = "../.."
@@ -24,10 +25,10 @@ type release struct {
 // lacks the commit.
 func buildCommit(t *testing.T, commit string) (binary string) {
 	if _, err := os.Stat(root + "/.git"); err != nil {
-		t.Skipf("commit %s is not available, because this is not a Git repository", commit)
+		skip.IfMissing(t, &skip.Missing{What: "commit " + commit, Advice: "run it in a clone of the repository"})
 	}
 	if exec.Command("git", "cat-file", "-e", commit).Run() != nil && run(t, root, "git", "rev-parse", "--is-shallow-repository") == "true" {
-		t.Skipf("this shallow clone lacks commit %s: run 'git fetch --unshallow'", commit)
+		skip.IfMissing(t, &skip.Missing{What: "commit " + commit, Advice: "git fetch --unshallow"})
 	}
 	dir := t.TempDir()
 	run(t, root, "git", "archive", "-o", filepath.Join(dir, "source.tar"), commit)

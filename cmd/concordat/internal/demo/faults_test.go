@@ -11,12 +11,16 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	testcluster "github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/skip"
 )
 
 func TestMain(m *testing.M) { os.Exit(testcluster.Main(m, testcluster.Build())) }
 
 // The demo's invariants hold after the leader is cut off and a participant is paused under load.
 func TestCutOffAndPause(t *testing.T) {
+	if !canCutOff {
+		skip.IfMissing(t, skip.NeedsLinux("/proc"))
+	}
 	must := func(err error) {
 		t.Helper()
 		if err != nil {

@@ -9,6 +9,8 @@ import (
 	"os/user"
 	"strconv"
 	"syscall"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
 )
 
 // account is the user that a server runs as.
@@ -40,13 +42,13 @@ func (a account) write(path, text string) error {
 	return errors.Join(os.WriteFile(path, []byte(text), 0o600), os.Chown(path, a.uid, a.gid))
 }
 
-// configure makes cmd run as the account, in its own process group so that it does not receive Ctrl-C. It is
+// configure makes cmd run as the account, in its own process group so that it does not receive Ctrl-C. On Linux it is
 // killed when this process exits.
 func (a account) configure(cmd *exec.Cmd) {
 	cmd.Dir = "/"
-	cmd.Env = append(os.Environ(), "LC_ALL=C.UTF-8", "TZ=UTC")
+	cmd.Env = append(os.Environ(), "LC_ALL=C", "TZ=UTC")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	killWithParent(cmd.SysProcAttr)
+	local.KillWithParent(cmd.SysProcAttr)
 	if a.other {
 		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: uint32(a.uid), Gid: uint32(a.gid)}
 	}

@@ -2,6 +2,5 @@
 // It is not public: its API may change in any release.
 //
 // Each server uses the system's binaries, a temporary directory, a free loopback port, an unprivileged user and a
-// random password. It can be killed, paused and restarted, and exits with this process.
-// The package requires Linux.
+// random password. It can be killed, paused and restarted. On Linux it exits with this process.
 package database

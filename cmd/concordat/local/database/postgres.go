@@ -56,7 +56,7 @@ func (p *Postgres) initialize(ctx context.Context, settings map[string]string) e
 		return err
 	}
 	if err := p.user.run(ctx, filepath.Join(p.bin, "initdb"), "--pgdata", p.Dir(), "--username", postgresAdmin, "--pwfile", password,
-		"--auth", "md5", "--encoding", "UTF8", "--locale", "C.UTF-8", "--no-sync", "--no-instructions"); err != nil {
+		"--auth", "md5", "--encoding", "UTF8", "--locale", "C", "--no-sync", "--no-instructions"); err != nil {
 		return err
 	}
 	text := "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nmax_prepared_transactions = 200\nmax_connections = 150\nshared_buffers = '32MB'\n"

@@ -8,19 +8,23 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 )
 
 // Missing is the error for database servers that are not installed.
 type Missing struct {
-	Servers  []string // names, with the directories that were searched
+	Servers  []string
 	Packages []string // Debian packages to install
 }
 
 func (m *Missing) Error() string {
-	return fmt.Sprintf("missing: %s. To install the packages, run as root: apt-get install --no-install-recommends %s",
-		strings.Join(m.Servers, " and "), strings.Join(m.Packages, " "))
+	install := "run as root: apt-get install --no-install-recommends " + strings.Join(m.Packages, " ")
+	if runtime.GOOS == "darwin" {
+		install = "run: brew install " + strings.ToLower(strings.Join(m.Servers, " "))
+	}
+	return fmt.Sprintf("missing: %s. Add the directory of the server's programs to $PATH, or %s", strings.Join(m.Servers, " and "), install)
 }
 
 // Find returns a *Missing unless both PostgreSQL and MariaDB are installed.
@@ -35,30 +39,33 @@ func Find() error {
 	return cmp.Or(errPostgres, errMariaDB)
 }
 
-// errUnsupported is the error on other systems: the package relies on /proc and the parent-death signal.
-var errUnsupported = errors.New("private database servers require Linux")
+// places are where Debian and Homebrew put servers outside a user's $PATH.
+var places = []string{
+	"/usr/lib/postgresql/*/bin", "/usr/sbin", "/usr/local/sbin",
+	"/opt/homebrew/opt/postgresql*/bin", "/opt/homebrew/opt/mariadb*/bin", "/usr/local/opt/postgresql*/bin", "/usr/local/opt/mariadb*/bin",
+}
 
-// Directories to search in addition to $PATH.
-var (
-	postgresDirs = "/usr/lib/postgresql/*/bin"
-	serverDirs   = []string{"/usr/sbin", "/usr/local/sbin"}
-)
+// Dirs returns the directories in which servers are searched: those of $PATH, then those of Debian and Homebrew.
+func Dirs() []string {
+	dirs := filepath.SplitList(os.Getenv("PATH"))
+	for _, pattern := range places {
+		found, _ := filepath.Glob(pattern)
+		dirs = append(dirs, found...)
+	}
+	return dirs
+}
 
 // findPostgres returns the directory of the newest version's programs.
 func findPostgres() (best string, err error) {
-	if runtime.GOOS != "linux" {
-		return "", errUnsupported
-	}
-	dirs, _ := filepath.Glob(postgresDirs)
 	newest := -1
-	for _, dir := range append(dirs, filepath.SplitList(os.Getenv("PATH"))...) {
-		version, _ := strconv.Atoi(filepath.Base(filepath.Dir(dir))) // 0 in $PATH
+	for _, dir := range Dirs() {
+		version, _ := strconv.Atoi(strings.TrimPrefix(filepath.Base(filepath.Dir(dir)), "postgresql@")) // 0 if the path has none
 		if version > newest && isProgram(dir, "postgres") && isProgram(dir, "initdb") {
 			best, newest = dir, version
 		}
 	}
 	if best == "" {
-		return "", &Missing{[]string{"PostgreSQL (postgres and initdb, searched in " + postgresDirs + " and $PATH)"}, []string{"postgresql"}}
+		return "", &Missing{[]string{"PostgreSQL"}, []string{"postgresql"}}
 	}
 	return best, nil
 }
@@ -70,20 +77,16 @@ func isProgram(dir, name string) bool {
 
 // findMariaDB returns the paths of mariadbd and mariadb-install-db.
 func findMariaDB() (server, install string, err error) {
-	if runtime.GOOS != "linux" {
-		return "", "", errUnsupported
-	}
-	for _, dir := range append(filepath.SplitList(os.Getenv("PATH")), serverDirs...) {
-		if server == "" && isProgram(dir, "mariadbd") {
+	for _, dir := range slices.Backward(Dirs()) {
+		if isProgram(dir, "mariadbd") {
 			server = filepath.Join(dir, "mariadbd")
 		}
-		if install == "" && isProgram(dir, "mariadb-install-db") {
+		if isProgram(dir, "mariadb-install-db") {
 			install = filepath.Join(dir, "mariadb-install-db")
 		}
 	}
 	if server == "" || install == "" {
-		return "", "", &Missing{[]string{"MariaDB (mariadbd and mariadb-install-db, searched in $PATH and " + strings.Join(serverDirs, ", ") + ")"},
-			[]string{"mariadb-server-core", "mariadb-client-core"}}
+		return "", "", &Missing{[]string{"MariaDB"}, []string{"mariadb-server-core", "mariadb-client-core"}}
 	}
 	return server, install, nil
 }

@@ -23,17 +23,16 @@ func programs(t *testing.T, names ...string) string {
 
 // Find names each missing server and its packages.
 func TestFind(t *testing.T) {
-	defer func(postgres string, servers []string) { postgresDirs, serverDirs = postgres, servers }(postgresDirs, serverDirs)
-	postgresDirs, serverDirs = filepath.Join(t.TempDir(), "*"), nil
+	defer func(saved []string) { places = saved }(places)
+	places = nil
 	for name, tc := range map[string]struct {
 		programs, packages []string
 		message            string
 	}{
 		"both installed": {[]string{"postgres", "initdb", "mariadbd", "mariadb-install-db"}, nil, ""},
-		"no PostgreSQL":  {[]string{"mariadbd", "mariadb-install-db"}, []string{"postgresql"}, "PostgreSQL (postgres and initdb, searched in "},
-		"no MariaDB":     {[]string{"postgres", "initdb"}, []string{"mariadb-server-core", "mariadb-client-core"}, "MariaDB (mariadbd and mariadb-install-db, searched in "},
-		"half of each": {[]string{"postgres", "mariadbd"}, []string{"postgresql", "mariadb-server-core", "mariadb-client-core"},
-			"). To install the packages, run as root: apt-get install --no-install-recommends postgresql mariadb-server-core mariadb-client-core"},
+		"no PostgreSQL":  {[]string{"mariadbd", "mariadb-install-db"}, []string{"postgresql"}, "missing: PostgreSQL. "},
+		"no MariaDB":     {[]string{"postgres", "initdb"}, []string{"mariadb-server-core", "mariadb-client-core"}, "missing: MariaDB. "},
+		"half of each":   {[]string{"postgres", "mariadbd"}, []string{"postgresql", "mariadb-server-core", "mariadb-client-core"}, "missing: PostgreSQL and MariaDB. "},
 	} {
 		t.Setenv("PATH", programs(t, tc.programs...))
 		err := Find()
@@ -43,6 +42,24 @@ func TestFind(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		case tc.packages != nil && (missing == nil || !slices.Equal(missing.Packages, tc.packages) || !strings.Contains(err.Error(), tc.message)):
 			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}
+
+// The newest PostgreSQL is found under the names of Debian and of Homebrew.
+func TestNewestPostgres(t *testing.T) {
+	defer func(saved []string) { places = saved }(places)
+	t.Setenv("PATH", programs(t, "postgres", "initdb"))
+	for _, prefix := range []string{"", "postgresql@"} {
+		root := t.TempDir()
+		places = []string{root + "/*/bin"}
+		for _, version := range []string{"9", "17"} {
+			if err := os.CopyFS(filepath.Join(root, prefix+version, "bin"), os.DirFS(os.Getenv("PATH"))); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if dir, err := findPostgres(); err != nil || dir != filepath.Join(root, prefix+"17", "bin") {
+			t.Errorf("found %q, %v", dir, err)
 		}
 	}
 }

@@ -1,14 +1,13 @@
 package database
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
-	"strconv"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -112,7 +111,7 @@ func (s *server) Pause() error {
 	}
 	all := s.Processes()
 	signal(all, syscall.SIGSTOP)
-	return s.await("stop", all, local.Stopped)
+	return s.await("stop", func() bool { return !slices.ContainsFunc(all, func(pid int) bool { return !local.Stopped(pid) }) })
 }
 
 // Resume continues a paused server (SIGCONT).
@@ -137,20 +136,21 @@ func signal(pids []int, sig syscall.Signal) {
 }
 
 func (s *server) awaitExit(pids []int) error {
-	return s.await("exit", pids, func(pid int) bool {
-		state, _ := stat(pid)
-		return !s.Running() && (state == "" || state == "Z")
+	return s.await("exit", func() bool {
+		if s.Running() {
+			return false
+		}
+		alive := processes()
+		return !slices.ContainsFunc(pids, func(pid int) bool { _, ok := alive[pid]; return ok })
 	})
 }
 
-// await waits until done is true for each process, for at most waitTimeout.
-func (s *server) await(what string, pids []int, done func(pid int) bool) error {
+// await waits until done is true, for at most waitTimeout.
+func (s *server) await(what string, done func() bool) error {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
-	for _, pid := range pids {
-		if local.Poll(ctx, func() bool { return done(pid) }) != nil {
-			return fmt.Errorf("%s did not %s: %s", s.Name, what, s.Tail(3000))
-		}
+	if local.Poll(ctx, done) != nil {
+		return fmt.Errorf("%s did not %s: %s", s.Name, what, s.Tail(3000))
 	}
 	return nil
 }
@@ -158,20 +158,10 @@ func (s *server) await(what string, pids []int, done func(pid int) bool) error {
 // Processes returns the id of the server process, followed by those of its current children.
 func (s *server) Processes() []int {
 	all := []int{s.PID()}
-	entries, _ := os.ReadDir("/proc")
-	for _, e := range entries {
-		if pid, err := strconv.Atoi(e.Name()); err == nil {
-			if _, parent := stat(pid); parent == all[0] {
-				all = append(all, pid)
-			}
+	for pid, parent := range processes() {
+		if parent == all[0] {
+			all = append(all, pid)
 		}
 	}
 	return all
-}
-
-// stat returns the state letter and the parent of a process. The state is empty if the process does not exist.
-func stat(pid int) (state string, parent int) {
-	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid)) // pid (name) state parent …; the name may contain anything
-	_, _ = fmt.Sscan(string(text[bytes.LastIndexByte(text, ')')+1:]), &state, &parent)
-	return state, parent
 }

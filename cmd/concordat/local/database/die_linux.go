@@ -1,6 +1,0 @@
-package database
-
-import "syscall"
-
-// killWithParent makes the kernel kill the child when this process exits.
-func killWithParent(attr *syscall.SysProcAttr) { attr.Pdeathsig = syscall.SIGKILL }
