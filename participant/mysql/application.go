@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -336,7 +337,7 @@ func (m *manager) Markers(ctx context.Context, after string, limit int) (list []
 
 // DeleteMarkers deletes the committed markers of branches.
 func (m *manager) DeleteMarkers(ctx context.Context, branches []receipt.Branch) error {
-	for batch := range slices.Chunk(branches, 250) {
+	for batch := range slices.Chunk(branches, maxKeys) {
 		committed, err := m.readMarkers(ctx, m.control, among(batch))
 		if err == nil && len(committed) > 0 {
 			err = m.options.writeHook(func() error { return m.deleteMarkers(ctx, committed) })
@@ -348,14 +349,8 @@ func (m *manager) DeleteMarkers(ctx context.Context, branches []receipt.Branch) 
 	return nil
 }
 
-// deleteMarkers looks up each row by its key. With IN, the server may scan, and wait for the marker of a prepared branch.
 func (m *manager) deleteMarkers(ctx context.Context, names map[string]bool) error {
-	var rows []string
-	for name := range names {
-		rows = append(rows, "SELECT _binary'"+name+"' AS name")
-	}
 	table := m.server.table("concordat_marker")
-	_, err := m.control.ExecContext(ctx, "DELETE "+table+" FROM ("+strings.Join(rows, " UNION ALL ")+") AS names"+
-		" STRAIGHT_JOIN "+table+" FORCE INDEX (PRIMARY) ON branch = name")
+	_, err := m.control.ExecContext(ctx, "DELETE "+table+byKey(table, slices.Collect(maps.Keys(names)))+" ON branch = wanted")
 	return err
 }

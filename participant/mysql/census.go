@@ -110,7 +110,7 @@ func (m *manager) Collectors() []prometheus.Collector {
 		counter("detached_total", "Prepared branches settled from another session after their own session ended.", m.detached.Load),
 		counter("stranded_total", "Commit retries that found a branch neither prepared nor committed but still holding locks. "+
 			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
-		gauge("pinned_sessions", "Connections held by prepared branches until they are settled.", func() int { return len(m.sessions.branches()) }),
+		gauge("pinned_sessions", "Connections held by prepared branches until they are settled.", m.sessions.count),
 		gauge("connections", "Connections of running or prepared branches.", func() int { return m.branches.Stats().OpenConnections }),
 		sqldb.CensusCollector(m),
 	}

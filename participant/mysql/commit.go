@@ -166,10 +166,12 @@ func (m *manager) finishNow(ctx context.Context, branch resource.Ref, verb strin
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 	defer cancel()
-	if err := m.detach(ctx, branch); err != nil {
-		return err
+	if detached := m.sessions.drop(branch); !detached {
+		if err := m.detach(ctx, branch); err != nil {
+			return err
+		}
+		m.detached.Add(1)
 	}
-	m.detached.Add(1)
 	_, err := m.control.ExecContext(ctx, verb+" "+m.xid(branch))
 	if n := errorNumber(err); n == errUnknownXID || n == errXARolledBack { // gone or still attached; the caller checks
 		return nil

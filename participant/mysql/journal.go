@@ -5,6 +5,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -49,6 +50,19 @@ func pairs(ctx context.Context, db querier, query string, args ...any) (map[stri
 	}, args...)
 }
 
+// byKey returns a FROM clause that joins a table to a column named wanted, which has the keys. The server then looks up
+// each row by its primary key. With IN it may scan, and wait for the row of a prepared branch.
+func byKey(table string, keys []string) string {
+	rows := make([]string, len(keys))
+	for i, key := range keys {
+		rows[i] = fmt.Sprintf("SELECT X'%x' AS wanted", key)
+	}
+	return " FROM (" + strings.Join(rows, " UNION ALL ") + ") AS list STRAIGHT_JOIN " + table + " FORCE INDEX (PRIMARY)"
+}
+
+// maxKeys is the most keys for one byKey.
+const maxKeys = 250
+
 // write runs f in a transaction on a control connection.
 func (m *manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
 	return m.options.writeHook(func() error {
@@ -74,8 +88,8 @@ type snapshot struct {
 // loadState returns the snapshot of ref.ID, after completing any interrupted rollback or fold.
 func (m *manager) loadState(ctx context.Context, ref resource.Ref) (s snapshot, err error) {
 	for {
-		// Skip XA RECOVER if we hold the branch's session. If another process has settled the branch, the next
-		// statement on that session fails and the session is dropped.
+		// Skip XA RECOVER if this process has prepared the branch. If another has settled it, the next XA statement
+		// fails and the branch is dropped from m.sessions.
 		held := []resource.Ref{ref}
 		if !m.sessions.has(ref) {
 			// The list comes first: the entry proves a commit that happens in between.

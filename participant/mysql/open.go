@@ -20,7 +20,7 @@ import (
 const (
 	controlConnections = 16 // for the journal and for settling detached branches
 	reserve            = 8  // connections left for operators
-	keptPerBranch      = 2  // sessions of prepared branches, as a multiple of MaxBranches
+	keptPerBranch      = 2  // most sessions of prepared branches, as a multiple of MaxBranches; see sessions
 	openTimeout        = 30 * time.Second
 	dialTimeout        = 5 * time.Second // if the DSN has none
 )
@@ -122,7 +122,7 @@ func newManager(ctx context.Context, options Options) (_ *manager, err error) {
 	}
 	options.DSN = "" // do not retain the password
 	m := &manager{options: options, limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections)}
-	m.sessions.limit = keptPerBranch * options.MaxBranches
+	m.sessions.detached = map[resource.Ref]bool{}
 	if err := m.open(ctx, cfg); err != nil {
 		if _, unknown := errors.AsType[net.UnknownNetworkError](err); unknown {
 			err = errDSN

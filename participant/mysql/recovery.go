@@ -97,16 +97,9 @@ func (m *manager) Held(ctx context.Context) (held []resource.PreparedBranch, err
 		if err != nil {
 			return err
 		}
-		for _, p := range list {
-			kept = slices.DeleteFunc(kept, func(ref resource.Ref) bool { return ref == p.Ref })
-		}
-		overlays := map[string][]byte{} // there are few
-		var id string
-		var body []byte
-		err = each(ctx, m.control, "SELECT id, body FROM concordat_overlay WHERE participant = ?", []any{&id, &body}, func() error {
-			overlays[id] = body
-			return nil
-		}, m.options.Name)
+		listed := sqlbranch.RefsOf(list)
+		kept = slices.DeleteFunc(kept, func(ref resource.Ref) bool { return slices.Contains(listed[ref.ID], ref) })
+		overlays, err := m.overlays(ctx, m.control)
 		if err == nil {
 			held, err = sqlbranch.Held(list, overlays)
 		}
@@ -122,6 +115,17 @@ func (m *manager) Held(ctx context.Context) (held []resource.PreparedBranch, err
 		m.sessions.drop(ref)
 	}
 	return held, nil
+}
+
+// overlays returns all overlays by id. There are few.
+func (m *manager) overlays(ctx context.Context, db querier) (map[string][]byte, error) {
+	found := map[string][]byte{}
+	var id string
+	var body []byte
+	return found, each(ctx, db, "SELECT id, body FROM concordat_overlay WHERE participant = ?", []any{&id, &body}, func() error {
+		found[id] = body
+		return nil
+	}, m.options.Name)
 }
 
 // Finished lists up to limit finished references. Successive calls cycle through the journal.
@@ -154,6 +158,12 @@ func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource
 	}
 	prepared := sqlbranch.RefsOf(list)
 	err = m.write(ctx, func(tx *sql.Tx) error {
+		idle := slices.DeleteFunc(slices.Sorted(maps.Keys(byID)), func(id string) bool { return len(prepared[id]) > 0 })
+		for ids := range slices.Chunk(idle, maxKeys) {
+			if err := m.deleteEntries(ctx, tx, ids, floor, byID); err != nil {
+				return err
+			}
+		}
 		for _, id := range slices.Sorted(maps.Keys(byID)) {
 			if err := m.forgetID(ctx, tx, id, prepared[id], floor, byID[id]); err != nil {
 				return err
@@ -168,6 +178,33 @@ func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource
 		return m.bind(ctx, tx, id.Binding)
 	})
 	return wrap("forget", err)
+}
+
+// deleteEntries is forgetID for the usual ids, which have no overlay and of which nothing remains. It removes them from refs.
+func (m *manager) deleteEntries(ctx context.Context, tx *sql.Tx, ids []string, floor rpc.Attempt, refs map[string][]resource.Ref) error {
+	const on = " ON participant = ? AND id = wanted"
+	var empty []string
+	var id string
+	var body []byte
+	err := each(ctx, tx, "SELECT id, body"+byKey("concordat_entry", ids)+on+" FOR UPDATE", []any{&id, &body}, func() error {
+		view, err := sqlbranch.Decode(id, body, nil)
+		if view.Entry.Forget(floor, refs[id]).IsZero() {
+			empty = append(empty, id)
+		}
+		return err
+	}, m.options.Name)
+	if err != nil {
+		return err
+	}
+	overlays, err := m.overlays(ctx, tx) // after the locks
+	if empty = slices.DeleteFunc(empty, func(id string) bool { return overlays[id] != nil }); err != nil || len(empty) == 0 {
+		return err
+	}
+	for _, id := range empty {
+		delete(refs, id)
+	}
+	_, err = tx.ExecContext(ctx, "DELETE concordat_entry"+byKey("concordat_entry", empty)+on, m.options.Name)
+	return err
 }
 
 // forgetID drops references of one id: in its overlay if it has a prepared branch, otherwise in its entry.

@@ -401,6 +401,75 @@ func TestTransactionsNeedNoXARecover(t *testing.T) {
 	}
 }
 
+// However many branches wait for their decision, they hold few connections, and none needs the slow path of I2.
+func TestManyPreparedBranches(t *testing.T) {
+	const branches, workers = 60, 3
+	dsn, db := newDatabase(t)
+	m := open(t, Options{DSN: dsn, Work: count, MaxBranches: workers})
+	other := open(t, Options{DSN: dsn, Work: count})
+	var all []participant.Work
+	var wg sync.WaitGroup
+	for i := range branches {
+		w := work(fmt.Sprint("t", i), uint64(i)+1, fmt.Sprint("k", i))
+		all = append(all, w)
+		wg.Go(func() { mustPrepare(t, m, w) })
+	}
+	wg.Wait()
+	if n := m.sessions.count(); n > keptPerBranch*workers {
+		t.Errorf("%d sessions are kept", n)
+	}
+	detached := work("detached", branches+1, "detached")
+	mustPrepare(t, m, detached)
+	mustSettle(t, other.Commit, detached, done)
+	mustSettle(t, m.Commit, detached, done)
+	mustCount(t, db, "detached", 1)
+
+	before := xaRecovers(t)
+	for i, w := range all {
+		if mustPrepare(t, m, w) != `{"n":1}` {
+			t.Errorf("the repeated vote of %s has another result", w.ID)
+		}
+		mustSettle(t, []func(context.Context, resource.Ref) (resource.Settlement, error){m.Rollback, m.Commit}[i%2], w, done)
+		mustCount(t, db, string(w.Payload), int64(i%2))
+	}
+	if slow, recovers := m.detached.Load(), xaRecovers(t)-before; slow != 0 || recovers != 0 {
+		t.Errorf("%d branches waited for the end of their session, with %d XA RECOVER", slow, recovers)
+	}
+	mustHold(t, m)
+}
+
+// Forget needs few statements for many ids, and does not wait for the rows of prepared branches between them.
+func TestForgetInBatches(t *testing.T) {
+	dsn, _ := newDatabase(t)
+	m := open(t, Options{DSN: dsn, Work: count})
+	var finished, held []resource.Ref
+	for i := range 40 {
+		w := work(fmt.Sprint("t", i), uint64(i)+1, fmt.Sprint("k", i))
+		if mustPrepare(t, m, w); i%10 == 5 {
+			held = append(held, w.Ref)
+		} else {
+			mustSettle(t, m.Commit, w, done)
+			finished = append(finished, w.Ref)
+		}
+	}
+	m.control.SetMaxOpenConns(1)
+	statements := func() (n int) {
+		must(t, m.control.QueryRow("SHOW SESSION STATUS LIKE 'Questions'").Scan(new(string), &n))
+		return n
+	}
+	before := statements()
+	must(t, m.Forget(t.Context(), work("", 99, "").Attempt, finished[1:]))
+	if n := statements() - before; n > 15 {
+		t.Errorf("%d statements for %d ids", n, len(finished)-1)
+	}
+	if left, err := m.Finished(t.Context(), 100); err != nil || !slices.Equal(left, finished[:1]) {
+		t.Errorf("finished: %v, %v; want %v", left, err, finished[:1])
+	}
+	for _, ref := range held {
+		mustSettle(t, m.Commit, participant.Work{Ref: ref}, done)
+	}
+}
+
 // xaRecovers returns how often the server has run XA RECOVER.
 func xaRecovers(t *testing.T) (n int) {
 	must(t, mariaDB.Admin().QueryRow("SHOW GLOBAL STATUS LIKE 'Com_xa_recover'").Scan(new(string), &n))

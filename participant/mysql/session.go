@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"encoding/hex"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -43,6 +44,7 @@ type session struct {
 	xid       string // as an SQL literal
 	conn      *sql.Conn
 	raw       *conn
+	detach    bool // XA PREPARE must detach the branch, because the session will not be kept
 	destroyed bool
 }
 
@@ -88,6 +90,11 @@ func rawConn(c *sql.Conn) (raw *conn) {
 
 // prepare runs XA END and XA PREPARE. After an error with sent set, the branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
+	if s.detach = s.m.sessions.count() >= s.m.options.MaxBranches; s.detach && s.m.server.mariaDB {
+		if err := s.exec(ctx, "SET SESSION pseudo_slave_mode = 1"); err != nil {
+			return false, err
+		}
+	}
 	if err := s.exec(ctx, "XA END "+s.xid); err != nil {
 		return false, err
 	}
@@ -144,24 +151,37 @@ func (s *session) destroy() {
 	go func() { _ = s.conn.Close() }()
 }
 
-// sessions holds the open sessions of the branches that this process has prepared. Settling such a branch needs no
-// XA RECOVER, so they are kept even if the server has detached the branch.
+// sessions holds the branches that this process has prepared. Settling one needs no XA RECOVER, and no wait for the end
+// of its session (I2).
+//
+// A branch keeps its session, by which the census finds whom it blocks. But in-doubt branches must not use up all
+// connections, so a branch is detached instead if MaxBranches sessions are kept when it prepares. Those that prepare
+// concurrently can double that number.
 type sessions struct {
-	mu    sync.Mutex // guards the fields below
-	limit int        // maximum len(open)
-	open  []*session // the oldest first
+	mu       sync.Mutex // guards the fields below
+	open     []*session
+	detached map[resource.Ref]bool // nil after close
 }
 
-// keep stores the session of a prepared branch. Above the limit it closes the oldest session, so that in-doubt
-// branches cannot use up all connections.
+// keep stores the session of a prepared branch, or closes it if it is not to be kept.
 func (s *sessions) keep(added *session) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.open = append(s.open, added)
-	for len(s.open) > s.limit {
-		s.open[0].destroy()
-		s.open = s.open[1:]
+	if s.detached != nil && !added.detach {
+		s.open = append(s.open, added)
+		return
 	}
+	added.destroy()
+	if server := added.m.server; s.detached != nil && (server.mariaDB || server.detaches) {
+		s.detached[added.branch] = true
+	}
+}
+
+// count returns the number of open sessions.
+func (s *sessions) count() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.open)
 }
 
 // remove removes and returns the session of branch, or nil if there is none.
@@ -177,30 +197,34 @@ func (s *sessions) remove(branch resource.Ref) *session {
 	return removed
 }
 
-// drop closes the session of branch, if there is one.
-func (s *sessions) drop(branch resource.Ref) {
+// drop removes branch and closes its session. It reports whether XA PREPARE had detached the branch.
+func (s *sessions) drop(branch resource.Ref) (detached bool) {
 	if removed := s.remove(branch); removed != nil {
 		removed.destroy()
 	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	detached = s.detached[branch]
+	delete(s.detached, branch)
+	return detached
 }
 
 func (s *sessions) has(branch resource.Ref) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.index(branch) >= 0
+	return s.index(branch) >= 0 || s.detached[branch]
 }
 
 func (s *sessions) index(branch resource.Ref) int {
 	return slices.IndexFunc(s.open, func(o *session) bool { return o.branch == branch })
 }
 
-// branches returns the branches that have an open session.
 func (s *sessions) branches() []resource.Ref {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	refs := make([]resource.Ref, len(s.open))
-	for i, o := range s.open {
-		refs[i] = o.branch
+	refs := slices.Collect(maps.Keys(s.detached))
+	for _, o := range s.open {
+		refs = append(refs, o.branch)
 	}
 	return refs
 }
@@ -211,5 +235,5 @@ func (s *sessions) close() {
 	for _, o := range s.open {
 		o.destroy()
 	}
-	s.open, s.limit = nil, 0
+	s.open, s.detached = nil, nil
 }
