@@ -27,8 +27,8 @@ const (
 	maxResponse = 32 << 20
 )
 
-// These limit a Status, another try, and all tries of a Release. Tests raise them, so that a busy machine changes no result.
-var statusTimeout, tryTimeout, releaseTimeout = time.Second, 5 * time.Second, time.Second
+// These limit a Status, another try, and the wait for a Release. Tests raise them, so that a busy machine changes no result.
+var statusTimeout, tryTimeout, releaseWait = time.Second, 5 * time.Second, time.Second
 
 // Config says how to reach the cluster. Each empty field is read from the variable that its comment names.
 type Config struct {

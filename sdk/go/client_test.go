@@ -116,8 +116,8 @@ func TestCallerHandsOverABranchThatItCannotCommit(t *testing.T) {
 }
 
 func TestRunWithoutASentTryIsRolledBack(t *testing.T) {
-	defer func(d time.Duration) { releaseTimeout = d }(releaseTimeout)
-	releaseTimeout = time.Millisecond
+	defer func(d time.Duration) { releaseWait = d }(releaseWait)
+	releaseWait = time.Millisecond
 	w := newWorld(t)
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()

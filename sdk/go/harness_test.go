@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	for _, name := range []string{"HTTP_NODES", "CREDENTIALS", "TOKEN", "CA"} {
 		os.Unsetenv("CONCORDAT_" + name)
 	}
-	statusTimeout, releaseTimeout = time.Minute, time.Minute
+	statusTimeout, releaseWait = time.Minute, time.Minute
 	os.Exit(m.Run())
 }
 

@@ -387,24 +387,34 @@ func (t *transaction) abandon(ctx context.Context, st *status, r *request.Reques
 	}
 }
 
-// release gives up the run, and returns its outcome if that is certain.
+// release gives up the run, and returns its outcome if that is certain. The tries go on after it has stopped waiting,
+// or the locks would stay until the run's timeout.
 func (t *transaction) release(ctx context.Context, st *status, r *request.Request) string {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
-	defer cancel()
 	sum := r.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
 	body := submission{Run: r.Run, Since: st.Index, Receipts: receipts[:min(len(receipts), request.MaxReceipts)]}
-	var resp response
 	release := &call{path: "/v1/transactions/" + t.id + ":release", body: &body}
-	err := t.do(ctx, st, release, &resp)
-	if err != nil && err.rejected() && len(body.Receipts) > 0 { // one bad receipt must not keep the locks of the others
-		body.Receipts = nil
-		err = t.do(ctx, st, release, &resp)
-	}
-	if err != nil {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*releaseWait)
+	outcome := make(chan string, 1)
+	go func() {
+		defer cancel()
+		var resp response
+		err := t.do(ctx, st, release, &resp)
+		if err != nil && err.rejected() && len(body.Receipts) > 0 { // one bad receipt must not keep the locks of the others
+			body.Receipts = nil
+			err = t.do(ctx, st, release, &resp)
+		}
+		if err != nil {
+			resp.Outcome = ""
+		}
+		outcome <- resp.Outcome
+	}()
+	select {
+	case o := <-outcome:
+		return o
+	case <-time.After(releaseWait):
 		return ""
 	}
-	return resp.Outcome
 }
 
 // commit submits a prepared run. It follows the table "The end of a run" of sdk/README.md.

@@ -2,9 +2,12 @@ package sdk
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"flag"
 	"fmt"
+	"io"
+	"log"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -240,10 +243,26 @@ func (r Result) Answers(status int, receipts string) Result {
 }
 
 // Listen serves h until the case ends, and returns its URL.
-func (c *C) Listen(h Handler) string {
-	server := httptest.NewServer(h)
-	c.Cleanup(server.Close)
-	return server.URL
+func (c *C) Listen(h Handler) string { return c.listen(h, nil).URL }
+
+var usedURLs sync.Map
+
+// listen starts a server at a URL that no case has had before: an application keeps its clients, and repeats a Release in the background.
+func (c *C) listen(h Handler, config *tls.Config) *httptest.Server {
+	for {
+		server := httptest.NewUnstartedServer(h)
+		c.Cleanup(server.Close)
+		if _, used := usedURLs.LoadOrStore(server.Listener.Addr().String(), true); used {
+			continue
+		}
+		server.Config.ErrorLog = log.New(io.Discard, "", 0) // of failed handshakes
+		if server.TLS = config; config == nil {
+			server.Start()
+		} else {
+			server.StartTLS()
+		}
+		return server
+	}
 }
 
 // Forward sends a request to the application's route /run. It returns nil if there is no response.

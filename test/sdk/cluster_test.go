@@ -6,10 +6,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
-	"io"
-	"log"
 	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"slices"
@@ -42,28 +39,8 @@ type nodeProxy struct {
 // proxy starts a nodeProxy that forwards the calls without a handler.
 func proxy(c *C, handlers on) *nodeProxy {
 	p := &nodeProxy{c: c, handlers: handlers, requests: map[string][]*Message{}}
-	p.client.Nodes = []string{listenOnce(c, p.serve, nil).URL}
+	p.client.Nodes = []string{c.Listen(p.serve)}
 	return p
-}
-
-var usedURLs sync.Map
-
-// listenOnce starts a server at a URL that no case has had before, because an application keeps its clients.
-func listenOnce(c *C, h Handler, config *tls.Config) *httptest.Server {
-	for {
-		server := httptest.NewUnstartedServer(h)
-		c.Cleanup(server.Close)
-		if _, used := usedURLs.LoadOrStore(server.Listener.Addr().String(), true); used {
-			continue
-		}
-		server.Config.ErrorLog = log.New(io.Discard, "", 0) // of failed handshakes
-		if server.TLS = config; config == nil {
-			server.Start()
-		} else {
-			server.StartTLS()
-		}
-		return server
-	}
 }
 
 func (p *nodeProxy) serve(request *Message) *Message {
@@ -178,6 +155,19 @@ var slowCases = []Case{
 		begun := time.Now()
 		p.transaction(c.Replies(200, "none"), Fail(500)).Fails("other")
 		c.Check(len(p.sent(release)) > 0 && time.Since(begun) < time.Second+*Free, "%d Releases in %v", len(p.sent(release)), time.Since(begun))
+	}},
+	{Name: "cluster/a Release is repeated after the caller has stopped waiting for it", Once: true, Run: func(c *C) {
+		var returned atomic.Bool
+		p := proxy(c, on{release: func(_ int, request *Message) *Message {
+			if !returned.Load() {
+				return Reply(http.StatusServiceUnavailable)
+			}
+			return c.ToNode(request)
+		}})
+		x := c.Row("a")
+		p.transaction(c.Call(x.Add(1)), Fail(500)).Fails("other")
+		returned.Store(true)
+		x.Unlocked()
 	}},
 }
 
@@ -340,7 +330,7 @@ var endCases = []Case{
 	{Name: "cluster/a caller rolls back itself if no try was sent", Run: func(c *C) {
 		x := c.Row("a")
 		p := &nodeProxy{c: c, requests: map[string][]*Message{}}
-		server := listenOnce(c, func(request *Message) *Message {
+		server := c.listen(func(request *Message) *Message {
 			response := p.serve(request)
 			response.Header.Set("Connection", "close")
 			return response
@@ -428,7 +418,7 @@ var nodeCases = []Case{
 		var dead atomic.Int64 // the node that has got the first Submit
 		var client Client
 		for node := int64(1); node <= 2; node++ {
-			client.Nodes = append(client.Nodes, listenOnce(c, func(request *Message) *Message {
+			client.Nodes = append(client.Nodes, c.listen(func(request *Message) *Message {
 				if request.Method == "POST" {
 					dead.CompareAndSwap(0, node)
 				}
@@ -452,7 +442,7 @@ var nodeCases = []Case{
 		commitsWith(c, Client{Nodes: c.System.URLs(), Token: token.GetSecret(), CA: certs.Directory().CAFile()})
 		failsWith(c, Client{Nodes: c.System.URLs(), Token: token.GetSecret()}) // the system does not know the CA
 		failsWith(c, Client{Nodes: c.System.URLs(), Token: "wrong", CA: certs.Directory().CAFile()})
-		cleartext := listenOnce(c, func(request *Message) *Message {
+		cleartext := c.listen(func(request *Message) *Message {
 			c.Check(request.Header.Get("Authorization") == "", "the token was sent over http://")
 			return c.ToNode(request)
 		}, nil)
@@ -490,7 +480,7 @@ var nodeCases = []Case{
 		config.SessionTicketsDisabled = true
 		config.ClientAuth = tls.RequireAnyClientCert
 		config.VerifyPeerCertificate = func(chain [][]byte, _ [][]*x509.Certificate) error { presented.Store(&chain[0]); return nil }
-		server := listenOnce(c, func(request *Message) *Message {
+		server := c.listen(func(request *Message) *Message {
 			response := c.ToNode(request)
 			response.Header.Set("Connection", "close")
 			return response
@@ -514,7 +504,7 @@ var nodeCases = []Case{
 		}
 		client := Client{Credentials: c.System.ClientFile}
 		for what, credentials := range impostors {
-			server := listenOnce(c, func(*Message) *Message { c.Errorf("the client has trusted %s", what); return nil }, serving(credentials))
+			server := c.listen(func(*Message) *Message { c.Errorf("the client has trusted %s", what); return nil }, serving(credentials))
 			client.Nodes = append(client.Nodes, server.URL)
 		}
 		failsWith(c, client)

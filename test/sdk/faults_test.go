@@ -84,6 +84,8 @@ var faults = []fault{
 		Postgres, "L10/a chosen id commits once", "want 0 runs"},
 	{"a caller rolls back after a rejection", before(transactionFile, "failed := ", "r.Settle(false)"),
 		Postgres, "cluster/a rejection does not undo a copy of the Submit that is under way", "has 100, want 101"},
+	{"a Release ends with the waiting", replace(transactionFile, "case <-time.After(releaseWait):", "case <-time.After(releaseWait): if FAULT { cancel() }"),
+		Postgres, "cluster/a Release is repeated after the caller has stopped waiting for it", "is unlocked"},
 	{"a connection is not returned", before(branchFile, "b.release(err != nil)", "seeded.Once.Do(func() { b.conn = nil })"),
 		Postgres, "load/no connection is missing after failures and cancellations", "every connection is back"},
 	{"any certificate of the CA passes as a node's", replace(credentialsFile, `return fmt.Errorf("%w: its certificate`, `if FAULT { continue }; return fmt.Errorf("%w: its certificate`),

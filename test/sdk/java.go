@@ -13,12 +13,15 @@ import (
 var quickJVM = []string{"-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"}
 
 func init() {
-	const withSpring = "Spring takes the connections"
+	const withSpring, noSpring = "Spring takes the connections", "the variant does not use Spring"
+	const hook, noHooks = "L7/the framework's own hook*", "JDBC has no hooks"
 	Languages["java"] = Language{
 		Build: buildJava,
 		Variants: []Variant{
-			{Name: "jdbc+servlet+httpclient", Main: true, On: []Engine{MariaDB, Postgres, MySQL, Pgbouncer}, Skip: Skip{
-				"Spring/*": "the variant does not use Spring", "L7/the framework's own hook*": "JDBC has no hooks",
+			{Name: "jdbc+servlet+httpclient", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: Skip{"Spring/*": noSpring, hook: noHooks}},
+			{Name: "jdbc+servlet+httpclient", On: []Engine{Pgbouncer}, Skip: Skip{
+				"Spring/*": noSpring, hook: noHooks,
+				"L1/outside a run the pool works as before": "the driver sets the isolation level for the session, which pgbouncer does not keep",
 			}},
 			{Name: "jpa+resttemplate", On: []Engine{Postgres}, Skip: Skip{"JDBC/*": withSpring}},
 			{Name: "jdbctemplate+restclient", Main: true, On: []Engine{Postgres, MariaDB, MySQL}, Skip: Skip{

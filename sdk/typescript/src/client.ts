@@ -305,15 +305,16 @@ class Transaction {
   /** Gives up the run, and returns its outcome if that is certain. */
   #release(request: Request, status: Status): Promise<string | undefined> {
     const receipts = [...request.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
-    // A busy process may need the whole second to connect. So the try goes on, or the locks would stay until the timeout.
     const send = async (receipts: string[], signal: AbortSignal): Promise<string | undefined> => {
       const body = { run: request.run, since: status.index, receipts };
-      const answer = await this.#cluster.call(status, signal, `/${request.id}:release`, body, { uninterrupted: true });
+      const answer = await this.#cluster.call(status, signal, `/${request.id}:release`, body);
       if (!(answer instanceof TryError)) return answer.outcome;
       // One bad receipt must not keep the locks of the others.
       return answer.rejected && receipts.length > 0 ? send([], signal) : undefined;
     };
-    return within(1000, undefined, (signal) => race(send(receipts, signal), signal)).catch(() => undefined);
+    // The tries go on after the waiting, or the locks would stay until the run's timeout.
+    const tries = within(10_000, undefined, (signal) => send(receipts, signal));
+    return within(1000, undefined, (signal) => race(tries, signal)).catch(() => undefined);
   }
 
   /** Submits a prepared run. It follows the table "The end of a run" of sdk/README.md. */

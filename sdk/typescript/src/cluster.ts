@@ -33,8 +33,6 @@ export interface Tries {
   unanswered?: boolean;
   /** A try was rejected for a reason that a proxy's copy of it may not have met. */
   overloaded?: boolean;
-  /** The signal prevents further tries, but does not interrupt one. Set by the caller. */
-  uninterrupted?: boolean;
   /** Is called after each failed try that will be repeated. */
   onRepeat?(): void;
 }
@@ -127,13 +125,8 @@ export class Cluster {
       } else {
         if (now.cluster_id === status.cluster_id) timeline = now.timeline; // another cluster must reject the call
         const url = `${now.node}/v1/transactions${path}`;
-        const answer = await this.transport.send<Answer>(
-          url,
-          TRY_TIMEOUT,
-          tries.uninterrupted ? undefined : signal,
-          `${status.cluster_id}/${timeline}`,
-          content,
-        );
+        const cluster = `${status.cluster_id}/${timeline}`;
+        const answer = await this.transport.send<Answer>(url, TRY_TIMEOUT, signal, cluster, content);
         if (!(answer instanceof TryError)) return answer;
         error = answer;
         tries.sent ||= error.sent;

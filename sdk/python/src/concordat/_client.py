@@ -442,8 +442,12 @@ class _Transaction:
         return answer
 
     async def _release(self, run: _Run) -> str | None:
+        # The tries go on after the waiting, or the locks would stay until the run's timeout.
+        return await self.runtime.wait(self._send_release(run), 1)
+
+    async def _send_release(self, run: _Run) -> str | None:
         body = {"run": run.run, "since": run.since, "receipts": run.all_receipts()}
-        deadline = time.monotonic() + 1
+        deadline = time.monotonic() + 10
         while True:
             tries = Tries()
             try:

@@ -72,6 +72,14 @@ class Threads:
         """Run a step to its end. A cancellation ends only the waiting."""
         return await step
 
+    async def wait(self, step: Step[T], seconds: float) -> T | None:
+        """Return the result of a step, or None after some seconds. The step then goes on."""
+        results: list[T] = []
+        thread = threading.Thread(target=lambda: results.append(drive(step)), name="concordat", daemon=True)
+        thread.start()
+        thread.join(seconds)
+        return results[0] if results else None
+
     def spawn(self, step: Step[None]) -> None:
         threading.Thread(target=_then_clean_up, args=[lambda: drive(step)], name="concordat", daemon=True).start()
 
@@ -112,6 +120,10 @@ class Asyncio:
 
     async def shield(self, step: Step[T]) -> T:
         return await asyncio.shield(self.spawn(step))
+
+    async def wait(self, step: Step[T], seconds: float) -> T | None:
+        done, _ = await asyncio.wait([self.spawn(step)], timeout=seconds)
+        return done.pop().result() if done else None
 
     def spawn(self, step: Step[T]) -> asyncio.Task[T]:
         task = self.loop.create_task(step)

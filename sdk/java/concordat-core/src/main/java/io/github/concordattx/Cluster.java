@@ -40,6 +40,7 @@ final class Cluster {
     private static final String SUBMIT = "/v1/transactions";
     private static final String RELEASE = ":release";
     private static final long RELEASE_WAIT = 1000;
+    private static final long RELEASE_TIMEOUT = 10_000;
     private static final long STATUS_TIMEOUT = 1000;
     private static final long STATUS_LIFE = 10_000;
     private static final long TRY_TIMEOUT = 5000;
@@ -281,7 +282,7 @@ final class Cluster {
 
     /**
      * Gives up a run, even if the thread is interrupted. If that fails, the agents roll back at the run's timeout. Only
-     * the waiting ends after 1 s, so that a try whose handshake is slow still frees the locks.
+     * the waiting ends after 1 s, so that a slow try or a later one still frees the locks.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
     Outcome release(Status start, String id, String run, List<String> receipts) {
@@ -293,7 +294,7 @@ final class Cluster {
 
     private Outcome sendRelease(Status start, String id, String run, List<String> receipts) {
         byte[] body = JSON.writeValueAsBytes(Map.of("run", run, "since", start.index, "receipts", receipts));
-        Reply reply = call(start, SUBMIT + "/" + id + RELEASE, body, Timers.now() + RELEASE_WAIT, false).last;
+        Reply reply = call(start, SUBMIT + "/" + id + RELEASE, body, Timers.now() + RELEASE_TIMEOUT, false).last;
         // One foreign or ungranted receipt must not keep all locks until the timeout.
         return reply.rejected() && !receipts.isEmpty() ? sendRelease(start, id, run, List.of()) : reply.outcome();
     }
