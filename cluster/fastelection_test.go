@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -24,6 +25,49 @@ func TestKilledLeaderIsReplacedImmediately(t *testing.T) {
 				t.Errorf("%d nodes wait for the heartbeat timeout", size)
 			}
 			c.replicate("after")
+		})
+	}
+}
+
+// The next leader knows when the previous one fell silent, to within the interval of an idle leader's messages.
+func TestPreviousHeard(t *testing.T) {
+	for name, fail := range map[string]func(*testCluster, *testNode){
+		"killed":      func(c *testCluster, leader *testNode) { c.kill(leader) },
+		"partitioned": func(c *testCluster, leader *testNode) { c.isolate(leader, true) },
+	} {
+		withCluster(t, 3, func(t *testing.T, c *testCluster) {
+			old := c.leader()
+			<-time.After(time.Minute)
+			failed := time.Now()
+			fail(c, old)
+			eventually(t, "another node leads", func() bool {
+				return slices.ContainsFunc(c.others(old), func(n *testNode) bool { return n.replica.Status().Leading != nil })
+			})
+			for _, n := range c.others(old) {
+				if l := n.replica.Status().Leading; l != nil && failed.Sub(l.PreviousHeard).Abs() > 2*commitTimeout {
+					t.Errorf("the leader was %s at %v, and last heard at %v", name, failed, l.PreviousHeard)
+				}
+			}
+		})
+	}
+}
+
+// After the loss of the quorum, either node may win. The former leader must not count from its own predecessor, nor
+// the follower from a request that was delayed until the end of the outage.
+func TestPreviousHeardAfterOutage(t *testing.T) {
+	for range 4 {
+		withCluster(t, 3, func(t *testing.T, c *testCluster) {
+			c.kill(c.leader())
+			old := c.leader()
+			follower, failed := c.others(old)[0], time.Now()
+			c.isolate(follower, true)
+			eventually(t, "it steps down", func() bool { return old.replica.Status().Leading == nil })
+			<-time.After(10 * time.Millisecond)
+			c.isolate(follower, false)
+			next := c.leader()
+			if heard := next.replica.Status().Leading.PreviousHeard; heard.IsZero() != (next == old) || heard.Sub(failed) > commitTimeout {
+				t.Errorf("%s failed at %v; %s last heard it at %v", old.id, failed, next.id, heard)
+			}
 		})
 	}
 }

@@ -21,6 +21,9 @@ type Leadership struct {
 	// Continued means that this process's previous leadership had the same term. This happens when a loss is
 	// noticed only after reelection. Counters that are unique per term must then continue, not restart.
 	Continued bool
+	// PreviousHeard is when the last message of the previous leader arrived. It is zero if this process has received
+	// none, or was the previous leader itself.
+	PreviousHeard time.Time
 
 	start time.Time
 }
@@ -66,9 +69,13 @@ func (r *Replica) nextChange(ctx context.Context) error {
 
 // leadOnce leads until Raft reports the next change: false is a loss, true is a loss followed by a reelection.
 func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leadership)) error {
+	heard := r.trans.LastSteadyArrival()
 	l, err := r.establish(ctx)
 	if err != nil {
 		return err
+	}
+	if heard.After(r.lastLed) {
+		l.PreviousHeard = heard
 	}
 	l.Continued, l.start, r.lastTerm = l.Term == r.lastTerm, time.Now(), l.Term
 	r.leading.Store(&l)
@@ -80,6 +87,7 @@ func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leade
 	task.Go(func() { lead(leading, l) })
 	err = r.nextChange(ctx)
 	cancel()
+	r.lastLed = time.Now()
 	r.leading.Store(nil)
 	r.proposer.disable()
 	task.Wait()

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"sync"
 	"sync/atomic"
 
@@ -24,6 +25,8 @@ type machine struct {
 	mu       sync.RWMutex // guards the fields below
 	state    *fsm.Machine
 	advanced chan struct{} // closed when the state changes; nil if there are no waiters
+	commits  uint64        // see Replica.Decisions
+	aborts   map[fsm.ReasonCode]uint64
 }
 
 var _ raft.ConfigurationStore = (*machine)(nil)
@@ -56,6 +59,9 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 	before, oldPolicy := m.state.ClusterID(), m.state.Policy()
 	results, err := m.state.Apply(log.Index, log.Term, log.Data)
 	id, policy := m.state.ClusterID(), m.state.Policy()
+	if log.Index > m.replica.openedAt {
+		m.countDecisions(log.Index, results)
+	}
 	m.wake()
 	m.mu.Unlock()
 	if err != nil {
@@ -68,6 +74,26 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 		m.replica.onPolicy(policy, oldPolicy.Version > 0) // the first change only sets the trust domain
 	}
 	return results, nil
+}
+
+// countDecisions counts the transactions that the entry at index has decided. The caller holds mu.
+func (m *machine) countDecisions(index uint64, results []fsm.Result) {
+	for _, r := range results {
+		switch t := r.Txn; {
+		case t == nil || r.Rejection != nil || t.DecideIndex != index || t.Refused:
+		case t.State.Commit():
+			m.commits++
+		case t.Reason != nil:
+			m.aborts[t.Reason.Code]++
+		}
+	}
+}
+
+// Decisions counts the decisions that this process has applied, except those that its log had at the start.
+func (r *Replica) Decisions() (commits uint64, aborts map[fsm.ReasonCode]uint64) {
+	r.machine.mu.RLock()
+	defer r.machine.mu.RUnlock()
+	return r.machine.commits, maps.Clone(r.machine.aborts)
 }
 
 // StoreConfiguration implements raft.ConfigurationStore.

@@ -108,7 +108,7 @@ func (r *Replica) openFiles(deadline time.Duration) error {
 		return fmt.Errorf("log cache: %w", err)
 	}
 	space := func() (datadir.Space, error) { return datadir.DiskSpace(r.snaps.dir) }
-	r.machine = &machine{replica: r, state: fsm.New(), space: space}
+	r.machine = &machine{replica: r, state: fsm.New(), space: space, aborts: map[fsm.ReasonCode]uint64{}}
 	r.snaps.onConfiguration = r.setCommitted
 	return nil
 }

@@ -46,9 +46,10 @@ type Replica struct {
 
 	leading  atomic.Pointer[Leadership] // nil unless this node has a leadership
 	changes  <-chan bool                // Raft's leadership changes; holds only the latest
-	running  sync.Mutex                 // held by RunLeadership; guards the next two fields
+	running  sync.Mutex                 // held by RunLeadership; guards the next three fields
 	elected  bool                       // the latest value from changes
 	lastTerm uint64                     // of the latest leadership
+	lastLed  time.Time                  // when it ended
 
 	transferring sync.Mutex // held by TransferLeadershipTo
 

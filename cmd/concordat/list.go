@@ -30,7 +30,7 @@ func newTxListCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
 		Short: "List transactions",
-		Long: `List transactions from one node's replica, which may lag behind the leader. A
+		Long: `List transactions. The list needs no leader, and may lag behind it. A
 transaction must match all filters, and any one of the given states. The state
 "unfinished" means preparing, committing or aborting. "heuristic" selects transactions
 with a branch that was settled manually, whether acknowledged by an operator or not.
@@ -39,6 +39,8 @@ If more than --limit transactions match, a cursor is printed on stderr ("next" i
 Pass it to --after, with the same filters and order, to get the next page. --all fetches
 all pages; it may miss changes that happen in the meantime.
 
+WAITS FOR names the participants that have yet to vote or to acknowledge. Only the leader
+knows that: without one, it names no voter, and may name some that have acknowledged.
 A ! after the state marks a transaction that needs an operator: see 'concordat tx explain ID'.`,
 		Example: `  concordat tx list --state preparing,committing
   concordat tx list --unfinished --older-than 30s --order oldest
@@ -124,7 +126,7 @@ func (a *app) allPages(ctx context.Context, c *client.Client, req *pb.ListReques
 }
 
 func pageOutput(page *pb.ListResponse) *output {
-	t := table("ID", "STATE", "AGE", "PARTICIPANTS", "PENDING", "TRIES", "REASON")
+	t := table("ID", "STATE", "AGE", "PARTICIPANTS", "WAITS FOR", "TRIES", "REASON")
 	for _, txn := range page.GetTransactions() {
 		var names []string
 		var tries uint32
@@ -142,7 +144,7 @@ func pageOutput(page *pb.ListResponse) *output {
 		if txn.GetBegunAt() != nil {
 			age = explain.DurationText(time.Since(txn.GetBegunAt().AsTime()))
 		}
-		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(txn.GetPending(), ","), triesText(tries), explain.ReasonText(txn.GetReason()))
+		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), triesText(tries), explain.ReasonText(txn.GetReason()))
 	}
 	items := values(page.GetTransactions())
 	value := object{"transactions": items, "more": page.GetMore(), "next": page.GetNext(), "index": count(page.GetIndex())}

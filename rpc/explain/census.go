@@ -75,6 +75,40 @@ func (c *Census) addPrepared(branches []*pb.PreparedBranch) {
 	}
 }
 
+// Orphan is a pb.Orphan at a participant.
+type Orphan struct {
+	ID          string     `json:"id"`
+	Participant string     `json:"participant"`
+	Seconds     float64    `json:"seconds"` // for how long it is or was prepared
+	Timeout     float64    `json:"timeout_seconds"`
+	RolledBack  *time.Time `json:"rolled_back,omitempty"` // by this machine's clock; nil while it is prepared
+}
+
+// Orphans returns the orphans of the SQL databases whose agents answer within a second: first those that are prepared,
+// then the latest rollbacks.
+func Orphans(ctx context.Context, c *client.Client) ([]Orphan, error) {
+	registry, err := c.ListParticipants(ctx)
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	found := make([][]Orphan, len(registry))
+	Concurrently(registry, func(i int, p *pb.ParticipantInfo) {
+		if !p.GetReachable() || !slices.Contains([]string{"postgres", "mysql", "mariadb"}, p.GetKind()) {
+			return
+		}
+		d, _ := c.DescribeParticipant(ctx, p.GetName())
+		for _, o := range d.GetOrphans() {
+			one := Orphan{ID: o.GetId(), Participant: p.GetName(), Seconds: o.GetPreparedSeconds(), Timeout: o.GetTimeoutSeconds()}
+			if o.RolledBackSeconds != nil {
+				one.RolledBack = new(time.Now().Add(-time.Duration(o.GetRolledBackSeconds() * float64(time.Second))))
+			}
+			found[i] = append(found[i], one)
+		}
+	})
+	list, now := slices.Concat(found...), new(time.Now())
+	slices.SortStableFunc(list, func(a, b Orphan) int { return cmp.Or(b.RolledBack, now).Compare(*cmp.Or(a.RolledBack, now)) })
+	return list, err
+}
+
 // ParticipantTimeout bounds the queries to one participant, so that it cannot hold up the others' results.
 const ParticipantTimeout = 3 * time.Second
 

@@ -129,6 +129,24 @@ func (e *Explanation) describeRuns(censuses []Census) {
 	}
 }
 
+// describeOrphans adds the branches of an unknown id that their agents have rolled back.
+func (e *Explanation) describeOrphans(orphans []Orphan) {
+	var freed []string
+	for _, o := range orphans {
+		if o.ID == e.ID && o.RolledBack != nil {
+			freed = append(freed, o.Participant)
+			e.addEvent("delivery", timestamppb.New(*o.RolledBack), "%s rolled back a branch that had been prepared for %s",
+				o.Participant, DurationText(time.Duration(o.Seconds*float64(time.Second))))
+		}
+	}
+	if len(freed) > 0 {
+		slices.Reverse(e.Timeline)
+		slices.Sort(freed)
+		e.Summary = "its caller did not submit it in time, so its branches at " + strings.Join(slices.Compact(freed), ", ") + " were rolled back. Their locks are free."
+		e.Advice = []Advice{}
+	}
+}
+
 // offerDecision adds the two ways to replace a lost decision.
 func (e *Explanation) offerDecision() {
 	e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If its client was told COMMIT, or the data of any participant show its effects:")
@@ -271,8 +289,23 @@ func (e *Explanation) addSessions(participant string, sessions []string) {
 	}
 }
 
-// WaitsFor reports whether the branch b of t has yet to vote or to acknowledge.
-func WaitsFor(t *pb.TransactionResponse, b *pb.BranchStatus) bool {
+// WaitsFor names the participants of a listed transaction that have yet to vote or to acknowledge. It names no voter
+// unless the leader has reported its calls, because only the leader knows the votes.
+func WaitsFor(t *pb.TransactionResponse) (names []string) {
+	called := func(b *pb.BranchStatus) bool { return b.GetTries() > 0 }
+	if t.GetState() == pb.State_STATE_PREPARING && !slices.ContainsFunc(t.GetBranches(), called) {
+		return nil
+	}
+	for _, b := range t.GetBranches() {
+		if waitsFor(t, b) && !slices.Contains(names, b.GetParticipant()) {
+			names = append(names, b.GetParticipant())
+		}
+	}
+	return names
+}
+
+// waitsFor reports whether the branch b of t has yet to vote or to acknowledge.
+func waitsFor(t *pb.TransactionResponse, b *pb.BranchStatus) bool {
 	if t.GetState() == pb.State_STATE_PREPARING {
 		return b.GetVote() == pb.Vote_VOTE_UNSPECIFIED
 	}
@@ -282,7 +315,7 @@ func WaitsFor(t *pb.TransactionResponse, b *pb.BranchStatus) bool {
 // describeWaiting lists the branches that have yet to vote or to acknowledge, at most one for each participant.
 func (e *Explanation) describeWaiting(t *pb.TransactionResponse, registry map[string]*pb.ParticipantInfo) {
 	for _, b := range t.GetBranches() {
-		if !WaitsFor(t, b) || slices.ContainsFunc(e.Waiting, func(m PendingBranch) bool { return m.Participant == b.GetParticipant() }) {
+		if !waitsFor(t, b) || slices.ContainsFunc(e.Waiting, func(m PendingBranch) bool { return m.Participant == b.GetParticipant() }) {
 			continue
 		}
 		m := PendingBranch{Participant: b.GetParticipant(), For: "acknowledgement", Tries: b.GetTries(), LastError: b.GetLastError()}

@@ -40,6 +40,9 @@ func Transaction(ctx context.Context, c *client.Client, id string, census bool) 
 	explanation := explainUnknown(id)
 	if e.Reason == rpc.ReasonMayHaveCommitted {
 		explanation = explainLost(id, e)
+	} else {
+		orphans, _ := Orphans(ctx, c)
+		explanation.describeOrphans(orphans)
 	}
 	if census {
 		censuses, _ := CollectCensus(ctx, c, nil)

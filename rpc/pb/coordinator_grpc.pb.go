@@ -43,7 +43,8 @@ type CoordinatorClient interface {
 	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it. After the
 	// cluster has lost history, an unknown id gets the error MAY_HAVE_COMMITTED instead.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
-	// List returns one page of transactions from this node's local state, which may be stale.
+	// List returns one page of transactions, which may be stale. Only the leader knows the votes and acknowledgements of
+	// an unfinished transaction, so a page with one comes from the leader, if it answers within 1 s.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	// Watch streams state changes of transactions as this node applies them. The last event's token resumes a broken
 	// stream at any node, without gaps or duplicates. EXPIRED means that the token is older than the retention.
@@ -194,7 +195,8 @@ type CoordinatorServer interface {
 	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it. After the
 	// cluster has lost history, an unknown id gets the error MAY_HAVE_COMMITTED instead.
 	Get(context.Context, *GetRequest) (*TransactionResponse, error)
-	// List returns one page of transactions from this node's local state, which may be stale.
+	// List returns one page of transactions, which may be stale. Only the leader knows the votes and acknowledgements of
+	// an unfinished transaction, so a page with one comes from the leader, if it answers within 1 s.
 	List(context.Context, *ListRequest) (*ListResponse, error)
 	// Watch streams state changes of transactions as this node applies them. The last event's token resumes a broken
 	// stream at any node, without gaps or duplicates. EXPIRED means that the token is older than the retention.

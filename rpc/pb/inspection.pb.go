@@ -132,12 +132,14 @@ type StatisticsResponse struct {
 	Operator bool `protobuf:"varint,3,opt,name=operator,proto3" json:"operator,omitempty"`
 	// The free fraction of the file system that holds the data directory, 0 to 1; unset if unknown.
 	DiskFreeRatio *float64 `protobuf:"fixed64,4,opt,name=disk_free_ratio,json=diskFreeRatio,proto3,oneof" json:"disk_free_ratio,omitempty"`
-	// The time since the process started. The next three fields count what it has decided as leader in that time.
+	// The time since the process started.
 	UptimeSeconds float64 `protobuf:"fixed64,5,opt,name=uptime_seconds,json=uptimeSeconds,proto3" json:"uptime_seconds,omitempty"`
-	Commits       uint64  `protobuf:"varint,6,opt,name=commits,proto3" json:"commits,omitempty"`
+	// The new decisions that this node has applied in that time, as leader or as follower.
+	Commits uint64 `protobuf:"varint,6,opt,name=commits,proto3" json:"commits,omitempty"`
 	// By the name of the Reason.Code.
 	Aborts map[string]uint64 `protobuf:"bytes,7,rep,name=aborts,proto3" json:"aborts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// The time from Submit to the decision, in ascending buckets. The last bucket also counts all longer times.
+	// The time from Submit to the decision while this node led, in ascending buckets. The last bucket also counts all
+	// longer times.
 	Latency []*LatencyBucket `protobuf:"bytes,8,rep,name=latency,proto3" json:"latency,omitempty"`
 	// For an operator: this node, and the processes that are connected to it.
 	Trusts []*Trust `protobuf:"bytes,12,rep,name=trusts,proto3" json:"trusts,omitempty"`
@@ -148,8 +150,13 @@ type StatisticsResponse struct {
 	// The number of transactions that are decided but not yet applied by every branch, and the age of the oldest.
 	InDoubt              uint32  `protobuf:"varint,10,opt,name=in_doubt,json=inDoubt,proto3" json:"in_doubt,omitempty"`
 	InDoubtOldestSeconds float64 `protobuf:"fixed64,11,opt,name=in_doubt_oldest_seconds,json=inDoubtOldestSeconds,proto3" json:"in_doubt_oldest_seconds,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The time since this leader began to serve.
+	LeadingSeconds float64 `protobuf:"fixed64,13,opt,name=leading_seconds,json=leadingSeconds,proto3" json:"leading_seconds,omitempty"`
+	// The time from the last message that it received from the previous leader until it began to serve, by its own
+	// clock. Unset if this process has not heard from another leader, or was the previous leader itself.
+	PauseSeconds  *float64 `protobuf:"fixed64,14,opt,name=pause_seconds,json=pauseSeconds,proto3,oneof" json:"pause_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatisticsResponse) Reset() {
@@ -262,6 +269,20 @@ func (x *StatisticsResponse) GetInDoubt() uint32 {
 func (x *StatisticsResponse) GetInDoubtOldestSeconds() float64 {
 	if x != nil {
 		return x.InDoubtOldestSeconds
+	}
+	return 0
+}
+
+func (x *StatisticsResponse) GetLeadingSeconds() float64 {
+	if x != nil {
+		return x.LeadingSeconds
+	}
+	return 0
+}
+
+func (x *StatisticsResponse) GetPauseSeconds() float64 {
+	if x != nil && x.PauseSeconds != nil {
+		return *x.PauseSeconds
 	}
 	return 0
 }
@@ -444,7 +465,7 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x05Trust\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x10\n" +
 	"\x03cas\x18\x02 \x03(\tR\x03cas\x12\x16\n" +
-	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\xd5\x04\n" +
+	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\xba\x05\n" +
 	"\x12StatisticsResponse\x124\n" +
 	"\x06status\x18\x01 \x01(\v2\x1c.concordat.v1.StatusResponseR\x06status\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x1a\n" +
@@ -458,11 +479,14 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\tpreparing\x18\t \x01(\rR\tpreparing\x12\x19\n" +
 	"\bin_doubt\x18\n" +
 	" \x01(\rR\ainDoubt\x125\n" +
-	"\x17in_doubt_oldest_seconds\x18\v \x01(\x01R\x14inDoubtOldestSeconds\x1a9\n" +
+	"\x17in_doubt_oldest_seconds\x18\v \x01(\x01R\x14inDoubtOldestSeconds\x12'\n" +
+	"\x0fleading_seconds\x18\r \x01(\x01R\x0eleadingSeconds\x12(\n" +
+	"\rpause_seconds\x18\x0e \x01(\x01H\x01R\fpauseSeconds\x88\x01\x01\x1a9\n" +
 	"\vAbortsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x12\n" +
-	"\x10_disk_free_ratio\"?\n" +
+	"\x10_disk_free_ratioB\x10\n" +
+	"\x0e_pause_seconds\"?\n" +
 	"\rLatencyBucket\x12\x18\n" +
 	"\aseconds\x18\x01 \x01(\x01R\aseconds\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\" \n" +

@@ -1536,7 +1536,9 @@ type DescribeResponse struct {
 	BoundInstance string `protobuf:"bytes,11,opt,name=bound_instance,json=boundInstance,proto3" json:"bound_instance,omitempty"`
 	// The highest floor received; unset before the first. A leader compares generation, term and floor with its log
 	// to detect lost history (P14).
-	Floor         *Attempt `protobuf:"bytes,13,opt,name=floor,proto3" json:"floor,omitempty"`
+	Floor *Attempt `protobuf:"bytes,13,opt,name=floor,proto3" json:"floor,omitempty"`
+	// For display; optional. The oldest orphans that are prepared, then those that were rolled back last.
+	Orphans       []*Orphan `protobuf:"bytes,14,rep,name=orphans,proto3" json:"orphans,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1655,6 +1657,86 @@ func (x *DescribeResponse) GetFloor() *Attempt {
 	return nil
 }
 
+func (x *DescribeResponse) GetOrphans() []*Orphan {
+	if x != nil {
+		return x.Orphans
+	}
+	return nil
+}
+
+// Orphan is an application branch that has been prepared for over 1 s without a decision, or that this process has
+// rolled back in the last 10 minutes because its run was not submitted.
+type Orphan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// For how long the process has known the branch, or had known it at the rollback.
+	PreparedSeconds float64 `protobuf:"fixed64,2,opt,name=prepared_seconds,json=preparedSeconds,proto3" json:"prepared_seconds,omitempty"`
+	// The timeout of its run.
+	TimeoutSeconds float64 `protobuf:"fixed64,3,opt,name=timeout_seconds,json=timeoutSeconds,proto3" json:"timeout_seconds,omitempty"`
+	// The time since the rollback; unset while it is prepared.
+	RolledBackSeconds *float64 `protobuf:"fixed64,4,opt,name=rolled_back_seconds,json=rolledBackSeconds,proto3,oneof" json:"rolled_back_seconds,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *Orphan) Reset() {
+	*x = Orphan{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Orphan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Orphan) ProtoMessage() {}
+
+func (x *Orphan) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
+func (*Orphan) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Orphan) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Orphan) GetPreparedSeconds() float64 {
+	if x != nil {
+		return x.PreparedSeconds
+	}
+	return 0
+}
+
+func (x *Orphan) GetTimeoutSeconds() float64 {
+	if x != nil {
+		return x.TimeoutSeconds
+	}
+	return 0
+}
+
+func (x *Orphan) GetRolledBackSeconds() float64 {
+	if x != nil && x.RolledBackSeconds != nil {
+		return *x.RolledBackSeconds
+	}
+	return 0
+}
+
 type SettleApplicationsResponse_Result struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Unspecified if the branch is not settled yet, so the leader must try again.
@@ -1667,7 +1749,7 @@ type SettleApplicationsResponse_Result struct {
 
 func (x *SettleApplicationsResponse_Result) Reset() {
 	*x = SettleApplicationsResponse_Result{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1679,7 +1761,7 @@ func (x *SettleApplicationsResponse_Result) String() string {
 func (*SettleApplicationsResponse_Result) ProtoMessage() {}
 
 func (x *SettleApplicationsResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1829,7 +1911,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
 	"NodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa0\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd0\x03\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12 \n" +
@@ -1846,7 +1928,14 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\binstance\x18\n" +
 	" \x01(\tR\binstance\x12%\n" +
 	"\x0ebound_instance\x18\v \x01(\tR\rboundInstance\x12+\n" +
-	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor2\xdb\x05\n" +
+	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor\x12.\n" +
+	"\aorphans\x18\x0e \x03(\v2\x14.concordat.v1.OrphanR\aorphans\"\xb9\x01\n" +
+	"\x06Orphan\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12)\n" +
+	"\x10prepared_seconds\x18\x02 \x01(\x01R\x0fpreparedSeconds\x12'\n" +
+	"\x0ftimeout_seconds\x18\x03 \x01(\x01R\x0etimeoutSeconds\x123\n" +
+	"\x13rolled_back_seconds\x18\x04 \x01(\x01H\x00R\x11rolledBackSeconds\x88\x01\x01B\x16\n" +
+	"\x14_rolled_back_seconds2\xdb\x05\n" +
 	"\vParticipant\x12F\n" +
 	"\aPrepare\x12\x1c.concordat.v1.PrepareRequest\x1a\x1d.concordat.v1.PrepareResponse\x12C\n" +
 	"\x06Commit\x12\x1b.concordat.v1.CommitRequest\x1a\x1c.concordat.v1.SettleResponse\x12G\n" +
@@ -1871,7 +1960,7 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(PreparedTransaction_Owner)(0),            // 0: concordat.v1.PreparedTransaction.Owner
 	(Finding_Level)(0),                        // 1: concordat.v1.Finding.Level
@@ -1898,70 +1987,72 @@ var file_concordat_v1_participant_proto_goTypes = []any{
 	(*SettleResponse)(nil),                    // 22: concordat.v1.SettleResponse
 	(*DescribeRequest)(nil),                   // 23: concordat.v1.DescribeRequest
 	(*DescribeResponse)(nil),                  // 24: concordat.v1.DescribeResponse
-	(*SettleApplicationsResponse_Result)(nil), // 25: concordat.v1.SettleApplicationsResponse.Result
-	nil,             // 26: concordat.v1.DescribeRequest.NodesEntry
-	(Outcome)(0),    // 27: concordat.v1.Outcome
-	(*Attempt)(nil), // 28: concordat.v1.Attempt
-	(Vote)(0),       // 29: concordat.v1.Vote
-	(*Reason)(nil),  // 30: concordat.v1.Reason
-	(Settled)(0),    // 31: concordat.v1.Settled
-	(*Alert)(nil),   // 32: concordat.v1.Alert
+	(*Orphan)(nil),                            // 25: concordat.v1.Orphan
+	(*SettleApplicationsResponse_Result)(nil), // 26: concordat.v1.SettleApplicationsResponse.Result
+	nil,             // 27: concordat.v1.DescribeRequest.NodesEntry
+	(Outcome)(0),    // 28: concordat.v1.Outcome
+	(*Attempt)(nil), // 29: concordat.v1.Attempt
+	(Vote)(0),       // 30: concordat.v1.Vote
+	(*Reason)(nil),  // 31: concordat.v1.Reason
+	(Settled)(0),    // 32: concordat.v1.Settled
+	(*Alert)(nil),   // 33: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
-	27, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
+	28, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
 	16, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
 	2,  // 2: concordat.v1.SettleApplicationsRequest.decisions:type_name -> concordat.v1.ApplicationDecision
-	25, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
+	26, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
 	7,  // 4: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
 	17, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
 	0,  // 6: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	28, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	29, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
 	9,  // 8: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
 	1,  // 9: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
 	12, // 10: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
-	28, // 11: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	28, // 12: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	28, // 13: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	29, // 11: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	29, // 12: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	29, // 13: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
 	16, // 14: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
 	17, // 15: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	28, // 16: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	29, // 16: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
 	17, // 17: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	29, // 18: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	30, // 19: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	30, // 18: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	31, // 19: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
 	16, // 20: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
 	17, // 21: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
 	16, // 22: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
 	17, // 23: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
 	17, // 24: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	31, // 25: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	32, // 25: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
 	16, // 26: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	26, // 27: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
-	32, // 28: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	28, // 29: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	31, // 30: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
-	18, // 31: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	20, // 32: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	21, // 33: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	23, // 34: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	5,  // 35: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	3,  // 36: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
-	8,  // 37: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	11, // 38: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	14, // 39: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	19, // 40: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	22, // 41: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	22, // 42: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	24, // 43: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	6,  // 44: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	4,  // 45: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
-	10, // 46: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	13, // 47: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	15, // 48: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
-	40, // [40:49] is the sub-list for method output_type
-	31, // [31:40] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	27, // 27: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
+	33, // 28: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	29, // 29: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	25, // 30: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
+	32, // 31: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
+	18, // 32: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	20, // 33: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	21, // 34: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	23, // 35: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	5,  // 36: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	3,  // 37: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
+	8,  // 38: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	11, // 39: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	14, // 40: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	19, // 41: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	22, // 42: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	22, // 43: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	24, // 44: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	6,  // 45: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	4,  // 46: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
+	10, // 47: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	13, // 48: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	15, // 49: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
+	41, // [41:50] is the sub-list for method output_type
+	32, // [32:41] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -1970,13 +2061,14 @@ func file_concordat_v1_participant_proto_init() {
 		return
 	}
 	file_concordat_v1_types_proto_init()
+	file_concordat_v1_participant_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

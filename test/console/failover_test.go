@@ -30,8 +30,8 @@ func TestFailover(t *testing.T) {
 
 	f.Kill(leader.Process)
 	next := f.MustLead()
-	ui.shows("No response from "+leader.ID, next.ID+" elected")
-	ui.visit("transaction?id=later", "the id is unknown")
+	ui.shows("No response from "+leader.ID, " elected after a pause of", " took over at")
+	ui.visit("transaction?id=later", "The id is unknown")
 	ui.press("[name=abort]")
 	ui.enter("after the failover")
 	ui.shows("later is ABORTED.")

@@ -43,9 +43,9 @@ func TestScreenshots(t *testing.T) {
 		p.awaitChecks()
 		p.do(chromedp.Reload()) // empties the charts
 		p.emulate(1400, "dark")
-		p.until(`performance.now() > 21_000`)
+		p.until(`performance.now() > 19_000`)
 		p.press(`[aria-label^="Kill the leader"]`)
-		p.until(`performance.now() > 33_000`)
+		p.until(`performance.now() > 31_000`)
 		save(p, "failover.png")
 	})
 }

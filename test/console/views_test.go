@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 	"github.com/jackc/pgx/v5"
@@ -91,6 +92,11 @@ func TestViews(t *testing.T) {
 	p.press(`[aria-label^="Switch"]`)
 	p.until(`getComputedStyle(document.body).colorScheme === 'dark'`)
 
+	// This node is a follower, whose log has no votes yet.
+	f.prepare("undecided", put("seats", "b"), put("payments", "b"))
+	p.visit("transactions?state=preparing", "undecided")
+	p.until(`document.querySelector('td em')?.textContent === 'Waits for payments'`)
+
 	p.visit("overview")
 	cluster.Eventually(t, cluster.Patience, "the charts show aborts", func() bool {
 		f.run(rand.Text(), soldOut)
@@ -130,6 +136,42 @@ func TestLocks(t *testing.T) {
 	p.visit("transaction?id=transfer", pid+" at ledger")
 	p.visit("participant?name=ledger", "Blocked sessions: 1", "cannot be vacuumed", "slots for prepared transactions", pid)
 	p.inspect("participant")
+}
+
+// The reader of a tutorial kills a caller whose branch is prepared, and watches the console of 'concordat dev'.
+func TestOrphans(t *testing.T) {
+	t.Parallel()
+	server, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	t.Cleanup(func() { must(t, server.Close()) })
+	name, err := server.NewDatabase(t.Context())
+	must(t, err)
+	p, dsn := open(t, "about:blank"), server.DSN(name, name)
+	dev := cluster.Run(t, "dev", cluster.Program("concordat"), []string{"dev", "--postgres", "payments=" + dsn, "--port", "0", "--data-dir", t.TempDir()})
+	eval[string](p, `location.href = %q`, printed(t, dev, `Console: (\S+)\n`))
+	p.shows("The cluster is healthy")
+	abandon := func(table string, timeout time.Duration) {
+		cluster.Eventually(t, cluster.Patience, "a branch is prepared", func() bool {
+			caller, err := pgx.Connect(t.Context(), dsn)
+			must(t, err)
+			defer caller.Close(t.Context())
+			_, err = caller.Exec(t.Context(), fmt.Sprintf("BEGIN; CALL concordat.begin_branch('booking-7:run00001', %d, 1000, false, NULL); CREATE TABLE %s ()", timeout.Milliseconds(), table))
+			var receipt string
+			if err != nil || caller.QueryRow(t.Context(), "SELECT concordat.name_branch(false)").Scan(&receipt) != nil {
+				return false
+			}
+			_, err = caller.Exec(t.Context(), fmt.Sprintf("CALL concordat.mark_branch('%s', false); PREPARE TRANSACTION '%s'", receipt, strings.TrimPrefix(receipt, "payments=")))
+			return err == nil
+		})
+	}
+	abandon("a", time.Minute)
+	p.shows("Orphaned branches", "booking-7", "Holds locks")
+	abandon("b", time.Second) // its timeout ends the whole run
+	p.until(`!document.body.textContent.includes('Holds locks')`)
+	p.shows("Locks freed", "its caller did not submit it")
+	p.visit("participant?name=payments", "Locks freed", "Nothing is prepared")
+	p.inspect("orphans")
+	p.visit("transaction?id=booking-7", "Their locks are free")
 }
 
 // Ids, reasons and results are text, whatever they contain. This test also covers a node with --insecure.

@@ -259,6 +259,10 @@ func TestRunsThatDoNotCommit(t *testing.T) {
 		if n := env.metric(0, "concordat_runs_refused_total", "timed_out"); n != 1 {
 			t.Errorf("%v refusals are counted", n)
 		}
+		env.eventually("the rollbacks are explained", func() bool {
+			e, err := explain.Transaction(env.ctx(), env.client, r.id, true)
+			return err == nil && strings.HasSuffix(e.Summary, "at bank, shop were rolled back. Their locks are free.")
+		})
 	})
 	env.run("a PREPARING run is not refused, and commits only what it lists", func(*testing.T) {
 		gate := env.participants["seats"].hold(prepare, nil)

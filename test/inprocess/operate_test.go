@@ -3,16 +3,19 @@ package inprocess
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"slices"
 	"testing"
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -52,6 +55,79 @@ func TestRetry(t *testing.T) {
 	env.wantError(err, rpc.ReasonNotFound, "missing")
 	_, err = env.client.Retry(env.ctx(), &pb.RetryRequest{Participant: "missing"})
 	env.wantError(err, rpc.ReasonParticipantUnknown, "missing")
+}
+
+// The log has no votes before the decision and no acknowledgements before the Finish. Yet the list of every node
+// names only the participants that owe one. Without a leader it still answers, and names no voter.
+func TestListNamesWhoIsAwaited(t *testing.T) {
+	t.Parallel()
+	env := newApplicationEnv(t, options{nodes: 3})
+	slow := env.addParticipant("slow", nil)
+	wantAt := func(node int, id string, state pb.State, names ...string) {
+		env.eventually(fmt.Sprintf("node %d lists %s as %s and waiting for %v", node, id, state, names), func() bool {
+			page, _ := env.coordinator(node).List(env.ctx(), &pb.ListRequest{})
+			return slices.ContainsFunc(page.GetTransactions(), func(x *pb.TransactionResponse) bool {
+				return x.GetId() == id && x.GetState() == state && slices.Equal(explain.WaitsFor(x), names)
+			})
+		})
+	}
+	payloads := func(key string) []*pb.Branch {
+		return []*pb.Branch{branch("seats", add(key, 1)), branch("slow", add(key, 1))}
+	}
+	slow.hold(commit, nil)
+	env.mustCommit(request("decided", pb.Wait_DECIDED, payloads("a")...))
+	slow.hold(prepare, nil)
+	for _, req := range []*pb.SubmitRequest{
+		request("submitted", pb.Wait_DECIDED, payloads("b")...), env.begin("interactive", "bank").request(payloads("c")...),
+	} {
+		req.Timeout = durationpb.New(time.Minute)
+		env.submitAsync(req)
+	}
+	for i := range env.members {
+		wantAt(i, "decided", pb.State_STATE_COMMITTING, "slow")
+		wantAt(i, "submitted", pb.State_STATE_PREPARING, "slow")
+		wantAt(i, "interactive", pb.State_STATE_PREPARING, "slow")
+	}
+	alone := env.follower()
+	env.eventually("it has the transaction", func() bool { return env.state(alone, "submitted") != nil })
+	env.isolate(alone, refuse)
+	wantAt(alone, "submitted", pb.State_STATE_PREPARING)
+}
+
+// Every node counts every decision once, so the counts outlive a leader. The next leader reports the pause.
+func TestStatisticsAcrossFailover(t *testing.T) {
+	t.Parallel()
+	env := newApplicationEnv(t, options{nodes: 3})
+	statistics := func(node int) *pb.StatisticsResponse {
+		s, _ := env.client.Statistics(env.ctx(), env.members[node].address)
+		return s
+	}
+	want := func(commits, aborts uint64) {
+		for i := range env.members {
+			env.eventually(fmt.Sprintf("node %d counts %d commits and %d aborts", i, commits, aborts), func() bool {
+				s := statistics(i)
+				return s.GetCommits() == commits && s.GetAborts()["CONDITION"] == aborts
+			})
+		}
+	}
+	start := time.Now()
+	env.mustCommit(request("submitted", pb.Wait_COMPLETED, branch("seats", add("n", 1))))
+	env.mustCommit(env.begin("interactive", "bank").request())
+	env.mustAbort(request("sold-out", pb.Wait_COMPLETED, branch("seats", `{"op":"add","key":"n","delta":-2,"min":0}`)), pb.Reason_CONDITION, "seats")
+	want(2, 1)
+
+	env.crashLeader()
+	env.eventually("a leader reports its pause", func() bool {
+		leader := env.leader()
+		s := statistics(leader)
+		reelected := env.metric(leader, "concordat_leaderships_total", "") > 1 // on a busy machine; it then has none
+		return (s.GetPauseSeconds() > 0 || reelected) && s.GetLeadingSeconds() > 0 && s.GetPauseSeconds()+s.GetLeadingSeconds() < time.Since(start).Seconds()
+	})
+
+	env.crashNodes()
+	env.startNodes()
+	env.mustCommit(request("later", pb.Wait_COMPLETED, branch("seats", add("n", 1))))
+	want(1, 0) // not what they replay
 }
 
 // A client that can reach only the nodes reads a participant's data through them.

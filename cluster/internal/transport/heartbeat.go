@@ -25,6 +25,7 @@ func (t *Transport) deliverRPCs() {
 	for {
 		select {
 		case rpc := <-t.NetworkTransport.Consumer():
+			t.recordArrival(rpc)
 			t.deliver(rpc)
 		case <-t.layer.ctx.Done():
 			return
@@ -33,7 +34,6 @@ func (t *Transport) deliverRPCs() {
 }
 
 func (t *Transport) deliver(rpc raft.RPC) {
-	t.recordArrival(rpc)
 	// Raft refuses candidates that are not voters in this node's configuration. If the leader fails before this
 	// node has received a promotion, the promoted node may be the only one that can win (Ongaro's thesis, 4.1).
 	// Raft uses the ID only for this check, and records the vote under Addr.
@@ -74,8 +74,25 @@ func (t *Transport) recordArrival(rpc raft.RPC) {
 	case *raft.AppendEntriesRequest, *raft.InstallSnapshotRequest:
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		t.arrived = time.Now()
+		now := time.Now()
+		if !t.arrived.IsZero() && now.Sub(t.arrived) > steadyAfter {
+			t.resumed = now
+		}
+		if t.arrived = now; now.Sub(t.resumed) > steadyAfter {
+			t.steady = now
+		}
 	}
+}
+
+// steadyAfter is the length of a silence, and the time for which requests must then arrive to end it.
+const steadyAfter = time.Second
+
+// LastSteadyArrival is like LastArrival, but ignores a few requests after a silence. When a partition heals or this
+// process thaws, the last requests of a leader that has long stepped down may still arrive.
+func (t *Transport) LastSteadyArrival() time.Time {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.steady
 }
 
 // LastArrival returns when the latest request of a leader arrived, or the zero time. Raft's LastContact counts only

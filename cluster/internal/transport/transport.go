@@ -59,6 +59,8 @@ type Transport struct {
 	mu      sync.Mutex // guards the fields below
 	acks    map[raft.ServerID]ack
 	arrived time.Time // see LastArrival
+	resumed time.Time // the first arrival after the latest silence
+	steady  time.Time // see LastSteadyArrival
 }
 
 // ack identifies the latest request that a follower acknowledged.

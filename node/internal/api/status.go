@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// gatherTimeout is how long nodes and participants have to answer with their alerts.
+// gatherTimeout is how long a node waits for what others can add to its answer: their alerts, or the leader's list.
 const gatherTimeout = time.Second
 
 // Status returns this node's own view of the cluster.

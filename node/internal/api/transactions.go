@@ -83,7 +83,8 @@ func notFound(id string) error {
 	return e
 }
 
-// List returns one page of transactions from this node's state, which may be stale.
+// List returns one page of transactions from this node's state, which may be stale. The log lacks the votes and
+// acknowledgements of an unfinished transaction, so for a page with one it prefers the leader's answer.
 func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
 	query, err := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall())
 	if err := cmp.Or(err, s.checkHasState()); err != nil {
@@ -94,7 +95,16 @@ func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListRespons
 		out, err = s.list(query)
 		return err
 	})
-	return out, err
+	unfinished := func(t *pb.TransactionResponse) bool {
+		return t.GetState() == pb.State_STATE_PREPARING || len(t.GetPending()) > 0
+	}
+	if !slices.ContainsFunc(out.GetTransactions(), unfinished) {
+		return out, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
+	defer cancel()
+	led, _ := atLeaderOnce(ctx, s, pb.Coordinator_List_FullMethodName, req, func(*coordinator.Leadership) (*pb.ListResponse, error) { return out, nil })
+	return cmp.Or(led, out), nil // a list needs no leader
 }
 
 // scan throttles work that visits every retained transaction.

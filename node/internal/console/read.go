@@ -29,6 +29,7 @@ var reads = map[string]endpoint{
 	"transaction":  readTransaction,
 	"participants": readParticipants,
 	"census":       readCensus,
+	"orphans":      readOrphans,
 	"audit":        readAudit,
 	"backups":      readBackups,
 }
@@ -82,12 +83,12 @@ type row struct {
 }
 
 func rowOf(t *pb.TransactionResponse) row {
-	r := row{ID: t.GetId(), State: t.GetState().String(), Reason: explain.ReasonText(t.GetReason()), NeedsOperator: t.GetNeedsOperator()}
+	r := row{
+		ID: t.GetId(), State: t.GetState().String(), Waiting: explain.WaitsFor(t),
+		Reason: explain.ReasonText(t.GetReason()), NeedsOperator: t.GetNeedsOperator(),
+	}
 	for _, b := range t.GetBranches() {
 		r.Participants = append(r.Participants, b.GetParticipant())
-		if explain.WaitsFor(t, b) && !slices.Contains(r.Waiting, b.GetParticipant()) {
-			r.Waiting = append(r.Waiting, b.GetParticipant())
-		}
 	}
 	if t.GetBegunAt() != nil {
 		r.Begun = t.GetBegunAt().AsTime()
@@ -170,6 +171,11 @@ func readCensus(ctx context.Context, c *client.Client, r *http.Request) (any, er
 		"prepared": firstPage(census.Found.GetPrepared()), "prepared_count": len(census.Found.GetPrepared()),
 		"blocked": blocked, "error": errorText(census.Err),
 	}, nil
+}
+
+func readOrphans(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
+	list, err := explain.Orphans(ctx, c)
+	return object{"rows": append([]explain.Orphan{}, list[:min(len(list), pageSize)]...)}, err
 }
 
 func firstPage[M proto.Message](list []M) []message {

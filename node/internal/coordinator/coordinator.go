@@ -97,6 +97,7 @@ func (c *Coordinator) Alerts() []*pb.Alert {
 func (c *Coordinator) Lead(ctx context.Context, won cluster.Leadership) {
 	for ctx.Err() == nil {
 		c.leadGeneration(ctx, won)
+		won.PreviousHeard = time.Time{} // a new generation follows no election
 	}
 }
 
@@ -110,6 +111,7 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 	// receives no calls until it has answered a probe.
 	l.awaitProbes(l.ctx, compareTimeout, l.registered())
 	if l.ctx.Err() == nil {
+		l.previousHeard, l.serving = won.PreviousHeard, time.Now()
 		c.current.Store(l)
 		c.metrics.leaderships.Inc()
 		c.metrics.establishedAt.SetToCurrentTime()

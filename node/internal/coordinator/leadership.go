@@ -33,6 +33,8 @@ type Leadership struct {
 	clusterDigest string // stands for ClusterID in the names of application branches
 	generation    uint32
 	start         time.Time
+	previousHeard time.Time // see cluster.Leadership
+	serving       time.Time // when it began to take requests
 	attempts      *twophase.Attempts
 	driver        twophase.Config
 

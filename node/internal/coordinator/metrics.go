@@ -168,23 +168,21 @@ func (c *Coordinator) Gauges(gauge GaugeFunc) {
 	}
 }
 
-// Statistics returns a response with the fields that count transactions.
+// Statistics returns a response with the fields that describe the transactions and the leadership.
 func (c *Coordinator) Statistics() *pb.StatisticsResponse {
-	read := func(m prometheus.Metric) *dto.Metric {
-		value := &dto.Metric{}
-		_ = m.Write(value) // counters and histograms do not fail
-		return value
-	}
-	count := func(outcome pb.Outcome, reason string) uint64 {
-		return uint64(read(c.metrics.transactions.WithLabelValues(outcome.String(), reason)).GetCounter().GetValue())
-	}
 	latency := func(outcome pb.Outcome) *dto.Histogram {
-		return read(c.metrics.decided.WithLabelValues(outcome.String()).(prometheus.Metric)).GetHistogram()
+		value := &dto.Metric{}
+		_ = c.metrics.decided.WithLabelValues(outcome.String()).(prometheus.Metric).Write(value) // a histogram does not fail
+		return value.GetHistogram()
 	}
-	out := &pb.StatisticsResponse{Commits: count(pb.Outcome_COMMIT, ""), Aborts: map[string]uint64{}}
-	for code, name := range pb.Reason_Code_name {
-		if n := count(pb.Outcome_ABORT, reasonLabel(fsm.ReasonCode(code))); n > 0 {
-			out.Aborts[name] = n
+	committed, aborted := c.Replica.Decisions()
+	out := &pb.StatisticsResponse{Commits: committed, Aborts: map[string]uint64{}}
+	for code, n := range aborted {
+		out.Aborts[pb.Reason_Code(code).String()] = n
+	}
+	if l := c.Leadership(); l != nil {
+		if out.LeadingSeconds = time.Since(l.serving).Seconds(); !l.previousHeard.IsZero() {
+			out.PauseSeconds = new(l.serving.Sub(l.previousHeard).Seconds())
 		}
 	}
 	commits, aborts := latency(pb.Outcome_COMMIT), latency(pb.Outcome_ABORT)

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -16,10 +17,19 @@ import (
 // listEvery is how often the prepared application branches are listed. An orphan is settled in the second round.
 const listEvery = 200 * time.Millisecond
 
+// Describe lists up to maxOrphans branches that have had no decision for orphanAge, and as many that were rolled back
+// within orphanMemory.
+const (
+	maxOrphans   = 10
+	orphanAge    = time.Second
+	orphanMemory = 10 * time.Minute
+)
+
 // applicationSet is a cache of ApplicationDatabase.PreparedApplications. The zero value is ready.
 type applicationSet struct {
-	mu       sync.Mutex                    // guards branches and their fields
+	mu       sync.Mutex                    // guards what follows, and the fields of the branches
 	branches map[string]*applicationBranch // by name
+	freed    []applicationBranch           // the latest rollbacks of runs that were not submitted, newest first
 }
 
 // applicationBranch is what this process knows about a prepared application branch.
@@ -30,6 +40,7 @@ type applicationBranch struct {
 	lost     bool      // only an operator can decide it (A7)
 	settling bool      // the answer to an inquiry is being applied
 	settled  bool      // a list that began earlier may still have it
+	freedAt  time.Time // when it was rolled back, for those in applicationSet.freed
 	failures uint64    // of inquiries, and once it is decided, of settlements
 	err      error     // the last failure
 }
@@ -93,6 +104,35 @@ func (a *applicationSet) list() (list []applicationBranch) {
 	return list
 }
 
+// recordFreed remembers that b was rolled back because its run was not submitted.
+func (a *applicationSet) recordFreed(b applicationBranch, now time.Time) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	b.freedAt = now
+	a.freed = slices.Insert(a.freed[:min(len(a.freed), maxOrphans-1)], 0, b)
+}
+
+// orphans returns DescribeResponse.Orphans. It omits the branches that need an operator, which raise alerts.
+func (a *applicationSet) orphans(now time.Time) (list []*pb.Orphan) {
+	waiting := slices.DeleteFunc(a.list(), func(b applicationBranch) bool {
+		return b.lost || !b.decided.IsZero() || now.Sub(b.since) < orphanAge
+	})
+	slices.SortFunc(waiting, func(a, b applicationBranch) int { return cmp.Or(a.since.Compare(b.since), cmp.Compare(a.Name, b.Name)) })
+	for _, b := range waiting[:min(len(waiting), maxOrphans)] {
+		list = append(list, &pb.Orphan{Id: b.ID, PreparedSeconds: now.Sub(b.since).Seconds(), TimeoutSeconds: b.Timeout.Seconds()})
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, b := range a.freed {
+		if ago := now.Sub(b.freedAt); ago < orphanMemory {
+			list = append(list, &pb.Orphan{
+				Id: b.ID, PreparedSeconds: b.freedAt.Sub(b.since).Seconds(), TimeoutSeconds: b.Timeout.Seconds(), RolledBackSeconds: new(ago.Seconds()),
+			})
+		}
+	}
+	return list
+}
+
 // orphanLoop settles the application branches whose decision does not arrive by itself, until ctx ends (A4).
 func (s *Server) orphanLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	ticker := time.NewTicker(listEvery)
@@ -128,7 +168,7 @@ func (s *Server) searchOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 			return err
 		}
 		if len(decisions) > 0 {
-			s.loops.Go(func() { s.settleOrphans(ctx, db, decisions) }) // a slow rollback must not delay later orphans
+			s.loops.Go(func() { s.settleOrphans(ctx, db, batch, decisions) }) // a slow rollback must not delay later orphans
 		}
 	}
 	return nil
@@ -171,7 +211,7 @@ func (s *Server) inquireApplications(ctx context.Context, branches []application
 }
 
 // settleOrphans applies the answers to an inquiry. A branch that stays prepared is part of the next inquiry.
-func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase, decisions []sqldb.ApplicationDecision) {
+func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase, asked []applicationBranch, decisions []sqldb.ApplicationDecision) {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
@@ -184,6 +224,9 @@ func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 			failure = errors.New(settlements[i].Message)
 		case settlements[i] == resource.Done:
 			s.reportSettlement(d, resource.Done)
+			if d.Presumed {
+				s.apps.recordFreed(asked[slices.IndexFunc(asked, func(b applicationBranch) bool { return b.Name == d.Name })], time.Now())
+			}
 		default: // The branch was settled after the list, so the answer may be outdated. It is no sign of a heuristic (A4).
 		}
 		if failure != nil {

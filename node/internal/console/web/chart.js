@@ -13,6 +13,7 @@ function movePointer(event) {
 }
 
 // Each series is {label, color, value(sample), format}. One without a color appears only in the legend.
+// A line passes over a null value, and breaks at an undefined one.
 // The vertical axis has the format of the first series and reaches at least minimum.
 export function chart({ title, note, series, minimum }) {
   const { samples } = cluster;
@@ -22,7 +23,11 @@ export function chart({ title, note, series, minimum }) {
   const top = roundUp(Math.max(minimum, ...lines.flatMap(({ value }) => samples.map((sample) => value(sample) ?? 0))));
   const x = (sample) => 100 - 100 * (end - sample.time) / span;
   const shown = samples.find((sample) => x(sample) >= pointer) ?? samples.at(-1);
-  const label = (one, value) => (one.format ?? format.number)(value);
+  const label = (one, value) => (one.format ?? format.number)(value ?? undefined);
+  const points = (value) => samples.filter((sample) => value(sample) !== null).map((sample) => [x(sample), 100 - 100 * value(sample) / top]);
+  const elections = cluster.elections.filter((election) => x(election) >= 0);
+  const distance = (election) => Math.abs(x(election) - (pointer ?? 100));
+  const [labeled] = elections.toSorted((a, b) => distance(a) - distance(b)); // more labels could overlap
 
   return h('section.card.chart',
     h('header', h('h2', title), h('span.note', pointer === undefined ? note : format.time(shown.time))),
@@ -32,8 +37,11 @@ export function chart({ title, note, series, minimum }) {
     h('svg.plot', { role: 'img', 'aria-label': `${title} over time`, onpointermove: movePointer, onpointerleave: movePointer },
       h('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' },
         h('path.grid', { d: 'M0 0H100M0 50H100M0 100H100' }),
-        lines.toReversed().map(({ color, value }) => curve(color, samples.map((sample) => [x(sample), 100 - 100 * value(sample) / top])))),
-      elections(samples).map((sample) => marker(x(sample), `${sample.leader} elected`)),
+        lines.toReversed().map(({ color, value }) => curve(color, points(value)))),
+      elections.map((election) => [
+        band(Math.max(0, x({ time: election.time - 1000 * (election.pause ?? 0) })), x(election)),
+        marker(x(election), election === labeled && `${election.leader} elected${format.afterPause(election)}`),
+      ]),
       pointer !== undefined && marker(x(shown))),
     h('div.x-axis', [end - span, end - span / 2, end].map((time) => h('span', format.time(time)))));
 }
@@ -44,7 +52,7 @@ function roundUp(value) {
   return unit * ([1, 2, 3, 4, 6, 8].find((factor) => factor * unit >= value) ?? 10);
 }
 
-// Draws a line and the area below it. A missing value interrupts both.
+// Draws a line and the area below it. A point without a number interrupts both.
 function curve(color, points) {
   const runs = [[]];
   for (const point of points) {
@@ -58,11 +66,11 @@ function curve(color, points) {
   ];
 }
 
-function elections(samples) {
-  return samples.filter(({ leader }) => leader).filter((sample, i, led) => i > 0 && sample.leader !== led[i - 1].leader);
+function band(from, to) {
+  return h('rect.pause', { x: `${from}%`, width: `${to - from}%`, height: '100%' });
 }
 
 function marker(percent, text) {
   const x = `${percent}%`;
-  return [h('line.marker', { x1: x, x2: x, y1: 0, y2: '100%' }), text && h('text', { x, y: -5 }, text)];
+  return [h('line.marker', { x1: x, x2: x, y1: 0, y2: '100%' }), text && h('text', { x, y: -6, 'text-anchor': ['start', 'middle', 'end'][(percent > 33) + (percent > 66)] }, text)];
 }

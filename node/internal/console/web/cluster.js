@@ -10,9 +10,12 @@ export const cluster = {
   newest: undefined, // the statistics of the leader, or else of the most up-to-date node
   leader: undefined, // its statistics
   samples: [], // oldest first
+  elections: [], // {term, leader, time, pause, partial}, oldest first; see noteElection
 };
 
 let last; // the last response
+let lastNodes = {};
+let leaderless; // {from, to}: the first and the last time since the latest leader at which no node knew one
 let clockOffset = 0; // ms by which the server's clock is ahead
 
 // Returns the seconds since a time of the server.
@@ -24,14 +27,14 @@ export function age(time) {
 export function followCluster() {
   const state = query('nodes');
   if (state.data && state.data !== last) {
-    update(state.data.nodes, state.time);
+    update(state.data.nodes, state.time - state.took * 1000); // nodes answer at once, but a silent one delays the response
     clockOffset = new Date(state.data.time) - state.time;
     last = state.data;
   }
   return state;
 }
 
-function update(nodes, time) {
+export function update(nodes, time) {
   const newerFirst = ({ status: a }, { status: b }) => b.term - a.term || b.ready - a.ready || b.commit_index - a.commit_index;
   const [newest] = Object.values(nodes).sort(newerFirst);
   cluster.newest = newest;
@@ -42,38 +45,55 @@ function update(nodes, time) {
   });
   cluster.samples = cluster.samples.filter((sample) => sample.time > time - historyMs);
   if (time - cluster.samples.at(-1)?.time > maxGapSeconds * 1000) cluster.samples.push({ time }); // interrupts the lines
+  const { leader } = cluster;
   cluster.samples.push({
     time,
-    leader: cluster.leader?.status.node,
-    preparing: cluster.leader?.preparing,
-    inDoubt: cluster.leader?.in_doubt,
-    oldest: cluster.leader?.in_doubt_oldest_seconds,
-    ...rates(last?.nodes ?? {}, nodes),
+    preparing: leader?.preparing ?? Number(newest.status.preparing),
+    inDoubt: leader?.in_doubt ?? Number(newest.status.deciding),
+    oldest: leader?.in_doubt_oldest_seconds,
+    ...rates(lastNodes, nodes),
   });
+  noteElection(nodes, time);
+  lastNodes = nodes;
 }
 
-// Each node counts what it has decided as leader, so the sum over the nodes continues across a failover.
-function rates(earlier, later) {
-  // What a leader decided just before it failed is unknown, not zero.
-  if (Object.entries(earlier).some(([id, { status }]) => status.ready && !later[id])) return {};
-  let commits = 0;
-  const aborts = {};
-  const buckets = [];
-  for (const [id, now] of Object.entries(later)) {
-    const before = earlier[id];
-    const seconds = now.uptime_seconds - before?.uptime_seconds;
-    if (!(seconds > 0 && seconds < maxGapSeconds)) continue; // it did not respond before, or has restarted
-    const rate = (to, from = 0) => Math.max(0, to - from) / seconds;
-    commits += rate(now.commits, before.commits);
-    for (const [reason, count] of Object.entries(now.aborts)) {
-      aborts[reason] = (aborts[reason] ?? 0) + rate(count, before.aborts[reason]);
-    }
-    now.latency.forEach((bucket, i) => {
-      buckets[i] ??= { seconds: bucket.seconds, count: 0 };
-      buckets[i].count += rate(bucket.count, before.latency[i].count);
-    });
+// Records when a leader began to serve, and the seconds of the pause before that. The leader measures both as
+// durations, so no two clocks are compared. If it could not measure the pause, or the page has seen a longer one, the
+// pause is what the page has seen, and is partial.
+function noteElection(nodes, time) {
+  cluster.elections = cluster.elections.filter((election) => election.time > time - historyMs);
+  if (!cluster.leader) {
+    if (Object.values(nodes).every(({ status }) => !status.leader)) leaderless = { from: leaderless?.from ?? time, to: time };
+    return;
   }
-  return buckets.length ? { commits, aborts, p50: quantile(buckets, 0.5), p99: quantile(buckets, 0.99) } : {};
+  const { status: { term, node }, leading_seconds: seconds, pause_seconds: measured } = cluster.leader;
+  const elected = time - seconds * 1000;
+  // Nodes that are cut off know no leader even while one serves.
+  const seen = leaderless ? (Math.min(leaderless.to, elected) - leaderless.from) / 1000 : 0;
+  const partial = seen > (measured ?? 0);
+  const isNew = elected > time - historyMs && !cluster.elections.some((election) => election.term === term);
+  if (isNew && (measured !== undefined || elected > cluster.samples[0].time)) {
+    cluster.elections.push({ term, leader: node, time: elected, pause: partial ? seen : measured, partial });
+  }
+  leaderless = undefined;
+}
+
+// Returns the rates between two responses. Every node counts the decisions in its log, so a survivor also knows those
+// of a leader's last moments. A latency is known only to the node that led, and is null if that has failed.
+function rates(earlier, later) {
+  const pairs = Object.entries(later)
+    .map(([id, now]) => ({ now, before: earlier[id], seconds: now.uptime_seconds - earlier[id]?.uptime_seconds }))
+    .filter(({ seconds }) => seconds > 0 && seconds < maxGapSeconds); // the others did not respond before, or have restarted
+  if (pairs.length === 0) return {};
+  const rate = ({ now, before, seconds }, count) => Math.max(0, (count(now) ?? 0) - (count(before) ?? 0)) / seconds;
+  // A node of an old term misses decisions, and one that catches up counts them late.
+  const [witness] = pairs.toSorted((a, b) => b.now.status.term - a.now.status.term || b.before.status.applied_index - a.before.status.applied_index);
+  const commits = rate(witness, (node) => node.commits);
+  const aborts = Object.fromEntries(Object.keys(witness.now.aborts).map((reason) => [reason, rate(witness, (node) => node.aborts[reason])]));
+  const buckets = witness.now.latency.map(({ seconds }, i) =>
+    ({ seconds, count: pairs.reduce((sum, pair) => sum + rate(pair, (node) => node.latency[i].count), 0) }));
+  const latency = (q) => quantile(buckets, q) ?? (commits > 0 ? null : undefined);
+  return { commits, aborts, p50: latency(0.5), p99: latency(0.99) };
 }
 
 // Interpolates within a cumulative bucket, like histogram_quantile in Prometheus.

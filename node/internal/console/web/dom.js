@@ -1,6 +1,6 @@
 // Creates elements and updates the page. Strings always become text nodes, never markup.
 
-const svgTags = new Set(['svg', 'path', 'line', 'text']);
+const svgTags = new Set(['svg', 'path', 'line', 'rect', 'text']);
 const handlers = ['onclick', 'onchange', 'onsubmit', 'onpointermove', 'onpointerleave'];
 
 // Control characters and bidirectional marks could hide or reorder the text around them.

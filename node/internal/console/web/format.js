@@ -25,6 +25,12 @@ export function duration(seconds) {
   return `${number(seconds / 86400)} d`;
 }
 
+// Returns the end of a sentence about one of cluster.elections.
+export function afterPause({ pause, partial }) {
+  if (pause === undefined) return '';
+  return ` after a pause of ${partial ? 'at least ' : ''}${duration(pause)}`;
+}
+
 function timeFormat(options) {
   const format = new Intl.DateTimeFormat('en-GB', options);
   return (value) => value ? format.format(new Date(value)) : dash;

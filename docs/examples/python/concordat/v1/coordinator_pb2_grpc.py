@@ -107,7 +107,8 @@ class CoordinatorServicer:
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """List returns one page of transactions from this node's local state, which may be stale.
+        """List returns one page of transactions, which may be stale. Only the leader knows the votes and acknowledgements of
+        an unfinished transaction, so a page with one comes from the leader, if it answers within 1 s.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -6,6 +6,7 @@ import { age, cluster, lag } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { card, empty, figures, href, loaded, mark, roleBadge, table, transactionLink } from '../widgets.js';
+import { orphans } from './participants.js';
 import { columns } from './transactions.js';
 
 export function overview() {
@@ -15,6 +16,7 @@ export function overview() {
   return [
     h('div.heading.health', mark(tone), h('div', h('h1', title), h('p', summary()))),
     h('details.card.alerts', alertSummary(alerts), loaded(alerts, alertList)),
+    h('div', orphans()),
     h('div.nodes', cluster.members.map(nodeCard)),
     h('div.halves', charts()),
     card('Waiting longest', h('a', { href: href('transactions', slow) }, 'Show all'),
@@ -42,8 +44,14 @@ function health({ data, error }) {
 function summary() {
   const { leader, members } = cluster;
   const responding = `${members.filter(({ statistics }) => statistics).length} of ${members.length} nodes respond`;
-  return leader ? `${leader.status.node} leads in term ${leader.status.term} · ${responding}` : responding;
+  if (!leader) return responding;
+  const { node, term } = leader.status;
+  const election = cluster.elections.find((one) => one.term === term);
+  if (!election) return `${node} leads in term ${term} · ${responding}`;
+  return [h('strong', { title: pauseHelp }, `${node} took over at ${format.time(election.time)}${format.afterPause(election)}`), ` · ${responding}`];
 }
+
+const pauseHelp = 'The pause is the time from the last message of the previous leader until the new one took requests.';
 
 function nodeCard(member) {
   const { status, disk_free_ratio: free } = member.statistics ?? {};

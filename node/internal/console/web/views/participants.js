@@ -61,6 +61,7 @@ function details({ info, description }) {
       'Prepared': format.number(description?.prepared),
       'Oldest prepared': oldestPrepared({ description }),
     })),
+    h('div', orphans(info.name)),
     card('Endpoints', '', table([
       ['Address', '', (e) => h('span.mono', e.address)],
       ['Health', 'medium', (e) => e.problem ? badge('bad', 'Unusable') : badge('good', 'Healthy')],
@@ -72,6 +73,23 @@ function details({ info, description }) {
       loaded(query('transactions', unfinished, pollSeconds), ({ rows }) =>
         table([columns.id, columns.state, columns.waiting, columns.duration], rows, 'None.'))),
   ];
+}
+
+let hadOrphans = false; // the card then stays, so that the page does not jump back and forth
+
+// Shows the orphans of the named participant, or of all.
+export function orphans(name) {
+  const rows = query('orphans', {}, 2).data?.rows.filter((o) => o.participant === (name ?? o.participant)) ?? [];
+  hadOrphans ||= rows.length > 0;
+  const story = ({ seconds, timeout_seconds: timeout, rolled_back: time }) => time
+    ? `Rolled back at ${format.time(time)}, after ${format.duration(seconds)}: its caller did not submit it.`
+    : `No decision for ${format.duration(seconds)}. Unless its caller submits it, it is rolled back after ${format.duration(timeout)}.`;
+  return hadOrphans && card('Orphaned branches', 'of applications', table([
+    columns.id,
+    ['Participant', 'medium', (o) => participantLink(o.participant)],
+    ['State', 'medium', (o) => o.rolled_back ? badge('good', 'Locks freed') : badge('warn', 'Holds locks')],
+    ['What happened', 'wide wrap dim', story],
+  ], rows.slice(0, 6), 'None now.'));
 }
 
 function census(info, description) {

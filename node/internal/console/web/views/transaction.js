@@ -28,7 +28,7 @@ export function transaction({ id = '' }) {
 function title({ id, state, summary, timeline: moments, waiting }) {
   const since = waiting.length > 0 && moments.findLast(({ time }) => time)?.time;
   return heading([h('span.mono', id), stateBadge(state, since && ` for ${format.duration(age(since))}`)],
-    since ? summary.replace(/^.*?\. /, '') : summary);
+    since ? summary.replace(/^.*?\. /, '') : summary.replace(/^./, (first) => first.toUpperCase()));
 }
 
 // Draws one lane for each branch: its vote, the common decision, and the delivery of that decision.
