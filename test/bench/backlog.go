@@ -25,8 +25,9 @@ func backlog(ctx context.Context, b *bench) {
 	})
 	noops, branches, start := c.startNoopPair(ctx), noopBranches(noopPair, payloadBytes)(0, 0), time.Now()
 	check(noops[0].Pause())
-	repeat(ctx, b.InDoubt, func(caller, _ int) error {
-		r, err := c.atLeader()[caller%connections].Submit(ctx, &pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(fsm.MinTimeout)})
+	clients := c.bed.connect(c.Addresses())
+	repeat(ctx, b.InDoubt, 512, func(caller, _ int) error {
+		r, err := clients[caller%connections].Submit(ctx, &pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(fsm.MinTimeout)})
 		if err == nil && r.GetOutcome() != pb.Outcome_ABORT {
 			err = fmt.Errorf("%v although a participant does not vote", r.GetOutcome())
 		}

@@ -1,8 +1,8 @@
 package main
 
 import (
-	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -41,21 +41,24 @@ func (s *testbed) startCluster(ctx context.Context, cfg local.Config) *cluster {
 	defer cancel()
 	certs.CopyCA(local.CredentialsIn(s.dir))
 	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.Binary, s.dir, nodes, s.insecure
-	cfg.ServerArgs = append(cfg.ServerArgs, "--pprof")
 	c := &cluster{Cluster: must(local.Start(ctx, cfg)), bed: s}
 	s.atEnd(c.Close)
 	for _, p := range c.Participants {
 		c.others = append(c.others, p.Process)
 	}
 	for _, n := range c.Nodes {
-		only := func(ctx context.Context, _ string) (net.Conn, error) {
-			return (&net.Dialer{}).DialContext(ctx, "tcp", n.RPC)
-		}
-		c.nodes, c.clients = append(c.nodes, n.Process), append(c.clients, s.connect([]string{n.RPC}, rpc.WithDialer(only)))
+		c.nodes, c.clients = append(c.nodes, n.Process), append(c.clients, s.connectTo(n))
 	}
 	c.findLeader(ctx)
 	c.awaitReachable(ctx, cfg.Participants...)
 	return c
+}
+
+// connectTo makes clients that reach only one node.
+func (s *testbed) connectTo(n *local.Node) []*client.Client {
+	return s.connect([]string{n.RPC}, rpc.WithDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+		return (&net.Dialer{}).DialContext(ctx, "tcp", n.RPC)
+	}))
 }
 
 // connect makes clients of some nodes.
@@ -124,24 +127,22 @@ func (c *cluster) unfinished(ctx context.Context) (int, error) {
 
 // system submits transactions whose branches depend on the caller and the number.
 func (c *cluster) system(name string, clients func() []*client.Client, others func() []int, branches func(caller int, number uint64) []*pb.Branch) *system {
-	return &system{
-		name: name, nodes: pids(c.nodes...), others: others, findLeader: c.findLeader, unfinished: c.unfinished,
-		do: func(ctx context.Context, caller int, number uint64) error {
-			list := clients()
-			r, err := list[caller/callersPerConnection%len(list)].Submit(ctx, &pb.SubmitRequest{Branches: branches(caller, number)})
-			if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
-				err = fmt.Errorf("%v: %v", r.GetOutcome(), r.GetReason())
-			}
-			return err
-		},
+	s := &system{name: name, nodes: pids(c.nodes...), others: others, findLeader: c.findLeader, unfinished: c.unfinished}
+	s.do = func(ctx context.Context, caller int, number uint64) error {
+		r, err := clients()[caller/callersPerConnection%connections].Submit(ctx, &pb.SubmitRequest{Branches: branches(caller, number), Wait: s.wait})
+		if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
+			err = fmt.Errorf("%v: %v", r.GetOutcome(), r.GetReason())
+		}
+		return err
 	}
+	return s
 }
 
 // noopBranches returns the branches of a transaction over no-op participants.
 func noopBranches(names []string, size int) func(int, uint64) []*pb.Branch {
 	var branches []*pb.Branch
 	for _, name := range names {
-		branches = append(branches, &pb.Branch{Participant: name, Payload: bytes.Repeat([]byte{'x'}, size)})
+		branches = append(branches, &pb.Branch{Participant: name, Payload: []byte(`"` + strings.Repeat("x", size-2) + `"`)})
 	}
 	return func(int, uint64) []*pb.Branch { return branches }
 }
@@ -159,16 +160,19 @@ func (c *cluster) library(nodes ...*local.Node) *concordat.Client {
 	return client
 }
 
-// overHTTP submits to the leader through sdk/go, with branches for noopPair.
-func (c *cluster) overHTTP(name string, others func() []int) *system {
+// overHTTP submits to the leader through sdk/go.
+func (c *cluster) overHTTP(name string, others func() []int, branches func(caller int, number uint64) []*pb.Branch) *system {
 	var clients []*concordat.Client // by node
 	for _, n := range c.Nodes {
 		clients = append(clients, c.library(n))
 	}
-	payload := strings.Repeat("x", payloadBytes-len(`""`))
 	s := c.system(name, nil, others, nil)
-	s.do = func(ctx context.Context, _ int, _ uint64) error {
-		_, err := clients[c.leader].Submit(ctx, []concordat.Branch{{Participant: noopPair[0], Payload: payload}, {Participant: noopPair[1], Payload: payload}})
+	s.do = func(ctx context.Context, caller int, number uint64) error {
+		var list []concordat.Branch
+		for _, b := range branches(caller, number) {
+			list = append(list, concordat.Branch{Participant: b.GetParticipant(), Payload: json.RawMessage(b.GetPayload())})
+		}
+		_, err := clients[c.leader].Submit(ctx, list)
 		return err
 	}
 	return s

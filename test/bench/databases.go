@@ -110,7 +110,8 @@ func (b *bench) startTransfers(ctx context.Context, db *server) (submitted, byHa
 	if !b.Brief {
 		byHand = db.byHand(ctx, dsns, sessions)
 	}
-	return c.transfers(db), byHand
+	others := func() []int { return append(db.processes(), pids(c.others...)()...) }
+	return c.system(db.name+"-submitted", c.atLeader, others, db.transfer), byHand
 }
 
 // createLedger creates a database with accounts.
@@ -124,12 +125,9 @@ func (db *server) createLedger(ctx context.Context) (dsn string) {
 	return dsn
 }
 
-// transfers submits transfers between the ledgers.
-func (c *cluster) transfers(db *server) *system {
-	others := func() []int { return append(db.processes(), pids(c.others...)()...) }
-	return c.system(db.name+"-submitted", c.atLeader, others, func(_ int, number uint64) []*pb.Branch {
-		return []*pb.Branch{{Participant: ledgers[0], Payload: db.payload(0, number)}, {Participant: ledgers[1], Payload: db.payload(1, number)}}
-	})
+// transfer returns the branches of a transfer between the ledgers.
+func (db *server) transfer(_ int, number uint64) []*pb.Branch {
+	return []*pb.Branch{{Participant: ledgers[0], Payload: db.payload(0, number)}, {Participant: ledgers[1], Payload: db.payload(1, number)}}
 }
 
 // payload returns work[i] as the payload of a branch.

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -11,9 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 const (
@@ -139,43 +136,22 @@ func request(ctx context.Context, method, url, body string) ([]byte, error) {
 	return text, err
 }
 
-// retention measures memory, latency and the restart of nodes that keep as many finished
-// transactions and outcomes as their limits allow.
-func retention(ctx context.Context, b *bench) {
-	c := b.newTestbed("retention").startCluster(ctx, local.Config{ServerArgs: []string{"--retention-outcomes", fmt.Sprint(b.Outcomes)}})
-	c.startNoops(ctx, noopPair...)
-	submits := c.system("concordat", c.atLeader, pids(), noopBranches(noopPair, payloadBytes))
-	b.measure(ctx, submits, "nothing kept", 64, 3*b.Duration)
-	// An outcome of a refused id takes as much memory as any other, and less time to make.
-	repeat(ctx, b.Outcomes, func(caller, number int) error {
-		_, err := c.atLeader()[caller%connections].Abort(ctx, &pb.AbortRequest{Id: fmt.Sprintf("refused-%d", number)})
-		return err
-	})
-	repeat(ctx, min(b.Outcomes, fsm.DefaultRetentionCount), func(caller, number int) error { return submits.do(ctx, caller, uint64(number)) })
-	condition := fmt.Sprintf("%d outcomes kept", b.Outcomes)
-	b.measure(ctx, submits, condition, 64, 3*b.Duration)
-	for range 3 {
-		c.findLeader(ctx)
-		follower := c.Nodes[(c.leader+1)%nodes]
-		check(follower.Kill())
-		killed := time.Now()
-		check(follower.Start())
-		c.awaitCaughtUp(ctx)
-		b.add("concordat", condition, untilRestarted, time.Since(killed).Seconds())
-	}
-}
-
-// repeat calls do for each number below n, from many goroutines.
-func repeat(ctx context.Context, n int, do func(caller, number int) error) {
-	errs := make([]error, min(n, 1024))
+// repeat calls do for each number below n, from so many goroutines. Each tolerates three errors: a leader may change.
+func repeat(ctx context.Context, n, goroutines int, do func(caller, number int) error) {
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
 	var callers sync.WaitGroup
-	for caller := range errs {
+	for caller := range goroutines {
 		callers.Go(func() {
-			for number := caller; number < n && ctx.Err() == nil && errs[caller] == nil; number += len(errs) {
-				errs[caller] = do(caller, number)
+			for number, failures := caller, 0; number < n && ctx.Err() == nil; {
+				if err := do(caller, number); err == nil {
+					number += goroutines
+				} else if failures++; failures > 3 {
+					fail(err)
+				}
 			}
 		})
 	}
 	callers.Wait()
-	check(errors.Join(append(errs, ctx.Err())...))
+	check(context.Cause(ctx))
 }

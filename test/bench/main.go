@@ -40,7 +40,7 @@ var experiments = []experiment{
 	{"postgres", postgresCost, true}, {"mariadb", mariaDBCost, true},
 	{"interactive-postgres", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.postgres(), 1, 16, 64) }, true},
 	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
-	{"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
+	{deployedName, deployed, false}, {"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
 	{"retention", retention, false}, // only by name
 }
 

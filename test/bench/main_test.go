@@ -62,8 +62,8 @@ func TestQuickRun(t *testing.T) {
 			})
 		}
 	})
-	for line := range strings.Lines(all.page() + all.retention() + all.comparison()) {
-		if (strings.Contains(line, "not measured") || strings.Contains(line, "NaN")) && !strings.Contains(line, "Spring") {
+	for line := range strings.Lines(all.render("page") + all.render("retention") + all.comparison()) {
+		if (strings.Contains(line, "not measured") || strings.Contains(line, "NaN") || strings.Contains(line, "Inf ")) && !strings.Contains(line, "Spring") {
 			t.Errorf("something was not measured: %s", line)
 		}
 	}
@@ -79,7 +79,7 @@ func TestBaselineIsReplicatedAndSynced(t *testing.T) {
 	err := b.experiment(func() {
 		f := b.newTestbed("baseline").startBaseline(ctx)
 		const transactions = 100
-		repeat(ctx, transactions, func(caller, number int) error { return f.clients[f.leader].Call(ctx, "Submit", caller, uint64(number)) })
+		repeat(ctx, transactions, 16, func(caller, number int) error { return f.clients[f.leader].Call(ctx, "Submit", caller, uint64(number)) })
 		replicated := func() {
 			for _, c := range f.clients {
 				until(ctx, "a node has applied every command", func(ctx context.Context) (bool, error) {
@@ -114,8 +114,8 @@ func TestGoalsCompareFiguresOfOneRound(t *testing.T) {
 	r.addRounds(here, "baseline", clients(64), perSecond, 50, 200, 10)
 	r.addRounds(here, "concordat", clients(64), perSecond, 100, 300, 20)
 	for _, want := range []string{"| concordat / baseline, 64 clients | ≥ 1.50 | 2 (1.50–2) | met |", "| concordat / baseline, 256 clients | ≥ 1.50 |  | not measured |"} {
-		if !strings.Contains(r.page(), want) {
-			t.Errorf("the page lacks %q:\n%s", want, r.page())
+		if !strings.Contains(r.render("page"), want) {
+			t.Errorf("the page lacks %q:\n%s", want, r.render("page"))
 		}
 	}
 }
@@ -152,7 +152,7 @@ func TestPageKeepsWhatWasNotMeasured(t *testing.T) {
 	retention.Figures = []figure{{"retention", here, "concordat", "kept", untilRestarted, 4.56}}
 	for i, r := range []results{submit, retention, submit, retention} {
 		check(r.writePage(path))
-		if got, want := string(must(os.ReadFile(path))), submit.page()+retention.retention(); i > 0 && got != want {
+		if got, want := string(must(os.ReadFile(path))), submit.render("page")+retention.render("retention"); i > 0 && got != want {
 			t.Fatalf("after %d runs, the page is:\n%s", i+1, got)
 		}
 	}

@@ -1,10 +1,12 @@
 package main
 
 import (
+	_ "embed"
 	"fmt"
 	"os"
 	"slices"
 	"strings"
+	"text/template"
 )
 
 // clients is the condition of a closed loop.
@@ -68,7 +70,8 @@ func (r *results) goals() (list []goal) {
 	atMost(0.5, "time to finish the backlog / that of "+before, ratio(r.only(here, untilDrained), r.only(before, untilDrained)))
 	atMost(0.9, "p50 of concordat, 1 client / that of "+before, ratio(at("concordat", 1, p50), r.valuesOf(before, "concordat", clients(1), p50)))
 	atMost(0.4, "CPU of three idle nodes / that of "+before, ratio(r.only(here, idleCPU), r.only(before, idleCPU)))
-	atMost(1.35, "CPU of the nodes, Submit over HTTP/JSON / over gRPC, 64 clients", ratio(at("concordat-http", 64, nodeCPU), at("concordat", 64, nodeCPU)))
+	atMost(1.35, "CPU of the nodes, Submit over HTTP/JSON / the same over gRPC, 64 clients", ratio(at("concordat-http", 64, nodeCPU), at("concordat-completed", 64, nodeCPU)))
+	atMost(1.35, "the same, if gRPC waits only for the decision", ratio(at("concordat-http", 64, nodeCPU), at("concordat", 64, nodeCPU)))
 	atLeast(0.95, "submitted on MariaDB, 64 clients / 16 clients", ratio(at("mariadb-submitted", 64, perSecond), at("mariadb-submitted", 16, perSecond)))
 	atLeast(0.25, "baseline / raft, 64 clients (otherwise the baseline is too slow to compare with)", rates("baseline", "raft", 64))
 	atLeast(0.18, "baseline / raft, 256 clients", rates("baseline", "raft", 256))
@@ -120,12 +123,43 @@ func (r *results) loops() string {
 
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
-	tables := []string{r.loops(), r.table(idleCPU), r.table(untilAnswer), r.table(untilSettled), r.table(untilDrained), r.goalTable(measured), r.comparison()}
+	tables := []string{r.loops(), r.table(idleCPU), r.table(untilAnswer), r.table(untilSettled), r.table(untilDrained),
+		r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.goalTable(measured), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
 }
 
-func (r *results) page() string { return r.goalTable(func(goal) bool { return true }) + r.summary() }
+//go:embed page.tmpl
+var pageText string
 
-func (r *results) retention() string { return r.table(untilRestarted, memory) }
+// render returns a part of the page: "page" or "retention".
+func (r *results) render(part string) string {
+	var text strings.Builder
+	check(template.Must(template.New("page").Funcs(template.FuncMap{
+		"at": func(system string, callers int, name string) string {
+			return number(median(r.at(system, callers, name)))
+		},
+		"of":        func(system, condition, name string) string { return number(median(r.values(system, condition, name))) },
+		"share":     func(a, b string) string { return number(median(ratio(r.at(a, 64, perSecond), r.at(b, 64, perSecond)))) },
+		"condition": func(name string) string { return append(r.conditions(name), figure{})[0].Condition },
+		"goals":     func() string { return r.goalTable(func(goal) bool { return true }) },
+		"before":    func() string { return before }, "table": r.table, "loops": r.loops, "join": strings.Join,
+	}).Parse(pageText)).ExecuteTemplate(&text, part, r))
+	return text.String()
+}
 
-func (r *results) writePage(path string) error { return os.WriteFile(path, []byte(r.page()), 0o644) }
+// writePage writes the parts of the page that have figures, and keeps the others.
+func (r *results) writePage(path string) error {
+	const heading = "## Retention and restart\n"
+	old, _ := os.ReadFile(path) // there may be none
+	page, retention, found := strings.Cut(string(old), heading)
+	if found {
+		retention = heading + retention
+	}
+	if slices.ContainsFunc(r.Figures, func(f figure) bool { return f.Experiment != "retention" }) {
+		page = r.render("page")
+	}
+	if len(r.conditions(untilRestarted)) > 0 {
+		retention = r.render("retention")
+	}
+	return os.WriteFile(path, []byte(page+retention), 0o644)
+}

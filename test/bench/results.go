@@ -16,7 +16,7 @@ import (
 	"time"
 )
 
-// Names of figures and conditions.
+// Names of figures and conditions. page.tmpl uses them too.
 const (
 	perSecond      = "a second"
 	p50, p99       = "p50 ms", "p99 ms"
@@ -31,10 +31,16 @@ const (
 	untilSettled   = "ms until all is settled"
 	untilDrained   = "ms until the backlog is finished"
 	untilRestarted = "s until a killed node has caught up"
+	peakUnderLoad  = "MiB at most, under load"
+	peakAtRestart  = "MiB at most, at a restart"
+	roundTripTime  = "ms for a round trip"
+	roundTrips     = "round trips"
+	syncs          = "syncs"
 	preparedAtKill = "prepared branches"
 	untilUnlocked  = "s until no row is locked"
 	stillLocked    = "rows that stay locked"
 
+	apart                = "1 ms apart"
 	afterKill            = "leader killed"
 	callersWait          = "256 callers wait at the kill"
 	afterApplicationKill = "application killed"
@@ -140,7 +146,7 @@ func (r *results) table(names ...string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "| system | | %s |\n|---|---|%s\n", strings.Join(names, " | "), strings.Repeat("---:|", len(names)))
 	for _, f := range r.conditions(names[0]) {
-		if f.Tree != here {
+		if f.Tree != here || f.Condition == apart && names[0] == perSecond { // those have a table of their own
 			continue
 		}
 		fmt.Fprintf(&b, "| %s | %s |", f.System, f.Condition)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 const (
@@ -24,6 +25,7 @@ const (
 // system is a system under test.
 type system struct {
 	name string
+	wait pb.Wait // of a Submit over gRPC
 	// do runs one operation. Each operation has a unique number.
 	do func(ctx context.Context, caller int, number uint64) error
 	// nodes are the replicas; others are the processes that they need: participants, databases.

@@ -26,10 +26,13 @@ func submit(ctx context.Context, b *bench) {
 		})
 	}
 	hot := func(caller int, _ uint64) uint64 { return uint64(caller % hotKeys) }
-	grpc, http := c.system("concordat", c.atLeader, noops, noopBranches(noopPair, payloadBytes)), c.overHTTP("concordat-http", noops)
+	branches := noopBranches(noopPair, payloadBytes)
+	grpc, http := c.system("concordat", c.atLeader, noops, branches), c.overHTTP("concordat-http", noops, branches)
+	completed := c.system("concordat-completed", c.atLeader, noops, branches)
+	completed.wait = pb.Wait_COMPLETED
 	rows := []row{
-		{grpc, 1, true}, {http, 1, false}, {grpc, 64, true}, {http, 64, true},
-		{c.system("concordat-follower", c.atFollower, noops, noopBranches(noopPair, payloadBytes)), 64, false},
+		{grpc, 1, true}, {http, 1, false}, {completed, 64, true}, {http, 64, true}, {grpc, 64, true},
+		{c.system("concordat-follower", c.atFollower, noops, branches), 64, false},
 		{kv("concordat-kv", func(_ int, number uint64) uint64 { return number % distinctKeys }), 64, true},
 		{kv("concordat-kv-hot", hot), 64, true}, {kv("concordat-kv-own", hot), hotKeys, false}, {grpc, 256, false},
 	}

@@ -39,7 +39,7 @@ func buildBase(ctx context.Context, base, dir string) tree {
 	dir = must(filepath.Abs(must(os.MkdirTemp(dir, "base"))))
 	must(output(ctx, must(output(ctx, ".", "git", "rev-parse", "--show-toplevel")), "bash", "-ec", `set -o pipefail; mkdir "$2/source"
 		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go'
-		find test/bench -name '*.go' | xargs cp --parents -t "$2/source"
+		find test/bench -name '*.go' -o -name page.tmpl | xargs cp --parents -t "$2/source"
 		go build -C "$2/source" -o "$2/concordat" ./cmd/concordat
 		go build -C "$2/source/test/bench" -o "$2/bench" .`, "-", base, dir))
 	return in(dir)
@@ -82,6 +82,9 @@ func (o options) runInTurn(ctx context.Context, e experiment, trees []tree) (r r
 			continue
 		}
 		w := &worker{settings: o.settings, cmd: exec.CommandContext(ctx, t.bench, workerRole)}
+		if e.name == deployedName {
+			w.cmd = exec.CommandContext(ctx, "unshare", "--net", t.bench, workerRole)
+		}
 		w.Experiment, w.Tree, w.Binary, w.Dir, w.Brief = e.name, t.name, t.concordat, filepath.Join(o.Dir, e.name+"-"+t.name), o.Brief || t.name != here
 		w.cmd.Stderr, w.cmd.Cancel = os.Stderr, func() error { return w.cmd.Process.Signal(syscall.SIGTERM) }
 		w.in, w.out = must(w.cmd.StdinPipe()), json.NewDecoder(must(w.cmd.StdoutPipe()))

@@ -52,7 +52,7 @@ func Run(ctx context.Context, args []string) error {
 			}
 			errs[i] = agent.Serve(ctx, agent.Service{
 				Config: agent.Config{Name: name[i], ResourceManager: m},
-				Nodes:  strings.Split(nodes, ","), Listen: at[i], Insecure: *insecure,
+				Nodes:  strings.Split(nodes, ","), Listen: at[i], Insecure: *insecure, NoRegister: m.restarted,
 			})
 		})
 	}
@@ -62,8 +62,9 @@ func Run(ctx context.Context, args []string) error {
 
 // manager is the resource manager.
 type manager struct {
-	name string
-	file string // keeps the identity, so that the cluster accepts the participant after a restart
+	name      string
+	restarted bool   // it is registered already, at the same address
+	file      string // keeps the identity, so that the cluster accepts the participant after a restart
 
 	mu       sync.Mutex // guards the fields below
 	identity resource.Identity
@@ -72,7 +73,8 @@ type manager struct {
 
 func newManager(dir, name string) (*manager, error) {
 	m := &manager{name: name, file: filepath.Join(dir, name+".identity"), entries: map[string]resource.JournalEntry{}}
-	if text, err := os.ReadFile(m.file); err != nil || json.Unmarshal(text, &m.identity) != nil {
+	text, err := os.ReadFile(m.file)
+	if m.restarted = err == nil && json.Unmarshal(text, &m.identity) == nil; !m.restarted {
 		m.identity = resource.Identity{Kind: "noop", Incarnation: rand.Text()}
 	}
 	return m, m.save()

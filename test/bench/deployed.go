@@ -1,0 +1,110 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/concordat-tx/concordat/test/debian"
+)
+
+// deployedName is the experiment whose worker has a network namespace of its own.
+const deployedName = "deployed"
+
+// deployed measures one client while a round trip between any two processes takes 1 ms. Then it counts the round
+// trips and the syncs that a commit waits for: it makes each of them longer, and divides the rise of the latency by theirs.
+func deployed(ctx context.Context, b *bench) {
+	check(errors.Join(debian.Need("ip", "iproute2"), debian.Need("strace", "strace")))
+	delay, db := delayLoopback(ctx), b.postgres()
+	c, dsns := b.newTestbed("deployed").startLedgers(ctx, db)
+	pools, own, services := c.interactive(db, dsns)
+	systems := []*system{
+		c.overHTTP("concordat-http", pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes)),
+		db.byHand(ctx, dsns, 1), c.overHTTP("postgres-submitted", pids(), db.transfer), db.byHandInSteps(pools), own, services,
+	}
+	roundTrip := b.startEcho()
+	for _, s := range systems {
+		b.warmUp(ctx, s, 1, b.Duration)
+	}
+	for range b.Rounds {
+		for range 3 { // the kernel and the processes need a part of the millisecond
+			delay.Store(max(0, delay.Load()+int64(time.Millisecond-roundTrip(20))/2))
+		}
+		b.addTime("echo", apart, roundTripTime, roundTrip(50))
+		for _, s := range systems {
+			b.measure(ctx, s, apart, 1, b.Duration)
+		}
+	}
+	b.count(ctx, systems, roundTrips, b.Duration/100, func(d time.Duration, measure func()) time.Duration {
+		delay.Store(int64(d / 2))
+		measure()
+		return roundTrip(9)
+	})
+	delay.Store(0)
+	b.count(ctx, systems, syncs, b.Duration/30, func(d time.Duration, measure func()) time.Duration {
+		args := []string{"-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e", fmt.Sprint("inject=fsync,fdatasync:delay_exit=", d.Microseconds())}
+		processes := slices.Concat(db.processes(), pids(c.nodes...)())
+		for _, pid := range processes {
+			args = append(args, "-p", strconv.Itoa(pid))
+		}
+		strace := c.bed.start("strace", "strace", args...)
+		until(ctx, "strace has attached", func(context.Context) (bool, error) {
+			return procField(processes[len(processes)-1], "status", "TracerPid:") != 0, strace.Crashed()
+		})
+		measure()
+		check(strace.Stop(startTimeout))
+		return d
+	})
+	transferred(ctx, pools)
+}
+
+// count measures commits, each at rest, while something takes one step and while it takes two. slowed calls measure
+// while it takes about d, and returns how long it took.
+func (b *bench) count(ctx context.Context, systems []*system, what string, step time.Duration, slowed func(d time.Duration, measure func()) time.Duration) {
+	var took [2]time.Duration
+	latencies := [2]map[*system][]float64{{}, {}}
+	for i := range took {
+		took[i] = slowed(time.Duration(i+1)*step, func() {
+			for _, s := range systems {
+				for range 1 + b.Rounds { // the first one checks its connections
+					retry(ctx, s, func() {
+						s.drain(ctx)
+						start := time.Now()
+						check(s.do(ctx, 0, uint64(start.UnixNano())))
+						latencies[i][s] = append(latencies[i][s], milliseconds(time.Since(start)))
+					})
+				}
+				s.drain(ctx)
+			}
+		})
+	}
+	for _, s := range systems {
+		n := (median(latencies[1][s][1:]) - median(latencies[0][s][1:])) / milliseconds(took[1]-took[0])
+		b.add(s.name, apart, what, n)
+		logf("%s waits for %.1f %s", s.name, n, what)
+	}
+}
+
+// startEcho returns a function that measures the median of n round trips over TCP.
+func (b *bench) startEcho() func(n int) time.Duration {
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	defer listener.Close()
+	client, server := must(net.Dial("tcp", listener.Addr().String())), must(listener.Accept())
+	b.atEnd(client.Close)
+	go func() { _, _ = io.Copy(server, server) }()
+	return func(n int) time.Duration {
+		var times []float64
+		for message := []byte{0}; len(times) < n; {
+			start := time.Now()
+			must(client.Write(message))
+			must(client.Read(message))
+			times = append(times, float64(time.Since(start)))
+		}
+		return time.Duration(median(times))
+	}
+}
