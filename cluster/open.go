@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -97,6 +98,7 @@ func (r *Replica) openFiles(deadline time.Duration) error {
 	if r.store, err = logstore.Open(path, snapshotIndex, watchdog, r.metrics.sync); err != nil {
 		return err
 	}
+	r.store.Background = r.mayWriteInBackground
 	last, err := r.store.LastIndex()
 	if err != nil {
 		return fmt.Errorf("last index: %w", err)
@@ -111,6 +113,18 @@ func (r *Replica) openFiles(deadline time.Duration) error {
 	r.machine = &machine{replica: r, state: fsm.New(), space: space, aborts: map[fsm.ReasonCode]uint64{}}
 	r.snaps.onConfiguration = r.setCommitted
 	return nil
+}
+
+// mayWriteInBackground reports whether this node may replicate entries while it writes them (ADR 0059). Raft counts
+// the leader's copy at once. That is harmless if every majority includes a follower, because the transport withholds
+// a follower's acknowledgement until the leader's copy is durable. A new configuration may leave this node as the
+// only voter, so it is written first.
+//
+// It runs on Raft's main goroutine, which alone makes this node the leader or changes its configuration.
+func (r *Replica) mayWriteInBackground(entries []*raft.Log) bool {
+	running := r.raft.Load()
+	reconfigures := slices.ContainsFunc(entries, func(e *raft.Log) bool { return e.Type == raft.LogConfiguration })
+	return running != nil && running.State() == raft.Leader && !reconfigures && len(r.voters()) > 1
 }
 
 // logEnd returns this node's commit index and last log index.
@@ -144,7 +158,7 @@ func (r *Replica) openNetwork() error {
 		Secure: r.cfg.Secure, Timeout: transportTimeout, Logger: r.cfg.Logger.Named("transport"),
 		Ready: r.knowsMembers, Members: r.memberIDs, Leader: r.settledLeader, IsRevoked: r.isRevoked,
 		IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
-		Version: r.Version, LogEnd: r.logEnd, Leads: r.leads, Follows: r.follows,
+		Version: r.Version, LogEnd: r.logEnd, WaitDurable: r.store.WaitDurable, Leads: r.leads, Follows: r.follows,
 		Peers: r.cfg.peerIDs(), OnCalled: r.onCalled,
 		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
 	})

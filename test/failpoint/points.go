@@ -46,7 +46,7 @@ var (
 var durables = []durable{
 	{"node.log.store", "entries are written to the log and synced",
 		"this node lacks the entries; the other nodes may still commit them", "the entries are stored but not acknowledged; they commit once a majority has them",
-		[]place{{"cluster/internal/logstore/store.go", `err := s.do("write log entries"`}}},
+		[]place{{"cluster/internal/logstore/store.go", `err := s.watchdog.Do(s.path, "write log entries"`}}},
 	{"node.log.delete", "entries that a snapshot covers or that conflict with the leader's are deleted",
 		"the entries remain and are deleted later", "the missing entries are in the snapshot, or the leader replaces them",
 		[]place{{"cluster/internal/logstore/store.go", `return s.do("delete log entries"`}}},

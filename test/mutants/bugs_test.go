@@ -16,6 +16,12 @@ var bugs = []bug{
 		overlay.Before("node/internal/coordinator/transaction.go", `t.l.Replica.ProposeThen(twophase.DecideCommand(t.shared.driver), 0, t.applied)`,
 			`if mutants.On("commit-before-decide") && t.shared.driver.Decision().Commit { for i := range t.participants { t.settle(i, twophase.Commit) } }`),
 	}},
+	{"leader-counted-early", "P1", "a follower's acknowledgement commits an entry that the leader is still writing", []overlay.Edit{
+		overlay.Replace("cluster/internal/transport/transport.go", `err == nil && n > 0 {`, `err == nil && n > 0 && !mutants.On("leader-counted-early") {`),
+	}},
+	{"single-voter-does-not-wait", "P1", "the only voter commits an entry that it is still writing", []overlay.Edit{
+		overlay.Replace("cluster/open.go", `len(r.voters()) > 1`, `(len(r.voters()) > 1 || mutants.On("single-voter-does-not-wait"))`),
+	}},
 	{"commit-at-deadline", "P2", "a vote that is missing at the deadline counts as a yes", []overlay.Edit{
 		overlay.Replace("node/internal/twophase/step.go", `case missing < 0:`, `case missing < 0, now >= d.deadline && mutants.On("commit-at-deadline"):`),
 	}},

@@ -36,6 +36,7 @@ var (
 	asserted     = regexp.MustCompile(`--- FAIL: .*`)
 	driver       = suite{"./node/internal/twophase", "^Test", nil, asserted}
 	machine      = suite{"./fsm", "Test(ReusedID|NextForget)$", nil, asserted}
+	power        = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", nil, regexp.MustCompile(`an acknowledged entry is lost`)}
 )
 
 // simWith returns sim restricted to the matching faults.
@@ -52,7 +53,7 @@ var finders = map[string]suite{
 	"any-name": simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
 	"receipt-decides-alone": interactive, "refused-run-begins": interactive, "refusal-while-preparing": interactive, "commit-by-run": interactive,
 	"unlogged-rollback": interactive, "own-not-confirmed": interactive, "since-ignored": interactive, "marker-deleted-early": interactive,
-	"older-generation-presumed": restored,
+	"older-generation-presumed": restored, "leader-counted-early": power, "single-voter-does-not-wait": power,
 }
 
 // Every protocol rule must have a bug, and every edit must be guarded by On.
@@ -103,7 +104,7 @@ func TestBugs(t *testing.T) {
 		t.Skip("only with -prove (make prove): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
-	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg)
+	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -125,7 +126,7 @@ func TestBugs(t *testing.T) {
 		})
 	}
 	// Control: without a bug, the same binaries must pass the first seeds.
-	for _, s := range []suite{sim, coordinators, interactive, machine, driver} {
+	for _, s := range []suite{sim, coordinators, interactive, machine, driver, power} {
 		t.Run("none "+filepath.Base(s.pkg)+" "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
 			t.Parallel()
 			if s.pkg == sim.pkg {

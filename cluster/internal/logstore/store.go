@@ -3,6 +3,7 @@ package logstore
 import (
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -23,11 +24,16 @@ const (
 // logs (cluster/RAFT.md). With the candidate first, a crash leaves the old vote term. That is harmless,
 // because Raft has stored its newer current term before voting.
 type Store struct {
+	// Background, if set before the first use, reports whether StoreLogs may write these entries in the background.
+	// Every later operation waits for that write, except FirstIndex and reads of older entries.
+	Background func([]*raft.Log) bool
+
 	bolt     *raftboltdb.BoltStore
 	path     string
 	watchdog *Watchdog
 	syncTime prometheus.Observer
 
+	latest   atomic.Pointer[backgroundWrite]
 	voteTerm uint64 // buffered until Raft stores the candidate; used only by Raft's main goroutine
 }
 
@@ -41,13 +47,17 @@ var (
 // entries, including uncommitted ones, and as leader could send them to a lagging follower.
 func (s *Store) IsMonotonic() bool { return true }
 
+// do runs an operation after the background write.
 func (s *Store) do(operation string, call func() error) error {
+	if err := s.await(allEntries); err != nil {
+		return err
+	}
 	return s.watchdog.Do(s.path, operation, call)
 }
 
 // FirstIndex implements raft.LogStore.
 func (s *Store) FirstIndex() (index uint64, err error) {
-	err = s.do("read the first index", func() error { index, err = s.bolt.FirstIndex(); return err })
+	err = s.watchdog.Do(s.path, "read the first index", func() error { index, err = s.bolt.FirstIndex(); return err })
 	return index, err
 }
 
@@ -59,7 +69,10 @@ func (s *Store) LastIndex() (index uint64, err error) {
 
 // GetLog implements raft.LogStore.
 func (s *Store) GetLog(index uint64, log *raft.Log) error {
-	return s.do("read a log entry", func() error {
+	if err := s.await(index); err != nil {
+		return err
+	}
+	return s.watchdog.Do(s.path, "read a log entry", func() error {
 		err := s.bolt.GetLog(index, log)
 		if err != nil && !errors.Is(err, raft.ErrLogNotFound) {
 			return fmt.Errorf("entry %d: %w", index, err)
@@ -71,10 +84,10 @@ func (s *Store) GetLog(index uint64, log *raft.Log) error {
 // StoreLog implements raft.LogStore.
 func (s *Store) StoreLog(log *raft.Log) error { return s.StoreLogs([]*raft.Log{log}) }
 
-// StoreLogs implements raft.LogStore.
-func (s *Store) StoreLogs(logs []*raft.Log) error {
+// write writes and syncs entries.
+func (s *Store) write(logs []*raft.Log) error {
 	start := time.Now()
-	err := s.do("write log entries", func() error { return s.bolt.StoreLogs(logs) })
+	err := s.watchdog.Do(s.path, "write log entries", func() error { return s.bolt.StoreLogs(logs) })
 	s.syncTime.Observe(time.Since(start).Seconds())
 	return err
 }
@@ -114,8 +127,9 @@ func (s *Store) GetUint64(key []byte) (value uint64, err error) {
 	return value, err
 }
 
-// Close closes the file.
+// Close waits for the background write and closes the file.
 func (s *Store) Close() error {
+	_ = s.WaitDurable(allEntries) // the watchdog has reported a failure
 	if err := s.bolt.Close(); err != nil {
 		return fmt.Errorf("close %s: %w", s.path, err)
 	}

@@ -39,6 +39,9 @@ type Config struct {
 	Leads     func(term uint64) bool                       // whether this node leads in term
 	Follows   func(leader raft.ServerID, term uint64) bool // whether this node follows leader in term
 
+	// WaitDurable waits until this node's log is durable up to index, or can no longer become so.
+	WaitDurable func(index uint64) error
+
 	OnRefused  func(*RefusedError)      // a current member, or a twin at this node's address, refused this node
 	OnCalled   func(lost *RefusedError) // a member dialed this waiting node; lost is set if it knows the node with other data
 	OnAccepted func(id string)          // a handshake with another member succeeded
@@ -110,12 +113,18 @@ func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {}
 // AppendEntries sends entries and retries for as long as this node leads. Raft's own backoff grows to ten
 // seconds and is not reset when heartbeats succeed again, so a restarted follower would lag long after its
 // return.
+//
+// It returns only when the entries are durable on this node too. Raft has already counted the leader's copy, and may
+// commit as soon as it sees the response (ADR 0059).
 func (t *Transport) AppendEntries(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (err error) {
 	for range retry.Tries(t.layer.ctx, minRetryDelay, maxRetryDelay) {
 		err = t.appendOnce(id, address, req, resp)
 		if err == nil || isHeartbeat(req) || !t.layer.Leads(req.Term) || !t.layer.isMember(string(id)) {
 			break
 		}
+	}
+	if n := len(req.Entries); err == nil && n > 0 {
+		err = t.layer.WaitDurable(req.Entries[n-1].Index)
 	}
 	return err
 }

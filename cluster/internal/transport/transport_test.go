@@ -69,6 +69,8 @@ func newEndpoint(t *testing.T, id string) *endpoint {
 		OnRefused:  func(r *RefusedError) { e.refused <- r },
 		OnAccepted: func(string) {},
 		OnLost:     func(string) {},
+
+		WaitDurable: func(uint64) error { return nil },
 	})
 	t.Cleanup(func() { check(t, errors.Join(e.Close(), dir.Close())) })
 	return e
