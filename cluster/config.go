@@ -70,8 +70,6 @@ type Config struct {
 }
 
 const (
-	// commitTimeout bounds how late a follower learns of a commit when traffic stops.
-	commitTimeout = 20 * time.Millisecond
 	// transportTimeout bounds one RPC between nodes, including the dial.
 	transportTimeout = 2 * time.Second
 	// diskDeadline is how long one disk operation may take before the node exits. Raft's lease does not detect a
@@ -201,7 +199,7 @@ func (c Config) raftConfig(memberID string) *raft.Config {
 		HeartbeatTimeout:   c.Heartbeat,
 		ElectionTimeout:    c.Election,
 		LeaderLeaseTimeout: c.Heartbeat,
-		CommitTimeout:      commitTimeout,
+		CommitTimeout:      c.Heartbeat / 2, // only a fallback: the transport tells followers of commits
 		MaxAppendEntries:   maxAppendEntries,
 		// With a buffered channel, an entry could remain without a result at shutdown.
 		BatchApplyCh:      false,

@@ -44,7 +44,7 @@ func TestPreviousHeard(t *testing.T) {
 				return slices.ContainsFunc(c.others(old), func(n *testNode) bool { return n.replica.Status().Leading != nil })
 			})
 			for _, n := range c.others(old) {
-				if l := n.replica.Status().Leading; l != nil && failed.Sub(l.PreviousHeard).Abs() > 2*commitTimeout {
+				if l := n.replica.Status().Leading; l != nil && failed.Sub(l.PreviousHeard).Abs() > DefaultConfig().Heartbeat/4 {
 					t.Errorf("the leader was %s at %v, and last heard at %v", name, failed, l.PreviousHeard)
 				}
 			}
@@ -65,7 +65,7 @@ func TestPreviousHeardAfterOutage(t *testing.T) {
 			<-time.After(10 * time.Millisecond)
 			c.isolate(follower, false)
 			next := c.leader()
-			if heard := next.replica.Status().Leading.PreviousHeard; heard.IsZero() != (next == old) || heard.Sub(failed) > commitTimeout {
+			if heard := next.replica.Status().Leading.PreviousHeard; heard.IsZero() != (next == old) || heard.Sub(failed) > 20*time.Millisecond {
 				t.Errorf("%s failed at %v; %s last heard it at %v", old.id, failed, next.id, heard)
 			}
 		})

@@ -44,16 +44,6 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	}
 }
 
-// watchLeader counts leader changes. It counts in the observer's filter, so there is no channel to drain.
-func (m *metrics) watchLeader(running *raft.Raft) {
-	running.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
-		if seen, ok := o.Data.(raft.LeaderObservation); ok && seen.LeaderID != "" {
-			m.leaderChanges.Inc()
-		}
-		return false
-	}))
-}
-
 // LogBytes returns the size of the log file. The file never shrinks; freed space is reused.
 func (r *Replica) LogBytes() (int64, error) {
 	info, err := os.Stat(r.dir.File(datadir.LogFile))

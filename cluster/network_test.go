@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -17,6 +18,8 @@ type link struct{ from, to string }
 
 // network connects the nodes of a test in memory.
 type network struct {
+	writes atomic.Int64 // by the dialing ends
+
 	mu        sync.Mutex
 	listeners map[string]*listener
 	conns     map[net.Conn]link // includes closed ones
@@ -68,7 +71,7 @@ func (n *network) dial(ctx context.Context, ends link) (net.Conn, error) {
 	}
 	select {
 	case l.accepted <- server:
-		return slowConn{client}, nil
+		return slowConn{client, &n.writes}, nil
 	case <-l.closed.Done():
 		return nil, syscall.ECONNREFUSED
 	case <-ctx.Done():
@@ -76,9 +79,13 @@ func (n *network) dial(ctx context.Context, ends link) (net.Conn, error) {
 	}
 }
 
-type slowConn struct{ net.Conn }
+type slowConn struct {
+	net.Conn
+	writes *atomic.Int64
+}
 
 func (c slowConn) Write(p []byte) (int, error) {
+	c.writes.Add(1)
 	<-time.After(latency)
 	return c.Conn.Write(p)
 }

@@ -42,7 +42,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		cfg: cfg, dir: dir, self: dir.Identity().MemberID(), timeline: dir.Identity().Timeline,
 		fail: newFailure(cfg.Logger, cfg.Fatal), metrics: newMetrics(cfg.Metrics),
 		changing: make(chan struct{}, 1), verifying: make(chan struct{}, 1), revocations: make(chan struct{}, 1),
-		lost: make(chan string, lostPeerQueue), stopped: make(chan struct{}),
+		lost: make(chan string, lostPeerQueue), stopped: make(chan struct{}), leaderChanged: make(chan struct{}, 1),
 		wait: waitState{asking: make(chan struct{}, 1), called: make(chan struct{}, 1)},
 	}
 	r.alive, r.beginClose = context.WithCancel(r.fail.dead)
@@ -182,7 +182,7 @@ func (r *Replica) startRaft() error {
 	if running != nil {
 		r.raft.Store(running)
 		r.changes = running.LeaderCh()
-		r.metrics.watchLeader(running)
+		r.watchLeader(running)
 	}
 	if err != nil {
 		return fmt.Errorf("start raft: %w", err)

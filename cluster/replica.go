@@ -51,7 +51,8 @@ type Replica struct {
 	lastTerm uint64                     // of the latest leadership
 	lastLed  time.Time                  // when it ended
 
-	transferring sync.Mutex // held by TransferLeadershipTo
+	leaderChanged chan struct{} // see LeaderChanged
+	transferring  sync.Mutex    // held by TransferLeadershipTo
 
 	changing    chan struct{} // held for one membership change
 	committed   committedConfiguration

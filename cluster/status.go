@@ -80,6 +80,22 @@ func (r *Replica) LeaderID() string {
 	return node
 }
 
+// LeaderChanged returns a channel that receives a value after LeaderID has changed. It serves one receiver.
+func (r *Replica) LeaderChanged() <-chan struct{} { return r.leaderChanged }
+
+// watchLeader reports and counts leader changes. It works in the observer's filter, so there is no channel to drain.
+func (r *Replica) watchLeader(running *raft.Raft) {
+	running.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
+		if seen, ok := o.Data.(raft.LeaderObservation); ok {
+			trySend(r.leaderChanged, struct{}{})
+			if seen.LeaderID != "" {
+				r.metrics.leaderChanges.Inc()
+			}
+		}
+		return false
+	}))
+}
+
 // leader is like LeaderID, but returns the member id.
 func (r *Replica) leader() string {
 	_, id := r.raft.Load().LeaderWithID()

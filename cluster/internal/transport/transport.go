@@ -61,6 +61,7 @@ type Transport struct {
 
 	mu      sync.Mutex // guards the fields below
 	acks    map[raft.ServerID]ack
+	notices map[raft.ServerID]*notice
 	arrived time.Time // see LastArrival
 	resumed time.Time // the first arrival after the latest silence
 	steady  time.Time // see LastSteadyArrival
@@ -90,7 +91,7 @@ var (
 func New(cfg Config) *Transport {
 	layer := newStreamLayer(cfg)
 	t := &Transport{
-		layer: layer, rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{},
+		layer: layer, rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{}, notices: map[raft.ServerID]*notice{},
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:                  layer,
 			ServerAddressProvider:   layer,
@@ -145,25 +146,32 @@ func isHeartbeat(req *raft.AppendEntriesRequest) bool {
 	return req.PrevLogEntry == 0 && req.PrevLogTerm == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
 }
 
-// appendOnce sends one request and records the acknowledgement for LastAck.
+// appendOnce sends one request and records the acknowledgement, for LastAck and the next commit notice.
 func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, address, req, resp)
-	if err == nil && resp.Success && resp.Term == req.Term {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		match := req.PrevLogEntry + uint64(len(req.Entries))
-		switch old := t.acks[id]; {
-		case req.Term > old.term:
-			t.acks[id] = ack{req.Term, sent, match}
-		case req.Term == old.term:
-			if old.sent.After(sent) {
-				sent = old.sent
-			}
-			t.acks[id] = ack{req.Term, sent, max(match, old.match)}
-		}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if err != nil {
+		t.repeatNotice(id)
+		return err
 	}
-	return err
+	a := t.acks[id]
+	if !resp.Success || resp.Term != req.Term || req.Term < a.term {
+		return nil
+	}
+	if req.Term > a.term {
+		a = ack{term: req.Term}
+	}
+	if sent.After(a.sent) {
+		a.sent = sent
+	}
+	if match := req.PrevLogEntry + uint64(len(req.Entries)); match > 0 && match >= a.match {
+		a.match = match
+		t.planNotice(id, address, req)
+	}
+	t.acks[id] = a
+	return nil
 }
 
 // LastAck returns the send time of the latest request that the follower acknowledged in term, or the zero time.

@@ -139,6 +139,22 @@ func TestLastAck(t *testing.T) {
 	}
 }
 
+// A commit notice covers only the entries that the follower has acknowledged. Its later ones may be another leader's.
+func TestNoticeEndsAtTheAcknowledgedEntry(t *testing.T) {
+	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
+	n1.layer.LogEnd = func() (committed, last uint64) { return 9, 9 }
+	n1.layer.Leads = func(term uint64) bool { return term == 5 }
+	accept := &raft.AppendEntriesResponse{Term: 5, Success: true}
+	n2.respond(func(any) any { return accept })
+	req := &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: 5, PrevLogEntry: 3, PrevLogTerm: 1, Entries: []*raft.Log{{Index: 4, Term: 2}}}
+	check(t, n1.AppendEntries("n2", n2.LocalAddr(), req, &raft.AppendEntriesResponse{}))
+	rpc := receive(t, n2.Consumer())
+	rpc.Respond(accept, nil)
+	if got := rpc.Command.(*raft.AppendEntriesRequest); got.LeaderCommitIndex != 4 || got.PrevLogEntry != 4 || got.PrevLogTerm != 2 || len(got.Entries) > 0 {
+		t.Errorf("the notice is %+v", got)
+	}
+}
+
 // A leader is not silent while Raft writes its request, or after Raft has rejected it. A candidate does not count.
 func TestLastArrival(t *testing.T) {
 	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")

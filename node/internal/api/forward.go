@@ -19,8 +19,6 @@ import (
 const (
 	// hopKey marks a call that a node has forwarded: it is not forwarded again.
 	hopKey = "concordat-hop"
-	// leaderWatchEvery is how often a node checks whether the leader has changed.
-	leaderWatchEvery = 50 * time.Millisecond
 	// retryMin and retryMax bound the backoff between retries.
 	retryMin = 4 * time.Millisecond
 	retryMax = 75 * time.Millisecond
@@ -142,17 +140,21 @@ type leaderSession struct {
 	leader string
 	ctx    context.Context // ends when another node leads
 	cancel context.CancelFunc
-	seen   time.Time // when a leader was last known
+	known  bool      // a leader is known now
+	seen   time.Time // when a leader was last known, if none is known now
 }
 
 // follow returns the leader, if one is known, and a context that ends when another node leads.
 func (s *leaderSession) follow(r *cluster.Replica) (leader string, ctx context.Context) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if leader = r.LeaderID(); leader == "" {
+	if s.known {
+		s.seen = time.Now()
+	}
+	leader = r.LeaderID()
+	if s.known = leader != ""; !s.known {
 		return "", nil
 	}
-	s.seen = time.Now()
 	if leader != s.leader {
 		if s.cancel != nil {
 			s.cancel()
@@ -176,5 +178,8 @@ func (s *leaderSession) end() {
 func (s *leaderSession) unknownFor() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.known {
+		return 0
+	}
 	return time.Since(s.seen)
 }

@@ -21,7 +21,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // Deps holds the dependencies of a Server.
@@ -99,8 +98,12 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 func (s *Server) Run(ctx context.Context) {
 	var announcing sync.WaitGroup
 	announcing.Go(func() { s.announce(ctx) })
-	for ; ctx.Err() == nil; retry.Sleep(ctx, leaderWatchEvery) {
+	for ctx.Err() == nil {
 		s.leader.follow(s.Replica)
+		select {
+		case <-s.Replica.LeaderChanged():
+		case <-ctx.Done():
+		}
 	}
 	announcing.Wait()
 }

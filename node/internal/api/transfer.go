@@ -55,10 +55,13 @@ func (s *Server) HandOver(ctx context.Context, to string) (*pb.TransferLeadershi
 	return awaitSuccessor(ctx, s.Replica.Status, to, term)
 }
 
+// successorPause is how often awaitSuccessor looks at the status.
+const successorPause = 50 * time.Millisecond
+
 // awaitSuccessor waits until another node leads, after this node stepped down in term. If this node is re-elected
 // instead, it returns NOT_READY and the client may retry.
 func awaitSuccessor(ctx context.Context, status func() cluster.Status, to string, term uint64) (*pb.TransferLeadershipResponse, error) {
-	for ; ctx.Err() == nil; retry.Sleep(ctx, leaderWatchEvery) {
+	for ; ctx.Err() == nil; retry.Sleep(ctx, successorPause) {
 		st := status()
 		if st.LeaderID != "" && st.LeaderID != st.NodeID {
 			return &pb.TransferLeadershipResponse{Leader: st.LeaderID, Former: st.NodeID}, nil
