@@ -192,6 +192,7 @@ func (f *serverFlags) advertiseRaft() error {
 // run runs the node. If the node needs to be replaced, the error ends in the command for that.
 func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 	becomeDaemon()
+	relaxTimers()
 	ctx, cfg, member := cmd.Context(), f.cfg, ""
 	if len(args) > 0 {
 		member = args[len(args)-1]
