@@ -94,13 +94,7 @@ type object = jsonform.Object
 // message marshals to the same JSON as in the HTTP API.
 type message struct{ proto.Message }
 
-func (m message) MarshalJSON() ([]byte, error) {
-	o, err := jsonform.Of(m.Message)
-	if err != nil {
-		return nil, err
-	}
-	return o.Line()
-}
+func (m message) MarshalJSON() ([]byte, error) { return jsonform.Line(m.Message) }
 
 // jsonValue wraps v if it is a protobuf message.
 func jsonValue(v any) any {

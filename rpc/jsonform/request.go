@@ -3,7 +3,6 @@ package jsonform
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -22,7 +21,7 @@ import (
 
 const durationName protoreflect.FullName = "google.protobuf.Duration"
 
-func badField(path, limit, got string) error {
+func badField(path, limit, got string) *fsm.FieldError {
 	return &fsm.FieldError{Field: path, Limit: limit, Got: got}
 }
 
@@ -44,41 +43,91 @@ func ParseSubmit(text []byte) (*pb.SubmitRequest, error) {
 // Parse decodes a request into an empty message. The fields in except come from the URL's path and are rejected
 // here. Lengths, character sets and names are left for the server to check.
 func Parse(text []byte, into proto.Message, except ...string) error {
-	if err := strictjson.Check("request", text); err != nil {
-		return err
+	r := &request{message: into.ProtoReflect(), except: except}
+	if err := json.Unmarshal(text, r); err != nil {
+		return cmp.Or(strictjson.Check("request", text), err) // Check names the field
 	}
-	return parseMessage("", text, into.ProtoReflect(), except)
+	if r.invalid != nil {
+		r.invalid.Field = cmp.Or(strings.TrimPrefix(r.invalid.Field, "."), "request")
+		return r.invalid
+	}
+	return nil
 }
 
-// parseMessage decodes an object. text must be valid JSON.
-func parseMessage(path string, text []byte, m protoreflect.Message, except []string) error {
-	var found map[string]jsontext.Value
-	if err := json.Unmarshal(text, &found); err != nil || found == nil {
-		return badField(cmp.Or(path, "request"), "a JSON object", excerpt(string(text)))
+// request decodes a message in one pass. Each of its parse methods reads one value to its end, even an invalid one.
+// The Field of their errors is the path below that value, such as .branches[1].
+type request struct {
+	message protoreflect.Message
+	except  []string
+
+	decoder *jsontext.Decoder
+	syntax  error           // the decoder's first error, which ends all loops
+	invalid *fsm.FieldError // meaningful only without syntax
+}
+
+func (r *request) UnmarshalJSONFrom(d *jsontext.Decoder) error {
+	r.decoder = d
+	r.invalid = r.parseMessage(r.message, r.except)
+	return r.syntax
+}
+
+// read returns the next name or value, which is valid until the next call of the decoder.
+func (r *request) read() (raw jsontext.Value) {
+	if r.syntax == nil {
+		raw, r.syntax = r.decoder.ReadValue()
 	}
-	if path != "" {
-		path += "."
+	return raw
+}
+
+// skip reads the next token if it is this bracket.
+func (r *request) skip(bracket jsontext.Kind) bool {
+	if r.syntax != nil || r.decoder.PeekKind() != bracket {
+		return false
 	}
-	known := m.Descriptor().Fields()
-	names := namesOf(known, except)
-	for _, name := range slices.Sorted(maps.Keys(found)) {
-		if !slices.Contains(names, name) {
-			return badField(path+excerpt(name), oneOf(names), "an unknown field")
+	_, r.syntax = r.decoder.ReadToken()
+	return true
+}
+
+// parseMessage decodes an object. Its error does not depend on the order of the fields: it is about the first
+// unknown field in the alphabet, or else the first invalid one in the proto file.
+func (r *request) parseMessage(m protoreflect.Message, except []string) *fsm.FieldError {
+	if !r.skip('{') {
+		return badField("", "a JSON object", excerpt(string(r.read())))
+	}
+	fields := m.Descriptor().Fields()
+	var unknown []string
+	found := make([]struct {
+		present bool
+		invalid *fsm.FieldError
+	}, fields.Len())
+	for !r.skip('}') && r.syntax == nil {
+		name, _ := unquote(r.read())
+		if field := fields.ByName(protoreflect.Name(name)); field != nil && !slices.Contains(except, name) {
+			found[field.Index()].present, found[field.Index()].invalid = true, r.parseField(m, field)
+		} else {
+			unknown = append(unknown, name)
+			r.read()
 		}
 	}
-	for _, name := range names {
-		field, raw := known.ByName(protoreflect.Name(name)), found[name]
-		if raw == nil && field.Kind() == protoreflect.BytesKind {
-			return badField(path+name, "JSON", "nothing")
+	if unknown != nil {
+		return badField("."+excerpt(slices.Min(unknown)), oneOf(namesOf(fields, except)), "an unknown field")
+	}
+	for i, f := range found {
+		if !f.present && fields.Get(i).Kind() == protoreflect.BytesKind {
+			f.invalid = badField("", "JSON", "nothing")
 		}
-		if raw == nil {
-			continue
-		}
-		if err := parseField(path+name, raw, m, field); err != nil {
-			return err
+		if f.invalid != nil {
+			f.invalid.Field = "." + string(fields.Get(i).Name()) + f.invalid.Field
+			return f.invalid
 		}
 	}
 	return nil
+}
+
+// unquote returns false unless raw is a string.
+func unquote(raw jsontext.Value) (string, bool) {
+	text, err := jsontext.AppendUnquote(make([]byte, 0, 128), raw)
+	return string(text), err == nil
 }
 
 func namesOf(fields protoreflect.FieldDescriptors, except []string) (names []string) {
@@ -92,57 +141,50 @@ func namesOf(fields protoreflect.FieldDescriptors, except []string) (names []str
 
 func oneOf(names []string) string { return "one of " + cmp.Or(strings.Join(names, ", "), "no fields") }
 
-func parseField(path string, raw jsontext.Value, m protoreflect.Message, field protoreflect.FieldDescriptor) error {
+func (r *request) parseField(m protoreflect.Message, field protoreflect.FieldDescriptor) (invalid *fsm.FieldError) {
+	var v protoreflect.Value
 	if !field.IsList() {
-		v, err := parseValue(path, raw, field, m.NewField(field))
-		if err == nil {
+		if v, invalid = r.parseValue(field, m.NewField(field)); invalid == nil {
 			m.Set(field, v)
 		}
-		return err
+		return invalid
 	}
-	var items []jsontext.Value
-	if err := json.Unmarshal(raw, &items); err != nil || items == nil {
-		return badField(path, "a list", excerpt(string(raw)))
+	if !r.skip('[') {
+		return badField("", "a list", excerpt(string(r.read())))
 	}
-	list := m.Mutable(field).List()
-	for i, item := range items {
-		v, err := parseValue(fmt.Sprintf("%s[%d]", path, i), item, field, list.NewElement())
-		if err != nil {
-			return err
+	for list := m.Mutable(field).List(); !r.skip(']') && r.syntax == nil; {
+		if invalid != nil {
+			r.read()
+		} else if v, invalid = r.parseValue(field, list.NewElement()); invalid == nil {
+			list.Append(v)
+		} else {
+			invalid.Field = fmt.Sprintf("[%d]%s", list.Len(), invalid.Field)
 		}
-		list.Append(v)
 	}
-	return nil
+	return invalid
 }
 
 // parseValue decodes one value of a field. empty is a new value of the field's type.
-func parseValue(path string, raw jsontext.Value, field protoreflect.FieldDescriptor, empty protoreflect.Value) (protoreflect.Value, error) {
-	switch field.Kind() {
-	case protoreflect.BytesKind:
-		return protoreflect.ValueOfBytes(raw), nil
-	case protoreflect.MessageKind:
-		if field.Message().FullName() != durationName {
-			return empty, parseMessage(path, raw, empty.Message(), nil)
-		}
-	case protoreflect.BoolKind:
-		if raw.Kind() != '"' {
-			return parseText(path, string(raw), field)
-		}
-		return empty, badField(path, limitOf(field), excerpt(string(raw)))
-	case protoreflect.Uint32Kind, protoreflect.Uint64Kind:
-		if raw.Kind() == '0' {
-			return parseText(path, string(raw), field)
-		}
+func (r *request) parseValue(field protoreflect.FieldDescriptor, empty protoreflect.Value) (protoreflect.Value, *fsm.FieldError) {
+	kind := field.Kind()
+	if kind == protoreflect.MessageKind && field.Message().FullName() != durationName {
+		return empty, r.parseMessage(empty.Message(), nil)
 	}
-	text, err := jsontext.AppendUnquote(nil, raw) // fails unless raw is a string
-	if err != nil {
-		return empty, badField(path, limitOf(field), excerpt(string(raw)))
+	switch raw := r.read(); {
+	case kind == protoreflect.BytesKind:
+		return protoreflect.ValueOfBytes(raw.Clone()), nil
+	case kind == protoreflect.BoolKind && raw.Kind() != '"', (kind == protoreflect.Uint32Kind || kind == protoreflect.Uint64Kind) && raw.Kind() == '0':
+		return parseText("", string(raw), field)
+	default:
+		if text, ok := unquote(raw); ok && kind != protoreflect.BoolKind {
+			return parseText("", text, field)
+		}
+		return empty, badField("", limitOf(field), excerpt(string(raw)))
 	}
-	return parseText(path, string(text), field)
 }
 
 // parseText reads a scalar value, a duration or an enum from its text.
-func parseText(path, text string, field protoreflect.FieldDescriptor) (protoreflect.Value, error) {
+func parseText(path, text string, field protoreflect.FieldDescriptor) (protoreflect.Value, *fsm.FieldError) {
 	switch field.Kind() {
 	case protoreflect.StringKind:
 		return protoreflect.ValueOfString(text), nil

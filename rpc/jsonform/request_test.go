@@ -60,6 +60,10 @@ func TestParseSubmitIsStrict(t *testing.T) {
 		"an unknown field of a branch": {`{"branches": [{"participant": "a", "payload": 1, "pay": 2}]}`, "branches[0].pay", "one of participant, payload"},
 		"two payloads":                 {`{"branches": [{"participant": "a", "payload": 1, "payload": 2}]}`, "branches[0].payload", "once in an object"},
 		"a lone surrogate in a branch": {`{"branches": [{"participant": "a", "payload": {"ops": [{"key": "\ud83d"}]}}]}`, "branches[0].payload.ops[0].key", "valid JSON"},
+		"syntax before anything else":  {`{"x": 1, "id": 1, "run": }`, "run", "valid JSON"},
+		"an unknown field first":       {`{"id": 1, "y": 1, "x": [1]}`, "x", "one of id"},
+		"then the order of the proto":  {`{"wait": 1, "branches": [{"payload": 1}, 2, {"x": 3}]}`, "branches[1]", "a JSON object"},
+		"trailing data":                {`{} {}`, "request", "valid JSON"},
 		"nested very deeply":           {`{"id": ` + strings.Repeat("[", 20000), "id" + strings.Repeat("[0]", 67) + "…", "JSON"},
 	}
 	for name, test := range tests {
