@@ -131,6 +131,14 @@ func (n *Node) open() (err error) {
 		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List, Credentials: n.cfg.Credentials,
 	})
 	n.guard.Leader, n.guard.IsMember = n.api, n.api.IsMember
+	calls := meter.NewCalls()
+	n.metrics.MustRegister(calls)
+	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
+		Credentials: n.cfg.Credentials, IsRevokedNode: n.guard.IsRevokedNode, Logger: n.log, Health: n.health,
+		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, access.Quotas()},
+		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
+	})
+	n.api.Register(n.rpcServer)
 	if err := n.openGateway(); err != nil {
 		return errors.Join(err, n.replica.Close(context.Background()))
 	}
@@ -140,16 +148,9 @@ func (n *Node) open() (err error) {
 func (n *Node) serve() {
 	ctx, cancel := context.WithCancel(context.Background())
 	n.cancel = cancel
-	calls := meter.NewCalls()
-	n.metrics.MustRegister(calls, collector{n})
+	n.metrics.MustRegister(collector{n})
 	n.metrics.MustRegister(meter.Process(Version())...)
 	n.metrics.MustRegister(meter.Credentials(n.cfg.Credentials)...)
-	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
-		Credentials: n.cfg.Credentials, IsRevokedNode: n.guard.IsRevokedNode, Logger: n.log, Health: n.health,
-		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, access.Quotas()},
-		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
-	})
-	n.api.Register(n.rpcServer)
 	n.httpServer = limit.HTTPServer(n.gateway)
 	n.httpServer.ErrorLog = auth.HTTPErrorLog(n.log)
 
