@@ -6,17 +6,18 @@
 -- CALL needs no plan. PL/pgSQL sets up each expression again in every transaction, so their usual path has few
 -- statements, and assigns to the variable ignored instead of using PERFORM.
 
--- The first case is the usual one: the session has no timeouts of its own.
+-- The first case is the usual one: the session has no timeouts of its own. It is one expression, and avoids concat, which
+-- looks up the type of each argument. num_nulls only makes the server evaluate its arguments.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
 LANGUAGE plpgsql AS $$
 DECLARE
 	ignored text;
 BEGIN
-	IF {lock run}
-			AND concat(current_setting('lock_timeout'), current_setting('statement_timeout'), current_setting('idle_in_transaction_session_timeout')) = '000' THEN
-		ignored := concat({enter},
+	IF (CASE WHEN {lock run}
+			AND current_setting('lock_timeout') = '0' AND current_setting('statement_timeout') = '0' AND current_setting('idle_in_transaction_session_timeout') = '0'
+		THEN num_nulls({enter},
 			set_config('lock_timeout', greatest(lock_timeout, 1)::text, true), set_config('statement_timeout', timeout::text, true),
-			set_config('idle_in_transaction_session_timeout', timeout::text, true));
+			set_config('idle_in_transaction_session_timeout', timeout::text, true)) IS NOT NULL END) THEN
 		RETURN;
 	ELSIF NOT {lock run} THEN
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Merge the calls, or declare that they are independent',
