@@ -147,9 +147,10 @@ func TestDamagedSnapshots(t *testing.T) {
 // A large state has large items, and several blocks of outcomes.
 func TestLargeSnapshot(t *testing.T) {
 	f := newFixture(t)
-	for i := range uint64(100_000) { // only odd sequences, so that each needs its own interval
-		f.m.attempts.add(Attempt{Generation: 1, Term: 7, Sequence: 2*i + 1})
-		f.m.attempts.add(Attempt{Generation: 1, Term: 8, Sequence: 2*i + 1})
+	for _, term := range []uint64{7, 8} {
+		for i := range uint64(100_000) { // only odd sequences, so that each needs its own interval
+			f.m.attempts.add(Attempt{Generation: 1, Term: term, Sequence: 2*i + 1})
+		}
 	}
 	for i := range 3 {
 		f.accept(register(manyName(i)))
