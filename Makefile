@@ -12,7 +12,6 @@ MODULE      := github.com/concordat-tx/concordat
 # The Go library, the example and some tests have modules of their own, with what only they import.
 SDK         := sdk/go sdk/go/concordatgrpc sdk/go/concordatpgx
 MODULES     := . $(SDK) docs/examples/booking test/bench test/console test/deploy test/sdk
-PLATFORMS   := linux/amd64 linux/arm64 darwin/arm64
 
 # Tests are compiled like the released binary, so they test the same code and share its build cache.
 export CGO_ENABLED := 0
@@ -28,7 +27,7 @@ GOTEST      := $(GO) test -count=1 -vet=off
 SHELL       := /bin/bash -e -o pipefail
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo example test test-slow test-mysql test-sdk test-python test-java test-typescript test-bench test-console console-cost screenshots upgrade race crash crash-points chaos interactive soak models prove prove-all check lint fmt cross proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement dev-start bench bench-retention bench-java bench-typescript bench-python bench-micro clean
+.PHONY: help build demo example test test-slow test-mysql test-sdk test-python test-java test-typescript test-bench test-console console-cost screenshots upgrade race race-build crash crash-points chaos interactive soak models prove check front behind faults lint fmt release test-release proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement dev-start bench bench-retention bench-java bench-typescript bench-python bench-micro clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -44,20 +43,20 @@ example: build ## book flights over services in Spring, FastAPI, Express and Go;
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
 # those that wait longest start first. Without build, each package in test/ would compile the program.
-QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,tcc,access,sim} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,skip}
+QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,access} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,skip}
 # The tests whose names extend TestDemo and TestConformance, but not those two.
 VARIANTS := ^Test(Demo|Conformance)[^(]
 # A test that this machine cannot run is listed in SKIPPED: see test/skip. With SKIPPED= it fails, as in other targets.
 SKIPPED  := $(CURDIR)/bin/skipped
 test: export TEST_SKIPPED := $(SKIPPED)
-test: build ## unit, cluster, database and simulation tests; lists those that this machine cannot run
+test: build ## unit, cluster and database tests; lists those that this machine cannot run
 	@$(if $(SKIPPED),: >'$(SKIPPED)')
 	$(GOTEST) -p 4 -timeout 25m -skip '$(VARIANTS)' $(QUICK)
 	for module in $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
 	cd test/sdk && $(GOTEST) .
 	@$(if $(SKIPPED),$(GO) run ./test/skip/report '$(SKIPPED)')
 
-test-slow: build ## what test leaves out: crashes, chaos, models, security, the Python example, deployment files, variants of demo and conformance
+test-slow: build ## what test leaves out: crashes, chaos, simulations, models, security, the examples in Python, deployment files, variants of demo and conformance
 	$(GOTEST) -p 4 -timeout 25m $$(comm -23 <($(GO) list ./... | sort) <($(GO) list $(QUICK) | sort))
 	$(GOTEST) -p 4 -timeout 25m -run '$(VARIANTS)' $$($(GO) list -f '{{.Dir}}' $(QUICK) | while read -r dir; do if grep -qsE '$(VARIANTS:^%=^func %)' "$$dir"/*_test.go; then echo "$$dir"; fi; done)
 	cd test/deploy && $(GOTEST) ./...
@@ -116,10 +115,16 @@ upgrade: ## rolling upgrades and downgrades under load: from the first version i
 
 # The race detector needs cgo. The tag keeps Pebble on the zstd library that it uses without cgo.
 # TestAddressesChange triggers a race within hashicorp/raft: see cluster/doc.go.
+RACE := -race -tags pebblegozstd
+RACY := ./participant/kv ./participant/internal/{server,store} ./cluster/... ./node/internal/{coordinator,api} ./rpc/...
 race: ## the race detector, on the packages whose goroutines share memory
-	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -skip '^TestAddressesChange$$' -p 3 -timeout 25m ./cluster/... ./fsm ./node/internal/coordinator ./node/internal/api ./participant/internal/server ./participant/kv ./participant/internal/store ./rpc/...
-	CGO_ENABLED=1 $(GOTEST) -race -tags pebblegozstd -parallel 4 -timeout 25m ./test/inprocess
+	CGO_ENABLED=1 $(GOTEST) $(RACE) -skip '^TestAddressesChange$$' -p 3 -timeout 25m $(RACY)
+	CGO_ENABLED=1 $(GOTEST) $(RACE) -parallel 4 -timeout 25m ./test/inprocess
 	cd sdk/go && CGO_ENABLED=1 $(GOTEST) -race ./...
+
+# Only fills the build cache.
+race-build:
+	CGO_ENABLED=1 $(GO) list $(RACE) -test -deps -export $(RACY) ./test/inprocess >/dev/null
 
 # This run multiplexes every call. `make test-slow` covers unary calls.
 crash-points: ## crash every process at every point of the protocol
@@ -149,17 +154,21 @@ LANGUAGES   ?= all
 interactive: ## interactive transactions in LANGUAGES behind unreliable proxies, with kills and pauses, for INTERACTIVE: all or nothing
 	cd test/sdk && $(GOTEST) . -v -timeout 0 -run TestAllOrNothing -languages $(LANGUAGES) -duration $(INTERACTIVE)
 
-check: demo test lint test-slow test-mysql test-sdk test-python test-java test-typescript test-bench test-console upgrade race ## lint, every test suite, and a short run of the proofs; CI runs this
-	$(MAKE) --no-print-directory -j2 prove-all cross
+# Tests with real processes often leave a processor idle. Work that has no deadlines runs behind them, at the lowest
+# priority. proto-check rewrites source files, so it runs alone. release comes after the tests that install its tools.
+check: demo test proto-check ## lint, every test suite, a short run of the proofs, and the release; CI runs this
+	$(MAKE) --no-print-directory -j2 front behind BEHIND='-o proto-check lint race-build' FRONT='test-python test-java test-typescript'
+	$(MAKE) --no-print-directory -j2 front behind BEHIND='sim SEEDS=6 prove release' FRONT='test-slow test-mysql test-sdk test-bench test-console upgrade race faults'
+	$(MAKE) --no-print-directory -o release test-release fuzz-http HTTP_FUZZTIME=10s busy BUSY=20s
 
-# Six seeds of each simulation, every seeded bug, every crash point, three minutes of chaos. Crash
-# and chaos wait more than they work, so they run side by side.
-prove-all: ## the proof: simulation, seeded bugs, crash points, chaos, HTTP fuzzed (about 12 minutes on 2 cores)
-	$(MAKE) --no-print-directory sim SEEDS=6
-	$(MAKE) --no-print-directory prove
-	$(MAKE) --no-print-directory -j3 --output-sync=target crash-points chaos interactive DURATION=3m INTERACTIVE=1m
-	$(MAKE) --no-print-directory fuzz-http HTTP_FUZZTIME=10s
-	$(MAKE) --no-print-directory busy BUSY=20s
+front:
+	$(MAKE) --no-print-directory -j1 $(FRONT)
+behind:
+	chrt --idle 0 $(MAKE) --no-print-directory -j1 $(BEHIND)
+
+# These wait more than they work, so they run side by side. test-slow has run TestLyingDisksAreNoticed.
+faults:
+	$(MAKE) --no-print-directory -j3 --output-sync=target crash-points chaos DURATION=3m CHAOS=-skip=TestLying interactive INTERACTIVE=1m
 
 lint: tidy-check proto-check ## formatting, vet, staticcheck, go.mod, generated code
 	@out=$$(gofmt -l $$(git ls-files '*.go')); test -z "$$out" || { echo "gofmt would change: $$out"; exit 1; }
@@ -168,12 +177,11 @@ lint: tidy-check proto-check ## formatting, vet, staticcheck, go.mod, generated 
 fmt: ## gofmt
 	gofmt -w $$(git ls-files '*.go')
 
-# Low priority, because `make check` runs this while the crash and chaos tests wait.
-cross: ## the binary for every platform that is supported
-	@for p in $(PLATFORMS); do \
-		echo "build $$p"; \
-		GOOS=$${p%/*} GOARCH=$${p#*/} nice -n 19 $(GO) build -o /dev/null ./cmd/concordat || exit 1; \
-	done
+release: ## archives, Debian packages and the libraries' packages, with checksums, in bin/release; publishes nothing
+	.ci/release
+
+test-release: release ## check those files; install the package in a throw-away copy of this machine, and commit a transaction (needs root)
+	cd test/deploy && $(GOTEST) -run '^TestRelease' . -release $(CURDIR)/bin/release
 
 tidy-check:
 	for module in $(MODULES); do (cd $$module && $(GO) mod tidy -diff) || exit 1; done

@@ -2,6 +2,14 @@ module github.com/concordat-tx/concordat
 
 go 1.26.0
 
+// Builds create and delete directories there, which must not disturb a concurrent ./...
+ignore (
+	./bin
+	./sdk/java
+	./sdk/python
+	./sdk/typescript
+)
+
 require (
 	github.com/HdrHistogram/hdrhistogram-go v1.4.0
 	github.com/agnivade/levenshtein v1.2.2

@@ -218,8 +218,14 @@ func (n *Node) close() error {
 	return err
 }
 
-// Version returns the module version recorded by the build, or "devel".
+// release is set by the linker: see .goreleaser.yaml.
+var release string
+
+// Version returns the version of the release, or else the module version recorded by the build, or "devel".
 func Version() string {
+	if release != "" {
+		return release
+	}
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
 		return info.Main.Version
 	}

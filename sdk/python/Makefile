@@ -7,7 +7,7 @@ APP    := ../../test/sdk/apps/python
 # The bytecode of the tools and frameworks is worth keeping.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: check fmt pins
+.PHONY: check fmt pins dist
 
 check: .venv/installed
 	.venv/bin/ruff format --check --config pyproject.toml . $(APP)
@@ -18,6 +18,9 @@ check: .venv/installed
 fmt: .venv/installed
 	.venv/bin/ruff check --fix-only --config pyproject.toml . $(APP)
 	.venv/bin/ruff format --config pyproject.toml . $(APP)
+
+dist: $(UV)
+	$(UV) build -q
 
 pins: $(UV)
 	$(UV) pip compile -q --universal --python-version 3.10 --no-header --no-annotate --upgrade -o requirements-dev.txt requirements-dev.in

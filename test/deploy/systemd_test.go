@@ -49,7 +49,7 @@ func TestUnits(t *testing.T) {
 			}
 		}
 		words := strings.Fields(u["Service ExecStart"][0])
-		if words[0] != "/usr/local/bin/concordat" || !slices.Contains(words, "--data-dir=%S/"+u["Service StateDirectory"][0]) {
+		if words[0] != "concordat" || !slices.Contains(words, "--data-dir=%S/"+u["Service StateDirectory"][0]) {
 			t.Errorf("%s does not run concordat in its state directory: %q", name, words)
 		}
 	}

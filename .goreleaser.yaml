@@ -1,0 +1,47 @@
+# Run `make release`: .ci/release sets VERSION and builds the libraries' packages first.
+version: 2
+project_name: concordat
+dist: bin/build/program
+
+snapshot:
+  version_template: "{{ .Env.VERSION }}"
+
+builds:
+  - main: ./cmd/concordat
+    targets: [linux_amd64, linux_arm64, darwin_arm64]
+    # As in the Makefile, so that the tests' build cache is used.
+    env: [CGO_ENABLED=0]
+    flags: [-trimpath]
+    ldflags: ["-s -w -X github.com/concordat-tx/concordat/node.release=v{{ .Version }}"]
+
+archives:
+  - name_template: "concordat_{{ .Version }}_{{ .Os }}_{{ .Arch }}"
+    wrap_in_directory: true
+    files:
+      - LICENSE
+      - CHANGELOG.md
+      - { src: docs/deploy/systemd/*, dst: systemd, strip_parent: true }
+
+nfpms:
+  - formats: [deb]
+    file_name_template: "concordat_{{ .Version }}_{{ .Arch }}"
+    maintainer: The Concordat authors
+    license: Apache-2.0
+    section: database
+    description: |-
+      transaction coordinator for services and databases
+      Concordat replicates each step of two-phase commit through a Raft log.
+    contents:
+      - { src: docs/deploy/systemd/*, dst: /usr/lib/systemd/system/, file_info: { mode: 0644 } }
+      - { dst: /etc/concordat, type: dir, file_info: { mode: 0700 } }
+      - { src: LICENSE, dst: /usr/share/doc/concordat/copyright, file_info: { mode: 0644 } }
+      - { src: CHANGELOG.md, dst: /usr/share/doc/concordat/CHANGELOG.md, file_info: { mode: 0644 } }
+    scripts:
+      postinstall: docs/deploy/debian/reload
+      preremove: docs/deploy/debian/stop
+      postremove: docs/deploy/debian/reload
+
+checksum:
+  name_template: checksums.txt
+  extra_files:
+    - glob: bin/build/libraries/*

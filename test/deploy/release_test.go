@@ -1,0 +1,159 @@
+package deploy
+
+import (
+	"debug/buildinfo"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/skip"
+)
+
+var release = flag.String("release", "", "the absolute path of the directory that 'make release' has filled")
+
+// releaseVersion returns the version that the files of the release must have.
+func releaseVersion(t *testing.T) string {
+	if *release == "" {
+		t.Skip("run 'make test-release'")
+	}
+	t.Parallel()
+	out, err := exec.CommandContext(t.Context(), ".ci/version").Output()
+	must(t, err)
+	return strings.TrimSpace(string(out))
+}
+
+// A release has these files and their checksums. Each package has its code and the one version.
+func TestReleaseFiles(t *testing.T) {
+	version := releaseVersion(t)
+	expand := strings.NewReplacer("VERSION", version, "PEP440", strings.Replace(version, "-SNAPSHOT", ".dev0", 1),
+		"DEBIAN", strings.Replace(version, "-", "~", 1)).Replace
+	checks := map[string]string{ // a command for the file $f
+		"concordat_VERSION_amd64.deb":               `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN amd64"`,
+		"concordat_VERSION_arm64.deb":               `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN arm64"`,
+		"concordat-PEP440-py3-none-any.whl":         `PYTHONPATH=$f python3 -S -c 'import concordat, importlib.metadata as m; assert m.version("concordat") == "PEP440"'`,
+		"concordat-PEP440.tar.gz":                   `tar -tzf $f concordat-PEP440/src/concordat/__init__.py`,
+		"concordat-VERSION.tgz":                     `tar -xzf $f && node -e 'require("./package/dist"); assert.equal(require("./package/package.json").version, "VERSION")'`,
+		"concordat-core-VERSION.jar":                `javap -cp $f io.github.concordattx.Concordat`,
+		"concordat-spring-boot-starter-VERSION.jar": `jar -tf $f | grep AutoConfiguration.imports`,
+		"concordat-parent-VERSION.pom":              `grep '<version>VERSION<' $f`,
+		"concordat-core-VERSION.pom":                `grep '<version>VERSION<' $f`,
+		"concordat-spring-boot-starter-VERSION.pom": `grep '<version>VERSION<' $f`,
+	}
+	platforms := []string{"linux_amd64", "linux_arm64", "darwin_arm64"}
+	for _, platform := range platforms {
+		checks["concordat_VERSION_"+platform+".tar.gz"] = `tar -xzf $f && ls $(basename $f .tar.gz)/LICENSE $(basename $f .tar.gz)/systemd/concordat-server@.service`
+	}
+	dir, sums := t.TempDir(), readFile(t, filepath.Join(*release, "checksums.txt"))
+	for name, check := range checks {
+		shell(t, dir, expand(fmt.Sprintf("f=%s/%s; %s", *release, name, check)))
+		if !strings.Contains(sums, "  "+expand(name)+"\n") {
+			t.Errorf("%s has no checksum", expand(name))
+		}
+	}
+	shell(t, *release, fmt.Sprintf("sha256sum --check --strict checksums.txt && test $(ls | wc -l) = %d", len(checks)+1))
+
+	for _, platform := range platforms {
+		program := filepath.Join(dir, "concordat_"+version+"_"+platform, "concordat")
+		info, err := buildinfo.ReadFile(program)
+		must(t, err)
+		goos, goarch, _ := strings.Cut(platform, "_")
+		if !strings.Contains(info.String(), "GOOS="+goos) || !strings.Contains(info.String(), "GOARCH="+goarch) {
+			t.Errorf("the program for %s was built with %v", platform, info.Settings)
+		}
+		if goos == runtime.GOOS && goarch == runtime.GOARCH {
+			shell(t, dir, program+" version | grep -F 'concordat v"+version+" '")
+		}
+	}
+}
+
+// The commands of docs/operate/deploy.md install the package and commit a transaction. An upgrade leaves the processes
+// running, a purge stops them, and the data survives both.
+func TestReleaseInstalls(t *testing.T) {
+	version := releaseVersion(t)
+	skip.IfMissing(t, skip.NeedsRoot("install the package"))
+	skip.IfMissing(t, debian.Need("ip", "iproute2"))
+	var documented, start string
+	for _, m := range regexp.MustCompile("(?s)<!-- package -->\n```sh\n(.*?)```").FindAllStringSubmatch(readFile(t, "docs/operate/deploy.md"), -1) {
+		block := m[1]
+		if strings.Contains(block, "@n1") { // one machine plays all
+			block += strings.ReplaceAll(m[1], "n1", "n2") + strings.ReplaceAll(m[1], "n1", "n3")
+		}
+		documented += block
+	}
+	for line := range strings.Lines(documented) {
+		if strings.HasPrefix(line, "systemctl enable") {
+			start += line
+		}
+	}
+	script := strings.NewReplacer("10.0.0.", "127.0.1.",
+		"concordat tx submit", "until concordat participants list | grep 'seats.*active'; do sleep 0.1; done; concordat tx submit").Replace(documented) + `
+		concordat version | grep -F 'concordat v` + version + ` '
+		test "$(command -v concordat) $(stat -c %a /etc/concordat)" = "/usr/bin/concordat 700"
+		if command -v systemd-analyze; then
+			warnings=$(systemd-analyze verify concordat-server@n1.service concordat-participant@seats.service 2>&1)
+			if grep concordat <<<"$warnings"; then exit 1; fi
+		fi
+		running() { grep -lx concordat /proc/[0-9]*/comm 2>/dev/null | wc -l; }
+		add() { dpkg --install concordat_*_$(dpkg --print-architecture).deb; }
+		add
+		test $(running) = 4
+		dpkg --purge concordat
+		test $(running) = 0
+		test ! -e /usr/bin/concordat
+		add
+		` + start + `
+		until concordat kv get seats greeting >value; do sleep 0.1; done
+		grep hello value`
+	cmd := exec.CommandContext(cluster.Within(t, 3*cluster.Patience), "unshare", "--mount", "--net", "--pid", "--kill-child",
+		"test/deploy/testdata/machine.sh", t.TempDir(), *release, script)
+	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "COMMITTED") {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
+// The version follows from the libraries and the tag. Each disagreement is an error that names the place.
+func TestVersion(t *testing.T) {
+	t.Parallel()
+	script, err := filepath.Abs(".ci/version")
+	must(t, err)
+	must(t, exec.CommandContext(t.Context(), script).Run()) // the libraries of this tree agree
+	files := map[string]string{
+		"sdk/python/pyproject.toml": `version = "1.2.3"`, "sdk/typescript/package.json": `"version": "1.2.3"`,
+		"sdk/java/pom.xml": "<version>1.2.3-SNAPSHOT</version>", "sdk/java/core/pom.xml": "<version>1.2.3-SNAPSHOT</version>",
+		"sdk/go/grpc/go.mod": "require example/sdk/go v1.2.3", "CHANGELOG.md": "## [1.2.3]",
+	}
+	type trial struct{ outdated, then, want string }
+	trials := []trial{
+		{"", "true", "1.2.3-SNAPSHOT\n"},
+		{"", "git tag v1.2.3 && git tag sdk/go/v1.2.3", "1.2.3\n"},
+		{"", "git tag v1.2.4", "has the tag v1.2.4"},
+		{"", "git tag v1.2.3 && touch new", "differs from v1.2.3"},
+	}
+	for name := range files {
+		trials = append(trials, trial{name, "git tag v1.2.3", name})
+	}
+	for _, c := range trials {
+		dir := t.TempDir()
+		for name, text := range files {
+			if name == c.outdated {
+				text = strings.ReplaceAll(text, "1.2.3", "1.2.2")
+			}
+			writeFile(t, filepath.Join(dir, name), text+"\n")
+		}
+		cmd := exec.CommandContext(t.Context(), "sh", "-c", "git init -q && git add . && git -c user.name=test -c user.email= commit -qm test && "+c.then+" && "+script)
+		cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), []string{"GIT_CONFIG_GLOBAL=" + os.DevNull})
+		out, err := cmd.CombinedOutput()
+		if !strings.Contains(string(out), c.want) || (err == nil) != strings.HasSuffix(c.want, "\n") {
+			t.Errorf("%+v: %v: %s", c, err, out)
+		}
+	}
+}
