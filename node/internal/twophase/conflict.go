@@ -78,20 +78,6 @@ func (d *Driver) onRestarted(now time.Duration, old *fsm.Txn) (effects []Effect)
 	return effects
 }
 
-// waitsForAnother reports whether the Prepare of branch i must wait for another branch's vote. With
-// Config.InOrder, branches are prepared in the order of their participants' names.
-func (d *Driver) waitsForAnother(i int) bool {
-	if !d.inOrder {
-		return false
-	}
-	for j := range d.branches {
-		if d.branches[j].Answer.Vote == fsm.VoteNone && d.rec.Branches[j].Participant < d.rec.Branches[i].Participant {
-			return true
-		}
-	}
-	return false
-}
-
 // OnUnblocked ends the pause of a restarted transaction.
 func (d *Driver) OnUnblocked(now time.Duration) []Effect {
 	for i := range d.branches {

@@ -46,6 +46,8 @@ type Config struct {
 	Jitter func(time.Duration) time.Duration
 	// InOrder reports whether to prepare a record's branches sequentially (P12). It may be nil.
 	InOrder func(*fsm.Txn) bool
+	// Reach returns what is known about a participant. It may be nil. When the result becomes Up, call OnReachable.
+	Reach func(participant string) Reach
 	// Backlog returns the number of transactions that wait for a retry. It may be nil. While a participant is down,
 	// a large backlog is retried less often than every RetryMax.
 	Backlog func() int64
@@ -73,6 +75,7 @@ type Branch struct {
 	Err      error         // error of the last call, or nil
 	RetryAt  time.Duration // time of the next call; 0 if none is scheduled
 	inFlight bool          // a call is in flight
+	reach    Reach         // of its participant, as of the last step
 }
 
 func (b *Branch) callSucceeded() { b.inFlight, b.Err, b.RetryAt = false, nil, 0 }

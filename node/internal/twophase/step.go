@@ -28,6 +28,7 @@ func (d *Driver) step(now time.Duration) []Effect {
 
 // prepare is phase 1: it collects the votes, then proposes the decision or a restart.
 func (d *Driver) prepare(now time.Duration) []Effect {
+	d.updateReach()
 	if d.decision == nil {
 		d.decision = d.decide(now)
 	}
