@@ -32,7 +32,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	return &metrics{
 		apply:    histogram("raft_apply_seconds", "Time from proposing a log entry until the leader has applied it.", 0.00025, 16),
 		sync:     histogram("raft_log_sync_seconds", "Time to write and sync log entries.", 0.0001, 16),
-		batch:    histogram("raft_entry_commands", "Commands per log entry (group commit), measured on the leader.", 1, 10), // up to maxBatchCommands
+		batch:    histogram("raft_entry_commands", "Commands per log entry (group commit), measured on the leader.", 1, 13), // up to maxBatchCommands
 		snapshot: histogram("raft_snapshot_seconds", "Time to write a snapshot or receive one from the leader.", 0.004, 14),
 		snapshotBytes: auto.NewGauge(prometheus.GaugeOpts{
 			Namespace: "concordat", Name: "raft_snapshot_bytes", Help: "Size of the last snapshot that this process wrote, or 0.",

@@ -17,7 +17,7 @@ const (
 	// maxBatchBytes gets its own entry.
 	maxCommandBytes = raft.SuggestedMaxDataSize - 1<<10
 	// maxBatchCommands and maxBatchBytes bound one log entry.
-	maxBatchCommands = 512
+	maxBatchCommands = 4096
 	maxBatchBytes    = 320 << 10 // the largest transaction and its frame
 	// maxQueueBytes bounds the commands that wait for an entry.
 	maxQueueBytes = 64 << 20

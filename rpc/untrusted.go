@@ -92,7 +92,7 @@ func sanitize(participant string, response proto.Message, err error) error {
 		return sanitizeError(participant, FromError(err))
 	}
 	switch r := response.(type) {
-	case *pb.ReadResponse, *pb.ScanResponse:
+	case *pb.ReadResponse, *pb.ScanResponse, *pb.SettleBatchResponse:
 	case *pb.PrepareResponse: // this case and the next two are part of every transaction, so they avoid reflection
 		r.BlockedBy = Escape(r.GetBlockedBy(), fsm.MaxIDBytes)
 		if reason := r.GetReason(); reason != nil {

@@ -69,6 +69,7 @@ var table = []row{
 	{Method: pb.Participant_Prepare_FullMethodName, Node: yes},
 	{Method: pb.Participant_Commit_FullMethodName, Node: yes},
 	{Method: pb.Participant_Rollback_FullMethodName, Node: yes},
+	{Method: pb.Participant_SettleBatch_FullMethodName, Node: yes},
 	{Method: pb.Participant_SettleApplications_FullMethodName, Node: yes},
 	{Method: pb.Participant_Describe_FullMethodName, Node: yes, Participant: sameParticipant, Viewer: yes, Operator: yes, NonMembers: true},
 	{Method: pb.Participant_ListPrepared_FullMethodName, Node: yes},

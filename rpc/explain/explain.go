@@ -239,6 +239,8 @@ func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.Detail
 			e.addEvent("vote", nil, "%s voted ABORTED: %s", name, dash(ReasonText(b.GetReason())))
 		case t.GetOutcome() != pb.Outcome_OUTCOME_UNSPECIFIED:
 			e.addEvent("vote", nil, "%s had not voted when it was decided", name)
+		case notAsked(t, b):
+			e.addEvent("vote", nil, "%s is asked later: another participant votes first", name)
 		}
 	}
 	switch t.GetOutcome() {
@@ -304,10 +306,16 @@ func WaitsFor(t *pb.TransactionResponse) (names []string) {
 	return names
 }
 
-// waitsFor reports whether the branch b of t has yet to vote or to acknowledge.
+// notAsked reports whether the leader holds the Prepare of branch b back until another branch of t has voted.
+func notAsked(t *pb.TransactionResponse, b *pb.BranchStatus) bool {
+	awaited := func(b *pb.BranchStatus) bool { return b.GetVote() == pb.Vote_VOTE_UNSPECIFIED && b.GetTries() > 0 }
+	return b.GetTries() == 0 && slices.ContainsFunc(t.GetBranches(), awaited)
+}
+
+// waitsFor reports whether t waits for the vote or the acknowledgement of its branch b.
 func waitsFor(t *pb.TransactionResponse, b *pb.BranchStatus) bool {
 	if t.GetState() == pb.State_STATE_PREPARING {
-		return b.GetVote() == pb.Vote_VOTE_UNSPECIFIED
+		return b.GetVote() == pb.Vote_VOTE_UNSPECIFIED && !notAsked(t, b)
 	}
 	return b.GetSettled() == pb.Settled_SETTLED_UNSPECIFIED && slices.Contains(t.GetPending(), b.GetParticipant())
 }

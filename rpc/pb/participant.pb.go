@@ -974,7 +974,7 @@ type Fence struct {
 	// The incarnation of the participant's data that the cluster has accepted, if any.
 	Incarnation string `protobuf:"bytes,6,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Every lower attempt of the same generation is finished or can never begin. The receiver may use this as the
-	// floor and forget the settled branches below it (P8). Set in Commit and Rollback, if known; never above floor.
+	// floor and forget the settled branches below it (P8). Set in requests with decisions, if known; never above floor.
 	FinishedBelow *Attempt `protobuf:"bytes,7,opt,name=finished_below,json=finishedBelow,proto3" json:"finished_below,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1462,6 +1462,159 @@ func (x *SettleResponse) GetMessage() string {
 	return ""
 }
 
+// BranchDecision is the decision of one branch.
+type BranchDecision struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Branch *BranchRef             `protobuf:"bytes,1,opt,name=branch,proto3" json:"branch,omitempty"`
+	// COMMIT or ABORT.
+	Outcome       Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=concordat.v1.Outcome" json:"outcome,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BranchDecision) Reset() {
+	*x = BranchDecision{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BranchDecision) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BranchDecision) ProtoMessage() {}
+
+func (x *BranchDecision) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BranchDecision.ProtoReflect.Descriptor instead.
+func (*BranchDecision) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *BranchDecision) GetBranch() *BranchRef {
+	if x != nil {
+		return x.Branch
+	}
+	return nil
+}
+
+func (x *BranchDecision) GetOutcome() Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return Outcome_OUTCOME_UNSPECIFIED
+}
+
+type SettleBatchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Fence *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
+	// At most 1,000.
+	Decisions     []*BranchDecision `protobuf:"bytes,2,rep,name=decisions,proto3" json:"decisions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SettleBatchRequest) Reset() {
+	*x = SettleBatchRequest{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SettleBatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SettleBatchRequest) ProtoMessage() {}
+
+func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SettleBatchRequest.ProtoReflect.Descriptor instead.
+func (*SettleBatchRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *SettleBatchRequest) GetFence() *Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
+func (x *SettleBatchRequest) GetDecisions() []*BranchDecision {
+	if x != nil {
+		return x.Decisions
+	}
+	return nil
+}
+
+type SettleBatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each decision, in the same order: true if its Commit or Rollback would return SETTLED_DONE now. False
+	// after an error or a heuristic outcome, and if the branch takes long.
+	Done          []bool `protobuf:"varint,1,rep,packed,name=done,proto3" json:"done,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SettleBatchResponse) Reset() {
+	*x = SettleBatchResponse{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SettleBatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SettleBatchResponse) ProtoMessage() {}
+
+func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SettleBatchResponse.ProtoReflect.Descriptor instead.
+func (*SettleBatchResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *SettleBatchResponse) GetDone() []bool {
+	if x != nil {
+		return x.Done
+	}
+	return nil
+}
+
 type DescribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Fence *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
@@ -1473,7 +1626,7 @@ type DescribeRequest struct {
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1485,7 +1638,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1498,7 +1651,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DescribeRequest) GetFence() *Fence {
@@ -1545,7 +1698,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1557,7 +1710,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1570,7 +1723,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DescribeResponse) GetName() string {
@@ -1681,7 +1834,7 @@ type Orphan struct {
 
 func (x *Orphan) Reset() {
 	*x = Orphan{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1693,7 +1846,7 @@ func (x *Orphan) String() string {
 func (*Orphan) ProtoMessage() {}
 
 func (x *Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1706,7 +1859,7 @@ func (x *Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
 func (*Orphan) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Orphan) GetId() string {
@@ -1749,7 +1902,7 @@ type SettleApplicationsResponse_Result struct {
 
 func (x *SettleApplicationsResponse_Result) Reset() {
 	*x = SettleApplicationsResponse_Result{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +1914,7 @@ func (x *SettleApplicationsResponse_Result) String() string {
 func (*SettleApplicationsResponse_Result) ProtoMessage() {}
 
 func (x *SettleApplicationsResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1904,7 +2057,15 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x0eSettleResponse\x12/\n" +
 	"\x06branch\x18\x01 \x01(\v2\x17.concordat.v1.BranchRefR\x06branch\x12/\n" +
 	"\asettled\x18\x02 \x01(\x0e2\x15.concordat.v1.SettledR\asettled\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"\xb6\x01\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"r\n" +
+	"\x0eBranchDecision\x12/\n" +
+	"\x06branch\x18\x01 \x01(\v2\x17.concordat.v1.BranchRefR\x06branch\x12/\n" +
+	"\aoutcome\x18\x02 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"{\n" +
+	"\x12SettleBatchRequest\x12)\n" +
+	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12:\n" +
+	"\tdecisions\x18\x02 \x03(\v2\x1c.concordat.v1.BranchDecisionR\tdecisions\")\n" +
+	"\x13SettleBatchResponse\x12\x12\n" +
+	"\x04done\x18\x01 \x03(\bR\x04done\"\xb6\x01\n" +
 	"\x0fDescribeRequest\x12)\n" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12>\n" +
 	"\x05nodes\x18\x02 \x03(\v2(.concordat.v1.DescribeRequest.NodesEntryR\x05nodes\x1a8\n" +
@@ -1935,11 +2096,12 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x10prepared_seconds\x18\x02 \x01(\x01R\x0fpreparedSeconds\x12'\n" +
 	"\x0ftimeout_seconds\x18\x03 \x01(\x01R\x0etimeoutSeconds\x123\n" +
 	"\x13rolled_back_seconds\x18\x04 \x01(\x01H\x00R\x11rolledBackSeconds\x88\x01\x01B\x16\n" +
-	"\x14_rolled_back_seconds2\xdb\x05\n" +
+	"\x14_rolled_back_seconds2\xaf\x06\n" +
 	"\vParticipant\x12F\n" +
 	"\aPrepare\x12\x1c.concordat.v1.PrepareRequest\x1a\x1d.concordat.v1.PrepareResponse\x12C\n" +
 	"\x06Commit\x12\x1b.concordat.v1.CommitRequest\x1a\x1c.concordat.v1.SettleResponse\x12G\n" +
-	"\bRollback\x12\x1d.concordat.v1.RollbackRequest\x1a\x1c.concordat.v1.SettleResponse\x12I\n" +
+	"\bRollback\x12\x1d.concordat.v1.RollbackRequest\x1a\x1c.concordat.v1.SettleResponse\x12R\n" +
+	"\vSettleBatch\x12 .concordat.v1.SettleBatchRequest\x1a!.concordat.v1.SettleBatchResponse\x12I\n" +
 	"\bDescribe\x12\x1d.concordat.v1.DescribeRequest\x1a\x1e.concordat.v1.DescribeResponse\x12U\n" +
 	"\fListPrepared\x12!.concordat.v1.ListPreparedRequest\x1a\".concordat.v1.ListPreparedResponse\x12g\n" +
 	"\x12SettleApplications\x12'.concordat.v1.SettleApplicationsRequest\x1a(.concordat.v1.SettleApplicationsResponse\x12C\n" +
@@ -1960,7 +2122,7 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(PreparedTransaction_Owner)(0),            // 0: concordat.v1.PreparedTransaction.Owner
 	(Finding_Level)(0),                        // 1: concordat.v1.Finding.Level
@@ -1985,74 +2147,83 @@ var file_concordat_v1_participant_proto_goTypes = []any{
 	(*CommitRequest)(nil),                     // 20: concordat.v1.CommitRequest
 	(*RollbackRequest)(nil),                   // 21: concordat.v1.RollbackRequest
 	(*SettleResponse)(nil),                    // 22: concordat.v1.SettleResponse
-	(*DescribeRequest)(nil),                   // 23: concordat.v1.DescribeRequest
-	(*DescribeResponse)(nil),                  // 24: concordat.v1.DescribeResponse
-	(*Orphan)(nil),                            // 25: concordat.v1.Orphan
-	(*SettleApplicationsResponse_Result)(nil), // 26: concordat.v1.SettleApplicationsResponse.Result
-	nil,             // 27: concordat.v1.DescribeRequest.NodesEntry
-	(Outcome)(0),    // 28: concordat.v1.Outcome
-	(*Attempt)(nil), // 29: concordat.v1.Attempt
-	(Vote)(0),       // 30: concordat.v1.Vote
-	(*Reason)(nil),  // 31: concordat.v1.Reason
-	(Settled)(0),    // 32: concordat.v1.Settled
-	(*Alert)(nil),   // 33: concordat.v1.Alert
+	(*BranchDecision)(nil),                    // 23: concordat.v1.BranchDecision
+	(*SettleBatchRequest)(nil),                // 24: concordat.v1.SettleBatchRequest
+	(*SettleBatchResponse)(nil),               // 25: concordat.v1.SettleBatchResponse
+	(*DescribeRequest)(nil),                   // 26: concordat.v1.DescribeRequest
+	(*DescribeResponse)(nil),                  // 27: concordat.v1.DescribeResponse
+	(*Orphan)(nil),                            // 28: concordat.v1.Orphan
+	(*SettleApplicationsResponse_Result)(nil), // 29: concordat.v1.SettleApplicationsResponse.Result
+	nil,             // 30: concordat.v1.DescribeRequest.NodesEntry
+	(Outcome)(0),    // 31: concordat.v1.Outcome
+	(*Attempt)(nil), // 32: concordat.v1.Attempt
+	(Vote)(0),       // 33: concordat.v1.Vote
+	(*Reason)(nil),  // 34: concordat.v1.Reason
+	(Settled)(0),    // 35: concordat.v1.Settled
+	(*Alert)(nil),   // 36: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
-	28, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
+	31, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
 	16, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
 	2,  // 2: concordat.v1.SettleApplicationsRequest.decisions:type_name -> concordat.v1.ApplicationDecision
-	26, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
+	29, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
 	7,  // 4: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
 	17, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
 	0,  // 6: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	29, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	32, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
 	9,  // 8: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
 	1,  // 9: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
 	12, // 10: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
-	29, // 11: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	29, // 12: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	29, // 13: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	32, // 11: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	32, // 12: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	32, // 13: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
 	16, // 14: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
 	17, // 15: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	29, // 16: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	32, // 16: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
 	17, // 17: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	30, // 18: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	31, // 19: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	33, // 18: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	34, // 19: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
 	16, // 20: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
 	17, // 21: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
 	16, // 22: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
 	17, // 23: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
 	17, // 24: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	32, // 25: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
-	16, // 26: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	27, // 27: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
-	33, // 28: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	29, // 29: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	25, // 30: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
-	32, // 31: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
-	18, // 32: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	20, // 33: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	21, // 34: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	23, // 35: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	5,  // 36: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	3,  // 37: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
-	8,  // 38: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	11, // 39: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	14, // 40: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	19, // 41: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	22, // 42: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	22, // 43: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	24, // 44: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	6,  // 45: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	4,  // 46: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
-	10, // 47: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	13, // 48: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	15, // 49: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
-	41, // [41:50] is the sub-list for method output_type
-	32, // [32:41] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	35, // 25: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	17, // 26: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
+	31, // 27: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
+	16, // 28: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
+	23, // 29: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
+	16, // 30: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
+	30, // 31: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
+	36, // 32: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	32, // 33: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	28, // 34: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
+	35, // 35: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
+	18, // 36: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	20, // 37: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	21, // 38: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	24, // 39: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
+	26, // 40: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	5,  // 41: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	3,  // 42: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
+	8,  // 43: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	11, // 44: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	14, // 45: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	19, // 46: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	22, // 47: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	22, // 48: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	25, // 49: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
+	27, // 50: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	6,  // 51: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	4,  // 52: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
+	10, // 53: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	13, // 54: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	15, // 55: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
+	46, // [46:56] is the sub-list for method output_type
+	36, // [36:46] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -2061,14 +2232,14 @@ func file_concordat_v1_participant_proto_init() {
 		return
 	}
 	file_concordat_v1_types_proto_init()
-	file_concordat_v1_participant_proto_msgTypes[23].OneofWrappers = []any{}
+	file_concordat_v1_participant_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   26,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

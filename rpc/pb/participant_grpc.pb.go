@@ -25,6 +25,7 @@ const (
 	Participant_Prepare_FullMethodName            = "/concordat.v1.Participant/Prepare"
 	Participant_Commit_FullMethodName             = "/concordat.v1.Participant/Commit"
 	Participant_Rollback_FullMethodName           = "/concordat.v1.Participant/Rollback"
+	Participant_SettleBatch_FullMethodName        = "/concordat.v1.Participant/SettleBatch"
 	Participant_Describe_FullMethodName           = "/concordat.v1.Participant/Describe"
 	Participant_ListPrepared_FullMethodName       = "/concordat.v1.Participant/ListPrepared"
 	Participant_SettleApplications_FullMethodName = "/concordat.v1.Participant/SettleApplications"
@@ -43,6 +44,9 @@ type ParticipantClient interface {
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 	// Rollback undoes a branch, or leaves a durable tombstone if the branch is unknown.
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*SettleResponse, error)
+	// SettleBatch does the work of many Commits and Rollbacks. It is optional: the leader sends every decision that it
+	// does not acknowledge again, as a Commit or Rollback.
+	SettleBatch(ctx context.Context, in *SettleBatchRequest, opts ...grpc.CallOption) (*SettleBatchResponse, error)
 	// Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
 	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (*DescribeResponse, error)
 	// ListPrepared returns one page of the prepared branches. It changes nothing. After the cluster has lost history,
@@ -95,6 +99,16 @@ func (c *participantClient) Rollback(ctx context.Context, in *RollbackRequest, o
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SettleResponse)
 	err := c.cc.Invoke(ctx, Participant_Rollback_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *participantClient) SettleBatch(ctx context.Context, in *SettleBatchRequest, opts ...grpc.CallOption) (*SettleBatchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SettleBatchResponse)
+	err := c.cc.Invoke(ctx, Participant_SettleBatch_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -171,6 +185,9 @@ type ParticipantServer interface {
 	Commit(context.Context, *CommitRequest) (*SettleResponse, error)
 	// Rollback undoes a branch, or leaves a durable tombstone if the branch is unknown.
 	Rollback(context.Context, *RollbackRequest) (*SettleResponse, error)
+	// SettleBatch does the work of many Commits and Rollbacks. It is optional: the leader sends every decision that it
+	// does not acknowledge again, as a Commit or Rollback.
+	SettleBatch(context.Context, *SettleBatchRequest) (*SettleBatchResponse, error)
 	// Describe returns the participant's identity and status. It is also the liveness probe, so it must be cheap.
 	Describe(context.Context, *DescribeRequest) (*DescribeResponse, error)
 	// ListPrepared returns one page of the prepared branches. It changes nothing. After the cluster has lost history,
@@ -207,6 +224,9 @@ func (UnimplementedParticipantServer) Commit(context.Context, *CommitRequest) (*
 }
 func (UnimplementedParticipantServer) Rollback(context.Context, *RollbackRequest) (*SettleResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Rollback not implemented")
+}
+func (UnimplementedParticipantServer) SettleBatch(context.Context, *SettleBatchRequest) (*SettleBatchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SettleBatch not implemented")
 }
 func (UnimplementedParticipantServer) Describe(context.Context, *DescribeRequest) (*DescribeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Describe not implemented")
@@ -297,6 +317,24 @@ func _Participant_Rollback_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ParticipantServer).Rollback(ctx, req.(*RollbackRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Participant_SettleBatch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SettleBatchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).SettleBatch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_SettleBatch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).SettleBatch(ctx, req.(*SettleBatchRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -427,6 +465,10 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Rollback",
 			Handler:    _Participant_Rollback_Handler,
+		},
+		{
+			MethodName: "SettleBatch",
+			Handler:    _Participant_SettleBatch_Handler,
 		},
 		{
 			MethodName: "Describe",

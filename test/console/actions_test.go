@@ -61,10 +61,10 @@ func TestActions(t *testing.T) {
 	downloads := t.TempDir()
 	must(t, chromedp.FromContext(operator.ctx).Browser.Call(operator.ctx, "Browser.setDownloadBehavior", object{"behavior": "allow", "downloadPath": downloads}, nil))
 	for _, id := range []string{"first", "second"} {
-		f.prepare(id, put("seats", id), put("payments", id))
+		f.begin(id, put("seats", id), put("payments", id))
 	}
 	act("backups", "backup", "Backups.Create")
-	f.prepare("third", put("seats", "third"), put("payments", "third"))
+	f.begin("third", put("seats", "third"), put("payments", "third"))
 	act("transaction?id=third", "abort", "Coordinator.Abort")
 	f.awaitOutcome("third", pb.Outcome_ABORT)
 

@@ -79,10 +79,15 @@ func (f fixture) submit(id string, branches ...*pb.Branch) {
 	go f.Client.Submit(ctx, &pb.SubmitRequest{Id: &id, Branches: branches, Timeout: durationpb.New(time.Minute)})
 }
 
-// prepare is like submit, and waits until the first branch is prepared.
-func (f fixture) prepare(id string, branches ...*pb.Branch) {
+// begin is like submit, and waits until the transaction is logged.
+func (f fixture) begin(id string, branches ...*pb.Branch) {
 	f.submit(id, branches...)
-	f.await(id, func(t *pb.TransactionResponse) bool { return t.GetBranches()[0].GetVote() == pb.Vote_VOTE_PREPARED })
+	f.await(id, func(*pb.TransactionResponse) bool { return true })
+}
+
+// firstIsPrepared never holds for a transaction that began after the leader found one of its participants down.
+func firstIsPrepared(t *pb.TransactionResponse) bool {
+	return t.GetBranches()[0].GetVote() == pb.Vote_VOTE_PREPARED
 }
 
 func (f fixture) await(id string, ok func(*pb.TransactionResponse) bool) {
@@ -100,8 +105,10 @@ func (f fixture) awaitOutcome(id string, outcome pb.Outcome) {
 
 // leaveInDoubt kills payments after its vote, so that a transaction stays COMMITTING.
 func (f fixture) leaveInDoubt(id string, more ...*pb.Branch) {
+	f.Reachable(len(f.Participants))
 	must(f.t, f.Participants["seats"].Pause())
-	f.prepare(id, append([]*pb.Branch{put("payments", id), put("seats", id)}, more...)...)
+	f.submit(id, append([]*pb.Branch{put("payments", id), put("seats", id)}, more...)...)
+	f.await(id, firstIsPrepared)
 	f.Kill(f.Participants["payments"].Process)
 	must(f.t, f.Participants["seats"].Resume())
 	f.awaitOutcome(id, pb.Outcome_COMMIT)

@@ -93,7 +93,7 @@ func TestViews(t *testing.T) {
 	p.until(`getComputedStyle(document.body).colorScheme === 'dark'`)
 
 	// This node is a follower, whose log has no votes yet.
-	f.prepare("undecided", put("seats", "b"), put("payments", "b"))
+	f.begin("undecided", put("seats", "b"), put("payments", "b"))
 	p.visit("transactions?state=preparing", "undecided")
 	p.until(`document.querySelector('td em')?.textContent === 'Waits for payments'`)
 
@@ -123,14 +123,18 @@ func TestLocks(t *testing.T) {
 	t.Cleanup(background.Wait)
 	p := f.openNode(f.Nodes[0], "operator/ann")
 
+	const update = "UPDATE account SET amount = 1"
+	f.Reachable(len(f.Participants))
+	must(t, f.Participants["payments"].Pause())
+	f.submit("holder", put("seats", "a"), put("payments", "a"))
+	f.submit("transfer", &pb.Branch{Participant: "ledger", Payload: []byte(`{"statements":[{"sql":"` + update + `"}]}`)}, put("payments", "b"))
+	f.await("holder", firstIsPrepared)
+	f.await("transfer", firstIsPrepared)
 	f.Kill(f.Participants["payments"].Process)
-	f.prepare("holder", put("seats", "a"), put("payments", "a"))
 	f.submit("waiter", put("seats", "a"))
 	p.visit("transaction?id=waiter", "A lock of holder")
 	p.visit("transaction?id=holder", "Transaction waiter", "to payments, no vote yet")
 
-	const update = "UPDATE account SET amount = 1"
-	f.prepare("transfer", &pb.Branch{Participant: "ledger", Payload: []byte(`{"statements":[{"sql":"` + update + `"}]}`)}, put("payments", "b"))
 	pid := fmt.Sprint(session.PgConn().PID())
 	background.Go(func() { _, _ = session.Exec(t.Context(), update) }) // blocks until the test ends
 	p.visit("transaction?id=transfer", pid+" at ledger")

@@ -12,7 +12,10 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/failpoint"
@@ -127,12 +130,32 @@ func (h *harness) runCase(c testCase) []*tx {
 	switch {
 	case c.at("participant.fence."):
 		step = func() []*tx { h.transfer(h.followerNow()); return h.workload() }
+	case c.at("leader.batch.", "participant.batch."):
+		step = func() []*tx { return h.backlog(victim) }
 	case c.at("node.inquiry.") && c.role == "follower":
 		step = func() []*tx { h.inquireAt(via); return nil }
 	case c.at("node.register.", "follower.forward.register.", "leader.forward.register.", "leader.describe.", "participant.describe."):
 		step = func() []*tx { h.registerAt(via); return nil }
 	}
 	return h.crashAt(victim, c.point, h.keepRole(victim, c.role, step))
+}
+
+// backlog leaves a decision undelivered to a new leader, which is victim if that is a node, and then runs the workload.
+func (h *harness) backlog(victim *local.Process) []*tx {
+	h.round++
+	x, paused := h.transaction("abort", "", ""), h.Participants[payments]
+	x.req.Timeout = durationpb.New(fsm.MinTimeout)
+	if err := paused.Pause(); err != nil {
+		h.T.Error(err)
+	}
+	h.run(x)
+	if h.transfer(h.followerNow()); victim.Name != seats {
+		h.transfer(victim.Name)
+	}
+	if err := paused.Resume(); err != nil {
+		h.T.Error(err)
+	}
+	return append(h.workload(), x)
 }
 
 // keepRole extends step: if an election has taken the role from victim before its crash, it gets the role back.

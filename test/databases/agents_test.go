@@ -44,6 +44,7 @@ func (s *submission) wait(t testing.TB) *pb.TransactionResponse {
 // undecided pauses the KV store, submits a transaction, and returns once the leader has the votes of both databases.
 func (w *fixture) undecided(id string, branches ...*pb.Branch) *submission {
 	w.T.Helper()
+	w.Reachable(len(w.Participants)) // otherwise the leader may find the KV store down before it prepares the others
 	must(w.T, w.Participants[kv].Pause())
 	s := w.submit(w.Client, id, branches...)
 	for _, kind := range databases {

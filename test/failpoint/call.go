@@ -68,6 +68,7 @@ var Calls = []*Call{
 	{Method: "/concordat.v1.Participant/Prepare", From: "leader", To: "participant", Name: "prepare", Description: "Prepare of a branch"},
 	{Method: "/concordat.v1.Participant/Commit", From: "leader", To: "participant", Name: "commit", Description: "Commit of a branch"},
 	{Method: "/concordat.v1.Participant/Rollback", From: "leader", To: "participant", Name: "rollback", Description: "Rollback of a branch"},
+	{Method: "/concordat.v1.Participant/SettleBatch", From: "leader", To: "participant", Name: "batch", Description: "decisions of a backlog"},
 	{Method: "/concordat.v1.Participant/Describe", From: "leader", To: "participant", Name: "describe", Description: "query of a participant's identity"},
 	{Method: "/concordat.v1.Coordinator/Outcomes", From: "participant", To: "node", Name: "inquiry", Description: "inquiry about branches in doubt or finished"},
 	{Method: "/concordat.v1.Coordinator/Submit", From: "client", To: "node", Name: "submit", Description: "Submit of a transaction"},

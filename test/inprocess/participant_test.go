@@ -11,6 +11,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/participant/agent"
@@ -34,8 +36,12 @@ type testParticipant struct {
 	hooks   sync.Map     // by method
 	latency atomic.Int64 // added to every call, in nanoseconds
 	batches atomic.Int64 // calls of SettleApplications with decisions
+	batched atomic.Int64 // decisions in calls of SettleBatch
+	noBatch atomic.Bool  // it does not implement SettleBatch
 	conn    *rpc.Conn    // of a node; it bypasses the network's faults
 	stop    func()       // cancels the calls in flight, closes the store and clears the hooks
+	// beforeBatch delays each SettleBatch until it is closed.
+	beforeBatch atomic.Pointer[chan struct{}]
 
 	mu       sync.Mutex // guards the fields below
 	received []message  // from the cluster, in order
@@ -58,6 +64,9 @@ const (
 
 // hook runs in place of a method of the resource manager; next is the method.
 type hook func(ctx context.Context, next func() error) error
+
+// committedID is the key of the transaction's id in the context of a hook of commit.
+type committedID struct{}
 
 // errNoTrace makes a hooked Commit report HEURISTIC_HAZARD.
 var errNoTrace = errors.New("no trace of the branch")
@@ -87,7 +96,7 @@ func (r hookedStore) Prepare(ctx context.Context, work resource.Work) (v resourc
 }
 
 func (r hookedStore) Commit(ctx context.Context, ref resource.Ref) (s resource.Settlement, err error) {
-	err = r.run(ctx, commit, func() (err error) { s, err = r.Store.Commit(ctx, ref); return err })
+	err = r.run(context.WithValue(ctx, committedID{}, ref.ID), commit, func() (err error) { s, err = r.Store.Commit(ctx, ref); return err })
 	if errors.Is(err, errNoTrace) {
 		return resource.Settlement{Settled: pb.Settled_HEURISTIC_HAZARD, Message: err.Error()}, nil
 	}
@@ -105,6 +114,15 @@ func (p *testParticipant) record(ctx context.Context, req any, _ *grpc.UnaryServ
 	}
 	if r, ok := req.(*pb.SettleApplicationsRequest); ok && len(r.GetDecisions()) > 0 {
 		p.batches.Add(1)
+	}
+	if r, ok := req.(*pb.SettleBatchRequest); ok {
+		if p.noBatch.Load() {
+			return nil, status.Error(codes.Unimplemented, "unknown method")
+		}
+		if c := p.beforeBatch.Load(); c != nil {
+			<-*c
+		}
+		p.batched.Add(int64(len(r.GetDecisions())))
 	}
 	if m, ok := req.(message); ok {
 		p.mu.Lock()

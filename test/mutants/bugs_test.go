@@ -63,12 +63,19 @@ var bugs = []bug{
 			`if mutants.On("told-unfinished") { return a.lowest(&a.open) }`),
 	}},
 	{"no-resume", "P9", "a new leader does not resume unfinished transactions", []overlay.Edit{
-		overlay.Before("node/internal/coordinator/resume.go", `resumed, now := make([]*transaction, len(live)), time.Now()`, `if mutants.On("no-resume") { return nil }`),
+		overlay.Before("node/internal/coordinator/resume.go", `var resumed []*transaction`, `if mutants.On("no-resume") { return nil }`),
 	}},
 	{"abort-at-takeover", "P9", "a new leader aborts PREPARING transactions", []overlay.Edit{
 		overlay.Before("node/internal/coordinator/resume.go", `t.start(rec)`, `if mutants.On("abort-at-takeover") {
 			t.post(func(now time.Duration) []twophase.Effect { return t.shared.driver.OnAbort(now, &fsm.Reason{Message: "there is a new leader"}) })
 		}`),
+	}},
+	{"batch-presumes-abort", "P9", "the leader sends ABORT for every branch of a batch", []overlay.Edit{
+		overlay.Before("node/internal/coordinator/backlog.go", `return req`,
+			`if mutants.On("batch-presumes-abort") { for _, d := range req.Decisions { d.Outcome = pb.Outcome_ABORT } }`),
+	}},
+	{"batch-acknowledges-all", "P5", "the response to a batch acknowledges the branches that failed or are still running", []overlay.Edit{
+		overlay.Replace("participant/internal/server/settle.go", `= done[i].Load()`, `= done[i].Load() || mutants.On("batch-acknowledges-all")`),
 	}},
 	{"unknown-is-abort", "P10", "a leader that loses its leadership tells its callers ABORT", []overlay.Edit{
 		overlay.Before("node/internal/coordinator/submit.go", "if err == nil && wait == ",
@@ -82,6 +89,9 @@ var bugs = []bug{
 		overlay.Replace("participant/kv/grant.go", `func (l *lock) abortYounger() bool {`, `func (l *lock) abortYounger() bool { if mutants.On("no-wait-die") { return false }`),
 		// The simulation detects this bug by the resulting timeouts.
 		overlay.Replace("participant/kv/lock.go", `if !o.waitUntil.IsZero() {`, `if !o.waitUntil.IsZero() && !mutants.On("no-wait-die") {`),
+	}},
+	{"locks-beside-down", "P12", "a transaction takes locks at a healthy participant while it waits for one that is down", []overlay.Edit{
+		overlay.Replace("node/internal/twophase/order.go", `d.cfg.Reach == nil ||`, `d.cfg.Reach == nil || mutants.On("locks-beside-down") ||`),
 	}},
 	{"unlock-at-vote", "P13", "locks are released when the branch is prepared", []overlay.Edit{
 		overlay.After("participant/kv/prepare.go", `x.kept = true`, `if mutants.On("unlock-at-vote") { s.locks.release(x.owner) }`),

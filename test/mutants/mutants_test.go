@@ -33,8 +33,10 @@ var (
 	coordinators = suite{"./test/sim", "TestSimCoordinators$", sim.args, simulated}
 	interactive  = suite{"./test/sim", "TestSimInteractive$", sim.args, simulated}
 	restored     = suite{"./test/sim", "TestNodesRestoredInteractive$", sim.args, simulated}
+	outage       = suite{"./test/sim", "TestHealthyParticipantStaysFree$", nil, simulated}
 	asserted     = regexp.MustCompile(`--- FAIL: .*`)
 	driver       = suite{"./node/internal/twophase", "^Test", nil, asserted}
+	batches      = suite{"./participant/internal/server", "Batch$", nil, asserted}
 	machine      = suite{"./fsm", "Test(ReusedID|NextForget)$", nil, asserted}
 	power        = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", nil, regexp.MustCompile(`an acknowledged entry is lost`)}
 )
@@ -49,7 +51,7 @@ func simWith(faults string) suite {
 // finders are the suites that find a bug soonest; sim finds the others.
 var finders = map[string]suite{
 	"commit-at-deadline": driver, "follower-says-never": driver, "stands-by-id": machine, "snapshot-forgets-attempts": machine,
-	"abort-at-takeover": coordinators, "no-wait-die": coordinators,
+	"abort-at-takeover": coordinators, "no-wait-die": coordinators, "batch-presumes-abort": coordinators, "batch-acknowledges-all": batches, "locks-beside-down": outage,
 	"any-name": simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
 	"receipt-decides-alone": interactive, "refused-run-begins": interactive, "refusal-while-preparing": interactive, "commit-by-run": interactive,
 	"unlogged-rollback": interactive, "own-not-confirmed": interactive, "since-ignored": interactive, "marker-deleted-early": interactive,
@@ -104,7 +106,7 @@ func TestBugs(t *testing.T) {
 		t.Skip("only with -prove (make prove): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
-	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg)
+	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -126,7 +128,7 @@ func TestBugs(t *testing.T) {
 		})
 	}
 	// Control: without a bug, the same binaries must pass the first seeds.
-	for _, s := range []suite{sim, coordinators, interactive, machine, driver, power} {
+	for _, s := range []suite{sim, coordinators, interactive, machine, driver, power, batches} {
 		t.Run("none "+filepath.Base(s.pkg)+" "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
 			t.Parallel()
 			if s.pkg == sim.pkg {

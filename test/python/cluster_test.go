@@ -100,7 +100,7 @@ func TestInACluster(t *testing.T) {
 }
 
 // killInDoubt kills the participant after its vote, restarts it after the decision, and waits until it has
-// settled the branch.
+// settled the branch. The leader first tries SettleBatch, which the example does not implement.
 func (f *fixture) killInDoubt(id, key, delta string, want pb.Outcome) {
 	f.T.Helper()
 	seats := f.Participants["seats"]

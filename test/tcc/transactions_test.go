@@ -71,6 +71,7 @@ func (f *fixture) killAt(name, call string, at phase, victim *local.Process) {
 	minBalance, payments := low, f.Participants["payments"]
 	if call == "cancel" {
 		minBalance = 0 // payments votes no, but is paused until the seat is reserved
+		f.Reachable(2)
 		if err := payments.Pause(); err != nil {
 			f.T.Fatal(err)
 		}

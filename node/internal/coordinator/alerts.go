@@ -122,7 +122,9 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 				add(alertUndelivered, rec.Branches[i].Participant, rec, b)
 			case rec.State == fsm.Preparing && b.Answer.Vote == fsm.VoteNone:
 				missing = true
-				add(alertPreparing, rec.Branches[i].Participant, rec, b)
+				if b.Calls > 0 { // otherwise it waits for another branch's vote, or for a lock holder
+					add(alertPreparing, rec.Branches[i].Participant, rec, b)
+				}
 			}
 		}
 		if rec.State == fsm.Preparing && !missing { // all votes are in, but the decision is not logged

@@ -16,7 +16,7 @@ import (
 const (
 	// maxBatch limits the decisions of one SettleApplications, so that an agent can apply them within CallTimeout.
 	maxBatch = 256
-	// maxBatches limits the SettleApplications in flight to one participant. Decisions that arrive meanwhile share the
+	// maxBatches limits the batches of either kind in flight to one participant. Decisions that arrive meanwhile share the
 	// next one, so batches grow with the load.
 	maxBatches = 4
 	// ownDelay is how long a caller has to settle its own branches before their agents get the decisions (A5). The

@@ -47,6 +47,8 @@ type Leadership struct {
 
 	alerts    AlertSet // of the cluster
 	conflicts conflictState
+	backlog   backlog
+	reach     sync.Map // twophase.Reach by participant, for drivers: they must not take mu
 
 	mu           sync.Mutex // guards the fields below
 	transactions map[string]*transaction
@@ -61,7 +63,7 @@ func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership)
 		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), claiming: make(chan struct{}, 1), quotas: newQuotas(c.Config.Limits),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, conflicts: conflictState{inOrderUntil: map[string]time.Duration{}},
 	}
-	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder, Backlog: l.inactive.Load}
+	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder, Reach: l.reachOf, Backlog: l.inactive.Load}
 	c.Replica.View(func(m *fsm.Machine) { l.ClusterID, l.generation = m.ClusterID(), m.Generation() })
 	l.clusterDigest = receipt.Digest(l.ClusterID)
 	return l
@@ -108,19 +110,19 @@ func (l *Leadership) remove(t *transaction) {
 	l.quotas.bytes.Add(t.submitter, -t.handler.bytes)
 	l.mu.Unlock()
 	t.countActive(-1)
-	if t.resumed && l.ctx.Err() == nil {
-		l.metrics.resumedOpen.Dec()
-		l.metrics.resumedSettled.Set(time.Since(l.start).Seconds())
+	if t.resumed {
+		l.resumedFinished()
 	}
 }
 
+// transaction returns the unfinished transaction with the id, or nil.
 func (l *Leadership) transaction(id string) *transaction {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.transactions[id]
+	return l.transactionLocked(id)
 }
 
-// all returns a snapshot of the unfinished transactions.
+// all returns a snapshot of the unfinished transactions, without the backlog.
 func (l *Leadership) all() []*transaction {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -136,6 +136,12 @@ func (m *metrics) observeCompleted(t *transaction, rec *fsm.Txn) {
 	m.phaseEnded(t, "complete")
 }
 
+// observeBacklogCompleted is observeCompleted for a record without a transaction.
+func (m *metrics) observeBacklogCompleted(rec *fsm.Txn, age time.Duration) {
+	m.completed.WithLabelValues(OutcomeOf(rec.State).String()).Observe(age.Seconds())
+	m.phases.WithLabelValues("complete").Observe(age.Seconds())
+}
+
 // phaseEnded records the duration of the current phase and starts the next.
 func (m *metrics) phaseEnded(t *transaction, phase string) {
 	after := t.age()
@@ -202,6 +208,9 @@ func (c *Coordinator) countUnfinished() (undecided, inDoubt int, oldest time.Dur
 	l := c.Leadership()
 	if l == nil {
 		return 0, 0, 0
+	}
+	if inDoubt = int(l.backlog.size.Load()); inDoubt > 0 {
+		oldest = l.backlog.priorAge + l.now()
 	}
 	for _, t := range l.all() {
 		switch rec, _, _ := t.state(); {

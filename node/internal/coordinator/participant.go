@@ -100,6 +100,14 @@ func (p *participantClient) down() error {
 	return p.problem
 }
 
+// reachOf returns what the probes have found about a participant.
+func (l *Leadership) reachOf(participant string) twophase.Reach {
+	if reach, ok := l.reach.Load(participant); ok {
+		return reach.(twophase.Reach)
+	}
+	return twophase.NotProbed
+}
+
 // IsUnreachable reports whether err means that the participant could not be reached.
 func IsUnreachable(err error) bool {
 	switch rpc.ReasonOf(err) {
@@ -336,7 +344,15 @@ func (p *participantClient) update(change func()) {
 	if p.inUse == "" {
 		now = describeDown(p.endpoints)
 	}
-	if p.problem = now; now != errNotProbed {
+	switch p.problem = now; now {
+	case nil:
+		p.l.reach.Store(p.name, twophase.Up)
+	case errNotProbed:
+		p.l.reach.Delete(p.name)
+	default:
+		p.l.reach.Store(p.name, twophase.Down)
+	}
+	if now != errNotProbed {
 		closeOnce(p.probed)
 	}
 	p.mu.Unlock()

@@ -16,8 +16,7 @@ const (
 	resumePause = time.Millisecond
 )
 
-// resume creates a transaction for every unfinished record (P9), so that requests can attach to it. startResumed
-// starts them.
+// resume puts every unfinished record (P9) into the backlog, or creates a transaction for it. startResumed starts both.
 func (l *Leadership) resume() []*transaction {
 	var live []*fsm.Txn
 	var newest fsm.Attempt
@@ -32,29 +31,44 @@ func (l *Leadership) resume() []*transaction {
 	l.metrics.resumed.Set(float64(len(live)))
 	l.metrics.resumedOpen.Set(float64(len(live)))
 	l.metrics.resumedSettled.Set(0)
-	resumed, now := make([]*transaction, len(live)), time.Now()
-	for i, rec := range live {
-		names, bytes := make([]string, len(rec.Branches)), 0
-		for k := range rec.Branches {
-			bytes += len(rec.Payload(k))
-			names[k] = rec.Branches[k].Participant
+	var resumed []*transaction
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, rec := range live {
+		if !l.addToBacklog(rec) {
+			resumed = append(resumed, l.resumeLocked(rec))
 		}
-		t := newTransaction(l, rec.ID, rec.Submitter, rec.Digest(), len(names), bytes)
-		t.resumed, t.shared.rec, t.priorAge = true, rec, ageOf(rec, now)
-		l.mu.Lock()
-		l.addLocked(t, names)
-		l.mu.Unlock()
-		if rec.State.Decided() {
-			close(t.decided)
-			t.backlog = true
-			t.setInactive(true)
-		}
-		resumed[i] = t
 	}
 	if len(live) > 0 {
 		l.Log.Info("resumed unfinished transactions", "count", len(live), "term", l.Term)
 	}
 	return resumed
+}
+
+// resumeLocked adds a transaction for a record of an earlier leader, so that requests can attach to it.
+func (l *Leadership) resumeLocked(rec *fsm.Txn) *transaction {
+	names, bytes := make([]string, len(rec.Branches)), 0
+	for k := range rec.Branches {
+		bytes += len(rec.Payload(k))
+		names[k] = rec.Branches[k].Participant
+	}
+	t := newTransaction(l, rec.ID, rec.Submitter, rec.Digest(), len(names), bytes)
+	t.resumed, t.shared.rec, t.priorAge = true, rec, ageOf(rec, time.Now())
+	l.addLocked(t, names)
+	if rec.State.Decided() {
+		close(t.decided)
+		t.backlog = true
+		t.setInactive(true)
+	}
+	return t
+}
+
+// resumedFinished counts the end of a transaction that an earlier leader began.
+func (l *Leadership) resumedFinished() {
+	if l.ctx.Err() == nil {
+		l.metrics.resumedOpen.Dec()
+		l.metrics.resumedSettled.Set(time.Since(l.start).Seconds())
+	}
 }
 
 // maxAge caps the age of a resumed transaction, in case a clock is wrong. It is the largest valid AlertAfter.
@@ -72,9 +86,13 @@ func ageOf(rec *fsm.Txn, now time.Time) time.Duration {
 // older reports whether t is of an older generation than this leadership.
 func (l *Leadership) older(t *fsm.Txn) bool { return t.Attempt.Generation < l.generation }
 
-// startResumed starts the drivers of resumed transactions. Undecided transactions of an older generation are left
-// to an operator (ADR 0028).
+// startResumed starts to deliver the backlog, and starts the drivers of resumed transactions. Undecided transactions of
+// an older generation are left to an operator (ADR 0028).
 func (l *Leadership) startResumed(resumed []*transaction) {
+	for name, branches := range l.backlog.branches {
+		l.wg.Go(func() { l.client(name).deliverBacklog(branches) })
+	}
+	l.backlog.branches = nil
 	for chunk := range slices.Chunk(resumed, resumeChunk) {
 		for _, t := range chunk {
 			rec, _, _ := t.state()

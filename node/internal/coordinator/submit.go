@@ -89,7 +89,7 @@ func (l *Leadership) lookUp(submitter string, req *pb.SubmitRequest, application
 	if l.closed {
 		return nil, nil, false, NotLeader(l.Replica)
 	}
-	if t := l.transactions[id]; t != nil {
+	if t := l.transactionLocked(id); t != nil {
 		return t, nil, true, nil
 	}
 	names := make([]string, 0, len(req.GetBranches())+len(applications))

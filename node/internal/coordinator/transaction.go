@@ -369,7 +369,7 @@ func (t *transaction) execute(e twophase.Effect) {
 		t.rollbackOldAttempt(e.Branch, e.Record)
 	case twophase.Finish:
 		t.handler.proposing = true
-		t.l.Replica.ProposeThen(twophase.FinishCommand(t.shared.driver), shareDelay, t.applied)
+		t.l.Replica.ProposeThen(twophase.FinishCommand(t.shared.driver.Record(), t.shared.driver.Settled), shareDelay, t.applied)
 	case twophase.Decided:
 		t.l.attempts.Decided(t.shared.driver.Record().Attempt)
 		t.l.metrics.observeDecided(t, t.shared.driver.Record())

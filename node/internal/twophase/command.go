@@ -119,12 +119,11 @@ func OperatorDecideCommand(rec *fsm.Txn, commit bool) *fsmpb.Command {
 	return &fsmpb.Command{Kind: &fsmpb.Command_Decide{Decide: c}}
 }
 
-// FinishCommand returns the command for a Finish effect.
-func FinishCommand(d *Driver) *fsmpb.Command {
-	rec := d.Record()
+// FinishCommand returns the command that finishes rec. settled(i) is the acknowledgement of branch i.
+func FinishCommand(rec *fsm.Txn, settled func(i int) fsm.Settled) *fsmpb.Command {
 	c := &fsmpb.Finish{Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Settled: make([]uint32, len(rec.Branches))}
 	for i := range c.Settled {
-		c.Settled[i] = uint32(d.Settled(i))
+		c.Settled[i] = uint32(settled(i))
 	}
 	return &fsmpb.Command{Kind: &fsmpb.Command_Finish{Finish: c}}
 }

@@ -25,7 +25,7 @@ type Check struct {
 // Checks returns the checks that every participant must pass, in execution order.
 func Checks() []Check {
 	return slices.Concat(
-		describeChecks, journalChecks, inputChecks, concurrencyChecks, fenceChecks, inquiryChecks, crashChecks, generationChecks,
+		describeChecks, journalChecks, batchChecks, inputChecks, concurrencyChecks, fenceChecks, inquiryChecks, crashChecks, generationChecks,
 	)
 }
 

@@ -77,6 +77,9 @@ func (t *checkRun) rejectsAll(what string, reason rpc.ErrorReason, change func(f
 	for _, commit := range []bool{true, false} {
 		t.expectError(verb(commit)+" "+what, t.ack(fence, held, commit).err, reason)
 	}
+	if _, err := t.sendBatch(fence, decision{held, false}); rpc.ReasonOf(err) != rpc.ReasonUnimplemented {
+		t.expectError("SettleBatch "+what, err, reason)
+	}
 	t.prepare(held)
 	t.commit(held)
 	t.commit(fresh) // nothing was prepared

@@ -49,6 +49,8 @@ func TestRefusals(t *testing.T) {
 			if !tt.prepareOnly {
 				f.fails(tt.want)(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: req.Fence, Branch: req.Branch}))
 				f.fails(tt.want)(f.server.Rollback(f.Context(), &pb.RollbackRequest{Fence: req.Fence, Branch: req.Branch}))
+				decisions := []*pb.BranchDecision{{Branch: req.Branch, Outcome: pb.Outcome_ABORT}}
+				f.fails(tt.want)(f.server.SettleBatch(f.Context(), &pb.SettleBatchRequest{Fence: req.Fence, Decisions: decisions}))
 			}
 			if after, err := f.c.Identity(f.Context()); err != nil || after != before || !f.c.entry("t11").IsZero() {
 				f.Errorf("identity %+v, %v, was %+v; entry %+v", after, err, before, f.c.entry("t11"))

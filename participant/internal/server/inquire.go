@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	maxBatch       = 1000 // branches per inquiry
+	maxBatch       = 1000 // branches per inquiry or batch of decisions
 	inquiryTimeout = 500 * time.Millisecond
 	// inquireEvery is the longest interval between checks for due inquiries.
 	inquireEvery = 100 * time.Millisecond

@@ -192,7 +192,6 @@ func (s *Server) Rollback(ctx context.Context, req *pb.RollbackRequest) (*pb.Set
 }
 
 func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef, d decision) (*pb.SettleResponse, error) {
-	start := time.Now()
 	ref, err := s.parseRef(f, b)
 	if err != nil {
 		return nil, err
@@ -200,23 +199,32 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 	if err := s.fence.verify(ctx, f, false); err != nil {
 		return nil, err
 	}
+	st, err := s.applyDecision(ctx, ref, d)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.SettleResponse{Branch: ref.Proto(s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
+}
+
+// applyDecision applies a leader's decision, whose fence is verified. After a failure, the settler keeps trying.
+func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
+	start := time.Now()
 	// The leader repeats more calls at once than a slow database finishes within their timeout. Each would be cancelled
 	// halfway, with its connection, and take time from the settler. So they share the settler's slots.
 	if s.settler.isSettling(ref) {
 		if !s.settler.slots.TryAcquire(1) {
-			return nil, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s will be retried: the participant is busy with %d other retries", d, maxSettling)
+			return st, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s will be retried: the participant is busy with %d other retries", d, maxSettling)
 		}
 		defer s.settler.slots.Release(1)
 	}
-	st, err := s.settle(ctx, ref, d)
-	if err != nil {
+	if st, err = s.settle(ctx, ref, d); err != nil {
 		if rpc.ReasonOf(err) != rpc.ReasonOtherHeld {
 			s.settler.enqueue(ref, d, firstSettleDelay)
 		}
-		return nil, err
+		return st, err
 	}
 	s.metrics.settling.Observe(time.Since(start).Seconds())
-	return &pb.SettleResponse{Branch: ref.Proto(s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
+	return st, nil
 }
 
 // Describe returns the participant's identity and state. It checks no fence, because a node calls it before the

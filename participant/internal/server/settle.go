@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -98,9 +99,59 @@ const (
 	// maxRetried limits the branches in the settler, to twice the number that the cluster can leave
 	// unacknowledged here. Further branches rely on the leader's retries.
 	maxRetried = 4096
-	// maxSettling limits the concurrent retries, by the settler and by the leader.
+	// maxSettling limits the concurrent retries, by the settler and by the leader, and the concurrent decisions of a batch.
 	maxSettling = 64
 )
+
+// batchWait is how long the response to a SettleBatch waits for slow branches.
+const batchWait = 250 * time.Millisecond
+
+// SettleBatch applies many decisions. It responds after batchWait at the latest, so that a slow branch does not hold up
+// the others. The leader sends the unacknowledged ones again, each in its own request, and gets their errors and heuristic outcomes then.
+func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (_ *pb.SettleBatchResponse, err error) {
+	decisions := req.GetDecisions()
+	if len(decisions) > maxBatch {
+		return nil, rpc.FieldErrorf("decisions", fmt.Sprint("at most ", maxBatch), "%d", len(decisions))
+	}
+	refs := make([]resource.Ref, len(decisions))
+	for i, d := range decisions {
+		if o := d.GetOutcome(); o != pb.Outcome_COMMIT && o != pb.Outcome_ABORT {
+			return nil, rpc.FieldErrorf("decisions.outcome", "COMMIT or ABORT", "%s", o)
+		}
+		if refs[i], err = s.parseRef(req.GetFence(), d.GetBranch()); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.fence.verify(ctx, req.GetFence(), false); err != nil {
+		return nil, err
+	}
+	waiting, respond := context.WithTimeout(ctx, batchWait)
+	defer respond()
+	done := make([]atomic.Bool, len(refs))
+	s.settler.spawn(func() {
+		defer respond()
+		// A branch that has started outlives the request: cancelling it would cost a database its connection.
+		ctx, cancel := context.WithTimeout(s.settler.lifetime, settleTimeout)
+		defer cancel()
+		var taken atomic.Int64
+		var workers sync.WaitGroup
+		for range min(len(refs), maxSettling) {
+			workers.Go(func() {
+				for i := taken.Add(1) - 1; int(i) < len(refs) && waiting.Err() == nil; i = taken.Add(1) - 1 {
+					st, err := s.applyDecision(ctx, refs[i], decisions[i].GetOutcome() == pb.Outcome_COMMIT)
+					done[i].Store(err == nil && st.Settled == pb.Settled_SETTLED_DONE)
+				}
+			})
+		}
+		workers.Wait()
+	})
+	<-waiting.Done()
+	resp := &pb.SettleBatchResponse{Done: make([]bool, len(done))}
+	for i := range done {
+		resp.Done[i] = done[i].Load()
+	}
+	return resp, nil
+}
 
 // settler applies decisions in the background until they succeed: after a failed request, or after an inquiry.
 type settler struct {
@@ -169,6 +220,15 @@ func (v *settler) settleOnce(ref resource.Ref, d decision) error {
 	defer cancel()
 	_, err := v.server.settle(ctx, ref, d)
 	return err
+}
+
+// spawn runs f on a goroutine that close waits for. After close it does nothing.
+func (v *settler) spawn(f func()) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if !v.closed {
+		v.wg.Go(f)
+	}
 }
 
 // close waits for all goroutines. The caller must have cancelled v.lifetime.

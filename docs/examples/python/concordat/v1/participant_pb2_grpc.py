@@ -49,6 +49,11 @@ class ParticipantStub:
                 request_serializer=concordat_dot_v1_dot_participant__pb2.RollbackRequest.SerializeToString,
                 response_deserializer=concordat_dot_v1_dot_participant__pb2.SettleResponse.FromString,
                 _registered_method=True)
+        self.SettleBatch = channel.unary_unary(
+                '/concordat.v1.Participant/SettleBatch',
+                request_serializer=concordat_dot_v1_dot_participant__pb2.SettleBatchRequest.SerializeToString,
+                response_deserializer=concordat_dot_v1_dot_participant__pb2.SettleBatchResponse.FromString,
+                _registered_method=True)
         self.Describe = channel.unary_unary(
                 '/concordat.v1.Participant/Describe',
                 request_serializer=concordat_dot_v1_dot_participant__pb2.DescribeRequest.SerializeToString,
@@ -100,6 +105,14 @@ class ParticipantServicer:
 
     def Rollback(self, request, context):
         """Rollback undoes a branch, or leaves a durable tombstone if the branch is unknown.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SettleBatch(self, request, context):
+        """SettleBatch does the work of many Commits and Rollbacks. It is optional: the leader sends every decision that it
+        does not acknowledge again, as a Commit or Rollback.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -170,6 +183,11 @@ def add_ParticipantServicer_to_server(servicer, server):
                     servicer.Rollback,
                     request_deserializer=concordat_dot_v1_dot_participant__pb2.RollbackRequest.FromString,
                     response_serializer=concordat_dot_v1_dot_participant__pb2.SettleResponse.SerializeToString,
+            ),
+            'SettleBatch': grpc.unary_unary_rpc_method_handler(
+                    servicer.SettleBatch,
+                    request_deserializer=concordat_dot_v1_dot_participant__pb2.SettleBatchRequest.FromString,
+                    response_serializer=concordat_dot_v1_dot_participant__pb2.SettleBatchResponse.SerializeToString,
             ),
             'Describe': grpc.unary_unary_rpc_method_handler(
                     servicer.Describe,
@@ -283,6 +301,33 @@ class Participant:
             '/concordat.v1.Participant/Rollback',
             concordat_dot_v1_dot_participant__pb2.RollbackRequest.SerializeToString,
             concordat_dot_v1_dot_participant__pb2.SettleResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SettleBatch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/concordat.v1.Participant/SettleBatch',
+            concordat_dot_v1_dot_participant__pb2.SettleBatchRequest.SerializeToString,
+            concordat_dot_v1_dot_participant__pb2.SettleBatchResponse.FromString,
             options,
             channel_credentials,
             insecure,

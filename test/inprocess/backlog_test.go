@@ -1,0 +1,103 @@
+package inprocess
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// A new leader delivers a backlog in batches. Each branch has its own result, errors and retries, and neither a stuck
+// branch nor a participant without batches holds up the others.
+func TestBacklog(t *testing.T) {
+	t.Parallel()
+	const n = 40
+	env := newEnv(t, options{}, "batches", "plain")
+	batches, plain := env.participants["batches"], env.participants["plain"]
+	plain.noBatch.Store(true)
+	refuse := func(context.Context, func() error) error { return errors.New("not now") }
+	batches.on(commit, refuse)
+	plain.on(commit, refuse)
+	for i := range n {
+		id := fmt.Sprint("t", i)
+		env.mustCommit(request(id, pb.Wait_DECIDED, branch("batches", add(id, 1)), branch("plain", add(id, 1))))
+	}
+	env.crashNodes()
+	stuck := make(chan struct{})
+	batches.on(commit, func(ctx context.Context, next func() error) error {
+		switch ctx.Value(committedID{}) {
+		case "t10":
+			select {
+			case <-stuck:
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		case "t11":
+			return errors.New("the disk is full")
+		case "t12":
+			return errNoTrace
+		}
+		return next()
+	})
+	plain.on(commit, nil)
+	env.startNodes()
+	env.eventually("all but the stuck and the failing one are finished", func() (ok bool) {
+		env.view(env.leader(), func(m *fsm.Machine) {
+			ok = m.UnfinishedCount() == 2 && slices.Equal(m.NeedsOperator(), []string{"t12"})
+		})
+		return ok
+	})
+	if got := batches.batched.Load(); got < n {
+		t.Errorf("%d of %d decisions came in batches", got, n)
+	}
+	env.eventually("the failing branch shows its error, and the heuristic one is counted", func() bool {
+		r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "t11"})
+		return err == nil && strings.Contains(r.GetBranches()[0].GetLastError(), "the disk is full") &&
+			env.metric(0, "concordat_heuristic_total", `participant="batches"`) > 0
+	})
+	close(stuck)
+	batches.on(commit, nil)
+	env.awaitFinished()
+	for _, id := range []string{"t0", "t10", "t11", "t39"} {
+		batches.wantValue(id, "1")
+		plain.wantValue(id, "1")
+	}
+}
+
+// A request can attach to a transaction of the backlog, which counts as in doubt until it is finished.
+func TestAttachToBacklog(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{node: func(c *node.Config) { c.CallTimeout = waitTimeout }}, "p")
+	p := env.participants["p"]
+	committing := p.hold(commit, nil)
+	for _, id := range []string{"attached", "other"} {
+		env.mustCommit(request(id, pb.Wait_DECIDED, branch("p", add(id, 1))))
+	}
+	env.crashNodes()
+	arrived := make(chan struct{})
+	p.beforeBatch.Store(&arrived)
+	env.startNodes()
+	env.leader()
+	committing.release()
+	if r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "attached"}); r.GetState() != pb.State_STATE_COMMITTING {
+		t.Errorf("%v, %v", r, err)
+	}
+	end := env.submitAsync(request("attached", pb.Wait_COMPLETED, branch("p", add("attached", 1))))
+	if n := env.metric(0, "concordat_in_doubt", ""); n != 2 {
+		t.Errorf("%g are in doubt", n)
+	}
+	close(arrived)
+	if r := env.awaitOutcome(end, pb.Outcome_COMMIT); len(r.GetPending()) > 0 {
+		t.Errorf("the Submit did not wait: %v", r)
+	}
+	env.eventually("none is in doubt, and both are counted once", func() bool {
+		return env.metric(0, "concordat_in_doubt", "") == 0 && env.metric(0, "concordat_resumed_transactions_open", "") == 0
+	})
+	env.awaitIdle()
+}
