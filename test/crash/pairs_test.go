@@ -45,7 +45,7 @@ func TestPairs(t *testing.T) {
 // needsSetup reports whether the point is reached only in a dedicated scenario.
 func (c testCase) needsSetup() bool {
 	return c.interactive() || c.at("node.snapshot.clear.", "leader.install.", "follower.install.", "dialer.", "listener.", "candidate.prevote.", "voter.prevote.",
-		"participant.register.", "participant.store.open.", "participant.incarnation.")
+		"leader.batch.", "participant.batch.", "participant.register.", "participant.store.open.", "participant.incarnation.")
 }
 
 // pair runs one round and returns the number of processes that crashed.

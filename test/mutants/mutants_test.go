@@ -34,6 +34,7 @@ var (
 	interactive  = suite{"./test/sim", "TestSimInteractive$", sim.args, simulated}
 	restored     = suite{"./test/sim", "TestNodesRestoredInteractive$", sim.args, simulated}
 	outage       = suite{"./test/sim", "TestHealthyParticipantStaysFree$", nil, simulated}
+	backlog      = suite{"./test/sim", "TestCommitInTheBacklog$", nil, simulated}
 	asserted     = regexp.MustCompile(`--- FAIL: .*`)
 	driver       = suite{"./node/internal/twophase", "^Test", nil, asserted}
 	batches      = suite{"./participant/internal/server", "Batch$", nil, asserted}
@@ -51,7 +52,7 @@ func simWith(faults string) suite {
 // finders are the suites that find a bug soonest; sim finds the others.
 var finders = map[string]suite{
 	"commit-at-deadline": driver, "follower-says-never": driver, "stands-by-id": machine, "snapshot-forgets-attempts": machine,
-	"abort-at-takeover": coordinators, "no-wait-die": coordinators, "batch-presumes-abort": coordinators, "batch-acknowledges-all": batches, "locks-beside-down": outage,
+	"abort-at-takeover": coordinators, "no-wait-die": coordinators, "batch-presumes-abort": backlog, "batch-acknowledges-all": batches, "locks-beside-down": outage,
 	"any-name": simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
 	"receipt-decides-alone": interactive, "refused-run-begins": interactive, "refusal-while-preparing": interactive, "commit-by-run": interactive,
 	"unlogged-rollback": interactive, "own-not-confirmed": interactive, "since-ignored": interactive, "marker-deleted-early": interactive,

@@ -4,6 +4,9 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/cluster"
 )
 
 // TestFailoverTime measures, in virtual time, how long the cluster has no leader that serves. Each fault follows
@@ -49,4 +52,24 @@ func (sim *simulation) failover(closes bool) time.Duration {
 	}
 	sim.check(old.start())
 	return took
+}
+
+// The leader is killed while its Commit is on a slow link. The next one delivers the decision in a batch.
+func TestCommitInTheBacklog(t *testing.T) {
+	t.Parallel()
+	p := defaultProfile()
+	p.clients, p.callFaultRate = 0, 0
+	simulate(t, 1, p, func(sim *simulation, _ *load) {
+		old := sim.leader()
+		sim.net.slowDown(old, "p1", 100*time.Millisecond)
+		r, err := sim.client.Submit(sim.within(time.Minute), &pb.SubmitRequest{Branches: []*pb.Branch{cluster.Branch("p1", `{"op":"put","key":"k","value":1}`)}})
+		sim.check(err)
+		sim.processes[old].crash(true)
+		sim.mustPoll(time.Minute, "a new leader", func() bool { return sim.leader() != "" })
+		sim.check(sim.processes[old].start())
+		sim.awaitQuiescence()
+		if items, err := sim.client.ReadKV(sim.within(time.Minute), "p1", "k"); err != nil || string(items[0].GetValueJson()) != "1" {
+			sim.fail("after %v, p1 has %v, %v", r.GetOutcome(), items, err)
+		}
+	})
 }
