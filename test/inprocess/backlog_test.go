@@ -101,3 +101,52 @@ func TestAttachToBacklog(t *testing.T) {
 	})
 	env.awaitIdle()
 }
+
+// Whichever request names a record that waits for its batch, the record is finished and counted once. The records are
+// of an older generation, so an operator may repeat their decision.
+func TestRequestsDuringTheBacklog(t *testing.T) {
+	t.Parallel()
+	env := newEnv(t, options{node: func(c *node.Config) { c.CallTimeout = waitTimeout }}, "p")
+	p, c := env.participants["p"], env.client
+	work := func(id string, wait pb.Wait) *pb.SubmitRequest { return request(id, wait, branch("p", add(id, 1))) }
+	requests := map[string]func(id string) (any, error){
+		"none":   func(string) (any, error) { return nil, nil },
+		"get":    func(id string) (any, error) { return c.Get(env.ctx(), &pb.GetRequest{Id: id}) },
+		"submit": func(id string) (any, error) { return c.Submit(env.ctx(), work(id, pb.Wait_DECIDED)) },
+		"abort":  func(id string) (any, error) { return c.Abort(env.ctx(), &pb.AbortRequest{Id: id}) },
+		"retry":  func(id string) (any, error) { return env.coordinator(0).Retry(env.ctx(), &pb.RetryRequest{Id: id}) },
+		"decide": func(id string) (any, error) { return env.resolve(id, pb.Outcome_COMMIT) },
+		"give-up": func(id string) (any, error) {
+			return c.Resolve(env.ctx(), &pb.ResolveRequest{Id: id, GiveUp: []string{"p"}})
+		},
+	}
+	p.on(commit, func(ctx context.Context, next func() error) error {
+		if ctx.Value(committedID{}) != "lost" {
+			return errors.New("not now")
+		}
+		return next()
+	})
+	for id := range requests {
+		env.mustCommit(work(id, pb.Wait_DECIDED))
+	}
+	restore := env.copyNodes()
+	env.mustCommit(work("lost", pb.Wait_COMPLETED))
+	restore()
+	arrived := make(chan struct{})
+	p.beforeBatch.Store(&arrived)
+	p.on(commit, nil)
+	env.startNodes()
+	env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
+	for id, send := range requests {
+		if _, err := send(id); err != nil {
+			t.Errorf("%s: %v", id, err)
+		}
+	}
+	env.mustCommit(work("later", pb.Wait_COMPLETED))
+	env.eventually("a driver that a request had started would have finished", func() bool { return env.state(0, "later").State.Finished() })
+	close(arrived)
+	env.awaitIdle()
+	env.eventually("none is in doubt, and each is counted once", func() bool {
+		return env.metric(0, "concordat_in_doubt", "") == 0 && env.metric(0, "concordat_resumed_transactions_open", "") == 0
+	})
+}

@@ -136,7 +136,7 @@ func (l *Leadership) decideLost(req *pb.ResolveRequest, rec *fsm.Txn) (Transacti
 	}
 	if t := l.transaction(id); t != nil {
 		t.postUrgent(func(now time.Duration) []twophase.Effect {
-			if t.shared.driver != nil {
+			if t.shared.driver != nil || t.backlog { // leaveBacklog must find t, so it must not finish before
 				return nil
 			}
 			t.shared.rec = r.Txn
