@@ -438,6 +438,27 @@ func TestManyPreparedBranches(t *testing.T) {
 	mustHold(t, m)
 }
 
+// A branch that XA PREPARE has detached is as durable as one that keeps its session.
+func TestDetachedBranchesSurviveAKill(t *testing.T) {
+	dsn, db := newDatabase(t)
+	m := open(t, Options{DSN: dsn, Work: count, MaxBranches: 1})
+	kept, committed, aborted := work("kept", 1, "kept"), work("committed", 2, "committed"), work("aborted", 3, "aborted")
+	for _, w := range []participant.Work{kept, committed, aborted} {
+		mustPrepare(t, m, w)
+	}
+	if n := m.sessions.count(); n != 1 {
+		t.Fatalf("%d sessions are kept", n)
+	}
+	must(t, mariaDB.Kill())
+	must(t, mariaDB.Restart(t.Context()))
+	mustSettle(t, m.Commit, kept, done)
+	mustSettle(t, m.Commit, committed, done)
+	mustSettle(t, m.Rollback, aborted, done)
+	mustCount(t, db, "committed", 1)
+	mustCount(t, db, "aborted", 0)
+	mustHold(t, m)
+}
+
 // Forget needs few statements for many ids, and does not wait for the rows of prepared branches between them.
 func TestForgetInBatches(t *testing.T) {
 	dsn, _ := newDatabase(t)
