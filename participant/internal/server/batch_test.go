@@ -3,6 +3,7 @@ package server_test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -83,6 +84,26 @@ func TestSlowBatch(t *testing.T) {
 		f.server.Close() // waits for those that have started
 		want(f, "concurrent calls", all.peak, 64)
 		want(f, "calls", all.calls, 128)
+	})
+}
+
+// The leader sends the next batch as soon as it has a response.
+func TestBatchesDoNotPileUpAtAStalledDatabase(t *testing.T) {
+	run(t, func(f *fixture) {
+		var all concurrency
+		f.rm.rollback = func(ctx context.Context, ref resource.Ref) (resource.Settlement, error) {
+			all.call(5 * time.Second)
+			return f.c.Rollback(ctx, ref)
+		}
+		f.open()
+		for decisions := range slices.Chunk(f.rollbacks(1000).GetDecisions(), 100) {
+			req := f.rollbacks(0)
+			req.Decisions = decisions
+			_, err := f.server.SettleBatch(f.Context(), req)
+			f.must(err)
+		}
+		f.server.Close()
+		want(f, "concurrent calls", all.peak, 256)
 	})
 }
 

@@ -80,7 +80,8 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	}
 	lifetime, stop := context.WithCancel(context.Background())
 	s.stop = stop
-	s.settler = settler{server: s, lifetime: lifetime, slots: semaphore.NewWeighted(maxSettling), active: map[resource.Ref]bool{}}
+	s.settler = settler{server: s, lifetime: lifetime, active: map[resource.Ref]bool{},
+		slots: semaphore.NewWeighted(maxSettling), workers: semaphore.NewWeighted(maxBatchWorkers)}
 	now := time.Now()
 	for _, h := range held {
 		s.doubt.add(h.Ref, now, now)

@@ -101,6 +101,8 @@ const (
 	maxRetried = 4096
 	// maxSettling limits the concurrent retries, by the settler and by the leader, and the concurrent decisions of a batch.
 	maxSettling = 64
+	// maxBatchWorkers limits the concurrent decisions of all batches, with those that outlive their requests.
+	maxBatchWorkers = 4 * maxSettling
 )
 
 // batchWait is how long the response to a SettleBatch waits for slow branches.
@@ -137,6 +139,10 @@ func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (_
 		var workers sync.WaitGroup
 		for range min(len(refs), maxSettling) {
 			workers.Go(func() {
+				if s.settler.workers.Acquire(waiting, 1) != nil {
+					return
+				}
+				defer s.settler.workers.Release(1)
 				for i := taken.Add(1) - 1; int(i) < len(refs) && waiting.Err() == nil; i = taken.Add(1) - 1 {
 					st, err := s.applyDecision(ctx, refs[i], decisions[i].GetOutcome() == pb.Outcome_COMMIT)
 					done[i].Store(err == nil && st.Settled == pb.Settled_SETTLED_DONE)
@@ -158,6 +164,7 @@ type settler struct {
 	server   *Server
 	lifetime context.Context // ends when the Server closes
 	slots    *semaphore.Weighted
+	workers  *semaphore.Weighted // of SettleBatch
 	wg       sync.WaitGroup
 
 	mu     sync.Mutex // guards active and closed
