@@ -39,7 +39,8 @@ var (
 	driver       = suite{"./node/internal/twophase", "^Test", nil, asserted}
 	batches      = suite{"./participant/internal/server", "Batch$", nil, asserted}
 	machine      = suite{"./fsm", "Test(ReusedID|NextForget)$", nil, asserted}
-	power        = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", nil, regexp.MustCompile(`an acknowledged entry is lost`)}
+	// This one runs all its cases: with two voters, an early commit fails the test but loses nothing.
+	power = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", []string{"-test.failfast=false"}, regexp.MustCompile(`an acknowledged entry is lost`)}
 )
 
 // simWith returns sim restricted to the matching faults.
