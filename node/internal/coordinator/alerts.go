@@ -118,11 +118,12 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 		missing := false
 		for i, b := range t.progress() {
 			switch {
+			case t.backlog && b.Calls == 0: // it has no driver yet, and a batch may have delivered this branch
 			case rec.Owes(i):
 				add(alertUndelivered, rec.Branches[i].Participant, rec, b)
 			case rec.State == fsm.Preparing && b.Answer.Vote == fsm.VoteNone:
 				missing = true
-				if b.Calls > 0 { // otherwise it waits for another branch's vote, or for a lock holder
+				if b.Unanswered() { // otherwise it waits for another branch's vote, or for a lock holder
 					add(alertPreparing, rec.Branches[i].Participant, rec, b)
 				}
 			}

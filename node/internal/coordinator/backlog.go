@@ -79,17 +79,24 @@ func (l *Leadership) transactionLocked(id string) *transaction {
 	return l.resumeLocked(rec)
 }
 
-// deliverBacklog tries each branch once. A slow participant delays only its own transactions.
+// deliverBacklog tries each branch once. A slow participant delays only its own transactions. After a batch has failed, the
+// rest goes to drivers: each further batch might take CallTimeout, while other branches of its records wait for a driver.
 func (p *participantClient) deliverBacklog(branches []backlogBranch) {
 	select {
 	case <-p.probed:
 	case <-p.l.ctx.Done():
 	}
+	var failed atomic.Bool
 	var batches errgroup.Group
 	batches.SetLimit(maxBatches)
 	for batch := range slices.Chunk(branches, maxSettleBatch) {
 		batches.Go(func() error {
-			done := p.settleBatch(batch)
+			var done []bool
+			if !failed.Load() {
+				if done = p.settleBatch(batch); done == nil {
+					failed.Store(true)
+				}
+			}
 			for i, b := range batch {
 				if len(done) != len(batch) || !done[i] {
 					b.failed.Store(true)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -132,6 +133,25 @@ func TestCancelledCallFreesItsSlot(t *testing.T) {
 			t.Fatalf("%d slots leaked", pending)
 		}
 	}
+}
+
+// A batch to a stalled participant takes CallTimeout, and the other branches of its records get no driver meanwhile.
+func TestNoBatchFollowsAFailedOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var sent atomic.Int32
+		p := newTestLeadership(t.Context(), func(address string, id auth.Identity) (*rpc.Conn, error) {
+			sent.Add(1)
+			return failDial(address, id)
+		}).reachableClient("p")
+		closeOnce(p.probed)
+		const n = 3 * maxBatches * maxSettleBatch
+		r := &backlogRecord{}
+		r.untried.Store(n + 1) // another participant has a branch too
+		p.deliverBacklog(slices.Repeat([]backlogBranch{{r, 0}}, n))
+		if sent.Load() > maxBatches || r.untried.Load() != 1 || !r.failed.Load() {
+			t.Errorf("%d batches were sent, and %d branches are untried", sent.Load(), r.untried.Load())
+		}
+	})
 }
 
 // Calls to a participant that is down fail without dialing, including queued calls.

@@ -78,6 +78,9 @@ type Branch struct {
 	reach    Reach         // of its participant, as of the last step
 }
 
+// Unanswered reports whether a call is in flight or has failed.
+func (b *Branch) Unanswered() bool { return b.inFlight || b.Err != nil }
+
 func (b *Branch) callSucceeded() { b.inFlight, b.Err, b.RetryAt = false, nil, 0 }
 
 // Driver runs one transaction during one leadership. All times are offsets from an arbitrary fixed point on the

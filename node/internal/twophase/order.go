@@ -23,6 +23,9 @@ func (d *Driver) updateReach() {
 			continue
 		}
 		reach := d.cfg.Reach(d.rec.Branches[i].Participant)
+		if reach == Up && b.reach > wasDown {
+			b.Err = nil // it may now wait for another branch, and no call would replace the error
+		}
 		if reach == Up && !d.inOrder && (b.reach == Down || b.reach == wasDown) {
 			reach = wasDown
 		}

@@ -34,6 +34,11 @@ func TestDownIsPreparedFirst(t *testing.T) {
 	expectPrepares(t, "c fails", d.OnFailed(2, 2, Prepare, ErrDown))
 	reach["b"] = Up
 	expectPrepares(t, "b is back, and waits for c", d.OnReachable(3, 1))
+	for i, want := range []bool{false, false, true} { // quotas and alerts must blame only c
+		if b := d.Branch(i); b.Unanswered() != want {
+			t.Errorf("branch %d has the error %v", i, b.Err)
+		}
+	}
 	if next := d.Next(); next != time.Second+1 {
 		t.Errorf("the timer is set to %v, not to the deadline", next)
 	}
