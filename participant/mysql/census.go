@@ -107,7 +107,7 @@ func (m *manager) Collectors() []prometheus.Collector {
 			func() float64 { return float64(value()) })
 	}
 	return []prometheus.Collector{
-		counter("detached_total", "Prepared branches settled from another session after their own session ended.", m.detached.Load),
+		counter("detached_total", "Prepared branches that the agent could settle only after waiting for their session to end.", m.detached.Load),
 		counter("stranded_total", "Commit retries that found a branch neither prepared nor committed but still holding locks. "+
 			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
 		gauge("pinned_sessions", "Connections held by prepared branches until they are settled.", m.sessions.count),
