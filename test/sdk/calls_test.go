@@ -107,7 +107,9 @@ var aloneCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "L4/a route that requires a transaction notices a lost context", Run: func(c *C) {
-		c.NewRun().Post("/required", Try(Op("lost", c.Row("a").Read()))).Answers(500, "failed rollback-only")
+		r := c.NewRun().Post("/required", Try(Op("lost", c.Row("a").Read())))
+		r.Answers(500, "failed rollback-only")
+		c.Check(strings.Contains(r.Message.String(), "committed alone"), "the error does not warn of committed work: %v", r.Message)
 	}},
 	{Name: "L4/a strict pool refuses work outside a run", Run: func(c *C) {
 		c.UseStrict()

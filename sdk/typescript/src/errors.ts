@@ -1,5 +1,6 @@
 /**
- * What went wrong. Except after `already-committed` and `unknown-outcome`, nothing was committed.
+ * What went wrong. Except after `already-committed` and `unknown-outcome`, the run is rolled back. After
+ * `missing-receipt` and `rollback-only`, work that took no part in it may have been committed alone.
  *
  * - `conflict`: a branch lost a lock conflict. `transaction` reports it only if every run until the deadline did.
  * - `second-call`: the run has a branch in that database already. Merge the calls, or see `independent`.

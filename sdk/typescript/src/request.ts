@@ -215,7 +215,7 @@ export class Request {
     if (this.#calls > 0) return "a call is still in progress; await all calls before you return";
     if (this.#statements > 0) return "a statement is still in progress; await all statements before you return";
     if (this.required && this.taken === 0) {
-      return "the route requires a transaction but has used no wrapped pool; wrap the pool, and keep the context with AsyncResource.bind";
+      return "the route requires a transaction but has used no wrapped pool, so its work may have been committed alone; wrap the pool, and keep the context with AsyncResource.bind";
     }
     if (this.service && this.callbacks.length > 0 && this.#branches.size === 0) {
       return "afterCommit() needs a statement on a wrapped pool, because a service learns the outcome from its database";

@@ -251,7 +251,7 @@ func (r *Request) check() error {
 	case r.calls > 0:
 		why = "a call is still in progress; wait for all calls before you return"
 	case r.required && !r.usedPool:
-		why = "the handler requires a transaction but has used no wrapped pool; pass the request's context to every statement"
+		why = "the handler requires a transaction but has used no wrapped pool, so its work may have been committed alone; pass the request's context to every statement"
 	case r.header != "" && len(r.sum.Callbacks) > 0 && len(r.branches) == 0:
 		why = "AfterCommit needs a statement on a wrapped pool, because a service learns the outcome from its database"
 	case r.header != "" && len(r.sum.Receipts)+len(r.branches) > MaxReceipts:

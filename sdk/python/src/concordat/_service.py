@@ -60,7 +60,10 @@ class Handling(Request):
         succeeded = status is not None and status < 400
         used = [branch for branch in list(self.branches.values()) if hasattr(branch, "lease")]
         if succeeded and self.required and not used:
-            self.forbid("the route requires a transaction, but has used no wrapped database: was its context lost?")
+            self.forbid(
+                "the route requires a transaction, but has used no wrapped database,"
+                " so its work may have been committed alone: was its context lost?"
+            )
         if succeeded and self.callbacks and not used:
             self.forbid("a service learns the outcome from its database: use one, or move the callback to the caller")
         watched = used[0] if self.callbacks and used else None

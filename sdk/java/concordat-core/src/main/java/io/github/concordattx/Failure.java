@@ -30,7 +30,7 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
 
     static Failure secondCall(String participant, Throwable cause) {
         String message = "second call to participant " + participant + ": it could not see the work of the first."
-                + " Merge the calls, or let the handler declare that its calls are independent";
+                + " Merge the calls, or let the handler call Concordat.independentCalls()";
         return new Failure(Kind.SECOND_CALL, participant, message, cause);
     }
 

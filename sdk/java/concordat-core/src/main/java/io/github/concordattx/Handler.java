@@ -74,8 +74,9 @@ final class Handler implements Request.Role {
             if (succeeded) {
                 if (required && branches.isEmpty()) {
                     request.failUnlessFailed(
-                            "this route requires a transaction, but used no wrapped data source. Wrap the pool, and use"
-                                    + " Concordat.propagate for work on other threads",
+                            "this route requires a transaction, but used no wrapped data source, so its work may have"
+                                    + " been committed alone. Wrap the pool, and use Concordat.propagate for work on"
+                                    + " other threads",
                             null);
                 }
                 receipts.addAll(request.prepare(watched, early));
