@@ -94,8 +94,7 @@ func TestReleaseInstalls(t *testing.T) {
 			start += line
 		}
 	}
-	script := strings.NewReplacer("10.0.0.", "127.0.1.",
-		"concordat tx submit", "until concordat participants list | grep 'seats.*active'; do sleep 0.1; done; concordat tx submit").Replace(documented) + `
+	script := strings.ReplaceAll(documented, "10.0.0.", "127.0.1.") + `
 		concordat version | grep -F 'concordat v` + version + ` '
 		test "$(command -v concordat) $(stat -c %a /etc/concordat)" = "/usr/bin/concordat 700"
 		if command -v systemd-analyze; then

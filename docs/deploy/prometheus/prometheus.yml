@@ -1,6 +1,7 @@
 # Scrapes the nodes and participants of docs/deploy/docker/compose.yaml. Replace the addresses with your own,
 # but keep the job names and the cluster and node labels: the rules and the dashboard depend on them.
 # tls_config names ca.pem and the credentials of a viewer. A target's host must be in its certificate.
+# For participants whose certificates name no host, add server_name: participant.concordat.internal.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

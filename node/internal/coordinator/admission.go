@@ -96,7 +96,7 @@ func checkOpen(p *fsm.Participant, name, field string) error {
 	var e *rpc.Error
 	switch {
 	case p == nil:
-		e = rpc.Errorf(rpc.ReasonParticipantUnknown, "%s: participant %q is not registered; add it with 'concordat participants add'", field, name)
+		e = rpc.Errorf(rpc.ReasonParticipantUnknown, "%s: participant %q is not registered; wait for its agent or check that agent's log, or add it with 'concordat participants add'", field, name)
 	case p.Open() && p.Quarantine != nil:
 		e = rpc.QuarantinedError(name)
 	case p.Open() && p.Detached():
