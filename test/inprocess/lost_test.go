@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -102,7 +101,7 @@ func TestLostIDIsNeverAborted(t *testing.T) {
 // about unknown ids outlasts the retention until they are settled.
 func TestLostBranchesAreListedAndSettled(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{node: func(c *node.Config) { c.Retention.Age = time.Second }}, "seats", "payments")
+	env := newEnv(t, options{}, "seats", "payments")
 	payments := env.participants["payments"]
 	var ids []string
 	for i := range 25 {
@@ -135,14 +134,22 @@ func TestLostBranchesAreListedAndSettled(t *testing.T) {
 		}
 		payments.wantValue(id, "1")
 	}
+	env.stopNode(0)
+	env.members[0].cfg.Retention.Age = time.Second // only now, or a pause of the machine would outlast the decisions above
+	env.startNodes()
+	env.leader()
 	env.eventually("the retention has passed", func() bool { return env.state(0, ids[24]) == nil })
 	_, err = env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "unknown"})
 	env.wantError(err, rpc.ReasonMayHaveCommitted)
 
-	_, err = env.resolve(ids[0], pb.Outcome_ABORT)
-	env.must(err)
-	if payments.held() != 0 || payments.value(ids[0]) == "1" {
-		t.Errorf("payments holds %d branches, and %s is %q", payments.held(), ids[0], payments.value(ids[0]))
+	env.eventually("the last branch is settled", func() bool {
+		if _, err := env.resolve(ids[0], pb.Outcome_ABORT); err != nil { // the client's retry may come after the retention
+			env.wantError(err, rpc.ReasonNotFound, "no branch")
+		}
+		return payments.held() == 0
+	})
+	if payments.value(ids[0]) == "1" {
+		t.Errorf("%s is committed", ids[0])
 	}
 	env.eventually("an unknown id can be aborted again", func() bool {
 		a, _ := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "unknown"})
