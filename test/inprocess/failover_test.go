@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -161,9 +162,13 @@ func TestTransferLeadership(t *testing.T) {
 // A leader whose disk is nearly full transfers the leadership to a node with free space.
 func TestLeaderWithoutDiskSpace(t *testing.T) {
 	t.Parallel()
+	// An empty RAM disk has more free than the largest reserve. This is a ten-thousandth of 640 GiB.
+	if err := os.WriteFile(t.TempDir()+"/ballast", make([]byte, 64<<20), 0o600); err != nil {
+		t.Fatal(err)
+	}
 	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
 		if c.Cluster.NodeID != "n3" {
-			c.DiskReserve = 0.9999 // more than any disk has free
+			c.DiskReserve = 0.9999
 		}
 	}}, "p")
 	env.eventually("the node with free space leads, and a transaction commits", func() bool {
