@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -221,27 +220,12 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 // sqlExpired selects the sessions whose running branch has passed its deadline by at least 0.3 s. Only a session's own
 // lock counts, so none can have another ended.
 const sqlExpired = ` FROM pg_catalog.pg_locks l, pg_catalog.pg_stat_get_activity(l.pid) a
-WHERE locktype = 'advisory' AND classid = ` + deadlineLock + ` AND objsubid = 2 AND mode = 'ShareLock' AND l.pid IS NOT NULL AND database = ` + sqlThisDatabase + `
+WHERE locktype = 'advisory' AND classid = ` + deadlineLock + ` AND objsubid = 2 AND l.pid IS NOT NULL AND database = ` + sqlThisDatabase + `
 	AND (` + sqlTenths + ` - objid::bigint) & 2147483647 BETWEEN 4 AND 1073741823`
-
-// sqlNoneExpired reports whether the locks are free for all deadlines that sqlExpired has begun to select within the
-// last 5 s. That is much cheaper than pg_locks, which stops the server's lock manager while it copies every lock.
-const sqlNoneExpired = `SELECT bool_and(pg_try_advisory_xact_lock(` + deadlineLock + `, ((` + sqlTenths + ` - age) & 2147483647)::integer))
-FROM generate_series(4, 54) age`
-
-// searchEvery is how often EndExpired reads pg_locks in any case, for the deadlines that are too old for sqlNoneExpired.
-const searchEvery = 4 * time.Second
 
 // EndExpired ends the sessions of expired branches. It acts as their login role, whose privileges the agent may not inherit.
 func (s *store) EndExpired(ctx context.Context) (ended []uint64, err error) {
 	err = s.withControl(ctx, func(conn *pgx.Conn) error {
-		now := time.Now()
-		if last := s.searched.Load(); last != nil && now.Sub(*last) < searchEvery {
-			var none bool
-			if err := conn.QueryRow(ctx, sqlNoneExpired).Scan(&none); err != nil || none {
-				return err
-			}
-		}
 		rows, _ := conn.Query(ctx, `SELECT DISTINCT l.pid`+sqlExpired) // CollectRows returns the error
 		pids, failed := pgx.CollectRows(rows, pgx.RowTo[int32])
 		for _, pid := range pids { // one at a time, because an error ends the statement
@@ -253,9 +237,6 @@ func (s *store) EndExpired(ctx context.Context) (ended []uint64, err error) {
 			if failed = errors.Join(failed, err); tag.RowsAffected() > 0 {
 				ended = append(ended, uint64(pid))
 			}
-		}
-		if failed == nil {
-			s.searched.Store(&now)
 		}
 		return failed
 	})

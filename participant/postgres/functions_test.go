@@ -187,34 +187,6 @@ func TestEndExpired(t *testing.T) {
 	mustDecide(t, s, commitOf(running.prepare()), done)
 }
 
-// Between two searches of pg_locks, a deadline that has just passed is noticed at once, and an old one by the next search.
-// Another agent that looks for expired branches is not mistaken for one.
-func TestEndExpiredBetweenSearches(t *testing.T) {
-	t.Parallel()
-	b, s := openStore(t, Options{})
-	for _, c := range []struct {
-		name, locks string
-		searched    time.Duration
-		ended       bool
-	}{
-		{"just expired", "generate_series(-600, 4, 4)", time.Hour, true}, // whenever the agent looks
-		{"expired long ago", "generate_series(900, 900)", -searchEvery, true},
-		{"another agent", "", -searchEvery, false},
-	} {
-		a, _ := b.newApp(true)
-		if a.do("BEGIN"); c.locks == "" {
-			a.do(sqlNoneExpired)
-		} else {
-			a.do("SELECT pg_advisory_xact_lock_shared(" + deadlineLock + ", ((" + sqlTenths + " - age) & 2147483647)::integer) FROM " + c.locks + " age")
-		}
-		s.searched.Store(new(time.Now().Add(c.searched)))
-		ended, err := s.EndExpired(within(t))
-		if slices.Contains(ended, uint64(a.conn.PgConn().PID())) != c.ended || err != nil {
-			t.Errorf("%s: ended %v, %v", c.name, ended, err)
-		}
-	}
-}
-
 // PostgreSQL prefers a function or operator whose argument types fit exactly, in whichever schema of the search path.
 // A role that may create one, as every role may in PostgreSQL 14, must not get its code run as the agent.
 func TestAgentIgnoresOverloads(t *testing.T) {

@@ -29,8 +29,6 @@ type store struct {
 	prepared                sqlbranch.PreparedSet
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
 
-	searched atomic.Pointer[time.Time] // when EndExpired last read pg_locks with success
-
 	// Commits and Rollbacks of branches that this process has prepared, and Rollbacks of unknown ones.
 	commits, rollbacks, tombstones batcher
 
