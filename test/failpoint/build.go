@@ -16,7 +16,7 @@ var messages = []overlay.Edit{
 		`grpc.WithTransportCredentials(failpoint.Credentials(transport)), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
 	overlay.Replace("rpc/dial.go", `threshold: muxThreshold}`, `threshold: failpoint.CarryFrom(muxThreshold)}`),
 	overlay.Replace("rpc/internal/mux/client.go", `!c.unsupported.Load()`, `!c.unsupported.Load() && !failpoint.CarryNothing()`),
-	overlay.Before("rpc/internal/mux/async.go", "a.finish(err)\n}\n\nfunc (a *asyncCall) finish(", `if err == nil { failpoint.Returned(a.method) }`),
+	overlay.Before("rpc/internal/mux/client.go", "a.finish(err)\n}\n\nfunc (a *asyncCall) finish(", `if err == nil { failpoint.Returned(a.method) }`),
 	overlay.Before("rpc/serve.go", `interceptor := chain(`,
 		`o.Interceptors = append(o.Interceptors[:len(o.Interceptors):len(o.Interceptors)], failpoint.Server)`),
 	overlay.Replace("rpc/serve.go", `o.Credentials.GRPC(auth.Identity{})`, `failpoint.Credentials(o.Credentials.GRPC(auth.Identity{}))`),

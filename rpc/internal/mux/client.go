@@ -1,6 +1,7 @@
 package mux
 
 import (
+	"cmp"
 	"context"
 	"strings"
 	"sync"
@@ -38,14 +39,12 @@ func (c *Client) Intercept(ctx context.Context, method string, req, reply any, c
 	defer c.InFlight.Add(-1)
 	in, isMessage := req.(proto.Message)
 	out, isReply := reply.(proto.Message)
-	if c.InFlight.Add(1) < c.Threshold || !c.supports(method) || !muxable(opts) || !isMessage || !isReply {
-		return invoke(ctx, method, req, reply, cc, opts...)
+	if c.InFlight.Add(1) >= c.Threshold && c.supports(method) && muxable(opts) && isMessage && isReply {
+		if err := c.call(ctx, method, in, out, cc); err != errUnsupported {
+			return err
+		}
 	}
-	err := c.call(ctx, method, in, out, cc)
-	if err == errUnsupported {
-		return invoke(ctx, method, req, reply, cc, opts...)
-	}
-	return err
+	return invoke(ctx, method, req, reply, cc, opts...)
 }
 
 // supports reports whether calls of a method may use the stream.
@@ -77,19 +76,14 @@ func (c *Client) call(ctx context.Context, method string, req, reply proto.Messa
 	if deadline, ok := ctx.Deadline(); ok {
 		call.timeoutUs = uint64(max(time.Until(deadline).Microseconds(), 1))
 	}
-	if md, ok := metadata.FromOutgoingContext(ctx); ok {
-		size := 0
-		for name, values := range md {
-			for _, value := range values {
-				if !utf8.ValidString(value) {
-					return errUnsupported // a protobuf string must be UTF-8
-				}
-				call.metadata = append(call.metadata, name, value)
-				size += len(name) + len(value) + 32
+	md, _ := metadata.FromOutgoingContext(ctx)
+	size := 0
+	for name, values := range md {
+		for _, value := range values {
+			if size += len(name) + len(value) + 32; size > limit.MaxHeaderBytes || !utf8.ValidString(value) {
+				return errUnsupported // the server would end the stream; a unary call succeeds, or fails alone
 			}
-		}
-		if size > limit.MaxHeaderBytes {
-			return errUnsupported // the server would end the stream; a unary call fails alone
+			call.metadata = append(call.metadata, name, value)
 		}
 	}
 	done := make(chan error, 1)
@@ -115,4 +109,77 @@ func (c *Client) stream(cc *grpc.ClientConn) *clientStream {
 		go c.current.run(cc)
 	}
 	return c.current
+}
+
+// forever is the timeout of a call that has none.
+const forever = 1 << 62 * time.Nanosecond
+
+// InvokeAsync starts a unary call on cc and returns immediately. A multiplexed call needs no goroutine. done is
+// called exactly once, with the call's error or after reply has been filled. It may run before InvokeAsync returns
+// or on the goroutine that reads the stream, so it must not block. Until then the caller must not modify req or
+// access reply.
+//
+// timeout is sent to the server (0 means none); the caller enforces its own deadline by calling cancel. After
+// cancel, done receives CANCELLED unless the response arrived first.
+func (c *Client) InvokeAsync(cc *grpc.ClientConn, method string, req, reply proto.Message, timeout time.Duration, done func(error)) (cancel func()) {
+	a := &asyncCall{client: c, conn: cc, method: method, req: req, reply: reply, timeout: timeout, done: done}
+	c.InFlight.Add(1)
+	if c.Intercepted || !c.supports(method) {
+		go a.invoke()
+		return a.cancel
+	}
+	call := callHeader{method: method}
+	if timeout > 0 {
+		call.timeoutUs = uint64(max(timeout.Microseconds(), 1))
+	}
+	a.stream = c.stream(cc)
+	a.number = a.stream.start(call, req, pendingCall{reply, a.complete})
+	return a.cancel
+}
+
+type asyncCall struct {
+	client     *Client
+	conn       *grpc.ClientConn
+	method     string
+	req, reply proto.Message
+	timeout    time.Duration
+	done       func(error)
+	stream     *clientStream // nil if the call is not multiplexed
+	number     uint64
+
+	cancelled atomic.Bool
+	cancelCtx atomic.Pointer[context.CancelFunc] // set by invoke
+}
+
+func (a *asyncCall) complete(err error) {
+	if err == errUnsupported {
+		go a.invoke()
+		return
+	}
+	a.finish(err)
+}
+
+func (a *asyncCall) finish(err error) {
+	a.client.InFlight.Add(-1)
+	a.done(err)
+}
+
+// invoke makes a blocking call through the connection's interceptors.
+func (a *asyncCall) invoke() {
+	ctx, cancelCtx := context.WithTimeout(context.Background(), cmp.Or(a.timeout, forever))
+	defer cancelCtx()
+	a.cancelCtx.Store(&cancelCtx)
+	if a.cancelled.Load() {
+		cancelCtx()
+	}
+	a.finish(a.conn.Invoke(ctx, a.method, a.req, a.reply))
+}
+
+func (a *asyncCall) cancel() {
+	a.cancelled.Store(true)
+	if cancelCtx := a.cancelCtx.Load(); cancelCtx != nil {
+		(*cancelCtx)()
+	} else if a.stream != nil && a.stream.cancel(a.number) {
+		a.finish(status.Error(codes.Canceled, "the caller cancelled the call"))
+	}
 }

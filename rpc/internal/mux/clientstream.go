@@ -8,6 +8,7 @@ import (
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -23,24 +24,22 @@ type pendingCall struct {
 // maxStatusBytes limits an error. Decoded, a list of empty details takes fifty times its size.
 const maxStatusBytes = 256 << 10
 
-// complete decodes the response and calls done.
-func (c pendingCall) complete(a *carriedAnswer) {
+// decode fills reply, or returns the error of the call.
+func (a *carriedAnswer) decode(reply proto.Message) error {
 	if len(a.status) > maxStatusBytes {
-		c.done(status.Errorf(codes.Internal, "the server's error has %d bytes, at most %d are allowed", len(a.status), maxStatusBytes))
-		return
+		return status.Errorf(codes.Internal, "the server's error has %d bytes, at most %d are allowed", len(a.status), maxStatusBytes)
 	}
-	err := proto.Unmarshal(a.response, c.reply)
+	err := proto.Unmarshal(a.response, reply)
 	if len(a.status) > 0 {
 		st := &spb.Status{}
 		if err = proto.Unmarshal(a.status, st); err == nil {
-			c.done(status.ErrorProto(st))
-			return
+			return status.ErrorProto(st)
 		}
 	}
 	if err != nil {
-		err = status.Error(codes.Internal, "cannot decode the response: "+err.Error())
+		return status.Error(codes.Internal, "cannot decode the response: "+err.Error())
 	}
-	c.done(err)
+	return nil
 }
 
 // clientStream is one stream and its pending calls.
@@ -78,24 +77,24 @@ func (s *clientStream) run(cc *grpc.ClientConn) {
 
 func (s *clientStream) receive(stream grpc.ClientStream) error {
 	for {
-		frame := &inFrame{}
-		err := stream.RecvMsg(frame)
+		var frame mem.Buffer
+		err := stream.RecvMsg(&frame)
 		if err == io.EOF {
 			return status.Error(codes.Unavailable, "the server closed the multiplexed stream")
 		}
 		if err != nil {
 			return err
 		}
-		err = readItems(frame.bytes, readAnswer, func(a carriedAnswer) {
+		err = readItems(frame.ReadOnlyData(), readAnswer, func(a carriedAnswer) {
 			s.responded = true
 			if call, ok := s.remove(a.number); ok {
-				call.complete(&a)
+				call.done(a.decode(call.reply))
 			}
 		})
 		if err != nil {
 			return err
 		}
-		frame.free()
+		frame.Free()
 	}
 }
 

@@ -1,9 +1,9 @@
 package mux
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
-	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
@@ -42,10 +42,7 @@ type carriedCall struct {
 }
 
 func (c *carriedCall) timeout() time.Duration {
-	if c.timeoutUs == 0 || c.timeoutUs > uint64(forever/time.Microsecond) {
-		return forever
-	}
-	return time.Duration(c.timeoutUs) * time.Microsecond
+	return cmp.Or(time.Duration(min(c.timeoutUs, uint64(forever/time.Microsecond)))*time.Microsecond, forever)
 }
 
 // carriedAnswer is a decoded pb.CarriedAnswer. Its byte slices alias the frame.
@@ -63,28 +60,36 @@ type callHeader struct {
 	metadata  []string
 }
 
-// appendCall appends a call to a frame. request may be nil; see appendMessage for size.
-func appendCall(b []byte, c *callHeader, request proto.Message, size int) ([]byte, error) {
-	total := sizeVarint(callNumber, c.number) + sizeBytes(callMethod, len(c.method)) + sizeBytes(callRequest, size) + sizeVarint(callTimeout, c.timeoutUs)
-	for _, s := range c.metadata {
-		total += protowire.SizeTag(callMetadata) + protowire.SizeBytes(len(s))
-	}
-	b = appendVarint(appendLength(b, frameItems, total), callNumber, c.number)
+// appendCall appends a call to a frame. request may be nil; see appendItem for size.
+func appendCall(frame []byte, c *callHeader, request proto.Message, size int) ([]byte, error) {
+	before := appendVarint(make([]byte, 0, 128), callNumber, c.number) // both buffers stay on the stack
 	if c.method != "" {
-		b = append(appendLength(b, callMethod, len(c.method)), c.method...)
+		before = append(appendLength(before, callMethod, len(c.method)), c.method...)
 	}
-	b, err := appendMessage(b, callRequest, request, size)
-	b = appendVarint(b, callTimeout, c.timeoutUs)
+	after := appendVarint(make([]byte, 0, 512), callTimeout, c.timeoutUs)
 	for _, s := range c.metadata {
-		b = append(appendLength(b, callMetadata, len(s)), s...)
+		after = append(appendLength(after, callMetadata, len(s)), s...)
 	}
-	return b, err
+	return appendItem(frame, before, callRequest, request, size, after)
 }
 
 // appendAnswer appends a response or a status, depending on field, to a frame.
-func appendAnswer(b []byte, number uint64, field protowire.Number, message proto.Message, size int) ([]byte, error) {
-	b = appendLength(b, frameItems, sizeVarint(answerNumber, number)+sizeBytes(field, size))
-	return appendMessage(appendVarint(b, answerNumber, number), field, message, size)
+func appendAnswer(frame []byte, number uint64, field protowire.Number, message proto.Message, size int) ([]byte, error) {
+	return appendItem(frame, appendVarint(make([]byte, 0, 32), answerNumber, number), field, message, size, nil)
+}
+
+// appendItem appends an item that has a message between two runs of encoded fields. It uses cached sizes, so size
+// must come from a fresh proto.Size call.
+func appendItem(frame, before []byte, field protowire.Number, message proto.Message, size int, after []byte) ([]byte, error) {
+	if size > 0 {
+		before = appendLength(before, field, size)
+	}
+	frame = append(appendLength(frame, frameItems, len(before)+size+len(after)), before...)
+	b, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(frame, message)
+	if written := len(b) - len(frame); err == nil && written != size {
+		err = fmt.Errorf("message modified during encoding: its size changed from %d to %d bytes", size, written)
+	}
+	return append(b, after...), err
 }
 
 // appendLength starts a length-delimited field of size bytes.
@@ -92,39 +97,11 @@ func appendLength(b []byte, field protowire.Number, size int) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(size))
 }
 
-// appendMessage appends a message field. It uses cached sizes, so size must come from a fresh proto.Size call.
-func appendMessage(b []byte, field protowire.Number, message proto.Message, size int) ([]byte, error) {
-	if size == 0 {
-		return b, nil
-	}
-	b = appendLength(b, field, size)
-	start := len(b)
-	b, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b, message)
-	if err == nil && len(b)-start != size {
-		err = fmt.Errorf("message modified during encoding: its size changed from %d to %d bytes", size, len(b)-start)
-	}
-	return b, err
-}
-
 func appendVarint(b []byte, field protowire.Number, v uint64) []byte {
 	if v == 0 {
 		return b
 	}
 	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.VarintType), v)
-}
-
-func sizeVarint(field protowire.Number, v uint64) int {
-	if v == 0 {
-		return 0
-	}
-	return protowire.SizeTag(field) + protowire.SizeVarint(v)
-}
-
-func sizeBytes(field protowire.Number, n int) int {
-	if n == 0 {
-		return 0
-	}
-	return protowire.SizeTag(field) + protowire.SizeBytes(n)
 }
 
 // readItems decodes each call or answer of a frame with read, and passes it to use before it decodes the next one. A
@@ -225,44 +202,24 @@ func checkUTF8(b []byte) error {
 	return nil
 }
 
-// outFrame is a frame to send. gRPC returns its buffer to framePool after the write.
-type outFrame struct{ bytes *[]byte }
-
-// inFrame is a frame that was received.
-type inFrame struct {
-	bytes []byte
-	buf   mem.Buffer
-	refs  atomic.Int64 // reference count
-}
-
-// free drops one reference. The last one releases the buffer.
-func (f *inFrame) free() {
-	if f.refs.Add(-1) == 0 {
-		f.bytes = nil
-		f.buf.Free()
-	}
-}
-
 // inFramePool has buffers of at most twice the size that is needed. gRPC's default pool would take 1 MiB for 33 KiB.
 var inFramePool = mem.NewTieredBufferPool(2<<10, 4<<10, 8<<10, 16<<10, 32<<10, 64<<10, 128<<10, 256<<10, 512<<10, 1<<20)
 
 type frameCodec struct{ encoding.CodecV2 }
 
-// Codec passes frames through unchanged and encodes all other messages as protobuf.
+// Codec passes a frame, which is a mem.Buffer, through unchanged and encodes all other messages as protobuf.
 var Codec encoding.CodecV2 = frameCodec{encoding.GetCodecV2(grpcproto.Name)}
 
 func (c frameCodec) Marshal(v any) (mem.BufferSlice, error) {
-	if f, ok := v.(*outFrame); ok {
-		return mem.BufferSlice{mem.NewBuffer(f.bytes, framePool)}, nil
+	if frame, ok := v.(mem.Buffer); ok {
+		return mem.BufferSlice{frame}, nil
 	}
 	return c.CodecV2.Marshal(v)
 }
 
 func (c frameCodec) Unmarshal(data mem.BufferSlice, v any) error {
-	if f, ok := v.(*inFrame); ok {
-		f.buf = data.MaterializeToBuffer(inFramePool)
-		f.bytes = f.buf.ReadOnlyData()
-		f.refs.Store(1)
+	if frame, ok := v.(*mem.Buffer); ok {
+		*frame = data.MaterializeToBuffer(inFramePool)
 		return nil
 	}
 	return c.CodecV2.Unmarshal(data, v)

@@ -19,7 +19,7 @@ const (
 
 // sendQueue batches messages into the next frame while the previous one is being sent.
 type sendQueue struct {
-	charge func(bytes int) // is told how the size of the queue changes
+	charge func(bytes int) // is told how the size of the queue changes; see limit.Charger
 
 	mu      sync.Mutex // guards the fields below
 	changed *sync.Cond
@@ -80,9 +80,8 @@ func (q *sendQueue) drop() {
 // send sends frames until the queue is closed or the stream fails. RecvMsg reports the stream's error.
 func (q *sendQueue) send(stream interface{ SendMsg(any) error }) {
 	defer q.close()
-	for {
-		frame := q.next()
-		if frame == nil || stream.SendMsg(&outFrame{frame}) != nil {
+	for frame := q.next(); frame != nil; frame = q.next() {
+		if stream.SendMsg(mem.NewBuffer(frame, framePool)) != nil { // gRPC recycles it after the write
 			return
 		}
 	}
@@ -92,7 +91,7 @@ func (q *sendQueue) send(stream interface{ SendMsg(any) error }) {
 func (q *sendQueue) next() *[]byte {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for !q.filled() {
+	for len(q.frames) == 0 || len(*q.frames[0]) == 0 { // a frame is empty if encoding its first message failed
 		if q.closed {
 			return nil
 		}
@@ -110,9 +109,6 @@ func (q *sendQueue) next() *[]byte {
 	return frame
 }
 
-// filled reports whether a frame can be sent. A frame is empty if encoding its first message failed.
-func (q *sendQueue) filled() bool { return len(q.frames) > 0 && len(*q.frames[0]) > 0 }
-
 var framePool mem.BufferPool = &bufferPool{}
 
 type bufferPool struct{ pool sync.Pool }
@@ -123,8 +119,7 @@ func (p *bufferPool) Get(size int) *[]byte {
 		*b = (*b)[:0]
 		return b
 	}
-	b := make([]byte, 0, size)
-	return &b
+	return new(make([]byte, 0, size))
 }
 
 // Put recycles a buffer unless it exceeds largeFrame.

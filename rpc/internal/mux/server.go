@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -74,8 +75,7 @@ func (c *Server) Carry(stream pb.Calls_CarryServer) error {
 		return err
 	}
 	s := &serverStream{Server: c, stream: stream, out: newSendQueue(), calls: map[uint64]*serverCall{}, work: make(chan *serverCall)}
-	s.charge = limit.Charger(stream.Context())
-	s.out.charge = s.charge
+	s.out.charge = limit.Charger(stream.Context())
 	var sending sync.WaitGroup
 	sending.Go(func() { s.out.send(stream) })
 	err := s.serve()
@@ -94,7 +94,6 @@ type serverStream struct {
 	*Server
 	stream   grpc.ServerStream
 	out      *sendQueue
-	charge   func(bytes int) // see limit.Charger
 	inFlight sync.WaitGroup
 	work     chan *serverCall // to an idle worker; nil stops it
 
@@ -122,27 +121,27 @@ func (s *serverStream) serve() error {
 
 func (s *serverStream) receive() error {
 	for {
-		frame := &inFrame{}
-		err := s.stream.RecvMsg(frame)
+		var frame mem.Buffer
+		err := s.stream.RecvMsg(&frame)
 		if err == io.EOF {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		err = readItems(frame.bytes, readCall, func(call carriedCall) {
+		err = readItems(frame.ReadOnlyData(), readCall, func(call carriedCall) {
 			s.out.waitNotFull() // backpressure on a client that does not read responses
 			s.dispatch(&call, frame)
 		})
 		if err != nil {
 			return s.Errorf(codes.InvalidArgument, "cannot decode a frame of calls: %w", err)
 		}
-		frame.free()
+		frame.Free()
 	}
 }
 
 // dispatch starts a call, or cancels one if the method is empty.
-func (s *serverStream) dispatch(call *carriedCall, frame *inFrame) {
+func (s *serverStream) dispatch(call *carriedCall, frame mem.Buffer) {
 	if len(call.method) == 0 {
 		s.cancel(call.number)
 		return
@@ -152,14 +151,18 @@ func (s *serverStream) dispatch(call *carriedCall, frame *inFrame) {
 		s.respond(call.number, nil, s.Errorf(codes.Unimplemented, "%.200s is not served here", call.method))
 		return
 	}
+	ctx := s.stream.Context()
+	if len(call.metadata) > 0 && len(call.metadata)%2 == 0 {
+		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(call.metadata...))
+	}
 	in := &serverCall{method: m, owner: s, number: call.number, request: call.request, frame: frame}
-	in.ctx, in.cancel = context.WithTimeout(s.context(call), call.timeout())
+	in.ctx, in.cancel = context.WithTimeout(ctx, call.timeout())
 	if err := s.register(in); err != nil {
 		in.cancel()
 		s.respond(call.number, nil, err)
 		return
 	}
-	frame.refs.Add(1)
+	frame.Ref()
 	if !s.sendToIdleWorker(in) {
 		go s.worker(in)
 	}
@@ -177,19 +180,11 @@ func (s *serverStream) sendToIdleWorker(c *serverCall) bool {
 
 // worker runs c and further calls. Goroutines are reused because growing a new stack is much of the cost of a small call.
 func (s *serverStream) worker(c *serverCall) {
-	s.charge(limit.StreamBytes)
-	defer s.charge(-limit.StreamBytes)
+	s.out.charge(limit.StreamBytes)
+	defer s.out.charge(-limit.StreamBytes)
 	for ; c != nil; c = <-s.work {
 		c.run()
 	}
-}
-
-// context returns the stream's context with the call's metadata.
-func (s *serverStream) context(call *carriedCall) context.Context {
-	if len(call.metadata) == 0 || len(call.metadata)%2 != 0 {
-		return s.stream.Context()
-	}
-	return metadata.NewIncomingContext(s.stream.Context(), metadata.Pairs(call.metadata...))
 }
 
 // register records a call as in flight, or returns the reason to reject it.
@@ -257,7 +252,7 @@ type serverCall struct {
 	owner   *serverStream
 	number  uint64
 	request []byte
-	frame   *inFrame // holds request; nil once released
+	frame   mem.Buffer // holds request, until decode
 	ctx     context.Context
 	cancel  context.CancelFunc
 }
@@ -267,21 +262,16 @@ func (c *serverCall) run() {
 	resp, err := c.handler(c.impl, c.ctx, c.decode, c.owner.Interceptor)
 	c.owner.remove(c.number)
 	c.cancel()
-	c.releaseFrame()
 	c.owner.respond(c.number, resp, err)
 }
 
+// decode releases the frame, which a slow handler would otherwise keep. A generated handler calls it first, and once.
 func (c *serverCall) decode(into any) error {
-	defer c.releaseFrame()
-	if err := limit.Unmarshal(c.request, into.(proto.Message)); err != nil {
+	err := limit.Unmarshal(c.request, into.(proto.Message))
+	c.frame.Free()
+	c.frame, c.request = nil, nil
+	if err != nil {
 		return c.owner.Errorf(codes.InvalidArgument, "cannot decode the request: %w", err)
 	}
 	return nil
-}
-
-func (c *serverCall) releaseFrame() {
-	if c.frame != nil {
-		c.frame.free()
-		c.frame, c.request = nil, nil
-	}
 }
