@@ -62,7 +62,7 @@ func (s *Share) Add(n int) {
 	}
 	var evicted []*Share
 	for b.used > b.Capacity {
-		victim := b.largest().oldest()
+		victim := b.victim()
 		victim.remove()
 		evicted = append(evicted, victim)
 	}
@@ -99,20 +99,17 @@ func (s *Share) remove() {
 	}
 }
 
-// oldest returns the least recently used share that is not empty. a must use something.
-func (a *account) oldest() *Share {
-	e := a.shares.Front()
+// victim returns the largest owner's least recently used share that is not empty. b must be in use.
+func (b *Budget) victim() *Share {
+	largest := &account{}
+	for _, a := range b.accounts {
+		if a.used > largest.used {
+			largest = a
+		}
+	}
+	e := largest.shares.Front()
 	for e.Value.(*Share).size <= 0 {
 		e = e.Next()
 	}
 	return e.Value.(*Share)
-}
-
-func (b *Budget) largest() (largest *account) {
-	for _, a := range b.accounts {
-		if largest == nil || a.used > largest.used {
-			largest = a
-		}
-	}
-	return largest
 }

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
@@ -20,7 +22,7 @@ const (
 // Throttle runs expensive requests one at a time, and pauses between them so that they use about a tenth of one
 // processor. Owners take turns: many requests of one owner delay another owner by one request.
 type Throttle struct {
-	turn     chan struct{} // a lock that guards reserved and seen
+	turn     *semaphore.Weighted // a lock that guards reserved and seen
 	reserved time.Time
 	seen     uint64 // progress after the latest request
 	progress func() uint64
@@ -29,19 +31,17 @@ type Throttle struct {
 
 // NewThrottle returns a Throttle. progress counts the server's other work: while it does not change, there are no pauses.
 func NewThrottle(progress func() uint64) *Throttle {
-	return &Throttle{turn: make(chan struct{}, 1), progress: progress}
+	return &Throttle{turn: semaphore.NewWeighted(1), progress: progress}
 }
 
 // Do calls work in the owner's turn, or returns the error of ctx. work returns the processor time to charge.
 func (t *Throttle) Do(ctx context.Context, owner string, work func() (time.Duration, error)) error {
-	own, _ := t.owners.LoadOrStore(owner, make(chan struct{}, 1))
-	for _, lock := range []chan struct{}{own.(chan struct{}), t.turn} {
-		select {
-		case lock <- struct{}{}:
-			defer func() { <-lock }()
-		case <-ctx.Done():
-			return ctx.Err()
+	own, _ := t.owners.LoadOrStore(owner, semaphore.NewWeighted(1))
+	for _, lock := range []*semaphore.Weighted{own.(*semaphore.Weighted), t.turn} {
+		if err := lock.Acquire(ctx, 1); err != nil {
+			return err
 		}
+		defer lock.Release(1)
 	}
 	if now := time.Now(); t.reserved.Before(now) {
 		t.reserved = now

@@ -31,7 +31,7 @@ type Turns struct {
 }
 
 type usage struct {
-	turns, inFlight   int // inFlight includes the calls that wait
+	inFlight          int // calls that have a turn or wait for one
 	calls, callsEarly int // started in this second, and in the one before
 }
 
@@ -56,26 +56,21 @@ func (t *Turns) Wait(ctx context.Context, owner string) (end func(), err error) 
 	t.mu.Unlock()
 	select {
 	case <-granted:
+		return releaseWithin(turnTime, func() { t.leave(l, place) }), nil
 	case <-ctx.Done():
-		t.mu.Lock()
-		select {
-		case <-granted:
-			t.mu.Unlock()
-			t.release(l)
-		default:
-			l.waiting.Remove(place)
-			l.inFlight--
-			t.all.inFlight--
-			t.mu.Unlock()
-		}
+		t.leave(l, place)
 		return nil, ctx.Err()
 	}
-	expiry := time.AfterFunc(turnTime, func() { t.release(l) })
+}
+
+// releaseWithin calls release once: after d, or when its result is called.
+func releaseWithin(d time.Duration, release func()) (now func()) {
+	expiry := time.AfterFunc(d, release)
 	return func() {
 		if expiry.Stop() {
-			t.release(l)
+			release()
 		}
-	}, nil
+	}
 }
 
 // count counts a call and returns the lane of its owner.
@@ -83,7 +78,7 @@ func (t *Turns) count(owner string) *lane {
 	if age := time.Since(t.second); age >= time.Second {
 		t.second, t.all = time.Now(), t.all.next(age)
 		for owner, l := range t.lanes {
-			if l.usage = l.next(age); l.usage == (usage{}) { // a lane with waiting calls has turns
+			if l.usage = l.next(age); l.usage == (usage{}) {
 				delete(t.lanes, owner)
 			}
 		}
@@ -104,9 +99,9 @@ func (t *Turns) count(owner string) *lane {
 // next returns u for a new second, which begins age after the last one.
 func (u usage) next(age time.Duration) usage {
 	if age >= 2*time.Second {
-		return usage{turns: u.turns, inFlight: u.inFlight}
+		return usage{inFlight: u.inFlight}
 	}
-	return usage{turns: u.turns, inFlight: u.inFlight, callsEarly: u.calls}
+	return usage{inFlight: u.inFlight, callsEarly: u.calls}
 }
 
 func (t *Turns) othersBusy(l *lane) bool {
@@ -115,16 +110,16 @@ func (t *Turns) othersBusy(l *lane) bool {
 
 func (t *Turns) grant(l *lane) {
 	free := max(freeCalls, t.all.inFlight-l.inFlight)
-	for l.waiting.Len() > 0 && (l.turns < max(minTurns, free*free/l.inFlight) || !t.othersBusy(l)) {
+	for l.waiting.Len() > 0 && (l.inFlight-l.waiting.Len() < max(minTurns, free*free/l.inFlight) || !t.othersBusy(l)) {
 		close(l.waiting.Remove(l.waiting.Front()).(chan struct{}))
-		l.turns++
 	}
 }
 
-func (t *Turns) release(l *lane) {
+// leave ends the turn of a call, or its wait.
+func (t *Turns) leave(l *lane, place *list.Element) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	l.turns--
+	l.waiting.Remove(place) // no effect if the turn was granted
 	l.inFlight--
 	t.all.inFlight--
 	t.grant(l)
