@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -42,16 +44,16 @@ type Guard struct {
 	storing sync.Mutex   // held by writers of policy
 	members atomic.Value // []string
 
-	fetches  atomic.Uint64 // the number of fetches that have started
-	fetching chan struct{} // a cancellable mutex; held during a fetch
-	fetched  uint64        // the number of the last successful fetch; guarded by fetching
+	fetches  atomic.Uint64       // the number of fetches that have started
+	fetching *semaphore.Weighted // a cancellable mutex; held during a fetch
+	fetched  uint64              // the number of the last successful fetch; guarded by fetching
 }
 
 // NewGuard returns the Guard of the node or participant self, and makes credentials reject revoked peers. If
 // credentials is nil, the Guard allows every request and still audits. A node passes its policy to SetPolicy; a
 // participant runs Follow.
 func NewGuard(self auth.Identity, credentials *auth.Credentials, log hclog.Logger) *Guard {
-	g := &Guard{self: self, credentials: credentials, log: log, denials: rate.Sometimes{Interval: time.Second}, fetching: make(chan struct{}, 1)}
+	g := &Guard{self: self, credentials: credentials, log: log, denials: rate.Sometimes{Interval: time.Second}, fetching: semaphore.NewWeighted(1)}
 	g.policy.Store(noPolicy)
 	g.IsMember = g.isFetchedMember
 	if g.Enforces() {
@@ -77,7 +79,7 @@ func (g *Guard) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, 
 		return nil, err
 	}
 	ctx = c.attach(ctx)
-	err = g.auditCall(ctx, r, req, func() (err error) {
+	err = g.audit(ctx, r, req, func() (err error) {
 		resp, err = next(ctx, req)
 		return err
 	})
@@ -95,7 +97,7 @@ func (g *Guard) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamServe
 		return err
 	}
 	ctx := c.attach(stream.Context())
-	return g.auditCall(ctx, r, nil, func() error { return next(srv, &guardedStream{stream, ctx, g, r}) })
+	return g.audit(ctx, r, nil, func() error { return next(srv, &guardedStream{stream, ctx, g, r}) })
 }
 
 type guardedStream struct {
@@ -140,11 +142,11 @@ func callerOfRequest(req *http.Request, p *fsm.Policy) (*Caller, error) {
 	if header := req.Header.Get("Authorization"); header != "" {
 		return callerOfBearer(header, p)
 	}
-	if peer, ok := auth.PeerOfTLS(req.TLS); ok {
-		return callerOfPeer(peer), nil
-	}
-	if rejection := auth.Rejection(req); rejection != nil {
-		return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "%w", rejection)
+	switch peer, err := auth.PeerOfRequest(req); {
+	case err != nil:
+		return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "%w", err)
+	case peer != nil:
+		return callerOfPeer(*peer), nil
 	}
 	return nil, rpc.Errorf(rpc.ReasonUnauthenticated, "send a client certificate, or a token from 'concordat token create' in the header 'Authorization: Bearer TOKEN'")
 }
@@ -189,8 +191,12 @@ func (g *Guard) Pages(next http.Handler) http.Handler {
 
 // admitCall returns the caller of a gRPC call that the row allows.
 func (g *Guard) admitCall(ctx context.Context, r *row, req any) (*Caller, error) {
-	if err := g.awaitPolicy(ctx, r); err != nil {
-		return nil, err
+	// A participant that has just started must not serve a revoked caller. Describe is exempt, because a new leader
+	// calls it before it answers any request (P14).
+	if g.LacksPolicy() && g.self.Role != auth.Node && !r.Open && r.Method != pb.Participant_Describe_FullMethodName {
+		if err := g.fetch(ctx); err != nil {
+			return nil, err
+		}
 	}
 	c, err := g.admit(ctx, r, func(p *fsm.Policy) (*Caller, error) {
 		c, err := authenticate(ctx, p)
@@ -260,4 +266,47 @@ func (g *Guard) participantOf(req any) string {
 func (g *Guard) logDenial(method string, err error) error {
 	g.denials.Do(func() { g.log.Warn("access denied", "method", method, "error", err) })
 	return err
+}
+
+// checkMember refuses a call that a node has sent or forwarded, unless that node is a member. Other nodes may call
+// the methods for NonMembers in their own name.
+func (g *Guard) checkMember(ctx context.Context, r *row, c *Caller) error {
+	peer, _ := auth.PeerOf(ctx)
+	switch {
+	case r.Open:
+		return nil
+	case len(metadata.ValueFromIncomingContext(ctx, callerKey)) > 0 && !g.isMemberOrNoNode(ctx, peer.Identity):
+		return g.logDenial(r.name(), NotMemberError(peer.Identity))
+	case r.NonMembers && !g.IsRevokedNode(c.Identity), r.Method == pb.Access_RecordAudit_FullMethodName: // see its handler
+		return nil
+	case g.isMemberOrNoNode(ctx, c.Identity):
+		return nil
+	case r.NonMembers:
+		return g.logDenial(r.name(), rpc.Errorf(rpc.ReasonPermissionDenied, "%s was removed from the cluster or revoked: "+
+			"give this node another --id and certificate, or let an operator run 'concordat access reinstate %[1]s'", c.Identity))
+	}
+	return g.logDenial(r.name(), NotMemberError(c.Identity))
+}
+
+func (g *Guard) isMemberOrNoNode(ctx context.Context, id auth.Identity) bool {
+	return id.Role != auth.Node || g.IsMember(id.Name) ||
+		g.self.Role == auth.Participant && g.fetch(ctx) == nil && g.IsMember(id.Name) // it may have joined since the last fetch
+}
+
+// IsRevokedNode reports whether id is a node without any rights. A removal first revokes the node and then changes
+// the members, so the revocation of a member does not count yet.
+func (g *Guard) IsRevokedNode(id auth.Identity) bool {
+	return id.Role == auth.Node && g.policy.Load().IsRevoked(id.String()) && !g.IsMember(id.Name)
+}
+
+// NotMemberError is the error for a call of a node that is not a member. It is retryable, because a node that was
+// just removed passes it to its clients.
+func NotMemberError(node auth.Identity) error {
+	return rpc.Errorf(rpc.ReasonNotReady, "%s is not a member of the cluster; use another node", node)
+}
+
+// isFetchedMember is the default of IsMember. Until a leader has named the members, every node counts as one.
+func (g *Guard) isFetchedMember(node string) bool {
+	members, _ := g.members.Load().([]string)
+	return len(members) == 0 || slices.Contains(members, node)
 }

@@ -10,7 +10,6 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -55,15 +54,6 @@ func (g *Guard) Follow(ctx context.Context) {
 // policy.
 func (g *Guard) LacksPolicy() bool { return g.Enforces() && g.policy.Load() == noPolicy }
 
-// awaitPolicy keeps a participant that has just started from serving a revoked caller. Describe is exempt, because
-// a new leader calls it before it answers any request (P14).
-func (g *Guard) awaitPolicy(ctx context.Context, r *row) error {
-	if !g.LacksPolicy() || g.self.Role == auth.Node || r.Open || r.Method == pb.Participant_Describe_FullMethodName {
-		return nil
-	}
-	return g.fetch(ctx)
-}
-
 // fetch updates the policy to at least the one that the leader had when fetch was called, or returns NOT_READY.
 // One request is in flight at a time. It also serves all callers that arrived before it started.
 func (g *Guard) fetch(ctx context.Context) error {
@@ -73,12 +63,10 @@ func (g *Guard) fetch(ctx context.Context) error {
 		return rpc.Errorf(rpc.ReasonNotReady, "%s cannot get the grants, tokens and revocations from the leader; try again: %v", g.self, err)
 	}
 	started := g.fetches.Load()
-	select {
-	case g.fetching <- struct{}{}:
-		defer func() { <-g.fetching }()
-	case <-ctx.Done():
-		return failed(ctx.Err())
+	if err := g.fetching.Acquire(ctx, 1); err != nil {
+		return failed(err)
 	}
+	defer g.fetching.Release(1)
 	if g.fetched > started {
 		return nil
 	}

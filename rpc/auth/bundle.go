@@ -34,10 +34,7 @@ type source struct {
 	roots string // ca.crt; empty for a single file
 }
 
-func isSecret(dir string) bool {
-	_, err := os.Stat(filepath.Join(dir, chainFile))
-	return err == nil
-}
+func isSecret(dir string) bool { return exists(filepath.Join(dir, chainFile)) }
 
 // readSource reads a file or the directory of a TLS Secret. Kubernetes may replace all three files between two
 // reads, so it reads until it gets the same content twice.

@@ -94,8 +94,8 @@ func ports(t *testing.T, server *Credentials) map[string]func(*Credentials) erro
 	t.Cleanup(g.Stop)
 	go g.Serve(rpc)
 	go server.Serve(&http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		if _, ok := PeerOfTLS(req.TLS); !ok {
-			fmt.Fprint(w, Rejection(req))
+		if peer, err := PeerOfRequest(req); peer == nil {
+			fmt.Fprint(w, err)
 		}
 	})}, web)
 	return map[string]func(*Credentials) error{

@@ -51,10 +51,7 @@ func (d Directory) CAKeyFile() string { return d.path(caKeyFile) }
 func (d Directory) CurlFile() string { return d.path("curlrc") }
 
 // HasCA reports whether the directory holds a CA.
-func (d Directory) HasCA() bool {
-	_, err := os.Stat(d.CAKeyFile())
-	return err == nil
-}
+func (d Directory) HasCA() bool { return exists(d.CAKeyFile()) }
 
 // CA reads the directory's CA.
 func (d Directory) CA() (*CA, error) { return readCA(d.CAKeyFile()) }
@@ -73,7 +70,7 @@ func (d Directory) CreateWith(ca *CA) error {
 				return err
 			}
 		}
-		if _, err := os.Stat(d.CurlFile()); err == nil {
+		if exists(d.CurlFile()) {
 			return nil
 		}
 		return d.createAdmin()
@@ -176,10 +173,9 @@ func (d Directory) Missing() (missing []Identity, err error) {
 		var name, serial, expiry string
 		_, _ = fmt.Sscan(line, &name, &serial, &expiry) // a crash may have torn the line
 		id, invalid := ParseIdentity(name)
-		if end, torn := time.Parse(time.RFC3339, expiry); invalid != nil || torn == nil && time.Now().After(end) || slices.Contains(missing, id) {
-			continue
-		}
-		if _, err := os.Stat(d.File(id)); err != nil {
+		end, torn := time.Parse(time.RFC3339, expiry)
+		expired := torn == nil && time.Now().After(end)
+		if invalid == nil && !expired && !slices.Contains(missing, id) && !exists(d.File(id)) {
 			missing = append(missing, id)
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -102,10 +103,11 @@ func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protoc
 		InsecureSkipVerify: true, ClientAuth: tls.RequireAnyClientCert,
 		VerifyConnection: func(state tls.ConnectionState) error {
 			completed()
+			conn.chain = state.PeerCertificates
 			if !dialed {
 				return nil
 			}
-			return conn.authenticate(state.PeerCertificates, want)
+			return conn.authenticate(want)
 		},
 	}
 }
@@ -126,9 +128,8 @@ func (c *conn) admit(hello *tls.ClientHelloInfo) (completed func(), err error) {
 	return limited.AdmitHandshake()
 }
 
-func (c *conn) authenticate(chain []*x509.Certificate, want Identity) (err error) {
-	c.chain = chain
-	if c.peer, err = parsePeer(chain[0]); err == nil {
+func (c *conn) authenticate(want Identity) (err error) {
+	if c.peer, err = parsePeer(c.chain[0]); err == nil {
 		err = c.checkPeer()
 	}
 	switch {
@@ -146,15 +147,17 @@ func (c *conn) authenticate(chain []*x509.Certificate, want Identity) (err error
 	return nil
 }
 
-// handshakeFunc performs a TLS handshake over conn. It returns the secured connection and the peer's certificates.
-type handshakeFunc func(conn net.Conn, config *tls.Config) (net.Conn, []*x509.Certificate, error)
+// handshakeFunc performs a TLS handshake over conn. It returns the secured connection.
+type handshakeFunc func(conn net.Conn, config *tls.Config) (net.Conn, error)
 
 // dial secures a connection that this process has opened. It calls result with the rejection of either certificate,
 // or with nil once it is clear that there is none. That may be as late as the first Read.
 func (c *Credentials) dial(raw net.Conn, want Identity, protocol string, handshake handshakeFunc, result func(*CertificateError)) (net.Conn, Peer, error) {
 	report := func(rejected *CertificateError) {
 		result(rejected)
-		c.logRejection(raw, rejected)
+		if rejected != nil && rejected.Other == (Identity{}) { // an unexpected identity is the caller's to report
+			c.rejections.Do(func() { c.logger().Error("a certificate was rejected", "address", raw.RemoteAddr(), "error", rejected) })
+		}
 	}
 	conn, config := c.configure(raw, true, want, protocol)
 	if err := conn.own.checkExpiry(); err != nil { // first, because the certificates of a cluster tend to expire together
@@ -162,7 +165,7 @@ func (c *Credentials) dial(raw net.Conn, want Identity, protocol string, handsha
 		report(rejected)
 		return nil, Peer{}, rejected
 	}
-	secured, _, err := handshake(conn, config)
+	secured, err := handshake(conn, config)
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
 		err = &CertificateError{Err: errors.New("the server does not use TLS; if it runs with --insecure, its clients need --insecure too")}
 	}
@@ -177,12 +180,16 @@ func (c *Credentials) dial(raw net.Conn, want Identity, protocol string, handsha
 // accept secures a connection that a peer has opened. It tells the peer why its certificate is rejected.
 func (c *Credentials) accept(raw net.Conn, want Identity, protocol string, handshake handshakeFunc) (net.Conn, Peer, error) {
 	conn, config := c.configure(raw, false, want, protocol)
-	secured, chain, err := handshake(conn, config)
+	secured, err := handshake(conn, config)
 	if err != nil {
 		return nil, Peer{}, err
 	}
-	if err := conn.authenticate(chain, want); err != nil {
-		conn.logRefused(err)
+	if err := conn.authenticate(want); err != nil {
+		if conn.peer.Certificate != nil && conn.peer.Domain() == conn.own.Domain() {
+			c.refusals.Do(func() {
+				c.logger().Warn("a peer's certificate was rejected", "address", raw.RemoteAddr(), "error", err)
+			})
+		}
 		reject(secured, err)
 		return nil, Peer{}, err
 	}
@@ -206,13 +213,13 @@ func (c *Credentials) SecureRaft(raw net.Conn, dialed bool) (secured net.Conn, n
 }
 
 func raftHandshake(side func(net.Conn, *tls.Config) *tls.Conn) handshakeFunc {
-	return func(conn net.Conn, config *tls.Config) (net.Conn, []*x509.Certificate, error) {
+	return func(conn net.Conn, config *tls.Config) (net.Conn, error) {
 		secured := raftConn{side(conn, config)}
 		if err := secured.Handshake(); err != nil {
 			_ = secured.Close()
-			return nil, nil, err
+			return nil, err
 		}
-		return secured, secured.ConnectionState().PeerCertificates, nil
+		return secured, nil
 	}
 }
 
@@ -223,7 +230,7 @@ type raftConn struct{ *tls.Conn }
 func (c raftConn) Close() error { return c.NetConn().Close() }
 
 // Serve runs an HTTP/1.1 server on l, with TLS unless c is nil. A client certificate is optional. The handler does not
-// see one that is rejected; it gets the reason from Rejection. Serve changes the server's Handler and ConnContext.
+// see one that is rejected; see PeerOfRequest. Serve changes the server's Handler and ConnContext.
 func (c *Credentials) Serve(server *http.Server, l net.Listener) error {
 	if c == nil {
 		return server.Serve(l)
@@ -233,14 +240,10 @@ func (c *Credentials) Serve(server *http.Server, l net.Listener) error {
 		if connContext != nil {
 			ctx = connContext(ctx, secured)
 		}
-		return context.WithValue(ctx, httpConnKey{}, &httpConn{conn: secured.(*tls.Conn).NetConn().(*conn)})
+		return context.WithValue(ctx, httpPeerKey{}, sync.OnceValues(secured.(*tls.Conn).NetConn().(*conn).optionalPeer))
 	}
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		hc := req.Context().Value(httpConnKey{}).(*httpConn)
-		if hc.chain == nil && len(req.TLS.PeerCertificates) > 0 {
-			hc.rejection = hc.authenticate(req.TLS.PeerCertificates, Identity{})
-		}
-		if hc.rejection != nil {
+		if _, err := PeerOfRequest(req); err != nil {
 			req.TLS.PeerCertificates = nil
 			w.Header().Set("Connection", "close") // the next connection is judged again
 		}
@@ -249,20 +252,26 @@ func (c *Credentials) Serve(server *http.Server, l net.Listener) error {
 	return server.Serve(httpListener{l, c})
 }
 
-type httpConnKey struct{}
-
-// httpConn is authenticated at its first request. HTTP/1.1 serves one request at a time.
-type httpConn struct {
-	*conn
-	rejection error
+// optionalPeer authenticates an HTTP connection, at its first request.
+func (c *conn) optionalPeer() (*Peer, error) {
+	if len(c.chain) == 0 {
+		return nil, nil
+	}
+	if err := c.authenticate(Identity{}); err != nil {
+		return nil, err
+	}
+	return &c.peer, nil
 }
 
-// Rejection returns why Serve has rejected the client certificate of a request, or nil.
-func Rejection(req *http.Request) error {
-	if hc, ok := req.Context().Value(httpConnKey{}).(*httpConn); ok {
-		return hc.rejection
+type httpPeerKey struct{}
+
+// PeerOfRequest returns the client of a request that Serve has received, or why its certificate is rejected. Both are
+// nil without a client certificate.
+func PeerOfRequest(req *http.Request) (*Peer, error) {
+	if peer, ok := req.Context().Value(httpPeerKey{}).(func() (*Peer, error)); ok {
+		return peer()
 	}
-	return nil
+	return nil, nil
 }
 
 type httpListener struct {
@@ -335,9 +344,9 @@ func Rejected(transport credentials.TransportCredentials) *CertificateError {
 func (g *grpcCredentials) Clone() credentials.TransportCredentials { return g }
 
 func (g *grpcCredentials) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (secured net.Conn, info credentials.AuthInfo, err error) {
-	secured, _, err = g.owner.dial(raw, g.peer, "h2", func(conn net.Conn, config *tls.Config) (_ net.Conn, _ []*x509.Certificate, err error) {
+	secured, _, err = g.owner.dial(raw, g.peer, "h2", func(conn net.Conn, config *tls.Config) (_ net.Conn, err error) {
 		conn, info, err = credentials.NewTLS(config).ClientHandshake(ctx, authority, conn)
-		return conn, nil, err
+		return conn, err
 	}, g.rejected.Store)
 	return secured, info, err
 }
@@ -347,10 +356,10 @@ func (g *grpcCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 		return insecure.NewCredentials().ServerHandshake(raw)
 	}
 	var info credentials.TLSInfo
-	secured, peer, err := g.owner.accept(raw, g.peer, "h2", func(conn net.Conn, config *tls.Config) (net.Conn, []*x509.Certificate, error) {
+	secured, peer, err := g.owner.accept(raw, g.peer, "h2", func(conn net.Conn, config *tls.Config) (net.Conn, error) {
 		conn, result, err := credentials.NewTLS(config).ServerHandshake(conn)
 		info, _ = result.(credentials.TLSInfo)
-		return conn, info.State.PeerCertificates, err
+		return conn, err
 	})
 	return secured, Info{info, peer}, err
 }

@@ -2,7 +2,6 @@ package auth
 
 import (
 	"context"
-	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -148,16 +147,6 @@ func PeerOf(ctx context.Context) (Peer, bool) {
 		}
 	}
 	return Peer{}, false
-}
-
-// PeerOfTLS returns the peer of a connection that this package has secured. It returns false if state is nil or
-// the peer sent no certificate.
-func PeerOfTLS(state *tls.ConnectionState) (Peer, bool) {
-	if state == nil || len(state.PeerCertificates) == 0 {
-		return Peer{}, false
-	}
-	p, err := parsePeer(state.PeerCertificates[0])
-	return p, err == nil
 }
 
 // inMemoryNetwork is the network of the connection from a node's HTTP gateway to its gRPC server.

@@ -88,35 +88,29 @@ type dialedConn struct {
 	server   Identity
 	answered func(*CertificateError) // called once; with nil if the server has accepted the certificate
 
-	started bool
-	unread  []byte
-	err     error
+	in  io.Reader // nil before the first bytes; then these and the rest
+	err error     // the rejection
 }
 
 func (c *dialedConn) Read(p []byte) (int, error) {
-	if !c.started {
+	if c.in == nil {
 		first := make([]byte, 2*maxReason) // a rejection is one TLS record
 		n, err := c.Conn.Read(first)
 		if n == 0 {
 			return 0, err
 		}
-		c.started, c.unread = true, first[:n]
+		c.in = io.MultiReader(bytes.NewReader(first[:n]), c.Conn)
 		var rejected *CertificateError
-		if n > rejectionHeader && bytes.Equal(c.unread, rejectionFrames(c.unread[rejectionHeader:])) {
-			rejected = &CertificateError{Err: fmt.Errorf("%s rejects these credentials: %s", c.server, printable(c.unread[rejectionHeader:]))}
+		if n > rejectionHeader && bytes.Equal(first[:n], rejectionFrames(first[rejectionHeader:n])) {
+			rejected = &CertificateError{Err: fmt.Errorf("%s rejects these credentials: %s", c.server, printable(first[rejectionHeader:n]))}
 			c.err = rejected
 		}
 		c.answered(rejected)
 	}
-	switch {
-	case c.err != nil:
+	if c.err != nil {
 		return 0, c.err
-	case len(c.unread) > 0:
-		n := copy(p, c.unread)
-		c.unread = c.unread[n:]
-		return n, nil
 	}
-	return c.Conn.Read(p)
+	return c.in.Read(p)
 }
 
 // printable keeps a peer's text from forging lines of a log or a terminal.
@@ -127,23 +121,4 @@ func printable(text []byte) string {
 		}
 		return r
 	}, string(text))
-}
-
-// logRefused logs that this server has rejected a certificate with its own domain. Anybody can forge one, so it logs at
-// most once in ReloadInterval.
-func (c *conn) logRefused(err error) {
-	if c.peer.Certificate != nil && c.peer.Domain() == c.own.Domain() {
-		c.owner.refusals.Do(func() {
-			c.owner.logger().Warn("a peer's certificate was rejected", "address", c.RemoteAddr(), "error", err)
-		})
-	}
-}
-
-// logRejection logs why a dial failed, at most once in ReloadInterval. An unexpected identity is the caller's to report.
-func (c *Credentials) logRejection(raw net.Conn, rejected *CertificateError) {
-	if rejected != nil && rejected.Other == (Identity{}) {
-		c.rejections.Do(func() {
-			c.logger().Error("a certificate was rejected", "address", raw.RemoteAddr(), "error", rejected)
-		})
-	}
 }
