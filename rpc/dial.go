@@ -50,6 +50,7 @@ type Conn struct {
 	mux         *mux.Client
 	transport   credentials.TransportCredentials
 	participant string // the name of the peer, if it is a participant; see sanitize
+	created     time.Time
 }
 
 // Rejected returns the error of the latest attempt to connect if either side rejected a certificate, and otherwise nil.
@@ -84,6 +85,9 @@ type dialConfig struct {
 }
 
 func newDialConfig(opts []DialOption) dialConfig {
+	dialTCP := func(ctx context.Context, addr string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", addr)
+	}
 	cfg := dialConfig{dialer: dialTCP, peer: auth.AnyNode, threshold: muxThreshold}
 	for _, o := range opts {
 		o(&cfg)
@@ -140,8 +144,11 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	}
 	cfg := newDialConfig(opts)
 	transport := cfg.credentials.GRPC(cfg.peer)
+	m := &mux.Client{Threshold: cfg.threshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
 	grpcOpts := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
+		grpc.WithUnaryInterceptor(cfg.interceptor), // outermost; gRPC ignores nil
+		grpc.WithChainUnaryInterceptor(m.Intercept),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
 				BaseDelay: dialBackoffBase, Multiplier: 1.6, Jitter: 0.2, MaxDelay: dialBackoffMax,
@@ -165,11 +172,6 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 			return cfg.dialer(ctx, addr)
 		}),
 	}
-	m := &mux.Client{Threshold: cfg.threshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
-	grpcOpts = append(grpcOpts, grpc.WithChainUnaryInterceptor(m.Intercept))
-	if cfg.interceptor != nil {
-		grpcOpts = append(grpcOpts, grpc.WithUnaryInterceptor(cfg.interceptor))
-	}
 	var participant string
 	if cfg.peer.Role == auth.Participant {
 		participant, grpcOpts = cfg.peer.Name, append(grpcOpts, grpc.WithMaxHeaderListSize(maxHeaderBytes))
@@ -179,20 +181,15 @@ func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	if err != nil {
 		return nil, Errorf(ReasonInvalidArgument, "cannot dial %q: %w", addr, err)
 	}
-	return &Conn{ClientConn: conn, mux: m, transport: transport, participant: participant}, nil
-}
-
-func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
-	return (&net.Dialer{}).DialContext(ctx, "tcp", addr)
+	return &Conn{ClientConn: conn, mux: m, transport: transport, participant: participant, created: time.Now()}, nil
 }
 
 // CheckAddress checks that addr is host:port with a host of visible ASCII characters and a port of 1 to 65535.
 func CheckAddress(field, addr string) error {
+	notInHost := func(r rune) bool { return r <= ' ' || r > '~' }
 	host, port, _ := net.SplitHostPort(addr) // both are empty on error
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" || strings.ContainsFunc(host, notInHost) {
 		return FieldErrorf(field, "host:port with a port of 1 to 65535", "%.300q", addr)
 	}
 	return nil
 }
-
-func notInHost(r rune) bool { return r <= ' ' || r > '~' }

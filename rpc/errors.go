@@ -148,12 +148,15 @@ func fromStatus(st *status.Status) *Error {
 		switch d := d.(type) {
 		case *errdetails.ErrorInfo:
 			if d.GetDomain() == ErrorDomain {
-				e.Reason = ErrorReason(d.GetReason())
-				e.readMetadata(d.GetMetadata())
+				e.Reason, e.Details = ErrorReason(d.GetReason()), d.GetMetadata()
 			}
 		case *errdetails.RetryInfo:
 			e.RetryAfter = d.GetRetryDelay().AsDuration()
 		}
+	}
+	for key, value := range e.fields() {
+		*value = e.Details[key]
+		delete(e.Details, key)
 	}
 	switch st.Code() {
 	case codes.DeadlineExceeded:
@@ -176,17 +179,6 @@ func dialCause(message string) string {
 		return "the server closed the connection (" + strings.TrimSuffix(cause, `"`) + "); if it is running, check --credentials and --insecure"
 	}
 	return message
-}
-
-func (e *Error) readMetadata(meta map[string]string) {
-	rest := maps.Clone(meta)
-	for key, value := range e.fields() {
-		*value = rest[key]
-		delete(rest, key)
-	}
-	if len(rest) > 0 {
-		e.Details = rest
-	}
 }
 
 // ReasonOf returns FromError(err).Reason, or "" if err is nil.
@@ -234,6 +226,14 @@ func (u *UnknownOutcome) wire() *Error {
 func DetachedError(name string) *Error {
 	e := Errorf(ReasonParticipantUnavailable, "participant %s has not registered since this cluster was restored from a backup: "+
 		"restart it with this cluster in --nodes; if it does not register itself, then run 'concordat participants add %s --endpoint HOST:PORT'", name, name)
+	e.Participant = name
+	return e
+}
+
+// QuarantinedError returns the error for a call that needs a quarantined participant.
+func QuarantinedError(name string) *Error {
+	e := Errorf(ReasonParticipantUnavailable, "participant %s is quarantined, because it claimed a second time that the cluster has lost history; "+
+		"if the nodes were restored, an operator runs 'concordat participants acknowledge %[1]s --lift-quarantine', and otherwise 'concordat participants remove %[1]s --give-up'", name)
 	e.Participant = name
 	return e
 }

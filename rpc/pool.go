@@ -24,9 +24,8 @@ var ErrConnecting = errors.New("did not accept a connection")
 type Pool struct {
 	dial DialFunc
 
-	mu     sync.Mutex // guards the fields below
-	conns  map[target]*pooled
-	closed bool
+	mu    sync.Mutex       // guards conns
+	conns map[target]*Conn // nil after Close
 }
 
 type target struct {
@@ -34,14 +33,9 @@ type target struct {
 	peer auth.Identity
 }
 
-type pooled struct {
-	conn    *Conn
-	created time.Time
-}
-
 // NewPool returns an empty pool that creates its connections with dial.
 func NewPool(dial DialFunc) *Pool {
-	return &Pool{dial: dial, conns: make(map[target]*pooled)}
+	return &Pool{dial: dial, conns: make(map[target]*Conn)}
 }
 
 // Get returns the connection to addr, whatever its state. It does not block.
@@ -59,24 +53,23 @@ func (p *Pool) Redial(addr string, peer auth.Identity) (*Conn, error) {
 func (p *Pool) get(t target, redial bool) (*Conn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.closed {
+	if p.conns == nil {
 		return nil, Errorf(ReasonUnreachable, "the client is closed")
 	}
-	old := p.conns[t]
-	if old != nil {
-		failed := redial && old.conn.GetState() == connectivity.TransientFailure
+	if old := p.conns[t]; old != nil {
+		failed := redial && old.GetState() == connectivity.TransientFailure
 		// Redial a dead node at most once per dialBackoffBase, however many callers there are.
 		if !failed || time.Since(old.created) < dialBackoffBase {
-			return old.conn, nil
+			return old, nil
 		}
-		_ = old.conn.Close() // not connected, so no call is affected
+		_ = old.Close() // not connected, so no call is affected
 	}
 	conn, err := p.dial(t.addr, t.peer)
 	if err != nil {
 		delete(p.conns, t)
 		return nil, err
 	}
-	p.conns[t] = &pooled{conn: conn, created: time.Now()}
+	p.conns[t] = conn
 	return conn, nil
 }
 
@@ -126,11 +119,10 @@ func dialFailure(ctx context.Context, conn *Conn) error {
 func (p *Pool) Close() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.closed = true
 	var errs []error
 	for _, c := range p.conns {
-		errs = append(errs, c.conn.Close())
+		errs = append(errs, c.Close())
 	}
-	clear(p.conns)
+	p.conns = nil
 	return errors.Join(errs...)
 }

@@ -3,8 +3,12 @@ package rpc
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
+	"net"
 	"runtime/debug"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -59,12 +63,7 @@ type Server struct {
 // NewServer returns a gRPC server with the standard health and reflection services. It converts every handler
 // error to an Error. A panic is logged with its stack and returned as INTERNAL.
 func NewServer(o ServerOptions) *Server {
-	if o.Logger == nil {
-		o.Logger = hclog.Default()
-	}
-	if o.Health == nil {
-		o.Health = health.NewServer()
-	}
+	o.Logger = cmp.Or(o.Logger, hclog.Default())
 	interceptor := chain(recoverUnary(o.Logger), o.Interceptors...)
 	opts := append(limit.GRPC(o.Credentials.GRPC(auth.Identity{}), mux.Codec, o.IsRevokedNode),
 		grpc.MaxConcurrentStreams(DefaultMaxStreams),
@@ -85,7 +84,7 @@ func NewServer(o ServerOptions) *Server {
 		Interceptor: interceptor, MaxCalls: DefaultMaxStreams, MaxResponseBytes: MaxResponseBytes,
 		Stopping: s.stopping, Errorf: muxErrorf,
 	}
-	healthpb.RegisterHealthServer(s, o.Health)
+	healthpb.RegisterHealthServer(s, cmp.Or(o.Health, health.NewServer()))
 	reflection.Register(s)
 	pb.RegisterCallsServer(s, s.mux)
 	return s
@@ -191,5 +190,29 @@ func recoverPanic(log hclog.Logger, method string, err *error) {
 		log.Error("panic in a handler: this is a bug, please report it",
 			"method", method, "panic", r, "stack", string(debug.Stack()))
 		*err = Errorf(ReasonInternal, "%s failed because of a bug; see the server's log", method)
+	}
+}
+
+// portTimeout limits the wait for a port that is in use. A killed process keeps its ports until its disk I/O
+// completes, and its successor may start before that.
+const portTimeout = 3 * time.Second
+
+// Listen listens on addr (host:port; port 0 picks a free port). Errors name field, the
+// flag or setting that supplied addr.
+func Listen(field, addr string) (net.Listener, error) {
+	tcp, err := net.ResolveTCPAddr("tcp", addr)
+	if err != nil {
+		return nil, fmt.Errorf("%s %q: not a usable host:port: %w", field, addr, err)
+	}
+	for deadline := time.Now().Add(portTimeout); ; time.Sleep(20 * time.Millisecond) {
+		switch l, err := net.Listen("tcp", tcp.String()); {
+		case err == nil:
+			return l, nil
+		case !errors.Is(err, syscall.EADDRINUSE):
+			return nil, fmt.Errorf("%s %q: cannot listen: %w", field, addr, err)
+		case time.Now().After(deadline):
+			return nil, fmt.Errorf("%s %q: the port is in use by another process; stop that process or choose another port: %w",
+				field, addr, err)
+		}
 	}
 }

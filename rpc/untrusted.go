@@ -163,11 +163,3 @@ func sanitizeError(participant string, e *Error) *Error {
 	}
 	return clean
 }
-
-// QuarantinedError returns the error for a call that needs a quarantined participant.
-func QuarantinedError(name string) *Error {
-	e := Errorf(ReasonParticipantUnavailable, "participant %s is quarantined, because it claimed a second time that the cluster has lost history; "+
-		"if the nodes were restored, an operator runs 'concordat participants acknowledge %[1]s --lift-quarantine', and otherwise 'concordat participants remove %[1]s --give-up'", name)
-	e.Participant = name
-	return e
-}
