@@ -14,7 +14,7 @@ type bug struct {
 var bugs = []bug{
 	{"commit-before-decide", "P1", "the leader sends the Commits when the votes are in, before the decision is logged", []overlay.Edit{
 		overlay.Before("node/internal/coordinator/transaction.go", `t.l.Replica.ProposeThen(twophase.DecideCommand(t.shared.driver), 0, t.applied)`,
-			`if mutants.On("commit-before-decide") && t.shared.driver.Decision().Commit { for i := range t.participants { t.settle(i, twophase.Commit) } }`),
+			`if mutants.On("commit-before-decide") && twophase.DecideCommand(t.shared.driver).GetDecide().GetCommit() { for i := range t.participants { t.settle(i, twophase.Commit) } }`),
 	}},
 	{"leader-counted-early", "P1", "a follower's acknowledgement commits an entry that the leader is still writing", []overlay.Edit{
 		overlay.Replace("cluster/internal/transport/transport.go", `err == nil && n > 0 {`, `err == nil && n > 0 && !mutants.On("leader-counted-early") {`),
@@ -53,7 +53,7 @@ var bugs = []bug{
 		overlay.Replace("node/internal/twophase/outcome.go", `	case fsm.NeverBegun:`, `		if mutants.On("undecided-is-abort") { o.Answer = pb.BranchOutcome_ABORT }; case fsm.NeverBegun:`),
 	}},
 	{"follower-says-never", "P7", "a follower that does not know an attempt says that it never began", []overlay.Edit{
-		overlay.Before("node/internal/twophase/outcome.go", `case leads && v.lost:`, `case mutants.On("follower-says-never"): o.Answer = pb.BranchOutcome_ABORT`),
+		overlay.Before("node/internal/twophase/outcome.go", `if leads { // with FORGOTTEN`, `if mutants.On("follower-says-never") { o.Answer = pb.BranchOutcome_ABORT; break }`),
 	}},
 	{"floor-too-high", "P8", "the floor is above attempts that are still PREPARING", []overlay.Edit{
 		overlay.Before("node/internal/twophase/attempts.go", `return a.lowest(&a.open)`, `if mutants.On("floor-too-high") { next := a.Last(); next.Sequence++; return next }`),
@@ -91,7 +91,7 @@ var bugs = []bug{
 		overlay.Replace("participant/kv/lock.go", `if !o.waitUntil.IsZero() {`, `if !o.waitUntil.IsZero() && !mutants.On("no-wait-die") {`),
 	}},
 	{"locks-beside-down", "P12", "a transaction takes locks at a healthy participant while it waits for one that is down", []overlay.Edit{
-		overlay.Replace("node/internal/twophase/order.go", `d.cfg.Reach == nil ||`, `d.cfg.Reach == nil || mutants.On("locks-beside-down") ||`),
+		overlay.Replace("node/internal/twophase/order.go", `if b.Answer.Vote != fsm.VoteNone {`, `if b.Answer.Vote != fsm.VoteNone || mutants.On("locks-beside-down") {`),
 	}},
 	{"unlock-at-vote", "P13", "locks are released when the branch is prepared", []overlay.Edit{
 		overlay.After("participant/kv/prepare.go", `x.kept = true`, `if mutants.On("unlock-at-vote") { s.locks.release(x.owner) }`),

@@ -140,41 +140,31 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 }
 
 // readVote converts the result of a Prepare to a vote, or to an error if the call should be retried. A permanent
-// error counts as a no vote. A wrong endpoint is not permanent while another endpoint may work.
+// error counts as a no vote, because the leader may always abort an undecided transaction.
 func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.PrepareResult, error) {
-	abort := func(reason *fsm.Reason) (twophase.PrepareResult, error) {
+	no := func(code pb.Reason_Code, message string) (twophase.PrepareResult, error) {
+		reason := &fsm.Reason{Code: fsm.ReasonCode(code), Participant: ref.GetParticipant(), Message: message}
 		return twophase.PrepareResult{Vote: fsm.VoteAborted, Reason: reason}, nil
 	}
-	if err != nil {
-		reason := twophase.AbortReason(err)
-		if reason == nil || wrongEndpoint(err) && !errors.Is(err, twophase.ErrDown) {
-			return twophase.PrepareResult{}, err
-		}
-		reason.Participant = ref.GetParticipant()
-		return abort(reason)
-	}
-	if !sameBranch(ref, r.GetBranch()) {
+	switch reason := rpc.ReasonOf(err); {
+	case reason == rpc.ReasonWrongIncarnation && errors.Is(err, twophase.ErrDown): // at every endpoint
+		return no(pb.Reason_INCARNATION, rpc.FromError(err).Message)
+	case reason == rpc.ReasonInvalidArgument, reason == rpc.ReasonBelowFloor:
+		return no(pb.Reason_FAILED, rpc.FromError(err).Message)
+	case err != nil:
+		return twophase.PrepareResult{}, err
+	case !sameBranch(ref, r.GetBranch()):
 		return twophase.PrepareResult{}, errBranchMismatch
+	case r.GetVote() == pb.Vote_VOTE_ABORTED && r.GetReason() == nil:
+		return twophase.PrepareResult{Vote: fsm.VoteAborted}, nil
+	case r.GetVote() == pb.Vote_VOTE_ABORTED:
+		return no(r.GetReason().GetCode(), r.GetReason().GetMessage())
+	case r.GetVote() != pb.Vote_VOTE_PREPARED && r.GetVote() != pb.Vote_VOTE_READ_ONLY:
+		return twophase.PrepareResult{}, fmt.Errorf("the participant returned unknown vote %d", r.GetVote())
+	case len(r.GetResult()) > fsm.MaxResultBytes:
+		return no(pb.Reason_INVALID, fmt.Sprintf("the result has %d bytes, at most %d are allowed", len(r.GetResult()), fsm.MaxResultBytes))
 	}
-	switch r.GetVote() {
-	case pb.Vote_VOTE_PREPARED, pb.Vote_VOTE_READ_ONLY:
-		if size := len(r.GetResult()); size > fsm.MaxResultBytes {
-			return abort(&fsm.Reason{
-				Code:    fsm.ReasonCode(pb.Reason_INVALID),
-				Message: fmt.Sprintf("the result has %d bytes, at most %d are allowed", size, fsm.MaxResultBytes),
-			})
-		}
-		return twophase.PrepareResult{Vote: fsm.Vote(r.GetVote()), Result: r.GetResult()}, nil
-	case pb.Vote_VOTE_ABORTED:
-		if r.GetReason() == nil {
-			return abort(nil)
-		}
-		return abort(&fsm.Reason{
-			Code: fsm.ReasonCode(r.GetReason().GetCode()), Participant: ref.GetParticipant(),
-			Message: r.GetReason().GetMessage(),
-		})
-	}
-	return twophase.PrepareResult{}, fmt.Errorf("the participant returned unknown vote %d", r.GetVote())
+	return twophase.PrepareResult{Vote: fsm.Vote(r.GetVote()), Result: r.GetResult()}, nil
 }
 
 // settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.

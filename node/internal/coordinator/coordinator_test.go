@@ -28,9 +28,9 @@ func newTestLeadership(ctx context.Context, dial func(string, auth.Identity) (*r
 	l := &Leadership{
 		Deps: c.Deps, coordinator: c, metrics: c.metrics, ctx: ctx, start: time.Now(), closed: true,
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, conflicts: conflictState{inOrderUntil: map[string]time.Duration{}},
-		attempts: twophase.NewAttempts(fsm.Attempt{Generation: 1, Term: 2}, nil),
+		attempts: twophase.NewAttempts(fsm.Attempt{Generation: 1, Term: 2}, 0, nil),
 	}
-	l.driver = twophase.Config{RetryMin: time.Hour, RetryMax: time.Hour, Jitter: jitter}
+	l.driver = twophase.Config{RetryMin: time.Hour, RetryMax: time.Hour, Jitter: jitter, InOrder: l.inOrder, Reach: l.reachOf, Backlog: l.inactive.Load}
 	return l
 }
 

@@ -26,8 +26,7 @@ func (l *Leadership) resume() []*transaction {
 		last = fsm.Attempt{Generation: l.generation, Term: l.Term}
 	}
 	current := slices.DeleteFunc(slices.Clone(live), l.older) // older generations do not hold back the floor
-	l.attempts = twophase.NewAttempts(last, current)
-	l.attempts.Begun(newest)
+	l.attempts = twophase.NewAttempts(last, newest.Sequence, current)
 	l.metrics.resumed.Set(float64(len(live)))
 	l.metrics.resumedOpen.Set(float64(len(live)))
 	l.metrics.resumedSettled.Set(0)

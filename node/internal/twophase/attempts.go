@@ -57,10 +57,10 @@ func (l *attemptList) remove(a fsm.Attempt) {
 	}
 }
 
-// NewAttempts returns an Attempts that allocates after last, the newest attempt of this term. live holds the
-// unfinished records that the leader resumes, oldest first.
-func NewAttempts(last fsm.Attempt, live []*fsm.Txn) *Attempts {
-	a := &Attempts{last: last, begun: fsm.Attempt{Generation: last.Generation, Term: last.Term}}
+// NewAttempts returns an Attempts that allocates after last, the newest attempt of this term. begun is the sequence of
+// the newest one whose Begin is applied. live holds the unfinished records that the leader resumes, oldest first.
+func NewAttempts(last fsm.Attempt, begun uint64, live []*fsm.Txn) *Attempts {
+	a := &Attempts{last: last, begun: fsm.Attempt{Generation: last.Generation, Term: last.Term, Sequence: begun}}
 	for _, t := range live {
 		a.unfinished.add(t.Attempt)
 		if t.State == fsm.Preparing {
@@ -80,21 +80,14 @@ func (a *Attempts) Allocate() fsm.Attempt {
 	return a.last
 }
 
-// Begun records that an attempt's Begin is applied.
-func (a *Attempts) Begun(begun fsm.Attempt) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.begun.Less(begun) {
-		a.begun = begun
-	}
-}
-
-// Decided records that an attempt's decision is applied. It implies Begun.
+// Decided records that an attempt's decision is applied, and so its Begin.
 func (a *Attempts) Decided(done fsm.Attempt) {
-	a.Begun(done)
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.open.remove(done)
+	if a.begun.Less(done) {
+		a.begun = done
+	}
 }
 
 // Finished records that a decided attempt's Finish is applied.
@@ -147,14 +140,6 @@ func (a *Attempts) lowest(list *attemptList) fsm.Attempt {
 		return proven
 	}
 	return lowest
-}
-
-// status reports whether an attempt of this term was allocated, and whether it is open.
-func (a *Attempts) status(q fsm.Attempt) (allocated, open bool) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	_, open = a.open.find(q)
-	return q.Compare(a.last) <= 0, open
 }
 
 // Last returns the newest allocated attempt.

@@ -7,16 +7,17 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/seed"
 )
 
 func at(sequence uint64) fsm.Attempt { return fsm.Attempt{Generation: 1, Term: 5, Sequence: sequence} }
 
 func TestReclaim(t *testing.T) {
-	a := NewAttempts(at(0), nil)
+	a := NewAttempts(at(0), 0, nil)
 	first, second := a.Allocate(), a.Allocate()
 	a.Reclaim(first) // not the newest, so it leaves a gap
-	if _, open := a.status(first); open {
+	if a.View(first) == pb.BranchOutcome_WAIT {
 		t.Errorf("%s is open after Reclaim", first)
 	}
 	a.Reclaim(second)
@@ -35,7 +36,7 @@ func TestAttempts(t *testing.T) {
 			{Attempt: fsm.Attempt{Generation: 1, Term: 4, Sequence: 9}, State: fsm.Aborting},
 		}
 		live = live[:rapid.IntRange(0, 3).Draw(t, "resumed")]
-		a := NewAttempts(at(0), live)
+		a := NewAttempts(at(0), 0, live)
 		var open, unfinished []fsm.Attempt
 		for _, r := range live {
 			if unfinished = append(unfinished, r.Attempt); r.State == fsm.Preparing {
@@ -84,13 +85,13 @@ func TestAttempts(t *testing.T) {
 					a.Reclaim(done)
 					unfinished = without(unfinished, done)
 				}
-				if _, isOpen := a.status(done); isOpen {
+				if _, isOpen := a.open.find(done); isOpen {
 					t.Fatalf("%s is still open", done)
 				}
 			}
 			for _, o := range open {
-				if allocated, isOpen := a.status(o); !allocated || !isOpen {
-					t.Fatalf("%s: allocated %v, open %v", o, allocated, isOpen)
+				if v := a.View(o); v != pb.BranchOutcome_WAIT {
+					t.Fatalf("%s is open, but the answer is %s", o, v)
 				}
 			}
 			if got, want := a.Floor(), lowest(open); got != want || got.Less(floor) {
@@ -112,7 +113,7 @@ func BenchmarkBacklog(b *testing.B) {
 	}
 	order := seed.Rand.Perm(len(live))
 	for b.Loop() {
-		a := NewAttempts(fsm.Attempt{Generation: 1, Term: 2}, live)
+		a := NewAttempts(fsm.Attempt{Generation: 1, Term: 2}, 0, live)
 		for _, i := range order {
 			a.Finished(live[i].Attempt)
 		}

@@ -75,7 +75,7 @@ func timeoutMS(req *pb.SubmitRequest) uint32 {
 // DecideCommand returns the command for a Decide effect. It omits results that would take the total above
 // fsm.MaxLoggedResultBytes.
 func DecideCommand(d *Driver) *fsmpb.Command {
-	rec, decision := d.Record(), d.Decision()
+	rec, decision := d.rec, d.decision
 	c := &fsmpb.Decide{
 		Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Commit: decision.Commit, Reason: reasonLog(decision.Reason),
 		Votes: make([]*fsmpb.BranchVote, len(rec.Branches)),
@@ -113,9 +113,7 @@ func OperatorDecideCommand(rec *fsm.Txn, commit bool) *fsmpb.Command {
 		vote = &fsmpb.BranchVote{}
 		c.Reason = reasonLog(&fsm.Reason{Code: fsm.ReasonRequested, Message: OperatorAbortMessage})
 	}
-	for range rec.Branches {
-		c.Votes = append(c.Votes, vote)
-	}
+	c.Votes = slices.Repeat([]*fsmpb.BranchVote{vote}, len(rec.Branches))
 	return &fsmpb.Command{Kind: &fsmpb.Command_Decide{Decide: c}}
 }
 

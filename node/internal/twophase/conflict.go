@@ -73,7 +73,7 @@ func (d *Driver) onRestarted(now time.Duration, old *fsm.Txn) (effects []Effect)
 		*b = Branch{RetryAt: now + pause}
 	}
 	d.conflicts.restarting = false
-	d.inOrder = d.cfg.InOrder != nil && d.cfg.InOrder(d.rec)
+	d.inOrder = d.cfg.InOrder(d.rec)
 	d.deadline = min(now+pause+d.rec.Timeout(), max(d.conflicts.until, now))
 	return effects
 }

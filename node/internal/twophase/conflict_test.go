@@ -39,7 +39,7 @@ func TestConflictRestarts(t *testing.T) {
 		expect(t, "prepared", d.OnVote(6, i, PrepareResult{Vote: fsm.VotePrepared}))
 	}
 	expect(t, "all are prepared", d.OnVote(6, 2, PrepareResult{Vote: fsm.VotePrepared}), Decide)
-	if !d.Decision().Commit {
+	if !d.decision.Commit {
 		t.Error("aborted")
 	}
 }
@@ -48,7 +48,7 @@ func TestConflictRestarts(t *testing.T) {
 func TestConflictAtTheDeadline(t *testing.T) {
 	check := func(d *Driver) {
 		t.Helper()
-		r := d.Decision().Reason
+		r := d.decision.Reason
 		if r.Code != ReasonConflict || !strings.Contains(r.Message, "locked by transaction x") {
 			t.Errorf("aborted for %+v", r)
 		}
@@ -111,7 +111,7 @@ func TestPreparedInOrder(t *testing.T) {
 
 	d, _ = New(cfg, preparing("b", "a"), 1)
 	expect(t, "the deadline", d.OnTime(d.Next()), Decide)
-	if got := d.Decision().Reason.Participant; got != "a" {
+	if got := d.decision.Reason.Participant; got != "a" {
 		t.Errorf("%s is blamed", got)
 	}
 }

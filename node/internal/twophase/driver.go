@@ -1,6 +1,7 @@
 package twophase
 
 import (
+	"cmp"
 	"errors"
 	"time"
 
@@ -39,16 +40,16 @@ type PrepareResult struct {
 	Result []byte
 }
 
-// Config configures a Driver.
+// Config configures a Driver. All fields are required.
 type Config struct {
 	RetryMin, RetryMax time.Duration // bounds of the backoff between calls to one branch
 	// Jitter randomizes a delay. It is injected so that seeded tests are deterministic.
 	Jitter func(time.Duration) time.Duration
-	// InOrder reports whether to prepare a record's branches sequentially (P12). It may be nil.
+	// InOrder reports whether to prepare a record's branches sequentially (P12).
 	InOrder func(*fsm.Txn) bool
-	// Reach returns what is known about a participant. It may be nil. When the result becomes Up, call OnReachable.
+	// Reach returns what is known about a participant. When the result becomes Up, call OnReachable.
 	Reach func(participant string) Reach
-	// Backlog returns the number of transactions that wait for a retry. It may be nil. While a participant is down,
+	// Backlog returns the number of transactions that wait for a retry. While a participant is down,
 	// a large backlog is retried less often than every RetryMax.
 	Backlog func() int64
 }
@@ -60,9 +61,6 @@ var ErrDown = errors.New("the participant does not answer")
 // It grows with the backlog: otherwise the timers of 100,000 waiting transactions keep a processor busy.
 func (c *Config) downDelay() time.Duration {
 	const perRetryMax = 5000 // retries of the whole backlog
-	if c.Backlog == nil {
-		return c.RetryMax
-	}
 	return c.RetryMax * time.Duration(1+c.Backlog()/perRetryMax)
 }
 
@@ -114,15 +112,12 @@ func New(cfg *Config, rec *fsm.Txn, now time.Duration) (*Driver, []Effect) {
 		}
 	}
 	d.conflicts.until = d.deadline
-	d.inOrder = cfg.InOrder != nil && cfg.InOrder(rec)
+	d.inOrder = cfg.InOrder(rec)
 	return d, d.step(now)
 }
 
 // Record returns the driver's current version of the replicated record.
 func (d *Driver) Record() *fsm.Txn { return d.rec }
-
-// Decision returns the pending decision. It is nil before the driver decides and after a decision is applied.
-func (d *Driver) Decision() *Decision { return d.decision }
 
 // Branch returns the progress of branch i.
 func (d *Driver) Branch(i int) Branch { return d.branches[i] }
@@ -144,10 +139,8 @@ func (d *Driver) OnVote(now time.Duration, i int, a PrepareResult) []Effect {
 	if d.decision == nil && !d.conflicts.restarting {
 		b.Answer = a
 		if a.Vote == fsm.VoteAborted {
-			reason := fsm.Reason{Participant: d.rec.Branches[i].Participant}
-			if a.Reason != nil {
-				reason.Code, reason.Message = a.Reason.Code, a.Reason.Message
-			}
+			reason := *cmp.Or(a.Reason, &fsm.Reason{})
+			reason.Participant = d.rec.Branches[i].Participant
 			if reason.Code == ReasonConflict {
 				d.onConflict(now, &reason)
 			} else {
@@ -162,9 +155,7 @@ func (d *Driver) OnVote(now time.Duration, i int, a PrepareResult) []Effect {
 func (d *Driver) OnAck(now time.Duration, i int, s fsm.Settled) []Effect {
 	b := &d.branches[i]
 	b.callSucceeded()
-	if b.Settled == fsm.Unsettled {
-		b.Settled = s
-	}
+	b.Settled = cmp.Or(b.Settled, s)
 	return d.step(now)
 }
 
@@ -184,9 +175,7 @@ func (d *Driver) OnFailed(now time.Duration, i int, op Op, err error) []Effect {
 
 // OnReachable ends the backoff of branch i, so that its call is retried immediately.
 func (d *Driver) OnReachable(now time.Duration, i int) []Effect {
-	if b := &d.branches[i]; b.RetryAt > now {
-		b.RetryAt = now
-	}
+	d.branches[i].RetryAt = min(d.branches[i].RetryAt, now)
 	return d.step(now)
 }
 

@@ -15,7 +15,8 @@ import (
 func config() *Config {
 	return &Config{
 		RetryMin: 20 * time.Millisecond, RetryMax: 2 * time.Second,
-		Jitter: func(d time.Duration) time.Duration { return d },
+		Jitter:  func(d time.Duration) time.Duration { return d },
+		InOrder: func(*fsm.Txn) bool { return false }, Reach: func(string) Reach { return Up }, Backlog: func() int64 { return 0 },
 	}
 }
 
@@ -32,10 +33,10 @@ func decided(d *Driver) *fsm.Txn {
 	t := *d.Record()
 	t.Branches = slices.Clone(t.Branches)
 	t.State = fsm.Aborting
-	if d.Decision().Commit {
+	if d.decision.Commit {
 		t.State = fsm.Committing
 	} else {
-		t.Reason = d.Decision().Reason
+		t.Reason = d.decision.Reason
 	}
 	awaitsAck := false
 	for i := range t.Branches {
@@ -78,7 +79,7 @@ func TestCommit(t *testing.T) {
 	expect(t, "start", e, Prepare, Prepare)
 	expect(t, "first vote", d.OnVote(2, 0, PrepareResult{Vote: yes}))
 	expect(t, "last vote", d.OnVote(3, 1, PrepareResult{Vote: yes}), Decide)
-	if !d.Decision().Commit {
+	if !d.decision.Commit {
 		t.Fatal("decided to abort")
 	}
 	expect(t, "decided", d.OnApplied(4, decided(d)), Decided, Commit, Commit)
@@ -94,7 +95,7 @@ func TestFirstNoAbortsWithItsReasonAndName(t *testing.T) {
 	d, _ := New(config(), preparing("a", "b"), 1)
 	e := d.OnVote(2, 1, PrepareResult{Vote: no, Reason: &fsm.Reason{Code: 1, Message: "no seat"}})
 	expect(t, "no", e, Decide)
-	got := d.Decision()
+	got := d.decision
 	if got.Commit || got.Reason.Participant != "b" || got.Reason.Message != "no seat" {
 		t.Fatalf("decision %+v %+v", got, got.Reason)
 	}
@@ -110,13 +111,13 @@ func TestTimeoutNamesTheMissingVote(t *testing.T) {
 		t.Fatalf("wakes at %v, want the deadline", d.Next())
 	}
 	expect(t, "deadline", d.OnTime(time.Second), Decide)
-	if r := d.Decision().Reason; r.Code != reasonTimeout || r.Participant != "b" || r.Message != "no vote within the prepare budget of 1s" {
+	if r := d.decision.Reason; r.Code != reasonTimeout || r.Participant != "b" || r.Message != "no vote within the prepare budget of 1s" {
 		t.Fatalf("reason %+v", r)
 	}
 	d, _ = New(config(), preparing("a"), 0)
 	d.OnFailed(1, 0, Prepare, errLost)
 	d.OnTime(time.Second)
-	if got := d.Decision().Reason.Message; !strings.HasSuffix(got, ": lost") {
+	if got := d.decision.Reason.Message; !strings.HasSuffix(got, ": lost") {
 		t.Errorf("the reason does not say why the calls failed: %s", got)
 	}
 }

@@ -19,7 +19,7 @@ const (
 func (d *Driver) updateReach() {
 	for i := range d.branches {
 		b := &d.branches[i]
-		if d.cfg.Reach == nil || b.Answer.Vote != fsm.VoteNone {
+		if b.Answer.Vote != fsm.VoteNone {
 			continue
 		}
 		reach := d.cfg.Reach(d.rec.Branches[i].Participant)

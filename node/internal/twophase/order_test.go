@@ -52,13 +52,13 @@ func TestDownIsPreparedFirst(t *testing.T) {
 	expectPrepares(t, "b votes", d.OnVote(time.Second/2, 1, PrepareResult{Vote: yes}))
 	expectPrepares(t, "c votes", d.OnVote(time.Second/2, 2, PrepareResult{Vote: yes}), 0)
 	expect(t, "a votes", d.OnVote(time.Second/2, 0, PrepareResult{Vote: yes}), Decide)
-	if !d.Decision().Commit {
+	if !d.decision.Commit {
 		t.Error("it does not commit")
 	}
 
 	d, _ = New(reaching(map[string]Reach{"b": Down}, false), preparing("a", "b"), 1)
 	expect(t, "the deadline", d.OnTime(d.Next()), Decide)
-	if got := d.Decision(); got.Commit || got.Reason.Participant != "b" {
+	if got := d.decision; got.Commit || got.Reason.Participant != "b" {
 		t.Errorf("the decision is %+v", got)
 	}
 }

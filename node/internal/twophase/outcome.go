@@ -1,6 +1,7 @@
 package twophase
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -8,20 +9,22 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// LeaderView is the leader's in-memory knowledge of an attempt.
-type LeaderView struct {
-	ours bool // allocated in this term, or from an earlier term of this generation
-	open bool // undecided; its Begin may still be in flight
-	lost bool // from an older generation, whose history may be partly lost
-}
+// LeaderView is the leader's answer about an attempt in case the log has no Begin of it. The zero value is no answer.
+type LeaderView = pb.BranchOutcome_Answer
 
 // View returns the leader's view of attempt q.
 func (a *Attempts) View(q fsm.Attempt) LeaderView {
-	if last := a.Last(); q.Generation != last.Generation || q.Term > last.Term {
-		return LeaderView{lost: q.Generation < last.Generation}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch _, open := a.open.find(q); {
+	case q.Generation < a.last.Generation: // its history may be partly lost
+		return pb.BranchOutcome_FORGOTTEN
+	case a.last.Less(q): // this leader or a later one may still begin it
+		return pb.BranchOutcome_ANSWER_UNSPECIFIED
+	case open: // its Begin may be in flight
+		return pb.BranchOutcome_WAIT
 	}
-	allocated, open := a.status(q)
-	return LeaderView{ours: allocated, open: open}
+	return pb.BranchOutcome_ABORT // no Begin is in flight, so the attempt can never begin
 }
 
 // Outcome answers a participant's inquiry about branch b from the state m (P7). leads must be true only on a
@@ -52,14 +55,8 @@ func Outcome(m *fsm.Machine, b *pb.BranchRef, participant string, leads bool, v 
 			o.Answer = pb.BranchOutcome_WAIT
 		}
 	case fsm.NeverBegun:
-		switch {
-		case leads && v.lost: // the outcome is unknown, so it does not count as finished
-			o.Answer = pb.BranchOutcome_FORGOTTEN
-		case !leads || !v.ours:
-		case v.open:
-			o.Answer = pb.BranchOutcome_WAIT
-		default: // no Begin is applied or in flight, so the attempt can never begin
-			o.Answer, o.Finished = pb.BranchOutcome_ABORT, true
+		if leads { // with FORGOTTEN the outcome is unknown, so it does not count as finished
+			o.Answer, o.Finished = v, v == pb.BranchOutcome_ABORT
 		}
 	}
 	return o
@@ -71,27 +68,20 @@ func Acknowledged(rec *fsm.Txn, settled func(i int) fsm.Settled) *fsm.Txn {
 	if !rec.State.Decided() || rec.State.Finished() {
 		return rec
 	}
-	pending, received := 0, 0
+	pending, received := false, false
 	for i := range rec.Branches {
-		switch {
-		case !rec.Owes(i):
-		case settled(i) == fsm.Unsettled:
-			pending++
-		default:
-			received++
-		}
+		pending = pending || rec.Owes(i) && settled(i) == fsm.Unsettled
+		received = received || rec.Owes(i) && settled(i) != fsm.Unsettled
 	}
-	if pending > 0 && received == 0 {
+	if pending && !received {
 		return rec
 	}
 	t := *rec
 	t.Branches = slices.Clone(rec.Branches)
 	for i := range t.Branches {
-		if t.Owes(i) {
-			t.Branches[i].Settled = settled(i)
-		}
+		t.Branches[i].Settled = cmp.Or(t.Branches[i].Settled, settled(i))
 	}
-	if pending == 0 {
+	if !pending {
 		t.State = map[bool]fsm.State{true: fsm.Committed, false: fsm.Aborted}[rec.State.Commit()]
 	}
 	return &t

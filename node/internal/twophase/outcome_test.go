@@ -9,7 +9,7 @@ import (
 
 // A node that does not know an attempt may only lag behind. The leader alone knows that it will never begin (P7).
 func TestOutcomeOfUnknownAttempt(t *testing.T) {
-	attempts := NewAttempts(fsm.Attempt{Generation: 2, Term: 5}, nil)
+	attempts := NewAttempts(fsm.Attempt{Generation: 2, Term: 5}, 0, nil)
 	inFlight := attempts.Allocate()
 	for name, c := range map[string]struct {
 		attempt fsm.Attempt

@@ -133,22 +133,5 @@ func (d *Driver) awaitsAck(i int) bool {
 
 // backoff returns the delay after the given number of failures. It doubles from RetryMin to RetryMax.
 func (d *Driver) backoff(failed uint32) time.Duration {
-	delay := d.cfg.RetryMin
-	for n := uint32(1); n < failed && delay < d.cfg.RetryMax; n++ {
-		delay *= 2
-	}
-	return d.cfg.Jitter(min(delay, d.cfg.RetryMax))
-}
-
-// AbortReason returns the reason to abort after a Prepare failed with a permanent error, or nil if a retry may
-// succeed. No vote is needed: the leader may always abort an undecided transaction.
-func AbortReason(err error) *fsm.Reason {
-	e := rpc.FromError(err)
-	switch e.Reason {
-	case rpc.ReasonWrongIncarnation:
-		return &fsm.Reason{Code: fsm.ReasonCode(pb.Reason_INCARNATION), Message: e.Message}
-	case rpc.ReasonWrongGeneration, rpc.ReasonInvalidArgument, rpc.ReasonBelowFloor:
-		return &fsm.Reason{Code: fsm.ReasonCode(pb.Reason_FAILED), Message: e.Message}
-	}
-	return nil
+	return d.cfg.Jitter(min(d.cfg.RetryMin<<min(failed-1, 20), d.cfg.RetryMax))
 }
