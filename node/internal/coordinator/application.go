@@ -7,7 +7,6 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
-	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -164,13 +163,9 @@ func (l *Leadership) rollBackReleased(caller, participant string, d *pb.Applicat
 	if r := l.participant(participant); !callable(r) || !isSQL(r) {
 		return
 	}
-	p := l.client(participant)
-	if p.releasing.Take(caller, 1) != nil {
-		return
+	if p := l.client(participant); p.releasing.Take(caller, 1) == nil {
+		p.start(&call{decision: d, response: &pb.SettleResponse{}, done: func(error) { p.releasing.Add(caller, -1) }})
 	}
-	c, _ := applicationCall(d.GetBranch(), twophase.Rollback, d.GetPresumed())
-	c.done = func(error) { p.releasing.Add(caller, -1) }
-	p.start(c)
 }
 
 // decisionOf is the table of A4. It returns the decision of a prepared branch whose run has the given record or

@@ -116,10 +116,7 @@ func (p *participantClient) deliverBacklog(branches []backlogBranch) {
 
 // settleBatch calls SettleBatch and returns which branches are done, or nil after an error.
 func (p *participantClient) settleBatch(batch []backlogBranch) []bool {
-	if p.l.ctx.Err() != nil {
-		return nil
-	}
-	response, result := &pb.SettleBatchResponse{}, make(chan error, 1)
+	response := &pb.SettleBatchResponse{}
 	c := &call{op: twophase.Commit, timeout: p.l.Config.CallTimeout, response: response, method: pb.Participant_SettleBatch_FullMethodName}
 	c.request = func() proto.Message {
 		req := &pb.SettleBatchRequest{Fence: p.l.settleFence(p.name), Decisions: make([]*pb.BranchDecision, len(batch))}
@@ -128,16 +125,10 @@ func (p *participantClient) settleBatch(batch []backlogBranch) []bool {
 		}
 		return req
 	}
-	c.done = func(err error) { result <- err }
-	p.start(c)
-	select {
-	case err := <-result:
-		if err == nil {
-			return response.GetDone()
-		}
-	case <-p.l.ctx.Done():
+	if p.l.ctx.Err() != nil || p.invoke(p.l.ctx, c) != nil {
+		return nil
 	}
-	return nil
+	return response.GetDone()
 }
 
 // finishFromBacklog proposes the Finish of a record whose branches have all been tried, if they are done.

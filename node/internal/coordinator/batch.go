@@ -31,16 +31,7 @@ type delayedCalls struct {
 	until time.Duration // when the window of calls ends
 }
 
-// applicationCall returns the call that delivers the decision of one application branch, as a part of a batch.
-func applicationCall(name string, op twophase.Op, presumed bool) (*call, *pb.SettleResponse) {
-	decision, response := &pb.ApplicationDecision{Branch: name, Outcome: pb.Outcome_ABORT, Presumed: presumed}, &pb.SettleResponse{}
-	if op == twophase.Commit {
-		decision.Outcome = pb.Outcome_COMMIT
-	}
-	return &call{op: op, decision: decision, response: response}, response
-}
-
-// batch queues a call from applicationCall.
+// batch queues a call that has a decision.
 func (p *participantClient) batch(c *call) {
 	if !c.own {
 		p.batches.add(c)
@@ -71,7 +62,7 @@ func (p *participantClient) sendBatch(all []*call) {
 	var calls []*call
 	req, response := &pb.SettleApplicationsRequest{}, &pb.SettleApplicationsResponse{}
 	for _, c := range all {
-		if c.isCancelled() { // an operator has given up the branch
+		if c.cancelled.Load() { // an operator has given up the branch
 			c.done(context.Canceled)
 			continue
 		}
@@ -89,21 +80,16 @@ func (p *participantClient) sendBatch(all []*call) {
 		for i, c := range calls {
 			if err != nil {
 				c.done(err)
+			} else if r := response.GetResults()[i]; fsm.Settled(r.GetSettled()) == fsm.Unsettled {
+				c.done(fmt.Errorf("the branch is not settled yet: %s", r.GetMessage()))
 			} else {
-				c.done(readResult(response.GetResults()[i], c.response.(*pb.SettleResponse)))
+				ack := c.response.(*pb.SettleResponse)
+				ack.Settled, ack.Message = r.GetSettled(), r.GetMessage()
+				c.done(nil)
 			}
 		}
 		p.batches.free()
 		p.dispatchBatches()
 	}
 	p.start(batch)
-}
-
-// readResult stores a result in the response of its call. It returns an error if the branch is not settled.
-func readResult(r *pb.SettleApplicationsResponse_Result, response *pb.SettleResponse) error {
-	if fsm.Settled(r.GetSettled()) == fsm.Unsettled {
-		return fmt.Errorf("the branch is not settled yet: %s", r.GetMessage())
-	}
-	response.Settled, response.Message = r.GetSettled(), r.GetMessage()
-	return nil
 }

@@ -55,24 +55,18 @@ func (t *transaction) send(i int, c *call) {
 	b, p := &t.handler.branches[i], t.participants[i]
 	b.inFlight.cancel()
 	b.inFlight = c
-	t.trace(c, p.name)
-	p.start(c)
-}
-
-// trace records a span for a call, if tracing is on.
-func (t *transaction) trace(c *call, participant string) {
-	span, done := t.span.Child(opNames[c.op], t.id), c.done
-	if !span.Recording() {
-		return
-	}
-	span.Set("participant", participant)
-	c.done = func(err error) {
-		if r, ok := c.response.(*pb.PrepareResponse); ok && err == nil {
-			span.Set("vote", r.GetVote().String())
+	if span := t.span.Child(opNames[c.op], t.id); span.Recording() {
+		span.Set("participant", p.name)
+		done := c.done
+		c.done = func(err error) {
+			if r, ok := c.response.(*pb.PrepareResponse); ok && err == nil {
+				span.Set("vote", r.GetVote().String())
+			}
+			span.End(err)
+			done(err)
 		}
-		span.End(err)
-		done(err)
 	}
+	p.start(c)
 }
 
 func (t *transaction) cancelCalls() {
@@ -169,15 +163,9 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 
 // settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.
 func (t *transaction) settle(i int, op twophase.Op) {
-	var c *call
-	var response *pb.SettleResponse
-	ref := branchRef(t.shared.driver.Record(), i)
-	if b := &t.shared.driver.Record().Branches[i]; b.Application {
-		c, response = applicationCall(b.Name(), op, false)
-		c.own, response.Branch = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0, ref
-	} else {
-		c, response = t.l.settleCall(ref, op)
-	}
+	b, ref := &t.shared.driver.Record().Branches[i], branchRef(t.shared.driver.Record(), i)
+	c, response := t.l.settleCall(ref, b.Name(), op == twophase.Commit)
+	c.own = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0
 	c.done = func(err error) {
 		ack, err := t.l.readAck(ref, response, err)
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect { return t.shared.driver.OnAck(now, i, ack) })
@@ -188,24 +176,25 @@ func (t *transaction) settle(i int, op twophase.Op) {
 // rollbackOldAttempt sends branch i one Rollback for the attempt before a restart. It is not retried.
 func (t *transaction) rollbackOldAttempt(i int, old *fsm.Txn) {
 	ref := branchRef(old, i)
-	c, response := t.l.settleCall(ref, twophase.Rollback)
+	c, response := t.l.settleCall(ref, "", false)
 	c.done = func(err error) { _, _ = t.l.readAck(ref, response, err) } // only to report a heuristic outcome
 	t.participants[i].start(c)
 }
 
-// settleCall returns a Commit or Rollback call for a branch.
-func (l *Leadership) settleCall(ref *pb.BranchRef, op twophase.Op) (*call, *pb.SettleResponse) {
-	response := &pb.SettleResponse{}
-	c := &call{op: op, timeout: l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
-	if op == twophase.Commit {
-		c.method = pb.Participant_Commit_FullMethodName
+// settleCall returns a Commit or Rollback call for a branch. application is the name of an application branch, or "".
+func (l *Leadership) settleCall(ref *pb.BranchRef, application string, commit bool) (*call, *pb.SettleResponse) {
+	response, outcome := &pb.SettleResponse{}, pb.Outcome_ABORT
+	c := &call{op: twophase.Rollback, timeout: l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
+	if commit {
+		c.op, c.method, outcome = twophase.Commit, pb.Participant_Commit_FullMethodName, pb.Outcome_COMMIT
 	}
-	c.request = func() proto.Message {
-		fence := l.settleFence(ref.GetParticipant())
-		if op == twophase.Commit {
-			return &pb.CommitRequest{Fence: fence, Branch: ref}
-		}
-		return &pb.RollbackRequest{Fence: fence, Branch: ref}
+	switch name := ref.GetParticipant(); {
+	case application != "":
+		c.decision, response.Branch = &pb.ApplicationDecision{Branch: application, Outcome: outcome}, ref
+	case commit:
+		c.request = func() proto.Message { return &pb.CommitRequest{Fence: l.settleFence(name), Branch: ref} }
+	default:
+		c.request = func() proto.Message { return &pb.RollbackRequest{Fence: l.settleFence(name), Branch: ref} }
 	}
 	return c, response
 }

@@ -30,21 +30,14 @@ type call struct {
 	response proto.Message
 	timeout  time.Duration // sent to the participant; also enforced locally for Commit and Rollback
 	done     func(error)   // called exactly once, even if the call is cancelled
-	// decision replaces method, request and timeout if the call is a part of a batch; see applicationCall.
+	// decision replaces method, request and timeout if the call is a part of a batch.
 	decision *pb.ApplicationDecision
 	own      bool // the branch's caller settles it, so the decision waits for ownDelay
 
 	timedOut atomic.Bool
-
-	mu        sync.Mutex // guards the fields below
-	cancelRPC func()     // nil until the call is sent
-	cancelled bool
-}
-
-func (c *call) isCancelled() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.cancelled
+	// cancel and send each set one of these and then read the other, so at least one of them cancels the RPC.
+	cancelled atomic.Bool
+	cancelRPC atomic.Value // a func(), once the call is sent
 }
 
 // cancel cancels c, which may be nil.
@@ -52,11 +45,8 @@ func (c *call) cancel() {
 	if c == nil {
 		return
 	}
-	c.mu.Lock()
-	c.cancelled = true
-	cancelRPC := c.cancelRPC
-	c.mu.Unlock()
-	if cancelRPC != nil {
+	c.cancelled.Store(true)
+	if cancelRPC, sent := c.cancelRPC.Load().(func()); sent {
 		cancelRPC()
 	}
 }
@@ -115,13 +105,26 @@ func (p *participantClient) start(c *call) {
 	}
 }
 
+// invoke starts a call and waits until it ends or ctx is done. The response may be read only after a success.
+func (p *participantClient) invoke(ctx context.Context, c *call) error {
+	done := make(chan error, 1)
+	c.done = func(err error) { done <- err }
+	p.start(c)
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
 func (p *participantClient) dispatch() {
 	p.calls.dispatch(maxSettling, 1, func(calls []*call) { p.send(calls[0]) })
 }
 
 func (p *participantClient) send(c *call) {
 	conn, err := p.connection()
-	if c.isCancelled() {
+	if c.cancelled.Load() {
 		err = context.Canceled
 	}
 	if err != nil {
@@ -133,26 +136,20 @@ func (p *participantClient) send(c *call) {
 	if c.op == twophase.Prepare {
 		limit = slowCall
 	}
-	timer := time.AfterFunc(limit, func() { p.onSlow(c) })
+	timer := time.AfterFunc(limit, func() {
+		p.requestProbe()
+		if c.op != twophase.Prepare { // the driver times out Prepares
+			c.timedOut.Store(true)
+			c.cancel()
+		}
+	})
 	cancelRPC := conn.InvokeAsync(c.method, c.request(), c.response, c.timeout, func(err error) {
 		timer.Stop()
 		p.finishCall(c, err)
 	})
-	c.mu.Lock()
-	c.cancelRPC = cancelRPC
-	cancelled := c.cancelled
-	c.mu.Unlock()
-	if cancelled {
+	c.cancelRPC.Store(cancelRPC)
+	if c.cancelled.Load() {
 		cancelRPC()
-	}
-}
-
-// onSlow probes the participant and times out a Commit or Rollback. The driver times out Prepares.
-func (p *participantClient) onSlow(c *call) {
-	p.requestProbe()
-	if c.op != twophase.Prepare {
-		c.timedOut.Store(true)
-		c.cancel()
 	}
 }
 

@@ -409,24 +409,9 @@ func (l *Leadership) settleWaiting(ctx context.Context, b *pb.PreparedBranch, co
 	case status == fsm.DecidedCommit, status == fsm.DecidedAbort:
 		commit = status == fsm.DecidedCommit
 	}
-	op := twophase.Rollback
-	if commit {
-		op = twophase.Commit
-	}
-	c, response := l.settleCall(ref, op)
-	if b.GetApplication() != "" {
-		c, response = applicationCall(b.GetApplication(), op, false)
-	}
-	done := make(chan error, 1)
-	c.done = func(err error) { done <- err }
-	l.client(ref.GetParticipant()).start(c)
-	select {
-	case err := <-done:
-		if err != nil {
-			return fmt.Errorf("%s: %q", ref.GetParticipant(), fsm.Truncate(rpc.FromError(err).Message, fsm.MaxReasonBytes))
-		}
-	case <-ctx.Done():
-		return fmt.Errorf("%s: %w", ref.GetParticipant(), ctx.Err())
+	c, response := l.settleCall(ref, b.GetApplication(), commit)
+	if err := l.client(ref.GetParticipant()).invoke(ctx, c); err != nil {
+		return fmt.Errorf("%s: %q", ref.GetParticipant(), fsm.Truncate(rpc.FromError(err).Message, fsm.MaxReasonBytes))
 	}
 	if found := response.GetSettled(); found != pb.Settled_SETTLED_DONE {
 		return fmt.Errorf("%s reports %s: check its data", ref.GetParticipant(), found)
