@@ -31,7 +31,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(c.n.replica.Status().SnapshotInstalls))
 
 	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0}
-	for _, name := range coordinator.AlertNames {
+	for name := range coordinator.Severities {
 		alerts[name] = 0
 	}
 	for _, a := range append(c.n.alerts.List(), c.n.coordinator.Alerts()...) {

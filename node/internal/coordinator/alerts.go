@@ -32,8 +32,11 @@ const (
 	alertQuarantined = "quarantined"    // a participant has claimed that a second time (ADR 0050)
 )
 
-// AlertNames are the names of a leader's alerts.
-var AlertNames = []string{alertUndelivered, alertPreparing, alertOperator, alertEndpoint, alertLost, alertHistory, alertQuarantined}
+// Severities has the severity of each of a leader's alerts.
+var Severities = map[string]pb.Alert_Severity{
+	alertUndelivered: pb.Alert_WARNING, alertPreparing: pb.Alert_WARNING, alertEndpoint: pb.Alert_WARNING,
+	alertOperator: pb.Alert_CRITICAL, alertLost: pb.Alert_CRITICAL, alertHistory: pb.Alert_CRITICAL, alertQuarantined: pb.Alert_CRITICAL,
+}
 
 // alertKey identifies an alert of one source.
 type alertKey struct{ name, participant string }
@@ -75,6 +78,10 @@ func (s *AlertSet) List() []*pb.Alert {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Values(s.firing))
+}
+
+func (s *AlertSet) fires(name string) bool {
+	return slices.ContainsFunc(s.List(), func(a *pb.Alert) bool { return a.GetName() == name })
 }
 
 // condition collects the transactions that cause one alert.
@@ -151,9 +158,7 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	for key, c := range found {
 		alerts = append(alerts, c.alert(key, l.Config.AlertAfter.String()))
 	}
-	var participants []*fsm.Participant
-	l.Replica.View(func(m *fsm.Machine) { participants = m.Participants() })
-	for _, p := range participants {
+	for _, p := range read(l, (*fsm.Machine).Participants) {
 		alerts = append(alerts, claimAlerts(p)...)
 		if callable(p) { // its history_lost replaces that of a claim
 			c := l.client(p.Name)
@@ -164,49 +169,35 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	return alerts
 }
 
-func criticalAlert(name, participant, summary, action string) *pb.Alert {
-	return &pb.Alert{Name: name, Severity: pb.Alert_CRITICAL, Source: "cluster", Participant: participant, Summary: summary, Action: action}
+func newAlert(name, participant, summary, action string) *pb.Alert {
+	return &pb.Alert{Name: name, Severity: Severities[name], Source: "cluster", Participant: participant, Summary: summary, Action: action}
 }
 
 // alerts returns the alerts that follow from the participant's probes. Their source is the cluster, so they contain
 // the participant's words only as a quotation.
 func (p *participantClient) alerts() (alerts []*pb.Alert) {
 	if reported := p.lostBranches.Load(); reported != nil {
-		a := criticalAlert(alertLost, p.name, "participant "+p.name+" reports prepared branches whose decision is not in the log",
+		a := newAlert(alertLost, p.name, "participant "+p.name+" reports prepared branches whose decision is not in the log",
 			"list them with 'concordat participants census "+p.name+" --needs-operator'; for each, "+decideByHand("ID"))
 		a.Count, a.Transactions = reported.GetCount(), reported.GetTransactions()
 		alerts = append(alerts, a)
 	}
 	for _, e := range p.snapshot() {
 		if superseded, ok := errors.AsType[supersededError](e.problem); ok {
-			return append(alerts, criticalAlert(alertHistory, p.name, "participant "+p.name+" "+superseded.Error(), superseded.advice()))
+			return append(alerts, newAlert(alertHistory, p.name, "participant "+p.name+" "+superseded.Error(), superseded.advice()))
 		}
 		if wrongEndpoint(e.problem) && time.Since(e.since) > p.l.Config.AlertAfter {
-			return append(alerts, &pb.Alert{
-				Name: alertEndpoint, Severity: pb.Alert_WARNING, Source: "cluster", Participant: p.name,
-				Summary: fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.address, p.name, rpc.FromError(e.problem).Message),
-				Action:  "if the participant has moved, replace its endpoints with 'concordat participants add " + p.name + " --endpoint HOST:PORT'",
-			})
+			return append(alerts, newAlert(alertEndpoint, p.name,
+				fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.address, p.name, rpc.FromError(e.problem).Message),
+				"if the participant has moved, replace its endpoints with 'concordat participants add "+p.name+" --endpoint HOST:PORT'"))
 		}
 	}
 	return alerts
 }
 
-// lostBranches returns the participant's alert about prepared branches that the log does not know, or nil.
-func lostBranches(d *pb.DescribeResponse) *pb.Alert {
-	for _, a := range d.GetAlerts() {
-		if a.GetName() == "generation" || a.GetName() == "forgotten" {
-			return a
-		}
-	}
-	return nil
-}
-
 func (c condition) alert(key alertKey, after string) *pb.Alert {
-	a := &pb.Alert{
-		Name: key.name, Severity: pb.Alert_WARNING, Source: "cluster", Participant: key.participant,
-		Count: c.count, Retries: c.failed,
-	}
+	a := newAlert(key.name, key.participant, "", "")
+	a.Count, a.Retries = c.count, c.failed
 	for _, rec := range c.oldest {
 		a.Transactions = append(a.Transactions, rec.ID)
 	}
@@ -216,12 +207,10 @@ func (c condition) alert(key alertKey, after string) *pb.Alert {
 		a.Action = "start it, or fix the error that it returns: delivery is retried until it applies the decisions; " +
 			"or give them up with 'concordat participants remove " + key.participant + " --give-up'"
 	case key.name == alertOperator:
-		a.Severity = pb.Alert_CRITICAL
 		a.Summary = "participant " + key.participant + " has branches that were settled heuristically or given up"
 		a.Action = "compare its data with the other participants' data, repair any difference, then run 'concordat tx resolve " +
 			a.Transactions[0] + " --acknowledge'"
 	case key.name == alertLost:
-		a.Severity = pb.Alert_CRITICAL
 		a.Summary = "transactions are undecided in the restored log, but the lost history may have decided them"
 		a.Action = "for each, " + decideByHand("ID")
 	case key.participant == "":

@@ -41,7 +41,7 @@ func (c *Coordinator) allowanceOf(participant string) *allowance {
 // pace delays a participant's request to change the replicated state until its allowance covers it. It does not
 // delay other callers.
 func (l *Leadership) pace(ctx context.Context) error {
-	if c := access.CallerOf(ctx); c.Role == auth.Participant && l.coordinator.allowanceOf(c.Name).changes.Wait(ctx) != nil {
+	if c := access.CallerOf(ctx); c.Role == auth.Participant && l.allowanceOf(c.Name).changes.Wait(ctx) != nil {
 		return rpc.QuotaError(fmt.Errorf("%s may send one registration or audit record every %s", c, changeEvery))
 	}
 	return nil
@@ -49,7 +49,7 @@ func (l *Leadership) pace(ctx context.Context) error {
 
 // logAbout logs an event that a participant can cause at will, unless its allowance is used up.
 func (l *Leadership) logAbout(participant string, level hclog.Level, message string, args ...any) {
-	a := l.coordinator.allowanceOf(participant)
+	a := l.allowanceOf(participant)
 	if !a.lines.Allow() {
 		a.dropped.Add(1)
 		return

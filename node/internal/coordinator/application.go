@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -207,16 +208,10 @@ func (l *Leadership) ApplicationOutcomes(ctx context.Context, req *pb.Applicatio
 	if id := req.GetClusterId(); id != "" && id != l.ClusterID {
 		return nil, rpc.Errorf(rpc.ReasonWrongCluster, "the branches are of cluster %.64q, this is %s", id, l.ClusterID)
 	}
-	prepared, err := l.parseBranches("prepared", participant, req.GetPrepared()...)
-	if err != nil {
-		return nil, err
-	}
-	timedOut, err := l.parseBranches("timed_out", participant, req.GetTimedOut()...)
-	if err != nil {
-		return nil, err
-	}
-	committed, err := l.parseBranches("committed", participant, req.GetCommitted()...)
-	if err != nil {
+	prepared, errPrepared := l.parseBranches("prepared", participant, req.GetPrepared()...)
+	timedOut, errTimedOut := l.parseBranches("timed_out", participant, req.GetTimedOut()...)
+	committed, errCommitted := l.parseBranches("committed", participant, req.GetCommitted()...)
+	if err := cmp.Or(errPrepared, errTimedOut, errCommitted); err != nil {
 		return nil, err
 	}
 	if !l.mayAnswer(participant) || !isSQL(l.participant(participant)) {
@@ -258,7 +253,7 @@ func (l *Leadership) refuseTimedOut(ctx context.Context, participant string, bra
 	var runs []*fsmpb.RefuseRuns_Run
 	for _, b := range branches {
 		rec, refusal := l.run(b.ID, b.Run)
-		if rec == nil && refusal == fsm.NotRefused && b.Generation == l.generation && l.coordinator.allowanceOf(participant).refusals.Allow() {
+		if rec == nil && refusal == fsm.NotRefused && b.Generation == l.generation && l.allowanceOf(participant).refusals.Allow() {
 			runs = append(runs, &fsmpb.RefuseRuns_Run{Id: b.ID, Run: b.Run})
 		}
 	}

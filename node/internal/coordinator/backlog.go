@@ -71,8 +71,8 @@ func (l *Leadership) transactionLocked(id string) *transaction {
 	if t := l.transactions[id]; t != nil || l.backlog.size.Load() == 0 {
 		return t
 	}
-	var rec *fsm.Txn
-	if l.Replica.View(func(m *fsm.Machine) { rec = m.Txn(id) }); rec == nil || !rec.State.Decided() || rec.State.Finished() {
+	rec := l.record(id)
+	if rec == nil || !rec.State.Decided() || rec.State.Finished() {
 		return nil
 	}
 	l.countBacklog(rec, -1)
@@ -150,7 +150,7 @@ func (l *Leadership) leaveBacklog(rec, current *fsm.Txn) {
 	l.mu.Lock()
 	t := l.transactions[rec.ID]
 	if current == nil { // an operator may have changed it
-		l.Replica.View(func(m *fsm.Machine) { current = cmp.Or(m.Txn(rec.ID), rec) })
+		current = cmp.Or(l.record(rec.ID), rec)
 	}
 	if t == nil {
 		if l.countBacklog(rec, -1); !current.State.Finished() {
@@ -160,7 +160,7 @@ func (l *Leadership) leaveBacklog(rec, current *fsm.Txn) {
 	l.mu.Unlock()
 	if t == nil {
 		l.attempts.Finished(rec.Attempt)
-		l.metrics.observeBacklogCompleted(rec, l.now())
+		l.metrics.observeCompleted(rec, l.now(), 0)
 		l.resumedFinished()
 		return
 	}

@@ -43,7 +43,7 @@ func TestUnsentCallRequestsNoProbe(t *testing.T) {
 
 // The endpoint in use may be removed between two periodic probes. The others must then be probed at once.
 func TestLosingTheEndpointRequestsAProbe(t *testing.T) {
-	l := &Leadership{Deps: Deps{Log: hclog.NewNullLogger()}, coordinator: &Coordinator{}, ctx: t.Context()}
+	l := &Leadership{Coordinator: &Coordinator{Deps: Deps{Log: hclog.NewNullLogger()}}, ctx: t.Context()}
 	p := &participantClient{l: l, inUse: "127.0.0.1:1", probeNow: make(chan struct{}, 1), probed: make(chan struct{})}
 	p.update(func() { p.endpoints = []endpoint{{address: "127.0.0.1:2", problem: errBranchMismatch}} })
 	if len(p.probeNow) == 0 {

@@ -2,7 +2,6 @@ package coordinator
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -80,7 +79,7 @@ func (l *Leadership) proposeGeneration(c *fsmpb.Command) (fsm.Result, error) {
 		if err != nil {
 			continue
 		}
-		if l.outdated() {
+		if read(l, (*fsm.Machine).Generation) != l.generation {
 			l.end()
 		} else {
 			l.ending.Store(false)
@@ -88,22 +87,6 @@ func (l *Leadership) proposeGeneration(c *fsmpb.Command) (fsm.Result, error) {
 		return r, nil
 	}
 	return fsm.Result{}, NotLeader(l.Replica)
-}
-
-// outdated reports whether a newer generation has been applied.
-func (l *Leadership) outdated() (outdated bool) {
-	l.Replica.View(func(m *fsm.Machine) { outdated = m.Generation() != l.generation })
-	return outdated
-}
-
-// disputedBelow returns the attempt below which a quarantined participant says that the log is incomplete, or zero.
-func (l *Leadership) disputedBelow() (below fsm.Attempt) {
-	for _, p := range l.registered() {
-		if p.Quarantine != nil && below.Less(p.Quarantine.Since) {
-			below = p.Quarantine.Since
-		}
-	}
-	return below
 }
 
 // disputed reports whether rec has a branch at a quarantined participant and began before the term of its claim.
@@ -117,13 +100,13 @@ func (l *Leadership) disputed(rec *fsm.Txn) bool {
 // claimAlerts returns the alerts about the claims in a participant's record.
 func claimAlerts(p *fsm.Participant) (alerts []*pb.Alert) {
 	if p.Claim != "" {
-		alerts = append(alerts, criticalAlert(alertHistory, p.Name,
+		alerts = append(alerts, newAlert(alertHistory, p.Name,
 			"participant "+p.Name+" has recorded more than the nodes' logs had ("+p.Claim+"), so a new generation has begun",
 			"if the nodes were restored from older data, settle what the alert lost_decision names; if not, revoke and remove the participant; "+
 				"then run 'concordat participants acknowledge "+p.Name+"'"))
 	}
 	if p.Quarantine != nil {
-		alerts = append(alerts, criticalAlert(alertQuarantined, p.Name,
+		alerts = append(alerts, newAlert(alertQuarantined, p.Name,
 			"participant "+p.Name+" claimed a second time that the nodes' logs lack history ("+p.Quarantine.Claim+"); it is not called, and its transactions are refused",
 			"if the nodes were restored from older data again, run 'concordat participants acknowledge "+p.Name+" --lift-quarantine' at once; "+
 				"if not, run 'concordat access revoke participant/"+p.Name+"' and 'concordat participants remove "+p.Name+" --give-up'"))
@@ -147,12 +130,4 @@ func (e supersededError) advice() string {
 	return fmt.Sprintf("if the cluster was recovered or restored elsewhere, stop these nodes; "+
 		"if they have the newest data, stop them and run 'concordat cluster recover --generation %d' on one; "+
 		"if there was no recovery or restore, revoke and remove the participant", e.theirs+1)
-}
-
-// withAdvice adds the advice to a supersededError, for a participant that is not registered and so has no alert.
-func withAdvice(participant string, err error) error {
-	if e, ok := errors.AsType[supersededError](err); ok {
-		return participantErrorf(participant, rpc.ReasonWrongGeneration, "participant %s %w: %s", participant, e, e.advice())
-	}
-	return err
 }

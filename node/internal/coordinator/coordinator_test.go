@@ -26,7 +26,7 @@ import (
 func newTestLeadership(ctx context.Context, dial func(string, auth.Identity) (*rpc.Conn, error)) *Leadership {
 	c := &Coordinator{Deps: Deps{Replica: &cluster.Replica{}, Log: hclog.NewNullLogger(), Dial: dial, Config: Config{CallTimeout: time.Hour}}, metrics: newMetrics(prometheus.NewRegistry())}
 	l := &Leadership{
-		Deps: c.Deps, coordinator: c, metrics: c.metrics, ctx: ctx, start: time.Now(), closed: true,
+		Coordinator: c, ctx: ctx, start: time.Now(), closed: true,
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, conflicts: conflictState{inOrderUntil: map[string]time.Duration{}},
 		attempts: twophase.NewAttempts(fsm.Attempt{Generation: 1, Term: 2}, 0, nil),
 	}
@@ -46,9 +46,8 @@ func (l *Leadership) add(id string, state fsm.State, participants ...string) *tr
 	for _, name := range participants {
 		rec.Branches = append(rec.Branches, fsm.Branch{Participant: name, Vote: fsm.VotePrepared})
 	}
-	t := newTransaction(l, id, "client/ann", fsm.Digest{}, len(participants), 0)
+	t := l.addLocked(id, "client/ann", fsm.Digest{}, participants, 0)
 	t.shared.rec = rec
-	l.addLocked(t, participants)
 	return t
 }
 

@@ -87,12 +87,6 @@ func checkingHistory(id string) error {
 	return txnErrorf(id, rpc.ReasonNotReady, "the leader is checking with the participants whether its log is complete; try again")
 }
 
-// lostLeadership returns the error for callers of a deposed leader. The outcome is unknown, not ABORT (P10).
-func lostLeadership(id string) error {
-	return txnErrorf(id, rpc.ReasonOutcomeUnknown,
-		"this node lost the leadership while transaction %s was in progress; submit the same id and content again, or abort the id, to learn its outcome", id)
-}
-
 // proposeError converts the error of a proposal to an error for the client.
 func proposeError(err error, id string) error {
 	switch {

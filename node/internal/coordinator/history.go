@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -48,19 +49,17 @@ func (l *Leadership) historyUnchecked() bool {
 // compareHistory checks the log against the fence that a participant has stored. If the log is older, it logs the
 // participant's claim and returns an error.
 func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) error {
-	if l.outdated() {
+	if read(l, (*fsm.Machine).Generation) != l.generation {
 		return NotLeader(l.Replica)
 	}
 	l.mu.Lock()
-	p := l.clients[participant]
+	p := cmp.Or(l.clients[participant], &participantClient{}) // one that is registering may have no client yet
 	l.mu.Unlock()
 	// A participant registered during this leadership may have seen this term under an earlier name.
-	first := p != nil && p.createdBeforeReady && !p.sent.Load()
+	first := p.createdBeforeReady && !p.sent.Load()
 	if !l.logIsOlderThan(d, first) {
-		if p != nil {
-			p.compared.Store(true)
-			p.superseded.Store(false)
-		}
+		p.compared.Store(true)
+		p.superseded.Store(false)
 		return nil
 	}
 	// The fence may come from a newer leader. In that case this node is deposed, and no history is lost.
@@ -69,10 +68,8 @@ func (l *Leadership) compareHistory(participant string, d *pb.DescribeResponse) 
 	}
 	// A detached participant gets here only by registering, so an operator has moved it to this restored cluster.
 	if r := l.participant(participant); d.GetGeneration() > l.generation && (r == nil || !r.Detached() || d.GetGeneration()-l.generation > maxGenerationStep) {
-		if p != nil {
-			p.compared.Store(false)
-			p.superseded.Store(true)
-		}
+		p.compared.Store(false)
+		p.superseded.Store(true)
 		return rpc.Errorf(rpc.ReasonWrongGeneration, "%w", supersededError{d.GetGeneration(), l.generation})
 	}
 	return l.logClaim(participant, d)
@@ -94,8 +91,7 @@ func (l *Leadership) logIsOlderThan(d *pb.DescribeResponse, first bool) bool {
 	case floor.Generation != l.generation:
 		return false
 	}
-	var newest fsm.Attempt
-	l.Replica.View(func(m *fsm.Machine) { newest = m.NewestBegun(floor.Generation, floor.Term) })
+	newest := read(l, func(m *fsm.Machine) fsm.Attempt { return m.NewestBegun(floor.Generation, floor.Term) })
 	// The leader that sent this floor had decided every attempt below it, and had applied the Begin of the
 	// preceding attempt or a newer one. A log that lacks either is older.
 	return floor.Sequence > newest.Sequence+1 || l.attempts.Floor().Less(floor)
@@ -103,13 +99,10 @@ func (l *Leadership) logIsOlderThan(d *pb.DescribeResponse, first bool) bool {
 
 // hasRegistered reports whether the participant, or its data under another name, has an endpoint in this log. If
 // not, no leader of this log has called it since the restore.
-func (l *Leadership) hasRegistered(d *pb.DescribeResponse) (found bool) {
-	l.Replica.View(func(m *fsm.Machine) {
-		found = slices.ContainsFunc(m.Participants(), func(p *fsm.Participant) bool {
-			return !p.Detached() && (p.Name == d.GetName() || p.Incarnation != "" && p.Incarnation == d.GetIncarnation())
-		})
+func (l *Leadership) hasRegistered(d *pb.DescribeResponse) bool {
+	return slices.ContainsFunc(read(l, (*fsm.Machine).Participants), func(p *fsm.Participant) bool {
+		return !p.Detached() && (p.Name == d.GetName() || p.Incarnation != "" && p.Incarnation == d.GetIncarnation())
 	})
-	return found
 }
 
 // decisionLost reports whether rec is undecided, and of an older generation or disputed. The lost history may have

@@ -19,9 +19,7 @@ import (
 
 // Leadership holds the leader's in-memory state for one term and generation. It is safe for concurrent use.
 type Leadership struct {
-	Deps
-	coordinator   *Coordinator
-	metrics       *metrics
+	*Coordinator
 	ctx           context.Context
 	end           context.CancelFunc // cancels ctx
 	mostIDs       atomic.Value       // string: the identity with the most ids while Retention.Outcomes is reached, or ""
@@ -59,7 +57,7 @@ type Leadership struct {
 func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership) *Leadership {
 	ctx, end := context.WithCancel(ctx)
 	l := &Leadership{
-		Deps: c.Deps, coordinator: c, metrics: c.metrics, alerts: AlertSet{Log: c.Log},
+		Coordinator: c, alerts: AlertSet{Log: c.Log},
 		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), claiming: make(chan struct{}, 1), quotas: newQuotas(c.Config.Limits),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, conflicts: conflictState{inOrderUntil: map[string]time.Duration{}},
 	}
@@ -77,29 +75,43 @@ func jitter(d time.Duration) time.Duration {
 // now returns the monotonic time since the leadership started. It is never 0, which means "not scheduled".
 func (l *Leadership) now() time.Duration { return time.Since(l.start) + 1 }
 
+// read returns the result of a query of the replicated state.
+func read[T any](l *Leadership, query func(*fsm.Machine) T) (result T) {
+	l.Replica.View(func(m *fsm.Machine) { result = query(m) })
+	return result
+}
+
+// record returns the full record of an id, or nil.
+func (l *Leadership) record(id string) *fsm.Txn {
+	return read(l, func(m *fsm.Machine) *fsm.Txn { return m.Txn(id) })
+}
+
 // participant returns a participant's registry record, or nil.
-func (l *Leadership) participant(name string) (p *fsm.Participant) {
-	l.Replica.View(func(m *fsm.Machine) { p = m.Participant(name) })
-	return p
+func (l *Leadership) participant(name string) *fsm.Participant {
+	return read(l, func(m *fsm.Machine) *fsm.Participant { return m.Participant(name) })
 }
 
 // registered returns the participants that are not removed.
-func (l *Leadership) registered() (list []*fsm.Participant) {
-	l.Replica.View(func(m *fsm.Machine) { list = m.Participants() })
-	return slices.DeleteFunc(list, func(p *fsm.Participant) bool { return p.State == fsm.ParticipantRemoved })
+func (l *Leadership) registered() []*fsm.Participant {
+	return slices.DeleteFunc(read(l, (*fsm.Machine).Participants), func(p *fsm.Participant) bool { return p.State == fsm.ParticipantRemoved })
 }
 
-// addLocked adds a transaction with branches at the named participants. The caller holds l.mu and has checked
-// that the id is unused.
-func (l *Leadership) addLocked(t *transaction, participants []string) {
-	l.transactions[t.id] = t
-	l.quotas.unfinished.Add(t.submitter, 1)
-	l.quotas.bytes.Add(t.submitter, t.handler.bytes)
-	t.participants = make([]*participantClient, len(participants))
+// addLocked adds a transaction with branches at the named participants, whose payloads have the given size. The caller
+// holds l.mu and has checked that the id is unused.
+func (l *Leadership) addLocked(id, submitter string, digest fsm.Digest, participants []string, bytes int) *transaction {
+	t := &transaction{
+		l: l, id: id, submitter: submitter, digest: digest, begun: l.now(), participants: make([]*participantClient, len(participants)),
+		decided: make(chan struct{}), completed: make(chan struct{}),
+		handler: handlerState{branches: make([]branchState, len(participants)), bytes: bytes},
+	}
 	for i, name := range participants {
 		t.participants[i] = l.clientLocked(name)
 	}
+	l.transactions[id] = t
+	l.quotas.unfinished.Add(submitter, 1)
+	l.quotas.bytes.Add(submitter, bytes)
 	t.countActive(1)
+	return t
 }
 
 // remove undoes addLocked.
@@ -188,7 +200,8 @@ func (l *Leadership) close() {
 	l.mu.Unlock()
 	for _, t := range l.all() {
 		t.shared.mu.Lock()
-		t.fail(lostLeadership(t.id))
+		t.fail(txnErrorf(t.id, rpc.ReasonOutcomeUnknown, // not ABORT (P10)
+			"this node lost the leadership while transaction %s was in progress; submit the same id and content again, or abort the id, to learn its outcome", t.id))
 		t.shared.mu.Unlock()
 	}
 	l.handlers.close()

@@ -153,11 +153,6 @@ func MayHaveCommitted(id string, rec *fsm.Txn) *rpc.Error {
 	return e
 }
 
-func (l *Leadership) idsLost() (lost bool) {
-	l.Replica.View(func(m *fsm.Machine) { lost = m.IDsLost() })
-	return lost
-}
-
 // lossClaimed reports whether a participant that the caller may use says that the log is incomplete: it is quarantined,
 // or follows a newer generation. These nodes have begun no generation for that, so no since shows that an id is new.
 // Other callers are not affected (ADR 0050).
@@ -167,15 +162,10 @@ func (l *Leadership) lossClaimed(ctx context.Context) bool {
 	})
 }
 
-// mayHoldLostBranches reports whether it is worth asking the participants about an unknown id.
-func (l *Leadership) mayHoldLostBranches() bool {
-	return l.idsLost() || slices.ContainsFunc(l.alerts.List(), func(a *pb.Alert) bool { return a.GetName() == alertLost })
-}
-
 // Locate adds to an error about an id where that id is prepared. It returns e.
 func (l *Leadership) Locate(ctx context.Context, e *rpc.Error) *rpc.Error {
-	if !l.mayHoldLostBranches() && !l.lossClaimed(ctx) {
-		return e
+	if !read(l, (*fsm.Machine).IDsLost) && !l.alerts.fires(alertLost) && !l.lossClaimed(ctx) {
+		return e // it is not worth asking the participants
 	}
 	waiting, silent := l.findWaiting(ctx, e.Txn)
 	var holders []string
@@ -198,7 +188,7 @@ func (l *Leadership) Locate(ctx context.Context, e *rpc.Error) *rpc.Error {
 // CheckUnknown returns MAY_HAVE_COMMITTED for an id that is not in the log, if the log may have lost ids or a participant
 // holds a branch of it for an operator.
 func (l *Leadership) CheckUnknown(ctx context.Context, id string) error {
-	if e := l.Locate(ctx, MayHaveCommitted(id, nil)); l.idsLost() || l.lossClaimed(ctx) || e.Details[rpc.DetailPreparedAt] != "" {
+	if e := l.Locate(ctx, MayHaveCommitted(id, nil)); read(l, (*fsm.Machine).IDsLost) || l.lossClaimed(ctx) || e.Details[rpc.DetailPreparedAt] != "" {
 		return e
 	}
 	return nil
@@ -207,11 +197,10 @@ func (l *Leadership) CheckUnknown(ctx context.Context, id string) error {
 // forgetLostIDs ends fsm.Machine.IDsLost once nothing has waited for an operator during the retention. The lost ids
 // would then be forgotten in any case (P8). waited is the last time at which something waited.
 func (l *Leadership) forgetLostIDs(waited *time.Duration) {
-	if !l.idsLost() {
+	if !read(l, (*fsm.Machine).IDsLost) {
 		return
 	}
-	waits := func(a *pb.Alert) bool { return a.GetName() == alertLost }
-	if slices.ContainsFunc(l.alerts.List(), waits) || slices.ContainsFunc(l.registered(), (*fsm.Participant).Detached) {
+	if l.alerts.fires(alertLost) || slices.ContainsFunc(l.registered(), (*fsm.Participant).Detached) {
 		*waited = l.now()
 	}
 	// A participant that is down, or that reports no alerts, may still hold a lost branch.
@@ -303,8 +292,7 @@ func runOf(b *pb.PreparedBranch) string {
 // most one run of an id has committed, so the branches of the others are rolled back (A7).
 func (l *Leadership) chooseRun(req *pb.ResolveRequest, waiting []*pb.PreparedBranch, silent []string) (string, error) {
 	id, run := req.GetId(), req.GetRun()
-	var rec *fsm.Txn
-	l.Replica.View(func(m *fsm.Machine) { rec = m.TxnOrOutcome(id) })
+	rec := read(l, func(m *fsm.Machine) *fsm.Txn { return m.TxnOrOutcome(id) })
 	var runs []string
 	for _, b := range waiting {
 		if b.GetApplication() != "" && !slices.Contains(runs, runOf(b)) {

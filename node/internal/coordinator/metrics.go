@@ -1,6 +1,9 @@
 package coordinator
 
 import (
+	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -76,23 +79,23 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 		idsShort: gauge("id_protection_shortened_seconds",
 			"At the leader: how much earlier than --retention transaction ids are forgotten because --retention-outcomes is exceeded."),
 	}
-	for _, outcome := range []string{pb.Outcome_COMMIT.String(), pb.Outcome_ABORT.String()} {
-		m.decided.WithLabelValues(outcome)
-		m.completed.WithLabelValues(outcome)
-	}
+	startAtZero(m.decided.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
+	startAtZero(m.completed.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
 	m.transactions.WithLabelValues(pb.Outcome_COMMIT.String(), "")
 	for code := range pb.Reason_Code_name {
 		m.transactions.WithLabelValues(pb.Outcome_ABORT.String(), reasonLabel(fsm.ReasonCode(code)))
 	}
-	for _, phase := range []string{"begin", "prepare", "decide", "complete"} {
-		m.phases.WithLabelValues(phase)
-	}
-	for _, reason := range []string{"load", "participant", "disk"} {
-		m.rejected.WithLabelValues(reason)
-	}
-	m.refusals.WithLabelValues(causeReleased)
-	m.refusals.WithLabelValues(causeTimedOut)
+	startAtZero(m.phases.WithLabelValues, "begin", "prepare", "decide", "complete")
+	startAtZero(m.rejected.WithLabelValues, "load", "participant", "disk")
+	startAtZero(m.refusals.WithLabelValues, causeReleased, causeTimedOut)
 	return m
+}
+
+// startAtZero creates the series for each value of a metric's only free label.
+func startAtZero[Series, Value any](create func(...string) Series, values ...Value) {
+	for _, v := range values {
+		create(fmt.Sprint(v))
+	}
 }
 
 // reasonLabel returns the value of the label "reason".
@@ -105,15 +108,10 @@ func reasonLabel(code fsm.ReasonCode) string {
 
 func (m *metrics) addParticipant(name string) {
 	m.applications.WithLabelValues(name)
-	for _, vote := range []pb.Vote{pb.Vote_VOTE_PREPARED, pb.Vote_VOTE_READ_ONLY, pb.Vote_VOTE_ABORTED} {
-		m.votes.WithLabelValues(name, vote.String())
-	}
-	for _, op := range opNames {
-		m.retries.WithLabelValues(name, op)
-	}
-	for _, found := range []pb.Settled{pb.Settled_HEURISTIC_COMMIT, pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_HAZARD} {
-		m.heuristics.WithLabelValues(name, found.String())
-	}
+	label := prometheus.Labels{"participant": name}
+	startAtZero(m.votes.MustCurryWith(label).WithLabelValues, pb.Vote_VOTE_PREPARED, pb.Vote_VOTE_READ_ONLY, pb.Vote_VOTE_ABORTED)
+	startAtZero(m.retries.MustCurryWith(label).WithLabelValues, slices.Collect(maps.Values(opNames))...)
+	startAtZero(m.heuristics.MustCurryWith(label).WithLabelValues, pb.Settled_HEURISTIC_COMMIT, pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_HAZARD)
 }
 
 func (m *metrics) observeDecided(t *transaction, rec *fsm.Txn) {
@@ -131,15 +129,10 @@ func (m *metrics) observeDecided(t *transaction, rec *fsm.Txn) {
 	m.phaseEnded(t, "decide")
 }
 
-func (m *metrics) observeCompleted(t *transaction, rec *fsm.Txn) {
-	m.completed.WithLabelValues(OutcomeOf(rec.State).String()).Observe(t.age().Seconds())
-	m.phaseEnded(t, "complete")
-}
-
-// observeBacklogCompleted is observeCompleted for a record without a transaction.
-func (m *metrics) observeBacklogCompleted(rec *fsm.Txn, age time.Duration) {
+// observeCompleted records the age of a completed transaction. decided is the age at which its last phase started.
+func (m *metrics) observeCompleted(rec *fsm.Txn, age, decided time.Duration) {
 	m.completed.WithLabelValues(OutcomeOf(rec.State).String()).Observe(age.Seconds())
-	m.phases.WithLabelValues("complete").Observe(age.Seconds())
+	m.phases.WithLabelValues("complete").Observe((age - decided).Seconds())
 }
 
 // phaseEnded records the duration of the current phase and starts the next.
@@ -155,10 +148,10 @@ type GaugeFunc func(name, help string, value float64, labels ...string)
 
 // Gauges reports the gauges that are computed at scrape time.
 func (c *Coordinator) Gauges(gauge GaugeFunc) {
-	undecided, inDoubt, oldest := c.countUnfinished()
-	gauge("preparing", "At the leader: undecided transactions.", float64(undecided))
-	gauge("in_doubt", "At the leader: transactions that are decided but not yet applied by every branch.", float64(inDoubt))
-	gauge("in_doubt_oldest_seconds", "At the leader: age of the oldest transaction that is decided but not yet applied by every branch.", oldest.Seconds())
+	s := c.Statistics()
+	gauge("preparing", "At the leader: undecided transactions.", float64(s.Preparing))
+	gauge("in_doubt", "At the leader: transactions that are decided but not yet applied by every branch.", float64(s.InDoubt))
+	gauge("in_doubt_oldest_seconds", "At the leader: age of the oldest transaction that is decided but not yet applied by every branch.", s.InDoubtOldestSeconds)
 	l := c.Leadership()
 	if l == nil {
 		return
@@ -186,11 +179,6 @@ func (c *Coordinator) Statistics() *pb.StatisticsResponse {
 	for code, n := range aborted {
 		out.Aborts[pb.Reason_Code(code).String()] = n
 	}
-	if l := c.Leadership(); l != nil {
-		if out.LeadingSeconds = time.Since(l.serving).Seconds(); !l.previousHeard.IsZero() {
-			out.PauseSeconds = new(l.serving.Sub(l.previousHeard).Seconds())
-		}
-	}
 	commits, aborts := latency(pb.Outcome_COMMIT), latency(pb.Outcome_ABORT)
 	for i, b := range commits.GetBucket() {
 		out.Latency = append(out.Latency, &pb.LatencyBucket{
@@ -198,29 +186,25 @@ func (c *Coordinator) Statistics() *pb.StatisticsResponse {
 		})
 	}
 	out.Latency[len(out.Latency)-1].Count = commits.GetSampleCount() + aborts.GetSampleCount()
-	undecided, inDoubt, oldest := c.countUnfinished()
-	out.Preparing, out.InDoubt, out.InDoubtOldestSeconds = uint32(undecided), uint32(inDoubt), oldest.Seconds()
-	return out
-}
-
-// countUnfinished counts the running transactions. oldest is the highest age of those in doubt.
-func (c *Coordinator) countUnfinished() (undecided, inDoubt int, oldest time.Duration) {
 	l := c.Leadership()
 	if l == nil {
-		return 0, 0, 0
+		return out
 	}
-	if inDoubt = int(l.backlog.size.Load()); inDoubt > 0 {
-		oldest = l.backlog.priorAge + l.now()
+	if out.LeadingSeconds = time.Since(l.serving).Seconds(); !l.previousHeard.IsZero() {
+		out.PauseSeconds = new(l.serving.Sub(l.previousHeard).Seconds())
+	}
+	if out.InDoubt = uint32(l.backlog.size.Load()); out.InDoubt > 0 {
+		out.InDoubtOldestSeconds = (l.backlog.priorAge + l.now()).Seconds()
 	}
 	for _, t := range l.all() {
 		switch rec, _, _ := t.state(); {
 		case rec == nil || rec.State.Finished():
 		case rec.State == fsm.Preparing:
-			undecided++
+			out.Preparing++
 		default:
-			inDoubt++
-			oldest = max(oldest, t.totalAge())
+			out.InDoubt++
+			out.InDoubtOldestSeconds = max(out.InDoubtOldestSeconds, t.totalAge().Seconds())
 		}
 	}
-	return undecided, inDoubt, oldest
+	return out
 }

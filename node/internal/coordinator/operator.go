@@ -46,10 +46,7 @@ func (l *Leadership) Abort(ctx context.Context, req *pb.AbortRequest) (Transacti
 		}
 		// The transaction began between the lookup and the proposal. Retry.
 	}
-	if ctx.Err() != nil {
-		return TransactionView{}, ctx.Err()
-	}
-	return TransactionView{}, NotLeader(l.Replica)
+	return TransactionView{}, cmp.Or(ctx.Err(), NotLeader(l.Replica))
 }
 
 // checkRefuse returns an error if the id is unknown and may have committed. It needs no Verify, because no leader
@@ -110,8 +107,7 @@ func (l *Leadership) Retry(id, participant string) (uint32, error) {
 // Resolve records an operator's manual resolution: it gives up branches, acknowledges a heuristic outcome or
 // replaces a lost decision.
 func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (TransactionView, error) {
-	var rec *fsm.Txn
-	l.Replica.View(func(m *fsm.Machine) { rec = m.Txn(req.GetId()) })
+	rec := l.record(req.GetId())
 	for _, name := range req.GetGiveUp() {
 		if rec != nil && rec.BranchOf(name) < 0 {
 			return TransactionView{}, rpc.FieldErrorf("give_up", "participants of the transaction", "%q", name)
@@ -158,9 +154,17 @@ func (l *Leadership) resolve(ctx context.Context, req *pb.ResolveRequest, rec *f
 	return TransactionView{Record: r.Txn}, nil
 }
 
+// reread gives a running transaction its record after an operator's command has changed it.
 func (l *Leadership) reread(id string) {
 	if t := l.transaction(id); t != nil {
-		t.reread()
+		t.post(func(now time.Duration) []twophase.Effect {
+			rec := l.record(id) // read in the handler, because events may arrive out of log order
+			if rec == nil || rec.Attempt != t.shared.driver.Record().Attempt {
+				return nil
+			}
+			t.shared.rec = rec
+			return t.shared.driver.OnApplied(now, rec)
+		})
 	}
 }
 
@@ -170,8 +174,7 @@ const revocationReserve = fsm.MaxPolicyBytes / 8
 // ChangePolicy logs the policy that results from change, without the tokens that expired before nowMS. It returns
 // NOT_READY if another change was logged first.
 func (l *Leadership) ChangePolicy(ctx context.Context, nowMS int64, change func(*fsm.Policy) error) error {
-	var old *fsm.Policy
-	l.Replica.View(func(m *fsm.Machine) { old = m.Policy() })
+	old := read(l, (*fsm.Machine).Policy)
 	p := old.Clone()
 	if err := change(p); err != nil {
 		return err

@@ -44,7 +44,7 @@ type participantClient struct {
 	sent               atomic.Bool              // this leadership has sent it a Prepare, Commit or Rollback
 	compared           atomic.Bool              // compareHistory has succeeded
 	superseded         atomic.Bool              // the last compareHistory found a newer generation
-	lostBranches       atomic.Pointer[pb.Alert] // from the last successful probe
+	lostBranches       atomic.Pointer[pb.Alert] // its alert about prepared branches that the log does not know, as last probed
 
 	mu        sync.Mutex // guards the fields below
 	endpoints []endpoint // from the registry, as of the last refresh
@@ -88,7 +88,7 @@ func newParticipantClient(l *Leadership, name string) *participantClient {
 		active:      limit.Quota{Capacity: l.Config.Limits.ActiveAtOne, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
 		undelivered: limit.Quota{Capacity: l.Config.Limits.Undelivered},
 		releasing:   limit.Quota{Capacity: maxReleasing},
-		l:           l, name: name, createdBeforeReady: l.coordinator.Leadership() != l, problem: errNotProbed,
+		l:           l, name: name, createdBeforeReady: l.Leadership() != l, problem: errNotProbed,
 		probeNow: make(chan struct{}, 1), probed: make(chan struct{}), spare: map[string]*rpc.Conn{},
 	}
 }
@@ -228,8 +228,11 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 	}
 	switch {
 	case err == nil:
-		if err := cmp.Or(p.identify(d), checkNodes(d)); err != nil {
+		if err := p.identify(d); err != nil {
 			return err
+		}
+		if raised(d, "nodes") != nil {
+			return errNoNodes
 		}
 		p.bind(ctx, conn)
 	case e.problem == nil && !IsUnreachable(err): // it was identified before, and it still responds
@@ -241,10 +244,12 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 // errNoNodes is the problem of an endpoint that answers probes and nothing else.
 var errNoNodes error = rpc.Errorf(rpc.ReasonNotReady, "reaches none of its --nodes")
 
-// checkNodes returns errNoNodes if the participant has raised the alert for that.
-func checkNodes(d *pb.DescribeResponse) error {
-	if slices.ContainsFunc(d.GetAlerts(), func(a *pb.Alert) bool { return a.GetName() == "nodes" }) {
-		return errNoNodes
+// raised returns the participant's first alert with one of the names, or nil.
+func raised(d *pb.DescribeResponse, names ...string) *pb.Alert {
+	for _, a := range d.GetAlerts() {
+		if slices.Contains(names, a.GetName()) {
+			return a
+		}
 	}
 	return nil
 }
@@ -274,7 +279,7 @@ func (p *participantClient) identify(d *pb.DescribeResponse) error {
 		return rpc.Errorf(rpc.ReasonWrongIncarnation, "has other data (incarnation %s) than the registered ones (%s): an operator must accept them",
 			d.GetIncarnation(), r.Incarnation)
 	}
-	p.lostBranches.Store(lostBranches(d))
+	p.lostBranches.Store(raised(d, "generation", "forgotten"))
 	return p.l.compareHistory(p.name, d)
 }
 

@@ -25,9 +25,7 @@ const describeTimeout = 2 * time.Second
 // Participants returns the registry with each participant's health. It waits up to a second for first probes.
 func (l *Leadership) Participants(ctx context.Context) (out []*pb.ParticipantInfo) {
 	l.awaitProbes(ctx, 2*probeTimeout, l.registered())
-	var list []*fsm.Participant
-	l.Replica.View(func(m *fsm.Machine) { list = m.Participants() })
-	for _, p := range list {
+	for _, p := range read(l, (*fsm.Machine).Participants) {
 		out = append(out, l.participantInfo(p))
 	}
 	return out
@@ -110,7 +108,10 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 			return nil, err
 		}
 		if err := l.compareHistory(name, d); err != nil {
-			return nil, withAdvice(name, err)
+			if e, ok := errors.AsType[supersededError](err); ok { // it is not registered, so no alert gives the advice
+				err = participantErrorf(name, rpc.ReasonWrongGeneration, "participant %s %w: %s", name, e, e.advice())
+			}
+			return nil, err
 		}
 		c.Kind, c.Incarnation = d.GetKind(), d.GetIncarnation()
 	}
@@ -229,9 +230,7 @@ func (l *Leadership) giveUp(ctx context.Context, name string) error {
 		}
 	}
 	aborts.Wait()
-	var live []*fsm.Txn
-	l.Replica.View(func(m *fsm.Machine) { live = m.Unfinished() })
-	for _, rec := range live {
+	for _, rec := range read(l, (*fsm.Machine).Unfinished) {
 		i := rec.BranchOf(name) // until the Finish, the log has the same settlement for all branches of a participant
 		if i < 0 || !rec.State.Decided() {
 			continue

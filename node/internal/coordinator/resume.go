@@ -21,7 +21,7 @@ func (l *Leadership) resume() []*transaction {
 	var live []*fsm.Txn
 	var newest fsm.Attempt
 	l.Replica.View(func(m *fsm.Machine) { live, newest = m.Unfinished(), m.NewestBegun(l.generation, l.Term) })
-	last := l.coordinator.newest
+	last := l.newest
 	if last.Generation != l.generation || last.Term != l.Term {
 		last = fsm.Attempt{Generation: l.generation, Term: l.Term}
 	}
@@ -51,9 +51,8 @@ func (l *Leadership) resumeLocked(rec *fsm.Txn) *transaction {
 		bytes += len(rec.Payload(k))
 		names[k] = rec.Branches[k].Participant
 	}
-	t := newTransaction(l, rec.ID, rec.Submitter, rec.Digest(), len(names), bytes)
+	t := l.addLocked(rec.ID, rec.Submitter, rec.Digest(), names, bytes)
 	t.resumed, t.shared.rec, t.priorAge = true, rec, ageOf(rec, time.Now())
-	l.addLocked(t, names)
 	if rec.State.Decided() {
 		close(t.decided)
 		t.backlog = true

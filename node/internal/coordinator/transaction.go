@@ -52,7 +52,6 @@ type handlerState struct {
 	branches    []branchState
 	bytes       int           // of payloads and results; counted in quotas.bytes
 	proposing   bool          // a Decide, Restart or Finish is in flight; other events wait for its result
-	deciding    bool          // its first Decide was proposed
 	beginFailed bool          // its Begin failed or was rejected
 	inactive    bool          // see setInactive
 	nextAttempt fsm.Attempt   // attempt of the pending Restart, or zero
@@ -65,7 +64,7 @@ type handlerState struct {
 }
 
 // sharedState is the part of a transaction that any goroutine may use while it holds mu. Only the handler writes
-// driver and blockedBy, so it reads them without mu.
+// driver, blockedBy and results, so it reads them without mu.
 type sharedState struct {
 	mu           sync.Mutex
 	inbox        []event
@@ -97,14 +96,6 @@ type branchState struct {
 type event struct {
 	handle func(now time.Duration) []twophase.Effect // runs with shared.mu held
 	urgent bool                                      // see postUrgent
-}
-
-func newTransaction(l *Leadership, id, submitter string, digest fsm.Digest, branches, bytes int) *transaction {
-	return &transaction{
-		l: l, id: id, submitter: submitter, digest: digest, begun: l.now(),
-		decided: make(chan struct{}), completed: make(chan struct{}),
-		handler: handlerState{branches: make([]branchState, branches), bytes: bytes},
-	}
 }
 
 // age returns the time since this leader began or resumed it.
@@ -149,12 +140,10 @@ func (t *transaction) run() {
 		if !ok {
 			return
 		}
-		decided := false
 		for _, e := range effects {
 			t.execute(e)
-			decided = decided || e.Op == twophase.Decided
 		}
-		if decided { // its locks are being released
+		if slices.Contains(effects, twophase.Effect{Op: twophase.Decided}) { // its locks are being released
 			t.releaseWaiters()
 		}
 		if t.handler.beginFailed || t.shared.driver != nil && t.shared.driver.Finished() {
@@ -375,7 +364,7 @@ func (t *transaction) execute(e twophase.Effect) {
 		t.l.metrics.observeDecided(t, t.shared.driver.Record())
 		t.notify(t.decided)
 	case twophase.Completed:
-		t.l.metrics.observeCompleted(t, t.shared.driver.Record())
+		t.l.metrics.observeCompleted(t.shared.driver.Record(), t.age(), t.handler.phaseStart)
 		t.notify(t.completed)
 	}
 }
@@ -389,13 +378,11 @@ func (t *transaction) notify(c chan struct{}) {
 
 // decide proposes the decision.
 func (t *transaction) decide() {
-	t.cancelCalls() // outstanding votes no longer count
-	rec := t.shared.driver.Record()
-	if !t.handler.deciding {
-		t.handler.deciding = true
+	t.cancelCalls()              // outstanding votes no longer count
+	if t.shared.results == nil { // this is its first Decide
 		t.l.metrics.phaseEnded(t, "prepare")
 	}
-	results := make([][]byte, len(rec.Branches))
+	results := make([][]byte, len(t.participants))
 	for i := range results {
 		results[i] = t.shared.driver.Branch(i).Answer.Result
 	}
@@ -429,19 +416,6 @@ func (t *transaction) applied(r fsm.Result, err error) {
 		}
 		t.shared.rec = r.Txn
 		return t.shared.driver.OnApplied(now, r.Txn)
-	})
-}
-
-// reread reloads the record after an operator's command has changed it.
-func (t *transaction) reread() {
-	t.post(func(now time.Duration) []twophase.Effect {
-		var rec *fsm.Txn // read in the handler, because events may arrive out of log order
-		t.l.Replica.View(func(m *fsm.Machine) { rec = m.Txn(t.id) })
-		if rec == nil || rec.Attempt != t.shared.driver.Record().Attempt {
-			return nil
-		}
-		t.shared.rec = rec
-		return t.shared.driver.OnApplied(now, rec)
 	})
 }
 
