@@ -1,8 +1,12 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/alerting"
@@ -41,25 +45,31 @@ func (n *Node) monitor(ctx context.Context) {
 	joining := map[string]time.Time{}
 	for ; ctx.Err() == nil; retry.Sleep(ctx, monitorEvery) {
 		var alerts []*pb.Alert
-		add := func(name, summary, action string) {
+		add := func(name string, severity pb.Alert_Severity, count int, summary, action string) {
 			alerts = append(alerts, &pb.Alert{
-				Name: name, Severity: pb.Alert_CRITICAL, Source: "node/" + n.cfg.Cluster.NodeID, Summary: summary, Action: action,
+				Name: name, Severity: severity, Source: "node/" + n.cfg.Cluster.NodeID, Count: uint64(count), Summary: summary, Action: action,
 			})
 		}
 		disk, err := n.replica.DiskSpace()
 		low := err == nil && disk.FreePercent() < n.cfg.DiskReserve*100
 		n.diskLow.Store(low)
 		if low {
-			add(alertDisk, fmt.Sprintf("the disk of %s has %.1f %% left, the reserve is %.1f %%: no new transactions",
+			add(alertDisk, pb.Alert_CRITICAL, 0, fmt.Sprintf("the disk of %s has %.1f %% left, the reserve is %.1f %%: no new transactions",
 				n.cfg.Cluster.DataDir, disk.FreePercent(), n.cfg.DiskReserve*100), "free disk space")
 		}
 		if err := n.cfg.Credentials.Problem(); err != nil {
-			add(alertCertificate, err.Error(), auth.Remedy)
+			add(alertCertificate, pb.Alert_CRITICAL, 0, err.Error(), auth.Remedy)
 		}
-		for _, a := range []*pb.Alert{n.strangerAlert(), n.joinAlert(joining)} {
-			if a != nil {
-				alerts = append(alerts, a)
-			}
+		if refusals := n.replica.Refusals(); len(refusals) > 0 {
+			const shown = 3
+			add(alertStranger, pb.Alert_WARNING, len(refusals),
+				"a connection between nodes was refused: "+strings.Join(refusals[:min(len(refusals), shown)], "; "),
+				"stop a node that was removed; give a restored copy or another cluster its own --peers; "+
+					"stop a node that a recovery has left behind, and run 'concordat cluster replace' with its flags")
+		}
+		if overdue := n.overdueJoins(joining); len(overdue) > 0 {
+			add(alertJoin, pb.Alert_WARNING, len(overdue), fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
+				"the new node logs the reason as 'still joining'; to give a learner up, run 'concordat cluster remove NODE'")
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {
@@ -69,4 +79,26 @@ func (n *Node) monitor(ctx context.Context) {
 			}
 		}
 	}
+}
+
+// overdueJoins describes the joins that have not completed within AlertAfter. The leader reports learners, and a new
+// voter the member that it has yet to remove. since holds when each problem was first seen.
+func (n *Node) overdueJoins(since map[string]time.Time) (overdue []string) {
+	var problems []string
+	st := n.replica.Status()
+	if st.Voter && st.Replaces != "" {
+		problems = append(problems, fmt.Sprintf("%s votes, but has not removed %s", st.NodeID, st.Replaces))
+	}
+	for _, m := range st.Members {
+		if !m.Voter && st.Leading != nil {
+			problems = append(problems, fmt.Sprintf("the learner %s at %s has not caught up", m.ID, m.Address))
+		}
+	}
+	maps.DeleteFunc(since, func(problem string, _ time.Time) bool { return !slices.Contains(problems, problem) })
+	for _, problem := range problems {
+		if since[problem] = cmp.Or(since[problem], time.Now()); time.Since(since[problem]) > n.cfg.AlertAfter {
+			overdue = append(overdue, problem)
+		}
+	}
+	return overdue
 }

@@ -1,13 +1,10 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
@@ -124,48 +121,4 @@ func (n *Node) completeJoin(ctx context.Context) error {
 	}
 	n.log.Info("this node is a voting member", "node", st.NodeID)
 	return nil
-}
-
-// strangerAlert returns the alert about refused handshakes, or nil.
-func (n *Node) strangerAlert() *pb.Alert {
-	const shown = 3
-	refusals := n.replica.Refusals()
-	if len(refusals) == 0 {
-		return nil
-	}
-	return &pb.Alert{
-		Name: alertStranger, Severity: pb.Alert_WARNING, Source: "node/" + n.cfg.Cluster.NodeID, Count: uint64(len(refusals)),
-		Summary: "a connection between nodes was refused: " + strings.Join(refusals[:min(len(refusals), shown)], "; "),
-		Action: "stop a node that was removed; give a restored copy or another cluster its own --peers; " +
-			"stop a node that a recovery has left behind, and run 'concordat cluster replace' with its flags",
-	}
-}
-
-// joinAlert returns the alert about joins that have not completed within AlertAfter, or nil. The leader reports
-// learners, and a new voter the member that it has yet to remove. since holds when each problem was first seen.
-func (n *Node) joinAlert(since map[string]time.Time) *pb.Alert {
-	var problems, overdue []string
-	st := n.replica.Status()
-	if st.Voter && st.Replaces != "" {
-		problems = append(problems, fmt.Sprintf("%s votes, but has not removed %s", st.NodeID, st.Replaces))
-	}
-	for _, m := range st.Members {
-		if !m.Voter && st.Leading != nil {
-			problems = append(problems, fmt.Sprintf("the learner %s at %s has not caught up", m.ID, m.Address))
-		}
-	}
-	maps.DeleteFunc(since, func(problem string, _ time.Time) bool { return !slices.Contains(problems, problem) })
-	for _, problem := range problems {
-		if since[problem] = cmp.Or(since[problem], time.Now()); time.Since(since[problem]) > n.cfg.AlertAfter {
-			overdue = append(overdue, problem)
-		}
-	}
-	if len(overdue) == 0 {
-		return nil
-	}
-	return &pb.Alert{
-		Name: alertJoin, Severity: pb.Alert_WARNING, Source: "node/" + st.NodeID, Count: uint64(len(overdue)),
-		Summary: fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
-		Action:  "the new node logs the reason as 'still joining'; to give a learner up, run 'concordat cluster remove NODE'",
-	}
 }

@@ -7,14 +7,8 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
 )
 
-// collector reads the metrics of the replica and its state at scrape time.
-type collector struct{ n *Node }
-
-// Describe implements prometheus.Collector.
-func (collector) Describe(chan<- *prometheus.Desc) {}
-
-// Collect implements prometheus.Collector.
-func (c collector) Collect(ch chan<- prometheus.Metric) {
+// collect reads the metrics of the replica and its state at scrape time.
+func (n *Node) collect(ch chan<- prometheus.Metric) {
 	metric := func(kind prometheus.ValueType, name, help string, v float64, labels ...string) { // name, value, ...
 		var names, values []string
 		for i := 0; i < len(labels); i += 2 {
@@ -25,16 +19,16 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(name, help string, v float64, labels ...string) {
 		metric(prometheus.GaugeValue, name, help, v, labels...)
 	}
-	c.replica(gauge)
-	c.state(gauge)
-	c.n.coordinator.Gauges(gauge)
-	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(c.n.replica.Status().SnapshotInstalls))
+	n.collectReplica(gauge)
+	n.collectState(gauge)
+	n.coordinator.Gauges(gauge)
+	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(n.replica.Status().SnapshotInstalls))
 
 	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0}
 	for name := range coordinator.Severities {
 		alerts[name] = 0
 	}
-	for _, a := range append(c.n.alerts.List(), c.n.coordinator.Alerts()...) {
+	for _, a := range append(n.alerts.List(), n.coordinator.Alerts()...) {
 		alerts[a.GetName()]++
 	}
 	for name, count := range alerts {
@@ -42,9 +36,9 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// replica collects the Raft and disk gauges.
-func (c collector) replica(gauge coordinator.GaugeFunc) {
-	r := c.n.replica
+// collectReplica reports the Raft and disk gauges.
+func (n *Node) collectReplica(gauge coordinator.GaugeFunc) {
+	r := n.replica
 	st := r.Status()
 	contact := st.LastContact.Seconds()
 	if contact < 0 {
@@ -60,7 +54,7 @@ func (c collector) replica(gauge coordinator.GaugeFunc) {
 	gauge("raft_queue_commands", "Commands that wait for a log entry.", float64(st.QueuedCommands))
 	gauge("raft_voters", "Voting members of the cluster, according to this node's log.", float64(len(st.Voters())))
 	gauge("cluster_info", "Always 1. The labels identify the node and its cluster.", 1, "cluster_id", st.ClusterID, "node_id", st.NodeID)
-	if c.n.Leads() {
+	if n.Leads() {
 		for peer, age := range r.PeerContacts() {
 			gauge("raft_peer_contact_seconds", "At the leader: time since the peer last accepted a request from it.", age.Seconds(), "peer", peer)
 		}
@@ -71,15 +65,15 @@ func (c collector) replica(gauge coordinator.GaugeFunc) {
 	if disk, err := r.DiskSpace(); err == nil {
 		gauge("disk_free_ratio", "Free fraction of the file system that holds the data directory, 0 to 1.", disk.FreePercent()/100)
 	}
-	gauge("disk_reserve_ratio", "Fraction of free disk space below which new transactions are rejected.", c.n.cfg.DiskReserve)
+	gauge("disk_reserve_ratio", "Fraction of free disk space below which new transactions are rejected.", n.cfg.DiskReserve)
 }
 
-// state collects the gauges of the replicated state.
-func (c collector) state(gauge coordinator.GaugeFunc) {
+// collectState reports the gauges of the replicated state.
+func (n *Node) collectState(gauge coordinator.GaugeFunc) {
 	registered := map[fsm.ParticipantState]int{fsm.ParticipantActive: 0, fsm.ParticipantDraining: 0, fsm.ParticipantRemoved: 0}
 	unfinished := map[string]int{}
 	var live, finished, outcomes, manual int
-	c.n.replica.View(func(m *fsm.Machine) {
+	n.replica.View(func(m *fsm.Machine) {
 		live, finished, outcomes, manual = m.UnfinishedCount(), m.FinishedCount(), m.OutcomeCount(), len(m.NeedsOperator())
 		for _, p := range m.Participants() {
 			registered[p.State]++

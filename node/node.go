@@ -148,7 +148,7 @@ func (n *Node) open() (err error) {
 func (n *Node) serve() {
 	ctx, cancel := context.WithCancel(context.Background())
 	n.cancel = cancel
-	n.metrics.MustRegister(collector{n})
+	n.metrics.MustRegister(prometheus.CollectorFunc(n.collect))
 	n.metrics.MustRegister(meter.Process(Version())...)
 	n.metrics.MustRegister(meter.Credentials(n.cfg.Credentials)...)
 	n.httpServer = limit.HTTPServer(n.gateway)

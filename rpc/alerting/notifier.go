@@ -8,6 +8,7 @@ package alerting
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -165,17 +166,8 @@ func (n *Notifier) due(posted map[string]message, now time.Time) (due []message)
 	return due
 }
 
+// message converts an alert. Its labels depend neither on the posting node nor on the transactions.
 func (n *Notifier) message(a *pb.Alert, now time.Time) message {
-	labels := n.labels(a)
-	return message{
-		Labels: labels, Annotations: annotations(a), GeneratorURL: n.GeneratorURL,
-		StartsAt: a.GetStartsAt().AsTime(), EndsAt: now.Add(expiry * n.Repeat),
-		key: fmt.Sprint(labels), at: now,
-	}
-}
-
-// labels returns an alert's labels. They depend neither on the posting node nor on the transactions.
-func (n *Notifier) labels(a *pb.Alert) map[string]string {
 	name := "Concordat" // ConcordatNeedsOperator for needs_operator
 	for word := range strings.SplitSeq(a.GetName(), "_") {
 		name += strings.ToUpper(word[:1]) + word[1:]
@@ -188,18 +180,20 @@ func (n *Notifier) labels(a *pb.Alert) map[string]string {
 		labels["node"] = node
 	}
 	maps.DeleteFunc(labels, func(_, value string) bool { return value == "" })
-	return labels
-}
 
-func annotations(a *pb.Alert) map[string]string {
 	ids := strings.Join(a.GetTransactions(), ", ")
 	text := a.GetSummary() + "."
 	if ids != "" {
 		text += fmt.Sprintf(" Transactions: %d, the oldest are %s.", a.GetCount(), ids)
 	}
-	return map[string]string{
+	annotations := map[string]string{
 		"summary": a.GetSummary(), "description": text + " What to do: " + a.GetAction() + ".", "action": a.GetAction(),
 		"count": fmt.Sprint(a.GetCount()), "retries": fmt.Sprint(a.GetRetries()), "transactions": ids,
+	}
+	return message{
+		Labels: labels, Annotations: annotations, GeneratorURL: n.GeneratorURL,
+		StartsAt: a.GetStartsAt().AsTime(), EndsAt: now.Add(expiry * n.Repeat),
+		key: fmt.Sprint(labels), at: now,
 	}
 }
 
@@ -216,10 +210,7 @@ func (n *Notifier) post(ctx context.Context, client *http.Client, batch []messag
 	req.Header.Set("Content-Type", "application/json")
 	resp, err := client.Do(req)
 	if err != nil {
-		if e, ok := errors.AsType[*url.Error](err); ok {
-			return e.Err // without the URL, which may hold a password
-		}
-		return err
+		return cmp.Or(errors.Unwrap(err), err) // a *url.Error has the URL, which may hold a password
 	}
 	defer func() { _ = resp.Body.Close() }()
 	if resp.StatusCode/100 != 2 {
