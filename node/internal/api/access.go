@@ -31,8 +31,7 @@ const (
 // GetPolicy returns the leader's policy. It does not wait for an election, because a request waits for it.
 func (s *Server) GetPolicy(ctx context.Context, req *pb.GetPolicyRequest) (*pb.Policy, error) {
 	return atLeaderOnce(ctx, s, pb.Access_GetPolicy_FullMethodName, req, func(l *coordinator.Leadership) (*pb.Policy, error) {
-		var p *fsm.Policy
-		s.Replica.View(func(m *fsm.Machine) { p = m.Policy() })
+		p := view(s, (*fsm.Machine).Policy)
 		if req.KnownVersion != nil && req.GetKnownVersion() == p.Version {
 			return &pb.Policy{Version: p.Version, Members: s.Replica.MemberNodes()}, nil
 		}
@@ -43,11 +42,11 @@ func (s *Server) GetPolicy(ctx context.Context, req *pb.GetPolicyRequest) (*pb.P
 }
 
 // changePolicy runs change at the leader and logs the changed policy.
-func changePolicy[T any, P message[T]](ctx context.Context, s *Server, method string, req proto.Message, change func(*fsm.Policy) (P, error)) (P, error) {
+func changePolicy[T any](ctx context.Context, s *Server, method string, req proto.Message, change func(*fsm.Policy) (*T, error)) (*T, error) {
 	if access.CallerOf(ctx).Anonymous() { // the change would stay valid after a restart with TLS
 		return nil, rpc.Errorf(rpc.ReasonConflictingState, "node %s runs with --insecure, so it has no access control to change", s.Cluster.NodeID)
 	}
-	return atLeader(ctx, s, method, req, func(l *coordinator.Leadership) (resp P, err error) {
+	return atLeader(ctx, s, method, req, func(l *coordinator.Leadership) (resp *T, err error) {
 		err = l.ChangePolicy(ctx, s.Cluster.Wall().UnixMilli(), func(p *fsm.Policy) (err error) {
 			resp, err = change(p)
 			return err
@@ -166,10 +165,8 @@ func (s *Server) Revoke(ctx context.Context, req *pb.Revocation) (*pb.Revocation
 		return nil, errLockout
 	}
 	return changePolicy(ctx, s, pb.Access_Revoke_FullMethodName, req, func(p *fsm.Policy) (*pb.Revocation, error) {
-		for _, member := range s.Replica.Status().Members {
-			if subject == auth.Node.Named(member.ID).String() {
-				return nil, rpc.Errorf(rpc.ReasonConflictingState, "%s is a member: remove it from the cluster, which also revokes it, or revoke the serial number of its certificate", subject)
-			}
+		if id, err := auth.ParseIdentity(subject); err == nil && id.Role == auth.Node && s.IsMember(id.Name) {
+			return nil, rpc.Errorf(rpc.ReasonConflictingState, "%s is a member: remove it from the cluster, which also revokes it, or revoke the serial number of its certificate", subject)
 		}
 		p.Revoked = append(p.Revoked, subject)
 		return req, nil

@@ -32,10 +32,8 @@ func (s *Server) Create(_ *pb.CreateBackupRequest, stream pb.Backups_CreateServe
 	if err := s.catchUp(stream.Context()); err != nil {
 		return err
 	}
-	var snapshot *fsm.Snapshot
-	s.Replica.View(func(m *fsm.Machine) { snapshot = m.Snapshot() })
 	w := bufio.NewWriterSize(chunkWriter{stream}, backupChunkBytes)
-	if err := backup.Write(w, snapshot, time.Now()); err != nil {
+	if err := backup.Write(w, view(s, (*fsm.Machine).Snapshot), time.Now()); err != nil {
 		return err
 	}
 	return w.Flush()

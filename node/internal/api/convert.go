@@ -53,12 +53,11 @@ func (s *Server) leaderResponse(a coordinator.TransactionView, err error) (*pb.T
 	if len(a.Own) > 0 {
 		setPending(r, func(i int) bool { return slices.Contains(a.Own, a.Record.Branches[i].Digest) })
 	}
-	if a.Results == nil {
-		return r, nil
-	}
-	r.Results = pb.Results_RESULTS_COMPLETE
-	for i, b := range r.GetBranches() {
-		b.Result, b.ResultUnavailable = a.Results[i], false
+	if a.Results != nil {
+		r.Results = pb.Results_RESULTS_COMPLETE
+		for i, b := range r.GetBranches() {
+			b.Result, b.ResultUnavailable = a.Results[i], false
+		}
 	}
 	return r, nil
 }
@@ -68,8 +67,11 @@ func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 	r := &pb.TransactionResponse{
 		Id: t.ID, Run: t.Run, State: shownState(t, t.State), Outcome: coordinator.OutcomeOf(t.State), Index: index, Node: s.Cluster.NodeID,
 		Results: pb.Results_RESULTS_COMPLETE, NeedsOperator: t.NeedsOperator(),
-		Heuristic: pb.Heuristic(t.Heuristic()),
-		Branches:  make([]*pb.BranchStatus, len(t.Branches)),
+		Heuristic:  pb.Heuristic(t.Heuristic()),
+		Branches:   make([]*pb.BranchStatus, len(t.Branches)),
+		BegunAt:    timeOf(t, true, 0),
+		DecidedAt:  timeOf(t, t.State.Decided(), t.DecidedAfterMS),
+		FinishedAt: timeOf(t, t.FinishIndex > 0, t.FinishedAfterMS), // 0 between the last acknowledgement and the logged Finish
 	}
 	if t.OutcomeOnly {
 		r.OutcomeOnly, r.Results = true, pb.Results_RESULTS_UNAVAILABLE
@@ -82,7 +84,6 @@ func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 	if t.MayHaveCommitted() {
 		r.Outcome = pb.Outcome_OUTCOME_UNSPECIFIED
 	}
-	addTimes(r, t)
 	for i := range t.Branches {
 		b := &t.Branches[i]
 		r.Branches[i] = &pb.BranchStatus{
@@ -110,21 +111,12 @@ func setPending(r *pb.TransactionResponse, skip func(branch int) bool) {
 	}
 }
 
-// addTimes sets the timestamps that the record has.
-func addTimes(r *pb.TransactionResponse, t *fsm.Txn) {
-	if t.BegunMS == 0 {
-		return
+// timeOf returns the time of a step of t, or nil if t has not reached that step or has no times.
+func timeOf(t *fsm.Txn, reached bool, afterMS uint32) *timestamppb.Timestamp {
+	if !reached || t.BegunMS == 0 {
+		return nil
 	}
-	at := func(after uint32) *timestamppb.Timestamp {
-		return timestamppb.New(time.UnixMilli(t.BegunMS + int64(after)))
-	}
-	r.BegunAt = at(0)
-	if t.State.Decided() {
-		r.DecidedAt = at(t.DecidedAfterMS)
-	}
-	if t.FinishIndex > 0 { // 0 between the last acknowledgement and the logged Finish
-		r.FinishedAt = at(t.FinishedAfterMS)
-	}
+	return timestamppb.New(time.UnixMilli(t.BegunMS + int64(afterMS)))
 }
 
 // addProgress adds the leader's in-memory state of each branch: the number of calls, the last error, the next

@@ -1,7 +1,9 @@
 package api
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -29,22 +31,16 @@ const (
 	electionRounds = 6
 )
 
-// message is a pointer to a generated message of type T.
-type message[T any] interface {
-	*T
-	proto.Message
-}
-
 // atLeader runs local if this node leads, and otherwise forwards the request to the leader. It retries when the
 // leader changes, so the call must be idempotent. It gives up when ctx is done or after electionRounds without a
 // leader: this node may be partitioned, and the client can try another.
-func atLeader[T any, P message[T]](ctx context.Context, s *Server, method string, req proto.Message, local func(*coordinator.Leadership) (P, error)) (P, error) {
+func atLeader[T any](ctx context.Context, s *Server, method string, req proto.Message, local func(*coordinator.Leadership) (*T, error)) (*T, error) {
 	return retryAtLeader(ctx, s, true, method, req, local)
 }
 
 // retryAtLeader implements atLeader. If the client cannot retry at other nodes, a call that may have taken effect
 // is retried until ctx is done.
-func retryAtLeader[T any, P message[T]](ctx context.Context, s *Server, clientRetries bool, method string, req proto.Message, local func(*coordinator.Leadership) (P, error)) (P, error) {
+func retryAtLeader[T any](ctx context.Context, s *Server, clientRetries bool, method string, req proto.Message, local func(*coordinator.Leadership) (*T, error)) (*T, error) {
 	maybeApplied := false // an earlier try may have taken effect
 	electionEnds := time.Now().Add(s.Cluster.Heartbeat + s.Cluster.Election)
 	deadline, limited := ctx.Deadline()
@@ -56,53 +52,45 @@ func retryAtLeader[T any, P message[T]](ctx context.Context, s *Server, clientRe
 		}
 		e, wait := rpc.FromError(err), delays.NextBackOff()
 		maybeApplied = maybeApplied || !e.Definite()
-		if e.Reason == rpc.ReasonUnreachable && !maybeApplied && time.Now().After(electionEnds) {
+		switch {
+		case e.Reason == rpc.ReasonUnreachable && !maybeApplied && time.Now().After(electionEnds):
 			return r, err // no election took place, so other nodes may still reach the leader
-		}
-		if e.Reason == rpc.ReasonNoLeader && !maybeApplied && limited && time.Until(answerBy) < wait {
+		case e.Reason == rpc.ReasonNoLeader && !maybeApplied && limited && time.Until(answerBy) < wait:
 			return r, err // the caller learns why, instead of only that its deadline has passed
-		}
-		if isLeaderLost(e.Reason) && ctx.Err() == nil && s.shouldRetry(maybeApplied && !clientRetries) {
+		case slices.Contains(leaderLost, e.Reason) && ctx.Err() == nil && s.shouldRetry(maybeApplied && !clientRetries):
 			retry.Sleep(ctx, wait)
-			continue
-		}
-		if maybeApplied && (e.Definite() || e.Reason == rpc.ReasonOutcomeUnknown && ctx.Err() == nil) {
+		case maybeApplied && (e.Definite() || e.Reason == rpc.ReasonOutcomeUnknown && ctx.Err() == nil):
 			lost := rpc.Errorf(rpc.ReasonConnectionLost, "the leader was lost before it answered: repeat the call, with the same id: %w", err)
 			lost.Txn = e.Txn
 			return r, lost
+		default:
+			return r, err
 		}
-		return r, err
 	}
 }
 
 // shouldRetry reports whether to retry a call that lost its leader. It is false after EndForwarded, after this
 // node's removal and, unless always is set, after electionRounds without a leader.
 func (s *Server) shouldRetry(always bool) bool {
-	return !s.draining.Load() && !s.Replica.IsRemoved() && (always || s.leader.unknownFor() < electionRounds*(s.Cluster.Heartbeat+s.Cluster.Election))
+	return s.leader.forwarding.Err() == nil && !s.Replica.IsRemoved() && (always || s.leader.unknownFor() < electionRounds*(s.Cluster.Heartbeat+s.Cluster.Election))
 }
 
-// isLeaderLost reports whether a call failed because of a leader change.
-func isLeaderLost(reason rpc.ErrorReason) bool {
-	switch reason {
-	case rpc.ReasonNotLeader, rpc.ReasonNoLeader, rpc.ReasonNotReady, rpc.ReasonUnreachable,
-		rpc.ReasonConnectionLost, rpc.ReasonOutcomeUnknown, rpc.ReasonShuttingDown:
-		return true
-	}
-	return false
+// leaderLost lists the reasons with which a call fails when the leader changes.
+var leaderLost = []rpc.ErrorReason{
+	rpc.ReasonNotLeader, rpc.ReasonNoLeader, rpc.ReasonNotReady, rpc.ReasonUnreachable,
+	rpc.ReasonConnectionLost, rpc.ReasonOutcomeUnknown, rpc.ReasonShuttingDown,
 }
 
 // atLeaderOnce is atLeader without retries. A request is forwarded at most one hop.
-func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method string, req proto.Message, local func(*coordinator.Leadership) (P, error)) (P, error) {
+func atLeaderOnce[T any](ctx context.Context, s *Server, method string, req proto.Message, local func(*coordinator.Leadership) (*T, error)) (*T, error) {
 	if l := s.Coordinator.Leadership(); l != nil {
 		return local(l)
 	}
 	id, leaderCtx := s.leader.follow(s.Replica)
 	switch {
 	case id == "":
-		if err := s.checkHasState(); err != nil {
-			return nil, err
-		}
-		return nil, rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is in progress, or no quorum answers", s.Cluster.NodeID)
+		return nil, cmp.Or[error](s.checkHasState(),
+			rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is in progress, or no quorum answers", s.Cluster.NodeID))
 	case id == s.Cluster.NodeID:
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s was just elected and is resuming; try again", id)
 	case isForwarded(ctx):
@@ -119,7 +107,7 @@ func atLeaderOnce[T any, P message[T]](ctx context.Context, s *Server, method st
 	ctx, cancel := context.WithCancel(s.toPeer(access.Forward(ctx)))
 	defer cancel()
 	defer context.AfterFunc(leaderCtx, cancel)()
-	r := P(new(T))
+	r := new(T)
 	if err := conn.Invoke(ctx, method, req, r); err != nil {
 		if leaderCtx.Err() != nil { // the call may have taken effect (P10)
 			err = rpc.Errorf(rpc.ReasonConnectionLost, "node %s no longer leads and gave no answer: repeat the call, with the same id: %w", id, err)
@@ -136,6 +124,9 @@ func isForwarded(ctx context.Context) bool {
 // leaderSession tracks the current leader, to cancel forwarded calls when it changes. Otherwise calls to a frozen
 // leader, which neither responds nor closes its connections, would hang.
 type leaderSession struct {
+	forwarding context.Context // done after EndForwarded
+	end        context.CancelFunc
+
 	mu     sync.Mutex // guards the fields below
 	leader string
 	ctx    context.Context // ends when another node leads
@@ -160,18 +151,9 @@ func (s *leaderSession) follow(r *cluster.Replica) (leader string, ctx context.C
 			s.cancel()
 		}
 		s.leader = leader
-		s.ctx, s.cancel = context.WithCancel(context.Background())
+		s.ctx, s.cancel = context.WithCancel(s.forwarding)
 	}
 	return leader, s.ctx
-}
-
-// end cancels the forwarded calls.
-func (s *leaderSession) end() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.cancel != nil {
-		s.cancel()
-	}
 }
 
 // unknownFor returns the time since a leader was last known.

@@ -62,7 +62,6 @@ type Server struct {
 	watchers   limit.Quota
 	backingUp  sync.Mutex  // held by Create
 	stopping   atomic.Bool // Stop was called
-	draining   atomic.Bool // EndForwarded was called
 	peers      *rpc.Pool   // connections to the other nodes
 }
 
@@ -75,7 +74,8 @@ func New(d Deps) *Server {
 		forwarded: auto.NewCounter(prometheus.CounterOpts{Name: "concordat_forwarded_total", Help: "Calls forwarded to the leader."}),
 		inquiries: auto.NewCounterVec(prometheus.CounterOpts{Name: "concordat_inquiries_total", Help: "Branches that participants asked about."}, []string{"answer"}),
 	}
-	s.scans = limit.NewThrottle(s.AppliedIndex)
+	s.scans = limit.NewThrottle(s.Since)
+	s.leader.forwarding, s.leader.end = context.WithCancel(context.Background())
 	for _, answer := range pb.BranchOutcome_Answer_name {
 		s.inquiries.WithLabelValues(answer)
 	}
@@ -112,10 +112,7 @@ func (s *Server) Run(ctx context.Context) {
 func (s *Server) Stop() { s.stopping.Store(true) }
 
 // EndForwarded fails the forwarded calls in flight and stops further retries.
-func (s *Server) EndForwarded() {
-	s.draining.Store(true)
-	s.leader.end()
-}
+func (s *Server) EndForwarded() { s.leader.end() }
 
 // Close closes the connections to other nodes.
 func (s *Server) Close() { _ = s.peers.Close() }
@@ -128,6 +125,23 @@ func (s *Server) peer(id string) (*rpc.Conn, error) {
 	}
 	return s.peers.Get(address, auth.Node.Named(id))
 }
+
+// askTimeout is how long a node waits for an answer that it can do without: the status or the alerts of another
+// process, or the leader's list.
+const askTimeout = time.Second
+
+// ask calls another node in this node's own name.
+func ask[Req, Resp any](ctx context.Context, s *Server, node string, method clusterMethod[Req, Resp], req *Req) (*Resp, error) {
+	conn, err := s.peer(node)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(s.toPeer(ctx), askTimeout)
+	defer cancel()
+	return method(pb.NewClusterClient(conn), ctx, req)
+}
+
+type clusterMethod[Req, Resp any] func(pb.ClusterClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error)
 
 // CheckCluster is an interceptor that rejects calls whose metadata names a different cluster.
 func (s *Server) CheckCluster(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -160,27 +174,36 @@ func (s *Server) toPeer(ctx context.Context) context.Context {
 }
 
 // ClusterID returns the cluster's id, or "" if this node does not know it yet.
-func (s *Server) ClusterID() (id string) {
-	s.Replica.View(func(m *fsm.Machine) { id = m.ClusterID() })
-	return id
-}
+func (s *Server) ClusterID() string { return view(s, (*fsm.Machine).ClusterID) }
 
 // Since returns this node's position in the cluster's history: the index of its responses.
-func (s *Server) Since() (since uint64) {
-	s.Replica.View(func(m *fsm.Machine) { since = fsm.Since(m.Generation(), m.Index()) })
-	return since
+func (s *Server) Since() uint64 {
+	return view(s, func(m *fsm.Machine) uint64 { return fsm.Since(m.Generation(), m.Index()) })
 }
 
-// AppliedIndex returns the last log index that this node has applied.
-func (s *Server) AppliedIndex() (index uint64) {
-	s.Replica.View(func(m *fsm.Machine) { index = m.Index() })
-	return index
+// view returns a part of this node's replicated state.
+func view[T any](s *Server, part func(*fsm.Machine) T) (v T) {
+	s.Replica.View(func(m *fsm.Machine) { v = part(m) })
+	return v
+}
+
+// require returns an rpc.FieldErrorf unless ok. cmp.Or selects the first of several such errors.
+func require(ok bool, field, limit, format string, args ...any) error {
+	if ok {
+		return nil
+	}
+	return rpc.FieldErrorf(field, limit, format, args...)
 }
 
 // checkBytes returns an error if a field has more than limit bytes.
 func checkBytes(field string, size, limit int) error {
-	if size > limit {
-		return rpc.FieldErrorf(field, fmt.Sprintf("at most %d bytes", limit), "%d bytes", size)
+	return require(size <= limit, field, fmt.Sprintf("at most %d bytes", limit), "%d bytes", size)
+}
+
+// checkOptional checks a field unless it is empty.
+func checkOptional(check func(field, value string) error, field, value string) error {
+	if value == "" {
+		return nil
 	}
-	return nil
+	return check(field, value)
 }

@@ -20,9 +20,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// gatherTimeout is how long a node waits for what others can add to its answer: their alerts, or the leader's list.
-const gatherTimeout = time.Second
-
 // Status returns this node's own view of the cluster.
 func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	st := s.Replica.Status()
@@ -125,7 +122,7 @@ func (s *Server) ListAlerts(ctx context.Context, req *pb.ListAlertsRequest) (*pb
 
 // gatherAlerts queries the other nodes and the participants concurrently, and merges their alerts with its own.
 func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
-	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
 	var mu sync.Mutex                // guards the maps
 	alerts := map[string]*pb.Alert{} // by source, name and participant
@@ -153,14 +150,12 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 	for _, p := range s.Replica.Status().Members {
 		if p.ID != s.Cluster.NodeID {
 			wg.Go(func() {
-				list, err := s.alertsOfNode(ctx, p.ID)
-				add("node/"+p.ID, list, err)
+				list, err := ask(ctx, s, p.ID, pb.ClusterClient.ListAlerts, &pb.ListAlertsRequest{Local: true})
+				add("node/"+p.ID, list.GetAlerts(), err)
 			})
 		}
 	}
-	var participants []*fsm.Participant
-	s.Replica.View(func(m *fsm.Machine) { participants = m.Participants() })
-	for _, p := range participants {
+	for _, p := range view(s, (*fsm.Machine).Participants) {
 		if p.State == fsm.ParticipantRemoved || p.Quarantine != nil || !access.CallerOf(ctx).SeesParticipant(p.Name) {
 			continue
 		}
@@ -176,23 +171,10 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 		}
 	}
 	wg.Wait()
-	out := &pb.ListAlertsResponse{}
+	silent := slices.DeleteFunc(slices.Sorted(maps.Keys(answered)), func(source string) bool { return answered[source] })
+	out := &pb.ListAlertsResponse{Silent: silent}
 	for _, key := range slices.Sorted(maps.Keys(alerts)) {
 		out.Alerts = append(out.Alerts, alerts[key])
 	}
-	for _, source := range slices.Sorted(maps.Keys(answered)) {
-		if !answered[source] {
-			out.Silent = append(out.Silent, source)
-		}
-	}
 	return out
-}
-
-func (s *Server) alertsOfNode(ctx context.Context, id string) ([]*pb.Alert, error) {
-	conn, err := s.peer(id)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := pb.NewClusterClient(conn).ListAlerts(s.toPeer(ctx), &pb.ListAlertsRequest{Local: true})
-	return resp.GetAlerts(), err
 }

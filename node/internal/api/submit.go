@@ -8,7 +8,6 @@ import (
 
 	"github.com/google/uuid"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
@@ -34,10 +33,8 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 		var cancel context.CancelFunc
 		ctx, cancel = coordinator.BeforeDeadline(ctx)
 		defer cancel()
-		req.Id = proto.String(access.CallerOf(ctx).IDPrefix() + uuid.Must(uuid.NewV7()).String())
-		if req.Since == nil {
-			req.Since = proto.Uint64(s.Since())
-		}
+		req.Id = new(access.CallerOf(ctx).IDPrefix() + uuid.Must(uuid.NewV7()).String())
+		req.Since = cmp.Or(req.Since, new(s.Since()))
 	}
 	// A client that sends the cluster id knows the other nodes and can retry there.
 	knowsPeers := len(metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey)) > 0
@@ -75,11 +72,8 @@ func (s *Server) checkSubmit(req *pb.SubmitRequest) error {
 	if _, ok := pb.Wait_name[int32(req.GetWait())]; !ok {
 		return rpc.FieldErrorf("wait", "DECIDED or COMPLETED", "%d", req.GetWait())
 	}
-	if t := req.GetTimeout(); t != nil {
-		d := t.AsDuration()
-		if !t.IsValid() || d < fsm.MinTimeout || d > fsm.MaxTimeout {
-			return rpc.FieldErrorf("timeout", fmt.Sprintf("%s to %s", fsm.MinTimeout, fsm.MaxTimeout), "%s", d)
-		}
+	if t, d := req.GetTimeout(), req.GetTimeout().AsDuration(); t != nil && (!t.IsValid() || d < fsm.MinTimeout || d > fsm.MaxTimeout) {
+		return rpc.FieldErrorf("timeout", fmt.Sprintf("%s to %s", fsm.MinTimeout, fsm.MaxTimeout), "%s", d)
 	}
 	lim := s.Limits
 	switch k, receipts := len(req.GetBranches()), len(req.GetReceipts())+len(req.GetOwnReceipts()); {

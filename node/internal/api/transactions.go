@@ -86,22 +86,18 @@ func notFound(id string) error {
 // List returns one page of transactions from this node's state, which may be stale. The log lacks the votes and
 // acknowledgements of an unfinished transaction, so for a page with one it prefers the leader's answer.
 func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
-	query, err := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall())
-	if err := cmp.Or(err, s.checkHasState()); err != nil {
+	if err := cmp.Or(checkList(req), s.checkHasState()); err != nil {
 		return nil, err
 	}
-	var out *pb.ListResponse
-	err = s.scan(ctx, func() (err error) {
-		out, err = s.list(query)
-		return err
-	})
+	query, out := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall()), &pb.ListResponse{}
+	err := s.scan(ctx, func() error { return s.list(query, out) })
 	unfinished := func(t *pb.TransactionResponse) bool {
 		return t.GetState() == pb.State_STATE_PREPARING || len(t.GetPending()) > 0
 	}
 	if !slices.ContainsFunc(out.GetTransactions(), unfinished) {
 		return out, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
 	led, _ := atLeaderOnce(ctx, s, pb.Coordinator_List_FullMethodName, req, func(*coordinator.Leadership) (*pb.ListResponse, error) { return out, nil })
 	return cmp.Or(led, out), nil // a list needs no leader
@@ -116,27 +112,23 @@ func (s *Server) scan(ctx context.Context, work func() error) error {
 	})
 }
 
-func (s *Server) list(query fsm.ListQuery) (*pb.ListResponse, error) {
+// list fills out with one page.
+func (s *Server) list(query fsm.ListQuery, out *pb.ListResponse) error {
 	var snapshot *fsm.Snapshot
-	var since uint64
-	s.Replica.View(func(m *fsm.Machine) { snapshot, since = m.Snapshot(), fsm.Since(m.Generation(), m.Index()) })
+	s.Replica.View(func(m *fsm.Machine) { snapshot, out.Index = m.Snapshot(), fsm.Since(m.Generation(), m.Index()) })
 	list, more, err := snapshot.List(query)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	out := &pb.ListResponse{More: more, Index: since}
 	for _, t := range list {
 		r := s.response(t, out.GetIndex())
 		s.addProgress(r)
 		out.Transactions = append(out.Transactions, r)
 	}
-	if n := fitCount(out.GetTransactions(), maxListBytes); n < len(list) {
-		list, out.Transactions, out.More = list[:n], out.GetTransactions()[:n], true
+	if n := fitCount(out.GetTransactions(), maxListBytes); more || n < len(list) {
+		out.Transactions, out.More, out.Next = out.GetTransactions()[:n], true, query.Order.Cursor(list[n-1])
 	}
-	if out.GetMore() {
-		out.Next = query.Order.Cursor(list[len(list)-1])
-	}
-	return out, nil
+	return nil
 }
 
 // fitCount returns how many leading transactions fit into limit bytes. The first one always counts.
@@ -149,25 +141,22 @@ func fitCount(list []*pb.TransactionResponse, limit int) int {
 	return len(list)
 }
 
-// listQuery validates req and converts it to a query. Ages are relative to now.
-func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) (fsm.ListQuery, error) {
+func checkList(req *pb.ListRequest) error {
+	age := req.GetMinAge()
+	return cmp.Or(
+		require(req.GetLimit() <= maxList, "limit", "1 to 1000", "%d", req.GetLimit()),
+		require(pb.Order_name[int32(req.GetOrder())] != "", "order", "an order of transactions", "%d", req.GetOrder()),
+		checkFilter(req),
+		require(age == nil || age.IsValid() && age.AsDuration() >= 0, "min_age", "a duration of at least 0", "%v", age.AsDuration()),
+	)
+}
+
+// listQuery converts req to a query. Ages are relative to now.
+func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) fsm.ListQuery {
 	q := fsm.ListQuery{Order: fsm.Order(req.GetOrder()), After: req.GetAfter(), Limit: cmp.Or(int(req.GetLimit()), defaultList)}
-	if q.Limit > maxList {
-		return q, rpc.FieldErrorf("limit", "1 to 1000", "%d", q.Limit)
-	}
-	if _, ok := pb.Order_name[int32(req.GetOrder())]; !ok {
-		return q, rpc.FieldErrorf("order", "an order of transactions", "%d", req.GetOrder())
-	}
-	if err := checkFilter(req); err != nil {
-		return q, err
-	}
 	youngest := int64(math.MaxInt64) // latest begin time that matches
 	if req.GetMinAge() != nil {
-		age := req.GetMinAge().AsDuration()
-		if err := req.GetMinAge().CheckValid(); err != nil || age < 0 {
-			return q, rpc.FieldErrorf("min_age", "a duration of at least 0", "%v", age)
-		}
-		youngest = now.Add(-age).UnixMilli()
+		youngest = now.Add(-req.GetMinAge().AsDuration()).UnixMilli()
 	}
 	finished := func(s pb.State) bool { return fsm.State(s).Finished() || s == pb.State_STATE_MAY_HAVE_COMMITTED }
 	q.OnlyLive = req.GetUnfinished() || req.GetNeedsOperator() || len(req.GetStates()) > 0 && !slices.ContainsFunc(req.GetStates(), finished)
@@ -177,7 +166,7 @@ func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) (fsm.L
 			(!req.GetHeuristic() || t.Heuristic() != fsm.NoHeuristic) &&
 			(!req.GetUnfinished() || !t.State.Finished()) && t.BegunMS <= youngest
 	}
-	return q, nil
+	return q
 }
 
 // filter is the part that ListRequest and WatchRequest have in common.
@@ -192,10 +181,7 @@ func checkFilter(f filter) error {
 			return rpc.FieldErrorf("states", "states of a transaction", "%d at %d", st, i)
 		}
 	}
-	if f.GetParticipant() == "" {
-		return nil
-	}
-	return fsm.CheckParticipant("participant", f.GetParticipant())
+	return checkOptional(fsm.CheckParticipant, "participant", f.GetParticipant())
 }
 
 // matches reports whether t, in the given state, passes the filter.
@@ -221,11 +207,7 @@ func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResp
 	if (id == "") == (participant == "") {
 		return nil, rpc.FieldErrorf("id", "either a transaction or a participant", "both or neither")
 	}
-	err := fsm.CheckID("id", id)
-	if id == "" {
-		err = fsm.CheckParticipant("participant", participant)
-	}
-	if err != nil {
+	if err := cmp.Or(checkOptional(fsm.CheckID, "id", id), checkOptional(fsm.CheckParticipant, "participant", participant)); err != nil {
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Coordinator_Retry_FullMethodName, req, func(l *coordinator.Leadership) (*pb.RetryResponse, error) {
@@ -239,18 +221,15 @@ func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResp
 
 // Resolve gives up branches, acknowledges a heuristic outcome, or replaces a lost decision.
 func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.TransactionResponse, error) {
-	if err := fsm.CheckID("id", req.GetId()); err != nil {
+	decision, giveUp, run := req.GetDecision(), len(req.GetGiveUp()) > 0, req.GetRun()
+	switch err := fsm.CheckID("id", req.GetId()); {
+	case err != nil:
 		return nil, err
-	}
-	switch decision, giveUp := req.GetDecision(), len(req.GetGiveUp()) > 0; {
-	case decision == pb.Outcome_OUTCOME_UNSPECIFIED:
-		if req.GetAcknowledge() == giveUp {
-			return nil, rpc.FieldErrorf("give_up", "either branches to give up, or acknowledge", "both or neither")
-		}
-	case decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT, giveUp, req.GetAcknowledge():
+	case decision == pb.Outcome_OUTCOME_UNSPECIFIED && req.GetAcknowledge() == giveUp:
+		return nil, rpc.FieldErrorf("give_up", "either branches to give up, or acknowledge", "both or neither")
+	case decision != pb.Outcome_OUTCOME_UNSPECIFIED && (decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT || giveUp || req.GetAcknowledge()):
 		return nil, rpc.FieldErrorf("decision", "COMMIT or ABORT, without give_up and acknowledge", "%s", decision)
-	}
-	if run := req.GetRun(); run != "" && (req.GetDecision() != pb.Outcome_COMMIT || receipt.CheckRun("run", run) != nil) {
+	case run != "" && (decision != pb.Outcome_COMMIT || receipt.CheckRun("run", run) != nil):
 		return nil, rpc.FieldErrorf("run", "8 to 15 of [A-Za-z0-9], and only with the decision COMMIT", "%.32q", run)
 	}
 	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
@@ -265,26 +244,17 @@ func (s *Server) Details(ctx context.Context, req *pb.DetailsRequest) (*pb.Detai
 	}
 	return atLeader(ctx, s, pb.Inspection_Details_FullMethodName, req, func(l *coordinator.Leadership) (*pb.DetailsResponse, error) {
 		out := &pb.DetailsResponse{}
-		out.DecisionTerm, out.DecisionIndex = s.decisionOf(req.GetId())
+		if t := view(s, func(m *fsm.Machine) *fsm.Txn { return m.Txn(req.GetId()) }); t != nil && t.DecideIndex != 0 {
+			out.DecisionIndex = t.DecideIndex
+			// Terms never decrease. So if a later entry has the term of the attempt, the decision has it too.
+			term, exact := s.Replica.TermAt(t.DecideIndex)
+			if exact || term == t.Attempt.Term && view(s, (*fsm.Machine).Generation) == t.Attempt.Generation {
+				out.DecisionTerm = term
+			}
+		}
 		return out, s.scan(ctx, func() error {
 			out.BlockedBy, out.Blocks = l.Conflicts(req.GetId())
 			return nil
 		})
 	})
-}
-
-// decisionOf returns the term and the index of the entry that decided a transaction. Each is 0 if it is unknown.
-func (s *Server) decisionOf(id string) (term, index uint64) {
-	var t *fsm.Txn
-	var generation uint32
-	s.Replica.View(func(m *fsm.Machine) { t, generation = m.Txn(id), m.Generation() })
-	if t == nil || t.DecideIndex == 0 {
-		return 0, 0
-	}
-	// Terms never decrease. So if a later entry has the term of the attempt, the decision has it too.
-	term, exact := s.Replica.TermAt(t.DecideIndex)
-	if exact || term == t.Attempt.Term && generation == t.Attempt.Generation {
-		return term, t.DecideIndex
-	}
-	return 0, t.DecideIndex
 }

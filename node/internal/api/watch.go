@@ -46,15 +46,7 @@ type watcher struct {
 
 // Watch streams the state changes of transactions as this node applies them.
 func (s *Server) Watch(req *pb.WatchRequest, out grpc.ServerStreamingServer[pb.WatchEvent]) error {
-	if err := s.checkCluster(out.Context()); err != nil {
-		return err
-	}
-	if req.GetId() != "" {
-		if err := fsm.CheckID("id", req.GetId()); err != nil {
-			return err
-		}
-	}
-	if err := checkFilter(req); err != nil {
+	if err := cmp.Or(s.checkCluster(out.Context()), checkOptional(fsm.CheckID, "id", req.GetId()), checkFilter(req)); err != nil {
 		return err
 	}
 	if req.GetResume() != "" && req.GetExisting() {
@@ -89,11 +81,7 @@ func (w *watcher) start(ctx context.Context) error {
 		}
 	})
 	for _, t := range existing {
-		if !w.wants(t, t.State) {
-			continue
-		}
-		// These events have no token: if the stream breaks here, the client starts over.
-		if err := w.send(&pb.WatchEvent{Kind: pb.WatchEvent_EXISTING, Transaction: w.render(t, t.State, w.at.Index)}); err != nil {
+		if err := w.report(pb.WatchEvent_EXISTING, t, t.State); err != nil {
 			return err
 		}
 	}
@@ -115,7 +103,7 @@ func (w *watcher) resume(ctx context.Context) (err error) {
 	return err
 }
 
-// follow sends changes until the client disconnects or checkNode fails.
+// follow sends changes until the client disconnects or should resume at another node.
 func (w *watcher) follow(ctx context.Context) error {
 	if err := w.bookmark(); err != nil {
 		return err
@@ -125,15 +113,16 @@ func (w *watcher) follow(ctx context.Context) error {
 		if err == nil && time.Since(w.lastSent) >= bookmarkEvery {
 			err = w.bookmark()
 		}
-		if err == nil {
-			err = w.checkNode()
-		}
-		if err != nil {
+		switch {
+		case err != nil:
 			return err
-		}
-		if more {
+		case w.s.stopping.Load():
+			return rpc.Errorf(rpc.ReasonShuttingDown, "node %s is shutting down: resume at another node", w.s.Cluster.NodeID)
+		case w.s.leader.unknownFor() > maxLeaderless:
+			return rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader, so it may be partitioned: resume at another node", w.s.Cluster.NodeID)
+		case more:
 			retry.Sleep(ctx, catchUpPause) // let pending log entries be applied
-		} else {
+		default:
 			retry.Sleep(ctx, watchPause)
 		}
 	}
@@ -143,15 +132,11 @@ func (w *watcher) follow(ctx context.Context) error {
 // poll sends one page of changes.
 func (w *watcher) poll() (more bool, err error) {
 	var changes []fsm.Change
-	end := w.at
+	var applied uint64
 	w.s.Replica.View(func(m *fsm.Machine) {
-		if m.Index() == w.at.Index && w.at.ID == "" {
-			return
-		}
-		w.generation = m.Generation()
-		changes, more, err = m.Changes(w.at, watchPage)
-		if !more {
-			end = fsm.Position{Index: m.Index()}
+		if applied = m.Index(); applied != w.at.Index || w.at.ID != "" {
+			w.generation = m.Generation()
+			changes, more, err = m.Changes(w.at, watchPage)
 		}
 	})
 	if errors.Is(err, fsm.ErrChangesForgotten) {
@@ -162,57 +147,42 @@ func (w *watcher) poll() (more bool, err error) {
 	}
 	for _, c := range changes {
 		w.at = c.Position
-		if !w.wants(c.Txn, c.Position.State) {
-			continue
-		}
-		event := &pb.WatchEvent{
-			Kind: pb.WatchEvent_CHANGED, Token: c.Position.String(), Transaction: w.render(c.Txn, c.Position.State, c.Position.Index),
-		}
-		if err := w.send(event); err != nil {
+		if err := w.report(pb.WatchEvent_CHANGED, c.Txn, c.Position.State); err != nil {
 			return false, err
 		}
 	}
 	if !more {
-		w.at = end
+		w.at = fsm.Position{Index: applied}
 	}
 	return more, nil
-}
-
-// checkNode returns an error if the client should resume at another node.
-func (w *watcher) checkNode() error {
-	if w.s.stopping.Load() {
-		return rpc.Errorf(rpc.ReasonShuttingDown, "node %s is shutting down: resume at another node", w.s.Cluster.NodeID)
-	}
-	if w.s.leader.unknownFor() > maxLeaderless {
-		return rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader, so it may be partitioned: resume at another node", w.s.Cluster.NodeID)
-	}
-	return nil
-}
-
-func (w *watcher) wants(t *fsm.Txn, state fsm.State) bool {
-	return (w.req.GetId() == "" || w.req.GetId() == t.ID) && matches(w.req, t, state) && access.CallerOf(w.out.Context()).SeesID(t.ID)
 }
 
 func (w *watcher) bookmark() error {
 	if w.at.ID != "" && !access.CallerOf(w.out.Context()).SeesID(w.at.ID) {
 		return nil // between two pages, the token would reveal the id
 	}
-	return w.send(&pb.WatchEvent{Kind: pb.WatchEvent_BOOKMARK, Token: w.at.String()})
+	return w.send(&pb.WatchEvent{Kind: pb.WatchEvent_BOOKMARK})
 }
 
 func (w *watcher) send(event *pb.WatchEvent) error {
+	if event.GetKind() != pb.WatchEvent_EXISTING { // if the stream breaks among those, the client starts over
+		event.Token = w.at.String()
+	}
 	w.lastSent = time.Now()
 	return w.out.Send(event)
 }
 
-// render returns t as it was when it entered state, without results.
-func (w *watcher) render(t *fsm.Txn, state fsm.State, index uint64) *pb.TransactionResponse {
-	r := w.s.response(asOf(t, state), fsm.Since(w.generation, index))
+// report sends t as it was when it entered state, without results, if the client wants it and may see it.
+func (w *watcher) report(kind pb.WatchEvent_Kind, t *fsm.Txn, state fsm.State) error {
+	if w.req.GetId() != "" && w.req.GetId() != t.ID || !matches(w.req, t, state) || !access.CallerOf(w.out.Context()).SeesID(t.ID) {
+		return nil
+	}
+	r := w.s.response(asOf(t, state), fsm.Since(w.generation, w.at.Index))
 	r.Results = pb.Results_RESULTS_UNSPECIFIED
 	for _, b := range r.GetBranches() {
 		b.Result, b.ResultUnavailable = nil, false
 	}
-	return r
+	return w.send(&pb.WatchEvent{Kind: kind, Transaction: r})
 }
 
 // asOf reconstructs the record as it was when it entered state.
