@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -63,10 +64,7 @@ func StatusOf(err error) int {
 	if r, ok := errors.AsType[*httpError](err); ok {
 		return r.status
 	}
-	if status, ok := statuses[rpc.FromError(err).Reason.Code()]; ok {
-		return status
-	}
-	return http.StatusInternalServerError
+	return cmp.Or(statuses[rpc.ReasonOf(err).Code()], http.StatusInternalServerError)
 }
 
 // wireError is the JSON form of an error.
@@ -77,16 +75,12 @@ type wireError struct {
 }
 
 func newWireError(e *rpc.Error) wireError {
-	details := map[string]string{"reason": string(e.Reason)}
-	maps.Copy(details, e.Details)
-	for name, value := range map[string]string{
-		"field": e.Field, "limit": e.Limit, "txn": e.Txn, "participant": e.Participant,
+	details := map[string]string{
+		"reason": string(e.Reason), "field": e.Field, "limit": e.Limit, "txn": e.Txn, "participant": e.Participant,
 		"leader_id": e.LeaderID, "leader_address": e.LeaderAddress,
-	} {
-		if value != "" {
-			details[name] = value
-		}
 	}
+	maps.DeleteFunc(details, func(_, value string) bool { return value == "" })
+	maps.Copy(details, e.Details)
 	// The message may quote input that is not valid UTF-8.
 	return wireError{code.Code(e.Reason.Code()).String(), strings.ToValidUTF8(e.Message, "\uFFFD"), details}
 }

@@ -8,6 +8,7 @@ import (
 	"io"
 	"mime"
 	"net/http"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -56,10 +57,7 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 	case r.URL.RawQuery != "":
 		err = rpc.FieldErrorf("query", "no parameters in a POST", "%s", printable(r.URL.RawQuery))
 	default:
-		var text []byte
-		if text, err = g.readBody(w, r, caller); err == nil && !(len(text) == 0 && route.bodyless) {
-			err = jsonform.Parse(text, c.message, route.onlyInPath...)
-		}
+		err = g.readBody(w, r, c, caller)
 	}
 	if err != nil {
 		return nil, err
@@ -76,14 +74,14 @@ func (g *Gateway) read(w http.ResponseWriter, r *http.Request, route *route, pat
 	return c, g.identify(c, r.Header, caller.IDPrefix())
 }
 
-func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request, caller *access.Caller) ([]byte, error) {
+func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request, c *call, caller *access.Caller) error {
 	if err := CheckContent(r.Header); err != nil {
-		return nil, err
+		return err
 	}
 	limit := "at most " + strconv.Itoa(maxBodyBytes) + " bytes"
 	if r.ContentLength > maxBodyBytes {
 		w.Header().Set("Connection", "close")
-		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "%d bytes", r.ContentLength)
+		return httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "%d bytes", r.ContentLength)
 	}
 	evicted := make(chan struct{})
 	share := g.bodies.Take(caller.String(), 0, func() {
@@ -94,15 +92,17 @@ func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request, caller *acces
 	if !share.Release() {
 		<-evicted // w is valid only until the handler returns
 		w.Header().Set("Connection", "close")
-		return nil, rpc.Errorf(rpc.ReasonOverloaded, "this node holds %d MiB of incomplete requests, its limit; try again later, or at another node", maxIncompleteBytes>>20)
+		return rpc.Errorf(rpc.ReasonOverloaded, "this node holds %d MiB of incomplete requests, its limit; try again later, or at another node", maxIncompleteBytes>>20)
 	}
-	if _, tooLong := errors.AsType[*http.MaxBytesError](err); tooLong {
-		return nil, httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "more")
+	switch _, tooLong := errors.AsType[*http.MaxBytesError](err); {
+	case tooLong:
+		return httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "more")
+	case err != nil:
+		return rpc.FieldErrorf("request", "a whole body", "one that ended early: %v", err)
+	case len(text) == 0 && c.route.bodyless:
+		return nil
 	}
-	if err != nil {
-		return nil, rpc.FieldErrorf("request", "a whole body", "one that ended early: %v", err)
-	}
-	return text, nil
+	return jsonform.Parse(text, c.message, c.route.onlyInPath...)
 }
 
 // chargedReader adds the bytes that it reads to a share.
@@ -152,10 +152,8 @@ func (g *Gateway) identify(c *call, h http.Header, idPrefix string) error {
 		}
 		m.Id = cmp.Or(id, m.Id)
 		if m.Id == nil && m.GetRun() == "" { // a run is valid only with its own id
-			c.generatedID, m.Id = true, proto.String(idPrefix+uuid.Must(uuid.NewV7()).String())
-			if m.Since == nil {
-				m.Since = proto.Uint64(g.cfg.Index())
-			}
+			c.generatedID, m.Id = true, new(idPrefix+uuid.Must(uuid.NewV7()).String())
+			m.Since = cmp.Or(m.Since, new(g.cfg.Index()))
 		}
 		c.id, c.since, c.mutates = m.GetId(), m.Since, true
 	case *pb.AbortRequest:
@@ -202,9 +200,10 @@ const (
 	maxTimeout = time.Hour
 )
 
-var grpcUnits = map[byte]time.Duration{
-	'H': time.Hour, 'M': time.Minute, 'S': time.Second, 'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond,
-}
+var (
+	grpcTimeoutForm = regexp.MustCompile(`^[0-9]{1,8}[HMSmun]$`)
+	grpcUnits       = strings.NewReplacer("H", "h", "M", "m", "S", "s", "m", "ms", "u", "us", "n", "ns")
+)
 
 // timeoutOf returns how long the client waits, or 0 if it does not say. This does not limit the transaction, which
 // has its own timeout.
@@ -221,23 +220,11 @@ func timeoutOf(h http.Header) (time.Duration, error) {
 		}
 		return 0, rpc.FieldErrorf(timeoutHeader, "a duration of 1ms to 1h, such as 5s", "%s", printable(own[0]))
 	case len(grpc) == 1:
-		if d := grpcTimeout(grpc[0]); d >= minTimeout {
+		d, err := time.ParseDuration(grpcUnits.Replace(grpc[0]))
+		if err == nil && d >= minTimeout && d <= maxTimeout && grpcTimeoutForm.MatchString(grpc[0]) {
 			return d, nil
 		}
 		return 0, rpc.FieldErrorf(grpcTimeoutHeader, "at most 8 digits and a unit of H, M, S, m, u or n, in all 1ms to 1h, such as 5S", "%s", printable(grpc[0]))
 	}
 	return 0, nil
-}
-
-// grpcTimeout parses gRPC's form of a timeout. It returns 0 if text is invalid or above maxTimeout.
-func grpcTimeout(text string) time.Duration {
-	if len(text) < 2 || len(text) > 9 {
-		return 0
-	}
-	unit, ok := grpcUnits[text[len(text)-1]]
-	n, err := strconv.ParseUint(text[:len(text)-1], 10, 32)
-	if !ok || err != nil || time.Duration(n) > maxTimeout/unit {
-		return 0
-	}
-	return time.Duration(n) * unit
 }
