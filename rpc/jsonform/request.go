@@ -3,10 +3,13 @@ package jsonform
 import (
 	"cmp"
 	"fmt"
+	"maps"
+	"net/url"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
@@ -34,10 +37,7 @@ func excerpt(text string) string {
 // ParseSubmit decodes a transaction. Payloads are preserved byte for byte.
 func ParseSubmit(text []byte) (*pb.SubmitRequest, error) {
 	req := &pb.SubmitRequest{}
-	if err := Parse(text, req); err != nil {
-		return nil, err
-	}
-	return req, nil
+	return req, Parse(text, req)
 }
 
 // Parse decodes a request into an empty message. The fields in except come from the URL's path and are rejected
@@ -96,14 +96,11 @@ func (r *request) parseMessage(m protoreflect.Message, except []string) *fsm.Fie
 	}
 	fields := m.Descriptor().Fields()
 	var unknown []string
-	found := make([]struct {
-		present bool
-		invalid *fsm.FieldError
-	}, fields.Len())
+	invalid := make([]*fsm.FieldError, fields.Len())
 	for !r.skip('}') && r.syntax == nil {
 		name, _ := unquote(r.read())
 		if field := fields.ByName(protoreflect.Name(name)); field != nil && !slices.Contains(except, name) {
-			found[field.Index()].present, found[field.Index()].invalid = true, r.parseField(m, field)
+			invalid[field.Index()] = r.parseField(m, field)
 		} else {
 			unknown = append(unknown, name)
 			r.read()
@@ -112,13 +109,13 @@ func (r *request) parseMessage(m protoreflect.Message, except []string) *fsm.Fie
 	if unknown != nil {
 		return badField("."+excerpt(slices.Min(unknown)), oneOf(namesOf(fields, except)), "an unknown field")
 	}
-	for i, f := range found {
-		if !f.present && fields.Get(i).Kind() == protoreflect.BytesKind {
-			f.invalid = badField("", "JSON", "nothing")
+	for i, e := range invalid {
+		if field := fields.Get(i); field.Kind() == protoreflect.BytesKind && !m.Has(field) {
+			e = badField("", "JSON", "nothing")
 		}
-		if f.invalid != nil {
-			f.invalid.Field = "." + string(fields.Get(i).Name()) + f.invalid.Field
-			return f.invalid
+		if e != nil {
+			e.Field = "." + string(fields.Get(i).Name()) + e.Field
+			return e
 		}
 	}
 	return nil
@@ -232,4 +229,90 @@ func limitOf(field protoreflect.FieldDescriptor) string {
 	default:
 		return `a duration such as "5s"`
 	}
+}
+
+// States maps the short state names of a query to states. Queries also accept the full enum names.
+var States = map[string][]pb.State{
+	"preparing":          {pb.State_STATE_PREPARING},
+	"committing":         {pb.State_STATE_COMMITTING},
+	"aborting":           {pb.State_STATE_ABORTING},
+	"committed":          {pb.State_STATE_COMMITTED},
+	"aborted":            {pb.State_STATE_ABORTED},
+	"may-have-committed": {pb.State_STATE_MAY_HAVE_COMMITTED},
+	"unfinished":         {pb.State_STATE_PREPARING, pb.State_STATE_COMMITTING, pb.State_STATE_ABORTING},
+}
+
+// Orders maps the short order names of a query to orders. Queries also accept the full enum names.
+var Orders = map[string]pb.Order{
+	"id": pb.Order_ORDER_UNSPECIFIED, "oldest": pb.Order_OLDEST_FIRST, "newest": pb.Order_NEWEST_FIRST,
+}
+
+// ParseQuery decodes a URL's query string into an empty message, as strictly as Parse. Only the parameters of list
+// fields may be repeated. The fields in except come from the URL's path and are rejected here.
+func ParseQuery(raw string, into proto.Message, except ...string) error {
+	values, err := url.ParseQuery(raw)
+	if err != nil {
+		return badField("query", "name=value&…, percent-encoded", excerpt(err.Error()))
+	}
+	m := into.ProtoReflect()
+	names := namesOf(m.Descriptor().Fields(), except)
+	if i := slices.Index(names, "states"); i >= 0 {
+		names[i] = "state" // state=a&state=b, or state=a,b
+	}
+	// Sort, so that the error is deterministic.
+	for _, name := range slices.Sorted(maps.Keys(values)) {
+		if !slices.Contains(names, name) {
+			return badField(excerpt(name), oneOf(names), "an unknown parameter")
+		}
+		if err := setParameter(m, name, values[name]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func setParameter(m protoreflect.Message, name string, values []string) error {
+	if name == "state" {
+		return setStates(m, values)
+	}
+	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
+	if len(values) > 1 && !field.IsList() {
+		return badField(name, "at most once", "twice")
+	}
+	for _, text := range values {
+		if !utf8.ValidString(text) {
+			return badField(name, "UTF-8", excerpt(text))
+		}
+		if order, ok := Orders[text]; ok && name == "order" {
+			text = order.String()
+		}
+		switch v, err := parseText(name, text, field); {
+		case err != nil && name == "order":
+			return badField(name, "id, oldest or newest", excerpt(text))
+		case err != nil:
+			return err
+		case field.IsList():
+			m.Mutable(field).List().Append(v)
+		default:
+			m.Set(field, v)
+		}
+	}
+	return nil
+}
+
+func setStates(m protoreflect.Message, values []string) error {
+	list := m.Mutable(m.Descriptor().Fields().ByName("states")).List()
+	for text := range strings.SplitSeq(strings.Join(values, ","), ",") {
+		states := States[text]
+		if full := pb.State_value[text]; full != 0 {
+			states = []pb.State{pb.State(full)}
+		}
+		if states == nil {
+			return badField("state", "preparing, committing, aborting, committed, aborted, may-have-committed or unfinished", excerpt(text))
+		}
+		for _, s := range states {
+			list.Append(protoreflect.ValueOfEnum(s.Number()))
+		}
+	}
+	return nil
 }

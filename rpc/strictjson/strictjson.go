@@ -6,6 +6,7 @@ package strictjson
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"reflect"
@@ -17,9 +18,6 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 )
-
-// limitInt describes the allowed integers for error messages.
-const limitInt = "an integer from -9223372036854775808 to 9223372036854775807, without fraction or exponent"
 
 var strict = json.RejectUnknownMembers(true)
 
@@ -42,32 +40,28 @@ func Unmarshal(root string, data []byte, maxBytes int, v any) error {
 	if bytes.Contains(data, []byte("null")) {
 		options = json.JoinOptions(strict, noNull)
 	}
-	if err := json.Unmarshal(data, v, options); err != nil {
-		return fieldError(root, err)
-	}
-	return nil
+	return fieldError(root, json.Unmarshal(data, v, options))
 }
 
 // Check returns an error unless data is one JSON value, in which no object has a field twice.
 func Check(root string, data []byte) error {
-	if err := json.Unmarshal(data, new(jsontext.Value)); err != nil {
-		return fieldError(root, err)
-	}
-	return nil
+	return fieldError(root, json.Unmarshal(data, new(jsontext.Value)))
 }
 
+// fieldError converts an error of the decoder, which may be nil.
 func fieldError(root string, err error) error {
-	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
-		if e.Err == jsontext.ErrDuplicateName {
-			return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "once in an object", Got: "twice"}
-		}
-		return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "valid JSON", Got: Clip(fmt.Sprintf("%v (at byte %d)", e.Err, e.ByteOffset))}
-	}
-	e, ok := errors.AsType[*json.SemanticError](err)
-	if !ok {
+	syntax, _ := errors.AsType[*jsontext.SyntacticError](err)
+	e, _ := errors.AsType[*json.SemanticError](err)
+	switch {
+	case err == nil:
+		return nil
+	case syntax != nil && syntax.Err == jsontext.ErrDuplicateName:
+		return &fsm.FieldError{Field: path(root, syntax.JSONPointer), Limit: "once in an object", Got: "twice"}
+	case syntax != nil:
+		return &fsm.FieldError{Field: path(root, syntax.JSONPointer), Limit: "valid JSON", Got: Clip(fmt.Sprintf("%v (at byte %d)", syntax.Err, syntax.ByteOffset))}
+	case e == nil:
 		return &fsm.FieldError{Field: root, Limit: "valid JSON", Got: Clip(err.Error())}
-	}
-	if e.Err == json.ErrUnknownName {
+	case e.Err == json.ErrUnknownName:
 		return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "one of " + names(e.GoType), Got: "an unknown field"}
 	}
 	return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: limit(e.GoType), Got: got(e)}
@@ -75,17 +69,8 @@ func fieldError(root string, err error) error {
 
 // got describes the rejected value.
 func got(e *json.SemanticError) string {
-	switch {
-	case e.JSONValue != nil:
-		return Clip(string(e.JSONValue))
-	case e.JSONKind == '{':
-		return "an object"
-	case e.JSONKind == '[':
-		return "a list"
-	case e.JSONKind == '0' || e.JSONKind == '"':
-		return "a " + e.JSONKind.String()
-	}
-	return e.JSONKind.String()
+	kinds := map[jsontext.Kind]string{'{': "an object", '[': "a list", '0': "a number", '"': "a string"}
+	return cmp.Or(Clip(string(e.JSONValue)), kinds[e.JSONKind], e.JSONKind.String())
 }
 
 // names lists the fields of a struct.
@@ -106,25 +91,18 @@ func limit(t reflect.Type) string {
 	if l, ok := reflect.Zero(t).Interface().(interface{ JSONLimit() string }); ok {
 		return l.JSONLimit()
 	}
-	switch t.Kind() {
-	case reflect.String:
-		return "a string"
-	case reflect.Bool:
-		return "true or false"
-	case reflect.Int64:
-		return limitInt
-	case reflect.Slice:
-		return "a list"
-	default:
-		return "an object"
-	}
+	return cmp.Or(limits[t.Kind()], "an object")
+}
+
+var limits = map[reflect.Kind]string{
+	reflect.String: "a string",
+	reflect.Bool:   "true or false",
+	reflect.Int64:  "an integer from -9223372036854775808 to 9223372036854775807, without fraction or exponent",
+	reflect.Slice:  "a list",
 }
 
 // path formats a JSON pointer such as /ops/2/delta as ops[2].delta.
 func path(root string, p jsontext.Pointer) string {
-	if p == "" {
-		return root
-	}
 	var b strings.Builder
 	for name := range p.Tokens() {
 		if b.Len() > 200 {
@@ -142,7 +120,7 @@ func path(root string, p jsontext.Pointer) string {
 		}
 		b.WriteString(name)
 	}
-	return b.String()
+	return cmp.Or(b.String(), root)
 }
 
 // Clip truncates untrusted text for an error message, so that the explanation fits into the 512 bytes of an abort

@@ -3,6 +3,7 @@ package strictjson
 import (
 	"encoding/json"
 	"errors"
+	"reflect"
 	"testing"
 	"unicode/utf8"
 
@@ -21,9 +22,9 @@ func TestUnmarshal(t *testing.T) {
 	for text, want := range map[string]string{
 		`{"lines":[{"name":"a\u00e9\ud83d\ude00","count":-9223372036854775808,"paid":true}]}`: "",
 		`{"lines":[{"name":1}]}`:                    "lines[0].name: a string, got a number",
-		`{"lines":[{},{"count":1.0}]}`:              "lines[1].count: " + limitInt + ", got 1.0",
-		`{"lines":[{"count":9223372036854775808}]}`: "lines[0].count: " + limitInt + ", got 9223372036854775808",
-		`{"lines":[{"count":null}]}`:                "lines[0].count: " + limitInt + ", got null",
+		`{"lines":[{},{"count":1.0}]}`:              "lines[1].count: " + limits[reflect.Int64] + ", got 1.0",
+		`{"lines":[{"count":9223372036854775808}]}`: "lines[0].count: " + limits[reflect.Int64] + ", got 9223372036854775808",
+		`{"lines":[{"count":null}]}`:                "lines[0].count: " + limits[reflect.Int64] + ", got null",
 		`{"lines":[{"paid":"yes"}]}`:                "lines[0].paid: true or false, got a string",
 		`{"lines":[{"price":1}]}`:                   "lines[0].price: one of name, count, paid, got an unknown field",
 		`{"lines":[{"name":"a","name":"b"}]}`:       "lines[0].name: once in an object, got twice",
