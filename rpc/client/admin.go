@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -31,19 +33,16 @@ type NodeStatus struct {
 // Status returns the status of the node at the given address, without retries. If node is empty, it queries any
 // node and retries.
 func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, error) {
-	run := c.onAnyNode
+	conn := via(c.onAnyNode)
 	if node != "" {
-		run = c.onNode(node)
+		conn = c.onNode(node, auth.AnyNode)
 	}
-	resp, err := pb.NewClusterClient(via(run)).Status(ctx, &pb.StatusRequest{})
-	if err != nil {
-		return nil, err
-	}
-	if c.router.update(resp) {
+	resp, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
+	if err == nil && c.router.update(resp) {
 		c.observeIndex(resp.GetIndex())
 		c.idPrefix.Store(resp.GetIdPrefix())
 	}
-	return resp, nil
+	return resp, err
 }
 
 // StatusAll queries all known nodes and the nodes that they list, each for at most three seconds and half of the
@@ -74,27 +73,21 @@ func isStranger(n NodeStatus, all []NodeStatus) bool {
 // withoutAliases keeps one entry for each node that responded. The address that a node announces may differ from
 // the one at which the client reached it.
 func withoutAliases(all []NodeStatus) []NodeStatus {
-	responded := make(map[string]bool) // by id
-	seen := make(map[[2]string]bool)   // by cluster and id
-	announced := make(map[string]string)
+	responded := make(map[string]bool)   // by id
+	announced := make(map[string]string) // ids by address
+	first := make(map[[2]string]string)  // addresses by cluster and id
+	key := func(n NodeStatus) [2]string { return [2]string{n.Status.GetClusterId(), n.Status.GetNode()} }
 	for _, n := range all {
+		if n.Err == nil {
+			responded[n.Status.GetNode()], first[key(n)] = true, cmp.Or(first[key(n)], n.Address)
+		}
 		for _, info := range n.Status.GetNodes() {
 			announced[info.GetRpcAddress()] = info.GetId()
 		}
 	}
-	var unique []NodeStatus
-	for _, n := range all {
-		if key := [2]string{n.Status.GetClusterId(), n.Status.GetNode()}; n.Err == nil && !seen[key] {
-			seen[key], responded[n.Status.GetNode()] = true, true
-			unique = append(unique, n)
-		}
-	}
-	for _, n := range all {
-		if n.Err != nil && !responded[announced[n.Address]] {
-			unique = append(unique, n)
-		}
-	}
-	return unique
+	return slices.DeleteFunc(all, func(n NodeStatus) bool {
+		return n.Err == nil && first[key(n)] != n.Address || n.Err != nil && responded[announced[n.Address]]
+	})
 }
 
 // awaitStatus is Status for one node, but also waits for a slow connection.
@@ -124,10 +117,8 @@ func queryAll(ctx context.Context, nodes []string, status func(context.Context, 
 	out := make([]NodeStatus, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
-		wg.Go(func() {
-			st, err := status(ctx, n)
-			out[i] = NodeStatus{Address: n, Status: st, Err: err}
-		})
+		out[i].Address = n
+		wg.Go(func() { out[i].Status, out[i].Err = status(ctx, n) })
 	}
 	wg.Wait()
 	return out
@@ -135,12 +126,12 @@ func queryAll(ctx context.Context, nodes []string, status func(context.Context, 
 
 // StateHash returns the hash of the replicated state of the node at the given address.
 func (c *Client) StateHash(ctx context.Context, node string) (*pb.StateHashResponse, error) {
-	return pb.NewClusterClient(via(c.onNode(node))).StateHash(ctx, &pb.StateHashRequest{})
+	return pb.NewClusterClient(c.onNode(node, auth.AnyNode)).StateHash(ctx, &pb.StateHashRequest{})
 }
 
 // Statistics returns the status and a few metrics of the node at the given address, without retries.
 func (c *Client) Statistics(ctx context.Context, node string) (*pb.StatisticsResponse, error) {
-	return pb.NewInspectionClient(via(c.onNode(node))).Statistics(c.withCluster(ctx), &pb.StatisticsRequest{})
+	return pb.NewInspectionClient(c.onNode(node, auth.AnyNode)).Statistics(c.withCluster(ctx), &pb.StatisticsRequest{})
 }
 
 // Details returns where a transaction's decision is in the log, and its lock conflicts.

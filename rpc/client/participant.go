@@ -14,7 +14,7 @@ import (
 // Census lists all prepared transactions in a participant's database. It returns UNIMPLEMENTED if there is no
 // database.
 func (c *Client) Census(ctx context.Context, participant string) (*pb.CensusResponse, error) {
-	return pb.NewParticipantClient(via(c.onParticipant(participant))).Census(ctx, &pb.CensusRequest{})
+	return pb.NewParticipantClient(c.onParticipant(participant)).Census(ctx, &pb.CensusRequest{})
 }
 
 // ListPrepared returns all prepared branches of a participant, in the order of their ids. It reads them page by
@@ -30,19 +30,19 @@ func (c *Client) ListPrepared(ctx context.Context, participant string) (list []*
 
 // Diagnose checks the settings of a participant's database. It returns UNIMPLEMENTED if there is no database.
 func (c *Client) Diagnose(ctx context.Context, participant string) ([]*pb.Finding, error) {
-	resp, err := pb.NewParticipantClient(via(c.onParticipant(participant))).Diagnose(ctx, &pb.DiagnoseRequest{})
+	resp, err := pb.NewParticipantClient(c.onParticipant(participant)).Diagnose(ctx, &pb.DiagnoseRequest{})
 	return resp.GetFindings(), err
 }
 
 // AcceptInstance binds a participant to a new database instance, such as a restored or promoted one.
 func (c *Client) AcceptInstance(ctx context.Context, participant string, req *pb.AcceptInstanceRequest) (*pb.AcceptInstanceResponse, error) {
-	return pb.NewParticipantClient(via(c.onParticipant(participant))).AcceptInstance(ctx, req)
+	return pb.NewParticipantClient(c.onParticipant(participant)).AcceptInstance(ctx, req)
 }
 
 // DescribeParticipant returns a participant's identity and status.
 func (c *Client) DescribeParticipant(ctx context.Context, participant string) (*pb.DescribeResponse, error) {
 	req := &pb.DescribeRequest{Fence: &pb.Fence{Participant: participant}} // lets a node relay the call
-	return pb.NewParticipantClient(via(c.onParticipant(participant))).Describe(ctx, req)
+	return pb.NewParticipantClient(c.onParticipant(participant)).Describe(ctx, req)
 }
 
 // ReadKV reads keys of a KV participant at one point in time (P13). LOCKED
@@ -57,7 +57,7 @@ func (c *Client) ReadKVStale(ctx context.Context, participant string, keys ...st
 }
 
 func (c *Client) readKV(ctx context.Context, req *pb.ReadRequest) ([]*pb.KeyValue, error) {
-	resp, err := pb.NewKVClient(via(c.onParticipant(req.GetParticipant()))).Read(ctx, req)
+	resp, err := pb.NewKVClient(c.onParticipant(req.GetParticipant())).Read(ctx, req)
 	return resp.GetItems(), err
 }
 
@@ -65,14 +65,14 @@ func (c *Client) readKV(ctx context.Context, req *pb.ReadRequest) ([]*pb.KeyValu
 func (c *Client) ScanKV(ctx context.Context, participant string, req *pb.ScanRequest) (*pb.ScanResponse, error) {
 	req = proto.CloneOf(req)
 	req.Participant = participant
-	return pb.NewKVClient(via(c.onParticipant(participant))).Scan(ctx, req)
+	return pb.NewKVClient(c.onParticipant(participant)).Scan(ctx, req)
 }
 
-// onParticipant returns a function that retries a call across a participant's endpoints.
-func (c *Client) onParticipant(name string) func(context.Context, callFunc) error {
-	return func(ctx context.Context, call callFunc) error {
+// onParticipant retries each call across a participant's endpoints.
+func (c *Client) onParticipant(name string) invoker {
+	return via(func(ctx context.Context, call callFunc) error {
 		return retryCall(ctx, 0, func(ctx context.Context) (*rpc.Error, bool) { return c.tryParticipant(ctx, name, call), false })
-	}
+	})
 }
 
 // tryParticipant tries each endpoint once and returns the last error. If that is UNREACHABLE, it tries a node,

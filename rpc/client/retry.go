@@ -43,8 +43,7 @@ type retrier struct {
 
 // next handles a try that failed with e. It returns nil after the backoff, or the call's final error.
 func (r *retrier) next(ctx context.Context, e *rpc.Error, redirected bool) *rpc.Error {
-	r.noteRejection(e)
-	final := r.preferRejection(r.observe(ctx, e))
+	final := r.preferRejection(e, r.observe(ctx, e))
 	if !e.Retryable() || r.pause(ctx, e, redirected) != nil {
 		return final
 	}
@@ -70,17 +69,14 @@ func (r *retrier) observe(ctx context.Context, e *rpc.Error) *rpc.Error {
 	return e
 }
 
-// noteRejection remembers a try that failed because of a certificate, until a try reaches a server.
-func (r *retrier) noteRejection(e *rpc.Error) {
+// preferRejection records the error e of a try, and returns final unless that would hide a rejected certificate behind
+// a server that is down. A rejection counts until a try reaches a server.
+func (r *retrier) preferRejection(e, final *rpc.Error) *rpc.Error {
 	if errors.As(e, new(*auth.CertificateError)) {
 		r.rejected = e
 	} else if e.Reason != rpc.ReasonUnreachable && e.Reason != rpc.ReasonDeadline && e.Reason != rpc.ReasonCancelled {
 		r.rejected = nil
 	}
-}
-
-// preferRejection returns the final error of a call. A server that is down must not hide that another has rejected it.
-func (r *retrier) preferRejection(final *rpc.Error) *rpc.Error {
 	if final.Reason == rpc.ReasonUnreachable && r.rejected != nil {
 		return unauthenticated(r.rejected)
 	}
@@ -90,11 +86,9 @@ func (r *retrier) preferRejection(final *rpc.Error) *rpc.Error {
 // pause backs off, for at least as long as the server has asked. It follows a redirect immediately, but not twice in a
 // row, because two nodes may redirect to each other.
 func (r *retrier) pause(ctx context.Context, e *rpc.Error, redirected bool) error {
-	if redirected && !r.redirected {
-		r.redirected = true
+	if r.redirected = redirected && !r.redirected; r.redirected {
 		return ctx.Err()
 	}
-	r.redirected = false
 	if overloaded := e.Reason == rpc.ReasonOverloaded; r.delays == nil || overloaded != r.overloaded {
 		first, last := retryMin, retryMax
 		if overloaded {
@@ -137,35 +131,27 @@ func (c *Client) onAnyNode(ctx context.Context, call callFunc) error {
 	return retryCall(ctx, len(c.router.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, call) })
 }
 
-// onNode returns a function that tries a call once at node. A discovered address must still be of the client's cluster.
-func (c *Client) onNode(node string) func(context.Context, callFunc) error {
-	return func(ctx context.Context, call callFunc) error {
+// onNode tries each call once at an address, where peer must answer. An address that the client has discovered must
+// still be of its cluster.
+func (c *Client) onNode(addr string, peer auth.Identity) invoker {
+	return via(func(ctx context.Context, call callFunc) error {
 		ctx, cancel := withDefaultDeadline(ctx)
 		defer cancel()
-		if !slices.Contains(c.listed, node) && slices.Contains(c.router.known(), node) {
+		if !slices.Contains(c.listed, addr) && slices.Contains(c.Nodes(), addr) {
 			ctx = c.withCluster(ctx)
 		}
-		return c.onPeer(node, auth.AnyNode)(ctx, call)
-	}
-}
-
-// onPeer returns a function that tries a call once at addr, where peer must answer.
-func (c *Client) onPeer(addr string, peer auth.Identity) func(context.Context, callFunc) error {
-	return func(ctx context.Context, call callFunc) error {
 		if e := c.try(ctx, addr, peer, call); e != nil {
 			return e
 		}
 		return nil
-	}
+	})
 }
 
 // tryNext tries a call once at the node that the router picks, and reports a failure to the router.
 func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redirected bool) {
 	addr := c.router.pick()
-	if e = c.try(c.withCluster(ctx), addr, auth.AnyNode, call); e == nil {
-		return nil, false
-	}
-	return e, c.router.failed(addr, e)
+	e = c.try(c.withCluster(ctx), addr, auth.AnyNode, call)
+	return e, e != nil && c.router.failed(addr, e)
 }
 
 // try sends a call to addr once. If a probe fails while the call is pending (the server is paused or partitioned),
@@ -186,10 +172,15 @@ func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call 
 	return e
 }
 
-// connect returns an established connection, UNREACHABLE, or UNAUTHENTICATED if no node is worth a retry.
+// connect returns an established connection, or UNREACHABLE. It returns UNAUTHENTICATED if the latest handshake with
+// every known node failed because of a certificate: a retry cannot succeed then.
 func (c *Client) connect(ctx context.Context, addr string, peer auth.Identity) (*rpc.Conn, error) {
+	mayAccept := func(node string) bool {
+		conn, err := c.pool.Get(node, auth.AnyNode)
+		return err != nil || conn.Rejected() == nil
+	}
 	conn, err := c.pool.Ready(ctx, addr, peer)
-	if err != nil && errors.As(err, new(*auth.CertificateError)) && peer == auth.AnyNode && c.rejectsAllNodes() {
+	if _, rejected := errors.AsType[*auth.CertificateError](err); rejected && peer == auth.AnyNode && !slices.ContainsFunc(c.Nodes(), mayAccept) {
 		return nil, unauthenticated(rpc.FromError(err))
 	}
 	return conn, err
@@ -202,38 +193,21 @@ func unauthenticated(e *rpc.Error) *rpc.Error {
 	return &final
 }
 
-// rejectsAllNodes reports whether the latest handshake with every known node failed because of a certificate. A retry
-// cannot succeed then.
-func (c *Client) rejectsAllNodes() bool {
-	return !slices.ContainsFunc(c.router.known(), func(addr string) bool {
-		conn, err := c.pool.Get(addr, auth.AnyNode)
-		return err != nil || conn.Rejected() == nil
-	})
-}
-
 // probeUntilFailure probes a server every probeAfter. It returns the error of a probe or of ctx.
 func probeUntilFailure(ctx context.Context, conn *rpc.Conn, role auth.Role) (err error) {
 	for err == nil {
-		if err = probe(ctx, conn, role); err == nil {
+		probe, cancel := context.WithTimeout(ctx, probeTimeout)
+		refusal := rpc.ReasonOverloaded // it is an answer too
+		if role == auth.Node {
+			_, err = pb.NewClusterClient(conn).Status(probe, &pb.StatusRequest{})
+		} else {
+			refusal = rpc.ReasonPermissionDenied // a client may read but not describe
+			_, err = pb.NewParticipantClient(conn).Describe(probe, &pb.DescribeRequest{})
+		}
+		cancel()
+		if err == nil || rpc.ReasonOf(err) == refusal {
 			err = retry.Sleep(ctx, probeAfter)
 		}
-	}
-	return err
-}
-
-func probe(ctx context.Context, conn *rpc.Conn, role auth.Role) error {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	if role == auth.Node {
-		_, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
-		if rpc.ReasonOf(err) == rpc.ReasonOverloaded {
-			return nil // the node has answered
-		}
-		return err
-	}
-	_, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
-	if rpc.ReasonOf(err) == rpc.ReasonPermissionDenied {
-		return nil // a client may read but not describe
 	}
 	return err
 }

@@ -53,10 +53,7 @@ func (r *router) clusterValue() string {
 func (r *router) pick() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.leader != "" {
-		return r.leader
-	}
-	return r.nodes[r.next%len(r.nodes)]
+	return cmp.Or(r.leader, r.nodes[r.next%len(r.nodes)])
 }
 
 // known returns every known node, the leader first.
@@ -111,14 +108,11 @@ func (r *router) add(addr string) {
 
 // prefer records addr as the leader unless it was recently unreachable. Caller holds mu.
 func (r *router) prefer(addr string) {
-	if at, ok := r.unreachable[addr]; ok {
-		if time.Since(at) < avoidUnreachable {
-			return
-		}
+	if at, ok := r.unreachable[addr]; !ok || time.Since(at) >= avoidUnreachable {
 		delete(r.unreachable, addr)
+		r.add(addr)
+		r.leader = addr
 	}
-	r.add(addr)
-	r.leader = addr
 }
 
 // setLeader records the node with the given id as the leader, if its address is known.

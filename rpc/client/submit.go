@@ -36,46 +36,51 @@ const ReturnOverloaded SubmitOption = 1
 func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...SubmitOption) (*pb.TransactionResponse, error) {
 	ctx, cancel := withDefaultDeadline(ctx)
 	defer cancel()
-	newID := req.Id == nil       // the client generates the id, so no earlier call has submitted it
-	ownSince := req.Since == nil // the client may replace its own since while no try can have had an effect
-	req, err := c.completeRequest(ctx, req)
+	sent, err := c.completeRequest(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	index := c.Index()
-	if ownSince {
-		req.Since = since(index, newID)
+	var resp *pb.TransactionResponse
+	call := func(ctx context.Context, conn *rpc.Conn) (err error) {
+		resp, err = pb.NewCoordinatorClient(conn).Submit(ctx, sent)
+		if err == nil && resp.GetOutcome() == pb.Outcome_OUTCOME_UNSPECIFIED {
+			return rpc.Errorf(rpc.ReasonOutcomeUnknown, "%s answered before the decision", conn.Target())
+		}
+		return err
 	}
 	ctx = tracing.Outgoing(ctx)
-	r := retrier{nodes: len(c.router.known())}
-	mayHaveBegun := false
+	r := retrier{nodes: len(c.Nodes())}
+	index, mayHaveBegun := c.Index(), false
 	for {
-		resp, e, redirected := c.trySubmit(ctx, req)
+		if req.Since == nil && req.Id == nil { // no earlier call has submitted an id that the client generates
+			sent.Since = new(index)
+		} else if req.Since == nil {
+			sent.Since = new(fsm.SinceOfCall(index))
+		}
+		e, redirected := c.tryNext(ctx, call)
 		if e == nil {
+			c.observeIndex(resp.GetIndex())
+			c.router.setLeader(resp.GetNode())
 			return resp, nil
 		}
 		mayHaveBegun = mayHaveBegun || !e.Definite()
-		if e.Reason == rpc.ReasonExpired && !mayHaveBegun && ownSince && c.refreshIndex(ctx, &index) {
-			req.Since = since(index, newID)
-			continue
+		// The client may replace its own since while no try can have had an effect.
+		if e.Reason == rpc.ReasonExpired && !mayHaveBegun && req.Since == nil {
+			c.statusOf(ctx, c.Nodes()) // all of them, because a lagging node may return an old index again
+			if newer := c.Index(); newer > index {
+				index = newer
+				continue
+			}
 		}
 		if e.Reason == rpc.ReasonOverloaded && !mayHaveBegun && slices.Contains(opts, ReturnOverloaded) {
 			return nil, e
 		}
 		if final := r.next(ctx, e, redirected); final != nil && mayHaveBegun {
-			return nil, &rpc.UnknownOutcome{ID: req.GetId(), Since: req.GetSince(), Err: final}
+			return nil, &rpc.UnknownOutcome{ID: sent.GetId(), Since: sent.GetSince(), Err: final}
 		} else if final != nil {
 			return nil, final
 		}
 	}
-}
-
-// since returns the since of a request that has none. index is from a response before its first try.
-func since(index uint64, newID bool) *uint64 {
-	if newID {
-		return &index
-	}
-	return new(fsm.SinceOfCall(index))
 }
 
 // completeRequest validates a request and returns a shallow copy that has an id.
@@ -101,33 +106,5 @@ func (c *Client) completeRequest(ctx context.Context, in *pb.SubmitRequest) (*pb
 	if size := proto.Size(req); size > rpc.MaxRequestBytes {
 		return nil, rpc.FieldErrorf("branches", fmt.Sprintf("at most %d bytes of request", rpc.MaxRequestBytes), "%d", size)
 	}
-	if err := c.identify(ctx); err != nil {
-		return nil, err
-	}
-	return req, nil
-}
-
-// trySubmit sends req once, like tryNext.
-func (c *Client) trySubmit(ctx context.Context, req *pb.SubmitRequest) (resp *pb.TransactionResponse, e *rpc.Error, redirected bool) {
-	e, redirected = c.tryNext(ctx, func(ctx context.Context, conn *rpc.Conn) (err error) {
-		resp, err = pb.NewCoordinatorClient(conn).Submit(ctx, req)
-		if err == nil && resp.GetOutcome() == pb.Outcome_OUTCOME_UNSPECIFIED {
-			return rpc.Errorf(rpc.ReasonOutcomeUnknown, "%s answered before the decision", conn.Target())
-		}
-		return err
-	})
-	if e == nil {
-		c.observeIndex(resp.GetIndex())
-		c.router.setLeader(resp.GetNode())
-	}
-	return resp, e, redirected
-}
-
-// refreshIndex replaces an expired index, and reports whether it found a newer one. It queries all nodes
-// because a lagging node may return an old index again.
-func (c *Client) refreshIndex(ctx context.Context, index *uint64) bool {
-	c.statusOf(ctx, c.Nodes())
-	old := *index
-	*index = c.Index()
-	return *index > old
+	return req, c.identify(ctx)
 }

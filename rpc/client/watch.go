@@ -30,19 +30,18 @@ func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.Wat
 	w := &watch{client: c, req: proto.CloneOf(req), f: f, lastEvent: time.Now()}
 	for {
 		addr := c.router.pick()
-		err := w.run(ctx, addr)
+		e := rpc.FromError(w.run(ctx, addr))
 		if w.err != nil {
 			return w.err
 		}
 		if ctx.Err() != nil {
 			return rpc.FromError(ctx.Err())
 		}
-		e := rpc.FromError(err)
-		w.retrier.noteRejection(e)
+		final := w.retrier.preferRejection(e, e)
 		redirected := c.router.failed(addr, e)
 		// CANCELLED, which is retryable, means here that run cancelled an idle stream.
 		if !e.Retryable() || time.Since(w.lastEvent) > watchRetryTimeout {
-			return w.retrier.preferRejection(e)
+			return final
 		}
 		// Another node may be able to serve the stream.
 		c.router.skip(addr)
