@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
@@ -82,9 +83,9 @@ func (p *proposer) propose(ctx context.Context, command *fsmpb.Command) (fsm.Res
 
 // enqueue adds a command to the next entry, which becomes due after at most wait.
 func (p *proposer) enqueue(command *fsmpb.Command, wait time.Duration, done func(fsm.Result, error)) {
-	b, err := fsm.EncodeCommand(command) // encoded early, so that an invalid command does not fail its batch
+	b, err := proto.Marshal(command) // encoded early, so that an invalid command does not fail its batch
 	if err != nil {
-		err = fmt.Errorf("%w: %w", ErrUnencodable, err)
+		err = fmt.Errorf("%w: encode command: %w", ErrUnencodable, err)
 	} else {
 		err = p.add(proposal{b, done}, wait)
 	}

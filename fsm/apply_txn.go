@@ -10,18 +10,9 @@ import (
 
 func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	id, attempt := c.GetId(), attemptFrom(c.GetAttempt())
-	to, rejected := m.checkNewID(id, EventBegin, c.GetHasSince(), c.GetSince())
-	if rejected.Rejection != nil {
-		return rejected
-	}
-	if kind, detail := m.checkNewAttempt(term, attempt); kind != kindNone {
-		return m.reject(id, kind, detail)
-	}
-	if rejected := m.checkRun(c); rejected.Rejection != nil {
-		return rejected
-	}
-	branches, rejected := m.beginBranches(c)
-	if rejected.Rejection != nil {
+	to, notNew := m.checkNewID(id, EventBegin, c.GetHasSince(), c.GetSince())
+	branches, invalid := m.beginBranches(c)
+	if rejected := cmp.Or(notNew, m.checkNewAttempt(id, term, attempt), m.checkRun(c), invalid); rejected.Rejection != nil {
 		return rejected
 	}
 	m.attempts.add(attempt)
@@ -37,8 +28,7 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 		t.State, _ = next(t.State, EventDecideCommit)
 		t.DecideIndex = index
 	}
-	m.store(nil, t)
-	return Result{Txn: t}
+	return m.store(nil, t)
 }
 
 // checkNewID returns the state of an id after its first event, or a rejection if the id is known or may have run
@@ -67,15 +57,15 @@ func (m *Machine) checkTransition(id string, a Attempt, event Event) (old *Txn, 
 	return old, to, nil
 }
 
-// checkNewAttempt returns why a cannot begin in an entry of the given term, or kindNone (P3).
-func (m *Machine) checkNewAttempt(term uint64, a Attempt) (kind RejectionKind, detail string) {
+// checkNewAttempt returns a rejection unless a can begin in an entry of the given term (P3).
+func (m *Machine) checkNewAttempt(id string, term uint64, a Attempt) Result {
 	switch {
 	case a.Term != term || a.Generation != m.generation || a.Sequence == 0:
-		return KindWrongTerm, fmt.Sprintf("attempt %s in an entry of term %d, generation %d", a, term, m.generation)
+		return m.reject(id, KindWrongTerm, fmt.Sprintf("attempt %s in an entry of term %d, generation %d", a, term, m.generation))
 	case m.attempts.has(a):
-		return KindAttemptBegun, a.String()
+		return m.reject(id, KindAttemptBegun, a.String())
 	}
-	return kindNone, ""
+	return Result{}
 }
 
 // applyRestart gives an undecided transaction a new attempt. Payloads and priority are unchanged (P12).
@@ -89,14 +79,13 @@ func (m *Machine) applyRestart(term uint64, c *fsmpb.Restart) Result {
 	if !attempt.Less(newAttempt) {
 		return m.reject(id, KindMalformed, fmt.Sprintf("the next attempt %s is not newer than %s", newAttempt, attempt))
 	}
-	if kind, detail := m.checkNewAttempt(term, newAttempt); kind != kindNone {
-		return m.reject(id, kind, detail)
+	if rejected := m.checkNewAttempt(id, term, newAttempt); rejected.Rejection != nil {
+		return rejected
 	}
 	m.attempts.add(newAttempt)
 	t := old.clone()
 	t.State, t.Attempt, t.First = to, newAttempt, new(old.Priority())
-	m.store(old, t)
-	return Result{Txn: t}
+	return m.store(old, t)
 }
 
 // beginBranches checks a Begin against the limits and the registry (P18), and returns its branches.
@@ -166,35 +155,29 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	}
 	budget := MaxLoggedResultBytes
 	for i := range t.Branches {
-		v := c.GetVotes()[i]
+		b, v := &t.Branches[i], c.GetVotes()[i]
 		switch {
-		case t.Branches[i].Application: // its receipt was its vote
+		case b.Application: // its receipt was its vote
 			continue
 		case v.GetVote() > uint32(VoteAborted):
-			return m.reject(id, KindVotes, fmt.Sprintf("vote %d from %s", v.GetVote(), t.Branches[i].Participant))
+			return m.reject(id, KindVotes, fmt.Sprintf("vote %d from %s", v.GetVote(), b.Participant))
 		case c.GetCommit() && !Vote(v.GetVote()).Yes():
-			return m.reject(id, KindVotes, fmt.Sprintf("%s from %s", Vote(v.GetVote()), t.Branches[i].Participant))
+			return m.reject(id, KindVotes, fmt.Sprintf("%s from %s", Vote(v.GetVote()), b.Participant))
+		case Vote(v.GetVote()) == VoteReadOnly: // no phase 2, no acknowledgement (P9)
+			b.Settled = SettledDone
 		}
-		decideBranch(&t.Branches[i], v, budget)
-		budget -= len(t.Result(i))
+		// The result replaces the payload, if the budget allows.
+		b.Vote, b.Content, b.Truncated, b.Reason = Vote(v.GetVote()), v.GetResult(), v.GetTruncated(), reasonFrom(v.GetReason())
+		if len(b.Content) > budget {
+			b.Content, b.Truncated = nil, true
+		}
+		budget -= len(b.Content)
 	}
 	if t.allReadOnly() {
 		t.State, _ = next(t.State, EventFinish)
 		t.FinishIndex, t.FinishedAfterMS = index, t.DecidedAfterMS
 	}
-	m.store(old, t)
-	return Result{Txn: t}
-}
-
-// decideBranch records the vote and drops the payload. It keeps the result if it has at most budget bytes.
-func decideBranch(b *Branch, v *fsmpb.BranchVote, budget int) {
-	b.Vote, b.Content, b.Truncated, b.Reason = Vote(v.GetVote()), v.GetResult(), v.GetTruncated(), reasonFrom(v.GetReason())
-	if len(b.Content) > budget {
-		b.Content, b.Truncated = nil, true
-	}
-	if b.Vote == VoteReadOnly { // no phase 2, no acknowledgement (P9)
-		b.Settled = SettledDone
-	}
+	return m.store(old, t)
 }
 
 func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
@@ -207,22 +190,19 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 		return m.reject(id, KindUnacknowledged, fmt.Sprintf("%d settlements for %d branches", len(c.GetSettled()), len(old.Branches)))
 	}
 	t := old.clone()
-	for i := range t.Branches {
-		if t.Branches[i].Settled != Unsettled { // READ_ONLY, or already given up by an operator
-			continue
-		}
-		s := c.GetSettled()[i]
-		if s == uint32(Unsettled) || s > uint32(GivenUp) {
-			return m.reject(id, KindUnacknowledged, t.Branches[i].Participant)
-		}
-		t.Branches[i].Settled = Settled(s)
-		if b := &t.Branches[i]; b.Application && b.Settled == SettledDone {
-			b.Content = nil // the digest recognizes its name
+	for i, s := range c.GetSettled() {
+		switch b := &t.Branches[i]; {
+		case b.Settled != Unsettled: // READ_ONLY, or already given up by an operator
+		case s == uint32(Unsettled) || s > uint32(GivenUp):
+			return m.reject(id, KindUnacknowledged, b.Participant)
+		case b.Application && Settled(s) == SettledDone:
+			b.Settled, b.Content = SettledDone, nil // the digest recognizes its name
+		default:
+			b.Settled = Settled(s)
 		}
 	}
 	t.State, t.FinishIndex, t.FinishedAfterMS = to, index, old.sinceBegin(m.entryMS)
-	m.store(old, t)
-	return Result{Txn: t}
+	return m.store(old, t)
 }
 
 // applyRefuse records an unknown id as aborted, or as an operator has decided it, so that it cannot begin later.
@@ -246,8 +226,7 @@ func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 	if c.GetResolved() && c.GetCommit() {
 		t.State, t.Reason, t.Run = Committed, nil, c.GetRun()
 	}
-	m.store(nil, t)
-	return Result{Txn: t}
+	return m.store(nil, t)
 }
 
 // CheckResolve returns the record that c would change and its next state, or a rejection. The leader calls it
@@ -293,8 +272,7 @@ func (m *Machine) applyResolve(c *fsmpb.Resolve) Result {
 			b.Reason = &Reason{Participant: b.Participant, Message: Truncate("given up by "+c.GetOperator(), MaxReasonBytes)}
 		}
 	}
-	m.store(old, t)
-	return Result{Txn: t}
+	return m.store(old, t)
 }
 
 // The codes that the state machine sets itself.

@@ -26,16 +26,7 @@ const (
 	batchUnixMS   protowire.Number = 3
 )
 
-// EncodeCommand encodes a command for EncodeEntry. It fails if a string is not valid UTF-8.
-func EncodeCommand(c *fsmpb.Command) ([]byte, error) {
-	b, err := proto.Marshal(c)
-	if err != nil {
-		return nil, fmt.Errorf("encode command: %w", err)
-	}
-	return b, nil
-}
-
-// EncodeEntry returns a log entry with the encoded commands, to be proposed in term. unixMS is the proposer's
+// EncodeEntry returns a log entry with the marshaled commands, to be proposed in term. unixMS is the proposer's
 // wall clock, for display only, or 0.
 func EncodeEntry(term uint64, unixMS int64, commands [][]byte) []byte {
 	size := entryHeader + 2*(1+binary.MaxVarintLen64)
@@ -57,7 +48,7 @@ func EncodeEntry(term uint64, unixMS int64, commands [][]byte) []byte {
 func EncodeBatch(term uint64, commands []*fsmpb.Command) (entry []byte, err error) {
 	encoded := make([][]byte, len(commands))
 	for i, c := range commands {
-		if encoded[i], err = EncodeCommand(c); err != nil {
+		if encoded[i], err = proto.Marshal(c); err != nil {
 			return nil, err
 		}
 	}

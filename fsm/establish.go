@@ -36,10 +36,9 @@ func withinLimits(n *fsmpb.NodeAddress) bool {
 }
 
 func (m *Machine) announce(n *fsmpb.NodeAddress) {
-	if n.GetId() == "" {
-		return
+	if n.GetId() != "" {
+		m.nodes[n.GetId()] = NodeAddress{ID: n.GetId(), RPCAddress: n.GetRpcAddress(), HTTPAddress: n.GetHttpAddress()}
 	}
-	m.nodes[n.GetId()] = &NodeAddress{ID: n.GetId(), RPCAddress: n.GetRpcAddress(), HTTPAddress: n.GetHttpAddress()}
 }
 
 // StartGeneration turns a state from a backup or a surviving node into the first state of a new log, at the given
@@ -49,10 +48,10 @@ func (m *Machine) StartGeneration(generation uint32, index uint64) {
 	m.index, m.leaderID = index, ""
 	// A client of a restored copy must not discover the original nodes. Their addresses move to keys that are
 	// no node ids, where they only help to identify the cluster.
-	former := map[string]*NodeAddress{}
+	former := map[string]NodeAddress{}
 	for _, n := range m.nodes {
 		id := "@" + n.RPCAddress
-		former[id] = &NodeAddress{ID: id, RPCAddress: n.RPCAddress}
+		former[id] = NodeAddress{ID: id, RPCAddress: n.RPCAddress}
 	}
 	m.nodes = former
 }

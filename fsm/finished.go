@@ -94,9 +94,7 @@ func newOutcome(t *Txn) outcome {
 	} else if t.Reason != nil && t.Reason.Code <= maxReasonKept {
 		o.outcomeBits |= byte(t.Reason.Code) << 1
 	}
-	var finish [8]byte
-	binary.BigEndian.PutUint64(finish[:], t.FinishIndex)
-	copy(o.finish[:], finish[2:])
+	copy(o.finish[:], binary.BigEndian.AppendUint64(make([]byte, 0, 8), t.FinishIndex)[2:])
 	return o
 }
 
@@ -104,19 +102,12 @@ func (o *outcome) finishIndex() uint64 {
 	return binary.BigEndian.Uint64(append([]byte{0, 0}, o.finish[:]...))
 }
 
-func (o *outcome) state() State {
-	if o.outcomeBits&1 == 1 {
-		return Committed
-	}
-	return Aborted
-}
-
 func (o *outcome) txn(id string) *Txn {
-	t := &Txn{ID: id, State: o.state(), FinishIndex: o.finishIndex(), OutcomeOnly: true, digest: &Digest{}, heuristic: Heuristic(o.outcomeBits >> 5)}
+	t := &Txn{ID: id, State: Committed, FinishIndex: o.finishIndex(), OutcomeOnly: true, digest: &Digest{}, heuristic: Heuristic(o.outcomeBits >> 5)}
 	copy(t.digest[:], o.content[:])
 	t.Refused = *t.digest == Digest{}
-	if t.State == Aborted {
-		t.Reason = &Reason{Code: ReasonCode(o.outcomeBits >> 1 & maxReasonKept)}
+	if o.outcomeBits&1 == 0 {
+		t.State, t.Reason = Aborted, &Reason{Code: ReasonCode(o.outcomeBits >> 1 & maxReasonKept)}
 	}
 	return t
 }
@@ -161,10 +152,6 @@ func (x *outcomeIndex) find(id idHash) (number uint32, ok bool) {
 		number, ok = x.byPrefix[id.prefix()]
 	}
 	return number, ok
-}
-
-func (m *Machine) addFinished(t *Txn) {
-	m.addRecord(record{position: max(t.FinishIndex, m.finished.lastPosition()), encoded: encodeTxn(t), outcome: newOutcome(t)})
 }
 
 func (m *Machine) addRecord(r record) {

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
@@ -133,7 +135,7 @@ func encodeAt(t fataler, term uint64, unixMS int64, commands ...*fsmpb.Command) 
 	t.Helper()
 	encoded := make([][]byte, len(commands))
 	for i, c := range commands {
-		b, err := EncodeCommand(c)
+		b, err := proto.Marshal(c)
 		must(t, err)
 		encoded[i] = b
 	}

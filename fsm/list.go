@@ -30,24 +30,15 @@ type ListQuery struct {
 	OnlyLive bool
 }
 
-type sortKey struct {
-	index uint64
-	id    string
-}
-
-func (o Order) compare(a, b sortKey) int {
-	c := cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id))
-	if o == NewestFirst {
-		return -c
+// compare reads only ID and BeginIndex.
+func (o Order) compare(a, b *Txn) int {
+	switch o {
+	case ByID:
+		return cmp.Compare(a.ID, b.ID)
+	case NewestFirst:
+		a, b = b, a
 	}
-	return c
-}
-
-func (o Order) sortKey(id string, beginIndex uint64) sortKey {
-	if o == ByID {
-		beginIndex = 0
-	}
-	return sortKey{beginIndex, id}
+	return cmp.Or(cmp.Compare(a.BeginIndex, b.BeginIndex), cmp.Compare(a.ID, b.ID))
 }
 
 // Cursor returns the value of ListQuery.After that continues a list after t.
@@ -58,65 +49,41 @@ func (o Order) Cursor(t *Txn) string {
 	return strconv.FormatUint(t.BeginIndex, 10) + "-" + t.ID
 }
 
-func (o Order) parse(text string) (sortKey, error) {
-	if o == ByID {
-		return sortKey{id: text}, nil
-	}
-	number, id, found := strings.Cut(text, "-")
-	index, err := strconv.ParseUint(number, 10, 64)
-	if !found || err != nil || CheckID("id", id) != nil {
-		return sortKey{}, &FieldError{"after", `the "next" value of an earlier page`, fmt.Sprintf("%q", text)}
-	}
-	return sortKey{index, id}, nil
-}
-
 // List returns one page and reports whether more follow. It returns a *FieldError if q.After is invalid. List
 // may scan all transactions, so it runs on a snapshot instead of under the state's lock.
 func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
-	var after sortKey
-	if q.After != "" {
-		if after, err = q.Order.parse(q.After); err != nil {
-			return nil, false, err
+	after := &Txn{ID: q.After}
+	if q.After != "" && q.Order != ByID {
+		number, id, _ := strings.Cut(q.After, "-")
+		index, err := strconv.ParseUint(number, 10, 64)
+		if err != nil || CheckID("id", id) != nil {
+			return nil, false, &FieldError{"after", `the "next" value of an earlier page`, fmt.Sprintf("%q", q.After)}
 		}
+		after = &Txn{ID: id, BeginIndex: index}
 	}
-	type item struct {
-		sortKey
-		txn *Txn
-	}
-	p := page[item]{limit: min(q.Limit, s.Len()), compare: func(a, b item) int { return q.Order.compare(a.sortKey, b.sortKey) }}
-	visit := func(key sortKey, txn func() *Txn) {
-		if q.After != "" && q.Order.compare(key, after) <= 0 || !p.accepts(item{sortKey: key}) {
-			return
-		}
-		if t := txn(); q.Match(t) {
-			p.add(item{key, t})
-		}
-	}
+	records := &s.finished.records
+	p := page[*Txn]{limit: min(q.Limit, len(s.txns)+records.len()), compare: q.Order.compare}
+	inRange := func(t *Txn) bool { return (q.After == "" || q.Order.compare(t, after) > 0) && p.accepts(t) }
 	for _, t := range s.txns {
-		visit(q.Order.sortKey(t.ID, t.BeginIndex), func() *Txn { return t })
+		if inRange(t) && q.Match(t) {
+			p.add(t)
+		}
 	}
-	first, end := s.finished.records.first, s.finished.records.end
-	if q.OnlyLive {
-		end = first
-	}
-	for i := range end - first {
-		n := first + i
+	var head Txn // enough of a record to sort it
+	for i := uint64(0); !q.OnlyLive && records.first+i < records.end; i++ {
+		r := records.at(records.first + i)
 		if q.Order == NewestFirst {
 			// This record and all earlier ones began at or before its position.
-			if n = end - 1 - i; !p.accepts(item{sortKey: sortKey{index: s.finished.records.at(n).position + 1}}) {
+			if r = records.at(records.end - 1 - i); p.full && r.position < p.items[p.limit].BeginIndex {
 				break
 			}
 		}
-		encoded := s.finished.records.at(n).encoded
-		id, begun, _ := decodeHead(encoded)
-		visit(q.Order.sortKey(id, begun), func() *Txn { return decodeTxn(encoded) })
+		if head.ID, head.BeginIndex, _ = decodeHead(r.encoded); inRange(&head) {
+			if t := decodeTxn(r.encoded); q.Match(t) {
+				p.add(t)
+			}
+		}
 	}
-	items, more := p.sorted()
-	for _, i := range items {
-		list = append(list, i.txn)
-	}
+	list, more = p.sorted()
 	return list, more, nil
 }
-
-// Len returns the number of transactions with a full record.
-func (s *Snapshot) Len() int { return len(s.txns) + s.finished.records.len() }

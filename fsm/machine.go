@@ -18,7 +18,7 @@ type state struct {
 	// forgottenFinish is the highest Finish index of any transaction whose outcome was dropped (P8, P10).
 	forgottenFinish uint64
 	idsLost         bool // see IDsLost
-	nodes           map[string]*NodeAddress
+	nodes           map[string]NodeAddress
 	participants    map[string]*Participant
 	txns            map[string]*Txn // not finished, or waiting for an operator
 	finished        finishedTxns    // all others
@@ -51,7 +51,7 @@ type Result struct {
 // New returns an empty Machine.
 func New() *Machine {
 	return &Machine{
-		state: state{version: 1, nodes: map[string]*NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, policy: &Policy{}},
+		state: state{version: 1, nodes: map[string]NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, policy: &Policy{}},
 		byID:  outcomeIndex{byPrefix: map[uint32]uint32{}, byHash: map[idHash]uint32{}}, unsettled: map[string]int{},
 	}
 }
@@ -124,20 +124,28 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 	return Result{}, fmt.Errorf("unknown kind of command: run the newer program")
 }
 
-// store replaces the record old, which is nil for a new id, with t.
-func (m *Machine) store(old, t *Txn) {
-	invariant(old == nil || !old.State.Decided() || old.State.Commit() == t.State.Commit(), "I1: a decision changed: ", t.ID)
-	if before := m.txns[t.ID]; before != nil {
-		m.count(before, -1)
+// store replaces the record old, which is in txns or nil for a new id, with t.
+func (m *Machine) store(old, t *Txn) Result {
+	if old != nil {
+		invariant(!old.State.Decided() || old.State.Commit() == t.State.Commit(), "I1: a decision changed: ", t.ID)
+		m.count(old, -1)
 	}
-	m.countBranches(old, t)
+	for i := range t.Branches {
+		switch b := &t.Branches[i]; {
+		case old == nil && b.Settled == Unsettled:
+			m.unsettled[b.Participant]++
+		case old != nil && old.Branches[i].Settled == Unsettled && b.Settled != Unsettled:
+			m.countSettled(b.Participant)
+		}
+	}
 	if t.State.Finished() && !t.NeedsOperator() {
 		delete(m.txns, t.ID)
-		m.addFinished(t)
-		return
+		m.addRecord(record{position: max(t.FinishIndex, m.finished.lastPosition()), encoded: encodeTxn(t), outcome: newOutcome(t)})
+	} else {
+		m.txns[t.ID] = t
+		m.count(t, 1)
 	}
-	m.txns[t.ID] = t
-	m.count(t, 1)
+	return Result{Txn: t}
 }
 
 // count adds n to each counter that applies to t.
@@ -150,18 +158,6 @@ func (m *Machine) count(t *Txn, n int) {
 	}
 	if t.NeedsOperator() {
 		m.needOperator += n
-	}
-}
-
-// countBranches updates unsettled when t replaces old, which is nil for a new id.
-func (m *Machine) countBranches(old, t *Txn) {
-	for i := range t.Branches {
-		switch b := &t.Branches[i]; {
-		case old == nil && b.Settled == Unsettled:
-			m.unsettled[b.Participant]++
-		case old != nil && old.Branches[i].Settled == Unsettled && b.Settled != Unsettled:
-			m.countSettled(b.Participant)
-		}
 	}
 }
 

@@ -18,21 +18,10 @@ func (m *Machine) Index() uint64 { return m.index }
 func (m *Machine) ForgottenFinish() uint64 { return m.forgottenFinish }
 
 // Leader returns the node and term of the last applied Establish. The node may have been deposed since.
-func (m *Machine) Leader() (NodeAddress, uint64) {
-	if n := m.nodes[m.leaderID]; n != nil {
-		return *n, m.term
-	}
-	return NodeAddress{}, m.term
-}
+func (m *Machine) Leader() (NodeAddress, uint64) { return m.nodes[m.leaderID], m.term }
 
 // Nodes returns the known node addresses, sorted by id.
-func (m *Machine) Nodes() []NodeAddress {
-	nodes := make([]NodeAddress, 0, len(m.nodes))
-	for _, n := range sortedValues(m.nodes) {
-		nodes = append(nodes, *n)
-	}
-	return nodes
-}
+func (m *Machine) Nodes() []NodeAddress { return sortedValues(m.nodes) }
 
 // Participant returns the registry's record of a name, or nil.
 func (m *Machine) Participant(name string) *Participant { return m.participants[name] }

@@ -19,9 +19,7 @@ const (
 	ParticipantRemoved
 )
 
-var participantStateNames = [...]string{"", "active", "draining", "removed"}
-
-func (s ParticipantState) String() string { return nameOf(participantStateNames[:], s) }
+func (s ParticipantState) String() string { return nameOf(s, "", "active", "draining", "removed") }
 
 // Participant is the registry's record of a participant. It is immutable once stored.
 type Participant struct {
@@ -94,16 +92,13 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 	if len(c.GetKind()) > MaxKindBytes || len(c.GetIncarnation()) > maxIncarnationBytes {
 		return malformed("kind and incarnation: at most 64 bytes each")
 	}
-	old := m.participants[c.GetName()]
+	old := cmp.Or(m.participants[c.GetName()], &Participant{})
 	p := &Participant{
 		Name: c.GetName(), Endpoints: slices.Clone(c.GetEndpoints()), Kind: c.GetKind(),
-		Incarnation: c.GetIncarnation(), State: ParticipantActive,
-	}
-	if old != nil {
-		p.Claim, p.Quarantine = old.Claim, old.Quarantine
+		Incarnation: c.GetIncarnation(), State: ParticipantActive, Claim: old.Claim, Quarantine: old.Quarantine,
 	}
 	switch {
-	case old == nil, old.State == ParticipantRemoved && !c.GetByParticipant():
+	case old.Name == "", old.State == ParticipantRemoved && !c.GetByParticipant():
 	case old.State == ParticipantRemoved:
 		return rejection(KindParticipantClosed, old.Name+" was removed")
 	case old.Incarnation == "" || c.GetIncarnation() == "" || old.Incarnation == c.GetIncarnation() || c.GetAccept():

@@ -110,7 +110,7 @@ func TestRefusalOfARun(t *testing.T) {
 	f.accept(refuseRun("t", "r", since))
 	f.accept(refuseRun("t", "r"))
 	f.wantRefusal("t", "r", RefusedCertain)
-	if changes, _, _ := f.m.Changes(Position{}, 10); len(changes) > 0 || f.m.Snapshot().Len() > 0 || f.m.FinishedCount() > 0 {
+	if changes, _, _ := f.m.Changes(Position{}, 10); len(changes) > 0 || len(allTxns(f.m)) > 0 || f.m.FinishedCount() > 0 {
 		t.Errorf("a refusal appears as a transaction: %v", changes)
 	}
 

@@ -1,6 +1,8 @@
 package fsm
 
-// Event is a kind of command: a column of the transition table.
+import "fmt"
+
+// Event is a kind of command: a row of the transition table.
 type Event uint8
 
 // The events.
@@ -23,68 +25,95 @@ type cell struct {
 	reject RejectionKind
 }
 
-func movesTo(to State) cell           { return cell{to: to} }
-func rejects(kind RejectionKind) cell { return cell{reject: kind} }
+var (
+	notFound    = cell{reject: KindNotFound}
+	exists      = cell{reject: KindExists}
+	notDecided  = cell{reject: KindNotDecided}
+	isDecided   = cell{reject: KindDecided}
+	notFinished = cell{reject: KindNotFinished}
+	isFinished  = cell{reject: KindFinished}
+)
 
-// transitions maps a state and an event to the next state. apply_txn.go has the additional checks of attempt,
+// transitions maps an event and a state to the next state. apply_txn.go has the additional checks of attempt,
 // votes, registry and since.
-var transitions = [...][numEvents]cell{
-	Unknown: {
-		EventBegin:        movesTo(Preparing),
-		EventDecideCommit: rejects(KindNotFound),
-		EventDecideAbort:  rejects(KindNotFound),
-		EventFinish:       rejects(KindNotFound),
-		EventRefuse:       movesTo(Aborted),
-		EventGiveUp:       rejects(KindNotFound),
-		EventAcknowledge:  rejects(KindNotFound),
-		EventRestart:      rejects(KindNotFound),
-	},
-	Preparing: {
-		EventBegin:        rejects(KindExists),
-		EventDecideCommit: movesTo(Committing),
-		EventDecideAbort:  movesTo(Aborting),
-		EventFinish:       rejects(KindNotDecided),
-		EventRefuse:       rejects(KindExists),
-		EventGiveUp:       rejects(KindNotDecided),
-		EventAcknowledge:  rejects(KindNotDecided),
-		EventRestart:      movesTo(Preparing),
-	},
-	Committing: decidedRow(Committing, Committed),
-	Aborting:   decidedRow(Aborting, Aborted),
-	Committed:  finishedRow(Committed),
-	Aborted:    finishedRow(Aborted),
-}
-
-// decidedRow returns the row of a state that is decided but not finished.
-func decidedRow(state, end State) [numEvents]cell {
-	return [numEvents]cell{
-		EventBegin:        rejects(KindExists),
-		EventDecideCommit: rejects(KindDecided),
-		EventDecideAbort:  rejects(KindDecided),
-		EventFinish:       movesTo(end),
-		EventRefuse:       rejects(KindDecided),
-		EventGiveUp:       movesTo(state),
-		EventAcknowledge:  rejects(KindNotFinished),
-		EventRestart:      rejects(KindDecided),
-	}
-}
-
-// finishedRow returns the row of a finished state.
-func finishedRow(state State) [numEvents]cell {
-	return [numEvents]cell{
-		EventBegin:        rejects(KindExists),
-		EventDecideCommit: rejects(KindDecided),
-		EventDecideAbort:  rejects(KindDecided),
-		EventFinish:       rejects(KindFinished),
-		EventRefuse:       rejects(KindDecided),
-		EventGiveUp:       rejects(KindFinished),
-		EventAcknowledge:  movesTo(state),
-		EventRestart:      rejects(KindDecided),
-	}
+var transitions = [numEvents][Aborted + 1]cell{
+	// The columns:     Unknown, Preparing, Committing, Aborting, Committed, Aborted
+	EventBegin:        {{to: Preparing}, exists, exists, exists, exists, exists},
+	EventRefuse:       {{to: Aborted}, exists, isDecided, isDecided, isDecided, isDecided},
+	EventRestart:      {notFound, {to: Preparing}, isDecided, isDecided, isDecided, isDecided},
+	EventDecideCommit: {notFound, {to: Committing}, isDecided, isDecided, isDecided, isDecided},
+	EventDecideAbort:  {notFound, {to: Aborting}, isDecided, isDecided, isDecided, isDecided},
+	EventGiveUp:       {notFound, notDecided, {to: Committing}, {to: Aborting}, isFinished, isFinished},
+	EventFinish:       {notFound, notDecided, {to: Committed}, {to: Aborted}, isFinished, isFinished},
+	EventAcknowledge:  {notFound, notDecided, notFinished, notFinished, {to: Committed}, {to: Aborted}},
 }
 
 // next returns the state after event e. If e is not allowed in s, kind is the reason, otherwise kindNone.
 func next(s State, e Event) (to State, kind RejectionKind) {
-	c := transitions[s][e]
+	c := transitions[e][s]
 	return c.to, c.reject
+}
+
+// RejectionKind is the reason why a command was rejected.
+type RejectionKind string
+
+// Rejection kinds. A rejection is a regular result, identical on every replica, not a failure of the log.
+const (
+	kindNone RejectionKind = ""
+	// KindNotFound: the id is not known.
+	KindNotFound RejectionKind = "not found"
+	// KindExists: the id is known; the record is in the result.
+	KindExists RejectionKind = "exists"
+	// KindNotDecided: the command needs a decision, and there is none yet.
+	KindNotDecided RejectionKind = "not decided"
+	// KindDecided: the transaction is already decided; the record is in the result.
+	KindDecided RejectionKind = "already decided"
+	// KindNotFinished: some branches have not acknowledged the decision.
+	KindNotFinished RejectionKind = "not finished"
+	// KindFinished: the transaction is already finished.
+	KindFinished RejectionKind = "already finished"
+	// KindOtherAttempt: the command names a different attempt than the record.
+	KindOtherAttempt RejectionKind = "other attempt"
+	// KindAttemptBegun: the attempt has already begun (P3).
+	KindAttemptBegun RejectionKind = "attempt began before"
+	// KindWrongTerm: the entry was logged in a different term than it was proposed in.
+	KindWrongTerm RejectionKind = "wrong term"
+	// KindExpired: since is below the highest forgotten Finish (P10).
+	KindExpired RejectionKind = "expired"
+	// KindRunRefused: the run has a refusal (A3).
+	KindRunRefused RejectionKind = "run refused"
+	// KindParticipantUnknown: a branch names a participant that is not registered.
+	KindParticipantUnknown RejectionKind = "participant unknown"
+	// KindParticipantClosed: a branch names a participant that is draining or removed, or a removed one registers itself.
+	KindParticipantClosed RejectionKind = "participant closed"
+	// KindQuarantined: the participant is quarantined, and the command does not lift that.
+	KindQuarantined RejectionKind = "participant quarantined"
+	// KindVotes: the votes are invalid, or a COMMIT lacks a yes vote from some branch.
+	KindVotes RejectionKind = "votes missing"
+	// KindUnacknowledged: a Finish lacks the settlement of some branch.
+	KindUnacknowledged RejectionKind = "acknowledgements missing"
+	// KindMalformed: the command breaks a limit that the leader should have checked.
+	KindMalformed RejectionKind = "malformed"
+	// KindIncarnation: the participant's incarnation differs from the registered one.
+	KindIncarnation RejectionKind = "other incarnation"
+	// KindPolicyChanged: the policy has changed since the proposer read it.
+	KindPolicyChanged RejectionKind = "policy changed"
+)
+
+// Rejection describes a rejected command. State is the transaction's state at that time.
+type Rejection struct {
+	Kind   RejectionKind
+	State  State
+	Detail string
+}
+
+func (r *Rejection) Error() string {
+	text := string(r.Kind)
+	if r.State != Unknown { // registry commands have no transaction
+		text += fmt.Sprintf(" (state %s)", r.State)
+	}
+	if r.Detail != "" {
+		text += ": " + r.Detail
+	}
+	return text
 }

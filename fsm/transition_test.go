@@ -34,14 +34,14 @@ func (f *fixture) eventCommand(e Event, id string, a Attempt) *fsmpb.Command {
 
 // Every cell has either a next state or a rejection, and applying the event's command has that result.
 func TestTransitionTableIsTotal(t *testing.T) {
-	if len(transitions) != int(Aborted)+1 {
-		t.Fatalf("%d states in the table, there are %d", len(transitions), Aborted+1)
+	if len(transitions[0]) != int(Aborted)+1 {
+		t.Fatalf("%d states in the table, there are %d", len(transitions[0]), Aborted+1)
 	}
-	for s := range transitions {
+	for s := range transitions[0] {
 		for e := range numEvents {
 			state := State(s)
 			t.Run(fmt.Sprintf("%s/%s", state, eventNames[e]), func(t *testing.T) {
-				cell := transitions[s][e]
+				cell := transitions[e][s]
 				if (cell.to != Unknown) == (cell.reject != kindNone) {
 					t.Fatalf("cell %+v must have either a next state or a rejection", cell)
 				}
@@ -106,7 +106,7 @@ func transitionTable() string {
 		fmt.Fprintf(&b, " %s |", eventNames[e])
 	}
 	b.WriteString("\n|---|" + strings.Repeat("---|", int(numEvents)) + "\n")
-	for s := range transitions {
+	for s := range transitions[0] {
 		fmt.Fprintf(&b, "| %s |", State(s))
 		for e := range numEvents {
 			if to, kind := next(State(s), e); kind == kindNone {

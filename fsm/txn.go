@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"strconv"
@@ -20,12 +21,12 @@ const (
 	Aborted
 )
 
-var stateNames = [...]string{"UNKNOWN", "PREPARING", "COMMITTING", "ABORTING", "COMMITTED", "ABORTED"}
-
-func (s State) String() string { return nameOf(stateNames[:], s) }
+func (s State) String() string {
+	return nameOf(s, "UNKNOWN", "PREPARING", "COMMITTING", "ABORTING", "COMMITTED", "ABORTED")
+}
 
 // nameOf returns a value's name, or its number if it has none.
-func nameOf[T ~uint8](names []string, v T) string {
+func nameOf[T ~uint8](v T, names ...string) string {
 	if int(v) < len(names) {
 		return names[v]
 	}
@@ -52,9 +53,7 @@ const (
 	VoteAborted
 )
 
-var voteNames = [...]string{"no vote", "PREPARED", "READ_ONLY", "ABORTED"}
-
-func (v Vote) String() string { return nameOf(voteNames[:], v) }
+func (v Vote) String() string { return nameOf(v, "no vote", "PREPARED", "READ_ONLY", "ABORTED") }
 
 // Yes reports whether the vote allows COMMIT.
 func (v Vote) Yes() bool { return v == VotePrepared || v == VoteReadOnly }
@@ -139,12 +138,7 @@ type Branch struct {
 }
 
 // Priority returns the first attempt, which orders transactions in a lock conflict (P12).
-func (t *Txn) Priority() Attempt {
-	if t.First != nil {
-		return *t.First
-	}
-	return t.Attempt
-}
+func (t *Txn) Priority() Attempt { return *cmp.Or(t.First, &t.Attempt) }
 
 // supersedes reports whether a lies between t's first attempt, inclusive, and its current attempt, exclusive.
 func (t *Txn) supersedes(a Attempt) bool { return !a.Less(t.Priority()) && a.Less(t.Attempt) }
@@ -239,8 +233,7 @@ func (t *Txn) Heuristic() Heuristic {
 		return t.heuristic
 	}
 	var found, committed, rolledBack bool
-	for i := range t.Branches {
-		b := &t.Branches[i]
+	for _, b := range t.Branches {
 		switch {
 		case b.Settled == HeuristicHazard:
 			return MaybeMixed
