@@ -129,7 +129,7 @@ func (r *Replica) create(nodes []string) error {
 		if a.ID < r.cfg.NodeID {
 			return &NotFirstError{a.ID, a.Refusal.RPCAddress}
 		}
-		members = append(members, datadir.InitialMember{ID: a.ID, Address: a.Address, Incarnation: a.Incarnation})
+		members = append(members, datadir.InitialMember{ID: a.ID, Address: a.Peer.Address, Incarnation: a.Incarnation})
 	}
 	return r.enter(datadir.RandomID(), members)
 }
@@ -180,7 +180,7 @@ func (r *Replica) askPeers() []answer {
 	var asks sync.WaitGroup
 	for i, id := range ids {
 		asks.Go(func() {
-			a, err := r.trans.Ask(id, transportTimeout)
+			a, err := r.trans.Ask(id)
 			answers[i] = answer{Peer{id, r.cfg.peerAddress(id)}, a, err}
 		})
 	}
@@ -209,7 +209,7 @@ func (r *Replica) enter(clusterID string, members []datadir.InitialMember) error
 	for _, m := range members {
 		servers = append(servers, Member{Peer: Peer{m.ID, m.Address}, Voter: true}.server())
 	}
-	err := r.dir.SetInitialMembers(clusterID, members)
+	err := r.dir.Update(func(i *datadir.Identity) { i.ClusterID, i.InitialMembers = clusterID, members })
 	if err == nil {
 		err = r.await(context.Background(), func() error {
 			return r.raft.Load().BootstrapCluster(raft.Configuration{Servers: servers}).Error()

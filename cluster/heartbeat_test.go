@@ -6,8 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/hashicorp/raft"
-
 	"github.com/concordat-tx/concordat/fsm"
 )
 
@@ -31,7 +29,7 @@ func TestHeartbeatsWhileFollowersSync(t *testing.T) {
 		<-time.After(3 * lease)
 		fast.Store(nil)
 		for _, node := range c.others(leader) {
-			if !leader.replica.trans.LastAck(raft.ServerID(node.id), term).After(start.Add(2 * lease)) {
+			if !leader.replica.trans.Progress(node.id, term).Sent.After(start.Add(2 * lease)) {
 				t.Errorf("%s has not answered heartbeats for two leases", node.id)
 			}
 		}

@@ -6,7 +6,6 @@ import (
 	"os"
 	"time"
 
-	"github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
@@ -63,7 +62,7 @@ func (r *Replica) PeerContacts() map[string]time.Duration {
 	contacts := map[string]time.Duration{}
 	for _, p := range r.members() {
 		if p.ID != r.cfg.NodeID {
-			contacts[p.ID] = time.Since(cmp.Or(r.trans.LastAck(raft.ServerID(p.memberID()), l.Term), l.start))
+			contacts[p.ID] = time.Since(cmp.Or(r.trans.Progress(p.memberID(), l.Term).Sent, l.start))
 		}
 	}
 	return contacts

@@ -166,7 +166,7 @@ func (r *Replica) openNetwork() error {
 	if err := r.fail.error(); err != nil { // see onRefused
 		return err
 	}
-	return r.dir.SetAddress(r.cfg.RaftAddress())
+	return r.dir.Update(func(i *datadir.Identity) { i.Address = r.cfg.RaftAddress() })
 }
 
 // startRaft starts Raft. It recovers the panic with which Raft reports an unreadable log entry.

@@ -148,7 +148,7 @@ func (r *Replica) maintainMembers() {
 		for _, old := range r.members() {
 			m := old
 			m.Address = cmp.Or(r.trans.ReportedAddress(m.memberID()), m.Address)
-			m.Voter = m.Voter || r.trans.MatchIndex(m.server().ID, l.Term) >= max(target, l.Index, m.Joined)
+			m.Voter = m.Voter || r.trans.Progress(m.memberID(), l.Term).Match >= max(target, l.Index, m.Joined)
 			if m == old {
 				continue
 			}

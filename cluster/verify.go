@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"time"
-
-	"github.com/hashicorp/raft"
 )
 
 // VerifyLeader returns nil if a majority confirmed this node's current leadership after the call started. A
@@ -59,7 +57,7 @@ func (r *Replica) verify(ctx context.Context, term uint64, start time.Time) erro
 func (r *Replica) quorumAckedSince(term uint64, t time.Time) bool {
 	voters, acks := r.voters(), 0
 	for _, m := range voters {
-		if m.ID == r.cfg.NodeID || r.trans.LastAck(raft.ServerID(m.memberID()), term).After(t) {
+		if m.ID == r.cfg.NodeID || r.trans.Progress(m.memberID(), term).Sent.After(t) {
 			acks++
 		}
 	}

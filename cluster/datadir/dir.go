@@ -1,6 +1,11 @@
+// Package datadir locks a node's data directory, and stores the identities of the node and its peers in it.
+// It is not public: its API may change in any release.
+//
+// Handshakes compare these identities to detect a wiped, restored or cloned node (P14, ADR 0027).
 package datadir
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/hex"
@@ -154,8 +159,8 @@ func lock(path string) (*Dir, error) {
 }
 
 func (d *Dir) load(nodeID string) error {
-	found, err := readJSON(d.File(NodeFile), &d.identity)
-	if err == nil && !found {
+	err := readJSON(d.File(NodeFile), &d.identity)
+	if errors.Is(err, fs.ErrNotExist) {
 		err = d.create(nodeID)
 	}
 	switch id := d.identity; {
@@ -178,9 +183,10 @@ func (d *Dir) load(nodeID string) error {
 func (d *Dir) loadPeers() error {
 	d.peers = map[string]Peer{}
 	var record peersRecord
-	found, err := readJSON(d.File(PeersFile), &record)
-	switch {
-	case err != nil || !found:
+	switch err := readJSON(d.File(PeersFile), &record); {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	case err != nil:
 		return err
 	case record.Format != dataFormat:
 		return fmt.Errorf("%s has format %d, this version supports %d: run the version that wrote it", d.File(PeersFile), record.Format, dataFormat)
@@ -227,57 +233,38 @@ func (d *Dir) Identity() Identity {
 
 // SetClusterID records the directory's cluster. It fails if a different cluster is already recorded.
 func (d *Dir) SetClusterID(id string) error {
-	return d.update(func(i *Identity) error {
-		if i.ClusterID != "" && i.ClusterID != id {
-			return fmt.Errorf("data directory %s belongs to cluster %s, but its log belongs to %s: its files were mixed up; %w",
-				d.path, i.ClusterID, id, ErrReplace)
-		}
-		i.ClusterID = id
-		return nil
-	})
-}
-
-// SetInitialMembers records the cluster that a bootstrap has created.
-func (d *Dir) SetInitialMembers(clusterID string, members []InitialMember) error {
-	return d.update(func(i *Identity) error { i.ClusterID, i.InitialMembers = clusterID, members; return nil })
+	err := d.Update(func(i *Identity) { i.ClusterID = cmp.Or(i.ClusterID, id) })
+	if recorded := d.Identity().ClusterID; err == nil && recorded != id {
+		return fmt.Errorf("data directory %s belongs to cluster %s, but its log belongs to %s: its files were mixed up; %w",
+			d.path, recorded, id, ErrReplace)
+	}
+	return err
 }
 
 // SetBootstrapped sets Identity.Bootstrapped.
-func (d *Dir) SetBootstrapped() error {
-	return d.update(func(i *Identity) error { i.Bootstrapped = true; return nil })
-}
-
-// SetAddress sets Identity.Address.
-func (d *Dir) SetAddress(address string) error {
-	return d.update(func(i *Identity) error { i.Address = address; return nil })
-}
+func (d *Dir) SetBootstrapped() error { return d.Update(func(i *Identity) { i.Bootstrapped = true }) }
 
 // AddStart records a process start. Call it before the first handshake.
-func (d *Dir) AddStart() error {
-	return d.update(func(i *Identity) error { i.Starts = i.Starts.Next(); return nil })
-}
+func (d *Dir) AddStart() error { return d.Update(func(i *Identity) { i.Starts = i.Starts.Next() }) }
 
 // PruneStarts drops the tokens of earlier starts. Call it once all peers have recorded the latest start.
 func (d *Dir) PruneStarts() error {
-	return d.update(func(i *Identity) error {
-		i.Starts.IDs = slices.Clone(i.Starts.IDs[len(i.Starts.IDs)-1:])
-		return nil
-	})
+	return d.Update(func(i *Identity) { i.Starts.IDs = []string{i.Starts.Last()} })
 }
 
-func (d *Dir) update(change func(*Identity) error) error {
+// Update atomically changes the identity. change must not call d or modify the elements of a slice.
+func (d *Dir) Update(change func(*Identity)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	next := d.identity
-	if err := change(&next); err != nil || reflect.DeepEqual(next, d.identity) {
-		return err
+	if change(&next); reflect.DeepEqual(next, d.identity) {
+		return nil
 	}
 	err := writeJSON(d.File(NodeFile), next)
-	if err != nil {
-		return err
+	if err == nil {
+		d.identity = next
 	}
-	d.identity = next
-	return nil
+	return err
 }
 
 // Peer returns the record of a peer, or the zero value if there is none.
@@ -299,11 +286,10 @@ func (d *Dir) UpdatePeer(id string, change func(old Peer) Peer) error {
 	peers := maps.Clone(d.peers)
 	peers[id] = next
 	err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers})
-	if err != nil {
-		return err
+	if err == nil {
+		d.peers = peers
 	}
-	d.peers = peers
-	return nil
+	return err
 }
 
 // RandomID returns 16 random bytes in hex.
@@ -316,3 +302,40 @@ func RandomID() string {
 // ErrReplace ends the error of a node whose data is lost, damaged or outdated. Such a node must join as a new
 // member: it may have cast Raft votes and acknowledged entries that its data no longer contains.
 var ErrReplace = errors.New("start it with the data directory that it used last, if that is intact; otherwise replace the node with 'concordat cluster replace'")
+
+// Starts is the history of a node's process starts. Peers use it to distinguish a data directory from an older
+// copy of the same directory (ADR 0027).
+type Starts struct {
+	Count uint64 `json:"count"`
+	// IDs holds a short random token for each recent start; the last token belongs to the running process. A
+	// token is kept until all peers have recorded a later start.
+	IDs []string `json:"ids"`
+}
+
+// MaxStarts limits len(Starts.IDs), and thereby the size of a handshake message.
+const MaxStarts = 256
+
+// Valid reports whether s is well-formed.
+func (s Starts) Valid() bool {
+	return len(s.IDs) > 0 && len(s.IDs) <= MaxStarts && uint64(len(s.IDs)) <= s.Count
+}
+
+// Last returns the token of the latest start.
+func (s Starts) Last() string { return s.IDs[len(s.IDs)-1] }
+
+// Next returns s with one more start. At MaxStarts it returns s unchanged, so the node reuses its last token.
+func (s Starts) Next() Starts {
+	if len(s.IDs) == MaxStarts {
+		return s
+	}
+	return Starts{Count: s.Count + 1, IDs: append(slices.Clone(s.IDs), RandomID()[:8])}
+}
+
+// Contains reports whether the history includes the given start. A pruned start matches any id.
+func (s Starts) Contains(number uint64, id string) bool {
+	if number > s.Count {
+		return false
+	}
+	later := s.Count - number
+	return later >= uint64(len(s.IDs)) || s.IDs[uint64(len(s.IDs))-1-later] == id
+}

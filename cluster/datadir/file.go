@@ -2,35 +2,31 @@ package datadir
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
 )
 
-// readJSON decodes a file and reports whether it exists. It rejects unknown fields and trailing data.
-func readJSON(path string, into any) (found bool, err error) {
+// readJSON decodes a file. It rejects unknown fields and trailing data.
+func readJSON(path string, into any) error {
 	b, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return false, nil
-	}
 	if err != nil {
-		return false, fmt.Errorf("read %s: %w", path, err)
+		return fmt.Errorf("read %s: %w", path, err)
 	}
 	dec := json.NewDecoder(bytes.NewReader(b))
 	dec.DisallowUnknownFields()
 	if err := dec.Decode(into); err != nil {
-		return false, fmt.Errorf("%s is damaged: %w; %w", path, err, ErrReplace)
+		return fmt.Errorf("%s is damaged: %w; %w", path, err, ErrReplace)
 	}
-	if _, err := dec.Token(); !errors.Is(err, io.EOF) {
-		return false, fmt.Errorf("%s is damaged: unexpected data after the JSON value; %w", path, ErrReplace)
+	if !json.Valid(b) {
+		return fmt.Errorf("%s is damaged: unexpected data after the JSON value; %w", path, ErrReplace)
 	}
-	return true, nil
+	return nil
 }
 
 // writeJSON replaces a file with the JSON form of v.
@@ -52,10 +48,7 @@ func ReplaceFile(path string, b []byte) error {
 		return err
 	}
 	_, err = tmp.Write(b)
-	if err == nil {
-		err = tmp.Sync()
-	}
-	if err = errors.Join(err, tmp.Close()); err != nil {
+	if err := cmp.Or(err, tmp.Sync(), tmp.Close()); err != nil {
 		return err
 	}
 	err = os.Rename(path+".tmp", path)

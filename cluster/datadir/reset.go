@@ -84,7 +84,7 @@ func (d *Dir) completeReset() error {
 		return nil // there was no Reset
 	}
 	var old Identity
-	if found, _ := readJSON(filepath.Join(d.File(previous), NodeFile), &old); found && !old.Bootstrapped {
+	if readJSON(filepath.Join(d.File(previous), NodeFile), &old) == nil && !old.Bootstrapped {
 		return os.RemoveAll(d.File(previous)) // the files of a node that only waited
 	}
 	_ = os.Remove(d.File(previous)) // if it is empty

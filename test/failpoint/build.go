@@ -23,13 +23,13 @@ var messages = []overlay.Edit{
 	overlay.Replace("cluster/internal/transport/transport.go", "\t*raft.NetworkTransport\n", "\t*failpoint.NetworkTransport\n"),
 	overlay.Replace("cluster/internal/transport/transport.go", `raft.NewNetworkTransportWithConfig(`, `failpoint.NewNetworkTransport(`),
 	overlay.Before("cluster/internal/transport/heartbeat.go", "t.deliver(rpc)\n\t\tcase", `failpoint.Received(rpc)`),
-	overlay.Before("cluster/internal/transport/heartbeat.go", `timer := time.NewTimer(heartbeatTimeout)`, `failpoint.Received(rpc)`),
-	around(Hello.At(SendBefore), Hello.At(SendAfter), "cluster/internal/transport/handshake.go", `if err := writeHello(conn, hs.hello(`),
+	overlay.Before("cluster/internal/transport/heartbeat.go", `timeout := time.After(heartbeatTimeout)`, `failpoint.Received(rpc)`),
+	around(Hello.At(SendBefore), Hello.At(SendAfter), "cluster/internal/transport/handshake.go", `if err := writeHello(conn, l.hello(`),
 	around(Hello.At(ReturnBefore), Hello.At(ReturnAfter), "cluster/internal/transport/handshake.go", `verdict := hello{`),
 	around(Verdict.At(SendBefore), Verdict.At(SendAfter), "cluster/internal/transport/handshake.go", `if err := writeHello(conn, verdict)`),
-	around(Hello.At(ReceiveBefore), Hello.At(ReceiveAfter), "cluster/internal/transport/handshake.go", `ours.Refusal = hs.check(`),
+	around(Hello.At(ReceiveBefore), Hello.At(ReceiveAfter), "cluster/internal/transport/handshake.go", `ours.Refusal = l.check(`),
 	around(Hello.At(AnswerBefore), Hello.At(AnswerAfter), "cluster/internal/transport/handshake.go", `if err := writeHello(conn, ours)`),
-	around(Verdict.At(ReceiveBefore), Verdict.At(ReceiveAfter), "cluster/internal/transport/handshake.go", "hs.accept(conn, theirs)\n\treturn theirs"),
+	around(Verdict.At(ReceiveBefore), Verdict.At(ReceiveAfter), "cluster/internal/transport/handshake.go", "l.accept(conn, theirs)\n\treturn theirs"),
 }
 
 func hit(point string) string { return "failpoint.Hit(" + strconv.Quote(point) + ")" }

@@ -65,7 +65,7 @@ var durables = []durable{
 	{"node.snapshot.clear", "an incomplete snapshot is removed at startup", "it is removed by the next start", "nothing is left of it",
 		[]place{{"cluster/snapshots.go", `if err := os.RemoveAll(path)`}}},
 	{"node.store.open", "the log file is created or opened", "a missing or incomplete file is recreated", "the log is empty or unchanged",
-		[]place{{"cluster/internal/logstore/check.go", `bolt, err := open(path, snapshotIndex)`}}},
+		[]place{{"cluster/open.go", `if r.store, err = logstore.Open(`}}},
 	{"node.store.drop", "an incompletely created log file is removed", "it is removed by the next start", "it is recreated",
 		[]place{{"cluster/open.go", `if err := os.Remove(path)`}}},
 	{"node.identity.create", "node.json is created in a new data directory", "the directory is still new and gets another incarnation", "the incarnation is durable",

@@ -28,30 +28,19 @@ const (
 // Open verifies and opens the file, or creates it. snapshotIndex is the index of the newest snapshot. syncTime
 // observes the duration of each log write, in seconds.
 func Open(path string, snapshotIndex uint64, watchdog *Watchdog, syncTime prometheus.Observer) (*Store, error) {
-	bolt, err := open(path, snapshotIndex)
-	if err != nil {
-		return nil, err
-	}
-	return &Store{bolt: bolt, path: path, watchdog: watchdog, syncTime: syncTime}, nil
-}
-
-func open(path string, snapshotIndex uint64) (*raftboltdb.BoltStore, error) {
 	if err := check(path); err != nil {
 		return nil, err
 	}
 	// Rebuild the freelist at startup instead of writing it, possibly large, with every entry.
-	store, err := openBolt(path, bbolt.Options{NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
-	if err == nil {
-		// Sync first: the previous process may have crashed before syncing data that this one will report to
-		// peers.
-		if err = Catch(func() error { return errors.Join(store.Sync(), dropStale(store, snapshotIndex)) }); err != nil {
-			err = errors.Join(err, store.Close())
-		}
-	}
+	bolt, err := openBolt(path, bbolt.Options{NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
 	if err != nil {
 		return nil, openError(path, err)
 	}
-	return store, nil
+	// Sync first: the previous process may have crashed before syncing data that this one will report to peers.
+	if err := Catch(func() error { return errors.Join(bolt.Sync(), dropStale(bolt, snapshotIndex)) }); err != nil {
+		return nil, openError(path, errors.Join(err, bolt.Close()))
+	}
+	return &Store{bolt: bolt, path: path, watchdog: watchdog, syncTime: syncTime}, nil
 }
 
 func openBolt(path string, options bbolt.Options) (store *raftboltdb.BoltStore, err error) {
@@ -152,23 +141,17 @@ func checkEntries(store *raftboltdb.BoltStore) error {
 		return err
 	}
 	for index := first; index <= last && last > 0; index++ {
-		if err := Catch(func() error { return checkEntry(store, index) }); err != nil {
+		var log raft.Log
+		err := Catch(func() error { return store.GetLog(index, &log) })
+		if err == nil && log.Index != index {
+			err = fmt.Errorf("%w: it has index %d", errDamaged, log.Index)
+		}
+		if err == nil && log.Type == raft.LogCommand {
+			err = fsm.CheckEntry(log.Data)
+		}
+		if err != nil {
 			return fmt.Errorf("log entry %d: %w", index, err)
 		}
-	}
-	return nil
-}
-
-func checkEntry(store *raftboltdb.BoltStore, index uint64) error {
-	var log raft.Log
-	if err := store.GetLog(index, &log); err != nil {
-		return err
-	}
-	if log.Index != index {
-		return fmt.Errorf("%w: it has index %d", errDamaged, log.Index)
-	}
-	if log.Type == raft.LogCommand {
-		return fsm.CheckEntry(log.Data)
 	}
 	return nil
 }

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"strings"
-	"sync"
 	"time"
 	"unicode"
 
@@ -51,9 +50,10 @@ type hello struct {
 	MaxVersion uint32 `json:"max_version,omitempty"`
 	// Known is the sender's record of the receiver.
 	Known datadir.Peer `json:"known"`
-	// Waits means that the sender has an empty data directory. See Answer for the next two fields.
-	Waits          bool                    `json:"waits,omitempty"`
-	Peers          []string                `json:"peers,omitempty"`
+	// Waits means that the sender has an empty data directory. Peers is then its Config.Peers.
+	Waits bool     `json:"waits,omitempty"`
+	Peers []string `json:"peers,omitempty"`
+	// InitialMembers are those that the bootstrap of the sender's cluster has named.
 	InitialMembers []datadir.InitialMember `json:"initial_members,omitempty"`
 	// Probe means that the connection closes after the verdict.
 	Probe   bool     `json:"probe,omitempty"`
@@ -168,36 +168,34 @@ func readHello(r io.Reader) (hello, error) {
 	return h, nil
 }
 
-// handshaker performs both sides of the handshake for one node.
-type handshaker struct {
-	Config
-	self   string   // member id
-	hellos sync.Map // the latest hello of each accepted member, by member id
-
-	refusals refusals
-}
-
 // latestHello returns the latest accepted hello of a member, or the zero value.
-func (hs *handshaker) latestHello(id string) hello {
-	stored, _ := hs.hellos.Load(id)
+func (l *streamLayer) latestHello(id string) hello {
+	stored, _ := l.hellos.Load(id)
 	h, _ := stored.(hello)
 	return h
 }
 
-func (hs *handshaker) hello(to string, probe bool) hello {
-	self := hs.Dir.Identity()
-	committed, last := hs.LogEnd()
-	return hs.addBootstrap(hello{
+func (l *streamLayer) hello(to string, probe bool) hello {
+	self := l.Dir.Identity()
+	committed, last := l.LogEnd()
+	h := hello{
 		Node: self.ID, Incarnation: self.Incarnation, Starts: self.Starts, ClusterID: self.ClusterID,
-		Timeline: self.Timeline, Members: hs.Members(), Joined: self.Joined, Address: hs.Address, RPCAddress: hs.RPCAddress,
-		Committed: committed, Last: last, Known: hs.Dir.Peer(to), Probe: probe, MaxVersion: fsm.MaxVersion,
-	}, self)
+		Timeline: self.Timeline, Members: l.Members(), Joined: self.Joined, Address: l.Address, RPCAddress: l.RPCAddress,
+		Committed: committed, Last: last, Known: l.Dir.Peer(to), Probe: probe, MaxVersion: fsm.MaxVersion,
+	}
+	if h.Waits = self.Waits(); h.Waits {
+		h.Peers = l.Peers
+	}
+	if h.Known.Incarnation == "" { // a peer that this node has recorded has completed the bootstrap
+		h.InitialMembers = self.InitialMembers
+	}
+	return h
 }
 
 // check returns the reason to refuse a peer, or nil. It durably records a member that it accepts. expected is the
 // id of the dialed member, or "" on the listening side.
-func (hs *handshaker) check(h hello, expected string) *refusal {
-	self, id := hs.Dir.Identity(), h.memberID()
+func (l *streamLayer) check(h hello, expected string) *refusal {
+	self, id := l.Dir.Identity(), h.memberID()
 	expectedNode, _ := datadir.ParseMemberID(expected)
 	switch {
 	case !h.valid():
@@ -209,46 +207,46 @@ func (hs *handshaker) check(h hello, expected string) *refusal {
 			h.Node, h.ClusterID, self.ID, self.ClusterID)}
 	case self.ClusterID != "" && h.ClusterID != "" && h.Timeline != self.Timeline:
 		return &refusal{OtherTimeline, fmt.Sprintf("node %q at %s and node %q at %s have different timelines: "+
-			"one of them was restored from a backup, or recovered without the other", h.Node, h.Address, self.ID, hs.Address)}
+			"one of them was restored from a backup, or recovered without the other", h.Node, h.Address, self.ID, l.Address)}
 	case expected != "" && id != expected:
 		return &refusal{NotReady, fmt.Sprintf("member %s answers at the address of member %s", id, expected)}
-	case id == hs.self && h.Starts.Last() == self.Starts.Last():
+	case id == l.self && h.Starts.Last() == self.Starts.Last():
 		return nil // this process probes its own address at startup
-	case id == hs.self:
+	case id == l.self:
 		return &refusal{AlreadyRunning, fmt.Sprintf("another process runs as node %q; it answers at %s: "+
-			"run only one of the two, and give every node its own --id", h.Node, hs.Address)}
+			"run only one of the two, and give every node its own --id", h.Node, l.Address)}
 	case self.Waits():
-		return hs.refuseWhileWaiting(h, self)
-	case !hs.Ready():
+		return l.refuseWhileWaiting(h, self)
+	case !l.Ready():
 		return &refusal{NotReady, fmt.Sprintf("node %q is starting", self.ID)}
-	case hs.IsRemoved(id):
+	case l.IsRemoved(id):
 		return &refusal{Removed, fmt.Sprintf("the data directory of %q is not that of a member: the node was removed, replaced or wiped, "+
 			"or the cluster was recovered without it", h.Node)}
-	case !hs.isMember(id) && h.ClusterID == "":
+	case !l.isMember(id) && h.ClusterID == "":
 		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %q, and a node can join only while the cluster has a leader", self.ID, h.Node)}
 	case h.Waits:
-		return hs.refuseWaiting(h, self)
-	case !hs.admits(id):
+		return l.refuseWaiting(h, self)
+	case !l.admits(id):
 		// Not Removed: if this node's log is behind, that would stop a member.
 		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %s as a member, and no member names it", self.ID, id)}
-	case h.MaxVersion < hs.Version():
+	case h.MaxVersion < l.Version():
 		return &refusal{OlderRelease, fmt.Sprintf("the cluster version is %d, but node %q supports at most %d: %v",
-			hs.Version(), h.Node, h.MaxVersion, fsm.ErrUnsupportedVersion)}
-	case !hs.isMember(id):
+			l.Version(), h.Node, h.MaxVersion, fsm.ErrUnsupportedVersion)}
+	case !l.isMember(id):
 		return nil // it is recorded once the log shows that it is a member
-	case hs.believes(h) && hs.lostEntries(h):
+	case l.believes(h) && l.lostEntries(h):
 		return &refusal{NotReady, fmt.Sprintf("the data directory of node %q is an older copy", self.ID)}
 	}
-	return hs.recordPeer(h)
+	return l.recordPeer(h)
 }
 
 // recordPeer stores a peer's identity, or refuses the peer if its data directory was replaced or is an older
 // copy. Only probes record the commit index, so that the connections that an election needs cause no write.
-func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
-	err := hs.Dir.UpdatePeer(h.memberID(), func(p datadir.Peer) datadir.Peer {
-		if refused = hs.contradiction(h, p); refused == nil {
+func (l *streamLayer) recordPeer(h hello) (refused *refusal) {
+	err := l.Dir.UpdatePeer(h.memberID(), func(p datadir.Peer) datadir.Peer {
+		if refused = l.contradiction(h, p); refused == nil {
 			p.Incarnation, p.Start, p.StartID = h.Incarnation, h.Starts.Count, h.Starts.Last()
-			hs.hellos.Store(h.memberID(), h)
+			l.hellos.Store(h.memberID(), h)
 			if h.Probe {
 				p.Committed = max(p.Committed, h.Committed)
 			}
@@ -256,14 +254,14 @@ func (hs *handshaker) recordPeer(h hello) (refused *refusal) {
 		return p
 	})
 	if err != nil {
-		return &refusal{NotReady, fmt.Sprintf("node %q cannot record its peer: %v", hs.Dir.Identity().ID, err)}
+		return &refusal{NotReady, fmt.Sprintf("node %q cannot record its peer: %v", l.Dir.Identity().ID, err)}
 	}
 	return refused
 }
 
 // contradiction returns a refusal if h does not continue p, the record of its sender.
-func (hs *handshaker) contradiction(h hello, p datadir.Peer) *refusal {
-	self, _ := datadir.ParseMemberID(hs.self)
+func (l *streamLayer) contradiction(h hello, p datadir.Peer) *refusal {
+	self, _ := datadir.ParseMemberID(l.self)
 	switch known := p.Incarnation != ""; {
 	case known && h.Incarnation != p.Incarnation:
 		return &refusal{OtherIncarnation, fmt.Sprintf("node %q knows %q by incarnation %s, not %s: the data directory of %q was wiped or replaced",
@@ -281,13 +279,13 @@ func (hs *handshaker) contradiction(h hello, p datadir.Peer) *refusal {
 // and if so calls OnRefused. After a restart, the peer detects this in recordPeer. But a virtual machine can be
 // rolled back with its memory. Then only this node can check, because its log may have grown since it sent its
 // hello.
-func (hs *handshaker) lostEntries(h hello) bool {
-	self := hs.Dir.Identity()
-	_, last := hs.LogEnd()
+func (l *streamLayer) lostEntries(h hello) bool {
+	self := l.Dir.Identity()
+	_, last := l.LogEnd()
 	if h.Known.Incarnation != self.Incarnation || last >= h.Known.Committed {
 		return false
 	}
-	hs.OnRefused(&RefusedError{refusal: *shortLog(self.ID, last, h.Node, h.Known.Committed), RPCAddress: h.RPCAddress, peer: h.Node})
+	l.OnRefused(&RefusedError{refusal: *shortLog(self.ID, last, h.Node, h.Known.Committed), RPCAddress: h.RPCAddress, peer: h.Node})
 	return true
 }
 
@@ -297,8 +295,8 @@ func shortLog(node string, last uint64, by string, committed uint64) *refusal {
 }
 
 // dialHandshake performs the dialer's side of the handshake.
-func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string, probe bool) error {
-	if err := writeHello(conn, hs.hello(expected, probe)); err != nil {
+func (l *streamLayer) dialHandshake(conn *peerConn, expected, address string, probe bool) error {
+	if err := writeHello(conn, l.hello(expected, probe)); err != nil {
 		return err
 	}
 	theirs, err := conn.readPeerHello()
@@ -308,42 +306,42 @@ func (hs *handshaker) dialHandshake(conn *trackedConn, expected, address string,
 	if theirs.Refusal != nil {
 		if node, _ := datadir.ParseMemberID(expected); theirs.Node != node {
 			// The address is outdated. The node that has it now must not make this one exit.
-			return hs.refuse(hs.check(theirs, expected), theirs, address)
+			return l.refuse(l.check(theirs, expected), theirs, address)
 		}
-		if expected == hs.self && theirs.memberID() == hs.self && theirs.Refusal.Code == AlreadyRunning {
-			hs.OnRefused(refusedBy(theirs, address)) // this node has started at the address of its twin
+		if expected == l.self && theirs.memberID() == l.self && theirs.Refusal.Code == AlreadyRunning {
+			l.OnRefused(refusedBy(theirs, address)) // this node has started at the address of its twin
 		}
-		return hs.reportRefusal(theirs, address)
+		return l.reportRefusal(theirs, address)
 	}
 	theirs.Probe = probe
-	verdict := hello{Refusal: hs.check(theirs, expected)}
+	verdict := hello{Refusal: l.check(theirs, expected)}
 	if err := writeHello(conn, verdict); err != nil {
 		return err
 	}
 	if verdict.Refusal != nil {
-		return hs.refuse(verdict.Refusal, theirs, address)
+		return l.refuse(verdict.Refusal, theirs, address)
 	}
-	hs.accept(conn, theirs)
+	l.accept(conn, theirs)
 	return conn.SetDeadline(time.Time{})
 }
 
 // acceptHandshake performs the listener's side of the handshake and returns the peer's hello.
-func (hs *handshaker) acceptHandshake(conn *trackedConn) (hello, error) {
+func (l *streamLayer) acceptHandshake(conn *peerConn) (hello, error) {
 	theirs, err := conn.readPeerHello()
-	ours := hs.hello(theirs.memberID(), false)
+	ours := l.hello(theirs.memberID(), false)
 	switch {
 	case errors.Is(err, errHelloVersion):
 		ours.Refusal = &refusal{OtherVersion, err.Error() + ": run the same version on every node"}
 	case err != nil:
 		return hello{}, err
 	default:
-		ours.Refusal = hs.check(theirs, "")
+		ours.Refusal = l.check(theirs, "")
 	}
 	if err := writeHello(conn, ours); err != nil {
 		return hello{}, err
 	}
 	if ours.Refusal != nil {
-		return hello{}, hs.refuse(ours.Refusal, theirs, conn.RemoteAddr().String())
+		return hello{}, l.refuse(ours.Refusal, theirs, conn.RemoteAddr().String())
 	}
 	verdict, err := readHello(conn)
 	if err != nil {
@@ -351,34 +349,38 @@ func (hs *handshaker) acceptHandshake(conn *trackedConn) (hello, error) {
 	}
 	if verdict.Refusal != nil {
 		theirs.Refusal = verdict.Refusal
-		return hello{}, hs.reportRefusal(theirs, conn.RemoteAddr().String())
+		return hello{}, l.reportRefusal(theirs, conn.RemoteAddr().String())
 	}
-	hs.accept(conn, theirs)
+	conn.incoming = !theirs.Probe
+	l.accept(conn, theirs)
 	return theirs, conn.SetDeadline(time.Time{})
 }
 
 // accept completes a handshake in which neither side has refused the other.
-func (hs *handshaker) accept(conn *trackedConn, peer hello) {
-	id := peer.memberID()
-	conn.layer.identify(conn, id)
-	if id != hs.self && hs.isMember(id) {
-		hs.refusals.forget(peer.Node)
-		hs.OnAccepted(id)
+func (l *streamLayer) accept(conn *peerConn, peer hello) {
+	conn.peer = peer.memberID()
+	member := conn.peer != l.self && l.isMember(conn.peer)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.conns = append(l.conns, conn)
+	if member {
+		l.OnAccepted(conn.peer)
+		delete(l.refusals, refusedPeer{node: peer.Node})
 	}
 }
 
 // refuse returns the error of a handshake in which this node has refused peer.
-func (hs *handshaker) refuse(r *refusal, peer hello, address string) error {
-	return hs.noteRefusal(&RefusedError{refusal: *r, peer: cmp.Or(peer.Node, address), local: true}, peer, address)
+func (l *streamLayer) refuse(r *refusal, peer hello, address string) error {
+	return l.noteRefusal(&RefusedError{refusal: *r, peer: cmp.Or(peer.Node, address), local: true}, peer, address)
 }
 
 // reportRefusal returns the error of a handshake in which a peer has refused this node.
-func (hs *handshaker) reportRefusal(by hello, address string) error {
+func (l *streamLayer) reportRefusal(by hello, address string) error {
 	e := refusedBy(by, address)
-	if hs.believes(by) {
-		hs.OnRefused(e)
+	if l.believes(by) {
+		l.OnRefused(e)
 	}
-	return hs.noteRefusal(e, by, address)
+	return l.noteRefusal(e, by, address)
 }
 
 func refusedBy(peer hello, address string) *RefusedError {

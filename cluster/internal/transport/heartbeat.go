@@ -53,12 +53,11 @@ func (t *Transport) deliver(rpc raft.RPC) {
 // handleHeartbeat runs on the goroutine of the leader's connection.
 func (t *Transport) handleHeartbeat(rpc raft.RPC) {
 	t.recordArrival(rpc)
-	timer := time.NewTimer(heartbeatTimeout)
-	defer timer.Stop()
+	timeout := time.After(heartbeatTimeout)
 	select {
 	case t.rpcs <- rpc:
 		return
-	case <-timer.C:
+	case <-timeout:
 	case <-t.layer.ctx.Done():
 	}
 	req, ok := rpc.Command.(*raft.AppendEntriesRequest)

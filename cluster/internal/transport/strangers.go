@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
@@ -13,41 +12,41 @@ import (
 // A certificate proves only a node's name. A removed node, a restored copy and a node of another cluster may all
 // have a valid one. This file decides what such a stranger may do, and remembers the refusals for an alert (ADR 0048).
 
-func (hs *handshaker) isMember(id string) bool { return slices.Contains(hs.Members(), id) }
+func (l *streamLayer) isMember(id string) bool { return slices.Contains(l.Members(), id) }
 
 // admits reports whether a peer of this cluster and timeline may exchange Raft messages with this node. A peer
 // outside the configuration may have joined in a part of the log that this node lacks, and may need its vote. Its
 // own word for that suffices only while this node has no other leader, and never if its name is revoked.
-func (hs *handshaker) admits(id string) bool {
-	members := hs.Members()
-	vouches := func(member string) bool { return slices.Contains(hs.latestHello(member).Members, id) }
+func (l *streamLayer) admits(id string) bool {
+	members := l.Members()
+	vouches := func(member string) bool { return slices.Contains(l.latestHello(member).Members, id) }
 	node, _ := datadir.ParseMemberID(id)
-	switch leader := hs.Leader(); {
-	case hs.IsRemoved(id):
+	switch leader := l.Leader(); {
+	case l.IsRemoved(id):
 		return false
 	case slices.Contains(members, id), slices.ContainsFunc(members, vouches):
 		return true
 	default:
-		return !hs.IsRevoked(node) && (leader == "" || leader == id)
+		return !l.IsRevoked(node) && (leader == "" || leader == id)
 	}
 }
 
 // believes reports whether the sender of h is another current member, with the data that this node has recorded
 // for it. Only such a peer may stop this node.
-func (hs *handshaker) believes(h hello) bool {
-	self, id := hs.Dir.Identity(), h.memberID()
+func (l *streamLayer) believes(h hello) bool {
+	self, id := l.Dir.Identity(), h.memberID()
 	sameLog := h.Timeline == self.Timeline && h.ClusterID == self.ClusterID && !self.Waits()
-	return sameLog && id != hs.self && h.valid() && hs.isMember(id) && !hs.IsRemoved(id) && hs.contradiction(h, hs.Dir.Peer(id)) == nil
+	return sameLog && id != l.self && h.valid() && l.isMember(id) && !l.IsRemoved(id) && l.contradiction(h, l.Dir.Peer(id)) == nil
 }
 
 // DropStrangers closes the connections of peers that a new handshake would not admit.
 func (t *Transport) DropStrangers() {
 	l := t.layer
 	l.mu.Lock()
-	open := maps.Clone(l.conns)
+	open := slices.Clone(l.conns)
 	l.mu.Unlock()
-	for conn, peer := range open {
-		if peer != "" && !l.admits(peer) {
+	for _, conn := range open {
+		if !l.admits(conn.peer) {
 			_ = conn.Close()
 		}
 	}
@@ -64,12 +63,6 @@ const (
 	refusalMemory = 5 * time.Minute
 )
 
-// refusals holds the latest refusal between this node and each peer.
-type refusals struct {
-	mu     sync.Mutex // guards byPeer
-	byPeer map[refusedPeer]refusalRecord
-}
-
 type refusedPeer struct {
 	node    string
 	foreign bool // of another cluster or timeline; it may have the name of a member
@@ -82,43 +75,36 @@ type refusalRecord struct {
 }
 
 // noteRefusal remembers and returns e, the refusal of or by the sender of h. It logs only a peer's first refusal.
-func (hs *handshaker) noteRefusal(e *RefusedError, h hello, address string) error {
-	if e.Code == NotReady || e.Code == Waiting || hs.Dir.Identity().Waits() {
+func (l *streamLayer) noteRefusal(e *RefusedError, h hello, address string) error {
+	if e.Code == NotReady || e.Code == Waiting || l.Dir.Identity().Waits() {
 		return e
 	}
-	r, now := &hs.refusals, time.Now()
+	now := time.Now()
 	key := refusedPeer{h.Node, e.Code == OtherCluster || e.Code == OtherTimeline}
-	accepted := hs.latestHello(h.memberID())
+	accepted := l.latestHello(h.memberID())
 	wasMember := accepted.valid() && h.valid() && accepted.Starts.Last() == h.Starts.Last()
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	maps.DeleteFunc(r.byPeer, func(_ refusedPeer, old refusalRecord) bool { return now.Sub(old.last) > refusalMemory })
-	record, known := r.byPeer[key]
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	maps.DeleteFunc(l.refusals, func(_ refusedPeer, old refusalRecord) bool { return now.Sub(old.last) > refusalMemory })
+	record, known := l.refusals[key]
 	if !known {
-		if len(r.byPeer) == maxRefusals {
+		if len(l.refusals) == maxRefusals {
 			return e
 		}
 		record.first = now
-		hs.Logger.Warn("connection between nodes refused", "peer", e.peer, "address", address, "code", e.Code, "error", e)
+		l.Logger.Warn("connection between nodes refused", "peer", e.peer, "address", address, "code", e.Code, "error", e)
 	}
-	r.byPeer[key] = refusalRecord{fmt.Sprintf("%s: %v", address, e), record.first, now, wasMember}
+	l.refusals[key] = refusalRecord{fmt.Sprintf("%s: %v", address, e), record.first, now, wasMember}
 	return e
-}
-
-// forget ends the report about a node, because it has passed a handshake as a member.
-func (r *refusals) forget(node string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	delete(r.byPeer, refusedPeer{node: node})
 }
 
 // Refusals describes the handshakes of the last five minutes in which either side refused the other: one printable
 // line for each of at most 16 peers, sorted.
 func (t *Transport) Refusals() (list []string) {
-	r := &t.layer.refusals
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, record := range r.byPeer {
+	l := t.layer
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, record := range l.refusals {
 		leaving := record.wasMember && record.last.Sub(record.first) < farewell
 		if !leaving && time.Since(record.first) >= refusalDelay && time.Since(record.last) <= refusalMemory {
 			list = append(list, record.text)

@@ -156,11 +156,11 @@ func TestRefusalsAreBoundedAndPrintable(t *testing.T) {
 		conn, _ := e.greet(t, h, &refusal{OlderCopy, text})
 		awaitClose(t, conn)
 	}
-	r := &e.layer.refusals
+	r := e.layer
 	r.mu.Lock()
-	for peer, record := range r.byPeer {
+	for peer, record := range r.refusals {
 		record.first = record.first.Add(-refusalDelay)
-		r.byPeer[peer] = record
+		r.refusals[peer] = record
 	}
 	r.mu.Unlock()
 	list := e.Refusals()

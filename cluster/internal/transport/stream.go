@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net"
 	"slices"
 	"sync"
@@ -20,25 +19,23 @@ import (
 // keepAlive detects dead peers on incoming connections. Raft sets deadlines only on outgoing ones.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 2}
 
-// streamLayer provides Raft with connections that have passed the handshake. It tracks all of them, so that
-// Close unblocks every RPC.
+// streamLayer provides Raft with connections that have passed the handshake.
 type streamLayer struct {
-	handshaker
-
+	Config
+	self     string   // member id
+	hellos   sync.Map // the latest hello of each accepted member, by member id
 	accepted chan net.Conn
-	// Close cancels ctx. This aborts dials that hang in a partition and would block Raft's shutdown.
+	// Close cancels ctx. This closes all connections, and aborts dials that hang in a partition. Either would block
+	// Raft's shutdown.
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 	limits *limit.Conns
 
-	mu       sync.Mutex          // guards the fields below
-	conns    map[net.Conn]string // the peer's member id; "" during the handshake
-	incoming map[string]int      // number of incoming connections, by peer
-	closed   bool
+	mu       sync.Mutex                    // guards the fields below
+	conns    []*peerConn                   // those that are open and have passed the handshake
+	refusals map[refusedPeer]refusalRecord // the latest between this node and each peer
 }
-
-var _ raft.StreamLayer = (*streamLayer)(nil)
 
 // streamAddr is the advertised address, which may differ from the listener's.
 type streamAddr string
@@ -46,98 +43,41 @@ type streamAddr string
 func (a streamAddr) Network() string { return "tcp" }
 func (a streamAddr) String() string  { return string(a) }
 
-func newStreamLayer(cfg Config) *streamLayer {
-	ctx, cancel := context.WithCancel(context.Background())
-	l := &streamLayer{
-		handshaker: handshaker{Config: cfg, self: cfg.Dir.Identity().MemberID()}, ctx: ctx, cancel: cancel, accepted: make(chan net.Conn),
-		limits: limit.NewConns(), conns: map[net.Conn]string{}, incoming: map[string]int{},
-	}
-	l.refusals.byPeer = map[refusedPeer]refusalRecord{}
-	l.tasks.Go(l.listen)
-	return l
-}
-
 // listen accepts connections and performs their handshakes concurrently.
 func (l *streamLayer) listen() {
-	for {
-		conn, err := l.Listener.Accept()
-		if err == nil {
-			l.tasks.Go(func() { l.handleIncoming(conn) })
-			continue
-		}
-		if errors.Is(err, net.ErrClosed) {
+	for l.ctx.Err() == nil {
+		switch conn, err := l.Listener.Accept(); {
+		case errors.Is(err, net.ErrClosed):
 			return
-		}
-		l.Logger.Warn("cannot accept a connection", "error", err)
-		if retry.Sleep(l.ctx, 50*time.Millisecond) != nil { // possibly temporary, such as running out of file descriptors
-			return
+		case err != nil: // possibly temporary, such as running out of file descriptors
+			l.Logger.Warn("cannot accept a connection", "error", err)
+			_ = retry.Sleep(l.ctx, 50*time.Millisecond)
+		default:
+			l.tasks.Go(func() {
+				if err := l.handleIncoming(conn); err != nil {
+					l.Logger.Debug("handshake failed", "address", conn.RemoteAddr().String(), "error", err)
+				}
+			})
 		}
 	}
 }
 
-func (l *streamLayer) handleIncoming(raw net.Conn) {
+func (l *streamLayer) handleIncoming(raw net.Conn) error {
 	limited := l.limits.Track(raw)
 	conn, err := l.secure(limited, false, time.Now().Add(l.Timeout))
 	if err != nil {
-		l.logFailure(err, raw.RemoteAddr().String())
-		return
+		return err
 	}
 	peer, err := l.acceptHandshake(conn)
 	if err != nil || peer.Probe {
-		l.logFailure(err, raw.RemoteAddr().String())
-		conn.Close() //nolint:errcheck // carried no RPC
-		return
+		return errors.Join(err, conn.Close())
 	}
 	limited.Authenticate(peer.Node)
-	l.addIncoming(conn, peer.memberID())
 	select {
 	case l.accepted <- conn:
 	case <-l.ctx.Done():
-		conn.Close() //nolint:errcheck // carried no RPC
 	}
-}
-
-// identify records the peer of an open connection.
-func (l *streamLayer) identify(conn *trackedConn, peer string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if _, open := l.conns[conn]; open {
-		l.conns[conn] = peer
-	}
-}
-
-// addIncoming counts conn as an incoming connection from peer.
-func (l *streamLayer) addIncoming(conn *trackedConn, peer string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if _, open := l.conns[conn]; open {
-		conn.peer = peer
-		l.incoming[peer]++
-	}
-}
-
-// untrack removes conn and reports whether it was open. If it was the last incoming connection from a peer,
-// untrack also returns the peer's id.
-func (l *streamLayer) untrack(conn *trackedConn) (open bool, lost string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if _, open = l.conns[conn]; !open {
-		return false, ""
-	}
-	delete(l.conns, conn)
-	if conn.peer == "" {
-		return true, ""
-	}
-	if l.incoming[conn.peer]--; l.incoming[conn.peer] > 0 || l.closed {
-		return true, ""
-	}
-	return true, conn.peer
-}
-
-func (l *streamLayer) logFailure(err error, address string) {
-	if err != nil {
-		l.Logger.Debug("handshake failed", "address", address, "error", err)
-	}
+	return nil
 }
 
 // Accept implements net.Listener.
@@ -198,9 +138,8 @@ func (l *streamLayer) dial(id, address string, timeout time.Duration, probe bool
 	return conn, nil
 }
 
-// secure sets the deadline for both handshakes, performs the TLS handshake if TLS is on, and tracks the connection.
-// On error it closes raw.
-func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (*trackedConn, error) {
+// secure sets the deadline for both handshakes, and performs the TLS handshake if TLS is on. On error it closes raw.
+func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (_ *peerConn, err error) {
 	socket := raw
 	if limited, ok := raw.(*limit.Conn); ok {
 		socket = limited.NetConn()
@@ -213,38 +152,29 @@ func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (*tr
 	if err := raw.SetDeadline(deadline); err != nil {
 		return nil, errors.Join(err, raw.Close())
 	}
-	if l.Secure == nil {
-		return l.track(raw, "")
+	c := &peerConn{Conn: raw, layer: l}
+	if l.Secure != nil {
+		defer context.AfterFunc(l.ctx, func() { _ = raw.Close() })()
+		if c.Conn, c.certified, err = l.Secure(raw, dialed); err != nil {
+			return nil, fmt.Errorf("TLS handshake: %w", err)
+		}
 	}
-	defer context.AfterFunc(l.ctx, func() { _ = raw.Close() })()
-	conn, node, err := l.Secure(raw, dialed)
-	if err != nil {
-		return nil, fmt.Errorf("TLS handshake: %w", err)
-	}
-	return l.track(conn, node)
+	c.release = context.AfterFunc(l.ctx, func() { _ = c.Conn.Close() })
+	return c, nil
 }
 
-// track registers a connection so that Close closes it.
-func (l *streamLayer) track(raw net.Conn, certified string) (*trackedConn, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.closed {
-		return nil, errors.Join(net.ErrClosed, raw.Close())
-	}
-	conn := &trackedConn{Conn: raw, layer: l, certified: certified}
-	l.conns[conn] = ""
-	return conn, nil
-}
-
-type trackedConn struct {
+// peerConn is a connection that closes with its layer. Its fields are constant once it is in streamLayer.conns.
+type peerConn struct {
 	net.Conn
 	layer     *streamLayer
-	peer      string // the dialing node, for an incoming connection; guarded by layer.mu
-	certified string // the node in the peer's certificate; "" without TLS
+	release   func() bool // detaches it from the layer's context; false if it is closed already
+	certified string      // the node in the peer's certificate; "" without TLS
+	peer      string      // member id
+	incoming  bool        // the peer has dialed it to send RPCs
 }
 
 // readPeerHello reads a hello and checks that it names the same node as the peer's certificate.
-func (c *trackedConn) readPeerHello() (hello, error) {
+func (c *peerConn) readPeerHello() (hello, error) {
 	h, err := readHello(c)
 	if err == nil && c.certified != "" && h.Node != c.certified {
 		return hello{}, fmt.Errorf("receive hello: it names node %q, but the certificate names %q", h.Node, c.certified)
@@ -252,32 +182,26 @@ func (c *trackedConn) readPeerHello() (hello, error) {
 	return h, err
 }
 
-func (c *trackedConn) Close() error {
-	open, lost := c.layer.untrack(c)
-	if !open {
+// Close calls OnLost if c was the last incoming connection from its peer.
+func (c *peerConn) Close() error {
+	if !c.release() {
 		return nil // Raft's transport closes some connections twice
 	}
-	if lost != "" {
-		c.layer.OnLost(lost)
+	l := c.layer
+	l.mu.Lock()
+	l.conns = slices.DeleteFunc(l.conns, func(open *peerConn) bool { return open == c })
+	lost := c.incoming && !slices.ContainsFunc(l.conns, func(open *peerConn) bool { return open.incoming && open.peer == c.peer })
+	l.mu.Unlock()
+	if lost {
+		l.OnLost(c.peer)
 	}
 	return c.Conn.Close()
 }
 
 // Close stops listening, closes every connection and waits for the handshakes.
 func (l *streamLayer) Close() error {
-	l.mu.Lock()
-	if l.closed {
-		l.mu.Unlock()
-		return nil
-	}
-	l.closed = true
-	open := slices.Collect(maps.Keys(l.conns))
-	l.mu.Unlock()
+	err := l.Listener.Close() // first: a peer that loses its connections checks whether it can dial again
 	l.cancel()
-	errs := []error{l.Listener.Close()}
-	for _, conn := range open {
-		errs = append(errs, conn.Close())
-	}
 	l.tasks.Wait()
-	return errors.Join(errs...)
+	return err
 }

@@ -1,3 +1,5 @@
+// Package transport carries Raft's RPCs between nodes. It wraps raft.NetworkTransport, adds a handshake that
+// checks the identity of both nodes, and works around the library's defects that package cluster lists.
 package transport
 
 import (
@@ -11,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
@@ -44,7 +47,7 @@ type Config struct {
 
 	OnRefused  func(*RefusedError)      // a current member, or a twin at this node's address, refused this node
 	OnCalled   func(lost *RefusedError) // a member dialed this waiting node; lost is set if it knows the node with other data
-	OnAccepted func(id string)          // a handshake with another member succeeded
+	OnAccepted func(id string)          // a handshake with another member succeeded; must not block
 	OnLost     func(id string)          // the last incoming connection from the peer closed
 }
 
@@ -59,19 +62,24 @@ type Transport struct {
 	rpcs         chan raft.RPC // consumed by Raft
 	campaignTerm atomic.Uint64 // term of the latest Campaign
 
-	mu      sync.Mutex // guards the fields below
-	acks    map[raft.ServerID]ack
-	notices map[raft.ServerID]*notice
-	arrived time.Time // see LastArrival
-	resumed time.Time // the first arrival after the latest silence
-	steady  time.Time // see LastSteadyArrival
+	mu        sync.Mutex // guards the fields below
+	followers map[raft.ServerID]Progress
+	arrived   time.Time // see LastArrival
+	resumed   time.Time // the first arrival after the latest silence
+	steady    time.Time // see LastSteadyArrival
 }
 
-// ack identifies the latest request that a follower acknowledged.
-type ack struct {
-	term  uint64
-	sent  time.Time
-	match uint64 // the follower's log equals the leader's up to this index
+// Progress is what a follower has acknowledged in one term.
+type Progress struct {
+	// Sent is the send time of the latest request. The time of the response would prove nothing: it can be delayed
+	// arbitrarily, for example by a process pause.
+	Sent time.Time
+	// Match is the index up to which the follower's log equals the leader's.
+	Match uint64
+
+	term     uint64
+	notice   *time.Timer // sends the latest commit notice
+	repeated bool        // the notice was repeated after a failure
 }
 
 // The backoff between tries to reach a follower.
@@ -82,16 +90,20 @@ var anonymous = raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
 
 // Raft detects these interfaces at run time. Without WithPreVote it would disable pre-vote with only a warning.
 var (
-	_ raft.Transport   = (*Transport)(nil)
 	_ raft.WithPreVote = (*Transport)(nil)
 	_ raft.WithClose   = (*Transport)(nil)
 )
 
 // New returns a Transport that accepts connections immediately.
 func New(cfg Config) *Transport {
-	layer := newStreamLayer(cfg)
+	layer := &streamLayer{
+		Config: cfg, self: cfg.Dir.Identity().MemberID(), accepted: make(chan net.Conn),
+		limits: limit.NewConns(), refusals: map[refusedPeer]refusalRecord{},
+	}
+	layer.ctx, layer.cancel = context.WithCancel(context.Background())
+	layer.tasks.Go(layer.listen)
 	t := &Transport{
-		layer: layer, rpcs: make(chan raft.RPC), acks: map[raft.ServerID]ack{}, notices: map[raft.ServerID]*notice{},
+		layer: layer, rpcs: make(chan raft.RPC), followers: map[raft.ServerID]Progress{},
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:                  layer,
 			ServerAddressProvider:   layer,
@@ -118,9 +130,11 @@ func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {}
 // It returns only when the entries are durable on this node too. Raft has already counted the leader's copy, and may
 // commit as soon as it sees the response (ADR 0059).
 func (t *Transport) AppendEntries(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (err error) {
+	// Raft retries heartbeats itself, with a short backoff.
+	heartbeat := req.PrevLogEntry == 0 && req.PrevLogTerm == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
 	for range retry.Tries(t.layer.ctx, minRetryDelay, maxRetryDelay) {
 		err = t.appendOnce(id, address, req, resp)
-		if err == nil || isHeartbeat(req) || !t.layer.Leads(req.Term) || !t.layer.isMember(string(id)) {
+		if err == nil || heartbeat || !t.layer.Leads(req.Term) || !t.layer.isMember(string(id)) {
 			break
 		}
 	}
@@ -141,53 +155,44 @@ func (t *Transport) RequestVote(id raft.ServerID, address raft.ServerAddress, re
 	return t.NetworkTransport.RequestVote(id, address, req, resp)
 }
 
-// isHeartbeat reports whether req is a heartbeat. Raft retries heartbeats itself, with a short backoff.
-func isHeartbeat(req *raft.AppendEntriesRequest) bool {
-	return req.PrevLogEntry == 0 && req.PrevLogTerm == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
-}
-
-// appendOnce sends one request and records the acknowledgement, for LastAck and the next commit notice.
+// appendOnce sends one request, records the follower's Progress and plans its next commit notice.
 func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, address, req, resp)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if err != nil {
-		t.repeatNotice(id)
-		return err
+	p := t.followers[id]
+	switch {
+	case err != nil && p.notice != nil && !p.repeated:
+		// The follower may be restarting, and Raft does not store the commit index. Once is enough: a notice retries.
+		p.repeated = true
+		p.notice.Reset(noticeDelay)
+	case err == nil && resp.Success && resp.Term == req.Term && req.Term >= p.term:
+		if req.Term > p.term {
+			p = Progress{term: req.Term}
+		}
+		if sent.After(p.Sent) {
+			p.Sent = sent
+		}
+		if match := req.PrevLogEntry + uint64(len(req.Entries)); match > 0 && match >= p.Match {
+			if p.notice != nil {
+				p.notice.Stop()
+			}
+			p.Match, p.notice, p.repeated = match, t.planNotice(id, address, *req), false
+		}
 	}
-	a := t.acks[id]
-	if !resp.Success || resp.Term != req.Term || req.Term < a.term {
-		return nil
-	}
-	if req.Term > a.term {
-		a = ack{term: req.Term}
-	}
-	if sent.After(a.sent) {
-		a.sent = sent
-	}
-	if match := req.PrevLogEntry + uint64(len(req.Entries)); match > 0 && match >= a.match {
-		a.match = match
-		t.planNotice(id, address, req)
-	}
-	t.acks[id] = a
-	return nil
+	t.followers[id] = p
+	return err
 }
 
-// LastAck returns the send time of the latest request that the follower acknowledged in term, or the zero time.
-// The time of the response would prove nothing: it can be delayed arbitrarily, for example by a process pause.
-func (t *Transport) LastAck(id raft.ServerID, term uint64) time.Time { return t.ackIn(id, term).sent }
-
-// MatchIndex returns the last log index that the follower has acknowledged in term, or 0.
-func (t *Transport) MatchIndex(id raft.ServerID, term uint64) uint64 { return t.ackIn(id, term).match }
-
-func (t *Transport) ackIn(id raft.ServerID, term uint64) ack {
+// Progress returns what a follower has acknowledged in term, or the zero value.
+func (t *Transport) Progress(id string, term uint64) Progress {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if a := t.acks[id]; a.term == term {
-		return a
+	if p := t.followers[raft.ServerID(id)]; p.term == term {
+		return p
 	}
-	return ack{}
+	return Progress{}
 }
 
 // ReportedAddress returns the address that a member gave in its latest handshake with this process, or "".
@@ -233,4 +238,32 @@ func (t *Transport) callLocal(request any) error {
 	case <-t.layer.ctx.Done():
 		return raft.ErrTransportShutdown
 	}
+}
+
+// A follower learns of a commit from the next request that it gets. Without new entries, Raft sends one every
+// CommitTimeout, even if the follower knows everything. A short CommitTimeout therefore keeps an idle cluster busy.
+// It is long instead, and the transport sends a commit notice only when a follower needs one (ADR 0059).
+
+// noticeDelay is how long a commit waits for another request to carry it.
+const noticeDelay = 20 * time.Millisecond
+
+// planNotice returns the timer of a commit notice: an empty request that follows req, which the follower has acknowledged.
+func (t *Transport) planNotice(id raft.ServerID, address raft.ServerAddress, req raft.AppendEntriesRequest) *time.Timer {
+	if len(req.Entries) > 0 {
+		last := req.Entries[len(req.Entries)-1]
+		req.PrevLogEntry, req.PrevLogTerm, req.Entries = last.Index, last.Term, nil
+	}
+	timer := time.AfterFunc(noticeDelay, func() {
+		notice := req // a repetition may run concurrently
+		committed, _ := t.layer.LogEnd()
+		// The follower may have entries of an older leader after PrevLogEntry, and Raft would commit them.
+		notice.LeaderCommitIndex = min(committed, req.PrevLogEntry)
+		if t.layer.Leads(req.Term) { // asked last: the commit index of a later term describes another log
+			_ = t.AppendEntries(id, address, &notice, new(raft.AppendEntriesResponse))
+		}
+	})
+	if req.LeaderCommitIndex >= req.PrevLogEntry {
+		timer.Stop() // until the follower restarts
+	}
+	return timer
 }

@@ -116,7 +116,7 @@ func receive[T any](t *testing.T, c <-chan T) (v T) {
 }
 
 // An acknowledgement counts from the time its request was sent, and only for its term and follower.
-func TestLastAck(t *testing.T) {
+func TestProgress(t *testing.T) {
 	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
 	send := func(resp raft.AppendEntriesResponse) (responded time.Time) {
 		at := make(chan time.Time, 1)
@@ -125,16 +125,16 @@ func TestLastAck(t *testing.T) {
 		return receive(t, at)
 	}
 	since := send(raft.AppendEntriesResponse{Term: 5, Success: true})
-	if n1.LastAck("n2", 5).After(since) {
+	if n1.Progress("n2", 5).Sent.After(since) {
 		t.Error("the response to an earlier request counts")
 	}
-	if send(raft.AppendEntriesResponse{Term: 6}); n1.LastAck("n2", 5).After(since) {
+	if send(raft.AppendEntriesResponse{Term: 6}); n1.Progress("n2", 5).Sent.After(since) {
 		t.Error("a response from a newer term counts")
 	}
-	if send(raft.AppendEntriesResponse{Term: 5, Success: true}); !n1.LastAck("n2", 5).After(since) {
+	if send(raft.AppendEntriesResponse{Term: 5, Success: true}); !n1.Progress("n2", 5).Sent.After(since) {
 		t.Error("the response to a later request does not count")
 	}
-	if !n1.LastAck("n2", 4).IsZero() || !n1.LastAck("n3", 5).IsZero() {
+	if !n1.Progress("n2", 4).Sent.IsZero() || !n1.Progress("n3", 5).Sent.IsZero() {
 		t.Error("the response counts for another term or node")
 	}
 }

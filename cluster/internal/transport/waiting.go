@@ -1,11 +1,11 @@
 package transport
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"regexp"
 	"slices"
-	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
@@ -15,62 +15,40 @@ import (
 
 // Answer is what a peer tells a waiting node.
 type Answer struct {
+	hello
 	// Refusal is the peer's reason to refuse the node. Its code is Waiting if the peer has no objection to it.
-	Refusal     *RefusedError
-	Incarnation string
-	// ClusterID is empty if the peer belongs to no cluster.
-	ClusterID string
-	// Peers is the peer's Config.Peers, if it waits too.
-	Peers []string
-	// InitialMembers is set if the bootstrap of the peer's cluster has named the asking node.
-	InitialMembers []datadir.InitialMember
+	Refusal *RefusedError
 }
 
 // Ask performs the handshake of a waiting node with a peer. It fails if that peer does not answer.
-func (t *Transport) Ask(id string, timeout time.Duration) (Answer, error) {
-	err := t.Probe(id, timeout)
-	refused, ok := errors.AsType[*RefusedError](err)
-	switch {
-	case err == nil:
-		return Answer{}, errors.New("this node does not wait")
-	case !ok || refused.local:
-		return Answer{}, err
+func (t *Transport) Ask(id string) (Answer, error) {
+	err := t.Probe(id, t.layer.Timeout)
+	if refused, ok := errors.AsType[*RefusedError](err); ok && !refused.local {
+		return Answer{refused.by, refused}, nil
 	}
-	by := refused.by
-	return Answer{Refusal: refused, Incarnation: by.Incarnation, ClusterID: by.ClusterID, Peers: by.Peers, InitialMembers: by.InitialMembers}, nil
-}
-
-// addBootstrap adds to a hello what a bootstrap needs. A peer that this node has recorded needs none of it.
-func (hs *handshaker) addBootstrap(h hello, self datadir.Identity) hello {
-	if h.Waits = self.Waits(); h.Waits {
-		h.Peers = hs.Peers
-	}
-	if h.Known.Incarnation == "" {
-		h.InitialMembers = self.InitialMembers
-	}
-	return h
+	return Answer{}, cmp.Or(err, errors.New("this node does not wait"))
 }
 
 // plainAddress matches an address that can safely be shown as part of a command.
 var plainAddress = regexp.MustCompile(`^[\w.:\[\]-]{1,256}$`)
 
 // refuseWhileWaiting returns the answer of a waiting node to any peer.
-func (hs *handshaker) refuseWhileWaiting(h hello, self datadir.Identity) *refusal {
+func (l *streamLayer) refuseWhileWaiting(h hello, self datadir.Identity) *refusal {
 	if !h.Waits {
 		var lost *RefusedError
 		if h.Known.Incarnation != "" && h.Known.Incarnation != self.Incarnation && plainAddress.MatchString(h.RPCAddress) {
 			lost = &RefusedError{refusal: *lostData(self.ID, h.Node), RPCAddress: h.RPCAddress, peer: h.Node}
 		}
-		hs.OnCalled(lost)
+		l.OnCalled(lost)
 	}
 	return &refusal{Waiting, fmt.Sprintf("node %q has an empty data directory", self.ID)}
 }
 
 // refuseWaiting returns the answer to a waiting node that has the id of a member. Only the incarnation that the
 // bootstrap has named may take that place, and only once.
-func (hs *handshaker) refuseWaiting(h hello, self datadir.Identity) *refusal {
+func (l *streamLayer) refuseWaiting(h hello, self datadir.Identity) *refusal {
 	named := slices.ContainsFunc(self.InitialMembers, func(m datadir.InitialMember) bool { return m.ID == h.Node && m.Incarnation == h.Incarnation })
-	if !named || hs.Dir.Peer(h.memberID()).Incarnation != "" {
+	if !named || l.Dir.Peer(h.memberID()).Incarnation != "" {
 		return lostData(h.Node, self.ID)
 	}
 	return &refusal{Waiting, fmt.Sprintf("node %q has not completed the bootstrap yet", h.Node)}
