@@ -140,7 +140,7 @@ func (m *Machine) store(old, t *Txn) Result {
 	}
 	if t.State.Finished() && !t.NeedsOperator() {
 		delete(m.txns, t.ID)
-		m.addRecord(record{position: max(t.FinishIndex, m.finished.lastPosition()), encoded: encodeTxn(t), outcome: newOutcome(t)})
+		m.addFinished(t)
 	} else {
 		m.txns[t.ID] = t
 		m.count(t, 1)
