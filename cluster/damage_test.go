@@ -92,7 +92,7 @@ func TestEntryThatCannotBeApplied(t *testing.T) {
 		entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{announcement("damaged")})
 		check(t, err)
 		entry[len(entry)-1] ^= 1
-		if _, err := node.replica.submit(limited(t), entry); err == nil || NotApplied(err) {
+		if _, _, err := node.replica.submit(limited(t), entry); err == nil || NotApplied(err) {
 			t.Errorf("the damaged entry: %v", err)
 		}
 		err = receive(t, node.fatal)

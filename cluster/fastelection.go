@@ -32,22 +32,6 @@ const (
 	lostPeerQueue = 4
 )
 
-// onLost is called when the last connection from a peer has closed. If the queue is full, the heartbeat timeout
-// detects the loss.
-func (r *Replica) onLost(id string) { trySend(r.lost, id) }
-
-// watchLostPeers replaces a lost peer if it was the leader.
-func (r *Replica) watchLostPeers() {
-	for {
-		select {
-		case id := <-r.lost:
-			r.replaceLeader(id)
-		case <-r.alive.Done():
-			return
-		}
-	}
-}
-
 // lostLeader is a leader that may be gone, and its term.
 type lostLeader struct {
 	term   uint64
@@ -96,8 +80,11 @@ func (r *Replica) elect(lost lostLeader) {
 		if time.Since(start) >= r.cfg.Election || !r.isCurrent(lost) {
 			return
 		}
-		if r.wouldElect(lost) {
-			r.campaign(lost)
+		if r.wouldElect(lost) && r.isCurrent(lost) { // another election may have started meanwhile
+			r.cfg.Logger.Info("won the pre-vote; starting an election", "node", r.cfg.NodeID, "term", lost.term+1)
+			if err := r.trans.Campaign(lost.term + 1); err != nil {
+				r.cfg.Logger.Debug("cannot start an election", "term", lost.term+1, "error", err)
+			}
 			return
 		}
 	}
@@ -119,13 +106,10 @@ func (r *Replica) wouldElect(lost lostLeader) bool {
 		return false
 	}
 	voters := r.voters()
-	granted := make(chan bool, len(voters))
-	pending := 0
-	for _, p := range voters {
-		if p.ID == r.cfg.NodeID || p.memberID() == lost.leader {
-			continue
-		}
-		pending++
+	quorum := len(voters)/2 + 1
+	others := slices.DeleteFunc(voters, func(m Member) bool { return m.ID == r.cfg.NodeID || m.memberID() == lost.leader })
+	granted := make(chan bool, len(others))
+	for _, p := range others {
 		r.tasks.Go(func() {
 			var resp raft.RequestPreVoteResponse
 			err := r.trans.RequestPreVote(p.server().ID, p.server().Address, &raft.RequestPreVoteRequest{
@@ -136,9 +120,8 @@ func (r *Replica) wouldElect(lost lostLeader) bool {
 		})
 	}
 	timeout := time.After(r.cfg.Election)
-	quorum := len(voters)/2 + 1
 	votes := 1
-	for ; pending > 0 && votes < quorum; pending-- {
+	for pending := len(others); pending > 0 && votes < quorum; pending-- {
 		select {
 		case yes := <-granted:
 			if yes {
@@ -153,13 +136,60 @@ func (r *Replica) wouldElect(lost lostLeader) bool {
 	return votes >= quorum
 }
 
-// campaign makes this node a candidate, unless another election has started.
-func (r *Replica) campaign(lost lostLeader) {
-	if !r.isCurrent(lost) {
-		return
+const (
+	// maxTimeoutFactor bounds how far the election timeout grows.
+	maxTimeoutFactor = 4
+	// timeoutDecay is the time without a false timeout after which the timeouts are halved.
+	timeoutDecay = 10 * time.Minute
+)
+
+// watchHeartbeats starts a fast election when the leader has been silent for the heartbeat timeout. Raft's own
+// randomized timer needs up to three times as long.
+//
+// If the leader turns out to be running, the timeouts are too short for the machine, and this node doubles them.
+// See Chandra and Toueg, "Unreliable failure detectors for reliable distributed systems", 1996.
+func (r *Replica) watchHeartbeats() {
+	running := r.raft.Load()
+	factor, scaled := 1, time.Now()
+	scale := func(wanted int) {
+		if scaled = time.Now(); wanted != factor && r.scaleTimeouts(running, wanted) {
+			factor = wanted
+		}
 	}
-	r.cfg.Logger.Info("won the pre-vote; starting an election", "node", r.cfg.NodeID, "term", lost.term+1)
-	if err := r.trans.Campaign(lost.term + 1); err != nil {
-		r.cfg.Logger.Debug("cannot start an election", "term", lost.term+1, "error", err)
+	for wait := time.Duration(0); r.sleep(wait); {
+		if time.Since(scaled) >= timeoutDecay {
+			scale(max(factor/2, 1))
+		}
+		wait = running.ReloadableConfig().HeartbeatTimeout
+		lost, ok := r.followedLeader()
+		if !ok {
+			continue
+		}
+		silence := min(time.Since(running.LastContact()), time.Since(r.trans.LastArrival()))
+		if silence < wait {
+			wait -= silence
+			continue
+		}
+		r.cfg.Logger.Warn("no heartbeat from the leader", "node", r.cfg.NodeID, "leader", lost.leader, "term", lost.term, "for", silence)
+		probed := make(chan error, 1)
+		r.tasks.Go(func() { probed <- r.trans.Probe(lost.leader, r.cfg.Heartbeat) })
+		r.elect(lost)
+		if <-probed == nil {
+			scale(min(2*factor, maxTimeoutFactor))
+		}
+		wait = r.cfg.Heartbeat / 10 // the next leader may have been elected during the probe
 	}
+}
+
+func (r *Replica) scaleTimeouts(running *raft.Raft, factor int) bool {
+	timeouts := running.ReloadableConfig()
+	timeouts.HeartbeatTimeout = time.Duration(factor) * r.cfg.Heartbeat
+	timeouts.ElectionTimeout = time.Duration(factor) * r.cfg.Election
+	if err := running.ReloadConfig(timeouts); err != nil {
+		r.cfg.Logger.Warn("cannot change the election timeout", "error", err)
+		return false
+	}
+	r.cfg.Logger.Info("changed the election timeout: it doubles when a running leader times out, and halves after 10 minutes without that",
+		"heartbeat", timeouts.HeartbeatTimeout, "election", timeouts.ElectionTimeout)
+	return true
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // Leadership is one period in which this node leads. It starts when the barrier is applied.
@@ -28,123 +29,86 @@ type Leadership struct {
 	start time.Time
 }
 
-// errLeadershipEnded means that leadership changed before the barrier was applied.
-var errLeadershipEnded = errors.New("leadership ended")
-
 // RunLeadership calls lead for each leadership of this node, until ctx is done or the replica stops, and returns
 // the cause. After each election it applies the barrier, enables proposals and calls lead. When leadership ends,
 // it cancels lead's context, rejects queued commands, and waits for lead and for the entry in flight, so
-// leaderships never overlap. lead must not return before its context is done. Concurrent calls fail.
+// leaderships never overlap. lead must not return before its context is done. Call RunLeadership only once.
 func (r *Replica) RunLeadership(ctx context.Context, lead func(ctx context.Context, l Leadership)) (err error) {
-	if !r.running.TryLock() {
-		return errors.New("RunLeadership is already running")
-	}
-	defer r.running.Unlock()
-	for err == nil || errors.Is(err, errLeadershipEnded) {
-		if r.elected {
-			err = r.leadOnce(ctx, lead)
-		} else {
-			err = r.nextChange(ctx)
+	for elected := false; err == nil; {
+		leading, end := context.WithCancel(ctx)
+		var task sync.WaitGroup
+		if elected {
+			task.Go(func() {
+				if l := r.establish(ctx, leading); l != nil {
+					r.leadOnce(leading, l, lead)
+				}
+			})
 		}
+		select {
+		case elected = <-r.changes: // true after true is a loss followed by a reelection
+		case <-ctx.Done():
+			err = fmt.Errorf("leadership: %w", ctx.Err())
+		case <-r.alive.Done():
+			err = cmp.Or(r.fail.error(), ErrClosed)
+		}
+		end()
+		task.Wait()
 	}
 	return err
 }
 
-// nextChange waits for Raft's next leadership change and stores it in r.elected.
-func (r *Replica) nextChange(ctx context.Context) error {
-	select {
-	case r.elected = <-r.changes:
-		return nil
-	default:
-	}
-	select {
-	case r.elected = <-r.changes:
-		return nil
-	case <-ctx.Done():
-		return fmt.Errorf("leadership: %w", ctx.Err())
-	case <-r.alive.Done():
-		return cmp.Or(r.fail.error(), ErrClosed)
-	}
-}
-
-// leadOnce leads until Raft reports the next change: false is a loss, true is a loss followed by a reelection.
-func (r *Replica) leadOnce(ctx context.Context, lead func(context.Context, Leadership)) error {
-	heard := r.trans.LastSteadyArrival()
-	l, err := r.establish(ctx)
-	if err != nil {
-		return err
-	}
-	if heard.After(r.lastLed) {
-		l.PreviousHeard = heard
-	}
-	l.Continued, l.start, r.lastTerm = l.Term == r.lastTerm, time.Now(), l.Term
-	r.leading.Store(&l)
+// leadOnce accepts proposals and runs lead until leading is done.
+func (r *Replica) leadOnce(leading context.Context, l *Leadership, lead func(context.Context, Leadership)) {
+	r.leading.Store(l)
 	r.proposer.enable(l.Term)
 	r.cfg.Logger.Info("leading", "node", r.cfg.NodeID, "term", l.Term, "index", l.Index, "continued", l.Continued)
 
-	leading, cancel := context.WithCancel(ctx)
 	var task sync.WaitGroup
-	task.Go(func() { lead(leading, l) })
-	err = r.nextChange(ctx)
-	cancel()
-	r.lastLed = time.Now()
+	task.Go(func() { lead(leading, *l) })
+	<-leading.Done()
+	r.lastTerm, r.lastLed = l.Term, time.Now()
 	r.leading.Store(nil)
 	r.proposer.disable()
 	task.Wait()
-	// The entry completes, fails or is abandoned in bounded time, so this needs no deadline.
-	idleErr := r.proposer.waitIdle(context.Background())
+	<-r.proposer.whenIdle() // the entry completes, fails or is abandoned in bounded time
 	r.cfg.Logger.Info("no longer leading", "node", r.cfg.NodeID, "term", l.Term)
-	return errors.Join(err, idleErr)
 }
 
 // establish proposes the barrier and waits until it is applied, which implies that all earlier entries are
-// applied. The result also provides the term.
-func (r *Replica) establish(ctx context.Context) (Leadership, error) {
+// applied. The result also provides the term. It returns nil if leadership is lost first. The end of leading
+// only stops the retries: a barrier in flight must not outlast its leadership.
+func (r *Replica) establish(ctx, leading context.Context) *Leadership {
+	heard := r.trans.LastSteadyArrival()
+	if !heard.After(r.lastLed) {
+		heard = time.Time{}
+	}
 	node := &fsmpb.NodeAddress{Id: r.cfg.NodeID, RpcAddress: r.cfg.RPCAddress, HttpAddress: r.cfg.HTTPAddress}
 	entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{{Kind: &fsmpb.Command_Establish{
 		Establish: &fsmpb.Establish{ClusterId: r.dir.Identity().ClusterID, Node: node, TrustDomain: r.cfg.TrustDomain},
 	}}})
 	if err != nil {
-		return Leadership{}, fmt.Errorf("establish leadership: %w", err)
+		r.fail.stop(fmt.Errorf("establish leadership: %w", err))
 	}
 	for start := time.Now(); ; {
-		results, err := r.submit(ctx, entry)
+		index, results, err := r.submit(ctx, entry)
 		if err == nil && len(results) == 1 {
-			return Leadership{Term: results[0].Term, Index: results[0].Index}, nil
+			term := results[0].Term
+			return &Leadership{Term: term, Index: index, Continued: term == r.lastTerm, PreviousHeard: heard, start: time.Now()}
 		}
 		if errors.Is(err, raft.ErrLeadershipTransferInProgress) && time.Since(start) > transferChecks*r.cfg.Election {
-			return Leadership{}, r.stopStuck()
+			r.fail.stop(errStuck)
 		}
-		if err := r.afterFailedBarrier(ctx, err); err != nil {
-			return Leadership{}, err
+		r.cfg.Logger.Warn("leadership not established", "node", r.cfg.NodeID, "error", err)
+		if errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipLost) || retry.Sleep(leading, establishRetry) != nil {
+			return nil
 		}
-	}
-}
-
-// afterFailedBarrier waits and returns nil if the barrier should be retried.
-func (r *Replica) afterFailedBarrier(ctx context.Context, cause error) error {
-	lost := errors.Is(cause, raft.ErrNotLeader) || errors.Is(cause, raft.ErrLeadershipLost)
-	r.cfg.Logger.Warn("leadership not established", "node", r.cfg.NodeID, "error", cause)
-	wait := ctx
-	if !lost {
-		var cancel context.CancelFunc
-		wait, cancel = context.WithTimeout(ctx, establishRetry)
-		defer cancel()
-	}
-	switch err := r.nextChange(wait); {
-	case err == nil:
-		return errLeadershipEnded // r.elected shows whether the node was reelected
-	case ctx.Err() == nil && errors.Is(err, context.DeadlineExceeded):
-		return nil
-	default:
-		return err
 	}
 }
 
 // submitBatch submits and measures the proposer's entry. It ignores the callers' contexts.
 func (r *Replica) submitBatch(entry []byte) ([]fsm.Result, error) {
 	start := time.Now()
-	results, err := r.submit(context.Background(), entry)
+	_, results, err := r.submit(context.Background(), entry)
 	elapsed := time.Since(start)
 	if err == nil {
 		r.metrics.apply.Observe(elapsed.Seconds())
@@ -154,4 +118,62 @@ func (r *Replica) submitBatch(entry []byte) ([]fsm.Result, error) {
 		r.cfg.Logger.Warn("slow log entry", "elapsed", elapsed, "bytes", len(entry))
 	}
 	return results, err
+}
+
+// VerifyLeader returns nil if a majority confirmed this node's current leadership after the call started. A
+// later View then includes every command that was acknowledged before the call.
+func (r *Replica) VerifyLeader(ctx context.Context) error {
+	called := time.Now()
+	current := r.leading.Load()
+	if current == nil {
+		return fmt.Errorf("verify leadership: %w", ErrNotLeading)
+	}
+	// One round runs at a time. It also serves all callers that arrived before it started.
+	select {
+	case r.verifying <- struct{}{}:
+		defer func() { <-r.verifying }()
+	case <-ctx.Done():
+		return fmt.Errorf("verify leadership: %w", ctx.Err())
+	}
+	if !r.verified.After(called) {
+		start := time.Now()
+		if err := r.verify(ctx, current.Term, start); err != nil {
+			return fmt.Errorf("verify leadership: %w", err)
+		}
+		r.verified = start
+	}
+	// If the node lost and regained leadership, the new term may not have passed its barrier.
+	if r.raft.Load().CurrentTerm() != current.Term {
+		return fmt.Errorf("verify leadership: %w", ErrNotLeading)
+	}
+	return nil
+}
+
+// verify repeats Raft's check until a majority has acknowledged a request sent after start. It terminates
+// because each round consumes at least one of the few older responses in flight. Raft also counts learners; if
+// only they respond, the rounds end with the leader's lease.
+func (r *Replica) verify(ctx context.Context, term uint64, start time.Time) error {
+	for {
+		running := r.raft.Load()
+		err := r.await(ctx, func() error { return running.VerifyLeader().Error() })
+		switch {
+		case err != nil:
+			return err
+		case running.CurrentTerm() != term: // leadership was lost and regained
+			return ErrNotLeading
+		case r.quorumAckedSince(term, start):
+			return nil
+		}
+	}
+}
+
+// quorumAckedSince reports whether a majority of the voters acknowledged a request sent after t.
+func (r *Replica) quorumAckedSince(term uint64, t time.Time) bool {
+	voters, acks := r.voters(), 0
+	for _, m := range voters {
+		if m.ID == r.cfg.NodeID || r.trans.Progress(m.memberID(), term).Sent.After(t) {
+			acks++
+		}
+	}
+	return acks >= len(voters)/2+1
 }

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,12 +9,14 @@ import (
 	"maps"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // machine adapts fsm.Machine to raft.FSM. It adds a lock for readers and treats undecodable input as fatal.
@@ -22,11 +25,11 @@ type machine struct {
 	space    func() (datadir.Space, error) // for snapshots
 	restores atomic.Uint64                 // number of snapshots restored by this process
 
-	mu       sync.RWMutex // guards the fields below
-	state    *fsm.Machine
-	advanced chan struct{} // closed when the state changes; nil if there are no waiters
-	commits  uint64        // see Replica.Decisions
-	aborts   map[fsm.ReasonCode]uint64
+	mu        sync.RWMutex // guards the fields below
+	state     *fsm.Machine
+	committed configuration // the newest that this process knows to be committed
+	commits   uint64        // see Replica.Decisions
+	aborts    map[fsm.ReasonCode]uint64
 }
 
 var _ raft.ConfigurationStore = (*machine)(nil)
@@ -62,16 +65,15 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 	if log.Index > m.replica.openedAt {
 		m.countDecisions(log.Index, results)
 	}
-	m.wake()
 	m.mu.Unlock()
 	if err != nil {
 		return nil, err
 	}
-	if id != before {
-		m.recordClusterID(id)
+	if id != before || policy != oldPolicy {
+		m.publish(id, policy)
 	}
-	if policy != oldPolicy {
-		m.replica.onPolicy(policy, oldPolicy.Version > 0) // the first change only sets the trust domain
+	if policy != oldPolicy && oldPolicy.Version > 0 { // the first change only sets the trust domain
+		trySend(m.replica.revocations, struct{}{})
 	}
 	return results, nil
 }
@@ -96,23 +98,31 @@ func (r *Replica) Decisions() (commits uint64, aborts map[fsm.ReasonCode]uint64)
 	return r.machine.commits, maps.Clone(r.machine.aborts)
 }
 
-// StoreConfiguration implements raft.ConfigurationStore.
+// StoreConfiguration implements raft.ConfigurationStore. It also gets the configuration of each snapshot.
 func (m *machine) StoreConfiguration(index uint64, c raft.Configuration) {
-	m.replica.setCommitted(index, c)
-}
-
-// recordClusterID stores the cluster id in node.json.
-func (m *machine) recordClusterID(id string) {
-	if err := m.replica.dir.SetClusterID(id); err != nil {
+	// From now on, an empty log on a node that joined is a lost log.
+	if err := m.replica.dir.SetBootstrapped(); err != nil {
 		m.replica.fail.stop(err)
+	}
+	m.mu.Lock()
+	if index > m.committed.index {
+		m.committed = configuration{index, membersOf(c)}
+	}
+	m.mu.Unlock()
+	if m.replica.raft.Load() != nil {
+		m.replica.trans.DropStrangers()
 	}
 }
 
-// wake wakes the callers of WaitApplied. The caller holds mu.
-func (m *machine) wake() {
-	if m.advanced != nil {
-		close(m.advanced)
-		m.advanced = nil
+// publish stores the cluster id in node.json, and passes the policy to Config.OnPolicy.
+func (m *machine) publish(clusterID string, policy *fsm.Policy) {
+	if clusterID != "" {
+		if err := m.replica.dir.SetClusterID(clusterID); err != nil {
+			m.replica.fail.stop(err)
+		}
+	}
+	if m.replica.cfg.OnPolicy != nil {
+		m.replica.cfg.OnPolicy(policy)
 	}
 }
 
@@ -134,12 +144,8 @@ func (m *machine) Restore(r io.ReadCloser) error {
 	m.mu.Lock()
 	m.state = state
 	m.restores.Add(1)
-	m.wake()
 	m.mu.Unlock()
-	if id := state.ClusterID(); id != "" {
-		m.recordClusterID(id)
-	}
-	m.replica.onPolicy(state.Policy(), false)
+	m.publish(state.ClusterID(), state.Policy())
 	return nil
 }
 
@@ -157,27 +163,14 @@ func (r *Replica) applied() (index uint64) {
 	return index
 }
 
-// WaitApplied waits until this node has applied the entry at index, ctx is done or the replica fails.
+// WaitApplied waits until this node has applied the entry at index, ctx is done or the replica fails. It polls.
 func (r *Replica) WaitApplied(ctx context.Context, index uint64) error {
-	for m := r.machine; ; {
-		m.mu.Lock()
-		done := m.state.Index() >= index
-		if !done && m.advanced == nil {
-			m.advanced = make(chan struct{})
-		}
-		advanced := m.advanced
-		m.mu.Unlock()
-		if done {
-			return nil
-		}
-		select {
-		case <-advanced:
-		case <-ctx.Done():
-			return fmt.Errorf("wait for entry %d to be applied: %w", index, ctx.Err())
-		case <-r.fail.dead.Done():
-			return fmt.Errorf("wait for entry %d to be applied: %w", index, r.fail.error())
+	for r.applied() < index {
+		if err := cmp.Or(retry.Sleep(ctx, 10*time.Millisecond), r.fail.error()); err != nil {
+			return fmt.Errorf("wait for entry %d to be applied: %w", index, err)
 		}
 	}
+	return nil
 }
 
 // machineSnapshot adapts fsm.Snapshot to raft.FSMSnapshot.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/hashicorp/raft"
 
@@ -80,6 +79,11 @@ func (r *Replica) MemberNodes() (ids []string) {
 }
 
 func (r *Replica) voters() []Member { return slices.DeleteFunc(r.members(), isLearner) }
+
+// others returns the members except this node.
+func (r *Replica) others() []Member {
+	return slices.DeleteFunc(r.members(), func(m Member) bool { return m.ID == r.cfg.NodeID })
+}
 
 func isLearner(m Member) bool { return !m.Voter }
 
@@ -158,38 +162,17 @@ type configuration struct {
 	members []Member
 }
 
-// committedConfiguration holds the newest configuration that this process knows to be committed.
-type committedConfiguration struct {
-	mu     sync.Mutex // guards newest
-	newest configuration
-}
-
-func (c *committedConfiguration) get() configuration {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.newest
-}
-
-func (r *Replica) setCommitted(index uint64, c raft.Configuration) {
-	// From now on, an empty log on a node that joined is a lost log.
-	if err := r.dir.SetBootstrapped(); err != nil {
-		r.fail.stop(err)
-	}
-	r.committed.mu.Lock()
-	if index > r.committed.newest.index {
-		r.committed.newest = configuration{index, membersOf(c)}
-	}
-	r.committed.mu.Unlock()
-	if r.raft.Load() != nil {
-		r.trans.DropStrangers()
-	}
+func (r *Replica) committed() configuration {
+	r.machine.mu.RLock()
+	defer r.machine.mu.RUnlock()
+	return r.machine.committed
 }
 
 // isRemoved reports whether id can never be a member again. A member is in the first configuration after the
 // index in its id, and in all later ones until its removal.
 func (r *Replica) isRemoved(id string) bool {
 	_, joined := datadir.ParseMemberID(id)
-	c := r.committed.get()
+	c := r.committed()
 	return c.index > joined && !contains(c.members, id)
 }
 

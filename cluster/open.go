@@ -33,7 +33,23 @@ func Open(cfg Config) (_ *Replica, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	cfg.logEffective()
+	cfg.Logger.Info("configuration", "node", cfg.NodeID, "data_dir", cfg.DataDir, "peers", peerList(cfg.Peers),
+		"heartbeat", cfg.Heartbeat, "election", cfg.Election, "snapshot_threshold", cfg.SnapshotThreshold,
+		"snapshot_interval", cfg.SnapshotInterval, "trailing_logs", cfg.TrailingLogs, "disk_deadline", diskDeadline)
+	r, err := newReplica(cfg)
+	if err != nil {
+		return nil, err
+	}
+	if err := r.open(); err != nil {
+		ctx, cancel := context.WithTimeout(context.Background(), closeGrace)
+		defer cancel()
+		return nil, errors.Join(err, r.Close(ctx))
+	}
+	return r, nil
+}
+
+// newReplica returns a replica that has only locked its data directory.
+func newReplica(cfg Config) (*Replica, error) {
 	dir, err := datadir.Open(cfg.DataDir, cfg.NodeID)
 	if err != nil {
 		return nil, err
@@ -46,12 +62,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		wait: waitState{asking: make(chan struct{}, 1), called: make(chan struct{}, 1)},
 	}
 	r.alive, r.beginClose = context.WithCancel(r.fail.dead)
-	if err := r.open(); err != nil {
-		r.beginClose()
-		ctx, cancel := context.WithTimeout(context.Background(), closeGrace)
-		defer cancel()
-		return nil, errors.Join(err, r.closeResources(ctx))
-	}
+	r.proposer = newProposer(cfg.Wall, r.submitBatch)
 	return r, nil
 }
 
@@ -63,7 +74,6 @@ func (r *Replica) open() error {
 			return err
 		}
 	}
-	r.proposer = newProposer(r.cfg.Wall, r.submitBatch)
 	r.tasks.Go(func() {
 		if r.awaitCluster() {
 			r.probeLoop()
@@ -71,7 +81,7 @@ func (r *Replica) open() error {
 	})
 	r.tasks.Go(r.maintainMembers)
 	r.tasks.Go(r.negotiateVersion)
-	r.tasks.Go(r.watchLostPeers)
+	r.tasks.Go(func() { consume(r.alive, r.lost, func(id string) { r.replaceLeader(id) }) })
 	r.tasks.Go(r.watchHeartbeats)
 	r.tasks.Go(r.takeFirstSnapshot)
 	r.tasks.Go(r.snapshotRevocations)
@@ -91,11 +101,7 @@ func (r *Replica) openFiles(deadline time.Duration) error {
 	if r.snaps, err = openSnapshots(r.cfg.DataDir, watchdog, r.metrics, r.cfg.Logger.Named("snapshot")); err != nil {
 		return err
 	}
-	snapshotIndex, err := r.snaps.newest()
-	if err != nil {
-		return err
-	}
-	if r.store, err = logstore.Open(path, snapshotIndex, watchdog, r.metrics.sync); err != nil {
+	if r.store, err = logstore.Open(path, r.snaps.atStart.Index, watchdog, r.metrics.sync); err != nil {
 		return err
 	}
 	r.store.Background = r.mayWriteInBackground
@@ -103,15 +109,16 @@ func (r *Replica) openFiles(deadline time.Duration) error {
 	if err != nil {
 		return fmt.Errorf("last index: %w", err)
 	}
-	if r.openedAt = max(last, snapshotIndex); r.openedAt == 0 && r.dir.Identity().Bootstrapped {
-		return r.lostLog() // Raft would start with only the stored term and vote
+	if r.openedAt = max(last, r.snaps.atStart.Index); r.openedAt == 0 && r.dir.Identity().Bootstrapped {
+		// Raft would start with only the stored term and vote.
+		return fmt.Errorf("%s has lost the log and the votes of node %q; %w", r.cfg.DataDir, r.dir.Identity().ID, datadir.ErrReplace)
 	}
 	if r.logs, err = raft.NewLogCache(logCacheEntries, r.store); err != nil {
 		return fmt.Errorf("log cache: %w", err)
 	}
 	space := func() (datadir.Space, error) { return datadir.DiskSpace(r.snaps.dir) }
 	r.machine = &machine{replica: r, state: fsm.New(), space: space, aborts: map[fsm.ReasonCode]uint64{}}
-	r.snaps.onConfiguration = r.setCommitted
+	r.snaps.onConfiguration = r.machine.StoreConfiguration
 	return nil
 }
 
@@ -146,10 +153,6 @@ func (r *Replica) follows(leader raft.ServerID, term uint64) bool {
 	return running != nil && r.leader() == string(leader) && running.State() == raft.Follower && running.CurrentTerm() == term
 }
 
-func (r *Replica) lostLog() error {
-	return fmt.Errorf("%s has lost the log and the votes of node %q; %w", r.cfg.DataDir, r.cfg.NodeID, datadir.ErrReplace)
-}
-
 // openNetwork starts the transport and probes this node's previous and current address. If another process
 // answers there under the same id, this process stops before any peer has recorded it.
 func (r *Replica) openNetwork() error {
@@ -160,7 +163,7 @@ func (r *Replica) openNetwork() error {
 		IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
 		Version: r.Version, LogEnd: r.logEnd, WaitDurable: r.store.WaitDurable, Leads: r.leads, Follows: r.follows,
 		Peers: r.cfg.peerIDs(), OnCalled: r.onCalled,
-		OnRefused: r.onRefused, OnAccepted: r.onAccepted, OnLost: r.onLost,
+		OnRefused: r.onRefused, OnAccepted: func(id string) { r.accepted.Store(id, true) }, OnLost: func(id string) { trySend(r.lost, id) },
 	})
 	r.probe(r.self)
 	if err := r.fail.error(); err != nil { // see onRefused
@@ -171,20 +174,16 @@ func (r *Replica) openNetwork() error {
 
 // startRaft starts Raft. It recovers the panic with which Raft reports an unreadable log entry.
 func (r *Replica) startRaft() error {
-	var running *raft.Raft
-	err := logstore.Catch(func() (err error) {
-		running, err = raft.NewRaft(r.cfg.raftConfig(r.self), r.machine, r.logs, r.store, r.snaps, r.trans)
+	err := logstore.Catch(func() error {
+		running, err := raft.NewRaft(r.cfg.raftConfig(r.self), r.machine, r.logs, r.store, r.snaps, r.trans)
+		if err == nil {
+			r.raft.Store(running)
+			r.changes = running.LeaderCh()
+			running.RegisterObserver(raft.NewObserver(nil, false, r.observeLeader))
+		}
 		return err
 	})
-	if failed := r.fail.error(); failed != nil {
-		err = failed // the root cause, which names the file
-	}
-	if running != nil {
-		r.raft.Store(running)
-		r.changes = running.LeaderCh()
-		r.watchLeader(running)
-	}
-	if err != nil {
+	if err := cmp.Or(r.fail.error(), err); err != nil { // a failure is the root cause, and names the file
 		return fmt.Errorf("start raft: %w", err)
 	}
 	r.restores = r.machine.restores.Load()

@@ -119,7 +119,7 @@ func TestLastRemovalIsWrittenFirst(t *testing.T) {
 	withNodes(t, 2, func(t *testing.T, c *testCluster) {
 		disks := c.stallingDisks()
 		leader := c.leader().replica
-		d, before := disks[leader.cfg.NodeID], leader.committed.get()
+		d, before := disks[leader.cfg.NodeID], leader.committed()
 		removed, _ := find(before.members, c.follower().id)
 		d.armed.Store(true)
 		done := make(chan error, 1)

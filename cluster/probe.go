@@ -43,11 +43,8 @@ func (r *Replica) probeLoop() {
 // probeAll probes the members that have not accepted this process yet, or all others if force is set. It reports
 // whether all have accepted it.
 func (r *Replica) probeAll(force bool) bool {
-	members, all := r.members(), true
-	for _, m := range members {
-		if m.ID == r.cfg.NodeID {
-			continue
-		}
+	all := true
+	for _, m := range r.others() {
 		_, accepted := r.accepted.Load(m.memberID())
 		if force || !accepted {
 			r.probe(m.memberID())
@@ -56,7 +53,7 @@ func (r *Replica) probeAll(force bool) bool {
 		all = all && accepted
 	}
 	for _, p := range r.cfg.Peers { // they may have joined while this node was down
-		if _, known := find(members, p.ID); force && !known && r.leader() == "" {
+		if _, known := find(r.members(), p.ID); force && !known && r.leader() == "" {
 			r.probe(p.ID)
 		}
 	}
@@ -85,34 +82,22 @@ func (r *Replica) probeEach(members []Member) []error {
 	return errs
 }
 
-// onAccepted records that a peer has accepted this process and has therefore stored its start.
-func (r *Replica) onAccepted(peer string) { r.accepted.Store(peer, true) }
-
-func (r *Replica) isAccepted() (yes bool) {
-	r.accepted.Range(func(any, any) bool { yes = true; return false })
-	return yes
-}
+// RefusedError is the error of a handshake in which either node refused the other.
+type RefusedError = transport.RefusedError
 
 // onRefused stops this node if a member's refusal shows that it must not run.
 func (r *Replica) onRefused(e *transport.RefusedError) {
-	switch e.Code {
-	case transport.Removed, transport.OtherIncarnation, transport.OlderCopy, transport.AlreadyRunning, transport.OlderRelease:
-		if e.Code == transport.Removed && r.isAccepted() {
-			r.removed.Store(true) // this process was a member: an ordinary removal
-			return
-		}
-		r.fail.report(fmt.Errorf("node %q must not run: %w", r.cfg.NodeID, withAdvice(e)))
+	wasMember := false
+	r.accepted.Range(func(any, any) bool { wasMember = true; return false })
+	switch {
+	case e.Code == transport.Removed && wasMember:
+		r.removed.Store(true) // an ordinary removal
+	case e.Code == transport.Removed, e.Code == transport.OtherIncarnation, e.Code == transport.OlderCopy:
+		r.fail.report(fmt.Errorf("node %q must not run: %w; %w", r.cfg.NodeID, e, datadir.ErrReplace))
+	case e.Code == transport.AlreadyRunning, e.Code == transport.OlderRelease:
+		r.fail.report(fmt.Errorf("node %q must not run: %w", r.cfg.NodeID, e))
 	}
 }
 
 // Refusals describes the recent handshakes in which this node refused a peer, or was refused.
 func (r *Replica) Refusals() []string { return r.trans.Refusals() }
-
-// withAdvice adds datadir.ErrReplace to a refusal of this node's data.
-func withAdvice(e *transport.RefusedError) error {
-	switch e.Code {
-	case transport.OtherIncarnation, transport.OlderCopy, transport.Removed:
-		return fmt.Errorf("%w; %w", e, datadir.ErrReplace)
-	}
-	return e
-}

@@ -2,7 +2,9 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,6 +26,36 @@ const (
 	maxQueueBytes = 64 << 20
 )
 
+// Errors of Propose and ProposeThen, in addition to Raft's.
+var (
+	// ErrNotLeading: this node has no current leadership (see RunLeadership).
+	ErrNotLeading = errors.New("this node does not lead")
+	// ErrQueueFull: the queued commands would exceed 64 MiB; retry later.
+	ErrQueueFull = errors.New("the proposal queue is full")
+	// ErrTooLarge: the command exceeds 511 KiB.
+	ErrTooLarge = errors.New("the command exceeds the size limit of a log entry")
+	// ErrUnencodable: a string in the command is not valid UTF-8; do not retry.
+	ErrUnencodable = errors.New("the command cannot be encoded")
+	// ErrClosed: the replica is closed or closing.
+	ErrClosed = errors.New("the replica is closed")
+	// ErrAbandoned: the replica closed or failed after passing the command to Raft.
+	ErrAbandoned = errors.New("the replica stopped while the command was in flight")
+)
+
+// rejections are the errors of a command that has reached no log.
+var rejections = []error{
+	// Rejected by Raft's main loop before it wrote anything.
+	raft.ErrNotLeader, raft.ErrEnqueueTimeout, raft.ErrLeadershipTransferInProgress,
+	// Rejected here, before Raft saw it.
+	ErrNotLeading, ErrQueueFull, ErrTooLarge, ErrUnencodable, ErrClosed,
+}
+
+// NotApplied reports whether a proposal's error shows that the command is in no log, and that this call will never
+// add it (P10). After any other error, the command may have been applied, or may be later.
+func NotApplied(err error) bool {
+	return slices.ContainsFunc(rejections, func(rejection error) bool { return errors.Is(err, rejection) })
+}
+
 // proposal is an encoded command and its callback.
 type proposal struct {
 	command []byte
@@ -41,8 +73,8 @@ type proposer struct {
 	batchCommands, batchBytes, queueBytes int
 
 	wake chan struct{} // capacity 1; signals that the queue changed or the proposer closed
-	// completed passes finished entries to runCallbacks.
-	completed chan completion
+	// completed has the callbacks of finished entries. They take significant time, so they run during the next write.
+	completed chan func()
 	task      sync.WaitGroup
 
 	mu     sync.Mutex // guards the fields below
@@ -57,11 +89,15 @@ type proposer struct {
 func newProposer(wall func() time.Time, submit func([]byte) ([]fsm.Result, error)) *proposer {
 	p := &proposer{
 		submit: submit, wall: wall, batchCommands: maxBatchCommands, batchBytes: maxBatchBytes, queueBytes: maxQueueBytes,
-		wake: make(chan struct{}, 1), completed: make(chan completion, 1), idle: make(chan struct{}),
+		wake: make(chan struct{}, 1), completed: make(chan func(), 1), idle: make(chan struct{}),
 	}
 	close(p.idle)
 	p.task.Go(p.run)
-	p.task.Go(p.runCallbacks)
+	p.task.Go(func() {
+		for callbacks := range p.completed {
+			callbacks()
+		}
+	})
 	return p
 }
 
@@ -85,11 +121,8 @@ func (p *proposer) propose(ctx context.Context, command *fsmpb.Command) (fsm.Res
 func (p *proposer) enqueue(command *fsmpb.Command, wait time.Duration, done func(fsm.Result, error)) {
 	b, err := proto.Marshal(command) // encoded early, so that an invalid command does not fail its batch
 	if err != nil {
-		err = fmt.Errorf("%w: encode command: %w", ErrUnencodable, err)
-	} else {
-		err = p.add(proposal{b, done}, wait)
-	}
-	if err != nil {
+		done(fsm.Result{}, fmt.Errorf("%w: encode command: %w", ErrUnencodable, err))
+	} else if err := p.add(proposal{b, done}, wait); err != nil {
 		done(fsm.Result{}, err)
 	}
 }
@@ -127,7 +160,7 @@ func (p *proposer) enable(term uint64) {
 	p.term = term
 }
 
-// disable rejects queued and future commands. It does not wait for the entry in flight; see waitIdle.
+// disable rejects queued and future commands. It does not wait for the entry in flight; see whenIdle.
 func (p *proposer) disable() { p.rejectQueued(ErrNotLeading, false) }
 
 func (p *proposer) close() {
@@ -146,24 +179,17 @@ func (p *proposer) rejectQueued(err error, closing bool) {
 	}
 }
 
-// waitIdle waits until no entry is in flight or ctx is done.
-func (p *proposer) waitIdle(ctx context.Context) error {
+// whenIdle returns a channel that is closed once the entry in flight, if any, has completed.
+func (p *proposer) whenIdle() <-chan struct{} {
 	p.mu.Lock()
-	idle := p.idle
-	p.mu.Unlock()
-	select {
-	case <-idle:
-		return nil
-	case <-ctx.Done():
-		return fmt.Errorf("wait for the entry in flight: %w", ctx.Err())
-	}
+	defer p.mu.Unlock()
+	return p.idle
 }
 
 // run proposes entries until the proposer is closed.
 func (p *proposer) run() {
 	defer close(p.completed)
 	timer := time.NewTimer(time.Hour)
-	defer timer.Stop()
 	for {
 		term, batch, wait, closed := p.next()
 		switch {
@@ -206,14 +232,6 @@ func (p *proposer) next() (term uint64, batch []proposal, wait time.Duration, cl
 	return p.term, batch, 0, false
 }
 
-// completion is the result of one entry.
-type completion struct {
-	batch   []proposal
-	results []fsm.Result
-	err     error
-	idle    chan struct{} // closed after all callbacks have run
-}
-
 // submitEntry proposes one entry and waits for its results.
 func (p *proposer) submitEntry(term uint64, batch []proposal) {
 	commands := make([][]byte, len(batch))
@@ -225,20 +243,15 @@ func (p *proposer) submitEntry(term uint64, batch []proposal) {
 	if err == nil && len(results) != len(batch) {
 		err = fmt.Errorf("%w: %d results for %d commands", ErrAbandoned, len(results), len(batch))
 	}
-	p.completed <- completion{batch, results, err, p.idle} // only this goroutine writes p.idle
-}
-
-// runCallbacks runs the callbacks concurrently with the next entry's write, because they take significant time.
-func (p *proposer) runCallbacks() {
-	for c := range p.completed {
-		for i, q := range c.batch {
-			if c.err != nil {
-				q.done(fsm.Result{}, c.err)
-				continue
-			}
-			q.done(c.results[i], nil)
+	if err != nil {
+		results = make([]fsm.Result, len(batch))
+	}
+	idle := p.idle // only this goroutine writes it
+	p.completed <- func() {
+		for i, q := range batch {
+			q.done(results[i], err)
 		}
-		close(c.idle)
+		close(idle)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -50,10 +51,8 @@ func withProposer(t *testing.T, test func(t *testing.T, p *gatedProposer)) {
 
 func (p *gatedProposer) busy() bool {
 	synctest.Wait()
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	select {
-	case <-p.idle:
+	case <-p.whenIdle():
 		return false
 	default:
 		return true
@@ -238,20 +237,16 @@ func TestEndOfLeadership(t *testing.T) {
 				t.Errorf("%v", err)
 			}
 		}
-		idle := make(chan error, 1)
-		go func() { idle <- p.waitIdle(t.Context()) }()
-		synctest.Wait()
-		if len(idle) > 0 {
-			t.Error("waitIdle returned while an entry is in flight")
+		idle := p.whenIdle()
+		if !p.busy() {
+			t.Error("the proposer is idle while an entry is in flight")
 		}
 		lost := errors.New("any Raft error")
 		p.gate <- lost
 		if err := <-inFlight; !errors.Is(err, lost) || NotApplied(err) {
 			t.Errorf("in flight: %v", err)
 		}
-		if err := <-idle; err != nil {
-			t.Error(err)
-		}
+		<-idle
 	})
 }
 
@@ -265,4 +260,36 @@ func TestEntryOfAnEarlierTerm(t *testing.T) {
 			t.Errorf("%+v, %v", r, err)
 		}
 	})
+}
+
+func TestNotApplied(t *testing.T) {
+	for _, tc := range []struct {
+		err  error
+		want bool
+	}{
+		{nil, false},
+		{raft.ErrNotLeader, true},
+		{raft.ErrEnqueueTimeout, true},
+		{raft.ErrLeadershipTransferInProgress, true},
+		{ErrNotLeading, true},
+		{ErrQueueFull, true},
+		{ErrTooLarge, true},
+		{ErrUnencodable, true},
+		{ErrClosed, true},
+		{fmt.Errorf("propose: %w", raft.ErrNotLeader), true},
+		{raft.ErrLeadershipLost, false},
+		{raft.ErrRaftShutdown, false},
+		{raft.ErrAbortedByRestore, false},
+		{ErrAbandoned, false},
+		{context.Canceled, false},
+		{context.DeadlineExceeded, false},
+		{fmt.Errorf("the command is in flight: %w", context.DeadlineExceeded), false},
+		{errors.New("node is not the leader"), false}, // errors are matched by identity, not by text
+	} {
+		t.Run(fmt.Sprint(tc.err), func(t *testing.T) {
+			if got := NotApplied(tc.err); got != tc.want {
+				t.Errorf("%v, want %v", got, tc.want)
+			}
+		})
+	}
 }

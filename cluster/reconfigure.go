@@ -179,7 +179,7 @@ func (r *Replica) reconfigure(ctx context.Context, change func(c configuration, 
 	if err != nil {
 		return err
 	}
-	c := r.committed.get()
+	c := r.committed()
 	if c.index > index {
 		return errors.New("the members have just changed")
 	}
@@ -188,11 +188,8 @@ func (r *Replica) reconfigure(ctx context.Context, change func(c configuration, 
 
 // commitEmpty applies an entry without commands and returns its index.
 func (r *Replica) commitEmpty(ctx context.Context) (uint64, error) {
-	future, err := r.apply(ctx, fsm.EncodeEntry(0, 0, nil))
-	if err != nil {
-		return 0, err
-	}
-	return future.Index(), nil
+	index, _, err := r.submit(ctx, fsm.EncodeEntry(0, 0, nil))
+	return index, err
 }
 
 // put adds or updates a member. It fails if c is no longer the latest configuration.

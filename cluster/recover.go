@@ -1,6 +1,8 @@
 package cluster
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -38,22 +40,15 @@ type StoredState struct {
 
 // ReadState replays the snapshot and the log of a stopped node. It fails if the node runs or its data is damaged.
 func ReadState(dataDir string) (s *StoredState, err error) {
-	log := hclog.NewNullLogger()
-	r := &Replica{cfg: Config{DataDir: dataDir, Logger: log}, fail: newFailure(log, nil), metrics: newMetrics(nil)} // only opens the files
-	if r.dir, err = datadir.Open(dataDir, ""); err != nil {
+	r, err := newReplica(Config{DataDir: dataDir, Logger: hclog.NewNullLogger()})
+	if err != nil {
 		return nil, err
 	}
-	defer func() {
-		if r.store != nil {
-			err = errors.Join(err, r.store.Close())
-		}
-		err = errors.Join(err, r.dir.Close())
-	}()
-	r.cfg.NodeID = r.dir.Identity().ID
+	defer func() { err = errors.Join(err, r.Close(context.Background())) }()
 	if err := r.openFiles(offlineDeadline); err != nil {
 		return nil, err
 	}
-	s = &StoredState{NodeID: r.cfg.NodeID, Machine: fsm.New()}
+	s = &StoredState{NodeID: r.dir.Identity().ID, Machine: fsm.New()}
 	if err := s.readSnapshot(r.snaps); err != nil {
 		return nil, fmt.Errorf("%s: %w", r.snaps.dir, err)
 	}
@@ -66,12 +61,11 @@ func ReadState(dataDir string) (s *StoredState, err error) {
 	return s, nil
 }
 
-func (s *StoredState) readSnapshot(snaps raft.SnapshotStore) error {
-	list, err := snaps.List()
-	if err != nil || len(list) == 0 {
-		return err
+func (s *StoredState) readSnapshot(snaps *snapshotStore) error {
+	if snaps.atStart.ID == "" {
+		return nil
 	}
-	meta, file, err := snaps.Open(list[0].ID)
+	meta, file, err := snaps.Open(snaps.atStart.ID)
 	if err != nil {
 		return err
 	}
@@ -142,9 +136,7 @@ func StartGeneration(dataDir, nodeID string, state *fsm.Machine, generation uint
 		return fmt.Errorf("node/%s is revoked in this cluster, so no node or participant would accept it: "+
 			"use a node that is not, or a new id with a certificate from 'concordat cert issue node ID'", nodeID)
 	}
-	if generation == 0 {
-		generation = state.Generation() + 1
-	}
+	generation = cmp.Or(generation, state.Generation()+1)
 	if generation <= state.Generation() {
 		return &fsm.FieldError{Field: "generation", Limit: fmt.Sprintf("more than %d", state.Generation()), Got: fmt.Sprint(generation)}
 	}

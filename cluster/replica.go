@@ -38,7 +38,7 @@ type Replica struct {
 	restores  uint64        // snapshots restored by Open itself
 	openedAt  uint64        // last index of the log or snapshot before Raft started
 
-	lost       chan string     // peers whose last connection has closed
+	lost       chan string     // peers whose last connection has closed; if it is full, the heartbeat timeout detects a loss
 	alive      context.Context // ends when Close starts, or with the first failure
 	beginClose context.CancelFunc
 	stopped    chan struct{} // closed after Raft's shutdown; no future completes later
@@ -46,16 +46,13 @@ type Replica struct {
 
 	leading  atomic.Pointer[Leadership] // nil unless this node has a leadership
 	changes  <-chan bool                // Raft's leadership changes; holds only the latest
-	running  sync.Mutex                 // held by RunLeadership; guards the next three fields
-	elected  bool                       // the latest value from changes
-	lastTerm uint64                     // of the latest leadership
+	lastTerm uint64                     // of the previous leadership
 	lastLed  time.Time                  // when it ended
 
 	leaderChanged chan struct{} // see LeaderChanged
 	transferring  sync.Mutex    // held by TransferLeadershipTo
 
 	changing    chan struct{} // held for one membership change
-	committed   committedConfiguration
 	removed     atomic.Bool
 	revocations chan struct{} // holds at most one request to snapshotRevocations
 
@@ -64,7 +61,7 @@ type Replica struct {
 	closeOnce sync.Once
 	closeErr  error
 
-	accepted sync.Map // ids of the members that have accepted this process
+	accepted sync.Map // ids of the members that have accepted this process, and have therefore stored its start
 	metrics  *metrics
 }
 
@@ -91,31 +88,18 @@ func (r *Replica) StateHash() (index uint64, hash string) {
 	return s.Hash()
 }
 
-// submit passes one entry to Raft and waits for the machine's results.
-func (r *Replica) submit(ctx context.Context, entry []byte) ([]fsm.Result, error) {
-	future, err := r.apply(ctx, entry)
-	if err != nil {
-		return nil, err
-	}
-	response := future.Response()
-	if err, failed := response.(error); failed {
-		return nil, fmt.Errorf("%w: %w", ErrAbandoned, err)
-	}
-	results, _ := response.([]fsm.Result) // none if the machine stopped in this entry
-	return results, nil
-}
-
-// apply passes one entry to Raft and returns its completed future.
-func (r *Replica) apply(ctx context.Context, entry []byte) (raft.ApplyFuture, error) {
+// submit passes one entry to Raft and waits for its index and the machine's results.
+func (r *Replica) submit(ctx context.Context, entry []byte) (index uint64, results []fsm.Result, err error) {
 	var future raft.ApplyFuture // written by await's goroutine, so it is read only after that has returned
-	err := r.await(ctx, func() error {
+	err = r.await(ctx, func() error {
 		future = r.raft.Load().Apply(entry, 0)
 		return future.Error()
 	})
 	if err != nil {
-		return nil, err
+		return 0, nil, err
 	}
-	return future, nil
+	results, _ = future.Response().([]fsm.Result) // none if the machine stopped in this entry
+	return future.Index(), results, nil
 }
 
 // await waits for a Raft future until ctx is done or the replica stops. Futures have no deadline (raft#498), and
@@ -137,6 +121,18 @@ func (r *Replica) await(ctx context.Context, wait func() error) error {
 // sleep waits for d and returns true, or returns false as soon as the replica stops.
 func (r *Replica) sleep(d time.Duration) bool { return retry.Sleep(r.alive, d) == nil }
 
+// consume calls f with each value from c until ctx is done.
+func consume[T any](ctx context.Context, c <-chan T, f func(T)) {
+	for {
+		select {
+		case v := <-c:
+			f(v)
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
 // trySend sends v unless c is full.
 func trySend[T any](c chan<- T, v T) {
 	select {
@@ -155,19 +151,16 @@ func (r *Replica) Close(ctx context.Context) error {
 	return r.closeErr
 }
 
+// close closes everything that is open, even if Open has failed partway.
 func (r *Replica) close(ctx context.Context) error {
 	r.beginClose()
 	r.proposer.close()
-	if r.fail.error() == nil { // a failed replica never completes its entries
-		if err := r.proposer.waitIdle(ctx); err != nil {
-			r.cfg.Logger.Warn("closing with an entry in flight", "error", err)
-		}
+	select {
+	case <-r.proposer.whenIdle():
+	case <-r.fail.dead.Done(): // a failed replica never completes its entries
+	case <-ctx.Done():
+		r.cfg.Logger.Warn("closing with an entry in flight", "error", ctx.Err())
 	}
-	return r.closeResources(ctx)
-}
-
-// closeResources closes everything that Open has opened, even if Open failed partway.
-func (r *Replica) closeResources(ctx context.Context) error {
 	var errs []error
 	switch running := r.raft.Load(); {
 	case running != nil:
@@ -176,9 +169,7 @@ func (r *Replica) closeResources(ctx context.Context) error {
 		errs = append(errs, r.trans.Close())
 	}
 	close(r.stopped)
-	if r.proposer != nil {
-		r.proposer.task.Wait()
-	}
+	r.proposer.task.Wait()
 	r.tasks.Wait()
 	if r.store != nil {
 		errs = append(errs, r.store.Close())

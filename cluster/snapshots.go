@@ -18,7 +18,6 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/internal/logstore"
-	"github.com/concordat-tx/concordat/fsm"
 )
 
 // snapshotStore wraps Raft's file store and makes its errors fatal. Raft alone would skip an unreadable snapshot
@@ -28,12 +27,11 @@ type snapshotStore struct {
 	dir      string
 	watchdog *logstore.Watchdog
 	metrics  *metrics
-	creating chan struct{} // held during Create; capacity 1
+	creating chan struct{}     // held during Create; capacity 1
+	atStart  raft.SnapshotMeta // the newest snapshot when the store was opened, or zero
 	// onConfiguration is called with the Raft configuration of each snapshot that is opened.
 	onConfiguration func(index uint64, c raft.Configuration)
 }
-
-var _ raft.SnapshotStore = (*snapshotStore)(nil)
 
 func openSnapshots(dataDir string, watchdog *logstore.Watchdog, metrics *metrics, log hclog.Logger) (*snapshotStore, error) {
 	store, err := raft.NewFileSnapshotStoreWithLogger(dataDir, retainSnapshots, log)
@@ -53,10 +51,13 @@ const firstSnapshotCheck = time.Second
 // check removes snapshots that a crash left half written or half deleted. It fails if the metadata of any other
 // snapshot is missing or damaged.
 func (s *snapshotStore) check() error {
-	complete, err := s.store.List()
+	complete, err := s.List()
 	entries, readErr := os.ReadDir(s.dir)
 	if err := cmp.Or(err, readErr); err != nil {
 		return fmt.Errorf("snapshots: %w", err)
+	}
+	if len(complete) > 0 {
+		s.atStart = *complete[0]
 	}
 	for _, e := range entries {
 		path := filepath.Join(s.dir, e.Name())
@@ -94,37 +95,10 @@ func (r *Replica) takeSnapshot(warning string) {
 	}
 }
 
-// onPolicy is called when an entry or a snapshot replaces the policy. mayRevoke means that an entry may have
-// withdrawn a right.
-func (r *Replica) onPolicy(p *fsm.Policy, mayRevoke bool) {
-	if r.cfg.OnPolicy != nil {
-		r.cfg.OnPolicy(p)
-	}
-	if mayRevoke {
-		trySend(r.revocations, struct{}{})
-	}
-}
-
 // snapshotRevocations takes a snapshot after each change of the policy. A restarted node has only the state of
 // its snapshot until it hears from a leader, and must not accept a revoked token, or a revoked node as that leader.
 func (r *Replica) snapshotRevocations() {
-	for {
-		select {
-		case <-r.revocations:
-			r.takeSnapshot("the snapshot after a change of the policy failed")
-		case <-r.alive.Done():
-			return
-		}
-	}
-}
-
-// newest returns the index of the newest snapshot, or 0.
-func (s *snapshotStore) newest() (uint64, error) {
-	list, err := s.List()
-	if err != nil || len(list) == 0 {
-		return 0, err
-	}
-	return list[0].Index, nil
+	consume(r.alive, r.revocations, func(struct{}) { r.takeSnapshot("the snapshot after a change of the policy failed") })
 }
 
 // Create implements raft.SnapshotStore. Raft names a snapshot by term, index and the current millisecond, and may
@@ -152,19 +126,15 @@ func (s *snapshotStore) List() (list []*raft.SnapshotMeta, err error) {
 }
 
 // Open implements raft.SnapshotStore. It verifies the checksum of the whole file.
-func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
-	file := filepath.Join(s.dir, id)
-	var meta *raft.SnapshotMeta
-	var r io.ReadCloser
-	err := logstore.Catch(func() (err error) { meta, r, err = s.store.Open(id); return err })
-	switch {
-	case err == nil:
+func (s *snapshotStore) Open(id string) (meta *raft.SnapshotMeta, r io.ReadCloser, err error) {
+	err = logstore.Catch(func() error { meta, r, err = s.store.Open(id); return err })
+	if err == nil {
 		s.onConfiguration(meta.ConfigurationIndex, meta.Configuration)
 		return meta, r, nil
-	case errors.Is(err, fs.ErrNotExist):
-		if _, stat := os.Stat(file); errors.Is(stat, fs.ErrNotExist) {
-			return nil, nil, err // deleted concurrently; Raft retries with a newer snapshot
-		}
+	}
+	file := filepath.Join(s.dir, id)
+	if _, stat := os.Stat(file); errors.Is(err, fs.ErrNotExist) && errors.Is(stat, fs.ErrNotExist) {
+		return nil, nil, err // deleted concurrently; Raft retries with a newer snapshot
 	}
 	err = fmt.Errorf("%s: open the snapshot: %w", file, err)
 	s.watchdog.Fail(err)

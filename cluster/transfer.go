@@ -16,6 +16,8 @@ const transferChecks = 8
 // ErrNotMember means that the target of a transfer is unknown, a learner or this node.
 var ErrNotMember = errors.New("not another voter of this cluster")
 
+var errStuck = errors.New("raft still refuses proposals long after a leadership transfer failed (raft#696): this process exits so that another node can lead; restart it")
+
 // TransferLeadershipTo transfers leadership to the given node. Check first that the node is reachable: proposals
 // are rejected during the transfer, which takes up to an election timeout if it fails.
 //
@@ -48,14 +50,8 @@ func (r *Replica) TransferLeadershipTo(ctx context.Context, id string) error {
 			return fmt.Errorf("transfer leadership: %w", err)
 		}
 	}
-	return r.stopStuck()
-}
-
-// stopStuck exits the process because Raft rejects all proposals.
-func (r *Replica) stopStuck() error {
-	err := errors.New("raft still refuses proposals long after a leadership transfer failed (raft#696): this process exits so that another node can lead; restart it")
-	r.fail.stop(err)
-	return err
+	r.fail.stop(errStuck)
+	return errStuck
 }
 
 // TransferLeadership transfers leadership to any other node, if this node leads. Use it only just before the

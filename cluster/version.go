@@ -44,13 +44,9 @@ func (r *Replica) negotiateVersion() {
 // a member that holds it back. Each member must answer now, because one that is down may return downgraded.
 func (r *Replica) commonVersion() (version uint32, waitingFor string) {
 	current, version := r.Version(), uint32(fsm.MaxVersion)
-	for _, m := range r.members() {
-		id := m.memberID()
-		if id == r.self {
-			continue
-		}
-		answered := r.probe(id)
-		if version = min(version, r.trans.MaxVersionOf(id)); !answered || version <= current {
+	for _, m := range r.others() {
+		answered := r.probe(m.memberID())
+		if version = min(version, r.trans.MaxVersionOf(m.memberID())); !answered || version <= current {
 			return current, m.ID
 		}
 	}
