@@ -163,7 +163,8 @@ func (r *Replica) openNetwork() error {
 		IsRemoved: r.isRemoved, AnyVoter: r.anyVoter, Addresses: r.addresses,
 		Version: r.Version, LogEnd: r.logEnd, WaitDurable: r.store.WaitDurable, Leads: r.leads, Follows: r.follows,
 		Peers: r.cfg.peerIDs(), OnCalled: r.onCalled,
-		OnRefused: r.onRefused, OnAccepted: func(id string) { r.accepted.Store(id, true) }, OnLost: func(id string) { trySend(r.lost, id) },
+		OnRefused: r.onRefused, OnAccepted: func(id string) { r.accepted.Store(id, true) },
+		OnLost: func(id string) { trySend(r.lost, id) },
 	})
 	r.probe(r.self)
 	if err := r.fail.error(); err != nil { // see onRefused
