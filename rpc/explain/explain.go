@@ -65,27 +65,38 @@ type Advice struct {
 	Participant string `json:"participant,omitempty"` // The participant to give up.
 }
 
-// explainUnknown explains an id that the cluster does not know.
-func explainUnknown(id string) *Explanation {
-	return &Explanation{
-		ID: id, State: Unknown,
-		Summary: "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
-			"its application has given up its runs, or it finished so long ago that it was forgotten.",
-		Timeline: []Moment{}, Waiting: []PendingBranch{},
-		Advice: []Advice{
-			{Text: "To make sure that it never begins, abort it:", Command: "concordat tx abort " + id, Action: "abort"},
-			{Text: "To wait until it is submitted:", Command: "concordat tx watch " + id + " --timeout 1m"},
-			{Text: "If you submitted it and kept its --since: submit it again with the same id, content and --since; it runs at most once."},
-		},
+// newExplanation returns an explanation whose lists are empty in JSON, not null.
+func newExplanation(id, state string) *Explanation {
+	return &Explanation{ID: id, State: state, Timeline: []Moment{}, Waiting: []PendingBranch{}, Advice: []Advice{}}
+}
+
+// explainUnknown explains an id that the cluster does not know. Agents may have rolled its branches back as orphans.
+func explainUnknown(id string, orphans []Orphan) *Explanation {
+	e := newExplanation(id, Unknown)
+	var freed []string
+	for _, o := range slices.Backward(orphans) {
+		if o.ID == id && o.RolledBack != nil {
+			freed = append(freed, o.Participant)
+			e.addEvent("delivery", timestamppb.New(*o.RolledBack), "%s rolled back a branch that had been prepared for %s", o.Participant, SecondsText(o.Seconds))
+		}
 	}
+	if len(freed) > 0 {
+		slices.Sort(freed)
+		e.Summary = "its caller did not submit it in time, so its branches at " + strings.Join(slices.Compact(freed), ", ") + " were rolled back. Their locks are free."
+		return e
+	}
+	e.Summary = "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
+		"its application has given up its runs, or it finished so long ago that it was forgotten."
+	e.offer("abort", "concordat tx abort "+id, "To make sure that it never begins, abort it:")
+	e.advise("concordat tx watch "+id+" --timeout 1m", "To wait until it is submitted:")
+	e.advise("", "If you submitted it and kept its --since: submit it again with the same id, content and --since; it runs at most once.")
+	return e
 }
 
 // explainLost explains an id for which the leader returned MAY_HAVE_COMMITTED.
 func explainLost(id string, err *rpc.Error) *Explanation {
-	e := &Explanation{
-		ID: id, State: pb.State_STATE_MAY_HAVE_COMMITTED.String(), Timeline: []Moment{}, Waiting: []PendingBranch{},
-		Summary: "the outcome is unknown. It may have committed in a history that the cluster no longer has.",
-	}
+	e := newExplanation(id, pb.State_STATE_MAY_HAVE_COMMITTED.String())
+	e.Summary = "the outcome is unknown. It may have committed in a history that the cluster no longer has."
 	e.advise("", "Look for its effects in the data of its participants. Until then, do not submit its work under a new id: it could be applied twice.")
 	if silent := err.Details[rpc.DetailSilent]; silent != "" {
 		e.advise("concordat participants list", "It may be prepared at %s, which did not answer. To see why:", strings.ReplaceAll(silent, ",", ", "))
@@ -129,24 +140,6 @@ func (e *Explanation) describeRuns(censuses []Census) {
 	}
 }
 
-// describeOrphans adds the branches of an unknown id that their agents have rolled back.
-func (e *Explanation) describeOrphans(orphans []Orphan) {
-	var freed []string
-	for _, o := range orphans {
-		if o.ID == e.ID && o.RolledBack != nil {
-			freed = append(freed, o.Participant)
-			e.addEvent("delivery", timestamppb.New(*o.RolledBack), "%s rolled back a branch that had been prepared for %s",
-				o.Participant, DurationText(time.Duration(o.Seconds*float64(time.Second))))
-		}
-	}
-	if len(freed) > 0 {
-		slices.Reverse(e.Timeline)
-		slices.Sort(freed)
-		e.Summary = "its caller did not submit it in time, so its branches at " + strings.Join(slices.Compact(freed), ", ") + " were rolled back. Their locks are free."
-		e.Advice = []Advice{}
-	}
-}
-
 // offerDecision adds the two ways to replace a lost decision.
 func (e *Explanation) offerDecision() {
 	e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If its client was told COMMIT, or the data of any participant show its effects:")
@@ -155,7 +148,8 @@ func (e *Explanation) offerDecision() {
 
 // explain builds the explanation of t.
 func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
-	e := &Explanation{ID: t.GetId(), State: t.GetState().String(), Timeline: []Moment{}, Waiting: []PendingBranch{}, Advice: []Advice{}, Transaction: t}
+	e := newExplanation(t.GetId(), t.GetState().String())
+	e.Transaction = t
 	switch {
 	case t.GetOutcomeOnly():
 		e.Summary = StateName(t.GetState()) + ". It finished so long ago that only its outcome is retained: " + OutcomeName(t.GetOutcome()) + "."
@@ -171,17 +165,16 @@ func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 		e.describePast(t, f.details)
 		e.Summary = "PREPARING in a restored log. It may have committed in the lost history, so it waits for an operator."
 		e.offerDecision()
+	case Finished(t):
+		e.describePast(t, f.details)
+		e.Summary = finishedSummary(t)
+		e.adviseFinished(t)
 	default:
 		e.describePast(t, f.details)
-		if Finished(t) {
-			e.Summary = finishedSummary(t)
-			e.adviseFinished(t)
-		} else {
-			e.describeWaiting(t, f.registry)
-			e.describeLocks(f)
-			e.Summary = e.unfinishedSummary(t, now)
-			e.adviseUnfinished(t, f.registry)
-		}
+		e.describeWaiting(t, f.registry)
+		e.describeLocks(f)
+		e.Summary = e.unfinishedSummary(t, now)
+		e.adviseUnfinished(t, f.registry)
 	}
 	return e
 }
@@ -222,11 +215,7 @@ func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.Detail
 	if t.GetPriority() != nil && rpc.AttemptFrom(t.GetPriority()) != rpc.AttemptFrom(t.GetAttempt()) {
 		retried = "; a retry that keeps the priority of the first attempt"
 	}
-	run := ""
-	if t.GetRun() != "" {
-		run = "run " + t.GetRun() + " "
-	}
-	e.addEvent("begin", t.GetBegunAt(), "%sbegan with branches at %s%s", run, strings.Join(names, ", "), retried)
+	e.addEvent("begin", t.GetBegunAt(), "%sbegan with branches at %s%s", IfSet("run %s ", t.GetRun()), strings.Join(names, ", "), retried)
 	for _, b := range t.GetBranches() {
 		switch name := b.GetParticipant(); {
 		case b.GetApplication():
@@ -243,11 +232,15 @@ func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.Detail
 			e.addEvent("vote", nil, "%s is asked later: another participant votes first", name)
 		}
 	}
+	position := IfSet(" at log index %d", details.GetDecisionIndex())
+	if position != "" {
+		position = IfSet(" in term %d", details.GetDecisionTerm()) + position
+	}
 	switch t.GetOutcome() {
 	case pb.Outcome_COMMIT:
-		e.addEvent("decision", t.GetDecidedAt(), "decided: COMMIT%s", positionText(details))
+		e.addEvent("decision", t.GetDecidedAt(), "decided: COMMIT%s", position)
 	case pb.Outcome_ABORT:
-		e.addEvent("decision", t.GetDecidedAt(), "decided: ABORT%s, because of %s", positionText(details), dash(ReasonText(t.GetReason())))
+		e.addEvent("decision", t.GetDecidedAt(), "decided: ABORT%s, because of %s", position, dash(ReasonText(t.GetReason())))
 	}
 	for _, b := range t.GetBranches() {
 		if text, ok := settledTexts[b.GetSettled()]; ok {
@@ -257,17 +250,6 @@ func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.Detail
 	if Finished(t) {
 		e.addEvent("finish", t.GetFinishedAt(), "finished: %s", StateName(t.GetState()))
 	}
-}
-
-// positionText says where the decision is in the log, as far as that is known.
-func positionText(d *pb.DetailsResponse) string {
-	switch {
-	case d.GetDecisionIndex() == 0:
-		return ""
-	case d.GetDecisionTerm() == 0:
-		return fmt.Sprintf(" at log index %d", d.GetDecisionIndex())
-	}
-	return fmt.Sprintf(" in term %d at log index %d", d.GetDecisionTerm(), d.GetDecisionIndex())
 }
 
 // describeLocks adds the lock conflicts that the leader and the databases report.

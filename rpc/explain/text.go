@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"strconv"
 	"strings"
 	"time"
@@ -11,31 +12,28 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// IfSet formats an optional part of a text. It returns "" for the zero value.
+func IfSet[T comparable](format string, value T) string {
+	var zero T
+	if value == zero {
+		return ""
+	}
+	return fmt.Sprintf(format, value)
+}
+
 // ReasonText formats a reason as "CODE at PARTICIPANT: message", and nil as "".
 func ReasonText(r *pb.Reason) string {
 	if r == nil {
 		return ""
 	}
-	text := EnumName(r.GetCode().String(), "CODE_")
-	if r.GetParticipant() != "" {
-		text += " at " + r.GetParticipant()
-	}
-	if r.GetMessage() != "" {
-		text += ": " + r.GetMessage()
-	}
-	return text
+	return EnumName(r.GetCode().String(), "CODE_") + IfSet(" at %s", r.GetParticipant()) + IfSet(": %s", r.GetMessage())
 }
 
 // StateName returns the name of a state without its prefix.
 func StateName(s pb.State) string { return EnumName(s.String(), "STATE_") }
 
 // OutcomeName returns COMMIT, ABORT or "not decided".
-func OutcomeName(o pb.Outcome) string {
-	if o == pb.Outcome_OUTCOME_UNSPECIFIED {
-		return "not decided"
-	}
-	return o.String()
-}
+func OutcomeName(o pb.Outcome) string { return cmp.Or(EnumName(o.String(), "OUTCOME_"), "not decided") }
 
 // VoteText returns a branch's vote, or "" if it has none.
 func VoteText(b *pb.BranchStatus) string {
@@ -74,11 +72,7 @@ func HeuristicName(h pb.Heuristic) string {
 
 // EnumName removes the prefix from an enum name. It returns "" for UNSPECIFIED.
 func EnumName(name, prefix string) string {
-	name = strings.TrimPrefix(name, prefix)
-	if name == "UNSPECIFIED" {
-		return ""
-	}
-	return name
+	return strings.TrimSuffix(strings.TrimPrefix(name, prefix), "UNSPECIFIED")
 }
 
 // DurationText formats d with a precision that suits its size.
