@@ -89,7 +89,7 @@ func (c Config) Validate() error {
 		}
 	}
 	n := len(c.Participants)
-	size := len(newData(c, nil).payload(c.Keys - 1))
+	size := len(newWorkload(Config{Payload: c.Payload}).payload(c.Keys - 1))
 	return cmp.Or(
 		allowed("branches", n == 0 || n >= c.Branches, fmt.Sprintf("at most %d, the number of --participants", n), c.Branches),
 		allowed("payload", size <= fsm.MaxPayloadBytes && size*c.Branches <= fsm.MaxTransactionBytes,

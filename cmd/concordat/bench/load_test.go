@@ -92,7 +92,7 @@ func TestKeysFollowTheirDistribution(t *testing.T) {
 		keys int
 		skew float64
 	}{{50, 0}, {1, 0}, {1, 1.2}, {50, 0.99}, {50, 1}, {50, 2.5}, {50, 0.01}, {50, maxSkew}} {
-		w, r := newWorkload(Config{Keys: c.keys, Skew: c.skew}, 1), rand.New(rand.NewPCG(1, 2))
+		w, r := newWorkload(Config{Keys: c.keys, Skew: c.skew}), rand.New(rand.NewPCG(1, 2))
 		seen, total := make([]float64, c.keys), 0.0
 		for range draws {
 			seen[w.key(r)]++
@@ -114,7 +114,8 @@ func TestWorkloadDependsOnSeedAndNumber(t *testing.T) {
 		participants := rapid.IntRange(1, 64).Draw(t, "participants")
 		w := newWorkload(Config{
 			Seed: rapid.Uint64().Draw(t, "seed"), Branches: rapid.IntRange(1, participants).Draw(t, "branches"), ReadShare: 0.5, Keys: 10,
-		}, participants)
+			Participants: make([]string, participants),
+		})
 		number := rapid.Uint64().Draw(t, "number")
 		got, want := w.choose(number), w.cfg.Branches
 		if !reflect.DeepEqual(got, w.choose(number)) {
@@ -136,7 +137,7 @@ func TestWorkloadDependsOnSeedAndNumber(t *testing.T) {
 func TestReadShare(t *testing.T) {
 	const n = 20_000
 	for _, share := range []float64{0, 0.25, 1} {
-		w, reads := newWorkload(Config{Seed: 7, Branches: 2, ReadShare: share, Keys: 10}, 3), 0.0
+		w, reads := newWorkload(Config{Seed: 7, Branches: 2, ReadShare: share, Keys: 10, Participants: make([]string, 3)}), 0.0
 		for i := range uint64(n) {
 			if w.choose(i).read {
 				reads++

@@ -68,9 +68,9 @@ type Settings struct {
 	DeadlineSeconds float64  `json:"deadline_seconds"`
 }
 
-func settingsOf(cfg Config, names []string) Settings {
+func settingsOf(cfg Config) Settings {
 	s := Settings{
-		Participants: names, Branches: cfg.Branches, Concurrency: cfg.Concurrency, RatePerSecond: cfg.Rate,
+		Participants: cfg.Participants, Branches: cfg.Branches, Concurrency: cfg.Concurrency, RatePerSecond: cfg.Rate,
 		WarmupSeconds: cfg.Warmup.Seconds(), DurationSeconds: cfg.Duration.Seconds(), PayloadBytes: cfg.Payload,
 		ReadShare: cfg.ReadShare, Keys: cfg.Keys, Skew: cfg.Skew, Wait: cfg.Wait.String(),
 		TimeoutSeconds: cfg.Timeout.Seconds(), DeadlineSeconds: cfg.Deadline.Seconds(),

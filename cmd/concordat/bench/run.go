@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -35,7 +36,6 @@ const (
 type run struct {
 	cfg      Config
 	clients  []*client.Client
-	data     *data
 	workload *workload
 	load     Load
 	stats    *stats
@@ -97,15 +97,15 @@ func (r *run) prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	r.data = newData(r.cfg, names)
+	r.cfg.Participants = names
 	r.commits, r.unresolved = make([]atomic.Int64, len(names)), make([]atomic.Int64, len(names))
-	r.workload = newWorkload(r.cfg, len(names))
+	r.workload = newWorkload(r.cfg)
 	r.load = Load{
 		Concurrency: r.cfg.Concurrency, Rate: r.cfg.Rate, Arrivals: r.cfg.Arrivals, Seed: r.cfg.Seed, Backlog: r.cfg.Backlog,
 		Do: r.do, Overflow: func(op Operation) { r.record(op, result{outcome: overflowed}) },
 	}
-	r.cfg.Stage(fmt.Sprintf("loading %d keys under %s in each of %d participants", r.cfg.Keys, r.data.prefix, len(names)))
-	if err := r.data.load(ctx, r.clients[0]); err != nil {
+	r.cfg.Stage(fmt.Sprintf("loading %d keys under %s in each of %d participants", r.cfg.Keys, r.workload.prefix, len(names)))
+	if err := r.workload.applyToAll(ctx, r.clients[0], kvop.Op{Kind: kvop.Put, Value: kvop.Number(0)}); err != nil {
 		return errors.Join(fmt.Errorf("load the keys: %w", err), r.removeKeys(ctx))
 	}
 	return nil
@@ -148,7 +148,7 @@ func (r *run) measure(ctx context.Context) *Report {
 	r.generate(ctx)
 	report := &Report{
 		Format: Format, StartedAt: r.start.UTC(), Client: fmt.Sprintf("%s/%s, %d CPUs", runtime.GOOS, runtime.GOARCH, runtime.NumCPU()),
-		Seed: r.cfg.Seed, Settings: settingsOf(r.cfg, r.data.names), KeyPrefix: r.data.prefix, Interrupted: ctx.Err() != nil,
+		Seed: r.cfg.Seed, Settings: settingsOf(r.cfg), KeyPrefix: r.workload.prefix, Interrupted: ctx.Err() != nil,
 		MeasuredSeconds: max(0, (time.Duration(r.end.Load()) - r.cfg.Warmup).Seconds()), UnknownOutcomes: r.unknown,
 	}
 	r.stats.fill(report, r.load.deepest)
@@ -158,7 +158,7 @@ func (r *run) measure(ctx context.Context) *Report {
 	switch {
 	case r.cfg.Keep:
 	case !report.Check.OK || report.UnknownOutcomes.Unresolved > 0:
-		report.Notes = append(report.Notes, "the keys under "+r.data.prefix+" were kept for inspection")
+		report.Notes = append(report.Notes, "the keys under "+r.workload.prefix+" were kept for inspection")
 	default:
 		r.cfg.Stage("removing the keys")
 		err := r.removeKeys(ctx)
@@ -200,10 +200,7 @@ func (r *run) generate(ctx context.Context) {
 		defer ended()
 		r.load.Run(loop)
 	}()
-	for last := r.start; ; last = time.Now() {
-		if retry.Sleep(running, time.Second) != nil {
-			return
-		}
+	for last := r.start; retry.Sleep(running, time.Second) == nil; last = time.Now() {
 		r.cfg.Stage(r.progress(time.Since(last)))
 	}
 }
@@ -266,7 +263,7 @@ func (r *run) do(op Operation) (pause time.Duration) {
 }
 
 func (r *run) read(ctx context.Context, cl *client.Client, c choice) (result, error) {
-	items, err := cl.ReadKV(ctx, r.data.names[c.participants[0]], r.data.readKey(c.keys[0]))
+	items, err := cl.ReadKV(ctx, r.cfg.Participants[c.participants[0]], r.workload.readKey(c.keys[0]))
 	if err == nil && (len(items) != 1 || !items[0].GetExists()) {
 		r.missing.Add(1)
 		return result{outcome: readFailed, reason: "KEY_MISSING"}, nil
@@ -277,16 +274,14 @@ func (r *run) read(ctx context.Context, cl *client.Client, c choice) (result, er
 func (r *run) submit(ctx context.Context, cl *client.Client, c choice) (result, error) {
 	req := &pb.SubmitRequest{Wait: r.cfg.Wait, Timeout: durationpb.New(r.cfg.Timeout)}
 	for i, p := range c.participants {
-		req.Branches = append(req.Branches, &pb.Branch{Participant: r.data.names[p], Payload: r.data.payload(c.keys[i])})
+		req.Branches = append(req.Branches, &pb.Branch{Participant: r.cfg.Participants[p], Payload: r.workload.payload(c.keys[i])})
 	}
 	resp, err := cl.Submit(ctx, req, client.ReturnOverloaded)
-	if err == nil && resp.GetOutcome() != pb.Outcome_COMMIT {
-		return result{outcome: aborted, reason: abortName(resp.GetReason().GetCode())}, nil
+	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
+		return result{outcome: aborted, reason: abortName(resp.GetReason().GetCode())}, err
 	}
-	if err == nil {
-		add(r.commits, c)
-	}
-	return result{outcome: committed}, err
+	add(r.commits, c)
+	return result{outcome: committed}, nil
 }
 
 // add counts an operation at each of its participants.
@@ -336,8 +331,8 @@ func (r *run) check(ctx context.Context) Check {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTimeout)
 	defer cancel()
 	c := Check{OK: r.missing.Load() == 0, MissingReads: r.missing.Load(), Participants: []CheckCount{}}
-	for i, name := range r.data.names {
-		found, err := r.data.sum(ctx, r.clients[0], name)
+	for i, name := range r.cfg.Participants {
+		found, err := r.workload.sum(ctx, r.clients[0], name)
 		if err != nil {
 			return Check{Participants: []CheckCount{}, MissingReads: c.MissingReads, Error: fmt.Sprintf("%s: %v", name, err)}
 		}
@@ -352,8 +347,8 @@ func (r *run) check(ctx context.Context) Check {
 func (r *run) removeKeys(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), removeTimeout)
 	defer cancel()
-	if err := r.data.remove(ctx, r.clients[0]); err != nil {
-		return fmt.Errorf("keys under %s were left behind: %v", r.data.prefix, err)
+	if err := r.workload.applyToAll(ctx, r.clients[0], kvop.Op{Kind: kvop.Delete}); err != nil {
+		return fmt.Errorf("keys under %s were left behind: %v", r.workload.prefix, err)
 	}
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -101,18 +102,12 @@ func (s *stats) progress(since time.Duration, inFlight, waiting int64) string {
 	if h := s.recentLatency; h.TotalCount() > 0 {
 		text += fmt.Sprintf(", p50 %s, p99 %s", MicrosText(h.ValueAtQuantile(50)), MicrosText(h.ValueAtQuantile(99)))
 	}
-	text += fmt.Sprintf(", %d in flight", inFlight)
-	add := func(n int64, what string) {
-		if n > 0 {
-			text += fmt.Sprintf(", %d %s", n, what)
-		}
-	}
-	add(waiting, "in the backlog")
-	add(s.counts[overflowed], "not sent so far")
-	add(s.recent[aborted], "aborts")
-	add(s.recent[refused]+s.recent[readFailed], "refused")
-	add(s.recent[unknown], "unknown")
-	return text
+	return text + fmt.Sprintf(", %d in flight", inFlight) +
+		explain.IfSet(", %d in the backlog", waiting) +
+		explain.IfSet(", %d not sent so far", s.counts[overflowed]) +
+		explain.IfSet(", %d aborts", s.recent[aborted]) +
+		explain.IfSet(", %d refused", s.recent[refused]+s.recent[readFailed]) +
+		explain.IfSet(", %d unknown", s.recent[unknown])
 }
 
 // fill sets the counts, rates and latencies of r from its MeasuredSeconds and Settings. deepest is the maximum
