@@ -44,10 +44,7 @@ func (t *text) grants(list ...*pb.Grant) *text {
 	t.header("IDENTITY", "ROLE", "PARTICIPANTS", "READ", "ID PREFIX")
 	for _, g := range list {
 		role, _, _ := strings.Cut(g.GetIdentity(), "/")
-		prefix := g.GetIdPrefix()
-		if g.GetAllIds() {
-			prefix = "(all ids)"
-		}
+		prefix := cmp.Or(when(g.GetAllIds(), "(all ids)"), g.GetIdPrefix())
 		t.row(g.GetIdentity(), cmp.Or(g.GetRole(), role), strings.Join(g.GetParticipants(), ","), strings.Join(g.GetRead(), ","), prefix)
 	}
 	return t
@@ -180,7 +177,7 @@ node has failed; it may have taken effect. The cluster keeps the last 10,000 rec
 			result, _, _ := strings.Cut(r.GetResult(), ":") // JSON has the message too
 			t.row(r.GetNumber(), timeText(r.GetTime()), r.GetCaller(), r.GetMethod(), cmp.Or(result, "unknown"), r.GetReason(), r.GetRecorder(), r.GetRequest())
 		}
-		out := &output{value: resp, lines: values(records), text: t}
+		out := &output{value: resp, lines: mapped(records, jsonValue), text: t}
 		if resp.GetMore() {
 			out.note = line("For older records, add --before %d.", records[len(records)-1].GetNumber())
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/bench"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/explain"
 )
 
 // openConcurrency is the default of --concurrency in an open loop: high, so that --rate is the limit.
@@ -157,9 +158,7 @@ func (f *benchFlags) run(ctx context.Context, a *app) (*output, error) {
 		if err == nil {
 			err = os.WriteFile(f.save, append(content, '\n'), 0o644)
 		}
-		if err != nil {
-			out.err = errors.Join(fmt.Errorf("--save: %w", err), out.err)
-		}
+		out.err = errors.Join(prefixed("--save", err), out.err)
 	}
 	return out, nil
 }
@@ -187,10 +186,7 @@ func benchText(r *bench.Report) *text {
 	if s.RatePerSecond > 0 {
 		loop = fmt.Sprintf("open loop, %v/s %s, at most %d in flight", s.RatePerSecond, s.Arrivals, s.Concurrency)
 	}
-	skew := "uniform"
-	if s.Skew > 0 {
-		skew = fmt.Sprintf("Zipf s=%v", s.Skew)
-	}
+	skew := cmp.Or(explain.IfSet("Zipf s=%v", s.Skew), "uniform")
 	t := line("%s; %d of %d participants per transaction; %.3g%% reads; %d keys, %s; %d bytes; wait %s; seed %d",
 		loop, s.Branches, len(s.Participants), 100*s.ReadShare, s.Keys, skew, s.PayloadBytes, strings.ToLower(s.Wait), r.Seed)
 	if r.Interrupted {
@@ -217,19 +213,13 @@ func benchText(r *bench.Report) *text {
 	if r.Comparison != nil {
 		t.line("").benchComparison(r.Comparison)
 	}
-	for _, note := range r.Notes {
-		t.line("\nNote: %s.", note)
-	}
-	return t
+	return t.lines("\nNote: %s.", r.Notes...)
 }
 
 // byReason formats a total and, if it has any, its parts.
 func byReason(total int64, counts map[string]int64) string {
-	var list []string
-	for _, reason := range slices.Sorted(maps.Keys(counts)) {
-		list = append(list, fmt.Sprintf("%d %s", counts[reason], reason))
-	}
-	return strings.TrimSuffix(fmt.Sprintf("%d: %s", total, strings.Join(list, ", ")), ": ")
+	parts := mapped(slices.Sorted(maps.Keys(counts)), func(reason string) string { return fmt.Sprintf("%d %s", counts[reason], reason) })
+	return fmt.Sprint(total, explain.IfSet(": %s", strings.Join(parts, ", ")))
 }
 
 // benchLatencies adds the quantiles of all outcomes, and the histograms of commits and reads.
@@ -268,10 +258,7 @@ func (t *text) benchCheck(r *bench.Report) {
 	case c.Error != "":
 		t.line("check: not done: %s", c.Error)
 	case c.OK:
-		var counts []string
-		for _, p := range c.Participants {
-			counts = append(counts, fmt.Sprintf("%s %d", p.Participant, p.Found))
-		}
+		counts := mapped(c.Participants, func(p bench.CheckCount) string { return fmt.Sprintf("%s %d", p.Participant, p.Found) })
 		t.line("check: every commit was applied exactly once: %s", strings.Join(counts, ", "))
 	default:
 		t.line("CHECK FAILED: %d reads missed their key", c.MissingReads)
@@ -297,7 +284,5 @@ func (t *text) benchComparison(c *bench.Comparison) {
 		}
 		t.row(name, earlier, now, ratio)
 	}
-	for _, d := range c.Differences {
-		t.line("WARNING: the runs differ: %s", d)
-	}
+	t.lines("WARNING: the runs differ: %s", c.Differences...)
 }

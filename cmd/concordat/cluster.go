@@ -104,9 +104,7 @@ func (s *clusterStatus) problem() error {
 	nodesOf := map[string][]string{}
 	for _, n := range s.nodes {
 		if id := n.Status.GetClusterId(); id != "" {
-			if n.Status.GetTimeline() != "" { // a restore or recovery keeps the cluster id
-				id += fmt.Sprintf(" as restored or recovered (timeline %s)", n.Status.GetTimeline())
-			}
+			id += explain.IfSet(" as restored or recovered (timeline %s)", n.Status.GetTimeline()) // both keep the cluster id
 			nodesOf[id] = append(nodesOf[id], n.Status.GetNode()+" at "+n.Address)
 		}
 	}
@@ -148,22 +146,17 @@ different clusters.`,
   concordat cluster status --nodes 127.0.0.1:7002 -o json`,
 	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
 		s, err := newClusterStatus(c.StatusAll(ctx))
-		if err == nil {
-			err = s.problem()
-		}
-		var nodes []any
-		for _, n := range s.nodes {
+		nodes := mapped(s.nodes, func(n client.NodeStatus) any {
 			if n.Err != nil {
-				nodes = append(nodes, object{"address": n.Address, "error": errorInfoOf(n.Err)})
-			} else {
-				nodes = append(nodes, object{"address": n.Address, "status": message{n.Status}, "lag": count(s.lag(n.Status))})
+				return object{"address": n.Address, "error": errorInfoOf(n.Err)}
 			}
-		}
+			return object{"address": n.Address, "status": message{n.Status}, "lag": count(s.lag(n.Status))}
+		})
 		value := object{
 			"cluster_id": s.best.GetClusterId(), "generation": s.best.GetGeneration(), "leader": s.leader, "term": count(s.best.GetTerm()),
 			"in_doubt": count(s.unfinished()), "needs_operator": count(s.best.GetNeedsOperator()), "alerts": s.alerts, "nodes": nodes,
 		}
-		return &output{value: value, lines: nodes, text: s.text(), err: err}, nil
+		return &output{value: value, lines: nodes, text: s.text(), err: cmp.Or(err, s.problem())}, nil
 	})
 }
 
@@ -174,20 +167,15 @@ func (s *clusterStatus) text() *text {
 		idAt[m.RPCAddress] = m.ID
 	}
 	for _, n := range s.nodes {
-		if n.Err != nil {
+		switch st := n.Status; {
+		case n.Err != nil:
 			t.row(idAt[n.Address], n.Address, "no answer")
-			continue
-		}
-		st, role := n.Status, n.Status.GetRole()
-		if st.GetReady() {
-			role += ", ready"
-		}
-		if st.GetWaiting() != "" {
+		case st.GetWaiting() != "":
 			t.row(st.GetNode(), n.Address, "waiting")
-			continue
+		default:
+			t.row(st.GetNode(), n.Address, st.GetRole()+when(st.GetReady(), ", ready"), st.GetTerm(), st.GetAppliedIndex(), s.lag(st),
+				st.GetPreparing(), st.GetDeciding(), st.GetFinished(), st.GetNeedsOperator(), len(st.GetAlerts()))
 		}
-		t.row(st.GetNode(), n.Address, role, st.GetTerm(), st.GetAppliedIndex(), s.lag(st),
-			st.GetPreparing(), st.GetDeciding(), st.GetFinished(), st.GetNeedsOperator(), len(st.GetAlerts()))
 	}
 	for _, m := range members {
 		if m.RPCAddress == "" {
@@ -206,9 +194,7 @@ func (s *clusterStatus) text() *text {
 		if n.Err != nil {
 			t.line("%s", rpc.FromError(n.Err).Message)
 		}
-		if waiting := n.Status.GetWaiting(); waiting != "" {
-			t.line("%s", waiting)
-		}
+		t.lines("%s", n.Status.GetWaiting())
 		for _, alert := range n.Status.GetAlerts() {
 			t.line("ALERT %s: %s", n.Status.GetNode(), alert)
 		}

@@ -157,13 +157,12 @@ func (f *conformFlags) complete() (err error) {
 
 // checkText returns the result of one check.
 func checkText(r suite.Result) *text {
-	t := line("%-4s  %-3s  %s", r.Status, r.Rule, r.Check)
-	for _, detail := range [][2]string{{"sent:", r.Sent}, {"expected:", r.Expected}, {"got:", r.Got}, {"why:", r.Why}, {"note:", r.Note}} {
-		if detail[1] != "" {
-			t.line("           %-9s %s", detail[0], detail[1])
-		}
-	}
-	return t
+	return line("%-4s  %-3s  %s", r.Status, r.Rule, r.Check).
+		lines("           sent:     %s", r.Sent).
+		lines("           expected: %s", r.Expected).
+		lines("           got:      %s", r.Got).
+		lines("           why:      %s", r.Why).
+		lines("           note:     %s", r.Note)
 }
 
 // childProcess is the participant under test.

@@ -79,17 +79,19 @@ Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 	onlyWaiting := cmd.Flags().Bool("needs-operator", false, "list only the branches that wait for 'concordat tx resolve'")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		list, err := explain.CollectCensus(ctx, c, args)
-		var summaries []string
-		for i, one := range list {
-			summaries = append(summaries, one.Participant+": "+censusSummary(one))
-			if *onlyWaiting {
-				waiting := slices.DeleteFunc(one.Found.GetPrepared(), func(p *pb.PreparedTransaction) bool { return !p.GetNeedsOperator() })
-				list[i].Found = &pb.CensusResponse{Prepared: waiting}
-			}
-		}
 		var items []object
 		var failure error
+		t, empty := table("PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "NEEDS OPERATOR", "DATABASE", "USER", "BLOCKS", "NAME"), true
 		for _, one := range list {
+			if *onlyWaiting {
+				waiting := slices.DeleteFunc(slices.Clone(one.Found.GetPrepared()), func(p *pb.PreparedTransaction) bool { return !p.GetNeedsOperator() })
+				one.Found = &pb.CensusResponse{Prepared: waiting}
+			}
+			for _, p := range one.Found.GetPrepared() {
+				age := when(p.GetAgeSeconds() >= 0, explain.SecondsText(p.GetAgeSeconds()))
+				t.row(one.Participant, p.GetOwner(), p.GetId(), age, yesNo(p.GetNeedsOperator()), p.GetDatabase(), p.GetUser(), strings.Join(p.GetBlocks(), ","), p.GetName())
+				empty = false
+			}
 			item, err := jsonform.Of(one.Found)
 			if err != nil {
 				return nil, err
@@ -101,49 +103,24 @@ Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 			}
 			items = append(items, item)
 		}
-		t := censusText(list, *onlyWaiting)
-		for _, summary := range summaries {
-			t.line("%s", summary)
+		switch {
+		case empty && failure != nil:
+			t = new(text)
+		case empty && *onlyWaiting:
+			t = line("No branch needs an operator.")
+		case empty:
+			t = line("Nothing is prepared.")
 		}
-		out := showList("censuses", items, t)
+		out := showList("censuses", items, t.lines("%s", mapped(list, censusSummary)...))
 		out.err = failure
 		return out, err
 	})
 }
 
-func censusText(list []explain.Census, onlyWaiting bool) *text {
-	t := line("Nothing is prepared.")
-	switch {
-	case slices.ContainsFunc(list, func(one explain.Census) bool { return one.Err != nil }):
-		t = new(text)
-	case onlyWaiting:
-		t = line("No branch needs an operator.")
-	}
-	if slices.ContainsFunc(list, func(one explain.Census) bool { return len(one.Found.GetPrepared()) > 0 }) {
-		t = table("PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "NEEDS OPERATOR", "DATABASE", "USER", "BLOCKS", "NAME")
-	}
-	for _, one := range list {
-		for _, p := range one.Found.GetPrepared() {
-			age := ""
-			if p.GetAgeSeconds() >= 0 {
-				age = explain.SecondsText(p.GetAgeSeconds())
-			}
-			t.row(one.Participant, p.GetOwner(), p.GetId(), age, yesNo(p.GetNeedsOperator()), p.GetDatabase(), p.GetUser(), strings.Join(p.GetBlocks(), ","), p.GetName())
-		}
-	}
-	return t
-}
-
 func censusSummary(one explain.Census) string {
 	if one.Err != nil {
-		return "no answer: " + one.Err.Error()
+		return one.Participant + ": no answer: " + one.Err.Error()
 	}
-	summary := fmt.Sprintf("%d prepared", len(one.Found.GetPrepared()))
-	if n := one.Found.GetCapacity(); n > 0 {
-		summary += fmt.Sprintf(" of %d slots", n)
-	}
-	if h := one.Found.GetHorizon(); h != "" {
-		summary += "; " + h
-	}
-	return summary
+	return fmt.Sprintf("%s: %d prepared", one.Participant, len(one.Found.GetPrepared())) +
+		explain.IfSet(" of %d slots", one.Found.GetCapacity()) + explain.IfSet("; %s", one.Found.GetHorizon())
 }

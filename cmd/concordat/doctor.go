@@ -39,15 +39,13 @@ second are named in the output.`,
   concordat alerts list -o json`,
 	}, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
 		resp, err := c.ListAlerts(ctx)
-		out := &output{value: resp, lines: values(resp.GetAlerts()), text: alertsText(resp.GetAlerts())}
-		if silent := resp.GetSilent(); len(silent) > 0 {
-			t := out.text
-			if a.format == formatLines { // stdout must contain only alerts
-				t = new(text)
-				out.note = t
-			}
-			t.line("no answer from %s: their alerts are not listed", strings.Join(silent, ", "))
+		out := &output{value: resp, lines: mapped(resp.GetAlerts(), jsonValue), text: alertsText(resp.GetAlerts())}
+		t := out.text
+		if a.format == formatLines { // stdout must contain only alerts
+			t = new(text)
+			out.note = t
 		}
+		t.lines("no answer from %s: their alerts are not listed", strings.Join(resp.GetSilent(), ", "))
 		return out, err
 	})
 }
@@ -63,12 +61,9 @@ func alertsText(alerts []*pb.Alert) *text {
 	}
 	for _, al := range alerts {
 		t.line("\n%s, %s: %s", al.GetSource(), al.GetName(), al.GetAction())
-		ids, listed := strings.Join(al.GetTransactions(), ", "), uint64(len(al.GetTransactions()))
-		if al.GetCount() > listed {
-			ids += fmt.Sprintf(" and %d more", al.GetCount()-listed)
-		}
-		if listed > 0 {
-			t.line("  transactions, oldest first: %s", ids)
+		if ids := al.GetTransactions(); len(ids) > 0 {
+			more := max(0, int(al.GetCount())-len(ids))
+			t.line("  transactions, oldest first: %s%s", strings.Join(ids, ", "), explain.IfSet(" and %d more", more))
 		}
 	}
 	return t
@@ -124,9 +119,7 @@ func findingsOutput(list []finding, all bool) *output {
 			}
 			out.lines = append(out.lines, f)
 			out.text.line("%-6s  %s, %s: %s", f.Level, f.About, f.Subject, f.Message)
-			if f.Fix != "" {
-				out.text.line("        %s", f.Fix)
-			}
+			out.text.lines("        %s", f.Fix)
 			if level == levelBroken {
 				out.err = errReported
 			}

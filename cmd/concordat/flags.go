@@ -80,14 +80,11 @@ func (a *app) nodesFlags(cmd *cobra.Command) {
 }
 
 // addresses returns --nodes or, if it is empty, defaultNode.
-func (a *app) addresses() (list []string) {
+func (a *app) addresses() []string {
 	if len(a.nodes) == 0 {
 		return []string{defaultNode}
 	}
-	for _, address := range a.nodes {
-		list = append(list, strings.TrimSpace(address))
-	}
-	return list
+	return mapped(a.nodes, strings.TrimSpace)
 }
 
 // checkNodes validates the addresses of --nodes.

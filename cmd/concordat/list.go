@@ -128,25 +128,17 @@ func (a *app) allPages(ctx context.Context, c *client.Client, req *pb.ListReques
 func pageOutput(page *pb.ListResponse) *output {
 	t := table("ID", "STATE", "AGE", "PARTICIPANTS", "WAITS FOR", "TRIES", "REASON")
 	for _, txn := range page.GetTransactions() {
-		var names []string
 		var tries uint32
 		for _, b := range txn.GetBranches() {
-			names = append(names, b.GetParticipant())
 			tries = max(tries, b.GetTries())
 		}
-		state, age := explain.StateName(txn.GetState()), ""
-		if txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE {
-			state += " " + explain.HeuristicName(txn.GetHeuristic())
-		}
-		if txn.GetNeedsOperator() {
-			state += "!"
-		}
-		if txn.GetBegunAt() != nil {
-			age = explain.DurationText(time.Since(txn.GetBegunAt().AsTime()))
-		}
-		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), triesText(tries), explain.ReasonText(txn.GetReason()))
+		names := mapped(txn.GetBranches(), (*pb.BranchStatus).GetParticipant)
+		heuristic := when(txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, " "+explain.HeuristicName(txn.GetHeuristic()))
+		state := explain.StateName(txn.GetState()) + heuristic + when(txn.GetNeedsOperator(), "!")
+		age := when(txn.GetBegunAt() != nil, explain.DurationText(time.Since(txn.GetBegunAt().AsTime())))
+		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), explain.IfSet("%d", tries), explain.ReasonText(txn.GetReason()))
 	}
-	items := values(page.GetTransactions())
+	items := mapped(page.GetTransactions(), jsonValue)
 	value := object{"transactions": items, "more": page.GetMore(), "next": page.GetNext(), "index": count(page.GetIndex())}
 	return &output{value: value, lines: items, text: t}
 }

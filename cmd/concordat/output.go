@@ -53,7 +53,7 @@ func show(value any, t *text) *output { return &output{value: value, lines: []an
 
 // showList returns the output of a list. Its JSON form is an object with the items under key.
 func showList[T any](key string, items []T, t *text) *output {
-	lines := values(items)
+	lines := mapped(items, jsonValue)
 	return &output{value: object{key: lines}, lines: lines, text: t}
 }
 
@@ -97,18 +97,18 @@ type message struct{ proto.Message }
 func (m message) MarshalJSON() ([]byte, error) { return jsonform.Line(m.Message) }
 
 // jsonValue wraps v if it is a protobuf message.
-func jsonValue(v any) any {
-	if m, ok := v.(proto.Message); ok {
+func jsonValue[T any](v T) any {
+	if m, ok := any(v).(proto.Message); ok {
 		return message{m}
 	}
 	return v
 }
 
-// values applies jsonValue to each item.
-func values[T any](items []T) []any {
-	list := make([]any, len(items))
+// mapped returns f of each item. The result is never nil, which would be null in JSON.
+func mapped[T, U any](items []T, f func(T) U) []U {
+	list := make([]U, len(items))
 	for i, item := range items {
-		list[i] = jsonValue(item)
+		list[i] = f(item)
 	}
 	return list
 }
@@ -144,6 +144,16 @@ func (t *text) line(format string, args ...any) *text {
 		}
 	}
 	fmt.Fprintf(&t.content, format+"\n", args...)
+	return t
+}
+
+// lines adds a line for each value that is not empty.
+func (t *text) lines(format string, values ...string) *text {
+	for _, value := range values {
+		if value != "" {
+			t.line(format, value)
+		}
+	}
 	return t
 }
 
@@ -183,12 +193,15 @@ func printable(s string) string {
 
 func dash(s string) string { return cmp.Or(s, "-") }
 
-func yesNo(b bool) string {
-	if b {
-		return "yes"
+// when returns an optional part of a text: s if the condition holds.
+func when(condition bool, s string) string {
+	if condition {
+		return s
 	}
-	return "no"
+	return ""
 }
+
+func yesNo(b bool) string { return cmp.Or(when(b, "yes"), "no") }
 
 func count(n uint64) string { return strconv.FormatUint(n, 10) }
 

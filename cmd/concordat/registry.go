@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -56,13 +57,8 @@ participant; UNDELIVERED counts the decided ones whose last call to it failed.`,
 func participantsText(list ...*pb.ParticipantInfo) *text {
 	t := table("NAME", "KIND", "STATE", "REACHABLE", "UNFINISHED", "UNDELIVERED", "ENDPOINTS", "INCARNATION")
 	for _, p := range list {
-		incarnation, reachable := p.GetIncarnation(), yesNo(p.GetReachable())
-		if p.GetPendingIncarnation() != "" {
-			incarnation += " (restarted with " + p.GetPendingIncarnation() + ")"
-		}
-		if p.GetState() == stateRemoved {
-			reachable = ""
-		}
+		incarnation := p.GetIncarnation() + explain.IfSet(" (restarted with %s)", p.GetPendingIncarnation())
+		reachable := when(p.GetState() != stateRemoved, yesNo(p.GetReachable()))
 		t.row(p.GetName(), p.GetKind(), p.GetState(), reachable, p.GetUnfinished(), p.GetUndelivered(), endpointsText(p), incarnation)
 	}
 	return t
@@ -71,15 +67,12 @@ func participantsText(list ...*pb.ParticipantInfo) *text {
 // endpointsText lists the endpoints, each with the problem that the leader found there.
 func endpointsText(p *pb.ParticipantInfo) string {
 	list := slices.Clone(p.GetEndpoints())
-	if len(list) == 0 {
-		return "(none since the restore)"
-	}
 	for _, e := range p.GetEndpointStates() {
 		if i := slices.Index(list, e.GetAddress()); i >= 0 && e.GetProblem() != "" {
 			list[i] += " (" + problemText(e) + ")"
 		}
 	}
-	return strings.Join(list, ", ")
+	return cmp.Or(strings.Join(list, ", "), "(none since the restore)")
 }
 
 func problemText(e *pb.EndpointState) string {
@@ -305,11 +298,8 @@ func drainStatus(ctx context.Context, c *client.Client, name string) (*pb.Partic
 		return nil, "", err
 	}
 	resp, err := c.List(ctx, &pb.ListRequest{Participant: name, Unfinished: true, Order: pb.Order_OLDEST_FIRST, Limit: drainShown})
-	left, problem := resp.GetTransactions(), ""
-	if !p.GetReachable() {
-		problem = ", and it does not answer"
-	}
-	t := line("%s is draining: %d unfinished%s", name, p.GetUnfinished(), problem)
+	left := resp.GetTransactions()
+	t := line("%s is draining: %d unfinished%s", name, p.GetUnfinished(), when(!p.GetReachable(), ", and it does not answer"))
 	for _, txn := range left {
 		t.line("  %s %s", txn.GetId(), explain.StateName(txn.GetState()))
 	}

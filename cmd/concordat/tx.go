@@ -194,18 +194,11 @@ func transactionOutput(txn *pb.TransactionResponse) *output {
 	for _, b := range txn.GetBranches() {
 		cells := []any{
 			b.GetParticipant(), explain.VoteText(b), explain.EnumName(b.GetSettled().String(), "SETTLED_"),
-			explain.ResultText(b), explain.ReasonText(b.GetReason()), triesText(b.GetTries()), nextTryText(b.GetNextTry()), b.GetLastError(),
+			explain.ResultText(b), explain.ReasonText(b.GetReason()), explain.IfSet("%d", b.GetTries()), nextTryText(b.GetNextTry()), b.GetLastError(),
 		}
 		t.row(cells[:len(names)]...)
 	}
 	return show(txn, t)
-}
-
-func triesText(n uint32) string {
-	if n == 0 {
-		return ""
-	}
-	return fmt.Sprint(n)
 }
 
 func nextTryText(d *durationpb.Duration) string {
@@ -259,9 +252,7 @@ func explanationText(e *explain.Explanation) *text {
 		t.row("  "+at, m.Text)
 	}
 	heading("What it waits for", len(e.Waiting))
-	for _, m := range e.Waiting {
-		t.line("  %s", waitingText(m))
-	}
+	t.lines("  %s", mapped(e.Waiting, waitingText)...)
 	if len(e.Waiting) > 0 && e.BlockedBy != "" {
 		t.line("  a lock of transaction %s", e.BlockedBy)
 	}
@@ -276,9 +267,7 @@ func explanationText(e *explain.Explanation) *text {
 	heading("What can be done", len(e.Advice))
 	for _, advice := range e.Advice {
 		t.line("  %s", advice.Text)
-		if advice.Command != "" {
-			t.line("    %s", advice.Command)
-		}
+		t.lines("    %s", advice.Command)
 	}
 	return t
 }
@@ -291,17 +280,12 @@ func waitingText(m explain.PendingBranch) string {
 	case m.Tries > 1:
 		text += fmt.Sprintf(", called %d times", m.Tries)
 	}
-	if m.LastError != "" {
-		text += "; the last call failed: " + m.LastError
-	}
+	text += explain.IfSet("; the last call failed: %s", m.LastError)
 	switch {
 	case m.NextTry != nil && *m.NextTry > 0:
 		text += fmt.Sprintf("; next retry in %s", explain.SecondsText(*m.NextTry))
 	case m.NextTry != nil:
 		text += "; retrying now"
 	}
-	if m.Reachable != nil && !*m.Reachable {
-		text += "; the leader cannot reach it"
-	}
-	return text
+	return text + when(m.Reachable != nil && !*m.Reachable, "; the leader cannot reach it")
 }
