@@ -59,20 +59,32 @@ type agentStore interface {
 	io.Closer
 }
 
-// agentFlags are the flags that every kind of participant has.
+// agentFlags are the flags of a participant.
 type agentFlags struct {
 	agent.Service
-	dataDir        *string // nil if the command has no --data-dir
 	newIncarnation bool
+	dataDir        *string // nil if the command has no --data-dir
+
+	// For SQL databases.
+	dsn          string
+	passwordFile string
+	password     func(context.Context) (string, error) // nil without a password file
+	maxBranches  int
+	allowSQL     bool
+	synchronous  bool
+	printSchema  bool
 
 	// Each kind of participant sets these.
 	checkKind func() error // validates the flags of the kind; may be nil
-	open      func(context.Context) (agentStore, error)
+	open      opener
 }
 
+// opener opens the store of one kind of participant.
+type opener func(context.Context, *agentFlags) (agentStore, error)
+
 // newAgentFlags makes cmd run a participant.
-func newAgentFlags(a *app, cmd *cobra.Command) *agentFlags {
-	f := &agentFlags{Service: agent.Service{Config: agent.DefaultConfig()}}
+func newAgentFlags(a *app, cmd *cobra.Command, open opener) *agentFlags {
+	f := &agentFlags{Service: agent.Service{Config: agent.DefaultConfig()}, open: open}
 	a.nodesFlags(cmd)
 	a.daemonFlags(cmd, &f.AlertWebhook, &f.AlertRepeat)
 	flags := cmd.Flags()
@@ -98,6 +110,9 @@ func (f *agentFlags) dataDirFlag(cmd *cobra.Command) {
 
 // check validates the flags and sets the logger.
 func (f *agentFlags) check(a *app) (err error) {
+	if f.printSchema {
+		return nil
+	}
 	f.Logger, err = a.logger(a.logLevel)
 	errs := []error{
 		err,
@@ -158,7 +173,7 @@ func (f *agentFlags) openResource(ctx context.Context) (agentStore, error) {
 		}
 	}
 	for previous := ""; ; {
-		rm, err := f.open(ctx)
+		rm, err := f.open(ctx, f)
 		if err == nil || !participant.IsTransient(err) || ctx.Err() != nil {
 			return rm, err
 		}
@@ -183,50 +198,31 @@ with the cluster at --nodes, retrying until that succeeds.
 		Example: `  concordat agent kv --name seats --data-dir data/seats --listen 127.0.0.1:7301 \
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newAgentFlags(a, cmd)
-	f.dataDirFlag(cmd)
-	f.open = f.openKV
+	newAgentFlags(a, cmd, openKV).dataDirFlag(cmd)
 	return cmd
 }
 
-func (f *agentFlags) openKV(ctx context.Context) (agentStore, error) {
+func openKV(ctx context.Context, f *agentFlags) (agentStore, error) {
 	return kv.Open(ctx, kv.Options{
 		Name: f.Name, Dir: filepath.Join(*f.dataDir, "kv"), Work: kv.Operations, NewIncarnation: f.newIncarnation, Logger: agent.Slog(f.Logger.Named("kv")),
 	})
 }
 
-// sqlFlags are the flags of the PostgreSQL and MySQL participants.
-type sqlFlags struct {
-	*agentFlags
-	dsn          string
-	passwordFile string
-	maxBranches  int
-	allowSQL     bool
-	synchronous  bool
-	password     func(context.Context) (string, error) // nil without a password file
-}
-
 // newSQLFlags makes cmd run a SQL participant or, with --print-schema, print the schema.
-func newSQLFlags(a *app, cmd *cobra.Command, example string, schema func(dsn string) string) *sqlFlags {
-	f := &sqlFlags{agentFlags: newAgentFlags(a, cmd)}
+func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string, schema func(dsn string) string) *agentFlags {
+	f := newAgentFlags(a, cmd, open)
 	f.checkKind = f.checkDatabase
 	flags := cmd.Flags()
 	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
 	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
 	flags.IntVar(&f.maxBranches, "max-branches", 16, "maximum number of branches to execute concurrently, each on its own database connection")
 	flags.BoolVar(&f.allowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
-	printSchema := flags.Bool("print-schema", false, "print the SQL that creates the participant's tables and routines, for an administrator to run, and exit")
+	flags.BoolVar(&f.printSchema, "print-schema", false, "print the SQL that creates the participant's tables and routines, for an administrator to run, and exit")
 	secret(flags, "dsn", withPassword)
 	commandLineOnly(flags, "print-schema")
-	cmd.PreRunE = func(*cobra.Command, []string) error {
-		if *printSchema {
-			return nil
-		}
-		return usageError(f.check(a))
-	}
 	serve := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if *printSchema {
+		if f.printSchema {
 			_, err := fmt.Fprintln(a.stdout, schema(f.dsn))
 			return err
 		}
@@ -236,7 +232,7 @@ func newSQLFlags(a *app, cmd *cobra.Command, example string, schema func(dsn str
 }
 
 // sqlWork returns statements if --allow-sql is set, and otherwise a Work that refuses every payload.
-func sqlWork[C any, W ~func(context.Context, C, participant.Work) ([]byte, error)](f *sqlFlags, statements W) W {
+func sqlWork[C any, W ~func(context.Context, C, participant.Work) ([]byte, error)](f *agentFlags, statements W) W {
 	if f.allowSQL {
 		return statements
 	}
@@ -246,30 +242,29 @@ func sqlWork[C any, W ~func(context.Context, C, participant.Work) ([]byte, error
 }
 
 // checkDatabase validates the flags and sets f.password.
-func (f *sqlFlags) checkDatabase() error {
+func (f *agentFlags) checkDatabase() error {
 	switch {
 	case f.maxBranches < 1 || f.maxBranches > 10_000:
 		return fmt.Errorf("--max-branches: 1 to 10000, got %d", f.maxBranches)
 	case f.dsn == "":
 		return errors.New("--dsn (or CONCORDAT_DSN): specify the database")
 	case f.passwordFile != "":
-		f.password = func(context.Context) (string, error) { return readPassword(f.passwordFile) }
-		if _, err := readPassword(f.passwordFile); err != nil {
-			return fmt.Errorf("--password-file (or CONCORDAT_PASSWORD_FILE): %w", err)
-		}
+		f.password = f.readPassword
+		_, err := f.readPassword(context.Background())
+		return prefixed("--password-file (or CONCORDAT_PASSWORD_FILE)", err)
 	}
 	return nil
 }
 
-// readPassword returns the content of a file without trailing newlines.
-func readPassword(file string) (string, error) {
-	content, err := os.ReadFile(file)
+// readPassword returns the content of --password-file without trailing newlines.
+func (f *agentFlags) readPassword(context.Context) (string, error) {
+	content, err := os.ReadFile(f.passwordFile)
 	if err != nil {
 		return "", err
 	}
 	password := strings.TrimRight(string(content), "\r\n")
 	if password == "" {
-		return "", fmt.Errorf("%s is empty; it must contain the password", file)
+		return "", fmt.Errorf("%s is empty; it must contain the password", f.passwordFile)
 	}
 	return password, nil
 }
@@ -293,14 +288,13 @@ part in interactive transactions after GRANT APPLICATION_ROLE TO AGENT_ROLE.
       --allow-sql --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   concordat agent postgres --print-schema`,
 	}
-	f := newSQLFlags(a, cmd, "postgres://USER:PASSWORD@HOST:PORT/DATABASE", func(string) string { return postgres.Schema() })
+	f := newSQLFlags(a, cmd, openPostgres, "postgres://USER:PASSWORD@HOST:PORT/DATABASE", func(string) string { return postgres.Schema() })
 	cmd.Flags().BoolVar(&f.synchronous, "synchronous-replication", false,
 		"declare that every standby that may be promoted has all acknowledged writes, so that a failover needs no 'participants accept-instance'")
-	f.open = f.openPostgres
 	return cmd
 }
 
-func (f *sqlFlags) openPostgres(ctx context.Context) (agentStore, error) {
+func openPostgres(ctx context.Context, f *agentFlags) (agentStore, error) {
 	return postgres.Open(ctx, postgres.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("postgres")),
 		Work: sqlWork(f, postgres.Statements), SynchronousReplication: f.synchronous,
@@ -327,7 +321,7 @@ non-transactional engines like MyISAM.
       --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   concordat agent mysql --print-schema`,
 	}
-	f := newSQLFlags(a, cmd, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE", mysql.Schema)
+	f := newSQLFlags(a, cmd, openMySQL, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE", mysql.Schema)
 	synchronous := cmd.Flags().Bool("synchronous-replication", false, "") // exists to explain why it cannot be used
 	hide(cmd.Flags(), "synchronous-replication")
 	f.checkKind = func() error {
@@ -337,11 +331,10 @@ non-transactional engines like MyISAM.
 		}
 		return f.checkDatabase()
 	}
-	f.open = f.openMySQL
 	return cmd
 }
 
-func (f *sqlFlags) openMySQL(ctx context.Context) (agentStore, error) {
+func openMySQL(ctx context.Context, f *agentFlags) (agentStore, error) {
 	return mysql.Open(ctx, mysql.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("mysql")),
 		Work: sqlWork(f, mysql.Statements),
@@ -366,7 +359,8 @@ process per name, and keep its --data-dir.
       --secret-file seats.secret --listen 127.0.0.1:7301 \
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newAgentFlags(a, cmd)
+	var o tcc.Options
+	f := newAgentFlags(a, cmd, func(ctx context.Context, _ *agentFlags) (agentStore, error) { return tcc.Open(ctx, o) })
 	f.dataDirFlag(cmd)
 	serviceURL := cmd.Flags().String("url", "", "base URL of the service, to which /try, /confirm and /cancel are appended")
 	plain := cmd.Flags().Bool("allow-plain-http", false, "allow an unencrypted --url on another machine")
@@ -374,7 +368,6 @@ process per name, and keep its --data-dir.
 	secretText := cmd.Flags().String("http-secret", "", "the secret, if --secret-file is not set")
 	secret(cmd.Flags(), "http-secret", ".")
 	hide(cmd.Flags(), "http-secret")
-	var o tcc.Options
 	f.checkKind = func() (err error) {
 		o = tcc.Options{Name: f.Name, Dir: filepath.Join(*f.dataDir, "http"), URL: *serviceURL, NewIncarnation: f.newIncarnation, Logger: agent.Slog(f.Logger.Named("http"))}
 		if o.Secret, err = readSecret(*secretFile, *secretText); err != nil {
@@ -382,7 +375,6 @@ process per name, and keep its --data-dir.
 		}
 		return prefixed("--url", checkService(o, *plain || a.insecure))
 	}
-	f.open = func(ctx context.Context) (agentStore, error) { return tcc.Open(ctx, o) }
 	return cmd
 }
 

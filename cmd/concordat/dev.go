@@ -73,7 +73,7 @@ machine can read a password in its command line.`,
 		if d.log, err = a.logger(*level); err != nil {
 			return nil, err
 		}
-		err = errors.Join(d.add("postgres", *postgres, (*sqlFlags).openPostgres), d.add("mysql", *mysql, (*sqlFlags).openMySQL), d.add("kv", *kv, (*sqlFlags).openKV))
+		err = errors.Join(d.add("postgres", *postgres, openPostgres), d.add("mysql", *mysql, openMySQL), d.add("kv", *kv, openKV))
 		if err != nil {
 			return nil, usageError(err)
 		}
@@ -94,17 +94,12 @@ type dev struct {
 	port               uint16
 	allowSQL, takeOver bool
 	log                hclog.Logger
-	agents             []*devAgent
+	agents             []*agentFlags
 
 	certificates auth.Directory
 	operator     *client.Client
+	clusterID    string
 	awaited      []string // participants that do not run, although transactions wait for them
-}
-
-// devAgent is a participant of dev.
-type devAgent struct {
-	agentFlags
-	openAs func(ctx context.Context, name string) (agentStore, error)
 }
 
 // devReady is what dev prints when it is ready.
@@ -117,7 +112,7 @@ type devReady struct {
 }
 
 // add adds an agent for each value of the flag. Its errors do not quote a value, which may contain a password.
-func (d *dev) add(flag string, values []string, open func(*sqlFlags, context.Context) (agentStore, error)) error {
+func (d *dev) add(flag string, values []string, open opener) error {
 	for _, value := range values {
 		name, dsn, _ := strings.Cut(value, "=")
 		switch {
@@ -128,21 +123,15 @@ func (d *dev) add(flag string, values []string, open func(*sqlFlags, context.Con
 		case d.runs(name):
 			return fmt.Errorf("--%s: two participants have the name %s", flag, name)
 		}
-		f := new(devAgent)
+		f := &agentFlags{open: open, dsn: dsn, allowSQL: d.allowSQL}
 		f.Name, f.Logger, f.NoRegister, f.Version = name, d.log.Named(name), true, node.Version()
-		f.open = func(ctx context.Context) (agentStore, error) { return f.openAs(ctx, name) }
-		f.openAs = func(ctx context.Context, name string) (agentStore, error) {
-			flags := f.agentFlags
-			flags.Name = name
-			return open(&sqlFlags{agentFlags: &flags, dsn: dsn, allowSQL: d.allowSQL}, ctx)
-		}
 		d.agents = append(d.agents, f)
 	}
 	return nil
 }
 
 func (d *dev) runs(name string) bool {
-	return slices.ContainsFunc(d.agents, func(f *devAgent) bool { return f.Name == name })
+	return slices.ContainsFunc(d.agents, func(f *agentFlags) bool { return f.Name == name })
 }
 
 // run runs all parts until ctx is done or one of them fails.
@@ -176,14 +165,13 @@ func (d *dev) run(ctx context.Context) error {
 	parts, ctx := errgroup.WithContext(access.WithReason(ctx, "concordat dev"))
 	parts.Go(func() error { return node.Run(ctx, cfg) })
 	parts.Go(func() error {
-		clusterID, err := d.setUpCluster(ctx)
-		if err != nil {
+		if err := d.setUpCluster(ctx); err != nil {
 			return err
 		}
 		ready := make(chan struct{}, len(d.agents))
 		for i, f := range d.agents {
 			f.Nodes, f.Listener = []string{grpc.Addr().String()}, listeners[4+i]
-			parts.Go(func() error { return prefixed("participant "+f.Name, d.runAgent(ctx, f, clusterID, ready)) })
+			parts.Go(func() error { return prefixed("participant "+f.Name, d.runAgent(ctx, f, ready)) })
 		}
 		for range d.agents {
 			select {
@@ -233,7 +221,7 @@ func (d *dev) listen() (list []net.Listener, err error) {
 		last, _ := os.ReadFile(file) // missing at the first start
 		_, _ = fmt.Sscan(string(last), &ports[0], &ports[1], &ports[2])
 	}
-	for i, port := range append(ports, make([]uint16, 1+len(d.agents))...) {
+	for _, port := range append(ports, make([]uint16, 1+len(d.agents))...) {
 		address := fmt.Sprint("127.0.0.1:", port)
 		l, err := net.Listen("tcp", address)
 		if err != nil && d.port == 0 {
@@ -244,11 +232,9 @@ func (d *dev) listen() (list []net.Listener, err error) {
 				return list, err
 			}
 		}
-		if list = append(list, l); i < len(ports) {
-			ports[i] = portOf(l)
-		}
+		list = append(list, l)
 	}
-	return list, os.WriteFile(file, fmt.Appendln(nil, ports[0], ports[1], ports[2]), 0o600)
+	return list, os.WriteFile(file, fmt.Appendln(nil, portOf(list[0]), portOf(list[1]), portOf(list[2])), 0o600)
 }
 
 func portOf(l net.Listener) uint16 { return uint16(l.Addr().(*net.TCPAddr).Port) }
@@ -279,18 +265,18 @@ func (d *dev) issue(id auth.Identity, addresses ...string) (*auth.Credentials, e
 }
 
 // setUpCluster bootstraps the cluster if it is new, admits devClient, and removes the participants that do not run.
-func (d *dev) setUpCluster(ctx context.Context) (id string, err error) {
+func (d *dev) setUpCluster(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
 	if _, err := d.operator.Bootstrap(ctx); err != nil && rpc.ReasonOf(err) != rpc.ReasonConflictingState {
-		return "", err
+		return err
 	}
 	if _, err := d.issue(devClient); err != nil {
-		return "", err
+		return err
 	}
 	all := []string{"*"}
 	if _, err := d.operator.SetGrant(ctx, &pb.Grant{Identity: devClient.String(), Participants: all, Read: all, AllIds: true}); err != nil {
-		return "", err
+		return err
 	}
 	registered, err := d.operator.ListParticipants(ctx)
 	for _, p := range registered {
@@ -304,25 +290,26 @@ func (d *dev) setUpCluster(ctx context.Context) (id string, err error) {
 		}
 	}
 	if err != nil {
-		return "", err
+		return err
 	}
 	status, err := d.operator.Status(ctx, "")
-	return status.GetClusterId(), err
+	d.clusterID = status.GetClusterId()
+	return err
 }
 
 // runAgent serves a participant until ctx is done. It sends on ready once applications can use it.
-func (d *dev) runAgent(ctx context.Context, f *devAgent, clusterID string, ready chan<- struct{}) (err error) {
+func (d *dev) runAgent(ctx context.Context, f *agentFlags, ready chan<- struct{}) (err error) {
 	f.dataDir = new(filepath.Join(d.dir, "participants", f.Name))
 	if f.Credentials, err = d.issue(auth.Participant.Named(f.Name)); err != nil {
 		return err
 	}
-	rm, err := d.openResource(ctx, f, clusterID)
+	rm, err := d.openResource(ctx, f)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, rm.Close()) }()
 	if db, ok := rm.(sharedDatabase); ok {
-		if err := d.dropFormerNames(ctx, f, db, clusterID); err != nil {
+		if err := d.dropFormerNames(ctx, *f, db); err != nil {
 			return err
 		}
 	}
@@ -330,7 +317,7 @@ func (d *dev) runAgent(ctx context.Context, f *devAgent, clusterID string, ready
 	parts, ctx := errgroup.WithContext(ctx)
 	parts.Go(func() error { return agent.Serve(ctx, f.Service) })
 	parts.Go(func() error {
-		err := d.register(ctx, f, clusterID)
+		err := d.register(ctx, f)
 		if err == nil {
 			ready <- struct{}{}
 		}
@@ -347,7 +334,7 @@ type sharedDatabase interface {
 }
 
 // openResource opens the data of a participant, which must not belong to another cluster.
-func (d *dev) openResource(ctx context.Context, f *devAgent, clusterID string) (agentStore, error) {
+func (d *dev) openResource(ctx context.Context, f *agentFlags) (agentStore, error) {
 	rm, err := f.openResource(ctx)
 	if err != nil {
 		return nil, err
@@ -356,7 +343,7 @@ func (d *dev) openResource(ctx context.Context, f *devAgent, clusterID string) (
 	db, isDatabase := rm.(sharedDatabase)
 	switch other := id.Binding.ClusterID; {
 	case err != nil:
-	case other == "" || other == clusterID:
+	case other == "" || other == d.clusterID:
 		return rm, nil
 	case !isDatabase:
 		err = fmt.Errorf("its data belong to another cluster, %s: delete %s", other, *f.dataDir)
@@ -375,20 +362,21 @@ func (d *dev) openResource(ctx context.Context, f *devAgent, clusterID string) (
 
 // dropFormerNames deletes the participants that a database had in earlier starts. With several, an application would
 // have to name its own.
-func (d *dev) dropFormerNames(ctx context.Context, f *devAgent, db sharedDatabase, clusterID string) error {
+func (d *dev) dropFormerNames(ctx context.Context, f agentFlags, db sharedDatabase) error {
 	names, err := db.Participants(ctx)
 	for _, name := range names {
 		if err != nil || d.runs(name) || slices.Contains(d.awaited, name) {
 			continue
 		}
+		f.Name = name
 		var former agentStore
-		if former, err = f.openAs(ctx, name); err != nil {
+		if former, err = f.open(ctx, &f); err != nil {
 			break
 		}
 		var id resource.Identity
 		switch id, err = former.Identity(ctx); {
 		case err != nil:
-		case id.Binding.ClusterID == clusterID || d.takeOver:
+		case id.Binding.ClusterID == d.clusterID || d.takeOver:
 			err = former.(sharedDatabase).Reset(ctx)
 		default:
 			f.Logger.Warn("the database also has a participant of another cluster, so applications must name theirs; if that cluster is gone, add --take-over", "other", name)
@@ -400,7 +388,7 @@ func (d *dev) dropFormerNames(ctx context.Context, f *devAgent, db sharedDatabas
 
 // register does what an operator would: it replaces the endpoint of the last start, and accepts the data as they are.
 // It returns when the node reaches the participant and has bound its database, so that applications can name branches.
-func (d *dev) register(ctx context.Context, f *devAgent, clusterID string) error {
+func (d *dev) register(ctx context.Context, f *agentFlags) error {
 	ctx, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
 	req := &pb.AddParticipantRequest{Name: f.Name, Endpoints: []string{f.Listener.Addr().String()}, AcceptIncarnation: true}
@@ -421,7 +409,7 @@ func (d *dev) register(ctx context.Context, f *devAgent, clusterID string) error
 		id, _ := f.ResourceManager.Identity(ctx)
 		list, _ := d.operator.ListParticipants(ctx)
 		reachable := slices.ContainsFunc(list, func(p *pb.ParticipantInfo) bool { return p.GetName() == f.Name && p.GetReachable() })
-		return reachable && (!isDatabase || id.Binding.ClusterID == clusterID)
+		return reachable && (!isDatabase || id.Binding.ClusterID == d.clusterID)
 	}))
 }
 

@@ -293,7 +293,7 @@ func TestServerChecksItsFlags(t *testing.T) {
 }
 
 func TestPasswordFileIsReread(t *testing.T) {
-	f := &sqlFlags{dsn: "x", maxBranches: 1, passwordFile: filepath.Join(t.TempDir(), "password")}
+	f := &agentFlags{dsn: "x", maxBranches: 1, passwordFile: filepath.Join(t.TempDir(), "password")}
 	_ = f.checkDatabase() // the file does not exist yet
 	for _, want := range []string{"old", "rotated"} {
 		if err := os.WriteFile(f.passwordFile, []byte(want+"\n"), 0o600); err != nil {
