@@ -108,10 +108,8 @@ func writeNodeConfig(dir auth.Directory, n auth.Request, extra string) (path str
 		return "", nil
 	}
 	// Listen on all interfaces: a machine may resolve its own name to loopback, or be behind NAT.
-	host, bind, at := n.Hosts[0], "", net.JoinHostPort
-	if isLoopback(host) {
-		bind = host
-	}
+	host, at := n.Hosts[0], net.JoinHostPort
+	bind := when(isLoopback(host), host)
 	return path, os.WriteFile(path, fmt.Appendf(nil, nodeConfig+"%s", n.Name, filepath.Base(dir.File(n.Identity)),
 		at(bind, "7001"), at(bind, "7101"), at(bind, "7201"), at(host, "7001"), at(host, "7201"), extra), 0o600)
 }
@@ -120,11 +118,8 @@ func initCluster(dir auth.Directory, ca *auth.CA, nodes []auth.Request) error {
 	if err := dir.CreateWith(ca); err != nil {
 		return err
 	}
-	at := net.JoinHostPort
-	var peers, addresses []string
-	for _, n := range nodes {
-		peers, addresses = append(peers, n.Name+"="+at(n.Hosts[0], "7101")), append(addresses, at(n.Hosts[0], "7001"))
-	}
+	peers := mapped(nodes, func(n auth.Request) string { return n.Name + "=" + net.JoinHostPort(n.Hosts[0], "7101") })
+	addresses := mapped(nodes, func(n auth.Request) string { return net.JoinHostPort(n.Hosts[0], "7001") })
 	for _, n := range nodes {
 		if _, err := dir.Issue(n); err != nil {
 			return err
@@ -200,10 +195,7 @@ A new node with --hosts also gets a configuration file, which advertises the fir
 	cmd.Flags().DurationVar(&r.Validity, "validity", auth.DefaultValidity, "how long the certificate is valid")
 	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
 		r.Identity = auth.Role(args[0]).Named(args[1])
-		if err := r.Validate(); err != nil {
-			return nil, usageError(err)
-		}
-		if err := checkValidity(r.Validity); err != nil {
+		if err := cmp.Or(usageError(r.Validate()), checkValidity(r.Validity)); err != nil {
 			return nil, err
 		}
 		c, err := dir.Issue(r)

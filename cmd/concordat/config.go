@@ -225,9 +225,7 @@ func setFromYAML(flags *pflag.FlagSet, f *pflag.Flag, source, dir string, value 
 
 func (a *app) warnOfUnknownVariables(cmd *cobra.Command) {
 	known := []string{httpNodesVariable, "CONCORDAT_TOKEN", "CONCORDAT_CA"} // of the libraries
-	for _, name := range slices.Sorted(maps.Keys(allSettings(cmd.Root()))) {
-		known = append(known, variableOf(name))
-	}
+	known = append(known, mapped(slices.Sorted(maps.Keys(allSettings(cmd.Root()))), variableOf)...)
 	for _, pair := range os.Environ() {
 		name, _, _ := strings.Cut(pair, "=")
 		if !strings.HasPrefix(name, variablePrefix) || slices.Contains(known, name) || name == local.ExitWithEnv || serviceVariable.MatchString(pair) {
