@@ -26,3 +26,12 @@ var (
 	Kept          = sqldb.Kept
 	ErrInstance   = sqldb.ErrInstance
 )
+
+// Simulation has the settings of a KV store that only test/sim needs.
+type Simulation struct {
+	Sync          func(sync func() error) error // wraps the write and sync of each batch
+	MemTableBytes uint64
+}
+
+// SimulationKey is the key of the Simulation in the context of kv.Open.
+type SimulationKey struct{}

@@ -35,7 +35,7 @@ func TestForgetBetweenCheckAndWrite(t *testing.T) {
 	if err = errors.Join(err, s.Forget(t.Context(), w.Attempt, []resource.Ref{old})); err != nil || execute {
 		t.Fatalf("execute %t, %v", execute, err)
 	}
-	if v, err := s.savePrepared(t.Context(), w, nil); !participant.IsTransient(err) {
+	if v, err := s.savePrepared(t.Context(), w, nil, nil); !participant.IsTransient(err) {
 		t.Errorf("got %v, %v; want a transient error", v, err)
 	}
 }

@@ -16,7 +16,7 @@ var errKilled = errors.New("killed by the test")
 
 // kill simulates a crash: pending updates fail and nothing more is written.
 func (s *kvStore) kill() error {
-	s.db.Fail(errKilled)
+	s.Fail(errKilled)
 	return s.Close()
 }
 

@@ -198,7 +198,7 @@ func TestFinishedWrapsAround(t *testing.T) {
 	}
 	mustAbort(t, s, work("t1", 2, ops(add("k", 1))), pb.Reason_SUPERSEDED)
 	n := 0
-	must(t, s.db.View(func(tx *store.Tx) error {
+	must(t, s.View(func(tx *store.Tx) error {
 		return tx.EachRecord(func(string, store.Record) error { n++; return nil })
 	}))
 	if n != 1 {

@@ -41,7 +41,7 @@ func (t *lockTable) grantHeads(l *lock) {
 		r := l.queue[0]
 		l.drop(r)
 		if holder := t.claimed(l, r); holder != nil {
-			r.outcome <- &conflictError{key: l.key, holder: holder.txn, read: true}
+			r.outcome <- &conflictError{key: l.key, holder: holder.ID, read: true}
 			continue
 		}
 		t.grant(l, r.owner, r.mode)
@@ -49,13 +49,14 @@ func (t *lockTable) grantHeads(l *lock) {
 	}
 }
 
-// abortYounger aborts the requests that wait for an older holder, and reports whether there were any.
+// abortYounger aborts the requests that wait for an older, undecided holder (L1), and reports whether there were any.
 func (l *lock) abortYounger() bool {
 	aborted := false
 	for _, r := range slices.Clone(l.queue) {
-		if h := l.olderHolder(r.owner); h != nil {
+		older := func(h *lockOwner) bool { return !h.decided && h.olderThan(r.owner) }
+		if i := slices.IndexFunc(l.holders, older); i >= 0 {
 			l.drop(r)
-			r.outcome <- &conflictError{key: l.key, holder: h.txn}
+			r.outcome <- &conflictError{key: l.key, holder: l.holders[i].ID}
 			aborted = true
 		}
 	}
@@ -87,47 +88,30 @@ func (l *lock) drop(r *lockRequest) {
 
 // compatible reports whether r is compatible with the modes of all other holders.
 func (l *lock) compatible(r *lockRequest) bool {
-	for _, h := range l.holders {
-		if h != r.owner && (r.mode == exclusive || h.held[l.key] == exclusive) {
-			return false
-		}
-	}
-	return true
-}
-
-// olderHolder returns a holder that L1 forbids o to wait for, or nil.
-func (l *lock) olderHolder(o *lockOwner) *lockOwner {
-	for _, h := range l.holders {
-		if h != o && !h.decided && h.olderThan(o) {
-			return h
-		}
-	}
-	return nil
+	return !slices.ContainsFunc(l.holders, func(h *lockOwner) bool {
+		return h != r.owner && (r.mode == exclusive || h.held[l.key] == exclusive)
+	})
 }
 
 // blocker returns the id of a transaction that o waits for.
 func (l *lock) blocker(o *lockOwner) string {
 	for _, h := range l.holders {
 		if h != o {
-			return h.txn
+			return h.ID
 		}
 	}
 	for _, q := range l.queue {
 		if q.owner != o {
-			return q.owner.txn
+			return q.owner.ID
 		}
 	}
 	return "unknown"
 }
 
-// writer returns the holder of the exclusive lock on key, or nil.
+// writer returns the holder of the exclusive lock on key, or nil. Such a lock has no other holder.
 func (t *lockTable) writer(key string) *lockOwner {
-	if l := t.keys[key]; l != nil {
-		for _, h := range l.holders {
-			if h.held[key] == exclusive {
-				return h
-			}
-		}
+	if l := t.keys[key]; l != nil && len(l.holders) > 0 && l.holders[0].held[key] == exclusive {
+		return l.holders[0]
 	}
 	return nil
 }

@@ -10,11 +10,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/journalpb"
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc"
 )
 
 // lockMode is how a key is locked.
@@ -27,23 +25,23 @@ const (
 
 // lockOwner represents a branch in the lockTable. The table's mutex guards its mutable fields.
 type lockOwner struct {
-	txn string
-	// Branches are ordered by age: by priority, then attempt, then txn (P12).
-	priority, attempt rpc.Attempt
-	held              map[string]lockMode
+	resource.Ref
+	// Branches are ordered by age: by priority, then attempt, then id (P12).
+	priority resource.Attempt
+	held     map[string]lockMode
 	// decided is set once the Commit or Rollback has arrived.
 	decided bool
 	// waitUntil, if set, is the time at which lock waits fail with a conflict.
 	waitUntil time.Time
 }
 
-// newLockOwner returns an owner for w that holds no locks.
-func newLockOwner(w participant.Work) *lockOwner {
-	return &lockOwner{txn: w.ID, priority: w.Priority, attempt: w.Attempt, held: map[string]lockMode{}}
+// newLockOwner returns an owner that holds no locks.
+func newLockOwner(ref resource.Ref, priority resource.Attempt) *lockOwner {
+	return &lockOwner{Ref: ref, priority: priority, held: map[string]lockMode{}}
 }
 
 func (o *lockOwner) olderThan(p *lockOwner) bool {
-	return cmp.Or(o.priority.Compare(p.priority), o.attempt.Compare(p.attempt), cmp.Compare(o.txn, p.txn)) < 0
+	return cmp.Or(o.priority.Compare(p.priority), o.Attempt.Compare(p.Attempt), cmp.Compare(o.ID, p.ID)) < 0
 }
 
 // lockTable manages the locks of one store. It does no I/O under its mutex.
@@ -62,12 +60,12 @@ func (o *lockOwner) olderThan(p *lockOwner) bool {
 type lockTable struct {
 	mu           sync.Mutex
 	keys         map[string]*lock
-	newest       rpc.Attempt // the newest attempt seen
-	count        int         // locks held: pairs of branch and key
+	prepared     map[string]*lockOwner // by id; the committer updates it after each sync
+	newest       resource.Attempt      // the newest attempt seen
+	count        int                   // locks held: pairs of branch and key
 	closed       bool
-	openSnapshot snapshotFunc
-	// waitSeconds, if set, observes the duration of lock waits.
-	waitSeconds prometheus.Observer
+	openSnapshot func() store.Snapshot // called under the mutex to serve a read
+	waitSeconds  prometheus.Histogram
 }
 
 // lock is the state of a key that has holders or waiters.
@@ -81,9 +79,8 @@ type lock struct {
 // lockRequest is a branch's request to lock a key.
 type lockRequest struct {
 	owner   *lockOwner
-	key     string
 	mode    lockMode
-	outcome chan error // receives one value: nil if the lock was granted
+	outcome chan error // receives one value, under the table's mutex: nil if the lock was granted
 }
 
 // conflictError aborts a branch in favour of holder, or of an older read that waits for holder.
@@ -111,13 +108,14 @@ func (e *lockTimeoutError) Error() string {
 
 func (e *lockTimeoutError) Unwrap() error { return e.cause }
 
-// newLockTable returns an empty table. openSnapshot is called under the table's mutex to serve a read.
-func newLockTable(openSnapshot snapshotFunc) *lockTable {
-	return &lockTable{keys: map[string]*lock{}, openSnapshot: openSnapshot}
+// newLockTable returns an empty table. The caller sets openSnapshot.
+func newLockTable() *lockTable {
+	opts := store.SecondsOpts("lock_wait_seconds", "Time that branches waited for a contended lock, whether or not it was granted.")
+	return &lockTable{keys: map[string]*lock{}, prepared: map[string]*lockOwner{}, waitSeconds: prometheus.NewHistogram(opts)}
 }
 
 // observe records the newest attempt seen, which determines the age of plain reads.
-func (t *lockTable) observe(a rpc.Attempt) {
+func (t *lockTable) observe(a resource.Attempt) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.newest = resource.Newer(t.newest, a)
@@ -130,10 +128,7 @@ func (t *lockTable) acquire(ctx context.Context, o *lockOwner, key string, m loc
 	if len(r.outcome) > 0 { // the common case
 		return <-r.outcome
 	}
-	if t.waitSeconds != nil {
-		start := time.Now()
-		defer func() { t.waitSeconds.Observe(time.Since(start).Seconds()) }()
-	}
+	defer prometheus.NewTimer(t.waitSeconds).ObserveDuration()
 	var tooLong <-chan time.Time
 	if !o.waitUntil.IsZero() {
 		tooLong = time.After(time.Until(o.waitUntil))
@@ -144,12 +139,24 @@ func (t *lockTable) acquire(ctx context.Context, o *lockOwner, key string, m loc
 	case <-tooLong:
 	case <-ctx.Done():
 	}
-	return t.abandon(ctx, r)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if len(r.outcome) > 0 { // the wait has just ended
+		return <-r.outcome
+	}
+	l := t.keys[key]
+	l.drop(r)
+	holder := l.blocker(o)
+	t.processQueue(key)
+	if ctx.Err() != nil {
+		return &lockTimeoutError{key: key, holder: holder, cause: ctx.Err()}
+	}
+	return &conflictError{key: key, holder: holder}
 }
 
 // request requests a lock without blocking.
 func (t *lockTable) request(o *lockOwner, key string, m lockMode) *lockRequest {
-	r := &lockRequest{owner: o, key: key, mode: m, outcome: make(chan error, 1)}
+	r := &lockRequest{owner: o, mode: m, outcome: make(chan error, 1)}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	switch {
@@ -164,27 +171,11 @@ func (t *lockTable) request(o *lockOwner, key string, m lockMode) *lockRequest {
 	return r
 }
 
-// abandon cancels r and returns a conflict or timeout error. If r has just completed, it returns that outcome.
-func (t *lockTable) abandon(ctx context.Context, r *lockRequest) error {
+// keep records that o is prepared. After a restart it also grants o the locks in its record, without checking for conflicts.
+func (t *lockTable) keep(o *lockOwner, locks ...*journalpb.KVBranch_Lock) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	l := t.keys[r.key]
-	if l == nil || !slices.Contains(l.queue, r) {
-		return <-r.outcome
-	}
-	l.drop(r)
-	var err error = &conflictError{key: r.key, holder: l.blocker(r.owner)}
-	if ctx.Err() != nil {
-		err = &lockTimeoutError{key: r.key, holder: l.blocker(r.owner), cause: ctx.Err()}
-	}
-	t.processQueue(r.key)
-	return err
-}
-
-// restore grants o the locks recorded in the journal, without checking for conflicts.
-func (t *lockTable) restore(o *lockOwner, locks []*journalpb.KVBranch_Lock) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	t.prepared[o.ID] = o
 	for _, l := range locks {
 		mode := shared
 		if l.Exclusive {
@@ -194,21 +185,33 @@ func (t *lockTable) restore(o *lockOwner, locks []*journalpb.KVBranch_Lock) {
 	}
 }
 
-// setPriority changes the age of o and aborts the waiters that are now younger (L1).
-func (t *lockTable) setPriority(o *lockOwner, priority, attempt rpc.Attempt) {
+// takeOver gives the prepared branch of ref.ID to a newer attempt, and aborts the waiters that are now younger (L1).
+func (t *lockTable) takeOver(ref resource.Ref, priority resource.Attempt) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	o.priority, o.attempt, o.decided = priority, attempt, false
+	o := t.prepared[ref.ID]
+	o.Attempt, o.priority, o.decided = ref.Attempt, priority, false
 	for key := range o.held {
 		t.processQueue(key)
 	}
 }
 
-// markDecided records that the decision for o has arrived.
-func (t *lockTable) markDecided(o *lockOwner) {
+// markDecided allows branches of any age to wait for the locks of ref, whose decision has arrived.
+func (t *lockTable) markDecided(ref resource.Ref) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	o.decided = true
+	if o := t.prepared[ref.ID]; o != nil && o.Ref == ref {
+		o.decided = true
+	}
+}
+
+// settled releases the prepared branch of id, which must be durably settled (I1).
+func (t *lockTable) settled(id string) {
+	t.mu.Lock()
+	o := t.prepared[id]
+	delete(t.prepared, id)
+	t.mu.Unlock()
+	t.release(o)
 }
 
 // release releases all locks of o, then serves waiting reads, and only then grants waiting requests (P13).
@@ -241,7 +244,7 @@ func (t *lockTable) close() {
 		}
 		l.queue = nil
 		for _, r := range slices.Clone(l.reads) {
-			t.endRead(r, nil, store.ErrClosed)
+			t.endRead(r, store.Failed(store.ErrClosed))
 		}
 	}
 }
@@ -251,16 +254,4 @@ func (t *lockTable) size() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.count
-}
-
-// locksOf returns the locks of o in key order.
-func (t *lockTable) locksOf(o *lockOwner) []*journalpb.KVBranch_Lock {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	locks := make([]*journalpb.KVBranch_Lock, 0, len(o.held))
-	for key, m := range o.held {
-		locks = append(locks, &journalpb.KVBranch_Lock{Key: key, Exclusive: m == exclusive})
-	}
-	slices.SortFunc(locks, func(a, b *journalpb.KVBranch_Lock) int { return cmp.Compare(a.Key, b.Key) })
-	return locks
 }

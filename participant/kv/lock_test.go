@@ -10,7 +10,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -25,12 +24,13 @@ type lockFixture struct {
 
 func newLockFixture(t *testing.T) *lockFixture {
 	b := &lockFixture{T: t}
-	b.table = newLockTable(func() (*store.Snapshot, error) { b.snapshots++; return nil, nil })
+	b.table = newLockTable()
+	b.table.openSnapshot = func() store.Snapshot { b.snapshots++; return store.Failed(nil) }
 	return b
 }
 
 func (b *lockFixture) owner(txn string, age uint64) *lockOwner {
-	return newLockOwner(participant.Work{Ref: resource.Ref{ID: txn, Attempt: attempt(age)}, Priority: attempt(age)})
+	return newLockOwner(resource.Ref{ID: txn, Attempt: attempt(age)}, attempt(age))
 }
 
 // request returns the channel that receives the outcome of a request.
@@ -90,7 +90,8 @@ func TestDecidedHolderIsWaitedFor(t *testing.T) {
 	old, young, younger := b.owner("old", 1), b.owner("young", 2), b.owner("younger", 3)
 	b.wantGranted(b.request(old, "k", exclusive))
 	b.wantConflict(b.request(young, "k", exclusive), "old")
-	b.table.markDecided(old)
+	b.table.keep(old)
+	b.table.markDecided(old.Ref)
 	first, second := b.request(young, "k", exclusive), b.request(younger, "k", exclusive)
 	b.wantWaiting(first)
 	b.wantWaiting(second)
@@ -180,7 +181,8 @@ func TestTakenOverHolderGetsOlder(t *testing.T) {
 	b.wantGranted(b.request(holder, "k", exclusive))
 	c := b.request(waiter, "k", exclusive)
 	b.wantWaiting(c)
-	b.table.setPriority(holder, attempt(2), attempt(6))
+	b.table.keep(holder)
+	b.table.takeOver(resource.Ref{ID: holder.ID, Attempt: attempt(6)}, attempt(2))
 	b.wantConflict(c, "holder")
 }
 
@@ -188,7 +190,7 @@ func TestTakenOverHolderGetsOlder(t *testing.T) {
 func (b *lockFixture) read(ctx context.Context, keys ...string) <-chan error {
 	out := make(chan error, 1)
 	before := b.table.readsWaiting(keys[0])
-	go func() { out <- errorOf(b.table.snapshot(ctx, keys)) }()
+	go func() { out <- b.table.snapshot(ctx, keys)(nil) }()
 	eventually(b, "the read waits", func() bool { return len(out) == 1 || b.table.readsWaiting(keys[0]) > before })
 	return out
 }
@@ -296,12 +298,12 @@ func running(function string) bool {
 func TestReadCancelledWhileBeingServed(t *testing.T) {
 	b := newLockFixture(t)
 	second, cancel := context.WithCancel(t.Context())
-	b.table.openSnapshot = func() (*store.Snapshot, error) { // the mutex is held
+	b.table.openSnapshot = func() store.Snapshot { // the mutex is held
 		if b.snapshots++; b.snapshots == 1 {
 			cancel()
 			eventually(t, "the second read is cancelled", func() bool { return running("abandonRead") })
 		}
-		return nil, nil
+		return store.Failed(nil)
 	}
 	writer := b.owner("writer", 1)
 	b.wantGranted(b.request(writer, "k", exclusive))

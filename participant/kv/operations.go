@@ -1,8 +1,8 @@
 package kv
 
 import (
+	"cmp"
 	"context"
-	"fmt"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
@@ -31,44 +31,31 @@ func Operations(_ context.Context, tx *Tx, w participant.Work) ([]byte, error) {
 	}
 	var results []kvop.Result
 	for _, op := range ops {
-		if op.Kind == kvop.Get {
-			v, exists, err := tx.get(op.Key)
-			if err != nil {
-				return nil, err
-			}
-			results = append(results, kvop.Result{Key: op.Key, Exists: exists, Value: v})
-			continue
+		switch op.Kind {
+		case kvop.Get:
+			v := tx.read(op.Key, shared)
+			results = append(results, kvop.Result{Key: op.Key, Exists: v.Type() != 0, Value: v})
+		case kvop.Put:
+			err = tx.set(op.Key, op.Value) // Parse has checked the value
+		case kvop.Delete:
+			err = tx.Delete(op.Key)
+		case kvop.Append:
+			err = tx.append(op.Key, op.Values)
+		case kvop.Add:
+			_, err = tx.Add(op.Key, op.Delta, op.Min, op.Max)
+		case kvop.Check:
+			err = checkCondition(op, tx.read(op.Key, shared))
 		}
-		if err := run(tx, op); err != nil {
+		if err := cmp.Or(tx.err, err); err != nil {
 			return nil, err
 		}
 	}
 	return encodeResults(results)
 }
 
-func run(tx *Tx, op kvop.Op) error {
-	switch op.Kind {
-	case kvop.Put:
-		return tx.put(op.Key, op.Value)
-	case kvop.Delete:
-		return tx.Delete(op.Key)
-	case kvop.Append:
-		return tx.append(op.Key, op.Values)
-	case kvop.Add:
-		_, err := tx.Add(op.Key, op.Delta, op.Min, op.Max)
-		return err
-	case kvop.Check:
-		return runCheck(tx, op)
-	}
-	return fmt.Errorf("operation %s is not implemented", op.Kind)
-}
-
-func runCheck(tx *Tx, op kvop.Op) error {
-	v, exists, err := tx.get(op.Key)
+func checkCondition(op kvop.Op, v kvop.Value) error {
 	switch {
-	case err != nil:
-		return err
-	case op.Exists != nil && *op.Exists != exists:
+	case op.Exists != nil && *op.Exists != (v.Type() != 0):
 		return conditionf("check key %s: found %s, exists should be %t", quoteKey(op.Key), describe(v), *op.Exists)
 	case op.Equals != nil && !op.Equals.Equal(v):
 		return conditionf("check key %s: found %s, expected %s", quoteKey(op.Key), describe(v), describe(*op.Equals))
@@ -82,12 +69,11 @@ func encodeResults(results []kvop.Result) ([]byte, error) {
 	for _, r := range results {
 		size += len(r.Key) + r.Value.Size()
 	}
-	var b []byte
 	if size <= fsm.MaxResultBytes {
-		if b = kvop.EncodeResults(results); len(b) <= fsm.MaxResultBytes {
+		b := kvop.EncodeResults(results)
+		if size = len(b); size <= fsm.MaxResultBytes {
 			return b, nil
 		}
-		size = len(b)
 	}
 	return nil, conditionf("the values read are %d bytes, a result may have %d: get fewer keys", size, fsm.MaxResultBytes)
 }

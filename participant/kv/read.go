@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/participant/internal/store"
-	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/participant/resource"
 )
 
 // read is a waiting plain read, that is, one outside a transaction. It must see a single point in time, no
@@ -23,27 +23,20 @@ import (
 type read struct {
 	keys []string
 	// age is the newest attempt seen at arrival; the read is younger than it.
-	age rpc.Attempt
+	age resource.Attempt
 	// served receives the result once, under the table's mutex.
-	served chan snapshotResult
+	served chan store.Snapshot
 }
 
-type snapshotResult struct {
-	*store.Snapshot
-	err error
-}
-
-type snapshotFunc func() (*store.Snapshot, error)
-
-// snapshot waits until none of keys has a writer, and then opens a snapshot.
-func (t *lockTable) snapshot(ctx context.Context, keys []string) (*store.Snapshot, error) {
+// snapshot waits until none of keys has a writer, and then opens a snapshot. If the wait fails, so does the snapshot.
+func (t *lockTable) snapshot(ctx context.Context, keys []string) store.Snapshot {
 	keys = slices.Compact(slices.Sorted(slices.Values(keys)))
 	t.mu.Lock()
 	if t.closed {
 		t.mu.Unlock()
-		return nil, store.ErrClosed
+		return store.Failed(store.ErrClosed)
 	}
-	r := &read{keys: keys, age: t.newest, served: make(chan snapshotResult, 1)}
+	r := &read{keys: keys, age: t.newest, served: make(chan store.Snapshot, 1)}
 	if _, writer := t.blockerOf(r); writer == nil {
 		defer t.mu.Unlock()
 		return t.openSnapshot()
@@ -55,8 +48,7 @@ func (t *lockTable) snapshot(ctx context.Context, keys []string) (*store.Snapsho
 	t.mu.Unlock()
 
 	defer context.AfterFunc(ctx, func() { t.abandonRead(ctx, r) })()
-	s := <-r.served
-	return s.Snapshot, s.err
+	return <-r.served
 }
 
 // abandonRead ends the wait of r, unless it has ended meanwhile.
@@ -67,7 +59,7 @@ func (t *lockTable) abandonRead(ctx context.Context, r *read) {
 		return
 	}
 	key, writer := t.blockerOf(r) // not nil, or r would have been served
-	t.endRead(r, nil, &lockTimeoutError{key: key, holder: writer.txn, cause: ctx.Err()})
+	t.endRead(r, store.Failed(&lockTimeoutError{key: key, holder: writer.ID, cause: ctx.Err()}))
 	for _, k := range r.keys {
 		t.processQueue(k)
 	}
@@ -91,20 +83,19 @@ func (t *lockTable) serveReads(key string) {
 	}
 	for _, r := range slices.Clone(l.reads) {
 		if _, writer := t.blockerOf(r); writer == nil {
-			s, err := t.openSnapshot()
-			t.endRead(r, s, err)
+			t.endRead(r, t.openSnapshot())
 		}
 	}
 }
 
 // endRead removes r from the entries of its keys and sends its result.
-func (t *lockTable) endRead(r *read, s *store.Snapshot, err error) {
+func (t *lockTable) endRead(r *read, s store.Snapshot) {
 	for _, key := range r.keys {
 		l := t.keys[key]
 		l.reads = slices.DeleteFunc(l.reads, func(q *read) bool { return q == r })
 		t.deleteIfUnused(l)
 	}
-	r.served <- snapshotResult{s, err}
+	r.served <- s
 }
 
 // claimed returns nil unless the claim of an older read rejects r (L2). Then it returns a writer that blocks that read.

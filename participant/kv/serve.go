@@ -41,7 +41,8 @@ func (s *kvStore) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadRe
 		}
 	}
 	response := &pb.ReadResponse{Items: make([]*pb.KeyValue, 0, len(keys))}
-	read := func(tx *store.Tx) error {
+	view := s.snapshotFor(ctx, request)
+	err := view(func(tx *store.Tx) error {
 		size := 0
 		for _, key := range keys {
 			value, err := tx.Get(key)
@@ -54,33 +55,24 @@ func (s *kvStore) Read(ctx context.Context, request *pb.ReadRequest) (*pb.ReadRe
 			response.Items = append(response.Items, &pb.KeyValue{Key: key, Exists: value != nil, ValueJson: value})
 		}
 		return nil
-	}
-	var err error
-	if request.GetStale() {
-		err = s.db.View(read)
-	} else {
-		err = s.readLocked(ctx, keys, read)
-	}
+	})
 	if err != nil {
 		return nil, readError(ctx, err)
 	}
 	return response, nil
 }
 
-func (s *kvStore) readLocked(ctx context.Context, keys []string, read func(*store.Tx) error) error {
-	if err := s.db.Failure(); err != nil {
-		return err
+// snapshotFor opens the snapshot from which request is served.
+func (s *kvStore) snapshotFor(ctx context.Context, request *pb.ReadRequest) store.Snapshot {
+	if request.GetStale() || s.Failure() != nil { // a failed store releases no locks, and its snapshots fail
+		return s.Snapshot()
 	}
 	if deadline, ok := ctx.Deadline(); ok { // stop waiting early enough for a LOCKED error to reach the client
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, 50*time.Millisecond)))
 		defer cancel()
 	}
-	snapshot, err := s.locks.snapshot(ctx, keys)
-	if err != nil {
-		return err
-	}
-	return snapshot.View(read)
+	return s.locks.snapshot(ctx, request.GetKeys())
 }
 
 // checkName rejects a read addressed to another participant, as happens with a wrong registry endpoint (P14).
@@ -109,7 +101,7 @@ func readError(ctx context.Context, err error) error {
 
 // Scan lists committed keys in order without waiting for locks. Pages are not consistent with each other while
 // transactions run; the response's Locks shows whether any do.
-func (s *kvStore) Scan(_ context.Context, request *pb.ScanRequest) (*pb.ScanResponse, error) {
+func (s *kvStore) Scan(ctx context.Context, request *pb.ScanRequest) (*pb.ScanResponse, error) {
 	if err := s.checkName(request.GetParticipant()); err != nil {
 		return nil, err
 	}
@@ -125,11 +117,8 @@ func (s *kvStore) Scan(_ context.Context, request *pb.ScanRequest) (*pb.ScanResp
 	// Count the locks first: if there are none, the snapshot includes all earlier commits.
 	response := &pb.ScanResponse{Locks: uint32(s.locks.size())}
 	prefix := request.GetPrefix()
-	err := s.db.View(func(tx *store.Tx) error {
-		from := prefix
-		if after := request.GetAfter(); after >= prefix && after != "" {
-			from = after + "\x00"
-		}
+	err := s.View(func(tx *store.Tx) error {
+		from := max(prefix, request.GetAfter()+"\x00") // no key is empty
 		size := 0
 		return tx.Scan(from, func(key string, value []byte) (more bool, _ error) {
 			if !strings.HasPrefix(key, prefix) {
@@ -145,7 +134,7 @@ func (s *kvStore) Scan(_ context.Context, request *pb.ScanRequest) (*pb.ScanResp
 		})
 	})
 	if err != nil {
-		return nil, readError(context.Background(), err)
+		return nil, readError(ctx, err)
 	}
 	return response, nil
 }

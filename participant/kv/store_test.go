@@ -162,10 +162,10 @@ type stats struct {
 
 // Stats returns the current counters.
 func (s *kvStore) Stats() stats {
-	s.mu.Lock()
-	held := len(s.held)
-	s.mu.Unlock()
-	return stats{Writes: s.db.Writes(), Syncs: s.db.Syncs(), Locks: s.Locks(), Held: held}
+	s.locks.mu.Lock()
+	held := len(s.locks.prepared)
+	s.locks.mu.Unlock()
+	return stats{Writes: s.Writes.Load(), Syncs: s.Syncs.Load(), Locks: s.Locks(), Held: held}
 }
 
 // Locks returns the number of locks held, one per branch and key.

@@ -1,6 +1,7 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -52,12 +53,13 @@ func conditionf(format string, args ...any) error {
 // A value is a string, an int64, or a []any of them, and has at most 256 KiB. Put and Append also accept an int. A
 // branch may use 4,096 keys and write 4 MiB.
 type Tx struct {
-	ctx   context.Context
-	store *kvStore
-	owner *lockOwner
-	cells map[string]*cell
-	bytes int
-	err   error
+	ctx      context.Context
+	store    *kvStore
+	owner    *lockOwner
+	cells    map[string]*cell
+	bytes    int
+	err      error
+	prepared bool // the branch is durable and keeps its locks
 }
 
 // cell is the branch's copy of one key. A zero value means that the key does not exist.
@@ -80,91 +82,71 @@ func (tx *Tx) Lock(keys ...string) error {
 // lock acquires locks in key order.
 func (tx *Tx) lock(modes map[string]lockMode) error {
 	for _, key := range slices.Sorted(maps.Keys(modes)) {
-		_, _ = tx.cell(key, modes[key]) // the first error is sticky
+		tx.cell(key, modes[key])
 	}
 	return tx.err
 }
 
-// cell locks key and returns its cell without loading the value.
-func (tx *Tx) cell(key string, m lockMode) (*cell, error) {
+// cell locks key and returns its cell without loading the value. Once tx has failed, it returns an empty cell.
+func (tx *Tx) cell(key string, m lockMode) *cell {
 	c := tx.cells[key]
-	if tx.err != nil || c != nil && c.mode >= m {
-		return c, tx.err
-	}
-	if err := kvop.CheckKey("key", key); err != nil {
-		return nil, tx.fail(resource.Abort(pb.Reason_INVALID, "%v", err))
-	}
-	if c == nil {
+	if c == nil && tx.err == nil {
 		c = &cell{}
 		tx.cells[key] = c
+		if err := kvop.CheckKey("key", key); err != nil {
+			tx.err = resource.Abort(pb.Reason_INVALID, "%v", err)
+		} else if len(tx.cells) > maxBranchKeys {
+			tx.err = resource.Abort(pb.Reason_INVALID, "the branch touches more than %d keys", maxBranchKeys)
+		}
 	}
-	if len(tx.cells) > maxBranchKeys {
-		return nil, tx.fail(resource.Abort(pb.Reason_INVALID, "the branch touches more than %d keys", maxBranchKeys))
+	if tx.err == nil && c.mode < m {
+		c.mode, tx.err = m, tx.store.locks.acquire(tx.ctx, tx.owner, key, m)
 	}
-	if err := tx.store.locks.acquire(tx.ctx, tx.owner, key, m); err != nil {
-		return nil, tx.fail(err)
+	if tx.err != nil {
+		return &cell{}
 	}
-	c.mode = m
-	return c, nil
+	return c
 }
 
-// read locks key and loads its value, which is durable because earlier writers sync before they unlock (I1).
-func (tx *Tx) read(key string, m lockMode) (*cell, error) {
-	c, err := tx.cell(key, m)
-	if err != nil || c.known {
-		return c, err
+// read locks key and returns its value, which is durable because earlier writers sync before they unlock (I1).
+func (tx *Tx) read(key string, m lockMode) kvop.Value {
+	c := tx.cell(key, m)
+	if tx.err == nil && !c.known {
+		c.known = true
+		tx.err = tx.store.Latest(func(data *store.Tx) error {
+			b, err := data.Get(key)
+			if err != nil || b == nil {
+				return err
+			}
+			c.value, err = kvop.ParseValue(b, maxJSONBytes)
+			return data.Corrupt(key, err)
+		})
 	}
-	err = tx.store.db.Latest(func(data *store.Tx) error {
-		b, err := data.Get(key)
-		if err != nil || b == nil {
-			return err
-		}
-		c.value, err = parseValue(b)
-		return data.Corrupt(key, err)
-	})
-	if err != nil {
-		return nil, tx.fail(err)
-	}
-	c.known = true
-	return c, nil
+	return c.value
 }
 
 // Get returns the value of key, or nil if there is none.
 func (tx *Tx) Get(key string) (any, error) {
-	v, _, err := tx.get(key)
-	return plain(v), err
-}
-
-func (tx *Tx) get(key string) (kvop.Value, bool, error) {
-	c, err := tx.read(key, shared)
-	if err != nil {
-		return kvop.Value{}, false, err
-	}
-	return c.value, c.value.Type() != 0, nil
+	v := tx.read(key, shared)
+	return plain(v), tx.err
 }
 
 // Put sets key to value.
-func (tx *Tx) Put(key string, value any) error { return tx.put(key, tx.valueOf(value)) }
+func (tx *Tx) Put(key string, value any) error {
+	return tx.put("the value of key ", key, tx.valueOf(value))
+}
 
-func (tx *Tx) put(key string, v kvop.Value) error {
-	c, err := tx.cell(key, exclusive)
-	if err != nil {
-		return err
+// put is set for a value that is not checked yet. In an error, what precedes the key.
+func (tx *Tx) put(what, key string, v kvop.Value) error {
+	tx.cell(key, exclusive) // errors of the key and its lock come first
+	if err := kvop.CheckValue(what+quoteKey(key), v, maxStoredBytes); err != nil {
+		return tx.failf("%v", err)
 	}
-	if err := kvop.CheckValue("the value of key "+quoteKey(key), v, maxStoredBytes); err != nil {
-		return tx.fail(conditionf("%v", err))
-	}
-	return tx.set(c, key, v)
+	return tx.set(key, v)
 }
 
 // Delete removes key, if it exists.
-func (tx *Tx) Delete(key string) error {
-	c, err := tx.cell(key, exclusive)
-	if err != nil {
-		return err
-	}
-	return tx.set(c, key, kvop.Value{})
-}
+func (tx *Tx) Delete(key string) error { return tx.set(key, kvop.Value{}) }
 
 // Append appends elements to the list at key, creating the list if necessary.
 func (tx *Tx) Append(key string, elements ...any) error {
@@ -173,54 +155,45 @@ func (tx *Tx) Append(key string, elements ...any) error {
 }
 
 func (tx *Tx) append(key string, elements []kvop.Value) error {
-	c, err := tx.read(key, exclusive)
-	if err != nil {
-		return err
+	v := tx.read(key, exclusive)
+	if t := v.Type(); t != 0 && t != kvop.List {
+		return tx.failf("append to key %s: found %s, which is not a list", quoteKey(key), describe(v))
 	}
-	if t := c.value.Type(); t != 0 && t != kvop.List {
-		return tx.fail(conditionf("append to key %s: found %s, which is not a list", quoteKey(key), describe(c.value)))
-	}
-	v := c.value.With(elements...)
-	if err := kvop.CheckValue("the list at key "+quoteKey(key), v, maxStoredBytes); err != nil {
-		return tx.fail(conditionf("%v", err))
-	}
-	return tx.set(c, key, v)
+	return tx.put("the list at key ", key, v.With(elements...))
 }
 
 // Add adds delta to the integer at key (0 if missing) and returns the sum. It aborts the branch if the value is
 // not an integer, or if the sum overflows or is outside [min, max]. A nil bound is not checked.
 func (tx *Tx) Add(key string, delta int64, min, max *int64) (int64, error) {
-	c, err := tx.read(key, exclusive)
-	if err != nil {
-		return 0, err
-	}
-	n, ok := c.value.Number()
-	if !ok && c.value.Type() != 0 {
-		return 0, tx.fail(conditionf("add to key %s: found %s, which is not an integer", quoteKey(key), describe(c.value)))
-	}
-	if delta > 0 && n > math.MaxInt64-delta || delta < 0 && n < math.MinInt64-delta {
-		return 0, tx.fail(conditionf("add to key %s: found %d, adding %d overflows 64 bits", quoteKey(key), n, delta))
-	}
+	v := tx.read(key, exclusive)
+	n, ok := v.Number()
 	sum := n + delta
-	if min != nil && sum < *min {
-		return 0, tx.fail(conditionf("add to key %s: found %d, adding %d gives less than the minimum %d", quoteKey(key), n, delta, *min))
+	switch {
+	case tx.err != nil:
+		return 0, tx.err
+	case !ok && v.Type() != 0:
+		return 0, tx.failf("add to key %s: found %s, which is not an integer", quoteKey(key), describe(v))
+	case delta > 0 && n > math.MaxInt64-delta || delta < 0 && n < math.MinInt64-delta:
+		return 0, tx.failf("add to key %s: found %d, adding %d overflows 64 bits", quoteKey(key), n, delta)
+	case min != nil && sum < *min:
+		return 0, tx.failf("add to key %s: found %d, adding %d gives less than the minimum %d", quoteKey(key), n, delta, *min)
+	case max != nil && sum > *max:
+		return 0, tx.failf("add to key %s: found %d, adding %d gives more than the maximum %d", quoteKey(key), n, delta, *max)
 	}
-	if max != nil && sum > *max {
-		return 0, tx.fail(conditionf("add to key %s: found %d, adding %d gives more than the maximum %d", quoteKey(key), n, delta, *max))
-	}
-	return sum, tx.set(c, key, kvop.Number(sum))
+	return sum, tx.set(key, kvop.Number(sum))
 }
 
-func (tx *Tx) set(c *cell, key string, v kvop.Value) error {
+func (tx *Tx) set(key string, v kvop.Value) error {
+	c := tx.cell(key, exclusive)
 	if c.dirty {
 		tx.bytes -= len(key) + c.value.Size()
 	}
 	tx.bytes += len(key) + v.Size()
 	if tx.bytes > maxBranchBytes {
-		return tx.fail(conditionf("the branch writes more than %d bytes", maxBranchBytes))
+		return tx.failf("the branch writes more than %d bytes", maxBranchBytes)
 	}
 	c.value, c.known, c.dirty = v, true, true
-	return nil
+	return tx.err
 }
 
 // valueOf converts a value from Work. It fails tx if v has another type.
@@ -239,7 +212,7 @@ func (tx *Tx) valueOf(v any) kvop.Value {
 		}
 		return kvop.ListOf(list...)
 	}
-	_ = tx.fail(fmt.Errorf("kv: a value must be a string, an int, an int64 or a []any of them, got %T", v))
+	tx.err = cmp.Or(tx.err, fmt.Errorf("kv: a value must be a string, an int, an int64 or a []any of them, got %T", v))
 	return kvop.Value{}
 }
 
@@ -262,42 +235,30 @@ func plain(v kvop.Value) any {
 	return list
 }
 
-func (tx *Tx) fail(err error) error {
-	if tx.err == nil {
-		tx.err = err
-	}
+// failf fails tx with the reason CONDITION, unless it has already failed, and returns its error.
+func (tx *Tx) failf(format string, args ...any) error {
+	tx.err = cmp.Or(tx.err, conditionf(format, args...))
 	return tx.err
 }
 
-// redo returns the branch's changes in key order.
-func (tx *Tx) redo() (redo []*journalpb.KVBranch_Effect) {
+// encode returns the branch's locks and changes in key order, or nil if tx is nil.
+func (tx *Tx) encode() *journalpb.KVBranch {
+	if tx == nil {
+		return nil
+	}
+	b := &journalpb.KVBranch{}
 	for _, key := range slices.Sorted(maps.Keys(tx.cells)) {
-		if c := tx.cells[key]; c.dirty {
-			f := &journalpb.KVBranch_Effect{Key: key}
+		c := tx.cells[key]
+		b.Locks = append(b.Locks, &journalpb.KVBranch_Lock{Key: key, Exclusive: c.mode == exclusive})
+		if c.dirty {
+			effect := &journalpb.KVBranch_Effect{Key: key}
 			if c.value.Type() != 0 {
-				f.Value = c.value.AppendJSON(nil)
+				effect.Value = c.value.AppendJSON(nil)
 			}
-			redo = append(redo, f)
+			b.Redo = append(b.Redo, effect)
 		}
 	}
-	return redo
-}
-
-// voteForError converts Work's error to an ABORTED vote. It passes on transient errors and store failures.
-func voteForError(err error) (resource.Vote, error) {
-	if conflict, ok := errors.AsType[*conflictError](err); ok {
-		return resource.Vote{Kind: pb.Vote_VOTE_ABORTED, Code: pb.Reason_CONFLICT, Message: conflict.Error(), BlockedBy: conflict.holder}, nil
-	}
-	if timeout, ok := errors.AsType[*lockTimeoutError](err); ok {
-		return resource.Aborted(pb.Reason_TIMEOUT, timeout.Error()), nil
-	}
-	if refusal, ok := errors.AsType[*resource.Refusal](err); ok {
-		return resource.Aborted(refusal.Code, refusal.Message), nil
-	}
-	if store.IsFatal(err) || errors.Is(err, store.ErrClosed) || participant.IsTransient(err) {
-		return resource.Vote{}, err
-	}
-	return resource.Aborted(pb.Reason_FAILED, err.Error()), nil
+	return b
 }
 
 func quoteKey(key string) string { return strictjson.Clip(strconv.Quote(key)) }
@@ -313,9 +274,7 @@ func describe(v kvop.Value) string {
 	return strictjson.Clip(v.String())
 }
 
-func parseValue(b []byte) (kvop.Value, error) { return kvop.ParseValue(b, maxJSONBytes) }
-
 func checkValue(b []byte) error {
-	_, err := parseValue(b)
+	_, err := kvop.ParseValue(b, maxJSONBytes)
 	return err
 }

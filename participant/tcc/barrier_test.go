@@ -381,7 +381,7 @@ func TestKilledInACall(t *testing.T) {
 				if name != callTry {
 					a.mustPrepare(w)
 				}
-				db, commit := a.db, name == callConfirm
+				db, commit := a.Store, name == callConfirm
 				kill := func(string, string, http.ResponseWriter) bool {
 					db.Fail(errKilled) // nothing is written any more
 					return false
@@ -442,7 +442,7 @@ func TestHeuristics(t *testing.T) {
 		}
 		must(t, a.Forget(t.Context(), rpc.Attempt{Generation: 1, Term: 1, Sequence: 1}, refs))
 		must(t, a.Forget(t.Context(), rpc.Attempt{Generation: 1, Term: 2, Sequence: 1}, refs))
-		must(t, a.db.View(func(tx *store.Tx) error {
+		must(t, a.View(func(tx *store.Tx) error {
 			return tx.EachRecord(func(id string, _ store.Record) error { return fmt.Errorf("the record of %s is left", id) })
 		}))
 	}

@@ -2,6 +2,7 @@ package tcc
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -13,6 +14,8 @@ import (
 	"net/url"
 	"strings"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/fsm"
 )
@@ -84,13 +87,17 @@ func newClient() *http.Client {
 
 // call sends one request for the reservation key and records its metrics.
 func (m *manager) call(ctx context.Context, name, key string, body []byte) reply {
-	start := time.Now()
+	if name != callTry {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+	}
+	defer prometheus.NewTimer(m.callSeconds.WithLabelValues(name)).ObserveDuration()
 	r := m.roundTrip(ctx, name, key, body)
 	if r.err != nil {
 		r.err = fmt.Errorf("%s: %w", name, r.err)
 	}
-	m.metrics.calls.WithLabelValues(name, string(r.answer)).Inc()
-	m.metrics.seconds.WithLabelValues(name).Observe(time.Since(start).Seconds())
+	m.calls.WithLabelValues(name, string(r.answer)).Inc()
 	return r
 }
 
@@ -105,7 +112,7 @@ func (m *manager) roundTrip(ctx context.Context, name, key string, body []byte) 
 	} else if len(body) > 0 {
 		req.Header.Set("Content-Type", "application/octet-stream")
 	}
-	m.secret.sign(req, key, body, time.Now())
+	m.options.Secret.sign(req, key, body, time.Now())
 	r := reply{answer: unsent}
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { r.answer = unknown }}
 	resp, err := m.client.Do(req.WithContext(httptrace.WithClientTrace(ctx, trace)))
@@ -162,10 +169,7 @@ func (r reply) reservedNothing() bool {
 
 // message returns the body of a 409 response as a reason message.
 func (r reply) message() string {
-	if text := sanitize(r.body, fsm.MaxReasonBytes); text != "" {
-		return text
-	}
-	return "the service answered 409 with an empty body"
+	return cmp.Or(sanitize(r.body, fsm.MaxReasonBytes), "the service answered 409 with an empty body")
 }
 
 // sanitize converts the first limit bytes of b to one line of valid UTF-8.

@@ -138,7 +138,7 @@ func TestServiceRestartsWithinTheBudget(t *testing.T) {
 		}
 		vote <- r.GetVote()
 	}()
-	refused := a.metrics.calls.WithLabelValues(callTry, string(unsent))
+	refused := a.calls.WithLabelValues(callTry, string(unsent))
 	eventually(t, "the service was tried more often than other errors allow", func() bool { return testutil.ToFloat64(refused) > 3 })
 	listener, err := net.Listen("tcp", address)
 	must(t, err)
@@ -277,7 +277,7 @@ func TestSecretsAreNotShown(t *testing.T) {
 		o.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	})
 	err := a.wantTransient(work("t", 1), "401") // the service has another secret
-	a.log.Error("everything", "options", a.options, "manager", secret)
+	a.manager.options.Logger.Error("everything", "options", a.options, "manager", secret)
 	text := fmt.Sprintf("%v %+v %#v %s %q %x\n%v\n%s", secret, a.options, a.options, secret, secret, secret, err, log.String())
 	for _, form := range []string{hidden, fmt.Sprintf("%x", hidden), fmt.Sprint([]byte(hidden))} {
 		if strings.Contains(text, form) {

@@ -16,9 +16,15 @@ import (
 
 var errKilled = errors.New("killed by the test")
 
+func open(o Options) (*manager, error) {
+	s, err := Open(context.Background(), o)
+	m, _ := s.(*manager)
+	return m, err
+}
+
 // kill simulates a crash: nothing more is written.
 func (m *manager) kill() error {
-	m.db.Fail(errKilled)
+	m.Fail(errKilled)
 	return m.Close()
 }
 

@@ -6,14 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net/http"
 	"net/url"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/internal/server"
@@ -66,134 +65,75 @@ type Store interface {
 
 // manager implements Store.
 type manager struct {
-	name   string
-	url    *url.URL
-	secret Secret
-	log    *slog.Logger
-	client *http.Client
-	db     *store.Store
-	store.Journal
+	*store.Store
+
+	options Options
+	url     *url.URL
+	client  *http.Client
 	locks   server.KeyedMutex // excludes the sweeper while a request for the same id runs
-	metrics *metrics
 
-	abandonAfter time.Duration
-	stop         context.CancelFunc
-	sweeping     sync.WaitGroup
+	calls       *prometheus.CounterVec
+	callSeconds *prometheus.HistogramVec
+	syncSeconds prometheus.Histogram
 
-	mu    sync.Mutex // guards all below
-	held  map[string]resource.PreparedBranch
-	opens map[string]*sweepEntry
+	stop     context.CancelFunc
+	sweeping sync.WaitGroup
+	mu       sync.Mutex // guards opens
+	opens    map[string]*sweepEntry
 }
 
 // Open opens or creates the journal in options.Dir. It does not call the service. It fails if another Store, in any
 // process, has the directory open.
 func Open(_ context.Context, options Options) (Store, error) {
-	m, err := open(options)
-	if err != nil {
+	if err := options.Validate(); err != nil {
 		return nil, err
 	}
-	return m, nil
-}
-
-func open(o Options) (*manager, error) {
-	if err := o.Validate(); err != nil {
-		return nil, err
-	}
-	u, _ := checkURL(o.URL) // Validate has checked it
-	m := &manager{
-		name: o.Name, url: u, secret: o.Secret, log: cmp.Or(o.Logger, slog.Default()), client: newClient(), metrics: newMetrics(),
-		held: map[string]resource.PreparedBranch{}, opens: map[string]*sweepEntry{},
-		abandonAfter: cmp.Or(o.abandonAfter, abandonAfter),
-	}
-	db, err := store.Open(o.Dir, store.Options{
-		Kind: "http", Name: o.Name, Trim: trim, NewIncarnation: o.NewIncarnation,
-		Logger: o.Logger, Fatal: o.Fatal, Sync: o.sync, FS: o.fs, MemTableBytes: o.memTableBytes, SyncSeconds: m.metrics.sync,
+	options.Logger = cmp.Or(options.Logger, slog.Default())
+	options.abandonAfter = cmp.Or(options.abandonAfter, abandonAfter)
+	u, _ := checkURL(options.URL) // Validate has checked it
+	m := &manager{options: options, url: u, client: newClient(), opens: map[string]*sweepEntry{}}
+	m.initMetrics()
+	db, err := store.Open(options.Dir, store.Options{
+		Kind: "http", Name: options.Name, Restore: m.track,
+		CheckValue:     func([]byte) error { return errors.New("this participant keeps no data") },
+		NewIncarnation: options.NewIncarnation, Logger: options.Logger, Fatal: options.Fatal,
+		Sync: options.sync, SyncSeconds: m.syncSeconds, MemTableBytes: options.memTableBytes, FS: options.fs,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("journal: %w", err)
 	}
-	m.db, m.Journal = db, db.Journal()
-	if err := db.View(m.restore); err != nil {
-		return nil, errors.Join(fmt.Errorf("journal %s: %w", o.Dir, err), m.db.Close())
-	}
 	lifetime, stop := context.WithCancel(context.Background())
-	m.stop = stop
+	m.Store, m.stop = db, stop
 	m.sweeping.Go(func() { m.sweep(lifetime) })
 	return m, nil
-}
-
-// restore loads the prepared branches and open reservations from the journal.
-func (m *manager) restore(tx *store.Tx) error {
-	return tx.EachRecord(func(id string, j store.Record) error {
-		m.track(id, decodeRecord(id, j))
-		return nil
-	})
-}
-
-// track updates m.held and m.opens from the durable record of id.
-func (m *manager) track(id string, r record) {
-	now := time.Now()
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if before, was := m.held[id]; r.entry.Held == nil {
-		delete(m.held, id)
-	} else if was {
-		m.held[id] = r.entry.Held.Branch(id, before.Since)
-	} else {
-		m.held[id] = r.entry.Held.Branch(id, now)
-	}
-	if len(r.Open) == 0 {
-		delete(m.opens, id)
-		return
-	}
-	m.opens[id] = &sweepEntry{count: len(r.Open), due: now.Add(m.abandonAfter)}
-}
-
-// update passes the record of id to f, and stores it durably if f returns true.
-func (m *manager) update(id string, f func(r *record) (changed bool)) error {
-	var r record
-	stored := false
-	return m.db.Update(func(tx *store.Tx) error {
-		j, err := tx.Record(id)
-		if err != nil {
-			return err
-		}
-		r = decodeRecord(id, j)
-		r.floor = tx.Binding().Floor
-		if stored = f(&r); !stored {
-			return nil
-		}
-		return tx.PutRecord(id, r.encode())
-	}, func() {
-		if stored {
-			m.track(id, r)
-		}
-	})
-}
-
-// Held returns the prepared branches, oldest attempt first.
-func (m *manager) Held(context.Context) ([]resource.PreparedBranch, error) {
-	if err := m.db.Failure(); err != nil {
-		return nil, err
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return slices.SortedFunc(maps.Values(m.held), func(a, b resource.PreparedBranch) int { return a.Attempt.Compare(b.Attempt) }), nil
-}
-
-// openCount returns the number of open reservations.
-func (m *manager) openCount() (n int) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	for _, w := range m.opens {
-		n += w.count
-	}
-	return n
 }
 
 func (m *manager) Close() error {
 	m.stop()
 	m.sweeping.Wait()
 	m.client.CloseIdleConnections()
-	return m.db.Close()
+	return m.Store.Close()
+}
+
+func (m *manager) initMetrics() {
+	m.calls = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Namespace: "concordat", Subsystem: "http", Name: "calls_total", Help: "Calls to the service, by result.",
+	}, []string{"op", "answer"})
+	m.callSeconds = prometheus.NewHistogramVec(store.SecondsOpts("http_call_seconds", "Duration of calls to the service, including failed ones."), []string{"op"})
+	m.syncSeconds = prometheus.NewHistogram(store.SecondsOpts("http_sync_seconds", "Time to write and sync one batch of the journal."))
+	for _, name := range []string{callTry, callConfirm, callCancel} {
+		m.callSeconds.WithLabelValues(name)
+		for _, a := range []answer{ok, refused, unknown, unsent} {
+			m.calls.WithLabelValues(name, string(a))
+		}
+	}
+}
+
+// Collectors returns the manager's metrics. The caller adds the participant label, as participant.Serve does.
+func (m *manager) Collectors() []prometheus.Collector {
+	open := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Namespace: "concordat", Subsystem: "http", Name: "open_reservations",
+		Help: "Reservations whose try is in flight or that must still be cancelled.",
+	}, func() float64 { return float64(m.openCount()) })
+	return append(m.Store.Collectors("http"), m.calls, m.callSeconds, m.syncSeconds, open)
 }

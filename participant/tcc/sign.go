@@ -89,14 +89,9 @@ var errSignature = errors.New("the signature is missing, wrong or too old")
 func (s Secret) Verify(r *http.Request, body []byte, now time.Time) error {
 	timestamp := r.Header.Get(headerTimestamp)
 	seconds, err := strconv.ParseInt(timestamp, 10, 64)
-	if err != nil {
-		return errSignature
-	}
 	want := s.signature(timestamp, r.Method, r.URL.EscapedPath(), r.Header.Get(HeaderBranch), body)
-	if !hmac.Equal([]byte(want), []byte(r.Header.Get(headerSignature))) {
-		return errSignature
-	}
-	if age := now.Sub(time.Unix(seconds, 0)); age > maxSkew || age < -maxSkew {
+	signed := hmac.Equal([]byte(want), []byte(r.Header.Get(headerSignature)))
+	if err != nil || !signed || now.Sub(time.Unix(seconds, 0)).Abs() > maxSkew {
 		return errSignature
 	}
 	return nil

@@ -2,8 +2,10 @@ package tcc
 
 import (
 	"context"
+	"maps"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -12,84 +14,88 @@ import (
 // began. Cancelling it is safe, because it was never voted PREPARED (P5) or is already rolled back.
 const abandonAfter = 15 * time.Second
 
-// sweepEntry tracks the open reservations of one id.
+// sweepEntry tracks the open reservations of one id. Each change of the record replaces it.
 type sweepEntry struct {
 	count int
-	due   time.Time // when the sweeper cancels them
+	due   time.Time // when the sweeper cancels them; only the sweeper changes it
+}
+
+// track updates m.opens from the durable record of id.
+func (m *manager) track(id string, r store.Record) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if n := len(r.TCC.GetOpen()); n > 0 {
+		m.opens[id] = &sweepEntry{count: n, due: time.Now().Add(m.options.abandonAfter)}
+	} else {
+		delete(m.opens, id)
+	}
+}
+
+// openCount returns the number of open reservations.
+func (m *manager) openCount() (n int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, w := range m.opens {
+		n += w.count
+	}
+	return n
+}
+
+// sweepEntry returns the entry of id, or nil.
+func (m *manager) sweepEntry(id string) *sweepEntry {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.opens[id]
 }
 
 // sweep cancels reservations without a decision, until ctx ends (I3).
 func (m *manager) sweep(ctx context.Context) {
-	for retry.Sleep(ctx, m.abandonAfter/4) == nil {
-		for _, id := range m.dueIDs(time.Now()) {
-			if err := m.abandon(ctx, id); err != nil {
+	for retry.Sleep(ctx, m.options.abandonAfter/4) == nil {
+		m.mu.Lock()
+		due := maps.Clone(m.opens)
+		m.mu.Unlock()
+		maps.DeleteFunc(due, func(_ string, e *sweepEntry) bool { return e.due.After(time.Now()) })
+		for id, e := range due {
+			if err := m.abandon(ctx, id, e); err != nil {
 				if ctx.Err() == nil {
-					m.log.Warn("an open reservation could not be cancelled, trying again later", "txn", id, "error", err)
+					m.options.Logger.Warn("an open reservation could not be cancelled, trying again later", "txn", id, "error", err)
 				}
-				m.postpone(id)
+				if e := m.sweepEntry(id); e != nil {
+					e.due = time.Now().Add(m.options.abandonAfter)
+				}
 				break // the service is probably down, so the others would fail too
 			}
 		}
 	}
 }
 
-func (m *manager) dueIDs(now time.Time) (ids []string) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	for id, w := range m.opens {
-		if !w.due.After(now) {
-			ids = append(ids, id)
-		}
-	}
-	return ids
-}
-
-func (m *manager) postpone(id string) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if w := m.opens[id]; w != nil {
-		w.due = time.Now().Add(m.abandonAfter)
-	}
-}
-
-// abandon cancels all open reservations of id, unless a request has changed its record meanwhile.
-func (m *manager) abandon(ctx context.Context, id string) error {
+// abandon cancels all open reservations of id, unless a request has changed its record since e.
+func (m *manager) abandon(ctx context.Context, id string, e *sweepEntry) error {
 	unlock, err := m.locks.Lock(ctx, id)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	if !m.isDue(id) {
+	if m.sweepEntry(id) != e {
 		return nil
 	}
-	var open []reservation
-	err = m.update(id, func(r *record) (store bool) {
-		for i := range r.Open {
-			o := &r.Open[i]
-			if !o.Cancelled {
-				// The tombstone rejects a late Prepare. If another attempt is held, Cancelled does that instead.
-				if v := r.entry.OnRollback(o.Ref); v.Step == resource.Tombstone {
-					r.entry = v.Entry
-				}
-				o.Cancelled, store = true, true
+	var open []*reservation
+	err = m.update(id, func(r *record) {
+		for _, o := range r.Open {
+			// The tombstone rejects a late Prepare. If another attempt is held, Cancelled does that instead.
+			if v := r.entry.OnRollback(o.Ref.Decode(id)); !o.Cancelled && v.Step == resource.Tombstone {
+				r.entry = v.Entry
 			}
+			o.Cancelled = true
 		}
-		open = append(open, r.Open...)
-		return store
+		open = r.Open
 	})
 	for _, o := range open {
 		if err != nil {
 			return err
 		}
-		m.log.Info("cancelling a reservation without a decision", "txn", id, "attempt", o.Ref.Attempt)
-		_, err = m.cancel(ctx, o.Ref, o.Key)
+		m.options.Logger.Info("cancelling a reservation without a decision", "txn", id, "attempt", o.Ref.Attempt.Decode())
+		_, err = m.cancel(ctx, o.Ref.Decode(id), o)
 	}
 	return err
-}
-
-func (m *manager) isDue(id string) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	w := m.opens[id]
-	return w != nil && !w.due.After(time.Now())
 }

@@ -79,12 +79,12 @@ var durables = []durable{
 	{"participant.store.commit", "one batch of changes is written to the store and synced", "the batch is neither applied nor acknowledged", "the whole batch is applied but not acknowledged",
 		[]place{{"participant/internal/store/commit.go", `err := s.options.Sync(`}}},
 	{"participant.prepared.write", "a branch becomes prepared, or is refused", "the branch is unknown; it is prepared again or aborted", "the branch is in doubt; the participant restores its locks and sends an inquiry", []place{
-		{"participant/kv/prepare.go", `err := s.db.Update(apply`},
+		{"participant/kv/prepare.go", `err := s.UpdateRecord(`},
 		{"participant/mysql/prepare.go", `err = m.options.writeHook(func() (err error) {`},
 		{"participant/postgres/prepare.go", "return x.s.options.writeHook(func() error {\n\t\terr := p.run("},
 	}},
 	{"participant.settled.write", "a branch is committed or rolled back", "the branch is in doubt and gets the same decision again", "the branch is settled; the decision is resent and acknowledged", []place{
-		{"participant/kv/settle.go", `err := s.db.Update(apply`},
+		{"participant/kv/settle.go", `err := s.UpdateRecord(`},
 		{"participant/mysql/commit.go", `return m.options.writeHook(func() error { return m.finishNow(`},
 		{"participant/postgres/batch.go", "err = s.options.writeHook(func() error {\n\t\tfor"},
 		{"participant/postgres/batch.go", `err = s.options.writeHook(func() error { return conn.SendBatch(`},
@@ -92,9 +92,9 @@ var durables = []durable{
 		{"participant/postgres/settle.go", `err := s.options.writeHook(`},
 	}},
 	{"participant.fence.write", "a newer cluster, generation or term is recorded", "the next message carries it again", "older terms are rejected",
-		[]place{{"participant/internal/store/journal.go", "return j.store.bind(func(tx *Tx) (resource.Binding, error) {\n\t\tb.Floor ="}}},
+		[]place{{"participant/internal/store/meta.go", `return s.bind(`}}},
 	{"participant.forget.write", "finished branches are dropped and the floor is raised", "they are dropped later", "a late Prepare of them is below the floor", []place{
-		{"participant/internal/store/journal.go", "return j.store.bind(func(tx *Tx) (resource.Binding, error) {\n\t\tb := tx"},
+		{"participant/internal/store/journal.go", `return s.bind(`},
 		{"participant/mysql/recovery.go", `err = m.write(`},
 		{"participant/postgres/journal.go", `err := s.options.writeHook(`},
 	}},

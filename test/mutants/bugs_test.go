@@ -43,7 +43,7 @@ var bugs = []bug{
 	{"vote-before-sync", "P5", "the participant votes before its write is synced", []overlay.Edit{
 		// Dummy writes absorb the regular response after the sync.
 		overlay.Before("participant/internal/store/commit.go", `start := time.Now()`,
-			`if mutants.On("vote-before-sync") { complete(batch, nil); for i := range batch { batch[i] = &write{result: make(chan error, 1)} } }`),
+			`if mutants.On("vote-before-sync") { complete(batch, nil); for i := range batch { batch[i] = &write{synced: func() {}, result: make(chan error, 1)} } }`),
 	}},
 	{"finished-not-remembered", "P6", "a participant forgets a branch as soon as it is committed", []overlay.Edit{
 		overlay.After("participant/resource/journal.go", `next.Committed = append(slices.Clip(e.Committed), ref)`,
@@ -94,10 +94,10 @@ var bugs = []bug{
 		overlay.Replace("node/internal/twophase/step.go", `if b.Answer.Vote != fsm.VoteNone {`, `if b.Answer.Vote != fsm.VoteNone || mutants.On("locks-beside-down") {`),
 	}},
 	{"unlock-at-vote", "P13", "locks are released when the branch is prepared", []overlay.Edit{
-		overlay.After("participant/kv/prepare.go", `x.kept = true`, `if mutants.On("unlock-at-vote") { s.locks.release(x.owner) }`),
+		overlay.After("participant/kv/prepare.go", `tx.prepared = true`, `if mutants.On("unlock-at-vote") { s.locks.release(tx.owner) }`),
 	}},
 	{"locks-not-restored", "P13", "a restarted participant does not take the locks of its prepared branches", []overlay.Edit{
-		overlay.Replace("participant/kv/open.go", `s.locks.restore(o, r.KV.GetLocks())`, `if !mutants.On("locks-not-restored") { s.locks.restore(o, r.KV.GetLocks()) }`),
+		overlay.Before("participant/kv/store.go", `s.locks.keep(o, `, `if mutants.On("locks-not-restored") { r.KV = nil }`),
 	}},
 	{"read-does-not-wait", "P13", "a plain read does not wait for a prepared writer", []overlay.Edit{
 		overlay.Replace("participant/kv/read.go", "t.blockerOf(r); writer == nil {\n\t\tdefer", `t.blockerOf(r); writer == nil || mutants.On("read-does-not-wait") { defer`),

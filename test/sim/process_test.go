@@ -149,7 +149,7 @@ func (p *process) startParticipant() (err error) {
 	s := &store{}
 	var rm resource.Manager = remoteDB{p.db, sim}
 	if p.db == nil {
-		ctx := agent.WithSimulation(context.Background(), agent.Simulation{Sync: p.disk.Load().write, MemTableBytes: memTableBytes})
+		ctx := context.WithValue(context.Background(), agent.SimulationKey{}, agent.Simulation{Sync: p.disk.Load().write, MemTableBytes: memTableBytes})
 		s.kv, err = kv.Open(ctx, kv.Options{Dir: p.dir(), Work: kv.Operations, Name: p.host, Logger: agent.Slog(log), Fatal: p.fatal})
 		if rm = s.kv; err != nil {
 			return err

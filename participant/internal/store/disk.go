@@ -23,9 +23,8 @@ import (
 // not synced itself, so after a power loss it may be older than its file, but never newer.
 type disk struct {
 	vfs.FS
-	failed func(path string, err error)
-	marks  vfs.File
-	ahead  int64 // how many zeros a log is extended by
+	store *Store
+	marks vfs.File
 
 	mu    sync.Mutex // guards names
 	names []string   // file name for each slot of SYNCED; empty if the slot is free
@@ -49,7 +48,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // failIfFatal returns err, and stops the store unless err is nil or os.ErrNotExist.
 func (d *disk) failIfFatal(path string, err error) error {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		d.failed(path, err)
+		_ = d.store.failIfFatal(&WriteError{File: path, Err: err})
 	}
 	return err
 }
@@ -152,7 +151,8 @@ func (f *file) Preallocate(offset, length int64) error {
 
 func (f *file) Write(b []byte) (int, error) {
 	if end := f.written + int64(len(b)); f.isLog && end > f.size {
-		zeros := make([]byte, end-f.size+f.disk.ahead)
+		ahead := min(zeroBytes, int64(f.disk.store.options.MemTableBytes)) // a log is about as large as the memtable
+		zeros := make([]byte, end-f.size+ahead)
 		if _, err := f.WriteAt(zeros, f.size); f.disk.failIfFatal(f.path, err) != nil {
 			return 0, err
 		}
@@ -183,21 +183,14 @@ func (f *file) afterSync(err error) error {
 	return f.disk.failIfFatal(f.path, err)
 }
 
-// openDisk opens SYNCED in dir and verifies the files against their marks. A log has about logBytes.
-func openDisk(fs vfs.FS, dir string, logBytes int64, failed func(path string, err error)) (*disk, error) {
-	path := fs.PathJoin(dir, marksName)
-	marks, err := fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
+// openMarks opens SYNCED in dir and verifies the files against their marks.
+func (d *disk) openMarks(dir string) error {
+	path := d.PathJoin(dir, marksName)
+	marks, err := d.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	d := &disk{FS: fs, marks: marks, failed: failed, ahead: min(zeroBytes, logBytes)}
-	if err := d.verifyMarks(dir, path); err != nil {
-		return nil, errors.Join(err, marks.Close())
-	}
-	return d, nil
-}
-
-func (d *disk) verifyMarks(dir, path string) error {
+	d.marks = marks
 	all, err := io.ReadAll(d.marks)
 	if err != nil {
 		return err

@@ -5,5 +5,5 @@
 // the store (P15); see Options.Fatal. Callers maintain two invariants:
 //
 //   - I1: View may show a batch before it is synced, so no vote or acknowledgement relies on View alone.
-//   - I2: a function passed to Update writes only after its last check, so a failed update changes nothing.
+//   - I2: a function passed to UpdateRecord writes only after its last check, so a failed update changes nothing.
 package store

@@ -1,42 +1,138 @@
 package store
 
 import (
+	"cmp"
 	"context"
+	"maps"
+	"slices"
+	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/participant/internal/journalpb"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Journal implements Name, Identity, Bind, Finished and Forget of resource.Manager on a Store.
-type Journal struct{ store *Store }
+// maxCachedBytes is the encoded size of the largest record whose contents Store.records keeps.
+const maxCachedBytes = 512
 
-// Journal returns the store's journal.
-func (s *Store) Journal() Journal { return Journal{s} }
-
-// Name returns Options.Name.
-func (j Journal) Name() string { return j.store.options.Name }
-
-// Identity returns the kind, the incarnation and the durable binding.
-func (j Journal) Identity(context.Context) (resource.Identity, error) {
-	s := j.store
-	if err := s.Failure(); err != nil {
-		return resource.Identity{}, err
-	}
-	return resource.Identity{Kind: s.options.Kind, Incarnation: s.incarnation, Binding: s.Binding()}, nil
+// Record is the journal record of one transaction id. Nobody may change what it points to: the cache shares that.
+type Record struct {
+	Entry resource.JournalEntry
+	// The state of the kinds; nil if there is none.
+	KV  *journalpb.KVBranch
+	TCC *journalpb.Reservations
 }
 
-// Bind stores b durably. It never lowers the floor.
-func (j Journal) Bind(_ context.Context, b resource.Binding) error {
-	return j.store.bind(func(tx *Tx) (resource.Binding, error) {
-		b.Floor = resource.Newer(b.Floor, tx.Binding().Floor)
-		return b, nil
+// Record returns the record of id, or the zero Record if there is none.
+// Outside an update, a record that a concurrent update deletes may already be missing, even in a snapshot.
+func (tx *Tx) Record(id string) (Record, error) {
+	tx.store.mu.Lock()
+	cached, ok := tx.store.records[id]
+	tx.store.mu.Unlock()
+	if !ok {
+		return Record{}, nil
+	}
+	if cached != nil && tx.batch != nil { // the cache shows the current batch, which only the committer may see
+		return *cached, nil
+	}
+	b, err := tx.get(spaceJournal, id)
+	if err != nil || b == nil {
+		return Record{}, err
+	}
+	return tx.decodeRecord(id, b)
+}
+
+func (tx *Tx) decodeRecord(id string, b []byte) (Record, error) {
+	var p journalpb.Record
+	if err := proto.Unmarshal(b, &p); err != nil {
+		return Record{}, tx.store.corrupt(spaceJournal, id, err)
+	}
+	return Record{Entry: p.GetEntry().Decode(id), KV: p.GetKv(), TCC: p.GetTcc()}, nil
+}
+
+// putRecord stores r, or deletes the record of id if r is empty.
+func (tx *Tx) putRecord(id string, r Record) error {
+	if r.TCC != nil && proto.Size(r.TCC) == 0 {
+		r.TCC = nil
+	}
+	s := tx.store
+	if r.Entry.IsZero() && r.KV == nil && r.TCC == nil {
+		s.mu.Lock()
+		delete(s.records, id)
+		s.mu.Unlock()
+		return tx.set(spaceJournal, id, nil)
+	}
+	b, err := proto.Marshal(&journalpb.Record{Entry: journalpb.NewEntry(r.Entry), Kv: r.KV, Tcc: r.TCC})
+	if err != nil {
+		return err
+	}
+	cached := &r
+	if len(b) > maxCachedBytes {
+		cached = nil
+	}
+	s.mu.Lock()
+	s.records[id] = cached
+	s.mu.Unlock()
+	return tx.set(spaceJournal, id, b)
+}
+
+// EachRecord calls f for every record in id order, until f returns an error.
+func (tx *Tx) EachRecord(f func(id string, r Record) error) error {
+	return tx.scan(spaceJournal, "", func(id string, b []byte) (bool, error) {
+		r, err := tx.decodeRecord(id, b)
+		if err != nil {
+			return false, err
+		}
+		return true, f(id, r)
 	})
+}
+
+// UpdateRecord passes the record of id to change in the committer, and returns once all that change has seen and
+// written is durable. If change returns true, the record is stored, and the committer calls saved after the sync.
+func (s *Store) UpdateRecord(id string, change func(*Tx, *Record) (save bool, err error), saved func()) error {
+	var r Record
+	var save bool
+	return s.update(func(tx *Tx) (err error) {
+		if r, err = tx.Record(id); err != nil {
+			return err
+		}
+		if save, err = change(tx, &r); err != nil || !save {
+			return err
+		}
+		return tx.putRecord(id, r)
+	}, func() {
+		if save {
+			s.track(id, r.Entry.Held)
+			saved()
+		}
+	})
+}
+
+// track updates s.held from the durable record of id.
+func (s *Store) track(id string, h *resource.HeldBranch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if h == nil {
+		delete(s.held, id)
+	} else {
+		s.held[id] = h.Branch(id, cmp.Or(s.held[id].Since, time.Now()))
+	}
+}
+
+// Held returns the prepared branches, oldest attempt first.
+func (s *Store) Held(context.Context) ([]resource.PreparedBranch, error) {
+	if err := s.Failure(); err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.SortedFunc(maps.Values(s.held), func(a, b resource.PreparedBranch) int { return a.Attempt.Compare(b.Attempt) }), nil
 }
 
 // Finished returns at most limit finished branches. Each call continues after the previous one and wraps
 // around, so branches that must stay do not hide the others.
-func (j Journal) Finished(_ context.Context, limit int) ([]resource.Ref, error) {
-	s := j.store
+func (s *Store) Finished(_ context.Context, limit int) ([]resource.Ref, error) {
 	s.finishedMu.Lock()
 	defer s.finishedMu.Unlock()
 	var refs []resource.Ref
@@ -63,35 +159,33 @@ func (j Journal) Finished(_ context.Context, limit int) ([]resource.Ref, error) 
 }
 
 // Forget drops finished references below floor and raises the floor, in one write.
-func (j Journal) Forget(_ context.Context, floor rpc.Attempt, refs []resource.Ref) error {
+func (s *Store) Forget(_ context.Context, floor resource.Attempt, refs []resource.Ref) error {
 	byID := map[string][]resource.Ref{}
 	for _, r := range refs {
 		byID[r.ID] = append(byID[r.ID], r)
 	}
-	return j.store.bind(func(tx *Tx) (resource.Binding, error) {
-		b := tx.Binding()
+	return s.bind(func(tx *Tx, next *resource.Binding) error {
+		next.Floor = resource.Newer(next.Floor, floor)
 		for id, refs := range byID {
-			if err := tx.forget(id, floor, refs); err != nil {
-				return b, err
+			r, err := tx.Record(id)
+			if err != nil {
+				return err
+			}
+			before := len(r.Entry.Committed) + len(r.Entry.Refused)
+			r.Entry = r.Entry.Forget(floor, refs)
+			if len(r.Entry.Committed)+len(r.Entry.Refused) == before {
+				continue
+			}
+			if r.TCC != nil { // a heuristic's message goes with its branch
+				r.TCC = proto.CloneOf(r.TCC)
+				r.TCC.Heuristics = slices.DeleteFunc(r.TCC.Heuristics, func(h *journalpb.Reservations_Heuristic) bool {
+					return !slices.Contains(r.Entry.Finished(), h.Ref.Decode(id))
+				})
+			}
+			if err := tx.putRecord(id, r); err != nil {
+				return err
 			}
 		}
-		b.Floor = resource.Newer(b.Floor, floor)
-		return b, nil
-	})
-}
-
-func (tx *Tx) forget(id string, floor rpc.Attempt, refs []resource.Ref) error {
-	r, err := tx.Record(id)
-	if err != nil {
-		return err
-	}
-	before := len(r.Entry.Committed) + len(r.Entry.Refused)
-	r.Entry = r.Entry.Forget(floor, refs)
-	if len(r.Entry.Committed)+len(r.Entry.Refused) == before {
 		return nil
-	}
-	if trim := tx.store.options.Trim; trim != nil {
-		r = trim(id, r)
-	}
-	return tx.PutRecord(id, r)
+	})
 }

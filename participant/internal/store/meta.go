@@ -2,6 +2,7 @@ package store
 
 import (
 	"cmp"
+	"context"
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
@@ -23,43 +24,38 @@ const (
 
 // load checks every record and value, and reads the meta records. A new store gets an incarnation.
 func (s *Store) load() error {
-	tx, empty, prepared := &Tx{store: s, reader: s.db}, true, 0
+	tx := &Tx{store: s, reader: s.db}
 	err := tx.EachRecord(func(id string, r Record) error {
-		empty = false
-		if r.Entry.Held != nil {
-			prepared++
-		}
-		s.records.store(id, nil)
+		s.records[id] = nil
+		s.track(id, r.Entry.Held)
+		s.options.Restore(id, r)
 		return nil
 	})
 	if err != nil {
 		return err
 	}
+	empty := len(s.records) == 0
 	err = tx.Scan("", func(key string, value []byte) (bool, error) {
 		empty = false
 		return true, tx.Corrupt(key, s.options.CheckValue(value))
 	})
-	if err != nil {
-		return err
-	}
 	incarnation, err1 := tx.get(spaceMeta, keyIncarnation)
 	binding, err2 := tx.get(spaceMeta, keyBinding)
 	name, err3 := tx.get(spaceMeta, keyName)
-	s.incarnation, err = string(incarnation), cmp.Or(err1, err2, err3)
-	if err == nil && (s.options.NewIncarnation || empty && incarnation == nil) {
-		err = s.newIncarnation()
-	}
 	var p journalpb.Binding
-	err = cmp.Or(err, s.corrupt(spaceMeta, keyBinding, proto.Unmarshal(binding, &p)))
-	s.binding = resource.Binding{ClusterID: p.GetClusterId(), Generation: p.GetGeneration(), Term: p.GetTerm(), Floor: p.GetFloor().Decode()}
-	s.next = s.binding
-	switch {
-	case err != nil:
+	if err := cmp.Or(err, err1, err2, err3, s.corrupt(spaceMeta, keyBinding, proto.Unmarshal(binding, &p))); err != nil {
 		return err
-	case s.incarnation == "":
+	}
+	s.next = resource.Binding{ClusterID: p.GetClusterId(), Generation: p.GetGeneration(), Term: p.GetTerm(), Floor: p.GetFloor().Decode()}
+	s.binding.Store(new(s.next))
+	if s.options.NewIncarnation || empty && incarnation == nil {
+		if err := s.newIncarnation(); err != nil {
+			return err
+		}
+	} else if s.incarnation = string(incarnation); s.incarnation == "" {
 		return s.corrupt(spaceMeta, keyIncarnation, errors.New("it is missing"))
 	}
-	return s.rename(string(name), prepared)
+	return s.rename(string(name), len(s.held))
 }
 
 // rename stores Options.Name. It fails if branches were prepared under a different name.
@@ -91,14 +87,38 @@ func (s *Store) newIncarnation() error {
 	return s.putMeta(keyIncarnation, []byte(s.incarnation))
 }
 
-// Binding returns the binding as of the current batch. It is valid only within Update.
-func (tx *Tx) Binding() resource.Binding { return tx.store.next }
+// Name returns Options.Name.
+func (s *Store) Name() string { return s.options.Name }
 
-// bind runs change as an update and stores the binding that it returns in the same batch.
-func (s *Store) bind(change func(*Tx) (resource.Binding, error)) error {
+// Identity returns the kind, the incarnation and the durable binding.
+func (s *Store) Identity(context.Context) (resource.Identity, error) {
+	if err := s.Failure(); err != nil {
+		return resource.Identity{}, err
+	}
+	return resource.Identity{Kind: s.options.Kind, Incarnation: s.incarnation, Binding: s.Binding()}, nil
+}
+
+// Binding returns the durable binding.
+func (s *Store) Binding() resource.Binding { return *s.binding.Load() }
+
+// Floor returns the floor as of the current batch. It is valid only within an update.
+func (tx *Tx) Floor() resource.Attempt { return tx.store.next.Floor }
+
+// Bind stores b durably. It never lowers the floor.
+func (s *Store) Bind(_ context.Context, b resource.Binding) error {
+	return s.bind(func(_ *Tx, next *resource.Binding) error {
+		b.Floor = resource.Newer(b.Floor, next.Floor)
+		*next = b
+		return nil
+	})
+}
+
+// bind runs change as an update, and stores the changed binding in the same batch.
+func (s *Store) bind(change func(*Tx, *resource.Binding) error) error {
 	var b resource.Binding
-	return s.Update(func(tx *Tx) (err error) {
-		if b, err = change(tx); err != nil || b == tx.Binding() {
+	return s.update(func(tx *Tx) error {
+		b = s.next
+		if err := change(tx, &b); err != nil || b == s.next {
 			return err
 		}
 		encoded, err := proto.Marshal(&journalpb.Binding{ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: journalpb.NewAttempt(b.Floor)})
@@ -106,17 +126,6 @@ func (s *Store) bind(change func(*Tx) (resource.Binding, error)) error {
 			return err
 		}
 		s.next = b
-		return tx.put(spaceMeta, keyBinding, encoded)
-	}, func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.binding = b
-	})
-}
-
-// Binding returns the durable binding.
-func (s *Store) Binding() resource.Binding {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.binding
+		return tx.set(spaceMeta, keyBinding, encoded)
+	}, func() { s.binding.Store(&b) })
 }

@@ -26,10 +26,9 @@ type Options struct {
 	Kind string
 	// Name is the participant's name. If set, Open rejects data with branches prepared under another name.
 	Name string
-	// CheckValue validates each data value in Open. If nil, the store must have no data values.
+	// Open passes each data value to CheckValue, and each record to Restore. Both are required.
 	CheckValue func(value []byte) error
-	// Trim, if set, lets the resource manager shorten the record of id after Forget dropped branches from it.
-	Trim func(id string, r Record) Record
+	Restore    func(id string, r Record)
 	// NewIncarnation marks data restored from a backup (P14). An operator must accept the new incarnation.
 	NewIncarnation bool
 	Logger         *slog.Logger // if nil, slog.Default()
@@ -51,9 +50,6 @@ func (o Options) withDefaults() Options {
 			os.Exit(1)
 		}
 	}
-	if o.CheckValue == nil {
-		o.CheckValue = func([]byte) error { return errors.New("this participant keeps no data") }
-	}
 	if o.Sync == nil {
 		o.Sync = func(sync func() error) error { return sync() }
 	}
@@ -62,35 +58,35 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// Store holds the data and the journal of one participant.
+// Store holds the data and the journal of one participant. It implements resource.Manager except for Prepare, Commit
+// and Rollback.
 type Store struct {
-	dir     string
-	options Options
-	disk    *disk
-	lock    *pebble.Lock
-	db      *pebble.DB
+	Writes, Syncs atomic.Uint64 // the updates and the batches synced since Open
 
-	wake    chan struct{} // signals that queue or closed has changed
+	dir         string
+	options     Options
+	incarnation string
+	disk        disk
+	lock        *pebble.Lock
+	db          *pebble.DB
+
+	queue   chan *write
 	stopped chan struct{} // closed when the committer has ended
-	writes  atomic.Uint64
-	syncs   atomic.Uint64
-	close   func() error // runs once
-	// inUse is read-locked by readers. Close write-locks it and never unlocks it.
+	close   func() error  // runs once
+	// inUse is read-locked to read db and to send to queue. Close write-locks it and never unlocks it.
 	inUse sync.RWMutex
 
 	failOnce sync.Once
 	failed   atomic.Pointer[error]
 
-	records recordCache
+	binding atomic.Pointer[resource.Binding] // the durable binding
+	next    resource.Binding                 // the binding as of the current batch; only the committer uses it
 
-	// next is the binding as of the current batch. Only the committer uses it.
-	next resource.Binding
-
-	mu          sync.Mutex // guards the fields below
-	queue       []*write
-	closed      bool
-	incarnation string
-	binding     resource.Binding // the durable binding
+	mu   sync.Mutex                         // guards held and records
+	held map[string]resource.PreparedBranch // the durably prepared branches, by id
+	// records has the id of every record, with its contents or nil. A branch reads its record four times, and Pebble
+	// would search all its levels for an absent one (ADR 0033).
+	records map[string]*Record
 
 	finishedMu    sync.Mutex // guards finishedAfter
 	finishedAfter string     // the next Finished starts after this id
@@ -102,8 +98,11 @@ func Open(dir string, options Options) (*Store, error) {
 	if dir == "" {
 		return nil, errors.New("Options.Dir: must name the directory of the data")
 	}
-	s := &Store{dir: dir, options: options.withDefaults(), wake: make(chan struct{}, 1), stopped: make(chan struct{})}
-	s.records.byID, s.close = map[string]*Record{}, sync.OnceValue(s.stop)
+	s := &Store{
+		dir: dir, options: options.withDefaults(), queue: make(chan *write, maxQueued), stopped: make(chan struct{}),
+		held: map[string]resource.PreparedBranch{}, records: map[string]*Record{},
+	}
+	s.close = sync.OnceValue(s.stop)
 	if err := s.open(); err != nil {
 		return nil, s.failIfFatal(errors.Join(fmt.Errorf("open %s: %w", dir, err), s.closeFiles()))
 	}
@@ -123,8 +122,8 @@ func (s *Store) open() error {
 	if s.lock, err = pebble.LockDirectory(s.dir, fs); err != nil {
 		return fmt.Errorf("%w (%w)", ErrInUse, err)
 	}
-	failed := func(path string, err error) { _ = s.failIfFatal(&WriteError{File: path, Err: err}) }
-	if s.disk, err = openDisk(fs, s.dir, int64(s.options.MemTableBytes), failed); err != nil {
+	s.disk = disk{FS: fs, store: s}
+	if err := s.disk.openMarks(s.dir); err != nil {
 		return err
 	}
 	if err := s.openPebble(); err != nil {
@@ -134,10 +133,8 @@ func (s *Store) open() error {
 }
 
 func (s *Store) openPebble() (err error) {
-	cache := pebble.NewCache(16 << 20)
-	defer cache.Unref()
 	o := &pebble.Options{
-		FS: s.disk, Lock: s.lock, Logger: logger{s}, Cache: cache, MemTableSize: s.options.MemTableBytes, MaxManifestFileSize: 1 << 20,
+		FS: &s.disk, Lock: s.lock, Logger: logger{s}, CacheSize: 16 << 20, MemTableSize: s.options.MemTableBytes, MaxManifestFileSize: 1 << 20,
 		FormatMajorVersion: pebble.FormatNewest,
 		EventListener: &pebble.EventListener{
 			BackgroundError: s.Fail,
@@ -161,12 +158,6 @@ func (s *Store) openPebble() (err error) {
 	}
 	return s.readError(err)
 }
-
-// Writes returns the number of updates in the batches synced since Open.
-func (s *Store) Writes() uint64 { return s.writes.Load() }
-
-// Syncs returns the number of batches synced since Open.
-func (s *Store) Syncs() uint64 { return s.syncs.Load() }
 
 // Bytes returns the size of the store on disk, or 0 after Close.
 func (s *Store) Bytes() int64 {
@@ -192,24 +183,21 @@ func (s *Store) Collectors(subsystem string) []prometheus.Collector {
 	}
 	return []prometheus.Collector{
 		prometheus.NewCounterFunc(opts("writes_total", "Durable updates of the store, such as votes and acknowledgements."),
-			func() float64 { return float64(s.Writes()) }),
+			func() float64 { return float64(s.Writes.Load()) }),
 		prometheus.NewCounterFunc(opts("syncs_total", "Disk syncs of the store; each covers a batch of updates."),
-			func() float64 { return float64(s.Syncs()) }),
+			func() float64 { return float64(s.Syncs.Load()) }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts("file_bytes", "Size of the store on disk.")),
 			func() float64 { return float64(s.Bytes()) }),
 	}
 }
 
-// Close syncs the queued updates, waits for open snapshots and closes the store.
+// Close waits for open snapshots, syncs the queued updates and closes the store.
 func (s *Store) Close() error { return s.close() }
 
 func (s *Store) stop() error {
-	s.mu.Lock()
-	s.closed = true
-	s.mu.Unlock()
-	s.signal()
-	<-s.stopped
 	s.inUse.Lock()
+	close(s.queue)
+	<-s.stopped
 	if err := s.closeFiles(); err != nil {
 		return fmt.Errorf("close %s: %w", s.dir, err)
 	}
@@ -220,7 +208,7 @@ func (s *Store) closeFiles() (err error) {
 	if s.db != nil {
 		err = s.db.Close()
 	}
-	if s.disk != nil {
+	if s.disk.marks != nil {
 		err = errors.Join(err, s.disk.marks.Close())
 	}
 	if s.lock != nil {

@@ -20,7 +20,7 @@ const dir = "/data/store"
 func testOptions(fs vfs.FS) Options {
 	return Options{
 		Kind: "test", FS: fs, MemTableBytes: 16 << 10, Logger: slog.New(slog.DiscardHandler), Fatal: func(error) {},
-		CheckValue: func([]byte) error { return nil },
+		CheckValue: func([]byte) error { return nil }, Restore: func(string, Record) {},
 	}
 }
 
@@ -50,19 +50,19 @@ func mustOpen(t *testing.T, o Options) *Store {
 
 // put stores records in one batch: "a=1" is record a with the reservation key 1, "a" drops it.
 func put(s *Store, records ...string) error {
-	return s.Update(func(tx *Tx) error {
+	return s.update(func(tx *Tx) error {
 		for _, r := range records {
 			var record Record
 			id, key, keep := strings.Cut(r, "=")
 			if keep {
 				record.TCC = &journalpb.Reservations{Key: key}
 			}
-			if err := tx.PutRecord(id, record); err != nil {
+			if err := tx.putRecord(id, record); err != nil {
 				return err
 			}
 		}
 		return nil
-	}, nil)
+	}, func() {})
 }
 
 // contents returns all records in the format of put.
@@ -88,37 +88,36 @@ func TestGroupCommit(t *testing.T) {
 		var updates sync.WaitGroup
 		queue := func(want error, update func(*Tx) error) {
 			updates.Go(func() {
-				if err := s.Update(update, nil); !errors.Is(err, want) {
+				if err := s.update(update, func() {}); !errors.Is(err, want) {
 					t.Errorf("got %v, want %v", err, want)
 				}
 			})
 			synctest.Wait()
 		}
-		queue(nil, func(tx *Tx) error { return tx.PutRecord("first", Record{TCC: &journalpb.Reservations{Key: "1"}}) })
-		queue(nil, func(tx *Tx) error { return tx.PutRecord("a", Record{TCC: &journalpb.Reservations{Key: "1"}}) })
+		queue(nil, func(tx *Tx) error { return tx.putRecord("first", Record{TCC: &journalpb.Reservations{Key: "1"}}) })
+		queue(nil, func(tx *Tx) error { return tx.putRecord("a", Record{TCC: &journalpb.Reservations{Key: "1"}}) })
 		queue(failed, func(*Tx) error { return failed })
 		queue(nil, func(tx *Tx) error {
 			r, err := tx.Record("a")
-			return errors.Join(err, tx.PutRecord("b", Record{TCC: &journalpb.Reservations{Key: r.TCC.GetKey() + "2"}}))
+			return errors.Join(err, tx.putRecord("b", Record{TCC: &journalpb.Reservations{Key: r.TCC.GetKey() + "2"}}))
 		})
 		close(gate)
 		updates.Wait()
-		if got, want := contents(t, s), "a=1 b=12 first=1"; got != want || s.Writes() != 4 || s.Syncs() != 2 {
-			t.Errorf("%s after %d updates in %d syncs, want %s after 4 in 2", got, s.Writes(), s.Syncs(), want)
+		if got, want := contents(t, s), "a=1 b=12 first=1"; got != want || s.Writes.Load() != 4 || s.Syncs.Load() != 2 {
+			t.Errorf("%s after %d updates in %d syncs, want %s after 4 in 2", got, s.Writes.Load(), s.Syncs.Load(), want)
 		}
 	})
 }
 
 func TestClosedStore(t *testing.T) {
 	s := mustOpen(t, testOptions(initDisk(t, vfs.NewMem())))
-	v, err := s.Snapshot()
-	must(t, err)
+	view := s.Snapshot()
 	done := make(chan error, 1)
 	go func() { done <- s.Close() }()
 	for !errors.Is(s.View(func(*Tx) error { return nil }), ErrClosed) { // until Close waits for the snapshot
 		time.Sleep(time.Millisecond)
 	}
-	if err := v.View(func(tx *Tx) error { _, err := tx.Get("k"); return err }); err != nil {
+	if err := view(func(tx *Tx) error { _, err := tx.Get("k"); return err }); err != nil {
 		t.Errorf("a snapshot that was open: %v", err)
 	}
 	if err := <-done; err != nil {

@@ -14,7 +14,7 @@ const (
 	spaceMeta    = 'm'
 )
 
-// Tx reads the store and, within Update, writes to it.
+// Tx reads the store and, within an update, writes to it.
 type Tx struct {
 	store  *Store
 	reader pebble.Reader
@@ -29,11 +29,8 @@ func storedKey(space byte, key string) []byte {
 // Get returns the value of a key; nil if there is none.
 func (tx *Tx) Get(key string) ([]byte, error) { return tx.get(spaceData, key) }
 
-// Put sets the value of a key. Put and Delete are valid only within Update.
-func (tx *Tx) Put(key string, value []byte) error { return tx.put(spaceData, key, value) }
-
-// Delete removes a key, if it exists.
-func (tx *Tx) Delete(key string) error { return tx.delete(spaceData, key) }
+// Set sets the value of a key, or removes the key if value is empty. It is valid only within an update.
+func (tx *Tx) Set(key string, value []byte) error { return tx.set(spaceData, key, value) }
 
 // Scan calls f for each key >= from, in order, until f returns false or an error. f must not retain value.
 func (tx *Tx) Scan(from string, f func(key string, value []byte) (more bool, err error)) error {
@@ -51,12 +48,11 @@ func (tx *Tx) get(space byte, key string) ([]byte, error) {
 	return value, closer.Close()
 }
 
-func (tx *Tx) put(space byte, key string, value []byte) error {
+func (tx *Tx) set(space byte, key string, value []byte) error {
+	if len(value) == 0 {
+		return tx.batch.Delete(storedKey(space, key), nil)
+	}
 	return tx.batch.Set(storedKey(space, key), value, nil)
-}
-
-func (tx *Tx) delete(space byte, key string) error {
-	return tx.batch.Delete(storedKey(space, key), nil)
 }
 
 func (tx *Tx) scan(space byte, from string, f func(key string, value []byte) (bool, error)) (err error) {
@@ -88,28 +84,26 @@ func (s *Store) corrupt(space byte, key string, err error) error {
 	return &CorruptError{File: s.dir, Record: fmt.Sprintf("%s %q", name, key), Reason: err.Error()}
 }
 
-// Snapshot is a point-in-time view of the store. Call View exactly once to release it.
-type Snapshot struct {
-	store  *Store
-	pebble *pebble.Snapshot
-}
+// Snapshot is a point-in-time view of the store. Call it exactly once: it runs read, and then releases the view.
+type Snapshot func(read func(*Tx) error) error
+
+// Failed returns a Snapshot that only returns err.
+func Failed(err error) Snapshot { return func(func(*Tx) error) error { return err } }
 
 // Snapshot opens a snapshot. It never waits.
-func (s *Store) Snapshot() (*Snapshot, error) {
+func (s *Store) Snapshot() Snapshot {
 	if !s.inUse.TryRLock() {
-		return nil, ErrClosed
+		return Failed(ErrClosed)
 	}
-	return &Snapshot{store: s, pebble: s.db.NewSnapshot()}, nil
-}
-
-// View calls f and closes the snapshot.
-func (v *Snapshot) View(f func(*Tx) error) error {
-	defer v.store.inUse.RUnlock()
-	defer v.pebble.Close() // fails only if already closed
-	if err := v.store.Failure(); err != nil {
-		return err
+	snapshot := s.db.NewSnapshot()
+	return func(read func(*Tx) error) error {
+		defer s.inUse.RUnlock()
+		defer snapshot.Close() // fails only if already closed
+		if err := s.Failure(); err != nil {
+			return err
+		}
+		return s.failIfFatal(read(&Tx{store: s, reader: snapshot}))
 	}
-	return v.store.failIfFatal(f(&Tx{store: v.store, reader: v.pebble}))
 }
 
 // Latest is View for one read, without the cost of a snapshot: a second read may show a later state.
@@ -125,10 +119,4 @@ func (s *Store) Latest(f func(*Tx) error) error {
 }
 
 // View calls f with a new snapshot, which may include a batch that is not yet synced (I1).
-func (s *Store) View(f func(*Tx) error) error {
-	v, err := s.Snapshot()
-	if err != nil {
-		return err
-	}
-	return v.View(f)
-}
+func (s *Store) View(f func(*Tx) error) error { return s.Snapshot()(f) }
