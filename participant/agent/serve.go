@@ -17,7 +17,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -34,8 +33,7 @@ const stopGrace = 2 * time.Second
 
 // Service configures Serve. Name, ResourceManager, Nodes and Listen are required.
 type Service struct {
-	// Config configures the Server. Zero durations use the defaults. If Cluster is nil, Nodes are used. If
-	// Metrics is nil, the metrics are served at MetricsListen.
+	// Config configures the Server. Zero durations use the defaults. Serve sets Cluster, Guard and Metrics.
 	Config
 	// Nodes are the addresses, host:port, of some or all nodes of the cluster.
 	Nodes []string
@@ -73,17 +71,22 @@ func Serve(ctx context.Context, s Service) (err error) {
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
 	s.Config = s.WithDefaults()
-	s.Cluster, s.Logger = cmp.Or[server.Cluster](s.Cluster, c), cmp.Or(s.Logger, hclog.NewNullLogger())
+	s.Cluster, s.Logger = c, cmp.Or(s.Logger, hclog.NewNullLogger())
 	s.Guard = access.NewGuard(auth.Participant.Named(s.Name), s.Credentials, s.Logger)
 	s.Guard.Leader = c
 	registry, calls := prometheus.NewRegistry(), meter.NewCalls()
-	s.Metrics = cmp.Or[prometheus.Registerer](s.Metrics, registry)
-	if err := s.registerMetrics(registry, calls); err != nil {
-		return err
+	registry.MustRegister(slices.Concat(meter.Process(cmp.Or(s.Version, "unknown")), meter.Credentials(s.Credentials), []prometheus.Collector{calls})...)
+	if rm, ok := s.ResourceManager.(interface{ Collectors() []prometheus.Collector }); ok {
+		named := prometheus.WrapRegistererWith(prometheus.Labels{"participant": s.Name}, registry)
+		for _, collector := range rm.Collectors() {
+			if err := named.Register(collector); err != nil {
+				return fmt.Errorf("metrics: %w", err)
+			}
+		}
 	}
 	// Recover the prepared branches before serving any call.
 	cfg := s.Config
-	cfg.Logger = s.Logger.Named("participant")
+	cfg.Logger, cfg.Metrics = s.Logger.Named("participant"), registry
 	branches, err := Open(ctx, cfg)
 	if err != nil {
 		return err
@@ -122,24 +125,6 @@ func (s *Service) findCredentials() (err error) {
 	}
 	if s.Logger != nil {
 		s.Credentials.SetLogger(s.Logger)
-	}
-	return nil
-}
-
-// registerMetrics registers process and gRPC metrics with own, and the resource manager's with s.Metrics.
-func (s *Service) registerMetrics(own *prometheus.Registry, calls *meter.Calls) error {
-	var errs []error
-	for _, c := range slices.Concat(meter.Process(cmp.Or(s.Version, "unknown")), meter.Credentials(s.Credentials), []prometheus.Collector{calls}) {
-		errs = append(errs, own.Register(c))
-	}
-	if rm, ok := s.ResourceManager.(interface{ Collectors() []prometheus.Collector }); ok {
-		named := prometheus.WrapRegistererWith(prometheus.Labels{"participant": s.Name}, s.Metrics)
-		for _, c := range rm.Collectors() {
-			errs = append(errs, named.Register(c))
-		}
-	}
-	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("metrics: %w", err)
 	}
 	return nil
 }

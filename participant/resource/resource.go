@@ -2,6 +2,7 @@ package resource
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -128,6 +129,21 @@ func Prepared(result []byte) Vote { return Vote{Kind: pb.Vote_VOTE_PREPARED, Res
 // Aborted returns a no vote: the branch left no effect.
 func Aborted(code pb.Reason_Code, message string) Vote {
 	return Vote{Kind: pb.Vote_VOTE_ABORTED, Code: code, Message: message}
+}
+
+// Refusal is the error of participant.Refuse and participant.Conflict. If application code returns it, also wrapped,
+// the Manager votes Aborted with its Code and Message.
+type Refusal struct {
+	Code    pb.Reason_Code
+	Message string
+}
+
+func (r *Refusal) Error() string { return r.Message }
+
+// Abort returns a *Refusal with any reason. It is for resource managers; applications use participant.Refuse
+// and participant.Conflict.
+func Abort(code pb.Reason_Code, format string, args ...any) error {
+	return &Refusal{Code: code, Message: fmt.Sprintf(format, args...)}
 }
 
 // Settlement is the result of Commit and Rollback, usually copied from a SettleVerdict.

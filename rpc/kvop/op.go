@@ -85,3 +85,28 @@ func (op Op) appendJSON(b []byte) []byte {
 	}
 	return append(b, '}')
 }
+
+// Result is the result of one Get. Value is zero if the key does not exist.
+type Result struct {
+	Key    string `json:"key"`
+	Exists bool   `json:"exists"`
+	Value  Value  `json:"value"`
+}
+
+// EncodeResults returns a branch's result, {"results": [{"key", "exists", "value"}…]}, or nil if results is empty.
+// It does not check fsm.MaxResultBytes.
+func EncodeResults(results []Result) []byte {
+	if len(results) == 0 {
+		return nil
+	}
+	return append(appendList([]byte(`{"results":`), results, Result.appendJSON), '}')
+}
+
+func (r Result) appendJSON(b []byte) []byte {
+	b = appendString(append(b, `{"key":`...), r.Key)
+	b = strconv.AppendBool(append(b, `,"exists":`...), r.Exists)
+	if r.Exists {
+		b = r.Value.AppendJSON(append(b, `,"value":`...))
+	}
+	return append(b, '}')
+}

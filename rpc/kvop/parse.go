@@ -56,6 +56,31 @@ func Parse(payload []byte) ([]Op, error) {
 	return ops, nil
 }
 
+// ParseResults is the inverse of EncodeResults. Errors are of type *fsm.FieldError.
+func ParseResults(result []byte) ([]Result, error) {
+	if len(result) == 0 {
+		return nil, nil
+	}
+	var r struct {
+		Results []Result `json:"results"`
+	}
+	if err := strictjson.Unmarshal("result", result, fsm.MaxResultBytes, &r); err != nil {
+		return nil, err
+	}
+	for i, one := range r.Results {
+		if one.Exists != (one.Value.typ != 0) {
+			return nil, badField(fmt.Sprintf("results[%d]", i), "a value if and only if it exists", one.Value.Type().String())
+		}
+	}
+	return r.Results, nil
+}
+
+// ParseValue decodes one JSON value, such as the value_json of a read. Errors are of type *fsm.FieldError.
+func ParseValue(data []byte, maxBytes int) (v Value, err error) {
+	err = strictjson.Unmarshal("value", data, maxBytes, &v)
+	return v, err
+}
+
 func badField(field, limit, got string) error {
 	return &fsm.FieldError{Field: field, Limit: limit, Got: got}
 }

@@ -83,7 +83,7 @@ var bugs = []bug{
 	}},
 	{"prepared-times-out", "P11", "a participant rolls a prepared branch back after a second", []overlay.Edit{
 		overlay.Before("participant/internal/server/inquire.go", `for ref, age := range s.doubt.overdue(`,
-			`if mutants.On("prepared-times-out") { for ref := range s.doubt.overdue(time.Now(), time.Second, s.settler.isSettling) { s.settler.enqueue(ref, rollback, 0) } }`),
+			`if mutants.On("prepared-times-out") { for ref := range s.doubt.overdue(time.Now(), time.Second, s.isSettling) { s.settleLater(ref, rollback, 0) } }`),
 	}},
 	{"no-wait-die", "P12", "a younger transaction waits for an older one", []overlay.Edit{
 		overlay.Replace("participant/kv/grant.go", `func (l *lock) abortYounger() bool {`, `func (l *lock) abortYounger() bool { if mutants.On("no-wait-die") { return false }`),
@@ -104,7 +104,7 @@ var bugs = []bug{
 	}},
 	{"any-name", "P14", "a participant accepts messages for another one", []overlay.Edit{
 		overlay.Replace("participant/internal/server/fence.go", `case p.GetParticipant() != name:`, `case p.GetParticipant() != name && !mutants.On("any-name"):`),
-		overlay.Replace("participant/internal/server/request.go", `b.GetParticipant() != s.cfg.Name {`, `b.GetParticipant() != s.cfg.Name && !mutants.On("any-name") {`),
+		overlay.Replace("participant/internal/server/fence.go", `b.GetParticipant() != s.cfg.Name {`, `b.GetParticipant() != s.cfg.Name && !mutants.On("any-name") {`),
 		overlay.Replace("participant/kv/serve.go", `participant != own {`, `participant != own && !mutants.On("any-name") {`),
 		overlay.Replace("rpc/auth/handshake.go", `c.peer.Identity != want:`, `c.peer.Identity != want && !mutants.On("any-name"):`),
 	}},

@@ -52,6 +52,13 @@ var alertTexts = map[string]struct{ summary, action string }{
 const settleByHand = "they stay prepared, and may have committed at other participants: list them all with 'concordat participants census NAME --needs-operator', " +
 	"find out how each was decided, and run 'concordat tx resolve ID' with --commit or --abort"
 
+// Log messages of the alerts that both submitted branches and application branches have.
+const (
+	logInDoubt    = "a prepared branch has received no decision: check that the cluster has a leader that this process can reach"
+	logSettle     = "a decided branch cannot be settled and is being retried: fix the cause of the error"
+	logGeneration = "a prepared branch belongs to an older generation of the cluster: it stays prepared until an operator settles it"
+)
+
 // branchAlerts are the kinds that resolve when the branch is settled.
 var branchAlerts = []string{alertInDoubt, alertForgotten, alertMismatch, alertGeneration}
 
@@ -111,13 +118,6 @@ func (a *alerts) raise(kind string, ref resource.Ref, message string, args ...an
 	a.log.Error(message, slices.Concat([]any{"alert", kind}, fields, args)...)
 }
 
-// needsOperator reports whether an alert already says that only an operator can settle ref.
-func (a *alerts) needsOperator(ref resource.Ref) bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return a.active[alertForgotten][ref.ID] != nil || a.active[alertMismatch][ref.ID] != nil || a.active[alertGeneration][ref.ID] != nil
-}
-
 // recordFailures sets the number of failed calls and the latest error of an active alert.
 func (a *alerts) recordFailures(kind string, ref resource.Ref, calls uint64, err error) {
 	a.mu.Lock()
@@ -172,7 +172,12 @@ func (a *alerts) list() (list []*pb.Alert) {
 			alert.Summary += ": " + err
 		}
 		if kind == alertInDoubt {
-			alert.Severity, alert.Retries = pb.Alert_WARNING, a.doubt.countInquiries(a.active[kind])
+			alert.Severity = pb.Alert_WARNING
+			for b := range a.doubt.all {
+				if a.active[kind][b.ref.ID] != nil {
+					alert.Retries += b.inquiries
+				}
+			}
 		}
 		for _, b := range branches {
 			alert.Retries += b.failed

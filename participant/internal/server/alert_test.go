@@ -3,7 +3,6 @@ package server
 import (
 	"fmt"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -13,7 +12,7 @@ import (
 
 // One alert lists all transactions of its kind, oldest first, until the last is resolved.
 func TestAlertAggregatesTransactions(t *testing.T) {
-	doubt := newInDoubtSet(time.Second)
+	doubt := &inDoubtSet{}
 	a := newAlerts("p", hclog.NewNullLogger(), newMetrics(&Server{doubt: doubt}), doubt)
 	ref := func(n int) resource.Ref {
 		return resource.Ref{ID: fmt.Sprint("t", n), Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: uint64(n)}}

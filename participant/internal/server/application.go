@@ -117,37 +117,8 @@ func (s *Server) settleApplications(ctx context.Context, db sqldb.ApplicationDat
 	return settlements, nil
 }
 
-// clusterID returns the cluster that the data are bound to, also if only another process has seen its leader.
-func (s *Server) clusterID(ctx context.Context) (string, error) {
-	if id := s.fence.binding.Load().ClusterID; id != "" {
-		return id, nil
-	}
-	id, err := s.rm.Identity(ctx)
-	return id.Binding.ClusterID, err
-}
-
 // owns returns a function that reports whether a branch belongs to this participant in cluster.
 func (s *Server) owns(cluster string) func(receipt.Branch) bool {
 	cluster, participant := receipt.Digest(cluster), receipt.Digest(s.cfg.Name)
 	return func(b receipt.Branch) bool { return b.Cluster == cluster && b.Participant == participant }
-}
-
-// askLeader sends req to one node, which forwards it to the leader. After a failure, the next call uses the next node.
-func (s *Server) askLeader(ctx context.Context, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, inquiryTimeout)
-	defer cancel()
-	cluster, err := s.clusterID(ctx)
-	if err != nil {
-		return nil, err
-	}
-	req.ClusterId, req.Participant = cluster, s.cfg.Name
-	nodes, n := s.cfg.Cluster.Nodes(), s.nextNode.Load()
-	if len(nodes) == 0 {
-		return nil, errors.New("no node is known")
-	}
-	resp, err := s.cfg.Cluster.ApplicationOutcomes(ctx, nodes[n%uint64(len(nodes))], req)
-	if err != nil {
-		s.nextNode.CompareAndSwap(n, n+1)
-	}
-	return resp, err
 }

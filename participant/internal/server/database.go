@@ -13,46 +13,39 @@ import (
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
-// database returns the resource manager as a Database, or an UNIMPLEMENTED error.
-func (s *Server) database() (sqldb.Database, error) {
-	db, ok := s.rm.(sqldb.Database)
-	if !ok {
-		return nil, rpc.Errorf(rpc.ReasonUnimplemented, "participant %s (%s) does not use a database", s.cfg.Name, s.fence.identity.Kind)
-	}
-	return db, nil
+// errNoDatabase is the response to the requests that need s.db.
+func (s *Server) errNoDatabase() error {
+	return rpc.Errorf(rpc.ReasonUnimplemented, "participant %s (%s) does not use a database", s.cfg.Name, s.fence.identity.Kind)
 }
 
 // Census lists the database's prepared transactions.
 func (s *Server) Census(ctx context.Context, _ *pb.CensusRequest) (*pb.CensusResponse, error) {
-	db, err := s.database()
-	if err != nil {
-		return nil, err
+	if s.db == nil {
+		return nil, s.errNoDatabase()
 	}
-	return db.Census(ctx)
+	return s.db.Census(ctx)
 }
 
 // Diagnose checks the database's version, settings and privileges.
 func (s *Server) Diagnose(ctx context.Context, _ *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error) {
-	db, err := s.database()
-	if err != nil {
-		return nil, err
+	if s.db == nil {
+		return nil, s.errNoDatabase()
 	}
-	findings, err := db.Diagnose(ctx)
+	findings, err := s.db.Diagnose(ctx)
 	return &pb.DiagnoseResponse{Findings: findings}, err
 }
 
 // AcceptInstance records that an operator has accepted a new database instance.
 func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceRequest) (*pb.AcceptInstanceResponse, error) {
-	db, err := s.database()
-	if err != nil {
-		return nil, err
+	if s.db == nil {
+		return nil, s.errNoDatabase()
 	}
 	if req.GetInstance() == "" {
 		return nil, rpc.FieldErrorf("instance", "the instance to accept", "nothing")
 	}
-	_, former := db.Instance()
-	if err := db.AcceptInstance(ctx, req.GetInstance()); errors.Is(err, sqldb.ErrInstance) {
-		now, _ := db.Instance()
+	_, former := s.db.Instance()
+	if err := s.db.AcceptInstance(ctx, req.GetInstance()); errors.Is(err, sqldb.ErrInstance) {
+		now, _ := s.db.Instance()
 		return nil, rpc.FieldErrorf("instance", "the current instance, "+now, "%q", req.GetInstance())
 	} else if err != nil {
 		return nil, err
@@ -62,16 +55,38 @@ func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceReque
 }
 
 // watchInstance keeps an alert active while the database instance differs from the bound one.
-func (s *Server) watchInstance(ctx context.Context, db sqldb.Database) {
-	for {
-		if now, bound := db.Instance(); now != bound {
+func (s *Server) watchInstance(ctx context.Context) {
+	for pause := time.Duration(0); retry.Sleep(ctx, pause) == nil; pause = 250 * time.Millisecond {
+		if now, bound := s.db.Instance(); now != bound {
 			s.alerts.raise(alertInstance, resource.Ref{}, "the database instance has changed: rollbacks are suspended until an operator accepts it",
 				"instance", now, "bound", bound)
 		} else {
 			s.alerts.resolve(resource.Ref{}, alertInstance)
 		}
-		if retry.Sleep(ctx, 250*time.Millisecond) != nil {
-			return
+	}
+}
+
+// expiryPause is the time between two searches for expired branches.
+const expiryPause = 250 * time.Millisecond
+
+// expiryLoop frees the locks of running branches whose application has frozen or died, until ctx ends (L9). It needs no
+// leader, because a branch that is not prepared may always be rolled back.
+func (s *Server) expiryLoop(ctx context.Context, db sqldb.SessionEnder) {
+	failing := false
+	for retry.Sleep(ctx, expiryPause) == nil {
+		limited, cancel := context.WithTimeout(ctx, cleanupTimeout)
+		sessions, err := db.EndExpired(limited)
+		if len(sessions) > 0 {
+			s.log.Warn("ended the sessions of application branches that were still running after their timeout", "sessions", sessions)
 		}
+		if err != nil {
+			log := s.log.Warn
+			if failing || limited.Err() != nil || IsTransient(err) {
+				log = s.log.Debug
+			}
+			log("cannot end the sessions of expired application branches", "error", err)
+		}
+		failing = err != nil
+		cancel()
 	}
 }

@@ -4,17 +4,20 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
+
+const maxClusterIDBytes = 64
 
 // fence caches the Binding and rejects requests that contradict it (P14). Reads are lock-free.
 type fence struct {
@@ -24,7 +27,7 @@ type fence struct {
 	// floor is the highest floor received, possibly above the durable one. Losing it in a restart is safe: the
 	// next request carries it again, and Forget stores the floor atomically with the deletions.
 	floor atomic.Pointer[rpc.Attempt]
-	// finishedBelow is the highest FinishedBelow received (P8), or zero.
+	// finishedBelow is the highest FinishedBelow received (P8), or zero. It stays valid under later leaders.
 	finishedBelow atomic.Pointer[rpc.Attempt]
 	// awaited is set while an ApplicationDatabase waits for a Bind, as the sign that the cluster accepts its incarnation.
 	awaited atomic.Bool
@@ -47,6 +50,10 @@ func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
 	if err := checkFence(f.cfg.Name, f.identity.Incarnation, p); err != nil {
 		return err
 	}
+	floor, finishedBelow := rpc.AttemptFrom(p.GetFloor()), rpc.AttemptFrom(p.GetFinishedBelow())
+	if floor.Less(finishedBelow) { // protocol violation: attempts at or above the floor may still be prepared
+		finishedBelow = floor
+	}
 	latest := rpc.Attempt{Generation: p.GetGeneration(), Term: p.GetTerm(), Sequence: math.MaxUint64}
 	for {
 		b := f.binding.Load()
@@ -54,11 +61,11 @@ func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
 		switch {
 		case err != nil:
 			return err
-		case latest.Less(rpc.AttemptFrom(p.GetFloor())):
-			return rpc.FieldErrorf("fence.floor", "an attempt of the fence's term or an earlier one", "%s", rpc.AttemptFrom(p.GetFloor()))
+		case latest.Less(floor):
+			return rpc.FieldErrorf("fence.floor", "an attempt of the fence's term or an earlier one", "%s", floor)
 		case !newer && !f.awaited.Load():
-			storeMax(&f.floor, rpc.AttemptFrom(p.GetFloor()))
-			storeMax(&f.finishedBelow, finishedBelow(p))
+			storeMax(&f.floor, floor)
+			storeMax(&f.finishedBelow, finishedBelow)
 			return nil
 		}
 		if err := f.bind(ctx, b, p, newer); err != nil {
@@ -85,6 +92,31 @@ func checkFence(name, incarnation string, p *pb.Fence) error {
 	return nil
 }
 
+// parseRef validates a request's branch reference against its fence.
+func (s *Server) parseRef(f *pb.Fence, b *pb.BranchRef) (resource.Ref, error) {
+	if err := fsm.CheckID("branch.id", b.GetId()); err != nil {
+		return resource.Ref{}, err
+	}
+	if b.GetParticipant() != s.cfg.Name {
+		return resource.Ref{}, rpc.Errorf(rpc.ReasonWrongParticipant,
+			"the branch is for participant %q, this is %q", b.GetParticipant(), s.cfg.Name)
+	}
+	attempt := rpc.AttemptFrom(b.GetAttempt())
+	switch {
+	case attempt.Term == 0 || attempt.Sequence == 0:
+		return resource.Ref{}, rpc.FieldErrorf("branch.attempt", "term and sequence from 1", "%s", attempt)
+	case attempt.Generation > f.GetGeneration(),
+		attempt.Generation == f.GetGeneration() && attempt.Term > f.GetTerm():
+		return resource.Ref{}, rpc.FieldErrorf("branch.attempt",
+			fmt.Sprintf("not newer than the message's term %d.%d", f.GetGeneration(), f.GetTerm()), "%s", attempt)
+	}
+	digest, ok := fsm.DigestFrom(b.GetDigest())
+	if !ok {
+		return resource.Ref{}, rpc.FieldErrorf("branch.digest", fmt.Sprintf("%d bytes", fsm.DigestBytes), "%d bytes", len(b.GetDigest()))
+	}
+	return resource.Ref{ID: b.GetId(), Attempt: attempt, Digest: digest}, nil
+}
+
 // admit checks a fence that passed checkFence against b (P14). An old term is rejected only if prepare is set.
 // If newer is true, the caller must store the fence durably before it acts on the request.
 func admit(b resource.Binding, p *pb.Fence, prepare bool) (newer bool, err error) {
@@ -100,10 +132,8 @@ func admit(b resource.Binding, p *pb.Fence, prepare bool) (newer bool, err error
 	case p.GetGeneration() == b.Generation && p.GetTerm() < b.Term && prepare:
 		return false, rpc.Errorf(rpc.ReasonStaleTerm,
 			"term %d is stale: this participant has seen term %d", p.GetTerm(), b.Term)
-	case p.GetGeneration() == b.Generation:
-		return p.GetTerm() > b.Term, nil
 	}
-	return true, nil
+	return p.GetGeneration() > b.Generation || p.GetTerm() > b.Term, nil
 }
 
 // bind stores the cluster, generation and term of p if it is newer, and otherwise old again. It does nothing if the
@@ -140,11 +170,6 @@ const (
 	confirmTimeout = 2 * time.Second
 )
 
-// statusSource is the part of the Go client that confirmFence needs beyond Cluster.
-type statusSource interface {
-	Status(ctx context.Context, node string) (*pb.StatusResponse, error)
-}
-
 // confirmFence returns NOT_READY unless the newer fence p is plausible after b, or one of the participant's own
 // nodes confirms it (P14). A stored fence never falls, so a false one would lock the real cluster out.
 func (c Config) confirmFence(ctx context.Context, b *resource.Binding, p *pb.Fence) error {
@@ -152,21 +177,11 @@ func (c Config) confirmFence(ctx context.Context, b *resource.Binding, p *pb.Fen
 	if plausible || c.Guard == nil || !c.Guard.Enforces() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
-	defer cancel()
-	var confirmed atomic.Bool
-	var calls sync.WaitGroup
 	nodes := c.Cluster.Nodes()
-	for _, node := range nodes {
-		calls.Go(func() {
-			st, err := c.Cluster.(statusSource).Status(ctx, node)
-			if err == nil && st.GetClusterId() == p.GetClusterId() && st.GetGeneration() == p.GetGeneration() && st.GetTerm() >= p.GetTerm() {
-				confirmed.Store(true)
-				cancel()
-			}
-		})
+	confirms := func(st *pb.StatusResponse) bool {
+		return st.GetClusterId() == p.GetClusterId() && st.GetGeneration() == p.GetGeneration() && st.GetTerm() >= p.GetTerm()
 	}
-	if calls.Wait(); !confirmed.Load() {
+	if askAll(ctx, nodes, confirmTimeout, c.Cluster.(*client.Client).Status, confirms) != nil {
 		return rpc.Errorf(rpc.ReasonNotReady, "participant %s asked its nodes %v, and none confirmed cluster %s, generation %d and term %d: check its --nodes",
 			c.Name, nodes, p.GetClusterId(), p.GetGeneration(), p.GetTerm())
 	}
@@ -195,16 +210,6 @@ func storeMax(p *atomic.Pointer[rpc.Attempt], a rpc.Attempt) {
 	for old := p.Load(); old.Less(a); old = p.Load() {
 		p.CompareAndSwap(old, new(a)) // a copy, so that the common path does not allocate
 	}
-}
-
-// finishedBelow returns the attempt below which all attempts are finished according to the admitted fence p
-// (P8), or zero if p has none. The limit stays valid under later leaders.
-func finishedBelow(p *pb.Fence) rpc.Attempt {
-	below, floor := rpc.AttemptFrom(p.GetFinishedBelow()), rpc.AttemptFrom(p.GetFloor())
-	if floor.Less(below) { // protocol violation: attempts at or above the floor may still be prepared
-		return floor
-	}
-	return below
 }
 
 // mayBeForgotten reports whether ref is below the durable floor. It rereads the floor, which another process

@@ -2,10 +2,8 @@ package server
 
 import (
 	"context"
-	"errors"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -33,27 +31,26 @@ func (s *Server) inquireLoop(ctx context.Context) {
 	pause := min(max(s.cfg.InquiryDelay/4, time.Millisecond), inquireEvery)
 	next := time.Now().Add(rescanEvery)
 	for retry.Sleep(ctx, pause) == nil {
-		if s.doubt.rescanRequested() || time.Now().After(next) {
+		if s.doubt.stale.Swap(false) || time.Now().After(next) {
 			next = time.Now().Add(rescanEvery)
 			s.rescan(ctx)
 		}
 		s.inquire(ctx)
-		s.alertOverdue()
+		for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.isSettling) {
+			s.alerts.raise(alertInDoubt, ref, logInDoubt, "elapsed", age)
+		}
 	}
 }
 
 // rescan synchronises the in-doubt set with the resource manager's prepared branches.
 func (s *Server) rescan(ctx context.Context) {
-	start := time.Now()
-	s.doubt.startRescan()
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
-	held, err := s.rm.Held(ctx)
+	gone, err := s.doubt.rescan(ctx, s.rm, s.cfg.InquiryDelay)
 	if err != nil {
 		s.log.Warn("cannot list the prepared branches, trying again later", "error", err)
-		return
 	}
-	for _, ref := range s.doubt.finishRescan(held, start, time.Now()) {
+	for _, ref := range gone {
 		s.alerts.resolve(ref, branchAlerts...)
 	}
 }
@@ -61,7 +58,17 @@ func (s *Server) rescan(ctx context.Context) {
 // inquire sends inquiries for all due branches, in batches. After an unanswered batch it skips the rest, so
 // that hanging nodes do not delay rescans and alerts.
 func (s *Server) inquire(ctx context.Context) {
-	refs := s.filterGeneration(s.doubt.due(time.Now()), s.fence.binding.Load().Generation)
+	var refs []resource.Ref
+	for _, ref := range s.doubt.due(time.Now()) {
+		if ref.Attempt.Generation >= s.fence.binding.Load().Generation {
+			refs = append(refs, ref)
+			continue
+		}
+		// The restored log may lack the transaction, so the cluster's answer would be unreliable (P14).
+		s.doubt.postpone(ref, operatorDelay, true)
+		s.alerts.resolve(ref, alertInDoubt, alertForgotten) // superseded by the alert below
+		s.alerts.raise(alertGeneration, ref, logGeneration)
+	}
 	reached := true
 	for batch := range slices.Chunk(refs, maxBatch) {
 		var answers map[resource.Ref]pb.BranchOutcome_Answer
@@ -78,21 +85,6 @@ func (s *Server) inquire(ctx context.Context) {
 	}
 }
 
-// filterGeneration returns refs without the branches of older generations, and alerts on those. The restored log may
-// lack their transactions, so the cluster's answer is unreliable and an operator must settle them (P14).
-func (s *Server) filterGeneration(refs []resource.Ref, generation uint32) []resource.Ref {
-	return slices.DeleteFunc(refs, func(ref resource.Ref) bool {
-		if ref.Attempt.Generation >= generation {
-			return false
-		}
-		s.doubt.postpone(ref, operatorDelay)
-		s.alerts.resolve(ref, alertInDoubt, alertForgotten) // superseded by the alert below
-		s.alerts.raise(alertGeneration, ref,
-			"a prepared branch belongs to an older generation of the cluster: it stays prepared until an operator settles it")
-		return true
-	})
-}
-
 // handleAnswer acts on the cluster's answer for one branch. Only COMMIT and ABORT settle it (P7).
 func (s *Server) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) {
 	s.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
@@ -100,10 +92,8 @@ func (s *Server) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) 
 	switch answer {
 	case pb.BranchOutcome_ANSWER_UNSPECIFIED:
 		delay = unansweredDelay
-	case pb.BranchOutcome_COMMIT:
-		s.settler.enqueue(ref, commit, 0)
-	case pb.BranchOutcome_ABORT:
-		s.settler.enqueue(ref, rollback, 0)
+	case pb.BranchOutcome_COMMIT, pb.BranchOutcome_ABORT:
+		s.settleLater(ref, answer == pb.BranchOutcome_COMMIT, 0)
 	case pb.BranchOutcome_FORGOTTEN:
 		delay = operatorDelay
 		s.alerts.resolve(ref, alertInDoubt)
@@ -115,7 +105,7 @@ func (s *Server) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) 
 		s.alerts.raise(alertMismatch, ref,
 			"the content of a prepared branch differs from the cluster's record: it stays prepared until an operator settles it")
 	}
-	s.doubt.postpone(ref, delay-rand.N(delay/4)) // jitter only shortens the delay
+	s.doubt.postpone(ref, delay-rand.N(delay/4), delay == operatorDelay) // jitter only shortens the delay
 }
 
 func answerLabel(a pb.BranchOutcome_Answer) string {
@@ -125,49 +115,15 @@ func answerLabel(a pb.BranchOutcome_Answer) string {
 	return a.String()
 }
 
-func (s *Server) alertOverdue() {
-	for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.settler.isSettling) {
-		if s.alerts.needsOperator(ref) {
-			continue // the cause is known, and it is not the connection
-		}
-		s.alerts.raise(alertInDoubt, ref,
-			"a prepared branch has received no decision: check that the cluster has a leader that this process can reach",
-			"elapsed", age)
-	}
-}
-
-// queryNodes sends an inquiry about refs to all nodes concurrently, so that a hanging node does not delay it.
-// It passes each response to handle until handle returns true.
+// queryNodes sends an inquiry about refs with askAll.
 func (s *Server) queryNodes(ctx context.Context, refs []resource.Ref, finished bool, handle func(*pb.OutcomesResponse) (done bool)) error {
 	req := &pb.OutcomesRequest{ClusterId: s.fence.binding.Load().ClusterID, Participant: s.cfg.Name, Finished: finished}
 	for _, r := range refs {
 		req.Branches = append(req.Branches, r.Proto(s.cfg.Name))
 	}
-	type answer struct {
-		resp *pb.OutcomesResponse
-		err  error
-	}
-	nodes := s.cfg.Cluster.Nodes()
-	answers := make(chan answer, len(nodes))
-	var calls sync.WaitGroup
-	defer calls.Wait()
-	ctx, cancel := context.WithTimeout(ctx, inquiryTimeout)
-	defer cancel()
-	for _, node := range nodes {
-		calls.Go(func() {
-			resp, err := s.cfg.Cluster.Outcomes(ctx, node, req)
-			answers <- answer{resp, err}
-		})
-	}
-	errs := []error{errors.New("no node has answered")}
-	for range nodes {
-		a := <-answers
-		if a.err == nil && handle(a.resp) {
-			return nil
-		}
-		errs = append(errs, a.err)
-	}
-	return errors.Join(errs...)
+	return askAll(ctx, s.cfg.Cluster.Nodes(), inquiryTimeout, func(ctx context.Context, node string) (*pb.OutcomesResponse, error) {
+		return s.cfg.Cluster.Outcomes(ctx, node, req)
+	}, handle)
 }
 
 // queryOutcomes returns the cluster's answers for refs. Unanswered branches are missing from the map.
@@ -189,10 +145,7 @@ func (s *Server) queryOutcomes(ctx context.Context, refs []resource.Ref) map[res
 
 // queryFinished returns the leader's floor and the subset of refs that may be forgotten.
 func (s *Server) queryFinished(ctx context.Context, refs []resource.Ref) (floor rpc.Attempt, drop []resource.Ref, err error) {
-	requested := make(map[resource.Ref]bool, len(refs))
-	for _, r := range refs {
-		requested[r] = true
-	}
+	requested := setOf(refs)
 	err = s.queryNodes(ctx, refs, true, func(resp *pb.OutcomesResponse) bool {
 		if !resp.GetLeader() {
 			return false

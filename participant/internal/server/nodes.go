@@ -1,49 +1,97 @@
 package server
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc/access"
-	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
+// Cluster sends a participant's inquiries to the coordinator nodes. The Go client implements it.
+type Cluster interface {
+	// Nodes returns the node addresses, at least one. The list may change between calls.
+	Nodes() []string
+	// Outcomes sends req to one node. It must return when ctx ends.
+	Outcomes(ctx context.Context, node string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error)
+	// ApplicationOutcomes is like Outcomes. Only the Server of an ApplicationDatabase calls it.
+	ApplicationOutcomes(ctx context.Context, node string, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error)
+}
+
+// askAll asks all nodes concurrently, so that a hanging node causes no delay. It passes the responses to handle, one at a
+// time, until handle returns true. If that never happens, it returns an error.
+func askAll[R any](ctx context.Context, nodes []string, timeout time.Duration, ask func(context.Context, string) (R, error), handle func(R) bool) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var calls sync.WaitGroup
+	var mu sync.Mutex // guards errs, which is nil after success
+	errs := []error{errors.New("no node has answered")}
+	for _, node := range nodes {
+		calls.Go(func() {
+			resp, err := ask(ctx, node)
+			mu.Lock()
+			defer mu.Unlock()
+			if errs == nil || err == nil && handle(resp) {
+				errs = nil
+				cancel()
+			} else {
+				errs = append(errs, err)
+			}
+		})
+	}
+	calls.Wait()
+	return errors.Join(errs...)
+}
+
+// clusterID returns the cluster that the data are bound to, also if only another process has seen its leader.
+func (s *Server) clusterID(ctx context.Context) (string, error) {
+	if id := s.fence.binding.Load().ClusterID; id != "" {
+		return id, nil
+	}
+	id, err := s.rm.Identity(ctx)
+	return id.Binding.ClusterID, err
+}
+
+// askLeader sends req to one node, which forwards it to the leader. After a failure, the next call uses the next node.
+func (s *Server) askLeader(ctx context.Context, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, inquiryTimeout)
+	defer cancel()
+	cluster, err := s.clusterID(ctx)
+	if err != nil {
+		return nil, err
+	}
+	req.ClusterId, req.Participant = cluster, s.cfg.Name
+	nodes, n := s.cfg.Cluster.Nodes(), s.nextNode.Load()
+	if len(nodes) == 0 {
+		return nil, errors.New("no node is known")
+	}
+	resp, err := s.cfg.Cluster.ApplicationOutcomes(ctx, nodes[n%uint64(len(nodes))], req)
+	if err != nil {
+		s.nextNode.CompareAndSwap(n, n+1)
+	}
+	return resp, err
+}
+
 // cutOffAfter is how long a participant that a leader calls may reach no node before it raises alertNodes.
 const cutOffAfter = 5 * time.Second
-
-// discoverer is the part of the Go client that followOffers uses, if Config.Cluster has it.
-type discoverer interface {
-	Discover(ctx context.Context, nodes map[string]string, clusterID string, generation uint32) bool
-}
-
-// offerNodes passes the addresses in a leader's probe to followOffers.
-func (s *Server) offerNodes(ctx context.Context, nodes map[string]string) {
-	if caller := access.CallerOf(ctx); len(nodes) > 0 && (caller.Role == auth.Node || caller.Anonymous()) {
-		select {
-		case s.offers <- nodes:
-		default:
-		}
-	}
-}
 
 // followOffers keeps the participant working after its configured nodes have moved or left, until ctx ends. It
 // follows only the cluster and generation in the binding, so a restored copy cannot attract it (ADR 0048).
 func (s *Server) followOffers(ctx context.Context) {
 	var first time.Time // of the offers
 	for retry.Sleep(ctx, time.Second) == nil {
-		select {
-		case nodes := <-s.offers:
-			if first.IsZero() {
-				first = time.Now()
-			}
+		if nodes := s.offer.Swap(nil); nodes != nil {
+			first = cmp.Or(first, time.Now())
 			b := s.fence.binding.Load()
-			if c, ok := s.cfg.Cluster.(discoverer); ok && c.Discover(ctx, nodes, b.ClusterID, b.Generation) {
+			if c, ok := s.cfg.Cluster.(*client.Client); ok && c.Discover(ctx, *nodes, b.ClusterID, b.Generation) {
 				s.log.Warn("no known node responds; using the addresses that the leader has sent: correct --nodes", "nodes", s.cfg.Cluster.Nodes())
 				first = time.Now()
 			}
-		default:
 		}
 		if s.cfg.Guard == nil || !s.cfg.Guard.LacksPolicy() {
 			s.alerts.resolve(resource.Ref{}, alertNodes)

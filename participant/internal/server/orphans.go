@@ -46,24 +46,22 @@ type applicationBranch struct {
 }
 
 // update replaces the set by listed. It returns the branches that need an inquiry, and those that are gone.
-func (a *applicationSet) update(listed []receipt.Branch, now time.Time) (due []applicationBranch, gone []receipt.Branch) {
+func (a *applicationSet) update(listed []receipt.Branch, now time.Time) (due []*applicationBranch, gone []receipt.Branch) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	old := a.branches
 	a.branches = make(map[string]*applicationBranch, len(listed))
 	for _, l := range listed {
 		b := old[l.Name]
-		if b != nil {
-			b.Timeout = l.Timeout
-		}
 		switch {
 		case b == nil: // most branches are settled before the next list
 			b = &applicationBranch{Branch: l, since: now}
 		case b.settled: // if the next list has it too, a failover has brought it back
 			b.settled = false
 		case !b.settling:
-			due = append(due, *b)
+			due = append(due, b)
 		}
+		b.Timeout = l.Timeout
 		a.branches[l.Name] = b
 		delete(old, l.Name)
 	}
@@ -73,22 +71,15 @@ func (a *applicationSet) update(listed []receipt.Branch, now time.Time) (due []a
 	return due, gone
 }
 
-// change calls do for the branch, if it is in the set.
-func (a *applicationSet) change(name string, do func(*applicationBranch)) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if b := a.branches[name]; b != nil {
-		do(b)
-	}
-}
-
 // settled records the results of decisions.
 func (a *applicationSet) settled(decisions []sqldb.ApplicationDecision, settlements []resource.Settlement) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	for i, st := range settlements {
-		a.change(decisions[i].Name, func(b *applicationBranch) {
+		if b := a.branches[decisions[i].Name]; b != nil {
 			b.lost = b.lost || st == sqldb.Kept
 			b.settled = b.settled || st.Settled != pb.Settled_SETTLED_UNSPECIFIED
-		})
+		}
 	}
 }
 
@@ -102,14 +93,6 @@ func (a *applicationSet) list() (list []applicationBranch) {
 		}
 	}
 	return list
-}
-
-// recordFreed remembers that b was rolled back because its run was not submitted.
-func (a *applicationSet) recordFreed(b applicationBranch, now time.Time) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	b.freedAt = now
-	a.freed = slices.Insert(a.freed[:min(len(a.freed), maxOrphans-1)], 0, b)
 }
 
 // orphans returns DescribeResponse.Orphans. It omits the branches that need an operator, which raise alerts.
@@ -163,19 +146,15 @@ func (s *Server) searchOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 		s.alerts.resolve(alertRef(b), alertInDoubt, alertSettle, alertForgotten, alertGeneration)
 	}
 	for batch := range slices.Chunk(due, maxBatch) {
-		decisions, err := s.inquireApplications(ctx, batch)
-		if err != nil {
+		if err := s.inquireApplications(ctx, db, batch); err != nil {
 			return err
-		}
-		if len(decisions) > 0 {
-			s.loops.Go(func() { s.settleOrphans(ctx, db, batch, decisions) }) // a slow rollback must not delay later orphans
 		}
 	}
 	return nil
 }
 
-// inquireApplications asks about branches and returns their decisions. It ignores answers about other branches.
-func (s *Server) inquireApplications(ctx context.Context, branches []applicationBranch) (decisions []sqldb.ApplicationDecision, err error) {
+// inquireApplications asks about branches and starts to apply their decisions. It ignores answers about other branches.
+func (s *Server) inquireApplications(ctx context.Context, db sqldb.ApplicationDatabase, branches []*applicationBranch) error {
 	req := &pb.ApplicationOutcomesRequest{}
 	for _, b := range branches {
 		if time.Since(b.since) >= b.Timeout {
@@ -189,35 +168,42 @@ func (s *Server) inquireApplications(ctx context.Context, branches []application
 	for _, d := range resp.GetDecisions() {
 		answers[d.GetBranch()] = d
 	}
-	for _, asked := range branches {
-		s.apps.change(asked.Name, func(b *applicationBranch) {
-			answer := pb.BranchOutcome_WAIT
-			switch d, decided := decisionFrom(b.Branch, answers[b.Name]); {
-			case err != nil:
-				answer = pb.BranchOutcome_ANSWER_UNSPECIFIED
-				if b.decided.IsZero() {
-					b.failures, b.err = b.failures+1, err
-				}
-			case decided:
-				answer = map[bool]pb.BranchOutcome_Answer{true: pb.BranchOutcome_COMMIT, false: pb.BranchOutcome_ABORT}[d.Commit]
-				b.settling, decisions = true, append(decisions, d)
-			case lost[b.Name]:
-				answer, b.lost = pb.BranchOutcome_FORGOTTEN, true
+	var decided []*applicationBranch
+	var decisions []sqldb.ApplicationDecision
+	s.apps.mu.Lock()
+	defer s.apps.mu.Unlock()
+	for _, b := range branches {
+		answer := pb.BranchOutcome_WAIT
+		switch d, ok := decisionFrom(b.Branch, answers[b.Name]); {
+		case err != nil:
+			answer = pb.BranchOutcome_ANSWER_UNSPECIFIED
+			if b.decided.IsZero() {
+				b.failures, b.err = b.failures+1, err
 			}
-			s.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
-		})
+		case ok:
+			answer = map[bool]pb.BranchOutcome_Answer{true: pb.BranchOutcome_COMMIT, false: pb.BranchOutcome_ABORT}[d.Commit]
+			b.settling, decided, decisions = true, append(decided, b), append(decisions, d)
+		case lost[b.Name]:
+			answer, b.lost = pb.BranchOutcome_FORGOTTEN, true
+		}
+		s.metrics.inquiries.WithLabelValues(answerLabel(answer)).Inc()
 	}
-	return decisions, err
+	if len(decided) > 0 { // a slow rollback must not delay later orphans
+		s.spawn(func(ctx context.Context) { s.settleOrphans(ctx, db, decided, decisions) })
+	}
+	return err
 }
 
-// settleOrphans applies the answers to an inquiry. A branch that stays prepared is part of the next inquiry.
-func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase, asked []applicationBranch, decisions []sqldb.ApplicationDecision) {
+// settleOrphans applies one decision to each of branches. A branch that stays prepared is part of the next inquiry.
+func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase, branches []*applicationBranch, decisions []sqldb.ApplicationDecision) {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 	defer cancel()
 	settlements, err := s.settleApplications(ctx, db, decisions)
+	s.apps.mu.Lock()
+	defer s.apps.mu.Unlock()
 	for i, d := range decisions {
-		failure := err
+		b, failure := branches[i], err
 		switch {
 		case err != nil, settlements[i] == sqldb.Kept:
 		case settlements[i].Settled == pb.Settled_SETTLED_UNSPECIFIED:
@@ -225,24 +211,21 @@ func (s *Server) settleOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 		case settlements[i] == resource.Done:
 			s.reportSettlement(d, resource.Done)
 			if d.Presumed {
-				s.apps.recordFreed(asked[slices.IndexFunc(asked, func(b applicationBranch) bool { return b.Name == d.Name })], time.Now())
+				b.freedAt = time.Now()
+				s.apps.freed = slices.Insert(s.apps.freed[:min(len(s.apps.freed), maxOrphans-1)], 0, *b)
 			}
 		default: // The branch was settled after the list, so the answer may be outdated. It is no sign of a heuristic (A4).
 		}
-		if failure != nil {
-			s.metrics.retries.WithLabelValues(decision(d.Commit).String()).Inc()
+		b.settling = false
+		if failure == nil {
+			b.decided = time.Time{}
+			continue
 		}
-		s.apps.change(d.Name, func(b *applicationBranch) {
-			b.settling = false
-			switch {
-			case failure == nil:
-				b.decided = time.Time{}
-			case b.decided.IsZero():
-				b.decided, b.failures, b.err = start, 1, failure
-			default:
-				b.failures, b.err = b.failures+1, failure
-			}
-		})
+		if b.decided.IsZero() {
+			b.decided, b.failures = start, 0
+		}
+		b.failures, b.err = b.failures+1, failure
+		s.metrics.retries.WithLabelValues(decision(d.Commit).String()).Inc()
 	}
 }
 
@@ -254,16 +237,16 @@ func (s *Server) alertApplications() {
 		var kind, message string
 		switch {
 		case !b.decided.IsZero() && time.Since(b.decided) >= s.cfg.AlertAfter:
-			kind, message = alertSettle, "a decided branch cannot be settled and is being retried: fix the cause of the error"
+			kind, message = alertSettle, logSettle
 		case b.lost && b.Generation < generation:
-			kind, message = alertGeneration, "a prepared branch belongs to an older generation of the cluster: it stays prepared until an operator settles it"
+			kind, message = alertGeneration, logGeneration
 		case b.lost:
 			kind, message = alertForgotten, "a prepared branch is older than a restore, and the cluster has no record of its run: it stays prepared until an operator settles it"
 		case !b.decided.IsZero():
 			s.alerts.resolve(ref, alertInDoubt)
 			continue
 		case age >= b.Timeout+s.cfg.AlertAfter: // until its timeout, the run may still be working
-			kind, message = alertInDoubt, "a prepared branch has received no decision: check that the cluster has a leader that this process can reach"
+			kind, message = alertInDoubt, logInDoubt
 		default:
 			continue
 		}

@@ -18,11 +18,85 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
+
+// Config configures a Server. Start from DefaultConfig.
+type Config struct {
+	// Name is the participant's registered name: 1 to 64 bytes of [a-z0-9-].
+	Name            string
+	ResourceManager resource.Manager
+	Cluster         Cluster
+	Logger          hclog.Logger // if nil, nothing is logged
+	// Credentials, if set, are watched for the alert about them.
+	Credentials *auth.Credentials
+	// Guard, if set, must intercept the Server's calls. The Server keeps its policy current, and confirms new fences
+	// with Cluster, which must then be the Go client. agent.Serve sets it.
+	Guard *access.Guard
+	// Metrics, if set, registers the collectors. They are labelled with Name, so participants can share it.
+	Metrics prometheus.Registerer
+	// InquiryDelay is the time from a vote to the first inquiry about the branch (P7). 1 ms to 1 min.
+	InquiryDelay time.Duration
+	// AlertAfter is how long a branch may stay in doubt, or fail to settle, before an alert. 10 ms to 1 h.
+	AlertAfter time.Duration
+	// AlertWebhook, if set, is a URL that receives alerts in the format of Alertmanager's /api/v2/alerts.
+	AlertWebhook string
+	// AlertRepeat is how often an alert is posted while it lasts. 100 ms to 24 h.
+	AlertRepeat time.Duration
+	// ForgetEvery is how often finished branches are dropped from the journal (P8). 10 ms to 1 h.
+	ForgetEvery time.Duration
+}
+
+// DefaultConfig returns the default durations. The caller must set Name, ResourceManager and Cluster.
+func DefaultConfig() Config { return Config{}.WithDefaults() }
+
+// WithDefaults returns c with the defaults in place of its zero durations.
+func (c Config) WithDefaults() Config {
+	c.InquiryDelay = cmp.Or(c.InquiryDelay, 500*time.Millisecond)
+	c.AlertAfter = cmp.Or(c.AlertAfter, 30*time.Second)
+	c.AlertRepeat = cmp.Or(c.AlertRepeat, alerting.DefaultRepeat)
+	c.ForgetEvery = cmp.Or(c.ForgetEvery, 5*time.Second)
+	return c
+}
+
+// Validate reports every field that is missing or outside its limits.
+func (c Config) Validate() error {
+	errs := []error{fsm.CheckParticipant("Name", c.Name)}
+	reject := func(field, limit string, got any) {
+		errs = append(errs, fmt.Errorf("%s: %s, got %v", field, limit, got))
+	}
+	if c.ResourceManager == nil {
+		reject("ResourceManager", "must be set", nil)
+	}
+	if c.Cluster == nil {
+		reject("Cluster", "must be set (see client.New)", nil)
+	}
+	if _, ok := c.Cluster.(*client.Client); c.Guard != nil && !ok {
+		reject("Cluster", "must be the Go client if Guard is set (see client.New)", c.Cluster)
+	}
+	within := func(field string, d, low, high time.Duration) {
+		if d < low || d > high {
+			reject(field, fmt.Sprintf("%v to %v", low, high), d)
+		}
+	}
+	within("InquiryDelay", c.InquiryDelay, time.Millisecond, time.Minute)
+	within("AlertAfter", c.AlertAfter, 10*time.Millisecond, time.Hour)
+	within("ForgetEvery", c.ForgetEvery, 10*time.Millisecond, time.Hour)
+	if c.AlertWebhook != "" {
+		errs = append(errs, alerting.CheckWebhook("AlertWebhook", c.AlertWebhook))
+		errs = append(errs, alerting.CheckRepeat("AlertRepeat", c.AlertRepeat))
+	}
+	if err := errors.Join(errs...); err != nil {
+		return fmt.Errorf("participant configuration: %w", err)
+	}
+	return nil
+}
 
 // Server implements concordat.v1.Participant on top of a ResourceManager. It is safe for concurrent use: calls
 // for one transaction id are serialised, and calls for different ids run concurrently.
@@ -32,24 +106,29 @@ type Server struct {
 	cfg     Config
 	log     hclog.Logger
 	rm      resource.Manager
+	db      sqldb.Database // rm, or nil if it is no Database
 	fence   *fence
 	locks   KeyedMutex
 	doubt   *inDoubtSet
 	apps    applicationSet
 	alerts  *alerts
 	metrics *metrics
-	settler settler
-	offers  chan map[string]string // capacity 1; see offerNodes
 
-	nextNode     atomic.Uint64 // see askLeader
-	settledSince atomic.Int64  // branches settled since the last round of forgetLoop
-	forgetNow    chan struct{} // capacity 1; starts a round early
-	stop         context.CancelFunc
-	loops        sync.WaitGroup
-	closing      sync.Once
+	offer        atomic.Pointer[map[string]string] // the node addresses in a leader's latest probe, until followOffers takes them
+	nextNode     atomic.Uint64                     // see askLeader
+	settledSince atomic.Int64                      // branches settled since the last round of forgetLoop
+	forgetNow    chan struct{}                     // capacity 1; starts a round early
+	retrySlots   *semaphore.Weighted               // see maxSettling
+	batchSlots   *semaphore.Weighted               // see maxBatchWorkers
+
+	lifetime context.Context
+	stop     context.CancelFunc // ends lifetime
+	tasks    sync.WaitGroup
+	closing  sync.Once
+
+	mu       sync.Mutex            // guards settling, and keeps tasks from starting after stop
+	settling map[resource.Ref]bool // see settleLater
 }
-
-var _ pb.ParticipantServer = (*Server)(nil)
 
 // Open loads the identity and the prepared branches from the resource manager and starts inquiring about them.
 // It retries transient errors until ctx ends. The Server outlives ctx; stop it with Close.
@@ -57,186 +136,111 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	id, held, apps, err := cfg.load(ctx)
-	for delays := retry.Backoff(20*time.Millisecond, 2*time.Second); IsTransient(err) && retry.Sleep(ctx, delays.NextBackOff()) == nil; {
-		id, held, apps, err = cfg.load(ctx)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("participant %s: %w", cfg.Name, err)
-	}
 	cfg.Metrics = cmp.Or[prometheus.Registerer](cfg.Metrics, prometheus.NewRegistry())
 	log := cmp.Or(cfg.Logger, hclog.NewNullLogger()).With("participant", cfg.Name)
 	s := &Server{
 		cfg: cfg, log: log, rm: cfg.ResourceManager,
-		fence:     newFence(cfg, id),
-		doubt:     newInDoubtSet(cfg.InquiryDelay),
-		forgetNow: make(chan struct{}, 1),
-		offers:    make(chan map[string]string, 1),
+		doubt:      &inDoubtSet{branches: map[string]*inDoubtBranch{}},
+		forgetNow:  make(chan struct{}, 1),
+		retrySlots: semaphore.NewWeighted(maxSettling),
+		batchSlots: semaphore.NewWeighted(maxBatchWorkers),
+		settling:   map[resource.Ref]bool{},
+	}
+	err := s.load(ctx)
+	for delays := retry.Backoff(20*time.Millisecond, 2*time.Second); IsTransient(err) && retry.Sleep(ctx, delays.NextBackOff()) == nil; {
+		err = s.load(ctx)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("participant %s: %w", cfg.Name, err)
 	}
 	s.metrics = newMetrics(s)
 	s.alerts = newAlerts(cfg.Name, log, s.metrics, s.doubt)
 	if err := cfg.Metrics.Register(s.metrics.all); err != nil {
 		return nil, fmt.Errorf("participant metrics: %w (Servers that share a registry need different names)", err)
 	}
-	lifetime, stop := context.WithCancel(context.Background())
-	s.stop = stop
-	s.settler = settler{server: s, lifetime: lifetime, active: map[resource.Ref]bool{},
-		slots: semaphore.NewWeighted(maxSettling), workers: semaphore.NewWeighted(maxBatchWorkers)}
-	now := time.Now()
-	for _, h := range held {
-		s.doubt.add(h.Ref, now, now)
-	}
-	s.apps.update(apps, now)
-	if n := len(held) + len(apps); n > 0 {
+	if n, _ := s.oldest(); n > 0 {
 		log.Info("prepared branches are in doubt, asking the cluster", "branches", n)
 	}
 	notifier := &alerting.Notifier{
 		URL: cfg.AlertWebhook, Repeat: cfg.AlertRepeat, Alerts: s.alerts.list,
 		ClusterID: func() string { return s.fence.binding.Load().ClusterID }, Posts: s.metrics.notifications, Logger: log,
 	}
-	s.loops.Go(func() { notifier.Run(lifetime) })
-	s.loops.Go(func() { s.alerts.watchCredentials(lifetime, cfg.Credentials) })
-	s.loops.Go(func() { s.inquireLoop(lifetime) })
-	if db, ok := s.rm.(sqldb.Database); ok {
-		s.loops.Go(func() { s.watchInstance(lifetime, db) })
+	s.lifetime, s.stop = context.WithCancel(context.Background())
+	if s.db, _ = s.rm.(sqldb.Database); s.db != nil {
+		s.spawn(s.watchInstance)
 	}
 	if db, ok := s.rm.(sqldb.ApplicationDatabase); ok {
-		s.loops.Go(func() { s.orphanLoop(lifetime, db) })
-		s.loops.Go(func() { s.markerLoop(lifetime, db) })
+		s.spawn(func(ctx context.Context) { s.orphanLoop(ctx, db) })
+		s.spawn(func(ctx context.Context) { s.markerLoop(ctx, db) })
 	}
 	if db, ok := s.rm.(sqldb.SessionEnder); ok {
-		s.loops.Go(func() { s.expiryLoop(lifetime, db) })
+		s.spawn(func(ctx context.Context) { s.expiryLoop(ctx, db) })
 	}
-	s.loops.Go(func() { s.followOffers(lifetime) })
 	if cfg.Guard != nil {
-		s.loops.Go(func() { cfg.Guard.Follow(lifetime) })
+		s.spawn(cfg.Guard.Follow)
 	}
-	s.loops.Go(func() { s.forgetLoop(lifetime) })
+	s.spawn(func(ctx context.Context) { s.alerts.watchCredentials(ctx, cfg.Credentials) })
+	s.spawn(notifier.Run)
+	s.spawn(s.followOffers)
+	s.spawn(s.inquireLoop)
+	s.spawn(s.forgetLoop)
 	return s, nil
 }
 
 // load reads the identity and the prepared branches of the resource manager.
-func (c Config) load(ctx context.Context) (id resource.Identity, held []resource.PreparedBranch, apps []receipt.Branch, err error) {
-	if id, err = c.ResourceManager.Identity(ctx); err != nil {
-		return id, nil, nil, fmt.Errorf("read the identity of its data: %w", err)
+func (s *Server) load(ctx context.Context) error {
+	id, err := s.rm.Identity(ctx)
+	if err != nil {
+		return fmt.Errorf("read the identity of its data: %w", err)
 	}
 	if id.Incarnation == "" {
-		return id, nil, nil, errors.New("the resource manager returned no incarnation from Identity: it must create one with its data")
+		return errors.New("the resource manager returned no incarnation from Identity: it must create one with its data")
 	}
-	held, err = c.ResourceManager.Held(ctx)
-	if db, ok := c.ResourceManager.(sqldb.ApplicationDatabase); ok && err == nil {
+	var apps []receipt.Branch
+	_, err = s.doubt.rescan(ctx, s.rm, 0)
+	if db, ok := s.rm.(sqldb.ApplicationDatabase); ok && err == nil {
 		apps, err = db.PreparedApplications(ctx)
 	}
 	if err != nil {
-		return id, nil, nil, fmt.Errorf("list its prepared branches: %w", err)
+		return fmt.Errorf("list its prepared branches: %w", err)
 	}
-	return id, held, apps, nil
+	s.apps.update(apps, time.Now())
+	s.fence = newFence(s.cfg, id)
+	return nil
+}
+
+// spawn runs task in the background. Close ends its context and waits for it. After Close, spawn does nothing.
+func (s *Server) spawn(task func(context.Context)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.lifetime.Err() == nil {
+		s.tasks.Go(func() { task(s.lifetime) })
+	}
 }
 
 // Close stops the background work and waits for it. Call it after stopping the gRPC server and before closing
 // the resource manager.
 func (s *Server) Close() {
 	s.closing.Do(func() {
+		s.mu.Lock()
 		s.stop()
-		s.loops.Wait()
-		s.settler.close()
+		s.mu.Unlock()
+		s.tasks.Wait()
 		s.cfg.Metrics.Unregister(s.metrics.all)
 	})
-}
-
-// Prepare executes a branch and returns its vote (P5). An error is not a vote.
-func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
-	start := time.Now()
-	work, err := s.parseWork(req)
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, budget(ctx, req.GetBudgetMs()))
-	defer cancel()
-	if err := s.fence.verify(ctx, req.GetFence(), true); err != nil {
-		return nil, err
-	}
-	unlock, err := s.locks.lock(ctx, work.Ref, cancel)
-	if err != nil {
-		return nil, fmt.Errorf("waiting for another request of transaction %s: %w", work.ID, err)
-	}
-	defer unlock()
-	if err := context.Cause(ctx); err != nil {
-		return nil, fmt.Errorf("transaction %s is already decided: %w", work.ID, err)
-	}
-	if floor := *s.fence.floor.Load(); work.Attempt.Less(floor) { // no leader waits for this vote (P8)
-		return nil, rpc.Errorf(rpc.ReasonBelowFloor,
-			"attempt %s of %s is below the floor %s: it is decided or can never begin", work.Attempt, work.ID, floor)
-	}
-	vote, err := s.vote(ctx, work)
-	if err != nil {
-		return nil, err
-	}
-	s.metrics.observeVote(vote, start)
-	resp := &pb.PrepareResponse{
-		Branch: work.Proto(s.cfg.Name), Vote: vote.Kind, Result: vote.Result, Incarnation: s.fence.identity.Incarnation, BlockedBy: vote.BlockedBy,
-	}
-	if vote.Kind == pb.Vote_VOTE_ABORTED {
-		resp.Reason = &pb.Reason{Code: vote.Code, Participant: s.cfg.Name, Message: fsm.Truncate(vote.Message, fsm.MaxReasonBytes)}
-	}
-	return resp, nil
-}
-
-// Commit commits a prepared branch and acknowledges it once that is durable.
-func (s *Server) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.SettleResponse, error) {
-	return s.settleRequest(ctx, req.GetFence(), req.GetBranch(), commit)
-}
-
-// Rollback undoes a branch, or makes sure that it can never be prepared.
-func (s *Server) Rollback(ctx context.Context, req *pb.RollbackRequest) (*pb.SettleResponse, error) {
-	return s.settleRequest(ctx, req.GetFence(), req.GetBranch(), rollback)
-}
-
-func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef, d decision) (*pb.SettleResponse, error) {
-	ref, err := s.parseRef(f, b)
-	if err != nil {
-		return nil, err
-	}
-	if err := s.fence.verify(ctx, f, false); err != nil {
-		return nil, err
-	}
-	st, err := s.applyDecision(ctx, ref, d)
-	if err != nil {
-		return nil, err
-	}
-	return &pb.SettleResponse{Branch: ref.Proto(s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
-}
-
-// applyDecision applies a leader's decision, whose fence is verified. After a failure, the settler keeps trying.
-func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
-	start := time.Now()
-	// The leader repeats more calls at once than a slow database finishes within their timeout. Each would be cancelled
-	// halfway, with its connection, and take time from the settler. So they share the settler's slots.
-	if s.settler.isSettling(ref) {
-		if !s.settler.slots.TryAcquire(1) {
-			return st, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s will be retried: the participant is busy with %d other retries", d, maxSettling)
-		}
-		defer s.settler.slots.Release(1)
-	}
-	if st, err = s.settle(ctx, ref, d); err != nil {
-		if rpc.ReasonOf(err) != rpc.ReasonOtherHeld {
-			s.settler.enqueue(ref, d, firstSettleDelay)
-		}
-		return st, err
-	}
-	s.metrics.settling.Observe(time.Since(start).Seconds())
-	return st, nil
 }
 
 // Describe returns the participant's identity and state. It checks no fence, because a node calls it before the
 // participant is registered.
 func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.DescribeResponse, error) {
-	s.offerNodes(ctx, req.GetNodes())
+	if caller := access.CallerOf(ctx); len(req.GetNodes()) > 0 && (caller.Role == auth.Node || caller.Anonymous()) {
+		s.offer.Store(new(req.GetNodes()))
+	}
 	b := s.fence.binding.Load()
 	prepared, oldest := s.oldest()
 	var now, bound string
-	if db, ok := s.rm.(sqldb.Database); ok {
-		now, bound = db.Instance()
+	if s.db != nil {
+		now, bound = s.db.Instance()
 	}
 	return &pb.DescribeResponse{
 		Instance: now, BoundInstance: bound,
@@ -253,11 +257,14 @@ func (s *Server) ListPrepared(_ context.Context, req *pb.ListPreparedRequest) (*
 		return nil, rpc.Errorf(rpc.ReasonWrongParticipant, "the request is for participant %.64q, this is %q", req.GetParticipant(), s.cfg.Name)
 	}
 	var list []*pb.PreparedBranch
-	for _, b := range s.doubt.list(req.GetId(), req.GetAfter()) {
-		list = append(list, &pb.PreparedBranch{Branch: b.ref.Proto(s.cfg.Name), AgeSeconds: time.Since(b.since).Seconds()})
+	wanted := func(id string) bool { return id > req.GetAfter() && id == cmp.Or(req.GetId(), id) }
+	for b := range s.doubt.all {
+		if wanted(b.ref.ID) {
+			list = append(list, &pb.PreparedBranch{Branch: b.ref.Proto(s.cfg.Name), AgeSeconds: time.Since(b.since).Seconds()})
+		}
 	}
 	for _, b := range s.apps.list() {
-		if b.ID > req.GetAfter() && b.ID == cmp.Or(req.GetId(), b.ID) {
+		if wanted(b.ID) {
 			list = append(list, &pb.PreparedBranch{
 				Branch: &pb.BranchRef{Id: b.ID, Participant: s.cfg.Name}, Application: b.Name, AgeSeconds: time.Since(b.since).Seconds(), NeedsOperator: b.lost,
 			})
@@ -276,21 +283,11 @@ func (s *Server) ListPrepared(_ context.Context, req *pb.ListPreparedRequest) (*
 
 // oldest returns the number of prepared branches of both kinds, and the age of the oldest.
 func (s *Server) oldest() (n int, age time.Duration) {
-	n, age = s.doubt.oldest()
+	for b := range s.doubt.all {
+		n, age = n+1, max(age, time.Since(b.since))
+	}
 	for _, b := range s.apps.list() {
 		n, age = n+1, max(age, time.Since(b.since))
 	}
 	return n, age
-}
-
-// budget returns how long a Prepare may take. If ms is 0, the call's own deadline applies;
-// without a deadline it is 1 ms.
-func budget(ctx context.Context, ms uint32) time.Duration {
-	if ms > 0 {
-		return min(time.Duration(ms)*time.Millisecond, fsm.MaxTimeout)
-	}
-	if _, bounded := ctx.Deadline(); bounded {
-		return fsm.MaxTimeout
-	}
-	return time.Millisecond
 }

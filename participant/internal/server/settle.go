@@ -1,14 +1,13 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"golang.org/x/sync/semaphore"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -29,6 +28,52 @@ func (d decision) String() string {
 		return "commit"
 	}
 	return "rollback"
+}
+
+// Commit commits a prepared branch and acknowledges it once that is durable.
+func (s *Server) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.SettleResponse, error) {
+	return s.settleRequest(ctx, req.GetFence(), req.GetBranch(), commit)
+}
+
+// Rollback undoes a branch, or makes sure that it can never be prepared.
+func (s *Server) Rollback(ctx context.Context, req *pb.RollbackRequest) (*pb.SettleResponse, error) {
+	return s.settleRequest(ctx, req.GetFence(), req.GetBranch(), rollback)
+}
+
+func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef, d decision) (*pb.SettleResponse, error) {
+	ref, err := s.parseRef(f, b)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.fence.verify(ctx, f, false); err != nil {
+		return nil, err
+	}
+	st, err := s.applyDecision(ctx, ref, d)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.SettleResponse{Branch: ref.Proto(s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
+}
+
+// applyDecision applies a leader's decision, whose fence is verified. After a failure, settleLater keeps trying.
+func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
+	start := time.Now()
+	// The leader repeats more calls at once than a slow database finishes within their timeout. Each would be cancelled
+	// halfway, with its connection, and take time from settleLater. So they share its slots.
+	if s.isSettling(ref) {
+		if !s.retrySlots.TryAcquire(1) {
+			return st, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s will be retried: the participant is busy with %d other retries", d, maxSettling)
+		}
+		defer s.retrySlots.Release(1)
+	}
+	if st, err = s.settle(ctx, ref, d); err != nil {
+		if rpc.ReasonOf(err) != rpc.ReasonOtherHeld {
+			s.settleLater(ref, d, firstSettleDelay)
+		}
+		return st, err
+	}
+	s.metrics.settling.Observe(time.Since(start).Seconds())
+	return st, nil
 }
 
 // settle applies a decision to a branch, whether it came in a request or from an inquiry. An error, including
@@ -52,7 +97,7 @@ func (s *Server) settle(ctx context.Context, ref resource.Ref, d decision) (reso
 	switch st.Settled {
 	case pb.Settled_SETTLED_DONE:
 	case pb.Settled_SETTLED_UNSPECIFIED:
-		s.doubt.attemptConflict(ref, time.Now())
+		s.doubt.attemptConflict(ref)
 		return resource.Settlement{}, rpc.Errorf(rpc.ReasonOtherHeld, "the %s of attempt %s of %s must wait: %s", d, ref.Attempt, ref.ID, st.Message)
 	case pb.Settled_HEURISTIC_COMMIT, pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_HAZARD:
 		if d == commit && st.Settled == pb.Settled_HEURISTIC_HAZARD && s.fence.mayBeForgotten(ctx, ref) {
@@ -96,10 +141,10 @@ const (
 	lastSettleDelay  = 2 * time.Second
 	// settleTimeout limits one background call to the resource manager.
 	settleTimeout = 10 * time.Second
-	// maxRetried limits the branches in the settler, to twice the number that the cluster can leave
+	// maxRetried limits the branches in settleLater, to twice the number that the cluster can leave
 	// unacknowledged here. Further branches rely on the leader's retries.
 	maxRetried = 4096
-	// maxSettling limits the concurrent retries, by the settler and by the leader, and the concurrent decisions of a batch.
+	// maxSettling limits the concurrent retries, by settleLater and by the leader, and the concurrent decisions of a batch.
 	maxSettling = 64
 	// maxBatchWorkers limits the concurrent decisions of all batches, with those that outlive their requests.
 	maxBatchWorkers = 4 * maxSettling
@@ -130,19 +175,19 @@ func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (_
 	waiting, respond := context.WithTimeout(ctx, batchWait)
 	defer respond()
 	done := make([]atomic.Bool, len(refs))
-	s.settler.spawn(func() {
+	s.spawn(func(ctx context.Context) {
 		defer respond()
 		// A branch that has started outlives the request: cancelling it would cost a database its connection.
-		ctx, cancel := context.WithTimeout(s.settler.lifetime, settleTimeout)
+		ctx, cancel := context.WithTimeout(ctx, settleTimeout)
 		defer cancel()
 		var taken atomic.Int64
 		var workers sync.WaitGroup
 		for range min(len(refs), maxSettling) {
 			workers.Go(func() {
-				if s.settler.workers.Acquire(waiting, 1) != nil {
+				if s.batchSlots.Acquire(waiting, 1) != nil {
 					return
 				}
-				defer s.settler.workers.Release(1)
+				defer s.batchSlots.Release(1)
 				for i := taken.Add(1) - 1; int(i) < len(refs) && waiting.Err() == nil; i = taken.Add(1) - 1 {
 					st, err := s.applyDecision(ctx, refs[i], decisions[i].GetOutcome() == pb.Outcome_COMMIT)
 					done[i].Store(err == nil && st.Settled == pb.Settled_SETTLED_DONE)
@@ -159,89 +204,49 @@ func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (_
 	return resp, nil
 }
 
-// settler applies decisions in the background until they succeed: after a failed request, or after an inquiry.
-type settler struct {
-	server   *Server
-	lifetime context.Context // ends when the Server closes
-	slots    *semaphore.Weighted
-	workers  *semaphore.Weighted // of SettleBatch
-	wg       sync.WaitGroup
-
-	mu     sync.Mutex // guards active and closed
-	active map[resource.Ref]bool
-	closed bool
-}
-
 // isSettling reports whether the decision about ref is known and not settled yet.
-func (v *settler) isSettling(ref resource.Ref) bool {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.active[ref]
+func (s *Server) isSettling(ref resource.Ref) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.settling[ref]
 }
 
-// enqueue settles ref in the background, starting after delay.
-func (v *settler) enqueue(ref resource.Ref, d decision, delay time.Duration) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	if v.active[ref] || v.closed || len(v.active) >= maxRetried {
+// settleLater applies a decision in the background until it succeeds, starting after delay. It follows a failed request
+// or an inquiry.
+func (s *Server) settleLater(ref resource.Ref, d decision, delay time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.settling[ref] || s.lifetime.Err() != nil || len(s.settling) >= maxRetried {
 		return
 	}
-	v.active[ref] = true
-	v.wg.Go(func() {
-		v.run(ref, d, delay)
-		v.mu.Lock()
-		delete(v.active, ref)
-		v.mu.Unlock()
+	s.settling[ref] = true
+	s.tasks.Go(func() {
+		s.keepSettling(ref, d, delay)
+		s.mu.Lock()
+		delete(s.settling, ref)
+		s.mu.Unlock()
 	})
 }
 
-func (v *settler) run(ref resource.Ref, d decision, delay time.Duration) {
-	s, start := v.server, time.Now()
+func (s *Server) keepSettling(ref resource.Ref, d decision, delay time.Duration) {
+	start := time.Now()
 	s.alerts.resolve(ref, alertInDoubt) // its decision is known now
 	delays := retry.Backoff(firstSettleDelay, lastSettleDelay)
-	for failed := uint64(1); retry.Sleep(v.lifetime, delay) == nil; failed++ {
-		err := v.settleOnce(ref, d)
+	for failed := uint64(1); retry.Sleep(s.lifetime, delay) == nil && s.retrySlots.Acquire(s.lifetime, 1) == nil; failed++ {
+		ctx, cancel := context.WithTimeout(s.lifetime, settleTimeout)
+		_, err := s.settle(ctx, ref, d)
+		cancel()
+		s.retrySlots.Release(1)
 		if err == nil || rpc.ReasonOf(err) == rpc.ReasonOtherHeld {
 			s.alerts.resolve(ref, alertSettle)
 			return
 		}
-		if cause := errors.Unwrap(err); cause != nil {
-			err = cause // strip the wrapper that settle adds for the leader
-		}
+		err = cmp.Or(errors.Unwrap(err), err) // strip the wrapper that settle adds for the leader
 		if time.Since(start) >= s.cfg.AlertAfter {
-			s.alerts.raise(alertSettle, ref, "a decided branch cannot be settled and is being retried: fix the cause of the error",
-				"decision", d.String(), "elapsed", time.Since(start), "error", err)
+			s.alerts.raise(alertSettle, ref, logSettle, "decision", d.String(), "elapsed", time.Since(start), "error", err)
 			s.alerts.recordFailures(alertSettle, ref, failed, err)
 		}
 		s.metrics.retries.WithLabelValues(d.String()).Inc()
 		delay = delays.NextBackOff()
 	}
-}
-
-func (v *settler) settleOnce(ref resource.Ref, d decision) error {
-	if err := v.slots.Acquire(v.lifetime, 1); err != nil {
-		return err
-	}
-	defer v.slots.Release(1)
-	ctx, cancel := context.WithTimeout(v.lifetime, settleTimeout)
-	defer cancel()
-	_, err := v.server.settle(ctx, ref, d)
-	return err
-}
-
-// spawn runs f on a goroutine that close waits for. After close it does nothing.
-func (v *settler) spawn(f func()) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	if !v.closed {
-		v.wg.Go(f)
-	}
-}
-
-// close waits for all goroutines. The caller must have cancelled v.lifetime.
-func (v *settler) close() {
-	v.mu.Lock()
-	v.closed = true
-	v.mu.Unlock()
-	v.wg.Wait()
 }

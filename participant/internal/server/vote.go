@@ -26,6 +26,79 @@ const (
 	cleanupTimeout = 2 * time.Second
 )
 
+// Prepare executes a branch and returns its vote (P5). An error is not a vote.
+func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.PrepareResponse, error) {
+	start := time.Now()
+	work, err := s.parseWork(req)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, budget(ctx, req.GetBudgetMs()))
+	defer cancel()
+	if err := s.fence.verify(ctx, req.GetFence(), true); err != nil {
+		return nil, err
+	}
+	unlock, err := s.locks.lock(ctx, work.Ref, cancel)
+	if err != nil {
+		return nil, fmt.Errorf("waiting for another request of transaction %s: %w", work.ID, err)
+	}
+	defer unlock()
+	if err := context.Cause(ctx); err != nil {
+		return nil, fmt.Errorf("transaction %s is already decided: %w", work.ID, err)
+	}
+	if floor := *s.fence.floor.Load(); work.Attempt.Less(floor) { // no leader waits for this vote (P8)
+		return nil, rpc.Errorf(rpc.ReasonBelowFloor,
+			"attempt %s of %s is below the floor %s: it is decided or can never begin", work.Attempt, work.ID, floor)
+	}
+	vote, err := s.vote(ctx, work)
+	if err != nil {
+		return nil, err
+	}
+	s.metrics.observeVote(vote, start)
+	resp := &pb.PrepareResponse{
+		Branch: work.Proto(s.cfg.Name), Vote: vote.Kind, Result: vote.Result, Incarnation: s.fence.identity.Incarnation, BlockedBy: vote.BlockedBy,
+	}
+	if vote.Kind == pb.Vote_VOTE_ABORTED {
+		resp.Reason = &pb.Reason{Code: vote.Code, Participant: s.cfg.Name, Message: fsm.Truncate(vote.Message, fsm.MaxReasonBytes)}
+	}
+	return resp, nil
+}
+
+// parseWork validates a Prepare request.
+func (s *Server) parseWork(req *pb.PrepareRequest) (resource.Work, error) {
+	ref, err := s.parseRef(req.GetFence(), req.GetBranch())
+	if err != nil {
+		return resource.Work{}, err
+	}
+	payload := req.GetPayload()
+	if len(payload) > fsm.MaxPayloadBytes {
+		return resource.Work{}, rpc.FieldErrorf("payload", fmt.Sprintf("at most %d bytes", fsm.MaxPayloadBytes), "%d bytes", len(payload))
+	}
+	if fsm.DigestOf(payload) != ref.Digest {
+		return resource.Work{}, rpc.FieldErrorf("branch.digest", "the first 16 bytes of SHA-256 of the payload", "another digest")
+	}
+	priority := rpc.AttemptFrom(req.GetPriority())
+	switch {
+	case priority.IsZero():
+		priority = ref.Attempt
+	case ref.Attempt.Less(priority):
+		return resource.Work{}, rpc.FieldErrorf("priority", "not newer than the attempt "+ref.Attempt.String(), "%s", priority)
+	}
+	return resource.Work{Ref: ref, Priority: priority, Payload: payload}, nil
+}
+
+// budget returns how long a Prepare may take. If ms is 0, the call's own deadline applies;
+// without a deadline it is 1 ms.
+func budget(ctx context.Context, ms uint32) time.Duration {
+	if ms > 0 {
+		return min(time.Duration(ms)*time.Millisecond, fsm.MaxTimeout)
+	}
+	if _, bounded := ctx.Deadline(); bounded {
+		return fsm.MaxTimeout
+	}
+	return time.Millisecond
+}
+
 // vote calls the resource manager's Prepare: at most maxTries times for Transient errors, and for as long as
 // the budget allows for Unavailable errors. The caller holds the id's lock.
 func (s *Server) vote(ctx context.Context, w resource.Work) (resource.Vote, error) {
@@ -68,8 +141,7 @@ func (s *Server) checkVote(ctx context.Context, w resource.Work, v resource.Vote
 	case len(v.Result) > fsm.MaxResultBytes:
 		return s.abortOversized(ctx, w, len(v.Result))
 	case v.Kind == pb.Vote_VOTE_PREPARED:
-		now := time.Now()
-		s.doubt.add(w.Ref, now, now.Add(s.cfg.InquiryDelay))
+		s.doubt.add(w.Ref, s.cfg.InquiryDelay)
 	}
 	return v, nil
 }
@@ -81,7 +153,7 @@ func (s *Server) abortOversized(ctx context.Context, w resource.Work, size int) 
 	defer cancel()
 	why := fmt.Sprintf("result: at most %d bytes, got %d", fsm.MaxResultBytes, size)
 	if st, err := s.callSettle(ctx, w.Ref, rollback); err != nil || st.Settled != pb.Settled_SETTLED_DONE {
-		s.doubt.requestRescan()
+		s.doubt.stale.Store(true)
 		return resource.Vote{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "%s, and its branch is not rolled back yet", why)
 	}
 	return resource.Aborted(pb.Reason_INVALID, why), nil
@@ -91,14 +163,14 @@ func (s *Server) abortOversized(ctx context.Context, w resource.Work, size int) 
 // lost or an earlier call voted for it. So it never rolls back, and votes ABORTED only if the id is not held.
 func (s *Server) voteAfterError(ctx context.Context, w resource.Work, cause error) (resource.Vote, error) {
 	if ctx.Err() != nil {
-		s.doubt.requestRescan()
+		s.doubt.stale.Store(true)
 		return resource.Vote{}, fmt.Errorf("the prepare budget expired or the request was cancelled: %w", context.Cause(ctx))
 	}
 	heldCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 	held, err := s.rm.Held(heldCtx)
 	if err != nil || slices.ContainsFunc(held, func(h resource.PreparedBranch) bool { return h.ID == w.ID }) {
-		s.doubt.requestRescan()
+		s.doubt.stale.Store(true)
 		s.log.Warn("cannot determine whether a branch is prepared, not voting", "txn", w.ID, "attempt", w.Attempt, "error", cause)
 		return resource.Vote{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "cannot determine whether the branch is prepared, try again: %w", cause)
 	}
