@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -88,11 +89,10 @@ func TestWriteErrorIsFinal(t *testing.T) {
 	w := work("t", 1, ops(add("k", 1)))
 	mustPrepare(t, s, w)
 	fail.Store(true)
-	var we *store.WriteError
-	if _, err := s.Commit(t.Context(), w.Ref); !errors.As(err, &we) || we.File != testPath {
+	if _, err := s.Commit(t.Context(), w.Ref); !errors.Is(err, store.ErrWrite) || !strings.HasPrefix(err.Error(), testPath+": ") {
 		t.Errorf("commit: %v", err)
 	}
-	if !errors.As(fatal, &we) {
+	if !errors.Is(fatal, store.ErrWrite) {
 		t.Errorf("fatal: %v", fatal)
 	}
 	first := fatal

@@ -93,21 +93,6 @@ func (l *lock) compatible(r *lockRequest) bool {
 	})
 }
 
-// blocker returns the id of a transaction that o waits for.
-func (l *lock) blocker(o *lockOwner) string {
-	for _, h := range l.holders {
-		if h != o {
-			return h.ID
-		}
-	}
-	for _, q := range l.queue {
-		if q.owner != o {
-			return q.owner.ID
-		}
-	}
-	return "unknown"
-}
-
 // writer returns the holder of the exclusive lock on key, or nil. Such a lock has no other holder.
 func (t *lockTable) writer(key string) *lockOwner {
 	if l := t.keys[key]; l != nil && len(l.holders) > 0 && l.holders[0].held[key] == exclusive {

@@ -146,7 +146,8 @@ func (t *lockTable) acquire(ctx context.Context, o *lockOwner, key string, m loc
 	}
 	l := t.keys[key]
 	l.drop(r)
-	holder := l.blocker(o)
+	// There is another holder, or processQueue would have served r.
+	holder := l.holders[slices.IndexFunc(l.holders, func(h *lockOwner) bool { return h != o })].ID
 	t.processQueue(key)
 	if ctx.Err() != nil {
 		return &lockTimeoutError{key: key, holder: holder, cause: ctx.Err()}

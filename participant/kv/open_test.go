@@ -68,8 +68,7 @@ func TestFlippedBitStopsOpen(t *testing.T) {
 		}
 		var fatal error
 		_, err = open(Options{Dir: path, Fatal: func(err error) { fatal = err }})
-		var corrupt *store.CorruptError
-		if damaged == 0 || !errors.As(err, &corrupt) || !errors.As(fatal, &corrupt) || !strings.HasPrefix(corrupt.File, path) {
+		if damaged == 0 || !errors.Is(err, store.ErrCorrupt) || !errors.Is(fatal, store.ErrCorrupt) || !strings.HasPrefix(fatal.Error(), "open "+path+": "+path) {
 			t.Errorf("%d files damaged: error %v, fatal %v", damaged, err, fatal)
 		}
 	}

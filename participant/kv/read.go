@@ -60,9 +60,6 @@ func (t *lockTable) abandonRead(ctx context.Context, r *read) {
 	}
 	key, writer := t.blockerOf(r) // not nil, or r would have been served
 	t.endRead(r, store.Failed(&lockTimeoutError{key: key, holder: writer.ID, cause: ctx.Err()}))
-	for _, k := range r.keys {
-		t.processQueue(k)
-	}
 }
 
 // blockerOf returns a key of r and its writer, or nil if r can be served.

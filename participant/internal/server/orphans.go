@@ -182,7 +182,8 @@ func (s *Server) inquireApplications(ctx context.Context, db sqldb.ApplicationDa
 			}
 		case ok:
 			answer = map[bool]pb.BranchOutcome_Answer{true: pb.BranchOutcome_COMMIT, false: pb.BranchOutcome_ABORT}[d.Commit]
-			b.settling, decided, decisions = true, append(decided, b), append(decisions, d)
+			b.settling = true
+			decided, decisions = append(decided, b), append(decisions, d)
 		case lost[b.Name]:
 			answer, b.lost = pb.BranchOutcome_FORGOTTEN, true
 		}

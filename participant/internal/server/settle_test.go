@@ -172,7 +172,7 @@ func TestCallsOfOneIDAreSerialised(t *testing.T) {
 	})
 }
 
-// The leader's retries of a backlog add no calls to those of the settler, which a slow database can finish in time.
+// The leader's retries of a backlog add no calls to those of settleLater, which a slow database can finish in time.
 func TestRetriesOfTheLeaderAreBounded(t *testing.T) {
 	const branches, calls = 256, 64
 	run(t, func(f *fixture) {

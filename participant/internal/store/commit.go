@@ -77,7 +77,7 @@ func (s *Store) syncBatch(batch []*write) error {
 	// Pebble reports errors of its log only to the logger, which sets Failure.
 	err := s.options.Sync(func() error { return cmp.Or(s.db.Apply(b, pebble.Sync), s.Failure()) })
 	if err != nil {
-		return &WriteError{File: s.dir, Err: err}
+		return writeError(s.dir, err)
 	}
 	if o := s.options.SyncSeconds; o != nil {
 		o.Observe(time.Since(start).Seconds())

@@ -193,13 +193,12 @@ func readFile(t *testing.T, disk *vfs.MemFS, name string) []byte {
 	return b
 }
 
-// isHarmless reports whether a damaged store opens. It must either have all its records or return a CorruptError.
+// isHarmless reports whether a damaged store opens. It must either have all its records or return ErrCorrupt.
 func isHarmless(t *testing.T, disk *vfs.MemFS, want, what string) bool {
 	t.Helper()
 	s, err := Open(dir, testOptions(disk))
 	if err != nil {
-		var corrupt *CorruptError
-		if !errors.As(err, &corrupt) || !strings.HasPrefix(corrupt.File, dir) {
+		if !errors.Is(err, ErrCorrupt) || !strings.HasPrefix(err.Error(), "open "+dir+": "+dir) {
 			t.Errorf("%s: %v", what, err)
 		}
 		return false

@@ -48,7 +48,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // failIfFatal returns err, and stops the store unless err is nil or os.ErrNotExist.
 func (d *disk) failIfFatal(path string, err error) error {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		_ = d.store.failIfFatal(&WriteError{File: path, Err: err})
+		_ = d.store.failIfFatal(writeError(path, err))
 	}
 	return err
 }
@@ -201,7 +201,7 @@ func (d *disk) openMarks(dir string) error {
 			continue
 		}
 		if len(b) < markBytes || crc32.Checksum(b[:markBytes-4], castagnoli) != binary.BigEndian.Uint32(b[markBytes-4:]) {
-			return &CorruptError{File: path, Reason: "the checksum does not match"}
+			return corruptError(path, "the checksum does not match")
 		}
 		name := string(bytes.TrimRight(b[12:markBytes-4], "\x00"))
 		if err := d.verifyFile(d.PathJoin(dir, name), int64(binary.BigEndian.Uint64(b)), binary.BigEndian.Uint32(b[8:])); err != nil {
@@ -216,7 +216,7 @@ func (d *disk) openMarks(dir string) error {
 func (d *disk) verifyFile(path string, length int64, sum uint32) error {
 	f, err := d.Open(path)
 	if errors.Is(err, os.ErrNotExist) {
-		return &CorruptError{File: path, Reason: "the file is missing"}
+		return corruptError(path, "the file is missing")
 	} else if err != nil {
 		return err
 	}
@@ -227,9 +227,9 @@ func (d *disk) verifyFile(path string, length int64, sum uint32) error {
 	}
 	switch {
 	case n < length:
-		return &CorruptError{File: path, Reason: fmt.Sprintf("the file is truncated: it has %d bytes, and %d were synced", n, length)}
+		return corruptError(path, fmt.Sprintf("the file is truncated: it has %d bytes, and %d were synced", n, length))
 	case found.Sum32() != sum:
-		return &CorruptError{File: path, Reason: fmt.Sprintf("the checksum of the %d bytes that were synced does not match", length)}
+		return corruptError(path, fmt.Sprintf("the checksum of the %d bytes that were synced does not match", length))
 	}
 	return nil
 }

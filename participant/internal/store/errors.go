@@ -13,40 +13,24 @@ var ErrClosed = errors.New("the store is closed")
 // ErrInUse is returned by Open if another Store, in any process, has the directory open.
 var ErrInUse = errors.New("in use by another process: stop that one first, or choose another directory")
 
-// CorruptError reports that the store's contents differ from what was written.
-type CorruptError struct {
-	File   string // or the store's directory
-	Record string // empty if the damage is not within a record
-	Reason string
+// The fatal errors wrap one of these.
+var (
+	// ErrCorrupt means that the store's contents differ from what was written.
+	ErrCorrupt = errors.New("damaged")
+	// ErrWrite means that the state on disk is unknown (P15). A restart is safe, because only durable writes were
+	// acknowledged.
+	ErrWrite = errors.New("write or sync failed")
+)
+
+// IsFatal reports whether err stops the store.
+func IsFatal(err error) bool { return errors.Is(err, ErrCorrupt) || errors.Is(err, ErrWrite) }
+
+func corruptError(where, reason string) error {
+	return fmt.Errorf("%s: %w: %s; restore the store from a backup, or remove it and register the participant again", where, ErrCorrupt, reason)
 }
 
-func (e *CorruptError) Error() string {
-	at := e.File
-	if e.Record != "" {
-		at += ", " + e.Record
-	}
-	return fmt.Sprintf("%s: damaged: %s; restore the store from a backup, or remove it and register the participant again", at, e.Reason)
-}
-
-// WriteError reports a failed write or sync, after which the state on disk is unknown (P15). A restart is safe,
-// because only durable writes were acknowledged.
-type WriteError struct {
-	File string // or the store's directory
-	Err  error
-}
-
-func (e *WriteError) Error() string {
-	return fmt.Sprintf("%s: write or sync failed: %v; nothing more is written to it: check the disk, then restart", e.File, e.Err)
-}
-
-// Unwrap returns the error of the write or sync.
-func (e *WriteError) Unwrap() error { return e.Err }
-
-// IsFatal reports whether err wraps a CorruptError or a WriteError.
-func IsFatal(err error) bool {
-	var corrupt *CorruptError
-	var write *WriteError
-	return errors.As(err, &corrupt) || errors.As(err, &write)
+func writeError(path string, err error) error {
+	return fmt.Errorf("%s: %w: %w; nothing more is written to it: check the disk, then restart", path, ErrWrite, err)
 }
 
 // failIfFatal returns err. The first fatal error stops the store and is passed to Options.Fatal.
@@ -61,7 +45,7 @@ func (s *Store) failIfFatal(err error) error {
 }
 
 // Fail stops the store permanently, as a failed write does.
-func (s *Store) Fail(err error) { _ = s.failIfFatal(&WriteError{File: s.dir, Err: err}) }
+func (s *Store) Fail(err error) { _ = s.failIfFatal(writeError(s.dir, err)) }
 
 // Failure returns the error that stopped the store, or nil.
 func (s *Store) Failure() error {

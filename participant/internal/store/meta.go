@@ -74,7 +74,7 @@ func (s *Store) rename(former string, prepared int) error {
 // putMeta writes a meta record before the committer runs.
 func (s *Store) putMeta(key string, value []byte) error {
 	if err := errors.Join(s.db.Set(storedKey(spaceMeta, key), value, pebble.Sync), s.Failure()); err != nil {
-		return &WriteError{File: s.dir, Err: err}
+		return writeError(s.dir, err)
 	}
 	return nil
 }

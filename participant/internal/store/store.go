@@ -32,7 +32,7 @@ type Options struct {
 	// NewIncarnation marks data restored from a backup (P14). An operator must accept the new incarnation.
 	NewIncarnation bool
 	Logger         *slog.Logger // if nil, slog.Default()
-	// Fatal is called once with the *CorruptError or *WriteError that stops the store (P15). If it returns, all
+	// Fatal is called once with the ErrCorrupt or ErrWrite that stops the store (P15). If it returns, all
 	// later calls fail with that error. The default logs the error and exits with status 1.
 	Fatal func(error)
 	// Sync, if set, wraps the write and sync of each batch, to delay or fail it. Its errors are fatal.
@@ -93,7 +93,7 @@ type Store struct {
 }
 
 // Open opens or creates the store in dir and verifies every record. It can return ErrInUse, a file system
-// error, or a *CorruptError, which it also passes to Options.Fatal.
+// error, or ErrCorrupt, which it also passes to Options.Fatal.
 func Open(dir string, options Options) (*Store, error) {
 	if dir == "" {
 		return nil, errors.New("Options.Dir: must name the directory of the data")
@@ -139,7 +139,7 @@ func (s *Store) openPebble() (err error) {
 		EventListener: &pebble.EventListener{
 			BackgroundError: s.Fail,
 			DataCorruption: func(i pebble.DataCorruptionInfo) {
-				_ = s.failIfFatal(&CorruptError{File: i.Path, Reason: i.Details.Error()})
+				_ = s.failIfFatal(corruptError(i.Path, i.Details.Error()))
 			},
 		},
 	}

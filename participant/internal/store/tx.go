@@ -70,10 +70,10 @@ func (tx *Tx) scan(space byte, from string, f func(key string, value []byte) (bo
 	return err
 }
 
-// readError converts a failed read to a CorruptError.
-func (s *Store) readError(err error) error { return &CorruptError{File: s.dir, Reason: err.Error()} }
+// readError converts a failed read to ErrCorrupt.
+func (s *Store) readError(err error) error { return corruptError(s.dir, err.Error()) }
 
-// Corrupt returns the CorruptError for an invalid value of key, or nil if err is nil.
+// Corrupt returns the ErrCorrupt for an invalid value of key, or nil if err is nil.
 func (tx *Tx) Corrupt(key string, err error) error { return tx.store.corrupt(spaceData, key, err) }
 
 func (s *Store) corrupt(space byte, key string, err error) error {
@@ -81,7 +81,7 @@ func (s *Store) corrupt(space byte, key string, err error) error {
 		return nil
 	}
 	name := map[byte]string{spaceData: "data", spaceJournal: "journal", spaceMeta: "meta"}[space]
-	return &CorruptError{File: s.dir, Record: fmt.Sprintf("%s %q", name, key), Reason: err.Error()}
+	return corruptError(fmt.Sprintf("%s, %s %q", s.dir, name, key), err.Error())
 }
 
 // Snapshot is a point-in-time view of the store. Call it exactly once: it runs read, and then releases the view.
