@@ -11,6 +11,7 @@ import (
 	"math"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -79,7 +80,11 @@ func startTestbed(t *testing.T, binary, dir string, seed uint64, problem func(st
 		must(t, err)
 		t.Cleanup(func() { must(t, c.disks[child].Close()) })
 	}
-	c.Cluster = cluster.Start(t, local.Config{Binary: binary, Dir: dir, Participants: participants, Place: c.place})
+	c.Cluster = cluster.Plan(t, local.Config{Binary: binary, Dir: dir, Participants: participants, Host: c.network.Host})
+	for _, p := range c.Processes() {
+		c.place(p)
+	}
+	c.StartAll()
 	var watcher sync.WaitGroup
 	watcher.Go(c.watch)
 	t.Cleanup(watcher.Wait)
@@ -100,12 +105,17 @@ func startTestbed(t *testing.T, binary, dir string, seed uint64, problem func(st
 	return c
 }
 
-func (c *testbed) place(child string) local.Place {
-	p := local.Place{Host: c.network.Host(child), Prefix: c.network.Prefix(child)}
-	if slices.Contains(participants, child) {
-		p.Args = []string{"--metrics-listen", c.metricsAddress(child)}
+// place makes p run in its network namespace.
+func (c *testbed) place(p *local.Process) {
+	prefix := c.network.Prefix(p.Name)
+	var args []string
+	if slices.Contains(participants, p.Name) {
+		args = []string{"--metrics-listen", c.metricsAddress(p.Name)}
 	}
-	return p
+	p.Configure = func(cmd *exec.Cmd) {
+		cmd.Args = slices.Concat(prefix, cmd.Args, args)
+		cmd.Path, cmd.Err = exec.LookPath(cmd.Args[0])
+	}
 }
 
 func (c *testbed) process(child string) *local.Process {

@@ -108,12 +108,18 @@ type Cluster struct {
 func Start(t testing.TB, cfg local.Config) *Cluster {
 	t.Helper()
 	c := Plan(t, cfg)
+	c.StartAll()
+	return c
+}
+
+// StartAll starts the processes of a planned cluster and waits until they are ready.
+func (c *Cluster) StartAll() {
+	c.T.Helper()
 	for _, p := range c.Processes() {
 		c.Restart(p)
 	}
-	must(t, c.Ready(Within(t, Patience)))
+	must(c.T, c.Ready(Within(c.T, Patience)))
 	c.CatchUp() // a majority is ready even if one node has not started yet
-	return c
 }
 
 // Plan is Start without starting the processes.

@@ -3,6 +3,8 @@ package dbserver
 import (
 	"bytes"
 	"context"
+	"database/sql"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -11,6 +13,49 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
 )
+
+// MariaDB is a private MariaDB or MySQL server.
+type MariaDB struct {
+	*database.MariaDB
+	admin *sql.DB
+}
+
+func newMariaDB(m *database.MariaDB, err error) (*MariaDB, error) {
+	if err != nil {
+		return nil, err
+	}
+	connector, err := m.AdminConnector()
+	if err != nil {
+		return nil, errors.Join(err, m.Close())
+	}
+	return &MariaDB{m, sql.OpenDB(connector)}, nil
+}
+
+// IsMySQL reports whether the server is MySQL.
+func (m *MariaDB) IsMySQL() bool { return m.Name == "MySQL" }
+
+// Admin returns a connection pool with administrator privileges.
+func (m *MariaDB) Admin() *sql.DB { return m.admin }
+
+// Create is NewDatabase for either server. It returns the DSN.
+func (m *MariaDB) Create(ctx context.Context) (string, error) {
+	name, err := m.NewDatabase(ctx)
+	for _, privilege := range []string{"XA_RECOVER_ADMIN ON *.*", "SELECT ON performance_schema.data_lock_waits"} {
+		if err == nil && m.IsMySQL() {
+			_, err = m.admin.ExecContext(ctx, "GRANT "+privilege+" TO concordat_"+name)
+		}
+	}
+	return m.DSN(name, m.Password(), name), err
+}
+
+// Stop shuts the server down cleanly, closing open connections.
+func (m *MariaDB) Stop() error { return stop(&m.Server, syscall.SIGTERM) }
+
+// Close kills the server and removes its data.
+func (m *MariaDB) Close() error {
+	defer m.admin.Close() // fails for connections broken by the kill
+	return m.MariaDB.Close()
+}
 
 // mySQLVersion is the version to install if the machine has no MySQL.
 const mySQLVersion = "8.4"
@@ -21,7 +66,13 @@ func StartMySQL(ctx context.Context) (*MariaDB, error) {
 	if err != nil {
 		return nil, err
 	}
-	return database.StartMySQL(ctx, mysqld)
+	const redoLog = "--innodb-redo-log-capacity=16M"
+	return newMariaDB(database.Flavor{
+		Name:         "MySQL",
+		Install:      []string{mysqld, redoLog, "--initialize-insecure"},
+		Serve:        []string{mysqld, redoLog, "--mysqlx=off", "--log-bin-trust-function-creators"}, // the binary log is on by default
+		DropAccounts: "DROP USER root@localhost;\n",
+	}.Start(ctx))
 }
 
 // findMySQL returns the path of the first MySQL server in dirs, or else of the one that it installs.

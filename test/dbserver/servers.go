@@ -8,9 +8,11 @@ import (
 	"errors"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
@@ -19,10 +21,34 @@ import (
 )
 
 // Postgres is a private PostgreSQL server.
-type Postgres = database.Postgres
+type Postgres struct{ *database.Postgres }
 
-// MariaDB is a private MariaDB or MySQL server.
-type MariaDB = database.MariaDB
+func newPostgres(p *database.Postgres, err error) (*Postgres, error) {
+	if err != nil {
+		return nil, err
+	}
+	return &Postgres{p}, nil
+}
+
+// Standby starts a streaming replica of p.
+func (p *Postgres) Standby(ctx context.Context) (*Postgres, error) {
+	return newPostgres(database.StartPostgresWith(ctx, p.Bin, p.Password(), func(s *database.Postgres) error {
+		return s.Run(ctx, filepath.Join(p.Bin, "pg_basebackup"), "--pgdata", s.Dir(), "--write-recovery-conf", "--checkpoint", "fast",
+			"--no-sync", "--dbname", p.AdminDSN("postgres"))
+	}))
+}
+
+// Stop shuts the server down cleanly, closing open connections.
+func (p *Postgres) Stop() error { return stop(&p.Server, syscall.SIGINT) }
+
+func stop(s *database.Server, sig syscall.Signal) error {
+	if s.Resume() != nil {
+		return nil // it is not running
+	}
+	all := s.Processes()
+	_ = s.Signal(sig) // it may have exited
+	return s.AwaitExit(all)
+}
 
 // Installed installs both servers if they are missing. It adds their directories to $PATH, so that tests find the
 // clients and pgbouncer.
@@ -60,7 +86,7 @@ func StartPostgres(settings map[string]string) (*Postgres, error) {
 	}
 	all := map[string]string{"password_encryption": "md5"} // SCRAM would dominate the cost of connecting
 	maps.Copy(all, settings)
-	return database.StartPostgres(context.Background(), all)
+	return newPostgres(database.StartPostgres(context.Background(), all))
 }
 
 // StartMariaDB starts a new server.
@@ -68,7 +94,7 @@ func StartMariaDB(ctx context.Context) (*MariaDB, error) {
 	if err := installed("mariadb-server-core"); err != nil {
 		return nil, err
 	}
-	return database.StartMariaDB(ctx)
+	return newMariaDB(database.StartMariaDB(ctx))
 }
 
 // OpenTemp returns a world-readable temporary directory, because servers may run as another user.

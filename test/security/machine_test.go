@@ -77,7 +77,7 @@ func TestFilesAndLogs(t *testing.T) {
 		}
 	}
 	c.Kill(node.Process)
-	for _, dir := range []string{filepath.Join(c.Dir, node.ID), seats.Data, string(c.Credentials)} {
+	for _, dir := range []string{filepath.Join(c.Dir, node.ID), filepath.Join(c.Dir, seats.Name), string(c.Credentials)} {
 		if mode := must(os.Stat(dir)).Mode().Perm(); mode != 0o700 {
 			t.Errorf("%s has the mode %v", dir, mode)
 		}

@@ -5,11 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"math/rand/v2"
 	"net"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -39,11 +37,10 @@ type Config struct {
 	Insecure bool
 	// Env is added to the children's environment.
 	Env []string
-	// Relayed routes all connections to the children through relays in this process, so that Cut works. It
-	// requires Linux.
-	Relayed bool
-	// Place, if set, returns where the named child runs. By default all children listen on loopback.
-	Place func(child string) Place
+	// Host, if set, returns an IP address that only the named child listens on. By default all listen on loopback.
+	Host func(child string) string
+	// Proxy, if set, returns the address that a child advertises for one of its listen addresses.
+	Proxy func(child, listen string) (string, error)
 }
 
 // Database configures a participant that is an agent for an external database or service.
@@ -54,22 +51,12 @@ type Database struct {
 	Args []string
 }
 
-// Place describes the network location of a child.
-type Place struct {
-	// Host is the IP address to listen on. No other child may use it.
-	Host string
-	// Prefix is prepended to the command line, as in "nsenter --net=…". It must exec the child without forking.
-	Prefix []string
-	// Args are added to its command line.
-	Args []string
-}
-
 // Node is one coordinator node.
 type Node struct {
 	*Process
 	// RPC, HTTP and Raft are the listen addresses.
 	ID, RPC, HTTP, Raft string
-	// Front is the advertised gRPC address: RPC, or the address of its relay.
+	// Front is the advertised gRPC address: RPC, or the address of its proxy.
 	Front string
 }
 
@@ -77,7 +64,6 @@ type Node struct {
 type Participant struct {
 	*Process
 	Endpoint string // listen address
-	Data     string // data directory of a KV participant
 }
 
 // Cluster is a set of node and participant processes.
@@ -87,7 +73,6 @@ type Cluster struct {
 	// Credentials holds the CA and the credentials of all children. It is empty if Config.Insecure is set.
 	Credentials  auth.Directory
 	cfg          Config
-	relays       *relays     // unused unless Relayed
 	reservations []io.Closer // of the ports
 	created      bool        // Ready has run the bootstrap
 }
@@ -119,22 +104,14 @@ func CredentialsIn(dir string) auth.Directory {
 
 // Plan creates the CA and chooses ports and command lines without starting any process.
 func Plan(cfg Config) (*Cluster, error) {
-	if cfg.Relayed && runtime.GOOS != "linux" {
-		return nil, errors.New("relays require Linux to find the process that opened a connection")
-	}
-	var creds auth.Directory
+	c := &Cluster{Participants: map[string]*Participant{}, cfg: cfg}
 	if !cfg.Insecure {
-		creds = CredentialsIn(cfg.Dir)
-		if err := creds.Create(); err != nil {
+		c.Credentials = CredentialsIn(cfg.Dir)
+		if err := c.Credentials.Create(); err != nil {
 			return nil, err
 		}
 	}
-	cfg.Env = append([]string{auth.Variable + "=" + string(creds)}, cfg.Env...)
-	c := &Cluster{Participants: map[string]*Participant{}, Credentials: creds, cfg: cfg}
-	planned := make(chan struct{}) // relays listen before the processes exist
-	c.relays = newRelays(func(conn net.Conn) string { <-planned; return c.originOf(conn) })
-	err := c.createProcesses()
-	if close(planned); err != nil {
+	if err := c.createProcesses(); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil
@@ -143,8 +120,8 @@ func Plan(cfg Config) (*Cluster, error) {
 // createProcesses creates the Process of each child, even if it returns an error.
 func (c *Cluster) createProcesses() (failed error) {
 	address := func(child, port string) (listen string) {
-		if c.cfg.Place != nil {
-			return net.JoinHostPort(c.cfg.Place(child).Host, port)
+		if c.cfg.Host != nil {
+			return net.JoinHostPort(c.cfg.Host(child), port)
 		}
 		free, reservation, err := ReservePort()
 		if failed = errors.Join(failed, err); err == nil {
@@ -153,12 +130,12 @@ func (c *Cluster) createProcesses() (failed error) {
 		return fmt.Sprint("127.0.0.1:", free)
 	}
 	advertised := func(child, listen string) string {
-		if !c.cfg.Relayed {
+		if c.cfg.Proxy == nil {
 			return listen
 		}
-		relay, err := c.relays.listen(child, listen)
+		proxy, err := c.cfg.Proxy(child, listen)
 		failed = errors.Join(failed, err)
-		return relay
+		return proxy
 	}
 	var peers []string
 	for i := range c.cfg.Nodes {
@@ -172,17 +149,14 @@ func (c *Cluster) createProcesses() (failed error) {
 			"server", "--id", n.ID, "--data-dir", filepath.Join(c.cfg.Dir, n.ID), "--peers", strings.Join(peers, ","),
 			"--listen", n.RPC, "--raft-listen", n.Raft, "--http-listen", n.HTTP,
 		}
-		if c.cfg.Relayed {
-			args = append(args, "--advertise", n.Front)
-		}
-		n.Process = c.process(n.ID, append(args, c.cfg.ServerArgs...))
+		n.Process = c.process(n.ID, n.RPC, n.Front, append(args, c.cfg.ServerArgs...))
 	}
 	for _, name := range c.cfg.Participants {
-		p := &Participant{Endpoint: address(name, "7301"), Data: filepath.Join(c.cfg.Dir, name)}
+		p := &Participant{Endpoint: address(name, "7301")}
 		c.Participants[name] = p
 		db, hasDatabase := c.cfg.Databases[name]
 		if !hasDatabase {
-			db = Database{Kind: "kv", Args: []string{"--data-dir", p.Data}}
+			db = Database{Kind: "kv", Args: []string{"--data-dir", filepath.Join(c.cfg.Dir, name)}}
 		}
 		args := append([]string{
 			"agent", db.Kind, "--name", name, "--listen", p.Endpoint, "--nodes", strings.Join(c.Addresses(), ","),
@@ -190,53 +164,24 @@ func (c *Cluster) createProcesses() (failed error) {
 		if db.Kind == "postgres" || db.Kind == "mysql" {
 			args = append(args, "--allow-sql")
 		}
-		if c.cfg.Relayed {
-			args = append(args, "--advertise", advertised(name, p.Endpoint))
-		}
-		p.Process = c.process(name, append(args, c.cfg.ParticipantArgs...))
+		p.Process = c.process(name, p.Endpoint, advertised(name, p.Endpoint), append(args, c.cfg.ParticipantArgs...))
 		if hasDatabase {
-			p.env = append(slices.Clip(p.env), "CONCORDAT_DSN="+db.DSN) // not a flag: other users can read the command line
+			p.env = append(p.env, "CONCORDAT_DSN="+db.DSN) // not a flag: other users can read the command line
 		}
 	}
 	return failed
 }
 
-// process returns the Process of a child, with Config.Place applied.
-func (c *Cluster) process(name string, args []string) *Process {
+// process returns the Process of a child with the given gRPC addresses.
+func (c *Cluster) process(name, listen, advertised string, args []string) *Process {
+	if advertised != listen {
+		args = append(args, "--advertise", advertised)
+	}
 	if c.cfg.Insecure {
 		args = append(args, "--insecure")
 	}
-	p := NewProcess(name, c.cfg.Binary, c.cfg.Dir, args, c.cfg.Env)
-	if c.cfg.Place != nil {
-		place := c.cfg.Place(name)
-		p.prefix, p.args = place.Prefix, append(p.args, place.Args...)
-	}
-	return p
+	return NewProcess(name, c.cfg.Binary, c.cfg.Dir, args, append([]string{auth.Variable + "=" + string(c.Credentials)}, c.cfg.Env...))
 }
-
-// originOf returns the name of the child that opened conn, or "" if no child did.
-func (c *Cluster) originOf(conn net.Conn) string {
-	names := map[int]string{}
-	for _, p := range c.Processes() {
-		if pid := p.PID(); pid != 0 {
-			names[pid] = p.Name
-		}
-	}
-	return names[originPID(conn, slices.Collect(maps.Keys(names)))]
-}
-
-// Cut partitions a child from the other children and from all clients that use a relay. Its listen addresses
-// (RPC, HTTP, Endpoint) remain reachable. Cut returns an error unless Config.Relayed is set.
-func (c *Cluster) Cut(child string) error {
-	if !c.cfg.Relayed {
-		return errors.New("cannot cut off a process in a cluster without relays")
-	}
-	c.relays.cut(child)
-	return nil
-}
-
-// Heal undoes Cut. Data sent to or by the child during the partition is lost.
-func (c *Cluster) Heal(child string) { c.relays.heal(child) }
 
 // Ports lie below the ephemeral range, so that no outgoing connection uses the port of a child that is down.
 const lowestPort, highestPort = 10_000, 32_000
@@ -432,7 +377,6 @@ func (c *Cluster) Close() error {
 		wg.Go(func() { errs[i] = p.Stop(stopGrace) })
 	}
 	wg.Wait()
-	c.relays.close()
 	for _, reservation := range c.reservations {
 		_ = reservation.Close()
 	}

@@ -12,8 +12,11 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
+
+	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // ExitWithEnv is the environment variable that holds the descriptor of the pipe read by ExitWithParent.
@@ -33,34 +36,25 @@ type Process struct {
 	binary string
 	args   []string
 	env    []string
-	prefix []string // see Place.Prefix
 
-	mu           sync.Mutex // guards what follows
-	latest       *run
-	exitExpected bool // Kill or Stop ended the latest run
+	starting sync.Mutex
+	latest   atomic.Pointer[run]
 }
 
 // run is one execution of a Process.
 type run struct {
-	cmd    *exec.Cmd // nil before the first run
-	exited chan struct{}
-	err    error // result of cmd.Wait
-}
-
-func (r *run) running() bool {
-	select {
-	case <-r.exited:
-		return false
-	default:
-		return true
-	}
+	cmd          *exec.Cmd // nil before the first run
+	running      atomic.Bool
+	exitExpected atomic.Bool // Kill or Stop has been called
+	exit         sync.WaitGroup
+	err          error // result of cmd.Wait
 }
 
 // NewProcess returns a Process that logs to a file in dir. It does not start the process.
 func NewProcess(name, binary, dir string, args, env []string) *Process {
-	none := &run{exited: make(chan struct{})}
-	close(none.exited)
-	return &Process{Name: name, Log: filepath.Join(dir, name+".log"), binary: binary, args: args, env: env, latest: none, exitExpected: true}
+	p := &Process{Name: name, Log: filepath.Join(dir, name+".log"), binary: binary, args: args, env: env}
+	p.latest.Store(&run{})
+	return p
 }
 
 // Args returns the command-line arguments.
@@ -71,9 +65,9 @@ func (p *Process) Start() error { return p.StartWith() }
 
 // StartWith is like Start, with additional environment variables for this run.
 func (p *Process) StartWith(env ...string) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.latest.running() {
+	p.starting.Lock()
+	defer p.starting.Unlock()
+	if p.Running() {
 		return fmt.Errorf("%s is already running", p.Name)
 	}
 	out, err := os.OpenFile(p.Log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
@@ -86,8 +80,7 @@ func (p *Process) StartWith(env ...string) error {
 		return err
 	}
 	defer theirs.Close()
-	line := slices.Concat(p.prefix, []string{p.binary}, p.args)
-	cmd := exec.Command(line[0], line[1:]...)
+	cmd := exec.Command(p.binary, p.args...)
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.ExtraFiles = []*os.File{theirs} // descriptor 3
 	cmd.Env = slices.Concat(os.Environ(), p.env, env, []string{ExitWithEnv + "=3"})
@@ -99,30 +92,24 @@ func (p *Process) StartWith(env ...string) error {
 		_ = ours.Close()
 		return fmt.Errorf("start %s: %w", p.Name, err)
 	}
-	r := &run{cmd: cmd, exited: make(chan struct{})}
-	p.latest, p.exitExpected = r, false
-	go func() {
-		defer close(r.exited)
+	r := &run{cmd: cmd}
+	r.running.Store(true)
+	r.exit.Go(func() {
 		r.err = cmd.Wait()
 		_ = ours.Close()
-	}()
+		r.running.Store(false)
+	})
+	p.latest.Store(r)
 	return nil
-}
-
-func (p *Process) run() *run {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.latest
 }
 
 // Crashed returns an error with the exit status and the end of the log if the child exited unexpectedly.
 func (p *Process) Crashed() error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.latest.running() || p.exitExpected {
+	r := p.latest.Load()
+	if r.cmd == nil || r.running.Load() || r.exitExpected.Load() {
 		return nil
 	}
-	return fmt.Errorf("%s exited: %s\n%s", p.Name, p.latest.cmd.ProcessState, p.Tail(2000))
+	return fmt.Errorf("%s exited: %s\n%s", p.Name, r.cmd.ProcessState, p.Tail(2000))
 }
 
 // Tail returns the last n bytes of the log, or the text of the error if the log cannot be read.
@@ -135,11 +122,11 @@ func (p *Process) Tail(n int) string {
 }
 
 // Running reports whether the child is running or paused.
-func (p *Process) Running() bool { return p.run().running() }
+func (p *Process) Running() bool { return p.latest.Load().running.Load() }
 
 // PID returns the process id of the latest run, or 0 before the first.
 func (p *Process) PID() int {
-	if cmd := p.run().cmd; cmd != nil {
+	if cmd := p.latest.Load().cmd; cmd != nil {
 		return cmd.Process.Pid
 	}
 	return 0
@@ -149,13 +136,12 @@ func (p *Process) PID() int {
 func (p *Process) Signal(sig syscall.Signal) error { return p.signal(sig, false) }
 
 func (p *Process) signal(sig syscall.Signal, terminates bool) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if !p.latest.running() {
+	r := p.latest.Load()
+	if !r.running.Load() {
 		return fmt.Errorf("%s is not running", p.Name)
 	}
-	p.exitExpected = p.exitExpected || terminates
-	return p.latest.cmd.Process.Signal(sig)
+	r.exitExpected.CompareAndSwap(false, terminates)
+	return r.cmd.Process.Signal(sig)
 }
 
 // Kill sends SIGKILL and waits for the child to exit.
@@ -163,7 +149,7 @@ func (p *Process) Kill() error {
 	if err := p.signal(syscall.SIGKILL, true); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
 	}
-	<-p.run().exited
+	p.latest.Load().exit.Wait()
 	return nil
 }
 
@@ -196,23 +182,15 @@ func (p *Process) Resume() error { return p.Signal(syscall.SIGCONT) }
 // Stop sends SIGTERM and kills the child if it has not exited after grace. It returns nil if the child exits
 // cleanly or was not running.
 func (p *Process) Stop(grace time.Duration) error {
-	r := p.run()
-	if !r.running() {
-		return nil
-	}
 	_ = p.Resume() // a paused process cannot handle SIGTERM
 	if err := p.signal(syscall.SIGTERM, true); err != nil {
-		return nil // it has just exited
+		return nil // it is not running
 	}
-	select {
-	case <-r.exited:
-	case <-time.After(grace):
-		_ = p.Signal(syscall.SIGQUIT) // a Go program dumps its goroutines and exits
-		select {
-		case <-r.exited:
-		case <-time.After(quitTimeout):
-			_ = p.Kill()
-		}
+	quit := time.AfterFunc(grace, func() { _ = p.Signal(syscall.SIGQUIT) }) // a Go program dumps its goroutines and exits
+	defer time.AfterFunc(grace+quitTimeout, func() { _ = p.Kill() }).Stop()
+	r := p.latest.Load()
+	r.exit.Wait()
+	if !quit.Stop() {
 		return fmt.Errorf("%s did not exit within %s and was killed; see its log for a goroutine dump", p.Name, grace)
 	}
 	if r.cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() == syscall.SIGTERM {
@@ -223,8 +201,8 @@ func (p *Process) Stop(grace time.Duration) error {
 
 // Wait waits for the latest run to exit and returns the result of exec.Cmd.Wait.
 func (p *Process) Wait() error {
-	r := p.run()
-	<-r.exited
+	r := p.latest.Load()
+	r.exit.Wait()
 	return r.err
 }
 
@@ -241,4 +219,15 @@ func ExitWithParent() {
 		_, _ = pipe.Read(make([]byte, 1)) // returns when the parent's end is closed
 		os.Exit(1)
 	}()
+}
+
+// Poll calls done until it returns true. If ctx ends first, it returns the cause. It pauses for a tenth of the
+// time waited so far, between 2 and 50 ms, so that a long wait uses little processor time.
+func Poll(ctx context.Context, done func() bool) error {
+	for began := time.Now(); !done(); {
+		if err := retry.Sleep(ctx, min(max(time.Since(began)/10, 2*time.Millisecond), 50*time.Millisecond)); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"runtime"
+	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
@@ -22,16 +24,15 @@ const (
 
 var participants = []string{seats, payments, profiles}
 
-// canCutOff says whether this system supports local.Config.Relayed.
-const canCutOff = runtime.GOOS == "linux"
-
 // cluster is three coordinator nodes and three participants, each a child process.
 type cluster struct {
 	processes []*process // the nodes n1, n2 and n3, the participants and the database servers
 	nodes     *local.Cluster
 	client    *client.Client
 	stores    map[string]store // by participant
-	databases []*sqlStore
+	relays    relays
+	started   sync.WaitGroup // done when processes is complete
+	closers   []func() error
 	bookings  atomic.Int64 // number of the latest booking
 }
 
@@ -46,29 +47,34 @@ func startCluster(ctx context.Context, o Options, dir string) (*cluster, error) 
 }
 
 func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) {
-	agents := map[string]local.Database{}
+	c.started.Add(1)
+	defer c.started.Done()
+	c.relays.origin = c.originOf
+	c.relays.ctx, c.relays.cancel = context.WithCancel(context.Background())
+	cfg := local.Config{Binary: o.Binary, Dir: dir, Nodes: 3, Participants: participants}
+	if canCutOff {
+		cfg.Proxy = c.relays.listen
+	}
 	if o.Databases {
-		if err := c.startDatabases(ctx); err != nil {
+		if cfg.Databases, err = c.startDatabases(ctx); err != nil {
 			return err
 		}
-		for _, s := range c.databases {
-			agents[s.participant] = local.Database{Kind: s.kind, DSN: s.dsn}
-		}
 	}
-	c.nodes, err = local.Start(ctx, local.Config{Binary: o.Binary, Dir: dir, Nodes: 3,
-		Participants: participants, Databases: agents, Relayed: canCutOff})
-	if err != nil {
+	if c.nodes, err = local.Start(ctx, cfg); err != nil {
 		return err
 	}
+	c.closers = append(c.closers, c.nodes.Close)
 	if c.client, err = c.nodes.Client(); err != nil {
 		return err
 	}
+	c.closers = append(c.closers, c.client.Close)
+	var list []*process
 	for _, n := range c.nodes.Nodes {
-		c.processes = append(c.processes, &process{child: n.Process, name: n.ID, address: n.RPC, cluster: c.nodes})
+		list = append(list, &process{child: n.Process, name: n.ID, address: n.RPC, relays: &c.relays})
 	}
 	for _, name := range participants {
 		p := c.nodes.Participants[name]
-		c.processes = append(c.processes, &process{child: p.Process, name: name, address: p.Endpoint, cluster: c.nodes})
+		list = append(list, &process{child: p.Process, name: name, address: p.Endpoint, relays: &c.relays})
 		if c.stores[name] == nil {
 			c.stores[name] = &kvStore{participant: name, client: c.client}
 		}
@@ -76,25 +82,31 @@ func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) 
 			return fmt.Errorf("load %s: %w", name, err)
 		}
 	}
-	for _, s := range c.databases {
-		c.processes = append(c.processes, &process{child: s.server, name: s.name, address: s.server.Address()})
-	}
+	c.processes = append(list, c.processes...)
 	return nil
 }
 
 // close stops all processes.
-func (c *cluster) close() error {
-	var errs []error
-	if c.client != nil {
-		errs = append(errs, c.client.Close())
+func (c *cluster) close() (err error) {
+	c.relays.cuts.Clear() // so that they can shut down cleanly
+	for _, closer := range slices.Backward(c.closers) {
+		err = errors.Join(err, closer())
 	}
-	if c.nodes != nil {
-		errs = append(errs, c.nodes.Close())
+	c.relays.cancel()
+	c.relays.running.Wait()
+	return err
+}
+
+// originOf returns the name of the process that opened an accepted connection, or "" if none did.
+func (c *cluster) originOf(conn net.Conn) string {
+	c.started.Wait()
+	inode := socketInode(conn)
+	for _, p := range c.processes {
+		if hasSocket(p.PID(), inode) {
+			return p.name
+		}
 	}
-	for _, s := range c.databases {
-		errs = append(errs, s.close())
-	}
-	return errors.Join(errs...)
+	return ""
 }
 
 // leader waits until a leader is ready and returns it.
@@ -119,7 +131,8 @@ func (c *cluster) process(name string) (*process, error) {
 type process struct {
 	child
 	name, address string
-	cluster       *local.Cluster // nil for a database server
+	relays        *relays // nil for a database server
+	fault         string  // caused by the console; guarded by controls.mu
 }
 
 // child is what a local.Process and a database server have in common.
@@ -134,7 +147,7 @@ type child interface {
 
 // restart starts a killed process on its data and returns when it accepts connections.
 func (p *process) restart(ctx context.Context) error {
-	if server, ok := p.child.(databaseServer); ok {
+	if server, ok := p.child.(*database.Server); ok {
 		return server.Restart(ctx)
 	}
 	if err := p.Start(); err != nil {
@@ -160,10 +173,13 @@ func (p *process) startFault(fault string) error {
 	case paused:
 		return p.Pause()
 	case cutOff:
-		if p.cluster == nil {
+		if p.relays == nil {
 			return errors.New("a database server cannot be cut off, but its participant can")
+		} else if !canCutOff {
+			return errors.New("cannot cut off a process in a cluster without relays")
 		}
-		return p.cluster.Cut(p.name)
+		p.relays.cuts.Store(p.name, true)
+		return nil
 	}
 	return rpc.FieldErrorf("fault", "killed, paused, cut off or empty", "%.32q", fault)
 }
@@ -175,7 +191,7 @@ func (p *process) endFault(ctx context.Context, fault string) error {
 	case paused:
 		return p.Resume()
 	case cutOff:
-		p.cluster.Heal(p.name)
+		p.relays.cuts.Delete(p.name)
 	}
 	return nil
 }

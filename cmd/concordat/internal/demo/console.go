@@ -18,24 +18,16 @@ type controls struct {
 	cluster *cluster
 	audit   liveAudit
 	opened  atomic.Bool // a browser has signed in and asked for the state
-	tasks   sync.WaitGroup
-
-	mu     sync.Mutex         // guards what follows; held while a fault starts or ends
-	cancel context.CancelFunc // ends the tasks; nil before start and after stop
-	faults map[*process]string
-}
-
-func newControls(c *cluster) *controls {
-	return &controls{cluster: c, audit: liveAudit{cluster: c}, faults: map[*process]string{}}
+	ready   atomic.Bool // the buttons work
+	mu      sync.Mutex  // held while a fault starts or ends
 }
 
 // start enables the buttons. Once the console is open, clients book and the audit runs until stop.
-func (c *controls) start(ctx context.Context) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	ctx, c.cancel = context.WithCancel(ctx)
+func (c *controls) start(ctx context.Context) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var tasks sync.WaitGroup
 	repeat := func(pause time.Duration, task func(context.Context)) {
-		c.tasks.Go(func() {
+		tasks.Go(func() {
 			for retry.Sleep(ctx, pause) == nil {
 				if c.opened.Load() {
 					task(ctx)
@@ -47,21 +39,13 @@ func (c *controls) start(ctx context.Context) {
 		repeat(thinkTime, c.audit.book)
 	}
 	repeat(time.Second, c.audit.run)
-}
-
-// stop ends the load, and ends the partitions so that the processes can shut down cleanly.
-func (c *controls) stop() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.cancel != nil {
-		c.cancel()
-		c.cancel = nil
-	}
-	c.tasks.Wait()
-	for p, fault := range c.faults {
-		if fault == cutOff {
-			p.cluster.Heal(p.name)
-		}
+	c.ready.Store(true)
+	return func() {
+		c.mu.Lock() // a restart must not overlap with the shutdown
+		defer c.mu.Unlock()
+		c.ready.Store(false)
+		cancel()
+		tasks.Wait()
 	}
 }
 
@@ -69,7 +53,7 @@ func (c *controls) stop() {
 func (c *controls) exited(p *process) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return !p.Running() && c.faults[p] != killed
+	return !p.Running() && p.fault != killed
 }
 
 // State returns what the page shows of the demo.
@@ -79,9 +63,9 @@ func (c *controls) State() any {
 	defer c.mu.Unlock()
 	var processes []map[string]any
 	for _, p := range c.cluster.processes {
-		processes = append(processes, map[string]any{"name": p.name, "fault": c.faults[p], "can_cut_off": canCutOff && p.cluster != nil})
+		processes = append(processes, map[string]any{"name": p.name, "fault": p.fault, "can_cut_off": canCutOff && p.relays != nil})
 	}
-	return map[string]any{"ready": c.cancel != nil, "processes": processes, "checks": c.audit.latest.Load()}
+	return map[string]any{"ready": c.ready.Load(), "processes": processes, "checks": c.audit.latest.Load()}
 }
 
 // SetFault starts a fault of a process or, if fault is empty, ends it.
@@ -92,11 +76,11 @@ func (c *controls) SetFault(ctx context.Context, name, fault string) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	switch current := c.faults[p]; {
-	case c.cancel == nil:
+	switch current := p.fault; {
+	case !c.ready.Load():
 		return rpc.Errorf(rpc.ReasonNotReady, "the demo is running its own failover; try again in a few seconds")
 	case fault == "":
-		delete(c.faults, p) // if a restart fails, supervise tries again
+		p.fault = "" // if a restart fails, supervise tries again
 		return p.endFault(ctx, current)
 	case current != "":
 		return rpc.Errorf(rpc.ReasonConflictingState, "%s is %s; restore it first", p.name, current)
@@ -104,6 +88,6 @@ func (c *controls) SetFault(ctx context.Context, name, fault string) error {
 	if err := p.startFault(fault); err != nil {
 		return err
 	}
-	c.faults[p] = fault
+	p.fault = fault
 	return nil
 }

@@ -6,8 +6,11 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
+	"os/user"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -19,63 +22,121 @@ import (
 // waitTimeout bounds every wait for a server. It allows for crash recovery on a busy machine.
 const waitTimeout = 60 * time.Second
 
-// server is a PostgreSQL or MariaDB process with its children. Its methods are safe for concurrent use, except
+// Server is a PostgreSQL or MariaDB process with its children. Its methods are safe for concurrent use, except
 // that only one goroutine at a time may start or stop it.
-type server struct {
+type Server struct {
 	*local.Process
-	probe     func(context.Context) error // returns nil once the server accepts queries
-	stop      syscall.Signal              // requests a clean shutdown
+	exec      func(ctx context.Context, statements ...string) error // as the administrator
 	password  string
 	databases atomic.Int64 // number of databases created
 
-	user        account
+	user        *syscall.Credential // nil for the user of this process
 	dir         string
 	port        int
 	reservation io.Closer // of the port
 }
 
-// create chooses the user, directory and port of a server, and then calls args for its command line. It starts
-// nothing. On success the caller must call Close.
-func (s *server) create(name, user, program string, args func() []string) (err error) {
+// start chooses the user, directory and port, and starts program. Before that, initialize creates the data
+// directory and returns the arguments. On success the caller must call Close.
+func (s *Server) start(ctx context.Context, name, user, program string, initialize func() ([]string, error)) (err error) {
 	if s.user, err = unprivileged(user); err != nil {
 		return err
 	}
 	if s.port, s.reservation, err = local.ReservePort(); err != nil {
 		return err
 	}
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, s.Close())
+		}
+	}()
 	if s.dir, err = os.MkdirTemp("", "concordat-"+strings.ToLower(name)+"-"); err != nil {
-		return errors.Join(err, s.reservation.Close())
+		return err
 	}
-	s.Process = local.NewProcess(name, program, s.dir, args(), nil)
-	s.Configure = s.user.configure
-	if err := os.Chown(s.dir, s.user.uid, s.user.gid); err != nil {
-		return errors.Join(err, s.Close())
+	if err := s.own(s.dir); err != nil {
+		return err
+	}
+	args, err := initialize()
+	if err != nil {
+		return err
+	}
+	s.Process = local.NewProcess(name, program, s.dir, args, nil)
+	s.Configure = s.configure
+	return s.Restart(ctx)
+}
+
+// unprivileged returns nil unless the current user is root, which the servers reject. Then it returns the
+// user with the given name, or else the user "nobody".
+func unprivileged(name string) (*syscall.Credential, error) {
+	if os.Geteuid() != 0 {
+		return nil, nil
+	}
+	for _, name := range []string{name, "nobody"} {
+		if u, err := user.Lookup(name); err == nil {
+			uid, errUID := strconv.Atoi(u.Uid)
+			gid, errGID := strconv.Atoi(u.Gid)
+			return &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, errors.Join(errUID, errGID)
+		}
+	}
+	return nil, fmt.Errorf(`a database server must not run as root, and neither the user %q nor the user "nobody" exists: create one of them`, name)
+}
+
+// own gives a file to the server's user.
+func (s *Server) own(path string) error {
+	if s.user == nil {
+		return nil
+	}
+	return os.Chown(path, int(s.user.Uid), int(s.user.Gid))
+}
+
+// write creates a file that only the server's user can read.
+func (s *Server) write(path, text string) error {
+	return errors.Join(os.WriteFile(path, []byte(text), 0o600), s.own(path))
+}
+
+// configure makes cmd run as the server's user, in its own process group so that it does not receive Ctrl-C. On
+// Linux it is killed when this process exits.
+func (s *Server) configure(cmd *exec.Cmd) {
+	cmd.Dir = "/"
+	cmd.Env = append(os.Environ(), "LC_ALL=C", "TZ=UTC")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Credential: s.user}
+	local.KillWithParent(cmd.SysProcAttr)
+}
+
+// Run runs a command as the server's user and waits for it. An error includes its output.
+func (s *Server) Run(ctx context.Context, name string, args ...string) error {
+	cmd := exec.CommandContext(ctx, name, args...)
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	s.configure(cmd)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%s: %w: %s", name, errors.Join(context.Cause(ctx), err), out)
 	}
 	return nil
 }
 
 // Dir returns the data directory. It can be copied as a backup while the server is down.
-func (s *server) Dir() string { return filepath.Join(s.dir, "data") }
+func (s *Server) Dir() string { return filepath.Join(s.dir, "data") }
 
 // Address returns the listen address as host:port.
-func (s *server) Address() string { return fmt.Sprintf("127.0.0.1:%d", s.port) }
+func (s *Server) Address() string { return fmt.Sprintf("127.0.0.1:%d", s.port) }
 
 // Port returns the listen port.
-func (s *server) Port() int { return s.port }
+func (s *Server) Port() int { return s.port }
 
 // Password returns the password of all users. It must not appear in any log.
-func (s *server) Password() string { return s.password }
+func (s *Server) Password() string { return s.password }
 
 // Restart starts the server on its existing data and port, and waits until it accepts queries.
-func (s *server) Restart(ctx context.Context) error {
+func (s *Server) Restart(ctx context.Context) error {
 	if err := s.Start(); err != nil {
 		return err
 	}
+	defer s.releaseSharedMemory(context.WithoutCancel(ctx))
 	ctx, cancel := context.WithTimeoutCause(ctx, waitTimeout, fmt.Errorf("%s did not respond within %s", s.Name, waitTimeout))
 	defer cancel()
 	var refused error
 	err := local.Poll(ctx, func() bool {
-		refused = s.probe(ctx)
+		refused = s.exec(ctx, "SELECT 1")
 		return refused == nil || !s.Running()
 	})
 	if err != nil {
@@ -85,57 +146,47 @@ func (s *server) Restart(ctx context.Context) error {
 }
 
 // Kill sends SIGKILL to the server and all its children, like a machine crash, and waits for them to exit.
-func (s *server) Kill() error {
-	if s.Process.Pause() != nil && !s.Running() { // a paused server starts no more children
+func (s *Server) Kill() error {
+	if s.Process == nil || s.Process.Pause() != nil && !s.Running() { // a paused server starts no more children
 		return nil
 	}
-	all := s.Processes()
-	signal(all, syscall.SIGKILL)
-	return s.awaitExit(all)
-}
-
-// Stop shuts the server down cleanly, closing open connections.
-func (s *server) Stop() error {
-	if s.Resume() != nil {
-		return nil // it is not running
-	}
-	all := s.Processes()
-	signal(all[:1], s.stop)
-	return s.awaitExit(all)
+	return s.AwaitExit(s.signalAll(syscall.SIGKILL))
 }
 
 // Pause sends SIGSTOP to the server and its children, and waits until all their threads have stopped.
-func (s *server) Pause() error {
+func (s *Server) Pause() error {
 	if err := s.Process.Pause(); err != nil {
 		return err
 	}
-	all := s.Processes()
-	signal(all, syscall.SIGSTOP)
+	all := s.signalAll(syscall.SIGSTOP)
 	return s.await("stop", func() bool { return !slices.ContainsFunc(all, func(pid int) bool { return !local.Stopped(pid) }) })
 }
 
 // Resume continues a paused server (SIGCONT).
-func (s *server) Resume() error {
+func (s *Server) Resume() error {
 	if err := s.Process.Resume(); err != nil {
 		return err
 	}
-	signal(s.Processes(), syscall.SIGCONT)
+	s.signalAll(syscall.SIGCONT)
 	return nil
 }
 
 // Close kills the server and removes its data.
-func (s *server) Close() error {
+func (s *Server) Close() error {
 	defer s.reservation.Close()
 	return errors.Join(s.Kill(), os.RemoveAll(s.dir))
 }
 
-func signal(pids []int, sig syscall.Signal) {
+func (s *Server) signalAll(sig syscall.Signal) (pids []int) {
+	pids = s.Processes()
 	for _, pid := range pids {
 		_ = syscall.Kill(pid, sig) // it may have exited
 	}
+	return pids
 }
 
-func (s *server) awaitExit(pids []int) error {
+// AwaitExit waits until the server and the given processes have exited.
+func (s *Server) AwaitExit(pids []int) error {
 	return s.await("exit", func() bool {
 		if s.Running() {
 			return false
@@ -146,7 +197,7 @@ func (s *server) awaitExit(pids []int) error {
 }
 
 // await waits until done is true, for at most waitTimeout.
-func (s *server) await(what string, done func() bool) error {
+func (s *Server) await(what string, done func() bool) error {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	if local.Poll(ctx, done) != nil {
@@ -156,7 +207,7 @@ func (s *server) await(what string, done func() bool) error {
 }
 
 // Processes returns the id of the server process, followed by those of its current children.
-func (s *server) Processes() []int {
+func (s *Server) Processes() []int {
 	all := []int{s.PID()}
 	for pid, parent := range processes() {
 		if parent == all[0] {

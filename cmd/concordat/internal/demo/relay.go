@@ -1,4 +1,4 @@
-package local
+package demo
 
 import (
 	"context"
@@ -6,12 +6,19 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
+
+// canCutOff says whether relays work on this system.
+const canCutOff = runtime.GOOS == "linux"
 
 // originDelay is when a relay looks for the origin of a connection at the latest. It cannot once the origin has closed it.
 const originDelay = 200 * time.Millisecond
@@ -19,26 +26,12 @@ const originDelay = 200 * time.Millisecond
 // relays are TCP proxies in front of the children. While a child is cut off, its traffic stalls and no
 // connection is refused or closed, as if a cable were unplugged. Healing closes the stalled connections.
 type relays struct {
-	// origin returns the name of the child that opened an accepted connection, or "".
-	origin func(net.Conn) string
-	// ctx ends at close. This closes all listeners and connections, and heals all cuts.
+	origin func(net.Conn) string // see cluster.originOf
+	// The end of ctx closes all listeners and connections, and heals all cuts.
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
-
-	mu   sync.Mutex               // guards cuts
-	cuts map[string]chan struct{} // by child; closed when the cut is healed
-}
-
-func newRelays(origin func(net.Conn) string) *relays {
-	r := &relays{origin: origin, cuts: map[string]chan struct{}{}}
-	r.ctx, r.cancel = context.WithCancel(context.Background())
-	return r
-}
-
-func (r *relays) close() {
-	r.cancel()
-	r.running.Wait()
+	cuts    sync.Map // the keys are the names of the children that are cut off
 }
 
 // listen starts a relay to target, an address of child, and returns the relay's address.
@@ -65,7 +58,15 @@ func (r *relays) forward(inbound net.Conn, child, target string) {
 	defer inbound.Close()
 	// Finding the origin takes milliseconds, which would slow every failover. Data waits for it only during a cut.
 	origin := sync.OnceValue(func() string { return r.origin(inbound) })
-	stalled := func() bool { return r.anyCut() && r.waitHealed(origin(), child) }
+	stalled := func() (blocked bool) {
+		for name := range r.cuts.Range {
+			if name == child || name == origin() {
+				blocked = true
+				_ = local.Poll(r.ctx, func() bool { _, cut := r.cuts.Load(name); return !cut })
+			}
+		}
+		return blocked
+	}
 	if stalled() {
 		return
 	}
@@ -96,60 +97,13 @@ func (r *relays) forward(inbound net.Conn, child, target string) {
 	copyTo(inbound, outbound)
 }
 
-func (r *relays) anyCut() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return len(r.cuts) > 0
-}
-
-// waitHealed blocks while any of the children is cut off, and reports whether it blocked.
-func (r *relays) waitHealed(children ...string) (blocked bool) {
-	for _, child := range children {
-		r.mu.Lock()
-		healed := r.cuts[child]
-		r.mu.Unlock()
-		if healed != nil {
-			select {
-			case <-healed:
-			case <-r.ctx.Done():
-			}
-			blocked = true
-		}
-	}
-	return blocked
-}
-
-func (r *relays) cut(child string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.cuts[child] == nil {
-		r.cuts[child] = make(chan struct{})
-	}
-}
-
-func (r *relays) heal(child string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if healed := r.cuts[child]; healed != nil {
-		close(healed)
-		delete(r.cuts, child)
-	}
-}
-
-// originPID returns the process among pids that opened the accepted local IPv4 connection c, or 0. It searches
-// their file descriptors in /proc for the socket's inode, so it works only on Linux.
-func originPID(c net.Conn, pids []int) int {
-	socket := "socket:[" + socketInode(c) + "]"
-	for _, pid := range pids {
-		dir := fmt.Sprintf("/proc/%d/fd", pid)
-		entries, _ := os.ReadDir(dir) // empty if the process has exited
-		for _, e := range entries {
-			if link, err := os.Readlink(dir + "/" + e.Name()); err == nil && link == socket {
-				return pid
-			}
-		}
-	}
-	return 0
+// hasSocket reports whether a process has the socket with the given inode open.
+func hasSocket(pid int, inode string) bool {
+	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid)) // empty if the process has exited
+	return slices.ContainsFunc(files, func(file string) bool {
+		link, err := os.Readlink(file)
+		return err == nil && link == "socket:["+inode+"]"
+	})
 }
 
 // socketInode returns the inode of the peer socket of an accepted connection, or "". It matches both addresses,

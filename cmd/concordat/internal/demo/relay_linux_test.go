@@ -1,4 +1,4 @@
-package local
+package demo
 
 import (
 	"context"
@@ -46,8 +46,8 @@ func TestOriginOfASharedPort(t *testing.T) {
 		if got := socketInode(accepted); got != want {
 			t.Errorf("the other end of %s is socket %s, want %s", accepted.LocalAddr(), got, want)
 		}
-		if pid := originPID(accepted, []int{os.Getpid()}); pid != os.Getpid() {
-			t.Errorf("the peer is process %d, want %d", pid, os.Getpid())
+		if inode := socketInode(accepted); !hasSocket(os.Getpid(), inode) || hasSocket(os.Getppid(), inode) {
+			t.Errorf("socket %s must belong to this process only", inode)
 		}
 	}
 }
