@@ -1,7 +1,6 @@
 package suite
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -57,27 +56,13 @@ func (s *session) increment(key string) []byte {
 	return kvop.Encode([]kvop.Op{{Kind: kvop.Add, Key: key, Delta: 1}, {Kind: kvop.Get, Key: key}})
 }
 
-// failingPayload returns a payload that increments key and then aborts with the returned code.
-func (s *session) failingPayload(key string) ([]byte, pb.Reason_Code) {
-	if h := s.cfg.Harness; h != nil {
-		return h.Refused(key), cmp.Or(h.RefusedCode, pb.Reason_CONDITION)
-	}
-	return fmt.Appendf(nil, `{"ops":[{"op":"add","key":%q,"delta":1},{"op":"add","key":%q,"delta":-1,"min":1}]}`, key, key), pb.Reason_CONDITION
-}
-
 // checkEffects checks that the value of each key equals the number of branches committed on it.
 func (t *checkRun) checkEffects() {
 	if t.cfg.Payload != "" {
 		return
 	}
-	for _, key := range slices.Sorted(maps.Keys(t.keys)) {
-		var want int64
-		for _, committed := range t.committed {
-			if committed == key {
-				want++
-			}
-		}
-		t.checkEffect(key, want)
+	for _, key := range slices.Sorted(maps.Keys(t.counts)) {
+		t.checkEffect(key, t.counts[key])
 	}
 }
 

@@ -18,7 +18,25 @@ var concurrencyChecks = []Check{
 			})
 		}},
 	{"concurrent/one key", "P5", effects | locks,
-		"an update is lost if two branches both read a key before either writes it", oneKey},
+		"an update is lost if two branches both read a key before either writes it", func(t *checkRun) {
+			const n = 12
+			key := t.unique("k")
+			var prepared atomic.Bool
+			t.concurrently(n, func(int) {
+				b := t.branchOn(key)
+				switch v := t.vote(b); {
+				case v.prepared():
+					prepared.Store(true)
+					t.prepare(b) // the same vote again
+					t.commit(b)
+				case !v.aborted(pb.Reason_CONFLICT):
+					t.fail("Prepare of "+b.String()+" concurrently with others on that key", "VOTE_PREPARED or VOTE_ABORTED(CONFLICT)", "%s", v)
+				}
+			})
+			if !prepared.Load() {
+				t.fail(fmt.Sprintf("%d concurrent Prepares on one key", n), "at least one VOTE_PREPARED", "only aborts")
+			}
+		}},
 	{"concurrent/messages of one branch", "P6", 0,
 		"a Rollback can arrive during a Prepare; once it is acknowledged, the branch must not be prepared", func(t *checkRun) {
 			for range 8 {
@@ -38,36 +56,13 @@ var concurrencyChecks = []Check{
 
 // concurrently runs f in n goroutines and propagates the first failure.
 func (t *checkRun) concurrently(n int, f func(i int)) {
-	var first atomic.Pointer[failure]
+	var first atomic.Pointer[Result]
 	var wg sync.WaitGroup
 	for i := range n {
-		wg.Go(func() {
-			failed, _ := catch(func() { f(i) })
-			first.CompareAndSwap(nil, failed)
-		})
+		wg.Go(func() { first.CompareAndSwap(nil, catch(func() { f(i) })) })
 	}
 	wg.Wait()
 	if f := first.Load(); f != nil {
 		panic(f)
-	}
-}
-
-func oneKey(t *checkRun) {
-	const n = 12
-	key := t.unique("k")
-	var prepared atomic.Bool
-	t.concurrently(n, func(int) {
-		b := t.branchOn(key)
-		switch v := t.vote(b); {
-		case v.prepared():
-			prepared.Store(true)
-			t.prepare(b) // the same vote again
-			t.commit(b)
-		case !v.aborted(pb.Reason_CONFLICT):
-			t.fail("Prepare of "+b.String()+" concurrently with others on that key", "VOTE_PREPARED or VOTE_ABORTED(CONFLICT)", "%s", v)
-		}
-	})
-	if !prepared.Load() {
-		t.fail(fmt.Sprintf("%d concurrent Prepares on one key", n), "at least one VOTE_PREPARED", "only aborts")
 	}
 }

@@ -32,7 +32,25 @@ var crashChecks = []Check{
 			t.commit(b)
 		}},
 	{"crash/fence is durable", "P14", crash,
-		"after a restart, requests from a deposed leader or another cluster would be accepted", fenceIsDurable},
+		"after a restart, requests from a deposed leader or another cluster would be accepted", func(t *checkRun) {
+			old := t.fence()
+			t.newLeader(false)
+			t.newPrepared()
+			t.crash()
+			d, err := t.describe(t.ctx, callTimeout)
+			if err != nil || d.GetIncarnation() != t.incarnation || d.GetClusterId() != t.clusterID {
+				t.fail("Describe after a restart", fmt.Sprintf("incarnation %q and cluster %q as before", t.incarnation, t.clusterID),
+					"incarnation %q, cluster %q, %v", d.GetIncarnation(), d.GetClusterId(), err)
+			}
+			late := t.newBranch()
+			late.Attempt.Term = old.Term // a fence of that term cannot name a newer attempt
+			late.Attempt.Sequence += 1 << 30
+			late = late.at(late.Attempt)
+			t.expectError("Prepare of the older term, after a restart", t.vote(late, withFence(old)).err, rpc.ReasonStaleTerm)
+			other := t.fence()
+			other.ClusterId = "another"
+			t.expectError("Prepare of another cluster, after a restart", t.vote(late, withFence(other)).err, rpc.ReasonWrongCluster)
+		}},
 	{"crash/floor is durable", "P8", crash | inquiries,
 		"a delayed Prepare would run a forgotten branch a second time", func(t *checkRun) {
 			b, never, held := t.newPrepared(), t.newBranch(), t.newPrepared()
@@ -56,26 +74,6 @@ var crashChecks = []Check{
 		}},
 	{"crash/under load", "P5", crash,
 		"every branch must take effect exactly once, whether or not it was acknowledged before the crash", crashUnderLoad},
-}
-
-func fenceIsDurable(t *checkRun) {
-	old := t.fence()
-	t.newLeader(false)
-	t.newPrepared()
-	t.crash()
-	d, err := t.describe(t.ctx, callTimeout)
-	if err != nil || d.GetIncarnation() != t.incarnation || d.GetClusterId() != t.clusterID {
-		t.fail("Describe after a restart", fmt.Sprintf("incarnation %q and cluster %q as before", t.incarnation, t.clusterID),
-			"incarnation %q, cluster %q, %v", d.GetIncarnation(), d.GetClusterId(), err)
-	}
-	late := t.newBranch()
-	late.Attempt.Term = old.Term // a fence of that term cannot name a newer attempt
-	late.Attempt.Sequence += 1 << 30
-	late = late.at(late.Attempt)
-	t.expectError("Prepare of the older term, after a restart", t.vote(late, withFence(old)).err, rpc.ReasonStaleTerm)
-	other := t.fence()
-	other.ClusterId = "another"
-	t.expectError("Prepare of another cluster, after a restart", t.vote(late, withFence(other)).err, rpc.ReasonWrongCluster)
 }
 
 // crashUnderLoad kills the participant while transactions run, then retries them as a leader would.

@@ -1,7 +1,6 @@
 package suite
 
 import (
-	"context"
 	"fmt"
 	"slices"
 
@@ -58,7 +57,26 @@ var fenceChecks = []Check{
 			t.rollback(undone)
 		}},
 	{"forget/only finished branches", "P8", inquiries,
-		"a branch that is forgotten while its requests can still arrive may run twice", forgetOnly},
+		"a branch that is forgotten while its requests can still arrive may run twice", func(t *checkRun) {
+			// A branch is forgotten only if it is both finished and below the floor.
+			gone, unfinished, above, undone := t.newPrepared(), t.newPrepared(), t.newPrepared(), t.newBranch()
+			for _, b := range []branch{gone, unfinished, above} {
+				t.commit(b)
+			}
+			t.rollback(undone)
+			t.finishBelow(above.Attempt, gone.Ref, above.Ref, undone.Ref) // above and undone are not below it
+			t.awaitForgetting(gone)
+			for _, b := range []branch{unfinished, above, undone} {
+				t.expectFinished(b)
+				t.prepare(b)
+				t.commit(b)
+				t.rollback(b)
+			}
+			t.prepare(gone)
+			if a := t.ack(t.fence(), gone, true); a.settled != done && a.settled != pb.Settled_HEURISTIC_HAZARD {
+				t.fail("Commit of "+gone.String()+", which was committed and finished", "SETTLED_DONE, or HEURISTIC_HAZARD if it is forgotten", "%s", a)
+			}
+		}},
 }
 
 func withFence(fence *pb.Fence) func(*pb.PrepareRequest) {
@@ -75,7 +93,7 @@ func (t *checkRun) rejectsAll(what string, reason rpc.ErrorReason, change func(f
 	change(fence)
 	t.expectError("Prepare "+what, t.vote(fresh, withFence(fence)).err, reason)
 	for _, commit := range []bool{true, false} {
-		t.expectError(verb(commit)+" "+what, t.ack(fence, held, commit).err, reason)
+		t.expectError(verbs[commit]+" "+what, t.ack(fence, held, commit).err, reason)
 	}
 	if _, err := t.sendBatch(fence, decision{held, false}); rpc.ReasonOf(err) != rpc.ReasonUnimplemented {
 		t.expectError("SettleBatch "+what, err, reason)
@@ -83,27 +101,6 @@ func (t *checkRun) rejectsAll(what string, reason rpc.ErrorReason, change func(f
 	t.prepare(held)
 	t.commit(held)
 	t.commit(fresh) // nothing was prepared
-}
-
-// forgetOnly checks that a branch is forgotten only if it is both finished and below the floor.
-func forgetOnly(t *checkRun) {
-	gone, unfinished, above, undone := t.newPrepared(), t.newPrepared(), t.newPrepared(), t.newBranch()
-	for _, b := range []branch{gone, unfinished, above} {
-		t.commit(b)
-	}
-	t.rollback(undone)
-	t.finishBelow(above.Attempt, gone.Ref, above.Ref, undone.Ref) // above and undone are not below it
-	t.awaitForgetting(gone)
-	for _, b := range []branch{unfinished, above, undone} {
-		t.expectFinished(b)
-		t.prepare(b)
-		t.commit(b)
-		t.rollback(b)
-	}
-	t.prepare(gone)
-	if a := t.ack(t.fence(), gone, true); a.settled != done && a.settled != pb.Settled_HEURISTIC_HAZARD {
-		t.fail("Commit of "+gone.String()+", which was committed and finished", "SETTLED_DONE, or HEURISTIC_HAZARD if it is forgotten", "%s", a)
-	}
 }
 
 // finishBelow marks branches as finished and raises the floor. It also sends the floor in a fence, because a
@@ -119,7 +116,7 @@ func (t *checkRun) awaitForgetting(b branch) {
 		if t.cfg.Harness != nil { // the Go runtime always asks
 			t.fail("a floor above "+b.String(), "an inquiry whether it is finished", "none within %s", t.cfg.Patience)
 		}
-		panic(skip(fmt.Sprintf("the participant did not ask within %s which branches it may forget; this is safe, but its journal grows without bound", t.cfg.Patience)))
+		t.skip(fmt.Sprintf("the participant did not ask within %s which branches it may forget; this is safe, but its journal grows without bound", t.cfg.Patience))
 	}
 	// A Commit of a forgotten branch returns HEURISTIC_HAZARD. Keeping the branch is also allowed.
 	t.await(func() bool { return t.ack(t.fence(), b, true).settled == pb.Settled_HEURISTIC_HAZARD })
@@ -127,9 +124,45 @@ func (t *checkRun) awaitForgetting(b branch) {
 
 var generationChecks = []Check{
 	{"generation/older branches are kept", "P14", 0,
-		"a new generation may have lost history, so its answers about older branches are unreliable", olderGeneration},
+		"a new generation may have lost history, so its answers about older branches are unreliable", func(t *checkRun) {
+			// In a new generation, a prepared branch is kept without inquiries.
+			b := t.newPrepared()
+			t.newLeader(true)
+			t.newPrepared()
+			asked := t.cluster.inquiries(b)
+			if t.cfg.skipReason(inquiries) == "" { // an earlier inquiry must not get the ABORT
+				t.awaitNextInquiries()
+			}
+			t.cluster.setAnswer(b, pb.BranchOutcome_ABORT)
+			t.sleep(t.cfg.Silence)
+			if now := t.cluster.inquiries(b); now > asked+1 { // one may have been in flight
+				t.fail(fmt.Sprintf("no decision for %s, prepared before generation %d", b, t.fence().GetGeneration()),
+					"no inquiries: the branch waits for an operator", "%d inquiries", now-asked)
+			}
+			t.commit(b) // an operator's decision arrives as a regular Commit
+		}},
 	{"generation/older branches are listed", "P14", 0,
-		"an operator can settle only the branches that the leader finds", olderListed},
+		"an operator can settle only the branches that the leader finds", func(t *checkRun) {
+			// ListPrepared shows a branch of an older generation until it is settled.
+			b := t.newPrepared()
+			t.newLeader(true)
+			t.newPrepared()
+			expect := func(req *pb.ListPreparedRequest, want ...resource.Ref) {
+				req.Participant = t.name
+				page, err := t.client.ListPrepared(t.ctx, req)
+				var got []resource.Ref
+				for _, p := range page.GetBranches() {
+					got = append(got, resource.RefFrom(p.GetBranch()))
+				}
+				if err != nil || !slices.Equal(got, want) {
+					t.fail(fmt.Sprintf("ListPrepared with {%v}", req), fmt.Sprint("the branches ", want), "%v, error %v", got, err)
+				}
+			}
+			expect(&pb.ListPreparedRequest{Id: b.ID}, b.Ref)
+			expect(&pb.ListPreparedRequest{Id: b.ID, After: b.ID})
+			t.commit(b)
+			expect(&pb.ListPreparedRequest{Id: b.ID})
+		}},
 	{"generation/older branches are not taken over", "P14", 0,
 		"the lost history may have committed the branch elsewhere, and the new attempt may abort", func(t *checkRun) {
 			b := t.newPrepared()
@@ -156,46 +189,4 @@ var generationChecks = []Check{
 			t.expectError("Prepare of an older generation", t.vote(b, withFence(old)).err, rpc.ReasonWrongGeneration)
 			t.expectError("Commit of an older generation", t.ack(old, b, true).err, rpc.ReasonWrongGeneration)
 		}},
-}
-
-// olderListed checks that ListPrepared shows a branch of an older generation until it is settled.
-func olderListed(t *checkRun) {
-	b := t.newPrepared()
-	t.newLeader(true)
-	t.newPrepared()
-	expect := func(req *pb.ListPreparedRequest, want ...resource.Ref) {
-		ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
-		defer cancel()
-		req.Participant = t.name
-		page, err := t.client.ListPrepared(ctx, req)
-		var got []resource.Ref
-		for _, p := range page.GetBranches() {
-			got = append(got, resource.RefFrom(p.GetBranch()))
-		}
-		if err != nil || !slices.Equal(got, want) {
-			t.fail(fmt.Sprintf("ListPrepared with {%v}", req), fmt.Sprint("the branches ", want), "%v, error %v", got, err)
-		}
-	}
-	expect(&pb.ListPreparedRequest{Id: b.ID}, b.Ref)
-	expect(&pb.ListPreparedRequest{Id: b.ID, After: b.ID})
-	t.commit(b)
-	expect(&pb.ListPreparedRequest{Id: b.ID})
-}
-
-// olderGeneration starts a new generation and checks that a prepared branch is kept without inquiries.
-func olderGeneration(t *checkRun) {
-	b := t.newPrepared()
-	t.newLeader(true)
-	t.newPrepared()
-	asked := t.cluster.inquiries(b)
-	if t.cfg.skipReason(inquiries) == "" { // an earlier inquiry must not get the ABORT
-		t.awaitNextInquiries()
-	}
-	t.cluster.setAnswer(b, pb.BranchOutcome_ABORT)
-	t.sleep(t.cfg.Silence)
-	if now := t.cluster.inquiries(b); now > asked+1 { // one may have been in flight
-		t.fail(fmt.Sprintf("no decision for %s, prepared before generation %d", b, t.fence().GetGeneration()),
-			"no inquiries: the branch waits for an operator", "%d inquiries", now-asked)
-	}
-	t.commit(b) // an operator's decision arrives as a regular Commit
 }

@@ -37,7 +37,28 @@ var inputChecks = []Check{
 			t.transact(b)
 		}},
 	{"ids/hostile", "P16", 0,
-		"storage keys derived from ids must not collide, even if one id is a prefix of another", hostileIDs},
+		"storage keys derived from ids must not collide, even if one id is a prefix of another", func(t *checkRun) {
+			// Alternately commit and roll back ids that are prefixes of one another.
+			x := strings.Repeat("x", fsm.MaxIDBytes-1)
+			var branches []branch
+			for _, id := range []string{
+				"a", "p", "pq", "ab", "a.", "p.", "p.q", "a.b", "A", "P", "p-", "a-", "a_", "p_", "0", "1", "11", "00", "-", "_", x, x + "x",
+			} {
+				b := t.withID(id, t.unique("k"))
+				t.prepare(b)
+				branches = append(branches, b)
+			}
+			for i, b := range branches {
+				// Do not repeat the Prepare here: it would recreate a branch that a colliding id deleted.
+				t.settle(b, i%2 == 0)
+			}
+			if t.cfg.Process != nil {
+				t.crash()
+			}
+			for _, b := range branches {
+				t.prepare(b)
+			}
+		}},
 }
 
 func malformedInput(t *checkRun) {
@@ -67,28 +88,5 @@ func malformedInput(t *checkRun) {
 			continue
 		}
 		t.expectError("Prepare with "+name, err, rpc.ReasonInvalidArgument)
-	}
-}
-
-// hostileIDs alternately commits and rolls back ids that are prefixes of one another.
-func hostileIDs(t *checkRun) {
-	x := strings.Repeat("x", fsm.MaxIDBytes-1)
-	var branches []branch
-	for _, id := range []string{
-		"a", "p", "pq", "ab", "a.", "p.", "p.q", "a.b", "A", "P", "p-", "a-", "a_", "p_", "0", "1", "11", "00", "-", "_", x, x + "x",
-	} {
-		b := t.withID(id, t.unique("k"))
-		t.prepare(b)
-		branches = append(branches, b)
-	}
-	for i, b := range branches {
-		// Do not repeat the Prepare here: it would recreate a branch that a colliding id deleted.
-		t.settle(b, i%2 == 0)
-	}
-	if t.cfg.Process != nil {
-		t.crash()
-	}
-	for _, b := range branches {
-		t.prepare(b)
 	}
 }

@@ -25,15 +25,61 @@ var inquiryChecks = []Check{
 	{"inquiry/MISMATCH keeps the branch", "P7", inquiries,
 		"the cluster has different content for this attempt, so its decision does not apply to the branch", keepsBranch(pb.BranchOutcome_MISMATCH)},
 	{"inquiry/silence decides nothing", "P5", 0,
-		"after voting PREPARED, a participant must not decide alone: the others may have committed", silence},
+		"after voting PREPARED, a participant must not decide alone: the others may have committed", func(t *checkRun) {
+			kept, undone := t.newPrepared(), t.newPrepared()
+			t.staysPrepared(kept, t.cfg.Silence)
+			if t.cfg.skipReason(inquiries) == "" { // inquiries prove that a slow participant had time to act
+				t.awaitNextInquiries()
+				t.prepare(kept)
+			}
+			t.prepare(undone)
+			t.commit(kept)
+		}},
 	{"inquiry/an answer is for its attempt only", "P7", inquiries,
-		"an ABORT for an older attempt would roll back the newer one, which may commit", answerForAttempt},
+		"an ABORT for an older attempt would roll back the newer one, which may commit", func(t *checkRun) {
+			// Deliver an ABORT for an attempt after a newer attempt has taken over the branch.
+			older := t.newBranch()
+			newer := older.at(t.nextAttempt())
+			t.cluster.setAnswer(older, answerAbort)
+			t.cluster.delay.Lock()
+			release := sync.OnceFunc(t.cluster.delay.Unlock)
+			defer release()
+			t.prepare(older)
+			t.awaitInquiry(older, 1)
+			t.prepare(newer)
+			release()
+			t.awaitInquiry(newer, 2)
+			t.prepare(newer)
+			t.commit(newer)
+		}},
 	{"inquiry/in batches", "P7", inquiries,
-		"thousands of branches can be in doubt after a failover; one request for each would flood the cluster", batches},
+		"thousands of branches can be in doubt after a failover; one request for each would flood the cluster", func(t *checkRun) {
+			var branches []branch
+			for range 20 {
+				branches = append(branches, t.newPrepared())
+			}
+			for _, b := range branches {
+				t.awaitInquiry(b, 1)
+			}
+			if largest, _ := t.cluster.observed(); largest < 2 {
+				t.fail(fmt.Sprintf("%d branches that stay prepared", len(branches)), "inquiries that name several branches each", "inquiries about one branch each")
+			}
+		}},
 	{"inquiry/no answer asks again", "P7", inquiries,
 		"nodes can be unavailable; a participant that gives up after an error stays in doubt", asksAgain(pb.BranchOutcome_ANSWER_UNSPECIFIED)},
 	{"inquiry/names its branches", "P3", inquiries,
-		"a node cannot answer an inquiry with the wrong cluster, participant, attempt or digest", wellFormed},
+		"a node cannot answer an inquiry with the wrong cluster, participant, attempt or digest", func(t *checkRun) {
+			b := t.newPrepared()
+			var malformed string
+			t.await(func() bool {
+				_, malformed = t.cluster.observed()
+				return malformed != "" || t.cluster.inquiries(b) > 0
+			})
+			if malformed != "" {
+				t.fail("nothing: the participant sent an inquiry", "the cluster_id, participant and branch reference of the Prepare", "%s", malformed)
+			}
+			t.awaitInquiry(b, 1)
+		}},
 }
 
 func settledByAnswer(decision pb.BranchOutcome_Answer) func(t *checkRun) {
@@ -103,58 +149,4 @@ func (t *checkRun) staysPrepared(b branch, d time.Duration) {
 		t.prepare(b)
 	}
 	t.prepare(b)
-}
-
-func silence(t *checkRun) {
-	kept, undone := t.newPrepared(), t.newPrepared()
-	t.staysPrepared(kept, t.cfg.Silence)
-	if t.cfg.skipReason(inquiries) == "" { // inquiries prove that a slow participant had time to act
-		t.awaitNextInquiries()
-		t.prepare(kept)
-	}
-	t.prepare(undone)
-	t.commit(kept)
-}
-
-// answerForAttempt delivers an ABORT for an attempt after a newer attempt has taken over the branch.
-func answerForAttempt(t *checkRun) {
-	older := t.newBranch()
-	newer := older.at(t.nextAttempt())
-	t.cluster.setAnswer(older, answerAbort)
-	t.cluster.delay.Lock()
-	release := sync.OnceFunc(t.cluster.delay.Unlock)
-	defer release()
-	t.prepare(older)
-	t.awaitInquiry(older, 1)
-	t.prepare(newer)
-	release()
-	t.awaitInquiry(newer, 2)
-	t.prepare(newer)
-	t.commit(newer)
-}
-
-func batches(t *checkRun) {
-	var branches []branch
-	for range 20 {
-		branches = append(branches, t.newPrepared())
-	}
-	for _, b := range branches {
-		t.awaitInquiry(b, 1)
-	}
-	if largest, _ := t.cluster.observed(); largest < 2 {
-		t.fail(fmt.Sprintf("%d branches that stay prepared", len(branches)), "inquiries that name several branches each", "inquiries about one branch each")
-	}
-}
-
-func wellFormed(t *checkRun) {
-	b := t.newPrepared()
-	var malformed string
-	t.await(func() bool {
-		_, malformed = t.cluster.observed()
-		return malformed != "" || t.cluster.inquiries(b) > 0
-	})
-	if malformed != "" {
-		t.fail("nothing: the participant sent an inquiry", "the cluster_id, participant and branch reference of the Prepare", "%s", malformed)
-	}
-	t.awaitInquiry(b, 1)
 }

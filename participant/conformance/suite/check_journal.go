@@ -1,6 +1,7 @@
 package suite
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
@@ -10,7 +11,24 @@ import (
 
 var describeChecks = []Check{
 	{"describe/identity", "P14", 0,
-		"the registry uses the kind and incarnation from Describe to recognize the participant's data", describe},
+		"the registry uses the kind and incarnation from Describe to recognize the participant's data", func(t *checkRun) {
+			if _, err := t.client.Describe(t.ctx, &pb.DescribeRequest{}); err != nil {
+				t.fail("Describe without a fence", "a response: a node sends this before it registers a participant", "%v", err)
+			}
+			t.newPrepared() // binds the data to the cluster
+			d, err := t.describe(t.ctx, callTimeout)
+			if err != nil {
+				t.fail("Describe", "a response", "%v", err)
+			}
+			f := t.fence()
+			const format = "name %q, cluster %q, generation %d, term %d"
+			got := fmt.Sprintf(format, d.GetName(), d.GetClusterId(), d.GetGeneration(), d.GetTerm())
+			want := fmt.Sprintf(format, t.name, t.clusterID, f.GetGeneration(), f.GetTerm())
+			if got != want || d.GetKind() == "" || d.GetIncarnation() == "" || len(d.GetIncarnation()) > 64 {
+				t.fail("Describe after a Prepare of this cluster", want+", a kind, an incarnation of 1 to 64 bytes",
+					"%s, kind %q, incarnation %q", got, d.GetKind(), d.GetIncarnation())
+			}
+		}},
 	{"describe/counts prepared branches", "P7", 0,
 		"operators use this count to find in-doubt branches", func(t *checkRun) {
 			t.newPrepared()
@@ -18,25 +36,6 @@ var describeChecks = []Check{
 				t.fail("Describe while a branch is prepared", "prepared of 1 or more", "%d, %v", d.GetPrepared(), err)
 			}
 		}},
-}
-
-func describe(t *checkRun) {
-	if _, err := t.client.Describe(t.ctx, &pb.DescribeRequest{}); err != nil {
-		t.fail("Describe without a fence", "a response: a node sends this before it registers a participant", "%v", err)
-	}
-	t.newPrepared() // binds the data to the cluster
-	d, err := t.describe(t.ctx, callTimeout)
-	if err != nil {
-		t.fail("Describe", "a response", "%v", err)
-	}
-	f := t.fence()
-	const format = "name %q, cluster %q, generation %d, term %d"
-	got := fmt.Sprintf(format, d.GetName(), d.GetClusterId(), d.GetGeneration(), d.GetTerm())
-	want := fmt.Sprintf(format, t.name, t.clusterID, f.GetGeneration(), f.GetTerm())
-	if got != want || d.GetKind() == "" || d.GetIncarnation() == "" || len(d.GetIncarnation()) > 64 {
-		t.fail("Describe after a Prepare of this cluster", want+", a kind, an incarnation of 1 to 64 bytes",
-			"%s, kind %q, incarnation %q", got, d.GetKind(), d.GetIncarnation())
-	}
 }
 
 // journalChecks test the state kept per transaction id. The Model supplies the expected responses.
@@ -54,9 +53,37 @@ var journalChecks = []Check{
 			t.transact(t.branchOn(first.key))
 		}},
 	{"prepare/abort leaves nothing", "P5", effects,
-		"a branch that votes ABORTED may never get a Rollback, so it must leave no changes or locks", abortLeavesNothing},
+		"a branch that votes ABORTED may never get a Rollback, so it must leave no changes or locks", func(t *checkRun) {
+			b := t.newBranch()
+			payload := fmt.Appendf(nil, `{"ops":[{"op":"add","key":%q,"delta":1},{"op":"add","key":%[1]q,"delta":-1,"min":1}]}`, b.key)
+			code := pb.Reason_CONDITION
+			if h := t.cfg.Harness; h != nil {
+				payload, code = h.Refused(b.key), cmp.Or(h.RefusedCode, code)
+			}
+			b = b.withPayload(b.key, payload)
+			for range 2 { // an ABORTED branch may run again (P9); this payload always fails
+				if v := t.vote(b); !v.aborted(code) {
+					t.fail("Prepare of "+string(payload), fmt.Sprintf("VOTE_ABORTED(%s): 0 is below min", code), "%s", v)
+				}
+				t.compareHeld(b.ID)
+			}
+			t.rollback(b)
+			t.prepare(b)
+			t.transact(t.branchOn(b.key))
+		}},
 	{"prepare/within its budget", "P11", effects | locks,
-		"the transaction's other branches hold their locks while this one waits", withinBudget},
+		"the transaction's other branches hold their locks while this one waits", func(t *checkRun) {
+			// A lock wait ends with the budget. The limit allows for a slow machine.
+			older, holder := t.newBranch(), t.newPrepared()
+			older = older.withPayload(holder.key, t.increment(holder.key))
+			start := time.Now()
+			t.expectConflict(older)
+			if took := time.Since(start); took > callTimeout/2 {
+				t.fail("Prepare with a budget of 150 ms, on a key that is locked", "a response when the budget expires", "a response after %s", took)
+			}
+			t.rollback(older)
+			t.commit(holder)
+		}},
 
 	{"commit/twice", "P6", 0,
 		"a Commit is retried if its acknowledgement is lost, and must take effect only once",
@@ -120,30 +147,58 @@ func (t *checkRun) expectConflict(other branch) {
 	t.compareHeld(other.ID)
 }
 
-func abortLeavesNothing(t *checkRun) {
-	b := t.newBranch()
-	payload, code := t.failingPayload(b.key)
-	b = b.withPayload(b.key, payload)
-	for range 2 { // an ABORTED branch may run again (P9); this payload always fails
-		if v := t.vote(b); !v.aborted(code) {
-			t.fail("Prepare of "+string(payload), fmt.Sprintf("VOTE_ABORTED(%s): 0 is below min", code), "%s", v)
-		}
-		t.compareHeld(b.ID)
-	}
-	t.rollback(b)
-	t.prepare(b)
-	t.transact(t.branchOn(b.key))
+var batchChecks = []Check{
+	{"batch/each decision has its own result", "P6", 0,
+		"the leader finishes a transaction when SettleBatch reports its branch as done; UNIMPLEMENTED passes", func(t *checkRun) {
+			t.mixedBatch(func() {})
+		}},
+	{"batch/results are durable", "P5", crash,
+		"the cluster does not resend a decision that SettleBatch has acknowledged; UNIMPLEMENTED passes", func(t *checkRun) {
+			t.mixedBatch(t.crash)
+		}},
 }
 
-// withinBudget checks that a lock wait ends with the budget. The limit allows for a slow machine.
-func withinBudget(t *checkRun) {
-	older, holder := t.newBranch(), t.newPrepared()
-	older = older.withPayload(holder.key, t.increment(holder.key))
-	start := time.Now()
-	t.expectConflict(older)
-	if took := time.Since(start); took > callTimeout/2 {
-		t.fail("Prepare with a budget of 150 ms, on a key that is locked", "a response when the budget expires", "a response after %s", took)
+// decision is one item of a SettleBatch.
+type decision struct {
+	branch
+	commit bool
+}
+
+// sendBatch sends a SettleBatch without consulting the Model.
+func (t *checkRun) sendBatch(fence *pb.Fence, decisions ...decision) (acknowledged []bool, _ error) {
+	req := &pb.SettleBatchRequest{Fence: fence}
+	for _, d := range decisions {
+		outcome := pb.Outcome_ABORT
+		if d.commit {
+			outcome = pb.Outcome_COMMIT
+		}
+		req.Decisions = append(req.Decisions, &pb.BranchDecision{Branch: d.Proto(t.name), Outcome: outcome})
 	}
-	t.rollback(older)
-	t.commit(holder)
+	resp, err := t.client.SettleBatch(t.ctx, req)
+	return resp.GetDone(), err
+}
+
+// mixedBatch sends a batch with the usual states of a branch, calls after, and checks that the results were true.
+func (t *checkRun) mixedBatch(after func()) {
+	other := t.newPrepared().at(t.nextAttempt())
+	decisions := []decision{{t.newPrepared(), true}, {t.newPrepared(), false}, {other, true}, {t.newBranch(), true}, {t.newBranch(), false}}
+	results, err := t.sendBatch(t.fence(), decisions...)
+	if rpc.ReasonOf(err) == rpc.ReasonUnimplemented {
+		return
+	}
+	if err != nil || len(results) != len(decisions) {
+		t.fail("SettleBatch", fmt.Sprint(len(decisions), " results"), "%v, error %v", results, err)
+	}
+	t.messages = append(t.messages, "SettleBatch")
+	for i, d := range decisions {
+		if !results[i] {
+			t.settle(d.branch, d.commit) // as the leader does
+		} else if t.settleModel(d.branch, d.commit) != done {
+			t.fail(fmt.Sprintf("its %s of %s", verbs[d.commit], d), "false, because that call would not return SETTLED_DONE", "true")
+		}
+	}
+	after()
+	for _, d := range decisions { // the opposite decision shows what the participant has stored
+		t.settle(d.branch, !d.commit)
+	}
 }

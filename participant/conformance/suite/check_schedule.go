@@ -21,7 +21,7 @@ var harnessChecks = []Check{
 // that a retry gives the correct result.
 func crashAroundWrites(t *checkRun) {
 	if t.cfg.Harness.CrashAtWrite == nil {
-		panic(skip("the harness has no CrashAtWrite"))
+		t.skip("the harness has no CrashAtWrite")
 	}
 	const maxWrites = 4 // per request; more than a resource manager should need
 	// a1 and a2 are attempts of one id; a1' is a1 with another payload.
@@ -33,14 +33,14 @@ func crashAroundWrites(t *checkRun) {
 		{"prepare a1", "rollback", "a1", ""},
 		{"", "rollback", "a1", "prepare a1"}, // leaves a tombstone
 	} {
-		for _, after := range []bool{false, true} {
+		for _, when := range []string{"before", "after"} {
 			crashed := true
 			for n := 1; n <= maxWrites && crashed; n++ {
 				run := t.newRun(t.ctx)
 				run.play(c.before)
 				b := run.byName(c.branch)
-				if crashed = run.crashIn(c.verb, b, n, after); crashed {
-					run.checkAtomic(c.verb, b, n == 1 && !after)
+				if crashed = run.crashIn(c.verb, b, n, when); crashed {
+					run.checkAtomic(c.verb, b, n == 1 && when == "before")
 				} else if n == 1 {
 					run.fail(c.verb+" of "+b.String(), "a crash", "a response")
 				}
@@ -53,23 +53,19 @@ func crashAroundWrites(t *checkRun) {
 	}
 }
 
-// crashIn sends a request, crashes the resource manager at the nth write and restarts it. It returns false if
-// the request made fewer than n writes.
-func (t *checkRun) crashIn(verb string, b branch, n int, after bool) bool {
-	when := "before"
-	if after {
-		when = "after"
-	}
+// crashIn sends a request, crashes the resource manager "before" or "after" the nth write and restarts it. It returns
+// false if the request made fewer than n writes.
+func (t *checkRun) crashIn(verb string, b branch, n int, when string) bool {
 	t.messages = append(t.messages, fmt.Sprintf("%s %s, with a crash %s durable write %d", verb, b, when, n))
 	t.mayBePrepared(b)
-	t.cfg.Harness.CrashAtWrite(n, after)
+	t.cfg.Harness.CrashAtWrite(n, when == "after")
 	var err error
 	if verb == "prepare" {
 		err = t.vote(b).err
 	} else {
 		err = t.ack(t.fence(), b, verb == "commit").err
 	}
-	t.cfg.Harness.CrashAtWrite(0, after)
+	t.cfg.Harness.CrashAtWrite(0, when == "after")
 	if err != nil {
 		t.crash()
 	}
@@ -134,7 +130,7 @@ func (r *schedule) step() {
 	default:
 		b := r.pickBranch()
 		if r.cfg.Harness.CrashAtWrite != nil && r.random.IntN(3) == 0 {
-			r.crashIn(verb, b, 1, pick(r.random, false, true))
+			r.crashIn(verb, b, 1, pick(r.random, "before", "after"))
 		}
 		r.send(verb, b)
 	}

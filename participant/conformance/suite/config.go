@@ -60,10 +60,7 @@ type Config struct {
 const (
 	keyPlaceholder   = "{key}"
 	maxTemplateBytes = fsm.MaxPayloadBytes - 1024 // leaves space for the longest key
-
-	defaultPatience = 10 * time.Second
-	defaultSilence  = 3 * time.Second
-	callTimeout     = 10 * time.Second
+	callTimeout      = 10 * time.Second
 )
 
 // validate fills in defaults and returns an error for the first invalid field.
@@ -82,8 +79,8 @@ func (c *Config) validate() error {
 	case n > maxTemplateBytes:
 		return rpc.FieldErrorf("payload", fmt.Sprintf("at most %d bytes", maxTemplateBytes), "%d bytes", n)
 	}
-	c.Patience = cmp.Or(c.Patience, defaultPatience)
-	c.Silence = cmp.Or(c.Silence, defaultSilence)
+	c.Patience = cmp.Or(c.Patience, 10*time.Second)
+	c.Silence = cmp.Or(c.Silence, 3*time.Second)
 	for field, d := range map[string]time.Duration{"patience": c.Patience, "silence": c.Silence} {
 		if d < 100*time.Millisecond || d > 10*time.Minute {
 			return rpc.FieldErrorf(field, "100 ms to 10 min", "%s", d)

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/participant/kv"
@@ -41,8 +42,22 @@ func kvHarness(path func() string) *Harness {
 	}
 }
 
+// faultyProcess passes its responses to alter, if that is set.
+type faultyProcess struct {
+	*localProcess
+	alter func(resp any, err *error)
+}
+
+func (p *faultyProcess) intercept(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	resp, err := next(ctx, req)
+	if p.alter != nil {
+		p.alter(resp, &err)
+	}
+	return resp, err
+}
+
 // setUp returns a KV participant and a Config that tests it like an external process.
-func setUp(t *testing.T) (*localProcess, Config) {
+func setUp(t *testing.T) (*faultyProcess, Config) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -53,7 +68,8 @@ func setUp(t *testing.T) (*localProcess, Config) {
 		t.Fatal(err)
 	}
 	path := filepath.Join(t.TempDir(), "kv.db")
-	p, err := newLocalProcess("seats", kvHarness(func() string { return path }), c)
+	p := &faultyProcess{}
+	p.localProcess, err = newLocalProcess("seats", kvHarness(func() string { return path }), c, p.intercept)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -129,8 +145,8 @@ type unreachable struct{ server.Cluster }
 func (unreachable) Nodes() []string { return nil }
 
 // alter returns a fault that changes every response of type T.
-func alter[T any](change func(*T)) func(*localProcess, *Config) {
-	return func(p *localProcess, _ *Config) {
+func alter[T any](change func(*T)) func(*faultyProcess, *Config) {
+	return func(p *faultyProcess, _ *Config) {
 		p.alter = func(resp any, err *error) {
 			if r, ok := resp.(*T); ok && *err == nil {
 				change(r)
@@ -141,7 +157,7 @@ func alter[T any](change func(*T)) func(*localProcess, *Config) {
 
 // exitingProcess simulates an unexpected exit.
 type exitingProcess struct {
-	*localProcess
+	*faultyProcess
 	ended atomic.Bool
 }
 
@@ -161,7 +177,7 @@ func (m *exitingProcess) Ended() error {
 func TestSuiteFindsFaults(t *testing.T) {
 	tests := map[string]struct {
 		check string
-		seed  func(p *localProcess, c *Config)
+		seed  func(p *faultyProcess, c *Config)
 	}{
 		"votes for another branch":        {"prepare/twice", alter(func(r *pb.PrepareResponse) { r.Branch.Attempt.Sequence++ })},
 		"votes without its incarnation":   {"prepare/twice", alter(func(r *pb.PrepareResponse) { r.Incarnation = "" })},
@@ -173,20 +189,20 @@ func TestSuiteFindsFaults(t *testing.T) {
 				r.Reason.Code = pb.Reason_FAILED
 			}
 		})},
-		"hides the reason of an error": {"fence/stale term", func(p *localProcess, _ *Config) {
+		"hides the reason of an error": {"fence/stale term", func(p *faultyProcess, _ *Config) {
 			p.alter = func(_ any, err *error) {
 				if *err != nil {
 					*err = rpc.Errorf(rpc.ReasonInternal, "something went wrong")
 				}
 			}
 		}},
-		"sends no inquiries": {"inquiry/COMMIT settles", func(p *localProcess, _ *Config) { p.cluster = unreachable{} }},
-		"loses its data at a restart": {"crash/vote is durable", func(p *localProcess, _ *Config) {
+		"sends no inquiries": {"inquiry/COMMIT settles", func(p *faultyProcess, _ *Config) { p.cluster = unreachable{} }},
+		"loses its data at a restart": {"crash/vote is durable", func(p *faultyProcess, _ *Config) {
 			dir := t.TempDir()
 			p.harness = kvHarness(func() string { return filepath.Join(dir, rand.Text()) })
 		}},
-		"exits unexpectedly": {"commit/twice", func(p *localProcess, c *Config) {
-			m := &exitingProcess{localProcess: p}
+		"exits unexpectedly": {"commit/twice", func(p *faultyProcess, c *Config) {
+			m := &exitingProcess{faultyProcess: p}
 			c.Process = m
 			alter(func(*pb.PrepareResponse) { m.ended.Store(true) })(p, c)
 		}},

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -22,7 +23,6 @@ type localProcess struct {
 	cluster  server.Cluster
 	endpoint string
 	close    func() error
-	alter    func(resp any, err *error) // lets tests of the suite change responses; may be nil
 
 	rm     resource.Manager
 	server *server.Server
@@ -33,13 +33,13 @@ type localProcess struct {
 	pb.ParticipantServer // nil after Kill
 }
 
-func newLocalProcess(name string, h *Harness, cluster server.Cluster) (*localProcess, error) {
+func newLocalProcess(name string, h *Harness, cluster server.Cluster, inner ...grpc.UnaryServerInterceptor) (*localProcess, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, err
 	}
 	p := &localProcess{name: name, harness: h, cluster: cluster, endpoint: l.Addr().String()}
-	g := rpc.NewServer(rpc.ServerOptions{Interceptors: []grpc.UnaryServerInterceptor{p.intercept}})
+	g := rpc.NewServer(rpc.ServerOptions{Interceptors: slices.Insert(inner, 0, p.intercept)})
 	pb.RegisterParticipantServer(g, p)
 	p.close = serve(g, l)
 	return p, nil
@@ -97,9 +97,6 @@ func (p *localProcess) intercept(ctx context.Context, req any, _ *grpc.UnaryServ
 	resp, err := next(ctx, req)
 	if p.ctx.Err() != nil {
 		return nil, errKilled
-	}
-	if p.alter != nil {
-		p.alter(resp, &err)
 	}
 	return resp, err
 }

@@ -30,28 +30,25 @@ type checkRun struct {
 	named     map[string]branch       // by their letter in a script
 	open      map[resource.Ref]branch // branches that may be prepared
 	results   map[string][]byte       // of prepared branches, by id
-	committed map[resource.Ref]string // the key of each committed branch
-	keys      map[string]bool         // all keys
+	committed map[resource.Ref]bool   // unlike a Model, this forgets nothing
+	counts    map[string]int64        // the expected value of every key
 }
 
 func (s *session) newRun(ctx context.Context) *checkRun {
 	return &checkRun{
 		session: s, ctx: ctx, models: map[string]*Model{}, named: map[string]branch{}, open: map[resource.Ref]branch{},
-		results: map[string][]byte{}, committed: map[resource.Ref]string{}, keys: map[string]bool{},
+		results: map[string][]byte{}, committed: map[resource.Ref]bool{}, counts: map[string]int64{},
 	}
 }
 
-// failure is the panic value that fails a check.
-type failure struct{ sent, expected, got string }
-
-// skip is the panic value that skips a check.
-type skip string
+// skip ends the check, like fail.
+func (t *checkRun) skip(note string) { panic(&Result{Status: Skip, Note: note}) }
 
 func (t *checkRun) fail(sent, expected, format string, args ...any) {
 	if len(t.messages) > 0 {
 		sent = strings.Join(t.messages, "; ") + "; then " + sent
 	}
-	panic(&failure{sent, expected, fmt.Sprintf(format, args...)})
+	panic(&Result{Status: Fail, Sent: sent, Expected: expected, Got: fmt.Sprintf(format, args...)})
 }
 
 // messages returns a check that plays a script.
@@ -143,10 +140,8 @@ func (t *checkRun) vote(b branch, changes ...func(*pb.PrepareRequest)) vote {
 		change(req)
 	}
 	t.raiseFloor(rpc.AttemptFrom(req.GetFence().GetFloor()))
-	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
-	defer cancel()
 	v := vote{}
-	resp, err := t.client.Prepare(ctx, req)
+	resp, err := t.client.Prepare(t.ctx, req)
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonBelowFloor:
 		return vote{kind: pb.Vote_VOTE_ABORTED, code: pb.Reason_SUPERSEDED}
@@ -189,7 +184,7 @@ func (t *checkRun) prepare(b branch, changes ...func(*pb.PrepareRequest)) {
 	t.mu.Lock()
 	want := vote{}
 	want.kind, want.code = t.model(b.ID).Prepare(b.Ref)
-	t.keys[b.key] = true
+	t.counts[b.key] += 0 // check the key even if nothing commits
 	first, known := t.results[b.ID]
 	if got.prepared() && !known {
 		t.results[b.ID] = got.result
@@ -222,6 +217,9 @@ func (t *checkRun) transact(b branch) {
 
 const done = pb.Settled_SETTLED_DONE
 
+// verbs names the request for a decision, by whether it commits.
+var verbs = map[bool]string{true: "Commit", false: "Rollback"}
+
 // ack is the response to a Commit or Rollback.
 type ack struct {
 	settled pb.Settled
@@ -237,15 +235,13 @@ func (a ack) String() string {
 
 // ack sends a Commit or Rollback without consulting the Model.
 func (t *checkRun) ack(fence *pb.Fence, b branch, commit bool) ack {
-	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
-	defer cancel()
 	ref := b.Proto(t.name)
 	var resp *pb.SettleResponse
 	var err error
 	if commit {
-		resp, err = t.client.Commit(ctx, &pb.CommitRequest{Fence: fence, Branch: ref})
+		resp, err = t.client.Commit(t.ctx, &pb.CommitRequest{Fence: fence, Branch: ref})
 	} else {
-		resp, err = t.client.Rollback(ctx, &pb.RollbackRequest{Fence: fence, Branch: ref})
+		resp, err = t.client.Rollback(t.ctx, &pb.RollbackRequest{Fence: fence, Branch: ref})
 	}
 	switch {
 	case err != nil:
@@ -266,19 +262,17 @@ func (t *checkRun) settleWithFence(fence *pb.Fence, b branch, commit bool) {
 	got := t.ack(fence, b, commit)
 	want := t.settleModel(b, commit)
 	t.mu.Lock()
-	_, committed := t.committed[b.Ref]
+	committed := t.committed[b.Ref]
 	t.mu.Unlock()
 	switch {
-	case got.err == nil && got.settled == want && want != pb.Settled_SETTLED_UNSPECIFIED:
-	case want == pb.Settled_SETTLED_UNSPECIFIED && rpc.ReasonOf(got.err) == rpc.ReasonOtherHeld:
+	case want == pb.Settled_SETTLED_UNSPECIFIED:
+		if rpc.ReasonOf(got.err) != rpc.ReasonOtherHeld {
+			t.fail(verbs[commit]+" of "+b.String(), "the error OTHER_HELD (UNAVAILABLE)", "%s", got)
+		}
 	case want == pb.Settled_HEURISTIC_HAZARD && got.settled == pb.Settled_HEURISTIC_ROLLBACK && !committed && b.Attempt.Less(t.highestFloor()):
 		// The branch is forgotten, but the participant may still be able to prove the rollback.
-	default:
-		expected := want.String()
-		if want == pb.Settled_SETTLED_UNSPECIFIED {
-			expected = "the error OTHER_HELD (UNAVAILABLE)"
-		}
-		t.fail(verb(commit)+" of "+b.String(), expected, "%s", got)
+	case got.settled != want:
+		t.fail(verbs[commit]+" of "+b.String(), want.String(), "%s", got)
 	}
 	t.compareHeld(b.ID)
 }
@@ -288,7 +282,7 @@ func (t *checkRun) settleModel(b branch, commit bool) pb.Settled {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	m := t.model(b.ID)
-	t.keys[b.key] = true
+	t.counts[b.key] += 0 // check the key even if nothing commits
 	apply := m.Rollback
 	if commit {
 		apply = m.Commit
@@ -296,21 +290,15 @@ func (t *checkRun) settleModel(b branch, commit bool) pb.Settled {
 	settled := apply(b.Ref)
 	if settled == done {
 		delete(t.open, b.Ref)
-		if commit {
-			t.committed[b.Ref] = b.key
+		if commit && !t.committed[b.Ref] {
+			t.committed[b.Ref] = true
+			t.counts[b.key]++
 		}
 	}
 	if m.Held == nil {
 		delete(t.results, b.ID)
 	}
 	return settled
-}
-
-func verb(commit bool) string {
-	if commit {
-		return "Commit"
-	}
-	return "Rollback"
 }
 
 // finish rolls back the branches that are still prepared and checks the effects.

@@ -97,47 +97,42 @@ func (s *session) unique(prefix string) string {
 }
 
 // start starts the Process or Harness, if any, and connects to the participant. It serves the fake cluster last,
-// because a participant must be able to start without a cluster.
-func start(ctx context.Context, cfg Config) (_ *session, err error) {
-	s := &session{cfg: cfg, run: strings.ToLower(rand.Text()[:8])}
+// because a participant must be able to start without a cluster. The caller must call close, even after an error.
+func (s *session) start(ctx context.Context, cfg Config) (err error) {
+	s.cfg, s.run = cfg, strings.ToLower(rand.Text()[:8])
 	s.cluster = &fakeCluster{session: s, answers: map[resource.Ref]pb.BranchOutcome_Answer{}, asked: map[inquiry]int{}}
 	if cfg.Listener != nil {
 		s.closers = append(s.closers, func() error { _ = cfg.Listener.Close(); return nil }) // the server may have closed it
 	}
-	defer func() {
-		if err != nil {
-			err = s.close(err)
-		}
-	}()
 	if cfg.Harness != nil {
 		if s.local, err = newLocalProcess("suite", cfg.Harness, s.cluster); err != nil {
-			return nil, err
+			return err
 		}
 		s.closers = append(s.closers, s.local.close)
 		s.cfg.Name, s.cfg.Endpoint, s.cfg.Process = s.local.name, s.local.endpoint, s.local
 		s.cfg.Silence = cmp.Or(cfg.Silence, 200*time.Millisecond)
 	}
 	if err := s.cfg.validate(); err != nil {
-		return nil, err
+		return err
 	}
 	conn, err := rpc.Dial(s.cfg.Endpoint, rpc.WithCredentials(cfg.Credentials), rpc.WithPeer(auth.Identity{Role: auth.Participant}),
 		rpc.WithInterceptor(retryNotReady))
 	if err != nil {
-		return nil, err
+		return err
 	}
 	s.closers = append(s.closers, conn.Close)
 	s.client, s.name = pb.NewParticipantClient(conn), s.cfg.Name
 	if p := s.cfg.Process; p != nil {
 		if d, err := s.describe(ctx, probeTimeout); err == nil {
-			return nil, fmt.Errorf("participant %q is already listening on %s: stop it or omit the command", d.GetName(), cfg.Endpoint)
+			return fmt.Errorf("participant %q is already listening on %s: stop it or omit the command", d.GetName(), cfg.Endpoint)
 		}
 		if err := p.Start(); err != nil {
-			return nil, fmt.Errorf("start the participant: %w", err)
+			return fmt.Errorf("start the participant: %w", err)
 		}
 		s.closers = append(s.closers, p.Kill)
 	}
 	if err := s.identify(ctx); err != nil {
-		return nil, err
+		return err
 	}
 	if cfg.Listener != nil {
 		server := rpc.NewServer(rpc.ServerOptions{Credentials: cfg.Credentials})
@@ -146,11 +141,14 @@ func start(ctx context.Context, cfg Config) (_ *session, err error) {
 		pb.RegisterAccessServer(server, clusterServer{fakeCluster: s.cluster})
 		s.closers = append(s.closers, serve(server, cfg.Listener))
 	}
-	return s, nil
+	return nil
 }
 
 // retryNotReady repeats a call as a leader would: a participant may need longer to reach the cluster than one call allows.
+// All tries together get callTimeout.
 func retryNotReady(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
 	for try := 1; ; try++ {
 		if err := call(ctx, method, req, resp, conn, opts...); rpc.ReasonOf(err) != rpc.ReasonNotReady || try == 10 {
 			return err
@@ -185,10 +183,7 @@ func (s *session) identify(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	switch {
-	case s.cfg.Name == "":
-		s.name = d.GetName()
-	case d.GetName() != s.cfg.Name:
+	if s.name = cmp.Or(s.name, d.GetName()); d.GetName() != s.name {
 		return fmt.Errorf("%s is participant %q, want %q", s.cfg.Endpoint, d.GetName(), s.cfg.Name)
 	}
 	if err := fsm.CheckParticipant("name returned by Describe", s.name); err != nil {
