@@ -41,7 +41,7 @@ const (
 	writeTimeout = 5 * time.Minute
 )
 
-// host is what differs between a Node and a Local.
+// host is what differs between a Node and a local console.
 type host interface {
 	// signIn checks a token or a one-time code, and returns the cookie value of a session with the given key.
 	signIn(r *http.Request, secret, key string) (session string, err error)
@@ -57,17 +57,18 @@ type endpoint func(ctx context.Context, c *client.Client, r *http.Request) (any,
 type handler struct {
 	host   host
 	cookie string // the prefix of its name
-	node   string // the id of the node that serves the page; empty for a Local
-	demo   Demo   // nil outside the demo
 	mux    http.ServeMux
 }
 
+// newHandler takes the id of the node that serves the page, if any. demo is nil outside the demo.
 func newHandler(host host, cookie, node string, demo Demo) *handler {
-	h := &handler{host: host, cookie: cookie, node: node, demo: demo}
+	h := &handler{host: host, cookie: cookie}
 	web, _ := fs.Sub(files, "web") // the name is valid
 	h.mux.Handle("GET /{$}", http.RedirectHandler(gateway.ConsolePath, http.StatusFound))
 	h.mux.Handle("GET "+gateway.ConsolePath, http.StripPrefix(gateway.ConsolePath, http.FileServerFS(web)))
-	h.mux.HandleFunc("GET "+gateway.ConsolePath+"about", h.about)
+	h.mux.HandleFunc("GET "+gateway.ConsolePath+"about", func(w http.ResponseWriter, r *http.Request) {
+		respond(w, r, object{"node": node, "demo": demo != nil}, nil)
+	})
 	h.mux.HandleFunc("POST "+gateway.ConsolePath+"sign-in", h.signIn)
 	h.mux.HandleFunc("POST "+gateway.ConsolePath+"sign-out", h.signOut)
 	for name, read := range reads {
@@ -75,8 +76,14 @@ func newHandler(host host, cookie, node string, demo Demo) *handler {
 	}
 	h.route("POST", "action", actionTimeout, act)
 	if demo != nil {
-		h.route("GET", "demo", readTimeout, h.demoState)
-		h.route("POST", "demo", actionTimeout, h.setFault)
+		h.route("GET", "demo", readTimeout, func(context.Context, *client.Client, *http.Request) (any, error) { return demo.State(), nil })
+		h.route("POST", "demo", actionTimeout, func(ctx context.Context, _ *client.Client, r *http.Request) (any, error) {
+			var p struct{ Name, Fault string }
+			if err := decode(r, &p); err != nil {
+				return nil, err
+			}
+			return object{}, demo.SetFault(ctx, p.Name, p.Fault)
+		})
 	}
 	return h
 }
@@ -129,11 +136,6 @@ func (h *handler) route(method, name string, timeout time.Duration, serve endpoi
 		value, err := serve(ctx, c, r)
 		respond(w, r.WithContext(ctx), value, err)
 	})
-}
-
-// about tells the page who serves it.
-func (h *handler) about(w http.ResponseWriter, r *http.Request) {
-	respond(w, r, object{"node": h.node, "demo": h.demo != nil}, nil)
 }
 
 func (h *handler) signIn(w http.ResponseWriter, r *http.Request) {

@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"crypto/subtle"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"sync"
@@ -32,11 +33,18 @@ type LocalConfig struct {
 	Demo Demo
 }
 
-// Local is a console on the user's own machine.
-type Local struct {
+// Demo controls the processes of 'concordat demo'. Its methods are called concurrently, for signed-in users only.
+type Demo interface {
+	// State returns what web/demo.js shows, as a value for JSON.
+	State() any
+	// SetFault starts a fault of the named process. An empty fault restores the process.
+	SetFault(ctx context.Context, process, fault string) error
+}
+
+// local is a console on the user's own machine.
+type local struct {
 	cfg     LocalConfig
 	handler *handler
-	server  *http.Server
 
 	mu          sync.Mutex // guards what follows
 	code        string
@@ -44,31 +52,27 @@ type Local struct {
 	sessions    map[[sha256.Size]byte]time.Time // when each expires, by sessionHash
 }
 
-// ServeLocal serves the console on 127.0.0.1 until Close. It fails if the port is in use.
-func ServeLocal(cfg LocalConfig) (*Local, error) {
+// ServeLocal serves the console on 127.0.0.1 until Close, which leaves the client open. It fails if the port is in use.
+func ServeLocal(cfg LocalConfig) (io.Closer, error) {
 	listener, err := rpc.Listen("--port", fmt.Sprint("127.0.0.1:", cfg.Port))
 	if err != nil {
 		return nil, err
 	}
 	cfg.Port = uint16(listener.Addr().(*net.TCPAddr).Port)
-	l := newLocal(cfg)
-	go func() { _ = l.server.Serve(limit.Listener(listener)) }() // returns after Close
-	return l, nil
+	server := limit.HTTPServer(newLocal(cfg))
+	go func() { _ = server.Serve(limit.Listener(listener)) }() // returns after Close
+	return server, nil
 }
 
-func newLocal(cfg LocalConfig) *Local {
-	l := &Local{cfg: cfg, sessions: map[[sha256.Size]byte]time.Time{}}
+func newLocal(cfg LocalConfig) *local {
+	l := &local{cfg: cfg, sessions: map[[sha256.Size]byte]time.Time{}}
 	l.handler = newHandler(l, "concordat-", "", cfg.Demo)
-	l.server = limit.HTTPServer(l)
 	l.newCode()
 	return l
 }
 
-// Close closes the listener and all connections. It does not close the client.
-func (l *Local) Close() error { return l.server.Close() }
-
 // ServeHTTP rejects foreign host names, which a browser sends after DNS rebinding. An SSH tunnel may change the port.
-func (l *Local) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (l *local) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if host, _, _ := net.SplitHostPort(r.Host); host != "127.0.0.1" && host != "localhost" {
 		http.Error(w, "open the link that the command has printed", http.StatusMisdirectedRequest)
 		return
@@ -77,13 +81,13 @@ func (l *Local) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // newCode prints a new link. The code is in the fragment, which a browser does not send or log.
-func (l *Local) newCode() {
+func (l *local) newCode() {
 	l.code, l.codeExpires = rand.Text(), time.Now().Add(codeLifetime)
 	l.cfg.PrintLink(fmt.Sprintf("http://127.0.0.1:%d%s#code=%s", l.cfg.Port, gateway.ConsolePath, l.code))
 }
 
 // signIn keeps a valid code after a wrong guess, so that strangers can neither cancel it nor flood the terminal.
-func (l *Local) signIn(_ *http.Request, code, key string) (string, error) {
+func (l *local) signIn(_ *http.Request, code, key string) (string, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if time.Now().After(l.codeExpires) {
@@ -97,13 +101,13 @@ func (l *Local) signIn(_ *http.Request, code, key string) (string, error) {
 	return session, nil
 }
 
-func (l *Local) signOut(session, key string) {
+func (l *local) signOut(session, key string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.sessions, sessionHash(session, key))
 }
 
-func (l *Local) admit(r *http.Request, session, key string) (context.Context, *client.Client, error) {
+func (l *local) admit(r *http.Request, session, key string) (context.Context, *client.Client, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if time.Now().After(l.sessions[sessionHash(session, key)]) {

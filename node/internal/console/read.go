@@ -137,23 +137,19 @@ func readParticipants(ctx context.Context, c *client.Client, r *http.Request) (a
 	registry, err := c.ListParticipants(ctx)
 	registry = slices.DeleteFunc(registry, func(p *pb.ParticipantInfo) bool { return name != "" && p.GetName() != name })
 	list := make([]object, len(registry))
-	explain.Concurrently(registry, func(i int, p *pb.ParticipantInfo) {
-		if list[i] = (object{"info": message{p}}); !brief {
-			list[i]["description"] = message{describe(ctx, c, p)}
-		}
-	})
-	return list, err
-}
-
-// describe returns what a participant says about itself, or nil if it does not respond.
-func describe(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) *pb.DescribeResponse {
-	if !p.GetReachable() {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	description, _ := c.DescribeParticipant(ctx, p.GetName())
-	return description
+	explain.Concurrently(registry, func(i int, p *pb.ParticipantInfo) {
+		if list[i] = (object{"info": message{p}}); brief {
+			return
+		}
+		var description *pb.DescribeResponse // nil if it does not respond
+		if p.GetReachable() {
+			description, _ = c.DescribeParticipant(ctx, p.GetName())
+		}
+		list[i]["description"] = message{description}
+	})
+	return list, err
 }
 
 // readCensus returns the oldest prepared branches of a participant, and counts all of them.
