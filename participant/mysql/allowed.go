@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/statements"
@@ -24,10 +25,7 @@ func (m *manager) checkStatement(query string) error {
 	if mentions(query, userLocks) != "" {
 		return resource.Abort(pb.Reason_UNSUPPORTED, "user-level locks outlive the branch: lock rows with SELECT … FOR UPDATE")
 	}
-	m.unsafeTables.mu.Lock()
-	unsafe := m.unsafeTables.names
-	m.unsafeTables.mu.Unlock()
-	if table := mentions(query, unsafe); table != "" {
+	if table := mentions(query, *m.unsafeTables.names.Load()); table != "" {
 		return resource.Abort(pb.Reason_UNSUPPORTED, "%s, which is not transactional, so writes to it cannot be rolled back; "+
 			"ALTER TABLE … ENGINE=InnoDB", table)
 	}
@@ -64,31 +62,27 @@ const unsafeTablesAge = 10 * time.Second
 // unsafeTables caches the non-transactional tables (such as MyISAM) and the views, triggers and routines that
 // use them. Writes to them silently survive a rollback.
 type unsafeTables struct {
-	mu    sync.Mutex        // guards the fields below
-	names map[string]string // lower-case name to table and engine; replaced, never modified
+	names atomic.Pointer[map[string]string] // lower-case name to table and engine; set by Open
+	mu    sync.Mutex                        // guards read, and is held during a reload
 	read  time.Time
 }
 
-// refreshUnsafeTables returns the list, reloading it if it expired. Other branches use the old list meanwhile.
-func (m *manager) refreshUnsafeTables(ctx context.Context) (map[string]string, error) {
-	t := &m.unsafeTables
-	t.mu.Lock()
-	old := t.read
-	if time.Since(old) < unsafeTablesAge {
-		defer t.mu.Unlock()
-		return t.names, nil
+// refreshUnsafeTables reloads the list if it has expired. Other branches use the old list meanwhile.
+func (m *manager) refreshUnsafeTables(ctx context.Context) error {
+	t, now := &m.unsafeTables, time.Now()
+	if !t.mu.TryLock() {
+		return nil
 	}
-	t.read = time.Now()
-	t.mu.Unlock()
-	names, err := m.readUnsafeTables(ctx)
-	t.mu.Lock()
 	defer t.mu.Unlock()
-	if err != nil {
-		t.read = old
-		return nil, err
+	if now.Sub(t.read) < unsafeTablesAge {
+		return nil
 	}
-	t.names = names
-	return names, nil
+	names, err := m.readUnsafeTables(ctx)
+	if err == nil {
+		t.names.Store(&names)
+		t.read = now
+	}
+	return err
 }
 
 func (m *manager) readUnsafeTables(ctx context.Context) (map[string]string, error) {

@@ -45,18 +45,12 @@ func (m *manager) publish(ctx context.Context, tx *sql.Tx) error {
 		return err
 	}
 	_, instance, _ := strings.Cut(identity, " ")
-	_, err = tx.ExecContext(ctx, "INSERT INTO "+m.server.table("concordat_owner")+" (participant, owner, server) VALUES (?, ?, IF(?, "+fmt.Sprintf(sqlServer, "?")+", ''))"+
+	return execOn(ctx, tx, "INSERT INTO "+m.server.table("concordat_owner")+" (participant, owner, server) VALUES (?, ?, IF(?, "+fmt.Sprintf(sqlServer, "?")+", ''))"+
 		" ON DUPLICATE KEY UPDATE owner = VALUES(owner), server = VALUES(server)", m.options.Name, owner, instance == bound, m.server.schema)
-	return err
 }
 
 func (m *manager) republish(ctx context.Context) error {
 	return m.write(ctx, func(tx *sql.Tx) error { return m.publish(ctx, tx) })
-}
-
-// whose classifies an application branch. Unlike our own XIDs, its name does not contain the database.
-func (m *manager) whose(b receipt.Branch) pb.PreparedTransaction_Owner {
-	return sqlbranch.Owner{Cluster: m.owner.Load().Cluster, Participant: m.options.Name}.Whose(b)
 }
 
 // PreparedApplications lists the prepared application branches. On MySQL, which XA RECOVER can crash, it lists the
@@ -77,7 +71,7 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 	}
 	names, err := m.uncommittedBranches(ctx)
 	for _, name := range names {
-		if b, ok := receipt.ParseBranch(name); ok && m.whose(b) == sqlbranch.Ours {
+		if b, ok := receipt.ParseBranch(name); ok && m.owner.Load().Whose(b) == sqlbranch.Ours {
 			list = append(list, b)
 		}
 	}
@@ -96,12 +90,7 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 // expire sets the Timeout of branches to 0 if their deadline has passed. The name is from before the work, so its
 // timeout alone would let the branch of a slow handler keep its locks twice as long.
 func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
-	c, err := m.control.Conn(ctx)
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	expired, err := m.readWrittenMarkers(ctx, c, among(branches)+" AND deadline < UTC_TIMESTAMP(3)")
+	expired, err := m.readWrittenMarkers(ctx, m.control, among(branches)+" AND deadline < UTC_TIMESTAMP(3)")
 	for i, b := range branches {
 		if expired[b.Name] {
 			branches[i].Timeout = 0
@@ -114,22 +103,13 @@ func (m *manager) uncommittedBranches(ctx context.Context) (names []string, err 
 	if m.server.mariaDB {
 		return m.recoverApplications(ctx)
 	}
-	c, err := m.control.Conn(ctx)
+	committed, err := m.readMarkers(ctx, m.control, "participant = ?", m.options.Name)
 	if err != nil {
 		return nil, err
 	}
-	defer c.Close()
-	committed, err := m.readMarkers(ctx, c, "participant = ?", m.options.Name)
-	if err != nil {
-		return nil, err
-	}
-	written, err := m.readWrittenMarkers(ctx, c, "participant = ?", m.options.Name)
-	for name := range written {
-		if !committed[name] {
-			names = append(names, name)
-		}
-	}
-	return names, err
+	written, err := m.readWrittenMarkers(ctx, m.control, "participant = ?", m.options.Name)
+	maps.DeleteFunc(written, func(name string, _ bool) bool { return committed[name] })
+	return slices.Collect(maps.Keys(written)), err
 }
 
 // recoverApplications returns the names of all application branches in XA RECOVER.
@@ -145,22 +125,16 @@ func (m *manager) recoverApplications(ctx context.Context) (names []string, err 
 
 // readMarkers returns the markers that match a condition. It takes no locks.
 func (m *manager) readMarkers(ctx context.Context, db querier, condition string, args ...any) (map[string]bool, error) {
-	found := map[string]bool{}
-	var name string
-	return found, each(ctx, db, "SELECT branch FROM "+m.server.table("concordat_marker")+" WHERE "+condition, []any{&name}, func() error {
-		found[name] = true
-		return nil
-	}, args...)
+	return mapping[bool](ctx, db, "SELECT branch, TRUE FROM "+m.server.table("concordat_marker")+" WHERE "+condition, args...)
 }
 
 // readWrittenMarkers is readMarkers, and includes those of running and prepared branches.
-func (m *manager) readWrittenMarkers(ctx context.Context, c *sql.Conn, condition string, args ...any) (map[string]bool, error) {
-	tx, err := c.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted})
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = tx.Rollback() }()
-	return m.readMarkers(ctx, tx, condition, args...)
+func (m *manager) readWrittenMarkers(ctx context.Context, db beginner, condition string, args ...any) (found map[string]bool, err error) {
+	err = transact(ctx, db, sql.LevelReadUncommitted, func(tx *sql.Tx) (err error) {
+		found, err = m.readMarkers(ctx, tx, condition, args...)
+		return err
+	})
+	return found, err
 }
 
 // among returns the condition for the markers of branches, whose names need no escaping.
@@ -239,8 +213,7 @@ func (m *manager) SettleApplications(ctx context.Context, decisions []sqldb.Appl
 // a crash could bring the branch back as prepared when the cluster has forgotten its run. Any durable write flushes the
 // log up to its own end. It must use the same connection, which a restart of the server would break.
 func (m *manager) flushLog(ctx context.Context, c *sql.Conn) error {
-	_, err := c.ExecContext(ctx, "UPDATE concordat_participant SET flushes = flushes + 1 WHERE name = ?", m.options.Name)
-	return err
+	return execOn(ctx, c, "UPDATE concordat_participant SET flushes = flushes + 1 WHERE name = ?", m.options.Name)
 }
 
 // unsettled is the Settlement of a branch that another session holds.
@@ -296,8 +269,7 @@ func finishApplication(ctx context.Context, c *sql.Conn, d sqldb.ApplicationDeci
 		verb = "COMMIT"
 	}
 	gtrid, bqual := d.XID()
-	_, err := c.ExecContext(ctx, fmt.Sprintf("XA %s '%s','%s'", verb, gtrid, bqual))
-	return err
+	return execOn(ctx, c, fmt.Sprintf("XA %s '%s','%s'", verb, gtrid, bqual))
 }
 
 // confirmHazards withdraws each HEURISTIC_HAZARD whose branch is still prepared, which one without a marker can be.
@@ -337,20 +309,16 @@ func (m *manager) Markers(ctx context.Context, after string, limit int) (list []
 
 // DeleteMarkers deletes the committed markers of branches.
 func (m *manager) DeleteMarkers(ctx context.Context, branches []receipt.Branch) error {
+	table := m.server.table("concordat_marker")
 	for batch := range slices.Chunk(branches, maxKeys) {
 		committed, err := m.readMarkers(ctx, m.control, among(batch))
 		if err == nil && len(committed) > 0 {
-			err = m.options.writeHook(func() error { return m.deleteMarkers(ctx, committed) })
+			statement := "DELETE " + table + byKey(table, slices.Collect(maps.Keys(committed))) + " ON branch = wanted"
+			err = m.options.writeHook(func() error { return execOn(ctx, m.control, statement) })
 		}
 		if err != nil {
 			return wrap("delete markers", err)
 		}
 	}
 	return nil
-}
-
-func (m *manager) deleteMarkers(ctx context.Context, names map[string]bool) error {
-	table := m.server.table("concordat_marker")
-	_, err := m.control.ExecContext(ctx, "DELETE "+table+byKey(table, slices.Collect(maps.Keys(names)))+" ON branch = wanted")
-	return err
 }

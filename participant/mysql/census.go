@@ -25,13 +25,10 @@ func (m *manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
 	census := &pb.CensusResponse{}
 	for _, p := range list {
 		one := &pb.PreparedTransaction{Name: p.name, Owner: p.owner, AgeSeconds: time.Since(p.since).Seconds()}
-		if p.owner == sqlbranch.Ours {
+		if p.ref.ID != "" {
 			one.Id, one.Attempt = p.ref.ID, rpc.AttemptProto(p.ref.Attempt)
-		}
-		if b := p.application; b.Name != "" {
-			if one.Owner = m.whose(b); one.Owner == sqlbranch.Ours {
-				one.Id, one.Run = b.ID, b.Run
-			}
+		} else if p.owner == sqlbranch.Ours {
+			one.Id, one.Run = p.application.ID, p.application.Run
 		}
 		census.Prepared = append(census.Prepared, one)
 	}
@@ -81,7 +78,7 @@ func (m *manager) addBlocked(ctx context.Context, list []xaBranch, census []*pb.
 	owned := map[uint64][]*pb.PreparedTransaction{} // by session
 	for i, p := range list {
 		var owner uint64
-		if p.owner == sqlbranch.Ours && !m.server.detaches {
+		if p.ref.ID != "" && !m.server.detaches {
 			if owner, err = m.holderOf(ctx, m.lockName(p.ref)); err != nil {
 				return err
 			}
@@ -112,6 +109,6 @@ func (m *manager) Collectors() []prometheus.Collector {
 			"A steady increase means that the database lost a branch and needs a restart.", m.stranded.Load),
 		gauge("pinned_sessions", "Connections held by prepared branches until they are settled.", m.sessions.count),
 		gauge("connections", "Connections of running or prepared branches.", func() int { return m.branches.Stats().OpenConnections }),
-		sqldb.CensusCollector(m),
+		sqldb.CensusCollector{Database: m},
 	}
 }

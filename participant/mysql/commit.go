@@ -1,9 +1,12 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -13,41 +16,49 @@ import (
 // Commit commits a prepared branch. It returns DONE only if the entry, read by another session, proves the
 // commit.
 func (m *manager) Commit(ctx context.Context, ref resource.Ref) (resource.Settlement, error) {
-	return m.settle(ctx, "commit", ref, m.tryCommit)
+	return m.settle(ctx, ref, sqlbranch.Commit)
 }
 
 // Rollback rolls back a prepared branch, or writes a tombstone.
 func (m *manager) Rollback(ctx context.Context, ref resource.Ref) (resource.Settlement, error) {
-	return m.settle(ctx, "rollback", ref, m.tryRollback)
+	return m.settle(ctx, ref, sqlbranch.Rollback)
 }
 
-func (m *manager) settle(ctx context.Context, verb string, ref resource.Ref,
-	try func(context.Context, resource.Ref) (resource.Settlement, error),
-) (st resource.Settlement, err error) {
+func (m *manager) settle(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
 	if _, known := m.known.Get(ref.ID); known {
 		defer m.limiter.TrackSettlement()()
 	}
 	err = withRetry(ctx, func() (err error) {
-		st, err = try(ctx, ref)
+		st, err = m.settleOnce(ctx, ref, d)
 		return err
 	})
 	if err == nil && st.Settled == pb.Settled_SETTLED_DONE {
 		m.known.Remove(ref)
 	}
-	return st, wrap(verb+" "+ref.ID, err)
+	return st, wrap(strings.ToLower(string(d))+" "+ref.ID, err)
 }
 
-func (m *manager) tryCommit(ctx context.Context, ref resource.Ref) (st resource.Settlement, err error) {
+func (m *manager) settleOnce(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
 	s, err := m.loadState(ctx, ref)
 	if err != nil {
 		return st, err
 	}
-	v := s.Entry.OnCommit(ref)
-	switch v.Step {
-	case resource.Apply:
+	v := d.On(s.Entry, ref)
+	switch {
+	case v.Step == resource.Apply && d == sqlbranch.Commit:
 		return m.commitPrepared(ctx, s.Branch)
-	case resource.HeuristicFound:
-		return m.commitMissing(ctx, ref)
+	case v.Step == resource.Apply:
+		if err := m.checkInstance(ctx); err != nil {
+			return st, err
+		}
+		// Store the intent first, to distinguish this rollback from a manual one after a crash.
+		intent := s.BranchOverlay().StartRollback()
+		if err := m.write(ctx, func(tx *sql.Tx) error { return m.replaceOverlay(ctx, tx, s.Overlay, intent) }); err != nil {
+			return st, err
+		}
+		return resource.Done, m.undo(ctx, s.Branch)
+	case v.Step == resource.Tombstone, v.Step == resource.HeuristicFound && d == sqlbranch.Commit:
+		return m.settleAbsent(ctx, ref, d)
 	}
 	return resource.Settlement{Settled: v.Settled, Message: v.Message}, nil
 }
@@ -57,45 +68,42 @@ const maxResultKept = 1 << 10
 
 // commitPrepared commits a branch in the database and verifies it.
 func (m *manager) commitPrepared(ctx context.Context, branch resource.Ref) (st resource.Settlement, err error) {
-	if err := m.finish(ctx, branch, "XA COMMIT"); err != nil {
+	if err := m.finish(ctx, branch, sqlbranch.Commit); err != nil {
 		return st, err
 	}
 	s, err := m.read(ctx, branch.ID, nil)
-	if err != nil {
-		return st, err
-	}
-	if !s.ProvesCommit(branch) {
-		return st, errAgain
+	if err != nil || !s.ProvesCommit(branch) {
+		return st, cmp.Or(err, errAgain)
 	}
 	if s.NeedsFold || s.result > maxResultKept {
-		err = m.update(ctx, branch.ID, func(s sqlbranch.View) (resource.JournalEntry, bool) { return s.Entry, true })
+		err = m.fold(ctx, branch.ID)
 	}
 	return resource.Done, err
 }
 
-// commitMissing handles a branch that appears neither prepared nor committed. It locks the entry to be certain
-// (I3).
-func (m *manager) commitMissing(ctx context.Context, ref resource.Ref) (st resource.Settlement, err error) {
+// settleAbsent handles a branch that appears neither prepared nor committed. It locks the entry to be certain (I3).
+func (m *manager) settleAbsent(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
 	if err := m.checkInstance(ctx); err != nil {
 		return st, err
 	}
-	var v resource.SettleVerdict
-	err = m.update(ctx, ref.ID, func(s sqlbranch.View) (resource.JournalEntry, bool) {
-		v = s.Entry.OnCommit(ref)
-		return resource.JournalEntry{}, false
-	})
-	if errorNumber(err) == errLockTimeout {
+	decide := func(e resource.JournalEntry) resource.JournalEntry {
+		v := d.On(e, ref)
+		st = resource.Settlement{Settled: v.Settled, Message: v.Message}
+		return v.Entry
+	}
+	switch err := m.write(ctx, func(tx *sql.Tx) error { return m.update(ctx, tx, ref.ID, decide) }); {
+	case errorNumber(err) == errLockTimeout && d == sqlbranch.Rollback: // the branch may still be running
+		return resource.Settlement{}, m.unblock(ctx, ref)
+	case errorNumber(err) == errLockTimeout:
 		// Either a commit is in flight, or MariaDB lost the branch (I2) and will list it again after a restart.
 		m.stranded.Add(1)
-		return st, errors.Join(errAgain, fmt.Errorf("the database neither lists branch %s attempt %s nor shows its commit, and keeps its locks: "+
+		return resource.Settlement{}, errors.Join(errAgain, fmt.Errorf("the database neither lists branch %s attempt %s nor shows its commit, and keeps its locks: "+
 			"if this persists, a MariaDB bug has lost the detached branch: restart the database server, "+
 			"and the branch will be committed", ref.ID, ref.Attempt))
+	case err != nil:
+		return resource.Settlement{}, err
 	}
-	if err != nil {
-		return st, err
-	}
-	st = resource.Settlement{Settled: v.Settled, Message: v.Message}
-	if known, _ := m.known.Get(ref.ID); v.Settled != pb.Settled_HEURISTIC_HAZARD || known.Ref != ref {
+	if known, _ := m.known.Get(ref.ID); st.Settled != pb.Settled_HEURISTIC_HAZARD || known.Ref != ref {
 		return st, nil
 	}
 	// Below the floor another process may have committed the branch and forgotten it.
@@ -105,57 +113,25 @@ func (m *manager) commitMissing(ctx context.Context, ref resource.Ref) (st resou
 	return sqlbranch.ManualRollback, nil
 }
 
-func (m *manager) tryRollback(ctx context.Context, ref resource.Ref) (st resource.Settlement, err error) {
-	s, err := m.loadState(ctx, ref)
-	if err != nil {
-		return st, err
-	}
-	v := s.Entry.OnRollback(ref)
-	if v.Step == resource.Apply || v.Step == resource.Tombstone {
-		if err := m.checkInstance(ctx); err != nil {
-			return st, err
-		}
-	}
-	switch v.Step {
-	case resource.Apply:
-		// Store the intent first, to distinguish this rollback from a manual one after a crash.
-		if err := m.replaceOverlay(ctx, s.Overlay, s.BranchOverlay().StartRollback()); err != nil {
-			return st, err
-		}
-		return resource.Done, m.undo(ctx, s.Branch)
-	case resource.Tombstone:
-		err := m.update(ctx, ref.ID, func(s sqlbranch.View) (resource.JournalEntry, bool) {
-			v = s.Entry.OnRollback(ref)
-			return v.Entry, v.Step == resource.Tombstone
-		})
-		if errorNumber(err) == errLockTimeout { // the branch may still be running
-			return st, m.unblock(ctx, ref)
-		}
-		if err != nil {
-			return st, err
-		}
-	}
-	return resource.Settlement{Settled: v.Settled, Message: v.Message}, nil
-}
-
 // undo rolls back a branch marked RollbackStarted and folds its overlay. Getting the entry lock proves that it is gone.
 func (m *manager) undo(ctx context.Context, branch resource.Ref) error {
 	if err := m.checkInstance(ctx); err != nil {
 		return err
 	}
-	if err := m.finish(ctx, branch, "XA ROLLBACK"); err != nil {
+	if err := m.finish(ctx, branch, sqlbranch.Rollback); err != nil {
 		return err
 	}
 	return m.fold(ctx, branch.ID)
 }
 
 // finish runs XA COMMIT or XA ROLLBACK, on the branch's own session if possible. The caller must verify it (I1).
-func (m *manager) finish(ctx context.Context, branch resource.Ref, verb string) error {
-	return m.options.writeHook(func() error { return m.finishNow(ctx, branch, verb) })
+func (m *manager) finish(ctx context.Context, branch resource.Ref, d sqlbranch.Decision) error {
+	return m.options.writeHook(func() error { return m.finishNow(ctx, branch, "XA "+string(d)) })
 }
 
 func (m *manager) finishNow(ctx context.Context, branch resource.Ref, verb string) error {
-	if s := m.sessions.remove(branch); s != nil {
+	s, detached := m.sessions.remove(branch)
+	if s != nil {
 		err := s.finish(ctx, verb)
 		if err == nil {
 			s.destroy()
@@ -166,13 +142,13 @@ func (m *manager) finishNow(ctx context.Context, branch resource.Ref, verb strin
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 	defer cancel()
-	if detached := m.sessions.drop(branch); !detached {
+	if !detached {
 		if err := m.detach(ctx, branch); err != nil {
 			return err
 		}
 		m.detached.Add(1)
 	}
-	_, err := m.control.ExecContext(ctx, verb+" "+m.xid(branch))
+	err := execOn(ctx, m.control, verb+" "+m.xid(branch))
 	if n := errorNumber(err); n == errUnknownXID || n == errXARolledBack { // gone or still attached; the caller checks
 		return nil
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -74,15 +75,15 @@ type driverConn interface {
 // all further statements (I4).
 type conn struct {
 	driverConn
-	oneUse    bool
-	session   uint64 // CONNECTION_ID()
-	instance  string // see sqlIdentify
-	workRoles string // see server.workRoles
+	oneUse     bool
+	session    uint64       // CONNECTION_ID()
+	instance   string       // see sqlIdentify
+	workRoles  string       // see server.workRoles
+	unfinished atomic.Int32 // statements that are running, and rows that are open; they may yet fail
 
-	mu         sync.Mutex               // guards the fields below
-	check      func(query string) error // nil unless a Work is running
-	failed     error
-	unfinished int // statements that are running, and rows that are open; they may yet fail
+	mu     sync.Mutex               // guards the fields below
+	check  func(query string) error // nil unless a Work is running
+	failed error
 }
 
 // queryText returns the first value that query selects.
@@ -109,16 +110,10 @@ func (c *conn) endWork() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.check = nil
-	if c.failed == nil && c.unfinished > 0 {
+	if c.failed == nil && c.unfinished.Load() > 0 {
 		return resource.Abort(pb.Reason_APPLICATION, "the Work function did not close its sql.Rows, or returned while a statement was running")
 	}
 	return c.failed
-}
-
-func (c *conn) isBusy() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.unfinished > 0
 }
 
 var errNestedBegin = resource.Abort(pb.Reason_UNSUPPORTED, "the connection is already in a transaction: do not call BeginTx")
@@ -142,7 +137,7 @@ func (c *conn) admit(query string) error {
 		return nil
 	case c.failed != nil: // after a deadlock there may be no transaction left, and the statement would commit by itself
 		return fmt.Errorf("not executed, because an earlier statement failed: %w", c.failed)
-	case c.unfinished > 0: // the driver would fail, and database/sql would then wait for the rows
+	case c.unfinished.Load() > 0: // the driver would fail, and database/sql would then wait for the rows
 		return errOpenRows
 	}
 	return c.check(query)
@@ -150,13 +145,8 @@ func (c *conn) admit(query string) error {
 
 // begin counts a statement or its rows as unfinished until the first call of end.
 func (c *conn) begin() (end func()) {
-	add := func(n int) {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.unfinished += n
-	}
-	add(1)
-	return sync.OnceFunc(func() { add(-1) })
+	c.unfinished.Add(1)
+	return sync.OnceFunc(func() { c.unfinished.Add(-1) })
 }
 
 // record returns err, and keeps it if it is the first failure of a Work.
@@ -215,34 +205,26 @@ var errArguments = errors.New("wrong number of arguments")
 // NumInput keeps database/sql from counting the arguments, because conn would not see its error.
 func (s *stmt) NumInput() int { return -1 }
 
-func (s *stmt) checkArguments(args []driver.NamedValue) error {
-	if want := s.Stmt.NumInput(); len(args) != want {
-		return fmt.Errorf("%w: expected %d arguments, got %d", errArguments, want, len(args))
-	}
-	return nil
+// withArguments is statement for s. It first checks the number of arguments.
+func withArguments[T any](s *stmt, args []driver.NamedValue, f func() (T, error)) (T, error) {
+	return statement(s.c, s.query, func() (none T, _ error) {
+		if want := s.Stmt.NumInput(); len(args) != want {
+			return none, fmt.Errorf("%w: expected %d arguments, got %d", errArguments, want, len(args))
+		}
+		return f()
+	})
 }
 
 func (s *stmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
-	return statement(s.c, s.query, func() (driver.Result, error) {
-		if err := s.checkArguments(args); err != nil {
-			return nil, err
-		}
-		return s.Stmt.(driver.StmtExecContext).ExecContext(ctx, args)
-	})
+	return withArguments(s, args, func() (driver.Result, error) { return s.Stmt.(driver.StmtExecContext).ExecContext(ctx, args) })
 }
 
 func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
-	return statement(s.c, s.query, func() (driver.Rows, error) {
-		if err := s.checkArguments(args); err != nil {
-			return nil, err
-		}
-		return s.c.rows(s.Stmt.(driver.StmtQueryContext).QueryContext(ctx, args))
-	})
+	return withArguments(s, args, func() (driver.Rows, error) { return s.c.rows(s.Stmt.(driver.StmtQueryContext).QueryContext(ctx, args)) })
 }
 
 // driverRows lists the interfaces that the driver's rows implement.
 type driverRows interface {
-	driver.Rows
 	driver.RowsNextResultSet
 	driver.RowsColumnTypeDatabaseTypeName
 	driver.RowsColumnTypeNullable

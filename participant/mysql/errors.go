@@ -140,14 +140,9 @@ func isTransient(err error) bool {
 	if _, ok := errors.AsType[net.Error](err); ok || participant.IsTransient(err) {
 		return true
 	}
-	for _, of := range []error{
-		driver.ErrBadConn, mysql.ErrInvalidConn, mysql.ErrBusyBuffer, io.EOF, io.ErrUnexpectedEOF, errAgain, context.DeadlineExceeded,
-	} {
-		if errors.Is(err, of) {
-			return true
-		}
-	}
-	return err != nil && err.Error() == "bad connection" // the driver exports no value for this one
+	transient := []error{driver.ErrBadConn, mysql.ErrInvalidConn, mysql.ErrBusyBuffer, io.EOF, io.ErrUnexpectedEOF, errAgain, context.DeadlineExceeded}
+	return slices.ContainsFunc(transient, func(of error) bool { return errors.Is(err, of) }) ||
+		err != nil && err.Error() == "bad connection" // the driver exports no value for this one
 }
 
 // wrap prefixes err with the operation and marks it as transient if isTransient.

@@ -39,16 +39,13 @@ func (m *manager) EndExpired(ctx context.Context) (ended []uint64, failed error)
 		ticks = append(ticks, fmt.Sprintf("SELECT %d AS tick", tick))
 	}
 	name := fmt.Sprintf(sqlDeadlineLock, fmt.Sprintf("X'%x'", m.server.schema), "id", "tick")
-	var lock string
-	var session uint64
-	holders := map[string]uint64{}
-	err := each(ctx, m.control, "SELECT "+name+", id FROM information_schema.processlist, ("+strings.Join(ticks, " UNION ALL ")+") AS ticks"+
-		" WHERE IS_USED_LOCK("+name+") = id", []any{&lock, &session}, func() error { holders[lock] = session; return nil })
+	holders, err := mapping[uint64](ctx, m.control, "SELECT "+name+", id FROM information_schema.processlist, ("+strings.Join(ticks, " UNION ALL ")+") AS ticks"+
+		" WHERE IS_USED_LOCK("+name+") = id")
 	if err != nil {
 		return nil, wrap("find expired branches", err)
 	}
 	for lock, session := range holders {
-		switch _, err := m.control.ExecContext(ctx, "KILL CONNECTION IS_USED_LOCK('"+lock+"')"); {
+		switch err := execOn(ctx, m.control, "KILL CONNECTION IS_USED_LOCK('"+lock+"')"); {
 		case err == nil:
 			ended = append(ended, session)
 		case errorNumber(err) == errKillDenied:
@@ -74,7 +71,7 @@ var mayKill = regexp.MustCompile(`^GRANT .*\b(CONNECTION.ADMIN|SUPER|ALL PRIVILE
 
 // diagnoseKill checks that the agent may kill the sessions of other users. It does not know the users of applications, so
 // it advises the privilege only once it has missed it.
-func (m *manager) diagnoseKill(ctx context.Context) (*pb.Finding, error) {
+func (m *manager) diagnoseKill(ctx context.Context, f *sqlbranch.Findings) error {
 	var grant string
 	granted := false
 	err := each(ctx, m.control, "SHOW GRANTS", []any{&grant}, func() error { granted = granted || mayKill.MatchString(grant); return nil })
@@ -82,6 +79,7 @@ func (m *manager) diagnoseKill(ctx context.Context) (*pb.Finding, error) {
 	if granted {
 		fine = "the agent can end those of every user"
 	}
-	return sqlbranch.Finding(granted || !m.killDenied.Load(), pb.Finding_ADVICE, "sessions of expired branches", fine,
-		"the agent may not end those of other users, so a frozen application keeps its locks beyond the timeout", m.server.killAdvice()), err
+	f.Check(granted || !m.killDenied.Load(), pb.Finding_ADVICE, "sessions of expired branches", fine,
+		"the agent may not end those of other users, so a frozen application keeps its locks beyond the timeout", m.server.killAdvice())
+	return err
 }

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -37,7 +38,7 @@ func TestEndExpired(t *testing.T) {
 			break
 		}
 	}
-	finding, err := a.m.diagnoseKill(ctx)
+	finding, err := killFinding(t, a.m)
 	if err != nil || finding.GetLevel() != pb.Finding_ADVICE || !strings.Contains(denied.Error(), "session "+session+" belongs to another user") {
 		t.Fatal(finding, err, denied)
 	}
@@ -48,9 +49,15 @@ func TestEndExpired(t *testing.T) {
 	if ended, err := restarted.EndExpired(ctx); err != nil || fmt.Sprint(ended) != "["+session+"]" {
 		t.Errorf("killed %v, %v; want %s", ended, err, session)
 	}
-	if finding, err = restarted.diagnoseKill(ctx); err != nil || !strings.Contains(finding.GetMessage(), "every user") {
+	if finding, err = killFinding(t, restarted); err != nil || !strings.Contains(finding.GetMessage(), "every user") {
 		t.Error(finding, err)
 	}
 	mustExec(t, finished, "DO 0")
 	mustExec(t, running, rollbackSteps(b)...)
+}
+
+func killFinding(t *testing.T, m *manager) (*pb.Finding, error) {
+	var findings sqlbranch.Findings
+	err := m.diagnoseKill(t.Context(), &findings)
+	return findings[0], err
 }

@@ -25,10 +25,9 @@ func (m *manager) enroll(ctx context.Context) error {
 	}
 	if renew := m.options.NewIncarnation; err == nil && (missing || renew) {
 		err = m.options.writeHook(func() error {
-			_, err := m.control.ExecContext(ctx, "INSERT INTO concordat_participant (name, incarnation) VALUES (?, ?)"+
+			return execOn(ctx, m.control, "INSERT INTO concordat_participant (name, incarnation) VALUES (?, ?)"+
 				" ON DUPLICATE KEY UPDATE incarnation = IF(?, VALUES(incarnation), incarnation), epoch = epoch + ?, accepted = accepted AND NOT ?",
 				m.options.Name, rand.Text(), renew, renew, renew)
-			return err
 		})
 		if err == nil {
 			id, err = m.Identity(ctx)
@@ -44,12 +43,12 @@ func (m *manager) branchesOfOthers(ctx context.Context) (map[string]string, erro
 	branches := map[string]string{}
 	clusters, err := pairs(ctx, m.control, "SELECT name, cluster_id FROM concordat_participant")
 	for name, cluster := range clusters {
-		all, err := m.xaRecover(ctx, m.ownerOf(name, cluster))
+		all, err := m.xaRecover(ctx, &sqlbranch.Owner{Cluster: cluster, Participant: name, Database: m.server.schema})
 		if err != nil {
 			return nil, err
 		}
 		for _, p := range all {
-			if p.owner == sqlbranch.Ours || (sqlbranch.Owner{Cluster: cluster, Participant: name}).Whose(p.application) == sqlbranch.Ours {
+			if p.owner == sqlbranch.Ours {
 				branches[p.name] = name
 			}
 		}
@@ -76,11 +75,17 @@ func (m *manager) readIdentity(ctx context.Context, db querier, lock string) (re
 // Bind makes a newer binding durable, and lets applications begin branches under it.
 func (m *manager) Bind(ctx context.Context, b resource.Binding) error {
 	err := m.write(ctx, func(tx *sql.Tx) error {
-		if err := m.bind(ctx, tx, b); err != nil {
+		id, err := m.readIdentity(ctx, tx, "FOR UPDATE")
+		if err != nil {
+			return err
+		}
+		if b, err = id.Binding.Raise(b); err != nil {
 			return err
 		}
 		// The leader has accepted the incarnation that Open read. Another process may have replaced it.
-		_, err := tx.ExecContext(ctx, "UPDATE concordat_participant SET accepted = TRUE WHERE name = ? AND incarnation = ?", m.options.Name, m.incarnation)
+		err = execOn(ctx, tx, "UPDATE concordat_participant SET cluster_id = ?, generation = ?, term = ?,"+
+			" floor_generation = ?, floor_term = ?, floor_sequence = ?, accepted = accepted OR incarnation = ? WHERE name = ?",
+			b.ClusterID, b.Generation, b.Term, b.Floor.Generation, b.Floor.Term, b.Floor.Sequence, m.incarnation, m.options.Name)
 		if err != nil {
 			return err
 		}
@@ -90,21 +95,6 @@ func (m *manager) Bind(ctx context.Context, b resource.Binding) error {
 		m.setOwner(b.ClusterID)
 	}
 	return wrap("bind", err)
-}
-
-// bind stores b, unless the stored binding is newer.
-func (m *manager) bind(ctx context.Context, tx *sql.Tx, b resource.Binding) error {
-	id, err := m.readIdentity(ctx, tx, "FOR UPDATE")
-	if err != nil {
-		return err
-	}
-	if b, err = id.Binding.Raise(b); err != nil {
-		return err
-	}
-	_, err = tx.ExecContext(ctx, "UPDATE concordat_participant SET cluster_id = ?, generation = ?, term = ?,"+
-		" floor_generation = ?, floor_term = ?, floor_sequence = ? WHERE name = ?",
-		b.ClusterID, b.Generation, b.Term, b.Floor.Generation, b.Floor.Term, b.Floor.Sequence, m.options.Name)
-	return err
 }
 
 // Participants returns the names of all participants of the database.
@@ -122,7 +112,7 @@ func (m *manager) Reset(ctx context.Context) error {
 	}
 	for _, p := range census.GetPrepared() {
 		if p.GetOwner() == sqlbranch.Ours {
-			if _, err := m.control.ExecContext(ctx, "XA ROLLBACK "+p.GetName()); err != nil && errorNumber(err) != errXARolledBack {
+			if err := execOn(ctx, m.control, "XA ROLLBACK "+p.GetName()); err != nil && errorNumber(err) != errXARolledBack {
 				return wrap("roll back "+p.GetName(), err)
 			}
 		}
@@ -133,7 +123,7 @@ func (m *manager) Reset(ctx context.Context) error {
 			all = append(all, m.server.table("concordat_owner")+" WHERE participant", m.server.table("concordat_marker")+" WHERE participant")
 		}
 		for _, rows := range all {
-			if _, err := tx.ExecContext(ctx, "DELETE FROM "+rows+" = ?", m.options.Name); err != nil {
+			if err := execOn(ctx, tx, "DELETE FROM "+rows+" = ?", m.options.Name); err != nil {
 				return err
 			}
 		}
@@ -204,7 +194,7 @@ func (m *manager) AcceptInstance(ctx context.Context, instance string) error {
 		return sqldb.ErrInstance
 	}
 	err := m.write(ctx, func(tx *sql.Tx) error {
-		_, err := tx.ExecContext(ctx, "UPDATE concordat_participant SET epoch = epoch + (instance NOT IN ('', ?)), instance = ? WHERE name = ?",
+		err := execOn(ctx, tx, "UPDATE concordat_participant SET epoch = epoch + (instance NOT IN ('', ?)), instance = ? WHERE name = ?",
 			instance, instance, m.options.Name)
 		if err != nil {
 			return err

@@ -18,8 +18,14 @@ import (
 
 // querier is a *sql.DB, *sql.Conn or *sql.Tx.
 type querier interface {
+	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
 	QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error)
 	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
+}
+
+func execOn(ctx context.Context, db querier, statement string, args ...any) error {
+	_, err := db.ExecContext(ctx, statement, args...)
+	return err
 }
 
 // each scans every row of a query into dest and then calls f.
@@ -35,6 +41,17 @@ func each(ctx context.Context, db querier, query string, dest []any, f func() er
 		}
 	}
 	return cmp.Or(err, rows.Err())
+}
+
+// mapping maps the first column of a query to the second.
+func mapping[V any](ctx context.Context, db querier, query string, args ...any) (map[string]V, error) {
+	found := map[string]V{}
+	var key string
+	var value V
+	return found, each(ctx, db, query, []any{&key, &value}, func() error {
+		found[key] = value
+		return nil
+	}, args...)
 }
 
 // pairs maps the first column of a query, in lower case, to the second. It joins the values of equal names.
@@ -63,19 +80,27 @@ func byKey(table string, keys []string) string {
 // maxKeys is the most keys for one byKey.
 const maxKeys = 250
 
+// beginner is a *sql.DB or *sql.Conn.
+type beginner interface {
+	BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error)
+}
+
+// transact runs f in a transaction.
+func transact(ctx context.Context, db beginner, level sql.IsolationLevel, f func(tx *sql.Tx) error) error {
+	tx, err := db.BeginTx(ctx, &sql.TxOptions{Isolation: level})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = tx.Rollback() }()
+	if err := f(tx); err != nil {
+		return err
+	}
+	return tx.Commit()
+}
+
 // write runs f in a transaction on a control connection.
 func (m *manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
-	return m.options.writeHook(func() error {
-		tx, err := m.control.BeginTx(ctx, nil)
-		if err != nil {
-			return err
-		}
-		defer func() { _ = tx.Rollback() }()
-		if err := f(tx); err != nil {
-			return err
-		}
-		return tx.Commit()
-	})
+	return m.options.writeHook(func() error { return transact(ctx, m.control, sql.LevelDefault, f) })
 }
 
 // snapshot is the state of one id, as one query has read it.
@@ -129,15 +154,11 @@ func (m *manager) read(ctx context.Context, id string, held []resource.Ref) (s s
 	return s, err
 }
 
-// update locks the entry of id and calls change. If that returns true, it stores the entry and deletes the
-// overlay.
-func (m *manager) update(ctx context.Context, id string, change func(s sqlbranch.View) (resource.JournalEntry, bool)) error {
-	return m.write(ctx, func(tx *sql.Tx) error { return m.updateIn(ctx, tx, id, change) })
-}
-
-func (m *manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change func(s sqlbranch.View) (resource.JournalEntry, bool)) error {
+// update locks the entry of id, replaces it with the result of change, and deletes the overlay. It gets the lock only
+// if no branch of id is running or prepared.
+func (m *manager) update(ctx context.Context, tx *sql.Tx, id string, change func(merged resource.JournalEntry) resource.JournalEntry) error {
 	// Insert first, because FOR UPDATE does not lock a missing row.
-	_, err := tx.ExecContext(ctx, "INSERT INTO concordat_entry (participant, id, body) VALUES (?, ?, '') ON DUPLICATE KEY UPDATE id = VALUES(id)",
+	err := execOn(ctx, tx, "INSERT INTO concordat_entry (participant, id, body) VALUES (?, ?, '') ON DUPLICATE KEY UPDATE id = VALUES(id)",
 		m.options.Name, id)
 	if err != nil {
 		return err
@@ -152,38 +173,31 @@ func (m *manager) updateIn(ctx context.Context, tx *sql.Tx, id string, change fu
 	if err != nil {
 		return err
 	}
-	next, changed := change(s)
-	if !changed {
-		next = s.Row
-	}
-	if next.IsZero() {
-		_, err = tx.ExecContext(ctx, "DELETE FROM concordat_entry WHERE participant = ? AND id = ?", m.options.Name, id)
-	} else if changed {
-		_, err = tx.ExecContext(ctx, "UPDATE concordat_entry SET body = ?, result = NULL WHERE participant = ? AND id = ?",
+	if next := change(s.Entry); next.IsZero() {
+		err = execOn(ctx, tx, "DELETE FROM concordat_entry WHERE participant = ? AND id = ?", m.options.Name, id)
+	} else {
+		err = execOn(ctx, tx, "UPDATE concordat_entry SET body = ?, result = NULL WHERE participant = ? AND id = ?",
 			sqlbranch.EncodeEntry(next), m.options.Name, id)
 	}
-	if err != nil || !changed || s.Overlay == nil {
+	if err != nil || s.Overlay == nil {
 		return err
 	}
-	_, err = tx.ExecContext(ctx, "DELETE FROM concordat_overlay WHERE participant = ? AND id = ?", m.options.Name, id)
-	return err
+	return execOn(ctx, tx, "DELETE FROM concordat_overlay WHERE participant = ? AND id = ?", m.options.Name, id)
 }
 
-// fold merges the overlay into the entry. It gets the entry lock only if the branch is gone.
+// fold merges the overlay into the entry, and clears the result.
 func (m *manager) fold(ctx context.Context, id string) error {
-	return m.update(ctx, id, func(s sqlbranch.View) (resource.JournalEntry, bool) { return s.Entry, s.NeedsFold })
+	return m.write(ctx, func(tx *sql.Tx) error {
+		return m.update(ctx, tx, id, func(merged resource.JournalEntry) resource.JournalEntry { return merged })
+	})
 }
 
 var errChanged = participant.Transient(errors.New("another process changed the branch concurrently"))
 
 // replaceOverlay stores the overlay of a prepared branch. It returns errChanged unless the stored one is still old.
-func (m *manager) replaceOverlay(ctx context.Context, old *sqlbranch.Overlay, next sqlbranch.Overlay) error {
-	return m.write(ctx, func(tx *sql.Tx) error { return m.replaceOverlayIn(ctx, tx, old, next) })
-}
-
-func (m *manager) replaceOverlayIn(ctx context.Context, tx *sql.Tx, old *sqlbranch.Overlay, next sqlbranch.Overlay) error {
+func (m *manager) replaceOverlay(ctx context.Context, tx *sql.Tx, old *sqlbranch.Overlay, next sqlbranch.Overlay) error {
 	if old == nil {
-		_, err := tx.ExecContext(ctx, "INSERT INTO concordat_overlay (participant, id, body) VALUES (?, ?, ?)", m.options.Name, next.Branch.ID, next.Encode())
+		err := execOn(ctx, tx, "INSERT INTO concordat_overlay (participant, id, body) VALUES (?, ?, ?)", m.options.Name, next.Branch.ID, next.Encode())
 		if errorNumber(err) == errDuplicateKey {
 			return errChanged
 		}
@@ -202,25 +216,23 @@ func (m *manager) replaceOverlayIn(ctx context.Context, tx *sql.Tx, old *sqlbran
 
 // dirtyRow holds the columns that a running or prepared branch has written to its entry row.
 type dirtyRow struct {
-	branch  resource.Ref
+	branch  resource.Ref // zero if no branch has written the row
 	session uint64
 	result  []byte
 }
 
 // readUncommitted returns the latest version of the entry row, committed or not.
 func (m *manager) readUncommitted(ctx context.Context, id string) (row dirtyRow, err error) {
-	tx, err := m.control.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadUncommitted})
-	if err != nil {
-		return row, err
-	}
-	defer func() { _ = tx.Rollback() }()
-	var branch []byte
-	err = tx.QueryRowContext(ctx, "SELECT branch, session, result FROM concordat_entry WHERE participant = ? AND id = ?", m.options.Name, id).
-		Scan(&branch, &row.session, &row.result)
+	var name []byte // see branchName
+	err = transact(ctx, m.control, sql.LevelReadUncommitted, func(tx *sql.Tx) error {
+		return tx.QueryRowContext(ctx, "SELECT branch, session, result FROM concordat_entry WHERE participant = ? AND id = ?", m.options.Name, id).
+			Scan(&name, &row.session, &row.result)
+	})
 	if errors.Is(err, sql.ErrNoRows) {
 		return row, nil
 	}
-	row.branch = m.parseBranch(id, branch)
+	at := max(0, len(name)-len(id)-fsm.DigestBytes)
+	row.branch, _ = m.owner.Load().ParseXID(name[at:], name[:at])
 	return row, err
 }
 
@@ -228,11 +240,4 @@ func (m *manager) readUncommitted(ctx context.Context, id string) (row dirtyRow,
 func (m *manager) branchName(ref resource.Ref) []byte {
 	global, branch := m.owner.Load().XID(ref)
 	return slices.Concat(branch, global)
-}
-
-// parseBranch reverses branchName. It returns the zero Ref if no branch has written the row.
-func (m *manager) parseBranch(id string, name []byte) resource.Ref {
-	at := max(0, len(name)-len(id)-fsm.DigestBytes)
-	ref, _ := m.owner.Load().ParseXID(name[at:], name[:at])
-	return ref
 }

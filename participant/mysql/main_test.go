@@ -116,6 +116,12 @@ func mustCount(t testing.TB, db *sql.DB, key string, want int64) {
 	}
 }
 
+func newManager(ctx context.Context, options Options) (*manager, error) {
+	opened, err := Open(ctx, options)
+	m, _ := opened.(*manager)
+	return m, err
+}
+
 // open opens a manager until the test ends and binds it to a cluster. The default name is p.
 func open(t testing.TB, options Options) *manager {
 	t.Helper()

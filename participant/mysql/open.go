@@ -1,6 +1,7 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -85,8 +86,6 @@ type manager struct {
 	stranded, detached atomic.Int64 // see Collectors
 }
 
-var _ resource.Manager = (*manager)(nil)
-
 // Store is a participant's MariaDB or MySQL database. Pass it to participant.Serve.
 // It is safe for concurrent use.
 type Store interface {
@@ -96,23 +95,11 @@ type Store interface {
 }
 
 // Open connects, rejects a server that could lose a vote, and creates missing tables and procedures.
-func Open(ctx context.Context, options Options) (Store, error) {
-	s, err := newManager(ctx, options)
-	if err != nil {
-		return nil, err
-	}
-	return s, nil
-}
-
-func (m *manager) Name() string { return m.options.Name }
-
-func newManager(ctx context.Context, options Options) (_ *manager, err error) {
+func Open(ctx context.Context, options Options) (_ Store, err error) {
 	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
-	if options.Logger == nil {
-		options.Logger = slog.Default()
-	}
+	options.Logger = cmp.Or(options.Logger, slog.Default())
 	if options.writeHook == nil {
 		options.writeHook = func(write func() error) error { return write() }
 	}
@@ -121,8 +108,8 @@ func newManager(ctx context.Context, options Options) (_ *manager, err error) {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
 	options.DSN = "" // do not retain the password
-	m := &manager{options: options, limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections)}
-	m.sessions.detached = map[resource.Ref]bool{}
+	m := &manager{options: options, limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections, sqlbranch.PreparedLimit{})}
+	m.sessions.all = map[resource.Ref]*session{}
 	if err := m.open(ctx, cfg); err != nil {
 		if _, unknown := errors.AsType[net.UnknownNetworkError](err); unknown {
 			err = errDSN
@@ -184,15 +171,14 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	return nil
 }
 
+func (m *manager) Name() string { return m.options.Name }
+
 // branchConnections returns the size of the branches pool.
 func (m *manager) branchConnections() int { return (1 + keptPerBranch) * m.options.MaxBranches }
 
-// setOwner sets the cluster in our XIDs. They also name the database, because XA RECOVER covers the whole
-// server.
-func (m *manager) setOwner(cluster string) { m.owner.Store(m.ownerOf(m.options.Name, cluster)) }
-
-func (m *manager) ownerOf(participant, cluster string) *sqlbranch.Owner {
-	return &sqlbranch.Owner{Cluster: cluster, Participant: participant + "@" + m.server.schema}
+// setOwner sets the cluster in our XIDs.
+func (m *manager) setOwner(cluster string) {
+	m.owner.Store(&sqlbranch.Owner{Cluster: cluster, Participant: m.options.Name, Database: m.server.schema})
 }
 
 // Close closes every connection. Prepared branches stay prepared.
@@ -233,9 +219,7 @@ func parseDSN(dsn string) (*mysql.Config, error) {
 			return nil, fmt.Errorf("%w: the port must be from 1 to 65535", errDSN)
 		}
 	}
-	if cfg.Timeout == 0 {
-		cfg.Timeout = dialTimeout
-	}
+	cfg.Timeout = cmp.Or(cfg.Timeout, dialTimeout)
 	if cfg.Params == nil {
 		cfg.Params = map[string]string{}
 	}

@@ -2,6 +2,7 @@ package mysql
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"time"
@@ -38,14 +39,13 @@ func (m *manager) Prepare(ctx context.Context, w participant.Work) (vote resourc
 		return vote, err
 	}
 	// Most ids are new, so the first try skips reading the journal. lockEntry detects an id that is not.
-	_, known := m.known.Get(w.ID)
+	try := m.execute
+	if _, known := m.known.Get(w.ID); known {
+		try = m.tryPrepare
+	}
 	err = withRetry(ctx, func() (err error) {
-		if known {
-			vote, err = m.tryPrepare(ctx, w)
-			return err
-		}
-		known = true
-		vote, err = m.execute(ctx, w)
+		vote, err = try(ctx, w)
+		try = m.tryPrepare
 		return err
 	})
 	return vote, wrap("prepare "+w.ID, err)
@@ -58,7 +58,7 @@ func (m *manager) tryPrepare(ctx context.Context, w participant.Work) (vote reso
 	}
 	v, overlay := s.OnPrepare(w.Ref, s.floor)
 	if v.MustSave {
-		if err := m.replaceOverlay(ctx, s.Overlay, overlay); err != nil {
+		if err := m.write(ctx, func(tx *sql.Tx) error { return m.replaceOverlay(ctx, tx, s.Overlay, overlay) }); err != nil {
 			return vote, err
 		}
 	}
@@ -70,18 +70,14 @@ func (m *manager) tryPrepare(ctx context.Context, w participant.Work) (vote reso
 	case resource.TakeOver:
 		m.known.Add(sqlbranch.Prepared{Ref: w.Ref})
 	}
-	return m.repeatVote(ctx, s.Branch)
-}
-
-// repeatVote returns the vote of a prepared branch, with the result from its entry row.
-func (m *manager) repeatVote(ctx context.Context, branch resource.Ref) (resource.Vote, error) {
-	row, err := m.readUncommitted(ctx, branch.ID)
+	// The branch is prepared. Repeat its vote, with the result from its entry row.
+	row, err := m.readUncommitted(ctx, w.ID)
 	if err != nil {
-		return resource.Vote{}, err
+		return vote, err
 	}
-	if row.branch != branch { // another process has settled it
-		m.sessions.drop(branch)
-		return resource.Vote{}, errAgain
+	if row.branch != s.Branch { // another process has settled it
+		m.sessions.drop(s.Branch)
+		return vote, errAgain
 	}
 	return resource.Prepared(row.result), nil
 }
@@ -102,11 +98,19 @@ func (m *manager) execute(ctx context.Context, w participant.Work) (vote resourc
 
 // executeBranch runs the branch on a new session and prepares it. Afterwards the session is closed, or kept in m.sessions.
 func (m *manager) executeBranch(ctx context.Context, w participant.Work) (result []byte, err error) {
-	s, err := m.start(ctx, w.Ref)
-	if errorNumber(err) == errDuplicateXID {
-		return nil, m.unblock(ctx, w.Ref)
+	if err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
+		return nil, err
 	}
+	s, err := m.newSession(ctx)
 	if err != nil {
+		return nil, err
+	}
+	s.branch, s.xid = w.Ref, m.xid(w.Ref)
+	if err := execOn(ctx, s.conn, "XA START "+s.xid); err != nil {
+		s.destroy()
+		if errorNumber(err) == errDuplicateXID {
+			err = m.unblock(ctx, w.Ref)
+		}
 		return nil, err
 	}
 	sent := false
@@ -145,10 +149,10 @@ func (m *manager) workOn(ctx context.Context, s *session, w participant.Work) ([
 	if err != nil || before.IsZero() && len(result) == 0 { // lockEntry already wrote the right entry
 		return nil, err
 	}
-	if err := s.exec(ctx, "SET ROLE "+m.server.journal); err != nil {
+	if err := execOn(ctx, s.conn, "SET ROLE "+m.server.journal); err != nil {
 		return nil, err
 	}
-	return result, s.exec(ctx, fmt.Sprintf("UPDATE %s.concordat_entry SET body = X'%x', result = X'%x' WHERE participant = '%s' AND id = '%s'",
+	return result, execOn(ctx, s.conn, fmt.Sprintf("UPDATE %s.concordat_entry SET body = X'%x', result = X'%x' WHERE participant = '%s' AND id = '%s'",
 		m.server.journal, sqlbranch.AfterCommit(before, w.Ref), result, m.options.Name, w.ID)) // name and id need no escaping
 }
 
@@ -183,7 +187,7 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 // run. The same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds
 // it.
 func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work) (e resource.JournalEntry, err error) {
-	_, err = s.conn.ExecContext(ctx, fmt.Sprintf("INSERT INTO %s.concordat_entry (participant, id, body, branch, session) VALUES ("+
+	err = execOn(ctx, s.conn, fmt.Sprintf("INSERT INTO %s.concordat_entry (participant, id, body, branch, session) VALUES ("+
 		"'%s', '%s', X'%x', X'%x', IF(GET_LOCK('%s', 0) = 1, CONNECTION_ID(), NULL))"+
 		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), session = VALUES(session), result = NULL",
 		m.server.journal, m.options.Name, w.ID, sqlbranch.AfterCommit(e, w.Ref), m.branchName(w.Ref), m.lockName(w.Ref)))
@@ -202,11 +206,10 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	if seen.Overlay != nil {
 		return e, errAgain // loadState folds the leftover overlay on the retry
 	}
-	e = seen.Entry
-	if v := e.OnPrepare(w.Ref, seen.floor); v.Step != resource.Execute {
+	if v := seen.Entry.OnPrepare(w.Ref, seen.floor); v.Step != resource.Execute {
 		return e, resource.Abort(v.Code, "%s", v.Reason)
 	}
-	return e, nil
+	return seen.Entry, nil
 }
 
 // unblock kills the session that holds the entry lock if it is still executing ref or an older attempt. It

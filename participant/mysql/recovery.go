@@ -1,6 +1,7 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
@@ -18,11 +19,11 @@ import (
 
 // xaBranch is a row of XA RECOVER.
 type xaBranch struct {
-	name        string                       // the XID as an SQL literal
-	owner       pb.PreparedTransaction_Owner // FOREIGN for an application branch
-	application receipt.Branch               // if it is one
-	ref         resource.Ref                 // if it is ours
-	since       time.Time                    // when this process first saw it; the server reports no age
+	name        string // the XID as an SQL literal
+	owner       pb.PreparedTransaction_Owner
+	application receipt.Branch // if it is one
+	ref         resource.Ref   // if it is a submitted branch of ours
+	since       time.Time      // when this process first saw it; the server reports no age
 }
 
 // xaRecover lists all prepared branches of the server, classified relative to owner.
@@ -37,7 +38,7 @@ func (m *manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list [
 		p := xaBranch{name: xidLiteral(data[:global], data[global:], format)}
 		p.ref, p.owner = owner.ParseXID(data[:global], data[global:])
 		if b, ok := receipt.ParseBranch(string(data[:global]) + ":" + string(data[global:])); ok && global == len(b.ID+":"+b.Run) {
-			p.application, p.name = b, fmt.Sprintf("'%s','%s',%d", data[:global], data[global:], format)
+			p.application, p.owner, p.name = b, owner.Whose(b), fmt.Sprintf("'%s','%s',%d", data[:global], data[global:], format)
 		}
 		list = append(list, p)
 		return nil
@@ -59,10 +60,7 @@ func (f *firstSeen) fill(list []xaBranch) {
 	defer f.mu.Unlock()
 	next, now := make(map[string]time.Time, len(list)), time.Now()
 	for i, p := range list {
-		at, seen := f.at[p.name]
-		if !seen {
-			at = now
-		}
+		at := cmp.Or(f.at[p.name], now)
 		next[p.name], list[i].since = at, at
 	}
 	f.at = next
@@ -75,15 +73,16 @@ func (m *manager) ownRefs(ctx context.Context, id string) ([]resource.Ref, error
 		return nil, err
 	}
 	list, err := m.ownBranches(ctx)
-	return sqlbranch.RefsOf(list)[id], err
+	return sqlbranch.ByID(maps.Keys(list))[id], err
 }
 
-// ownBranches returns this participant's prepared branches, under the names they were prepared with.
-func (m *manager) ownBranches(ctx context.Context) (list []resource.PreparedBranch, _ error) {
+// ownBranches lists this participant's submitted branches.
+func (m *manager) ownBranches(ctx context.Context) (sqlbranch.Listing, error) {
+	list := sqlbranch.Listing{}
 	all, err := m.xaRecover(ctx, m.owner.Load())
 	for _, p := range all {
-		if p.owner == sqlbranch.Ours {
-			list = append(list, resource.PreparedBranch{Ref: p.ref, Since: p.since})
+		if p.ref.ID != "" {
+			list[p.ref] = p.since
 		}
 	}
 	return list, err
@@ -97,35 +96,26 @@ func (m *manager) Held(ctx context.Context) (held []resource.PreparedBranch, err
 		if err != nil {
 			return err
 		}
-		listed := sqlbranch.RefsOf(list)
-		kept = slices.DeleteFunc(kept, func(ref resource.Ref) bool { return slices.Contains(listed[ref.ID], ref) })
+		for _, ref := range kept {
+			if _, listed := list[ref]; !listed { // settled by another process
+				m.sessions.drop(ref)
+			}
+		}
 		overlays, err := m.overlays(ctx, m.control)
 		if err == nil {
-			held, err = sqlbranch.Held(list, overlays)
+			held, err = list.Held(overlays)
 		}
 		for _, p := range held {
 			add(sqlbranch.Prepared{Ref: p.Ref})
 		}
 		return err
 	})
-	if err != nil {
-		return nil, wrap("held", err)
-	}
-	for _, ref := range kept { // settled by other processes
-		m.sessions.drop(ref)
-	}
-	return held, nil
+	return held, wrap("held", err)
 }
 
 // overlays returns all overlays by id. There are few.
 func (m *manager) overlays(ctx context.Context, db querier) (map[string][]byte, error) {
-	found := map[string][]byte{}
-	var id string
-	var body []byte
-	return found, each(ctx, db, "SELECT id, body FROM concordat_overlay WHERE participant = ?", []any{&id, &body}, func() error {
-		found[id] = body
-		return nil
-	}, m.options.Name)
+	return mapping[[]byte](ctx, db, "SELECT id, body FROM concordat_overlay WHERE participant = ?", m.options.Name)
 }
 
 // Finished lists up to limit finished references. Successive calls cycle through the journal.
@@ -151,12 +141,12 @@ func (m *manager) Finished(ctx context.Context, limit int) ([]resource.Ref, erro
 
 // Forget drops finished references below floor and raises the floor, in one write.
 func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.Ref) error {
-	byID := sqlbranch.ByID(refs)
+	byID := sqlbranch.ByID(slices.Values(refs))
 	list, err := m.ownBranches(ctx)
 	if err != nil {
 		return wrap("forget", err)
 	}
-	prepared := sqlbranch.RefsOf(list)
+	prepared := sqlbranch.ByID(maps.Keys(list))
 	err = m.write(ctx, func(tx *sql.Tx) error {
 		idle := slices.DeleteFunc(slices.Sorted(maps.Keys(byID)), func(id string) bool { return len(prepared[id]) > 0 })
 		for ids := range slices.Chunk(idle, maxKeys) {
@@ -170,12 +160,8 @@ func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource
 			}
 		}
 		// Raise the floor last, to hold the lock on the participant's row only briefly.
-		id, err := m.readIdentity(ctx, tx, "")
-		if err != nil {
-			return err
-		}
-		id.Binding.Floor = floor
-		return m.bind(ctx, tx, id.Binding)
+		return execOn(ctx, tx, fmt.Sprintf("UPDATE concordat_participant SET floor_generation = %d, floor_term = %d, floor_sequence = %d"+
+			" WHERE name = ? AND (floor_generation, floor_term, floor_sequence) < (%[1]d, %[2]d, %[3]d)", floor.Generation, floor.Term, floor.Sequence), m.options.Name)
 	})
 	return wrap("forget", err)
 }
@@ -203,8 +189,7 @@ func (m *manager) deleteEntries(ctx context.Context, tx *sql.Tx, ids []string, f
 	for _, id := range empty {
 		delete(refs, id)
 	}
-	_, err = tx.ExecContext(ctx, "DELETE concordat_entry"+byKey("concordat_entry", empty)+on, m.options.Name)
-	return err
+	return execOn(ctx, tx, "DELETE concordat_entry"+byKey("concordat_entry", empty)+on, m.options.Name)
 }
 
 // forgetID drops references of one id: in its overlay if it has a prepared branch, otherwise in its entry.
@@ -215,8 +200,8 @@ func (m *manager) forgetID(ctx context.Context, tx *sql.Tx, id string, prepared 
 			return err
 		}
 		if s.Entry.Held != nil { // not committed since it was listed
-			return m.replaceOverlayIn(ctx, tx, s.Overlay, s.BranchOverlay().Forget(floor, refs))
+			return m.replaceOverlay(ctx, tx, s.Overlay, s.BranchOverlay().Forget(floor, refs))
 		}
 	}
-	return m.updateIn(ctx, tx, id, func(s sqlbranch.View) (resource.JournalEntry, bool) { return s.Entry.Forget(floor, refs), true })
+	return m.update(ctx, tx, id, func(e resource.JournalEntry) resource.JournalEntry { return e.Forget(floor, refs) })
 }

@@ -234,7 +234,7 @@ func TestDetachedBranchesAreNeverLost(t *testing.T) {
 				w := work(fmt.Sprintf("t%d", i), uint64(i)+1, fmt.Sprintf("k%d", i))
 				mustPrepare(t, owner, w)
 				// Half of the sessions are closed here; finisher kills the others.
-				if s := owner.sessions.remove(w.Ref); i%2 == 0 && s != nil {
+				if s := takeSession(owner, w.Ref); i%2 == 0 && s != nil {
 					s.destroy()
 				} else if s != nil {
 					owner.sessions.keep(s)
@@ -283,7 +283,7 @@ func provokeLoss(t *testing.T, m *manager) (lost participant.Work) {
 	for i := range 3000 {
 		w := work(fmt.Sprintf("l%d", i), uint64(i)+1, fmt.Sprintf("k%d", i))
 		mustPrepare(t, m, w)
-		m.sessions.remove(w.Ref).destroy()
+		takeSession(m, w.Ref).destroy()
 		for err := errAgain; err != nil; {
 			_, err = m.control.ExecContext(t.Context(), "XA COMMIT "+m.xid(w.Ref))
 			if err != nil && errorNumber(err) != errUnknownXID {
@@ -336,7 +336,7 @@ func TestReadingBranchSurvivesItsSession(t *testing.T) {
 	m := open(t, Options{DSN: dsn, Work: read})
 	w := work("t", 1, "read")
 	mustPrepare(t, m, w)
-	m.sessions.remove(w.Ref).destroy()
+	takeSession(m, w.Ref).destroy()
 	must(t, m.detach(t.Context(), w.Ref))
 	_, err := db.ExecContext(t.Context(), "SELECT n FROM counts WHERE k = 'k' FOR UPDATE NOWAIT")
 	if !isLocked(err) {
@@ -379,7 +379,7 @@ func TestCensusReportsBlockedSessions(t *testing.T) {
 		eventually(t, check)
 	}
 	for _, b := range m.sessions.branches() {
-		m.sessions.remove(b).kill()
+		takeSession(m, b).kill()
 	}
 	blocked["first"], blocked["strange"] = nil, nil
 	eventually(t, check)
@@ -532,10 +532,21 @@ func TestReusedSessionIDIsNotKilled(t *testing.T) {
 	other, err := db.Conn(t.Context())
 	must(t, err)
 	defer other.Close()
-	broken := m.sessions.open[0].raw
+	broken := m.sessions.all[w.Ref].raw
 	must(t, errors.Join(broken.Close(), other.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&broken.session)))
 	mustSettle(t, m.Commit, w, done)
 	if err := other.PingContext(t.Context()); err != nil {
 		t.Errorf("the unrelated session was killed: %v", err)
 	}
+}
+
+// takeSession removes the open session of a branch from m, or returns nil if there is none.
+func takeSession(m *manager, branch resource.Ref) *session {
+	m.sessions.mu.Lock()
+	s := m.sessions.all[branch]
+	m.sessions.mu.Unlock()
+	if s != nil {
+		m.sessions.remove(branch)
+	}
+	return s
 }

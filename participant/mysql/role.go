@@ -95,7 +95,7 @@ func (s server) workRoles(current string) string {
 
 // useWorkRoles leaves the session only the privileges that the application has given its user (I7).
 func (s *session) useWorkRoles(ctx context.Context) error {
-	return s.exec(ctx, "SET ROLE "+s.raw.workRoles)
+	return execOn(ctx, s.conn, "SET ROLE "+s.raw.workRoles)
 }
 
 // workSession opens a session with the privileges of a Work. The caller must destroy it.
@@ -112,10 +112,10 @@ func (m *manager) workSession(ctx context.Context) (*session, error) {
 }
 
 // diagnoseCallers tries what a caller's statements must not be able to do.
-func (m *manager) diagnoseCallers(ctx context.Context) (findings []*pb.Finding, err error) {
+func (m *manager) diagnoseCallers(ctx context.Context, f *sqlbranch.Findings) error {
 	s, err := m.workSession(ctx)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer s.destroy()
 	account := m.server.account()
@@ -129,11 +129,11 @@ func (m *manager) diagnoseCallers(ctx context.Context) (findings []*pb.Finding, 
 		{"performance_schema", "SELECT 1 FROM performance_schema.threads LIMIT 0", "read the statements of every user of the server", revoke("performance_schema")},
 		{"journal", "USE " + m.server.journal, "reach the journal", revoke(m.server.journal)}, // any privilege on one of its tables allows USE
 	} {
-		err := s.exec(ctx, p.query)
+		err := execOn(ctx, s.conn, p.query)
 		if err != nil && !isDenied(err) {
-			return nil, err
+			return err
 		}
-		findings = append(findings, sqlbranch.Finding(err != nil, pb.Finding_BROKEN, p.subject, "denied to callers", "callers could "+p.danger, p.advice))
+		f.Check(err != nil, pb.Finding_BROKEN, p.subject, "denied to callers", "callers could "+p.danger, p.advice)
 	}
-	return findings, nil
+	return nil
 }

@@ -70,7 +70,7 @@ func Schema(dsn string) string {
 func (m *manager) missingTables(ctx context.Context, database, script string) (names, statements []string, _ error) {
 	for _, match := range createTable.FindAllStringSubmatch(script, -1) {
 		create, name := match[0], match[1]
-		_, err := m.control.ExecContext(ctx, "SELECT 1 FROM "+quote(database)+"."+name+" LIMIT 0")
+		err := execOn(ctx, m.control, "SELECT 1 FROM "+quote(database)+"."+name+" LIMIT 0")
 		if errorNumber(err) == errNoSuchTable {
 			names, statements = append(names, name), append(statements, create)
 		} else if err != nil {
@@ -84,7 +84,7 @@ func (m *manager) missingTables(ctx context.Context, database, script string) (n
 func (m *manager) createJournal(ctx context.Context) error {
 	names, statements, err := m.missingTables(ctx, m.server.journal, journalSQL)
 	for i, create := range statements {
-		if _, err := m.control.ExecContext(ctx, create); isDenied(err) {
+		if err := execOn(ctx, m.control, create); isDenied(err) {
 			return fmt.Errorf("table %s is missing and the role may not create it: GRANT CREATE ON %[2]s.* TO %[2]s, "+
 				"or create the tables manually (concordat agent mysql --print-schema): %[3]w", names[i], m.server.journal, err)
 		} else if err != nil {
@@ -130,7 +130,7 @@ func (m *manager) install(ctx context.Context) error {
 	}
 	defer discard(c)
 	for _, statement := range append([]string{"USE " + quote(m.server.schema), sqlProcedureMode, "SET lock_wait_timeout = 1"}, statements...) {
-		switch _, err := c.ExecContext(ctx, statement); {
+		switch err := execOn(ctx, c, statement); {
 		case errorNumber(err) == errLockTimeout:
 			m.installAgain.Store(true)
 			return nil
@@ -155,7 +155,7 @@ func (m *manager) openApplications(ctx context.Context) error {
 		m.server.table("concordat_owner")+" WHERE participant = ?", m.options.Name).Scan(&published, new(any))
 	if now, bound := m.Instance(); err == nil && (!published || m.options.NewIncarnation || now != bound) {
 		m.applications = true
-		if _, err = m.control.ExecContext(ctx, "DELETE FROM "+m.server.table("concordat_marker")+" WHERE branch = ''"); err == nil {
+		if err = execOn(ctx, m.control, "DELETE FROM "+m.server.table("concordat_marker")+" WHERE branch = ''"); err == nil {
 			err = m.republish(ctx)
 		}
 	}
@@ -176,10 +176,10 @@ func (m *manager) applicationsAdvice() string {
 }
 
 // diagnoseApplications checks what application branches need. A participant that only serves payloads needs none of it.
-func (m *manager) diagnoseApplications(ctx context.Context) ([]*pb.Finding, error) {
+func (m *manager) diagnoseApplications(ctx context.Context, f *sqlbranch.Findings) error {
 	missing, _, err := m.missingObjects(ctx)
 	if err != nil && errorNumber(err) == 0 {
-		return nil, err
+		return err
 	}
 	advice := m.applicationsAdvice()
 	switch {
@@ -191,14 +191,14 @@ func (m *manager) diagnoseApplications(ctx context.Context) ([]*pb.Finding, erro
 			advice = "settle the prepared branches that lock them; the agent then replaces them"
 		}
 	}
-	findings := []*pb.Finding{sqlbranch.Finding(err == nil, pb.Finding_ADVICE, "application branches", "tables and procedures are installed",
-		fmt.Sprint("interactive transactions cannot use this database: ", err), advice)}
-	kills, err := m.diagnoseKill(ctx)
-	if findings = append(findings, kills); err != nil || m.server.mariaDB {
-		return findings, err
+	f.Check(err == nil, pb.Finding_ADVICE, "application branches", "tables and procedures are installed",
+		fmt.Sprint("interactive transactions cannot use this database: ", err), advice)
+	if err := m.diagnoseKill(ctx, f); err != nil || m.server.mariaDB {
+		return err
 	}
 	var detaches bool
 	err = m.control.QueryRowContext(ctx, "SELECT @@GLOBAL.xa_detach_on_prepare").Scan(&detaches)
-	return append(findings, sqlbranch.Finding(detaches, pb.Finding_ADVICE, "xa_detach_on_prepare", "ON",
-		"OFF: only users with SESSION_VARIABLES_ADMIN can take part in interactive transactions", "SET PERSIST xa_detach_on_prepare = ON")), err
+	f.Check(detaches, pb.Finding_ADVICE, "xa_detach_on_prepare", "ON",
+		"OFF: only users with SESSION_VARIABLES_ADMIN can take part in interactive transactions", "SET PERSIST xa_detach_on_prepare = ON")
+	return err
 }

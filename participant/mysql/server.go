@@ -13,11 +13,8 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
-	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
-
-var _ sqldb.Database = (*manager)(nil)
 
 // server describes the database server.
 type server struct {
@@ -67,7 +64,7 @@ func readServer(ctx context.Context, connector driver.Connector) (server, error)
 	if err != nil {
 		return s, err
 	}
-	v, err := variables(ctx, db)
+	v, err := pairs(ctx, db, "SHOW GLOBAL VARIABLES")
 	s.schema, s.journal, s.user, s.detaches = schema, journalName(schema), user, isOn(v["xa_detach_on_prepare"])
 	return s, err
 }
@@ -90,15 +87,14 @@ func (m *manager) checkServer(ctx context.Context) error {
 // Diagnose checks the server's version, settings and table engines, and the user's privileges.
 func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	findings, err := m.diagnose(ctx)
-	if err != nil {
-		return nil, wrap("diagnose", err)
+	if err == nil {
+		err = m.diagnoseApplications(ctx, &findings)
 	}
-	applications, err := m.diagnoseApplications(ctx)
-	return append(findings, applications...), wrap("diagnose", err)
+	return findings, wrap("diagnose", err)
 }
 
-func (m *manager) diagnose(ctx context.Context) ([]*pb.Finding, error) {
-	v, err := variables(ctx, m.control)
+func (m *manager) diagnose(ctx context.Context) (sqlbranch.Findings, error) {
+	v, err := pairs(ctx, m.control, "SHOW GLOBAL VARIABLES")
 	if err != nil {
 		return nil, err
 	}
@@ -111,57 +107,50 @@ func (m *manager) diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		{pb.Finding_BROKEN, "prepared branches", "XA RECOVER"},
 		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits()}, // for the census
 	} {
-		_, err := m.control.ExecContext(ctx, p.query)
+		err := execOn(ctx, m.control, p.query)
 		if err != nil && errorNumber(err) == 0 {
 			return nil, err
 		}
-		findings = append(findings, sqlbranch.Finding(err == nil, p.level, p.subject, "readable", fmt.Sprint("not readable: ", err), m.server.setupAdvice()))
+		findings.Check(err == nil, p.level, p.subject, "readable", fmt.Sprint("not readable: ", err), m.server.setupAdvice())
 	}
 	if m.allowsSQL {
-		callers, err := m.diagnoseCallers(ctx)
-		if err != nil {
+		if err := m.diagnoseCallers(ctx, &findings); err != nil {
 			return nil, err
 		}
-		findings = append(findings, callers...)
 	}
-	unsafe, err := m.refreshUnsafeTables(ctx)
-	if err != nil {
+	if err := m.refreshUnsafeTables(ctx); err != nil {
 		return nil, err
 	}
-	return append(findings, sqlbranch.Finding(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "all tables are transactional",
-		strings.Join(slices.Compact(slices.Sorted(maps.Values(unsafe))), ", ")+": branches that touch them are refused", "ALTER TABLE … ENGINE=InnoDB")), nil
+	unsafe := *m.unsafeTables.names.Load()
+	findings.Check(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "all tables are transactional",
+		strings.Join(slices.Compact(slices.Sorted(maps.Values(unsafe))), ", ")+": branches that touch them are refused", "ALTER TABLE … ENGINE=InnoDB")
+	return findings, nil
 }
 
 // longestDecision is how long the session of a prepared branch should be able to stay idle.
 const longestDecision = 10 * time.Minute
 
-func (m *manager) diagnoseSettings(v map[string]string) []*pb.Finding {
+func (m *manager) diagnoseSettings(v map[string]string) (f sqlbranch.Findings) {
 	const broken, advice = pb.Finding_BROKEN, pb.Finding_ADVICE
 	s, flush := m.server, v["innodb_flush_log_at_trx_commit"]
 	connections, _ := strconv.Atoi(v["max_connections"]) // 0 if missing
 	need := m.branchConnections() + controlConnections + reserve
 	wait, _ := strconv.Atoi(v["wait_timeout"])
-	return []*pb.Finding{
-		sqlbranch.Finding(s.mariaDB || !s.atLeast(9), advice, "version", s.version,
-			s.version+": XA RECOVER, which the participant runs every few seconds, has crashed MySQL 9.6.0 under load", "use MySQL 8.4"),
-		sqlbranch.Finding(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera"),
-		sqlbranch.Finding(!isOn(v["read_only"]) && !isOn(v["super_read_only"]), broken, "read_only", "writable",
-			"the server is read-only (a replica?)", "use the DSN of the primary"),
-		sqlbranch.Finding(flush == "1", broken, "innodb_flush_log_at_trx_commit", "1",
-			flush+": a machine crash may lose prepared branches", "SET GLOBAL innodb_flush_log_at_trx_commit = 1"),
-		sqlbranch.Finding(!isOn(v["log_bin"]) || v["sync_binlog"] == "1", advice, "sync_binlog", "1, or no binary log",
-			v["sync_binlog"]+": after a machine crash, replicas and recovery may miss branches", "SET GLOBAL sync_binlog = 1"),
-		sqlbranch.Finding(connections >= need, broken, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
-			fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the participant's MaxBranches", need)),
-		sqlbranch.Finding(s.detaches || time.Duration(wait)*time.Second >= longestDecision, advice, "wait_timeout", fmt.Sprintf("%d s", wait),
-			fmt.Sprintf("%d s: a branch that waits longer for its decision loses its session and must be settled from another", wait),
-			"SET GLOBAL wait_timeout = 28800"),
-	}
+	f.Check(s.mariaDB || !s.atLeast(9), advice, "version", s.version,
+		s.version+": XA RECOVER, which the participant runs every few seconds, has crashed MySQL 9.6.0 under load", "use MySQL 8.4")
+	f.Check(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera")
+	f.Check(!isOn(v["read_only"]) && !isOn(v["super_read_only"]), broken, "read_only", "writable",
+		"the server is read-only (a replica?)", "use the DSN of the primary")
+	f.Check(flush == "1", broken, "innodb_flush_log_at_trx_commit", "1",
+		flush+": a machine crash may lose prepared branches", "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+	f.Check(!isOn(v["log_bin"]) || v["sync_binlog"] == "1", advice, "sync_binlog", "1, or no binary log",
+		v["sync_binlog"]+": after a machine crash, replicas and recovery may miss branches", "SET GLOBAL sync_binlog = 1")
+	f.Check(connections >= need, broken, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
+		fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the participant's MaxBranches", need))
+	f.Check(s.detaches || time.Duration(wait)*time.Second >= longestDecision, advice, "wait_timeout", fmt.Sprintf("%d s", wait),
+		fmt.Sprintf("%d s: a branch that waits longer for its decision loses its session and must be settled from another", wait),
+		"SET GLOBAL wait_timeout = 28800")
+	return f
 }
 
 func isOn(value string) bool { return value == "ON" || value == "1" }
-
-// variables returns the server's global variables, by name.
-func variables(ctx context.Context, db querier) (map[string]string, error) {
-	return pairs(ctx, db, "SHOW GLOBAL VARIABLES")
-}

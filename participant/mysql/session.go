@@ -57,28 +57,6 @@ func (m *manager) newSession(ctx context.Context) (*session, error) {
 	return &session{m: m, conn: c, raw: rawConn(c)}, nil
 }
 
-func (s *session) exec(ctx context.Context, statement string) error {
-	_, err := s.conn.ExecContext(ctx, statement)
-	return err
-}
-
-// start opens a connection and runs XA START.
-func (m *manager) start(ctx context.Context, branch resource.Ref) (*session, error) {
-	if _, err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
-		return nil, err
-	}
-	s, err := m.newSession(ctx)
-	if err != nil {
-		return nil, err
-	}
-	s.branch, s.xid = branch, m.xid(branch)
-	if err := s.exec(ctx, "XA START "+s.xid); err != nil {
-		s.destroy()
-		return nil, err
-	}
-	return s, nil
-}
-
 // rawConn returns the conn underlying c, which must be open.
 func rawConn(c *sql.Conn) (raw *conn) {
 	_ = c.Raw(func(r any) error {
@@ -91,11 +69,11 @@ func rawConn(c *sql.Conn) (raw *conn) {
 // prepare runs XA END and XA PREPARE. After an error with sent set, the branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
 	if s.detach = s.m.sessions.count() >= s.m.options.MaxBranches; s.detach && s.m.server.mariaDB {
-		if err := s.exec(ctx, "SET SESSION pseudo_slave_mode = 1"); err != nil {
+		if err := execOn(ctx, s.conn, "SET SESSION pseudo_slave_mode = 1"); err != nil {
 			return false, err
 		}
 	}
-	if err := s.exec(ctx, "XA END "+s.xid); err != nil {
+	if err := execOn(ctx, s.conn, "XA END "+s.xid); err != nil {
 		return false, err
 	}
 	if err := context.Cause(ctx); err != nil {
@@ -108,7 +86,7 @@ func (s *session) prepare(ctx context.Context) (sent bool, err error) {
 func (s *session) finish(ctx context.Context, verb string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 	defer cancel()
-	return s.exec(ctx, verb+" "+s.xid)
+	return execOn(ctx, s.conn, verb+" "+s.xid)
 }
 
 // abandon rolls back a branch that is not prepared, and closes the connection.
@@ -116,16 +94,16 @@ func (s *session) abandon() {
 	if s.destroyed {
 		return
 	}
-	_ = s.raw.endWork() // the Work may have panicked
-	if s.raw.isBusy() { // the next statement would fail or wait
+	_ = s.raw.endWork()              // the Work may have panicked
+	if s.raw.unfinished.Load() > 0 { // the next statement would fail or wait
 		s.kill()
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	// It fails if the branch has ended already, or the database has rolled it back after a deadlock.
-	_ = s.exec(ctx, "XA END "+s.xid)
-	if err := s.exec(ctx, "XA ROLLBACK "+s.xid); err != nil {
+	_ = execOn(ctx, s.conn, "XA END "+s.xid)
+	if err := execOn(ctx, s.conn, "XA ROLLBACK "+s.xid); err != nil {
 		s.kill()
 		return
 	}
@@ -158,22 +136,24 @@ func (s *session) destroy() {
 // connections, so a branch is detached instead if MaxBranches sessions are kept when it prepares. Those that prepare
 // concurrently can double that number.
 type sessions struct {
-	mu       sync.Mutex // guards the fields below
-	open     []*session
-	detached map[resource.Ref]bool // nil after close
+	mu   sync.Mutex                // guards the fields below
+	all  map[resource.Ref]*session // nil for a detached branch; the map is nil after close
+	open int                       // sessions in all
 }
 
 // keep stores the session of a prepared branch, or closes it if it is not to be kept.
 func (s *sessions) keep(added *session) {
+	s.drop(added.branch)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.detached != nil && !added.detach {
-		s.open = append(s.open, added)
+	if s.all != nil && !added.detach {
+		s.all[added.branch] = added
+		s.open++
 		return
 	}
 	added.destroy()
-	if server := added.m.server; s.detached != nil && (server.mariaDB || server.detaches) {
-		s.detached[added.branch] = true
+	if server := added.m.server; s.all != nil && (server.mariaDB || server.detaches) {
+		s.all[added.branch] = nil
 	}
 }
 
@@ -181,59 +161,48 @@ func (s *sessions) keep(added *session) {
 func (s *sessions) count() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.open)
+	return s.open
 }
 
-// remove removes and returns the session of branch, or nil if there is none.
-func (s *sessions) remove(branch resource.Ref) *session {
+// remove removes branch. It returns its session, if any, and whether XA PREPARE had detached it.
+func (s *sessions) remove(branch resource.Ref) (_ *session, detached bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	i := s.index(branch)
-	if i < 0 {
-		return nil
+	removed, known := s.all[branch]
+	delete(s.all, branch)
+	if removed != nil {
+		s.open--
 	}
-	removed := s.open[i]
-	s.open = slices.Delete(s.open, i, i+1)
-	return removed
+	return removed, known && removed == nil
 }
 
-// drop removes branch and closes its session. It reports whether XA PREPARE had detached the branch.
-func (s *sessions) drop(branch resource.Ref) (detached bool) {
-	if removed := s.remove(branch); removed != nil {
+// drop removes branch and closes its session.
+func (s *sessions) drop(branch resource.Ref) {
+	if removed, _ := s.remove(branch); removed != nil {
 		removed.destroy()
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	detached = s.detached[branch]
-	delete(s.detached, branch)
-	return detached
 }
 
 func (s *sessions) has(branch resource.Ref) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.index(branch) >= 0 || s.detached[branch]
-}
-
-func (s *sessions) index(branch resource.Ref) int {
-	return slices.IndexFunc(s.open, func(o *session) bool { return o.branch == branch })
+	_, known := s.all[branch]
+	return known
 }
 
 func (s *sessions) branches() []resource.Ref {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	refs := slices.Collect(maps.Keys(s.detached))
-	for _, o := range s.open {
-		refs = append(refs, o.branch)
-	}
-	return refs
+	return slices.Collect(maps.Keys(s.all))
 }
 
 func (s *sessions) close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, o := range s.open {
-		o.destroy()
+	for _, kept := range s.all {
+		if kept != nil {
+			kept.destroy()
+		}
 	}
-	s.open, s.detached = nil, nil
+	s.all, s.open = nil, 0
 }

@@ -63,38 +63,33 @@ func (m *manager) runningSessions(ctx context.Context) (map[uint64]bool, error) 
 
 // readTransactions reads innodb_trx. The result is fresh if it contains this query itself.
 func (m *manager) readTransactions(ctx context.Context) (waiting map[uint64]bool, fresh bool, err error) {
-	tx, err := m.control.BeginTx(ctx, nil)
-	if err != nil {
-		return nil, false, err
-	}
-	defer func() { _ = tx.Rollback() }()
-	if _, err := tx.ExecContext(ctx, "START TRANSACTION WITH CONSISTENT SNAPSHOT"); err != nil { // so that InnoDB lists it
-		return nil, false, err
-	}
 	query := fmt.Sprintf("SELECT /* concordat %d */ trx_mysql_thread_id, trx_state = 'LOCK WAIT', trx_query FROM information_schema.innodb_trx", rand.Uint64())
 	waiting = map[uint64]bool{}
-	var session uint64
-	var waits bool
-	var text sql.NullString
-	err = each(ctx, tx, query, []any{&session, &waits, &text}, func() error {
-		waiting[session] = waits
-		fresh = fresh || text.String == query
-		return nil
+	err = transact(ctx, m.control, sql.LevelDefault, func(tx *sql.Tx) error {
+		if err := execOn(ctx, tx, "START TRANSACTION WITH CONSISTENT SNAPSHOT"); err != nil { // so that InnoDB lists it
+			return err
+		}
+		var session uint64
+		var waits bool
+		var text sql.NullString
+		return each(ctx, tx, query, []any{&session, &waits, &text}, func() error {
+			waiting[session] = waits
+			fresh = fresh || text.String == query
+			return nil
+		})
 	})
 	return waiting, fresh, err
 }
 
 // endSession kills a session and waits until it is gone.
 func (m *manager) endSession(ctx context.Context, session uint64) error {
-	_, err := m.control.ExecContext(ctx, fmt.Sprintf("KILL CONNECTION %d", session))
-	switch errorNumber(err) {
-	case errNoSuchThread:
+	switch err := execOn(ctx, m.control, fmt.Sprintf("KILL CONNECTION %d", session)); {
+	case errorNumber(err) == errNoSuchThread:
 		return nil
-	case errKillDenied:
+	case errorNumber(err) == errKillDenied:
 		return fmt.Errorf("session %d belongs to another user and cannot be killed: give every process of the participant "+
 			"the same user, or GRANT CONNECTION ADMIN: %w", session, err)
-	}
-	if err != nil {
+	case err != nil:
 		return err
 	}
 	return m.awaitEnd(ctx, session)
@@ -117,11 +112,8 @@ func (m *manager) awaitEnd(ctx context.Context, session uint64) error {
 	}
 	for {
 		running, err := m.runningSessions(ctx)
-		if err != nil {
+		if _, listed := running[session]; err != nil || !listed {
 			return err
-		}
-		if _, listed := running[session]; !listed {
-			return nil
 		}
 	}
 }

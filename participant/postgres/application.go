@@ -193,7 +193,7 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 	if err := s.checkInstance(); err != nil { // after acquire: a new connection may reach another instance
 		return none, err
 	}
-	d := commit
+	d := sqlbranch.Commit
 	if !c.Commit {
 		// A restore brings committed branches back as prepared, so the session that rolls back checks for one (A7).
 		var state serverState
@@ -206,7 +206,7 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 		if c.Presumed && c.Epoch != state.epoch {
 			return sqldb.Kept, nil
 		}
-		d = rollBack
+		d = sqlbranch.Rollback
 	}
 	switch err := s.finishAs(ctx, conn.Conn(), c.role, d, "'"+c.Name+"'"); {
 	case isCode(err, insufficientPrivilege):

@@ -29,11 +29,10 @@ const (
 	tombstoneWait = 10 * time.Millisecond
 )
 
-// settleCall is a Commit or Rollback that waits for its batch. done is closed when confirmed is set.
+// settleCall is a Commit or Rollback that waits for its batch.
 type settleCall struct {
 	ref       resource.Ref
-	done      chan struct{}
-	confirmed bool
+	confirmed chan bool
 }
 
 // batcher groups the calls that arrive while earlier batches run. ADR 0022 has measurements.
@@ -44,13 +43,13 @@ type batcher struct {
 	parallel int // concurrent batches; an additional batch starts only if it is half full
 
 	mu      sync.Mutex // guards the fields below
-	waiting []*settleCall
+	waiting []settleCall
 	running int
 }
 
 // do adds ref to a batch and reports whether the batch confirmed it. If not, the branch's state is unknown.
 func (b *batcher) do(ctx context.Context, ref resource.Ref) (confirmed bool) {
-	call := &settleCall{ref: ref, done: make(chan struct{})}
+	call := settleCall{ref, make(chan bool, 1)}
 	b.mu.Lock()
 	b.waiting = append(b.waiting, call)
 	if b.running == 0 || b.running < b.parallel && len(b.waiting) >= b.maxSize/2 {
@@ -59,8 +58,8 @@ func (b *batcher) do(ctx context.Context, ref resource.Ref) (confirmed bool) {
 	}
 	b.mu.Unlock()
 	select {
-	case <-call.done:
-		return call.confirmed
+	case confirmed = <-call.confirmed:
+		return confirmed
 	case <-ctx.Done():
 		return false // the batch may still settle the branch
 	}
@@ -85,8 +84,7 @@ func (b *batcher) work() {
 		}
 		confirmed := b.run(refs)
 		for _, call := range batch {
-			call.confirmed = confirmed[call.ref]
-			close(call.done)
+			call.confirmed <- confirmed[call.ref]
 		}
 	}
 }
@@ -95,12 +93,12 @@ func (b *batcher) work() {
 //
 // It needs no lock on the ids: after the decision COMMIT, no leader sends a Rollback or prepares a newer attempt (P4).
 func (s *store) commitBatch(refs map[string]resource.Ref) (confirmed map[resource.Ref]bool) {
-	return s.runBatch(commit, func(ctx context.Context, conn *pgx.Conn) (map[resource.Ref]bool, error) {
+	return s.runBatch(sqlbranch.Commit, func(ctx context.Context, conn *pgx.Conn) (map[resource.Ref]bool, error) {
 		results, err := s.readResults(ctx, conn, &pgx.Batch{}, refs)
 		if err != nil {
 			return nil, err
 		}
-		committed, err := s.finishAll(ctx, refs, commit)
+		committed, err := s.finishAll(ctx, refs, sqlbranch.Commit)
 		maps.DeleteFunc(results, func(id string, _ []byte) bool { return !committed[refs[id]] })
 		if err != nil || len(results) == 0 {
 			return committed, err
@@ -115,7 +113,7 @@ func (s *store) commitBatch(refs map[string]resource.Ref) (confirmed map[resourc
 // rollbackBatch rolls back prepared branches and writes their tombstones. It skips ids that another endpoint has
 // locked, or whose overlay holds more than a result.
 func (s *store) rollbackBatch(refs map[string]resource.Ref) (confirmed map[resource.Ref]bool) {
-	return s.runBatch(rollBack, func(ctx context.Context, conn *pgx.Conn) (map[resource.Ref]bool, error) {
+	return s.runBatch(sqlbranch.Rollback, func(ctx context.Context, conn *pgx.Conn) (map[resource.Ref]bool, error) {
 		var ids, busy []string
 		var keys []int64
 		for id := range refs {
@@ -131,7 +129,7 @@ func (s *store) rollbackBatch(refs map[string]resource.Ref) (confirmed map[resou
 			delete(refs, id)
 			delete(results, id)
 		}
-		if _, err := s.finishAll(ctx, refs, rollBack); err != nil {
+		if _, err := s.finishAll(ctx, refs, sqlbranch.Rollback); err != nil {
 			return nil, err
 		}
 		return s.writeTombstones(ctx, conn, refs, results)
@@ -140,14 +138,14 @@ func (s *store) rollbackBatch(refs map[string]resource.Ref) (confirmed map[resou
 
 // refuseBatch writes tombstones for branches that are unknown to this process.
 func (s *store) refuseBatch(refs map[string]resource.Ref) (confirmed map[resource.Ref]bool) {
-	return s.runBatch(rollBack, func(ctx context.Context, conn *pgx.Conn) (map[resource.Ref]bool, error) {
+	return s.runBatch(sqlbranch.Rollback, func(ctx context.Context, conn *pgx.Conn) (map[resource.Ref]bool, error) {
 		return s.writeTombstones(ctx, conn, refs, nil)
 	})
 }
 
 // runBatch runs do on a control session. If do fails, nothing is confirmed and settle retries each branch.
-func (s *store) runBatch(d decision, do func(context.Context, *pgx.Conn) (map[resource.Ref]bool, error)) (confirmed map[resource.Ref]bool) {
-	if d == rollBack && s.checkInstance() != nil {
+func (s *store) runBatch(d sqlbranch.Decision, do func(context.Context, *pgx.Conn) (map[resource.Ref]bool, error)) (confirmed map[resource.Ref]bool) {
+	if d == sqlbranch.Rollback && s.checkInstance() != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), batchTimeout)
@@ -190,7 +188,7 @@ func (s *store) readResults(ctx context.Context, conn *pgx.Conn, batch *pgx.Batc
 
 // finishAll commits or rolls back each branch on a separate session, so that they share WAL syncs. It returns the
 // branches for which the server reported success.
-func (s *store) finishAll(ctx context.Context, refs map[string]resource.Ref, d decision) (finished map[resource.Ref]bool, err error) {
+func (s *store) finishAll(ctx context.Context, refs map[string]resource.Ref, d sqlbranch.Decision) (finished map[resource.Ref]bool, err error) {
 	finished = map[resource.Ref]bool{}
 	var mu sync.Mutex
 	var all sync.WaitGroup
@@ -218,7 +216,7 @@ func (s *store) finishAll(ctx context.Context, refs map[string]resource.Ref, d d
 
 // finishAs runs COMMIT PREPARED or ROLLBACK PREPARED on a session of s.settlers. gid is an SQL literal, and role as
 // for setRole.
-func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role string, d decision, gid string) error {
+func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role string, d sqlbranch.Decision, gid string) error {
 	err := setRole(ctx, conn, role)
 	if err == nil {
 		err = conn.PgConn().Exec(ctx, string(d)+" PREPARED "+gid).Close()
@@ -288,16 +286,21 @@ func (s *store) queueDropResults(batch *pgx.Batch, results map[string][]byte) {
 // queueBodies queues a query for the row bodies of ids. The map is filled when the batch is closed.
 func (s *store) queueBodies(batch *pgx.Batch, sql string, ids []string) map[string][]byte {
 	bodies := map[string][]byte{}
-	batch.Queue(sql, s.options.Name, ids).Query(func(rows pgx.Rows) error {
-		var id string
-		var body []byte
-		_, err := pgx.ForEachRow(rows, []any{&id, &body}, func() error {
-			bodies[id] = body
+	batch.Queue(sql, s.options.Name, ids).Query(collectMap(bodies))
+	return bodies
+}
+
+// collectMap reads a column of keys and a column of values.
+func collectMap[V any](into map[string]V) func(pgx.Rows) error {
+	return func(rows pgx.Rows) error {
+		var key string
+		var value V
+		_, err := pgx.ForEachRow(rows, []any{&key, &value}, func() error {
+			into[key] = value
 			return nil
 		})
 		return err
-	})
-	return bodies
+	}
 }
 
 // collect reads a column of text.

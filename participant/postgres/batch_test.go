@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/branchtest"
@@ -32,8 +33,8 @@ func prepareMany(t *testing.T, s *store, prefix string, n int) (list []participa
 }
 
 // deciding returns the method and the batches of s for d.
-func deciding(s *store, d decision) (branchtest.Settle, *batcher) {
-	if d == commit {
+func deciding(s *store, d sqlbranch.Decision) (branchtest.Settle, *batcher) {
+	if d == sqlbranch.Commit {
 		return s.Commit, &s.commits
 	}
 	return s.Rollback, &s.rollbacks
@@ -44,13 +45,13 @@ func deciding(s *store, d decision) (branchtest.Settle, *batcher) {
 func TestBatchSkipsUnusualBranches(t *testing.T) {
 	const rolledBack, committed, other = pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_COMMIT, pb.Settled_SETTLED_UNSPECIFIED
 	for _, c := range []struct {
-		d         decision
+		d         sqlbranch.Decision
 		confirmed []bool
 		settled   []pb.Settled
 		counts    []int64
 	}{
-		{commit, []bool{false, false, true, true, false, true, true}, []pb.Settled{rolledBack, done, done, done, other, done, done}, []int64{0, 1, 1, 1, 0, 1, 1}},
-		{rollBack, []bool{true, false, true, false, false, true, false}, []pb.Settled{done, committed, done, done, other, done, done}, []int64{0, 1, 0, 0, 0, 0, 0}},
+		{sqlbranch.Commit, []bool{false, false, true, true, false, true, true}, []pb.Settled{rolledBack, done, done, done, other, done, done}, []int64{0, 1, 1, 1, 0, 1, 1}},
+		{sqlbranch.Rollback, []bool{true, false, true, false, false, true, false}, []pb.Settled{done, committed, done, done, other, done, done}, []int64{0, 1, 0, 0, 0, 0, 0}},
 	} {
 		t.Run(string(c.d), func(t *testing.T) {
 			b, s := openStore(t, Options{})
@@ -90,7 +91,7 @@ func TestBatchSkipsUnusualBranches(t *testing.T) {
 // After a crash before or after any write of a batch, nothing is confirmed and repeating the decisions succeeds.
 func TestCrashDuringBatch(t *testing.T) {
 	b, _ := openStore(t, Options{})
-	for d, count := range map[decision]int64{commit: 1, rollBack: 0} {
+	for d, count := range map[sqlbranch.Decision]int64{sqlbranch.Commit: 1, sqlbranch.Rollback: 0} {
 		for _, b.after = range []bool{false, true} {
 			for write := range int64(2) {
 				name := fmt.Sprintf("%s-%v-write-%d.", d, b.after, write+1)

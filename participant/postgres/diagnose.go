@@ -34,12 +34,12 @@ const sqlStandbys = `SELECT current_setting('synchronous_standby_names'), curren
 var standbysRequired = regexp.MustCompile(`^\s*(?:(?i:FIRST|ANY)\s+)?(\d+)\s*\(`)
 
 // checkStandbys checks that the synchronous standbys are connected, and that there are any if the operator says so.
-func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn) (*pb.Finding, error) {
+func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
 	var names string
 	var local bool
 	var connected int
 	if err := conn.QueryRow(ctx, sqlStandbys).Scan(&names, &local, &connected); err != nil {
-		return nil, fmt.Errorf("count synchronous standbys: %w", err)
+		return fmt.Errorf("count synchronous standbys: %w", err)
 	}
 	need := 1
 	if n := standbysRequired.FindStringSubmatch(names); n != nil {
@@ -52,15 +52,14 @@ func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn) (*pb.Finding,
 		ok, problem = false, "replication is declared synchronous, but synchronous_standby_names is empty: a failover may lose commits"
 		hint = "start a standby and name it in synchronous_standby_names, or remove --synchronous-replication"
 	}
-	return sqlbranch.Finding(ok, pb.Finding_BROKEN, "synchronous standbys", "none is missing", problem, hint), nil
+	f.Check(ok, pb.Finding_BROKEN, "synchronous standbys", "none is missing", problem, hint)
+	return nil
 }
 
 // Diagnose checks the server's version and settings, the role, and the prepared transactions.
-func (s *store) Diagnose(ctx context.Context) (list []*pb.Finding, err error) {
-	report := func(ok bool, level pb.Finding_Level, subject, okText, problem, hint string) {
-		list = append(list, sqlbranch.Finding(ok, level, subject, okText, problem, hint))
-	}
-	err = s.withControl(ctx, func(conn *pgx.Conn) error {
+func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
+	var f sqlbranch.Findings
+	err := s.withControl(ctx, func(conn *pgx.Conn) error {
 		var version, durability string
 		var capacity, connections int
 		var fsync, pages, standby, super, signals bool
@@ -68,49 +67,45 @@ func (s *store) Diagnose(ctx context.Context) (list []*pb.Finding, err error) {
 		if err := conn.QueryRow(ctx, sqlServerSettings).Scan(&version, &capacity, &connections, &durability, &fsync, &pages, &standby, &idle, &super, &signals); err != nil {
 			return fmt.Errorf("read the server's settings: %w", err)
 		}
-		report(true, pb.Finding_FINE, "version", "PostgreSQL "+version, "", "")
-		report(!standby, pb.Finding_BROKEN, "role of the server", "it is a primary", "it is a standby and cannot prepare transactions",
+		f.Check(true, pb.Finding_FINE, "version", "PostgreSQL "+version, "", "")
+		f.Check(!standby, pb.Finding_BROKEN, "role of the server", "it is a primary", "it is a standby and cannot prepare transactions",
 			"use the primary's address, or list several hosts with target_session_attrs=read-write")
-		report(fsync && pages, pb.Finding_BROKEN, "fsync", "prepared transactions are durable", "fsync or full_page_writes is off: a machine crash may lose prepared branches",
+		f.Check(fsync && pages, pb.Finding_BROKEN, "fsync", "prepared transactions are durable", "fsync or full_page_writes is off: a machine crash may lose prepared branches",
 			"ALTER SYSTEM SET fsync = on; ALTER SYSTEM SET full_page_writes = on; SELECT pg_reload_conf()")
-		report(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
+		f.Check(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
 			"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_reload_conf()")
-		standbys, err := s.checkStandbys(ctx, conn)
-		if err != nil {
+		if err := s.checkStandbys(ctx, conn, &f); err != nil {
 			return err
 		}
-		list = append(list, standbys)
-		report(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",
+		f.Check(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",
 			"GRANT pg_signal_backend TO the participant's role")
-		report(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "max_prepared_transactions", fmt.Sprint(capacity),
+		f.Check(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "max_prepared_transactions", fmt.Sprint(capacity),
 			fmt.Sprintf("%d, but up to %d branches execute concurrently", capacity, s.options.MaxBranches),
 			fmt.Sprintf("ALTER SYSTEM SET max_prepared_transactions = %d, then restart the server", max(200, 4*s.options.MaxBranches)))
-		report(!super, pb.Finding_ADVICE, "privileges", "the role is not a superuser", "the role is a superuser, so the statements of branches run as superuser",
+		f.Check(!super, pb.Finding_ADVICE, "privileges", "the role is not a superuser", "the role is a superuser, so the statements of branches run as superuser",
 			"create a role for the participant with only the privileges it needs")
-		report(idle == 0 || idle > sqlbranch.IdleGrace.Seconds(), pb.Finding_ADVICE, "idle_in_transaction_session_timeout", fmt.Sprintf("%.0f s (0: none)", idle),
+		f.Check(idle == 0 || idle > sqlbranch.IdleGrace.Seconds(), pb.Finding_ADVICE, "idle_in_transaction_session_timeout", fmt.Sprintf("%.0f s (0: none)", idle),
 			fmt.Sprintf("%.1f s: the server may terminate a branch between two statements", idle), "ALTER ROLE … SET idle_in_transaction_session_timeout = 0")
-		applications, err := s.diagnoseApplications(ctx, conn)
-		list = append(list, applications...)
-		return err
+		return s.diagnoseApplications(ctx, conn, &f)
 	})
 	if err != nil {
-		return list, err
+		return f, err
 	}
 	census, err := s.Census(ctx)
 	if err != nil {
-		return list, err
+		return f, err
 	}
 	used := len(census.GetPrepared())
 	usage := fmt.Sprintf("%d of %d slots for prepared transactions are in use", used, census.GetCapacity())
-	report(float64(used) <= warnUsage*float64(census.GetCapacity()), pb.Finding_ADVICE, "capacity", usage,
+	f.Check(float64(used) <= warnUsage*float64(census.GetCapacity()), pb.Finding_ADVICE, "capacity", usage,
 		usage+": branches are rejected when none is free", "concordat participants census "+s.options.Name)
 	for _, p := range census.GetPrepared() {
 		if age := time.Duration(p.GetAgeSeconds() * float64(time.Second)); age > warnAge {
-			report(false, pb.Finding_ADVICE, "old prepared transaction", "", fmt.Sprintf("%s of %s in %s has been prepared for %s: it holds its locks, and %s",
+			f.Check(false, pb.Finding_ADVICE, "old prepared transaction", "", fmt.Sprintf("%s of %s in %s has been prepared for %s: it holds its locks, and %s",
 				p.GetName(), p.GetUser(), p.GetDatabase(), age.Round(time.Second), census.GetHorizon()), "check its owner: the cluster settles its own branches; others need a manual COMMIT PREPARED or ROLLBACK PREPARED")
 		}
 	}
-	return list, nil
+	return f, nil
 }
 
 // sqlRoles returns the statements that roles lack for application branches: first those for the roles of the prepared
@@ -130,19 +125,19 @@ SELECT ARRAY(SELECT statement FROM missing WHERE oid IN (SELECT ownerid FROM pg_
 		WHERE member = (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = current_user)) ORDER BY 1)`
 
 // diagnoseApplications checks what application branches need.
-func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn) ([]*pb.Finding, error) {
+func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
 	complete, err := hasSchema(ctx, conn)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	schema := sqlbranch.Finding(complete, pb.Finding_BROKEN, "schema concordat", "the tables and functions are complete",
+	f.Check(complete, pb.Finding_BROKEN, "schema concordat", "the tables and functions are complete",
 		"a table or a function is missing or was changed", "restart the agent, or let the schema's owner run the output of 'concordat agent postgres --print-schema'")
 	if !complete {
-		return []*pb.Finding{schema}, nil
+		return nil
 	}
 	branches, err := s.listApplications(ctx, conn)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	var accepted bool
 	var participants, stuck, excluded, granted []string
@@ -151,27 +146,27 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn) ([]*pb
 		QueryRow(func(row pgx.Row) error { return row.Scan(&accepted, &participants) })
 	batch.Queue(sqlRoles, names(branches)).QueryRow(func(row pgx.Row) error { return row.Scan(&stuck, &excluded, &granted) })
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
-		return nil, fmt.Errorf("check the roles: %w", err)
+		return fmt.Errorf("check the roles: %w", err)
 	}
 	ready := "applications can prepare branches"
 	if len(participants) > 1 {
 		ready += "; they must name their participant, one of " + strings.Join(participants, ", ")
 	}
 	executesSQL := sqlbranch.SameFunc(s.options.Work, Statements)
-	roles := sqlbranch.Finding(len(excluded) == 0, pb.Finding_ADVICE, "application roles", "the agent can settle the branches and end the expired sessions of every role that may write",
-		"some roles that may write cannot take part in interactive transactions", "for those that should: "+strings.Join(excluded, "; "))
+	level, problem := pb.Finding_ADVICE, "some roles that may write cannot take part in interactive transactions"
+	hint := "for those that should: " + strings.Join(excluded, "; ")
 	switch {
 	case len(stuck) > 0:
-		roles.Level, roles.Message, roles.Mend = pb.Finding_BROKEN, "the agent may not settle prepared application branches", strings.Join(stuck, "; ")
-	case executesSQL && len(excluded) > 0: // the grants would widen what submitted SQL can do, so they are no advice
-		roles.Level, roles.Message, roles.Mend = pb.Finding_FINE, roles.Message+"; "+roles.Mend+" (submitted SQL can then act as them)", ""
+		level, problem, hint = pb.Finding_BROKEN, "the agent may not settle prepared application branches", strings.Join(stuck, "; ")
+	case executesSQL: // the grants would widen what submitted SQL can do, so they are no advice
+		level, problem, hint = pb.Finding_FINE, problem+"; "+hint+" (submitted SQL can then act as them)", ""
 	}
-	return []*pb.Finding{
-		schema, roles,
-		sqlbranch.Finding(accepted, pb.Finding_ADVICE, "application branches", ready,
-			"applications cannot prepare branches: the cluster has not accepted this participant, or its new instance or incarnation", "concordat participants list"),
-		sqlbranch.Finding(!executesSQL || len(granted) == 0, pb.Finding_ADVICE, "roles of submitted SQL", "submitted SQL can act as no other login role",
-			"the agent runs with --allow-sql, so its callers can act as "+strings.Join(granted, ", "),
-			"remove --allow-sql, and execute submitted SQL in a second participant with a role of its own"),
-	}, nil
+	f.Check(len(stuck)+len(excluded) == 0, level, "application roles",
+		"the agent can settle the branches and end the expired sessions of every role that may write", problem, hint)
+	f.Check(accepted, pb.Finding_ADVICE, "application branches", ready,
+		"applications cannot prepare branches: the cluster has not accepted this participant, or its new instance or incarnation", "concordat participants list")
+	f.Check(!executesSQL || len(granted) == 0, pb.Finding_ADVICE, "roles of submitted SQL", "submitted SQL can act as no other login role",
+		"the agent runs with --allow-sql, so its callers can act as "+strings.Join(granted, ", "),
+		"remove --allow-sql, and execute submitted SQL in a second participant with a role of its own")
+	return nil
 }

@@ -102,6 +102,12 @@ func openStoreOn(t testing.TB, p *dbserver.Postgres, o Options) (*fixture, *stor
 	return b, s
 }
 
+func open(ctx context.Context, o Options) (*store, error) {
+	opened, err := Open(ctx, o)
+	s, _ := opened.(*store)
+	return s, err
+}
+
 // mustOpen opens a Store until the test ends. The default name is that of a fixture's participant.
 func mustOpen(t testing.TB, o Options) *store {
 	t.Helper()

@@ -1,10 +1,10 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
-const sqlIdentity = `SELECT incarnation, cluster_id, generation, term::text, floor FROM concordat.participant WHERE name = $1`
+const sqlIdentity = `SELECT incarnation, cluster_id, generation, term, floor FROM concordat.participant WHERE name = $1`
 
 // Identity returns the stored incarnation and binding.
 func (s *store) Identity(ctx context.Context) (id resource.Identity, err error) {
@@ -33,14 +33,10 @@ func (s *store) Identity(ctx context.Context) (id resource.Identity, err error) 
 func (s *store) readIdentity(ctx context.Context, conn *pgx.Conn, lock string) (resource.Identity, error) {
 	id := resource.Identity{Kind: "postgres"}
 	b := &id.Binding
-	var term string // it may exceed bigint
 	var floor []byte
-	err := conn.QueryRow(ctx, sqlIdentity+" "+lock, s.options.Name).Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &term, &floor)
+	err := conn.QueryRow(ctx, sqlIdentity+" "+lock, s.options.Name).Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &b.Term, &floor)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return id, fmt.Errorf("the row of participant %s was deleted from concordat.participant", s.options.Name)
-	}
-	if err == nil {
-		b.Term, err = strconv.ParseUint(term, 10, 64)
 	}
 	if err == nil {
 		b.Floor, err = sqlbranch.DecodeAttempt(floor)
@@ -58,8 +54,8 @@ func (s *store) Bind(ctx context.Context, b resource.Binding) error {
 		if b, err = old.Binding.Raise(b); err != nil {
 			return err
 		}
-		_, err = tx.Exec(ctx, `UPDATE concordat.participant SET cluster_id = $2, generation = $3, term = $4::text::numeric, floor = $5 WHERE name = $1`,
-			s.options.Name, b.ClusterID, int64(b.Generation), strconv.FormatUint(b.Term, 10), sqlbranch.EncodeAttempt(b.Floor))
+		_, err = tx.Exec(ctx, `UPDATE concordat.participant SET cluster_id = $2, generation = $3, term = $4, floor = $5 WHERE name = $1`,
+			s.options.Name, b.ClusterID, int64(b.Generation), b.Term, sqlbranch.EncodeAttempt(b.Floor))
 		if err != nil {
 			return err
 		}
@@ -94,7 +90,7 @@ func (s *store) Reset(ctx context.Context) error {
 			continue
 		}
 		err := s.settlers.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
-			return s.finishAs(ctx, conn.Conn(), p.GetUser(), rollBack, "'"+p.GetName()+"'")
+			return s.finishAs(ctx, conn.Conn(), p.GetUser(), sqlbranch.Rollback, "'"+p.GetName()+"'")
 		})
 		if err != nil {
 			return wrap("roll back "+p.GetName(), err)
@@ -174,11 +170,8 @@ func (s *store) AcceptInstance(ctx context.Context, instance string) error {
 	accept := func(tx pgx.Tx) error {
 		tag, err := tx.Exec(ctx, `UPDATE concordat.participant SET instance = $2, epoch = epoch + (instance <> $2)::int WHERE name = $1 AND $2 = `+sqlInstance,
 			s.options.Name, instance)
-		switch {
-		case err != nil:
-			return err
-		case tag.RowsAffected() == 0:
-			return sqldb.ErrInstance
+		if err != nil || tag.RowsAffected() == 0 {
+			return cmp.Or(err, sqldb.ErrInstance)
 		}
 		return s.storeOwner(ctx, tx, "")
 	}

@@ -19,10 +19,10 @@ const sqlList = `SELECT gid, extract(epoch FROM clock_timestamp() - prepared)::f
 	pg_snapshot_xmax(pg_current_snapshot())::text::bigint FROM pg_catalog.pg_prepared_xact()
 WHERE starts_with(gid, $1) AND dbid = ` + sqlThisDatabase
 
-// list returns this participant's prepared branches under the names they were prepared with, and updates s.prepared.
-func (s *store) list(ctx context.Context, conn *pgx.Conn) (list []resource.PreparedBranch, err error) {
-	owner := s.owner()
-	err = s.prepared.Refresh(func(add func(sqlbranch.Prepared)) error {
+// list returns this participant's prepared branches, and updates s.prepared.
+func (s *store) list(ctx context.Context, conn *pgx.Conn) (sqlbranch.Listing, error) {
+	list, owner := sqlbranch.Listing{}, s.owner()
+	err := s.prepared.Refresh(func(add func(sqlbranch.Prepared)) error {
 		var gid string
 		var seconds float64
 		var xid, next uint64
@@ -31,7 +31,7 @@ func (s *store) list(ctx context.Context, conn *pgx.Conn) (list []resource.Prepa
 			if ref, whose := owner.ParseGID(gid); whose == sqlbranch.Ours {
 				add(sqlbranch.Prepared{Ref: ref, XID: widen(uint32(xid), next)})
 				age := max(0, time.Duration(seconds*float64(time.Second)))
-				list = append(list, resource.PreparedBranch{Ref: ref, Since: time.Now().Add(-age)})
+				list[ref] = time.Now().Add(-age)
 			}
 			return nil
 		})
@@ -53,11 +53,11 @@ func (s *store) Held(ctx context.Context) (held []resource.PreparedBranch, err e
 			return err
 		}
 		batch := &pgx.Batch{}
-		overlays := s.queueBodies(batch, sqlOverlays, slices.Collect(maps.Keys(sqlbranch.RefsOf(list))))
+		overlays := s.queueBodies(batch, sqlOverlays, slices.Collect(maps.Keys(sqlbranch.ByID(maps.Keys(list)))))
 		if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 			return fmt.Errorf("read overlays: %w", err)
 		}
-		held, err = sqlbranch.Held(list, overlays)
+		held, err = list.Held(overlays)
 		return err
 	})
 	return held, err
@@ -77,7 +77,7 @@ func (s *store) Finished(ctx context.Context, limit int) ([]resource.Ref, error)
 			if err != nil {
 				return err
 			}
-			held := sqlbranch.RefsOf(list)
+			held := sqlbranch.ByID(maps.Keys(list))
 			var id string
 			var entry, overlay []byte
 			rows, _ := conn.Query(ctx, sqlPage, s.options.Name, after, limit)
@@ -96,8 +96,8 @@ func (s *store) Finished(ctx context.Context, limit int) ([]resource.Ref, error)
 // Forget drops finished references below floor and raises the floor, in one transaction. If a prepared branch
 // has the entry locked, the references are recorded in its overlay afterwards.
 func (s *store) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.Ref) error {
-	byID := sqlbranch.ByID(refs)
-	var held []resource.PreparedBranch
+	byID := sqlbranch.ByID(slices.Values(refs))
+	var held sqlbranch.Listing
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
 		err := s.options.writeHook(func() error {
 			return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error { return s.forgetFree(ctx, tx, floor, byID) })
@@ -107,9 +107,14 @@ func (s *store) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.R
 		}
 		return err
 	})
-	for _, p := range held {
+	for p := range held {
 		if err == nil && byID[p.ID] != nil {
-			err = s.forgetHeld(ctx, floor, p.ID, byID[p.ID])
+			err = s.withID(ctx, p.ID, func(conn *pgx.Conn, view sqlbranch.View) error {
+				if view.Entry.Held == nil {
+					return nil // settled concurrently; Finished will list the references again
+				}
+				return s.putOverlay(ctx, conn, view.BranchOverlay().Forget(floor, byID[p.ID]))
+			})
 		}
 	}
 	return err
@@ -146,14 +151,4 @@ func (s *store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 	batch.Queue(sqlDeleteEntries, name, gone)
 	batch.Queue(sqlDeleteOverlays, name, folded)
 	return wrap("forget", tx.SendBatch(ctx, batch).Close())
-}
-
-// forgetHeld records forgotten references in the overlay of a prepared branch.
-func (s *store) forgetHeld(ctx context.Context, floor rpc.Attempt, id string, refs []resource.Ref) error {
-	return s.withID(ctx, id, func(conn *pgx.Conn, view sqlbranch.View) error {
-		if view.Entry.Held == nil {
-			return nil // settled concurrently; Finished will list the references again
-		}
-		return s.putOverlay(ctx, conn, view.BranchOverlay().Forget(floor, refs))
-	})
 }

@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"strings"
 	"syscall"
@@ -35,30 +36,24 @@ type Store interface {
 
 // Open connects, checks the server's settings and creates what is missing of Schema. If a retry may succeed, the error is
 // participant.Transient.
-func Open(ctx context.Context, options Options) (Store, error) {
-	s, err := open(ctx, options)
-	if err != nil {
-		return nil, err
-	}
-	return s, nil
-}
-
-func open(ctx context.Context, options Options) (*store, error) {
-	o, err := options.withDefaults()
-	if err != nil {
+func Open(ctx context.Context, options Options) (_ Store, err error) {
+	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("postgres: %w", err)
 	}
-	s := &store{
-		options:    o,
-		limiter:    sqlbranch.NewLimiter(o.MaxBranches, maxCommits),
-		tombstones: batcher{maxSize: maxTombstones, parallel: 1},
-		rollbacks:  batcher{maxSize: maxRollbacks, parallel: 1},
-		commits:    batcher{maxSize: maxCommits, parallel: commitBatches},
+	options.Logger = cmp.Or(options.Logger, slog.Default())
+	if options.Work == nil {
+		options.Work = sqlbranch.RefusePayload
 	}
-	if o.SynchronousReplication {
-		s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return o.writeHook(write) }) }
+	if options.writeHook == nil {
+		options.writeHook = func(write func() error) error { return write() }
 	}
-	s.commits.run, s.rollbacks.run, s.tombstones.run = s.commitBatch, s.rollbackBatch, s.refuseBatch
+	s := &store{options: options}
+	if options.SynchronousReplication {
+		s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
+	}
+	s.commits = batcher{run: s.commitBatch, maxSize: maxCommits, parallel: commitBatches}
+	s.rollbacks = batcher{run: s.rollbackBatch, maxSize: maxRollbacks, parallel: 1}
+	s.tombstones = batcher{run: s.refuseBatch, maxSize: maxTombstones, parallel: 1}
 	if err := s.open(ctx); err != nil {
 		s.Close()
 		return nil, fmt.Errorf("postgres: %w", s.markTransient(err))
@@ -67,18 +62,27 @@ func open(ctx context.Context, options Options) (*store, error) {
 }
 
 func (s *store) open(ctx context.Context) error {
+	if s.options.DSN == "" {
+		return errors.New("DSN: required, in the form postgres://USER:PASSWORD@HOST:PORT/DATABASE")
+	}
 	config, err := parseDSN(s.options.DSN)
 	if err != nil {
 		return err
 	}
-	s.configure(config)
+	c := config.ConnConfig
+	c.RuntimeParams["application_name"] = fmt.Sprintf("%.63s", "concordat:"+s.options.Name)
+	c.OnNotice = s.onNotice
+	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, 5*time.Second)
+	if s.options.dial != nil {
+		c.DialFunc = s.options.dial
+	}
 	// Branches get the DSN's way of executing queries. The journal's queries need typed parameters.
 	journal := config.Copy()
 	journal.ConnConfig.DefaultQueryExecMode, journal.ConnConfig.StatementCacheCapacity = pgx.QueryExecModeCacheStatement, maxStatements
 	if err := s.check(ctx, journal.ConnConfig); err != nil {
 		return err
 	}
-	s.limiter.LimitPrepared(sqlbranch.PreparedLimit{
+	s.limiter = sqlbranch.NewLimiter(s.options.MaxBranches, maxCommits, sqlbranch.PreparedLimit{
 		Max: s.maxPrepared(), Setting: fmt.Sprint("max_prepared_transactions is ", s.capacity), Count: s.countPrepared, Recount: s.recount,
 	})
 	config.AfterConnect, journal.AfterConnect = s.initBranchSession, s.initJournalSession
@@ -109,20 +113,6 @@ func (s *store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
 	return s.refresh(ctx, c)
 }
 
-// configure sets the startup parameters of connections.
-func (s *store) configure(config *pgxpool.Config) {
-	c := config.ConnConfig
-	name := "concordat:" + s.options.Name
-	c.RuntimeParams["application_name"] = name[:min(len(name), 63)]
-	c.OnNotice = s.onNotice
-	if c.ConnectTimeout == 0 {
-		c.ConnectTimeout = 5 * time.Second
-	}
-	if s.options.dial != nil {
-		c.DialFunc = s.options.dial
-	}
-}
-
 // check validates the server on a temporary connection, and creates the schema and the participant's row.
 func (s *store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	if err := s.refresh(ctx, config); err != nil {
@@ -149,9 +139,10 @@ func (s *store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	if err := s.setJournalSettings(ctx, conn); err != nil {
 		return err
 	}
-	if f, err := s.checkStandbys(ctx, conn); err != nil {
+	var standbys sqlbranch.Findings
+	if err := s.checkStandbys(ctx, conn, &standbys); err != nil {
 		return err
-	} else if f.GetLevel() != pb.Finding_FINE {
+	} else if f := standbys[0]; f.GetLevel() != pb.Finding_FINE {
 		s.options.Logger.Warn(f.GetMessage()+"; "+f.GetMend(), "participant", s.options.Name)
 	}
 	if complete, err := hasSchema(ctx, conn); err != nil {
@@ -191,10 +182,7 @@ ON CONFLICT (name) DO UPDATE SET agent_role = excluded.agent_role, synchronous =
 	if s.options.NewIncarnation {
 		write += `, incarnation = excluded.incarnation, instance = excluded.instance, epoch = p.epoch + 1, owner = NULL`
 	}
-	err := s.options.writeHook(func() error {
-		_, err := conn.Exec(ctx, write, s.options.Name, rand.Text(), s.options.SynchronousReplication, s.options.NewIncarnation)
-		return err
-	})
+	err := s.write(ctx, conn, write, s.options.Name, rand.Text(), s.options.SynchronousReplication, s.options.NewIncarnation)
 	return wrap("create the participant's row", err)
 }
 
@@ -205,12 +193,7 @@ func (s *store) checkName(ctx context.Context, conn *pgx.Conn) error {
 ON starts_with(gid, 'concordat:') AND name = split_part(gid, ':', 3) OR starts_with(split_part(gid, ':', 3), substring(owner FROM '^(?:[^.]+[.]){3}'))
 WHERE dbid = `+sqlThisDatabase+` AND NOT EXISTS (SELECT FROM concordat.participant WHERE name = $1)`, s.options.Name)
 		branches := map[string]string{}
-		var gid, name string
-		_, err := pgx.ForEachRow(rows, []any{&gid, &name}, func() error {
-			branches[gid] = name
-			return nil
-		})
-		return branches, wrap("list the prepared transactions", err)
+		return branches, wrap("list the prepared transactions", collectMap(branches)(rows))
 	})
 }
 

@@ -12,7 +12,6 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 )
 
 // Work executes one branch in tx and returns its result. It must not end tx. An error rolls the branch back and
@@ -52,25 +51,6 @@ type Options struct {
 	writeHook     func(write func() error) error // wraps every durable write, so that tests can inject crashes; Open adds Store.replicated
 	prepareAtOnce bool                           // prepares a statement on its first use
 	dial          pgconn.DialFunc
-}
-
-func (o Options) withDefaults() (_ Options, err error) {
-	if o.MaxBranches, err = sqlbranch.CheckOptions(o.Name, o.MaxBranches); err != nil {
-		return o, err
-	}
-	if o.DSN == "" {
-		return o, errors.New("DSN: required, in the form postgres://USER:PASSWORD@HOST:PORT/DATABASE")
-	}
-	if o.Work == nil {
-		o.Work = sqlbranch.RefusePayload
-	}
-	if o.Logger == nil {
-		o.Logger = slog.Default()
-	}
-	if o.writeHook == nil {
-		o.writeHook = func(write func() error) error { return write() }
-	}
-	return o, nil
 }
 
 // These errors never quote the DSN: any part of it may be a part of the password.

@@ -24,7 +24,7 @@ type pipeline struct {
 	batch    pgconn.Batch
 	handlers []handler // one for each statement
 	err      error     // of preparing one
-	resets   bool      // it ends with the session reset
+	cached   bool      // it uses prepared statements, and resets the session after PREPARE TRANSACTION
 }
 
 // handler deals with the response to one statement. Both functions are optional.
@@ -48,10 +48,12 @@ func (p *pipeline) queue(h handler, sql string, prepared *pgconn.StatementDescri
 	p.handlers = append(p.handlers, h)
 }
 
-// queueOwn adds a statement of this package, which the session prepares once.
+// queueOwn adds a statement of this package. If p.cached, the session prepares it once.
 func (p *pipeline) queueOwn(ctx context.Context, h handler, sql string, args ...[]byte) {
-	prepared, err := p.conn.Prepare(ctx, sql, sql)
-	p.err = cmp.Or(p.err, err)
+	var prepared *pgconn.StatementDescription
+	if p.cached && p.err == nil {
+		prepared, p.err = p.conn.Prepare(ctx, sql, sql)
+	}
 	p.queue(h, sql, prepared, args...)
 }
 
@@ -95,7 +97,7 @@ func (x *execution) runPipelined(ctx context.Context) (resource.Vote, error) {
 	conn := x.conn.Conn()
 	defer rollback(ctx, conn)
 	cached, selfChecking := x.prepareStatements(ctx, list)
-	p := &pipeline{conn: conn}
+	p := &pipeline{conn: conn, cached: true}
 	x.queueOpening(ctx, p)
 	var results statements.Results
 	for i, st := range list {
@@ -117,7 +119,7 @@ func (x *execution) runPipelined(ctx context.Context) (resource.Vote, error) {
 		p.queueOwn(ctx, handler{}, reset)
 	}
 	if selfChecking {
-		x.queueClosing(ctx, p)
+		x.queuePrepare(ctx, p)
 	}
 	if selfChecking = selfChecking && p.err == nil; selfChecking {
 		err = x.sendPrepare(ctx, p)
@@ -128,7 +130,6 @@ func (x *execution) runPipelined(ctx context.Context) (resource.Vote, error) {
 	case err == errInUse, err == errStepwise:
 		return resource.Vote{}, err
 	case err == errStale, isCode(err, undefinedStatement):
-		rollback(ctx, conn)
 		dropStatements(ctx, conn)
 		return resource.Vote{}, errStepwise
 	case selfChecking:
@@ -136,30 +137,11 @@ func (x *execution) runPipelined(ctx context.Context) (resource.Vote, error) {
 	case err != nil:
 		return x.s.voteOnWork(ctx, err)
 	}
-	return x.prepareSeparately(ctx, &results)
-}
-
-// prepareSeparately prepares a branch whose statements have succeeded.
-func (x *execution) prepareSeparately(ctx context.Context, results *statements.Results) (resource.Vote, error) {
 	result, err := results.Encode()
-	p := &pipeline{conn: x.conn.Conn()}
-	if err = cmp.Or(err, x.check(result)); err == nil {
-		x.queueClosing(ctx, p)
-	}
-	if err = cmp.Or(err, p.err); err != nil {
+	if err = cmp.Or(err, x.check(result)); err != nil {
 		return x.s.voteOnWork(ctx, err)
 	}
-	return x.prepare(ctx, p, result)
-}
-
-// queueClosing adds the seal check, PREPARE TRANSACTION and the session reset.
-func (x *execution) queueClosing(ctx context.Context, p *pipeline) {
-	p.queueOwn(ctx, x.sealHandler(), sqlCheckSeal, x.sealArguments()...)
-	x.queuePrepare(p)
-	for _, clean := range cleans {
-		p.queueOwn(ctx, handler{}, clean)
-	}
-	p.resets = true
+	return x.prepare(ctx, &pipeline{conn: conn, cached: true}, result)
 }
 
 // queueOpening adds BEGIN and the statements that write the entry row. They fail unless the id is new.

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"strconv"
 	"time"
 
@@ -134,10 +133,7 @@ func (x *execution) runStepwise(ctx context.Context) (resource.Vote, error) {
 	if err != nil {
 		return x.s.voteOnWork(ctx, err)
 	}
-	p := &pipeline{conn: x.conn.Conn()}
-	p.queue(x.sealHandler(), sqlCheckSeal, nil, x.sealArguments()...) // the Work may have deallocated a prepared form
-	x.queuePrepare(p)
-	return x.prepare(ctx, p, result)
+	return x.prepare(ctx, &pipeline{conn: x.conn.Conn()}, result) // not cached: the Work may have deallocated statements
 }
 
 // lockEntry locks the entry and writes its post-commit version. It returns a vote only if the branch must abort.
@@ -163,7 +159,6 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 	case isCode(err, lockNotAvailable):
 		return vote, errInUse
 	case isCode(err, undefinedStatement): // a function deallocated the session's prepared statements
-		rollback(ctx, x.conn.Conn())
 		dropStatements(ctx, x.conn.Conn())
 		return vote, errRetry
 	case isCode(err, serializationFailure): // the entry is newer than the snapshot
@@ -219,14 +214,6 @@ func (x *execution) check(result []byte) error {
 	return nil
 }
 
-// sealArguments returns the arguments of sqlCheckSeal.
-func (x *execution) sealArguments() [][]byte {
-	return [][]byte{[]byte(x.seed), []byte(x.s.unreplicated())}
-}
-
-// sealHandler returns the handler of sqlCheckSeal.
-func (x *execution) sealHandler() handler { return handler{x.readPosition, sealFailed} }
-
 var sealFailed = onCodes(map[string]error{codeEnded: errEnded, codeJournalWrite: errJournal})
 
 func (x *execution) readPosition(result *pgconn.ResultReader) (err error) {
@@ -241,9 +228,10 @@ func (x *execution) readPosition(result *pgconn.ResultReader) (err error) {
 	return cmp.Or(end, err)
 }
 
-// queuePrepare adds PREPARE TRANSACTION. Only its command tag shows that the branch is prepared, and thus that the
-// vote is durable.
-func (x *execution) queuePrepare(p *pipeline) {
+// queuePrepare adds the seal check and PREPARE TRANSACTION. Only its command tag shows that the branch is prepared, and
+// thus that the vote is durable.
+func (x *execution) queuePrepare(ctx context.Context, p *pipeline) {
+	p.queueOwn(ctx, handler{x.readPosition, sealFailed}, sqlCheckSeal, []byte(x.seed), []byte(x.s.unreplicated()))
 	p.queue(handler{read: func(result *pgconn.ResultReader) error {
 		tag, err := result.Close()
 		if x.prepared = err == nil && tag.String() == "PREPARE TRANSACTION"; !x.prepared {
@@ -251,10 +239,18 @@ func (x *execution) queuePrepare(p *pipeline) {
 		}
 		return nil
 	}}, "PREPARE TRANSACTION "+quoteGID(x.owner, x.w.Ref), nil)
+	if p.cached {
+		for _, clean := range cleans {
+			p.queueOwn(ctx, handler{}, clean)
+		}
+	}
 }
 
-// prepare stores the result, runs the pipeline that contains PREPARE TRANSACTION, and votes.
+// prepare stores the result, sends PREPARE TRANSACTION through the empty pipeline p, and votes.
 func (x *execution) prepare(ctx context.Context, p *pipeline, result []byte) (resource.Vote, error) {
+	if x.queuePrepare(ctx, p); p.err != nil {
+		return x.s.voteOnWork(ctx, p.err)
+	}
 	if len(result) > 0 {
 		if err := x.storeResult(ctx, result); err != nil {
 			return x.s.voteOn(ctx, err)
@@ -270,7 +266,7 @@ func (x *execution) sendPrepare(ctx context.Context, p *pipeline) error {
 		if !x.prepared {
 			return err
 		}
-		x.clean = p.resets && err == nil // only the session reset can have failed
+		x.clean = p.cached && err == nil // only the session reset can have failed
 		return nil
 	})
 }
@@ -316,7 +312,7 @@ func (x *execution) recoverVote(ctx context.Context, result []byte, cause error)
 			return err
 		}
 		list, err := x.s.list(lookup, conn)
-		held = slices.ContainsFunc(list, func(p resource.PreparedBranch) bool { return p.Ref == x.w.Ref })
+		_, held = list[x.w.Ref]
 		return err
 	})
 	switch {

@@ -161,8 +161,9 @@ func (s *store) statement(ctx context.Context, conn *pgx.Conn, sql string) *pgco
 	return st
 }
 
-// dropStatements deallocates the session's prepared statements. A failure shows at the next statement.
+// dropStatements rolls back, and deallocates the session's prepared statements. A failure shows at the next statement.
 func dropStatements(ctx context.Context, conn *pgx.Conn) {
+	rollback(ctx, conn)
 	clear(conn.PgConn().CustomData())
 	_ = conn.DeallocateAll(ctx)
 }

@@ -26,36 +26,20 @@ const (
 
 var errBusy = participant.Transient(errors.New("other sessions are working on this transaction"))
 
-// decision is the SQL verb that settles a branch.
-type decision string
-
-const (
-	commit   decision = "COMMIT"
-	rollBack decision = "ROLLBACK"
-)
-
-// on applies the journal's rule for d to e.
-func (d decision) on(e resource.JournalEntry, ref resource.Ref) resource.SettleVerdict {
-	if d == commit {
-		return e.OnCommit(ref)
-	}
-	return e.OnRollback(ref)
-}
-
 // Commit commits a prepared branch. It returns DONE only if its own COMMIT PREPARED succeeded or the entry row proves
 // the commit.
 func (s *store) Commit(ctx context.Context, ref resource.Ref) (resource.Settlement, error) {
-	return s.settle(ctx, ref, commit)
+	return s.settle(ctx, ref, sqlbranch.Commit)
 }
 
 // Rollback rolls back a prepared branch, or writes a tombstone.
 func (s *store) Rollback(ctx context.Context, ref resource.Ref) (resource.Settlement, error) {
-	return s.settle(ctx, ref, rollBack)
+	return s.settle(ctx, ref, sqlbranch.Rollback)
 }
 
 // settle tries a batch first. If that does not confirm the branch, it repeats settleOnce until there is a
 // result.
-func (s *store) settle(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
+func (s *store) settle(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
 	if err := fsm.CheckID("id", ref.ID); err != nil {
 		return st, err
 	}
@@ -63,13 +47,11 @@ func (s *store) settle(ctx context.Context, ref resource.Ref, d decision) (st re
 	if known {
 		defer s.limiter.TrackSettlement()()
 	}
-	batches := &s.tombstones
-	if known && d == commit {
+	batches := &s.rollbacks
+	if d == sqlbranch.Commit {
 		batches = &s.commits
-	} else if known {
-		batches = &s.rollbacks
 	}
-	if (known && branch.Ref == ref || !known && d == rollBack) && batches.do(ctx, ref) {
+	if known && branch.Ref == ref && batches.do(ctx, ref) || !known && d == sqlbranch.Rollback && s.tombstones.do(ctx, ref) {
 		return resource.Done, nil
 	}
 	for range maxRounds {
@@ -88,9 +70,9 @@ func (s *store) settle(ctx context.Context, ref resource.Ref, d decision) (st re
 }
 
 // settleOnce takes the next step. After errRetry, the caller must read the state again and repeat.
-func (s *store) settleOnce(ctx context.Context, conn *pgx.Conn, view sqlbranch.View, ref resource.Ref, d decision) (st resource.Settlement, err error) {
-	v := d.on(view.Entry, ref)
-	if v.Step == resource.Tombstone || v.Step == resource.Apply && d == rollBack || isHazard(v) {
+func (s *store) settleOnce(ctx context.Context, conn *pgx.Conn, view sqlbranch.View, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
+	v := d.On(view.Entry, ref)
+	if v.Step == resource.Tombstone || v.Step == resource.Apply && d == sqlbranch.Rollback || isHazard(v) {
 		if err := s.checkInstance(); err != nil {
 			return st, err
 		}
@@ -114,17 +96,12 @@ func (s *store) settleOnce(ctx context.Context, conn *pgx.Conn, view sqlbranch.V
 }
 
 // isHazard reports whether the journal has no trace of the branch.
-func isHazard(v resource.SettleVerdict) bool {
-	return v.Step == resource.HeuristicFound && v.Settled == pb.Settled_HEURISTIC_HAZARD
-}
+func isHazard(v resource.SettleVerdict) bool { return v.Settled == pb.Settled_HEURISTIC_HAZARD }
 
 // finish runs COMMIT PREPARED or ROLLBACK PREPARED. A missing branch is not an error; the caller checks the
 // entry.
-func (s *store) finish(ctx context.Context, conn *pgx.Conn, d decision, branch resource.Ref) error {
-	err := s.options.writeHook(func() error {
-		_, err := conn.Exec(ctx, string(d)+" PREPARED "+quoteGID(s.owner(), branch), pgx.QueryExecModeSimpleProtocol)
-		return err
-	})
+func (s *store) finish(ctx context.Context, conn *pgx.Conn, d sqlbranch.Decision, branch resource.Ref) error {
+	err := s.write(ctx, conn, string(d)+" PREPARED "+quoteGID(s.owner(), branch), pgx.QueryExecModeSimpleProtocol)
 	switch {
 	case isCode(err, undefinedGID):
 		return nil
@@ -179,11 +156,11 @@ func (s *store) withEntryLock(
 
 // settleAbsent settles a branch that appears neither prepared nor finished. Only the entry lock makes that
 // certain, because the session of a dead client may still prepare it. branch is ref before any takeover.
-func (s *store) settleAbsent(ctx context.Context, conn *pgx.Conn, branch, ref resource.Ref, d decision) (resource.Settlement, error) {
+func (s *store) settleAbsent(ctx context.Context, conn *pgx.Conn, branch, ref resource.Ref, d sqlbranch.Decision) (resource.Settlement, error) {
 	var v resource.SettleVerdict
 	busy, err := s.withEntryLock(ctx, conn, ref.ID, func(view sqlbranch.View) (_ resource.JournalEntry, err error) {
 		manual := false
-		if v = d.on(view.Entry, ref); isHazard(v) {
+		if v = d.On(view.Entry, ref); isHazard(v) {
 			manual, err = s.rolledBackManually(ctx, conn, branch)
 		}
 		if tombstone := view.Entry.OnRollback(ref); manual && tombstone.Step == resource.Tombstone {

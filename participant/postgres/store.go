@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 )
 
-// Store is a PostgreSQL participant. It may be used concurrently.
+// store is a PostgreSQL participant. It may be used concurrently.
 type store struct {
 	options Options
 	// work executes branches, settlers runs batched COMMIT PREPARED and ROLLBACK PREPARED, and control everything
@@ -41,8 +41,6 @@ type store struct {
 	witness       witness
 	canceledWaits atomic.Uint64 // see onNotice
 }
-
-var _ resource.Manager = (*store)(nil)
 
 // cleanTimeout bounds cleanup and other queries that run without a caller's deadline.
 const cleanTimeout = 2 * time.Second
@@ -179,21 +177,19 @@ func (s *store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, v
 // transactions before the rows, as sqlbranch.Merge requires.
 func (s *store) readState(ctx context.Context, conn *pgx.Conn, batch *pgx.Batch, id string) (view sqlbranch.View, err error) {
 	owner := s.owner()
-	var held []resource.Ref
+	var gids []string
 	var entry, overlay, result []byte
 	batch.Queue(`SELECT gid FROM pg_catalog.pg_prepared_xact()
-WHERE starts_with(gid, $1) AND right(gid, $2) = $3 AND dbid = `+sqlThisDatabase, owner.GIDPrefix(), len(id)+1, ":"+id).Query(func(rows pgx.Rows) error {
-		gids, err := pgx.CollectRows(rows, pgx.RowTo[string])
-		for _, gid := range gids {
-			if ref, whose := owner.ParseGID(gid); whose == sqlbranch.Ours && ref.ID == id {
-				held = append(held, ref)
-			}
-		}
-		return err
-	})
+WHERE starts_with(gid, $1) AND right(gid, $2) = $3 AND dbid = `+sqlThisDatabase, owner.GIDPrefix(), len(id)+1, ":"+id).Query(collect(&gids))
 	batch.Queue(sqlRows, s.options.Name, id).QueryRow(func(row pgx.Row) error { return row.Scan(&entry, &overlay, &result) })
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 		return view, fmt.Errorf("read the state of transaction %s: %w", id, err)
+	}
+	var held []resource.Ref
+	for _, gid := range gids {
+		if ref, whose := owner.ParseGID(gid); whose == sqlbranch.Ours && ref.ID == id {
+			held = append(held, ref)
+		}
 	}
 	if len(held) > 1 {
 		return view, fmt.Errorf("the database has %d prepared branches of transaction %s instead of at most one: its entry was changed externally", len(held), id)
@@ -204,11 +200,16 @@ WHERE starts_with(gid, $1) AND right(gid, $2) = $3 AND dbid = `+sqlThisDatabase,
 	return view, err
 }
 
-func (s *store) putOverlay(ctx context.Context, conn *pgx.Conn, o sqlbranch.Overlay) error {
+// write executes a statement that makes a durable write.
+func (s *store) write(ctx context.Context, conn *pgx.Conn, sql string, args ...any) error {
 	return s.options.writeHook(func() error {
-		_, err := conn.Exec(ctx, sqlPutOverlay, s.options.Name, o.Branch.ID, o.Encode(), o.Result)
+		_, err := conn.Exec(ctx, sql, args...)
 		return err
 	})
+}
+
+func (s *store) putOverlay(ctx context.Context, conn *pgx.Conn, o sqlbranch.Overlay) error {
+	return s.write(ctx, conn, sqlPutOverlay, s.options.Name, o.Branch.ID, o.Encode(), o.Result)
 }
 
 // isCode reports whether err is a PostgreSQL error with the given SQLSTATE.

@@ -89,7 +89,7 @@ var durables = []durable{
 		{"participant/postgres/batch.go", "err = s.options.writeHook(func() error {\n\t\tfor"},
 		{"participant/postgres/batch.go", `err = s.options.writeHook(func() error { return conn.SendBatch(`},
 		{"participant/postgres/settle.go", `err = s.options.writeHook(`},
-		{"participant/postgres/settle.go", `err := s.options.writeHook(`},
+		{"participant/postgres/settle.go", `err := s.write(`},
 	}},
 	{"participant.fence.write", "a newer cluster, generation or term is recorded", "the next message carries it again", "older terms are rejected",
 		[]place{{"participant/internal/store/meta.go", `return s.bind(`}}},
@@ -110,12 +110,12 @@ var durables = []durable{
 			{"participant/postgres/application.go", `err = s.options.writeHook(`},
 		}},
 	{"agent.markers.write", "the markers of finished runs are deleted", "they are deleted later", "the leader needs none of them", []place{
-		{"participant/mysql/application.go", `err = m.options.writeHook(func() error { return m.deleteMarkers(`},
+		{"participant/mysql/application.go", `err = m.options.writeHook(func() error { return execOn(`},
 		{"participant/postgres/application.go", `return wrap("delete markers", s.options.writeHook(`},
 	}},
 	{"agent.owner.write", "a fence is recorded, with the owner that applications put into the names of their branches",
 		"the first fence after the restart records them", "older terms are rejected, and new branches have the new owner", []place{
-			{"participant/mysql/identity.go", "err := m.write(ctx, func(tx *sql.Tx) error {\n\t\tif err := m.bind("},
+			{"participant/mysql/identity.go", "err := m.write(ctx, func(tx *sql.Tx) error {\n\t\tid, err :="},
 			{"participant/postgres/identity.go", `err := s.options.writeHook(func() error { return pgx.BeginFunc(ctx, conn, bind)`},
 		}},
 }

@@ -20,6 +20,23 @@ const (
 	RetryHint = "a retry can help"
 )
 
+// Decision is the SQL verb that settles a branch.
+type Decision string
+
+// The decisions.
+const (
+	Commit   Decision = "COMMIT"
+	Rollback Decision = "ROLLBACK"
+)
+
+// On applies the journal's rule for d to e.
+func (d Decision) On(e resource.JournalEntry, ref resource.Ref) resource.SettleVerdict {
+	if d == Commit {
+		return e.OnCommit(ref)
+	}
+	return e.OnRollback(ref)
+}
+
 // ManualRollback is the result of a Commit whose branch an operator has rolled back in the database.
 var ManualRollback = resource.Settlement{
 	Settled: pb.Settled_HEURISTIC_ROLLBACK,

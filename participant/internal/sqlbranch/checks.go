@@ -42,12 +42,15 @@ func CheckNewName(ctx context.Context, name string, list func() (branches map[st
 	return err
 }
 
-// Finding returns a FINE finding with okText if ok, and otherwise one of the given level with problem and hint.
-func Finding(ok bool, level pb.Finding_Level, subject, okText, problem, hint string) *pb.Finding {
+// Findings collects the results of Diagnose.
+type Findings []*pb.Finding
+
+// Check adds a FINE finding with okText if ok, and otherwise one of the given level with problem and hint.
+func (f *Findings) Check(ok bool, level pb.Finding_Level, subject, okText, problem, hint string) {
 	if ok {
 		level, problem, hint = pb.Finding_FINE, okText, ""
 	}
-	return &pb.Finding{Level: level, Subject: subject, Message: problem, Mend: hint}
+	*f = append(*f, &pb.Finding{Level: level, Subject: subject, Message: problem, Mend: hint})
 }
 
 // CheckOptions validates the options Name and MaxBranches (1 to 10000). It returns MaxBranches, or 16 if that is 0.

@@ -2,8 +2,10 @@ package sqlbranch
 
 import (
 	"cmp"
+	"iter"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
 )
@@ -34,16 +36,18 @@ func (c *Cursor) Finished(limit int, page func(after string, add func(id string,
 	}
 }
 
-// Held takes prepared branches under the names they were prepared with, and the overlays by id. It returns the branches
-// under their current attempts, oldest first.
-func Held(list []resource.PreparedBranch, overlays map[string][]byte) (held []resource.PreparedBranch, _ error) {
-	for _, p := range list {
-		view, err := Decode(p.ID, nil, overlays[p.ID], p.Ref)
+// Listing has the prepared branches that a database lists, under the names they were prepared with, and since when.
+type Listing map[resource.Ref]time.Time
+
+// Held returns the branches under their current attempts, oldest first. overlays is keyed by id.
+func (l Listing) Held(overlays map[string][]byte) (held []resource.PreparedBranch, _ error) {
+	for ref, since := range l {
+		view, err := Decode(ref.ID, nil, overlays[ref.ID], ref)
 		if err != nil {
 			return nil, err
 		}
-		p.Attempt, p.Priority = view.Entry.Held.Attempt, view.Entry.Held.Attempt
-		held = append(held, p)
+		ref.Attempt = view.Entry.Held.Attempt
+		held = append(held, resource.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: since})
 	}
 	slices.SortFunc(held, func(a, b resource.PreparedBranch) int {
 		return cmp.Or(a.Attempt.Compare(b.Attempt), cmp.Compare(a.ID, b.ID))
@@ -52,19 +56,10 @@ func Held(list []resource.PreparedBranch, overlays map[string][]byte) (held []re
 }
 
 // ByID groups references by their transaction id.
-func ByID(refs []resource.Ref) map[string][]resource.Ref {
+func ByID(refs iter.Seq[resource.Ref]) map[string][]resource.Ref {
 	byID := map[string][]resource.Ref{}
-	for _, r := range refs {
+	for r := range refs {
 		byID[r.ID] = append(byID[r.ID], r)
-	}
-	return byID
-}
-
-// RefsOf is ByID for prepared branches.
-func RefsOf(list []resource.PreparedBranch) map[string][]resource.Ref {
-	byID := map[string][]resource.Ref{}
-	for _, p := range list {
-		byID[p.ID] = append(byID[p.ID], p.Ref)
 	}
 	return byID
 }

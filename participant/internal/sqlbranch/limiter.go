@@ -70,12 +70,9 @@ type waiter struct {
 
 // NewLimiter returns a Limiter with up to maxActive slots. settlers is the number of settlements that can run
 // concurrently; admission pauses while more than twice as many are pending.
-func NewLimiter(maxActive, settlers int) *Limiter {
-	return &Limiter{maxActive: maxActive, settlers: settlers, limit: maxActive}
+func NewLimiter(maxActive, settlers int, prepared PreparedLimit) *Limiter {
+	return &Limiter{maxActive: maxActive, settlers: settlers, prepared: prepared, limit: maxActive}
 }
-
-// LimitPrepared sets the PreparedLimit. It must be called before any other method.
-func (l *Limiter) LimitPrepared(p PreparedLimit) { l.prepared = p }
 
 // TrackSettlement counts a pending Commit or Rollback of a prepared branch until done is called.
 func (l *Limiter) TrackSettlement() (done func()) {
@@ -122,13 +119,10 @@ func (l *Limiter) acquire(ctx context.Context, w participant.Work) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if at := slices.Index(l.waiting, t); at >= 0 {
-		if cause == nil {
-			cause = errContended
-			if l.exhausted(t) {
-				cause = errCapacity
-			}
+		if cause == nil && l.exhausted(t) {
+			cause = errCapacity
 		}
-		l.remove(at, cause)
+		l.remove(at, cmp.Or(cause, errContended))
 	}
 	return <-t.admitted // nil if it was admitted concurrently
 }

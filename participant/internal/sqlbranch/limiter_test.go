@@ -37,7 +37,7 @@ func (c *Limiter) acquireAsync(ctx context.Context, w participant.Work) (admitte
 }
 
 func TestLimiterAdaptsToConflicts(t *testing.T) {
-	c := NewLimiter(16, 8)
+	c := NewLimiter(16, 8, PreparedLimit{})
 	work := func(conflict bool, want int) {
 		t.Helper()
 		if err := c.acquire(t.Context(), priority(1)); err != nil {
@@ -63,7 +63,7 @@ func TestLimiterAdaptsToConflicts(t *testing.T) {
 
 func TestLimiterAdmitsByPriority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := NewLimiter(1, 8)
+		c := NewLimiter(1, 8, PreparedLimit{})
 		c.acquireAsync(t.Context(), priority(100))
 		results := make(chan uint64, 4)
 		for _, n := range []uint64{5, 3, 9, 1} {
@@ -99,7 +99,7 @@ func TestLimiterAdmitsByPriority(t *testing.T) {
 // No branch is admitted while settlements are backed up.
 func TestLimiterWaitsForSettlements(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := NewLimiter(4, 2)
+		c := NewLimiter(4, 2, PreparedLimit{})
 		var done []func()
 		for range 5 {
 			done = append(done, c.TrackSettlement())
@@ -120,11 +120,10 @@ func TestLimiterWaitsForSettlements(t *testing.T) {
 // At the PreparedLimit a branch waits until any process settles one, for at most half of its budget.
 func TestPreparedLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := NewLimiter(4, 4)
 		var known, actual atomic.Int64
 		known.Store(2)
 		actual.Store(2)
-		c.LimitPrepared(PreparedLimit{Max: 2, Count: func() int { return int(known.Load()) }, Recount: func() { known.Store(actual.Load()) }})
+		c := NewLimiter(4, 4, PreparedLimit{Max: 2, Count: func() int { return int(known.Load()) }, Recount: func() { known.Store(actual.Load()) }})
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
 		start := time.Now()
@@ -178,7 +177,7 @@ func TestSlowStartIsNotExhaustion(t *testing.T) {
 
 func TestRestartedBranchIsShedLast(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := NewLimiter(1, 1)
+		c := NewLimiter(1, 1, PreparedLimit{})
 		c.acquireAsync(t.Context(), priority(1))
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()

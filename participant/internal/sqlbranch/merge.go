@@ -76,7 +76,7 @@ func (v View) BranchOverlay() Overlay {
 	return o
 }
 
-// OnPrepare returns the journal's verdict on a Prepare of ref. If its Store is set, the caller must make the returned
+// OnPrepare returns the journal's verdict on a Prepare of ref. If MustSave is set, the caller must make the returned
 // overlay durable before it votes.
 func (v View) OnPrepare(ref resource.Ref, floor rpc.Attempt) (resource.PrepareVerdict, Overlay) {
 	verdict, o := v.Entry.OnPrepare(ref, floor), v.BranchOverlay()
@@ -96,9 +96,7 @@ func foldOverlay(e resource.JournalEntry, o Overlay) resource.JournalEntry {
 		if !slices.Contains(e.Committed, o.Current()) {
 			e.Committed = append(e.Committed, o.Current())
 		}
-		if e.Max.Less(o.Attempt) {
-			e.Max = o.Attempt
-		}
+		e.Max = resource.Newer(e.Max, o.Attempt)
 	}
 	if o.RollbackStarted {
 		e = refuse(e, []resource.Ref{o.Current()})

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/binary"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -19,6 +20,7 @@ import (
 type Owner struct {
 	Cluster     string
 	Participant string
+	Database    string // only for XIDs, because XA RECOVER covers the whole server
 }
 
 // The owners of a prepared transaction, as returned by ParseGID and ParseXID.
@@ -42,19 +44,13 @@ const (
 
 var text64 = base64.RawURLEncoding.Strict()
 
-// clusterHash stands in for the cluster id, which may be too long for a name.
-func (o Owner) clusterHash() [sha256.Size]byte {
-	return sha256.Sum256([]byte("cluster\x00" + o.Cluster))
+// hash stands in for a cluster id or a participant's name, which may be too long for the name of a branch.
+func hash(kind, name string) []byte {
+	sum := sha256.Sum256([]byte(kind + "\x00" + name))
+	return sum[:]
 }
 
-func (o Owner) nameHash() [sha256.Size]byte {
-	return sha256.Sum256([]byte("participant\x00" + o.Participant))
-}
-
-func (o Owner) tag() string {
-	h := o.clusterHash()
-	return text64.EncodeToString(h[:tagBytes])
-}
+func (o Owner) tag() string { return text64.EncodeToString(hash("cluster", o.Cluster)[:tagBytes]) }
 
 // GID returns the branch's name in PostgreSQL: at most 195 bytes (199 are allowed) of [A-Za-z0-9._:-].
 //
@@ -108,9 +104,7 @@ func (o Owner) XID(ref resource.Ref) (gtrid, bqual []byte) {
 
 // bqualPrefix returns the prefix that identifies the owner's branch qualifiers.
 func (o Owner) bqualPrefix() []byte {
-	cluster, name := o.clusterHash(), o.nameHash()
-	b := make([]byte, 0, bqualBytes)
-	return append(append(append(b, xidMagic...), cluster[:xidCluster]...), name[:xidName]...)
+	return slices.Concat([]byte(xidMagic), hash("cluster", o.Cluster)[:xidCluster], hash("participant", o.Participant+"@"+o.Database)[:xidName])
 }
 
 // ParseXID returns the owner of an XA name and, if that is Ours, the branch.
@@ -132,8 +126,7 @@ func (o Owner) ParseXID(gtrid, bqual []byte) (resource.Ref, pb.PreparedTransacti
 
 // LockKey returns the participant's advisory lock key for a transaction id.
 func (o Owner) LockKey(id string) int64 {
-	sum := sha256.Sum256([]byte(gidMagic + "\x00" + o.Participant + "\x00" + id))
-	return int64(binary.BigEndian.Uint64(sum[:]))
+	return int64(binary.BigEndian.Uint64(hash(gidMagic, o.Participant+"\x00"+id)))
 }
 
 // SessionName returns the name (at most 63 bytes) by which other endpoints find the session executing ref.

@@ -49,8 +49,6 @@ func (o Overlay) Forget(floor rpc.Attempt, refs []resource.Ref) Overlay {
 	}
 	drop := func(r resource.Ref) bool { return slices.Contains(o.Forgotten, r) }
 	o.Refused = slices.DeleteFunc(slices.Clone(o.Refused), drop)
-	if o.Floor.Less(floor) {
-		o.Floor = floor
-	}
+	o.Floor = resource.Newer(o.Floor, floor)
 	return o
 }

@@ -27,8 +27,8 @@ const (
 )
 
 func newFakeDB(seed uint64) *fakeDB {
-	d := &fakeDB{Limiter: NewLimiter(slots, slots), random: rand.New(rand.NewPCG(seed, seed))}
-	d.LimitPrepared(PreparedLimit{Max: maxPrepared, Recount: func() {}, Count: func() int {
+	d := &fakeDB{random: rand.New(rand.NewPCG(seed, seed))}
+	d.Limiter = NewLimiter(slots, slots, PreparedLimit{Max: maxPrepared, Recount: func() {}, Count: func() int {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		return d.prepared

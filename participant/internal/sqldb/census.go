@@ -22,27 +22,25 @@ var (
 	describeUp       = prometheus.NewDesc("concordat_database_up", "1 if the database answered this scrape.", nil, nil)
 )
 
-// CensusCollector returns a collector that calls db.Census on every scrape.
-func CensusCollector(db Database) prometheus.Collector { return censusCollector{db} }
+// CensusCollector is a prometheus.Collector that calls Census on every scrape.
+type CensusCollector struct{ Database }
 
-type censusCollector struct{ db Database }
-
-func (c censusCollector) Describe(to chan<- *prometheus.Desc) {
+func (c CensusCollector) Describe(to chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{describePrepared, describeOldest, describeBlocked, describeCapacity, describeInstance, describeUp} {
 		to <- d
 	}
 }
 
-func (c censusCollector) Collect(to chan<- prometheus.Metric) {
+func (c CensusCollector) Collect(to chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		to <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
 	oneIf := map[bool]float64{true: 1}
-	now, bound := c.db.Instance()
+	now, bound := c.Instance()
 	gauge(describeInstance, oneIf[now != bound])
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
-	census, err := c.db.Census(ctx)
+	census, err := c.Census(ctx)
 	gauge(describeUp, oneIf[err == nil])
 	if err != nil {
 		return
