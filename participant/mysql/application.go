@@ -76,7 +76,14 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 		}
 	}
 	if err == nil && len(list) > 0 {
-		err = m.expire(ctx, list)
+		// The name is from before the work, so its timeout alone would let a slow handler keep its locks twice as long.
+		var expired map[string]bool
+		expired, err = m.readWrittenMarkers(ctx, m.control, among(list)+" AND deadline < UTC_TIMESTAMP(3)")
+		for i, b := range list {
+			if expired[b.Name] {
+				list[i].Timeout = 0
+			}
+		}
 	}
 	if err == nil && len(names) == 0 && m.installAgain.Swap(false) {
 		if err := m.install(ctx); err != nil {
@@ -85,18 +92,6 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 		}
 	}
 	return list, wrap("list application branches", err)
-}
-
-// expire sets the Timeout of branches to 0 if their deadline has passed. The name is from before the work, so its
-// timeout alone would let the branch of a slow handler keep its locks twice as long.
-func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
-	expired, err := m.readWrittenMarkers(ctx, m.control, among(branches)+" AND deadline < UTC_TIMESTAMP(3)")
-	for i, b := range branches {
-		if expired[b.Name] {
-			branches[i].Timeout = 0
-		}
-	}
-	return err
 }
 
 func (m *manager) uncommittedBranches(ctx context.Context) (names []string, err error) {
@@ -186,18 +181,16 @@ func (m *manager) SettleApplications(ctx context.Context, decisions []sqldb.Appl
 		return nil, wrap("settle application branches", err)
 	}
 	settlements := make([]resource.Settlement, len(decisions))
-	var shares [settleConnections][]int // indexes of decisions
-	n := 0
+	var pending []int // indexes of decisions
 	for i, d := range decisions {
 		if committed[d.Name] { // usually by its caller
 			settlements[i] = sqlbranch.Judge(d.Commit, true)
 		} else {
-			shares[n%len(shares)] = append(shares[n%len(shares)], i)
-			n++
+			pending = append(pending, i)
 		}
 	}
 	var group errgroup.Group
-	for _, share := range shares[:min(n, len(shares))] {
+	for share := range slices.Chunk(pending, 1+(len(pending)-1)/settleConnections) {
 		group.Go(func() error { return m.applyDecisions(ctx, decisions, share, settlements) })
 	}
 	if err = group.Wait(); err == nil {

@@ -122,20 +122,8 @@ func (m *manager) overlays(ctx context.Context, db querier) (map[string][]byte, 
 func (m *manager) Finished(ctx context.Context, limit int) ([]resource.Ref, error) {
 	const page = "SELECT e.id, e.body, o.body FROM concordat_entry e LEFT JOIN concordat_overlay o USING (participant, id)" +
 		" WHERE e.participant = ? AND e.id > ? ORDER BY e.id LIMIT ?"
-	return m.finished.Finished(limit, func(after string, add func(string, sqlbranch.View)) error {
-		var id string
-		var entry, overlay []byte
-		return wrap("finished", each(ctx, m.control, page, []any{&id, &entry, &overlay}, func() error {
-			view, err := sqlbranch.Decode(id, entry, overlay)
-			if err != nil {
-				return err
-			}
-			if o := view.Overlay; o != nil { // assume that its branch is still listed, to avoid an XA RECOVER
-				view = sqlbranch.Merge(view.Row, o, o.Branch)
-			}
-			add(id, view)
-			return nil
-		}, m.options.Name, after, limit))
+	return m.finished.Finished(limit, func(after string, dest []any, add func() error) error {
+		return wrap("finished", each(ctx, m.control, page, dest, add, m.options.Name, after, limit))
 	})
 }
 

@@ -6,8 +6,8 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"math/big"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/concordat-tx/concordat/participant"
@@ -105,11 +105,7 @@ func valueOf(kind string, raw sql.RawBytes) statements.Value {
 	case "TINYINT", "SMALLINT", "MEDIUMINT", "INT", "BIGINT", "YEAR":
 		return bytes.Clone(raw)
 	case "BIT":
-		var n uint64
-		for _, b := range raw { // at most 8
-			n = n<<8 | uint64(b)
-		}
-		return strconv.AppendUint(nil, n, 10)
+		return new(big.Int).SetBytes(raw).Append(nil, 10)
 	case "BINARY", "VARBINARY", "TINYBLOB", "BLOB", "MEDIUMBLOB", "LONGBLOB", "GEOMETRY":
 		return statements.Bytes(raw)
 	}

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"maps"
@@ -174,11 +175,7 @@ func (s *store) readResults(ctx context.Context, conn *pgx.Conn, batch *pgx.Batc
 		return nil, fmt.Errorf("read the overlays of a batch: %w", err)
 	}
 	for id, body := range results {
-		view, err := sqlbranch.Decode(id, nil, body)
-		if err != nil {
-			return nil, err
-		}
-		if o := view.Overlay; o != nil && (o.Branch != refs[id] || !o.IsPlain()) {
+		if !bytes.Equal(body, sqlbranch.NewOverlay(refs[id], nil).Encode()) {
 			delete(refs, id)
 			delete(results, id)
 		}

@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
-const sqlCensus = `SELECT p.gid, p.database, p.owner, extract(epoch FROM clock_timestamp() - p.prepared)::float8, age(p.transaction)::bigint,
+const sqlCensus = `SELECT p.gid, p.database, p.owner, greatest(0, extract(epoch FROM clock_timestamp() - p.prepared))::float8, max(age(p.transaction)) OVER (),
 	coalesce((SELECT array_agg(DISTINCT w.pid::text) FROM pg_catalog.pg_locks w
 		WHERE w.locktype = 'transactionid' AND w.transactionid = p.transaction AND NOT w.granted), '{}')
 FROM pg_catalog.pg_prepared_xacts p ORDER BY p.prepared, p.gid LIMIT 10000`
@@ -23,30 +23,27 @@ FROM pg_catalog.pg_prepared_xacts p ORDER BY p.prepared, p.gid LIMIT 10000`
 // participant's, because this Store cannot settle them.
 func (s *store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 	out := &pb.CensusResponse{Capacity: uint32(s.capacity)}
-	err := s.withControl(ctx, func(conn *pgx.Conn) error {
-		rows, _ := conn.Query(ctx, sqlCensus) // ForEachRow returns the error
-		var gid, database, user string
-		var age float64
-		var transactions, xidAge int64
-		var blocks []string
-		_, err := pgx.ForEachRow(rows, []any{&gid, &database, &user, &age, &transactions, &blocks}, func() error {
-			ref, owner := s.owner().ParseGID(gid)
-			app, isApplication := receipt.ParseBranch(gid)
+	err := s.withControl(ctx, func(conn *pgx.Conn) (err error) {
+		var xidAge int64
+		rows, _ := conn.Query(ctx, sqlCensus) // CollectRows returns the error
+		out.Prepared, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*pb.PreparedTransaction, error) {
+			p := &pb.PreparedTransaction{}
+			err := row.Scan(&p.Name, &p.Database, &p.User, &p.AgeSeconds, &xidAge, &p.Blocks)
+			ref, owner := s.owner().ParseGID(p.GetName())
+			app, isApplication := receipt.ParseBranch(p.GetName())
 			if isApplication {
 				owner = s.owner().Whose(app)
 			}
-			if owner == sqlbranch.Ours && database != conn.Config().Database {
-				owner = sqlbranch.OtherParticipant
-			}
-			p := &pb.PreparedTransaction{Name: gid, Owner: owner, AgeSeconds: max(0, age), Database: database, User: user, Blocks: blocks}
-			if owner == sqlbranch.Ours && isApplication {
+			switch p.Owner = owner; {
+			case owner != sqlbranch.Ours:
+			case p.GetDatabase() != conn.Config().Database:
+				p.Owner = sqlbranch.OtherParticipant
+			case isApplication:
 				p.Id, p.Run = app.ID, app.Run
-			} else if owner == sqlbranch.Ours {
+			default:
 				p.Id, p.Attempt = ref.ID, rpc.AttemptProto(ref.Attempt)
 			}
-			out.Prepared = append(out.Prepared, p)
-			xidAge, blocks = max(xidAge, transactions), nil
-			return nil
+			return p, err
 		})
 		if xidAge > 0 {
 			out.Horizon = fmt.Sprintf("rows deleted in the last %d transactions cannot be vacuumed", xidAge)

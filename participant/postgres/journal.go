@@ -71,23 +71,10 @@ ORDER BY id LIMIT $3`
 
 // Finished lists up to limit finished references. Successive calls cycle through the journal.
 func (s *store) Finished(ctx context.Context, limit int) ([]resource.Ref, error) {
-	return s.finished.Finished(limit, func(after string, add func(string, sqlbranch.View)) error {
+	return s.finished.Finished(limit, func(after string, dest []any, add func() error) error {
 		return s.withControl(ctx, func(conn *pgx.Conn) error {
-			list, err := s.list(ctx, conn)
-			if err != nil {
-				return err
-			}
-			held := sqlbranch.ByID(maps.Keys(list))
-			var id string
-			var entry, overlay []byte
 			rows, _ := conn.Query(ctx, sqlPage, s.options.Name, after, limit)
-			_, err = pgx.ForEachRow(rows, []any{&id, &entry, &overlay}, func() error {
-				view, err := sqlbranch.Decode(id, entry, overlay, held[id]...)
-				if err == nil {
-					add(id, view)
-				}
-				return err
-			})
+			_, err := pgx.ForEachRow(rows, dest, add)
 			return wrap("read the journal", err)
 		})
 	})

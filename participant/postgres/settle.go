@@ -113,16 +113,17 @@ func (s *store) finish(ctx context.Context, conn *pgx.Conn, d sqlbranch.Decision
 
 // fold writes the merged entry of an id to its row and deletes the overlay, if nothing is prepared.
 func (s *store) fold(ctx context.Context, conn *pgx.Conn, id string) error {
-	_, err := s.withEntryLock(ctx, conn, id, func(view sqlbranch.View) (resource.JournalEntry, error) { return view.Entry, nil })
+	err := s.withEntryLock(ctx, conn, id, func(view sqlbranch.View) (resource.JournalEntry, error) { return view.Entry, nil })
+	if isCode(err, lockNotAvailable) {
+		return nil
+	}
 	return err
 }
 
-// withEntryLock locks the entry of id, replaces it with the result of change, and deletes the overlay. busy
-// reports that a running or prepared branch holds the lock.
-func (s *store) withEntryLock(
-	ctx context.Context, conn *pgx.Conn, id string, change func(view sqlbranch.View) (resource.JournalEntry, error),
-) (busy bool, err error) {
-	err = s.options.writeHook(func() error {
+// withEntryLock locks the entry of id, replaces it with the result of change, and deletes the overlay. It fails
+// with lockNotAvailable if a running or prepared branch holds the lock.
+func (s *store) withEntryLock(ctx context.Context, conn *pgx.Conn, id string, change func(sqlbranch.View) (resource.JournalEntry, error)) error {
+	return s.options.writeHook(func() error {
 		return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 			lock := &pgx.Batch{}
 			lock.Queue(sqlLockTimeout, milliseconds(fenceWait))
@@ -148,17 +149,13 @@ func (s *store) withEntryLock(
 			return tx.SendBatch(ctx, store).Close()
 		})
 	})
-	if isCode(err, lockNotAvailable) {
-		return true, nil
-	}
-	return false, err
 }
 
 // settleAbsent settles a branch that appears neither prepared nor finished. Only the entry lock makes that
 // certain, because the session of a dead client may still prepare it. branch is ref before any takeover.
 func (s *store) settleAbsent(ctx context.Context, conn *pgx.Conn, branch, ref resource.Ref, d sqlbranch.Decision) (resource.Settlement, error) {
 	var v resource.SettleVerdict
-	busy, err := s.withEntryLock(ctx, conn, ref.ID, func(view sqlbranch.View) (_ resource.JournalEntry, err error) {
+	err := s.withEntryLock(ctx, conn, ref.ID, func(view sqlbranch.View) (_ resource.JournalEntry, err error) {
 		manual := false
 		if v = d.On(view.Entry, ref); isHazard(v) {
 			manual, err = s.rolledBackManually(ctx, conn, branch)
@@ -170,7 +167,7 @@ func (s *store) settleAbsent(ctx context.Context, conn *pgx.Conn, branch, ref re
 		return v.Entry, err
 	})
 	switch {
-	case busy: // another session is still executing the branch, although it is decided
+	case isCode(err, lockNotAvailable): // another session is still executing the branch, although it is decided
 		return resource.Settlement{}, cmp.Or(s.endSessions(ctx, conn, ref), errRetry)
 	case err != nil, v.Step != resource.Tombstone && !isHazard(v):
 		return resource.Settlement{}, cmp.Or(err, errRetry)

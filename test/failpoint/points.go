@@ -88,7 +88,7 @@ var durables = []durable{
 		{"participant/mysql/commit.go", `return m.options.writeHook(func() error { return m.finishNow(`},
 		{"participant/postgres/batch.go", "err = s.options.writeHook(func() error {\n\t\tfor"},
 		{"participant/postgres/batch.go", `err = s.options.writeHook(func() error { return conn.SendBatch(`},
-		{"participant/postgres/settle.go", `err = s.options.writeHook(`},
+		{"participant/postgres/settle.go", `return s.options.writeHook(`},
 		{"participant/postgres/settle.go", `err := s.write(`},
 	}},
 	{"participant.fence.write", "a newer cluster, generation or term is recorded", "the next message carries it again", "older terms are rejected",

@@ -16,16 +16,26 @@ type Cursor struct {
 	after string     // the next page starts after this id
 }
 
-// Finished returns up to limit finished references. Successive calls cycle through the journal. page must call add
-// for the first limit ids that follow after, in order.
-func (c *Cursor) Finished(limit int, page func(after string, add func(id string, v View)) error) (refs []resource.Ref, err error) {
+// Finished returns up to limit finished references. Successive calls cycle through the journal. page must read the first
+// limit ids that follow after, in order. For each, it scans id, entry and overlay into dest and calls add.
+func (c *Cursor) Finished(limit int, page func(after string, dest []any, add func() error) error) (refs []resource.Ref, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	var id string
+	var entry, overlay []byte
 	for {
 		start, n := c.after, 0
-		err = page(start, func(id string, v View) {
-			refs, c.after = append(refs, v.Entry.Finished()...), id
+		err = page(start, []any{&id, &entry, &overlay}, func() error {
+			view, err := Decode(id, entry, overlay)
+			if err != nil {
+				return err
+			}
+			if o := view.Overlay; o != nil { // its branch may still be prepared, and is then not finished
+				view = Merge(view.Row, o, o.Branch)
+			}
+			refs, c.after = append(refs, view.Entry.Finished()...), id
 			n++
+			return nil
 		})
 		if err == nil && n < limit {
 			c.after = ""

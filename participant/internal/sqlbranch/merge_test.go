@@ -244,7 +244,7 @@ func compare(t *rapid.T, d *database, w *oracle) {
 		t.Fatalf("NeedsFold is %v", m.NeedsFold)
 	}
 	// Neither dropping a plain overlay nor folding twice changes the entry.
-	if m.NeedsFold && m.Overlay.IsPlain() {
+	if m.NeedsFold && string(d.overlay) == string(NewOverlay(m.Overlay.Branch, nil).Encode()) {
 		if got, want := probes(m.Row, w.floor), probes(w.e, w.floor); got != want {
 			t.Fatalf("without its plain overlay it answers\n%swant\n%s", got, want)
 		}

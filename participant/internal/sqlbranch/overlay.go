@@ -28,11 +28,6 @@ func (o Overlay) Current() resource.Ref {
 	return resource.Ref{ID: o.Branch.ID, Attempt: o.Attempt, Digest: o.Branch.Digest}
 }
 
-// IsPlain reports whether o holds at most a result, so that folding it would not change the entry.
-func (o Overlay) IsPlain() bool {
-	return o.Attempt == o.Branch.Attempt && !o.RollbackStarted && len(o.Refused) == 0 && len(o.Forgotten) == 0
-}
-
 // StartRollback records the intent to roll back. Stored first, it distinguishes our rollback from a manual one.
 func (o Overlay) StartRollback() Overlay {
 	o.RollbackStarted = true
