@@ -95,7 +95,8 @@ type Store interface {
 }
 
 // Open connects, rejects a server that could lose a vote, and creates missing tables and procedures.
-func Open(ctx context.Context, options Options) (_ Store, err error) {
+func Open(ctx context.Context, options Options) (Store, error) {
+	var err error
 	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}

@@ -75,7 +75,8 @@ type Store interface {
 
 // Open connects, checks the server's settings and creates what is missing of Schema. If a retry may succeed, the error is
 // participant.Transient.
-func Open(ctx context.Context, options Options) (_ Store, err error) {
+func Open(ctx context.Context, options Options) (Store, error) {
+	var err error
 	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("postgres: %w", err)
 	}
