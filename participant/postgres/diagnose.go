@@ -119,6 +119,7 @@ var sqlRoles = `WITH missing AS (
 	FROM pg_catalog.pg_roles r, LATERAL (VALUES
 		(` + sqlCanSettle("current_user", "r.oid") + `, format('GRANT %I TO %I', rolname, current_user)),
 		(has_schema_privilege(r.oid, 'concordat', 'USAGE'), format('GRANT USAGE ON SCHEMA concordat TO %I', rolname)),
+		(has_table_privilege(r.oid, to_regclass('concordat.new_marker'), 'INSERT'), format('GRANT INSERT ON concordat.new_marker TO %I', rolname)),
 		((SELECT bool_and(has_function_privilege(r.oid, p.oid, 'EXECUTE')) FROM pg_catalog.pg_proc p WHERE pronamespace = 'concordat'::regnamespace),
 			format('GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %I', rolname))) AS needs(granted, statement)
 	WHERE NOT granted)

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -127,6 +129,46 @@ func TestMarkBranch(t *testing.T) {
 // A library may build a receipt from an earlier one. mark_branch then checks all that name_branch would.
 func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 	t.Parallel()
+	t.Run("procedure", func(t *testing.T) { testBuiltReceipt(t, sqlMark) })
+	t.Run("prepared statement", func(t *testing.T) {
+		testBuiltReceipt(t, func(named string) string { return asPrepared(sqlMark(named)) })
+	})
+}
+
+// asPrepared turns the CALL of a procedure into the EXECUTE of its prepared statement.
+func asPrepared(call string) string {
+	return strings.Replace(call, "CALL concordat.", "CALL concordat.prepare_statements(); EXECUTE concordat_", 1)
+}
+
+// The server changes to a generic plan after five runs. No plan may keep what a branch has to check.
+func TestPreparedStatements(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	a, role := b.newApp(true)
+	other := app{t, b.direct()}
+	var named string
+	for i := range 8 {
+		run, own, want := newRun(), "0", "2500ms"
+		if i%2 == 1 {
+			own, want = "2s", "2s"
+		}
+		a.do("SET lock_timeout = '"+own+"'", "BEGIN", asPrepared(sqlBegin(run, false)), sqlAdd("k"))
+		a.want("SHOW lock_timeout", want)
+		other.fails(asPrepared(sqlBegin(run, false)), "YC001")
+		named = a.text(sqlName)
+		_, branch, err := receipt.Parse("receipt", named)
+		must(t, err)
+		a.do(asPrepared(sqlMark(named)), "PREPARE TRANSACTION '"+branch.Name+"'")
+		a.want("SHOW lock_timeout", own)
+		mustDecide(t, s, commitOf(branch), done)
+		a.want(sqlOutcome(branch), "committed")
+	}
+	do(t, connect(t, server.AdminDSN(b.name)), "REVOKE "+role+" FROM "+b.name)
+	a.begin("k").fails(asPrepared(sqlMark(named+"0")), "YC002", "GRANT")
+}
+
+func testBuiltReceipt(t *testing.T, sqlMark func(named string) string) {
+	t.Parallel()
 	b, s := openStore(t, Options{})
 	a, role := b.newApp(true)
 	owner := a.begin("first").prepare().Owner
@@ -185,6 +227,19 @@ func TestEndExpired(t *testing.T) {
 	prepared.do("SELECT")
 	mustDecide(t, s, commitOf(branch), done)
 	mustDecide(t, s, commitOf(running.prepare()), done)
+}
+
+// Compiling one query took a third of a second at every start of an agent.
+func TestAgentCompilesNoQuery(t *testing.T) {
+	t.Parallel()
+	_, s := openStore(t, Options{})
+	var plan string
+	must(t, s.withControl(within(t), func(conn *pgx.Conn) error {
+		return conn.QueryRow(within(t), "EXPLAIN (FORMAT YAML) SELECT owner || name FROM concordat.participant").Scan(&plan)
+	}))
+	if strings.Contains(plan, "JIT") {
+		t.Error(plan)
+	}
 }
 
 // PostgreSQL prefers a function or operator whose argument types fit exactly, in whichever schema of the search path.
@@ -301,7 +356,7 @@ func TestApplicationRoles(t *testing.T) {
 // mustReopen opens another endpoint, which executes no submitted SQL.
 func (b *fixture) mustReopen() *store { return mustOpen(b.t, Options{DSN: b.dsn, Work: execute}) }
 
-// Only mark_branch writes markers, and only for roles that may take part.
+// Only roles that may take part write markers.
 func TestMarkersCannotBeForged(t *testing.T) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
@@ -317,10 +372,13 @@ func TestMarkersCannotBeForged(t *testing.T) {
 	branch := a.begin("k").prepare()
 	mustDecide(t, s, commitOf(branch), done)
 
-	// A role that takes no part writes no marker, whatever it sets.
+	// A role that takes no part writes no marker.
 	stranger, _ := b.newApp(false)
-	stranger.begin("stranger").do("SET LOCAL concordat.checked = '" + a.text("SHOW concordat.checked") + "'")
-	stranger.fails(sqlMark("suite="+branch.Name+"0"), "YC002", "GRANT")
+	stranger.begin("stranger").fails(sqlMark("suite="+branch.Name+"0"), "YC002", "GRANT")
+	stranger.begin("stranger").fails("INSERT INTO concordat.new_marker VALUES ('suite', '"+branch.Name+"0')", "YC002", "GRANT")
+	for _, statement := range []string{"SELECT * FROM %s", "DELETE FROM %s", "UPDATE %s SET branch = ''", "BEGIN; LOCK %s"} {
+		a.fails(fmt.Sprintf(statement, "concordat.new_marker"), "42501")
+	}
 
 	// A malformed marker does not hide others from the agent.
 	a.begin("k").do(sqlMark("suite=!:!:"+branch.Owner.String()), "COMMIT")

@@ -2,31 +2,43 @@
 -- they work through a pooler in transaction mode. SECURITY DEFINER lets one use the tables, to which applications have
 -- no access. The agent replaces them when it starts, if a body differs.
 --
--- Every branch calls begin_branch and mark_branch, so they are built for speed (ADR 0056). They are procedures, because a
--- CALL needs no plan. PL/pgSQL sets up each expression again in every transaction, so their usual path has few
--- statements, and assigns to the variable ignored instead of using PERFORM.
+-- Every branch begins and marks, so these two steps are built for speed (ADR 0056). Each is one statement of plain SQL,
+-- which a library runs through a procedure, or prepares. PL/pgSQL handles only the unusual cases.
 
--- The first case is the usual one: the session has no timeouts of its own. It is one expression, and avoids concat, which
--- looks up the type of each argument. num_nulls only makes the server evaluate its arguments.
-CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
-LANGUAGE plpgsql AS $$
-DECLARE
-	ignored text;
+-- The general case of enter_branch.
+CREATE OR REPLACE FUNCTION concordat.enter_any_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
+RETURNS integer LANGUAGE plpgsql AS $$
 BEGIN
-	IF (CASE WHEN {lock run}
-			AND current_setting('lock_timeout') = '0' AND current_setting('statement_timeout') = '0' AND current_setting('idle_in_transaction_session_timeout') = '0'
-		THEN num_nulls({enter},
-			set_config('lock_timeout', greatest(lock_timeout, 1)::text, true), set_config('statement_timeout', timeout::text, true),
-			set_config('idle_in_transaction_session_timeout', timeout::text, true)) IS NOT NULL END) THEN
-		RETURN;
-	ELSIF NOT {lock run} THEN
+	IF NOT {lock run} THEN
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Merge the calls, or declare that they are independent',
 			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
 	END IF;
-	ignored := concat({enter},
+	RETURN num_nulls({enter},
 		{shorten lock_timeout},
 		{shorten statement_timeout},
 		{shorten idle timeout});
+END
+$$;
+
+-- Usually the session has no timeouts of its own. The planner inlines this function. num_nulls only makes the server
+-- evaluate its arguments; the result means nothing.
+CREATE OR REPLACE FUNCTION concordat.enter_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
+RETURNS integer LANGUAGE sql AS $$
+	SELECT CASE WHEN {lock run}
+			AND current_setting('lock_timeout') = '0' AND current_setting('statement_timeout') = '0' AND current_setting('idle_in_transaction_session_timeout') = '0'
+		THEN num_nulls({enter},
+			set_config('lock_timeout', greatest(lock_timeout, 1)::text, true), set_config('statement_timeout', timeout::text, true),
+			set_config('idle_in_transaction_session_timeout', timeout::text, true))
+		ELSE concordat.enter_any_branch(run, timeout, lock_timeout, independent, participant) END
+$$;
+
+-- A CALL needs no plan, and an assignment costs less than PERFORM.
+CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
+LANGUAGE plpgsql AS $$
+DECLARE
+	ignored integer;
+BEGIN
+	ignored := concordat.enter_branch(run, timeout, lock_timeout, independent, participant);
 END
 $$;
 
@@ -39,7 +51,26 @@ BEGIN
 END
 $$;
 
--- It says why a branch cannot take part, or else makes the conditions of mark_branch true. Only the agent changes the
+-- These two are constant in a session, which never moves to another instance. IMMUTABLE puts their values into the
+-- session's plans, so that a branch does not compute them.
+CREATE OR REPLACE FUNCTION concordat.instance()
+RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$ SELECT {instance} $$;
+CREATE OR REPLACE FUNCTION concordat.set_role_privilege()
+RETURNS text IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$ SELECT {set role privilege} $$;
+
+-- Whether the prepare would survive a crash and, if replication is synchronous, a failover. The planner inlines it.
+CREATE OR REPLACE FUNCTION concordat.is_durable(synchronous boolean) RETURNS boolean STABLE LANGUAGE sql AS $$
+	SELECT CASE current_setting('synchronous_commit', true) WHEN 'off' THEN false WHEN 'local' THEN NOT synchronous ELSE true END
+$$;
+
+-- How long a service may ask for the outcome of a branch. PL/pgSQL is not inlined, so only watched branches pay for it.
+CREATE OR REPLACE FUNCTION concordat.watched_until(receipt text) RETURNS timestamptz LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN clock_timestamp() + (split_part(receipt, ':', 4)::integer + 60000) * interval '1 ms';
+END
+$$;
+
+-- It says why a branch cannot take part, or else makes the condition of new_marker true. Only the agent changes the
 -- participant's row, in READ COMMITTED, so reading it causes no serialization failure.
 CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
@@ -64,45 +95,75 @@ BEGIN
 		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start ''concordat agent postgres'' for a missing one. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
 			current_database(), coalesce('participant ' || nullif(split_part(state, ' ', 3), ''), 'single participant'),
 			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
-	ELSIF chosen.instance <> {instance} THEN
+	ELSIF chosen.instance <> concordat.instance() THEN
 		RAISE 'concordat: the database of participant % was restored, copied or failed over. Check that its data is complete; then run ''concordat participants accept-instance % --reason TEXT''',
 			chosen.name, chosen.name USING ERRCODE = 'YC002';
-	ELSIF NOT {agent can settle} THEN
+	ELSIF NOT pg_has_role(chosen.agent_role, {preparer}, concordat.set_role_privilege()) THEN
 		RAISE 'concordat: the agent of participant % could not settle a branch of this role. As an administrator, run: GRANT % TO %',
 			chosen.name, quote_ident({preparer}), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
 	ELSIF chosen.owner IS NULL THEN
 		RAISE 'concordat: the cluster has not accepted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing, such as the acceptance of a new incarnation',
 			chosen.name USING ERRCODE = 'YC002';
 	END IF;
-	IF current_setting('synchronous_commit') = 'off' OR current_setting('synchronous_commit') = 'local' AND chosen.synchronous THEN
+	IF NOT concordat.is_durable(chosen.synchronous) THEN
 		ignored := set_config('synchronous_commit', 'on', true);
 	END IF;
-	ignored := set_config('concordat.checked', {checked for chosen}, false);
 	RETURN concat(chosen.name, '=', concat_ws(':', run, chosen.owner, {time left}, right(gen_random_uuid()::text, 12)));
 END
 $$;
 
--- A library may have built the receipt from an earlier one, so the INSERT checks everything again (A1). It may wait
--- while another session extends the table. That is no conflict, so the branch's short lock timeout does not apply.
-CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean)
-SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
+-- The general case of new_marker's condition. It returns true or fails.
+CREATE OR REPLACE FUNCTION concordat.check_marker(participant text, branch text)
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	named text;
-	watched_until timestamptz;
+	named text := concordat.name_branch(true);
 BEGIN
-	IF watched THEN
-		watched_until := clock_timestamp() + (split_part(receipt, ':', 4)::integer + 60000) * interval '1 ms';
+	IF participant = split_part(named, '=', 1) AND split_part(branch, ':', 3) = split_part(named, ':', 3) THEN
+		RETURN true;
 	END IF;
-	LOOP
-		INSERT INTO concordat.marker SELECT name, split_part(receipt, '=', 2), watched_until FROM concordat.participant p
-		WHERE owner = split_part(receipt, ':', 3) AND current_setting('concordat.checked', true) = {checked for p}
-			AND current_setting('concordat.branch', true) <> '' AND pg_has_role(agent_role, {preparer}, 'MEMBER');
-		EXIT WHEN FOUND;
-		IF named IS NOT NULL THEN
-			RAISE 'concordat: the receipt % is outdated; name_branch now returns %. Run the transaction again', receipt, named USING ERRCODE = 'serialization_failure';
-		END IF;
-		named := concordat.name_branch(true);
-	END LOOP;
+	RAISE 'concordat: the receipt %=% is outdated; name_branch now returns %. Run the transaction again', participant, branch, named
+		USING ERRCODE = 'serialization_failure';
+END
+$$;
+
+-- Applications insert markers through this view. A library may have built the receipt from an earlier one, so the view
+-- checks everything again (A1). Prepared branches lock it, so it cannot be replaced: another definition needs another name.
+DO $view$
+BEGIN
+	IF to_regclass('concordat.new_marker') IS NULL THEN
+		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		CREATE VIEW concordat.new_marker AS SELECT participant, branch, watched_until FROM concordat.marker
+		WHERE CASE WHEN participant = (SELECT name FROM concordat.participant
+				WHERE owner = split_part(branch, ':', 3) AND instance = concordat.instance() AND concordat.is_durable(synchronous)
+				AND nullif(current_setting('concordat.branch', true), '') IS NOT NULL
+				AND pg_has_role(agent_role, current_user, concordat.set_role_privilege()))
+			THEN true ELSE concordat.check_marker(participant, branch) END
+		WITH CHECK OPTION;
+	END IF;
+END
+$view$;
+
+-- The INSERT may wait while another session extends the table. That is no conflict, so the branch's short lock timeout
+-- does not apply.
+CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean)
+SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
+BEGIN
+	{insert marker};
+END
+$$;
+
+-- It gives the session begin_branch and mark_branch as prepared statements, which cost the server less.
+CREATE OR REPLACE PROCEDURE concordat.prepare_statements()
+LANGUAGE plpgsql AS $$
+DECLARE
+	existing text[] := ARRAY(SELECT name FROM pg_catalog.pg_prepared_statements WHERE from_sql);
+BEGIN
+	IF 'concordat_begin_branch' <> ALL (existing) THEN
+		PREPARE concordat_begin_branch(text, integer, integer, boolean, text) AS SELECT WHERE concordat.enter_branch($1, $2, $3, $4, $5) IS NULL;
+	END IF;
+	IF 'concordat_mark_branch' <> ALL (existing) THEN
+		PREPARE concordat_mark_branch(text, boolean) AS {insert marker} WHERE set_config('lock_timeout', '5000', true) IS NOT NULL;
+	END IF;
 END
 $$;
 
@@ -129,3 +190,4 @@ $$;
 GRANT USAGE ON SCHEMA concordat TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
 GRANT SELECT (name) ON concordat.participant TO PUBLIC; -- for the message of YC001
+GRANT INSERT ON concordat.new_marker TO PUBLIC;

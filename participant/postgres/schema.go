@@ -33,11 +33,10 @@ var fragments = strings.NewReplacer(
 	"{shorten idle timeout}", sqlShorten("idle_in_transaction_session_timeout", "timeout"),
 	"{chosen}", sqlChosen,
 	"{instance}", sqlInstance,
-	"{agent can settle}", sqlCanSettle("chosen.agent_role", sqlPreparer),
+	"{set role privilege}", sqlSetRolePrivilege,
 	"{preparer}", sqlPreparer,
-	"{checked for chosen}", sqlChecked("chosen"),
 	"{time left}", sqlTimeLeft,
-	"{checked for p}", sqlChecked("p"),
+	"{insert marker}", sqlInsertMarker,
 	"{this database}", sqlThisDatabase,
 	"{read committed}", sqlReadCommitted,
 )
@@ -57,6 +56,10 @@ const (
 	deadlineLock = "1668247139" // "conc"
 	// sqlTenths is the time in tenths of a second.
 	sqlTenths = `(date_part('epoch', statement_timestamp()) * 10)::bigint`
+	// sqlSetRolePrivilege is what SET ROLE needs. Since PostgreSQL 16, a member may lack it.
+	sqlSetRolePrivilege = `(CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)`
+	// sqlInsertMarker writes the marker of the receipt $1. $2 says whether a service watches the branch.
+	sqlInsertMarker = `INSERT INTO concordat.new_marker SELECT split_part($1, '=', 1), split_part($1, '=', 2), CASE WHEN $2 THEN concordat.watched_until($1) END`
 	// sqlPreparer is the caller's current role, also within a function that has SECURITY DEFINER.
 	sqlPreparer = `coalesce(nullif(current_setting('role'), 'none')::name, session_user)`
 )
@@ -67,15 +70,9 @@ func sqlShorten(setting, ms string) string {
 			THEN set_config('` + setting + `', greatest(` + ms + `, 1)::text, true) END`
 }
 
-// sqlCanSettle reports whether the role agent may SET ROLE to preparer. Since PostgreSQL 16, a member may lack that right.
+// sqlCanSettle reports whether the role agent may SET ROLE to preparer.
 func sqlCanSettle(agent, preparer string) string {
-	return `pg_has_role(` + agent + `, ` + preparer + `, (CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END))`
-}
-
-// sqlChecked returns what name_branch has checked for a participant's row. A session remembers it, because it never moves
-// to another instance.
-func sqlChecked(row string) string {
-	return `concat(` + row + `.instance, ` + row + `.synchronous, current_setting('synchronous_commit'), current_setting('role'))`
+	return `pg_has_role(` + agent + `, ` + preparer + `, ` + sqlSetRolePrivilege + `)`
 }
 
 // sqlHasTables reports whether all tables exist and the role may use them.
@@ -92,7 +89,8 @@ func hasSchema(ctx context.Context, conn *pgx.Conn) (complete bool, err error) {
 		bodies = append(bodies, pair[0])
 	}
 	err = conn.QueryRow(ctx, `SELECT (`+sqlHasTables+`) AND $1::text[] <@ ARRAY(SELECT prosrc FROM pg_catalog.pg_proc p
-JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace WHERE nspname = 'concordat')`, bodies).Scan(&complete)
+JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace WHERE nspname = 'concordat')
+AND EXISTS (SELECT FROM pg_catalog.pg_views WHERE schemaname = 'concordat' AND viewname = 'new_marker')`, bodies).Scan(&complete)
 	return complete, wrap("check the schema concordat", err)
 }
 

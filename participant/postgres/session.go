@@ -24,10 +24,12 @@ const (
 	textSettings = workSettings + `, set_config('client_encoding', 'UTF8', false), set_config('bytea_output', 'hex', false),
 	set_config('lock_timeout', '2s', false)`
 	// journalSettings is for sessions that run no branch. The journal tables change size faster than they are analyzed,
-	// so index scans are forced. Keepalives release the session's locks if this machine disappears. On the usual search
+	// so index scans are forced. A query that needs another scan then seems so expensive that JIT would compile it.
+	// Keepalives release the session's locks if this machine disappears. On the usual search
 	// path, a role that may create an overload of a function or an operator could have its code run as the agent.
 	journalSettings = textSettings + `, set_config('search_path', 'pg_catalog, pg_temp', false),
 	set_config('default_transaction_read_only', 'off', false), set_config('default_transaction_isolation', 'read committed', false),
+	set_config('jit', 'off', false),
 	set_config('enable_seqscan', 'off', false), set_config('enable_bitmapscan', 'off', false), set_config('plan_cache_mode', 'force_generic_plan', false),
 	set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)`
 )

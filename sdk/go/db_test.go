@@ -74,7 +74,7 @@ func TestRoundTrips(t *testing.T) {
 			return nil
 		})
 		is(t, err, c.err)
-		got := regexp.MustCompile(`sql |; CALL concordat.begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
+		got := regexp.MustCompile(`sql |; CALL concordat.prepare_statements\(\)|; EXECUTE concordat_begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
 		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+").Replace(got)
 		equal(t, c.script, got, c.want)
 	}
@@ -91,7 +91,7 @@ func TestReceiptIsBuiltFromTheLastOne(t *testing.T) {
 	}{{"UPDATE", false, 1}, {"UPDATE", false, 0}, {"SELECT", false, 1}, {"DELETE", false, 1}, {"INSERT", true, 1}} {
 		w.database.fail("DELETE", postgresError("23505"))
 		if c.outdated {
-			w.database.fail("CALL concordat.mark_branch", postgresError("40001"))
+			w.database.fail(markStatement, postgresError("40001"))
 		}
 		_, err := w.Transaction(background, func(ctx context.Context) error {
 			play(ctx, w.db, c.script)
@@ -102,6 +102,27 @@ func TestReceiptIsBuiltFromTheLastOne(t *testing.T) {
 		equal(t, c.script, strings.Count(w.matching("name_branch"), "name"), asked)
 	}
 	equal(t, "receipts", strings.Count(w.matching(`mark_branch\('bank=[^:]+:[^:]+:owner:\d+:[0-9a-f]{12}'`), "mark"), 6)
+}
+
+// A connection prepares the statements once. If it loses them, the transaction still commits, and the pool gives them up.
+func TestLostPreparedStatements(t *testing.T) {
+	const executed, called = "_begin _mark ", ".begin .mark "
+	for lostAt, want := range map[string]string{
+		"never":          executed + executed,
+		"BEGIN; EXECUTE": "_begin ROLLBACK " + called + called,
+		markStatement:    executed + "ROLLBACK " + called + called,
+	} {
+		w := newWorld(t)
+		for i := range 3 {
+			if i == 1 {
+				w.database.fail(lostAt, postgresError("26000"))
+			}
+			_, err := w.Transaction(background, w.write)
+			must(t, err)
+		}
+		steps := regexp.MustCompile(`[._](prepare|begin|mark)|ROLLBACK`).FindAllString(w.matching("^sql .*"), -1)
+		equal(t, lostAt, strings.Join(steps, " ")+" ", ".prepare "+executed+want)
+	}
 }
 
 func TestBrokenConnectionNeverRepeatsAStatement(t *testing.T) {

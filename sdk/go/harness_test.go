@@ -280,6 +280,9 @@ type database struct {
 	outcome string
 }
 
+// markStatement starts the round trip that prepares a branch.
+const markStatement = "SET CONSTRAINTS ALL IMMEDIATE; EXECUTE concordat_mark_branch"
+
 type postgresError string
 
 func (e postgresError) Error() string    { return "ERROR: " + string(e) }

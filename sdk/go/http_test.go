@@ -112,7 +112,7 @@ func TestMiddleware(t *testing.T) {
 			is(e, e.write(e.ctx), ErrSecondCall)
 		}, 409, "failed second-call bank", "Independent"},
 		"failed prepare": {func(e env) {
-			e.database.fail("CALL concordat.mark_branch", postgresError("23505"))
+			e.database.fail(markStatement, postgresError("23505"))
 			e.Header().Set("Content-Length", "2")
 			_ = e.write(e.ctx)
 		}, 500, "none", "23505"},
@@ -203,7 +203,7 @@ func TestCompressionInEitherOrder(t *testing.T) {
 	for _, chain := range []http.Handler{compress(Middleware(handler)), Middleware(compress(handler))} {
 		for _, want := range []string{"ok", "concordat: cannot prepare the branch: ERROR: 23505\n"} {
 			if want != "ok" {
-				w.database.fail("CALL concordat.mark_branch", postgresError("23505"))
+				w.database.fail(markStatement, postgresError("23505"))
 			}
 			_, body, err := fetch(background, serve(t, chain), header)
 			must(t, err)

@@ -19,6 +19,8 @@ type Conn interface {
 	Exec(ctx context.Context, sql string) error
 	// Query returns the last column of each row; NULL is "".
 	Query(ctx context.Context, sql string, args ...any) ([]string, error)
+	// ID returns a pointer that is the same whenever the pool hands out this connection, or nil.
+	ID() any
 	// Release returns the connection to its pool, or closes it.
 	Release(discard bool)
 }
@@ -32,7 +34,8 @@ type Pool struct {
 
 	postgres atomic.Pointer[bool] // nil until the database has been asked
 	// named is the last receipt that PostgreSQL has returned, or nil. A branch that has written builds its own from it.
-	named atomic.Pointer[string]
+	named    atomic.Pointer[string]
+	sessions preparedSessions
 }
 
 // Request returns the request of ctx. It returns nil for work outside a run, and an error if the pool refuses that.
@@ -66,6 +69,7 @@ type Branch struct {
 	pool     *Pool
 	conn     Conn // nil when it is released
 	postgres bool
+	executes bool // it uses the session's prepared statements instead of the procedures
 	state    state
 	receipt  string   // once it is known
 	name     string   // BRANCH
@@ -166,7 +170,7 @@ func (b *Branch) begin(tx *Tx) error {
 	}
 	b.postgres = *postgres
 	if b.postgres {
-		err := b.conn.Exec(ctx, b.beginPostgres())
+		err := b.beginPostgres(ctx)
 		if err == nil {
 			b.push(tx)
 			b.fromStart = true
@@ -196,11 +200,28 @@ func (b *Branch) beginCall() string {
 	return "begin_branch('" + b.r.name() + "', " + millis(b.r.Remaining()) + ", " + millis(b.wait) + ", " + strconv.FormatBool(b.independent) + ", " + participant + ")"
 }
 
-func (b *Branch) beginPostgres() string {
-	if b.level == "" {
-		return "BEGIN; CALL concordat." + b.beginCall()
+// beginPostgres sends the statements of before, and begins the branch.
+func (b *Branch) beginPostgres(ctx context.Context, before ...string) error {
+	begin := "BEGIN"
+	if b.level != "" {
+		begin += " ISOLATION LEVEL " + b.level
 	}
-	return "BEGIN ISOLATION LEVEL " + b.level + "; CALL concordat." + b.beginCall()
+	statements, id := append(before, begin), b.conn.ID()
+	var has bool
+	if b.executes, has = b.pool.sessions.lookup(id); !b.executes {
+		return b.exec(ctx, append(statements, "CALL concordat."+b.beginCall())...)
+	}
+	if !has {
+		statements = append(statements, "CALL concordat.prepare_statements()")
+	}
+	err := b.exec(ctx, append(statements, "EXECUTE concordat_"+b.beginCall())...)
+	if b.pool.sessions.lost(err) {
+		return b.beginPostgres(ctx, "ROLLBACK")
+	}
+	if err == nil && !has {
+		b.pool.sessions.add(id)
+	}
+	return err
 }
 
 func first(values []string, err error) (string, error) {
@@ -250,7 +271,11 @@ func (b *Branch) prepare(ctx context.Context, watched bool) error {
 		return nil
 	}
 	if b.postgres {
-		err = b.exec(ctx, "CALL concordat.mark_branch('"+b.receipt+"', "+strconv.FormatBool(watched)+")", "PREPARE TRANSACTION '"+b.name+"'")
+		call := "CALL concordat."
+		if b.executes { // the statement lengthens the lock timeout, so deferred constraints are checked before it
+			call = "SET CONSTRAINTS ALL IMMEDIATE; EXECUTE concordat_"
+		}
+		err = b.exec(ctx, call+"mark_branch('"+b.receipt+"', "+strconv.FormatBool(watched)+")", "PREPARE TRANSACTION '"+b.name+"'")
 	} else {
 		err = b.exec(ctx, "CALL concordat_mark_branch("+strconv.FormatBool(watched)+")", "XA END "+b.xid, "XA PREPARE "+b.xid)
 	}
@@ -389,7 +414,7 @@ func (b *Branch) explain(err error, step string) error {
 	state, number := codes(err)
 	err = final(err)
 	switch {
-	case isConflict(state, number), state == "53200" && step == "prepare":
+	case isConflict(state, number), state == "53200" && step == "prepare", b.executes && b.pool.sessions.lost(err):
 		return b.r.Fail(conflict(err))
 	case state == "YC001":
 		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")

@@ -410,11 +410,13 @@ func (b *Branch) undo(tx *Tx) error {
 	if err := b.rewind(tx, position{i + 1, tx.writers}); err != nil {
 		return err
 	}
-	statement := "ROLLBACK TO SAVEPOINT " + savepoint(i+1)
+	var err error
 	if i == 0 && b.fromStart {
-		statement = "ROLLBACK; " + b.beginPostgres()
+		err = b.beginPostgres(b.r.ctx, "ROLLBACK")
+	} else {
+		err = b.exec(b.r.ctx, "ROLLBACK TO SAVEPOINT "+savepoint(i+1))
 	}
-	if err := b.exec(b.r.ctx, statement); err != nil {
+	if err != nil {
 		return b.check(err)
 	}
 	return nil
