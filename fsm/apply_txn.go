@@ -10,9 +10,18 @@ import (
 
 func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	id, attempt := c.GetId(), attemptFrom(c.GetAttempt())
-	to, notNew := m.checkNewID(id, EventBegin, c.GetHasSince(), c.GetSince())
-	branches, invalid := m.beginBranches(c)
-	if rejected := cmp.Or(notNew, m.checkNewAttempt(id, term, attempt), m.checkRun(c), invalid); rejected.Rejection != nil {
+	to, rejected := m.checkNewID(id, EventBegin, c.GetHasSince(), c.GetSince())
+	if rejected.Rejection != nil {
+		return rejected
+	}
+	if rejected := m.checkNewAttempt(id, term, attempt); rejected.Rejection != nil {
+		return rejected
+	}
+	if rejected := m.checkRun(c); rejected.Rejection != nil {
+		return rejected
+	}
+	branches, rejected := m.beginBranches(c)
+	if rejected.Rejection != nil {
 		return rejected
 	}
 	m.attempts.add(attempt)
@@ -163,14 +172,8 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 			return m.reject(id, KindVotes, fmt.Sprintf("vote %d from %s", v.GetVote(), b.Participant))
 		case c.GetCommit() && !Vote(v.GetVote()).Yes():
 			return m.reject(id, KindVotes, fmt.Sprintf("%s from %s", Vote(v.GetVote()), b.Participant))
-		case Vote(v.GetVote()) == VoteReadOnly: // no phase 2, no acknowledgement (P9)
-			b.Settled = SettledDone
 		}
-		// The result replaces the payload, if the budget allows.
-		b.Vote, b.Content, b.Truncated, b.Reason = Vote(v.GetVote()), v.GetResult(), v.GetTruncated(), reasonFrom(v.GetReason())
-		if len(b.Content) > budget {
-			b.Content, b.Truncated = nil, true
-		}
+		decideBranch(b, v, budget)
 		budget -= len(b.Content)
 	}
 	if t.allReadOnly() {
@@ -178,6 +181,17 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 		t.FinishIndex, t.FinishedAfterMS = index, t.DecidedAfterMS
 	}
 	return m.store(old, t)
+}
+
+// decideBranch records the vote and drops the payload. It keeps the result if it has at most budget bytes.
+func decideBranch(b *Branch, v *fsmpb.BranchVote, budget int) {
+	b.Vote, b.Content, b.Truncated, b.Reason = Vote(v.GetVote()), v.GetResult(), v.GetTruncated(), reasonFrom(v.GetReason())
+	if len(b.Content) > budget {
+		b.Content, b.Truncated = nil, true
+	}
+	if b.Vote == VoteReadOnly { // no phase 2, no acknowledgement (P9)
+		b.Settled = SettledDone
+	}
 }
 
 func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {

@@ -1,8 +1,6 @@
 package fsm
 
 import (
-	"cmp"
-	"math"
 	"slices"
 	"strings"
 
@@ -32,10 +30,16 @@ func (r *AuditRecord) fromParticipant() bool { return strings.HasPrefix(r.Record
 
 // Audit returns up to limit records, newest first. If before is not 0, their numbers are below it.
 func (m *Machine) Audit(before uint64, limit int) (records []*AuditRecord, more bool) {
-	end, _ := slices.BinarySearchFunc(m.audit, cmp.Or(before, math.MaxUint64), func(r *AuditRecord, n uint64) int { return cmp.Compare(r.Number, n) })
-	records = slices.Clone(m.audit[max(0, end-limit):end])
-	slices.Reverse(records)
-	return records, end > limit
+	for _, r := range slices.Backward(m.audit) {
+		if before != 0 && r.Number >= before {
+			continue
+		}
+		if len(records) == limit {
+			return records, true
+		}
+		records = append(records, r)
+	}
+	return records, false
 }
 
 // AddAudit applies the command Audit. If the record exists, it only sets a missing result, so the command may be

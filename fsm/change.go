@@ -47,12 +47,19 @@ func (p Position) String() string {
 
 // ParsePosition parses a token returned by Position.String. Its error is a *FieldError.
 func ParsePosition(token string) (Position, error) {
-	first, rest, hasID := strings.Cut(token, "-")
-	second, id, _ := strings.Cut(rest, "-")
-	index, err := strconv.ParseUint(first, 10, 64)
-	state, stateErr := strconv.ParseUint(second, 10, 8)
-	if err != nil || hasID && (stateErr != nil || State(state) < Preparing || State(state) > Aborted || CheckID("id", id) != nil) {
-		return Position{}, &FieldError{"resume", "the token of an event", fmt.Sprintf("%q", token)}
+	bad := &FieldError{"resume", "the token of an event", fmt.Sprintf("%q", token)}
+	number, rest, hasID := strings.Cut(token, "-")
+	index, err := strconv.ParseUint(number, 10, 64)
+	if err != nil {
+		return Position{}, bad
+	}
+	if !hasID {
+		return Position{Index: index}, nil
+	}
+	number, id, found := strings.Cut(rest, "-")
+	state, err := strconv.ParseUint(number, 10, 8)
+	if !found || err != nil || state < uint64(Preparing) || state > uint64(Aborted) || CheckID("id", id) != nil {
+		return Position{}, bad
 	}
 	return Position{Index: index, ID: id, State: State(state)}, nil
 }

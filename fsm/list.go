@@ -73,8 +73,10 @@ func (s *Snapshot) List(q ListQuery) (list []*Txn, more bool, err error) {
 	for i := uint64(0); !q.OnlyLive && records.first+i < records.end; i++ {
 		r := records.at(records.first + i)
 		if q.Order == NewestFirst {
-			// This record and all earlier ones began at or before its position.
-			if r = records.at(records.end - 1 - i); p.full && r.position < p.items[p.limit].BeginIndex {
+			r = records.at(records.end - 1 - i)
+			// This record and all earlier ones began at or before its position, so they sort after this head.
+			head.ID, head.BeginIndex = "", r.position+1
+			if !p.accepts(&head) {
 				break
 			}
 		}

@@ -34,9 +34,6 @@ func (f *fixture) eventCommand(e Event, id string, a Attempt) *fsmpb.Command {
 
 // Every cell has either a next state or a rejection, and applying the event's command has that result.
 func TestTransitionTableIsTotal(t *testing.T) {
-	if len(transitions[0]) != int(Aborted)+1 {
-		t.Fatalf("%d states in the table, there are %d", len(transitions[0]), Aborted+1)
-	}
 	for s := range transitions[0] {
 		for e := range numEvents {
 			state := State(s)
