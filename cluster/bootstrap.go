@@ -129,7 +129,7 @@ func (r *Replica) create(nodes []string) error {
 		if a.ID < r.cfg.NodeID {
 			return &NotFirstError{a.ID, a.Refusal.RPCAddress}
 		}
-		members = append(members, datadir.InitialMember{ID: a.ID, Address: a.Peer.Address, Incarnation: a.Incarnation})
+		members = append(members, datadir.InitialMember{ID: a.ID, Address: a.Address, Incarnation: a.Incarnation})
 	}
 	return r.enter(datadir.RandomID(), members)
 }

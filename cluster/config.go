@@ -8,13 +8,11 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/time/rate"
 
 	"github.com/concordat-tx/concordat/cluster/internal/transport"
 	"github.com/concordat-tx/concordat/fsm"
@@ -213,26 +211,4 @@ func (c Config) raftConfig(memberID string) *raft.Config {
 		NoLegacyTelemetry: true,
 		Logger:            &rateLimitedLogger{Logger: c.Logger.Named("raft")},
 	}
-}
-
-// errorInterval is how often Raft may log the same error about the same peer.
-const errorInterval = 30 * time.Second
-
-// rateLimitedLogger drops errors that Raft repeats. While a peer is down, Raft logs
-// several a second.
-type rateLimitedLogger struct {
-	hclog.Logger
-	limits sync.Map // a *rate.Sometimes for each message and peer
-}
-
-// Error implements hclog.Logger.
-func (l *rateLimitedLogger) Error(msg string, args ...any) {
-	key := msg
-	for i := 0; i+1 < len(args); i += 2 {
-		if args[i] == "peer" || args[i] == "target" {
-			key += fmt.Sprint(args[i+1])
-		}
-	}
-	limit, _ := l.limits.LoadOrStore(key, &rate.Sometimes{Interval: errorInterval})
-	limit.(*rate.Sometimes).Do(func() { l.Logger.Error(msg, args...) })
 }

@@ -75,8 +75,8 @@ func (r *Replica) leadOnce(leading context.Context, l *Leadership, lead func(con
 }
 
 // establish proposes the barrier and waits until it is applied, which implies that all earlier entries are
-// applied. The result also provides the term. It returns nil if leadership is lost first. The end of leading
-// only stops the retries: a barrier in flight must not outlast its leadership.
+// applied. The result also provides the term. It returns nil if leadership is lost first, or the replica fails.
+// The end of leading only stops the retries: a barrier in flight must not outlast its leadership.
 func (r *Replica) establish(ctx, leading context.Context) *Leadership {
 	heard := r.trans.LastSteadyArrival()
 	if !heard.After(r.lastLed) {
@@ -88,6 +88,7 @@ func (r *Replica) establish(ctx, leading context.Context) *Leadership {
 	}}})
 	if err != nil {
 		r.fail.stop(fmt.Errorf("establish leadership: %w", err))
+		return nil
 	}
 	for start := time.Now(); ; {
 		index, results, err := r.submit(ctx, entry)
@@ -97,6 +98,7 @@ func (r *Replica) establish(ctx, leading context.Context) *Leadership {
 		}
 		if errors.Is(err, raft.ErrLeadershipTransferInProgress) && time.Since(start) > transferChecks*r.cfg.Election {
 			r.fail.stop(errStuck)
+			return nil
 		}
 		r.cfg.Logger.Warn("leadership not established", "node", r.cfg.NodeID, "error", err)
 		if errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipLost) || retry.Sleep(leading, establishRetry) != nil {
@@ -118,62 +120,4 @@ func (r *Replica) submitBatch(entry []byte) ([]fsm.Result, error) {
 		r.cfg.Logger.Warn("slow log entry", "elapsed", elapsed, "bytes", len(entry))
 	}
 	return results, err
-}
-
-// VerifyLeader returns nil if a majority confirmed this node's current leadership after the call started. A
-// later View then includes every command that was acknowledged before the call.
-func (r *Replica) VerifyLeader(ctx context.Context) error {
-	called := time.Now()
-	current := r.leading.Load()
-	if current == nil {
-		return fmt.Errorf("verify leadership: %w", ErrNotLeading)
-	}
-	// One round runs at a time. It also serves all callers that arrived before it started.
-	select {
-	case r.verifying <- struct{}{}:
-		defer func() { <-r.verifying }()
-	case <-ctx.Done():
-		return fmt.Errorf("verify leadership: %w", ctx.Err())
-	}
-	if !r.verified.After(called) {
-		start := time.Now()
-		if err := r.verify(ctx, current.Term, start); err != nil {
-			return fmt.Errorf("verify leadership: %w", err)
-		}
-		r.verified = start
-	}
-	// If the node lost and regained leadership, the new term may not have passed its barrier.
-	if r.raft.Load().CurrentTerm() != current.Term {
-		return fmt.Errorf("verify leadership: %w", ErrNotLeading)
-	}
-	return nil
-}
-
-// verify repeats Raft's check until a majority has acknowledged a request sent after start. It terminates
-// because each round consumes at least one of the few older responses in flight. Raft also counts learners; if
-// only they respond, the rounds end with the leader's lease.
-func (r *Replica) verify(ctx context.Context, term uint64, start time.Time) error {
-	for {
-		running := r.raft.Load()
-		err := r.await(ctx, func() error { return running.VerifyLeader().Error() })
-		switch {
-		case err != nil:
-			return err
-		case running.CurrentTerm() != term: // leadership was lost and regained
-			return ErrNotLeading
-		case r.quorumAckedSince(term, start):
-			return nil
-		}
-	}
-}
-
-// quorumAckedSince reports whether a majority of the voters acknowledged a request sent after t.
-func (r *Replica) quorumAckedSince(term uint64, t time.Time) bool {
-	voters, acks := r.voters(), 0
-	for _, m := range voters {
-		if m.ID == r.cfg.NodeID || r.trans.Progress(m.memberID(), term).Sent.After(t) {
-			acks++
-		}
-	}
-	return acks >= len(voters)/2+1
 }

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,14 +8,12 @@ import (
 	"maps"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // machine adapts fsm.Machine to raft.FSM. It adds a lock for readers and treats undecodable input as fatal.
@@ -27,6 +24,7 @@ type machine struct {
 
 	mu        sync.RWMutex // guards the fields below
 	state     *fsm.Machine
+	advanced  chan struct{} // closed when the state changes; nil if there are no waiters
 	committed configuration // the newest that this process knows to be committed
 	commits   uint64        // see Replica.Decisions
 	aborts    map[fsm.ReasonCode]uint64
@@ -65,6 +63,7 @@ func (m *machine) apply(log *raft.Log) ([]fsm.Result, error) {
 	if log.Index > m.replica.openedAt {
 		m.countDecisions(log.Index, results)
 	}
+	m.wake()
 	m.mu.Unlock()
 	if err != nil {
 		return nil, err
@@ -144,6 +143,7 @@ func (m *machine) Restore(r io.ReadCloser) error {
 	m.mu.Lock()
 	m.state = state
 	m.restores.Add(1)
+	m.wake()
 	m.mu.Unlock()
 	m.publish(state.ClusterID(), state.Policy())
 	return nil
@@ -163,14 +163,35 @@ func (r *Replica) applied() (index uint64) {
 	return index
 }
 
-// WaitApplied waits until this node has applied the entry at index, ctx is done or the replica fails. It polls.
+// WaitApplied waits until this node has applied the entry at index, ctx is done or the replica fails.
 func (r *Replica) WaitApplied(ctx context.Context, index uint64) error {
-	for r.applied() < index {
-		if err := cmp.Or(retry.Sleep(ctx, 10*time.Millisecond), r.fail.error()); err != nil {
-			return fmt.Errorf("wait for entry %d to be applied: %w", index, err)
+	for m := r.machine; ; {
+		m.mu.Lock()
+		done := m.state.Index() >= index
+		if !done && m.advanced == nil {
+			m.advanced = make(chan struct{})
+		}
+		advanced := m.advanced
+		m.mu.Unlock()
+		if done {
+			return nil
+		}
+		select {
+		case <-advanced:
+		case <-ctx.Done():
+			return fmt.Errorf("wait for entry %d to be applied: %w", index, ctx.Err())
+		case <-r.fail.dead.Done():
+			return fmt.Errorf("wait for entry %d to be applied: %w", index, r.fail.error())
 		}
 	}
-	return nil
+}
+
+// wake wakes the callers of WaitApplied. The caller holds mu.
+func (m *machine) wake() {
+	if m.advanced != nil {
+		close(m.advanced)
+		m.advanced = nil
+	}
 }
 
 // machineSnapshot adapts fsm.Snapshot to raft.FSMSnapshot.

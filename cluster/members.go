@@ -162,6 +162,8 @@ type configuration struct {
 	members []Member
 }
 
+// committed returns the newest configuration that this process knows to be committed. It takes machine.mu, so it
+// must not be called inside View or while that lock is held otherwise.
 func (r *Replica) committed() configuration {
 	r.machine.mu.RLock()
 	defer r.machine.mu.RUnlock()

@@ -351,20 +351,20 @@ func (l *streamLayer) acceptHandshake(conn *peerConn) (hello, error) {
 		theirs.Refusal = verdict.Refusal
 		return hello{}, l.reportRefusal(theirs, conn.RemoteAddr().String())
 	}
-	conn.incoming = !theirs.Probe
 	l.accept(conn, theirs)
 	return theirs, conn.SetDeadline(time.Time{})
 }
 
 // accept completes a handshake in which neither side has refused the other.
 func (l *streamLayer) accept(conn *peerConn, peer hello) {
-	conn.peer = peer.memberID()
-	member := conn.peer != l.self && l.isMember(conn.peer)
+	id := peer.memberID()
+	member := id != l.self && l.isMember(id)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.conns = append(l.conns, conn)
+	conn.peer = id
+	conn.incoming = !conn.dialed && !peer.Probe
 	if member {
-		l.OnAccepted(conn.peer)
+		l.OnAccepted(id)
 		delete(l.refusals, refusedPeer{node: peer.Node})
 	}
 }

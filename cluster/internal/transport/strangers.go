@@ -41,12 +41,8 @@ func (l *streamLayer) believes(h hello) bool {
 
 // DropStrangers closes the connections of peers that a new handshake would not admit.
 func (t *Transport) DropStrangers() {
-	l := t.layer
-	l.mu.Lock()
-	open := slices.Clone(l.conns)
-	l.mu.Unlock()
-	for _, conn := range open {
-		if !l.admits(conn.peer) {
+	for conn, peer := range t.layer.openConns() {
+		if peer != "" && !t.layer.admits(peer) {
 			_ = conn.Close()
 		}
 	}

@@ -19,21 +19,21 @@ import (
 // keepAlive detects dead peers on incoming connections. Raft sets deadlines only on outgoing ones.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 2}
 
-// streamLayer provides Raft with connections that have passed the handshake.
+// streamLayer provides Raft with connections that have passed the handshake. It tracks all of them, so that
+// Close unblocks every RPC.
 type streamLayer struct {
 	Config
 	self     string   // member id
 	hellos   sync.Map // the latest hello of each accepted member, by member id
 	accepted chan net.Conn
-	// Close cancels ctx. This closes all connections, and aborts dials that hang in a partition. Either would block
-	// Raft's shutdown.
+	// Close cancels ctx. This aborts dials that hang in a partition and would block Raft's shutdown.
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 	limits *limit.Conns
 
 	mu       sync.Mutex                    // guards the fields below
-	conns    []*peerConn                   // those that are open and have passed the handshake
+	conns    []*peerConn                   // those that are open
 	refusals map[refusedPeer]refusalRecord // the latest between this node and each peer
 }
 
@@ -138,7 +138,8 @@ func (l *streamLayer) dial(id, address string, timeout time.Duration, probe bool
 	return conn, nil
 }
 
-// secure sets the deadline for both handshakes, and performs the TLS handshake if TLS is on. On error it closes raw.
+// secure sets the deadline for both handshakes, performs the TLS handshake if TLS is on, and tracks the connection.
+// On error it closes raw.
 func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (_ *peerConn, err error) {
 	socket := raw
 	if limited, ok := raw.(*limit.Conn); ok {
@@ -152,25 +153,55 @@ func (l *streamLayer) secure(raw net.Conn, dialed bool, deadline time.Time) (_ *
 	if err := raw.SetDeadline(deadline); err != nil {
 		return nil, errors.Join(err, raw.Close())
 	}
-	c := &peerConn{Conn: raw, layer: l}
+	c := &peerConn{Conn: raw, layer: l, dialed: dialed}
 	if l.Secure != nil {
 		defer context.AfterFunc(l.ctx, func() { _ = raw.Close() })()
 		if c.Conn, c.certified, err = l.Secure(raw, dialed); err != nil {
 			return nil, fmt.Errorf("TLS handshake: %w", err)
 		}
 	}
-	c.release = context.AfterFunc(l.ctx, func() { _ = c.Conn.Close() })
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.ctx.Err() != nil { // Close may have read conns already
+		return nil, errors.Join(net.ErrClosed, c.Conn.Close())
+	}
+	l.conns = append(l.conns, c)
 	return c, nil
 }
 
-// peerConn is a connection that closes with its layer. Its fields are constant once it is in streamLayer.conns.
+// untrack removes c. If it was the last incoming connection from a peer, untrack returns the peer's id.
+func (l *streamLayer) untrack(c *peerConn) (lost string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.conns = slices.DeleteFunc(l.conns, func(open *peerConn) bool { return open == c })
+	if !c.incoming || slices.ContainsFunc(l.conns, func(open *peerConn) bool { return open.incoming && open.peer == c.peer }) {
+		return ""
+	}
+	return c.peer
+}
+
+// openConns returns the open connections, each with the member id of its peer, or "" during the handshake.
+func (l *streamLayer) openConns() map[*peerConn]string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	open := map[*peerConn]string{}
+	for _, c := range l.conns {
+		open[c] = c.peer
+	}
+	return open
+}
+
+// peerConn is a connection that closes with its layer.
 type peerConn struct {
 	net.Conn
 	layer     *streamLayer
-	release   func() bool // detaches it from the layer's context; false if it is closed already
-	certified string      // the node in the peer's certificate; "" without TLS
-	peer      string      // member id
-	incoming  bool        // the peer has dialed it to send RPCs
+	dialed    bool      // by this node
+	certified string    // the node in the peer's certificate; "" without TLS
+	closeOnce sync.Once // Raft's transport closes some connections twice
+
+	// A successful handshake sets these fields. layer.mu guards them.
+	peer     string // member id
+	incoming bool   // the peer has dialed it to send RPCs
 }
 
 // readPeerHello reads a hello and checks that it names the same node as the peer's certificate.
@@ -182,26 +213,24 @@ func (c *peerConn) readPeerHello() (hello, error) {
 	return h, err
 }
 
-// Close calls OnLost if c was the last incoming connection from its peer.
-func (c *peerConn) Close() error {
-	if !c.release() {
-		return nil // Raft's transport closes some connections twice
-	}
-	l := c.layer
-	l.mu.Lock()
-	l.conns = slices.DeleteFunc(l.conns, func(open *peerConn) bool { return open == c })
-	lost := c.incoming && !slices.ContainsFunc(l.conns, func(open *peerConn) bool { return open.incoming && open.peer == c.peer })
-	l.mu.Unlock()
-	if lost {
-		l.OnLost(c.peer)
-	}
-	return c.Conn.Close()
+// Close calls OnLost if c was the last incoming connection from its peer, unless the layer is closing.
+func (c *peerConn) Close() (err error) {
+	c.closeOnce.Do(func() {
+		err = c.Conn.Close()
+		if lost := c.layer.untrack(c); lost != "" && c.layer.ctx.Err() == nil {
+			c.layer.OnLost(lost)
+		}
+	})
+	return err
 }
 
 // Close stops listening, closes every connection and waits for the handshakes.
 func (l *streamLayer) Close() error {
 	err := l.Listener.Close() // first: a peer that loses its connections checks whether it can dial again
 	l.cancel()
+	for conn := range l.openConns() {
+		_ = conn.Close() // fails if a limit or a revocation has closed the socket
+	}
 	l.tasks.Wait()
 	return err
 }

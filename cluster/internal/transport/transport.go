@@ -64,6 +64,7 @@ type Transport struct {
 
 	mu        sync.Mutex // guards the fields below
 	followers map[raft.ServerID]Progress
+	notices   map[raft.ServerID]*notice
 	arrived   time.Time // see LastArrival
 	resumed   time.Time // the first arrival after the latest silence
 	steady    time.Time // see LastSteadyArrival
@@ -77,9 +78,7 @@ type Progress struct {
 	// Match is the index up to which the follower's log equals the leader's.
 	Match uint64
 
-	term     uint64
-	notice   *time.Timer // sends the latest commit notice
-	repeated bool        // the notice was repeated after a failure
+	term uint64
 }
 
 // The backoff between tries to reach a follower.
@@ -103,7 +102,7 @@ func New(cfg Config) *Transport {
 	layer.ctx, layer.cancel = context.WithCancel(context.Background())
 	layer.tasks.Go(layer.listen)
 	t := &Transport{
-		layer: layer, rpcs: make(chan raft.RPC), followers: map[raft.ServerID]Progress{},
+		layer: layer, rpcs: make(chan raft.RPC), followers: map[raft.ServerID]Progress{}, notices: map[raft.ServerID]*notice{},
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:                  layer,
 			ServerAddressProvider:   layer,
@@ -161,28 +160,26 @@ func (t *Transport) appendOnce(id raft.ServerID, address raft.ServerAddress, req
 	err := t.NetworkTransport.AppendEntries(id, address, req, resp)
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if err != nil {
+		t.repeatNotice(id)
+		return err
+	}
 	p := t.followers[id]
-	switch {
-	case err != nil && p.notice != nil && !p.repeated:
-		// The follower may be restarting, and Raft does not store the commit index. Once is enough: a notice retries.
-		p.repeated = true
-		p.notice.Reset(noticeDelay)
-	case err == nil && resp.Success && resp.Term == req.Term && req.Term >= p.term:
-		if req.Term > p.term {
-			p = Progress{term: req.Term}
-		}
-		if sent.After(p.Sent) {
-			p.Sent = sent
-		}
-		if match := req.PrevLogEntry + uint64(len(req.Entries)); match > 0 && match >= p.Match {
-			if p.notice != nil {
-				p.notice.Stop()
-			}
-			p.Match, p.notice, p.repeated = match, t.planNotice(id, address, *req), false
-		}
+	if !resp.Success || resp.Term != req.Term || req.Term < p.term {
+		return nil
+	}
+	if req.Term > p.term {
+		p = Progress{term: req.Term}
+	}
+	if sent.After(p.Sent) {
+		p.Sent = sent
+	}
+	if match := req.PrevLogEntry + uint64(len(req.Entries)); match > 0 && match >= p.Match {
+		p.Match = match
+		t.planNotice(id, address, req)
 	}
 	t.followers[id] = p
-	return err
+	return nil
 }
 
 // Progress returns what a follower has acknowledged in term, or the zero value.
@@ -238,32 +235,4 @@ func (t *Transport) callLocal(request any) error {
 	case <-t.layer.ctx.Done():
 		return raft.ErrTransportShutdown
 	}
-}
-
-// A follower learns of a commit from the next request that it gets. Without new entries, Raft sends one every
-// CommitTimeout, even if the follower knows everything. A short CommitTimeout therefore keeps an idle cluster busy.
-// It is long instead, and the transport sends a commit notice only when a follower needs one (ADR 0059).
-
-// noticeDelay is how long a commit waits for another request to carry it.
-const noticeDelay = 20 * time.Millisecond
-
-// planNotice returns the timer of a commit notice: an empty request that follows req, which the follower has acknowledged.
-func (t *Transport) planNotice(id raft.ServerID, address raft.ServerAddress, req raft.AppendEntriesRequest) *time.Timer {
-	if len(req.Entries) > 0 {
-		last := req.Entries[len(req.Entries)-1]
-		req.PrevLogEntry, req.PrevLogTerm, req.Entries = last.Index, last.Term, nil
-	}
-	timer := time.AfterFunc(noticeDelay, func() {
-		notice := req // a repetition may run concurrently
-		committed, _ := t.layer.LogEnd()
-		// The follower may have entries of an older leader after PrevLogEntry, and Raft would commit them.
-		notice.LeaderCommitIndex = min(committed, req.PrevLogEntry)
-		if t.layer.Leads(req.Term) { // asked last: the commit index of a later term describes another log
-			_ = t.AppendEntries(id, address, &notice, new(raft.AppendEntriesResponse))
-		}
-	})
-	if req.LeaderCommitIndex >= req.PrevLogEntry {
-		timer.Stop() // until the follower restarts
-	}
-	return timer
 }

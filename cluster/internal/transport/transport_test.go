@@ -427,3 +427,13 @@ func TestStartsThatAPeerMissed(t *testing.T) {
 	}
 	handshake(n3)
 }
+
+func TestConnectionsAreClosedWhenCloseReturns(t *testing.T) {
+	n1, _ := newEndpoint(t, "n1"), newEndpoint(t, "n2")
+	conn, err := n1.layer.Dial("n2", timeout)
+	check(t, err)
+	check(t, n1.Close())
+	if _, err := conn.Write([]byte{0}); !errors.Is(err, net.ErrClosed) {
+		t.Errorf("a write after Close returned %v", err)
+	}
+}

@@ -1,7 +1,6 @@
 package transport
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"regexp"
@@ -15,18 +14,29 @@ import (
 
 // Answer is what a peer tells a waiting node.
 type Answer struct {
-	hello
 	// Refusal is the peer's reason to refuse the node. Its code is Waiting if the peer has no objection to it.
-	Refusal *RefusedError
+	Refusal     *RefusedError
+	Incarnation string
+	// ClusterID is empty if the peer belongs to no cluster.
+	ClusterID string
+	// Peers is the peer's Config.Peers, if it waits too.
+	Peers []string
+	// InitialMembers is set if the bootstrap of the peer's cluster has named the asking node.
+	InitialMembers []datadir.InitialMember
 }
 
 // Ask performs the handshake of a waiting node with a peer. It fails if that peer does not answer.
 func (t *Transport) Ask(id string) (Answer, error) {
 	err := t.Probe(id, t.layer.Timeout)
-	if refused, ok := errors.AsType[*RefusedError](err); ok && !refused.local {
-		return Answer{refused.by, refused}, nil
+	refused, ok := errors.AsType[*RefusedError](err)
+	switch {
+	case err == nil:
+		return Answer{}, errors.New("this node does not wait")
+	case !ok || refused.local:
+		return Answer{}, err
 	}
-	return Answer{}, cmp.Or(err, errors.New("this node does not wait"))
+	by := refused.by
+	return Answer{Refusal: refused, Incarnation: by.Incarnation, ClusterID: by.ClusterID, Peers: by.Peers, InitialMembers: by.InitialMembers}, nil
 }
 
 // plainAddress matches an address that can safely be shown as part of a command.
