@@ -3,12 +3,8 @@ package rpc
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
-	"net"
 	"runtime/debug"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -190,29 +186,5 @@ func recoverPanic(log hclog.Logger, method string, err *error) {
 		log.Error("panic in a handler: this is a bug, please report it",
 			"method", method, "panic", r, "stack", string(debug.Stack()))
 		*err = Errorf(ReasonInternal, "%s failed because of a bug; see the server's log", method)
-	}
-}
-
-// portTimeout limits the wait for a port that is in use. A killed process keeps its ports until its disk I/O
-// completes, and its successor may start before that.
-const portTimeout = 3 * time.Second
-
-// Listen listens on addr (host:port; port 0 picks a free port). Errors name field, the
-// flag or setting that supplied addr.
-func Listen(field, addr string) (net.Listener, error) {
-	tcp, err := net.ResolveTCPAddr("tcp", addr)
-	if err != nil {
-		return nil, fmt.Errorf("%s %q: not a usable host:port: %w", field, addr, err)
-	}
-	for deadline := time.Now().Add(portTimeout); ; time.Sleep(20 * time.Millisecond) {
-		switch l, err := net.Listen("tcp", tcp.String()); {
-		case err == nil:
-			return l, nil
-		case !errors.Is(err, syscall.EADDRINUSE):
-			return nil, fmt.Errorf("%s %q: cannot listen: %w", field, addr, err)
-		case time.Now().After(deadline):
-			return nil, fmt.Errorf("%s %q: the port is in use by another process; stop that process or choose another port: %w",
-				field, addr, err)
-		}
 	}
 }

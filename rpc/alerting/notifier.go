@@ -8,7 +8,6 @@ package alerting
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -210,7 +209,10 @@ func (n *Notifier) post(ctx context.Context, client *http.Client, batch []messag
 	req.Header.Set("Content-Type", "application/json")
 	resp, err := client.Do(req)
 	if err != nil {
-		return cmp.Or(errors.Unwrap(err), err) // a *url.Error has the URL, which may hold a password
+		if e, ok := errors.AsType[*url.Error](err); ok {
+			return e.Err // without the URL, which may hold a password
+		}
+		return err
 	}
 	defer func() { _ = resp.Body.Close() }()
 	if resp.StatusCode/100 != 2 {

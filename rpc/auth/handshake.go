@@ -103,6 +103,7 @@ func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protoc
 		InsecureSkipVerify: true, ClientAuth: tls.RequireAnyClientCert,
 		VerifyConnection: func(state tls.ConnectionState) error {
 			completed()
+			// The chain is unproven until the handshake ends: TLS checks only later that the peer has its private key.
 			conn.chain = state.PeerCertificates
 			if !dialed {
 				return nil

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -11,7 +10,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -35,7 +33,7 @@ type NodeStatus struct {
 func (c *Client) Status(ctx context.Context, node string) (*pb.StatusResponse, error) {
 	conn := via(c.onAnyNode)
 	if node != "" {
-		conn = c.onNode(node, auth.AnyNode)
+		conn = c.onNode(node)
 	}
 	resp, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
 	if err == nil && c.router.update(resp) {
@@ -73,21 +71,27 @@ func isStranger(n NodeStatus, all []NodeStatus) bool {
 // withoutAliases keeps one entry for each node that responded. The address that a node announces may differ from
 // the one at which the client reached it.
 func withoutAliases(all []NodeStatus) []NodeStatus {
-	responded := make(map[string]bool)   // by id
-	announced := make(map[string]string) // ids by address
-	first := make(map[[2]string]string)  // addresses by cluster and id
-	key := func(n NodeStatus) [2]string { return [2]string{n.Status.GetClusterId(), n.Status.GetNode()} }
+	responded := make(map[string]bool) // by id
+	seen := make(map[[2]string]bool)   // by cluster and id
+	announced := make(map[string]string)
 	for _, n := range all {
-		if n.Err == nil {
-			responded[n.Status.GetNode()], first[key(n)] = true, cmp.Or(first[key(n)], n.Address)
-		}
 		for _, info := range n.Status.GetNodes() {
 			announced[info.GetRpcAddress()] = info.GetId()
 		}
 	}
-	return slices.DeleteFunc(all, func(n NodeStatus) bool {
-		return n.Err == nil && first[key(n)] != n.Address || n.Err != nil && responded[announced[n.Address]]
-	})
+	var unique []NodeStatus
+	for _, n := range all {
+		if key := [2]string{n.Status.GetClusterId(), n.Status.GetNode()}; n.Err == nil && !seen[key] {
+			seen[key], responded[n.Status.GetNode()] = true, true
+			unique = append(unique, n)
+		}
+	}
+	for _, n := range all {
+		if n.Err != nil && !responded[announced[n.Address]] {
+			unique = append(unique, n)
+		}
+	}
+	return unique
 }
 
 // awaitStatus is Status for one node, but also waits for a slow connection.
@@ -126,12 +130,12 @@ func queryAll(ctx context.Context, nodes []string, status func(context.Context, 
 
 // StateHash returns the hash of the replicated state of the node at the given address.
 func (c *Client) StateHash(ctx context.Context, node string) (*pb.StateHashResponse, error) {
-	return pb.NewClusterClient(c.onNode(node, auth.AnyNode)).StateHash(ctx, &pb.StateHashRequest{})
+	return pb.NewClusterClient(c.onNode(node)).StateHash(ctx, &pb.StateHashRequest{})
 }
 
 // Statistics returns the status and a few metrics of the node at the given address, without retries.
 func (c *Client) Statistics(ctx context.Context, node string) (*pb.StatisticsResponse, error) {
-	return pb.NewInspectionClient(c.onNode(node, auth.AnyNode)).Statistics(c.withCluster(ctx), &pb.StatisticsRequest{})
+	return pb.NewInspectionClient(c.onNode(node)).Statistics(c.withCluster(ctx), &pb.StatisticsRequest{})
 }
 
 // Details returns where a transaction's decision is in the log, and its lock conflicts.

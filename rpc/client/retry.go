@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
+	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -43,7 +44,8 @@ type retrier struct {
 
 // next handles a try that failed with e. It returns nil after the backoff, or the call's final error.
 func (r *retrier) next(ctx context.Context, e *rpc.Error, redirected bool) *rpc.Error {
-	final := r.preferRejection(e, r.observe(ctx, e))
+	r.noteRejection(e)
+	final := r.preferRejection(r.observe(ctx, e))
 	if !e.Retryable() || r.pause(ctx, e, redirected) != nil {
 		return final
 	}
@@ -69,14 +71,17 @@ func (r *retrier) observe(ctx context.Context, e *rpc.Error) *rpc.Error {
 	return e
 }
 
-// preferRejection records the error e of a try, and returns final unless that would hide a rejected certificate behind
-// a server that is down. A rejection counts until a try reaches a server.
-func (r *retrier) preferRejection(e, final *rpc.Error) *rpc.Error {
+// noteRejection remembers a try that failed because of a certificate, until a try reaches a server.
+func (r *retrier) noteRejection(e *rpc.Error) {
 	if errors.As(e, new(*auth.CertificateError)) {
 		r.rejected = e
 	} else if e.Reason != rpc.ReasonUnreachable && e.Reason != rpc.ReasonDeadline && e.Reason != rpc.ReasonCancelled {
 		r.rejected = nil
 	}
+}
+
+// preferRejection returns the final error of a call. A server that is down must not hide that another has rejected it.
+func (r *retrier) preferRejection(final *rpc.Error) *rpc.Error {
 	if final.Reason == rpc.ReasonUnreachable && r.rejected != nil {
 		return unauthenticated(r.rejected)
 	}
@@ -86,9 +91,11 @@ func (r *retrier) preferRejection(e, final *rpc.Error) *rpc.Error {
 // pause backs off, for at least as long as the server has asked. It follows a redirect immediately, but not twice in a
 // row, because two nodes may redirect to each other.
 func (r *retrier) pause(ctx context.Context, e *rpc.Error, redirected bool) error {
-	if r.redirected = redirected && !r.redirected; r.redirected {
+	if redirected && !r.redirected {
+		r.redirected = true
 		return ctx.Err()
 	}
+	r.redirected = false
 	if overloaded := e.Reason == rpc.ReasonOverloaded; r.delays == nil || overloaded != r.overloaded {
 		first, last := retryMin, retryMax
 		if overloaded {
@@ -131,15 +138,21 @@ func (c *Client) onAnyNode(ctx context.Context, call callFunc) error {
 	return retryCall(ctx, len(c.router.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, call) })
 }
 
-// onNode tries each call once at an address, where peer must answer. An address that the client has discovered must
-// still be of its cluster.
-func (c *Client) onNode(addr string, peer auth.Identity) invoker {
-	return via(func(ctx context.Context, call callFunc) error {
+// onNode tries each call once at node. An address that the client has discovered must still be of its cluster.
+func (c *Client) onNode(node string) invoker {
+	return func(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
 		ctx, cancel := withDefaultDeadline(ctx)
 		defer cancel()
-		if !slices.Contains(c.listed, addr) && slices.Contains(c.Nodes(), addr) {
+		if !slices.Contains(c.listed, node) && slices.Contains(c.Nodes(), node) {
 			ctx = c.withCluster(ctx)
 		}
+		return c.onPeer(node, auth.AnyNode).Invoke(ctx, method, req, reply, opts...)
+	}
+}
+
+// onPeer tries each call once at addr, where peer must answer. It may be of any cluster and timeline.
+func (c *Client) onPeer(addr string, peer auth.Identity) invoker {
+	return via(func(ctx context.Context, call callFunc) error {
 		if e := c.try(ctx, addr, peer, call); e != nil {
 			return e
 		}
@@ -150,8 +163,10 @@ func (c *Client) onNode(addr string, peer auth.Identity) invoker {
 // tryNext tries a call once at the node that the router picks, and reports a failure to the router.
 func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redirected bool) {
 	addr := c.router.pick()
-	e = c.try(c.withCluster(ctx), addr, auth.AnyNode, call)
-	return e, e != nil && c.router.failed(addr, e)
+	if e = c.try(c.withCluster(ctx), addr, auth.AnyNode, call); e == nil {
+		return nil, false
+	}
+	return e, c.router.failed(addr, e)
 }
 
 // try sends a call to addr once. If a probe fails while the call is pending (the server is paused or partitioned),
@@ -172,18 +187,22 @@ func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call 
 	return e
 }
 
-// connect returns an established connection, or UNREACHABLE. It returns UNAUTHENTICATED if the latest handshake with
-// every known node failed because of a certificate: a retry cannot succeed then.
+// connect returns an established connection, UNREACHABLE, or UNAUTHENTICATED if no node is worth a retry.
 func (c *Client) connect(ctx context.Context, addr string, peer auth.Identity) (*rpc.Conn, error) {
-	mayAccept := func(node string) bool {
-		conn, err := c.pool.Get(node, auth.AnyNode)
-		return err != nil || conn.Rejected() == nil
-	}
 	conn, err := c.pool.Ready(ctx, addr, peer)
-	if _, rejected := errors.AsType[*auth.CertificateError](err); rejected && peer == auth.AnyNode && !slices.ContainsFunc(c.Nodes(), mayAccept) {
+	if err != nil && errors.As(err, new(*auth.CertificateError)) && peer == auth.AnyNode && c.rejectsAllNodes() {
 		return nil, unauthenticated(rpc.FromError(err))
 	}
 	return conn, err
+}
+
+// rejectsAllNodes reports whether the latest handshake with every known node failed because of a certificate. A retry
+// cannot succeed then.
+func (c *Client) rejectsAllNodes() bool {
+	return !slices.ContainsFunc(c.router.known(), func(addr string) bool {
+		conn, err := c.pool.Get(addr, auth.AnyNode)
+		return err != nil || conn.Rejected() == nil
+	})
 }
 
 // unauthenticated returns the final error of a call whose try failed with e because of a certificate.
@@ -196,18 +215,26 @@ func unauthenticated(e *rpc.Error) *rpc.Error {
 // probeUntilFailure probes a server every probeAfter. It returns the error of a probe or of ctx.
 func probeUntilFailure(ctx context.Context, conn *rpc.Conn, role auth.Role) (err error) {
 	for err == nil {
-		probe, cancel := context.WithTimeout(ctx, probeTimeout)
-		refusal := rpc.ReasonOverloaded // it is an answer too
-		if role == auth.Node {
-			_, err = pb.NewClusterClient(conn).Status(probe, &pb.StatusRequest{})
-		} else {
-			refusal = rpc.ReasonPermissionDenied // a client may read but not describe
-			_, err = pb.NewParticipantClient(conn).Describe(probe, &pb.DescribeRequest{})
-		}
-		cancel()
-		if err == nil || rpc.ReasonOf(err) == refusal {
+		if err = probe(ctx, conn, role); err == nil {
 			err = retry.Sleep(ctx, probeAfter)
 		}
+	}
+	return err
+}
+
+func probe(ctx context.Context, conn *rpc.Conn, role auth.Role) error {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	if role == auth.Node {
+		_, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
+		if rpc.ReasonOf(err) == rpc.ReasonOverloaded {
+			return nil // the node has answered
+		}
+		return err
+	}
+	_, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
+	if rpc.ReasonOf(err) == rpc.ReasonPermissionDenied {
+		return nil // a client may read but not describe
 	}
 	return err
 }

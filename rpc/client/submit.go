@@ -51,12 +51,11 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...Subm
 	ctx = tracing.Outgoing(ctx)
 	r := retrier{nodes: len(c.Nodes())}
 	index, mayHaveBegun := c.Index(), false
+	newID := req.Id == nil // the client generates the id, so no earlier call has submitted it
+	if req.Since == nil {
+		sent.Since = since(index, newID)
+	}
 	for {
-		if req.Since == nil && req.Id == nil { // no earlier call has submitted an id that the client generates
-			sent.Since = new(index)
-		} else if req.Since == nil {
-			sent.Since = new(fsm.SinceOfCall(index))
-		}
 		e, redirected := c.tryNext(ctx, call)
 		if e == nil {
 			c.observeIndex(resp.GetIndex())
@@ -64,11 +63,12 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...Subm
 			return resp, nil
 		}
 		mayHaveBegun = mayHaveBegun || !e.Definite()
-		// The client may replace its own since while no try can have had an effect.
+		// The client may replace its own since while no try can have had an effect (P10).
 		if e.Reason == rpc.ReasonExpired && !mayHaveBegun && req.Since == nil {
 			c.statusOf(ctx, c.Nodes()) // all of them, because a lagging node may return an old index again
 			if newer := c.Index(); newer > index {
 				index = newer
+				sent.Since = since(index, newID)
 				continue
 			}
 		}
@@ -81,6 +81,14 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...Subm
 			return nil, final
 		}
 	}
+}
+
+// since returns the since of a request that has none. index is from a response before its first try.
+func since(index uint64, newID bool) *uint64 {
+	if newID {
+		return &index
+	}
+	return new(fsm.SinceOfCall(index))
 }
 
 // completeRequest validates a request and returns a shallow copy that has an id.

@@ -30,18 +30,19 @@ func (c *Client) Watch(ctx context.Context, req *pb.WatchRequest, f func(*pb.Wat
 	w := &watch{client: c, req: proto.CloneOf(req), f: f, lastEvent: time.Now()}
 	for {
 		addr := c.router.pick()
-		e := rpc.FromError(w.run(ctx, addr))
+		err := w.run(ctx, addr)
 		if w.err != nil {
 			return w.err
 		}
 		if ctx.Err() != nil {
 			return rpc.FromError(ctx.Err())
 		}
-		final := w.retrier.preferRejection(e, e)
+		e := rpc.FromError(err)
+		w.retrier.noteRejection(e)
 		redirected := c.router.failed(addr, e)
 		// CANCELLED, which is retryable, means here that run cancelled an idle stream.
 		if !e.Retryable() || time.Since(w.lastEvent) > watchRetryTimeout {
-			return final
+			return w.retrier.preferRejection(e)
 		}
 		// Another node may be able to serve the stream.
 		c.router.skip(addr)

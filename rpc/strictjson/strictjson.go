@@ -40,28 +40,32 @@ func Unmarshal(root string, data []byte, maxBytes int, v any) error {
 	if bytes.Contains(data, []byte("null")) {
 		options = json.JoinOptions(strict, noNull)
 	}
-	return fieldError(root, json.Unmarshal(data, v, options))
+	if err := json.Unmarshal(data, v, options); err != nil {
+		return fieldError(root, err)
+	}
+	return nil
 }
 
 // Check returns an error unless data is one JSON value, in which no object has a field twice.
 func Check(root string, data []byte) error {
-	return fieldError(root, json.Unmarshal(data, new(jsontext.Value)))
+	if err := json.Unmarshal(data, new(jsontext.Value)); err != nil {
+		return fieldError(root, err)
+	}
+	return nil
 }
 
-// fieldError converts an error of the decoder, which may be nil.
 func fieldError(root string, err error) error {
-	syntax, _ := errors.AsType[*jsontext.SyntacticError](err)
-	e, _ := errors.AsType[*json.SemanticError](err)
-	switch {
-	case err == nil:
-		return nil
-	case syntax != nil && syntax.Err == jsontext.ErrDuplicateName:
-		return &fsm.FieldError{Field: path(root, syntax.JSONPointer), Limit: "once in an object", Got: "twice"}
-	case syntax != nil:
-		return &fsm.FieldError{Field: path(root, syntax.JSONPointer), Limit: "valid JSON", Got: Clip(fmt.Sprintf("%v (at byte %d)", syntax.Err, syntax.ByteOffset))}
-	case e == nil:
+	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
+		if e.Err == jsontext.ErrDuplicateName {
+			return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "once in an object", Got: "twice"}
+		}
+		return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "valid JSON", Got: Clip(fmt.Sprintf("%v (at byte %d)", e.Err, e.ByteOffset))}
+	}
+	e, ok := errors.AsType[*json.SemanticError](err)
+	if !ok {
 		return &fsm.FieldError{Field: root, Limit: "valid JSON", Got: Clip(err.Error())}
-	case e.Err == json.ErrUnknownName:
+	}
+	if e.Err == json.ErrUnknownName {
 		return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "one of " + names(e.GoType), Got: "an unknown field"}
 	}
 	return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: limit(e.GoType), Got: got(e)}

@@ -1,7 +1,6 @@
 package mux
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"time"
@@ -42,7 +41,10 @@ type carriedCall struct {
 }
 
 func (c *carriedCall) timeout() time.Duration {
-	return cmp.Or(time.Duration(min(c.timeoutUs, uint64(forever/time.Microsecond)))*time.Microsecond, forever)
+	if c.timeoutUs == 0 || c.timeoutUs > uint64(forever/time.Microsecond) {
+		return forever
+	}
+	return time.Duration(c.timeoutUs) * time.Microsecond
 }
 
 // carriedAnswer is a decoded pb.CarriedAnswer. Its byte slices alias the frame.
@@ -62,7 +64,8 @@ type callHeader struct {
 
 // appendCall appends a call to a frame. request may be nil; see appendItem for size.
 func appendCall(frame []byte, c *callHeader, request proto.Message, size int) ([]byte, error) {
-	before := appendVarint(make([]byte, 0, 128), callNumber, c.number) // both buffers stay on the stack
+	// Both buffers start on the stack. A long method name or large metadata moves one to the heap.
+	before := appendVarint(make([]byte, 0, 128), callNumber, c.number)
 	if c.method != "" {
 		before = append(appendLength(before, callMethod, len(c.method)), c.method...)
 	}

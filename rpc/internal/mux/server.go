@@ -252,7 +252,7 @@ type serverCall struct {
 	owner   *serverStream
 	number  uint64
 	request []byte
-	frame   mem.Buffer // holds request, until decode
+	frame   mem.Buffer // holds request; nil once released
 	ctx     context.Context
 	cancel  context.CancelFunc
 }
@@ -262,16 +262,25 @@ func (c *serverCall) run() {
 	resp, err := c.handler(c.impl, c.ctx, c.decode, c.owner.Interceptor)
 	c.owner.remove(c.number)
 	c.cancel()
+	c.releaseFrame()
 	c.owner.respond(c.number, resp, err)
 }
 
-// decode releases the frame, which a slow handler would otherwise keep. A generated handler calls it first, and once.
+// decode releases the frame, which a slow handler would otherwise keep. A second call therefore fails.
 func (c *serverCall) decode(into any) error {
-	err := limit.Unmarshal(c.request, into.(proto.Message))
-	c.frame.Free()
-	c.frame, c.request = nil, nil
-	if err != nil {
+	if c.frame == nil {
+		return c.owner.Errorf(codes.Internal, "the request was already decoded")
+	}
+	defer c.releaseFrame()
+	if err := limit.Unmarshal(c.request, into.(proto.Message)); err != nil {
 		return c.owner.Errorf(codes.InvalidArgument, "cannot decode the request: %w", err)
 	}
 	return nil
+}
+
+func (c *serverCall) releaseFrame() {
+	if c.frame != nil {
+		c.frame.Free()
+		c.frame, c.request = nil, nil
+	}
 }
