@@ -71,7 +71,7 @@ var bugs = []bug{
 		}`),
 	}},
 	{"batch-presumes-abort", "P9", "the leader sends ABORT for every branch of a batch", []overlay.Edit{
-		overlay.Before("node/internal/coordinator/resume.go", `return req`,
+		overlay.Before("node/internal/coordinator/backlog.go", `return req`,
 			`if mutants.On("batch-presumes-abort") { for _, d := range req.Decisions { d.Outcome = pb.Outcome_ABORT } }`),
 	}},
 	{"batch-acknowledges-all", "P5", "the response to a batch acknowledges the branches that failed or are still running", []overlay.Edit{
@@ -91,7 +91,7 @@ var bugs = []bug{
 		overlay.Replace("participant/kv/lock.go", `if !o.waitUntil.IsZero() {`, `if !o.waitUntil.IsZero() && !mutants.On("no-wait-die") {`),
 	}},
 	{"locks-beside-down", "P12", "a transaction takes locks at a healthy participant while it waits for one that is down", []overlay.Edit{
-		overlay.Replace("node/internal/twophase/step.go", `if b.Answer.Vote != fsm.VoteNone {`, `if b.Answer.Vote != fsm.VoteNone || mutants.On("locks-beside-down") {`),
+		overlay.Replace("node/internal/twophase/order.go", `if b.Answer.Vote != fsm.VoteNone {`, `if b.Answer.Vote != fsm.VoteNone || mutants.On("locks-beside-down") {`),
 	}},
 	{"unlock-at-vote", "P13", "locks are released when the branch is prepared", []overlay.Edit{
 		overlay.After("participant/kv/prepare.go", `tx.prepared = true`, `if mutants.On("unlock-at-vote") { s.locks.release(tx.owner) }`),
@@ -140,7 +140,7 @@ var bugs = []bug{
 			`if mutants.On("unlogged-rollback") && slices.Contains(timedOut, b) { refusal = max(refusal, fsm.RefusedPresumed) }`),
 	}},
 	{"own-not-confirmed", "A5", "the leader counts a caller's own branch as settled without asking its agent", []overlay.Edit{
-		overlay.Before("node/internal/coordinator/callqueue.go", `if !c.own {`, `if c.own && mutants.On("own-not-confirmed") { c.response.(*pb.SettleResponse).Settled = pb.Settled_SETTLED_DONE; go c.done(nil); return }`),
+		overlay.Before("node/internal/coordinator/batch.go", `if !c.own {`, `if c.own && mutants.On("own-not-confirmed") { c.response.(*pb.SettleResponse).Settled = pb.Settled_SETTLED_DONE; go c.done(nil); return }`),
 	}},
 	{"since-ignored", "A6", "a run may begin after its refusal was forgotten", []overlay.Edit{
 		overlay.Replace("node/internal/coordinator/application.go", `m.Expired(req.GetSince()) {`, `m.Expired(req.GetSince()) && !mutants.On("since-ignored") {`),

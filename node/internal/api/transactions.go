@@ -221,15 +221,18 @@ func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResp
 
 // Resolve gives up branches, acknowledges a heuristic outcome, or replaces a lost decision.
 func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.TransactionResponse, error) {
-	decision, giveUp, run := req.GetDecision(), len(req.GetGiveUp()) > 0, req.GetRun()
-	switch err := fsm.CheckID("id", req.GetId()); {
-	case err != nil:
+	if err := fsm.CheckID("id", req.GetId()); err != nil {
 		return nil, err
-	case decision == pb.Outcome_OUTCOME_UNSPECIFIED && req.GetAcknowledge() == giveUp:
-		return nil, rpc.FieldErrorf("give_up", "either branches to give up, or acknowledge", "both or neither")
-	case decision != pb.Outcome_OUTCOME_UNSPECIFIED && (decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT || giveUp || req.GetAcknowledge()):
+	}
+	switch decision, giveUp := req.GetDecision(), len(req.GetGiveUp()) > 0; {
+	case decision == pb.Outcome_OUTCOME_UNSPECIFIED:
+		if req.GetAcknowledge() == giveUp {
+			return nil, rpc.FieldErrorf("give_up", "either branches to give up, or acknowledge", "both or neither")
+		}
+	case decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT, giveUp, req.GetAcknowledge():
 		return nil, rpc.FieldErrorf("decision", "COMMIT or ABORT, without give_up and acknowledge", "%s", decision)
-	case run != "" && (decision != pb.Outcome_COMMIT || receipt.CheckRun("run", run) != nil):
+	}
+	if run := req.GetRun(); run != "" && (req.GetDecision() != pb.Outcome_COMMIT || receipt.CheckRun("run", run) != nil) {
 		return nil, rpc.FieldErrorf("run", "8 to 15 of [A-Za-z0-9], and only with the decision COMMIT", "%.32q", run)
 	}
 	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {

@@ -164,7 +164,7 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 // settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.
 func (t *transaction) settle(i int, op twophase.Op) {
 	b, ref := &t.shared.driver.Record().Branches[i], branchRef(t.shared.driver.Record(), i)
-	c, response := t.l.settleCall(ref, b.Name(), op == twophase.Commit)
+	c, response := t.l.settleCall(ref, b.Name(), op)
 	c.own = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0
 	c.done = func(err error) {
 		ack, err := t.l.readAck(ref, response, err)
@@ -176,22 +176,22 @@ func (t *transaction) settle(i int, op twophase.Op) {
 // rollbackOldAttempt sends branch i one Rollback for the attempt before a restart. It is not retried.
 func (t *transaction) rollbackOldAttempt(i int, old *fsm.Txn) {
 	ref := branchRef(old, i)
-	c, response := t.l.settleCall(ref, "", false)
+	c, response := t.l.settleCall(ref, "", twophase.Rollback)
 	c.done = func(err error) { _, _ = t.l.readAck(ref, response, err) } // only to report a heuristic outcome
 	t.participants[i].start(c)
 }
 
 // settleCall returns a Commit or Rollback call for a branch. application is the name of an application branch, or "".
-func (l *Leadership) settleCall(ref *pb.BranchRef, application string, commit bool) (*call, *pb.SettleResponse) {
+func (l *Leadership) settleCall(ref *pb.BranchRef, application string, op twophase.Op) (*call, *pb.SettleResponse) {
 	response, outcome := &pb.SettleResponse{}, pb.Outcome_ABORT
-	c := &call{op: twophase.Rollback, timeout: l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
-	if commit {
-		c.op, c.method, outcome = twophase.Commit, pb.Participant_Commit_FullMethodName, pb.Outcome_COMMIT
+	c := &call{op: op, timeout: l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
+	if op == twophase.Commit {
+		c.method, outcome = pb.Participant_Commit_FullMethodName, pb.Outcome_COMMIT
 	}
 	switch name := ref.GetParticipant(); {
 	case application != "":
 		c.decision, response.Branch = &pb.ApplicationDecision{Branch: application, Outcome: outcome}, ref
-	case commit:
+	case op == twophase.Commit:
 		c.request = func() proto.Message { return &pb.CommitRequest{Fence: l.settleFence(name), Branch: ref} }
 	default:
 		c.request = func() proto.Message { return &pb.RollbackRequest{Fence: l.settleFence(name), Branch: ref} }

@@ -18,12 +18,7 @@ func (l *Leadership) Inquire(ctx context.Context, participant string, branches [
 	}
 	floor = l.attempts.Floor()
 	views = make([]twophase.LeaderView, len(branches))
-	var unknownBelow fsm.Attempt // the log may be incomplete below it
-	for _, p := range l.registered() {
-		if p.Quarantine != nil && unknownBelow.Less(p.Quarantine.Since) {
-			unknownBelow = p.Quarantine.Since
-		}
-	}
+	unknownBelow := l.disputedBelow()
 	if l.historyUnchecked() {
 		unknownBelow = fsm.Attempt{Generation: l.generation, Term: l.Term}
 	}

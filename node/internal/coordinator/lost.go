@@ -397,7 +397,11 @@ func (l *Leadership) settleWaiting(ctx context.Context, b *pb.PreparedBranch, co
 	case status == fsm.DecidedCommit, status == fsm.DecidedAbort:
 		commit = status == fsm.DecidedCommit
 	}
-	c, response := l.settleCall(ref, b.GetApplication(), commit)
+	op := twophase.Rollback
+	if commit {
+		op = twophase.Commit
+	}
+	c, response := l.settleCall(ref, b.GetApplication(), op)
 	if err := l.client(ref.GetParticipant()).invoke(ctx, c); err != nil {
 		return fmt.Errorf("%s: %q", ref.GetParticipant(), fsm.Truncate(rpc.FromError(err).Message, fsm.MaxReasonBytes))
 	}

@@ -28,7 +28,7 @@ type TransactionView struct {
 // Submit begins a transaction, or attaches to an existing one with the same id, and waits as req.Wait specifies.
 // An abort is a result, not an error. Submit returns ID_REUSED if the id has different content, and
 // OUTCOME_UNKNOWN if ctx or the leadership ends before the decision. The caller must have validated req.
-func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (view TransactionView, err error) {
+func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (TransactionView, error) {
 	applications, err := l.parseSubmit(req)
 	if err != nil {
 		return TransactionView{}, err
@@ -38,31 +38,36 @@ func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (view Tr
 		content = fsm.DigestOf(append(content[:], req.GetRun()...))
 	}
 	own := digests[len(digests)-len(req.GetOwnReceipts()):]
-	t, finished, attached, err := l.lookUp(access.CallerOf(ctx).String(), req, applications, content)
-	switch {
-	case err != nil:
-	case finished != nil: // read from local state, which is stale on a deposed leader
-		if view.Record, err = finished, l.Verify(ctx); err == nil && !finished.HasContent(content) {
-			err = idReused(req.GetId(), finished)
-		}
-	case t.digest != content:
-		rec, _, _ := t.state()
-		err = idReused(req.GetId(), rec)
-	case attached:
-		view, err = l.awaitVerified(ctx, t, req.GetWait(), own...)
-	default:
-		t.span, t.own = tracing.FromContext(ctx), own
-		t.begin(req, digests)
-		view, err = l.await(ctx, t, req.GetWait(), own...)
-	}
-	if err != nil {
-		return TransactionView{}, err
-	}
-	if req.GetRun() != "" && view.Record.Refused { // that is the outcome of the id, not of this run (A6)
+	view, err := l.submit(ctx, req, applications, content, digests, own)
+	if err == nil && req.GetRun() != "" && view.Record.Refused { // that is the outcome of the id, not of this run (A6)
 		return TransactionView{}, idReused(req.GetId(), view.Record)
 	}
 	view.Own = own
-	return view, nil
+	return view, err
+}
+
+func (l *Leadership) submit(ctx context.Context, req *pb.SubmitRequest, applications []application, content fsm.Digest, digests, own []fsm.Digest) (TransactionView, error) {
+	t, finished, attached, err := l.lookUp(access.CallerOf(ctx).String(), req, applications, content)
+	switch {
+	case err != nil:
+		return TransactionView{}, err
+	case finished != nil: // read from local state, which is stale on a deposed leader
+		if err := l.Verify(ctx); err != nil {
+			return TransactionView{}, err
+		}
+		if !finished.HasContent(content) {
+			return TransactionView{}, idReused(req.GetId(), finished)
+		}
+		return TransactionView{Record: finished}, nil
+	case t.digest != content:
+		rec, _, _ := t.state()
+		return TransactionView{}, idReused(req.GetId(), rec)
+	case !attached:
+		t.span, t.own = tracing.FromContext(ctx), own
+		t.begin(req, digests)
+		return l.await(ctx, t, req.GetWait(), own...)
+	}
+	return l.awaitVerified(ctx, t, req.GetWait(), own...)
 }
 
 // awaitVerified waits like await and then verifies the leadership. A leader that was paused

@@ -143,7 +143,7 @@ func (t *transaction) run() {
 		for _, e := range effects {
 			t.execute(e)
 		}
-		if slices.Contains(effects, twophase.Effect{Op: twophase.Decided}) { // its locks are being released
+		if slices.ContainsFunc(effects, func(e twophase.Effect) bool { return e.Op == twophase.Decided }) { // its locks are being released
 			t.releaseWaiters()
 		}
 		if t.handler.beginFailed || t.shared.driver != nil && t.shared.driver.Finished() {

@@ -75,12 +75,16 @@ type wireError struct {
 }
 
 func newWireError(e *rpc.Error) wireError {
-	details := map[string]string{
+	details := map[string]string{}
+	maps.Copy(details, e.Details)
+	for name, value := range map[string]string{
 		"reason": string(e.Reason), "field": e.Field, "limit": e.Limit, "txn": e.Txn, "participant": e.Participant,
 		"leader_id": e.LeaderID, "leader_address": e.LeaderAddress,
+	} {
+		if value != "" {
+			details[name] = value
+		}
 	}
-	maps.DeleteFunc(details, func(_, value string) bool { return value == "" })
-	maps.Copy(details, e.Details)
 	// The message may quote input that is not valid UTF-8.
 	return wireError{code.Code(e.Reason.Code()).String(), strings.ToValidUTF8(e.Message, "\uFFFD"), details}
 }

@@ -17,8 +17,8 @@ func TestReclaim(t *testing.T) {
 	a := NewAttempts(at(0), 0, nil)
 	first, second := a.Allocate(), a.Allocate()
 	a.Reclaim(first) // not the newest, so it leaves a gap
-	if a.View(first) == pb.BranchOutcome_WAIT {
-		t.Errorf("%s is open after Reclaim", first)
+	if v := a.View(first); v != pb.BranchOutcome_ABORT {
+		t.Errorf("the view of %s after Reclaim is %s, want ABORT", first, v)
 	}
 	a.Reclaim(second)
 	if next := a.Allocate(); next != second {

@@ -1,10 +1,7 @@
 package api
 
 import (
-	"cmp"
 	"context"
-	"fmt"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -17,67 +14,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
-
-// ListParticipants returns the registry.
-func (s *Server) ListParticipants(ctx context.Context, req *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
-	return atLeader(ctx, s, pb.Cluster_ListParticipants_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListParticipantsResponse, error) {
-		hidden := func(p *pb.ParticipantInfo) bool { return !access.CallerOf(ctx).SeesParticipant(p.GetName()) }
-		return &pb.ListParticipantsResponse{Participants: slices.DeleteFunc(l.Participants(ctx), hidden)}, nil
-	})
-}
-
-// ListPrepared returns one page of a participant's prepared branches.
-func (s *Server) ListPrepared(ctx context.Context, req *pb.ListPreparedRequest) (*pb.ListPreparedResponse, error) {
-	if err := cmp.Or(fsm.CheckParticipant("participant", req.GetParticipant()),
-		checkBytes("id", len(req.GetId()), fsm.MaxIDBytes), checkBytes("after", len(req.GetAfter()), fsm.MaxIDBytes)); err != nil {
-		return nil, err
-	}
-	return atLeader(ctx, s, pb.Cluster_ListPrepared_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ListPreparedResponse, error) { return l.ListPrepared(ctx, req) })
-}
-
-// AddParticipant registers a participant, or changes its endpoints.
-func (s *Server) AddParticipant(ctx context.Context, req *pb.AddParticipantRequest) (*pb.ParticipantInfo, error) {
-	if err := cmp.Or(fsm.CheckParticipant("name", req.GetName()), checkEndpoints(req.GetEndpoints(), 1)); err != nil {
-		return nil, err
-	}
-	return atLeader(ctx, s, pb.Cluster_AddParticipant_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AddParticipant(ctx, req) })
-}
-
-func checkEndpoints(endpoints []string, least int) error {
-	if k := len(endpoints); k < least || k > fsm.MaxEndpoints {
-		return rpc.FieldErrorf("endpoints", fmt.Sprintf("%d to %d", least, fsm.MaxEndpoints), "%d", k)
-	}
-	for i, e := range endpoints {
-		field := fmt.Sprintf("endpoints[%d]", i)
-		once := require(!slices.Contains(endpoints[:i], e), field, "each endpoint once", "%q again", e)
-		if err := cmp.Or(rpc.CheckAddress(field, e), checkBytes(field, len(e), fsm.MaxEndpointBytes), once); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// RemoveParticipant removes a participant, or some of its endpoints.
-func (s *Server) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipantRequest) (*pb.ParticipantInfo, error) {
-	if err := cmp.Or(fsm.CheckParticipant("name", req.GetName()), checkEndpoints(req.GetEndpoints(), 0)); err != nil {
-		return nil, err
-	}
-	return atLeader(ctx, s, pb.Cluster_RemoveParticipant_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.RemoveParticipant(ctx, req) })
-}
-
-// AcknowledgeClaim clears a participant's claims of lost history.
-func (s *Server) AcknowledgeClaim(ctx context.Context, req *pb.AcknowledgeClaimRequest) (*pb.ParticipantInfo, error) {
-	if err := fsm.CheckParticipant("name", req.GetName()); err != nil {
-		return nil, err
-	}
-	return atLeader(ctx, s, pb.Cluster_AcknowledgeClaim_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AcknowledgeClaim(ctx, req) })
-}
-
-// The node proxies read-only calls to participants, for clients that can reach only the nodes.
 
 const (
 	// maxSmallRead is the number of keys up to which a Read is not throttled.

@@ -1,0 +1,99 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+const (
+	// transferLag is how many entries the next leader may lag. It must catch up within one election timeout.
+	transferLag = 2000
+	// successorPause is how often awaitSuccessor looks at the status.
+	successorPause = 50 * time.Millisecond
+)
+
+// TransferLeadership transfers the leadership to another node, which resumes the unfinished transactions.
+func (s *Server) TransferLeadership(ctx context.Context, req *pb.TransferLeadershipRequest) (*pb.TransferLeadershipResponse, error) {
+	return atLeaderOnce(ctx, s, pb.Cluster_TransferLeadership_FullMethodName, req,
+		func(*coordinator.Leadership) (*pb.TransferLeadershipResponse, error) {
+			if self := s.Cluster.NodeID; req.GetFrom() != "" && req.GetFrom() != self {
+				return &pb.TransferLeadershipResponse{Leader: self, Former: req.GetFrom()}, nil
+			}
+			return s.HandOver(ctx, req.GetNode())
+		})
+}
+
+// HandOver transfers this node's leadership to node to or, if that is empty, to the healthy node with the longest
+// log.
+func (s *Server) HandOver(ctx context.Context, to string) (*pb.TransferLeadershipResponse, error) {
+	self := s.Cluster.NodeID
+	if to == self {
+		return &pb.TransferLeadershipResponse{Leader: self, Former: self}, nil
+	}
+	to, err := s.successor(ctx, to)
+	if err != nil {
+		return nil, err
+	}
+	term := s.Replica.Status().Term
+	err = s.Replica.TransferLeadershipTo(ctx, to)
+	switch {
+	case errors.Is(err, cluster.ErrNotLeading):
+		return nil, coordinator.NotLeader(s.Replica)
+	case errors.Is(err, cluster.ErrNotMember):
+		return nil, rpc.FieldErrorf("node", "another node of this cluster", "%q", to)
+	case err != nil:
+		return nil, rpc.Errorf(rpc.ReasonNotReady, "the leadership was not handed over to %s and stays here: %w", to, err)
+	}
+	s.Log.Warn("the leadership was handed over", "node", to)
+	return awaitSuccessor(ctx, s.Replica.Status, to, term)
+}
+
+// awaitSuccessor waits until another node leads, after this node stepped down in term. If this node is re-elected
+// instead, it returns NOT_READY and the client may retry.
+func awaitSuccessor(ctx context.Context, status func() cluster.Status, to string, term uint64) (*pb.TransferLeadershipResponse, error) {
+	for ; ctx.Err() == nil; retry.Sleep(ctx, successorPause) {
+		st := status()
+		if st.LeaderID != "" && st.LeaderID != st.NodeID {
+			return &pb.TransferLeadershipResponse{Leader: st.LeaderID, Former: st.NodeID}, nil
+		}
+		// Compare terms, because the status may briefly show the old leadership.
+		if st.Leading != nil && st.Leading.Term > term {
+			return nil, rpc.Errorf(rpc.ReasonNotReady, "this node stepped down for %s but was elected again", to)
+		}
+	}
+	return nil, rpc.Errorf(rpc.ReasonNoLeader, "this node stepped down for %s, and the new leader is not known yet: %w", to, ctx.Err())
+}
+
+// successor checks that the named node can take over or, if name is empty, picks one. A transfer blocks all
+// decisions, so it must not target an unresponsive node.
+func (s *Server) successor(ctx context.Context, name string) (string, error) {
+	own := s.Replica.Status()
+	best, furthest := "", uint64(0)
+	err := rpc.FieldErrorf("node", "another voting node of this cluster", "%q", name)
+	for _, p := range own.Members {
+		if p.ID == own.NodeID || !p.Voter || name != "" && p.ID != name {
+			continue
+		}
+		switch st, failed := ask(ctx, s, p.ID, pb.ClusterClient.Status, &pb.StatusRequest{}); {
+		case failed != nil:
+			err = rpc.Errorf(rpc.ReasonNotReady, "node %s does not answer, so it cannot lead: %w", p.ID, failed)
+		case st.GetDiskLow():
+			err = rpc.Errorf(rpc.ReasonDiskReserve, "the disk of node %s is nearly full, so it should not lead: free disk space there", p.ID)
+		case st.GetLastIndex()+transferLag < own.LastIndex:
+			err = rpc.Errorf(rpc.ReasonNotReady, "node %s is %d entries behind: wait until it has caught up", p.ID, own.LastIndex-st.GetLastIndex())
+		case best == "" || st.GetLastIndex() > furthest:
+			best, furthest = p.ID, st.GetLastIndex()
+		}
+	}
+	if best == "" {
+		return "", err
+	}
+	return best, nil
+}
