@@ -368,7 +368,7 @@ func (d *dev) dropFormerNames(ctx context.Context, f agentFlags, db sharedDataba
 		if err != nil || d.runs(name) || slices.Contains(d.awaited, name) {
 			continue
 		}
-		f.Name = name
+		f.Name = name // f is a copy, so the caller's flags keep their name
 		var former agentStore
 		if former, err = f.open(ctx, &f); err != nil {
 			break

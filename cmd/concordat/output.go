@@ -201,7 +201,12 @@ func when(condition bool, s string) string {
 	return ""
 }
 
-func yesNo(b bool) string { return cmp.Or(when(b, "yes"), "no") }
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
+}
 
 func count(n uint64) string { return strconv.FormatUint(n, 10) }
 

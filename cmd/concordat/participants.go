@@ -17,7 +17,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/explain"
-	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -120,12 +119,15 @@ keep the registered endpoints.`,
 // findParticipant returns the registry entry with the given name.
 func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.ParticipantInfo, error) {
 	all, err := c.ListParticipants(ctx)
+	if err != nil {
+		return nil, err
+	}
 	for _, p := range all {
 		if p.GetName() == name {
 			return p, nil
 		}
 	}
-	return nil, cmp.Or[error](err, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name))
+	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
 }
 
 func newParticipantsAcknowledgeCommand(a *app) *cobra.Command {
@@ -296,6 +298,9 @@ func drainStatus(ctx context.Context, c *client.Client, name string) (*pb.Partic
 		return nil, "", err
 	}
 	resp, err := c.List(ctx, &pb.ListRequest{Participant: name, Unfinished: true, Order: pb.Order_OLDEST_FIRST, Limit: drainShown})
+	if err != nil {
+		return nil, "", err
+	}
 	left := resp.GetTransactions()
 	t := line("%s is draining: %d unfinished%s", name, p.GetUnfinished(), when(!p.GetReachable(), ", and it does not answer"))
 	for _, txn := range left {
@@ -304,115 +309,5 @@ func drainStatus(ctx context.Context, c *client.Client, name string) (*pb.Partic
 	if more := int(p.GetUnfinished()) - len(left); more > 0 && len(left) > 0 {
 		t.line("  and %d more", more)
 	}
-	return p, t.String(), err
-}
-
-func newKVCommand(a *app) *cobra.Command {
-	return group(&cobra.Command{
-		Use:     "kv",
-		Short:   "Read the data of embedded KV participants",
-		Example: "  concordat kv get seats flight/LH1",
-	}, newKVGetCommand(a))
-}
-
-func newKVGetCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "get NAME KEY…",
-		Short: "Read keys of a KV participant at one point in time",
-		Long: `Read keys of the KV participant NAME at one point in time. If a prepared transaction
-writes one of the keys, the read waits for it until --deadline; --stale returns the last
-committed values instead. If this machine cannot reach the participant, a node relays
-the read.`,
-		Example: `  concordat kv get seats flight/LH1
-  concordat kv get payments acct/ann acct/bob -o json
-  concordat kv get seats flight/LH1 --stale`,
-		Args: cobra.MinimumNArgs(2),
-	}
-	stale := cmd.Flags().Bool("stale", false, "read the last committed values without waiting for prepared transactions")
-	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		read := c.ReadKV
-		if *stale {
-			read = c.ReadKVStale
-		}
-		items, err := read(ctx, args[0], args[1:]...)
-		var objects []object
-		t := table("KEY", "VALUE")
-		for _, item := range items {
-			o := object{"key": item.GetKey(), "exists": item.GetExists()}
-			o.SetBytes("value", item.GetValueJson())
-			objects = append(objects, o)
-			t.row(item.GetKey(), cmp.Or(string(item.GetValueJson()), "(does not exist)"))
-		}
-		return showList("items", objects, t), err
-	})
-}
-
-func newParticipantsCensusCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "census [NAME…]",
-		Short: "List the participants' prepared branches, and which of them need an operator",
-		Long: `List all prepared branches of the participants, and the transactions that other programs
-have prepared in their databases. A prepared transaction holds locks, counts towards the
-database's limit and delays its cleanup. BLOCKS lists the sessions that wait for its locks.
-A branch NEEDS OPERATOR if the cluster has lost its decision: see 'concordat tx resolve'.
-OWNER is:
-
-  OURS               this participant
-  OTHER_PARTICIPANT  another participant of this cluster
-  OTHER_CLUSTER      another Concordat cluster
-  FOREIGN            another program; Concordat never touches the transaction
-
-Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
-		Example: `  concordat participants census
-  concordat participants census --needs-operator
-  concordat participants census payments -o json`,
-		Args: cobra.ArbitraryArgs,
-	}
-	onlyWaiting := cmd.Flags().Bool("needs-operator", false, "list only the branches that wait for 'concordat tx resolve'")
-	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		list, err := explain.CollectCensus(ctx, c, args)
-		var items []object
-		var failure error
-		t, empty := table("PARTICIPANT", "OWNER", "TRANSACTION", "AGE", "NEEDS OPERATOR", "DATABASE", "USER", "BLOCKS", "NAME"), true
-		for _, one := range list {
-			if *onlyWaiting {
-				waiting := slices.DeleteFunc(slices.Clone(one.Found.GetPrepared()), func(p *pb.PreparedTransaction) bool { return !p.GetNeedsOperator() })
-				one.Found = &pb.CensusResponse{Prepared: waiting}
-			}
-			for _, p := range one.Found.GetPrepared() {
-				age := when(p.GetAgeSeconds() >= 0, explain.SecondsText(p.GetAgeSeconds()))
-				t.row(one.Participant, p.GetOwner(), p.GetId(), age, yesNo(p.GetNeedsOperator()), p.GetDatabase(), p.GetUser(), strings.Join(p.GetBlocks(), ","), p.GetName())
-				empty = false
-			}
-			item, err := jsonform.Of(one.Found)
-			if err != nil {
-				return nil, err
-			}
-			item["participant"] = one.Participant
-			if one.Err != nil {
-				item["error"] = errorInfoOf(one.Err)
-				failure = cmp.Or(failure, prefixed("participant "+one.Participant, one.Err))
-			}
-			items = append(items, item)
-		}
-		switch {
-		case empty && failure != nil:
-			t = new(text)
-		case empty && *onlyWaiting:
-			t = line("No branch needs an operator.")
-		case empty:
-			t = line("Nothing is prepared.")
-		}
-		out := showList("censuses", items, t.lines("%s", mapped(list, censusSummary)...))
-		out.err = failure
-		return out, err
-	})
-}
-
-func censusSummary(one explain.Census) string {
-	if one.Err != nil {
-		return one.Participant + ": no answer: " + one.Err.Error()
-	}
-	return fmt.Sprintf("%s: %d prepared", one.Participant, len(one.Found.GetPrepared())) +
-		explain.IfSet(" of %d slots", one.Found.GetCapacity()) + explain.IfSet("; %s", one.Found.GetHorizon())
+	return p, t.String(), nil
 }

@@ -7,15 +7,21 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"os/signal"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
+	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
@@ -290,4 +296,63 @@ func shellQuote(word string) string {
 		return word
 	}
 	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+}
+
+// becomeDaemon prepares this process to run a node or a participant.
+func becomeDaemon() {
+	tuneGC()
+	local.ExitWithParent() // if the demo or 'participants conform' has started it
+}
+
+// daemonFlags adds the flags for logs and alerts, which nodes and participants share.
+func (a *app) daemonFlags(cmd *cobra.Command, webhook *string, repeat *time.Duration) {
+	flags := cmd.Flags()
+	flags.StringVar(&a.logLevel, "log-level", "info", "minimum level to log: trace, debug, info, warn or error")
+	flags.StringVar(&a.logFormat, "log-format", "text", "log format: text, or json for one object per line")
+	flags.StringVar(webhook, "alert-webhook", "", "URL to post alerts to in Alertmanager's format, such as http://host:9093/api/v2/alerts")
+	flags.DurationVar(repeat, "alert-repeat", *repeat, "how often to resend an active alert to --alert-webhook; it expires after four missed intervals")
+	secret(flags, "alert-webhook", withPassword)
+}
+
+// logger returns a logger that writes to stderr in the format of --log-format.
+func (a *app) logger(levelName string) (hclog.Logger, error) {
+	level := hclog.LevelFromString(levelName)
+	if level == hclog.NoLevel || level == hclog.Off {
+		return nil, usageErrorf("--log-level: trace, debug, info, warn or error, got %q", levelName)
+	}
+	if a.logFormat != "text" && a.logFormat != "json" {
+		return nil, usageErrorf("--log-format: text or json, got %q", a.logFormat)
+	}
+	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: a.stderr, JSONFormat: a.logFormat == "json"}), nil
+}
+
+// serverCredentials returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them
+// until ctx is done. See auth.FindServer for the other arguments.
+func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.Identity, own, nodes []string) (*auth.Credentials, error) {
+	if a.insecure {
+		signal.Ignore(syscall.SIGHUP)
+		return nil, nil
+	}
+	creds, err := auth.FindServer(a.credentials, id, own, nodes)
+	if err != nil {
+		return nil, err
+	}
+	fields := []any{"file", creds.Path(), "identity", id.String(), "domain", creds.Self().Domain(), "expires", creds.Expires()}
+	if dir := auth.Directory(filepath.Dir(creds.Path())); dir.HasCA() && id.Role == auth.Node {
+		fields = append(fields, "curl", "curl -K "+dir.CurlFile())
+	}
+	log.Info("credentials", fields...)
+	hangup := make(chan os.Signal, 1)
+	signal.Notify(hangup, syscall.SIGHUP)
+	go func() {
+		for {
+			select {
+			case <-hangup:
+				creds.Reload()
+			case <-ctx.Done():
+				return
+			}
+		}
+	}()
+	return creds, nil
 }

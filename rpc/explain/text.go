@@ -72,7 +72,11 @@ func HeuristicName(h pb.Heuristic) string {
 
 // EnumName removes the prefix from an enum name. It returns "" for UNSPECIFIED.
 func EnumName(name, prefix string) string {
-	return strings.TrimSuffix(strings.TrimPrefix(name, prefix), "UNSPECIFIED")
+	name = strings.TrimPrefix(name, prefix)
+	if name == "UNSPECIFIED" {
+		return ""
+	}
+	return name
 }
 
 // DurationText formats d with a precision that suits its size.

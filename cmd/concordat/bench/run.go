@@ -277,8 +277,11 @@ func (r *run) submit(ctx context.Context, cl *client.Client, c choice) (result, 
 		req.Branches = append(req.Branches, &pb.Branch{Participant: r.cfg.Participants[p], Payload: r.workload.payload(c.keys[i])})
 	}
 	resp, err := cl.Submit(ctx, req, client.ReturnOverloaded)
-	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
-		return result{outcome: aborted, reason: abortName(resp.GetReason().GetCode())}, err
+	if err != nil {
+		return result{}, err
+	}
+	if resp.GetOutcome() != pb.Outcome_COMMIT {
+		return result{outcome: aborted, reason: abortName(resp.GetReason().GetCode())}, nil
 	}
 	add(r.commits, c)
 	return result{outcome: committed}, nil

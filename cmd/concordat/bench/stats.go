@@ -103,7 +103,7 @@ func (s *stats) progress(since time.Duration, inFlight, waiting int64) string {
 		text += fmt.Sprintf(", p50 %s, p99 %s", MicrosText(h.ValueAtQuantile(50)), MicrosText(h.ValueAtQuantile(99)))
 	}
 	return text + fmt.Sprintf(", %d in flight", inFlight) +
-		explain.IfSet(", %d in the backlog", waiting) +
+		explain.IfSet(", %d in the backlog", max(waiting, 0)) +
 		explain.IfSet(", %d not sent so far", s.counts[overflowed]) +
 		explain.IfSet(", %d aborts", s.recent[aborted]) +
 		explain.IfSet(", %d refused", s.recent[refused]+s.recent[readFailed]) +

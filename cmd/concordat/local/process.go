@@ -12,11 +12,8 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
-
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // ExitWithEnv is the environment variable that holds the descriptor of the pipe read by ExitWithParent.
@@ -37,24 +34,32 @@ type Process struct {
 	args   []string
 	env    []string
 
-	starting sync.Mutex
-	latest   atomic.Pointer[run]
+	mu           sync.Mutex // guards what follows
+	latest       *run
+	exitExpected bool // Kill or Stop ended the latest run
 }
 
 // run is one execution of a Process.
 type run struct {
-	cmd          *exec.Cmd // nil before the first run
-	running      atomic.Bool
-	exitExpected atomic.Bool // Kill or Stop has been called
-	exit         sync.WaitGroup
-	err          error // result of cmd.Wait
+	cmd    *exec.Cmd // nil before the first run
+	exited chan struct{}
+	err    error // result of cmd.Wait
+}
+
+func (r *run) running() bool {
+	select {
+	case <-r.exited:
+		return false
+	default:
+		return true
+	}
 }
 
 // NewProcess returns a Process that logs to a file in dir. It does not start the process.
 func NewProcess(name, binary, dir string, args, env []string) *Process {
-	p := &Process{Name: name, Log: filepath.Join(dir, name+".log"), binary: binary, args: args, env: env}
-	p.latest.Store(&run{})
-	return p
+	none := &run{exited: make(chan struct{})}
+	close(none.exited)
+	return &Process{Name: name, Log: filepath.Join(dir, name+".log"), binary: binary, args: args, env: env, latest: none, exitExpected: true}
 }
 
 // Args returns the command-line arguments.
@@ -65,9 +70,9 @@ func (p *Process) Start() error { return p.StartWith() }
 
 // StartWith is like Start, with additional environment variables for this run.
 func (p *Process) StartWith(env ...string) error {
-	p.starting.Lock()
-	defer p.starting.Unlock()
-	if p.Running() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.latest.running() {
 		return fmt.Errorf("%s is already running", p.Name)
 	}
 	out, err := os.OpenFile(p.Log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
@@ -92,24 +97,30 @@ func (p *Process) StartWith(env ...string) error {
 		_ = ours.Close()
 		return fmt.Errorf("start %s: %w", p.Name, err)
 	}
-	r := &run{cmd: cmd}
-	r.running.Store(true)
-	r.exit.Go(func() {
+	r := &run{cmd: cmd, exited: make(chan struct{})}
+	p.latest, p.exitExpected = r, false
+	go func() {
+		defer close(r.exited)
 		r.err = cmd.Wait()
 		_ = ours.Close()
-		r.running.Store(false)
-	})
-	p.latest.Store(r)
+	}()
 	return nil
+}
+
+func (p *Process) run() *run {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.latest
 }
 
 // Crashed returns an error with the exit status and the end of the log if the child exited unexpectedly.
 func (p *Process) Crashed() error {
-	r := p.latest.Load()
-	if r.cmd == nil || r.running.Load() || r.exitExpected.Load() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.latest.running() || p.exitExpected {
 		return nil
 	}
-	return fmt.Errorf("%s exited: %s\n%s", p.Name, r.cmd.ProcessState, p.Tail(2000))
+	return fmt.Errorf("%s exited: %s\n%s", p.Name, p.latest.cmd.ProcessState, p.Tail(2000))
 }
 
 // Tail returns the last n bytes of the log, or the text of the error if the log cannot be read.
@@ -122,34 +133,40 @@ func (p *Process) Tail(n int) string {
 }
 
 // Running reports whether the child is running or paused.
-func (p *Process) Running() bool { return p.latest.Load().running.Load() }
+func (p *Process) Running() bool { return p.run().running() }
 
 // PID returns the process id of the latest run, or 0 before the first.
 func (p *Process) PID() int {
-	if cmd := p.latest.Load().cmd; cmd != nil {
+	if cmd := p.run().cmd; cmd != nil {
 		return cmd.Process.Pid
 	}
 	return 0
 }
 
 // Signal sends sig to the child. It returns an error if the child is not running.
-func (p *Process) Signal(sig syscall.Signal) error { return p.signal(sig, false) }
+func (p *Process) Signal(sig syscall.Signal) error {
+	_, err := p.signal(sig, false)
+	return err
+}
 
-func (p *Process) signal(sig syscall.Signal, terminates bool) error {
-	r := p.latest.Load()
-	if !r.running.Load() {
-		return fmt.Errorf("%s is not running", p.Name)
+// signal sends sig to the latest run and returns that run.
+func (p *Process) signal(sig syscall.Signal, terminates bool) (*run, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.latest.running() {
+		return nil, fmt.Errorf("%s is not running", p.Name)
 	}
-	r.exitExpected.CompareAndSwap(false, terminates)
-	return r.cmd.Process.Signal(sig)
+	p.exitExpected = p.exitExpected || terminates
+	return p.latest, p.latest.cmd.Process.Signal(sig)
 }
 
 // Kill sends SIGKILL and waits for the child to exit.
 func (p *Process) Kill() error {
-	if err := p.signal(syscall.SIGKILL, true); err != nil && !errors.Is(err, os.ErrProcessDone) {
+	r, err := p.signal(syscall.SIGKILL, true)
+	if err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
 	}
-	p.latest.Load().exit.Wait()
+	<-r.exited
 	return nil
 }
 
@@ -183,14 +200,19 @@ func (p *Process) Resume() error { return p.Signal(syscall.SIGCONT) }
 // cleanly or was not running.
 func (p *Process) Stop(grace time.Duration) error {
 	_ = p.Resume() // a paused process cannot handle SIGTERM
-	if err := p.signal(syscall.SIGTERM, true); err != nil {
+	r, err := p.signal(syscall.SIGTERM, true)
+	if err != nil {
 		return nil // it is not running
 	}
-	quit := time.AfterFunc(grace, func() { _ = p.Signal(syscall.SIGQUIT) }) // a Go program dumps its goroutines and exits
-	defer time.AfterFunc(grace+quitTimeout, func() { _ = p.Kill() }).Stop()
-	r := p.latest.Load()
-	r.exit.Wait()
-	if !quit.Stop() {
+	select {
+	case <-r.exited:
+	case <-time.After(grace):
+		_ = p.Signal(syscall.SIGQUIT) // a Go program dumps its goroutines and exits
+		select {
+		case <-r.exited:
+		case <-time.After(quitTimeout):
+			_ = p.Kill()
+		}
 		return fmt.Errorf("%s did not exit within %s and was killed; see its log for a goroutine dump", p.Name, grace)
 	}
 	if r.cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() == syscall.SIGTERM {
@@ -201,8 +223,8 @@ func (p *Process) Stop(grace time.Duration) error {
 
 // Wait waits for the latest run to exit and returns the result of exec.Cmd.Wait.
 func (p *Process) Wait() error {
-	r := p.latest.Load()
-	r.exit.Wait()
+	r := p.run()
+	<-r.exited
 	return r.err
 }
 
@@ -219,15 +241,4 @@ func ExitWithParent() {
 		_, _ = pipe.Read(make([]byte, 1)) // returns when the parent's end is closed
 		os.Exit(1)
 	}()
-}
-
-// Poll calls done until it returns true. If ctx ends first, it returns the cause. It pauses for a tenth of the
-// time waited so far, between 2 and 50 ms, so that a long wait uses little processor time.
-func Poll(ctx context.Context, done func() bool) error {
-	for began := time.Now(); !done(); {
-		if err := retry.Sleep(ctx, min(max(time.Since(began)/10, 2*time.Millisecond), 50*time.Millisecond)); err != nil {
-			return err
-		}
-	}
-	return nil
 }

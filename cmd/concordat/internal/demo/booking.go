@@ -1,16 +1,6 @@
 package demo
 
-import (
-	"context"
-	"fmt"
-	"math/rand/v2"
-	"slices"
-	"sync"
-	"sync/atomic"
-	"time"
-
-	"github.com/concordat-tx/concordat/rpc/pb"
-)
+import "fmt"
 
 const (
 	flights   = 50
@@ -64,70 +54,4 @@ func initialBalances(participant string) map[string]int64 {
 		}
 	}
 	return balances
-}
-
-// result is a booking and the response that its client received.
-type result struct {
-	booking
-	began, ended time.Time
-	// outcome is COMMIT, or ABORT with a reason. If it is neither, the request failed with err.
-	outcome pb.Outcome
-	reason  *pb.Reason
-	err     error
-}
-
-// soldOut reports whether the booking aborted because the flight has no seat left.
-func (r *result) soldOut() bool { return r.reason.GetCode() == pb.Reason_CONDITION }
-
-// load is a set of concurrent clients that book in a loop.
-type load struct {
-	stopped atomic.Bool
-	clients sync.WaitGroup
-
-	mu   sync.Mutex // guards done
-	done []result
-}
-
-// startLoad starts clients that book until stop is called or ctx is done.
-func (c *cluster) startLoad(ctx context.Context, clients int) *load {
-	l := &load{}
-	for range clients {
-		l.clients.Go(func() {
-			for ctx.Err() == nil && !l.stopped.Load() {
-				r := c.book(ctx)
-				l.mu.Lock()
-				l.done = append(l.done, r)
-				l.mu.Unlock()
-			}
-		})
-	}
-	return l
-}
-
-// stop waits for the bookings in flight and returns all results.
-func (l *load) stop() []result {
-	l.stopped.Store(true)
-	l.clients.Wait()
-	return l.results()
-}
-
-// results returns the results so far, in order of completion.
-func (l *load) results() []result {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return slices.Clone(l.done)
-}
-
-// book makes a random booking. If a node fails, the client retries at another node with the same id.
-func (c *cluster) book(ctx context.Context) result {
-	customer, flight := 1+rand.IntN(customers), 1+rand.IntN(flights)
-	b := booking{bookingID(c.bookings.Add(1)), customerName(customer), flightName(flight), int64(100 + flight)}
-	req := &pb.SubmitRequest{Id: &b.id}
-	for _, name := range participants {
-		req.Branches = append(req.Branches, &pb.Branch{Participant: name, Payload: c.stores[name].branch(b)})
-	}
-	r := result{booking: b, began: time.Now()}
-	resp, err := c.client.Submit(ctx, req)
-	r.ended, r.outcome, r.reason, r.err = time.Now(), resp.GetOutcome(), resp.GetReason(), err
-	return r
 }

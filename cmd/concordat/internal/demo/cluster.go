@@ -88,7 +88,7 @@ func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) 
 
 // close stops all processes.
 func (c *cluster) close() (err error) {
-	c.relays.cuts.Clear() // so that they can shut down cleanly
+	c.relays.healAll() // so that they can shut down cleanly
 	for _, closer := range slices.Backward(c.closers) {
 		err = errors.Join(err, closer())
 	}
@@ -178,7 +178,7 @@ func (p *process) startFault(fault string) error {
 		} else if !canCutOff {
 			return errors.New("cannot cut off a process in a cluster without relays")
 		}
-		p.relays.cuts.Store(p.name, true)
+		p.relays.cut(p.name)
 		return nil
 	}
 	return rpc.FieldErrorf("fault", "killed, paused, cut off or empty", "%.32q", fault)
@@ -191,7 +191,7 @@ func (p *process) endFault(ctx context.Context, fault string) error {
 	case paused:
 		return p.Resume()
 	case cutOff:
-		p.relays.cuts.Delete(p.name)
+		p.relays.heal(p.name)
 	}
 	return nil
 }

@@ -13,7 +13,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
@@ -31,7 +30,21 @@ type relays struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
-	cuts    sync.Map // the keys are the names of the children that are cut off
+	cuts    sync.Map // from the name of a child that is cut off to a chan struct{} that heal closes
+}
+
+func (r *relays) cut(child string) { r.cuts.LoadOrStore(child, make(chan struct{})) }
+
+func (r *relays) heal(child string) {
+	if healed, ok := r.cuts.LoadAndDelete(child); ok {
+		close(healed.(chan struct{}))
+	}
+}
+
+func (r *relays) healAll() {
+	for child := range r.cuts.Range {
+		r.heal(child.(string))
+	}
 }
 
 // listen starts a relay to target, an address of child, and returns the relay's address.
@@ -59,10 +72,13 @@ func (r *relays) forward(inbound net.Conn, child, target string) {
 	// Finding the origin takes milliseconds, which would slow every failover. Data waits for it only during a cut.
 	origin := sync.OnceValue(func() string { return r.origin(inbound) })
 	stalled := func() (blocked bool) {
-		for name := range r.cuts.Range {
+		for name, healed := range r.cuts.Range {
 			if name == child || name == origin() {
 				blocked = true
-				_ = local.Poll(r.ctx, func() bool { _, cut := r.cuts.Load(name); return !cut })
+				select {
+				case <-healed.(chan struct{}):
+				case <-r.ctx.Done():
+				}
 			}
 		}
 		return blocked

@@ -35,9 +35,14 @@ func StartPostgres(ctx context.Context, settings map[string]string) (*Postgres, 
 func StartPostgresWith(ctx context.Context, bin, password string, initialize func(p *Postgres) error) (*Postgres, error) {
 	p := &Postgres{Bin: bin}
 	p.password, p.exec = password, p.asAdmin
-	return p, p.start(ctx, "PostgreSQL", "postgres", filepath.Join(bin, "postgres"), func() ([]string, error) {
+	p.afterStart = p.releaseSharedMemory
+	err := p.start(ctx, "PostgreSQL", "postgres", filepath.Join(bin, "postgres"), func() ([]string, error) {
 		return []string{"-D", p.Dir(), "-p", strconv.Itoa(p.port), "-c", "config_file=" + filepath.Join(p.Dir(), "concordat.conf")}, initialize(p)
 	})
+	if err != nil {
+		return nil, err
+	}
+	return p, nil
 }
 
 func (p *Postgres) initialize(ctx context.Context, settings map[string]string) error {
@@ -60,11 +65,11 @@ func (p *Postgres) initialize(ctx context.Context, settings map[string]string) e
 
 // releaseSharedMemory marks PostgreSQL's System V segment for removal, so that the kernel frees it even if the
 // server is killed. It ignores errors, because the server works either way.
-func (s *Server) releaseSharedMemory(ctx context.Context) {
-	text, _ := os.ReadFile(filepath.Join(s.Dir(), "postmaster.pid")) // MariaDB has none
+func (p *Postgres) releaseSharedMemory(ctx context.Context) {
+	text, _ := os.ReadFile(filepath.Join(p.Dir(), "postmaster.pid"))
 	if lines := strings.Split(string(text), "\n"); len(lines) > 6 {
 		if keyAndID := strings.Fields(lines[6]); len(keyAndID) == 2 {
-			_ = s.Run(ctx, "ipcrm", "-m", keyAndID[1])
+			_ = p.Run(ctx, "ipcrm", "-m", keyAndID[1])
 		}
 	}
 }

@@ -25,15 +25,29 @@ const waitTimeout = 60 * time.Second
 // Server is a PostgreSQL or MariaDB process with its children. Its methods are safe for concurrent use, except
 // that only one goroutine at a time may start or stop it.
 type Server struct {
-	*local.Process
-	exec      func(ctx context.Context, statements ...string) error // as the administrator
-	password  string
-	databases atomic.Int64 // number of databases created
+	process
+	Name       string
+	exec       func(ctx context.Context, statements ...string) error // as the administrator
+	afterStart func(ctx context.Context)                             // may be nil
+	password   string
+	databases  atomic.Int64 // number of databases created
 
 	user        *syscall.Credential // nil for the user of this process
 	dir         string
 	port        int
 	reservation io.Closer // of the port
+}
+
+// process is the part of local.Process that suits a server. It omits Stop, which would ignore the children.
+type process interface {
+	Start() error
+	PID() int
+	Running() bool
+	Signal(sig syscall.Signal) error
+	Pause() error
+	Resume() error
+	Crashed() error
+	Tail(n int) string
 }
 
 // start chooses the user, directory and port, and starts program. Before that, initialize creates the data
@@ -60,8 +74,9 @@ func (s *Server) start(ctx context.Context, name, user, program string, initiali
 	if err != nil {
 		return err
 	}
-	s.Process = local.NewProcess(name, program, s.dir, args, nil)
-	s.Configure = s.configure
+	p := local.NewProcess(name, program, s.dir, args, nil)
+	p.Configure = s.configure
+	s.process, s.Name = p, name
 	return s.Restart(ctx)
 }
 
@@ -131,7 +146,9 @@ func (s *Server) Restart(ctx context.Context) error {
 	if err := s.Start(); err != nil {
 		return err
 	}
-	defer s.releaseSharedMemory(context.WithoutCancel(ctx))
+	if s.afterStart != nil {
+		defer s.afterStart(context.WithoutCancel(ctx))
+	}
 	ctx, cancel := context.WithTimeoutCause(ctx, waitTimeout, fmt.Errorf("%s did not respond within %s", s.Name, waitTimeout))
 	defer cancel()
 	var refused error
@@ -147,7 +164,7 @@ func (s *Server) Restart(ctx context.Context) error {
 
 // Kill sends SIGKILL to the server and all its children, like a machine crash, and waits for them to exit.
 func (s *Server) Kill() error {
-	if s.Process == nil || s.Process.Pause() != nil && !s.Running() { // a paused server starts no more children
+	if s.process == nil || s.process.Pause() != nil && !s.Running() { // a paused server starts no more children
 		return nil
 	}
 	return s.AwaitExit(s.signalAll(syscall.SIGKILL))
@@ -155,7 +172,7 @@ func (s *Server) Kill() error {
 
 // Pause sends SIGSTOP to the server and its children, and waits until all their threads have stopped.
 func (s *Server) Pause() error {
-	if err := s.Process.Pause(); err != nil {
+	if err := s.process.Pause(); err != nil {
 		return err
 	}
 	all := s.signalAll(syscall.SIGSTOP)
@@ -164,7 +181,7 @@ func (s *Server) Pause() error {
 
 // Resume continues a paused server (SIGCONT).
 func (s *Server) Resume() error {
-	if err := s.Process.Resume(); err != nil {
+	if err := s.process.Resume(); err != nil {
 		return err
 	}
 	s.signalAll(syscall.SIGCONT)
