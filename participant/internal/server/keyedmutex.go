@@ -11,14 +11,18 @@ import (
 // KeyedMutex is one mutex per transaction id. An id uses memory only while it is locked or waited for.
 // The zero value is ready to use.
 type KeyedMutex struct {
-	mu   sync.Mutex         // guards keys
-	keys map[string][]*call // the holder and the waiters of each id
+	mu   sync.Mutex // guards keys and their calls
+	keys map[string]*key
+}
+
+type key struct {
+	held  chan struct{} // capacity 1; full while locked
+	calls []*call       // the holder and the waiters
 }
 
 type call struct {
 	ref    resource.Ref
 	cancel context.CancelFunc // nil unless the call is a Prepare
-	held   chan struct{}      // shared by the calls of an id; capacity 1, full while locked
 }
 
 // Lock locks id. It fails if ctx has ended, or ends while it waits.
@@ -31,28 +35,32 @@ func (m *KeyedMutex) Lock(ctx context.Context, id string) (unlock func(), err er
 
 // lock locks ref.ID, waiting until ctx ends. A Prepare passes cancel for use by cancelPrepares.
 func (m *KeyedMutex) lock(ctx context.Context, ref resource.Ref, cancel context.CancelFunc) (unlock func(), err error) {
-	c := &call{ref, cancel, make(chan struct{}, 1)}
+	c := &call{ref, cancel}
 	m.mu.Lock()
 	if m.keys == nil {
-		m.keys = make(map[string][]*call)
+		m.keys = make(map[string]*key)
 	}
-	calls := append(m.keys[ref.ID], c)
-	m.keys[ref.ID], c.held = calls, calls[0].held
+	k := m.keys[ref.ID]
+	if k == nil {
+		k = &key{held: make(chan struct{}, 1)}
+		m.keys[ref.ID] = k
+	}
+	k.calls = append(k.calls, c)
 	m.mu.Unlock()
 	select {
-	case c.held <- struct{}{}:
-		return func() { <-c.held; m.remove(c) }, nil
+	case k.held <- struct{}{}:
+		return func() { <-k.held; m.remove(k, c) }, nil
 	case <-ctx.Done():
-		m.remove(c)
+		m.remove(k, c)
 		return nil, context.Cause(ctx)
 	}
 }
 
-func (m *KeyedMutex) remove(c *call) {
+func (m *KeyedMutex) remove(k *key, c *call) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.keys[c.ref.ID] = slices.DeleteFunc(m.keys[c.ref.ID], func(o *call) bool { return o == c })
-	if len(m.keys[c.ref.ID]) == 0 {
+	k.calls = slices.DeleteFunc(k.calls, func(o *call) bool { return o == c })
+	if len(k.calls) == 0 {
 		delete(m.keys, c.ref.ID)
 	}
 }
@@ -61,9 +69,11 @@ func (m *KeyedMutex) remove(c *call) {
 func (m *KeyedMutex) cancelPrepares(ref resource.Ref) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, c := range m.keys[ref.ID] {
-		if c.ref == ref && c.cancel != nil {
-			c.cancel()
+	if k := m.keys[ref.ID]; k != nil {
+		for _, c := range k.calls {
+			if c.ref == ref && c.cancel != nil {
+				c.cancel()
+			}
 		}
 	}
 }

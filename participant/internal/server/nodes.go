@@ -29,22 +29,28 @@ func askAll[R any](ctx context.Context, nodes []string, timeout time.Duration, a
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var calls sync.WaitGroup
-	var mu sync.Mutex // guards errs, which is nil after success
+	var mu sync.Mutex // guards done and errs
+	done := false
 	errs := []error{errors.New("no node has answered")}
 	for _, node := range nodes {
 		calls.Go(func() {
 			resp, err := ask(ctx, node)
 			mu.Lock()
 			defer mu.Unlock()
-			if errs == nil || err == nil && handle(resp) {
-				errs = nil
-				cancel()
-			} else {
+			switch {
+			case done: // a late response
+			case err != nil:
 				errs = append(errs, err)
+			case handle(resp):
+				done = true
+				cancel()
 			}
 		})
 	}
 	calls.Wait()
+	if done {
+		return nil
+	}
 	return errors.Join(errs...)
 }
 
