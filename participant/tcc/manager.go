@@ -8,17 +8,13 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
-	"reflect"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/participant/internal/journalpb"
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -98,7 +94,7 @@ func Open(_ context.Context, options Options) (Store, error) {
 	m := &manager{options: options, url: u, client: newClient(), opens: map[string]*sweepEntry{}}
 	m.initMetrics()
 	db, err := store.Open(options.Dir, store.Options{
-		Kind: "http", Name: options.Name, Restore: m.track,
+		Kind: "http", Name: options.Name, Restore: m.track, Trim: trim,
 		CheckValue:     func([]byte) error { return errors.New("this participant keeps no data") },
 		NewIncarnation: options.NewIncarnation, Logger: options.Logger, Fatal: options.Fatal,
 		Sync: options.sync, SyncSeconds: m.syncSeconds, MemTableBytes: options.memTableBytes, FS: options.fs,
@@ -117,78 +113,4 @@ func (m *manager) Close() error {
 	m.sweeping.Wait()
 	m.client.CloseIdleConnections()
 	return m.Store.Close()
-}
-
-func (m *manager) initMetrics() {
-	m.calls = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Namespace: "concordat", Subsystem: "http", Name: "calls_total", Help: "Calls to the service, by result.",
-	}, []string{"op", "answer"})
-	m.callSeconds = prometheus.NewHistogramVec(store.SecondsOpts("http_call_seconds", "Duration of calls to the service, including failed ones."), []string{"op"})
-	m.syncSeconds = prometheus.NewHistogram(store.SecondsOpts("http_sync_seconds", "Time to write and sync one batch of the journal."))
-	for _, name := range []string{callTry, callConfirm, callCancel} {
-		m.callSeconds.WithLabelValues(name)
-		for _, a := range []answer{ok, refused, unknown, unsent} {
-			m.calls.WithLabelValues(name, string(a))
-		}
-	}
-}
-
-// Collectors returns the manager's metrics. The caller adds the participant label, as participant.Serve does.
-func (m *manager) Collectors() []prometheus.Collector {
-	open := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Namespace: "concordat", Subsystem: "http", Name: "open_reservations",
-		Help: "Reservations whose try is in flight or that must still be cancelled.",
-	}, func() float64 { return float64(m.openCount()) })
-	return append(m.Store.Collectors("http"), m.calls, m.callSeconds, m.syncSeconds, open)
-}
-
-// record is a copy of a store.Record that an update may change.
-type record struct {
-	*journalpb.Reservations
-	entry resource.JournalEntry
-	floor resource.Attempt // of the store, as of the running update; not part of the record
-}
-
-type reservation = journalpb.Reservations_Open
-
-// update passes the record of id to change, and stores it if it differs afterwards. When update returns nil, all that
-// change has seen and done is durable.
-func (m *manager) update(id string, change func(r *record)) error {
-	var next store.Record
-	return m.UpdateRecord(id, func(tx *store.Tx, stored *store.Record) (save bool, _ error) {
-		before := cmp.Or(stored.TCC, &journalpb.Reservations{})
-		r := record{proto.CloneOf(before), stored.Entry, tx.Floor()}
-		change(&r)
-		save = !proto.Equal(r.Reservations, before) || !reflect.DeepEqual(r.entry, stored.Entry)
-		next = store.Record{Entry: r.entry, TCC: r.Reservations}
-		*stored = next
-		return save, nil
-	}, func() { m.track(id, next) })
-}
-
-// findOpen returns the open reservation of ref, or nil.
-func (r *record) findOpen(ref resource.Ref) *reservation {
-	for _, o := range r.Open {
-		if o.Ref.Decode(ref.ID) == ref {
-			return o
-		}
-	}
-	return nil
-}
-
-func (r *record) removeOpen(ref resource.Ref) {
-	r.Open = slices.DeleteFunc(r.Open, func(o *reservation) bool { return o.Ref.Decode(ref.ID) == ref })
-}
-
-// settlement converts the verdict about ref to a Settlement. For a heuristic, it prefers the service's message.
-func (r *record) settlement(ref resource.Ref, v resource.SettleVerdict) resource.Settlement {
-	i := slices.IndexFunc(r.Heuristics, func(h *journalpb.Reservations_Heuristic) bool { return h.Ref.Decode(ref.ID) == ref })
-	if i >= 0 && v.Step == resource.HeuristicFound {
-		v.Message = r.Heuristics[i].Message
-	}
-	return resource.Settlement{Settled: v.Settled, Message: v.Message}
-}
-
-func (r *record) addHeuristic(ref resource.Ref, message string) {
-	r.Heuristics = append(r.Heuristics, &journalpb.Reservations_Heuristic{Ref: journalpb.NewRef(ref), Message: message})
 }

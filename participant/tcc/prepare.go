@@ -24,7 +24,11 @@ func (m *manager) Prepare(ctx context.Context, w participant.Work) (resource.Vot
 	var try *pendingTry
 	var vote resource.Vote
 	key := m.key(m.Binding().ClusterID, w.Ref)
-	if err := m.update(w.ID, func(r *record) { try, vote = r.openReservation(w, key) }); err != nil || try == nil {
+	err = m.updateIf(w.ID, func(r *record) (changed bool) {
+		try, vote, changed = r.openReservation(w, key)
+		return changed
+	})
+	if err != nil || try == nil {
 		return vote, err
 	}
 	r := m.call(ctx, callTry, try.key, w.Payload)
@@ -56,30 +60,31 @@ type pendingTry struct {
 
 // openReservation reuses an open reservation for the same payload, even an older attempt's, or adds one for key. If no
 // try is needed, it returns the vote instead.
-func (r *record) openReservation(w participant.Work, key string) (*pendingTry, resource.Vote) {
+func (r *record) openReservation(w participant.Work, key string) (_ *pendingTry, _ resource.Vote, changed bool) {
 	if v := r.entry.OnPrepare(w.Ref, r.floor); v.Step != resource.Execute {
 		if r.entry = v.Entry; v.Step == resource.TakeOver {
 			r.entry = v.Entry.Inherit(w.Priority)
 		}
-		return nil, v.Vote()
+		return nil, v.Vote(), v.MustSave
 	}
 	for _, o := range r.Open {
 		switch ref := o.Ref.Decode(w.ID); {
 		case w.Attempt.Less(ref.Attempt):
-			return nil, resource.Aborted(pb.Reason_SUPERSEDED, "the newer attempt "+ref.Attempt.String()+" is in progress")
+			return nil, resource.Aborted(pb.Reason_SUPERSEDED, "the newer attempt "+ref.Attempt.String()+" is in progress"), false
 		case o.Cancelled && ref == w.Ref:
-			return nil, resource.Aborted(pb.Reason_SUPERSEDED, "the reservation of this attempt is being cancelled")
+			return nil, resource.Aborted(pb.Reason_SUPERSEDED, "the reservation of this attempt is being cancelled"), false
 		}
 	}
 	for _, o := range r.Open {
 		if !o.Cancelled && o.Ref.Decode(w.ID).Digest == w.Digest {
 			try := &pendingTry{key: o.Key, noneInFlight: o.Failed}
+			changed = o.Ref.Decode(w.ID) != w.Ref || o.Failed
 			o.Ref, o.Failed = journalpb.NewRef(w.Ref), false
-			return try, resource.Vote{}
+			return try, resource.Vote{}, changed
 		}
 	}
 	r.Open = append(r.Open, &reservation{Ref: journalpb.NewRef(w.Ref), Key: key})
-	return &pendingTry{key: key, first: true, noneInFlight: true}, resource.Vote{}
+	return &pendingTry{key: key, first: true, noneInFlight: true}, resource.Vote{}, true
 }
 
 // key returns the reservation key of ref. It is unique across clusters and participants (P16).
@@ -99,17 +104,19 @@ func (m *manager) savePrepared(ctx context.Context, w participant.Work, result [
 		return resource.Aborted(pb.Reason_TIMEOUT, "the prepare budget expired before the reservation could be recorded"), nil
 	}
 	var gone error
-	err = m.update(w.ID, func(r *record) {
+	err = m.updateIf(w.ID, func(r *record) (changed bool) {
 		v, o := r.entry.OnPrepare(w.Ref, r.floor), r.findOpen(w.Ref)
 		switch {
 		case v.Step != resource.Execute:
 			vote = resource.Aborted(v.Code, v.Reason)
+			return false
 		case o == nil || o.Cancelled:
 			gone = fmt.Errorf("transaction %s attempt %s: its open reservation is gone", w.ID, w.Attempt)
-		default:
-			r.entry, r.Key, vote = v.Entry.Hold(w, result), o.Key, resource.Prepared(result)
-			r.removeOpen(w.Ref)
+			return false
 		}
+		r.entry, r.Key, vote = v.Entry.Hold(w, result), o.Key, resource.Prepared(result)
+		r.removeOpen(w.Ref)
+		return true
 	})
 	return vote, cmp.Or(err, gone)
 }

@@ -19,8 +19,8 @@ func (m *manager) Commit(ctx context.Context, ref resource.Ref) (resource.Settle
 		return resource.Settlement{}, participant.Transient(err)
 	}
 	defer unlock()
-	var before record
-	if err := m.update(ref.ID, func(r *record) { before = *r }); err != nil { // View could return unsynced data
+	before, err := m.read(ref.ID)
+	if err != nil {
 		return resource.Settlement{}, err
 	}
 	if v := before.entry.OnCommit(ref); v.Step != resource.Apply {
@@ -51,18 +51,19 @@ func (m *manager) Rollback(ctx context.Context, ref resource.Ref) (resource.Sett
 	defer unlock()
 	var st resource.Settlement
 	var open *reservation
-	err = m.update(ref.ID, func(r *record) {
+	err = m.updateIf(ref.ID, func(r *record) (changed bool) {
 		v := r.entry.OnRollback(ref)
-		if st = r.settlement(ref, v); st != resource.Done {
-			return
+		if st = r.settlement(ref, v); st.Settled != pb.Settled_SETTLED_DONE {
+			return false
 		}
-		r.entry = v.Entry
+		r.entry, changed = v.Entry, v.Step != resource.AlreadySettled
 		if v.Step == resource.Apply {
 			r.Open, r.Key = append(r.Open, &reservation{Ref: journalpb.NewRef(ref), Key: r.Key, Cancelled: true}), ""
 		}
-		if open = r.findOpen(ref); open != nil {
-			open.Cancelled = true // no try can follow (I1)
+		if open = r.findOpen(ref); open != nil && !open.Cancelled {
+			open.Cancelled, changed = true, true // no try can follow (I1)
 		}
+		return changed
 	})
 	if err != nil || open == nil {
 		return st, err

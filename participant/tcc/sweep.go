@@ -80,15 +80,19 @@ func (m *manager) abandon(ctx context.Context, id string, e *sweepEntry) error {
 		return nil
 	}
 	var open []*reservation
-	err = m.update(id, func(r *record) {
+	err = m.updateIf(id, func(r *record) (changed bool) {
 		for _, o := range r.Open {
+			if o.Cancelled {
+				continue
+			}
 			// The tombstone rejects a late Prepare. If another attempt is held, Cancelled does that instead.
-			if v := r.entry.OnRollback(o.Ref.Decode(id)); !o.Cancelled && v.Step == resource.Tombstone {
+			if v := r.entry.OnRollback(o.Ref.Decode(id)); v.Step == resource.Tombstone {
 				r.entry = v.Entry
 			}
-			o.Cancelled = true
+			o.Cancelled, changed = true, true
 		}
 		open = r.Open
+		return changed
 	})
 	for _, o := range open {
 		if err != nil {

@@ -29,6 +29,8 @@ type Options struct {
 	// Open passes each data value to CheckValue, and each record to Restore. Both are required.
 	CheckValue func(value []byte) error
 	Restore    func(id string, r Record)
+	// Trim, if set, lets the resource manager shorten the record of id after Forget dropped branches from it.
+	Trim func(id string, r Record) Record
 	// NewIncarnation marks data restored from a backup (P14). An operator must accept the new incarnation.
 	NewIncarnation bool
 	Logger         *slog.Logger // if nil, slog.Default()
