@@ -146,8 +146,10 @@ func (t *lockTable) acquire(ctx context.Context, o *lockOwner, key string, m loc
 	}
 	l := t.keys[key]
 	l.drop(r)
-	// There is another holder, or processQueue would have served r.
-	holder := l.holders[slices.IndexFunc(l.holders, func(h *lockOwner) bool { return h != o })].ID
+	var holder string
+	if i := slices.IndexFunc(l.holders, func(h *lockOwner) bool { return h != o }); i >= 0 {
+		holder = l.holders[i].ID
+	}
 	t.processQueue(key)
 	if ctx.Err() != nil {
 		return &lockTimeoutError{key: key, holder: holder, cause: ctx.Err()}

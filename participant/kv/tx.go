@@ -100,7 +100,9 @@ func (tx *Tx) cell(key string, m lockMode) *cell {
 		}
 	}
 	if tx.err == nil && c.mode < m {
-		c.mode, tx.err = m, tx.store.locks.acquire(tx.ctx, tx.owner, key, m)
+		if tx.err = tx.store.locks.acquire(tx.ctx, tx.owner, key, m); tx.err == nil {
+			c.mode = m
+		}
 	}
 	if tx.err != nil {
 		return &cell{}
@@ -128,18 +130,17 @@ func (tx *Tx) read(key string, m lockMode) kvop.Value {
 // Get returns the value of key, or nil if there is none.
 func (tx *Tx) Get(key string) (any, error) {
 	v := tx.read(key, shared)
-	return plain(v), tx.err
+	if tx.err != nil {
+		return nil, tx.err
+	}
+	return plain(v), nil
 }
 
 // Put sets key to value.
 func (tx *Tx) Put(key string, value any) error {
-	return tx.put("the value of key ", key, tx.valueOf(value))
-}
-
-// put is set for a value that is not checked yet. In an error, what precedes the key.
-func (tx *Tx) put(what, key string, v kvop.Value) error {
+	v := tx.valueOf(value)
 	tx.cell(key, exclusive) // errors of the key and its lock come first
-	if err := kvop.CheckValue(what+quoteKey(key), v, maxStoredBytes); err != nil {
+	if err := kvop.CheckValue("the value of key "+quoteKey(key), v, maxStoredBytes); err != nil {
 		return tx.failf("%v", err)
 	}
 	return tx.set(key, v)
@@ -159,7 +160,11 @@ func (tx *Tx) append(key string, elements []kvop.Value) error {
 	if t := v.Type(); t != 0 && t != kvop.List {
 		return tx.failf("append to key %s: found %s, which is not a list", quoteKey(key), describe(v))
 	}
-	return tx.put("the list at key ", key, v.With(elements...))
+	v = v.With(elements...)
+	if err := kvop.CheckValue("the list at key "+quoteKey(key), v, maxStoredBytes); err != nil {
+		return tx.failf("%v", err)
+	}
+	return tx.set(key, v)
 }
 
 // Add adds delta to the integer at key (0 if missing) and returns the sum. It aborts the branch if the value is

@@ -97,7 +97,7 @@ var bugs = []bug{
 		overlay.After("participant/kv/prepare.go", `tx.prepared = true`, `if mutants.On("unlock-at-vote") { s.locks.release(tx.owner) }`),
 	}},
 	{"locks-not-restored", "P13", "a restarted participant does not take the locks of its prepared branches", []overlay.Edit{
-		overlay.Before("participant/kv/store.go", `s.locks.keep(o, `, `if mutants.On("locks-not-restored") { r.KV = nil }`),
+		overlay.Before("participant/kv/open.go", `s.locks.keep(o, `, `if mutants.On("locks-not-restored") { r.KV = nil }`),
 	}},
 	{"read-does-not-wait", "P13", "a plain read does not wait for a prepared writer", []overlay.Edit{
 		overlay.Replace("participant/kv/read.go", "t.blockerOf(r); writer == nil {\n\t\tdefer", `t.blockerOf(r); writer == nil || mutants.On("read-does-not-wait") { defer`),
