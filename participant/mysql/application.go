@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -315,77 +314,4 @@ func (m *manager) DeleteMarkers(ctx context.Context, branches []receipt.Branch) 
 		}
 	}
 	return nil
-}
-
-// A running application branch holds a user-level lock that is named after its database, its session and its deadline.
-// Locks cannot be listed without the performance schema, so the agent tries each session with each tick that has passed.
-const (
-	sqlDeadlineLock = "CONCAT_WS(':', 'concordat', CRC32(CAST(%s AS BINARY)), %s, %s)"
-	// sqlTick is a time in UTC, in fifths of a second.
-	sqlTick = "TIMESTAMPDIFF(MICROSECOND, '2000-01-01', %s) DIV 200000"
-	// maxTicks is how far the agent looks back after a start or an outage: two of the longest timeouts.
-	maxTicks = 600
-)
-
-// deadlineLock is the name of the lock within a branch.
-var deadlineLock = fmt.Sprintf(sqlDeadlineLock, "DATABASE()", "CONNECTION_ID()", fmt.Sprintf(sqlTick, "@concordat_deadline"))
-
-// EndExpired kills the sessions whose running branch has passed its deadline by at least 0.2 s. Only a session's own
-// lock counts, so none can have another killed.
-func (m *manager) EndExpired(ctx context.Context) (ended []uint64, failed error) {
-	if !m.applications {
-		return nil, nil
-	}
-	var last int64
-	if err := m.control.QueryRowContext(ctx, "SELECT "+fmt.Sprintf(sqlTick, "UTC_TIMESTAMP(3)")+" - 2").Scan(&last); err != nil {
-		return nil, wrap("read the time", err)
-	}
-	var ticks []string
-	for tick := min(last, max(m.expiredUntil.Load()+1, last-maxTicks)); tick <= last; tick++ {
-		ticks = append(ticks, fmt.Sprintf("SELECT %d AS tick", tick))
-	}
-	name := fmt.Sprintf(sqlDeadlineLock, fmt.Sprintf("X'%x'", m.server.schema), "id", "tick")
-	holders, err := mapping[uint64](ctx, m.control, "SELECT "+name+", id FROM information_schema.processlist, ("+strings.Join(ticks, " UNION ALL ")+") AS ticks"+
-		" WHERE IS_USED_LOCK("+name+") = id")
-	if err != nil {
-		return nil, wrap("find expired branches", err)
-	}
-	for lock, session := range holders {
-		switch err := execOn(ctx, m.control, "KILL CONNECTION IS_USED_LOCK('"+lock+"')"); {
-		case err == nil:
-			ended = append(ended, session)
-		case errorNumber(err) == errKillDenied:
-			m.killDenied.Store(true)
-			failed = errors.Join(failed, fmt.Errorf("session %d belongs to another user: %s", session, m.server.killAdvice()))
-		case errorNumber(err) != errNoSuchThread:
-			return ended, wrap("kill a session", err)
-		}
-	}
-	m.expiredUntil.Store(last)
-	return ended, failed
-}
-
-// killAdvice is not part of setupAdvice: only applications with another user need it, and in MySQL it overrides read_only.
-func (s server) killAdvice() string {
-	if s.mariaDB {
-		return "as an administrator, run: GRANT CONNECTION ADMIN ON *.* TO " + s.journal + "; and then restart the agent"
-	}
-	return "protect replicas with super_read_only and, as an administrator, run: GRANT CONNECTION_ADMIN ON *.* TO " + s.journal + "; and then restart the agent"
-}
-
-var mayKill = regexp.MustCompile(`^GRANT .*\b(CONNECTION.ADMIN|SUPER|ALL PRIVILEGES)\b.* ON \*\.\* TO `)
-
-// diagnoseKill checks that the agent may kill the sessions of other users. It does not know the users of applications, so
-// it advises the privilege only once it has missed it.
-func (m *manager) diagnoseKill(ctx context.Context, f *sqlbranch.Findings) error {
-	var grant string
-	granted := false
-	err := each(ctx, m.control, "SHOW GRANTS", []any{&grant}, func() error { granted = granted || mayKill.MatchString(grant); return nil })
-	fine := "the agent can end those of its own user; if applications have another, " + m.server.killAdvice()
-	if granted {
-		fine = "the agent can end those of every user"
-	}
-	f.Check(granted || !m.killDenied.Load(), pb.Finding_ADVICE, "sessions of expired branches", fine,
-		"the agent may not end those of other users, so a frozen application keeps its locks beyond the timeout", m.server.killAdvice())
-	return err
 }

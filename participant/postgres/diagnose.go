@@ -9,13 +9,9 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
-	"github.com/concordat-tx/concordat/participant/internal/sqldb"
-	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
 // Thresholds for the warnings of Diagnose.
@@ -174,48 +170,4 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 		"the agent runs with --allow-sql, so its callers can act as "+strings.Join(granted, ", "),
 		"remove --allow-sql, and execute submitted SQL in a second participant with a role of its own")
 	return nil
-}
-
-const sqlCensus = `SELECT p.gid, p.database, p.owner, greatest(0, extract(epoch FROM clock_timestamp() - p.prepared))::float8, max(age(p.transaction)) OVER (),
-	coalesce((SELECT array_agg(DISTINCT w.pid::text) FROM pg_catalog.pg_locks w
-		WHERE w.locktype = 'transactionid' AND w.transactionid = p.transaction AND NOT w.granted), '{}')
-FROM pg_catalog.pg_prepared_xacts p ORDER BY p.prepared, p.gid LIMIT 10000`
-
-// Census lists the server's prepared transactions, oldest first. Branches in other databases count as another
-// participant's, because this Store cannot settle them.
-func (s *store) Census(ctx context.Context) (*pb.CensusResponse, error) {
-	out := &pb.CensusResponse{Capacity: uint32(s.capacity)}
-	err := s.withControl(ctx, func(conn *pgx.Conn) (err error) {
-		var xidAge int64
-		rows, _ := conn.Query(ctx, sqlCensus) // CollectRows returns the error
-		out.Prepared, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*pb.PreparedTransaction, error) {
-			p := &pb.PreparedTransaction{}
-			err := row.Scan(&p.Name, &p.Database, &p.User, &p.AgeSeconds, &xidAge, &p.Blocks)
-			ref, owner := s.owner().ParseGID(p.GetName())
-			app, isApplication := receipt.ParseBranch(p.GetName())
-			if isApplication {
-				owner = s.owner().Whose(app)
-			}
-			switch p.Owner = owner; {
-			case owner != sqlbranch.Ours:
-			case p.GetDatabase() != conn.Config().Database:
-				p.Owner = sqlbranch.OtherParticipant
-			case isApplication:
-				p.Id, p.Run = app.ID, app.Run
-			default:
-				p.Id, p.Attempt = ref.ID, rpc.AttemptProto(ref.Attempt)
-			}
-			return p, err
-		})
-		if xidAge > 0 {
-			out.Horizon = fmt.Sprintf("rows deleted in the last %d transactions cannot be vacuumed", xidAge)
-		}
-		return wrap("list the prepared transactions", err)
-	})
-	return out, err
-}
-
-// Collectors returns metrics that take a census at every scrape. The caller adds the participant label.
-func (s *store) Collectors() []prometheus.Collector {
-	return []prometheus.Collector{sqldb.CensusCollector{Database: s}}
 }

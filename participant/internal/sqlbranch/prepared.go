@@ -1,12 +1,8 @@
 package sqlbranch
 
 import (
-	"cmp"
-	"iter"
 	"maps"
-	"slices"
 	"sync"
-	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
 )
@@ -102,32 +98,4 @@ func (p *PreparedSet) Refresh(list func(add func(Prepared)) error) error {
 		delete(p.gone, id)
 	}
 	return nil
-}
-
-// Listing has the prepared branches that a database lists, under the names they were prepared with, and since when.
-type Listing map[resource.Ref]time.Time
-
-// Held returns the branches under their current attempts, oldest first. overlays is keyed by id.
-func (l Listing) Held(overlays map[string][]byte) (held []resource.PreparedBranch, _ error) {
-	for ref, since := range l {
-		view, err := Decode(ref.ID, nil, overlays[ref.ID], ref)
-		if err != nil {
-			return nil, err
-		}
-		ref.Attempt = view.Entry.Held.Attempt
-		held = append(held, resource.PreparedBranch{Ref: ref, Priority: ref.Attempt, Since: since})
-	}
-	slices.SortFunc(held, func(a, b resource.PreparedBranch) int {
-		return cmp.Or(a.Attempt.Compare(b.Attempt), cmp.Compare(a.ID, b.ID))
-	})
-	return held, nil
-}
-
-// ByID groups references by their transaction id.
-func ByID(refs iter.Seq[resource.Ref]) map[string][]resource.Ref {
-	byID := map[string][]resource.Ref{}
-	for r := range refs {
-		byID[r.ID] = append(byID[r.ID], r)
-	}
-	return byID
 }

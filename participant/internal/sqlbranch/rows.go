@@ -3,7 +3,6 @@ package sqlbranch
 import (
 	"encoding/binary"
 	"errors"
-	"sync"
 
 	"google.golang.org/protobuf/proto"
 
@@ -81,40 +80,4 @@ func encodeRow(m proto.Message) []byte {
 // decodeRow fails also for a field that this version does not know, because writing the row back would drop it.
 func decodeRow(body []byte, m proto.Message) bool {
 	return proto.Unmarshal(body, m) == nil && len(m.ProtoReflect().GetUnknown()) == 0
-}
-
-// Cursor is the position of Finished in the journal. The zero value is at the start.
-type Cursor struct {
-	mu    sync.Mutex // guards after
-	after string     // the next page starts after this id
-}
-
-// Finished returns up to limit finished references. Successive calls cycle through the journal. page must read the first
-// limit ids that follow after, in order. For each, it scans id, entry and overlay into dest and calls add.
-func (c *Cursor) Finished(limit int, page func(after string, dest []any, add func() error) error) (refs []resource.Ref, err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	var id string
-	var entry, overlay []byte
-	for {
-		start, n := c.after, 0
-		err = page(start, []any{&id, &entry, &overlay}, func() error {
-			view, err := Decode(id, entry, overlay)
-			if err != nil {
-				return err
-			}
-			if o := view.Overlay; o != nil { // its branch may still be prepared, and is then not finished
-				view = Merge(view.Row, o, o.Branch)
-			}
-			refs, c.after = append(refs, view.Entry.Finished()...), id
-			n++
-			return nil
-		})
-		if err == nil && n < limit {
-			c.after = ""
-		}
-		if err != nil || n > 0 || start == c.after {
-			return refs[:min(len(refs), limit)], err
-		}
-	}
 }

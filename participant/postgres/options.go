@@ -1,0 +1,93 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/concordat-tx/concordat/participant"
+)
+
+// Work executes one branch in tx and returns its result. It must not end tx. An error rolls the branch back and
+// votes ABORTED, with the code of a resource.Refusal, the code for the SQLSTATE, or FAILED. A participant.Transient
+// error causes a retry instead.
+//
+// tx has the isolation level, the query mode and the other settings that the DSN, the role or the database gives it.
+// Its timeouts are at most the budget, and for a lock wait at most one second or a quarter of the budget.
+//
+// A failed statement aborts the branch even if Work ignores the error, unless Work rolls back to a savepoint after an
+// error of the server. After a serialization failure, a deadlock or a lock timeout, the vote is CONFLICT and the
+// transaction restarts, unless Work returns a resource.Refusal.
+type Work func(ctx context.Context, tx pgx.Tx, w participant.Work) (result []byte, err error)
+
+// Options configures a Store. Name and DSN are required.
+type Options struct {
+	// Name is the participant's name. Several participants may share a database.
+	Name string
+	// DSN is the database's address, as postgres://… or key=value. It never appears in errors or logs.
+	DSN string
+	// Password is called for each new connection. If nil, the DSN or the libpq password file supplies it.
+	Password func(context.Context) (string, error)
+	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
+	Work Work
+	// NewIncarnation marks the data as restored from a backup. An operator must then accept it.
+	NewIncarnation bool
+	// SynchronousReplication declares that every standby that may be promoted has all acknowledged writes. The Store
+	// then continues on a promoted standby without an operator, unless it sees a sign of lost writes. If the
+	// declaration is false, a failover may undo one branch of a committed transaction unnoticed.
+	SynchronousReplication bool
+	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
+	MaxBranches int
+	// Logger receives warnings about the database. The default is slog.Default().
+	Logger *slog.Logger
+
+	// Test hooks.
+	writeHook     func(write func() error) error // wraps every durable write, so that tests can inject crashes; Open adds Store.replicated
+	prepareAtOnce bool                           // prepares a statement on its first use
+	dial          pgconn.DialFunc
+}
+
+// These errors never quote the DSN: any part of it may be a part of the password.
+var (
+	errDSN = errors.New("cannot parse the DSN (not shown because it may contain a password): " +
+		"write postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded, or host=… user=… dbname=…")
+	errAt = errors.New("the DSN contains more than one @: write %40 for @ and %2F for / in the user name and the password, " +
+		"or keep the password in a file (--password-file)")
+)
+
+func parseDSN(dsn string) (*pgxpool.Config, error) {
+	if _, rest, _ := strings.Cut(dsn, "://"); strings.HasPrefix(dsn, "postgres") {
+		// As in libpq, the first @ ends the password unless a / precedes it.
+		if i := strings.IndexAny(rest, "@/"); i >= 0 && strings.Contains(rest[i+1:], "@") {
+			return nil, errAt // otherwise part of the password would be resolved as a host name
+		}
+	}
+	config, err := pgxpool.ParseConfig(dsn)
+	if err != nil {
+		return nil, errDSN
+	}
+	return config, nil
+}
+
+// refresh loads the current credentials into c. It reparses the DSN because the files it names may have changed.
+func (s *store) refresh(ctx context.Context, c *pgx.ConnConfig) error {
+	now, err := pgx.ParseConfig(s.options.DSN)
+	if err != nil {
+		return participant.Transient(errors.New("cannot read a service file or certificate named in the DSN"))
+	}
+	c.User, c.Password = now.User, now.Password
+	c.Host, c.Port, c.TLSConfig, c.Fallbacks = now.Host, now.Port, now.TLSConfig, now.Fallbacks
+	if s.options.Password == nil {
+		return nil
+	}
+	if c.Password, err = s.options.Password(ctx); err != nil {
+		return participant.Transient(fmt.Errorf("get the password: %w", err))
+	}
+	return nil
+}
