@@ -76,14 +76,7 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 		}
 	}
 	if err == nil && len(list) > 0 {
-		// The name is from before the work, so its timeout alone would let a slow handler keep its locks twice as long.
-		var expired map[string]bool
-		expired, err = m.readWrittenMarkers(ctx, m.control, among(list)+" AND deadline < UTC_TIMESTAMP(3)")
-		for i, b := range list {
-			if expired[b.Name] {
-				list[i].Timeout = 0
-			}
-		}
+		err = m.expire(ctx, list)
 	}
 	if err == nil && len(names) == 0 && m.installAgain.Swap(false) {
 		if err := m.install(ctx); err != nil {
@@ -94,15 +87,32 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 	return list, wrap("list application branches", err)
 }
 
+// expire sets the Timeout of branches to 0 if their deadline has passed. The name is from before the work, so its
+// timeout alone would let the branch of a slow handler keep its locks twice as long.
+func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
+	expired, err := m.readWrittenMarkers(ctx, m.control, among(branches)+" AND deadline < UTC_TIMESTAMP(3)")
+	for i, b := range branches {
+		if expired[b.Name] {
+			branches[i].Timeout = 0
+		}
+	}
+	return err
+}
+
 func (m *manager) uncommittedBranches(ctx context.Context) (names []string, err error) {
 	if m.server.mariaDB {
 		return m.recoverApplications(ctx)
 	}
-	committed, err := m.readMarkers(ctx, m.control, "participant = ?", m.options.Name)
+	c, err := m.control.Conn(ctx) // so that no restart or failover comes between the two reads
 	if err != nil {
 		return nil, err
 	}
-	written, err := m.readWrittenMarkers(ctx, m.control, "participant = ?", m.options.Name)
+	defer c.Close()
+	committed, err := m.readMarkers(ctx, c, "participant = ?", m.options.Name)
+	if err != nil {
+		return nil, err
+	}
+	written, err := m.readWrittenMarkers(ctx, c, "participant = ?", m.options.Name)
 	maps.DeleteFunc(written, func(name string, _ bool) bool { return committed[name] })
 	return slices.Collect(maps.Keys(written)), err
 }

@@ -48,15 +48,7 @@ func (m *manager) settleOnce(ctx context.Context, ref resource.Ref, d sqlbranch.
 	case v.Step == resource.Apply && d == sqlbranch.Commit:
 		return m.commitPrepared(ctx, s.Branch)
 	case v.Step == resource.Apply:
-		if err := m.checkInstance(ctx); err != nil {
-			return st, err
-		}
-		// Store the intent first, to distinguish this rollback from a manual one after a crash.
-		intent := s.BranchOverlay().StartRollback()
-		if err := m.write(ctx, func(tx *sql.Tx) error { return m.replaceOverlay(ctx, tx, s.Overlay, intent) }); err != nil {
-			return st, err
-		}
-		return resource.Done, m.undo(ctx, s.Branch)
+		return m.rollBackPrepared(ctx, s.View)
 	case v.Step == resource.Tombstone, v.Step == resource.HeuristicFound && d == sqlbranch.Commit:
 		return m.settleAbsent(ctx, ref, d)
 	}
@@ -79,6 +71,19 @@ func (m *manager) commitPrepared(ctx context.Context, branch resource.Ref) (st r
 		err = m.fold(ctx, branch.ID)
 	}
 	return resource.Done, err
+}
+
+// rollBackPrepared rolls back the prepared branch of s.
+func (m *manager) rollBackPrepared(ctx context.Context, s sqlbranch.View) (st resource.Settlement, err error) {
+	if err := m.checkInstance(ctx); err != nil {
+		return st, err
+	}
+	// Store the intent first, to distinguish this rollback from a manual one after a crash.
+	intent := s.BranchOverlay().StartRollback()
+	if err := m.write(ctx, func(tx *sql.Tx) error { return m.replaceOverlay(ctx, tx, s.Overlay, intent) }); err != nil {
+		return st, err
+	}
+	return resource.Done, m.undo(ctx, s.Branch)
 }
 
 // settleAbsent handles a branch that appears neither prepared nor committed. It locks the entry to be certain (I3).

@@ -75,17 +75,11 @@ func (m *manager) readIdentity(ctx context.Context, db querier, lock string) (re
 // Bind makes a newer binding durable, and lets applications begin branches under it.
 func (m *manager) Bind(ctx context.Context, b resource.Binding) error {
 	err := m.write(ctx, func(tx *sql.Tx) error {
-		id, err := m.readIdentity(ctx, tx, "FOR UPDATE")
-		if err != nil {
-			return err
-		}
-		if b, err = id.Binding.Raise(b); err != nil {
+		if err := m.bind(ctx, tx, b); err != nil {
 			return err
 		}
 		// The leader has accepted the incarnation that Open read. Another process may have replaced it.
-		err = execOn(ctx, tx, "UPDATE concordat_participant SET cluster_id = ?, generation = ?, term = ?,"+
-			" floor_generation = ?, floor_term = ?, floor_sequence = ?, accepted = accepted OR incarnation = ? WHERE name = ?",
-			b.ClusterID, b.Generation, b.Term, b.Floor.Generation, b.Floor.Term, b.Floor.Sequence, m.incarnation, m.options.Name)
+		err := execOn(ctx, tx, "UPDATE concordat_participant SET accepted = TRUE WHERE name = ? AND incarnation = ?", m.options.Name, m.incarnation)
 		if err != nil {
 			return err
 		}
@@ -95,6 +89,20 @@ func (m *manager) Bind(ctx context.Context, b resource.Binding) error {
 		m.setOwner(b.ClusterID)
 	}
 	return wrap("bind", err)
+}
+
+// bind stores b, unless the stored binding is newer.
+func (m *manager) bind(ctx context.Context, tx *sql.Tx, b resource.Binding) error {
+	id, err := m.readIdentity(ctx, tx, "FOR UPDATE")
+	if err != nil {
+		return err
+	}
+	if b, err = id.Binding.Raise(b); err != nil {
+		return err
+	}
+	return execOn(ctx, tx, "UPDATE concordat_participant SET cluster_id = ?, generation = ?, term = ?,"+
+		" floor_generation = ?, floor_term = ?, floor_sequence = ? WHERE name = ?",
+		b.ClusterID, b.Generation, b.Term, b.Floor.Generation, b.Floor.Term, b.Floor.Sequence, m.options.Name)
 }
 
 // Participants returns the names of all participants of the database.

@@ -70,14 +70,18 @@ func (m *manager) tryPrepare(ctx context.Context, w participant.Work) (vote reso
 	case resource.TakeOver:
 		m.known.Add(sqlbranch.Prepared{Ref: w.Ref})
 	}
-	// The branch is prepared. Repeat its vote, with the result from its entry row.
-	row, err := m.readUncommitted(ctx, w.ID)
+	return m.repeatVote(ctx, s.Branch)
+}
+
+// repeatVote returns the vote of a prepared branch, with the result from its entry row.
+func (m *manager) repeatVote(ctx context.Context, branch resource.Ref) (resource.Vote, error) {
+	row, err := m.readUncommitted(ctx, branch.ID)
 	if err != nil {
-		return vote, err
+		return resource.Vote{}, err
 	}
-	if row.branch != s.Branch { // another process has settled it
-		m.sessions.drop(s.Branch)
-		return vote, errAgain
+	if row.branch != branch { // another process has settled it
+		m.sessions.drop(branch)
+		return resource.Vote{}, errAgain
 	}
 	return resource.Prepared(row.result), nil
 }
@@ -98,19 +102,11 @@ func (m *manager) execute(ctx context.Context, w participant.Work) (vote resourc
 
 // executeBranch runs the branch on a new session and prepares it. Afterwards the session is closed, or kept in m.sessions.
 func (m *manager) executeBranch(ctx context.Context, w participant.Work) (result []byte, err error) {
-	if err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
-		return nil, err
+	s, err := m.start(ctx, w.Ref)
+	if errorNumber(err) == errDuplicateXID {
+		return nil, m.unblock(ctx, w.Ref)
 	}
-	s, err := m.newSession(ctx)
 	if err != nil {
-		return nil, err
-	}
-	s.branch, s.xid = w.Ref, m.xid(w.Ref)
-	if err := execOn(ctx, s.conn, "XA START "+s.xid); err != nil {
-		s.destroy()
-		if errorNumber(err) == errDuplicateXID {
-			err = m.unblock(ctx, w.Ref)
-		}
 		return nil, err
 	}
 	sent := false

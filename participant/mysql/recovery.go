@@ -148,8 +148,12 @@ func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource
 			}
 		}
 		// Raise the floor last, to hold the lock on the participant's row only briefly.
-		return execOn(ctx, tx, fmt.Sprintf("UPDATE concordat_participant SET floor_generation = %d, floor_term = %d, floor_sequence = %d"+
-			" WHERE name = ? AND (floor_generation, floor_term, floor_sequence) < (%[1]d, %[2]d, %[3]d)", floor.Generation, floor.Term, floor.Sequence), m.options.Name)
+		id, err := m.readIdentity(ctx, tx, "")
+		if err != nil {
+			return err
+		}
+		id.Binding.Floor = floor
+		return m.bind(ctx, tx, id.Binding)
 	})
 	return wrap("forget", err)
 }

@@ -540,6 +540,21 @@ func TestReusedSessionIDIsNotKilled(t *testing.T) {
 	}
 }
 
+// An entry may go only together with the raise of the floor (P8).
+func TestForgetNeedsTheParticipantsRow(t *testing.T) {
+	dsn, _ := newDatabase(t)
+	m := open(t, Options{DSN: dsn, Work: count})
+	w := work("t", 1, "k")
+	mustRun(t, m, w)
+	mustExec(t, m.control, "DELETE FROM concordat_participant")
+	if err := m.Forget(t.Context(), work("t", 2, "k").Attempt, []resource.Ref{w.Ref}); err == nil {
+		t.Error("Forget succeeded without storing the floor")
+	}
+	if refs, err := m.Finished(t.Context(), 10); err != nil || len(refs) != 1 {
+		t.Errorf("the journal has %v, %v; want the commit", refs, err)
+	}
+}
+
 // takeSession removes the open session of a branch from m, or returns nil if there is none.
 func takeSession(m *manager, branch resource.Ref) *session {
 	m.sessions.mu.Lock()

@@ -57,6 +57,23 @@ func (m *manager) newSession(ctx context.Context) (*session, error) {
 	return &session{m: m, conn: c, raw: rawConn(c)}, nil
 }
 
+// start opens a connection and runs XA START.
+func (m *manager) start(ctx context.Context, branch resource.Ref) (*session, error) {
+	if err := m.refreshUnsafeTables(ctx); err != nil { // before anything is locked
+		return nil, err
+	}
+	s, err := m.newSession(ctx)
+	if err != nil {
+		return nil, err
+	}
+	s.branch, s.xid = branch, m.xid(branch)
+	if err := execOn(ctx, s.conn, "XA START "+s.xid); err != nil {
+		s.destroy()
+		return nil, err
+	}
+	return s, nil
+}
+
 // rawConn returns the conn underlying c, which must be open.
 func rawConn(c *sql.Conn) (raw *conn) {
 	_ = c.Raw(func(r any) error {

@@ -115,7 +115,7 @@ var durables = []durable{
 	}},
 	{"agent.owner.write", "a fence is recorded, with the owner that applications put into the names of their branches",
 		"the first fence after the restart records them", "older terms are rejected, and new branches have the new owner", []place{
-			{"participant/mysql/identity.go", "err := m.write(ctx, func(tx *sql.Tx) error {\n\t\tid, err :="},
+			{"participant/mysql/identity.go", "err := m.write(ctx, func(tx *sql.Tx) error {\n\t\tif err := m.bind("},
 			{"participant/postgres/identity.go", `err := s.options.writeHook(func() error { return pgx.BeginFunc(ctx, conn, bind)`},
 		}},
 }

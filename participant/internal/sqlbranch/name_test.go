@@ -2,6 +2,7 @@ package sqlbranch
 
 import (
 	"bytes"
+	"encoding/hex"
 	"math"
 	"regexp"
 	"strings"
@@ -122,5 +123,16 @@ func TestForeignNames(t *testing.T) {
 		if ref, owner := o.ParseXID(x[0], x[1]); owner != Foreign {
 			t.Errorf("%x %x is %d, %+v", x[0], x[1], owner, ref)
 		}
+	}
+}
+
+// Other versions must find the same branches and take the same locks.
+func TestNamesAreStable(t *testing.T) {
+	o := Owner{Cluster: "c1", Participant: "p", Database: "shop"}
+	if got := hex.EncodeToString(o.bqualPrefix()); got != "636e6364951eec87e5f193c2f2e8a141e316ca8c5b3f0ed52d1bbf5cdbb21605" {
+		t.Errorf("bqual begins with %s", got)
+	}
+	if got := o.LockKey("t"); got != 2447109645665944956 {
+		t.Errorf("the lock key is %d", got)
 	}
 }
