@@ -175,7 +175,7 @@ func (s *store) readResults(ctx context.Context, conn *pgx.Conn, batch *pgx.Batc
 		return nil, fmt.Errorf("read the overlays of a batch: %w", err)
 	}
 	for id, body := range results {
-		if !bytes.Equal(body, sqlbranch.NewOverlay(refs[id], nil).Encode()) {
+		if !bytes.Equal(body, sqlbranch.NewOverlay(refs[id], nil).Encode()) { // the result is not in the body
 			delete(refs, id)
 			delete(results, id)
 		}

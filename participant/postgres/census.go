@@ -34,7 +34,8 @@ func (s *store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 			if isApplication {
 				owner = s.owner().Whose(app)
 			}
-			switch p.Owner = owner; {
+			p.Owner = owner
+			switch {
 			case owner != sqlbranch.Ours:
 			case p.GetDatabase() != conn.Config().Database:
 				p.Owner = sqlbranch.OtherParticipant

@@ -96,12 +96,7 @@ func (s *store) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.R
 	})
 	for p := range held {
 		if err == nil && byID[p.ID] != nil {
-			err = s.withID(ctx, p.ID, func(conn *pgx.Conn, view sqlbranch.View) error {
-				if view.Entry.Held == nil {
-					return nil // settled concurrently; Finished will list the references again
-				}
-				return s.putOverlay(ctx, conn, view.BranchOverlay().Forget(floor, byID[p.ID]))
-			})
+			err = s.forgetHeld(ctx, floor, p.ID, byID[p.ID])
 		}
 	}
 	return err
@@ -138,4 +133,14 @@ func (s *store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 	batch.Queue(sqlDeleteEntries, name, gone)
 	batch.Queue(sqlDeleteOverlays, name, folded)
 	return wrap("forget", tx.SendBatch(ctx, batch).Close())
+}
+
+// forgetHeld records forgotten references in the overlay of a prepared branch.
+func (s *store) forgetHeld(ctx context.Context, floor rpc.Attempt, id string, refs []resource.Ref) error {
+	return s.withID(ctx, id, func(conn *pgx.Conn, view sqlbranch.View) error {
+		if view.Entry.Held == nil {
+			return nil // settled concurrently; Finished will list the references again
+		}
+		return s.putOverlay(ctx, conn, view.BranchOverlay().Forget(floor, refs))
+	})
 }

@@ -248,7 +248,8 @@ func (x *execution) queuePrepare(ctx context.Context, p *pipeline) {
 
 // prepare stores the result, sends PREPARE TRANSACTION through the empty pipeline p, and votes.
 func (x *execution) prepare(ctx context.Context, p *pipeline, result []byte) (resource.Vote, error) {
-	if x.queuePrepare(ctx, p); p.err != nil {
+	x.queuePrepare(ctx, p)
+	if p.err != nil {
 		return x.s.voteOnWork(ctx, p.err)
 	}
 	if len(result) > 0 {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/branchtest"
 )
@@ -168,6 +169,17 @@ func TestWiden(t *testing.T) {
 	} {
 		if got := widen(c.low, c.near); got != c.want {
 			t.Errorf("%#x near %#x is %#x, want %#x", c.low, c.near, got, c.want)
+		}
+	}
+}
+
+func TestTermMayExceedBigint(t *testing.T) {
+	t.Parallel()
+	_, s := openStore(t, Options{})
+	for _, term := range []uint64{10_000, 1e19, 1<<64 - 1} {
+		must(t, s.Bind(within(t), resource.Binding{ClusterID: "c1", Generation: 1, Term: term}))
+		if id, err := s.Identity(within(t)); err != nil || id.Binding.Term != term {
+			t.Errorf("term %d, %v; want %d", id.Binding.Term, err, term)
 		}
 	}
 }

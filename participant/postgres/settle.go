@@ -47,11 +47,16 @@ func (s *store) settle(ctx context.Context, ref resource.Ref, d sqlbranch.Decisi
 	if known {
 		defer s.limiter.TrackSettlement()()
 	}
-	batches := &s.rollbacks
-	if d == sqlbranch.Commit {
+	var batches *batcher
+	switch {
+	case known && branch.Ref == ref && d == sqlbranch.Commit:
 		batches = &s.commits
+	case known && branch.Ref == ref:
+		batches = &s.rollbacks
+	case !known && d == sqlbranch.Rollback:
+		batches = &s.tombstones
 	}
-	if known && branch.Ref == ref && batches.do(ctx, ref) || !known && d == sqlbranch.Rollback && s.tombstones.do(ctx, ref) {
+	if batches != nil && batches.do(ctx, ref) {
 		return resource.Done, nil
 	}
 	for range maxRounds {
