@@ -217,32 +217,6 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 	return resource.Done, nil
 }
 
-// sqlExpired selects the sessions whose running branch has passed its deadline by at least 0.3 s. Only a session's own
-// lock counts, so none can have another ended.
-const sqlExpired = ` FROM pg_catalog.pg_locks l, pg_catalog.pg_stat_get_activity(l.pid) a
-WHERE locktype = 'advisory' AND classid = ` + deadlineLock + ` AND objsubid = 2 AND l.pid IS NOT NULL AND database = ` + sqlThisDatabase + `
-	AND (` + sqlTenths + ` - objid::bigint) & 2147483647 BETWEEN 4 AND 1073741823`
-
-// EndExpired ends the sessions of expired branches. It acts as their login role, whose privileges the agent may not inherit.
-func (s *store) EndExpired(ctx context.Context) (ended []uint64, err error) {
-	err = s.withControl(ctx, func(conn *pgx.Conn) error {
-		rows, _ := conn.Query(ctx, `SELECT DISTINCT l.pid`+sqlExpired) // CollectRows returns the error
-		pids, failed := pgx.CollectRows(rows, pgx.RowTo[int32])
-		for _, pid := range pids { // one at a time, because an error ends the statement
-			tag, err := conn.Exec(ctx, `SELECT CASE WHEN `+sqlCanSettle("session_user", "usesysid")+` THEN set_config('role', pg_get_userbyid(usesysid), true) END,
-	pg_terminate_backend(l.pid)`+sqlExpired+` AND l.pid = $1`, pid)
-			if isCode(err, insufficientPrivilege) {
-				err = fmt.Errorf("session %d: grant its login role to the agent's role: %w", pid, err)
-			}
-			if failed = errors.Join(failed, err); tag.RowsAffected() > 0 {
-				ended = append(ended, uint64(pid))
-			}
-		}
-		return failed
-	})
-	return ended, err
-}
-
 // Markers returns a page of the markers that no service watches. It deletes those that name no branch, which an
 // application can write with a malformed receipt.
 func (s *store) Markers(ctx context.Context, after string, limit int) (branches []receipt.Branch, err error) {

@@ -174,7 +174,7 @@ func testBuiltReceipt(t *testing.T, sqlMark func(named string) string) {
 	owner := a.begin("first").prepare().Owner
 	build := func() string { return "suite=" + newRun() + ":" + owner.String() + ":1000:0123456789ab" }
 	fresh := app{t, connect(t, server.DSN(role, b.name))}
-	for _, session := range []app{a, fresh} {
+	for _, session := range append(slices.Repeat([]app{a}, 6), fresh) { // the sixth run gets the plan that a session keeps
 		named := build()
 		_, branch, err := receipt.Parse("receipt", named)
 		must(t, err)
@@ -205,16 +205,24 @@ func TestEndExpired(t *testing.T) {
 	do(t, admin, "ALTER ROLE "+b.name+" NOINHERIT")
 	expiring := func(granted bool, key string) (app, string) {
 		a, role := b.newApp(granted)
-		a.begin(key).do("SELECT pg_advisory_xact_lock_shared(" + deadlineLock + ", ((" + sqlTenths + " - 10) & 2147483647)::integer)")
+		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL)", sqlAdd(key))
 		return a, role
 	}
 	running, _ := b.newApp(true)
 	running.begin("running")
 	prepared, _ := expiring(true, "prepared")
-	branch := prepared.prepare()
+	reused, _ := expiring(true, "reused")
 	frozen, _ := expiring(true, "frozen")
 	stranger, role := expiring(false, "stranger")
-	stranger.do("SELECT pg_advisory_xact_lock(" + deadlineLock + ", ((" + sqlTenths + " - n) & 2147483647)::integer) FROM generate_series(20, 22) n") // still one try
+	stranger.do("SELECT pg_advisory_xact_lock(" + timeoutLock + ", n) FROM generate_series(29000, 29002) n") // still one try
+	if ended, err := s.EndExpired(within(t)); len(ended) > 0 || err != nil {
+		t.Fatalf("at first sight: ended %v, %v", ended, err)
+	}
+	for branch, deadline := range s.deadlines { // 31 s pass
+		s.deadlines[branch] = deadline.Add(-31 * time.Second)
+	}
+	branch := prepared.prepare()
+	reused.do("ROLLBACK", "BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL)")
 	ended, err := s.EndExpired(within(t))
 	if len(ended) != 1 || ended[0] != uint64(frozen.conn.PgConn().PID()) || err == nil || strings.Count(err.Error(), "grant its login role") != 1 {
 		t.Errorf("ended %v, %v", ended, err)
@@ -225,8 +233,25 @@ func TestEndExpired(t *testing.T) {
 		t.Errorf("after the GRANT: ended %v, %v", ended, err)
 	}
 	prepared.do("SELECT")
+	reused.do("ROLLBACK")
 	mustDecide(t, s, commitOf(branch), done)
 	mustDecide(t, s, commitOf(running.prepare()), done)
+}
+
+// An agent that starts late does not grant a branch its timeout again.
+func TestEndExpiredAfterRestart(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	do(t, connect(t, server.AdminDSN(b.name)), "ALTER ROLE "+b.name+" NOINHERIT")
+	running, _ := b.newApp(true)
+	running.begin("running")
+	frozen, _ := b.newApp(true)
+	frozen.begin("frozen").do("SELECT pg_advisory_xact_lock_shared("+timeoutLock+", 100)", "SELECT pg_sleep(1.1)")
+	ended, err := b.second().EndExpired(within(t))
+	if err != nil || !slices.Equal(ended, []uint64{uint64(frozen.conn.PgConn().PID())}) {
+		t.Errorf("ended %v, %v", ended, err)
+	}
+	running.do("ROLLBACK")
 }
 
 // Compiling one query took a third of a second at every start of an agent.
@@ -253,6 +278,22 @@ func TestAgentIgnoresOverloads(t *testing.T) {
 	stranger, _ := b.newApp(false)
 	stranger.do("CREATE FUNCTION public.unnest(text[]) RETURNS SETOF text LANGUAGE plpgsql AS 'BEGIN RAISE ''runs as %'', current_user; END'")
 	mustDecide(t, s, commitOf(branch), done)
+}
+
+// Some functions have no search path of their own. A plan that a caller has made must not run as their owner.
+func TestHelpersIgnoreOverloads(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	b.do("GRANT CREATE ON SCHEMA public TO PUBLIC")
+	a, _ := b.newApp(true)
+	for _, f := range []string{"split_part(text, text, integer)", "current_setting(text, boolean)", "current_setting(text)", "pg_walfile_name(pg_lsn)"} {
+		a.do("CREATE FUNCTION public." + f + " RETURNS text LANGUAGE plpgsql AS 'BEGIN ASSERT current_user = session_user; RETURN 1; END'")
+	}
+	a.begin("k").do("SET LOCAL search_path = public, pg_catalog",
+		"SELECT concordat.watched_until(''), concordat.instance(), concordat.is_durable(true), concordat.set_role_privilege()")
+	a.do(sqlName, "RESET search_path")
+	a.mark(true)
+	a.do("ROLLBACK")
 }
 
 func TestMarkBranchMakesThePrepareDurable(t *testing.T) {

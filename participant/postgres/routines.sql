@@ -3,7 +3,8 @@
 -- no access. The agent replaces them when it starts, if a body differs.
 --
 -- Every branch begins and marks, so these two steps are built for speed (ADR 0056). Each is one statement of plain SQL,
--- which a library runs through a procedure, or prepares. PL/pgSQL handles only the unusual cases.
+-- which a library runs through a procedure, or prepares. PL/pgSQL handles only the unusual cases. The server
+-- looks up every function of a statement each time it runs, so they use few different ones.
 
 -- The general case of enter_branch.
 CREATE OR REPLACE FUNCTION concordat.enter_any_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
@@ -25,7 +26,8 @@ $$;
 CREATE OR REPLACE FUNCTION concordat.enter_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
 RETURNS integer LANGUAGE sql AS $$
 	SELECT CASE WHEN {lock run}
-			AND current_setting('lock_timeout') = '0' AND current_setting('statement_timeout') = '0' AND current_setting('idle_in_transaction_session_timeout') = '0'
+			AND current_setting('lock_timeout', true) = '0' AND current_setting('statement_timeout', true) = '0'
+			AND current_setting('idle_in_transaction_session_timeout', true) = '0'
 		THEN num_nulls({enter},
 			set_config('lock_timeout', greatest(lock_timeout, 1)::text, true), set_config('statement_timeout', timeout::text, true),
 			set_config('idle_in_transaction_session_timeout', timeout::text, true))

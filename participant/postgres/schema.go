@@ -45,17 +45,13 @@ const (
 	// sqlLockRun fails for a second call (L3). A prepared transaction keeps the lock.
 	sqlLockRun = `(CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(hashtextextended(run, 0)) ELSE pg_try_advisory_xact_lock(hashtextextended(run, 0)) END)`
 	// sqlEnter sets concordat.branch to "ID:RUN TIMEOUT PARTICIPANT". The setting ends with the transaction, so name_branch
-	// notices a COMMIT or ROLLBACK. The lock shows the agent the deadline; see EndExpired.
-	sqlEnter = `set_config('concordat.branch', concat_ws(' ', run, timeout, participant), true),
-		pg_try_advisory_xact_lock_shared(` + deadlineLock + `, ((` + sqlTenths + ` + timeout / 100) & 2147483647)::integer)`
+	// notices a COMMIT or ROLLBACK. The lock shows the agent the timeout; see EndExpired.
+	sqlEnter = `set_config('concordat.branch', coalesce(run || ' ' || timeout::text || coalesce(' ' || participant, ''), 'NULL'), true),
+		pg_try_advisory_xact_lock_shared(` + timeoutLock + `, timeout)`
 	// sqlChosen reports whether p is the participant that the variable state names, or else the only one.
 	sqlChosen = `CASE split_part(state, ' ', 3) WHEN p.name THEN true WHEN '' THEN NOT EXISTS (SELECT FROM concordat.participant WHERE name <> p.name) END`
 	// sqlTimeLeft is the timeout less the age of the transaction, in milliseconds. The agent counts it from the prepare.
 	sqlTimeLeft = `greatest(1, split_part(state, ' ', 2)::integer - greatest(0, 1000 * date_part('epoch', statement_timestamp() - now()))::integer)`
-	// deadlineLock is the first key of the advisory lock whose second key is a branch's deadline: sqlTenths, modulo 2³¹.
-	deadlineLock = "1668247139" // "conc"
-	// sqlTenths is the time in tenths of a second.
-	sqlTenths = `(date_part('epoch', statement_timestamp()) * 10)::bigint`
 	// sqlSetRolePrivilege is what SET ROLE needs. Since PostgreSQL 16, a member may lack it.
 	sqlSetRolePrivilege = `(CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)`
 	// sqlInsertMarker writes the marker of the receipt $1. $2 says whether a service watches the branch.

@@ -29,6 +29,10 @@ type store struct {
 	prepared                sqlbranch.PreparedSet
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
 
+	// The result and the time of the last search of EndExpired, which alone uses them.
+	deadlines map[runningBranch]time.Time
+	searched  time.Time
+
 	// Commits and Rollbacks of branches that this process has prepared, and Rollbacks of unknown ones.
 	commits, rollbacks, tombstones batcher
 

@@ -59,7 +59,7 @@ type ApplicationDatabase interface {
 // SessionEnder is an optional interface for an ApplicationDatabase whose own timeouts do not limit a whole branch (L9).
 type SessionEnder interface {
 	// EndExpired ends the sessions of application branches that are not prepared and are past their deadline, and returns
-	// their ids. It leaves a living application a moment to roll back. The Server calls it four times a second.
+	// their ids. It leaves a living application a moment to roll back. The Server calls it four times a second, never concurrently.
 	EndExpired(ctx context.Context) (sessions []uint64, err error)
 }
 
