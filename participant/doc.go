@@ -47,7 +47,7 @@
 // # Saying no
 //
 // Any error of the work aborts the whole transaction. Return [Refuse] if the request is not allowed, [Conflict] if it
-// may succeed after another transaction, and [Transient] to run the work again at once. Since work may run more than
+// may succeed after another transaction, and [Transient] for up to three tries in all. Since work may run more than
 // once and be rolled back later, it must have no effects outside its transaction.
 //
 // # After a crash

@@ -137,6 +137,7 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 
 // asPrepared turns the CALL of a procedure into the EXECUTE of its prepared statement.
 func asPrepared(call string) string {
+	call = strings.Replace(call, "', false)", "', false, current_setting('lock_timeout'))", 1)
 	return strings.Replace(call, "CALL concordat.", "CALL concordat.prepare_statements(); EXECUTE concordat_", 1)
 }
 
@@ -158,7 +159,9 @@ func TestPreparedStatements(t *testing.T) {
 		named = a.text(sqlName)
 		_, branch, err := receipt.Parse("receipt", named)
 		must(t, err)
-		a.do(asPrepared(sqlMark(named)), "PREPARE TRANSACTION '"+branch.Name+"'")
+		a.do(asPrepared(sqlMark(named)))
+		a.want("SHOW lock_timeout", want) // for deferred constraints
+		a.do("PREPARE TRANSACTION '" + branch.Name + "'")
 		a.want("SHOW lock_timeout", own)
 		mustDecide(t, s, commitOf(branch), done)
 		a.want(sqlOutcome(branch), "committed")
@@ -430,6 +433,31 @@ func TestMarkersCannotBeForged(t *testing.T) {
 		mustAbort(t, other, branchtest.NextRaw(statement), pb.Reason_UNSUPPORTED)
 	}
 	mustList(t, branch)(s.Markers(within(t), "", 10))
+}
+
+// Another participant's row cannot fail a branch, and a grant on all tables does not show its markers.
+func TestMarkerViewKeepsParticipantsApart(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	a, role := b.newApp(true)
+	b.do("INSERT INTO concordat.participant (name, incarnation, instance, owner, agent_role) SELECT 'other', '', instance, 'x', 'dropped' FROM concordat.participant",
+		"INSERT INTO concordat.marker VALUES ('other', 'secret')", "GRANT SELECT ON concordat.new_marker TO "+role)
+	begin := "BEGIN; CALL concordat.begin_branch('" + newRun() + "', 60000, 1000, false, 'suite')"
+	for range 7 {
+		a.do(begin, sqlAdd("k"))
+		mustDecide(t, s, commitOf(a.prepare()), done)
+	}
+	a.do(begin)
+	if message := a.fails("SELECT FROM concordat.new_marker WHERE branch::integer = 0", "40001"); strings.Contains(message, "secret") {
+		t.Error(message)
+	}
+}
+
+// A migration tool runs the script in one transaction with others.
+func TestSchemaKeepsTheSearchPath(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	b.do("BEGIN", "DROP VIEW concordat.new_marker", Schema(), sqlAdd("k"), "COMMIT")
 }
 
 func TestSeveralParticipantsInOneDatabase(t *testing.T) {

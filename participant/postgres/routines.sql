@@ -1,6 +1,9 @@
 -- The functions and procedures that applications call (sdk/README.md). They keep their state in the transaction, so
 -- they work through a pooler in transaction mode. SECURITY DEFINER lets one use the tables, to which applications have
--- no access. The agent replaces them when it starts, if a body differs.
+-- no access but the view new_marker. The agent replaces them when it starts, if a body differs.
+--
+-- A branch is BEGIN, begin_branch, its work, name_branch, mark_branch and PREPARE TRANSACTION. Libraries also call
+-- limit_lock_wait, prepare_statements and branch_outcome; the rest are helpers. In the source, schema.go fills the braces.
 --
 -- Every branch begins and marks, so these two steps are built for speed (ADR 0056). Each is one statement of plain SQL,
 -- which a library runs through a procedure, or prepares. PL/pgSQL handles only the unusual cases. The server
@@ -14,7 +17,7 @@ BEGIN
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Merge the calls, or declare that they are independent',
 			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
 	END IF;
-	RETURN num_nulls({enter},
+	RETURN pg_catalog.num_nulls({enter},
 		{shorten lock_timeout},
 		{shorten statement_timeout},
 		{shorten idle timeout});
@@ -28,7 +31,7 @@ RETURNS integer LANGUAGE sql AS $$
 	SELECT CASE WHEN {lock run}
 			AND current_setting('lock_timeout', true) = '0' AND current_setting('statement_timeout', true) = '0'
 			AND current_setting('idle_in_transaction_session_timeout', true) = '0'
-		THEN num_nulls({enter},
+		THEN pg_catalog.num_nulls({enter},
 			set_config('lock_timeout', greatest(lock_timeout, 1)::text, true), set_config('statement_timeout', timeout::text, true),
 			set_config('idle_in_transaction_session_timeout', timeout::text, true))
 		ELSE concordat.enter_any_branch(run, timeout, lock_timeout, independent, participant) END
@@ -66,12 +69,13 @@ CREATE OR REPLACE FUNCTION concordat.is_durable(synchronous boolean) RETURNS boo
 $$;
 
 -- How long a service may ask for the outcome of a branch. PL/pgSQL is not inlined, so only watched branches pay for it.
-CREATE OR REPLACE FUNCTION concordat.watched_until(receipt text) RETURNS timestamptz LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION concordat.watched_until(receipt text) RETURNS timestamptz SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RETURN clock_timestamp() + (split_part(receipt, ':', 4)::integer + 60000) * interval '1 ms';
 END
 $$;
 
+-- It returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, or NULL if the branch only read.
 -- It says why a branch cannot take part, or else makes the condition of new_marker true. Only the agent changes the
 -- participant's row, in READ COMMITTED, so reading it causes no serialization failure.
 CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean)
@@ -114,7 +118,7 @@ BEGIN
 END
 $$;
 
--- The general case of new_marker's condition. It returns true or fails.
+-- The general case of new_marker's condition. It returns true or fails. Its message omits the row, which may be another's.
 CREATE OR REPLACE FUNCTION concordat.check_marker(participant text, branch text)
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -123,24 +127,26 @@ BEGIN
 	IF participant = split_part(named, '=', 1) AND split_part(branch, ':', 3) = split_part(named, ':', 3) THEN
 		RETURN true;
 	END IF;
-	RAISE 'concordat: the receipt %=% is outdated; name_branch now returns %. Run the transaction again', participant, branch, named
-		USING ERRCODE = 'serialization_failure';
+	RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again', named USING ERRCODE = 'serialization_failure';
 END
 $$;
 
 -- Applications insert markers through this view. A library may have built the receipt from an earlier one, so the view
 -- checks everything again (A1). Prepared branches lock it, so it cannot be replaced: another definition needs another name.
+-- pg_has_role is in the select list, because it would fail on another participant's row whose role is gone.
 DO $view$
+DECLARE
+	path text := pg_catalog.current_setting('search_path');
 BEGIN
 	IF to_regclass('concordat.new_marker') IS NULL THEN
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
-		CREATE VIEW concordat.new_marker AS SELECT participant, branch, watched_until FROM concordat.marker
-		WHERE CASE WHEN participant = (SELECT name FROM concordat.participant
-				WHERE owner = split_part(branch, ':', 3) AND instance = concordat.instance() AND concordat.is_durable(synchronous)
-				AND nullif(current_setting('concordat.branch', true), '') IS NOT NULL
-				AND pg_has_role(agent_role, current_user, concordat.set_role_privilege()))
+		CREATE VIEW concordat.new_marker WITH (security_barrier) AS SELECT participant, branch, watched_until FROM concordat.marker
+		WHERE CASE WHEN participant = (SELECT CASE WHEN pg_has_role(agent_role, current_user, concordat.set_role_privilege()) THEN name END
+				FROM concordat.participant WHERE owner = split_part(branch, ':', 3) AND instance = concordat.instance() AND concordat.is_durable(synchronous)
+				AND nullif(current_setting('concordat.branch', true), '') IS NOT NULL)
 			THEN true ELSE concordat.check_marker(participant, branch) END
 		WITH CHECK OPTION;
+		PERFORM set_config('search_path', path, true);
 	END IF;
 END
 $view$;
@@ -156,7 +162,7 @@ $$;
 
 -- It gives the session begin_branch and mark_branch as prepared statements, which cost the server less.
 CREATE OR REPLACE PROCEDURE concordat.prepare_statements()
-LANGUAGE plpgsql AS $$
+SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
 DECLARE
 	existing text[] := ARRAY(SELECT name FROM pg_catalog.pg_prepared_statements WHERE from_sql);
 BEGIN
@@ -164,7 +170,8 @@ BEGIN
 		PREPARE concordat_begin_branch(text, integer, integer, boolean, text) AS SELECT WHERE concordat.enter_branch($1, $2, $3, $4, $5) IS NULL;
 	END IF;
 	IF 'concordat_mark_branch' <> ALL (existing) THEN
-		PREPARE concordat_mark_branch(text, boolean) AS {insert marker} WHERE set_config('lock_timeout', '5000', true) IS NOT NULL;
+		PREPARE concordat_mark_branch(text, boolean, text) AS {insert marker} WHERE set_config('lock_timeout', '5000', true) IS NOT NULL
+			RETURNING set_config('lock_timeout', $3, true);
 	END IF;
 END
 $$;

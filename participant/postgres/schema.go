@@ -43,7 +43,7 @@ var fragments = strings.NewReplacer(
 
 const (
 	// sqlLockRun fails for a second call (L3). A prepared transaction keeps the lock.
-	sqlLockRun = `(CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(hashtextextended(run, 0)) ELSE pg_try_advisory_xact_lock(hashtextextended(run, 0)) END)`
+	sqlLockRun = `(CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(pg_catalog.hashtextextended(run, 0)) ELSE pg_try_advisory_xact_lock(pg_catalog.hashtextextended(run, 0)) END)`
 	// sqlEnter sets concordat.branch to "ID:RUN TIMEOUT PARTICIPANT". The setting ends with the transaction, so name_branch
 	// notices a COMMIT or ROLLBACK. The lock shows the agent the timeout; see EndExpired.
 	sqlEnter = `set_config('concordat.branch', coalesce(run || ' ' || timeout::text || coalesce(' ' || participant, ''), 'NULL'), true),

@@ -4,7 +4,7 @@
  * cluster reports it as finished, and raises its floor above it in the same write. A Prepare is checked
  * against the floor in the write that would prepare the branch. There is one participant and IDS ids; a
  * forgotten id may begin again. The journal entry (held, max, committed, refused) follows
- * participant/journal.go.
+ * participant/resource/journal.go.
  *
  * Safety: a forgotten branch is never executed again; the floor never rejects the Prepare of an undecided
  * transaction; a pending Commit always finds its branch; no prepared branch gets the response FORGOTTEN.

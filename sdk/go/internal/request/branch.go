@@ -271,11 +271,12 @@ func (b *Branch) prepare(ctx context.Context, watched bool) error {
 		return nil
 	}
 	if b.postgres {
-		call := "CALL concordat."
-		if b.executes { // the statement lengthens the lock timeout, so deferred constraints are checked before it
-			call = "SET CONSTRAINTS ALL IMMEDIATE; EXECUTE concordat_"
+		arguments := "'" + b.receipt + "', " + strconv.FormatBool(watched)
+		mark := "CALL concordat.mark_branch(" + arguments + ")"
+		if b.executes { // the statement lengthens the lock timeout, and then restores this one
+			mark = "EXECUTE concordat_mark_branch(" + arguments + ", current_setting('lock_timeout'))"
 		}
-		err = b.exec(ctx, call+"mark_branch('"+b.receipt+"', "+strconv.FormatBool(watched)+")", "PREPARE TRANSACTION '"+b.name+"'")
+		err = b.exec(ctx, mark, "PREPARE TRANSACTION '"+b.name+"'")
 	} else {
 		err = b.exec(ctx, "CALL concordat_mark_branch("+strconv.FormatBool(watched)+")", "XA END "+b.xid, "XA PREPARE "+b.xid)
 	}
