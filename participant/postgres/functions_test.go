@@ -293,7 +293,7 @@ func TestHelpersIgnoreOverloads(t *testing.T) {
 		a.do("CREATE FUNCTION public." + f + " RETURNS text LANGUAGE plpgsql AS 'BEGIN ASSERT current_user = session_user; RETURN 1; END'")
 	}
 	a.begin("k").do("SET LOCAL search_path = public, pg_catalog",
-		"SELECT concordat.watched_until(''), concordat.instance(), concordat.is_durable(true), concordat.set_role_privilege()")
+		"SELECT concordat.watched_until(':::1'), concordat.instance(), concordat.is_durable(true), concordat.set_role_privilege()")
 	a.do(sqlName, "RESET search_path")
 	a.mark(true)
 	a.do("ROLLBACK")
