@@ -65,17 +65,17 @@ const (
 
 // Branch is the one local transaction of a request in one database (L1). The request's turn guards it.
 type Branch struct {
-	r        *Request
-	pool     *Pool
-	conn     Conn // nil when it is released
-	postgres bool
-	executes bool // it uses the session's prepared statements instead of the procedures
-	state    state
-	receipt  string   // once it is known
-	name     string   // BRANCH
-	xid      string   // in MariaDB and MySQL
-	level    string   // the isolation level, if it is known
-	lost     *Failure // why the branch cannot go on; the request has that failure only if it tries to prepare
+	r           *Request
+	pool        *Pool
+	conn        Conn // nil when it is released
+	postgres    bool
+	usesExecute bool // it uses the session's prepared statements instead of the procedures
+	state       state
+	receipt     string   // once it is known
+	name        string   // BRANCH
+	xid         string   // in MariaDB and MySQL
+	level       string   // the isolation level, if it is known
+	lost        *Failure // why the branch cannot go on; the request has that failure only if it tries to prepare
 
 	wait        time.Duration // the lock timeout with which it has begun
 	shortened   bool          // the session has a short one now
@@ -208,7 +208,7 @@ func (b *Branch) beginPostgres(ctx context.Context, before ...string) error {
 	}
 	statements, id := append(before, begin), b.conn.ID()
 	var has bool
-	if b.executes, has = b.pool.sessions.lookup(id); !b.executes {
+	if b.usesExecute, has = b.pool.sessions.lookup(id); !b.usesExecute {
 		return b.exec(ctx, append(statements, "CALL concordat."+b.beginCall())...)
 	}
 	if !has {
@@ -273,7 +273,7 @@ func (b *Branch) prepare(ctx context.Context, watched bool) error {
 	if b.postgres {
 		arguments := "'" + b.receipt + "', " + strconv.FormatBool(watched)
 		mark := "CALL concordat.mark_branch(" + arguments + ")"
-		if b.executes { // the statement lengthens the lock timeout, and then restores this one
+		if b.usesExecute { // the statement lengthens the lock timeout, and then restores this one
 			mark = "EXECUTE concordat_mark_branch(" + arguments + ", current_setting('lock_timeout'))"
 		}
 		err = b.exec(ctx, mark, "PREPARE TRANSACTION '"+b.name+"'")
@@ -415,7 +415,7 @@ func (b *Branch) explain(err error, step string) error {
 	state, number := codes(err)
 	err = final(err)
 	switch {
-	case isConflict(state, number), state == "53200" && step == "prepare", b.executes && b.pool.sessions.lost(err):
+	case isConflict(state, number), state == "53200" && step == "prepare", b.usesExecute && b.pool.sessions.lost(err):
 		return b.r.Fail(conflict(err))
 	case state == "YC001":
 		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")
