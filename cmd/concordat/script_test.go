@@ -39,16 +39,15 @@ import (
 // participant names; testdata/failover follows sequentially. testdata/alone inspects the whole cluster and runs
 // sequentially on the second.
 func TestScript(t *testing.T) {
-	databases := sync.OnceValues(func() (*dbserver.Postgres, *dbserver.MariaDB) { return cluster.Databases(t) })
 	t.Run("shared", func(t *testing.T) {
 		t.Parallel()
-		s := newFixture(t, databases)
+		s := newFixture(t)
 		t.Run("steady", func(t *testing.T) { testscript.Run(t, s.params("testdata/script")) })
 		s.runSequentially(t, "testdata/failover/*.txtar")
 	})
 	t.Run("alone", func(t *testing.T) {
 		t.Parallel()
-		newFixture(t, databases).runSequentially(t, "testdata/alone/*.txtar")
+		newFixture(t).runSequentially(t, "testdata/alone/*.txtar")
 	})
 }
 
@@ -61,7 +60,9 @@ type fixture struct {
 	owners map[string]string // the script that uses a participant's name
 }
 
-func newFixture(t *testing.T, databases func() (*dbserver.Postgres, *dbserver.MariaDB)) *fixture {
+// newFixture gives each cluster its own database servers, because census and doctor see all databases of a server.
+func newFixture(t *testing.T) *fixture {
+	databases := sync.OnceValues(func() (*dbserver.Postgres, *dbserver.MariaDB) { return cluster.Databases(t) })
 	participants := []string{"seats", "payments"}
 	c := cluster.Start(t, local.Config{Participants: participants, ServerArgs: []string{"--log-format", "json", "--alert-after", "1s"}})
 	return &fixture{Cluster: c, databases: databases, owners: map[string]string{"seats": "every script", "payments": "every script"}}
