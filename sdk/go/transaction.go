@@ -37,7 +37,7 @@ type Result struct {
 	// Pending names the participants that have not applied the commit yet, so that a read there may not see it.
 	// They will apply it.
 	Pending []string
-	// Results has the result of each payload that returned one, by participant.
+	// Results has the result of each payload that returned one, by participant. One that is not JSON is a string in base64.
 	Results map[string]json.RawMessage
 }
 
@@ -88,6 +88,7 @@ type response struct {
 	Branches  []struct {
 		Participant string
 		Result      json.RawMessage
+		Base64      json.RawMessage `json:"result_base64"`
 	}
 }
 
@@ -113,6 +114,9 @@ func (r *response) result(id string) (Result, error) {
 		result.Pending = r.Pending
 	}
 	for _, b := range r.Branches {
+		if b.Result == nil {
+			b.Result = b.Base64
+		}
 		if text := string(b.Result); text != "" && text != "null" && text != `""` {
 			if result.Results == nil {
 				result.Results = map[string]json.RawMessage{}

@@ -220,6 +220,15 @@ var submitCases = []Case{
 		r = c.Script(Op("get").With("id", Unique(IDPrefix))).Fails("cluster")
 		c.Check(r.Error.Code == "NOT_FOUND", "%v", r.Message)
 	}},
+	{Name: "cluster/Submit returns the results, also those that are not JSON", Once: true, Run: func(c *C) {
+		p := proxy(c, on{submit: func(_ int, request *Message) *Message {
+			return c.ToNode(request).With("branches", []map[string]any{
+				{"participant": "json", "result": []int{7}}, {"participant": "bytes", "result_base64": "MTJB"}, {"participant": "silent"},
+			})
+		}})
+		r := c.Script(p.with(Op("submit", counter(Unique("key")).add()))).OK()
+		c.Check(string(JSON(r.Returned)) == `{"bytes":"MTJB","json":[7]}`, "%v", r.Message)
+	}},
 	{Name: "cluster/a rejection of Submit is certain only if no try was unanswered", Once: true, Run: func(c *C) {
 		k := counter(Unique("key"))
 		p := proxy(c, on{submit: func(n int, _ *Message) *Message {

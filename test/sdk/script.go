@@ -69,11 +69,12 @@ type Client struct {
 
 // Report is what a script has done.
 type Report struct {
-	Results []string // null becomes ""
-	Runs    int
-	ID      string
-	Pending []string
-	Error   struct{ Kind, Message, ID, Code string }
+	Results  []string // null becomes ""
+	Runs     int
+	ID       string
+	Pending  []string
+	Returned map[string]any
+	Error    struct{ Kind, Message, ID, Code string }
 }
 
 // Last returns the last result, or "".

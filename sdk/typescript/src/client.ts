@@ -39,7 +39,7 @@ export interface Result {
   id: string;
   /** The participants that have not applied the commit yet, so that a read there may not see it. They will apply it. */
   pending: string[];
-  /** The result of each payload that returned one, by participant. */
+  /** The result of each payload that returned one, by participant. One that is not JSON is a string in base64. */
   results: Record<string, unknown>;
 }
 
@@ -68,11 +68,11 @@ function checkId(id: string): void {
 }
 
 function resultOf(id: string, { pending, branches }: Answer): Result {
-  const results = (branches ?? []).filter(({ result }) => (result ?? "") !== "");
+  const results = (branches ?? []).map((b) => [b.participant, b.result ?? b.result_base64 ?? ""] as const);
   return {
     id,
     pending: [...new Set(pending)],
-    results: Object.fromEntries(results.map((b) => [b.participant, b.result])),
+    results: Object.fromEntries(results.filter(([, result]) => result !== "")),
   };
 }
 

@@ -24,7 +24,7 @@ export interface Answer {
   heuristic?: string;
   reason?: { code?: string; participant?: string; message?: string };
   pending?: string[];
-  branches?: { participant: string; result?: unknown }[];
+  branches?: { participant: string; result?: unknown; result_base64?: string }[];
 }
 
 /** What became of the tries of a call. */

@@ -52,7 +52,7 @@ class Result(Generic[T]):
     pending: Sequence[str] = ()
     """The participants that have yet to apply the commit. Until then, a read there may not see it."""
     results: Mapping[str, Any] = field(default_factory=dict)
-    """What each participant has returned for its payload."""
+    """What each participant has returned for its payload. A result that is not JSON is a string in base64."""
 
 
 class Client:
@@ -465,7 +465,10 @@ class _Transaction:
                 raise _AgainError(ConflictError(str(error), id))
             raise error
         results = {
-            branch["participant"]: branch["result"] for branch in answer.get("branches", ()) if "result" in branch
+            branch["participant"]: branch[key]
+            for branch in answer.get("branches", ())
+            for key in ("result", "result_base64")
+            if key in branch
         }
         return Result(None, id, tuple(answer.get("pending", ())), results)
 

@@ -14,12 +14,13 @@ type failure int
 func (failure) Error() string { return "failed on purpose" }
 
 type report struct {
-	mu      sync.Mutex
-	Results []*string         `json:"results"`
-	Runs    int               `json:"runs"`
-	ID      string            `json:"id"`
-	Pending []string          `json:"pending"`
-	Error   map[string]string `json:"error,omitempty"`
+	mu       sync.Mutex
+	Results  []*string         `json:"results"`
+	Runs     int               `json:"runs"`
+	ID       string            `json:"id"`
+	Pending  []string          `json:"pending"`
+	Returned any               `json:"returned"`
+	Error    map[string]string `json:"error,omitempty"`
 }
 
 func (r *report) change(f func()) {
@@ -34,7 +35,7 @@ func (r *report) yield(results ...*string) {
 
 func (r *report) finish(result concordat.Result, err error) error {
 	if err == nil {
-		r.change(func() { r.ID, r.Pending = result.ID, result.Pending })
+		r.change(func() { r.ID, r.Pending, r.Returned = result.ID, result.Pending, result.Results })
 	}
 	return err
 }

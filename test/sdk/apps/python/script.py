@@ -302,7 +302,7 @@ class Scope:
     async def do_submit(self, step):
         payloads = {each["participant"]: each["payload"] for each in step["steps"]}
         result = await self.call_client(step, "submit", payloads, id=step.get("id"))
-        self.report |= {"id": result.id, "pending": result.pending}
+        self.report |= {"id": result.id, "pending": result.pending, "returned": result.results}
 
     async def do_get(self, step):
         self.give((await self.call_client(step, "get", step["id"])).value)

@@ -32,6 +32,7 @@ interface Report {
   runs: number;
   id?: string;
   pending?: string[];
+  returned?: Record<string, unknown>;
   error?: { kind: string; message: string; id?: string; code?: string };
 }
 
@@ -193,7 +194,8 @@ async function cluster(step: Step, scope: Scope): Promise<unknown> {
     deadline: step.deadline || undefined,
     signal: cancel.signal,
   };
-  const finish = ({ id, pending }: concordat.Result) => Object.assign(report, { id, pending });
+  const finish = ({ id, pending, results }: concordat.Result) =>
+    Object.assign(report, { id, pending, returned: results });
   switch (step.op) {
     case "transaction":
       return finish(

@@ -220,7 +220,7 @@ final class Script {
                 s.path("steps")
                         .forEach(payload ->
                                 payloads.put(payload.get("participant").asString(), payload.get("payload")));
-                succeeded(options(s).submit(payloads));
+                submitted(options(s).submit(payloads));
             }
             case "get" -> give(client(s).get(s.get("id").asString()));
             default -> variant.step(s, steps);
@@ -313,6 +313,12 @@ final class Script {
         if (caller != null) {
             caller.interrupt();
         }
+    }
+
+    private synchronized void submitted(Result<Map<String, String>> result) {
+        succeeded(result);
+        ObjectNode returned = report.putObject("returned");
+        result.value().forEach((participant, text) -> returned.set(participant, Main.JSON.readTree(text)));
     }
 
     private synchronized void succeeded(Result<?> result) {

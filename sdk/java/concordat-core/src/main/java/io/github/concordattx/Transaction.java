@@ -169,7 +169,7 @@ public final class Transaction {
      * Submits a transaction that has only payloads. Repeating it with a chosen id returns the first outcome.
      *
      * @param payloads for each participant, a value that Jackson can write as JSON
-     * @return for each participant that has a result, its JSON text
+     * @return for each participant that has a result, its JSON text; other bytes become a JSON string in base64
      * @throws ConcordatException if the transaction did not commit, or its outcome is unknown
      * @throws IllegalStateException inside a run
      */
@@ -191,10 +191,9 @@ public final class Transaction {
         }
         Map<String, String> results = new LinkedHashMap<>();
         for (JsonNode branch : reply.body().path("branches")) {
-            if (branch.hasNonNull("result")) {
-                results.put(
-                        branch.path("participant").asString(),
-                        branch.get("result").toString());
+            JsonNode result = branch.get(branch.has("result") ? "result" : "result_base64");
+            if (result != null && !result.isNull()) {
+                results.put(branch.path("participant").asString(), result.toString());
             }
         }
         return new Result<>(Collections.unmodifiableMap(results), id, Run.pending(reply));
