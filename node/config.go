@@ -79,7 +79,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// Validate returns a *fsm.FieldError for the first field that is out of bounds. It names the field by its flag.
+// Validate returns a *fsm.FieldError for the first field that is out of bounds.
 func (c Config) Validate() error {
 	if err := c.Cluster.Validate(); err != nil {
 		return fmt.Errorf("cluster: %w", err)

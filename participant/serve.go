@@ -18,7 +18,8 @@ import (
 )
 
 // Work is one branch of a transaction, as the Work function of a kind receives it. Its field ID is the transaction's
-// id, and Payload has the at most 64 KiB that the caller submitted for this participant.
+// id, and Payload has the at most 64 KiB that the caller submitted for this participant. The libraries and the
+// command line send JSON.
 type Work = resource.Work
 
 // Config configures Serve. Store, Nodes and Listener are required.

@@ -13,20 +13,20 @@ import (
 	"github.com/concordat-tx/concordat/participant/postgres"
 )
 
-// book reserves the first free seat of a flight. Concordat prepares and ends the transaction.
+// book takes a seat, and returns how many are left. Concordat prepares and ends the transaction.
 func book(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
-	var b struct{ Flight, Passenger string }
+	var b struct{ Flight string }
 	if err := json.Unmarshal(w.Payload, &b); err != nil {
 		return nil, participant.Refuse("not a booking: %v", err)
 	}
-	var seat string
-	err := tx.QueryRow(ctx, `UPDATE seat SET passenger = $2 WHERE (flight, name) =
-		(SELECT flight, name FROM seat WHERE flight = $1 AND passenger IS NULL ORDER BY name LIMIT 1 FOR UPDATE SKIP LOCKED)
-		RETURNING name`, b.Flight, b.Passenger).Scan(&seat)
+	var left int
+	err := tx.QueryRow(ctx, "UPDATE flight SET free = free - 1 WHERE name = $1 AND free > 0 RETURNING free", b.Flight).Scan(&left)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return nil, participant.Refuse("%s is full", b.Flight)
+	} else if err != nil {
+		return nil, err
 	}
-	return []byte(seat), err
+	return json.Marshal(left)
 }
 
 // This is a complete participant service. Its database needs max_prepared_transactions above 0.

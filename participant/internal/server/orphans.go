@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
-// listEvery is how often the prepared application branches are listed. An orphan is settled in the second round.
+// listEvery is how often the prepared application branches are listed. The leader is asked about those listed twice.
 const listEvery = 200 * time.Millisecond
 
 // Describe lists up to maxOrphans branches that have had no decision for orphanAge, and as many that were rolled back
