@@ -137,8 +137,29 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 
 // asPrepared turns the CALL of a procedure into the EXECUTE of its prepared statement.
 func asPrepared(call string) string {
-	call = strings.Replace(call, "', false)", "', false, current_setting('lock_timeout'))", 1)
+	call = strings.NewReplacer("=", "', '", "', false)", "')").Replace(call) // the arguments of the marker
 	return strings.Replace(call, "CALL concordat.", "CALL concordat.prepare_statements(); EXECUTE concordat_", 1)
+}
+
+// A wait for the unique index stands for one while the table grows, which a test cannot arrange.
+func TestWaitOfThePreparedMarkerIsNoConflict(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	named := a.begin("k").text(sqlName)
+	_, branch, _ := strings.Cut(named, "=")
+	admin := connect(t, server.AdminDSN(b.name))
+	do(t, admin, "BEGIN", "INSERT INTO concordat.marker VALUES ('', '"+branch+"')")
+	a.do("SET LOCAL plan_cache_mode = force_generic_plan", "CALL concordat.limit_lock_wait(1)")
+	marked := make(chan error, 1)
+	go func() {
+		_, err := a.conn.Exec(within(t), asPrepared(sqlMark(named)))
+		marked <- err
+	}()
+	waitFor(t, connect(t, server.AdminDSN(b.name)), 1, "wait_event = 'transactionid' AND now() - query_start > '100 ms'")
+	do(t, admin, "ROLLBACK")
+	must(t, <-marked)
+	a.want("SHOW lock_timeout", "1ms")
 }
 
 // The server changes to a generic plan after five runs. No plan may keep what a branch has to check.

@@ -156,11 +156,13 @@ $view$;
 CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean)
 SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
 BEGIN
-	{insert marker};
+	INSERT INTO concordat.new_marker
+	SELECT split_part(receipt, '=', 1), split_part(receipt, '=', 2), CASE WHEN watched THEN concordat.watched_until(receipt) END;
 END
 $$;
 
--- It gives the session begin_branch and mark_branch as prepared statements, which cost the server less.
+-- It gives the session prepared statements for begin_branch, and for mark_branch of a branch that is not watched. They
+-- cost the server less.
 CREATE OR REPLACE PROCEDURE concordat.prepare_statements()
 SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
 DECLARE
@@ -170,8 +172,13 @@ BEGIN
 		PREPARE concordat_begin_branch(text, integer, integer, boolean, text) AS SELECT WHERE concordat.enter_branch($1, $2, $3, $4, $5) IS NULL;
 	END IF;
 	IF 'concordat_mark_branch' <> ALL (existing) THEN
-		PREPARE concordat_mark_branch(text, boolean, text) AS {insert marker} WHERE set_config('lock_timeout', '5000', true) IS NOT NULL
-			RETURNING set_config('lock_timeout', $3, true);
+		-- The first SELECT saves the lock timeout and lengthens it. The second runs after the row is written, yields none,
+		-- and restores the timeout for deferred constraints. RETURNING would cost more.
+		PREPARE concordat_mark_branch(text, text) AS INSERT INTO concordat.new_marker
+			SELECT $1, $2 WHERE CASE WHEN set_config('concordat.lock_timeout', current_setting('lock_timeout', true), true) IS NOT NULL
+				THEN set_config('lock_timeout', '5000', true) IS NOT NULL END
+			UNION ALL
+			SELECT NULL, NULL WHERE set_config('lock_timeout', current_setting('concordat.lock_timeout', true), true) IS NULL;
 	END IF;
 END
 $$;

@@ -36,7 +36,6 @@ var fragments = strings.NewReplacer(
 	"{set role privilege}", sqlSetRolePrivilege,
 	"{preparer}", sqlPreparer,
 	"{time left}", sqlTimeLeft,
-	"{insert marker}", sqlInsertMarker,
 	"{this database}", sqlThisDatabase,
 	"{read committed}", sqlReadCommitted,
 )
@@ -54,8 +53,6 @@ const (
 	sqlTimeLeft = `greatest(1, split_part(state, ' ', 2)::integer - greatest(0, 1000 * date_part('epoch', statement_timestamp() - now()))::integer)`
 	// sqlSetRolePrivilege is what SET ROLE needs. Since PostgreSQL 16, a member may lack it.
 	sqlSetRolePrivilege = `(CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)`
-	// sqlInsertMarker writes the marker of the receipt $1. $2 says whether a service watches the branch.
-	sqlInsertMarker = `INSERT INTO concordat.new_marker SELECT split_part($1, '=', 1), split_part($1, '=', 2), CASE WHEN $2 THEN concordat.watched_until($1) END`
 	// sqlPreparer is the caller's current role, also within a function that has SECURITY DEFINER.
 	sqlPreparer = `coalesce(nullif(current_setting('role'), 'none')::name, session_user)`
 )

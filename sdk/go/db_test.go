@@ -101,7 +101,7 @@ func TestReceiptIsBuiltFromTheLastOne(t *testing.T) {
 		asked += c.asks
 		equal(t, c.script, strings.Count(w.matching("name_branch"), "name"), asked)
 	}
-	equal(t, "receipts", strings.Count(w.matching(`mark_branch\('bank=[^:]+:[^:]+:owner:\d+:[0-9a-f]{12}'`), "mark"), 6)
+	equal(t, "receipts", strings.Count(w.matching(`mark_branch\('bank', '[^:]+:[^:]+:owner:\d+:[0-9a-f]{12}'`), "mark"), 6)
 }
 
 // A connection prepares the statements once. If it loses them, the transaction still commits, and the pool gives them up.

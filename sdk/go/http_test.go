@@ -311,7 +311,7 @@ func TestCallbacksOfAService(t *testing.T) {
 	must(t, err)
 	eventually(t, "the service asks twice", func() bool { return strings.Count(w.matching("branch_outcome"), "branch") >= 2 })
 	equal(t, "callbacks before the commit", len(called), 0)
-	equal(t, "marker", w.matching(`\w+, current_setting`), "true, current_setting")
+	equal(t, "marker", w.matching(`\w+\); PREPARE`), "true); PREPARE")
 	w.database.decide("committed")
 	equal(t, "order", <-called*10+<-called, 12)
 }

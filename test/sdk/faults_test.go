@@ -74,7 +74,7 @@ var faults = []fault{
 		MariaDB, "L5/a conflict of a locking read counts too", `want status 409`},
 	{"the first branch goes on waiting long", unless(statementFile, "b.r.uses > 1"),
 		Postgres, "L5/a second use shortens the wait of the first branch", "after the second use"},
-	{"the session keeps the branch's timeouts", unless(branchFile, `b.exec(ctx, "CALL concordat_end_branch()") != nil`),
+	{"the session keeps the branch's timeouts", before(branchFile, `if strings.Contains(*b.pool.version.Load(), "MariaDB")`, "statements = statements[:3]"),
 		MariaDB, "L6/the session goes back to the pool as the application left it", "want the results"},
 	{"a service's callback runs before the decision", before(headerFile, "switch outcome {", `outcome = "committed"`),
 		Postgres, "L7/a service's callback waits for the decision, even if it only read", "before the decision"},

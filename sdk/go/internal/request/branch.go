@@ -32,7 +32,7 @@ type Pool struct {
 	Strict      bool
 	Participant string
 
-	postgres atomic.Pointer[bool] // nil until the database has been asked
+	version atomic.Pointer[string] // of the server; nil until it has been asked
 	// named is the last receipt that PostgreSQL has returned, or nil. A branch that has written builds its own from it.
 	named    atomic.Pointer[string]
 	sessions preparedSessions
@@ -158,17 +158,14 @@ func (b *Branch) connect(ctx context.Context) (err error) {
 
 func (b *Branch) begin(tx *Tx) error {
 	ctx := b.r.ctx
-	postgres := b.pool.postgres.Load()
-	if postgres == nil {
+	if b.pool.version.Load() == nil {
 		version, err := first(b.conn.Query(ctx, "SELECT version()"))
 		if err != nil {
 			return err
 		}
-		is := strings.HasPrefix(version, "PostgreSQL")
-		postgres = &is
-		b.pool.postgres.Store(postgres)
+		b.pool.version.Store(&version)
 	}
-	b.postgres = *postgres
+	b.postgres = strings.HasPrefix(*b.pool.version.Load(), "PostgreSQL")
 	if b.postgres {
 		err := b.beginPostgres(ctx)
 		if err == nil {
@@ -270,16 +267,7 @@ func (b *Branch) prepare(ctx context.Context, watched bool) error {
 		b.rollback(ctx)
 		return nil
 	}
-	if b.postgres {
-		arguments := "'" + b.receipt + "', " + strconv.FormatBool(watched)
-		mark := "CALL concordat.mark_branch(" + arguments + ")"
-		if b.usesExecute { // the statement lengthens the lock timeout, and then restores this one
-			mark = "EXECUTE concordat_mark_branch(" + arguments + ", current_setting('lock_timeout'))"
-		}
-		err = b.exec(ctx, mark, "PREPARE TRANSACTION '"+b.name+"'")
-	} else {
-		err = b.exec(ctx, "CALL concordat_mark_branch("+strconv.FormatBool(watched)+")", "XA END "+b.xid, "XA PREPARE "+b.xid)
-	}
+	err = b.exec(ctx, b.prepareSQL(watched)...)
 	b.r.mu.Lock()
 	b.r.sum.Exposed = true
 	if err == nil {
@@ -291,10 +279,26 @@ func (b *Branch) prepare(ctx context.Context, watched bool) error {
 		return b.explain(err, "prepare")
 	}
 	// A caller keeps the connection for its commit: the others may all wait for the locks of this branch.
-	if broken := !b.postgres && b.exec(ctx, "CALL concordat_end_branch()") != nil; broken || b.r.header != "" {
-		b.release(broken)
+	if b.r.header != "" {
+		b.release(false)
 	}
 	return nil
+}
+
+// prepareSQL returns the statements that write the marker, prepare the branch and restore the session.
+func (b *Branch) prepareSQL(watched bool) []string {
+	if b.postgres {
+		mark := "CALL concordat.mark_branch('" + b.receipt + "', " + strconv.FormatBool(watched) + ")"
+		if participant, _, _ := strings.Cut(b.receipt, "="); b.usesExecute && !watched {
+			mark = "EXECUTE concordat_mark_branch('" + participant + "', '" + b.name + "')"
+		}
+		return []string{mark, "PREPARE TRANSACTION '" + b.name + "'"}
+	}
+	statements := []string{"CALL concordat_mark_branch(" + strconv.FormatBool(watched) + ")", "XA END " + b.xid, "XA PREPARE " + b.xid, "CALL concordat_end_branch()"}
+	if strings.Contains(*b.pool.version.Load(), "MariaDB") { // one round trip instead of four (ADR 0056)
+		return []string{"BEGIN NOT ATOMIC " + strings.Join(statements, "; ") + "; END"}
+	}
+	return statements
 }
 
 // hasWork reports whether the branch needs a prepare. It then has a name.
