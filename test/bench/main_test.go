@@ -72,6 +72,20 @@ func TestQuickRun(t *testing.T) {
 	}
 }
 
+// Goals divide by the processor time of idle nodes, so it must not be zero, however short the round.
+func TestShortIdleRounds(t *testing.T) {
+	dir := t.TempDir()
+	figures := filepath.Join(dir, "idle.json")
+	args := []string{"-binary", binary, "-dir", dir, "-json", figures, "-only", "idle", "-rounds", "30", "-warmup", "10ms", "-duration", "1ms"}
+	var r results
+	if err := errors.Join(run(t.Context(), args), r.read(figures)); err != nil {
+		t.Fatal(err)
+	}
+	if values := r.only(here, idleCPU); slices.Min(values) <= 0 {
+		t.Errorf("a round measured nothing: %v", values)
+	}
+}
+
 // TestBaselineIsReplicatedAndSynced: every transaction has three commands on all nodes, and
 // they are there after all nodes were killed.
 func TestBaselineIsReplicatedAndSynced(t *testing.T) {

@@ -57,6 +57,8 @@ func idle(ctx context.Context, b *bench) {
 		start, before := time.Now(), usageOf(s)
 		b.turn(round) // the other trees are idle too, so their turns count
 		sleep(ctx, b.Duration)
+		// A short round can fall between two heartbeats, and nothing can be compared with zero.
+		until(ctx, "an idle node has run", func(context.Context) (bool, error) { return usageOf(s).nodes > before.nodes, nil })
 		b.add(s.name, "idle", idleCPU, 100*(usageOf(s).nodes-before.nodes).Seconds()/time.Since(start).Seconds())
 	}
 }
