@@ -109,6 +109,20 @@ func newAlerts(name string, log hclog.Logger, m *metrics, doubt *inDoubtSet) *al
 func (a *alerts) raise(kind string, ref resource.Ref, message string, args ...any) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	a.raiseLocked(kind, ref, message, args...)
+}
+
+// raiseIfPrepared is raise for the branchAlerts. If the branch has left the in-doubt set since the caller saw it,
+// nothing would resolve the alert.
+func (a *alerts) raiseIfPrepared(kind string, ref resource.Ref, message string, args ...any) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if len(a.doubt.list(ref.ID, "")) > 0 {
+		a.raiseLocked(kind, ref, message, args...)
+	}
+}
+
+func (a *alerts) raiseLocked(kind string, ref resource.Ref, message string, args ...any) {
 	if a.active[kind][ref.ID] != nil {
 		return
 	}

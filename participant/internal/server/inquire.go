@@ -37,7 +37,7 @@ func (s *Server) inquireLoop(ctx context.Context) {
 		}
 		s.inquire(ctx)
 		for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.isSettling) {
-			s.alerts.raise(alertInDoubt, ref, logInDoubt, "elapsed", age)
+			s.alerts.raiseIfPrepared(alertInDoubt, ref, logInDoubt, "elapsed", age)
 		}
 	}
 }
@@ -67,7 +67,7 @@ func (s *Server) inquire(ctx context.Context) {
 		// The restored log may lack the transaction, so the cluster's answer would be unreliable (P14).
 		s.doubt.postpone(ref, operatorDelay, true)
 		s.alerts.resolve(ref, alertInDoubt, alertForgotten) // superseded by the alert below
-		s.alerts.raise(alertGeneration, ref, logGeneration)
+		s.alerts.raiseIfPrepared(alertGeneration, ref, logGeneration)
 	}
 	reached := true
 	for batch := range slices.Chunk(refs, maxBatch) {
@@ -97,12 +97,12 @@ func (s *Server) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) 
 	case pb.BranchOutcome_FORGOTTEN:
 		delay, alerted = operatorDelay, true
 		s.alerts.resolve(ref, alertInDoubt)
-		s.alerts.raise(alertForgotten, ref,
+		s.alerts.raiseIfPrepared(alertForgotten, ref,
 			"a prepared branch belongs to a transaction that the cluster has forgotten: it stays prepared until an operator settles it")
 	case pb.BranchOutcome_MISMATCH:
 		delay, alerted = operatorDelay, true
 		s.alerts.resolve(ref, alertInDoubt)
-		s.alerts.raise(alertMismatch, ref,
+		s.alerts.raiseIfPrepared(alertMismatch, ref,
 			"the content of a prepared branch differs from the cluster's record: it stays prepared until an operator settles it")
 	}
 	s.doubt.postpone(ref, delay-rand.N(delay/4), alerted) // jitter only shortens the delay

@@ -3,9 +3,13 @@ package server_test
 import (
 	"context"
 	"errors"
+	"runtime"
 	"slices"
+	"sync"
 	"testing"
 	"time"
+
+	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
@@ -143,6 +147,56 @@ func TestOlderGeneration(t *testing.T) {
 		f.mustSettle(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: req.Fence, Branch: nth(1).Proto("p")}))
 		f.wantAlerts("generation", 2, 1)
 	})
+}
+
+// hookedLogger calls onError before it logs an error.
+type hookedLogger struct {
+	hclog.Logger
+	onError func()
+}
+
+func (l hookedLogger) With(args ...any) hclog.Logger {
+	return hookedLogger{l.Logger.With(args...), l.onError}
+}
+
+func (l hookedLogger) Error(message string, args ...any) {
+	l.onError()
+	l.Logger.Error(message, args...)
+}
+
+// Two branches are due for an alert, and both are settled while the first alert starts. Nothing would resolve the second.
+func TestSettledBranchRaisesNoAlert(t *testing.T) {
+	for kind, answer := range map[string]pb.BranchOutcome_Answer{
+		"in_doubt": answerWait, "generation": answerWait, "forgotten": pb.BranchOutcome_FORGOTTEN, "mismatch": pb.BranchOutcome_MISMATCH,
+	} {
+		subtest(t, kind, func(f *fixture) {
+			last := f.prepareRequest(nth(2))
+			if kind == "generation" {
+				last.Fence.Generation = 2
+			}
+			f.cfg.Logger = hookedLogger{f.cfg.Logger, sync.OnceFunc(func() {
+				for _, w := range []resource.Work{nth(1), nth(2)} {
+					go func() {
+						f.mustSettle(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: last.Fence, Branch: w.Proto("p")}))
+					}()
+				}
+				for !f.Failed() { // the commits wait for a mutex, so synctest.Wait would not return
+					if page, _ := f.server.ListPrepared(f.Context(), &pb.ListPreparedRequest{Participant: "p"}); len(page.GetBranches()) == 0 {
+						return
+					}
+					runtime.Gosched()
+				}
+			})}
+			f.open()
+			f.mustPrepare(nth(1))
+			_, err := f.server.Prepare(f.Context(), last)
+			f.must(err)
+			f.answer(nth(1), answer)
+			f.answer(nth(2), answer)
+			advance(time.Minute)
+			f.wantAlerts(kind, 1, 1)
+		})
+	}
 }
 
 // openWithPrepared starts the Server on data with n prepared branches, for which the answer is WAIT.
