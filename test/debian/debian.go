@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"syscall"
 
@@ -17,15 +16,27 @@ import (
 // Program returns the path that find returns, installing packages first if necessary. name describes the program
 // in errors. For another user than root, or without apt-get, it installs nothing and returns a *skip.Missing.
 func Program(name string, find func() (string, error), packages ...string) (string, error) {
+	_, err := exec.LookPath("apt-get")
+	mayInstall := err == nil && os.Geteuid() == 0
+	if mayInstall { // test binaries run concurrently, and none may find a program that is half installed
+		lock, err := os.Open(lockDir)
+		if err != nil {
+			return "", err
+		}
+		defer lock.Close() // releases the lock
+		if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
+			return "", err
+		}
+	}
 	found, err := find()
 	if err == nil {
 		return found, nil
 	}
-	if _, err := exec.LookPath("apt-get"); err != nil || os.Geteuid() != 0 {
+	if !mayInstall {
 		return "", &skip.Missing{What: name, Packages: packages}
 	}
 	command := "apt-get install --no-install-recommends " + strings.Join(packages, " ")
-	if err := install(find, packages); err != nil {
+	if err := install(packages); err != nil {
 		return "", fmt.Errorf("%s is missing, and the tests need it: %s: %w", name, command, err)
 	}
 	if found, err = find(); err != nil {
@@ -40,19 +51,11 @@ func Need(program string, packages ...string) error {
 	return err
 }
 
-// install runs apt-get under a file lock, because test binaries run concurrently.
-func install(find func() (string, error), packages []string) (err error) {
-	lock, err := os.OpenFile(filepath.Join(os.TempDir(), "concordat-apt.lock"), os.O_CREATE|os.O_RDWR, 0o600)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, lock.Close()) }() // releases the lock
-	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
-		return err
-	}
-	if _, err := find(); err == nil { // another process has installed it
-		return nil
-	}
+// lockDir is the directory that Program locks. It is not in $TMPDIR, which differs between test binaries.
+const lockDir = "/etc/apt"
+
+// install runs apt-get.
+func install(packages []string) (err error) {
 	// Keep the packages from starting services.
 	if _, err := os.Stat(policy); errors.Is(err, os.ErrNotExist) {
 		if err := os.WriteFile(policy, []byte("#!/bin/sh\nexit 101\n"), 0o755); err != nil {

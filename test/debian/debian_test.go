@@ -18,19 +18,17 @@ func TestMissingProgramNamesThePackages(t *testing.T) {
 	}
 }
 
-// The first call finds the program after taking the lock, the second immediately.
-func TestExistingProgramIsNotInstalled(t *testing.T) {
+// An existing program is not installed again, and no other process installs while it is looked for.
+func TestProgramIsFoundUnderTheLock(t *testing.T) {
 	skip.IfMissing(t, skip.NeedsRoot("install programs"))
-	calls := 0
-	late := func() (string, error) {
-		if calls++; calls == 1 {
-			return exec.LookPath("no-such-server")
+	t.Setenv("TMPDIR", t.TempDir())
+	found, err := Program("The server", func() (string, error) {
+		if exec.Command("flock", "--nonblock", lockDir, "true").Run() == nil {
+			t.Error("another process got the lock")
 		}
 		return "here", nil
-	}
-	for range 2 {
-		if found, err := Program("The server", late, "one-package"); err != nil || found != "here" {
-			t.Errorf("%q, %v", found, err)
-		}
+	}, "no-such-package")
+	if err != nil || found != "here" {
+		t.Errorf("%q, %v", found, err)
 	}
 }
