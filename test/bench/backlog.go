@@ -80,7 +80,12 @@ func (b *bench) finishBacklog(ctx context.Context, c *cluster, noops []*local.Pr
 		}
 	}
 	c.findLeader(ctx)
-	if open := must(c.unfinished(ctx)); open < b.InDoubt {
+	var open int
+	until(ctx, "the leader counts the unfinished transactions", func(ctx context.Context) (_ bool, err error) {
+		open, err = c.unfinished(ctx)
+		return true, err
+	})
+	if open < b.InDoubt {
 		check(fmt.Errorf("%d of %d transactions are unfinished", open, b.InDoubt))
 	}
 	condition, killed := fmt.Sprintf("%d in doubt", b.InDoubt), time.Now()

@@ -133,10 +133,10 @@ func (b *bench) measure(ctx context.Context, s *system, condition string, caller
 func (b *bench) measureOnce(ctx context.Context, s *system, condition string, callers int, d time.Duration) {
 	l := startLoad(ctx, s, callers, 0)
 	defer l.stop()
-	wait := func(d time.Duration) time.Duration { // and until there are as many answers as callers
+	wait := func(d time.Duration) time.Duration { // and until a whole call lies within that time
 		since := time.Since(l.began)
 		sleep(ctx, d)
-		until(ctx, "the callers get answers", func(context.Context) (bool, error) { return l.answered(since, callers), nil })
+		until(ctx, "the callers get answers", func(context.Context) (bool, error) { return l.answered(since, callers+1), nil })
 		return time.Since(l.began)
 	}
 	from := wait(b.Warmup)

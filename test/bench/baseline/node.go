@@ -1,6 +1,7 @@
 // Package baseline is a minimal two-phase commit over Raft: hashicorp/raft with
 // its default store, which syncs every entry, gRPC, and nothing else. It has no locks,
 // timeouts, retries or recovery. It shows what the coordinator's features cost.
+// It is not public: its API may change in any release.
 //
 // A transaction has three commands: begin (128 bytes), decide (32) and finish (24).
 // Commands that are proposed while an entry commits become the next entry. Two
@@ -84,6 +85,8 @@ func newNode(name, dir, peers string, participants []string) (*node, error) {
 	snapshots, err2 := raft.NewFileSnapshotStoreWithLogger(dir, 1, logger)
 	cfg := raft.DefaultConfig()
 	cfg.LocalID, cfg.Logger = raft.ServerID(name), logger
+	// The baseline does not recover from an election, so a pause of the machine should not cause one.
+	cfg.HeartbeatTimeout, cfg.ElectionTimeout, cfg.LeaderLeaseTimeout = 2*time.Second, 2*time.Second, 2*time.Second
 	var members raft.Configuration
 	var own string
 	for _, peer := range strings.Split(peers, ",") {

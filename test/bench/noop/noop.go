@@ -1,6 +1,6 @@
 // Package noop is a participant without data, so that benchmarks measure the coordinator. It
 // votes PREPARED immediately and remembers what the protocol requires in memory only. Its vote is
-// not durable (P5): do not use it for anything else.
+// not durable (P5): do not use it for anything else. It is not public: its API may change in any release.
 package noop
 
 import (
