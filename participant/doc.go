@@ -71,9 +71,9 @@
 //
 // # Saying no
 //
-// Any error of the work aborts the whole transaction. Return [Refuse] if the request is not allowed, [Conflict] if it
-// may succeed after another transaction, and [Transient] for up to three tries in all. Since work may run more than
-// once and be rolled back later, it must have no effects outside its transaction.
+// Return [Refuse] if the request is not allowed. It aborts the whole transaction, as an ordinary error does. Two errors
+// let the work run again: [Conflict], if it may succeed after another transaction, and [Transient], for up to three tries
+// in all. Since work may run more than once and be rolled back later, it must have no effects outside its transaction.
 //
 // # After a crash
 //

@@ -13,6 +13,8 @@ import (
 
 // Operations is a Work that runs the JSON operations of docs/guides/kv.md, as 'concordat agent kv' does. With it, every
 // caller that may use the participant can read and change every key.
+//
+// The participant has the kind "kv", to which the commands send operations, only if Options.Work is Operations itself.
 func Operations(_ context.Context, tx *Tx, w participant.Work) ([]byte, error) {
 	ops, err := kvop.Parse(w.Payload)
 	if err != nil {

@@ -15,7 +15,7 @@ import (
 )
 
 // Work executes one branch in tx and returns its result. It must not end tx. An error rolls the branch back and
-// votes ABORTED, with the code of a resource.Refusal, the code for the SQLSTATE, or FAILED. A participant.Transient
+// votes ABORTED, with the code of participant.Refuse, the code for the SQLSTATE, or FAILED. A participant.Transient
 // error causes a retry instead.
 //
 // tx has the isolation level, the query mode and the other settings that the DSN, the role or the database gives it.
@@ -23,7 +23,7 @@ import (
 //
 // A failed statement aborts the branch even if Work ignores the error, unless Work rolls back to a savepoint after an
 // error of the server. After a serialization failure, a deadlock or a lock timeout, the vote is CONFLICT and the
-// transaction restarts, unless Work returns a resource.Refusal.
+// transaction restarts, unless Work returns participant.Refuse.
 type Work func(ctx context.Context, tx pgx.Tx, w participant.Work) (result []byte, err error)
 
 // Options configures a Store. Name and DSN are required.
@@ -37,10 +37,12 @@ type Options struct {
 	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Work Work
 	// NewIncarnation marks the data as restored from a backup. An operator must then accept it.
+	// Errors call it --new-incarnation.
 	NewIncarnation bool
 	// SynchronousReplication declares that every standby that may be promoted has all acknowledged writes. The Store
 	// then continues on a promoted standby without an operator, unless it sees a sign of lost writes. If the
 	// declaration is false, a failover may undo one branch of a committed transaction unnoticed.
+	// 'concordat doctor' calls it --synchronous-replication.
 	SynchronousReplication bool
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
 	MaxBranches int

@@ -19,7 +19,10 @@ import (
 )
 
 // Statements is a Work that executes the SQL statements in the payload, in order, and returns their rows. With it, every
-// caller that may use the participant can do whatever the database role can.
+// caller that may use the participant can do whatever the database role can. The agent's --allow-sql selects it.
+//
+// If Options.Work is Statements itself, sessions use UTF8 and hex for bytea, and 'concordat doctor' reports the roles
+// that callers could act as. Neither holds for a function that calls Statements.
 func Statements(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 	return statements.Run(w.Payload, func(i int, st statements.Statement, results *statements.Results) error {
 		// The extended protocol rejects multiple statements in one string.

@@ -24,7 +24,7 @@ import (
 type Options struct {
 	Name   string // the participant's name, which is part of every key
 	Dir    string // the directory of the journal; Open creates it, but not its parent
-	URL    string // base URL of the service; /try, /confirm and /cancel are appended
+	URL    string // base URL of the service (--url in errors); /try, /confirm and /cancel are appended
 	Secret Secret // signs every call
 
 	// NewIncarnation marks the journal as restored from a backup. An operator must then accept it.

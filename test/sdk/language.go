@@ -1,5 +1,5 @@
 // Package sdk is the black-box suite for libraries, and a harness for other tests that drive their test
-// applications. README.md specifies those.
+// applications. README.md specifies those. It is not public: its API may change in any release.
 //
 //	func TestMain(m *testing.M) { os.Exit(sdk.Main(m)) }
 //

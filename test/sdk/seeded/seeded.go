@@ -1,4 +1,5 @@
 // Package seeded is imported by the patched copies of the Go library with which the suite proves itself.
+// It is not public: its API may change in any release.
 package seeded
 
 import (
