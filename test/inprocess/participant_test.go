@@ -79,11 +79,15 @@ func (p *testParticipant) on(method string, h hook) {
 // hookedStore is a resource manager that runs hooks around a KV store.
 type hookedStore struct {
 	kv.Store
-	p *testParticipant
+	p       *testParticipant
+	stopped *atomic.Bool
 }
 
 func (r hookedStore) run(ctx context.Context, method string, next func() error) error {
 	value, _ := r.p.hooks.Load(method)
+	if r.stopped.Load() { // a handler may outlive its server, and must not pass because the hooks are cleared
+		return errors.New("the participant has stopped")
+	}
 	if h, _ := value.(hook); h != nil {
 		return h(ctx, next)
 	}
@@ -191,7 +195,8 @@ func (p *testParticipant) start() {
 	store, err := kv.Open(env.ctx(), kv.Options{Name: p.name, Dir: p.path, Work: kv.Operations, Logger: agent.Slog(log), Fatal: func(err error) { env.t.Errorf("participant %s: fatal: %v", p.name, err) }})
 	env.must(err)
 	cfg := agent.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Logger = p.name, hookedStore{store, p}, log
+	var stopped atomic.Bool
+	cfg.Name, cfg.ResourceManager, cfg.Logger = p.name, hookedStore{store, p, &stopped}, log
 	cfg.Metrics = prometheus.NewRegistry()
 	for _, change := range []func(*agent.Config){env.options.participant, p.change} {
 		if change != nil {
@@ -218,6 +223,7 @@ func (p *testParticipant) start() {
 		serving.Stop()
 		served.Wait()
 		server.Close()
+		stopped.Store(true)
 		p.hooks.Clear() // only now: until Close, the server retries a held Commit by itself
 		p.setData(nil)
 		env.must(errors.Join(store.Close(), nodes.Close(), p.conn.Close()))
