@@ -16,7 +16,7 @@ MODULES     := . $(SDK) docs/examples/booking test/bench test/console test/deplo
 # Tests are compiled like the released binary, so they test the same code and share its build cache.
 export CGO_ENABLED := 0
 export GOFLAGS     := $(shell $(GO) env GOFLAGS) -trimpath
-# All random choices of the tests follow from SEED: see test/seed.
+# All random choices of the tests follow from SEED: see test/support/seed.
 SEED ?= 1
 export TEST_SEED  := $(SEED)
 export RAPID_SEED := $(SEED)
@@ -43,10 +43,10 @@ example: build ## book flights over services in Spring, FastAPI, Express and Go;
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
 # those that wait longest start first. Without build, each package in test/ would compile the program.
-QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,access} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,skip}
+QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,access} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,support/skip}
 # The tests whose names extend TestDemo and TestConformance, but not those two.
 VARIANTS := ^Test(Demo|Conformance)[^(]
-# A test that this machine cannot run is listed in SKIPPED: see test/skip. With SKIPPED= it fails, as in other targets.
+# A test that this machine cannot run is listed in SKIPPED: see test/support/skip. With SKIPPED= it fails, as in other targets.
 SKIPPED  := $(CURDIR)/bin/skipped
 test: export TEST_SKIPPED := $(SKIPPED)
 test: build ## unit, cluster and database tests; lists those that this machine cannot run
@@ -54,7 +54,7 @@ test: build ## unit, cluster and database tests; lists those that this machine c
 	$(GOTEST) -p 4 -timeout 25m -skip '$(VARIANTS)' $(QUICK)
 	for module in $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
 	cd test/sdk && $(GOTEST) .
-	@$(if $(SKIPPED),$(GO) run ./test/skip/report '$(SKIPPED)')
+	@$(if $(SKIPPED),$(GO) run ./test/support/skip/report '$(SKIPPED)')
 
 test-slow: build ## what test leaves out: crashes, chaos, simulations, models, security, the examples in Python, deployment files, variants of demo and conformance
 	$(GOTEST) -p 4 -timeout 25m $$(comm -23 <($(GO) list ./... | sort) <($(GO) list $(QUICK) | sort))

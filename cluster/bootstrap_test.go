@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 // withPeers makes a node's next starts list only itself and the given nodes.

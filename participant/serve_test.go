@@ -19,7 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 func listen(t *testing.T, address string) net.Listener {

@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // After a crash at any step of Reset, Open finds all of the new files, and the old ones are kept.

@@ -13,8 +13,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/certs"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(tests{m}) }

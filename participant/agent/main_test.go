@@ -3,7 +3,7 @@ package agent
 import (
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 func TestMain(m *testing.M) {

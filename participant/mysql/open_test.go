@@ -13,7 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // Open explains each misconfiguration and never reveals the password. Only an unreachable server is transient.

@@ -16,8 +16,8 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/branchtest"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // A rejected or failed statement becomes an ABORTED vote and has no effect. test/databases has more cases.

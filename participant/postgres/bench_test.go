@@ -12,7 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 // BenchmarkBranch measures Prepare and Commit of a branch with one update.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // sessionState defines session_state(), which returns all session state that can outlive a transaction.

@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // A database error becomes a vote with a reason code, the SQLSTATE and message, and a retry hint if applicable.

@@ -11,10 +11,10 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/branchtest"
-	"github.com/concordat-tx/concordat/test/dbserver"
-	"github.com/concordat-tx/concordat/test/ramdisk"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/ramdisk"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // server is shared, with one database per test. second is used by exclusiveServer.

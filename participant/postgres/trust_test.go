@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 func TestWithoutWork(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/conformance"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 var errKilled = errors.New("killed by the test")

@@ -76,7 +76,7 @@ func TestImportRules(t *testing.T) {
 		"participant/kv/lock participant/kv": true, "participant/postgres participant/internal/sqlbranch": true, "participant/kv participant/internal/store": true, "node node/internal/twophase": true,
 		"fsm rpc": false, "cluster rpc/pb": false, "rpc cluster": false, "rpc fsm/fsmpb": false, "participant cluster": false, "participant participant/kv": false,
 		"participant/internal/sqlbranch participant/postgres": false, "participant/internal/store participant/kv": false, "participant/kv participant/postgres": false, "node participant/kv": false, "node cmd/concordat": false,
-		"cmd/concordat test/seed": false, "node test/e2e": false, "elsewhere fsm": false,
+		"cmd/concordat test/support/seed": false, "node test/e2e": false, "elsewhere fsm": false,
 	} {
 		from, to, _ := strings.Cut(line, " ")
 		if why := forbidden(from, to); (why == "") != allowed {

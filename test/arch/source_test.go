@@ -82,8 +82,8 @@ var checks = map[string]struct {
 	"too long":                   {tooLong, "a.go", "package a\nfunc f() {\n" + strings.Repeat("\tf()\n", 70) + "}"},
 	"sleeps instead of waiting":  {sleeps, "a_test.go", "package a\nimport \"time\"\nfunc f() { for { time.Sleep(1) } }"},
 	"measured by the wall clock": {wallClock, "node/a.go", "package a\nimport \"time\"\nvar _ = time.Now().UnixNano()"},
-	"random without test/seed": {func(s *source) []string {
-		if !s.test() && !strings.HasPrefix(s.path, "test/") || strings.HasPrefix(s.path, "test/bench/") || s.path == "test/cluster/cluster.go" { // addresses must differ between processes
+	"random without test/support/seed": {func(s *source) []string {
+		if !s.test() && !strings.HasPrefix(s.path, "test/") || strings.HasPrefix(s.path, "test/bench/") || s.path == "test/support/cluster/cluster.go" { // addresses must differ between processes
 			return nil
 		}
 		return regexp.MustCompile(`\brand\.(N|Int\w*|Uint\w*|Float\d+|Perm|Shuffle)\(`).FindAllString(s.text, 1)

@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/bench/noop"
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 const (

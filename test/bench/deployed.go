@@ -10,7 +10,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/support/debian"
 )
 
 // deployedName is the experiment whose worker has a network namespace of its own.

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/ramdisk"
+	"github.com/concordat-tx/concordat/test/support/ramdisk"
 )
 
 // binary is the concordat program, built once.

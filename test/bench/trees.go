@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 const (

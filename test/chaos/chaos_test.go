@@ -13,9 +13,9 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/history"
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/history"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 // TestChaos injects each cheap kind of fault once. With -duration it injects all kinds repeatedly.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/chaos/load"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 const (

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/failpoint"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/failpoint"
 )
 
 // TestPointsAreComplete checks that no crash point is missing. It traces the system calls of all processes

@@ -1,4 +1,4 @@
-// Package crash kills the processes of a real cluster at every crash point (see test/failpoint), that is, before
+// Package crash kills the processes of a real cluster at every crash point (see test/support/failpoint), that is, before
 // and after each durable step and each message. With -pairs it also crashes two processes at a time.
 package crash
 
@@ -18,9 +18,9 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/test/certs"
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/failpoint"
+	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/failpoint"
 )
 
 func TestMain(m *testing.M) {

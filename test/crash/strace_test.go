@@ -14,9 +14,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/debian"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // systemCall is one call of a trace.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // tx is one transaction of the workload and the result that its client received.

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // audit waits until nothing is prepared, then compares the participants' data with the reported outcomes.

@@ -5,7 +5,7 @@ import (
 	"os"
 	"syscall"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // hold makes a running agent block the next branch that reaches the failpoint. An empty point releases it.

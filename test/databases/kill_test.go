@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // victim is a process that a test kills and restarts.

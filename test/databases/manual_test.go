@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // A branch that an operator settles in the database against the decision is recorded as heuristic, shown by the

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // HTTP clients that update the same row all commit. test/http covers the KV store alone.

@@ -10,7 +10,7 @@ import (
 	pgagent "github.com/concordat-tx/concordat/participant/postgres"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // server is one of the databases with its participant, without a cluster.

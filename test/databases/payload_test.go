@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 type statement = branchtest.Statement

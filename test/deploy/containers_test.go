@@ -15,7 +15,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // stage maps the instructions of a Dockerfile stage to their arguments.

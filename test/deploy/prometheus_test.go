@@ -11,7 +11,7 @@ import (
 
 	"github.com/prometheus/common/model"
 
-	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/support/debian"
 )
 
 // scrapeConfig is the subset of prometheus.yml that the tests use.

@@ -16,7 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // Every node serves a backup under load. One is restored beside the running original, with the same node ids and

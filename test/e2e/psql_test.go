@@ -7,10 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/dbserver"
-	"github.com/concordat-tx/concordat/test/document"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/document"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // transfer is the setting of the section "With psql and curl" in sdk/README.md.

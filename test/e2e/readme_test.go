@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/document"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/document"
 )
 
 // runDocuments runs the marked blocks of documents in one shell in the repository root and returns the output.

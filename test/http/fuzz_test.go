@@ -13,8 +13,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 var (

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 const get = `{"id": "x", "branches": [{"participant": "seats", "payload": {"ops": [{"op": "get", "key": "k"}]}}]}`

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 const put = `payments {"op": "put", "key": "held", "value": 1}`

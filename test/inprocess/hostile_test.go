@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 // forgery would add a line to a log and change the colour of a terminal.

@@ -14,8 +14,8 @@ import (
 	"runtime/debug"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/certs"
-	"github.com/concordat-tx/concordat/test/ramdisk"
+	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/ramdisk"
 )
 
 // Most tests wait for elections and timeouts, so more of them run at a time than there are processors. With

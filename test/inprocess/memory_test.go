@@ -23,7 +23,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/limit"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 // The tests of this file measure the heap of the process, so they are not parallel.

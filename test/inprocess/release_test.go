@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/appdb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
 // stalledDB applies no decision until open is closed. It counts the decisions by id.

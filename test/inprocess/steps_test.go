@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // request returns a Submit with the maximum prepare budget, so that a busy machine causes no timeouts.

@@ -24,7 +24,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 // wireTimeout bounds one random call; some would block forever.

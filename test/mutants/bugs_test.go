@@ -1,6 +1,6 @@
 package mutants
 
-import "github.com/concordat-tx/concordat/test/overlay"
+import "github.com/concordat-tx/concordat/test/support/overlay"
 
 // bug is one bug that the suites must find.
 type bug struct {

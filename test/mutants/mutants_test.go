@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/overlay"
+	"github.com/concordat-tx/concordat/test/support/overlay"
 )
 
 var prove = flag.Bool("prove", false, "build the bugs in and run the suites on each (minutes)")

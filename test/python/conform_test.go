@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/conformance/suite"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 type suiteResult struct {

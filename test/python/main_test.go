@@ -13,8 +13,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/debian"
 )
 
 const example = "../../docs/examples/python"

@@ -17,8 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 var duration = flag.Duration("duration", 0, "how long TestAllOrNothing injects faults")

@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 var (

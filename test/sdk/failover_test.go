@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/dbserver"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 // A branch that was prepared on the primary commits on its synchronous standby, and new runs follow.

@@ -9,8 +9,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/overlay"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/overlay"
 )
 
 // fault is a bug that is patched into the Go library. A case must fail with a message that contains symptom.

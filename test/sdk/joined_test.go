@@ -7,7 +7,7 @@ import (
 	"regexp"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // joinsWithFewLines checks that an existing service takes part after at most 10 changed lines, and without a

@@ -23,7 +23,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // Languages has the test application of each library.

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // Absent is the balance of a row that does not exist.

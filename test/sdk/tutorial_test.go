@@ -13,9 +13,9 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/dbserver"
-	"github.com/concordat-tx/concordat/test/document"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/document"
 )
 
 // TestTutorial follows the tutorial of each language, and looks into the console where the reader does.

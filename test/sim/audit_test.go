@@ -10,7 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/history"
+	"github.com/concordat-tx/concordat/test/support/history"
 )
 
 // readAll returns the final content of all participants by host/key, or nil after a failure.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // TestFailoverTime measures, in virtual time, how long the cluster has no leader that serves. Each fault follows

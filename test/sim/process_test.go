@@ -21,7 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/appdb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
 // process is a node or participant. It keeps its directory across restarts.

@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/appdb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
 // TestNodesRestored restores all nodes, but no participant, from older backups under load. If one participant

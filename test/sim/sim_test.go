@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 var (

@@ -19,7 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/appdb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
 // profile holds the parameters of a run. All durations are in virtual time.

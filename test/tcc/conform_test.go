@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/cluster"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // minPassed is the number of checks that must pass. The rest cannot observe the effects of a custom payload.

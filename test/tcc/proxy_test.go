@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 // phase is the point at which the proxy pauses a call.

@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/test/overlay"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/overlay"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const root = "../.."

@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 // counter is a complete resource manager that keeps counts by key. A payload is "add KEY", or "refuse KEY" to

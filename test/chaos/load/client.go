@@ -15,8 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/history"
-	"github.com/concordat-tx/concordat/test/seed"
+	"github.com/concordat-tx/concordat/test/support/history"
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 // budget is the timeout of a transaction. It is below the 5 s in which a chaos run expects quiescence, so that

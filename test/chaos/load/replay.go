@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/concordat-tx/concordat/test/history"
+	"github.com/concordat-tx/concordat/test/support/history"
 )
 
 // Txn is a call and all responses to it.

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/history"
+	"github.com/concordat-tx/concordat/test/support/history"
 )
 
 // journals writes each text as a journal and reads them all.

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/debian"
+	"github.com/concordat-tx/concordat/test/support/debian"
 )
 
 // tools installs spin and the C compilers if they are missing.

@@ -22,8 +22,8 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
-	"github.com/concordat-tx/concordat/test/cluster"
 	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 var onMySQL = flag.Bool("mysql", false, "test on MySQL instead of MariaDB")

@@ -10,8 +10,8 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	testcluster "github.com/concordat-tx/concordat/test/cluster"
-	"github.com/concordat-tx/concordat/test/skip"
+	testcluster "github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 func TestMain(m *testing.M) { os.Exit(testcluster.Main(m, testcluster.Build())) }

@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 	"strconv"
 
-	"github.com/concordat-tx/concordat/test/overlay"
+	"github.com/concordat-tx/concordat/test/support/overlay"
 )
 
 // messages are the edits that add the crash points of messages and let tests control multiplexing.
@@ -61,7 +61,7 @@ func Build(root, binary string) error {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	file, err := overlay.Write(root, dir, "github.com/concordat-tx/concordat/test/failpoint", edits())
+	file, err := overlay.Write(root, dir, "github.com/concordat-tx/concordat/test/support/failpoint", edits())
 	if err != nil {
 		return err
 	}

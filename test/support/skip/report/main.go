@@ -6,7 +6,7 @@ import (
 	"log"
 	"os"
 
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 func main() {

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/certs"
+	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
 // Response is an HTTP response or a transport error.

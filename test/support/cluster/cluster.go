@@ -31,9 +31,9 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/certs"
-	"github.com/concordat-tx/concordat/test/ramdisk"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/ramdisk"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const (

@@ -6,10 +6,10 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/overlay"
+	"github.com/concordat-tx/concordat/test/support/overlay"
 )
 
-const root = "../.."
+const root = "../../.."
 
 func TestPoints(t *testing.T) {
 	seen := map[string]bool{}

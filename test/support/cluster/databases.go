@@ -3,8 +3,8 @@ package cluster
 import (
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/dbserver"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // Databases runs private PostgreSQL and MariaDB servers until the test ends.

@@ -15,7 +15,7 @@ import (
 	"github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
-	"github.com/concordat-tx/concordat/test/branchtest"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // Committed data survives a kill, a stop, and a stop while paused. A paused server responds only after Resume.

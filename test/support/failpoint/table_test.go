@@ -24,13 +24,13 @@ func TestTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	if string(got) != want {
-		t.Error("test/crash/POINTS.md is out of date: go test ./test/failpoint -run TestTable -update")
+		t.Error("test/crash/POINTS.md is out of date: go test ./test/support/failpoint -run TestTable -update")
 	}
 }
 
 const tableHead = `# Crash points
 
-Generated from the list in ` + "`test/failpoint`" + `; do not edit.
+Generated from the list in ` + "`test/support/failpoint`" + `; do not edit.
 
 A crash kills a process with SIGKILL. ` + "`test/crash`" + ` crashes every process at every point
 that it reaches, one at a time (` + "`make crash`" + `), and in random pairs. After each crash it restarts the process

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // Program returns the path that find returns, installing packages first if necessary. name describes the program

@@ -16,8 +16,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
-	"github.com/concordat-tx/concordat/test/debian"
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // Postgres is a private PostgreSQL server.

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/skip"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 func TestMissingProgramNamesThePackages(t *testing.T) {
