@@ -6,7 +6,6 @@ import (
 	"database/sql/driver"
 	"errors"
 	"math"
-	"reflect"
 	"strings"
 	"sync"
 
@@ -107,16 +106,6 @@ func (s *session) Query(ctx context.Context, text string, args ...any) (values [
 		return nil, err
 	}
 	return values, rows.Close()
-}
-
-func (s *session) ID() (id any) {
-	_ = s.Raw(func(conn any) error { // it fails only if the connection is closed
-		if reflect.TypeOf(conn).Kind() == reflect.Pointer {
-			id = conn
-		}
-		return nil
-	})
-	return id
 }
 
 func (s *session) Release(discard bool) {

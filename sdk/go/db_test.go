@@ -41,31 +41,31 @@ func TestRoundTrips(t *testing.T) {
 		script, want string
 		err          error
 	}{
-		{"UPDATE", "BEGIN | UPDATE", nil},
-		{"UPDATE, FAIL, UPDATE", "BEGIN | UPDATE | +1 | FAIL | -1 | !1; +1 | UPDATE", nil},
-		{"a+, a: UPDATE, a: DELETE, a!", "BEGIN | UPDATE | DELETE", nil},
-		{"a+, a: UPDATE, a-, a+, a: DELETE", "BEGIN | UPDATE | ROLLBACK; BEGIN | +1 | DELETE | ROLLBACK", ErrRollbackOnly},
-		{"a+, a: SELECT", "BEGIN | SELECT | ROLLBACK; BEGIN", nil},
-		{"a+, SELECT, a: UPDATE, a-", "BEGIN | +2 | SELECT | !2 | UPDATE | ROLLBACK; BEGIN", nil},
-		{"FAIL, UPDATE, DELETE", "BEGIN | FAIL | ROLLBACK; BEGIN | +1 | UPDATE | !1; +1 | DELETE", nil},
-		{"a+, SELECT, a!, UPDATE", "BEGIN | +2 | SELECT | !2; +1 | UPDATE", nil},
-		{"a+, UPDATE, a!", "BEGIN | +2 | UPDATE", nil},
-		{"a+, UPDATE, a-", "BEGIN | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"a+, b+, b: UPDATE, b-, a-", "BEGIN | +2 | UPDATE | -2 | ROLLBACK; BEGIN", nil},
-		{"a+, b+, b: UPDATE, b!, a-", "BEGIN | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"a+, b+, a: UPDATE, a!, b-", "BEGIN | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"a+, b+, a-, b: UPDATE, b!", "BEGIN | +2 | ROLLBACK; BEGIN | +1 | UPDATE", nil},
-		{"a+, a: SAVEPOINT s, SELECT, a: ROLLBACK TO s, a: UPDATE, a!", "BEGIN | SAVEPOINT s | +2 | SELECT | ROLLBACK TO s | UPDATE", nil},
-		{"a+, a: SAVEPOINT s, UPDATE, a: ROLLBACK TO SAVEPOINT S, a!", "BEGIN | SAVEPOINT s | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"c: begin isolation level serializable;, c: UPDATE, c: COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE | UPDATE", nil},
-		{"c: START TRANSACTION, c: UPDATE, c: ROLLBACK", "BEGIN | UPDATE | ROLLBACK; BEGIN", nil},
-		{"BEGIN, UPDATE", "BEGIN | ROLLBACK", ErrRollbackOnly},
-		{"UPDATE, COMMIT", "BEGIN | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"SELECT; notify a", "BEGIN | ROLLBACK", ErrRollbackOnly},
-		{"LISTEN a", "BEGIN | ROLLBACK", ErrRollbackOnly},
-		{"SELECT pg_catalog.PG_NOTIFY($1,$2)", "BEGIN | ROLLBACK", ErrRollbackOnly},
-		{"UPDATE notify", "BEGIN | UPDATE notify", nil},
-		{"a+, a: UPDATE; COMMIT, a!", "BEGIN | ROLLBACK", ErrRollbackOnly},
+		{"UPDATE", "BEGIN; +1 | UPDATE", nil},
+		{"UPDATE, FAIL, UPDATE", "BEGIN; +1 | UPDATE | !1; +1 | FAIL | -1 | !1; +1 | UPDATE", nil},
+		{"a+, a: UPDATE, a: DELETE, a!", "BEGIN; +1 | UPDATE | DELETE", nil},
+		{"a+, a: UPDATE, a-, a+, a: DELETE", "BEGIN; +1 | UPDATE | -1 | !1; +1 | DELETE | ROLLBACK", ErrRollbackOnly},
+		{"a+, a: SELECT", "BEGIN; +1 | SELECT | -1", nil},
+		{"a+, SELECT, a: UPDATE, a-", "BEGIN; +1 | +2 | SELECT | !2 | UPDATE | -1", nil},
+		{"FAIL, UPDATE, DELETE", "BEGIN; +1 | FAIL | -1 | !1; +1 | UPDATE | !1; +1 | DELETE", nil},
+		{"a+, SELECT, a!, UPDATE", "BEGIN; +1 | +2 | SELECT | !1; +1 | UPDATE", nil},
+		{"a+, UPDATE, a!", "BEGIN; +1 | +2 | UPDATE", nil},
+		{"a+, UPDATE, a-", "BEGIN; +1 | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
+		{"a+, b+, b: UPDATE, b-, a-", "BEGIN; +1 | +2 | UPDATE | -2 | -1", nil},
+		{"a+, b+, b: UPDATE, b!, a-", "BEGIN; +1 | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
+		{"a+, b+, a: UPDATE, a!, b-", "BEGIN; +1 | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
+		{"a+, b+, a-, b: UPDATE, b!", "BEGIN; +1 | +2 | -1 | !1; +1 | UPDATE", nil},
+		{"a+, a: SAVEPOINT s, SELECT, a: ROLLBACK TO s, a: UPDATE, a!", "BEGIN; +1 | SAVEPOINT s | +2 | SELECT | ROLLBACK TO s | UPDATE", nil},
+		{"a+, a: SAVEPOINT s, UPDATE, a: ROLLBACK TO SAVEPOINT S, a!", "BEGIN; +1 | SAVEPOINT s | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
+		{"c: begin isolation level serializable;, c: UPDATE, c: COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE; +1 | UPDATE", nil},
+		{"c: START TRANSACTION, c: UPDATE, c: ROLLBACK", "BEGIN; +1 | UPDATE | -1", nil},
+		{"BEGIN, UPDATE", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
+		{"UPDATE, COMMIT", "BEGIN; +1 | UPDATE | ROLLBACK", ErrRollbackOnly},
+		{"SELECT; notify a", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
+		{"LISTEN a", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
+		{"SELECT pg_catalog.PG_NOTIFY($1,$2)", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
+		{"UPDATE notify", "BEGIN; +1 | UPDATE notify", nil},
+		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
 	} {
 		w := newWorld(t)
 		w.database.fail("FAIL", postgresError("23505"))
@@ -74,7 +74,7 @@ func TestRoundTrips(t *testing.T) {
 			return nil
 		})
 		is(t, err, c.err)
-		got := regexp.MustCompile(`sql |; CALL concordat.prepare_statements\(\)|; EXECUTE concordat_begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
+		got := regexp.MustCompile(`sql |; CALL concordat.begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
 		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+").Replace(got)
 		equal(t, c.script, got, c.want)
 	}
@@ -101,28 +101,7 @@ func TestReceiptIsBuiltFromTheLastOne(t *testing.T) {
 		asked += c.asks
 		equal(t, c.script, strings.Count(w.matching("name_branch"), "name"), asked)
 	}
-	equal(t, "receipts", strings.Count(w.matching(`mark_branch\('bank', '[^:]+:[^:]+:owner:\d+:[0-9a-f]{12}'`), "mark"), 6)
-}
-
-// A connection prepares the statements once. If it loses them, the transaction still commits, and the pool gives them up.
-func TestLostPreparedStatements(t *testing.T) {
-	const executed, called = "_begin _mark ", ".begin .mark "
-	for lostAt, want := range map[string]string{
-		"never":          executed + executed,
-		"BEGIN; EXECUTE": "_begin ROLLBACK " + called + called,
-		markStatement:    executed + "ROLLBACK " + called + called,
-	} {
-		w := newWorld(t)
-		for i := range 3 {
-			if i == 1 {
-				w.database.fail(lostAt, postgresError("26000"))
-			}
-			_, err := w.Transaction(background, w.write)
-			must(t, err)
-		}
-		steps := regexp.MustCompile(`[._](prepare|begin|mark)|ROLLBACK`).FindAllString(w.matching("^sql .*"), -1)
-		equal(t, lostAt, strings.Join(steps, " ")+" ", ".prepare "+executed+want)
-	}
+	equal(t, "receipts", strings.Count(w.matching(`mark_branch\('bank=[^:]+:[^:]+:owner:\d+:[0-9a-f]{12}'`), "mark"), 6)
 }
 
 func TestBrokenConnectionNeverRepeatsAStatement(t *testing.T) {

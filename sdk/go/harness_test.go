@@ -281,7 +281,7 @@ type database struct {
 }
 
 // markStatement starts the round trip that prepares a branch.
-const markStatement = "EXECUTE concordat_mark_branch"
+const markStatement = "CALL concordat.mark_branch"
 
 type postgresError string
 

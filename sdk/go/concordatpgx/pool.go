@@ -106,8 +106,6 @@ func (s session) Query(ctx context.Context, sql string, args ...any) ([]string, 
 	})
 }
 
-func (s session) ID() any { return s.conn.Conn() }
-
 func (s session) Release(discard bool) {
 	if discard {
 		_ = s.conn.Conn().PgConn().Conn().Close()

@@ -19,8 +19,6 @@ type Conn interface {
 	Exec(ctx context.Context, sql string) error
 	// Query returns the last column of each row; NULL is "".
 	Query(ctx context.Context, sql string, args ...any) ([]string, error)
-	// ID returns a pointer that is the same whenever the pool hands out this connection, or nil.
-	ID() any
 	// Release returns the connection to its pool, or closes it.
 	Release(discard bool)
 }
@@ -34,8 +32,7 @@ type Pool struct {
 
 	version atomic.Pointer[string] // of the server; nil until it has been asked
 	// named is the last receipt that PostgreSQL has returned, or nil. A branch that has written builds its own from it.
-	named    atomic.Pointer[string]
-	sessions preparedSessions
+	named atomic.Pointer[string]
 }
 
 // Request returns the request of ctx. It returns nil for work outside a run, and an error if the pool refuses that.
@@ -65,17 +62,16 @@ const (
 
 // Branch is the one local transaction of a request in one database (L1). The request's turn guards it.
 type Branch struct {
-	r           *Request
-	pool        *Pool
-	conn        Conn // nil when it is released
-	postgres    bool
-	usesExecute bool // it uses the session's prepared statements instead of the procedures
-	state       state
-	receipt     string   // once it is known
-	name        string   // BRANCH
-	xid         string   // in MariaDB and MySQL
-	level       string   // the isolation level, if it is known
-	lost        *Failure // why the branch cannot go on; the request has that failure only if it tries to prepare
+	r        *Request
+	pool     *Pool
+	conn     Conn // nil when it is released
+	postgres bool
+	state    state
+	receipt  string   // once it is known
+	name     string   // BRANCH
+	xid      string   // in MariaDB and MySQL
+	level    string   // the isolation level, if it is known
+	lost     *Failure // why the branch cannot go on; the request has that failure only if it tries to prepare
 
 	wait        time.Duration // the lock timeout with which it has begun
 	shortened   bool          // the session has a short one now
@@ -90,13 +86,11 @@ type Branch struct {
 	savepoints int   // in the database; those beyond stack wait for their release
 	stack      []*Tx // the owners of the savepoints
 	writers    []*Tx // of the statements since the first savepoint, except plain reads; nil is the pool
-	// In PostgreSQL, the start of the branch stands for its first savepoint, which saves the server a subtransaction.
-	fromStart bool
-	open      *Statement
+	open       *Statement
 }
 
-// branch returns the request's branch in p, and begins it if there is none. In PostgreSQL, a new branch is also the
-// savepoint of tx.
+// branch returns the request's branch in p, and begins it if there is none. In PostgreSQL, the round trip that begins
+// a branch also sets the savepoint of tx.
 func (r *Request) branch(ctx context.Context, p *Pool, level string, tx *Tx) (*Branch, error) {
 	if b := r.find(p); b != nil {
 		b.drain()
@@ -167,12 +161,7 @@ func (b *Branch) begin(tx *Tx) error {
 	}
 	b.postgres = strings.HasPrefix(*b.pool.version.Load(), "PostgreSQL")
 	if b.postgres {
-		err := b.beginPostgres(ctx)
-		if err == nil {
-			b.push(tx)
-			b.fromStart = true
-		}
-		return err
+		return b.beginPostgres(ctx, tx)
 	}
 	receipt, err := first(b.conn.Query(ctx, "CALL concordat_"+b.beginCall()))
 	if err != nil {
@@ -197,28 +186,18 @@ func (b *Branch) beginCall() string {
 	return "begin_branch('" + b.r.name() + "', " + millis(b.r.Remaining()) + ", " + millis(b.wait) + ", " + strconv.FormatBool(b.independent) + ", " + participant + ")"
 }
 
-// beginPostgres sends the statements of before, and begins the branch.
-func (b *Branch) beginPostgres(ctx context.Context, before ...string) error {
+// beginPostgres begins the branch, and sets the savepoint of tx.
+func (b *Branch) beginPostgres(ctx context.Context, tx *Tx) error {
 	begin := "BEGIN"
 	if b.level != "" {
 		begin += " ISOLATION LEVEL " + b.level
 	}
-	statements, id := append(before, begin), b.conn.ID()
-	var has bool
-	if b.usesExecute, has = b.pool.sessions.lookup(id); !b.usesExecute {
-		return b.exec(ctx, append(statements, "CALL concordat."+b.beginCall())...)
+
+	if err := b.exec(ctx, begin, "CALL concordat."+b.beginCall(), "SAVEPOINT "+savepoint(1)); err != nil {
+		return err
 	}
-	if !has {
-		statements = append(statements, "CALL concordat.prepare_statements()")
-	}
-	err := b.exec(ctx, append(statements, "EXECUTE concordat_"+b.beginCall())...)
-	if b.pool.sessions.lost(err) {
-		return b.beginPostgres(ctx, "ROLLBACK")
-	}
-	if err == nil && !has {
-		b.pool.sessions.add(id)
-	}
-	return err
+	b.push(tx)
+	return nil
 }
 
 func first(values []string, err error) (string, error) {
@@ -289,9 +268,6 @@ func (b *Branch) prepare(ctx context.Context, watched bool) error {
 func (b *Branch) prepareSQL(watched bool) []string {
 	if b.postgres {
 		mark := "CALL concordat.mark_branch('" + b.receipt + "', " + strconv.FormatBool(watched) + ")"
-		if participant, _, _ := strings.Cut(b.receipt, "="); b.usesExecute && !watched {
-			mark = "EXECUTE concordat_mark_branch('" + participant + "', '" + b.name + "')"
-		}
 		return []string{mark, "PREPARE TRANSACTION '" + b.name + "'"}
 	}
 	statements := []string{"CALL concordat_mark_branch(" + strconv.FormatBool(watched) + ")", "XA END " + b.xid, "XA PREPARE " + b.xid, "CALL concordat_end_branch()"}
@@ -419,7 +395,7 @@ func (b *Branch) explain(err error, step string) error {
 	state, number := codes(err)
 	err = final(err)
 	switch {
-	case isConflict(state, number), state == "53200" && step == "prepare", b.usesExecute && b.pool.sessions.lost(err):
+	case isConflict(state, number), state == "53200" && step == "prepare":
 		return b.r.Fail(conflict(err))
 	case state == "YC001":
 		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")

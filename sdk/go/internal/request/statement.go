@@ -223,9 +223,6 @@ func (r *Request) start(s *Statement, p *Pool, text string) error {
 func (b *Branch) enter(tx *Tx, statement bool) error {
 	var statements []string
 	ended := len(b.stack) + 1
-	if ended == 1 && b.fromStart {
-		ended = 2
-	}
 	if b.postgres && b.savepoints >= ended { // in MariaDB and MySQL, the next savepoint of that name replaces it
 		statements = append(statements, "RELEASE SAVEPOINT "+savepoint(ended))
 	}
@@ -246,7 +243,8 @@ func (b *Branch) enter(tx *Tx, statement bool) error {
 	if err := b.exec(b.r.ctx, statements...); err != nil {
 		return b.check(err)
 	}
-	b.savepoints, b.shortened, b.fromStart = len(b.stack), b.shortened || shorten, b.fromStart && len(b.stack) > 0
+	b.savepoints = len(b.stack)
+	b.shortened = b.shortened || shorten
 	if missing {
 		b.push(tx)
 	}
@@ -410,13 +408,7 @@ func (b *Branch) undo(tx *Tx) error {
 	if err := b.rewind(tx, position{i + 1, tx.writers}); err != nil {
 		return err
 	}
-	var err error
-	if i == 0 && b.fromStart {
-		err = b.beginPostgres(b.r.ctx, "ROLLBACK")
-	} else {
-		err = b.exec(b.r.ctx, "ROLLBACK TO SAVEPOINT "+savepoint(i+1))
-	}
-	if err != nil {
+	if err := b.exec(b.r.ctx, "ROLLBACK TO SAVEPOINT "+savepoint(i+1)); err != nil {
 		return b.check(err)
 	}
 	return nil
