@@ -110,12 +110,11 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 
 // sqlRoles returns the statements that roles lack for application branches: first those for the roles of the prepared
 // branches $1, then for all login roles that may write to a table. The last column has the login roles granted to the agent.
-var sqlRoles = `WITH missing AS (
+const sqlRoles = `WITH missing AS (
 	SELECT r.oid, rolcanlogin AND NOT rolsuper AND has_database_privilege(r.oid, current_database(), 'CONNECT') AS candidate, statement
 	FROM pg_catalog.pg_roles r, LATERAL (VALUES
-		(` + sqlCanSettle("current_user", "r.oid") + `, format('GRANT %I TO %I', rolname, current_user)),
+		(pg_has_role(current_user, r.oid, concordat.set_role_privilege()), format('GRANT %I TO %I', rolname, current_user)),
 		(has_schema_privilege(r.oid, 'concordat', 'USAGE'), format('GRANT USAGE ON SCHEMA concordat TO %I', rolname)),
-		(has_table_privilege(r.oid, to_regclass('concordat.new_marker'), 'INSERT'), format('GRANT INSERT ON concordat.new_marker TO %I', rolname)),
 		((SELECT bool_and(has_function_privilege(r.oid, p.oid, 'EXECUTE')) FROM pg_catalog.pg_proc p WHERE pronamespace = 'concordat'::regnamespace),
 			format('GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %I', rolname))) AS needs(granted, statement)
 	WHERE NOT granted)

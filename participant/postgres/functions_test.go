@@ -87,6 +87,7 @@ func TestWaitForTheMarkerTableIsNoConflict(t *testing.T) {
 	waitFor(t, connect(t, server.AdminDSN(b.name)), 1, "wait_event = 'relation' AND now() - query_start > '20 ms'")
 	do(t, admin, "COMMIT")
 	must(t, <-marked)
+	a.want("SHOW lock_timeout", "1ms") // for deferred constraints
 }
 
 func TestMarkBranch(t *testing.T) {
@@ -128,70 +129,6 @@ func TestMarkBranch(t *testing.T) {
 
 // A library may build a receipt from an earlier one. mark_branch then checks all that name_branch would.
 func TestReceiptThatALibraryHasBuilt(t *testing.T) {
-	t.Parallel()
-	t.Run("procedure", func(t *testing.T) { testBuiltReceipt(t, sqlMark) })
-	t.Run("prepared statement", func(t *testing.T) {
-		testBuiltReceipt(t, func(named string) string { return asPrepared(sqlMark(named)) })
-	})
-}
-
-// asPrepared turns the CALL of a procedure into the EXECUTE of its prepared statement.
-func asPrepared(call string) string {
-	call = strings.NewReplacer("=", "', '", "', false)", "')").Replace(call) // the arguments of the marker
-	return strings.Replace(call, "CALL concordat.", "CALL concordat.prepare_statements(); EXECUTE concordat_", 1)
-}
-
-// A wait for the unique index stands for one while the table grows, which a test cannot arrange.
-func TestWaitOfThePreparedMarkerIsNoConflict(t *testing.T) {
-	t.Parallel()
-	b, _ := openStore(t, Options{})
-	a, _ := b.newApp(true)
-	named := a.begin("k").text(sqlName)
-	_, branch, _ := strings.Cut(named, "=")
-	admin := connect(t, server.AdminDSN(b.name))
-	do(t, admin, "BEGIN", "INSERT INTO concordat.marker VALUES ('', '"+branch+"')")
-	a.do("SET LOCAL plan_cache_mode = force_generic_plan", "CALL concordat.limit_lock_wait(1)")
-	marked := make(chan error, 1)
-	go func() {
-		_, err := a.conn.Exec(within(t), asPrepared(sqlMark(named)))
-		marked <- err
-	}()
-	waitFor(t, connect(t, server.AdminDSN(b.name)), 1, "wait_event = 'transactionid' AND now() - query_start > '100 ms'")
-	do(t, admin, "ROLLBACK")
-	must(t, <-marked)
-	a.want("SHOW lock_timeout", "1ms")
-}
-
-// The server changes to a generic plan after five runs. No plan may keep what a branch has to check.
-func TestPreparedStatements(t *testing.T) {
-	t.Parallel()
-	b, s := openStore(t, Options{})
-	a, role := b.newApp(true)
-	other := app{t, b.direct()}
-	var named string
-	for i := range 8 {
-		run, own, want := newRun(), "0", "2500ms"
-		if i%2 == 1 {
-			own, want = "2s", "2s"
-		}
-		a.do("SET lock_timeout = '"+own+"'", "BEGIN", asPrepared(sqlBegin(run, false)), sqlAdd("k"))
-		a.want("SHOW lock_timeout", want)
-		other.fails(asPrepared(sqlBegin(run, false)), "YC001")
-		named = a.text(sqlName)
-		_, branch, err := receipt.Parse("receipt", named)
-		must(t, err)
-		a.do(asPrepared(sqlMark(named)))
-		a.want("SHOW lock_timeout", want) // for deferred constraints
-		a.do("PREPARE TRANSACTION '" + branch.Name + "'")
-		a.want("SHOW lock_timeout", own)
-		mustDecide(t, s, commitOf(branch), done)
-		a.want(sqlOutcome(branch), "committed")
-	}
-	do(t, connect(t, server.AdminDSN(b.name)), "REVOKE "+role+" FROM "+b.name)
-	a.begin("k").fails(asPrepared(sqlMark(named+"0")), "YC002", "GRANT")
-}
-
-func testBuiltReceipt(t *testing.T, sqlMark func(named string) string) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
 	a, role := b.newApp(true)
@@ -304,7 +241,7 @@ func TestAgentIgnoresOverloads(t *testing.T) {
 	mustDecide(t, s, commitOf(branch), done)
 }
 
-// Some functions have no search path of their own. A plan that a caller has made must not run as their owner.
+// A function in the caller's search path must not run as the owner of the routines.
 func TestHelpersIgnoreOverloads(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
@@ -314,8 +251,7 @@ func TestHelpersIgnoreOverloads(t *testing.T) {
 		a.do("CREATE FUNCTION public." + f + " RETURNS text LANGUAGE plpgsql AS 'BEGIN ASSERT current_user = session_user; RETURN 1; END'")
 	}
 	a.begin("k").do("SET LOCAL search_path = public, pg_catalog",
-		"SELECT concordat.watched_until(':::1'), concordat.instance(), concordat.is_durable(true), concordat.set_role_privilege()")
-	a.do(sqlName, "RESET search_path")
+		"SELECT concordat.instance(), concordat.set_role_privilege()")
 	a.mark(true)
 	a.do("ROLLBACK")
 }
@@ -440,10 +376,7 @@ func TestMarkersCannotBeForged(t *testing.T) {
 	// A role that takes no part writes no marker.
 	stranger, _ := b.newApp(false)
 	stranger.begin("stranger").fails(sqlMark("suite="+branch.Name+"0"), "YC002", "GRANT")
-	stranger.begin("stranger").fails("INSERT INTO concordat.new_marker VALUES ('suite', '"+branch.Name+"0')", "YC002", "GRANT")
-	for _, statement := range []string{"SELECT * FROM %s", "DELETE FROM %s", "UPDATE %s SET branch = ''", "BEGIN; LOCK %s"} {
-		a.fails(fmt.Sprintf(statement, "concordat.new_marker"), "42501")
-	}
+	stranger.begin("stranger").fails("SELECT concordat.check_branch()", "42501")
 
 	// A malformed marker does not hide others from the agent.
 	a.begin("k").do(sqlMark("suite=!:!:"+branch.Owner.String()), "COMMIT")
@@ -456,21 +389,16 @@ func TestMarkersCannotBeForged(t *testing.T) {
 	mustList(t, branch)(s.Markers(within(t), "", 10))
 }
 
-// Another participant's row cannot fail a branch, and a grant on all tables does not show its markers.
-func TestMarkerViewKeepsParticipantsApart(t *testing.T) {
+// Another participant's row cannot fail a branch, even if its role is gone.
+func TestBranchIgnoresOtherParticipants(t *testing.T) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
-	a, role := b.newApp(true)
-	b.do("INSERT INTO concordat.participant (name, incarnation, instance, owner, agent_role) SELECT 'other', '', instance, 'x', 'dropped' FROM concordat.participant",
-		"INSERT INTO concordat.marker VALUES ('other', 'secret')", "GRANT SELECT ON concordat.new_marker TO "+role)
+	a, _ := b.newApp(true)
+	b.do("INSERT INTO concordat.participant (name, incarnation, instance, owner, agent_role) SELECT 'other', '', instance, 'x', 'dropped' FROM concordat.participant")
 	begin := "BEGIN; CALL concordat.begin_branch('" + newRun() + "', 60000, 1000, false, 'suite')"
 	for range 7 {
 		a.do(begin, sqlAdd("k"))
 		mustDecide(t, s, commitOf(a.prepare()), done)
-	}
-	a.do(begin)
-	if message := a.fails("SELECT FROM concordat.new_marker WHERE branch::integer = 0", "40001"); strings.Contains(message, "secret") {
-		t.Error(message)
 	}
 }
 
@@ -478,7 +406,7 @@ func TestMarkerViewKeepsParticipantsApart(t *testing.T) {
 func TestSchemaKeepsTheSearchPath(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
-	b.do("BEGIN", "DROP VIEW concordat.new_marker", Schema(), sqlAdd("k"), "COMMIT")
+	b.do("BEGIN", Schema(), sqlAdd("k"), "COMMIT")
 }
 
 func TestSeveralParticipantsInOneDatabase(t *testing.T) {

@@ -1,198 +1,218 @@
--- The functions and procedures that applications call (sdk/README.md). They keep their state in the transaction, so
--- they work through a pooler in transaction mode. SECURITY DEFINER lets one use the tables, to which applications have
--- no access but the view new_marker. The agent replaces them when it starts, if a body differs.
+-- The routines that applications call, through Concordat's libraries, to take part in a distributed transaction.
+-- The part of such a transaction that runs in this database is a branch:
 --
--- A branch is BEGIN, begin_branch, its work, name_branch, mark_branch and PREPARE TRANSACTION. Libraries also call
--- limit_lock_wait, prepare_statements and branch_outcome; the rest are helpers. In the source, schema.go fills the braces.
+--   BEGIN;
+--   CALL concordat.begin_branch(...);
+--   ... the application's own statements ...
+--   SELECT concordat.name_branch(...);
+--   CALL concordat.mark_branch(...);
+--   PREPARE TRANSACTION '...';
 --
--- Every branch begins and marks, so these two steps are built for speed (ADR 0056). Each is one statement of plain SQL,
--- which a library runs through a procedure, or prepares. PL/pgSQL handles only the unusual cases. The server
--- looks up every function of a statement each time it runs, so they use few different ones.
+-- Libraries also call limit_lock_wait and branch_outcome. The other routines are helpers. All times are milliseconds.
+--
+-- Privileges: applications can read the names of the participants, and have no other access to the tables above. The
+-- routines with SECURITY DEFINER use those tables for them. Each has a fixed search path, builds no dynamic SQL, and
+-- touches no table of an application.
+--
+-- All settings and locks end with the transaction, so the routines work through a pooler in transaction mode.
+-- The agent replaces the routines when it starts, if a body differs.
 
--- The general case of enter_branch.
-CREATE OR REPLACE FUNCTION concordat.enter_any_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
-RETURNS integer LANGUAGE plpgsql AS $$
-BEGIN
-	IF NOT {lock run} THEN
-		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Merge the calls, or declare that they are independent',
-			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
-	END IF;
-	RETURN pg_catalog.num_nulls({enter},
-		{shorten lock_timeout},
-		{shorten statement_timeout},
-		{shorten idle timeout});
-END
+-- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
+-- Returns the new value, or NULL if nothing has changed.
+CREATE OR REPLACE FUNCTION concordat.shorten_timeout(setting text, milliseconds integer)
+RETURNS text LANGUAGE sql AS $$
+	SELECT CASE WHEN current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND milliseconds::float8 * interval '1 ms'
+		THEN set_config(setting, greatest(milliseconds, 1)::text, true)
+	END
 $$;
 
--- Usually the session has no timeouts of its own. The planner inlines this function. num_nulls only makes the server
--- evaluate its arguments; the result means nothing.
-CREATE OR REPLACE FUNCTION concordat.enter_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
-RETURNS integer LANGUAGE sql AS $$
-	SELECT CASE WHEN {lock run}
-			AND current_setting('lock_timeout', true) = '0' AND current_setting('statement_timeout', true) = '0'
-			AND current_setting('idle_in_transaction_session_timeout', true) = '0'
-		THEN pg_catalog.num_nulls({enter},
-			set_config('lock_timeout', greatest(lock_timeout, 1)::text, true), set_config('statement_timeout', timeout::text, true),
-			set_config('idle_in_transaction_session_timeout', timeout::text, true))
-		ELSE concordat.enter_any_branch(run, timeout, lock_timeout, independent, participant) END
-$$;
-
--- A CALL needs no plan, and an assignment costs less than PERFORM.
+-- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
 LANGUAGE plpgsql AS $$
 DECLARE
-	ignored integer;
+	run_lock CONSTANT bigint := pg_catalog.hashtextextended(run, 0);
+	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
+	admitted boolean;
 BEGIN
-	ignored := concordat.enter_branch(run, timeout, lock_timeout, independent, participant);
+	-- A second branch of the same run would not see the writes of the first. The first still holds this lock, even when
+	-- it is prepared. Branches that were declared independent of each other share it.
+	IF independent THEN
+		admitted := pg_try_advisory_xact_lock_shared(run_lock);
+	ELSE
+		admitted := pg_try_advisory_xact_lock(run_lock);
+	END IF;
+	IF NOT admitted THEN
+		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Merge the calls, or declare that they are independent',
+			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
+	END IF;
+
+	PERFORM
+		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
+		set_config('concordat.branch', pg_catalog.concat(run, ' ', timeout, ' ', participant), true),
+		-- The agent reads the timeout from pg_locks, and ends a session whose branch outlives it.
+		pg_try_advisory_xact_lock_shared(timeout_lock, timeout),
+		-- These free the locks of a stuck application even while no agent runs.
+		concordat.shorten_timeout('lock_timeout', lock_timeout),
+		concordat.shorten_timeout('statement_timeout', timeout),
+		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout);
 END
 $$;
 
+-- Shortens the lock timeout of the current branch.
 CREATE OR REPLACE PROCEDURE concordat.limit_lock_wait(lock_timeout integer)
 LANGUAGE plpgsql AS $$
-DECLARE
-	ignored text;
 BEGIN
-	ignored := {shorten lock_timeout};
+	PERFORM concordat.shorten_timeout('lock_timeout', lock_timeout);
 END
 $$;
 
--- These two are constant in a session, which never moves to another instance. IMMUTABLE puts their values into the
--- session's plans, so that a branch does not compute them.
+-- The server's system identifier and timeline, which change with a failover or a restore. No session survives those,
+-- so the function is declared IMMUTABLE: a session then reads the control file once, and not in every branch.
 CREATE OR REPLACE FUNCTION concordat.instance()
-RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$ SELECT {instance} $$;
+RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
+	SELECT (pg_control_system()).system_identifier::text || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)
+$$;
+
+-- The privilege that SET ROLE needs. Since PostgreSQL 16, a member of a role may lack it.
 CREATE OR REPLACE FUNCTION concordat.set_role_privilege()
-RETURNS text IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$ SELECT {set role privilege} $$;
-
--- Whether the prepare would survive a crash and, if replication is synchronous, a failover. The planner inlines it.
-CREATE OR REPLACE FUNCTION concordat.is_durable(synchronous boolean) RETURNS boolean STABLE LANGUAGE sql AS $$
-	SELECT CASE current_setting('synchronous_commit', true) WHEN 'off' THEN false WHEN 'local' THEN NOT synchronous ELSE true END
+RETURNS text IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
+	SELECT CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END
 $$;
 
--- How long a service may ask for the outcome of a branch. PL/pgSQL is not inlined, so only watched branches pay for it.
-CREATE OR REPLACE FUNCTION concordat.watched_until(receipt text) RETURNS timestamptz SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-BEGIN
-	RETURN clock_timestamp() + (split_part(receipt, ':', 4)::integer + 60000) * interval '1 ms';
-END
-$$;
-
--- It returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, or NULL if the branch only read.
--- It says why a branch cannot take part, or else makes the condition of new_marker true. Only the agent changes the
--- participant's row, in READ COMMITTED, so reading it causes no serialization failure.
-CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean)
-RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+-- Returns the participant of the current branch, or fails with the reason why the branch must not be prepared.
+-- Only the agent changes that row, in READ COMMITTED, so reading it causes no serialization failure.
+CREATE OR REPLACE FUNCTION concordat.check_branch()
+RETURNS concordat.participant SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	state text := current_setting('concordat.branch', true);
-	run text := split_part(state, ' ', 1);
-	chosen record;
-	ignored text;
+	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
+	wanted CONSTANT text := nullif(split_part(state, ' ', 3), '');
+	-- The role that will own the prepared transaction. Under SECURITY DEFINER, current_user is another one.
+	preparer CONSTANT name := coalesce(nullif(current_setting('role'), 'none')::name, session_user);
+	chosen concordat.participant;
+	matches integer := 0;
 BEGIN
-	IF coalesce(state, '') = '' THEN
+	IF state IS NULL THEN
 		RAISE 'concordat: this transaction is no branch: the application has sent COMMIT, ROLLBACK or RESET ALL after concordat.begin_branch. Use savepoints instead'
 			USING ERRCODE = 'YC003';
-	ELSIF watched IS NOT TRUE AND pg_current_xact_id_if_assigned() IS NULL THEN
-		RETURN NULL;
-	ELSIF NOT (state ~ '^[.]*[A-Za-z0-9_-][A-Za-z0-9._-]*:[A-Za-z0-9]+ [0-9]+( |$)' AND strpos(run, ':') <= 49
-			AND length(split_part(run, ':', 2)) BETWEEN 8 AND 15 AND split_part(state, ' ', 2)::integer BETWEEN 1 AND 60000) THEN
-		RAISE 'concordat: begin_branch needs ID:RUN, with 1 to 48 of [A-Za-z0-9._-] and 8 to 15 of [A-Za-z0-9], and a timeout of 1 to 60000 ms; got %',
-			quote_literal(left(state, 90)) USING ERRCODE = 'invalid_parameter_value';
 	END IF;
-	SELECT * INTO chosen FROM concordat.participant p WHERE {chosen};
-	IF NOT FOUND THEN
+
+	FOR chosen IN SELECT * FROM concordat.participant WHERE name = coalesce(wanted, name) LOOP
+		matches := matches + 1;
+	END LOOP;
+	IF matches <> 1 THEN
 		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start ''concordat agent postgres'' for a missing one. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
-			current_database(), coalesce('participant ' || nullif(split_part(state, ' ', 3), ''), 'single participant'),
+			current_database(), coalesce('participant ' || wanted, 'single participant'),
 			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
-	ELSIF chosen.instance <> concordat.instance() THEN
+	END IF;
+
+	-- Another instance may lack transactions that have committed in other databases.
+	IF chosen.instance <> concordat.instance() THEN
 		RAISE 'concordat: the database of participant % was restored, copied or failed over. Check that its data is complete; then run ''concordat participants accept-instance % --reason TEXT''',
 			chosen.name, chosen.name USING ERRCODE = 'YC002';
-	ELSIF NOT pg_has_role(chosen.agent_role, {preparer}, concordat.set_role_privilege()) THEN
+	END IF;
+
+	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
+	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
 		RAISE 'concordat: the agent of participant % could not settle a branch of this role. As an administrator, run: GRANT % TO %',
-			chosen.name, quote_ident({preparer}), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
-	ELSIF chosen.owner IS NULL THEN
+			chosen.name, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
+	END IF;
+
+	-- The owner is the part of a branch's name by which the agent recognizes it.
+	IF chosen.owner IS NULL THEN
 		RAISE 'concordat: the cluster has not accepted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing, such as the acceptance of a new incarnation',
 			chosen.name USING ERRCODE = 'YC002';
 	END IF;
-	IF NOT concordat.is_durable(chosen.synchronous) THEN
-		ignored := set_config('synchronous_commit', 'on', true);
-	END IF;
-	RETURN concat(chosen.name, '=', concat_ws(':', run, chosen.owner, {time left}, right(gen_random_uuid()::text, 12)));
+
+	RETURN chosen;
 END
 $$;
 
--- The general case of new_marker's condition. It returns true or fails. Its message omits the row, which may be another's.
-CREATE OR REPLACE FUNCTION concordat.check_marker(participant text, branch text)
-RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+-- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half is the name for PREPARE TRANSACTION.
+-- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome.
+CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean)
+RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	named text := concordat.name_branch(true);
+	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
+	run CONSTANT text := split_part(state, ' ', 1);
+	only_read CONSTANT boolean := pg_current_xact_id_if_assigned() IS NULL;
+	chosen concordat.participant;
+	timeout integer;
+	elapsed integer;
 BEGIN
-	IF participant = split_part(named, '=', 1) AND split_part(branch, ':', 3) = split_part(named, ':', 3) THEN
-		RETURN true;
+	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
+		RETURN NULL;
 	END IF;
-	RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again', named USING ERRCODE = 'serialization_failure';
+	chosen := concordat.check_branch();
+
+	-- The agent would not recognize a malformed name, and so would never finish the branch.
+	IF state ~ '^[.]*[A-Za-z0-9_-][A-Za-z0-9._-]*:[A-Za-z0-9]+ [0-9]+ ' THEN
+		timeout := split_part(state, ' ', 2);
+	END IF;
+	IF timeout IS NULL OR timeout NOT BETWEEN 1 AND 60000
+		OR length(split_part(run, ':', 1)) > 48
+		OR length(split_part(run, ':', 2)) NOT BETWEEN 8 AND 15
+	THEN
+		RAISE 'concordat: begin_branch needs ID:RUN, with 1 to 48 of [A-Za-z0-9._-] and 8 to 15 of [A-Za-z0-9], and a timeout of 1 to 60000 ms; got %',
+			quote_literal(left(state, 90)) USING ERRCODE = 'invalid_parameter_value';
+	END IF;
+
+	-- The agent counts the timeout from the prepare, so the name carries only what is left of it.
+	elapsed := greatest(0, 1000 * date_part('epoch', statement_timestamp() - transaction_timestamp()));
+	RETURN format('%s=%s:%s:%s:%s', chosen.name, run, chosen.owner, greatest(1, timeout - elapsed), right(gen_random_uuid()::text, 12));
 END
 $$;
 
--- Applications insert markers through this view. A library may have built the receipt from an earlier one, so the view
--- checks everything again (A1). Prepared branches lock it, so it cannot be replaced: another definition needs another name.
--- pg_has_role is in the select list, because it would fail on another participant's row whose role is gone.
-DO $view$
-DECLARE
-	path text := pg_catalog.current_setting('search_path');
-BEGIN
-	IF to_regclass('concordat.new_marker') IS NULL THEN
-		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
-		CREATE VIEW concordat.new_marker WITH (security_barrier) AS SELECT participant, branch, watched_until FROM concordat.marker
-		WHERE CASE WHEN participant = (SELECT CASE WHEN pg_has_role(agent_role, current_user, concordat.set_role_privilege()) THEN name END
-				FROM concordat.participant WHERE owner = split_part(branch, ':', 3) AND instance = concordat.instance() AND concordat.is_durable(synchronous)
-				AND nullif(current_setting('concordat.branch', true), '') IS NOT NULL)
-			THEN true ELSE concordat.check_marker(participant, branch) END
-		WITH CHECK OPTION;
-		PERFORM set_config('search_path', path, true);
-	END IF;
-END
-$view$;
-
--- The INSERT may wait while another session extends the table. That is no conflict, so the branch's short lock timeout
--- does not apply.
+-- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
+-- The INSERT may wait while another session extends the table. That is no conflict between transactions, so the
+-- branch's own lock timeout, which may be very short, does not apply.
 CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean)
-SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
-BEGIN
-	INSERT INTO concordat.new_marker
-	SELECT split_part(receipt, '=', 1), split_part(receipt, '=', 2), CASE WHEN watched THEN concordat.watched_until(receipt) END;
-END
-$$;
-
--- It gives the session prepared statements for begin_branch, and for mark_branch of a branch that is not watched. They
--- cost the server less.
-CREATE OR REPLACE PROCEDURE concordat.prepare_statements()
-SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
 DECLARE
-	existing text[] := ARRAY(SELECT name FROM pg_catalog.pg_prepared_statements WHERE from_sql);
+	branch CONSTANT text := split_part(receipt, '=', 2);
+	durability CONSTANT text := current_setting('synchronous_commit');
+	chosen concordat.participant;
+	watched_until timestamptz;
 BEGIN
-	IF 'concordat_begin_branch' <> ALL (existing) THEN
-		PREPARE concordat_begin_branch(text, integer, integer, boolean, text) AS SELECT WHERE concordat.enter_branch($1, $2, $3, $4, $5) IS NULL;
+	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So check again.
+	chosen := concordat.check_branch();
+	IF split_part(receipt, '=', 1) <> chosen.name OR split_part(branch, ':', 3) <> chosen.owner THEN
+		RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again',
+			concordat.name_branch(true) USING ERRCODE = 'serialization_failure';
 	END IF;
-	IF 'concordat_mark_branch' <> ALL (existing) THEN
-		-- The first SELECT saves the lock timeout and lengthens it. The second runs after the row is written, yields none,
-		-- and restores the timeout for deferred constraints. RETURNING would cost more.
-		PREPARE concordat_mark_branch(text, text) AS INSERT INTO concordat.new_marker
-			SELECT $1, $2 WHERE CASE WHEN set_config('concordat.lock_timeout', current_setting('lock_timeout', true), true) IS NOT NULL
-				THEN set_config('lock_timeout', '5000', true) IS NOT NULL END
-			UNION ALL
-			SELECT NULL, NULL WHERE set_config('lock_timeout', current_setting('concordat.lock_timeout', true), true) IS NULL;
+
+	-- Other databases will commit because this one has prepared. So the prepare must survive a crash and, if
+	-- replication is synchronous, a failover.
+	IF durability = 'off' OR (durability = 'local' AND chosen.synchronous) THEN
+		PERFORM set_config('synchronous_commit', 'on', true);
 	END IF;
+
+	-- The agent deletes a marker soon after the commit, but not while the application may still ask for the outcome.
+	IF watched THEN
+		watched_until := clock_timestamp() + split_part(branch, ':', 4)::integer * interval '1 ms' + interval '1 minute';
+	END IF;
+
+	INSERT INTO concordat.marker VALUES (chosen.name, branch, watched_until);
 END
 $$;
 
--- The marker is read after the list. Above READ COMMITTED, a SELECT would use a snapshot from before the list, and
--- its predicate lock could fail other branches. The unique index has neither problem.
+-- Returns 'prepared', 'committed' or 'absent'. The marker is read last, so that a commit between the two steps is seen.
+-- Sequential scans are off because a plan made while the table was empty would stay when it has grown.
 CREATE OR REPLACE FUNCTION concordat.branch_outcome(branch text)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
 BEGIN
-	IF EXISTS (SELECT FROM pg_prepared_xact() WHERE gid = branch AND dbid = {this database}) THEN
+	IF EXISTS (SELECT FROM pg_prepared_xacts WHERE gid = branch AND database = current_database()) THEN
 		RETURN 'prepared';
-	ELSIF {read committed} THEN
-		RETURN CASE WHEN EXISTS (SELECT FROM concordat.marker m WHERE m.branch = branch_outcome.branch) THEN 'committed' ELSE 'absent' END;
 	END IF;
+
+	IF current_setting('transaction_isolation') IN ('read committed', 'read uncommitted') THEN
+		IF EXISTS (SELECT FROM concordat.marker m WHERE m.branch = branch_outcome.branch) THEN
+			RETURN 'committed';
+		END IF;
+		RETURN 'absent';
+	END IF;
+
+	-- At a stricter level, a SELECT would use a snapshot from before the first step, and its predicate lock could fail
+	-- other branches. Probing the unique index has neither problem.
 	BEGIN
 		INSERT INTO concordat.marker VALUES ('', branch);
 		RAISE no_data_found; -- undoes the INSERT
@@ -203,7 +223,7 @@ BEGIN
 END
 $$;
 
+-- Every role may call the routines, but check_branch admits only roles that were granted to the agent's role.
 GRANT USAGE ON SCHEMA concordat TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
-GRANT SELECT (name) ON concordat.participant TO PUBLIC; -- for the message of YC001
-GRANT INSERT ON concordat.new_marker TO PUBLIC;
+GRANT SELECT (name) ON concordat.participant TO PUBLIC; -- for the error message of begin_branch

@@ -22,51 +22,7 @@ var (
 
 // Schema returns a script for psql that creates the tables and functions of a participant. An administrator runs it
 // if the participant's role may not create them.
-func Schema() string { return schemaSQL + fragments.Replace(routinesSQL) }
-
-// fragments fills in the expressions that routines.sql names in braces.
-var fragments = strings.NewReplacer(
-	"{lock run}", sqlLockRun,
-	"{enter}", sqlEnter,
-	"{shorten lock_timeout}", sqlShorten("lock_timeout", "lock_timeout"),
-	"{shorten statement_timeout}", sqlShorten("statement_timeout", "timeout"),
-	"{shorten idle timeout}", sqlShorten("idle_in_transaction_session_timeout", "timeout"),
-	"{chosen}", sqlChosen,
-	"{instance}", sqlInstance,
-	"{set role privilege}", sqlSetRolePrivilege,
-	"{preparer}", sqlPreparer,
-	"{time left}", sqlTimeLeft,
-	"{this database}", sqlThisDatabase,
-	"{read committed}", sqlReadCommitted,
-)
-
-const (
-	// sqlLockRun fails for a second call (L3). A prepared transaction keeps the lock.
-	sqlLockRun = `(CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(pg_catalog.hashtextextended(run, 0)) ELSE pg_try_advisory_xact_lock(pg_catalog.hashtextextended(run, 0)) END)`
-	// sqlEnter sets concordat.branch to "ID:RUN TIMEOUT PARTICIPANT". The setting ends with the transaction, so name_branch
-	// notices a COMMIT or ROLLBACK. The lock shows the agent the timeout; see EndExpired.
-	sqlEnter = `set_config('concordat.branch', coalesce(run || ' ' || timeout::text || coalesce(' ' || participant, ''), 'NULL'), true),
-		pg_try_advisory_xact_lock_shared(` + timeoutLock + `, timeout)`
-	// sqlChosen reports whether p is the participant that the variable state names, or else the only one.
-	sqlChosen = `CASE split_part(state, ' ', 3) WHEN p.name THEN true WHEN '' THEN NOT EXISTS (SELECT FROM concordat.participant WHERE name <> p.name) END`
-	// sqlTimeLeft is the timeout less the age of the transaction, in milliseconds. The agent counts it from the prepare.
-	sqlTimeLeft = `greatest(1, split_part(state, ' ', 2)::integer - greatest(0, 1000 * date_part('epoch', statement_timestamp() - now()))::integer)`
-	// sqlSetRolePrivilege is what SET ROLE needs. Since PostgreSQL 16, a member may lack it.
-	sqlSetRolePrivilege = `(CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END)`
-	// sqlPreparer is the caller's current role, also within a function that has SECURITY DEFINER.
-	sqlPreparer = `coalesce(nullif(current_setting('role'), 'none')::name, session_user)`
-)
-
-// sqlShorten lowers a timeout to the variable ms for the transaction, unless it is shorter already (L6). 0 is no limit.
-func sqlShorten(setting, ms string) string {
-	return `CASE WHEN current_setting('` + setting + `')::interval NOT BETWEEN interval '1 ms' AND ` + ms + ` * interval '1 ms'
-			THEN set_config('` + setting + `', greatest(` + ms + `, 1)::text, true) END`
-}
-
-// sqlCanSettle reports whether the role agent may SET ROLE to preparer.
-func sqlCanSettle(agent, preparer string) string {
-	return `pg_has_role(` + agent + `, ` + preparer + `, ` + sqlSetRolePrivilege + `)`
-}
+func Schema() string { return schemaSQL + routinesSQL }
 
 // sqlHasTables reports whether all tables exist and the role may use them.
 const sqlHasTables = `SELECT count(*) = 4 AND coalesce(bool_and(has_schema_privilege(n.oid, 'USAGE')
@@ -82,8 +38,7 @@ func hasSchema(ctx context.Context, conn *pgx.Conn) (complete bool, err error) {
 		bodies = append(bodies, pair[0])
 	}
 	err = conn.QueryRow(ctx, `SELECT (`+sqlHasTables+`) AND $1::text[] <@ ARRAY(SELECT prosrc FROM pg_catalog.pg_proc p
-JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace WHERE nspname = 'concordat')
-AND EXISTS (SELECT FROM pg_catalog.pg_views WHERE schemaname = 'concordat' AND viewname = 'new_marker')`, bodies).Scan(&complete)
+JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace WHERE nspname = 'concordat')`, bodies).Scan(&complete)
 	return complete, wrap("check the schema concordat", err)
 }
 
