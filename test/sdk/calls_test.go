@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"net/http"
 	"strings"
 	"sync/atomic"
 )
@@ -94,29 +95,54 @@ var aloneCases = []Case{
 		ended.Set()
 		done.Wait()
 	}},
-	{Name: "L4/a route that requires a transaction answers 400 without one", Run: func(c *C) {
-		r := c.Post("/required", nil, c.Never("the handler runs"))
-		c.Check(r.Status == 400, "%v", r.Message)
+	{Name: "L4/a successful request that should write but does no work forbids the commit", Run: func(c *C) {
+		for _, path := range []string{"/default", "/required"} {
+			c.NewRun().Post(path, Try(Op("lost", c.Row("a").Read()))).Answers(500, "failed rollback-only").Says("may have committed already", "allow")
+		}
+		for _, method := range []string{"PUT", "PATCH", "DELETE"} {
+			withoutBody(c, method, c.unregisteredRun().Header()).Answers(500, "failed rollback-only")
+		}
 	}},
-	{Name: "L4/a route that requires a transaction works in one", Run: func(c *C) {
-		x, run := c.Row("a"), c.NewRun()
-		run.Post("/required", x.Read()).OK("100").Answers(200, "none")
-		run.Post("/required", Fail(404)).Answers(404, "none")
-		run.Post("/required", x.Add(1)).OK()
-		run.Commit(1)
-		x.Is(101)
-	}},
-	{Name: "L4/a route that requires a transaction notices a lost context", Run: func(c *C) {
-		r := c.NewRun().Post("/required", Try(Op("lost", c.Row("a").Read())))
-		r.Answers(500, "failed rollback-only")
-		c.Check(strings.Contains(r.Message.String(), "committed alone"), "the error does not warn of committed work: %v", r.Message)
+	{Name: "L4/a GET, a read, a call, a failure or a redirect raises no suspicion", Run: func(c *C) {
+		run := c.NewRun()
+		withoutBody(c, "GET", run.Header()).Answers(200, "none")
+		run.Post("/default", c.Row("a").Read()).Answers(200, "none")
+		run.Post("/default", c.Replies(200, "none")).Answers(200, "none")
+		run.Post("/default", Fail(404)).Answers(404, "none")
+		run.Post("/default", Fail(307)).Answers(307, "none")
+		c.Post("/default", nil).OK()
 	}},
 	{Name: "L4/a strict pool refuses work outside a run", Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")
-		c.Script(x.Exec(1)).Fails("no-transaction")
-		c.Script(Query("strict", x.Select())).Fails("no-transaction")
-		c.Transaction(x.Exec(1)).OK()
+		c.Script(Op("lost", x.Exec(1))).Fails("no-transaction")
+		c.Script(Op("lost", Query("strict", x.Select()))).Fails("no-transaction")
+	}},
+	{Name: "L4/a strict pool serves ordinary requests and their transactions", Run: func(c *C) {
+		c.UseStrict()
+		x := c.Row("strict")
+		c.Script(x.Exec(1), Try(Transaction(x.Exec(2), Fail(500))), Transaction(x.Exec(4)), Query("strict", x.Select())).OK("105")
+		x.Is(105)
+	}},
+	{Name: "L4/a transaction function in local work begins a new transaction", BothRoles: true, Run: func(c *C) {
+		x, y := c.Rows()
+		c.Request(x.Add(1), Local(Transaction(y.Add(1)), Try(Transaction(y.Add(2), Fail(500)))), Fail(500)).Fails("other", "failed on purpose")
+		y.Is(101)
+	}},
+	{Name: "L4/an ordinary request inherits no run from its HTTP connection", Run: func(c *C) {
+		client := &http.Client{Transport: &http.Transport{MaxConnsPerHost: 1}}
+		defer client.CloseIdleConnections()
+		post := func(header http.Header, step Step) {
+			// A large body makes an event loop resume reading from within the request's context.
+			body := append(script([]Step{step}), strings.Repeat(" ", 90_000)...)
+			response, err := Send(c.Context(), client, c.App.URL, &Message{Method: "POST", Path: "/run", Header: header, Body: body})
+			c.Must(err)
+			c.Check(response.Status == 200, "%v", response)
+		}
+
+		x := c.Row("a")
+		post(c.unregisteredRun().Header(), x.Read())
+		post(nil, x.Add(1))
 		x.Is(101)
 	}},
 	{Name: "L4/a strict pool refuses work that has lost its context", BothRoles: true, Run: func(c *C) {
@@ -136,5 +162,52 @@ var aloneCases = []Case{
 		x := c.Row("strict")
 		c.Script(Local(x.Exec(1)), Transaction(Local(x.Exec(2)), Fail(500))).Fails("other", "failed on purpose")
 		x.Is(103)
+	}},
+}
+
+// withoutBody sends a request to the route without options.
+func withoutBody(c *C, method string, header http.Header) Result {
+	c.Helper()
+	response, err := Send(c.Context(), plain, c.App.URL, &Message{Method: method, Path: "/default", Header: header})
+	c.Must(err)
+	return Result{Response{Message: response}, c}
+}
+
+var routeCases = []Case{
+	{Name: "L11/a route that requires a transaction answers 400 without one", Run: func(c *C) {
+		r := c.Post("/required", nil, c.Never("the handler runs"))
+		c.Check(r.Status == 400, "%v", r.Message)
+	}},
+	{Name: "L11/a route that requires a transaction works in one", Run: func(c *C) {
+		x, run := c.Row("a"), c.NewRun()
+		run.Post("/required", x.Read()).OK("100").Answers(200, "none")
+		run.Post("/required", Fail(404)).Answers(404, "none")
+		run.Post("/required", x.Add(1)).OK()
+		run.Commit(1)
+		x.Is(101)
+	}},
+	{Name: "L11/a route that refuses transactions decides its own alone", Run: func(c *C) {
+		// If the booking joined, its caller could submit one of the two receipts.
+		x, y := c.Rows()
+		booking := Transaction(x.Add(-10), c.Call(y.Add(10)))
+		c.NewRun().Post("/refused", c.Never("the handler runs"), booking).Answers(403, "refused")
+
+		c.Post("/refused", nil, booking).OK()
+		x.Is(90)
+		y.Is(110)
+	}},
+	{Name: "L11/a route or a transaction sets the isolation level", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		steps := append(isSerializable(c, "a", x), serializable("a", x.Add(1)))
+		if c.InService {
+			c.Transaction(Call(c.App.URL+"/serializable", steps...)).OK()
+		} else {
+			c.Script(Transaction(steps...).With("isolation", "serializable")).OK()
+		}
+		x.Is(101)
+	}},
+	{Name: "L12/an adapter can ask whether a transaction is active", Run: func(c *C) {
+		active := Op("active")
+		c.Script(active, Transaction(active, c.Call(active), Local(active)), active).OK("false", "true", "true", "false", "false")
 	}},
 }

@@ -144,7 +144,13 @@ func (c *C) StartApp(pools Pools, env ...string) *App {
 // Post sends a script to a route.
 func (c *C) Post(path string, header http.Header, steps ...Step) Result {
 	c.Helper()
-	r, err := c.App.Post(c.ctx, path, header, steps...)
+	return c.PostTo(c.App, path, header, steps...)
+}
+
+// PostTo is Post for another process of the application.
+func (c *C) PostTo(app *App, path string, header http.Header, steps ...Step) Result {
+	c.Helper()
+	r, err := app.Post(c.ctx, path, header, steps...)
 	c.Must(err)
 	return Result{r, c}
 }
@@ -238,7 +244,16 @@ func (r Result) Ran(runs int) Result {
 // Answers asserts the status and the only header with receipts.
 func (r Result) Answers(status int, receipts string) Result {
 	r.c.Helper()
-	r.c.Check(r.Status == status && slices.Equal(r.Header.Values(ReceiptsHeader), []string{receipts}), "want status %d and receipts %q, got %v", status, receipts, r.Message)
+	r.c.Check(r.Status == status && len(r.Header.Values(ReceiptsHeader)) == 1 && r.Receipts() == receipts, "want status %d and receipts %q, got %v", status, receipts, r.Message)
+	return r
+}
+
+// Says asserts words of the body in any case. It is for a response that the library has replaced.
+func (r Result) Says(words ...string) Result {
+	r.c.Helper()
+	for _, word := range words {
+		r.c.Check(strings.Contains(strings.ToLower(string(r.Body)), strings.ToLower(word)), "the response does not say %q: %v", word, r.Message)
+	}
 	return r
 }
 
@@ -274,9 +289,9 @@ func (c *C) Forward(request *Message) *Message {
 	return response
 }
 
-// Reply returns the response of a service, with one header for each value of receipts.
+// Reply returns the response of a service, with one signed header for each value of receipts.
 func Reply(status int, receipts ...string) *Message {
-	return &Message{Status: status, Header: http.Header{ReceiptsHeader: receipts}, Body: []byte(`{"results": []}`)}
+	return &Message{Status: status, Header: http.Header{}, Body: []byte(`{"results": []}`), toSign: receipts}
 }
 
 // Replies returns a call of a service that always gives this Reply.

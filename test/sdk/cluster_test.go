@@ -22,7 +22,7 @@ import (
 )
 
 // The calls of a library to the cluster.
-const status, submit, release, get = "Status", "Submit", "Release", "Get"
+const status, submit, release, check, get = "Status", "Submit", "Release", "Check", "Get"
 
 // on has handlers for some calls. n counts the calls of that kind from 1.
 type on map[string]func(n int, request *Message) *Message
@@ -52,6 +52,8 @@ func (p *nodeProxy) serve(request *Message) *Message {
 		call = submit
 	case strings.HasSuffix(request.Path, ":release"):
 		call = release
+	case strings.HasSuffix(request.Path, ":check"):
+		call = check
 	}
 	p.mu.Lock()
 	p.requests[call] = append(p.requests[call], request)
@@ -97,9 +99,15 @@ func first(c *C, h Handler) func(int, *Message) *Message {
 	}
 }
 
-// refusal returns an error of a node.
-func refusal(status int, reason string) *Message {
-	return &Message{Status: status, Body: JSON(map[string]any{"code": "FAILED_PRECONDITION", "message": "refused by the suite", "details": map[string]string{"reason": reason}})}
+// nodeError returns an error of a node that leaves open whether the try has had an effect.
+func nodeError(status int, reason, action string) *Message {
+	details := map[string]string{"reason": reason, "action": action}
+	return &Message{Status: status, Body: JSON(map[string]any{"code": "FAILED_PRECONDITION", "message": "refused by the suite", "details": details})}
+}
+
+// rejection returns an error of a node that says that the try has had no effect.
+func rejection(status int, reason, action string) *Message {
+	return nodeError(status, reason, action).With("details", map[string]string{"reason": reason, "action": action, "rejected": "true"})
 }
 
 func leaderless(status *Message) *Message {
@@ -142,9 +150,10 @@ var slowCases = []Case{
 	{Name: "cluster/after 10 s a client gets a new Status, and may wait long again", Once: true, Run: func(c *C) {
 		p := proxy(c, nil)
 		spy, sent := c.Spy()
-		c.Script(p.with(Transaction(overlappingCalls(c))), Sleep(10*time.Second+50*time.Millisecond), p.with(Transaction(spy))).OK()
+		transaction := p.with(Transaction(spy, c.InRun(1, c.Replies(409, lockTimedOut))))
+		c.Script(transaction, Sleep(10*time.Second+50*time.Millisecond), transaction).OK()
 		c.Check(len(p.sent(status)) > 1, "the client has kept its Status")
-		c.Check(sent(1)[0].LockTimeout > brief, "the first call: %v", sent(1))
+		c.Check(waitsInQueue(sent(3)[2]), "the calls: %v", sent(3))
 	}},
 	{Name: "cluster/a node that never answers delays a Submit by 5 s and a Release by 1 s", Once: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -235,7 +244,7 @@ var submitCases = []Case{
 			if n == 2 {
 				return nil
 			}
-			return refusal(403, "PERMISSION_DENIED")
+			return rejection(403, "PERMISSION_DENIED", "FAIL")
 		}})
 		c.Script(p.with(Op("submit", k.add()))).Fails("cluster", "refused by the suite")
 		r := c.Script(p.with(Op("submit", k.add()))).Fails("unknown-outcome")
@@ -243,7 +252,8 @@ var submitCases = []Case{
 	}},
 	{Name: "cluster/a failed try is repeated unchanged", Once: true, Run: func(c *C) {
 		for _, failure := range []*Message{
-			nil, refusal(429, "OVERLOADED"), {Status: 502, Body: []byte("<html>")}, refusal(503, "NO_LEADER"), refusal(504, ""), refusal(409, "OUTCOME_UNKNOWN"), refusal(400, "WRONG_CLUSTER"),
+			nil, {Status: 429}, {Status: 502, Body: []byte("<html>")}, {Status: 503}, {Status: 504},
+			nodeError(409, "A_NEW_REASON", "RESEND"), rejection(400, "A_NEW_REASON", "RESEND"),
 		} {
 			x := c.Row("a")
 			p := proxy(c, on{submit: first(c, func(*Message) *Message { return failure })})
@@ -253,10 +263,23 @@ var submitCases = []Case{
 			c.Check(len(tries) > 1 && bytes.Equal(tries[0].Body, tries[1].Body), "after %v the Submit has changed or was not repeated", failure)
 		}
 	}},
-	{Name: "cluster/a Submit for an unavailable participant is not repeated", Once: true, Run: func(c *C) {
-		p := proxy(c, on{submit: first(c, func(*Message) *Message { return refusal(503, "PARTICIPANT_UNAVAILABLE") })})
-		r := p.transaction(c.Row("a").Add(1)).Fails("cluster")
-		c.Check(r.Error.Code == "PARTICIPANT_UNAVAILABLE", "%v", r.Message)
+	{Name: "cluster/the action decides that a Submit fails, whatever its status and reason", Once: true, Run: func(c *C) {
+		for _, action := range []string{"FAIL", "A_NEW_ACTION"} {
+			p := proxy(c, on{submit: first(c, func(*Message) *Message { return nodeError(503, "NO_LEADER", action) })})
+			r := p.transaction(c.Row("a").Add(1)).Fails("cluster").Ran(1)
+			c.Check(r.Error.Code == "NO_LEADER", "%v", r.Message)
+		}
+	}},
+	{Name: "cluster/a run that may have committed is neither retried nor reported as failed", Once: true, Run: func(c *C) {
+		// A proxy's 403 is no rejection: only a node knows that the try has had no effect.
+		for _, failure := range []*Message{nodeError(400, "EXPIRED", "RETRY"), {Status: 403}} {
+			x := c.Row("a")
+			p := proxy(c, on{submit: func(int, *Message) *Message { return failure }, release: func(int, *Message) *Message { return Reply(200) }})
+			p.transaction(x.Add(1)).Fails("unknown-outcome").Ran(1)
+
+			c.ToNode(p.sent(submit)[0])
+			x.Becomes(101)
+		}
 	}},
 	{Name: "cluster/a lost response commits once", Run: func(c *C) {
 		x, y := c.Rows()
@@ -288,7 +311,7 @@ var endCases = []Case{
 	}},
 	{Name: "cluster/an unknown outcome has its id, and leaves the branches to the agents", Run: func(c *C) {
 		x, y := c.Rows()
-		p := proxy(c, on{submit: func(int, *Message) *Message { return refusal(500, "") }, release: func(int, *Message) *Message { return Reply(200) }})
+		p := proxy(c, on{submit: func(int, *Message) *Message { return nodeError(500, "", "FAIL") }, release: func(int, *Message) *Message { return Reply(200) }})
 		r := p.transaction(x.Add(1), c.Call(y.Add(1)), AfterCommit(c.Never("the callback runs"))).Fails("unknown-outcome")
 		c.ToNode(p.sent(submit)[0]) // it was only delayed
 		c.Script(Op("get").With("id", r.Error.ID)).OK("COMMIT")
@@ -297,7 +320,7 @@ var endCases = []Case{
 	}},
 	{Name: "cluster/a rejected Submit is released, and its error reported", Run: func(c *C) {
 		x, y := c.Rows()
-		p := proxy(c, on{submit: func(int, *Message) *Message { return refusal(403, "PERMISSION_DENIED") }})
+		p := proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "PERMISSION_DENIED", "FAIL") }})
 		r := p.transaction(x.Add(1), c.Call(y.Add(1))).Fails("cluster", "refused by the suite")
 		releases := p.sent(release)
 		c.Check(r.Error.Code == "PERMISSION_DENIED" && len(releases) > 0 && strings.Count(releases[len(releases)-1].Field("receipts"), "=") == 2, "%v", r.Message)
@@ -323,14 +346,14 @@ var endCases = []Case{
 	}},
 	{Name: "cluster/a rejection does not undo a copy of the Submit that has committed", Run: func(c *C) {
 		x, y := c.Rows()
-		p := proxy(c, on{submit: first(c, func(request *Message) *Message { c.ToNode(request); return refusal(400, "EXPIRED") })})
+		p := proxy(c, on{submit: first(c, func(request *Message) *Message { c.ToNode(request); return rejection(400, "EXPIRED", "RETRY") })})
 		p.transaction(x.Add(1), c.Call(y.Add(1))).OK()
 		x.Becomes(101)
 		y.Becomes(101)
 	}},
 	{Name: "cluster/a rejection does not undo a copy of the Submit that is under way", Run: func(c *C) {
 		x, y := c.Rows()
-		p := proxy(c, on{submit: func(int, *Message) *Message { return refusal(403, "PERMISSION_DENIED") }, release: func(int, *Message) *Message { return Reply(200) }})
+		p := proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "PERMISSION_DENIED", "FAIL") }, release: func(int, *Message) *Message { return Reply(200) }})
 		p.transaction(x.Add(1), c.Call(y.Add(1))).Fails(Any)
 		c.ToNode(p.sent(submit)[0])
 		x.Becomes(101)
@@ -351,8 +374,8 @@ var endCases = []Case{
 	{Name: "cluster/a run that was refused, has expired or lost a conflict runs again", Once: true, Run: func(c *C) {
 		for _, answer := range []Handler{
 			func(request *Message) *Message { refuseRun(c, request); return c.ToNode(request) },
-			func(*Message) *Message { return refusal(400, "EXPIRED") },
-			func(*Message) *Message { return refusal(400, "WRONG_GENERATION") },
+			func(*Message) *Message { return rejection(400, "EXPIRED", "RETRY") },
+			func(*Message) *Message { return nodeError(400, "A_NEW_REASON", "RETRY") },
 			func(request *Message) *Message { return abortedByConflict(c, request) },
 		} {
 			x, y := c.Rows()
@@ -462,9 +485,7 @@ var nodeCases = []Case{
 		c.Must(err)
 		nodes := fmt.Sprintf("CONCORDAT_HTTP_NODES=https://127.0.0.1:%d,%s", freePort(c), c.System.URLs()[0])
 		x, app := c.Row("a"), c.StartApp(c.Pools, nodes, "CONCORDAT_CREDENTIALS=", "CONCORDAT_TOKEN="+token.GetSecret(), "CONCORDAT_CA="+certs.Directory().CAFile())
-		r, err := app.Post(c.Context(), "/run", nil, Transaction(x.Add(1)))
-		c.Must(err)
-		Result{r, c}.OK()
+		c.PostTo(app, "/run", nil, Transaction(x.Add(1))).OK()
 		x.Is(101)
 	}},
 	{Name: "cluster/credentials may be a directory", Once: true, Run: func(c *C) {

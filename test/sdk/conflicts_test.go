@@ -1,9 +1,8 @@
 package sdk
 
 import (
-	"context"
 	"fmt"
-	"strconv"
+	"slices"
 	"time"
 )
 
@@ -12,32 +11,15 @@ func lockTimeout(c *C, pool string) Step {
 	return Query(pool, c.Dialect("SELECT setting FROM pg_settings WHERE name = 'lock_timeout'", "SELECT CAST(@@innodb_lock_wait_timeout * 1000 AS CHAR)"))
 }
 
-// isBrief reports whether the result of lockTimeout is a wait of at most limit, as far as the engine can express it.
-func isBrief(c *C, result string, limit time.Duration) bool {
-	ms, err := strconv.Atoi(result)
-	switch c.Engine {
-	case MariaDB:
-		return result == "0"
-	case MySQL:
-		return result == "1000"
-	}
-	return err == nil && between(time.Duration(ms)*time.Millisecond, time.Millisecond, limit)
-}
+const lockTimedOut = "failed conflict lock-timeout"
 
-// briefest and brief bound the lock timeout of every use but the first, for a transaction that is at most Timeout old.
-const briefest, brief = 5 * time.Millisecond, 150 * time.Millisecond
+// briefest is the shortest lock timeout that a library chooses.
+const briefest = 5 * time.Millisecond
 
-// ownClient returns a client that no other case affects.
-func ownClient(c *C) Client { return proxy(c, nil).client }
-
-// overlappingCalls returns two calls, neither of which ends before the other has begun.
-func overlappingCalls(c *C) Step {
-	one, other := c.Event("one call has arrived"), c.Event("the other call has arrived")
-	call := func(own, awaited *Event) Step {
-		return Call(c.Listen(func(*Message) *Message { own.Set(); awaited.Wait(); return Reply(200, "none") }))
-	}
-	return Parallel(call(one, other), call(other, one))
-}
+// The three lock timeouts of rule L5, for a transaction that has the suite's Timeout and is at most that old.
+func waitsLong(h Sent) bool    { return between(h.LockTimeout, Timeout/4-time.Second, Timeout/2) }
+func waitsInQueue(h Sent) bool { return between(h.LockTimeout, time.Second, 1500*time.Millisecond) }
+func waitsBriefly(h Sent) bool { return between(h.LockTimeout, briefest, 150*time.Millisecond) }
 
 // deadlock returns a step after which the suite holds y and waits for x, so that the application's next change of y is
 // the victim of a deadlock. The suite then rolls back.
@@ -59,66 +41,89 @@ func deadlock(c *C, x, y *Row) Step {
 }
 
 var conflictCases = []Case{
-	{Name: "L5/only the first call of the first run waits long", Once: true, Run: func(c *C) {
+	{Name: "L5/all branches and calls of a run have one lock timeout", Run: func(c *C) {
 		spy, sent := c.Spy()
-		c.Script(Transaction(spy, spy, c.InRun(1, c.Replies(409, "failed conflict"))).With("client", ownClient(c))).OK().Ran(2)
-		h := sent(4)
-		c.Check(between(h[0].LockTimeout, Timeout/5, Timeout/4), "the first call: %v", h[0])
-		for _, later := range h[1:] {
-			c.Check(between(later.LockTimeout, briefest, brief), "a later call: %v", h)
+		r := c.Transaction(lockTimeout(c, "a"), spy, c.Call(lockTimeout(c, "b"), spy), lockTimeout(c, "a")).OK(Any, Any, Any)
+		r.Yields(r.Last(), r.Last(), r.Last())
+
+		h := sent(2)
+		c.Check(waitsInQueue(h[0]) && h[1].LockTimeout == h[0].LockTimeout, "the calls: %v", h)
+	}},
+	{Name: "L5/a service waits as long as the header says, also after a local rollback", Run: func(c *C) {
+		run := c.NewRun().With(Timeout, 4*time.Second)
+		run.Call(rolledBack("a", lockTimeout(c, "a")), lockTimeout(c, "b"), lockTimeout(c, "a")).OK("4000", "4000", "4000")
+	}},
+	{Name: "L5/a lock timeout shortens the waits only of its own name and client", Once: true, Run: func(c *C) {
+		spy, sent := c.Spy()
+		loser := Transaction(spy, c.InRun(1, c.Replies(409, lockTimedOut)))
+		c.Script(loser, loser, loser.With("name", Unique("other")), proxy(c, nil).with(loser)).OK()
+
+		h := sent(5)
+		c.Check(waitsInQueue(h[0]), "the first run: %v", h[0])
+		c.Check(waitsBriefly(h[1]) && waitsBriefly(h[2]), "the retry and the next transaction of that name: %v", h[1:3])
+		c.Check(waitsInQueue(h[3]) && waitsInQueue(h[4]), "another name and another client: %v", h[3:])
+	}},
+	{Name: "L5/a conflict that the database has resolved does not shorten the wait", Once: true, Run: func(c *C) {
+		spy, sent := c.Spy()
+		c.Transaction(spy, c.InRun(1, c.Replies(409, "failed conflict"))).OK()
+		c.Check(waitsInQueue(sent(2)[1]), "the retry: %v", sent(2)[1])
+	}},
+	{Name: "L5/a run that will not be retried waits for a jittered part of its timeout", Once: true, Run: func(c *C) {
+		spy, sent := c.Spy()
+		single := patient(spy).With("max_retries", 0)
+		c.Script(patient(spy, c.InRun(1, c.Replies(409, lockTimedOut))).With("max_retries", 1), single, single, single).OK()
+
+		distinct := map[time.Duration]bool{}
+		for _, h := range sent(5)[1:] {
+			c.Check(waitsLong(h), "a last run: %v", h)
+			distinct[h.LockTimeout] = true
 		}
+		c.Check(len(distinct) > 1, "both sides of a deadlock would give up together: %v", distinct)
 	}},
 	{Name: "L5/an older transaction waits longer", Once: true, Run: func(c *C) {
+		const transactions = 16 // the jitter can hide the age in a few of them
 		spy, sent := c.Spy()
-		steps := []Step{spy, Sleep(*Short)}
-		for range 40 {
-			steps = append(steps, spy)
-		}
-		c.Transaction(steps...).OK()
-		var longest time.Duration
-		for _, h := range sent(41)[1:] {
-			longest = max(longest, h.LockTimeout)
-		}
-		c.Check(longest > 15*time.Millisecond, "no call waits longer than one of a new transaction: %v", longest)
+		Concurrently(transactions, func(int) { c.Transaction(c.InRun(1, Sleep(*Short), c.Replies(409, lockTimedOut)), spy).OK() })
+
+		longer := func(h Sent) bool { return waitsBriefly(h) && h.LockTimeout > 16*time.Millisecond }
+		c.Check(slices.ContainsFunc(sent(transactions), longer), "no retry waits longer than that of a new transaction: %v", sent(transactions))
 	}},
-	{Name: "L5/a second use shortens the wait of the first branch", Run: func(c *C) {
-		client := ownClient(c)
-		for _, second := range []Step{c.Replies(200, "none"), Exec("b", "DELETE FROM accounts WHERE 1 = 0")} {
-			r := c.Script(Transaction(lockTimeout(c, "a"), second, lockTimeout(c, "a"), lockTimeout(c, "b")).With("client", client)).OK(Any, Any, Any)
-			first, _ := strconv.Atoi(r.Results[0])
-			c.Check(between(time.Duration(first)*time.Millisecond, Timeout/5, Timeout/4+time.Second), "the first use: %q", r.Results)
-			for _, later := range r.Results[len(r.Results)-2:] {
-				c.Check(isBrief(c, later, brief), "after the second use: %q", r.Results)
-			}
-		}
-	}},
-	{Name: "L5/a local rollback does not lengthen the wait again", Run: func(c *C) {
-		r := c.Serve(rolledBack("a", lockTimeout(c, "a"), c.Replies(200, "none"), lockTimeout(c, "a")), lockTimeout(c, "a")).OK(Any)
-		c.Check(isBrief(c, r.Last(), 15*time.Millisecond), "%q", r.Results)
-	}},
-	{Name: "L5/a service's first use waits as long as the header says", Run: func(c *C) {
-		spy, sent := c.Spy()
-		r := c.NewRun().With(Timeout, 4*time.Second).Call(lockTimeout(c, "a"), lockTimeout(c, "b"), spy, lockTimeout(c, "a")).OK("4000", Any, Any)
-		c.Check(isBrief(c, r.Results[1], 15*time.Millisecond) && isBrief(c, r.Last(), 15*time.Millisecond), "later uses: %q", r.Results)
-		c.NewRun().With(Timeout, 4*time.Second).Call(spy, spy).OK()
-		c.NewRun().With(Timeout, 100*time.Millisecond).Call(spy, spy).OK()
-		h := sent(5)
-		c.Check(h[0].LockTimeout <= 15*time.Millisecond && h[1].LockTimeout == 4*time.Second && h[2].LockTimeout <= 15*time.Millisecond, "the calls: %v", h)
-		c.Check(h[3].LockTimeout == 100*time.Millisecond && h[4].LockTimeout <= brief, "the calls with a short wait: %v", h[3:])
-	}},
-	{Name: "L5/after parallel calls no run of the client waits long", Once: true, Run: func(c *C) {
-		client := ownClient(c)
-		spy, sent := c.Spy()
-		c.Script(Transaction(overlappingCalls(c)).With("client", client), Transaction(spy).With("client", client)).OK()
-		c.Check(sent(1)[0].LockTimeout <= brief, "the next run: %v", sent(1))
-	}},
-	{Name: "L5/the first use waits for a lock", Run: func(c *C) {
-		x, run := c.Row("a"), c.NewRun()
+	{Name: "L5/a request that holds locks elsewhere waits in the queue for a row", Run: func(c *C) {
+		x, y := c.Rows()
+		run := c.NewRun()
 		_, release := x.Hold()
-		c.Go(func() { x.Awaited(1); release() })
-		run.Call(x.Exec(1)).OK()
-		run.Commit(1)
+		c.Go(func() { x.Awaited(1); linger(); release() })
+
+		run.Call(y.Add(1), x.Exec(1)).OK()
+		run.Commit(2)
 		x.Is(101)
+		y.Is(101)
+	}},
+	{Name: "L5/the limit of retries covers every reason, and the error names it", Once: true, Run: func(c *C) {
+		for _, limit := range []int{0, 2} {
+			c.Script(Transaction(c.Replies(409, lockTimedOut)).With("max_retries", limit)).Fails("conflict", "retries").Ran(1 + limit)
+		}
+		c.Script(Transaction(c.Replies(409, "failed second-call shop")).With("max_retries", 0)).Fails("second-call").Ran(1)
+
+		for _, answer := range []Handler{
+			func(*Message) *Message { return rejection(400, "EXPIRED", "RETRY") },
+			func(request *Message) *Message { return abortedByConflict(c, request) },
+		} {
+			p := proxy(c, on{submit: first(c, answer)})
+			c.Script(p.with(Transaction(c.Row("a").Add(1)).With("max_retries", 0))).Fails(Any).Ran(1)
+		}
+	}},
+	{Name: "L5/an application that limits its own wait can catch the error", BothRoles: true, Run: func(c *C) {
+		x, busy := c.Row("a"), c.Row("a")
+		_, release := busy.Hold()
+		defer release()
+
+		c.Request(x.Add(1), Try(Begin("a", Query("a", busy.Select()+" FOR UPDATE NOWAIT"))), x.Add(2)).OK("other").Ran(1)
+		x.Is(103)
+		if c.Engine.IsPostgres() {
+			c.Request(Try(Begin("a", Exec("a", "SET LOCAL lock_timeout = 20"), busy.Add(1))), x.Add(4)).OK("other").Ran(1)
+			x.Is(107)
+		}
 	}},
 	{Name: "L5/a lost conflict runs the function again", BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
@@ -146,7 +151,7 @@ var conflictCases = []Case{
 		x := c.Row("a")
 		_, release := x.Hold()
 		defer release()
-		c.NewRun().With(Timeout, briefest).Call(Try(Begin("a", x.Read().With("lock", true)))).Answers(409, "failed conflict")
+		c.NewRun().With(Timeout, briefest).Call(Try(Begin("a", x.Read().With("lock", true)))).Answers(409, lockTimedOut)
 	}},
 	{Name: "L5/a statement that is repeated after a deadlock does not commit alone", Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
@@ -172,12 +177,14 @@ var conflictCases = []Case{
 		_, err = conn.ExecContext(c.Context(), c.Dialect("BEGIN; LOCK TABLE "+table, "LOCK TABLES "+table+" WRITE"))
 		c.Must(err)
 		defer conn.ExecContext(c.Context(), c.Dialect("ROLLBACK", "UNLOCK TABLES"))
-		c.Serve(c.Row("b").Add(1), Exec("a", "INSERT INTO "+table+" VALUES (1)")).Answers(500, "failed conflict")
+		c.NewRun().With(Timeout, briefest).Call(Exec("a", "INSERT INTO "+table+" VALUES (1)")).Answers(500, lockTimedOut)
 	}},
 	{Name: "L5/a later use that gets no connection has a conflict", Run: func(c *C) {
 		c.UseStrict()
 		x, y := c.Row("strict"), c.Row("b")
-		c.Serve(Query("strict", x.Select()), c.Then(func() { c.Serve(y.Add(1), Try(x.Exec(1))).Answers(409, "failed conflict") })).OK()
+		c.Serve(Query("strict", x.Select()), c.Then(func() {
+			c.NewRun().With(Timeout, time.Second).Call(y.Add(1), Try(x.Exec(1))).Answers(409, lockTimedOut)
+		})).OK()
 	}},
 	{Name: "L5/conflicts until the deadline are reported as such, after pauses", Once: true, Run: func(c *C) {
 		r := c.Script(Transaction(c.Replies(409, "failed conflict")).With("deadline", *Short)).Fails("conflict")
@@ -193,7 +200,7 @@ var conflictCases = []Case{
 		y.Is(101)
 	}},
 	{Name: "L5/the application's own timeout is no conflict", On: onPostgres, BothRoles: true, Run: func(c *C) {
-		c.Request(Exec("a", "SET LOCAL statement_timeout = 200"), Query("a", "SELECT 0 FROM pg_sleep(20)")).Fails(Any, "statement timeout").Ran(1)
+		c.Request(Begin("a", Exec("a", "SET LOCAL statement_timeout = 200"), Query("a", "SELECT 0 FROM pg_sleep(20)"))).Fails(Any, "statement timeout").Ran(1)
 	}},
 	{Name: "L5/cancellation of a parallel call does not block the next run", Run: func(c *C) {
 		y, prepared := c.Row("b"), c.Event("the other call has prepared")
@@ -205,69 +212,7 @@ var conflictCases = []Case{
 		})
 		loses := Call(c.Listen(func(*Message) *Message { prepared.Wait(); return Reply(409, "failed conflict") }))
 		first := c.InRun(1, Parallel(Call(held, y.Add(1)), loses).With("cancel", true))
-		c.Script(Transaction(first, c.Then(y.Unlocked), c.Call(y.Add(1))).With("client", ownClient(c))).OK()
+		c.Transaction(first, c.Then(y.Unlocked), c.Call(y.Add(1))).OK()
 		y.Is(101)
-	}},
-}
-
-// setSession changes the one session of the strict pool until the case ends.
-func setSession(c *C, set, reset string) {
-	c.UseStrict()
-	c.Script(Local(Exec("strict", set))).OK()
-	c.Cleanup(func() {
-		r, err := c.App.Post(context.Background(), "/run", nil, Local(Exec("strict", reset)))
-		c.Check(err == nil && r.Status == 200, "%s: %v, %v", reset, r.Message, err)
-	})
-}
-
-var settingCases = []Case{
-	{Name: "L6/the session's isolation level applies", On: withSessions, BothRoles: true, Run: func(c *C) {
-		setSession(c, c.Dialect("SET default_transaction_isolation = serializable", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
-			c.Dialect("RESET default_transaction_isolation", "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
-		c.Request(isSerializable(c, "strict", c.Row("strict"))...).OK()
-	}},
-	{Name: "L6/a shorter lock timeout of the session applies", On: withSessions, Run: func(c *C) {
-		setSession(c, c.Dialect("SET lock_timeout = 2000", "SET innodb_lock_wait_timeout = 2"), c.Dialect("RESET lock_timeout", "SET innodb_lock_wait_timeout = DEFAULT"))
-		c.Serve(lockTimeout(c, "strict")).OK("2000")
-	}},
-	{Name: "L6/the session goes back to the pool as the application left it", On: withSessions, BothRoles: true, Run: func(c *C) {
-		setSession(c, c.Dialect("SET lock_timeout = 47000", "SET innodb_lock_wait_timeout = 47, lock_wait_timeout = 48, wait_timeout = 4900, @mine = 'kept'"),
-			c.Dialect("RESET lock_timeout", "SET innodb_lock_wait_timeout = DEFAULT, lock_wait_timeout = DEFAULT, wait_timeout = DEFAULT"))
-		settings := "SELECT concat_ws(' ', CONNECTION_ID(), @mine, @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, @@autocommit, @@pseudo_slave_mode"
-		if c.Engine == MariaDB {
-			settings += ", @@in_transaction, @@idle_transaction_timeout"
-		}
-		state := Local(Query("strict", c.Dialect("SELECT pg_backend_pid() || string_agg(setting, ' ' ORDER BY name) FROM pg_settings "+
-			"WHERE name LIKE '%timeout' OR name LIKE '%isolation' OR name = 'synchronous_commit'", settings+")")))
-		x, before := c.Row("strict"), c.Script(state).OK().Last()
-		for _, steps := range [][]Step{{x.Exec(1), c.Replies(200, "none"), x.Exec(1)}, {x.Exec(1), Fail(500)}, {Query("strict", x.Select())}} {
-			c.Request(steps...)
-			c.Script(state).OK(before)
-		}
-		x.Is(102)
-	}},
-	{Name: "L6/a session without autocommit commits and rolls back", On: onInnoDB, BothRoles: true, Run: func(c *C) {
-		x := c.Row("strict")
-		before := c.Script(Local(Query("a", "SELECT CAST(@@autocommit AS CHAR)"))).OK(Any).Last()
-		setSession(c, "SET autocommit = 0", "SET autocommit = "+before)
-		state := Local(Query("strict", "SELECT CAST(@@autocommit AS CHAR)"))
-		want := c.Script(state).OK(Any).Last()
-		c.Request(x.Exec(1)).OK()
-		x.Is(101)
-		c.Request(x.Exec(1), Fail(500)).Fails("other")
-		c.Script(state).OK(want)
-	}},
-	{Name: "L6/affected rows are counted as outside a run", BothRoles: true, Run: func(c *C) {
-		x := c.Row("a")
-		guard := Exec("a", fmt.Sprintf("INSERT INTO accounts VALUES (%d, 0) ", x.ID)+c.Dialect("ON CONFLICT DO NOTHING", "ON DUPLICATE KEY UPDATE id = id"))
-		c.Request(guard, x.Exec(0)).OK(c.Script(guard, x.Exec(0)).OK(Any, Any).Results...)
-	}},
-	{Name: "L6/a commit is synchronous even if the session's are not", On: []Engine{Postgres}, Run: func(c *C) {
-		name := Unique("durable")
-		c.A.Define(c, fmt.Sprintf(`CREATE TABLE %[1]s (n int);
-			CREATE FUNCTION %[1]s() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN ASSERT current_setting('synchronous_commit') <> 'off'; RETURN NULL; END $$;
-			CREATE CONSTRAINT TRIGGER at_prepare AFTER INSERT ON %[1]s INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION %[1]s()`, name))
-		setSession(c, "SET synchronous_commit = off", "RESET synchronous_commit")
-		c.Transaction(Exec("strict", "INSERT INTO "+name+" VALUES (1)")).OK()
 	}},
 }

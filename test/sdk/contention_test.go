@@ -25,7 +25,7 @@ func (r contended) String() string {
 func contend(c *C, clients int, length time.Duration, x, y *Row, steps func(client int) []Step) (result contended) {
 	c.Helper()
 	var mu sync.Mutex
-	begun, before := time.Now(), x.Balance()
+	begun, before, name := time.Now(), x.Balance(), Unique("contended")
 	Concurrently(clients, func(client int) {
 		transaction := patient(steps(client)...)
 		if *bars {
@@ -33,7 +33,7 @@ func contend(c *C, clients int, length time.Duration, x, y *Row, steps func(clie
 		}
 		for more := true; more; more = time.Since(begun) < length {
 			start := time.Now()
-			r := c.Script(transaction)
+			r := c.Script(transaction.With("name", name))
 			mu.Lock()
 			result.slowest = max(result.slowest, time.Since(start))
 			switch verdict(r.Response) {

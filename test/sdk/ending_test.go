@@ -71,6 +71,20 @@ var afterCommitCases = []Case{
 	{Name: "L7/a service without a database cannot have a callback", Run: func(c *C) {
 		c.Serve(Try(AfterCommit(c.Never("the callback runs")))).Answers(500, "failed rollback-only")
 	}},
+	{Name: "L7/a graceful stop waits for a callback whose outcome is open", Once: true, Run: func(c *C) {
+		x, service, ran := c.Row("a"), c.StartApp(c.Pools), c.Event("the callback has run")
+		run := c.NewRun()
+		run.App = service
+		run.Call(x.Add(1), AfterCommit(c.Then(ran.Set))).OK()
+
+		stopped := c.Go(func() { _ = service.Stop(Timeout) }) // the exit status differs between languages
+		linger()
+		run.Commit(1)
+		stopped()
+
+		c.Check(ran.IsSet(), "the service has stopped without running its callback")
+		x.Is(101)
+	}},
 
 	{Name: "L8/no run starts while a Submit is unanswered", Once: true, Run: func(c *C) {
 		x, y := c.Rows()
@@ -104,7 +118,7 @@ var afterCommitCases = []Case{
 			if n > 1 {
 				repeated.Set()
 			}
-			return refusal(504, "OUTCOME_UNKNOWN")
+			return nodeError(504, "OUTCOME_UNKNOWN", "RESEND")
 		}})
 		slow := c.Go(func() { c.Script(p.with(Op("submit", k.add()))).OK() })
 		repeated.Wait()
@@ -192,7 +206,7 @@ var timeoutCases = []Case{
 		x, y := c.Rows()
 		worked, ended := c.Event("the handler has worked"), c.Event("the caller has ended")
 		call := c.Call(y.Add(1), Try(c.Then(func() { worked.Set(); ended.Wait() })))
-		c.Script(Transaction(x.Add(1), Parallel(call, Try(c.Then(worked.Wait), Op("cancel")))).With("client", ownClient(c)))
+		c.Script(Transaction(x.Add(1), Parallel(call, Try(c.Then(worked.Wait), Op("cancel")))))
 		ended.Set()
 	}},
 	{Name: "L9/cancellation of a caller releases what its calls have prepared", Run: func(c *C) {
@@ -203,6 +217,10 @@ var timeoutCases = []Case{
 }
 
 func chosen(id string, steps ...Step) Step { return Transaction(steps...).With("id", id) }
+
+func undecided(id string) map[string]string {
+	return map[string]string{"id": id, "outcome": "UNDECIDED", "state": "PREPARING"}
+}
 
 var chosenIDCases = []Case{
 	{Name: "L10/a chosen id commits once", Run: func(c *C) {
@@ -241,24 +259,30 @@ var chosenIDCases = []Case{
 		x, id := c.Row("a"), Unique(IDPrefix)
 		c.Script(chosen(id, x.Add(1))).OK()
 		x.Is(101)
-		p := proxy(c, on{get: func(n int, request *Message) *Message {
-			if n < 3 {
-				return c.ToNode(request).With("outcome", "UNDECIDED").With("state", "PREPARING")
-			}
-			return c.ToNode(request)
-		}})
+		p := proxy(c, on{
+			get:   func(int, *Message) *Message { return &Message{Status: 200, Body: JSON(undecided(id))} },
+			check: first(c, func(*Message) *Message { return Reply(200).With("transaction", undecided(id)) }),
+		})
 		c.Script(p.with(Op("get").With("id", id))).OK("UNDECIDED")
 		c.Script(p.with(chosen(id, x.Add(1)))).Fails("already-committed").Ran(0)
 	}},
-	{Name: "L10/after a restore the id runs only if no branch of it is prepared", Once: true, Run: func(c *C) {
-		x := c.Row("a")
-		p := proxy(c, on{get: func(int, *Message) *Message { return refusal(409, "MAY_HAVE_COMMITTED") }})
-		c.Script(p.with(chosen(Unique(IDPrefix), x.Add(1)))).OK()
-		x.Is(101)
-		p = proxy(c, on{get: func(int, *Message) *Message {
-			return refusal(409, "").With("details", map[string]string{"reason": "MAY_HAVE_COMMITTED", "prepared_at": "shop"})
-		}})
-		c.Script(p.with(chosen(Unique(IDPrefix), x.Add(1)).With("deadline", *Short))).Fails(Any).Ran(0)
+	{Name: "L10/a failed Check is an unknown outcome only if the id may commit", Once: true, Run: func(c *C) {
+		id, denied := Unique(IDPrefix), rejection(403, "PERMISSION_DENIED", "FAIL")
+		after := func(answers ...*Message) Result {
+			p := proxy(c, on{check: func(n int, _ *Message) *Message { return answers[min(n, len(answers))-1] }})
+			return c.Script(p.with(chosen(id))).Ran(0)
+		}
+
+		after(denied).Fails("cluster")
+		after(Reply(200).With("transaction", undecided(id)), denied).Fails("unknown-outcome")
+		after(nodeError(409, "MAY_HAVE_COMMITTED", "FAIL")).Fails("unknown-outcome")
+	}},
+	{Name: "L10/a caller that may not retry learns that another has committed its id", Once: true, Run: func(c *C) {
+		x, y := c.Rows()
+		id := Unique(IDPrefix)
+		overtake := c.Then(func() { c.Script(chosen(id, y.Add(1))).OK() })
+		c.Script(chosen(id, x.Add(1), overtake).With("max_retries", 0)).Fails("already-committed").Ran(1)
+		y.Is(101)
 	}},
 	{Name: "L10/an invalid id is refused before it reaches SQL", Once: true, Run: func(c *C) {
 		for _, id := range []string{IDPrefix + "a'b", IDPrefix + "a:b", IDPrefix + "a/../b", IDPrefix + strings.Repeat("a", 48), "foreign-1"} {

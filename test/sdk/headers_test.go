@@ -26,28 +26,8 @@ var headerCases = []Case{
 		c.Check(h[0] == Sent{} && h[5] == Sent{}, "a header outside the run: %v", h)
 		c.Check(regexp.MustCompile("^"+IDPrefix+"[a-z0-9]{20}$").MatchString(h[1].ID), "the id is %q", h[1].ID)
 		c.Check(h[1].ID == h[2].ID && h[1].Run == h[2].Run && h[2].Timeout <= h[1].Timeout, "the service has changed the header: %v", h)
+		c.Check(h[1].Expires.Equal(h[2].Expires) && h[1].Call != h[2].Call, "the service must keep the expiry, and name its call anew: %v", h)
 		c.Check(h[1].ID != h[3].ID && h[1].Run != h[3].Run, "two runs have one name: %v", h)
-	}},
-	{Name: "headers/a malformed or repeated header gets 400", Run: func(c *C) {
-		never := c.Never("the handler runs")
-		for _, values := range [][]string{
-			{"id"}, {":Run45678"}, {"id:"}, {"id:Run4567"}, {"id:Run4567890123456"}, {"..:Run45678"}, {strings.Repeat("i", 49) + ":Run45678"},
-			{"id:Run45678:more"}, {"id:Run-5678"}, {"i'd:Run45678"}, {"id:Run45678');--"}, {`i\d:Run45678`},
-			{"id:Run45678;timeout=0"}, {"id:Run45678;timeout=60001"}, {"id:Run45678;timeout=-1"}, {"id:Run45678;timeout=1s"}, {"id:Run45678;timeout="},
-			{"id:Run45678;lock-timeout=0"}, {"id:Run45678;lock-timeout=60001"}, {"id:Run45678;lock-timeout=1)"},
-			{"id:Run45678", "id:Run45678"}, {"id:Run45678;timeout=9000", "other:Run45678;timeout=9000"}, {"id:Run45678;new=1", "other:Run45678"},
-		} {
-			r := c.Post("/run", http.Header{TransactionHeader: values}, never)
-			c.Check(r.Status == 400, "%q: %v", values, r.Message)
-		}
-	}},
-	{Name: "headers/missing parameters are 10 s, and unknown ones are ignored", Run: func(c *C) {
-		spy, sent := c.Spy()
-		run := c.NewRun()
-		run.Parameters = ";future=a-b;flag"
-		run.Call(spy).Answers(200, "none")
-		h := sent(1)[0]
-		c.Check(between(h.Timeout, 2*time.Second, 10*time.Second) && between(h.LockTimeout, 2*time.Second, 10*time.Second), "the service has sent %v", h)
 	}},
 	{Name: "headers/the longest names commit", Run: func(c *C) {
 		x, run := c.Row("a"), c.NewRun()
@@ -74,7 +54,9 @@ var headerCases = []Case{
 		y.Is(110)
 	}},
 	{Name: "headers/a failure replaces a successful response and keeps a failed one", Run: func(c *C) {
-		for failure, status := range map[string]int{"failed conflict": 409, "failed second-call shop": 409, "failed missing-receipt": 500, "failed rollback-only": 500} {
+		for failure, status := range map[string]int{
+			"failed conflict": 409, lockTimedOut: 409, "failed second-call shop": 409, "failed missing-receipt": 500, "failed rollback-only": 500,
+		} {
 			x, failing := c.Row("a"), c.Replies(500, failure)
 			c.Serve(x.Add(1), Try(failing)).Answers(status, failure)
 			c.Serve(Try(failing), Fail(418)).Answers(418, failure)
@@ -82,8 +64,8 @@ var headerCases = []Case{
 		c.Serve(Try(c.Replies(200, "failed in-a-new-way"))).Answers(500, "failed rollback-only")
 	}},
 	{Name: "headers/of several failures the gravest counts", Run: func(c *C) {
-		order := []string{"failed conflict", "failed second-call shop", "failed missing-receipt", "failed rollback-only"}
-		for i := range 3 {
+		order := []string{"failed conflict", lockTimedOut, "failed second-call shop", "failed missing-receipt", "failed rollback-only"}
+		for i := range len(order) - 1 {
 			for first := range 2 {
 				// Both calls start before either ends, because a request with a failure refuses calls.
 				arrived, returned := c.Event("the second call has arrived"), c.Event("the first call has returned")
@@ -116,11 +98,12 @@ var headerCases = []Case{
 			{"65" + strings.Repeat(" p=RUN:q", 65)},
 		} {
 			service := c.Listen(func(request *Message) *Message {
-				h, reply := c.Sent(request), Reply(200)
+				h := c.Sent(request)
+				var receipts []string
 				for _, value := range values {
-					reply.Header.Add(ReceiptsHeader, strings.ReplaceAll(value, "RUN", h.ID+":"+h.Run))
+					receipts = append(receipts, strings.ReplaceAll(value, "RUN", h.ID+":"+h.Run))
 				}
-				return reply
+				return Reply(200, receipts...)
 			})
 			r := c.Transaction(Try(Call(service)))
 			c.Check(r.Error.Kind == "missing-receipt" && r.Last() == "missing-receipt", "%q: %v", values, r.Message)
@@ -133,7 +116,7 @@ var headerCases = []Case{
 			if cached == nil {
 				cached = c.Forward(request)
 			}
-			return cached
+			return Reply(200, cached.Receipts())
 		})
 		c.Transaction(Call(cache, x.Add(1)), Call(cache, x.Add(1))).OK()
 		x.Is(101)

@@ -24,7 +24,7 @@ func joinsWithFewLines(t *testing.T, in installation, engines []Engine) {
 		t.Run(string(engine), func(t *testing.T) {
 			target := in.target(t, "go", "sql+http", engine)
 			b, address := target.Pools.B, fmt.Sprint("127.0.0.1:", freePort(t))
-			env := []string{"CONCORDAT_CREDENTIALS=" + filepath.Join(t.TempDir(), "none"), "LISTEN=" + address, "GIN_MODE=release", "DRIVER=mysql", "DSN=" + target.B.DSN}
+			env := []string{"CONCORDAT_CREDENTIALS=" + filepath.Join(t.TempDir(), "none"), keysSetting, "LISTEN=" + address, "GIN_MODE=release", "DRIVER=mysql", "DSN=" + target.B.DSN}
 			if engine.IsPostgres() {
 				env = append(env, "DRIVER=pgx", fmt.Sprintf("DSN=postgres://%s:%s@%s:%d/%s?default_query_exec_mode=exec", b.User, b.Password, b.Host, b.Port, b.Database))
 			}

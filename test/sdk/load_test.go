@@ -53,7 +53,7 @@ var loadCases = []Case{
 				if steps := scripts[i%len(scripts)]; i/len(scripts)%2 == 0 {
 					_, _ = c.App.Post(ctx, "/run", nil, Transaction(steps...))
 				} else {
-					_, _ = c.App.Post(ctx, "/run", (&Run{ID: Unique(IDPrefix), Run: "Run45678"}).Header(), steps...)
+					_, _ = c.App.Post(ctx, "/run", c.unregisteredRun().Header(), steps...)
 				}
 				cancelThis()
 			}

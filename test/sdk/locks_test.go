@@ -95,7 +95,9 @@ func cancelledDuring(statement func(*C) (Step, func()), inService bool) func(*C)
 		if inService {
 			steps = []Step{c.Call(steps...)}
 		}
-		c.Transaction(append([]Step{Op("background", c.Then(runs), Op("cancel"))}, steps...)...).Fails(Any)
+		steps = append([]Step{Op("background", c.Then(runs), Op("cancel"))}, steps...)
+		// A run that may be retried would soon end its wait for a lock by itself.
+		c.Script(Transaction(steps...).With("max_retries", 0)).Fails(Any)
 		freed(c, *Free, x)
 	}
 }

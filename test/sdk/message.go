@@ -22,7 +22,12 @@ type Message struct {
 	Status       int    // of a response
 	Header       http.Header
 	Body         []byte
+
+	toSign []string // receipts that a Handler signs for the request that this message answers
 }
+
+// Receipts returns the value of a response's header, without the signature.
+func (m *Message) Receipts() string { return unsigned(m.Header.Get(ReceiptsHeader)) }
 
 func (m *Message) String() string {
 	body := bytes.TrimSpace(m.Body)
@@ -89,6 +94,9 @@ func (h Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	maps.Copy(w.Header(), response.Header)
+	for _, receipts := range response.toSign {
+		w.Header().Add(ReceiptsHeader, FirstKey.SignResponse(r.Header, receipts))
+	}
 	w.Header().Del("Content-Length")
 	w.WriteHeader(response.Status)
 	_, _ = w.Write(response.Body)

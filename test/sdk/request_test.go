@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"time"
 )
 
 func rolledBack(db string, steps ...Step) Step { return Begin(db, steps...).With("end", "rollback") }
@@ -72,7 +71,8 @@ var requestCases = []Case{
 	}},
 	{Name: "L1/a stricter isolation level after the first statement is an error", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
-		c.Request(x.Add(1), serializable("a", x.Add(1))).Fails(Any, "isolation")
+		c.Request(x.Add(1), serializable("a", x.Add(1))).Fails("rollback-only", "isolation")
+		c.Request(x.Read(), Try(serializable("a", x.Add(1)))).Fails("rollback-only")
 	}},
 	{Name: "L1/outside a run the pool works as before", Run: func(c *C) {
 		x, y := c.Row("a"), c.AbsentRow("a")
@@ -86,11 +86,6 @@ var requestCases = []Case{
 		c.Request(Parallel(x.Exec(1), x.Exec(2), Query("a", x.Select()), x.Exec(4), Query("a", x.Select()), x.Exec(8))).OK()
 		x.Is(115)
 	}},
-	{Name: "L1/concurrent local transactions never undo each other silently", BothRoles: true, Run: func(c *C) {
-		x, y, pause := c.Row("a"), c.Row("a"), Sleep(30*time.Millisecond)
-		later := c.Ask(func(int, Report) []Step { return []Step{pause, Begin("a", y.Add(1))} })
-		allOrNothing(c.Request(Parallel(rolledBack("a", x.Add(1), pause, pause), later)), y)
-	}},
 	{Name: "L1/a statement while rows are open does not hang", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		r := c.Request(Query("a", "SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3", x.Add(1)))
@@ -100,20 +95,6 @@ var requestCases = []Case{
 		} else {
 			r.Fails(Any, "rows")
 		}
-	}},
-	{Name: "L1/a statement on the pool runs inside the open local transaction", BothRoles: true, Run: func(c *C) {
-		x := c.Row("a")
-		c.Request(Begin("a", x.Add(1), x.Exec(2).With("direct", true), x.Read())).OK("103")
-		x.Is(103)
-	}},
-	{Name: "L1/a statement on the pool that a local rollback would undo forbids the commit", BothRoles: true, Run: func(c *C) {
-		x, y := c.Row("a"), c.Row("a")
-		c.Request(Try(rolledBack("a", x.Add(1), y.Exec(1).With("direct", true)))).Fails("rollback-only")
-	}},
-	{Name: "L1/a statement on the pool that only reads may be undone", BothRoles: true, Run: func(c *C) {
-		x := c.Row("a")
-		c.Request(rolledBack("a", x.Add(1), Exec("a", x.Select()).With("direct", true)), x.Add(2)).OK()
-		x.Is(102)
 	}},
 	{Name: "L1/a local transaction that has written and is left open forbids the commit", BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
@@ -175,6 +156,11 @@ var responseCases = []Case{
 		run.Call(c.Call(c.Row("b").Add(1)), Fail(500)).Answers(500, "none")
 		run.Release()
 	}},
+	{Name: "L2/setRollbackOnly forbids the commit, even if the caller goes on", Run: func(c *C) {
+		for _, veto := range []Step{Op("set_rollback_only"), Try(c.Call(c.Row("b").Add(1), Op("set_rollback_only")))} {
+			c.Transaction(c.Row("a").Add(1), veto).Fails("rollback-only").Ran(1)
+		}
+	}},
 	{Name: "L2/a panic rolls back, also with open rows", Run: func(c *C) {
 		for _, panics := range []Step{Op("panic"), Query("a", "SELECT 1 UNION ALL SELECT 2", Op("panic")), Begin("a", Op("panic"))} {
 			x, y := c.Rows()
@@ -218,7 +204,7 @@ var responseCases = []Case{
 		c.A.Define(c, "CREATE TABLE "+table+" (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
 		r := run.Call(c.Row("b").Add(1), Exec("a", "INSERT INTO "+table+" VALUES (1), (1)"))
 		c.Check(r.Status == 500 && strings.Contains(string(r.Body), table) && !strings.Contains(string(r.Body), `"results"`), "want status 500 with the reason, got %v", r.Message)
-		c.Check(!strings.Contains(r.Header.Get(ReceiptsHeader), "="), "a failed request has receipts: %v", r.Message)
+		c.Check(!strings.Contains(r.Receipts(), "="), "a failed request has receipts: %v", r.Message)
 		run.Release()
 	}},
 }

@@ -2,6 +2,7 @@ package sdk
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"net/http"
 	"regexp"
@@ -13,9 +14,12 @@ import (
 
 // Run is a run whose caller is the suite, so that a case sees a service's headers and decides when to commit.
 type Run struct {
-	ID, Run string
-	// Parameters follow the name in the header.
-	Parameters string
+	ID, Run              string
+	Timeout, LockTimeout time.Duration
+	// Key signs the requests, and must have signed the responses.
+	Key Key
+	// App is the service that the run calls.
+	App *App
 
 	c        *C
 	since    string
@@ -31,11 +35,17 @@ func (c *C) NewRun() *Run {
 	if status == nil {
 		c.Fatal("the node does not answer")
 	}
-	r := &Run{ID: Unique(IDPrefix), Run: "Run45678", Parameters: ";timeout=30000;lock-timeout=30000", c: c, since: status.Field("index")}
+	r := c.unregisteredRun()
+	r.since = status.Field("index")
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.runs = append(c.runs, r)
 	return r
+}
+
+// unregisteredRun returns a run that is never submitted or released. It is for requests that prepare nothing.
+func (c *C) unregisteredRun() *Run {
+	return &Run{ID: Unique(IDPrefix), Run: "Run45678", Timeout: Timeout, LockTimeout: Timeout, Key: FirstKey, App: c.App, c: c}
 }
 
 // Serve calls the application in a new run.
@@ -46,12 +56,18 @@ func (c *C) Serve(steps ...Step) Result {
 
 // With sets the parameters of the header.
 func (r *Run) With(timeout, lockTimeout time.Duration) *Run {
-	r.Parameters = fmt.Sprintf(";timeout=%d;lock-timeout=%d", timeout.Milliseconds(), lockTimeout.Milliseconds())
+	r.Timeout, r.LockTimeout = timeout, lockTimeout
 	return r
 }
 
+// Header returns the signed header of a new call.
 func (r *Run) Header() http.Header {
-	return http.Header{TransactionHeader: {r.ID + ":" + r.Run + r.Parameters}}
+	return http.Header{TransactionHeader: {r.Key.SignRequest(r.unsignedHeader(time.Now().Add(r.Timeout)))}}
+}
+
+func (r *Run) unsignedHeader(expires time.Time) string {
+	return fmt.Sprintf("%s:%s;timeout=%d;lock-timeout=%d;expires=%d;call=%s",
+		r.ID, r.Run, r.Timeout.Milliseconds(), r.LockTimeout.Milliseconds(), expires.UnixMilli(), rand.Text()[:16])
 }
 
 // Call calls the route /run.
@@ -60,11 +76,16 @@ func (r *Run) Call(steps ...Step) Result {
 	return r.Post("/run", steps...)
 }
 
-// Post calls a route and keeps the receipts.
+// Post calls a route, verifies the response and keeps the receipts.
 func (r *Run) Post(path string, steps ...Step) Result {
 	r.c.Helper()
-	result := r.c.Post(path, r.Header(), steps...)
-	words := strings.Split(result.Header.Get(ReceiptsHeader), " ")
+	header := r.Header()
+	result := r.c.PostTo(r.App, path, header, steps...)
+	if got := result.Header.Get(ReceiptsHeader); got != "" && got != "refused" {
+		r.c.Check(got == r.Key.SignResponse(header, result.Receipts()), "wrong signature: %v", result.Message)
+	}
+
+	words := strings.Split(result.Receipts(), " ")
 	if n, err := strconv.Atoi(words[0]); err == nil {
 		r.c.Check(n > 0 && n == len(words)-1, "wrong count: %v", result.Message)
 		r.mu.Lock()
@@ -125,9 +146,12 @@ func (c *C) ToNode(request *Message) *Message {
 type Sent struct {
 	ID, Run              string
 	Timeout, LockTimeout time.Duration
+	Expires              time.Time
+	Call                 string
 }
 
-var transactionHeader = regexp.MustCompile(`^([A-Za-z0-9._-]{1,48}):([A-Za-z0-9]{8,15});timeout=([1-9]\d*);lock-timeout=([1-9]\d*)$`)
+var transactionHeader = regexp.MustCompile(`^([A-Za-z0-9._-]{1,48}):([A-Za-z0-9]{8,15});timeout=([1-9]\d*);lock-timeout=([1-9]\d*)` +
+	`;expires=([1-9]\d*);call=([A-Za-z0-9]{16});sig=[0-9a-f]{64}$`)
 
 // Sent asserts that a request has at most one transaction header, which is valid, and returns it.
 func (c *C) Sent(request *Message) Sent {
@@ -140,7 +164,9 @@ func (c *C) Sent(request *Message) Sent {
 	timeout, _ := time.ParseDuration(m[3] + "ms")
 	lockTimeout, _ := time.ParseDuration(m[4] + "ms")
 	c.Check(max(timeout, lockTimeout) <= time.Minute, "more than 60 s: %q", values)
-	return Sent{m[1], m[2], timeout, lockTimeout}
+	c.Check(m[0] == FirstKey.SignRequest(unsigned(m[0])), "not signed with the first key: %q", values)
+	expires, _ := strconv.ParseInt(m[5], 10, 64)
+	return Sent{ID: m[1], Run: m[2], Timeout: timeout, LockTimeout: lockTimeout, Expires: time.UnixMilli(expires), Call: m[6]}
 }
 
 // Spy returns a call of a service that has nothing to commit, and a function that returns the headers of the first n calls.

@@ -31,7 +31,11 @@ func (s Step) With(field string, value any) Step {
 // a test can tell whether a lock was released or has only timed out.
 const Timeout = 30 * time.Second
 
-func Transaction(steps ...Step) Step { return Op("transaction", steps...).With("timeout", Timeout) }
+// Transaction returns a transaction function with a name of its own. A library shortens the lock waits of a name
+// after a lock timeout, which must not affect other cases.
+func Transaction(steps ...Step) Step {
+	return Op("transaction", steps...).With("timeout", Timeout).With("name", Unique("transaction"))
+}
 
 func Add(db string, row, n int64) Step    { return Step{"op": "add", "db": db, "row": row, "n": n} }
 func Insert(db string, row, n int64) Step { return Step{"op": "insert", "db": db, "row": row, "n": n} }

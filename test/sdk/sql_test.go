@@ -84,7 +84,7 @@ var sqlCases = []Case{
 			"DO 'BEGIN PERFORM pg_advisory_xact_lock(" + Unique("") + "); END'",
 		} {
 			x := c.Row("a")
-			c.Request(x.Add(1), Exec("a", statement)).OK()
+			c.Request(Begin("a", x.Add(1), Exec("a", statement))).OK()
 			x.Is(101)
 		}
 		x, y := c.Rows()

@@ -29,8 +29,8 @@ var (
 func TestMain(m *testing.M) { os.Exit(Main(m)) }
 
 // cases start in this order.
-var cases = slices.Concat(slowCases, headerCases, sqlCases, clusterCases, requestCases, responseCases, secondCallCases, aloneCases,
-	conflictCases, settingCases, afterCommitCases, timeoutCases, chosenIDCases, loadCases)
+var cases = slices.Concat(slowCases, headerCases, signingCases, sqlCases, clusterCases, requestCases, responseCases, secondCallCases, aloneCases,
+	conflictCases, settingCases, afterCommitCases, timeoutCases, chosenIDCases, routeCases, loadCases)
 
 var (
 	onPostgres = []Engine{Postgres, Pgbouncer}

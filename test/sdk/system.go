@@ -97,7 +97,7 @@ func (s *System) StartApp(t testing.TB, language, variant string, pools Pools, e
 	port := freePort(t)
 	env = append([]string{
 		fmt.Sprint("PORT=", port), "VARIANT=" + variant, "POOLS=" + string(JSON(pools)),
-		"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile,
+		"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile, keysSetting,
 	}, env...)
 	a := &App{Process: newProcess(t, "application", command, env, false), URL: fmt.Sprint("http://127.0.0.1:", port)}
 	must(t, a.Start())

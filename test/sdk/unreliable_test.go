@@ -5,6 +5,7 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -108,10 +109,10 @@ func (u *unreliable) front(t *testing.T, kind string, client *http.Client, base 
 	})
 }
 
-// mute returns the URL of a proxy that answers no POST, and delivers only some, late.
+// mute returns the URL of a proxy that answers no Submit or Release, and delivers only some, late.
 func (u *unreliable) mute(t *testing.T, client *http.Client, base string) string {
 	return u.listen(t, client, base, func(d delivery) *Message {
-		if d.request.Method != http.MethodPost {
+		if d.request.Method != http.MethodPost || strings.HasSuffix(d.request.Path, ":check") {
 			return d.send()
 		}
 		if oneIn(5) {
