@@ -118,8 +118,8 @@ func (c *C) Eventually(what string, ok func() bool) {
 }
 
 // Dialect returns one of two texts, by the engine.
-func (c *C) Dialect(postgres, mySQL string) string {
-	if c.Engine.IsPostgres() {
+func (target *Target) Dialect(postgres, mySQL string) string {
+	if target.Engine.IsPostgres() {
 		return postgres
 	}
 	return mySQL

@@ -102,6 +102,10 @@ var requestCases = []Case{
 		x.Is(100)
 		y.Is(100)
 	}},
+	{Name: "L1/a local transaction that is left open after a function has written forbids the commit", BothRoles: true, Run: func(c *C) {
+		x, y := c.Rows()
+		c.Request(y.Add(1), Begin("a", credit(x, -1)).With("end", "nothing")).Fails("rollback-only")
+	}},
 	{Name: "L1/a local transaction that has only read may be left open", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(x.Add(1), Begin("a", Query("a", x.Select())).With("end", "nothing")).OK()

@@ -3,6 +3,8 @@ package sdk
 import (
 	"context"
 	"fmt"
+
+	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
 // setSession changes the one session of the strict pool until the case ends.
@@ -64,5 +66,111 @@ var settingCases = []Case{
 			CREATE CONSTRAINT TRIGGER at_prepare AFTER INSERT ON %[1]s INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION %[1]s()`, name))
 		setSession(c, "SET synchronous_commit = off", "RESET synchronous_commit")
 		c.Transaction(Exec("strict", "INSERT INTO "+name+" VALUES (1)")).OK()
+	}},
+}
+
+// onConnection runs steps on one connection of a pool.
+func onConnection(pool string, steps ...Step) Step {
+	return Op("connection", steps...).With("db", pool)
+}
+
+// visibleDocuments yields the owners of the rows that row-level security lets through.
+func visibleDocuments(pool string) Step {
+	return Query(pool, "SELECT coalesce(string_agg(owner, ' '), 'nothing') FROM documents")
+}
+
+func setLocalTenant(pool, tenant string) Step {
+	return Exec(pool, "SET LOCAL app.tenant = '"+tenant+"'")
+}
+
+var tenantCases = []Case{
+	{Name: "L6/a tenant of row-level security ends with its local transaction", On: onPostgres, BothRoles: true, Run: func(c *C) {
+		for _, set := range []Step{
+			setLocalTenant("a", "alice"),
+			Query("a", "SELECT set_config('app.tenant', 'alice', true)"),
+			Exec("a", "DO $$ BEGIN SET LOCAL app.tenant = 'alice'; END $$"),
+			Query("b", "SELECT log_in('alice')"),
+		} {
+			pool := set["db"].(string)
+			visible := visibleDocuments(pool)
+			c.Request(Begin(pool, set, visible), visible, set, Begin(pool, visible)).OK("alice", "nothing", Any, "nothing")
+			c.Request(Begin(pool, Begin(pool, set), visible), visible).OK("alice", "nothing")
+		}
+	}},
+	{Name: "L6/a role ends with its local transaction", On: onPostgres, BothRoles: true, Run: func(c *C) {
+		x, user := c.Row("a"), Query("a", "SELECT concat(current_user)")
+		c.Request(Begin("a", Exec("a", "SET LOCAL ROLE "+clerkRole(c.A)), x.Add(1), user), user).OK(clerkRole(c.A), c.A.Name)
+		x.Is(101)
+	}},
+	{Name: "L6/overlapping transactions keep their own tenants", On: onPostgres, Run: func(c *C) {
+		x, visible := c.Row("a"), visibleDocuments("a")
+		writer := Begin("a", visible, setLocalTenant("a", "bob"), x.Add(1), outer("a", visible), visible)
+		c.Transaction(Begin("a", setLocalTenant("a", "alice"), separate(writer), visible), visible).OK("nothing", Any, "alice", "bob", "alice", "nothing")
+		x.Is(101)
+	}},
+	{Name: "L6/a local setting with an unknown name does not reach the next transaction", On: onPostgres, Run: func(c *C) {
+		computed := Begin("a", Query("a", "SELECT set_config(concat('app.', 'tenant'), 'alice', true)"), visibleDocuments("a"))
+		c.Transaction(computed).OK("alice")
+		c.Transaction(computed, Try(visibleDocuments("a"))).Fails("rollback-only", "literal")
+	}},
+	{Name: "L6/a connection's schema does not reach the pool's next user", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		schema := Query("strict", "SELECT concat(current_schema())")
+		inTenant := func(steps ...Step) Step { return onConnection("strict", steps...).With("schema", "tenant") }
+
+		c.Request(inTenant(schema), schema).OK("tenant", "public")
+		c.Script(schema).OK("public")
+		for _, failure := range []Step{Fail(500), c.Replies(500, "failed rollback-only")} {
+			c.Request(inTenant(schema, failure)).Fails(Any)
+			c.Script(schema).OK("public")
+		}
+	}},
+	{Name: "L6/a setting does not stay in the pool when a failed run refuses its reset", On: withSessions, BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		set := func(value string) Step { return Exec("strict", c.Dialect("SET app.tenant = ", "SET @tenant = ")+value) }
+		c.Request(onConnection("strict", set("'alice'"), Try(c.Replies(500, "failed rollback-only")), set("''"))).Fails("rollback-only")
+		c.Script(Query("strict", c.Dialect("SELECT current_setting('app.tenant', true)", "SELECT CAST(@tenant AS CHAR)"))).OK("")
+	}},
+	{Name: "L6/connections that are held together do not share a schema", On: []Engine{Postgres}, Run: func(c *C) {
+		schema := Query("a", "SELECT concat(current_schema())")
+		if r := c.Transaction(onConnection("a", schema, onConnection("a", schema), schema).With("schema", "tenant")); serialized(r) {
+			r.Yields("tenant", "public", "tenant")
+		}
+	}},
+}
+
+// sessionLockIsFreed waits until no session of database b has the lock with this number.
+func sessionLockIsFreed(c *C, lock string) {
+	c.Helper()
+	holders := fmt.Sprintf(c.Dialect("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND classid = 0 AND objid = %s", "SELECT 1 - IS_FREE_LOCK('%s')"), lock)
+	cluster.Eventually(c, *Free, "the session lock is free", func() bool { return c.B.Column(c, holders)[0] == "0" })
+}
+
+var sessionLockCases = []Case{
+	{Name: "L6/a session lock is refused, also in a function", On: withSessions, BothRoles: true, Run: func(c *C) {
+		for _, take := range []string{c.Dialect("SELECT concat(pg_advisory_lock(%s))", "SELECT GET_LOCK('%s', 0)"), "SELECT take_lock(%s)"} {
+			lock := Unique("")
+			c.Request(Try(Query("b", fmt.Sprintf(take, lock)), c.Row("b").Add(1))).Fails("rollback-only", "session", "lock")
+			sessionLockIsFreed(c, lock)
+		}
+	}},
+	{Name: "L6/a session lock that no text shows does not stay in the pool", On: withSessions, BothRoles: true, Run: func(c *C) {
+		lock, view := Unique(""), Unique("locking")
+		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT take_lock(%s) AS taken", view, lock))
+		take := Query("b", "SELECT taken FROM "+view)
+
+		c.Request(take, Fail(500)).Fails(Any)
+		sessionLockIsFreed(c, lock)
+
+		x := c.Row("b")
+		allOrNothing(c.Request(take, x.Add(1)), x)
+		sessionLockIsFreed(c, lock)
+	}},
+	{Name: "L6/a transaction lock lasts until the global commit", On: onPostgres, Run: func(c *C) {
+		x, lock, run := c.Row("b"), Unique(""), c.NewRun()
+		run.Call(Begin("b", Query("b", "SELECT concat(pg_advisory_xact_lock("+lock+"))"), x.Add(1))).OK()
+		c.Check(c.B.Column(c, "SELECT pg_try_advisory_xact_lock("+lock+")")[0] == "false", "the lock has ended with the local transaction")
+		run.Commit(1)
+		x.Is(101)
 	}},
 }

@@ -43,10 +43,8 @@ var sqlCases = []Case{
 		run.Commit(1)
 	}},
 	{Name: "SQL/a function that writes in a SELECT commits", BothRoles: true, Run: func(c *C) {
-		x, f := c.Row("a"), Unique("credit")
-		c.A.Define(c, fmt.Sprintf(c.Dialect("CREATE FUNCTION %s() RETURNS int LANGUAGE sql AS '%s; SELECT 1'",
-			"CREATE FUNCTION %s() RETURNS int MODIFIES SQL DATA BEGIN %s; RETURN 1; END"), f, x.Update(1)))
-		c.Request(Query("a", "SELECT "+f+"()")).OK("1")
+		x := c.Row("a")
+		c.Request(credit(x, 1)).OK("1")
 		x.Is(101)
 	}},
 	{Name: "SQL/the application's own COMMIT or ROLLBACK forbids the commit", On: onPostgres, BothRoles: true, Run: func(c *C) {
@@ -56,6 +54,26 @@ var sqlCases = []Case{
 			y.Unlocked()
 			c.Request(y.Add(1), Try(Exec("a", statement)), Try(x.Add(1))).Fails("rollback-only")
 		}
+	}},
+	{Name: "SQL/a COMMIT among other statements commits nothing", On: onPostgres, BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		for _, statements := range []string{
+			"BEGIN; " + x.Update(2) + "; COMMIT",
+			"ROLLBACK; " + x.Update(2),
+			"DO $$ BEGIN END $$; COMMIT; DO $$ BEGIN END $$",
+			"/* /* nested */ */ END",
+			"CLOSE ALL; COMMIT",
+		} {
+			c.Request(x.Add(1), Try(Exec("a", statements)), Try(x.Add(4))).Fails("rollback-only")
+			x.Is(100)
+		}
+	}},
+	{Name: "SQL/words in literals and comments refuse nothing", Run: func(c *C) {
+		const words = "a; COMMIT; pg_notify( pg_advisory_lock( GET_LOCK("
+		c.Serve(Query("a", "SELECT '"+words+"' /* ; ROLLBACK */")).OK(words).Answers(200, "none")
+	}},
+	{Name: "SQL/a notification in a function is not lost silently", On: onPostgres, BothRoles: true, Run: func(c *C) {
+		c.Request(Query("b", "SELECT announce()")).Fails(Any, "NOTIFY")
 	}},
 	{Name: "SQL/the application cannot end an XA transaction", On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		for _, statement := range []string{"COMMIT", "ROLLBACK", "START TRANSACTION", "CREATE TABLE " + Unique("t") + " (n int)"} {
@@ -77,10 +95,8 @@ var sqlCases = []Case{
 		}
 	}},
 	{Name: "SQL/settings and locks of the transaction do not hinder the commit", On: onPostgres, BothRoles: true, Run: func(c *C) {
-		role := Unique("tenant")
-		c.A.Do(c, fmt.Sprintf("CREATE ROLE %[1]s; GRANT %[1]s TO %s", role, c.A.Name))
 		for _, statement := range []string{
-			"SET LOCAL search_path = nowhere", "SET LOCAL statement_timeout = 50000", "SET CONSTRAINTS ALL DEFERRED", "SET LOCAL ROLE " + role,
+			"SET LOCAL search_path = nowhere", "SET LOCAL statement_timeout = 50000", "SET CONSTRAINTS ALL DEFERRED", "SET LOCAL ROLE " + clerkRole(c.A),
 			"DO 'BEGIN PERFORM pg_advisory_xact_lock(" + Unique("") + "); END'",
 		} {
 			x := c.Row("a")

@@ -29,8 +29,9 @@ var (
 func TestMain(m *testing.M) { os.Exit(Main(m)) }
 
 // cases start in this order.
-var cases = slices.Concat(slowCases, headerCases, signingCases, sqlCases, clusterCases, requestCases, responseCases, secondCallCases, aloneCases,
-	conflictCases, settingCases, afterCommitCases, timeoutCases, chosenIDCases, routeCases, loadCases)
+var cases = slices.Concat(slowCases, headerCases, signingCases, sqlCases, clusterCases, requestCases, overlapCases, localRollbackCases,
+	responseCases, secondCallCases, aloneCases, conflictCases, settingCases, tenantCases, sessionLockCases,
+	afterCommitCases, timeoutCases, chosenIDCases, routeCases, loadCases)
 
 var (
 	onPostgres = []Engine{Postgres, Pgbouncer}
@@ -49,11 +50,12 @@ const poolSize = 32
 type installation struct {
 	*System
 	databases map[Engine][2]*Database
+	fixtures  *sync.Once
 }
 
 func install(t *testing.T, nodes int, engines ...Engine) installation {
 	skip.IfMissing(t, dbserver.Installed())
-	in := installation{databases: map[Engine][2]*Database{}}
+	in := installation{databases: map[Engine][2]*Database{}, fixtures: new(sync.Once)}
 	started := make([]*Server, len(engines))
 	Concurrently(len(engines), func(i int) { started[i] = StartServer(t, engines[i]) })
 	if t.Failed() {
@@ -73,6 +75,12 @@ func install(t *testing.T, nodes int, engines ...Engine) installation {
 
 // target starts an application.
 func (in installation) target(t *testing.T, language, variant string, engine Engine, env ...string) *Target {
+	in.fixtures.Do(func() { // not in install, because they would distort the figures of TestContention
+		for pair := range slices.Chunk(in.Databases, 2) {
+			defineFixtures(t, pair[0], pair[1])
+		}
+	})
+
 	a, b := in.databases[engine][0], in.databases[engine][1]
 	pools := Pools{A: a.Pool(poolSize), B: b.Pool(poolSize), Strict: a.Pool(1)}
 	if pools.Strict.Participant = a.Participants[1]; engine == Pgbouncer {
@@ -177,6 +185,9 @@ func testTarget(t *testing.T, target *Target, v Variant, once bool) {
 	target.Run(t, warmUp, false)
 	language := Languages[target.Language]
 	var together, alone []func()
+	if slices.Contains(withSessions, target.Engine) {
+		together = append(together, func() { t.Run("differential", func(t *testing.T) { testDifferential(t, target) }) })
+	}
 	add := func(k Case, role string, inService bool) {
 		test := func() {
 			t.Run(k.Name+role, func(t *testing.T) {

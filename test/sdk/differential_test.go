@@ -1,0 +1,262 @@
+package sdk
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+)
+
+var handlers = flag.Int("handlers", 30, "how many handlers of each kind the differential test generates")
+
+// A feature is a reason for which a library may refuse a handler. README.md documents this list, and what may differ.
+type feature string
+
+const (
+	overlappingWriters feature = "overlapping writers"
+	dirtyRead          feature = "a read beside a writer that rolls back"
+	sessionLock        feature = "a session lock"
+	notification       feature = "a notification"
+	stricterIsolation  feature = "a stricter isolation level later"
+	deferredViolation  feature = "a violated deferred constraint"
+)
+
+// refusalSays has a word of each refusal, so that a feature does not excuse a failure with another cause.
+var refusalSays = map[feature]string{
+	overlappingWriters: "overlap",
+	dirtyRead:          "overlap",
+	sessionLock:        "session",
+	notification:       "notif",
+	stricterIsolation:  "isolation",
+	deferredViolation:  "deferred_n_key",
+}
+
+// testDifferential runs generated handlers with and without a global transaction, and compares what they do.
+// It has a process of its own, whose pools are so small that it can inspect every connection after each request.
+func testDifferential(t *testing.T, shared *Target) {
+	pools := shared.Pools
+	pools.A.Size, pools.B.Size = 3, 1
+	app := shared.System.StartApp(t, shared.Language, shared.Variant, pools)
+	target := &Target{System: shared.System, App: app, Engine: shared.Engine, A: shared.A, B: shared.B}
+	target.Run(t, warmUp, false)
+
+	lanes := []*lane{
+		{Target: target, name: "overlapping", generate: (*generator).overlappingHandler, pool: "a", size: pools.A.Size, db: target.A},
+		{Target: target, name: "sequential", generate: (*generator).sequentialHandler, pool: "b", size: pools.B.Size, db: target.B},
+	}
+	Concurrently(len(lanes), func(i int) { t.Run(lanes[i].name, lanes[i].test) })
+}
+
+// A lane tests one handler at a time, on a pool and rows of its own.
+type lane struct {
+	*Target
+	name     string
+	generate func(*generator) []part
+	pool     string
+	size     int // of the pool
+	db       *Database
+
+	firstID int64
+	initial state
+}
+
+// state is what a request leaves behind.
+type state struct{ rows, connections string }
+
+// outcome is what a request has done.
+type outcome struct {
+	Response
+	state
+}
+
+func (o outcome) String() string {
+	return fmt.Sprintf("%v\n    rows: %s\n    connections: %s", o.Message, o.rows, o.connections)
+}
+
+func (l *lane) test(t *testing.T) {
+	// The rows at both ends keep InnoDB's gap locks away from other cases.
+	l.firstID = 1e9 + 10*serial.Add(1)
+	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1} {
+		l.db.Do(t, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 100)", l.firstID+offset))
+	}
+	l.Run(t, Case{Run: func(c *C) { l.initial = l.inspectAndReset(c) }}, false)
+
+	const enoughFailures = 3
+	for seed, failures := 0, 0; seed < *handlers && failures < enoughFailures; seed++ {
+		g := &generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), lane: l}
+		handler, inService := l.generate(g), seed%2 == 1
+		if !t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) { l.Run(t, Case{Run: func(c *C) { l.check(c, handler) }}, inService) }) {
+			failures++
+		}
+	}
+}
+
+// check reports a handler that differs, without the parts that are not needed to show it.
+func (l *lane) check(c *C, handler []part) {
+	difference := l.compare(c, handler)
+	if difference == "" {
+		return
+	}
+
+	for i := len(handler) - 1; i >= 0; i-- {
+		smaller := slices.Delete(slices.Clone(handler), i, i+1)
+		if d := l.compare(c, smaller); d != "" {
+			handler, difference = smaller, d
+		}
+	}
+	c.Errorf("this handler differs (in a service: %t):\n%s%s", c.InService, outline(stepsOf(handler), "    "), difference)
+}
+
+// compare describes how a handler differs in a global transaction. It returns "" if the outcome is allowed.
+func (l *lane) compare(c *C, handler []part) string {
+	got := outcome{inGlobalTransaction(c, stepsOf(handler)), l.inspectAndReset(c)}
+	difference := fmt.Sprint("with a global transaction: ", got)
+
+	failed := got.Status != http.StatusOK
+	if failed && got.state != l.initial {
+		return fmt.Sprintf("%s\nthe run has failed, and must leave the state as it was: %v", difference, l.initial)
+	}
+	for _, p := range handler {
+		if failed && p.feature != "" && refusesFor(got.Response, p.feature) {
+			c.Logf("refused for %s", p.feature)
+			return ""
+		}
+	}
+
+	references := referencesOf(handler)
+	for _, reference := range references {
+		want := outcome{c.Script(reference...).Response, l.inspectAndReset(c)}
+		// The writes before an error status stay only without a global transaction.
+		if sameResponse(got.Response, want.Response, len(references) > 1) && (failed || got.state == want.state) {
+			return ""
+		}
+		difference += fmt.Sprint("\nwithout: ", want)
+	}
+	return difference
+}
+
+// inGlobalTransaction runs steps once, as a caller's function or a service's handler, and commits if they succeed.
+func inGlobalTransaction(c *C, steps []Step) Response {
+	if !c.InService {
+		return c.Script(Transaction(steps...).With("max_retries", 0)).Response
+	}
+
+	run := c.NewRun()
+	r := run.Call(steps...)
+	if len(run.receipts) > 0 {
+		run.Commit(1)
+	}
+	run.Release()
+	return r.Response
+}
+
+func refusesFor(r Response, f feature) bool {
+	return strings.Contains(strings.ToLower(string(r.Body)), refusalSays[f])
+}
+
+func sameResponse(got, want Response, inAnyOrder bool) bool {
+	if inAnyOrder {
+		got.Results, want.Results = slices.Sorted(slices.Values(got.Results)), slices.Sorted(slices.Values(want.Results))
+	}
+	failsRun := strings.HasPrefix(got.Receipts(), "failed")
+	return !failsRun && got.Status == want.Status && got.Error.Kind == want.Error.Kind && slices.Equal(got.Results, want.Results)
+}
+
+func stepsOf(handler []part) (steps []Step) {
+	for _, p := range handler {
+		steps = append(steps, p.steps...)
+	}
+	return steps
+}
+
+// referencesOf returns the scripts of which one must agree with the handler. At most one of its parts has overlap.
+func referencesOf(handler []part) (scripts [][]Step) {
+	i := slices.IndexFunc(handler, func(p part) bool { return p.references != nil })
+	if i < 0 {
+		return [][]Step{stepsOf(handler)}
+	}
+
+	for _, reference := range handler[i].references {
+		scripts = append(scripts, slices.Concat(stepsOf(handler[:i]), reference, stepsOf(handler[i+1:])))
+	}
+	return scripts
+}
+
+// inspectAndReset returns the lane's state, and restores the initial one for the next request.
+func (l *lane) inspectAndReset(c *C) state {
+	// The locking read waits for a branch that has yet to be settled.
+	inLane := fmt.Sprintf(" WHERE id BETWEEN %d AND %d", l.firstID+firstRow, l.firstID+absentRow)
+	rows := l.db.Column(c, "SELECT balance FROM accounts"+inLane+" ORDER BY id FOR UPDATE")
+	l.db.Do(c, fmt.Sprint("DELETE FROM accounts WHERE id = ", l.firstID+absentRow))
+	l.db.Do(c, "UPDATE accounts SET balance = 100"+inLane+" AND balance <> 100")
+
+	// Each request holds its connection until all have one, so that together they see the whole pool.
+	var arrived atomic.Int64
+	all := c.Event("every connection is in use")
+	steps := []Step{Query(l.pool, l.connectionState()), l.setTenant(""), c.Then(func() {
+		if arrived.Add(1) == int64(l.size) {
+			all.Set()
+		}
+		all.Wait()
+	})}
+	if l.Engine.IsPostgres() {
+		steps = append(steps, Exec(l.pool, "RESET search_path"), Exec(l.pool, "RESET ROLE"))
+	}
+	connections := make([]string, l.size)
+	Concurrently(l.size, func(i int) {
+		defer all.Set() // after a failure, the others must not wait
+		connections[i] = c.Script(onConnection(l.pool, steps...)).OK().Results[0]
+	})
+
+	slices.Sort(connections)
+	return state{strings.Join(rows, " "), strings.Join(slices.Compact(connections), "; ")}
+}
+
+// setTenant changes a setting of the session.
+func (l *lane) setTenant(tenant string) Step {
+	return Exec(l.pool, l.Dialect("SET app.tenant", "SET @tenant")+" = '"+tenant+"'")
+}
+
+// tenantState is an expression for the settings that handlers change.
+func (l *lane) tenantState() string {
+	return l.Dialect(
+		"concat(current_schema(), '/', current_user, '/', current_setting('app.tenant', true), '/', current_setting('app.login', true))",
+		"coalesce(@tenant, '')")
+}
+
+// connectionState is a query for tenantState, for the settings that a library changes, and for session locks.
+func (l *lane) connectionState() string {
+	if l.Engine.IsPostgres() {
+		return "SELECT concat_ws(' ', " + l.tenantState() + `, current_setting('lock_timeout'), current_setting('statement_timeout'),
+			current_setting('idle_in_transaction_session_timeout'), current_setting('transaction_isolation'), current_setting('transaction_read_only'),
+			(SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()))`
+	}
+
+	isolation := "@@transaction_isolation"
+	if l.Engine == MariaDB {
+		isolation = "@@tx_isolation"
+	}
+	return fmt.Sprintf("SELECT CAST(concat_ws(' ', %s, @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, @@autocommit, %s, IS_FREE_LOCK('%d')) AS CHAR)",
+		l.tenantState(), isolation, l.firstID)
+}
+
+// outline prints steps with one line for each.
+func outline(steps []Step, indent string) string {
+	var text strings.Builder
+	for _, step := range steps {
+		fmt.Fprint(&text, indent, step["op"])
+		for _, field := range []string{"separate", "isolation", "end", "schema", "row", "n", "status", "sql"} {
+			if value, ok := step[field]; ok {
+				fmt.Fprintf(&text, " %s=%v", field, value)
+			}
+		}
+
+		inner, _ := step["steps"].([]Step)
+		fmt.Fprint(&text, "\n", outline(inner, indent+"    "))
+	}
+	return text.String()
+}

@@ -1,0 +1,141 @@
+package sdk
+
+import (
+	"slices"
+	"time"
+)
+
+// separate gives a local transaction a connection of its own, instead of nesting it.
+func separate(begin Step) Step { return begin.With("separate", true) }
+
+// outer runs steps, from inside a separate transaction, in the one around it.
+func outer(pool string, steps ...Step) Step { return Op("outer", steps...).With("db", pool) }
+
+// pause lets concurrent steps interleave. No assertion depends on its length.
+var pause = Sleep(10 * time.Millisecond)
+
+// serialized reports whether concurrent writers have succeeded. A library may refuse them instead: on a busy machine,
+// it cannot tell a slow transaction from one that waits for the other.
+func serialized(r Result) bool {
+	r.c.Helper()
+	if r.Error.Kind == "" {
+		r.OK()
+		return true
+	}
+	r.Fails("rollback-only", "overlap")
+	return false
+}
+
+var overlapCases = []Case{
+	{Name: "L1/overlap: concurrent transactions that lock a row exclude each other", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		debit := Begin("a", x.Read().With("lock", true), pause, x.Add(-30))
+		if r := c.Request(Parallel(debit, debit, debit)); serialized(r) {
+			r.Yields("100", "70", "40")
+			x.Is(10)
+		}
+	}},
+	{Name: "L1/overlap: a transaction that fails or rolls back does not affect concurrent ones", BothRoles: true, Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		good, duplicate := Try(Begin("a", x.Add(1), pause, x.Add(1))), Try(Begin("a", y.Add(1), pause, y.Insert(7)))
+		if r := c.Request(Parallel(good, duplicate, rolledBack("a", y.Add(2), pause), good)); serialized(r) {
+			c.Check(slices.Equal(slices.Sorted(slices.Values(r.Results)), []string{"ok", "ok", "other"}), "%v", r.Message)
+			x.Is(104)
+		}
+	}},
+	{Name: "L1/overlap: a writer waits for one that is busy", Run: func(c *C) {
+		x, held, run := c.Row("a"), c.Row("a"), c.NewRun()
+		_, release := held.Hold()
+		busy := c.Event("the first writer waits for a lock")
+		c.Go(func() { held.Awaited(1); busy.Set(); linger(); release() })
+
+		run.Call(Parallel(rolledBack("a", held.Exec(1)), Try(c.Then(busy.Wait), Begin("a", x.Add(1))))).OK()
+		run.Commit(1)
+		x.Is(101)
+	}},
+	{Name: "L1/overlap: a writer that would wait for its own task fails the run", BothRoles: true, Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		for _, second := range []Step{y.Exec(1).With("direct", true), separate(Begin("a", y.Add(1)))} {
+			c.Request(Try(Begin("a", x.Add(1), Try(second)))).Fails("rollback-only", "overlap").Ran(1)
+		}
+	}},
+	{Name: "L1/overlap: a function that writes counts as a writer", Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", credit(y, 1)))))).Fails("rollback-only", "overlap")
+		c.Transaction(rolledBack("a", credit(x, 1), Try(separate(Begin("a", y.Add(1)))))).Fails("rollback-only", "overlap")
+	}},
+	{Name: "L1/overlap: the end of a reader keeps what others have written meanwhile", BothRoles: true, Run: func(c *C) {
+		for _, end := range []string{"rollback", "commit"} {
+			user, x := c.Row("a"), c.Row("a")
+			reader := func(meanwhile Step) Step { return Begin("a", user.Read(), meanwhile, user.Read()).With("end", end) }
+			c.Request(reader(separate(Begin("a", credit(x, 1)))), reader(x.Exec(2).With("direct", true))).OK("100")
+			x.Is(103)
+		}
+	}},
+	{Name: "L1/overlap: a reader works beside a writer", BothRoles: true, Run: func(c *C) {
+		user, x := c.Row("a"), c.Row("a")
+		writer := Begin("a", x.Add(1), outer("a", user.Read()), Try(separate(Begin("a", Query("a", "SELECT nothing")))), x.Add(2))
+		c.Request(rolledBack("a", user.Read(), separate(writer))).OK("100", "100", "other")
+		x.Is(103)
+	}},
+	{Name: "L1/overlap: a reader keeps its savepoints across another reader", Run: func(c *C) {
+		x := c.Row("a")
+		c.Transaction(Begin("a", x.Read(), rolledBack("a", x.Read(), separate(Begin("a", x.Read())), x.Add(1)), x.Add(2))).OK()
+		x.Is(102)
+	}},
+	{Name: "L1/overlap: a possible lost update fails the run", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		for _, writes := range [][2]Step{{x.Add(1), x.Add(2)}, {credit(x, 1), credit(x, 2)}} {
+			c.Request(Try(Begin("a", x.Read(), separate(Begin("a", writes[0])), writes[1]))).Fails("rollback-only", "overlap")
+		}
+	}},
+	{Name: "L1/overlap: a dirty read fails a run that would otherwise succeed", Run: func(c *C) {
+		x := c.Row("a")
+		reader := separate(Begin("a", x.Read()))
+		c.Transaction(rolledBack("a", x.Add(1), reader)).Fails("rollback-only", "overlap")
+		c.Serve(Begin("a", x.Add(1), reader, Fail(404))).Answers(404, "none")
+	}},
+}
+
+var localRollbackCases = []Case{
+	{Name: "L1/a local rollback around a call that has written forbids the commit", BothRoles: true, Run: func(c *C) {
+		x, y := c.Rows()
+		call := c.Call(y.Add(1))
+		for _, undone := range []Step{
+			Try(Begin("a", x.Add(1), call, Fail(500))),
+			rolledBack("a", call),
+			Begin("a", x.Add(1), rolledBack("a", call)),
+			rolledBack("a", Begin("a", x.Add(1), call)),
+		} {
+			c.Request(undone).Fails("rollback-only")
+			y.Unlocked()
+		}
+	}},
+	{Name: "L1/a local rollback around a payload forbids the commit", Run: func(c *C) {
+		c.Transaction(rolledBack("a", c.Row("a").Add(1), counter(Unique("key")).add())).Fails("rollback-only")
+	}},
+	{Name: "L1/a local rollback around a call leaves a failure the application's own", Run: func(c *C) {
+		x, y := c.Rows()
+		fails := Begin("a", x.Add(1), c.Call(y.Add(1)), Fail(402))
+		c.Transaction(fails).Fails("other", "failed on purpose")
+		y.Unlocked()
+
+		c.Transaction(Try(c.Call(fails)), x.Add(2)).OK("other")
+		x.Is(102)
+	}},
+	{Name: "L1/a local rollback does not affect calls outside it, or those that left nothing", BothRoles: true, Run: func(c *C) {
+		x, y := c.Rows()
+		c.Request(
+			rolledBack("a", x.Add(1), c.Call(y.Read()), Try(c.Call(y.Add(1), Fail(409)))),
+			Begin("a", x.Add(2), c.Call(y.Add(2)), rolledBack("a", x.Add(4))),
+			rolledBack("a", x.Add(8)),
+		).OK()
+		x.Is(102)
+		y.Is(102)
+	}},
+	{Name: "L1/a local rollback drops the callbacks registered inside it", Run: func(c *C) {
+		x, never, kept := c.Row("a"), AfterCommit(c.Never("a dropped callback runs")), AfterCommit(c.Then(func() {}))
+		c.Transaction(rolledBack("a", x.Add(1), never), Begin("a", x.Add(2), kept, rolledBack("a", x.Add(4), never))).OK()
+		x.Is(102)
+	}},
+}
