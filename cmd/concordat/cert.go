@@ -23,6 +23,9 @@ func newInitCommand(a *app) *cobra.Command {
 for each node, and the same for the operator admin. The nodes use the ports 7001 (gRPC),
 7101 (Raft) and 7201 (HTTP); edit their configuration files to change that.
 
+The file signing-keys has the value of CONCORDAT_SIGNING_KEYS, a secret for all
+applications that call each other inside transactions. The nodes do not need it.
+
 Keep the directory private and back it up: it can issue any identity of the cluster.
 A cluster on one machine needs no init.`,
 		Example: "  concordat init --nodes n1=10.0.0.1,n2=10.0.0.2,n3=db3.example.com --dir production",
@@ -53,7 +56,9 @@ A cluster on one machine needs no init.`,
 		for _, n := range nodes {
 			fmt.Fprintf(a.stdout, "Copy node-%[1]s.pem and node-%[1]s.yaml to %[2]s and run there:\n  concordat server --config node-%[1]s.yaml --data-dir DIR\n", n.Name, n.Hosts[0])
 		}
-		_, err = fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster bootstrap\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
+		fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster bootstrap\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
+		_, err = fmt.Fprintf(a.stdout, "\nGive this secret to the applications that call each other inside transactions:\n  export %s=\"$(cat %s)\"\n",
+			signingKeysVariable, shellQuote(auth.Directory(path).SigningKeysFile()))
 		return err
 	}
 	return cmd
@@ -118,6 +123,10 @@ func initCluster(dir auth.Directory, ca *auth.CA, nodes []auth.Request) error {
 	if err := dir.CreateWith(ca); err != nil {
 		return err
 	}
+	if _, err := dir.SigningKeys(); err != nil {
+		return err
+	}
+
 	peers := mapped(nodes, func(n auth.Request) string { return n.Name + "=" + net.JoinHostPort(n.Hosts[0], "7101") })
 	addresses := mapped(nodes, func(n auth.Request) string { return net.JoinHostPort(n.Hosts[0], "7001") })
 	for _, n := range nodes {

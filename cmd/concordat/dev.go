@@ -48,8 +48,10 @@ func newDevCommand(a *app) *cobra.Command {
 are ready, print the variables that an application needs, as lines for a shell. TLS and
 access control are on; the application is client/dev, which may use all participants.
 
-The data directory keeps the log and the certificates, so a restart settles what was
-prepared. Name other participants or databases as you like: dev accepts a database that
+The data directory keeps the log, the certificates and the signing key, so a restart
+settles what was prepared, and applications keep their variables.
+
+Name other participants or databases as you like: dev accepts a database that
 was recreated, restored or renamed, and removes a participant that is no longer named,
 once no transaction waits for it. A database that is not set up is reported with the
 statements that fix it.
@@ -104,7 +106,7 @@ type dev struct {
 
 // devReady is what dev prints when it is ready.
 type devReady struct {
-	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES and CONCORDAT_CREDENTIALS.
+	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS and CONCORDAT_SIGNING_KEYS.
 	Console             string            `json:"console"`              // A link that signs one browser in. If it has expired, opening it prints a new one on stderr.
 	Nodes               string            `json:"nodes"`                // The gRPC address, for --nodes.
 	OperatorCredentials string            `json:"operator_credentials"` // The file of operator/admin, for --credentials.
@@ -154,6 +156,10 @@ func (d *dev) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	signingKeys, err := d.certificates.SigningKeys()
+	if err != nil {
+		return err
+	}
 	creds, err := d.issue(auth.Admin)
 	if err != nil {
 		return err
@@ -182,7 +188,11 @@ func (d *dev) run(ctx context.Context) error {
 		}
 		cfg.Logger.SetLevel(d.log.GetLevel())
 		return d.serveConsole(ctx, web, devReady{
-			Env:   map[string]string{httpNodesVariable: "https://" + http.Addr().String(), auth.Variable: d.certificates.File(devClient)},
+			Env: map[string]string{
+				httpNodesVariable:   "https://" + http.Addr().String(),
+				auth.Variable:       d.certificates.File(devClient),
+				signingKeysVariable: signingKeys,
+			},
 			Nodes: grpc.Addr().String(), OperatorCredentials: creds.Path(), CA: d.certificates.CAFile(),
 		})
 	})
@@ -429,6 +439,7 @@ func (d *dev) serveConsole(ctx context.Context, l net.Listener, ready devReady) 
 	defer server.Close()
 	t := line("export %s=%s", httpNodesVariable, ready.Env[httpNodesVariable]).
 		line("export %s=%s", auth.Variable, shellQuote(ready.Env[auth.Variable])).
+		line("export %s=%s", signingKeysVariable, shellQuote(ready.Env[signingKeysVariable])).
 		line("# Console: %s", ready.Console).
 		line("# Commands: concordat tx list --nodes %s --credentials %s", ready.Nodes, shellQuote(ready.OperatorCredentials)).
 		line("# HTTP: curl -K %s %s/v1/participants", shellQuote(d.certificates.CurlFile()), ready.Env[httpNodesVariable])

@@ -21,6 +21,8 @@ const (
 	nodesVariable = "CONCORDAT_NODES"
 	// httpNodesVariable tells the libraries the URLs of the nodes. This program does not read it.
 	httpNodesVariable = "CONCORDAT_HTTP_NODES"
+	// signingKeysVariable has the keys with which the libraries sign their headers. This program does not read it either.
+	signingKeysVariable = "CONCORDAT_SIGNING_KEYS"
 	// defaultNode is the default listen address of a node.
 	defaultNode = "127.0.0.1:7001"
 )

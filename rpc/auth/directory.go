@@ -3,6 +3,8 @@ package auth
 import (
 	"bytes"
 	"cmp"
+	"crypto/rand"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -23,6 +25,7 @@ import (
 //	ROLE-NAME.pem    the credentials of one identity
 //	issued.log       the identity, serial number and expiry of every certificate
 //	curlrc           a curl configuration with the credentials of Admin
+//	signing-keys     the keys that applications share, once SigningKeys was called
 //
 // Its methods take a file lock and replace files atomically, so several processes can use it at once.
 type Directory string
@@ -49,6 +52,28 @@ func (d Directory) CAKeyFile() string { return d.path(caKeyFile) }
 
 // CurlFile returns the path of the configuration for curl -K.
 func (d Directory) CurlFile() string { return d.path("curlrc") }
+
+// SigningKeysFile returns the path of the file that SigningKeys reads.
+func (d Directory) SigningKeysFile() string { return d.path("signing-keys") }
+
+// SigningKeys returns the keys with which applications sign the headers of interactive transactions. The first call
+// creates one of 256 random bits. Nodes and agents do not use them.
+func (d Directory) SigningKeys() (string, error) {
+	err := d.locked(func() error {
+		if exists(d.SigningKeysFile()) {
+			return nil
+		}
+		key := make([]byte, 32)
+		rand.Read(key)
+		return writeFile(d.SigningKeysFile(), []byte(hex.EncodeToString(key)+"\n"))
+	})
+	if err != nil {
+		return "", err
+	}
+
+	keys, err := os.ReadFile(d.SigningKeysFile())
+	return strings.TrimSpace(string(keys)), err
+}
 
 // HasCA reports whether the directory holds a CA.
 func (d Directory) HasCA() bool { return exists(d.CAKeyFile()) }

@@ -202,6 +202,9 @@ func TestDev(t *testing.T) {
 	}
 	d = startDev(t, dir, append(all, "--allow-sql", "--take-over")...)
 	expectAll(t, d.submit("f", insertItem, "pg", "my"), committed) // the journals must not know the id
+	if key := d.Env["CONCORDAT_SIGNING_KEYS"]; len(key) < 32 || key == first.Env["CONCORDAT_SIGNING_KEYS"] {
+		t.Errorf("a new data directory has the signing key %q, want a new one", key)
+	}
 	for _, db := range []*sql.DB{pg, my} {
 		if n := queryValue(t, db, "SELECT count(*) FROM item"); n != "3" {
 			t.Errorf("%s rows, want those of c and twice f", n)
@@ -236,6 +239,7 @@ func TestDevPrintsLinesForAShell(t *testing.T) {
 	await(t, "dev is ready", func() bool { return strings.Contains(d.output(), "curl") })
 	out := d.shell(regexp.MustCompile(`(?m)^# (Commands|HTTP): `).ReplaceAllString(d.output(), "")+
 		`curl -sS --cacert "$CONCORDAT_CREDENTIALS" --cert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions`, "CONCORDAT_TOKEN=t", "CONCORDAT_CA=c")
+	expectAll(t, d.output(), "export CONCORDAT_SIGNING_KEYS=")
 	expectAll(t, out, "STATE", `"name":"store"`, `"transactions":[]`)
 	if strings.Contains(out, "warning") {
 		t.Error(out)
